@@ -6,11 +6,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use dstack_ledger::view;
 use dstack_protocol::adopt::{Adopt, AdoptBasis};
 use dstack_protocol::command::Command;
 use dstack_protocol::{AppId, ClusterId, Refusal, RefusalCode, Seat};
-use dstack_raft::machine::view;
-use dstack_threshold::message::NodeKey;
+use dstack_threshold::node_key::NodeKey;
 use tracing::info;
 
 use crate::ports::{Log, read};

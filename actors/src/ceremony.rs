@@ -18,7 +18,7 @@ use dstack_protocol::command::Command;
 use dstack_protocol::{ClusterId, Epoch, Generation, Refusal, RefusalCode, RootTag, Seat};
 use dstack_secret::{Locked, Secret};
 use dstack_threshold::dkg::{EncryptionKey, RootParticipant};
-use dstack_threshold::message::NodeKey;
+use dstack_threshold::node_key::NodeKey;
 use dstack_threshold::share_file::ShareName;
 use tracing::{info, warn};
 

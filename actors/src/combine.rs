@@ -18,7 +18,7 @@ use dstack_secret::Locked;
 use dstack_threshold::answer::{AnswerContext, RecipientKey, open_partial};
 use dstack_threshold::combine::{AnswerGroup, CombineError, Combiner, PrfOutput};
 use dstack_threshold::keys::derive;
-use dstack_threshold::known::{Expected, KnownOutputs, Unproven};
+use dstack_threshold::output_cache::{ExpectedOutputs, OutputCache, UnprovenPartial};
 use dstack_threshold::prf::Batch;
 use tracing::warn;
 
@@ -36,7 +36,7 @@ pub struct Combine {
     pub coordinator: Coordinator,
     /// Certificates at hand: a request names a beacon that has one.
     pub certificates: Arc<dyn Certificates>,
-    known: Arc<Mutex<KnownOutputs>>,
+    known: Arc<Mutex<OutputCache>>,
 }
 
 /// For whom.
@@ -223,7 +223,7 @@ fn combine(
     recipient: &RecipientKey,
     root: &Root,
     gathered: Gathered,
-    known: &Mutex<KnownOutputs>,
+    known: &Mutex<OutputCache>,
 ) -> Result<Vec<ServedKey>, Failed> {
     let Gathered { answer, own } = gathered;
     let refused = |what: String| Failed::Refused(internal(what));
@@ -259,7 +259,7 @@ fn combine(
     };
     let heads: Vec<VouchedHead> = combined.used.iter().map(|holder| head(group, *holder)).collect();
     committed.agrees_with(&heads).map_err(|error| refused(error.to_string()))?;
-    lock(known).learn(request, &combined.outputs);
+    lock(known).insert(request, &combined.outputs);
     metrics::combined("proven");
     keys(request, &combined.outputs)
 }
@@ -269,7 +269,7 @@ fn recombine(
     request: &RelReq,
     recipient: &RecipientKey,
     root: &Root,
-    expected: &Expected,
+    expected: &ExpectedOutputs,
     gathered: Gathered,
 ) -> Result<Vec<ServedKey>, Failed> {
     let Gathered { answer, own } = gathered;
@@ -280,15 +280,15 @@ fn recombine(
     let mut partials = Vec::new();
     match own {
         // It was cleared against the row that the receipt is of.
-        Some(OwnPartial::Unproven(evaluation)) => partials.push(Unproven::own(evaluation)),
-        Some(OwnPartial::Proven(plain)) => partials.extend(Unproven::of(&plain)),
+        Some(OwnPartial::Unproven(evaluation)) => partials.push(UnprovenPartial::own(evaluation)),
+        Some(OwnPartial::Proven(plain)) => partials.extend(UnprovenPartial::of(&plain)),
         None => {}
     }
     for out in answer.outs.iter().take(usize::from(root.t).saturating_sub(partials.len())) {
         let plain = open_partial(out, &context, recipient).map_err(|_| Failed::NotAsKnown)?;
         let head = VouchedHead { holder: plain.index, pos: plain.pos, size: plain.size, log_root: plain.log_root };
         committed.agrees_with(&[head]).map_err(|_| Failed::NotAsKnown)?;
-        partials.push(Unproven::of(&plain).ok_or(Failed::NotAsKnown)?);
+        partials.push(UnprovenPartial::of(&plain).ok_or(Failed::NotAsKnown)?);
     }
     if partials.len() != usize::from(root.t) {
         return Err(Failed::NotAsKnown);

@@ -13,10 +13,10 @@ use dstack_protocol::limits::HOLDER_WAIT_MS_MAX;
 use dstack_protocol::possession::GuestSignature;
 use dstack_protocol::release::{Ask, Go, Mode, Out, RelReq};
 use dstack_protocol::{NodeIndex, Refusal, RefusalCode};
-use dstack_release::asker::expected_intent_id;
 use dstack_release::clearance::Clearance;
+use dstack_release::requester::expected_intent_id;
 use dstack_release::session::check_evidence_hash;
-use dstack_release::{AttributedAsk, Possessed};
+use dstack_release::{AuthenticatedAsk, Possessed};
 
 use crate::authority::OwnAuthority;
 use crate::metrics;
@@ -32,7 +32,7 @@ pub const SESSIONS_MAX: usize = 4096;
 
 #[derive(Clone)]
 struct Pending {
-    attributed: AttributedAsk,
+    attributed: AuthenticatedAsk,
     identity: Option<Arc<VerifiedIdentity>>,
 }
 
@@ -218,7 +218,7 @@ impl Holder {
         from: NodeIndex,
         identity: &Option<Arc<VerifiedIdentity>>,
         possessed: Option<Possessed>,
-    ) -> Result<AttributedAsk, Refusal> {
+    ) -> Result<AuthenticatedAsk, Refusal> {
         let precheck =
             |permit: Option<&Permit>| self.policy.precheck(Arc::clone(&ask), from, identity.as_deref(), possessed.as_ref(), permit);
         self.permitted(&ask.request, identity, precheck).await
@@ -242,7 +242,7 @@ impl Holder {
     }
 
     /// Keeps a request that was judged here until its `go`.
-    pub fn keep(&self, attributed: AttributedAsk, identity: Option<Arc<VerifiedIdentity>>) {
+    pub fn keep(&self, attributed: AuthenticatedAsk, identity: Option<Arc<VerifiedIdentity>>) {
         let id = attributed.intent().id();
         lock(&self.pending).put(id, Pending { attributed, identity });
     }

@@ -11,7 +11,7 @@ use dstack_policy::Permit;
 use dstack_protocol::release::{Ask, Go};
 use dstack_protocol::{ClusterId, NodeIndex, Refusal};
 use dstack_release::clearance::{Clearance, HolderView, clear, precheck};
-use dstack_release::{AttributedAsk, Possessed};
+use dstack_release::{AuthenticatedAsk, Possessed};
 
 use crate::metrics;
 use crate::ports::{Certificates, Log, Now, read};
@@ -55,7 +55,7 @@ impl Policy {
         identity: Option<&VerifiedIdentity>,
         possessed: Option<&Possessed>,
         permit: Option<&Permit>,
-    ) -> Result<AttributedAsk, Refusal> {
+    ) -> Result<AuthenticatedAsk, Refusal> {
         self.view(permit, |view| precheck(ask, from, identity, possessed, view))
     }
 
@@ -65,14 +65,14 @@ impl Policy {
     /// The first rule broken.
     pub fn clear(
         &self,
-        attributed: &AttributedAsk,
+        attributed: &AuthenticatedAsk,
         go: &Go,
         identity: Option<&VerifiedIdentity>,
         permit: Option<&Permit>,
     ) -> Result<Clearance, Refusal> {
         let clearance = self.view(permit, |view| clear(attributed, go, identity, view))?;
         let grant = clearance.grant();
-        self.standings.note(Subject::App(grant.app_id()), grant.tcb_standing(), (self.now)());
+        self.standings.note(Subject::App(grant.app_id()), grant.tcb_acceptance(), (self.now)());
         Ok(clearance)
     }
 }

@@ -1,7 +1,7 @@
 //! Commits intents: collects while one proposal is in flight, proposes them together.
 //!
 //! Owns: the batch and who waits for which intent; this node's signature for them (ADR 0032, 0037). Never: answers before
-//! this node has applied the entry. Source: architecture.md §6; dependencies.md §3.4 (group commit); ADR 0031.
+//! this node has applied the entry. Source: architecture.md §6; ADR 0002 (batching), 0031.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,7 +14,7 @@ use dstack_protocol::receipt::Receipt;
 use dstack_protocol::release::{Intent, Mode};
 use dstack_protocol::state::State;
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode};
-use dstack_threshold::message::NodeKey;
+use dstack_threshold::node_key::NodeKey;
 use tokio::sync::oneshot;
 
 use crate::board::Board;

@@ -8,16 +8,17 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use dstack_attest::VerifiedIdentity;
+use dstack_ledger::commands::intents::above_rate;
+use dstack_ledger::view;
 use dstack_protocol::adopt::AdoptBasis;
 use dstack_protocol::possession::{GuestSignature, Possession};
 use dstack_protocol::release::{Ask, Go, Intent, Mode, Out};
 use dstack_protocol::rpc::{PATH_PEER_ASK, PATH_PEER_GO, ReleaseAnswer};
 use dstack_protocol::state::State;
 use dstack_protocol::{NodeIndex, Refusal, RefusalCode, RootTag, Seat, UnixMillis, Wire};
-use dstack_raft::machine::{above_rate, view};
 use dstack_release::coordination::{Coordination, Effect, Input, Plan};
 use dstack_release::possession::show;
-use dstack_release::{AttributedAsk, Pace};
+use dstack_release::{AuthenticatedAsk, HedgingDelay};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 
@@ -54,7 +55,7 @@ pub struct Coordinator {
     /// Releases at once.
     pub gate: Gate,
     /// How long other holders took lately.
-    pub pace: Arc<Mutex<Pace>>,
+    pub hedging_delay: Arc<Mutex<HedgingDelay>>,
     /// Takes apps into the state that only the authority knows.
     pub adoption: Arc<Adoption>,
 }
@@ -206,7 +207,7 @@ impl Coordinator {
             (distance, *index)
         });
         let deadline = (self.now)().plus_ms(u64::try_from(DEADLINE.as_millis()).unwrap_or(u64::MAX));
-        let hedge_after = lock(&self.pace).hedge_after();
+        let hedge_after = lock(&self.hedging_delay).current();
         Ok((Plan { threshold, holders, hedge_after, deadline }, seats))
     }
 }
@@ -216,7 +217,7 @@ struct Request {
     intent: Intent,
     intent_id: [u8; 32],
     /// Without its evidence.
-    attributed: AttributedAsk,
+    attributed: AuthenticatedAsk,
     evidence: Vec<u8>,
     /// The guest's, where it called this node.
     signature: Option<Arc<GuestSignature>>,
@@ -430,12 +431,12 @@ impl Release {
             }
             once().await
         };
-        let pace = Arc::clone(&self.shared.pace);
+        let hedging_delay = Arc::clone(&self.shared.hedging_delay);
         self.under_way.push(Box::pin(async move {
             let input = match gone.await {
                 Ok(out) if out.index == index => {
                     if !own {
-                        lock(&pace).answered(began.elapsed());
+                        lock(&hedging_delay).record(began.elapsed());
                     }
                     Input::PartialArrived(out)
                 }
@@ -450,6 +451,6 @@ impl Release {
     }
 }
 
-fn lock(pace: &Mutex<Pace>) -> MutexGuard<'_, Pace> {
-    pace.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(hedging_delay: &Mutex<HedgingDelay>) -> MutexGuard<'_, HedgingDelay> {
+    hedging_delay.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -15,7 +15,7 @@ use dstack_protocol::release::{Out, PartialPlain};
 use dstack_protocol::{ClusterId, Refusal, RefusalCode, RootTag};
 use dstack_release::clearance::Clearance;
 use dstack_threshold::answer::{AnswerContext, seal_partial};
-use dstack_threshold::prf::{Batch, Evaluation, HashedInputs, PrfShare, evaluate, evaluate_unproven};
+use dstack_threshold::prf::{Batch, Evaluation, HashedInputCache, PrfShare, evaluate, evaluate_unproven};
 use dstack_threshold::share::{CaShare, IdShare, RootShare, ShareId};
 
 pub use self::pairs::Pairs;
@@ -41,7 +41,7 @@ type Slot = Arc<RwLock<Shares>>;
 struct ShareHolder {
     cluster_id: ClusterId,
     shares: Slot,
-    inputs: HashedInputs,
+    inputs: HashedInputCache,
 }
 
 impl Actor for ShareHolder {
@@ -107,7 +107,7 @@ impl ShareHolder {
         if share.generation() != grant.generation() {
             return Err(Refusal::new(RefusalCode::UnknownGeneration, share.generation().to_string(), grant.generation().to_string()));
         }
-        Batch::remembered(&mut self.inputs, &self.cluster_id, &grant.app_id(), grant.wishes())
+        Batch::with_cache(&mut self.inputs, &self.cluster_id, &grant.app_id(), grant.wishes())
             .map_err(|error| Refusal::new(RefusalCode::Internal, "a partial", error.to_string()))
     }
 }
@@ -157,7 +157,7 @@ impl ShareHolderPool {
         let address = SyncArbiter::start(threads.max(1), move || ShareHolder {
             cluster_id,
             shares: Arc::clone(&slot),
-            inputs: HashedInputs::default(),
+            inputs: HashedInputCache::default(),
         });
         Self { address, gate: Gate::new(NAME, capacity), shares }
     }

@@ -28,6 +28,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
+use dstack_ledger::view;
 use dstack_protocol::command::Command;
 use dstack_protocol::rpc::{
     PATH_PEER_SIGN_COMMIT, PATH_PEER_SIGN_PAIR, PATH_PEER_SIGN_PAIR_DONE, PATH_PEER_SIGN_ROUND, PATH_PEER_SIGN_RUN, PATH_PEER_SIGN_SETUP,
@@ -36,7 +37,6 @@ use dstack_protocol::rpc::{
 use dstack_protocol::sign::{Basis, SignAsk, SignKey, SignObject, Signed};
 use dstack_protocol::state::{AskRow, SignedRow, State};
 use dstack_protocol::{Generation, NodeIndex, Refusal, RefusalCode, RootTag, Wire};
-use dstack_raft::machine::view;
 use dstack_threshold::share::has_pairwise_setup;
 use tokio::sync::Mutex as AsyncMutex;
 use tracing::{debug, info, warn};

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use dstack_attest::TcbStanding;
+use dstack_attest::TcbAcceptance;
 use dstack_protocol::{AppId, Seat, UnixMillis};
 
 /// Apps remembered at most.
@@ -25,7 +25,7 @@ pub enum Subject {
 
 #[derive(Debug, Clone, Copy)]
 struct Seen {
-    standing: TcbStanding,
+    standing: TcbAcceptance,
     at: UnixMillis,
 }
 
@@ -45,8 +45,8 @@ pub struct Counts {
 impl Standings {
     /// Notes what was judged at `now`. What is current is not kept, and a worse standing stays until it was not seen for two hours:
     /// an app has many instances.
-    pub fn note(&self, subject: Subject, standing: TcbStanding, now: UnixMillis) {
-        if standing == TcbStanding::Current {
+    pub fn note(&self, subject: Subject, standing: TcbAcceptance, now: UnixMillis) {
+        if standing == TcbAcceptance::Current {
             return;
         }
         let mut seen = self.seen(now);
@@ -70,7 +70,7 @@ impl Standings {
     }
 
     /// Those that are not current, in order.
-    pub fn listed(&self, now: UnixMillis) -> Vec<(Subject, TcbStanding)> {
+    pub fn listed(&self, now: UnixMillis) -> Vec<(Subject, TcbAcceptance)> {
         let seen = self.seen(now);
         seen.iter().map(|(subject, seen)| (*subject, seen.standing)).collect()
     }
@@ -103,11 +103,11 @@ fn name(subject: Subject) -> String {
 }
 
 /// Whether `one` needs more attention than `other`.
-fn worse(one: TcbStanding, other: TcbStanding) -> bool {
-    let rank = |standing: TcbStanding| match standing {
-        TcbStanding::Current => (0, 0),
-        TcbStanding::Warn => (1, 0),
-        TcbStanding::Grace { until } => (2, u64::MAX - until.0),
+fn worse(one: TcbAcceptance, other: TcbAcceptance) -> bool {
+    let rank = |standing: TcbAcceptance| match standing {
+        TcbAcceptance::Current => (0, 0),
+        TcbAcceptance::Warn => (1, 0),
+        TcbAcceptance::Grace { until } => (2, u64::MAX - until.0),
     };
     rank(one) > rank(other)
 }
@@ -122,14 +122,14 @@ mod tests {
     #[test]
     fn the_worst_of_an_app_stays_until_it_is_not_seen_any_more() {
         let standings = Standings::default();
-        let grace = TcbStanding::Grace { until: UnixMillis(9_000_000) };
-        standings.note(APP, TcbStanding::Current, UnixMillis(1));
+        let grace = TcbAcceptance::Grace { until: UnixMillis(9_000_000) };
+        standings.note(APP, TcbAcceptance::Current, UnixMillis(1));
         assert!(standings.listed(UnixMillis(1)).is_empty());
         standings.note(APP, grace, UnixMillis(2));
         // Another instance of the app runs on a machine that is up to date.
-        standings.note(APP, TcbStanding::Current, UnixMillis(3));
-        standings.note(NODE, TcbStanding::Warn, UnixMillis(3));
-        assert_eq!(standings.listed(UnixMillis(3)), [(APP, grace), (NODE, TcbStanding::Warn)]);
+        standings.note(APP, TcbAcceptance::Current, UnixMillis(3));
+        standings.note(NODE, TcbAcceptance::Warn, UnixMillis(3));
+        assert_eq!(standings.listed(UnixMillis(3)), [(APP, grace), (NODE, TcbAcceptance::Warn)]);
         assert_eq!(standings.count("grace", UnixMillis(3)), Counts { apps: 1, nodes: 0 });
         assert_eq!(standings.count("warn", UnixMillis(3)), Counts { apps: 0, nodes: 1 });
         assert!(standings.listed(UnixMillis(4 + SEEN_MS_MAX)).is_empty());
@@ -141,7 +141,7 @@ mod tests {
         for number in 0..5000_u32 {
             let mut app = [0; 20];
             app[..4].copy_from_slice(&number.to_be_bytes());
-            standings.note(Subject::App(AppId(app)), TcbStanding::Warn, UnixMillis(1));
+            standings.note(Subject::App(AppId(app)), TcbAcceptance::Warn, UnixMillis(1));
         }
         assert_eq!(standings.count("warn", UnixMillis(1)).apps, 4096);
     }

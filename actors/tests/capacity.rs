@@ -13,7 +13,7 @@ use dstack_actors::verifier::VerifierPool;
 use dstack_protocol::genesis::collateral_id;
 use dstack_protocol::release::Go;
 use dstack_protocol::{Epoch, Generation, NodeIndex, Refusal, RefusalCode, Wire as _};
-use dstack_release::AttributedAsk;
+use dstack_release::AuthenticatedAsk;
 use dstack_release::clearance::{Clearance, HolderView, clear};
 use dstack_threshold::share::ShareId;
 use support::client::{Client, open};
@@ -94,7 +94,7 @@ fn cleared(cluster: &Cluster, client: &Client) -> (Clearance, dstack_protocol::r
     let certified = |_| true;
     let clearance = cluster.log.read(|state| {
         let view = HolderView { cluster_id: &cluster.id, state, now: cluster.born, beacon_certified: &certified, permit: None };
-        let signed = AttributedAsk::check(Arc::new(client.ask(&request)), NodeIndex(0), None).unwrap();
+        let signed = AuthenticatedAsk::check(Arc::new(client.ask(&request)), NodeIndex(0), None).unwrap();
         clear(&signed, &Go { intent_id: intent.id(), pos }, Some(&identity), view).unwrap()
     });
     (clearance, request, recipient)

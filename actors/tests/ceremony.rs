@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dstack_actors::ceremony::ATTEMPTS_UNATTENDED_MAX;
+use dstack_ledger::commands::ceremony::run_of;
 use dstack_protocol::ceremony::MessageKind;
 use dstack_protocol::limits::CEREMONY_ROUND_MS_MAX;
 use dstack_protocol::{NodeIndex, RootTag};
-use dstack_raft::machine::run_of;
 use dstack_testkit::Machine;
 use dstack_threshold::dkg::Stage;
 use support::client::{Client, combine};

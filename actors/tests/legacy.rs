@@ -14,7 +14,7 @@ use dstack_protocol::policy::{AppPolicy, Rate};
 use dstack_protocol::release::{Ask, Go, Intent, KeyClass, Mode, Out, RelReq, Wish};
 use dstack_protocol::rpc::PATH_PEER_GO;
 use dstack_protocol::{AppId, Epoch, Generation, NodeIndex, Platform, Refusal, RefusalCode, Seat, Wire as _, binding};
-use dstack_release::pace::HEDGE_AFTER_FIRST;
+use dstack_release::hedging_delay::HEDGE_AFTER_FIRST;
 use dstack_threshold::combine::Combiner;
 use dstack_threshold::keys::derive;
 use dstack_threshold::prf::{Batch, PrfShare};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use dstack_actors::ports::Judge;
 use dstack_actors::share_holder::ShareHolderPool;
 use dstack_actors::standings::Subject;
-use dstack_attest::{CollateralBundle, TcbPolicy, TcbStanding, TrustRoots, VerifyContext, verify};
+use dstack_attest::{CollateralBundle, TcbAcceptance, TcbPolicy, TrustRoots, VerifyContext, verify};
 use dstack_protocol::collateral::Pin;
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::policy::{AppPolicy, TcbRules};
@@ -68,7 +68,7 @@ fn an_app_goes_on_until_its_grace_ends() {
         // Within the grace: served, and marked.
         ask(&client).await.unwrap();
         let listed = node.standings.listed(node.now.get());
-        assert_eq!(listed, [(Subject::App(APP), TcbStanding::Grace { until })]);
+        assert_eq!(listed, [(Subject::App(APP), TcbAcceptance::Grace { until })]);
 
         // Log time passes the end; the evidence is the same, and so is its verdict.
         let after = until.plus_ms(30_000);

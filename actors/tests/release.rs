@@ -13,7 +13,7 @@ use dstack_actors::share_holder::ShareHolderPool;
 use dstack_protocol::release::Out;
 use dstack_protocol::rpc::{PATH_PEER_ASK, PATH_PEER_GO, ReleaseAnswer};
 use dstack_protocol::{Epoch, Generation, NodeIndex, RefusalCode, Seat, Wire as _};
-use dstack_release::pace::HEDGE_AFTER_FIRST;
+use dstack_release::hedging_delay::HEDGE_AFTER_FIRST;
 use dstack_threshold::combine::CombineError;
 use dstack_threshold::prf::PrfShare;
 use support::client::{Client, combine, combine_certified};

@@ -13,7 +13,7 @@ use dstack_prpc::kms::{AppKeyResponse, GetAppKeyRequest, GetMetaResponse};
 use dstack_ratls::prpc_client::{RpcCallError, RpcClient, RpcConnection, RpcTarget, ServerTrust};
 use dstack_ratls::{CertifiedIdentity, Now};
 use dstack_runtime::clock::{Clock as _, SystemClock};
-use dstack_tee::Opened;
+use dstack_tee::SharedDevice;
 use dstack_tee::software::protocol::{Boot, HexBytes};
 use dstack_testkit::cluster::{App, Cluster, FORMING};
 
@@ -36,7 +36,7 @@ pub(crate) enum Way {
 
 /// The machines and the nodes.
 pub(crate) struct Guests {
-    machines: Vec<Opened>,
+    machines: Vec<SharedDevice>,
     nodes: Vec<SocketAddr>,
     root: String,
     now: Now,
@@ -65,7 +65,7 @@ impl Guests {
         let nodes: Vec<SocketAddr> = cluster.dstack_urls().iter().map(|url| url.trim_start_matches("https://").parse().unwrap()).collect();
         let clock = SystemClock::new();
         let now: Now = Arc::new(move || clock.now());
-        let anybody = RpcClient::new(ServerTrust::Nobody, None, &now).unwrap();
+        let anybody = RpcClient::new(ServerTrust::AnyServer, None, &now).unwrap();
         let (node, begun) = (nodes[0], Instant::now());
         let root = loop {
             match anybody.call::<_, GetMetaResponse>(node, target(node, "GetMeta"), &Empty {}).await {

@@ -5,7 +5,7 @@ use std::cell::LazyCell;
 use criterion::{BatchSize, Criterion};
 use dstack_benches::clock::CpuTime;
 use dstack_benches::log_world::LogWorld;
-use dstack_raft::Machine as _;
+use dstack_ledger::Machine as _;
 
 use crate::measure;
 
@@ -14,7 +14,7 @@ pub(crate) fn all(criterion: &mut Criterion<CpuTime>) {
     for (name, count) in [("raft/apply_intents/1", 1), ("raft/apply_intents/16", 16), ("raft/apply_intents/128", 128)] {
         measure(criterion, name, |bencher| {
             let (machine, command) = (world.machine(), world.intents(count, 4));
-            let apply = |mut machine: dstack_raft::machine::KmsMachine| {
+            let apply = |mut machine: dstack_ledger::KmsMachine| {
                 let applied = machine.apply(&command);
                 (machine, applied)
             };

@@ -105,7 +105,7 @@ pub const ESTIMATES: &[Estimate] = &[
     wall("storage/append_plain/1", 120, "one pwrite and fdatasync into a file that is filled with zeros"),
     wall("storage/append_plain/16", 130, "8 KiB"),
     wall("storage/append_plain/128", 210, "64 KiB"),
-    wall("storage/append_sled/1", 480, "3.4 times plain (dependencies.md §5), sealing, the anchor record in the same batch"),
+    wall("storage/append_sled/1", 480, "3.4 times plain, sealing, the anchor record in the same batch"),
     wall("storage/append_sled/16", 680, "4.6 times plain, sealing 16 records"),
     wall("storage/append_sled/128", 1700, "6.2 times plain, sealing 128 records 250"),
     wall("storage/append_redb/1", 330, "2.3 times plain, sealing"),

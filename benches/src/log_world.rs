@@ -3,6 +3,9 @@
 
 use std::sync::Arc;
 
+use dstack_ledger::Machine;
+use dstack_ledger::commands::ceremony::instance;
+use dstack_ledger::{ClusterDefinition, KmsMachine, view};
 use dstack_protocol::ceremony::{AdmitBody, JoinBody, Message, MessageKind, Open, Step, StepKind, What};
 use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::coordinated::Coordinated;
@@ -12,8 +15,6 @@ use dstack_protocol::log::{BeaconBody, Reading};
 use dstack_protocol::policy::{AppPolicy, Rate};
 use dstack_protocol::release::{Intent, KeyClass, Mode};
 use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex, Platform, RootTag, Seat, TcbStatus, UnixMillis, Wire};
-use dstack_raft::Machine;
-use dstack_raft::machine::{Birth, KmsMachine, instance, view};
 use dstack_secret::Secret;
 use dstack_threshold::dkg::{Ceremony, Checked, EncryptionKey, Participant};
 use dstack_threshold::group::Ristretto255;
@@ -43,8 +44,8 @@ impl LogWorld {
     pub fn formed() -> Self {
         let keys = |from: u8| (from..from + 3).map(|seed| SigningKey::from_bytes(&[seed; 32])).collect::<Vec<_>>();
         let (nodes, operators) = (keys(11), keys(1));
-        let birth = birth(&operators);
-        let mut world = Self { cluster_id: *birth.cluster_id(), machine: KmsMachine::new(birth), nodes, operators };
+        let definition = definition(&operators);
+        let mut world = Self { cluster_id: *definition.cluster_id(), machine: KmsMachine::new(definition), nodes, operators };
         world.admit();
         world.beacon();
         world.generate();
@@ -95,14 +96,14 @@ impl LogWorld {
     }
 
     fn admit(&mut self) {
-        self.apply(&self.machine.birth().command());
+        self.apply(&self.machine.definition().command());
         let mut hashes = Vec::new();
         for node in 0..NODES {
             let body = AdmitBody {
                 seat: Seat(node + 1),
                 node_key: self.nodes[usize::from(node)].verifying_key().to_bytes(),
                 incarnation: 1,
-                node: self.machine.birth().genesis().allowed_nodes[0].clone(),
+                node: self.machine.definition().genesis().allowed_nodes[0].clone(),
                 beacon_pos: 0,
                 beacon: self.cluster_id.0,
                 evidence: vec![1, 2, 3],
@@ -213,7 +214,7 @@ impl LogWorld {
     }
 }
 
-fn birth(operators: &[SigningKey]) -> Arc<Birth> {
+fn definition(operators: &[SigningKey]) -> Arc<ClusterDefinition> {
     let mut keys: Vec<[u8; 32]> = operators.iter().map(|key| key.verifying_key().to_bytes()).collect();
     keys.sort_unstable();
     let collateral = br#"{"format":1,"tdx":{}}"#;
@@ -241,7 +242,7 @@ fn birth(operators: &[SigningKey]) -> Arc<Birth> {
             .collect(),
         collateral_id: collateral_id(collateral),
     };
-    Arc::new(Birth::new(&genesis.encode(), collateral).unwrap())
+    Arc::new(ClusterDefinition::new(&genesis.encode(), collateral).unwrap())
 }
 
 #[cfg(test)]

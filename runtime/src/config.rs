@@ -46,34 +46,21 @@ impl fmt::Display for Origin {
 pub enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read config file {}: {reason}", path.display())]
-    Unreadable {
-        /// The file asked for.
-        path: PathBuf,
-        /// The operating system's answer.
-        reason: String,
-    },
+    Unreadable { path: PathBuf, reason: String },
     /// The file is larger than any sensible configuration.
     #[error("config file {} has {size_bytes} bytes, the limit is {CONFIG_BYTES_MAX}", path.display())]
-    TooLarge {
-        /// The file asked for.
-        path: PathBuf,
-        /// Its size.
-        size_bytes: u64,
-    },
+    TooLarge { path: PathBuf, size_bytes: u64 },
     /// The file is no TOML.
     #[error("config file {} line {line}: {message}", path.display())]
     Syntax {
-        /// The file asked for.
         path: PathBuf,
         /// Line of the first error, from 1.
         line: usize,
-        /// What the parser expected.
         message: String,
     },
     /// An override names a path through something that is no section.
     #[error("{origin} sets `{key}`, but `{blocker}` is a value, not a section")]
     NotASection {
-        /// The override.
         origin: Origin,
         /// The key it sets.
         key: String,
@@ -97,7 +84,6 @@ pub enum ConfigError {
         key: String,
         /// Who set it.
         origin: Origin,
-        /// What is wrong with it.
         message: String,
     },
     /// A value is well-formed and out of bounds, or contradicts another. Made by the binaries' own checks.
@@ -105,9 +91,7 @@ pub enum ConfigError {
     Value {
         /// Dotted key.
         key: &'static str,
-        /// What is allowed.
         expected: String,
-        /// What was given.
         got: String,
     },
 }
@@ -125,7 +109,6 @@ pub struct Loader {
 }
 
 impl Loader {
-    /// No sources yet.
     pub fn new() -> Self {
         Self::default()
     }

@@ -60,14 +60,14 @@ pub fn install_panic_hook() {
         let thread = std::thread::current();
         let guarded = guard::is_guarded();
         if cfg!(debug_assertions) {
-            telemetry::say(&panic.to_string());
+            telemetry::eprint_line(&panic.to_string());
         }
         if guarded {
             metrics::counter!("kms_runtime_guarded_panics_total").increment(1);
             tracing::error!(location, thread = thread.name(), "parser panicked, request refused");
         } else {
             tracing::error!(location, thread = thread.name(), "panic, process ends");
-            telemetry::say(&format!("panic at {location}, process ends"));
+            telemetry::eprint_line(&format!("panic at {location}, process ends"));
             telemetry::flush_log();
             std::process::abort();
         }

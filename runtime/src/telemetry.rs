@@ -11,7 +11,7 @@ use std::time::Duration;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 
 pub use catalogue::{Catalogue, CatalogueError, METRICS, MetricKind, MetricRow};
-pub use logging::{LogFormat, flush_log, init_logging, init_service_logging, say};
+pub use logging::{LogFormat, eprint_line, flush_log, init_logging, init_service_logging};
 
 /// Why telemetry did not start. The operator's or our own mistake; nothing a peer can cause.
 #[non_exhaustive]
@@ -19,24 +19,13 @@ pub use logging::{LogFormat, flush_log, init_logging, init_service_logging, say}
 pub enum TelemetryError {
     /// The log filter does not parse.
     #[error("log filter `{filter}`: {reason}; expected a list like `info,dstack_raft=debug`")]
-    Filter {
-        /// As given.
-        filter: String,
-        /// The parser's reason.
-        reason: String,
-    },
+    Filter { filter: String, reason: String },
     /// Logging or metrics were already started in this process.
     #[error("{part} already started in this process")]
-    AlreadyStarted {
-        /// Which.
-        part: &'static str,
-    },
+    AlreadyStarted { part: &'static str },
     /// The log's thread or descriptor cannot be had.
     #[error("the log cannot start: {reason}")]
-    Log {
-        /// The system's words.
-        reason: String,
-    },
+    Log { reason: String },
     /// The recorder could not be built or its thread not started.
     #[error("metrics cannot start: {reason}")]
     Metrics {

@@ -1,7 +1,8 @@
-//! [`Engine`]: separate trees, ordered reads, atomic durable batches. Owns: the trait, what may be written ([`Batch`]), the choice by
-//! name, the checks that all engines share (sizes, free space, panics turned into errors).
+//! Key-value engine interface: separate trees, ordered reads, atomic durable batches.
+//! Owns: the trait [`Engine`], the write [`Batch`], opening an engine by its configured name, and the checks that all engines share (sizes,
+//! free space, panics turned into errors).
 //! Never: interprets, authenticates or encrypts a value ([`crate::sealed`] does).
-//! Source: architecture.md §8; dependencies.md §5 and §7.
+//! Source: ADR 0001.
 
 mod memory;
 mod redb;
@@ -21,7 +22,6 @@ use crate::error::EngineError;
 ///
 /// Reads may run beside one write and see a batch in whole or not at all.
 pub trait Engine: Send + Sync + fmt::Debug {
-    /// Which engine this is.
     fn kind(&self) -> EngineKind;
 
     /// The value at `key`.
@@ -71,7 +71,7 @@ pub enum Tree {
     Snapshot = 4,
     /// Sealed shares.
     Shares = 5,
-    /// What the store keeps about itself.
+    /// Header and head record of the authenticated store ([`crate::sealed`]).
     Meta = 6,
 }
 
@@ -79,7 +79,7 @@ impl Tree {
     /// All trees, in order of their number.
     pub const ALL: [Tree; 6] = [Tree::Vote, Tree::Log, Tree::State, Tree::Snapshot, Tree::Shares, Tree::Meta];
 
-    /// Stable name: table name in the engines, word in errors.
+    /// Stable name, used as table name in the engines and in errors.
     pub fn as_str(self) -> &'static str {
         match self {
             Tree::Vote => "vote",
@@ -91,7 +91,7 @@ impl Tree {
         }
     }
 
-    /// Stable number, part of what authenticates a record.
+    /// Stable number. It is part of the associated data of a record.
     pub fn number(self) -> u8 {
         self as u8
     }
@@ -108,20 +108,19 @@ impl fmt::Display for Tree {
     }
 }
 
-/// How much one read may return: it stops at `entries_max`, or after the record that reaches `bytes_max`.
+/// Size limit of one read: it stops at `entries_max` records, or after the record that reaches `bytes_max`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Page {
-    /// Most records.
     pub entries_max: usize,
     /// Sum of key and value sizes after which no further record is added.
     pub bytes_max: usize,
 }
 
 impl Page {
-    /// What scans of whole trees use: bounded memory whatever the tree holds.
+    /// Page size for scans of whole trees, which bounds their memory.
     pub const SCAN: Page = Page { entries_max: 1024, bytes_max: 4 << 20 };
 
-    /// `entries_max` records, of [`Page::SCAN`]'s size in bytes.
+    /// A page of `entries_max` records, with the byte limit of [`Page::SCAN`].
     pub fn entries(entries_max: usize) -> Self {
         Self { entries_max, ..Self::SCAN }
     }
@@ -149,55 +148,43 @@ impl PageBuilder {
     }
 }
 
-/// One change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Op {
-    /// Sets `key`.
     Put {
-        /// Tree of the record.
         tree: Tree,
-        /// Its key, at most [`KEY_BYTES_MAX`].
+        /// At most [`KEY_BYTES_MAX`] bytes.
         key: Vec<u8>,
-        /// Its value, at most [`VALUE_BYTES_MAX`].
+        /// At most [`VALUE_BYTES_MAX`] bytes.
         value: Vec<u8>,
     },
     /// Removes `key` if it is there.
-    Delete {
-        /// Tree of the record.
-        tree: Tree,
-        /// Its key.
-        key: Vec<u8>,
-    },
+    Delete { tree: Tree, key: Vec<u8> },
     /// Removes every record with `start <= key`, and `key < end` if there is an `end`.
     DeleteRange {
-        /// Tree of the records.
         tree: Tree,
         /// First key removed.
         start: Vec<u8>,
-        /// First key kept, or none to the end.
+        /// First key kept; `None` removes to the end of the tree.
         end: Option<Vec<u8>>,
     },
 }
 
-/// Changes in any trees that become durable together.
+/// Changes in any number of trees that become durable atomically.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Batch {
     ops: Vec<Op>,
 }
 
 impl Batch {
-    /// An empty batch.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds a put.
     pub fn put(&mut self, tree: Tree, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> &mut Self {
         self.ops.push(Op::Put { tree, key: key.into(), value: value.into() });
         self
     }
 
-    /// Adds a delete.
     pub fn delete(&mut self, tree: Tree, key: impl Into<Vec<u8>>) -> &mut Self {
         self.ops.push(Op::Delete { tree, key: key.into() });
         self
@@ -209,12 +196,10 @@ impl Batch {
         self
     }
 
-    /// The changes in order.
     pub fn ops(&self) -> &[Op] {
         &self.ops
     }
 
-    /// Whether nothing was added.
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }
@@ -231,7 +216,7 @@ impl Batch {
             .fold(0, |sum: u64, bytes| sum.saturating_add(u64::try_from(bytes).unwrap_or(u64::MAX)))
     }
 
-    /// Sizes every engine accepts.
+    /// Refuses keys and values that are larger than every engine accepts.
     fn check(&self) -> Result<(), EngineError> {
         let too_large = |what, bytes, max_bytes| Err(EngineError::TooLarge { what, bytes, max_bytes });
         for op in &self.ops {
@@ -251,7 +236,7 @@ impl Batch {
     }
 }
 
-/// Which engine; the word used in the configuration. The default is redb: ADR 0001 has the case that sled fails.
+/// Engine selected in the configuration. The default is redb; ADR 0001 documents the trial that sled fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum EngineKind {
     /// sled 0.34.7, hardened. Not for disks that an adversary can write to (ADR 0001).
@@ -259,12 +244,12 @@ pub enum EngineKind {
     /// redb 4.
     #[default]
     Redb,
-    /// Nothing durable: tests and trials.
+    /// Not durable; for tests.
     Memory,
 }
 
 impl EngineKind {
-    /// The word used in the configuration.
+    /// Name in the configuration.
     pub fn as_str(self) -> &'static str {
         match self {
             EngineKind::Sled => "sled",
@@ -293,14 +278,13 @@ impl FromStr for EngineKind {
     }
 }
 
-/// Where and how to open an engine.
+/// Location and limits of an engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngineConfig {
-    /// Which engine.
     pub kind: EngineKind,
-    /// Its directory; created if absent.
+    /// Created if absent.
     pub dir: PathBuf,
-    /// Space that writes must leave free: below it they are refused before they touch a file.
+    /// Free space to keep on the file system: a write that could go below it is refused before it touches a file.
     pub reserve_bytes: u64,
     /// Memory for the engine's page cache.
     pub cache_bytes: u64,
@@ -328,7 +312,7 @@ pub fn open_engine(config: &EngineConfig) -> Result<Box<dyn Engine>, EngineError
 /// Calls `visit` for every record of `start..end` in order, a page at a time.
 ///
 /// # Errors
-/// The engine's, or what `visit` answers, which ends the scan.
+/// The engine's error, or the error of `visit`, which ends the scan.
 pub fn scan<E: From<EngineError>>(
     engine: &dyn Engine,
     tree: Tree,
@@ -340,7 +324,7 @@ pub fn scan<E: From<EngineError>>(
     loop {
         let records = engine.range(tree, &from, end, Page::SCAN)?;
         let Some((last, _)) = records.last() else { return Ok(()) };
-        // The engine read a damaged file if it goes backwards; without this check a scan could go round for ever.
+        // Keys that go backwards mean a damaged file. Without this check a scan could loop for ever.
         if last < &from {
             return Err(EngineError::Corrupt { detail: format!("keys of tree {tree} are out of order") }.into());
         }
@@ -358,7 +342,7 @@ pub fn scan<E: From<EngineError>>(
     }
 }
 
-/// Runs an engine's code and turns a panic into an error: both engines panic on some damaged files.
+/// Runs engine code and turns a panic into an error, because both engines panic on some damaged files.
 fn guarded<T>(run: impl FnOnce() -> Result<T, EngineError>) -> Result<T, EngineError> {
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         let detail = panic
@@ -372,8 +356,8 @@ fn guarded<T>(run: impl FnOnce() -> Result<T, EngineError>) -> Result<T, EngineE
 
 /// Refuses a write of `bytes` when it could leave less than `reserve_bytes` free.
 ///
-/// An engine writes more than it was given (copied pages, log segments): four times and a fixed part covers what was measured
-/// (dependencies.md §5: 34 MB for 18 MB).
+/// An engine writes more than its payload (copied pages, log segments): up to 34 MB for 18 MB were measured. Four times the payload plus
+/// the reserve covers that.
 pub(crate) fn check_space(dir: &Path, bytes: u64, reserve_bytes: u64) -> Result<(), EngineError> {
     if reserve_bytes == 0 {
         return Ok(());
@@ -387,12 +371,12 @@ pub(crate) fn check_space(dir: &Path, bytes: u64, reserve_bytes: u64) -> Result<
     Ok(())
 }
 
-/// Makes the names in `dir` durable.
+/// Syncs the directory `dir`, so that files created or renamed in it are durable.
 pub(crate) fn sync_dir(dir: &Path) -> std::io::Result<()> {
     std::fs::File::open(dir)?.sync_all()
 }
 
-/// Longest key.
+/// Longest key of a record, in bytes.
 pub const KEY_BYTES_MAX: usize = 256;
-/// Largest value.
+/// Largest value of a record, in bytes.
 pub const VALUE_BYTES_MAX: usize = 16 << 20;

@@ -1,16 +1,16 @@
-//! What a node keeps on disk: the Raft log and vote, state, snapshots and shares in a key-value engine, audit entries in segment files.
+//! Storage of a node: key-value engines, an authenticated record store, the Raft log store, and append-only audit segment files.
 //!
-//! Layers, each on top of the one before:
-//! * [`engine`]: separate trees, ordered reads, atomic durable batches; sled, redb or memory behind one trait.
-//! * [`sealed`]: every record encrypted and bound to its place; what the disk holds as a whole is compared at start with what was
-//!   last written, so that an altered, moved, missing, replayed or rolled back record is noticed and named.
-//! * [`log_store`]: the Raft log without a gap, vote, committed position, state blobs, snapshot, shares.
-//! * [`writer`]: one thread that owns all writing and puts what waits into one flush.
-//! * [`segments`]: the append-only audit files, which need no engine.
+//! Each layer builds on the one before:
+//! * [`engine`]: one trait over sled, redb and memory, with separate trees, ordered reads and atomic, durable batches.
+//! * [`sealed`]: encryption of every record, bound to its tree and key, and a check of the whole store at start, so that a record that was
+//!   altered, moved, removed, replayed or rolled back is detected and named.
+//! * [`log_store`]: the Raft log, vote, committed position, state blobs, snapshot and sealed shares.
+//! * [`writer`]: the writer thread, which commits all queued changes with one flush.
+//! * [`segments`]: the audit files, which need no engine.
 //!
-//! Never: knows what the bytes mean, reads the clock, talks to peers. Outside its reach: an adversary who puts back a whole older
-//! disk; that is confirmed with the other nodes at start (architecture.md §7, "Rollback of a disk").
-//! Source: architecture.md §8, dependencies.md §0 and §5.
+//! Never: interprets the stored bytes, reads the clock, talks to peers.
+//! Limit: the replacement of *all* files by an older state, anchor included, cannot be detected here (ADR 0014, decision 5).
+//! Source: ADR 0001.
 
 pub mod engine;
 pub mod error;

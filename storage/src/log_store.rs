@@ -1,11 +1,10 @@
-//! [`LogStore`]: the Raft log without a gap, the vote, the committed position, state blobs, the newest snapshot, shares.
+//! Persistent store of a Raft node: log, vote, committed position, state blobs, newest snapshot and sealed shares.
 //!
-//! Owns: keys and layouts inside the trees, contiguity (checked at every write and at start), opening with a time limit.
-//! Never: knows what an entry, vote or share means (callers encode); goes past an error at start.
-//! Blocking: raft drives it through [`crate::writer::LogWriter`].
-//! Source: architecture.md §8; dependencies.md §7, points 3 to 5.
+//! Owns: keys and layouts inside the trees, contiguity of the log (checked at every write and at start), opening with a time limit.
+//! Never: interprets an entry, vote or share (callers encode them); starts on a store with an error.
+//! All calls block; Raft uses the store through [`crate::writer::LogWriter`].
 
-mod pending;
+mod change_batch;
 mod snapshot;
 
 use std::path::PathBuf;
@@ -13,29 +12,26 @@ use std::sync::mpsc;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use self::pending::Pending;
+use self::change_batch::ChangeBatch;
 pub use self::snapshot::{CHUNK_BYTES, SnapshotRecord, SnapshotWriter};
 use crate::engine::{Engine, EngineConfig, EngineKind, Page, Tree, check_space, open_engine};
 use crate::error::{EngineError, StoreError};
-use crate::sealed::{LogBounds, Opened, RecordKey, Recovered, Sealed, Stamp};
+use crate::sealed::{LogBounds, OpenedRecord, RecordKey, Recovered, Sealed, Stamp};
 
-/// Index and term of a log entry. (Whatever else the consensus library puts into a log id belongs to the payload.)
+/// Index and term of a log entry. Other parts of the consensus library's log id, such as the leader's seat, belong to the payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogPosition {
-    /// Index, without gaps.
+    /// Consecutive, without gaps.
     pub index: u64,
-    /// Term, never falling.
+    /// Never lower than the term of the entry before.
     pub term: u64,
 }
 
-/// One entry of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Its index.
     pub index: u64,
-    /// Its term.
     pub term: u64,
-    /// Its bytes, at most [`ENTRY_BYTES_MAX`].
+    /// At most [`ENTRY_BYTES_MAX`] bytes.
     pub payload: Vec<u8>,
 }
 
@@ -46,14 +42,15 @@ impl LogEntry {
     }
 }
 
-/// One change of the store. Changes given together become durable together.
+/// One change of the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Entries that follow the last one. An empty store begins at index 0 or 1.
+    /// Appends entries, which must follow the last one. The log of an empty store begins at index 0 or 1.
     Append(Vec<LogEntry>),
-    /// Removes all entries after this index; none removes all that were not purged.
+    /// Removes all entries after this index. `None` removes all entries that were not purged.
     TruncateAfter(Option<u64>),
-    /// Removes all entries up to this one, it included. Past the end (a snapshot was installed) the log continues after it.
+    /// Removes all entries up to and including this position. If the position is past the end of the log, because a snapshot was
+    /// installed, the log continues after it.
     PurgeUpto(LogPosition),
     /// Replaces the vote.
     Vote(Vec<u8>),
@@ -63,62 +60,59 @@ pub enum Change {
     State(Vec<(String, Option<Vec<u8>>)>),
     /// Replaces or removes one sealed share.
     Share {
-        /// Its name.
         name: String,
-        /// Its bytes, sealed by the caller, or none to remove it.
+        /// The share as sealed by the caller, or `None` to remove it.
         bytes: Option<Vec<u8>>,
     },
 }
 
-/// Where and how to open a store.
+/// Location and limits of a store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreConfig {
-    /// Directory: engine files and the anchor.
+    /// Directory of the engine files and the anchor.
     pub dir: PathBuf,
-    /// Which engine.
     pub engine: EngineKind,
-    /// Space that writes must leave free.
+    /// Free space to keep on the file system; a write that could go below it is refused.
     pub reserve_bytes: u64,
     /// Memory for the engine's page cache.
     pub cache_bytes: u64,
-    /// Longest time an open may take: damaged files can make an engine loop.
+    /// Time limit of an open, because damaged files can make an engine loop.
     pub open_timeout: Duration,
 }
 
 impl StoreConfig {
-    /// `engine` in `dir`, usual reserve and cache, ten minutes to open.
+    /// `engine` in `dir`, with the default reserve and cache of [`EngineConfig::new`] and ten minutes to open.
     pub fn new(engine: EngineKind, dir: impl Into<PathBuf>) -> Self {
         let EngineConfig { kind, dir, reserve_bytes, cache_bytes } = EngineConfig::new(engine, dir);
         Self { dir, engine: kind, reserve_bytes, cache_bytes, open_timeout: Duration::from_secs(600) }
     }
 
-    /// Refuses a start on a disk that is too full to write to. It asks for a little more than a running store needs, so that a node
-    /// which ended on a full disk does not start and end in turns.
+    /// Refuses to start on a disk that is too full for writes. It requires a little more space than a running store does, so that a node
+    /// that ended on a full disk does not restart in a loop.
     ///
     /// # Errors
-    /// [`EngineError::Full`]: free space first. [`EngineError::Io`] when the file system does not answer.
+    /// [`EngineError::Full`]: free space first. [`EngineError::Io`] if the free space cannot be read.
     pub fn check_room(&self) -> Result<(), StoreError> {
         let there = self.dir.ancestors().find(|dir| dir.exists()).unwrap_or(&self.dir);
         Ok(check_space(there, START_BYTES, self.reserve_bytes)?)
     }
 }
 
-/// The store of a node.
 #[derive(Debug)]
 pub struct LogStore {
     sealed: Sealed,
-    /// One change at a time is checked against the log's ends and written.
+    /// Serializes writes, because each is checked against the ends of the log.
     writing: Mutex<()>,
-    /// Number of the newest snapshot writer: older ones may not write any more.
+    /// Ticket of the newest snapshot writer. Writers with an older ticket are refused.
     snapshot_ticket: Mutex<u64>,
 }
 
 impl LogStore {
-    /// Opens or creates the store in `config.dir`, all records checked.
+    /// Opens or creates the store in `config.dir` and verifies all records.
     ///
     /// # Errors
-    /// [`StoreError`]: do not start; it says what is wrong and how to rejoin. After [`EngineError::OpenTimedOut`] the thread that opens
-    /// still runs: end the process.
+    /// [`StoreError`]: do not start; the message states what is wrong and how to rejoin. After [`EngineError::OpenTimedOut`] the opening
+    /// thread still runs: end the process.
     pub fn open(config: &StoreConfig, key: &RecordKey) -> Result<Self, StoreError> {
         let (key, config) = (key.share(), config.clone());
         let limit = config.open_timeout;
@@ -149,7 +143,7 @@ impl LogStore {
         Self::on_engine(engine, key, anchor.as_deref())
     }
 
-    /// Opens or creates a store on an engine that is open already. `anchor`: see [`Sealed::open`].
+    /// Opens or creates a store on an engine that is already open. `anchor`: see [`Sealed::open`].
     ///
     /// # Errors
     /// As [`LogStore::open`].
@@ -225,23 +219,23 @@ impl LogStore {
         self.write(&[Change::Share { name: name.to_owned(), bytes: None }])
     }
 
-    /// Applies `changes` in order, durably and all together.
+    /// Applies `changes` in order, atomically and durably.
     ///
     /// # Errors
-    /// The first change that is refused refuses all; as [`Sealed::write`].
+    /// The error of the first invalid change, in which case nothing is written; as [`Sealed::write`].
     pub fn write(&self, changes: &[Change]) -> Result<(), StoreError> {
         let writing = self.lock();
-        let mut pending = Pending::new(&self.sealed);
+        let mut pending = ChangeBatch::new(&self.sealed);
         for change in changes {
             pending.add(change)?;
         }
         self.commit(&writing, pending)
     }
 
-    /// Applies the acceptable ones of `changes` in order with one flush, and answers for each.
+    /// Applies the valid ones of `changes` in order with one flush, and returns one result for each.
     pub fn write_each(&self, changes: &[Change]) -> Vec<Result<(), StoreError>> {
         let writing = self.lock();
-        let mut pending = Pending::new(&self.sealed);
+        let mut pending = ChangeBatch::new(&self.sealed);
         let mut answers: Vec<Result<(), StoreError>> = changes.iter().map(|change| pending.add(change)).collect();
         if let Err(error) = self.commit(&writing, pending) {
             for answer in &mut answers {
@@ -253,14 +247,14 @@ impl LogStore {
         answers
     }
 
-    fn commit(&self, _writing: &MutexGuard<'_, ()>, pending: Pending<'_>) -> Result<(), StoreError> {
+    fn commit(&self, _writing: &MutexGuard<'_, ()>, pending: ChangeBatch<'_>) -> Result<(), StoreError> {
         match pending.finish() {
             Some(batch) => self.sealed.write(batch),
             None => Ok(()),
         }
     }
 
-    /// Entries with `from <= index < to`, in order and without a gap, as many as `page` allows. Indexes outside the log are left out.
+    /// Entries with `from <= index < to`, in order and without a gap, as many as `page` allows. Indexes outside the log are skipped.
     ///
     /// # Errors
     /// [`StoreError::Gap`], [`StoreError::Tampered`].
@@ -292,22 +286,22 @@ impl LogStore {
         Ok(record.map(|record| LogPosition { index, term: record.stamp.term }))
     }
 
-    /// The newest position, purged ones included; none in a new store.
+    /// Position of the newest entry, whether purged or not; `None` in a new store.
     pub fn last(&self) -> Option<LogPosition> {
         self.sealed.bounds().last
     }
 
-    /// The newest purged position.
+    /// Position of the newest purged entry.
     pub fn last_purged(&self) -> Option<LogPosition> {
         self.sealed.bounds().purged
     }
 
-    /// Both ends at one moment.
+    /// Both ends of the log, read atomically.
     pub fn bounds(&self) -> LogBounds {
         self.sealed.bounds()
     }
 
-    /// Whether there is neither a log, nor a trace of a purged one, nor a vote: nobody ever took part with this store.
+    /// Whether the store never had a log entry or a vote, which means that no node ever took part in a cluster with it.
     ///
     /// # Errors
     /// As [`LogStore::read_vote`].
@@ -319,7 +313,7 @@ impl LogStore {
     /// The vote, if one was saved.
     ///
     /// # Errors
-    /// As [`Sealed::get`], and so the next ones.
+    /// As [`Sealed::get`].
     pub fn read_vote(&self) -> Result<Option<Vec<u8>>, StoreError> {
         self.value(Tree::Vote, KEY_VOTE)
     }
@@ -332,7 +326,7 @@ impl LogStore {
         self.value(Tree::Vote, KEY_COMMITTED)
     }
 
-    /// A state blob.
+    /// The state blob `name`, if there is one.
     ///
     /// # Errors
     /// As [`Sealed::get`].
@@ -340,7 +334,7 @@ impl LogStore {
         self.value(Tree::State, name.as_bytes())
     }
 
-    /// A sealed share.
+    /// The sealed share `name`, if there is one.
     ///
     /// # Errors
     /// As [`Sealed::get`].
@@ -364,12 +358,12 @@ impl LogStore {
         self.names(Tree::State)
     }
 
-    /// Whether a failed write awaits [`LogStore::recover`].
+    /// Whether the outcome of a write is unknown, so that [`LogStore::recover`] is needed.
     pub fn is_down(&self) -> bool {
         self.sealed.is_down()
     }
 
-    /// After a write that failed for lack of space: reopens the engine and tells whether that write is on disk.
+    /// Reopens the engine after a failed write and determines whether that write is on disk.
     ///
     /// # Errors
     /// The store stays down; call again when there is space.
@@ -380,12 +374,11 @@ impl LogStore {
         Ok(outcome)
     }
 
-    /// Number of the last commit: grows by one with each.
+    /// Sequence number of the last commit.
     pub fn sequence(&self) -> u64 {
         self.sealed.sequence()
     }
 
-    /// The engine's kind.
     pub fn engine(&self) -> EngineKind {
         self.sealed.engine()
     }
@@ -393,7 +386,7 @@ impl LogStore {
     /// See [`Sealed::sync_anchor`].
     ///
     /// # Errors
-    /// The file system's.
+    /// As [`Sealed::sync_anchor`].
     pub fn sync_anchor(&self) -> Result<(), StoreError> {
         self.sealed.sync_anchor()
     }
@@ -422,7 +415,7 @@ impl LogStore {
         }
     }
 
-    /// "No start on a gap": every index from the purged one to the last is there, under its own key, terms never fall.
+    /// Checks that the log has every index from the purged position to the last one, and that terms never decrease.
     fn check_log(&self) -> Result<(), StoreError> {
         let bounds = self.sealed.bounds();
         let mut before = bounds.purged;
@@ -432,7 +425,7 @@ impl LogStore {
             let Some(newest) = entries.last() else { break };
             from = newest.index.saturating_add(1);
             for entry in &entries {
-                pending::check_follows(before, entry.position()).map_err(|error| match error {
+                change_batch::check_follows(before, entry.position()).map_err(|error| match error {
                     StoreError::NotContiguous { expected, got } => StoreError::Gap { expected, found: Some(got) },
                     error => error,
                 })?;
@@ -447,9 +440,9 @@ impl LogStore {
     }
 }
 
-fn entry(record: Opened) -> Result<LogEntry, StoreError> {
+fn entry(record: OpenedRecord) -> Result<LogEntry, StoreError> {
     let Stamp { index, term } = record.stamp;
-    // The stamp is authenticated with the key, so this only fails if we wrote nonsense: asserted all the same (style.md §4).
+    // The stamp is authenticated together with the key, so this fails only if the write was wrong.
     if record.key != index.to_be_bytes() {
         return Err(StoreError::Gap { expected: index, found: None });
     }
@@ -458,11 +451,11 @@ fn entry(record: Opened) -> Result<LogEntry, StoreError> {
 
 const KEY_VOTE: &[u8] = b"vote";
 const KEY_COMMITTED: &[u8] = b"committed";
-/// What a start wants beyond the reserve; four times this is asked for.
+/// Size of the write for which [`StoreConfig::check_room`] requires space; `check_space` multiplies it by four.
 const START_BYTES: u64 = 1 << 20;
-/// Largest log entry, vote, state blob or share.
+/// Largest log entry, vote, state blob or share, in bytes.
 pub const ENTRY_BYTES_MAX: usize = 8 << 20;
-/// Longest name of a state blob or share.
+/// Longest name of a state blob or share, in bytes.
 pub const NAME_BYTES_MAX: usize = 128;
 const _: () = assert!(ENTRY_BYTES_MAX + 64 <= crate::engine::VALUE_BYTES_MAX);
 const _: () = assert!(NAME_BYTES_MAX <= crate::engine::KEY_BYTES_MAX);

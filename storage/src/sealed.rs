@@ -1,21 +1,21 @@
-//! [`Sealed`]: an engine whose records are encrypted, bound to their place, and compared as a set at start with what was last written.
+//! Authenticated record store: encrypts every record and verifies the whole store at start.
 //!
-//! Owns: the store's header, the *head* record (sequence of the commit, a fingerprint of each tree, the ends of the log) that every
-//! commit replaces in the same batch, the anchor file, the check at start.
-//! Never: knows what a value means; repairs what does not authenticate.
+//! Owns: the store header, the *head* record (commit sequence, a fingerprint of each tree, the ends of the log), which every commit
+//! replaces in the same batch, the anchor file, and the check at start.
+//! Never: interprets a value; repairs a record that does not authenticate.
 //!
-//! What is noticed at start, and by what:
-//! * a record altered, moved to another key or tree, taken from another store: its tag ([`RecordKey`]), which covers tree, key, stamp
-//!   (index and term of a log entry) and version;
-//! * a record removed, put back from an older commit, or added: the fingerprint of its tree in the head;
-//! * the engine back at an older commit, whole and consistent: the anchor, which holds the newest acknowledged sequence.
+//! What the check at start detects:
+//! * A record that was altered, moved to another key or tree, or taken from another store: its authentication tag covers tree, key, version
+//!   and stamp (index and term of a log entry).
+//! * A record that was removed, added, or replaced by an older version: the fingerprint of its tree in the head differs.
+//! * An engine that went back to an older, consistent commit: the anchor holds the sequence of the newest acknowledged commit.
 //!
-//! Not noticed here: all files, anchor included, put back to an older state together; the other nodes tell that (architecture.md §7).
+//! Not detected: all files, anchor included, replaced by an older state together (ADR 0014, decision 5).
 //!
-//! The anchor is written after the engine's flush, before anyone is told, and synced when the writer has been idle for a moment or after
-//! `SYNC_ANCHOR_EVERY` commits: a killed process never loses it, a power cut may take it back by so much, which only narrows what a
-//! *simultaneous* damage to the engine's newest commit would show.
-//! Source: architecture.md §8, dependencies.md §0 (sled row) and §5.
+//! The anchor is written after the engine's flush and before the commit is acknowledged. It is synced when the writer is idle, and at the
+//! latest after `SYNC_ANCHOR_EVERY` commits. A killed process therefore never loses it. A power cut may set it back by that many commits,
+//! which matters only if the same power cut also damages the engine's newest commits.
+//! Source: ADR 0001.
 
 mod anchor;
 mod head;
@@ -34,23 +34,18 @@ use self::record::{Keys, StoreId};
 use crate::engine::{Batch, Engine, Page, Tree, scan};
 use crate::error::{EngineError, StoreError};
 
-/// Two numbers bound to a record beside its key: index and term of a log entry, zeros elsewhere.
+/// Index and term of a log entry, authenticated with its record. Zeros for records that are not log entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Stamp {
-    /// Index of a log entry.
     pub index: u64,
-    /// Term of a log entry.
     pub term: u64,
 }
 
-/// A record as it was written.
+/// A record, decrypted and authenticated.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Opened {
-    /// Its key.
+pub struct OpenedRecord {
     pub key: Vec<u8>,
-    /// Its stamp.
     pub stamp: Stamp,
-    /// Its value.
     pub value: Vec<u8>,
 }
 
@@ -62,7 +57,7 @@ enum Change {
     DeleteRange { tree: Tree, start: Vec<u8>, end: Option<Vec<u8>> },
 }
 
-/// Changes that become durable together, with the log's new ends.
+/// Changes that become durable atomically, with the new ends of the log.
 #[derive(Debug, Default)]
 pub struct SealedBatch {
     changes: Vec<Change>,
@@ -70,12 +65,11 @@ pub struct SealedBatch {
 }
 
 impl SealedBatch {
-    /// Adds a put. [`Tree::Meta`] belongs to the store and is not for callers.
+    /// Adds a put. Callers must not write to [`Tree::Meta`], which belongs to the store.
     pub fn put(&mut self, tree: Tree, key: &[u8], stamp: Stamp, value: &[u8]) {
         self.changes.push(Change::Put { tree, key: key.to_vec(), stamp, value: value.to_vec() });
     }
 
-    /// Adds a delete.
     pub fn delete(&mut self, tree: Tree, key: &[u8]) {
         self.changes.push(Change::Delete { tree, key: key.to_vec() });
     }
@@ -85,27 +79,26 @@ impl SealedBatch {
         self.changes.push(Change::DeleteRange { tree, start: start.to_vec(), end: end.map(<[u8]>::to_vec) });
     }
 
-    /// Sets the log's ends as of this commit.
+    /// Sets the ends of the log as of this commit.
     pub fn set_bounds(&mut self, bounds: LogBounds) {
         self.bounds = Some(bounds);
     }
 
-    /// Whether nothing was added.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty() && self.bounds.is_none()
     }
 }
 
-/// Whether a write whose outcome was unknown turned out to be on disk.
+/// Outcome of a write that was unknown until the engine was reopened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Recovered {
-    /// It is, in whole.
+    /// All of the write is on disk.
     Applied,
-    /// It is not, nothing of it.
+    /// Nothing of the write is on disk.
     Absent,
 }
 
-/// An engine with authenticated records.
+/// The authenticated store on one engine.
 #[derive(Debug)]
 pub struct Sealed {
     engine: Box<dyn Engine>,
@@ -113,23 +106,23 @@ pub struct Sealed {
     writing: Mutex<Writing>,
 }
 
-/// What a writer needs and one at a time may touch.
+/// State of the commit path, used by one writer at a time.
 #[derive(Debug)]
 struct Writing {
     head: Head,
     anchor: Option<Anchor>,
     unsynced_commits: u32,
-    /// Set while a write's outcome is unknown: the head it would have left.
+    /// Set while the outcome of a write is unknown: the head that this write would have stored.
     unknown: Option<Head>,
 }
 
 impl Sealed {
-    /// Opens a store on `engine`, or makes one if the engine is empty, and checks everything in it.
+    /// Opens the store on `engine`, or creates one if the engine is empty, and verifies every record.
     ///
-    /// `anchor_path`: the anchor file, none for engines that keep nothing.
+    /// `anchor_path`: the anchor file; `None` for engines that are not durable.
     ///
     /// # Errors
-    /// [`StoreError`]: do not start. The error says what is wrong and how to rejoin.
+    /// [`StoreError`]: do not start. The message states what is wrong and how to rejoin.
     pub fn open(engine: Box<dyn Engine>, key: &RecordKey, anchor_path: Option<&Path>) -> Result<Self, StoreError> {
         let stored = engine.get(Tree::Meta, KEY_STORE)?;
         let (keys, head, anchor) = match stored {
@@ -147,17 +140,17 @@ impl Sealed {
             None => create(engine.as_ref(), key, anchor_path)?,
         };
         let mut writing = Writing { head, anchor, unsynced_commits: 0, unknown: None };
-        // The engine may be one commit ahead (killed between flush and anchor): from here on that commit counts as acknowledged.
+        // The engine may be one commit ahead, if the process was killed between flush and anchor. That commit now counts as acknowledged.
         writing.advance_anchor(&keys)?;
         writing.sync_anchor()?;
         Ok(Self { engine, keys, writing: Mutex::new(writing) })
     }
 
-    /// The record at `key`, if any.
+    /// Reads and authenticates the record at `key`.
     ///
     /// # Errors
-    /// [`StoreError::Tampered`] if it is not the one written there.
-    pub fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Opened>, StoreError> {
+    /// [`StoreError::Tampered`] if it is not the record that was written there.
+    pub fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<OpenedRecord>, StoreError> {
         match self.engine.get(tree, key)? {
             Some(stored) => self.keys.open(tree, key, &stored).map(Some),
             None => Ok(None),
@@ -168,22 +161,21 @@ impl Sealed {
     ///
     /// # Errors
     /// As [`Sealed::get`].
-    pub fn range(&self, tree: Tree, start: &[u8], end: Option<&[u8]>, page: Page) -> Result<Vec<Opened>, StoreError> {
+    pub fn range(&self, tree: Tree, start: &[u8], end: Option<&[u8]>, page: Page) -> Result<Vec<OpenedRecord>, StoreError> {
         let records = self.engine.range(tree, start, end, page)?;
         records.iter().map(|(key, stored)| self.keys.open(tree, key, stored)).collect()
     }
 
-    /// The log's ends as of the last commit.
+    /// The ends of the log as of the last commit.
     pub fn bounds(&self) -> LogBounds {
         self.lock().head.bounds
     }
 
-    /// Number of the last commit.
+    /// Sequence number of the last commit.
     pub fn sequence(&self) -> u64 {
         self.lock().head.sequence
     }
 
-    /// The engine's name.
     pub fn engine(&self) -> crate::engine::EngineKind {
         self.engine.kind()
     }
@@ -191,8 +183,8 @@ impl Sealed {
     /// Applies all of `batch` durably or nothing.
     ///
     /// # Errors
-    /// [`EngineError::Full`] and [`EngineError::TooLarge`]: nothing was written, the store goes on. Any other engine error: unknown;
-    /// every write answers [`StoreError::Down`] until [`Sealed::recover`] succeeds.
+    /// [`EngineError::Full`] and [`EngineError::TooLarge`]: nothing was written, and the store continues to work. After any other engine
+    /// error the outcome is unknown, and every write returns [`StoreError::Down`] until [`Sealed::recover`] succeeds.
     pub fn write(&self, batch: SealedBatch) -> Result<(), StoreError> {
         let mut writing = self.lock();
         if writing.unknown.is_some() {
@@ -203,7 +195,7 @@ impl Sealed {
             Ok(()) => {
                 let before = std::mem::replace(&mut writing.head, head);
                 writing.advance_anchor(&self.keys).inspect_err(|_| {
-                    // Durable in the engine, not said in the anchor: unknown to the caller until `recover` says it.
+                    // Durable in the engine but not in the anchor: the outcome is unknown until `recover`.
                     let attempted = std::mem::replace(&mut writing.head, before);
                     writing.unknown = Some(attempted);
                 })
@@ -216,12 +208,12 @@ impl Sealed {
         }
     }
 
-    /// Whether a failed write awaits [`Sealed::recover`].
+    /// Whether the outcome of a write is unknown, so that [`Sealed::recover`] is needed.
     pub fn is_down(&self) -> bool {
         self.lock().unknown.is_some()
     }
 
-    /// Reopens the engine after a failed write and finds out whether that write is on disk.
+    /// Reopens the engine after a failed write and determines whether that write is on disk.
     ///
     /// # Errors
     /// The store stays down; call again when the cause is gone.
@@ -244,21 +236,21 @@ impl Sealed {
         Ok(outcome)
     }
 
-    /// Syncs the anchor file if it is behind. For idle moments; see the module's text.
+    /// Syncs the anchor file if commits were written to it since the last sync. Call it when the writer is idle.
     ///
     /// # Errors
-    /// The file system's.
+    /// The error of the file system, as [`StoreError::Engine`].
     pub fn sync_anchor(&self) -> Result<(), StoreError> {
         self.lock().sync_anchor()
     }
 
     fn lock(&self) -> MutexGuard<'_, Writing> {
-        // The head is replaced only after the engine's answer: a panic in between leaves the old one, which a write then contradicts
-        // at the next start at worst.
+        // The head is replaced only after the engine's write. A panic in between leaves the old head, so that at worst the next start
+        // finds a mismatch and refuses.
         self.writing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Encrypts `batch` and works out the head it leaves.
+    /// Encrypts `batch` and computes the head after it.
     fn seal(&self, before: &Head, batch: SealedBatch) -> Result<(Batch, Head), StoreError> {
         let mut head = before.clone();
         head.sequence = head.sequence.saturating_add(1);
@@ -266,7 +258,7 @@ impl Sealed {
             head.bounds = bounds;
         }
         let mut sealed = Batch::new();
-        // Records this batch already touched: what the engine still shows for them is not what they are.
+        // Records changed earlier in this batch, for which the engine still returns the old value.
         let mut touched: BTreeMap<(Tree, Vec<u8>), Option<Fingerprint>> = BTreeMap::new();
         for change in batch.changes {
             match change {
@@ -346,10 +338,10 @@ impl Writing {
     }
 }
 
-/// Makes an empty store: anchor first, so that a store without one is always suspect.
+/// Creates an empty store. The anchor is created first, so that a store without an anchor is always damaged.
 fn create(engine: &dyn Engine, key: &RecordKey, anchor_path: Option<&Path>) -> Result<(Keys, Head, Option<Anchor>), StoreError> {
     for tree in Tree::ALL {
-        // Records without a header: someone removed the header, or the engine lost it.
+        // Records without a header: the header was removed or lost.
         if engine.last(tree)?.is_some() {
             return Err(StoreError::Tampered { tree: Tree::Meta, key: hex(KEY_STORE), detail: "missing, while other records exist" });
         }
@@ -372,13 +364,13 @@ fn read_head(engine: &dyn Engine, keys: &Keys) -> Result<Head, StoreError> {
     Head::decode(&keys.open(Tree::Meta, KEY_HEAD, &stored)?.value)
 }
 
-/// Authenticates every record and compares each tree's set with the head.
+/// Authenticates every record and compares the fingerprint of each tree with the head.
 fn check_trees(engine: &dyn Engine, keys: &Keys, head: &Head) -> Result<(), StoreError> {
     for tree in Tree::ALL {
         let mut found = Head::default();
         scan::<StoreError>(engine, tree, &[], None, |key, stored| {
             if tree == Tree::Meta {
-                // Both were read already; anything else does not belong there.
+                // Both were verified before; no other record belongs in this tree.
                 return if key == KEY_STORE || key == KEY_HEAD {
                     Ok(())
                 } else {

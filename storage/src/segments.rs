@@ -1,18 +1,18 @@
-//! [`Segments`]: append-only audit files: entries at positions without a gap, batches with checksums chained over all files.
+//! Append-only audit segment files: entries at consecutive positions, in batches whose checksums form a chain over all files.
 //!
-//! Owns: appending with one `fdatasync` per batch, rotation by size, a sparse index for reads, the check at open. Of full files only the
-//! few that were read last are open, with their index: a node's descriptors and memory do not grow with its years of service.
-//! Never: rewrites a byte that was acknowledged. At open a last batch that was cut short is removed (its append never returned);
-//! damage anywhere else is refused and named. Appends are idempotent by position: a state machine that applies again after a crash
-//! finds its entries there, and is stopped if they differ.
+//! Owns: appending with one `fdatasync` per batch, rotation by size, a sparse index for reads, and the check at open. Of the full files,
+//! only the few that were read last are kept open with their index, so that descriptors and memory do not grow with the age of a node.
+//! Never: rewrites an acknowledged byte. A torn last batch is removed at open, because its append never returned. Damage anywhere else is
+//! reported as an error that names the place.
 //!
-//! What a checksum cannot tell: whether a *whole* batch at the end is missing. So the caller keeps the newest acknowledged position
-//! elsewhere (the authenticated store) and gives it at open.
-//! Source: issue text on storage ("audit entries go to append-only segment files with batch checksums"); layouts in `frame`.
+//! Appends are idempotent by position: a state machine that applies entries again after a crash finds them present, and gets an error if
+//! they differ.
+//! Checksums cannot show that *whole* batches are missing at the end. The caller therefore stores the newest acknowledged position
+//! elsewhere (in the authenticated store) and passes it at open.
 
 mod frame;
+mod frame_reader;
 mod reader;
-mod walk;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::{File, OpenOptions};
@@ -21,29 +21,29 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use self::frame::{BODY_BYTES_MAX, Checksum, FRAME_HEADER_BYTES, FRAME_HEADER_LEN, FileHeader, FrameHeader, encode_frame};
+use self::frame_reader::{FrameReader, NextFrame, file_name, io, list};
 pub use self::reader::SegmentReader;
-use self::walk::{Step, Walk, file_name, io, list};
 use crate::engine::{check_space, sync_dir};
 use crate::error::{EngineError, SegmentError};
 use crate::sealed::RecordKey;
 
-/// Where and how to keep segments.
+/// Location and limits of the segment files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SegmentConfig {
-    /// Their directory; created if absent.
+    /// Created if absent.
     pub dir: PathBuf,
     /// Size after which the next batch begins a new file.
     pub segment_bytes_max: u64,
-    /// Space that appends must leave free.
+    /// Free space to keep on the file system; an append that could go below it is refused.
     pub reserve_bytes: u64,
-    /// Position of the first entry ever, used in an empty directory.
+    /// Position of the first entry in an empty directory.
     pub first_position: u64,
-    /// First position not known to be acknowledged: everything before it must be there. 0 if nothing is known.
+    /// All positions before this one were acknowledged and must be present. 0 if unknown.
     pub acknowledged_next: u64,
 }
 
 impl SegmentConfig {
-    /// Files of 64 MiB in `dir`, 32 MiB reserve, positions from 0, nothing known to be acknowledged.
+    /// Files of 64 MiB in `dir`, a reserve of 32 MiB, positions from 0, and no known acknowledged position.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self { dir: dir.into(), segment_bytes_max: 64 << 20, reserve_bytes: 32 << 20, first_position: 0, acknowledged_next: 0 }
     }
@@ -54,36 +54,37 @@ impl SegmentConfig {
 pub struct Segments {
     config: SegmentConfig,
     with: Checksum,
-    /// By first position.
+    /// All files, by their first position.
     files: BTreeMap<u64, Segment>,
-    /// The last of them, open for appending; none before the first append and after [`Segments::close_files`].
+    /// The newest file, open for appending; `None` before the first append and after [`Segments::close_files`].
     last: Option<OpenSegment>,
-    /// Others that were read lately, the latest first.
+    /// Full files that were read recently, the most recent first.
     read: Mutex<VecDeque<(u64, Arc<OpenSegment>)>>,
     next_position: u64,
     previous: [u8; 32],
-    /// Set after an error that leaves the end of the last file unknown.
+    /// Set after an error that leaves the end of the newest file unknown.
     closed: bool,
-    /// What the open removed.
+    /// Size of the torn batch that the open removed.
     removed_bytes: u64,
 }
 
-/// What is kept in memory of every file.
+/// Metadata of one file, kept in memory for every file.
 #[derive(Debug, Clone, Copy)]
 struct Segment {
-    /// Where its first frame is, or will be.
+    /// Start of the first frame.
     first: Mark,
-    /// End of the last whole frame.
+    /// Offset of the end of the last complete frame.
     bytes: u64,
 }
 
 #[derive(Debug)]
 struct OpenSegment {
     file: File,
-    /// Position and offset of some frames, the first one included.
+    /// Sparse index: marks of some frames, always including the first.
     index: Vec<Mark>,
 }
 
+/// Start of a frame: position of its first entry, offset in the file, and checksum of the frame before it.
 #[derive(Debug, Clone, Copy)]
 struct Mark {
     position: u64,
@@ -92,10 +93,10 @@ struct Mark {
 }
 
 impl Segments {
-    /// Opens or creates the segments in `config.dir`, every batch of every file checked, with keyed checksums if a key is given.
+    /// Opens or creates the segments in `config.dir` and verifies every batch of every file. With a `key`, checksums are keyed (HMAC).
     ///
     /// # Errors
-    /// [`SegmentError`]: do not start; it names the file, the place and what to do.
+    /// [`SegmentError`]: do not start; the message names the file, the offset and what to do.
     pub fn open(config: SegmentConfig, key: Option<&RecordKey>) -> Result<Self, SegmentError> {
         std::fs::create_dir_all(&config.dir).map_err(|error| io("create", &config.dir, &error))?;
         let with = Checksum::new(key);
@@ -128,32 +129,32 @@ impl Segments {
         Ok(segments)
     }
 
-    /// First position that is not there yet.
+    /// Position of the next entry to append.
     pub fn next_position(&self) -> u64 {
         self.next_position
     }
 
-    /// Position of the oldest entry, or of the first to come.
+    /// Position of the oldest entry, or of the next one if there is none.
     pub fn first_position(&self) -> u64 {
         self.files.first_key_value().map_or(self.next_position, |(position, _)| *position)
     }
 
-    /// Checksum of the last batch: stands for everything before it. Zeros if there is none.
+    /// Checksum of the last batch, which covers everything before it. Zeros if there is none.
     pub fn last_checksum(&self) -> [u8; 32] {
         self.previous
     }
 
-    /// Bytes of an unfinished batch that the open removed from the end.
+    /// Size in bytes of the torn batch that the open removed from the end.
     pub fn removed_bytes(&self) -> u64 {
         self.removed_bytes
     }
 
-    /// Appends `entries` as one batch, durable when this returns. Positions must be consecutive; those that are on disk already must
-    /// hold the same bytes and are skipped.
+    /// Appends `entries` as one batch, which is durable when this returns. Positions must be consecutive. Entries that are already on disk
+    /// must have the same bytes and are skipped.
     ///
     /// # Errors
-    /// [`SegmentError::Full`]: nothing was written, appends go on when space is back. [`SegmentError::NotContiguous`],
-    /// [`SegmentError::TooLarge`], [`SegmentError::Differs`]: nothing was written. After [`SegmentError::Io`] open the segments anew.
+    /// [`SegmentError::Full`]: nothing was written, and appends succeed again when space is free. [`SegmentError::NotContiguous`],
+    /// [`SegmentError::TooLarge`], [`SegmentError::Differs`]: nothing was written. After [`SegmentError::Io`], open the segments again.
     pub fn append<B: AsRef<[u8]>>(&mut self, entries: &[(u64, B)]) -> Result<(), SegmentError> {
         if self.closed {
             return Err(SegmentError::Closed);
@@ -185,10 +186,10 @@ impl Segments {
         Ok(())
     }
 
-    /// The entry at `position`, its batch checked; none outside what is there.
+    /// The entry at `position`, with its batch verified; `None` if there is no such entry.
     ///
     /// # Errors
-    /// [`SegmentError::Damaged`] if the disk changed since the open.
+    /// [`SegmentError::Damaged`] if the file changed since the open.
     pub fn read(&self, position: u64) -> Result<Option<Vec<u8>>, SegmentError> {
         let mut found = None;
         self.read_from(position, |at, bytes| {
@@ -200,7 +201,7 @@ impl Segments {
         Ok(found)
     }
 
-    /// Entries from `from` on, in order, at most `entries_max` and, after the first, no more than `bytes_max` together.
+    /// Entries from `from` on, in order: at most `entries_max`, and at most `bytes_max` in total unless the first entry alone is larger.
     ///
     /// # Errors
     /// As [`Segments::read`].
@@ -220,7 +221,7 @@ impl Segments {
         Ok(found)
     }
 
-    /// Gives `visit` every entry from `from` on until it answers false.
+    /// Calls `visit` for every entry from `from` on until it returns false.
     fn read_from(&self, from: u64, mut visit: impl FnMut(u64, Vec<u8>) -> bool) -> Result<(), SegmentError> {
         let Some((&first, _)) = self.files.range(..=from).next_back() else { return Ok(()) };
         if from >= self.next_position {
@@ -237,19 +238,19 @@ impl Segments {
                 }
             };
             let Some(mark) = open.mark_before(from) else { continue };
-            let mut walk =
-                Walk { path, offset: mark.offset, next_position: mark.position, previous: mark.previous, file_bytes: segment.bytes };
+            let mut frames =
+                FrameReader { path, offset: mark.offset, next_position: mark.position, previous: mark.previous, file_bytes: segment.bytes };
             loop {
-                match walk.step(&open.file, &self.with)? {
-                    Step::Frame { header, entries, .. } => {
+                match frames.next(&open.file, &self.with)? {
+                    NextFrame::Whole { header, entries, .. } => {
                         for (position, entry) in (header.first_position..).zip(entries) {
                             if position >= from && !visit(position, entry) {
                                 return Ok(());
                             }
                         }
                     }
-                    Step::End => break,
-                    Step::TornTail => return Err(walk.damaged("batch changed since the open")),
+                    NextFrame::End => break,
+                    NextFrame::TornTail => return Err(frames.damaged("batch changed since the open")),
                 }
             }
         }
@@ -260,7 +261,7 @@ impl Segments {
         self.config.dir.join(file_name(first_position))
     }
 
-    /// Closes every file. Reads and appends open again what they need.
+    /// Closes every file. Later reads and appends reopen the files they need.
     pub fn close_files(&mut self) {
         self.last = None;
         self.lock_read().clear();
@@ -270,7 +271,7 @@ impl Segments {
         self.read.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A file that is not being written, open; in its place the one that was read longest ago is closed.
+    /// Opens a full file for reading, or returns it from the cache, and closes the least recently read file beyond [`READ_FILES_MAX`].
     fn opened(&self, first: u64, segment: &Segment, path: &Path) -> Result<Arc<OpenSegment>, SegmentError> {
         let mut read = self.lock_read();
         let kept = read.iter().position(|(position, _)| *position == first).and_then(|at| read.remove(at));
@@ -283,16 +284,17 @@ impl Segments {
         Ok(open)
     }
 
-    /// Checks one file and takes it in. Answers where the chain stands after it.
+    /// Verifies one file and adds it. `link` and the result: next position and last checksum before and after the file.
     fn load(&mut self, path: &Path, link: Option<(u64, [u8; 32])>, is_last: bool) -> Result<Option<(u64, [u8; 32])>, SegmentError> {
         let file = OpenOptions::new().read(true).write(true).open(path).map_err(|error| io("open", path, &error))?;
-        let begun = match Walk::begin(&file, path, &self.with) {
-            // A new file is synced with its header before anything is appended: a cut or zeroed header holds nothing acknowledged.
+        let begun = match FrameReader::open(&file, path, &self.with) {
+            // A new file is synced with its header before the first append, so a file whose header is truncated or zeroed has no
+            // acknowledged entry.
             Err(error) if !(is_last && is_unwritten(&file, path)?) => return Err(error),
             Err(_) => None,
             Ok(begun) => begun,
         };
-        let Some((mut walk, header)) = begun else {
+        let Some((mut frames, header)) = begun else {
             if !is_last {
                 let position = link.map_or(0, |(position, _)| position);
                 return Err(SegmentError::Damaged {
@@ -307,33 +309,33 @@ impl Segments {
             sync_dir(&self.config.dir).map_err(|error| io("sync", &self.config.dir, &error))?;
             return Ok(link);
         };
-        check_link(link, &header, &walk)?;
-        let first = Mark { position: walk.next_position, offset: walk.offset, previous: walk.previous };
+        check_link(link, &header, &frames)?;
+        let first = Mark { position: frames.next_position, offset: frames.offset, previous: frames.previous };
         let mut open = OpenSegment { file, index: vec![first] };
         loop {
-            let previous = walk.previous;
-            match walk.step(&open.file, &self.with)? {
-                Step::Frame { offset, header, .. } => open.note(Mark { position: header.first_position, offset, previous }),
-                Step::End => break,
-                Step::TornTail if !is_last => return Err(walk.damaged("batch is cut, though a segment follows")),
-                Step::TornTail => {
-                    self.removed_bytes = walk.file_bytes.saturating_sub(walk.offset);
+            let previous = frames.previous;
+            match frames.next(&open.file, &self.with)? {
+                NextFrame::Whole { offset, header, .. } => open.note(Mark { position: header.first_position, offset, previous }),
+                NextFrame::End => break,
+                NextFrame::TornTail if !is_last => return Err(frames.damaged("batch is cut, though a segment follows")),
+                NextFrame::TornTail => {
+                    self.removed_bytes = frames.file_bytes.saturating_sub(frames.offset);
                     tracing::warn!(path = %path.display(), bytes = self.removed_bytes, "unfinished audit batch removed");
-                    open.cut(walk.offset).map_err(|error| io("truncate", path, &error))?;
+                    open.cut(frames.offset).map_err(|error| io("truncate", path, &error))?;
                     break;
                 }
             }
         }
-        self.files.insert(header.first_position, Segment { first, bytes: walk.offset });
+        self.files.insert(header.first_position, Segment { first, bytes: frames.offset });
         self.last = is_last.then_some(open);
-        Ok(Some((walk.next_position, walk.previous)))
+        Ok(Some((frames.next_position, frames.previous)))
     }
 
     fn check<B: AsRef<[u8]>>(&self, entries: &[(u64, B)]) -> Result<(), SegmentError> {
         let mut body_bytes = 0u64;
         let mut expected = None;
         for (position, entry) in entries {
-            // The first may lie before the end (then it is compared), but not beyond it.
+            // The first position may lie before the end (then the entry is compared), but not beyond it.
             let follows = match expected {
                 Some(expected) => *position == expected,
                 None => *position <= self.next_position,
@@ -367,7 +369,7 @@ impl Segments {
         }
     }
 
-    /// Begins a new file when there is none or the last one is large enough.
+    /// Creates a new file if there is none or the newest one has reached the maximum size.
     fn rotate_if_full(&mut self) -> Result<(), SegmentError> {
         if self.files.last_key_value().is_some_and(|(_, last)| last.bytes < self.config.segment_bytes_max.max(SEGMENT_BYTES_MIN)) {
             return Ok(());
@@ -390,7 +392,7 @@ impl Segments {
                 Ok(())
             }
             Err(error) => {
-                // Without this file everything is as before; if it cannot be removed the next open does it.
+                // Without this file the state is as before. If it cannot be removed, the next open removes it.
                 let removed = std::fs::remove_file(&path);
                 self.closed = removed.is_err();
                 Err(full_or_io("create", &path, &error))
@@ -405,14 +407,14 @@ impl Segments {
         let open = match &mut self.last {
             Some(open) => open,
             closed => {
-                // What was read of it while nobody wrote has no marks for what follows.
+                // A cached index of this file lacks the frames that are appended from now on.
                 self.read.get_mut().unwrap_or_else(PoisonError::into_inner).retain(|(position, _)| *position != first);
                 closed.insert(OpenSegment::open(&path, segment, true).map_err(|error| io("open", &path, &error))?)
             }
         };
         let offset = segment.bytes;
         if let Err(error) = open.file.write_all_at(frame, offset) {
-            // Nothing was synced: cut back what a short write left, and go on if that works.
+            // Nothing was synced: remove what a short write left. If that works, appends can continue.
             let refused = full_or_io("append", &path, &error);
             let cut = open.cut(offset);
             self.closed = cut.is_err() || !matches!(refused, SegmentError::Full { .. });
@@ -429,8 +431,7 @@ impl Segments {
 }
 
 impl OpenSegment {
-    /// Opens a file that was checked before, and finds its marks by the headers of its frames alone: whoever reads from a mark checks every
-    /// byte that it takes.
+    /// Opens a file that was verified at start, and builds its index from the frame headers alone. Reads verify the frames themselves.
     fn open(path: &Path, segment: &Segment, write: bool) -> std::io::Result<Self> {
         let file = OpenOptions::new().read(true).write(write).open(path)?;
         let mut open = Self { file, index: vec![segment.first] };
@@ -438,7 +439,7 @@ impl OpenSegment {
         while at.offset.saturating_add(FRAME_HEADER_LEN) <= segment.bytes {
             let mut bytes = [0; FRAME_HEADER_BYTES];
             open.file.read_exact_at(&mut bytes, at.offset)?;
-            // Damaged since: a read from the last mark names the place.
+            // The file was damaged since the start. A read from the last mark reports the place.
             let Some(header) = FrameHeader::decode(&bytes).filter(|header| header.first_position == at.position) else { break };
             open.note(at);
             at = Mark {
@@ -450,7 +451,7 @@ impl OpenSegment {
         Ok(open)
     }
 
-    /// Adds a mark if the last one is far enough behind.
+    /// Adds a mark if the last one is at least [`INDEX_DISTANCE_BYTES`] before it.
     fn note(&mut self, mark: Mark) {
         if self.index.last().is_none_or(|last| mark.offset.saturating_sub(last.offset) >= INDEX_DISTANCE_BYTES) {
             self.index.push(mark);
@@ -469,19 +470,19 @@ impl OpenSegment {
     }
 }
 
-/// "Never a silent gap": a segment begins where the one before ends, and names its last checksum.
-fn check_link(link: Option<(u64, [u8; 32])>, header: &FileHeader, walk: &Walk) -> Result<(), SegmentError> {
+/// Checks that a segment begins at the next position and has the last checksum of the file before it, so that a missing file is detected.
+fn check_link(link: Option<(u64, [u8; 32])>, header: &FileHeader, frames: &FrameReader) -> Result<(), SegmentError> {
     match link {
         None if header.previous == [0; 32] => Ok(()),
-        // The first file of the directory follows another one that is gone.
+        // The header refers to an earlier file, which is missing.
         None => Err(SegmentError::MissingSegment { position: 0 }),
         Some((position, _)) if header.first_position > position => Err(SegmentError::MissingSegment { position }),
         Some((position, previous)) if header.first_position == position && header.previous == previous => Ok(()),
-        Some(_) => Err(walk.damaged("segment does not follow the one before it")),
+        Some(_) => Err(frames.damaged("segment does not follow the one before it")),
     }
 }
 
-/// Whether a file holds no frame at all: nothing but a header that may be cut short or zeros.
+/// Whether a file contains at most a header's length of zeros.
 fn is_unwritten(file: &File, path: &Path) -> Result<bool, SegmentError> {
     let bytes = file.metadata().map_err(|error| io("size", path, &error))?.len();
     if bytes > frame::FILE_HEADER_LEN {
@@ -503,12 +504,12 @@ fn wide(bytes: usize) -> u64 {
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 
-/// Largest entry.
+/// Largest entry, in bytes.
 pub const ENTRY_BYTES_MAX: u64 = 8 << 20;
 const _: () = assert!(ENTRY_BYTES_MAX + 4 <= BODY_BYTES_MAX && FRAME_HEADER_LEN < BODY_BYTES_MAX);
-/// Full files that are open at once, for reading.
+/// Number of full files that are open for reading at once.
 const READ_FILES_MAX: usize = 4;
-/// A read walks over at most this much before the batch it wants.
+/// Distance between marks of the sparse index: a read verifies at most about this much before the batch it needs.
 const INDEX_DISTANCE_BYTES: u64 = 64 << 10;
-/// Smallest size of a file before the next one begins: a file holds at least one batch.
+/// Lower bound of the rotation size, so that every file holds at least one batch.
 const SEGMENT_BYTES_MIN: u64 = 4096;

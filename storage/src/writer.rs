@@ -1,54 +1,54 @@
-//! [`LogWriter`]: one thread that does all writing to a [`LogStore`], in the order asked, with one flush for all that waits.
+//! Writer thread of a [`LogStore`] with group commit: changes are written in submission order, and all that wait share one flush.
 //!
-//! Owns: the bounded queue, grouping, the answers, and what readers see between acceptance and flush: an entry is readable as soon as
-//! [`LogWriter::submit`] returned and durable when its callback runs (what openraft asks of an append; dependencies.md §7.4).
-//! Never: reorders a vote, append, truncate or purge; answers before the flush; retries by itself.
+//! Owns: the bounded queue, grouping, the callbacks, and the view of changes that are accepted but not flushed. An entry is readable as
+//! soon as [`LogWriter::submit`] returns, and durable when its callback runs, as openraft requires of `RaftLogStorage::append`.
+//! Never: reorders changes; runs a callback before the flush.
 //!
-//! Full disk: what cannot be written is answered with an error for which [`StoreError::is_full`] holds; each later change is tried
-//! anew, so the store comes back by itself when space returns. Any other failed flush is final: every change answers
-//! [`StoreError::Down`] until the process restarts, because after a failed sync nobody knows what the disk holds.
+//! When the disk is full, changes fail with an error for which [`StoreError::is_full`] holds. Each later change is tried again, so the
+//! store recovers by itself when space is free. Any other failed flush is final: every change returns [`StoreError::Down`] until the
+//! process restarts, because after a failed sync the content of the disk is unknown.
 
-mod view;
+mod log_view;
 
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use self::view::{Noted, View};
+use self::log_view::{LogView, ViewChange};
 use crate::engine::Page;
 use crate::error::{EngineError, StoreError};
 use crate::log_store::{Change, LogEntry, LogStore};
 use crate::sealed::{LogBounds, Recovered};
 
-/// Runs on the writer thread when the change is durable or refused; must not block.
+/// Callback with the result of a change. It runs on the writer thread when the change is durable or has failed, and must not block.
 pub type Done = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 
-/// Handle of the writer thread. Dropping it writes what was accepted and ends the thread.
+/// Handle of the writer thread. Dropping it writes all accepted changes and ends the thread.
 #[derive(Debug)]
 pub struct LogWriter {
     store: Arc<LogStore>,
-    shared: Arc<Mutex<View>>,
+    shared: Arc<Mutex<LogView>>,
     queue: Option<SyncSender<Request>>,
     capacity: usize,
     thread: Option<JoinHandle<()>>,
 }
 
 struct Request {
-    /// Its place in the order of acceptance.
+    /// Sequence number of acceptance.
     ticket: u64,
     change: Change,
     done: Done,
 }
 
 impl LogWriter {
-    /// Starts the thread. At most `queue_capacity` requests wait.
+    /// Starts the thread. At most `queue_capacity` changes wait in its queue.
     ///
     /// # Errors
-    /// The system's, when it gives no thread.
+    /// [`EngineError::Io`] if the thread cannot be started.
     pub fn start(store: Arc<LogStore>, queue_capacity: usize) -> Result<Self, StoreError> {
         let (queue, requests) = sync_channel(queue_capacity);
-        let shared = Arc::new(Mutex::new(View::new(store.bounds())));
+        let shared = Arc::new(Mutex::new(LogView::new(store.bounds())));
         let worker = Worker { store: Arc::clone(&store), shared: Arc::clone(&shared), requests };
         let thread = std::thread::Builder::new()
             .name("storage-writer".to_owned())
@@ -57,19 +57,19 @@ impl LogWriter {
         Ok(Self { store, shared, queue: Some(queue), capacity: queue_capacity, thread: Some(thread) })
     }
 
-    /// Hands `change` to the thread; `done` runs when it is durable or refused. Does not wait.
+    /// Queues `change` without waiting. `done` runs when the change is durable or has failed.
     ///
     /// # Errors
-    /// [`StoreError::QueueFull`] or [`StoreError::WriterGone`]; `done` is dropped unused.
+    /// [`StoreError::QueueFull`] or [`StoreError::WriterGone`]; `done` is then dropped without being called.
     pub fn submit(&self, change: Change, done: impl FnOnce(Result<(), StoreError>) + Send + 'static) -> Result<(), StoreError> {
-        // The lock is held while sending, so that the order of the queue is the order of the view.
+        // The lock is held while sending, so that queue and view have the same order.
         let mut view = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
         let ticket = view.next_ticket();
-        let noted = self.note(&view, &change)?;
+        let view_change = self.view_change(&view, &change)?;
         let request = Request { ticket, change, done: Box::new(done) };
         match self.queue.as_ref().map(|queue| queue.try_send(request)) {
             Some(Ok(())) => {
-                view.accept(ticket, noted);
+                view.accept(ticket, view_change);
                 Ok(())
             }
             Some(Err(TrySendError::Full(_))) => Err(StoreError::QueueFull { capacity: self.capacity }),
@@ -77,20 +77,20 @@ impl LogWriter {
         }
     }
 
-    /// What `change` will mean for readers.
-    fn note(&self, view: &View, change: &Change) -> Result<Noted, StoreError> {
+    /// Effect of `change` on the view.
+    fn view_change(&self, view: &LogView, change: &Change) -> Result<ViewChange, StoreError> {
         Ok(match change {
-            Change::Append(entries) => Noted::Append(entries.iter().cloned().map(Arc::new).collect()),
-            Change::TruncateAfter(kept) => match kept.filter(|kept| !view.knows(*kept)) {
-                Some(kept) => Noted::TruncateAfter(Some(kept), self.store.position(kept)?),
-                None => Noted::TruncateAfter(*kept, None),
+            Change::Append(entries) => ViewChange::Append(entries.iter().cloned().map(Arc::new).collect()),
+            Change::TruncateAfter(kept) => match kept.filter(|kept| !view.has_position(*kept)) {
+                Some(kept) => ViewChange::TruncateAfter(Some(kept), self.store.position(kept)?),
+                None => ViewChange::TruncateAfter(*kept, None),
             },
-            Change::PurgeUpto(position) => Noted::PurgeUpto(*position),
-            Change::Vote(_) | Change::Committed(_) | Change::State(_) | Change::Share { .. } => Noted::Other,
+            Change::PurgeUpto(position) => ViewChange::PurgeUpto(*position),
+            Change::Vote(_) | Change::Committed(_) | Change::State(_) | Change::Share { .. } => ViewChange::Other,
         })
     }
 
-    /// Hands `change` over and waits until it is durable or refused. Not for async code.
+    /// Queues `change` and blocks until it is durable or has failed. Not for async code.
     ///
     /// # Errors
     /// As [`LogWriter::submit`] and [`LogStore::write`].
@@ -102,7 +102,7 @@ impl LogWriter {
         answered.recv().unwrap_or(Err(StoreError::WriterGone))
     }
 
-    /// Entries with `from <= index < to`, those included that were accepted and are not flushed yet.
+    /// Entries with `from <= index < to`, including those that are accepted but not flushed.
     ///
     /// # Errors
     /// As [`LogStore::read_range`].
@@ -114,7 +114,7 @@ impl LogWriter {
         let split = unflushed.first().map_or(to, |entry| entry.index);
         let mut entries = self.store.read_range(from, split, page)?;
         let mut bytes: usize = entries.iter().map(|entry| entry.payload.len()).sum();
-        // A page that ended early must not be followed by later entries.
+        // If the page is full before `split`, the unflushed entries would leave a gap.
         if entries.last().map_or(from, |entry| entry.index.saturating_add(1)) != split {
             return Ok(entries);
         }
@@ -128,12 +128,12 @@ impl LogWriter {
         Ok(entries)
     }
 
-    /// The log's ends, accepted changes included.
+    /// The ends of the log, including accepted changes.
     pub fn bounds(&self) -> LogBounds {
         self.shared.lock().unwrap_or_else(PoisonError::into_inner).bounds
     }
 
-    /// The store behind it, for reads of anything but the log, and snapshots.
+    /// The underlying store, for snapshots and for reads of everything but the log.
     pub fn store(&self) -> &Arc<LogStore> {
         &self.store
     }
@@ -152,7 +152,7 @@ impl Drop for LogWriter {
 
 struct Worker {
     store: Arc<LogStore>,
-    shared: Arc<Mutex<View>>,
+    shared: Arc<Mutex<LogView>>,
     requests: Receiver<Request>,
 }
 
@@ -172,7 +172,7 @@ impl Worker {
             self.answer(group, answers);
             match self.requests.recv_timeout(ANCHOR_PAUSE) {
                 Ok(request) => next = Some(request),
-                // Idle: the anchor may lag no longer (sealed.rs). A failure shows at the next write.
+                // Idle: sync the anchor (see `sealed`). A failure is reported by the next write.
                 Err(_) => {
                     if let Err(error) = self.store.sync_anchor() {
                         tracing::warn!(%error, "anchor not synced");
@@ -189,14 +189,14 @@ impl Worker {
             return changes.iter().map(|_| Err(StoreError::Down { cause: Box::new(cause.clone()) })).collect();
         }
         let answers = self.store.write_each(changes);
-        // Refused before anything was written: one large change must not take the small ones (a vote) with it.
+        // Nothing was written for lack of space. Write the changes one by one, so that a large one does not prevent a small one (a vote).
         if changes.len() > 1 && answers.iter().any(|answer| matches!(answer, Err(StoreError::Engine(EngineError::Full { .. })))) {
             return changes.iter().map(|change| self.settle(self.store.write(std::slice::from_ref(change)))).collect();
         }
         answers.into_iter().map(|answer| self.settle(answer)).collect()
     }
 
-    /// Turns "unknown, out of space" into "written" or "not written", if the engine comes back.
+    /// Resolves the unknown outcome of a write that ran out of space, by reopening the engine.
     fn settle(&self, answer: Result<(), StoreError>) -> Result<(), StoreError> {
         match answer {
             Err(error) if error.is_full() && self.store.is_down() => match self.store.recover() {
@@ -219,7 +219,7 @@ impl Worker {
     }
 }
 
-/// Requests that share a flush.
+/// Changes that share one flush.
 #[derive(Default)]
 struct Group {
     changes: Vec<Change>,
@@ -243,10 +243,10 @@ impl Group {
     }
 }
 
-/// Without a change for so long, the writer is idle: a client that asks again and again leaves shorter pauses, and its commits share a
-/// sync of the anchor.
+/// The writer is idle after this time without a change. A client that sends one request after another leaves shorter pauses, so that
+/// its commits share a sync of the anchor.
 const ANCHOR_PAUSE: Duration = Duration::from_millis(50);
-/// Most changes in one flush.
+/// Largest number of changes in one flush.
 const GROUP_CHANGES_MAX: usize = 256;
-/// Payload after which a flush takes no further change.
+/// Payload size after which a flush takes no further change.
 const GROUP_BYTES_MAX: usize = 4 << 20;

@@ -22,7 +22,7 @@ const END: &str = "<!-- end of checks -->\n";
 /// Tests of evidence that take the testkit, which the attestation crate cannot.
 const TESTKIT_TESTS: &str = "chaos/testkit/tests";
 /// Where the dated parts are.
-const DATES: &str = "core/attest/src/times.rs";
+const DATES: &str = "core/attest/src/dated_parts.rs";
 const DATES_BEGIN: &str = "<!-- dates: made by `cargo xtask docs`; edit the source, not this table -->\n";
 const DATES_END: &str = "<!-- end of dates -->\n";
 

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
+use dstack_ledger::commands::ceremony::Replay;
 use dstack_protocol::binding::{self, JoinBinding};
 use dstack_protocol::ceremony::{JoinBody, MessageKind, Step, StepKind};
 use dstack_protocol::command::Command;
 use dstack_protocol::state::AttemptRow;
 use dstack_protocol::{NodeIndex, Refusal, RefusalCode, RootTag, Wire};
-use dstack_raft::machine::Replay;
 use dstack_threshold::dkg::{Checked, EncryptionKey, RootParticipant, RootRun, Stage};
 use dstack_threshold::share::ShareId;
 use futures::future::join_all;

@@ -4,11 +4,12 @@
 
 use std::collections::BTreeMap;
 
+use dstack_ledger::commands::ceremony::{Replay, epoch_of_new_roots, missing_roots};
+use dstack_ledger::view;
 use dstack_protocol::genesis::CaAlgorithm;
 use dstack_protocol::limits::CEREMONY_ROUND_MS_MAX;
 use dstack_protocol::state::{AttemptRow, State};
 use dstack_protocol::{Epoch, Generation, NodeIndex, RootTag, Seat};
-use dstack_raft::machine::{Replay, epoch_of_new_roots, missing_roots, view};
 use dstack_threshold::dkg::PublicSharing;
 use dstack_threshold::share::ShareId;
 

@@ -4,9 +4,9 @@
 //! ones, and let a cheat go on where it was expelled (ADR 0029). Never: takes a share into use that is not the one that the log states.
 //! Source: threshold.md §3 step 5, §5.1, §6.
 
+use dstack_ledger::commands::ceremony::Replay;
 use dstack_protocol::genesis::CaAlgorithm;
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, RootTag};
-use dstack_raft::machine::Replay;
 use dstack_threshold::dkg::PublicSharing;
 use dstack_threshold::share::{RootShare, ShareId, has_pairwise_setup};
 use dstack_threshold::share_file::ShareName;

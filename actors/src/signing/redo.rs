@@ -15,12 +15,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use dstack_ledger::view;
 use dstack_protocol::codec::{Wire as _, sha256};
 use dstack_protocol::genesis::CaAlgorithm;
 use dstack_protocol::rpc::{PATH_PEER_SIGN_PAIR, PATH_PEER_SIGN_PAIR_DONE};
 use dstack_protocol::state::State;
 use dstack_protocol::{Generation, NodeIndex, Refusal, RefusalCode, RootTag, Seat};
-use dstack_raft::machine::view;
 use dstack_threshold::share::has_pairwise_setup;
 use tracing::{debug, info, warn};
 

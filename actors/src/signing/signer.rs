@@ -9,17 +9,17 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use dstack_ledger::view;
 use dstack_protocol::codec::sha256;
 use dstack_protocol::limits::{HOLDER_WAIT_MS_MAX, SIGN_RUN_MS_MAX, SIGN_RUNS_MAX, SIGN_RUNS_OF_ONE_MAX, SIGN_RUNS_REMEMBERED};
 use dstack_protocol::release::Ask;
 use dstack_protocol::rpc::PATH_PEER_SIGN_ROUND;
 use dstack_protocol::sign::{AppPkClaim, Basis};
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, RootTag, Seat, Wire};
-use dstack_raft::machine::view;
-use dstack_release::asker::expected_intent_id;
 use dstack_release::clearance::check_clock;
+use dstack_release::requester::expected_intent_id;
 use dstack_secret::SecretBytes;
-use dstack_threshold::message::NodeKey;
+use dstack_threshold::node_key::NodeKey;
 use dstack_threshold::sign::Run;
 use dstack_threshold::sign::ecdsa::{EcdsaError, Outgoing};
 use dstack_threshold::sign::frost::Nonces;
@@ -438,7 +438,7 @@ impl Signer {
             metrics::misbehaved(root);
         }
         warn!(root = root.name(), from = from.0, ?culprit, ended = ends, error = %fault, "signing run disturbed");
-        if let Some(peer) = fault.must_redo()
+        if let Some(peer) = fault.must_renew_pair()
             && self.parts.shares.lose_pair(root, peer)
         {
             warn!(root = root.name(), peer_id = peer.0, "the two ends of a pair have secrets of different setups: they are made anew");

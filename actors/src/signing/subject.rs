@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 
 use dstack_certificates::{PublicKey, issue};
+use dstack_ledger::view;
 use dstack_protocol::codec::sha256;
 use dstack_protocol::genesis::CaAlgorithm;
 use dstack_protocol::governance::Object;
 use dstack_protocol::sign::{SignKey, SignObject};
 use dstack_protocol::state::{AskRow, State};
 use dstack_protocol::{ClusterId, Epoch, NodeIndex, Refusal, RefusalCode, RootTag, Seat};
-use dstack_raft::machine::view;
 use dstack_threshold::sign::{Run, Scope, tbs_digest};
 
 use crate::share_holder::Under;

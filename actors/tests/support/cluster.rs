@@ -5,6 +5,8 @@ use std::sync::Arc;
 use dstack_actors::ports::{Evidence, Judge};
 use dstack_actors::recorder::Author;
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots, VerifyContext, verify, verify_legacy};
+use dstack_ledger::commands::ceremony::instance;
+use dstack_ledger::{ClusterDefinition, view};
 use dstack_protocol::binding;
 use dstack_protocol::ceremony::{AdmitBody, JoinBody, MessageKind, Open, Step, StepKind, What};
 use dstack_protocol::codec::{Reader, sha256};
@@ -17,13 +19,12 @@ use dstack_protocol::release::{Intent, KeyClass, RelReq};
 use dstack_protocol::{
     AppId, ClusterId, Epoch, Generation, NodeIndex, Platform, Refusal, RefusalCode, RootTag, Seat, TcbStatus, UnixMillis, Wire,
 };
-use dstack_raft::machine::{Birth, instance, view};
 use dstack_secret::Secret;
 use dstack_tee::Device as _;
 use dstack_testkit::{Machine, SoftwareRoots};
 use dstack_threshold::dkg::{Checked, EncryptionKey, Participant};
 use dstack_threshold::group::{Group as _, Ristretto255};
-use dstack_threshold::message::NodeKey;
+use dstack_threshold::node_key::NodeKey;
 use dstack_threshold::prf::{Batch, PrfShare, evaluate};
 use dstack_threshold::shamir::lagrange_at_zero;
 
@@ -38,7 +39,7 @@ pub const COMPOSE: &[u8] = b"{\"name\":\"web\"}";
 /// See the module text.
 pub struct Cluster {
     pub roots: SoftwareRoots,
-    pub birth: Arc<Birth>,
+    pub definition: Arc<ClusterDefinition>,
     pub id: ClusterId,
     pub log: Arc<SharedLog>,
     pub machines: Vec<Arc<Machine>>,
@@ -96,11 +97,11 @@ impl Cluster {
                 .collect(),
             collateral_id: collateral_id(roots.bundle()),
         };
-        let birth = Arc::new(Birth::new(&genesis.encode(), roots.bundle()).unwrap().with_roots(software_roots).unwrap());
+        let definition = Arc::new(ClusterDefinition::new(&genesis.encode(), roots.bundle()).unwrap().with_roots(software_roots).unwrap());
         let cluster = Self {
-            id: *birth.cluster_id(),
-            log: SharedLog::new(Arc::clone(&birth)),
-            birth,
+            id: *definition.cluster_id(),
+            log: SharedLog::new(Arc::clone(&definition)),
+            definition,
             machines,
             keys: (1..=n).map(|i| Arc::new(key(2, i))).collect(),
             operators,
@@ -129,7 +130,7 @@ impl Cluster {
     }
 
     fn form(&self) {
-        assert_eq!(self.log.code(&self.birth.command()), None);
+        assert_eq!(self.log.code(&self.definition.command()), None);
         let mut hashes = Vec::new();
         for (node, machine) in self.machines.iter().enumerate() {
             let (seat, node_key) = (Seat(node as u16 + 1), self.keys[node].public());

@@ -121,7 +121,7 @@ impl Node {
             recorder: self.recorder.clone(),
             now: self.now.port(),
             gate: Gate::new("release", releases),
-            pace: Arc::default(),
+            hedging_delay: Arc::default(),
             adoption: Arc::clone(&self.adoption),
         }
     }

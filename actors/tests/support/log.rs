@@ -8,14 +8,14 @@ use std::time::Duration;
 use dstack_actors::board::Board;
 use dstack_actors::ports::{Later, Log};
 use dstack_audit::{MemoryTree, make_receipt};
+use dstack_ledger::{ClusterDefinition, Effect, KmsMachine};
+use dstack_ledger::{Leaf, Machine as _};
 use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::log::{Head, Record};
 use dstack_protocol::receipt::Receipt;
 use dstack_protocol::release::Intent;
 use dstack_protocol::state::State;
 use dstack_protocol::{Refusal, RefusalCode, Wire};
-use dstack_raft::contract::{Leaf, Machine as _};
-use dstack_raft::machine::{Birth, Effect, KmsMachine};
 use tokio::sync::watch;
 
 /// What may happen to a proposal on its way.
@@ -42,10 +42,10 @@ pub struct SharedLog {
 }
 
 impl SharedLog {
-    pub fn new(birth: Arc<Birth>) -> Arc<Self> {
+    pub fn new(definition: Arc<ClusterDefinition>) -> Arc<Self> {
         Arc::new(Self {
             board: Arc::default(),
-            machine: Mutex::new(KmsMachine::new(birth)),
+            machine: Mutex::new(KmsMachine::new(definition)),
             leaves: Mutex::default(),
             commands: Mutex::default(),
             applied: watch::channel(0).0,
@@ -127,7 +127,7 @@ impl SharedLog {
 
     /// A node that has not applied the last `missing` commands yet.
     pub fn behind(&self, missing: usize) -> Arc<Self> {
-        let other = Self::new(Arc::clone(self.machine.lock().unwrap().birth()));
+        let other = Self::new(Arc::clone(self.machine.lock().unwrap().definition()));
         let commands = self.commands.lock().unwrap();
         commands.iter().take(commands.len() - missing).for_each(|command| drop(other.apply(command)));
         drop(commands);

@@ -71,17 +71,17 @@ impl ShareFiles for Sealed {
 
 /// What a node does with another's evidence: verified, of that seat's machine, of an allowed measurement, over that report data.
 pub fn judge(cluster: &Cluster) -> NodeJudge {
-    let (verify, birth, now) = (cluster.judge(), Arc::clone(&cluster.birth), cluster.born);
+    let (verify, definition, now) = (cluster.judge(), Arc::clone(&cluster.definition), cluster.born);
     Arc::new(move |seat, evidence, report_data| {
-        let identity = verify(evidence, &birth.genesis().collateral_id, now)?;
+        let identity = verify(evidence, &definition.genesis().collateral_id, now)?;
         let refuse = |code, what: &str| Err(Refusal::new(code, what, "another"));
         if identity.report_data() != report_data {
             return refuse(RefusalCode::EvidenceInvalid, "the report data of a Join");
         }
-        if !birth.genesis().allowed_nodes.iter().any(|allowed| allowed.measurement == identity.measurement()) {
+        if !definition.genesis().allowed_nodes.iter().any(|allowed| allowed.measurement == identity.measurement()) {
             return refuse(RefusalCode::MeasurementNotAllowed, "an allowed measurement");
         }
-        let grant = birth.genesis().seats.iter().find(|grant| grant.seat == seat);
+        let grant = definition.genesis().seats.iter().find(|grant| grant.seat == seat);
         if grant.is_none_or(|grant| grant.platform_identity != identity.platform_identity()) {
             return refuse(RefusalCode::PlatformIdentity, "the seat's machine");
         }

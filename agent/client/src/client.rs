@@ -1,7 +1,7 @@
-//! [`KmsClient`]: from wishes to keys. Owns: sessions, requests, rounds after bad partials, patience.
-//! Never: sends a request that is not bound to a session whose evidence names this cluster; talks to a node whose evidence was not
-//! verified; uses a key without receipt.
-//! Source: architecture.md §4, threshold.md §2.2: a retry repeats the same bytes, also through another node, and is recorded once.
+//! [`KmsClient`], the client of one KMS cluster. Owns: sessions, key requests, further rounds after bad partials, retries with backoff.
+//! Never: sends a key request without a session whose evidence names this cluster; sends anything to a node whose evidence was not
+//! verified; uses a key without a verified receipt.
+//! Source: threshold.md §2.2. A retry repeats the same bytes, possibly through another node, and is recorded once.
 
 use std::fmt;
 use std::sync::Arc;
@@ -25,32 +25,32 @@ use tracing::Instrument as _;
 use crate::channel::{Channel, Question};
 use crate::discovery::{Discovery, Look};
 use crate::error::{ClientError, NodeFault};
-use crate::gather::{Gather, Gathered};
+use crate::failover::first_answer;
 use crate::kcv::KcvStore;
 use crate::metrics;
 use crate::nodes::Nodes;
+use crate::partials::{Gather, Gathered};
 use crate::pin::Pin;
-use crate::race::first_answer;
 use crate::release::ReleasedKeys;
 use crate::route::Route;
 use crate::session::{KeptBeacon, SESSION_LIFETIME, Session};
 use crate::url::NodeUrl;
 
-/// Asks the device for evidence over 64 bytes; may block. The text says why there is none.
+/// Produces evidence of this guest over 64 bytes of report data. The call may block; the error text is the device's reason.
 pub type EvidenceOf = Arc<dyn Fn([u8; 64]) -> Result<Vec<u8>, String> + Send + Sync>;
 
-/// How long things may take.
+/// Timeouts and intervals of a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Settings {
-    /// For TCP and TLS to one node.
+    /// Limit for TCP connect and TLS handshake with one node.
     pub connect_timeout: Duration,
-    /// For one node's answer.
+    /// Limit for one node's answer.
     pub request_timeout: Duration,
-    /// After this long without an answer the next node is asked as well.
+    /// Hedging delay: after this time without an answer the next node is asked as well.
     pub hedge_after: Duration,
-    /// For how long what may succeed later is tried again, with growing pauses.
+    /// How long retryable failures are retried, with growing pauses.
     pub patience: Duration,
-    /// How often nodes are asked for the cluster's other nodes, beside requests; `None` for the configured ones alone.
+    /// Interval of node discovery, which runs beside requests; `None` uses the configured nodes alone.
     pub discover_every: Option<Duration>,
 }
 
@@ -66,16 +66,16 @@ impl Default for Settings {
     }
 }
 
-/// Answers of nodes taken for one request: the first, and those after bad partials.
+/// Most answers evaluated for one key request: the first, and those after bad partials.
 const ROUNDS_MAX: usize = 8;
-/// New sessions or beacons within one release.
+/// Most new sessions or beacons within one release.
 const RENEWALS_MAX: usize = 2;
-/// How long one request is repeated. Its beacon was at most 75 s old when it was made, and nodes take 120 s.
+/// How long one request is repeated. Its beacon is at most 75 s old at the start, and nodes accept 120 s.
 const SAME_REQUEST_USE: Duration = Duration::from_secs(40);
-/// First and longest pause between tries.
+/// First and longest pause between retries.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(3));
 
-/// A client of one cluster. Shared by reference; requests run side by side in one session.
+/// Client of one cluster. Concurrent requests share one session.
 pub struct KmsClient {
     pin: Pin,
     nodes: Arc<Nodes>,
@@ -91,11 +91,11 @@ pub struct KmsClient {
 }
 
 impl KmsClient {
-    /// `judge`: decides on the evidence of nodes, see [`crate::trust`]. `kcvs`: where check values are kept; without it nothing tells a
-    /// changed key from the one of before.
+    /// `judge` verifies the evidence of nodes, see [`crate::trust`]. `kcvs` stores key check values; without it a changed key goes
+    /// unnoticed.
     ///
     /// # Errors
-    /// [`ClientError::NoNodes`], [`ClientError::Session`].
+    /// [`ClientError::NoNodes`] for an empty list, [`ClientError::Session`] if TLS cannot be set up.
     pub fn new(
         pin: Pin,
         urls: Vec<NodeUrl>,
@@ -116,7 +116,7 @@ impl KmsClient {
         Ok(Self { pin, nodes, discovery, settings, judge, now, evidence_of, kcvs, route, anonymous, session: Mutex::new(None) })
     }
 
-    /// Reaches nodes by another route than their own addresses.
+    /// Sets the route to the nodes; the default is [`Route::Direct`].
     #[must_use]
     pub fn by(mut self, route: Route) -> Self {
         self.anonymous = Arc::new(self.anonymous.by(route.clone()));
@@ -124,13 +124,13 @@ impl KmsClient {
         self
     }
 
-    /// The pin in force.
+    /// The pin that answers are verified against.
     #[must_use]
     pub fn pin(&self) -> &Pin {
         &self.pin
     }
 
-    /// The nodes, with their health.
+    /// The nodes in use, with their request counters.
     #[must_use]
     pub fn nodes(&self) -> &Nodes {
         &self.nodes
@@ -144,7 +144,7 @@ impl KmsClient {
         &self.anonymous
     }
 
-    /// The id of a request that begins. The list of nodes is looked after beside it where that is due.
+    /// Returns a new request id, and starts node discovery in the background if it is due.
     pub(crate) fn begin(&self) -> Result<String, ClientError> {
         let request_id = hex::encode(random::<16>()?);
         self.look_if_due(&request_id);
@@ -162,7 +162,7 @@ impl KmsClient {
         self.discovery.look_if_due(look, self.nodes.faults());
     }
 
-    /// An answer of a node that decodes and is wrong all the same: a fault, and it is asked later than others.
+    /// Records an answer that decodes but is wrong: it counts as a fault, and the node is asked after the others from now on.
     pub(crate) fn disbelieved(&self, place: usize, fault: NodeFault) -> NodeFault {
         metrics::node_fault(&fault);
         self.nodes.failed(place);
@@ -174,7 +174,7 @@ impl KmsClient {
         self.beacon_over(&self.anonymous, request_id).await
     }
 
-    /// Evidence of this guest, made on a thread of its own: devices block.
+    /// Evidence of this guest, made on a blocking thread.
     pub(crate) async fn evidence(&self, report_data: [u8; 64]) -> Result<Vec<u8>, ClientError> {
         let evidence_of = Arc::clone(&self.evidence_of);
         let made = tokio::task::spawn_blocking(move || evidence_of(report_data)).await;
@@ -182,10 +182,10 @@ impl KmsClient {
         evidence.map_err(|reason| ClientError::Session(RatlsError::Evidence { reason }))
     }
 
-    /// Asks for the keys of `wishes`, all of the app `app_id`, which the evidence must prove.
+    /// Requests the keys of `wishes` for the app `app_id`, which the guest's evidence must prove.
     ///
     /// # Errors
-    /// [`ClientError`]; every refusal of the cluster surfaces whole.
+    /// [`ClientError`]; a refusal of the cluster is passed on whole.
     pub async fn release(&self, app_id: &AppId, wishes: &[Wish]) -> Result<ReleasedKeys, ClientError> {
         let request_id = self.begin()?;
         let span = tracing::info_span!("release", %request_id, %app_id);
@@ -195,7 +195,7 @@ impl KmsClient {
         outcome
     }
 
-    /// Latest beacon, of the pinned cluster. For health checks; a release fetches its own.
+    /// Latest beacon of the pinned cluster, for health checks. A release fetches its own.
     ///
     /// # Errors
     /// [`ClientError::NoNode`], [`ClientError::Refused`].
@@ -228,7 +228,7 @@ impl KmsClient {
         }
     }
 
-    /// One try: with new sessions and beacons where nodes ask for them.
+    /// One attempt, which renews session or beacon where nodes require it.
     async fn released(
         &self,
         app_id: &AppId,
@@ -247,7 +247,7 @@ impl KmsClient {
                 Some(renewal) if renewals < RENEWALS_MAX => {
                     renewals += 1;
                     tracing::info!(code = error.code(), ?renewal, "nodes ask for something newer");
-                    // The node that gave the beacon may lag or lie: another is asked first for the next.
+                    // The node that gave the beacon may lag or lie, so the next beacon is requested from another node first.
                     if let Some(place) = session.forget_beacon() {
                         self.nodes.failed(place);
                     }
@@ -260,9 +260,9 @@ impl KmsClient {
         }
     }
 
-    /// The session in use, or a new one.
+    /// The current session, or a new one.
     async fn session(&self, request_id: &str) -> Result<Arc<Session>, ClientError> {
-        // Held while making one, so that requests of one moment share it.
+        // The lock is held while a session is made, so that concurrent requests share it.
         let mut slot = self.session.lock().await;
         if let Some(session) = slot.as_ref().filter(|session| session.is_usable((self.now)())) {
             return Ok(Arc::clone(session));
@@ -344,14 +344,14 @@ impl KmsClient {
             app_id: *app_id,
             wishes: wishes.to_vec(),
         };
-        // Refuses here what every node would: too many wishes, none, duplicates.
+        // Fails here for what every node would refuse: no wishes, too many, or duplicates.
         RelReq::decode(&request.encode()).map_err(ClientError::Wishes)?;
         let sig = session.identity.key().sign_fixed(&request.encode()).map_err(ClientError::Session)?;
         let asking = Asking { client: self, session, request: &request, sig, own: request.intent(NodeIndex(0)), request_id };
         let mut gather = Gather::new(&request, recipient, &self.pin)?;
         let began = Instant::now();
         loop {
-            // What may succeed later is asked again with the same bytes while the beacon is fresh: one record, whatever happened.
+            // Retryable failures are retried with the same bytes while the beacon is fresh, so the log holds one record.
             match asking.run(&mut gather).await {
                 Err(error) if Renewal::after(&error).is_none() && began.elapsed() < SAME_REQUEST_USE && patience.bears(&error).await => {}
                 outcome => return outcome,
@@ -359,7 +359,7 @@ impl KmsClient {
         }
     }
 
-    /// The error that says most: a refusal, final before passing, else all faults.
+    /// The error to report: a final refusal, else a retryable one, else all faults.
     pub(crate) fn failed(&self, faults: Vec<(usize, NodeFault)>) -> ClientError {
         match telling(&faults) {
             Some((place, refusal)) => ClientError::Refused { node: self.nodes.name(place), refusal: Box::new(refusal.clone()) },
@@ -368,8 +368,8 @@ impl KmsClient {
     }
 }
 
-/// The refusal that says most. Where others do not know the session's beacon, one node's final refusal proves nothing: it may have made that
-/// beacon up.
+/// The refusal to report. A single final refusal does not count while other nodes reject the session's beacon: the refusing node may have
+/// invented that beacon.
 fn telling(faults: &[(usize, NodeFault)]) -> Option<(usize, &Refusal)> {
     let refusals = || faults.iter().filter_map(|(place, fault)| Some((*place, fault.refusal()?)));
     let finals = || refusals().filter(|(_, refusal)| !refusal.code.retryable());
@@ -377,7 +377,7 @@ fn telling(faults: &[(usize, NodeFault)]) -> Option<(usize, &Refusal)> {
     finals().next().filter(|_| !is_doubtful).or_else(|| refusals().find(|(_, refusal)| refusal.code.retryable()))
 }
 
-/// One signed request on its way, round after round, always with the same bytes.
+/// One signed key request, sent in several rounds with the same bytes.
 struct Asking<'a> {
     client: &'a KmsClient,
     session: &'a Session,
@@ -391,7 +391,7 @@ impl Asking<'_> {
     async fn run(&self, gather: &mut Gather<'_>) -> Result<ReleasedKeys, ClientError> {
         let client = self.client;
         let mut exclude: Vec<NodeIndex> = Vec::new();
-        // Nodes whose answers led to no key: the next rounds go through others first.
+        // Nodes whose answers led to no key: later rounds ask the others first.
         let mut unlucky: Vec<usize> = Vec::new();
         let mut faults: Vec<(usize, NodeFault)> = Vec::new();
         let mut suspects = 0_usize;
@@ -401,7 +401,7 @@ impl Asking<'_> {
             order.sort_by_key(|place| unlucky.iter().filter(|one| *one == place).count());
             let (place, (answer, committed)) = match self.ask(&order, &exclude).await {
                 Ok(answered) => answered,
-                // Too many were excluded, perhaps because a relay forged their answers: all may answer again, through another node.
+                // Too many holders were excluded, perhaps because a relay corrupted their answers: include all again, through another node.
                 Err(refused) if !exclude.is_empty() && is_too_few(&refused) => {
                     exclude.clear();
                     continue;
@@ -423,7 +423,7 @@ impl Asking<'_> {
                 }
                 Gathered::Short { pool, source } => {
                     let bad: Vec<NodeIndex> = gather.bad().iter().map(|one| one.index).collect();
-                    // No partial is wrong by itself, yet their sum is: leave out one more each time.
+                    // No further partial is invalid by itself, yet they do not combine: exclude one more holder each time.
                     suspects = suspects.saturating_add(usize::from(bad.len() == bad_before));
                     tracing::warn!(node = client.nodes.name(place), ?bad, ?pool, reason = %source, "partials do not combine, asking others");
                     exclude = bad.iter().chain(pool.iter().take(suspects)).copied().collect();
@@ -436,7 +436,7 @@ impl Asking<'_> {
         Err(ClientError::Partials { bad: gather.bad(), source })
     }
 
-    /// The first answer whose receipt holds.
+    /// The first answer whose receipt verifies.
     async fn ask(
         &self,
         order: &[usize],
@@ -487,7 +487,7 @@ impl Asking<'_> {
     }
 }
 
-/// How long what may succeed later is tried again.
+/// Exponential backoff between retries, up to a deadline.
 struct Patience {
     give_up: Instant,
     pause: Duration,
@@ -498,7 +498,7 @@ impl Patience {
         Self { give_up: Instant::now() + patience, pause: PAUSE.0 }
     }
 
-    /// Waits and answers true if it is worth another try; false at once if not.
+    /// Waits for the next retry and returns true; returns false at once if the error is final or the deadline too near.
     async fn bears(&mut self, error: &ClientError) -> bool {
         let (_, longest) = PAUSE;
         let hint = error.refusal().map_or(0, |refusal| refusal.retry_after_ms);
@@ -513,7 +513,7 @@ impl Patience {
     }
 }
 
-/// What must be made anew before the same wish can succeed.
+/// What nodes require to be renewed before the same wishes can succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Renewal {
     Session,
@@ -528,7 +528,7 @@ impl Renewal {
                 RefusalCode::BeaconStale | RefusalCode::UnknownBeacon | RefusalCode::IntentTooOld => Some(Self::Beacon),
                 _ => None,
             },
-            // A node that no longer knows the session's beacon ends the handshake.
+            // A node that does not know the session's beacon aborts the TLS handshake.
             ClientError::NoNode { faults } => faults.iter().any(|(_, fault)| fault.is_unknown_session()).then_some(Self::Session),
             _ => None,
         }
@@ -562,7 +562,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_refusal_is_no_end_where_others_do_not_know_the_beacon() {
+    fn a_single_final_refusal_does_not_count_while_others_reject_the_beacon() {
         let refused = |code| NodeFault::Refused(Box::new(Refusal::new(code, "something", "else")));
         let unknown = || {
             NodeFault::Connection(PeerError::RefusedByPeer { address: ([127, 0, 0, 1], 1).into(), reason: "bad certificate".to_owned() })

@@ -1,12 +1,11 @@
-//! Learns the cluster's nodes from its nodes. Owns: when they are asked, which, and what of their answers counts.
-//! Never: takes an address that the pin does not prove; takes a configured node away; holds a request up.
-//! Source: architecture.md §5 ("find a node"), ADR 0030.
+//! Discovery of the cluster's nodes (`GET /v1/nodes`). Owns: when a round starts, which nodes are asked, which answers count. Never:
+//! accepts an address that the pinned cluster id does not prove; removes a configured node; delays a key request.
+//! Source: ADR 0030.
 //!
-//! A node answers with the genesis document, whose hash is the pinned cluster id, and with the seats it sees filled. So no node can lead
-//! a client anywhere but to addresses that the operators wrote down when the cluster was founded, and one answer is enough for these.
-//! The seats are one node's word: what any names is used, and what neither of two names is used no longer. A lying node
-//! can keep others' addresses back, as one that is silent can, and change nothing for the nodes of the configuration. A node that is
-//! learnt is judged at each connection like any other.
+//! A node answers with the genesis document, whose hash is the pinned cluster id, and with the seats that it reports as filled. So
+//! addresses are only those that the operators wrote down at the founding, and one answer proves them. The filled seats are a hint: a seat
+//! is used if any node reports it, and no longer used if neither of two nodes does. A malicious node can withhold addresses, as a silent
+//! one can, and has no influence on configured nodes. The evidence of a learnt node is verified at each connection, as of any other.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,14 +21,14 @@ use crate::error::NodeFault;
 use crate::metrics;
 use crate::nodes::Nodes;
 
-/// Answers that one look needs.
+/// Answers that complete a round.
 const ANSWERS: usize = 2;
-/// Nodes asked for them at most.
+/// Most nodes asked in one round.
 const ASKED_MAX: usize = 4;
-/// Between two looks at least, when nodes fail.
+/// Shortest interval between two rounds while nodes fail.
 const AFTER_FAULTS: Duration = Duration::from_secs(5);
 
-/// See the module text.
+/// Schedule of the discovery rounds of one client.
 pub(crate) struct Discovery {
     every: Option<Duration>,
     looking: Mutex<Looking>,
@@ -38,14 +37,15 @@ pub(crate) struct Discovery {
 #[derive(Default)]
 struct Looking {
     began: Option<Instant>,
-    /// Faults that were known then.
+    /// Count of node faults when the last round began.
     faults: u64,
+    /// Number of the last round.
     turn: usize,
-    /// The look under way. It ends with its client.
+    /// The running round. It is aborted when the client is dropped.
     task: JoinSet<()>,
 }
 
-/// One look at the list: whoever is asked first, then others in turn, so that all are seen to serve or not in time.
+/// One discovery round. It asks the preferred node first, then others in rotation, so that in time every node is tried.
 pub(crate) struct Look {
     pub(crate) cluster_id: ClusterId,
     pub(crate) nodes: Arc<Nodes>,
@@ -55,15 +55,15 @@ pub(crate) struct Look {
 }
 
 impl Discovery {
-    /// `None`: never looks.
+    /// `every` is the interval between rounds; `None` disables discovery.
     pub(crate) fn new(every: Option<Duration>) -> Self {
         Self { every, looking: Mutex::default() }
     }
 
-    /// Begins a look beside the caller: at the first request, then every so often, and sooner after nodes failed.
+    /// Starts a round in the background: at the first request, then at the interval, and sooner after nodes failed.
     pub(crate) fn look_if_due(&self, look: impl FnOnce() -> Look, faults: u64) {
         let Some(every) = self.every else { return };
-        // Plain data: a holder that panicked left it whole.
+        // Plain data, consistent even if a thread panicked while it held the lock.
         let mut looking = self.looking.lock().unwrap_or_else(PoisonError::into_inner);
         while looking.task.try_join_next().is_some() {}
         let wait = if looking.faults == faults { every } else { every.min(AFTER_FAULTS) };
@@ -96,7 +96,7 @@ impl Look {
             }
         }
         metrics::looked(answers > 0, self.nodes.len());
-        // One node's word takes nobody away.
+        // A single answer takes no node out of use.
         if answers == ANSWERS {
             self.nodes.keep(&named);
         }

@@ -1,5 +1,5 @@
-//! Check values of keys, kept beside what the keys protect. Owns: one small file of mode 0600. Never: sends one anywhere; never
-//! replaces one: a key that differs is refused, and a person decides.
+//! Key check values (KCVs), stored in a file beside the data that the keys protect. Owns: one small file of mode 0600. Never: sends a check
+//! value; replaces one: a key that differs is refused, and a person decides.
 //! Source: threshold.md §1.4 ("a consumer that holds a KCV refuses a key whose KCV differs").
 //!
 //! ```json
@@ -20,55 +20,55 @@ use serde::{Deserialize, Serialize};
 
 /// Largest file that is read, bytes.
 pub const FILE_BYTES_MAX: u64 = 1 << 20;
-/// Check values in one file; a guest asks for few classes and paths.
+/// Most check values in one file; a guest requests few classes and paths.
 pub const ENTRIES_MAX: usize = 512;
 
-/// Why a key is refused, or the file cannot be used.
+/// Why a key is refused, or the file is unusable.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KcvError {
-    /// The key is not the one that was used before: another cluster, root or pin. Do not use it; what it protects would not open.
+    /// The key differs from the one used before: another cluster, root or pin. Do not use it; it does not open the protected data.
     #[error("the {name} key differs from the one used before: check value {kept} kept, {got} derived; restore the pin, or remove {} if the old data is given up", .file.display())]
     Mismatch {
-        /// Which key.
+        /// Name of the key in the file, such as `disk` or `custom:some/path`.
         name: String,
-        /// Kept.
+        /// Stored check value, hex.
         kept: String,
-        /// Derived now.
+        /// Check value of the derived key, hex.
         got: String,
-        /// The file.
+        /// Path of the file.
         file: PathBuf,
     },
     /// The file belongs to another generation of the root.
     #[error("check values in {} are of generation {kept}, the key is of {got}: move the data to the new generation, then remove the file", .file.display())]
     OtherGeneration {
-        /// Kept.
+        /// Generation of the stored check values.
         kept: Generation,
-        /// Of the key.
+        /// Generation of the derived key.
         got: Generation,
-        /// The file.
+        /// Path of the file.
         file: PathBuf,
     },
-    /// The file is not of this form. Restore it, or remove it if no data depends on its keys.
+    /// The file does not have the documented form. Restore it, or remove it if no data depends on its keys.
     #[error("check values in {} are unreadable: {reason}", .file.display())]
     Damaged {
-        /// The file.
+        /// Path of the file.
         file: PathBuf,
-        /// What is wrong.
+        /// What is wrong with its content.
         reason: String,
     },
-    /// The file cannot be read or written. Operator's to fix: rights, space.
+    /// The file cannot be read or written. The operator has to fix permissions or free space.
     #[error("cannot use {}: {kind}", .file.display())]
     Io {
-        /// The file.
+        /// Path of the file.
         file: PathBuf,
-        /// The system's answer.
+        /// Kind of the I/O error.
         kind: io::ErrorKind,
     },
-    /// More different keys than a file holds.
+    /// The file would exceed [`ENTRIES_MAX`] check values.
     #[error("{} holds {ENTRIES_MAX} check values, no more", .file.display())]
     Full {
-        /// The file.
+        /// Path of the file.
         file: PathBuf,
     },
 }
@@ -80,7 +80,7 @@ struct Kept {
     kcvs: BTreeMap<String, String>,
 }
 
-/// The file. One process uses it at a time.
+/// A file of check values. One process may use it at a time.
 #[derive(Debug)]
 pub struct KcvStore {
     file: PathBuf,
@@ -88,19 +88,19 @@ pub struct KcvStore {
 }
 
 impl KcvStore {
-    /// A store in `file`, which need not exist yet; its directory must.
+    /// Uses `file`, which need not exist yet; its directory must.
     #[must_use]
     pub fn new(file: impl Into<PathBuf>) -> Self {
         Self { file: file.into(), one_at_a_time: Mutex::new(()) }
     }
 
-    /// Where it is.
+    /// Path of the file.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.file
     }
 
-    /// Compares each key with what is kept, and keeps the check values of new ones. Nothing is kept if one key differs.
+    /// Compares each key with its stored check value and stores the check values of new keys. If one key differs, nothing is stored.
     ///
     /// # Errors
     /// [`KcvError`]; then none of the keys may be used.
@@ -163,7 +163,7 @@ impl KcvStore {
         serde_json::from_slice(&text).map(Some).map_err(|error| self.damaged(error.to_string()))
     }
 
-    /// Beside the old file, made durable, then renamed: a stop at any moment leaves the old or the new one.
+    /// Writes a new file beside the old one, syncs it and renames it: after a crash there is either the old or the new one.
     fn write(&self, kept: &Kept) -> Result<(), KcvError> {
         let text = serde_json::to_vec_pretty(kept).map_err(|error| self.damaged(error.to_string()))?;
         let mut beside = self.file.clone().into_os_string();
@@ -186,7 +186,7 @@ impl KcvStore {
     }
 }
 
-/// Name of a key in the file: its class; for custom secrets with the path.
+/// Name of a key in the file: its class, for custom secrets followed by the path.
 fn name_of(wish: &Wish) -> String {
     match wish.class {
         KeyClass::Custom => format!("custom:{}", String::from_utf8_lossy(&wish.ctx)),

@@ -1,40 +1,39 @@
-//! Find a node, verify it, ask, combine: the native client of the cluster (mode C).
+//! Client library of the KMS cluster, for guests in client mode (`Mode::Client`).
 //!
-//! Owns: the pin, the list of nodes with their health, the session and its evidence, the release of keys, their check values.
-//! Never: trusts a node for more than availability. Keys are combined here, proven against the pinned `PK_prf`, and used only with a
-//! receipt that every contributing holder vouches for. Never: sends a check value or a key anywhere.
-//! Source: threshold.md §1.3, §1.4, §1.6, §2.2, §2.3, §2.7; architecture.md §4.
+//! It finds a node, verifies the node's evidence, sends a key request, and combines the holders' partials into keys. Never: trusts a node
+//! for more than availability. Keys are combined here, verified against the pinned `PK_prf`, and used only with a receipt whose log head
+//! every contributing holder confirms. Never: sends a key or a key check value anywhere.
+//! Source: threshold.md §1.3, §1.4, §1.6, §2.2, §2.3, §2.7.
 //!
-//! | module | what |
+//! | module | contents |
 //! | --- | --- |
-//! | [`pin`] | `{cluster_id, PK_prf}` out of the measured app-compose.json |
-//! | [`url`] | addresses of nodes |
-//! | [`nodes`] | nodes configured and learnt, health, order |
-//! | `discovery` | other nodes of the cluster, learnt from its nodes |
-//! | [`client`] | [`KmsClient`]: sessions, requests, failover |
-//! | [`app_key`] | the identity's signature over an app's key |
-//! | [`root_ca`] | the root CA's certificate, held against the pin |
-//! | [`dstack`] | one question to dstack's listener of a node |
-//! | [`release`] | what a release answers |
-//! | [`route`] | direct, or through a proxy, out of an enclave over vsock |
-//! | [`kcv`] | check values kept beside what the keys protect |
-//! | [`trust`] | what nodes' evidence is judged by |
+//! | [`client`] | [`KmsClient`]: sessions, key requests, retries |
+//! | [`pin`] | cluster id and public keys pinned in the measured app-compose.json |
+//! | [`nodes`], [`url`] | the nodes with their health and order; their addresses |
+//! | `discovery` | discovery of further nodes of the cluster |
+//! | `failover`, `channel`, `session` | hedged requests; connections to nodes; the client's TLS key with its evidence |
+//! | `partials`, [`release`] | collection of partials until they combine; the released keys |
+//! | [`kcv`] | key check values, stored beside the protected data |
+//! | [`root_ca`], `app_key_signature` | the cluster's root CA certificate; the KMS identity's signature over an app key |
+//! | [`trust`] | trust settings for the evidence of nodes |
+//! | [`route`] | direct connections, or a CONNECT proxy |
+//! | [`dstack_rpc`] | RPC calls to a node's dstack-compatible listener |
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
-pub mod app_key;
+mod app_key_signature;
 mod channel;
 pub mod client;
 mod discovery;
-pub mod dstack;
+pub mod dstack_rpc;
 pub mod error;
-mod gather;
+mod failover;
 pub mod kcv;
 pub mod metrics;
 pub mod nodes;
+mod partials;
 pub mod pin;
-mod race;
 pub mod release;
 pub mod root_ca;
 pub mod route;

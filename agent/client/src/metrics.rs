@@ -1,4 +1,4 @@
-//! Metrics of this crate. Owns: their names and closed label sets.
+//! Metrics of this crate: names, meanings and closed label sets.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ pub const METRICS: &[(&str, &str, &str, &str)] = &[
     ("kms_client_release_seconds", "histogram", "", "Releases that gave keys, from the wish to the keys."),
     ("kms_client_node_faults_total", "counter", "fault", "Requests that a node did not serve, by what was wrong."),
     ("kms_client_bad_partials_total", "counter", "", "Partials dropped because they were wrong. Alarm on any: a holder or a relay lies."),
-    ("kms_client_looks_total", "counter", "outcome", "Looks for the cluster's nodes; outcome is ok, or no_answer where no node told them."),
+    ("kms_client_looks_total", "counter", "outcome", "Rounds of node discovery; outcome is ok, or no_answer where no node answered."),
     ("kms_client_nodes", "gauge", "", "Nodes in use: the configured ones and those learnt."),
     ("kms_client_sessions_total", "counter", "", "Sessions begun: a new key and new evidence each."),
 ];

@@ -1,13 +1,13 @@
-//! The pin `{cluster_id, PK_prf}`: the only thing that a guest trusts of the cluster. Owns: reading it out of app-compose.json.
-//! Never: takes a pin from the network.
-//! Source: threshold.md §1.6. The compose file is measured byte for byte, so its extra member `dstack_kms` is, too:
+//! Pin of a cluster, `{cluster_id, PK_prf}`, read from app-compose.json. It is all that a guest trusts about the cluster. Never: comes from
+//! the network.
+//! Source: threshold.md §1.6. The compose file is measured byte for byte, and with it its extra member `dstack_kms`:
 //!
 //! ```json
 //! { "manifest_version": 2, "name": "…", "dstack_kms": { "cluster_id": "<64 hex digits>", "pk_prf": "<64 hex digits>" } }
 //! ```
 //!
-//! dstack allows unknown members at the top level and hashes them with the rest. Its own pin, `key_provider_id`, names the root CA: beside
-//! `dstack_kms` it has to name the same cluster, and stands for a `ca_pub` that is missing there.
+//! dstack allows unknown members at the top level. Its own pin, `key_provider_id`, names the root CA: beside `dstack_kms` it must name the
+//! same cluster, and it replaces a `ca_pub` that is missing there.
 
 use dstack_certificates::PublicKey;
 use dstack_protocol::genesis::CaAlgorithm;
@@ -17,35 +17,35 @@ use serde::Deserialize;
 
 /// Largest app-compose.json that is read, bytes; dstack's own limit.
 pub const COMPOSE_BYTES_MAX: usize = 50 * 1024 * 1024;
-/// Name of the member.
+/// Name of the member that holds the pin.
 pub const MEMBER: &str = "dstack_kms";
 
-/// A cluster and the public key of its root `prf`, as the measured configuration pins them.
+/// Cluster id and public keys of the cluster's roots, as pinned in the measured configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pin {
-    /// The cluster.
+    /// Id of the cluster, the hash of its genesis document.
     pub cluster_id: ClusterId,
-    /// Public key of root `prf`.
+    /// Public key of root `prf`, an encoded ristretto255 element.
     pub pk_prf: [u8; 32],
-    /// Generation that the key belongs to.
+    /// Generation of the root that `pk_prf` belongs to.
     pub generation: Generation,
-    /// Public key of root `ca`, where it is pinned: what a root certificate must be of.
+    /// Public key of root `ca`, if pinned. A root certificate must have this key.
     pub ca_pub: Option<CaPub>,
-    /// Public key of root `id`, SEC1 compressed, where it is pinned: who signs app keys.
+    /// Public key of root `id`, SEC1 compressed, if pinned. It verifies signatures over app keys.
     pub id_pub: Option<[u8; 33]>,
 }
 
-/// Public key of root `ca`.
+/// Public key of root `ca`, in one of its two algorithms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CaPub {
-    /// 32 bytes.
+    /// Ed25519, 32 bytes.
     Ed25519([u8; 32]),
-    /// SEC1 compressed.
+    /// P-256, SEC1 compressed.
     P256([u8; 33]),
 }
 
 impl CaPub {
-    /// SubjectPublicKeyInfo, DER; `None` where the bytes are no public key.
+    /// SubjectPublicKeyInfo, DER; `None` if the bytes are not a valid public key.
     #[must_use]
     pub fn spki(&self) -> Option<Vec<u8>> {
         let key = match self {
@@ -55,11 +55,11 @@ impl CaPub {
         key.ok().map(|key| key.spki())
     }
 
-    /// Reads what [`Self::spki`] writes.
+    /// Reads the output of [`Self::spki`].
     #[must_use]
     pub fn of_spki(der: &[u8]) -> Option<Self> {
         let edwards = der.last_chunk().copied().map(Self::Ed25519);
-        // 04 ‖ x ‖ y; the compressed form has the parity of y instead of y
+        // Uncompressed: 04 ‖ x ‖ y. The compressed form has the parity of y instead of y.
         let point = der.last_chunk::<65>().map(|[_, point @ ..]| {
             let parity = 2 | (point.last().copied().unwrap_or_default() & 1);
             Self::P256(std::array::from_fn(|at| at.checked_sub(1).map_or(parity, |at| point.get(at).copied().unwrap_or_default())))
@@ -68,52 +68,52 @@ impl CaPub {
     }
 }
 
-/// Why there is no pin. Whoever wrote the compose file is at fault: mend it (its hash changes) and register the new hash.
+/// Why there is no pin. The author of the compose file has to correct it (its hash changes) and register the new hash.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PinError {
-    /// The file is larger than dstack takes.
+    /// The file is larger than dstack accepts.
     #[error("compose file has {have_bytes} bytes, at most {COMPOSE_BYTES_MAX} are read")]
     TooLarge {
-        /// Its size.
+        /// Size of the file.
         have_bytes: usize,
     },
-    /// The file is no JSON object, or the member is not of the documented form.
+    /// The file is not a JSON object, or the member does not have the documented form.
     #[error("compose file: {reason}")]
     Json {
-        /// The parser's reason.
+        /// Reason given by the parser.
         reason: String,
     },
     /// The file has no member `dstack_kms`.
     #[error("compose file has no member `{MEMBER}`: add {{\"cluster_id\": …, \"pk_prf\": …}} as printed by `dstack cluster init`")]
     Missing,
-    /// A field is not 32 bytes of hex, or 33 where it is a point of another curve.
+    /// A field does not have 64 hex digits, or 66 for a compressed point.
     #[error("{MEMBER}.{field}: expected 64 hex digits (66 for id_pub and a P-256 ca_pub), got {got:?}")]
     Hex {
-        /// The field.
+        /// Name of the field.
         field: &'static str,
-        /// Its text, cut.
+        /// Its text, at most 80 characters.
         got: String,
     },
-    /// The key is no ristretto255 element.
+    /// `pk_prf` is not a ristretto255 element.
     #[error("{MEMBER}.pk_prf is no public key of a root")]
     PublicKey,
-    /// dstack's own pin is no hex text.
+    /// `key_provider_id` is not hex.
     #[error("key_provider_id: expected hex digits, got {got:?}")]
     KeyProviderId {
-        /// Its text, cut.
+        /// Its text, at most 80 characters.
         got: String,
     },
-    /// Both pins stand in the file and name different key providers.
+    /// `key_provider_id` and `dstack_kms` name different key providers.
     #[error(
         "key_provider_id {got} names another key provider than {MEMBER}: expected the SubjectPublicKeyInfo of that cluster's root CA{}, \
          or no key_provider_id",
         .expected.as_ref().map(|spki| format!(" ({spki})")).unwrap_or_default()
     )]
     TwoProviders {
-        /// As pinned, hex.
+        /// Value of `key_provider_id`, hex.
         got: String,
-        /// That of `ca_pub`, hex, where it is there.
+        /// SubjectPublicKeyInfo of `ca_pub`, hex, if `ca_pub` is pinned.
         expected: Option<String>,
     },
 }
@@ -123,15 +123,15 @@ struct Compose {
     dstack_kms: Option<RawPin>,
 }
 
-/// dstack's part of it.
+/// dstack's own member of app-compose.json.
 #[derive(Deserialize)]
 struct Provider {
     #[serde(default)]
     key_provider_id: Option<String>,
 }
 
-/// dstack's own pin of a key provider, member `key_provider_id` of app-compose.json: of a KMS the SubjectPublicKeyInfo of its root CA, of a
-/// local provider its MRENCLAVE. Empty where nothing is pinned.
+/// Reads dstack's own pin of a key provider, member `key_provider_id` of app-compose.json: the SubjectPublicKeyInfo of a KMS's root CA, or
+/// the MRENCLAVE of a local key provider. Empty if nothing is pinned.
 ///
 /// # Errors
 /// [`PinError::TooLarge`], [`PinError::Json`], [`PinError::KeyProviderId`].
@@ -162,7 +162,7 @@ struct RawPin {
 }
 
 impl Pin {
-    /// Reads the pin out of the bytes of app-compose.json. `generation` may be left out: it is 0.
+    /// Reads the pin from the bytes of app-compose.json. A missing `generation` is 0.
     ///
     /// # Errors
     /// [`PinError`].
@@ -183,7 +183,7 @@ impl Pin {
     }
 }
 
-/// The root CA's key by both pins. `provider`: dstack's own, which may also name the cluster by its id.
+/// The root CA's key according to both pins. `provider` is `key_provider_id`, which may also be the cluster id.
 fn root_of(ca_pub: Option<CaPub>, cluster_id: &ClusterId, provider: &[u8]) -> Result<Option<CaPub>, PinError> {
     if provider.is_empty() || provider == cluster_id.0 {
         return Ok(ca_pub);

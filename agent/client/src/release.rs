@@ -1,4 +1,4 @@
-//! What a release answers. Owns: the keys of one request beside the proof that it is on record. Never: leaves this process.
+//! Result of a key release: the keys of one request, with the proof that the release is recorded in the log.
 
 use dstack_audit::CommittedIntent;
 use dstack_protocol::receipt::Receipt;
@@ -8,29 +8,29 @@ use dstack_threshold::keys::TypedKey;
 
 use crate::error::BadPartial;
 
-/// Keys of one request, proven and recorded.
+/// Keys of one request, verified and recorded.
 #[derive(Debug)]
 pub struct ReleasedKeys {
-    /// One key a wish, in the order of the wishes. Check values: [`TypedKey::kcv`].
+    /// One key per wish, in the order of the wishes. Check values: [`TypedKey::kcv`].
     pub keys: Vec<TypedKey>,
-    /// What was wished, in the same order.
+    /// The requested keys, in the same order.
     pub wishes: Vec<Wish>,
-    /// Generation of the root they come from.
+    /// Generation of the root that the keys derive from.
     pub generation: Generation,
-    /// The receipt, for whoever audits.
+    /// Receipt of the recorded intent, for auditors.
     pub receipt: Receipt,
-    /// The receipt as verified.
+    /// Verified content of the receipt.
     pub committed: CommittedIntent,
-    /// Holders whose partials made the keys.
+    /// Holders whose partials were combined.
     pub holders: Vec<NodeIndex>,
-    /// Partials that were dropped; report them.
+    /// Rejected partials; report them to the cluster's operators.
     pub bad: Vec<BadPartial>,
-    /// As in the nodes' logs and records.
+    /// Id of the request, as in the nodes' logs.
     pub request_id: String,
 }
 
 impl ReleasedKeys {
-    /// Takes the first key of a class out.
+    /// Removes the first key of a class, with its wish, and returns it.
     pub fn take(&mut self, class: KeyClass) -> Option<TypedKey> {
         let place = self.keys.iter().position(|key| key.class() == class)?;
         self.wishes.remove(place);

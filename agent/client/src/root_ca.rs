@@ -1,6 +1,6 @@
-//! The certificate of the cluster's root CA, in mode C. Owns: the question, holding the answer against the pin. Never: takes a certificate
-//! that the pin does not speak for: without `ca_pub` there is none.
-//! Source: threshold.md §5.1; dstack/util-and-deploy.md §2 (`ca_cert`).
+//! Root CA certificate of the cluster, fetched in client mode (`GET /v1/root-ca`) and checked against the pin. Never: returns a certificate
+//! if the pin has no `ca_pub` to check it against.
+//! Source: threshold.md §5.2; dstack/util-and-deploy.md §2 (`ca_cert`).
 
 use dstack_certificates::pem;
 use dstack_certificates::read::Certificate;
@@ -12,9 +12,9 @@ use hyper::Method;
 use crate::channel::Question;
 use crate::client::KmsClient;
 use crate::error::{ClientError, NodeFault};
-use crate::race::first_answer;
+use crate::failover::first_answer;
 
-/// DER.
+/// Response: the certificate, DER.
 struct Answer(Vec<u8>);
 
 impl Wire for Answer {
@@ -29,20 +29,20 @@ impl Wire for Answer {
     }
 }
 
-/// Of the pinned key.
+/// Self-signed CA certificate of the pinned key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RootCertificate {
-    /// PEM.
+    /// The certificate, PEM.
     pub pem: String,
-    /// SubjectPublicKeyInfo, DER.
+    /// Its SubjectPublicKeyInfo, DER.
     pub spki: Vec<u8>,
 }
 
 impl KmsClient {
-    /// The cluster's root certificate; `None` where the pin has no `ca_pub` to hold one against.
+    /// Fetches the cluster's root CA certificate; `None` if the pin has no `ca_pub`.
     ///
     /// # Errors
-    /// [`ClientError`]; of a certificate of another key [`NodeFault::RootCa`].
+    /// [`ClientError`]; its faults contain [`NodeFault::RootCa`] for a certificate of another key.
     pub async fn root_ca(&self) -> Result<Option<RootCertificate>, ClientError> {
         let Some(pinned) = self.pin().ca_pub else { return Ok(None) };
         let pinned = pinned.spki().ok_or(ClientError::CaPub)?;

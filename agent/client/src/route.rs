@@ -1,5 +1,5 @@
-//! The way to the nodes: direct, or through a CONNECT proxy, over vsock out of an enclave. Owns: the tunnel.
-//! Never: trusts a proxy. It carries RA-TLS, and sees which nodes are asked and when; it can break connections, nothing more.
+//! Network route to the nodes: direct, or through an HTTP CONNECT proxy, which an enclave reaches over vsock. Never: trusts a proxy. It
+//! carries RA-TLS: it sees which nodes are asked and when, and it can break connections, nothing more.
 //! Source: dstack/util-and-deploy.md §10; RFC 9110 §9.3.6.
 
 use std::fmt;
@@ -15,37 +15,37 @@ use tokio_vsock::{VsockAddr, VsockStream};
 use crate::error::NodeFault;
 use crate::url::NodeUrl;
 
-/// Largest answer of a proxy, bytes.
+/// Largest response head of a proxy, bytes.
 const ANSWER_BYTES_MAX: usize = 1024;
 
-/// How nodes are reached.
+/// Network route to the nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Route {
-    /// By their own addresses.
+    /// Connects to the nodes' own addresses.
     #[default]
     Direct,
-    /// Through the CONNECT proxy at a port of another virtual machine: of the parent, where an enclave asks. Names of nodes are
-    /// resolved there.
+    /// Connects through a CONNECT proxy on another machine's vsock, such as that of an enclave's parent. The proxy resolves the nodes'
+    /// names.
     Vsock {
-        /// The other machine. 3 is the parent of a Nitro enclave, 2 the host of a common virtual machine.
+        /// Context id of that machine: 3 is the parent of a Nitro enclave, 2 the host of a common virtual machine.
         cid: u32,
-        /// The proxy's port.
+        /// vsock port of the proxy.
         port: u32,
     },
-    /// Through the CONNECT proxy at this address.
+    /// Connects through the CONNECT proxy at this TCP address.
     Http {
-        /// Name or address.
+        /// Host name or IP address of the proxy.
         host: String,
-        /// Its port.
+        /// TCP port of the proxy.
         port: u16,
     },
 }
 
-/// Why a text is no route. The configuration is at fault.
+/// The text is not a route. The configuration is at fault.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("not a way to the nodes: {text:?}; expected vsock:CID:PORT (vsock:3:3128 in an enclave), http://host:port, or direct")]
 pub struct RouteError {
-    /// The text.
+    /// The rejected text, at most 200 characters.
     pub text: String,
 }
 
@@ -62,7 +62,7 @@ impl FromStr for Route {
             return Ok(Self::Vsock { cid: cid.parse().map_err(|_| wrong())?, port: port.parse().map_err(|_| wrong())? });
         }
         let authority = text.strip_prefix("http://").ok_or_else(wrong)?.trim_end_matches('/');
-        // As strict on names as addresses of nodes are, and with a port: proxies have no common one.
+        // Host names are checked as strictly as those of nodes. The port is required, since proxies have no common default.
         let proxy: NodeUrl = format!("https://{authority}").parse().map_err(|_| wrong())?;
         let (host, port) = (proxy.host().to_owned(), proxy.port());
         if authority.ends_with(&format!(":{port}")) { Ok(Self::Http { host, port }) } else { Err(wrong()) }
@@ -81,7 +81,7 @@ impl fmt::Display for Route {
 }
 
 impl Route {
-    /// A verified connection to a node, all within `timeout` for each address tried.
+    /// Opens a connection to a node and verifies its evidence, within `timeout` for each address tried.
     pub(crate) async fn connect(&self, dialer: &ClientDialer, url: &NodeUrl, timeout: Duration) -> Result<ClientConnection, NodeFault> {
         match self {
             Self::Direct => {
@@ -124,19 +124,19 @@ impl Route {
             Ok::<S, NodeFault>(stream)
         };
         let stream = tokio::time::timeout(timeout, open).await.map_err(|_| failed(format!("no tunnel within {timeout:?}")))??;
-        // Where the proxy resolves the name, nothing here knows the address.
+        // If the proxy resolves the host name, the address is unknown here.
         let address = SocketAddr::new(url.host().parse().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), url.port());
         Ok(dialer.connect_over(stream, address, timeout.saturating_sub(began.elapsed())).await?)
     }
 }
 
-/// Asks the proxy at the other end for a tunnel to `authority`. The text says why there is none.
+/// Requests a tunnel to `authority` from the proxy at the other end of `stream`. The error text is the reason for a failure.
 pub(crate) async fn tunnel<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S, authority: &str) -> Result<(), String> {
     let broke = |error: std::io::Error| format!("the connection broke: {error}");
     let ask = format!("CONNECT {authority} HTTP/1.1\r\nhost: {authority}\r\n\r\n");
     stream.write_all(ask.as_bytes()).await.map_err(broke)?;
     let mut answer = Vec::new();
-    // Byte by byte at its end: what follows the head is the node's. Heads are short, and there is one for each connection.
+    // Read byte by byte, since what follows the response head belongs to the node. Heads are short, and there is one per connection.
     while !answer.ends_with(b"\r\n\r\n") {
         if answer.len() >= ANSWER_BYTES_MAX {
             return Err(format!("its answer has more than {ANSWER_BYTES_MAX} bytes"));

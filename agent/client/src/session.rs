@@ -1,6 +1,6 @@
-//! A session: key, evidence over a recent beacon, connections under its certificate, the beacon for the next request.
-//! Owns: when a session or a beacon is too old to begin with. Never: outlives its evidence; nodes refuse it after an hour of log time.
-//! Source: threshold.md §2.2.
+//! Client session: a TLS key with evidence over a recent beacon, its connections, and the beacon for the next request. Owns: when session
+//! and beacon are too old for a new request.
+//! Source: threshold.md §2.2. Nodes refuse a session after 3600 s of log time.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -11,14 +11,14 @@ use dstack_ratls::CertifiedIdentity;
 
 use crate::channel::Channel;
 
-/// A session is used this long, of the 3600 s that nodes grant by their log time.
+/// How long a session is used, of the 3600 s of log time that nodes accept.
 pub(crate) const SESSION_USE: Duration = Duration::from_secs(50 * 60);
 /// Validity of a session's certificate.
 pub(crate) const SESSION_LIFETIME: Duration = Duration::from_secs(3600);
-/// A beacon is used this long after it was fetched. It may be 30 s old then, and more where a node lags; nodes take 120 s.
+/// How long a beacon is used after it was fetched. It may be 30 s old by then, and older if the node lags; nodes accept 120 s.
 const BEACON_USE: Duration = Duration::from_secs(45);
 
-/// See the module text.
+/// A session with its connections.
 pub(crate) struct Session {
     pub(crate) identity: Arc<CertifiedIdentity>,
     pub(crate) channel: Channel,
@@ -26,7 +26,7 @@ pub(crate) struct Session {
     beacon: Mutex<Option<KeptBeacon>>,
 }
 
-/// A beacon, when and from which node.
+/// A beacon, when it was fetched, and the place of the node that sent it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct KeptBeacon {
     pub(crate) beacon: BeaconAnswer,
@@ -39,12 +39,12 @@ impl Session {
         Self { identity, channel, made_at: now, beacon: Mutex::new(Some(beacon)) }
     }
 
-    /// Whether it may begin another request. A clock that jumped back ends it, too.
+    /// Whether the session may begin another request. A clock that jumped back ends it as well.
     pub(crate) fn is_usable(&self, now: UnixMillis) -> bool {
         now >= self.made_at && u128::from(now.since(self.made_at)) < SESSION_USE.as_millis()
     }
 
-    /// The beacon for a request now, if it is young enough.
+    /// The stored beacon, if it is recent enough for a new request.
     pub(crate) fn beacon(&self) -> Option<BeaconAnswer> {
         let kept = *self.kept();
         kept.filter(|kept| kept.fetched.elapsed() < BEACON_USE).map(|kept| kept.beacon)
@@ -54,13 +54,13 @@ impl Session {
         *self.kept() = Some(beacon);
     }
 
-    /// Uses another one from now on; answers which node gave it.
+    /// Drops the stored beacon; returns the place of the node that sent it.
     pub(crate) fn forget_beacon(&self) -> Option<usize> {
         self.kept().take().map(|kept| kept.from)
     }
 
     fn kept(&self) -> MutexGuard<'_, Option<KeptBeacon>> {
-        // Plain data: a holder that panicked left it whole.
+        // Plain data, consistent even if a thread panicked while it held the lock.
         self.beacon.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,25 +1,25 @@
-//! Address of a node. Owns: the form `https://host:port`, resolving, which addresses lead nowhere but to this machine and its link.
-//! Never: connects.
+//! Node address of the form `https://host:port`. Owns: parsing, name resolution, which addresses are loopback or link-local. Never:
+//! connects.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
-/// Addresses of one name that are tried.
+/// Most resolved addresses of one host that are tried.
 const ADDRESSES_MAX: usize = 4;
 
-/// Address of a node: `https://host:port`.
+/// Address of a node, `https://host:port`; the port defaults to 443.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeUrl {
     host: String,
     port: u16,
 }
 
-/// Why a text is no node's address. The configuration is at fault.
+/// The text is not a node address. The configuration is at fault.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("not a node's address: {text:?}; expected https://host:port")]
 pub struct UrlError {
-    /// The text.
+    /// The rejected text, at most 200 characters.
     pub text: String,
 }
 
@@ -53,24 +53,24 @@ impl fmt::Display for NodeUrl {
 }
 
 impl NodeUrl {
-    /// Name or address, without brackets.
+    /// Host name or IP address, without brackets.
     pub fn host(&self) -> &str {
         &self.host
     }
 
-    /// Its port.
+    /// Port number.
     pub(crate) fn port(&self) -> u16 {
         self.port
     }
 
-    /// `host:port`, as a proxy is asked for it.
+    /// `host:port`, as a CONNECT request names it.
     #[must_use]
     pub fn authority(&self) -> String {
         if self.host.contains(':') { format!("[{}]:{}", self.host, self.port) } else { format!("{}:{}", self.host, self.port) }
     }
 
-    /// Whether it means this machine or its link and no node elsewhere: loopback, link-local, unspecified, multicast, or a number in a
-    /// form that only resolvers read (`127.1`). Names are not resolved for this.
+    /// Whether the address can only mean this machine or its link: loopback, link-local, unspecified, multicast, or a number in a form that
+    /// only resolvers read (`127.1`). Host names are not resolved for this.
     #[must_use]
     pub fn is_local(&self) -> bool {
         if let Ok(address) = self.host.parse::<IpAddr>() {
@@ -83,10 +83,10 @@ impl NodeUrl {
         last == "localhost" || last.starts_with("0x") || last.bytes().all(|byte| byte.is_ascii_digit())
     }
 
-    /// Where it is now.
+    /// Resolves the host now.
     ///
     /// # Errors
-    /// The resolver's.
+    /// Those of the resolver.
     pub(crate) async fn resolve(&self) -> std::io::Result<Vec<SocketAddr>> {
         let found: Vec<SocketAddr> = tokio::net::lookup_host((self.host.as_str(), self.port)).await?.take(ADDRESSES_MAX).collect();
         if found.is_empty() { Err(std::io::Error::other("no address")) } else { Ok(found) }

@@ -17,7 +17,7 @@ use dstack_client::{EvidenceOf, KcvStore, KmsClient, NodeUrl, Pin};
 use dstack_protocol::release::{KeyClass, Wish};
 use dstack_ratls::Now;
 use dstack_tee::software::protocol::{HexArray, HexBytes};
-use dstack_tee::{Boot, Device, KeyProvider, Opened, TeeError};
+use dstack_tee::{Boot, Device, KeyProvider, SharedDevice, TeeError};
 use serde::Deserialize;
 
 use crate::certify::{Authority, KmsAuthority, KnownRoot, LocalAuthority};
@@ -73,7 +73,7 @@ pub async fn start(config: &Config, now: Now) -> anyhow::Result<Guest> {
 
 /// A guest without keys.
 struct Booted {
-    device: Opened,
+    device: SharedDevice,
     identity: Identity,
     compose: String,
     facts: ComposeFacts,
@@ -225,7 +225,7 @@ fn wishes(classes: &[KeyClass], identity: &Identity) -> anyhow::Result<Vec<Wish>
     Ok(classes.iter().map(of).collect::<Result<_, _>>()?)
 }
 
-fn measured(text: &str, boot: Boot) -> Result<(Opened, Vec<u8>), TeeError> {
+fn measured(text: &str, boot: Boot) -> Result<(SharedDevice, Vec<u8>), TeeError> {
     let device = dstack_tee::open(text)?;
     match device.boot_app(boot) {
         // Hardware: this program is part of the guest that was booted.

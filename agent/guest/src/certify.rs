@@ -311,7 +311,7 @@ async fn signed(
 
 /// Asks a server for its root. Nothing of the answer is proven but what the pin proves; without one the first answer counts.
 async fn learned(now: &Now, kms: &KmsAuthority, url: &NodeUrl) -> Result<KnownRoot, CertifyError> {
-    let anybody = RpcClient::new(ServerTrust::Nobody, None, now)?;
+    let anybody = RpcClient::new(ServerTrust::AnyServer, None, now)?;
     let answer: GetTempCaCertResponse = dstack::ask(&kms.route, &anybody, url, "GetTempCaCert", &Empty {}, RPC_TIMEOUT).await?;
     let ca_cert = judged_root(kms.root_spki.as_deref(), &answer.ca_cert, url)?;
     let GetTempCaCertResponse { temp_ca_cert, temp_ca_key, .. } = answer;

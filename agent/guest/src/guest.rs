@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use dstack_client::KmsClient;
 use dstack_protocol::{ClusterId, Generation};
 use dstack_ratls::Now;
-use dstack_tee::{Opened, Quote, TeeError};
+use dstack_tee::{Quote, SharedDevice, TeeError};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -58,7 +58,7 @@ pub struct Surroundings {
 #[derive(Debug)]
 pub struct Guest {
     /// Makes evidence and quotes of this guest.
-    pub device: Opened,
+    pub device: SharedDevice,
     /// What the evidence says.
     pub identity: Identity,
     /// app-compose.json, the very text.

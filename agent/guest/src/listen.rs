@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use axum::Router;
 use dstack_ratls::limits::HttpLimits;
-use dstack_ratls::plain::{Fullness, PlainLimits, PlainServer, UnixServer, make_way, serve_connection};
+use dstack_ratls::plain::{Fullness, PlainLimits, PlainServer, UnixServer, prepare_socket_path, serve_connection};
 use dstack_ratls::prpc::BODY_READ_FACTOR;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -53,7 +53,7 @@ impl Listeners {
             Some(HostListener::Unix(path)) => Some(path),
             Some(HostListener::Vsock(_)) | None => None,
         };
-        Ok(own.into_iter().chain([host]).flatten().try_for_each(|path| make_way(path))?)
+        Ok(own.into_iter().chain([host]).flatten().try_for_each(|path| prepare_socket_path(path))?)
     }
 
     /// Binds what is configured; sockets of systemd come first.

@@ -15,7 +15,7 @@ use dstack_ratls::plain::{PlainLimits, PlainServer};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_runtime::hardening::{Hardening, harden};
 use dstack_runtime::shutdown::Shutdown;
-use dstack_runtime::telemetry::{Catalogue, Metrics, flush_log, init_service_logging, say};
+use dstack_runtime::telemetry::{Catalogue, Metrics, eprint_line, flush_log, init_service_logging};
 
 /// Overwrites what is freed: the buffers of HTTP hold answers with keys, and requests with data to sign.
 #[global_allocator]
@@ -46,7 +46,7 @@ fn main() -> ExitCode {
         Err(error) => {
             tracing::error!(reason = format!("{error:#}"), "agent ends");
             // Before logging is up this is the only word.
-            say(&printable::lines(&format!("Error: {error:?}")));
+            eprint_line(&printable::lines(&format!("Error: {error:?}")));
             ExitCode::FAILURE
         }
     };

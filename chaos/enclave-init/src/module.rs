@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use anyhow::Context as _;
-use dstack_tee::nsm::Ask;
+use dstack_tee::nsm::DocumentRequest;
 use dstack_tee::options::NSM;
 use dstack_tee::{Device as _, NsmDevice};
 
@@ -27,9 +27,9 @@ pub(crate) fn look() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn ask(user_data: usize, nonce: usize, public_key: usize) -> Ask {
+fn ask(user_data: usize, nonce: usize, public_key: usize) -> DocumentRequest {
     let part = |bytes: usize| (bytes > 0).then(|| vec![0x5a; bytes]);
-    Ask { user_data: part(user_data), nonce: part(nonce), public_key: part(public_key) }
+    DocumentRequest { user_data: part(user_data), nonce: part(nonce), public_key: part(public_key) }
 }
 
 fn outcome(document: Result<Vec<u8>, dstack_tee::TeeError>) -> String {

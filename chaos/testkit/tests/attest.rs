@@ -6,7 +6,7 @@
 mod dates;
 
 use dates::Dated;
-use dstack_attest::{AttestError, CollateralBundle, TcbPolicy, TcbStanding, TrustRoots, VerifiedIdentity, VerifyContext, verify};
+use dstack_attest::{AttestError, CollateralBundle, TcbAcceptance, TcbPolicy, TrustRoots, VerifiedIdentity, VerifyContext, verify};
 use dstack_protocol::{Platform, TcbStatus, UnixMillis};
 use dstack_secret::Secret;
 use dstack_tee::software::protocol::{Boot, HexArray, HexBytes, KeyProvider};
@@ -251,7 +251,7 @@ fn refuses_revoked_platforms() {
         // a chain that was right before is not so under a list that names it
         let one = judge.collateral.tdx(&roots.platform("m").fmspc).unwrap();
         let quote = enclave.quote(&enclave.report(), QuoteFormat::V4);
-        let remembered = dstack_attest::tdx::verify_quote_remembered(&quote, one, NOW.0, &judge.roots).unwrap();
+        let remembered = dstack_attest::tdx::verify_quote_cached(&quote, one, NOW.0, &judge.roots).unwrap();
         assert_eq!(remembered.unwrap_err().class().as_str(), "chain.revoked");
     }
 }
@@ -278,11 +278,11 @@ fn a_tcb_recovery_warns_graces_and_refuses() {
 
     // Under the collateral before it, nothing is to be said.
     let before = Judge { tcb: graced(), ..Judge::of(&roots) }.verify(&evidence).unwrap();
-    assert_eq!((before.tcb_standing(), before.tcb().evaluation), (TcbStanding::Current, Some(19)));
+    assert_eq!((before.tcb_acceptance(), before.tcb().evaluation), (TcbAcceptance::Current, Some(19)));
 
     let until = recovery.plus_ms(30 * DAY_MS);
     let marked = judge(graced(), NOW).verify(&evidence).unwrap();
-    assert_eq!((marked.tcb_status(), marked.tcb_standing()), (TcbStatus::OutOfDate, TcbStanding::Grace { until }));
+    assert_eq!((marked.tcb_status(), marked.tcb_acceptance()), (TcbStatus::OutOfDate, TcbAcceptance::Grace { until }));
     assert_eq!((marked.tcb().outdated_since, marked.tcb().evaluation), (Some(recovery), Some(20)));
     assert_eq!(marked.advisory_ids(), ["SOFTWARE-SA-00009"]);
     assert_eq!(marked.earliest_expiry(), until.plus_ms(1));
@@ -295,7 +295,7 @@ fn a_tcb_recovery_warns_graces_and_refuses() {
     judge(graced().refusing_advisories(&["SOFTWARE-SA-00009".to_owned()]), NOW).refuses(&evidence, "policy.tcb_status");
     judge(graced().with_min_evaluation(21), NOW).refuses(&evidence, "policy.tcb_status");
     let allowing = TcbPolicy::allowing(&[TcbStatus::UpToDate, TcbStatus::OutOfDate]);
-    assert_eq!(judge(allowing, until.plus_ms(DAY_MS)).verify(&evidence).unwrap().tcb_standing(), TcbStanding::Warn);
+    assert_eq!(judge(allowing, until.plus_ms(DAY_MS)).verify(&evidence).unwrap().tcb_acceptance(), TcbAcceptance::Warn);
 }
 
 #[test]

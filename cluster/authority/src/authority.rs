@@ -17,7 +17,7 @@ use crate::leases::Leases;
 /// Longest lease: an operator who takes a permission back waits no longer than this.
 pub const LEASE_MAX: Duration = Duration::from_secs(300);
 /// Questions at once.
-const QUESTIONS_MAX: usize = 64;
+const REQUESTS_MAX: usize = 64;
 /// Longest gateway id and reason that are passed on, characters.
 const TEXT_CHARS_MAX: usize = 256;
 
@@ -149,7 +149,7 @@ impl Authority {
     fn ask_once(&self, subject: Subject, info: &BootInfo, now: UnixMillis) -> Result<Allowed, AuthorityError> {
         let body = body(info);
         let (question, lease_ms) = (question(subject, &body), self.lease_ms());
-        let _place = Place::take(&self.waiting)?;
+        let _slot = RequestSlot::take(&self.waiting)?;
         let answer = self.http.post(subject.path(), &body)?;
         let answer: Answer = serde_json::from_slice(&answer)
             .map_err(|_| AuthorityError::Answer { expected: "JSON with isAllowed (bool), gatewayAppId and reason (strings)" })?;
@@ -173,7 +173,7 @@ impl Authority {
     /// # Errors
     /// [`AuthorityError`].
     pub fn about(&self) -> Result<About, AuthorityError> {
-        let _place = Place::take(&self.waiting)?;
+        let _slot = RequestSlot::take(&self.waiting)?;
         let expected = "JSON with status, kmsContractAddr, gatewayAppId, appImplementation (strings) and chainId (number)";
         serde_json::from_slice(&self.http.get()?).map_err(|_| AuthorityError::Answer { expected })
     }
@@ -192,20 +192,20 @@ fn question(subject: Subject, body: &[u8]) -> [u8; 32] {
 }
 
 /// A place among the questions that wait; given back on drop.
-struct Place<'a>(&'a AtomicUsize);
+struct RequestSlot<'a>(&'a AtomicUsize);
 
-impl<'a> Place<'a> {
+impl<'a> RequestSlot<'a> {
     fn take(waiting: &'a AtomicUsize) -> Result<Self, AuthorityError> {
         // The guard first: its drop takes back what is added here, also when there was no place.
         let place = Self(waiting);
-        match waiting.fetch_add(1, Ordering::AcqRel) < QUESTIONS_MAX {
+        match waiting.fetch_add(1, Ordering::AcqRel) < REQUESTS_MAX {
             true => Ok(place),
-            false => Err(AuthorityError::Busy { limit: QUESTIONS_MAX }),
+            false => Err(AuthorityError::Busy { limit: REQUESTS_MAX }),
         }
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for RequestSlot<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }

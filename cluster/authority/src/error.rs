@@ -6,12 +6,7 @@
 pub enum AuthorityError {
     /// The configured address is none. Ours: mend the configuration.
     #[error("authority `{url}`: {why}")]
-    Address {
-        /// As configured, cut.
-        url: String,
-        /// What is wrong.
-        why: &'static str,
-    },
+    Address { url: String, why: &'static str },
     /// It said no. The asker's: register the app or the image with the authority.
     #[error("{reason}")]
     Denied {
@@ -20,22 +15,13 @@ pub enum AuthorityError {
     },
     /// No connection, or it broke. Nobody's: try later.
     #[error("authority unreachable: {why}")]
-    Unreachable {
-        /// What the transport said, cut.
-        why: String,
-    },
+    Unreachable { why: String },
     /// No answer in time. Try later.
     #[error("authority did not answer within {limit_ms} ms")]
-    Timeout {
-        /// The limit.
-        limit_ms: u64,
-    },
+    Timeout { limit_ms: u64 },
     /// It answered with a status that is no success. The authority's.
     #[error("authority answered status {status}")]
-    Status {
-        /// HTTP status.
-        status: u16,
-    },
+    Status { status: u16 },
     /// Its answer is none of the protocol. The authority's.
     #[error("authority's answer: expected {expected}")]
     Answer {

@@ -13,18 +13,18 @@ const PEM: &[&str] = &["application/x-pem-file", "application/pem-certificate-ch
 
 /// Whose keys a chain issues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum KeyOf {
+pub enum EndorsementKey {
     /// Chips: VCEK.
-    Chip,
+    Vcek,
     /// Clouds: VLEK. Such a certificate itself comes with the evidence; the service gives it to its cloud only.
-    Cloud,
+    Vlek,
 }
 
-impl KeyOf {
+impl EndorsementKey {
     const fn folder(self) -> &'static str {
         match self {
-            Self::Chip => "vcek",
-            Self::Cloud => "vlek",
+            Self::Vcek => "vcek",
+            Self::Vlek => "vlek",
         }
     }
 }
@@ -37,7 +37,6 @@ pub struct Kds {
 }
 
 impl Kds {
-    /// A client.
     #[must_use]
     pub const fn new(http: Http, endpoint: Endpoint) -> Self {
         Self { http, endpoint }
@@ -64,7 +63,7 @@ impl Kds {
     /// Intermediates, root and revocation list of a product.
     /// # Errors
     /// A request failed, or an answer is not what was asked for.
-    pub fn product(&self, product: &str, keys: KeyOf) -> Result<X509Pool, FetchError> {
+    pub fn product(&self, product: &str, keys: EndorsementKey) -> Result<X509Pool, FetchError> {
         let (name, folder) = (named(product)?, keys.folder());
         let chain = self.http.get(&self.endpoint, &format!("/{folder}/v1/{name}/cert_chain"), PEM)?;
         let blocks = std::str::from_utf8(&chain.body).map_err(|_| "not text".to_owned()).and_then(pem_blocks);

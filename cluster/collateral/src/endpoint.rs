@@ -49,7 +49,7 @@ impl Endpoint {
         format!("{}{path}", self.base)
     }
 
-    pub(crate) fn named(&self) -> Option<IpAddr> {
+    pub(crate) fn literal_ip(&self) -> Option<IpAddr> {
         self.named
     }
 }

@@ -23,26 +23,13 @@ const FILES_MAX: usize = 4096;
 pub enum FolderError {
     /// A file or the folder cannot be read.
     #[error("{path}: {why}")]
-    Read {
-        /// Which.
-        path: PathBuf,
-        /// What the system said.
-        why: String,
-    },
+    Read { path: PathBuf, why: String },
     /// A file is not what its name says.
     #[error("{path}: {why}")]
-    File {
-        /// Which.
-        path: PathBuf,
-        /// What is wrong.
-        why: String,
-    },
+    File { path: PathBuf, why: String },
     /// Nothing in the folder is collateral.
     #[error("{path}: no file of collateral (*.json *.pem *.der *.crt *.cer *.crl)")]
-    Empty {
-        /// Which.
-        path: PathBuf,
-    },
+    Empty { path: PathBuf },
 }
 
 /// Reads every file of a folder, by name; a platform that stands in two files is taken from the later name.

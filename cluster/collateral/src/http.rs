@@ -7,7 +7,7 @@ use std::time::Duration;
 use ureq::tls::{RootCerts, TlsConfig, TlsProvider};
 use ureq::unversioned::transport::DefaultConnector;
 
-use crate::address::Guarded;
+use crate::address_filter::FilteringResolver;
 use crate::error::shown;
 use crate::{Endpoint, FetchError};
 
@@ -80,11 +80,11 @@ impl Http {
 
     /// Gets `endpoint` + `path`; the content type has to be one of `kinds`.
     pub(crate) fn get(&self, endpoint: &Endpoint, path: &str, kinds: &[&str]) -> Result<Fetched, FetchError> {
-        self.fetch(endpoint.join(path), endpoint.named(), kinds)
+        self.fetch(endpoint.join(path), endpoint.literal_ip(), kinds)
     }
 
     fn fetch(&self, url: String, named: Option<IpAddr>, kinds: &[&str]) -> Result<Fetched, FetchError> {
-        let (resolver, refused) = Guarded::new(named);
+        let (resolver, refused) = FilteringResolver::new(named);
         let tls = TlsConfig::builder()
             .provider(TlsProvider::Rustls)
             .root_certs(RootCerts::WebPki)

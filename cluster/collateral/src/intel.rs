@@ -44,7 +44,6 @@ pub struct Intel {
 }
 
 impl Intel {
-    /// A client.
     #[must_use]
     pub const fn new(http: Http, endpoint: Endpoint) -> Self {
         Self { http, endpoint }

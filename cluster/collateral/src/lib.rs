@@ -3,7 +3,7 @@
 //! Source: Intel PCS API v4, AMD KDS, RFC 5280 (AIA, CRL distribution points).
 #![forbid(unsafe_code)]
 
-mod address;
+mod address_filter;
 mod amd;
 mod backoff;
 mod endpoint;
@@ -15,7 +15,7 @@ mod links;
 mod pool;
 mod refresh;
 
-pub use amd::{Kds, KeyOf};
+pub use amd::{EndorsementKey, Kds};
 pub use backoff::Backoff;
 pub use endpoint::Endpoint;
 pub use error::FetchError;

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use dstack_attest::snp::{Product, Tcb, claimed_chip};
 use dstack_attest::{TrustRoots, X509Pool};
 use dstack_protocol::UnixMillis;
-use dstack_protocol::collateral::{Want, Wants};
+use dstack_protocol::collateral::{MissingCollateral, MissingItem};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::amd::{Kds, KeyOf};
+use crate::amd::{EndorsementKey, Kds};
 use crate::links::{LinkHosts, follow};
 use crate::{FetchError, Http};
 
@@ -41,30 +41,39 @@ pub struct Gathered {
 
 /// Asks for `wants`; with `renew` also for the present lists and issuers of everything in `current`. Blocking.
 #[must_use]
-pub fn gather(current: &X509Pool, wants: &Wants, renew: bool, sources: &PoolSources, roots: &TrustRoots, now: UnixMillis) -> Gathered {
+pub fn gather(
+    current: &X509Pool,
+    wants: &MissingCollateral,
+    renew: bool,
+    sources: &PoolSources,
+    roots: &TrustRoots,
+    now: UnixMillis,
+) -> Gathered {
     let mut all = Gathered::default();
-    let mut products: BTreeSet<(&str, KeyOf)> = BTreeSet::new();
+    let mut products: BTreeSet<(&str, EndorsementKey)> = BTreeSet::new();
     let (mut certificates, mut crls, mut links) = (Vec::new(), Vec::new(), Vec::new());
     for want in &wants.0 {
         match want {
-            Want::Tdx(_) => {}
-            Want::Chip { id, .. } if of_chip(&current.certificates, id).saturating_add(of_chip(&certificates, id)) >= VCEKS_OF_CHIP_MAX => {
+            MissingItem::Tdx(_) => {}
+            MissingItem::Chip { id, .. }
+                if of_chip(&current.certificates, id).saturating_add(of_chip(&certificates, id)) >= VCEKS_OF_CHIP_MAX =>
+            {
                 let chip = hex::encode(id.get(..8).unwrap_or_default());
                 all.failures.push(FetchError::Item(format!("none: chip {chip}… has {VCEKS_OF_CHIP_MAX} certificates in the pool already")));
             }
-            Want::Chip { id, tcb } => match sources.chip(id, *tcb, &mut all.failures) {
+            MissingItem::Chip { id, tcb } => match sources.chip(id, *tcb, &mut all.failures) {
                 Some((product, der)) => {
                     certificates.push(der);
-                    products.insert((product.name(), KeyOf::Chip));
+                    products.insert((product.name(), EndorsementKey::Vcek));
                 }
                 None => all.unanswered = all.unanswered.saturating_add(1),
             },
-            Want::Product { name, vlek } => {
+            MissingItem::Product { name, vlek } => {
                 let known = Product::ALL.into_iter().find(|product| product.name() == name);
-                let keys = if *vlek { KeyOf::Cloud } else { KeyOf::Chip };
+                let keys = if *vlek { EndorsementKey::Vlek } else { EndorsementKey::Vcek };
                 products.extend(known.map(|product| (product.name(), keys)));
             }
-            Want::Link(url) => links.push(url.clone()),
+            MissingItem::Link(url) => links.push(url.clone()),
         }
     }
     if renew {
@@ -109,7 +118,14 @@ impl PoolSources {
     }
 
     /// The first endpoint's answer that holds as a whole.
-    fn product(&self, name: &str, keys: KeyOf, roots: &TrustRoots, now: UnixMillis, failures: &mut Vec<FetchError>) -> Option<X509Pool> {
+    fn product(
+        &self,
+        name: &str,
+        keys: EndorsementKey,
+        roots: &TrustRoots,
+        now: UnixMillis,
+        failures: &mut Vec<FetchError>,
+    ) -> Option<X509Pool> {
         for kds in &self.kds {
             match kds.product(name, keys) {
                 Ok(pool) => match pool.check(now, roots).first() {
@@ -155,13 +171,15 @@ fn usable(
 }
 
 /// The product whose issuers and list a certificate of AMD's hangs from: its own for an issuer, its issuer's for a key.
-fn product_of(der: &[u8]) -> Option<(&'static str, KeyOf)> {
+fn product_of(der: &[u8]) -> Option<(&'static str, EndorsementKey)> {
     let (_, certificate) = X509Certificate::from_der(der).ok()?;
     let mut names = certificate.subject().iter_common_name().chain(certificate.issuer().iter_common_name());
     names.find_map(|name| {
         let name = name.as_str().ok()?;
         let of = |prefix: &str| Product::ALL.into_iter().find(|product| name.strip_prefix(prefix) == Some(product.name()));
-        of("SEV-VLEK-").map(|product| (product.name(), KeyOf::Cloud)).or_else(|| of("SEV-").map(|product| (product.name(), KeyOf::Chip)))
+        of("SEV-VLEK-")
+            .map(|product| (product.name(), EndorsementKey::Vlek))
+            .or_else(|| of("SEV-").map(|product| (product.name(), EndorsementKey::Vcek)))
     })
 }
 

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use dstack_attest::snp::{Product, Tcb, claimed_chip};
 use dstack_attest::{TrustRoots, X509Pool};
-use dstack_collateral::{Endpoint, FetchError, Http, Kds, KeyOf, Limits, LinkHosts, PoolSources, follow, gather};
+use dstack_collateral::{EndorsementKey, Endpoint, FetchError, Http, Kds, Limits, LinkHosts, PoolSources, follow, gather};
 use dstack_protocol::UnixMillis;
-use dstack_protocol::collateral::{Want, Wants};
+use dstack_protocol::collateral::{MissingCollateral, MissingItem};
 use dstack_testkit::pccs::{Fault, Pccs};
 
 /// A self-made AMD hierarchy: `core/attest/tests/snp`.
@@ -65,8 +65,8 @@ fn sources(servers: &[&str]) -> PoolSources {
     }
 }
 
-fn wants(wants: &[Want]) -> Wants {
-    Wants(wants.iter().cloned().collect::<BTreeSet<_>>())
+fn wants(wants: &[MissingItem]) -> MissingCollateral {
+    MissingCollateral(wants.iter().cloned().collect::<BTreeSet<_>>())
 }
 
 fn pool(certificates: &[&[u8]], crls: &[&[u8]]) -> X509Pool {
@@ -80,10 +80,10 @@ fn a_chips_certificate_and_both_chains_come_from_the_documented_paths() {
     let client = kds(&server.url());
     let tcb = Tcb::of(RAW_TCB, Product::Milan).unwrap();
     assert_eq!(client.vcek(Product::Milan, &CHIP, tcb).unwrap(), VCEK);
-    assert_eq!(client.product("Milan", KeyOf::Chip).unwrap(), pool(&[ASK, ARK], &[CRL]));
-    assert_eq!(client.product("Milan", KeyOf::Cloud).unwrap(), pool(&[ASVK, ARK], &[CRL]));
-    assert!(matches!(client.product("../Milan", KeyOf::Chip), Err(FetchError::Endpoint { .. })));
-    assert!(matches!(client.product("Genoa", KeyOf::Chip), Err(FetchError::Status { status: 404, .. })));
+    assert_eq!(client.product("Milan", EndorsementKey::Vcek).unwrap(), pool(&[ASK, ARK], &[CRL]));
+    assert_eq!(client.product("Milan", EndorsementKey::Vlek).unwrap(), pool(&[ASVK, ARK], &[CRL]));
+    assert!(matches!(client.product("../Milan", EndorsementKey::Vcek), Err(FetchError::Endpoint { .. })));
+    assert!(matches!(client.product("Genoa", EndorsementKey::Vcek), Err(FetchError::Status { status: 404, .. })));
     // Turin: eight bytes of id, and the FMC's version first.
     let mut short = [0; 64];
     short[..8].fill(7);
@@ -114,8 +114,11 @@ fn every_fault_is_a_typed_refusal_and_soon() {
         let began = Instant::now();
         let linked = follow(&http(), &hosts, &[], &[format!("{}/ca.crl", server.url())]);
         assert!(linked.0.is_empty(), "{fault:?}");
-        let refusals =
-            [client.vcek(Product::Milan, &CHIP, tcb).unwrap_err(), client.product("Milan", KeyOf::Chip).unwrap_err(), linked.1[0].clone()];
+        let refusals = [
+            client.vcek(Product::Milan, &CHIP, tcb).unwrap_err(),
+            client.product("Milan", EndorsementKey::Vcek).unwrap_err(),
+            linked.1[0].clone(),
+        ];
         for error in refusals {
             assert!(is_right(&error), "{fault:?}: {error}");
         }
@@ -127,18 +130,19 @@ fn every_fault_is_a_typed_refusal_and_soon() {
 fn what_evidence_lacked_is_gathered_whole() {
     let server = amd();
     let url = server.url();
-    let chip = wants(&[Want::Chip { id: CHIP, tcb: RAW_TCB }]);
+    let chip = wants(&[MissingItem::Chip { id: CHIP, tcb: RAW_TCB }]);
     let got = gather(&X509Pool::default(), &chip, false, &sources(&["http://127.0.0.1:1", &url]), &roots(), NOW);
     assert_eq!(got.pool, pool(&[ARK, ASK, VCEK], &[CRL]));
     assert_eq!((got.unanswered, got.pool.check(NOW, &roots())), (0, Vec::new()));
     assert!(got.failures.iter().any(|error| matches!(error, FetchError::Unreachable { .. })), "the dead endpoint is told");
 
-    let cloud = wants(&[Want::Product { name: "Milan".to_owned(), vlek: true }]);
+    let cloud = wants(&[MissingItem::Product { name: "Milan".to_owned(), vlek: true }]);
     let got = gather(&pool(&[ARK], &[CRL]), &cloud, false, &sources(&[&url]), &roots(), NOW);
     assert_eq!(got.pool, pool(&[ASVK], &[]), "only what is new");
 
     // Another chip: nobody has it, and it counts as unanswered.
-    let other = gather(&X509Pool::default(), &wants(&[Want::Chip { id: [8; 64], tcb: RAW_TCB }]), false, &sources(&[&url]), &roots(), NOW);
+    let other =
+        gather(&X509Pool::default(), &wants(&[MissingItem::Chip { id: [8; 64], tcb: RAW_TCB }]), false, &sources(&[&url]), &roots(), NOW);
     assert!(
         other.pool.is_empty()
             && other.unanswered == 1
@@ -147,7 +151,7 @@ fn what_evidence_lacked_is_gathered_whole() {
 
     // Renewal asks for the lists of what is there.
     let asked = server.requests();
-    let again = gather(&pool(&[ARK, ASK, VCEK], &[]), &Wants::default(), true, &sources(&[&url]), &roots(), NOW);
+    let again = gather(&pool(&[ARK, ASK, VCEK], &[]), &MissingCollateral::default(), true, &sources(&[&url]), &roots(), NOW);
     assert_eq!(again.pool, pool(&[], &[CRL]));
     assert!(server.requests() > asked);
 }
@@ -167,7 +171,7 @@ fn one_chip_gets_so_many_certificates_and_no_more() {
     assert!(held.iter().all(|der| claimed_chip(der) == Some(CHIP)));
     assert_eq!((claimed_chip(VCEK), claimed_chip(ASK), claimed_chip(b"no certificate")), (Some(CHIP), None, None));
     let server = amd();
-    let wanted = wants(&[Want::Chip { id: CHIP, tcb: RAW_TCB }]);
+    let wanted = wants(&[MissingItem::Chip { id: CHIP, tcb: RAW_TCB }]);
     let ask = |count: usize| {
         let current = X509Pool::new(held[..count].to_vec(), Vec::new()).unwrap();
         gather(&current, &wanted, false, &sources(&[&server.url()]), &roots(), NOW)
@@ -185,7 +189,7 @@ fn one_chip_gets_so_many_certificates_and_no_more() {
 #[test]
 fn what_may_not_be_pinned_is_not_given_on() {
     let server = amd();
-    let chip = wants(&[Want::Chip { id: CHIP, tcb: RAW_TCB }]);
+    let chip = wants(&[MissingItem::Chip { id: CHIP, tcb: RAW_TCB }]);
     let strange = gather(&X509Pool::default(), &chip, false, &sources(&[&server.url()]), &TrustRoots::production(), NOW);
     assert!(strange.pool.is_empty(), "its root is not trusted");
     assert!(strange.failures.iter().any(|error| matches!(error, FetchError::Item(_))));
@@ -233,11 +237,11 @@ fn links_of_certificates_are_followed_to_named_hosts_only() {
     server.put("/neither", "application/octet-stream", b"\x30\x03\x02\x01\x01");
 
     let trusted = TrustRoots::none().with_software_root(&root).unwrap();
-    let link = wants(&[Want::Link(format!("{}/middle.crt", server.url()))]);
+    let link = wants(&[MissingItem::Link(format!("{}/middle.crt", server.url()))]);
     let got = gather(&X509Pool::default(), &link, false, &sources(&[]), &trusted, NOW);
     assert_eq!(got.pool, pool(&[&middle], &[&list]), "{:?}", got.failures);
 
-    let by_content = wants(&["lists/1", "neither"].map(|path| Want::Link(format!("{}/{path}", server.url()))));
+    let by_content = wants(&["lists/1", "neither"].map(|path| MissingItem::Link(format!("{}/{path}", server.url()))));
     let got = gather(&X509Pool::default(), &by_content, false, &sources(&[]), &trusted, NOW);
     assert_eq!(got.pool, pool(&[], &[&list]));
     assert!(matches!(&got.failures[..], [FetchError::Content { url, .. }] if url.ends_with("/neither")), "{:?}", got.failures);

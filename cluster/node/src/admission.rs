@@ -8,14 +8,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dstack_actors::ports::{Evidence, Log, Now, read};
+use dstack_ledger::commands::admission::next_incarnation;
+use dstack_ledger::{ClusterDefinition, view};
 use dstack_protocol::ceremony::{AdmitBody, MessageKind};
 use dstack_protocol::command::Command;
 use dstack_protocol::genesis::AllowedNode;
 use dstack_protocol::limits::CEREMONY_ROUND_MS_MAX;
 use dstack_protocol::state::{AdmitRow, State};
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, Seat, Wire, binding};
-use dstack_raft::machine::{Birth, next_incarnation, view};
-use dstack_threshold::message::NodeKey;
+use dstack_threshold::node_key::NodeKey;
 use tracing::{debug, error, info, warn};
 
 use crate::claim::{Claim, Claimant};
@@ -31,7 +32,7 @@ const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs
 /// See the module text.
 pub(crate) struct Admission {
     /// What the cluster is born from.
-    pub(crate) birth: Arc<Birth>,
+    pub(crate) definition: Arc<ClusterDefinition>,
     /// This node's claim to its seat.
     pub(crate) claimant: Arc<Claimant>,
     /// This node's key.
@@ -97,7 +98,7 @@ enum Posted {
 
 impl Admission {
     fn cluster_id(&self) -> &ClusterId {
-        self.birth.cluster_id()
+        self.definition.cluster_id()
     }
 
     /// Takes part from the permit on, for as long as the node runs: seats may be filled anew later.
@@ -111,7 +112,7 @@ impl Admission {
                 Ok(seen) => seen,
                 Err(refusal) if refusal.code == RefusalCode::NoGenesis => {
                     if self.log.leads() {
-                        self.post(self.birth.command(), "genesis").await;
+                        self.post(self.definition.command(), "genesis").await;
                     }
                     continue;
                 }

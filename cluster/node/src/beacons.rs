@@ -10,14 +10,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dstack_actors::ports::{Log, Now, Peers, read};
+use dstack_ledger::commands::beacon::leap;
+use dstack_ledger::view;
 use dstack_protocol::codec::Reader;
 use dstack_protocol::command::Command;
 use dstack_protocol::limits::{BEACON_EVERY_MS, CLOCK_SKEW_MS_MAX};
 use dstack_protocol::log::{BeaconBody, Reading};
 use dstack_protocol::rpc::{ClockAsk, PATH_PEER_CLOCK};
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, Seat, UnixMillis, Wire};
-use dstack_raft::machine::{leap, view};
-use dstack_threshold::message::{NodeKey, verify};
+use dstack_threshold::node_key::{NodeKey, verify};
 use tracing::{debug, error, warn};
 
 use pace::Pace;

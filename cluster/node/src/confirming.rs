@@ -1,6 +1,6 @@
 //! Confirmation of a received state by the other seats, and certificates that this node lacks.
 //!
-//! Owns: whether this node trusts its state, asking the others. Never: judges a certificate. Source: life.md §2, C1; architecture.md §7.
+//! Owns: whether this node trusts its state, asking the others. Never: judges a certificate. Source: architecture.md §7 "Snapshots".
 //!
 //! A node that starts without its own state knows no signer of the log. Whoever sends it a log or a snapshot may have made both up, signers
 //! included. What it can judge by itself is evidence: so it asks the other seats, over connections attested to them, which head they signed

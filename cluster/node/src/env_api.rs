@@ -10,12 +10,12 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Extension, Path, State};
 use dstack_actors::ports::{Log, read};
+use dstack_ledger::commands::env_key::check;
 use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::env::EnvAttempt;
 use dstack_protocol::limits::ENV_ATTEMPTS_FREE;
 use dstack_protocol::sign::SignObject;
 use dstack_protocol::{AppId, ClusterId, Generation, Refusal, RefusalCode, Wire};
-use dstack_raft::machine::env::check;
 use dstack_ratls::ClientPeer;
 use serde_json::{Value, json};
 
@@ -85,7 +85,7 @@ fn row(log: &dyn Log, app_id: AppId) -> Result<Value, Refusal> {
 pub(crate) async fn begin(State(services): State<Arc<Services>>, body: Bytes) -> Answer {
     services.serving()?;
     let attempt = EnvAttempt::decode(&body)?;
-    Ok(Encoded(by_operator(&*services.log, services.birth.cluster_id(), attempt).await?.encode()))
+    Ok(Encoded(by_operator(&*services.log, services.definition.cluster_id(), attempt).await?.encode()))
 }
 
 /// Proposes an operator's attempt. Tried on the applied state first: what the log would refuse costs no entry.
@@ -94,7 +94,7 @@ async fn by_operator(log: &dyn Log, cluster_id: &ClusterId, attempt: EnvAttempt)
     let (operator, sig) = attempt.operator.ok_or_else(unsigned)?;
     read(log, |state| {
         let in_force = state.governance.operators.keys.contains(&operator);
-        if !in_force || !dstack_threshold::message::verify(&operator, &attempt.signed_bytes(cluster_id), &sig) {
+        if !in_force || !dstack_threshold::node_key::verify(&operator, &attempt.signed_bytes(cluster_id), &sig) {
             return Err(Refusal::new(RefusalCode::BadApproval, "a signature by an operator in force", hex::encode(operator)));
         }
         let verdict = check(state, cluster_id, &attempt);

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dstack_actors::ports::{Log, read};
+use dstack_ledger::commands::env_key::due;
 use dstack_protocol::command::Command;
-use dstack_raft::machine::env::due;
 use tracing::{info, warn};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);

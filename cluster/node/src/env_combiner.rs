@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use dstack_actors::combine::{Combine, Wanted};
 use dstack_actors::ports::{Log, read};
+use dstack_ledger::commands::env_key;
 use dstack_protocol::ceremony::MessageKind;
 use dstack_protocol::command::Command;
 use dstack_protocol::env::EnvPubBody;
 use dstack_protocol::release::{KeyClass, Wish};
 use dstack_protocol::state::EnvRow;
 use dstack_protocol::{AppId, Generation, NodeIndex, Refusal, RefusalCode, Seat, Wire};
-use dstack_raft::machine::env;
-use dstack_threshold::message::NodeKey;
+use dstack_threshold::node_key::NodeKey;
 use tracing::{info, warn};
 
 use crate::services::Services;
@@ -80,7 +80,7 @@ impl EnvCombiner {
     fn waiting(&self) -> Result<Waiting, Refusal> {
         read(&*self.log, |state| {
             let own = state.seats.get(&self.seat).filter(|row| row.node_key == self.node_key.public());
-            own.map(|row| (row.index, env::named(state, row.index))).unwrap_or_default()
+            own.map(|row| (row.index, env_key::named(state, row.index))).unwrap_or_default()
         })
     }
 

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use dstack_actors::ports::{Certificates, Log, Peers, read};
 use dstack_audit::{CertifiedHead, Fork, HeadTally, HeadVote, SignerSet};
+use dstack_ledger::{KmsMachine, view};
 use dstack_protocol::log::{Head, HeadCert, SignedHead};
 use dstack_protocol::rpc::{PATH_PEER_CERTIFICATE, PATH_PEER_HEAD};
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, Seat, Wire};
-use dstack_raft::machine::{KmsMachine, view};
-use dstack_threshold::message::NodeKey;
+use dstack_threshold::node_key::NodeKey;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
@@ -271,7 +271,7 @@ impl Heads {
         if let Some(fork) = fork {
             return self.stop(&fork);
         }
-        let bytes = certified.certificate().encode();
+        let bytes = certified.head_cert().encode();
         {
             let mut book = self.book();
             if book.certified.insert(size, certified).is_some() {
@@ -318,7 +318,7 @@ impl Heads {
 
     /// A certificate at hand, in memory or on disk.
     pub(crate) fn certificate_of(&self, size: u64) -> Option<HeadCert> {
-        let kept = self.book().certified.get(&size).map(|certified| certified.certificate().clone());
+        let kept = self.book().certified.get(&size).map(|certified| certified.head_cert().clone());
         kept.or_else(|| HeadCert::decode(&std::fs::read(self.path(size)).ok()?).ok())
     }
 

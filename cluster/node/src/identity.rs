@@ -13,7 +13,7 @@ use dstack_ratls::{CertifiedIdentity, HelloSigner, RatlsError};
 use dstack_secret::Secret;
 use dstack_storage::RecordKey;
 use dstack_tee::Device;
-use dstack_threshold::message::NodeKey;
+use dstack_threshold::node_key::NodeKey;
 use dstack_threshold::share_file::{SealingKey, ShareName, open, seal};
 
 /// Purpose of the platform key that shares are sealed with.

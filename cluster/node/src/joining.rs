@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 
 use anyhow::Context as _;
+use dstack_ledger::ClusterDefinition;
 use dstack_protocol::Seat;
-use dstack_raft::machine::Birth;
 use dstack_raft::{Abstention, Confirmation, MembersError};
 use dstack_storage::LogStore;
 use tracing::info;
@@ -20,7 +20,7 @@ use crate::standing::{FirstRun, Standing};
 /// Comes to vote: by this node's own record, or by the word of the others. Helps to form the cluster where there is none.
 pub(crate) async fn join(
     raft: &Raft,
-    birth: &Birth,
+    definition: &ClusterDefinition,
     services: &Services,
     disk: &Standing,
     records: &LogStore,
@@ -30,7 +30,7 @@ pub(crate) async fn join(
     let Some(FirstRun(first_run)) = unconfirmed else {
         services.confirmed.set();
         claimant.check(log)?;
-        return initialize(raft, birth).await;
+        return initialize(raft, definition).await;
     };
     let confirmed = async {
         // A fork or a stopped Raft has its own end.
@@ -56,12 +56,12 @@ pub(crate) async fn join(
     let Abstention { terms_to, until_index } = confirmation.abstention;
     info!(answers = confirmation.answers, terms_to, until_index, "the others confirmed this node's position");
     raft.vote_again(confirmation.abstention);
-    if confirmation.forming { initialize(raft, birth).await } else { Ok(()) }
+    if confirmation.forming { initialize(raft, definition).await } else { Ok(()) }
 }
 
 /// Forms the Raft cluster; harmless where it is formed.
-async fn initialize(raft: &Raft, birth: &Birth) -> anyhow::Result<()> {
-    let seats: BTreeSet<Seat> = birth.genesis().seats.iter().map(|grant| grant.seat).collect();
+async fn initialize(raft: &Raft, definition: &ClusterDefinition) -> anyhow::Result<()> {
+    let seats: BTreeSet<Seat> = definition.genesis().seats.iter().map(|grant| grant.seat).collect();
     match raft.initialize(&seats).await {
         Ok(()) | Err(MembersError::AlreadyFormed) => Ok(()),
         Err(error) => Err(error).context("forming the cluster"),

@@ -53,7 +53,7 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use clap::Parser;
 use dstack_runtime::hardening::{Hardening, harden};
-use dstack_runtime::telemetry::{Catalogue, Metrics, flush_log, init_service_logging, say};
+use dstack_runtime::telemetry::{Catalogue, Metrics, eprint_line, flush_log, init_service_logging};
 
 use crate::config::Config;
 
@@ -92,7 +92,7 @@ fn main() -> ExitCode {
         Err(error) => {
             tracing::error!(reason = format!("{error:#}"), "node ends");
             // Before logging is up this is the only word.
-            say(&format!("dstack-kms: {error:#}"));
+            eprint_line(&format!("dstack-kms: {error:#}"));
             ExitCode::from(ending::status(&error))
         }
     };

@@ -19,6 +19,7 @@ use axum::routing::{get, post};
 use dstack_actors::combine::certified_beacon;
 use dstack_actors::ports::read;
 use dstack_attest::CollateralBundle;
+use dstack_ledger::view;
 use dstack_policy::governance as quorum;
 use dstack_protocol::adopt::AdoptBasis;
 use dstack_protocol::collateral::PinRequest;
@@ -36,7 +37,6 @@ use dstack_protocol::rpc::{
 use dstack_protocol::sign::{AppPkClaim, Basis, SignObject};
 use dstack_protocol::state::State as ReplicatedState;
 use dstack_protocol::{AppId, Generation, Refusal, RefusalCode, RootTag, Wire, binding};
-use dstack_raft::machine::view;
 use dstack_ratls::ClientPeer;
 use serde_json::{Value, json};
 use tracing::{Instrument as _, info};
@@ -116,7 +116,7 @@ async fn unknown() -> Refused {
 async fn beacon(State(services): State<Arc<Services>>) -> Answer {
     services.serving()?;
     let (beacon_pos, row) = certified_beacon(&*services.log, &*services.heads)?;
-    let cluster_id = *services.birth.cluster_id();
+    let cluster_id = *services.definition.cluster_id();
     let answer = BeaconAnswer { cluster_id, generation: Generation(0), beacon_pos, beacon: row.value, log_time: row.log_time };
     Ok(Encoded(answer.encode()))
 }
@@ -125,7 +125,7 @@ async fn beacon(State(services): State<Arc<Services>>) -> Answer {
 async fn nodes(State(services): State<Arc<Services>>) -> Answer {
     services.serving()?;
     let seats = read(&*services.log, |state| view::seats_in_force(state).map(|(seat, _)| seat).collect())?;
-    let answer = NodesAnswer { genesis: services.birth.genesis().clone(), own: services.seat, seats };
+    let answer = NodesAnswer { genesis: services.definition.genesis().clone(), own: services.seat, seats };
     Ok(Encoded(answer.encode()))
 }
 
@@ -218,7 +218,7 @@ async fn certify(services: &Services, root: RootTag) -> Answer {
     if let Some((_, bytes)) = kept.get(&root).filter(|(made, _)| made.elapsed() < CERTIFICATE_KEPT) {
         return Ok(Encoded(bytes.clone()));
     }
-    let report_data = binding::genesis_certificate(services.birth.cluster_id(), Generation(0), root, &public_key, &transcript);
+    let report_data = binding::genesis_certificate(services.definition.cluster_id(), Generation(0), root, &public_key, &transcript);
     let device = Arc::clone(&services.evidence);
     let evidence = tokio::task::spawn_blocking(move || device.evidence(report_data)).await;
     let failed = |what: String| Refusal::new(RefusalCode::Internal, "evidence from this node's device", what);
@@ -262,9 +262,9 @@ impl AsRef<[u8]> for BundleBytes {
 /// An operator brings collateral. Judged before it costs a log entry; kept for connections between nodes until the log has it.
 async fn collateral(State(services): State<Arc<Services>>, body: Bytes) -> Answer {
     let request = PinRequest::decode(&body)?;
-    let signed = PinRequest::signed_bytes(services.birth.cluster_id(), &request.pin);
+    let signed = PinRequest::signed_bytes(services.definition.cluster_id(), &request.pin);
     let is_operator = read(&*services.log, |state| state.governance.operators.keys.contains(&request.operator))?;
-    if !is_operator || !dstack_threshold::message::verify(&request.operator, &signed, &request.sig) {
+    if !is_operator || !dstack_threshold::node_key::verify(&request.operator, &signed, &request.sig) {
         return Err(Refusal::new(RefusalCode::BadApproval, "a signature by an operator in force", hex::encode(request.operator)).into());
     }
     let answer = crate::collateral::bring(&services, request.pin).await?;
@@ -293,7 +293,7 @@ async fn actions(State(services): State<Arc<Services>>, Extension(peer): Extensi
         let clocks = BTreeMap::new();
         let rows = governance.pending.iter().take(ACTIONS_LISTED_MAX).map(|(id, row)| {
             let entry = Entry::Approve { action_id: *id, approvals: Vec::new() };
-            let context = view::governance(state, services.birth.cluster_id(), &clocks, &entry);
+            let context = view::governance(state, services.definition.cluster_id(), &clocks, &entry);
             let (approvals, needed) = quorum::tally(governance, row.action.kind, &row.approvals, context);
             let since = row.ready_since.map(|since| since.0);
             json!({ "id": hex::encode(id), "approvals": approvals, "needed": needed, "ready_since_ms": since })

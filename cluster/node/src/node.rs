@@ -24,10 +24,10 @@ use dstack_actors::signing::pairwise::Setups;
 use dstack_actors::signing::{Signing, claim, signer};
 use dstack_actors::verifier::VerifierPool;
 use dstack_authority::Authority;
+use dstack_ledger::{ClusterDefinition, Effect, KmsMachine};
 use dstack_protocol::Seat;
 use dstack_protocol::log::RecordKind;
 use dstack_raft::audit_log::AuditLog;
-use dstack_raft::machine::{Birth, Effect, KmsMachine};
 use dstack_raft::peers::Peers as RaftPeers;
 use dstack_raft::{Parts, RaftHandle, Vouched};
 use dstack_ratls::hello::ExpectedPeer;
@@ -56,7 +56,7 @@ use crate::heads::{Heads, Signatory};
 use crate::identity::{Identity, Signer};
 use crate::neighbours::Neighbours;
 use crate::observer::{Noted, Observer};
-use crate::origin::{Whereabouts, birth};
+use crate::origin::{Whereabouts, definition};
 use crate::ports::{PeerNodes, Raft, RaftLog};
 use crate::reads::Reads;
 use crate::rejoin::{self, Rejoining};
@@ -94,13 +94,13 @@ enum Ended {
 /// What keeps it from starting; [`Ending`] when it stopped by itself.
 pub(crate) async fn run(config: Config, metrics: Metrics, runtime: Handle) -> anyhow::Result<()> {
     let shutdown = Shutdown::on_signals().context("signals")?;
-    let birth = birth(&config)?;
+    let definition = definition(&config)?;
     let identity = {
-        let (device, dir, cluster_id, seat) = (config.device.clone(), config.data_dir.clone(), *birth.cluster_id(), config.seat);
+        let (device, dir, cluster_id, seat) = (config.device.clone(), config.data_dir.clone(), *definition.cluster_id(), config.seat);
         tokio::task::spawn_blocking(move || Identity::open(&device, &dir, &cluster_id, seat)).await.context("device thread")??
     };
-    let kept = Kept { identity, shares: ShareHolderPool::start(threads(), 1024, *birth.cluster_id()) };
-    while let Ended::Rejoins = live(&config, &birth, &kept, metrics.clone(), runtime.clone(), &shutdown).await? {
+    let kept = Kept { identity, shares: ShareHolderPool::start(threads(), 1024, *definition.cluster_id()) };
+    while let Ended::Rejoins = live(&config, &definition, &kept, metrics.clone(), runtime.clone(), &shutdown).await? {
         let aside = rejoin::set_aside(&config.data_dir)?;
         info!(path = ?aside, "the log is set aside; this node joins anew with its keys and shares");
     }
@@ -115,24 +115,24 @@ fn threads() -> usize {
 /// Runs a node for as long as it has one log.
 async fn live(
     config: &Config,
-    birth: &Arc<Birth>,
+    definition: &Arc<ClusterDefinition>,
     kept: &Kept,
     metrics: Metrics,
     runtime: Handle,
     shutdown: &Shutdown,
 ) -> anyhow::Result<Ended> {
     let identity = &kept.identity;
-    let genesis = birth.genesis();
+    let genesis = definition.genesis();
     let Some(grant) = genesis.seats.iter().find(|grant| grant.seat == config.seat) else {
         bail!("node.seat: the genesis document has no seat {}", config.seat);
     };
-    info!(cluster_id = %birth.cluster_id(), node_id = config.seat.0, address = grant.address, "node starts");
+    info!(cluster_id = %definition.cluster_id(), node_id = config.seat.0, address = grant.address, "node starts");
     let clock = Arc::new(SystemClock::new());
     let now: Now = {
         let clock = Arc::clone(&clock);
         Arc::new(move || clock.now())
     };
-    let trust = Trust::load(config, birth, Arc::clone(&now))?;
+    let trust = Trust::load(config, definition, Arc::clone(&now))?;
     let authority = config.authority.as_ref().map(AuthorityConfig::open).transpose()?;
 
     let evidence = identity.evidence();
@@ -146,14 +146,14 @@ async fn live(
     };
     let source = CertificateSource::new(first);
     let hello =
-        HelloIdentity { cluster_id: *birth.cluster_id(), seat: config.seat, signer: Arc::new(Signer(Arc::clone(&identity.node_key))) };
+        HelloIdentity { cluster_id: *definition.cluster_id(), seat: config.seat, signer: Arc::new(Signer(Arc::clone(&identity.node_key))) };
 
     let others: Vec<Seat> = genesis.seats.iter().map(|grant| grant.seat).filter(|seat| *seat != config.seat).collect();
     // A node that comes back is wanted back at once.
     let peer_limits = PeerLimits { backoff_max: Duration::from_millis(250), ..PeerLimits::default() };
     let dialer = PeerDialer::new(Arc::clone(&source), Arc::clone(&trust.nodes) as _, Arc::clone(&now), hello.clone(), peer_limits)
         .context("peer connections")?
-        .while_accepted({
+        .with_peer_check({
             let trust = trust.clone();
             Arc::new(move |seat, identity| {
                 seat.map_or(Ok(()), |seat| trust.of_seat(seat, identity))
@@ -188,7 +188,7 @@ async fn live(
         seat: config.seat,
         config: config.raft,
         writer: Arc::new(LogWriter::start(Arc::clone(&store), WRITER_QUEUE).context("storage writer")?),
-        machine: KmsMachine::new(Arc::clone(birth)),
+        machine: KmsMachine::new(Arc::clone(definition)),
         sink: Box::new(audit.clone()),
         observer: Arc::new(observer),
         transport: Arc::clone(&raft_peers),
@@ -203,7 +203,7 @@ async fn live(
     let log: Arc<dyn Log> = Arc::new(RaftLog::new(raft.clone(), applied, Arc::clone(&neighbours), runtime.clone()));
     trust.connect(Arc::clone(&log));
 
-    let services = assemble(config, birth, &raft, &log, &peers, neighbours, others, &trust, kept, &board, &audit, &now, authority);
+    let services = assemble(config, definition, &raft, &log, &peers, neighbours, others, &trust, kept, &board, &audit, &now, authority);
     let _set_once = judge.set(Arc::downgrade(&services.heads));
     services.heads.load();
 
@@ -231,7 +231,7 @@ async fn live(
     let admin_serving = runtime.spawn(admin_server.run(admin::router(Arc::clone(&services), metrics), admin_stop.clone()));
 
     let admission = Arc::new(Admission {
-        birth: Arc::clone(birth),
+        definition: Arc::clone(definition),
         claimant: Arc::clone(&services.claimant),
         node_key: Arc::clone(&identity.node_key),
         confirmed: Arc::clone(&services.confirmed),
@@ -240,7 +240,7 @@ async fn live(
         trust: trust.clone(),
         now: Arc::clone(&now),
     });
-    let issue: dstack_ratls::source::Issue = {
+    let issue: dstack_ratls::certificate_source::Issue = {
         let device = Arc::clone(&evidence);
         Arc::new(move |at| Identity::certificate(&*device, at, lifetime))
     };
@@ -265,11 +265,11 @@ async fn live(
     let ahead = CERTIFICATE_AHEAD.min(lifetime / 2);
     let (joined_is, joined) = oneshot::channel();
     let joining = {
-        let (raft, birth, services, permit, records) =
-            (raft.clone(), Arc::clone(birth), Arc::clone(&services), for_guests.permit.clone(), store);
+        let (raft, definition, services, permit, records) =
+            (raft.clone(), Arc::clone(definition), Arc::clone(&services), for_guests.permit.clone(), store);
         async move {
             permit.given().await;
-            if let Err(error) = joining::join(&raft, &birth, &services, &disk, &records, unconfirmed).await {
+            if let Err(error) = joining::join(&raft, &definition, &services, &disk, &records, unconfirmed).await {
                 // The node ends on it; at shutdown nobody listens.
                 let _ = joined_is.send(error);
             }
@@ -361,7 +361,7 @@ async fn look_into_contradictions(services: Arc<Services>) {
 #[expect(clippy::too_many_arguments, reason = "the one place where a node is put together")]
 fn assemble(
     config: &Config,
-    birth: &Arc<Birth>,
+    definition: &Arc<ClusterDefinition>,
     raft: &Raft,
     log: &Arc<dyn Log>,
     peers: &Arc<PeerNodes>,
@@ -374,7 +374,7 @@ fn assemble(
     now: &Now,
     authority: Option<Authority>,
 ) -> Arc<Services> {
-    let cluster_id = *birth.cluster_id();
+    let cluster_id = *definition.cluster_id();
     let identity = &kept.identity;
     let images = config.authority.as_ref().map(|authority| authority.os_images().clone()).unwrap_or_default();
     let authority = authority.map(|authority| OwnAuthority::new(authority, images, Arc::clone(now)));
@@ -463,13 +463,13 @@ fn assemble(
         recorder,
         now: Arc::clone(now),
         gate: Gate::new(dstack_actors::release::NAME, config.releases_max),
-        pace: Arc::default(),
+        hedging_delay: Arc::default(),
         adoption: Arc::new(Adoption { cluster_id, seat: config.seat, node_key: Arc::clone(&identity.node_key), log: Arc::clone(log) }),
     };
     Arc::new(Services {
         seat: config.seat,
         node_key: identity.node_key.public(),
-        birth: Arc::clone(birth),
+        definition: Arc::clone(definition),
         raft: raft.clone(),
         log: Arc::clone(log),
         peers: Arc::clone(peers),

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use dstack_actors::board::Board;
-use dstack_raft::machine::{Effect, KmsMachine};
+use dstack_ledger::{Effect, KmsMachine};
 use dstack_raft::{AppliedAt, AppliedObserver};
 use tokio::sync::{mpsc, watch};
 

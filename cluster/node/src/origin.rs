@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use dstack_ledger::ClusterDefinition;
 use dstack_protocol::Seat;
-use dstack_raft::machine::Birth;
 use dstack_ratls::peer_client::Lookup;
 use dstack_ratls::server::ServerHandle;
 use tracing::{info, warn};
@@ -19,11 +19,11 @@ use crate::config::Config;
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
 /// Genesis document, its bundle, and the roots that every node judges collateral under.
-pub(crate) fn birth(config: &Config) -> anyhow::Result<Arc<Birth>> {
-    let birth = Birth::new(&Config::read(&config.genesis)?, &Config::read(&config.first_collateral)?);
-    let birth = birth.map_err(anyhow::Error::msg).context("genesis")?;
-    let roots = crate::trust::roots(&config.software_roots, &birth.genesis().software_roots)?;
-    birth.with_roots(roots).map(Arc::new).map_err(anyhow::Error::msg).context("node.software_roots")
+pub(crate) fn definition(config: &Config) -> anyhow::Result<Arc<ClusterDefinition>> {
+    let definition = ClusterDefinition::new(&Config::read(&config.genesis)?, &Config::read(&config.first_collateral)?);
+    let definition = definition.map_err(anyhow::Error::msg).context("genesis")?;
+    let roots = crate::trust::roots(&config.software_roots, &definition.genesis().software_roots)?;
+    definition.with_roots(roots).map(Arc::new).map_err(anyhow::Error::msg).context("node.software_roots")
 }
 
 /// Where the peers are, by their names in the genesis document.

@@ -13,7 +13,8 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use dstack_actors::ports::read;
-use dstack_protocol::collateral::Wants;
+use dstack_ledger::view;
+use dstack_protocol::collateral::MissingCollateral;
 use dstack_protocol::limits::FRAME_BYTES_MAX;
 use dstack_protocol::log::SignedHead;
 use dstack_protocol::release::{Ask, Go};
@@ -24,7 +25,6 @@ use dstack_protocol::rpc::{
 };
 use dstack_protocol::state::SeatRow;
 use dstack_protocol::{Refusal, RefusalCode, Wire};
-use dstack_raft::machine::view;
 use dstack_raft::peers;
 use dstack_ratls::NodePeer;
 
@@ -148,7 +148,7 @@ async fn checkpoint(State(services): State<Arc<Services>>) -> Answer {
 async fn clock(State(services): State<Arc<Services>>, body: Bytes) -> Answer {
     services.serving()?;
     let reading = services.beacons.reading(ClockAsk::decode(&body)?)?;
-    Ok(Encoded(reading.encode(services.birth.cluster_id())))
+    Ok(Encoded(reading.encode(services.definition.cluster_id())))
 }
 
 /// A message of a signature or of a pairwise setup. Its author is the node that the connection is attested to, whatever it says inside.
@@ -168,6 +168,6 @@ async fn mono(State(services): State<Arc<Services>>, body: Bytes) -> Answer {
 
 /// What evidence at another node lacked: asked for where this node leads.
 async fn wants(State(services): State<Arc<Services>>, body: Bytes) -> Answer {
-    services.noted.add(Wants::decode(&body)?);
+    services.noted.add(MissingCollateral::decode(&body)?);
     Ok(Encoded(Vec::new()))
 }

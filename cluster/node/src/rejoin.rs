@@ -1,7 +1,7 @@
 //! Return of a node whose log is not the cluster's: it sets its records aside, keeps its keys and shares, and joins anew.
 //!
 //! Owns: whose request counts, setting the records aside. Never: deletes them; never lets a node go whose log nobody contradicts.
-//! Source: life.md §2, C2.
+//! Source: architecture.md §2 "Leaders and forks".
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use axum::extract::State;
 use dstack_actors::ports::read;
 use dstack_protocol::rejoin::{Rejoin, fork_hash};
 use dstack_protocol::{Refusal, RefusalCode, Wire as _};
-use dstack_threshold::message::verify;
+use dstack_threshold::node_key::verify;
 use tokio::sync::Notify;
 use tracing::info;
 
@@ -62,7 +62,7 @@ pub(crate) async fn request(State(services): State<Arc<Services>>, body: Bytes) 
     if request.seat != services.seat || request.fork_hash != fork_hash(&fork) {
         return Err(Refusal::new(RefusalCode::StaleVersion, "this node's seat and fork", "another seat or fork").into());
     }
-    let signed = Rejoin::signed_bytes(services.birth.cluster_id(), request.seat, &request.fork_hash);
+    let signed = Rejoin::signed_bytes(services.definition.cluster_id(), request.seat, &request.fork_hash);
     if !operators.contains(&request.operator) || !verify(&request.operator, &signed, &request.sig) {
         return Err(Refusal::new(RefusalCode::BadApproval, "a signature by an operator in force", hex::encode(request.operator)).into());
     }

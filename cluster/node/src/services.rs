@@ -11,10 +11,10 @@ use dstack_actors::holder::Holder;
 use dstack_actors::ports::{Evidence, Log, Now, read};
 use dstack_actors::release::Coordinator;
 use dstack_actors::signing::{Signing, signer};
+use dstack_ledger::{ClusterDefinition, view};
 use dstack_policy::governance as quorum;
 use dstack_protocol::governance::Entry;
 use dstack_protocol::{Generation, Refusal, RefusalCode, RootTag, Seat};
-use dstack_raft::machine::{Birth, view};
 
 use crate::beacons::Beacons;
 use crate::budget::{AppBudget, Budget};
@@ -37,7 +37,7 @@ pub(crate) struct Services {
     /// This node's public key.
     pub(crate) node_key: [u8; 32],
     /// What the cluster was born from.
-    pub(crate) birth: Arc<Birth>,
+    pub(crate) definition: Arc<ClusterDefinition>,
     /// Raft.
     pub(crate) raft: Raft,
     /// The log.
@@ -101,7 +101,7 @@ impl Services {
     /// This node as its own client, in modes L and E.
     pub(crate) fn combine(&self) -> Combine {
         let certificates = Arc::clone(&self.heads) as _;
-        Combine::new(*self.birth.cluster_id(), self.coordinator.clone(), certificates)
+        Combine::new(*self.definition.cluster_id(), self.coordinator.clone(), certificates)
     }
 
     /// Whether this node answers anything that rests on the log.
@@ -172,7 +172,7 @@ impl Services {
     pub(crate) fn check_entry(&self, entry: &Entry) -> Result<(), Refusal> {
         let verdict = read(&*self.log, |state| {
             let clocks = view::clock_keys(state);
-            quorum::check(&state.governance, entry, view::governance(state, self.birth.cluster_id(), &clocks, entry))
+            quorum::check(&state.governance, entry, view::governance(state, self.definition.cluster_id(), &clocks, entry))
         })?;
         verdict.map_err(|code| Refusal::new(code, "an entry that the log accepts", "rejected before it was proposed"))
     }

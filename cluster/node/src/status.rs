@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use dstack_actors::ports::read;
 use dstack_actors::standings::Subject;
-use dstack_attest::TcbStanding;
+use dstack_attest::TcbAcceptance;
+use dstack_ledger::commands::beacon::leap;
+use dstack_ledger::{Formation, view};
 use dstack_protocol::adopt::AdoptBasis;
 use dstack_protocol::genesis::Genesis;
 use dstack_protocol::governance::Object;
@@ -14,7 +16,6 @@ use dstack_protocol::sign::SignKey;
 use dstack_protocol::state::State;
 use dstack_protocol::{Generation, RefusalCode, RootTag};
 use dstack_raft::Voting;
-use dstack_raft::machine::{Formation, leap, view};
 use serde_json::{Value, json};
 
 use crate::claim::Claim;
@@ -90,7 +91,7 @@ pub(crate) fn deviation() {
 }
 
 /// Counts an app's key that a claim or another node's release replaced, and says which node asked for the old one.
-pub(crate) fn app_key_replaced(replaced: &dstack_raft::machine::sign::Replaced) {
+pub(crate) fn app_key_replaced(replaced: &dstack_ledger::commands::signature::Replaced) {
     metrics::counter!("kms_node_app_keys_replaced_total").increment(1);
     let hex = |key: &[u8]| key.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let (from, to) = (hex(&replaced.from), hex(&replaced.to));
@@ -148,14 +149,14 @@ pub(crate) fn not_ready(services: &Services) -> Option<String> {
     if !services.confirmed() {
         return Some("this node started without its own state; enough other seats must confirm the one that it received".to_owned());
     }
-    if services.birth.genesis().has_roots() && services.holder.shares().in_use().is_none() {
+    if services.definition.genesis().has_roots() && services.holder.shares().in_use().is_none() {
         let lost = services
             .share_lost()
             .map(|why| format!(": {why}; this build has no way to give it back, so take care of the shares of the other nodes"));
         return Some(format!("no share of the active epoch{}", lost.unwrap_or_default()));
     }
-    let (holders, threshold) = (services.neighbours.holders() + 1, usize::from(services.birth.genesis().t));
-    if services.birth.genesis().has_roots() && holders < threshold {
+    let (holders, threshold) = (services.neighbours.holders() + 1, usize::from(services.definition.genesis().t));
+    if services.definition.genesis().has_roots() && holders < threshold {
         return Some(format!("{holders} nodes with a share answer, {threshold} are needed"));
     }
     let now = (services.now)();
@@ -202,7 +203,7 @@ pub(crate) async fn json(services: &Services) -> Value {
     let applied = read(&*services.log, |state| state_json(state, services)).unwrap_or_else(|_| json!({ "formation": "awaiting-genesis" }));
     json!({
         "version": env!("CARGO_PKG_VERSION"),
-        "cluster_id": services.birth.cluster_id().to_string(),
+        "cluster_id": services.definition.cluster_id().to_string(),
         "seat": services.seat.0,
         "software_tee": services.trust.software,
         "ready": not_ready.is_none(),
@@ -257,7 +258,7 @@ fn shares_json(services: &Services) -> Value {
     Value::Object(RootTag::ALL.into_iter().map(of).collect())
 }
 
-fn standing_json((subject, standing): (Subject, TcbStanding)) -> Value {
+fn standing_json((subject, standing): (Subject, TcbAcceptance)) -> Value {
     let (kind, id) = match subject {
         Subject::App(app) => ("app", app.to_string()),
         Subject::Node(seat) => ("node", seat.to_string()),

@@ -8,14 +8,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use dstack_actors::ports::{Log, Peers, read};
+use dstack_ledger::view;
 use dstack_policy::governance as quorum;
 use dstack_protocol::codec::Reader;
 use dstack_protocol::command::Command;
 use dstack_protocol::governance::{Entry, Mono};
 use dstack_protocol::rpc::PATH_PEER_MONO;
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, Seat};
-use dstack_raft::machine::view;
-use dstack_threshold::message::{NodeKey, verify};
+use dstack_threshold::node_key::{NodeKey, verify};
 use tracing::{debug, info};
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);

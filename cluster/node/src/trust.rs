@@ -11,13 +11,13 @@ use anyhow::{Context as _, bail};
 use dstack_actors::ports::{Log, Now};
 use dstack_actors::standings::{Standings, Subject};
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots, VerifiedIdentity};
-use dstack_policy::nodes;
+use dstack_ledger::ClusterDefinition;
+use dstack_policy::node_revocation;
 use dstack_protocol::ceremony::AdmitBody;
 use dstack_protocol::codec::sha256;
 use dstack_protocol::genesis::AllowedNode;
 use dstack_protocol::state::State;
 use dstack_protocol::{ClusterId, Refusal, RefusalCode, Seat, TcbStatus, UnixMillis};
-use dstack_raft::machine::Birth;
 use dstack_ratls::attest_judge::{Beacons, TrustMaterial};
 use dstack_ratls::{AttestJudge, JudgeError, PeerRole};
 use dstack_runtime::guard;
@@ -75,7 +75,7 @@ impl Beacons for AppliedBeacons {
 /// Everything that judges.
 #[derive(Clone)]
 pub(crate) struct Trust {
-    birth: Arc<Birth>,
+    definition: Arc<ClusterDefinition>,
     applied: Arc<Applied>,
     node_tcb: TcbPolicy,
     now: Now,
@@ -93,8 +93,8 @@ pub(crate) struct Trust {
 
 impl Trust {
     /// Reads the roots that the configuration names and checks them against the genesis document.
-    pub(crate) fn load(config: &Config, birth: &Arc<Birth>, now: Now) -> anyhow::Result<Self> {
-        let genesis = birth.genesis();
+    pub(crate) fn load(config: &Config, definition: &Arc<ClusterDefinition>, now: Now) -> anyhow::Result<Self> {
+        let genesis = definition.genesis();
         let software = !config.software_roots.is_empty();
         if software == genesis.software_roots.is_empty() {
             bail!(
@@ -108,13 +108,13 @@ impl Trust {
         let material = || -> anyhow::Result<TrustMaterial> {
             Ok(TrustMaterial {
                 roots: roots(&config.software_roots, &genesis.software_roots)?,
-                collateral: CollateralBundle::parse(birth.collateral()).context("collateral bundle")?,
+                collateral: CollateralBundle::parse(definition.collateral()).context("collateral bundle")?,
                 tcb: examined.clone(),
             })
         };
         let pinned = Arc::new(Pinned::default());
         let mut trust = Self {
-            birth: Arc::clone(birth),
+            definition: Arc::clone(definition),
             applied: Arc::clone(&applied),
             node_tcb: if config.collateral.accept_missing_crl {
                 config.node_tcb.clone().accepting_missing_crl()
@@ -134,7 +134,7 @@ impl Trust {
             PeerRole::Node | PeerRole::Server => accepting.measured(identity).map_err(|refusal| refusal.to_string()),
             PeerRole::Client => Ok(()),
         }));
-        let beacons = Arc::new(AppliedBeacons { cluster_id: *birth.cluster_id(), applied });
+        let beacons = Arc::new(AppliedBeacons { cluster_id: *definition.cluster_id(), applied });
         trust.nodes = Arc::new(nodes);
         let clients = AttestJudge::new(material()?).with_beacons(beacons).with_pinned(pinned);
         trust.clients = Arc::new(clients.with_collateral_age_max(config.collateral.age_ms_max));
@@ -196,7 +196,7 @@ impl Trust {
         let platform = identity.platform();
         let key = (platform.byte(), identity.measurement().to_vec());
         let allowed = self.applied.state(|state| state.governance.allowed_nodes.contains(&key)).unwrap_or_else(|| {
-            let mut nodes = self.birth.genesis().allowed_nodes.iter();
+            let mut nodes = self.definition.genesis().allowed_nodes.iter();
             nodes.any(|node| node.platform == platform && node.measurement == key.1)
         });
         if !allowed {
@@ -209,7 +209,7 @@ impl Trust {
         let applied = self.applied.state(|state| (state.log_time, state.tcb_known.clone()));
         let (at, known) = applied.unwrap_or_else(|| ((self.now)(), BTreeMap::new()));
         let standing = dstack_policy::check_tcb(&self.node_tcb, identity.tcb(), &known, at)?;
-        let mut grants = self.birth.genesis().seats.iter();
+        let mut grants = self.definition.genesis().seats.iter();
         if let Some(grant) = grants.find(|grant| grant.platform_identity == identity.platform_identity()) {
             self.standings.note(Subject::Node(grant.seat), standing, at);
         }
@@ -218,16 +218,16 @@ impl Trust {
 
     /// Whether a connected node may still take part: asked for each request, since a revocation ends no connection by itself.
     pub(crate) fn not_revoked(&self, identity: &VerifiedIdentity) -> Result<(), Refusal> {
-        let mut grants = self.birth.genesis().seats.iter();
+        let mut grants = self.definition.genesis().seats.iter();
         let grant = grants.find(|grant| grant.platform_identity == identity.platform_identity());
         let seat = grant.map_or(Seat(0), |grant| grant.seat);
         let node = AllowedNode { platform: identity.platform(), measurement: identity.measurement().to_vec() };
-        self.applied.state(|state| nodes::check(&state.governance.revoked, seat, &node)).unwrap_or(Ok(()))
+        self.applied.state(|state| node_revocation::check(&state.governance.revoked, seat, &node)).unwrap_or(Ok(()))
     }
 
     /// Whether the platform is the one that the seat is granted to.
     pub(crate) fn of_seat(&self, seat: Seat, identity: &VerifiedIdentity) -> Result<(), Refusal> {
-        let grant = self.birth.genesis().seats.iter().find(|grant| grant.seat == seat);
+        let grant = self.definition.genesis().seats.iter().find(|grant| grant.seat == seat);
         let Some(grant) = grant else {
             return Err(Refusal::new(RefusalCode::PlatformIdentity, "a seat of the genesis document", seat.to_string()));
         };

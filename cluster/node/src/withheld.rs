@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dstack_actors::ports::read;
+use dstack_ledger::view;
 use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::{Refusal, RefusalCode, Seat};
-use dstack_raft::machine::view;
 use tracing::{debug, warn};
 
 use crate::services::Services;

@@ -10,6 +10,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
 };
 
+use dstack_ledger::{EntryId, Leaf, Machine};
 use futures::{Stream, StreamExt as _};
 use openraft::{
     RaftSnapshotBuilder, Snapshot,
@@ -19,7 +20,7 @@ use tokio::sync::watch;
 use tracing::{error, info, warn};
 
 use crate::{
-    contract::{AppliedAt, AppliedObserver, EntryId, Leaf, LeafSink, Machine},
+    contract::{AppliedAt, AppliedObserver, LeafSink},
     disk::Disk,
     types::{LogId, Payload, Response, SnapshotMeta, StoredMembership, TypeConfig},
 };

@@ -20,7 +20,8 @@ use std::{
 use dstack_storage::{RecordKey, SegmentConfig, SegmentError, Segments};
 use tracing::warn;
 
-use crate::contract::{Leaf, LeafSink};
+use crate::contract::LeafSink;
+use dstack_ledger::Leaf;
 
 const LEAF_VERSION: u8 = 1;
 /// Bytes of leaves written with one flush.

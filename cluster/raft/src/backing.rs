@@ -1,6 +1,6 @@
 //! Question to the other voters whether a majority stands behind a new leader.
 //! Owns: asking, one question at a time, and for how long a leader has been without a majority. Never: decides whom to follow.
-//! Source: life.md §2, C2.
+//! Source: architecture.md §2 "Leaders and forks".
 
 use std::{
     collections::{BTreeMap, BTreeSet},

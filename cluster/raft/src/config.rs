@@ -1,6 +1,6 @@
 //! Timing and batch sizes of Raft on one node.
 //! Owns: the checked values and how they become openraft's. Never: reads a file; the node's configuration does.
-//! Source: dependencies.md §6 (failover = election_max + U(election)), §7 pitfall 12 (defaults flap on shared machines).
+//! Source: ADR 0002, "Failover time" and pitfall 12.
 
 use openraft::{Config, SnapshotPolicy};
 

@@ -1,7 +1,7 @@
 //! Raft's log, vote and snapshot in the node's store.
 //! Owns: which record goes where, and the newest entries in memory so that replication and apply need not read the disk.
 //! Never: an engine; [`dstack_storage`] owns durability, order and authentication.
-//! Source: dependencies.md §7 pitfalls 3 to 5; architecture.md §8.
+//! Source: ADR 0002, pitfalls 3 to 5; architecture.md §8.
 
 use std::{
     collections::BTreeMap,
@@ -375,7 +375,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        // Durable before it returns (dependencies.md §7 pitfall 5); the writer keeps it in order with appends.
+        // Durable before it returns (ADR 0002, pitfall 5); the writer keeps it in order with appends.
         self.disk.write(Change::Vote(format::encode_vote(vote).map_err(damaged)?)).await?;
         self.disk.tail().vote = Some(*vote);
         Ok(())

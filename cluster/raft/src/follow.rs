@@ -3,12 +3,13 @@
 
 use std::time::Duration;
 
+use dstack_ledger::Machine;
 use openraft::{Raft, async_runtime::watch::WatchReceiver as _};
 use tokio::sync::watch;
 
 use crate::{
     apply::StateMachine,
-    contract::{AppliedObserver, Machine},
+    contract::AppliedObserver,
     disk::Disk,
     metrics,
     status::{self, Halt, Leadership},

@@ -1,6 +1,6 @@
 //! Byte layouts of everything Raft keeps on disk: log entries, the vote, log ids, snapshot descriptions.
 //! Owns: these layouts and their versions. Never: what a command means, and never a type of openraft on disk.
-//! Source: architecture.md §8 (versions in every record), dependencies.md §0 (formats are ours).
+//! Source: architecture.md §8 (versions in every record), ADR 0002.
 //!
 //! Integers are big-endian.
 //! ```text

@@ -1,7 +1,7 @@
 //! [`RaftHandle`]: what the rest of a node uses of Raft.
 //! Owns: starting and stopping, proposing through whoever leads, linearizable reads, members, the state for reading.
 //! Never: retries a proposal whose outcome is unknown; never a rule of the KMS.
-//! Source: architecture.md §7; dependencies.md §7 pitfalls 8, 11, 12.
+//! Source: architecture.md §7; ADR 0002, pitfalls 8, 11 and 12.
 
 use std::{
     collections::BTreeSet,
@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use dstack_ledger::Machine;
 use dstack_protocol::{Seat, limits::COMMAND_BYTES_MAX};
 use dstack_storage::LogWriter;
 use openraft::{
@@ -24,7 +25,7 @@ use crate::{
     apply::{State, StateMachine},
     backing::Backing,
     config::RaftConfig,
-    contract::{AppliedObserver, LeafSink, Machine},
+    contract::{AppliedObserver, LeafSink},
     disk::{Disk, LogStorage},
     error::{MembersError, ProposeError, ReadError, StartError, Stopped},
     follow,
@@ -521,7 +522,7 @@ impl AppliedWatch {
 struct SinkBox(Box<dyn LeafSink>);
 
 impl LeafSink for SinkBox {
-    fn append(&mut self, leaves: &[crate::contract::Leaf]) -> io::Result<()> {
+    fn append(&mut self, leaves: &[dstack_ledger::Leaf]) -> io::Result<()> {
         self.0.append(leaves)
     }
 

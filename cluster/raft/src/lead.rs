@@ -1,6 +1,6 @@
 //! What only the leader can do: append a proposal, confirm a read index.
 //! Owns: these two steps on this node, each bounded in time. Never: looks for the leader elsewhere; [`crate::handle`] does.
-//! Source: dependencies.md §7 pitfalls 8 and 11 (a missing leader is normal and passes).
+//! Source: ADR 0002, pitfalls 8 and 11 (a missing leader is normal and passes).
 
 use std::time::Duration;
 

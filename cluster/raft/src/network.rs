@@ -1,6 +1,6 @@
 //! openraft's network over a [`Transport`].
 //! Owns: encoding requests, checking answers, the errors that make openraft wait or retry. Never: sockets.
-//! Source: dependencies.md §7 pitfalls 7 and 10 (bounded calls, pre-vote and transfer implemented).
+//! Source: ADR 0002, pitfalls 7 and 10 (bounded calls, pre-vote and transfer implemented).
 
 use std::{
     collections::BTreeMap,

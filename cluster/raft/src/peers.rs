@@ -1,7 +1,7 @@
 //! Raft RPCs over attested node connections.
 //! Owns: the way of an RPC through HTTP/2: `POST /raft/v1/<kind>`, 200 and the answer, or a refusal as `code`, newline, text.
 //! Never: decides who may connect; [`dstack_ratls`] proves the peer's seat, [`crate::guard`] judges what it says.
-//! Source: architecture.md §2 (HELLO, RPCs), dependencies.md §7 pitfall 7.
+//! Source: architecture.md §2 (HELLO, RPCs); ADR 0002, pitfall 7.
 
 use std::{
     collections::BTreeMap,
@@ -17,12 +17,13 @@ use axum::{
     response::{IntoResponse, Response},
     routing::post,
 };
+use dstack_ledger::Machine;
 use dstack_protocol::{Seat, limits::FRAME_BYTES_MAX};
 use dstack_ratls::{NodePeer, PeerError, peer_client::PeerClient};
 use tracing::{info, warn};
 
 use crate::{
-    contract::{AppliedObserver, Machine},
+    contract::AppliedObserver,
     guard::Refused,
     handle::RaftHandle,
     rpc,

@@ -1,6 +1,6 @@
 //! Bytes of the Raft RPCs: a version byte, then postcard.
 //! Owns: message layouts and their conversion from and to openraft's types. Never: trusts them; see [`crate::guard`].
-//! Source: dependencies.md §3.2 (postcard is positional: a changed layout is a new version).
+//! Source: ADR 0003 (postcard is positional: a changed layout is a new version).
 //!
 //! Entries travel in their stored layout ([`crate::format`]), so what is replicated is what is kept.
 

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use dstack_ledger::{EntryId, Machine};
 use dstack_protocol::{Seat, limits::COMMAND_BYTES_MAX};
 use openraft::{
     Raft, Snapshot,
@@ -22,7 +23,7 @@ use crate::{
     apply::{State, StateMachine},
     backing::{Backing, Needed},
     confirm::Position,
-    contract::{AppliedObserver, EntryId, Machine},
+    contract::AppliedObserver,
     disk::Disk,
     format,
     gate::Gate,
@@ -174,7 +175,8 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         (ours > *leader).then_some(ours)
     }
 
-    /// A node that has state follows a new leader only with a majority of the voters behind it: anybody may claim to lead (life.md §2, C2).
+    /// A node that has state follows a new leader only with a majority of the voters behind it, because anybody may claim to lead
+    /// (architecture.md §2, "Leaders and forks").
     /// The leader itself counts, this node if it gave its vote, and others that voted for the leader or follow it.
     ///
     /// Returns a vote that has the leader stand for election again, where a majority cannot be found for a while and this node did not vote:

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use dstack_protocol::Seat;
 
-use crate::contract::{Applied, EntryId, Leaf, Machine};
+use dstack_ledger::{Applied, EntryId, Leaf, Machine};
 
 /// `set <key> <value>`, `checkpoint`, `seats <n>,<n>`; anything else is refused, never a panic.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! How one node's Raft reaches another's.
 //! Owns: the kinds of RPC, their size limits, the trait and its errors. Never: sockets; those are in [`crate::peers`] and in tests.
-//! Source: architecture.md §2 (peers are authenticated), dependencies.md §7 pitfall 7 (every call is bounded in time).
+//! Source: architecture.md §2 (peers are authenticated); ADR 0002, pitfall 7 (every call is bounded in time).
 
 use std::{fmt, future::Future, time::Duration};
 

@@ -1,7 +1,7 @@
 //! The openraft type configuration and its aliases.
 //! Owns: which concrete types openraft runs with here. Never: bytes on disk or on a wire; those are [`crate::format`] and
 //! [`crate::rpc`], so that no alpha release owns a stored byte.
-//! Source: dependencies.md §0 (openraft row), §7.
+//! Source: ADR 0002.
 
 use std::fmt;
 

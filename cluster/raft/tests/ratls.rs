@@ -9,9 +9,10 @@ use std::{
 };
 
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots};
+use dstack_ledger::{Applied, Leaf, Machine};
 use dstack_protocol::{ClusterId, Seat, UnixMillis};
 use dstack_raft::{
-    Applied, Leaf, Machine, NoObserver, Parts, RaftConfig, RaftHandle, RpcKind, Transport, TransportError,
+    NoObserver, Parts, RaftConfig, RaftHandle, RpcKind, Transport, TransportError,
     audit_log::AuditLog,
     peers::{self, Peers},
 };

@@ -16,10 +16,10 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme};
 
 use crate::attest_judge::legacy_pair;
+use crate::guarded_pool::GuardedPool;
 use crate::judge::JudgeError;
 use crate::metrics;
-use crate::peer::{ParsedPeer, PeerRole};
-use crate::pool::GuardedPool;
+use crate::peer_certificate::{ParsedPeer, PeerRole};
 
 /// What a client's certificate carries. Not judged.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,15 +8,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use dstack_attest::{AttestError, CollateralBundle, TcbPolicy, TrustRoots, VerifiedIdentity, VerifyContext, verify, verify_legacy};
 use dstack_protocol::codec::{Reader, sha256};
-use dstack_protocol::collateral::Wants;
+use dstack_protocol::collateral::MissingCollateral;
 use dstack_protocol::limits::EVIDENCE_BYTES_MAX;
 use dstack_protocol::{ClusterId, UnixMillis, binding};
 
 use crate::judge::{EvidenceJudge, JudgeError};
 use crate::metrics;
-use crate::peer::{Binding, PeerCertificate, PeerRole};
-pub use crate::verdicts::VERDICTS_MAX;
-use crate::verdicts::Verdicts;
+use crate::peer_certificate::{Binding, PeerCertificate, PeerRole};
+pub use crate::verdict_cache::VERDICTS_MAX;
+use crate::verdict_cache::VerdictCache;
 
 /// The beacons a node knows, for the session rule.
 pub trait Beacons: Send + Sync {
@@ -53,13 +53,13 @@ pub struct TrustMaterial {
 /// See the module text.
 pub struct AttestJudge {
     material: RwLock<Arc<InForce>>,
-    verdicts: Mutex<Verdicts<VerifiedIdentity>>,
+    verdicts: Mutex<VerdictCache<VerifiedIdentity>>,
     beacons: Option<Arc<dyn Beacons>>,
     pinned: Option<Arc<dyn PinnedCollateral>>,
     /// Trust material with pinned bundles, the latest used last.
     others: Mutex<Vec<Arc<InForce>>>,
     collateral_age_ms_max: u64,
-    wants: Mutex<Wants>,
+    wants: Mutex<MissingCollateral>,
     acceptance: Acceptance,
 }
 
@@ -74,7 +74,7 @@ impl AttestJudge {
     pub fn new(material: TrustMaterial) -> Self {
         Self {
             material: RwLock::new(Arc::new(InForce::new(material, 0))),
-            verdicts: Mutex::new(Verdicts::default()),
+            verdicts: Mutex::new(VerdictCache::default()),
             beacons: None,
             pinned: None,
             others: Mutex::default(),
@@ -114,7 +114,7 @@ impl AttestJudge {
             let mut in_force = self.material.write().unwrap_or_else(PoisonError::into_inner);
             *in_force = Arc::new(InForce::new(material, in_force.version.wrapping_add(1)));
         }
-        *self.verdicts() = Verdicts::default();
+        *self.verdicts() = VerdictCache::default();
     }
 
     /// Id of the collateral in force.
@@ -195,12 +195,12 @@ impl AttestJudge {
 
     /// What evidence needed and the collateral did not hold, since this was asked last. Claims, bounded: whoever fetches for them finds
     /// out whether it exists.
-    pub fn wants(&self) -> Wants {
+    pub fn wants(&self) -> MissingCollateral {
         std::mem::take(&mut *self.wants.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     fn note_missing(&self, error: &AttestError) {
-        if let Some(want) = error.wants() {
+        if let Some(want) = error.missing_collateral() {
             self.wants.lock().unwrap_or_else(PoisonError::into_inner).add([want]);
         }
     }
@@ -209,7 +209,7 @@ impl AttestJudge {
         Arc::clone(&self.material.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn verdicts(&self) -> MutexGuard<'_, Verdicts<VerifiedIdentity>> {
+    fn verdicts(&self) -> MutexGuard<'_, VerdictCache<VerifiedIdentity>> {
         self.verdicts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

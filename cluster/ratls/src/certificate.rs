@@ -1,5 +1,5 @@
 //! Our own certificates. Owns: self-signed P-256 certificates with evidence, in dstack's binding and in the session
-//! binding. Never: judges evidence, keeps a certificate (that is [`crate::source`]).
+//! binding. Never: judges evidence, keeps a certificate (that is [`crate::certificate_source`]).
 //! Source: dstack/attestation.md §1, §3; threshold.md §2.2.
 
 use std::sync::Arc;
@@ -9,8 +9,8 @@ use dstack_protocol::{ClusterId, UnixMillis, binding};
 use rcgen::{CertificateParams, CustomExtension, DistinguishedName, DnType, DnValue, Issuer, KeyPair};
 use rustls::sign::CertifiedKey;
 
+use crate::certificate_key::CertificateKey;
 use crate::error::RatlsError;
-use crate::key::CertificateKey;
 use crate::{CERTIFICATE_BYTES_MAX, EVIDENCE_OID, SESSION_COMMON_NAME};
 
 /// Common name of certificates in dstack's own binding. Carries no meaning.
@@ -243,7 +243,7 @@ fn millis(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::peer::{Binding, ParsedPeer};
+    use crate::peer_certificate::{Binding, ParsedPeer};
 
     const NOW: UnixMillis = UnixMillis(1_790_000_000_000);
     const HOUR: Duration = Duration::from_secs(3600);

@@ -17,13 +17,13 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Mutex;
 use tokio_rustls::client::TlsStream;
 
+use crate::certificate_source::CertificateSource;
 use crate::dial::{Fault, Watched};
 use crate::error::{PeerError, RatlsError};
+use crate::guarded_pool::GuardedPool;
 use crate::judge::EvidenceJudge;
-use crate::peer::PeerRole;
+use crate::peer_certificate::PeerRole;
 use crate::peer_client::collect;
-use crate::pool::GuardedPool;
-use crate::source::CertificateSource;
 use crate::verifier::{Verdict, Verifier};
 use crate::{Now, dial, tls};
 

@@ -17,14 +17,14 @@ use rustls::sign::CertifiedKey;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use crate::accepting::{self, Refused, Session};
+use crate::accept_loop::{self, Refused, Session};
 use crate::admission::{Admission, Party, Slot, Stage};
 use crate::any_issuer::{AnyIssuer, ShownEvidence, with_shown};
+use crate::certificate_key::CertificateKey;
 use crate::error::RatlsError;
+use crate::guarded_pool::GuardedPool;
 use crate::http::{self, End, Stamp};
-use crate::key::CertificateKey;
 use crate::limits::Limits;
-use crate::pool::GuardedPool;
 use crate::proxy_protocol::Balancers;
 use crate::{Now, metrics, tls};
 
@@ -113,7 +113,7 @@ impl DstackServer {
     /// # Errors
     /// [`RatlsError::Bind`], [`RatlsError::Tls`], [`RatlsError::Threads`].
     pub async fn bind(address: SocketAddr, setup: DstackSetup) -> Result<Self, RatlsError> {
-        let listener = accepting::bind(address).await?;
+        let listener = accept_loop::bind(address).await?;
         let DstackSetup { chain, verify, now, limits, parser_threads, router } = setup;
         let provider = tls::provider();
         let verifier = AnyIssuer::new(GuardedPool::start(parser_threads)?, provider.signature_verification_algorithms);
@@ -142,7 +142,7 @@ impl DstackServer {
         let Self { listener, shared } = self;
         let drain_timeout = shared.limits.drain_timeout;
         let admission = Arc::clone(&shared.admission);
-        accepting::run_admitted(listener, admission, drain_timeout, shutdown.clone(), |stream, address| {
+        accept_loop::run_admitted(listener, admission, drain_timeout, shutdown.clone(), |stream, address| {
             let (own, shutdown) = (Arc::clone(&shared), shutdown.clone());
             move |slot| async move { own.connection(stream, address, slot, shutdown).await }
         })
@@ -153,13 +153,13 @@ impl DstackServer {
 impl Shared {
     async fn connection(&self, mut stream: TcpStream, mut address: SocketAddr, mut slot: Slot, shutdown: CancellationToken) {
         if self.admission.is_balancer(address.ip()) {
-            let told = accepting::client_behind(&self.limits, &mut stream, address, &mut slot);
-            let Some(client) = accepting::greeted(&shutdown, address, told).await else { return };
+            let told = accept_loop::client_behind(&self.limits, &mut stream, address, &mut slot);
+            let Some(client) = accept_loop::greeted(&shutdown, address, told).await else { return };
             address = client;
         }
         // On the heap for as long as it takes: its state is the largest of a connection, and floods are held in this stage.
         let handshake = Box::pin(self.handshake(stream, &mut slot));
-        let Some(Session { stream, shown, .. }) = accepting::greeted(&shutdown, address, handshake).await else { return };
+        let Some(Session { stream, shown, .. }) = accept_loop::greeted(&shutdown, address, handshake).await else { return };
         let identity = match &shown {
             None => None,
             Some(shown) => {
@@ -176,7 +176,7 @@ impl Shared {
         if let Err(full) = place {
             return metrics::refused(full.name());
         }
-        let version = accepting::version(&stream);
+        let version = accept_loop::version(&stream);
         let end = End { drain: shutdown, drain_timeout: self.limits.drain_timeout, now: slot.evicted() };
         let peer = DstackPeer { shown, identity, address };
         let stamp: Stamp = Arc::new(move |extensions| {
@@ -186,6 +186,6 @@ impl Shared {
     }
 
     async fn handshake(&self, stream: TcpStream, slot: &mut Slot) -> Result<Session<Option<ShownEvidence>>, Refused> {
-        accepting::handshake(&self.limits, stream, slot, |_| (Arc::clone(&self.tls), false), with_shown).await
+        accept_loop::handshake(&self.limits, stream, slot, |_| (Arc::clone(&self.tls), false), with_shown).await
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use dstack_attest::VerifiedIdentity;
 
-use crate::peer::{PeerCertificate, PeerRole};
+use crate::peer_certificate::{PeerCertificate, PeerRole};
 
 /// Judges the evidence of a peer during the handshake.
 ///

@@ -2,7 +2,7 @@
 //!
 //! Owns: certificates that carry evidence, the handshakes that verify it, HELLO between nodes, listeners that survive
 //! floods, clients. Never: decides what a verified peer may do, reads the clock, holds a share.
-//! Source: threshold.md §2.2 (session certificates), architecture.md §2 (HELLO), dependencies.md §3.5, §3.6.
+//! Source: threshold.md §2.2 (session certificates), architecture.md §2 (HELLO), ADR 0005.
 //!
 //! - [`certificate`], [`key`], [`source`]: our own side: key, evidence, rotation.
 //! - [`peer`], [`judge`], [`attest_judge`]: the other side: what it showed and who says that it holds.
@@ -13,35 +13,35 @@
 
 #![forbid(unsafe_code)]
 
-mod accepting;
+mod accept_loop;
 mod admission;
 mod any_issuer;
 pub mod attest_judge;
 pub mod certificate;
+pub mod certificate_key;
+pub mod certificate_source;
 pub mod client;
 mod dial;
 pub mod dstack_server;
 pub mod error;
 #[doc(hidden)]
 pub mod fuzzing;
+mod guarded_pool;
 pub mod hello;
 mod http;
 pub mod judge;
-pub mod key;
 pub mod limits;
 pub mod metrics;
-pub mod peer;
+pub mod peer_certificate;
 pub mod peer_client;
 pub mod plain;
-mod pool;
 pub mod probe;
 pub mod proxy_protocol;
 pub mod prpc;
 pub mod prpc_client;
 pub mod server;
-pub mod source;
 mod tls;
-mod verdicts;
+mod verdict_cache;
 mod verifier;
 
 use std::sync::Arc;
@@ -51,13 +51,13 @@ use dstack_protocol::UnixMillis;
 pub use any_issuer::ShownEvidence;
 pub use attest_judge::AttestJudge;
 pub use certificate::CertifiedIdentity;
+pub use certificate_source::CertificateSource;
 pub use error::{PeerError, RatlsError};
 pub use hello::{HelloIdentity, HelloSigner, PeerHello};
 pub use judge::{EvidenceJudge, JudgeError};
 pub use limits::Limits;
-pub use peer::{Binding, PeerCertificate, PeerRole};
+pub use peer_certificate::{Binding, PeerCertificate, PeerRole};
 pub use server::{ClientPeer, NodePeer, Server};
-pub use source::CertificateSource;
 
 /// Where the time comes from. Binaries pass their clock's reading, tests a fixed one.
 pub type Now = Arc<dyn Fn() -> UnixMillis + Send + Sync>;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::admission::Stage;
 use crate::judge::JudgeError;
-use crate::peer::PeerRole;
+use crate::peer_certificate::PeerRole;
 
 /// `(name, kind, labels, meaning)` of every metric here.
 pub const METRICS: &[(&str, &str, &str, &str)] = &[

@@ -18,13 +18,13 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::certificate_source::CertificateSource;
 use crate::dial::{Fault, Watched};
 use crate::error::{PeerError, RatlsError};
+use crate::guarded_pool::GuardedPool;
 use crate::hello::{ExpectedPeer, Exporters, HelloError, HelloIdentity, PeerHello, Side, exchange};
 use crate::judge::{EvidenceJudge, JudgeError};
-use crate::peer::PeerRole;
-use crate::pool::GuardedPool;
-use crate::source::CertificateSource;
+use crate::peer_certificate::PeerRole;
 use crate::verifier::Verifier;
 use crate::{ALPN_NODE, Now, dial, metrics, tls};
 
@@ -35,11 +35,11 @@ pub struct PeerDialer {
     hello: HelloIdentity,
     limits: PeerLimits,
     lookup: Lookup,
-    still_accepted: StillAccepted,
+    check: PeerCheck,
 }
 
 /// Whether a node that was accepted when it was connected to may still be asked; decided anew for each request.
-pub type StillAccepted = Arc<dyn Fn(Option<Seat>, &VerifiedIdentity) -> Result<(), String> + Send + Sync>;
+pub type PeerCheck = Arc<dyn Fn(Option<Seat>, &VerifiedIdentity) -> Result<(), String> + Send + Sync>;
 
 /// Finds the addresses of `host:port`.
 pub type Lookup = Arc<dyn Fn(String) -> Pin<Box<dyn Future<Output = std::io::Result<Vec<SocketAddr>>> + Send>> + Send + Sync>;
@@ -96,7 +96,7 @@ impl PeerDialer {
         let provider = tls::provider();
         let verifier = Verifier::new(PeerRole::Node, judge, GuardedPool::start(1)?, provider.signature_verification_algorithms);
         let tls = tls::client_config(&provider, &now, Some(source), verifier, &[ALPN_NODE])?;
-        Ok(Self { tls, hello, limits, lookup: system_lookup(), still_accepted: Arc::new(|_, _| Ok(())) })
+        Ok(Self { tls, hello, limits, lookup: system_lookup(), check: Arc::new(|_, _| Ok(())) })
     }
 
     /// The same with another resolver.
@@ -108,8 +108,8 @@ impl PeerDialer {
     /// The same with a rule on which node may answer for a seat: asked for each new connection and for each request over one, since a node
     /// may be excluded meanwhile. A HELLO proves only that the node claims the seat.
     #[must_use]
-    pub fn while_accepted(self, still_accepted: StillAccepted) -> Self {
-        Self { still_accepted, ..self }
+    pub fn with_peer_check(self, check: PeerCheck) -> Self {
+        Self { check, ..self }
     }
 
     /// A client of one node. Connects when first used. `name`: `host:port`; all addresses of the host are tried.
@@ -251,7 +251,7 @@ impl PeerClient {
         if let State::Up(connection) = &*state
             && !connection.requests.is_closed()
             && connection.since.elapsed() < self.dialer.limits.age_max
-            && (self.dialer.still_accepted)(self.expected.seat, &connection.identity).is_ok()
+            && (self.dialer.check)(self.expected.seat, &connection.identity).is_ok()
         {
             return Ok(connection.clone());
         }
@@ -344,7 +344,7 @@ impl PeerClient {
             HelloError::Missing { reason } => PeerError::RefusedByPeer { address, reason },
             error => PeerError::Hello { address, error },
         })?;
-        (self.dialer.still_accepted)(self.expected.seat, &verdict.identity)
+        (self.dialer.check)(self.expected.seat, &verdict.identity)
             .map_err(|reason| PeerError::Untrusted { address, error: JudgeError::NotAccepted { reason } })?;
         let (stream, fault) = Watched::new(stream, address);
         let (requests, connection) = http2::Builder::new(TokioExecutor::new())

@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use crate::accepting::{self, Places, Source};
+use crate::accept_loop::{self, ConnectionLimit, Source};
 use crate::error::RatlsError;
 use crate::http::{self, End, Stamp, Version};
 use crate::limits::HttpLimits;
@@ -75,7 +75,7 @@ impl PlainServer {
     /// # Errors
     /// [`RatlsError::Bind`].
     pub async fn bind(address: SocketAddr, limits: PlainLimits) -> Result<Self, RatlsError> {
-        let listener = accepting::bind(address).await?;
+        let listener = accept_loop::bind(address).await?;
         let places = Arc::new(Semaphore::new(limits.connections_max));
         Ok(Self { listener, limits, places })
     }
@@ -102,7 +102,7 @@ impl PlainServer {
                 extensions.insert(peer);
             })
         };
-        accepting::run(listener, Places::shared(places), limits.drain_timeout, shutdown.clone(), |stream, address| {
+        accept_loop::run(listener, ConnectionLimit::shared(places), limits.drain_timeout, shutdown.clone(), |stream, address| {
             Some(serve(stream, router.clone(), stamp(PlainPeer(address)), &limits, &shutdown))
         })
         .await;
@@ -117,13 +117,13 @@ pub struct UnixServer {
 }
 
 impl UnixServer {
-    /// Binds the path; [`make_way`] first. `mode`: permissions of the socket file.
+    /// Binds the path; [`prepare_socket_path`] first. `mode`: permissions of the socket file.
     ///
     /// # Errors
     /// [`RatlsError::Bind`].
     pub fn bind(path: &Path, mode: u32, limits: PlainLimits) -> Result<Self, RatlsError> {
         let refused = |reason: String| RatlsError::Bind { address: path.display().to_string(), reason };
-        make_way(path)?;
+        prepare_socket_path(path)?;
         let listener = UnixListener::bind(path).map_err(|error| refused(error.to_string()))?;
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).map_err(|error| refused(error.to_string()))?;
         Ok(Self { socket: Socket { listener, path: Some(path.to_owned()) }, limits })
@@ -148,7 +148,7 @@ impl UnixServer {
                 extensions.insert(peer);
             })
         };
-        accepting::run(socket, Places::of(limits.connections_max), limits.drain_timeout, shutdown.clone(), |stream, peer| {
+        accept_loop::run(socket, ConnectionLimit::of(limits.connections_max), limits.drain_timeout, shutdown.clone(), |stream, peer| {
             Some(serve(stream, router.clone(), stamp(peer), &limits, &shutdown))
         })
         .await;
@@ -212,7 +212,7 @@ where
 ///
 /// # Errors
 /// [`RatlsError::Bind`] says what is in the way.
-pub fn make_way(path: &Path) -> Result<(), RatlsError> {
+pub fn prepare_socket_path(path: &Path) -> Result<(), RatlsError> {
     let refused = |reason: String| RatlsError::Bind { address: path.display().to_string(), reason };
     let failed = |error: std::io::Error| refused(error.to_string());
     let Ok(metadata) = std::fs::symlink_metadata(path) else {

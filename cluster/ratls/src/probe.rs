@@ -24,7 +24,7 @@ use crate::{dial, tls};
 /// [`PeerError`] where no certificate was seen.
 pub async fn server_certificates(address: SocketAddr, timeout: Duration) -> Result<Vec<Vec<u8>>, PeerError> {
     let provider = tls::provider();
-    let seen = Seen::new(provider.signature_verification_algorithms);
+    let seen = RecordingVerifier::new(provider.signature_verification_algorithms);
     let protocol = |error: Error| PeerError::Protocol { address, reason: error.to_string() };
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
@@ -60,12 +60,12 @@ struct Shown {
 
 /// A verifier that takes every certificate and notes it.
 #[derive(Debug)]
-pub(crate) struct Seen {
+pub(crate) struct RecordingVerifier {
     algorithms: WebPkiSupportedAlgorithms,
     shown: Mutex<Shown>,
 }
 
-impl ServerCertVerifier for Seen {
+impl ServerCertVerifier for RecordingVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -102,7 +102,7 @@ impl ServerCertVerifier for Seen {
     }
 }
 
-impl Seen {
+impl RecordingVerifier {
     /// Takes any server, of which only possession of the key is proven.
     pub(crate) fn new(algorithms: WebPkiSupportedAlgorithms) -> Arc<Self> {
         Arc::new(Self { algorithms, shown: Mutex::default() })

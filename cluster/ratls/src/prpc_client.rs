@@ -29,7 +29,7 @@ use tokio::task::JoinHandle;
 use tokio_rustls::TlsConnector;
 
 use crate::certificate::CertifiedIdentity;
-use crate::probe::Seen;
+use crate::probe::RecordingVerifier;
 use crate::tls::{GivenTime, provider};
 use crate::{Now, RatlsError};
 
@@ -44,7 +44,7 @@ const USAGE: &str = "kms:rpc";
 #[derive(Debug, Clone, Copy)]
 pub enum ServerTrust<'a> {
     /// Not at all: for the question which root it claims.
-    Nobody,
+    AnyServer,
     /// Its chain ends at this root (PEM), names the host, and its usage is `kms:rpc`.
     Root(&'a str),
     /// Its chain ends at this root and names the host, and its certificate is of one of these apps: a gateway.
@@ -189,7 +189,7 @@ impl RpcClient {
         let refused = |reason: String| RatlsError::Tls { reason };
         let provider = provider();
         let verifier: Arc<dyn ServerCertVerifier> = match trust {
-            ServerTrust::Nobody => Seen::new(provider.signature_verification_algorithms),
+            ServerTrust::AnyServer => RecordingVerifier::new(provider.signature_verification_algorithms),
             ServerTrust::Root(pem) | ServerTrust::App { root: pem, .. } => {
                 let mut roots = RootCertStore::empty();
                 let der = certificate_of_pem(pem).map_err(|error| refused(format!("root certificate: {error}")))?;
@@ -211,7 +211,7 @@ impl RpcClient {
         tls.alpn_protocols = vec![b"http/1.1".to_vec()];
         tls.resumption = Resumption::disabled();
         let check = match trust {
-            ServerTrust::Nobody => Check::Nothing,
+            ServerTrust::AnyServer => Check::Nothing,
             ServerTrust::Root(_) => Check::Usage,
             ServerTrust::App { app_ids, root } => {
                 let root = certificate_of_pem(root).map_err(|error| refused(format!("root certificate: {error}")))?;

@@ -16,16 +16,16 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
-use crate::accepting::{self, Refused, Session};
+use crate::accept_loop::{self, Refused, Session};
 use crate::admission::{Admission, Party, Slot, Stage};
+use crate::certificate_source::CertificateSource;
 use crate::error::RatlsError;
+use crate::guarded_pool::GuardedPool;
 use crate::hello::{ExpectedPeer, Exporters, HelloIdentity, PeerHello, Side, exchange};
 use crate::http::{self, End, Stamp, Version};
 use crate::judge::EvidenceJudge;
 use crate::limits::Limits;
-use crate::peer::{Binding, PeerRole};
-use crate::pool::GuardedPool;
-use crate::source::CertificateSource;
+use crate::peer_certificate::{Binding, PeerRole};
 use crate::verifier::{Verdict, Verifier, with_verdict};
 use crate::{ALPN_NODE, Now, metrics, tls};
 
@@ -130,7 +130,7 @@ impl Server {
     /// # Errors
     /// [`RatlsError::Bind`], [`RatlsError::Tls`], [`RatlsError::Threads`].
     pub async fn bind(address: SocketAddr, setup: Setup) -> Result<Self, RatlsError> {
-        Self::from_listener(accepting::bind(address).await?, setup)
+        Self::from_listener(accept_loop::bind(address).await?, setup)
     }
 
     /// As [`Server::bind`], on a listener that exists.
@@ -168,7 +168,7 @@ impl Server {
         let Self { listener, shared } = self;
         let drain_timeout = shared.limits.drain_timeout;
         let admission = Arc::clone(&shared.admission);
-        accepting::run_admitted(listener, admission, drain_timeout, shutdown.clone(), |stream, address| {
+        accept_loop::run_admitted(listener, admission, drain_timeout, shutdown.clone(), |stream, address| {
             let (own, shutdown) = (Arc::clone(&shared), shutdown.clone());
             move |slot| async move { own.connection(stream, address, slot, shutdown).await }
         })
@@ -186,7 +186,7 @@ impl Shared {
     async fn connection(&self, stream: TcpStream, address: SocketAddr, mut slot: Slot, shutdown: CancellationToken) {
         // On the heap for as long as it takes: its state is the largest of a connection, and floods are held in this stage.
         let handshake = Box::pin(self.handshake(stream, &mut slot));
-        let Some(session) = accepting::greeted(&shutdown, address, handshake).await else { return };
+        let Some(session) = accept_loop::greeted(&shutdown, address, handshake).await else { return };
         let Session { stream, shown: verdict, is_node } = session;
         let end = End { drain: shutdown, drain_timeout: self.limits.drain_timeout, now: slot.evicted() };
         match (is_node, verdict) {
@@ -202,7 +202,7 @@ impl Shared {
             let is_node = hello.alpn().is_some_and(|mut names| names.any(|name| name == ALPN_NODE));
             (Arc::clone(if is_node { &self.node_tls } else { &self.client_tls }), is_node)
         };
-        accepting::handshake(&self.limits, stream, slot, choose, with_verdict).await
+        accept_loop::handshake(&self.limits, stream, slot, choose, with_verdict).await
     }
 
     async fn serve_node(&self, mut stream: TlsStream<TcpStream>, address: SocketAddr, verdict: Verdict, mut slot: Slot, end: End) {
@@ -238,7 +238,7 @@ impl Shared {
         if let Err(full) = place {
             return metrics::refused(full.name());
         }
-        let version = accepting::version(&stream);
+        let version = accept_loop::version(&stream);
         let attested = verdict.map(|Verdict { identity, evidence, spki, binding }| AttestedClient {
             identity,
             evidence,

@@ -1,6 +1,6 @@
 //! rustls configurations. Owns: TLS 1.3 only but for the listener of dstack's protocol, one provider passed explicitly, no resumption of any kind, so that every
 //! connection verifies evidence anew. Never: falls back.
-//! Source: dependencies.md §3.6.
+//! Source: ADR 0005.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,9 +15,9 @@ use rustls::{ClientConfig, ServerConfig};
 
 use crate::Now;
 use crate::any_issuer::AnyIssuer;
+use crate::certificate_source::CertificateSource;
 use crate::dstack_server::ServerChain;
 use crate::error::RatlsError;
-use crate::source::CertificateSource;
 use crate::verifier::Verifier;
 
 /// AWS-LC with the hybrid post-quantum exchange first.

@@ -15,11 +15,11 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, PeerIncompatible, SignatureScheme};
 
+use crate::certificate_key::SCHEME;
+use crate::guarded_pool::GuardedPool;
 use crate::judge::{EvidenceJudge, JudgeError};
-use crate::key::SCHEME;
 use crate::metrics;
-use crate::peer::{Binding, ParsedPeer, PeerCertificate, PeerRole};
-use crate::pool::GuardedPool;
+use crate::peer_certificate::{Binding, ParsedPeer, PeerCertificate, PeerRole};
 
 /// What a handshake proved about the peer.
 #[derive(Debug, Clone)]

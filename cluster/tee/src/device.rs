@@ -146,7 +146,7 @@ pub struct Quote {
 }
 
 /// A device that was opened, to be shared between tasks.
-pub type Opened = Arc<dyn Device>;
+pub type SharedDevice = Arc<dyn Device>;
 
 /// Opens the device that a config names: `software:/path/to/socket`, `tdx`, `tdx:ROOT`, `gcp`, `nsm` or `nsm:/dev/nsm`; see [`crate::options`] for what may
 /// follow.
@@ -154,7 +154,7 @@ pub type Opened = Arc<dyn Device>;
 /// # Errors
 /// [`TeeError::UnknownDevice`] for any other text, [`TeeError::BadOption`], [`TeeError::NotBuilt`] for a device that this build
 /// lacks, and what the device answers.
-pub fn open(config: &str) -> Result<Opened, TeeError> {
+pub fn open(config: &str) -> Result<SharedDevice, TeeError> {
     let options = Options::parse(config)?;
     match options.kind {
         Kind::Software => Ok(Arc::new(SoftwareDevice::open(Path::new(&options.root))?)),

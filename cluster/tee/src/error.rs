@@ -15,48 +15,30 @@ pub enum TeeError {
     #[error(
         "unknown device {config:?}: \"tdx\", \"tdx:ROOT\", \"gcp\", \"nsm\", \"nsm:/dev/nsm\" and \"software:/path/to/socket\" are known"
     )]
-    UnknownDevice {
-        /// What the config says.
-        config: String,
-    },
+    UnknownDevice { config: String },
     /// The config names a device that this build leaves out. Operator's to fix: another build, or another device.
     #[error("device {config:?} needs a build with feature `{feature}`; this one has it not")]
     NotBuilt {
-        /// What the config says.
         config: String,
         /// Feature of this crate.
         feature: &'static str,
     },
     /// What follows the device's name is not understood. Operator's to fix.
     #[error("device {config:?}: {why}")]
-    BadOption {
-        /// What the config says.
-        config: String,
-        /// What is wrong with it.
-        why: &'static str,
-    },
+    BadOption { config: String, why: &'static str },
     /// The device's file cannot be opened. Operator's to fix: is this the right machine, is its driver loaded?
     #[error("cannot open {path}: {kind}")]
-    DeviceFile {
-        /// The file.
-        path: String,
-        /// What the system says.
-        kind: ErrorKind,
-    },
+    DeviceFile { path: String, kind: ErrorKind },
     /// The enclave's NSM refused or failed. By `why`: retry, or the device is not what the config says.
     #[error("nsm call {call} failed: {why}")]
     Nsm {
         /// Name of the call in AWS's API.
         call: &'static str,
-        /// Its reason.
         why: &'static str,
     },
     /// The NSM's registers are of another hash than every verifier expects. Use another machine.
     #[error("the nsm's registers are {got}, not SHA384")]
-    NsmDigest {
-        /// Its hash.
-        got: &'static str,
-    },
+    NsmDigest { got: &'static str },
     /// A measured register is zero: the enclave was started in debug mode. Operator's to fix: start it without.
     #[error("this enclave runs in debug mode (zero PCRs), so every verifier refuses its evidence; start it without `--debug-mode`")]
     DebugEnclave,
@@ -65,7 +47,6 @@ pub enum TeeError {
     Connect {
         /// Path of the socket.
         path: String,
-        /// What the system says.
         kind: ErrorKind,
     },
     /// The device did not answer in time. Retry; the connection was given up.
@@ -76,48 +57,22 @@ pub enum TeeError {
     },
     /// The connection broke, and again after it was made anew. Retry later.
     #[error("the connection to the device broke: {kind}")]
-    Broken {
-        /// What the system says.
-        kind: ErrorKind,
-    },
+    Broken { kind: ErrorKind },
     /// The device speaks another protocol. Operator's to fix: program and device of different versions.
     #[error("the device does not speak this protocol: {why}")]
-    Protocol {
-        /// What was not understood.
-        why: &'static str,
-    },
+    Protocol { why: &'static str },
     /// The device speaks another version of the protocol. Operator's to fix.
     #[error("the device speaks protocol version {got}, this program {want}")]
-    Version {
-        /// The device's.
-        got: u32,
-        /// Ours.
-        want: u32,
-    },
+    Version { got: u32, want: u32 },
     /// The device refused. By `code`: ours to fix, or retry.
     #[error("the device refused: {message}")]
-    Refused {
-        /// Its reason.
-        code: RefusedCode,
-        /// Its words.
-        message: String,
-    },
+    Refused { code: RefusedCode, message: String },
     /// A request is larger than the device takes. Caller's to fix.
     #[error("{what} has {have_bytes} bytes, the device takes {limit_bytes}")]
-    TooLarge {
-        /// What is too large.
-        what: &'static str,
-        /// Its size.
-        have_bytes: usize,
-        /// The most there may be.
-        limit_bytes: usize,
-    },
+    TooLarge { what: &'static str, have_bytes: usize, limit_bytes: usize },
     /// The device's evidence is not what was asked for. The device is broken: do not use it.
     #[error("the device's evidence {why}")]
-    BadEvidence {
-        /// How it differs.
-        why: &'static str,
-    },
+    BadEvidence { why: &'static str },
     /// The device's evidence does not decode. The device is broken: do not use it.
     #[error("the device's evidence does not decode: {0}")]
     UndecodableEvidence(AttestError),
@@ -139,54 +94,30 @@ pub enum TeeError {
     Tpm(#[from] crate::tpm::TpmError),
     /// A file of the system cannot be read or written. Operator's to fix.
     #[error("{path}: {}", std::io::Error::from_raw_os_error(*errno))]
-    File {
-        /// The file.
-        path: String,
-        /// The system's code.
-        errno: i32,
-    },
+    File { path: String, errno: i32 },
     /// A measurement register has another size than it must. The kernel's fault.
     #[error("{path} has {have_bytes} bytes, a register has {want_bytes}")]
-    BadRegister {
-        /// The file.
-        path: String,
-        /// Its size.
-        have_bytes: usize,
-        /// What it must be.
-        want_bytes: usize,
-    },
+    BadRegister { path: String, have_bytes: usize, want_bytes: usize },
     /// This kernel cannot extend the register. Operator's to fix: Linux 6.16 or later for RTMR3; or measure nothing at run time.
     #[error("{path} is not there: this kernel cannot measure at run time (Linux 6.16 can)")]
-    NoRegister {
-        /// The file.
-        path: String,
-    },
+    NoRegister { path: String },
     /// What was measured at run time and what the log says differ: no verifier accepts this guest. Operator's to fix: boot it anew.
     #[error("{register} is not what the runtime event log leads to: no verifier accepts this guest, boot it anew")]
-    LogDiverged {
-        /// The register.
-        register: &'static str,
-    },
+    LogDiverged { register: &'static str },
     /// An event that verifiers would refuse. Caller's to fix.
     #[error("the event {why}")]
-    BadEvent {
-        /// What is wrong with it.
-        why: &'static str,
-    },
+    BadEvent { why: &'static str },
     /// The runtime event log is damaged. Operator's to fix: boot the guest anew.
     #[error("{path}, line {line}: {why}; without it the guest's measurements cannot be explained, boot it anew")]
     BadEvents {
-        /// The file.
         path: String,
         /// Which line; 0 for the file as a whole.
         line: usize,
-        /// What is wrong with it.
         why: &'static str,
     },
     /// The firmware's event log is damaged. Operator's to fix: another firmware, or the option that leaves this log out.
     #[error("{path} is no event log ({error}): leave it out with the option \"{option}=none\" if the firmware cannot be mended")]
     BadFirmwareLog {
-        /// The file.
         path: String,
         /// Where it fails.
         error: AttestError,

@@ -27,7 +27,6 @@ pub const TPM_LOG: &str = "/sys/kernel/security/tpm0/binary_bios_measurements";
 /// Where the kernel's driver puts an enclave's NSM.
 pub const NSM: &str = "/dev/nsm";
 
-/// Which device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// A software device behind a socket.
@@ -55,7 +54,6 @@ pub enum Source {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Options {
-    /// Which device.
     pub kind: Kind,
     /// Socket, root of configfs-tsm, or the NSM's file.
     pub root: PathBuf,

@@ -35,7 +35,6 @@ pub trait Register {
     fn measure(&self, event: &RuntimeEvent) -> Result<(), TeeError>;
 }
 
-/// The file.
 #[derive(Debug, Clone)]
 pub struct RuntimeLog {
     path: PathBuf,

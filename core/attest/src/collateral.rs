@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     AttestError, TrustRoots, X509Pool,
-    tdx::{self, CheckedCollateral, CollateralDates, CollateralFacts, PckChains},
+    tdx::{self, CheckedCollateral, CollateralDates, CollateralFacts, PckChainCache},
     x509pool::RawPool,
 };
 
@@ -69,7 +69,7 @@ pub struct CollateralBundle {
     /// What was found in a platform's collateral when it was first needed. No verdict depends on it.
     checked: BTreeMap<[u8; 6], OnceLock<CheckedCollateral>>,
     /// PCK chains of the quotes accepted with it; clones share them. No verdict depends on it.
-    pck_chains: Arc<PckChains>,
+    pck_chains: Arc<PckChainCache>,
 }
 
 impl PartialEq for CollateralBundle {
@@ -219,7 +219,7 @@ impl CollateralBundle {
     }
 
     /// The chains of quotes that were accepted with this bundle.
-    pub(crate) fn pck_chains(&self) -> &PckChains {
+    pub(crate) fn pck_chains(&self) -> &PckChainCache {
         &self.pck_chains
     }
 

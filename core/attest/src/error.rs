@@ -2,7 +2,7 @@
 //! Owns: the reasons and their words. Never: decides what to refuse, holds secrets (evidence is public).
 //! Source: the refusal class table of the vectors' README.
 
-use dstack_protocol::collateral::Want;
+use dstack_protocol::collateral::MissingItem;
 
 use crate::{Class, snp::Product};
 
@@ -381,12 +381,12 @@ fn told(from: &Option<String>) -> String {
 impl AttestError {
     /// What fetching might give to make such evidence pass; nothing of it is proven.
     #[must_use]
-    pub fn wants(&self) -> Option<Want> {
+    pub fn missing_collateral(&self) -> Option<MissingItem> {
         match self {
-            Self::CollateralMissing { fmspc } => Some(Want::Tdx(bytes_of(fmspc)?)),
-            Self::VekMissing { chip_id, reported_tcb } => Some(Want::Chip { id: bytes_of(chip_id)?, tcb: bytes_of(reported_tcb)? }),
+            Self::CollateralMissing { fmspc } => Some(MissingItem::Tdx(bytes_of(fmspc)?)),
+            Self::VekMissing { chip_id, reported_tcb } => Some(MissingItem::Chip { id: bytes_of(chip_id)?, tcb: bytes_of(reported_tcb)? }),
             Self::IssuerUnknown { from: Some(url), .. } | Self::CrlMissing { from: Some(url), .. } if !url.contains("kdsintf.amd.com") => {
-                Some(Want::Link(url.clone()))
+                Some(MissingItem::Link(url.clone()))
             }
             Self::IssuerUnknown { issuer, .. } | Self::CrlMissing { issuer, .. } => {
                 let vlek = issuer.contains("SEV-VLEK-");
@@ -395,7 +395,7 @@ impl AttestError {
                         .iter()
                         .any(|name| issuer.contains(name))
                 });
-                product.map(|product| Want::Product { name: product.name().to_owned(), vlek })
+                product.map(|product| MissingItem::Product { name: product.name().to_owned(), vlek })
             }
             _ => None,
         }

@@ -6,7 +6,7 @@ use dstack_protocol::{AppId, Platform, TcbStatus, UnixMillis, binding};
 use sha2::{Digest, Sha256};
 
 use crate::{
-    AttestError, TcbFacts, TcbStanding,
+    AttestError, TcbAcceptance, TcbFacts,
     eventlog::{ProvenEvents, replay_runtime, tpm as tpm_log},
     gcp::VerifiedVtpm,
     nitro::VerifiedDocument,
@@ -36,12 +36,12 @@ pub struct VerifiedIdentity {
     mr_system: [u8; 32],
     at_boot: AtBoot,
     tcb: TcbFacts,
-    tcb_standing: TcbStanding,
+    tcb_acceptance: TcbAcceptance,
     earliest_expiry: UnixMillis,
     software_root: bool,
     evidence_hash: [u8; 32],
     statement_id: [u8; 32],
-    under: Under,
+    collateral_used: CollateralUsed,
 }
 
 /// dstack's two hashes as they were when the guest had booted: no runtime event after `boot-mr-done`, no key provider (dstack/kms-api.md §4, `boottime_mr`).
@@ -53,7 +53,7 @@ struct AtBoot {
 
 /// The collateral that a verdict rests on. A platform's module gives the issue date; [`crate::verify`] names the bundle.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Under {
+pub(crate) struct CollateralUsed {
     collateral_id: [u8; 32],
     issued: Option<UnixMillis>,
 }
@@ -182,14 +182,14 @@ impl VerifiedIdentity {
 
     /// How the TCB stands under the policy given to [`crate::verify`]. The end of a grace is part of [`Self::earliest_expiry`].
     #[must_use]
-    pub const fn tcb_standing(&self) -> TcbStanding {
-        self.tcb_standing
+    pub const fn tcb_acceptance(&self) -> TcbAcceptance {
+        self.tcb_acceptance
     }
 
     /// Until when a TCB that is out of date is accepted by the policy given to [`crate::verify`].
     #[must_use]
     pub const fn tcb_grace_until(&self) -> Option<UnixMillis> {
-        self.tcb_standing.grace_until()
+        self.tcb_acceptance.grace_until()
     }
 
     /// Advisories behind the status.
@@ -226,19 +226,19 @@ impl VerifiedIdentity {
     /// The bundle that the evidence was judged with ([`crate::CollateralBundle::id`]): what makes a verdict provable later.
     #[must_use]
     pub const fn collateral_id(&self) -> &[u8; 32] {
-        &self.under.collateral_id
+        &self.collateral_used.collateral_id
     }
 
     /// When the oldest part was issued that its vendor renews within weeks (TDX: TCB info, QE identity, PCK CRL); `None` where the
     /// platform's evidence needs no such part.
     #[must_use]
     pub const fn collateral_issued(&self) -> Option<UnixMillis> {
-        self.under.issued
+        self.collateral_used.issued
     }
 
     /// Names the bundle it was judged with.
-    pub(crate) const fn judged_with(mut self, collateral_id: [u8; 32]) -> Self {
-        self.under.collateral_id = collateral_id;
+    pub(crate) const fn with_collateral_id(mut self, collateral_id: [u8; 32]) -> Self {
+        self.collateral_used.collateral_id = collateral_id;
         self
     }
 
@@ -254,7 +254,7 @@ impl VerifiedIdentity {
 
     /// A SEV-SNP guest's identity: all of it is backed by the report, through HOST_DATA where the report has no field of its own.
     pub(crate) fn of_snp(guest: &snp::Guest, evidence: &[u8]) -> Self {
-        let snp::Guest { verified, config, os_image_hash, tcb, standing } = guest;
+        let snp::Guest { verified, config, os_image_hash, tcb, acceptance } = guest;
         let report = verified.report();
         let measurement = [&report.measurement[..], &report.host_data].concat();
         let at_boot = AtBoot { mr_system: Sha256::digest(report.measurement).into(), mr_aggregated: Sha256::digest(&measurement).into() };
@@ -273,12 +273,12 @@ impl VerifiedIdentity {
             key_provider: config.key_provider.clone(),
             has_booted: false,
             tcb: tcb.clone(),
-            tcb_standing: *standing,
-            earliest_expiry: earliest_expiry(verified.earliest_expiry().0, *standing),
+            tcb_acceptance: *acceptance,
+            earliest_expiry: earliest_expiry(verified.earliest_expiry().0, *acceptance),
             software_root: verified.software_root(),
             evidence_hash: binding::evidence_hash(evidence),
             statement_id: verified.statement_id(),
-            under: Under::default(),
+            collateral_used: CollateralUsed::default(),
         }
     }
 
@@ -286,7 +286,7 @@ impl VerifiedIdentity {
     pub(crate) fn of_td(
         platform: Platform,
         td: &VerifiedTd,
-        tcb_standing: TcbStanding,
+        tcb_acceptance: TcbAcceptance,
         events: &ProvenEvents,
         evidence: &[u8],
     ) -> Result<Self, AttestError> {
@@ -316,12 +316,12 @@ impl VerifiedIdentity {
             key_provider,
             has_booted: events.is_ready(),
             tcb: td.tcb().facts(),
-            tcb_standing,
-            earliest_expiry: earliest_expiry(td.earliest_expiry_ms(), tcb_standing),
+            tcb_acceptance,
+            earliest_expiry: earliest_expiry(td.earliest_expiry_ms(), tcb_acceptance),
             software_root: td.software_root(),
             evidence_hash: binding::evidence_hash(evidence),
             statement_id: td.statement_id(),
-            under: Under { issued: Some(UnixMillis(td.collateral_issued_ms())), ..Under::default() },
+            collateral_used: CollateralUsed { issued: Some(UnixMillis(td.collateral_issued_ms())), ..CollateralUsed::default() },
         })
     }
 
@@ -329,12 +329,12 @@ impl VerifiedIdentity {
     /// `mr_system` alone.
     pub(crate) fn of_gcp(
         td: &VerifiedTd,
-        tcb_standing: TcbStanding,
+        tcb_acceptance: TcbAcceptance,
         vtpm: &VerifiedVtpm,
         events: &ProvenEvents,
         evidence: &[u8],
     ) -> Result<Self, AttestError> {
-        let own = Self::of_td(Platform::GcpTdx, td, tcb_standing, events, evidence)?;
+        let own = Self::of_td(Platform::GcpTdx, td, tcb_acceptance, events, evidence)?;
         let image = vtpm.os_image_hash().map(Vec::from).unwrap_or_default();
         let pcrs = [&vtpm.firmware()[..], vtpm.kernel()].concat();
         let aggregated = |runtime: &[u8]| Sha256::new().chain_update(&pcrs).chain_update(runtime).finalize().into();
@@ -343,7 +343,10 @@ impl VerifiedIdentity {
             measurement: [&own.measurement[..], &pcrs].concat(),
             mr_system: system(&own.key_provider),
             mr_aggregated: aggregated(vtpm.runtime()),
-            at_boot: AtBoot { mr_system: system(&[]), mr_aggregated: aggregated(&tpm_log::replay_runtime(events.of_boot(), Bank::Sha256)) },
+            at_boot: AtBoot {
+                mr_system: system(&[]),
+                mr_aggregated: aggregated(&tpm_log::replay_runtime(events.boot_events(), Bank::Sha256)),
+            },
             earliest_expiry: own.earliest_expiry.min(vtpm.earliest_expiry()),
             software_root: own.software_root || vtpm.software_root(),
             ..own
@@ -373,16 +376,16 @@ impl VerifiedIdentity {
             os_image_hash,
             mr_system: system(&key_provider),
             mr_aggregated: aggregated(events.all()),
-            at_boot: AtBoot { mr_system: system(&[]), mr_aggregated: aggregated(events.of_boot()) },
+            at_boot: AtBoot { mr_system: system(&[]), mr_aggregated: aggregated(events.boot_events()) },
             key_provider,
             has_booted: events.is_ready(),
             tcb: TcbFacts::none(),
-            tcb_standing: TcbStanding::Current,
+            tcb_acceptance: TcbAcceptance::Current,
             earliest_expiry: document.earliest_expiry(),
             software_root: document.software_root(),
             evidence_hash: binding::evidence_hash(evidence),
             statement_id: document.statement_id(),
-            under: Under::default(),
+            collateral_used: CollateralUsed::default(),
         })
     }
 
@@ -407,12 +410,12 @@ impl VerifiedIdentity {
             mr_system: image_hash,
             at_boot: AtBoot { mr_aggregated: image_hash, mr_system: image_hash },
             tcb: TcbFacts::none(),
-            tcb_standing: TcbStanding::Current,
+            tcb_acceptance: TcbAcceptance::Current,
             earliest_expiry: document.earliest_expiry(),
             software_root: document.software_root(),
             evidence_hash: binding::evidence_hash(evidence),
             statement_id: document.statement_id(),
-            under: Under::default(),
+            collateral_used: CollateralUsed::default(),
         })
     }
 }
@@ -429,8 +432,8 @@ fn instance_name(module_id: &str) -> Result<Vec<u8>, AttestError> {
 }
 
 /// A verdict that rests on a grace is over with it: the moment after its last one, of which an expiry is the first.
-fn earliest_expiry(evidence_ms: u64, standing: TcbStanding) -> UnixMillis {
-    let grace_ms = standing.grace_until().map_or(u64::MAX, |until| until.0.saturating_add(1));
+fn earliest_expiry(evidence_ms: u64, acceptance: TcbAcceptance) -> UnixMillis {
+    let grace_ms = acceptance.grace_until().map_or(u64::MAX, |until| until.0.saturating_add(1));
     UnixMillis(evidence_ms.min(grace_ms))
 }
 
@@ -470,8 +473,8 @@ mod tests {
 
     #[test]
     fn a_verdict_ends_with_the_grace_it_rests_on() {
-        let grace = TcbStanding::Grace { until: UnixMillis(700) };
-        assert_eq!(earliest_expiry(900, TcbStanding::Warn), UnixMillis(900));
+        let grace = TcbAcceptance::Grace { until: UnixMillis(700) };
+        assert_eq!(earliest_expiry(900, TcbAcceptance::Warn), UnixMillis(900));
         assert_eq!(earliest_expiry(900, grace), UnixMillis(701));
         assert_eq!(earliest_expiry(600, grace), UnixMillis(600));
     }

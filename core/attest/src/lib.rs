@@ -1,6 +1,6 @@
 //! Evidence + collateral + time -> `VerifiedIdentity`; one module per platform.
 //! Owns: decoding and judging of attestation evidence. Never: fetches collateral, reads the clock, decides who gets a key.
-//! Source: `docs/architecture.md`, the pipeline `bytes -> Request -> VerifiedIdentity`.
+//! Source: architecture.md §4 (`VerifiedIdentity` is the first proof value of a request).
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
@@ -9,25 +9,25 @@ mod cbor;
 mod check;
 mod class;
 mod collateral;
+mod dated_parts;
 mod error;
 pub mod eventlog;
 mod explain;
 pub mod gcp;
 mod identity;
-mod image;
+mod key_provider;
 pub mod manifest;
 pub mod nitro;
+mod os_image;
 mod pem;
-mod provider;
 mod reader;
 mod roots;
 pub mod snp;
 mod tcb;
 pub mod tdx;
-mod times;
 pub mod tpm;
+mod validity;
 mod verify;
-mod window;
 pub mod wire;
 pub mod x509;
 pub mod x509ext;
@@ -36,14 +36,14 @@ mod x509pool;
 pub use check::{Check, Trace, checks};
 pub use class::Class;
 pub use collateral::{BUNDLE_BYTES_MAX, BUNDLE_PLATFORMS_MAX, COLLATERAL_BYTES_MAX, CollateralBundle, TdxCollateral};
+pub use dated_parts::{DATED_PARTS, DatedPart};
 pub use error::AttestError;
 pub use explain::Explanation;
 pub use identity::VerifiedIdentity;
+pub use key_provider::KeyProvider;
 pub use pem::certificate_of_pem;
-pub use provider::KeyProvider;
 pub use roots::{Root, TrustRoots, Vendor};
-pub use tcb::{TCB_LAG_MS_MAX, TcbFacts, TcbPolicy, TcbStanding};
-pub use times::{DATED_PARTS, DatedPart};
+pub use tcb::{TCB_LAG_MS_MAX, TcbAcceptance, TcbFacts, TcbPolicy};
 pub use verify::{VerifyContext, verify, verify_legacy, verify_legacy_traced, verify_traced};
 pub use x509::{PoolFinding, PoolPart};
 pub use x509pool::{POOL_CERTIFICATE_BYTES_MAX, POOL_CERTIFICATES_MAX, POOL_CRL_BYTES_MAX, POOL_CRLS_MAX, X509Pool};

@@ -47,7 +47,7 @@ impl TcbFacts {
     /// As a cluster judges that pinned a `tcbDate` at the log time that `known` names for it: what is out of date counts as such from
     /// the later of both, at most [`TCB_LAG_MS_MAX`] after the `tcbDate`. A date that is not among `known` counts from itself.
     #[must_use]
-    pub fn known_since(&self, known: &BTreeMap<UnixMillis, UnixMillis>) -> Self {
+    pub fn with_pinned_dates(&self, known: &BTreeMap<UnixMillis, UnixMillis>) -> Self {
         let later = |date: UnixMillis| {
             let pinned = known.get(&date).copied().unwrap_or(date);
             date.max(pinned.min(date.plus_ms(TCB_LAG_MS_MAX)))
@@ -58,7 +58,7 @@ impl TcbFacts {
 
 /// How a TCB that is accepted stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TcbStanding {
+pub enum TcbAcceptance {
     /// Up to date, or a platform without the notion.
     Current,
     /// Not up to date, and allowed by name: nothing ends it but another policy.
@@ -70,7 +70,7 @@ pub enum TcbStanding {
     },
 }
 
-impl TcbStanding {
+impl TcbAcceptance {
     /// Stable name, for status, metrics and logs.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -219,7 +219,7 @@ impl TcbPolicy {
     /// # Errors
     /// [`AttestError::GuestPolicy`] for a VLEK, [`AttestError::TcbEvaluation`], [`AttestError::TcbAdvisory`],
     /// [`AttestError::TcbGraceOver`], [`AttestError::TcbStatus`].
-    pub fn judge(&self, facts: &TcbFacts, now: UnixMillis) -> Result<TcbStanding, AttestError> {
+    pub fn judge(&self, facts: &TcbFacts, now: UnixMillis) -> Result<TcbAcceptance, AttestError> {
         if facts.vlek && !self.accept_vlek {
             return Err(AttestError::GuestPolicy { why: "signed by a VLEK, which the policy does not take" });
         }
@@ -232,14 +232,14 @@ impl TcbPolicy {
         }
         let status = facts.status;
         if matches!(status, TcbStatus::None | TcbStatus::UpToDate) {
-            return self.check(status).map(|()| TcbStanding::Current);
+            return self.check(status).map(|()| TcbAcceptance::Current);
         }
         if self.allowed.contains(&status) {
-            return Ok(TcbStanding::Warn);
+            return Ok(TcbAcceptance::Warn);
         }
         match facts.outdated_since.filter(|_| self.grace_ms > 0 && self.would_allow(status)) {
             Some(since) => self.grace(facts, since, now),
-            None => self.check(status).map(|()| TcbStanding::Warn),
+            None => self.check(status).map(|()| TcbAcceptance::Warn),
         }
     }
 
@@ -254,10 +254,10 @@ impl TcbPolicy {
         updated.iter().any(|status| self.allowed.contains(status))
     }
 
-    fn grace(&self, facts: &TcbFacts, since: UnixMillis, now: UnixMillis) -> Result<TcbStanding, AttestError> {
+    fn grace(&self, facts: &TcbFacts, since: UnixMillis, now: UnixMillis) -> Result<TcbAcceptance, AttestError> {
         let until = UnixMillis(since.0.saturating_add(self.grace_ms));
         if now <= until {
-            return Ok(TcbStanding::Grace { until });
+            return Ok(TcbAcceptance::Grace { until });
         }
         Err(AttestError::TcbGraceOver {
             status: facts.status.name().to_owned(),
@@ -327,8 +327,8 @@ mod tests {
     fn out_of_date_is_accepted_to_the_last_moment_of_its_grace() {
         let policy = TcbPolicy::default().with_grace_ms(30 * DAY_MS);
         let outdated = facts(TcbStatus::OutOfDate);
-        let grace = Ok(TcbStanding::Grace { until: after(30) });
-        assert_eq!(policy.judge(&facts(TcbStatus::UpToDate), after(0)), Ok(TcbStanding::Current));
+        let grace = Ok(TcbAcceptance::Grace { until: after(30) });
+        assert_eq!(policy.judge(&facts(TcbStatus::UpToDate), after(0)), Ok(TcbAcceptance::Current));
         assert_eq!(policy.judge(&outdated, after(0)), grace);
         assert_eq!(policy.judge(&outdated, after(30)), grace);
         let over = policy.judge(&outdated, UnixMillis(after(30).0 + 1)).unwrap_err();
@@ -342,14 +342,14 @@ mod tests {
     fn a_grace_begins_when_the_cluster_could_know() {
         let policy = TcbPolicy::default().with_grace_ms(30 * DAY_MS);
         let outdated = facts(TcbStatus::OutOfDate);
-        let pinned = |days: u64| outdated.known_since(&BTreeMap::from([(SINCE, after(days)), (after(7), after(300))]));
+        let pinned = |days: u64| outdated.with_pinned_dates(&BTreeMap::from([(SINCE, after(days)), (after(7), after(300))]));
         assert!(policy.judge(&outdated, after(200)).is_err());
-        assert_eq!(policy.judge(&pinned(190), after(200)), Ok(TcbStanding::Grace { until: after(220) }));
+        assert_eq!(policy.judge(&pinned(190), after(200)), Ok(TcbAcceptance::Grace { until: after(220) }));
         assert!(policy.judge(&pinned(190), UnixMillis(after(220).0 + 1)).is_err());
         assert_eq!(pinned(900).outdated_since, Some(after(400)), "never later than the longest lag");
-        assert_eq!(outdated.known_since(&BTreeMap::from([(SINCE, UnixMillis(0))])), outdated, "known at genesis: from its own day");
-        assert_eq!(outdated.known_since(&BTreeMap::new()), outdated);
-        assert_eq!(facts(TcbStatus::UpToDate).known_since(&BTreeMap::from([(SINCE, after(3))])).outdated_since, None);
+        assert_eq!(outdated.with_pinned_dates(&BTreeMap::from([(SINCE, UnixMillis(0))])), outdated, "known at genesis: from its own day");
+        assert_eq!(outdated.with_pinned_dates(&BTreeMap::new()), outdated);
+        assert_eq!(facts(TcbStatus::UpToDate).with_pinned_dates(&BTreeMap::from([(SINCE, after(3))])).outdated_since, None);
     }
 
     #[test]
@@ -374,7 +374,7 @@ mod tests {
     fn a_policy_takes_a_vlek_only_by_name() {
         let vlek = TcbFacts { vlek: true, ..facts(TcbStatus::UpToDate) };
         assert!(matches!(TcbPolicy::default().judge(&vlek, SINCE), Err(AttestError::GuestPolicy { .. })));
-        assert_eq!(TcbPolicy::default().accepting_vlek().judge(&vlek, SINCE), Ok(TcbStanding::Current));
+        assert_eq!(TcbPolicy::default().accepting_vlek().judge(&vlek, SINCE), Ok(TcbAcceptance::Current));
     }
 
     #[test]
@@ -384,22 +384,22 @@ mod tests {
         assert!(matches!(strict.judge(&configured, after(1)), Err(AttestError::TcbStatus { .. })));
         assert!(matches!(strict.judge(&facts(TcbStatus::ConfigurationNeeded), after(1)), Err(AttestError::TcbStatus { .. })));
         let lax = TcbPolicy::allowing(&[TcbStatus::UpToDate, TcbStatus::ConfigurationNeeded]).with_grace_ms(30 * DAY_MS);
-        assert_eq!(lax.judge(&configured, after(1)), Ok(TcbStanding::Grace { until: after(30) }));
-        assert_eq!(lax.judge(&facts(TcbStatus::ConfigurationNeeded), after(900)), Ok(TcbStanding::Warn));
+        assert_eq!(lax.judge(&configured, after(1)), Ok(TcbAcceptance::Grace { until: after(30) }));
+        assert_eq!(lax.judge(&facts(TcbStatus::ConfigurationNeeded), after(900)), Ok(TcbAcceptance::Warn));
     }
 
     #[test]
     fn each_rule_refuses_on_its_own() {
         let outdated = facts(TcbStatus::OutOfDate);
         let allowing = || TcbPolicy::allowing(&[TcbStatus::UpToDate, TcbStatus::OutOfDate]);
-        assert_eq!(allowing().judge(&outdated, after(900)), Ok(TcbStanding::Warn));
+        assert_eq!(allowing().judge(&outdated, after(900)), Ok(TcbAcceptance::Warn));
         let advisory = allowing().refusing_advisories(&["intel-sa-00828".to_owned()]).judge(&outdated, after(0));
         assert_eq!(advisory, Err(AttestError::TcbAdvisory { id: "INTEL-SA-00828".to_owned(), status: "OutOfDate".to_owned() }));
-        assert_eq!(allowing().with_min_evaluation(17).judge(&outdated, after(0)), Ok(TcbStanding::Warn));
+        assert_eq!(allowing().with_min_evaluation(17).judge(&outdated, after(0)), Ok(TcbAcceptance::Warn));
         let low = allowing().with_min_evaluation(18).judge(&outdated, after(0));
         assert_eq!(low, Err(AttestError::TcbEvaluation { got: 17, least: 18 }));
         let strict = TcbPolicy::default().refusing_advisories(&["INTEL-SA-00828".to_owned()]).with_min_evaluation(99);
-        assert_eq!(strict.judge(&TcbFacts::none(), after(0)), Ok(TcbStanding::Current));
+        assert_eq!(strict.judge(&TcbFacts::none(), after(0)), Ok(TcbAcceptance::Current));
     }
 
     proptest! {
@@ -420,7 +420,7 @@ mod tests {
                 prop_assert!(judged(grace + longer, days).is_ok());
             }
             prop_assert!(status != TcbStatus::Revoked || now.is_err());
-            if let Ok(TcbStanding::Grace { until }) = now {
+            if let Ok(TcbAcceptance::Grace { until }) = now {
                 prop_assert!(after(days) <= until && policy(grace).judge(&facts(status), UnixMillis(until.0 + 1)).is_err());
                 prop_assert!(!allowed.contains(&status));
             }

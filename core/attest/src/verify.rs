@@ -5,7 +5,7 @@
 use dstack_protocol::{Platform, UnixMillis, binding};
 
 use crate::{
-    AttestError, Check, Class, CollateralBundle, TcbPolicy, TcbStanding, Trace, TrustRoots, VerifiedIdentity,
+    AttestError, Check, Class, CollateralBundle, TcbAcceptance, TcbPolicy, Trace, TrustRoots, VerifiedIdentity,
     eventlog::{self, ProvenEvents},
     gcp, nitro, snp,
     tdx::{self, VerifiedTd},
@@ -80,21 +80,21 @@ fn verify_decoded(
     trace: &Trace,
 ) -> Result<VerifiedIdentity, AttestError> {
     trace.enter(&DECODED);
-    judged(attestation, evidence, context, trace).map(|identity| identity.judged_with(*context.collateral.id()))
+    judged(attestation, evidence, context, trace).map(|identity| identity.with_collateral_id(*context.collateral.id()))
 }
 
 fn judged(attestation: &Attestation, evidence: &[u8], context: &VerifyContext<'_>, trace: &Trace) -> Result<VerifiedIdentity, AttestError> {
     match &attestation.platform {
         PlatformEvidence::Tdx(td) => {
-            let (verified, events, standing) = verify_td(td, attestation, context, trace)?;
+            let (verified, events, acceptance) = verify_td(td, attestation, context, trace)?;
             trace.enter(&tdx::IDENTITY);
-            VerifiedIdentity::of_td(Platform::Tdx, &verified, standing, &events, evidence)
+            VerifiedIdentity::of_td(Platform::Tdx, &verified, acceptance, &events, evidence)
         }
         PlatformEvidence::GcpTdx(td, tpm) => {
-            let (verified, events, standing) = verify_td(td, attestation, context, trace)?;
+            let (verified, events, acceptance) = verify_td(td, attestation, context, trace)?;
             let vtpm = gcp::verify(&td.quote, tpm, &attestation.runtime_events, &attestation.config, context, trace)?;
             trace.enter(&tdx::IDENTITY);
-            VerifiedIdentity::of_gcp(&verified, standing, &vtpm, &events, evidence)
+            VerifiedIdentity::of_gcp(&verified, acceptance, &vtpm, &events, evidence)
         }
         PlatformEvidence::NitroEnclave { nsm_quote } => verify_enclave(nsm_quote, attestation, evidence, context, trace),
         PlatformEvidence::NitroTpm { attestation_doc } => verify_nitro_tpm(attestation_doc, attestation, evidence, context, trace),
@@ -110,7 +110,7 @@ fn verify_td(
     attestation: &Attestation,
     context: &VerifyContext<'_>,
     trace: &Trace,
-) -> Result<(VerifiedTd, ProvenEvents, TcbStanding), AttestError> {
+) -> Result<(VerifiedTd, ProvenEvents, TcbAcceptance), AttestError> {
     let verified = tdx::verify_bundled(&td.quote, context.collateral, context.now.0, context.roots, trace)?;
     let body = verified.body();
     // Section 5.1 step 4: the copy is the signed one.
@@ -139,8 +139,8 @@ fn verify_td(
         }
     };
     trace.enter(&tdx::TCB_POLICY);
-    let standing = context.tcb.judge(&verified.tcb().facts(), context.now)?;
-    Ok((verified, events, standing))
+    let acceptance = context.tcb.judge(&verified.tcb().facts(), context.now)?;
+    Ok((verified, events, acceptance))
 }
 
 fn verify_enclave(

@@ -82,7 +82,7 @@ impl X509Pool {
     /// What of `self` a pool without it lost while it still held at `now`: a certificate before its end, a list before its next update
     /// unless a later one of the same issuer came. What cannot be read holds never. Nothing is verified here.
     #[must_use]
-    pub fn lost_in(&self, newer: &Self, now: UnixMillis) -> Option<&'static str> {
+    pub fn unexpired_missing_from(&self, newer: &Self, now: UnixMillis) -> Option<&'static str> {
         let lost = |ders: &[Vec<u8>], newer: &[Vec<u8>], ends: fn(&[u8]) -> Option<u64>| {
             ders.iter().any(|der| newer.binary_search(der).is_err() && ends(der).is_some_and(|end_ms| now.0 <= end_ms))
         };
@@ -251,9 +251,9 @@ mod tests {
         let certificate = params.self_signed(&key).unwrap().der().to_vec();
         let pool = X509Pool::new(vec![certificate.clone(), der(&[1])], vec![]).unwrap();
         let (now, late) = (UnixMillis(1_800_000_000_000), UnixMillis(70_000_000_000_000));
-        assert_eq!(pool.lost_in(&X509Pool::default(), now), Some(CERTIFICATE));
-        assert_eq!(pool.lost_in(&X509Pool::default(), late), None, "over by then");
-        assert_eq!(pool.lost_in(&X509Pool::new(vec![certificate], vec![]).unwrap(), now), None, "unreadable ones may go");
+        assert_eq!(pool.unexpired_missing_from(&X509Pool::default(), now), Some(CERTIFICATE));
+        assert_eq!(pool.unexpired_missing_from(&X509Pool::default(), late), None, "over by then");
+        assert_eq!(pool.unexpired_missing_from(&X509Pool::new(vec![certificate], vec![]).unwrap(), now), None, "unreadable ones may go");
     }
 
     proptest! {

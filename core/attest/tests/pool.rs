@@ -111,9 +111,9 @@ fn a_later_list_of_the_same_issuer_replaces_one_that_still_holds() {
     let trusted = TrustRoots::none().with_software_root(&root).unwrap();
     assert_eq!(both.check(NOW, &trusted), []);
     assert_eq!(both.pruned(NOW), pool(&[], &[&second]));
-    assert_eq!(pool(&[], &[&first]).lost_in(&pool(&[], &[&second]), NOW), None);
-    assert!(pool(&[], &[&second]).lost_in(&pool(&[], &[&first]), NOW).is_some(), "an older list replaces none");
-    assert!(pool(&[], &[&first]).lost_in(&pool(&[], &[CRL]), NOW).is_some(), "nor does another issuer's");
+    assert_eq!(pool(&[], &[&first]).unexpired_missing_from(&pool(&[], &[&second]), NOW), None);
+    assert!(pool(&[], &[&second]).unexpired_missing_from(&pool(&[], &[&first]), NOW).is_some(), "an older list replaces none");
+    assert!(pool(&[], &[&first]).unexpired_missing_from(&pool(&[], &[CRL]), NOW).is_some(), "nor does another issuer's");
 }
 
 /// AMD's own certificates as its service gave them, among the published vectors.

@@ -1,35 +1,36 @@
-//! When two histories cannot both be true. Owns: the evidence of a fork and who signed both sides.
-//! Never: decides what to do; the node stops (`FORK`), the auditor reports.
-//! Source: threshold.md §2.6 "A node never un-applies"; architecture.md §2.
+//! Fork evidence: two contradicting heads or entries of the log, and the nodes that signed both.
+//!
+//! Never: decides what follows; a node stops (`FORK`), an auditor reports. Source: threshold.md §2.6 "A node never un-applies";
+//! architecture.md §2.
 
 use dstack_protocol::NodeIndex;
 use dstack_protocol::log::{Head, HeadCert};
 
 use crate::signers::CertifiedHead;
 
-/// Two sides that contradict each other, kept as evidence.
+/// Evidence of a fork: both contradicting sides. A node writes its `Debug` form to `FORK.txt`.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fork {
-    /// Two valid certificates of one size differ.
+    /// Two certified heads of the same size differ.
     Certificates {
-        /// The one seen first.
+        /// The certified head that was seen first.
         first: Box<HeadCert>,
-        /// The other.
         second: Box<HeadCert>,
-        /// Who signed both, ascending. With `f = 0` and no liars at all this cannot be empty: two majorities meet.
+        /// Nodes that signed both heads, ascending. Not empty if both heads have the same members version, because two quorums of one signer
+        /// set overlap.
         signed_both: Vec<NodeIndex>,
     },
-    /// A valid certificate differs from the log that this node applied.
+    /// A certified head differs from the log that this node applied.
     OwnLog {
-        /// The head that this log has at that size.
+        /// Head of this node's log at that size.
         own: Head,
-        /// The certificate.
+        /// The contradicting certified head.
         certificate: Box<HeadCert>,
-        /// Who signed the certificate and is known to have signed our head too, ascending.
+        /// Nodes that signed the certified head, and of which a signature of this node's head is available too, ascending.
         signed_both: Vec<NodeIndex>,
     },
-    /// The leader sends an entry that contradicts an applied one.
+    /// The leader sent an entry that differs from the applied entry of the same index.
     Leader {
         /// Raft log index of the entry.
         log_index: u64,
@@ -37,36 +38,37 @@ pub enum Fork {
         applied: [u8; 32],
         /// SHA-256 of the entry that the leader sent.
         sent: [u8; 32],
-        /// Who sent it.
+        /// Node that sent the entry.
         leader: NodeIndex,
     },
 }
 
 impl Fork {
-    /// Compares two certified heads; `None` unless they have one size and differ.
+    /// Compares two certified heads. `None` if they are equal or their sizes differ.
     #[must_use]
     pub fn between(first: &CertifiedHead, second: &CertifiedHead) -> Option<Self> {
         let contradicts = first.head().size == second.head().size && first.head() != second.head();
         contradicts.then(|| Self::Certificates {
-            first: Box::new(first.certificate().clone()),
-            second: Box::new(second.certificate().clone()),
+            first: Box::new(first.head_cert().clone()),
+            second: Box::new(second.head_cert().clone()),
             signed_both: both(first.signers(), second.signers()),
         })
     }
 
-    /// Compares a certified head with the head that our own log has at that size; `own_signers` are those whose signature on ours is at
-    /// hand. `None` if they agree or the sizes differ.
+    /// Compares a certified head with this node's own head of that size. `None` if they are equal or their sizes differ.
+    ///
+    /// `own_signers`: nodes of which a valid signature of the own head is available.
     #[must_use]
     pub fn with_own_log(own: &Head, own_signers: &[NodeIndex], certified: &CertifiedHead) -> Option<Self> {
         let contradicts = own.size == certified.head().size && own != certified.head();
         contradicts.then(|| Self::OwnLog {
             own: *own,
-            certificate: Box::new(certified.certificate().clone()),
+            certificate: Box::new(certified.head_cert().clone()),
             signed_both: both(certified.signers(), own_signers.iter().copied()),
         })
     }
 
-    /// Nodes that this evidence proves to have lied, ascending. For certificates: they signed two heads of one size.
+    /// Nodes that this evidence proves to be faulty, ascending: they signed two heads of the same size, or sent the contradicting entry.
     #[must_use]
     pub fn culprits(&self) -> &[NodeIndex] {
         match self {
@@ -94,7 +96,7 @@ impl std::fmt::Display for Fork {
     }
 }
 
-/// Members of both lists, ascending.
+/// Intersection of both lists, ascending.
 fn both(one: impl Iterator<Item = NodeIndex>, other: impl Iterator<Item = NodeIndex>) -> Vec<NodeIndex> {
     let other: std::collections::BTreeSet<NodeIndex> = other.collect();
     let mut shared: Vec<NodeIndex> = one.filter(|index| other.contains(index)).collect();

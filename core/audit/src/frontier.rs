@@ -1,16 +1,17 @@
-//! The right edge of the tree: all that appending needs. Owns: at most 64 peaks and the size.
-//! Never: remembers leaves; `RecentNodes` holds what one batch made, so that its receipts need no store.
-//! Source: threshold.md §2.6 (the frontier is part of the replicated state and of snapshots).
+//! Merkle frontier: the size of the log and the roots of its complete subtrees (peaks), which suffice to append leaves.
+//!
+//! The frontier is part of the replicated state and of snapshots. It stores no leaves; [`RecentNodes`] keeps the nodes of one appended batch,
+//! so that receipts for that batch need no node store. Source: threshold.md §2.6.
 
 use std::collections::BTreeMap;
 
 use dstack_protocol::codec::{DecodeError, Reader, Wire, Writer};
 
 use crate::error::AuditError;
-use crate::nodes::Nodes;
+use crate::merkle_nodes::MerkleNodes;
 use crate::tree::{Hash, empty_root, node_hash};
 
-/// Size and peaks (roots of the complete subtrees, largest first) of a log.
+/// Size of a log and its peaks: the roots of its complete subtrees, largest first, at most 64.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Frontier {
     size: u64,
@@ -24,10 +25,10 @@ impl Frontier {
         Self::default()
     }
 
-    /// Takes back what [`Frontier::size`] and [`Frontier::peaks`] gave.
+    /// Rebuilds a frontier from the values of [`Frontier::size`] and [`Frontier::peaks`].
     ///
     /// # Errors
-    /// [`AuditError::FrontierShape`] if the number of peaks does not fit the size.
+    /// [`AuditError::FrontierShape`] if the size does not have that number of peaks.
     pub fn from_parts(size: u64, peaks: Vec<Hash>) -> Result<Self, AuditError> {
         let need = size.count_ones() as usize;
         if peaks.len() != need {
@@ -42,13 +43,13 @@ impl Frontier {
         self.size
     }
 
-    /// Roots of the complete subtrees, largest (leftmost) first: one for each set bit of the size.
+    /// Roots of the complete subtrees, largest (leftmost) first. There is one for each set bit of the size.
     #[must_use]
     pub fn peaks(&self) -> &[Hash] {
         &self.peaks
     }
 
-    /// Root of the whole log: the peaks folded from the right.
+    /// Root hash of the whole log: the peaks, hashed together from right to left.
     #[must_use]
     pub fn root(&self) -> Hash {
         let mut from_right = self.peaks.iter().rev();
@@ -66,8 +67,8 @@ impl Frontier {
         self.append_with(leaf, |_, _, _| {})
     }
 
-    /// Appends one leaf and shows `completed` every node that it completes, the leaf itself first: `(level, index, hash)`.
-    /// A store that keeps all of these can prove anything ([`Nodes`]).
+    /// Appends one leaf, and calls `completed` with `(level, index, hash)` for every node that the leaf completes, beginning with the leaf
+    /// itself. A store of all these nodes can serve every proof (see [`MerkleNodes`]).
     ///
     /// # Errors
     /// [`AuditError::LogFull`] at 2⁶⁴−1 leaves.
@@ -76,7 +77,7 @@ impl Frontier {
         let size = pos.checked_add(1).ok_or(AuditError::LogFull { size: pos })?;
         let mut hash = leaf;
         completed(0, pos, hash);
-        // Each trailing one of the old size is a subtree of equal height to the left, which the new one completes.
+        // Each trailing 1 bit of the old size stands for a left sibling of equal height, which is now joined to its parent.
         for level in 0..pos.trailing_ones() {
             let left = self.peaks.pop().expect("one peak for each set bit of the size, kept by every constructor");
             hash = node_hash(&left, &hash);
@@ -88,10 +89,10 @@ impl Frontier {
         Ok(pos)
     }
 
-    /// Appends a batch; what it returns proves any leaf of the batch at the new size without a store.
+    /// Appends a batch. The returned nodes suffice for an inclusion proof of any leaf of the batch at the new size.
     ///
     /// # Errors
-    /// [`AuditError::LogFull`]; then nothing was appended.
+    /// [`AuditError::LogFull`]; nothing was appended then.
     pub fn append_batch(&mut self, leaves: &[Hash]) -> Result<RecentNodes, AuditError> {
         if (leaves.len() as u64) > u64::MAX - self.size {
             return Err(AuditError::LogFull { size: self.size });
@@ -109,7 +110,7 @@ impl Frontier {
         Ok(RecentNodes { first, size: self.size, nodes })
     }
 
-    /// The peaks with their places in the tree.
+    /// The peaks with their positions in the tree: `(level, index, hash)`.
     fn placed_peaks(&self) -> impl Iterator<Item = (u8, u64, Hash)> {
         let mut start = 0_u64;
         let mut rest = self.size;
@@ -123,7 +124,7 @@ impl Frontier {
     }
 }
 
-/// `size(8) ‖ { peak(32) }*`, as many peaks as the size has set bits: one encoding for each frontier.
+/// `size(8) ‖ { peak(32) }*`. The number of peaks follows from the size, so each frontier has exactly one encoding.
 impl Wire for Frontier {
     const BYTES_MAX: usize = 8 + 64 * 32;
     fn write(&self, w: &mut Writer) {
@@ -139,10 +140,10 @@ impl Wire for Frontier {
     }
 }
 
-/// The old peaks and all nodes that one batch completed: enough to prove each leaf of the batch at the size after it.
+/// Nodes for inclusion proofs of the leaves of one batch, at the log size after that batch.
 ///
-/// Why that is enough: a sibling on the path of a new leaf either ends before the batch, then its parent was incomplete and it was a
-/// peak; or it was completed by the batch; or it is an incomplete right edge, folded from such nodes.
+/// It holds the peaks from before the batch and all nodes that the batch completed. These suffice: a sibling on the path of a new leaf was a
+/// peak before the batch, or was completed by the batch, or is an incomplete subtree at the right edge, computed from such nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecentNodes {
     first: u64,
@@ -164,7 +165,7 @@ impl RecentNodes {
     }
 }
 
-impl Nodes for RecentNodes {
+impl MerkleNodes for RecentNodes {
     fn node(&self, level: u8, index: u64) -> Result<Hash, AuditError> {
         self.nodes.get(&(level, index)).copied().ok_or(AuditError::MissingNode { level, index })
     }

@@ -1,33 +1,42 @@
-//! The audit log: Merkle tree, proofs, receipts, signed heads, and the offline judge of a whole log.
+//! The audit log as a Merkle tree: inclusion and consistency proofs, receipts, signed heads, and offline verification.
 //!
-//! Owns: how records become leaves, how a leaf is shown to be in a tree, how one tree is shown to extend another, what makes a head
-//! certificate valid and what a fork is. Never: reads a file, a clock or a socket; decides policy; knows what a body means beyond its hash.
+//! The log is a transparency log in the manner of Certificate Transparency. A *head* is a signed tree head: the size and root hash of the
+//! log. A *certified head* bears the signatures of a quorum. Never: reads a file, a clock or a socket.
 //! Source: threshold.md §2.6 and §2.7; RFC 6962 §2.1; RFC 9162 §2.1.3.2 and §2.1.4.2.
 //!
 //! ```text
-//! record ─leaf_hash→ leaf ─Frontier→ log_root ─HEAD→ signatures ─certificate→ SignerSet::certify → CertifiedHead ─Fork::between→ FORK
-//!                      └─Nodes→ inclusion_proof ─Receipt→ verify_receipt → CommittedIntent ─agrees_with→ heads of the holders' partials
+//! record ─leaf_hash→ leaf ─Frontier→ root hash ─signatures→ HeadCert ─SignerSet::certify→ CertifiedHead ─Fork::between→ Fork
+//!                      └─MerkleNodes→ inclusion_proof ─Receipt→ verify_receipt → CommittedIntent ─agrees_with→ heads in the partials
 //! ```
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | [`tree`], [`frontier`], [`merkle_nodes`] | hashing, appending, and access to inner nodes |
+//! | [`proof`] | inclusion and consistency proofs |
+//! | [`signers`], [`signer_history`] | signer sets, quorum signatures, and the signer set in force at each log size |
+//! | [`receipt`] | receipts: proofs that an intent is in the log |
+//! | [`fork`] | evidence of contradicting heads |
+//! | [`log_verifier`] | offline verification of a whole log |
 #![forbid(unsafe_code)]
 
 pub mod error;
 pub mod fork;
 pub mod frontier;
-pub mod log;
-pub mod members;
-pub mod nodes;
+pub mod log_verifier;
+pub mod merkle_nodes;
 pub mod proof;
 pub mod receipt;
+pub mod signer_history;
 pub mod signers;
 pub mod tree;
 
 pub use error::AuditError;
 pub use fork::Fork;
 pub use frontier::{Frontier, RecentNodes};
-pub use log::{LogReport, LogVerifier, verify_log};
-pub use members::SignerHistory;
-pub use nodes::{LeafNodes, MemoryTree, Nodes};
+pub use log_verifier::{LogReport, LogVerifier, verify_log};
+pub use merkle_nodes::{LeafNodes, MemoryTree, MerkleNodes};
 pub use proof::{consistency_proof, inclusion_proof, root_at, verify_consistency, verify_inclusion};
 pub use receipt::{CommittedIntent, VouchedHead, make_receipt, verify_receipt};
+pub use signer_history::SignerHistory;
 pub use signers::{CertifiedHead, HeadTally, HeadVote, SignerSet};
 pub use tree::{Hash, empty_root, leaf_hash, node_hash};

@@ -1,30 +1,27 @@
-//! Inclusion and consistency proofs. Owns: making them from [`Nodes`], judging them from nothing but their bytes.
-//! Never: trusts a length or a position; a verifier reads at most the hashes it was given.
-//! Source: RFC 6962 §2.1.1 and §2.1.2 (making); RFC 9162 §2.1.3.2 and §2.1.4.2 (judging).
+//! Inclusion and consistency proofs: generation from [`MerkleNodes`], and verification.
+//!
+//! Source: RFC 6962 §2.1.1 and §2.1.2 (generation); RFC 9162 §2.1.3.2 and §2.1.4.2 (verification).
 
 use crate::error::AuditError;
-use crate::nodes::Nodes;
+use crate::merkle_nodes::MerkleNodes;
 use crate::tree::{Hash, empty_root, node_hash};
 
-/// Longest proof of any tree whose size fits 64 bits.
-pub const PROOF_HASHES_MAX: usize = 64;
-
-/// Root of the first `size` leaves.
+/// Root hash of the first `size` leaves.
 ///
 /// # Errors
-/// [`AuditError::MissingNode`] if the source lacks one of its peaks.
-pub fn root_at(nodes: &impl Nodes, size: u64) -> Result<Hash, AuditError> {
+/// [`AuditError::MissingNode`] if the source lacks a needed node.
+pub fn root_at(nodes: &impl MerkleNodes, size: u64) -> Result<Hash, AuditError> {
     if size == 0 {
         return Ok(empty_root());
     }
     range_root(nodes, 0, size)
 }
 
-/// Path of leaf `pos` in the tree of the first `size` leaves, lowest sibling first.
+/// Inclusion proof of leaf `pos` in the tree of the first `size` leaves: the sibling hashes on its path, lowest first.
 ///
 /// # Errors
-/// [`AuditError::OutOfTree`] unless `pos < size`; [`AuditError::MissingNode`] of the source.
-pub fn inclusion_proof(nodes: &impl Nodes, pos: u64, size: u64) -> Result<Vec<Hash>, AuditError> {
+/// [`AuditError::OutOfTree`] unless `pos < size`; [`AuditError::MissingNode`] if the source lacks a needed node.
+pub fn inclusion_proof(nodes: &impl MerkleNodes, pos: u64, size: u64) -> Result<Vec<Hash>, AuditError> {
     if pos >= size {
         return Err(AuditError::OutOfTree { pos, size });
     }
@@ -44,11 +41,11 @@ pub fn inclusion_proof(nodes: &impl Nodes, pos: u64, size: u64) -> Result<Vec<Ha
     Ok(path)
 }
 
-/// Proof that the tree of `old` leaves is a prefix of that of `new` leaves. Empty for equal sizes and for `old = 0`.
+/// Consistency proof: the tree of the first `old` leaves is a prefix of that of the first `new` leaves. Empty for equal sizes and for `old = 0`.
 ///
 /// # Errors
-/// [`AuditError::OutOfTree`] if `old > new`; [`AuditError::MissingNode`] of the source.
-pub fn consistency_proof(nodes: &impl Nodes, old: u64, new: u64) -> Result<Vec<Hash>, AuditError> {
+/// [`AuditError::OutOfTree`] if `old > new`; [`AuditError::MissingNode`] if the source lacks a needed node.
+pub fn consistency_proof(nodes: &impl MerkleNodes, old: u64, new: u64) -> Result<Vec<Hash>, AuditError> {
     if old > new {
         return Err(AuditError::OutOfTree { pos: old, size: new });
     }
@@ -56,8 +53,8 @@ pub fn consistency_proof(nodes: &impl Nodes, old: u64, new: u64) -> Result<Vec<H
         return Ok(Vec::new());
     }
     let (mut start, mut end) = (0_u64, new);
-    // The verifier knows the old root: while the left edge is the tree's own, that subtree need not be sent.
-    let mut known = true;
+    // If the remaining subtree is the whole old tree, its hash is the old root, which the verifier has: it is left out of the proof.
+    let mut is_old_root = true;
     let mut path = Vec::new();
     while old != end {
         let middle = start + split(end - start);
@@ -67,17 +64,17 @@ pub fn consistency_proof(nodes: &impl Nodes, old: u64, new: u64) -> Result<Vec<H
         } else {
             path.push(range_root(nodes, start, middle)?);
             start = middle;
-            known = false;
+            is_old_root = false;
         }
     }
-    if !known {
+    if !is_old_root {
         path.push(range_root(nodes, start, end)?);
     }
     path.reverse();
     Ok(path)
 }
 
-/// Judges an inclusion proof: leaf `leaf` stands at `pos` in the tree of `size` leaves with root `root`.
+/// Verifies an inclusion proof: the leaf hash `leaf` is at `pos` in the tree of `size` leaves whose root hash is `root`.
 ///
 /// # Errors
 /// [`AuditError::OutOfTree`], [`AuditError::ProofLength`] or [`AuditError::RootMismatch`].
@@ -110,7 +107,7 @@ pub fn verify_inclusion(leaf: &Hash, pos: u64, size: u64, proof: &[Hash], root: 
     Ok(())
 }
 
-/// Judges a consistency proof: the log of `old` leaves with `old_root` is a prefix of that of `new` leaves with `new_root`.
+/// Verifies a consistency proof: the log of `old` leaves with `old_root` is a prefix of the log of `new` leaves with `new_root`.
 ///
 /// # Errors
 /// [`AuditError::OutOfTree`], [`AuditError::ProofLength`] or [`AuditError::RootMismatch`].
@@ -128,7 +125,7 @@ pub fn verify_consistency(old: u64, new: u64, proof: &[Hash], old_root: &Hash, n
         return if same { Ok(()) } else { Err(mismatch()) };
     }
 
-    // A power of two is one complete subtree: its root starts the path and is not sent.
+    // A tree whose size is a power of two is one complete subtree. Its root is the first hash of the path and is not part of the proof.
     let mut rest = proof.iter();
     let first = if old.is_power_of_two() { old_root } else { rest.next().ok_or_else(|| length(false))? };
     let (mut node, mut last) = (old - 1, new - 1);
@@ -159,7 +156,7 @@ pub fn verify_consistency(old: u64, new: u64, proof: &[Hash], old_root: &Hash, n
     Ok(())
 }
 
-/// Skips the levels at which an only child is its own parent.
+/// Skips the levels at which the node has no sibling and equals its parent.
 fn climb(node: &mut u64, last: &mut u64) {
     while *node != 0 && *node & 1 == 0 {
         *node >>= 1;
@@ -172,8 +169,8 @@ fn split(count: u64) -> u64 {
     1 << (63 - (count - 1).leading_zeros())
 }
 
-/// Root of leaves `start..end` of a range that RFC 6962 splits off: `start` is a multiple of every subtree used.
-fn range_root(nodes: &impl Nodes, start: u64, end: u64) -> Result<Hash, AuditError> {
+/// Root hash of the leaves `start..end`. The range must be one that RFC 6962 splits off, so that `start` is aligned to each subtree in it.
+fn range_root(nodes: &impl MerkleNodes, start: u64, end: u64) -> Result<Hash, AuditError> {
     let mut lefts = Vec::new();
     let mut start = start;
     loop {

@@ -1,6 +1,7 @@
-//! Receipts: the proof that an intent is in the log. Owns: making them, judging them, comparing them with what the holders vouch for.
-//! Never: says that a key was released; an intent means "may have been released".
-//! Source: threshold.md §2.7 and style.md §1 (proof values have one constructor and cross no wire).
+//! Receipts: inclusion proofs that a release intent is recorded in the audit log.
+//!
+//! Owns: their creation and verification, and their comparison with the log heads that share holders report. A receipt does not prove that a
+//! key was released: an intent means "may have been released". Source: threshold.md §2.7.
 
 use dstack_protocol::log::{Record, RecordKind, body_hash};
 use dstack_protocol::receipt::Receipt;
@@ -8,15 +9,15 @@ use dstack_protocol::release::Intent;
 use dstack_protocol::{NodeIndex, Wire};
 
 use crate::error::AuditError;
-use crate::nodes::Nodes;
+use crate::merkle_nodes::MerkleNodes;
 use crate::proof::{inclusion_proof, root_at, verify_inclusion};
 use crate::tree::{Hash, leaf_hash};
 
-/// Makes the receipt of a recorded intent at `size`.
+/// Creates the receipt of a recorded intent for the log of `size` leaves.
 ///
 /// # Errors
-/// [`AuditError::OutOfTree`] or [`AuditError::MissingNode`] of the tree; [`AuditError::NotTheRecord`] if the record is not this intent's.
-pub fn make_receipt(intent: Intent, record: Record, nodes: &impl Nodes, size: u64) -> Result<Receipt, AuditError> {
+/// [`AuditError::OutOfTree`] or [`AuditError::MissingNode`] from the tree; [`AuditError::NotTheRecord`] if `record` is of another intent.
+pub fn make_receipt(intent: Intent, record: Record, nodes: &impl MerkleNodes, size: u64) -> Result<Receipt, AuditError> {
     records_intent(&record, &intent)?;
     Ok(Receipt {
         generation: intent.generation,
@@ -28,20 +29,19 @@ pub fn make_receipt(intent: Intent, record: Record, nodes: &impl Nodes, size: u6
     })
 }
 
-/// What a holder's sealed partial says about the log: nobody but the holder can have written it.
+/// Log head that a share holder reports inside its partial. Nobody else can produce such a partial, so the holder vouches for the head.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VouchedHead {
-    /// The holder.
     pub holder: NodeIndex,
-    /// Position of the intent.
+    /// Position of the intent in the log.
     pub pos: u64,
-    /// Log size at the end of the intent's entry.
+    /// Log size at the end of the Raft entry that contains the intent.
     pub size: u64,
-    /// Log root there.
+    /// Log root at that size.
     pub log_root: Hash,
 }
 
-/// A verified receipt: this intent is in the log at this position. Made only by [`verify_receipt`].
+/// Proof value: the intent is in the log at this position. Its only constructor is [`verify_receipt`].
 #[derive(Debug, PartialEq, Eq)]
 pub struct CommittedIntent {
     intent_id: [u8; 32],
@@ -50,43 +50,43 @@ pub struct CommittedIntent {
     log_root: Hash,
 }
 
-/// Judges a receipt against the intent that the caller computed from its own request.
+/// Verifies a receipt. `own` is the intent that the caller computed from its own request.
 ///
 /// # Errors
-/// [`AuditError::OtherIntent`], [`AuditError::NotTheRecord`], or what is wrong with the inclusion proof.
+/// [`AuditError::OtherIntent`], [`AuditError::NotTheRecord`], or an error of [`verify_inclusion`].
 pub fn verify_receipt(receipt: &Receipt, own: &Intent) -> Result<CommittedIntent, AuditError> {
-    // threshold.md §2.7: the Intent equals its own (the generation stands in both).
+    // threshold.md §2.7: the Intent equals the verifier's own (the generation is in both the receipt and the intent), …
     if receipt.intent != *own || receipt.generation != own.generation {
         return Err(AuditError::OtherIntent);
     }
-    // … the record has kind 0x03, outcome 0 and the Intent's body_hash …
+    // … the record has kind 0x03, outcome 0 and the Intent's body_hash, …
     records_intent(&receipt.record, own)?;
-    // … the RFC 6962 inclusion proof leads to `log_root` at `size`.
+    // … and the RFC 6962 inclusion proof leads to `log_root` at `size`.
     let leaf = leaf_hash(&receipt.record.encode());
     verify_inclusion(&leaf, receipt.record.pos, receipt.size, &receipt.path, &receipt.log_root)?;
     Ok(CommittedIntent { intent_id: own.id(), record: receipt.record, size: receipt.size, log_root: receipt.log_root })
 }
 
 impl CommittedIntent {
-    /// SHA-256 of the intent.
+    /// SHA-256 of the encoded intent.
     #[must_use]
     pub fn intent_id(&self) -> &[u8; 32] {
         &self.intent_id
     }
 
-    /// The intent's record.
+    /// The log record of the intent.
     #[must_use]
     pub fn record(&self) -> &Record {
         &self.record
     }
 
-    /// Position of the intent.
+    /// Position of the intent in the log.
     #[must_use]
     pub fn pos(&self) -> u64 {
         self.record.pos
     }
 
-    /// Log size that the proof leads to.
+    /// Log size of the inclusion proof.
     #[must_use]
     pub fn size(&self) -> u64 {
         self.size
@@ -98,11 +98,13 @@ impl CommittedIntent {
         &self.log_root
     }
 
-    /// Checks that **all** holders whose partials are used vouch for this position, size and root. With fewer than `t` liars an honest
-    /// holder is among them; so no key is used without this.
+    /// Checks that **all** holders whose partials are combined report this position, size and root.
+    ///
+    /// A combination uses `t` partials. With fewer than `t` faulty holders at least one report comes from an honest one, so callers must not use
+    /// a key before this check has passed.
     ///
     /// # Errors
-    /// [`AuditError::NoVouchers`] for an empty list; [`AuditError::HolderDisagrees`] names every holder that says otherwise.
+    /// [`AuditError::NoVouchers`] for an empty list; [`AuditError::HolderDisagrees`] names every holder that reports another head.
     pub fn agrees_with(&self, vouched: &[VouchedHead]) -> Result<(), AuditError> {
         if vouched.is_empty() {
             return Err(AuditError::NoVouchers);
@@ -113,7 +115,7 @@ impl CommittedIntent {
     }
 }
 
-/// The record is the applied record of exactly this intent.
+/// Checks that `record` is the record of this intent, and that the intent was applied.
 fn records_intent(record: &Record, intent: &Intent) -> Result<(), AuditError> {
     let wrong = |field| Err(AuditError::NotTheRecord { pos: record.pos, field });
     if record.kind != RecordKind::Intent {

@@ -1,5 +1,6 @@
-//! Who may sign heads, and when their signatures make a certificate.
-//! Owns: the signer list of one `members_version`, strict Ed25519 verification, the quorum. Never: holds a private key.
+//! Signer sets and certified heads: verification of head signatures against a quorum.
+//!
+//! Owns: the signer set of one `members_version`, strict Ed25519 verification, the quorum size. Never: holds a private key.
 //! Source: threshold.md §0 (`Sign`: strict, canonical, no small-order key) and §2.6 (`q = ⌊(N+f)/2⌋+1`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +11,7 @@ use ed25519_dalek::{Signature, VerifyingKey};
 
 use crate::error::AuditError;
 
-/// The signers of one `members_version`: voters and witnesses.
+/// Public keys of the nodes that may sign heads of one `members_version`: Raft voters and witnesses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignerSet {
     members_version: u64,
@@ -19,11 +20,11 @@ pub struct SignerSet {
 }
 
 impl SignerSet {
-    /// The signers of `members_version`, of whom `faulty` (the genesis document's `f`) may lie.
+    /// Creates the signer set of `members_version`. `faulty` is the number of Byzantine signers to tolerate: `f` of the genesis document.
     ///
     /// # Errors
-    /// [`AuditError::SignerKey`] for a key that is not canonical or of small order, [`AuditError::SignerTwice`] for an index or key that
-    /// comes twice, [`AuditError::NoSigners`] for an empty list.
+    /// [`AuditError::SignerKey`] for a key that is not canonical or has small order, [`AuditError::SignerTwice`] for a repeated index or key
+    /// or index 0, [`AuditError::NoSigners`] for an empty list.
     pub fn new(members_version: u64, faulty: u16, signers: impl IntoIterator<Item = (NodeIndex, [u8; 32])>) -> Result<Self, AuditError> {
         let mut keys = BTreeMap::new();
         let mut seen = BTreeSet::new();
@@ -40,13 +41,12 @@ impl SignerSet {
         Ok(Self { members_version, quorum, keys })
     }
 
-    /// Version of this list.
     #[must_use]
     pub fn members_version(&self) -> u64 {
         self.members_version
     }
 
-    /// Signatures that certify a head.
+    /// Number of valid signatures that certify a head: `⌊(N+f)/2⌋+1`.
     #[must_use]
     pub fn quorum(&self) -> usize {
         self.quorum
@@ -57,7 +57,7 @@ impl SignerSet {
         self.keys.keys().copied()
     }
 
-    /// Whether `signature` over `message` is that signer's.
+    /// Verifies `signature` over `message` under the key of the signer `index`.
     ///
     /// # Errors
     /// [`AuditError::UnknownSigner`] or [`AuditError::BadSignature`].
@@ -68,7 +68,7 @@ impl SignerSet {
         key.verify_strict(message, &Signature::from_bytes(signature)).map_err(|_| AuditError::BadSignature { index })
     }
 
-    /// Whether one pushed head is signed by who it names.
+    /// Verifies one signed head.
     ///
     /// # Errors
     /// [`AuditError::OtherMembers`], [`AuditError::UnknownSigner`] or [`AuditError::BadSignature`].
@@ -77,16 +77,16 @@ impl SignerSet {
         self.verify(signed.index, &signed.head.signed_bytes(cluster_id), &signed.sig)
     }
 
-    /// Judges a certificate: at least `q` valid signatures by distinct signers. Others are not counted and not kept.
+    /// Verifies a certified head: at least [`SignerSet::quorum`] distinct signers have signed it. Invalid signatures are dropped from the result.
     ///
     /// # Errors
-    /// [`AuditError::OtherMembers`], or [`AuditError::BelowQuorum`] which names whose signatures did not count.
-    pub fn certify(&self, cluster_id: &ClusterId, certificate: &HeadCert) -> Result<CertifiedHead, AuditError> {
-        self.same_members(&certificate.head)?;
-        let message = certificate.head.signed_bytes(cluster_id);
+    /// [`AuditError::OtherMembers`]; [`AuditError::BelowQuorum`] lists the indices of the invalid signatures.
+    pub fn certify(&self, cluster_id: &ClusterId, cert: &HeadCert) -> Result<CertifiedHead, AuditError> {
+        self.same_members(&cert.head)?;
+        let message = cert.head.signed_bytes(cluster_id);
         let mut valid = BTreeMap::new();
         let mut bad = Vec::new();
-        for (index, signature) in &certificate.signatures {
+        for (index, signature) in &cert.signatures {
             match self.verify(*index, &message, signature) {
                 Ok(()) => {
                     valid.insert(*index, *signature);
@@ -94,15 +94,15 @@ impl SignerSet {
                 Err(_) => bad.push(*index),
             }
         }
-        self.certified(certificate.head, valid).map_err(|have| AuditError::BelowQuorum { need: self.quorum, have, bad })
+        self.certified(cert.head, valid).map_err(|have| AuditError::BelowQuorum { need: self.quorum, have, bad })
     }
 
-    /// The certificate that already verified signatures make, or how many there are.
+    /// The certified head with these already verified signatures. The error is their number, if it is below the quorum.
     fn certified(&self, head: Head, signatures: BTreeMap<NodeIndex, [u8; 64]>) -> Result<CertifiedHead, usize> {
         if signatures.len() < self.quorum {
             return Err(signatures.len());
         }
-        Ok(CertifiedHead { certificate: HeadCert { head, signatures: signatures.into_iter().collect() } })
+        Ok(CertifiedHead { cert: HeadCert { head, signatures: signatures.into_iter().collect() } })
     }
 
     fn same_members(&self, head: &Head) -> Result<(), AuditError> {
@@ -113,50 +113,49 @@ impl SignerSet {
     }
 }
 
-/// A head that `q` signers of its `members_version` signed. Made only by [`SignerSet::certify`] and [`HeadTally::add`].
+/// Proof value: a head with valid signatures of a quorum. Its only constructors are [`SignerSet::certify`] and [`HeadTally::add`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertifiedHead {
-    certificate: HeadCert,
+    cert: HeadCert,
 }
 
 impl CertifiedHead {
-    /// The head.
     #[must_use]
     pub fn head(&self) -> &Head {
-        &self.certificate.head
+        &self.cert.head
     }
 
-    /// The certificate with its valid signatures only, ascending: fit to be passed on.
+    /// The wire form, with the valid signatures only, ascending by signer.
     #[must_use]
-    pub fn certificate(&self) -> &HeadCert {
-        &self.certificate
+    pub fn head_cert(&self) -> &HeadCert {
+        &self.cert
     }
 
-    /// Who signed, ascending.
+    /// Indices of the signers, ascending.
     pub fn signers(&self) -> impl Iterator<Item = NodeIndex> {
-        self.certificate.signatures.iter().map(|(index, _)| *index)
+        self.cert.signatures.iter().map(|(index, _)| *index)
     }
 }
 
-/// What one pushed signature meant.
+/// Result of adding one head signature to a [`HeadTally`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HeadVote {
-    /// Counted; no certificate yet, or the one already made stands.
+    /// The signature is valid. The head has no quorum yet, or was certified before.
     Counted,
-    /// The signature that completed a certificate.
+    /// The signature completed the quorum.
     Certified(CertifiedHead),
-    /// The signer signed another head of the same size before: alarm, name it. It stops nothing alone (threshold.md §2.6).
+    /// The signer had signed another head of the same size before. Callers raise an alarm that names it, and go on (threshold.md §2.6).
     Equivocation {
-        /// Who signed twice.
+        /// The equivocating signer.
         culprit: NodeIndex,
-        /// What it signed first.
+        /// The head that it signed first.
         first: Box<SignedHead>,
-        /// What it signed now.
+        /// The head that was added now.
         second: Box<SignedHead>,
     },
 }
 
-/// Collects the signatures of one `size`. At most one head for each signer is kept, so a liar costs no memory.
+/// Collector of head signatures for one log size. It keeps at most one head for each signer, which bounds its memory.
 #[derive(Debug, Clone)]
 pub struct HeadTally {
     cluster_id: ClusterId,
@@ -173,10 +172,10 @@ impl HeadTally {
         Self { cluster_id, signers, size, votes: BTreeMap::new(), certified: None }
     }
 
-    /// Takes one signature.
+    /// Adds one signed head.
     ///
     /// # Errors
-    /// [`AuditError::OtherSize`], or why the signature does not count.
+    /// [`AuditError::OtherSize`], or an error of [`SignerSet::verify_head`].
     pub fn add(&mut self, signed: SignedHead) -> Result<HeadVote, AuditError> {
         if signed.head.size != self.size {
             return Err(AuditError::OtherSize { need: self.size, have: signed.head.size });
@@ -199,15 +198,15 @@ impl HeadTally {
         })
     }
 
-    /// All signatures taken, by signer.
+    /// All valid signatures added so far, ascending by signer.
     pub fn votes(&self) -> impl Iterator<Item = &SignedHead> {
         self.votes.values()
     }
 }
 
-/// threshold.md §0: a key is canonical and not of small order.
+/// Decodes a public key that is canonical and not of small order (threshold.md §0).
 fn strict_key(bytes: &[u8; 32]) -> Option<VerifyingKey> {
-    // Field elements of edwards25519 are below 2^255 − 19; encodings at or above it decode too, as second names of small numbers.
+    // A canonical y coordinate is below 2^255 − 19. The library also decodes the larger values, as second encodings of small numbers.
     let [low, middle @ .., high] = bytes;
     if *low >= 0xed && middle.iter().all(|byte| *byte == 0xff) && high & 0x7f == 0x7f {
         return None;

@@ -1,14 +1,14 @@
-//! Hashing of the Merkle tree. Owns: the two domain-separated hashes and the root of the empty tree.
-//! Never: keeps state. Source: threshold.md §2.6 `leaf`, `node`, `log_root(0)`; RFC 6962 §2.1.
+//! Hash functions of the Merkle tree: leaf hash, node hash, and the root of the empty tree.
+//!
+//! Source: threshold.md §2.6 `leaf`, `node`, `log_root(0)`; RFC 6962 §2.1.
 
 use sha2::{Digest, Sha256};
 
-/// A SHA-256 value: a leaf, an inner node or a root.
+/// SHA-256 hash of a leaf, an inner node or a root.
 pub type Hash = [u8; 32];
 
-/// Prefix of a leaf, so that no record can be mistaken for a pair of nodes.
+/// Prefix of the leaf hash. It separates leaves from inner nodes, so that no record has the hash of a pair of nodes.
 const LEAF_PREFIX: u8 = 0x00;
-/// Prefix of an inner node.
 const NODE_PREFIX: u8 = 0x01;
 
 /// `leaf = SHA-256(0x00 ‖ record)`.
@@ -30,7 +30,7 @@ pub fn node_hash(left: &Hash, right: &Hash) -> Hash {
     sha.finalize().into()
 }
 
-/// `log_root(0) = SHA-256("")`: the root of a log that holds nothing.
+/// `log_root(0) = SHA-256("")`, the root of the empty log.
 #[must_use]
 pub fn empty_root() -> Hash {
     Sha256::digest([]).into()

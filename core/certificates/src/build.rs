@@ -1,7 +1,7 @@
-//! From a few typed fields to the bytes of a TBSCertificate, and from those and a signature to a certificate.
+//! Certificate encoder: typed fields to a DER TBSCertificate, and a TBSCertificate with its signature to a certificate.
 //!
-//! Owns: the one place that calls the encoder. Never: decides a field. The bytes are a function of the fields alone; a golden vector of
-//! each kind holds them still, since all signers must build the same.
+//! All threshold signers must build identical bytes, so the output depends on the fields alone; tests compare it with golden hashes.
+//! Owns: every call of the `rcgen` library that builds a certificate. Never: chooses the value of a field.
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -15,10 +15,10 @@ use rcgen::{
 use crate::key::PublicKey;
 use crate::{CertificateError, names};
 
-/// 9999-12-31T23:59:59Z: the last instant that X.509 can name.
+/// 9999-12-31T23:59:59Z, the latest time that X.509 can represent.
 pub(crate) const NEVER_S: u64 = 253_402_300_799;
 
-/// A certificate's subject.
+/// Distinguished name of a subject or an issuer.
 #[derive(Debug, Clone)]
 pub(crate) struct Name {
     pub(crate) common_name: String,
@@ -40,7 +40,7 @@ impl Name {
     }
 }
 
-/// Everything that differs between kinds.
+/// Fields of a certificate to be built. Everything else is the same in all certificates.
 #[derive(Debug, Clone)]
 pub(crate) struct Draft {
     pub(crate) subject: Name,
@@ -48,21 +48,21 @@ pub(crate) struct Draft {
     pub(crate) serial: [u8; 16],
     pub(crate) not_before_s: u64,
     pub(crate) not_after_s: u64,
-    /// Path length, of a CA.
+    /// Path length constraint; `None` for a leaf.
     pub(crate) ca: Option<u8>,
-    /// Hosts that the CA may name.
+    /// Host names and addresses that the CA may certify; empty for no such restriction.
     pub(crate) permitted: Vec<String>,
-    /// Hosts that it may not name, where all others are free.
+    /// Host names and addresses that the CA may not certify. Ignored where `permitted` is not empty.
     pub(crate) excluded: Vec<String>,
-    /// Subject alternative names.
+    /// Subject alternative names: DNS names and IP addresses.
     pub(crate) hosts: Vec<String>,
     pub(crate) server_auth: bool,
     pub(crate) client_auth: bool,
-    /// dstack's extensions: last arc and content.
+    /// dstack extensions, as last arc and content.
     pub(crate) extensions: Vec<(u64, Vec<u8>)>,
 }
 
-/// Who signs.
+/// Name and public key of the issuing CA.
 #[derive(Debug, Clone)]
 pub(crate) struct IssuedBy {
     pub(crate) name: Name,
@@ -88,11 +88,11 @@ impl Draft {
         }
     }
 
-    /// TBSCertificate, DER. Self-signed where `issuer` is `None`.
+    /// Encodes the TBSCertificate, DER. Without an issuer the certificate names itself as issuer (self-signed).
     pub(crate) fn tbs(&self, issuer: Option<&IssuedBy>) -> Result<Vec<u8>, CertificateError> {
         let params = self.params(issuer.is_some())?;
         let by = issuer.map_or(&self.key, |issuer| &issuer.key);
-        let capture = Capture { key: by, seen: RefCell::new(Vec::new()) };
+        let capture = Capture { key: by, message: RefCell::new(Vec::new()) };
         let built = match issuer {
             None => params.self_signed(&capture),
             Some(issuer) => {
@@ -102,7 +102,7 @@ impl Draft {
             }
         };
         built.map_err(|error| CertificateError::Build(error.to_string()))?;
-        Ok(capture.seen.into_inner())
+        Ok(capture.message.into_inner())
     }
 
     fn params(&self, with_issuer: bool) -> Result<CertificateParams, CertificateError> {
@@ -148,7 +148,8 @@ fn alternative(host: &str) -> Result<SanType, CertificateError> {
     }
 }
 
-/// These hosts and no others. A form of name that no permitted subtree has would be free (RFC 5280 §4.2.1.10), so it is excluded.
+/// Name constraints that permit `hosts` only. Permitted subtrees do not restrict a form of name that none of them has (RFC 5280
+/// §4.2.1.10), so that form is excluded as a whole.
 fn constraints(hosts: &[String]) -> NameConstraints {
     let permitted_subtrees: Vec<GeneralSubtree> = hosts.iter().map(|host| subtree(host)).collect();
     let any_address = permitted_subtrees.iter().any(|subtree| matches!(subtree, GeneralSubtree::IpAddress(_)));
@@ -164,7 +165,7 @@ fn constraints(hosts: &[String]) -> NameConstraints {
     NameConstraints { permitted_subtrees, excluded_subtrees }
 }
 
-/// One address, or a name with those below it.
+/// Subtree of one IP address, or of a DNS name with all names below it.
 fn subtree(host: &str) -> GeneralSubtree {
     match host.parse::<IpAddr>() {
         Ok(address) => GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(address, if address.is_ipv4() { 32 } else { 128 })),
@@ -172,10 +173,11 @@ fn subtree(host: &str) -> GeneralSubtree {
     }
 }
 
-/// A key that keeps what it should sign. What it answers is thrown away with the certificate.
+/// A signing key that records the bytes to be signed and returns a dummy signature. `rcgen` has no call that returns the TBSCertificate, so
+/// the certificate with the dummy signature is discarded.
 struct Capture<'a> {
     key: &'a PublicKey,
-    seen: RefCell<Vec<u8>>,
+    message: RefCell<Vec<u8>>,
 }
 
 impl rcgen::PublicKeyData for Capture<'_> {
@@ -190,12 +192,12 @@ impl rcgen::PublicKeyData for Capture<'_> {
 
 impl rcgen::SigningKey for Capture<'_> {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
-        *self.seen.borrow_mut() = message.to_vec();
+        *self.message.borrow_mut() = message.to_vec();
         Ok(vec![0; 64])
     }
 }
 
-/// A certificate from its TBS and a signature as it stands in one.
+/// Assembles a certificate from its TBSCertificate and a signature in the encoding of X.509.
 pub(crate) fn assemble(tbs: &[u8], by: &PublicKey, signature: &[u8]) -> Vec<u8> {
     const ED25519: &[u8] = &[0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70];
     const ECDSA_SHA256: &[u8] = &[0x30, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x02];
@@ -207,7 +209,7 @@ pub(crate) fn assemble(tbs: &[u8], by: &PublicKey, signature: &[u8]) -> Vec<u8> 
     tlv(0x30, &[tbs, algorithm, &bits].concat())
 }
 
-/// Signs a TBS with a key of this process.
+/// Signs a TBSCertificate with a local key. `by` is the issuer's public key, under which the signature is verified.
 pub(crate) fn signed(tbs: &[u8], by: &PublicKey, key: &impl rcgen::SigningKey) -> Result<Vec<u8>, CertificateError> {
     let signature = key.sign(tbs).map_err(|error| CertificateError::Build(error.to_string()))?;
     by.verify("own signature", tbs, &signature)?;

@@ -1,56 +1,35 @@
-//! Why a certificate or a signature is not what it should be.
+//! Error type of this crate.
 
-/// What is wrong. Messages hold public values only.
+/// Why a certificate, key or signature was refused. Messages contain public values only.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
-    /// The bytes are no certificate, or one that breaks a rule of X.509. Peer's fault.
+    /// The bytes are not a certificate that this crate accepts (see [`Certificate::read`](crate::read::Certificate::read)). Peer's fault.
     #[error("not a certificate: {0}")]
     NotACertificate(String),
-    /// A public key is not a point of its curve, or of another algorithm. Peer's fault.
+    /// A public key is not a point of its curve, or belongs to another algorithm. Peer's fault.
     #[error("{what}: not a public key of {algorithm}")]
-    BadKey {
-        /// Whose key.
-        what: &'static str,
-        /// What it should be of.
-        algorithm: &'static str,
-    },
+    BadKey { what: &'static str, algorithm: &'static str },
     /// A signature does not verify. Peer's fault.
     #[error("{what}: the signature does not verify")]
-    BadSignature {
-        /// What is signed.
-        what: &'static str,
-    },
-    /// A field is not what the kind of certificate prescribes. Peer's fault.
+    BadSignature { what: &'static str },
+    /// A field differs from what this kind of certificate requires. Peer's fault.
     #[error("{field}: expected {expected}, got {got}")]
-    Field {
-        /// The field.
-        field: &'static str,
-        /// What it should be.
-        expected: String,
-        /// What it is.
-        got: String,
-    },
-    /// A chain does not lead from its leaf to its root. Peer's fault.
+    Field { field: &'static str, expected: String, got: String },
+    /// Path validation failed. Peer's fault.
     #[error("certificate {depth} of the chain: {reason}")]
     Path {
-        /// 0 is the leaf.
+        /// Position of the certificate in the chain; 0 is the leaf.
         depth: usize,
-        /// What breaks it.
         reason: String,
     },
-    /// A leaf is asked for with a name that belongs to a node. Peer's fault.
+    /// A request for an app's leaf names a host of a KMS node. Peer's fault.
     #[error("the name {0} is a node's: leave it out of the request")]
     ReservedHost(String),
-    /// The object is not signed by this root. Our fault.
+    /// This kind of object is signed by the other root. Our fault.
     #[error("a {object} is not signed by root {root}")]
-    WrongRoot {
-        /// What was to be signed.
-        object: &'static str,
-        /// By which root.
-        root: &'static str,
-    },
-    /// Our own encoder refused. Our fault.
+    WrongRoot { object: &'static str, root: &'static str },
+    /// The certificate encoder failed. Our fault, except for a requested name that cannot be encoded.
     #[error("building a certificate: {0}")]
     Build(String),
 }

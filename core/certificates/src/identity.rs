@@ -1,6 +1,6 @@
-//! Signatures of root `id`: recoverable ECDSA over secp256k1 and a Keccak-256 digest, `r(32) ‖ s(32) ‖ recid(1)`, low-s.
+//! Verification of identity signatures (root `id`): recoverable ECDSA over secp256k1 with a Keccak-256 digest.
 //!
-//! Owns: verification and recovery. Never: signs. Source: threshold.md §5.1; dstack/kms-api.md §6.
+//! Encoding: `r(32) ‖ s(32) ‖ recid(1)`, low `s`. Source: threshold.md §5.1; dstack/kms-api.md §6.
 
 use k256::ecdsa::signature::hazmat::PrehashVerifier as _;
 use k256::ecdsa::{RecoveryId, Signature, VerifyingKey};
@@ -9,10 +9,10 @@ use crate::CertificateError;
 
 const BAD: CertificateError = CertificateError::BadSignature { what: "identity" };
 
-/// Compressed public key of whoever signed `digest`.
+/// Recovers the signer's public key, SEC1 compressed, from `digest` and its 65-byte signature.
 ///
 /// # Errors
-/// [`CertificateError::BadSignature`]: not 65 bytes, a high `s`, a recovery id above 3, or no such point.
+/// [`CertificateError::BadSignature`]: not 65 bytes, a high `s`, a recovery id above 3, or no such point on the curve.
 pub fn recover(digest: &[u8; 32], signature: &[u8]) -> Result<[u8; 33], CertificateError> {
     let (rs, recid) = signature.split_last_chunk::<1>().ok_or(BAD)?;
     let rs = low_s(rs)?;
@@ -21,7 +21,7 @@ pub fn recover(digest: &[u8; 32], signature: &[u8]) -> Result<[u8; 33], Certific
     key.to_sec1_point(true).as_bytes().try_into().map_err(|_| BAD)
 }
 
-/// Verifies `digest` under a compressed public key; the recovery id must lead to it too.
+/// Verifies a 65-byte signature of `digest` under a compressed public key, including its recovery id.
 ///
 /// # Errors
 /// [`CertificateError::BadKey`], [`CertificateError::BadSignature`].
@@ -31,7 +31,7 @@ pub fn verify(public_key: &[u8], digest: &[u8; 32], signature: &[u8]) -> Result<
     if recover(digest, signature)?.as_slice() == public_key { Ok(()) } else { Err(BAD) }
 }
 
-/// Verifies a signature without recovery id: an app's claim to its key.
+/// Verifies a 64-byte signature (`r ‖ s`, without recovery id). Apps prove possession of their key in this form (threshold.md §5.1).
 ///
 /// # Errors
 /// [`CertificateError::BadKey`], [`CertificateError::BadSignature`].
@@ -44,7 +44,7 @@ pub fn verify_plain(public_key: &[u8], digest: &[u8; 32], rs: &[u8]) -> Result<(
     key.verify_prehash(digest, &low_s(rs)?).map_err(|_| BAD)
 }
 
-/// Whether these are the bytes of a compressed point of secp256k1.
+/// Whether the bytes are a compressed point of secp256k1.
 #[must_use]
 pub fn is_point(public_key: &[u8; 33]) -> bool {
     VerifyingKey::from_sec1_bytes(public_key).is_ok()

@@ -1,6 +1,8 @@
-//! What the roots sign, rebuilt from the log's row by every signer, and whether what came back is it.
+//! Objects signed by root `ca`: the root, app and issuing CA certificates, and the statement of a new generation.
 //!
-//! Owns: fields of each object's certificate; serial and dates from the row. Never: signs. Source: threshold.md §1.6, §5.2.
+//! Each threshold signer rebuilds the bytes to be signed from the request's row in the replicated state; serial number and validity follow
+//! from that row. Owns: the fields of each certificate, and the check of a stored signature (for root `id` too). Never: signs.
+//! Source: threshold.md §1.6, §5.2.
 
 use std::collections::BTreeSet;
 
@@ -16,14 +18,14 @@ use crate::key::PublicKey;
 use crate::read::Certificate;
 use crate::{CertificateError, identity, names};
 
-/// Certificates begin this long before the log time of their ask: clocks of guests may be behind.
+/// Seconds by which `notBefore` precedes the log time of the request, because clocks of guests may be behind.
 pub const BACKDATED_S: u64 = 3600;
-/// Life of the root's certificate: signed once, and nothing pinned may outlive it. 100 years.
+/// Lifetime of the root certificate, seconds: 100 years. It is signed only once, and guests pin its key (ADR 0016).
 pub const ROOT_CA_S: u64 = 36_525 * 86_400;
-/// Life of an app's CA: signed once, and its leaves live under it. 50 years.
+/// Lifetime of an app CA, seconds: 50 years. It is signed only once, and its leaves may not outlive it (ADR 0016).
 pub const APP_CA_S: u64 = 18_262 * 86_400;
 
-/// Serial number of the certificate asked for at `pos`: 16 bytes, the first between 0x40 and 0x7f.
+/// Serial number of the certificate requested at log position `pos`: 16 bytes, the first between 0x40 and 0x7f, so that it is positive.
 #[must_use]
 pub fn serial(cluster_id: &ClusterId, pos: u64) -> [u8; 16] {
     let hash = sha256(&[b"DKMS-V1-SERIAL", &cluster_id.0, &pos.to_be_bytes()]);
@@ -37,7 +39,7 @@ pub fn serial(cluster_id: &ClusterId, pos: u64) -> [u8; 16] {
     serial
 }
 
-/// The bytes that a generation's statement signs: `"DKMS-V1-GEN" ‖ cluster_id(32) ‖ generation(4) ‖ enc(PK_prf)` (threshold.md §1.6).
+/// Signed bytes of a generation statement: `"DKMS-V1-GEN" ‖ cluster_id(32) ‖ generation(4) ‖ enc(PK_prf)` (threshold.md §1.6).
 #[must_use]
 pub fn generation_statement(cluster_id: &ClusterId, generation: Generation, pk_prf: &[u8; 32]) -> Vec<u8> {
     let mut w = Writer::labelled("DKMS-V1-GEN");
@@ -45,12 +47,14 @@ pub fn generation_statement(cluster_id: &ClusterId, generation: Generation, pk_p
     w.into_bytes()
 }
 
-/// What root `ca` signs for an ask: a TBSCertificate, or a generation's statement. `root` is the root's public key, `kms_hosts` those of all
-/// seats: an app's CA may not name them. Whoever serves an app knows its CA's key, and dstack's guests take any server under the root for a KMS
-/// whose certificate names the host and says so.
+/// The bytes that root `ca` signs for a request: a DER TBSCertificate, or a generation statement.
+///
+/// `root` is the public key of root `ca`. `kms_hosts` are the host names of all seats, which an app CA is forbidden to certify: a node that
+/// serves an app derives that app's CA key, and guests of dstack accept every server under the root whose certificate has the right host
+/// name and the usage `kms:rpc`.
 ///
 /// # Errors
-/// [`CertificateError::WrongRoot`] for objects of root `id` (those have a digest), [`CertificateError::BadKey`] for a key off its curve.
+/// [`CertificateError::WrongRoot`] for objects that root `id` signs, [`CertificateError::BadKey`] for a key that is not on its curve.
 pub fn to_be_signed(
     cluster_id: &ClusterId,
     ask: &AskRow,
@@ -78,10 +82,10 @@ pub fn to_be_signed(
         }
         SignObject::IssuingCa { index, public_key, hosts, .. } => {
             let key = PublicKey::p256("issuing ca", public_key)?;
-            // At most seven days, the hour before included.
+            // Seven days in all (threshold.md §5.2), including the hour before the request.
             let not_after_s = not_before_s.saturating_add(ISSUING_CA_S);
             let subject = node_ca_name(index.0);
-            // It issues servers' certificates and no others: in a CA's certificate a usage limits those below it.
+            // The CA issues server certificates only: an extended key usage in a CA certificate restricts the certificates below it.
             let draft = Draft {
                 ca: Some(0),
                 permitted: hosts.clone(),
@@ -101,10 +105,10 @@ pub(crate) fn node_ca_name(index: u16) -> Name {
     Name::ca(format!("{} {index}", names::NODE_CA))
 }
 
-/// A certificate from what [`to_be_signed`] gave and the root's signature: 64 bytes, of Ed25519, or `r ‖ s` of P-256.
+/// Assembles a DER certificate from the output of [`to_be_signed`] and the root's 64-byte signature (Ed25519, or `r ‖ s` for P-256).
 ///
 /// # Errors
-/// [`CertificateError::BadSignature`].
+/// [`CertificateError::BadSignature`] if the signature does not verify.
 pub fn assemble(tbs: &[u8], root: &PublicKey, signature: &[u8; 64]) -> Result<Vec<u8>, CertificateError> {
     let bad = CertificateError::BadSignature { what: "certificate" };
     let encoded = match root {
@@ -115,12 +119,13 @@ pub fn assemble(tbs: &[u8], root: &PublicKey, signature: &[u8; 64]) -> Result<Ve
     Ok(certificate(tbs, root, &encoded))
 }
 
-/// Whether `bytes` are the signature of what was asked for: what `apply` and a reader of a snapshot check. For root `ca` the
-/// certificate's signature, key, serial and kind; its other fields are what `t` signers rebuilt. `root_key` is the root's public key
-/// as the state holds it.
+/// Checks that `bytes`, a certificate or signature offered for storage, is the result of `ask`. Run by `apply` and when a snapshot is read.
+///
+/// Of a certificate it checks signature, subject key, serial number, subject name and CA flag; the other fields were rebuilt by `t` signers
+/// before they signed. `root_key` is the public key of the signing root as stored in the replicated state.
 ///
 /// # Errors
-/// The first thing that is wrong.
+/// The first check that fails.
 pub fn check_stored(
     cluster_id: &ClusterId,
     algorithm: CaAlgorithm,

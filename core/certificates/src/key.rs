@@ -1,6 +1,6 @@
-//! Public keys of certificates, and P-256 keys made of a scalar (an app's CA, the temp CA).
+//! Public keys in certificates, and P-256 signing keys derived from a scalar (app CA, temp CA).
 //!
-//! Owns: encodings, verification. Never: makes a key of randomness, prints a private one.
+//! Owns: encodings and signature verification. Never: generates a random key, or prints a private one.
 
 use dstack_protocol::genesis::CaAlgorithm;
 use dstack_secret::Secret;
@@ -9,27 +9,27 @@ use p256::pkcs8::DecodePublicKey as _;
 
 use crate::CertificateError;
 
-/// A public key that stands in one of our certificates.
+/// Subject public key of a certificate issued under the cluster CA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PublicKey {
-    /// Ed25519: a root.
+    /// Ed25519, used by the root only.
     Ed25519([u8; 32]),
-    /// P-256, uncompressed SEC1: everything else.
+    /// P-256, uncompressed SEC1.
     P256([u8; 65]),
 }
 
 impl PublicKey {
-    /// A P-256 key from SEC1, compressed or not.
+    /// Reads a P-256 key in SEC1 encoding, compressed or uncompressed. `what` names the key's owner in errors.
     ///
     /// # Errors
-    /// [`CertificateError::BadKey`] when it is no point.
+    /// [`CertificateError::BadKey`] if the bytes are not a point of the curve.
     pub fn p256(what: &'static str, sec1: &[u8]) -> Result<Self, CertificateError> {
         let bad = CertificateError::BadKey { what, algorithm: "P-256" };
         let key = p256::PublicKey::from_sec1_bytes(sec1).map_err(|_| bad.clone())?;
         <[u8; 65]>::try_from(p256::ecdsa::VerifyingKey::from(key).to_sec1_point(false).as_bytes()).map(Self::P256).map_err(|_| bad)
     }
 
-    /// The public key of root `ca` as the state holds it.
+    /// Reads the public key of root `ca` as stored in the replicated state: 32 bytes for Ed25519, 33 bytes (SEC1 compressed) for P-256.
     ///
     /// # Errors
     /// [`CertificateError::BadKey`].
@@ -45,7 +45,7 @@ impl PublicKey {
         }
     }
 
-    /// A P-256 key from a SubjectPublicKeyInfo.
+    /// Reads a P-256 key from a DER SubjectPublicKeyInfo.
     ///
     /// # Errors
     /// [`CertificateError::BadKey`].
@@ -54,13 +54,13 @@ impl PublicKey {
         Self::p256(what, &key.to_sec1_bytes())
     }
 
-    /// SubjectPublicKeyInfo, DER.
+    /// The key as a DER SubjectPublicKeyInfo.
     #[must_use]
     pub fn spki(&self) -> Vec<u8> {
         rcgen::PublicKeyData::subject_public_key_info(self)
     }
 
-    /// The compressed point of a P-256 key.
+    /// SEC1 compressed encoding of a P-256 key; `None` for Ed25519.
     #[must_use]
     pub fn p256_compressed(&self) -> Option<[u8; 33]> {
         let Self::P256(point) = self else { return None };
@@ -68,7 +68,7 @@ impl PublicKey {
         key.to_sec1_point(true).as_bytes().try_into().ok()
     }
 
-    /// Verifies a signature as it stands in a certificate: 64 bytes of Ed25519 (strict), ASN.1 of ECDSA with SHA-256.
+    /// Verifies a signature in the encoding of X.509: 64 bytes for Ed25519 (verified strictly), ASN.1 DER for ECDSA with SHA-256.
     ///
     /// # Errors
     /// [`CertificateError::BadSignature`].
@@ -103,7 +103,7 @@ impl rcgen::PublicKeyData for PublicKey {
     }
 }
 
-/// A P-256 key made of its scalar; signs deterministically (RFC 6979). Wiped on drop, never printed.
+/// A P-256 signing key with deterministic nonces (RFC 6979). It is wiped on drop and redacted in `Debug`.
 pub struct P256Key {
     key: p256::ecdsa::SigningKey,
     public: PublicKey,
@@ -111,10 +111,10 @@ pub struct P256Key {
 }
 
 impl P256Key {
-    /// From 32 bytes, big-endian: the derived key of class 0x05.
+    /// Creates the key from a 32-byte big-endian scalar, such as a derived key of class 0x05 (threshold.md §1.4).
     ///
     /// # Errors
-    /// [`CertificateError::BadKey`] when the scalar is 0 or not below the order.
+    /// [`CertificateError::BadKey`] if the scalar is 0 or not below the group order.
     pub fn from_scalar(scalar: &Secret<32>) -> Result<Self, CertificateError> {
         scalar.expose(Self::from_bytes)
     }
@@ -126,7 +126,6 @@ impl P256Key {
         Ok(Self { key, public: PublicKey::P256(point), point })
     }
 
-    /// Its public half.
     #[must_use]
     pub fn public(&self) -> &PublicKey {
         &self.public

@@ -1,6 +1,6 @@
-//! Leaves that a node signs: its server's certificate under its issuing CA, an app's under the app's CA.
+//! Leaf certificates signed by a node: its own server certificate, and the certificates of app instances.
 //!
-//! Owns: their fields. Never: checks a request's evidence (who calls has done so), makes a serial. Source: dstack/kms-api.md §7, §8.
+//! Never: verifies the evidence of a request; the caller has done so. Source: dstack/kms-api.md §7, §8.
 
 use std::net::IpAddr;
 
@@ -11,36 +11,36 @@ use crate::key::PublicKey;
 use crate::read::{AppCa, IssuingCa};
 use crate::{CertificateError, names};
 
-/// Life of a leaf where the request names no end: 3650 days.
+/// Default lifetime of a leaf, seconds: 3650 days.
 pub const LEAF_S: u64 = 3650 * 86_400;
 
-/// A random serial made positive: the first byte between 0x40 and 0x7f.
+/// Makes a random serial number positive, by setting its first byte to 0x40..=0x7f.
 #[must_use]
-pub fn positive(mut serial: [u8; 16]) -> [u8; 16] {
+pub fn positive_serial(mut serial: [u8; 16]) -> [u8; 16] {
     if let Some(first) = serial.first_mut() {
         *first = 0x40 | (*first & 0x3f);
     }
     serial
 }
 
-/// A node's server certificate, usage `kms:rpc`.
+/// Fields of a node's server certificate, usage `kms:rpc`.
 #[derive(Debug, Clone)]
 pub struct ServerLeaf<'a> {
-    /// The server's TLS key.
+    /// Public key of the TLS server.
     pub key: &'a PublicKey,
-    /// Its hosts, all permitted by the issuing CA; the first is the common name.
+    /// DNS names and IP addresses of the server, all permitted by the issuing CA. The first is also the common name.
     pub hosts: &'a [String],
-    /// Evidence, where the server shows it.
+    /// Evidence of the node, for the dstack extension `.8`.
     pub attestation: Option<&'a [u8]>,
-    /// Random.
+    /// 16 random bytes.
     pub serial: [u8; 16],
 }
 
 impl ServerLeaf<'_> {
-    /// Signs it with the issuing CA's key. It lives exactly as long as its CA.
+    /// Issues the certificate, DER, with the issuing CA's private key `key`. Its validity is that of the CA.
     ///
     /// # Errors
-    /// [`CertificateError::Field`] for a host that the CA may not name, [`CertificateError::BadSignature`] when the key is not the CA's.
+    /// [`CertificateError::Field`] for a host that the CA may not certify, [`CertificateError::BadSignature`] if `key` is not the CA's.
     pub fn issue(&self, ca: &IssuingCa, key: &impl rcgen::SigningKey) -> Result<Vec<u8>, CertificateError> {
         let Some(first) = self.hosts.first() else {
             return Err(CertificateError::field("hosts", "at least one", "none"));
@@ -56,16 +56,18 @@ impl ServerLeaf<'_> {
             hosts: self.hosts.to_vec(),
             server_auth: true,
             extensions,
-            ..Draft::new(name, *self.key, positive(self.serial), not_before_s, not_after_s)
+            ..Draft::new(name, *self.key, positive_serial(self.serial), not_before_s, not_after_s)
         };
         let issuer = IssuedBy { name: crate::issue::node_ca_name(ca.index()), key: *ca.certificate().key() };
         signed(&draft.tbs(Some(&issuer))?, ca.certificate().key(), key)
     }
 }
 
-/// Whether some client takes a certificate for `name` as one for `host`, or for a name below it, which the app's CA may not give either:
-/// addresses by value, however they are spelled; a star for any part of one label.
-fn is_for(name: &str, host: &str) -> bool {
+/// Whether a client could accept a certificate for `name` as one for `host` or for a name below `host`.
+///
+/// IP addresses are compared by value, because they have several spellings. A `*` matches any part of one label. Names below `host` count
+/// because the name constraints of the app's CA exclude them too.
+fn matches_host(name: &str, host: &str) -> bool {
     let name = name.trim_end_matches('.').to_ascii_lowercase();
     if let Ok(host) = host.parse::<IpAddr>() {
         return name.parse::<IpAddr>().is_ok_and(|name| name.to_canonical() == host.to_canonical());
@@ -82,58 +84,55 @@ fn is_for(name: &str, host: &str) -> bool {
     }
 }
 
-/// An app's leaf, as its CSR asks for it.
+/// Fields of an app instance's leaf certificate, as requested by its CSR.
 #[derive(Debug, Clone)]
 pub struct AppLeaf<'a> {
-    /// The app that the request's evidence proves.
+    /// App id proven by the evidence of the request.
     pub app_id: &'a AppId,
-    /// The key of the CSR.
+    /// Public key of the CSR.
     pub key: &'a PublicKey,
-    /// Common name.
+    /// Common name of the subject.
     pub subject: &'a str,
-    /// Organization.
     pub organization: Option<&'a str>,
-    /// Subject alternative names; text that reads as an address becomes one.
+    /// Subject alternative names. Text that parses as an IP address becomes an IP address, all other text a DNS name.
     pub alt_names: &'a [String],
-    /// Extended key usage serverAuth.
     pub server_auth: bool,
-    /// Extended key usage clientAuth.
     pub client_auth: bool,
-    /// Extension `.8`, where asked for.
+    /// Evidence for the dstack extension `.8`, if requested.
     pub attestation: Option<&'a [u8]>,
-    /// Extension `.9`, where asked for.
+    /// Content of the dstack extension `.9`, if requested.
     pub app_info: Option<&'a [u8]>,
-    /// Begin, Unix seconds; an hour before `now_s` where not asked for.
+    /// Requested start of validity, Unix seconds. Default: one hour before `now_s`.
     pub not_before_s: Option<u64>,
-    /// End; 3650 days from `now_s` where not asked for.
+    /// Requested end of validity, Unix seconds. Default: 3650 days after `now_s`.
     pub not_after_s: Option<u64>,
-    /// The node's clock.
+    /// The node's clock, Unix seconds.
     pub now_s: u64,
-    /// Random.
+    /// 16 random bytes.
     pub serial: [u8; 16],
-    /// Hosts of the cluster's nodes: no app gets a certificate for one (threshold.md §5.2).
+    /// Host names and addresses of the cluster's nodes. No app gets a certificate for one of them (threshold.md §5.2).
     pub reserved_hosts: &'a [String],
 }
 
 impl AppLeaf<'_> {
-    /// Signs it with the app CA's key. Dates are cut to those of the CA.
+    /// Issues the certificate, DER, with the app CA's private key `key`. Its validity is limited to that of the CA.
     ///
     /// # Errors
-    /// [`CertificateError::ReservedHost`]; [`CertificateError::Field`] for a CA of another app, a name or organization with control characters, or an end
-    /// before the beginning;
-    /// [`CertificateError::BadSignature`] when the key is not the CA's; [`CertificateError::Build`] for names that cannot be encoded.
+    /// [`CertificateError::ReservedHost`] for a name of a KMS node. [`CertificateError::Field`] for the CA of another app, control
+    /// characters in a name, or a validity that ends before it starts. [`CertificateError::BadSignature`] if `key` is not the CA's.
+    /// [`CertificateError::Build`] for names that cannot be encoded.
     pub fn issue(&self, ca: &AppCa, key: &impl rcgen::SigningKey) -> Result<Vec<u8>, CertificateError> {
         if ca.app_id() != self.app_id {
             return Err(CertificateError::field("app id", self.app_id.to_string(), ca.app_id().to_string()));
         }
-        // The common name too: where a certificate has no alternative names, some clients still read it.
+        // The common name is checked too, because some clients use it when a certificate has no alternative names.
         let names = self.alt_names.iter().map(String::as_str).chain([self.subject]);
         if let Some(text) = names.clone().chain(self.organization).find(|text| text.bytes().any(|byte| byte.is_ascii_control())) {
             let start: String = text.chars().take(80).collect();
             return Err(CertificateError::field("names", "no control characters", format!("{start:?}")));
         }
         for name in names {
-            if self.reserved_hosts.iter().any(|host| is_for(name, host)) {
+            if self.reserved_hosts.iter().any(|host| matches_host(name, host)) {
                 return Err(CertificateError::ReservedHost(name.to_owned()));
             }
         }
@@ -152,7 +151,7 @@ impl AppLeaf<'_> {
             server_auth: self.server_auth,
             client_auth: self.client_auth,
             extensions,
-            ..Draft::new(name, *self.key, positive(self.serial), not_before_s, not_after_s)
+            ..Draft::new(name, *self.key, positive_serial(self.serial), not_before_s, not_after_s)
         };
         let issuer = IssuedBy { name: Name::ca(names::APP_CA), key: *ca.certificate().key() };
         signed(&draft.tbs(Some(&issuer))?, ca.certificate().key(), key)

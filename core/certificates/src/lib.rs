@@ -1,12 +1,18 @@
-//! Certificates of a cluster's CA, and the signatures of its identity.
+//! X.509 certificates of the cluster CA, and verification of signatures made by the root keys `ca` and `id`.
 //!
-//! Owns: names, extensions, serials and dates of each kind; building what is to be signed; reading it back; whether what the log
-//! stores is what was asked for. Never: a clock, randomness, a root key. Source: threshold.md §5; dstack/kms-api.md §6, §8.
+//! Owns: names, extensions, serial numbers and validity of each kind of certificate. Never: reads a clock, draws randomness, or holds a
+//! root key. Source: threshold.md §5; dstack/kms-api.md §6, §8.
 //!
-//! - [`issue`]: what the root signs, rebuilt by every signer from the log's row, and judging what came back.
-//! - [`leaf`]: what a node signs: its server's certificate, an app's leaf. [`temp`]: the temp CA and what a client signs with it.
-//! - [`read`], [`path`]: typed fields of a certificate, and chains of them.
-//! - [`identity`]: recoverable signatures of root `id`. [`key`]: public keys, keys made of scalars. [`pem`].
+//! | module | contents |
+//! | --- | --- |
+//! | [`issue`] | certificates signed by root `ca`: the bytes to be signed, and the check of the stored result |
+//! | [`leaf`] | leaf certificates signed by a node: its own server certificate, and those of apps |
+//! | [`temp_ca`] | the temp CA, whose private key is public, and client certificates under it |
+//! | [`read`] | certificate parser with typed fields |
+//! | [`path`] | certification path validation |
+//! | [`identity`] | recoverable ECDSA signatures of root `id` |
+//! | [`key`] | public keys, and P-256 signing keys derived from a scalar |
+//! | [`names`], [`pem`] | subject names and object identifiers; PEM encoding |
 #![forbid(unsafe_code)]
 
 mod build;
@@ -19,7 +25,7 @@ pub mod names;
 pub mod path;
 pub mod pem;
 pub mod read;
-pub mod temp;
+pub mod temp_ca;
 
 pub use error::CertificateError;
 pub use key::{P256Key, PublicKey};

@@ -1,4 +1,4 @@
-//! Names, usages and object identifiers that stand in certificates. Source: dstack/kms-api.md §8, dstack/attestation.md §1.
+//! Subject names, usage strings and extension identifiers of the certificates. Source: dstack/kms-api.md §8, dstack/attestation.md §1.
 
 /// Organization of every CA.
 pub const ORGANIZATION: &str = "Dstack";
@@ -8,28 +8,28 @@ pub const ROOT_CA: &str = "Dstack KMS CA";
 pub const TEMP_CA: &str = "Dstack Client Temp CA";
 /// Common name of an app's CA.
 pub const APP_CA: &str = "Dstack App CA";
-/// Common name of a node's issuing CA, before its index.
+/// Common name of a node's issuing CA; a space and the node index follow.
 pub const NODE_CA: &str = "Dstack KMS Node CA";
-/// Common name of the certificate a client makes under the temp CA.
+/// Common name of client certificates issued under the temp CA.
 pub const RA_CLIENT: &str = "RA-TLS TEMP Cert";
 
-/// Usage of an app's CA.
+/// Value of the usage extension in an app's CA.
 pub const USAGE_APP_CA: &str = "app:ca";
-/// Usage of an app's leaf.
+/// Value of the usage extension in an app's leaf.
 pub const USAGE_APP_LEAF: &str = "app:custom";
-/// Usage of a KMS server's certificate; guests insist on it.
+/// Value of the usage extension in a KMS server certificate. Guests refuse a server without it.
 pub const USAGE_KMS_RPC: &str = "kms:rpc";
 
-/// Last arc of extension app id.
+/// Last arc of the extension that holds the app id (20 bytes).
 pub const APP_ID: u64 = 3;
-/// Last arc of extension usage.
+/// Last arc of the extension that holds the usage string.
 pub const USAGE: u64 = 4;
-/// Last arc of extension attestation.
+/// Last arc of the extension that holds the evidence.
 pub const ATTESTATION: u64 = 8;
-/// Last arc of extension app info.
+/// Last arc of the extension that holds the app info.
 pub const APP_INFO: u64 = 9;
 
-/// The arc of dstack's extensions, with a last number.
+/// Object identifier of the dstack extension with this last arc: `1.3.6.1.4.1.62397.1.last`.
 #[must_use]
 pub fn oid(last: u64) -> [u64; 9] {
     [1, 3, 6, 1, 4, 1, 62397, 1, last]

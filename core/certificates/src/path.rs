@@ -1,17 +1,18 @@
-//! Chains of our own certificates: from a leaf through its CA to the root.
+//! Certification path validation, from a leaf through its CA to the cluster root.
 //!
-//! Owns: signatures, names, key identifiers, dates, CA flags, path lengths, name constraints, extended usages. Never: revocation (leaves of nodes live as
-//! long as their CA, seven days), policies. Source: RFC 5280 §6.1, of which this is what our certificates use.
+//! Checks signatures, names, key identifiers, validity, CA flags, path lengths, name constraints and extended key usages. Never: checks
+//! revocation (a node's certificates expire after seven days) or certificate policies.
+//! Source: RFC 5280 §6.1, reduced to the extensions that the cluster CA uses.
 
 use std::net::IpAddr;
 
 use crate::CertificateError;
 use crate::read::{Certificate, RootCa, Subtree};
 
-/// Checks `chain`, leaf first, CAs in order, the root left out, at `now_s`.
+/// Validates `chain` at Unix time `now_s`. The leaf comes first, then its CAs in order; the root is not part of `chain`.
 ///
 /// # Errors
-/// [`CertificateError::Path`] names the certificate and what breaks the chain; what [`RootCa::read`] refuses.
+/// [`CertificateError::Path`] with the position of the failing certificate and the reason.
 pub fn verify(chain: &[&Certificate], root: &RootCa, now_s: u64) -> Result<(), CertificateError> {
     let path: Vec<&Certificate> = chain.iter().copied().chain([root.certificate()]).collect();
     let at = |depth: usize, reason: String| CertificateError::Path { depth, reason };
@@ -34,42 +35,44 @@ pub fn verify(chain: &[&Certificate], root: &RootCa, now_s: u64) -> Result<(), C
         let Some(length) = issuer.ca() else {
             return Err(at(depth.saturating_add(1), "it is no CA".to_owned()));
         };
-        // Intermediates below the issuer: the leaf does not count.
+        // `depth` is the number of intermediate CAs below the issuer; the leaf does not count (RFC 5280 §4.2.1.9).
         if length.is_some_and(|length| usize::try_from(length).is_ok_and(|length| depth > length)) {
             return Err(at(depth.saturating_add(1), format!("{depth} CAs below it, its path length is {}", length.unwrap_or(0))));
         }
-        if !usages_within(certificate.usages(), issuer.usages()) {
+        if !usages_allowed(certificate.usages(), issuer.usages()) {
             return Err(at(depth, "its usages are others than the next one may give".to_owned()));
         }
         certificate.signed_by(issuer.key()).map_err(|error| at(depth, error.to_string()))?;
         for below in path.iter().take(depth.saturating_add(1)) {
-            constrained(below, issuer).map_err(|name| at(depth.saturating_add(1), format!("it may not name {name}")))?;
+            check_name_constraints(below, issuer).map_err(|name| at(depth.saturating_add(1), format!("it may not name {name}")))?;
         }
     }
     Ok(())
 }
 
-/// Whether a certificate has no other usage than its CA, where that one names any.
-fn usages_within((server, client): (bool, bool), ca: (bool, bool)) -> bool {
+/// Whether the extended key usages of a certificate are a non-empty subset of its CA's. A CA without extended key usages allows all.
+fn usages_allowed((server, client): (bool, bool), ca: (bool, bool)) -> bool {
     ca == (false, false) || ((server || client) && (!server || ca.0) && (!client || ca.1))
 }
 
-/// Whether every name of `certificate` is one that `ca` may give.
-fn constrained(certificate: &Certificate, ca: &Certificate) -> Result<(), String> {
+/// Checks the alternative names of `certificate` against the name constraints of `ca` (RFC 5280 §4.2.1.10). The error is the first refused
+/// name.
+fn check_name_constraints(certificate: &Certificate, ca: &Certificate) -> Result<(), String> {
     for name in certificate.dns_names() {
         let within = |subtree: &Subtree| matches!(subtree, Subtree::Dns(base) if dns_within(name, base));
         let limits = |subtree: &Subtree| matches!(subtree, Subtree::Dns(_));
-        judge(ca, within, limits).then_some(()).ok_or_else(|| name.clone())?;
+        name_allowed(ca, within, limits).then_some(()).ok_or_else(|| name.clone())?;
     }
     for address in certificate.addresses() {
         let within = |subtree: &Subtree| matches!(subtree, Subtree::Ip(net) if ip_within(address, net));
         let limits = |subtree: &Subtree| matches!(subtree, Subtree::Ip(_));
-        judge(ca, within, limits).then_some(()).ok_or_else(|| address.to_string())?;
+        name_allowed(ca, within, limits).then_some(()).ok_or_else(|| address.to_string())?;
     }
     Ok(())
 }
 
-fn judge(ca: &Certificate, within: impl Fn(&Subtree) -> bool, limits: impl Fn(&Subtree) -> bool) -> bool {
+/// `limits` selects the subtrees of the name's form: permitted subtrees restrict only forms of name that one of them has.
+fn name_allowed(ca: &Certificate, within: impl Fn(&Subtree) -> bool, limits: impl Fn(&Subtree) -> bool) -> bool {
     let permitted = !ca.permitted.iter().any(limits) || ca.permitted.iter().any(&within);
     permitted && !ca.excluded.iter().any(within)
 }

@@ -1,14 +1,14 @@
-//! PEM of certificates and keys, as dstack's answers carry them.
+//! PEM encoding (RFC 7468) of certificates and keys, as in dstack's API responses.
 
 use base64::Engine as _;
 
-/// `-----BEGIN CERTIFICATE-----` and so on.
+/// A certificate as a PEM block with the label `CERTIFICATE`.
 #[must_use]
 pub fn certificate(der: &[u8]) -> String {
     block("CERTIFICATE", der)
 }
 
-/// `-----BEGIN <label>-----`, lines of 64 characters, a line feed at the end.
+/// A PEM block: base64 lines of 64 characters, with a line feed after the last line.
 #[must_use]
 pub fn block(label: &str, der: &[u8]) -> String {
     let text = base64::engine::general_purpose::STANDARD.encode(der);

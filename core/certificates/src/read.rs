@@ -1,7 +1,7 @@
-//! Certificates read back into typed fields, and the kinds among them.
+//! X.509 certificate parser, with one type for each kind of certificate under the cluster CA.
 //!
-//! Owns: which fields each kind must have. Never: trust; a kind that reads well may be signed by anyone ([`crate::path`] judges that).
-//! Source: dstack/kms-api.md §8, RFC 5280.
+//! Owns: the fields that each kind must have. Never: establishes trust; a certificate of any kind parses whoever signed it, and
+//! [`crate::path`] validates its chain. Source: dstack/kms-api.md §8; RFC 5280.
 
 use std::net::IpAddr;
 
@@ -13,23 +13,23 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 use crate::key::PublicKey;
 use crate::{CertificateError, names};
 
-/// Largest certificate read, bytes: a leaf may carry evidence.
+/// Largest accepted certificate, bytes. The limit is high because a leaf may contain evidence.
 pub const CERTIFICATE_BYTES_MAX: usize = 11 * 1024 * 1024;
 
 const ED25519: &str = "1.3.101.112";
 const P256_SPKI: &str = "1.2.840.10045.2.1";
 const ECDSA_SHA256: &str = "1.2.840.10045.4.3.2";
 
-/// What a CA may name, or not.
+/// A subtree of a name constraint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Subtree {
-    /// This name and those below it; empty is every name.
+    /// This DNS name and all names below it; the empty string matches every name.
     Dns(String),
-    /// Address and mask.
+    /// IP address followed by a mask of the same length.
     Ip(Vec<u8>),
 }
 
-/// A certificate's fields. Everything is a claim until a path leads to it.
+/// Parsed fields of a certificate. They are unverified until [`crate::path::verify`] accepts its chain.
 #[derive(Debug, Clone)]
 pub struct Certificate {
     der: Vec<u8>,
@@ -63,11 +63,11 @@ fn broken(reason: impl Into<String>) -> CertificateError {
 }
 
 impl Certificate {
-    /// Reads one certificate, DER, without anything after it.
+    /// Parses one DER certificate; trailing bytes are refused.
     ///
     /// # Errors
-    /// [`CertificateError::NotACertificate`]: not X.509 v3, an extension twice, a critical one that is unknown, more than one common
-    /// name; [`CertificateError::BadKey`] for another key than Ed25519 or P-256.
+    /// [`CertificateError::NotACertificate`]: the bytes are not X.509, an extension occurs twice, a critical extension is unknown, or there
+    /// is more than one common name. [`CertificateError::BadKey`]: the key is neither Ed25519 nor P-256.
     pub fn read(der: &[u8]) -> Result<Self, CertificateError> {
         if der.len() > CERTIFICATE_BYTES_MAX {
             return Err(broken(format!("{} bytes, at most {CERTIFICATE_BYTES_MAX}", der.len())));
@@ -114,16 +114,16 @@ impl Certificate {
         };
         x509.extensions_map().map_err(|error| broken(error.to_string()))?;
         for extension in x509.extensions() {
-            if let Some(last) = ours(&extension.oid) {
-                read.extensions.push((last, unwrapped(extension.value)?.to_vec()));
+            if let Some(last) = dstack_arc(&extension.oid) {
+                read.extensions.push((last, octet_string_content(extension.value)?.to_vec()));
             } else {
-                read.take(extension.parsed_extension(), extension.critical, &extension.oid)?;
+                read.read_extension(extension.parsed_extension(), extension.critical, &extension.oid)?;
             }
         }
         Ok(read)
     }
 
-    fn take(&mut self, parsed: &ParsedExtension<'_>, critical: bool, oid: &Oid<'_>) -> Result<(), CertificateError> {
+    fn read_extension(&mut self, parsed: &ParsedExtension<'_>, critical: bool, oid: &Oid<'_>) -> Result<(), CertificateError> {
         match parsed {
             ParsedExtension::BasicConstraints(basic) => (self.is_ca, self.path_length) = (basic.ca, basic.path_len_constraint),
             ParsedExtension::KeyUsage(usage) => self.signs_certificates = usage.key_cert_sign(),
@@ -152,19 +152,19 @@ impl Certificate {
         Ok(())
     }
 
-    /// The bytes it was read from.
+    /// The whole certificate, DER.
     #[must_use]
     pub fn der(&self) -> &[u8] {
         &self.der
     }
 
-    /// What its signature is over.
+    /// The signed part (TBSCertificate), DER.
     #[must_use]
     pub fn tbs(&self) -> &[u8] {
         &self.tbs
     }
 
-    /// The subject's key.
+    /// Subject public key.
     #[must_use]
     pub fn key(&self) -> &PublicKey {
         &self.key
@@ -188,7 +188,7 @@ impl Certificate {
         self.organization.as_deref()
     }
 
-    /// First and last second, Unix.
+    /// `notBefore` and `notAfter`, Unix seconds, both inclusive.
     #[must_use]
     pub fn validity_s(&self) -> (u64, u64) {
         (self.not_before_s, self.not_after_s)
@@ -200,52 +200,53 @@ impl Certificate {
         &self.names
     }
 
-    /// Subject alternative names that are addresses.
+    /// Subject alternative names that are IP addresses.
     #[must_use]
     pub fn addresses(&self) -> &[IpAddr] {
         &self.addresses
     }
 
-    /// Extended key usages serverAuth and clientAuth.
+    /// Whether the extended key usages contain serverAuth, and whether they contain clientAuth.
     #[must_use]
     pub fn usages(&self) -> (bool, bool) {
         (self.server_auth, self.client_auth)
     }
 
-    /// Whether it is a CA, with its path length.
+    /// `None` if the certificate is not a CA; else its path length constraint, if it has one.
     #[must_use]
     pub fn ca(&self) -> Option<Option<u32>> {
         (self.is_ca && self.signs_certificates).then_some(self.path_length)
     }
 
-    /// Subject and authority key identifiers.
+    /// Subject key identifier and authority key identifier.
     #[must_use]
     pub fn key_ids(&self) -> (Option<&[u8]>, Option<&[u8]>) {
         (self.subject_key_id.as_deref(), self.authority_key_id.as_deref())
     }
 
-    /// Content of dstack's extension with this last arc.
+    /// Content of the dstack extension with this last arc (see [`names`]).
     #[must_use]
     pub fn extension(&self, last: u64) -> Option<&[u8]> {
         self.extensions.iter().find(|(arc, _)| *arc == last).map(|(_, value)| value.as_slice())
     }
 
-    /// Usage text (extension `.4`).
+    /// Usage string (dstack extension `.4`).
     #[must_use]
     pub fn usage(&self) -> Option<&str> {
         self.extension(names::USAGE).and_then(|value| std::str::from_utf8(value).ok())
     }
 
-    /// App id (extension `.3`), if it is one.
+    /// App id (dstack extension `.3`); `None` if the extension is missing or not 20 bytes long.
     #[must_use]
     pub fn app_id(&self) -> Option<AppId> {
         self.extension(names::APP_ID)?.try_into().ok().map(AppId)
     }
 
-    /// Whether `key` made its signature.
+    /// Verifies the certificate's signature under `key`.
     ///
     /// # Errors
-    /// [`CertificateError::BadSignature`]; [`CertificateError::NotACertificate`] when the encoding around what is signed is not DER.
+    /// [`CertificateError::BadSignature`]; [`CertificateError::Field`] for another signature algorithm;
+    /// [`CertificateError::NotACertificate`] if the encoding outside the signed part is not DER.
     pub fn signed_by(&self, key: &PublicKey) -> Result<(), CertificateError> {
         let algorithm = match key {
             PublicKey::Ed25519(_) => ED25519,
@@ -255,7 +256,7 @@ impl Certificate {
             return Err(CertificateError::field("signature algorithm", algorithm, self.algorithm.clone()));
         }
         key.verify("certificate", &self.tbs, &self.signature)?;
-        // The parser is lenient outside the signed part: one certificate, one encoding.
+        // The parser accepts other encodings outside the signed part. Only DER passes, so that a certificate has exactly one encoding.
         if crate::build::assemble(&self.tbs, key, &self.signature) != self.der {
             return Err(broken("not DER around what is signed"));
         }
@@ -307,15 +308,15 @@ fn key_of(x509: &X509Certificate<'_>) -> Result<PublicKey, CertificateError> {
     }
 }
 
-/// The last arc, if the extension is dstack's.
-fn ours(oid: &Oid<'_>) -> Option<u64> {
+/// Last arc of the identifier of a dstack extension; `None` for other extensions.
+fn dstack_arc(oid: &Oid<'_>) -> Option<u64> {
     let arcs: Vec<u64> = oid.iter()?.take(10).collect();
     let last = *arcs.last()?;
     (arcs == names::oid(last)).then_some(last)
 }
 
-/// The content of the OCTET STRING that an extension of dstack wraps.
-fn unwrapped(value: &[u8]) -> Result<&[u8], CertificateError> {
+/// Content of the OCTET STRING inside a dstack extension.
+fn octet_string_content(value: &[u8]) -> Result<&[u8], CertificateError> {
     let wrong = || broken("an extension of dstack is no OCTET STRING");
     let (rest, string) = x509_parser::der_parser::der::parse_der_octetstring(value).map_err(|_| wrong())?;
     if rest.is_empty() { string.content.as_slice().map_err(|_| wrong()) } else { Err(wrong()) }
@@ -342,7 +343,7 @@ macro_rules! kind {
         pub struct $name { certificate: Certificate, $($field: $t),* }
 
         impl $name {
-            /// All its fields.
+            /// The parsed certificate.
             #[must_use]
             pub fn certificate(&self) -> &Certificate {
                 &self.certificate
@@ -352,31 +353,31 @@ macro_rules! kind {
 }
 
 kind!(
-    /// The root: self-signed, path length 1.
+    /// Root certificate of the cluster: self-signed, path length 1.
     RootCa {}
 );
 kind!(
-    /// An app's CA.
+    /// CA certificate of an app, issued by the root.
     AppCa { app_id: AppId }
 );
 kind!(
-    /// A node's issuing CA.
+    /// CA certificate of a node, issued by the root. It is constrained to the node's own host names.
     IssuingCa { index: u16, hosts: Vec<String> }
 );
 kind!(
-    /// A KMS server's certificate.
+    /// Server certificate of a KMS node, issued by the node's issuing CA.
     KmsServer { hosts: Vec<String> }
 );
 kind!(
-    /// An app's leaf.
+    /// Leaf certificate of an app instance, issued by the app's CA.
     AppLeafCertificate { app_id: AppId }
 );
 
 impl RootCa {
-    /// Reads a root and checks its own signature.
+    /// Parses a root certificate and verifies its self-signature.
     ///
     /// # Errors
-    /// What is not as it should be.
+    /// Those of [`Certificate::read`] and [`Certificate::signed_by`]; [`CertificateError::Field`] if it is of another kind.
     pub fn read(der: &[u8]) -> Result<Self, CertificateError> {
         let certificate = Certificate::read(der)?;
         certificate.expect_name(names::ROOT_CA, Some(names::ORGANIZATION))?;
@@ -387,10 +388,10 @@ impl RootCa {
 }
 
 impl AppCa {
-    /// Reads an app's CA.
+    /// Parses the CA certificate of an app.
     ///
     /// # Errors
-    /// What is not as it should be.
+    /// Those of [`Certificate::read`]; [`CertificateError::Field`] if it is of another kind.
     pub fn read(der: &[u8]) -> Result<Self, CertificateError> {
         let certificate = Certificate::read(der)?;
         certificate.expect_name(names::APP_CA, Some(names::ORGANIZATION))?;
@@ -400,7 +401,6 @@ impl AppCa {
         Ok(Self { certificate, app_id })
     }
 
-    /// The app.
     #[must_use]
     pub fn app_id(&self) -> &AppId {
         &self.app_id
@@ -408,10 +408,10 @@ impl AppCa {
 }
 
 impl IssuingCa {
-    /// Reads a node's issuing CA.
+    /// Parses the issuing CA certificate of a node.
     ///
     /// # Errors
-    /// What is not as it should be.
+    /// Those of [`Certificate::read`]; [`CertificateError::Field`] if it is of another kind.
     pub fn read(der: &[u8]) -> Result<Self, CertificateError> {
         let certificate = Certificate::read(der)?;
         let number = certificate.common_name.strip_prefix(names::NODE_CA).and_then(|rest| rest.strip_prefix(' '));
@@ -440,13 +440,13 @@ impl IssuingCa {
         Ok(Self { certificate, index, hosts })
     }
 
-    /// Index of the node.
+    /// Index of the node, from the common name.
     #[must_use]
     pub fn index(&self) -> u16 {
         self.index
     }
 
-    /// Hosts that it may name.
+    /// DNS names and IP addresses that this CA may certify.
     #[must_use]
     pub fn hosts(&self) -> &[String] {
         &self.hosts
@@ -454,10 +454,10 @@ impl IssuingCa {
 }
 
 impl KmsServer {
-    /// Reads a KMS server's certificate; guests insist on its usage `kms:rpc`.
+    /// Parses the server certificate of a KMS node; its usage must be `kms:rpc`.
     ///
     /// # Errors
-    /// What is not as it should be.
+    /// Those of [`Certificate::read`]; [`CertificateError::Field`] if it is of another kind.
     pub fn read(der: &[u8]) -> Result<Self, CertificateError> {
         let certificate = Certificate::read(der)?;
         certificate.expect_leaf()?;
@@ -466,7 +466,7 @@ impl KmsServer {
         Ok(Self { certificate, hosts })
     }
 
-    /// Hosts that it names.
+    /// DNS names and IP addresses in the certificate.
     #[must_use]
     pub fn hosts(&self) -> &[String] {
         &self.hosts
@@ -474,10 +474,10 @@ impl KmsServer {
 }
 
 impl AppLeafCertificate {
-    /// Reads an app's leaf.
+    /// Parses the leaf certificate of an app instance.
     ///
     /// # Errors
-    /// What is not as it should be.
+    /// Those of [`Certificate::read`]; [`CertificateError::Field`] if it is of another kind.
     pub fn read(der: &[u8]) -> Result<Self, CertificateError> {
         let certificate = Certificate::read(der)?;
         certificate.expect_leaf()?;
@@ -486,7 +486,6 @@ impl AppLeafCertificate {
         Ok(Self { certificate, app_id })
     }
 
-    /// The app.
     #[must_use]
     pub fn app_id(&self) -> &AppId {
         &self.app_id

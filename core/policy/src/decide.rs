@@ -1,37 +1,35 @@
-//! The decision on one request: identity, policy of the intent's row, revocations.
+//! Authorization decision for one key request.
 //!
-//! Owns: [`Grant`], its one constructor. Never: takes another node's word; every holder earns its own grant.
+//! Owns: [`Grant`] and its only constructor. Never: accepts another node's decision; every holder makes its own.
 //! Source: threshold.md §2.2 "Holder", architecture.md §9.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dstack_attest::{AttestError, KeyProvider, TcbFacts, TcbPolicy, TcbStanding, VerifiedIdentity};
+use dstack_attest::{AttestError, KeyProvider, TcbAcceptance, TcbFacts, TcbPolicy, VerifiedIdentity};
 use dstack_protocol::codec::sha256;
 use dstack_protocol::governance::Object;
 use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::release::{KeyClass, Mode, RelReq, Wish};
 use dstack_protocol::{AppId, Generation, Platform, Refusal, RefusalCode, UnixMillis};
 
-use crate::provider;
+use crate::key_provider;
 
-/// What the decision needs of a verified identity.
+/// The properties of a verified identity that the decision uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Facts {
-    /// Platform.
     pub platform: Platform,
-    /// App that the evidence proves; on Nitro the claim that the policy ties to the image hash.
+    /// App that the evidence proves. On Nitro Enclaves it is a claim, which holds only if the app's policy lists the image hash.
     pub app_id: Option<AppId>,
-    /// Compose hash; on Nitro the image hash.
+    /// On Nitro Enclaves the image hash.
     pub compose_hash: Option<[u8; 32]>,
-    /// Instance, may be empty.
+    /// 20 bytes, or empty.
     pub instance_id: Vec<u8>,
-    /// Canonical measurement.
+    /// In the canonical encoding of the platform.
     pub measurement: Vec<u8>,
-    /// What the collateral says of the TCB.
     pub tcb: TcbFacts,
-    /// Who gave the guest the keys that it booted with.
+    /// Origin of the keys that the guest booted with.
     pub key_provider: KeyProvider,
-    /// Whether the evidence shows that the guest had booted.
+    /// Whether the evidence contains the end of the guest's boot (event `system-ready`).
     pub has_booted: bool,
 }
 
@@ -51,9 +49,9 @@ impl From<&VerifiedIdentity> for Facts {
 }
 
 impl Facts {
-    /// Hash of the OS image as policies list it: SHA-256 of the boot registers of the canonical measurement, without what the app
-    /// put into it: TDX's and Google's compose hash (bytes 192 to 223), NitroTPM's (from byte 144 on), SEV-SNP's HOST_DATA (from
-    /// byte 48 on). A measurement of another size is taken whole, so that it is on no list by accident.
+    /// Hash of the OS image as policies list it: SHA-256 of the canonical measurement without the part that depends on the app. That part
+    /// is the compose hash on TDX and Google Cloud (bytes 192 to 223) and on NitroTPM (from byte 144 on), and HOST_DATA on SEV-SNP (from
+    /// byte 48 on). A measurement of another size is hashed whole, so that it matches no list by accident.
     #[must_use]
     pub fn os_image(&self) -> [u8; 32] {
         let all = self.measurement.as_slice();
@@ -67,27 +65,24 @@ impl Facts {
     }
 }
 
-/// The rules a request is judged by: policy named by the intent's row, revocations of the latest state.
+/// The rules for one request: the policy that the intent's row names, and the revocations of the latest state.
 #[derive(Debug, Clone, Copy)]
 pub struct Rules<'a> {
-    /// The app's policy.
     pub policy: &'a AppPolicy,
-    /// Its hash.
     pub policy_hash: [u8; 32],
-    /// Objects revoked.
     pub revoked: &'a BTreeSet<Object>,
-    /// Log time of the judgement: a grace ends by it, on every node at once.
+    /// Log time of the decision. The grace period of an outdated TCB ends by it, on all nodes at once.
     pub log_time: UnixMillis,
-    /// When the cluster first pinned each `tcbDate`: a grace does not begin before that.
+    /// When the cluster first pinned each `tcbDate`; a grace period does not begin before that.
     pub tcb_known: &'a BTreeMap<UnixMillis, UnixMillis>,
-    /// The answer of this node's own authority, where it was asked.
+    /// The permit of this node's own authorization webhook, if it was asked.
     pub permit: Option<&'a Permit>,
-    /// Public key of the cluster's root CA as the state holds it, once there is one: dstack's guests know their KMS by it.
+    /// Public key of the cluster's root CA, once the state has one. dstack guests measure it as the identity of their KMS.
     pub root_ca: Option<&'a [u8]>,
 }
 
-/// The proof that this node's own authority allowed the guest that a piece of evidence proves. It cannot cross a wire: no node's
-/// authority speaks for another's (ADR 0024).
+/// Proof that this node's own authorization webhook allowed the guest of a piece of evidence (ADR 0024). It cannot be serialized, because
+/// a webhook's answer counts only at the node that asked.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Permit {
     evidence_hash: [u8; 32],
@@ -96,8 +91,9 @@ pub struct Permit {
 }
 
 impl Permit {
-    /// Made in one place: where the authority's yes arrives, or its lease is found. `at_boot`: it judged the guest as it had booted.
-    /// `image_proven`: it was told an OS image, and the hardware's registers prove that the guest runs it.
+    /// Called in one place: when the webhook allows a guest, or an earlier answer has not expired yet. `at_boot`: the webhook judged the
+    /// measurements that the guest had at boot. `image_proven`: it was told an OS image, and hardware registers prove that the guest runs
+    /// it.
     #[must_use]
     pub fn of_authority(evidence_hash: [u8; 32], at_boot: bool, image_proven: bool) -> Self {
         Self { evidence_hash, at_boot, image_proven }
@@ -108,17 +104,19 @@ impl Permit {
     }
 }
 
-/// Whether an authority judges a request by the guest as it had booted: the request of `SignCert` (dstack/kms-api.md §4).
+/// Whether the authorization webhook judges this request by the guest's measurements at boot, as it does for `SignCert` (dstack/kms-api.md
+/// §4).
 #[must_use]
 pub fn judged_at_boot(request: &RelReq) -> bool {
-    request.mode == Mode::Legacy && ca_alone(request)
+    request.mode == Mode::Legacy && wants_only_app_ca(request)
 }
 
-fn ca_alone(request: &RelReq) -> bool {
+/// Whether the key of the app CA is requested and no other, as `SignCert` does.
+fn wants_only_app_ca(request: &RelReq) -> bool {
     request.wishes.iter().all(|wish| wish.class == KeyClass::P256)
 }
 
-/// The proof that a request was judged and allowed on this node. It cannot cross a wire.
+/// Proof that this node authorized a request. It cannot be serialized, so it never comes from another node.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Grant {
     req_hash: [u8; 32],
@@ -126,55 +124,51 @@ pub struct Grant {
     generation: Generation,
     wishes: Vec<Wish>,
     policy_hash: [u8; 32],
-    tcb_standing: TcbStanding,
+    tcb_acceptance: TcbAcceptance,
 }
 
 impl Grant {
-    /// How the platform's TCB stands under the app's policy.
+    /// Whether the platform's TCB is current or within the grace period of the app's policy.
     #[must_use]
-    pub fn tcb_standing(&self) -> TcbStanding {
-        self.tcb_standing
+    pub fn tcb_acceptance(&self) -> TcbAcceptance {
+        self.tcb_acceptance
     }
-    /// Request that was judged.
     #[must_use]
     pub fn req_hash(&self) -> &[u8; 32] {
         &self.req_hash
     }
-    /// App whose keys may be evaluated.
     #[must_use]
     pub fn app_id(&self) -> AppId {
         self.app_id
     }
-    /// Generation of the root.
     #[must_use]
     pub fn generation(&self) -> Generation {
         self.generation
     }
-    /// Keys allowed, in the request's order.
+    /// The granted keys, in the order of the request.
     #[must_use]
     pub fn wishes(&self) -> &[Wish] {
         &self.wishes
     }
-    /// Policy it was judged by.
     #[must_use]
     pub fn policy_hash(&self) -> &[u8; 32] {
         &self.policy_hash
     }
 }
 
-/// Judges `request` made by `identity` under `rules`.
+/// Decides whether `identity` may have the keys that `request` names.
 ///
 /// # Errors
-/// A [`Refusal`] that names the first rule broken, what it expected and what came.
+/// A [`Refusal`] with the first broken rule, the expected and the actual value.
 pub fn decide(identity: &VerifiedIdentity, request: &RelReq, rules: Rules<'_>) -> Result<Grant, Refusal> {
-    let tcb_standing = check(&Facts::from(identity), request, rules)?;
-    Ok(granted(request, &rules, tcb_standing))
+    let tcb_acceptance = check(&Facts::from(identity), request, rules)?;
+    Ok(granted(request, &rules, tcb_acceptance))
 }
 
-/// The one place where a grant is made, called once everything was checked.
-fn granted(request: &RelReq, rules: &Rules<'_>, tcb_standing: TcbStanding) -> Grant {
+/// The only constructor of a [`Grant`]; callers have checked every rule before.
+fn granted(request: &RelReq, rules: &Rules<'_>, tcb_acceptance: TcbAcceptance) -> Grant {
     Grant {
-        tcb_standing,
+        tcb_acceptance,
         req_hash: request.req_hash(),
         app_id: request.app_id,
         generation: request.generation,
@@ -183,33 +177,33 @@ fn granted(request: &RelReq, rules: &Rules<'_>, tcb_standing: TcbStanding) -> Gr
     }
 }
 
-/// Whether an app's policy opens what a request of mode L asks for. `GetAppKey` needs the app's flag. A request for the key of the app CA
-/// alone (`SignCert`, for the moment of one signature) does not: there the list of classes is the app's word (ADR 0019).
+/// Checks that the app's policy allows a request in legacy mode. `GetAppKey` needs the flag `allow_legacy`. `SignCert`, which asks for the
+/// key of the app CA alone, does not: the policy's list of classes decides about it (ADR 0019).
 fn check_legacy(policy: &AppPolicy, request: &RelReq) -> Result<(), Refusal> {
-    if policy.allow_legacy || ca_alone(request) {
+    if policy.allow_legacy || wants_only_app_ca(request) {
         return Ok(());
     }
     Err(Refusal::new(RefusalCode::LegacyNotAllowed, "an app whose policy sets allow_legacy", format!("app {}", request.app_id)))
 }
 
-/// Judges a request of mode E: the node that an env attempt names asks for the app's env key, without evidence. That the attempt is open
-/// and names the node is the caller's to check, against its state.
+/// Decides on a request in env-key mode, in which a node asks for an app's env key without evidence. The caller checks against its state
+/// that an open attempt names that node.
 ///
 /// # Errors
-/// A [`Refusal`]: another mode, another wish than class env, or something revoked.
+/// A [`Refusal`] for another mode, for other keys than the one of class env, or for a revoked app or generation.
 pub fn decide_env(request: &RelReq, rules: Rules<'_>) -> Result<Grant, Refusal> {
     if request.mode != Mode::Env {
-        return Err(Refusal::new(RefusalCode::ModeUnsupported, "mode E", format!("{:?}", request.mode)));
+        return Err(Refusal::new(RefusalCode::ModeUnsupported, "env-key mode", format!("{:?}", request.mode)));
     }
-    // threshold.md §2.5: it runs class 0x02, and nothing else.
+    // threshold.md §2.5: the named node evaluates class 0x02 and nothing else.
     if request.wishes.iter().any(|wish| wish.class != KeyClass::Env) || request.wishes.len() != 1 {
         return Err(Refusal::new(RefusalCode::ClassNotAllowed, KeyClass::Env.name(), format!("{} wishes", request.wishes.len())));
     }
     not_revoked(request, rules.revoked)?;
-    Ok(granted(request, &rules, TcbStanding::Current))
+    Ok(granted(request, &rules, TcbAcceptance::Current))
 }
 
-/// Whether neither app nor generation is revoked.
+/// Checks that neither the app nor the generation is revoked.
 ///
 /// # Errors
 /// The [`Refusal`] that names what is revoked.
@@ -224,7 +218,7 @@ pub fn not_revoked(request: &RelReq, revoked: &BTreeSet<Object>) -> Result<(), R
     Ok(())
 }
 
-/// Whether nothing that the request rests on is revoked; asked again at the holder's latest applied position.
+/// Checks that nothing the request depends on is revoked. A holder repeats this check with its latest applied state.
 ///
 /// # Errors
 /// The [`Refusal`] that names what is revoked.
@@ -243,13 +237,13 @@ pub fn still_allowed(facts: &Facts, request: &RelReq, revoked: &BTreeSet<Object>
     Ok(())
 }
 
-fn check(facts: &Facts, request: &RelReq, rules: Rules<'_>) -> Result<TcbStanding, Refusal> {
+fn check(facts: &Facts, request: &RelReq, rules: Rules<'_>) -> Result<TcbAcceptance, Refusal> {
     let policy = rules.policy;
     match request.mode {
         Mode::Client => {}
         Mode::Legacy => check_legacy(policy, request)?,
         Mode::Env => {
-            return Err(Refusal::new(RefusalCode::ModeUnsupported, "mode C or L", format!("{:?}", request.mode)));
+            return Err(Refusal::new(RefusalCode::ModeUnsupported, "client or legacy mode", format!("{:?}", request.mode)));
         }
     }
     still_allowed(facts, request, rules.revoked)?;
@@ -262,8 +256,8 @@ fn check(facts: &Facts, request: &RelReq, rules: Rules<'_>) -> Result<TcbStandin
         let allowed: Vec<&str> = policy.platforms.iter().map(|p| p.name()).collect();
         return Err(Refusal::new(RefusalCode::PlatformNotAllowed, format!("one of {}", allowed.join(", ")), facts.platform.name()));
     }
-    // Where events are not bound to the evidence, the claim of app_id holds only because this list names the image.
-    // With no list at all the authority is told hash and app id together, and its list names them.
+    // Where the evidence does not cover events (Nitro Enclaves), app_id is a claim that holds only because this list names the image.
+    // Without a list the authorization webhook decides: it is told hash and app id together.
     let compose = facts.compose_hash.unwrap_or([0; 32]);
     let left_to_authority = policy.ask_authority && policy.compose_hashes.is_empty();
     if !left_to_authority && !policy.compose_hashes.contains(&compose) {
@@ -271,12 +265,12 @@ fn check(facts: &Facts, request: &RelReq, rules: Rules<'_>) -> Result<TcbStandin
     }
     check_os_image(facts, policy)?;
     let standing = check_tcb(&tcb_policy(policy), &facts.tcb, rules.tcb_known, rules.log_time)?;
-    provider::check(facts, &request.cluster_id, rules.root_ca)?;
+    key_provider::check(facts, &request.cluster_id, rules.root_ca)?;
     request.wishes.iter().try_for_each(|wish| check_wish(facts, policy, wish))?;
-    // Last: nobody is asked about a guest that the other rules refuse.
+    // Last, so that the webhook is never asked about a guest that another rule refuses.
     if policy.ask_authority {
         let missing = || {
-            let expected = "a yes of this node's own authority";
+            let expected = "approval by this node's own authority";
             Refusal::new(RefusalCode::AuthorityMissing, expected, "none was asked: this node has no [authority]")
         };
         let permit = rules.permit.filter(|permit| permit.covers(request)).ok_or_else(missing)?;
@@ -288,7 +282,8 @@ fn check(facts: &Facts, request: &RelReq, rules: Rules<'_>) -> Result<TcbStandin
     Ok(standing)
 }
 
-/// An operating system measures app id and compose hash itself, so without a list a stranger's own names any app.
+/// Checks the OS image. The guest's operating system measures app id and compose hash itself, so an arbitrary image could claim to be any
+/// app.
 fn check_os_image(facts: &Facts, policy: &AppPolicy) -> Result<(), Refusal> {
     if !policy.vouches_for_os() {
         let platforms: Vec<&str> = policy.platforms.iter().filter(|platform| !platform.measures_app()).map(|p| p.name()).collect();
@@ -301,7 +296,7 @@ fn check_os_image(facts: &Facts, policy: &AppPolicy) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The rule on TCBs that an app's policy stands for.
+/// The TCB rules of an app's policy, in the form that crate `attest` applies.
 #[must_use]
 pub fn tcb_policy(policy: &AppPolicy) -> TcbPolicy {
     let rules = &policy.tcb;
@@ -312,18 +307,18 @@ pub fn tcb_policy(policy: &AppPolicy) -> TcbPolicy {
     if rules.accept_vlek { judged.accepting_vlek() } else { judged }
 }
 
-/// Judges a TCB; the same rule and words for apps and nodes. `known`: when the cluster first pinned each `tcbDate`.
+/// Checks a TCB against `policy`, for apps and nodes alike. `known`: when the cluster first pinned each `tcbDate`.
 ///
 /// # Errors
 /// [`RefusalCode::TcbNotAllowed`], [`RefusalCode::TcbGraceOver`], [`RefusalCode::TcbAdvisoryRefused`],
-/// [`RefusalCode::TcbEvaluationLow`], with the numbers in the text.
+/// [`RefusalCode::TcbEvaluationLow`]; the text contains the numbers.
 pub fn check_tcb(
     policy: &TcbPolicy,
     facts: &TcbFacts,
     known: &BTreeMap<UnixMillis, UnixMillis>,
     now: UnixMillis,
-) -> Result<TcbStanding, Refusal> {
-    policy.judge(&facts.known_since(known), now).map_err(|error| {
+) -> Result<TcbAcceptance, Refusal> {
+    policy.judge(&facts.with_pinned_dates(known), now).map_err(|error| {
         let code = match &error {
             AttestError::GuestPolicy { .. } => {
                 let expected = "a report that the chip's own key signed (VCEK), or a policy that accepts VLEK";

@@ -1,10 +1,10 @@
-//! Governance of a received state, recomputed from the genesis document.
+//! Verification of a received governance state against the genesis document.
 //!
-//! Owns: the chain of operators from genesis on, and whether each object rests on an action that the operators of its time approved.
-//! Never: trusts a key because the state names it. Source: life.md §2, C1; architecture.md §9.
+//! Owns: the sequence of operator sets from genesis on; every object in force must rest on an action that the operators of its time
+//! approved. Never: trusts a key because the state contains it. Source: architecture.md §9.
 //!
-//! What signatures cannot show is that nothing was left out: a revocation that is missing looks like one that never was. For that the whole
-//! state is certified by signers whom the receiver knows already, and compared with the receiver's own.
+//! Signatures cannot prove completeness: a state from which a revocation was removed still verifies. Therefore the hash of the whole state
+//! must be certified by signers that the receiver already trusts, and the receiver compares the state with its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,24 +16,22 @@ use dstack_protocol::{ClusterId, NodeIndex, RefusalCode};
 
 use crate::governance::{at_genesis, verifies};
 
-/// What actions are judged against.
+/// Inputs of [`check`] beside the state.
 #[derive(Debug, Clone, Copy)]
 pub struct Context<'a> {
-    /// What the cluster was born from.
     pub genesis: &'a Genesis,
-    /// Its name.
     pub cluster_id: &'a ClusterId,
-    /// Every node key that an index ever had: clocks that ended a timelock may have left since.
+    /// Every node key that each index ever had: a node whose clock ended a timelock may have left since.
     pub clock_keys: &'a BTreeMap<NodeIndex, BTreeSet<[u8; 32]>>,
-    /// How many clocks end a timelock.
+    /// Number of clocks that must have measured a timelock to its end.
     pub clocks_needed: usize,
 }
 
-/// Checks that everything in force was approved by the operators of its time, who follow from the genesis document.
+/// Checks that every object in force was approved by the operators of its time, beginning with those of the genesis document.
 ///
 /// # Errors
 /// [`RefusalCode::NotEnoughApprovals`], [`RefusalCode::BadApproval`], [`RefusalCode::BadReading`], [`RefusalCode::TimelockRunning`];
-/// [`RefusalCode::Malformed`] where a row contradicts the action that it rests on.
+/// [`RefusalCode::Malformed`] if a row contradicts the action that it rests on.
 pub fn check(state: &Governance, context: Context<'_>) -> Result<(), RefusalCode> {
     let start = at_genesis(context.genesis);
     let mut operators = vec![start.operators];
@@ -69,7 +67,7 @@ fn ensure(holds: bool) -> Result<(), RefusalCode> {
     if holds { Ok(()) } else { Err(RefusalCode::Malformed) }
 }
 
-/// Each applied action raised the version of its object by one.
+/// Whether the version of the object is above the one that the action was based on: each applied action raises it by one.
 fn version_follows(state: &Governance, action: &Action) -> bool {
     state.versions.get(&action.object).is_some_and(|version| *version > action.base_version)
 }
@@ -79,7 +77,7 @@ fn is_allowed(state: &Governance, (platform, measurement): &(u8, Vec<u8>)) -> bo
     proof.is_some_and(|proof| proof.action.kind == ActionKind::AllowNodeMeasurement && proof.action.body == [*platform])
 }
 
-/// Whether the operators in force at that time approved the action, and its timelock was over by enough clocks.
+/// Checks that the operators of that time approved the action, and that enough clocks measured its timelock to the end.
 fn approved(proof: &ProofRow, operators: &[Operators], timelock_s: u64, context: Context<'_>) -> Result<(), RefusalCode> {
     let action = &proof.action;
     ensure(action.cluster_id == *context.cluster_id)?;
@@ -87,7 +85,7 @@ fn approved(proof: &ProofRow, operators: &[Operators], timelock_s: u64, context:
     signed(action, proof.approvals.iter().map(|approval| (&approval.operator, &approval.sig)))?;
     let approving: BTreeSet<&[u8; 32]> =
         proof.approvals.iter().map(|approval| &approval.operator).filter(|key| in_force.keys.contains(*key)).collect();
-    // How many a revocation needed hangs on the nodes of its time: at least `r`.
+    // A revocation needed `r` or `k` approvals, depending on the nodes of its time, which are unknown here: `r` is the lower bound.
     let needed = if action.kind == ActionKind::Revoke { in_force.r } else { in_force.k };
     if approving.len() < usize::from(needed) {
         return Err(RefusalCode::NotEnoughApprovals);

@@ -1,20 +1,21 @@
-//! Rate limit of an app, counted over committed intents in log time, so that every node counts alike.
+//! Token bucket for rate limits.
 //!
-//! Owns: the token arithmetic. Never: a clock; log time moves only by beacons, so the bucket is refilled by its advance.
-//! Source: threshold.md §2.4 (tokens refill by the advance of log time), issue "policy".
+//! Never: reads a clock. `apply` passes log time, which moves only with beacons, so that all nodes compute the same fill level.
+//! Source: threshold.md §2.4, ADR 0037.
 
 use dstack_protocol::UnixMillis;
 use dstack_protocol::policy::Rate;
 
+/// One token, in thousandths.
 const TOKEN: u64 = 1000;
 
-/// A full bucket, in thousandths of a token.
+/// Content of a full bucket, in thousandths of a token.
 #[must_use]
 pub fn full(rate: Rate) -> u64 {
     u64::from(rate.burst) * TOKEN
 }
 
-/// What the bucket holds at `now`, in thousandths of a token.
+/// Content at `now` of a bucket that held `tokens_milli` at `refilled`, in thousandths of a token.
 #[must_use]
 pub fn refilled(tokens_milli: u64, refilled: UnixMillis, now: UnixMillis, rate: Rate) -> u64 {
     // per_second tokens per second are per_second thousandths per millisecond.
@@ -22,17 +23,15 @@ pub fn refilled(tokens_milli: u64, refilled: UnixMillis, now: UnixMillis, rate: 
     tokens_milli.saturating_add(gained).min(full(rate))
 }
 
-/// Takes one token after refilling for the log time passed since `refilled`.
-///
-/// Returns the tokens left, in thousandths. `Err` is the wait in ms of log time until one token is there.
+/// Refills the bucket up to `now`, then takes one token. Returns the tokens left, in thousandths.
 ///
 /// # Errors
-/// The bucket is empty; nothing was taken.
+/// The bucket holds too little, and nothing was taken. The value is the time in ms until the token can be taken.
 pub fn take_one(tokens_milli: u64, refilled: UnixMillis, now: UnixMillis, rate: Rate) -> Result<u64, u64> {
     take(1, tokens_milli, refilled, now, rate)
 }
 
-/// The same with `count` tokens at once.
+/// As [`take_one`], for `count` tokens at once.
 ///
 /// # Errors
 /// As [`take_one`].

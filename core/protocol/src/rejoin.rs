@@ -1,6 +1,6 @@
 //! Operator's request that a node which stopped on a fork drops its log and joins anew.
 //!
-//! Owns: its layout. Never: asks a node to drop a share. Source: life.md §2, C2.
+//! Owns: its layout. Never: asks a node to drop a share. Source: architecture.md §2 "Leaders and forks".
 
 use crate::codec::{DecodeError, Reader, Wire, Writer, sha256};
 use crate::ids::{ClusterId, Seat};

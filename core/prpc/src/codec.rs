@@ -1,33 +1,29 @@
-//! Which form a request is in. Owns: the choice, decoding, encoding of answers and errors with their content type.
+//! Encoding of a request and its response: JSON or protobuf, chosen as dstack does, with the matching content type.
 //! Source: dstack/kms-api.md §1, "Body codecs".
 
 use crate::message::Rpc;
 use crate::{RpcError, json, query};
 
-/// The form of one request and of its answer.
+/// Encoding of one request and of its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Codec {
-    /// JSON, the request in the query string (GET).
+    /// JSON, with the request in the query string (GET).
     JsonQuery,
-    /// JSON, the request in the body.
+    /// JSON, with the request in the body.
     Json,
-    /// Protobuf.
     Protobuf,
 }
 
-/// A body with its content type.
+/// An encoded HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Encoded {
-    /// HTTP status.
     pub status: u16,
-    /// `Content-Type`.
     pub content_type: &'static str,
-    /// The bytes.
     pub body: Vec<u8>,
 }
 
 impl Codec {
-    /// Chooses by method, query string and `Content-Type`.
+    /// Chooses the encoding by method, query string and `Content-Type`.
     #[must_use]
     pub fn of(is_get: bool, query: &str, content_type: Option<&str>) -> Self {
         let named = || {
@@ -41,7 +37,7 @@ impl Codec {
         }
     }
 
-    /// The request.
+    /// Decodes a request.
     ///
     /// # Errors
     /// [`RpcError::Malformed`].
@@ -54,7 +50,7 @@ impl Codec {
         decoded.map_err(|why| RpcError::Malformed { why })
     }
 
-    /// The answer.
+    /// Encodes a response with status 200.
     #[must_use]
     pub fn encode<M: Rpc>(self, message: &M) -> Encoded {
         let body = match self {
@@ -64,7 +60,7 @@ impl Codec {
         Encoded { status: 200, content_type: self.content_type(), body }
     }
 
-    /// The error.
+    /// Encodes an error with its own status.
     #[must_use]
     pub fn fail(self, error: &RpcError) -> Encoded {
         let body = match self {
@@ -74,7 +70,7 @@ impl Codec {
         Encoded { status: error.status(), content_type: self.content_type(), body }
     }
 
-    /// Of both answers and errors.
+    /// Content type of responses and errors.
     #[must_use]
     pub const fn content_type(self) -> &'static str {
         match self {
@@ -111,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn decodes_all_forms() {
+    fn decodes_every_encoding() {
         let request = GetAppKeyRequest { api_version: 1, vm_config: "{}".into() };
         let encoded = Codec::Protobuf.encode(&request);
         assert_eq!(encoded.body, [8, 1, 0x12, 2, b'{', b'}']);

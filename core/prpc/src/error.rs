@@ -1,45 +1,43 @@
-//! Errors as a caller sees them, in both forms. Owns: their texts and HTTP statuses.
-//! Source: dstack/kms-api.md §1 (400 for a failure; the later line's 404, 413 and codes of a handler's choice).
+//! Errors of an RPC as a caller receives them, with text and HTTP status, in JSON and protobuf.
+//! Source: dstack/kms-api.md §1 (status 400 for every failure; later versions also use 404, 413 and statuses that the method chooses).
 
 use crate::json;
 
-/// Longest part of a method name that an error repeats, characters.
+/// An error repeats at most this many characters of an unknown method's name.
 const ECHO_CHARS_MAX: usize = 80;
 
-/// Error body in the protobuf form.
+/// Protobuf body of an error.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ProtoError {
-    /// The text.
     #[prost(string, tag = "1")]
     pub message: String,
 }
 
-/// Why a request has no answer. Its text is what the caller sees.
+/// Why a request failed. The caller receives the text of this error.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RpcError {
-    /// No such method. Caller's fault: 404.
+    /// The method does not exist. The caller's fault: 404.
     #[error("Service not found: {name}")]
     UnknownMethod {
-        /// Start of what was asked for.
+        /// The requested name, shortened.
         name: String,
     },
-    /// Neither GET nor POST. Caller's fault: 405.
+    /// The HTTP method is neither GET nor POST. The caller's fault: 405.
     #[error("use POST or GET")]
     HttpMethod,
-    /// The body is over the limit. Caller's fault: 413.
+    /// The body is over the limit. The caller's fault: 413.
     #[error("payload too large")]
     TooLarge,
-    /// The request does not decode. Caller's fault: 400.
+    /// The request does not decode. The caller's fault: 400.
     #[error("request is not well formed: {why}")]
     Malformed {
-        /// Where, and what was expected.
+        /// Where the error is and what was expected there.
         why: String,
     },
-    /// The method refuses. Its own words and status; 400 where it knows no better one.
+    /// The method refuses the request, with a text and a status of its choice (400 unless another fits better).
     #[error("{reason}")]
     Refused {
-        /// HTTP status.
         status: u16,
         /// The error chain, joined with `": "`.
         reason: String,
@@ -47,7 +45,7 @@ pub enum RpcError {
 }
 
 impl RpcError {
-    /// A method's refusal with the usual status.
+    /// A refusal with status 400.
     pub fn refused(reason: impl ToString) -> Self {
         Self::Refused { status: 400, reason: reason.to_string() }
     }
@@ -56,7 +54,6 @@ impl RpcError {
         Self::UnknownMethod { name: name.chars().take(ECHO_CHARS_MAX).collect() }
     }
 
-    /// HTTP status.
     #[must_use]
     pub const fn status(&self) -> u16 {
         match self {
@@ -68,13 +65,12 @@ impl RpcError {
         }
     }
 
-    /// The JSON body: pretty, ASCII.
+    /// The JSON body: indented, ASCII only.
     #[must_use]
     pub fn json_body(&self) -> Vec<u8> {
         format!("{{\n  \"error\": {}\n}}", json::string(&self.to_string())).into_bytes()
     }
 
-    /// The protobuf body.
     #[must_use]
     pub fn protobuf_body(&self) -> Vec<u8> {
         prost::Message::encode_to_vec(&ProtoError { message: self.to_string() })
@@ -86,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bodies_of_both_forms() {
+    fn bodies_of_both_encodings() {
         let error = RpcError::refused("no \"ü\"");
         assert_eq!(error.json_body(), b"{\n  \"error\": \"no \\\"\\u00fc\\\"\"\n}");
         let pretty = format!("{:#}", serde_json::json!({ "error": "x" }));

@@ -1,68 +1,61 @@
-//! Service `Gateway`, of which a guest calls one method: `RegisterCvm`. Owns: its messages. Never: what a gateway does with them.
+//! Messages of `RegisterCvm`, the one method of dstack's service `Gateway` that a guest calls.
 //! Source: dstack/util-and-deploy.md §9; the public definition of dstack's gateway RPC (`gateway_rpc.proto`) for names and tags.
 
 messages! {
-    /// Of `RegisterCvm`. Who registers is in the client's certificate.
+    /// The client's certificate identifies the guest that registers.
     RegisterCvmRequest {
-        /// WireGuard's, base64.
+        /// WireGuard public key, base64.
         client_public_key: text = 1,
     }
 
-    /// Of `RegisterCvm`.
     RegisterCvmResponse {
-        /// The network that the guest joins.
+        /// WireGuard network that the guest joins.
         wg: one(WireGuardConfig) = 1,
-        /// Where its agent is served.
+        /// How the guest's agent is reached from outside.
         agent: one(GuestAgentConfig) = 2,
         /// All gateways.
         gateways: many(GatewayNodeInfo) = 3,
     }
 
-    /// A network.
     WireGuardConfig {
-        /// The guest's address in it.
+        /// The guest's address in the WireGuard network.
         client_ip: text = 1,
-        /// The gateways in it.
+        /// The gateways in that network.
         servers: many(WireGuardPeer) = 2,
     }
 
-    /// A gateway in the network.
     WireGuardPeer {
         /// Public key, base64.
         pk: text = 1,
-        /// Its address in the network, with or without a prefix length.
+        /// Address in the WireGuard network, with or without a prefix length.
         ip: text = 2,
-        /// `host:port` outside.
+        /// `host:port` at which the peer accepts WireGuard packets.
         endpoint: text = 3,
     }
 
-    /// How an agent is reached.
     GuestAgentConfig {
-        /// Outside.
+        /// Port at the gateway.
         external_port: u32 = 1,
-        /// In the guest.
+        /// Port in the guest.
         internal_port: u32 = 2,
-        /// Names of guests lie below it.
+        /// Parent domain of the guests' names.
         domain: text = 3,
-        /// Name of the record that leads to an app.
+        /// Prefix of the DNS record that holds an app's address.
         app_address_ns_prefix: text = 4,
     }
 
-    /// A gateway.
     GatewayNodeInfo {
-        /// Its number.
         id: u32 = 1,
-        /// Its unique id.
         uuid: bytes = 2,
-        /// Its RPC.
+        /// URL of the gateway's RPC.
         url: text = 3,
-        /// Seconds.
+        /// Unix seconds.
         last_seen: u64 = 4,
-        /// WireGuard's, base64.
+        /// Base64.
         wg_public_key: text = 5,
-        /// In the network.
+        /// Address in the WireGuard network.
         wg_ip: text = 6,
-        /// `host:port` outside.
+        /// `host:port` at which the gateway accepts WireGuard packets.
         wg_endpoint: text = 7,
     }
 }

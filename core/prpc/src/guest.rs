@@ -1,86 +1,85 @@
-//! The guest agent's frozen API: `DstackGuest` v0, `Tappd`, `Worker`. Owns: their methods and messages.
+//! Frozen API of the guest agent: methods and messages of `DstackGuest` v0, `Tappd` and `Worker`.
 //! Source: dstack/guest-api.md §3–§5.
 
 use crate::message::Empty;
 
 service! {
-    /// The guest socket; no prefix is accepted there.
+    /// Service of the guest socket, which accepts no service prefix.
     DstackGuest "" {
-        /// A fresh key and a certificate for it.
+        /// Generates a key and returns it with a certificate for it.
         GetTlsKey(GetTlsKeyArgs) -> GetTlsKeyResponse,
-        /// A key by path.
+        /// Derives a key from a path.
         GetKey(GetKeyArgs) -> GetKeyResponse,
-        /// A TD quote over the caller's bytes.
+        /// Returns a TDX quote over the caller's report data.
         GetQuote(RawQuoteArgs) -> GetQuoteResponse,
-        /// A versioned attestation over the caller's bytes.
+        /// Returns a versioned attestation over the caller's report data.
         Attest(RawQuoteArgs) -> AttestResponse,
-        /// What runs here.
+        /// Describes the app and the image that run.
         Info(Empty) -> AppInfo,
-        /// A signature by the key of path `vms`.
+        /// Signs with the key of path `vms`.
         Sign(SignRequest) -> SignResponse,
-        /// Judges a signature.
+        /// Verifies a signature.
         Verify(VerifyRequest) -> VerifyResponse,
-        /// Of the agent.
+        /// Returns the agent's version.
         Version(Empty) -> WorkerVersion,
-        /// Removed: always refused.
+        /// Always refused: removed in dstack 0.6.
         EmitEvent(EmitEventArgs) -> Empty,
-        /// What was measured of GPUs at boot.
+        /// Returns the GPU attestation that was made at boot.
         GpuInfo(Empty) -> GpuInfoResponse,
     }
 }
 
 service! {
-    /// The legacy socket.
+    /// Service of the legacy socket.
     Tappd "Tappd." {
-        /// A P-256 key by path and a certificate for it.
+        /// Derives a P-256 key from a path and returns it with a certificate for it.
         DeriveKey(DeriveKeyArgs) -> GetTlsKeyResponse,
-        /// A secp256k1 key by path.
+        /// Derives a secp256k1 key from a path.
         DeriveK256Key(GetKeyArgs) -> DeriveK256KeyResponse,
-        /// A quote over a hash of the caller's bytes.
+        /// Returns a TDX quote over a hash of the caller's bytes.
         TdxQuote(TdxQuoteArgs) -> TdxQuoteResponse,
-        /// A quote over the caller's 64 bytes.
+        /// Returns a TDX quote over the caller's 64 bytes.
         RawQuote(RawQuoteArgs) -> TdxQuoteResponse,
-        /// What runs here.
+        /// Describes the app and the image that run.
         Info(Empty) -> AppInfo,
-        /// Of the agent.
+        /// Returns the agent's version.
         Version(Empty) -> WorkerVersion,
     }
 }
 
 service! {
-    /// The external listener.
+    /// Service of the external listener.
     Worker "Worker." {
-        /// What runs here, as far as the app makes it public.
+        /// Describes the app and the image that run, as far as the app publishes it.
         Info(Empty) -> AppInfo,
-        /// Of the agent.
+        /// Returns the agent's version.
         Version(Empty) -> WorkerVersion,
-        /// A quote over the public key of path `vms`.
+        /// Returns a quote over the public key of path `vms`.
         GetAttestationForAppKey(GetAttestationForAppKeyRequest) -> GetQuoteResponse,
     }
 }
 
 messages! {
-    /// Of `GetTlsKey`.
     GetTlsKeyArgs {
         /// Common name.
         subject: text = 1,
-        /// Host names and addresses.
+        /// Host names and IP addresses.
         alt_names: texts = 2,
-        /// Evidence in the certificate.
+        /// Whether the certificate carries evidence.
         usage_ra_tls: bool = 3,
-        /// Extended key usage.
+        /// Extended key usage `serverAuth`.
         usage_server_auth: bool = 4,
-        /// Extended key usage.
+        /// Extended key usage `clientAuth`.
         usage_client_auth: bool = 5,
         /// Unix seconds.
         not_before: opt_u64 = 6,
         /// Unix seconds.
         not_after: opt_u64 = 7,
-        /// App info in the certificate.
+        /// Whether the certificate carries app info.
         with_app_info: bool = 8,
     }
 
-    /// Of `GetTlsKey` and `DeriveKey`.
+    /// Response of `GetTlsKey` and `DeriveKey`.
     secret(key) GetTlsKeyResponse {
         /// PKCS#8, PEM.
         key: text = 1,
@@ -88,31 +87,30 @@ messages! {
         certificate_chain: texts = 2,
     }
 
-    /// Of `GetKey`, `DeriveK256Key`.
+    /// Request of `GetKey` and `DeriveK256Key`.
     GetKeyArgs {
-        /// What the key is derived from.
+        /// Input of the key derivation.
         path: text = 1,
-        /// Goes into the signature only.
+        /// Covered by the signature chain; no input of the key derivation.
         purpose: text = 2,
-        /// Curve.
+        /// Empty, `secp256k1`, `k256` or `ed25519`.
         algorithm: text = 3,
     }
 
-    /// Of `GetKey`.
     secret(key) GetKeyResponse {
         /// 32 bytes.
         key: bytes = 1,
-        /// By the app key, then by the cluster's identity.
+        /// Signature by the app key, then the one by the identity key of the KMS.
         signature_chain: many_bytes = 2,
     }
 
-    /// Of `GetQuote`, `Attest`, `RawQuote`.
+    /// Request of `GetQuote`, `Attest` and `RawQuote`.
     RawQuoteArgs {
-        /// At most 64 bytes.
+        /// At most 64 bytes; `RawQuote` requires all 64.
         report_data: bytes = 1,
     }
 
-    /// Of `GetQuote`, `GetAttestationForAppKey`.
+    /// Response of `GetQuote` and `GetAttestationForAppKey`.
     GetQuoteResponse {
         /// DCAP quote.
         quote: bytes = 1,
@@ -122,155 +120,139 @@ messages! {
         report_data: bytes = 3,
         /// JSON text.
         vm_config: text = 4,
-        /// Versioned attestation, on platforms without a TD quote; else not there.
+        /// Versioned attestation on platforms without a TDX quote; omitted elsewhere.
         attestation: rare_bytes = 5,
     }
 
-    /// Of `Attest`.
     AttestResponse {
         /// Versioned attestation.
         attestation: bytes = 1,
     }
 
-    /// Of `Info`.
+    /// Response of `Info`.
     AppInfo {
         /// 20 bytes.
         app_id: bytes = 1,
-        /// 20 bytes or none.
+        /// 20 bytes, or empty.
         instance_id: bytes = 2,
-        /// PEM chain, empty until there is one.
+        /// PEM chain; empty until the certificate has been issued.
         app_cert: text = 3,
         /// JSON text.
         tcb_info: text = 4,
-        /// Of the compose file.
+        /// From the compose file.
         app_name: text = 5,
-        /// SHA-256 of nothing.
+        /// Always SHA-256 of the empty string.
         device_id: bytes = 8,
         /// Aggregated measurement.
         mr_aggregated: bytes = 9,
-        /// Image.
         os_image_hash: bytes = 10,
         /// JSON text.
         key_provider_info: text = 12,
-        /// Of the compose file.
         compose_hash: bytes = 13,
         /// JSON text.
         vm_config: text = 14,
-        /// DMI.
+        /// System vendor from DMI.
         cloud_vendor: text = 15,
-        /// DMI.
+        /// Product name from DMI.
         cloud_product: text = 16,
     }
 
-    /// Of `Sign`.
     SignRequest {
-        /// Mode.
+        /// `ed25519`, `secp256k1`, `k256` or `secp256k1_prehashed`.
         algorithm: text = 1,
-        /// What is signed.
+        /// Message; with `secp256k1_prehashed` its 32-byte digest.
         data: bytes = 2,
     }
 
-    /// Of `Sign`.
     SignResponse {
         /// 64 bytes.
         signature: bytes = 1,
-        /// The signature, then the two of `GetKey`.
+        /// `signature`, then the signature chain of `GetKey`.
         signature_chain: many_bytes = 2,
-        /// 33 or 32 bytes.
+        /// 33 bytes (secp256k1, SEC1 compressed) or 32 bytes (Ed25519).
         public_key: bytes = 3,
     }
 
-    /// Of `Verify`.
     VerifyRequest {
-        /// Mode.
+        /// As in [`SignRequest`].
         algorithm: text = 1,
-        /// What was signed.
+        /// As in [`SignRequest`].
         data: bytes = 2,
         /// 64 bytes.
         signature: bytes = 3,
-        /// 33 or 32 bytes.
+        /// 33 bytes (secp256k1, SEC1 compressed) or 32 bytes (Ed25519).
         public_key: bytes = 4,
     }
 
-    /// Of `Verify`.
     VerifyResponse {
-        /// Whether it holds.
         valid: bool = 1,
     }
 
-    /// Of `Version`.
+    /// Response of `Version`.
     WorkerVersion {
-        /// Of the agent.
         version: text = 1,
-        /// Revision it was built from.
+        /// Source revision that the agent was built from.
         rev: text = 2,
     }
 
-    /// Of `EmitEvent`.
     EmitEventArgs {
-        /// Its name.
+        /// Name of the event.
         event: text = 1,
-        /// Its payload.
         payload: bytes = 2,
     }
 
-    /// Of `GpuInfo`.
     GpuInfoResponse {
-        /// JSON text or empty.
+        /// JSON text, or empty.
         attestation: text = 1,
     }
 
-    /// Of `DeriveKey`.
     DeriveKeyArgs {
-        /// What the key is derived from.
+        /// Input of the key derivation.
         path: text = 1,
         /// Common name.
         subject: text = 2,
-        /// Host names and addresses.
+        /// Host names and IP addresses.
         alt_names: texts = 3,
-        /// Evidence in the certificate.
+        /// Whether the certificate carries evidence.
         usage_ra_tls: bool = 4,
-        /// Extended key usage.
+        /// Extended key usage `serverAuth`.
         usage_server_auth: bool = 5,
-        /// Extended key usage.
+        /// Extended key usage `clientAuth`.
         usage_client_auth: bool = 6,
-        /// From fresh randomness instead of the app key.
+        /// Whether the key is derived from fresh randomness instead of the app key.
         random_seed: bool = 7,
     }
 
-    /// Of `DeriveK256Key`.
     secret(k256_key) DeriveK256KeyResponse {
         /// 32 bytes.
         k256_key: bytes = 1,
-        /// As in `GetKey`.
+        /// As `signature_chain` of [`GetKeyResponse`].
         k256_signature_chain: many_bytes = 2,
     }
 
-    /// Of `TdxQuote`.
     TdxQuoteArgs {
-        /// The caller's bytes.
+        /// Bytes of any length; the quote's report data is a hash of them.
         report_data: bytes = 1,
-        /// How they become 64.
+        /// `sha512` when empty; `raw` takes 64 bytes as they are.
         hash_algorithm: text = 2,
-        /// Tag before them.
+        /// Tag that is hashed before the bytes; `app-data` when empty.
         prefix: text = 3,
     }
 
-    /// Of `TdxQuote`, `RawQuote`.
+    /// Response of `TdxQuote` and `RawQuote`.
     TdxQuoteResponse {
         /// DCAP quote.
         quote: bytes = 1,
         /// JSON text.
         event_log: text = 2,
-        /// As applied.
+        /// The algorithm that was used.
         hash_algorithm: text = 3,
-        /// As applied.
+        /// The tag that was used.
         prefix: text = 4,
     }
 
-    /// Of `GetAttestationForAppKey`.
     GetAttestationForAppKeyRequest {
-        /// Curve.
+        /// As in [`SignRequest`].
         algorithm: text = 1,
     }
 }

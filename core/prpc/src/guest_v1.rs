@@ -1,34 +1,34 @@
-//! The guest agent's API v1 (package `dstack.guest.v1`). Owns: its methods and messages; `Version` and `IssueCert` have the shapes of v0.
+//! API v1 of the guest agent (package `dstack.guest.v1`): methods and messages. `Version` and `IssueCert` use the messages of v0.
 //! Source: dstack/guest-api.md §7.
 
 use crate::message::Empty;
 
 service! {
-    /// The guest socket, `/v1`.
+    /// Service of the guest socket, mounted at `/v1`.
     DstackGuestV1 "" {
-        /// A fresh key and a certificate for it.
+        /// Generates a key and returns it with a certificate for it.
         IssueCert(IssueCertRequest) -> IssueCertResponse,
-        /// A key by domain and algorithm.
+        /// Derives a key from domain and algorithm.
         GetKey(GetKeyRequest) -> GetKeyResponse,
-        /// A versioned attestation over the caller's bytes.
+        /// Returns a versioned attestation over the caller's report data.
         Attest(AttestRequest) -> AttestResponse,
-        /// GPU evidence over the caller's nonce.
+        /// Returns GPU evidence over the caller's nonce.
         AttestGpu(AttestGpuRequest) -> AttestGpuResponse,
-        /// What runs here.
+        /// Describes the app and the image that run.
         Info(Empty) -> InfoResponse,
-        /// Of the agent.
+        /// Returns the agent's version.
         Version(Empty) -> VersionResponse,
     }
 }
 
 service! {
-    /// The external listener, `/prpc/v1`.
+    /// Service of the external listener, mounted at `/prpc/v1`.
     WorkerV1 "Worker." {
-        /// What runs here, as far as the app makes it public.
+        /// Describes the app and the image that run, as far as the app publishes it.
         Info(Empty) -> InfoResponse,
-        /// Of the agent.
+        /// Returns the agent's version.
         Version(Empty) -> VersionResponse,
-        /// Whether the app's containers are well.
+        /// Reports whether the app's containers are healthy.
         Health(Empty) -> HealthResponse,
     }
 }
@@ -36,77 +36,67 @@ service! {
 pub use crate::guest::{GetTlsKeyArgs as IssueCertRequest, GetTlsKeyResponse as IssueCertResponse, WorkerVersion as VersionResponse};
 
 messages! {
-    /// Of `GetKey`.
     GetKeyRequest {
-        /// Names the key.
+        /// Input of the key derivation.
         domain: text = 1,
         /// `secp256k1` or `ed25519`.
         algorithm: text = 2,
     }
 
-    /// Of `GetKey`.
     secret(key) GetKeyResponse {
         /// 32 bytes.
         key: bytes = 1,
-        /// 33 or 32 bytes.
+        /// 33 bytes (secp256k1, SEC1 compressed) or 32 bytes (Ed25519).
         public_key: bytes = 2,
-        /// By the app key, then by the cluster's identity.
+        /// Signature by the app key, then the one by the identity key of the KMS.
         signature_chain: many_bytes = 3,
     }
 
-    /// Of `Attest`.
     AttestRequest {
         /// At most 64 bytes.
         report_data: bytes = 1,
-        /// With what was collected of GPUs at boot.
+        /// Whether the response includes the GPU evidence that was collected at boot.
         include_boottime_gpu_evidence: bool = 2,
     }
 
-    /// Evidence of GPUs.
     GpuEvidenceBundle {
         /// `nvidia`.
         vendor: text = 1,
-        /// How `evidence` reads.
+        /// Name of the format of `evidence`.
         format: text = 2,
-        /// As the vendor's tool wrote it.
+        /// Output of the vendor's tool, unchanged.
         evidence: bytes = 3,
     }
 
-    /// Of `Attest`.
     AttestResponse {
         /// Versioned attestation, msgpack.
         attestation: bytes = 1,
-        /// On request.
+        /// Empty unless requested.
         boottime_gpu_evidence: many(GpuEvidenceBundle) = 2,
     }
 
-    /// Of `AttestGpu`.
     AttestGpuRequest {
         /// 32 bytes.
         nonce: bytes = 1,
     }
 
-    /// Of `AttestGpu`.
     AttestGpuResponse {
         /// One per vendor.
         bundles: many(GpuEvidenceBundle) = 1,
     }
 
-    /// Of `Info`.
     InfoResponse {
         /// 20 bytes.
         app_id: bytes = 1,
-        /// Of the compose file.
+        /// From the compose file.
         app_name: text = 2,
-        /// Of the compose file.
         compose_hash: bytes = 3,
-        /// The compose file itself.
+        /// Text of the compose file.
         app_compose: text = 4,
-        /// 20 bytes or none.
+        /// 20 bytes, or empty.
         instance_id: bytes = 5,
-        /// SHA-256 of nothing.
+        /// Always SHA-256 of the empty string.
         device_id: bytes = 6,
-        /// Image.
         os_image_hash: bytes = 7,
         /// Aggregated measurement.
         mr_aggregated: bytes = 8,
@@ -114,27 +104,23 @@ messages! {
         vm_config: text = 9,
         /// JSON text.
         key_provider_info: text = 10,
-        /// DMI.
+        /// System vendor from DMI.
         cloud_vendor: text = 11,
-        /// DMI.
+        /// Product name from DMI.
         cloud_product: text = 12,
     }
 
-    /// A container that is not well.
     UnhealthyContainer {
-        /// Its name.
         name: text = 1,
-        /// Its state.
+        /// State, as the container runtime reports it.
         status: text = 2,
     }
 
-    /// Of `Health`.
     HealthResponse {
-        /// Whether all are well.
+        /// Whether all containers are healthy.
         healthy: bool = 1,
-        /// Those that are not.
         unhealthy: many(UnhealthyContainer) = 2,
-        /// Why it is not known.
+        /// Why the state is unknown, or empty.
         error: text = 3,
     }
 }

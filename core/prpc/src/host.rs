@@ -1,18 +1,18 @@
-//! What host and guest ask each other: `GuestApi`, `ProxiedGuestApi` (through the VMM), `HostApi`. Owns: their methods and messages.
+//! Services between a guest and its host: methods and messages of `GuestApi`, `ProxiedGuestApi` (the same through the VMM) and `HostApi`.
 //! Source: dstack/guest-api.md §6.
 
 use crate::message::Empty;
 
 service! {
-    /// The guest's side, on vsock; `ProxiedGuestApi` has the same methods with an [`Id`].
+    /// Service of the guest, on vsock. `ProxiedGuestApi` has the same methods with an [`Id`] as request.
     GuestApi "" {
-        /// What runs here.
+        /// Describes the app and the agent that run.
         Info(Empty) -> GuestInfo,
-        /// Machine and load.
+        /// Describes the machine and its load.
         SysInfo(Empty) -> SystemInfo,
-        /// Networks.
+        /// Describes the network interfaces.
         NetworkInfo(Empty) -> NetworkInformation,
-        /// Of the container runtime.
+        /// Lists the containers of the container runtime.
         ListContainers(Empty) -> ListContainersResponse,
         /// Powers the machine off.
         Shutdown(Empty) -> Empty,
@@ -20,45 +20,43 @@ service! {
 }
 
 service! {
-    /// The host's side.
+    /// Service of the host.
     HostApi "" {
-        /// Of the host.
+        /// Describes the host.
         Info(Empty) -> HostInfo,
-        /// An event of the guest.
+        /// Reports an event of the guest.
         Notify(Notification) -> Empty,
-        /// Sealing key by the local key provider.
+        /// Returns a sealing key from the local key provider.
         GetSealingKey(GetSealingKeyRequest) -> GetSealingKeyResponse,
     }
 }
 
 messages! {
-    /// Which machine the VMM asks.
+    /// Request of every method of `ProxiedGuestApi`.
     Id {
-        /// Of the machine.
+        /// Id of the virtual machine.
         id: text = 1,
     }
 
-    /// Of `GuestApi.Info`.
+    /// Response of `GuestApi.Info`.
     GuestInfo {
-        /// Of the agent.
+        /// Version of the agent.
         version: text = 1,
         /// 20 bytes.
         app_id: bytes = 2,
-        /// 20 bytes or none.
+        /// 20 bytes, or empty.
         instance_id: bytes = 3,
         /// PEM chain.
         app_cert: text = 4,
         /// JSON text.
         tcb_info: text = 5,
-        /// SHA-256 of nothing.
+        /// Always SHA-256 of the empty string.
         device_id: bytes = 6,
     }
 
-    /// A file system.
     DiskInfo {
-        /// Device.
+        /// Name of the device.
         name: text = 1,
-        /// Where.
         mount_point: text = 2,
         /// Bytes.
         total_size: u64 = 3,
@@ -66,17 +64,16 @@ messages! {
         free_size: u64 = 5,
     }
 
-    /// Of `SysInfo`.
+    /// Response of `SysInfo`.
     SystemInfo {
         /// From os-release.
         os_name: text = 1,
         /// From os-release.
         os_version: text = 2,
-        /// Of the kernel.
         kernel_version: text = 3,
-        /// Of the first processor.
+        /// Model of the first processor.
         cpu_model: text = 4,
-        /// Logical ones.
+        /// Number of logical processors.
         num_cpus: u32 = 5,
         /// Bytes.
         total_memory: u64 = 6,
@@ -100,103 +97,87 @@ messages! {
         loadavg_five: u32 = 15,
         /// Hundredths.
         loadavg_fifteen: u32 = 16,
-        /// Of the configured mount points.
+        /// One for each configured mount point.
         disks: many(DiskInfo) = 17,
     }
 
-    /// An address of an interface.
+    /// Address of an interface.
     IpAddress {
         /// IPv4 or IPv6.
         address: text = 1,
-        /// Bits.
+        /// Length of the network prefix, bits.
         prefix: u32 = 2,
     }
 
-    /// A network interface.
+    /// Network interface. Counters start at boot.
     Interface {
-        /// Its name.
         name: text = 1,
-        /// Its addresses.
         addresses: many(IpAddress) = 2,
-        /// Since boot.
         rx_bytes: u64 = 3,
-        /// Since boot.
         tx_bytes: u64 = 4,
-        /// Since boot.
         rx_errors: u64 = 5,
-        /// Since boot.
         tx_errors: u64 = 6,
     }
 
-    /// A default route.
+    /// Default route.
     Gateway {
-        /// Where to.
+        /// Address of the next hop.
         address: text = 1,
     }
 
-    /// Of `NetworkInfo`.
+    /// Response of `NetworkInfo`.
     NetworkInformation {
-        /// Of resolv.conf.
+        /// From resolv.conf.
         dns_servers: texts = 1,
-        /// Default routes.
         gateways: many(Gateway) = 2,
-        /// All interfaces.
         interfaces: many(Interface) = 3,
-        /// Of WireGuard, or empty.
+        /// State of WireGuard, or empty.
         wg_info: text = 4,
     }
 
-    /// A container.
     Container {
-        /// Of the runtime.
         id: text = 1,
-        /// Its names.
         names: texts = 2,
-        /// Image name.
+        /// Name of the image.
         image: text = 3,
-        /// Image digest.
+        /// Digest of the image.
         image_id: text = 4,
         /// Unix seconds.
         created: i64 = 6,
-        /// `running`, `exited`.
+        /// State, such as `running` or `exited`.
         state: text = 7,
-        /// For people.
+        /// Description of the state for people.
         status: text = 8,
     }
 
-    /// Of `ListContainers`.
     ListContainersResponse {
-        /// All of them.
         containers: many(Container) = 1,
     }
 
-    /// Of `HostApi.Info`.
+    /// Response of `HostApi.Info`.
     HostInfo {
-        /// Of the host.
         name: text = 1,
-        /// Of the VMM.
+        /// Version of the VMM.
         version: text = 2,
     }
 
-    /// Of `Notify`.
+    /// Request of `Notify`.
     Notification {
-        /// `boot.progress`, `boot.error`, `instance.info`, `shutdown.progress`.
+        /// `boot.progress`, `boot.error`, `instance.info` or `shutdown.progress`.
         event: text = 1,
         /// Text or JSON.
         payload: text = 2,
     }
 
-    /// Of `GetSealingKey`.
     GetSealingKeyRequest {
-        /// TD quote over the guest's X25519 key.
+        /// TDX quote whose report data is the guest's X25519 public key.
         quote: bytes = 1,
     }
 
-    /// Of `GetSealingKey`.
     GetSealingKeyResponse {
-        /// Sealed box.
+        /// Sealed box to that X25519 key.
         encrypted_key: bytes = 1,
-        /// SGX quote over its hash.
+        /// SGX quote over the hash of `encrypted_key`.
         provider_quote: bytes = 2,
     }
 }

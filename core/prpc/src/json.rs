@@ -1,5 +1,6 @@
-//! The JSON form of messages. Owns: hex of `bytes`, the ASCII writer, the tolerant reader. Never: the choice of a form.
-//! Source: dstack/kms-api.md §1; dstack/guest-api.md §12 (one SDK counts characters instead of bytes: answers are ASCII).
+//! JSON encoding of messages: a tolerant reader, a writer that emits ASCII only, `bytes` as hex.
+//! Source: dstack/kms-api.md §1; dstack/guest-api.md §12 (one SDK counts characters where `Content-Length` counts bytes, so responses are
+//! ASCII).
 
 use std::io;
 
@@ -8,26 +9,26 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_json::ser::{CompactFormatter, Formatter};
 
-/// Longest text of a reader's error, characters: it may repeat what the caller sent.
+/// Longest text of a reader's error, characters. The limit is needed because an error may repeat what the caller sent.
 pub(crate) const ERROR_CHARS_MAX: usize = 240;
 
-/// Reads a request. Blank text is the default request; missing fields have their defaults, unknown ones are ignored, and `null` is taken
+/// Reads a request. Blank text is the default request; missing fields have their defaults, unknown fields are ignored, and `null` counts
 /// as a missing field.
 ///
 /// # Errors
-/// What is wrong and where, at most a few hundred characters.
+/// A text that names the fault and its place, at most a few hundred characters.
 pub fn read<M: DeserializeOwned + Default>(text: &[u8]) -> Result<M, String> {
     if text.iter().all(u8::is_ascii_whitespace) {
         return Ok(M::default());
     }
-    // A derived reader would take an array as the fields in their order.
+    // A derived deserializer would accept an array as the fields in their order.
     if text.iter().find(|byte| !byte.is_ascii_whitespace()) == Some(&b'[') {
         return Err("expected a JSON object, got an array".to_owned());
     }
     serde_json::from_slice(text).or_else(|error| without_nulls(text).ok_or_else(|| shortened(&error.to_string())))
 }
 
-/// A second reading, for the few senders that write `null` where they mean nothing.
+/// Reads the text again without fields that are `null`: some clients write `null` for a missing field.
 fn without_nulls<M: DeserializeOwned + Default>(text: &[u8]) -> Option<M> {
     match serde_json::from_slice(text).ok()? {
         Value::Null => Some(M::default()),
@@ -49,7 +50,7 @@ pub fn write<M: Serialize>(message: &M) -> Vec<u8> {
     out
 }
 
-/// A text as a JSON string in ASCII.
+/// Encodes a text as a JSON string in ASCII.
 #[must_use]
 pub fn string(text: &str) -> String {
     String::from_utf8(write(&text)).expect("written in ASCII")
@@ -62,7 +63,7 @@ pub(crate) fn shortened(text: &str) -> String {
     }
 }
 
-/// Escapes what is not ASCII; it stands in strings only, where an escape means the same.
+/// Escapes characters outside ASCII. In JSON they occur in strings only, where an escape has the same meaning.
 struct Ascii(CompactFormatter);
 
 impl Formatter for Ascii {
@@ -89,7 +90,7 @@ fn from_hex<E: serde::de::Error>(text: &str) -> Result<Vec<u8>, E> {
     hex::decode(digits).map_err(|error| E::custom(format_args!("expected hex digits: {error}")))
 }
 
-/// `bytes`: lowercase hex out; any number of leading `0x` and either case in.
+/// `bytes` as hex: written in lower case; read in either case, after any number of leading `0x`.
 pub(crate) mod bytes {
     use serde::de::{Error, Visitor};
     use serde::{Deserializer, Serializer};
@@ -117,7 +118,7 @@ pub(crate) mod bytes {
     }
 }
 
-/// `repeated bytes`.
+/// `repeated bytes` as an array of hex strings.
 pub(crate) mod many_bytes {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -193,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn says_what_is_wrong_in_few_words() {
+    fn errors_are_short_and_name_the_fault() {
         let long = format!(r#"{{"not_before":"{}"}}"#, "x".repeat(1 << 20));
         for (request, part) in [
             ("[]", "got an array"),

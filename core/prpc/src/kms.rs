@@ -1,43 +1,43 @@
-//! Services `KMS`, `Admin` and `Onboard`. Owns: their methods and messages. Source: dstack/kms-api.md §3.
+//! Services `KMS`, `Admin` and `Onboard`: methods and messages. Source: dstack/kms-api.md §3.
 
 use crate::message::Empty;
 
 service! {
-    /// The main listener.
+    /// Service of the main listener.
     Kms "KMS." {
-        /// Keys of an app; attested callers only.
+        /// Returns the keys of an app; the caller must be attested.
         GetAppKey(GetAppKeyRequest) -> AppKeyResponse,
-        /// Root keys for another node; never given here.
+        /// Returns the root keys to another KMS node. A threshold cluster always refuses it.
         GetKmsKey(GetKmsKeyRequest) -> KmsKeyResponse,
-        /// Public key for encrypting an app's environment.
+        /// Returns the public key that an app's environment is encrypted to.
         GetAppEnvEncryptPubKey(AppId) -> PublicKeyResponse,
-        /// Certificates and identity of this KMS.
+        /// Returns the root certificate and the identity key of this KMS.
         GetMeta(Empty) -> GetMetaResponse,
-        /// The CA that anybody makes RA client certificates with.
+        /// Returns the temporary CA with its private key, which is public: guests issue their client certificates with it.
         GetTempCaCert(Empty) -> GetTempCaCertResponse,
-        /// A certificate for the key of a CSR.
+        /// Issues an app certificate for the key of a CSR.
         SignCert(SignCertRequest) -> SignCertResponse,
-        /// 0.5.x: the admin's method stood here, with a token.
+        /// Place of the admin method in dstack 0.5.x, where a token authorized it.
         ClearImageCache(LegacyClearImageCacheRequest) -> Empty,
     }
 }
 
 service! {
-    /// The operator's listener.
+    /// Service of the operators' listener.
     Admin "Admin." {
-        /// Forgets downloaded images and computed measurements.
+        /// Deletes downloaded images and computed measurements.
         ClearImageCache(ClearImageCacheRequest) -> Empty,
     }
 }
 
 service! {
-    /// The first-boot listener.
+    /// Service of the first-boot listener.
     Onboard "Onboard." {
-        /// Makes the roots of a new KMS.
+        /// Generates the root keys of a new KMS.
         Bootstrap(BootstrapRequest) -> BootstrapResponse,
-        /// Joins an existing one.
+        /// Joins an existing KMS.
         Onboard(OnboardRequest) -> OnboardResponse,
-        /// What an operator registers on chain.
+        /// Returns what an operator registers on chain.
         GetAttestationInfo(Empty) -> AttestationInfoResponse,
         /// Ends onboarding.
         Finish(Empty) -> Empty,
@@ -45,7 +45,6 @@ service! {
 }
 
 messages! {
-    /// Of `GetAppKey`.
     GetAppKeyRequest {
         /// 0 or 1.
         api_version: u32 = 1,
@@ -53,181 +52,166 @@ messages! {
         vm_config: text = 2,
     }
 
-    /// Of `GetAppKey`.
     secret(disk_crypt_key, env_crypt_key, k256_key) AppKeyResponse {
-        /// Root CA, PEM.
+        /// Certificate of the root CA, PEM.
         ca_cert: text = 1,
         /// 32 bytes.
         disk_crypt_key: bytes = 2,
-        /// X25519 secret, 32 bytes.
+        /// X25519 private key, 32 bytes.
         env_crypt_key: bytes = 3,
-        /// secp256k1 scalar, 32 bytes.
+        /// secp256k1 private key, 32 bytes.
         k256_key: bytes = 4,
-        /// 65 bytes by the cluster's identity.
+        /// Signature over the public key of `k256_key` by the identity key of the KMS, 65 bytes.
         k256_signature: bytes = 5,
-        /// The same as `gateway_app_id`.
+        /// Same value as `gateway_app_id`, under its older name.
         tproxy_app_id: text = 6,
-        /// Of the policy; may be empty.
+        /// App id of the gateway, as the policy names it; may be empty.
         gateway_app_id: text = 7,
-        /// Of the caller's evidence.
+        /// Hash of the OS image that the caller's evidence proves.
         os_image_hash: bytes = 8,
     }
 
-    /// Of `GetAppEnvEncryptPubKey`.
+    /// Request of `GetAppEnvEncryptPubKey`.
     AppId {
         /// 20 bytes.
         app_id: bytes = 1,
     }
 
-    /// Of `GetAppEnvEncryptPubKey`.
+    /// Response of `GetAppEnvEncryptPubKey`. Both signatures are by the identity key of the KMS, 65 bytes each.
     PublicKeyResponse {
         /// X25519, 32 bytes.
         public_key: bytes = 1,
-        /// 65 bytes, without a time.
+        /// Signature that does not cover `timestamp`.
         signature: bytes = 2,
         /// Unix seconds.
         timestamp: u64 = 3,
-        /// 65 bytes, with the time.
+        /// Signature that covers `timestamp`.
         signature_v1: bytes = 4,
     }
 
-    /// Of `GetMeta`.
     GetMetaResponse {
-        /// Root CA, PEM.
+        /// Certificate of the root CA, PEM.
         ca_cert: text = 1,
-        /// Whether every app may upgrade freely.
+        /// Whether any upgrade of an app is allowed.
         allow_any_upgrade: bool = 2,
-        /// Identity, SEC1 compressed.
+        /// Identity key of the KMS: secp256k1 public key, SEC1 compressed.
         k256_pubkey: bytes = 3,
-        /// Of the node that made the roots.
+        /// Response that `Bootstrap` gave when the root keys were generated.
         bootstrap_info: one(BootstrapResponse) = 4,
-        /// No production policy.
+        /// Whether the KMS runs with a development policy.
         is_dev: bool = 5,
-        /// Of the policy.
+        /// App id of the gateway, as the policy names it.
         gateway_app_id: opt_text = 6,
-        /// On chain.
         kms_contract_address: opt_text = 7,
-        /// Of that contract.
+        /// Chain of the contract.
         chain_id: opt_u64 = 8,
-        /// Of that contract.
+        /// Address of the app contract's implementation.
         app_auth_implementation: opt_text = 9,
     }
 
-    /// Of `GetKmsKey`.
     GetKmsKeyRequest {
-        /// JSON text.
+        /// JSON text of the guest's VmConfig.
         vm_config: text = 1,
     }
 
-    /// Root keys.
+    /// Root keys of a KMS.
     secret(ca_key, k256_key) KmsKeys {
-        /// PEM.
+        /// PKCS#8, PEM.
         ca_key: text = 1,
-        /// 32 bytes.
+        /// secp256k1 private key, 32 bytes.
         k256_key: bytes = 2,
     }
 
-    /// Of `GetKmsKey`.
     secret(temp_ca_key) KmsKeyResponse {
-        /// PEM.
+        /// PKCS#8, PEM.
         temp_ca_key: text = 1,
-        /// Exactly one.
+        /// Exactly one element.
         keys: many(KmsKeys) = 2,
     }
 
-    /// Of `GetTempCaCert`.
     GetTempCaCertResponse {
         /// PEM.
         temp_ca_cert: text = 1,
-        /// PEM; public by design.
+        /// Private key, PEM; public by design.
         temp_ca_key: text = 2,
-        /// Root CA, PEM.
+        /// Certificate of the root CA, PEM.
         ca_cert: text = 3,
     }
 
-    /// Of `SignCert`.
     SignCertRequest {
-        /// 1 or 2: which form the CSR has.
+        /// Version of the CSR's layout, 1 or 2.
         api_version: u32 = 1,
-        /// SCALE.
+        /// dstack's own CSR format, SCALE encoded.
         csr: bytes = 2,
-        /// ECDSA P-256, DER, over the CSR's bytes.
+        /// ECDSA P-256 over `csr`, DER.
         signature: bytes = 3,
-        /// JSON text.
+        /// JSON text of the guest's VmConfig.
         vm_config: text = 4,
     }
 
-    /// Of `SignCert`.
     SignCertResponse {
         /// PEM, leaf first.
         certificate_chain: texts = 1,
     }
 
-    /// Of `ClearImageCache` in service `KMS` (0.5.x).
+    /// Request of `ClearImageCache` in service `KMS` (dstack 0.5.x).
     secret(token) LegacyClearImageCacheRequest {
-        /// The admin's.
+        /// The administrator's token.
         token: text = 1,
-        /// Empty, `all` or hex.
+        /// Empty for nothing, `all`, or a hash in hex.
         image_hash: text = 2,
-        /// Empty, `all` or hex.
+        /// Empty for nothing, `all`, or a hash in hex.
         config_hash: text = 3,
     }
 
-    /// Of `ClearImageCache`.
     ClearImageCacheRequest {
-        /// Empty, `all` or hex.
+        /// Empty for nothing, `all`, or a hash in hex.
         image_hash: text = 1,
-        /// Empty, `all` or hex.
+        /// Empty for nothing, `all`, or a hash in hex.
         config_hash: text = 2,
     }
 
-    /// Of `Bootstrap`.
     BootstrapRequest {
         /// Host name of the KMS.
         domain: text = 1,
     }
 
-    /// Of `Bootstrap`.
     BootstrapResponse {
-        /// SubjectPublicKeyInfo of the root CA.
+        /// SubjectPublicKeyInfo of the root CA, DER.
         ca_pubkey: bytes = 1,
-        /// Identity, SEC1 compressed.
+        /// Identity key of the KMS: secp256k1 public key, SEC1 compressed.
         k256_pubkey: bytes = 2,
-        /// Over both.
+        /// Evidence whose report data commits to both keys.
         attestation: bytes = 3,
     }
 
-    /// Of `Onboard`.
     OnboardRequest {
-        /// An existing node.
+        /// URL of an existing KMS node.
         source_url: text = 1,
         /// Host name of the KMS.
         domain: text = 2,
     }
 
-    /// Of `Onboard`.
     OnboardResponse {
-        /// Identity, SEC1 compressed.
+        /// Identity key of the KMS: secp256k1 public key, SEC1 compressed.
         k256_pubkey: bytes = 1,
     }
 
-    /// Of `GetAttestationInfo`.
     AttestationInfoResponse {
-        /// SHA-256 of the platform's device id.
+        /// SHA-256 of `ppid`.
         device_id: bytes = 1,
         /// Aggregated measurement.
         mr_aggregated: bytes = 2,
-        /// Image.
         os_image_hash: bytes = 3,
-        /// `dstack-tdx` for one.
+        /// Name of the platform, such as `dstack-tdx`.
         tee_variant: text = 4,
-        /// Of the configuration.
+        /// From the configuration.
         site_name: text = 5,
-        /// Of the authority.
+        /// From the policy authority.
         eth_rpc_url: text = 6,
-        /// Of the authority.
+        /// From the policy authority.
         kms_contract_address: text = 7,
-        /// The platform's device id itself.
+        /// Device id as the platform states it.
         ppid: bytes = 8,
     }
 }

@@ -1,20 +1,20 @@
-//! dstack's RPC, as data: messages in their JSON and protobuf forms, method names, error shapes. Never: a socket, a handler.
+//! Messages, method names and errors of dstack's RPC protocol, in JSON and protobuf. Never: opens a socket, handles a call.
 //! Source: dstack/kms-api.md §1, §3; dstack/guest-api.md §2–§7.
 //!
-//! | module | what |
+//! | module | content |
 //! | --- | --- |
 //! | [`kms`] | services `KMS`, `Admin`, `Onboard` |
 //! | [`guest`] | `DstackGuest` v0, `Tappd`, `Worker` |
 //! | [`guest_v1`] | `dstack.guest.v1` |
 //! | [`host`] | `GuestApi`, `ProxiedGuestApi`, `HostApi` |
-//! | [`gateway`] | `Gateway`, as a guest calls it |
-//! | [`codec`] | which form a request is in; decoding, encoding |
-//! | [`json`], [`query`] | the JSON form and its GET variant |
-//! | [`error`] | errors in both forms |
-//! | [`schema`] | all of them as data |
+//! | [`gateway`] | method `RegisterCvm` of `Gateway` |
+//! | [`codec`] | choice of JSON or protobuf for a request; decoding, encoding |
+//! | [`json`], [`query`] | JSON bodies; query strings of GET requests |
+//! | [`error`] | errors in JSON and protobuf |
+//! | [`schema`] | descriptions of all services and messages |
 //!
-//! Every message has public fields in the order of its proto file and reads both forms. A message that carries a key wipes it when it
-//! is dropped, shows no field in `Debug` and is not `Clone`; the encoded bytes of an answer are the caller's to guard.
+//! Every message has public fields in the order of its proto file and both encodings. A message that carries a key wipes it when it
+//! is dropped, shows no field in `Debug` and is not `Clone`; the caller must wipe or guard the encoded bytes of such a message.
 
 #![forbid(unsafe_code)]
 

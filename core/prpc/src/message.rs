@@ -1,15 +1,15 @@
-//! How a message is declared: one table gives the protobuf and the JSON form. Owns: the macro, [`Rpc`], [`Empty`].
+//! Macro `messages!`, which declares a message once for protobuf, JSON and [`schema`](crate::schema), with [`Rpc`] and [`Empty`].
 //! Source: dstack/kms-api.md §1, "JSON field rules".
 
 use serde::de::{DeserializeOwned, Deserializer, IgnoredAny};
 use serde::{Deserialize, Serialize, Serializer};
 
-/// A message in both forms.
+/// A message with both encodings.
 pub trait Rpc: prost::Message + Default + Serialize + DeserializeOwned {}
 
 impl<T: prost::Message + Default + Serialize + DeserializeOwned> Rpc for T {}
 
-/// `google.protobuf.Empty`: JSON `null` as an answer, anything as a request.
+/// `google.protobuf.Empty`: written as JSON `null`; as a request any JSON value is accepted.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Empty {}
 
@@ -25,9 +25,10 @@ impl<'de> Deserialize<'de> for Empty {
     }
 }
 
-/// Declares messages: `name: kind = tag`, where a kind is `text`, `bytes`, `rare_bytes` (left out of JSON when empty), `bool`, `u32`, `u64`, `i64`, `opt_text`, `opt_bool`, `opt_u32`,
-/// `opt_u64`, `texts`, `many_bytes`, `one(Type)` (optional message) or `many(Type)`. `secret(field, …) Name {…}` wipes these
-/// fields at drop and is not `Clone`; its forms are all that leaves it.
+/// Declares messages. A field is `name: kind = tag`; the kinds are `text`, `bytes`, `rare_bytes` (omitted from JSON when empty), `bool`,
+/// `u32`, `u64`, `i64`, `opt_text`, `opt_bool`, `opt_u32`, `opt_u64`, `texts`, `many_bytes`, `one(Type)` (optional message) and
+/// `many(Type)`. `secret(field, …) Name {…}` declares a message that wipes these fields on drop, is not `Clone` and shows no field in
+/// `Debug`.
 macro_rules! messages {
     () => {};
     ($(#[$($doc:tt)*])* secret($($wipe:ident),+) $name:ident { $($body:tt)* } $($rest:tt)*) => {
@@ -52,7 +53,7 @@ macro_rules! messages {
     };
 }
 
-/// One field after the other, then the struct.
+/// Turns one field after the other into Rust, then emits the struct.
 macro_rules! message_fields {
     ({[$($docs:tt)*] [$($rules:tt)*] [$($copied:tt)*]} $name:ident {$($done:tt)*}) => {
         $($docs)*

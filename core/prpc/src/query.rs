@@ -1,6 +1,6 @@
-//! A request in a query string (GET). Owns: percent decoding, scalars, repeated fields in the forms `a=1&a=2`, `a[]=1`, `a[0]=1`.
-//! Never: nested messages; no request has one.
-//! Source: dstack/kms-api.md §1, "GET"; the forms are those of the library upstream reads queries with.
+//! Reader of requests in query strings (GET): percent encoding, scalars, repeated fields as `a=1&a=2`, `a[]=1` or `a[0]=1`.
+//! Never: reads nested messages, which no request has.
+//! Source: dstack/kms-api.md §1, "GET"; the notations of repeated fields are those of `serde_qs`, which dstack uses.
 
 use std::collections::BTreeMap;
 
@@ -9,19 +9,19 @@ use serde::de::{DeserializeOwned, Deserializer, Error as _, IntoDeserializer, Vi
 
 use crate::json::shortened;
 
-/// Most pairs of one query string.
+/// Most `name=value` pairs of one query string.
 const PAIRS_MAX: usize = 1024;
 
 /// Reads a request. Unknown names (`json` among them) are ignored.
 ///
 /// # Errors
-/// What is wrong, at most a few hundred characters.
+/// A text that names the fault, at most a few hundred characters.
 pub fn read<M: DeserializeOwned>(text: &str) -> Result<M, String> {
     let fields = fields(text)?.into_iter().map(|(name, values)| (name, Values(values)));
     M::deserialize(MapDeserializer::<_, Error>::new(fields)).map_err(|error| shortened(&error.to_string()))
 }
 
-/// The first value of a name.
+/// The first value of the field `name`.
 pub(crate) fn value(text: &str, name: &str) -> Option<String> {
     let mut pairs = text.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs.find(|(key, _)| unescaped(key).as_deref() == Some(name)).and_then(|(_, value)| unescaped(value))
@@ -36,7 +36,7 @@ fn fields(text: &str) -> Result<BTreeMap<String, Vec<String>>, String> {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let bad = || "query string is not well formed: expected name=value pairs in percent encoding".to_owned();
         let (name, value) = (unescaped(name).ok_or_else(bad)?, unescaped(value).ok_or_else(bad)?);
-        // `a[]` appends; `a[3]` has its place; what else stands in brackets is a nested message and unknown.
+        // `a[]` appends a value, `a[3]` gives its place; other text in brackets is a nested message, which counts as an unknown field.
         let (name, place) = match name.split_once('[') {
             Some((base, "]")) => (base.to_owned(), None),
             Some((base, index)) => match index.strip_suffix(']').and_then(|digits| digits.parse::<usize>().ok()) {
@@ -52,7 +52,7 @@ fn fields(text: &str) -> Result<BTreeMap<String, Vec<String>>, String> {
     Ok(fields.into_iter().map(|(name, values)| (name, values.into_values().collect())).collect())
 }
 
-/// `%41` and `+`; `None` when that is not UTF-8 or not well formed.
+/// Decodes `%41` and `+`; `None` when the text is malformed or does not decode to UTF-8.
 fn unescaped(text: &str) -> Option<String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
@@ -71,7 +71,7 @@ fn unescaped(text: &str) -> Option<String> {
     String::from_utf8(bytes).ok()
 }
 
-/// All values of one name.
+/// All values of one field.
 struct Values(Vec<String>);
 
 impl Values {

@@ -1,6 +1,5 @@
-//! The messages and methods as data, for whoever has to go over all of them. Owns: the description that the tables of [`kms`](crate::kms),
-//! [`guest`](crate::guest), [`guest_v1`](crate::guest_v1) and [`host`](crate::host) give of themselves. Never: a second table: what is
-//! described here is what is encoded.
+//! Descriptions of all services, methods and messages as constants, for code that iterates over them. The macros derive them from the same
+//! declarations as the types, so that they always match the encodings.
 
 use crate::guest::{DstackGuest, Tappd, Worker};
 use crate::guest_v1::{DstackGuestV1, WorkerV1};
@@ -8,7 +7,7 @@ use crate::host::{GuestApi, HostApi};
 use crate::kms::{Admin, Kms, Onboard};
 use crate::message::Empty;
 
-/// Every service.
+/// Every service but `Gateway`, which guests only call.
 pub const SERVICES: &[&Service] = &[
     Kms::SERVICE,
     Admin::SERVICE,
@@ -22,86 +21,74 @@ pub const SERVICES: &[&Service] = &[
     HostApi::SERVICE,
 ];
 
-/// A service.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Service {
-    /// Name of its enum.
+    /// Name of the service's enum.
     pub name: &'static str,
-    /// What its listener strips from the left of a method's name; may be empty.
+    /// Prefix of method names that the listener strips; may be empty.
     pub prefix: &'static str,
-    /// In the order of their enum.
+    /// In the order of the enum.
     pub methods: &'static [Method],
 }
 
-/// A method.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Method {
-    /// Exact in case.
+    /// Case-sensitive.
     pub name: &'static str,
-    /// What it takes.
     pub request: &'static Message,
-    /// What it answers.
     pub response: &'static Message,
 }
 
-/// A message.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Message {
-    /// Name of its struct.
+    /// Name of the message's struct.
     pub name: &'static str,
-    /// In the order of their tags.
+    /// In the order of the tags.
     pub fields: &'static [Field],
 }
 
-/// A field.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Field {
-    /// In JSON and in queries.
+    /// Name in JSON and in query strings.
     pub name: &'static str,
-    /// In protobuf.
+    /// Field number in protobuf.
     pub tag: u32,
-    /// What it holds.
     pub kind: Kind,
 }
 
-/// What a field holds.
+/// Type of a field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// A string.
+    /// String.
     Text,
     /// Bytes; hex in JSON.
     Bytes,
-    /// The same, left out of JSON when empty.
+    /// Bytes that JSON omits when they are empty.
     RareBytes,
-    /// A truth value.
     Bool,
-    /// Unsigned, 32 bits.
     U32,
-    /// Unsigned, 64 bits.
     U64,
-    /// Signed, 64 bits.
     I64,
-    /// A string or `null`.
+    /// String or `null`.
     OptText,
-    /// A truth value or `null`.
+    /// Boolean or `null`.
     OptBool,
-    /// A number or `null`.
+    /// Number or `null`.
     OptU32,
-    /// A number or `null`.
+    /// Number or `null`.
     OptU64,
-    /// Strings.
+    /// List of strings.
     Texts,
-    /// Byte strings.
+    /// List of byte strings.
     ManyBytes,
-    /// A message or `null`.
+    /// Message or `null`.
     One(&'static Message),
-    /// Messages.
+    /// List of messages.
     Many(&'static Message),
 }
 
-/// A message that describes itself.
+/// Message type with a description.
 pub trait Described {
-    /// The description.
     const MESSAGE: &'static Message;
 }
 
@@ -109,7 +96,7 @@ impl Described for Empty {
     const MESSAGE: &'static Message = &Message { name: "Empty", fields: &[] };
 }
 
-/// The description of a message, from the same rows that make its struct.
+/// Derives the description of a message from the rows that declare its struct.
 macro_rules! described {
     ($name:ident { $($(#[$($doc:tt)*])* $field:ident: $kind:ident $(($of:ident))? = $tag:literal,)* }) => {
         impl crate::schema::Described for $name {

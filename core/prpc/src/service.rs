@@ -1,8 +1,8 @@
-//! Method names of a service. Owns: the macro that makes an enum of them, prefix stripping, the match by exact case.
-//! Source: dstack/kms-api.md §1: a service's own prefix is stripped from the left, as often as it stands there.
+//! Macro `service!`, which declares a service as an enum of its methods, and the lookup of a method by name.
+//! Source: dstack/kms-api.md §1: a service's own prefix is stripped from the left, repeatedly; the name is case-sensitive.
 
-/// Declares the methods of a service with what each takes and answers; the text is the prefix that its listener strips, empty where none
-/// is accepted.
+/// Declares the methods of a service with request and response; the text is the prefix that its listener strips, empty where none is
+/// accepted.
 macro_rules! service {
     ($(#[$($doc:tt)*])* $name:ident $prefix:literal { $($(#[$($mdoc:tt)*])* $method:ident($request:ident) -> $response:ident,)+ }) => {
         $(#[$($doc)*])*
@@ -10,7 +10,7 @@ macro_rules! service {
         pub enum $name { $($(#[$($mdoc)*])* $method,)+ }
 
         impl $name {
-            /// The service as data.
+            /// Description of the service.
             pub const SERVICE: &'static crate::schema::Service = &crate::schema::Service {
                 name: stringify!($name),
                 prefix: $prefix,
@@ -21,23 +21,22 @@ macro_rules! service {
                 },)+],
             };
 
-            /// All methods.
             pub const ALL: &'static [Self] = &[$(Self::$method,)+];
 
-            /// Its name, exact in case.
+            /// Case-sensitive name.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$method => stringify!($method),)+ }
             }
 
-            /// What it takes and answers.
+            /// Description of the method.
             #[must_use]
             pub fn described(self) -> &'static crate::schema::Method {
                 let found = Self::SERVICE.methods.iter().find(|method| method.name == self.name());
                 found.expect("both tables are made of the same rows")
             }
 
-            /// The method that a path segment names.
+            /// Finds the method that a path segment names.
             ///
             /// # Errors
             /// [`UnknownMethod`](crate::RpcError::UnknownMethod), which repeats the start of the segment.
@@ -64,7 +63,7 @@ mod tests {
     use crate::kms::Kms;
 
     #[test]
-    fn strips_its_own_prefix_as_often_as_it_stands_there() {
+    fn strips_its_own_prefix_repeatedly() {
         for segment in ["GetMeta", "KMS.GetMeta", "KMS.KMS.GetMeta"] {
             assert_eq!(Kms::method(segment), Ok(Kms::GetMeta), "{segment}");
         }

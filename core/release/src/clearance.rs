@@ -13,10 +13,10 @@ use dstack_protocol::release::{Ask, Go, Mode, RelReq};
 use dstack_protocol::state::{IntentRow, State};
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, RootTag, UnixMillis, Wire};
 
-use crate::asker::AttributedAsk;
-use crate::attempt;
+use crate::env_attempt;
 use crate::legacy::{check_binding, check_sighting, first_sighting};
 use crate::possession::Possessed;
+use crate::requester::AuthenticatedAsk;
 use crate::session::check_session;
 
 /// What a holder sees when it judges: its latest applied state and its own clock.
@@ -90,14 +90,14 @@ pub fn precheck(
     identity: Option<&VerifiedIdentity>,
     possessed: Option<&Possessed>,
     view: HolderView<'_>,
-) -> Result<AttributedAsk, Refusal> {
+) -> Result<AuthenticatedAsk, Refusal> {
     let request = &ask.request;
     let state = view.state;
     check_cluster(request, view)?;
     check_clock(state.log_time, view.now)?;
     check_beacons(&ask, view)?;
     check_bound(&ask, identity, view)?;
-    let attributed = AttributedAsk::check(Arc::clone(&ask), from, possessed)?;
+    let attributed = AuthenticatedAsk::check(Arc::clone(&ask), from, possessed)?;
     let request_beacon = state.beacons.get(&request.beacon_pos).map_or(UnixMillis(0), |row| row.log_time);
     let age_ms = state.log_time.since(request_beacon);
     if age_ms > BEACON_FRESH_MS_MAX {
@@ -126,7 +126,12 @@ pub fn precheck(
 ///
 /// # Errors
 /// The first rule of threshold.md §2.2, §2.4 or §2.5 that is broken.
-pub fn clear(attributed: &AttributedAsk, go: &Go, identity: Option<&VerifiedIdentity>, view: HolderView<'_>) -> Result<Clearance, Refusal> {
+pub fn clear(
+    attributed: &AuthenticatedAsk,
+    go: &Go,
+    identity: Option<&VerifiedIdentity>,
+    view: HolderView<'_>,
+) -> Result<Clearance, Refusal> {
     let ask = attributed.ask();
     let request = &ask.request;
     let state = view.state;
@@ -202,7 +207,7 @@ fn check_bound(ask: &Ask, identity: Option<&VerifiedIdentity>, view: HolderView<
 
 /// The decision, by mode. `rules.log_time` is that of the judgement: the row's, or before there is one the latest.
 fn judge(
-    attributed: &AttributedAsk,
+    attributed: &AuthenticatedAsk,
     identity: Option<&VerifiedIdentity>,
     rules: Rules<'_>,
     view: HolderView<'_>,
@@ -217,7 +222,7 @@ fn judge(
         (Mode::Legacy, Some(identity)) => decide(identity, request, rules),
         // threshold.md §2.5: only the named node, only while the attempt is open: by the latest state, not by the row's.
         (Mode::Env, _) => {
-            attempt::check(state, request, attributed.coordinator())?;
+            env_attempt::check(state, request, attributed.coordinator())?;
             decide_env(request, rules)
         }
         (Mode::Client | Mode::Legacy, None) => Err(Refusal::new(RefusalCode::NeedEvidence, "evidence", "none")),

@@ -6,20 +6,20 @@
 //! Source: threshold.md §2.2 to §2.5; architecture.md §4.
 #![forbid(unsafe_code)]
 
-pub mod asker;
-pub mod attempt;
 pub mod claim;
 pub mod clearance;
 pub mod coordination;
-mod knowledge;
+pub mod env_attempt;
+pub mod hedging_delay;
 pub mod legacy;
-pub mod pace;
 pub mod possession;
+pub mod requester;
 pub mod session;
+mod signature_proof;
 
-pub use asker::AttributedAsk;
 pub use clearance::{Clearance, HolderView, clear};
 pub use coordination::{Coordination, Effect, Input, Plan};
-pub use pace::Pace;
+pub use hedging_delay::HedgingDelay;
 pub use possession::Possessed;
+pub use requester::AuthenticatedAsk;
 pub use session::{check_evidence_hash, check_session};

@@ -23,7 +23,7 @@ use p256::ecdsa::Signature;
 use x509_parser::prelude::FromDer;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
-use crate::knowledge::{Knowledge, Statement};
+use crate::signature_proof::{SignatureProof, Statement};
 
 /// What a TLS 1.3 client signs before the transcript's hash (RFC 8446 §4.4.3): 64 spaces, its context string, 0.
 const CLIENT_CONTEXT: &[u8] = b"                                                                TLS 1.3, client CertificateVerify\0";
@@ -55,7 +55,7 @@ impl Possessed {
         let Possession { occasion, scheme, message, r, commitment, response } =
             ask.possession.as_ref().ok_or_else(|| unproven("no proof of it"))?;
         check_meant(ask, *occasion, message)?;
-        let proof = Knowledge { r: *r, commitment: *commitment, response: *response };
+        let proof = SignatureProof { r: *r, commitment: *commitment, response: *response };
         if !statement(ask, from, *scheme, message)?.is_proven_by(&proof) {
             return Err(unproven("a proof of no signature, or one made for another node or request"));
         }
@@ -86,7 +86,7 @@ pub fn show(signature: &GuestSignature, ask: &Ask, from: NodeIndex) -> Result<Po
     let statement = statement(ask, from, *scheme, message)?;
     let numbers = Signature::from_der(sig).ok().map(|sig| (sig.r().to_bytes().into(), sig.s().to_bytes().into()));
     let proof = numbers.and_then(|(r, s)| statement.prove(r, &s));
-    let Knowledge { r, commitment, response } = proof.ok_or_else(|| unproven("a signature that does not parse"))?;
+    let SignatureProof { r, commitment, response } = proof.ok_or_else(|| unproven("a signature that does not parse"))?;
     Ok(Possession { occasion: *occasion, scheme: *scheme, message: message.clone(), r, commitment, response })
 }
 

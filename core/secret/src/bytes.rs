@@ -1,17 +1,17 @@
-//! [`SecretBytes`]: secret bytes whose length is known at run time only. Owns: one allocation that never grows.
+//! Secret bytes whose length is known at run time only ([`SecretBytes`]), in one allocation that never grows.
 
 use std::fmt;
 
 use subtle::{Choice, ConstantTimeEq};
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
-/// Secret bytes of a length fixed at creation. Same promises as [`Secret`](crate::Secret); the length is not secret.
+/// Secret bytes of a length that is fixed at creation. Guarantees are those of [`Secret`](crate::Secret); the length is not secret.
 pub struct SecretBytes {
     bytes: Vec<u8>,
 }
 
 impl SecretBytes {
-    /// Makes a secret of `len` bytes by letting `fill` write it where it will stay. The buffer starts as zeros.
+    /// Creates a secret of `len` bytes, which `fill` writes in place. The buffer starts as zeros.
     pub fn from_fn(len: usize, fill: impl FnOnce(&mut [u8])) -> Self {
         let mut secret = Self { bytes: vec![0; len] };
         fill(&mut secret.bytes);
@@ -21,29 +21,28 @@ impl SecretBytes {
     /// As [`SecretBytes::from_fn`] for a source that can fail.
     ///
     /// # Errors
-    /// What `fill` answers; a half written buffer is wiped.
+    /// The error of `fill`; a partly written buffer is wiped.
     pub fn try_from_fn<E>(len: usize, fill: impl FnOnce(&mut [u8]) -> Result<(), E>) -> Result<Self, E> {
         let mut secret = Self { bytes: vec![0; len] };
         fill(&mut secret.bytes)?;
         Ok(secret)
     }
 
-    /// Takes over a vector: no copy is made, its whole capacity is wiped on drop. Reallocations before are the caller's.
+    /// Takes over a vector without copying it; its whole capacity is wiped on drop. Copies that earlier reallocations of the vector left
+    /// behind are the caller's to avoid.
     pub fn take(bytes: Vec<u8>) -> Self {
         Self { bytes }
     }
 
-    /// The one door out: lends the bytes to `use_it`. What the closure copies, it wipes.
+    /// Lends the bytes to `use_it`; there is no other way to read them. The closure must wipe the copies that it makes.
     pub fn expose<T>(&self, use_it: impl FnOnce(&[u8]) -> T) -> T {
         use_it(&self.bytes)
     }
 
-    /// Length in bytes.
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// True for a secret of no bytes.
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
@@ -58,7 +57,7 @@ impl Drop for SecretBytes {
 impl ZeroizeOnDrop for SecretBytes {}
 
 impl ConstantTimeEq for SecretBytes {
-    /// Constant time for equal lengths; a difference in length, which is public, answers at once.
+    /// Takes constant time for equal lengths. Lengths are public: secrets of different lengths compare as unequal at once.
     fn ct_eq(&self, other: &Self) -> Choice {
         self.bytes.as_slice().ct_eq(other.bytes.as_slice())
     }

@@ -1,5 +1,4 @@
-//! [`Secret`]: `N` secret bytes on the heap. Owns: filling in place, exposure, comparison, wiping.
-//! Never: lets the bytes be cloned, printed or serialized.
+//! Fixed-size secret on the heap ([`Secret`]): filled in place, read through a closure, compared in constant time, wiped on drop.
 
 use std::fmt;
 
@@ -13,12 +12,12 @@ pub struct Secret<const N: usize> {
     bytes: Box<[u8; N]>,
 }
 
-/// A slice of the wrong length was offered as a secret. Caller's fault; the slice has been wiped all the same.
+/// The source does not have the length of the secret's type. The caller's fault; the source has been wiped all the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WrongLength {
-    /// Length of the secret's type.
+    /// Length of the secret's type, bytes.
     pub want: usize,
-    /// Length of the slice.
+    /// Length of the source, bytes.
     pub have: usize,
 }
 
@@ -31,7 +30,7 @@ impl fmt::Display for WrongLength {
 impl std::error::Error for WrongLength {}
 
 impl<const N: usize> Secret<N> {
-    /// Makes a secret by letting `fill` write it where it will stay. The buffer starts as zeros.
+    /// Creates a secret, which `fill` writes in place. The buffer starts as zeros.
     pub fn from_fn(fill: impl FnOnce(&mut [u8; N])) -> Self {
         let mut secret = Self { bytes: Box::new([0; N]) };
         fill(&mut secret.bytes);
@@ -41,7 +40,7 @@ impl<const N: usize> Secret<N> {
     /// As [`Secret::from_fn`] for a source that can fail.
     ///
     /// # Errors
-    /// What `fill` answers; a half written buffer is wiped.
+    /// The error of `fill`; a partly written buffer is wiped.
     pub fn try_from_fn<E>(fill: impl FnOnce(&mut [u8; N]) -> Result<(), E>) -> Result<Self, E> {
         let mut secret = Self { bytes: Box::new([0; N]) };
         fill(&mut secret.bytes)?;
@@ -70,12 +69,12 @@ impl<const N: usize> Secret<N> {
         secret
     }
 
-    /// The one door out: lends the bytes to `use_it`. What the closure copies, it wipes.
+    /// Lends the bytes to `use_it`; there is no other way to read them. The closure must wipe the copies that it makes.
     pub fn expose<T>(&self, use_it: impl FnOnce(&[u8; N]) -> T) -> T {
         use_it(&self.bytes)
     }
 
-    /// Lends the bytes for writing, for sources that fill in pieces.
+    /// Lends the bytes for writing, for sources that fill them piece by piece.
     pub fn expose_mut<T>(&mut self, use_it: impl FnOnce(&mut [u8; N]) -> T) -> T {
         use_it(&mut self.bytes)
     }

@@ -1,7 +1,7 @@
-//! [`Locked`]: a long-lived secret on memory pages of its own. Owns: mapping, locking and unmapping those pages.
-//! Never: fails because the system refuses a protection; what is missing is told as a [`LockWarning`].
+//! Long-lived secret on locked memory pages of its own ([`Locked`]).
+//! Never: fails because the system refuses a protection; each refusal is reported as a [`LockWarning`].
 //!
-//! A page of its own, because page locks do not nest: unlocking one secret would unlock its neighbours on the same page.
+//! Secrets do not share pages because page locks do not nest: unlocking one secret would unlock its neighbours on the same page.
 
 #![expect(unsafe_code, reason = "anonymous mappings have no safe interface; each block says why it is sound")]
 
@@ -15,18 +15,18 @@ use zeroize::{Zeroize, ZeroizeOnDrop};
 
 use crate::Secret;
 
-/// `N` secret bytes for the life of a process: shares, node keys, platform keys. Kept out of swap (`mlock`), core dumps
-/// (`MADV_DONTDUMP`) and forked children (`MADV_WIPEONFORK`) as far as the system grants it; see [`Locked::warnings`].
+/// `N` secret bytes that are kept for the life of a process: shares, node keys, platform keys. They stay out of swap (`mlock`), core
+/// dumps (`MADV_DONTDUMP`) and forked children (`MADV_WIPEONFORK`) as far as the system allows it; see [`Locked::warnings`].
 pub struct Locked<const N: usize> {
-    home: Home<N>,
+    memory: Memory<N>,
     warnings: Vec<LockWarning>,
 }
 
-/// A protection that the system refused. The secret is usable; the operator is told (usually `RLIMIT_MEMLOCK` is too low).
+/// A protection that the system refused. The secret is usable all the same. The usual cause is a low `RLIMIT_MEMLOCK`.
 #[non_exhaustive]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LockWarning {
-    /// No own page could be mapped: the secret stays on the heap with no protection but wiping.
+    /// No page could be mapped: the secret stays on the heap, where only wiping protects it.
     NotMapped(Errno),
     /// The page may be written to swap.
     NotLocked(Errno),
@@ -49,7 +49,7 @@ impl fmt::Display for LockWarning {
     }
 }
 
-enum Home<const N: usize> {
+enum Memory<const N: usize> {
     Page(Page<N>),
     Heap(Secret<N>),
 }
@@ -58,24 +58,24 @@ impl<const N: usize> Locked<N> {
     /// Moves `secret` to locked memory; the heap copy is wiped.
     pub fn new(secret: Secret<N>) -> Self {
         let mut warnings = Vec::new();
-        let home = match Page::map(&mut warnings) {
+        let memory = match Page::map(&mut warnings) {
             Ok(mut page) => {
                 secret.expose(|bytes| page.bytes_mut().copy_from_slice(bytes));
-                Home::Page(page)
+                Memory::Page(page)
             }
             Err(errno) => {
                 warnings.push(LockWarning::NotMapped(errno));
-                Home::Heap(secret)
+                Memory::Heap(secret)
             }
         };
-        Self { home, warnings }
+        Self { memory, warnings }
     }
 
     /// Lends the bytes to `use_it`, as [`Secret::expose`].
     pub fn expose<T>(&self, use_it: impl FnOnce(&[u8; N]) -> T) -> T {
-        match &self.home {
-            Home::Page(page) => use_it(page.bytes()),
-            Home::Heap(secret) => secret.expose(use_it),
+        match &self.memory {
+            Memory::Page(page) => use_it(page.bytes()),
+            Memory::Heap(secret) => secret.expose(use_it),
         }
     }
 
@@ -114,7 +114,7 @@ impl<const N: usize> fmt::Debug for Locked<N> {
     }
 }
 
-/// An anonymous private mapping that begins with `N` bytes of secret.
+/// An anonymous private mapping whose first `N` bytes are the secret.
 struct Page<const N: usize> {
     start: NonNull<[u8; N]>,
     len: usize,
@@ -126,7 +126,7 @@ unsafe impl<const N: usize> Send for Page<N> {}
 unsafe impl<const N: usize> Sync for Page<N> {}
 
 impl<const N: usize> Page<N> {
-    /// Maps zeroed memory and asks for the protections; refusals are appended to `warnings`.
+    /// Maps zeroed memory and requests the protections; refusals are appended to `warnings`.
     fn map(warnings: &mut Vec<LockWarning>) -> Result<Self, Errno> {
         let len = N.max(1);
         // SAFETY: a null hint without MAP_FIXED never replaces an existing mapping.

@@ -1,28 +1,26 @@
-//! [`Wiping`]: a global allocator that overwrites every block before it is freed. Owns: that and nothing else.
+//! Global allocator that overwrites every block before it is freed ([`Wiping`]).
 //!
-//! For processes whose libraries free secrets unwiped: our own types wipe themselves, the engines behind threshold signatures do not
-//! in every place (ADR 0017). Does not cover: stack, registers, blocks still in use, a process that is killed.
+//! It is for processes whose libraries free secrets without wiping them: our own types wipe themselves, the libraries that make threshold
+//! signatures do not do so everywhere (ADR 0017). Does not cover: stack, registers, blocks still in use, a process that is killed.
 
 #![expect(unsafe_code, reason = "a global allocator is an unsafe trait; each block says why it is sound")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::hint::black_box;
 
-/// Hands every call to `A` and overwrites a block with zeros before `A` gets it back.
+/// Passes every call on to `A` and overwrites a block with zeros before it is returned to `A`.
 ///
-/// A block that grows is moved to a new one and the old one wiped, also where `A` could have grown it in place.
+/// To grow a block, it allocates a new one and wipes the old one, even where `A` could have grown the block in place.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Wiping<A = System>(A);
 
 impl Wiping<System> {
-    /// Over the system's allocator.
     pub const fn system() -> Self {
         Self(System)
     }
 }
 
 impl<A> Wiping<A> {
-    /// Over another allocator.
     pub const fn over(inner: A) -> Self {
         Self(inner)
     }
@@ -42,9 +40,9 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for Wiping<A> {
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: the block is allocated with this layout and nobody else's any more.
+        // SAFETY: the block is allocated with this layout and nobody else uses it any more.
         unsafe { block.write_bytes(0, layout.size()) };
-        // The compiler knows `free` and drops stores before it; it does not know what happens to this pointer.
+        // The compiler removes stores to memory that is freed right after; `black_box` hides that this pointer is such memory.
         // SAFETY: the same block and layout.
         unsafe { self.0.dealloc(black_box(block), layout) }
     }

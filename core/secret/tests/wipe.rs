@@ -1,5 +1,5 @@
-//! Looks at every heap block at the moment it is freed: no block may still hold the marker that secrets of this test carry.
-//! Reading there is sound, because the allocator is asked before the block is gone.
+//! Test that no freed heap block still contains a secret: a global allocator searches each block for a marker when it is freed.
+//! Reading the block there is sound, because it is still allocated until the allocator passes the call on.
 
 #![allow(unsafe_code, reason = "a global allocator is an unsafe trait")]
 
@@ -41,7 +41,7 @@ static ALLOCATOR: Inspecting = Inspecting;
 fn no_freed_block_holds_a_secret() {
     let freed = || BLOCKS_FREED_WITH_MARKER.load(Ordering::SeqCst);
 
-    // The instrument sees what it must see.
+    // The check itself works: it finds an unwiped vector.
     drop(std::hint::black_box(MARKER.to_vec()));
     assert_eq!(freed(), 1, "a plain vector is freed with its content");
 

@@ -10,12 +10,12 @@
 //! | [`shamir`] | sharing over scalars, commitments |
 //! | [`prf`] | PRF inputs, shares, partial evaluation with proof |
 //! | [`combine`] | partials to PRF outputs, bad ones named |
-//! | [`known`] | outputs proven before, told again without proofs |
+//! | [`output_cache`] | outputs proven before, told again without proofs |
 //! | [`keys`] | PRF output to typed keys and their check values |
 //! | [`answer`] | partials sealed to a client's one-time key |
 //! | [`dkg`] | distributed key generation: dealer, recipient, verdict, ceremony |
 //! | [`share`] | shares of the signing roots, and of any root by its tag |
-//! | [`message`] | signatures of ceremony messages |
+//! | [`node_key`] | signatures of ceremony messages |
 //! | [`sign`] | threshold signatures: FROST, ECDSA |
 //! | [`share_file`] | shares and node keys at rest |
 //!
@@ -32,10 +32,10 @@ pub mod dkg;
 mod dleq;
 pub mod group;
 pub mod keys;
-pub mod known;
 #[cfg(test)]
 mod known_answers;
-pub mod message;
+pub mod node_key;
+pub mod output_cache;
 pub mod prf;
 pub mod shamir;
 pub mod share;

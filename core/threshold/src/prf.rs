@@ -41,12 +41,12 @@ pub struct Batch {
 
 /// Group elements of inputs hashed lately: two of three keys that guests of an app ask for have the same input in every instance. Public.
 #[derive(Debug, Default)]
-pub struct HashedInputs {
+pub struct HashedInputCache {
     young: HashMap<Vec<u8>, (RistrettoPoint, [u8; 32])>,
     old: HashMap<Vec<u8>, (RistrettoPoint, [u8; 32])>,
 }
 
-impl HashedInputs {
+impl HashedInputCache {
     fn point(&mut self, input: &[u8]) -> (RistrettoPoint, [u8; 32]) {
         if let Some(known) = self.young.get(input) {
             return *known;
@@ -60,7 +60,7 @@ impl HashedInputs {
     }
 }
 
-/// Inputs kept by [`HashedInputs`] at most, up to 1.3 kB each.
+/// Inputs kept by [`HashedInputCache`] at most, up to 1.3 kB each.
 pub const HASHED_INPUTS_MAX: usize = 4096;
 
 fn hashed(input: &[u8]) -> (RistrettoPoint, [u8; 32]) {
@@ -82,7 +82,7 @@ impl Batch {
     ///
     /// # Errors
     /// As [`Batch::new`].
-    pub fn remembered(inputs: &mut HashedInputs, cluster_id: &ClusterId, app_id: &AppId, wishes: &[Wish]) -> Result<Self, PrfError> {
+    pub fn with_cache(inputs: &mut HashedInputCache, cluster_id: &ClusterId, app_id: &AppId, wishes: &[Wish]) -> Result<Self, PrfError> {
         Self::hashed_by(|input| inputs.point(input), cluster_id, app_id, wishes)
     }
 
@@ -306,11 +306,11 @@ mod tests {
 
     #[test]
     fn remembered_inputs_give_the_same_batch() {
-        let mut inputs = HashedInputs::default();
+        let mut inputs = HashedInputCache::default();
         let wish = |number: usize| Wish::new(KeyClass::Custom, format!("path/{number}").into_bytes()).unwrap();
         for number in 0..HASHED_INPUTS_MAX + 2 {
             let wishes = [wish(0), wish(number + 1)];
-            let remembered = Batch::remembered(&mut inputs, &ClusterId([1; 32]), &AppId([2; 20]), &wishes).unwrap();
+            let remembered = Batch::with_cache(&mut inputs, &ClusterId([1; 32]), &AppId([2; 20]), &wishes).unwrap();
             if number % 64 == 0 {
                 assert_eq!(remembered, Batch::new(&ClusterId([1; 32]), &AppId([2; 20]), &wishes).unwrap());
             }

@@ -10,7 +10,7 @@ use dstack_threshold::answer::{AnswerContext, RecipientKey, open_partial};
 use dstack_threshold::combine::Combiner;
 use dstack_threshold::dkg::{Ceremony, EncryptionKey, Instance, Participant, Stage, check_deal, commit_hash};
 use dstack_threshold::group::{Group, NistP256, Ristretto255};
-use dstack_threshold::message;
+use dstack_threshold::node_key;
 use dstack_threshold::prf::Batch;
 use dstack_threshold::share_file::{self, SealingKey, ShareName};
 use proptest::prelude::*;
@@ -121,6 +121,6 @@ proptest! {
 
     #[test]
     fn any_signature_is_refused(key in any::<[u8; 32]>(), sig in any::<[u8; 64]>(), text in any::<[u8; 8]>()) {
-        prop_assert!(!message::verify(&key, &text, &sig));
+        prop_assert!(!node_key::verify(&key, &text, &sig));
     }
 }

@@ -39,7 +39,6 @@ pub enum CatalogueError {
     /// The kind is none of the three, or does not fit the name's unit.
     #[error("metric `{name}` cannot be a {kind}: a counter ends in _total, nothing else does")]
     Kind {
-        /// The metric.
         name: &'static str,
         /// As written in the row.
         kind: &'static str,
@@ -95,7 +94,6 @@ impl Catalogue {
         }
     }
 
-    /// The page `docs/metrics.md`.
     pub fn markdown(&self) -> String {
         let mut page = String::from(
             "# Metrics\n\nGenerated from the crates' lists; do not edit.\n\n| name | kind | labels | meaning | crate |\n| --- | --- | --- | --- | --- |\n",

@@ -60,7 +60,7 @@ pub fn flush_log() {
 
 /// Writes a line for people to standard error, in a service by the way of its log, so that it waits for no reader.
 /// A peer or a file may have written part of it, so nothing in it moves the terminal's cursor.
-pub fn say(line: &str) {
+pub fn eprint_line(line: &str) {
     let line = dstack_protocol::printable::lines(line);
     if QUEUE.is_drained() {
         QUEUE.push(format!("{line}\n").as_bytes());

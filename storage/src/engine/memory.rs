@@ -1,4 +1,4 @@
-//! [`MemoryEngine`]: the model the others are compared with, and an engine for tests. Never durable.
+//! In-memory engine for tests, and the reference that the durable engines are compared with.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
@@ -6,7 +6,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use super::{Batch, Engine, EngineKind, Op, Page, PageBuilder, Record, Tree};
 use crate::error::EngineError;
 
-/// Trees in memory. Clones share them, so a test can look at, alter or reopen what another handle wrote.
+/// Trees in memory. Clones share them, so that a test can read, alter or reopen what another handle wrote.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryEngine {
     trees: Arc<RwLock<Trees>>,
@@ -25,13 +25,13 @@ impl MemoryEngine {
         Self::default()
     }
 
-    /// Limits what may be stored, or lifts the limit.
+    /// Sets the capacity in bytes, or removes the limit.
     pub fn limit(&self, capacity_bytes: Option<u64>) {
         self.trees.write().unwrap_or_else(PoisonError::into_inner).capacity_bytes = capacity_bytes;
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Trees> {
-        // A writer that panicked has not swapped its copy in: what is here is whole.
+        // Poisoning is ignored: a test that continues after a panic of a writer reads what was written until then.
         self.trees.read().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,9 +1,8 @@
-//! [`RedbEngine`]: redb 4, one file, `Durability::Immediate`, quick-repair off, integrity check at every open.
+//! redb 4 as an [`Engine`]: one file, `Durability::Immediate`, integrity check at every open.
 //!
-//! Owns: the file `redb` in its directory. Never: quick-repair (it trusts pages without their checksums: measured to return
-//! corrupt entries, dependencies.md §5).
-//! Limits: reads do not verify page checksums after the open, and a damaged newest commit slot makes redb go back one commit in
-//! silence. Both are noticed one layer up ([`crate::sealed`]).
+//! Never: redb's quick-repair mode, which trusts pages without verifying their checksums and returned corrupt entries in trials (ADR 0001).
+//! Limits: redb does not verify page checksums on reads after the open, and a damaged newest commit slot makes it step back one commit
+//! silently. [`crate::sealed`] detects both.
 
 use std::fs;
 use std::ops::Bound;
@@ -15,7 +14,6 @@ use redb::{Builder, Database, Durability, ReadableDatabase, ReadableTable, Table
 use super::{Batch, Engine, EngineConfig, EngineKind, Op, Page, PageBuilder, Record, Tree, check_space, guarded, sync_dir};
 use crate::error::EngineError;
 
-/// redb behind [`Engine`].
 #[derive(Debug)]
 pub struct RedbEngine {
     config: EngineConfig,
@@ -23,11 +21,11 @@ pub struct RedbEngine {
 }
 
 impl RedbEngine {
-    /// Opens or creates the database in `config.dir`. After a crash, and at every open, all checksums are read: 18 ms for
-    /// 24,500 entries of 512 bytes.
+    /// Opens or creates the database in `config.dir`. Every open verifies all checksums, which takes 18 ms for 24,500 entries of 512
+    /// bytes.
     ///
     /// # Errors
-    /// [`EngineError`]; a damaged file is refused, never repaired by guessing.
+    /// [`EngineError`]. A damaged file is refused and never repaired.
     pub fn open(config: &EngineConfig) -> Result<Self, EngineError> {
         let database = guarded(|| open_database(config))?;
         Ok(Self { config: config.clone(), database: RwLock::new(Some(database)) })
@@ -134,7 +132,7 @@ fn open_database(config: &EngineConfig) -> Result<Database, EngineError> {
         .set_check_integrity_on_open(true)
         .create(&path)
         .map_err(failed)?;
-    // Reads of a table that was never written fail, so all of them exist from the first commit on.
+    // Reading a table that does not exist fails, so the first commit creates all of them.
     let transaction = database.begin_write().map_err(failed)?;
     for tree in Tree::ALL {
         transaction.open_table(definition(tree)).map_err(failed)?;

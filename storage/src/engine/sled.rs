@@ -1,20 +1,18 @@
-//! [`SledEngine`]: sled 0.34.7, hardened.
+//! sled 0.34.7 as an [`Engine`], hardened against its known weaknesses (ADR 0001).
 //!
-//! Owns: the directory `sled`. What is hardened, and why (dependencies.md §5 and §7):
-//! * **Durability.** On Linux sled's `flush()` only calls `sync_file_range`, which writes neither the file's size nor the disk's
-//!   cache: an acknowledged vote could vanish at power loss. So every batch ends with `flush()` and then `sync_data` on sled's
-//!   database file, and with a sync of its directory when the file grew. The background flusher is off: it would hide lost syncs.
-//! * **No blob files.** sled puts a page over a quarter of a segment (128 KiB) into a file of its own, which it never syncs. A leaf
-//!   holds at most some 20 records, so values over [`INLINE_BYTES_MAX`] are cut into chunks of that size in a tree of their own
-//!   and no page can reach the limit (20 × 4.4 KiB).
-//! * **Atomic over trees.** One sled transaction spans all trees of a batch; sled recovers it in whole or not at all.
-//! * **Errors.** sled keeps its first error for good and panics on some damaged files: [`Engine::reopen`] drops and opens it anew, and
-//!   a panic becomes [`EngineError::Panicked`].
+//! * **Durability.** On Linux, sled's `flush()` only calls `sync_file_range`, which writes neither the file's size nor the disk's cache, so
+//!   an acknowledged vote could vanish at power loss. Every batch therefore ends with `flush()`, `sync_data` on sled's database file, and a
+//!   sync of its directory when the file grew. The background flusher is off, because it would hide lost syncs.
+//! * **No blob files.** sled moves a page of more than a quarter of a segment (128 KiB) into a file of its own, which it never syncs. A
+//!   leaf holds about 20 records at most, so values over [`INLINE_BYTES_MAX`] are cut into chunks of that size in a separate tree, and no
+//!   page can reach the limit (20 × 4.4 KiB).
+//! * **Atomicity.** One sled transaction spans all trees of a batch. After a crash, sled recovers all of it or nothing.
+//! * **Errors.** sled keeps its first error for good and panics on some damaged files. [`Engine::reopen`] drops and reopens it, and a panic
+//!   becomes [`EngineError::Panicked`].
 //!
-//!
-//! Not the default: on files whose checksums an adversary made right again sled can loop and take memory without bound (ADR 0001). It
-//! remains for disks that only fail, and as the second implementation that keeps the trait honest.
-//! Never: sled's merge operators, blobs, compression, background flusher.
+//! sled is not the default: on files whose checksums an adversary recomputed, it can loop and allocate without bound (ADR 0001). It remains
+//! for disks that fail but are not hostile, and as a second implementation that tests the trait.
+//! Never: sled's merge operators, compression or background flusher.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -30,15 +28,14 @@ use super::{
 };
 use crate::error::EngineError;
 
-/// sled behind [`Engine`].
 #[derive(Debug)]
 pub struct SledEngine {
     config: EngineConfig,
     open: RwLock<Option<Open>>,
-    /// One batch at a time: a batch is computed from what the trees hold.
+    /// Serializes batches, because a batch is computed from the present content of the trees.
     writing: Mutex<()>,
-    /// Held for writing while a batch is put into the trees, for reading by reads of more than one record: sled's iterators have no
-    /// snapshot, and a purge in the middle of a read would look like a gap.
+    /// Write-locked while a batch is applied to the trees, read-locked by reads: sled's iterators have no snapshot, and a purge in the
+    /// middle of a read would look like a gap.
     applying: RwLock<()>,
 }
 
@@ -49,9 +46,9 @@ struct Open {
     database: sled::Db,
     /// sled's file, opened a second time to sync it.
     file: File,
-    /// Its size at the last sync of the directory.
+    /// Size of `file` at the last sync of its directory.
     file_bytes: AtomicU64,
-    /// Number of the next chunked value.
+    /// Owner number for the next chunked value.
     next_chunked: AtomicU64,
     dir: PathBuf,
 }
@@ -73,7 +70,7 @@ impl SledEngine {
     }
 }
 
-/// A thread of sled's pool may hold the files, and their lock, a moment longer than the store that was closed or failed.
+/// Opens sled and retries while the files are locked: a thread of sled's pool may hold them a little longer than the closed store.
 fn open_when_released(config: &EngineConfig) -> Result<Open, EngineError> {
     for _ in 0..REOPEN_TRIES {
         match Open::new(config) {
@@ -187,7 +184,7 @@ impl Open {
             None => 0,
         };
         open.next_chunked.store(next, Ordering::Relaxed);
-        // Names made by this open (and by the engine's directory itself) become durable with the first batch at the latest.
+        // Sync the files and directories that this open may have created.
         open.sync()?;
         sync_dir(&config.dir).map_err(io("sync directory"))?;
         if let Some(parent) = config.dir.parent() {
@@ -204,7 +201,7 @@ impl Open {
         self.trees.last().ok_or(EngineError::Closed)
     }
 
-    /// Puts a stored value together.
+    /// Decodes a stored value and reassembles it if it is chunked.
     fn value(&self, stored: &[u8]) -> Result<Vec<u8>, EngineError> {
         match Stored::parse(stored)? {
             Stored::Inline(value) => Ok(value.to_vec()),
@@ -227,7 +224,7 @@ impl Open {
         }
     }
 
-    /// Works out what `batch` leaves behind, range deletes and chunks spelled out.
+    /// Converts `batch` into one sled batch per tree, with range deletes and chunked values expanded.
     fn expand(&self, batch: &Batch) -> Result<Vec<sled::Batch>, EngineError> {
         let mut values: Vec<Effects> = vec![Effects::new(); Tree::ALL.len()];
         for op in batch.ops() {
@@ -272,7 +269,7 @@ impl Open {
         Ok(batches)
     }
 
-    /// If the value now at `key` is chunked, its chunks go with it.
+    /// Adds to `chunks` the removal of all chunks of the value now at `key`, if it is chunked.
     fn remove_chunks(&self, tree: Tree, key: &[u8], chunks: &mut sled::Batch) -> Result<(), EngineError> {
         let Some(old) = self.tree(tree)?.get(key).map_err(failed)? else { return Ok(()) };
         if let Stored::Chunked { owner, .. } = Stored::parse(&old)? {
@@ -283,7 +280,7 @@ impl Open {
         Ok(())
     }
 
-    /// How `value` is stored; what does not fit goes to `chunks`.
+    /// Encodes `value` for storage. If it is longer than [`INLINE_BYTES_MAX`], adds its chunks to `chunks` and returns a reference to them.
     fn stored(&self, value: &[u8], chunks: &mut sled::Batch) -> Vec<u8> {
         if value.len() <= INLINE_BYTES_MAX {
             let mut stored = Vec::with_capacity(value.len().saturating_add(1));
@@ -318,7 +315,7 @@ impl Open {
             })
     }
 
-    /// The durability point.
+    /// Makes everything applied so far durable.
     fn sync(&self) -> Result<(), EngineError> {
         let io = |during| move |error: std::io::Error| EngineError::from_io(during, &error);
         self.database.flush().map_err(failed)?;
@@ -335,7 +332,7 @@ fn effects(values: &mut [Effects], tree: Tree) -> Result<&mut Effects, EngineErr
     values.get_mut(tree.slot()).ok_or(EngineError::Closed)
 }
 
-/// What a sled value holds.
+/// Decoded form of a sled value.
 enum Stored<'a> {
     Inline(&'a [u8]),
     Chunked { owner: u64, bytes: usize },
@@ -383,8 +380,8 @@ fn failed(error: sled::Error) -> EngineError {
 const CHUNKS: &str = "chunks";
 const TAG_INLINE: u8 = 0;
 const TAG_CHUNKED: u8 = 1;
-/// How often, and how far apart, [`Engine::reopen`] tries to get the files' lock back.
+/// Retries of an open while sled's files are still locked, and the pause between them.
 const REOPEN_TRIES: u32 = 50;
 const REOPEN_PAUSE: Duration = Duration::from_millis(100);
-/// Largest value kept in one sled record, see the module's text.
+/// Largest value stored in one sled record; see the module documentation.
 const INLINE_BYTES_MAX: usize = 4096;

@@ -1,5 +1,4 @@
-//! The newest snapshot, in chunks. Owns: writing beside the old one and switching in one commit, reading, removal of unfinished ones.
-//! Never: keeps two; shows a snapshot that is not whole.
+//! The newest Raft snapshot, stored in chunks. A new snapshot is written beside the old one and replaces it in one commit.
 //!
 //! Layout in [`Tree::Snapshot`]: `newest` → `version(1) ‖ generation(8) ‖ bytes(8) ‖ SHA-256 of the data(32) ‖ meta`;
 //! `c ‖ generation(8) ‖ number(4)` → chunk.
@@ -13,24 +12,23 @@ use crate::engine::{Page, Tree};
 use crate::error::StoreError;
 use crate::sealed::{SealedBatch, Stamp};
 
-/// What is known of the newest snapshot.
+/// Description of the newest snapshot, without its data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotRecord {
-    /// Grows with each snapshot.
+    /// Increases with each snapshot.
     pub generation: u64,
-    /// Size of the data.
     pub size_bytes: u64,
-    /// SHA-256 of the data.
+    /// Hash of the data.
     pub sha256: [u8; 32],
-    /// What the caller stored with it.
+    /// Metadata as given by the caller.
     pub meta: Vec<u8>,
 }
 
-/// A snapshot being written. Dropped without [`SnapshotWriter::finish`], the old one stays.
+/// A snapshot being written. If it is dropped without [`SnapshotWriter::finish`], the old snapshot stays current.
 #[derive(Debug)]
 pub struct SnapshotWriter<'a> {
     store: &'a LogStore,
-    /// Which call of [`LogStore::begin_snapshot`] made it.
+    /// Number of the [`LogStore::begin_snapshot`] call that created this writer.
     ticket: u64,
     generation: u64,
     next_chunk: u32,
@@ -40,7 +38,7 @@ pub struct SnapshotWriter<'a> {
 }
 
 impl LogStore {
-    /// Begins a snapshot beside the current one. Only one is written at a time: beginning another removes what this one wrote.
+    /// Begins a snapshot beside the current one. Only one snapshot is written at a time: the next call removes the chunks of this one.
     ///
     /// # Errors
     /// As [`crate::sealed::Sealed::write`].
@@ -59,10 +57,10 @@ impl LogStore {
         })
     }
 
-    /// Writes and switches to a snapshot of `data`.
+    /// Stores `data` as the current snapshot.
     ///
     /// # Errors
-    /// As [`crate::sealed::Sealed::write`]; the old snapshot stays.
+    /// As [`crate::sealed::Sealed::write`]; the old snapshot stays current.
     pub fn save_snapshot(&self, meta: &[u8], data: &[u8]) -> Result<SnapshotRecord, StoreError> {
         let mut writer = self.begin_snapshot()?;
         writer.write(data)?;
@@ -78,10 +76,10 @@ impl LogStore {
         decode(&record.value).map(Some)
     }
 
-    /// One piece of `snapshot`'s data: number 0, 1, … each of [`CHUNK_BYTES`] but the last; none after it.
+    /// Chunk `number` of the data of `snapshot`, counted from 0. Each has [`CHUNK_BYTES`] bytes except the last; `None` after the last.
     ///
     /// # Errors
-    /// [`StoreError::Snapshot`] if a newer one replaced it; as [`crate::sealed::Sealed::get`].
+    /// [`StoreError::Snapshot`] if a newer snapshot replaced it; as [`crate::sealed::Sealed::get`].
     pub fn snapshot_chunk(&self, snapshot: &SnapshotRecord, number: u32) -> Result<Option<Vec<u8>>, StoreError> {
         let chunk_bytes = u64::try_from(CHUNK_BYTES).unwrap_or(u64::MAX);
         if u64::from(number).saturating_mul(chunk_bytes) >= snapshot.size_bytes {
@@ -93,10 +91,10 @@ impl LogStore {
         }
     }
 
-    /// The newest snapshot with all its data, its hash checked.
+    /// The newest snapshot with all its data, verified against its hash.
     ///
     /// # Errors
-    /// [`StoreError::TooLarge`] over `max_bytes`; as [`LogStore::snapshot_chunk`].
+    /// [`StoreError::TooLarge`] if the data exceeds `max_bytes`; as [`LogStore::snapshot_chunk`].
     pub fn load_snapshot(&self, max_bytes: u64) -> Result<Option<(SnapshotRecord, Vec<u8>)>, StoreError> {
         let Some(snapshot) = self.snapshot()? else { return Ok(None) };
         if snapshot.size_bytes > max_bytes {
@@ -115,7 +113,7 @@ impl LogStore {
         Ok(Some((snapshot, data)))
     }
 
-    /// Removes chunks that no snapshot refers to and answers the newest generation ever seen.
+    /// Removes the chunks of unfinished snapshots and returns the generation of the current one, or 0.
     pub(super) fn remove_unfinished_snapshots(&self) -> Result<u64, StoreError> {
         let current = self.snapshot()?.map_or(0, |snapshot| snapshot.generation);
         let after = chunk_key(current.saturating_add(1), 0);
@@ -130,7 +128,7 @@ impl LogStore {
 }
 
 impl SnapshotWriter<'_> {
-    /// Adds data; whole chunks are written at once.
+    /// Appends data. Full chunks are written immediately.
     ///
     /// # Errors
     /// As [`crate::sealed::Sealed::write`].
@@ -149,10 +147,10 @@ impl SnapshotWriter<'_> {
         Ok(())
     }
 
-    /// Adds all that `source` gives.
+    /// Appends everything that `source` returns until its end.
     ///
     /// # Errors
-    /// The source's error as [`crate::EngineError::Io`]; as [`SnapshotWriter::write`].
+    /// The error of `source` as [`crate::EngineError::Io`]; as [`SnapshotWriter::write`].
     pub fn write_from(&mut self, source: &mut dyn Read) -> Result<(), StoreError> {
         let mut piece = vec![0; CHUNK_BYTES];
         loop {
@@ -164,10 +162,10 @@ impl SnapshotWriter<'_> {
         }
     }
 
-    /// Makes this the current snapshot and removes the one before, in one commit.
+    /// Makes this the current snapshot and removes the previous one, in one commit.
     ///
     /// # Errors
-    /// As [`crate::sealed::Sealed::write`]; the old snapshot stays.
+    /// As [`crate::sealed::Sealed::write`]; the old snapshot stays current.
     pub fn finish(mut self, meta: &[u8]) -> Result<SnapshotRecord, StoreError> {
         if meta.len() > ENTRY_BYTES_MAX / 2 {
             return Err(StoreError::Snapshot { detail: "meta is too large" });
@@ -199,7 +197,7 @@ impl SnapshotWriter<'_> {
 }
 
 impl SnapshotWriter<'_> {
-    /// Writes, unless a later writer has removed what this one wrote.
+    /// Writes `batch`, unless a later snapshot writer was begun, which removed the chunks of this one.
     fn commit(&self, batch: SealedBatch) -> Result<(), StoreError> {
         let ticket = self.store.snapshot_ticket();
         if *ticket != self.ticket {
@@ -245,5 +243,5 @@ fn decode(bytes: &[u8]) -> Result<SnapshotRecord, StoreError> {
 
 const KEY_CURRENT: &[u8] = b"newest";
 const VERSION: u8 = 1;
-/// Size of a piece of snapshot data.
+/// Size of a snapshot chunk.
 pub const CHUNK_BYTES: usize = 256 << 10;

@@ -1,8 +1,8 @@
-//! [`Anchor`]: a small file outside the engine that says which commit was acknowledged last.
+//! Anchor file: records the newest acknowledged commit outside the engine, so that an engine that went back to an older commit is detected.
 //!
-//! Owns: two slots of 512 bytes, 4096 bytes apart, written in turn, so that a torn write leaves the other. Slot (version 1,
-//! big-endian): `magic(8) ‖ version(1) ‖ sequence(8) ‖ last position ‖ SHA-256 tag of the head(32) ‖ tag(32)`, zeros after.
-//! Never: more than one commit per slot; decides anything but newer, older, different.
+//! The file has two slots of 512 bytes, 4096 bytes apart, which are written alternately, so that a torn write leaves the other slot intact.
+//! Slot (version 1, big-endian): `magic(8) ‖ version(1) ‖ sequence(8) ‖ last position ‖ HMAC-SHA-256 of the head(32) ‖ tag(32)`, padded
+//! with zeros.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -29,13 +29,13 @@ struct Slot {
 }
 
 impl Anchor {
-    /// Makes the anchor of a new store, durable with its name.
+    /// Creates the anchor of a new store and makes it durable.
     pub(super) fn create(path: &Path, head: &Head, keys: &Keys) -> Result<Self, StoreError> {
         refuse_lost_engine(path)?;
-        // Written aside and renamed, so that an anchor is whole from its first moment: one that is not was damaged.
+        // Written to another name and renamed, so that an incomplete anchor is always a damaged one.
         let aside = path.with_extension("new");
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&aside).map_err(io("create anchor"))?;
-        // Zeros and not a hole: later writes find their blocks, also on a full disk.
+        // Zeros instead of a hole allocate the blocks, so that later writes succeed on a full disk.
         let zeros = vec![0; usize::try_from(FILE_BYTES).unwrap_or(0)];
         file.write_all_at(&zeros, 0).map_err(io("write anchor"))?;
         let mut anchor = Self { file, path: path.to_owned(), newest: Slot::of(head, keys) };
@@ -48,7 +48,7 @@ impl Anchor {
         Ok(anchor)
     }
 
-    /// Reads the newest whole slot.
+    /// Reads the newer of the slots that authenticate.
     pub(super) fn open(path: &Path, keys: &Keys) -> Result<Self, StoreError> {
         let wrong = |detail| StoreError::Anchor { path: path.display().to_string(), detail };
         let file = OpenOptions::new().read(true).write(true).open(path).map_err(|error| match error.kind() {
@@ -71,7 +71,7 @@ impl Anchor {
         Ok(Self { file, path: path.to_owned(), newest })
     }
 
-    /// Compares the engine's newest commit with the newest acknowledged one.
+    /// Checks that the engine's newest commit is not older than the newest acknowledged one, and equal to it if it has the same sequence.
     pub(super) fn check(&self, head: &Head, keys: &Keys) -> Result<(), StoreError> {
         if head.sequence < self.newest.sequence {
             return Err(StoreError::SteppedBack {
@@ -87,7 +87,7 @@ impl Anchor {
         Ok(())
     }
 
-    /// Writes `head` over the older slot. Durable after [`Anchor::sync`].
+    /// Overwrites the older slot with `head`. Durable after [`Anchor::sync`].
     pub(super) fn write(&mut self, head: &Head, keys: &Keys) -> Result<(), StoreError> {
         let slot = Slot::of(head, keys);
         self.file.write_all_at(&slot.encode(keys), offset(slot.sequence % 2)).map_err(io("write anchor"))?;
@@ -138,13 +138,13 @@ impl Slot {
         let last = decode_position(&mut rest)?;
         let head_tag = *take(&mut rest)?;
         let slot = Self { sequence, last, head_tag };
-        // The whole slot is compared, zeros included: one form only.
+        // The whole slot is compared, padding included, so that there is only one valid encoding.
         (slot.encode(keys) == *bytes).then_some(slot)
     }
 }
 
-/// A creation that was cut short leaves an anchor at commit 0. Any other anchor beside an empty engine means that the engine's files are
-/// gone, or that the configuration names another engine than before.
+/// Refuses to create a store whose anchor shows earlier commits: the engine's files are gone, or the configuration names another engine
+/// than before. An anchor at commit 0 is accepted; it remains from an interrupted creation.
 fn refuse_lost_engine(path: &Path) -> Result<(), StoreError> {
     let mut start = [0; 17];
     let read = match File::open(path) {

@@ -1,5 +1,6 @@
-//! [`Head`]: what a commit says about the whole store. Layout (version 1, big-endian):
-//! `version(1) ‖ sequence(8) ‖ 5 × fingerprint(32) ‖ purged ‖ last`, a position being `0` or `1 ‖ index(8) ‖ term(8)`.
+//! Head record: the state of the whole store as of one commit.
+//! Layout (version 1, big-endian): `version(1) ‖ sequence(8) ‖ 5 × fingerprint(32) ‖ purged ‖ last`, where a position is `0` or `1 ‖
+//! index(8) ‖ term(8)`.
 
 use crate::engine::Tree;
 use crate::error::StoreError;
@@ -10,14 +11,14 @@ use super::record::{VERSION, hex};
 /// The ends of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LogBounds {
-    /// The newest entry that was purged.
+    /// Newest entry that was purged.
     pub purged: Option<LogPosition>,
-    /// The newest entry, purged ones included.
+    /// Newest entry, whether purged or not.
     pub last: Option<LogPosition>,
 }
 
-/// Pseudo-random value of one record, or the sum (exclusive or) of those of a set: order does not matter, and without the key
-/// nobody can find another set with the same sum.
+/// Keyed fingerprint of one record, or the exclusive or of the fingerprints of a set of records. It does not depend on their order, and
+/// without the key nobody can find another set with the same value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Fingerprint(pub(super) [u8; 32]);
 
@@ -29,7 +30,7 @@ impl Fingerprint {
     }
 }
 
-/// The record that every commit replaces.
+/// The head record, which every commit replaces.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Head {
     pub(super) sequence: u64,
@@ -38,7 +39,7 @@ pub(super) struct Head {
 }
 
 impl Head {
-    /// Takes `old` out of the tree's set and puts `new` in.
+    /// Updates the fingerprint of `tree` for a record that changed from `old` to `new`; `None` is an absent record.
     pub(super) fn replace(&mut self, tree: Tree, old: Option<&Fingerprint>, new: Option<&Fingerprint>) {
         if let Some(sum) = self.trees.get_mut(tree.slot()) {
             for change in [old, new].into_iter().flatten() {
@@ -117,7 +118,7 @@ pub(super) fn take<'a, const N: usize>(rest: &mut &'a [u8]) -> Option<&'a [u8; N
     Some(taken)
 }
 
-/// Trees with a fingerprint: all but [`Tree::Meta`], which holds the head itself.
+/// Number of trees with a fingerprint: all but [`Tree::Meta`], which holds the head itself.
 const TREES: usize = 5;
 
 #[cfg(test)]
@@ -156,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_is_the_same_in_any_order_and_forgets_what_left() {
+    fn tree_fingerprints_ignore_order_and_removed_records() {
         let (a, b) = (Fingerprint([1; 32]), Fingerprint([2; 32]));
         let mut one = Head::default();
         one.replace(Tree::Log, None, Some(&a));

@@ -1,7 +1,8 @@
-//! The sealed record: `version(1) ‖ index(8) ‖ term(8) ‖ nonce(24) ‖ ciphertext ‖ tag(16)`, XChaCha20-Poly1305 with a random nonce.
+//! Encryption of records with XChaCha20-Poly1305, and the key derivation of the store.
 //!
-//! Owns: key derivation, associated data, fingerprints. Never: reuses a nonce on purpose; keeps the caller's key.
-//! Associated data: domain ‖ tree(1) ‖ key length(2) ‖ key ‖ version ‖ index ‖ term, so a record authenticates at its place only.
+//! Record: `version(1) ‖ index(8) ‖ term(8) ‖ nonce(24) ‖ ciphertext ‖ tag(16)`, big-endian, with a random nonce.
+//! Associated data: `domain ‖ tree(1) ‖ key length(2) ‖ key ‖ version(1) ‖ index(8) ‖ term(8)`, so that a record authenticates only in its
+//! own tree and at its own key.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,27 +15,26 @@ use hmac::{Hmac, Mac};
 use sha2::Sha256;
 
 use super::head::Fingerprint;
-use super::{Opened, Stamp};
+use super::{OpenedRecord, Stamp};
 use crate::engine::Tree;
 use crate::error::StoreError;
 
-/// The 32-byte key from which all keys of a node's storage are derived. Sealed or lost with the shares (threshold.md §6): a node
-/// that lost it starts with an empty directory.
+/// The 32-byte key from which all storage keys of a node are derived. It is sealed to the platform or kept in memory only, like the
+/// shares (threshold.md §6). A node that lost it starts with an empty directory (ADR 0014).
 #[derive(Debug)]
 pub struct RecordKey(Arc<Secret<32>>);
 
 impl RecordKey {
-    /// Takes the key.
     pub fn new(key: Secret<32>) -> Self {
         Self(Arc::new(key))
     }
 
-    /// Another handle to the same bytes, for the thread that opens.
+    /// Another handle to the same bytes, for the thread that opens the store.
     pub(crate) fn share(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
 
-    /// A key for one purpose of the store `id`.
+    /// Derives the key for one `purpose` in the store `id` with HKDF-SHA256.
     pub(crate) fn derive(&self, id: &[u8], purpose: &[u8]) -> Secret<32> {
         self.0.expose(|key| {
             let hkdf = Hkdf::<Sha256>::new(Some(id), key);
@@ -43,7 +43,7 @@ impl RecordKey {
     }
 }
 
-/// Names one store; part of its keys, so that records of another store never authenticate.
+/// Random id of one store. It enters the key derivation, so that records of another store never authenticate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct StoreId([u8; 16]);
 
@@ -70,7 +70,7 @@ impl StoreId {
     }
 }
 
-/// The keys of one store.
+/// The derived keys of one store.
 pub(super) struct Keys {
     cipher: XChaCha20Poly1305,
     fingerprint: Hmac<Sha256>,
@@ -109,7 +109,7 @@ impl Keys {
         Ok(stored)
     }
 
-    pub(super) fn open(&self, tree: Tree, key: &[u8], stored: &[u8]) -> Result<Opened, StoreError> {
+    pub(super) fn open(&self, tree: Tree, key: &[u8], stored: &[u8]) -> Result<OpenedRecord, StoreError> {
         let parts = Parts::of(tree, key, stored)?;
         let stamp = parts.stamp;
         let aad = associated_data(tree, key, stamp);
@@ -117,11 +117,11 @@ impl Keys {
             .cipher
             .decrypt(&XNonce::from(*parts.nonce), Payload { msg: parts.ciphertext, aad: &aad })
             .map_err(|_| tampered(tree, key, "does not authenticate"))?;
-        Ok(Opened { key: key.to_vec(), stamp, value })
+        Ok(OpenedRecord { key: key.to_vec(), stamp, value })
     }
 
-    /// A pseudo-random value for this very record at this very place. Nonce and tag stand for the ciphertext: whoever opens the record
-    /// has checked that they belong together.
+    /// Keyed fingerprint of a stored record at its key. It covers nonce and tag instead of the ciphertext, because decryption verifies
+    /// that they belong together.
     pub(super) fn fingerprint(&self, tree: Tree, key: &[u8], stored: &[u8]) -> Result<Fingerprint, StoreError> {
         let parts = Parts::of(tree, key, stored)?;
         let mut mac = self.fingerprint.clone();
@@ -131,7 +131,7 @@ impl Keys {
         Ok(Fingerprint(mac.finalize().into_bytes().into()))
     }
 
-    /// Authenticates the anchor's content.
+    /// HMAC-SHA-256 under the anchor's key.
     pub(super) fn anchor_tag(&self, content: &[u8]) -> [u8; 32] {
         let mut mac = self.anchor.clone();
         mac.update(content);
@@ -178,13 +178,13 @@ fn tampered(tree: Tree, key: &[u8], detail: &'static str) -> StoreError {
     StoreError::Tampered { tree, key: hex(key), detail }
 }
 
-/// Lower-case hex, for errors.
+/// Lower-case hex, for error messages.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 const DOMAIN: &[u8] = b"dstack-storage-v1/";
-/// Version of header, records, head and anchor.
+/// Format version of header, records, head and anchor.
 pub(super) const VERSION: u8 = 1;
 const NONCE_BYTES: usize = 24;
 const TAG_BYTES: usize = 16;
@@ -200,7 +200,7 @@ mod tests {
 
     const STAMP: Stamp = Stamp { index: 3, term: 2 };
 
-    /// Written by version 1 of this crate with the key 42…42 in the store 07…07; never to be written anew.
+    /// Record written by version 1 of this crate with the key 42…42 in the store 07…07. It must never be regenerated.
     const GOLDEN: &str = "0100000000000000030000000000000002c1f04ee391279b495cba70b0814e54492a509d90e624e9a6726dfcdd2807506fbfc717f10f0b9ad9866d9ee248e615096b88c46b";
 
     fn unhex(text: &str) -> Vec<u8> {
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_opens_at_its_place_only() {
+    fn a_record_authenticates_only_at_its_own_key() {
         let keys = keys();
         let stored = keys.seal(Tree::Log, b"key", STAMP, b"value").unwrap();
         assert_eq!(keys.open(Tree::Log, b"key", &stored).unwrap().value, b"value");

@@ -1,9 +1,12 @@
-//! Layouts of audit segment files. Owns: encoding and checking of the file header and the batch frame. Never: does I/O.
+//! Binary layout of the audit segment files: file header and batch frames.
 //!
-//! Version 1, big-endian. File: `"dskaudit" ‖ version(1) ‖ keyed(1) ‖ first position(8) ‖ previous checksum(32) ‖ checksum(32)`, then frames.
-//! Frame: `"AUDB" ‖ version(1) ‖ first position(8) ‖ entries(4) ‖ body length(4) ‖ previous checksum(32) ‖ checksum(32) ‖ body`,
-//! body: per entry `length(4) ‖ bytes`. A checksum is SHA-256, or HMAC-SHA-256 under a key from the record key, over everything of its
-//! header before it and the body; the previous checksum is that of the frame before (of the file header before the first).
+//! Version 1, big-endian. File: `"dskaudit" ‖ version(1) ‖ keyed(1) ‖ first position(8) ‖ previous checksum(32) ‖ checksum(32)`, then
+//! frames.
+//! Frame: `"AUDB" ‖ version(1) ‖ first position(8) ‖ entries(4) ‖ body length(4) ‖ previous checksum(32) ‖ checksum(32) ‖ body`.
+//! Body: for each entry `length(4) ‖ bytes`.
+//!
+//! A checksum is SHA-256, or HMAC-SHA-256 under a key derived from the record key, over the header fields before it and the body. The
+//! previous checksum is that of the frame before; in the first frame of a file, that of the file header.
 
 use std::fmt;
 
@@ -12,7 +15,7 @@ use sha2::{Digest, Sha256};
 
 use crate::sealed::RecordKey;
 
-/// Computes checksums, with or without a key.
+/// Checksum algorithm: SHA-256, or HMAC-SHA-256 if the files are keyed.
 #[derive(Clone)]
 pub(super) enum Checksum {
     Plain,
@@ -58,7 +61,7 @@ impl Checksum {
     }
 }
 
-/// First bytes of a segment file.
+/// Header of a segment file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct FileHeader {
     pub(super) first_position: u64,
@@ -89,7 +92,7 @@ impl FileHeader {
     }
 
     /// # Errors
-    /// What is wrong, in words.
+    /// A description of what is wrong.
     pub(super) fn decode(bytes: &[u8; FILE_HEADER_BYTES], with: &Checksum) -> Result<Self, &'static str> {
         let mut rest = bytes.as_slice();
         if take::<8>(&mut rest) != Some(FILE_MAGIC) {
@@ -111,7 +114,7 @@ impl FileHeader {
     }
 }
 
-/// First bytes of a frame.
+/// Header of a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct FrameHeader {
     pub(super) first_position: u64,
@@ -132,7 +135,7 @@ impl FrameHeader {
         bytes
     }
 
-    /// A header as it is written, unchecked; none if magic or version differ or a size is over its limit.
+    /// Decodes a header without verifying its checksum. `None` if magic or version differ, or if a size is invalid.
     pub(super) fn decode(bytes: &[u8; FRAME_HEADER_BYTES]) -> Option<Self> {
         let mut rest = bytes.as_slice();
         if take::<4>(&mut rest)? != FRAME_MAGIC || take::<1>(&mut rest)? != &[VERSION] {
@@ -149,7 +152,7 @@ impl FrameHeader {
         (fits && header.first_position.checked_add(u64::from(header.entries)).is_some()).then_some(header)
     }
 
-    /// Whether the body belongs to this header.
+    /// Whether the checksum of this header matches header and `body`.
     pub(super) fn authenticates(&self, body: &[u8], with: &Checksum) -> bool {
         with.of([&self.start(), body]) == self.checksum
     }
@@ -158,13 +161,13 @@ impl FrameHeader {
         self.first_position.saturating_add(u64::from(self.entries))
     }
 
-    /// Bytes of the whole frame.
+    /// Size of header and body.
     pub(super) fn frame_bytes(&self) -> u64 {
         FRAME_HEADER_LEN.saturating_add(u64::from(self.body_bytes))
     }
 }
 
-/// Encodes one frame: its header and all its bytes. `entries` must not be empty and must fit ([`BODY_BYTES_MAX`]).
+/// Encodes one frame and returns its header and all its bytes. `entries` must not be empty and must fit into [`BODY_BYTES_MAX`].
 pub(super) fn encode_frame<B: AsRef<[u8]>>(
     first_position: u64,
     entries: &[B],
@@ -191,7 +194,7 @@ pub(super) fn encode_frame<B: AsRef<[u8]>>(
     Some((header, bytes))
 }
 
-/// The entries of a body; none if lengths do not add up.
+/// Decodes the entries of a body; `None` if the lengths do not add up.
 pub(super) fn decode_body(header: &FrameHeader, body: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut rest = body;
     let mut entries = Vec::new();
@@ -211,7 +214,6 @@ fn take<'a, const N: usize>(rest: &mut &'a [u8]) -> Option<&'a [u8; N]> {
 }
 
 const FILE_MAGIC: &[u8; 8] = b"dskaudit";
-/// What every frame begins with.
 pub(super) const FRAME_MAGIC: &[u8; 4] = b"AUDB";
 const VERSION: u8 = 1;
 pub(super) const FILE_HEADER_BYTES: usize = 8 + 1 + 1 + 8 + 32 + 32;
@@ -219,7 +221,7 @@ pub(super) const FRAME_HEADER_BYTES: usize = 4 + 1 + 8 + 4 + 4 + 32 + 32;
 pub(super) const FILE_HEADER_LEN: u64 = 82;
 pub(super) const FRAME_HEADER_LEN: u64 = 85;
 const _: () = assert!(FILE_HEADER_BYTES == 82 && FRAME_HEADER_BYTES == 85);
-/// Largest body of a frame.
+/// Largest body of a frame, in bytes.
 pub(super) const BODY_BYTES_MAX: u64 = 32 << 20;
 
 #[cfg(test)]

@@ -1,22 +1,22 @@
-//! [`SegmentReader`]: all entries of a directory in order, every checksum and link verified. For offline verification.
-//! Never: changes a file, so it also reads the directory of a running node (whose last batch may then look torn).
+//! Offline reader of audit segments: returns all entries of a directory in order and verifies every checksum and link.
+//! Never: changes a file. It can therefore read the directory of a running node, whose last batch may then look torn.
 
 use std::collections::VecDeque;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use super::frame::Checksum;
-use super::walk::{Step, Walk, io, list};
+use super::frame_reader::{FrameReader, NextFrame, io, list};
 use crate::error::SegmentError;
 use crate::sealed::RecordKey;
 
-/// Iterates over `(position, bytes)`. Ends after the first error.
+/// Iterator over `(position, bytes)` of all entries. It ends after the first error.
 #[derive(Debug)]
 pub struct SegmentReader {
     with: Checksum,
     files: VecDeque<PathBuf>,
-    current: Option<(File, Walk)>,
-    /// Where the chain stands: next position and last checksum; none before the first file.
+    current: Option<(File, FrameReader)>,
+    /// Next position and last checksum after the last complete file; `None` before the first.
     link: Option<(u64, [u8; 32])>,
     ready: VecDeque<(u64, Vec<u8>)>,
     torn_tail_bytes: u64,
@@ -24,10 +24,10 @@ pub struct SegmentReader {
 }
 
 impl SegmentReader {
-    /// Reads `dir`, with the key if it was written with one.
+    /// Opens `dir` for reading. `key` is needed if the files were written with one.
     ///
     /// # Errors
-    /// The file system's. Everything else shows while iterating.
+    /// [`SegmentError::Io`]. Other errors are returned by the iterator.
     pub fn open(dir: &Path, key: Option<&RecordKey>) -> Result<Self, SegmentError> {
         Ok(Self {
             with: Checksum::new(key),
@@ -40,31 +40,31 @@ impl SegmentReader {
         })
     }
 
-    /// After the last entry: bytes of a batch that was cut short at the end, 0 if none.
+    /// After the last entry: size in bytes of a torn batch at the end, or 0.
     pub fn torn_tail_bytes(&self) -> u64 {
         self.torn_tail_bytes
     }
 
-    /// Makes entries ready; false at the end.
+    /// Reads the next frame into `ready`. Returns false at the end.
     fn advance(&mut self) -> Result<bool, SegmentError> {
         loop {
-            let Some((file, walk)) = &mut self.current else {
+            let Some((file, frames)) = &mut self.current else {
                 let Some(path) = self.files.pop_front() else { return Ok(false) };
                 self.next_file(&path)?;
                 continue;
             };
-            match walk.step(file, &self.with)? {
-                Step::Frame { header, entries, .. } => {
+            match frames.next(file, &self.with)? {
+                NextFrame::Whole { header, entries, .. } => {
                     self.ready.extend((header.first_position..).zip(entries));
                     return Ok(true);
                 }
-                Step::TornTail if !self.files.is_empty() => return Err(walk.damaged("batch is cut, though a segment follows")),
-                Step::TornTail => {
-                    self.torn_tail_bytes = walk.file_bytes.saturating_sub(walk.offset);
+                NextFrame::TornTail if !self.files.is_empty() => return Err(frames.damaged("batch is cut, though a segment follows")),
+                NextFrame::TornTail => {
+                    self.torn_tail_bytes = frames.file_bytes.saturating_sub(frames.offset);
                     return Ok(false);
                 }
-                Step::End => {
-                    self.link = Some((walk.next_position, walk.previous));
+                NextFrame::End => {
+                    self.link = Some((frames.next_position, frames.previous));
                     self.current = None;
                 }
             }
@@ -73,7 +73,7 @@ impl SegmentReader {
 
     fn next_file(&mut self, path: &Path) -> Result<(), SegmentError> {
         let file = File::open(path).map_err(|error| io("open", path, &error))?;
-        match Walk::begin(&file, path, &self.with)? {
+        match FrameReader::open(&file, path, &self.with)? {
             None if self.files.is_empty() => {
                 self.torn_tail_bytes = file.metadata().map_err(|error| io("size", path, &error))?.len();
                 Ok(())
@@ -84,9 +84,9 @@ impl SegmentReader {
                 position: self.link.map_or(0, |(position, _)| position),
                 detail: "file header is cut, though a segment follows",
             }),
-            Some((walk, header)) => {
-                super::check_link(self.link, &header, &walk)?;
-                self.current = Some((file, walk));
+            Some((frames, header)) => {
+                super::check_link(self.link, &header, &frames)?;
+                self.current = Some((file, frames));
                 Ok(())
             }
         }

@@ -16,7 +16,6 @@ pub(crate) fn config(engine: EngineKind, dir: &Path) -> StoreConfig {
     StoreConfig { reserve_bytes: 0, cache_bytes: 8 << 20, ..StoreConfig::new(engine, dir) }
 }
 
-/// Opens a store.
 pub(crate) fn open(engine: EngineKind, dir: &Path) -> LogStore {
     LogStore::open(&config(engine, dir), &key()).unwrap()
 }

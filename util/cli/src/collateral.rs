@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use dstack_attest::{CollateralBundle, TdxCollateral, X509Pool};
-use dstack_collateral::{Endpoint, FetchError, Http, Intel, Kds, KeyOf, LinkHosts, follow, merge, read_folder, refresh};
+use dstack_collateral::{EndorsementKey, Endpoint, FetchError, Http, Intel, Kds, LinkHosts, follow, merge, read_folder, refresh};
 use dstack_protocol::collateral::Pin;
 use dstack_protocol::limits::COLLATERAL_BYTES_MAX;
 use dstack_protocol::printable::line;
@@ -155,7 +155,7 @@ impl Others {
         let mut crls = Vec::new();
         let kds = Endpoint::parse(&self.amd).map_err(|error| Failure::usage(error.to_string(), "give https://host[:port]"))?;
         for product in &self.products {
-            match Kds::new(Http::default(), kds.clone()).product(product, KeyOf::Chip) {
+            match Kds::new(Http::default(), kds.clone()).product(product, EndorsementKey::Vcek) {
                 Ok(pool) => {
                     certificates.extend(pool.certificates);
                     crls.extend(pool.crls);

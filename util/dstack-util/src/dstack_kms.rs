@@ -149,7 +149,7 @@ async fn one(question: &Question<'_>, url: &NodeUrl) -> Result<Answered, DstackK
     if question.root_ca.is_none() && *question.pinned == Pinned::Any {
         tracing::warn!(%url, "no root CA given: the first connection is checked by nothing, the second by the CA that this node claims");
     }
-    let trust = question.root_ca.map_or(ServerTrust::Nobody, ServerTrust::Root);
+    let trust = question.root_ca.map_or(ServerTrust::AnyServer, ServerTrust::Root);
     let anybody = RpcClient::new(trust, None, now).map_err(DstackKmsError::Own)?;
     let mut temp: GetTempCaCertResponse =
         ask(route, &anybody, url, "GetTempCaCert", &Empty {}, settings.request_timeout).await.map_err(DstackKmsError::TempCa)?;

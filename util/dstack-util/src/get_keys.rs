@@ -13,7 +13,7 @@ use dstack_protocol::release::{KeyClass, Wish};
 use dstack_protocol::{AppId, Platform};
 use dstack_ratls::Now;
 use dstack_tee::software::protocol::{HexArray, HexBytes};
-use dstack_tee::{Boot, Opened, TeeError};
+use dstack_tee::{Boot, SharedDevice, TeeError};
 
 use crate::app_keys::AppKeys;
 use crate::config::{Config, Mode};
@@ -129,7 +129,7 @@ async fn dstack(config: &Config, now: Now, compose: Option<Vec<u8>>) -> anyhow::
     Ok(keys)
 }
 
-fn evidence_of(device: &Opened) -> EvidenceOf {
+fn evidence_of(device: &SharedDevice) -> EvidenceOf {
     let device = Arc::clone(device);
     Arc::new(move |report_data| device.evidence(report_data).map_err(|error| error.to_string()))
 }
@@ -140,7 +140,7 @@ fn open(
     events: Option<std::path::PathBuf>,
     compose: Option<Vec<u8>>,
     app_id: Option<AppId>,
-) -> anyhow::Result<Opened> {
+) -> anyhow::Result<SharedDevice> {
     let machine = Machine::open(device, events.as_deref())?;
     let device = Arc::clone(machine.device());
     let is_booted = events.is_some() && device.is_software();
@@ -159,7 +159,7 @@ fn open(
 
 /// What this machine's evidence says.
 struct Own {
-    device: Opened,
+    device: SharedDevice,
     app_id: AppId,
     /// Empty in an enclave: all enclaves of an app share its disk key.
     instance_id: Vec<u8>,

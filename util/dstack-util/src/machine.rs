@@ -10,7 +10,7 @@ use dstack_attest::wire::{EventVersion, RuntimeEvent};
 use dstack_tee::runtime_log::{Register, RuntimeLog};
 #[cfg(feature = "tpm")]
 use dstack_tee::tpm::{Pcr14, Tpm};
-use dstack_tee::{Device, Opened, TeeError};
+use dstack_tee::{Device, SharedDevice, TeeError};
 
 /// Why there is no machine.
 #[non_exhaustive]
@@ -29,7 +29,7 @@ pub enum MachineError {
 /// An opened device with what belongs to it.
 #[derive(Debug)]
 pub struct Machine {
-    device: Opened,
+    device: SharedDevice,
     /// Of an emulated guest; on hardware the device keeps its own.
     log: Option<RuntimeLog>,
     #[cfg(feature = "tpm")]
@@ -80,7 +80,7 @@ impl Machine {
 
     /// The device.
     #[must_use]
-    pub const fn device(&self) -> &Opened {
+    pub const fn device(&self) -> &SharedDevice {
         &self.device
     }
 

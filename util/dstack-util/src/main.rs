@@ -12,7 +12,7 @@ use dstack_protocol::printable;
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_runtime::hardening::{Hardening, harden};
 use dstack_runtime::shutdown::Shutdown;
-use dstack_runtime::telemetry::{LogFormat, flush_log, init_logging, init_service_logging, say};
+use dstack_runtime::telemetry::{LogFormat, eprint_line, flush_log, init_logging, init_service_logging};
 use dstack_util::cli::{Arguments, Command, GatewayRefresh, GetKeys, HostShared, Setup, Tee};
 use dstack_util::commands::{attestation, bytes, certificates, events, orphans};
 use dstack_util::config::{Config, load, settings};
@@ -31,7 +31,7 @@ fn main() -> ExitCode {
     let status = match run(Arguments::parse().command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            say(&printable::lines(&format!("error: {error:#}")));
+            eprint_line(&printable::lines(&format!("error: {error:#}")));
             ExitCode::from(get_keys::status(&error))
         }
     };

@@ -25,8 +25,12 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("authority", &["attest"]),
     ("onchain", &["attest"]),
     ("runtime", &["attest"]),
-    ("raft", &["attest", "policy", "threshold", "audit", "certificates", "storage", "ratls"]),
-    ("actors", &["attest", "authority", "policy", "threshold", "audit", "certificates", "release", "storage", "ratls", "raft", "onchain"]),
+    ("ledger", &["attest", "policy", "threshold", "audit", "certificates"]),
+    ("raft", &["ledger", "storage", "ratls"]),
+    (
+        "actors",
+        &["attest", "authority", "policy", "threshold", "audit", "certificates", "release", "ledger", "storage", "ratls", "onchain"],
+    ),
     ("client", &["attest", "threshold", "audit", "certificates", "prpc", "ratls"]),
     (
         "node",
@@ -45,6 +49,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "authority",
             "onchain",
             "runtime",
+            "ledger",
             "raft",
             "actors",
             "client",

@@ -1,9 +1,11 @@
-//! Rules of the tree itself, as a test. Owns: arrows, module docs, lengths, words, fresh documents.
+//! Rules of the tree itself, as a test. Owns: arrows, circles, references, module docs, lengths, words, fresh documents.
 //! Never: rewrites; each finding names file, line and what to do.
 
 mod arrows;
+mod circles;
 pub(crate) mod files;
 mod generated;
+mod references;
 mod sources;
 mod threats;
 mod words;
@@ -17,6 +19,8 @@ use crate::{checks, methods};
 pub(crate) fn run(shell: &Shell) -> anyhow::Result<String> {
     let root = shell.root();
     let mut findings = arrows::check(root)?;
+    findings.extend(circles::check(root)?);
+    findings.extend(references::check(root)?);
     findings.extend(sources::check(root)?);
     findings.extend(words::check(root)?);
     findings.extend(generated::check(root)?);

@@ -399,7 +399,7 @@ pub const IDENTITY: [u8; 32] = [9; 32];
 
 /// A self-signed CA that stands for the cluster's root.
 pub fn root_ca() -> Vec<u8> {
-    dstack_certificates::temp::temp_ca(&CLUSTER).unwrap().der().to_vec()
+    dstack_certificates::temp_ca::temp_ca(&CLUSTER).unwrap().der().to_vec()
 }
 
 /// Its public key, as a pin names it.

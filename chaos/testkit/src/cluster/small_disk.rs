@@ -1,5 +1,5 @@
 //! A small file system of its own, to be filled. Owns: its image, loop device and mount, and that both go when it is dropped.
-//! Never: touches another loop device. Source: emulation.md §D (ext4 on a loop device; needs root).
+//! Never: touches another loop device. Source: ADR 0001 (full disk: ext4 on a loop device; needs root).
 
 use std::fs::File;
 use std::io::Write as _;

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dstack_actors::ports::{Log, Now, read};
+use dstack_ledger::ClusterDefinition;
+use dstack_ledger::commands::collateral::{Standing, judge};
 use dstack_protocol::collateral::Pin;
 use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::{Refusal, RefusalCode};
-use dstack_raft::machine::Birth;
-use dstack_raft::machine::collateral::{Standing, judge};
 
 pub(crate) use pinned::Pinned;
 
@@ -27,7 +27,7 @@ const PATIENCE: Duration = Duration::from_secs(8);
 #[derive(Clone)]
 pub(crate) struct Gate {
     /// Roots to judge under.
-    pub(crate) birth: Arc<Birth>,
+    pub(crate) definition: Arc<ClusterDefinition>,
     /// The log.
     pub(crate) log: Arc<dyn Log>,
     /// Bundles here.
@@ -64,8 +64,8 @@ impl Gate {
 
     /// Judged on a blocking thread, guarded against the parsers' panics.
     async fn judged(&self, standing: Standing, pin: &Pin) -> Result<dstack_attest::CollateralBundle, Refusal> {
-        let (birth, pin) = (Arc::clone(&self.birth), pin.clone());
-        let judged = tokio::task::spawn_blocking(move || dstack_runtime::guard::run(|| judge(&standing, birth.roots(), &pin))).await;
+        let (definition, pin) = (Arc::clone(&self.definition), pin.clone());
+        let judged = tokio::task::spawn_blocking(move || dstack_runtime::guard::run(|| judge(&standing, definition.roots(), &pin))).await;
         match judged {
             Ok(Ok(verdict)) => verdict,
             _ => Err(Refusal::new(RefusalCode::InternalParser, "a verdict", "the parser failed on this bundle")),
@@ -94,7 +94,7 @@ impl Services {
     /// What a pin of collateral passes through.
     pub(crate) fn collateral_gate(&self) -> Gate {
         Gate {
-            birth: Arc::clone(&self.birth),
+            definition: Arc::clone(&self.definition),
             log: Arc::clone(&self.log),
             pinned: Arc::clone(&self.trust.pinned),
             now: Arc::clone(&self.now),

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use dstack_actors::ports::Peers;
 use dstack_attest::CollateralBundle;
 use dstack_collateral::{Backoff, Refreshed};
-use dstack_protocol::collateral::{Pin, Wants};
+use dstack_protocol::collateral::{MissingCollateral, Pin};
 use dstack_protocol::rpc::PATH_PEER_WANTS;
 use dstack_protocol::{Refusal, RefusalCode, Seat, Wire as _};
 use tracing::{debug, info, warn};
@@ -30,19 +30,19 @@ const MISSING_EVERY: Duration = Duration::from_secs(30);
 const TELL_PATIENCE: Duration = Duration::from_secs(3);
 
 /// What evidence here needed and the collateral in force lacks, since the last look.
-pub(crate) type Missing = Arc<dyn Fn() -> Wants + Send + Sync>;
+pub(crate) type Missing = Arc<dyn Fn() -> MissingCollateral + Send + Sync>;
 
 /// What other nodes told this one, and what was noted here; bounded as one message is.
 #[derive(Debug, Default)]
-pub(crate) struct Noted(Mutex<Wants>);
+pub(crate) struct Noted(Mutex<MissingCollateral>);
 
 impl Noted {
     /// Adds what there is room for.
-    pub(crate) fn add(&self, wants: Wants) {
+    pub(crate) fn add(&self, wants: MissingCollateral) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).add(wants.0);
     }
 
-    fn take(&self) -> Wants {
+    fn take(&self) -> MissingCollateral {
         std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -166,9 +166,10 @@ impl Service {
 
     /// Asks, and proposes or stages what is newer. `Err`: ask again sooner.
     async fn fetch(&self, sources: &Sources, current: Arc<CollateralBundle>, round: Round) -> Result<(), ()> {
-        let (sources, birth, now, wants) = (sources.clone(), Arc::clone(&self.gate.birth), (self.gate.now)(), self.noted.take());
-        let asked =
-            tokio::task::spawn_blocking(move || dstack_runtime::guard::run(|| sources.ask(&current, &wants, round, birth.roots(), now)));
+        let (sources, definition, now, wants) = (sources.clone(), Arc::clone(&self.gate.definition), (self.gate.now)(), self.noted.take());
+        let asked = tokio::task::spawn_blocking(move || {
+            dstack_runtime::guard::run(|| sources.ask(&current, &wants, round, definition.roots(), now))
+        });
         let refreshed: Refreshed = match asked.await {
             Ok(Ok(Ok(refreshed))) => refreshed,
             Ok(Ok(Err(error))) => {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dstack_attest::{CollateralBundle, TrustRoots, X509Pool};
 use dstack_collateral::{Endpoint, FetchError, Http, Intel, Kds, LinkHosts, PoolSources, Refreshed, gather, merge, refresh};
 use dstack_protocol::UnixMillis;
-use dstack_protocol::collateral::{Want, Wants};
+use dstack_protocol::collateral::{MissingCollateral, MissingItem};
 
 use super::service::Round;
 use crate::config::CollateralConfig;
@@ -40,13 +40,13 @@ impl Sources {
     pub(super) fn ask(
         &self,
         current: &CollateralBundle,
-        wants: &Wants,
+        wants: &MissingCollateral,
         round: Round,
         roots: &TrustRoots,
         now: UnixMillis,
     ) -> Result<Refreshed, FetchError> {
         let platforms: BTreeSet<[u8; 6]> =
-            wants.0.iter().filter_map(|want| if let Want::Tdx(fmspc) = want { Some(*fmspc) } else { None }).collect();
+            wants.0.iter().filter_map(|want| if let MissingItem::Tdx(fmspc) = want { Some(*fmspc) } else { None }).collect();
         let mut refreshed = match round {
             Round::All => refresh(current, &platforms, &self.intel, roots, now)?,
             Round::Missing => {

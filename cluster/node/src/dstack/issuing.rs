@@ -16,8 +16,8 @@ use dstack_certificates::leaf::ServerLeaf;
 use dstack_certificates::read::IssuingCa;
 use dstack_protocol::sign::SignObject;
 use dstack_protocol::{RootTag, UnixMillis};
+use dstack_ratls::certificate_key::CertificateKey;
 use dstack_ratls::dstack_server::ServerChain;
-use dstack_ratls::key::CertificateKey;
 use tracing::{info, warn};
 
 use super::{Dstack, GENERATION};

@@ -43,10 +43,10 @@ use dstack_actors::combine::Combine;
 use dstack_actors::holder::Holder;
 use dstack_actors::ports::{Certificates, Log, Now};
 use dstack_actors::release::Coordinator;
-use dstack_certificates::temp::{TempCa, temp_ca};
+use dstack_certificates::temp_ca::{TempCa, temp_ca};
+use dstack_ledger::ClusterDefinition;
 use dstack_protocol::policy::Rate;
 use dstack_protocol::{Generation, Refusal, Seat};
-use dstack_raft::machine::Birth;
 use dstack_ratls::dstack_server::{DstackServer, DstackSetup, ServerChain, Verify};
 use dstack_ratls::proxy_protocol::Balancers;
 use dstack_ratls::{Limits, limits::HttpLimits};
@@ -83,7 +83,7 @@ pub(crate) type Serving = Arc<dyn Fn() -> Result<(), Refusal> + Send + Sync>;
 #[derive(Clone)]
 pub(crate) struct Parts {
     /// Genesis.
-    pub(crate) birth: Arc<Birth>,
+    pub(crate) definition: Arc<ClusterDefinition>,
     /// This node's seat.
     pub(crate) seat: Seat,
     /// Its public key.
@@ -115,7 +115,7 @@ impl Parts {
     fn of(services: &Arc<Services>, bootstrap: Arc<BootstrapInfo>) -> Self {
         let serving = Arc::clone(services);
         Self {
-            birth: Arc::clone(&services.birth),
+            definition: Arc::clone(&services.definition),
             seat: services.seat,
             node_key: services.node_key,
             log: Arc::clone(&services.log),
@@ -236,7 +236,7 @@ pub(crate) async fn start_configured(
 /// # Errors
 /// The address cannot be bound.
 async fn start(parts: Parts, config: &DstackConfig, runtime: &Handle, stop: CancellationToken) -> anyhow::Result<Running> {
-    let cluster_id = *parts.birth.cluster_id();
+    let cluster_id = *parts.definition.cluster_id();
     let combine = Combine::new(cluster_id, parts.coordinator.clone(), Arc::clone(&parts.certificates));
     let (verify, now) = (verify(&parts), Arc::clone(&parts.now));
     let dstack = Arc::new(Dstack {

@@ -1,6 +1,6 @@
 //! Whom a node believes: software roots on both sides, measurements by the log, platforms by the genesis document.
 
-use dstack_attest::TcbStanding;
+use dstack_attest::TcbAcceptance;
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::{Platform, binding};
 use dstack_tee::Device as _;
@@ -59,7 +59,7 @@ impl World {
     fn new() -> Self {
         let cluster = Cluster::new(3, 0);
         let dir = tempfile::tempdir().unwrap();
-        let trust = Trust::load(&config(&dir, &[cluster.roots.tdx_root_der()]), &cluster.birth, Arc::new(system_now)).unwrap();
+        let trust = Trust::load(&config(&dir, &[cluster.roots.tdx_root_der()]), &cluster.definition, Arc::new(system_now)).unwrap();
         Self { cluster, trust, dir }
     }
 
@@ -165,7 +165,7 @@ fn nodes_pass_a_tcb_recovery_within_the_grace() {
     for (seat, index) in machines {
         assert_eq!(w.judged(seat, &w.cluster.machines[index]), Ok(()), "a recovery stops no node at once");
     }
-    let grace = TcbStanding::Grace { until: recovery.plus_ms(30 * DAY_MS) };
+    let grace = TcbAcceptance::Grace { until: recovery.plus_ms(30 * DAY_MS) };
     let listed = w.trust.standings.listed(system_now());
     assert_eq!(listed, machines.map(|(seat, _)| (Subject::Node(Seat(seat)), grace)));
 
@@ -219,23 +219,26 @@ fn clients_are_judged_for_the_verifier_pool() {
     let w = World::new();
     let client = Client::new(&w.cluster, "guest");
     let judge = w.trust.client_evidence();
-    let identity = judge(&client.evidence, &w.cluster.birth.genesis().collateral_id, system_now()).unwrap();
+    let identity = judge(&client.evidence, &w.cluster.definition.genesis().collateral_id, system_now()).unwrap();
     let (pos, beacon) = w.cluster.latest_beacon();
     assert_eq!(identity.report_data(), &binding::session(&w.cluster.id, pos, &beacon, &client.spki));
     assert!(identity.software_root());
-    assert_eq!(judge(b"noise", &w.cluster.birth.genesis().collateral_id, system_now()).unwrap_err().code, RefusalCode::EvidenceInvalid);
+    assert_eq!(
+        judge(b"noise", &w.cluster.definition.genesis().collateral_id, system_now()).unwrap_err().code,
+        RefusalCode::EvidenceInvalid
+    );
 }
 
 #[test]
 fn collateral_beyond_its_maximum_age_proves_nothing_for_a_release() {
     let w = World::new();
     let client = Client::new(&w.cluster, "guest");
-    let id = w.cluster.birth.genesis().collateral_id;
+    let id = w.cluster.definition.genesis().collateral_id;
     // The software collateral was issued a day ago.
     for (age_ms_max, code) in [(3_600_000, Some(RefusalCode::CollateralTooOld)), (2 * 86_400_000, None)] {
         let mut config = config(&w.dir, &[w.cluster.roots.tdx_root_der()]);
         config.collateral.age_ms_max = age_ms_max;
-        let trust = Trust::load(&config, &w.cluster.birth, Arc::new(system_now)).unwrap();
+        let trust = Trust::load(&config, &w.cluster.definition, Arc::new(system_now)).unwrap();
         let verdict = trust.client_evidence()(&client.evidence, &id, system_now());
         assert_eq!(verdict.err().map(|refusal| refusal.code), code, "{age_ms_max}");
         // Nodes still talk to each other, or nobody could pin anything.
@@ -250,7 +253,7 @@ fn collateral_beyond_its_maximum_age_proves_nothing_for_a_release() {
 #[test]
 fn software_roots_are_trusted_only_where_configuration_and_genesis_name_them() {
     let w = World::new();
-    let refused = |roots: &[&[u8]]| match Trust::load(&config(&w.dir, roots), &w.cluster.birth, Arc::new(system_now)) {
+    let refused = |roots: &[&[u8]]| match Trust::load(&config(&w.dir, roots), &w.cluster.definition, Arc::new(system_now)) {
         Ok(_) => panic!("loaded"),
         Err(error) => format!("{error:#}"),
     };
@@ -261,7 +264,7 @@ fn software_roots_are_trusted_only_where_configuration_and_genesis_name_them() {
     assert!(refused(&[b"no certificate"]).contains("root-0.der"));
     let mut missing = config(&w.dir, &[own]);
     missing.software_roots[0] = w.dir.path().join("absent.der");
-    assert!(Trust::load(&missing, &w.cluster.birth, Arc::new(system_now)).is_err());
+    assert!(Trust::load(&missing, &w.cluster.definition, Arc::new(system_now)).is_err());
 }
 
 /// A self-made AMD hierarchy: `core/attest/tests/snp`.
@@ -295,7 +298,7 @@ fn a_guest_under_a_clouds_key_passes_the_gate_and_its_policy_decides() {
 
     let instance = vec![0x22; 20];
     let request = RelReq {
-        cluster_id: *w.cluster.birth.cluster_id(),
+        cluster_id: *w.cluster.definition.cluster_id(),
         generation: Generation(0),
         beacon_pos: 0,
         beacon: [0; 32],

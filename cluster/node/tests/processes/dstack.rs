@@ -6,7 +6,7 @@ use std::process::Command;
 use dstack_attest::wire::{CONFIRM, CertificateConfig, CertificateRequest};
 use dstack_attest::x509ext::CertificateEvidence;
 use dstack_certificates::identity::recover;
-use dstack_certificates::{PublicKey, pem, temp::temp_ca};
+use dstack_certificates::{PublicKey, pem, temp_ca::temp_ca};
 use dstack_protocol::env::combiner;
 use dstack_protocol::sign::SignObject;
 use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, UnixMillis, binding};

@@ -9,9 +9,11 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use tracing::{info, warn};
 
 use super::{RETRY_PAUSE, RaftHandle};
+use dstack_ledger::Machine;
+
 use crate::{
     confirm::{self, Confirmation, Position},
-    contract::{AppliedObserver, Machine},
+    contract::AppliedObserver,
     error::Stopped,
     guard::Abstention,
     rpc,

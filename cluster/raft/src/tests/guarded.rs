@@ -2,16 +2,17 @@
 
 use std::collections::BTreeSet;
 
+use dstack_ledger::Machine as _;
 use dstack_protocol::Seat;
 use dstack_storage::EngineKind;
 use openraft::entry::RaftEntry as _;
 use sha2::{Digest as _, Sha256};
 
 use super::{Cluster, Fault, PATIENCE, eventually, eventually_async};
+use dstack_ledger::EntryId;
+
 use crate::{
-    Abstention, Machine as _, Refused, RpcKind, Voting,
-    contract::EntryId,
-    format,
+    Abstention, Refused, RpcKind, Voting, format,
     rpc::{self, AppendRequest, SnapshotChunk, VoteRequest, VoteWire},
     toy::Toy,
     types::{Command, Entry, LeaderId, LogId, Membership, Payload, SnapshotMeta, StoredMembership, Vote},

@@ -3,11 +3,11 @@
 
 mod flood;
 mod handshake;
-mod names;
 mod nodes;
+mod peer_names;
 mod plain;
 mod probe;
-mod proxied;
+mod proxy_protocol;
 mod raw;
 mod rotation;
 mod sessions;

@@ -183,7 +183,7 @@ async fn a_machine_answers_for_no_seat_but_its_own() {
     let granted = std::sync::atomic::AtomicBool::new(true);
     let granted = Arc::new(granted);
     let rule = Arc::clone(&granted);
-    let dialer = world.dialer(1).while_accepted(Arc::new(move |seat, _identity| {
+    let dialer = world.dialer(1).with_peer_check(Arc::new(move |seat, _identity| {
         assert_eq!(seat, Some(Seat(2)));
         if rule.load(std::sync::atomic::Ordering::SeqCst) { Ok(()) } else { Err("another machine has seat 2".to_owned()) }
     }));

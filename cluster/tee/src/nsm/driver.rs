@@ -1,7 +1,7 @@
 //! Calls of the kernel's NSM driver through AWS's own client. Owns: the open file, what answers mean. Never: retries; the driver queues.
 
 use super::PCR_BYTES;
-use super::ask::Ask;
+use super::document_request::DocumentRequest;
 use crate::TeeError;
 use aws_nitro_enclaves_nsm_api::api::{Digest, ErrorCode, Request, Response};
 use aws_nitro_enclaves_nsm_api::driver::nsm_process_request;
@@ -65,8 +65,8 @@ impl Driver {
         }
     }
 
-    pub(super) fn attest(&self, ask: Ask) -> Result<Vec<u8>, TeeError> {
-        let Ask { user_data, nonce, public_key } = ask;
+    pub(super) fn attest(&self, ask: DocumentRequest) -> Result<Vec<u8>, TeeError> {
+        let DocumentRequest { user_data, nonce, public_key } = ask;
         let request = Request::Attestation {
             user_data: user_data.map(Into::into),
             nonce: nonce.map(Into::into),
@@ -119,7 +119,7 @@ mod tests {
         assert_eq!(missing, TeeError::DeviceFile { path: "/nonexistent/nsm".into(), kind: ErrorKind::NotFound });
         let other = Driver::open(Path::new("/dev/null")).unwrap();
         assert_eq!(other.describe(), Err(TeeError::Nsm { call: "DescribeNSM", why: "internal error, or not an nsm" }));
-        assert!(other.register(0).is_err() && other.attest(Ask::default()).is_err() && other.random().is_err());
+        assert!(other.register(0).is_err() && other.attest(DocumentRequest::default()).is_err() && other.random().is_err());
     }
 
     #[test]

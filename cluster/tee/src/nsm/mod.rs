@@ -5,12 +5,12 @@
 //! An enclave is measured whole before it starts, so nothing is booted here: [`Device::boot_app`] only notes the app id that evidence
 //! then claims in an `app-id` event. The NSM signs registers and report data, never that claim; policy ties the two together.
 
-mod ask;
+mod document_request;
 mod driver;
 
 use crate::software::protocol::{Boot, Booted, HexArray, HexBytes};
 use crate::{Description, Device, Quote, TeeError};
-pub use ask::{Ask, NONCE_BYTES_MAX, PUBLIC_KEY_BYTES_MAX, USER_DATA_BYTES_MAX};
+pub use document_request::{DocumentRequest, NONCE_BYTES_MAX, PUBLIC_KEY_BYTES_MAX, USER_DATA_BYTES_MAX};
 use driver::Driver;
 pub use driver::Facts;
 use dstack_attest::wire::{Attestation, EventVersion, PlatformEvidence, RuntimeEvent};
@@ -68,7 +68,7 @@ impl NsmDevice {
     ///
     /// # Errors
     /// [`TeeError::TooLarge`] before the module is asked; [`TeeError::DebugEnclave`]; [`TeeError::Nsm`].
-    pub fn document(&self, ask: Ask) -> Result<Vec<u8>, TeeError> {
+    pub fn document(&self, ask: DocumentRequest) -> Result<Vec<u8>, TeeError> {
         ask.check()?;
         // every verifier refuses it: say here, where it can be mended, why
         if self.image.contains(&[0; PCR_BYTES]) {
@@ -86,7 +86,7 @@ impl NsmDevice {
     }
 
     fn bound_to(&self, report_data: [u8; 64]) -> Result<Vec<u8>, TeeError> {
-        self.document(Ask { user_data: Some(report_data.to_vec()), nonce: None, public_key: None })
+        self.document(DocumentRequest { user_data: Some(report_data.to_vec()), nonce: None, public_key: None })
     }
 
     /// VmConfig as dstack's attester writes it in an enclave.

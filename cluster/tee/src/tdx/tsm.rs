@@ -26,25 +26,16 @@ const TEXT_BYTES_MAX: usize = 4096;
 pub enum TsmError {
     /// No such interface. Operator's to fix.
     #[error("no configfs-tsm at {path}: mount configfs at /sys/kernel/config and load tdx_guest, or name its root as \"tdx:ROOT\"")]
-    NotMounted {
-        /// Where it was looked for.
-        path: String,
-    },
+    NotMounted { path: String },
     /// The interface is there, no driver behind it. Operator's to fix.
     #[error("no provider behind configfs-tsm: load the driver tdx_guest; is this machine a TD?")]
     NoProvider,
     /// Another kind of machine. Operator's to fix: name the device of this platform.
     #[error("the provider is {got:?}, not \"tdx_guest\": this machine is no TD, name its own device")]
-    WrongProvider {
-        /// What the kernel says.
-        got: String,
-    },
+    WrongProvider { got: String },
     /// Not allowed. Operator's to fix: quotes are for root.
     #[error("no permission for {path}: run as root, or let this user make directories there")]
-    Denied {
-        /// The path.
-        path: String,
-    },
+    Denied { path: String },
     /// A signal came again and again. Retry.
     #[error("the request was interrupted again and again: retry")]
     Interrupted,
@@ -77,29 +68,16 @@ pub enum TsmError {
     Empty,
     /// Another process wrote into the entry every time. Operator's to fix: who uses these entries?
     #[error("another process used the request's entry {tries} times in a row: who else writes below {path}?")]
-    Disturbed {
-        /// How often it was tried.
-        tries: u32,
-        /// The root.
-        path: String,
-    },
+    Disturbed { tries: u32, path: String },
     /// The generation is no number. The kernel's fault.
     #[error("the generation of a request is {got:?}, not a number")]
-    BadGeneration {
-        /// What it is.
-        got: String,
-    },
+    BadGeneration { got: String },
     /// No random name for an entry. The machine's fault: retry.
     #[error("no randomness for the name of a request")]
     NoRandomness,
     /// Anything else the system says.
     #[error("{path}: {}", std::io::Error::from_raw_os_error(*errno))]
-    System {
-        /// The file.
-        path: String,
-        /// The system's code.
-        errno: i32,
-    },
+    System { path: String, errno: i32 },
 }
 
 /// The quoting interface below one root.

@@ -89,14 +89,14 @@ struct Jwk {
 
 /// The attestation key of the virtual TPM, and what the host says of the machine.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Bound {
+pub(super) struct RuntimeClaims {
     /// RSAPublicKey, DER.
     pub(super) key: Vec<u8>,
     pub(super) vm_configuration: Option<Value>,
 }
 
 /// Reads runtime data.
-pub(super) fn bound(data: &[u8]) -> Result<Bound, AttestError> {
+pub(super) fn runtime_claims(data: &[u8]) -> Result<RuntimeClaims, AttestError> {
     let wrong = |why| AttestError::Field { field: "HCLAkPub", why };
     let runtime: Runtime =
         serde_json::from_slice(data).map_err(|_| AttestError::Malformed { part: RUNTIME, why: "not an object with keys" })?;
@@ -115,7 +115,7 @@ pub(super) fn bound(data: &[u8]) -> Result<Bound, AttestError> {
         return Err(wrong("of a size that is not served"));
     }
     let numbers = [integer(&modulus), integer(&exponent)].concat();
-    Ok(Bound { key: tlv(0x30, &numbers), vm_configuration: runtime.vm_configuration })
+    Ok(RuntimeClaims { key: tlv(0x30, &numbers), vm_configuration: runtime.vm_configuration })
 }
 
 /// A positive DER INTEGER.

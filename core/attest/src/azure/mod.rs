@@ -138,7 +138,7 @@ pub struct ClaimedReport {
 /// # Errors
 /// Parse and type classes only.
 pub fn claimed_report(hcl_report: &[u8]) -> Result<ClaimedReport, AttestError> {
-    let hcl::Bound { key, vm_configuration } = hcl::bound(hcl::runtime_data(hcl_report)?)?;
+    let hcl::RuntimeClaims { key, vm_configuration } = hcl::runtime_claims(hcl::runtime_data(hcl_report)?)?;
     Ok(ClaimedReport { key, vm_configuration })
 }
 
@@ -163,11 +163,11 @@ pub fn verify(
         return Err(AttestError::ReportData);
     }
     trace.enter(&checks::KEY);
-    let bound = hcl::bound(runtime_data)?;
+    let claims = hcl::runtime_claims(runtime_data)?;
     trace.enter(&checks::AK_CERTIFICATE);
-    let certified_until = parts.ak_certificate.map(|der| certified(der, &bound.key, parts, context)).transpose()?;
+    let certified_until = parts.ak_certificate.map(|der| certified(der, &claims.key, parts, context)).transpose()?;
     trace.enter(&checks::TPM_QUOTE);
-    let quote = tpm::verify_quote(parts.tpm_message, &Signature::Rsassa(parts.tpm_signature), Key::rsa(&bound.key))?;
+    let quote = tpm::verify_quote(parts.tpm_message, &Signature::Rsassa(parts.tpm_signature), Key::rsa(&claims.key))?;
     trace.enter(&checks::PCRS);
     quote.require_selection(ALL_PCRS)?;
     quote.require_values(parts.pcrs)?;
@@ -176,7 +176,7 @@ pub fn verify(
         nonce: quote.extra_data.to_vec(),
         td,
         pcrs: parts.pcrs.clone(),
-        vm_configuration: bound.vm_configuration,
+        vm_configuration: claims.vm_configuration,
         certified: certified_until.is_some(),
         earliest_expiry: certified_until.map_or(td_until, |until| until.min(td_until)),
     })

@@ -50,8 +50,8 @@ fn refuses_hcl_reports_of_another_shape() {
     }
 }
 
-fn runtime(keys: &serde_json::Value) -> Result<hcl::Bound, AttestError> {
-    hcl::bound(json!({ "keys": keys, "user-data": "" }).to_string().as_bytes())
+fn runtime(keys: &serde_json::Value) -> Result<hcl::RuntimeClaims, AttestError> {
+    hcl::runtime_claims(json!({ "keys": keys, "user-data": "" }).to_string().as_bytes())
 }
 
 #[test]
@@ -76,14 +76,14 @@ fn refuses_runtime_data_without_one_attestation_key() {
         assert_eq!(with(member, value), "field HCLAkPub: a number is missing or malformed");
     }
     assert_eq!(with("n", json!("xyz_")), "field HCLAkPub: of a size that is not served");
-    assert!(hcl::bound(b"[]").is_err());
+    assert!(hcl::runtime_claims(b"[]").is_err());
 }
 
 proptest! {
     #[test]
     fn any_bytes_end_in_a_value(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
         let _ = hcl::runtime_data(&bytes);
-        let _ = hcl::bound(&bytes);
+        let _ = hcl::runtime_claims(&bytes);
         let _ = hcl::runtime_data(&[report(b""), bytes].concat());
     }
 }

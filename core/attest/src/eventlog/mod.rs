@@ -104,7 +104,7 @@ impl ProvenEvents {
 
     /// Those up to `boot-mr-done`, or all without one.
     #[must_use]
-    pub fn of_boot(&self) -> &[RuntimeEvent] {
+    pub fn boot_events(&self) -> &[RuntimeEvent] {
         let last = self.events.iter().position(|event| event.event == BOOT_MR_DONE);
         last.and_then(|index| self.events.get(..=index)).unwrap_or(&self.events)
     }
@@ -112,7 +112,7 @@ impl ProvenEvents {
     /// The register after `boot-mr-done`, or after all events without one.
     #[must_use]
     pub fn boot_register(&self) -> Digest384 {
-        replay_runtime(self.of_boot())
+        replay_runtime(self.boot_events())
     }
 }
 

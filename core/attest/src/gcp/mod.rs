@@ -17,7 +17,7 @@ pub use checks::CHECKS;
 use crate::{
     AttestError, Trace, VerifyContext,
     eventlog::tpm::{replay_list, replay_runtime},
-    image::{self, ImageClaim},
+    os_image::{self, ImageClaim},
     tpm::{self, Bank, PcrSet, PcrValues, Quote, Signature},
     wire::{RuntimeEvent, TpmPlatform, TpmQuote},
     x509::{Revocation, Untrusted},
@@ -176,7 +176,7 @@ fn os_image(evidence: &TpmQuote, config: &str) -> Result<Option<[u8; 32]>, Attes
     };
     let hash = claim.os_image_hash.unwrap_or(measured);
     let kernel = match &claim.gcp {
-        Some(document) => image::gcp_uki(document.prove(&hash, "measurement.gcp.cbor")?)?,
+        Some(document) => os_image::gcp_uki(document.prove(&hash, "measurement.gcp.cbor")?)?,
         None => hash,
     };
     match kernel == measured {

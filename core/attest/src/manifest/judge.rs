@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use dstack_protocol::UnixMillis;
 
-use super::{Vector, facts, vtpm};
+use super::{Vector, identity, vtpm};
 use crate::{
     AttestError, CollateralBundle, TcbPolicy, TdxCollateral, Trace, TrustRoots, VerifyContext, azure, eventlog,
     eventlog::ccel,
@@ -53,7 +53,7 @@ fn judge_td(vector: &Vector, contents: &Contents<'_>) -> Result<Judged, String> 
     let now_ms = valid_at(vector)?;
     let roots = roots(vector, contents)?;
     let collateral = TdxCollateral::parse(role(contents, "collateral")?);
-    let difference = vector.identity.as_ref().and_then(|identity| facts::td_difference(identity, quote));
+    let difference = vector.identity.as_ref().and_then(|identity| identity::td_difference(identity, quote));
     let verified = collateral.and_then(|collateral| every_way(quote, collateral, now_ms, &roots));
     let verified = match verified {
         Ok(verified) => verified,
@@ -71,9 +71,9 @@ fn judge_td(vector: &Vector, contents: &Contents<'_>) -> Result<Judged, String> 
 fn every_way(quote: &[u8], collateral: TdxCollateral, now_ms: u64, roots: &TrustRoots) -> Result<tdx::VerifiedTd, AttestError> {
     let fresh = tdx::verify_quote(quote, &collateral, now_ms, roots);
     if let Ok(verified) = &fresh {
-        tdx::second_opinion(quote, &collateral, now_ms, roots, verified)?;
+        tdx::cross_check(quote, &collateral, now_ms, roots, verified)?;
     }
-    if tdx::verify_quote_remembered(quote, &collateral, now_ms, roots).is_some_and(|remembered| remembered != fresh) {
+    if tdx::verify_quote_cached(quote, &collateral, now_ms, roots).is_some_and(|remembered| remembered != fresh) {
         return Err(AttestError::SecondVerifier { detail: "a remembered chain leads to another verdict".to_owned() });
     }
     let checked = tdx::verify_quote_checked(quote, &tdx::CheckedCollateral::new(Arc::new(collateral), roots), now_ms, roots);
@@ -159,7 +159,7 @@ fn judge_document(vector: &Vector, contents: &Contents<'_>, pcr_map: &str, verif
             _ => return Err(format!("expected {name} is not known for this platform")),
         }
     }
-    let difference = vector.identity.as_ref().and_then(|identity| facts::document_difference(identity, &verified, pcr_map));
+    let difference = vector.identity.as_ref().and_then(|identity| identity::document_difference(identity, &verified, pcr_map));
     Ok(Judged { result: Ok(()), tcb: None, difference })
 }
 
@@ -175,7 +175,7 @@ fn judge_snp(vector: &Vector, contents: &Contents<'_>) -> Result<Judged, String>
     };
     let endorsement = Endorsement::with_chain(vek, &issuers, &roots);
     let verified = endorsement.and_then(|endorsement| snp::verify(report, &endorsement, &context, &Trace::new()));
-    let difference = vector.identity.as_ref().and_then(|identity| facts::snp_difference(identity, report, vek, &issuers));
+    let difference = vector.identity.as_ref().and_then(|identity| identity::snp_difference(identity, report, vek, &issuers));
     let verified = match verified {
         Ok(verified) => verified,
         Err(error) => return Ok(Judged { result: Err(error), tcb: None, difference }),
@@ -198,7 +198,7 @@ fn judge_azure(vector: &Vector, contents: &Contents<'_>) -> Result<Judged, Strin
     let (roots, now) = (roots(vector, contents)?, UnixMillis(valid_at(vector)?));
     let context = VerifyContext { now, roots: &roots, collateral: &CollateralBundle::empty(), tcb: &TcbPolicy::default() };
     let quote = role(contents, "quote")?;
-    let difference = vector.identity.as_ref().and_then(|identity| facts::td_difference(identity, quote));
+    let difference = vector.identity.as_ref().and_then(|identity| identity::td_difference(identity, quote));
     let pcrs = pcrs(role(contents, "pcrs")?)?;
     let verify = || {
         let collateral = TdxCollateral::parse(contents.get("collateral").map(Vec::as_slice).unwrap_or_default())?;
@@ -242,7 +242,7 @@ fn judge_log(vector: &Vector, contents: &Contents<'_>) -> Result<Judged, String>
         Ok(replay) => replay,
         Err(error) => return Ok(Judged::from(Err(error))),
     };
-    let difference = vector.identity.as_ref().and_then(|identity| facts::log_difference(identity, &replay));
+    let difference = vector.identity.as_ref().and_then(|identity| identity::log_difference(identity, &replay));
     Ok(Judged { result: Ok(()), tcb: None, difference })
 }
 

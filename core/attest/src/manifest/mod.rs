@@ -2,8 +2,8 @@
 //! Never: reads a file outside the manifest's folder, or one whose size or hash is not the manifest's.
 //! Source: the vectors' README ("A real vector", "A derived vector", the policy of `expect.result`).
 
-mod facts;
 mod files;
+mod identity;
 mod judge;
 mod vtpm;
 
@@ -264,7 +264,7 @@ fn compare(vector: &Vector, judged: &judge::Judged) -> Verdict {
             (!accepts(expect, class)).then(|| format!("refused as {class} ({error}), expected {}", wanted(expect)))
         }
     };
-    let tcb = || judged.tcb.as_ref().and_then(|tcb| facts::tcb_difference(expect, tcb));
+    let tcb = || judged.tcb.as_ref().and_then(|tcb| identity::tcb_difference(expect, tcb));
     let missing_tcb = || (judged.tcb.is_none() && expect.tcb_status.is_some()).then(|| "no tcb status was reported".to_owned());
     match wrong.or_else(|| judged.difference.clone()).or_else(tcb).or_else(missing_tcb) {
         None => Verdict::Right,

@@ -3,7 +3,7 @@
 use crate::{Check, Class};
 
 /// What both kinds are checked for, each under its own name.
-pub(super) struct Steps {
+pub(super) struct CommonChecks {
     pub(super) form: &'static Check,
     pub(super) fields: &'static Check,
     pub(super) chain: &'static Check,
@@ -70,8 +70,8 @@ static NSM_PCRS: Check = Check {
     test: "a_document_without_its_image_is_refused",
 };
 
-pub(super) static ENCLAVE: Steps =
-    Steps { form: &NSM_FORM, fields: &NSM_FIELDS, chain: &NSM_CHAIN, signature: &NSM_SIGNATURE, age: &NSM_AGE, pcrs: &NSM_PCRS };
+pub(super) static ENCLAVE: CommonChecks =
+    CommonChecks { form: &NSM_FORM, fields: &NSM_FIELDS, chain: &NSM_CHAIN, signature: &NSM_SIGNATURE, age: &NSM_AGE, pcrs: &NSM_PCRS };
 
 pub(super) static NOT_DEBUG: Check = Check {
     id: "nitro.not-debug",
@@ -147,8 +147,8 @@ static TPM_PCRS: Check = Check {
     test: "a_tpm_document_without_boot_pcrs_is_refused",
 };
 
-pub(super) static TPM: Steps =
-    Steps { form: &TPM_FORM, fields: &TPM_FIELDS, chain: &TPM_CHAIN, signature: &TPM_SIGNATURE, age: &TPM_AGE, pcrs: &TPM_PCRS };
+pub(super) static TPM: CommonChecks =
+    CommonChecks { form: &TPM_FORM, fields: &TPM_FIELDS, chain: &TPM_CHAIN, signature: &TPM_SIGNATURE, age: &TPM_AGE, pcrs: &TPM_PCRS };
 
 pub(crate) static TPM_REPORT_DATA: Check = Check {
     id: "nitro-tpm.report-data",

@@ -22,14 +22,14 @@ pub(super) const CABUNDLE_MAX: usize = 10;
 
 /// Who made a document. The two name their PCRs differently, so neither passes for the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Maker {
+pub(super) enum DocumentKind {
     /// The security module of an enclave.
     Nsm,
     /// The TPM of an EC2 instance.
     NitroTpm,
 }
 
-impl Maker {
+impl DocumentKind {
     const fn pcrs(self) -> &'static str {
         match self {
             Self::Nsm => "pcrs",
@@ -57,7 +57,7 @@ pub(super) struct Document<'a> {
 impl<'a> Document<'a> {
     /// Decodes the whole payload. Members may come in any order, each once; unknown ones are passed over, for the NSM's
     /// signature covers them.
-    pub(super) fn decode(payload: &'a [u8], maker: Maker) -> Result<Self, AttestError> {
+    pub(super) fn decode(payload: &'a [u8], kind: DocumentKind) -> Result<Self, AttestError> {
         let mut reader = Reader::new(PART, payload);
         let Head::Map(mut length) = reader.head()? else {
             return Err(AttestError::Malformed { part: PART, why: "not a map" });
@@ -72,7 +72,7 @@ impl<'a> Document<'a> {
                 "module_id" => once(&mut module_id, text(&mut reader, "module_id")?)?,
                 "digest" => once(&mut digest, text(&mut reader, "digest")?)?,
                 "timestamp" => once(&mut timestamp, unsigned(&mut reader, "timestamp")?)?,
-                name if name == maker.pcrs() => once(&mut pcrs, pcr_map(&mut reader)?)?,
+                name if name == kind.pcrs() => once(&mut pcrs, pcr_map(&mut reader)?)?,
                 "certificate" => once(&mut certificate, sized(reader.bytes("certificate")?, "certificate", KEY_BYTES_MAX)?)?,
                 "cabundle" => once(&mut cabundle, bundle(&mut reader)?)?,
                 "public_key" => once(&mut public_key, optional(&mut reader, "public_key", KEY_BYTES_MAX)?)?,
@@ -98,7 +98,7 @@ impl<'a> Document<'a> {
         Ok(Self {
             module_id,
             timestamp_ms,
-            pcrs: required(pcrs, maker.pcrs())?,
+            pcrs: required(pcrs, kind.pcrs())?,
             certificate: required(certificate, "certificate")?,
             cabundle: required(cabundle, "cabundle")?,
             public_key: public_key.flatten(),

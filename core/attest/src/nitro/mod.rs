@@ -14,9 +14,9 @@ pub mod tpm;
 pub use checks::{CHECKS, TPM_CHECKS};
 pub use claims::{Claims, claims};
 
-use crate::{AttestError, Trace, TrustRoots, window::Window};
+use crate::{AttestError, Trace, TrustRoots, validity::Validity};
 use cose::Sign1;
-use document::{Document, Maker};
+use document::{Document, DocumentKind};
 use dstack_protocol::UnixMillis;
 use dstack_protocol::binding::{self, Statement};
 use sha2::{Digest, Sha256};
@@ -173,7 +173,7 @@ pub fn verify(document: &[u8], roots: &TrustRoots, now: UnixMillis) -> Result<Ve
 /// # Errors
 /// As [`verify`].
 pub fn verify_traced(document: &[u8], roots: &TrustRoots, now: UnixMillis, trace: &Trace) -> Result<VerifiedDocument, AttestError> {
-    let verified = verify_document(document, Maker::Nsm, roots, now, trace)?;
+    let verified = verify_document(document, DocumentKind::Nsm, roots, now, trace)?;
     // §5.3 rule 7: PCR0, PCR1, PCR2 required; zero in debug mode, in no other
     trace.enter(&checks::NOT_DEBUG);
     match verified.image.chunks_exact(PCR_BYTES).any(|pcr| pcr.iter().all(|byte| *byte == 0)) {
@@ -185,14 +185,14 @@ pub fn verify_traced(document: &[u8], roots: &TrustRoots, now: UnixMillis, trace
 /// What both kinds of documents have in common: form, chain, signature, age, and the PCRs that name the image.
 fn verify_document(
     document: &[u8],
-    maker: Maker,
+    kind: DocumentKind,
     roots: &TrustRoots,
     now: UnixMillis,
     trace: &Trace,
 ) -> Result<VerifiedDocument, AttestError> {
-    let checks = match maker {
-        Maker::Nsm => &checks::ENCLAVE,
-        Maker::NitroTpm => &checks::TPM,
+    let checks = match kind {
+        DocumentKind::Nsm => &checks::ENCLAVE,
+        DocumentKind::NitroTpm => &checks::TPM,
     };
     trace.enter(checks.form);
     if document.len() > DOCUMENT_BYTES_MAX {
@@ -200,20 +200,20 @@ fn verify_document(
     }
     let message = Sign1::decode(document)?;
     trace.enter(checks.fields);
-    let fields = Document::decode(message.payload, maker)?;
+    let fields = Document::decode(message.payload, kind)?;
     trace.enter(checks.chain);
     let path = chain::walk(fields.certificate, &fields.cabundle, roots, now)?;
     trace.enter(checks.signature);
     message.verify(path.key()?.bytes())?;
     trace.enter(checks.age);
-    let mut window = Window::at(now.0);
-    window.document(fields.timestamp_ms, AGE_MS_MAX, FUTURE_MS_MAX, PART)?;
+    let mut validity = Validity::at(now.0);
+    validity.document(fields.timestamp_ms, AGE_MS_MAX, FUTURE_MS_MAX, PART)?;
 
     trace.enter(checks.pcrs);
     let mut image = [0; 3 * PCR_BYTES];
-    let indices = match maker {
-        Maker::Nsm => [0, 1, 2],
-        Maker::NitroTpm => tpm::BOOT_PCRS,
+    let indices = match kind {
+        DocumentKind::Nsm => [0, 1, 2],
+        DocumentKind::NitroTpm => tpm::BOOT_PCRS,
     };
     for (index, slot) in indices.into_iter().zip(image.chunks_exact_mut(PCR_BYTES)) {
         slot.copy_from_slice(fields.pcrs.required(index)?);
@@ -227,7 +227,7 @@ fn verify_document(
         user_data: fields.user_data.map(<[u8]>::to_vec),
         nonce: fields.nonce.map(<[u8]>::to_vec),
         public_key: fields.public_key.map(<[u8]>::to_vec),
-        earliest_expiry: path.earliest_expiry().min(UnixMillis(window.earliest_expiry_ms())),
+        earliest_expiry: path.earliest_expiry().min(UnixMillis(validity.earliest_expiry_ms())),
         root_spki_sha256: *path.root().spki_sha256(),
         software_root: path.root().is_software(),
     })

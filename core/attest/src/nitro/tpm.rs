@@ -5,11 +5,11 @@
 use dstack_protocol::UnixMillis;
 use sha2::{Digest, Sha256};
 
-use super::{VerifiedDocument, document::Maker, verify_document};
+use super::{VerifiedDocument, document::DocumentKind, verify_document};
 use crate::{
     AttestError, Trace, TrustRoots,
     eventlog::{self, ProvenEvents},
-    image::{self, ImageClaim},
+    os_image::{self, ImageClaim},
     wire::RuntimeEvent,
 };
 
@@ -29,7 +29,7 @@ pub fn verify(document: &[u8], roots: &TrustRoots, now: UnixMillis) -> Result<Ve
 /// # Errors
 /// As [`verify`].
 pub fn verify_traced(document: &[u8], roots: &TrustRoots, now: UnixMillis, trace: &Trace) -> Result<VerifiedDocument, AttestError> {
-    verify_document(document, Maker::NitroTpm, roots, now, trace)
+    verify_document(document, DocumentKind::NitroTpm, roots, now, trace)
 }
 
 /// Proves `events`: the document's PCR14 is what they lead to.
@@ -46,7 +46,7 @@ pub fn os_image(document: &VerifiedDocument, config: &str) -> Result<Option<[u8;
     let claim = ImageClaim::parse(config)?;
     let Some(hash) = claim.os_image_hash else { return Ok(None) };
     let unproven = AttestError::Measurement { register: "os image: claimed without its measurement document" };
-    let boot = image::aws_boot(claim.aws.ok_or(unproven)?.prove(&hash, "measurement.aws.cbor")?)?;
+    let boot = os_image::aws_boot(claim.aws.ok_or(unproven)?.prove(&hash, "measurement.aws.cbor")?)?;
     match boot == <[u8; 32]>::from(Sha256::digest(document.image())) {
         true => Ok(Some(hash)),
         false => Err(AttestError::Measurement { register: "os image: not the one pcr 4, 7 and 12 measure" }),

@@ -3,10 +3,10 @@
 //! Source: dstack/attestation.md §5.5 (`cert_chain`); AMD GHCB specification (56421) for the kernel's table.
 
 use super::{
+    cert_table::CertTable,
     policy::SigningKey,
     product::{Product, Tcb},
     report::Report,
-    table::Table,
     vek::Vek,
 };
 use crate::{AttestError, Root, TrustRoots, Vendor, X509Pool, x509};
@@ -58,8 +58,8 @@ impl Presented {
     ) -> Result<Self, AttestError> {
         let (vek, issuer) = match chain {
             [] => (None, None),
-            [blob] if Table::looks_like(blob) => {
-                let table = Table::parse(blob)?;
+            [blob] if CertTable::looks_like(blob) => {
+                let table = CertTable::parse(blob)?;
                 if table.root.is_some_and(|root| !is_root(root, roots)) {
                     return Err(AttestError::UntrustedRoot { chain: CHAIN });
                 }

@@ -1,8 +1,8 @@
 //! dstack's rules on top of AMD's. Owns: the bindings between a report and what lies beside it. Never: judges a signature itself.
 //! Source: dstack/attestation.md §5.5 (order of checks), 6, 7, 9.
 
-use super::{SignedReport, SigningKey, VerifiedReport, checks, config::MrConfig, endorsement::Presented, judge, launch, signing_key};
-use crate::{AttestError, TcbFacts, TcbStanding, Trace, VerifyContext, wire::Attestation};
+use super::{SignedReport, SigningKey, VerifiedReport, checks, endorsement::Presented, judge, launch, mr_config::MrConfig, signing_key};
+use crate::{AttestError, TcbAcceptance, TcbFacts, Trace, VerifyContext, wire::Attestation};
 
 /// A guest whose report and documents were verified. Made by [`verify_guest`] only.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -12,7 +12,7 @@ pub(crate) struct Guest {
     /// Proven by recomputing the launch; `None` without a document that names an image.
     pub(crate) os_image_hash: Option<[u8; 32]>,
     pub(crate) tcb: TcbFacts,
-    pub(crate) standing: TcbStanding,
+    pub(crate) acceptance: TcbAcceptance,
 }
 
 /// Verifies SEV-SNP evidence: `report`, `cert_chain` and `mr_config` as they travel in `attestation`.
@@ -49,6 +49,6 @@ pub(crate) fn verify_guest(
     let os_image_hash = launch::os_image_hash(&attestation.config, &report.measurement)?;
     trace.enter(&checks::TCB_STATUS);
     let tcb = TcbFacts { status: verified.tcb_status(), vlek: key == SigningKey::Vlek, ..TcbFacts::none() };
-    let standing = context.tcb.judge(&tcb, context.now)?;
-    Ok(Guest { verified, config, os_image_hash, tcb, standing })
+    let acceptance = context.tcb.judge(&tcb, context.now)?;
+    Ok(Guest { verified, config, os_image_hash, tcb, acceptance })
 }

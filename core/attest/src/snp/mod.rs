@@ -5,21 +5,21 @@
 //! [`verify`] judges a report under AMD's rules; `guest` adds dstack's: privilege level 0, report data, the document that HOST_DATA
 //! binds, the launch measurement. A report alone names neither an app nor an image.
 
+mod cert_table;
 mod checks;
-mod config;
 mod endorsement;
 mod guest;
 mod launch;
+mod mr_config;
 pub mod policy;
 mod product;
 mod report;
-mod table;
 mod vek;
 
 use dstack_protocol::{TcbStatus, UnixMillis};
 
-pub use config::{DOCUMENT_BYTES_MAX, host_data};
 pub use endorsement::Endorsement;
+pub use mr_config::{DOCUMENT_BYTES_MAX, host_data};
 pub use policy::SigningKey;
 pub use product::{Product, Tcb};
 pub use report::{Cpuid, Firmware, REPORT_BYTES, Report, SignedReport};

@@ -11,9 +11,10 @@ use x509_parser::{
     x509::SubjectPublicKeyInfo,
 };
 
-pub(crate) use super::clock::validity_ms;
-use super::clock::{Window, ms_of};
-use crate::{AttestError, Root, TrustRoots, Vendor};
+use crate::{
+    AttestError, Root, TrustRoots, Vendor,
+    validity::{Validity, ms_of},
+};
 
 /// Names a root certificate in refusals.
 pub(crate) const ROOT: &str = "root certificate";
@@ -53,12 +54,12 @@ pub(crate) fn root_of<'r>(
 
 /// A certificate whose signature by a given root was seen to be right. Kept with the root it is right under.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Issued {
+pub(crate) struct VerifiedCertificate {
     signed: Vec<u8>,
     signature: Vec<u8>,
 }
 
-impl Issued {
+impl VerifiedCertificate {
     /// Notes `certificate`, whose path was verified.
     pub(crate) fn of(certificate: &X509Certificate<'_>) -> Self {
         let (signed, signature) = signed_parts(certificate);
@@ -75,14 +76,14 @@ fn signed_parts<'c>(certificate: &'c X509Certificate<'_>) -> (&'c [u8], &'c [u8]
     (certificate.tbs_certificate.as_ref(), certificate.signature_value.data.as_ref())
 }
 
-/// Verifies the path `certificates` (leaf first, the root may stand last) up to `anchor` and narrows `window` by every
+/// Verifies the path `certificates` (leaf first, the root may stand last) up to `anchor` and narrows `validity` by every
 /// certificate on it. Returns the path without the root. `issued`, if it was noted under the same anchor, saves one verification.
 pub(crate) fn verify_path<'c, 'a>(
     certificates: &'c [X509Certificate<'a>],
     anchor: &X509Certificate<'_>,
-    issued: Option<&Issued>,
+    issued: Option<&VerifiedCertificate>,
     chain: &'static str,
-    window: &mut Window,
+    validity: &mut Validity,
 ) -> Result<&'c [X509Certificate<'a>], AttestError> {
     let path = match certificates.split_last() {
         Some((last, before)) if is_self_issued(last) => {
@@ -116,7 +117,7 @@ pub(crate) fn verify_path<'c, 'a>(
         check_extensions(subject.extensions(), chain)?;
     }
     for subject in path.iter().chain(std::iter::once(anchor)) {
-        window.certificate(subject, chain)?;
+        validity.certificate(subject, chain)?;
     }
     Ok(path)
 }
@@ -197,8 +198,13 @@ impl Serial {
 pub(crate) struct RevocationList(HashSet<Vec<u8>>);
 
 impl RevocationList {
-    /// Verifies `der` as the list of `issuer` and narrows `window` by it.
-    pub(crate) fn verify(der: &[u8], issuer: &X509Certificate<'_>, crl: &'static str, window: &mut Window) -> Result<Self, AttestError> {
+    /// Verifies `der` as the list of `issuer` and narrows `validity` by it.
+    pub(crate) fn verify(
+        der: &[u8],
+        issuer: &X509Certificate<'_>,
+        crl: &'static str,
+        validity: &mut Validity,
+    ) -> Result<Self, AttestError> {
         let (rest, list) =
             CertificateRevocationList::from_der(der).map_err(|_| AttestError::Malformed { part: crl, why: "not a DER revocation list" })?;
         if !rest.is_empty() {
@@ -216,7 +222,7 @@ impl RevocationList {
             return Err(AttestError::ChainInvalid { chain: crl, why: "a critical extension is not understood" });
         }
         let next_update = list.next_update().ok_or(AttestError::Malformed { part: crl, why: "no next update" })?;
-        window.collateral(ms_of(list.last_update())?, ms_of(next_update)?, crl)?;
+        validity.collateral(ms_of(list.last_update())?, ms_of(next_update)?, crl)?;
         Ok(Self(list.iter_revoked_certificates().map(|revoked| revoked.serial().to_bytes_be()).collect()))
     }
 

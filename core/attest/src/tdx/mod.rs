@@ -5,16 +5,16 @@
 
 mod attributes;
 mod chain;
-mod checked;
 mod checks;
-mod clock;
-mod enclave;
-mod facts;
-mod known;
+mod collateral;
+mod cross_check;
+mod freshness;
 mod pck;
+mod pck_cache;
 mod quote;
-mod second;
-mod signed;
+mod rfc3339;
+mod sgx_quote;
+mod signed_json;
 mod tcb;
 
 use aws_lc_rs::{
@@ -27,26 +27,28 @@ use dstack_protocol::{
 };
 use x509_parser::prelude::X509Certificate;
 
-pub use checked::{CheckedCollateral, CollateralDates, check_collateral};
 pub use checks::CHECKS;
 pub(crate) use checks::{EVENT_LOG, IDENTITY, REPORT_DATA, RUNTIME_EVENTS, TCB_POLICY};
-pub(crate) use clock::ms_of_rfc3339;
-pub use enclave::{VerifiedEnclave, verify_enclave};
-pub use facts::{CollateralFacts, collateral_facts, tcb_dates};
-pub(crate) use known::PckChains;
+pub use collateral::{CheckedCollateral, CollateralDates, check_collateral};
+pub use cross_check::{cross_check, verify_quote_cached};
+pub use freshness::{CollateralFacts, collateral_facts, tcb_dates};
 pub use pck::PckPlatform;
+pub(crate) use pck_cache::PckChainCache;
 pub use quote::{QUOTE_BYTES_MAX, QeReport, Quote, ServiceTdEx, SignatureData, TdBody, TdBody15};
-pub use second::{second_opinion, verify_quote_remembered};
+pub(crate) use rfc3339::ms_of_rfc3339;
+pub use sgx_quote::{VerifiedEnclave, verify_enclave};
 pub use tcb::{LevelVerdict, TcbVerdict};
 
 use self::{
     chain::RevocationList,
-    checked::Known,
-    clock::{Recorded, Window},
-    known::PckChain,
-    signed::{QeIdentityText, TcbInfoText},
+    collateral::VerifiedParts,
+    pck_cache::CachedPckChain,
+    signed_json::{VerifiedQeIdentity, VerifiedTcbInfo},
 };
-use crate::{AttestError, CollateralBundle, Root, TdxCollateral, Trace, TrustRoots, pem};
+use crate::{
+    AttestError, CollateralBundle, Root, TdxCollateral, Trace, TrustRoots, pem,
+    validity::{self, CheckedOnce, Validity},
+};
 
 const PCK_CHAIN: &str = "pck certificate chain";
 pub(crate) const ROOT_CRL: &str = "root crl";
@@ -141,7 +143,7 @@ pub fn claimed_certificate(quote: &Quote<'_>) -> Result<ClaimedCertificate, Atte
     let leaf = chain.first().ok_or(AttestError::ChainInvalid { chain: PCK_CHAIN, why: "holds no certificate" })?;
     let leaf = chain::certificate(leaf, PCK_CHAIN)?;
     let issuer = leaf.issuer().iter_common_name().next().and_then(|name| name.as_str().ok()).unwrap_or_default().to_owned();
-    Ok(ClaimedCertificate { platform: PckPlatform::of(&leaf, PCK_CHAIN)?, issuer, validity_ms: chain::validity_ms(&leaf)? })
+    Ok(ClaimedCertificate { platform: PckPlatform::of(&leaf, PCK_CHAIN)?, issuer, validity_ms: validity::validity_ms(&leaf)? })
 }
 
 /// Milliseconds since 1970 of a date of the form `2025-01-31T00:00:00Z`, the only one Intel's collateral uses.
@@ -170,7 +172,7 @@ pub fn verify_quote_traced(
     trace: &Trace,
 ) -> Result<VerifiedTd, AttestError> {
     let (quote, ders) = open(bytes, trace)?;
-    judge(quote, &parse_all(&ders, PCK_CHAIN)?, Given::Unchecked(collateral), now_ms, roots, trace)
+    judge(quote, &parse_all(&ders, PCK_CHAIN)?, CollateralInput::Unchecked(collateral), now_ms, roots, trace)
 }
 
 /// As [`verify_quote`], with collateral whose own signatures were checked before: the same verdict, for a third of the work.
@@ -184,7 +186,7 @@ pub fn verify_quote_checked(
 ) -> Result<VerifiedTd, AttestError> {
     let trace = Trace::new();
     let (quote, ders) = open(bytes, &trace)?;
-    judge(quote, &parse_all(&ders, PCK_CHAIN)?, Given::Checked(collateral), now_ms, roots, &trace)
+    judge(quote, &parse_all(&ders, PCK_CHAIN)?, CollateralInput::Checked(collateral), now_ms, roots, &trace)
 }
 
 /// As [`verify_quote`], with the collateral that `bundle` has for the platform named by the quote. Collateral is checked once, and so is
@@ -204,17 +206,17 @@ pub(crate) fn verify_bundled(
         && let Some(root) = chain.root_among(roots)
         && let Ok(collateral) = bundle.checked_tdx(&chain.platform.fmspc, roots)
         && let Some(known) = collateral.under(root)
-        && chain.is_below(known.pck_ca())
+        && chain.is_issued_by(known.pck_ca())
     {
         trace.enter(&checks::COLLATERAL);
-        return judge_known(quote, &chain, known, now_ms, root, trace);
+        return judge_cached(quote, &chain, known, now_ms, root, trace);
     }
     let ders = pem::certificates(quote.parts.pck_chain_pem, PCK_CHAIN)?;
     let pck_chain = parse_all(&ders, PCK_CHAIN)?;
     let leaf = pck_chain.first().ok_or(AttestError::ChainInvalid { chain: PCK_CHAIN, why: "holds no certificate" })?;
     trace.enter(&checks::COLLATERAL);
     let collateral = bundle.checked_tdx(&PckPlatform::of(leaf, PCK_CHAIN)?.fmspc, roots)?;
-    judge(quote, &pck_chain, Given::Bundled(collateral, chains), now_ms, roots, trace)
+    judge(quote, &pck_chain, CollateralInput::Bundled(collateral, chains), now_ms, roots, trace)
 }
 
 /// Takes a quote apart, down to the DER of its certificates.
@@ -228,32 +230,32 @@ fn open<'q>(bytes: &'q [u8], trace: &Trace) -> Result<(Quote<'q>, Vec<Vec<u8>>),
 
 /// Collateral as the caller has it.
 #[derive(Clone, Copy)]
-enum Given<'c> {
+enum CollateralInput<'c> {
     Unchecked(&'c TdxCollateral),
     Checked(&'c CheckedCollateral),
     /// With the memory for the quote's chain, if all of it turns out right.
-    Bundled(&'c CheckedCollateral, &'c PckChains),
+    Bundled(&'c CheckedCollateral, &'c PckChainCache),
 }
 
 fn judge(
     quote: Quote<'_>,
     pck_chain: &[X509Certificate<'_>],
-    given: Given<'_>,
+    given: CollateralInput<'_>,
     now_ms: u64,
     roots: &TrustRoots,
     trace: &Trace,
 ) -> Result<VerifiedTd, AttestError> {
-    let mut window = Window::at(now_ms);
+    let mut validity = Validity::at(now_ms);
     trace.enter(&checks::PCK_ROOT);
     let root = chain::root_of(pck_chain, roots, PCK_CHAIN)?;
     let (collateral, known) = match given {
-        Given::Unchecked(collateral) => (collateral, None),
-        Given::Checked(checked) | Given::Bundled(checked, _) => (checked.collateral(), checked.under(root)),
+        CollateralInput::Unchecked(collateral) => (collateral, None),
+        CollateralInput::Checked(checked) | CollateralInput::Bundled(checked, _) => (checked.collateral(), checked.under(root)),
     };
 
     trace.enter(&checks::PCK_PATH);
     let anchor = chain::certificate(root.der(), chain::ROOT)?;
-    let path = chain::verify_path(pck_chain, &anchor, known.map(Known::pck_ca), PCK_CHAIN, &mut window)?;
+    let path = chain::verify_path(pck_chain, &anchor, known.map(VerifiedParts::pck_ca), PCK_CHAIN, &mut validity)?;
     let [leaf, intermediate] = path else {
         return Err(AttestError::PathLength { chain: PCK_CHAIN, count: path.len() });
     };
@@ -264,13 +266,13 @@ fn judge(
     // Each part is either known, and judged for time alone, or checked here.
     let (mut fresh_root_crl, mut fresh_pck_crl, mut fresh_tcb_info, mut fresh_qe_identity) = (None, None, None, None);
     trace.enter(&checks::ROOT_CRL);
-    let root_crl = part(known.map(|known| &known.root_crl), &mut fresh_root_crl, &mut window, |window| {
-        RevocationList::verify(&collateral.root_ca_crl, &anchor, ROOT_CRL, window)
+    let root_crl = part(known.map(|known| &known.root_crl), &mut fresh_root_crl, &mut validity, |validity| {
+        RevocationList::verify(&collateral.root_ca_crl, &anchor, ROOT_CRL, validity)
     })?;
     trace.enter(&checks::PCK_CRL);
     let same_ca = known.filter(|known| known.pck_ca().is(intermediate));
-    let pck_crl = part(same_ca.map(|known| &known.pck_crl), &mut fresh_pck_crl, &mut window, |window| {
-        RevocationList::verify(&collateral.pck_crl, intermediate, PCK_CRL, window)
+    let pck_crl = part(same_ca.map(|known| &known.pck_crl), &mut fresh_pck_crl, &mut validity, |validity| {
+        RevocationList::verify(&collateral.pck_crl, intermediate, PCK_CRL, validity)
     })?;
     trace.enter(&checks::REVOCATION);
     root_crl.check(&anchor, PCK_CHAIN)?;
@@ -278,54 +280,54 @@ fn judge(
     pck_crl.check(leaf, PCK_CHAIN)?;
 
     trace.enter(&checks::TCB_INFO);
-    let tcb_info = part(known.map(|known| &known.tcb_info), &mut fresh_tcb_info, &mut window, |window| {
-        TcbInfoText::verify(collateral, &anchor, root_crl, window)
+    let tcb_info = part(known.map(|known| &known.tcb_info), &mut fresh_tcb_info, &mut validity, |validity| {
+        VerifiedTcbInfo::verify(collateral, &anchor, root_crl, validity)
     })?;
     trace.enter(&checks::QE_IDENTITY);
-    let qe_identity = part(known.map(|known| &known.qe_identity), &mut fresh_qe_identity, &mut window, |window| {
-        QeIdentityText::verify(collateral, &anchor, root_crl, window)
+    let qe_identity = part(known.map(|known| &known.qe_identity), &mut fresh_qe_identity, &mut validity, |validity| {
+        VerifiedQeIdentity::verify(collateral, &anchor, root_crl, validity)
     })?;
 
     let memory = match (given, same_ca) {
-        (Given::Bundled(_, chains), Some(_)) => Some((chains, quote.parts.pck_chain_pem)),
+        (CollateralInput::Bundled(_, chains), Some(_)) => Some((chains, quote.parts.pck_chain_pem)),
         _ => None,
     };
     let pck = Pck { key: pck_key(leaf), platform: PckPlatform::of(leaf, PCK_CHAIN) };
-    let verified = judge_quote(quote, pck, tcb_info, qe_identity, &window, root, trace)?;
+    let verified = judge_quote(quote, pck, tcb_info, qe_identity, &validity, root, trace)?;
     if let Some((chains, text)) = memory {
-        chains.keep(text, PckChain::of(leaf, intermediate, &anchor, root)?);
+        chains.keep(text, CachedPckChain::of(leaf, intermediate, &anchor, root)?);
     }
     Ok(verified)
 }
 
 /// As [`judge`], of a chain that was verified before and collateral that was checked before: the same checks in the same order.
-fn judge_known(
+fn judge_cached(
     quote: Quote<'_>,
-    chain: &PckChain,
-    known: &Known,
+    chain: &CachedPckChain,
+    known: &VerifiedParts,
     now_ms: u64,
     root: &Root,
     trace: &Trace,
 ) -> Result<VerifiedTd, AttestError> {
-    let mut window = Window::at(now_ms);
+    let mut validity = Validity::at(now_ms);
     trace.enter(&checks::PCK_ROOT);
     trace.enter(&checks::PCK_PATH);
-    chain.at(&mut window)?;
+    chain.at(&mut validity)?;
     trace.enter(&checks::ROOT_CRL);
-    let root_crl = known.root_crl.at(&mut window)?;
+    let root_crl = known.root_crl.at(&mut validity)?;
     trace.enter(&checks::PCK_CRL);
-    let pck_crl = known.pck_crl.at(&mut window)?;
+    let pck_crl = known.pck_crl.at(&mut validity)?;
     trace.enter(&checks::REVOCATION);
     let [anchor, intermediate, leaf] = &chain.serials;
     root_crl.check_serial(anchor, PCK_CHAIN)?;
     root_crl.check_serial(intermediate, PCK_CHAIN)?;
     pck_crl.check_serial(leaf, PCK_CHAIN)?;
     trace.enter(&checks::TCB_INFO);
-    let tcb_info = known.tcb_info.at(&mut window)?;
+    let tcb_info = known.tcb_info.at(&mut validity)?;
     trace.enter(&checks::QE_IDENTITY);
-    let qe_identity = known.qe_identity.at(&mut window)?;
+    let qe_identity = known.qe_identity.at(&mut validity)?;
     let pck = Pck { key: Ok(&chain.key), platform: Ok(chain.platform.clone()) };
-    judge_quote(quote, pck, tcb_info, qe_identity, &window, root, trace)
+    judge_quote(quote, pck, tcb_info, qe_identity, &validity, root, trace)
 }
 
 /// What a quote needs of its PCK certificate; what it lacks refuses where it is needed.
@@ -338,9 +340,9 @@ struct Pck<'p> {
 fn judge_quote(
     quote: Quote<'_>,
     pck: Pck<'_>,
-    tcb_info: &TcbInfoText,
-    qe_identity: &QeIdentityText,
-    window: &Window,
+    tcb_info: &VerifiedTcbInfo,
+    qe_identity: &VerifiedQeIdentity,
+    validity: &Validity,
     root: &Root,
     trace: &Trace,
 ) -> Result<VerifiedTd, AttestError> {
@@ -369,8 +371,8 @@ fn judge_quote(
         statement_id,
         pck,
         tcb,
-        earliest_expiry_ms: window.earliest_expiry_ms(),
-        collateral_issued_ms: window.renewed_issue_ms(),
+        earliest_expiry_ms: validity.earliest_expiry_ms(),
+        collateral_issued_ms: validity.renewed_issue_ms(),
         software_root: root.is_software(),
         padding_bytes: quote.trailing.len(),
         body: quote.body,
@@ -385,14 +387,14 @@ fn pck_key<'l>(leaf: &'l X509Certificate<'_>) -> Result<&'l [u8], AttestError> {
 
 /// A part of the collateral: the known one if its dates hold, else the one that `check` makes.
 fn part<'p, T>(
-    known: Option<&'p Recorded<T>>,
+    known: Option<&'p CheckedOnce<T>>,
     fresh: &'p mut Option<T>,
-    window: &mut Window,
-    check: impl FnOnce(&mut Window) -> Result<T, AttestError>,
+    validity: &mut Validity,
+    check: impl FnOnce(&mut Validity) -> Result<T, AttestError>,
 ) -> Result<&'p T, AttestError> {
     match known {
-        Some(known) => known.at(window),
-        None => Ok(fresh.insert(check(window)?)),
+        Some(known) => known.at(validity),
+        None => Ok(fresh.insert(check(validity)?)),
     }
 }
 

@@ -107,7 +107,7 @@ pub struct Quote<'a> {
     /// Signatures, keys and certificates.
     pub parts: SignatureData<'a>,
     /// The quote without what follows its end.
-    pub meaningful: &'a [u8],
+    pub unpadded: &'a [u8],
     /// What follows its end; see [`Self::require_padding`].
     pub trailing: &'a [u8],
 }
@@ -135,13 +135,13 @@ impl<'a> Quote<'a> {
         }
         let mut data = Reader::new(reader.take(signature_size)?, "quote signature data");
         let trailing = reader.rest();
-        let (meaningful, _) = bytes.split_at(bytes.len().saturating_sub(trailing.len()));
+        let (unpadded, _) = bytes.split_at(bytes.len().saturating_sub(trailing.len()));
         let short = |error| match error {
             AttestError::Truncated { part, .. } => AttestError::Malformed { part, why: "its length does not cover its members" },
             other => other,
         };
         let parts = SignatureData::parse(&mut data).map_err(short)?;
-        Ok(Self { version, body_type, body, signed, parts, meaningful, trailing })
+        Ok(Self { version, body_type, body, signed, parts, unpadded, trailing })
     }
 
     /// Refuses anything but zero bytes after the end. Apart from parsing, so that a quote with two faults is refused for the graver one.
@@ -311,7 +311,7 @@ mod tests {
         let size = bytes.len();
         bytes.extend([0; 70]);
         let quote = Quote::parse(&bytes).unwrap();
-        assert_eq!((quote.version, quote.trailing.len(), quote.meaningful.len()), (4, 70, size));
+        assert_eq!((quote.version, quote.trailing.len(), quote.unpadded.len()), (4, 70, size));
         assert_eq!(quote.require_padding(), Ok(()));
         assert_eq!(quote.signed.len(), HEADER_BYTES + BODY_TD_1_0_BYTES);
     }

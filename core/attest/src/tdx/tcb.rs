@@ -8,9 +8,9 @@ use dcap_qvl::{QeIdentity, TcbInfo, TcbLevel, TcbStatus as Status};
 use dstack_protocol::{TcbStatus, UnixMillis};
 
 use super::{
-    clock::ms_of_rfc3339,
     pck::PckPlatform,
     quote::{QeReport, TdBody},
+    rfc3339::ms_of_rfc3339,
 };
 use crate::{AttestError, TcbFacts};
 
@@ -41,20 +41,20 @@ pub struct TcbVerdict {
 }
 
 /// A level found, and its place in time.
-struct Found {
+struct LevelMatch {
     verdict: LevelVerdict,
     date_ms: u64,
     outdated_since_ms: Option<u64>,
 }
 
-impl Found {
+impl LevelMatch {
     /// The level of `date` and `status` among levels of `dates`. What is out of date is so since the next better level: with a later
     /// recovery that day stays the same, so a grace that is over stays over.
     fn dated<'d>(verdict: LevelVerdict, date: &str, status: Status, dates: impl Iterator<Item = &'d String>) -> Result<Self, AttestError> {
         const FIELD: &str = "tcb date";
         let date_ms = ms_of_rfc3339(date, FIELD)?;
         let mut next_ms = None;
-        if is_outdated(ours(status)) {
+        if is_outdated(protocol_status(status)) {
             for better in dates {
                 let better_ms = ms_of_rfc3339(better, FIELD)?;
                 if better_ms > date_ms && next_ms.is_none_or(|next| better_ms < next) {
@@ -107,8 +107,8 @@ impl TcbVerdict {
     ) -> Result<Self, AttestError> {
         let platform = platform_level(tcb_info, pck, &body.tee_tcb_svn)?;
         let qe = qe_level(qe_identity, qe_report.isv_svn)?;
-        let Found { verdict: platform, date_ms, outdated_since_ms } = platform;
-        let Found { verdict: qe, date_ms: qe_date_ms, outdated_since_ms: qe_since_ms } = qe;
+        let LevelMatch { verdict: platform, date_ms, outdated_since_ms } = platform;
+        let LevelMatch { verdict: qe, date_ms: qe_date_ms, outdated_since_ms: qe_since_ms } = qe;
         let mut status = converge(platform.status, qe.status);
         if let Some(td15) = &body.td15 {
             // The module may have been updated under a running TD: what runs now has to be known as well.
@@ -134,7 +134,7 @@ pub(super) fn highest_first(tcb_info: &mut TcbInfo) {
     tcb_info.tcb_levels.sort_by_cached_key(|level| Reverse(key(level)));
 }
 
-fn platform_level(tcb_info: &TcbInfo, pck: &PckPlatform, tee_tcb_svn: &[u8; 16]) -> Result<Found, AttestError> {
+fn platform_level(tcb_info: &TcbInfo, pck: &PckPlatform, tee_tcb_svn: &[u8; 16]) -> Result<LevelMatch, AttestError> {
     let mut found = None;
     for level in &tcb_info.tcb_levels {
         let shortfalls = level
@@ -148,10 +148,10 @@ fn platform_level(tcb_info: &TcbInfo, pck: &PckPlatform, tee_tcb_svn: &[u8; 16])
     let level = found.ok_or(AttestError::NoTcbLevel { part: "tcb info" })?;
     let platform = match level.tcb_status {
         Status::TDRelaunchAdvised | Status::TDRelaunchAdvisedConfigurationNeeded => return Err(misplaced("tcb info")),
-        status => LevelVerdict { status: ours(status), advisory_ids: level.advisory_ids.clone() },
+        status => LevelVerdict { status: protocol_status(status), advisory_ids: level.advisory_ids.clone() },
     };
     let dates = tcb_info.tcb_levels.iter().map(|level| &level.tcb_date);
-    let found = Found::dated(platform, &level.tcb_date, level.tcb_status, dates)?;
+    let found = LevelMatch::dated(platform, &level.tcb_date, level.tcb_status, dates)?;
     let Some(module) = module_level(tcb_info, tee_tcb_svn)? else {
         return Ok(found);
     };
@@ -161,7 +161,7 @@ fn platform_level(tcb_info: &TcbInfo, pck: &PckPlatform, tee_tcb_svn: &[u8; 16])
 }
 
 /// The level of the TDX module's own identity; module version 0 (the first modules) has none.
-fn module_level(tcb_info: &TcbInfo, tee_tcb_svn: &[u8; 16]) -> Result<Option<Found>, AttestError> {
+fn module_level(tcb_info: &TcbInfo, tee_tcb_svn: &[u8; 16]) -> Result<Option<LevelMatch>, AttestError> {
     let none = || AttestError::NoTcbLevel { part: "tdx module identity" };
     let Some(identity) = tcb_info.tdx_module_identity(tee_tcb_svn).map_err(|_| none())? else {
         return Ok(None);
@@ -169,21 +169,21 @@ fn module_level(tcb_info: &TcbInfo, tee_tcb_svn: &[u8; 16]) -> Result<Option<Fou
     let level = identity.tcb_levels.iter().find(|level| level.shortfall(tee_tcb_svn).is_none()).ok_or_else(none)?;
     match level.tcb_status {
         Status::UpToDate | Status::OutOfDate | Status::Revoked => {
-            let verdict = LevelVerdict { status: ours(level.tcb_status), advisory_ids: level.advisory_ids.clone() };
+            let verdict = LevelVerdict { status: protocol_status(level.tcb_status), advisory_ids: level.advisory_ids.clone() };
             let dates = identity.tcb_levels.iter().map(|level| &level.tcb_date);
-            Found::dated(verdict, &level.tcb_date, level.tcb_status, dates).map(Some)
+            LevelMatch::dated(verdict, &level.tcb_date, level.tcb_status, dates).map(Some)
         }
         _ => Err(misplaced("tdx module identity")),
     }
 }
 
-fn qe_level(qe_identity: &QeIdentity, isv_svn: u16) -> Result<Found, AttestError> {
+fn qe_level(qe_identity: &QeIdentity, isv_svn: u16) -> Result<LevelMatch, AttestError> {
     let level =
         qe_identity.tcb_levels.iter().find(|level| level.tcb.isvsvn <= isv_svn).ok_or(AttestError::NoTcbLevel { part: "qe identity" })?;
     match level.tcb_status {
         Status::UpToDate | Status::OutOfDate | Status::Revoked | Status::ConfigurationNeeded | Status::OutOfDateConfigurationNeeded => {
-            let verdict = LevelVerdict { status: ours(level.tcb_status), advisory_ids: level.advisory_ids.clone() };
-            Found::dated(verdict, &level.tcb_date, level.tcb_status, qe_identity.tcb_levels.iter().map(|level| &level.tcb_date))
+            let verdict = LevelVerdict { status: protocol_status(level.tcb_status), advisory_ids: level.advisory_ids.clone() };
+            LevelMatch::dated(verdict, &level.tcb_date, level.tcb_status, qe_identity.tcb_levels.iter().map(|level| &level.tcb_date))
         }
         _ => Err(misplaced("qe identity")),
     }
@@ -224,7 +224,7 @@ const fn relaunch(launch: TcbStatus, current: TcbStatus) -> TcbStatus {
 }
 
 /// Our name of a status. The two relaunch statuses count as what the TD was launched under: out of date.
-pub(super) const fn ours(status: Status) -> TcbStatus {
+pub(super) const fn protocol_status(status: Status) -> TcbStatus {
     match status {
         Status::UpToDate => TcbStatus::UpToDate,
         Status::OutOfDateConfigurationNeeded | Status::TDRelaunchAdvisedConfigurationNeeded => TcbStatus::OutOfDateConfigurationNeeded,

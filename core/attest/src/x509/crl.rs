@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     AttestError,
-    window::{Window, ms_of},
+    validity::{Validity, ms_of},
 };
 
 /// Largest revocation list that is parsed.
@@ -33,13 +33,13 @@ impl<'a> Lists<'a> {
         Self { ders, parsed: ders.iter().map(|_| OnceCell::new()).collect() }
     }
 
-    /// Judges `subject` by the lists of `issuer` and narrows `window` by the newest of them.
+    /// Judges `subject` by the lists of `issuer` and narrows `validity` by the newest of them.
     pub(super) fn check(
         &self,
         subject: &X509Certificate<'_>,
         issuer: &X509Certificate<'_>,
         rules: &Rules,
-        window: &mut Window,
+        validity: &mut Validity,
     ) -> Result<(), AttestError> {
         let mut newest: Option<&CertificateRevocationList<'a>> = None;
         for (der, parsed) in self.ders.iter().zip(&self.parsed) {
@@ -68,10 +68,10 @@ impl<'a> Lists<'a> {
             Some(list) => {
                 let next_update =
                     list.next_update().ok_or(AttestError::Malformed { part: rules.chain, why: "a crl without next update" })?;
-                window.collateral(ms_of(list.last_update())?, ms_of(next_update)?, rules.chain)
+                validity.collateral(ms_of(list.last_update())?, ms_of(next_update)?, rules.chain)
             }
             None if rules.revocation == Revocation::WhereNamed && names_a_list(subject) => {
-                let from = super::links::list(subject);
+                let from = super::issuer_urls::crl(subject);
                 Err(AttestError::CrlMissing { chain: rules.chain, issuer: super::name_of(issuer.subject()), from })
             }
             None => Ok(()),

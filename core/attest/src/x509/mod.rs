@@ -7,18 +7,18 @@
 //! understood, not revoked. Only roots of the rules' vendor (or software roots) may end it.
 
 mod crl;
+mod issuer_urls;
 mod key;
-mod links;
 mod names;
 mod path;
-mod pool;
+mod pool_check;
 mod rules;
 
 pub use crl::CRL_BYTES_MAX;
 pub use key::{Key, KeyKind, SignatureAlgorithm};
 pub use path::{Path, Untrusted, build, walk};
-pub(crate) use pool::findings;
-pub use pool::{PoolFinding, PoolPart};
+pub(crate) use pool_check::findings;
+pub use pool_check::{PoolFinding, PoolPart};
 pub use rules::{CERTIFICATE_BYTES_MAX, Purpose, Revocation, Rules, parse};
 
 /// A name as people read it, at most 200 characters of it: it is a stranger's text.

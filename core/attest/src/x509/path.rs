@@ -9,9 +9,9 @@ use super::{
     crl::{self, Lists},
     key::Key,
     names,
-    rules::{Place, Rules, parse},
+    rules::{Position, Rules, parse},
 };
-use crate::{AttestError, Root, TrustRoots, window::Window};
+use crate::{AttestError, Root, TrustRoots, validity::Validity};
 
 /// Signatures that are verified at most while a path is looked for: candidates of one name are few.
 const ATTEMPTS_MAX: usize = 16;
@@ -171,7 +171,7 @@ impl<'a, 'r> Search<'_, 'a, 'r> {
         }
         if candidates == 0 {
             let issuer = upwards.last().map(|top| super::name_of(top.issuer())).unwrap_or_default();
-            let from = upwards.last().and_then(super::links::issuer);
+            let from = upwards.last().and_then(super::issuer_urls::certificate);
             self.refuse(AttestError::IssuerUnknown { chain: rules.chain, issuer, from });
         }
         None
@@ -214,26 +214,26 @@ fn check(
     now: UnixMillis,
     rules: &Rules,
 ) -> Result<UnixMillis, AttestError> {
-    let mut window = Window::at(now.0);
+    let mut validity = Validity::at(now.0);
     let count = downwards.len();
     let mut issuer: Option<&X509Certificate<'_>> = None;
     for (position, certificate) in downwards.iter().copied().enumerate() {
-        let place = match count.saturating_sub(position) {
-            1 => Place::Leaf,
-            left => Place::Issuer { below: left.saturating_sub(2) },
+        let position = match count.saturating_sub(position) {
+            1 => Position::Leaf,
+            left => Position::Issuer { below: left.saturating_sub(2) },
         };
-        rules.check(certificate, place, count)?;
-        window.certificate(certificate, rules.chain)?;
+        rules.check(certificate, position, count)?;
+        validity.certificate(certificate, rules.chain)?;
         // the root is trusted as it is; its own signature says nothing
         if let Some(issuer) = issuer {
             if signatures == Signatures::Unverified {
                 verify_issued(certificate, issuer, rules)?;
             }
-            lists.check(certificate, issuer, rules, &mut window)?;
+            lists.check(certificate, issuer, rules, &mut validity)?;
         }
         issuer = Some(certificate);
     }
-    Ok(UnixMillis(window.earliest_expiry_ms()))
+    Ok(UnixMillis(validity.earliest_expiry_ms()))
 }
 
 /// Names the issuer and carries its signature.

@@ -82,7 +82,7 @@ pub fn parse<'a>(der: &'a [u8], part: &'static str) -> Result<X509Certificate<'a
 
 /// Where a certificate stands: what is asked of it depends on that.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Place {
+pub(super) enum Position {
     Leaf,
     /// With that many CA certificates between it and the leaf.
     Issuer {
@@ -96,7 +96,7 @@ impl Rules {
     }
 
     /// All that a certificate tells without its issuer and without the time. `count` is the length of the path, for the error.
-    pub(super) fn check(&self, certificate: &X509Certificate<'_>, place: Place, count: usize) -> Result<(), AttestError> {
+    pub(super) fn check(&self, certificate: &X509Certificate<'_>, position: Position, count: usize) -> Result<(), AttestError> {
         let key = Key::of(certificate.public_key());
         if !key.is_some_and(|key| self.keys.contains(&key.kind())) {
             return Err(self.invalid("a key is of a kind that is not allowed"));
@@ -109,7 +109,7 @@ impl Rules {
         {
             return Err(self.invalid("extended key usage without the purpose"));
         }
-        self.check_place(certificate, place, count)
+        self.check_position(certificate, position, count)
     }
 
     /// The algorithm a certificate is signed with, the same outside and inside.
@@ -139,11 +139,11 @@ impl Rules {
         }
     }
 
-    /// CA flag, path length and key usage for the place it stands at.
-    fn check_place(&self, certificate: &X509Certificate<'_>, place: Place, count: usize) -> Result<(), AttestError> {
+    /// CA flag, path length and key usage for the position it stands at.
+    fn check_position(&self, certificate: &X509Certificate<'_>, position: Position, count: usize) -> Result<(), AttestError> {
         let constraints = certificate.basic_constraints().map_err(|_| self.invalid("basic constraints unreadable or twice"))?;
         let usage = certificate.key_usage().map_err(|_| self.invalid("key usage unreadable or twice"))?;
-        let Place::Issuer { below } = place else {
+        let Position::Issuer { below } = position else {
             if constraints.is_some_and(|constraints| constraints.value.ca) {
                 return Err(self.invalid("the leaf is a CA"));
             }

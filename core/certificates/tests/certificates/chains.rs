@@ -1,4 +1,4 @@
-//! Chains before three judges: what is right for all, what is wrong for each.
+//! Path validation tests: this crate, openssl and webpki must accept and refuse the same chains.
 
 use dstack_certificates::CertificateError;
 use dstack_certificates::leaf::{AppLeaf, ServerLeaf};
@@ -12,8 +12,8 @@ fn strings(hosts: &[&str]) -> Vec<String> {
     hosts.iter().map(|host| (*host).to_owned()).collect()
 }
 
-/// What each judge says: ours, openssl, webpki.
-fn judges(chain: &[&[u8]], root: &RootCa, wants: Wants<'_>, now_s: u64) -> [Result<(), String>; 3] {
+/// Results of the three validators: this crate, openssl, webpki.
+fn validate_with_all(chain: &[&[u8]], root: &RootCa, wants: Wants<'_>, now_s: u64) -> [Result<(), String>; 3] {
     let read: Vec<Certificate> = chain.iter().map(|der| Certificate::read(der).unwrap()).collect();
     let ours = path::verify(&read.iter().collect::<Vec<_>>(), root, now_s).map_err(|error| error.to_string());
     let whole: Vec<&[u8]> = chain.iter().copied().chain([root.certificate().der()]).collect();
@@ -22,13 +22,13 @@ fn judges(chain: &[&[u8]], root: &RootCa, wants: Wants<'_>, now_s: u64) -> [Resu
 
 #[track_caller]
 fn all_accept(chain: &[&[u8]], root: &RootCa, wants: Wants<'_>, now_s: u64) {
-    assert_eq!(judges(chain, root, wants, now_s), [const { Ok(()) }; 3]);
+    assert_eq!(validate_with_all(chain, root, wants, now_s), [const { Ok(()) }; 3]);
 }
 
 #[track_caller]
 fn all_refuse(chain: &[&[u8]], root: &RootCa, wants: Wants<'_>, now_s: u64) {
-    let said = judges(chain, root, wants, now_s);
-    assert!(said.iter().all(Result::is_err), "{said:?}");
+    let results = validate_with_all(chain, root, wants, now_s);
+    assert!(results.iter().all(Result::is_err), "{results:?}");
 }
 
 fn server(root: &Root, ca_hosts: &[&str], hosts: &[&str]) -> Result<(Vec<u8>, Vec<u8>), CertificateError> {
@@ -38,7 +38,8 @@ fn server(root: &Root, ca_hosts: &[&str], hosts: &[&str]) -> Result<(Vec<u8>, Ve
     Ok((leaf, ca.certificate().der().to_vec()))
 }
 
-/// The lists are leaked: a test may replace any of them by a shorter-lived one.
+/// Issues an app's leaf from default fields altered by `change`. The default lists are leaked, so that a test can replace any of them by a
+/// shorter-lived one.
 fn app_leaf<'a>(root: &Root, change: impl FnOnce(&mut AppLeaf<'a>)) -> Result<Vec<u8>, CertificateError> {
     let alt_names: &'static [String] = Box::leak(strings(&["web.example", "10.1.2.3"]).into_boxed_slice());
     let reserved: &'static [String] = Box::leak(strings(&["kms.example", "10.0.0.1", "2001:db8::7"]).into_boxed_slice());
@@ -75,14 +76,14 @@ fn servers_of_a_node_are_trusted_under_the_root() {
         assert_eq!(read.hosts(), ["kms.example", "10.0.0.1", "::1"]);
         assert_eq!(read.certificate().usages(), (true, false));
         assert_eq!(read.certificate().extension(8), None);
-        // Seven days, the hour before included; then no more.
+        // The certificate is valid for seven days, including the hour before the request.
         let (begin, end) = read.certificate().validity_s();
         assert_eq!((begin, end), (NOW_S - 3600, NOW_S - 3600 + 7 * 86_400));
         all_accept(&[&leaf, &ca], &anchor, Wants::Server("kms.example"), begin);
         all_accept(&[&leaf, &ca], &anchor, Wants::Server("kms.example"), end - 1);
         all_refuse(&[&leaf, &ca], &anchor, Wants::Server("kms.example"), end + 1);
         all_refuse(&[&leaf, &ca], &anchor, Wants::Server("kms.example"), begin - 1);
-        // Without its CA, under another root, with the wrong CA.
+        // Chains without the CA, under another root, and with the wrong CA are refused.
         all_refuse(&[&leaf], &anchor, Wants::Server("kms.example"), NOW_S);
         let [ed25519, p256] = Root::both();
         let other = if matches!(root, Root::P256(_)) { ed25519 } else { p256 };
@@ -91,7 +92,7 @@ fn servers_of_a_node_are_trusted_under_the_root() {
     }
 }
 
-/// A leaf that our own code would not make, under the CA whose key is `key(by)`.
+/// A leaf that this crate would not issue, signed with the key `key(by)` of `ca`.
 fn rogue(ca: &Certificate, by: u8, change: impl FnOnce(&mut CertificateParams)) -> Vec<u8> {
     let mut issuer = CertificateParams::default();
     issuer.distinguished_name = rcgen::DistinguishedName::new();
@@ -115,7 +116,7 @@ fn a_nodes_ca_names_its_own_hosts_and_no_others() {
         let anchor = root.root_ca();
         assert!(matches!(server(&root, &["kms.example"], &["other.example"]), Err(CertificateError::Field { field: "hosts", .. })));
         assert!(matches!(server(&root, &["kms.example"], &[]), Err(CertificateError::Field { field: "hosts", .. })));
-        // Its node's key falls to someone who signs what it likes.
+        // An attacker with the node's CA key signs leaves for arbitrary names.
         let dns = |name: &str| SanType::DnsName(name.try_into().unwrap());
         let ip = |text: &str| SanType::IpAddress(text.parse().unwrap());
         let names_only = root.issuing_ca(&["kms.example"]);
@@ -148,7 +149,7 @@ fn a_nodes_ca_names_its_own_hosts_and_no_others() {
     }
 }
 
-/// Whoever serves an app holds its CA's key for a moment, and may keep it.
+/// A node that serves an app holds the app's CA key for a moment; a compromised node may keep it.
 #[test]
 fn s8_an_apps_ca_names_no_node_and_a_nodes_ca_signs_no_client() {
     for root in Root::both() {
@@ -193,7 +194,7 @@ fn no_ca_grows_below_a_nodes_or_an_apps() {
             let leaf = rogue(&below_read, 9, |params| params.subject_alt_names = vec![SanType::DnsName("kms.example".try_into().unwrap())]);
             all_refuse(&[&leaf, &below, ca.der()], &anchor, Wants::Server("kms.example"), NOW_S);
         }
-        // A leaf is no CA.
+        // A leaf cannot act as a CA.
         let (leaf, ca) = server(&root, &["kms.example"], &["kms.example"]).unwrap();
         let leaf_read = Certificate::read(&leaf).unwrap();
         assert_eq!(leaf_read.ca(), None);
@@ -225,13 +226,13 @@ fn leaves_of_an_app_hang_under_its_own_ca() {
         assert_eq!((certificate.common_name(), certificate.organization()), ("web.example", Some("Acme")));
         assert_eq!(certificate.validity_s(), (NOW_S + 1000 - 3600, NOW_S + 1000 + 3650 * 86_400));
         assert_eq!(certificate.key_ids().1, ca.certificate().key_ids().0);
-        // No usage that was not asked for.
+        // A leaf has only the usages that were requested.
         let plain = app_leaf(&root, |leaf| (leaf.server_auth, leaf.client_auth, leaf.attestation) = (false, false, None)).unwrap();
         let plain = AppLeafCertificate::read(&plain).unwrap();
         assert_eq!((plain.certificate().usages(), plain.certificate().extension(8)), ((false, false), None));
         let serving = app_leaf(&root, |leaf| leaf.client_auth = false).unwrap();
-        let said = judges(&[&serving, ca.certificate().der()], &anchor, Wants::Client, NOW_S);
-        assert!(said[1].is_err() && said[2].is_err(), "{said:?}");
+        let results = validate_with_all(&[&serving, ca.certificate().der()], &anchor, Wants::Client, NOW_S);
+        assert!(results[1].is_err() && results[2].is_err(), "{results:?}");
         assert!(KmsServer::read(&leaf).is_err() && AppLeafCertificate::read(&server(&root, &["a"], &["a"]).unwrap().0).is_err());
     }
 }
@@ -240,14 +241,14 @@ fn leaves_of_an_app_hang_under_its_own_ca() {
 fn an_app_asks_for_what_it_may_have() {
     let root = &Root::both()[0];
     let reserved = ["kms.example", "KMS.example", "kms.example.", "*.example", "k*.example", "*ms.EXAMPLE.", "10.0.0.1", "::ffff:10.0.0.1"];
-    // The CA may not name what stands below a node either.
+    // The CA may not certify names below a node's host either.
     let below = ["a.kms.example", "*.kms.example", "*.*.KMS.example."];
     let spelled_otherwise = ["2001:db8::7", "2001:DB8::7", "2001:db8:0:0::7", "2001:0db8:0000:0000:0000:0000:0000:0007"];
     for name in reserved.into_iter().chain(below).chain(spelled_otherwise) {
         let names = strings(&["fine.example", name]);
         let got = app_leaf(root, |leaf| leaf.alt_names = &names);
         assert_eq!(got, Err(CertificateError::ReservedHost(name.to_owned())));
-        // A client that finds no alternative name reads the common name.
+        // A client that finds no alternative names may use the common name.
         let got = app_leaf(root, |leaf| (leaf.subject, leaf.alt_names) = (name, &[]));
         assert_eq!(got, Err(CertificateError::ReservedHost(name.to_owned())));
     }

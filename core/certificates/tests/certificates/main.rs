@@ -1,8 +1,8 @@
-//! Tests of the certificates: golden bytes, chains before three judges (ours, openssl, webpki), hostile bytes.
+//! Certificate tests: golden bytes, path validation compared with openssl and webpki, malformed input.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing, clippy::panic, reason = "tests")]
 
 mod chains;
-mod hostile;
+mod malformed_input;
 mod objects;
 mod support;
-mod temp;
+mod temp_ca;

@@ -1,4 +1,4 @@
-//! What the roots sign: fields, golden bytes, and what is refused when it comes back.
+//! Tests of the objects signed by the roots: fields, golden bytes, and checks of stored signatures.
 
 use dstack_certificates::issue::{APP_CA_S, ROOT_CA_S, assemble, check_stored, generation_statement, serial, to_be_signed};
 use dstack_certificates::read::{AppCa, Certificate, IssuingCa, RootCa};
@@ -16,9 +16,9 @@ fn rows() -> [AskRow; 3] {
     [row(7, SignObject::RootCa { generation: Generation(0) }), row(8, app_ca_object()), row(9, issuing_object(&hosts))]
 }
 
-/// Every signer must build the same bytes, also when a library moves: these hashes were written down on 2026-11-23, the day
-/// on which openssl and webpki first accepted chains of these certificates; those of CAs under the root anew on 2026-12-18, when an app's CA
-/// lost the hosts of nodes and a node's got its usage.
+/// All signers must build the same bytes, also after an update of the encoder library. The hashes were recorded on 2026-11-23, when openssl
+/// and webpki first accepted chains of these certificates. Those of the app CA and the issuing CA were recorded again on 2026-12-18, when
+/// the app CA was forbidden to certify the nodes' hosts and the issuing CA was restricted to server certificates.
 #[test]
 fn what_is_signed_never_changes() {
     let hashes: Vec<String> = Root::both()
@@ -83,7 +83,7 @@ fn what_comes_back_is_what_was_asked_for() {
         for (number, row) in rows().iter().enumerate() {
             let good = root.certify(row);
             assert_eq!(check(row, &good), Ok(()));
-            // Another ask's certificate, of another kind or of the same.
+            // The certificate of another request is refused, whether of another kind or of the same.
             for other in rows().iter().skip(number + 1) {
                 assert!(check(other, &good).is_err() && check(row, &root.certify(other)).is_err());
             }
@@ -104,7 +104,7 @@ fn what_comes_back_is_what_was_asked_for() {
         let SignObject::AppCa { generation, app_id, .. } = of_app.object else { unreachable!() };
         let other_key = AskRow { object: SignObject::AppCa { generation, app_id, public_key: compressed(5) }, ..of_app };
         assert!(matches!(check(&other_key, &good), Err(CertificateError::Field { field: "public key", .. })));
-        // An issuing CA over an app's key is no app CA, although key and position fit.
+        // An issuing CA certificate for the app's key is refused as app CA, although key and position match.
         let SignObject::IssuingCa { public_key, .. } = &mut of_node.object else { unreachable!() };
         *public_key = compressed(2);
         let [_, of_app, _] = rows();

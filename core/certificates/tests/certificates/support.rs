@@ -1,4 +1,4 @@
-//! A cluster's roots as whole keys, rows of the log, and the two judges that are not ours.
+//! Test fixtures: root keys held whole, rows of the log, and path validation by openssl and webpki.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -32,7 +32,7 @@ pub(crate) fn row(pos: u64, object: SignObject) -> AskRow {
     AskRow { pos, log_time: UnixMillis(NOW_S * 1000 + 999), author: NodeIndex(1), object, basis: Basis::State, attempts: 1 }
 }
 
-/// Those of all seats.
+/// Host names of all seats.
 pub(crate) fn kms_hosts() -> BTreeSet<String> {
     ["kms.example", "10.0.0.1", "2001:db8::7"].map(str::to_owned).into()
 }
@@ -46,7 +46,7 @@ pub(crate) fn issuing_object(hosts: &[&str]) -> SignObject {
     SignObject::IssuingCa { generation: Generation(0), index: NodeIndex(3), public_key: compressed(3), hosts }
 }
 
-/// A root of either kind.
+/// Private key of root `ca`, for either algorithm.
 pub(crate) enum Root {
     Ed25519(ed25519_dalek::SigningKey),
     P256(P256Key),
@@ -71,7 +71,7 @@ impl Root {
         }
     }
 
-    /// As the state holds it.
+    /// The public key as stored in the replicated state.
     pub(crate) fn stored(&self) -> Vec<u8> {
         match self.public() {
             PublicKey::Ed25519(key) => key.to_vec(),
@@ -104,14 +104,14 @@ impl Root {
     }
 }
 
-/// What a relying party wants of a leaf.
+/// Purpose for which a relying party checks a leaf.
 #[derive(Clone, Copy)]
 pub(crate) enum Wants<'a> {
     Server(&'a str),
     Client,
 }
 
-/// `openssl verify` of a chain, leaf first, root last.
+/// Validates a chain, leaf first and root last, with `openssl verify`.
 pub(crate) fn openssl(chain: &[&[u8]], wants: Wants<'_>, now_s: u64) -> Result<(), String> {
     let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, ders: &[&[u8]]| {
@@ -135,7 +135,7 @@ pub(crate) fn openssl(chain: &[&[u8]], wants: Wants<'_>, now_s: u64) -> Result<(
     if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
 }
 
-/// The judge inside rustls.
+/// Validates a chain, leaf first and root last, with webpki, the validator of rustls.
 pub(crate) fn webpki(chain: &[&[u8]], wants: Wants<'_>, now_s: u64) -> Result<(), String> {
     use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
     let ders: Vec<CertificateDer<'_>> = chain.iter().map(|der| CertificateDer::from(*der)).collect();

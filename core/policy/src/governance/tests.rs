@@ -1,4 +1,4 @@
-//! The operator quorum: who approves what, and when it applies.
+//! Tests of the operator quorum: approvals, timelock, revocations, limits per operator.
 
 use dstack_protocol::policy::Rate;
 use dstack_protocol::release::KeyClass;
@@ -19,7 +19,7 @@ struct World {
 }
 
 impl World {
-    /// 2 of 3 operators, revocation by 1, three node clocks with threshold 2.
+    /// Three operators with `k` = 2 and `r` = 1, and three node clocks of which two end a timelock.
     fn new(timelock_s: u64) -> Self {
         let operators: Vec<SigningKey> = (1..=3).map(|i| SigningKey::from_bytes(&[i; 32])).collect();
         let nodes: Vec<SigningKey> = (11..=13).map(|i| SigningKey::from_bytes(&[i; 32])).collect();
@@ -102,7 +102,7 @@ fn without_timelock_the_last_needed_approval_applies() {
     assert_eq!(version(&w.state, &a.object), 1);
     assert!(w.state.pending.is_empty());
     assert_eq!(w.propose(&a, &[0, 1]), Err(RefusalCode::ActionRepeated));
-    // The same content again builds on the new version, which gives it a name of its own.
+    // The same content based on the new version is another action with another id.
     let back = policy_action(1, 1);
     assert_ne!(back.id(), a.id());
     assert_eq!(w.propose(&back, &[0, 1]), Ok(Effect::Applied(back)));
@@ -110,7 +110,7 @@ fn without_timelock_the_last_needed_approval_applies() {
 }
 
 #[test]
-fn a_proposal_that_somebody_sent_with_fewer_approvals_still_counts_whole() {
+fn approvals_that_the_first_sender_of_a_proposal_left_out_still_count() {
     let mut w = World::new(0);
     w.state.operators.r = 2;
     let revoke = action(ActionKind::Revoke, Object::App(AppId([1; 20])), 0, vec![]);
@@ -119,7 +119,7 @@ fn a_proposal_that_somebody_sent_with_fewer_approvals_still_counts_whole() {
 }
 
 #[test]
-fn fewer_needed_approvals_may_be_at_hand() {
+fn existing_approvals_suffice_after_k_was_lowered() {
     let mut w = World::new(0);
     let a = policy_action(1, 0);
     w.propose(&a, &[0]).unwrap();
@@ -245,14 +245,14 @@ fn flooded(w: &mut World) -> usize {
         app[..2].copy_from_slice(&number.to_be_bytes());
         filler.object = Object::App(AppId(app));
         filler.not_after = NOW.plus_ms(ACTION_AHEAD_MS_MAX);
-        // Its own bound refuses some of them.
+        // Its limit refuses some of them.
         w.propose(&filler, &[0]).is_ok()
     });
     accepted.count()
 }
 
 #[test]
-fn s9_one_operator_cannot_stand_in_the_way_of_a_revocation() {
+fn s9_one_operator_cannot_block_a_revocation() {
     let mut w = World::new(3600);
     flooded(&mut w);
     let revoke = action(ActionKind::Revoke, Object::App(AppId([1; 20])), 0, vec![]);
@@ -260,7 +260,7 @@ fn s9_one_operator_cannot_stand_in_the_way_of_a_revocation() {
 }
 
 #[test]
-fn s9_nor_in_the_way_of_what_needs_several_approvals() {
+fn s9_one_operator_cannot_block_actions_that_need_several_approvals() {
     let mut w = World::new(3600);
     w.state.operators.r = 2;
     assert_eq!(flooded(&mut w), WAITING_OF_ONE_MAX);
@@ -268,20 +268,20 @@ fn s9_nor_in_the_way_of_what_needs_several_approvals() {
     assert_eq!(w.propose(&revoke, &[1]), Ok(Effect::Pending { action_id: revoke.id(), ready: false }));
     let second = w.approvals(&revoke, &[2]);
     assert_eq!(w.at(NOW, &Entry::Approve { action_id: revoke.id(), approvals: second }), Ok(Effect::Applied(revoke)));
-    // The operators that replace the stolen key.
+    // The other operators replace the stolen key.
     let keys = BTreeSet::from([1, 2].map(|i: usize| w.operators[i].verifying_key().to_bytes()));
     let body = OperatorsBody { k: 2, r: 1, operators: keys.into_iter().collect() };
     let replace = action(ActionKind::SetOperators, Object::Operators, 0, body.encode());
     assert_eq!(w.propose(&replace, &[1]), Ok(Effect::Pending { action_id: replace.id(), ready: false }));
     assert_eq!(w.propose(&replace, &[1, 2]), Ok(Effect::Pending { action_id: replace.id(), ready: true }));
-    // Who filled its bound approves what others propose, and takes part in what is approved at once.
+    // An operator that reached its limit can still take part in actions that have enough approvals at once.
     let shared = policy_action(9, 0);
     assert_eq!(w.propose(&shared, &[0]), Err(RefusalCode::ActionsWaiting));
     assert_eq!(w.propose(&shared, &[0, 2]), Ok(Effect::Pending { action_id: shared.id(), ready: true }));
 }
 
 #[test]
-fn s9_one_operators_revocations_are_bounded_and_nobody_elses() {
+fn s9_the_limit_on_revocations_is_per_operator() {
     let mut w = World::new(0);
     let of = |number: u32, version: u64| {
         let mut app = [7; 20];
@@ -292,12 +292,12 @@ fn s9_one_operators_revocations_are_bounded_and_nobody_elses() {
     for number in 0..max {
         assert_eq!(w.propose(&of(number, 0), &[0]), Ok(Effect::Applied(of(number, 0))));
     }
-    // The next one waits for the others, whose own revocations do not wait.
+    // The next one needs another approval; revocations by other operators do not.
     let next = of(max, 0);
     assert_eq!(w.propose(&next, &[0]), Ok(Effect::Pending { action_id: next.id(), ready: false }));
     assert_eq!(w.propose(&of(max + 1, 0), &[1]), Ok(Effect::Applied(of(max + 1, 0))));
     assert_eq!(w.propose(&next, &[1]), Ok(Effect::Applied(next)));
-    // What is revoked is not revoked again and again, but for what others want to undo.
+    // An object is revoked a second time only to void what other operators approved.
     assert_eq!(w.propose(&of(0, 1), &[2]), Err(RefusalCode::ActionRepeated));
     let own = action(ActionKind::Unrevoke, of(0, 1).object, 1, vec![]);
     w.propose(&own, &[2]).unwrap();
@@ -307,7 +307,7 @@ fn s9_one_operators_revocations_are_bounded_and_nobody_elses() {
 }
 
 #[test]
-fn s9_places_are_not_free_again_at_once() {
+fn s9_a_waiting_action_has_a_minimum_validity() {
     let mut w = World::new(0);
     let mut short = policy_action(1, 0);
     short.not_after = NOW.plus_ms(WAITING_MS_MIN - 1);
@@ -316,7 +316,7 @@ fn s9_places_are_not_free_again_at_once() {
 }
 
 #[test]
-fn s9_a_flood_leaves_nothing_behind() {
+fn s9_the_state_is_clean_after_a_flood_expired() {
     let mut w = World::new(3600);
     let fresh = w.state.clone();
     flooded(&mut w);
@@ -326,7 +326,7 @@ fn s9_a_flood_leaves_nothing_behind() {
 }
 
 #[test]
-fn m12_what_no_operator_signed_copies_nothing_of_the_state() {
+fn m12_checking_an_unsigned_action_copies_nothing_of_the_state() {
     let mut w = World::new(0);
     let a = policy_action(1, 0);
     w.propose(&a, &[0, 1]).unwrap();

@@ -5,7 +5,7 @@
 
 mod wants;
 
-pub use wants::{WANT_URL_BYTES_MAX, WANTS_MAX, Want, Wants};
+pub use wants::{MissingCollateral, MissingItem, WANT_URL_BYTES_MAX, WANTS_MAX};
 
 use crate::codec::{DecodeError, Reader, Wire, Writer, ascending, sha256};
 use crate::genesis::collateral_id;

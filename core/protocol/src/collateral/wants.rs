@@ -16,7 +16,7 @@ const PRODUCT_BYTES_MAX: usize = 32;
 
 /// One thing that was missing.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Want {
+pub enum MissingItem {
     /// Intel's collateral of a platform.
     Tdx([u8; 6]),
     /// AMD's certificate of a chip at a reported firmware version, as reports carry both.
@@ -40,11 +40,11 @@ pub enum Want {
 /// `"DKMS-V1-WANTS" ‖ version(1)=1 ‖ count(2) ‖ { kind(1) ‖ … }* ascending`: 1 `fmspc(6)`, 2 `chip(64) ‖ tcb(8)`,
 /// 3 `lp(name) ‖ vlek(1)`, 4 `lp(url)`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Wants(pub BTreeSet<Want>);
+pub struct MissingCollateral(pub BTreeSet<MissingItem>);
 
-impl Wants {
+impl MissingCollateral {
     /// Adds what there is room for.
-    pub fn add(&mut self, more: impl IntoIterator<Item = Want>) {
+    pub fn add(&mut self, more: impl IntoIterator<Item = MissingItem>) {
         for want in more {
             if self.0.len() < WANTS_MAX {
                 self.0.insert(want);
@@ -53,16 +53,16 @@ impl Wants {
     }
 }
 
-impl Wire for Wants {
+impl Wire for MissingCollateral {
     const BYTES_MAX: usize = 64 + WANTS_MAX * (WANT_URL_BYTES_MAX + 8);
     fn write(&self, w: &mut Writer) {
         w.label_v1("DKMS-V1-WANTS").count2(self.0.len());
         for want in &self.0 {
             match want {
-                Want::Tdx(fmspc) => w.u8(1).raw(fmspc),
-                Want::Chip { id, tcb } => w.u8(2).raw(id).raw(tcb),
-                Want::Product { name, vlek } => w.u8(3).lp(name.as_bytes()).u8(u8::from(*vlek)),
-                Want::Link(url) => w.u8(4).lp(url.as_bytes()),
+                MissingItem::Tdx(fmspc) => w.u8(1).raw(fmspc),
+                MissingItem::Chip { id, tcb } => w.u8(2).raw(id).raw(tcb),
+                MissingItem::Product { name, vlek } => w.u8(3).lp(name.as_bytes()).u8(u8::from(*vlek)),
+                MissingItem::Link(url) => w.u8(4).lp(url.as_bytes()),
             };
         }
     }
@@ -72,21 +72,21 @@ impl Wire for Wants {
         if count > WANTS_MAX {
             return Err(DecodeError::TooLong { field: "wants", max: WANTS_MAX, got: count });
         }
-        let wants: Vec<Want> = r.list("wants", count, 4, one)?;
+        let wants: Vec<MissingItem> = r.list("wants", count, 4, one)?;
         ascending("wants", wants.iter())?;
         Ok(Self(wants.into_iter().collect()))
     }
 }
 
-fn one(r: &mut Reader<'_>) -> Result<Want, DecodeError> {
+fn one(r: &mut Reader<'_>) -> Result<MissingItem, DecodeError> {
     let text = |field: &'static str, bytes: &[u8]| {
         String::from_utf8(bytes.to_vec()).map_err(|_| DecodeError::Field { field, reason: "not UTF-8" })
     };
     match r.u8("want kind")? {
-        1 => Ok(Want::Tdx(r.array("fmspc")?)),
-        2 => Ok(Want::Chip { id: r.array("chip")?, tcb: r.array("tcb")? }),
-        3 => Ok(Want::Product { name: text("product", r.lp("product", PRODUCT_BYTES_MAX)?)?, vlek: r.flag("vlek")? }),
-        4 => Ok(Want::Link(text("url", r.lp("url", WANT_URL_BYTES_MAX)?)?)),
+        1 => Ok(MissingItem::Tdx(r.array("fmspc")?)),
+        2 => Ok(MissingItem::Chip { id: r.array("chip")?, tcb: r.array("tcb")? }),
+        3 => Ok(MissingItem::Product { name: text("product", r.lp("product", PRODUCT_BYTES_MAX)?)?, vlek: r.flag("vlek")? }),
+        4 => Ok(MissingItem::Link(text("url", r.lp("url", WANT_URL_BYTES_MAX)?)?)),
         _ => Err(DecodeError::Field { field: "want kind", reason: "not 1 to 4" }),
     }
 }
@@ -98,22 +98,22 @@ mod tests {
     #[test]
     fn wants_are_few_ascending_and_read_back() {
         let all = [
-            Want::Tdx([1; 6]),
-            Want::Chip { id: [2; 64], tcb: [3; 8] },
-            Want::Product { name: "Milan".to_owned(), vlek: true },
-            Want::Link("http://pki.test/ca.crl".to_owned()),
+            MissingItem::Tdx([1; 6]),
+            MissingItem::Chip { id: [2; 64], tcb: [3; 8] },
+            MissingItem::Product { name: "Milan".to_owned(), vlek: true },
+            MissingItem::Link("http://pki.test/ca.crl".to_owned()),
         ];
-        let mut wants = Wants::default();
+        let mut wants = MissingCollateral::default();
         wants.add(all);
-        assert_eq!(Wants::decode(&wants.encode()), Ok(wants.clone()));
-        wants.add((0..=255).map(|index| Want::Tdx([index; 6])));
+        assert_eq!(MissingCollateral::decode(&wants.encode()), Ok(wants.clone()));
+        wants.add((0..=255).map(|index| MissingItem::Tdx([index; 6])));
         assert_eq!(wants.0.len(), WANTS_MAX, "no more than fit");
         let mut many = wants.clone();
-        many.0.insert(Want::Tdx([200; 6]));
-        assert!(matches!(Wants::decode(&many.encode()), Err(DecodeError::TooLong { field: "wants", .. })));
-        let mut bytes = Wants(BTreeSet::from([Want::Tdx([1; 6])])).encode();
+        many.0.insert(MissingItem::Tdx([200; 6]));
+        assert!(matches!(MissingCollateral::decode(&many.encode()), Err(DecodeError::TooLong { field: "wants", .. })));
+        let mut bytes = MissingCollateral(BTreeSet::from([MissingItem::Tdx([1; 6])])).encode();
         let kind = bytes.len() - 7;
         bytes[kind] = 9;
-        assert!(matches!(Wants::decode(&bytes), Err(DecodeError::Field { .. })));
+        assert!(matches!(MissingCollateral::decode(&bytes), Err(DecodeError::Field { .. })));
     }
 }

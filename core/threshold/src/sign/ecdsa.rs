@@ -324,7 +324,7 @@ impl EcdsaError {
 
     /// The node whose pair with this one is to be made anew (ADR 0029).
     #[must_use]
-    pub fn must_redo(&self) -> Option<NodeIndex> {
+    pub fn must_renew_pair(&self) -> Option<NodeIndex> {
         if let Self::OtherPair(peer) = self { Some(*peer) } else { None }
     }
 }

@@ -28,7 +28,7 @@ use sha2::{Digest as _, Sha512};
 use zeroize::{Zeroize as _, ZeroizeOnDrop};
 
 use crate::group::{Edwards25519, Group as _};
-use crate::message;
+use crate::node_key;
 use crate::sign::{Holders, RootShare, Run, tbs_digest};
 
 /// Why a step of a run has no result. The run is over; the next try is a new `attempt`.
@@ -248,7 +248,7 @@ pub fn aggregate(
     let signature: [u8; 64] =
         signature.serialize().map_err(engine_error)?.try_into().map_err(|_| FrostError::Engine("signature is not 64 bytes".into()))?;
     // The combined signature is verified before use (threshold.md §5.1), by another implementation and strictly.
-    if !message::verify(&Edwards25519::encode(holders.public_element()), message, &signature) {
+    if !node_key::verify(&Edwards25519::encode(holders.public_element()), message, &signature) {
         return Err(FrostError::BadSignature);
     }
     Ok(signature)

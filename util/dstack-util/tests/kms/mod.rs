@@ -14,8 +14,8 @@ use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots, VerifiedIdentity, V
 use dstack_protocol::{ClusterId, UnixMillis};
 use dstack_prpc::kms::SignCertRequest;
 use dstack_ratls::Limits;
+use dstack_ratls::certificate_key::CertificateKey;
 use dstack_ratls::dstack_server::{DstackPeer, DstackServer, DstackSetup, ServerChain, Verify};
-use dstack_ratls::key::CertificateKey;
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_testkit::World;
 use rcgen::{
@@ -89,7 +89,7 @@ impl Kms {
     }
 
     fn router(&self, seen: &Arc<Seen>) -> Router {
-        let temp = dstack_certificates::temp::temp_ca(&ClusterId([7; 32])).unwrap();
+        let temp = dstack_certificates::temp_ca::temp_ca(&ClusterId([7; 32])).unwrap();
         let answer = json!({ "temp_ca_cert": temp.certificate_pem(), "temp_ca_key": temp.key_pem(), "ca_cert": self.ca_pem });
         let asked_for_certificates = seen;
         let (asked, ca_cert, seen) = (Arc::clone(seen), self.ca_pem.clone(), Arc::clone(seen));

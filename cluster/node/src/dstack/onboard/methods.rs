@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use dstack_certificates::pem;
-use dstack_certificates::temp::temp_ca;
+use dstack_certificates::temp_ca::temp_ca;
 use dstack_protocol::sign::SignObject;
 use dstack_prpc::kms::{AttestationInfoResponse, BootstrapRequest, BootstrapResponse, OnboardRequest, OnboardResponse};
 use dstack_prpc::{Empty, RpcError};
@@ -77,7 +77,7 @@ impl Onboarding {
         }
         let failed = |why: String| RpcError::refused(format!("Failed to onboard: {why}"));
         let source = Source::parse(&request.source_url).map_err(|error| failed(error.to_string()))?;
-        let temp_ca = temp_ca(self.services.birth.cluster_id()).map_err(|error| failed(error.to_string()))?;
+        let temp_ca = temp_ca(self.services.definition.cluster_id()).map_err(|error| failed(error.to_string()))?;
         source.names_cluster(&temp_ca, &self.services.now).await.map_err(|error| failed(error.to_string()))?;
         self.consent.give(By::Onboard).await.map_err(unwritten)?;
         let Keys { k256, .. } = self.joined().await.map_err(|error| prefixed("Failed to onboard", error))?;

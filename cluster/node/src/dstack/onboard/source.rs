@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use axum::http::Uri;
-use dstack_certificates::temp::TempCa;
+use dstack_certificates::temp_ca::TempCa;
 use dstack_prpc::Empty;
 use dstack_prpc::kms::{GetMetaResponse, GetTempCaCertResponse, Kms};
 use dstack_ratls::Now;
@@ -86,7 +86,7 @@ impl Source {
     /// Whether it says to be a node of the cluster with this temp CA, which is made of the cluster's id. That is no proof: it keeps a
     /// mistaken operator from letting the node take part.
     pub(super) async fn names_cluster(&self, temp_ca: &TempCa, now: &Now) -> Result<(), SourceError> {
-        let answer: GetTempCaCertResponse = self.ask(ServerTrust::Nobody, Kms::GetTempCaCert, now).await?;
+        let answer: GetTempCaCertResponse = self.ask(ServerTrust::AnyServer, Kms::GetTempCaCert, now).await?;
         match answer.temp_ca_cert.trim() == temp_ca.certificate_pem().trim() {
             true => Ok(()),
             false => Err(self.foreign("the temp CA, which is made of the cluster's id,")),

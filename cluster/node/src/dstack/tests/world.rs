@@ -12,7 +12,7 @@ use dstack_actors::combine::OwnRequest;
 use dstack_actors::ports::{Later, Log, read};
 use dstack_attest::wire::{Attestation, CertificateConfig, CertificateRequest, EventVersion, PlatformEvidence, RuntimeEvent, TdxEvent};
 use dstack_attest::x509ext::CertificateEvidence;
-use dstack_certificates::{PublicKey, issue, pem, temp::temp_ca};
+use dstack_certificates::{PublicKey, issue, pem, temp_ca::temp_ca};
 use dstack_protocol::command::{Command as LogCommand, CommandAnswer};
 use dstack_protocol::env::EnvPubBody;
 use dstack_protocol::governance::{ActionKind, Object};
@@ -219,7 +219,7 @@ impl World {
         let peers = InProcess::asked_by(seat, others.map(|other| (other.seat.0, manner(other))));
         let log = Arc::new(Grown { log: node.log.clone(), roots: Mutex::new(Some(Arc::clone(&self.roots))) });
         let parts = Parts {
-            birth: Arc::clone(&self.cluster.birth),
+            definition: Arc::clone(&self.cluster.definition),
             seat: node.seat,
             node_key: self.cluster.keys[usize::from(seat) - 1].public(),
             log,

@@ -11,7 +11,7 @@ use dstack_attest::wire::{Attestation, CONFIRM, CertificateConfig, CertificateRe
 use dstack_attest::x509ext::{CertificateEvidence, wrap};
 use dstack_certificates::PublicKey;
 use dstack_certificates::read::{AppCa, AppLeafCertificate};
-use dstack_certificates::temp::{TempCa, temp_ca};
+use dstack_certificates::temp_ca::{TempCa, temp_ca};
 use dstack_protocol::{AppId, ClusterId, binding};
 use dstack_testkit::cluster::MachineKind;
 use dstack_testkit::raw_http::Asking;

@@ -88,9 +88,9 @@ fn verify(chain: &[&Ca], root: &Ca) -> Result<u64, AttestError> {
 
 fn verify_at(chain: &[&Ca], root: &Ca, now_ms: u64) -> Result<u64, AttestError> {
     let parsed: Vec<_> = chain.iter().map(|ca| ca.parsed()).collect();
-    let mut window = Window::at(now_ms);
-    verify_path(&parsed, &root.parsed(), None, CHAIN, &mut window)?;
-    Ok(window.earliest_expiry_ms())
+    let mut validity = Validity::at(now_ms);
+    verify_path(&parsed, &root.parsed(), None, CHAIN, &mut validity)?;
+    Ok(validity.earliest_expiry_ms())
 }
 
 #[test]
@@ -203,19 +203,19 @@ fn a_list_refuses_whom_it_names() {
     named.serial_number = Some(SerialNumber::from_slice(&[0x7f, 1, 2]));
     let (named, other) = (ca.issue(named), ca.issue(params("leaf", IsCa::NoCa)));
     let der = ca.list(&[&[0x7f, 1, 2]]);
-    let mut window = Window::at(NOW_MS);
-    let list = RevocationList::verify(&der, &ca.parsed(), "test crl", &mut window).unwrap();
+    let mut validity = Validity::at(NOW_MS);
+    let list = RevocationList::verify(&der, &ca.parsed(), "test crl", &mut validity).unwrap();
     let revoked = AttestError::Revoked { chain: CHAIN, serial: "7f0102".to_owned() };
     assert_eq!(list.check(&named.parsed(), CHAIN), Err(revoked));
     assert_eq!(list.check(&other.parsed(), CHAIN), Ok(()));
-    assert_eq!(window.earliest_expiry_ms(), 1_754_006_400_000);
+    assert_eq!(validity.earliest_expiry_ms(), 1_754_006_400_000);
 }
 
 #[test]
 fn refuses_lists_of_others_altered_ones_and_old_ones() {
     let root = root();
     let ca = intermediate(&root);
-    let list = |der: &[u8], issuer: &Ca, now_ms| RevocationList::verify(der, &issuer.parsed(), "test crl", &mut Window::at(now_ms)).err();
+    let list = |der: &[u8], issuer: &Ca, now_ms| RevocationList::verify(der, &issuer.parsed(), "test crl", &mut Validity::at(now_ms)).err();
     let mut der = ca.list(&[]);
     assert_eq!(list(&der, &ca, NOW_MS), None);
     assert_eq!(list(&der, &root, NOW_MS), Some(AttestError::CrlMismatch { crl: "test crl" }));
@@ -236,7 +236,7 @@ fn intel_root_is_a_path_end_and_not_a_path() {
     let chain = [certificate(root.der(), CHAIN).unwrap()];
     assert_eq!(root_of(&chain, &roots, CHAIN).unwrap(), root);
     assert_eq!(
-        verify_path(&chain, &anchor, None, CHAIN, &mut Window::at(NOW_MS)).err(),
+        verify_path(&chain, &anchor, None, CHAIN, &mut Validity::at(NOW_MS)).err(),
         Some(AttestError::ChainInvalid { chain: CHAIN, why: "holds no certificate below the root" })
     );
     assert_eq!(root_of(&chain, &TrustRoots::none(), CHAIN), Err(AttestError::UntrustedRoot { chain: CHAIN }));

@@ -1,6 +1,6 @@
 //! Setups and runs between simulated holders: whole, disturbed, dishonest.
 
-mod redo;
+mod pair_renewal;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -138,7 +138,7 @@ fn every_t_holders_sign_under_one_key() {
             let run = run(&SCOPE, &set);
             let (package, shares) = signed(&signers, &run, TBS);
             let signature = aggregate(all[0].holders(), &run, TBS, &package, &shares).unwrap();
-            assert!(message::verify(&pk, TBS, &signature), "{t}/{n} {set:?}");
+            assert!(node_key::verify(&pk, TBS, &signature), "{t}/{n} {set:?}");
         }
     }
 }

@@ -9,7 +9,7 @@ use dstack_client::{ClientError, EvidenceOf, KcvStore, KmsClient, NodeUrl, Pin, 
 use dstack_protocol::AppId;
 use dstack_protocol::release::{KeyClass, Wish};
 use dstack_ratls::Now;
-use dstack_tee::Opened;
+use dstack_tee::SharedDevice;
 
 use super::Provided;
 use crate::app_keys::AppKeys;
@@ -48,7 +48,7 @@ pub enum KmsError {
 /// Who asks, and whom.
 pub struct Asking<'a> {
     /// Makes evidence.
-    pub device: &'a Opened,
+    pub device: &'a SharedDevice,
     /// Nodes, as the host names them.
     pub urls: &'a [String],
     /// The way to them.

@@ -1,0 +1,159 @@
+//! History of signer sets: which nodes could sign heads at each log size, derived from the admission records.
+//!
+//! It counts Admit and Vouch messages by the same rules as `apply`. Never: verifies evidence; the nodes that signed a Vouch did so.
+//! Source: threshold.md §2.6 (`members_version`) and §3 "Admit".
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dstack_protocol::ceremony::{AdmitBody, Message, MessageKind};
+use dstack_protocol::genesis::Genesis;
+use dstack_protocol::{ClusterId, NodeIndex, Seat, Wire};
+
+use crate::error::AuditError;
+use crate::signers::SignerSet;
+
+/// An Admit that has too few vouches so far.
+#[derive(Debug, Clone)]
+struct Pending {
+    seat: Seat,
+    node_key: [u8; 32],
+    vouched: BTreeSet<NodeIndex>,
+}
+
+/// The signer sets of a log, by `members_version`.
+#[derive(Debug, Clone)]
+pub struct SignerHistory {
+    cluster_id: ClusterId,
+    seats: u16,
+    faulty: u16,
+    /// Keyed by the hash of the Admit, because a seat can have several pending ones.
+    pending: BTreeMap<[u8; 32], Pending>,
+    admitted: BTreeMap<Seat, (NodeIndex, [u8; 32])>,
+    /// Signer sets by `members_version`, each with the log size from which it is in force.
+    versions: Vec<(u64, SignerSet)>,
+    next_index: u16,
+}
+
+impl SignerHistory {
+    /// The empty history, before the first admission.
+    #[must_use]
+    pub fn new(genesis: &Genesis) -> Self {
+        Self {
+            cluster_id: genesis.cluster_id(),
+            seats: genesis.n,
+            faulty: genesis.f,
+            pending: BTreeMap::new(),
+            admitted: BTreeMap::new(),
+            versions: Vec::new(),
+            next_index: genesis.n.saturating_add(1),
+        }
+    }
+
+    /// The signer set in force; `None` until all seats of the genesis document are admitted.
+    #[must_use]
+    pub fn current(&self) -> Option<&SignerSet> {
+        self.versions.last().map(|(_, signers)| signers)
+    }
+
+    /// The signer set of `members_version`; `None` if that version was not in force at `size`.
+    #[must_use]
+    pub fn at(&self, members_version: u64, size: u64) -> Option<&SignerSet> {
+        let at = usize::try_from(members_version).ok()?;
+        let (since, signers) = self.versions.get(at)?;
+        let until = self.versions.get(at + 1).map_or(u64::MAX, |(next, _)| *next);
+        (*since <= size && size < until).then_some(signers)
+    }
+
+    /// Verifies a signature of the node `index` under the signer set in force. Before that set exists, the keys of all Admits for the seat with
+    /// this number are tried.
+    ///
+    /// # Errors
+    /// [`AuditError::UnknownSigner`] or [`AuditError::BadSignature`].
+    pub fn verify(&self, index: NodeIndex, message: &[u8], signature: &[u8; 64]) -> Result<(), AuditError> {
+        if let Some(signers) = self.current() {
+            return signers.verify(index, message, signature);
+        }
+        let mut last = AuditError::UnknownSigner { index, members_version: 0 };
+        for key in self.genesis_keys(Seat(index.0)) {
+            match SignerSet::new(0, 0, [(index, key)])?.verify(index, message, signature) {
+                Ok(()) => return Ok(()),
+                Err(error) => last = error,
+            }
+        }
+        Err(last)
+    }
+
+    /// Applies the body of the admission record at `pos`.
+    ///
+    /// # Errors
+    /// [`AuditError::LogRule`] or [`AuditError::Undecodable`] for this record; [`AuditError::UnknownSigner`] or [`AuditError::BadSignature`].
+    pub fn admission(&mut self, pos: u64, body: &[u8]) -> Result<(), AuditError> {
+        let undecodable = |source| AuditError::Undecodable { pos, source };
+        let rule = |rule| AuditError::LogRule { pos, rule };
+        let message = Message::decode(body).map_err(undecodable)?;
+        let signed = message.signed_bytes(&self.cluster_id);
+        if message.inst != [0; 32] {
+            return Err(rule("an admission belongs to no ceremony"));
+        }
+        match message.kind {
+            MessageKind::Admit => {
+                let admit = AdmitBody::decode(&message.body).map_err(undecodable)?;
+                if message.index.0 != 0 || admit.seat.0 == 0 || admit.seat.0 > self.seats {
+                    return Err(rule("an Admit has index 0 and one of the cluster's seats"));
+                }
+                // threshold.md §3: an Admit is signed with the node key that it contains.
+                let own = NodeIndex(admit.seat.0);
+                SignerSet::new(0, 0, [(own, admit.node_key)])?.verify(own, &signed, &message.sig)?;
+                let pending = Pending { seat: admit.seat, node_key: admit.node_key, vouched: BTreeSet::new() };
+                self.pending.insert(AdmitBody::digest(&message.body), pending);
+                Ok(())
+            }
+            MessageKind::Vouch => {
+                self.verify(message.index, &signed, &message.sig)?;
+                let need = self.current().map_or(usize::from(self.seats), SignerSet::quorum);
+                let in_force: Option<BTreeSet<NodeIndex>> = self.current().map(|signers| signers.indices().collect());
+                let admit_hash: [u8; 32] = message.body.as_slice().try_into().map_err(|_| rule("a Vouch names the hash of an Admit"))?;
+                let seat =
+                    self.pending.get(&admit_hash).map(|pending| pending.seat).ok_or_else(|| rule("a Vouch names an Admit that waits"))?;
+                // Of several vouches by one signer for one seat only the last counts.
+                for other in self.pending.values_mut().filter(|pending| pending.seat == seat) {
+                    other.vouched.remove(&message.index);
+                }
+                let Some(pending) = self.pending.get_mut(&admit_hash) else { return Ok(()) };
+                pending.vouched.insert(message.index);
+                // Vouches of nodes that are no longer signers do not count.
+                let counted =
+                    pending.vouched.iter().filter(|index| in_force.as_ref().is_none_or(|signers| signers.contains(index))).count();
+                let key = pending.node_key;
+                if counted < need { Ok(()) } else { self.admit(pos, seat, key) }
+            }
+            _ => Err(rule("an admission record holds an Admit or a Vouch")),
+        }
+    }
+
+    /// Puts a seat's new key in force. Its index is the seat's number at genesis, later the next unused index.
+    fn admit(&mut self, pos: u64, seat: Seat, key: [u8; 32]) -> Result<(), AuditError> {
+        self.pending.retain(|_, pending| pending.seat != seat);
+        let formed = self.admitted.len() == usize::from(self.seats);
+        let index = if formed {
+            let index = NodeIndex(self.next_index);
+            self.next_index = self.next_index.saturating_add(1);
+            index
+        } else {
+            NodeIndex(seat.0)
+        };
+        self.admitted.insert(seat, (index, key));
+        if self.admitted.len() == usize::from(self.seats) {
+            let version = self.versions.len() as u64;
+            let signers = SignerSet::new(version, self.faulty, self.admitted.values().copied())?;
+            self.versions.push((pos.saturating_add(1), signers));
+        }
+        Ok(())
+    }
+
+    /// Keys of all Admits for a seat, used during genesis.
+    fn genesis_keys(&self, seat: Seat) -> Vec<[u8; 32]> {
+        let waiting = self.pending.values().filter(|pending| pending.seat == seat).map(|pending| pending.node_key);
+        self.admitted.get(&seat).map(|(_, key)| *key).into_iter().chain(waiting).collect()
+    }
+}

@@ -1,0 +1,218 @@
+//! Admissions: how a node key comes to hold a seat.
+//!
+//! Owns: signatures, counting vouches, indices, members versions, and the same rules over the admissions of a received state. Never: evidence;
+//! those who vouch judged it. Source: threshold.md §3 "Admit", §2.6 `members_version`; counted exactly as `dstack_audit::SignerHistory` does.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dstack_policy::node_revocation;
+use dstack_protocol::ceremony::{AdmitBody, Admitted, Message, MessageKind};
+use dstack_protocol::genesis::Genesis;
+use dstack_protocol::limits::{ADMISSIONS_PER_HOUR_MAX, ADMITS_WAITING_MAX, CEREMONY_ROUND_MS_MAX};
+use dstack_protocol::state::{AdmitRow, Members, SeatRow, State};
+use dstack_protocol::{ClusterId, NodeIndex, RefusalCode, Seat, Wire};
+
+use crate::view::{self, verifies};
+
+pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, message: &Message) -> Result<(), RefusalCode> {
+    if message.inst != [0; 32] {
+        return Err(RefusalCode::UnknownInstance);
+    }
+    match message.kind {
+        MessageKind::Admit => admit(state, cluster_id, message),
+        _ => vouch(state, cluster_id, message),
+    }
+}
+
+/// The incarnation that the next node of a seat states: for people, since no rule compares them. A liar's number would be the highest of all; an old
+/// Admit is worth nothing without it, because no key is admitted twice and its beacon must be recent.
+#[must_use]
+pub fn next_incarnation(state: &State, seat: Seat) -> u64 {
+    state.seats.get(&seat).map_or(0, |row| row.incarnation).saturating_add(1)
+}
+
+fn admit(state: &mut State, cluster_id: &ClusterId, message: &Message) -> Result<(), RefusalCode> {
+    let body = AdmitBody::decode(&message.body).map_err(|_| RefusalCode::Malformed)?;
+    if message.index.0 != 0 || body.seat.0 == 0 || body.seat.0 > state.genesis.n {
+        return Err(RefusalCode::NotAdmitted);
+    }
+    // Signed by the key it brings.
+    if !verifies(&body.node_key, &message.signed_bytes(cluster_id), &message.sig) {
+        return Err(RefusalCode::BadMessageSignature);
+    }
+    if node_revocation::revoked(&state.governance.revoked, body.seat, &body.node).is_some() {
+        return Err(RefusalCode::NodeRevoked);
+    }
+    // An index is never reused for another node key, nor a key for another index.
+    let known = state.admissions.values().filter_map(|row| Admitted::of(&row.admit.body).ok());
+    let elsewhere = state.admits.keys().any(|(seat, key)| *key == body.node_key && *seat != body.seat);
+    if elsewhere || known.map(|other| other.node_key).any(|key| key == body.node_key) {
+        return Err(RefusalCode::Duplicate);
+    }
+    match state.latest_beacon {
+        None if body.beacon_pos == 0 && body.beacon == cluster_id.0 => {}
+        None => return Err(RefusalCode::UnknownBeacon),
+        Some(_) => {
+            let beacon = state.beacons.get(&body.beacon_pos).ok_or(RefusalCode::UnknownBeacon)?;
+            if beacon.value != body.beacon {
+                return Err(RefusalCode::UnknownBeacon);
+            }
+        }
+    }
+    let log_time = state.log_time;
+    // Each admission stays for good: a node that comes back without end would fill the state.
+    let lately = state.admissions.values().rev().take_while(|row| log_time.since(row.since) < 3_600_000);
+    let same_seat = lately.filter(|row| Admitted::of(&row.admit.body).is_ok_and(|other| other.seat == body.seat));
+    if same_seat.count() >= ADMISSIONS_PER_HOUR_MAX {
+        return Err(RefusalCode::RateLimited);
+    }
+    let place = (body.seat, body.node_key);
+    if state.admits.get(&place).is_some_and(|row| !is_over(row, log_time)) {
+        return Err(RefusalCode::Duplicate);
+    }
+    make_place(state, body.seat)?;
+    state.admits.insert(place, AdmitRow { admit: message.clone(), since: log_time, vouches: BTreeMap::new() });
+    Ok(())
+}
+
+fn is_over(row: &AdmitRow, log_time: dstack_protocol::UnixMillis) -> bool {
+    log_time.since(row.since) > CEREMONY_ROUND_MS_MAX
+}
+
+/// Anybody may propose an Admit for any seat, so those that nobody vouched for give way, the oldest first. A signer vouches for one node of a
+/// seat at a time, so a liar keeps one place.
+fn make_place(state: &mut State, seat: Seat) -> Result<(), RefusalCode> {
+    let log_time = state.log_time;
+    state.admits.retain(|_, row| !is_over(row, log_time));
+    let waiting = || state.admits.iter().filter(|((of, _), _)| *of == seat);
+    if waiting().count() < ADMITS_WAITING_MAX {
+        return Ok(());
+    }
+    let oldest =
+        waiting().filter(|(_, row)| row.vouches.is_empty()).min_by_key(|(place, row)| (row.since, **place)).map(|(place, _)| *place);
+    state.admits.remove(&oldest.ok_or(RefusalCode::Overloaded)?);
+    Ok(())
+}
+
+fn vouch(state: &mut State, cluster_id: &ClusterId, message: &Message) -> Result<(), RefusalCode> {
+    let bytes = message.signed_bytes(cluster_id);
+    let keys = voucher_keys(state, message.index);
+    if keys.is_empty() {
+        return Err(RefusalCode::NotAdmitted);
+    }
+    if !keys.iter().any(|key| verifies(key, &bytes, &message.sig)) {
+        return Err(RefusalCode::BadMessageSignature);
+    }
+    let found = state.admits.iter().find(|(_, row)| AdmitBody::digest(&row.admit.body).as_slice() == message.body);
+    let (place, row) = found.map(|(place, row)| (*place, row)).ok_or(RefusalCode::UnknownInstance)?;
+    if is_over(row, state.log_time) {
+        return Err(RefusalCode::OutOfOrder);
+    }
+    if row.vouches.contains_key(&message.index) {
+        return Err(RefusalCode::Duplicate);
+    }
+    // The last vouch of a signer for a seat counts.
+    for (_, other) in state.admits.iter_mut().filter(|((seat, _), _)| *seat == place.0) {
+        other.vouches.remove(&message.index);
+    }
+    let signers = view::signers(state);
+    let Some(row) = state.admits.get_mut(&place) else { return Ok(()) };
+    row.vouches.insert(message.index, message.clone());
+    // Those who left since they vouched do not count.
+    let (counted, need) = match &signers {
+        Some(signers) => (row.vouches.keys().filter(|index| signers.keys.contains_key(index)).count(), signers.quorum),
+        None => (row.vouches.len(), usize::from(state.genesis.n)),
+    };
+    if counted >= need {
+        seat_filled(state, place);
+    }
+    Ok(())
+}
+
+/// The keys that a vouch may be signed with: that of a signer in force; before the first members version, those of that seat's own Admits.
+fn voucher_keys(state: &State, index: NodeIndex) -> Vec<[u8; 32]> {
+    if let Some(signers) = view::signers(state) {
+        return signers.keys.get(&index).copied().into_iter().collect();
+    }
+    let seat = Seat(index.0);
+    let waiting = state.admits.keys().filter(|(of, _)| *of == seat).map(|(_, key)| *key);
+    state.seats.get(&seat).map(|row| row.node_key).into_iter().chain(waiting).collect()
+}
+
+fn seat_filled(state: &mut State, place: (Seat, [u8; 32])) {
+    let Some(mut row) = state.admits.remove(&place) else { return };
+    let Ok(body) = Admitted::of(&row.admit.body) else { return };
+    // Those who vouched have judged it, and the log keeps it.
+    row.admit.body = AdmitBody::without_evidence(&row.admit.body);
+    let (seat, node_key) = place;
+    state.admits.retain(|(other, _), _| *other != seat);
+    let formed = !state.members.is_empty();
+    let index = if formed {
+        let index = state.next_index;
+        state.next_index = NodeIndex(index.0.saturating_add(1));
+        index
+    } else {
+        NodeIndex(seat.0)
+    };
+    state.seats.insert(seat, SeatRow { index, node_key, incarnation: body.incarnation });
+    state.admissions.insert(index, row);
+    if state.seats.len() == usize::from(state.genesis.n) {
+        let version = if formed { state.members_version.saturating_add(1) } else { 0 };
+        let signers = state.seats.values().map(|row| (row.index, row.node_key)).collect();
+        // This command's own leaf is the last of the old version.
+        state.members.insert(version, Members { from_size: state.size.saturating_add(1), signers });
+        state.members_version = version;
+    }
+}
+
+/// Recomputes seats and signers of a received state from its admissions, and compares. From the first members version on each
+/// admission makes one members version and needs a quorum of the version before it (architecture.md §7, "Snapshots"): so no two admissions vouch for each
+/// other, and whoever knows one version of the signers can follow them to the last.
+///
+/// Returns every node key that an index ever had.
+pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<BTreeMap<NodeIndex, BTreeSet<[u8; 32]>>, String> {
+    let genesis = &state.genesis;
+    let (mut keys, mut seats) = (BTreeMap::new(), BTreeMap::new());
+    let mut versions: Vec<BTreeMap<NodeIndex, [u8; 32]>> = Vec::new();
+    for (index, row) in &state.admissions {
+        let wrong = |why: &str| Err(format!("snapshot: admission {index} {why}"));
+        let Ok(body) = Admitted::of(&row.admit.body) else { return wrong("does not decode") };
+        if row.admit.kind != MessageKind::Admit || !verifies(&body.node_key, &row.admit.signed_bytes(cluster_id), &row.admit.sig) {
+            return wrong("is not signed by the key it brings");
+        }
+        let expected = match versions.len() {
+            0 => body.seat.0,
+            made => genesis.n.saturating_add(u16::try_from(made).unwrap_or(u16::MAX)),
+        };
+        if body.seat.0 == 0 || body.seat.0 > genesis.n || index.0 != expected {
+            return wrong("has an index that no admission gave it");
+        }
+        let admit_hash = AdmitBody::digest(&row.admit.body);
+        // At genesis all vouch for all: a circle, which proves nothing to a stranger.
+        if let Some(signers) = versions.last() {
+            let vouched = row.vouches.iter().filter(|(author, vouch)| {
+                let names = vouch.kind == MessageKind::Vouch && vouch.index == **author && vouch.body == admit_hash;
+                names && signers.get(author).is_some_and(|key| verifies(key, &vouch.signed_bytes(cluster_id), &vouch.sig))
+            });
+            let (vouched, need) = (vouched.count(), Genesis::certificate_quorum(signers.len(), genesis.f));
+            if vouched < need {
+                return wrong(&format!("has {vouched} vouches of signers of its time, {need} needed"));
+            }
+        }
+        keys.entry(*index).or_insert_with(BTreeSet::new).insert(body.node_key);
+        seats.insert(body.seat, SeatRow { index: *index, node_key: body.node_key, incarnation: body.incarnation });
+        if seats.len() == usize::from(genesis.n) {
+            versions.push(seats.values().map(|row| (row.index, row.node_key)).collect());
+        }
+    }
+    if seats != state.seats {
+        return Err("snapshot: the seats are not those of its admissions".to_owned());
+    }
+    let last = u64::try_from(versions.len()).unwrap_or(u64::MAX).saturating_sub(1);
+    let same = (0..).zip(&versions).eq(state.members.iter().map(|(version, members)| (*version, &members.signers)));
+    let next = genesis.n.saturating_add(u16::try_from(versions.len().max(1)).unwrap_or(u16::MAX));
+    if !same || state.members_version != last || state.next_index.0 != next {
+        return Err("snapshot: the signers are not those of its admissions".to_owned());
+    }
+    Ok(keys)
+}

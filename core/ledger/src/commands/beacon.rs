@@ -1,0 +1,90 @@
+//! Beacons: how log time moves, and what fresh evidence commits to.
+//!
+//! Owns: judging readings, log time, how far it may leap, what expires with it. Never: a clock of its own, so it cannot tell a wrong clock
+//! from a cluster that was off; it bounds what wrong clocks can do. Source: threshold.md §2.6.
+
+use std::collections::BTreeSet;
+
+use dstack_policy::{governance, rate};
+use dstack_protocol::governance::{ActionKind, Object, resumed_until};
+use dstack_protocol::limits::{BEACON_KEEP_MS, INTENT_ROW_MS_MAX, LOG_STEP_FREE_MS_MAX};
+use dstack_protocol::log::BeaconBody;
+use dstack_protocol::policy::Rate;
+use dstack_protocol::state::{BeaconRow, BucketRow, State};
+use dstack_protocol::{ClusterId, RefusalCode, UnixMillis};
+
+use super::{adoption, intents};
+use crate::view::{self, verifies};
+
+/// How far log time may leap, in seconds: a day at once, three seconds for each that passes in between. So a cluster that runs for six hours
+/// a day needs nobody's approval, and wrong clocks cannot throw log time further than a day and three times as long as they are wrong.
+const LEAPS: Rate = Rate { per_second: 3, burst: 86_400 };
+
+/// Log time before its first leap.
+pub(crate) const NO_LEAP: BucketRow = BucketRow { tokens_milli: 86_400_000, refilled: UnixMillis(0) };
+
+/// Judges the readings and moves log time.
+pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, body: &BeaconBody) -> Result<(), RefusalCode> {
+    let voters = view::signers(state).ok_or(RefusalCode::OutOfOrder)?;
+    if body.cluster_id != *cluster_id {
+        return Err(RefusalCode::WrongCluster);
+    }
+    let (prev_pos, prev) = view::latest_beacon(state).map_or((0, cluster_id.0), |(pos, row)| (pos, row.value));
+    for reading in &body.readings {
+        let key = voters.keys.get(&reading.index).ok_or(RefusalCode::BadReading)?;
+        let current = reading.prev_beacon_pos == prev_pos && reading.prev_beacon == prev;
+        if !current || !verifies(key, &reading.signed_bytes(cluster_id), &reading.sig) {
+            return Err(RefusalCode::BadReading);
+        }
+    }
+    if body.readings.len() < view::clocks_needed(state) {
+        return Err(RefusalCode::TooFewReadings);
+    }
+    let earliest = body.readings.iter().map(|reading| reading.unix_ms).min().ok_or(RefusalCode::TooFewReadings)?;
+    state.leaps = leap(state, earliest)?;
+    // threshold.md §2.6: max(previous, min): the leader picks whose, and time never runs back.
+    state.log_time = state.log_time.max(earliest);
+    Ok(())
+}
+
+/// Whether log time may go to `to` in one step; what is left for further leaps. Nothing takes log time back, so a step that only wrong
+/// clocks or a long stop explain is bounded, unless operators approved it (`dstack policy resume`).
+///
+/// # Errors
+/// [`RefusalCode::ClockStep`].
+pub fn leap(state: &State, to: UnixMillis) -> Result<BucketRow, RefusalCode> {
+    let step_ms = to.since(state.log_time);
+    if state.latest_beacon.is_none() || step_ms <= LOG_STEP_FREE_MS_MAX || to <= approved_until(state) {
+        return Ok(state.leaps.clone());
+    }
+    let seconds = u32::try_from(step_ms.div_ceil(1000)).map_err(|_| RefusalCode::ClockStep)?;
+    let left = rate::take(seconds, state.leaps.tokens_milli, state.leaps.refilled, state.log_time, LEAPS);
+    // What is leapt over is no time that passed.
+    left.map(|tokens_milli| BucketRow { tokens_milli, refilled: to }).map_err(|_| RefusalCode::ClockStep)
+}
+
+/// The moment up to which operators let log time leap.
+#[must_use]
+pub fn approved_until(state: &State) -> UnixMillis {
+    let last = state.governance.proofs.get(&Object::Settings).filter(|proof| proof.action.kind == ActionKind::Resume);
+    last.and_then(|proof| resumed_until(&proof.action.body)).unwrap_or_default()
+}
+
+/// Notes the beacon at its leaf and forgets what log time has passed by.
+pub(crate) fn settle(state: &mut State, pos: u64, value: [u8; 32]) {
+    let log_time = state.log_time;
+    state.beacons.insert(pos, BeaconRow { value, log_time });
+    state.latest_beacon = Some(pos);
+    state.beacons.retain(|at, row| *at == pos || log_time.since(row.log_time) <= BEACON_KEEP_MS);
+    state.intents.retain(|_, row| log_time.since(row.log_time) <= INTENT_ROW_MS_MAX);
+    intents::prune(state);
+    adoption::prune(state);
+    governance::prune(&mut state.governance, log_time);
+    // Policies and collateral stay readable while an app or a row names them.
+    let policies = state.apps.values().map(|app| app.policy_hash).chain(state.intents.values().map(|row| row.policy_hash));
+    let policies: BTreeSet<[u8; 32]> = policies.chain(state.delegation).collect();
+    state.policies.retain(|hash, _| policies.contains(hash));
+    let in_force = state.collateral_id;
+    let collaterals: BTreeSet<[u8; 32]> = state.intents.values().map(|row| row.collateral_id).chain([in_force]).collect();
+    state.collaterals.retain(|id, _| collaterals.contains(id));
+}

@@ -1,0 +1,52 @@
+//! Genesis: the state that the first command of a log creates.
+//!
+//! Source: threshold.md §1.6.
+
+use std::collections::BTreeMap;
+
+use dstack_policy::governance;
+use dstack_protocol::state::{Blob, EntryRow, State};
+use dstack_protocol::{Epoch, NodeIndex, UnixMillis};
+
+use super::beacon;
+use crate::definition::ClusterDefinition;
+
+/// The state before its first leaf. `entry`: the Raft entry that holds the command.
+pub(crate) fn state(definition: &ClusterDefinition, entry: EntryRow) -> State {
+    let document = definition.genesis();
+    State {
+        genesis: document.clone(),
+        collaterals: BTreeMap::from([(document.collateral_id, Blob(definition.collateral().to_vec()))]),
+        collateral_id: document.collateral_id,
+        tcb_known: BTreeMap::new(),
+        entry,
+        size: 0,
+        peaks: Vec::new(),
+        log_time: UnixMillis(0),
+        leaps: beacon::NO_LEAP,
+        epoch: Epoch(0),
+        beacons: BTreeMap::new(),
+        latest_beacon: None,
+        members: BTreeMap::new(),
+        members_version: 0,
+        seats: BTreeMap::new(),
+        admits: BTreeMap::new(),
+        admissions: BTreeMap::new(),
+        next_index: NodeIndex(document.n.saturating_add(1)),
+        attempt: None,
+        attempts: 0,
+        roots: BTreeMap::new(),
+        ceremonies: BTreeMap::new(),
+        governance: governance::at_genesis(document),
+        apps: BTreeMap::new(),
+        policies: BTreeMap::new(),
+        intents: BTreeMap::new(),
+        signatures: BTreeMap::new(),
+        env_keys: BTreeMap::new(),
+        sightings: BTreeMap::new(),
+        release_rates: BTreeMap::new(),
+        node_rates: BTreeMap::new(),
+        delegation: None,
+        adopt_rates: BTreeMap::new(),
+    }
+}

@@ -1,0 +1,54 @@
+//! Governance entries: operators' proposals, approvals and activations, and what an activated action changes in the state.
+//!
+//! Owns: the effect of each action on apps, policies and members. Never: counts signatures; `dstack_policy::governance` does.
+//! Source: architecture.md §7.
+
+use std::collections::BTreeSet;
+
+use dstack_policy::{governance as quorum, node_revocation};
+use dstack_protocol::ceremony::Admitted;
+use dstack_protocol::governance::{ActionKind, Entry, Object, policy_hash};
+use dstack_protocol::state::{AppRow, Blob, State};
+use dstack_protocol::{ClusterId, NodeIndex, RefusalCode};
+
+use super::{adoption, signature};
+use crate::{effect::Effect, view};
+
+pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, entry: &Entry, effects: &mut Vec<Effect>) -> Result<(), RefusalCode> {
+    let clocks = view::clock_keys(state);
+    let context = view::governance(state, cluster_id, &clocks, entry);
+    match quorum::apply(&mut state.governance, entry, context)? {
+        quorum::Effect::Pending { action_id, ready: true } => effects.push(Effect::TimelockStarted(action_id)),
+        quorum::Effect::Pending { ready: false, .. } => {}
+        quorum::Effect::Applied(action) => {
+            match (action.kind, &action.object) {
+                (ActionKind::SetAppPolicy, Object::App(app_id)) => {
+                    let policy_hash = policy_hash(&action.body);
+                    state.policies.insert(policy_hash, Blob(action.body));
+                    // The operators' word replaces an adoption.
+                    state.apps.insert(*app_id, AppRow { policy_hash, adopted: None });
+                }
+                (ActionKind::ForgetAppKeys, Object::App(app_id)) => signature::forget(state, app_id),
+                (ActionKind::SetDelegation, Object::Delegation) => adoption::delegate(state, &action.body),
+                (ActionKind::Revoke, object) => take_out(state, object),
+                _ => {}
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Ends what a node takes part in that a revocation names: Admits, the open ceremony, signatures that it asked for.
+fn take_out(state: &mut State, object: &Object) {
+    let object = BTreeSet::from([object.clone()]);
+    let named: BTreeSet<NodeIndex> = state.admissions.keys().copied().filter(|index| view::is_named(state, *index, &object)).collect();
+    // dstack-audit counts vouches without knowing revocations. So nodes that wait post their Admit again, and both count from there.
+    let of_member = state.seats.values().any(|row| named.contains(&row.index));
+    state.admits.retain(|_, row| {
+        !of_member && Admitted::of(&row.admit.body).is_ok_and(|node| node_revocation::revoked(&object, node.seat, &node.node).is_none())
+    });
+    if let Some(attempt) = &mut state.attempt {
+        attempt.ended |= attempt.open.holders.iter().any(|holder| named.contains(holder));
+    }
+    state.signatures.values_mut().for_each(|row| row.open.retain(|author, _| !named.contains(author)));
+}

@@ -1,0 +1,376 @@
+//! Intents: the record that a release is about to happen.
+//!
+//! Owns: resolving an intent against the state at its position; who speaks for it; deduplication; rates and quotas; first sightings of evidence
+//! in mode L. Never: judges evidence. Source: threshold.md §2.2 "Intent", §2.4, §2.5; ADR 0032, 0037.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dstack_audit::make_receipt;
+use dstack_policy::rate;
+use dstack_protocol::codec::sha256;
+use dstack_protocol::command::Outcome;
+use dstack_protocol::coordinated::CoordinatorWord;
+use dstack_protocol::governance::Object;
+use dstack_protocol::limits::{BEACON_FRESH_MS_MAX, SIGHTING_KEEP_MS, SIGHTING_MS_MAX, SIGHTINGS_MAX, SIGHTINGS_OF_APP_MAX};
+use dstack_protocol::log::{Record, RecordKind};
+use dstack_protocol::policy::{AppPolicy, Rate};
+use dstack_protocol::release::{Intent, KeyClass, Mode};
+use dstack_protocol::state::{BucketRow, IntentRow, State};
+use dstack_protocol::{AppId, ClusterId, NodeIndex, RefusalCode, RootTag, UnixMillis, Wire, env};
+
+use crate::effect::Effect;
+use crate::leaves::{Draft, append, frontier};
+use crate::machine::Leaf;
+use crate::view::{self, verifies};
+
+/// What an intent of a batch is.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Kind {
+    /// Already in the table, or earlier in this batch: no leaf.
+    Duplicate([u8; 32]),
+    /// Above a rate, with the wait in ms: no leaf, else who asks too much fills every node's disk.
+    Limited(u32),
+    /// A leaf, accepted or refused with a retry hint in ms.
+    New(Result<(), (RefusalCode, u32)>),
+}
+
+/// An intent with its verdict.
+pub(crate) struct Judged {
+    pub(crate) kind: Kind,
+    pub(crate) body: Vec<u8>,
+}
+
+/// Whether a node in force signed, by its own key, for the intents of a batch.
+pub(crate) fn is_signed(state: &State, cluster_id: &ClusterId, word: &CoordinatorWord) -> bool {
+    view::key_in_force(state, word.coordinator).is_some_and(|key| verifies(&key, &word.signed_bytes(cluster_id), &word.sig))
+}
+
+/// Judges a batch in order. Tokens of the rate limit are taken here. `by`: the signed word for it.
+pub(crate) fn judge(state: &mut State, batch: &[Intent], by: Option<&CoordinatorWord>) -> Vec<Judged> {
+    let mut named = by.into_iter().flat_map(|word| &word.named);
+    let mut seen = BTreeSet::new();
+    let mut out = Vec::with_capacity(batch.len());
+    for intent in batch {
+        let id = intent.id();
+        let statement =
+            if intent.mode == Mode::Client { [0; 32] } else { named.next().map(|named| named.statement_id).unwrap_or_default() };
+        let kind = if state.intents.contains_key(&id) || seen.contains(&id) {
+            Kind::Duplicate(id)
+        } else {
+            let verdict = resolve(state, intent, by.map(|word| word.coordinator), statement);
+            if verdict.is_ok() {
+                seen.insert(id);
+            }
+            match verdict {
+                Err((RefusalCode::RateLimited, wait_ms)) => Kind::Limited(wait_ms),
+                verdict => Kind::New(verdict),
+            }
+        };
+        out.push(Judged { kind, body: intent.encode() });
+    }
+    out
+}
+
+/// `by`: who signed for it; `statement_id`: of the evidence it rests on, in mode L.
+fn resolve(state: &mut State, intent: &Intent, by: Option<NodeIndex>, statement_id: [u8; 32]) -> Result<(), (RefusalCode, u32)> {
+    let refuse = |code| Err((code, 0));
+    if !state.roots.contains_key(&(intent.generation, RootTag::Prf)) {
+        return refuse(RefusalCode::UnknownGeneration);
+    }
+    if state.governance.revoked.contains(&Object::Generation(intent.generation)) {
+        return refuse(RefusalCode::GenerationRevoked);
+    }
+    match state.app(&intent.app_id) {
+        Err(code) => return refuse(code),
+        // Of an app that somebody only asked for nothing but its env key is computed.
+        Ok(row) if intent.mode != Mode::Env && !row.may_release() => return refuse(RefusalCode::AppUnknown),
+        Ok(_) => {}
+    }
+    let Some(beacon) = state.beacons.get(&intent.beacon_pos) else {
+        return refuse(RefusalCode::UnknownBeacon);
+    };
+    if state.log_time.since(beacon.log_time) > BEACON_FRESH_MS_MAX {
+        return refuse(RefusalCode::BeaconStale);
+    }
+    // Who signed spends its own rate. In modes L and E the intent also says who may have had the keys: only that node may say it.
+    match (intent.mode, by) {
+        (Mode::Client, Some(by)) => take(state, intent, by),
+        (Mode::Legacy, Some(by)) if by == intent.coordinator => legacy(state, intent, statement_id),
+        (Mode::Env, Some(by)) if by == intent.coordinator => of_attempt(state, intent).map_err(|code| (code, 0)),
+        _ => refuse(RefusalCode::NotTheCoordinator),
+    }
+}
+
+/// Mode E (threshold.md §2.5): class env alone, by the node that the app's open attempt names.
+fn of_attempt(state: &State, intent: &Intent) -> Result<(), RefusalCode> {
+    let classes: Vec<KeyClass> = intent.wishes.iter().map(|(class, _)| *class).collect();
+    if classes != [KeyClass::Env] {
+        return Err(RefusalCode::ClassNotAllowed);
+    }
+    let row = state.env_keys.get(&(intent.generation, intent.app_id)).filter(|row| row.is_open(state.log_time));
+    let named = row.is_some_and(|row| row.combiner == intent.coordinator && env::evidence_hash(row.attempt_pos) == intent.evidence_hash);
+    if named { Ok(()) } else { Err(RefusalCode::EnvNotNamed) }
+}
+
+/// One release of the part of the app's rate that each node has for itself, and of what the node may record of all apps.
+fn take(state: &mut State, intent: &Intent, by: NodeIndex) -> Result<(), (RefusalCode, u32)> {
+    let of_node = left_of_node(state, intent.mode, by)?;
+    let of_app = left_of_app(state, intent, by)?;
+    let row = |tokens_milli| BucketRow { tokens_milli, refilled: state.log_time };
+    let (of_node, of_app) = (row(of_node), row(of_app));
+    state.node_rates.insert((by, intent.mode), of_node);
+    state.release_rates.insert((intent.app_id, by), of_app);
+    Ok(())
+}
+
+/// What the app's bucket at the node `by` holds after one more release, in thousandths.
+fn left_of_app(state: &State, intent: &Intent, by: NodeIndex) -> Result<u64, (RefusalCode, u32)> {
+    let rate = rate_of(state, &intent.app_id).ok_or((RefusalCode::Internal, 0))?;
+    let full = BucketRow { tokens_milli: rate::full(rate), refilled: state.log_time };
+    let spent = state.release_rates.get(&(intent.app_id, by)).unwrap_or(&full);
+    rate::take_one(spent.tokens_milli, spent.refilled, state.log_time, rate).map_err(limited)
+}
+
+fn rate_of(state: &State, app_id: &AppId) -> Option<Rate> {
+    let policy = state.policies.get(&state.apps.get(app_id)?.policy_hash)?;
+    AppPolicy::decode(&policy.0).ok().map(|policy| policy.rate)
+}
+
+/// What a node may record of all apps in a mode. One computation of an env key costs an attempt, which has its own bound.
+const fn rate_of_node(mode: Mode) -> Rate {
+    match mode {
+        Mode::Legacy => Rate::LEGACY_NODE,
+        Mode::Client | Mode::Env => Rate::CLIENT_NODE,
+    }
+}
+
+/// What the node's bucket holds after one more release, in thousandths.
+fn left_of_node(state: &State, mode: Mode, by: NodeIndex) -> Result<u64, (RefusalCode, u32)> {
+    let rate = rate_of_node(mode);
+    let full = BucketRow { tokens_milli: rate::full(rate), refilled: state.log_time };
+    let spent = state.node_rates.get(&(by, mode)).unwrap_or(&full);
+    rate::take_one(spent.tokens_milli, spent.refilled, state.log_time, rate).map_err(limited)
+}
+
+/// Whether the log would refuse an intent that the node at `by` records for its rate, with the wait in ms: asked before it is proposed, so
+/// that asking too much costs no entry. One that is recorded already is no second release.
+#[must_use]
+pub fn above_rate(state: &State, intent: &Intent, by: NodeIndex) -> Option<u32> {
+    let left = match intent.mode {
+        _ if state.intents.contains_key(&intent.id()) => return None,
+        Mode::Env => return None,
+        mode => left_of_node(state, mode, by).and_then(|_| left_of_app(state, intent, by)),
+    };
+    left.err().filter(|(code, _)| *code == RefusalCode::RateLimited).map(|(_, wait_ms)| wait_ms)
+}
+
+fn limited(wait_ms: u64) -> (RefusalCode, u32) {
+    (RefusalCode::RateLimited, u32::try_from(wait_ms).unwrap_or(u32::MAX))
+}
+
+/// Mode L (threshold.md §2.4): evidence that the log first saw at most 24 h before, quotas of node and app.
+/// Nothing is taken and nothing noted of an intent that is refused. Noted is the statement, which no other encoding of the evidence
+/// changes; that it is this evidence's, holders check (ADR 0033).
+fn legacy(state: &mut State, intent: &Intent, statement_id: [u8; 32]) -> Result<(), (RefusalCode, u32)> {
+    let log_time = state.log_time;
+    let of_app = state.sightings.get(&intent.app_id);
+    // A row that is over and not swept yet counts as none.
+    let known = of_app.and_then(|seen| seen.get(&statement_id)).copied().filter(|first| !is_over(*first, log_time));
+    if known.is_some_and(|first| log_time.since(first) > SIGHTING_MS_MAX) {
+        return Err((RefusalCode::EvidenceSeen, 0));
+    }
+    take(state, intent, intent.coordinator)?;
+    let first = known.unwrap_or(log_time);
+    if known.is_none() {
+        make_room(&mut state.sightings, &intent.app_id, SIGHTINGS_OF_APP_MAX, SIGHTINGS_MAX);
+    }
+    state.sightings.entry(intent.app_id).or_default().insert(statement_id, first);
+    Ok(())
+}
+
+type Sightings = BTreeMap<AppId, BTreeMap<[u8; 32], UnixMillis>>;
+
+/// Makes room for one more first sighting of `app`: where its own rows are full, its oldest go; where all are, the oldest of the app that has
+/// the most. Who makes evidence without end loses the memory of its own, and locks out nobody. A sixteenth goes at once, so that a
+/// full table is not looked through for each row.
+fn make_room(sightings: &mut Sightings, app: &AppId, of_app_max: usize, all_max: usize) {
+    let victim = if sightings.get(app).is_some_and(|seen| seen.len() >= of_app_max) {
+        *app
+    } else if sightings.values().map(BTreeMap::len).sum::<usize>() >= all_max {
+        let Some((largest, _)) = sightings.iter().max_by_key(|(_, seen)| seen.len()) else { return };
+        *largest
+    } else {
+        return;
+    };
+    let Some(seen) = sightings.get_mut(&victim) else { return };
+    let mut rows: Vec<(UnixMillis, [u8; 32])> = seen.iter().map(|(hash, first)| (*first, *hash)).collect();
+    rows.sort_unstable();
+    for (_, hash) in rows.iter().take((seen.len() / 16).max(1)) {
+        seen.remove(hash);
+    }
+    if seen.is_empty() {
+        sightings.remove(&victim);
+    }
+}
+
+fn is_over(first: UnixMillis, log_time: UnixMillis) -> bool {
+    log_time.since(first) > SIGHTING_KEEP_MS
+}
+
+/// Forgets old sightings, of one 256th of all hashes: a beacon must not look at a million rows. Which one follows from log time, the same
+/// at every node, and over a day every one is met.
+fn sweep(sightings: &mut Sightings, log_time: UnixMillis) {
+    let [part, ..] = sha256(&[b"DKMS-V1-SWEEP", &log_time.0.to_be_bytes()]);
+    let (mut from, mut to) = ([0; 32], [0xff; 32]);
+    (from[0], to[0]) = (part, part);
+    for seen in sightings.values_mut() {
+        let over: Vec<[u8; 32]> = seen.range(from..=to).filter(|(_, first)| is_over(**first, log_time)).map(|(hash, _)| *hash).collect();
+        for hash in over {
+            seen.remove(&hash);
+        }
+    }
+    sightings.retain(|_, seen| !seen.is_empty());
+}
+
+/// Forgets what log time has passed by: old sightings, full buckets.
+pub(crate) fn prune(state: &mut State) {
+    let log_time = state.log_time;
+    sweep(&mut state.sightings, log_time);
+    let is_full = |row: &BucketRow, of: Rate| rate::refilled(row.tokens_milli, row.refilled, log_time, of) == rate::full(of);
+    state.node_rates.retain(|(_, mode), row| !is_full(row, rate_of_node(*mode)));
+    let mut of_apps = std::mem::take(&mut state.release_rates);
+    of_apps.retain(|(app_id, _), row| rate_of(state, app_id).is_some_and(|rate| !is_full(row, rate)));
+    state.release_rates = of_apps;
+}
+
+/// Puts an accepted intent into the table; `state` is at the end of its entry.
+pub(crate) fn insert(state: &mut State, intent: &Intent, pos: u64) {
+    let Some(app) = state.apps.get(&intent.app_id) else { return };
+    let row = IntentRow {
+        pos,
+        size: state.size,
+        log_root: frontier(state).root(),
+        log_time: state.log_time,
+        policy_hash: app.policy_hash,
+        collateral_id: state.collateral_id,
+        members_version: state.members_version,
+        generation: intent.generation,
+        app_id: intent.app_id,
+        mode: intent.mode,
+        coordinator: intent.coordinator,
+        classes: intent.wishes.iter().map(|(class, _)| *class).collect(),
+    };
+    state.intents.insert(intent.id(), row);
+}
+
+/// Records a batch. `by`: the word of who signed for it; it stands before the first intent of modes L and E that is accepted.
+pub(crate) fn record(
+    state: &mut State,
+    by: Option<CoordinatorWord>,
+    batch: Vec<Intent>,
+    effects: &mut Vec<Effect>,
+) -> (Vec<Leaf>, Vec<Outcome>) {
+    let judged = judge(state, &batch, by.as_ref());
+    let is_combined =
+        judged.iter().zip(&batch).any(|(verdict, intent)| intent.mode != Mode::Client && matches!(verdict.kind, Kind::New(Ok(()))));
+    let word = by.filter(|_| is_combined).map(|word| Draft { kind: RecordKind::Coordinator, outcome: Ok(()), body: word.encode() });
+    let words = usize::from(word.is_some());
+    let of_intents = judged.iter().filter_map(|verdict| match verdict.kind {
+        Kind::Duplicate(_) | Kind::Limited(_) => None,
+        Kind::New(outcome) => {
+            Some(Draft { kind: RecordKind::Intent, outcome: outcome.map_err(|(code, _)| code), body: verdict.body.clone() })
+        }
+    });
+    let drafts = word.into_iter().chain(of_intents).collect();
+    let (leaves, fresh, nodes) = append(state, drafts);
+    let mut receipts = Vec::new();
+    let mut fresh = fresh.into_iter().skip(words);
+    let size = state.size;
+    let mut outcomes = Vec::with_capacity(judged.len());
+    for (verdict, intent) in judged.into_iter().zip(batch) {
+        let outcome = match verdict.kind {
+            Kind::Duplicate(id) => {
+                let pos = state.intents.get(&id).map_or(0, |row| row.pos);
+                Outcome { pos, code: 0, retry_after_ms: 0 }
+            }
+            Kind::Limited(retry_after_ms) => {
+                let code = RefusalCode::RateLimited;
+                effects.push(Effect::Rejected { kind: RecordKind::Intent, code });
+                Outcome { pos: 0, code: code.number(), retry_after_ms }
+            }
+            Kind::New(result) => {
+                let Some(mut outcome) = fresh.next() else { continue };
+                if let Err((code, retry_after_ms)) = result {
+                    outcome.retry_after_ms = retry_after_ms;
+                    effects.push(Effect::Rejected { kind: RecordKind::Intent, code });
+                } else {
+                    insert(state, &intent, outcome.pos);
+                    let record = leaves.iter().find(|leaf| leaf.pos == outcome.pos).map(|leaf| Record::decode(&leaf.record));
+                    if let Some(Ok(record)) = record
+                        && let Ok(receipt) = make_receipt(intent, record, &nodes, size)
+                    {
+                        receipts.push(receipt);
+                    }
+                }
+                outcome
+            }
+        };
+        outcomes.push(outcome);
+    }
+    if !receipts.is_empty() {
+        effects.push(Effect::IntentsRecorded(receipts));
+    }
+    (leaves, outcomes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_makes_evidence_without_end_forgets_its_own_and_locks_out_nobody() {
+        let app = |number: u8| AppId([number; 20]);
+        let rows = |count: u8| (0..count).map(|at| ([255 - at; 32], UnixMillis(u64::from(at)))).collect::<BTreeMap<_, _>>();
+        let mut all: Sightings = [(app(1), rows(32)), (app(2), rows(5)), (app(3), rows(1))].into();
+        let before = all.clone();
+        make_room(&mut all, &app(2), 33, 39);
+        assert_eq!(all, before, "there is room");
+        // An app that is full: a sixteenth of its own, the oldest.
+        make_room(&mut all, &app(1), 32, 1000);
+        let mut left = rows(32);
+        left.retain(|_, first| first.0 >= 2);
+        assert_eq!((&all[&app(1)], &all[&app(2)], &all[&app(3)]), (&left, &before[&app(2)], &before[&app(3)]));
+        // A full log: of the one that has the most, whoever comes; a new app too.
+        for newcomer in [app(3), app(9)] {
+            let largest = all[&app(1)].len();
+            make_room(&mut all, &newcomer, 1000, 36);
+            assert!(all[&app(1)].len() < largest || all.values().map(BTreeMap::len).sum::<usize>() < 36);
+        }
+        assert_eq!((&all[&app(2)], &all[&app(3)]), (&before[&app(2)], &before[&app(3)]));
+        let mut one: Sightings = [(app(4), rows(1))].into();
+        make_room(&mut one, &app(4), 1, 1);
+        assert!(one.is_empty());
+    }
+
+    #[test]
+    fn a_sweep_looks_at_a_part_and_all_parts_are_met_within_a_day() {
+        let start = UnixMillis(1_790_000_000_000);
+        let old = |app: u8| (0..=255u8).map(move |first| ([first, app].repeat(16).try_into().unwrap(), start)).collect();
+        let mut sightings: BTreeMap<AppId, BTreeMap<[u8; 32], UnixMillis>> = (1..=3).map(|app| (AppId([app; 20]), old(app))).collect();
+        let after = start.plus_ms(SIGHTING_KEEP_MS);
+        sweep(&mut sightings, after);
+        assert_eq!(sightings.values().map(BTreeMap::len).sum::<usize>(), 3 * 256, "400 days and no moment less");
+        // One that is young stays, wherever it stands.
+        sightings.get_mut(&AppId([2; 20])).unwrap().insert([7; 32], after);
+        let mut swept = 0;
+        for beacon in 1..=2880u64 {
+            let before = sightings.values().map(BTreeMap::len).sum::<usize>();
+            sweep(&mut sightings, after.plus_ms(beacon * 30_000));
+            let now = sightings.values().map(BTreeMap::len).sum::<usize>();
+            assert!(before - now <= 3, "one part of each app at a time");
+            swept += before - now;
+        }
+        assert_eq!(swept, 3 * 256);
+        assert_eq!(sightings.into_iter().collect::<Vec<_>>(), [(AppId([2; 20]), BTreeMap::from([([7; 32], after)]))]);
+    }
+}

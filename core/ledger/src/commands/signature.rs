@@ -1,0 +1,284 @@
+//! Asks for signatures of roots `ca` and `id`, and the signatures stored.
+//!
+//! Owns: who may ask for what, pins, limits, what replaces what. Never: builds a certificate, judges evidence (each signer does), makes
+//! a signature. Source: threshold.md §5; architecture.md §7.
+//!
+//! | object | rests on | again |
+//! | --- | --- | --- |
+//! | root CA, env key | the state | once per generation |
+//! | app CA, app key | a release of class 0x05 or 0x03 in legacy mode, which the author combined | replaced by another node's release, until two seats stated the same key |
+//! | app key | the app's claim | replaces a release's key, once |
+//! | env key with a date | the state; date = log time | once in 60 s |
+//! | issuing CA | the author itself, own index, hosts that its seat was given | six in an hour |
+//!
+//! An ask is a record of intention and pins nothing. A signature does: it shows that `t` signers judged the guest that a release or a claim
+//! rests on. Which key came out of a release only the node knows that combined it, so one node's word is not final either. Nobody else
+//! could tell without learning the key.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dstack_certificates::issue::check_stored;
+use dstack_certificates::{PublicKey, identity};
+use dstack_protocol::governance::Object;
+use dstack_protocol::limits::{BEACON_FRESH_MS_MAX, ENV_KEY_AT_EVERY_MS, INTENT_ROW_MS_MAX, ISSUING_ASKS_MAX, ISSUING_WINDOW_MS};
+use dstack_protocol::release::{KeyClass, Mode};
+use dstack_protocol::sign::{Basis, SignAsk, SignKey, SignObject, Signed};
+use dstack_protocol::state::{AskRow, Blob, SignRow, SignedRow, State};
+use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, RefusalCode, Seat, UnixMillis};
+
+use crate::view::{self, verifies};
+
+/// An app's key in force was replaced, by the app's own claim or by another node's release: a node lied when it served the app before, or it
+/// does now, or an app does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Replaced {
+    /// Generation of the key.
+    pub generation: Generation,
+    /// The app.
+    pub app_id: AppId,
+    /// The node on whose word the old key rested.
+    pub author: NodeIndex,
+    /// The old key.
+    pub from: [u8; 33],
+    /// The new key.
+    pub to: [u8; 33],
+}
+
+/// Applies an ask at leaf `pos`; answers the leaf of the first ask for the same.
+pub(crate) fn ask(state: &mut State, cluster_id: &ClusterId, ask: &SignAsk, pos: u64) -> Result<u64, RefusalCode> {
+    let signers = view::signers(state).ok_or(RefusalCode::OutOfOrder)?;
+    let key = signers.keys.get(&ask.author).ok_or(RefusalCode::SignAuthor)?;
+    if !verifies(key, &ask.signed_bytes(cluster_id), &ask.sig) {
+        return Err(RefusalCode::BadMessageSignature);
+    }
+    let beacon = state.beacons.get(&ask.beacon_pos).ok_or(RefusalCode::UnknownBeacon)?;
+    if state.log_time.since(beacon.log_time) > BEACON_FRESH_MS_MAX {
+        return Err(RefusalCode::BeaconStale);
+    }
+    may_be_signed(state, &ask.object)?;
+    let sign_key = ask.object.key();
+    if let Some(first) = repeated(state, ask) {
+        return Ok(first);
+    }
+    let now = state.log_time;
+    judge(state, ask)?;
+    let row = state.signatures.entry(sign_key).or_insert_with(|| SignRow {
+        open: BTreeMap::new(),
+        signed: None,
+        recent: Vec::new(),
+        stated: BTreeSet::new(),
+    });
+    if matches!(ask.object, SignObject::IssuingCa { .. }) {
+        row.recent.retain(|at| now.since(*at) < ISSUING_WINDOW_MS);
+        row.recent.push(now);
+    }
+    // Asked for anew: what waits of the same kind is over.
+    if matches!(ask.object, SignObject::IssuingCa { .. } | SignObject::EnvKeyAt { .. }) {
+        row.open.clear();
+    }
+    let asked = AskRow { pos, log_time: now, author: ask.author, object: ask.object.clone(), basis: ask.basis, attempts: 1 };
+    row.open.insert(ask.author, asked);
+    // Rows of nodes that no longer are: nothing renews them.
+    state.signatures.retain(|key, _| !matches!(key, SignKey::IssuingCa(_, index) if !signers.keys.contains_key(index)));
+    Ok(pos)
+}
+
+/// What holds for an object at any time: its root is in force, its app registered, neither is revoked.
+fn may_be_signed(state: &State, object: &SignObject) -> Result<(), RefusalCode> {
+    if matches!(object, SignObject::Generation { .. }) {
+        return Err(RefusalCode::SignUnsupported);
+    }
+    let revoked = &state.governance.revoked;
+    if revoked.contains(&Object::Generation(object.generation())) {
+        return Err(RefusalCode::GenerationRevoked);
+    }
+    if !state.roots.contains_key(&(object.generation(), object.root())) {
+        return Err(RefusalCode::RootMissing);
+    }
+    if let Some(app_id) = object.app_id() {
+        state.app(&app_id)?;
+    }
+    Ok(())
+}
+
+/// The leaf of the first ask for the same object, which counts one attempt more while it waits.
+fn repeated(state: &mut State, ask: &SignAsk) -> Option<u64> {
+    let seat = view::seat_of(state, ask.author);
+    let row = state.signatures.get_mut(&ask.object.key())?;
+    // Each signer judges the guest that an ask rests on, so another claim or another release is another ask.
+    if let Some(asked) = row.open.values_mut().find(|asked| asked.object == ask.object && asked.basis == ask.basis) {
+        asked.attempts = asked.attempts.saturating_add(1);
+        return Some(asked.pos);
+    }
+    // A node renews its issuing CA, maybe with the same key.
+    let renewed = matches!(ask.object, SignObject::IssuingCa { .. });
+    let signed = row.signed.as_ref().filter(|signed| signed.ask.object == ask.object && !renewed)?;
+    if is_release(signed.ask.basis) && is_release(ask.basis) && row.stated.len() < STATEMENTS {
+        row.stated.extend(seat);
+    }
+    Some(signed.ask.pos)
+}
+
+/// Seats whose nodes have to state an app's key before it is pinned: of two one is honest.
+const STATEMENTS: usize = 2;
+
+fn is_release(basis: Basis) -> bool {
+    matches!(basis, Basis::Release { .. })
+}
+
+fn judge(state: &State, ask: &SignAsk) -> Result<(), RefusalCode> {
+    match (&ask.object, ask.basis) {
+        (SignObject::RootCa { .. }, Basis::State) => Ok(()),
+        (SignObject::AppCa { app_id, public_key, .. }, Basis::Release { intent_id }) => {
+            PublicKey::p256("app ca", public_key).map_err(|_| RefusalCode::Malformed)?;
+            may_state(state, &ask.object, ask.author)?;
+            released(state, &intent_id, ask.author, app_id, KeyClass::P256)
+        }
+        (SignObject::AppKey { app_id, app_pk, .. }, Basis::Release { intent_id }) => {
+            if !identity::is_point(app_pk) {
+                return Err(RefusalCode::Malformed);
+            }
+            may_state(state, &ask.object, ask.author)?;
+            released(state, &intent_id, ask.author, app_id, KeyClass::K256)
+        }
+        (SignObject::AppKey { app_pk, .. }, Basis::Claim { .. }) => {
+            if !identity::is_point(app_pk) {
+                return Err(RefusalCode::Malformed);
+            }
+            // threshold.md §5.1: a claim replaces a release's word; any other change is refused.
+            match state.latest_signed(&ask.object.key()) {
+                Some(signed) if matches!(signed.ask.basis, Basis::Claim { .. }) => Err(RefusalCode::SignPinned),
+                _ => Ok(()),
+            }
+        }
+        (SignObject::EnvKey { app_id, envpub, generation }, Basis::State) => published(state, *generation, app_id, envpub),
+        (SignObject::EnvKeyAt { app_id, envpub, generation, timestamp_s }, Basis::State) => {
+            published(state, *generation, app_id, envpub)?;
+            if *timestamp_s != state.log_time.0 / 1000 {
+                return Err(RefusalCode::SignTimestamp);
+            }
+            let row = state.signatures.get(&ask.object.key());
+            let asked = row.into_iter().flat_map(|row| row.open.values().chain(row.signed.as_ref().map(|signed| &signed.ask)));
+            let last = asked.map(|asked| asked.log_time).max();
+            if last.is_some_and(|last| state.log_time.since(last) < ENV_KEY_AT_EVERY_MS) {
+                return Err(RefusalCode::SignTooSoon);
+            }
+            Ok(())
+        }
+        (SignObject::IssuingCa { index, public_key, hosts, .. }, Basis::State) => {
+            if *index != ask.author {
+                return Err(RefusalCode::SignAuthor);
+            }
+            let granted = view::seat_of(state, ask.author).map(|seat| state.hosts_of(seat)).unwrap_or_default();
+            if hosts.iter().any(|host| !granted.contains(host)) {
+                return Err(RefusalCode::HostNotGranted);
+            }
+            PublicKey::p256("issuing ca", public_key).map_err(|_| RefusalCode::Malformed)?;
+            let recent = state.signatures.get(&ask.object.key()).map(|row| row.recent.as_slice()).unwrap_or_default();
+            let counted = recent.iter().filter(|at| state.log_time.since(**at) < ISSUING_WINDOW_MS).count();
+            if counted >= ISSUING_ASKS_MAX { Err(RefusalCode::SignTooSoon) } else { Ok(()) }
+        }
+        (SignObject::Generation { .. }, _) => Err(RefusalCode::SignUnsupported),
+        _ => Err(RefusalCode::SignBasis),
+    }
+}
+
+/// Whether a node may state this key of an app, over a release that it combined: there is none, or another one that rests on a single other
+/// node's release.
+fn may_state(state: &State, object: &SignObject, author: NodeIndex) -> Result<(), RefusalCode> {
+    let Some(row) = state.signatures.get(&object.key()) else { return Ok(()) };
+    let Some(signed) = row.signed.as_ref().filter(|signed| signed.ask.object != *object) else { return Ok(()) };
+    let contradicts = |seat| row.stated.len() < STATEMENTS && !row.stated.contains(&seat);
+    let may = is_release(signed.ask.basis) && view::seat_of(state, author).is_some_and(contradicts);
+    if may { Ok(()) } else { Err(RefusalCode::SignPinned) }
+}
+
+/// A mode L release of that class of that app, combined by the author, is in the table of open intents.
+fn released(state: &State, intent_id: &[u8; 32], author: NodeIndex, app_id: &AppId, class: KeyClass) -> Result<(), RefusalCode> {
+    let row = state.intents.get(intent_id).ok_or(RefusalCode::SignBasis)?;
+    let fits = row.mode == Mode::Legacy && row.coordinator == author && row.app_id == *app_id && row.classes.contains(&class);
+    if fits && state.log_time.since(row.log_time) <= INTENT_ROW_MS_MAX { Ok(()) } else { Err(RefusalCode::SignBasis) }
+}
+
+fn published(state: &State, generation: Generation, app_id: &AppId, envpub: &[u8; 32]) -> Result<(), RefusalCode> {
+    let known = state.env_key(generation, app_id).map_err(|refusal| refusal.code)?;
+    if known == *envpub { Ok(()) } else { Err(RefusalCode::SignPinned) }
+}
+
+/// Stores a signature at leaf `pos`. It proves itself: under the root in force, over what the open ask names.
+pub(crate) fn stored(state: &mut State, cluster_id: &ClusterId, signed: &Signed, pos: u64) -> Result<Option<Replaced>, RefusalCode> {
+    let asked = state.asked_at(&signed.key, signed.ask_pos).ok_or(RefusalCode::SignUnknown)?.clone();
+    check(state, cluster_id, &asked, &signed.bytes)?;
+    let by_release = is_release(asked.basis);
+    if by_release {
+        may_state(state, &asked.object, asked.author)?;
+    }
+    let seats: BTreeMap<NodeIndex, Seat> = state.seats.iter().map(|(seat, row)| (row.index, *seat)).collect();
+    let Some(row) = state.signatures.get_mut(&signed.key) else { return Err(RefusalCode::SignUnknown) };
+    let states = |other: &&AskRow| by_release && is_release(other.basis) && other.object == asked.object;
+    row.stated = row.open.values().filter(states).filter_map(|other| seats.get(&other.author).copied()).take(STATEMENTS).collect();
+    // Another key may still replace a release's; nothing else that waited before has a use.
+    row.open.retain(|_, other| match other.object {
+        SignObject::AppKey { .. } | SignObject::AppCa { .. } => by_release && other.object != asked.object,
+        _ => other.pos > asked.pos,
+    });
+    let before = row.signed.replace(SignedRow { ask: asked, pos, bytes: Blob(signed.bytes.clone()) });
+    let after = row.signed.as_ref().and_then(|signed| key_of(&signed.ask.object));
+    Ok(before.and_then(|before| match (key_of(&before.ask.object), after) {
+        (Some((generation, app_id, from)), Some((.., to))) if from != to => {
+            Some(Replaced { generation, app_id, author: before.ask.author, from, to })
+        }
+        _ => None,
+    }))
+}
+
+/// The key of an app that an object is about: of its CA, or its own.
+fn key_of(object: &SignObject) -> Option<(Generation, AppId, [u8; 33])> {
+    match object {
+        SignObject::AppCa { generation, app_id, public_key: key } | SignObject::AppKey { generation, app_id, app_pk: key } => {
+            Some((*generation, *app_id, *key))
+        }
+        _ => None,
+    }
+}
+
+/// Forgets which keys of an app were signed and published, and who asks for which: operators say that one of them is wrong. The next attempt
+/// for its env key is due at once.
+pub(crate) fn forget(state: &mut State, app_id: &AppId) {
+    state.signatures.retain(|key, _| key.app_id() != Some(app_id));
+    let of_app = state.env_keys.iter_mut().filter(|((_, other), _)| other == app_id);
+    for (_, row) in of_app {
+        row.published = None;
+        row.since = UnixMillis(0);
+    }
+}
+
+fn check(state: &State, cluster_id: &ClusterId, asked: &AskRow, bytes: &[u8]) -> Result<(), RefusalCode> {
+    let root = state.roots.get(&(asked.object.generation(), asked.object.root())).ok_or(RefusalCode::RootMissing)?;
+    check_stored(cluster_id, state.genesis.ca_algorithm, &root.public_key.0, asked, bytes).map_err(|_| RefusalCode::SignatureInvalid)
+}
+
+/// Checks what a snapshot holds: each object under its own key, each signature.
+pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<(), String> {
+    for (key, row) in &state.signatures {
+        let asks = row.open.iter().map(|(author, asked)| (asked, *author == asked.author));
+        for (asked, filed) in asks.chain(row.signed.as_ref().map(|signed| (&signed.ask, true))) {
+            let in_log = asked.pos < state.size && asked.log_time <= state.log_time;
+            if asked.object.key() != *key || !filed || !in_log {
+                return Err(format!("snapshot: the ask at {} is not filed under what it asks for", asked.pos));
+            }
+        }
+        let seats = state.genesis.n;
+        if row.stated.len() > STATEMENTS || row.stated.iter().any(|seat| !(1..=seats).contains(&seat.0)) {
+            return Err("snapshot: a key is stated by others than two seats".to_owned());
+        }
+        if row.recent.len() > ISSUING_ASKS_MAX {
+            return Err(format!("snapshot: {} issuing CAs of one node in an hour", row.recent.len()));
+        }
+        if let Some(signed) = &row.signed {
+            check(state, cluster_id, &signed.ask, &signed.bytes.0)
+                .map_err(|code| format!("snapshot: the signature for the ask at {}: {code}", signed.ask.pos))?;
+        }
+    }
+    Ok(())
+}

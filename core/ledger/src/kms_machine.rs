@@ -1,0 +1,265 @@
+//! Replicated state machine of the KMS: a committed command in, leaves of the audit log, outcomes and effects out.
+//!
+//! Owns: the order of steps inside `apply`, checkpoint positions, heads that are due. Never: reads a clock or makes randomness (both come in
+//! commands); judges evidence, because verdicts may differ between builds; fails. Source: architecture.md §7; threshold.md §2.2, §2.6, §3.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use dstack_protocol::ceremony::{AdmitBody, MessageKind};
+use dstack_protocol::command::Command;
+use dstack_protocol::limits::CHECKPOINT_EVERY_LEAVES;
+use dstack_protocol::log::{Head, RecordKind};
+use dstack_protocol::state::{EntryRow, State};
+use dstack_protocol::{RefusalCode, Seat, Wire};
+
+use crate::commands::{admission, adoption, beacon, ceremony, collateral, env_key, genesis, governance, intents, signature};
+use crate::definition::ClusterDefinition;
+use crate::effect::Effect;
+use crate::leaves::{Draft, answer, append, frontier, head, refused};
+use crate::machine::{Applied, EntryId, Machine};
+use crate::snapshot;
+
+/// The state, with what a node needs to advance it.
+#[derive(Debug, Clone)]
+pub struct KmsMachine {
+    definition: Arc<ClusterDefinition>,
+    pub(crate) state: Option<State>,
+    at_checkpoint: bool,
+    /// The state's canonical bytes at a checkpoint position, encoded once for its head and its snapshot.
+    encoded: Option<Arc<Vec<u8>>>,
+    /// How many they were last time: a buffer that grows by doubling leaves holes of its own size in the heap.
+    encoded_bytes: usize,
+    received: Option<Head>,
+    /// Entry of the command that is applied next.
+    entry: EntryId,
+}
+
+impl KmsMachine {
+    /// A machine before genesis.
+    #[must_use]
+    pub fn new(definition: Arc<ClusterDefinition>) -> Self {
+        Self { definition, state: None, at_checkpoint: false, encoded: None, encoded_bytes: 0, received: None, entry: EntryId::default() }
+    }
+
+    /// The state, once the genesis was applied.
+    #[must_use]
+    pub fn state(&self) -> Option<&State> {
+        self.state.as_ref()
+    }
+
+    /// Head of the snapshot that this state was restored from.
+    #[must_use]
+    pub fn received(&self) -> Option<&Head> {
+        self.received.as_ref()
+    }
+
+    /// What this cluster was born from.
+    #[must_use]
+    pub fn definition(&self) -> &Arc<ClusterDefinition> {
+        &self.definition
+    }
+
+    fn run(&mut self, command: Command) -> Applied<Effect> {
+        match (command, self.state.take()) {
+            (Command::Genesis { genesis, collateral }, None) => self.open_log(&genesis, &collateral),
+            (_, None) => refused(RefusalCode::NoGenesis),
+            (command, Some(mut state)) => {
+                state.entry = self.entry_row();
+                let size_before = state.size;
+                let applied = self.advance(&mut state, command, size_before);
+                self.state = Some(state);
+                applied
+            }
+        }
+    }
+
+    fn open_log(&mut self, document: &[u8], collateral: &[u8]) -> Applied<Effect> {
+        if document != self.definition.document() || collateral != self.definition.collateral() {
+            return refused(RefusalCode::GenesisMismatch);
+        }
+        let mut state = genesis::state(&self.definition, self.entry_row());
+        let draft = Draft { kind: RecordKind::Genesis, outcome: Ok(()), body: document.to_vec() };
+        let (leaves, outcomes, _) = append(&mut state, vec![draft]);
+        let response = answer(&state, outcomes);
+        self.state = Some(state);
+        Applied { response, leaves, effects: vec![Effect::Changed(RecordKind::Genesis)] }
+    }
+
+    fn entry_row(&self) -> EntryRow {
+        EntryRow { term: self.entry.term, leader: self.entry.leader, index: self.entry.index }
+    }
+
+    fn advance(&mut self, state: &mut State, command: Command, size_before: u64) -> Applied<Effect> {
+        let wants_checkpoint = matches!(command, Command::Checkpoint);
+        let is_beacon = matches!(command, Command::Beacon(_));
+        let cluster_id = *self.definition.cluster_id();
+        let mut effects = Vec::new();
+        let (leaves, outcomes) = match command {
+            Command::Intents(batch) => {
+                let word = batch.word();
+                let word = intents::is_signed(state, &cluster_id, &word).then_some(word);
+                intents::record(state, word, batch.intents, &mut effects)
+            }
+            other => {
+                let (kind, body) = named(&other);
+                // Leaf of the first ask, where a signature is asked for again.
+                let mut first = None;
+                let mut retry_after_ms = 0;
+                let outcome = match &other {
+                    Command::Genesis { .. } => Err(RefusalCode::GenesisRepeated),
+                    Command::Beacon(readings) => beacon::apply(state, &cluster_id, readings),
+                    Command::Ceremony(message) => match kind {
+                        RecordKind::Admission => admission::apply(state, &cluster_id, message),
+                        RecordKind::Env => env_key::publish(state, &cluster_id, message),
+                        _ => ceremony::message(state, &cluster_id, message),
+                    },
+                    Command::Open(open) => ceremony::open(state, open),
+                    Command::Step(step) => ceremony::step(state, &cluster_id, step),
+                    Command::Governance(entry) => governance::apply(state, &cluster_id, entry, &mut effects),
+                    Command::Collateral(pin) => collateral::apply(state, self.definition.roots(), pin),
+                    Command::Sign(ask) => signature::ask(state, &cluster_id, ask, size_before).map(|pos| first = Some(pos)),
+                    Command::Signed(signed) => signature::stored(state, &cluster_id, signed, size_before)
+                        .map(|replaced| effects.extend(replaced.map(Effect::AppKeyReplaced))),
+                    Command::Env(attempt) => env_key::attempt(state, &cluster_id, attempt, size_before),
+                    Command::Adopt(adoption) => adoption::apply(state, &cluster_id, adoption).map_err(|(code, wait_ms)| {
+                        retry_after_ms = wait_ms;
+                        code
+                    }),
+                    Command::Checkpoint | Command::Intents(_) => Ok(()),
+                };
+                let (leaves, mut outcomes, _) = append(state, vec![Draft { kind, outcome, body }]);
+                if let [answered] = outcomes.as_mut_slice() {
+                    answered.pos = first.unwrap_or(answered.pos);
+                    answered.retry_after_ms = retry_after_ms;
+                }
+                match outcome {
+                    Ok(()) => effects.push(Effect::Changed(kind)),
+                    Err(code) => effects.push(Effect::Rejected { kind, code }),
+                }
+                if is_beacon && outcome.is_ok() {
+                    let pos = state.size - 1;
+                    beacon::settle(state, pos, frontier(state).root());
+                    effects.push(Effect::BeaconApplied { pos, log_time: state.log_time });
+                }
+                (leaves, outcomes)
+            }
+        };
+        let grown = state.size / CHECKPOINT_EVERY_LEAVES > size_before / CHECKPOINT_EVERY_LEAVES;
+        self.at_checkpoint = wants_checkpoint || grown;
+        if self.at_checkpoint {
+            let encoded = state.to_bytes_about(self.encoded_bytes);
+            self.encoded_bytes = encoded.len();
+            self.encoded = Some(Arc::new(encoded));
+        }
+        let beacon_applied = effects.iter().any(|effect| matches!(effect, Effect::BeaconApplied { .. }));
+        // threshold.md §2.6: a node signs the end of each entry that holds a beacon or is a checkpoint position.
+        if (beacon_applied || self.at_checkpoint) && state.members.contains_key(&state.members_version) {
+            effects.push(Effect::HeadDue(head(state, self.encoded.as_ref().map(|bytes| bytes.as_slice()))));
+        }
+        Applied { response: answer(state, outcomes), leaves, effects }
+    }
+}
+
+/// Kind and body of a single-leaf command's record (threshold.md §2.6).
+fn named(command: &Command) -> (RecordKind, Vec<u8>) {
+    match command {
+        Command::Genesis { genesis, .. } => (RecordKind::Genesis, genesis.clone()),
+        Command::Beacon(body) => (RecordKind::Beacon, body.encode()),
+        Command::Intents(_) => (RecordKind::Intent, Vec::new()),
+        Command::Ceremony(message) => {
+            let kind = match message.kind {
+                MessageKind::Admit | MessageKind::Vouch => RecordKind::Admission,
+                MessageKind::EnvPub => RecordKind::Env,
+                _ => RecordKind::Ceremony,
+            };
+            (kind, message.encode())
+        }
+        Command::Open(open) => (RecordKind::Ceremony, open.encode()),
+        Command::Step(step) => (RecordKind::Ceremony, step.encode()),
+        Command::Governance(entry) => (RecordKind::Governance, entry.encode()),
+        Command::Checkpoint => (RecordKind::Checkpoint, Vec::new()),
+        Command::Collateral(pin) => (RecordKind::Collateral, pin.collateral_id().to_vec()),
+        Command::Sign(ask) => (RecordKind::Signature, ask.encode()),
+        Command::Signed(signed) => (RecordKind::Signature, signed.encode()),
+        Command::Env(attempt) => (RecordKind::Env, attempt.encode()),
+        Command::Adopt(adoption) => (RecordKind::Adoption, adoption.encode()),
+    }
+}
+
+/// A checkpoint has every node encode and hash its state. One of them serves everybody who waits for one.
+const CHECKPOINT_WEIGHT: usize = 1024 * 1024;
+
+impl Machine for KmsMachine {
+    type Effect = Effect;
+
+    fn enter(&mut self, entry: EntryId) {
+        self.entry = entry;
+    }
+
+    fn weight(command: &[u8]) -> usize {
+        if command == Command::Checkpoint.encode() { CHECKPOINT_WEIGHT } else { command.len() }
+    }
+
+    /// An Admit is proposed by the node that it is about, whose evidence the connection has shown: else one member could push a newcomer's out with
+    /// others, faster than anybody verifies evidence.
+    fn proposer(command: &[u8]) -> Option<Seat> {
+        match Command::decode(command) {
+            Ok(Command::Ceremony(message)) if message.kind == MessageKind::Admit => {
+                AdmitBody::decode(&message.body).ok().map(|body| body.seat)
+            }
+            _ => None,
+        }
+    }
+
+    fn entry(&self) -> Option<EntryId> {
+        let entry = self.state.as_ref()?.entry;
+        Some(EntryId { term: entry.term, leader: entry.leader, index: entry.index })
+    }
+
+    fn apply(&mut self, command: &[u8]) -> Applied<Effect> {
+        self.at_checkpoint = false;
+        self.encoded = None;
+        match Command::decode(command) {
+            Ok(command) => self.run(command),
+            // Bytes that are no command name no kind, so they make no leaf; proposers decode before they propose.
+            Err(_) => refused(RefusalCode::Malformed),
+        }
+    }
+
+    fn snapshot(&self) -> Arc<Vec<u8>> {
+        let encode = || Arc::new(self.state.as_ref().map(|state| state.to_bytes_about(self.encoded_bytes)).unwrap_or_default());
+        self.encoded.clone().unwrap_or_else(encode)
+    }
+
+    fn restored(&self, bytes: &[u8]) -> Result<Self, String> {
+        let state = if bytes.is_empty() { None } else { Some(snapshot::checked(&self.definition, bytes)?) };
+        // Only the canonical encoding is accepted, so these are the bytes that its head signs.
+        let received = state.as_ref().map(|state| head(state, Some(bytes)));
+        if let (Some(own), Some(next)) = (&self.state, &state) {
+            snapshot::continues(own, next)?;
+        }
+        let at_checkpoint = state.is_some();
+        Ok(Self {
+            definition: Arc::clone(&self.definition),
+            state,
+            at_checkpoint,
+            encoded: None,
+            encoded_bytes: bytes.len(),
+            received,
+            entry: self.entry,
+        })
+    }
+
+    fn at_checkpoint(&self) -> bool {
+        self.at_checkpoint
+    }
+
+    fn size(&self) -> u64 {
+        self.state.as_ref().map_or(0, |state| state.size)
+    }
+
+    fn seats(&self) -> Option<BTreeSet<Seat>> {
+        self.state.as_ref().map(|state| state.genesis.seats.iter().map(|grant| grant.seat).collect())
+    }
+}

@@ -1,0 +1,124 @@
+//! A snapshot is data from a stranger: everything in it that signatures can vouch for is checked.
+//!
+//! Owns: those checks. Never: evidence (a head certificate over the state root vouches for what was judged outside).
+//! Source: architecture.md §7 "Snapshots".
+
+use dstack_audit::Frontier;
+use dstack_policy::provenance;
+use dstack_protocol::genesis::collateral_id;
+use dstack_protocol::governance::{Object, policy_hash};
+use dstack_protocol::policy::AppPolicy;
+use dstack_protocol::state::{EnvRow, RootRow, State};
+use dstack_protocol::{AppId, Generation, RootTag, Wire};
+
+use crate::commands::{admission, adoption, ceremony, env_key, signature};
+use crate::{definition::ClusterDefinition, view};
+
+/// Decodes and checks the canonical state.
+pub(crate) fn checked(definition: &ClusterDefinition, bytes: &[u8]) -> Result<State, String> {
+    let state = State::from_bytes(bytes).map_err(|error| format!("snapshot does not decode: {error}"))?;
+    if state.genesis != *definition.genesis() {
+        return Err("snapshot is of another cluster".to_owned());
+    }
+    Frontier::from_parts(state.size, state.peaks.clone()).map_err(|error| format!("snapshot: {error}"))?;
+    objects(&state)?;
+    let keys = admission::check_snapshot(&state, definition.cluster_id())?;
+    let context = provenance::Context {
+        genesis: definition.genesis(),
+        cluster_id: definition.cluster_id(),
+        clock_keys: &keys,
+        clocks_needed: view::clocks_needed(&state),
+    };
+    provenance::check(&state.governance, context).map_err(|code| format!("snapshot: governance: {code}"))?;
+    ceremony::check_roots(&state, definition.cluster_id()).map_err(|code| format!("snapshot: roots: {code}"))?;
+    signature::check_snapshot(&state, definition.cluster_id())?;
+    env_key::check_snapshot(&state, definition.cluster_id(), &keys)?;
+    adoption::check_snapshot(&state, definition.cluster_id(), &keys)?;
+    Ok(state)
+}
+
+/// Objects named by hash are what their names say, and everything named is there.
+fn objects(state: &State) -> Result<(), String> {
+    for (hash, policy) in &state.policies {
+        if policy_hash(&policy.0) != *hash || AppPolicy::decode(&policy.0).is_err() {
+            return Err(format!("snapshot: policy {} is not what its hash says", hex(hash)));
+        }
+    }
+    for (id, bundle) in &state.collaterals {
+        if collateral_id(&bundle.0) != *id {
+            return Err(format!("snapshot: collateral {} is not what its hash says", hex(id)));
+        }
+    }
+    let policies =
+        state.apps.values().map(|app| app.policy_hash).chain(state.intents.values().map(|row| row.policy_hash)).chain(state.delegation);
+    for hash in policies {
+        if !state.policies.contains_key(&hash) {
+            return Err(format!("snapshot: policy {} is missing", hex(&hash)));
+        }
+    }
+    let bundles = state.intents.values().map(|row| row.collateral_id).chain([state.collateral_id]);
+    for id in bundles {
+        if !state.collaterals.contains_key(&id) {
+            return Err(format!("snapshot: collateral {} is missing", hex(&id)));
+        }
+    }
+    // Every policy in force rests on an action signed by operators; of adopted apps the delegation's does.
+    for (app_id, app) in state.apps.iter().filter(|(_, app)| app.adopted.is_none()) {
+        let object = dstack_protocol::governance::Object::App(*app_id);
+        let signed = state.governance.proofs.get(&object).is_some_and(|proof| policy_hash(&proof.action.body) == app.policy_hash);
+        if !signed {
+            return Err(format!("snapshot: the policy of app {app_id} has no signed action"));
+        }
+    }
+    Ok(())
+}
+
+/// Whether `next` continues what this node has applied itself: what only grows has grown, and nothing that was decided is missing. A
+/// certificate vouches for the rest (architecture.md §7, "Snapshots").
+pub(crate) fn continues(own: &State, next: &State) -> Result<(), String> {
+    let missing = |what: &str| Err(format!("snapshot does not continue this node's state: {what}"));
+    if next.size < own.size || next.log_time < own.log_time {
+        return missing("it is older");
+    }
+    if own.admissions.iter().any(|(index, row)| next.admissions.get(index).is_none_or(|same| same.admit != row.admit)) {
+        return missing("another node was admitted");
+    }
+    if !next.governance.operator_changes.starts_with(&own.governance.operator_changes) {
+        return missing("other operators");
+    }
+    let lower = |(object, version): (&Object, &u64)| next.governance.versions.get(object).is_none_or(|newer| newer < version);
+    if own.governance.versions.iter().any(lower) {
+        return missing("an applied action of the operators is undone");
+    }
+    // Each applied action raises its object's version, so what has the same version was not touched.
+    let (ours, theirs) = (&own.governance, &next.governance);
+    let untouched = |object: &Object| ours.versions.get(object) == theirs.versions.get(object);
+    let objects = [&ours.proofs, &ours.revocations, &theirs.proofs, &theirs.revocations];
+    let differs = |object: &Object| {
+        ours.proofs.get(object) != theirs.proofs.get(object) || ours.revocations.get(object) != theirs.revocations.get(object)
+    };
+    if objects.into_iter().flat_map(|rows| rows.keys()).any(|object| untouched(object) && differs(object)) {
+        return missing("a decision of the operators differs");
+    }
+    // Apps that an authority alone knows may be forgotten, and come back with another attempt.
+    let registered = |app_id: &AppId| own.apps.get(app_id).is_some_and(|app| app.adopted.is_none());
+    let mut pinned = own.env_keys.iter().filter(|((_, app_id), row)| row.published.is_some() && registered(app_id));
+    let replaced = |((generation, app_id), row): (&(Generation, AppId), &EnvRow)| {
+        let same = next.env_keys.get(&(*generation, *app_id)).is_some_and(|other| other.published == row.published);
+        next.apps.contains_key(app_id) && untouched(&Object::App(*app_id)) && !same
+    };
+    if pinned.any(replaced) {
+        return missing("another env key");
+    }
+    let changed = |(name, row): (&(Generation, RootTag), &RootRow)| {
+        next.roots.get(name).is_none_or(|same| same.public_key != row.public_key || same.epoch < row.epoch)
+    };
+    if own.roots.iter().any(changed) {
+        return missing("another root");
+    }
+    Ok(())
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().take(8).map(|byte| format!("{byte:02x}")).collect()
+}

@@ -1,0 +1,299 @@
+//! Revocations that take a node out, at each place of the machine that asks who is a member.
+
+use dstack_protocol::adopt::{Adopt, AdoptBasis};
+use dstack_protocol::env::{EnvAttempt, EnvPubBody};
+use dstack_protocol::governance::Mono;
+use dstack_protocol::sign::{Basis, SignAsk};
+use dstack_protocol::state::{Blob, RootRow, State};
+
+use super::*;
+use crate::commands::{admission::next_incarnation, intents::above_rate};
+
+const GENERATION: Generation = Generation(0);
+
+/// A node that shares neither platform nor measurement with the others.
+fn third() -> AllowedNode {
+    AllowedNode { platform: Platform::Nitro, measurement: vec![3; 48] }
+}
+
+/// A formed cluster whose third node is another build on another platform, with a root `ca` by name.
+fn mixed() -> World {
+    let mut w = World::new();
+    w.kinds[2] = third();
+    let mut w = w.grown(Rate { per_second: 100, burst: 100 });
+    let state = w.machine.state.as_mut().unwrap();
+    let prf = state.roots[&(GENERATION, RootTag::Prf)].clone();
+    let public_key = Blob(SigningKey::from_bytes(&[77; 32]).verifying_key().to_bytes().to_vec());
+    state.roots.insert((GENERATION, RootTag::Ca), RootRow { public_key, ..prf });
+    w
+}
+
+/// Whether revoking `object` takes the third node out, and nobody else. A new kind of object has to be placed here.
+fn takes_third_out(object: &Object) -> bool {
+    match object {
+        Object::Seat(seat) => *seat == Seat(3),
+        Object::Platform(platform) => *platform == third().platform,
+        Object::Measurement(measurement) => *measurement == third().measurement,
+        Object::App(_) | Object::Generation(_) | Object::Delegation => false,
+        Object::Operators | Object::Settings => panic!("{object:?} cannot be revoked"),
+    }
+}
+
+fn revocable() -> Vec<Object> {
+    vec![
+        Object::App(APP),
+        Object::Measurement(third().measurement),
+        Object::Measurement(vec![4; 32]),
+        Object::Platform(third().platform),
+        Object::Seat(Seat(3)),
+        Object::Generation(GENERATION),
+        Object::Delegation,
+    ]
+}
+
+impl World {
+    fn state(&self) -> &State {
+        self.machine.state().unwrap()
+    }
+
+    fn revoke(&mut self, object: &Object, approvals: usize) -> Option<RefusalCode> {
+        let base_version = self.state().governance.versions.get(object).copied().unwrap_or(0);
+        let not_after = self.state().log_time.plus_ms(1_000_000);
+        let (cluster_id, object) = (self.cluster_id, object.clone());
+        let action = Action { cluster_id, kind: ActionKind::Revoke, object, base_version, body: vec![], not_after };
+        let approvals = self.approvals(&action, approvals);
+        self.code(&Command::Governance(Entry::Propose { action, approvals }))
+    }
+
+    /// An Admit for that seat with a new key, and the hash that vouches name.
+    fn newcomer(&self, seat: u16, key: u8, node: AllowedNode) -> (Command, [u8; 32]) {
+        let key = SigningKey::from_bytes(&[key; 32]);
+        let (beacon_pos, beacon) = view::latest_beacon(self.state()).map(|(pos, row)| (pos, row.value)).unwrap();
+        let (seat, node_key) = (Seat(seat), key.verifying_key().to_bytes());
+        let incarnation = next_incarnation(self.state(), seat);
+        let body = AdmitBody { seat, node_key, incarnation, node, beacon_pos, beacon, evidence: vec![1] }.encode();
+        let hash = AdmitBody::digest(&body);
+        let mut message = Message { kind: MessageKind::Admit, index: NodeIndex(0), inst: [0; 32], body, sig: [0; 64] };
+        message.sig = key.sign(&message.signed_bytes(&self.cluster_id)).to_bytes();
+        (Command::Ceremony(message), hash)
+    }
+
+    fn vouch(&mut self, node: usize, hash: [u8; 32]) -> Option<RefusalCode> {
+        let vouch = self.sign(node, MessageKind::Vouch, node as u16 + 1, [0; 32], hash.to_vec());
+        self.code(&vouch)
+    }
+}
+
+/// What a member may do, tried by the node `n` (from 0).
+type Gate = (&'static str, fn(&mut World, usize) -> bool);
+
+const GATES: [Gate; 11] = [
+    ("is answered by others, and sends Raft RPCs", |w, n| view::node_in_force(w.state(), NodeIndex(n as u16 + 1))),
+    ("is listed for clients and asked for partials", |w, n| view::seats_in_force(w.state()).any(|(seat, _)| seat.0 == n as u16 + 1)),
+    ("signs heads", |w, n| view::signers(w.state()).unwrap().keys.contains_key(&NodeIndex(n as u16 + 1))),
+    ("ends timelocks", |w, n| view::clock_keys(w.state()).contains_key(&NodeIndex(n as u16 + 1))),
+    ("moves log time", |w, n| {
+        let Command::Beacon(mut body) = w.beacon_command(&[T0 + 9; 3]) else { unreachable!() };
+        body.readings.retain(|reading| reading.index.0 == 1 || usize::from(reading.index.0) == n + 1);
+        w.code(&Command::Beacon(body)).is_none()
+    }),
+    ("records releases in its own name", |w, n| {
+        let intent = legacy(w, 40, n as u16 + 1, 7);
+        let command = w.recorded(vec![intent]);
+        w.code(&command).is_none()
+    }),
+    ("asks for an issuing CA", |w, n| {
+        let (beacon_pos, _) = view::latest_beacon(w.state()).unwrap();
+        let (author, object) = (NodeIndex(n as u16 + 1), sign::issuing(n as u16 + 1, 3));
+        let mut ask = SignAsk { author, beacon_pos, object, basis: Basis::State, sig: [0; 64] };
+        ask.sig = w.nodes[n].sign(&ask.signed_bytes(&w.cluster_id)).to_bytes();
+        w.code(&Command::Sign(ask)).is_none()
+    }),
+    ("computes an env key", |w, n| {
+        let attempt = EnvAttempt { app_id: APP, generation: GENERATION, attempt: 1, operator: None };
+        w.code(&Command::Env(attempt));
+        let rows = &mut w.machine.state.as_mut().unwrap().env_keys;
+        let Some(row) = rows.get_mut(&(GENERATION, APP)) else { return false };
+        row.combiner = NodeIndex(n as u16 + 1);
+        let body = EnvPubBody { app_id: APP, generation: GENERATION, attempt: 1, envpub: [9; 32] }.encode();
+        let published = w.sign(n, MessageKind::EnvPub, n as u16 + 1, [0; 32], body);
+        w.code(&published).is_none()
+    }),
+    ("adopts apps", |w, n| {
+        let (beacon_pos, _) = view::latest_beacon(w.state()).unwrap();
+        let author = NodeIndex(n as u16 + 1);
+        let mut adopt = Adopt { app_id: AppId([8; 20]), basis: AdoptBasis::Booted, author, beacon_pos, sig: [0; 64] };
+        adopt.sig = w.nodes[n].sign(&adopt.signed_bytes(&w.cluster_id)).to_bytes();
+        // Nothing is delegated here: a member is told so, a stranger is not even heard.
+        w.code(&Command::Adopt(adopt)) != Some(RefusalCode::NotAdmitted)
+    }),
+    ("vouches", |w, n| {
+        let (admit, hash) = w.newcomer(1, 60, node_kind());
+        assert_eq!(w.code(&admit), None);
+        w.vouch(n, hash).is_none()
+    }),
+    ("takes its seat again after a restart", |w, n| {
+        let (admit, _) = w.newcomer(n as u16 + 1, 61, w.kinds[n].clone());
+        w.code(&admit).is_none()
+    }),
+];
+
+#[test]
+fn s6_each_revocation_reaches_each_gate() {
+    let mut w = mixed();
+    let formed = w.machine.clone();
+    for (name, gate) in GATES {
+        for node in [1, 2] {
+            w.machine = formed.clone();
+            assert!(gate(&mut w, node), "control: node {} {name}", node + 1);
+        }
+    }
+    for object in revocable() {
+        w.machine = formed.clone();
+        assert_eq!(w.revoke(&object, 1), None);
+        assert!(w.state().governance.revoked.contains(&object), "{object:?}");
+        let revoked = w.machine.clone();
+        for (name, gate) in GATES {
+            let [second, third] = [1, 2].map(|node| {
+                w.machine = revoked.clone();
+                gate(&mut w, node)
+            });
+            // Some revocations stop everybody there; then the third node is treated as the second.
+            assert_eq!(third, second && !takes_third_out(&object), "{object:?} is revoked, and node 3 {name}: {third}, node 2: {second}");
+        }
+    }
+}
+
+#[test]
+fn what_nothing_enforces_cannot_be_revoked() {
+    for object in [Object::Operators, Object::Settings] {
+        let action = Action {
+            cluster_id: ClusterId([1; 32]),
+            kind: ActionKind::Revoke,
+            object,
+            base_version: 0,
+            body: vec![],
+            not_after: UnixMillis(T0),
+        };
+        assert!(Action::decode(&action.encode()).is_err(), "{:?}", action.object);
+    }
+}
+
+#[test]
+fn s6_the_emergency_brake_is_no_switch_that_turns_the_cluster_off() {
+    let mut w = mixed();
+    assert!(view::left_without(w.state(), &Object::App(APP)).iter().all(|left| left.before == left.after));
+    let of_all = view::left_without(w.state(), &Object::Platform(Platform::Tdx));
+    assert!(of_all.iter().all(|left| (left.before, left.after, left.needed) == (3, 1, 2) && left.stops()), "{of_all:?}");
+    // One operator takes one node out. The next one would leave a single node: that needs k.
+    assert_eq!(w.revoke(&Object::Seat(Seat(3)), 1), None);
+    let second = Object::Seat(Seat(2));
+    assert_eq!(w.revoke(&second, 1), None);
+    let (action_id, row) = w.state().governance.pending.iter().next().map(|(id, row)| (*id, row.clone())).unwrap();
+    assert!(!w.state().governance.revoked.contains(&second), "one operator stopped the cluster");
+    let approvals = w.approvals(&row.action, 2);
+    assert_eq!(w.code(&Command::Governance(Entry::Approve { action_id, approvals })), None);
+    assert!(w.state().governance.revoked.contains(&second), "k operators may");
+    // Nothing moves any more.
+    assert!(w.beacon(&[T0 + 9, T0 + 9]).is_some());
+}
+
+#[test]
+fn s6_a_platform_that_most_nodes_run_on_is_not_revoked_by_one_operator() {
+    let mut w = mixed();
+    for object in [Object::Platform(Platform::Tdx), Object::Measurement(node_kind().measurement)] {
+        assert_eq!(w.revoke(&object, 1), None);
+        assert!(!w.state().governance.revoked.contains(&object), "{object:?}");
+    }
+    assert_eq!(w.revoke(&Object::Platform(third().platform), 1), None);
+    assert!(w.state().governance.revoked.contains(&Object::Platform(third().platform)), "that of one node is");
+}
+
+#[test]
+fn s6_a_revocation_ends_what_the_node_takes_part_in() {
+    let mut w = World::new();
+    w.form();
+    assert_eq!(w.beacon(&[T0, T0]), None);
+    w.joined(1);
+    let (admit, hash) = w.newcomer(1, 60, node_kind());
+    assert_eq!((w.code(&admit), w.vouch(2, hash)), (None, None));
+    assert_eq!(w.revoke(&Object::Seat(Seat(3)), 1), None);
+    assert!(w.state().attempt.as_ref().unwrap().ended, "it would have got a share");
+    assert_eq!(w.vouch(1, hash), Some(RefusalCode::UnknownInstance), "the revoked node's vouch still counts");
+    let abort = Command::Step(Step { kind: StepKind::Aborted, join_id: World::open(1).join_id(&w.cluster_id) });
+    assert_eq!(w.code(&abort), None);
+    // The next attempt is among those who are left.
+    let members = vec![NodeIndex(1), NodeIndex(2)];
+    let next = Open { dealers: members.clone(), holders: members, ..World::open(2) };
+    assert_eq!(w.code(&Command::Open(World::open(2))), Some(RefusalCode::OutOfOrder));
+    assert_eq!(w.code(&Command::Open(next)), None);
+}
+
+/// dstack-audit knows no revocations, and must count the same signers all the same.
+#[test]
+fn s6_the_whole_log_verifies_with_revocations_between_admissions() {
+    let mut w = mixed();
+    let (admit, hash) = w.newcomer(2, 60, node_kind());
+    assert_eq!((w.code(&admit), w.vouch(2, hash)), (None, None));
+    assert_eq!(w.revoke(&Object::Seat(Seat(3)), 1), None);
+    // Posted again: two vouches of those in force fill the seat, the revoked node's is none of them.
+    let (admit, hash) = w.newcomer(2, 61, node_kind());
+    assert_eq!((w.code(&admit), w.vouch(2, hash), w.vouch(0, hash)), (None, Some(RefusalCode::NotAdmitted), None));
+    assert_eq!(w.state().members_version, 0);
+    assert_eq!(w.vouch(1, hash), None);
+    assert_eq!(w.state().members_version, 1);
+    let signers = view::signers(w.state()).unwrap();
+    assert_eq!((signers.keys.keys().map(|index| index.0).collect::<Vec<_>>(), signers.quorum), (vec![1, 4], 2));
+    let records = w.leaves.iter().map(|leaf| (leaf.record.clone(), Some(leaf.body.clone())));
+    let report = verify_log(w.cluster_id, [], records).unwrap();
+    assert_eq!((report.size, report.members_version), (w.machine.size(), Some(1)));
+}
+
+#[test]
+fn c6_a_timelock_needs_clocks_of_a_majority_and_none_of_a_revoked_node() {
+    let mut w = mixed();
+    w.machine.state.as_mut().unwrap().governance.timelock_s = 10;
+    assert_eq!(w.revoke(&Object::Seat(Seat(3)), 1), None);
+    assert_eq!(w.govern(ActionKind::SetAppPolicy, Object::App(AppId([2; 20])), 0, World::policy(Rate::DEFAULT).encode(), 5), None);
+    let action_id = *w.state().governance.pending.keys().next().unwrap();
+    assert_eq!(w.beacon(&[T0 + 20_000, T0 + 20_000]), None);
+    let activated = |w: &mut World, nodes: &[usize]| {
+        let monos = nodes.iter().map(|node| {
+            let mut mono = Mono { index: NodeIndex(*node as u16 + 1), elapsed_ms: 20_000, sig: [0; 64] };
+            mono.sig = w.nodes[*node].sign(&mono.signed_bytes(&w.cluster_id, &action_id)).to_bytes();
+            mono
+        });
+        let monos = monos.collect();
+        w.code(&Command::Governance(Entry::Activate { action_id, monos }))
+    };
+    assert_eq!(activated(&mut w, &[0]), Some(RefusalCode::TimelockRunning), "one clock of three seats");
+    assert_eq!(activated(&mut w, &[0, 2]), Some(RefusalCode::BadReading));
+    assert_eq!(activated(&mut w, &[0, 1]), None);
+}
+
+#[test]
+fn m11_what_is_above_a_rate_is_known_before_it_is_proposed() {
+    let mut w = World::formed(Rate { per_second: 1, burst: 2 });
+    for number in 1..=2 {
+        let intent = legacy(&w, number, 1, 7);
+        assert_eq!(above_rate(w.state(), &intent, NodeIndex(1)), None);
+        let command = w.recorded(vec![intent]);
+        assert_eq!(w.code(&command), None);
+    }
+    let size = w.machine.size();
+    for intent in [legacy(&w, 3, 1, 7), w.intent(9)] {
+        assert_eq!(above_rate(w.state(), &intent, NodeIndex(1)), Some(1000));
+        let command = w.recorded(vec![intent]);
+        let outcome = w.apply(&command).outcomes[0];
+        assert_eq!((RefusalCode::from_number(outcome.code), outcome.retry_after_ms), (Some(RefusalCode::RateLimited), 1000));
+    }
+    assert_eq!(w.machine.size(), size, "leaves for refused intents");
+    assert_eq!(above_rate(w.state(), &legacy(&w, 1, 1, 7), NodeIndex(1)), None, "a repetition is no second release");
+    // What a person may want to know of is recorded as before.
+    let stranger = Intent { app_id: AppId([9; 20]), ..w.intent(1) };
+    let command = w.recorded(vec![stranger]);
+    assert_eq!(w.code(&command), Some(RefusalCode::AppUnknown));
+    assert_eq!(w.machine.size(), size + 1);
+    let records = w.leaves.iter().map(|leaf| (leaf.record.clone(), Some(leaf.body.clone())));
+    assert_eq!(verify_log(w.cluster_id, [], records).unwrap().size, w.machine.size());
+}

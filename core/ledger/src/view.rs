@@ -1,0 +1,182 @@
+//! What others read from the state: nodes in force, signers, beacons, formation.
+//!
+//! Owns: derived views; who is a member in force, which every gate asks here. Never: changes anything.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dstack_policy::{governance, node_revocation};
+use dstack_protocol::ceremony::Admitted;
+use dstack_protocol::genesis::Genesis;
+use dstack_protocol::governance::{ActionKind, Entry, Object};
+use dstack_protocol::state::{BeaconRow, SeatRow, State};
+use dstack_protocol::{ClusterId, Generation, NodeIndex, RootTag, Seat};
+
+/// The signers in force.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Signers {
+    /// Members version.
+    pub version: u64,
+    /// Node keys by index.
+    pub keys: BTreeMap<NodeIndex, [u8; 32]>,
+    /// Signatures that make a certificate.
+    pub quorum: usize,
+}
+
+/// How far a cluster is on its way from an empty log to serving.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Formation {
+    /// No genesis applied.
+    AwaitingGenesis,
+    /// Not every seat is filled.
+    AwaitingAdmissions,
+    /// No beacon yet.
+    AwaitingBeacon,
+    /// Root `prf` is not in force.
+    AwaitingRoot,
+    /// Everything is there. A single node without roots is formed with its first beacon.
+    Formed,
+}
+
+/// RFC 8032 strict verification with a key that is neither weak nor malformed.
+pub(crate) fn verifies(key: &[u8; 32], message: &[u8], sig: &[u8; 64]) -> bool {
+    ed25519_dalek::VerifyingKey::from_bytes(key)
+        .is_ok_and(|key| !key.is_weak() && key.verify_strict(message, &ed25519_dalek::Signature::from_bytes(sig)).is_ok())
+}
+
+/// Whether the node at `index` holds a seat and nothing of it is revoked: what each gate asks that takes a node's word for anything.
+/// A node that is known by its connection alone, before it was admitted, is judged by the same rule ([`node_revocation::revoked`]).
+#[must_use]
+pub fn node_in_force(state: &State, index: NodeIndex) -> bool {
+    seat_of(state, index).is_some() && !is_named(state, index, &state.governance.revoked)
+}
+
+/// Whether `objects` name that node by what its Admit states. A node without an Admit is named by everything.
+pub(crate) fn is_named(state: &State, index: NodeIndex, objects: &BTreeSet<Object>) -> bool {
+    if objects.is_empty() {
+        return false;
+    }
+    let admitted = state.admissions.get(&index).and_then(|row| Admitted::of(&row.admit.body).ok());
+    admitted.is_none_or(|node| node_revocation::revoked(objects, node.seat, &node.node).is_some())
+}
+
+/// The seats whose nodes are in force.
+pub fn seats_in_force(state: &State) -> impl Iterator<Item = (Seat, &SeatRow)> {
+    let revoked = &state.governance.revoked;
+    state.seats.iter().filter(|(_, row)| !is_named(state, row.index, revoked)).map(|(seat, row)| (*seat, row))
+}
+
+/// The key that speaks for `index`, while its node is in force.
+#[must_use]
+pub fn key_in_force(state: &State, index: NodeIndex) -> Option<[u8; 32]> {
+    let row = state.seats.values().find(|row| row.index == index)?;
+    node_in_force(state, index).then_some(row.node_key)
+}
+
+/// The signers in force; `None` before every seat was filled once. Revoked ones are left out, the quorum stays that of all seats: else
+/// whoever may revoke could shrink it to the nodes that he has.
+#[must_use]
+pub fn signers(state: &State) -> Option<Signers> {
+    let members = state.members.get(&state.members_version)?;
+    let revoked = &state.governance.revoked;
+    Some(Signers {
+        version: state.members_version,
+        keys: members.signers.iter().filter(|(index, _)| !is_named(state, **index, revoked)).map(|(index, key)| (*index, *key)).collect(),
+        quorum: Genesis::certificate_quorum(members.signers.len(), state.genesis.f),
+    })
+}
+
+/// What a governance entry is judged against. `clocks`: [`clock_keys`].
+#[must_use]
+pub fn governance<'a>(
+    state: &State,
+    cluster_id: &'a ClusterId,
+    clocks: &'a BTreeMap<NodeIndex, [u8; 32]>,
+    entry: &Entry,
+) -> governance::Context<'a> {
+    let action = match entry {
+        Entry::Propose { action, .. } => Some(action),
+        Entry::Approve { action_id, .. } | Entry::Activate { action_id, .. } => {
+            state.governance.pending.get(action_id).map(|row| &row.action)
+        }
+    };
+    let revoked = action.filter(|action| action.kind == ActionKind::Revoke).map(|action| &action.object);
+    let stops = revoked.is_some_and(|object| left_without(state, object).iter().any(Left::stops));
+    governance::Context { cluster_id, log_time: state.log_time, clocks, threshold: clocks_needed(state), stops }
+}
+
+/// What a revocation would leave of something that the cluster needs a number of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Left {
+    /// What it is needed for: `None` for entries and heads, else that root.
+    pub root: Option<RootTag>,
+    /// Nodes that count now.
+    pub before: usize,
+    /// Nodes that would count.
+    pub after: usize,
+    /// Nodes that are needed.
+    pub needed: usize,
+}
+
+impl Left {
+    /// Whether the cluster could not go on, and could not undo it either.
+    #[must_use]
+    pub fn stops(&self) -> bool {
+        node_revocation::stops(self.before, self.after, self.needed)
+    }
+}
+
+/// What revoking `object` would leave: nodes that vote and sign heads, and holders of each root.
+#[must_use]
+pub fn left_without(state: &State, object: &Object) -> Vec<Left> {
+    let object = BTreeSet::from([object.clone()]);
+    let before: Vec<NodeIndex> = seats_in_force(state).map(|(_, row)| row.index).collect();
+    let after: Vec<NodeIndex> = before.iter().copied().filter(|index| !is_named(state, *index, &object)).collect();
+    let quorum = Genesis::certificate_quorum(usize::from(state.genesis.n), state.genesis.f);
+    let voters = Left { root: None, before: before.len(), after: after.len(), needed: quorum };
+    let holders = state.roots.iter().map(|((_, root), row)| {
+        let count = |nodes: &[NodeIndex]| nodes.iter().filter(|index| row.vks.contains_key(index)).count();
+        Left { root: Some(*root), before: count(&before), after: count(&after), needed: usize::from(row.t) }
+    });
+    std::iter::once(voters).chain(holders).collect()
+}
+
+/// The latest beacon.
+#[must_use]
+pub fn latest_beacon(state: &State) -> Option<(u64, &BeaconRow)> {
+    let pos = state.latest_beacon?;
+    state.beacons.get(&pos).map(|row| (pos, row))
+}
+
+/// Clocks that move log time, and that end a timelock: those of a majority of all seats, whoever holds a share.
+#[must_use]
+pub fn clocks_needed(state: &State) -> usize {
+    usize::from(Genesis::threshold_for(state.genesis.n))
+}
+
+/// Keys whose clock readings count: of all signers in force. A node that lost its share with its process keeps its clock.
+#[must_use]
+pub fn clock_keys(state: &State) -> BTreeMap<NodeIndex, [u8; 32]> {
+    signers(state).map(|signers| signers.keys).unwrap_or_default()
+}
+
+/// The seat that holds `index`, if any.
+#[must_use]
+pub fn seat_of(state: &State, index: NodeIndex) -> Option<Seat> {
+    state.seats.iter().find(|(_, row)| row.index == index).map(|(seat, _)| *seat)
+}
+
+/// How far the cluster is.
+#[must_use]
+pub fn formation(state: Option<&State>) -> Formation {
+    let Some(state) = state else { return Formation::AwaitingGenesis };
+    if state.members.is_empty() {
+        return Formation::AwaitingAdmissions;
+    }
+    if state.latest_beacon.is_none() {
+        return Formation::AwaitingBeacon;
+    }
+    if state.genesis.has_roots() && !state.roots.contains_key(&(Generation(0), RootTag::Prf)) {
+        return Formation::AwaitingRoot;
+    }
+    Formation::Formed
+}

@@ -1,0 +1,71 @@
+//! Revocation of cluster nodes by seat, platform or measurement.
+//!
+//! Every check of whether a node is still a member applies this rule. Never: knows the members (callers read the state), judges evidence.
+//! Source: architecture.md §9.
+
+use std::collections::BTreeSet;
+
+use dstack_protocol::genesis::AllowedNode;
+use dstack_protocol::governance::Object;
+use dstack_protocol::{Refusal, RefusalCode, Seat};
+
+/// The revoked object that covers the node in `seat` with the platform and measurement of `node`. `None`: the node is not revoked.
+#[must_use]
+pub fn revoked(revoked: &BTreeSet<Object>, seat: Seat, node: &AllowedNode) -> Option<Object> {
+    if revoked.is_empty() {
+        return None;
+    }
+    let names = [Object::Seat(seat), Object::Platform(node.platform), Object::Measurement(node.measurement.clone())];
+    names.into_iter().find(|object| revoked.contains(object))
+}
+
+/// Refuses a node that is [`revoked`].
+///
+/// # Errors
+/// [`RefusalCode::NodeRevoked`] names the revoked object.
+pub fn check(revoked: &BTreeSet<Object>, seat: Seat, node: &AllowedNode) -> Result<(), Refusal> {
+    let what = match self::revoked(revoked, seat, node) {
+        None => return Ok(()),
+        Some(Object::Platform(platform)) => format!("platform {}", platform.name()),
+        Some(Object::Measurement(_)) => "its measurement".to_owned(),
+        Some(_) => "the seat".to_owned(),
+    };
+    Err(Refusal::new(RefusalCode::NodeRevoked, format!("seat {seat} with nothing revoked"), format!("{what} is revoked")))
+}
+
+/// Whether a revocation leaves too few nodes for some function of the cluster: `before` nodes served it, `after` remain, `needed` are
+/// required. Such a revocation takes `k` approvals, so that the `r` operators who may revoke alone cannot shut the cluster down.
+#[must_use]
+pub fn stops(before: usize, after: usize, needed: usize) -> bool {
+    after < needed && after < before
+}
+
+#[cfg(test)]
+mod tests {
+    use dstack_protocol::{AppId, Generation, Platform};
+
+    use super::*;
+
+    #[test]
+    fn a_node_is_revoked_by_its_seat_its_platform_or_its_measurement() {
+        let node = AllowedNode { platform: Platform::Tdx, measurement: vec![1; 224] };
+        let other = AllowedNode { platform: Platform::Nitro, measurement: vec![2; 48] };
+        for object in [Object::Seat(Seat(3)), Object::Platform(Platform::Tdx), Object::Measurement(vec![1; 224])] {
+            let all = BTreeSet::from([Object::App(AppId([1; 20])), object.clone(), Object::Delegation]);
+            assert_eq!(revoked(&all, Seat(3), &node), Some(object.clone()));
+            assert_eq!(check(&all, Seat(3), &node).unwrap_err().code, RefusalCode::NodeRevoked);
+            assert_eq!(revoked(&all, Seat(4), &other), None, "{object:?}");
+        }
+        let others =
+            [Object::App(AppId([1; 20])), Object::Measurement(vec![1; 32]), Object::Seat(Seat(4)), Object::Generation(Generation(0))];
+        assert_eq!(check(&others.into(), Seat(3), &node), Ok(()));
+        assert_eq!(check(&BTreeSet::new(), Seat(3), &node), Ok(()));
+    }
+
+    #[test]
+    fn a_revocation_stops_the_cluster_where_it_leaves_too_few() {
+        assert!(!stops(3, 2, 2) && !stops(5, 3, 3) && !stops(5, 5, 3));
+        assert!(stops(3, 1, 2) && stops(2, 1, 2) && stops(5, 2, 3) && stops(1, 0, 1));
+        assert!(!stops(1, 1, 2), "what is lost already is not lost by this one");
+    }
+}
