@@ -14,7 +14,7 @@ use std::time::Duration;
 use dstack_attest::VerifiedIdentity;
 use dstack_authority::{About, Allowed, Authority, AuthorityError, BootInfo, Subject};
 use dstack_policy::{Facts, Permit, judged_at_boot};
-use dstack_protocol::release::RelReq;
+use dstack_protocol::release::ReleaseRequest;
 use dstack_protocol::{Refusal, RefusalCode, UnixMillis};
 use tokio::sync::watch;
 use tracing::warn;
@@ -84,7 +84,7 @@ struct Question {
 
 impl Question {
     /// `None`: the authority's protocol has no words for this guest.
-    fn of(request: &RelReq, identity: &VerifiedIdentity, image: Option<[u8; 32]>) -> Option<Self> {
+    fn of(request: &ReleaseRequest, identity: &VerifiedIdentity, image: Option<[u8; 32]>) -> Option<Self> {
         let at_boot = judged_at_boot(request);
         let info = if at_boot { BootInfo::at_boot(identity, image) } else { BootInfo::of(identity, image) }?;
         Some(Self { info, evidence_hash: request.evidence_hash, at_boot })
@@ -116,7 +116,7 @@ impl OwnAuthority {
 
     /// The permit of a yes in its lease. Waits for nothing.
     #[must_use]
-    pub fn leased(&self, request: &RelReq, identity: &VerifiedIdentity) -> Option<Permit> {
+    pub fn leased(&self, request: &ReleaseRequest, identity: &VerifiedIdentity) -> Option<Permit> {
         let question = Question::of(request, identity, self.os_image_hash(identity))?;
         let now = (self.0.now)();
         let allowed = self.0.authority.leased(Subject::App, &question.info, now)?;
@@ -132,7 +132,7 @@ impl OwnAuthority {
     ///
     /// # Errors
     /// [`RefusalCode::AuthorityDenied`], [`RefusalCode::AuthorityUnavailable`].
-    pub async fn permit(&self, request: &RelReq, identity: &VerifiedIdentity) -> Result<Permit, Refusal> {
+    pub async fn permit(&self, request: &ReleaseRequest, identity: &VerifiedIdentity) -> Result<Permit, Refusal> {
         let question = Question::of(request, identity, self.os_image_hash(identity)).ok_or_else(wordless)?;
         self.ask(question.info.clone()).await?;
         Ok(question.permit())

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use dstack_audit::{CommittedIntent, VouchedHead, verify_receipt};
 use dstack_protocol::possession::GuestSignature;
-use dstack_protocol::release::{Ask, KeyClass, Mode, PartialPlain, RelReq, Wish};
+use dstack_protocol::release::{Ask, KeyClass, KeyRequest, Mode, PartialPlain, ReleaseRequest};
 use dstack_protocol::state::{BeaconRow, State};
 use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, Refusal, RefusalCode, RootTag, binding, env};
 use dstack_release::possession::show;
@@ -23,7 +23,7 @@ use dstack_threshold::prf::Batch;
 use tracing::warn;
 
 use crate::metrics;
-use crate::ports::{Certificates, Log, random, random_secret, read};
+use crate::ports::{CertifiedHeads, Log, random, random_secret, read};
 use crate::release::{Coordinator, Gathered};
 use crate::share_holder::OwnPartial;
 
@@ -35,7 +35,7 @@ pub struct Combine {
     /// Releases requests, this node's own too.
     pub coordinator: Coordinator,
     /// Certificates at hand: a request names a beacon that has one.
-    pub certificates: Arc<dyn Certificates>,
+    pub certified_heads: Arc<dyn CertifiedHeads>,
     known: Arc<Mutex<OutputCache>>,
 }
 
@@ -104,10 +104,10 @@ pub struct ServedKey {
 ///
 /// # Errors
 /// [`RefusalCode::NoCert`] before there is one.
-pub fn certified_beacon(log: &dyn Log, certificates: &dyn Certificates) -> Result<(u64, BeaconRow), Refusal> {
+pub fn certified_beacon(log: &dyn Log, certified_heads: &dyn CertifiedHeads) -> Result<(u64, BeaconRow), Refusal> {
     let latest = |state: &State| {
         let mut beacons = state.beacons.iter().rev();
-        beacons.find(|(pos, _)| certificates.certifies_beacon(**pos)).map(|(pos, row)| (*pos, row.clone()))
+        beacons.find(|(pos, _)| certified_heads.certifies_beacon(**pos)).map(|(pos, row)| (*pos, row.clone()))
     };
     read(log, latest)?.ok_or_else(|| Refusal::new(RefusalCode::NoCert, "a beacon with a head certificate", "none yet").retry_after(300))
 }
@@ -123,18 +123,24 @@ struct Root {
 impl Combine {
     /// One that knows no output yet.
     #[must_use]
-    pub fn new(cluster_id: ClusterId, coordinator: Coordinator, certificates: Arc<dyn Certificates>) -> Self {
-        Self { cluster_id, coordinator, certificates, known: Arc::default() }
+    pub fn new(cluster_id: ClusterId, coordinator: Coordinator, certified_heads: Arc<dyn CertifiedHeads>) -> Self {
+        Self { cluster_id, coordinator, certified_heads, known: Arc::default() }
     }
 
-    /// The keys of `wishes`, in their order. A holder whose partial is wrong is named in the log and replaced, as a client does; the
+    /// The keys of `key_requests`, in their order. A holder whose partial is wrong is named in the log and replaced, as a client does; the
     /// request stays the same and is recorded once.
     ///
     /// # Errors
     /// What the release refuses, here or at the holders.
-    pub async fn keys(&self, wanted: Wanted, generation: Generation, app_id: AppId, wishes: Vec<Wish>) -> Result<Served, Refusal> {
+    pub async fn keys(
+        &self,
+        wanted: Wanted,
+        generation: Generation,
+        app_id: AppId,
+        key_requests: Vec<KeyRequest>,
+    ) -> Result<Served, Refusal> {
         let root = self.root(generation)?;
-        let (beacon_pos, beacon) = certified_beacon(&*self.coordinator.log, &*self.certificates)?;
+        let (beacon_pos, beacon) = certified_beacon(&*self.coordinator.log, &*self.certified_heads)?;
         let recipient = Arc::new(RecipientKey::new(random_secret()?));
         let (mode, evidence_hash, evidence, spki, signature) = match wanted {
             Wanted::Legacy { evidence, spki, signature } => {
@@ -142,7 +148,7 @@ impl Combine {
             }
             Wanted::Env { attempt_pos } => (Mode::Env, env::evidence_hash(attempt_pos), Vec::new(), Vec::new(), None),
         };
-        let request = RelReq {
+        let request = ReleaseRequest {
             cluster_id: self.cluster_id,
             generation,
             beacon_pos,
@@ -152,7 +158,7 @@ impl Combine {
             epk: recipient.public(),
             nonce: random()?,
             app_id,
-            wishes,
+            key_requests,
         };
         let (intent_id, root) = (request.intent(root.own).id(), Arc::new(root));
         let mut bad = BTreeSet::new();
@@ -219,7 +225,7 @@ fn internal(what: String) -> Refusal {
 /// Receipt, partials against it, combination under the public key, typed keys: what a client does (threshold.md §1.3, §1.4, §2.7). The
 /// certified keys are at hand here, so a liar is named at once.
 fn combine(
-    request: &RelReq,
+    request: &ReleaseRequest,
     recipient: &RecipientKey,
     root: &Root,
     gathered: Gathered,
@@ -266,7 +272,7 @@ fn combine(
 
 /// The same where proofs led to these outputs before (ADR 0027): receipt, partials against it, and what comes out must be what is known.
 fn recombine(
-    request: &RelReq,
+    request: &ReleaseRequest,
     recipient: &RecipientKey,
     root: &Root,
     expected: &ExpectedOutputs,
@@ -298,9 +304,9 @@ fn recombine(
     keys(request, &outputs)
 }
 
-fn keys(request: &RelReq, outputs: &[PrfOutput]) -> Result<Vec<ServedKey>, Failed> {
-    let keys = request.wishes.iter().zip(outputs).map(|(wish, output)| {
-        let key = derive(wish, &request.app_id, output).map_err(|error| Failed::Refused(internal(error.to_string())))?;
+fn keys(request: &ReleaseRequest, outputs: &[PrfOutput]) -> Result<Vec<ServedKey>, Failed> {
+    let keys = request.key_requests.iter().zip(outputs).map(|(key_request, output)| {
+        let key = derive(key_request, &request.app_id, output).map_err(|error| Failed::Refused(internal(error.to_string())))?;
         Ok(ServedKey { class: key.class(), public: key.public_key(), bytes: Locked::new(key.into_bytes()) })
     });
     keys.collect()

@@ -11,7 +11,7 @@ use dstack_attest::VerifiedIdentity;
 use dstack_policy::Permit;
 use dstack_protocol::limits::HOLDER_WAIT_MS_MAX;
 use dstack_protocol::possession::GuestSignature;
-use dstack_protocol::release::{Ask, Go, Mode, Out, RelReq};
+use dstack_protocol::release::{Ask, Go, Mode, Out, ReleaseRequest};
 use dstack_protocol::{NodeIndex, Refusal, RefusalCode};
 use dstack_release::clearance::Clearance;
 use dstack_release::requester::expected_intent_id;
@@ -228,7 +228,7 @@ impl Holder {
     /// is asked about a guest that any other rule refuses, and a lease that is in use costs no wait.
     async fn permitted<T>(
         &self,
-        request: &RelReq,
+        request: &ReleaseRequest,
         identity: &Option<Arc<VerifiedIdentity>>,
         judge: impl Fn(Option<&Permit>) -> Result<T, Refusal>,
     ) -> Result<T, Refusal> {

@@ -19,7 +19,6 @@
 
 pub mod adoption;
 pub mod authority;
-pub mod board;
 pub mod ceremony;
 pub mod combine;
 mod guarded;
@@ -28,11 +27,12 @@ pub mod mailbox;
 pub mod metrics;
 pub mod policy;
 pub mod ports;
+pub mod receipt_cache;
 pub mod recorder;
 pub mod release;
 #[cfg(feature = "insecure-rogue")]
 pub mod rogue;
 pub mod share_holder;
 pub mod signing;
-pub mod standings;
+pub mod tcb_warnings;
 pub mod verifier;

@@ -14,8 +14,8 @@ use dstack_release::clearance::{Clearance, HolderView, clear, precheck};
 use dstack_release::{AuthenticatedAsk, Possessed};
 
 use crate::metrics;
-use crate::ports::{Certificates, Log, Now, read};
-use crate::standings::{Standings, Subject};
+use crate::ports::{CertifiedHeads, Log, Now, read};
+use crate::tcb_warnings::{Subject, TcbWarnings};
 
 /// See the module text.
 pub struct Policy {
@@ -24,18 +24,18 @@ pub struct Policy {
     /// Applied state.
     pub log: Arc<dyn Log>,
     /// Certificates at hand.
-    pub certificates: Arc<dyn Certificates>,
+    pub certified_heads: Arc<dyn CertifiedHeads>,
     /// Own clock.
     pub now: Now,
     /// Where the TCB of an app is noted that is accepted and not up to date.
-    pub standings: Arc<Standings>,
+    pub tcb_warnings: Arc<TcbWarnings>,
 }
 
 impl Policy {
     fn view<T>(&self, permit: Option<&Permit>, judge: impl FnOnce(HolderView<'_>) -> Result<T, Refusal>) -> Result<T, Refusal> {
         let began = Instant::now();
         let now = (self.now)();
-        let certified = |pos| self.certificates.certifies_beacon(pos);
+        let certified = |pos| self.certified_heads.certifies_beacon(pos);
         let verdict =
             read(&*self.log, |state| judge(HolderView { cluster_id: &self.cluster_id, state, now, beacon_certified: &certified, permit }))?;
         metrics::stage("decide", began.elapsed());
@@ -72,7 +72,7 @@ impl Policy {
     ) -> Result<Clearance, Refusal> {
         let clearance = self.view(permit, |view| clear(attributed, go, identity, view))?;
         let grant = clearance.grant();
-        self.standings.note(Subject::App(grant.app_id()), grant.tcb_acceptance(), (self.now)());
+        self.tcb_warnings.note(Subject::App(grant.app_id()), grant.tcb_acceptance(), (self.now)());
         Ok(clearance)
     }
 }

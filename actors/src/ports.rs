@@ -55,7 +55,7 @@ pub trait Peers: Send + Sync {
 }
 
 /// Head certificates at hand.
-pub trait Certificates: Send + Sync {
+pub trait CertifiedHeads: Send + Sync {
     /// Whether a certificate covers the beacon at leaf `pos`.
     fn certifies_beacon(&self, pos: u64) -> bool;
 }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dstack_protocol::command::{Command, CommandAnswer};
-use dstack_protocol::coordinated::Coordinated;
+use dstack_protocol::coordinated::IntentBatch;
 use dstack_protocol::limits::INTENT_BATCH_MAX;
 use dstack_protocol::receipt::Receipt;
 use dstack_protocol::release::{Intent, Mode};
@@ -17,10 +17,10 @@ use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode};
 use dstack_threshold::node_key::NodeKey;
 use tokio::sync::oneshot;
 
-use crate::board::Board;
 use crate::mailbox::full;
 use crate::metrics;
 use crate::ports::{Log, read};
+use crate::receipt_cache::ReceiptCache;
 
 /// Name in refusals and metrics.
 pub const NAME: &str = "recorder";
@@ -58,8 +58,8 @@ impl Author {
         let named = batch.iter().filter(|(intent, _)| intent.mode != Mode::Client);
         let statements = named.map(|(_, statement_id)| statement_id.unwrap_or_default()).collect();
         let intents = batch.into_iter().map(|(intent, _)| intent).collect();
-        let mut batch = Coordinated { coordinator: index, sig: [0; 64], intents, statements };
-        batch.sig = self.node_key.sign(&batch.word().signed_bytes(&self.cluster_id));
+        let mut batch = IntentBatch { coordinator: index, sig: [0; 64], intents, statements };
+        batch.sig = self.node_key.sign(&batch.signature().signed_bytes(&self.cluster_id));
         Command::Intents(batch)
     }
 
@@ -80,7 +80,7 @@ pub struct Recorder {
 struct Shared {
     author: Author,
     log: Arc<dyn Log>,
-    board: Arc<Board>,
+    receipt_cache: Arc<ReceiptCache>,
     rebuild: Rebuild,
     batch: Mutex<Batch>,
 }
@@ -94,8 +94,8 @@ struct Batch {
 impl Recorder {
     /// A recorder with nothing to do.
     #[must_use]
-    pub fn new(author: Author, log: Arc<dyn Log>, board: Arc<Board>, rebuild: Rebuild) -> Self {
-        Self { shared: Arc::new(Shared { author, log, board, rebuild, batch: Mutex::default() }) }
+    pub fn new(author: Author, log: Arc<dyn Log>, receipt_cache: Arc<ReceiptCache>, rebuild: Rebuild) -> Self {
+        Self { shared: Arc::new(Shared { author, log, receipt_cache, rebuild, batch: Mutex::default() }) }
     }
 
     /// Queues `intent` at once, and gives its receipt when it is committed and applied here. Inside a tokio runtime. `statement_id`: of
@@ -184,7 +184,7 @@ impl Shared {
         let mut lagging = Vec::new();
         for (waiting, outcome) in batch.into_iter().zip(answer.outcomes) {
             match RefusalCode::from_number(outcome.code) {
-                None if outcome.code == 0 => match self.board.receipt(&waiting.intent.id()) {
+                None if outcome.code == 0 => match self.receipt_cache.receipt(&waiting.intent.id()) {
                     Some(receipt) => reply(waiting, Ok(receipt)),
                     None => lagging.push((waiting, outcome.pos)),
                 },
@@ -205,7 +205,7 @@ impl Shared {
         let shared = Arc::clone(self);
         tokio::spawn(async move {
             for (waiting, pos) in lagging {
-                let receipt = receipt_of(&*shared.log, &shared.board, &shared.rebuild, &waiting.intent, pos).await;
+                let receipt = receipt_of(&*shared.log, &shared.receipt_cache, &shared.rebuild, &waiting.intent, pos).await;
                 reply(waiting, receipt);
             }
         });
@@ -218,13 +218,13 @@ fn reply(waiting: Waiting, answer: Result<Receipt, Refusal>) {
 }
 
 /// Waits until this node has applied the intent, then gives its receipt.
-async fn receipt_of(log: &dyn Log, board: &Board, rebuild: &Rebuild, intent: &Intent, pos: u64) -> Result<Receipt, Refusal> {
+async fn receipt_of(log: &dyn Log, receipt_cache: &ReceiptCache, rebuild: &Rebuild, intent: &Intent, pos: u64) -> Result<Receipt, Refusal> {
     let id = intent.id();
     let mut applied = log.applied();
     let lagging = || Refusal::new(RefusalCode::NotYet, format!("position {pos} applied"), "this node is behind").retry_after(200);
     let posted = async {
         loop {
-            if let Some(receipt) = board.receipt(&id) {
+            if let Some(receipt) = receipt_cache.receipt(&id) {
                 return Ok(receipt);
             }
             applied.changed().await.map_err(|_| crate::mailbox::gone("raft"))?;

@@ -107,7 +107,7 @@ impl ShareHolder {
         if share.generation() != grant.generation() {
             return Err(Refusal::new(RefusalCode::UnknownGeneration, share.generation().to_string(), grant.generation().to_string()));
         }
-        Batch::with_cache(&mut self.inputs, &self.cluster_id, &grant.app_id(), grant.wishes())
+        Batch::with_cache(&mut self.inputs, &self.cluster_id, &grant.app_id(), grant.key_requests())
             .map_err(|error| Refusal::new(RefusalCode::Internal, "a partial", error.to_string()))
     }
 }

@@ -16,7 +16,7 @@ use dstack_authority::{Authority, BootInfo, Settings};
 use dstack_protocol::adopt::AdoptBasis;
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::policy::AppPolicy;
-use dstack_protocol::release::{KeyClass, Mode, RelReq, Wish};
+use dstack_protocol::release::{KeyClass, KeyRequest, Mode, ReleaseRequest};
 use dstack_protocol::{Generation, Platform, Refusal, RefusalCode, Wire as _};
 use dstack_testkit::auth_simple::{AuthSimple, Lists};
 use dstack_testkit::guest_image;
@@ -109,18 +109,18 @@ impl World {
         w
     }
 
-    fn disk(&self) -> Vec<Wish> {
-        vec![Wish::new(KeyClass::Disk, self.guest.instance.clone()).unwrap()]
+    fn disk(&self) -> Vec<KeyRequest> {
+        vec![KeyRequest::new(KeyClass::Disk, self.guest.instance.clone()).unwrap()]
     }
 
-    async fn served(&self, wishes: Vec<Wish>) -> Result<Served, Refusal> {
+    async fn served(&self, key_requests: Vec<KeyRequest>) -> Result<Served, Refusal> {
         let peers = self.nodes.iter().map(|node| (node.seat.0, Manner::Honest(Arc::clone(&node.holder))));
         let combine = self.nodes[0].combine(&self.cluster, InProcess::new(peers));
-        let for_ca = wishes.iter().any(|wish| wish.class == KeyClass::P256);
+        let for_ca = key_requests.iter().any(|key_request| key_request.class == KeyClass::P256);
         let signature = if for_ca { self.guest.certificate_request() } else { self.guest.handshake() };
         let wanted =
             Wanted::Legacy { evidence: self.guest.evidence.clone(), spki: self.guest.spki.clone(), signature: Arc::new(signature) };
-        combine.keys(wanted, Generation(0), APP, wishes).await
+        combine.keys(wanted, Generation(0), APP, key_requests).await
     }
 
     async fn code(&self) -> Option<RefusalCode> {
@@ -279,7 +279,7 @@ fn an_app_that_only_the_authority_knows_is_adopted_once_it_said_yes() {
 fn the_certificates_guest_is_judged_as_it_had_booted() {
     run(async {
         let w = World::registered();
-        w.served(vec![Wish::new(KeyClass::P256, vec![]).unwrap()]).await.unwrap();
+        w.served(vec![KeyRequest::new(KeyClass::P256, vec![]).unwrap()]).await.unwrap();
         let at_boot = BootInfo::at_boot(&identity(&w.cluster, &w.guest.evidence), Some(IMAGE)).unwrap();
         let body = &w.authorities[0].asked()[0];
         assert_eq!(body["mrAggregated"], at_boot.mr_aggregated.as_str());
@@ -334,8 +334,8 @@ fn requests_about_a_guest_that_come_while_it_is_asked_about_share_the_answer() {
         let (own, server) = (w.nodes[0].holder.authority().unwrap(), &w.authorities[0]);
         let identity = identity(&w.cluster, &w.guest.evidence);
         let (request, _) = w.guest.request(&w.cluster, w.disk());
-        let (of_certificates, _) = w.guest.request(&w.cluster, vec![Wish::new(KeyClass::P256, vec![]).unwrap()]);
-        let of_certificates = RelReq { mode: Mode::Legacy, ..of_certificates };
+        let (of_certificates, _) = w.guest.request(&w.cluster, vec![KeyRequest::new(KeyClass::P256, vec![]).unwrap()]);
+        let of_certificates = ReleaseRequest { mode: Mode::Legacy, ..of_certificates };
         let came = |wanted: usize| support::until("the question", move || (server.came() == wanted).then_some(()));
 
         // Twenty at once, of which the first gives up; and one about the guest as it booted, which is another question.

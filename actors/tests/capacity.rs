@@ -86,8 +86,11 @@ fn a_full_verifier_refuses_early_and_recovers() {
     });
 }
 
-fn cleared(cluster: &Cluster, client: &Client) -> (Clearance, dstack_protocol::release::RelReq, dstack_threshold::answer::RecipientKey) {
-    let (request, recipient) = client.request(cluster, client.wishes());
+fn cleared(
+    cluster: &Cluster,
+    client: &Client,
+) -> (Clearance, dstack_protocol::release::ReleaseRequest, dstack_threshold::answer::RecipientKey) {
+    let (request, recipient) = client.request(cluster, client.key_requests());
     let intent = request.intent(NodeIndex(0));
     let pos = cluster.log.apply(&cluster.recorded(&intent, None)).outcomes[0].pos;
     let identity = cluster.judge()(&client.evidence, &collateral_id(cluster.roots.bundle()), cluster.born).unwrap();

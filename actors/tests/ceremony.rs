@@ -42,7 +42,7 @@ async fn release_agrees(cluster: &Cluster, members: &[Member]) {
     let nodes: Vec<Node> =
         (1..).zip(members).map(|(seat, member)| Node::with(cluster, seat, member.shares.clone(), cluster.judge(), 8)).collect();
     let peers = || InProcess::new(nodes.iter().skip(1).map(|node| (node.seat.0, Manner::Honest(Arc::clone(&node.holder)))));
-    let (request, recipient) = client.request(cluster, client.wishes());
+    let (request, recipient) = client.request(cluster, client.key_requests());
     let mut keys = Vec::new();
     for excluded in 1..=3 {
         let coordinator = nodes[0].coordinator(peers(), 8);

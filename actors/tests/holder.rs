@@ -8,7 +8,7 @@ use std::sync::Arc;
 use dstack_actors::holder::Holder;
 use dstack_actors::share_holder::ShareHolderPool;
 use dstack_protocol::governance::{ActionKind, Object};
-use dstack_protocol::release::{Ask, Go, Intent, KeyClass, Out, RelReq, Wish};
+use dstack_protocol::release::{Ask, Go, Intent, KeyClass, KeyRequest, Out, ReleaseRequest};
 use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, Platform, Refusal, RefusalCode, UnixMillis};
 use support::client::{Client, open};
 use support::cluster::{APP, Cluster, copy};
@@ -35,8 +35,8 @@ impl World {
         &self.node.holder
     }
 
-    fn request(&self) -> (RelReq, dstack_threshold::answer::RecipientKey) {
-        self.client.request(&self.cluster, self.client.wishes())
+    fn request(&self) -> (ReleaseRequest, dstack_threshold::answer::RecipientKey) {
+        self.client.request(&self.cluster, self.client.key_requests())
     }
 
     fn commit(&self, intent: &Intent) -> Go {
@@ -178,15 +178,15 @@ fn wishes_beyond_the_identity_are_refused() {
 
         let neighbour = Client::new(&w.cluster, "neighbour");
         assert_ne!(neighbour.instance, w.client.instance);
-        let disk = |ctx: Vec<u8>| vec![Wish::new(KeyClass::Disk, ctx).unwrap()];
+        let disk = |ctx: Vec<u8>| vec![KeyRequest::new(KeyClass::Disk, ctx).unwrap()];
         for ctx in [neighbour.instance, Vec::new()] {
             let (request, _) = w.client.request(&w.cluster, disk(ctx));
             assert_eq!(w.refused_ask(w.client.ask(&request)).await, RefusalCode::InstanceMismatch);
         }
-        let path = Wish::new(KeyClass::Custom, b"other/main".to_vec()).unwrap();
+        let path = KeyRequest::new(KeyClass::Custom, b"other/main".to_vec()).unwrap();
         let (request, _) = w.client.request(&w.cluster, vec![path]);
         assert_eq!(w.refused_ask(w.client.ask(&request)).await, RefusalCode::PathNotAllowed);
-        let (request, _) = w.client.request(&w.cluster, vec![Wish::new(KeyClass::Env, vec![]).unwrap()]);
+        let (request, _) = w.client.request(&w.cluster, vec![KeyRequest::new(KeyClass::Env, vec![]).unwrap()]);
         assert_eq!(w.refused_ask(w.client.ask(&request)).await, RefusalCode::ClassNotAllowed);
     });
 }
@@ -213,7 +213,7 @@ fn an_intent_that_differs_from_the_request_gets_nothing() {
         w.holder().ask(ask.clone(), NodeIndex(0)).await.unwrap();
         let honest = request.intent(NodeIndex(0));
         let mut other = [honest.clone(), honest.clone(), honest.clone(), honest.clone()];
-        other[0].wishes.pop();
+        other[0].key_requests.pop();
         other[1].evidence_hash[0] ^= 1;
         other[2].req_hash[0] ^= 1;
         other[3].app_id = AppId([3; 20]);
@@ -324,7 +324,7 @@ fn evidence_is_asked_for_until_it_is_known_and_again_when_it_has_expired() {
         w.holder().ask(light(), NodeIndex(0)).await.unwrap();
         // Knowing another session's evidence is of no use.
         let stranger = Client::new(&w.cluster, "stranger");
-        let mut ask = stranger.ask(&stranger.request(&w.cluster, stranger.wishes()).0);
+        let mut ask = stranger.ask(&stranger.request(&w.cluster, stranger.key_requests()).0);
         ask.evidence.clear();
         assert_eq!(w.refused_ask(ask).await, RefusalCode::NeedEvidence);
         w.node.now.set(w.cluster.log_time().plus_ms(TEN_YEARS_MS));
@@ -354,7 +354,7 @@ fn a_node_without_a_share_says_so() {
         let (cluster, _) = Cluster::with_root(3);
         let client = Client::new(&cluster, "guest");
         let node = Node::with(&cluster, 1, ShareHolderPool::start(1, 4, cluster.id), cluster.judge(), 4);
-        let (request, _) = client.request(&cluster, client.wishes());
+        let (request, _) = client.request(&cluster, client.key_requests());
         node.holder.ask(client.ask(&request), NodeIndex(0)).await.unwrap();
         let intent = request.intent(NodeIndex(0));
         let pos = cluster.log.apply(&cluster.recorded(&intent, None)).outcomes[0].pos;

@@ -11,7 +11,7 @@ use dstack_actors::ports::Peers;
 use dstack_attest::wire::Attestation;
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::policy::{AppPolicy, Rate};
-use dstack_protocol::release::{Ask, Go, Intent, KeyClass, Mode, Out, RelReq, Wish};
+use dstack_protocol::release::{Ask, Go, Intent, KeyClass, KeyRequest, Mode, Out, ReleaseRequest};
 use dstack_protocol::rpc::PATH_PEER_GO;
 use dstack_protocol::{AppId, Epoch, Generation, NodeIndex, Platform, Refusal, RefusalCode, Seat, Wire as _, binding};
 use dstack_release::hedging_delay::HEDGE_AFTER_FIRST;
@@ -52,9 +52,9 @@ impl World {
         honest.map(|(seat, manner)| (seat, changed(seat).unwrap_or(manner))).collect()
     }
 
-    fn wishes(&self) -> Vec<Wish> {
-        let disk = Wish::new(KeyClass::Disk, self.guest.instance.clone()).unwrap();
-        [disk].into_iter().chain([KeyClass::Env, KeyClass::K256].map(|class| Wish::new(class, vec![]).unwrap())).collect()
+    fn key_requests(&self) -> Vec<KeyRequest> {
+        let disk = KeyRequest::new(KeyClass::Disk, self.guest.instance.clone()).unwrap();
+        [disk].into_iter().chain([KeyClass::Env, KeyClass::K256].map(|class| KeyRequest::new(class, vec![]).unwrap())).collect()
     }
 
     fn wanted(&self, guest: &Client) -> Wanted {
@@ -69,13 +69,13 @@ impl World {
     /// Served by that node, over those peers.
     async fn served(&self, seat: u16, peers: Arc<dyn Peers>) -> Result<Vec<ServedKey>, Refusal> {
         let combine = self.nodes[usize::from(seat) - 1].combine(&self.cluster, peers);
-        combine.keys(self.wanted(&self.guest), Generation(0), APP, self.wishes()).await.map(|served| served.keys)
+        combine.keys(self.wanted(&self.guest), Generation(0), APP, self.key_requests()).await.map(|served| served.keys)
     }
 
     /// The request that node 1 would make, as it sends it.
     fn ask(&self) -> Ask {
-        let (request, _) = self.guest.request(&self.cluster, self.wishes());
-        let request = RelReq { mode: Mode::Legacy, ..request };
+        let (request, _) = self.guest.request(&self.cluster, self.key_requests());
+        let request = ReleaseRequest { mode: Mode::Legacy, ..request };
         let (spki, evidence) = (self.guest.spki.clone(), self.guest.evidence.clone());
         Ask { request, sig: [0; 64], session_pos: 0, spki, evidence, possession: None }
     }
@@ -131,15 +131,15 @@ fn every_node_serves_the_keys_that_a_native_client_derives() {
         assert_eq!(first.iter().map(|key| key.public.as_ref().map(Vec::len)).collect::<Vec<_>>(), [None, Some(32), Some(33)]);
 
         let native = Client::new(&w.cluster, "guest");
-        let (request, recipient) = native.request(&w.cluster, w.wishes());
+        let (request, recipient) = native.request(&w.cluster, w.key_requests());
         let answer = w.nodes[2].coordinator(InProcess::new(w.peers(&[])), 8);
         let answer = answer.release(native.ask(&request), &[]).await.unwrap();
         let mut combiner = Combiner::new(Batch::of_request(&request).unwrap(), Generation(0), &w.cluster.public_key()).unwrap();
         let groups: Vec<_> = answer.outs.iter().map(|out| combiner.add(&open(&request, &recipient, out).unwrap()).unwrap()).collect();
         let combined = combiner.combine(&groups[0], 2, None).unwrap();
-        for ((wish, output), (class, served)) in request.wishes.iter().zip(&combined.outputs).zip(bytes(&first)) {
-            assert_eq!(wish.class, class);
-            derive(wish, &APP, output).unwrap().bytes().expose(|own| assert_eq!(own, &served));
+        for ((key_request, output), (class, served)) in request.key_requests.iter().zip(&combined.outputs).zip(bytes(&first)) {
+            assert_eq!(key_request.class, class);
+            derive(key_request, &APP, output).unwrap().bytes().expose(|own| assert_eq!(own, &served));
         }
     });
 }
@@ -179,7 +179,7 @@ fn known_outputs_are_compared_and_a_liar_is_named_one_round_later() {
     run(async {
         let w = World::new(3);
         let mut combine = w.nodes[0].combine(&w.cluster, InProcess::new(w.peers(&[])));
-        let served = async |combine: &Combine| combine.keys(w.wanted(&w.guest), Generation(0), APP, w.wishes()).await.unwrap().keys;
+        let served = async |combine: &Combine| combine.keys(w.wanted(&w.guest), Generation(0), APP, w.key_requests()).await.unwrap().keys;
         let first = bytes(&served(&combine).await);
         // Known now; each time an intent of its own, and the holder that answers changes.
         for near in [2, 3] {
@@ -207,9 +207,9 @@ fn known_outputs_are_compared_and_a_liar_is_named_one_round_later() {
             assert!(to(2) >= 1 && to(3) >= 1, "{told:?}");
         }
         // A key that is not known is proven: this node cannot tell it from memory.
-        let wishes = vec![Wish::new(KeyClass::P256, vec![]).unwrap()];
+        let key_requests = vec![KeyRequest::new(KeyClass::P256, vec![]).unwrap()];
         combine.coordinator = w.nodes[0].coordinator(InProcess::new(w.peers(&[])), 8);
-        let other = combine.keys(w.wanted_by_request(&w.guest), Generation(0), APP, wishes).await.unwrap().keys;
+        let other = combine.keys(w.wanted_by_request(&w.guest), Generation(0), APP, key_requests).await.unwrap().keys;
         assert!(!first.iter().any(|(_, key)| *key == bytes(&other)[0].1));
     });
 }
@@ -223,12 +223,12 @@ fn a_peer_answers_the_node_that_the_intent_names_and_no_other() {
         let intent = ask.request.intent(ME);
         // Each field of the intent changed: its id is not that of what was asked.
         let mut other = vec![intent.clone(); 6];
-        other[0].wishes.pop();
+        other[0].key_requests.pop();
         other[1].evidence_hash[0] ^= 1;
         other[2].req_hash[0] ^= 1;
         other[3].coordinator = NodeIndex(3);
-        other[4].wishes[0].1[0] ^= 1;
-        other[5].wishes.swap(0, 1);
+        other[4].key_requests[0].1[0] ^= 1;
+        other[5].key_requests.swap(0, 1);
         for intent in other {
             let go = w.commit(&intent).unwrap();
             assert_eq!(w.gone(go).await, Some(RefusalCode::IntentUnknown));
@@ -277,7 +277,7 @@ fn evidence_counts_for_its_tls_key_its_app_and_its_instance() {
         assert_eq!(w.cluster.govern(ActionKind::SetAppPolicy, Object::App(AppId([3; 20])), Cluster::legacy_policy().encode()), None);
         assert_eq!(w.asked(ask, 1).await, Some(RefusalCode::AppIdMismatch));
         // Evidence of a session in mode C, and of this mode in a session.
-        let (request, _) = w.guest.request(&w.cluster, w.wishes());
+        let (request, _) = w.guest.request(&w.cluster, w.key_requests());
         assert_eq!(w.asked(w.guest.ask(&request), 1).await, Some(RefusalCode::SessionMismatch));
     });
 }
@@ -293,12 +293,12 @@ fn an_app_that_does_not_allow_it_is_refused_before_anything_is_recorded() {
         assert_eq!((w.cluster.log.size(), peers.sent().len()), (size, 0));
         assert_eq!(w.asked(w.ask(), 1).await, Some(RefusalCode::LegacyNotAllowed), "a peer that is asked all the same");
         // The key of the app CA alone, for a signature: the class is listed.
-        let ca = vec![Wish::new(KeyClass::P256, vec![]).unwrap()];
+        let ca = vec![KeyRequest::new(KeyClass::P256, vec![]).unwrap()];
         let combine = w.nodes[0].combine(&w.cluster, peers);
         let served = combine.keys(w.wanted_by_request(&w.guest), Generation(0), APP, ca.clone()).await.unwrap();
         assert!(w.cluster.log.read(|state| state.intents.contains_key(&served.intent_id)));
         assert_eq!(served.keys[0].public.as_ref().unwrap().len(), 33);
-        let both = [ca, w.wishes()].concat();
+        let both = [ca, w.key_requests()].concat();
         for wanted in [w.wanted(&w.guest), w.wanted_by_request(&w.guest)] {
             let refused = combine.keys(wanted, Generation(0), APP, both.clone()).await.unwrap_err();
             assert_eq!(refused.code, RefusalCode::PossessionUnproven, "each on its own occasion");

@@ -6,8 +6,8 @@ mod support;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dstack_actors::board::Board;
 use dstack_actors::mailbox::FULL_RETRY_MS;
+use dstack_actors::receipt_cache::ReceiptCache;
 use dstack_actors::recorder::{Observed, QUEUE_MAX, Recorder};
 use dstack_audit::verify_receipt;
 use dstack_protocol::governance::{ActionKind, Object};
@@ -32,7 +32,7 @@ fn intent(cluster: &Cluster, nonce: u32) -> Intent {
         coordinator: NodeIndex(0),
         beacon_pos: cluster.latest_beacon().0,
         app_id: APP,
-        wishes: vec![(KeyClass::K256, [0; 32])],
+        key_requests: vec![(KeyClass::K256, [0; 32])],
     }
 }
 
@@ -173,7 +173,7 @@ fn after_a_restart_receipts_come_from_the_audit_log() {
         let restarted = Recorder::new(
             cluster.author(1),
             cluster.log.node(true),
-            Arc::new(Board::default()),
+            Arc::new(ReceiptCache::default()),
             Arc::new(move |intent| leaves.rebuild(intent)),
         );
         let again = restarted.record(intent(&cluster, 1), None).await.unwrap();
@@ -187,7 +187,7 @@ fn after_a_restart_receipts_come_from_the_audit_log() {
 fn a_node_without_the_leaf_says_that_it_is_behind() {
     run(async {
         let (cluster, _) = Cluster::with_root(3);
-        let amnesiac = Recorder::new(cluster.author(1), cluster.log.node(true), Arc::new(Board::default()), Arc::new(|_| None));
+        let amnesiac = Recorder::new(cluster.author(1), cluster.log.node(true), Arc::new(ReceiptCache::default()), Arc::new(|_| None));
         let refusal = amnesiac.record(intent(&cluster, 1), None).await.unwrap_err();
         assert_eq!(refusal.code, RefusalCode::NotYet);
         assert!(refusal.retry_after_ms > 0);

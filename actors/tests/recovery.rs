@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use dstack_actors::ports::Judge;
 use dstack_actors::share_holder::ShareHolderPool;
-use dstack_actors::standings::Subject;
+use dstack_actors::tcb_warnings::Subject;
 use dstack_attest::{CollateralBundle, TcbAcceptance, TcbPolicy, TrustRoots, VerifyContext, verify};
 use dstack_protocol::collateral::Pin;
 use dstack_protocol::governance::{ActionKind, Object};
@@ -52,7 +52,7 @@ fn an_app_goes_on_until_its_grace_ends() {
         let client = Client::new(&cluster, "guest");
 
         let ask = async |client: &Client| -> Result<(), Refusal> {
-            let (request, _) = client.request(&cluster, client.wishes());
+            let (request, _) = client.request(&cluster, client.key_requests());
             node.holder.ask(client.ask(&request), NodeIndex(0)).await?;
             let intent = request.intent(NodeIndex(0));
             let outcome = cluster.log.apply(&cluster.recorded(&intent, None)).outcomes[0];
@@ -67,7 +67,7 @@ fn an_app_goes_on_until_its_grace_ends() {
 
         // Within the grace: served, and marked.
         ask(&client).await.unwrap();
-        let listed = node.standings.listed(node.now.get());
+        let listed = node.tcb_warnings.listed(node.now.get());
         assert_eq!(listed, [(Subject::App(APP), TcbAcceptance::Grace { until })]);
 
         // Log time passes the end; the evidence is the same, and so is its verdict.
@@ -111,11 +111,11 @@ fn a_holder_judges_with_the_collateral_of_the_row() {
         };
 
         // Judged before the pin, recorded after it: no partial on a verdict under the old bundle.
-        let (request, _) = client.request(&cluster, client.wishes());
+        let (request, _) = client.request(&cluster, client.key_requests());
         let ask = client.ask(&request);
         assert_eq!(node.holder.identify(&ask, NodeIndex(0)).await.unwrap().unwrap().collateral_id(), &first_id);
         node.holder.ask(ask.clone(), NodeIndex(0)).await.unwrap();
-        let (early, _) = client.request(&cluster, client.wishes());
+        let (early, _) = client.request(&cluster, client.key_requests());
         let early_go = committed(&early.intent(NodeIndex(0)));
         assert_eq!(cluster.log.code(&Command::Collateral(pin)), None);
         let go = committed(&request.intent(NodeIndex(0)));

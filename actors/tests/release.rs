@@ -46,7 +46,7 @@ impl World {
 
     async fn release(&self, peers: Arc<dyn Peers>, exclude: &[u16]) -> Result<Vec<[u8; 64]>, dstack_protocol::Refusal> {
         let exclude: Vec<NodeIndex> = exclude.iter().map(|index| NodeIndex(*index)).collect();
-        let (request, recipient) = self.client.request(&self.cluster, self.client.wishes());
+        let (request, recipient) = self.client.request(&self.cluster, self.client.key_requests());
         let coordinator = self.nodes[0].coordinator(peers, 8);
         let answer = coordinator.release(self.client.ask(&request), &exclude).await?;
         assert_eq!(answer.outs.len(), usize::from(self.cluster.log.read(|state| state.genesis.t)));
@@ -103,7 +103,7 @@ fn the_client_finds_a_liar_and_excludes_it() {
         let w = World::new(3);
         let lie = Out { index: NodeIndex(2), epoch: Epoch(1), kem: [1; 32], ct: vec![2; 64] };
         let manners = [(2, Manner::Says(lie.encode())), (3, Manner::Refuses(RefusalCode::ShuttingDown))];
-        let (request, recipient) = w.client.request(&w.cluster, w.client.wishes());
+        let (request, recipient) = w.client.request(&w.cluster, w.client.key_requests());
         let coordinator = w.nodes[0].coordinator(InProcess::new(w.peers(&manners)), 8);
         let answer: ReleaseAnswer = coordinator.release(w.client.ask(&request), &[]).await.unwrap();
         assert!(answer.outs.contains(&lie), "sealed to the client: the coordinator cannot tell");
@@ -120,7 +120,7 @@ fn the_same_request_again_is_recorded_once_and_gives_the_same_key() {
     run(async {
         let w = World::new(3);
         let coordinator = w.nodes[0].coordinator(InProcess::new(w.peers(&[])), 8);
-        let (request, recipient) = w.client.request(&w.cluster, w.client.wishes());
+        let (request, recipient) = w.client.request(&w.cluster, w.client.key_requests());
         let size = w.cluster.log.size();
         let first = coordinator.release(w.client.ask(&request), &[]).await.unwrap();
         let again = coordinator.release(w.client.ask(&request), &[NodeIndex(1)]).await.unwrap();
@@ -203,7 +203,7 @@ fn a_node_without_a_share_coordinates_by_others() {
     run(async {
         let w = World::new(3);
         let bare = Node::with(&w.cluster, 1, ShareHolderPool::start(1, 4, w.cluster.id), w.cluster.judge(), 4);
-        let (request, recipient) = w.client.request(&w.cluster, w.client.wishes());
+        let (request, recipient) = w.client.request(&w.cluster, w.client.key_requests());
         let began = Instant::now();
         let peers = InProcess::new(w.peers(&[]));
         let answer = bare.coordinator(peers, 8).release(w.client.ask(&request), &[]).await.unwrap();
@@ -217,7 +217,7 @@ fn a_node_without_a_share_coordinates_by_others() {
 fn a_wrong_partial_is_named_and_dropped_and_the_keys_are_served() {
     run(async {
         let w = World::new(3);
-        let (request, recipient) = w.client.request(&w.cluster, w.client.wishes());
+        let (request, recipient) = w.client.request(&w.cluster, w.client.key_requests());
         // Seat 2 evaluates under a share of its own making: sealed well, proven well for the wrong key.
         let liar = Node::start(&w.cluster, 2, renamed(&w.shares[2], NodeIndex(2)));
         let manners = [(2, Manner::Honest(Arc::clone(&liar.holder)))];
@@ -243,13 +243,13 @@ fn a_release_that_this_node_can_tell_to_fail_records_nothing() {
         let peers = InProcess::new(w.peers(&[]));
         let coordinator = w.nodes[0].coordinator(peers.clone(), 8);
         let size = w.cluster.log.size();
-        let (mut request, _) = w.client.request(&w.cluster, w.client.wishes());
+        let (mut request, _) = w.client.request(&w.cluster, w.client.key_requests());
         request.app_id = dstack_protocol::AppId([9; 20]);
         assert_eq!(coordinator.release(w.client.ask(&request), &[]).await.unwrap_err().code, RefusalCode::AppUnknown);
-        let (request, _) = w.client.request(&w.cluster, w.client.wishes());
+        let (request, _) = w.client.request(&w.cluster, w.client.key_requests());
         let excluded = coordinator.release(w.client.ask(&request), &[NodeIndex(1), NodeIndex(2)]).await.unwrap_err();
         assert_eq!(excluded.code, RefusalCode::NotEnoughPartials);
-        let (mut request, _) = w.client.request(&w.cluster, w.client.wishes());
+        let (mut request, _) = w.client.request(&w.cluster, w.client.key_requests());
         request.generation = Generation(1);
         let generation = coordinator.release(w.client.ask(&request), &[]).await.unwrap_err();
         assert_eq!(generation.code, RefusalCode::UnknownGeneration);
@@ -289,7 +289,7 @@ fn releases_at_once_are_bounded() {
     run(async {
         let w = World::new(3);
         let coordinator = w.nodes[0].coordinator(InProcess::new(w.peers(&[])), 1);
-        let request = || w.client.ask(&w.client.request(&w.cluster, w.client.wishes()).0);
+        let request = || w.client.ask(&w.client.request(&w.cluster, w.client.key_requests()).0);
         let (served, refused) = futures::join!(coordinator.release(request(), &[]), coordinator.release(request(), &[]));
         assert!(served.is_ok());
         let refusal = refused.unwrap_err();

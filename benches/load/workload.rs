@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use dstack_benches::series::{self, Series};
 use dstack_client::{EvidenceOf, KmsClient, NodeUrl, Pin, Settings, Trust};
 use dstack_protocol::AppId;
-use dstack_protocol::release::{KeyClass, Wish};
+use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_ratls::Now;
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_tee::software::protocol::{Boot, HexBytes};
@@ -22,7 +22,7 @@ pub(crate) struct Workload {
     now: Now,
     evidence_of: EvidenceOf,
     app_id: AppId,
-    wishes: Vec<Wish>,
+    key_requests: Vec<KeyRequest>,
 }
 
 /// How many releases, by how many clients, in what time at most.
@@ -47,7 +47,7 @@ impl Workload {
         let boot = Boot { compose: HexBytes(compose), app_id: None, instance_seed: Some(HexBytes(vec![7; 32])), key_provider: None };
         let booted = device.boot_app(boot).unwrap();
         assert_eq!(hex::encode(booted.app_id.0), app.app_id);
-        let wish = |class, ctx: &[u8]| Wish::new(class, ctx.to_vec()).unwrap();
+        let key_request = |class, ctx: &[u8]| KeyRequest::new(class, ctx.to_vec()).unwrap();
         let clock = SystemClock::new();
         Self {
             pin,
@@ -60,11 +60,11 @@ impl Workload {
             now: Arc::new(move || clock.now()),
             evidence_of: Arc::new(move |report_data| device.evidence(report_data).map_err(|error| error.to_string())),
             app_id: AppId(booted.app_id.0),
-            wishes: vec![
-                wish(KeyClass::Disk, &booted.instance_id.0),
-                wish(KeyClass::Env, &[]),
-                wish(KeyClass::K256, &[]),
-                wish(KeyClass::Custom, b"load/1"),
+            key_requests: vec![
+                key_request(KeyClass::Disk, &booted.instance_id.0),
+                key_request(KeyClass::Env, &[]),
+                key_request(KeyClass::K256, &[]),
+                key_request(KeyClass::Custom, b"load/1"),
             ],
         }
     }
@@ -83,7 +83,7 @@ impl Workload {
     pub(crate) async fn settle(&self) {
         let begun = Instant::now();
         for place in 0..self.urls.len() {
-            while let Err(error) = self.client(place).release(&self.app_id, &self.wishes).await {
+            while let Err(error) = self.client(place).release(&self.app_id, &self.key_requests).await {
                 assert!(begun.elapsed() < Duration::from_secs(30), "{error}");
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
@@ -94,7 +94,7 @@ impl Workload {
     pub(crate) async fn clients(&self, load: Load) -> Vec<KmsClient> {
         let clients: Vec<KmsClient> = (0..load.clients).map(|place| self.client(place)).collect();
         for client in clients.iter().filter(|_| !load.cold) {
-            client.release(&self.app_id, &self.wishes).await.unwrap();
+            client.release(&self.app_id, &self.key_requests).await.unwrap();
         }
         clients
     }
@@ -106,8 +106,8 @@ impl Workload {
         series::run(clients, load.releases, load.patience, move |(place, client): (usize, KmsClient)| {
             let workload = Arc::clone(&workload);
             async move {
-                let released = client.release(&workload.app_id, &workload.wishes).await;
-                let outcome = released.map(|released| assert_eq!(released.keys.len(), workload.wishes.len()));
+                let released = client.release(&workload.app_id, &workload.key_requests).await;
+                let outcome = released.map(|released| assert_eq!(released.keys.len(), workload.key_requests.len()));
                 let client = if load.cold { workload.client(place) } else { client };
                 ((place, client), outcome.map_err(|error| error.code()))
             }

@@ -3,7 +3,7 @@
 
 use curve25519_dalek::ristretto::RistrettoPoint;
 use curve25519_dalek::scalar::Scalar;
-use dstack_protocol::release::{KeyClass, Mode, Out, PartialPlain, RelReq, Wish};
+use dstack_protocol::release::{KeyClass, KeyRequest, Mode, Out, PartialPlain, ReleaseRequest};
 use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex};
 use dstack_secret::Secret;
 use dstack_threshold::answer::{AnswerContext, RecipientKey, open_partial, seal_partial};
@@ -41,11 +41,11 @@ impl Holders {
 
     /// A request for `keys` keys of one app.
     #[must_use]
-    pub fn request(&self, keys: usize) -> RelReq {
-        let custom = (1u8..).map(|n| Wish::new(KeyClass::Custom, format!("path/{n}").into_bytes()));
-        let disk = std::iter::once(Wish::new(KeyClass::Disk, vec![7; 20]));
-        let named = [KeyClass::Env, KeyClass::K256].into_iter().map(|class| Wish::new(class, Vec::new()));
-        RelReq {
+    pub fn request(&self, keys: usize) -> ReleaseRequest {
+        let custom = (1u8..).map(|n| KeyRequest::new(KeyClass::Custom, format!("path/{n}").into_bytes()));
+        let disk = std::iter::once(KeyRequest::new(KeyClass::Disk, vec![7; 20]));
+        let named = [KeyClass::Env, KeyClass::K256].into_iter().map(|class| KeyRequest::new(class, Vec::new()));
+        ReleaseRequest {
             cluster_id: ClusterId([1; 32]),
             generation: Generation(0),
             beacon_pos: 9,
@@ -55,40 +55,40 @@ impl Holders {
             epk: self.recipient.public(),
             nonce: [4; 32],
             app_id: AppId([5; 20]),
-            wishes: disk.chain(named).chain(custom).take(keys).map(Result::unwrap).collect(),
+            key_requests: disk.chain(named).chain(custom).take(keys).map(Result::unwrap).collect(),
         }
     }
 
     /// What holder `at` (from 0) contributes.
     #[must_use]
-    pub fn partial(&self, at: usize, request: &RelReq) -> PartialPlain {
+    pub fn partial(&self, at: usize, request: &ReleaseRequest) -> PartialPlain {
         let batch = Batch::of_request(request).unwrap();
         evaluate(&self.shares[at], &batch, &[6; 64]).into_plain(40, 41, [7; 32])
     }
 
     /// The partials of the first `threshold` holders.
     #[must_use]
-    pub fn partials(&self, request: &RelReq) -> Vec<PartialPlain> {
+    pub fn partials(&self, request: &ReleaseRequest) -> Vec<PartialPlain> {
         (0..usize::from(self.threshold)).map(|at| self.partial(at, request)).collect()
     }
 
     /// Seals a partial to the request.
     #[must_use]
-    pub fn seal(&self, plain: PartialPlain, request: &RelReq, req_hash: &[u8; 32]) -> Out {
+    pub fn seal(&self, plain: PartialPlain, request: &ReleaseRequest, req_hash: &[u8; 32]) -> Out {
         let context = AnswerContext { cluster_id: &request.cluster_id, generation: request.generation, req_hash };
         seal_partial(plain, &context, &request.epk, Secret::from_fn(|seed| seed.fill(9))).unwrap()
     }
 
     /// Opens an answer.
     #[must_use]
-    pub fn open(&self, out: &Out, request: &RelReq, req_hash: &[u8; 32]) -> PartialPlain {
+    pub fn open(&self, out: &Out, request: &ReleaseRequest, req_hash: &[u8; 32]) -> PartialPlain {
         let context = AnswerContext { cluster_id: &request.cluster_id, generation: request.generation, req_hash };
         open_partial(out, &context, &self.recipient).unwrap()
     }
 
     /// Verifies the partials and combines them, as the agent does.
     #[must_use]
-    pub fn combine(&self, request: &RelReq, partials: &[PartialPlain]) -> Combined {
+    pub fn combine(&self, request: &ReleaseRequest, partials: &[PartialPlain]) -> Combined {
         let batch = Batch::of_request(request).unwrap();
         let mut combiner = Combiner::new(batch, Generation(0), &self.public_key).unwrap();
         let groups: Vec<AnswerGroup> = partials.iter().map(|plain| combiner.add(plain).unwrap()).collect();
@@ -104,7 +104,7 @@ mod tests {
     fn what_is_measured_gives_the_same_key_from_any_holders() {
         let holders = Holders::deal(2, 3);
         let request = holders.request(4);
-        assert_eq!(request.wishes.len(), 4);
+        assert_eq!(request.key_requests.len(), 4);
         let req_hash = request.req_hash();
         let key = |set: [usize; 2]| {
             let partials =

@@ -8,7 +8,7 @@ use dstack_ledger::commands::ceremony::instance;
 use dstack_ledger::{ClusterDefinition, KmsMachine, view};
 use dstack_protocol::ceremony::{AdmitBody, JoinBody, Message, MessageKind, Open, Step, StepKind, What};
 use dstack_protocol::command::{Command, CommandAnswer};
-use dstack_protocol::coordinated::Coordinated;
+use dstack_protocol::coordinated::IntentBatch;
 use dstack_protocol::genesis::{AllowedNode, Authority, CaAlgorithm, Genesis, SeatGrant, collateral_id};
 use dstack_protocol::governance::{Action, ActionKind, Approval, Entry, Object};
 use dstack_protocol::log::{BeaconBody, Reading};
@@ -75,12 +75,12 @@ impl LogWorld {
                 coordinator: NodeIndex(0),
                 beacon_pos,
                 app_id: APP,
-                wishes: (0..keys).map(|key| (KeyClass::K256, [key; 32])).collect(),
+                key_requests: (0..keys).map(|key| (KeyClass::K256, [key; 32])).collect(),
             }
         };
         let intents = (0..count).map(intent).collect();
-        let mut batch = Coordinated { coordinator: NodeIndex(1), sig: [0; 64], intents, statements: vec![] };
-        batch.sig = self.nodes[0].sign(&batch.word().signed_bytes(&self.cluster_id)).to_bytes();
+        let mut batch = IntentBatch { coordinator: NodeIndex(1), sig: [0; 64], intents, statements: vec![] };
+        batch.sig = self.nodes[0].sign(&batch.signature().signed_bytes(&self.cluster_id)).to_bytes();
         Command::Intents(batch).encode()
     }
 

@@ -9,7 +9,7 @@ use dstack_policy::{Permit, Rules, decide};
 use dstack_protocol::codec::sha256;
 use dstack_protocol::limits::BEACON_FRESH_MS_MAX;
 use dstack_protocol::policy::AppPolicy;
-use dstack_protocol::release::{KeyClass, Mode, RelReq, Wish};
+use dstack_protocol::release::{KeyClass, KeyRequest, Mode, ReleaseRequest};
 use dstack_protocol::sign::AppPkClaim;
 use dstack_protocol::state::State;
 use dstack_protocol::{ClusterId, Refusal, RefusalCode, RootTag, Wire};
@@ -53,7 +53,7 @@ async fn check(
         return Err(invalid("evidence that binds this claim", "evidence of something else"));
     }
     // The app's policy decides as it does of a release of the very key that is claimed.
-    let request = RelReq {
+    let request = ReleaseRequest {
         cluster_id: *cluster_id,
         generation: claim.generation,
         beacon_pos: claim.beacon_pos,
@@ -63,7 +63,7 @@ async fn check(
         epk: [0; 32],
         nonce: [0; 32],
         app_id: claim.app_id,
-        wishes: vec![Wish::new(KeyClass::K256, Vec::new())?],
+        key_requests: vec![KeyRequest::new(KeyClass::K256, Vec::new())?],
     };
     let decided = |permit: Option<&Permit>| {
         read(log, |state| {

@@ -15,7 +15,7 @@ use dstack_protocol::genesis::{AllowedNode, Authority, CaAlgorithm, Genesis, Sea
 use dstack_protocol::governance::{Action, ActionKind, Approval, Entry, Object};
 use dstack_protocol::log::{BeaconBody, Reading};
 use dstack_protocol::policy::{AppPolicy, PathRule, Rate};
-use dstack_protocol::release::{Intent, KeyClass, RelReq};
+use dstack_protocol::release::{Intent, KeyClass, ReleaseRequest};
 use dstack_protocol::{
     AppId, ClusterId, Epoch, Generation, NodeIndex, Platform, Refusal, RefusalCode, RootTag, Seat, TcbStatus, UnixMillis, Wire,
 };
@@ -312,7 +312,7 @@ pub fn renamed(share: &PrfShare, index: NodeIndex) -> PrfShare {
 }
 
 /// What `request` gives under the whole secret, which only a test ever puts together: no combination of elements is involved.
-pub fn direct(cluster: &Cluster, shares: &[PrfShare], request: &RelReq) -> Vec<[u8; 64]> {
+pub fn direct(cluster: &Cluster, shares: &[PrfShare], request: &ReleaseRequest) -> Vec<[u8; 64]> {
     let t = usize::from(Genesis::threshold_for(cluster.n()));
     let set: Vec<NodeIndex> = shares.iter().take(t).map(PrfShare::index).collect();
     let weights = lagrange_at_zero::<Ristretto255>(&set).unwrap();
@@ -323,7 +323,7 @@ pub fn direct(cluster: &Cluster, shares: &[PrfShare], request: &RelReq) -> Vec<[
     let whole = PrfShare::new(NodeIndex(1), Generation(0), Epoch(1), whole, &cluster.public_key()).unwrap();
     let elements = evaluate(&whole, &Batch::of_request(request).unwrap(), &[7; 64]).into_plain(0, 0, [0; 32]).elements;
     let lp = |bytes: &[u8]| [&u16::try_from(bytes.len()).unwrap().to_be_bytes(), bytes].concat();
-    let inputs = request.wishes.iter().map(|wish| wish.prf_input(&request.cluster_id, &request.app_id));
+    let inputs = request.key_requests.iter().map(|key_request| key_request.prf_input(&request.cluster_id, &request.app_id));
     inputs.zip(elements.iter()).map(|(x, y)| dstack_protocol::codec::sha512(&[&lp(&x), &lp(y), b"Finalize"])).collect()
 }
 

@@ -9,11 +9,11 @@ use dstack_actors::combine::Combine;
 use dstack_actors::holder::Holder;
 use dstack_actors::mailbox::Gate;
 use dstack_actors::policy::Policy;
-use dstack_actors::ports::{Certificates, Judge, Log, Peers};
+use dstack_actors::ports::{CertifiedHeads, Judge, Log, Peers};
 use dstack_actors::recorder::{Author, Recorder};
 use dstack_actors::release::Coordinator;
 use dstack_actors::share_holder::ShareHolderPool;
-use dstack_actors::standings::Standings;
+use dstack_actors::tcb_warnings::TcbWarnings;
 use dstack_actors::verifier::VerifierPool;
 use dstack_authority::Authority;
 use dstack_protocol::Seat;
@@ -38,7 +38,7 @@ impl Certs {
     }
 }
 
-impl Certificates for Certs {
+impl CertifiedHeads for Certs {
     fn certifies_beacon(&self, pos: u64) -> bool {
         !self.missing.lock().unwrap().contains(&pos)
     }
@@ -56,7 +56,7 @@ pub struct Node {
     pub shares: ShareHolderPool,
     pub certs: Arc<Certs>,
     pub now: TestNow,
-    pub standings: Arc<Standings>,
+    pub tcb_warnings: Arc<TcbWarnings>,
 }
 
 impl Node {
@@ -86,11 +86,11 @@ impl Node {
         let now = TestNow::at(cluster.log_time());
         let certs = Arc::new(Certs::default());
         let verifier = VerifierPool::start(1, verifiers, judge, now.port());
-        let certificates: Arc<dyn Certificates> = certs.clone();
-        let standings = Arc::<Standings>::default();
-        let noted = Arc::clone(&standings);
+        let certified_heads: Arc<dyn CertifiedHeads> = certs.clone();
+        let tcb_warnings = Arc::<TcbWarnings>::default();
+        let noted = Arc::clone(&tcb_warnings);
         let authority = authority.map(|(authority, images)| OwnAuthority::new(authority, images, now.port()));
-        let policy = Policy { cluster_id: cluster.id, log: Arc::clone(&port), certificates, now: now.port(), standings: noted };
+        let policy = Policy { cluster_id: cluster.id, log: Arc::clone(&port), certified_heads, now: now.port(), tcb_warnings: noted };
         let policy = Arc::new(policy);
         let holder = Holder::new(Arc::clone(&port), now.port(), verifier.clone(), Arc::clone(&policy), shares.clone()).asking(authority);
         let holder = Arc::new(holder);
@@ -102,13 +102,13 @@ impl Node {
             log: log.clone(),
         };
         let adoption = Arc::new(adoption);
-        Self { seat: Seat(seat), adoption, log, holder, policy, recorder, verifier, shares, certs, now, standings }
+        Self { seat: Seat(seat), adoption, log, holder, policy, recorder, verifier, shares, certs, now, tcb_warnings }
     }
 
     /// This node as its own client, over its coordinator.
     pub fn combine(&self, cluster: &Cluster, peers: Arc<dyn Peers>) -> Combine {
-        let certificates: Arc<dyn Certificates> = self.certs.clone();
-        Combine::new(cluster.id, self.coordinator(peers, 8), certificates)
+        let certified_heads: Arc<dyn CertifiedHeads> = self.certs.clone();
+        Combine::new(cluster.id, self.coordinator(peers, 8), certified_heads)
     }
 
     /// Coordinates releases at this node.
@@ -130,5 +130,5 @@ impl Node {
 /// A recorder that waits on the log's board and rebuilds from its leaves.
 pub fn recorder(shared: &Arc<SharedLog>, port: Arc<dyn Log>, author: Author) -> Recorder {
     let leaves = Arc::clone(shared);
-    Recorder::new(author, port, Arc::clone(&shared.board), Arc::new(move |intent| leaves.rebuild(intent)))
+    Recorder::new(author, port, Arc::clone(&shared.receipt_cache), Arc::new(move |intent| leaves.rebuild(intent)))
 }

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use dstack_actors::board::Board;
 use dstack_actors::ports::{Later, Log};
+use dstack_actors::receipt_cache::ReceiptCache;
 use dstack_audit::{MemoryTree, make_receipt};
 use dstack_ledger::{ClusterDefinition, Effect, KmsMachine};
 use dstack_ledger::{Leaf, Machine as _};
@@ -29,7 +29,7 @@ pub enum Fault {
 
 /// One log for all nodes of a test.
 pub struct SharedLog {
-    pub board: Arc<Board>,
+    pub receipt_cache: Arc<ReceiptCache>,
     machine: Mutex<KmsMachine>,
     leaves: Mutex<Vec<Leaf>>,
     commands: Mutex<Vec<Command>>,
@@ -44,7 +44,7 @@ pub struct SharedLog {
 impl SharedLog {
     pub fn new(definition: Arc<ClusterDefinition>) -> Arc<Self> {
         Arc::new(Self {
-            board: Arc::default(),
+            receipt_cache: Arc::default(),
             machine: Mutex::new(KmsMachine::new(definition)),
             leaves: Mutex::default(),
             commands: Mutex::default(),
@@ -65,7 +65,7 @@ impl SharedLog {
         self.leaves.lock().unwrap().extend(applied.leaves);
         for effect in applied.effects {
             match effect {
-                Effect::IntentsRecorded(receipts) => self.board.post(receipts),
+                Effect::IntentsRecorded(receipts) => self.receipt_cache.post(receipts),
                 Effect::HeadDue(head) => self.heads.lock().unwrap().push(head),
                 Effect::TimelockStarted(action_id) => self.timelocks.lock().unwrap().push(action_id),
                 _ => {}

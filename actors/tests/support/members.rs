@@ -205,9 +205,9 @@ impl Member {
         let policy = Policy {
             cluster_id: cluster.id,
             log: log.clone(),
-            certificates: Arc::new(Certs::default()),
+            certified_heads: Arc::new(Certs::default()),
             now: Arc::clone(&now),
-            standings: Arc::default(),
+            tcb_warnings: Arc::default(),
         };
         let holder = Holder::new(log.clone(), Arc::clone(&now), verifier.clone(), Arc::new(policy), shares.clone());
         let signer = signer::Parts {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use dstack_audit::{CommittedIntent, verify_receipt};
 use dstack_protocol::binding::evidence_hash;
-use dstack_protocol::release::{Intent, Mode, RelReq, Wish};
+use dstack_protocol::release::{Intent, KeyRequest, Mode, ReleaseRequest};
 use dstack_protocol::rpc::{BeaconAnswer, PATH_BEACON, PATH_RELEASE, ReleaseAnswer, ReleaseAsk};
 use dstack_protocol::{AppId, NodeIndex, Refusal, RefusalCode, Wire as _};
 use dstack_ratls::certificate::SessionBinding;
@@ -182,15 +182,15 @@ impl KmsClient {
         evidence.map_err(|reason| ClientError::Session(RatlsError::Evidence { reason }))
     }
 
-    /// Requests the keys of `wishes` for the app `app_id`, which the guest's evidence must prove.
+    /// Requests the keys of `key_requests` for the app `app_id`, which the guest's evidence must prove.
     ///
     /// # Errors
     /// [`ClientError`]; a refusal of the cluster is passed on whole.
-    pub async fn release(&self, app_id: &AppId, wishes: &[Wish]) -> Result<ReleasedKeys, ClientError> {
+    pub async fn release(&self, app_id: &AppId, key_requests: &[KeyRequest]) -> Result<ReleasedKeys, ClientError> {
         let request_id = self.begin()?;
         let span = tracing::info_span!("release", %request_id, %app_id);
         let began = Instant::now();
-        let outcome = self.patiently(app_id, wishes, &request_id).instrument(span).await;
+        let outcome = self.patiently(app_id, key_requests, &request_id).instrument(span).await;
         metrics::released(outcome.as_ref().map(|_| began.elapsed()));
         outcome
     }
@@ -204,10 +204,10 @@ impl KmsClient {
         self.beacon_over(&self.anonymous, &request_id).await.map(|(_, beacon)| beacon)
     }
 
-    async fn patiently(&self, app_id: &AppId, wishes: &[Wish], request_id: &str) -> Result<ReleasedKeys, ClientError> {
+    async fn patiently(&self, app_id: &AppId, key_requests: &[KeyRequest], request_id: &str) -> Result<ReleasedKeys, ClientError> {
         let mut patience = Patience::new(self.settings.patience);
         loop {
-            match self.released(app_id, wishes, request_id, &mut patience).await {
+            match self.released(app_id, key_requests, request_id, &mut patience).await {
                 Ok(released) => {
                     tracing::info!(
                         pos = released.committed.pos(),
@@ -232,14 +232,14 @@ impl KmsClient {
     async fn released(
         &self,
         app_id: &AppId,
-        wishes: &[Wish],
+        key_requests: &[KeyRequest],
         request_id: &str,
         patience: &mut Patience,
     ) -> Result<ReleasedKeys, ClientError> {
         let mut renewals = 0;
         loop {
             let session = self.session(request_id).await?;
-            let error = match self.request(&session, app_id, wishes, request_id, patience).await {
+            let error = match self.request(&session, app_id, key_requests, request_id, patience).await {
                 Ok(released) => return Ok(released),
                 Err(error) => error,
             };
@@ -318,7 +318,7 @@ impl KmsClient {
         &self,
         session: &Session,
         app_id: &AppId,
-        wishes: &[Wish],
+        key_requests: &[KeyRequest],
         request_id: &str,
         patience: &mut Patience,
     ) -> Result<ReleasedKeys, ClientError> {
@@ -332,7 +332,7 @@ impl KmsClient {
             }
         };
         let recipient = RecipientKey::new(Secret::try_from_fn(|seed: &mut [u8; 32]| fill(seed))?);
-        let request = RelReq {
+        let request = ReleaseRequest {
             cluster_id: self.pin.cluster_id,
             generation: self.pin.generation,
             beacon_pos: beacon.beacon_pos,
@@ -342,10 +342,10 @@ impl KmsClient {
             epk: recipient.public(),
             nonce: random()?,
             app_id: *app_id,
-            wishes: wishes.to_vec(),
+            key_requests: key_requests.to_vec(),
         };
         // Fails here for what every node would refuse: no wishes, too many, or duplicates.
-        RelReq::decode(&request.encode()).map_err(ClientError::Wishes)?;
+        ReleaseRequest::decode(&request.encode()).map_err(ClientError::KeyRequests)?;
         let sig = session.identity.key().sign_fixed(&request.encode()).map_err(ClientError::Session)?;
         let asking = Asking { client: self, session, request: &request, sig, own: request.intent(NodeIndex(0)), request_id };
         let mut gather = Gather::new(&request, recipient, &self.pin)?;
@@ -381,7 +381,7 @@ fn telling(faults: &[(usize, NodeFault)]) -> Option<(usize, &Refusal)> {
 struct Asking<'a> {
     client: &'a KmsClient,
     session: &'a Session,
-    request: &'a RelReq,
+    request: &'a ReleaseRequest,
     sig: [u8; 64],
     own: Intent,
     request_id: &'a str,
@@ -480,10 +480,10 @@ impl Asking<'_> {
         }
         // threshold.md §1.4: a consumer that holds a KCV refuses a key whose KCV differs.
         if let Some(store) = &self.client.kcvs {
-            store.admit(generation, &self.request.wishes, &keys)?;
+            store.admit(generation, &self.request.key_requests, &keys)?;
         }
-        let (wishes, request_id) = (self.request.wishes.clone(), self.request_id.to_owned());
-        Ok(ReleasedKeys { keys, wishes, generation, receipt: answer.receipt, committed, holders, bad, request_id })
+        let (key_requests, request_id) = (self.request.key_requests.clone(), self.request_id.to_owned());
+        Ok(ReleasedKeys { keys, key_requests, generation, receipt: answer.receipt, committed, holders, bad, request_id })
     }
 }
 

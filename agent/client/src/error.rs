@@ -45,7 +45,7 @@ pub enum ClientError {
     },
     /// A request has 1 to 16 wishes without duplicates. Caller's fault.
     #[error("not a request: {0}")]
-    Wishes(DecodeError),
+    KeyRequests(DecodeError),
     /// A derived key is unusable.
     #[error(transparent)]
     Key(#[from] KeyError),
@@ -77,7 +77,7 @@ impl ClientError {
             Self::Refused { refusal, .. } => refusal.code.text(),
             Self::NoNode { .. } | Self::NoNodes => "client.no_node",
             Self::Partials { .. } => "client.partials",
-            Self::Wishes(_) => "client.wishes",
+            Self::KeyRequests(_) => "client.wishes",
             Self::Key(_) => "client.key",
             Self::Kcv(_) => "client.kcv",
             Self::Session(_) => "client.session",
@@ -105,7 +105,7 @@ impl ClientError {
             Self::NoNode { faults } => faults.is_empty() || !faults.iter().all(|(_, fault)| fault.lacks_collateral()),
             Self::NoNodes
             | Self::Partials { .. }
-            | Self::Wishes(_)
+            | Self::KeyRequests(_)
             | Self::Key(_)
             | Self::Kcv(_)
             | Self::Session(_)

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use dstack_protocol::Generation;
-use dstack_protocol::release::{KeyClass, Wish};
+use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_threshold::keys::{KeyCheckValue, TypedKey};
 use serde::{Deserialize, Serialize};
 
@@ -104,7 +104,7 @@ impl KcvStore {
     ///
     /// # Errors
     /// [`KcvError`]; then none of the keys may be used.
-    pub fn admit(&self, generation: Generation, wishes: &[Wish], keys: &[TypedKey]) -> Result<(), KcvError> {
+    pub fn admit(&self, generation: Generation, key_requests: &[KeyRequest], keys: &[TypedKey]) -> Result<(), KcvError> {
         let _turn = self.one_at_a_time.lock().unwrap_or_else(PoisonError::into_inner);
         let mut kept = match self.read()? {
             None => Kept { generation: generation.0, kcvs: BTreeMap::new() },
@@ -114,8 +114,8 @@ impl KcvStore {
             }
         };
         let mut is_changed = false;
-        for (wish, key) in wishes.iter().zip(keys) {
-            let name = name_of(wish);
+        for (key_request, key) in key_requests.iter().zip(keys) {
+            let name = name_of(key_request);
             match kept.kcvs.get(&name) {
                 Some(text) => {
                     let before = self.check_value(&name, text)?;
@@ -187,9 +187,9 @@ impl KcvStore {
 }
 
 /// Name of a key in the file: its class, for custom secrets followed by the path.
-fn name_of(wish: &Wish) -> String {
-    match wish.class {
-        KeyClass::Custom => format!("custom:{}", String::from_utf8_lossy(&wish.ctx)),
-        KeyClass::Disk | KeyClass::Env | KeyClass::K256 | KeyClass::P256 => wish.class.name().to_owned(),
+fn name_of(key_request: &KeyRequest) -> String {
+    match key_request.class {
+        KeyClass::Custom => format!("custom:{}", String::from_utf8_lossy(&key_request.ctx)),
+        KeyClass::Disk | KeyClass::Env | KeyClass::K256 | KeyClass::P256 => key_request.class.name().to_owned(),
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use dstack_audit::{AuditError, CommittedIntent, VouchedHead};
 use dstack_protocol::NodeIndex;
-use dstack_protocol::release::{Out, RelReq};
+use dstack_protocol::release::{Out, ReleaseRequest};
 use dstack_threshold::answer::{AnswerContext, RecipientKey, open_partial};
 use dstack_threshold::combine::{AnswerGroup, CombineError, Combined, Combiner};
 use dstack_threshold::keys::{TypedKey, derive};
@@ -20,7 +20,7 @@ const SETS_TRIED_MAX: usize = 1500;
 
 /// Partials of one request collected so far.
 pub(crate) struct Gather<'a> {
-    request: &'a RelReq,
+    request: &'a ReleaseRequest,
     req_hash: [u8; 32],
     recipient: RecipientKey,
     combiner: Combiner,
@@ -38,7 +38,7 @@ pub(crate) enum Gathered {
 }
 
 impl<'a> Gather<'a> {
-    pub(crate) fn new(request: &'a RelReq, recipient: RecipientKey, pin: &Pin) -> Result<Self, ClientError> {
+    pub(crate) fn new(request: &'a ReleaseRequest, recipient: RecipientKey, pin: &Pin) -> Result<Self, ClientError> {
         let failed = |source| ClientError::Partials { bad: Vec::new(), source };
         // The request was encoded and decoded before, so it has 1 to 16 wishes.
         let batch = Batch::of_request(request).map_err(|_| failed(CombineError::TooFew { have: 0, need: 0, culprits: Vec::new() }))?;
@@ -138,9 +138,10 @@ impl<'a> Gather<'a> {
         for index in pool.iter().filter(|index| !combined.used.contains(index)) {
             self.bad.insert(*index, BadPartialFault::OffThePolynomial);
         }
-        let wishes = &self.request.wishes;
-        assert_eq!(combined.outputs.len(), wishes.len(), "one output a wish, by the combiner's contract");
-        let keys = wishes.iter().zip(&combined.outputs).map(|(wish, output)| derive(wish, &self.request.app_id, output));
+        let key_requests = &self.request.key_requests;
+        assert_eq!(combined.outputs.len(), key_requests.len(), "one output a wish, by the combiner's contract");
+        let keys =
+            key_requests.iter().zip(&combined.outputs).map(|(key_request, output)| derive(key_request, &self.request.app_id, output));
         Ok(Gathered::Keys(keys.collect::<Result<_, _>>()?, combined.used))
     }
 }

@@ -2,7 +2,7 @@
 
 use dstack_audit::CommittedIntent;
 use dstack_protocol::receipt::Receipt;
-use dstack_protocol::release::{KeyClass, Wish};
+use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_protocol::{Generation, NodeIndex};
 use dstack_threshold::keys::TypedKey;
 
@@ -14,7 +14,7 @@ pub struct ReleasedKeys {
     /// One key per wish, in the order of the wishes. Check values: [`TypedKey::kcv`].
     pub keys: Vec<TypedKey>,
     /// The requested keys, in the same order.
-    pub wishes: Vec<Wish>,
+    pub key_requests: Vec<KeyRequest>,
     /// Generation of the root that the keys derive from.
     pub generation: Generation,
     /// Receipt of the recorded intent, for auditors.
@@ -33,7 +33,7 @@ impl ReleasedKeys {
     /// Removes the first key of a class, with its wish, and returns it.
     pub fn take(&mut self, class: KeyClass) -> Option<TypedKey> {
         let place = self.keys.iter().position(|key| key.class() == class)?;
-        self.wishes.remove(place);
+        self.key_requests.remove(place);
         Some(self.keys.remove(place))
     }
 }

@@ -14,7 +14,7 @@ use anyhow::{Context as _, bail};
 use dstack_attest::certificate_of_pem;
 use dstack_attest::x509ext::CertificateClaims;
 use dstack_client::{EvidenceOf, KcvStore, KmsClient, NodeUrl, Pin};
-use dstack_protocol::release::{KeyClass, Wish};
+use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_ratls::Now;
 use dstack_tee::software::protocol::{HexArray, HexBytes};
 use dstack_tee::{Boot, Device, KeyProvider, SharedDevice, TeeError};
@@ -115,8 +115,8 @@ async fn from_cluster(config: &Config, now: Now, pin: Pin, booted: Booted, sys_c
     let kcvs = KcvStore::new(state_dir.join(KCV_FILE));
     let client =
         KmsClient::new(pin, kms_urls.clone(), config.settings, judge, Arc::clone(&now), evidence_of, Some(kcvs))?.by(config.route.clone());
-    let wishes = wishes(&config.key_classes, &booted.identity)?;
-    let released = client.release(&booted.identity.app_id, &wishes).await.context("the cluster releases no keys to this guest")?;
+    let key_requests = key_requests(&config.key_classes, &booted.identity)?;
+    let released = client.release(&booted.identity.app_id, &key_requests).await.context("the cluster releases no keys to this guest")?;
     let keys = AppKeys::of(released);
     identity_signature::first(&client, &booted.identity.app_id, &keys).await;
     let authority = if dstack_urls.is_empty() {
@@ -220,8 +220,8 @@ fn sys_config(config: &Config) -> anyhow::Result<SysConfig> {
 }
 
 /// The disk key is that of the instance, the others are the app's (threshold.md §1.1).
-fn wishes(classes: &[KeyClass], identity: &Identity) -> anyhow::Result<Vec<Wish>> {
-    let of = |class: &KeyClass| Wish::new(*class, if *class == KeyClass::Disk { identity.instance_id.clone() } else { Vec::new() });
+fn key_requests(classes: &[KeyClass], identity: &Identity) -> anyhow::Result<Vec<KeyRequest>> {
+    let of = |class: &KeyClass| KeyRequest::new(*class, if *class == KeyClass::Disk { identity.instance_id.clone() } else { Vec::new() });
     Ok(classes.iter().map(of).collect::<Result<_, _>>()?)
 }
 

@@ -12,7 +12,7 @@ use dstack_attest::certificate_of_pem;
 use dstack_attest::wire::{AppInfo, Attestation, CONFIRM, CertificateConfig, CertificateRequest};
 use dstack_attest::x509ext::{CertificateClaims, CertificateEvidence, OID_APP_ID, OID_APP_INFO, OID_ATTESTATION, OID_USAGE, wrap};
 use dstack_certificates::pem;
-use dstack_client::{NodeUrl, Route, dstack};
+use dstack_client::{NodeUrl, Route, dstack_rpc};
 use dstack_protocol::UnixMillis;
 use dstack_protocol::binding::ratls_certificate;
 use dstack_prpc::Empty;
@@ -298,7 +298,7 @@ async fn signed(
     };
     let identity = client_identity(guest, kms, &root).await?;
     let client = RpcClient::new(ServerTrust::Root(&root.ca_cert), Some(&identity), &guest.now.0)?;
-    let answer: SignCertResponse = dstack::ask(&kms.route, &client, url, "SignCert", request, RPC_TIMEOUT).await?;
+    let answer: SignCertResponse = dstack_rpc::ask(&kms.route, &client, url, "SignCert", request, RPC_TIMEOUT).await?;
     let wrong = |why| CertifyError::Chain { host: url.host().to_owned(), why };
     let leaf =
         answer.certificate_chain.first().and_then(|pem| certificate_of_pem(pem).ok()).ok_or_else(|| wrong("no certificate in PEM"))?;
@@ -312,7 +312,7 @@ async fn signed(
 /// Asks a server for its root. Nothing of the answer is proven but what the pin proves; without one the first answer counts.
 async fn learned(now: &Now, kms: &KmsAuthority, url: &NodeUrl) -> Result<KnownRoot, CertifyError> {
     let anybody = RpcClient::new(ServerTrust::AnyServer, None, now)?;
-    let answer: GetTempCaCertResponse = dstack::ask(&kms.route, &anybody, url, "GetTempCaCert", &Empty {}, RPC_TIMEOUT).await?;
+    let answer: GetTempCaCertResponse = dstack_rpc::ask(&kms.route, &anybody, url, "GetTempCaCert", &Empty {}, RPC_TIMEOUT).await?;
     let ca_cert = judged_root(kms.root_spki.as_deref(), &answer.ca_cert, url)?;
     let GetTempCaCertResponse { temp_ca_cert, temp_ca_key, .. } = answer;
     let temp_ca = (!temp_ca_cert.is_empty() && !temp_ca_key.is_empty()).then_some((temp_ca_cert, temp_ca_key));

@@ -4,7 +4,7 @@ use dstack_audit::{
     Hash, MemoryTree, consistency_proof, inclusion_proof, leaf_hash, verify_consistency, verify_inclusion, verify_log, verify_receipt,
 };
 use dstack_protocol::codec::Reader;
-use dstack_protocol::log::HeadCert;
+use dstack_protocol::log::CosignedTreeHead;
 use dstack_protocol::receipt::Receipt;
 use dstack_protocol::{ClusterId, DecodeError, Wire};
 
@@ -67,7 +67,7 @@ fn foreign_log(bytes: &[u8]) -> Result<(), DecodeError> {
     let cluster_id = ClusterId(r.array("cluster_id")?);
     let mut certificates = Vec::new();
     for _ in 0..r.u8("certificates")? {
-        certificates.push(HeadCert::decode(r.lp("certificate", HeadCert::BYTES_MAX)?)?);
+        certificates.push(CosignedTreeHead::decode(r.lp("certificate", CosignedTreeHead::BYTES_MAX)?)?);
     }
     let mut records = Vec::new();
     while r.remaining() > 0 {

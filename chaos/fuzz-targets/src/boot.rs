@@ -6,7 +6,7 @@ use dstack_secret::SecretBytes;
 use dstack_util::app_keys::AppKeys;
 use dstack_util::pinned::Pinned;
 use dstack_util::setup::compose::Compose;
-use dstack_util::setup::disk::KernelWishes;
+use dstack_util::setup::disk::KernelOptions;
 use dstack_util::setup::disk::header::Header;
 use dstack_util::setup::environment::{self, Environment};
 use dstack_util::setup::host_shared::SysConfig;
@@ -49,7 +49,7 @@ pub(crate) fn run(data: &[u8]) {
         6 => header(bytes),
         _ => {
             let text = String::from_utf8_lossy(bytes);
-            let _ = KernelWishes::parse(&text);
+            let _ = KernelOptions::parse(&text);
             let _ = provider::id_of_event(bytes);
             let _ = text.parse::<Route>();
             if let Ok(url) = text.parse::<NodeUrl>() {

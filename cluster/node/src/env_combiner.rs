@@ -13,7 +13,7 @@ use dstack_ledger::commands::env_key;
 use dstack_protocol::ceremony::MessageKind;
 use dstack_protocol::command::Command;
 use dstack_protocol::env::EnvPubBody;
-use dstack_protocol::release::{KeyClass, Wish};
+use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_protocol::state::EnvRow;
 use dstack_protocol::{AppId, Generation, NodeIndex, Refusal, RefusalCode, Seat, Wire};
 use dstack_threshold::node_key::NodeKey;
@@ -86,7 +86,7 @@ impl EnvCombiner {
 
     async fn publish(&self, index: NodeIndex, generation: Generation, app_id: AppId, row: &EnvRow) -> Result<(), Refusal> {
         let wanted = Wanted::Env { attempt_pos: row.attempt_pos };
-        let served = self.combine.keys(wanted, generation, app_id, vec![Wish::new(KeyClass::Env, Vec::new())?]).await?;
+        let served = self.combine.keys(wanted, generation, app_id, vec![KeyRequest::new(KeyClass::Env, Vec::new())?]).await?;
         let public = served.keys.first().and_then(|key| key.public.as_deref()).and_then(|public| <[u8; 32]>::try_from(public).ok());
         // The private half is wiped here, before anything else is done with the public one.
         drop(served);

@@ -8,11 +8,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use dstack_actors::ports::{Certificates, Log, Peers, read};
+use dstack_actors::ports::{CertifiedHeads, Log, Peers, read};
 use dstack_audit::{CertifiedHead, Fork, HeadTally, HeadVote, SignerSet};
 use dstack_ledger::{KmsMachine, view};
-use dstack_protocol::log::{Head, HeadCert, SignedHead};
-use dstack_protocol::rpc::{PATH_PEER_CERTIFICATE, PATH_PEER_HEAD};
+use dstack_protocol::log::{CosignedTreeHead, Head, SignedTreeHead};
+use dstack_protocol::rpc::{PATH_PEER_COSIGNED_HEAD, PATH_PEER_HEAD};
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, Seat, Wire};
 use dstack_threshold::node_key::NodeKey;
 use tokio::sync::watch;
@@ -62,7 +62,7 @@ struct Book {
     early: Early,
     certified: BTreeMap<u64, CertifiedHead>,
     /// Certificates that came before this node applied their size: compared on getting there.
-    ahead: BTreeMap<u64, HeadCert>,
+    ahead: BTreeMap<u64, CosignedTreeHead>,
     /// Signers by members version, for when the state is closed by a fork.
     signers: BTreeMap<u64, SignerSet>,
     /// Signers that deviated; an alarm each, once.
@@ -73,11 +73,11 @@ struct Book {
 /// nobody else's. Bounded by the signers that the log knows.
 #[derive(Default)]
 struct Early {
-    by_signer: BTreeMap<NodeIndex, BTreeMap<u64, SignedHead>>,
+    by_signer: BTreeMap<NodeIndex, BTreeMap<u64, SignedTreeHead>>,
 }
 
 impl Early {
-    fn keep(&mut self, signed: SignedHead) {
+    fn keep(&mut self, signed: SignedTreeHead) {
         let own = self.by_signer.entry(signed.index).or_default();
         own.insert(signed.head.size, signed);
         while own.len() > EARLY_EACH_MAX {
@@ -86,7 +86,7 @@ impl Early {
     }
 
     /// Takes out what was signed for `size`.
-    fn take(&mut self, size: u64) -> Vec<SignedHead> {
+    fn take(&mut self, size: u64) -> Vec<SignedTreeHead> {
         let due = self.by_signer.values_mut().filter_map(|own| own.remove(&size)).collect();
         self.by_signer.retain(|_, own| !own.is_empty());
         due
@@ -128,7 +128,7 @@ impl Heads {
     pub(crate) async fn due(&self, head: Head) {
         let index = self.note_own(head).filter(|_| self.confirmed.get());
         self.compare_with_earlier(&head);
-        let signed = index.map(|index| SignedHead { head, index, sig: self.node_key.sign(&head.signed_bytes(&self.cluster_id)) });
+        let signed = index.map(|index| SignedTreeHead { head, index, sig: self.node_key.sign(&head.signed_bytes(&self.cluster_id)) });
         signed.into_iter().for_each(|signed| self.take(signed));
         let early = self.book().early.take(head.size);
         early.into_iter().for_each(|signed| self.take(signed));
@@ -142,7 +142,7 @@ impl Heads {
         }
     }
 
-    async fn push(&self, seat: Seat, signed: SignedHead) {
+    async fn push(&self, seat: Seat, signed: SignedTreeHead) {
         // A node that was away asks for the certificate itself.
         for pause_ms in [0u64, 200, 1000] {
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
@@ -193,7 +193,7 @@ impl Heads {
     ///
     /// # Errors
     /// A signature that does not verify is refused; one for a size not applied yet is kept.
-    pub(crate) fn pushed(&self, signed: SignedHead) -> Result<(), Refusal> {
+    pub(crate) fn pushed(&self, signed: SignedTreeHead) -> Result<(), Refusal> {
         if self.fork.borrow().is_some() {
             return Err(Refusal::new(RefusalCode::Fork, "one log", "this node has stopped on a fork"));
         }
@@ -214,7 +214,7 @@ impl Heads {
         Ok(())
     }
 
-    fn take(&self, signed: SignedHead) {
+    fn take(&self, signed: SignedTreeHead) {
         let version = signed.head.members_version;
         let Ok(signers) = self.signers(version) else { return };
         let vote = {
@@ -243,7 +243,7 @@ impl Heads {
     }
 
     /// Takes a certificate from a peer or from disk. False if it does not verify.
-    pub(crate) fn certificate(&self, certificate: &HeadCert) -> bool {
+    pub(crate) fn certificate(&self, certificate: &CosignedTreeHead) -> bool {
         let Ok(signers) = self.signers(certificate.head.members_version) else { return false };
         let Ok(certified) = signers.certify(&self.cluster_id, certificate) else { return false };
         // After a fork the state is closed; what this node signed is not.
@@ -271,7 +271,7 @@ impl Heads {
         if let Some(fork) = fork {
             return self.stop(&fork);
         }
-        let bytes = certified.head_cert().encode();
+        let bytes = certified.cosigned().encode();
         {
             let mut book = self.book();
             if book.certified.insert(size, certified).is_some() {
@@ -302,9 +302,9 @@ impl Heads {
         let sizes: Vec<u64> = self.book().own.keys().rev().copied().take(ATTRIBUTED_MAX).collect();
         for size in sizes {
             for seat in &self.others {
-                let answer = self.peers.post(*seat, PATH_PEER_CERTIFICATE, size.to_be_bytes().to_vec(), PUSH_TIMEOUT).await;
+                let answer = self.peers.post(*seat, PATH_PEER_COSIGNED_HEAD, size.to_be_bytes().to_vec(), PUSH_TIMEOUT).await;
                 if let Ok(bytes) = answer
-                    && let Ok(certificate) = HeadCert::decode(&bytes)
+                    && let Ok(certificate) = CosignedTreeHead::decode(&bytes)
                     && certificate.head.size == size
                     && self.book().own.get(&size).is_some_and(|own| *own != certificate.head)
                     && self.certificate(&certificate)
@@ -317,9 +317,9 @@ impl Heads {
     }
 
     /// A certificate at hand, in memory or on disk.
-    pub(crate) fn certificate_of(&self, size: u64) -> Option<HeadCert> {
-        let kept = self.book().certified.get(&size).map(|certified| certified.head_cert().clone());
-        kept.or_else(|| HeadCert::decode(&std::fs::read(self.path(size)).ok()?).ok())
+    pub(crate) fn certificate_of(&self, size: u64) -> Option<CosignedTreeHead> {
+        let kept = self.book().certified.get(&size).map(|certified| certified.cosigned().clone());
+        kept.or_else(|| CosignedTreeHead::decode(&std::fs::read(self.path(size)).ok()?).ok())
     }
 
     /// This node's heads at checkpoints, newest first.
@@ -357,9 +357,9 @@ impl Heads {
         let signers = state.members.get(&head.members_version).map(|members| members.signers.clone()).unwrap_or_default();
         let signers = SignerSet::new(head.members_version, state.genesis.f, signers).map_err(|error| error.to_string())?;
         let asked =
-            self.others.iter().map(|seat| self.peers.post(*seat, PATH_PEER_CERTIFICATE, head.size.to_be_bytes().to_vec(), PUSH_TIMEOUT));
-        let mut found: Vec<HeadCert> =
-            futures::future::join_all(asked).await.into_iter().flatten().filter_map(|b| HeadCert::decode(&b).ok()).collect();
+            self.others.iter().map(|seat| self.peers.post(*seat, PATH_PEER_COSIGNED_HEAD, head.size.to_be_bytes().to_vec(), PUSH_TIMEOUT));
+        let mut found: Vec<CosignedTreeHead> =
+            futures::future::join_all(asked).await.into_iter().flatten().filter_map(|b| CosignedTreeHead::decode(&b).ok()).collect();
         found.extend(self.certificate_of(head.size));
         let certified = found.iter().any(|certificate| certificate.head == *head && signers.certify(&self.cluster_id, certificate).is_ok());
         if certified {
@@ -370,7 +370,7 @@ impl Heads {
 
     /// Heads signed by others that this node has not come to.
     #[cfg(feature = "insecure-rogue")]
-    pub(crate) fn early(&self) -> Vec<SignedHead> {
+    pub(crate) fn early(&self) -> Vec<SignedTreeHead> {
         self.book().early.by_signer.values().flat_map(BTreeMap::values).copied().collect()
     }
 
@@ -385,7 +385,7 @@ impl Heads {
         let mut loaded = 0usize;
         for size in sizes {
             let bytes = std::fs::read(self.path(size)).ok();
-            if let Some(Ok(certificate)) = bytes.map(|bytes| HeadCert::decode(&bytes))
+            if let Some(Ok(certificate)) = bytes.map(|bytes| CosignedTreeHead::decode(&bytes))
                 && let Ok(signers) = self.signers(certificate.head.members_version)
                 && let Ok(certified) = signers.certify(&self.cluster_id, &certificate)
             {
@@ -403,9 +403,9 @@ impl Heads {
                 continue;
             }
             for seat in &self.others {
-                let answer = self.peers.post(*seat, PATH_PEER_CERTIFICATE, size.to_be_bytes().to_vec(), PUSH_TIMEOUT).await;
+                let answer = self.peers.post(*seat, PATH_PEER_COSIGNED_HEAD, size.to_be_bytes().to_vec(), PUSH_TIMEOUT).await;
                 if let Ok(bytes) = answer
-                    && let Ok(certificate) = HeadCert::decode(&bytes)
+                    && let Ok(certificate) = CosignedTreeHead::decode(&bytes)
                     && certificate.head.size == size
                     && self.certificate(&certificate)
                 {
@@ -459,7 +459,7 @@ fn contradiction(book: &Book, own: &Head, certified: &CertifiedHead) -> Option<F
     Fork::with_own_log(own, &signed_ours, certified)
 }
 
-impl Certificates for Heads {
+impl CertifiedHeads for Heads {
     fn certifies_beacon(&self, pos: u64) -> bool {
         self.book().certified.contains_key(&pos.saturating_add(1))
     }

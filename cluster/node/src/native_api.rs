@@ -24,14 +24,14 @@ use dstack_policy::governance as quorum;
 use dstack_protocol::adopt::AdoptBasis;
 use dstack_protocol::collateral::PinRequest;
 use dstack_protocol::command::Command;
-use dstack_protocol::genesis::GenesisCertificate;
+use dstack_protocol::genesis::GenesisAttestation;
 use dstack_protocol::governance::{Entry, Object};
 use dstack_protocol::limits::CLIENT_BODY_BYTES_MAX;
 use dstack_protocol::policy::{AppPolicy, PathRule};
 use dstack_protocol::release::Ask;
 use dstack_protocol::rpc::{
     BeaconAnswer, MEDIA_TYPE, NodesAnswer, PATH_ACTION, PATH_APP_KEY, PATH_BEACON, PATH_COLLATERAL, PATH_ENV_ATTEMPT, PATH_ENV_KEY,
-    PATH_GENESIS_CERTIFICATE, PATH_GOVERNANCE, PATH_NODES, PATH_POLICY, PATH_REJOIN, PATH_RELEASE, PATH_ROOT_CA, PATH_STATUS,
+    PATH_GENESIS_ATTESTATION, PATH_GOVERNANCE, PATH_NODES, PATH_POLICY, PATH_REJOIN, PATH_RELEASE, PATH_ROOT_CA, PATH_STATUS,
     REQUEST_ID_HEADER, ReleaseAsk,
 };
 use dstack_protocol::sign::{AppPkClaim, Basis, SignObject};
@@ -66,8 +66,8 @@ pub(crate) fn router(services: Arc<Services>) -> Router {
         .route(PATH_RELEASE, post(release))
         .route(PATH_APP_KEY, post(app_key))
         .route(PATH_ROOT_CA, get(root_ca))
-        .route(PATH_GENESIS_CERTIFICATE, get(genesis_certificate))
-        .route(&format!("{PATH_GENESIS_CERTIFICATE}/{{root}}"), get(genesis_certificate_of))
+        .route(PATH_GENESIS_ATTESTATION, get(genesis_attestation))
+        .route(&format!("{PATH_GENESIS_ATTESTATION}/{{root}}"), get(genesis_attestation_of))
         .route(PATH_GOVERNANCE, post(governance))
         .route(PATH_ACTION, get(actions))
         .route(&format!("{PATH_ACTION}/{{id}}"), get(action))
@@ -187,11 +187,11 @@ fn request_id(headers: &HeaderMap) -> String {
 }
 
 /// The certificate of root `prf`.
-async fn genesis_certificate(State(services): State<Arc<Services>>) -> Answer {
+async fn genesis_attestation(State(services): State<Arc<Services>>) -> Answer {
     certify(&services, RootTag::Prf).await
 }
 
-async fn genesis_certificate_of(State(services): State<Arc<Services>>, Path(root): Path<String>) -> Answer {
+async fn genesis_attestation_of(State(services): State<Arc<Services>>, Path(root): Path<String>) -> Answer {
     let named = RootTag::ALL.into_iter().find(|tag| tag.name() == root);
     let root = named.ok_or_else(|| Refusal::new(RefusalCode::UnknownMethod, "root `prf`, `ca` or `id`", root.clone()))?;
     certify(&services, root).await
@@ -214,16 +214,16 @@ async fn certify(services: &Services, root: RootTag) -> Answer {
         return Err(Refusal::new(RefusalCode::ShareLost, expected, "one without a share of it").retry_after(500).into());
     }
     // Kept for a while, made by one at a time: the device is slow, and anybody may ask.
-    let mut kept = services.genesis_certificates.lock().await;
+    let mut kept = services.genesis_attestations.lock().await;
     if let Some((_, bytes)) = kept.get(&root).filter(|(made, _)| made.elapsed() < CERTIFICATE_KEPT) {
         return Ok(Encoded(bytes.clone()));
     }
-    let report_data = binding::genesis_certificate(services.definition.cluster_id(), Generation(0), root, &public_key, &transcript);
+    let report_data = binding::genesis_attestation(services.definition.cluster_id(), Generation(0), root, &public_key, &transcript);
     let device = Arc::clone(&services.evidence);
     let evidence = tokio::task::spawn_blocking(move || device.evidence(report_data)).await;
     let failed = |what: String| Refusal::new(RefusalCode::Internal, "evidence from this node's device", what);
     let evidence = evidence.map_err(|error| failed(error.to_string()))?.map_err(failed)?;
-    let certificate = GenesisCertificate { seat: services.seat, generation: Generation(0), root, public_key, transcript, evidence };
+    let certificate = GenesisAttestation { seat: services.seat, generation: Generation(0), root, public_key, transcript, evidence };
     let bytes = certificate.encode();
     kept.insert(root, (Instant::now(), bytes.clone()));
     Ok(Encoded(bytes))

@@ -11,12 +11,12 @@ use actix::{Arbiter, Supervisor};
 use anyhow::{Context as _, bail};
 use dstack_actors::adoption::Adoption;
 use dstack_actors::authority::OwnAuthority;
-use dstack_actors::board::Board;
 use dstack_actors::ceremony::{self, Ceremony, ShareFiles};
 use dstack_actors::holder::Holder;
 use dstack_actors::mailbox::Gate;
 use dstack_actors::policy::Policy;
 use dstack_actors::ports::{Log, Now, Peers, read};
+use dstack_actors::receipt_cache::ReceiptCache;
 use dstack_actors::recorder::{Author, Recorder};
 use dstack_actors::release::Coordinator;
 use dstack_actors::share_holder::ShareHolderPool;
@@ -173,8 +173,8 @@ async fn live(
 
     let (store, audit, disk) = open_store(config, identity.record_key.clone()).await?;
     let unconfirmed = disk.begin(standing::is_confirmed(&store)?)?;
-    let board = Arc::new(Board::default());
-    let (observer, noted, applied) = Observer::new(Arc::clone(&board));
+    let receipt_cache = Arc::new(ReceiptCache::default());
+    let (observer, noted, applied) = Observer::new(Arc::clone(&receipt_cache));
     // A snapshot comes by Raft, which runs before there is anybody to ask about it.
     let judge: Arc<OnceLock<Weak<Heads>>> = Arc::default();
     let vouched: Vouched<KmsMachine> = {
@@ -203,7 +203,8 @@ async fn live(
     let log: Arc<dyn Log> = Arc::new(RaftLog::new(raft.clone(), applied, Arc::clone(&neighbours), runtime.clone()));
     trust.connect(Arc::clone(&log));
 
-    let services = assemble(config, definition, &raft, &log, &peers, neighbours, others, &trust, kept, &board, &audit, &now, authority);
+    let services =
+        assemble(config, definition, &raft, &log, &peers, neighbours, others, &trust, kept, &receipt_cache, &audit, &now, authority);
     let _set_once = judge.set(Arc::downgrade(&services.heads));
     services.heads.load();
 
@@ -369,7 +370,7 @@ fn assemble(
     others: Vec<Seat>,
     trust: &Trust,
     kept: &Kept,
-    board: &Arc<Board>,
+    receipt_cache: &Arc<ReceiptCache>,
     audit: &AuditLog,
     now: &Now,
     authority: Option<Authority>,
@@ -413,12 +414,12 @@ fn assemble(
     let policy = Policy {
         cluster_id,
         log: Arc::clone(log),
-        certificates: Arc::clone(&heads) as _,
+        certified_heads: Arc::clone(&heads) as _,
         now: Arc::clone(now),
-        standings: Arc::clone(&trust.standings),
+        tcb_warnings: Arc::clone(&trust.tcb_warnings),
     };
     let author = Author { cluster_id, node_key: Arc::clone(&identity.node_key) };
-    let recorder = Recorder::new(author, Arc::clone(log), Arc::clone(board), receipts::rebuild(Arc::clone(log), audit.clone()));
+    let recorder = Recorder::new(author, Arc::clone(log), Arc::clone(receipt_cache), receipts::rebuild(Arc::clone(log), audit.clone()));
     let claims = claim::judge(cluster_id, Arc::clone(log), verifier.clone(), authority.clone());
     let holder = Holder::new(Arc::clone(log), Arc::clone(now), verifier, Arc::new(policy), shares.clone()).asking(authority);
     let holder = Arc::new(holder);
@@ -486,7 +487,7 @@ fn assemble(
         others,
         trust: trust.clone(),
         evidence: identity.evidence(),
-        genesis_certificates: tokio::sync::Mutex::default(),
+        genesis_attestations: tokio::sync::Mutex::default(),
         status_told: tokio::sync::Mutex::default(),
         holder,
         signing,

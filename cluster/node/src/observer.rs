@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use dstack_actors::board::Board;
+use dstack_actors::receipt_cache::ReceiptCache;
 use dstack_ledger::{Effect, KmsMachine};
 use dstack_raft::{AppliedAt, AppliedObserver};
 use tokio::sync::{mpsc, watch};
@@ -20,18 +20,18 @@ pub(crate) struct Noted {
 
 /// See the module text.
 pub(crate) struct Observer {
-    board: Arc<Board>,
+    receipt_cache: Arc<ReceiptCache>,
     effects: mpsc::UnboundedSender<Noted>,
     applied: watch::Sender<u64>,
 }
 
 impl Observer {
     /// An observer with its two ends.
-    pub(crate) fn new(board: Arc<Board>) -> (Self, mpsc::UnboundedReceiver<Noted>, watch::Receiver<u64>) {
+    pub(crate) fn new(receipt_cache: Arc<ReceiptCache>) -> (Self, mpsc::UnboundedReceiver<Noted>, watch::Receiver<u64>) {
         // Bounded by what is applied between two turns of the services, which consume at once and never wait for the log.
         let (effects, noted) = mpsc::unbounded_channel();
         let (applied, watched) = watch::channel(0);
-        (Self { board, effects, applied }, noted, watched)
+        (Self { receipt_cache, effects, applied }, noted, watched)
     }
 }
 
@@ -39,7 +39,7 @@ impl AppliedObserver<KmsMachine> for Observer {
     fn applied(&self, at: AppliedAt, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
-                Effect::IntentsRecorded(receipts) => self.board.post(receipts),
+                Effect::IntentsRecorded(receipts) => self.receipt_cache.post(receipts),
                 effect => {
                     // At shutdown nobody listens any more.
                     let _ = self.effects.send(Noted { effect, replayed: at.replayed });

@@ -16,10 +16,10 @@ use dstack_actors::ports::read;
 use dstack_ledger::view;
 use dstack_protocol::collateral::MissingCollateral;
 use dstack_protocol::limits::FRAME_BYTES_MAX;
-use dstack_protocol::log::SignedHead;
+use dstack_protocol::log::SignedTreeHead;
 use dstack_protocol::release::{Ask, Go};
 use dstack_protocol::rpc::{
-    ClockAsk, PATH_PEER_ASK, PATH_PEER_CERTIFICATE, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_GO, PATH_PEER_HEAD, PATH_PEER_MONO,
+    ClockAsk, PATH_PEER_ASK, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_COSIGNED_HEAD, PATH_PEER_GO, PATH_PEER_HEAD, PATH_PEER_MONO,
     PATH_PEER_REACH, PATH_PEER_SIGN_COMMIT, PATH_PEER_SIGN_PAIR, PATH_PEER_SIGN_PAIR_DONE, PATH_PEER_SIGN_ROUND, PATH_PEER_SIGN_RUN,
     PATH_PEER_SIGN_SETUP, PATH_PEER_SIGN_SHARE, PATH_PEER_WANTS,
 };
@@ -36,12 +36,12 @@ use crate::timelocks::encode_mono;
 /// Routes of node connections, Raft's among them.
 pub(crate) fn router(services: Arc<Services>) -> Router {
     let speaking = Arc::clone(&services);
-    let raft = peers::router(services.raft.clone(), Arc::new(move |peer| speaks(&speaking, peer)));
+    let raft = peers::router(services.raft.clone(), Arc::new(move |peer| is_admitted(&speaking, peer)));
     Router::new()
         .route(PATH_PEER_ASK, post(ask))
         .route(PATH_PEER_GO, post(go))
         .route(PATH_PEER_HEAD, post(head))
-        .route(PATH_PEER_CERTIFICATE, post(certificate))
+        .route(PATH_PEER_COSIGNED_HEAD, post(certificate))
         .route(PATH_PEER_CHECKPOINT, post(checkpoint))
         .route(PATH_PEER_CLOCK, post(clock))
         .route(PATH_PEER_MONO, post(mono))
@@ -76,7 +76,7 @@ async fn within_its_seats_share(
 
 /// Whether the log has admitted the peer's key for its seat. Before the first members version everybody takes part in forming the
 /// cluster; before genesis this node knows nobody and takes the log from whom the genesis document names.
-fn speaks(services: &Services, peer: &NodePeer) -> bool {
+fn is_admitted(services: &Services, peer: &NodePeer) -> bool {
     let known = read(&*services.log, |state| {
         let in_force = |row: &SeatRow| row.node_key == peer.hello.node_key && view::node_in_force(state, row.index);
         state.members.is_empty() || state.seats.get(&peer.hello.seat).is_some_and(in_force)
@@ -95,7 +95,7 @@ async fn seated(State(services): State<Arc<Services>>, Extension(peer): Extensio
 /// Refuses keys that the log has not admitted for their seat: they may only propose their Admit and receive the log, which are Raft's
 /// routes.
 async fn admitted(State(services): State<Arc<Services>>, Extension(peer): Extension<NodePeer>, request: Request, next: Next) -> Response {
-    if speaks(&services, &peer) {
+    if is_admitted(&services, &peer) {
         return next.run(request).await;
     }
     let got = format!("seat {} with an unknown node key", peer.hello.seat);
@@ -128,7 +128,7 @@ async fn go(State(services): State<Arc<Services>>, body: Bytes) -> Answer {
 }
 
 async fn head(State(services): State<Arc<Services>>, body: Bytes) -> Answer {
-    services.heads.pushed(SignedHead::decode(&body)?)?;
+    services.heads.pushed(SignedTreeHead::decode(&body)?)?;
     Ok(Encoded(Vec::new()))
 }
 

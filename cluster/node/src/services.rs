@@ -57,7 +57,7 @@ pub(crate) struct Services {
     /// This node's device.
     pub(crate) evidence: Arc<dyn Evidence>,
     /// The genesis certificate last made for each root, encoded.
-    pub(crate) genesis_certificates: tokio::sync::Mutex<BTreeMap<RootTag, (std::time::Instant, Vec<u8>)>>,
+    pub(crate) genesis_attestations: tokio::sync::Mutex<BTreeMap<RootTag, (std::time::Instant, Vec<u8>)>>,
     /// The status last told to anybody, and when it was made.
     pub(crate) status_told: tokio::sync::Mutex<Option<(std::time::Instant, axum::body::Bytes)>>,
     /// A holder's side.
@@ -100,8 +100,8 @@ pub(crate) struct Services {
 impl Services {
     /// This node as its own client, in modes L and E.
     pub(crate) fn combine(&self) -> Combine {
-        let certificates = Arc::clone(&self.heads) as _;
-        Combine::new(*self.definition.cluster_id(), self.coordinator.clone(), certificates)
+        let certified_heads = Arc::clone(&self.heads) as _;
+        Combine::new(*self.definition.cluster_id(), self.coordinator.clone(), certified_heads)
     }
 
     /// Whether this node answers anything that rests on the log.

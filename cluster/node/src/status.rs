@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use dstack_actors::ports::read;
-use dstack_actors::standings::Subject;
+use dstack_actors::tcb_warnings::Subject;
 use dstack_attest::TcbAcceptance;
 use dstack_ledger::commands::beacon::leap;
 use dstack_ledger::{Formation, view};
@@ -231,7 +231,7 @@ pub(crate) async fn json(services: &Services) -> Value {
         "certified_size": services.heads.certified_size(),
         "fork": services.heads.watch_fork().borrow().clone(),
         "contradicted": raft.contradicted.map(|contradiction| contradiction.to_string()),
-        "tcb": services.trust.standings.listed((services.now)()).into_iter().map(standing_json).collect::<Vec<_>>(),
+        "tcb": services.trust.tcb_warnings.listed((services.now)()).into_iter().map(standing_json).collect::<Vec<_>>(),
         "node_policy": hex::encode(services.trust.node_policy()),
         "collateral": collateral_json(services),
         "authority": authority_json(services),
@@ -363,7 +363,7 @@ pub(crate) fn gauges(services: &Services) {
     metrics::gauge!("kms_node_ready").set(if not_ready(services).is_none() { 1.0 } else { 0.0 });
     let now = (services.now)();
     for standing in ["warn", "grace"] {
-        let counts = services.trust.standings.count(standing, now);
+        let counts = services.trust.tcb_warnings.count(standing, now);
         metrics::gauge!("kms_node_tcb_apps", "standing" => standing).set(f64::from(counts.apps));
         metrics::gauge!("kms_node_tcb_nodes", "standing" => standing).set(f64::from(counts.nodes));
     }

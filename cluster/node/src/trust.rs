@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, bail};
 use dstack_actors::ports::{Log, Now};
-use dstack_actors::standings::{Standings, Subject};
+use dstack_actors::tcb_warnings::{Subject, TcbWarnings};
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots, VerifiedIdentity};
 use dstack_ledger::ClusterDefinition;
 use dstack_policy::node_revocation;
@@ -80,7 +80,7 @@ pub(crate) struct Trust {
     node_tcb: TcbPolicy,
     now: Now,
     /// Whose TCB is accepted and not up to date: apps and nodes.
-    pub(crate) standings: Arc<Standings>,
+    pub(crate) tcb_warnings: Arc<TcbWarnings>,
     /// Judges nodes that connect to us, and those we connect to.
     pub(crate) nodes: Arc<AttestJudge>,
     /// Judges clients.
@@ -122,7 +122,7 @@ impl Trust {
                 config.node_tcb.clone()
             },
             now,
-            standings: Arc::default(),
+            tcb_warnings: Arc::default(),
             nodes: Arc::new(AttestJudge::new(material()?)),
             clients: Arc::new(AttestJudge::new(material()?)),
             software,
@@ -211,7 +211,7 @@ impl Trust {
         let standing = dstack_policy::check_tcb(&self.node_tcb, identity.tcb(), &known, at)?;
         let mut grants = self.definition.genesis().seats.iter();
         if let Some(grant) = grants.find(|grant| grant.platform_identity == identity.platform_identity()) {
-            self.standings.note(Subject::Node(grant.seat), standing, at);
+            self.tcb_warnings.note(Subject::Node(grant.seat), standing, at);
         }
         Ok(())
     }

@@ -151,15 +151,15 @@ impl Transport for Peers {
 /// architecture.md §2: a key that the log has not admitted for that seat may only send its Admit and receive the log. So this
 /// answers false for a seat that the state gives to another key, and for keys it does not know, except while this node itself has
 /// no state: then it knows nobody and takes the log from whom its configuration names.
-pub type Speaks = Arc<dyn Fn(&NodePeer) -> bool + Send + Sync>;
+pub type IsAdmitted = Arc<dyn Fn(&NodePeer) -> bool + Send + Sync>;
 
-/// The routes that answer the other seats; to be merged into the router of node connections. Peers that `speaks` refuses may only
+/// The routes that answer the other seats; to be merged into the router of node connections. Peers that `is_admitted` refuses may only
 /// propose, which the machine judges, and ask where this node's log is.
-pub fn router<M: Machine, O: AppliedObserver<M>, T: Transport>(handle: RaftHandle<M, O, T>, speaks: Speaks) -> Router {
+pub fn router<M: Machine, O: AppliedObserver<M>, T: Transport>(handle: RaftHandle<M, O, T>, is_admitted: IsAdmitted) -> Router {
     Router::new()
         .route(&format!("{PATH}/{{kind}}"), post(answer::<M, O, T>))
         .layer(DefaultBodyLimit::max(FRAME_BYTES_MAX))
-        .with_state(Served { handle, speaks, proposed: Arc::default() })
+        .with_state(Served { handle, is_admitted, proposed: Arc::default() })
 }
 
 /// Bytes that one seat may propose a second, and at once. Every node keeps them for ever, and a liar would fill all disks.
@@ -190,18 +190,18 @@ impl Proposed {
 
 struct Served<M: Machine, O: AppliedObserver<M>, T: Transport> {
     handle: RaftHandle<M, O, T>,
-    speaks: Speaks,
+    is_admitted: IsAdmitted,
     proposed: Arc<Proposed>,
 }
 
 impl<M: Machine, O: AppliedObserver<M>, T: Transport> Clone for Served<M, O, T> {
     fn clone(&self) -> Self {
-        Self { handle: self.handle.clone(), speaks: Arc::clone(&self.speaks), proposed: Arc::clone(&self.proposed) }
+        Self { handle: self.handle.clone(), is_admitted: Arc::clone(&self.is_admitted), proposed: Arc::clone(&self.proposed) }
     }
 }
 
 async fn answer<M: Machine, O: AppliedObserver<M>, T: Transport>(
-    State(Served { handle, speaks, proposed }): State<Served<M, O, T>>,
+    State(Served { handle, is_admitted, proposed }): State<Served<M, O, T>>,
     Extension(peer): Extension<NodePeer>,
     Path(kind): Path<String>,
     body: Bytes,
@@ -214,7 +214,7 @@ async fn answer<M: Machine, O: AppliedObserver<M>, T: Transport>(
         return (StatusCode::NOT_FOUND, "raft.unknown\nno such rpc").into_response();
     };
     // A node that lost its key asks whom the others follow before it takes the log from anybody.
-    if !matches!(kind, RpcKind::Propose | RpcKind::Position) && !speaks(&peer) {
+    if !matches!(kind, RpcKind::Propose | RpcKind::Position) && !is_admitted(&peer) {
         return (StatusCode::FORBIDDEN, "raft.not-admitted\nthis node key is not admitted for its seat").into_response();
     }
     if kind == RpcKind::Propose && !proposed.take(peer.hello.seat, weight::<M>(&body), Instant::now()) {

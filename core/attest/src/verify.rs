@@ -121,8 +121,8 @@ fn verify_td(
     // Section 5.1 step 3: all runtime events lead to RTMR3. A log that is proven to hold the same events has shown it already.
     trace.enter(&tdx::RUNTIME_EVENTS);
     let [_, _, _, rtmr3] = &body.rtmr;
-    let speaks = td.event_log.iter().any(|event| event.imr == eventlog::RUNTIME_REGISTER);
-    let logged = speaks.then(|| eventlog::prove_log(&td.event_log, &body.rtmr));
+    let is_admitted = td.event_log.iter().any(|event| event.imr == eventlog::RUNTIME_REGISTER);
+    let logged = is_admitted.then(|| eventlog::prove_log(&td.event_log, &body.rtmr));
     let events = match logged {
         Some(Ok(logged)) if logged.all() == attestation.runtime_events => {
             trace.enter(&tdx::EVENT_LOG);

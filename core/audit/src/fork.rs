@@ -4,7 +4,7 @@
 //! architecture.md §2.
 
 use dstack_protocol::NodeIndex;
-use dstack_protocol::log::{Head, HeadCert};
+use dstack_protocol::log::{CosignedTreeHead, Head};
 
 use crate::signers::CertifiedHead;
 
@@ -15,8 +15,8 @@ pub enum Fork {
     /// Two certified heads of the same size differ.
     Certificates {
         /// The certified head that was seen first.
-        first: Box<HeadCert>,
-        second: Box<HeadCert>,
+        first: Box<CosignedTreeHead>,
+        second: Box<CosignedTreeHead>,
         /// Nodes that signed both heads, ascending. Not empty if both heads have the same members version, because two quorums of one signer
         /// set overlap.
         signed_both: Vec<NodeIndex>,
@@ -26,7 +26,7 @@ pub enum Fork {
         /// Head of this node's log at that size.
         own: Head,
         /// The contradicting certified head.
-        certificate: Box<HeadCert>,
+        certificate: Box<CosignedTreeHead>,
         /// Nodes that signed the certified head, and of which a signature of this node's head is available too, ascending.
         signed_both: Vec<NodeIndex>,
     },
@@ -49,8 +49,8 @@ impl Fork {
     pub fn between(first: &CertifiedHead, second: &CertifiedHead) -> Option<Self> {
         let contradicts = first.head().size == second.head().size && first.head() != second.head();
         contradicts.then(|| Self::Certificates {
-            first: Box::new(first.head_cert().clone()),
-            second: Box::new(second.head_cert().clone()),
+            first: Box::new(first.cosigned().clone()),
+            second: Box::new(second.cosigned().clone()),
             signed_both: both(first.signers(), second.signers()),
         })
     }
@@ -63,7 +63,7 @@ impl Fork {
         let contradicts = own.size == certified.head().size && own != certified.head();
         contradicts.then(|| Self::OwnLog {
             own: *own,
-            certificate: Box::new(certified.head_cert().clone()),
+            certificate: Box::new(certified.cosigned().clone()),
             signed_both: both(certified.signers(), own_signers.iter().copied()),
         })
     }

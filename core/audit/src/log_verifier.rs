@@ -4,10 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use dstack_protocol::coordinated::CoordinatorWord;
+use dstack_protocol::coordinated::BatchSignature;
 use dstack_protocol::genesis::Genesis;
 use dstack_protocol::limits::{BEACON_FRESH_MS_MAX, INTENT_ROW_MS_MAX};
-use dstack_protocol::log::{BeaconBody, Head, HeadCert, Record, RecordKind, body_hash};
+use dstack_protocol::log::{BeaconBody, CosignedTreeHead, Head, Record, RecordKind, body_hash};
 use dstack_protocol::release::{Intent, Mode};
 use dstack_protocol::{ClusterId, Epoch, NodeIndex, UnixMillis, Wire};
 
@@ -49,7 +49,7 @@ pub struct LogReport {
 #[derive(Debug)]
 pub struct LogVerifier {
     cluster_id: ClusterId,
-    certificates: BTreeMap<u64, Vec<HeadCert>>,
+    certificates: BTreeMap<u64, Vec<CosignedTreeHead>>,
     frontier: Frontier,
     log_time: UnixMillis,
     epoch: Epoch,
@@ -90,7 +90,7 @@ struct Beacon {
 /// The first rule that the log breaks; [`AuditError::Fork`] carries both sides.
 pub fn verify_log<R: AsRef<[u8]>, B: AsRef<[u8]>>(
     cluster_id: ClusterId,
-    certificates: impl IntoIterator<Item = HeadCert>,
+    certificates: impl IntoIterator<Item = CosignedTreeHead>,
     records: impl IntoIterator<Item = (R, Option<B>)>,
 ) -> Result<LogReport, AuditError> {
     let mut verifier = LogVerifier::new(cluster_id, certificates);
@@ -103,8 +103,8 @@ pub fn verify_log<R: AsRef<[u8]>, B: AsRef<[u8]>>(
 impl LogVerifier {
     /// Before the first record.
     #[must_use]
-    pub fn new(cluster_id: ClusterId, certificates: impl IntoIterator<Item = HeadCert>) -> Self {
-        let mut by_size: BTreeMap<u64, Vec<HeadCert>> = BTreeMap::new();
+    pub fn new(cluster_id: ClusterId, certificates: impl IntoIterator<Item = CosignedTreeHead>) -> Self {
+        let mut by_size: BTreeMap<u64, Vec<CosignedTreeHead>> = BTreeMap::new();
         for certificate in certificates {
             by_size.entry(certificate.head.size).or_default().push(certificate);
         }
@@ -282,7 +282,7 @@ impl LogVerifier {
             self.word = Word::Missing;
             return Ok(());
         };
-        let word = CoordinatorWord::decode(body).map_err(|source| AuditError::Undecodable { pos, source })?;
+        let word = BatchSignature::decode(body).map_err(|source| AuditError::Undecodable { pos, source })?;
         if !self.admissions_missing {
             let signed = word.signed_bytes(&self.cluster_id);
             self.history(pos)?.verify(word.coordinator, &signed, &word.sig)?;

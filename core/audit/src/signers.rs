@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dstack_protocol::log::{Head, HeadCert, SignedHead};
+use dstack_protocol::log::{CosignedTreeHead, Head, SignedTreeHead};
 use dstack_protocol::{ClusterId, NodeIndex};
 use ed25519_dalek::{Signature, VerifyingKey};
 
@@ -72,7 +72,7 @@ impl SignerSet {
     ///
     /// # Errors
     /// [`AuditError::OtherMembers`], [`AuditError::UnknownSigner`] or [`AuditError::BadSignature`].
-    pub fn verify_head(&self, cluster_id: &ClusterId, signed: &SignedHead) -> Result<(), AuditError> {
+    pub fn verify_head(&self, cluster_id: &ClusterId, signed: &SignedTreeHead) -> Result<(), AuditError> {
         self.same_members(&signed.head)?;
         self.verify(signed.index, &signed.head.signed_bytes(cluster_id), &signed.sig)
     }
@@ -81,7 +81,7 @@ impl SignerSet {
     ///
     /// # Errors
     /// [`AuditError::OtherMembers`]; [`AuditError::BelowQuorum`] lists the indices of the invalid signatures.
-    pub fn certify(&self, cluster_id: &ClusterId, cert: &HeadCert) -> Result<CertifiedHead, AuditError> {
+    pub fn certify(&self, cluster_id: &ClusterId, cert: &CosignedTreeHead) -> Result<CertifiedHead, AuditError> {
         self.same_members(&cert.head)?;
         let message = cert.head.signed_bytes(cluster_id);
         let mut valid = BTreeMap::new();
@@ -102,7 +102,7 @@ impl SignerSet {
         if signatures.len() < self.quorum {
             return Err(signatures.len());
         }
-        Ok(CertifiedHead { cert: HeadCert { head, signatures: signatures.into_iter().collect() } })
+        Ok(CertifiedHead { cert: CosignedTreeHead { head, signatures: signatures.into_iter().collect() } })
     }
 
     fn same_members(&self, head: &Head) -> Result<(), AuditError> {
@@ -116,7 +116,7 @@ impl SignerSet {
 /// Proof value: a head with valid signatures of a quorum. Its only constructors are [`SignerSet::certify`] and [`HeadTally::add`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertifiedHead {
-    cert: HeadCert,
+    cert: CosignedTreeHead,
 }
 
 impl CertifiedHead {
@@ -127,7 +127,7 @@ impl CertifiedHead {
 
     /// The wire form, with the valid signatures only, ascending by signer.
     #[must_use]
-    pub fn head_cert(&self) -> &HeadCert {
+    pub fn cosigned(&self) -> &CosignedTreeHead {
         &self.cert
     }
 
@@ -149,9 +149,9 @@ pub enum HeadVote {
         /// The equivocating signer.
         culprit: NodeIndex,
         /// The head that it signed first.
-        first: Box<SignedHead>,
+        first: Box<SignedTreeHead>,
         /// The head that was added now.
-        second: Box<SignedHead>,
+        second: Box<SignedTreeHead>,
     },
 }
 
@@ -161,7 +161,7 @@ pub struct HeadTally {
     cluster_id: ClusterId,
     signers: SignerSet,
     size: u64,
-    votes: BTreeMap<NodeIndex, SignedHead>,
+    votes: BTreeMap<NodeIndex, SignedTreeHead>,
     certified: Option<Head>,
 }
 
@@ -176,7 +176,7 @@ impl HeadTally {
     ///
     /// # Errors
     /// [`AuditError::OtherSize`], or an error of [`SignerSet::verify_head`].
-    pub fn add(&mut self, signed: SignedHead) -> Result<HeadVote, AuditError> {
+    pub fn add(&mut self, signed: SignedTreeHead) -> Result<HeadVote, AuditError> {
         if signed.head.size != self.size {
             return Err(AuditError::OtherSize { need: self.size, have: signed.head.size });
         }
@@ -199,7 +199,7 @@ impl HeadTally {
     }
 
     /// All valid signatures added so far, ascending by signer.
-    pub fn votes(&self) -> impl Iterator<Item = &SignedHead> {
+    pub fn votes(&self) -> impl Iterator<Item = &SignedTreeHead> {
         self.votes.values()
     }
 }

@@ -7,7 +7,7 @@ use dstack_audit::{
 use dstack_protocol::ceremony::{AdmitBody, Message, MessageKind};
 use dstack_protocol::codec::sha256;
 use dstack_protocol::genesis::{AllowedNode, Authority, CaAlgorithm, Genesis, SeatGrant};
-use dstack_protocol::log::{BeaconBody, Head, HeadCert, Reading, Record, RecordKind, SignedHead, body_hash};
+use dstack_protocol::log::{BeaconBody, CosignedTreeHead, Head, Reading, Record, RecordKind, SignedTreeHead, body_hash};
 use dstack_protocol::receipt::Receipt;
 use dstack_protocol::release::{Intent, KeyClass, Mode};
 use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex, Platform, Seat, UnixMillis, Wire};
@@ -52,7 +52,7 @@ struct Log {
     tree: MemoryTree,
     records: Vec<Record>,
     bodies: Vec<Vec<u8>>,
-    certificates: Vec<HeadCert>,
+    certificates: Vec<CosignedTreeHead>,
     log_time: UnixMillis,
     epoch: Epoch,
     beacon: (u64, [u8; 32]),
@@ -148,13 +148,13 @@ impl Log {
         Head { members_version: self.members_version, size: self.tree.size(), log_root: self.tree.root(), state_root: [0; 32] }
     }
 
-    fn signed(&self, head: Head, index: u16) -> SignedHead {
+    fn signed(&self, head: Head, index: u16) -> SignedTreeHead {
         let key = &self.keys.iter().find(|(i, _)| i.0 == index).unwrap().1;
-        SignedHead { head, index: NodeIndex(index), sig: key.sign(&head.signed_bytes(&self.cluster_id)).to_bytes() }
+        SignedTreeHead { head, index: NodeIndex(index), sig: key.sign(&head.signed_bytes(&self.cluster_id)).to_bytes() }
     }
 
-    fn certificate(&self, head: Head, indices: &[u16]) -> HeadCert {
-        HeadCert { head, signatures: indices.iter().map(|i| (NodeIndex(*i), self.signed(head, *i).sig)).collect() }
+    fn certificate(&self, head: Head, indices: &[u16]) -> CosignedTreeHead {
+        CosignedTreeHead { head, signatures: indices.iter().map(|i| (NodeIndex(*i), self.signed(head, *i).sig)).collect() }
     }
 
     fn certify(&mut self) {
@@ -172,7 +172,7 @@ impl Log {
             coordinator: NodeIndex(0),
             beacon_pos: self.beacon.0,
             app_id: AppId([4; 20]),
-            wishes: vec![(KeyClass::K256, [5; 32])],
+            key_requests: vec![(KeyClass::K256, [5; 32])],
         }
     }
 
@@ -376,7 +376,7 @@ fn a_certificate_needs_a_quorum_of_valid_signatures() {
     let log = busy_log();
     let (signers, head) = (log.signers(), log.head());
     assert_eq!(signers.quorum(), 2);
-    let certify = |certificate: &HeadCert| signers.certify(&log.cluster_id, certificate);
+    let certify = |certificate: &CosignedTreeHead| signers.certify(&log.cluster_id, certificate);
 
     let alone = log.certificate(head, &[2]);
     assert_eq!(certify(&alone), Err(AuditError::BelowQuorum { need: 2, have: 1, bad: vec![] }));
@@ -396,7 +396,7 @@ fn a_certificate_needs_a_quorum_of_valid_signatures() {
     let mut padded = log.certificate(head, &[1, 2, 3]);
     padded.signatures[2].1 = [0; 64];
     let certified = certify(&padded).unwrap();
-    assert_eq!(certified.head_cert(), &log.certificate(head, &[1, 2]), "a bad signature is not passed on");
+    assert_eq!(certified.cosigned(), &log.certificate(head, &[1, 2]), "a bad signature is not passed on");
 
     let foreign = signers.certify(&ClusterId([1; 32]), &log.certificate(head, &[1, 2]));
     assert!(matches!(foreign, Err(AuditError::BelowQuorum { have: 0, .. })));
@@ -445,7 +445,7 @@ fn a_tally_certifies_once_and_names_who_signs_twice() {
         outcome => panic!("expected an equivocation, got {outcome:?}"),
     }
     match tally.add(log.signed(head, 1)) {
-        Ok(HeadVote::Certified(certified)) => assert_eq!(certified.head_cert(), &log.certificate(head, &[1, 3])),
+        Ok(HeadVote::Certified(certified)) => assert_eq!(certified.cosigned(), &log.certificate(head, &[1, 3])),
         outcome => panic!("expected a certificate, got {outcome:?}"),
     }
     assert_eq!(tally.add(log.signed(head, 2)), Ok(HeadVote::Counted));

@@ -97,7 +97,7 @@ impl KmsMachine {
         let mut effects = Vec::new();
         let (leaves, outcomes) = match command {
             Command::Intents(batch) => {
-                let word = batch.word();
+                let word = batch.signature();
                 let word = intents::is_signed(state, &cluster_id, &word).then_some(word);
                 intents::record(state, word, batch.intents, &mut effects)
             }

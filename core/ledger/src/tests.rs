@@ -16,7 +16,7 @@ use std::sync::Arc;
 use dstack_audit::{VouchedHead, verify_log, verify_receipt};
 use dstack_protocol::ceremony::{AdmitBody, JoinBody, Message, MessageKind, Open, Step, StepKind, What};
 use dstack_protocol::command::{Command, CommandAnswer};
-use dstack_protocol::coordinated::Coordinated;
+use dstack_protocol::coordinated::IntentBatch;
 use dstack_protocol::genesis::{AllowedNode, Authority, CaAlgorithm, Genesis, SeatGrant, collateral_id};
 use dstack_protocol::governance::{Action, ActionKind, Approval, Entry, Object};
 use dstack_protocol::log::{BeaconBody, Reading, Record, RecordKind, body_hash};
@@ -288,20 +288,20 @@ impl World {
             coordinator: NodeIndex(0),
             beacon_pos,
             app_id: APP,
-            wishes: vec![(KeyClass::K256, [0; 32])],
+            key_requests: vec![(KeyClass::K256, [0; 32])],
         }
     }
 
     /// The batch as node `by` (from 0) signs it in the name of `coordinator`.
-    fn spoken(&self, by: usize, coordinator: u16, intents: Vec<Intent>) -> Coordinated {
+    fn spoken(&self, by: usize, coordinator: u16, intents: Vec<Intent>) -> IntentBatch {
         // One statement in one encoding, where a test does not say otherwise.
         let statements = intents.iter().filter(|intent| intent.mode != Mode::Client).map(|intent| intent.evidence_hash).collect();
-        self.told(by, Coordinated { coordinator: NodeIndex(coordinator), sig: [0; 64], intents, statements })
+        self.told(by, IntentBatch { coordinator: NodeIndex(coordinator), sig: [0; 64], intents, statements })
     }
 
     /// The batch, signed by node `by` (from 0).
-    fn told(&self, by: usize, mut batch: Coordinated) -> Coordinated {
-        batch.sig = self.nodes[by].sign(&batch.word().signed_bytes(&self.cluster_id)).to_bytes();
+    fn told(&self, by: usize, mut batch: IntentBatch) -> IntentBatch {
+        batch.sig = self.nodes[by].sign(&batch.signature().signed_bytes(&self.cluster_id)).to_bytes();
         batch
     }
 

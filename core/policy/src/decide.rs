@@ -9,7 +9,7 @@ use dstack_attest::{AttestError, KeyProvider, TcbAcceptance, TcbFacts, TcbPolicy
 use dstack_protocol::codec::sha256;
 use dstack_protocol::governance::Object;
 use dstack_protocol::policy::AppPolicy;
-use dstack_protocol::release::{KeyClass, Mode, RelReq, Wish};
+use dstack_protocol::release::{KeyClass, KeyRequest, Mode, ReleaseRequest};
 use dstack_protocol::{AppId, Generation, Platform, Refusal, RefusalCode, UnixMillis};
 
 use crate::key_provider;
@@ -99,7 +99,7 @@ impl Permit {
         Self { evidence_hash, at_boot, image_proven }
     }
 
-    fn covers(&self, request: &RelReq) -> bool {
+    fn covers(&self, request: &ReleaseRequest) -> bool {
         self.evidence_hash == request.evidence_hash && self.at_boot == judged_at_boot(request)
     }
 }
@@ -107,13 +107,13 @@ impl Permit {
 /// Whether the authorization webhook judges this request by the guest's measurements at boot, as it does for `SignCert` (dstack/kms-api.md
 /// §4).
 #[must_use]
-pub fn judged_at_boot(request: &RelReq) -> bool {
+pub fn judged_at_boot(request: &ReleaseRequest) -> bool {
     request.mode == Mode::Legacy && wants_only_app_ca(request)
 }
 
 /// Whether the key of the app CA is requested and no other, as `SignCert` does.
-fn wants_only_app_ca(request: &RelReq) -> bool {
-    request.wishes.iter().all(|wish| wish.class == KeyClass::P256)
+fn wants_only_app_ca(request: &ReleaseRequest) -> bool {
+    request.key_requests.iter().all(|key_request| key_request.class == KeyClass::P256)
 }
 
 /// Proof that this node authorized a request. It cannot be serialized, so it never comes from another node.
@@ -122,7 +122,7 @@ pub struct Grant {
     req_hash: [u8; 32],
     app_id: AppId,
     generation: Generation,
-    wishes: Vec<Wish>,
+    key_requests: Vec<KeyRequest>,
     policy_hash: [u8; 32],
     tcb_acceptance: TcbAcceptance,
 }
@@ -147,8 +147,8 @@ impl Grant {
     }
     /// The granted keys, in the order of the request.
     #[must_use]
-    pub fn wishes(&self) -> &[Wish] {
-        &self.wishes
+    pub fn key_requests(&self) -> &[KeyRequest] {
+        &self.key_requests
     }
     #[must_use]
     pub fn policy_hash(&self) -> &[u8; 32] {
@@ -160,26 +160,26 @@ impl Grant {
 ///
 /// # Errors
 /// A [`Refusal`] with the first broken rule, the expected and the actual value.
-pub fn decide(identity: &VerifiedIdentity, request: &RelReq, rules: Rules<'_>) -> Result<Grant, Refusal> {
+pub fn decide(identity: &VerifiedIdentity, request: &ReleaseRequest, rules: Rules<'_>) -> Result<Grant, Refusal> {
     let tcb_acceptance = check(&Facts::from(identity), request, rules)?;
     Ok(granted(request, &rules, tcb_acceptance))
 }
 
 /// The only constructor of a [`Grant`]; callers have checked every rule before.
-fn granted(request: &RelReq, rules: &Rules<'_>, tcb_acceptance: TcbAcceptance) -> Grant {
+fn granted(request: &ReleaseRequest, rules: &Rules<'_>, tcb_acceptance: TcbAcceptance) -> Grant {
     Grant {
         tcb_acceptance,
         req_hash: request.req_hash(),
         app_id: request.app_id,
         generation: request.generation,
-        wishes: request.wishes.clone(),
+        key_requests: request.key_requests.clone(),
         policy_hash: rules.policy_hash,
     }
 }
 
 /// Checks that the app's policy allows a request in legacy mode. `GetAppKey` needs the flag `allow_legacy`. `SignCert`, which asks for the
 /// key of the app CA alone, does not: the policy's list of classes decides about it (ADR 0019).
-fn check_legacy(policy: &AppPolicy, request: &RelReq) -> Result<(), Refusal> {
+fn check_legacy(policy: &AppPolicy, request: &ReleaseRequest) -> Result<(), Refusal> {
     if policy.allow_legacy || wants_only_app_ca(request) {
         return Ok(());
     }
@@ -191,13 +191,13 @@ fn check_legacy(policy: &AppPolicy, request: &RelReq) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// A [`Refusal`] for another mode, for other keys than the one of class env, or for a revoked app or generation.
-pub fn decide_env(request: &RelReq, rules: Rules<'_>) -> Result<Grant, Refusal> {
+pub fn decide_env(request: &ReleaseRequest, rules: Rules<'_>) -> Result<Grant, Refusal> {
     if request.mode != Mode::Env {
         return Err(Refusal::new(RefusalCode::ModeUnsupported, "env-key mode", format!("{:?}", request.mode)));
     }
     // threshold.md §2.5: the named node evaluates class 0x02 and nothing else.
-    if request.wishes.iter().any(|wish| wish.class != KeyClass::Env) || request.wishes.len() != 1 {
-        return Err(Refusal::new(RefusalCode::ClassNotAllowed, KeyClass::Env.name(), format!("{} wishes", request.wishes.len())));
+    if request.key_requests.iter().any(|key_request| key_request.class != KeyClass::Env) || request.key_requests.len() != 1 {
+        return Err(Refusal::new(RefusalCode::ClassNotAllowed, KeyClass::Env.name(), format!("{} wishes", request.key_requests.len())));
     }
     not_revoked(request, rules.revoked)?;
     Ok(granted(request, &rules, TcbAcceptance::Current))
@@ -207,7 +207,7 @@ pub fn decide_env(request: &RelReq, rules: Rules<'_>) -> Result<Grant, Refusal> 
 ///
 /// # Errors
 /// The [`Refusal`] that names what is revoked.
-pub fn not_revoked(request: &RelReq, revoked: &BTreeSet<Object>) -> Result<(), Refusal> {
+pub fn not_revoked(request: &ReleaseRequest, revoked: &BTreeSet<Object>) -> Result<(), Refusal> {
     let refuse = |code, what: String| Err(Refusal::new(code, "not revoked", what));
     if revoked.contains(&Object::App(request.app_id)) {
         return refuse(RefusalCode::AppRevoked, format!("app {}", request.app_id));
@@ -222,7 +222,7 @@ pub fn not_revoked(request: &RelReq, revoked: &BTreeSet<Object>) -> Result<(), R
 ///
 /// # Errors
 /// The [`Refusal`] that names what is revoked.
-pub fn still_allowed(facts: &Facts, request: &RelReq, revoked: &BTreeSet<Object>) -> Result<(), Refusal> {
+pub fn still_allowed(facts: &Facts, request: &ReleaseRequest, revoked: &BTreeSet<Object>) -> Result<(), Refusal> {
     not_revoked(request, revoked)?;
     let refuse = |code, what: String| Err(Refusal::new(code, "not revoked", what));
     if revoked.contains(&Object::Platform(facts.platform)) {
@@ -237,7 +237,7 @@ pub fn still_allowed(facts: &Facts, request: &RelReq, revoked: &BTreeSet<Object>
     Ok(())
 }
 
-fn check(facts: &Facts, request: &RelReq, rules: Rules<'_>) -> Result<TcbAcceptance, Refusal> {
+fn check(facts: &Facts, request: &ReleaseRequest, rules: Rules<'_>) -> Result<TcbAcceptance, Refusal> {
     let policy = rules.policy;
     match request.mode {
         Mode::Client => {}
@@ -266,7 +266,7 @@ fn check(facts: &Facts, request: &RelReq, rules: Rules<'_>) -> Result<TcbAccepta
     check_os_image(facts, policy)?;
     let standing = check_tcb(&tcb_policy(policy), &facts.tcb, rules.tcb_known, rules.log_time)?;
     key_provider::check(facts, &request.cluster_id, rules.root_ca)?;
-    request.wishes.iter().try_for_each(|wish| check_wish(facts, policy, wish))?;
+    request.key_requests.iter().try_for_each(|key_request| check_key_request(facts, policy, key_request))?;
     // Last, so that the webhook is never asked about a guest that another rule refuses.
     if policy.ask_authority {
         let missing = || {
@@ -337,25 +337,25 @@ pub fn check_tcb(
     })
 }
 
-fn check_wish(facts: &Facts, policy: &AppPolicy, wish: &Wish) -> Result<(), Refusal> {
-    if !policy.classes.contains(&wish.class) {
+fn check_key_request(facts: &Facts, policy: &AppPolicy, key_request: &KeyRequest) -> Result<(), Refusal> {
+    if !policy.classes.contains(&key_request.class) {
         let allowed: Vec<&str> = policy.classes.iter().map(|c| c.name()).collect();
-        return Err(Refusal::new(RefusalCode::ClassNotAllowed, format!("one of {}", allowed.join(", ")), wish.class.name()));
+        return Err(Refusal::new(RefusalCode::ClassNotAllowed, format!("one of {}", allowed.join(", ")), key_request.class.name()));
     }
-    if facts.has_booted && policy.boot_only.contains(&wish.class) {
-        let got = format!("class {} for a guest whose log has system-ready", wish.class.name());
+    if facts.has_booted && policy.boot_only.contains(&key_request.class) {
+        let got = format!("class {} for a guest whose log has system-ready", key_request.class.name());
         return Err(Refusal::new(RefusalCode::BootOnly, "a guest that boots", got));
     }
-    match wish.class {
+    match key_request.class {
         KeyClass::Disk => {
             // threshold.md §2.2: ctx equals the attested instance id, which is empty on Nitro.
             let instance: &[u8] = if facts.platform.binds_events() { &facts.instance_id } else { &[] };
-            if wish.ctx != instance {
-                return Err(Refusal::new(RefusalCode::InstanceMismatch, hex::encode(instance), hex::encode(&wish.ctx)));
+            if key_request.ctx != instance {
+                return Err(Refusal::new(RefusalCode::InstanceMismatch, hex::encode(instance), hex::encode(&key_request.ctx)));
             }
         }
         KeyClass::Custom => {
-            let path = std::str::from_utf8(&wish.ctx).unwrap_or_default();
+            let path = std::str::from_utf8(&key_request.ctx).unwrap_or_default();
             if !policy.paths.iter().any(|rule| rule.allows(path)) {
                 return Err(Refusal::new(RefusalCode::PathNotAllowed, format!("{} path rules", policy.paths.len()), path));
             }

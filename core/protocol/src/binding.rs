@@ -88,7 +88,7 @@ pub fn join(b: &JoinBinding<'_>) -> ReportData {
 
 /// The genesis certificate of one root (threshold.md §1.6).
 #[must_use]
-pub fn genesis_certificate(
+pub fn genesis_attestation(
     cluster_id: &ClusterId,
     generation: Generation,
     root: RootTag,

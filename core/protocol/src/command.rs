@@ -6,7 +6,7 @@ use crate::adopt::Adopt;
 use crate::ceremony::{Message, Open, Step};
 use crate::codec::{DecodeError, Reader, Wire, Writer};
 use crate::collateral::Pin;
-use crate::coordinated::Coordinated;
+use crate::coordinated::IntentBatch;
 use crate::env::EnvAttempt;
 use crate::governance::Entry;
 use crate::limits::{COLLATERAL_BYTES_MAX, COMMAND_BYTES_MAX, GENESIS_BYTES_MAX, INTENT_BATCH_MAX};
@@ -26,7 +26,7 @@ pub enum Command {
     /// Moves log time.
     Beacon(BeaconBody),
     /// Release intents, signed by the node that records them, one leaf each.
-    Intents(Coordinated),
+    Intents(IntentBatch),
     /// Admission or ceremony message.
     Ceremony(Message),
     /// Opens an attempt.
@@ -79,7 +79,7 @@ impl Wire for Command {
                 collateral: r.lp4("collateral", COLLATERAL_BYTES_MAX)?.to_vec(),
             }),
             2 => BeaconBody::read(r).map(Self::Beacon),
-            3 => Coordinated::read(r).map(Self::Intents),
+            3 => IntentBatch::read(r).map(Self::Intents),
             4 => Message::read(r).map(Self::Ceremony),
             5 => Open::read(r).map(Self::Open),
             6 => Step::read(r).map(Self::Step),

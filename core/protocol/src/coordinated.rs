@@ -11,10 +11,10 @@ use crate::release::{Intent, Mode};
 ///
 /// `"DKMS-V1-COORDINATED" ‖ version(1)=1 ‖ i(2) ‖ sig(64) ‖ count(2) ‖ { lp(Intent) }* ‖ { statement_id(32) }*`
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Coordinated {
+pub struct IntentBatch {
     /// Who records them, combines those of modes L and E, and signs.
     pub coordinator: NodeIndex,
-    /// Ed25519 by its node key over [`CoordinatorWord::signed_bytes`].
+    /// Ed25519 by its node key over [`BatchSignature::signed_bytes`].
     pub sig: [u8; 64],
     /// The batch.
     pub intents: Vec<Intent>,
@@ -23,14 +23,14 @@ pub struct Coordinated {
     pub statements: Vec<[u8; 32]>,
 }
 
-impl Coordinated {
+impl IntentBatch {
     /// What is signed of it, as the log keeps it.
     #[must_use]
-    pub fn word(&self) -> CoordinatorWord {
+    pub fn signature(&self) -> BatchSignature {
         let named = self.named().map(|(intent, statement_id)| Named { intent_id: intent.id(), statement_id });
         let of_clients: Vec<[u8; 32]> = self.intents.iter().filter(|intent| !is_named(intent)).map(Intent::id).collect();
         let of_clients = sha256(&of_clients.iter().map(<[u8; 32]>::as_slice).collect::<Vec<_>>());
-        CoordinatorWord { coordinator: self.coordinator, named: named.collect(), of_clients, sig: self.sig }
+        BatchSignature { coordinator: self.coordinator, named: named.collect(), of_clients, sig: self.sig }
     }
 
     /// Intents of modes L and E, each with its statement.
@@ -67,7 +67,7 @@ fn counted(field: &'static str, r: &mut Reader<'_>) -> Result<usize, DecodeError
     Ok(count)
 }
 
-impl Wire for Coordinated {
+impl Wire for IntentBatch {
     const BYTES_MAX: usize = COMMAND_BYTES_MAX;
     fn write(&self, w: &mut Writer) {
         w.label_v1("DKMS-V1-COORDINATED").u16(self.coordinator.0).raw(&self.sig);
@@ -89,7 +89,7 @@ impl Wire for Coordinated {
 ///
 /// `"DKMS-V1-COORD" ‖ version(1)=1 ‖ i(2) ‖ count(2) ‖ { intent_id(32) ‖ statement_id(32) }* ‖ of_clients(32) ‖ sig(64)`
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CoordinatorWord {
+pub struct BatchSignature {
     /// Who combines.
     pub coordinator: NodeIndex,
     /// Its intents of modes L and E in that entry, refused ones and repetitions too.
@@ -109,7 +109,7 @@ pub struct Named {
     pub statement_id: [u8; 32],
 }
 
-impl CoordinatorWord {
+impl BatchSignature {
     /// `"DKMS-V1-COORDMSG" ‖ cluster_id(32) ‖ i(2) ‖ count(2) ‖ { intent_id(32) ‖ statement_id(32) }* ‖ of_clients(32)`.
     #[must_use]
     pub fn signed_bytes(&self, cluster_id: &ClusterId) -> Vec<u8> {
@@ -128,7 +128,7 @@ impl CoordinatorWord {
     }
 }
 
-impl Wire for CoordinatorWord {
+impl Wire for BatchSignature {
     const BYTES_MAX: usize = 128 + 64 * INTENT_BATCH_MAX;
     fn write(&self, w: &mut Writer) {
         w.label_v1("DKMS-V1-COORD");

@@ -282,7 +282,7 @@ pub(crate) fn text(field: &'static str, bytes: &[u8]) -> Result<String, DecodeEr
 
 /// One node's proof that a root was born in attested nodes (threshold.md §1.6 "Genesis certificate").
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GenesisCertificate {
+pub struct GenesisAttestation {
     /// Seat of the node that speaks.
     pub seat: Seat,
     /// Generation of the root.
@@ -293,11 +293,11 @@ pub struct GenesisCertificate {
     pub public_key: Vec<u8>,
     /// Transcript of the ceremony.
     pub transcript: [u8; 32],
-    /// Evidence whose report data is [`crate::binding::genesis_certificate`].
+    /// Evidence whose report data is [`crate::binding::genesis_attestation`].
     pub evidence: Vec<u8>,
 }
 
-impl Wire for GenesisCertificate {
+impl Wire for GenesisAttestation {
     const BYTES_MAX: usize = crate::limits::EVIDENCE_BYTES_MAX + 512;
     fn write(&self, w: &mut Writer) {
         w.label_v1("DKMS-V1-GENCERT")

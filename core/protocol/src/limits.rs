@@ -7,9 +7,9 @@ pub const SPKI_BYTES_MAX: usize = 512;
 /// Caller's path of class 0x04, bytes.
 pub const PATH_BYTES_MAX: usize = 1024;
 /// Keys of one request.
-pub const WISHES_MAX: usize = 16;
+pub const KEY_REQUESTS_MAX: usize = 16;
 /// Encoded release request, bytes.
-pub const RELREQ_BYTES_MAX: usize = 32 * 1024;
+pub const RELEASE_REQUEST_BYTES_MAX: usize = 32 * 1024;
 /// Nodes of a cluster.
 pub const NODES_MAX: usize = 64;
 /// Operators.
@@ -128,7 +128,7 @@ pub const ACTION_AHEAD_MS_MAX: u64 = 90 * 86_400_000;
 /// Checkpoint positions are at least every so many leaves.
 pub const CHECKPOINT_EVERY_LEAVES: u64 = 10_000;
 
-const _: () = assert!(EVIDENCE_BYTES_MAX + RELREQ_BYTES_MAX + 4096 <= CLIENT_BODY_BYTES_MAX);
+const _: () = assert!(EVIDENCE_BYTES_MAX + RELEASE_REQUEST_BYTES_MAX + 4096 <= CLIENT_BODY_BYTES_MAX);
 const _: () = assert!(CEREMONY_BODY_BYTES_MAX + 4096 <= COMMAND_BYTES_MAX);
 const _: () = assert!(COLLATERAL_BYTES_MAX + GENESIS_BYTES_MAX <= COMMAND_BYTES_MAX);
 const _: () = assert!(COLLATERAL_BYTES_MAX + 6 * COLLATERAL_PLATFORMS_MAX + 4096 <= COMMAND_BYTES_MAX);
@@ -136,4 +136,4 @@ const _: () = assert!(COMMAND_BYTES_MAX + 65_536 <= FRAME_BYTES_MAX);
 const _: () = assert!(SIGNED_BYTES_MAX + 4096 <= COMMAND_BYTES_MAX);
 const _: () = assert!(BEACON_KEEP_MS > SESSION_MS_MAX + INTENT_ROW_MS_MAX);
 const _: () = assert!(SIGHTING_KEEP_MS > SIGHTING_MS_MAX && SIGHTINGS_MAX >= SIGHTINGS_OF_APP_MAX);
-const _: () = assert!(WISHES_MAX * (PATH_BYTES_MAX + 25) + 512 <= RELREQ_BYTES_MAX);
+const _: () = assert!(KEY_REQUESTS_MAX * (PATH_BYTES_MAX + 25) + 512 <= RELEASE_REQUEST_BYTES_MAX);

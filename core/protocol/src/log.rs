@@ -180,7 +180,7 @@ impl Wire for Head {
 
 /// One node's signature on a head, as pushed to all nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SignedHead {
+pub struct SignedTreeHead {
     /// The head.
     pub head: Head,
     /// Who signed.
@@ -189,7 +189,7 @@ pub struct SignedHead {
     pub sig: [u8; 64],
 }
 
-impl Wire for SignedHead {
+impl Wire for SignedTreeHead {
     const BYTES_MAX: usize = 160;
     fn write(&self, w: &mut Writer) {
         w.label_v1("DKMS-V1-SHEAD").value(&self.head).u16(self.index.0).raw(&self.sig);
@@ -200,16 +200,16 @@ impl Wire for SignedHead {
     }
 }
 
-/// `HeadCert`: a head with signatures, ascending by index.
+/// `CosignedTreeHead`: a head with signatures, ascending by index.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HeadCert {
+pub struct CosignedTreeHead {
     /// The head.
     pub head: Head,
     /// Signatures.
     pub signatures: Vec<(NodeIndex, [u8; 64])>,
 }
 
-impl Wire for HeadCert {
+impl Wire for CosignedTreeHead {
     const BYTES_MAX: usize = 128 + 66 * NODES_MAX * 2;
     fn write(&self, w: &mut Writer) {
         w.label_v1("DKMS-V1-CERT").value(&self.head).count2(self.signatures.len());

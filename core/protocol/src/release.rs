@@ -4,7 +4,7 @@ use zeroize::Zeroizing;
 
 use crate::codec::{DecodeError, Reader, Wire, Writer, sha256};
 use crate::ids::{AppId, ClusterId, Epoch, Generation, NodeIndex};
-use crate::limits::{EVIDENCE_BYTES_MAX, PATH_BYTES_MAX, RELREQ_BYTES_MAX, SPKI_BYTES_MAX, WISHES_MAX};
+use crate::limits::{EVIDENCE_BYTES_MAX, KEY_REQUESTS_MAX, PATH_BYTES_MAX, RELEASE_REQUEST_BYTES_MAX, SPKI_BYTES_MAX};
 use crate::possession::{self, POSSESSION_BYTES_MAX, Possession};
 
 /// Kind of key (threshold.md §1.1).
@@ -64,14 +64,14 @@ impl KeyClass {
 
 /// One wanted key: class and context. The app is that of the request.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Wish {
+pub struct KeyRequest {
     /// Kind of key.
     pub class: KeyClass,
     /// Instance id (disk), path (custom), else empty.
     pub ctx: Vec<u8>,
 }
 
-impl Wish {
+impl KeyRequest {
     /// A wish whose context fits its class.
     ///
     /// # Errors
@@ -166,9 +166,9 @@ const fn near_p(first: u8) -> [u8; 32] {
     bytes
 }
 
-/// `RelReq`: what a client asks for. All wishes name one app.
+/// `ReleaseRequest`: what a client asks for. All wishes name one app.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RelReq {
+pub struct ReleaseRequest {
     /// Cluster asked.
     pub cluster_id: ClusterId,
     /// Generation of the root.
@@ -188,11 +188,11 @@ pub struct RelReq {
     /// The app of every wish.
     pub app_id: AppId,
     /// 1 to 16 wishes, no duplicates.
-    pub wishes: Vec<Wish>,
+    pub key_requests: Vec<KeyRequest>,
 }
 
-impl RelReq {
-    /// `req_hash = SHA-256(RelReq)`.
+impl ReleaseRequest {
+    /// `req_hash = SHA-256(ReleaseRequest)`.
     #[must_use]
     pub fn req_hash(&self) -> [u8; 32] {
         sha256(&[&self.encode()])
@@ -209,13 +209,13 @@ impl RelReq {
             coordinator,
             beacon_pos: self.beacon_pos,
             app_id: self.app_id,
-            wishes: self.wishes.iter().map(|wish| (wish.class, wish.ctx_hash())).collect(),
+            key_requests: self.key_requests.iter().map(|key_request| (key_request.class, key_request.ctx_hash())).collect(),
         }
     }
 }
 
-impl Wire for RelReq {
-    const BYTES_MAX: usize = RELREQ_BYTES_MAX;
+impl Wire for ReleaseRequest {
+    const BYTES_MAX: usize = RELEASE_REQUEST_BYTES_MAX;
 
     fn write(&self, w: &mut Writer) {
         w.label_v1("DKMS-V1-RELREQ")
@@ -227,9 +227,9 @@ impl Wire for RelReq {
             .raw(&self.evidence_hash)
             .raw(&self.epk)
             .raw(&self.nonce)
-            .count1(self.wishes.len());
-        for wish in &self.wishes {
-            w.u8(wish.class.byte()).lp(&self.app_id.0).lp(&wish.ctx);
+            .count1(self.key_requests.len());
+        for key_request in &self.key_requests {
+            w.u8(key_request.class.byte()).lp(&self.app_id.0).lp(&key_request.ctx);
         }
     }
 
@@ -247,14 +247,14 @@ impl Wire for RelReq {
         }
         let nonce = r.array("nonce")?;
         let count = usize::from(r.u8("wishes")?);
-        if count == 0 || count > WISHES_MAX {
+        if count == 0 || count > KEY_REQUESTS_MAX {
             return Err(DecodeError::Field { field: "wishes", reason: "1 to 16 wishes" });
         }
         let rows = r.list("wishes", count, 25, |r| {
             let class = KeyClass::read(r)?;
             let app: [u8; 20] = r.lp("app_id", 20)?.try_into().map_err(|_| DecodeError::Field { field: "app_id", reason: "20 bytes" })?;
             let ctx = r.lp("ctx", PATH_BYTES_MAX)?.to_vec();
-            Ok((AppId(app), Wish::new(class, ctx)?))
+            Ok((AppId(app), KeyRequest::new(class, ctx)?))
         })?;
         let Some((app_id, _)) = rows.first() else {
             return Err(DecodeError::Field { field: "wishes", reason: "1 to 16 wishes" });
@@ -263,13 +263,13 @@ impl Wire for RelReq {
         if rows.iter().any(|(app, _)| *app != app_id) {
             return Err(DecodeError::Field { field: "app_id", reason: "one app for all wishes" });
         }
-        let wishes: Vec<Wish> = rows.into_iter().map(|(_, wish)| wish).collect();
-        let mut sorted: Vec<&Wish> = wishes.iter().collect();
+        let key_requests: Vec<KeyRequest> = rows.into_iter().map(|(_, key_request)| key_request).collect();
+        let mut sorted: Vec<&KeyRequest> = key_requests.iter().collect();
         sorted.sort_unstable();
         if sorted.windows(2).any(|pair| pair.first() == pair.last()) {
             return Err(DecodeError::Field { field: "wishes", reason: "duplicate wish" });
         }
-        Ok(Self { cluster_id, generation, beacon_pos, beacon, mode, evidence_hash, epk, nonce, app_id, wishes })
+        Ok(Self { cluster_id, generation, beacon_pos, beacon, mode, evidence_hash, epk, nonce, app_id, key_requests })
     }
 }
 
@@ -291,7 +291,7 @@ pub struct Intent {
     /// The app.
     pub app_id: AppId,
     /// Class and context hash of each wish, in the request's order.
-    pub wishes: Vec<(KeyClass, [u8; 32])>,
+    pub key_requests: Vec<(KeyClass, [u8; 32])>,
 }
 
 impl Intent {
@@ -314,8 +314,8 @@ impl Wire for Intent {
             .u16(self.coordinator.0)
             .u64(self.beacon_pos)
             .raw(&self.app_id.0)
-            .count1(self.wishes.len());
-        for (class, ctx_hash) in &self.wishes {
+            .count1(self.key_requests.len());
+        for (class, ctx_hash) in &self.key_requests {
             w.u8(class.byte()).raw(ctx_hash);
         }
     }
@@ -330,9 +330,9 @@ impl Wire for Intent {
             coordinator: NodeIndex::read("coordinator", r)?,
             beacon_pos: r.u64("beacon_pos")?,
             app_id: AppId::read("app_id", r)?,
-            wishes: {
+            key_requests: {
                 let count = usize::from(r.u8("wishes")?);
-                if count == 0 || count > WISHES_MAX {
+                if count == 0 || count > KEY_REQUESTS_MAX {
                     return Err(DecodeError::Field { field: "wishes", reason: "1 to 16 wishes" });
                 }
                 r.list("wishes", count, 33, |r| Ok((KeyClass::read(r)?, r.array("ctx_hash")?)))?
@@ -349,7 +349,7 @@ impl Wire for Intent {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ask {
     /// The request.
-    pub request: RelReq,
+    pub request: ReleaseRequest,
     /// `r ‖ s` by the session key over `req_hash`.
     pub sig: [u8; 64],
     /// Beacon position of the session.
@@ -363,7 +363,7 @@ pub struct Ask {
 }
 
 impl Wire for Ask {
-    const BYTES_MAX: usize = EVIDENCE_BYTES_MAX + POSSESSION_BYTES_MAX + RELREQ_BYTES_MAX + SPKI_BYTES_MAX + 2048;
+    const BYTES_MAX: usize = EVIDENCE_BYTES_MAX + POSSESSION_BYTES_MAX + RELEASE_REQUEST_BYTES_MAX + SPKI_BYTES_MAX + 2048;
 
     fn write(&self, w: &mut Writer) {
         w.label_v1("DKMS-V1-ASK").lp(&self.request.encode()).raw(&self.sig).u64(self.session_pos).lp(&self.spki).lp4(&self.evidence);
@@ -373,7 +373,7 @@ impl Wire for Ask {
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         r.label_v1("DKMS-V1-ASK")?;
         Ok(Self {
-            request: RelReq::decode(r.lp("request", RELREQ_BYTES_MAX)?)?,
+            request: ReleaseRequest::decode(r.lp("request", RELEASE_REQUEST_BYTES_MAX)?)?,
             sig: r.array("sig")?,
             session_pos: r.u64("session_pos")?,
             spki: r.lp("spki", SPKI_BYTES_MAX)?.to_vec(),
@@ -462,7 +462,7 @@ impl Wire for PartialPlain {
             vk: r.array("vk")?,
             elements: {
                 let count = usize::from(r.u8("elements")?);
-                if count == 0 || count > WISHES_MAX {
+                if count == 0 || count > KEY_REQUESTS_MAX {
                     return Err(DecodeError::Field { field: "elements", reason: "1 to 16 elements" });
                 }
                 let mut elements = Zeroizing::new(Vec::with_capacity(count));

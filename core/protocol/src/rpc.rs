@@ -6,9 +6,9 @@
 use crate::codec::{DecodeError, Reader, Wire, Writer, ascending};
 use crate::genesis::Genesis;
 use crate::ids::{ClusterId, Generation, NodeIndex, Seat, UnixMillis};
-use crate::limits::{FRAME_BYTES_MAX, GENESIS_BYTES_MAX, NODES_MAX, RELREQ_BYTES_MAX};
+use crate::limits::{FRAME_BYTES_MAX, GENESIS_BYTES_MAX, NODES_MAX, RELEASE_REQUEST_BYTES_MAX};
 use crate::receipt::Receipt;
-use crate::release::{Out, RelReq};
+use crate::release::{Out, ReleaseRequest};
 
 /// Media type of every binary body.
 pub const MEDIA_TYPE: &str = "application/x-dkms";
@@ -28,8 +28,8 @@ pub const PATH_APP_KEY: &str = "/v1/app-key";
 pub const PATH_ROOT_CA: &str = "/v1/root-ca";
 /// Largest answer of [`PATH_ROOT_CA`].
 pub const ROOT_CA_BYTES_MAX: usize = 8 * 1024;
-/// Client: genesis certificate of root `prf`. GET. Answer [`crate::genesis::GenesisCertificate`].
-pub const PATH_GENESIS_CERTIFICATE: &str = "/v1/genesis-certificate";
+/// Client: genesis certificate of root `prf`. GET. Answer [`crate::genesis::GenesisAttestation`].
+pub const PATH_GENESIS_ATTESTATION: &str = "/v1/genesis-certificate";
 /// Client: governance entry. POST [`crate::governance::Entry`]. Answer [`crate::command::CommandAnswer`].
 pub const PATH_GOVERNANCE: &str = "/v1/governance";
 /// Client: collateral from an operator. POST [`crate::collateral::PinRequest`]. Answer [`crate::command::CommandAnswer`].
@@ -59,10 +59,10 @@ pub const PATH_PEER_ASK: &str = "/peer/ask";
 pub const PATH_PEER_GO: &str = "/peer/go";
 /// Node: propose at the leader. POST [`crate::command::Command`]. Answer [`crate::command::CommandAnswer`].
 pub const PATH_PEER_PROPOSE: &str = "/peer/propose";
-/// Node: a signed head. POST [`crate::log::SignedHead`]. Answer: empty.
+/// Node: a signed head. POST [`crate::log::SignedTreeHead`]. Answer: empty.
 pub const PATH_PEER_HEAD: &str = "/peer/head";
-/// Node: a certificate. GET `/peer/certificate/{size}`. Answer [`crate::log::HeadCert`].
-pub const PATH_PEER_CERTIFICATE: &str = "/peer/certificate";
+/// Node: a certificate. GET `/peer/certificate/{size}`. Answer [`crate::log::CosignedTreeHead`].
+pub const PATH_PEER_COSIGNED_HEAD: &str = "/peer/certificate";
 /// Node: the head that a node signed at its latest checkpoint, for a node that lost its state. POST, empty. Answer [`crate::log::Head`].
 pub const PATH_PEER_CHECKPOINT: &str = "/peer/checkpoint";
 /// Node: clock reading. POST [`ClockAsk`]. Answer: one reading's encoding.
@@ -173,7 +173,7 @@ const _: () = assert!(NodesAnswer::BYTES_MAX <= FRAME_BYTES_MAX);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReleaseAsk {
     /// The request.
-    pub request: RelReq,
+    pub request: ReleaseRequest,
     /// `r ‖ s` by the session key over `req_hash`.
     pub sig: [u8; 64],
     /// Holders whose partials the client found bad: others are asked.
@@ -181,7 +181,7 @@ pub struct ReleaseAsk {
 }
 
 impl Wire for ReleaseAsk {
-    const BYTES_MAX: usize = RELREQ_BYTES_MAX + 256 + 2 * NODES_MAX;
+    const BYTES_MAX: usize = RELEASE_REQUEST_BYTES_MAX + 256 + 2 * NODES_MAX;
     fn write(&self, w: &mut Writer) {
         w.label_v1("DKMS-V1-RELASK").lp(&self.request.encode()).raw(&self.sig).count1(self.exclude.len());
         for i in &self.exclude {
@@ -191,7 +191,7 @@ impl Wire for ReleaseAsk {
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         r.label_v1("DKMS-V1-RELASK")?;
         Ok(Self {
-            request: RelReq::decode(r.lp("request", RELREQ_BYTES_MAX)?)?,
+            request: ReleaseRequest::decode(r.lp("request", RELEASE_REQUEST_BYTES_MAX)?)?,
             sig: r.array("sig")?,
             exclude: {
                 let count = usize::from(r.u8("exclude")?);

@@ -6,7 +6,7 @@
 use dstack_attest::VerifiedIdentity;
 use dstack_policy::{Rules, decide};
 use dstack_protocol::limits::BEACON_FRESH_MS_MAX;
-use dstack_protocol::release::{KeyClass, Mode, RelReq, Wish};
+use dstack_protocol::release::{KeyClass, KeyRequest, Mode, ReleaseRequest};
 use dstack_protocol::sign::AppPkClaim;
 use dstack_protocol::state::BeaconRow;
 use dstack_protocol::{ClusterId, Refusal, RefusalCode, UnixMillis, binding};
@@ -61,8 +61,8 @@ pub fn check(claim: &AppPkClaim, cluster_id: &ClusterId, at: At<'_>, report_data
 }
 
 /// The request in mode C that the claim amounts to, for the policy's question alone.
-fn as_request(claim: &AppPkClaim, cluster_id: &ClusterId) -> Result<RelReq, Refusal> {
-    Ok(RelReq {
+fn as_request(claim: &AppPkClaim, cluster_id: &ClusterId) -> Result<ReleaseRequest, Refusal> {
+    Ok(ReleaseRequest {
         cluster_id: *cluster_id,
         generation: claim.generation,
         beacon_pos: claim.beacon_pos,
@@ -72,7 +72,7 @@ fn as_request(claim: &AppPkClaim, cluster_id: &ClusterId) -> Result<RelReq, Refu
         epk: [9; 32],
         nonce: claim.hash(),
         app_id: claim.app_id,
-        wishes: vec![Wish::new(KeyClass::K256, Vec::new())?],
+        key_requests: vec![KeyRequest::new(KeyClass::K256, Vec::new())?],
     })
 }
 

@@ -9,7 +9,7 @@ use dstack_attest::VerifiedIdentity;
 use dstack_policy::{Facts, Grant, Permit, Rules, decide, decide_env, not_revoked, still_allowed};
 use dstack_protocol::limits::{BEACON_FRESH_MS_MAX, CHECKPOINT_EVERY_LEAVES, CLOCK_SKEW_MS_MAX, INTENT_ROW_MS_MAX};
 use dstack_protocol::policy::AppPolicy;
-use dstack_protocol::release::{Ask, Go, Mode, RelReq};
+use dstack_protocol::release::{Ask, Go, Mode, ReleaseRequest};
 use dstack_protocol::state::{IntentRow, State};
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, RootTag, UnixMillis, Wire};
 
@@ -184,7 +184,7 @@ pub fn clear(
     Ok(Clearance { grant, row: row.clone(), req_hash: request.req_hash(), epk: request.epk })
 }
 
-fn check_cluster(request: &RelReq, view: HolderView<'_>) -> Result<(), Refusal> {
+fn check_cluster(request: &ReleaseRequest, view: HolderView<'_>) -> Result<(), Refusal> {
     if request.cluster_id == *view.cluster_id {
         return Ok(());
     }

@@ -325,7 +325,7 @@ mod tests {
             coordinator: NodeIndex(0),
             beacon_pos: 0,
             app_id: AppId([3; 20]),
-            wishes: vec![(KeyClass::K256, [0; 32])],
+            key_requests: vec![(KeyClass::K256, [0; 32])],
         };
         let record = Record { pos: 7, log_time: UnixMillis(1), epoch: Epoch(1), kind: RecordKind::Intent, outcome: 0, body_hash: [0; 32] };
         Receipt { generation: Generation(0), intent, record, size: 8, log_root: [0; 32], path: vec![] }

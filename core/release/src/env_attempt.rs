@@ -2,7 +2,7 @@
 //!
 //! Owns: that rule. Never: names a combiner (`apply` does). Source: threshold.md §2.5.
 
-use dstack_protocol::release::RelReq;
+use dstack_protocol::release::ReleaseRequest;
 use dstack_protocol::state::State;
 use dstack_protocol::{NodeIndex, Refusal, RefusalCode, env};
 
@@ -10,7 +10,7 @@ use dstack_protocol::{NodeIndex, Refusal, RefusalCode, env};
 ///
 /// # Errors
 /// [`RefusalCode::EnvNotNamed`].
-pub fn check(state: &State, request: &RelReq, coordinator: NodeIndex) -> Result<(), Refusal> {
+pub fn check(state: &State, request: &ReleaseRequest, coordinator: NodeIndex) -> Result<(), Refusal> {
     let refuse = |got: String| Err(Refusal::new(RefusalCode::EnvNotNamed, format!("an open attempt that names node {coordinator}"), got));
     let Some(row) = state.env_keys.get(&(request.generation, request.app_id)) else {
         return refuse("no attempt".to_owned());

@@ -5,13 +5,13 @@
 
 use dstack_attest::VerifiedIdentity;
 use dstack_protocol::limits::SIGHTING_MS_MAX;
-use dstack_protocol::release::{Ask, RelReq};
+use dstack_protocol::release::{Ask, ReleaseRequest};
 use dstack_protocol::state::State;
 use dstack_protocol::{Refusal, RefusalCode, UnixMillis, binding};
 
 /// When the log first saw the evidence of a request in mode L, in whatever encoding (ADR 0033).
 #[must_use]
-pub fn first_sighting(state: &State, request: &RelReq, identity: &VerifiedIdentity) -> Option<UnixMillis> {
+pub fn first_sighting(state: &State, request: &ReleaseRequest, identity: &VerifiedIdentity) -> Option<UnixMillis> {
     state.sightings.get(&request.app_id)?.get(&identity.statement_id()).copied()
 }
 

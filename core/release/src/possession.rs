@@ -17,7 +17,7 @@ use aws_lc_rs::digest::{SHA256, SHA384, digest};
 use dstack_attest::wire::is_request_for;
 use dstack_protocol::codec::sha256;
 use dstack_protocol::possession::{GuestSignature, Occasion, Possession};
-use dstack_protocol::release::{Ask, KeyClass, RelReq};
+use dstack_protocol::release::{Ask, KeyClass, ReleaseRequest};
 use dstack_protocol::{NodeIndex, Refusal, RefusalCode};
 use p256::ecdsa::Signature;
 use x509_parser::prelude::FromDer;
@@ -122,9 +122,12 @@ fn check_meant(ask: &Ask, occasion: Occasion, message: &[u8]) -> Result<(), Refu
 }
 
 /// Whether the key of the app's CA is asked for, and whether others are.
-fn uses(request: &RelReq) -> (bool, bool) {
+fn uses(request: &ReleaseRequest) -> (bool, bool) {
     let is_ca = |class| class == KeyClass::P256;
-    (request.wishes.iter().any(|wish| is_ca(wish.class)), request.wishes.iter().any(|wish| !is_ca(wish.class)))
+    (
+        request.key_requests.iter().any(|key_request| is_ca(key_request.class)),
+        request.key_requests.iter().any(|key_request| !is_ca(key_request.class)),
+    )
 }
 
 /// Whether a TLS 1.3 client signs this; a server has another context string.
@@ -155,7 +158,7 @@ mod tests {
     use aws_lc_rs::rand::SystemRandom;
     use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair as _};
     use dstack_attest::wire::CONFIRM;
-    use dstack_protocol::release::{Mode, Wish};
+    use dstack_protocol::release::{KeyRequest, Mode};
     use dstack_protocol::{AppId, ClusterId, Generation};
 
     use super::*;
@@ -187,7 +190,7 @@ mod tests {
         }
 
         fn ask(&self, classes: &[KeyClass]) -> Ask {
-            let request = RelReq {
+            let request = ReleaseRequest {
                 cluster_id: ClusterId([1; 32]),
                 generation: Generation(0),
                 beacon_pos: 4,
@@ -197,7 +200,7 @@ mod tests {
                 epk: [9; 32],
                 nonce: [5; 32],
                 app_id: AppId([6; 20]),
-                wishes: classes.iter().map(|class| Wish::new(*class, vec![]).unwrap()).collect(),
+                key_requests: classes.iter().map(|class| KeyRequest::new(*class, vec![]).unwrap()).collect(),
             };
             Ask { request, sig: [0; 64], session_pos: 0, spki: self.spki.clone(), evidence: vec![], possession: None }
         }

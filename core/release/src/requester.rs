@@ -106,13 +106,13 @@ fn check_unsigned(ask: &Ask, from: NodeIndex) -> Result<(), Refusal> {
 
 #[cfg(test)]
 mod tests {
-    use dstack_protocol::release::{KeyClass, RelReq, Wish};
+    use dstack_protocol::release::{KeyClass, KeyRequest, ReleaseRequest};
     use dstack_protocol::{AppId, ClusterId, Generation};
 
     use super::*;
 
     fn ask(mode: Mode) -> Ask {
-        let request = RelReq {
+        let request = ReleaseRequest {
             cluster_id: ClusterId([1; 32]),
             generation: Generation(0),
             beacon_pos: 4,
@@ -122,7 +122,7 @@ mod tests {
             epk: [9; 32],
             nonce: [5; 32],
             app_id: AppId([6; 20]),
-            wishes: vec![Wish::new(KeyClass::Env, vec![]).unwrap()],
+            key_requests: vec![KeyRequest::new(KeyClass::Env, vec![]).unwrap()],
         };
         Ask { request, sig: [0; 64], session_pos: 0, spki: vec![], evidence: vec![], possession: None }
     }

@@ -3,14 +3,14 @@
 //! Owns: evidence hash and report data. Never: verifies evidence (`attest` did), judges policy.
 //! Source: threshold.md §2.2 "Session".
 
-use dstack_protocol::release::{Ask, RelReq};
+use dstack_protocol::release::{Ask, ReleaseRequest};
 use dstack_protocol::{ClusterId, Refusal, RefusalCode, binding};
 
 /// Checks that `evidence` is what the request names.
 ///
 /// # Errors
 /// [`RefusalCode::EvidenceHash`].
-pub fn check_evidence_hash(request: &RelReq, evidence: &[u8]) -> Result<(), Refusal> {
+pub fn check_evidence_hash(request: &ReleaseRequest, evidence: &[u8]) -> Result<(), Refusal> {
     let got = binding::evidence_hash(evidence);
     if got == request.evidence_hash {
         return Ok(());

@@ -4,7 +4,7 @@
 
 use dstack_protocol::AppId;
 use dstack_protocol::codec::Writer;
-use dstack_protocol::release::{KeyClass, Wish};
+use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_secret::Secret;
 use hkdf::Hkdf;
 use sha2::Sha256;
@@ -102,14 +102,14 @@ fn curve_public<G: Group>(bytes: &[u8; 32]) -> Option<Vec<u8>> {
     Some(public.as_ref().to_vec())
 }
 
-/// Derives the key of `wish` from its PRF output.
+/// Derives the key of `key_request` from its PRF output.
 ///
 /// # Errors
 /// [`KeyError::Zero`].
-pub fn derive(wish: &Wish, app_id: &AppId, output: &PrfOutput) -> Result<TypedKey, KeyError> {
-    let class = wish.class;
+pub fn derive(key_request: &KeyRequest, app_id: &AppId, output: &PrfOutput) -> Result<TypedKey, KeyError> {
+    let class = key_request.class;
     let mut info = Writer::labelled("DKMS-V1-EXPAND");
-    info.u8(class.byte()).lp(&app_id.0).lp(&wish.ctx);
+    info.u8(class.byte()).lp(&app_id.0).lp(&key_request.ctx);
     let info = info.into_bytes();
 
     let (mut prk, hkdf) = output.expose(|z| Hkdf::<Sha256>::extract(Some(b"DKMS-V1-EXTRACT"), z));
@@ -158,8 +158,8 @@ mod tests {
 
     #[test]
     fn another_check_value_is_refused() {
-        let wish = Wish::new(KeyClass::Disk, vec![]).unwrap();
-        let key = derive(&wish, &AppId([1; 20]), &PrfOutput { z: Secret::from_fn(|z| z.fill(9)) }).unwrap();
+        let key_request = KeyRequest::new(KeyClass::Disk, vec![]).unwrap();
+        let key = derive(&key_request, &AppId([1; 20]), &PrfOutput { z: Secret::from_fn(|z| z.fill(9)) }).unwrap();
         assert_eq!(key.check(&key.kcv()), Ok(()));
         let kept = KeyCheckValue([0; 16]);
         assert_eq!(key.check(&kept), Err(KeyError::KcvDiffers { kept, got: key.kcv() }));
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn class_app_and_context_separate_keys() {
         let z = || PrfOutput { z: Secret::from_fn(|z| z.fill(9)) };
-        let derive = |class, ctx: &[u8], app: u8| derive(&Wish::new(class, ctx.to_vec()).unwrap(), &AppId([app; 20]), &z()).unwrap();
+        let derive = |class, ctx: &[u8], app: u8| derive(&KeyRequest::new(class, ctx.to_vec()).unwrap(), &AppId([app; 20]), &z()).unwrap();
         let one = derive(KeyClass::Custom, b"a", 1);
         assert_eq!(one.bytes(), derive(KeyClass::Custom, b"a", 1).bytes());
         assert_ne!(one.bytes(), derive(KeyClass::Custom, b"b", 1).bytes());

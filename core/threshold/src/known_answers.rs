@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use curve25519_dalek::ristretto::RistrettoPoint;
 use curve25519_dalek::scalar::Scalar;
-use dstack_protocol::release::{KeyClass, PartialPlain, Wish};
+use dstack_protocol::release::{KeyClass, KeyRequest, PartialPlain};
 use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex, Wire as _};
 
 use crate::combine::{AnswerGroup, CombineError, Combiner, PartialFault, finalize};
@@ -205,18 +205,18 @@ impl rand_core_06::CryptoRng for Counting {}
 const CLUSTER: ClusterId = ClusterId([0x11; 32]);
 const APP: AppId = AppId([0x22; 20]);
 
-fn wish(class: KeyClass, ctx: &[u8]) -> Wish {
-    Wish::new(class, ctx.to_vec()).unwrap()
+fn key_request(class: KeyClass, ctx: &[u8]) -> KeyRequest {
+    KeyRequest::new(class, ctx.to_vec()).unwrap()
 }
 
-fn section_1_5_wishes() -> Vec<Wish> {
-    vec![wish(KeyClass::Disk, &[0x33; 20]), wish(KeyClass::Env, b""), wish(KeyClass::K256, b"")]
+fn section_1_5_key_requests() -> Vec<KeyRequest> {
+    vec![key_request(KeyClass::Disk, &[0x33; 20]), key_request(KeyClass::Env, b""), key_request(KeyClass::K256, b"")]
 }
 
 #[test]
 fn section_1_5_shares_points_and_proofs() {
     let polynomial = shared(2);
-    let batch = Batch::new(&CLUSTER, &APP, &section_1_5_wishes()).unwrap();
+    let batch = Batch::new(&CLUSTER, &APP, &section_1_5_key_requests()).unwrap();
     assert_eq!(text(&batch.points()[0]), "381ef1d8b4be9d8abe6e17f55ed5f0457e1f3f7ebca70bce721cdbb09772b222");
     for (i, s, vk, y, c, z) in [
         (
@@ -247,7 +247,7 @@ fn section_1_5_shares_points_and_proofs() {
     }
 }
 
-/// Answers of `holders` to `wishes` under a root shared with threshold `t`.
+/// Answers of `holders` to `key_requests` under a root shared with threshold `t`.
 fn answers(t: u16, epoch: u64, holders: &[NodeIndex], batch: &Batch) -> Vec<PartialPlain> {
     let polynomial = shared(t);
     holders.iter().map(|i| evaluate(&share(&polynomial, *i, epoch), batch, &[7; 64]).into_plain(5, 6, [9; 32])).collect()
@@ -262,11 +262,11 @@ const GROUP: AnswerGroup = AnswerGroup { epoch: Epoch(1), pos: 5, size: 6, log_r
 
 #[test]
 fn section_1_5_keys() {
-    let mut wishes = section_1_5_wishes();
-    wishes.push(wish(KeyClass::Disk, b""));
-    wishes.push(wish(KeyClass::P256, b""));
-    wishes.push(wish(KeyClass::Custom, b"a/b"));
-    let batch = Batch::new(&CLUSTER, &APP, &wishes).unwrap();
+    let mut key_requests = section_1_5_key_requests();
+    key_requests.push(key_request(KeyClass::Disk, b""));
+    key_requests.push(key_request(KeyClass::P256, b""));
+    key_requests.push(key_request(KeyClass::Custom, b"a/b"));
+    let batch = Batch::new(&CLUSTER, &APP, &key_requests).unwrap();
     assert_eq!(text(&batch.points()[3]), "808c4ff6facbadbb6861f79798eadca5f37ece150d73068b23df99cdc5f7bb46");
     let sk = secret(SK);
     for (at, y) in [
@@ -302,12 +302,12 @@ fn section_1_5_keys() {
         (3, "cd68c7a54eecf9921bee2c39bd9762493093e8f496021e5e4f3eb603a7929d17", "3b5a013555e489b8db89cd34ad46c5bc", None),
         (5, "1e9570ed91bbe2bbd304ef8c4ac03f5ba74b738c2da59628136b58fa1f4aa550", "d55788f9e714aa3cef4b8a23d999ddcb", None),
     ] {
-        let typed = derive(&wishes[at], &APP, &combined.outputs[at]).unwrap();
+        let typed = derive(&key_requests[at], &APP, &combined.outputs[at]).unwrap();
         assert!(typed.bytes().expose(|b| hex::encode(b) == key), "key {at}");
         assert_eq!(typed.kcv().to_string(), kcv);
         assert_eq!(typed.public_key().map(hex::encode).as_deref(), public);
     }
-    let p256 = derive(&wishes[4], &APP, &combined.outputs[4]).unwrap();
+    let p256 = derive(&key_requests[4], &APP, &combined.outputs[4]).unwrap();
     assert!(p256.bytes().expose(|b| hex::encode(b) == "fbe5f00022a341d007fa12fdcff71fe3994efb887a1d5b78daf92e84804d3855"));
     assert_eq!(p256.kcv().to_string(), "44a8a6f41e42cbb2ed2f585ae092d9d9");
     assert_eq!(p256.public_key().unwrap().len(), 33);
@@ -315,7 +315,7 @@ fn section_1_5_keys() {
 
 #[test]
 fn every_set_of_holders_gives_the_same_outputs() {
-    let batch = Batch::new(&CLUSTER, &APP, &section_1_5_wishes()).unwrap();
+    let batch = Batch::new(&CLUSTER, &APP, &section_1_5_key_requests()).unwrap();
     for (t, n) in [(2, 3), (3, 5), (5, 9)] {
         let all: Vec<NodeIndex> = (1..=n).map(NodeIndex).collect();
         let answers = answers(t, 1, &all, &batch);
@@ -335,7 +335,7 @@ fn every_set_of_holders_gives_the_same_outputs() {
 
 #[test]
 fn flipped_bits_in_an_answer_are_rejected() {
-    let batch = Batch::new(&CLUSTER, &APP, &section_1_5_wishes()[..1]).unwrap();
+    let batch = Batch::new(&CLUSTER, &APP, &section_1_5_key_requests()[..1]).unwrap();
     let good = answers(2, 1, &[NodeIndex(1)], &batch).pop().unwrap();
     let refuse = |change: &dyn Fn(&mut PartialPlain)| {
         let mut bad = copy(&good);
@@ -356,7 +356,7 @@ fn flipped_bits_in_an_answer_are_rejected() {
 
 #[test]
 fn malformed_answers_are_refused_with_their_reason() {
-    let batch = Batch::new(&CLUSTER, &APP, &section_1_5_wishes()).unwrap();
+    let batch = Batch::new(&CLUSTER, &APP, &section_1_5_key_requests()).unwrap();
     let good = answers(2, 1, &[NodeIndex(1)], &batch).pop().unwrap();
     let mut combiner = Combiner::new(batch, Generation(0), &bytes(PK)).unwrap();
     let mut refuse = |plain: PartialPlain, fault: PartialFault| {
@@ -380,7 +380,7 @@ fn malformed_answers_are_refused_with_their_reason() {
 #[test]
 fn a_liar_with_a_valid_proof_is_outvoted_and_named_by_certified_keys() {
     // Holder 2 proves for a key of its own: each proof verifies, the sum does not.
-    let batch = Batch::new(&CLUSTER, &APP, &section_1_5_wishes()).unwrap();
+    let batch = Batch::new(&CLUSTER, &APP, &section_1_5_key_requests()).unwrap();
     let polynomial = shared(3);
     let liar = scalar::<Ristretto255>(b"liar", 0);
     let vk = Ristretto255::encode(&liar.public());
@@ -418,7 +418,7 @@ fn a_liar_with_a_valid_proof_is_outvoted_and_named_by_certified_keys() {
 #[test]
 fn epochs_and_heads_never_mix() {
     // Epoch 2 shares the same root with another polynomial (another threshold here).
-    let batch = Batch::new(&CLUSTER, &APP, &section_1_5_wishes()).unwrap();
+    let batch = Batch::new(&CLUSTER, &APP, &section_1_5_key_requests()).unwrap();
     let mut combiner = Combiner::new(batch.clone(), Generation(0), &bytes(PK)).unwrap();
     combiner.add(&answers(2, 1, &[NodeIndex(1)], &batch)[0]).unwrap();
     let other = answers(3, 2, &[NodeIndex(2)], &batch).pop().unwrap();
@@ -439,7 +439,7 @@ fn epochs_and_heads_never_mix() {
 
 #[test]
 fn the_threshold_is_only_a_hint() {
-    let batch = Batch::new(&CLUSTER, &APP, &section_1_5_wishes()).unwrap();
+    let batch = Batch::new(&CLUSTER, &APP, &section_1_5_key_requests()).unwrap();
     let mut combiner = Combiner::new(batch.clone(), Generation(0), &bytes(PK)).unwrap();
     for answer in answers(3, 1, &[1, 2, 4].map(NodeIndex), &batch) {
         combiner.add(&answer).unwrap();
@@ -452,9 +452,9 @@ fn the_threshold_is_only_a_hint() {
 
 #[test]
 fn proofs_are_bound_to_the_batch() {
-    let all = Batch::new(&CLUSTER, &APP, &section_1_5_wishes()).unwrap();
+    let all = Batch::new(&CLUSTER, &APP, &section_1_5_key_requests()).unwrap();
     let answer = answers(2, 1, &[NodeIndex(1)], &all).pop().unwrap();
-    let other = Batch::new(&ClusterId([0x12; 32]), &APP, &section_1_5_wishes()).unwrap();
+    let other = Batch::new(&ClusterId([0x12; 32]), &APP, &section_1_5_key_requests()).unwrap();
     let mut combiner = Combiner::new(other, Generation(0), &bytes(PK)).unwrap();
     assert_eq!(combiner.add(&answer).unwrap_err().fault, PartialFault::Proof);
     assert!(Proof::decode(&[0xff; 32], &answer.s).is_none());

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 
 use curve25519_dalek::ristretto::RistrettoPoint;
 use dstack_protocol::codec::sha256;
-use dstack_protocol::release::{PartialPlain, RelReq};
+use dstack_protocol::release::{PartialPlain, ReleaseRequest};
 use dstack_protocol::{Generation, NodeIndex};
 use zeroize::Zeroize as _;
 
@@ -52,14 +52,14 @@ impl Drop for UnprovenPartial {
 
 impl OutputCache {
     /// What `request` leads to; `None` unless every one of its outputs is known.
-    pub fn expected(&mut self, request: &RelReq) -> Option<ExpectedOutputs> {
+    pub fn expected(&mut self, request: &ReleaseRequest) -> Option<ExpectedOutputs> {
         let inputs = inputs(request);
         let checks = inputs.iter().map(|input| self.find(&name(request.generation, input))).collect::<Option<_>>()?;
         Some(ExpectedOutputs { inputs, checks })
     }
 
     /// Remembers what proofs led to. `outputs`: those of the request's wishes, in their order.
-    pub fn insert(&mut self, request: &RelReq, outputs: &[PrfOutput]) {
+    pub fn insert(&mut self, request: &ReleaseRequest, outputs: &[PrfOutput]) {
         for (input, output) in inputs(request).iter().zip(outputs) {
             self.keep(name(request.generation, input), check(output));
         }
@@ -120,8 +120,8 @@ impl UnprovenPartial {
     }
 }
 
-fn inputs(request: &RelReq) -> Vec<Vec<u8>> {
-    request.wishes.iter().map(|wish| wish.prf_input(&request.cluster_id, &request.app_id)).collect()
+fn inputs(request: &ReleaseRequest) -> Vec<Vec<u8>> {
+    request.key_requests.iter().map(|key_request| key_request.prf_input(&request.cluster_id, &request.app_id)).collect()
 }
 
 fn name(generation: Generation, input: &[u8]) -> Name {
@@ -134,7 +134,7 @@ fn check(output: &PrfOutput) -> Check {
 
 #[cfg(test)]
 mod tests {
-    use dstack_protocol::release::{KeyClass, Mode, Wish};
+    use dstack_protocol::release::{KeyClass, KeyRequest, Mode};
     use dstack_protocol::{AppId, ClusterId, Epoch};
 
     use super::*;
@@ -143,8 +143,8 @@ mod tests {
     use crate::prf::{Batch, PrfShare, evaluate, evaluate_unproven};
     use crate::testing::scalar;
 
-    fn request(path: &str) -> RelReq {
-        RelReq {
+    fn request(path: &str) -> ReleaseRequest {
+        ReleaseRequest {
             cluster_id: ClusterId([1; 32]),
             generation: Generation(0),
             beacon_pos: 0,
@@ -154,7 +154,10 @@ mod tests {
             epk: [0; 32],
             nonce: [0; 32],
             app_id: AppId([2; 20]),
-            wishes: vec![Wish::new(KeyClass::Env, Vec::new()).unwrap(), Wish::new(KeyClass::Custom, path.as_bytes().to_vec()).unwrap()],
+            key_requests: vec![
+                KeyRequest::new(KeyClass::Env, Vec::new()).unwrap(),
+                KeyRequest::new(KeyClass::Custom, path.as_bytes().to_vec()).unwrap(),
+            ],
         }
     }
 
@@ -167,7 +170,7 @@ mod tests {
         PrfShare::new(NodeIndex(index), Generation(0), Epoch(1), share.to_secret(), &vk).unwrap()
     }
 
-    fn proven(request: &RelReq) -> Vec<PrfOutput> {
+    fn proven(request: &ReleaseRequest) -> Vec<PrfOutput> {
         let public = Ristretto255::encode(&scalar::<Ristretto255>(b"secret", 1).public());
         let batch = Batch::of_request(request).unwrap();
         let mut combiner = Combiner::new(batch.clone(), Generation(0), &public).unwrap();
@@ -178,7 +181,7 @@ mod tests {
         combiner.combine(&group.unwrap(), 2, None).unwrap().outputs
     }
 
-    fn partials(request: &RelReq, holders: &[(u16, u64)]) -> Vec<UnprovenPartial> {
+    fn partials(request: &ReleaseRequest, holders: &[(u16, u64)]) -> Vec<UnprovenPartial> {
         let batch = Batch::of_request(request).unwrap();
         holders.iter().map(|(index, slope)| UnprovenPartial::own(evaluate_unproven(&share(*index, *slope), &batch))).collect()
     }
@@ -202,7 +205,7 @@ mod tests {
         let other = super::tests::request("b");
         assert!(expected.combine(&partials(&other, &[(1, 1), (3, 1)])).is_none());
         assert_eq!(known.expected(&other), None, "one of its two outputs is new");
-        assert_eq!(known.expected(&RelReq { generation: Generation(1), ..request }), None, "of another generation");
+        assert_eq!(known.expected(&ReleaseRequest { generation: Generation(1), ..request }), None, "of another generation");
     }
 
     #[test]

@@ -8,8 +8,8 @@ use std::collections::HashMap;
 use std::fmt;
 
 use curve25519_dalek::ristretto::RistrettoPoint;
-use dstack_protocol::limits::WISHES_MAX;
-use dstack_protocol::release::{PartialPlain, RelReq, Wish};
+use dstack_protocol::limits::KEY_REQUESTS_MAX;
+use dstack_protocol::release::{KeyRequest, PartialPlain, ReleaseRequest};
 use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex};
 use dstack_secret::{LockWarning, Locked, Secret};
 use zeroize::{Zeroize as _, Zeroizing};
@@ -23,7 +23,7 @@ use crate::share::ShareId;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PrfError {
     /// A batch has 1 to 16 inputs. Caller's fault.
-    #[error("a batch has 1 to {WISHES_MAX} inputs, not {0}")]
+    #[error("a batch has 1 to {KEY_REQUESTS_MAX} inputs, not {0}")]
     BatchSize(usize),
     /// The bytes are no share: not canonical, zero, or not the expected verification key. The file or the ceremony that gave them is
     /// at fault.
@@ -74,28 +74,33 @@ impl Batch {
     ///
     /// # Errors
     /// [`PrfError::BatchSize`] unless there are 1 to 16 wishes.
-    pub fn new(cluster_id: &ClusterId, app_id: &AppId, wishes: &[Wish]) -> Result<Self, PrfError> {
-        Self::hashed_by(hashed, cluster_id, app_id, wishes)
+    pub fn new(cluster_id: &ClusterId, app_id: &AppId, key_requests: &[KeyRequest]) -> Result<Self, PrfError> {
+        Self::hashed_by(hashed, cluster_id, app_id, key_requests)
     }
 
     /// As [`Batch::new`], with what was hashed lately.
     ///
     /// # Errors
     /// As [`Batch::new`].
-    pub fn with_cache(inputs: &mut HashedInputCache, cluster_id: &ClusterId, app_id: &AppId, wishes: &[Wish]) -> Result<Self, PrfError> {
-        Self::hashed_by(|input| inputs.point(input), cluster_id, app_id, wishes)
+    pub fn with_cache(
+        inputs: &mut HashedInputCache,
+        cluster_id: &ClusterId,
+        app_id: &AppId,
+        key_requests: &[KeyRequest],
+    ) -> Result<Self, PrfError> {
+        Self::hashed_by(|input| inputs.point(input), cluster_id, app_id, key_requests)
     }
 
     fn hashed_by(
         hashed: impl FnMut(&[u8]) -> (RistrettoPoint, [u8; 32]),
         cluster_id: &ClusterId,
         app_id: &AppId,
-        wishes: &[Wish],
+        key_requests: &[KeyRequest],
     ) -> Result<Self, PrfError> {
-        if wishes.is_empty() || wishes.len() > WISHES_MAX {
-            return Err(PrfError::BatchSize(wishes.len()));
+        if key_requests.is_empty() || key_requests.len() > KEY_REQUESTS_MAX {
+            return Err(PrfError::BatchSize(key_requests.len()));
         }
-        let inputs: Vec<Vec<u8>> = wishes.iter().map(|wish| wish.prf_input(cluster_id, app_id)).collect();
+        let inputs: Vec<Vec<u8>> = key_requests.iter().map(|key_request| key_request.prf_input(cluster_id, app_id)).collect();
         let (points, encoded) = inputs.iter().map(Vec::as_slice).map(hashed).unzip();
         Ok(Self { inputs, points, encoded })
     }
@@ -104,8 +109,8 @@ impl Batch {
     ///
     /// # Errors
     /// As [`Batch::new`].
-    pub fn of_request(request: &RelReq) -> Result<Self, PrfError> {
-        Self::new(&request.cluster_id, &request.app_id, &request.wishes)
+    pub fn of_request(request: &ReleaseRequest) -> Result<Self, PrfError> {
+        Self::new(&request.cluster_id, &request.app_id, &request.key_requests)
     }
 
     /// Number of inputs.
@@ -297,8 +302,8 @@ mod tests {
 
     #[test]
     fn batches_are_bounded() {
-        let wish = |n: usize| Wish::new(KeyClass::Custom, format!("path/{n}").into_bytes()).unwrap();
-        let make = |n: usize| Batch::new(&ClusterId([1; 32]), &AppId([2; 20]), &(0..n).map(wish).collect::<Vec<_>>());
+        let key_request = |n: usize| KeyRequest::new(KeyClass::Custom, format!("path/{n}").into_bytes()).unwrap();
+        let make = |n: usize| Batch::new(&ClusterId([1; 32]), &AppId([2; 20]), &(0..n).map(key_request).collect::<Vec<_>>());
         assert_eq!(make(0), Err(PrfError::BatchSize(0)));
         assert_eq!(make(17), Err(PrfError::BatchSize(17)));
         assert_eq!(make(16).unwrap().len(), 16);
@@ -307,12 +312,12 @@ mod tests {
     #[test]
     fn remembered_inputs_give_the_same_batch() {
         let mut inputs = HashedInputCache::default();
-        let wish = |number: usize| Wish::new(KeyClass::Custom, format!("path/{number}").into_bytes()).unwrap();
+        let key_request = |number: usize| KeyRequest::new(KeyClass::Custom, format!("path/{number}").into_bytes()).unwrap();
         for number in 0..HASHED_INPUTS_MAX + 2 {
-            let wishes = [wish(0), wish(number + 1)];
-            let remembered = Batch::with_cache(&mut inputs, &ClusterId([1; 32]), &AppId([2; 20]), &wishes).unwrap();
+            let key_requests = [key_request(0), key_request(number + 1)];
+            let remembered = Batch::with_cache(&mut inputs, &ClusterId([1; 32]), &AppId([2; 20]), &key_requests).unwrap();
             if number % 64 == 0 {
-                assert_eq!(remembered, Batch::new(&ClusterId([1; 32]), &AppId([2; 20]), &wishes).unwrap());
+                assert_eq!(remembered, Batch::new(&ClusterId([1; 32]), &AppId([2; 20]), &key_requests).unwrap());
             }
             assert!(inputs.young.len() + inputs.old.len() <= HASHED_INPUTS_MAX);
         }

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use dstack_protocol::ceremony::{InstHolder, MessageKind, Open, What, key_hash};
-use dstack_protocol::release::{KeyClass, Out, PartialPlain, Wish};
+use dstack_protocol::release::{KeyClass, KeyRequest, Out, PartialPlain};
 use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex, RootTag, Wire as _};
 use dstack_secret::Secret;
 use dstack_threshold::answer::{AnswerContext, RecipientKey, open_partial};
@@ -91,8 +91,8 @@ proptest! {
         c in any::<[u8; 32]>(),
         s in any::<[u8; 32]>(),
     ) {
-        let wish = Wish::new(KeyClass::Disk, vec![]).unwrap();
-        let batch = Batch::new(&CLUSTER, &AppId([1; 20]), &[wish]).unwrap();
+        let key_request = KeyRequest::new(KeyClass::Disk, vec![]).unwrap();
+        let batch = Batch::new(&CLUSTER, &AppId([1; 20]), &[key_request]).unwrap();
         let pk: [u8; 32] = dealt().instance().inst();
         // Any element serves as a public key here; a hash seldom is one.
         let pk = Combiner::new(batch.clone(), Generation(0), &pk).map_or(key(1).public(), |_| pk);

@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use dstack_protocol::ceremony::{InstHolder, MessageKind, Open, What, key_hash};
-use dstack_protocol::release::{KeyClass, Wish};
+use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex, RootTag, Wire as _};
 use dstack_secret::Secret;
 use dstack_threshold::answer::{AnswerContext, RecipientKey, open_partial, seal_partial};
@@ -104,8 +104,8 @@ fn run(learn: &mut dyn FnMut(&[u8])) {
     drop(share_file::open(&sealing, &name, &file).unwrap());
 
     // A release.
-    let wishes = [Wish::new(KeyClass::Disk, vec![]).unwrap(), Wish::new(KeyClass::K256, vec![]).unwrap()];
-    let batch = Batch::new(&CLUSTER, &APP, &wishes).unwrap();
+    let key_requests = [KeyRequest::new(KeyClass::Disk, vec![]).unwrap(), KeyRequest::new(KeyClass::K256, vec![]).unwrap()];
+    let batch = Batch::new(&CLUSTER, &APP, &key_requests).unwrap();
     let recipient = RecipientKey::new(Secret::from_fn(|s| s.fill(0x55)));
     let context = AnswerContext { cluster_id: &CLUSTER, generation: Generation(0), req_hash: &[8; 32] };
     let mut combiner = Combiner::new(batch.clone(), Generation(0), &pk).unwrap();
@@ -116,11 +116,11 @@ fn run(learn: &mut dyn FnMut(&[u8])) {
         group = Some(combiner.add(&open_partial(&out, &context, &recipient).unwrap()).unwrap());
     }
     let combined = combiner.combine(&group.unwrap(), 2, None).unwrap();
-    for (wish, output) in wishes.iter().zip(&combined.outputs) {
+    for (key_request, output) in key_requests.iter().zip(&combined.outputs) {
         output.expose(|z| learn(&z[..32]));
-        let key = derive(wish, &APP, output).unwrap();
+        let key = derive(key_request, &APP, output).unwrap();
         key.bytes().expose(|bytes| learn(bytes));
-        assert_eq!(key.public_key().is_some(), wish.class == KeyClass::K256);
+        assert_eq!(key.public_key().is_some(), key_request.class == KeyClass::K256);
     }
 }
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use dstack_audit::{AuditError, LogReport, LogVerifier};
 use dstack_protocol::codec::Reader;
-use dstack_protocol::log::{HeadCert, RECORD_BYTES};
+use dstack_protocol::log::{CosignedTreeHead, RECORD_BYTES};
 use dstack_protocol::{DecodeError, Wire};
 use dstack_storage::segments::SegmentReader;
 use serde_json::json;
@@ -111,7 +111,7 @@ fn broken(error: &AuditError) -> Failure {
     Failure::wrong(format!("the log breaks a rule: {error}{named}"), "keep these files as evidence and verify the logs of the other nodes")
 }
 
-fn certificates(dir: &Path) -> Result<Vec<HeadCert>, Failure> {
+fn certificates(dir: &Path) -> Result<Vec<CosignedTreeHead>, Failure> {
     let unreadable =
         |error: std::io::Error| Failure::unable(format!("cannot list {}: {error}", dir.display()), "give the data folder of a node");
     let mut found = Vec::new();
@@ -121,7 +121,8 @@ fn certificates(dir: &Path) -> Result<Vec<HeadCert>, Failure> {
             continue;
         };
         let wrong = |why: String| Failure::wrong(format!("{}: {why}", path.display()), "compare with the certificates of another node");
-        let certificate = HeadCert::decode(&files::read(&path, HeadCert::BYTES_MAX)?).map_err(|error| wrong(error.to_string()))?;
+        let certificate =
+            CosignedTreeHead::decode(&files::read(&path, CosignedTreeHead::BYTES_MAX)?).map_err(|error| wrong(error.to_string()))?;
         if size.parse() != Ok(certificate.head.size) {
             return Err(wrong(format!("certifies size {}", certificate.head.size)));
         }

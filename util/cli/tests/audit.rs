@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use dstack_protocol::codec::Writer;
-use dstack_protocol::log::{Head, HeadCert, Record, RecordKind, body_hash};
+use dstack_protocol::log::{CosignedTreeHead, Head, Record, RecordKind, body_hash};
 use dstack_protocol::{Epoch, UnixMillis, Wire};
 use dstack_storage::segments::{SegmentConfig, Segments};
 
@@ -98,7 +98,7 @@ fn a_flipped_byte_on_the_disk_is_found() {
 fn certificates_are_held_against_the_log() {
     let head = |size| Head { members_version: 0, size, log_root: [1; 32], state_root: [0; 32] };
     let put = |dir: &tempfile::TempDir, name: &str, size| {
-        let certificate = HeadCert { head: head(size), signatures: Vec::new() };
+        let certificate = CosignedTreeHead { head: head(size), signatures: Vec::new() };
         std::fs::write(dir.path().join("data/certificates").join(name), certificate.encode()).unwrap();
     };
     let dir = world(|_| ());

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use dstack_attest::certificate_of_pem;
 use dstack_attest::x509ext::CertificateClaims;
 use dstack_certificates::pem;
-use dstack_client::dstack::ask;
+use dstack_client::dstack_rpc::ask;
 use dstack_client::{EvidenceOf, NodeUrl, Route, Settings};
 use dstack_prpc::Empty;
 use dstack_prpc::kms::{AppKeyResponse, GetAppKeyRequest, GetTempCaCertResponse};

@@ -9,7 +9,7 @@ use anyhow::{Context as _, bail};
 use dstack_attest::wire::{Attestation, PlatformEvidence};
 use dstack_client::{ClientError, EvidenceOf, KcvStore, KmsClient, Pin, PinError};
 use dstack_protocol::codec::sha256;
-use dstack_protocol::release::{KeyClass, Wish};
+use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_protocol::{AppId, Platform};
 use dstack_ratls::Now;
 use dstack_tee::software::protocol::{HexArray, HexBytes};
@@ -72,9 +72,9 @@ fn mode_of(config: &Config, compose: Option<&[u8]>) -> anyhow::Result<(Mode, Opt
     match (config.mode, compose) {
         (Some(Mode::Dstack), _) | (None, None) => Ok((Mode::Dstack, None)),
         (Some(Mode::Native), None) => bail!("mode native needs --compose: the measured file whose member dstack_kms pins the cluster"),
-        (wished, Some(compose)) => match Pin::of_compose(compose) {
+        (requested, Some(compose)) => match Pin::of_compose(compose) {
             Ok(pin) => Ok((Mode::Native, Some(pin))),
-            Err(PinError::Missing) if wished.is_none() => Ok((Mode::Dstack, None)),
+            Err(PinError::Missing) if requested.is_none() => Ok((Mode::Dstack, None)),
             Err(error) => Err(error).with_context(|| format!("no pin in {}", shown())),
         },
     }
@@ -93,9 +93,10 @@ async fn native(config: &Config, now: Now, compose: Vec<u8>, pin: Pin) -> anyhow
     let kcvs = config.kcv_file.as_ref().map(KcvStore::new);
     let judge = config.trust.judge().context("cannot judge the evidence of nodes")?;
     let client = KmsClient::new(pin, config.kms_urls.clone(), config.settings, judge, now, evidence_of, kcvs)?.by(config.route.clone());
-    let wish = |class: &KeyClass| Wish::new(*class, if *class == KeyClass::Disk { own.instance_id.clone() } else { Vec::new() });
-    let wishes: Vec<Wish> = config.key_classes.iter().map(wish).collect::<Result<_, _>>()?;
-    let released = client.release(&own.app_id, &wishes).await?;
+    let key_request =
+        |class: &KeyClass| KeyRequest::new(*class, if *class == KeyClass::Disk { own.instance_id.clone() } else { Vec::new() });
+    let key_requests: Vec<KeyRequest> = config.key_classes.iter().map(key_request).collect::<Result<_, _>>()?;
+    let released = client.release(&own.app_id, &key_requests).await?;
     let url = config.kms_urls.first().map(ToString::to_string).unwrap_or_default();
     let published = Published::of(&client, &own.app_id, &released.keys).await;
     Ok(AppKeys::released(&released.keys, &url, published))

@@ -16,13 +16,13 @@ use curve25519_dalek::ristretto::RistrettoPoint;
 use curve25519_dalek::scalar::Scalar;
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots};
 use dstack_audit::{Frontier, leaf_hash, make_receipt};
-use dstack_client::app_key::PATH_APP_KEY;
 use dstack_client::{EvidenceOf, KcvStore, KmsClient, NodeUrl, Pin, Settings, trust};
 use dstack_protocol::binding::evidence_hash;
 use dstack_protocol::genesis::{Authority, CaAlgorithm, Genesis, SeatGrant};
 use dstack_protocol::log::{Record, RecordKind, body_hash};
 use dstack_protocol::receipt::Receipt;
 use dstack_protocol::release::Out;
+use dstack_protocol::rpc::PATH_APP_KEY;
 use dstack_protocol::rpc::{
     BeaconAnswer, NodesAnswer, PATH_BEACON, PATH_NODES, PATH_RELEASE, PATH_ROOT_CA, REQUEST_ID_HEADER, ReleaseAnswer, ReleaseAsk,
 };

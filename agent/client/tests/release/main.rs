@@ -9,7 +9,7 @@ use std::time::Duration;
 use dstack_audit::AuditError;
 use dstack_client::error::BadPartialFault;
 use dstack_client::{CaPub, ClientError, KcvError, KcvStore, KmsClient, NodeFault, Pin, ReleasedKeys, Settings};
-use dstack_protocol::release::{KeyClass, Wish};
+use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, RefusalCode};
 use dstack_ratls::{JudgeError, PeerError};
 use dstack_threshold::combine::PartialFault;
@@ -31,12 +31,12 @@ fn pin() -> Pin {
     }
 }
 
-fn wishes() -> Vec<Wish> {
-    [KeyClass::Disk, KeyClass::Env, KeyClass::K256].map(|class| Wish::new(class, Vec::new()).unwrap()).to_vec()
+fn key_requests() -> Vec<KeyRequest> {
+    [KeyClass::Disk, KeyClass::Env, KeyClass::K256].map(|class| KeyRequest::new(class, Vec::new()).unwrap()).to_vec()
 }
 
 async fn release(client: &KmsClient) -> Result<ReleasedKeys, ClientError> {
-    tokio::time::timeout(std::time::Duration::from_secs(60), client.release(&APP, &wishes())).await.unwrap()
+    tokio::time::timeout(std::time::Duration::from_secs(60), client.release(&APP, &key_requests())).await.unwrap()
 }
 
 fn hex_of(released: &ReleasedKeys) -> Vec<String> {
@@ -68,13 +68,15 @@ async fn gives_the_known_keys_in_one_session_each_request_recorded_once() {
     }
     assert_eq!(cluster.session_keys.lock().unwrap().len(), 1, "one session");
     // Custom secrets by path, many at once, side by side.
-    let paths: Vec<Wish> = (0..16).map(|i| Wish::new(KeyClass::Custom, format!("path/{i}").into_bytes()).unwrap()).collect();
+    let paths: Vec<KeyRequest> = (0..16).map(|i| KeyRequest::new(KeyClass::Custom, format!("path/{i}").into_bytes()).unwrap()).collect();
     let (one, two) = tokio::join!(client.release(&APP, &paths), client.release(&APP, &paths));
     let (one, two) = (hex_of(&one.unwrap()), hex_of(&two.unwrap()));
     assert_eq!(one, two);
     assert_eq!(one.iter().collect::<std::collections::BTreeSet<_>>().len(), 16);
-    for wrong in [vec![], vec![wishes().remove(0); 2], (0..17).map(|i| Wish::new(KeyClass::Custom, vec![b'a' + i]).unwrap()).collect()] {
-        assert!(matches!(client.release(&APP, &wrong).await, Err(ClientError::Wishes(_))));
+    for wrong in
+        [vec![], vec![key_requests().remove(0); 2], (0..17).map(|i| KeyRequest::new(KeyClass::Custom, vec![b'a' + i]).unwrap()).collect()]
+    {
+        assert!(matches!(client.release(&APP, &wrong).await, Err(ClientError::KeyRequests(_))));
     }
 }
 
@@ -263,7 +265,7 @@ async fn refusals_surface_whole() {
     assert_eq!((refusal.expected.as_str(), refusal.got.as_str()), ("something else", "this"));
     assert!(error.to_string().contains(RefusalCode::ComposeNotAllowed.fix()), "{error}");
     nodes.iter().for_each(|node| node.conducts(Conduct::Honest));
-    let error = client.release(&AppId([3; 20]), &wishes()).await.unwrap_err();
+    let error = client.release(&AppId([3; 20]), &key_requests()).await.unwrap_err();
     assert_eq!(error.code(), "APP_ID_MISMATCH");
 }
 

@@ -7,7 +7,7 @@ use dstack_actors::combine::{Served, ServedKey, Wanted};
 use dstack_actors::ports::read;
 use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::possession::GuestSignature;
-use dstack_protocol::release::{KeyClass, Wish};
+use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_protocol::sign::SignObject;
 use dstack_protocol::state::State;
 use dstack_protocol::{AppId, RefusalCode, Wire as _};
@@ -82,10 +82,11 @@ impl Dstack {
         // On Nitro nothing binds an instance id: there is none (threshold.md §2.2).
         let binds = attested.identity.platform().binds_events();
         let instance = if binds { attested.identity.instance_id().to_vec() } else { Vec::new() };
-        let wish = |class, ctx| Wish::new(class, ctx).map_err(|error| RpcError::refused(error.to_string()));
-        let wishes = vec![wish(KeyClass::Disk, instance)?, wish(KeyClass::Env, vec![])?, wish(KeyClass::K256, vec![])?];
+        let key_request = |class, ctx| KeyRequest::new(class, ctx).map_err(|error| RpcError::refused(error.to_string()));
+        let key_requests =
+            vec![key_request(KeyClass::Disk, instance)?, key_request(KeyClass::Env, vec![])?, key_request(KeyClass::K256, vec![])?];
         let ShownEvidence { evidence, spki, signature } = &attested.shown;
-        self.keys(evidence, spki, Arc::clone(signature), app_id, wishes).await
+        self.keys(evidence, spki, Arc::clone(signature), app_id, key_requests).await
     }
 
     /// Keys of legacy mode for evidence that was verified here; refusals of policy in upstream's words. `signature`: the
@@ -96,10 +97,10 @@ impl Dstack {
         spki: &[u8],
         signature: Arc<GuestSignature>,
         app_id: AppId,
-        wishes: Vec<Wish>,
+        key_requests: Vec<KeyRequest>,
     ) -> Result<Served, RpcError> {
         let wanted = Wanted::Legacy { evidence: evidence.to_vec(), spki: spki.to_vec(), signature };
-        self.combine.keys(wanted, GENERATION, app_id, wishes).await.map_err(|refusal| match refusal.code {
+        self.combine.keys(wanted, GENERATION, app_id, key_requests).await.map_err(|refusal| match refusal.code {
             // What another node, or this one a little later, may serve is no word on the app.
             code if code.retryable() || code == RefusalCode::Fork => error_of(&refusal),
             // The authority's own reason, as upstream passes it on.

@@ -41,7 +41,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use dstack_actors::combine::Combine;
 use dstack_actors::holder::Holder;
-use dstack_actors::ports::{Certificates, Log, Now};
+use dstack_actors::ports::{CertifiedHeads, Log, Now};
 use dstack_actors::release::Coordinator;
 use dstack_certificates::temp_ca::{TempCa, temp_ca};
 use dstack_ledger::ClusterDefinition;
@@ -95,7 +95,7 @@ pub(crate) struct Parts {
     /// Releases requests.
     pub(crate) coordinator: Coordinator,
     /// Head certificates at hand.
-    pub(crate) certificates: Arc<dyn Certificates>,
+    pub(crate) certified_heads: Arc<dyn CertifiedHeads>,
     /// Own clock.
     pub(crate) now: Now,
     /// Whether a software root is trusted here.
@@ -121,7 +121,7 @@ impl Parts {
             log: Arc::clone(&services.log),
             holder: Arc::clone(&services.holder),
             coordinator: services.coordinator.clone(),
-            certificates: Arc::clone(&services.heads) as _,
+            certified_heads: Arc::clone(&services.heads) as _,
             now: Arc::clone(&services.now),
             software: services.trust.software,
             serving: Arc::new(move || serving.serving()),
@@ -237,7 +237,7 @@ pub(crate) async fn start_configured(
 /// The address cannot be bound.
 async fn start(parts: Parts, config: &DstackConfig, runtime: &Handle, stop: CancellationToken) -> anyhow::Result<Running> {
     let cluster_id = *parts.definition.cluster_id();
-    let combine = Combine::new(cluster_id, parts.coordinator.clone(), Arc::clone(&parts.certificates));
+    let combine = Combine::new(cluster_id, parts.coordinator.clone(), Arc::clone(&parts.certified_heads));
     let (verify, now) = (verify(&parts), Arc::clone(&parts.now));
     let dstack = Arc::new(Dstack {
         parts,

@@ -15,7 +15,7 @@ use dstack_protocol::binding;
 use dstack_protocol::genesis::SeatGrant;
 use dstack_protocol::limits::EVIDENCE_BYTES_MAX;
 use dstack_protocol::possession::{GuestSignature, Occasion};
-use dstack_protocol::release::{KeyClass, Wish};
+use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_protocol::sign::{SignKey, SignObject};
 use dstack_prpc::RpcError;
 use dstack_prpc::kms::{SignCertRequest, SignCertResponse};
@@ -45,11 +45,11 @@ impl Dstack {
         let app_id = guest::app_id(&identity)?;
         let key = PublicKey::p256_from_spki("csr", &csr.public_key).map_err(RpcError::refused)?;
 
-        let wish = Wish::new(KeyClass::P256, vec![]).map_err(|error| RpcError::refused(error.to_string()))?;
+        let key_request = KeyRequest::new(KeyClass::P256, vec![]).map_err(|error| RpcError::refused(error.to_string()))?;
         // ECDSA P-256 with SHA-256, as `check` has verified it.
         let signature =
             GuestSignature { occasion: Occasion::CertificateRequest, scheme: 0x0403, message: request.csr, sig: request.signature };
-        let Served { request, keys, .. } = self.keys(&evidence, &csr.public_key, Arc::new(signature), app_id, vec![wish]).await?;
+        let Served { request, keys, .. } = self.keys(&evidence, &csr.public_key, Arc::new(signature), app_id, vec![key_request]).await?;
         let broken = |error: dstack_certificates::CertificateError| RpcError::Refused { status: 500, reason: error.to_string() };
         let missing = || RpcError::Refused { status: 500, reason: "the release gave no key of the app CA".to_owned() };
         let ca_key = keys.first().filter(|key| key.class == KeyClass::P256).ok_or_else(missing)?;

@@ -8,7 +8,7 @@ use dstack_actors::ports::Peers;
 use dstack_protocol::env::combiner;
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::limits::ENV_ATTEMPT_MS_MAX;
-use dstack_protocol::release::RelReq;
+use dstack_protocol::release::ReleaseRequest;
 use dstack_threshold::prf::PrfShare;
 use tokio::task::JoinHandle;
 
@@ -92,9 +92,9 @@ impl World {
 
     /// The public half of what the whole secret gives.
     fn expected(&self, app_id: AppId) -> Vec<u8> {
-        let wish = Wish::new(KeyClass::Env, Vec::new()).unwrap();
-        let (request, _) = Client::new(&self.cluster, "guest").request(&self.cluster, vec![wish]);
-        let output = direct(&self.cluster, &self.shares, &RelReq { app_id, ..request })[0];
+        let key_request = KeyRequest::new(KeyClass::Env, Vec::new()).unwrap();
+        let (request, _) = Client::new(&self.cluster, "guest").request(&self.cluster, vec![key_request]);
+        let output = direct(&self.cluster, &self.shares, &ReleaseRequest { app_id, ..request })[0];
         // threshold.md §1.4, written out.
         let prk = Salt::new(HKDF_SHA256, b"DKMS-V1-EXTRACT").extract(&output);
         let info: [&[u8]; 4] = [b"DKMS-V1-EXPAND", &[2, 0, 20], &app_id.0, &[0, 0]];

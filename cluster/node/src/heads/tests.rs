@@ -31,8 +31,8 @@ impl Peers for Others {
             }
             let node = node.ok_or_else(gone)?;
             match path {
-                PATH_PEER_HEAD => node.pushed(SignedHead::decode(&body)?).map(|()| Vec::new()),
-                PATH_PEER_CERTIFICATE => {
+                PATH_PEER_HEAD => node.pushed(SignedTreeHead::decode(&body)?).map(|()| Vec::new()),
+                PATH_PEER_COSIGNED_HEAD => {
                     let size = u64::from_be_bytes(body.try_into().map_err(|_| gone())?);
                     node.certificate_of(size).map(|certificate| certificate.encode()).ok_or_else(gone)
                 }
@@ -85,13 +85,13 @@ impl World {
         *self.cluster.log.heads().last().unwrap()
     }
 
-    fn signed(&self, index: u16, head: Head) -> SignedHead {
+    fn signed(&self, index: u16, head: Head) -> SignedTreeHead {
         let key = &self.cluster.keys[usize::from(index) - 1];
-        SignedHead { head, index: NodeIndex(index), sig: key.sign(&head.signed_bytes(&self.cluster.id)) }
+        SignedTreeHead { head, index: NodeIndex(index), sig: key.sign(&head.signed_bytes(&self.cluster.id)) }
     }
 
-    fn certificate(&self, head: Head, indices: &[u16]) -> HeadCert {
-        HeadCert { head, signatures: indices.iter().map(|index| (NodeIndex(*index), self.signed(*index, head).sig)).collect() }
+    fn certificate(&self, head: Head, indices: &[u16]) -> CosignedTreeHead {
+        CosignedTreeHead { head, signatures: indices.iter().map(|index| (NodeIndex(*index), self.signed(*index, head).sig)).collect() }
     }
 
     fn fork_text(&self, seat: u16) -> String {

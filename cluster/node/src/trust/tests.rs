@@ -166,7 +166,7 @@ fn nodes_pass_a_tcb_recovery_within_the_grace() {
         assert_eq!(w.judged(seat, &w.cluster.machines[index]), Ok(()), "a recovery stops no node at once");
     }
     let grace = TcbAcceptance::Grace { until: recovery.plus_ms(30 * DAY_MS) };
-    let listed = w.trust.standings.listed(system_now());
+    let listed = w.trust.tcb_warnings.listed(system_now());
     assert_eq!(listed, machines.map(|(seat, _)| (Subject::Node(Seat(seat)), grace)));
 
     w.trust.node_tcb = TcbPolicy::default().with_grace_ms(5 * DAY_MS);
@@ -278,7 +278,7 @@ const AMD_NOW: UnixMillis = UnixMillis(1_780_272_000_000);
 fn a_guest_under_a_clouds_key_passes_the_gate_and_its_policy_decides() {
     use dstack_policy::{Rules, decide};
     use dstack_protocol::policy::{AppPolicy, TcbRules};
-    use dstack_protocol::release::{KeyClass, Mode, RelReq, Wish};
+    use dstack_protocol::release::{KeyClass, KeyRequest, Mode, ReleaseRequest};
     use dstack_protocol::{AppId, Generation};
 
     let w = World::new();
@@ -297,7 +297,7 @@ fn a_guest_under_a_clouds_key_passes_the_gate_and_its_policy_decides() {
     let identity = judged().expect("the first gate examines it");
 
     let instance = vec![0x22; 20];
-    let request = RelReq {
+    let request = ReleaseRequest {
         cluster_id: *w.cluster.definition.cluster_id(),
         generation: Generation(0),
         beacon_pos: 0,
@@ -307,7 +307,7 @@ fn a_guest_under_a_clouds_key_passes_the_gate_and_its_policy_decides() {
         epk: [9; 32],
         nonce: [0; 32],
         app_id: AppId([0x11; 20]),
-        wishes: vec![Wish::new(KeyClass::Disk, instance).unwrap()],
+        key_requests: vec![KeyRequest::new(KeyClass::Disk, instance).unwrap()],
     };
     let policy = |accept_vlek| AppPolicy {
         tcb: TcbRules { accept_vlek, ..TcbRules::default() },

@@ -65,7 +65,7 @@ impl World {
         soon(code.text(), || {
             let answer = runtime.block_on(async {
                 let client = self.workload.client(&self.cluster.kms_urls());
-                client.release(&self.workload.app_id, &crate::workload::wishes()).await
+                client.release(&self.workload.app_id, &crate::workload::key_requests()).await
             });
             match answer.map_err(|error| error.refusal().map(|refusal| refusal.code)) {
                 Err(Some(got)) if got == code => Ok(()),

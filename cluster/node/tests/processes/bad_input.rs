@@ -4,9 +4,9 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use dstack_protocol::release::{KeyClass, Mode, RelReq};
+use dstack_protocol::release::{KeyClass, Mode, ReleaseRequest};
 use dstack_protocol::rpc::{
-    PATH_ACTION, PATH_BEACON, PATH_GENESIS_CERTIFICATE, PATH_GOVERNANCE, PATH_PEER_ASK, PATH_PEER_GO, PATH_PEER_PROPOSE, PATH_POLICY,
+    PATH_ACTION, PATH_BEACON, PATH_GENESIS_ATTESTATION, PATH_GOVERNANCE, PATH_PEER_ASK, PATH_PEER_GO, PATH_PEER_PROPOSE, PATH_POLICY,
     PATH_RELEASE, PATH_STATUS,
 };
 use dstack_protocol::{AppId, ClusterId, Generation, RefusalCode, Wire as _};
@@ -15,7 +15,7 @@ use dstack_testkit::cluster::{Cluster, ClusterSpec, MachineKind};
 use dstack_testkit::raw_tls;
 
 use crate::releases::{audit_verifies, intents};
-use crate::workload::{Session, Workload, check_values, get, post, refusal, registered, runtime, wish};
+use crate::workload::{Session, Workload, check_values, get, key_request, post, refusal, registered, runtime};
 
 #[test]
 fn each_lie_in_a_request_has_its_refusal() {
@@ -26,7 +26,7 @@ fn each_lie_in_a_request_has_its_refusal() {
     let address = cluster.node(1).address;
     runtime.block_on(async {
         let session = web.session(address).await;
-        type Lie = (&'static str, fn(&mut RelReq), &'static [RefusalCode]);
+        type Lie = (&'static str, fn(&mut ReleaseRequest), &'static [RefusalCode]);
         let lies: &[Lie] = &[
             ("another cluster", |r| r.cluster_id = ClusterId([7; 32]), &[RefusalCode::WrongCluster]),
             ("no such generation", |r| r.generation = Generation(1), &[RefusalCode::UnknownGeneration]),
@@ -37,11 +37,15 @@ fn each_lie_in_a_request_has_its_refusal() {
             ("mode E", |r| r.mode = Mode::Env, &[RefusalCode::BadSignature]),
             ("other evidence", |r| r.evidence_hash[31] ^= 1, &[RefusalCode::EvidenceHash]),
             ("another app", |r| r.app_id = AppId([9; 20]), &[RefusalCode::AppIdMismatch, RefusalCode::AppUnknown]),
-            ("a class that the policy does not list", |r| r.wishes = vec![wish(KeyClass::P256, "")], &[RefusalCode::ClassNotAllowed]),
+            (
+                "a class that the policy does not list",
+                |r| r.key_requests = vec![key_request(KeyClass::P256, "")],
+                &[RefusalCode::ClassNotAllowed],
+            ),
             (
                 "the disk of another instance",
                 |r| {
-                    r.wishes = vec![wish(
+                    r.key_requests = vec![key_request(
                         KeyClass::Disk,
                         "\u{1}\u{1}\u{1}\u{1}\u{1}\u{1}\u{1}\u{1}\u{1}\u{1}\u{1}\u{1}\u{1}\u{1}\u{1}\u{1}\u{1}\u{1}\u{1}\u{1}",
                     )]
@@ -173,7 +177,7 @@ fn bodies_and_streams_of_any_bytes_are_refused_in_time() {
             let (status, _) = get(&session.connection, &path).await;
             assert!((400..500).contains(&status), "{path}: {status}");
         }
-        for path in [PATH_BEACON, PATH_GENESIS_CERTIFICATE, PATH_STATUS] {
+        for path in [PATH_BEACON, PATH_GENESIS_ATTESTATION, PATH_STATUS] {
             assert_eq!(get(&session.connection, path).await.0, 200, "{path}");
         }
     });

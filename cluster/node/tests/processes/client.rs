@@ -16,7 +16,7 @@ use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, FORMING, Machi
 
 use crate::genesis::modified_binary;
 use crate::releases::audit_verifies;
-use crate::workload::{Workload, check_values, registered, runtime, wishes};
+use crate::workload::{Workload, check_values, key_requests, registered, runtime};
 
 const NEVER: Duration = Duration::from_secs(3600);
 
@@ -97,7 +97,7 @@ fn one_failing_node_costs_one_retry() {
     let web = Workload::boot(&cluster, "web", &app);
     let mut intents = recorded_before(&mut cluster);
     let urls = cluster.kms_urls();
-    let released = |client: &KmsClient| check_values(&runtime.block_on(client.release(&web.app_id, &wishes())).unwrap());
+    let released = |client: &KmsClient| check_values(&runtime.block_on(client.release(&web.app_id, &key_requests())).unwrap());
     let whole = web.client_with(&urls, settings(NEVER));
     let keys = released(&whole);
     assert_eq!(tallies(&whole), [(2, 0), (0, 0), (0, 0)], "a beacon and a release");
@@ -154,11 +154,11 @@ fn a_node_killed_while_it_answers_costs_one_retry_and_a_killed_leader_no_second_
     // It has the question and cannot answer: it stands still, then it is gone.
     let urls = order(&mut cluster, &[first, leader, others[1]]);
     let client = Arc::new(web.client_with(&urls, settings(NEVER)));
-    let keys = check_values(&runtime.block_on(client.release(&web.app_id, &wishes())).unwrap());
+    let keys = check_values(&runtime.block_on(client.release(&web.app_id, &key_requests())).unwrap());
     assert_eq!(tallies(&client), [(2, 0), (0, 0), (0, 0)]);
     cluster.node(first).pause().unwrap();
     let (asking, app_id) = (Arc::clone(&client), web.app_id);
-    let asked = runtime.spawn(async move { asking.release(&app_id, &wishes()).await });
+    let asked = runtime.spawn(async move { asking.release(&app_id, &key_requests()).await });
     until("the question to be put", FORMING, || match tallies(&client)[0] {
         (3, 0) => Ok(()),
         other => Err(ClusterError::Unexpected { from: "the client".to_owned(), got: format!("{other:?}") }),
@@ -177,11 +177,11 @@ fn a_node_killed_while_it_answers_costs_one_retry_and_a_killed_leader_no_second_
     let others: Vec<u16> = (1..=3).filter(|seat| *seat != leader).collect();
     let urls = order(&mut cluster, &[leader, others[0], others[1]]);
     let client = web.client_with(&urls, settings(NEVER));
-    assert_eq!(check_values(&runtime.block_on(client.release(&web.app_id, &wishes())).unwrap()), keys);
+    assert_eq!(check_values(&runtime.block_on(client.release(&web.app_id, &key_requests())).unwrap()), keys);
     assert_eq!(tallies(&client), [(2, 0), (0, 0), (0, 0)]);
     recorded(&mut cluster, intents + 3);
     cluster.node(leader).kill();
-    let again = runtime.block_on(client.release(&web.app_id, &wishes())).unwrap();
+    let again = runtime.block_on(client.release(&web.app_id, &key_requests())).unwrap();
     assert_eq!(check_values(&again), keys);
     // One retry where the election is over before the node that was asked next gives up waiting for it, which is after 5 s.
     assert!(tallies(&client)[0].1 >= 1);
@@ -204,7 +204,7 @@ fn a_client_of_one_node_learns_the_others_and_outlives_it() {
     let others: Vec<u16> = (1..=3).filter(|seat| *seat != own).collect();
     let url = |cluster: &mut Cluster, seat: u16| cluster.node(seat).url();
     let all: Vec<String> = [own, others[0], others[1]].map(|seat| url(&mut cluster, seat)).into();
-    let released = |client: &KmsClient| check_values(&runtime.block_on(client.release(&web.app_id, &wishes())).unwrap());
+    let released = |client: &KmsClient| check_values(&runtime.block_on(client.release(&web.app_id, &key_requests())).unwrap());
 
     let alone = web.client_with(&all[0], settings(NEVER));
     let keys = released(&alone);
@@ -220,7 +220,7 @@ fn a_client_of_one_node_learns_the_others_and_outlives_it() {
     assert_eq!(released(&client), keys);
     assert_eq!(tallies(&client), [(3, 1), (1, 0), (0, 0)], "one retry, through a node that it learnt");
     let lost = web.client_with(&all[0], Settings { patience: Duration::ZERO, ..settings(NEVER) });
-    assert!(matches!(runtime.block_on(lost.release(&web.app_id, &wishes())), Err(ClientError::NoNode { .. })), "and none without");
+    assert!(matches!(runtime.block_on(lost.release(&web.app_id, &key_requests())), Err(ClientError::NoNode { .. })), "and none without");
     recorded(&mut cluster, intents + 3);
     cluster.node(own).start().unwrap();
     cluster.wait_ready(FORMING).unwrap();
@@ -256,7 +256,7 @@ fn a_node_that_refuses_costs_one_retry_and_what_two_refuse_for_good_is_passed_on
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
     recorded_before(&mut cluster);
-    let released = |client: &KmsClient| check_values(&runtime.block_on(client.release(&web.app_id, &wishes())).unwrap());
+    let released = |client: &KmsClient| check_values(&runtime.block_on(client.release(&web.app_id, &key_requests())).unwrap());
     let keys = released(&web.client_with(&cluster.kms_urls(), settings(NEVER)));
 
     // A node of code that the cluster does not allow, on an empty disk: nobody lets it in, so it has no log and says so.
@@ -296,7 +296,7 @@ fn a_node_that_refuses_costs_one_retry_and_what_two_refuse_for_good_is_passed_on
     until("both nodes to know of the revocation", FORMING, || {
         for seat in [1, 2] {
             let url = cluster.node(seat).url();
-            let error = runtime.block_on(web.client_with(&url, settings(NEVER)).release(&web.app_id, &wishes())).map(|_| ());
+            let error = runtime.block_on(web.client_with(&url, settings(NEVER)).release(&web.app_id, &key_requests())).map(|_| ());
             match error {
                 Err(error) if error.code() == RefusalCode::AppRevoked.text() => {}
                 other => return Err(unexpected(format!("{other:?}"))),
@@ -306,7 +306,7 @@ fn a_node_that_refuses_costs_one_retry_and_what_two_refuse_for_good_is_passed_on
     })
     .unwrap();
     let client = web.client_with(&nodes, settings(NEVER));
-    let error = runtime.block_on(client.release(&web.app_id, &wishes())).unwrap_err();
+    let error = runtime.block_on(client.release(&web.app_id, &key_requests())).unwrap_err();
     assert_eq!(error.code(), RefusalCode::AppRevoked.text());
     assert_eq!(tallies(&client), [(2, 1), (1, 1), (0, 0)], "a beacon and a refusal, and a second opinion");
 }

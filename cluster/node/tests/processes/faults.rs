@@ -6,7 +6,7 @@ use dstack_protocol::RefusalCode;
 use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, ENDING, FORMING, MachineKind, until};
 
 use crate::releases::audit_verifies;
-use crate::workload::{Workload, check_values, registered, runtime, wishes};
+use crate::workload::{Workload, check_values, key_requests, registered, runtime};
 
 #[test]
 fn sigterm_hands_leadership_over_and_lets_requests_finish() {
@@ -15,7 +15,7 @@ fn sigterm_hands_leadership_over_and_lets_requests_finish() {
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
     let client = std::sync::Arc::new(web.client(&cluster.kms_urls()));
-    let keys = runtime.block_on(async { check_values(&client.release(&web.app_id, &wishes()).await.unwrap()) });
+    let keys = runtime.block_on(async { check_values(&client.release(&web.app_id, &key_requests()).await.unwrap()) });
 
     // Releases without a pause while the leader stops; none may fail.
     let stop = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
@@ -25,7 +25,11 @@ fn sigterm_hands_leadership_over_and_lets_requests_finish() {
             let mut all = Vec::new();
             while !stop.load(std::sync::atomic::Ordering::Relaxed) {
                 all.push(
-                    client.release(&app_id, &wishes()).await.map(|released| check_values(&released)).map_err(|error| error.to_string()),
+                    client
+                        .release(&app_id, &key_requests())
+                        .await
+                        .map(|released| check_values(&released))
+                        .map_err(|error| error.to_string()),
                 );
             }
             all

@@ -9,7 +9,7 @@ use dstack_testkit::cluster::process::resident_bytes;
 use dstack_testkit::cluster::{Cluster, ClusterSpec, FORMING, MachineKind, until};
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::workload::{Workload, check_values, registered, runtime, wishes};
+use crate::workload::{Workload, check_values, key_requests, registered, runtime};
 
 /// Flooding processes.
 const FLOODERS: u8 = 4;
@@ -63,7 +63,7 @@ fn a_flood_of_connections_is_bounded_and_peers_are_served() {
     let web = Workload::boot(&cluster, "web", &app);
     let urls = cluster.kms_urls();
     let client = web.client(&urls);
-    let keys = runtime.block_on(async { check_values(&client.release(&web.app_id, &wishes()).await.unwrap()) });
+    let keys = runtime.block_on(async { check_values(&client.release(&web.app_id, &key_requests()).await.unwrap()) });
     let leader = cluster.leader().unwrap();
     let term = cluster.node(leader).status().unwrap()["raft"]["term"].clone();
     let (address, pid) = (cluster.node(leader).address, cluster.node(leader).pid().unwrap());

@@ -7,7 +7,7 @@ use dstack_protocol::{AppId, RefusalCode};
 use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, ENDING, FORMING, MachineKind, SmallDisk, until};
 
 use crate::releases::audit_verifies;
-use crate::workload::{Workload, check_values, registered, runtime, wishes};
+use crate::workload::{Workload, check_values, key_requests, registered, runtime};
 
 /// sysexits(3) `EX_TEMPFAIL`, as docs/operations.md says.
 const TRY_AGAIN: i32 = 75;
@@ -29,8 +29,9 @@ fn a_full_disk_ends_the_node_and_space_brings_it_back() {
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
     let client = web.client(&cluster.kms_urls());
-    let release =
-        |client: &KmsClient, app_id: &AppId| runtime.block_on(async { check_values(&client.release(app_id, &wishes()).await.unwrap()) });
+    let release = |client: &KmsClient, app_id: &AppId| {
+        runtime.block_on(async { check_values(&client.release(app_id, &key_requests()).await.unwrap()) })
+    };
     let keys = release(&client, &web.app_id);
 
     // First a follower, then the leader.

@@ -9,7 +9,7 @@ use dstack_testkit::guest_image;
 use serde_json::{Value, json};
 
 use crate::dstack::{Guests, permitted, soon, spec};
-use crate::workload::{Workload, compose_file, runtime, wish};
+use crate::workload::{Workload, compose_file, key_request, runtime};
 
 #[test]
 fn g1_g3_neither_a_guests_host_nor_one_of_its_containers_gets_its_keys() {
@@ -29,7 +29,7 @@ fn by_another_kms(cluster: &Cluster, app: &App) {
     let runtime = runtime();
     let booted = |name: &str, id: &str| {
         let guest = Workload::boot_with_keys_of(cluster, "web", &document, &app.app_id, &json!({ "name": name, "id": id }));
-        runtime.block_on(async { guest.client(&cluster.kms_urls()).release(&guest.app_id, &[wish(KeyClass::Env, "")]).await })
+        runtime.block_on(async { guest.client(&cluster.kms_urls()).release(&guest.app_id, &[key_request(KeyClass::Env, "")]).await })
     };
     let (spki_of_another, sgx) = (root.replace(&root[root.len() - 8..], "00000000"), "ab".repeat(32));
     for (name, id) in

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dstack_protocol::RefusalCode;
-use dstack_protocol::rpc::PATH_GENESIS_CERTIFICATE;
+use dstack_protocol::rpc::PATH_GENESIS_ATTESTATION;
 use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, until};
 
 use crate::releases::audit_verifies;
@@ -71,7 +71,7 @@ fn a_node_without_a_platform_key_starts_empty_and_votes_only_by_the_others_word(
     let lacking = cluster.node(lost).check_ready().unwrap_err().to_string();
     assert!(lacking.contains("no share") && lacking.contains("no way to give it back"), "{lacking}");
     // It cannot know how a root was made that it has no part of, so it certifies none to operators.
-    let (address, path) = (cluster.node(lost).address, format!("{PATH_GENESIS_CERTIFICATE}/prf"));
+    let (address, path) = (cluster.node(lost).address, format!("{PATH_GENESIS_ATTESTATION}/prf"));
     let (_, body) = runtime.block_on(async { get(&web.anonymous(address).await, &path).await });
     assert_eq!(refusal(&body).code, RefusalCode::ShareLost);
 

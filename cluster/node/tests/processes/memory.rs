@@ -15,7 +15,7 @@ use memchr::memmem::Finder;
 use serde_json::json;
 
 use crate::dstack::{Guests, csr, permitted};
-use crate::workload::{Workload, check_values, compose_file, registered, runtime, wishes};
+use crate::workload::{Workload, check_values, compose_file, key_requests, registered, runtime};
 
 const RELEASES: usize = 100;
 /// New apps while the memory is searched.
@@ -85,7 +85,7 @@ fn no_memory_holds_a_root() {
         let released = runtime().block_on(async {
             let mut all = Vec::new();
             for _ in 0..RELEASES {
-                all.push(check_values(&client.release(&web.app_id, &wishes()).await.unwrap()));
+                all.push(check_values(&client.release(&web.app_id, &key_requests()).await.unwrap()));
             }
             all
         });

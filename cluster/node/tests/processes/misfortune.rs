@@ -12,7 +12,7 @@ use dstack_testkit::raw_tls;
 
 use crate::faults::libfaketime;
 use crate::releases::{audit_verifies, audited};
-use crate::workload::{Workload, check_values, registered, runtime, wishes};
+use crate::workload::{Workload, check_values, key_requests, registered, runtime};
 
 fn unexpected(got: impl ToString) -> ClusterError {
     ClusterError::Unexpected { from: "nodes".to_owned(), got: got.to_string() }
@@ -257,12 +257,12 @@ fn a_node_that_came_back_by_a_snapshot_survives_being_killed_twice() {
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
     let client = web.client(&cluster.kms_urls());
-    let keys = check_values(&runtime.block_on(client.release(&web.app_id, &wishes())).unwrap());
+    let keys = check_values(&runtime.block_on(client.release(&web.app_id, &key_requests())).unwrap());
     cluster.node(3).terminate(ENDING).unwrap();
     let snapshot = |cluster: &mut Cluster, seat: u16| cluster.node(seat).status().map(|status| status["raft"]["snapshot_index"].as_u64());
     let behind = cluster.node(1).status().unwrap()["raft"]["last_index"].as_u64().unwrap();
     until("the others to forget the log that it lacks", FORMING * 2, || {
-        runtime.block_on(client.release(&web.app_id, &wishes())).map_err(unexpected)?;
+        runtime.block_on(client.release(&web.app_id, &key_requests())).map_err(unexpected)?;
         let taken = [snapshot(&mut cluster, 1)?, snapshot(&mut cluster, 2)?];
         if taken.iter().all(|index| index.is_some_and(|index| index > behind + 20)) {
             Ok(())

@@ -1,8 +1,8 @@
 //! Signatures of a real cluster: the root CA's certificate is there after genesis, at every node; pairwise secrets are made anew at each start; apps that claim their key, and those that lie about it.
 
 use dstack_certificates::identity::{recover, verify};
-use dstack_client::app_key::PATH_APP_KEY;
 use dstack_protocol::release::KeyClass;
+use dstack_protocol::rpc::PATH_APP_KEY;
 use dstack_protocol::sign::AppPkClaim;
 use dstack_protocol::{AppId, ClusterId, Generation, RefusalCode, Wire as _};
 use dstack_ratls::client::ClientConnection;
@@ -13,7 +13,7 @@ use k256::ecdsa::{Signature, SigningKey};
 use serde_json::{Value, json};
 
 use crate::releases::audit_verifies;
-use crate::workload::{Workload, post, refusal, registered, runtime, wish};
+use crate::workload::{Workload, key_request, post, refusal, registered, runtime};
 
 /// Waits until a node's status is as wanted.
 fn until_status(cluster: &mut Cluster, seat: u16, what: &str, wanted: impl Fn(&Value) -> bool) {
@@ -49,7 +49,7 @@ fn claimed(cluster: &mut Cluster, name: &str, urls: &str) {
     let guest = Workload::boot(cluster, "web", &app);
     let (key, signature) = runtime().block_on(async {
         let client = guest.client(urls);
-        let released = client.release(&guest.app_id, &[wish(KeyClass::K256, "")]).await.unwrap();
+        let released = client.release(&guest.app_id, &[key_request(KeyClass::K256, "")]).await.unwrap();
         let key = Locked::new(released.keys[0].bytes().expose(|bytes| Secret::from_fn(|copy| *copy = *bytes)));
         let signature = client.app_key_signature(&guest.app_id, &key).await.unwrap();
         (key, signature)

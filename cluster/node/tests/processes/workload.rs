@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use dstack_client::{EvidenceOf, KmsClient, Pin, ReleasedKeys, Settings, Trust};
 use dstack_protocol::binding::evidence_hash;
-use dstack_protocol::release::{KeyClass, Mode, RelReq, Wish};
+use dstack_protocol::release::{KeyClass, KeyRequest, Mode, ReleaseRequest};
 use dstack_protocol::rpc::{BeaconAnswer, MEDIA_TYPE, PATH_BEACON, PATH_RELEASE, ReleaseAnswer, ReleaseAsk};
 use dstack_protocol::{AppId, Refusal, Wire as _};
 use dstack_ratls::certificate::SessionBinding;
@@ -47,12 +47,12 @@ pub(crate) fn registered(cluster: &Cluster, name: &str, kind: MachineKind) -> Ap
 }
 
 /// The wishes of most tests.
-pub(crate) fn wishes() -> Vec<Wish> {
-    vec![wish(KeyClass::Env, ""), wish(KeyClass::K256, ""), wish(KeyClass::Custom, "db/password")]
+pub(crate) fn key_requests() -> Vec<KeyRequest> {
+    vec![key_request(KeyClass::Env, ""), key_request(KeyClass::K256, ""), key_request(KeyClass::Custom, "db/password")]
 }
 
-pub(crate) fn wish(class: KeyClass, ctx: &str) -> Wish {
-    Wish::new(class, ctx.as_bytes().to_vec()).unwrap()
+pub(crate) fn key_request(class: KeyClass, ctx: &str) -> KeyRequest {
+    KeyRequest::new(class, ctx.as_bytes().to_vec()).unwrap()
 }
 
 /// Check values of released keys, in hex: equal ones mean equal keys.
@@ -122,12 +122,12 @@ impl Workload {
 
     /// Keys of the usual wishes through a new client of these nodes.
     pub(crate) async fn keys(&self, urls: &str) -> ReleasedKeys {
-        self.client(urls).release(&self.app_id, &wishes()).await.unwrap()
+        self.client(urls).release(&self.app_id, &key_requests()).await.unwrap()
     }
 
     /// The refusal that a new client of these nodes gets for the usual wishes.
     pub(crate) async fn refusal(&self, urls: &str) -> Refusal {
-        let error = self.client(urls).release(&self.app_id, &wishes()).await.unwrap_err();
+        let error = self.client(urls).release(&self.app_id, &key_requests()).await.unwrap_err();
         error.refusal().unwrap_or_else(|| panic!("no refusal, but {error}")).clone()
     }
 
@@ -207,11 +207,11 @@ impl Session {
     }
 
     /// A right request.
-    pub(crate) fn request(&self) -> RelReq {
+    pub(crate) fn request(&self) -> ReleaseRequest {
         let mut nonce = [0; 32];
         getrandom::fill(&mut nonce).unwrap();
         let recipient = RecipientKey::new(Secret::try_from_fn(|seed: &mut [u8; 32]| getrandom::fill(seed)).unwrap());
-        RelReq {
+        ReleaseRequest {
             cluster_id: self.pin.cluster_id,
             generation: self.pin.generation,
             beacon_pos: self.beacon.beacon_pos,
@@ -221,12 +221,12 @@ impl Session {
             epk: recipient.public(),
             nonce,
             app_id: self.app_id,
-            wishes: wishes(),
+            key_requests: key_requests(),
         }
     }
 
     /// Signed by this session.
-    pub(crate) fn signed(&self, request: RelReq) -> ReleaseAsk {
+    pub(crate) fn signed(&self, request: ReleaseRequest) -> ReleaseAsk {
         let sig = self.identity.key().sign_fixed(&request.encode()).unwrap();
         ReleaseAsk { request, sig, exclude: Vec::new() }
     }

@@ -9,7 +9,7 @@ use dstack_audit::make_receipt;
 use dstack_policy::rate;
 use dstack_protocol::codec::sha256;
 use dstack_protocol::command::Outcome;
-use dstack_protocol::coordinated::CoordinatorWord;
+use dstack_protocol::coordinated::BatchSignature;
 use dstack_protocol::governance::Object;
 use dstack_protocol::limits::{BEACON_FRESH_MS_MAX, SIGHTING_KEEP_MS, SIGHTING_MS_MAX, SIGHTINGS_MAX, SIGHTINGS_OF_APP_MAX};
 use dstack_protocol::log::{Record, RecordKind};
@@ -41,12 +41,12 @@ pub(crate) struct Judged {
 }
 
 /// Whether a node in force signed, by its own key, for the intents of a batch.
-pub(crate) fn is_signed(state: &State, cluster_id: &ClusterId, word: &CoordinatorWord) -> bool {
+pub(crate) fn is_signed(state: &State, cluster_id: &ClusterId, word: &BatchSignature) -> bool {
     view::key_in_force(state, word.coordinator).is_some_and(|key| verifies(&key, &word.signed_bytes(cluster_id), &word.sig))
 }
 
 /// Judges a batch in order. Tokens of the rate limit are taken here. `by`: the signed word for it.
-pub(crate) fn judge(state: &mut State, batch: &[Intent], by: Option<&CoordinatorWord>) -> Vec<Judged> {
+pub(crate) fn judge(state: &mut State, batch: &[Intent], by: Option<&BatchSignature>) -> Vec<Judged> {
     let mut named = by.into_iter().flat_map(|word| &word.named);
     let mut seen = BTreeSet::new();
     let mut out = Vec::with_capacity(batch.len());
@@ -103,7 +103,7 @@ fn resolve(state: &mut State, intent: &Intent, by: Option<NodeIndex>, statement_
 
 /// Mode E (threshold.md §2.5): class env alone, by the node that the app's open attempt names.
 fn of_attempt(state: &State, intent: &Intent) -> Result<(), RefusalCode> {
-    let classes: Vec<KeyClass> = intent.wishes.iter().map(|(class, _)| *class).collect();
+    let classes: Vec<KeyClass> = intent.key_requests.iter().map(|(class, _)| *class).collect();
     if classes != [KeyClass::Env] {
         return Err(RefusalCode::ClassNotAllowed);
     }
@@ -258,7 +258,7 @@ pub(crate) fn insert(state: &mut State, intent: &Intent, pos: u64) {
         app_id: intent.app_id,
         mode: intent.mode,
         coordinator: intent.coordinator,
-        classes: intent.wishes.iter().map(|(class, _)| *class).collect(),
+        classes: intent.key_requests.iter().map(|(class, _)| *class).collect(),
     };
     state.intents.insert(intent.id(), row);
 }
@@ -266,7 +266,7 @@ pub(crate) fn insert(state: &mut State, intent: &Intent, pos: u64) {
 /// Records a batch. `by`: the word of who signed for it; it stands before the first intent of modes L and E that is accepted.
 pub(crate) fn record(
     state: &mut State,
-    by: Option<CoordinatorWord>,
+    by: Option<BatchSignature>,
     batch: Vec<Intent>,
     effects: &mut Vec<Effect>,
 ) -> (Vec<Leaf>, Vec<Outcome>) {

@@ -117,7 +117,7 @@ impl Case {
         self.w.govern(kind, object, version, body, id)
     }
 
-    fn word(&self, node: u16, signer: u16, app_id: AppId, basis: AdoptBasis) -> Adopt {
+    fn signature(&self, node: u16, signer: u16, app_id: AppId, basis: AdoptBasis) -> Adopt {
         let (beacon_pos, _) = view::latest_beacon(self.state()).unwrap();
         let mut adopt = Adopt { app_id, basis, author: NodeIndex(node), beacon_pos, sig: [0; 64] };
         adopt.sig = self.w.nodes[usize::from(signer) - 1].sign(&adopt.signed_bytes(&self.w.cluster_id)).to_bytes();
@@ -174,7 +174,7 @@ impl Case {
     fn step(&mut self, op: &Op) {
         match *op {
             Op::Adopt { node, app: number, basis } => {
-                let word = self.word(node, node, app(number), basis);
+                let word = self.signature(node, node, app(number), basis);
                 self.adopt_twice(word);
             }
             Op::Many { node, basis, count } => {
@@ -182,7 +182,7 @@ impl Case {
                     self.fresh += 1;
                     let mut id = [0x99; 20];
                     id[..8].copy_from_slice(&self.fresh.to_be_bytes());
-                    let word = self.word(node, node, AppId(id), basis);
+                    let word = self.signature(node, node, AppId(id), basis);
                     self.adopt(word);
                 }
             }
@@ -192,7 +192,7 @@ impl Case {
                 }
             }
             Op::Forged { author, signer, app: number } => {
-                let forged = self.word(author, signer, app(number), AdoptBasis::Booted);
+                let forged = self.signature(author, signer, app(number), AdoptBasis::Booted);
                 if author != signer {
                     let expected = if author > 3 { RefusalCode::NotAdmitted } else { RefusalCode::BadMessageSignature };
                     assert_eq!(self.adopt(forged), Some(expected));

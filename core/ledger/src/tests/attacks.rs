@@ -179,7 +179,7 @@ impl World {
     /// An intent of mode L, class p256, that node `by` (from 0) records in its own name.
     fn invented(&mut self, by: usize, nonce: u8) -> (Option<RefusalCode>, Basis) {
         let mut intent = legacy(self, u32::from(nonce), by as u16 + 1, nonce);
-        intent.wishes = vec![(KeyClass::P256, [0; 32])];
+        intent.key_requests = vec![(KeyClass::P256, [0; 32])];
         let command = self.recorded(vec![intent.clone()]);
         (self.code(&command), Basis::Release { intent_id: intent.id() })
     }

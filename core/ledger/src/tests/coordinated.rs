@@ -2,7 +2,7 @@
 
 use dstack_audit::AuditError;
 use dstack_protocol::command::CommandAnswer;
-use dstack_protocol::coordinated::CoordinatorWord;
+use dstack_protocol::coordinated::BatchSignature;
 
 use super::*;
 use crate::commands::intents::above_rate;
@@ -30,17 +30,17 @@ fn a_leader_that_names_another_node_spends_and_records_nothing() {
     let mut bent = right.clone();
     bent.sig[3] ^= 1;
     let other = legacy(&w, 2, NAMED, 7);
-    let elsewhere = Coordinated { statements: vec![[8; 32]], ..right.clone() };
+    let elsewhere = IntentBatch { statements: vec![[8; 32]], ..right.clone() };
     let lies = [
-        ("unsigned", Command::Intents(Coordinated { sig: [0; 64], ..right.clone() })),
+        ("unsigned", Command::Intents(IntentBatch { sig: [0; 64], ..right.clone() })),
         ("signed by the liar", Command::Intents(w.spoken(0, NAMED, vec![intent.clone()]))),
         ("signed by the liar in its own name", Command::Intents(w.spoken(0, 1, vec![intent.clone()]))),
         ("a bent signature", Command::Intents(bent)),
         ("another statement", Command::Intents(elsewhere)),
-        ("the signature of another batch", Command::Intents(Coordinated { intents: vec![other], ..right.clone() })),
+        ("the signature of another batch", Command::Intents(IntentBatch { intents: vec![other], ..right.clone() })),
         (
             "an intent smuggled into a signed batch",
-            Command::Intents(Coordinated { intents: vec![intent.clone(), legacy(&w, 3, NAMED, 8)], ..right.clone() }),
+            Command::Intents(IntentBatch { intents: vec![intent.clone(), legacy(&w, 3, NAMED, 8)], ..right.clone() }),
         ),
         ("an index without a seat", Command::Intents(w.spoken(0, 9, vec![Intent { coordinator: NodeIndex(9), ..intent.clone() }]))),
     ];
@@ -82,7 +82,7 @@ fn one_signature_stands_for_the_batch_of_all_modes() {
     let positions: Vec<u64> = answer.outcomes.iter().map(|outcome| outcome.pos).collect();
     assert_eq!(positions, [first + 1, first + 2, first + 3, first + 4, first + 2], "the word has the first leaf, the copy none");
     assert_eq!(kinds(&w, from), [RecordKind::Coordinator, RecordKind::Intent, RecordKind::Intent, RecordKind::Intent, RecordKind::Intent]);
-    let word = CoordinatorWord::decode(&w.leaves[from].body).unwrap();
+    let word = BatchSignature::decode(&w.leaves[from].body).unwrap();
     let named: Vec<_> = word.named.iter().map(|named| (named.intent_id, named.statement_id)).collect();
     assert_eq!(named, [1, 3, 1].map(|at: usize| (batch[at].id(), [7; 32])));
     let Some(Effect::IntentsRecorded(receipts)) = w.effects.pop() else { panic!("receipts") };
@@ -91,7 +91,7 @@ fn one_signature_stands_for_the_batch_of_all_modes() {
     }
     // A wrong signature spends nobody's rate, neither does an intent of mode C that was not under it.
     let mixed = vec![w.intent(3), legacy(&w, 5, NAMED, 7)];
-    let smuggled = Coordinated { intents: vec![w.intent(4), w.intent(3), legacy(&w, 5, NAMED, 7)], ..w.spoken(1, NAMED, mixed.clone()) };
+    let smuggled = IntentBatch { intents: vec![w.intent(4), w.intent(3), legacy(&w, 5, NAMED, 7)], ..w.spoken(1, NAMED, mixed.clone()) };
     for lie in [w.spoken(0, NAMED, mixed), smuggled] {
         let answer = w.apply(&Command::Intents(lie));
         assert!(codes(&answer).iter().all(|code| *code == Some(RefusalCode::NotTheCoordinator)), "{answer:?}");
@@ -140,7 +140,7 @@ fn a_log_in_which_a_node_is_named_without_its_word_is_found_offline() {
     w.leaves[from + 1] = entry(&w, from + 1, RecordKind::Intent, legacy(&w, 2, NAMED, 7).encode());
     assert_eq!(rule(judged(&w)), (from + 1, stands));
     w.leaves = honest.clone();
-    let liars = w.spoken(0, NAMED, vec![legacy(&w, 1, NAMED, 7)]).word().encode();
+    let liars = w.spoken(0, NAMED, vec![legacy(&w, 1, NAMED, 7)]).signature().encode();
     w.leaves[from] = entry(&w, from, RecordKind::Coordinator, liars);
     assert_eq!(judged(&w).unwrap_err(), AuditError::BadSignature { index: NodeIndex(NAMED) });
     w.leaves = honest;

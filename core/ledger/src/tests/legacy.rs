@@ -7,7 +7,7 @@ fn a_sighting_is_of_the_statement_and_not_of_its_encoding() {
     let mut w = World::formed(Rate { per_second: 100, burst: 100 });
     let over = |w: &World, number: u32, encoding: u8| {
         let intents = vec![legacy(w, number, 1, encoding)];
-        let unsigned = Coordinated { coordinator: NodeIndex(1), sig: [0; 64], intents, statements: vec![[7; 32]] };
+        let unsigned = IntentBatch { coordinator: NodeIndex(1), sig: [0; 64], intents, statements: vec![[7; 32]] };
         Command::Intents(w.told(0, unsigned))
     };
     for (at, expected) in [(0, None), (86_400_000, None), (86_400_001, Some(RefusalCode::EvidenceSeen))] {

@@ -63,7 +63,7 @@ impl Roots {
         let mut intent = self.w.intent(nonce);
         intent.mode = Mode::Legacy;
         intent.coordinator = NodeIndex(node as u16 + 1);
-        intent.wishes = classes.iter().map(|class| (*class, [0; 32])).collect();
+        intent.key_requests = classes.iter().map(|class| (*class, [0; 32])).collect();
         let command = self.w.recorded(vec![intent.clone()]);
         assert_eq!(self.w.code(&command), None);
         Basis::Release { intent_id: intent.id() }

@@ -14,14 +14,14 @@ use dstack_protocol::ceremony::{
     AdmitBody, ComplainBody, DealBody, DealtShare, JoinBody, Message, MessageKind, Open, ReadyBody, Step, StepKind, What,
 };
 use dstack_protocol::command::{Command, CommandAnswer, Outcome};
-use dstack_protocol::genesis::{AllowedNode, Authority, CaAlgorithm, Genesis, GenesisCertificate, SeatGrant};
+use dstack_protocol::genesis::{AllowedNode, Authority, CaAlgorithm, Genesis, GenesisAttestation, SeatGrant};
 use dstack_protocol::governance::{Action, ActionKind, Approval, Entry, Mono, Object, OperatorsBody};
 use dstack_protocol::hello::Hello;
-use dstack_protocol::log::{BeaconBody, Head, HeadCert, Reading, Record, RecordKind, SignedHead};
+use dstack_protocol::log::{BeaconBody, CosignedTreeHead, Head, Reading, Record, RecordKind, SignedTreeHead};
 use dstack_protocol::policy::Rate;
 use dstack_protocol::possession::{Occasion, Possession};
 use dstack_protocol::receipt::Receipt;
-use dstack_protocol::release::{Ask, Go, Intent, KeyClass, Mode, Out, PartialPlain, RelReq, Wish};
+use dstack_protocol::release::{Ask, Go, Intent, KeyClass, KeyRequest, Mode, Out, PartialPlain, ReleaseRequest};
 use dstack_protocol::rpc::{BeaconAnswer, ClockAsk, NodesAnswer, ReleaseAnswer, ReleaseAsk};
 use dstack_protocol::state::{AdoptedRow, AppRow, BeaconRow, Blob, IntentRow, SeatRow};
 use dstack_protocol::{
@@ -190,7 +190,7 @@ plain! {
     Hello { cluster_id, seat, node_key, sig }
     Record { pos, log_time, epoch, kind, outcome, body_hash }
     Head { members_version, size, log_root, state_root }
-    SignedHead { head, index, sig }
+    SignedTreeHead { head, index, sig }
     Reading { prev_beacon_pos, prev_beacon, index, unix_ms, rand, sig }
     Go { intent_id, pos }
     BeaconAnswer { cluster_id, generation, beacon_pos, beacon, log_time }
@@ -375,7 +375,7 @@ impl Make for NodesAnswer {
     }
 }
 
-impl Make for GenesisCertificate {
+impl Make for GenesisAttestation {
     fn make(s: &mut Source<'_>) -> Self {
         Self {
             seat: Make::make(s),
@@ -458,7 +458,7 @@ impl Make for OperatorsBody {
     }
 }
 
-impl Make for HeadCert {
+impl Make for CosignedTreeHead {
     fn make(s: &mut Source<'_>) -> Self {
         let signatures: BTreeMap<NodeIndex, [u8; 64]> = s.map(4);
         Self { head: Make::make(s), signatures: signatures.into_iter().collect() }
@@ -472,7 +472,7 @@ impl Make for BeaconBody {
     }
 }
 
-impl Make for Wish {
+impl Make for KeyRequest {
     fn make(s: &mut Source<'_>) -> Self {
         let class = KeyClass::make(s);
         let ctx = match class {
@@ -484,7 +484,7 @@ impl Make for Wish {
     }
 }
 
-impl Make for RelReq {
+impl Make for ReleaseRequest {
     fn make(s: &mut Source<'_>) -> Self {
         // No point of low order, also where the stream has ended.
         let mut epk: [u8; 32] = Make::make(s);
@@ -500,7 +500,7 @@ impl Make for RelReq {
             nonce: Make::make(s),
             app_id: Make::make(s),
             // Any order is allowed, so the ascending one is turned around.
-            wishes: s.set(16).into_iter().rev().collect(),
+            key_requests: s.set(16).into_iter().rev().collect(),
         }
     }
 }
@@ -517,7 +517,7 @@ impl Make for Intent {
             coordinator,
             beacon_pos: Make::make(s),
             app_id: Make::make(s),
-            wishes: s.list(1, 16),
+            key_requests: s.list(1, 16),
         }
     }
 }

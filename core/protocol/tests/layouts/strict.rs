@@ -3,9 +3,9 @@
 use dstack_protocol::ceremony::{DealBody, JoinBody, Open};
 use dstack_protocol::genesis::{Authority, Genesis};
 use dstack_protocol::governance::{Action, ActionKind, Object, OperatorsBody};
-use dstack_protocol::log::{BeaconBody, HeadCert};
+use dstack_protocol::log::{BeaconBody, CosignedTreeHead};
 use dstack_protocol::policy::{AppPolicy, PathRule, TcbRules};
-use dstack_protocol::release::{Intent, KeyClass, Mode, RelReq, Wish};
+use dstack_protocol::release::{Intent, KeyClass, KeyRequest, Mode, ReleaseRequest};
 use dstack_protocol::rpc::NodesAnswer;
 use dstack_protocol::{ClusterId, DecodeError, NodeIndex, Platform, RootTag, Seat, UnixMillis, Wire};
 
@@ -111,7 +111,7 @@ fn lists_that_ascend_must_do_so_strictly() {
     refuses_order(&policy, |p| p.classes.reverse());
     refuses_order(&policy, |p| p.boot_only.reverse());
 
-    let certificate = HeadCert { head: rich(), signatures: vec![(NodeIndex(1), [1; 64]), (NodeIndex(2), [2; 64])] };
+    let certificate = CosignedTreeHead { head: rich(), signatures: vec![(NodeIndex(1), [1; 64]), (NodeIndex(2), [2; 64])] };
     refuses_order(&certificate, |c| c.signatures.reverse());
     refuses_order(&certificate, |c| c.signatures[1].0 = NodeIndex(1));
 
@@ -233,16 +233,16 @@ fn a_policy_keeps_its_rules() {
 
 #[test]
 fn a_request_keeps_its_rules() {
-    let wish = |path: &str| Wish::new(KeyClass::Custom, path.as_bytes().to_vec()).unwrap();
-    let request = RelReq { wishes: vec![wish("b"), wish("a")], ..rich() };
-    refuses_field(&request, "wishes", |r| r.wishes.clear());
-    refuses_field(&request, "wishes", |r| r.wishes[1] = wish("b"));
-    refuses_field(&request, "wishes", |r| r.wishes = (0..17).map(|i| wish(&i.to_string())).collect());
+    let key_request = |path: &str| KeyRequest::new(KeyClass::Custom, path.as_bytes().to_vec()).unwrap();
+    let request = ReleaseRequest { key_requests: vec![key_request("b"), key_request("a")], ..rich() };
+    refuses_field(&request, "wishes", |r| r.key_requests.clear());
+    refuses_field(&request, "wishes", |r| r.key_requests[1] = key_request("b"));
+    refuses_field(&request, "wishes", |r| r.key_requests = (0..17).map(|i| key_request(&i.to_string())).collect());
     refuses_field(&request, "epk", |r| r.epk = [0; 32]);
-    refuses_field(&request, "ctx", |r| r.wishes[0].ctx.clear());
-    refuses_field(&request, "ctx", |r| r.wishes[0].ctx = vec![b'x'; 1025]);
-    refuses_field(&request, "ctx", |r| r.wishes[0].ctx = vec![0xff]);
-    refuses_field(&request, "ctx", |r| r.wishes[0].class = KeyClass::Env);
+    refuses_field(&request, "ctx", |r| r.key_requests[0].ctx.clear());
+    refuses_field(&request, "ctx", |r| r.key_requests[0].ctx = vec![b'x'; 1025]);
+    refuses_field(&request, "ctx", |r| r.key_requests[0].ctx = vec![0xff]);
+    refuses_field(&request, "ctx", |r| r.key_requests[0].class = KeyClass::Env);
     let intent = Intent { mode: Mode::Client, coordinator: NodeIndex(0), ..rich() };
     refuses_field(&intent, "coordinator", |i| i.coordinator = NodeIndex(1));
     refuses_field(&intent, "coordinator", |i| i.mode = Mode::Legacy);
@@ -269,8 +269,8 @@ fn an_action_fits_its_object() {
 #[test]
 fn a_count_that_the_bytes_cannot_hold_allocates_nothing() {
     // threshold.md §0: 65535 signatures are announced, none is there.
-    let mut bytes = HeadCert { head: rich(), signatures: Vec::new() }.encode();
+    let mut bytes = CosignedTreeHead { head: rich(), signatures: Vec::new() }.encode();
     let end = bytes.len();
     bytes[end - 2..].copy_from_slice(&[0xff, 0xff]);
-    assert_eq!(HeadCert::decode(&bytes), Err(DecodeError::Truncated { field: "signatures", need: 65_535 * 66, have: 0 }));
+    assert_eq!(CosignedTreeHead::decode(&bytes), Err(DecodeError::Truncated { field: "signatures", need: 65_535 * 66, have: 0 }));
 }

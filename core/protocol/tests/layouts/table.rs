@@ -3,15 +3,15 @@
 use dstack_protocol::ceremony::{AdmitBody, ComplainBody, DealBody, JoinBody, Message, Open, ReadyBody, Step};
 use dstack_protocol::collateral::{Pin, PinRequest};
 use dstack_protocol::command::{Command, CommandAnswer};
-use dstack_protocol::coordinated::CoordinatorWord;
+use dstack_protocol::coordinated::BatchSignature;
 use dstack_protocol::env::{EnvAttempt, EnvPubBody};
-use dstack_protocol::genesis::{Genesis, GenesisCertificate};
+use dstack_protocol::genesis::{Genesis, GenesisAttestation};
 use dstack_protocol::governance::{Action, Entry, OperatorsBody};
 use dstack_protocol::hello::Hello;
-use dstack_protocol::log::{BeaconBody, Head, HeadCert, Record, SignedHead};
+use dstack_protocol::log::{BeaconBody, CosignedTreeHead, Head, Record, SignedTreeHead};
 use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::receipt::Receipt;
-use dstack_protocol::release::{Ask, Go, Intent, Out, PartialPlain, RelReq};
+use dstack_protocol::release::{Ask, Go, Intent, Out, PartialPlain, ReleaseRequest};
 use dstack_protocol::rpc::{BeaconAnswer, ClockAsk, NodesAnswer, ReleaseAnswer, ReleaseAsk};
 use dstack_protocol::sign::{AppPkClaim, SignAsk, SignObject, Signed};
 use dstack_protocol::state::State;
@@ -46,27 +46,27 @@ wire!(
     Step,
     Command,
     CommandAnswer,
-    CoordinatorWord,
+    BatchSignature,
     Pin,
     PinRequest,
     Genesis,
-    GenesisCertificate,
+    GenesisAttestation,
     Action,
     Entry,
     OperatorsBody,
     Hello,
     BeaconBody,
     Head,
-    HeadCert,
+    CosignedTreeHead,
     Record,
-    SignedHead,
+    SignedTreeHead,
     AppPolicy,
     Receipt,
     Ask,
     Go,
     Intent,
     Out,
-    RelReq,
+    ReleaseRequest,
     BeaconAnswer,
     NodesAnswer,
     ClockAsk,
@@ -184,25 +184,25 @@ pub(crate) fn layouts() -> Vec<Layout> {
         layout::<Open>("open"),
         layout::<Step>("step"),
         layout::<CommandAnswer>("command-answer"),
-        layout::<CoordinatorWord>("coordinator-word"),
+        layout::<BatchSignature>("coordinator-word"),
         layout::<Pin>("collateral-pin"),
         layout::<PinRequest>("collateral-pin-request"),
         layout::<Genesis>("genesis"),
-        layout::<GenesisCertificate>("genesis-certificate"),
+        layout::<GenesisAttestation>("genesis-certificate"),
         layout::<Action>("action"),
         layout::<OperatorsBody>("operators-body"),
         layout::<Hello>("hello"),
         layout::<Record>("record"),
         layout::<Head>("head"),
-        layout::<SignedHead>("signed-head"),
-        layout::<HeadCert>("head-certificate"),
-        layout::<HeadCert>("head-certificate-signed"),
+        layout::<SignedTreeHead>("signed-head"),
+        layout::<CosignedTreeHead>("head-certificate"),
+        layout::<CosignedTreeHead>("head-certificate-signed"),
         layout::<BeaconBody>("beacon-body"),
         layout::<AppPolicy>("app-policy"),
         layout::<AppPolicy>("app-policy-tcb"),
         layout::<Receipt>("receipt"),
         layout::<Refusal>("refusal"),
-        layout::<RelReq>("release-request"),
+        layout::<ReleaseRequest>("release-request"),
         layout::<Intent>("intent"),
         layout::<Ask>("ask"),
         layout::<Go>("go"),

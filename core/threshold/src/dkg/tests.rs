@@ -3,7 +3,7 @@
 mod groups;
 
 use dstack_protocol::ceremony::{ComplainBody, DealBody, InstHolder, MessageKind, Open, ReadyBody, What, key_hash};
-use dstack_protocol::release::{KeyClass, Wish};
+use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_protocol::{AppId, ClusterId, DecodeError, Epoch, Generation, NodeIndex, RootTag, UnixMillis, Wire as _};
 use dstack_secret::Secret;
 
@@ -166,8 +166,8 @@ fn shares_of_a_run_evaluate_the_prf() {
     let outcomes = complete::<Ristretto255>(RootTag::Prf, 2, 3);
     let pk: [u8; 32] = outcomes[0].sharing().public_key().try_into().unwrap();
     let shares: Vec<_> = outcomes.into_iter().map(|o| o.into_prf_share().unwrap()).collect();
-    let wish = Wish::new(KeyClass::Disk, vec![]).unwrap();
-    let batch = Batch::new(&CLUSTER, &AppId([1; 20]), &[wish]).unwrap();
+    let key_request = KeyRequest::new(KeyClass::Disk, vec![]).unwrap();
+    let batch = Batch::new(&CLUSTER, &AppId([1; 20]), &[key_request]).unwrap();
     let mut seen = None;
     for set in subsets(3, 2) {
         let mut combiner = Combiner::new(batch.clone(), Generation(0), &pk).unwrap();

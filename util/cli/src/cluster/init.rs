@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use clap::Args;
 use dstack_attest::{VerifyContext, verify};
-use dstack_protocol::genesis::GenesisCertificate;
+use dstack_protocol::genesis::GenesisAttestation;
 use dstack_protocol::printable::line;
-use dstack_protocol::rpc::PATH_GENESIS_CERTIFICATE;
+use dstack_protocol::rpc::PATH_GENESIS_ATTESTATION;
 use dstack_protocol::{Generation, RootTag, Seat, UnixMillis, Wire, binding};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_threshold::share::{group_name, is_public_key};
@@ -53,7 +53,7 @@ pub(crate) fn run(arguments: &Arguments) -> Done {
 }
 
 /// Of each root one certificate for each seat.
-type Certificates = BTreeMap<(RootTag, Seat), GenesisCertificate>;
+type Certificates = BTreeMap<(RootTag, Seat), GenesisAttestation>;
 
 /// Each certificate is verified as soon as it comes, so that a wrong node ends the wait at once.
 async fn collect(nodes: &Nodes, timeout: Duration) -> Result<Certificates, Failure> {
@@ -71,11 +71,11 @@ async fn collect(nodes: &Nodes, timeout: Duration) -> Result<Certificates, Failu
             if answered.contains(&(address, root)) {
                 continue;
             }
-            match nodes.get(address, &format!("{PATH_GENESIS_CERTIFICATE}/{}", root.name())).await {
+            match nodes.get(address, &format!("{PATH_GENESIS_ATTESTATION}/{}", root.name())).await {
                 Ok(answer) => {
                     let wrong = |why: String| Failure::wrong(format!("{address}: {}", line(&why)), NOT_A_PIN);
                     let certificate =
-                        GenesisCertificate::decode(&answer.body).map_err(|error| wrong(format!("genesis certificate: {error}")))?;
+                        GenesisAttestation::decode(&answer.body).map_err(|error| wrong(format!("genesis certificate: {error}")))?;
                     check(&nodes.folder, root, &certificate, SystemClock::new().now()).map_err(wrong)?;
                     answered.insert((address, root));
                     certificates.insert((root, certificate.seat), certificate);
@@ -110,9 +110,9 @@ pub(crate) async fn root_key(nodes: &Nodes, root: RootTag) -> Result<Vec<u8>, Fa
     let mut proofs: BTreeMap<Vec<u8>, BTreeSet<Seat>> = BTreeMap::new();
     let mut last = None;
     for address in &nodes.addresses {
-        let checked = match nodes.get(address, &format!("{PATH_GENESIS_CERTIFICATE}/{}", root.name())).await {
+        let checked = match nodes.get(address, &format!("{PATH_GENESIS_ATTESTATION}/{}", root.name())).await {
             Err(error) => Err(error.failure()),
-            Ok(answer) => GenesisCertificate::decode(&answer.body)
+            Ok(answer) => GenesisAttestation::decode(&answer.body)
                 .map_err(|error| error.to_string())
                 .and_then(|certificate| check(&nodes.folder, root, &certificate, SystemClock::new().now()).map(|()| certificate))
                 .map_err(|why| Failure::wrong(format!("{address}: {}", line(&why)), NOT_A_PIN)),
@@ -135,7 +135,7 @@ pub(crate) async fn root_key(nodes: &Nodes, root: RootTag) -> Result<Vec<u8>, Fa
 const NOT_A_PIN: &str = "do not use this cluster; find out which binary and machine that node runs";
 
 /// Whether one node's certificate holds by itself.
-fn check(folder: &ClusterFolder, root: RootTag, certificate: &GenesisCertificate, now: UnixMillis) -> Result<(), String> {
+fn check(folder: &ClusterFolder, root: RootTag, certificate: &GenesisAttestation, now: UnixMillis) -> Result<(), String> {
     if certificate.root != root || certificate.generation != Generation(0) {
         return Err(format!("certificate is for root {} of generation {}", certificate.root.name(), certificate.generation));
     }
@@ -152,7 +152,7 @@ fn check(folder: &ClusterFolder, root: RootTag, certificate: &GenesisCertificate
     if identity.platform_identity() != seat.platform_identity {
         return Err(format!("seat {} is spoken for by another machine, {}", seat.seat, hex::encode(identity.platform_identity())));
     }
-    let expected = binding::genesis_certificate(
+    let expected = binding::genesis_attestation(
         &folder.cluster_id,
         certificate.generation,
         certificate.root,
@@ -178,8 +178,8 @@ fn agreed<'c>(
     certificates: &'c Certificates,
     root: RootTag,
     now: UnixMillis,
-) -> Result<&'c GenesisCertificate, Failure> {
-    let mut first: Option<&GenesisCertificate> = None;
+) -> Result<&'c GenesisAttestation, Failure> {
+    let mut first: Option<&GenesisAttestation> = None;
     for grant in &folder.genesis.seats {
         let wrong = |what: String| Failure::wrong(line(&what), NOT_A_PIN);
         let missing = || wrong(format!("no certificate for seat {} of root {}", grant.seat, root.name()));
@@ -272,10 +272,10 @@ mod tests {
             Self { folder, machines, roots, now }
         }
 
-        fn certificate(&self, root: RootTag, seat: u16, by: &Machine) -> GenesisCertificate {
+        fn certificate(&self, root: RootTag, seat: u16, by: &Machine) -> GenesisAttestation {
             let public_key = public_key(root);
-            let report_data = binding::genesis_certificate(&self.folder.cluster_id, Generation(0), root, &public_key, &TRANSCRIPT);
-            GenesisCertificate {
+            let report_data = binding::genesis_attestation(&self.folder.cluster_id, Generation(0), root, &public_key, &TRANSCRIPT);
+            GenesisAttestation {
                 seat: Seat(seat),
                 generation: Generation(0),
                 root,
@@ -329,7 +329,7 @@ mod tests {
 
     fn lies_are_found(root: RootTag) {
         let world = World::new();
-        let replaced = |certificate: GenesisCertificate| {
+        let replaced = |certificate: GenesisAttestation| {
             let mut certificates = world.all();
             certificates.insert((root, certificate.seat), certificate);
             world.refusal(&certificates)
@@ -355,7 +355,7 @@ mod tests {
         let mut own_root = good(2);
         own_root.transcript = [8; 32];
         let report_data =
-            binding::genesis_certificate(&world.folder.cluster_id, Generation(0), root, &own_root.public_key, &own_root.transcript);
+            binding::genesis_attestation(&world.folder.cluster_id, Generation(0), root, &own_root.public_key, &own_root.transcript);
         own_root.evidence = world.machines[1].evidence(report_data).unwrap();
         assert!(replaced(own_root).contains("another root"));
 

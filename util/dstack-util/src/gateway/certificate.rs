@@ -8,7 +8,7 @@ use std::time::Duration;
 use dstack_attest::wire::{Attestation, CONFIRM, CertificateConfig, CertificateRequest};
 use dstack_attest::x509ext::{CertificateClaims, CertificateEvidence};
 use dstack_client::NodeUrl;
-use dstack_client::dstack::ask;
+use dstack_client::dstack_rpc::ask;
 use dstack_protocol::binding::ratls_certificate;
 use dstack_prpc::kms::{SignCertRequest, SignCertResponse};
 use dstack_ratls::prpc_client::{RpcCallError, RpcClient, ServerTrust};

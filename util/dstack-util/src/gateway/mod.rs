@@ -14,7 +14,7 @@ pub mod wireguard;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use dstack_client::dstack::ask;
+use dstack_client::dstack_rpc::ask;
 use dstack_client::{EvidenceOf, NodeUrl, Route, UrlError};
 use dstack_prpc::gateway::{RegisterCvmRequest, RegisterCvmResponse};
 use dstack_ratls::prpc_client::{RpcCallError, RpcClient, ServerTrust};

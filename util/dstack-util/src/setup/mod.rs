@@ -49,7 +49,7 @@ use crate::machine::{Machine, events_below};
 use crate::pinned::Pinned;
 use crate::program::Program;
 use compose::{Compose, ProviderKind, Requirements};
-use disk::KernelWishes;
+use disk::KernelOptions;
 use environment::{Environment, EnvironmentError};
 use error::{Fault, In as _, SetupError, Step};
 use host_shared::SysConfig;
@@ -256,20 +256,20 @@ fn boot(
     }
     recorder.event("key-provider", provided.event_payload().as_bytes()).step(Step::VerifyApp)?;
     let command_line = std::fs::read_to_string(&options.kernel_command_line).unwrap_or_default();
-    let wishes = KernelWishes::parse(&command_line);
-    let file_system = wishes.file_system(compose.storage_fs);
+    let kernel_options = KernelOptions::parse(&command_line);
+    let file_system = kernel_options.file_system(compose.storage_fs);
     recorder.event("storage-fs", file_system.name().as_bytes()).step(Step::WriteKeys)?;
 
     if let Some(data_disk) = &options.data_disk {
         progress(Step::Disk);
-        wishes.require_measured(machine.device().platform()).step(Step::Disk)?;
+        kernel_options.require_measured(machine.device().platform()).step(Step::Disk)?;
         let wanted = disk::Wanted {
             disk: data_disk,
             mount_point: &options.mount_point,
             key: &provided.keys.disk_crypt_key,
             key_lasts: provided.kind != ProviderKind::None,
             file_system,
-            encrypted: wishes.encrypted,
+            encrypted: kernel_options.encrypted,
             swap_bytes: compose.swap_bytes,
         };
         let disk = disk::open(&wanted).step(Step::Disk)?;

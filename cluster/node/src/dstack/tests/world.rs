@@ -225,7 +225,7 @@ impl World {
             log,
             holder: Arc::clone(&node.holder),
             coordinator: node.coordinator(peers, 8),
-            certificates: node.certs.clone(),
+            certified_heads: node.certs.clone(),
             now: node.now.port(),
             software: true,
             serving: Arc::new(|| Ok(())),

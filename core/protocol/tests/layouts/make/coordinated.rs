@@ -1,11 +1,11 @@
 //! Makes what a node says of the intents it combines. Owns: as many statements as there are intents of modes L and E.
 
-use dstack_protocol::coordinated::{Coordinated, CoordinatorWord, Named};
+use dstack_protocol::coordinated::{BatchSignature, IntentBatch, Named};
 use dstack_protocol::release::{Intent, Mode};
 
 use super::{Make, Source};
 
-impl Make for Coordinated {
+impl Make for IntentBatch {
     fn make(s: &mut Source<'_>) -> Self {
         let intents: Vec<Intent> = s.list(1, 3);
         let statements = intents.iter().filter(|intent| intent.mode != Mode::Client).map(|_| Make::make(s)).collect();
@@ -19,7 +19,7 @@ impl Make for Named {
     }
 }
 
-impl Make for CoordinatorWord {
+impl Make for BatchSignature {
     fn make(s: &mut Source<'_>) -> Self {
         Self { coordinator: Make::make(s), named: s.list(1, 4), of_clients: Make::make(s), sig: Make::make(s) }
     }

@@ -36,27 +36,27 @@ pub enum DiskError {
 
 /// What the kernel's command line says of the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct KernelWishes {
+pub struct KernelOptions {
     /// `dstack.storage_encrypted`, on unless it is 0.
     pub encrypted: bool,
     /// `dstack.storage_fs`.
     pub storage_fs: Option<StorageFs>,
 }
 
-impl KernelWishes {
+impl KernelOptions {
     /// Reads a command line; the last of two counts, as in the kernel.
     #[must_use]
     pub fn parse(command_line: &str) -> Self {
-        let mut wishes = Self { encrypted: true, storage_fs: None };
+        let mut kernel_options = Self { encrypted: true, storage_fs: None };
         for word in command_line.split_ascii_whitespace() {
             match word.split_once('=') {
-                Some(("dstack.storage_encrypted", value)) => wishes.encrypted = !matches!(value, "0" | "false"),
-                Some(("dstack.storage_fs", "zfs")) => wishes.storage_fs = Some(StorageFs::Zfs),
-                Some(("dstack.storage_fs", "ext4")) => wishes.storage_fs = Some(StorageFs::Ext4),
+                Some(("dstack.storage_encrypted", value)) => kernel_options.encrypted = !matches!(value, "0" | "false"),
+                Some(("dstack.storage_fs", "zfs")) => kernel_options.storage_fs = Some(StorageFs::Zfs),
+                Some(("dstack.storage_fs", "ext4")) => kernel_options.storage_fs = Some(StorageFs::Ext4),
                 _ => {}
             }
         }
-        wishes
+        kernel_options
     }
 
     /// The file system: the measured document's, the kernel's, zfs.
@@ -129,13 +129,17 @@ mod tests {
     use crate::program::Program;
 
     #[test]
-    fn the_kernels_wishes_are_read_and_judged() {
-        let wishes = KernelWishes::parse("console=ttyS0 dstack.storage_fs=ext4 dstack.storage_encrypted=0 dstack.storage_fs=xfs\n");
-        assert_eq!(wishes, KernelWishes { encrypted: false, storage_fs: Some(StorageFs::Ext4) });
-        assert_eq!(wishes.file_system(Some(StorageFs::Zfs)), StorageFs::Zfs);
-        assert_eq!(KernelWishes::parse("").file_system(None), StorageFs::Zfs);
-        assert_eq!(wishes.require_measured(Platform::GcpTdx), Err(DiskError::Unencrypted));
-        assert_eq!((wishes.require_measured(Platform::Tdx), KernelWishes::parse("").require_measured(Platform::GcpTdx)), (Ok(()), Ok(())));
+    fn kernel_options_are_parsed_and_checked() {
+        let kernel_options =
+            KernelOptions::parse("console=ttyS0 dstack.storage_fs=ext4 dstack.storage_encrypted=0 dstack.storage_fs=xfs\n");
+        assert_eq!(kernel_options, KernelOptions { encrypted: false, storage_fs: Some(StorageFs::Ext4) });
+        assert_eq!(kernel_options.file_system(Some(StorageFs::Zfs)), StorageFs::Zfs);
+        assert_eq!(KernelOptions::parse("").file_system(None), StorageFs::Zfs);
+        assert_eq!(kernel_options.require_measured(Platform::GcpTdx), Err(DiskError::Unencrypted));
+        assert_eq!(
+            (kernel_options.require_measured(Platform::Tdx), KernelOptions::parse("").require_measured(Platform::GcpTdx)),
+            (Ok(()), Ok(()))
+        );
     }
 
     /// Detached with its value.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use dstack_client::trust::TrustError;
 use dstack_client::{ClientError, EvidenceOf, KcvStore, KmsClient, NodeUrl, Pin, Route, Settings, Trust};
 use dstack_protocol::AppId;
-use dstack_protocol::release::{KeyClass, Wish};
+use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_ratls::Now;
 use dstack_tee::SharedDevice;
 
@@ -39,7 +39,7 @@ pub enum KmsError {
     Dstack(#[from] DstackKmsError),
     /// A wish that no cluster takes.
     #[error("this instance cannot ask for its keys: {reason}")]
-    Wish {
+    KeyRequest {
         /// What is wrong.
         reason: String,
     },
@@ -81,10 +81,11 @@ pub async fn native(asking: &Asking<'_>, pin: Pin) -> Result<Provided, KmsError>
     let judge = asking.trust.judge()?;
     let client = KmsClient::new(pin, urls, asking.settings, judge, Arc::clone(&asking.now), evidence_of, Some(kcvs))?;
     let client = client.by(asking.route.clone());
-    let wish = |class: KeyClass| Wish::new(class, if class == KeyClass::Disk { asking.instance_id.to_vec() } else { Vec::new() });
-    let wishes = [KeyClass::Disk, KeyClass::Env, KeyClass::K256].map(wish).into_iter().collect::<Result<Vec<_>, _>>();
-    let wishes = wishes.map_err(|error| KmsError::Wish { reason: error.to_string() })?;
-    let released = client.release(&AppId(asking.app_id), &wishes).await?;
+    let key_request =
+        |class: KeyClass| KeyRequest::new(class, if class == KeyClass::Disk { asking.instance_id.to_vec() } else { Vec::new() });
+    let key_requests = [KeyClass::Disk, KeyClass::Env, KeyClass::K256].map(key_request).into_iter().collect::<Result<Vec<_>, _>>();
+    let key_requests = key_requests.map_err(|error| KmsError::KeyRequest { reason: error.to_string() })?;
+    let released = client.release(&AppId(asking.app_id), &key_requests).await?;
     let published = Published::of(&client, &AppId(asking.app_id), &released.keys).await;
     Ok(Provided {
         keys: AppKeys::released(&released.keys, &first, published),

@@ -31,7 +31,7 @@ struct Seen {
 
 /// See the module text.
 #[derive(Debug, Default)]
-pub struct Standings(Mutex<BTreeMap<Subject, Seen>>);
+pub struct TcbWarnings(Mutex<BTreeMap<Subject, Seen>>);
 
 /// How many stand in one way, of apps and of nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub struct Counts {
     pub nodes: u32,
 }
 
-impl Standings {
+impl TcbWarnings {
     /// Notes what was judged at `now`. What is current is not kept, and a worse standing stays until it was not seen for two hours:
     /// an app has many instances.
     pub fn note(&self, subject: Subject, standing: TcbAcceptance, now: UnixMillis) {
@@ -121,28 +121,28 @@ mod tests {
 
     #[test]
     fn the_worst_of_an_app_stays_until_it_is_not_seen_any_more() {
-        let standings = Standings::default();
+        let tcb_warnings = TcbWarnings::default();
         let grace = TcbAcceptance::Grace { until: UnixMillis(9_000_000) };
-        standings.note(APP, TcbAcceptance::Current, UnixMillis(1));
-        assert!(standings.listed(UnixMillis(1)).is_empty());
-        standings.note(APP, grace, UnixMillis(2));
+        tcb_warnings.note(APP, TcbAcceptance::Current, UnixMillis(1));
+        assert!(tcb_warnings.listed(UnixMillis(1)).is_empty());
+        tcb_warnings.note(APP, grace, UnixMillis(2));
         // Another instance of the app runs on a machine that is up to date.
-        standings.note(APP, TcbAcceptance::Current, UnixMillis(3));
-        standings.note(NODE, TcbAcceptance::Warn, UnixMillis(3));
-        assert_eq!(standings.listed(UnixMillis(3)), [(APP, grace), (NODE, TcbAcceptance::Warn)]);
-        assert_eq!(standings.count("grace", UnixMillis(3)), Counts { apps: 1, nodes: 0 });
-        assert_eq!(standings.count("warn", UnixMillis(3)), Counts { apps: 0, nodes: 1 });
-        assert!(standings.listed(UnixMillis(4 + SEEN_MS_MAX)).is_empty());
+        tcb_warnings.note(APP, TcbAcceptance::Current, UnixMillis(3));
+        tcb_warnings.note(NODE, TcbAcceptance::Warn, UnixMillis(3));
+        assert_eq!(tcb_warnings.listed(UnixMillis(3)), [(APP, grace), (NODE, TcbAcceptance::Warn)]);
+        assert_eq!(tcb_warnings.count("grace", UnixMillis(3)), Counts { apps: 1, nodes: 0 });
+        assert_eq!(tcb_warnings.count("warn", UnixMillis(3)), Counts { apps: 0, nodes: 1 });
+        assert!(tcb_warnings.listed(UnixMillis(4 + SEEN_MS_MAX)).is_empty());
     }
 
     #[test]
     fn it_is_bounded() {
-        let standings = Standings::default();
+        let tcb_warnings = TcbWarnings::default();
         for number in 0..5000_u32 {
             let mut app = [0; 20];
             app[..4].copy_from_slice(&number.to_be_bytes());
-            standings.note(Subject::App(AppId(app)), TcbAcceptance::Warn, UnixMillis(1));
+            tcb_warnings.note(Subject::App(AppId(app)), TcbAcceptance::Warn, UnixMillis(1));
         }
-        assert_eq!(standings.count("warn", UnixMillis(1)).apps, 4096);
+        assert_eq!(tcb_warnings.count("warn", UnixMillis(1)).apps, 4096);
     }
 }

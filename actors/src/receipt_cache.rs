@@ -13,7 +13,7 @@ pub const RECEIPTS_MAX: usize = 65_536;
 
 /// The book of receipts.
 #[derive(Debug, Default)]
-pub struct Board {
+pub struct ReceiptCache {
     book: Mutex<Book>,
 }
 
@@ -23,7 +23,7 @@ struct Book {
     oldest_first: VecDeque<[u8; 32]>,
 }
 
-impl Board {
+impl ReceiptCache {
     /// Adds receipts of an applied entry. Called while applying: no waiting here.
     pub fn post(&self, receipts: Vec<Receipt>) {
         let mut book = self.book();
