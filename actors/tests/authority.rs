@@ -1,8 +1,6 @@
 //! Policies that ask the webhook authority: each node asks its own, for itself, and without its yes there is no partial.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-mod support;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,14 +16,14 @@ use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::release::{KeyClass, KeyRequest, Mode, ReleaseRequest};
 use dstack_protocol::{Generation, Platform, Refusal, RefusalCode, Wire as _};
+use dstack_test_cluster::client::{AppKey, Client};
+use dstack_test_cluster::cluster::{APP, Cluster, copy};
+use dstack_test_cluster::holders::Node;
+use dstack_test_cluster::peers::{InProcess, Manner};
+use dstack_test_cluster::run;
 use dstack_testkit::auth_simple::{AuthSimple, Lists};
 use dstack_testkit::guest_image;
 use futures::future::join_all;
-use support::client::{AppKey, Client};
-use support::cluster::{APP, Cluster, copy};
-use support::holders::Node;
-use support::peers::{InProcess, Manner};
-use support::run;
 
 const LEASE: Duration = Duration::from_secs(10);
 /// The OS image of the emulated guests, as their authority knows it.
@@ -210,7 +208,7 @@ fn within_its_lease_a_yes_needs_nobody_and_after_it_silence_is_a_no() {
 
         // The port may be taken meanwhile by another test's connection for a moment.
         for port in ports {
-            let server = support::until("the port", || AuthSimple::start(port, lists.clone()).ok()).await;
+            let server = dstack_test_cluster::until("the port", || AuthSimple::start(port, lists.clone()).ok()).await;
             w.authorities.push(server);
         }
         assert_eq!(w.code().await, None, "back");
@@ -235,12 +233,12 @@ fn a_lease_in_use_is_renewed_beside_the_request_that_finds_it_old() {
         let old = w.nodes[0].now.get().plus_ms(8_000);
         w.nodes.iter().for_each(|node| node.now.set(old));
         assert_eq!(w.code().await, None);
-        support::until("the renewal", || (w.asked()[0] > asked).then_some(())).await;
+        dstack_test_cluster::until("the renewal", || (w.asked()[0] > asked).then_some(())).await;
         // Renewed, it outlives what the first answer gave; and a no at a renewal ends it before its time.
         let over = w.nodes[0].now.get().plus_ms(7_900);
         w.nodes.iter().for_each(|node| node.now.set(over));
         w.forget_app(&[1]);
-        support::until("the lease's end", || {
+        dstack_test_cluster::until("the lease's end", || {
             let leased = w.nodes[0].holder.authority().unwrap();
             let (request, _) = w.guest.request(&w.cluster, w.disk());
             leased.leased(&request, &identity(&w.cluster, &w.guest.evidence)).is_none().then_some(())
@@ -336,7 +334,7 @@ fn requests_about_a_guest_that_come_while_it_is_asked_about_share_the_answer() {
         let (request, _) = w.guest.request(&w.cluster, w.disk());
         let (of_certificates, _) = w.guest.request(&w.cluster, vec![KeyRequest::new(KeyClass::P256, vec![]).unwrap()]);
         let of_certificates = ReleaseRequest { mode: Mode::Legacy, ..of_certificates };
-        let came = |wanted: usize| support::until("the question", move || (server.came() == wanted).then_some(()));
+        let came = |wanted: usize| dstack_test_cluster::until("the question", move || (server.came() == wanted).then_some(()));
 
         // Twenty at once, of which the first gives up; and one about the guest as it booted, which is another question.
         server.hold(true);

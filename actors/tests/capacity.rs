@@ -1,8 +1,6 @@
 //! Pools under more than they hold: refused at once with a hint, served again when there is room.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-mod support;
-
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 
@@ -15,10 +13,10 @@ use dstack_protocol::release::Go;
 use dstack_protocol::{Epoch, Generation, NodeIndex, Refusal, RefusalCode, Wire as _};
 use dstack_release::AuthenticatedAsk;
 use dstack_release::clearance::{Clearance, HolderView, clear};
+use dstack_test_cluster::client::{Client, open};
+use dstack_test_cluster::cluster::{Cluster, copy};
+use dstack_test_cluster::{run, until};
 use dstack_threshold::share::ShareId;
-use support::client::{Client, open};
-use support::cluster::{Cluster, copy};
-use support::{run, until};
 
 /// A door in front of a judge.
 #[derive(Default)]
@@ -58,7 +56,7 @@ fn a_full_verifier_refuses_early_and_recovers() {
             before.pass();
             judge(evidence, collateral_id, now)
         });
-        let now = support::TestNow::at(cluster.born);
+        let now = dstack_test_cluster::TestNow::at(cluster.born);
         let pool = VerifierPool::start(1, 2, behind_a_door, now.port());
         let evidence: Arc<[u8]> = Arc::from(client.evidence.as_slice());
         let id = collateral_id(cluster.roots.bundle());
@@ -73,7 +71,7 @@ fn a_full_verifier_refuses_early_and_recovers() {
         overloaded(pool.verify(Arc::clone(&evidence), id).await);
         door.open();
         for task in running {
-            assert_eq!(task.await.unwrap().unwrap().app_id(), Some(support::cluster::APP));
+            assert_eq!(task.await.unwrap().unwrap().app_id(), Some(dstack_test_cluster::cluster::APP));
         }
         assert_eq!(pool.free(), 2);
         pool.verify(Arc::clone(&evidence), id).await.unwrap();

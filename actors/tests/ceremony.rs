@@ -1,8 +1,6 @@
 //! Key generation by three ceremony actors over one log: completed, interrupted by a restart, spoiled by false evidence.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-mod support;
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,14 +9,14 @@ use dstack_ledger::commands::ceremony::run_of;
 use dstack_protocol::ceremony::MessageKind;
 use dstack_protocol::limits::CEREMONY_ROUND_MS_MAX;
 use dstack_protocol::{NodeIndex, RootTag};
+use dstack_test_cluster::client::{Client, combine};
+use dstack_test_cluster::cluster::Cluster;
+use dstack_test_cluster::holders::Node;
+use dstack_test_cluster::members::{Member, Net, Sealed, holds, holds_nothing, roots_in_force};
+use dstack_test_cluster::peers::{InProcess, Manner};
+use dstack_test_cluster::{run, until};
 use dstack_testkit::Machine;
 use dstack_threshold::dkg::Stage;
-use support::client::{Client, combine};
-use support::cluster::Cluster;
-use support::holders::Node;
-use support::members::{Member, Net, Sealed, holds, holds_nothing, roots_in_force};
-use support::peers::{InProcess, Manner};
-use support::{run, until};
 
 async fn stage(cluster: &Cluster, attempt: u32, wanted: Stage) {
     until("a stage of the run", || {
@@ -37,7 +35,7 @@ fn time_passes(cluster: &Cluster) {
 
 /// Two sets of the members' shares give the same key.
 async fn release_agrees(cluster: &Cluster, members: &[Member]) {
-    assert_eq!(cluster.set_policy(support::cluster::APP), None);
+    assert_eq!(cluster.set_policy(dstack_test_cluster::cluster::APP), None);
     let client = Client::new(cluster, "guest");
     let nodes: Vec<Node> =
         (1..).zip(members).map(|(seat, member)| Node::with(cluster, seat, member.shares.clone(), cluster.judge(), 8)).collect();

@@ -1,8 +1,6 @@
 //! A holder against everything that a coordinator or a client may get wrong: no partial without its own judgement.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-mod support;
-
 use std::sync::Arc;
 
 use dstack_actors::holder::Holder;
@@ -10,10 +8,10 @@ use dstack_actors::share_holder::ShareHolderPool;
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::release::{Ask, Go, Intent, KeyClass, KeyRequest, Out, ReleaseRequest};
 use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, Platform, Refusal, RefusalCode, UnixMillis};
-use support::client::{Client, open};
-use support::cluster::{APP, Cluster, copy};
-use support::holders::Node;
-use support::run;
+use dstack_test_cluster::client::{Client, open};
+use dstack_test_cluster::cluster::{APP, Cluster, copy};
+use dstack_test_cluster::holders::Node;
+use dstack_test_cluster::run;
 
 const TEN_YEARS_MS: u64 = 315_360_000_000;
 

@@ -1,8 +1,6 @@
 //! Mode L: the node that terminates a guest's TLS is its own client, and its peers believe it nothing.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-mod support;
-
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,14 +13,14 @@ use dstack_protocol::release::{Ask, Go, Intent, KeyClass, KeyRequest, Mode, Out,
 use dstack_protocol::rpc::PATH_PEER_GO;
 use dstack_protocol::{AppId, Epoch, Generation, NodeIndex, Platform, Refusal, RefusalCode, Seat, Wire as _, binding};
 use dstack_release::hedging_delay::HEDGE_AFTER_FIRST;
+use dstack_test_cluster::client::{Client, open, statement};
+use dstack_test_cluster::cluster::{APP, Cluster, copy, renamed};
+use dstack_test_cluster::holders::Node;
+use dstack_test_cluster::peers::{InProcess, Manner};
+use dstack_test_cluster::run;
 use dstack_threshold::combine::Combiner;
 use dstack_threshold::keys::derive;
 use dstack_threshold::prf::{Batch, PrfShare};
-use support::client::{Client, open, statement};
-use support::cluster::{APP, Cluster, copy, renamed};
-use support::holders::Node;
-use support::peers::{InProcess, Manner};
-use support::run;
 
 const DAY_MS: u64 = 86_400_000;
 

@@ -1,8 +1,6 @@
 //! The recorder over the real state machine: group commit, duplicates, bounds, unknown outcomes.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-mod support;
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,11 +13,11 @@ use dstack_protocol::limits::INTENT_BATCH_MAX;
 use dstack_protocol::receipt::Receipt;
 use dstack_protocol::release::{Intent, KeyClass, Mode};
 use dstack_protocol::{AppId, Generation, NodeIndex, Refusal, RefusalCode, Wire as _};
+use dstack_test_cluster::cluster::{APP, Cluster};
+use dstack_test_cluster::holders::recorder;
+use dstack_test_cluster::log::Fault;
+use dstack_test_cluster::run;
 use futures::future::join_all;
-use support::cluster::{APP, Cluster};
-use support::holders::recorder;
-use support::log::Fault;
-use support::run;
 
 fn intent(cluster: &Cluster, nonce: u32) -> Intent {
     let mut req_hash = [0; 32];

@@ -2,8 +2,6 @@
 //! its policy ends in log time, and is refused after it.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-mod support;
-
 use std::sync::Arc;
 
 use dstack_actors::ports::Judge;
@@ -15,11 +13,11 @@ use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::policy::{AppPolicy, TcbRules};
 use dstack_protocol::{NodeIndex, Refusal, RefusalCode, TcbStatus, Wire as _};
 use dstack_protocol::{command::Command, release::Go};
+use dstack_test_cluster::client::Client;
+use dstack_test_cluster::cluster::{APP, Cluster, copy};
+use dstack_test_cluster::holders::Node;
+use dstack_test_cluster::run;
 use dstack_testkit::tdx::{CollateralSpec, bundle_json};
-use support::client::Client;
-use support::cluster::{APP, Cluster, copy};
-use support::holders::Node;
-use support::run;
 
 const DAY_S: u64 = 86_400;
 

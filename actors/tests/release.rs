@@ -1,8 +1,6 @@
 //! A whole release over holders in one process: some silent, some refusing, some lying; the client combines what it gets.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-mod support;
-
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,13 +12,13 @@ use dstack_protocol::release::Out;
 use dstack_protocol::rpc::{PATH_PEER_ASK, PATH_PEER_GO, ReleaseAnswer};
 use dstack_protocol::{Epoch, Generation, NodeIndex, RefusalCode, Seat, Wire as _};
 use dstack_release::hedging_delay::HEDGE_AFTER_FIRST;
+use dstack_test_cluster::client::{Client, combine, combine_certified};
+use dstack_test_cluster::cluster::{Cluster, copy, direct, renamed};
+use dstack_test_cluster::holders::Node;
+use dstack_test_cluster::peers::{InProcess, Manner};
+use dstack_test_cluster::run;
 use dstack_threshold::combine::CombineError;
 use dstack_threshold::prf::PrfShare;
-use support::client::{Client, combine, combine_certified};
-use support::cluster::{Cluster, copy, direct, renamed};
-use support::holders::Node;
-use support::peers::{InProcess, Manner};
-use support::run;
 
 struct World {
     cluster: Cluster,

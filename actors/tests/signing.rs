@@ -1,8 +1,6 @@
 //! Signatures by real engines between three nodes over one log: whole, disturbed, refused.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-mod support;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -15,10 +13,10 @@ use dstack_protocol::rpc::{PATH_PEER_SIGN_COMMIT, PATH_PEER_SIGN_ROUND, PATH_PEE
 use dstack_protocol::sign::{AppPkClaim, Basis, SignAsk, SignObject};
 use dstack_protocol::state::SignedRow;
 use dstack_protocol::{Epoch, Generation, NodeIndex, Refusal, RefusalCode, RootTag, Seat, Wire as _};
-use support::client::{AppKey, Client};
-use support::cluster::{APP, Cluster};
-use support::members::{Member, Net};
-use support::run;
+use dstack_test_cluster::client::{AppKey, Client};
+use dstack_test_cluster::cluster::{APP, Cluster};
+use dstack_test_cluster::members::{Member, Net};
+use dstack_test_cluster::run;
 
 const ROOT_CA: SignObject = SignObject::RootCa { generation: Generation(0) };
 

@@ -1,8 +1,6 @@
 //! Signatures while nodes die, cheat, lose what they hold, or were born without the roots that sign.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-mod support;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -18,10 +16,10 @@ use dstack_protocol::rpc::{PATH_PEER_SIGN_PAIR, PATH_PEER_SIGN_ROUND, PATH_PEER_
 use dstack_protocol::sign::{AppPkClaim, Basis, SignAsk, SignObject};
 use dstack_protocol::state::SignedRow;
 use dstack_protocol::{Epoch, Generation, NodeIndex, Refusal, RefusalCode, RootTag, Seat, Wire as _};
-use support::client::{AppKey, Client};
-use support::cluster::{APP, Cluster};
-use support::members::{Letter, Member, Net};
-use support::{run, until};
+use dstack_test_cluster::client::{AppKey, Client};
+use dstack_test_cluster::cluster::{APP, Cluster};
+use dstack_test_cluster::members::{Letter, Member, Net};
+use dstack_test_cluster::{run, until};
 
 const GENERATION: Generation = Generation(0);
 const ENVPUB: [u8; 32] = [0x42; 32];

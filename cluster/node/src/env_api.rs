@@ -112,8 +112,8 @@ mod tests {
     use dstack_protocol::limits::ENV_ATTEMPT_MS_MAX;
 
     use super::*;
-    use crate::support::cluster::{APP, Cluster};
-    use crate::support::run;
+    use dstack_test_cluster::cluster::{APP, Cluster};
+    use dstack_test_cluster::run;
 
     fn signed(cluster: &Cluster, operator: usize, attempt: u8) -> EnvAttempt {
         let mut env = EnvAttempt { app_id: APP, generation: Generation(0), attempt, operator: None };

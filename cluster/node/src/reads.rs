@@ -68,7 +68,7 @@ mod tests {
     use dstack_protocol::RefusalCode;
 
     use super::*;
-    use crate::support::run;
+    use dstack_test_cluster::run;
 
     const AT: UnixMillis = UnixMillis(1_000_000);
 

@@ -14,11 +14,11 @@ use tokio::task::JoinHandle;
 
 use super::*;
 use crate::env_attempts;
-use crate::support::client::Client;
-use crate::support::cluster::{Cluster, copy, direct, renamed};
-use crate::support::holders::Node;
-use crate::support::peers::{InProcess, Manner};
-use crate::support::{run, until};
+use dstack_test_cluster::client::Client;
+use dstack_test_cluster::cluster::{Cluster, copy, direct, renamed};
+use dstack_test_cluster::holders::Node;
+use dstack_test_cluster::peers::{InProcess, Manner};
+use dstack_test_cluster::{run, until};
 
 const GENERATION: Generation = Generation(0);
 

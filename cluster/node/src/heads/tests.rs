@@ -7,8 +7,8 @@ use std::sync::Weak;
 use dstack_actors::ports::Later;
 
 use super::*;
-use crate::support::cluster::Cluster;
-use crate::support::log::SharedLog;
+use dstack_test_cluster::cluster::Cluster;
+use dstack_test_cluster::log::SharedLog;
 
 /// The other nodes' heads, in the same process.
 #[derive(Default)]

@@ -3,8 +3,8 @@
 use dstack_actors::ports::Later;
 
 use super::*;
-use crate::support::cluster::{APP, Cluster};
-use crate::support::until;
+use dstack_test_cluster::cluster::{APP, Cluster};
+use dstack_test_cluster::until;
 
 #[derive(Default)]
 struct Others(Mutex<BTreeMap<Seat, Manner>>);

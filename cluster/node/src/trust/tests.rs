@@ -9,9 +9,9 @@ use dstack_testkit::{Machine, Measured, SoftwareRoots, Validity};
 use tempfile::TempDir;
 
 use super::*;
-use crate::support::client::Client;
-use crate::support::cluster::{COMPOSE, Cluster};
-use crate::support::system_now;
+use dstack_test_cluster::client::Client;
+use dstack_test_cluster::cluster::{COMPOSE, Cluster};
+use dstack_test_cluster::system_now;
 
 const DAY_MS: u64 = 86_400_000;
 

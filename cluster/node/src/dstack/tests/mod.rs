@@ -15,8 +15,8 @@ use dstack_testkit::raw_tls;
 use serde_json::{Value, json};
 
 use super::GENERATION;
-use crate::support::cluster::{APP, Cluster};
-use crate::support::{run, until};
+use dstack_test_cluster::cluster::{APP, Cluster};
+use dstack_test_cluster::{run, until};
 use world::{ENVPUB, Guest, World, parsed};
 
 fn bytes(value: &Value) -> Vec<u8> {

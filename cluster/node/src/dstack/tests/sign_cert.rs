@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 
 use super::error;
 use super::world::{Guest, World};
-use crate::support::cluster::{APP, Cluster};
-use crate::support::{run, system_now};
+use dstack_test_cluster::cluster::{APP, Cluster};
+use dstack_test_cluster::{run, system_now};
 
 fn config() -> CertificateConfig {
     CertificateConfig {
@@ -66,7 +66,7 @@ fn the_chain_is_leaf_app_ca_root_and_verifies() {
         // What is said of the app is what was verified; the evidence inside still verifies the key.
         let info = AppInfo::decode(leaf.extension(9).unwrap()).unwrap();
         assert_eq!((info.app_id, info.instance_id), (APP.0.to_vec(), guest.instance.clone()));
-        assert_eq!(info.compose_hash, dstack_protocol::codec::sha256(&[crate::support::cluster::COMPOSE]));
+        assert_eq!(info.compose_hash, dstack_protocol::codec::sha256(&[dstack_test_cluster::cluster::COMPOSE]));
         assert_ne!(info.device_id, dstack_protocol::codec::sha256(&[b""]));
         let inside = Attestation::decode(leaf.extension(8).unwrap()).unwrap();
         assert_eq!(inside.report_data, dstack_protocol::binding::ratls_certificate(&guest.spki()));

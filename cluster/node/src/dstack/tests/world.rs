@@ -34,10 +34,10 @@ use super::super::onboard::bootstrap::BootstrapInfo;
 use super::super::signatures::Signatures;
 use super::super::{GENERATION, Parts, start};
 use crate::config::DstackConfig;
-use crate::support::cluster::{APP, COMPOSE, Cluster, copy};
-use crate::support::holders::Node;
-use crate::support::peers::{InProcess, Manner};
-use crate::support::{system_now, until};
+use dstack_test_cluster::cluster::{APP, COMPOSE, Cluster, copy};
+use dstack_test_cluster::holders::Node;
+use dstack_test_cluster::peers::{InProcess, Manner};
+use dstack_test_cluster::{system_now, until};
 
 /// The app's env public key, as the log would hold it.
 pub(super) const ENVPUB: [u8; 32] = [0x42; 32];

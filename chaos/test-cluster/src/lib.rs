@@ -2,14 +2,7 @@
 //!
 //! Owns: the in-process ports. The state machine, the evidence, the shares and the sealed partials are the real ones.
 //! Never: a verdict of its own; faults are put between the parts, not into them.
-#![allow(
-    dead_code,
-    missing_docs,
-    unreachable_pub,
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "shared by test binaries that each use a part of it"
-)]
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a failed step fails the test")]
 
 pub mod client;
 pub mod cluster;
