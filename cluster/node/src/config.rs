@@ -2,6 +2,7 @@
 //!
 //! Owns: keys, defaults, relations. Trust roots, members and policy have no default. Source: style.md §8.
 
+pub(crate) mod authority;
 mod dstack;
 
 use std::net::SocketAddr;
@@ -17,7 +18,7 @@ use dstack_runtime::telemetry::LogFormat;
 use dstack_storage::EngineKind;
 use serde::Deserialize;
 
-use crate::authority_config::{AuthorityConfig, RawAuthority};
+use crate::config::authority::{AuthorityConfig, RawAuthority};
 use dstack::RawDstack;
 pub(crate) use dstack::{AdminConfig, DstackConfig, OnboardConfig};
 

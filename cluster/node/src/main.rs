@@ -3,49 +3,17 @@
 //! Owns: arguments, the order of start and stop. Never: a rule. Source: architecture.md §5, style.md §8.
 #![forbid(unsafe_code)]
 
-mod admin;
-mod admission;
-mod authority_config;
-mod beacons;
-mod budget;
-mod checkpoints;
-mod claim;
-mod collateral;
+mod adapters;
+mod api;
 mod config;
-mod confirming;
 mod dstack;
-mod ending;
-mod env_api;
-mod env_attempts;
-mod env_combiner;
 #[cfg(feature = "insecure-test-export")]
-mod export;
-mod files;
-mod folder;
-mod heads;
-mod identity;
-mod joining;
-mod latency;
-mod native_api;
-mod neighbours;
-mod node;
-mod observer;
-mod origin;
-mod peer_api;
-mod places;
-mod ports;
-mod reads;
-mod receipts;
-mod rejoin;
-mod responses;
-#[cfg(feature = "insecure-rogue")]
-mod rogue;
+mod insecure;
+mod limits;
+mod metrics;
 mod services;
-mod standing;
-mod status;
-mod timelocks;
-mod trust;
-mod withheld;
+mod start;
+mod tasks;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -93,7 +61,7 @@ fn main() -> ExitCode {
             tracing::error!(reason = format!("{error:#}"), "node ends");
             // Before logging is up this is the only word.
             eprint_line(&format!("dstack-kms: {error:#}"));
-            ExitCode::from(ending::status(&error))
+            ExitCode::from(start::exit_status::status(&error))
         }
     };
     flush_log();
@@ -110,33 +78,16 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
     init_service_logging(config.log_format, &config.log_level).context("logging")?;
     let software = config.device.starts_with("software:");
     harden(Hardening { lock_memory: false, inspectable: software });
-    let catalogue = catalogue().context("metrics")?;
+    let catalogue = metrics::catalogue().context("metrics")?;
     let metrics = Metrics::install(&catalogue).context("metrics")?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(runtime_threads()).enable_all().build().context("runtime")?;
     let handle = runtime.handle().clone();
     // Actors need an actix system around them; everything else runs on the multi-thread runtime.
     let system = actix::System::with_tokio_rt(move || runtime);
-    system.block_on(node::run(config, metrics, handle))
+    system.block_on(start::lifecycle::run(config, metrics, handle))
 }
 
 /// One for every two cores (ADR 0031): more only wake each other to look for work. What computes for long has pools of its own.
 fn runtime_threads() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1))
-}
-
-/// Every metric of this binary.
-fn catalogue() -> anyhow::Result<Catalogue> {
-    Ok(Catalogue::new()
-        .with("ratls", dstack_ratls::metrics::METRICS)?
-        .with("raft", dstack_raft::metrics::METRICS)?
-        .with("actors", dstack_actors::metrics::METRICS)?
-        .with("node", status::METRICS)?)
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn every_metric_is_listed_once() {
-        super::catalogue().unwrap();
-    }
 }

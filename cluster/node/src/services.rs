@@ -1,65 +1,40 @@
-//! Everything that the routes of a node use.
+//! [`Services`]: the state that the routes of a node share.
 //!
-//! Owns: the set of its services, and whether this node serves at all. Never: how they start.
+//! Never: imports a route.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 use actix::Arbiter;
 use dstack_actors::combine::Combine;
 use dstack_actors::holder::Holder;
-use dstack_actors::ports::{Evidence, Log, Now, read};
+use dstack_actors::ports::read;
 use dstack_actors::release::Coordinator;
 use dstack_actors::signing::{Signing, signer};
-use dstack_ledger::{ClusterDefinition, view};
-use dstack_policy::governance as quorum;
-use dstack_protocol::governance::Entry;
-use dstack_protocol::{Generation, Refusal, RefusalCode, RootTag, Seat};
+use dstack_protocol::{Generation, Refusal, RefusalCode, RootTag};
+use tokio::sync::Notify;
 
-use crate::beacons::Beacons;
-use crate::budget::{AppBudget, Budget};
-use crate::claim::Claimant;
+use crate::adapters::collateral_proposer::Gate;
+use crate::adapters::trust::Trust;
 use crate::config::CollateralConfig;
-use crate::confirming::Confirmed;
-use crate::dstack;
-use crate::heads::Heads;
-use crate::neighbours::Neighbours;
-use crate::ports::{PeerNodes, Raft};
-use crate::reads::Reads;
-use crate::rejoin::Rejoining;
-use crate::timelocks::Timelocks;
-use crate::trust::Trust;
+use crate::dstack::listener_status::ListenerStatus;
+use crate::limits::rates::{AppBudget, Budget};
+use crate::limits::reads::Reads;
 
-/// Everything that the routes of a node use.
+/// A member whose Raft runs over RA-TLS.
+pub(crate) type Member = dstack_member::Member<dstack_raft::peers::Peers>;
+
 pub(crate) struct Services {
-    /// This node's seat.
-    pub(crate) seat: Seat,
-    /// This node's public key.
-    pub(crate) node_key: [u8; 32],
-    /// What the cluster was born from.
-    pub(crate) definition: Arc<ClusterDefinition>,
-    /// Raft.
-    pub(crate) raft: Raft,
-    /// The log.
-    pub(crate) log: Arc<dyn Log>,
-    /// Other nodes.
-    pub(crate) peers: Arc<PeerNodes>,
-    /// Their seats.
-    pub(crate) others: Vec<Seat>,
-    /// What they and this node see of each other.
-    pub(crate) neighbours: Arc<Neighbours>,
-    /// This node's claim to its seat.
-    pub(crate) claimant: Arc<Claimant>,
+    pub(crate) member: Arc<Member>,
     /// Whether a majority answered last.
-    pub(crate) quorum: crate::status::Quorum,
+    pub(crate) quorum: Quorum,
     /// Whom this node believes.
     pub(crate) trust: Trust,
-    /// This node's device.
-    pub(crate) evidence: Arc<dyn Evidence>,
     /// The genesis certificate last made for each root, encoded.
-    pub(crate) genesis_attestations: tokio::sync::Mutex<BTreeMap<RootTag, (std::time::Instant, Vec<u8>)>>,
+    pub(crate) genesis_attestations: tokio::sync::Mutex<BTreeMap<RootTag, (Instant, Vec<u8>)>>,
     /// The status last told to anybody, and when it was made.
-    pub(crate) status_told: tokio::sync::Mutex<Option<(std::time::Instant, axum::body::Bytes)>>,
+    pub(crate) status_told: tokio::sync::Mutex<Option<(Instant, axum::body::Bytes)>>,
     /// A holder's side.
     pub(crate) holder: Arc<Holder>,
     /// Signatures of the roots.
@@ -73,57 +48,33 @@ pub(crate) struct Services {
     pub(crate) reads: Reads,
     /// A coordinator's side.
     pub(crate) coordinator: Coordinator,
-    /// Heads and certificates.
-    pub(crate) heads: Arc<Heads>,
-    /// Whether this node trusts its state.
-    pub(crate) confirmed: Arc<Confirmed>,
     /// An operator's request to join anew after a fork.
     pub(crate) rejoining: Rejoining,
     /// Thread of the ceremonies, which ends with the log.
     pub(crate) ceremonies: Arbiter,
-    /// Beacons.
-    pub(crate) beacons: Arc<Beacons>,
-    /// Timelocks.
-    pub(crate) timelocks: Arc<Timelocks>,
-    /// Own clock.
-    pub(crate) now: Now,
-    /// Whether shares and records survive a restart.
-    pub(crate) seals: bool,
     /// How collateral is kept fresh.
     pub(crate) collateral: CollateralConfig,
     /// What evidence lacked, here and at nodes that told.
-    pub(crate) noted: Arc<crate::collateral::service::Noted>,
+    pub(crate) noted: Arc<crate::tasks::collateral::Noted>,
     /// Whether guests of dstack are served.
-    pub(crate) for_guests: Arc<dstack::Standing>,
+    pub(crate) for_guests: Arc<ListenerStatus>,
 }
 
 impl Services {
-    /// This node as its own client, in modes L and E.
-    pub(crate) fn combine(&self) -> Combine {
-        let certified_heads = Arc::clone(&self.heads) as _;
-        Combine::new(*self.definition.cluster_id(), self.coordinator.clone(), certified_heads)
+    /// What a pin of collateral passes through.
+    pub(crate) fn collateral_gate(&self) -> Gate {
+        Gate {
+            definition: Arc::clone(&self.member.definition),
+            log: Arc::clone(&self.member.log),
+            pinned: Arc::clone(&self.trust.pinned),
+            now: Arc::clone(&self.member.now),
+        }
     }
 
-    /// Whether this node answers anything that rests on the log.
-    ///
-    /// # Errors
-    /// [`RefusalCode::Fork`] once it has stopped.
-    pub(crate) fn serving(&self) -> Result<(), Refusal> {
-        if let Some(fork) = self.heads.watch_fork().borrow().clone() {
-            return Err(Refusal::new(RefusalCode::Fork, "one log", fork));
-        }
-        let is_revoked = read(&*self.log, |state| {
-            let own = state.seats.get(&self.seat).filter(|row| row.node_key == self.node_key);
-            own.is_some_and(|row| !view::node_in_force(state, row.index))
-        });
-        if is_revoked.unwrap_or(false) {
-            return Err(Refusal::new(RefusalCode::NodeRevoked, "a node in force", "operators revoked this one"));
-        }
-        if self.confirmed() {
-            return Ok(());
-        }
-        let expected = "a state that enough other seats confirmed since this node started without its own";
-        Err(Refusal::new(RefusalCode::NotReady, expected, "not yet").retry_after(500))
+    /// This node as its own client, in modes L and E.
+    pub(crate) fn combine(&self) -> Combine {
+        let certified_heads = Arc::clone(&self.member.heads) as _;
+        Combine::new(*self.member.definition.cluster_id(), self.coordinator.clone(), certified_heads)
     }
 
     /// Why this node holds no share of root `prf` and will not find one by itself; `None` where it does or the root is not in force.
@@ -133,8 +84,8 @@ impl Services {
 
     /// As [`Services::share_lost`], of any root.
     pub(crate) fn share_lost_of(&self, root: RootTag) -> Option<&'static str> {
-        let (seat, key) = (self.seat, self.node_key);
-        let holds = read(&*self.log, |state| {
+        let (seat, key) = (self.member.seat, self.member.node_key.public());
+        let holds = read(&*self.member.log, |state| {
             let root = state.roots.get(&(Generation(0), root))?;
             let own = state.seats.get(&seat).filter(|row| row.node_key == key)?;
             Some(root.vks.contains_key(&own.index))
@@ -142,7 +93,7 @@ impl Services {
         if self.holder.shares().in_use_of(root).is_some() || holds.ok().flatten() != Some(false) {
             return None;
         }
-        Some(if self.seals {
+        Some(if self.member.claimant.seals {
             "its disk was empty at a start"
         } else {
             "this device has no key to seal it with, so it was lost with the last process"
@@ -159,21 +110,27 @@ impl Services {
             Some(why) => Err(Refusal::new(RefusalCode::ShareLost, "a share of the active epoch", why).retry_after(5000)),
         }
     }
+}
 
-    /// Whether this node trusts the state that it has. While a cluster forms there is nothing yet that a liar could have taken away.
-    pub(crate) fn confirmed(&self) -> bool {
-        self.confirmed.get() || read(&*self.log, |state| state.members.is_empty()).unwrap_or(true)
+/// Last answer to whether a majority answers, with its time. Anybody may ask, and each question costs a round between the nodes: one of
+/// them serves all who ask within a second.
+pub(crate) type Quorum = tokio::sync::Mutex<Option<(Instant, Option<String>)>>;
+
+/// An operator's request, awaited for as long as the node has its log.
+#[derive(Debug, Default)]
+pub(crate) struct Rejoining {
+    pub(crate) operators: OnceLock<BTreeSet<[u8; 32]>>,
+    pub(crate) requested: Notify,
+}
+
+impl Rejoining {
+    /// Keeps the operators in force, before the state is closed by a fork.
+    pub(crate) fn keep_operators(&self, operators: BTreeSet<[u8; 32]>) {
+        self.operators.get_or_init(|| operators);
     }
 
-    /// Judges a governance entry as the log would, so that what no operator signed costs no log entry.
-    ///
-    /// # Errors
-    /// What the log would say.
-    pub(crate) fn check_entry(&self, entry: &Entry) -> Result<(), Refusal> {
-        let verdict = read(&*self.log, |state| {
-            let clocks = view::clock_keys(state);
-            quorum::check(&state.governance, entry, view::governance(state, self.definition.cluster_id(), &clocks, entry))
-        })?;
-        verdict.map_err(|code| Refusal::new(code, "an entry that the log accepts", "rejected before it was proposed"))
+    /// Waits for a request.
+    pub(crate) async fn requested(&self) {
+        self.requested.notified().await;
     }
 }

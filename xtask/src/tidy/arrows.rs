@@ -31,6 +31,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         "actors",
         &["attest", "authority", "policy", "threshold", "audit", "certificates", "release", "ledger", "storage", "ratls", "onchain"],
     ),
+    ("member", &["policy", "threshold", "audit", "ledger", "storage", "raft", "actors"]),
     ("client", &["attest", "threshold", "audit", "certificates", "prpc", "ratls"]),
     (
         "node",
@@ -52,6 +53,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "ledger",
             "raft",
             "actors",
+            "member",
             "client",
         ],
     ),

@@ -17,7 +17,7 @@ use dstack_ratls::ShownEvidence;
 use tracing::{info, warn};
 
 use super::caller::{Attested, Caller};
-use super::serve::{error_of, prefixed};
+use super::errors::{error_of, prefixed};
 use super::{Dstack, GENERATION, guest};
 
 /// Upstream's text before every refusal of an app.
@@ -105,7 +105,7 @@ impl Dstack {
             code if code.retryable() || code == RefusalCode::Fork => error_of(&refusal),
             // The authority's own reason, as upstream passes it on.
             RefusalCode::AuthorityDenied => {
-                crate::status::refused(refusal.code);
+                crate::metrics::refused(refusal.code);
                 RpcError::refused(format!("{DENIED}: {}", refusal.got))
             }
             _ => prefixed(DENIED, error_of(&refusal)),

@@ -10,7 +10,7 @@ use dstack_ratls::ShownEvidence;
 use dstack_ratls::dstack_server::DstackPeer;
 
 use super::Dstack;
-use super::serve::{error_of, prefixed};
+use super::errors::{error_of, prefixed};
 
 /// The caller of one request.
 pub(super) struct Caller {

@@ -13,7 +13,7 @@ use dstack_protocol::{AppId, Refusal, RefusalCode};
 use dstack_prpc::RpcError;
 use dstack_prpc::kms::{AppId as AppIdMessage, PublicKeyResponse};
 
-use super::serve::error_of;
+use super::errors::error_of;
 use super::{Dstack, GENERATION};
 
 /// A dated signature is served for this long after its date, s of log time. For apps asked for lately [`super::refresh`] makes a newer

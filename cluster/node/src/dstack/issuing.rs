@@ -32,7 +32,7 @@ const RENEWED_EVERY: Duration = Duration::from_secs(600);
 /// Keeps the listener's chain: made when the roots are in force, renewed at half its life.
 pub(super) async fn keep(dstack: Arc<Dstack>, chain: Arc<ServerChain>) {
     let mut made: Option<(Instant, UnixMillis)> = None;
-    dstack.parts.standing.waits("this node's seat, and the roots");
+    dstack.parts.listener_status.waits("this node's seat, and the roots");
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         let now = (dstack.parts.now)();
@@ -43,13 +43,13 @@ pub(super) async fn keep(dstack: Arc<Dstack>, chain: Arc<ServerChain>) {
         }
         match make(&dstack, &chain).await {
             Ok(at) => {
-                dstack.parts.standing.serves();
+                dstack.parts.listener_status.serves();
                 made = Some((Instant::now(), at));
             }
             Err(error) => {
                 // The chain that is shown stays good for half its life.
                 if made.is_none() {
-                    dstack.parts.standing.waits(&format!("the root's signature of this node's issuing CA: {error:#}"));
+                    dstack.parts.listener_status.waits(&format!("the root's signature of this node's issuing CA: {error:#}"));
                 }
                 warn!(reason = format!("{error:#}"), "no certificate for the dstack listener yet, will retry");
                 tokio::time::sleep(RETRY_AFTER).await;
@@ -60,8 +60,8 @@ pub(super) async fn keep(dstack: Arc<Dstack>, chain: Arc<ServerChain>) {
 
 fn ready(dstack: &Dstack) -> bool {
     let services = &dstack.parts;
-    read(&*services.log, |state| {
-        let own = state.seats.get(&services.seat).is_some_and(|row| row.node_key == services.node_key);
+    read(&*services.member.log, |state| {
+        let own = state.seats.get(&services.member.seat).is_some_and(|row| row.node_key == services.member.node_key.public());
         own && state.roots.contains_key(&(GENERATION, RootTag::Ca))
     })
     .unwrap_or(false)

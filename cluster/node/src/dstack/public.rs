@@ -7,7 +7,7 @@ use dstack_protocol::{Refusal, RefusalCode, RootTag};
 use dstack_prpc::kms::{GetMetaResponse, GetTempCaCertResponse, KmsKeyResponse};
 use dstack_prpc::{Empty, RpcError};
 
-use super::serve::error_of;
+use super::errors::error_of;
 use super::{Dstack, GENERATION};
 
 impl Dstack {

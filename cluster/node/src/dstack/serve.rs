@@ -18,8 +18,9 @@ use dstack_ratls::dstack_server::DstackPeer;
 use dstack_ratls::prpc::{Call, form, refuse};
 
 use super::caller::Caller;
+use super::errors::error_of;
 use super::{BODY_BYTES_MAX, Dstack, public};
-use crate::places::BODY_WITHIN;
+use crate::limits::concurrency::BODY_WITHIN;
 
 const VERSION_HEADER: HeaderName = HeaderName::from_static("x-app-version");
 const VERSION: HeaderValue = HeaderValue::from_static(concat!("v", env!("CARGO_PKG_VERSION")));
@@ -98,23 +99,4 @@ async fn answer(dstack: &Arc<Dstack>, peer: &DstackPeer, method: Result<Kms, Rpc
 
 fn late(within: Duration) -> RpcError {
     RpcError::Refused { status: 408, reason: format!("the body did not arrive within {} s", within.as_secs()) }
-}
-
-/// A refusal in dstack's terms: its own text; 400 as upstream answers every failure, but where the same request may succeed later or
-/// elsewhere, or the fault is ours.
-pub(super) fn error_of(refusal: &Refusal) -> RpcError {
-    crate::status::refused(refusal.code);
-    let status = match refusal.code.http_status() {
-        status @ (429 | 500 | 503) => status,
-        _ => 400,
-    };
-    RpcError::Refused { status, reason: refusal.to_string() }
-}
-
-/// The same behind a text of upstream's.
-pub(super) fn prefixed(prefix: &str, error: RpcError) -> RpcError {
-    match error {
-        RpcError::Refused { status, reason } => RpcError::Refused { status, reason: format!("{prefix}: {reason}") },
-        other => other,
-    }
 }

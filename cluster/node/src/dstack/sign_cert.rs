@@ -22,7 +22,7 @@ use dstack_prpc::kms::{SignCertRequest, SignCertResponse};
 use dstack_secret::Secret;
 
 use super::caller::verified;
-use super::serve::error_of;
+use super::errors::error_of;
 use super::{Dstack, GENERATION, guest};
 
 /// Upstream's text where the CSR's evidence does not hold.

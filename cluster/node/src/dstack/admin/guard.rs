@@ -20,8 +20,8 @@ use tokio::sync::Semaphore;
 
 use super::credentials::{Credentials, PasswordCheck, Shown, Verdict};
 use super::shown::shown;
-use crate::budget::Budget;
-use crate::status;
+use crate::limits::rates::Budget;
+use crate::metrics;
 
 /// Passwords hashed for one source.
 const PER_SOURCE: Rate = Rate { per_second: 1, burst: 5 };
@@ -70,7 +70,7 @@ impl Guard {
         match guard.check(request.headers(), address.ip()).await {
             Ok(()) => next.run(request).await,
             Err(stopped) => {
-                status::admin_denied(stopped.reason());
+                metrics::admin_denied(stopped.reason());
                 tracing::debug!(%address, reason = stopped.reason(), "admin request refused");
                 stopped.response()
             }

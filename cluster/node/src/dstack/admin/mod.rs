@@ -1,7 +1,7 @@
 //! dstack's service `Admin`, for upstream's operators and their scripts: a listener of its own, plain HTTP, off unless configured.
 //!
 //! Owns: its routes and methods. Never: changes anything of the cluster: that takes the operators' quorum (`dstack policy`). Our own
-//! admin listener (`crate::admin`: metrics, health, status) is another one.
+//! admin listener (`crate::api::admin`: metrics, health, status) is another one.
 //! Source: dstack/kms-api.md §3.2, §12; ADR 0026.
 
 pub(crate) mod credentials;

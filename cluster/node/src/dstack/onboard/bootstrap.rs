@@ -15,7 +15,7 @@ use tracing::{info, warn};
 
 use super::consent::{By, Consent};
 use super::progress::{Keys, Progress};
-use crate::files::write_durably;
+use crate::adapters::files::write_durably;
 use crate::services::Services;
 
 const FILE: &str = "bootstrap-info.json";
@@ -72,10 +72,10 @@ impl BootstrapInfo {
         consent.given_by(By::Bootstrap).await;
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
-            if services.serving().is_err() {
+            if services.member.serving().is_err() {
                 continue;
             }
-            match Progress::of(&*services.log, services.seat, &services.node_key) {
+            match Progress::of(&*services.member.log, services.member.seat, &services.member.node_key.public()) {
                 Progress::Joined { keys, at_genesis: true } => match self.make(&services, keys).await {
                     Ok(()) => return info!("bootstrap info made"),
                     Err(error) => {
@@ -91,7 +91,7 @@ impl BootstrapInfo {
     }
 
     async fn make(&self, services: &Services, keys: Keys) -> anyhow::Result<()> {
-        let (device, report_data) = (Arc::clone(&services.evidence), binding::bootstrapped(&keys.ca_spki, &keys.k256));
+        let (device, report_data) = (Arc::clone(&services.member.evidence), binding::bootstrapped(&keys.ca_spki, &keys.k256));
         let attestation = tokio::task::spawn_blocking(move || device.evidence(report_data)).await.context("device thread")?;
         let attestation = attestation.map_err(anyhow::Error::msg).context("evidence")?;
         let made = BootstrapResponse { ca_pubkey: keys.ca_spki, k256_pubkey: keys.k256, attestation };

@@ -10,7 +10,7 @@ use anyhow::{Context as _, bail};
 use tokio::sync::watch;
 use tracing::info;
 
-use crate::files::write_durably;
+use crate::adapters::files::write_durably;
 
 const FILE: &str = "onboarding";
 

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tracing::info;
 
 use super::super::GENERATION;
-use super::super::serve::{error_of, prefixed};
+use super::super::errors::{error_of, prefixed};
 use super::Onboarding;
 use super::consent::By;
 use super::own::Own;
@@ -77,13 +77,13 @@ impl Onboarding {
         }
         let failed = |why: String| RpcError::refused(format!("Failed to onboard: {why}"));
         let source = Source::parse(&request.source_url).map_err(|error| failed(error.to_string()))?;
-        let temp_ca = temp_ca(self.services.definition.cluster_id()).map_err(|error| failed(error.to_string()))?;
-        source.names_cluster(&temp_ca, &self.services.now).await.map_err(|error| failed(error.to_string()))?;
+        let temp_ca = temp_ca(self.services.member.definition.cluster_id()).map_err(|error| failed(error.to_string()))?;
+        source.names_cluster(&temp_ca, &self.services.member.now).await.map_err(|error| failed(error.to_string()))?;
         self.consent.give(By::Onboard).await.map_err(unwritten)?;
         let Keys { k256, .. } = self.joined().await.map_err(|error| prefixed("Failed to onboard", error))?;
         let object = SignObject::RootCa { generation: GENERATION };
         let root = self.services.signing.sign(object).await.map_err(|refusal| error_of(&refusal))?;
-        let proven = source.proves_cluster(&pem::certificate(&root.bytes.0), &k256, &self.services.now).await;
+        let proven = source.proves_cluster(&pem::certificate(&root.bytes.0), &k256, &self.services.member.now).await;
         proven.map_err(|error| failed(error.to_string()))?;
         answered.onboard = true;
         info!("onboarded");
@@ -120,7 +120,7 @@ impl Onboarding {
 
     /// How far this node is.
     pub(super) fn progress(&self) -> Progress {
-        Progress::of(&*self.services.log, self.services.seat, &self.services.node_key)
+        Progress::of(&*self.services.member.log, self.services.member.seat, &self.services.member.node_key.public())
     }
 
     /// The cluster's keys as soon as this node is in its seat and its state is certified.
@@ -130,7 +130,7 @@ impl Onboarding {
         loop {
             let progress = self.progress();
             if let Progress::Joined { keys, .. } = &progress
-                && self.services.serving().is_ok()
+                && self.services.member.serving().is_ok()
             {
                 return Ok(keys.clone());
             }

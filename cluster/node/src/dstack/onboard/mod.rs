@@ -118,8 +118,8 @@ fn router(onboarding: Arc<Onboarding>) -> Router {
 async fn page(State(onboarding): State<Arc<Onboarding>>) -> Response {
     let services = &onboarding.services;
     let text = PAGE
-        .replace("{{seat}}", &services.seat.to_string())
-        .replace("{{cluster}}", &services.definition.cluster_id().to_string())
+        .replace("{{seat}}", &services.member.seat.to_string())
+        .replace("{{cluster}}", &services.member.definition.cluster_id().to_string())
         .replace("{{progress}}", &onboarding.progress().words())
         .replace("{{domain}}", onboarding.hosts.first().map_or("", String::as_str));
     ([(header::CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8")), (header::CONTENT_SECURITY_POLICY, PAGE_RULES)], text)

@@ -9,7 +9,7 @@ use dstack_protocol::{Refusal, RefusalCode};
 use dstack_prpc::RpcError;
 use dstack_prpc::kms::AttestationInfoResponse;
 
-use super::super::serve::error_of;
+use super::super::errors::error_of;
 use crate::services::Services;
 
 /// A node's view of itself.

@@ -30,9 +30,11 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::super::GENERATION;
+use super::super::context::Parts;
+use super::super::listeners::start;
 use super::super::onboard::bootstrap::BootstrapInfo;
 use super::super::signatures::Signatures;
-use super::super::{GENERATION, Parts, start};
 use crate::config::DstackConfig;
 use dstack_test_cluster::cluster::{APP, COMPOSE, Cluster, copy};
 use dstack_test_cluster::holders::Node;
@@ -231,7 +233,7 @@ impl World {
             serving: Arc::new(|| Ok(())),
             signatures: Arc::clone(&self.roots) as _,
             bootstrap: BootstrapInfo::none(),
-            standing: Arc::default(),
+            listener_status: Arc::default(),
         };
         let config = DstackConfig {
             listen: "127.0.0.1:0".parse().unwrap(),

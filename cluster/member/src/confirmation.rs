@@ -1,0 +1,159 @@
+//! Confirmation of a received state by the other seats, and certificates that this node lacks.
+//!
+//! Owns: whether this node trusts its state, asking the others. Never: judges a certificate. Source: architecture.md §7 "Snapshots".
+//!
+//! A node that starts without its own state knows no signer of the log. Whoever sends it a log or a snapshot may have made both up, signers
+//! included. What it can judge by itself is evidence: so it asks the other seats, over connections attested to them, which head they signed
+//! at a checkpoint, and trusts its state once `n − majority + 1` of them name its own. At least one of these took part in every majority.
+//! Until then it serves nothing, and signs no head, no clock reading and no vouch.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::bail;
+use dstack_actors::ports::{Peers as _, read};
+use dstack_protocol::command::Command;
+use dstack_protocol::log::Head;
+use dstack_protocol::rpc::PATH_PEER_CHECKPOINT;
+use dstack_protocol::state::State;
+use dstack_protocol::{Seat, Wire as _};
+use dstack_raft::Transport;
+use tracing::{error, info};
+
+use crate::member::Member;
+
+const ASK_EVERY: Duration = Duration::from_millis(250);
+const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+const PATIENCE: Duration = Duration::from_secs(5);
+/// Looks without a common checkpoint after which this node proposes one.
+const LOOKS_PER_CHECKPOINT: u32 = 8;
+
+/// What the others' latest checkpoints say of this node's state.
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    /// Enough of them are in this node's own history.
+    Same,
+    /// Enough of them agree on a head that is not: what this node was sent is no history of the cluster.
+    Other(Box<Head>),
+    /// Too few answered, or this node has not come to what they name.
+    Unknown,
+}
+
+/// The rule. `own`: this node's heads at checkpoints. `latest`: the last checkpoint of each seat. `need`: `n − majority + 1`. Their latest, not
+/// one of this node's choice: an old state is a true one as well, without the revocations since.
+fn judge(own: &[Head], latest: &BTreeMap<Seat, Head>, need: usize) -> Verdict {
+    if latest.values().filter(|head| own.contains(head)).count() >= need {
+        return Verdict::Same;
+    }
+    let denied = |head: &Head| own.iter().any(|mine| mine.size == head.size && mine != head);
+    let agreed = |head: &Head| latest.values().filter(|other| *other == head).count() >= need;
+    latest.values().find(|head| denied(head) && agreed(head)).map_or(Verdict::Unknown, |head| Verdict::Other(Box::new(*head)))
+}
+
+/// This node's heads that a confirmation may rest on. Those up to a snapshot say nothing of it: who sent it may have sent a true log before.
+fn of_this_state(checkpoints: Vec<Head>, received: Option<Head>) -> Vec<Head> {
+    let later = |head: &Head| received.is_none_or(|received| head.size > received.size);
+    checkpoints.into_iter().filter(later).chain(received).collect()
+}
+
+/// Waits until enough other seats name this node's own head at a checkpoint.
+///
+/// # Errors
+/// They agree on another one: the received state must go.
+pub(crate) async fn confirm<T: Transport>(member: &Member<T>) -> anyhow::Result<()> {
+    let seats = member.others.len() + 1;
+    let need = seats - seats / 2;
+    for look in 1u32.. {
+        let received = || member.raft.with_state(|machine| machine.received().copied()).ok().flatten();
+        let judged = received();
+        let own = of_this_state(member.heads.checkpoints(), judged);
+        let asked = member.others.iter().map(|seat| async move {
+            let answer = member.peers.post(*seat, PATH_PEER_CHECKPOINT, Vec::new(), ASK_TIMEOUT).await;
+            answer.ok().and_then(|bytes| Head::decode(&bytes).ok()).map(|head| (*seat, head))
+        });
+        let latest: BTreeMap<Seat, Head> = futures::future::join_all(asked).await.into_iter().flatten().collect();
+        match judge(&own, &latest, need) {
+            Verdict::Same => {
+                // A snapshot that came since was not judged, and one that comes from now on must be certified.
+                let still_judged = member.raft.between_snapshots(|| {
+                    let same = received() == judged;
+                    if same {
+                        member.confirmed.set();
+                    }
+                    same
+                });
+                if still_judged == Some(true) {
+                    info!(seats = latest.len(), "the others confirmed this node's state");
+                    return Ok(());
+                }
+            }
+            Verdict::Other(other) => {
+                error!(size = other.size, theirs = hex::encode(other.state_root), "received a forged state");
+                bail!(
+                    "the state that this node was sent is not the cluster's: {need} other seats signed another head at size {}",
+                    other.size
+                );
+            }
+            Verdict::Unknown => {}
+        }
+        // Others keep the heads of their own run only, so a new one may be needed; they tell them to nodes with a seat alone.
+        let holds = |state: &State| state.seats.get(&member.seat).is_some_and(|row| row.node_key == member.node_key.public());
+        let holds = read(&*member.log, |state| !state.members.is_empty() && holds(state)).unwrap_or(false);
+        if holds && look % LOOKS_PER_CHECKPOINT == 2 {
+            let _proposed_or_again = member.log.propose(Command::Checkpoint, PATIENCE).await;
+        }
+        tokio::time::sleep(ASK_EVERY).await;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn head(mark: u8) -> Head {
+        Head { members_version: 0, size: 9, log_root: [1; 32], state_root: [mark; 32] }
+    }
+
+    fn latest(answers: impl IntoIterator<Item = Head>) -> BTreeMap<Seat, Head> {
+        (1..).map(Seat).zip(answers).collect()
+    }
+
+    fn check(n: usize, answers: &[u8]) -> Verdict {
+        judge(&[head(1)], &latest(answers.iter().map(|mark| head(*mark))), n - n / 2)
+    }
+
+    #[test]
+    fn an_old_state_is_confirmed_by_nobody_who_has_gone_on() {
+        let (old, new) = (head(1), Head { size: 12, ..head(5) });
+        assert_eq!(judge(&[old], &latest([old, new]), 2), Verdict::Unknown, "one lies about where it is");
+        assert_eq!(judge(&[old], &latest([new, new]), 2), Verdict::Unknown, "it still catches up");
+        assert_eq!(judge(&[new, old], &latest([old, new]), 2), Verdict::Same);
+    }
+
+    #[test]
+    fn k1_a_true_log_before_a_forged_snapshot_confirms_nothing_of_it() {
+        let (shared, forged, later) = (head(1), Head { size: 12, ..head(7) }, Head { size: 15, ..head(8) });
+        let others = latest([shared, shared]);
+        assert_eq!(judge(&of_this_state(vec![shared], None), &others, 2), Verdict::Same);
+        assert_eq!(judge(&of_this_state(vec![shared], Some(forged)), &others, 2), Verdict::Unknown);
+        // A state of the same size that is not the one before.
+        assert_eq!(judge(&of_this_state(vec![shared], Some(head(7))), &others, 2), Verdict::Other(Box::new(shared)));
+        assert_eq!(of_this_state(vec![later, shared], Some(forged)), [later, forged]);
+    }
+
+    #[test]
+    fn one_liar_confirms_no_forged_state_and_condemns_no_true_one() {
+        assert_eq!(check(3, &[1]), Verdict::Unknown);
+        assert_eq!(check(3, &[1, 2]), Verdict::Unknown, "one of them lies: nobody knows which");
+        assert_eq!(check(3, &[1, 1]), Verdict::Same);
+        assert_eq!(check(3, &[2, 2]), Verdict::Other(Box::new(head(2))));
+        assert_eq!(check(5, &[1, 1]), Verdict::Unknown);
+        assert_eq!(check(5, &[1, 2, 1, 1]), Verdict::Same);
+        assert_eq!(check(5, &[2, 1, 2, 2]), Verdict::Other(Box::new(head(2))));
+        assert_eq!(check(4, &[1, 1]), Verdict::Same);
+        assert_eq!(check(2, &[1]), Verdict::Same);
+    }
+}

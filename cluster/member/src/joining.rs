@@ -1,0 +1,76 @@
+//! How a started node comes to vote, and how a cluster forms.
+//!
+//! Owns: the order "seat cleared, confirmed, noted, votes, forms". Never: the rule by which the others confirm it (`dstack_raft::Confirmation`).
+//! Source: architecture.md §7 "Rollback of a disk", ADR 0014.
+
+use std::collections::BTreeSet;
+
+use anyhow::Context as _;
+use dstack_ledger::ClusterDefinition;
+use dstack_protocol::Seat;
+use dstack_raft::{Abstention, Confirmation, MembersError, Transport};
+use dstack_storage::LogStore;
+use tracing::info;
+
+use crate::confirmation;
+use crate::member::Member;
+use crate::observer::Raft;
+
+/// Whether a node knows that it never took part.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FirstRun(pub bool);
+
+/// Lets the member vote: at once if it has its own records, else after the other seats confirmed its position. Helps to form a new cluster.
+///
+/// `unconfirmed` is `None` if the store holds confirmed records. `record_confirmed` must note durably that this node takes part; it is called
+/// before the first vote.
+///
+/// # Errors
+/// The node must end: a share is at stake, the received state is forged, or `record_confirmed` failed.
+pub async fn join<T: Transport>(
+    member: &Member<T>,
+    unconfirmed: Option<FirstRun>,
+    record_confirmed: impl FnOnce() -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let (raft, definition) = (&member.raft, &*member.definition);
+    let (others, claimant, log) = (&member.others, &member.claimant, &*member.log);
+    let Some(FirstRun(first_run)) = unconfirmed else {
+        member.confirmed.set();
+        claimant.check(log)?;
+        return initialize(raft, definition).await;
+    };
+    let confirmed = async {
+        // A fork or a stopped Raft has its own end.
+        let Ok(confirmation) = raft.confirm(others, first_run).await else { return Ok(None) };
+        // Where no log exists yet nobody can have made one up.
+        if confirmation.forming {
+            member.confirmed.set();
+        } else {
+            confirmation::confirm(member).await?;
+        }
+        Ok(Some(confirmation))
+    };
+    // The others confirm the state only of a key that the log has admitted, or of a cluster that forms. So a node that would take its seat from a
+    // share on another disk ends here, before its first vote: that disk has a record of votes, and must be able to come back.
+    let confirmed: anyhow::Result<Option<Confirmation>> = tokio::select! {
+        biased;
+        error = claimant.refused(log) => return Err(error),
+        confirmed = confirmed => confirmed,
+    };
+    let Some(confirmation) = confirmed? else { return Ok(()) };
+    // Noted before the first vote: a later start must know that this node took part.
+    record_confirmed()?;
+    let Abstention { terms_to, until_index } = confirmation.abstention;
+    info!(answers = confirmation.answers, terms_to, until_index, "the others confirmed this node's position");
+    raft.vote_again(confirmation.abstention);
+    if confirmation.forming { initialize(raft, definition).await } else { Ok(()) }
+}
+
+/// Forms the Raft cluster; harmless where it is formed.
+async fn initialize<T: Transport>(raft: &Raft<T>, definition: &ClusterDefinition) -> anyhow::Result<()> {
+    let seats: BTreeSet<Seat> = definition.genesis().seats.iter().map(|grant| grant.seat).collect();
+    match raft.initialize(&seats).await {
+        Ok(()) | Err(MembersError::AlreadyFormed) => Ok(()),
+        Err(error) => Err(error).context("forming the cluster"),
+    }
+}

@@ -1,0 +1,26 @@
+//! A member of the cluster: its Raft node and the duties that keep the log alive and verifiable.
+//!
+//! Everything outside is reached through ports, so the same code runs in `dstack-kms` and, without a socket or a file, in one test process
+//! (`tests/in_process.rs`). Never: a rule of the replicated state; those are in `dstack-ledger`. Source: architecture.md §2, §7; ADR 0038.
+//!
+//! 1. [`Member::start`] replays the log and starts Raft over the given [`Parts`].
+//! 2. [`tasks::spawn`] starts the background duties.
+//! 3. [`joining::join`] lets the member vote, once that is safe.
+//! 4. [`Member::answer`] serves the requests of other members.
+#![forbid(unsafe_code)]
+
+mod confirmation;
+mod confirmed;
+pub mod joining;
+mod member;
+pub mod metrics;
+mod observer;
+mod peer_requests;
+pub mod ports;
+mod raft_log;
+pub mod seat_claim;
+pub mod tasks;
+pub mod tree_heads;
+
+pub use member::{Member, Parts};
+pub use observer::{Effects, Observer, Raft};

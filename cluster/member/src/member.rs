@@ -1,0 +1,219 @@
+//! [`Member`]: the state that the duties of a node share, and its construction from ports.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+
+use anyhow::Context as _;
+use dstack_actors::ports::{Evidence, Log, Now, Peers, read};
+use dstack_actors::receipt_cache::ReceiptCache;
+use dstack_ledger::{ClusterDefinition, KmsMachine, view};
+use dstack_policy::governance as quorum;
+use dstack_protocol::governance::Entry;
+use dstack_protocol::{Refusal, RefusalCode, Seat};
+use dstack_raft::{LeafSink, RaftConfig, RaftHandle, Transport, Vouched};
+use dstack_storage::LogWriter;
+use dstack_threshold::node_key::NodeKey;
+use tokio::runtime::Handle;
+
+use crate::confirmed::Confirmed;
+use crate::observer::{Effects, Observer, Raft};
+use crate::ports::{Files, Network, NodeVerifier};
+use crate::raft_log::RaftLog;
+use crate::seat_claim::Claimant;
+use crate::tasks::beacons::Beacons;
+use crate::tasks::reachability::Reachability;
+use crate::tasks::timelocks::Timelocks;
+use crate::tree_heads::{Signatory, TreeHeads};
+
+/// The identity, the settings and the ports of a member.
+pub struct Parts<T> {
+    pub definition: Arc<ClusterDefinition>,
+    pub seat: Seat,
+    pub node_key: Arc<NodeKey>,
+    pub raft: RaftConfig,
+    /// Raft entries since the last snapshot after which a leader proposes a checkpoint.
+    pub checkpoint_every_entries: u64,
+    /// Whether the store holds this node's own record of votes. Without it the member abstains until [`crate::joining::join`] succeeds.
+    /// A store that was rolled back is not detected (architecture.md §7).
+    pub votes: bool,
+    /// Whether shares and records survive a restart.
+    pub seals: bool,
+    /// Whether the operator accepts, at this start, that a new node key invalidates the share of this seat.
+    pub accept_share_loss: bool,
+    /// Whether an operator attended the first boot and let this node join a formed cluster, which implies the same.
+    pub is_onboarded: Box<dyn Fn() -> bool + Send + Sync>,
+
+    pub writer: Arc<LogWriter>,
+    pub sink: Box<dyn LeafSink>,
+    pub files: Arc<dyn Files>,
+    /// Carries Raft's RPCs; `network` carries all others.
+    pub transport: Arc<T>,
+    pub network: Arc<dyn Network>,
+    pub evidence: Arc<dyn Evidence>,
+    pub verifier: Arc<dyn NodeVerifier>,
+    pub now: Now,
+    /// Runs duties and proposals, whichever thread asks.
+    pub runtime: Handle,
+}
+
+/// A running member. It lives as long as one history of the log: a node that rejoins after a fork starts a new one.
+pub struct Member<T: Transport> {
+    pub definition: Arc<ClusterDefinition>,
+    pub seat: Seat,
+    pub node_key: Arc<NodeKey>,
+    pub raft: Raft<T>,
+    pub log: Arc<dyn Log>,
+    pub peers: Arc<dyn Peers>,
+    pub evidence: Arc<dyn Evidence>,
+    pub now: Now,
+    pub runtime: Handle,
+    pub receipt_cache: Arc<ReceiptCache>,
+    pub heads: Arc<TreeHeads>,
+    pub reachability: Arc<Reachability<T>>,
+    pub claimant: Claimant,
+    /// All seats but this one.
+    pub(crate) others: Vec<Seat>,
+    pub(crate) verifier: Arc<dyn NodeVerifier>,
+    pub(crate) confirmed: Arc<Confirmed>,
+    pub(crate) beacons: Arc<Beacons>,
+    pub(crate) timelocks: Arc<Timelocks>,
+    pub(crate) checkpoint_every_entries: u64,
+}
+
+impl<T: Transport> Member<T> {
+    /// Rebuilds the state from the store and starts Raft. No duty runs before [`crate::tasks::spawn`].
+    ///
+    /// # Errors
+    /// The genesis document lacks the seat, or Raft cannot start on the store.
+    pub async fn start(parts: Parts<T>) -> anyhow::Result<(Arc<Self>, Effects)> {
+        let Parts { definition, seat, node_key, files, network, evidence, verifier, now, runtime, checkpoint_every_entries, .. } = parts;
+        let cluster_id = *definition.cluster_id();
+        let grants = || definition.genesis().seats.iter();
+        let own = grants().find(|grant| grant.seat == seat).with_context(|| format!("the genesis document has no seat {seat}"))?;
+        let others: Vec<Seat> = grants().map(|grant| grant.seat).filter(|other| *other != seat).collect();
+
+        let receipt_cache = Arc::new(ReceiptCache::default());
+        let (observer, effects, applied) = Observer::new(Arc::clone(&receipt_cache));
+        let late_heads = Arc::default();
+        let raft = dstack_raft::Parts {
+            seat,
+            config: parts.raft,
+            writer: parts.writer,
+            machine: KmsMachine::new(Arc::clone(&definition)),
+            sink: parts.sink,
+            observer: Arc::new(observer),
+            transport: parts.transport,
+            votes: parts.votes,
+            vouched: snapshot_check(Arc::clone(&late_heads)),
+            voters: Some(grants().map(|grant| grant.seat).collect()),
+        };
+        let raft = RaftHandle::start(raft).await.context("raft")?;
+        let reachability = Reachability::new(own.address.clone(), others.clone(), Arc::clone(&network), raft.clone());
+        let log: Arc<dyn Log> = Arc::new(RaftLog::new(raft.clone(), applied, Arc::clone(&reachability), runtime.clone()));
+        let peers: Arc<dyn Peers> = network;
+
+        let confirmed = Arc::new(Confirmed::default());
+        let signatory = Signatory { cluster_id, seat, node_key: Arc::clone(&node_key) };
+        let heads =
+            TreeHeads::new(signatory, Arc::clone(&log), Arc::clone(&peers), others.clone(), Arc::clone(&files), Arc::clone(&confirmed));
+        late_heads.get_or_init(|| Arc::downgrade(&heads));
+        heads.load();
+        let beacons = Arc::new(Beacons {
+            cluster_id,
+            seat,
+            node_key: Arc::clone(&node_key),
+            log: Arc::clone(&log),
+            peers: Arc::clone(&peers),
+            others: others.clone(),
+            now: Arc::clone(&now),
+            clock_reference: Mutex::default(),
+        });
+        let timelocks = Arc::new(Timelocks {
+            cluster_id,
+            seat,
+            node_key: Arc::clone(&node_key),
+            log: Arc::clone(&log),
+            peers: Arc::clone(&peers),
+            others: others.clone(),
+            began: Mutex::default(),
+        });
+        let claimant = Claimant {
+            seat,
+            key: node_key.public(),
+            seals: parts.seals,
+            accepts_loss: parts.accept_share_loss,
+            is_onboarded: parts.is_onboarded,
+            files,
+            accepted: AtomicBool::default(),
+        };
+        let member = Self {
+            definition,
+            seat,
+            node_key,
+            raft,
+            log,
+            peers,
+            evidence,
+            now,
+            runtime,
+            receipt_cache,
+            heads,
+            reachability,
+            claimant,
+            others,
+            verifier,
+            confirmed,
+            beacons,
+            timelocks,
+            checkpoint_every_entries,
+        };
+        Ok((Arc::new(member), effects))
+    }
+
+    /// Whether this node answers anything that rests on the log.
+    ///
+    /// # Errors
+    /// [`RefusalCode::Fork`] once it has stopped.
+    pub fn serving(&self) -> Result<(), Refusal> {
+        if let Some(fork) = self.heads.watch_fork().borrow().clone() {
+            return Err(Refusal::new(RefusalCode::Fork, "one log", fork));
+        }
+        let is_revoked = read(&*self.log, |state| {
+            let own = state.seats.get(&self.seat).filter(|row| row.node_key == self.node_key.public());
+            own.is_some_and(|row| !view::node_in_force(state, row.index))
+        });
+        if is_revoked.unwrap_or(false) {
+            return Err(Refusal::new(RefusalCode::NodeRevoked, "a node in force", "operators revoked this one"));
+        }
+        if self.confirmed() {
+            return Ok(());
+        }
+        let expected = "a state that enough other seats confirmed since this node started without its own";
+        Err(Refusal::new(RefusalCode::NotReady, expected, "not yet").retry_after(500))
+    }
+
+    /// Whether this node trusts the state that it has. While a cluster forms there is nothing yet that a liar could have taken away.
+    pub fn confirmed(&self) -> bool {
+        self.confirmed.get() || read(&*self.log, |state| state.members.is_empty()).unwrap_or(true)
+    }
+
+    /// Judges a governance entry as the log would, so that what no operator signed costs no log entry.
+    ///
+    /// # Errors
+    /// What the log would say.
+    pub fn check_entry(&self, entry: &Entry) -> Result<(), Refusal> {
+        let verdict = read(&*self.log, |state| {
+            let clocks = view::clock_keys(state);
+            quorum::check(&state.governance, entry, view::governance(state, self.definition.cluster_id(), &clocks, entry))
+        })?;
+        verdict.map_err(|code| Refusal::new(code, "an entry that the log accepts", "rejected before it was proposed"))
+    }
+}
+
+/// The check that Raft makes before it installs a snapshot. The tree heads need the log, so they are filled in after Raft has started.
+fn snapshot_check(heads: Arc<OnceLock<Weak<TreeHeads>>>) -> Vouched<KmsMachine> {
+    Arc::new(move |received| {
+        let heads = heads.get().and_then(Weak::upgrade);
+        Box::pin(async move { heads.ok_or_else(|| "this node still starts".to_owned())?.vouch_for(&received).await })
+    })
+}

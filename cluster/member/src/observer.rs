@@ -1,0 +1,61 @@
+//! What this node learns while commands are applied.
+//!
+//! Owns: the queue from the apply task to the services, the count that waiters watch. Never: blocks applying.
+
+use std::sync::Arc;
+
+use dstack_actors::receipt_cache::ReceiptCache;
+use dstack_ledger::{Effect, KmsMachine};
+use dstack_raft::{AppliedAt, AppliedObserver, RaftHandle};
+use tokio::sync::{mpsc, watch};
+
+/// The Raft node of a member, over transport `T`.
+pub type Raft<T> = RaftHandle<KmsMachine, Observer, T>;
+
+/// Queue of the effects of applied commands, for [`crate::tasks::spawn`].
+pub struct Effects(pub(crate) mpsc::UnboundedReceiver<AppliedEffect>);
+
+/// An effect, with whether it is a repetition at start.
+#[derive(Debug)]
+pub(crate) struct AppliedEffect {
+    /// What happened.
+    pub(crate) effect: Effect,
+    /// Whether the entry was applied before the stop.
+    pub(crate) replayed: bool,
+}
+
+/// See the module text.
+pub struct Observer {
+    receipt_cache: Arc<ReceiptCache>,
+    effects: mpsc::UnboundedSender<AppliedEffect>,
+    applied: watch::Sender<u64>,
+}
+
+impl Observer {
+    /// An observer with its two ends.
+    pub(crate) fn new(receipt_cache: Arc<ReceiptCache>) -> (Self, Effects, watch::Receiver<u64>) {
+        // Bounded by what is applied between two turns of the services, which consume at once and never wait for the log.
+        let (effects, noted) = mpsc::unbounded_channel();
+        let (applied, watched) = watch::channel(0);
+        (Self { receipt_cache, effects, applied }, Effects(noted), watched)
+    }
+}
+
+impl AppliedObserver<KmsMachine> for Observer {
+    fn applied(&self, at: AppliedAt, effects: Vec<Effect>) {
+        for effect in effects {
+            match effect {
+                Effect::IntentsRecorded(receipts) => self.receipt_cache.post(receipts),
+                effect => {
+                    // At shutdown nobody listens any more.
+                    let _ = self.effects.send(AppliedEffect { effect, replayed: at.replayed });
+                }
+            }
+        }
+        self.applied.send_replace(at.index);
+    }
+
+    fn restored(&self, index: u64) {
+        self.applied.send_replace(index);
+    }
+}

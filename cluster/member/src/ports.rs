@@ -1,0 +1,49 @@
+//! Ports of a member, beside those of `dstack_actors::ports` and Raft's `Transport` and `LeafSink`.
+
+use std::path::Path;
+use std::time::Duration;
+
+use dstack_actors::ports::{Later, Peers};
+use dstack_protocol::ceremony::AdmitBody;
+use dstack_protocol::genesis::AllowedNode;
+use dstack_protocol::{Refusal, Seat, UnixMillis};
+
+/// Connections to the other seats.
+pub trait Network: Peers {
+    /// Like [`Peers::post`], but the time of the answer does not count towards the peer's latency.
+    fn probe(&self, seat: Seat, path: &'static str, timeout: Duration) -> Later<Result<Vec<u8>, Refusal>>;
+
+    /// Waits for a connection to the address of `seat`, an open one or a new one. The error is a text for operators.
+    fn connect(&self, seat: Seat, timeout: Duration) -> Later<Result<(), String>>;
+}
+
+/// Small public files in the data folder, by their relative paths. The host can read and alter them.
+pub trait Files: Send + Sync {
+    /// The content, or `None` if the file is absent or unreadable.
+    fn read(&self, name: &str) -> Option<Vec<u8>>;
+
+    /// Replaces the file atomically and durably.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    fn write(&self, name: &str, bytes: &[u8]) -> anyhow::Result<()>;
+
+    /// The folder, for messages to operators.
+    fn location(&self) -> &Path;
+}
+
+/// Verification of the evidence of nodes. Calls may compute for milliseconds.
+pub trait NodeVerifier: Send + Sync {
+    /// The platform and the measurement that `evidence` proves.
+    ///
+    /// # Errors
+    /// The evidence does not verify.
+    fn measurement(&self, evidence: &[u8], now: UnixMillis) -> Result<AllowedNode, Refusal>;
+
+    /// Verifies that the evidence of an Admit covers `report_data`, comes from the machine of its seat, and proves the allowed measurement
+    /// that the Admit states.
+    ///
+    /// # Errors
+    /// The first of these checks that fails.
+    fn verify_admit(&self, body: &AdmitBody, report_data: &[u8; 64], now: UnixMillis) -> Result<(), Refusal>;
+}

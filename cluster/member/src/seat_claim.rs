@@ -1,0 +1,137 @@
+//! This node's claim to its seat, as the log stands: whether its key has the seat, may ask for it, or would take it from a share that
+//! another data folder still holds.
+//!
+//! Owns: that rule, and the operator's consent to the loss of a share. Never: admits anybody; `apply` does.
+//!
+//! A node that seals makes a new key in an empty folder. If the log admitted it, the key and the share on the true disk would be worth
+//! nothing for ever, and the usual reason for an empty folder is a volume that is not mounted. So the node neither asks for its seat nor
+//! votes, and ends, until an operator accepts the loss. A node that cannot seal has lost its share in any case and joins by itself.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::bail;
+use dstack_actors::ports::{Log, read};
+use dstack_protocol::Seat;
+use dstack_protocol::state::State;
+use tracing::warn;
+
+use crate::ports::Files;
+
+/// Holds the node key whose admission an operator accepted.
+const CONSENT_FILE: &str = "share-loss-accepted";
+
+/// How the log stands to this node's key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Claim {
+    /// The seat is this key's.
+    Held,
+    /// The key may ask for the seat: nobody has it, or with its node no share is lost.
+    Open,
+    /// The seat and a share of each root belong to another key, and this one was never admitted.
+    ShareAtStake,
+    /// The key had the seat, and the log gave it to another one since: no key is admitted twice.
+    Earlier,
+}
+
+impl Claim {
+    /// Of `key` to `seat`.
+    pub fn of(state: &State, seat: Seat, key: &[u8; 32]) -> Self {
+        let Some(row) = state.seats.get(&seat) else { return Self::Open };
+        if row.node_key == *key {
+            return Self::Held;
+        }
+        let keys = state.admissions.values().filter_map(|row| dstack_protocol::ceremony::Admitted::of(&row.admit.body).ok());
+        if keys.into_iter().any(|body| body.node_key == *key) {
+            return Self::Earlier;
+        }
+        let holds = state.roots.values().any(|root| root.vks.contains_key(&row.index));
+        if holds { Self::ShareAtStake } else { Self::Open }
+    }
+}
+
+/// Who asks for a seat.
+pub struct Claimant {
+    /// The seat.
+    pub seat: Seat,
+    /// This node's key.
+    pub key: [u8; 32],
+    /// Whether a share outlives the process.
+    pub seals: bool,
+    /// Whether the operator accepts the loss by the command line of this start.
+    pub accepts_loss: bool,
+    /// Whether an operator attended the first boot and let this node join a formed cluster.
+    pub(crate) is_onboarded: Box<dyn Fn() -> bool + Send + Sync>,
+    pub(crate) files: Arc<dyn Files>,
+    /// Whether the loss is accepted, now or at an earlier start.
+    pub(crate) accepted: AtomicBool,
+}
+
+impl Claimant {
+    /// How the log stands to this node, with the operator's consent applied.
+    pub fn claim(&self, state: &State) -> Claim {
+        match Claim::of(state, self.seat, &self.key) {
+            Claim::ShareAtStake if !self.seals || self.accepted.load(Ordering::Relaxed) => Claim::Open,
+            claim => claim,
+        }
+    }
+
+    /// What a node is told whose key had the seat before.
+    pub fn earlier(&self) -> String {
+        format!(
+            "this disk belongs to an earlier life of seat {}: the log has given the seat to another node key since, and takes none twice; put the \
+             newer data folder in its place, or move {} away and start once with --accept-share-loss",
+            self.seat,
+            self.files.location().display()
+        )
+    }
+
+    fn accepted_before(&self) -> bool {
+        let kept = self.files.read(CONSENT_FILE).is_some_and(|text| String::from_utf8_lossy(&text).trim_end() == hex::encode(self.key));
+        // An operator who attends the first boot of a replacement lets it join a formed cluster.
+        kept || (self.is_onboarded)()
+    }
+
+    /// Looks once. Where the operator accepts the loss of a share, that is noted for the starts to come.
+    ///
+    /// # Errors
+    /// A share is at stake, and no operator accepted its loss: the node must end.
+    pub fn check(&self, log: &dyn Log) -> anyhow::Result<()> {
+        // Without a log there is no seat to take; a fork or a stopped Raft has its own end.
+        let Ok(claim) = read(log, |state| self.claim(state)) else { return Ok(()) };
+        let (seat, dir) = (self.seat, self.files.location().display());
+        match claim {
+            Claim::ShareAtStake if self.accepted_before() => {}
+            Claim::ShareAtStake if self.accepts_loss => {
+                warn!(
+                    node_id = seat.0,
+                    "joins with a new key: the share of this seat's earlier life is given up, as --accept-share-loss says"
+                );
+                self.files.write(CONSENT_FILE, format!("{}\n", hex::encode(self.key)).as_bytes())?;
+            }
+            Claim::ShareAtStake => bail!(
+                "{dir} was empty, and the cluster knows seat {seat} by the key and the share of another data folder. Is its volume mounted? Put \
+                 the true folder in place of this one, which holds nothing but this try, and start again. Only if that folder is lost for good, start once \
+                 with --accept-share-loss: the node then joins with a new key and without a share"
+            ),
+            Claim::Held | Claim::Open | Claim::Earlier => return Ok(()),
+        }
+        self.accepted.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Returns when the log shows that this node must end; see [`Claimant::check`].
+    pub async fn refused(&self, log: &dyn Log) -> anyhow::Error {
+        let mut applied = log.applied();
+        loop {
+            applied.mark_unchanged();
+            if let Err(error) = self.check(log) {
+                return error;
+            }
+            if applied.changed().await.is_err() {
+                // The node stops.
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! How this node comes to its seat, and vouches for others.
+//!
+//! Owns: posting the genesis, its Admit, its Vouches. Never: counts vouches (`apply` does); posts what the log is known to refuse, since
+//! each refusal is a record in everybody's log. Source: threshold.md §3 "Admit".
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use dstack_actors::ports::{Evidence, Log, Now, read};
+use dstack_ledger::commands::admission::next_incarnation;
+use dstack_ledger::{ClusterDefinition, view};
+use dstack_protocol::ceremony::{AdmitBody, MessageKind};
+use dstack_protocol::command::Command;
+use dstack_protocol::genesis::AllowedNode;
+use dstack_protocol::limits::CEREMONY_ROUND_MS_MAX;
+use dstack_protocol::state::{AdmitRow, State};
+use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, Seat, Wire, binding};
+use dstack_raft::Transport;
+use dstack_threshold::node_key::NodeKey;
+use tracing::{debug, error, info, warn};
+
+use crate::member::Member;
+use crate::seat_claim::Claim;
+
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+const PATIENCE: Duration = Duration::from_secs(5);
+/// After an Admit that the log refused, or that too few vouched for: the first pause and the longest.
+const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(600));
+
+pub(crate) struct Admission<T: Transport> {
+    pub(crate) member: Arc<Member<T>>,
+}
+
+/// An Admit to vouch for.
+struct Candidate {
+    seat: Seat,
+    hash: [u8; 32],
+    body: AdmitBody,
+}
+
+struct Seen {
+    claim: Claim,
+    /// Whether an Admit of this node's key waits for vouches.
+    posted: bool,
+    /// The seat's next incarnation.
+    incarnation: u64,
+    voucher: Option<NodeIndex>,
+    beacon: (u64, [u8; 32]),
+    candidates: Vec<Candidate>,
+    /// Hashes of all Admits that wait.
+    waiting: BTreeSet<[u8; 32]>,
+}
+
+/// When the next Admit may be posted.
+#[derive(Debug, Default)]
+struct Tries {
+    next: Option<(Instant, Duration)>,
+}
+
+impl Tries {
+    fn due(&self) -> bool {
+        self.next.is_none_or(|(at, _)| Instant::now() >= at)
+    }
+
+    /// Waits twice as long as the last time; how long.
+    fn back_off(&mut self) -> Duration {
+        let pause = self.next.map_or(PAUSE.0, |(_, pause)| pause.saturating_mul(2).min(PAUSE.1));
+        self.next = Some((Instant::now() + pause, pause));
+        pause
+    }
+}
+
+/// What became of a command.
+enum Posted {
+    Applied,
+    Refused(RefusalCode),
+    /// It may be in the log or not: the state will show.
+    Unknown,
+}
+
+impl<T: Transport> Admission<T> {
+    fn cluster_id(&self) -> &ClusterId {
+        self.member.definition.cluster_id()
+    }
+
+    /// Takes part from the permit on, for as long as the node runs: seats may be filled anew later.
+    pub(crate) async fn run(self, permit: impl Future<Output = ()>) {
+        permit.await;
+        let mut done: BTreeSet<[u8; 32]> = BTreeSet::new();
+        let (mut tries, mut was_admitted) = (Tries::default(), false);
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            let seen = match read(&*self.member.log, |state| self.see(state, &done)) {
+                Ok(seen) => seen,
+                Err(refusal) if refusal.code == RefusalCode::NoGenesis => {
+                    if self.member.log.leads() {
+                        self.post(self.member.definition.command(), "genesis").await;
+                    }
+                    continue;
+                }
+                Err(_) => continue,
+            };
+            let admitted = seen.claim == Claim::Held;
+            if admitted && !was_admitted {
+                info!(seat = self.member.claimant.seat.0, "seat filled");
+                tries = Tries::default();
+            }
+            was_admitted = admitted;
+            match seen.claim {
+                Claim::Open if !seen.posted && tries.due() => self.admit(&seen, &mut tries).await,
+                Claim::Earlier if tries.due() => {
+                    warn!(reason = self.member.claimant.earlier(), again_s = tries.back_off().as_secs(), "this node is not admitted");
+                }
+                // At stake: the process ends, or an operator accepts it (`claim`).
+                Claim::Open | Claim::Earlier | Claim::Held | Claim::ShareAtStake => {}
+            }
+            done.retain(|hash| seen.waiting.contains(hash));
+            for candidate in seen.candidates {
+                match (seen.voucher, self.judge(&candidate).await) {
+                    (Some(index), Ok(())) => {
+                        // Refused once, it is refused again: others vouched enough, or it waited too long.
+                        if let Posted::Refused(_) = self.vouch(index, &candidate).await {
+                            done.insert(candidate.hash);
+                        }
+                    }
+                    (None, Ok(())) => {}
+                    (_, Err(refusal)) => {
+                        error!(peer_id = candidate.seat.0, code = %refusal.code, expected = refusal.expected, got = refusal.got, "no vouch for this node");
+                        done.insert(candidate.hash);
+                    }
+                }
+            }
+        }
+    }
+
+    fn see(&self, state: &State, done: &BTreeSet<[u8; 32]>) -> Seen {
+        let (key, seat) = (self.member.node_key.public(), self.member.claimant.seat);
+        let claim = self.member.claimant.claim(state);
+        // Vouches for an older one are refused: it is as if it were not there.
+        let young = |row: &AdmitRow| state.log_time.since(row.since) <= CEREMONY_ROUND_MS_MAX;
+        let admits = || state.admits.values().filter(|row| young(row));
+        let posted = admits().any(|row| AdmitBody::decode(&row.admit.body).is_ok_and(|body| body.node_key == key));
+        // At genesis with the key of its own Admit under the seat's number; later as a signer in force.
+        let voucher = match state.members.is_empty() {
+            true => (claim == Claim::Held || posted).then_some(NodeIndex(seat.0)),
+            // What a node does not trust it vouches for nobody in.
+            false => state.seats.get(&seat).filter(|row| row.node_key == key && self.member.confirmed.get()).map(|row| row.index),
+        };
+        let waiting = admits().map(|row| AdmitBody::digest(&row.admit.body)).collect();
+        let candidates = admits()
+            .filter(|row| voucher.is_some_and(|index| !row.vouches.contains_key(&index)))
+            .map(|row| (AdmitBody::digest(&row.admit.body), row))
+            .filter(|(hash, _)| !done.contains(hash))
+            .filter_map(|(hash, row)| {
+                let body = AdmitBody::decode(&row.admit.body).ok()?;
+                Some(Candidate { seat: body.seat, hash, body })
+            })
+            .collect();
+        let beacon = view::latest_beacon(state).map_or((0, self.cluster_id().0), |(pos, row)| (pos, row.value));
+        let incarnation = next_incarnation(state, seat);
+        Seen { claim, posted, incarnation, voucher, beacon, candidates, waiting }
+    }
+
+    async fn admit(&self, seen: &Seen, tries: &mut Tries) {
+        let (seat, node_key, incarnation, (beacon_pos, beacon)) =
+            (self.member.claimant.seat, self.member.node_key.public(), seen.incarnation, seen.beacon);
+        let report_data = binding::admit(self.cluster_id(), seat, &node_key, incarnation, beacon_pos, &beacon);
+        let device = Arc::clone(&self.member.evidence);
+        let evidence = match tokio::task::spawn_blocking(move || device.evidence(report_data)).await {
+            Ok(Ok(evidence)) => evidence,
+            Ok(Err(reason)) => return error!(reason, "no evidence from this node's device"),
+            Err(_) => return,
+        };
+        let node = match self.member.verifier.measurement(&evidence, (self.member.now)()) {
+            Ok(node) => node,
+            Err(refusal) => return error!(code = %refusal.code, got = refusal.got, "this node's own evidence does not verify"),
+        };
+        let body = AdmitBody { seat, node_key, incarnation, node, beacon_pos, beacon, evidence }.encode();
+        let message = self.member.node_key.sign_message(self.cluster_id(), MessageKind::Admit, NodeIndex(0), [0; 32], body);
+        match self.post(Command::Ceremony(message), "admit").await {
+            // It waits for vouches now; if they do not come in time, the next one waits longer.
+            Posted::Applied => drop(tries.back_off()),
+            Posted::Refused(code) => {
+                let (reason, again_s) = (format!("{}; {}", code.rule(), code.fix()), tries.back_off().as_secs());
+                warn!(%code, reason, again_s, "the log does not admit this node");
+            }
+            Posted::Unknown => {}
+        }
+    }
+
+    /// Verifies evidence, measurement and that seat's platform identity.
+    async fn judge(&self, candidate: &Candidate) -> Result<(), Refusal> {
+        let body = &candidate.body;
+        let report_data = binding::admit(self.cluster_id(), body.seat, &body.node_key, body.incarnation, body.beacon_pos, &body.beacon);
+        let (verifier, now, body) = (Arc::clone(&self.member.verifier), (self.member.now)(), body.clone());
+        let judged = tokio::task::spawn_blocking(move || verifier.verify_admit(&body, &report_data, now)).await;
+        judged.map_err(|error| Refusal::new(RefusalCode::Internal, "a judgement", error.to_string()))?
+    }
+
+    async fn vouch(&self, index: NodeIndex, candidate: &Candidate) -> Posted {
+        let message = self.member.node_key.sign_message(self.cluster_id(), MessageKind::Vouch, index, [0; 32], candidate.hash.to_vec());
+        self.post(Command::Ceremony(message), "vouch").await
+    }
+
+    async fn post(&self, command: Command, what: &'static str) -> Posted {
+        match self.member.log.propose(command, PATIENCE).await {
+            Ok(answer) => match answer.outcomes.first().and_then(|outcome| RefusalCode::from_number(outcome.code)) {
+                Some(code) => {
+                    debug!(what, %code, "not applied");
+                    Posted::Refused(code)
+                }
+                None => Posted::Applied,
+            },
+            Err(refusal) => {
+                debug!(what, code = %refusal.code, got = refusal.got, "not proposed");
+                Posted::Unknown
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pauses_double_up_to_ten_minutes() {
+        let mut tries = Tries::default();
+        assert!(tries.due());
+        let pauses: Vec<u64> = (0..12).map(|_| tries.back_off().as_secs()).collect();
+        assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 600, 600]);
+        assert!(!tries.due());
+    }
+}

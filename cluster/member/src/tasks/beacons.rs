@@ -1,0 +1,247 @@
+//! Beacons: the leader collects clock readings and proposes them; every voter reads its clock when asked.
+//!
+//! Owns: when a beacon is due, whose readings it is made of, whether this node's clock is fit to be signed. Never: sets log time (`apply`
+//! does). Source: threshold.md §2.6 "Beacons and log time".
+
+mod clock_reference;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use dstack_actors::ports::{Log, Now, Peers, read};
+use dstack_ledger::commands::beacon::leap;
+use dstack_ledger::view;
+use dstack_protocol::codec::Reader;
+use dstack_protocol::command::Command;
+use dstack_protocol::limits::{BEACON_EVERY_MS, CLOCK_SKEW_MS_MAX};
+use dstack_protocol::log::{BeaconBody, Reading};
+use dstack_protocol::rpc::{ClockAsk, PATH_PEER_CLOCK};
+use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, Seat, UnixMillis, Wire};
+use dstack_threshold::node_key::{NodeKey, verify};
+use tracing::{debug, error, warn};
+
+use clock_reference::ClockReference;
+
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+const PATIENCE: Duration = Duration::from_secs(5);
+/// While an action's timelock has ended by this node's clock, log time moves this often.
+const HURRY: Duration = Duration::from_secs(1);
+/// Between two lines that say why log time stands still.
+const SAY_EVERY: Duration = Duration::from_secs(30);
+
+/// See the module text.
+pub(crate) struct Beacons {
+    /// Cluster.
+    pub(crate) cluster_id: ClusterId,
+    /// This node's seat.
+    pub(crate) seat: Seat,
+    /// This node's key.
+    pub(crate) node_key: Arc<NodeKey>,
+    /// The log.
+    pub(crate) log: Arc<dyn Log>,
+    /// Other nodes.
+    pub(crate) peers: Arc<dyn Peers>,
+    /// Their seats.
+    pub(crate) others: Vec<Seat>,
+    /// Own clock.
+    pub(crate) now: Now,
+    /// How log time went by this process's monotonic clock.
+    pub(crate) clock_reference: Mutex<ClockReference>,
+}
+
+struct Due {
+    ask: ClockAsk,
+    voters: BTreeMap<NodeIndex, [u8; 32]>,
+    t: usize,
+    hurry: bool,
+}
+
+impl Beacons {
+    /// Reads this node's clock for the leader.
+    ///
+    /// # Errors
+    /// [`RefusalCode::NotYet`] when this node has another latest beacon, [`RefusalCode::ClockSkew`] when its clock left log time.
+    pub(crate) fn reading(&self, ask: ClockAsk) -> Result<Reading, Refusal> {
+        let unix_ms = (self.now)();
+        self.expected(unix_ms);
+        let (key, seat) = (self.node_key.public(), self.seat);
+        let (latest, index) = read(&*self.log, |state| {
+            let latest = view::latest_beacon(state).map_or((0, self.cluster_id.0), |(pos, row)| (pos, row.value));
+            (latest, state.seats.get(&seat).filter(|row| row.node_key == key).map(|row| row.index))
+        })?;
+        if latest != (ask.prev_beacon_pos, ask.prev_beacon) {
+            let expected = format!("beacon at {}", latest.0);
+            return Err(Refusal::new(RefusalCode::NotYet, expected, format!("beacon at {}", ask.prev_beacon_pos)).retry_after(100));
+        }
+        let index = index.ok_or_else(|| Refusal::new(RefusalCode::NotAdmitted, "an admitted key", "this node is not admitted yet"))?;
+        // One that is ahead could throw log time, and nothing takes it back; one that is behind would hold it.
+        if let Some(expected) = self.clock_reference().deviates(unix_ms, Instant::now()) {
+            let want = format!("a clock within {CLOCK_SKEW_MS_MAX} ms of log time, {expected} by this node's monotonic clock");
+            return Err(Refusal::new(RefusalCode::ClockSkew, want, unix_ms.to_string()).retry_after(1000));
+        }
+        let mut rand = [0u8; 32];
+        getrandom::fill(&mut rand).map_err(|error| Refusal::new(RefusalCode::Internal, "randomness", error.to_string()))?;
+        let mut reading =
+            Reading { prev_beacon_pos: ask.prev_beacon_pos, prev_beacon: ask.prev_beacon, index, unix_ms, rand, sig: [0; 64] };
+        reading.sig = self.node_key.sign(&reading.signed_bytes(&self.cluster_id));
+        Ok(reading)
+    }
+
+    /// What log time is by now, as far as this process can tell.
+    fn expected(&self, wall: UnixMillis) -> Option<UnixMillis> {
+        let latest = read(&*self.log, |state| view::latest_beacon(state).map(|(pos, row)| (pos, row.log_time))).ok().flatten();
+        let (mut clock_reference, at) = (self.clock_reference(), Instant::now());
+        if let Some((pos, log_time)) = latest {
+            clock_reference.note(pos, log_time, wall, at);
+        }
+        clock_reference.expected(at)
+    }
+
+    fn clock_reference(&self) -> MutexGuard<'_, ClockReference> {
+        self.clock_reference.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Proposes beacons while this node leads: on election, every 30 s.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut led = false;
+        let mut last = Instant::now();
+        let mut said: Option<Instant> = None;
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            // On every node: a follower's clock is asked for too, and it must have seen log time go.
+            self.expected((self.now)());
+            let leads = self.log.leads();
+            let elected = leads && !led;
+            led = leads;
+            if !leads {
+                continue;
+            }
+            #[cfg(feature = "insecure-rogue")]
+            if dstack_raft::rogue::withholds() {
+                continue;
+            }
+            let Ok(Some(due)) = read(&*self.log, |state| self.due(state)) else { continue };
+            let every = if due.hurry { HURRY } else { Duration::from_millis(BEACON_EVERY_MS) };
+            let first = due.ask.prev_beacon_pos == 0;
+            if !elected && !first && last.elapsed() < every {
+                continue;
+            }
+            match self.propose(&due).await {
+                Ok(()) => last = Instant::now(),
+                Err(refusal) if refusal.code.retryable() => {
+                    if refusal.code == RefusalCode::ClockStep && said.is_none_or(|said| said.elapsed() >= SAY_EVERY) {
+                        error!(code = %refusal.code, expected = refusal.expected, got = refusal.got, fix = refusal.code.fix(), "log time stands still");
+                        said = Some(Instant::now());
+                    }
+                    debug!(code = %refusal.code, got = refusal.got, "beacon not made");
+                    // Asked again soon, not at every look.
+                    last = Instant::now().checked_sub(every.saturating_sub(Duration::from_secs(1))).unwrap_or(last);
+                }
+                Err(refusal) => warn!(code = %refusal.code, expected = refusal.expected, got = refusal.got, "beacon refused"),
+            }
+        }
+    }
+
+    fn due(&self, state: &dstack_protocol::state::State) -> Option<Due> {
+        let voters = view::signers(state)?.keys;
+        let (prev_beacon_pos, prev_beacon) = view::latest_beacon(state).map_or((0, self.cluster_id.0), |(pos, row)| (pos, row.value));
+        let timelock_ms = state.governance.timelock_s.saturating_mul(1000);
+        let now = (self.now)();
+        // Once log time has passed it as well, more beacons bring nothing nearer.
+        let ended = |since| now.since(since) >= timelock_ms && state.log_time.since(since) < timelock_ms;
+        let hurry = state.governance.pending.values().filter_map(|row| row.ready_since).any(ended) || state.attempt.is_some();
+        Some(Due { ask: ClockAsk { prev_beacon_pos, prev_beacon }, voters, t: view::clocks_needed(state), hurry })
+    }
+
+    /// Whether `apply` would count a reading: one that it refuses would take the whole beacon with it.
+    fn counts(&self, due: &Due, reading: &Reading) -> bool {
+        let current = (reading.prev_beacon_pos, reading.prev_beacon) == (due.ask.prev_beacon_pos, due.ask.prev_beacon);
+        let key = due.voters.get(&reading.index);
+        current && key.is_some_and(|key| verify(key, &reading.signed_bytes(&self.cluster_id), &reading.sig))
+    }
+
+    /// The readings that the beacon is made of, by ascending index.
+    ///
+    /// # Errors
+    /// [`RefusalCode::ClockStep`] where log time may not go so far: then nothing is proposed, since each refused beacon would be a leaf.
+    fn pick(&self, readings: Vec<Reading>, t: usize) -> Result<Vec<Reading>, Refusal> {
+        let expected = self.clock_reference().expected(Instant::now());
+        let least = |picked: &[Reading]| picked.iter().map(|reading| reading.unix_ms).min().unwrap_or_default();
+        let mut picked = agreeing(readings.clone(), t, expected);
+        let wanted = least(&picked);
+        let (log_time, may_go) = read(&*self.log, |state| (state.log_time, leap(state, wanted).is_ok()))?;
+        if !may_go {
+            // Most clocks are far ahead. One that goes on where log time stands may be the right one.
+            picked = readings;
+            picked.sort_by_key(|reading| reading.unix_ms);
+            picked.truncate(t);
+            let next = least(&picked);
+            if next <= log_time || read(&*self.log, |state| leap(state, next).is_err())? {
+                let want = format!("clocks at most a day ahead of log time, {log_time}");
+                return Err(Refusal::new(RefusalCode::ClockStep, want, format!("clocks that show {wanted}")));
+            }
+        }
+        picked.sort_by_key(|reading| reading.index);
+        Ok(picked)
+    }
+
+    /// The beacon that the log would take now.
+    ///
+    /// # Errors
+    /// As for the leader: too few readings, clocks that do not agree.
+    pub(crate) async fn make(&self) -> Result<Command, Refusal> {
+        let due = read(&*self.log, |state| self.due(state))?;
+        let unformed = || Refusal::new(RefusalCode::NotReady, "a cluster that is formed", "one that is not");
+        self.collect(&due.ok_or_else(unformed)?).await
+    }
+
+    async fn propose(&self, due: &Due) -> Result<(), Refusal> {
+        let answer = self.log.propose(self.collect(due).await?, PATIENCE).await?;
+        match answer.outcomes.first().and_then(|outcome| RefusalCode::from_number(outcome.code)) {
+            None => Ok(()),
+            Some(code) => Err(Refusal::new(code, "a beacon that the log accepts", "rejected")),
+        }
+    }
+
+    async fn collect(&self, due: &Due) -> Result<Command, Refusal> {
+        // Others' clocks suffice where this node's own is wrong.
+        let own = self.reading(due.ask);
+        let mut by_index: BTreeMap<NodeIndex, Reading> = own.iter().map(|own| (own.index, *own)).collect();
+        let asked = self.others.iter().map(|seat| self.peers.post(*seat, PATH_PEER_CLOCK, due.ask.encode(), READ_TIMEOUT));
+        for answer in futures::future::join_all(asked).await.into_iter().flatten() {
+            let mut reader = Reader::new(&answer);
+            if let Ok((cluster_id, reading)) = Reading::read(&mut reader)
+                && reader.finish().is_ok()
+                && cluster_id == self.cluster_id
+                && self.counts(due, &reading)
+            {
+                by_index.entry(reading.index).or_insert(reading);
+            }
+        }
+        if by_index.len() < due.t {
+            own?;
+            return Err(Refusal::new(RefusalCode::TooFewReadings, due.t.to_string(), by_index.len().to_string()).retry_after(500));
+        }
+        let readings = self.pick(by_index.into_values().collect(), due.t)?;
+        Ok(Command::Beacon(BeaconBody { cluster_id: self.cluster_id, readings }))
+    }
+}
+
+/// Of `t` readings the earliest counts. So the latest of those that agree, that one slow clock does not hold time back; clocks that do not
+/// agree only where there are not enough others, the nearest first. `expected`: log time by the monotonic clock, else the middle is taken.
+fn agreeing(mut readings: Vec<Reading>, t: usize, expected: Option<UnixMillis>) -> Vec<Reading> {
+    readings.sort_by_key(|reading| reading.unix_ms);
+    let middle = readings.get(readings.len() / 2).map(|reading| reading.unix_ms);
+    let right = expected.or(middle).unwrap_or_default();
+    readings.sort_by_key(|reading| match reading.unix_ms.0.abs_diff(right.0) {
+        off if off <= CLOCK_SKEW_MS_MAX => (0, u64::MAX - reading.unix_ms.0),
+        off => (1, off),
+    });
+    readings.truncate(t);
+    readings
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,215 @@
+//! How log time goes by this process's monotonic clock: what a wall clock is compared with before it is signed.
+//!
+//! Owns: the line along which log time went lately. Never: a wall clock as a measure of another; log time itself (`apply` sets it).
+//! Source: threshold.md §2.6 "Beacons and log time".
+//!
+//! A host can set a guest's wall clock, hardly its monotonic one. So a node whose wall clock leaves the line signs no reading. Three cases
+//! must not end in silence for good: a process that just started, a log that this node still catches up with, and clocks that were all
+//! wrong and were set right. In each there is no line, or none any more, and `apply` alone bounds the step. It cannot bound small steps without
+//! end, so a clock that is off and is signed all the same is signed only while log time has not run away since.
+
+use std::time::{Duration, Instant};
+
+use dstack_protocol::UnixMillis;
+use dstack_protocol::limits::CLOCK_SKEW_MS_MAX;
+
+/// Log time that goes as fast as the monotonic clock for this long is running, not being caught up with.
+const STEADY: Duration = Duration::from_secs(60);
+/// What two beacons may be off from the monotonic clock, beside an eighth of the time between them: clocks differ, and readings take time.
+const SLACK: Duration = Duration::from_secs(5);
+/// Without a beacon for this long nothing is known of log time any more.
+const STALLED: Duration = Duration::from_secs(300);
+
+/// How far log time may run ahead of the monotonic clock while a clock that is off is signed: a day, and three times what passed since, as in
+/// `apply`.
+const AHEAD: (Duration, u32) = (Duration::from_secs(86_400), 3);
+
+#[derive(Debug, Clone, Copy)]
+struct Mark {
+    pos: u64,
+    log_time: UnixMillis,
+    at: Instant,
+}
+
+/// See the module text.
+#[derive(Debug, Default)]
+pub(crate) struct ClockReference {
+    latest: Option<Mark>,
+    /// Where log time began to go steadily.
+    run: Option<Mark>,
+    /// A beacon on the line.
+    line: Option<Mark>,
+    /// The latest beacon when a clock that is off was first signed for want of a line. Forgotten once the clock is right.
+    lenient: Option<Mark>,
+}
+
+impl ClockReference {
+    /// The latest beacon is that at `pos`; `wall`: this node's clock at that moment.
+    pub(super) fn note(&mut self, pos: u64, log_time: UnixMillis, wall: UnixMillis, at: Instant) {
+        let mark = Mark { pos, log_time, at };
+        match self.latest.replace(mark) {
+            Some(latest) if latest.pos == pos => {
+                self.latest = Some(latest);
+                return;
+            }
+            Some(latest) if at.duration_since(latest.at) > STALLED => (self.run, self.line) = (None, None),
+            _ => {}
+        }
+        // A clock that is right at first sight stays the measure; later ones are taken from a steady run alone, else log time and the wall
+        // clocks of several hosts could creep ahead together.
+        if self.line.is_none() && log_time.0.abs_diff(wall.0) <= CLOCK_SKEW_MS_MAX / 2 {
+            self.line = Some(mark);
+        }
+        let Some(run) = self.run else {
+            self.run = Some(mark);
+            return;
+        };
+        let (logged, passed) = (Duration::from_millis(log_time.since(run.log_time)), at.duration_since(run.at));
+        if logged.abs_diff(passed) > SLACK + passed / 8 {
+            self.run = Some(mark);
+        } else if passed >= STEADY {
+            (self.run, self.line) = (Some(mark), Some(mark));
+        }
+    }
+
+    /// What log time would be at that moment; `None` where this process cannot tell.
+    pub(super) fn expected(&self, at: Instant) -> Option<UnixMillis> {
+        self.latest.filter(|latest| at.duration_since(latest.at) <= STALLED)?;
+        let line = self.line?;
+        Some(line.log_time.plus_ms(millis(at.duration_since(line.at))))
+    }
+}
+
+impl ClockReference {
+    /// What `wall` should show where it is not fit to be signed, as a reading for the beacon after the latest.
+    pub(super) fn deviates(&mut self, wall: UnixMillis, at: Instant) -> Option<UnixMillis> {
+        let is_off = |expected: UnixMillis| expected.0.abs_diff(wall.0) > CLOCK_SKEW_MS_MAX;
+        if let Some(expected) = self.expected(at) {
+            return Some(expected).filter(|expected| is_off(*expected));
+        }
+        let latest = self.latest?;
+        let running = latest.log_time.plus_ms(millis(at.duration_since(latest.at)));
+        if !is_off(running) {
+            self.lenient = None;
+            return None;
+        }
+        let since = *self.lenient.get_or_insert(latest);
+        let may_run = AHEAD.0 + at.duration_since(since.at) * AHEAD.1;
+        (latest.log_time.since(since.log_time) > millis(may_run)).then_some(running)
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const T0: UnixMillis = UnixMillis(1_800_000_000_000);
+    const HOUR_MS: u64 = 3_600_000;
+
+    /// Beacons each 30 s, from `from_s` to `to_s` by the monotonic clock; log time and wall clock are ahead of it by as much.
+    fn run(clock_reference: &mut ClockReference, start: Instant, (from_s, to_s): (u64, u64), log_ahead_ms: u64, wall_ahead_ms: u64) {
+        for s in (from_s..=to_s).step_by(30) {
+            let at = |ahead_ms| T0.plus_ms(s * 1000 + ahead_ms);
+            clock_reference.note(s, at(log_ahead_ms), at(wall_ahead_ms), start + Duration::from_secs(s));
+        }
+    }
+
+    fn ahead_ms(clock_reference: &ClockReference, start: Instant, s: u64) -> Option<u64> {
+        clock_reference.expected(start + Duration::from_secs(s)).map(|expected| expected.since(T0.plus_ms(s * 1000)))
+    }
+
+    #[test]
+    fn a_right_clock_is_a_measure_at_once_and_a_wrong_one_learns_from_a_running_log() {
+        let start = Instant::now();
+        let mut right = ClockReference::default();
+        assert_eq!(ahead_ms(&right, start, 0), None);
+        run(&mut right, start, (0, 0), 0, 20_000);
+        assert_eq!(ahead_ms(&right, start, 17), Some(0));
+        let mut wrong = ClockReference::default();
+        run(&mut wrong, start, (0, 30), 0, HOUR_MS);
+        assert_eq!(ahead_ms(&wrong, start, 31), None, "log time may be old, and this clock right");
+        run(&mut wrong, start, (60, 60), 0, HOUR_MS);
+        assert_eq!(ahead_ms(&wrong, start, 61), Some(0));
+    }
+
+    #[test]
+    fn a_log_that_is_caught_up_with_is_no_measure() {
+        let start = Instant::now();
+        let mut clock_reference = ClockReference::default();
+        // A day of beacons within a second, then the present.
+        for number in 0..100u64 {
+            clock_reference.note(
+                number,
+                T0.plus_ms(number * 900_000),
+                T0.plus_ms(200 * 900_000),
+                start + Duration::from_millis(number * 10),
+            );
+        }
+        assert_eq!(clock_reference.expected(start + Duration::from_secs(1)), None);
+    }
+
+    #[test]
+    fn clocks_that_were_all_wrong_and_are_set_right_are_signed_again_after_a_while() {
+        let start = Instant::now();
+        let mut clock_reference = ClockReference::default();
+        run(&mut clock_reference, start, (0, 600), 0, 0);
+        // All clocks of the cluster were an hour slow. Set right, none of them is on the line, so no beacon is made.
+        assert_eq!(ahead_ms(&clock_reference, start, 890), Some(0));
+        assert_eq!(ahead_ms(&clock_reference, start, 901), None);
+        run(&mut clock_reference, start, (930, 930), HOUR_MS, HOUR_MS);
+        assert_eq!(ahead_ms(&clock_reference, start, 931), Some(HOUR_MS), "the old line is forgotten");
+    }
+
+    #[test]
+    fn log_time_and_wall_clocks_cannot_creep_ahead_together() {
+        let start = Instant::now();
+        let mut clock_reference = ClockReference::default();
+        run(&mut clock_reference, start, (0, 120), 0, 0);
+        // Every second a beacon, a minute later than the one before, with the wall clock beside it.
+        for step in 1..=120u64 {
+            let at = T0.plus_ms(120_000 + step * 60_000);
+            clock_reference.note(1000 + step, at, at, start + Duration::from_secs(120 + step));
+        }
+        assert_eq!(ahead_ms(&clock_reference, start, 240), Some(0));
+    }
+
+    /// The clock of a node that restarted is years ahead, and the leader makes a beacon each second, ten minutes after the one before: a step that
+    /// costs nothing in `apply`, and no line to be seen.
+    #[test]
+    fn s7_small_steps_without_end_get_no_signature_of_a_clock_that_is_off() {
+        let start = Instant::now();
+        let mut clock_reference = ClockReference::default();
+        let wrong = T0.plus_ms(10 * 365 * 24 * HOUR_MS);
+        let mut signed = 0;
+        for step in 0..5000u64 {
+            let at = start + Duration::from_secs(step);
+            clock_reference.note(step, T0.plus_ms(step * 600_000), wrong, at);
+            signed += u64::from(clock_reference.deviates(wrong, at).is_none());
+        }
+        // A day, and three seconds more for each that passed.
+        assert!((140..=150).contains(&signed), "{signed}");
+        // Set right, the clock is signed again.
+        let (at, now) = (start + Duration::from_secs(5000), T0.plus_ms(4999 * 600_000 + 1000));
+        assert_eq!(clock_reference.deviates(now, at), None);
+    }
+
+    #[test]
+    fn after_a_week_without_the_cluster_right_clocks_are_signed() {
+        let start = Instant::now();
+        let mut clock_reference = ClockReference::default();
+        let now = T0.plus_ms(7 * 24 * HOUR_MS);
+        clock_reference.note(1, T0, now, start);
+        // Until operators allowed the step, however long that takes.
+        for minute in 0..600 {
+            assert_eq!(clock_reference.deviates(now, start + Duration::from_secs(minute * 60)), None);
+        }
+        let at = start + Duration::from_secs(36_000);
+        clock_reference.note(2, now, now, at);
+        assert_eq!(clock_reference.deviates(now, at), None);
+        assert!(clock_reference.deviates(T0, at).is_some());
+    }
+}

@@ -1,0 +1,41 @@
+//! Background duties of a member, one file for each.
+
+mod admission;
+pub(crate) mod beacons;
+mod checkpoints;
+mod effects;
+mod env_attempts;
+pub mod env_combiner;
+mod fork_detection;
+mod head_sync;
+mod leader_watchdog;
+pub mod reachability;
+pub(crate) mod timelocks;
+
+use std::sync::Arc;
+
+use dstack_raft::Transport;
+use tokio::task::JoinSet;
+
+use crate::member::Member;
+use crate::observer::Effects;
+
+/// Starts every duty but [`env_combiner`], which needs the actors. They end when the set is dropped.
+///
+/// The member asks for its seat only after `permit` has completed.
+#[must_use]
+pub fn spawn<T: Transport>(member: &Arc<Member<T>>, effects: Effects, permit: impl Future<Output = ()> + Send + 'static) -> JoinSet<()> {
+    let _runtime = member.runtime.enter();
+    let mut tasks = JoinSet::new();
+    tasks.spawn(Arc::clone(&member.reachability).run());
+    tasks.spawn(admission::Admission { member: Arc::clone(member) }.run(permit));
+    tasks.spawn(Arc::clone(&member.beacons).run());
+    tasks.spawn(Arc::clone(&member.timelocks).run());
+    tasks.spawn(leader_watchdog::run(Arc::clone(member)));
+    tasks.spawn(checkpoints::run(member.raft.clone(), Arc::clone(&member.log), member.checkpoint_every_entries));
+    tasks.spawn(env_attempts::run(Arc::clone(&member.log)));
+    tasks.spawn(effects::run(Arc::clone(member), effects));
+    tasks.spawn(head_sync::run(Arc::clone(&member.heads)));
+    tasks.spawn(fork_detection::run(Arc::clone(member)));
+    tasks
+}

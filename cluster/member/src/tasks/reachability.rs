@@ -1,0 +1,285 @@
+//! What this node and the others see of each other: who answers, who reaches this node by its address, who holds a share.
+//!
+//! Owns: asking each of them every few seconds, answering the same question, and that a leader whom too few reach hands over. Never: dials
+//! an address that a peer names: only the one that the genesis document gives its seat, over the one connection that this node keeps to it.
+//!
+//! Connections between nodes go both ways, and one way can fail alone: a wrong `listen`, a name that leads elsewhere, a certificate from a
+//! clock that jumped. A leader that reaches the others and is reached by nobody would keep their votes without end, while no proposal
+//! reaches it. What a peer answers here moves leadership only where fewer than a majority reach the leader, so one liar among enough honest
+//! nodes moves nothing.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use dstack_protocol::Seat;
+use dstack_protocol::codec::{DecodeError, Reader, Wire, Writer};
+use dstack_protocol::rpc::PATH_PEER_REACH;
+use dstack_raft::Transport;
+use futures::future::join_all;
+use tracing::{info, warn};
+
+use crate::observer::Raft;
+use crate::ports::Network;
+
+/// Between two rounds, while something is missing and otherwise.
+const ROUND: (Duration, Duration) = (Duration::from_millis(300), Duration::from_secs(2));
+/// For an answer: the peer dials within [`DIAL`].
+const ANSWER: Duration = Duration::from_secs(3);
+const DIAL: Duration = Duration::from_secs(2);
+/// An answer older than this counts no more.
+const KEPT: Duration = Duration::from_secs(10);
+/// How long nobody must reach this node before it is a warning.
+const TOLD_AFTER: Duration = Duration::from_secs(2);
+/// How long too few must reach a leader before it hands over.
+const HANDOVER_AFTER: Duration = Duration::from_secs(1);
+/// For the others to elect another one: many elections long.
+const HANDOVER: Duration = Duration::from_secs(30);
+/// Longest reason taken from a peer, characters.
+const REASON_CHARS_MAX: usize = 300;
+
+/// What a node answers to another.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Answer {
+    /// Whether it reaches the asking node by its address in the genesis document; the reason where it does not.
+    pub reached: Result<(), String>,
+    /// Whether it holds a share and answers with it.
+    pub holds: bool,
+    /// Whom it follows, itself included; seat 0 where it knows of no leader.
+    pub leader: Seat,
+}
+
+impl Wire for Answer {
+    const BYTES_MAX: usize = 2 + 2 + 2 + 4 * REASON_CHARS_MAX;
+    fn write(&self, w: &mut Writer) {
+        let reason: String = self.reached.as_ref().err().into_iter().flat_map(|reason| reason.chars()).take(REASON_CHARS_MAX).collect();
+        w.u8(self.reached.is_ok().into()).u8(self.holds.into()).u16(self.leader.0).lp(reason.as_bytes());
+    }
+    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let mut flag = |field| match r.u8(field)? {
+            0 => Ok(false),
+            1 => Ok(true),
+            _ => Err(DecodeError::Field { field, reason: "neither 0 nor 1" }),
+        };
+        let (reached, holds) = (flag("reached")?, flag("holds")?);
+        let leader = Seat(r.u16("leader")?);
+        let reason = String::from_utf8_lossy(r.lp("reason", 4 * REASON_CHARS_MAX)?).into_owned();
+        // It goes to logs and terminals.
+        let reason = reason.chars().filter(|char| !char.is_control()).take(REASON_CHARS_MAX).collect();
+        Ok(Self { reached: if reached { Ok(()) } else { Err(reason) }, holds, leader })
+    }
+}
+
+/// A peer at the last round.
+#[derive(Debug, Clone)]
+struct Seen {
+    at: Instant,
+    answer: Result<Answer, String>,
+}
+
+/// See the module text.
+pub struct Reachability<T: Transport> {
+    /// This node's address in the genesis document.
+    address: String,
+    others: Vec<Seat>,
+    peers: Arc<dyn Network>,
+    raft: Raft<T>,
+    seen: Mutex<BTreeMap<Seat, Seen>>,
+}
+
+/// Whether the others reach a node, as far as they answer.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Reach {
+    by: usize,
+    not_by: Vec<(Seat, String)>,
+}
+
+impl Reach {
+    /// Whether this node should not lead `voters`: of those who answer, too few reach it.
+    fn too_few(&self, voters: usize) -> bool {
+        !self.not_by.is_empty() && self.by < voters / 2
+    }
+}
+
+impl<T: Transport> Reachability<T> {
+    /// Knows nothing until [`Reachability::run`].
+    pub fn new(address: String, others: Vec<Seat>, peers: Arc<dyn Network>, raft: Raft<T>) -> Arc<Self> {
+        Arc::new(Self { address, others, peers, raft, seen: Mutex::default() })
+    }
+
+    fn seen(&self) -> MutexGuard<'_, BTreeMap<Seat, Seen>> {
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Asks without end.
+    pub async fn run(self: Arc<Self>) {
+        let (mut said, mut unreached_since) = (None, None);
+        let mut unfit_since: Option<Instant> = None;
+        loop {
+            self.ask_all().await;
+            let all_well = self.seen().values().all(|seen| seen.answer.as_ref().is_ok_and(|answer| answer.reached.is_ok()));
+            self.tell(&mut said, &mut unreached_since);
+            if self.raft.status().leadership.is_leader && self.reach().too_few(self.others.len() + 1) {
+                if unfit_since.get_or_insert_with(Instant::now).elapsed() >= HANDOVER_AFTER {
+                    self.hand_over().await;
+                    unfit_since = None;
+                }
+            } else {
+                unfit_since = None;
+            }
+            tokio::time::sleep(if all_well { ROUND.1 } else { ROUND.0 }).await;
+        }
+    }
+
+    async fn ask_all(&self) {
+        let asked = join_all(self.others.iter().map(|seat| async move { (*seat, self.ask(*seat).await) })).await;
+        let at = Instant::now();
+        self.seen().extend(asked.into_iter().map(|(seat, answer)| (seat, Seen { at, answer })));
+    }
+
+    async fn ask(&self, seat: Seat) -> Result<Answer, String> {
+        let answer = self.peers.probe(seat, PATH_PEER_REACH, ANSWER).await.map_err(|refusal| refusal.got)?;
+        Answer::decode(&answer).map_err(|error| error.to_string())
+    }
+
+    /// One line when the others stop reaching this node or give another reason, one when they reach it again.
+    fn tell(&self, said: &mut Option<String>, since: &mut Option<Instant>) {
+        let unreached = self.unreached();
+        if unreached.is_none() {
+            *since = None;
+        } else if since.get_or_insert_with(Instant::now).elapsed() < TOLD_AFTER {
+            // They dialled before this node listened, and try again.
+            return;
+        }
+        if *said == unreached {
+            return;
+        }
+        match &unreached {
+            Some(reason) => {
+                warn!(address = self.address, reason, "other nodes do not reach this one by its address in the genesis document")
+            }
+            None if self.reach().by > 0 => info!(address = self.address, "other nodes reach this one"),
+            // Nobody answers: that is told by who dials them.
+            None => return,
+        }
+        *said = unreached;
+    }
+
+    /// Not by a transfer: its target could never tell this node that it was elected.
+    async fn hand_over(&self) {
+        warn!(address = self.address, "hands leadership over: too few nodes reach this one");
+        self.raft.heartbeats(false);
+        let own = self.raft.seat();
+        let elected = tokio::time::timeout(HANDOVER, async {
+            loop {
+                tokio::time::sleep(ROUND.0).await;
+                self.ask_all().await;
+                let others = |seen: &Seen| seen.answer.as_ref().is_ok_and(|answer| answer.leader != own && answer.leader != Seat(0));
+                if self.seen().values().any(others) {
+                    break;
+                }
+            }
+        });
+        if elected.await.is_err() {
+            warn!("nobody took leadership over, will retry");
+        }
+        self.raft.heartbeats(true);
+    }
+
+    fn reach(&self) -> Reach {
+        let mut reach = Reach::default();
+        for (seat, seen) in self.seen().iter().filter(|(_, seen)| seen.at.elapsed() < KEPT) {
+            match &seen.answer {
+                Ok(Answer { reached: Ok(()), .. }) => reach.by += 1,
+                Ok(Answer { reached: Err(reason), .. }) => reach.not_by.push((*seat, reason.clone())),
+                Err(_) => {}
+            }
+        }
+        reach
+    }
+
+    /// Whether the asking node can be reached: dials the address of its seat, or finds the connection that stands.
+    pub async fn dial_back(&self, seat: Seat) -> Result<(), String> {
+        self.peers.connect(seat, DIAL).await
+    }
+
+    /// Why no other node reaches this one, where some answer and none does.
+    pub fn unreached(&self) -> Option<String> {
+        let reach = self.reach();
+        let (seat, reason) = reach.not_by.first().filter(|_| reach.by == 0)?;
+        Some(format!("seat {seat} says: {reason}; check node.listen, the address {} and this node's clock", self.address))
+    }
+
+    /// Why this node gets no answer from `seat`, where it is so now.
+    pub fn silent(&self, seat: Seat) -> Option<String> {
+        self.seen().get(&seat).filter(|seen| seen.at.elapsed() < KEPT)?.answer.as_ref().err().cloned()
+    }
+
+    /// The leader where this node knows one and cannot reach it, with the reason.
+    pub fn leader_silent(&self) -> Option<String> {
+        let leader = self.raft.status().leadership.leader?;
+        self.silent(leader).map(|reason| format!("seat {leader} leads, and this node does not reach it: {reason}"))
+    }
+
+    /// Whether a majority of all nodes answers now, this one included.
+    pub fn is_majority(&self) -> bool {
+        let answer = self.seen().values().filter(|seen| seen.at.elapsed() < KEPT && seen.answer.is_ok()).count();
+        answer >= self.others.len().div_ceil(2)
+    }
+
+    /// How many others hold a share and answer now.
+    pub fn holders(&self) -> usize {
+        let holds = |seen: &&Seen| seen.at.elapsed() < KEPT && seen.answer.as_ref().is_ok_and(|answer| answer.holds);
+        self.seen().values().filter(holds).count()
+    }
+
+    /// Each of the others, for the status document.
+    pub fn json(&self) -> serde_json::Value {
+        let seen = self.seen();
+        let row = |(seat, seen): (&Seat, &Seen)| {
+            let answer = seen.answer.as_ref().ok();
+            serde_json::json!({
+                "seat": seat.0,
+                "answers": answer.is_some(),
+                "why_not": seen.answer.as_ref().err(),
+                "holds_share": answer.map(|answer| answer.holds),
+                "reaches_this_node": answer.map(|answer| answer.reached.is_ok()),
+            })
+        };
+        seen.iter().map(row).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn answers_are_strict_and_their_reasons_harmless() {
+        for reached in [Ok(()), Err("connection refused".to_owned())] {
+            for holds in [false, true] {
+                let answer = Answer { reached: reached.clone(), holds, leader: Seat(3) };
+                assert_eq!(Answer::decode(&answer.encode()), Ok(answer));
+            }
+        }
+        let long = Answer { reached: Err("ä".repeat(5000)), holds: false, leader: Seat(0) }.encode();
+        assert_eq!(Answer::decode(&long).unwrap().reached.unwrap_err().chars().count(), REASON_CHARS_MAX);
+        let hostile = Answer { reached: Err("\x1b[2Jgone\r\n".to_owned()), holds: false, leader: Seat(0) }.encode();
+        assert_eq!(Answer::decode(&hostile).unwrap().reached, Err("[2Jgone".to_owned()));
+        for bytes in [&[][..], &[1, 1, 0, 1], &[2, 0, 0, 1, 0, 0], &[1, 3, 0, 1, 0, 0], &[1, 1, 0, 1, 0, 1], &[1, 1, 0, 1, 0, 0, 0]] {
+            assert!(Answer::decode(bytes).is_err(), "{bytes:?}");
+        }
+    }
+
+    #[test]
+    fn a_leader_is_unfit_where_fewer_than_a_majority_reach_it() {
+        let reach = |by, not_by: u16| Reach { by, not_by: (1..=not_by).map(|seat| (Seat(seat), String::new())).collect() };
+        // One liar among three or five moves nothing while the others are there.
+        assert!(!reach(1, 1).too_few(3) && !reach(3, 1).too_few(5) && !reach(2, 2).too_few(5));
+        assert!(reach(0, 2).too_few(3) && reach(1, 3).too_few(5));
+        // With the third one gone the complaint decides: nothing is recorded without that node anyway.
+        assert!(reach(0, 1).too_few(3));
+        // Nobody answers: that is no reason to give anything away.
+        assert!(!reach(0, 0).too_few(3) && !reach(0, 0).too_few(1));
+    }
+}

@@ -1,0 +1,165 @@
+//! Files beside the store: sealed shares, certificates, fork evidence.
+//!
+//! Owns: writing a file so that it is whole or absent after a crash. Never: a secret in clear.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use dstack_actors::ceremony::ShareFiles;
+use dstack_member::ports::Files;
+use dstack_secret::{Locked, Secret};
+use dstack_threshold::share_file::{SealingKey, ShareFileError, ShareName, open, seal};
+
+/// Writes `bytes` to a temporary file, flushes, renames, flushes the directory. Mode 0600.
+pub(crate) fn write_durably(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+    let parent = path.parent().context("a file has a directory")?;
+    fs::create_dir_all(parent).with_context(|| format!("cannot create {}", parent.display()))?;
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(".new");
+    let temporary = PathBuf::from(temporary);
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&temporary)
+        .with_context(|| format!("cannot write {}", temporary.display()))?;
+    file.write_all(bytes).and_then(|()| file.sync_all()).with_context(|| format!("cannot write {}", temporary.display()))?;
+    fs::rename(&temporary, path).with_context(|| format!("cannot rename to {}", path.display()))?;
+    File::open(parent).and_then(|directory| directory.sync_all()).with_context(|| format!("cannot flush {}", parent.display()))
+}
+
+/// The data folder of a node.
+pub(crate) struct DataFolder(pub(crate) PathBuf);
+
+impl Files for DataFolder {
+    fn read(&self, name: &str) -> Option<Vec<u8>> {
+        fs::read(self.0.join(name)).ok()
+    }
+
+    fn write(&self, name: &str, bytes: &[u8]) -> anyhow::Result<()> {
+        write_durably(&self.0.join(name), bytes)
+    }
+
+    fn location(&self) -> &Path {
+        &self.0
+    }
+}
+
+/// Names for files that did not open: more of one share are never made in a life.
+fn asides(path: &Path) -> impl Iterator<Item = PathBuf> {
+    (1..=9).map(|number| path.with_added_extension(format!("unopened-{number}")))
+}
+
+/// Renames a file that does not open, to a name that is free.
+fn set_aside(path: &Path) -> std::io::Result<PathBuf> {
+    let free = asides(path).find(|aside| !aside.exists());
+    let free = free.ok_or_else(|| std::io::Error::other("nine of this name are kept already"))?;
+    fs::rename(path, &free).map(|()| free)
+}
+
+/// Shares sealed in a directory.
+pub(crate) struct SealedShares {
+    dir: PathBuf,
+    key: Option<Arc<SealingKey>>,
+}
+
+impl SealedShares {
+    /// Shares in `dir`; without a key none is kept.
+    pub(crate) fn new(dir: PathBuf, key: Option<Arc<SealingKey>>) -> Self {
+        Self { dir, key }
+    }
+
+    fn path(&self, name: &ShareName) -> PathBuf {
+        let root = name.root.map_or(0, dstack_protocol::RootTag::byte);
+        self.dir.join(format!("root-{root}-generation-{}-epoch-{}.sealed", name.generation, name.epoch))
+    }
+}
+
+impl SealedShares {
+    /// What `open` makes of a file. One that it refuses is set aside and tried again at each start: a disk can read wrongly once, and there
+    /// may be no other copy of this share anywhere.
+    fn opened<T>(path: &Path, open: impl Fn(&[u8]) -> Result<T, ShareFileError>) -> Option<T> {
+        if let Ok(file) = fs::read(path) {
+            match open(&file) {
+                Ok(secret) => return Some(secret),
+                Err(error) => match set_aside(path) {
+                    Ok(kept) => tracing::error!(%error, kept = %kept.display(), "a sealed share does not open; it is kept beside"),
+                    Err(reason) => tracing::error!(%error, %reason, "a sealed share does not open and cannot be set aside"),
+                },
+            }
+        }
+        let opens = |aside: PathBuf| Some((open(&fs::read(&aside).ok()?).ok()?, aside));
+        let (secret, aside) = asides(path).find_map(opens)?;
+        tracing::warn!(path = %aside.display(), "a sealed share that did not open before opens now");
+        if !path.exists()
+            && let Err(reason) = fs::rename(&aside, path)
+        {
+            tracing::warn!(%reason, "it cannot be put back into its place");
+        }
+        Some(secret)
+    }
+}
+
+impl ShareFiles for SealedShares {
+    fn load(&self, name: &ShareName) -> Option<Secret<32>> {
+        let key = self.key.as_deref()?;
+        Self::opened(&self.path(name), |file| open(key, name, file))
+    }
+
+    fn save(&self, name: &ShareName, share: &Locked<32>) -> Result<(), String> {
+        let key = self.key.as_deref().ok_or("this platform has no sealing key")?;
+        let mut nonce = [0u8; 24];
+        getrandom::fill(&mut nonce).map_err(|error| error.to_string())?;
+        write_durably(&self.path(name), &seal(key, name, share, nonce)).map_err(|error| format!("{error:#}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, RootTag};
+
+    use super::*;
+
+    fn key(byte: u8) -> Option<Arc<SealingKey>> {
+        let platform = Secret::from_fn(|bytes: &mut [u8; 32]| bytes.fill(byte));
+        Some(Arc::new(SealingKey::derive(&ClusterId([1; 32]), b"measurement", None, Some(&platform)).unwrap()))
+    }
+
+    fn names(dir: &Path) -> Vec<String> {
+        let mut names: Vec<String> = fs::read_dir(dir).unwrap().map(|file| file.unwrap().file_name().into_string().unwrap()).collect();
+        names.sort();
+        names
+    }
+
+    #[test]
+    fn a_share_that_does_not_open_is_kept_and_comes_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let name = ShareName::share(ClusterId([1; 32]), RootTag::Prf, Generation(0), Epoch(1), NodeIndex(3));
+        let shares = |byte| SealedShares::new(dir.path().to_owned(), key(byte));
+        let secret = || Locked::new(Secret::from_fn(|bytes: &mut [u8; 32]| bytes.fill(7)));
+        shares(1).save(&name, &secret()).unwrap();
+        let [file] = names(dir.path()).try_into().unwrap();
+        // Another platform key, as after a wrong start; a read that went wrong; a file cut short.
+        assert!(shares(2).load(&name).is_none());
+        assert_eq!(names(dir.path()), [format!("{file}.unopened-1")]);
+        assert!(shares(1).load(&name).unwrap().expose(|bytes| *bytes == [7; 32]));
+        assert_eq!(names(dir.path()), std::slice::from_ref(&file));
+
+        let path = dir.path().join(&file);
+        let good = fs::read(&path).unwrap();
+        fs::write(&path, &good[..50]).unwrap();
+        assert!(shares(1).load(&name).is_none());
+        fs::write(&path, [&good[..60], &[good[60] ^ 1], &good[61..]].concat()).unwrap();
+        assert!(shares(1).load(&name).is_none());
+        assert_eq!(names(dir.path()), [format!("{file}.unopened-1"), format!("{file}.unopened-2")]);
+        // A new one takes the place, and what was set aside stays.
+        shares(1).save(&name, &secret()).unwrap();
+        assert!(shares(1).load(&name).is_some());
+        assert_eq!(names(dir.path()).len(), 3);
+    }
+}

@@ -1,0 +1,441 @@
+//! The native API for clients and operators.
+//!
+//! Owns: routes under `/v1`. Never: gives a key; a release answers with partials sealed to the client.
+//! Source: architecture.md §4, `dstack_protocol::rpc`.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::Json;
+use axum::Router;
+use axum::body::{Body, Bytes, HttpBody as _};
+use axum::extract::{Extension, Path, RawQuery, Request, State};
+use axum::http::HeaderMap;
+use axum::middleware::{self, Next};
+use axum::response::Response;
+use axum::routing::{get, post};
+use dstack_actors::combine::certified_beacon;
+use dstack_actors::ports::read;
+use dstack_attest::CollateralBundle;
+use dstack_ledger::view;
+use dstack_policy::governance as quorum;
+use dstack_protocol::adopt::AdoptBasis;
+use dstack_protocol::collateral::PinRequest;
+use dstack_protocol::command::Command;
+use dstack_protocol::genesis::GenesisAttestation;
+use dstack_protocol::governance::{Entry, Object};
+use dstack_protocol::limits::CLIENT_BODY_BYTES_MAX;
+use dstack_protocol::policy::{AppPolicy, PathRule};
+use dstack_protocol::release::Ask;
+use dstack_protocol::rpc::{
+    BeaconAnswer, MEDIA_TYPE, NodesAnswer, PATH_ACTION, PATH_APP_KEY, PATH_BEACON, PATH_COLLATERAL, PATH_ENV_ATTEMPT, PATH_ENV_KEY,
+    PATH_GENESIS_ATTESTATION, PATH_GOVERNANCE, PATH_NODES, PATH_POLICY, PATH_REJOIN, PATH_RELEASE, PATH_ROOT_CA, PATH_STATUS,
+    REQUEST_ID_HEADER, ReleaseAsk,
+};
+use dstack_protocol::sign::{AppPkClaim, Basis, SignObject};
+use dstack_protocol::state::State as ReplicatedState;
+use dstack_protocol::{AppId, Generation, Refusal, RefusalCode, RootTag, Wire, binding};
+use dstack_ratls::ClientPeer;
+use serde_json::{Value, json};
+use tracing::{Instrument as _, info};
+
+use crate::api::responses::{Answer, Encoded, Refused, Shared};
+use crate::api::{env_keys, rejoin, status};
+use crate::limits::concurrency::{BODY_WITHIN, Places};
+use crate::services::Services;
+
+const PATIENCE: Duration = Duration::from_secs(8);
+/// A genesis certificate is answered from memory for this long; Nitro evidence lives an hour.
+const CERTIFICATE_KEPT: Duration = Duration::from_secs(600);
+/// A status is told from memory for this long.
+const STATUS_KEPT: Duration = Duration::from_millis(100);
+/// Pending actions told at once. An operator has a bound on those that lack approvals.
+const ACTIONS_LISTED_MAX: usize = 2000;
+/// Apps told at once.
+const APPS_LISTED_MAX: usize = 100;
+/// Longest request id kept from a client, characters.
+const REQUEST_ID_CHARS_MAX: usize = 64;
+
+/// Routes of client connections.
+pub(crate) fn router(services: Arc<Services>) -> Router {
+    Router::new()
+        .route(PATH_BEACON, get(beacon))
+        .route(PATH_NODES, get(nodes))
+        .route(PATH_RELEASE, post(release))
+        .route(PATH_APP_KEY, post(app_key))
+        .route(PATH_ROOT_CA, get(root_ca))
+        .route(PATH_GENESIS_ATTESTATION, get(genesis_attestation))
+        .route(&format!("{PATH_GENESIS_ATTESTATION}/{{root}}"), get(genesis_attestation_of))
+        .route(PATH_GOVERNANCE, post(governance))
+        .route(PATH_ACTION, get(actions))
+        .route(&format!("{PATH_ACTION}/{{id}}"), get(action))
+        .route(PATH_POLICY, get(apps))
+        .route(&format!("{PATH_POLICY}/{{app_id}}"), get(policy))
+        .route(&format!("{PATH_ENV_KEY}/{{app_id}}"), get(env_keys::shown))
+        .route(PATH_ENV_ATTEMPT, post(env_keys::begin))
+        .route(PATH_STATUS, get(status_json))
+        .route(PATH_REJOIN, post(rejoin::request))
+        .route(PATH_COLLATERAL, get(collateral_in_force).post(collateral))
+        .fallback(unknown)
+        .layer(middleware::from_fn_with_state(Arc::new(Places::new("api", "api without evidence")), body_in_its_place))
+        .with_state(services)
+}
+
+/// Reads the body before anything else, in a place: strangers hold theirs until they are answered, callers with evidence while they send.
+async fn body_in_its_place(
+    State(places): State<Arc<Places>>,
+    Extension(peer): Extension<ClientPeer>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Refused> {
+    if request.body().is_end_stream() {
+        return Ok(next.run(request).await);
+    }
+    let bytes_max = match request.uri().path() {
+        PATH_RELEASE => ReleaseAsk::BYTES_MAX,
+        PATH_COLLATERAL => PinRequest::BYTES_MAX,
+        _ => CLIENT_BODY_BYTES_MAX,
+    };
+    let is_attested = peer.attested.is_some();
+    let turn = places.turn(peer.address.ip(), is_attested).await;
+    let place = places.enter(is_attested)?;
+    let (parts, body) = request.into_parts();
+    let late = |_| Refusal::new(RefusalCode::DeadlineExceeded, format!("a body within {} s", BODY_WITHIN.as_secs()), "a part of it");
+    let too_large = |_| Refusal::new(RefusalCode::TooLarge, format!("a body of up to {bytes_max} bytes"), "a longer or broken one");
+    let body = tokio::time::timeout(BODY_WITHIN, axum::body::to_bytes(body, bytes_max)).await.map_err(late)?.map_err(too_large)?;
+    let _until_answered = (!is_attested).then_some((turn, place));
+    Ok(next.run(Request::from_parts(parts, Body::from(body))).await)
+}
+
+async fn unknown() -> Refused {
+    Refused(Refusal::new(RefusalCode::UnknownMethod, "a documented path", "another"))
+}
+
+async fn beacon(State(services): State<Arc<Services>>) -> Answer {
+    services.member.serving()?;
+    let (beacon_pos, row) = certified_beacon(&*services.member.log, &*services.member.heads)?;
+    let cluster_id = *services.member.definition.cluster_id();
+    let answer = BeaconAnswer { cluster_id, generation: Generation(0), beacon_pos, beacon: row.value, log_time: row.log_time };
+    Ok(Encoded(answer.encode()))
+}
+
+/// Addresses are those of the genesis document, which the cluster id proves; seats that are empty or revoked are left out.
+async fn nodes(State(services): State<Arc<Services>>) -> Answer {
+    services.member.serving()?;
+    let seats = read(&*services.member.log, |state| view::seats_in_force(state).map(|(seat, _)| seat).collect())?;
+    let answer = NodesAnswer { genesis: services.member.definition.genesis().clone(), own: services.member.seat, seats };
+    Ok(Encoded(answer.encode()))
+}
+
+async fn release(State(services): State<Arc<Services>>, Extension(peer): Extension<ClientPeer>, headers: HeaderMap, body: Bytes) -> Answer {
+    services.member.serving()?;
+    let request = ReleaseAsk::decode(&body)?;
+    let not_a_session = |got: &str| Refusal::new(RefusalCode::NotASession, "a session certificate with evidence", got);
+    let attested = peer.attested.ok_or_else(|| not_a_session("no certificate"))?;
+    let session_pos = attested.session.ok_or_else(|| not_a_session("a certificate in dstack's own binding"))?;
+    let ask = Ask {
+        request: request.request,
+        sig: request.sig,
+        session_pos,
+        spki: attested.spki.to_vec(),
+        evidence: attested.evidence.to_vec(),
+        possession: None,
+    };
+    let request_id = request_id(&headers);
+    let (app_id, req_hash) = (ask.request.app_id, hex::encode(ask.request.req_hash()));
+    let span = tracing::info_span!("release", %app_id, request_id, req_hash);
+    let coordinator = services.coordinator.clone();
+    let answer = async move { coordinator.release(ask, &request.exclude).await }.instrument(span.clone()).await;
+    span.in_scope(|| match &answer {
+        Ok(answer) => info!(outcome = "released", pos = answer.receipt.record.pos, partials = answer.outs.len(), "release"),
+        Err(refusal) => info!(outcome = "refused", code = %refusal.code, expected = refusal.expected, got = refusal.got, "release"),
+    });
+    Ok(Encoded(answer?.encode()))
+}
+
+/// The identity's signature over an app's key, for the app's own claim. Judged here before it costs a log entry; each signer judges again.
+/// What is stored costs nothing; before that a source, and behind the proof the app, has a rate of its own.
+async fn app_key(State(services): State<Arc<Services>>, Extension(peer): Extension<ClientPeer>, body: Bytes) -> Answer {
+    services.member.serving()?;
+    let claim = AppPkClaim::decode(&body)?;
+    let object = claim.object();
+    if let Some(row) = read(&*services.member.log, |state| state.signed(&object).cloned())? {
+        return Ok(Encoded(row.bytes.0));
+    }
+    services.claim_budget.take(peer.address.ip(), (services.member.now)())?;
+    (services.claims)(body.to_vec()).await?;
+    services.claims_of_apps.take(claim.app_id, (services.member.now)())?;
+    let row = services.signing.sign_on(object, Basis::Claim { claim_hash: claim.hash() }, &body).await?;
+    Ok(Encoded(row.bytes.0))
+}
+
+/// The root's certificate, as the log has it: the leader has it signed, nobody's question does.
+async fn root_ca(State(services): State<Arc<Services>>) -> Answer {
+    services.member.serving()?;
+    let object = SignObject::RootCa { generation: Generation(0) };
+    let row = read(&*services.member.log, |state| state.signed(&object).cloned())?;
+    let missing = || Refusal::new(RefusalCode::RootMissing, "the certificate of root `ca`", "it is not signed yet").retry_after(2000);
+    Ok(Encoded(row.ok_or_else(missing)?.bytes.0))
+}
+
+/// The client's request id, made harmless for logs.
+fn request_id(headers: &HeaderMap) -> String {
+    let text = headers.get(REQUEST_ID_HEADER).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    text.chars().filter(|c| c.is_ascii_alphanumeric() || *c == '-').take(REQUEST_ID_CHARS_MAX).collect()
+}
+
+/// The certificate of root `prf`.
+async fn genesis_attestation(State(services): State<Arc<Services>>) -> Answer {
+    certify(&services, RootTag::Prf).await
+}
+
+async fn genesis_attestation_of(State(services): State<Arc<Services>>, Path(root): Path<String>) -> Answer {
+    let named = RootTag::ALL.into_iter().find(|tag| tag.name() == root);
+    let root = named.ok_or_else(|| Refusal::new(RefusalCode::UnknownMethod, "root `prf`, `ca` or `id`", root.clone()))?;
+    certify(&services, root).await
+}
+
+async fn certify(services: &Services, root: RootTag) -> Answer {
+    let found = read(&*services.member.log, |state| {
+        let root = state.roots.get(&(Generation(0), root))?;
+        Some((root.public_key.0.clone(), root.transcript))
+    })?;
+    let not_ready = || {
+        let expected = format!("root `{}` in force", root.name());
+        Refusal::new(RefusalCode::NotReady, expected, "the key generation is not complete").retry_after(500)
+    };
+    let (public_key, transcript) = found.ok_or_else(not_ready)?;
+    // The log alone shows no more than that somebody made a root. A holder judged the evidence of all others and dealt a part of it itself, so
+    // it proves that no single node knows the root.
+    if services.holder.shares().in_use_of(root).is_none() {
+        let expected = format!("a node that took part in making root `{}`", root.name());
+        return Err(Refusal::new(RefusalCode::ShareLost, expected, "one without a share of it").retry_after(500).into());
+    }
+    // Kept for a while, made by one at a time: the device is slow, and anybody may ask.
+    let mut kept = services.genesis_attestations.lock().await;
+    if let Some((_, bytes)) = kept.get(&root).filter(|(made, _)| made.elapsed() < CERTIFICATE_KEPT) {
+        return Ok(Encoded(bytes.clone()));
+    }
+    let report_data = binding::genesis_attestation(services.member.definition.cluster_id(), Generation(0), root, &public_key, &transcript);
+    let device = Arc::clone(&services.member.evidence);
+    let evidence = tokio::task::spawn_blocking(move || device.evidence(report_data)).await;
+    let failed = |what: String| Refusal::new(RefusalCode::Internal, "evidence from this node's device", what);
+    let evidence = evidence.map_err(|error| failed(error.to_string()))?.map_err(failed)?;
+    let certificate = GenesisAttestation { seat: services.member.seat, generation: Generation(0), root, public_key, transcript, evidence };
+    let bytes = certificate.encode();
+    kept.insert(root, (Instant::now(), bytes.clone()));
+    Ok(Encoded(bytes))
+}
+
+async fn governance(State(services): State<Arc<Services>>, body: Bytes) -> Answer {
+    services.member.serving()?;
+    let entry = Entry::decode(&body)?;
+    if matches!(entry, Entry::Activate { .. }) {
+        return Err(Refusal::new(RefusalCode::TimelockRunning, "an entry of operators", "activation: nodes do that by themselves").into());
+    }
+    // Anybody may bring an entry, but what no operator signed costs no log entry.
+    services.member.check_entry(&entry)?;
+    let answer = services.member.insist(Command::Governance(entry.clone()), || services.member.check_entry(&entry).is_err()).await?;
+    if let Some(code) = answer.outcomes.first().and_then(|outcome| RefusalCode::from_number(outcome.code)) {
+        return Err(Refusal::new(code, "an entry that the log accepts", "rejected; it is recorded").into());
+    }
+    Ok(Encoded(answer.encode()))
+}
+
+/// The bundle in force: public, vouched for by its vendors.
+async fn collateral_in_force(State(services): State<Arc<Services>>) -> Result<Shared, Refused> {
+    let bundle = services.trust.pinned.current();
+    let none = || Refusal::new(RefusalCode::NoGenesis, "an applied genesis", "an empty log").retry_after(500);
+    Ok(Shared(MEDIA_TYPE, Bytes::from_owner(BundleBytes(bundle.ok_or_else(none)?))))
+}
+
+struct BundleBytes(Arc<CollateralBundle>);
+
+impl AsRef<[u8]> for BundleBytes {
+    fn as_ref(&self) -> &[u8] {
+        self.0.bytes()
+    }
+}
+
+/// An operator brings collateral. Judged before it costs a log entry; kept for connections between nodes until the log has it.
+async fn collateral(State(services): State<Arc<Services>>, body: Bytes) -> Answer {
+    let request = PinRequest::decode(&body)?;
+    let signed = PinRequest::signed_bytes(services.member.definition.cluster_id(), &request.pin);
+    let is_operator = read(&*services.member.log, |state| state.governance.operators.keys.contains(&request.operator))?;
+    if !is_operator || !dstack_threshold::node_key::verify(&request.operator, &signed, &request.sig) {
+        return Err(Refusal::new(RefusalCode::BadApproval, "a signature by an operator in force", hex::encode(request.operator)).into());
+    }
+    let answer = services.collateral_gate().import(request.pin).await?;
+    Ok(Encoded(answer.encode()))
+}
+
+impl Services {
+    /// Ends when everything that is committed now is applied here. Anybody may ask.
+    ///
+    /// # Errors
+    /// [`RefusalCode::RateLimited`], [`RefusalCode::NoQuorum`].
+    pub(crate) async fn committed(&self, peer: &ClientPeer) -> Result<(), Refusal> {
+        let round = || async {
+            let outcome = self.raft.linearizable_read(PATIENCE).await;
+            outcome.map(drop).map_err(|error| Refusal::new(RefusalCode::NoQuorum, "a linearizable read", error.to_string()))
+        };
+        self.reads.committed(peer.address.ip(), (self.now)(), round).await
+    }
+}
+
+/// What waits for approvals or its timelock. What an action does, its bytes say: ask for it by its id, which is their hash.
+async fn actions(State(services): State<Arc<Services>>, Extension(peer): Extension<ClientPeer>) -> Result<Json<Value>, Refused> {
+    services.committed(&peer).await?;
+    let shown = read(&*services.member.log, |state| {
+        let governance = &state.governance;
+        let clocks = BTreeMap::new();
+        let rows = governance.pending.iter().take(ACTIONS_LISTED_MAX).map(|(id, row)| {
+            let entry = Entry::Approve { action_id: *id, approvals: Vec::new() };
+            let context = view::governance(state, services.member.definition.cluster_id(), &clocks, &entry);
+            let (approvals, needed) = quorum::tally(governance, row.action.kind, &row.approvals, context);
+            let since = row.ready_since.map(|since| since.0);
+            json!({ "id": hex::encode(id), "approvals": approvals, "needed": needed, "ready_since_ms": since })
+        });
+        json!({ "actions": rows.collect::<Vec<_>>(), "timelock_s": governance.timelock_s, "log_time_ms": state.log_time.0 })
+    })?;
+    Ok(Json(shown))
+}
+
+/// Registered apps, ascending, a page at a time.
+async fn apps(
+    State(services): State<Arc<Services>>,
+    Extension(peer): Extension<ClientPeer>,
+    RawQuery(query): RawQuery,
+) -> Result<Json<Value>, Refused> {
+    let after = match query.as_deref().map(|query| query.strip_prefix("after=").and_then(AppId::from_hex)) {
+        None => Bound::Unbounded,
+        Some(Some(app_id)) => Bound::Excluded(app_id),
+        Some(None) => return Err(Refusal::new(RefusalCode::Malformed, "after= and 20 bytes of hex", "another query").into()),
+    };
+    services.reads.take(peer.address.ip(), (services.member.now)())?;
+    let shown = read(&*services.member.log, |state| {
+        let rows = state.apps.range((after, Bound::Unbounded)).take(APPS_LISTED_MAX).map(|(app_id, row)| {
+            let policy = state.policies.get(&row.policy_hash).and_then(|blob| AppPolicy::decode(&blob.0).ok());
+            let object = Object::App(*app_id);
+            json!({
+                "app_id": app_id.to_string(),
+                "name": policy.map(|policy| policy.name),
+                "version": quorum::version(&state.governance, &object),
+                "adopted": row.adopted.is_some(),
+                "revoked": state.governance.revoked.contains(&object),
+            })
+        });
+        json!({ "apps": rows.collect::<Vec<_>>(), "registered": state.apps.len() })
+    })?;
+    Ok(Json(shown))
+}
+
+async fn action(State(services): State<Arc<Services>>, Path(id): Path<String>) -> Answer {
+    let mut action_id = [0u8; 16];
+    hex::decode_to_slice(&id, &mut action_id).map_err(|_| Refusal::new(RefusalCode::Malformed, "16 bytes of hex", id.clone()))?;
+    let proposal = read(&*services.member.log, |state| {
+        let row = state.governance.pending.get(&action_id)?;
+        Some(Entry::Propose { action: row.action.clone(), approvals: row.approvals.clone() })
+    })?;
+    Ok(Encoded(proposal.ok_or_else(|| Refusal::new(RefusalCode::UnknownAction, "a pending action", id))?.encode()))
+}
+
+async fn policy(
+    State(services): State<Arc<Services>>,
+    Extension(peer): Extension<ClientPeer>,
+    Path(app_id): Path<String>,
+) -> Result<Json<Value>, Refused> {
+    let named = "20 bytes of hex, `delegation`, or `object-` and the encoding in hex";
+    let object = Object::from_path_name(&app_id).ok_or_else(|| Refusal::new(RefusalCode::Malformed, named, app_id.clone()))?;
+    // An operator builds on what it reads here, so it reads what is committed.
+    services.committed(&peer).await?;
+    let shown = read(&*services.member.log, |state| {
+        let version = state.governance.versions.get(&object).copied().unwrap_or(0);
+        let row = if let Object::App(app_id) = &object { state.apps.get(app_id) } else { None };
+        let hash = if object == Object::Delegation { state.delegation } else { row.map(|row| row.policy_hash) };
+        let policy = hash.and_then(|hash| state.policies.get(&hash)).and_then(|blob| AppPolicy::decode(&blob.0).ok());
+        let pending: Vec<String> =
+            state.governance.pending.iter().filter(|(_, row)| row.action.object == object).map(|(id, _)| hex::encode(id)).collect();
+        json!({
+            "app_id": app_id,
+            "version": version,
+            "registered": hash.is_some(),
+            "adopted": row.and_then(|row| row.adopted.as_ref()).map(|adopted| match adopted.adopt.basis {
+                AdoptBasis::Booted => "booted",
+                AdoptBasis::Asked => "asked",
+            }),
+            "revoked": state.governance.revoked.contains(&object),
+            "policy_hash": hash.map(hex::encode),
+            "policy": policy.as_ref().map(policy_json),
+            "pending_actions": pending,
+            "log_time_ms": state.log_time.0,
+            "revoking": revoking_json(state, &object),
+        })
+    })?;
+    Ok(Json(shown))
+}
+
+/// What a revocation of the object would leave, for an operator who is about to sign one.
+fn revoking_json(state: &ReplicatedState, object: &Object) -> Value {
+    let left = view::left_without(state, object);
+    let stops = left.iter().any(view::Left::stops);
+    let operators = &state.governance.operators;
+    json!({
+        "stops_the_cluster": stops,
+        // Without a majority the log takes no entry, so none that undoes it.
+        "for_good": left.iter().any(|left| left.root.is_none() && left.stops()),
+        "approvals": if stops { operators.k } else { operators.r },
+        "leaves": left.iter().map(|left| json!({
+            "of": left.root.map_or_else(|| "nodes in force".to_owned(), |root| format!("holders of root {}", root.name())),
+            "before": left.before,
+            "after": left.after,
+            "needed": left.needed,
+        })).collect::<Vec<_>>(),
+    })
+}
+
+fn policy_json(policy: &AppPolicy) -> Value {
+    let hashes = |list: &[[u8; 32]]| list.iter().map(hex::encode).collect::<Vec<_>>();
+    json!({
+        "name": policy.name,
+        "platforms": policy.platforms.iter().map(|p| p.name()).collect::<Vec<_>>(),
+        "compose_hashes": hashes(&policy.compose_hashes),
+        "any_os_image": policy.any_os_image,
+        "os_images": hashes(&policy.os_images),
+        "tcb_allowed": policy.tcb_allowed.iter().map(|s| s.name()).collect::<Vec<_>>(),
+        "tcb": {
+            "grace_s": policy.tcb.grace_s,
+            "min_evaluation": policy.tcb.min_evaluation,
+            "refused_advisories": policy.tcb.refused_advisories,
+            "accept_vlek": policy.tcb.accept_vlek,
+        },
+        "classes": policy.classes.iter().map(|c| c.name()).collect::<Vec<_>>(),
+        "paths": policy.paths.iter().map(|rule| match rule {
+            PathRule::Exact(path) => json!({ "exact": path }),
+            PathRule::Prefix(path) => json!({ "prefix": path }),
+        }).collect::<Vec<_>>(),
+        "rate_per_second": policy.rate.per_second,
+        "rate_burst": policy.rate.burst,
+        "session_ms": policy.session_ms,
+        "allow_legacy": policy.allow_legacy,
+        "ask_authority": policy.ask_authority,
+        "boot_only": policy.boot_only.iter().map(|c| c.name()).collect::<Vec<_>>(),
+    })
+}
+
+/// Anybody may ask, and an answer looks at the whole state: one is made at a time, for all who ask within [`STATUS_KEPT`].
+async fn status_json(State(services): State<Arc<Services>>) -> Shared {
+    let mut told = services.status_told.lock().await;
+    let fresh = told.as_ref().filter(|(made, _)| made.elapsed() < STATUS_KEPT).map(|(_, bytes)| bytes.clone());
+    let bytes = match fresh {
+        Some(bytes) => bytes,
+        None => {
+            let bytes = Bytes::from(status::json(&services).await.to_string());
+            *told = Some((Instant::now(), bytes.clone()));
+            bytes
+        }
+    };
+    Shared("application/json", bytes)
+}

@@ -1,0 +1,133 @@
+//! What other nodes may ask of this one.
+//!
+//! Owns: routes under `/peer` and the rule who may use them. Never: believes a coordinator (the holder checks everything itself).
+//! Source: architecture.md §2: a key that the log has not admitted for its seat may only send its Admit and receive the log.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::{Bytes, HttpBody as _};
+use axum::extract::{DefaultBodyLimit, Extension, Request, State};
+use axum::http::Uri;
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse, Response};
+use axum::routing::post;
+use dstack_actors::ports::read;
+use dstack_ledger::view;
+use dstack_protocol::collateral::MissingCollateral;
+use dstack_protocol::limits::FRAME_BYTES_MAX;
+use dstack_protocol::log::SignedTreeHead;
+use dstack_protocol::release::{Ask, Go};
+use dstack_protocol::rpc::{
+    ClockAsk, PATH_PEER_ASK, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_COSIGNED_HEAD, PATH_PEER_GO, PATH_PEER_HEAD, PATH_PEER_MONO,
+    PATH_PEER_REACH, PATH_PEER_SIGN_COMMIT, PATH_PEER_SIGN_PAIR, PATH_PEER_SIGN_PAIR_DONE, PATH_PEER_SIGN_ROUND, PATH_PEER_SIGN_RUN,
+    PATH_PEER_SIGN_SETUP, PATH_PEER_SIGN_SHARE, PATH_PEER_WANTS,
+};
+use dstack_protocol::state::SeatRow;
+use dstack_protocol::{Refusal, RefusalCode, Wire};
+use dstack_raft::peers;
+use dstack_ratls::NodePeer;
+
+use crate::api::responses::{Answer, Encoded, Refused};
+use crate::limits::concurrency::SeatBodies;
+use crate::services::Services;
+
+/// Routes of node connections, Raft's among them.
+pub(crate) fn router(services: Arc<Services>) -> Router {
+    let member = Arc::clone(&services.member);
+    let raft = peers::router(services.member.raft.clone(), Arc::new(move |peer| member.is_admitted(peer.hello.seat, &peer.hello.node_key)));
+    Router::new()
+        .route(PATH_PEER_ASK, post(ask))
+        .route(PATH_PEER_GO, post(go))
+        .route(PATH_PEER_HEAD, post(duty))
+        .route(PATH_PEER_COSIGNED_HEAD, post(duty))
+        .route(PATH_PEER_CHECKPOINT, post(duty))
+        .route(PATH_PEER_CLOCK, post(duty))
+        .route(PATH_PEER_MONO, post(duty))
+        .route(PATH_PEER_WANTS, post(wants))
+        .route(PATH_PEER_SIGN_SETUP, post(signing))
+        .route(PATH_PEER_SIGN_PAIR, post(signing))
+        .route(PATH_PEER_SIGN_PAIR_DONE, post(signing))
+        .route(PATH_PEER_SIGN_COMMIT, post(signing))
+        .route(PATH_PEER_SIGN_SHARE, post(signing))
+        .route(PATH_PEER_SIGN_RUN, post(signing))
+        .route(PATH_PEER_SIGN_ROUND, post(signing))
+        .layer(DefaultBodyLimit::max(FRAME_BYTES_MAX))
+        .layer(middleware::from_fn_with_state(Arc::clone(&services), admitted))
+        .with_state(Arc::clone(&services))
+        .merge(raft)
+        // Also for keys that are not admitted yet: a node learns at its first start that its address is wrong.
+        .merge(Router::new().route(PATH_PEER_REACH, post(reach)).with_state(Arc::clone(&services)))
+        .layer(middleware::from_fn_with_state(Arc::<SeatBodies>::default(), within_its_seats_share))
+        .layer(middleware::from_fn_with_state(services, seated))
+}
+
+/// Lets a seat's requests wait for each other where their bodies are many or large.
+async fn within_its_seats_share(
+    State(bodies): State<Arc<SeatBodies>>,
+    Extension(peer): Extension<NodePeer>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let _held = bodies.take(peer.hello.seat, request.body().size_hint().upper()).await;
+    next.run(request).await
+}
+
+/// Refuses peers whose platform is not that of their seat, and those that operators revoked, Raft's RPCs and proposals included.
+async fn seated(State(services): State<Arc<Services>>, Extension(peer): Extension<NodePeer>, request: Request, next: Next) -> Response {
+    match services.trust.of_seat(peer.hello.seat, &peer.identity).and_then(|()| services.trust.not_revoked(&peer.identity)) {
+        Ok(()) => next.run(request).await,
+        Err(refusal) => Refused(refusal).into_response(),
+    }
+}
+
+/// Refuses keys that the log has not admitted for their seat: they may only propose their Admit and receive the log, which are Raft's
+/// routes.
+async fn admitted(State(services): State<Arc<Services>>, Extension(peer): Extension<NodePeer>, request: Request, next: Next) -> Response {
+    if services.member.is_admitted(peer.hello.seat, &peer.hello.node_key) {
+        return next.run(request).await;
+    }
+    let got = format!("seat {} with an unknown node key", peer.hello.seat);
+    Refused(Refusal::new(RefusalCode::NotAdmitted, "a key that the log admitted for its seat", got)).into_response()
+}
+
+/// Whether this node reaches the asking one, at the address of its seat and nowhere else.
+async fn reach(State(services): State<Arc<Services>>, Extension(peer): Extension<NodePeer>) -> Answer {
+    Ok(Encoded(services.member.answer_probe(peer.hello.seat, || services.holder.shares().in_use().is_some()).await))
+}
+
+async fn ask(State(services): State<Arc<Services>>, Extension(peer): Extension<NodePeer>, body: Bytes) -> Answer {
+    services.member.serving()?;
+    services.holding()?;
+    // In modes L and E the asking node is the coordinator that the intent names (threshold.md §2.4).
+    let seat = peer.hello.seat;
+    let index = read(&*services.member.log, |state| state.seats.get(&seat).map(|row| row.index))?;
+    let unknown = || Refusal::new(RefusalCode::NotAdmitted, "a seat that the log has filled", format!("seat {seat}"));
+    services.holder.ask(Ask::decode(&body)?, index.ok_or_else(unknown)?).await?;
+    Ok(Encoded(Vec::new()))
+}
+
+async fn go(State(services): State<Arc<Services>>, body: Bytes) -> Answer {
+    services.member.serving()?;
+    services.holding()?;
+    Ok(Encoded(services.holder.go(Go::decode(&body)?).await?.encode()))
+}
+
+async fn duty(State(services): State<Arc<Services>>, uri: Uri, body: Bytes) -> Answer {
+    Ok(Encoded(services.member.answer(uri.path(), &body)?))
+}
+
+/// A message of a signature or of a pairwise setup. Its author is the node that the connection is attested to, whatever it says inside.
+async fn signing(State(services): State<Arc<Services>>, Extension(peer): Extension<NodePeer>, uri: Uri, body: Bytes) -> Answer {
+    services.member.serving()?;
+    let (seat, key) = (peer.hello.seat, peer.hello.node_key);
+    let index = read(&*services.member.log, |state| state.seats.get(&seat).filter(|row| row.node_key == key).map(|row| row.index))?;
+    let not_admitted = || Refusal::new(RefusalCode::NotAdmitted, "a key that the log admitted for its seat", format!("seat {seat}"));
+    Ok(Encoded(services.signing.answer(index.ok_or_else(not_admitted)?, uri.path(), &body).await?))
+}
+
+/// What evidence at another node lacked: asked for where this node leads.
+async fn wants(State(services): State<Arc<Services>>, body: Bytes) -> Answer {
+    services.noted.add(MissingCollateral::decode(&body)?);
+    Ok(Encoded(Vec::new()))
+}

@@ -1,0 +1,100 @@
+//! The state that the methods of dstack's KMS protocol share.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use dstack_actors::combine::Combine;
+use dstack_actors::holder::Holder;
+use dstack_actors::ports::{CertifiedHeads, Log, Now};
+use dstack_actors::release::Coordinator;
+use dstack_certificates::temp_ca::{TempCa, temp_ca};
+use dstack_ledger::ClusterDefinition;
+use dstack_member::joining::FirstRun;
+use dstack_protocol::policy::Rate;
+use dstack_protocol::{Generation, Refusal, Seat};
+use dstack_ratls::dstack_server::{DstackServer, DstackSetup, ServerChain, Verify};
+use dstack_ratls::proxy_protocol::Balancers;
+use dstack_ratls::{Limits, limits::HttpLimits};
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tracing::{error, info};
+
+use super::listener_status::ListenerStatus;
+use super::onboard::bootstrap::BootstrapInfo;
+use super::onboard::consent::{Consent, Permit};
+use super::signatures::Signatures;
+use super::{BODY_BYTES_MAX, admin, counters, issuing, onboard, refresh, serve};
+use crate::config::{Config, DstackConfig};
+use crate::limits::concurrency::Places;
+use crate::limits::rates::Budget;
+use crate::services::Services;
+
+/// Whether the node answers anything that rests on the log.
+pub(crate) type Serving = Arc<dyn Fn() -> Result<(), Refusal> + Send + Sync>;
+
+/// What of a node this protocol needs.
+#[derive(Clone)]
+pub(crate) struct Parts {
+    /// Genesis.
+    pub(crate) definition: Arc<ClusterDefinition>,
+    /// This node's seat.
+    pub(crate) seat: Seat,
+    /// Its public key.
+    pub(crate) node_key: [u8; 32],
+    /// Applied state.
+    pub(crate) log: Arc<dyn Log>,
+    /// Judges evidence.
+    pub(crate) holder: Arc<Holder>,
+    /// Releases requests.
+    pub(crate) coordinator: Coordinator,
+    /// Head certificates at hand.
+    pub(crate) certified_heads: Arc<dyn CertifiedHeads>,
+    /// Own clock.
+    pub(crate) now: Now,
+    /// Whether a software root is trusted here.
+    pub(crate) software: bool,
+    /// Whether the node serves.
+    pub(crate) serving: Serving,
+    /// Signatures of the roots.
+    pub(crate) signatures: Arc<dyn Signatures>,
+    /// What `Bootstrap` answered here.
+    pub(crate) bootstrap: Arc<BootstrapInfo>,
+    /// Whether the listener serves.
+    pub(crate) listener_status: Arc<ListenerStatus>,
+}
+
+impl Parts {
+    /// Those of a node.
+    pub(super) fn of(services: &Arc<Services>, bootstrap: Arc<BootstrapInfo>) -> Self {
+        let serving = Arc::clone(services);
+        Self {
+            definition: Arc::clone(&services.member.definition),
+            seat: services.member.seat,
+            node_key: services.member.node_key.public(),
+            log: Arc::clone(&services.member.log),
+            holder: Arc::clone(&services.holder),
+            coordinator: services.coordinator.clone(),
+            certified_heads: Arc::clone(&services.member.heads) as _,
+            now: Arc::clone(&services.member.now),
+            software: services.trust.software,
+            serving: Arc::new(move || serving.member.serving()),
+            signatures: Arc::new(services.signing.clone()),
+            bootstrap,
+            listener_status: Arc::clone(&services.for_guests),
+        }
+    }
+}
+
+/// Everything that the methods use.
+pub(crate) struct Dstack {
+    pub(super) parts: Parts,
+    pub(super) config: DstackConfig,
+    pub(super) combine: Combine,
+    pub(super) temp_ca: TempCa,
+    pub(super) budget: Budget,
+    pub(super) asked: refresh::Asked,
+    pub(super) places: Places,
+    pub(super) counters: counters::Counters,
+}

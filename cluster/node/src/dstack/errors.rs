@@ -1,0 +1,23 @@
+//! Refusals as errors of dstack's RPC protocol.
+
+use dstack_protocol::Refusal;
+use dstack_prpc::RpcError;
+
+/// A refusal in dstack's terms: its own text; 400 as upstream answers every failure, but where the same request may succeed later or
+/// elsewhere, or the fault is ours.
+pub(super) fn error_of(refusal: &Refusal) -> RpcError {
+    crate::metrics::refused(refusal.code);
+    let status = match refusal.code.http_status() {
+        status @ (429 | 500 | 503) => status,
+        _ => 400,
+    };
+    RpcError::Refused { status, reason: refusal.to_string() }
+}
+
+/// The same behind a text of upstream's.
+pub(super) fn prefixed(prefix: &str, error: RpcError) -> RpcError {
+    match error {
+        RpcError::Refused { status, reason } => RpcError::Refused { status, reason: format!("{prefix}: {reason}") },
+        other => other,
+    }
+}

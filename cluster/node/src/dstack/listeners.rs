@@ -1,0 +1,199 @@
+//! Start and stop of the listeners of section `[dstack]`: KMS, `Admin` and `Onboard`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use dstack_actors::combine::Combine;
+use dstack_actors::holder::Holder;
+use dstack_actors::ports::{CertifiedHeads, Log, Now};
+use dstack_actors::release::Coordinator;
+use dstack_certificates::temp_ca::{TempCa, temp_ca};
+use dstack_ledger::ClusterDefinition;
+use dstack_member::joining::FirstRun;
+use dstack_protocol::policy::Rate;
+use dstack_protocol::{Generation, Refusal, Seat};
+use dstack_ratls::dstack_server::{DstackServer, DstackSetup, ServerChain, Verify};
+use dstack_ratls::proxy_protocol::Balancers;
+use dstack_ratls::{Limits, limits::HttpLimits};
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tracing::{error, info};
+
+use super::context::{Dstack, Parts};
+use super::listener_status::ListenerStatus;
+use super::onboard::bootstrap::BootstrapInfo;
+use super::onboard::consent::{Consent, Permit};
+use super::signatures::Signatures;
+use super::{BODY_BYTES_MAX, admin, counters, issuing, onboard, refresh, serve};
+use crate::config::{Config, DstackConfig};
+use crate::limits::concurrency::Places;
+use crate::limits::rates::Budget;
+use crate::services::Services;
+
+/// Public signatures that one address may ask for, and all together.
+const PER_SOURCE: Rate = Rate { per_second: 5, burst: 50 };
+const IN_TOTAL: Rate = Rate { per_second: 200, burst: 1000 };
+
+/// Between two tries to bind an address that somebody else has.
+const BIND_AGAIN_AFTER: Duration = Duration::from_secs(5);
+
+/// The TLS listener, running.
+pub(super) struct Running {
+    /// Where it listens.
+    #[cfg(test)]
+    pub(super) address: std::net::SocketAddr,
+    serving: JoinHandle<()>,
+    issuing: JoinHandle<()>,
+    renewing: JoinHandle<()>,
+}
+
+impl Running {
+    /// Waits until it has stopped; call it when `stop` was cancelled.
+    pub(super) async fn stopped(self) {
+        self.issuing.abort();
+        self.renewing.abort();
+        let _ = self.serving.await;
+    }
+}
+
+/// All listeners of the section, running.
+pub(crate) struct Listeners {
+    /// Given when this node may take part in its cluster: at once, but at a first boot that an operator attends.
+    pub(crate) permit: Permit,
+    listening: Vec<JoinHandle<()>>,
+    background: Vec<JoinHandle<()>>,
+}
+
+impl Listeners {
+    /// Waits until they have stopped; call it when `stop` was cancelled.
+    pub(crate) async fn stopped(self) {
+        self.background.iter().for_each(JoinHandle::abort);
+        for listening in self.listening {
+            let _ = listening.await;
+        }
+    }
+}
+
+/// Starts the listeners that the configuration has. `unconfirmed`: whether this node ever took part in its cluster.
+///
+/// # Errors
+/// An address cannot be bound, or a file in the data directory is none of ours.
+pub(crate) async fn start_configured(
+    services: &Arc<Services>,
+    config: &Config,
+    unconfirmed: Option<FirstRun>,
+    runtime: &Handle,
+    stop: &CancellationToken,
+) -> anyhow::Result<Listeners> {
+    let mut listeners = Listeners { permit: Permit::free(), listening: Vec::new(), background: Vec::new() };
+    let Some(dstack) = &config.dstack else { return Ok(listeners) };
+    let (consent, info) = (Consent::load(&config.data_dir)?, BootstrapInfo::load(&config.data_dir)?);
+    listeners.background.push(runtime.spawn(Arc::clone(&info).keep(Arc::clone(services), Arc::clone(&consent))));
+    if let Some(admin) = &dstack.admin {
+        listeners.listening.push(admin::start(admin, Arc::clone(&services.member.now), runtime, stop.clone()).await?);
+    }
+    let parts = Parts::of(services, Arc::clone(&info));
+    let stopped = |running: Running, stop: CancellationToken| async move {
+        stop.cancelled().await;
+        running.stopped().await;
+    };
+    let Some(onboard) = dstack.onboard.as_ref().filter(|_| unconfirmed == Some(FirstRun(true))) else {
+        let running = start(parts, dstack, runtime, stop.clone()).await?;
+        listeners.listening.push(runtime.spawn(stopped(running, stop.clone())));
+        return Ok(listeners);
+    };
+    listeners.permit = consent.permit();
+    services.for_guests.waits("onboarding: call Bootstrap or Onboard, then /finish");
+    let attended = (consent, info);
+    let onboarding = onboard::Listening::bind(Arc::clone(services), onboard.clone(), dstack.hosts.clone(), attended, stop).await?;
+    let (config, runtime_of_it, stop) = (dstack.clone(), runtime.clone(), stop.clone());
+    listeners.listening.push(runtime.spawn(async move {
+        onboarding.run().await;
+        while !stop.is_cancelled() {
+            match start(parts.clone(), &config, &runtime_of_it, stop.clone()).await {
+                Ok(running) => return stopped(running, stop).await,
+                // The node has a part in the cluster by now: it does not end for the sake of this listener.
+                Err(error) => error!(reason = format!("{error:#}"), "cannot listen for dstack's protocol, will retry"),
+            }
+            tokio::select! {
+                () = stop.cancelled() => {}
+                () = tokio::time::sleep(BIND_AGAIN_AFTER) => {}
+            }
+        }
+    }));
+    Ok(listeners)
+}
+
+/// Binds and serves until `stop`.
+///
+/// # Errors
+/// The address cannot be bound.
+pub(super) async fn start(parts: Parts, config: &DstackConfig, runtime: &Handle, stop: CancellationToken) -> anyhow::Result<Running> {
+    let cluster_id = *parts.definition.cluster_id();
+    let combine = Combine::new(cluster_id, parts.coordinator.clone(), Arc::clone(&parts.certified_heads));
+    let (verify, now) = (verify(&parts), Arc::clone(&parts.now));
+    let dstack = Arc::new(Dstack {
+        parts,
+        config: config.clone(),
+        combine,
+        temp_ca: temp_ca(&cluster_id).map_err(anyhow::Error::msg).context("temp CA")?,
+        budget: Budget::new(PER_SOURCE, IN_TOTAL),
+        asked: refresh::Asked::default(),
+        places: Places::new("dstack", "dstack without evidence"),
+        counters: counters::Counters::default(),
+    });
+    let chain = Arc::new(ServerChain::default());
+    let limits = Limits {
+        // Places of connections whose balancer has not told yet whose they are.
+        greetings_known_max: if config.balancers == Balancers::default() { 0 } else { 512 },
+        ..limits()
+    };
+    let setup =
+        DstackSetup { chain: Arc::clone(&chain), verify, now, limits, parser_threads: 2, router: serve::router(Arc::clone(&dstack)) };
+    let server = DstackServer::bind(config.listen, setup).await.context("dstack listener")?.behind(config.balancers.clone());
+    let address = server.local_address().context("dstack listener")?;
+    info!(listen = %address, hosts = ?config.hosts, "listening for dstack's protocol");
+    let renewing = runtime.spawn(refresh::keep(Arc::clone(&dstack)));
+    let issuing = runtime.spawn(issuing::keep(Arc::clone(&dstack), chain));
+    let serving = runtime.spawn(server.run(stop));
+    Ok(Running {
+        #[cfg(test)]
+        address,
+        serving,
+        issuing,
+        renewing,
+    })
+}
+
+/// The verifier's pool, for connections: what does not hold, or finds no room, is judged again with the first request.
+fn verify(parts: &Parts) -> Verify {
+    let holder = Arc::clone(&parts.holder);
+    Arc::new(move |evidence| {
+        let holder = Arc::clone(&holder);
+        Box::pin(async move { holder.verify(evidence).await.ok() })
+    })
+}
+
+fn limits() -> Limits {
+    Limits {
+        greetings_max: 512,
+        greetings_known_max: 0,
+        node_handshakes_max: 0,
+        node_handshakes_known_max: 0,
+        client_handshakes_max: 256,
+        nodes_max: 0,
+        attested_max: 2048,
+        anonymous_max: 512,
+        client_http: HttpLimits {
+            // A guest's client waits 60 s; the first signature of an app takes rounds between nodes.
+            request_timeout: Duration::from_secs(50),
+            // The verdict on a connection's evidence is at most this old.
+            age_max: Duration::from_secs(600),
+            body_bytes_max: BODY_BYTES_MAX * (dstack_ratls::prpc::BODY_READ_FACTOR + 1),
+            ..HttpLimits::client()
+        },
+        ..Limits::default()
+    }
+}

@@ -1,0 +1,147 @@
+//! Bounds on requests that are read and answered at once. Owns: places, apart for callers with evidence and without; turns of one source. Never:
+//! who may call, how often (`budget`).
+//!
+//! A body may be sent slowly. What one source has under way waits for its own turns, so that nobody holds all places with bodies that never
+//! end; and strangers take no place of guests that have proved themselves. So a listener holds no more than its places times its longest body.
+//! Source: dstack/kms-api.md §1 ("Body limit").
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use dstack_actors::mailbox::Gate;
+use dstack_protocol::limits::FRAME_BYTES_MAX;
+use dstack_protocol::{Refusal, Seat};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::limits::rates::network;
+
+/// Requests of callers with evidence, and of those without: bounds what they make this node hold.
+const ATTESTED_MAX: usize = 96;
+const ANONYMOUS_MAX: usize = 96;
+/// Requests of one source that are read at once; of callers without evidence until they are answered. Further ones wait.
+const OF_SOURCE_MAX: usize = 32;
+/// Sources remembered before those with nothing under way are forgotten.
+const SOURCES_KEPT: usize = 1024;
+/// A body is here within this time, or the request is over.
+pub(crate) const BODY_WITHIN: Duration = Duration::from_secs(20);
+
+/// See the module text.
+pub(crate) struct Places {
+    attested: Gate,
+    anonymous: Gate,
+    sources: Mutex<HashMap<(IpAddr, bool), Arc<Semaphore>>>,
+}
+
+impl Places {
+    /// Those of one listener: for callers with evidence and without, by their names in refusals.
+    pub(crate) fn new(attested: &'static str, anonymous: &'static str) -> Self {
+        let (attested, anonymous) = (Gate::new(attested, ATTESTED_MAX), Gate::new(anonymous, ANONYMOUS_MAX));
+        Self { attested, anonymous, sources: Mutex::default() }
+    }
+
+    /// Waits until this source has less under way, callers with evidence apart from those without: they may share an address. `None` never
+    /// comes: nobody closes the semaphore.
+    pub(crate) async fn turn(&self, source: IpAddr, is_attested: bool) -> Option<OwnedSemaphorePermit> {
+        let turns = self.turns((network(source), is_attested));
+        turns.acquire_owned().await.ok()
+    }
+
+    /// A place until it is dropped.
+    ///
+    /// # Errors
+    /// `OVERLOADED`, with a retry hint.
+    pub(crate) fn enter(&self, is_attested: bool) -> Result<OwnedSemaphorePermit, Refusal> {
+        if is_attested { self.attested.enter() } else { self.anonymous.enter() }
+    }
+
+    fn turns(&self, source: (IpAddr, bool)) -> Arc<Semaphore> {
+        let mut sources = self.sources.lock().unwrap_or_else(PoisonError::into_inner);
+        if sources.len() >= SOURCES_KEPT {
+            // Whoever waits or is served holds another handle.
+            sources.retain(|_, turns| Arc::strong_count(turns) > 1);
+        }
+        Arc::clone(sources.entry(source).or_insert_with(|| Arc::new(Semaphore::new(OF_SOURCE_MAX))))
+    }
+}
+
+/// Bytes of bodies that one seat may have under way or in work at this node.
+const SEAT_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// What they are counted in: a semaphore takes no larger numbers.
+const UNIT_BYTES: usize = 1024;
+
+/// Bodies of other nodes' requests, seat by seat: a member may send the longest frames without end, and takes nothing from others.
+#[derive(Default)]
+pub(crate) struct SeatBodies(Mutex<BTreeMap<Seat, Arc<Semaphore>>>);
+
+impl SeatBodies {
+    /// Waits until the seat has room for a body of `bytes`, and keeps it until the answer is dropped. One of unknown length counts as the longest.
+    pub(crate) async fn take(&self, seat: Seat, bytes: Option<u64>) -> Option<OwnedSemaphorePermit> {
+        let bytes = bytes.and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(FRAME_BYTES_MAX).min(FRAME_BYTES_MAX);
+        let units = u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX);
+        let room = {
+            let mut seats = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            Arc::clone(seats.entry(seat).or_insert_with(|| Arc::new(Semaphore::new(SEAT_BYTES_MAX / UNIT_BYTES))))
+        };
+        room.acquire_many_owned(units).await.ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::poll;
+
+    use super::*;
+
+    fn source(number: u32) -> IpAddr {
+        IpAddr::from((number + 0x0a00_0000).to_be_bytes())
+    }
+
+    #[tokio::test]
+    async fn one_source_waits_for_itself_and_strangers_take_nothing_from_guests() {
+        let places = Places::new("attested", "anonymous");
+        let mut held = Vec::new();
+        for _ in 0..OF_SOURCE_MAX {
+            held.push((places.turn(source(1), false).await, places.enter(false).unwrap()));
+        }
+        let mut waiting = Box::pin(places.turn(source(1), false));
+        assert!(poll!(&mut waiting).is_pending());
+        assert!(poll!(Box::pin(places.turn(source(1), true))).is_ready(), "a guest behind the same address");
+        for _ in OF_SOURCE_MAX..ANONYMOUS_MAX {
+            held.push((places.turn(source(2 + u32::try_from(held.len()).unwrap()), false).await, places.enter(false).unwrap()));
+        }
+        assert!(places.enter(false).is_err() && places.enter(true).is_ok());
+        drop(held.remove(0));
+        assert!(poll!(&mut waiting).is_ready() && places.enter(false).is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_member_that_sends_the_longest_bodies_waits_for_itself() {
+        let bodies = SeatBodies::default();
+        let mut held = Vec::new();
+        for _ in 0..SEAT_BYTES_MAX / FRAME_BYTES_MAX {
+            held.push(bodies.take(Seat(3), None).await);
+        }
+        let mut waiting = Box::pin(bodies.take(Seat(3), Some(1)));
+        assert!(poll!(&mut waiting).is_pending());
+        assert!(poll!(Box::pin(bodies.take(Seat(2), None))).is_ready());
+        held.pop();
+        assert!(waiting.await.is_some());
+    }
+
+    #[tokio::test]
+    async fn sources_with_nothing_under_way_are_forgotten_and_the_others_keep_their_turns() {
+        let places = Places::new("attested", "anonymous");
+        let mut held = Vec::new();
+        for _ in 0..OF_SOURCE_MAX {
+            held.push(places.turn(source(0), false).await);
+        }
+        for number in 1..=u32::try_from(2 * SOURCES_KEPT).unwrap() {
+            drop(places.turn(source(number), false).await);
+        }
+        assert!(places.sources.lock().unwrap().len() <= SOURCES_KEPT);
+        let mut waiting = Box::pin(places.turn(source(0), false));
+        assert!(poll!(&mut waiting).is_pending(), "it still waits for its own");
+    }
+}

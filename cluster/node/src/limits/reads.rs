@@ -1,0 +1,128 @@
+//! Linearizable reads for anybody who asks.
+//!
+//! Owns: the rate of one source, and that all who wait share one round of the quorum: however many ask, one round runs at a time. Never: answers
+//! by a round that began before the question, which could miss what the asker knows to be committed.
+
+use std::net::IpAddr;
+use std::time::Instant;
+
+use dstack_protocol::policy::Rate;
+use dstack_protocol::{Refusal, UnixMillis};
+use tokio::sync::Mutex;
+
+use crate::limits::rates::Budget;
+
+/// Questions of one address. All together have no bound of their own: it would let strangers keep operators from reading what they revoke.
+const OF_SOURCE: Rate = Rate { per_second: 20, burst: 200 };
+
+/// See the module text.
+pub(crate) struct Reads {
+    budget: Budget,
+    /// When the last round began, and what became of it. Locked while one runs.
+    last: Mutex<Option<(Instant, Result<(), Refusal>)>>,
+}
+
+impl Default for Reads {
+    fn default() -> Self {
+        Self { budget: Budget::of_each(OF_SOURCE), last: Mutex::new(None) }
+    }
+}
+
+impl Reads {
+    /// Takes one question of `source`, which needs no round.
+    ///
+    /// # Errors
+    /// `RATE_LIMITED` with a wait.
+    pub(crate) fn take(&self, source: IpAddr, now: UnixMillis) -> Result<(), Refusal> {
+        self.budget.take(source, now)
+    }
+
+    /// Ends when everything that was committed at the call is applied here. `round`: one linearizable read.
+    ///
+    /// # Errors
+    /// `RATE_LIMITED` with a wait, or what the round said.
+    pub(crate) async fn committed<F>(&self, source: IpAddr, now: UnixMillis, round: impl FnOnce() -> F) -> Result<(), Refusal>
+    where
+        F: Future<Output = Result<(), Refusal>>,
+    {
+        self.take(source, now)?;
+        let asked = Instant::now();
+        let mut last = self.last.lock().await;
+        if let Some((began, outcome)) = &*last
+            && *began >= asked
+        {
+            return outcome.clone();
+        }
+        let began = Instant::now();
+        let outcome = round().await;
+        *last = Some((began, outcome.clone()));
+        outcome
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::time::Duration;
+
+    use dstack_protocol::RefusalCode;
+
+    use super::*;
+    use dstack_test_cluster::run;
+
+    const AT: UnixMillis = UnixMillis(1_000_000);
+
+    fn source(number: u8) -> IpAddr {
+        IpAddr::from([10, 0, 0, number])
+    }
+
+    #[test]
+    fn m12_however_many_ask_one_round_runs_at_a_time() {
+        run(async {
+            let (reads, rounds, running) = (Reads::default(), AtomicUsize::new(0), AtomicUsize::new(0));
+            let round = || async {
+                assert_eq!(running.fetch_add(1, Ordering::SeqCst), 0, "two rounds at once");
+                rounds.fetch_add(1, Ordering::SeqCst);
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                running.fetch_sub(1, Ordering::SeqCst);
+                Ok(())
+            };
+            let asked = (0..64).map(|number| reads.committed(source(number), AT, round));
+            assert!(futures::future::join_all(asked).await.iter().all(Result::is_ok));
+            assert_eq!(rounds.load(Ordering::SeqCst), 2, "the first one's, and one that began after all others had asked");
+            // A round that is over answers nobody who asks later.
+            assert_eq!(reads.committed(source(1), AT, round).await, Ok(()));
+            assert_eq!(rounds.load(Ordering::SeqCst), 3);
+        });
+    }
+
+    #[test]
+    fn m12_a_lost_quorum_is_waited_for_once_and_told_to_all() {
+        run(async {
+            let (reads, rounds) = (Reads::default(), AtomicUsize::new(0));
+            let round = || async {
+                rounds.fetch_add(1, Ordering::SeqCst);
+                tokio::time::sleep(Duration::from_millis(5)).await;
+                Err(Refusal::new(RefusalCode::NoQuorum, "a linearizable read", "none"))
+            };
+            let asked = (0..64).map(|number| reads.committed(source(number), AT, round));
+            let refused = futures::future::join_all(asked).await;
+            assert!(refused.iter().all(|outcome| outcome.as_ref().is_err_and(|refusal| refusal.code == RefusalCode::NoQuorum)));
+            assert_eq!(rounds.load(Ordering::SeqCst), 2);
+        });
+    }
+
+    #[test]
+    fn m12_a_source_spends_its_own_rate_and_nobody_elses() {
+        run(async {
+            let reads = Reads::default();
+            let round = || async { Ok(()) };
+            for _ in 0..OF_SOURCE.burst {
+                assert_eq!(reads.committed(source(1), AT, round).await, Ok(()));
+            }
+            let refusal = reads.committed(source(1), AT, round).await.unwrap_err();
+            assert_eq!((refusal.code, refusal.retry_after_ms), (RefusalCode::RateLimited, 50));
+            assert_eq!(reads.committed(source(2), AT, round).await, Ok(()));
+        });
+    }
+}

@@ -1,0 +1,69 @@
+//! Metrics of the node, and the catalogue of all metrics of this binary.
+
+use dstack_protocol::RefusalCode;
+use dstack_runtime::telemetry::Catalogue;
+
+/// `(name, kind, labels, meaning)` of every metric here.
+pub(crate) const METRICS: &[(&str, &str, &str, &str)] = &[
+    ("kms_node_refused_total", "counter", "code", "Requests refused, by code."),
+    ("kms_node_threshold_margin", "gauge", "", "Holders reachable now beyond the threshold; below 0 nothing is released."),
+    ("kms_node_share_epoch", "gauge", "", "Epoch of the share in use; 0 without one."),
+    ("kms_node_log_clock_skew_ms", "gauge", "", "Own clock minus log time, ms. Beyond 90 s this node does not serve."),
+    ("kms_node_collateral_age_seconds", "gauge", "", "Age of the collateral in force: since its oldest issue date."),
+    (
+        "kms_node_collateral_expires_seconds",
+        "gauge",
+        "",
+        "Time until the collateral in force ends or reaches its hard maximum age; negative after. Alarm well before 0.",
+    ),
+    (
+        "kms_node_collateral_fetches_total",
+        "counter",
+        "outcome",
+        "Rounds of asking for collateral: renewed, unchanged, staged (good, not pinned yet) or failed.",
+    ),
+    ("kms_node_log_leaves", "gauge", "", "Leaves of the log applied here."),
+    ("kms_node_certified_leaves", "gauge", "", "Highest certified size."),
+    (
+        "kms_node_tcb_apps",
+        "gauge",
+        "standing",
+        "Apps released to here within two hours whose TCB is accepted and not up to date: warn or grace.",
+    ),
+    ("kms_node_tcb_nodes", "gauge", "standing", "Nodes whose TCB is accepted and not up to date: warn or grace."),
+    (
+        "kms_node_admin_denied_total",
+        "counter",
+        "reason",
+        "Requests to dstack's admin service that did not pass: unauthorized, or too_many where a password was not even looked at.",
+    ),
+    ("kms_node_ready", "gauge", "", "1 when this node serves releases."),
+];
+
+/// Counts a refusal.
+pub(crate) fn refused(code: RefusalCode) {
+    metrics::counter!("kms_node_refused_total", "code" => code.text()).increment(1);
+}
+
+/// Counts a request to dstack's admin service that did not pass.
+pub(crate) fn admin_denied(reason: &'static str) {
+    metrics::counter!("kms_node_admin_denied_total", "reason" => reason).increment(1);
+}
+
+/// Every metric of this binary.
+pub(crate) fn catalogue() -> anyhow::Result<Catalogue> {
+    Ok(Catalogue::new()
+        .with("ratls", dstack_ratls::metrics::METRICS)?
+        .with("raft", dstack_raft::metrics::METRICS)?
+        .with("actors", dstack_actors::metrics::METRICS)?
+        .with("member", dstack_member::metrics::METRICS)?
+        .with("node", METRICS)?)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn every_metric_is_listed_once() {
+        super::catalogue().unwrap();
+    }
+}

@@ -1,0 +1,303 @@
+//! A node from start to stop.
+//!
+//! Owns: who is made of what, in which order things start and end. Never: a rule.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use actix::{Arbiter, Supervisor};
+use anyhow::{Context as _, bail};
+use dstack_actors::adoption::Adoption;
+use dstack_actors::authority::OwnAuthority;
+use dstack_actors::ceremony::{self, Ceremony, ShareFiles};
+use dstack_actors::holder::Holder;
+use dstack_actors::mailbox::Gate;
+use dstack_actors::policy::Policy;
+use dstack_actors::ports::{Log, Now, Peers, read};
+use dstack_actors::receipt_cache::ReceiptCache;
+use dstack_actors::recorder::{Author, Recorder};
+use dstack_actors::release::Coordinator;
+use dstack_actors::share_holder::ShareHolderPool;
+use dstack_actors::signing::pairwise::Setups;
+use dstack_actors::signing::{Signing, claim, signer};
+use dstack_actors::verifier::VerifierPool;
+use dstack_authority::Authority;
+use dstack_ledger::{ClusterDefinition, Effect, KmsMachine};
+use dstack_member::tasks::env_combiner;
+use dstack_member::{Parts, joining};
+use dstack_protocol::Seat;
+use dstack_protocol::log::RecordKind;
+use dstack_raft::audit_log::AuditLog;
+use dstack_raft::peers::Peers as RaftPeers;
+use dstack_ratls::hello::ExpectedPeer;
+use dstack_ratls::peer_client::{PeerDialer, PeerLimits, system_lookup};
+use dstack_ratls::plain::{PlainLimits, PlainServer};
+use dstack_ratls::server::{Server, Setup};
+use dstack_ratls::{CertificateSource, HelloIdentity, Limits};
+use dstack_runtime::clock::{Clock as _, SystemClock};
+use dstack_runtime::shutdown::Shutdown;
+use dstack_runtime::telemetry::Metrics;
+use dstack_storage::{LogStore, LogWriter, RecordKey, StoreConfig};
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot};
+use tracing::{info, warn};
+
+use super::assembly::{Kept, assemble, threads};
+use super::exit_status::Ending;
+use super::identity::{Identity, Signer};
+use super::{boot_record, store};
+use crate::adapters::files::{DataFolder, SealedShares};
+use crate::adapters::peers::PeerNodes;
+use crate::adapters::receipts;
+use crate::adapters::trust::Trust;
+use crate::config::Config;
+use crate::config::authority::AuthorityConfig;
+use crate::dstack::{By, Consent};
+use crate::limits::rates::{AppBudget, Budget};
+use crate::limits::reads::Reads;
+use crate::services::{Member, Rejoining, Services};
+use crate::tasks::peer_addresses::PeerAddresses;
+use crate::{api, dstack};
+
+/// Requests that may wait for the storage writer.
+const WRITER_QUEUE: usize = 1024;
+const CERTIFICATE_AHEAD: Duration = Duration::from_secs(600);
+const HANDOVER: Duration = Duration::from_secs(3);
+
+/// How a node's time with one log ended.
+enum Ended {
+    /// The process is to end.
+    Stopped,
+    /// After a fork, by an operator's request: the node joins anew.
+    Rejoins,
+}
+
+/// Runs a node until a signal, or until its log cannot go on.
+///
+/// # Errors
+/// What keeps it from starting; [`Ending`] when it stopped by itself.
+pub(crate) async fn run(config: Config, metrics: Metrics, runtime: Handle) -> anyhow::Result<()> {
+    let shutdown = Shutdown::on_signals().context("signals")?;
+    let definition = definition(&config)?;
+    let identity = {
+        let (device, dir, cluster_id, seat) = (config.device.clone(), config.data_dir.clone(), *definition.cluster_id(), config.seat);
+        tokio::task::spawn_blocking(move || Identity::open(&device, &dir, &cluster_id, seat)).await.context("device thread")??
+    };
+    let kept = Kept { identity, shares: ShareHolderPool::start(threads(), 1024, *definition.cluster_id()) };
+    while let Ended::Rejoins = live(&config, &definition, &kept, metrics.clone(), runtime.clone(), &shutdown).await? {
+        let aside = store::set_aside(&config.data_dir)?;
+        info!(path = ?aside, "the log is set aside; this node joins anew with its keys and shares");
+    }
+    Ok(())
+}
+
+/// Runs a node for as long as it has one log.
+async fn live(
+    config: &Config,
+    definition: &Arc<ClusterDefinition>,
+    kept: &Kept,
+    metrics: Metrics,
+    runtime: Handle,
+    shutdown: &Shutdown,
+) -> anyhow::Result<Ended> {
+    let identity = &kept.identity;
+    let genesis = definition.genesis();
+    let Some(grant) = genesis.seats.iter().find(|grant| grant.seat == config.seat) else {
+        bail!("node.seat: the genesis document has no seat {}", config.seat);
+    };
+    info!(cluster_id = %definition.cluster_id(), node_id = config.seat.0, address = grant.address, "node starts");
+    let clock = Arc::new(SystemClock::new());
+    let now: Now = {
+        let clock = Arc::clone(&clock);
+        Arc::new(move || clock.now())
+    };
+    let trust = Trust::load(config, definition, Arc::clone(&now))?;
+    let authority = config.authority.as_ref().map(AuthorityConfig::open).transpose()?;
+
+    let evidence = identity.evidence();
+    let lifetime = Duration::from_secs(config.certificate_lifetime_s);
+    let first = {
+        let (device, at) = (Arc::clone(&evidence), now());
+        tokio::task::spawn_blocking(move || Identity::certificate(&*device, at, lifetime))
+            .await
+            .context("device thread")?
+            .context("certificate")?
+    };
+    let source = CertificateSource::new(first);
+    let hello =
+        HelloIdentity { cluster_id: *definition.cluster_id(), seat: config.seat, signer: Arc::new(Signer(Arc::clone(&identity.node_key))) };
+
+    // A node that comes back is wanted back at once.
+    let peer_limits = PeerLimits { backoff_max: Duration::from_millis(250), ..PeerLimits::default() };
+    let dialer = PeerDialer::new(Arc::clone(&source), Arc::clone(&trust.nodes) as _, Arc::clone(&now), hello.clone(), peer_limits)
+        .context("peer connections")?
+        .with_peer_check({
+            let trust = trust.clone();
+            Arc::new(move |seat, identity| {
+                seat.map_or(Ok(()), |seat| trust.of_seat(seat, identity))
+                    .and_then(|()| trust.not_revoked(identity))
+                    .map_err(|refusal| refusal.to_string())
+            })
+        });
+    let raft_peers = Arc::new(RaftPeers::new());
+    let mut clients = BTreeMap::new();
+    for grant in genesis.seats.iter().filter(|grant| grant.seat != config.seat) {
+        let expected = ExpectedPeer { seat: Some(grant.seat), node_key: None };
+        // Raft has a connection of its own: heartbeats never wait behind a batch of partials.
+        raft_peers.set(grant.seat, dialer.peer(&grant.address, expected));
+        clients.insert(grant.seat, dialer.peer(&grant.address, expected));
+    }
+    let peers = Arc::new(PeerNodes::new(clients, runtime.clone()));
+
+    let (store, audit, disk) = store::open(config, identity.record_key.clone()).await?;
+    let unconfirmed = disk.begin(boot_record::is_confirmed(&store)?)?;
+    let data_dir = config.data_dir.clone();
+    let parts = Parts {
+        definition: Arc::clone(definition),
+        seat: config.seat,
+        node_key: Arc::clone(&identity.node_key),
+        raft: config.raft,
+        checkpoint_every_entries: config.checkpoint_every_entries,
+        votes: unconfirmed.is_none(),
+        seals: identity.sealing.is_some(),
+        accept_share_loss: config.accept_share_loss,
+        is_onboarded: Box::new(move || Consent::load(&data_dir).is_ok_and(|consent| consent.by() == Some(By::Onboard))),
+        writer: Arc::new(LogWriter::start(Arc::clone(&store), WRITER_QUEUE).context("storage writer")?),
+        sink: Box::new(audit.clone()),
+        files: Arc::new(DataFolder(config.data_dir.clone())),
+        transport: Arc::clone(&raft_peers),
+        network: peers,
+        evidence: Arc::clone(&evidence),
+        verifier: Arc::new(trust.clone()),
+        now: Arc::clone(&now),
+        runtime: runtime.clone(),
+    };
+    let (member, effects) = Member::start(parts).await?;
+    let raft = &member.raft;
+    trust.connect(Arc::clone(&member.log));
+    let services = assemble(config, &member, &trust, kept, &audit, authority);
+
+    let stop = shutdown.token().child_token();
+    let limits = Limits::default();
+    let setup = Setup {
+        source: Arc::clone(&source),
+        node_judge: Arc::clone(&trust.nodes) as _,
+        client_judge: Arc::clone(&trust.clients) as _,
+        now: Arc::clone(&now),
+        limits,
+        judge_threads: 2,
+        hello,
+        node_router: api::peer::router(Arc::clone(&services)),
+        client_router: api::native::router(Arc::clone(&services)),
+    };
+    let server = Server::bind(config.listen, setup).await.context("listener")?;
+    let names = genesis.seats.iter().filter(|grant| grant.seat != config.seat).map(|grant| (grant.seat, grant.address.clone())).collect();
+    let peer_addresses = PeerAddresses::new(names, system_lookup()).follow(server.handle());
+    let admin_server = PlainServer::bind(config.admin_listen, PlainLimits::default()).await.context("admin listener")?;
+    info!(listen = %config.listen, admin_listen = %config.admin_listen, "listening");
+    let serving = runtime.spawn(server.run(stop.clone()));
+    let for_guests = dstack::listeners::start_configured(&services, config, unconfirmed, &runtime, &stop).await?;
+    let admin_stop = tokio_util::sync::CancellationToken::new();
+    let admin_serving = runtime.spawn(admin_server.run(api::admin::router(Arc::clone(&services), metrics), admin_stop.clone()));
+
+    let issue: dstack_ratls::certificate_source::Issue = {
+        let device = Arc::clone(&evidence);
+        Arc::new(move |at| Identity::certificate(&*device, at, lifetime))
+    };
+    let collateral = crate::tasks::collateral::Service {
+        gate: services.collateral_gate(),
+        config: config.collateral.clone(),
+        missing: {
+            let (clients, nodes) = (Arc::clone(&trust.clients), Arc::clone(&trust.nodes));
+            Arc::new(move || {
+                let mut wants = clients.wants();
+                wants.add(nodes.wants().0);
+                wants
+            })
+        },
+        noted: Arc::clone(&services.noted),
+        leader: {
+            let raft = raft.clone();
+            Arc::new(move || raft.status().leadership.leader)
+        },
+        peers: Arc::clone(&member.peers),
+    };
+    let ahead = CERTIFICATE_AHEAD.min(lifetime / 2);
+    let (joined_is, joined) = oneshot::channel();
+    let joining = {
+        let (member, permit) = (Arc::clone(&member), for_guests.permit.clone());
+        async move {
+            permit.given().await;
+            if let Err(error) = joining::join(&member, unconfirmed, || disk.note_confirmed(&store)).await {
+                // The node ends on it; at shutdown nobody listens.
+                let _ = joined_is.send(error);
+            }
+        }
+    };
+    #[cfg(feature = "insecure-rogue")]
+    runtime.spawn(crate::insecure::rogue::run(Arc::clone(&services), Arc::clone(&raft_peers), Arc::clone(&identity.node_key)));
+    if let Some(authority) = services.holder.authority() {
+        runtime.spawn(authority.clone().watch());
+    }
+    let mut tasks = dstack_member::tasks::spawn(&member, effects, for_guests.permit.clone().given());
+    tasks.spawn_on(joining, &runtime);
+    tasks.spawn_on(peer_addresses, &runtime);
+    tasks.spawn_on(services.signing.clone().keep_root_certificate(), &runtime);
+    tasks.spawn_on(services.signing.clone().keep_pairs(), &runtime);
+    tasks.spawn_on(collateral.run(), &runtime);
+    tasks.spawn_on(env_combiner::run(Arc::clone(&member), services.combine()), &runtime);
+    tasks.spawn_on(Arc::clone(&source).keep_fresh(issue, Arc::clone(&now), ahead, stop.clone()), &runtime);
+
+    let mut fork = services.member.heads.watch_fork();
+    let mut halt = raft.watch_halt();
+    let mut ending: Option<anyhow::Error> = None;
+    let mut ended = Ended::Stopped;
+    tokio::select! {
+        biased;
+        () = shutdown.requested() => info!("stopping"),
+        _ = fork.wait_for(Option::is_some) => ended = stopped_by_fork(&services, shutdown).await,
+        () = services.rejoining.requested() => ended = Ended::Rejoins,
+        // What Raft could not write it may not skip, so it does not go on; a new start does.
+        Ok(halt) = halt.wait_for(Option::is_some) => ending = halt.clone().map(|halt| Ending::of(halt).into()),
+        Ok(error) = joined => ending = Some(error),
+    }
+    if let Some(ending) = &ending {
+        tracing::error!(reason = format!("{ending:#}"), "this node cannot go on");
+    }
+    // In order: no new connections and running requests finish; the leader hands over; the store closes; the admin listener last.
+    stop.cancel();
+    if serving.await.is_err() {
+        warn!("listener task failed");
+    }
+    for_guests.stopped().await;
+    tasks.abort_all();
+    services.ceremonies.stop();
+    raft.shutdown(HANDOVER).await;
+    admin_stop.cancel();
+    let _ = admin_serving.await;
+    info!("stopped");
+    ending.map_or(Ok(ended), Err)
+}
+
+/// `FORK`: two histories are proven. The log is at rest and the state closed; the process goes on and keeps its share, and the listeners say
+/// why, until an operator ends it or has the node join anew.
+async fn stopped_by_fork(services: &Services, shutdown: &Shutdown) -> Ended {
+    let fork = services.member.heads.watch_fork().borrow().clone().unwrap_or_default();
+    let operators = read(&*services.member.log, |state| state.governance.operators.keys.clone()).unwrap_or_default();
+    services.rejoining.keep_operators(operators);
+    services.member.raft.close_by_fork(fork).await;
+    tokio::select! {
+        () = services.rejoining.requested() => Ended::Rejoins,
+        () = shutdown.requested() => Ended::Stopped,
+    }
+}
+
+/// Genesis document, its bundle, and the roots that every node judges collateral under.
+fn definition(config: &Config) -> anyhow::Result<Arc<ClusterDefinition>> {
+    let definition = ClusterDefinition::new(&Config::read(&config.genesis)?, &Config::read(&config.first_collateral)?);
+    let definition = definition.map_err(anyhow::Error::msg).context("genesis")?;
+    let roots = crate::adapters::trust::roots(&config.software_roots, &definition.genesis().software_roots)?;
+    definition.with_roots(roots).map(Arc::new).map_err(anyhow::Error::msg).context("node.software_roots")
+}

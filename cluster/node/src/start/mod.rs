@@ -1,0 +1,9 @@
+//! Start and stop of a node. Begin at [`lifecycle`].
+
+mod assembly;
+mod boot_record;
+pub(crate) mod exit_status;
+mod folder_owner;
+mod identity;
+pub(crate) mod lifecycle;
+mod store;

@@ -1,0 +1,4 @@
+//! Background duties that need the real network, one file for each. The others are in `dstack_member::tasks`.
+
+pub(crate) mod collateral;
+pub(crate) mod peer_addresses;
