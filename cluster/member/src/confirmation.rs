@@ -8,8 +8,6 @@
 //! Until then it serves nothing, and signs no head, no clock reading and no vouch.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::bail;

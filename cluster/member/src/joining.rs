@@ -9,7 +9,6 @@ use anyhow::Context as _;
 use dstack_ledger::ClusterDefinition;
 use dstack_protocol::Seat;
 use dstack_raft::{Abstention, Confirmation, MembersError, Transport};
-use dstack_storage::LogStore;
 use tracing::info;
 
 use crate::confirmation;

@@ -21,7 +21,7 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use clap::Parser;
 use dstack_runtime::hardening::{Hardening, harden};
-use dstack_runtime::telemetry::{Catalogue, Metrics, eprint_line, flush_log, init_service_logging};
+use dstack_runtime::telemetry::{Metrics, eprint_line, flush_log, init_service_logging};
 
 use crate::config::Config;
 

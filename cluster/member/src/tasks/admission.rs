@@ -7,17 +7,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dstack_actors::ports::{Evidence, Log, Now, read};
+use dstack_actors::ports::{Evidence, Log, read};
 use dstack_ledger::commands::admission::next_incarnation;
-use dstack_ledger::{ClusterDefinition, view};
+use dstack_ledger::view;
 use dstack_protocol::ceremony::{AdmitBody, MessageKind};
 use dstack_protocol::command::Command;
-use dstack_protocol::genesis::AllowedNode;
 use dstack_protocol::limits::CEREMONY_ROUND_MS_MAX;
 use dstack_protocol::state::{AdmitRow, State};
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, Seat, Wire, binding};
 use dstack_raft::Transport;
-use dstack_threshold::node_key::NodeKey;
 use tracing::{debug, error, info, warn};
 
 use crate::member::Member;

@@ -4,18 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use dstack_actors::ports::{Later, Log, Peers};
+use dstack_actors::ports::{Later, Peers};
 use dstack_member::ports::Network;
-use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::limits::FRAME_BYTES_MAX;
-use dstack_protocol::state::State;
 use dstack_protocol::{Refusal, RefusalCode, Seat, Wire};
-use dstack_raft::peers::Peers as RaftPeers;
-use dstack_raft::{Halt, ProposeError, RaftHandle, Stopped};
 use dstack_ratls::PeerError;
 use dstack_ratls::peer_client::PeerClient;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
 
 use crate::adapters::latency::Latencies;
 

@@ -278,10 +278,10 @@ impl Services {
     /// [`RefusalCode::RateLimited`], [`RefusalCode::NoQuorum`].
     pub(crate) async fn committed(&self, peer: &ClientPeer) -> Result<(), Refusal> {
         let round = || async {
-            let outcome = self.raft.linearizable_read(PATIENCE).await;
+            let outcome = self.member.raft.linearizable_read(PATIENCE).await;
             outcome.map(drop).map_err(|error| Refusal::new(RefusalCode::NoQuorum, "a linearizable read", error.to_string()))
         };
-        self.reads.committed(peer.address.ip(), (self.now)(), round).await
+        self.reads.committed(peer.address.ip(), (self.member.now)(), round).await
     }
 }
 

@@ -13,17 +13,14 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use dstack_actors::ports::read;
-use dstack_ledger::view;
 use dstack_protocol::collateral::MissingCollateral;
 use dstack_protocol::limits::FRAME_BYTES_MAX;
-use dstack_protocol::log::SignedTreeHead;
 use dstack_protocol::release::{Ask, Go};
 use dstack_protocol::rpc::{
-    ClockAsk, PATH_PEER_ASK, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_COSIGNED_HEAD, PATH_PEER_GO, PATH_PEER_HEAD, PATH_PEER_MONO,
+    PATH_PEER_ASK, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_COSIGNED_HEAD, PATH_PEER_GO, PATH_PEER_HEAD, PATH_PEER_MONO,
     PATH_PEER_REACH, PATH_PEER_SIGN_COMMIT, PATH_PEER_SIGN_PAIR, PATH_PEER_SIGN_PAIR_DONE, PATH_PEER_SIGN_ROUND, PATH_PEER_SIGN_RUN,
     PATH_PEER_SIGN_SETUP, PATH_PEER_SIGN_SHARE, PATH_PEER_WANTS,
 };
-use dstack_protocol::state::SeatRow;
 use dstack_protocol::{Refusal, RefusalCode, Wire};
 use dstack_raft::peers;
 use dstack_ratls::NodePeer;

@@ -3,18 +3,14 @@
 //! Owns: whose request counts, setting the records aside. Never: deletes them; never lets a node go whose log nobody contradicts.
 //! Source: architecture.md §2 "Leaders and forks".
 
-use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use anyhow::Context as _;
 use axum::body::Bytes;
 use axum::extract::State;
 use dstack_actors::ports::read;
 use dstack_protocol::rejoin::{Rejoin, fork_hash};
 use dstack_protocol::{Refusal, RefusalCode, Wire as _};
 use dstack_threshold::node_key::verify;
-use tokio::sync::Notify;
 use tracing::info;
 
 use crate::api::responses::{Answer, Encoded};

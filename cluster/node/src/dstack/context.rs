@@ -1,32 +1,20 @@
 //! The state that the methods of dstack's KMS protocol share.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use anyhow::Context as _;
 use dstack_actors::combine::Combine;
 use dstack_actors::holder::Holder;
 use dstack_actors::ports::{CertifiedHeads, Log, Now};
 use dstack_actors::release::Coordinator;
-use dstack_certificates::temp_ca::{TempCa, temp_ca};
+use dstack_certificates::temp_ca::TempCa;
 use dstack_ledger::ClusterDefinition;
-use dstack_member::joining::FirstRun;
-use dstack_protocol::policy::Rate;
-use dstack_protocol::{Generation, Refusal, Seat};
-use dstack_ratls::dstack_server::{DstackServer, DstackSetup, ServerChain, Verify};
-use dstack_ratls::proxy_protocol::Balancers;
-use dstack_ratls::{Limits, limits::HttpLimits};
-use tokio::runtime::Handle;
-use tokio::task::JoinHandle;
-use tokio_util::sync::CancellationToken;
-use tracing::{error, info};
+use dstack_protocol::{Refusal, Seat};
 
 use super::listener_status::ListenerStatus;
 use super::onboard::bootstrap::BootstrapInfo;
-use super::onboard::consent::{Consent, Permit};
 use super::signatures::Signatures;
-use super::{BODY_BYTES_MAX, admin, counters, issuing, onboard, refresh, serve};
-use crate::config::{Config, DstackConfig};
+use super::{counters, refresh};
+use crate::config::DstackConfig;
 use crate::limits::concurrency::Places;
 use crate::limits::rates::Budget;
 use crate::services::Services;

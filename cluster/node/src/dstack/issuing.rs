@@ -60,8 +60,8 @@ pub(super) async fn keep(dstack: Arc<Dstack>, chain: Arc<ServerChain>) {
 
 fn ready(dstack: &Dstack) -> bool {
     let services = &dstack.parts;
-    read(&*services.member.log, |state| {
-        let own = state.seats.get(&services.member.seat).is_some_and(|row| row.node_key == services.member.node_key.public());
+    read(&*services.log, |state| {
+        let own = state.seats.get(&services.seat).is_some_and(|row| row.node_key == services.node_key);
         own && state.roots.contains_key(&(GENERATION, RootTag::Ca))
     })
     .unwrap_or(false)

@@ -5,14 +5,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use dstack_actors::combine::Combine;
-use dstack_actors::holder::Holder;
-use dstack_actors::ports::{CertifiedHeads, Log, Now};
-use dstack_actors::release::Coordinator;
-use dstack_certificates::temp_ca::{TempCa, temp_ca};
-use dstack_ledger::ClusterDefinition;
+use dstack_certificates::temp_ca::temp_ca;
 use dstack_member::joining::FirstRun;
 use dstack_protocol::policy::Rate;
-use dstack_protocol::{Generation, Refusal, Seat};
 use dstack_ratls::dstack_server::{DstackServer, DstackSetup, ServerChain, Verify};
 use dstack_ratls::proxy_protocol::Balancers;
 use dstack_ratls::{Limits, limits::HttpLimits};
@@ -22,10 +17,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
 use super::context::{Dstack, Parts};
-use super::listener_status::ListenerStatus;
 use super::onboard::bootstrap::BootstrapInfo;
 use super::onboard::consent::{Consent, Permit};
-use super::signatures::Signatures;
 use super::{BODY_BYTES_MAX, admin, counters, issuing, onboard, refresh, serve};
 use crate::config::{Config, DstackConfig};
 use crate::limits::concurrency::Places;

@@ -11,7 +11,6 @@ use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get};
-use dstack_protocol::Refusal;
 use dstack_prpc::RpcError;
 use dstack_prpc::kms::Kms;
 use dstack_ratls::dstack_server::DstackPeer;

@@ -1,20 +1,14 @@
 //! Construction of the actors and of [`Services`] around a running member.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
+use std::sync::Arc;
 
 use actix::{Arbiter, Supervisor};
-use anyhow::{Context as _, bail};
 use dstack_actors::adoption::Adoption;
 use dstack_actors::authority::OwnAuthority;
 use dstack_actors::ceremony::{self, Ceremony, ShareFiles};
 use dstack_actors::holder::Holder;
 use dstack_actors::mailbox::Gate;
 use dstack_actors::policy::Policy;
-use dstack_actors::ports::{Log, Now, Peers, read};
-use dstack_actors::receipt_cache::ReceiptCache;
 use dstack_actors::recorder::{Author, Recorder};
 use dstack_actors::release::Coordinator;
 use dstack_actors::share_holder::ShareHolderPool;
@@ -22,40 +16,16 @@ use dstack_actors::signing::pairwise::Setups;
 use dstack_actors::signing::{Signing, claim, signer};
 use dstack_actors::verifier::VerifierPool;
 use dstack_authority::Authority;
-use dstack_ledger::{ClusterDefinition, Effect, KmsMachine};
-use dstack_member::tasks::env_combiner;
-use dstack_member::{Parts, joining};
-use dstack_protocol::Seat;
-use dstack_protocol::log::RecordKind;
 use dstack_raft::audit_log::AuditLog;
-use dstack_raft::peers::Peers as RaftPeers;
-use dstack_ratls::hello::ExpectedPeer;
-use dstack_ratls::peer_client::{PeerDialer, PeerLimits, system_lookup};
-use dstack_ratls::plain::{PlainLimits, PlainServer};
-use dstack_ratls::server::{Server, Setup};
-use dstack_ratls::{CertificateSource, HelloIdentity, Limits};
-use dstack_runtime::clock::{Clock as _, SystemClock};
-use dstack_runtime::shutdown::Shutdown;
-use dstack_runtime::telemetry::Metrics;
-use dstack_storage::{LogStore, LogWriter, RecordKey, StoreConfig};
-use tokio::runtime::Handle;
-use tokio::sync::{mpsc, oneshot};
-use tracing::{info, warn};
 
-use super::exit_status::Ending;
-use super::identity::{Identity, Signer};
-use crate::adapters::files::{DataFolder, SealedShares};
-use crate::adapters::peers::PeerNodes;
+use super::identity::Identity;
+use crate::adapters::files::SealedShares;
 use crate::adapters::receipts;
 use crate::adapters::trust::Trust;
 use crate::config::Config;
-use crate::config::authority::AuthorityConfig;
-use crate::dstack::{By, Consent};
 use crate::limits::rates::{AppBudget, Budget};
 use crate::limits::reads::Reads;
 use crate::services::{Member, Rejoining, Services};
-use crate::tasks::peer_addresses::PeerAddresses;
-use crate::{api, dstack};
 
 /// What a node keeps when it drops its log: its device, its keys and its shares.
 pub(super) struct Kept {

@@ -3,33 +3,16 @@
 //! Owns: who is made of what, in which order things start and end. Never: a rule.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use actix::{Arbiter, Supervisor};
 use anyhow::{Context as _, bail};
-use dstack_actors::adoption::Adoption;
-use dstack_actors::authority::OwnAuthority;
-use dstack_actors::ceremony::{self, Ceremony, ShareFiles};
-use dstack_actors::holder::Holder;
-use dstack_actors::mailbox::Gate;
-use dstack_actors::policy::Policy;
-use dstack_actors::ports::{Log, Now, Peers, read};
-use dstack_actors::receipt_cache::ReceiptCache;
-use dstack_actors::recorder::{Author, Recorder};
-use dstack_actors::release::Coordinator;
+use dstack_actors::ceremony::ShareFiles;
+use dstack_actors::ports::{Now, read};
 use dstack_actors::share_holder::ShareHolderPool;
-use dstack_actors::signing::pairwise::Setups;
-use dstack_actors::signing::{Signing, claim, signer};
-use dstack_actors::verifier::VerifierPool;
-use dstack_authority::Authority;
-use dstack_ledger::{ClusterDefinition, Effect, KmsMachine};
+use dstack_ledger::ClusterDefinition;
 use dstack_member::tasks::env_combiner;
 use dstack_member::{Parts, joining};
-use dstack_protocol::Seat;
-use dstack_protocol::log::RecordKind;
-use dstack_raft::audit_log::AuditLog;
 use dstack_raft::peers::Peers as RaftPeers;
 use dstack_ratls::hello::ExpectedPeer;
 use dstack_ratls::peer_client::{PeerDialer, PeerLimits, system_lookup};
@@ -39,25 +22,22 @@ use dstack_ratls::{CertificateSource, HelloIdentity, Limits};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_runtime::shutdown::Shutdown;
 use dstack_runtime::telemetry::Metrics;
-use dstack_storage::{LogStore, LogWriter, RecordKey, StoreConfig};
+use dstack_storage::LogWriter;
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use tracing::{info, warn};
 
 use super::assembly::{Kept, assemble, threads};
 use super::exit_status::Ending;
 use super::identity::{Identity, Signer};
 use super::{boot_record, store};
-use crate::adapters::files::{DataFolder, SealedShares};
+use crate::adapters::files::DataFolder;
 use crate::adapters::peers::PeerNodes;
-use crate::adapters::receipts;
 use crate::adapters::trust::Trust;
 use crate::config::Config;
 use crate::config::authority::AuthorityConfig;
 use crate::dstack::{By, Consent};
-use crate::limits::rates::{AppBudget, Budget};
-use crate::limits::reads::Reads;
-use crate::services::{Member, Rejoining, Services};
+use crate::services::{Member, Services};
 use crate::tasks::peer_addresses::PeerAddresses;
 use crate::{api, dstack};
 

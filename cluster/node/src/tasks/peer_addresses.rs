@@ -2,17 +2,12 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
-use dstack_ledger::ClusterDefinition;
 use dstack_protocol::Seat;
 use dstack_ratls::peer_client::Lookup;
 use dstack_ratls::server::ServerHandle;
 use tracing::{info, warn};
-
-use crate::config::Config;
 
 /// Between two looks where the peers' names lead.
 const LOOK_EVERY: Duration = Duration::from_secs(5);

@@ -268,9 +268,9 @@ fn software_roots_are_trusted_only_where_configuration_and_genesis_name_them() {
 }
 
 /// A self-made AMD hierarchy: `core/attest/tests/snp`.
-const ARK: &[u8] = include_bytes!("../../../../core/attest/tests/snp/ark.der");
-const AMD_LIST: &[u8] = include_bytes!("../../../../core/attest/tests/snp/crl-none.der");
-const VLEK_EVIDENCE: &[u8] = include_bytes!("../../../../core/attest/tests/snp/vlek-evidence.bin");
+const ARK: &[u8] = include_bytes!("../../../../../core/attest/tests/snp/ark.der");
+const AMD_LIST: &[u8] = include_bytes!("../../../../../core/attest/tests/snp/crl-none.der");
+const VLEK_EVIDENCE: &[u8] = include_bytes!("../../../../../core/attest/tests/snp/vlek-evidence.bin");
 /// 2026-06-01.
 const AMD_NOW: UnixMillis = UnixMillis(1_780_272_000_000);
 

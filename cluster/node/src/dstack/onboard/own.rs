@@ -25,9 +25,9 @@ impl Own {
     pub(super) async fn of(services: &Arc<Services>) -> Result<Self, RpcError> {
         let own = Arc::clone(services);
         let judged = tokio::task::spawn_blocking(move || {
-            let evidence = own.evidence.evidence([0; 64]).map_err(|reason| internal("evidence of this node's device", reason))?;
-            let identity = own.trust.own(&evidence, (own.now)())?;
-            let refused = own.trust.admissible(own.seat, &identity).err();
+            let evidence = own.member.evidence.evidence([0; 64]).map_err(|reason| internal("evidence of this node's device", reason))?;
+            let identity = own.trust.own(&evidence, (own.member.now)())?;
+            let refused = own.trust.admissible(own.member.seat, &identity).err();
             Ok(Self { identity, refused })
         });
         let judged = judged.await.map_err(|error| error_of(&internal("a verdict", error.to_string())))?;
