@@ -1,17 +1,17 @@
-//! Confirmation of a received state by the other seats, and certificates that this node lacks.
+//! Confirmation of a received state by the other seats.
 //!
-//! Owns: whether this node trusts its state, asking the others. Never: judges a certificate. Source: architecture.md §7 "Snapshots".
+//! A node that starts without its own state knows no signer of the log, so the sender of a log or a snapshot could have forged both,
+//! signers included. Evidence is the one thing that it can verify alone. It therefore asks the other seats, over attested connections, for
+//! the tree head of their latest checkpoint, and trusts its state once `n − majority + 1` of them report its own. At least one of these
+//! took part in every majority. Until then it serves nothing and signs no tree head, clock reading or vouch.
 //!
-//! A node that starts without its own state knows no signer of the log. Whoever sends it a log or a snapshot may have made both up, signers
-//! included. What it can judge by itself is evidence: so it asks the other seats, over connections attested to them, which head they signed
-//! at a checkpoint, and trusts its state once `n − majority + 1` of them name its own. At least one of these took part in every majority.
-//! Until then it serves nothing, and signs no head, no clock reading and no vouch.
+//! Source: architecture.md §7 "Snapshots".
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::bail;
-use dstack_actors::ports::{Peers as _, read};
+use dstack_actors::ports::read;
 use dstack_protocol::command::Command;
 use dstack_protocol::log::Head;
 use dstack_protocol::rpc::PATH_PEER_CHECKPOINT;
@@ -25,23 +25,24 @@ use crate::member::Member;
 const ASK_EVERY: Duration = Duration::from_millis(250);
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Looks without a common checkpoint after which this node proposes one.
-const LOOKS_PER_CHECKPOINT: u32 = 8;
+/// Polls without a common checkpoint after which this node proposes one.
+const POLLS_PER_CHECKPOINT: u32 = 8;
 
-/// What the others' latest checkpoints say of this node's state.
+/// Result of comparing the peers' latest checkpoints with this node's history.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     /// Enough of them are in this node's own history.
     Same,
-    /// Enough of them agree on a head that is not: what this node was sent is no history of the cluster.
+    /// Enough of them agree on a head that is not in it: the received state is forged.
     Other(Box<Head>),
-    /// Too few answered, or this node has not come to what they name.
+    /// Too few answered, or this node has not reached their checkpoints yet.
     Unknown,
 }
 
-/// The rule. `own`: this node's heads at checkpoints. `latest`: the last checkpoint of each seat. `need`: `n − majority + 1`. Their latest, not
-/// one of this node's choice: an old state is a true one as well, without the revocations since.
-fn judge(own: &[Head], latest: &BTreeMap<Seat, Head>, need: usize) -> Verdict {
+/// Compares `own`, this node's heads at checkpoints, with the `latest` checkpoint of each seat. `need` is `n − majority + 1`.
+///
+/// Only the latest checkpoints count: an old state is authentic too, but lacks the revocations since.
+fn compare(own: &[Head], latest: &BTreeMap<Seat, Head>, need: usize) -> Verdict {
     if latest.values().filter(|head| own.contains(head)).count() >= need {
         return Verdict::Same;
     }
@@ -50,7 +51,8 @@ fn judge(own: &[Head], latest: &BTreeMap<Seat, Head>, need: usize) -> Verdict {
     latest.values().find(|head| denied(head) && agreed(head)).map_or(Verdict::Unknown, |head| Verdict::Other(Box::new(*head)))
 }
 
-/// This node's heads that a confirmation may rest on. Those up to a snapshot say nothing of it: who sent it may have sent a true log before.
+/// The heads that a confirmation may rest on. Heads from before a snapshot prove nothing about it: its sender may have sent a true log
+/// first.
 fn of_this_state(checkpoints: Vec<Head>, received: Option<Head>) -> Vec<Head> {
     let later = |head: &Head| received.is_none_or(|received| head.size > received.size);
     checkpoints.into_iter().filter(later).chain(received).collect()
@@ -72,9 +74,9 @@ pub(crate) async fn confirm<T: Transport>(member: &Member<T>) -> anyhow::Result<
             answer.ok().and_then(|bytes| Head::decode(&bytes).ok()).map(|head| (*seat, head))
         });
         let latest: BTreeMap<Seat, Head> = futures::future::join_all(asked).await.into_iter().flatten().collect();
-        match judge(&own, &latest, need) {
+        match compare(&own, &latest, need) {
             Verdict::Same => {
-                // A snapshot that came since was not judged, and one that comes from now on must be certified.
+                // A snapshot that arrived in the meantime was not compared, and any later one needs a cosigned tree head.
                 let still_judged = member.raft.between_snapshots(|| {
                     let same = received() == judged;
                     if same {
@@ -96,10 +98,10 @@ pub(crate) async fn confirm<T: Transport>(member: &Member<T>) -> anyhow::Result<
             }
             Verdict::Unknown => {}
         }
-        // Others keep the heads of their own run only, so a new one may be needed; they tell them to nodes with a seat alone.
+        // Peers keep only the heads of their current run and report them only to admitted nodes, so a new checkpoint may be needed.
         let holds = |state: &State| state.seats.get(&member.seat).is_some_and(|row| row.node_key == member.node_key.public());
         let holds = read(&*member.log, |state| !state.members.is_empty() && holds(state)).unwrap_or(false);
-        if holds && look % LOOKS_PER_CHECKPOINT == 2 {
+        if holds && look % POLLS_PER_CHECKPOINT == 2 {
             let _proposed_or_again = member.log.propose(Command::Checkpoint, PATIENCE).await;
         }
         tokio::time::sleep(ASK_EVERY).await;
@@ -120,25 +122,25 @@ mod tests {
     }
 
     fn check(n: usize, answers: &[u8]) -> Verdict {
-        judge(&[head(1)], &latest(answers.iter().map(|mark| head(*mark))), n - n / 2)
+        compare(&[head(1)], &latest(answers.iter().map(|mark| head(*mark))), n - n / 2)
     }
 
     #[test]
     fn an_old_state_is_confirmed_by_nobody_who_has_gone_on() {
         let (old, new) = (head(1), Head { size: 12, ..head(5) });
-        assert_eq!(judge(&[old], &latest([old, new]), 2), Verdict::Unknown, "one lies about where it is");
-        assert_eq!(judge(&[old], &latest([new, new]), 2), Verdict::Unknown, "it still catches up");
-        assert_eq!(judge(&[new, old], &latest([old, new]), 2), Verdict::Same);
+        assert_eq!(compare(&[old], &latest([old, new]), 2), Verdict::Unknown, "one lies about where it is");
+        assert_eq!(compare(&[old], &latest([new, new]), 2), Verdict::Unknown, "it still catches up");
+        assert_eq!(compare(&[new, old], &latest([old, new]), 2), Verdict::Same);
     }
 
     #[test]
     fn k1_a_true_log_before_a_forged_snapshot_confirms_nothing_of_it() {
         let (shared, forged, later) = (head(1), Head { size: 12, ..head(7) }, Head { size: 15, ..head(8) });
         let others = latest([shared, shared]);
-        assert_eq!(judge(&of_this_state(vec![shared], None), &others, 2), Verdict::Same);
-        assert_eq!(judge(&of_this_state(vec![shared], Some(forged)), &others, 2), Verdict::Unknown);
+        assert_eq!(compare(&of_this_state(vec![shared], None), &others, 2), Verdict::Same);
+        assert_eq!(compare(&of_this_state(vec![shared], Some(forged)), &others, 2), Verdict::Unknown);
         // A state of the same size that is not the one before.
-        assert_eq!(judge(&of_this_state(vec![shared], Some(head(7))), &others, 2), Verdict::Other(Box::new(shared)));
+        assert_eq!(compare(&of_this_state(vec![shared], Some(head(7))), &others, 2), Verdict::Other(Box::new(shared)));
         assert_eq!(of_this_state(vec![later, shared], Some(forged)), [later, forged]);
     }
 

@@ -1,13 +1,11 @@
-//! The flag that a member trusts its state, because it is its own or because other seats confirmed it.
+//! Flag that is set once a member trusts its state: it is the member's own, or other seats confirmed it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Whether this node trusts the state that it has.
 #[derive(Debug, Default)]
 pub(crate) struct Confirmed(AtomicBool);
 
 impl Confirmed {
-    /// From now on it does.
     pub(crate) fn set(&self) {
         self.0.store(true, Ordering::SeqCst);
     }
@@ -17,7 +15,6 @@ impl Confirmed {
         self.0.store(false, Ordering::SeqCst);
     }
 
-    /// Whether it does.
     pub(crate) fn get(&self) -> bool {
         self.0.load(Ordering::SeqCst)
     }

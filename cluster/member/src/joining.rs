@@ -1,7 +1,7 @@
-//! How a started node comes to vote, and how a cluster forms.
+//! Joining a cluster: the steps between the start of a node and its first vote.
 //!
-//! Owns: the order "seat cleared, confirmed, noted, votes, forms". Never: the rule by which the others confirm it (`dstack_raft::Confirmation`).
-//! Source: architecture.md §7 "Rollback of a disk", ADR 0014.
+//! The node checks its claim to the seat, has its position confirmed (`dstack_raft::Confirmation`), records that durably, and only then
+//! votes or helps to form the cluster. Source: architecture.md §7 "Rollback of a disk", ADR 0014.
 
 use std::collections::BTreeSet;
 
@@ -39,7 +39,7 @@ pub async fn join<T: Transport>(
         return initialize(raft, definition).await;
     };
     let confirmed = async {
-        // A fork or a stopped Raft has its own end.
+        // The caller watches for a fork or a stopped Raft separately.
         let Ok(confirmation) = raft.confirm(others, first_run).await else { return Ok(None) };
         // Where no log exists yet nobody can have made one up.
         if confirmation.forming {

@@ -170,10 +170,10 @@ impl<T: Transport> Member<T> {
         Ok((Arc::new(member), effects))
     }
 
-    /// Whether this node answers anything that rests on the log.
+    /// Checks that this node may serve requests that depend on the log.
     ///
     /// # Errors
-    /// [`RefusalCode::Fork`] once it has stopped.
+    /// [`RefusalCode::Fork`], [`RefusalCode::NodeRevoked`], or [`RefusalCode::NotReady`] while its state is unconfirmed.
     pub fn serving(&self) -> Result<(), Refusal> {
         if let Some(fork) = self.heads.watch_fork().borrow().clone() {
             return Err(Refusal::new(RefusalCode::Fork, "one log", fork));
@@ -197,10 +197,10 @@ impl<T: Transport> Member<T> {
         self.confirmed.get() || read(&*self.log, |state| state.members.is_empty()).unwrap_or(true)
     }
 
-    /// Judges a governance entry as the log would, so that what no operator signed costs no log entry.
+    /// Checks a governance entry against the applied state, so that an entry without valid signatures never reaches the log.
     ///
     /// # Errors
-    /// What the log would say.
+    /// The code with which `apply` would reject it.
     pub fn check_entry(&self, entry: &Entry) -> Result<(), Refusal> {
         let verdict = read(&*self.log, |state| {
             let clocks = view::clock_keys(state);

@@ -21,7 +21,7 @@ pub(crate) fn deviation() {
     metrics::counter!("kms_node_head_deviations_total").increment(1);
 }
 
-/// Counts an app's key that a claim or another node's release replaced, and says which node asked for the old one.
+/// Counts the replacement of an app's pinned key, and logs the node that requested the old one.
 pub(crate) fn app_key_replaced(replaced: &dstack_ledger::commands::signature::Replaced) {
     metrics::counter!("kms_node_app_keys_replaced_total").increment(1);
     let hex = |key: &[u8]| key.iter().map(|byte| format!("{byte:02x}")).collect::<String>();

@@ -1,6 +1,6 @@
-//! What this node learns while commands are applied.
+//! Observer of applied commands, which passes their effects and the applied index on to the duties.
 //!
-//! Owns: the queue from the apply task to the services, the count that waiters watch. Never: blocks applying.
+//! Never: blocks the apply task.
 
 use std::sync::Arc;
 
@@ -15,16 +15,13 @@ pub type Raft<T> = RaftHandle<KmsMachine, Observer, T>;
 /// Queue of the effects of applied commands, for [`crate::tasks::spawn`].
 pub struct Effects(pub(crate) mpsc::UnboundedReceiver<AppliedEffect>);
 
-/// An effect, with whether it is a repetition at start.
 #[derive(Debug)]
 pub(crate) struct AppliedEffect {
-    /// What happened.
     pub(crate) effect: Effect,
-    /// Whether the entry was applied before the stop.
+    /// Whether the entry was applied before the last restart.
     pub(crate) replayed: bool,
 }
 
-/// See the module text.
 pub struct Observer {
     receipt_cache: Arc<ReceiptCache>,
     effects: mpsc::UnboundedSender<AppliedEffect>,
@@ -32,9 +29,8 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// An observer with its two ends.
     pub(crate) fn new(receipt_cache: Arc<ReceiptCache>) -> (Self, Effects, watch::Receiver<u64>) {
-        // Bounded by what is applied between two turns of the services, which consume at once and never wait for the log.
+        // The consumer never waits for the log, so the queue holds only what is applied between two of its turns.
         let (effects, noted) = mpsc::unbounded_channel();
         let (applied, watched) = watch::channel(0);
         (Self { receipt_cache, effects, applied }, Effects(noted), watched)

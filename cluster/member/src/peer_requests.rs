@@ -36,7 +36,7 @@ impl<T: Transport> Member<T> {
             PATH_PEER_COSIGNED_HEAD => {
                 let size = u64::from_be_bytes(body.try_into().map_err(|_| wrong_length("8 bytes of size"))?);
                 let missing = || Refusal::new(RefusalCode::NoCert, format!("a certificate of size {size}"), "none here");
-                Ok(self.heads.certificate_of(size).ok_or_else(missing)?.encode())
+                Ok(self.heads.cosigned_at(size).ok_or_else(missing)?.encode())
             }
             PATH_PEER_CHECKPOINT => Ok(self.heads.checkpoint()?.encode()),
             PATH_PEER_CLOCK => {

@@ -14,7 +14,6 @@ use tokio::sync::watch;
 use crate::observer::Raft;
 use crate::tasks::reachability::Reachability;
 
-/// The log over Raft.
 pub(crate) struct RaftLog<T: Transport> {
     raft: Raft<T>,
     applied: watch::Receiver<u64>,
@@ -73,7 +72,7 @@ impl<T: Transport> Log for RaftLog<T> {
                     (ProposeError::Stopped(_), Some(Halt::DiskFull { detail })) => {
                         Refusal::new(RefusalCode::StorageFull, "space on this node's disk", detail.clone()).retry_after(500)
                     }
-                    // "No leader" is a wrong trail where there is one that this node does not reach.
+                    // "No leader" would mislead if there is a leader that this node cannot reach.
                     (ProposeError::NoLeader { .. }, _) => match reachability.leader_silent() {
                         Some(silent) => Refusal::new(RefusalCode::NoLeader, "a leader that this node reaches", silent).retry_after(500),
                         None => of_propose(error),

@@ -1,11 +1,9 @@
-//! This node's claim to its seat, as the log stands: whether its key has the seat, may ask for it, or would take it from a share that
-//! another data folder still holds.
+//! A node's claim to its seat, and the operator's consent to the loss of a share.
 //!
-//! Owns: that rule, and the operator's consent to the loss of a share. Never: admits anybody; `apply` does.
-//!
-//! A node that seals makes a new key in an empty folder. If the log admitted it, the key and the share on the true disk would be worth
-//! nothing for ever, and the usual reason for an empty folder is a volume that is not mounted. So the node neither asks for its seat nor
-//! votes, and ends, until an operator accepts the loss. A node that cannot seal has lost its share in any case and joins by itself.
+//! A node that can seal makes a new key in an empty folder. If the log admitted that key, the key and the share on the real disk would be
+//! useless for ever, and the usual reason for an empty folder is a volume that is not mounted. Such a node therefore exits without
+//! requesting its seat or voting, unless an operator accepts the loss. A node that cannot seal has lost its share in any case and joins by
+//! itself.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,12 +19,12 @@ use crate::ports::Files;
 /// Holds the node key whose admission an operator accepted.
 const CONSENT_FILE: &str = "share-loss-accepted";
 
-/// How the log stands to this node's key.
+/// Relation between a node key and its seat in the applied state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Claim {
-    /// The seat is this key's.
+    /// This key holds the seat.
     Held,
-    /// The key may ask for the seat: nobody has it, or with its node no share is lost.
+    /// The seat is empty, or replacing its node loses no share.
     Open,
     /// The seat and a share of each root belong to another key, and this one was never admitted.
     ShareAtStake,
@@ -35,7 +33,6 @@ pub enum Claim {
 }
 
 impl Claim {
-    /// Of `key` to `seat`.
     pub fn of(state: &State, seat: Seat, key: &[u8; 32]) -> Self {
         let Some(row) = state.seats.get(&seat) else { return Self::Open };
         if row.node_key == *key {
@@ -50,11 +47,9 @@ impl Claim {
     }
 }
 
-/// Who asks for a seat.
+/// A node that requests its seat.
 pub struct Claimant {
-    /// The seat.
     pub seat: Seat,
-    /// This node's key.
     pub key: [u8; 32],
     /// Whether a share outlives the process.
     pub seals: bool,
@@ -68,7 +63,7 @@ pub struct Claimant {
 }
 
 impl Claimant {
-    /// How the log stands to this node, with the operator's consent applied.
+    /// The claim of this node, taking the operator's consent into account.
     pub fn claim(&self, state: &State) -> Claim {
         match Claim::of(state, self.seat, &self.key) {
             Claim::ShareAtStake if !self.seals || self.accepted.load(Ordering::Relaxed) => Claim::Open,
@@ -76,7 +71,7 @@ impl Claimant {
         }
     }
 
-    /// What a node is told whose key had the seat before.
+    /// The error message for [`Claim::Earlier`].
     pub fn earlier(&self) -> String {
         format!(
             "this disk belongs to an earlier life of seat {}: the log has given the seat to another node key since, and takes none twice; put the \
@@ -92,12 +87,12 @@ impl Claimant {
         kept || (self.is_onboarded)()
     }
 
-    /// Looks once. Where the operator accepts the loss of a share, that is noted for the starts to come.
+    /// Checks the claim once, and stores the operator's consent for later starts.
     ///
     /// # Errors
-    /// A share is at stake, and no operator accepted its loss: the node must end.
+    /// A share is at stake, and no operator accepted its loss: the node must exit.
     pub fn check(&self, log: &dyn Log) -> anyhow::Result<()> {
-        // Without a log there is no seat to take; a fork or a stopped Raft has its own end.
+        // Without a log there is no seat to take. The caller watches for a fork or a stopped Raft separately.
         let Ok(claim) = read(log, |state| self.claim(state)) else { return Ok(()) };
         let (seat, dir) = (self.seat, self.files.location().display());
         match claim {

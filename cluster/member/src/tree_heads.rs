@@ -1,7 +1,8 @@
-//! Heads of the log: signed after applying, pushed, certified by a quorum, compared.
+//! Signing, cosigning and comparison of the tree heads of the log.
 //!
-//! Owns: tallies, certificates beside the log, what this node's own heads were. Never: un-applies; a certificate that contradicts this
-//! node's log stops it and keeps both sides. Source: threshold.md §2.6 "Heads"; architecture.md §2.
+//! Each node signs a due head after applying it and pushes the signature to its peers. A quorum of signatures forms a cosigned tree head.
+//! One that contradicts this node's log proves a fork: the node stops and keeps both sides. Source: threshold.md §2.6 "Heads";
+//! architecture.md §2.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,26 +21,26 @@ use tracing::{error, info, warn};
 use crate::confirmed::Confirmed;
 use crate::ports::Files;
 
-/// Certificates and own heads kept in memory.
+/// Cosigned and own tree heads kept in memory.
 const KEPT_MAX: usize = 4096;
-/// Certificates kept for sizes that this node has not applied yet; each bears a quorum's signatures.
+/// Cosigned tree heads kept for sizes that this node has not applied yet.
 const AHEAD_MAX: usize = 1024;
 /// Signatures of one signer kept for sizes that this node has not applied yet.
 const EARLY_EACH_MAX: usize = 64;
 /// Members versions whose signers are kept.
 const SIGNER_SETS_MAX: usize = 16;
-/// Own heads that are compared with the certificates of others after a fork.
+/// Own heads that are compared with the peers' cosigned tree heads after a fork.
 const ATTRIBUTED_MAX: usize = 64;
 const PUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// In whose name a node signs heads.
+/// The identity under which a node signs tree heads.
 pub struct Signatory {
     pub cluster_id: ClusterId,
     pub seat: Seat,
     pub node_key: Arc<NodeKey>,
 }
 
-/// See the module text.
+/// This node's tree heads, the tallies of signatures, and the cosigned tree heads.
 pub struct TreeHeads {
     cluster_id: ClusterId,
     seat: Seat,
@@ -60,7 +61,7 @@ struct Book {
     tallies: BTreeMap<(u64, u64), HeadTally>,
     early: Early,
     certified: BTreeMap<u64, CertifiedHead>,
-    /// Certificates that came before this node applied their size: compared on getting there.
+    /// Cosigned tree heads for sizes not applied yet; they are compared on reaching that size.
     ahead: BTreeMap<u64, CosignedTreeHead>,
     /// Signers by members version, for when the state is closed by a fork.
     signers: BTreeMap<u64, SignerSet>,
@@ -68,8 +69,7 @@ struct Book {
     deviated: BTreeSet<(u64, NodeIndex)>,
 }
 
-/// Signatures for sizes that this node has not applied yet, by signer: each has a room of its own, so that one who signs much displaces
-/// nobody else's. Bounded by the signers that the log knows.
+/// Signatures for sizes that this node has not applied yet. Each known signer has its own bound, so none can displace another's.
 #[derive(Default)]
 struct Early {
     by_signer: BTreeMap<NodeIndex, BTreeMap<u64, SignedTreeHead>>,
@@ -123,7 +123,7 @@ impl TreeHeads {
         self.fork.subscribe()
     }
 
-    /// This node applied up to a head that is due: signs, counts, pushes.
+    /// Signs a head that became due, counts the signature and pushes it to the peers.
     pub async fn due(&self, head: Head) {
         let index = self.note_own(head).filter(|_| self.confirmed.get());
         self.compare_with_earlier(&head);
@@ -131,10 +131,10 @@ impl TreeHeads {
         signed.into_iter().for_each(|signed| self.take(signed));
         let early = self.book().early.take(head.size);
         early.into_iter().for_each(|signed| self.take(signed));
-        // Taken out first: the certificate is compared under the same lock.
+        // Removed in a statement of its own, because the comparison takes the same lock.
         let ahead = self.book().ahead.remove(&head.size);
         if let Some(ahead) = ahead {
-            self.certificate(&ahead);
+            self.accept(&ahead);
         }
         if let Some(signed) = signed {
             futures::future::join_all(self.others.iter().map(|seat| self.push(*seat, signed))).await;
@@ -142,7 +142,7 @@ impl TreeHeads {
     }
 
     async fn push(&self, seat: Seat, signed: SignedTreeHead) {
-        // A node that was away asks for the certificate itself.
+        // A node that was away fetches the cosigned tree head itself.
         for pause_ms in [0u64, 200, 1000] {
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
             match self.peers.post(seat, PATH_PEER_HEAD, signed.encode(), PUSH_TIMEOUT).await {
@@ -170,7 +170,7 @@ impl TreeHeads {
         index
     }
 
-    /// Signatures and certificates of this size may have come after it was applied and before this node noted its own head.
+    /// Signatures of this size may have arrived after it was applied and before this node recorded its own head.
     fn compare_with_earlier(&self, head: &Head) {
         let (deviating, fork) = {
             let mut book = self.book();
@@ -241,17 +241,17 @@ impl TreeHeads {
         }
     }
 
-    /// Takes a certificate from a peer or from disk. False if it does not verify.
-    pub fn certificate(&self, certificate: &CosignedTreeHead) -> bool {
-        let Ok(signers) = self.signers(certificate.head.members_version) else { return false };
-        let Ok(certified) = signers.certify(&self.cluster_id, certificate) else { return false };
+    /// Accepts a cosigned tree head from a peer or from disk. False if it does not verify.
+    pub fn accept(&self, cosigned: &CosignedTreeHead) -> bool {
+        let Ok(signers) = self.signers(cosigned.head.members_version) else { return false };
+        let Ok(certified) = signers.certify(&self.cluster_id, cosigned) else { return false };
         // After a fork the state is closed; what this node signed is not.
         let own = || self.book().own.keys().next_back().copied().unwrap_or(0);
         let applied = read(&*self.log, |state| state.size).unwrap_or_else(|_| own());
-        if certificate.head.size > applied {
+        if cosigned.head.size > applied {
             let mut book = self.book();
             if book.ahead.len() < AHEAD_MAX {
-                book.ahead.insert(certificate.head.size, certificate.clone());
+                book.ahead.insert(cosigned.head.size, cosigned.clone());
             }
             return true;
         }
@@ -296,17 +296,17 @@ impl TreeHeads {
         self.fork.send_replace(Some(fork.to_string()));
     }
 
-    /// Asks the others for certificates of this node's own heads, newest first: one that differs names who signed both. True once it did.
+    /// Fetches cosigned tree heads for the sizes that this node signed, newest first. True once one differs and identifies who signed both.
     pub async fn attribute(&self) -> bool {
         let sizes: Vec<u64> = self.book().own.keys().rev().copied().take(ATTRIBUTED_MAX).collect();
         for size in sizes {
             for seat in &self.others {
                 let answer = self.peers.post(*seat, PATH_PEER_COSIGNED_HEAD, size.to_be_bytes().to_vec(), PUSH_TIMEOUT).await;
                 if let Ok(bytes) = answer
-                    && let Ok(certificate) = CosignedTreeHead::decode(&bytes)
-                    && certificate.head.size == size
-                    && self.book().own.get(&size).is_some_and(|own| *own != certificate.head)
-                    && self.certificate(&certificate)
+                    && let Ok(cosigned) = CosignedTreeHead::decode(&bytes)
+                    && cosigned.head.size == size
+                    && self.book().own.get(&size).is_some_and(|own| *own != cosigned.head)
+                    && self.accept(&cosigned)
                 {
                     return true;
                 }
@@ -315,8 +315,8 @@ impl TreeHeads {
         false
     }
 
-    /// A certificate at hand, in memory or on disk.
-    pub fn certificate_of(&self, size: u64) -> Option<CosignedTreeHead> {
+    /// The cosigned tree head of `size`, from memory or disk.
+    pub fn cosigned_at(&self, size: u64) -> Option<CosignedTreeHead> {
         let kept = self.book().certified.get(&size).map(|certified| certified.cosigned().clone());
         kept.or_else(|| CosignedTreeHead::decode(&self.files.read(&file_name(size))?).ok())
     }
@@ -342,12 +342,11 @@ impl TreeHeads {
             .ok_or_else(|| Refusal::new(RefusalCode::NoCert, "a checkpoint", "none in this run").retry_after(500))
     }
 
-    /// Whether the head of a snapshot is certified by signers that this node knows. A snapshot names its own signers, and they follow from
-    /// admissions that those known here vouched for (`KmsMachine::restored`); the certificate must come from them. Asked before the snapshot
-    /// replaces anything. A node that does not trust its state yet has nothing to lose and knows no signers: see `confirmation.rs`.
+    /// Checks, before a snapshot is installed, that its head is cosigned. Its signers must follow from admissions that signers known here
+    /// vouched for (`KmsMachine::restored`). A node that does not trust its state yet knows no signers: see `confirmation.rs`.
     ///
     /// # Errors
-    /// For people: no certificate was found, or none verifies.
+    /// A text for operators: no cosigned tree head was found, or none verifies.
     pub async fn vouch_for(&self, received: &KmsMachine) -> Result<(), String> {
         if !self.confirmed.get() {
             return Ok(());
@@ -359,8 +358,8 @@ impl TreeHeads {
             self.others.iter().map(|seat| self.peers.post(*seat, PATH_PEER_COSIGNED_HEAD, head.size.to_be_bytes().to_vec(), PUSH_TIMEOUT));
         let mut found: Vec<CosignedTreeHead> =
             futures::future::join_all(asked).await.into_iter().flatten().filter_map(|b| CosignedTreeHead::decode(&b).ok()).collect();
-        found.extend(self.certificate_of(head.size));
-        let certified = found.iter().any(|certificate| certificate.head == *head && signers.certify(&self.cluster_id, certificate).is_ok());
+        found.extend(self.cosigned_at(head.size));
+        let certified = found.iter().any(|cosigned| cosigned.head == *head && signers.certify(&self.cluster_id, cosigned).is_ok());
         if certified {
             return Ok(());
         }
@@ -377,15 +376,15 @@ impl TreeHeads {
         self.book().certified.keys().next_back().copied().unwrap_or(0)
     }
 
-    /// Loads certificates of beacons that the state still keeps.
+    /// Loads the cosigned tree heads of the beacons that the state still keeps.
     pub fn load(&self) {
         let sizes = self.wanted();
         let mut loaded = 0usize;
         for size in sizes {
             let bytes = self.files.read(&file_name(size));
-            if let Some(Ok(certificate)) = bytes.map(|bytes| CosignedTreeHead::decode(&bytes))
-                && let Ok(signers) = self.signers(certificate.head.members_version)
-                && let Ok(certified) = signers.certify(&self.cluster_id, &certificate)
+            if let Some(Ok(cosigned)) = bytes.map(|bytes| CosignedTreeHead::decode(&bytes))
+                && let Ok(signers) = self.signers(cosigned.head.members_version)
+                && let Ok(certified) = signers.certify(&self.cluster_id, &cosigned)
             {
                 self.keep(certified, false);
                 loaded += 1;
@@ -394,7 +393,7 @@ impl TreeHeads {
         info!(loaded, "certificates loaded");
     }
 
-    /// Beacons of the state without a certificate here: asks peers for them.
+    /// Fetches from peers the cosigned tree heads that are missing for beacons of the state.
     pub async fn fetch_missing(&self) {
         for size in self.wanted().into_iter().rev().take(16) {
             if self.book().certified.contains_key(&size) {
@@ -403,9 +402,9 @@ impl TreeHeads {
             for seat in &self.others {
                 let answer = self.peers.post(*seat, PATH_PEER_COSIGNED_HEAD, size.to_be_bytes().to_vec(), PUSH_TIMEOUT).await;
                 if let Ok(bytes) = answer
-                    && let Ok(certificate) = CosignedTreeHead::decode(&bytes)
-                    && certificate.head.size == size
-                    && self.certificate(&certificate)
+                    && let Ok(cosigned) = CosignedTreeHead::decode(&bytes)
+                    && cosigned.head.size == size
+                    && self.accept(&cosigned)
                 {
                     break;
                 }
@@ -450,7 +449,7 @@ fn deviates(index: NodeIndex, size: u64) {
     crate::metrics::deviation();
 }
 
-/// The fork between this node's own head and a certificate of its size, with those who are known to have signed both.
+/// The fork between this node's head and a cosigned one of the same size, with the nodes known to have signed both.
 fn contradiction(book: &Book, own: &Head, certified: &CertifiedHead) -> Option<Fork> {
     let votes = book.tallies.get(&(own.size, own.members_version)).map(HeadTally::votes);
     let signed_ours: Vec<NodeIndex> = votes.into_iter().flatten().filter(|vote| vote.head == *own).map(|vote| vote.index).collect();

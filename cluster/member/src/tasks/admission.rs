@@ -1,13 +1,13 @@
-//! How this node comes to its seat, and vouches for others.
+//! Admission: proposing the genesis document and this node's Admit, and vouching for other nodes.
 //!
-//! Owns: posting the genesis, its Admit, its Vouches. Never: counts vouches (`apply` does); posts what the log is known to refuse, since
-//! each refusal is a record in everybody's log. Source: threshold.md §3 "Admit".
+//! Never: proposes a command that the log is known to reject, since each rejection is a record in every node's log. Source: threshold.md §3
+//! "Admit".
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dstack_actors::ports::{Evidence, Log, read};
+use dstack_actors::ports::read;
 use dstack_ledger::commands::admission::next_incarnation;
 use dstack_ledger::view;
 use dstack_protocol::ceremony::{AdmitBody, MessageKind};
@@ -21,9 +21,9 @@ use tracing::{debug, error, info, warn};
 use crate::member::Member;
 use crate::seat_claim::Claim;
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const PATIENCE: Duration = Duration::from_secs(5);
-/// After an Admit that the log refused, or that too few vouched for: the first pause and the longest.
+/// First and longest backoff after an Admit that was rejected or got too few vouches.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(600));
 
 pub(crate) struct Admission<T: Transport> {
@@ -50,18 +50,18 @@ struct Seen {
     waiting: BTreeSet<[u8; 32]>,
 }
 
-/// When the next Admit may be posted.
+/// Exponential backoff between Admits.
 #[derive(Debug, Default)]
-struct Tries {
+struct Backoff {
     next: Option<(Instant, Duration)>,
 }
 
-impl Tries {
+impl Backoff {
     fn due(&self) -> bool {
         self.next.is_none_or(|(at, _)| Instant::now() >= at)
     }
 
-    /// Waits twice as long as the last time; how long.
+    /// Doubles the pause and returns it.
     fn back_off(&mut self) -> Duration {
         let pause = self.next.map_or(PAUSE.0, |(_, pause)| pause.saturating_mul(2).min(PAUSE.1));
         self.next = Some((Instant::now() + pause, pause));
@@ -69,7 +69,7 @@ impl Tries {
     }
 }
 
-/// What became of a command.
+/// Outcome of a proposal.
 enum Posted {
     Applied,
     Refused(RefusalCode),
@@ -82,13 +82,13 @@ impl<T: Transport> Admission<T> {
         self.member.definition.cluster_id()
     }
 
-    /// Takes part from the permit on, for as long as the node runs: seats may be filled anew later.
+    /// Runs from the permit until the node stops, because any seat may be filled again later.
     pub(crate) async fn run(self, permit: impl Future<Output = ()>) {
         permit.await;
         let mut done: BTreeSet<[u8; 32]> = BTreeSet::new();
-        let (mut tries, mut was_admitted) = (Tries::default(), false);
+        let (mut tries, mut was_admitted) = (Backoff::default(), false);
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let seen = match read(&*self.member.log, |state| self.see(state, &done)) {
                 Ok(seen) => seen,
                 Err(refusal) if refusal.code == RefusalCode::NoGenesis => {
@@ -102,7 +102,7 @@ impl<T: Transport> Admission<T> {
             let admitted = seen.claim == Claim::Held;
             if admitted && !was_admitted {
                 info!(seat = self.member.claimant.seat.0, "seat filled");
-                tries = Tries::default();
+                tries = Backoff::default();
             }
             was_admitted = admitted;
             match seen.claim {
@@ -110,14 +110,14 @@ impl<T: Transport> Admission<T> {
                 Claim::Earlier if tries.due() => {
                     warn!(reason = self.member.claimant.earlier(), again_s = tries.back_off().as_secs(), "this node is not admitted");
                 }
-                // At stake: the process ends, or an operator accepts it (`claim`).
+                // If a share is at stake, `seat_claim` ends the process.
                 Claim::Open | Claim::Earlier | Claim::Held | Claim::ShareAtStake => {}
             }
             done.retain(|hash| seen.waiting.contains(hash));
             for candidate in seen.candidates {
-                match (seen.voucher, self.judge(&candidate).await) {
+                match (seen.voucher, self.verify(&candidate).await) {
                     (Some(index), Ok(())) => {
-                        // Refused once, it is refused again: others vouched enough, or it waited too long.
+                        // A retry would be rejected too: the Admit has enough vouches or has expired.
                         if let Posted::Refused(_) = self.vouch(index, &candidate).await {
                             done.insert(candidate.hash);
                         }
@@ -135,14 +135,14 @@ impl<T: Transport> Admission<T> {
     fn see(&self, state: &State, done: &BTreeSet<[u8; 32]>) -> Seen {
         let (key, seat) = (self.member.node_key.public(), self.member.claimant.seat);
         let claim = self.member.claimant.claim(state);
-        // Vouches for an older one are refused: it is as if it were not there.
+        // Vouches for an expired Admit are rejected, so it is ignored.
         let young = |row: &AdmitRow| state.log_time.since(row.since) <= CEREMONY_ROUND_MS_MAX;
         let admits = || state.admits.values().filter(|row| young(row));
         let posted = admits().any(|row| AdmitBody::decode(&row.admit.body).is_ok_and(|body| body.node_key == key));
         // At genesis with the key of its own Admit under the seat's number; later as a signer in force.
         let voucher = match state.members.is_empty() {
             true => (claim == Claim::Held || posted).then_some(NodeIndex(seat.0)),
-            // What a node does not trust it vouches for nobody in.
+            // A node vouches only on a state that it trusts.
             false => state.seats.get(&seat).filter(|row| row.node_key == key && self.member.confirmed.get()).map(|row| row.index),
         };
         let waiting = admits().map(|row| AdmitBody::digest(&row.admit.body)).collect();
@@ -160,7 +160,7 @@ impl<T: Transport> Admission<T> {
         Seen { claim, posted, incarnation, voucher, beacon, candidates, waiting }
     }
 
-    async fn admit(&self, seen: &Seen, tries: &mut Tries) {
+    async fn admit(&self, seen: &Seen, tries: &mut Backoff) {
         let (seat, node_key, incarnation, (beacon_pos, beacon)) =
             (self.member.claimant.seat, self.member.node_key.public(), seen.incarnation, seen.beacon);
         let report_data = binding::admit(self.cluster_id(), seat, &node_key, incarnation, beacon_pos, &beacon);
@@ -188,7 +188,7 @@ impl<T: Transport> Admission<T> {
     }
 
     /// Verifies evidence, measurement and that seat's platform identity.
-    async fn judge(&self, candidate: &Candidate) -> Result<(), Refusal> {
+    async fn verify(&self, candidate: &Candidate) -> Result<(), Refusal> {
         let body = &candidate.body;
         let report_data = binding::admit(self.cluster_id(), body.seat, &body.node_key, body.incarnation, body.beacon_pos, &body.beacon);
         let (verifier, now, body) = (Arc::clone(&self.member.verifier), (self.member.now)(), body.clone());
@@ -224,7 +224,7 @@ mod tests {
 
     #[test]
     fn pauses_double_up_to_ten_minutes() {
-        let mut tries = Tries::default();
+        let mut tries = Backoff::default();
         assert!(tries.due());
         let pauses: Vec<u64> = (0..12).map(|_| tries.back_off().as_secs()).collect();
         assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 600, 600]);

@@ -1,7 +1,7 @@
-//! Beacons: the leader collects clock readings and proposes them; every voter reads its clock when asked.
+//! Beacons: signed clock readings that advance log time.
 //!
-//! Owns: when a beacon is due, whose readings it is made of, whether this node's clock is fit to be signed. Never: sets log time (`apply`
-//! does). Source: threshold.md §2.6 "Beacons and log time".
+//! The leader collects the readings and proposes them. A voter signs a reading only if its clock is plausible. Source: threshold.md §2.6
+//! "Beacons and log time".
 
 mod clock_reference;
 
@@ -23,31 +23,22 @@ use tracing::{debug, error, warn};
 
 use clock_reference::ClockReference;
 
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(5);
 /// While an action's timelock has ended by this node's clock, log time moves this often.
 const HURRY: Duration = Duration::from_secs(1);
-/// Between two lines that say why log time stands still.
-const SAY_EVERY: Duration = Duration::from_secs(30);
+/// Interval between warnings that log time stands still.
+const WARN_EVERY: Duration = Duration::from_secs(30);
 
-/// See the module text.
 pub(crate) struct Beacons {
-    /// Cluster.
     pub(crate) cluster_id: ClusterId,
-    /// This node's seat.
     pub(crate) seat: Seat,
-    /// This node's key.
     pub(crate) node_key: Arc<NodeKey>,
-    /// The log.
     pub(crate) log: Arc<dyn Log>,
-    /// Other nodes.
     pub(crate) peers: Arc<dyn Peers>,
-    /// Their seats.
     pub(crate) others: Vec<Seat>,
-    /// Own clock.
     pub(crate) now: Now,
-    /// How log time went by this process's monotonic clock.
     pub(crate) clock_reference: Mutex<ClockReference>,
 }
 
@@ -76,7 +67,7 @@ impl Beacons {
             return Err(Refusal::new(RefusalCode::NotYet, expected, format!("beacon at {}", ask.prev_beacon_pos)).retry_after(100));
         }
         let index = index.ok_or_else(|| Refusal::new(RefusalCode::NotAdmitted, "an admitted key", "this node is not admitted yet"))?;
-        // One that is ahead could throw log time, and nothing takes it back; one that is behind would hold it.
+        // A fast clock could move log time forward irreversibly, and a slow one would hold it back.
         if let Some(expected) = self.clock_reference().deviates(unix_ms, Instant::now()) {
             let want = format!("a clock within {CLOCK_SKEW_MS_MAX} ms of log time, {expected} by this node's monotonic clock");
             return Err(Refusal::new(RefusalCode::ClockSkew, want, unix_ms.to_string()).retry_after(1000));
@@ -89,7 +80,7 @@ impl Beacons {
         Ok(reading)
     }
 
-    /// What log time is by now, as far as this process can tell.
+    /// The current log time, extrapolated by the monotonic clock.
     fn expected(&self, wall: UnixMillis) -> Option<UnixMillis> {
         let latest = read(&*self.log, |state| view::latest_beacon(state).map(|(pos, row)| (pos, row.log_time))).ok().flatten();
         let (mut clock_reference, at) = (self.clock_reference(), Instant::now());
@@ -107,10 +98,10 @@ impl Beacons {
     pub(crate) async fn run(self: Arc<Self>) {
         let mut led = false;
         let mut last = Instant::now();
-        let mut said: Option<Instant> = None;
+        let mut logged: Option<Instant> = None;
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
-            // On every node: a follower's clock is asked for too, and it must have seen log time go.
+            tokio::time::sleep(POLL_INTERVAL).await;
+            // Followers track log time too, because their clocks are compared with it before they sign.
             self.expected((self.now)());
             let leads = self.log.leads();
             let elected = leads && !led;
@@ -131,12 +122,12 @@ impl Beacons {
             match self.propose(&due).await {
                 Ok(()) => last = Instant::now(),
                 Err(refusal) if refusal.code.retryable() => {
-                    if refusal.code == RefusalCode::ClockStep && said.is_none_or(|said| said.elapsed() >= SAY_EVERY) {
+                    if refusal.code == RefusalCode::ClockStep && logged.is_none_or(|logged| logged.elapsed() >= WARN_EVERY) {
                         error!(code = %refusal.code, expected = refusal.expected, got = refusal.got, fix = refusal.code.fix(), "log time stands still");
-                        said = Some(Instant::now());
+                        logged = Some(Instant::now());
                     }
                     debug!(code = %refusal.code, got = refusal.got, "beacon not made");
-                    // Asked again soon, not at every look.
+                    // Retry soon, but not at every poll.
                     last = Instant::now().checked_sub(every.saturating_sub(Duration::from_secs(1))).unwrap_or(last);
                 }
                 Err(refusal) => warn!(code = %refusal.code, expected = refusal.expected, got = refusal.got, "beacon refused"),
@@ -155,7 +146,7 @@ impl Beacons {
         Some(Due { ask: ClockAsk { prev_beacon_pos, prev_beacon }, voters, t: view::clocks_needed(state), hurry })
     }
 
-    /// Whether `apply` would count a reading: one that it refuses would take the whole beacon with it.
+    /// Whether `apply` would accept a reading. One invalid reading would make it reject the whole beacon.
     fn counts(&self, due: &Due, reading: &Reading) -> bool {
         let current = (reading.prev_beacon_pos, reading.prev_beacon) == (due.ask.prev_beacon_pos, due.ask.prev_beacon);
         let key = due.voters.get(&reading.index);
@@ -229,8 +220,8 @@ impl Beacons {
     }
 }
 
-/// Of `t` readings the earliest counts. So the latest of those that agree, that one slow clock does not hold time back; clocks that do not
-/// agree only where there are not enough others, the nearest first. `expected`: log time by the monotonic clock, else the middle is taken.
+/// Chooses `t` readings. The earliest of them sets log time, so the latest readings that agree with `expected` come first: one slow clock
+/// must not hold time back. Other readings fill up, the nearest first. Without `expected` the median takes its place.
 fn agreeing(mut readings: Vec<Reading>, t: usize, expected: Option<UnixMillis>) -> Vec<Reading> {
     readings.sort_by_key(|reading| reading.unix_ms);
     let middle = readings.get(readings.len() / 2).map(|reading| reading.unix_ms);

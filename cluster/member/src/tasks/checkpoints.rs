@@ -1,6 +1,6 @@
-//! Checkpoints: the leader asks for one when enough log lies behind the last snapshot.
+//! Periodic checkpoints, proposed by the leader when the log has grown since the last snapshot.
 //!
-//! Owns: when. Never: takes a snapshot (Raft does, at the position that `apply` marked). Source: threshold.md §2.6.
+//! Raft takes its snapshot at the position that `apply` marks. Source: threshold.md §2.6.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,13 +12,13 @@ use tracing::{info, warn};
 
 use crate::observer::Raft;
 
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Proposes checkpoints while this node leads.
 pub(crate) async fn run<T: Transport>(raft: Raft<T>, log: Arc<dyn Log>, every_entries: u64) {
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let status = raft.status();
         let applied = status.applied_index.unwrap_or(0);
         let behind = applied.saturating_sub(status.snapshot_index.unwrap_or(0));

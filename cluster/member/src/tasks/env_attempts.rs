@@ -1,7 +1,6 @@
-//! Env attempts: the leader begins one for each app that has no env public key.
+//! Scheduling of env-key attempts, by the leader, for apps without an env public key.
 //!
-//! Owns: when to propose. Never: decides whether an attempt may begin (`apply` does), computes a key (the node named does).
-//! Source: threshold.md §2.5.
+//! `apply` chooses the node that computes the key (see `env_combiner`). Source: threshold.md §2.5.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,13 +10,13 @@ use dstack_ledger::commands::env_key::due;
 use dstack_protocol::command::Command;
 use tracing::{info, warn};
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Proposes attempts while this node leads.
 pub(crate) async fn run(log: Arc<dyn Log>) {
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         // One after the other: each proposal changes what is due.
         while let Some(attempt) = next(&*log) {
             let (app_id, number) = (attempt.app_id, attempt.attempt);

@@ -1,7 +1,6 @@
-//! Env public keys of apps, where an attempt names this node: mode E once, the public half into the log, the private half forgotten.
+//! Computation of an app's env public key by the node that an attempt names.
 //!
-//! Owns: when this node looks, and its message. Never: names a node (`apply` does), keeps a key, begins an attempt.
-//! Source: threshold.md §2.5.
+//! The node combines the key once in env-key mode, proposes the public half and wipes the private half. Source: threshold.md §2.5.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,8 +21,8 @@ use tracing::{info, warn};
 
 use crate::member::Member;
 
-/// Between two looks, beside every change of the log.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// Poll interval; every change of the log also wakes the task.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// After a failure: an attempt is open for a minute.
 const RETRY_AFTER: Duration = Duration::from_secs(3);
 const PATIENCE: Duration = Duration::from_secs(8);
@@ -72,7 +71,7 @@ impl EnvCombiner {
                 tokio::time::sleep(RETRY_AFTER).await;
             }
             // Ends by itself only when the log is gone.
-            if matches!(tokio::time::timeout(LOOK_EVERY, applied.changed()).await, Ok(Err(_))) {
+            if matches!(tokio::time::timeout(POLL_INTERVAL, applied.changed()).await, Ok(Err(_))) {
                 return;
             }
         }

@@ -7,12 +7,12 @@ use dstack_raft::Transport;
 
 use crate::member::Member;
 
-/// Between two looks for certificates that differ from this node's heads, after a leader contradicted its log.
+/// Interval between searches for a conflicting cosigned tree head.
 const ATTRIBUTE_EVERY: Duration = Duration::from_secs(1);
 const ATTRIBUTE_TRIES: u32 = 60;
 
-/// A leader whose log contradicts this node's is one peer's claim. Certificates of the heads that this node signed tell who is right: one that
-/// differs is a fork, and names who signed both.
+/// A contradicting leader proves nothing alone. A cosigned tree head that differs from one that this node signed proves a fork, and
+/// identifies the nodes that signed both.
 pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>) {
     let mut contradicted = member.raft.watch_contradicted();
     while contradicted.changed().await.is_ok() {

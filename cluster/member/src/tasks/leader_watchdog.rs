@@ -1,7 +1,7 @@
-//! Entries that anybody can prove to be due, and that a leader leaves out of the log.
+//! Watchdog against a leader that censors beacons or governance entries.
 //!
-//! Owns: proposing them where the leader does not, and how long it may leave them out before this node asks for another leader. Never: decides
-//! that an entry counts (`apply` does); blames a leader for what this node cannot make either.
+//! A follower proposes an overdue entry itself. If the leader still omits it, the follower ignores that leader for a while, which leads to
+//! an election. Never: blames a leader for an entry that this node cannot produce either.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,11 +16,11 @@ use tracing::{debug, warn};
 
 use crate::member::Member;
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(8);
 /// How long an answered proposal may take until this node has applied it.
 const APPLIED_AFTER: Duration = Duration::from_secs(3);
-/// How long this node may need to come where another one is. One that is only behind accuses nobody.
+/// Time to catch up with the peers. A node that merely lags must not accuse the leader.
 const CATCH_UP: Duration = Duration::from_secs(3);
 /// How long a leader that leaves something out is not followed.
 const WITHHELD: Duration = Duration::from_secs(120);
@@ -32,11 +32,11 @@ const ACTIVATION_LATE: Duration = Duration::from_secs(20);
 const TURN: Duration = Duration::from_secs(3);
 
 impl<T: Transport> Member<T> {
-    /// Proposes an entry that the log would take. A leader that answers and leaves it out is not followed for a while: what it says is one node's
-    /// word, what this node has applied shows whether it is true. `is_done`: by the state.
+    /// Proposes a valid entry and waits until `is_done` finds it in the applied state. The leader's acknowledgement is not trusted: a
+    /// leader that omits the entry is ignored for a while.
     ///
     /// # Errors
-    /// [`RefusalCode::DeadlineExceeded`] where the leader left it out; what the log or the way to it says.
+    /// [`RefusalCode::DeadlineExceeded`] if the leader omitted it; else the refusal of the proposal.
     pub async fn insist(&self, command: Command, is_done: impl Fn() -> bool + Send + Sync) -> Result<CommandAnswer, Refusal> {
         let leader = self.raft.leader().filter(|leader| *leader != self.seat);
         let answer = self.log.propose(command, PATIENCE).await;
@@ -58,8 +58,8 @@ impl<T: Transport> Member<T> {
         answer
     }
 
-    /// Whether this node has applied what nodes other than the leader have in their logs by now. One of these may be behind itself, or lie: the
-    /// middle counts. False where none answers: then nobody could lead instead.
+    /// Whether this node has applied what the other followers have in their logs. The median counts, since one of them may lag or lie.
+    /// False if none answers, because then no other leader could be elected.
     async fn is_where_others_are(&self, leader: Seat) -> bool {
         let mut indices = self.raft.last_indices(self.others.iter().copied().filter(|seat| *seat != leader)).await;
         indices.sort_unstable();
@@ -68,7 +68,7 @@ impl<T: Transport> Member<T> {
     }
 }
 
-/// What a follower has seen of its leader's duties.
+/// The entries that a follower expects from its leader.
 struct Duties {
     leader: Option<Seat>,
     /// Position of the latest beacon, and since when it is.
@@ -89,7 +89,7 @@ pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>) {
     let turn = TURN * u32::from(member.seat.0);
     let mut duties = Duties::of(None);
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let leader = member.raft.leader().filter(|leader| *leader != member.seat);
         if leader != duties.leader {
             duties = Duties::of(leader);
@@ -114,12 +114,12 @@ pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>) {
                 Ok(command) => member.insist(command, || latest() != seen).await.map(drop),
                 Err(refusal) => Err(refusal),
             };
-            tell("beacon", moved);
+            log_changes("beacon", moved);
         }
         let late = duties.actions.iter_mut().find(|(_, since)| since.elapsed() > ACTIVATION_LATE + turn);
         if let Some((action_id, since)) = late {
             *since = Instant::now();
-            tell("activation", activate(&member, *action_id).await);
+            log_changes("activation", activate(&member, *action_id).await);
         }
     }
 }
@@ -129,7 +129,7 @@ async fn activate<T: Transport>(member: &Member<T>, action_id: [u8; 16]) -> Resu
     member.insist(Command::Governance(entry.clone()), || member.check_entry(&entry).is_err()).await.map(drop)
 }
 
-fn tell(what: &str, outcome: Result<(), Refusal>) {
+fn log_changes(what: &str, outcome: Result<(), Refusal>) {
     match outcome {
         Ok(()) => warn!(what, "the leader left out what was due, and took it from this node"),
         Err(refusal) => debug!(what, code = %refusal.code, got = refusal.got, "due, and not made here either"),

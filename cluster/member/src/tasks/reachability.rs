@@ -1,12 +1,10 @@
-//! What this node and the others see of each other: who answers, who reaches this node by its address, who holds a share.
+//! Reachability probes between nodes, and resignation of a leader that too few can dial.
 //!
-//! Owns: asking each of them every few seconds, answering the same question, and that a leader whom too few reach hands over. Never: dials
-//! an address that a peer names: only the one that the genesis document gives its seat, over the one connection that this node keeps to it.
+//! One direction of a link can fail alone: by a wrong `listen`, a name that resolves elsewhere, or a certificate from a clock that jumped.
+//! A leader that reaches the others but cannot be reached would keep their votes for ever and receive no proposal. A leader resigns only if
+//! fewer than a majority reach it, so one lying peer among enough honest ones changes nothing.
 //!
-//! Connections between nodes go both ways, and one way can fail alone: a wrong `listen`, a name that leads elsewhere, a certificate from a
-//! clock that jumped. A leader that reaches the others and is reached by nobody would keep their votes without end, while no proposal
-//! reaches it. What a peer answers here moves leadership only where fewer than a majority reach the leader, so one liar among enough honest
-//! nodes moves nothing.
+//! Never: dials an address that a peer names; only the address of its seat in the genesis document.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,30 +20,30 @@ use tracing::{info, warn};
 use crate::observer::Raft;
 use crate::ports::Network;
 
-/// Between two rounds, while something is missing and otherwise.
+/// Probe interval while a peer is unreachable, and otherwise.
 const ROUND: (Duration, Duration) = (Duration::from_millis(300), Duration::from_secs(2));
-/// For an answer: the peer dials within [`DIAL`].
+/// Timeout of a probe; the peer dials back within [`DIAL`].
 const ANSWER: Duration = Duration::from_secs(3);
 const DIAL: Duration = Duration::from_secs(2);
 /// An answer older than this counts no more.
 const KEPT: Duration = Duration::from_secs(10);
 /// How long nobody must reach this node before it is a warning.
-const TOLD_AFTER: Duration = Duration::from_secs(2);
+const WARN_AFTER: Duration = Duration::from_secs(2);
 /// How long too few must reach a leader before it hands over.
 const HANDOVER_AFTER: Duration = Duration::from_secs(1);
-/// For the others to elect another one: many elections long.
+/// Time for the others to elect a new leader; it covers many elections.
 const HANDOVER: Duration = Duration::from_secs(30);
 /// Longest reason taken from a peer, characters.
 const REASON_CHARS_MAX: usize = 300;
 
-/// What a node answers to another.
+/// Answer to a probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
     /// Whether it reaches the asking node by its address in the genesis document; the reason where it does not.
     pub reached: Result<(), String>,
     /// Whether it holds a share and answers with it.
     pub holds: bool,
-    /// Whom it follows, itself included; seat 0 where it knows of no leader.
+    /// The leader that it follows, possibly itself; seat 0 if it knows none.
     pub leader: Seat,
 }
 
@@ -70,14 +68,13 @@ impl Wire for Answer {
     }
 }
 
-/// A peer at the last round.
+/// Result of the last probe of a peer.
 #[derive(Debug, Clone)]
 struct Seen {
     at: Instant,
     answer: Result<Answer, String>,
 }
 
-/// See the module text.
 pub struct Reachability<T: Transport> {
     /// This node's address in the genesis document.
     address: String,
@@ -102,7 +99,6 @@ impl Reach {
 }
 
 impl<T: Transport> Reachability<T> {
-    /// Knows nothing until [`Reachability::run`].
     pub fn new(address: String, others: Vec<Seat>, peers: Arc<dyn Network>, raft: Raft<T>) -> Arc<Self> {
         Arc::new(Self { address, others, peers, raft, seen: Mutex::default() })
     }
@@ -111,14 +107,13 @@ impl<T: Transport> Reachability<T> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Asks without end.
     pub async fn run(self: Arc<Self>) {
-        let (mut said, mut unreached_since) = (None, None);
+        let (mut logged, mut unreached_since) = (None, None);
         let mut unfit_since: Option<Instant> = None;
         loop {
             self.ask_all().await;
             let all_well = self.seen().values().all(|seen| seen.answer.as_ref().is_ok_and(|answer| answer.reached.is_ok()));
-            self.tell(&mut said, &mut unreached_since);
+            self.log_changes(&mut logged, &mut unreached_since);
             if self.raft.status().leadership.is_leader && self.reach().too_few(self.others.len() + 1) {
                 if unfit_since.get_or_insert_with(Instant::now).elapsed() >= HANDOVER_AFTER {
                     self.hand_over().await;
@@ -142,16 +137,16 @@ impl<T: Transport> Reachability<T> {
         Answer::decode(&answer).map_err(|error| error.to_string())
     }
 
-    /// One line when the others stop reaching this node or give another reason, one when they reach it again.
-    fn tell(&self, said: &mut Option<String>, since: &mut Option<Instant>) {
+    /// Logs when this node becomes unreachable, when the reason changes, and when it is reachable again.
+    fn log_changes(&self, logged: &mut Option<String>, since: &mut Option<Instant>) {
         let unreached = self.unreached();
         if unreached.is_none() {
             *since = None;
-        } else if since.get_or_insert_with(Instant::now).elapsed() < TOLD_AFTER {
+        } else if since.get_or_insert_with(Instant::now).elapsed() < WARN_AFTER {
             // They dialled before this node listened, and try again.
             return;
         }
-        if *said == unreached {
+        if *logged == unreached {
             return;
         }
         match &unreached {
@@ -159,13 +154,13 @@ impl<T: Transport> Reachability<T> {
                 warn!(address = self.address, reason, "other nodes do not reach this one by its address in the genesis document")
             }
             None if self.reach().by > 0 => info!(address = self.address, "other nodes reach this one"),
-            // Nobody answers: that is told by who dials them.
+            // Nobody answers, which the dialer already logs.
             None => return,
         }
-        *said = unreached;
+        *logged = unreached;
     }
 
-    /// Not by a transfer: its target could never tell this node that it was elected.
+    /// Resigns without a leadership transfer, whose target could never report its election to this node.
     async fn hand_over(&self) {
         warn!(address = self.address, "hands leadership over: too few nodes reach this one");
         self.raft.heartbeats(false);

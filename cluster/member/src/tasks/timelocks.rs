@@ -1,7 +1,7 @@
-//! Timelocks: each node counts with its monotonic clock, the leader activates.
+//! Timelocks of approved actions, measured by each node's monotonic clock.
 //!
-//! Owns: when this node applied each approved proposal. Never: decides that a timelock ended (`apply` does). A restart begins the
-//! count anew. Source: architecture.md §7, §9.
+//! The leader collects the signed durations and proposes the activation; `apply` decides whether they suffice. A restart resets a node's
+//! count. Source: architecture.md §7, §9.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,23 +18,16 @@ use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, Seat};
 use dstack_threshold::node_key::{NodeKey, verify};
 use tracing::{debug, info};
 
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// See the module text.
 pub(crate) struct Timelocks {
-    /// Cluster.
     pub(crate) cluster_id: ClusterId,
-    /// This node's seat.
     pub(crate) seat: Seat,
-    /// This node's key.
     pub(crate) node_key: Arc<NodeKey>,
-    /// The log.
     pub(crate) log: Arc<dyn Log>,
-    /// Other nodes.
     pub(crate) peers: Arc<dyn Peers>,
-    /// Their seats.
     pub(crate) others: Vec<Seat>,
     /// When this node applied the entry that began each timelock.
     pub(crate) began: Mutex<BTreeMap<[u8; 16], Instant>>,
@@ -60,7 +53,7 @@ impl Timelocks {
         self.began.lock().unwrap_or_else(PoisonError::into_inner).entry(action_id).or_insert_with(Instant::now);
     }
 
-    /// This node's word on how long ago it applied that entry.
+    /// Signs the time since this node applied the entry that began the timelock.
     ///
     /// # Errors
     /// [`RefusalCode::UnknownAction`].
@@ -96,7 +89,7 @@ impl Timelocks {
     /// Activates what is due while this node leads.
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let rows = self.running();
             // A state that came from a snapshot brings timelocks whose beginning this node did not see: it counts from here.
             rows.iter().for_each(|(action_id, _)| self.started(*action_id));
@@ -114,15 +107,15 @@ impl Timelocks {
         }
     }
 
-    /// The entry that activates an action, with the clocks of all who count.
+    /// Builds the entry that activates an action from the signed durations.
     ///
     /// # Errors
-    /// [`RefusalCode::UnknownAction`]; what the log would answer where it does not take the entry yet. Clocks begin anew with their nodes, and
-    /// operators that approved may have left since: each refused entry would stand in everybody's log.
+    /// [`RefusalCode::UnknownAction`], or the code with which `apply` would reject the entry. It is checked here because nodes may have
+    /// restarted and approvers may have left, and each rejected entry stays in every node's log.
     pub(crate) async fn activation(&self, action_id: [u8; 16]) -> Result<Entry, Refusal> {
         let own = self.mono(&action_id)?;
         let clocks = read(&*self.log, view::clock_keys)?;
-        // One that `apply` refuses would take the whole activation with it.
+        // One invalid duration would make `apply` reject the whole activation.
         let counts = |mono: &Mono| {
             let bytes = mono.signed_bytes(&self.cluster_id, &action_id);
             clocks.get(&mono.index).is_some_and(|key| verify(key, &bytes, &mono.sig))

@@ -1,4 +1,4 @@
-//! Heads of a real log, signed by the cluster's own keys: certificates, early ones, deviations, forks, restarts.
+//! Tests of tree heads: cosigning, early and deviating signatures, forks and restarts.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -34,7 +34,7 @@ impl Peers for Others {
                 PATH_PEER_HEAD => node.pushed(SignedTreeHead::decode(&body)?).map(|()| Vec::new()),
                 PATH_PEER_COSIGNED_HEAD => {
                     let size = u64::from_be_bytes(body.try_into().map_err(|_| gone())?);
-                    node.certificate_of(size).map(|certificate| certificate.encode()).ok_or_else(gone)
+                    node.cosigned_at(size).map(|cosigned| cosigned.encode()).ok_or_else(gone)
                 }
                 _ => Err(gone()),
             }
@@ -113,7 +113,7 @@ impl World {
         SignedTreeHead { head, index: NodeIndex(index), sig: key.sign(&head.signed_bytes(&self.cluster.id)) }
     }
 
-    fn certificate(&self, head: Head, indices: &[u16]) -> CosignedTreeHead {
+    fn cosigned(&self, head: Head, indices: &[u16]) -> CosignedTreeHead {
         CosignedTreeHead { head, signatures: indices.iter().map(|index| (NodeIndex(*index), self.signed(*index, head).sig)).collect() }
     }
 
@@ -142,12 +142,12 @@ async fn a_certificate_needs_a_quorum_of_signatures() {
     let nodes: Vec<_> = (1..=3).map(|seat| w.node(seat)).collect();
     let head = w.head();
     nodes[0].due(head).await;
-    assert!(nodes.iter().all(|node| node.certificate_of(head.size).is_none() && !node.certifies_beacon(head.size - 1)));
+    assert!(nodes.iter().all(|node| node.cosigned_at(head.size).is_none() && !node.certifies_beacon(head.size - 1)));
     nodes[1].due(head).await;
     for node in &nodes {
         assert!(node.certifies_beacon(head.size - 1));
         assert_eq!(node.certified_size(), head.size);
-        assert_eq!(node.certificate_of(head.size).unwrap(), w.certificate(head, &[1, 2]));
+        assert_eq!(node.cosigned_at(head.size).unwrap(), w.cosigned(head, &[1, 2]));
         assert_eq!(stopped(node), None);
     }
     assert!((1..=3).all(|seat| has_file(&w.dir(seat), head.size)));
@@ -185,11 +185,11 @@ async fn an_early_signature_is_kept_and_counted_after_applying() {
     let node = w.node_over(1, &behind);
     node.pushed(w.signed(2, head)).unwrap();
     node.pushed(w.signed(3, head)).unwrap();
-    assert!(node.certificate_of(head.size).is_none(), "nothing counts before it is applied");
+    assert!(node.cosigned_at(head.size).is_none(), "nothing counts before it is applied");
     behind.catch_up(&w.cluster.log);
     assert_eq!(behind.heads().last(), Some(&head));
     node.due(head).await;
-    assert_eq!(node.certificate_of(head.size).map(|certificate| certificate.head), Some(head));
+    assert_eq!(node.cosigned_at(head.size).map(|cosigned| cosigned.head), Some(head));
     assert!(node.book().early.by_signer.is_empty());
 }
 
@@ -208,7 +208,7 @@ async fn a_signer_that_signs_sizes_without_end_displaces_nobodys_early_signature
     assert_eq!(held, vec![(2, 1), (3, EARLY_EACH_MAX)]);
     behind.catch_up(&w.cluster.log);
     node.due(head).await;
-    assert_eq!(node.certificate_of(head.size), Some(w.certificate(head, &[1, 2])));
+    assert_eq!(node.cosigned_at(head.size), Some(w.cosigned(head, &[1, 2])));
 }
 
 #[tokio::test]
@@ -218,7 +218,7 @@ async fn an_early_certificate_is_compared_after_applying() {
     for (certified, forked) in [(head, false), (other(head), true)] {
         let behind = w.cluster.log.behind(1);
         let node = w.node_over(1, &behind);
-        assert!(node.certificate(&w.certificate(certified, &[2, 3])));
+        assert!(node.accept(&w.cosigned(certified, &[2, 3])));
         assert!(!node.certifies_beacon(head.size - 1));
         behind.catch_up(&w.cluster.log);
         node.due(head).await;
@@ -240,7 +240,7 @@ async fn a_lone_deviating_signature_raises_an_alarm_and_stops_nothing() {
     node.pushed(w.signed(2, head)).unwrap();
     assert!(!node.certifies_beacon(head.size - 1));
     node.pushed(w.signed(3, head)).unwrap();
-    assert_eq!(node.certificate_of(head.size), Some(w.certificate(head, &[1, 3])));
+    assert_eq!(node.cosigned_at(head.size), Some(w.cosigned(head, &[1, 3])));
     assert_eq!(stopped(&node), None);
 }
 
@@ -264,13 +264,13 @@ async fn a_certificate_that_contradicts_the_own_log_stops_the_node_and_names_who
     node.due(head).await;
     node.pushed(w.signed(2, head)).unwrap();
     assert!(node.certifies_beacon(head.size - 1));
-    assert!(node.certificate(&w.certificate(other(head), &[2, 3])), "it verifies");
+    assert!(node.accept(&w.cosigned(other(head), &[2, 3])), "it verifies");
     let why = stopped(&node).expect("a fork stops the node");
     assert!(why.contains(&format!("size {}", head.size)) && why.ends_with(": 2"), "{why}");
     let evidence = w.fork_text(1);
     assert!(evidence.starts_with(&why) && evidence.contains("signatures"));
     assert_eq!(node.pushed(w.signed(3, head)).unwrap_err().code, RefusalCode::Fork);
-    assert_eq!(node.certificate_of(head.size), Some(w.certificate(head, &[1, 2])), "what was certified stays");
+    assert_eq!(node.cosigned_at(head.size), Some(w.cosigned(head, &[1, 2])), "what was certified stays");
 }
 
 #[tokio::test]
@@ -279,7 +279,7 @@ async fn a_fork_without_an_own_certificate_names_those_whose_signature_on_ours_i
     let node = w.node(1);
     let head = w.head();
     node.due(head).await;
-    assert!(node.certificate(&w.certificate(other(head), &[2, 3])));
+    assert!(node.accept(&w.cosigned(other(head), &[2, 3])));
     let why = stopped(&node).unwrap();
     assert!(why.ends_with("nobody"), "no signature of 2 or 3 on ours is known: {why}");
     assert!(!node.certifies_beacon(head.size - 1));
@@ -290,7 +290,7 @@ async fn a_contradicting_certificate_that_came_before_the_own_head_stops_the_nod
     let w = World::new();
     let node = w.node(1);
     let head = w.head();
-    assert!(node.certificate(&w.certificate(other(head), &[2, 3])));
+    assert!(node.accept(&w.cosigned(other(head), &[2, 3])));
     assert_eq!(stopped(&node), None, "this node has not noted its own head yet");
     node.due(head).await;
     assert!(stopped(&node).is_some());
@@ -302,8 +302,8 @@ async fn two_certificates_of_one_size_stop_the_node() {
     let w = World::new();
     let node = w.node(1);
     let head = w.head();
-    assert!(node.certificate(&w.certificate(head, &[1, 2])));
-    assert!(node.certificate(&w.certificate(other(head), &[2, 3])));
+    assert!(node.accept(&w.cosigned(head, &[1, 2])));
+    assert!(node.accept(&w.cosigned(other(head), &[2, 3])));
     let why = stopped(&node).unwrap();
     assert!(why.contains("two certified heads differ") && why.ends_with(": 2"), "{why}");
 }
@@ -314,12 +314,12 @@ async fn a_certificate_below_the_quorum_is_nothing() {
     let node = w.node(1);
     let head = w.head();
     node.due(head).await;
-    let mut forged = w.certificate(other(head), &[2, 3]);
+    let mut forged = w.cosigned(other(head), &[2, 3]);
     forged.signatures[1].1[0] ^= 1;
-    let mut twice = w.certificate(other(head), &[2, 2]);
+    let mut twice = w.cosigned(other(head), &[2, 2]);
     twice.head = other(head);
-    for bad in [w.certificate(other(head), &[2]), forged, twice] {
-        assert!(!node.certificate(&bad));
+    for bad in [w.cosigned(other(head), &[2]), forged, twice] {
+        assert!(!node.accept(&bad));
     }
     assert_eq!(stopped(&node), None);
 }
@@ -331,7 +331,7 @@ async fn certificates_survive_a_restart_and_broken_files_do_not_count() {
     let second = w.next_head();
     let before = w.node(1);
     for head in [first, second] {
-        assert!(before.certificate(&w.certificate(head, &[1, 2])));
+        assert!(before.accept(&w.cosigned(head, &[1, 2])));
     }
     drop(before);
     // The second file is cut, as a disk may leave it.
@@ -343,10 +343,10 @@ async fn certificates_survive_a_restart_and_broken_files_do_not_count() {
     after.load();
     assert!(after.certifies_beacon(first.size - 1));
     assert!(!after.certifies_beacon(second.size - 1));
-    assert_eq!(after.certificate_of(first.size), Some(w.certificate(first, &[1, 2])));
-    assert_eq!(after.certificate_of(second.size), None);
+    assert_eq!(after.cosigned_at(first.size), Some(w.cosigned(first, &[1, 2])));
+    assert_eq!(after.cosigned_at(second.size), None);
     // A file that somebody changed: whole, but without a quorum.
-    std::fs::write(&path, w.certificate(second, &[2]).encode()).unwrap();
+    std::fs::write(&path, w.cosigned(second, &[2]).encode()).unwrap();
     after.load();
     assert!(!after.certifies_beacon(second.size - 1));
 }
@@ -356,8 +356,8 @@ async fn a_node_that_was_away_asks_for_what_it_lacks() {
     let w = World::new();
     let head = w.head();
     let (away, third) = (w.node(1), w.node(3));
-    assert!(third.certificate(&w.certificate(head, &[2, 3])));
-    w.wire.lies.lock().unwrap().insert(Seat(2), w.certificate(other(head), &[2]).encode());
+    assert!(third.accept(&w.cosigned(head, &[2, 3])));
+    w.wire.lies.lock().unwrap().insert(Seat(2), w.cosigned(other(head), &[2]).encode());
     away.fetch_missing().await;
     assert!(away.certifies_beacon(head.size - 1), "the first answer is no certificate, the second is");
     assert_eq!(*w.wire.asked.lock().unwrap(), vec![Seat(2), Seat(3)]);
@@ -379,12 +379,12 @@ async fn a_snapshot_is_installed_only_with_a_certificate_of_its_head() {
     let honest = received(&w, |_| {});
     let head = *honest.received().unwrap();
     assert!(node.vouch_for(&honest).await.is_err(), "nobody signed it");
-    // What one of three signed is no certificate, wherever it comes from.
-    w.wire.lies.lock().unwrap().insert(Seat(3), w.certificate(head, &[3]).encode());
+    // One signature of three is no quorum, wherever it comes from.
+    w.wire.lies.lock().unwrap().insert(Seat(3), w.cosigned(head, &[3]).encode());
     assert!(node.vouch_for(&honest).await.is_err());
-    assert!(other_node.certificate(&w.certificate(head, &[2, 3])));
+    assert!(other_node.accept(&w.cosigned(head, &[2, 3])));
     assert_eq!(node.vouch_for(&honest).await, Ok(()));
-    // The certificate is of that state and of no other with the same log.
+    // The signatures cover that state and no other with the same log.
     let forged = received(&w, |state| state.log_time = state.log_time.plus_ms(1));
     assert!(node.vouch_for(&forged).await.is_err());
 }
@@ -414,8 +414,8 @@ async fn s6_the_signature_of_a_revoked_node_certifies_nothing() {
     heads.due(head).await;
     let refused = heads.pushed(w.signed(3, head)).unwrap_err();
     assert_eq!(refused.code, RefusalCode::NodeRevoked);
-    assert!(heads.certificate_of(head.size).is_none(), "two signatures of three, one of them revoked");
+    assert!(heads.cosigned_at(head.size).is_none(), "two signatures of three, one of them revoked");
     heads.pushed(w.signed(2, head)).unwrap();
-    let certified = heads.certificate_of(head.size).unwrap();
+    let certified = heads.cosigned_at(head.size).unwrap();
     assert_eq!(certified.signatures.iter().map(|(index, _)| index.0).collect::<Vec<_>>(), [1, 2]);
 }

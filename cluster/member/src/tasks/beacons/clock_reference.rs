@@ -1,12 +1,13 @@
-//! How log time goes by this process's monotonic clock: what a wall clock is compared with before it is signed.
+//! Plausibility check of the wall clock against log time, extrapolated by the monotonic clock.
 //!
-//! Owns: the line along which log time went lately. Never: a wall clock as a measure of another; log time itself (`apply` sets it).
+//! A host can set a guest's wall clock, but hardly its monotonic one. Recent beacons define a line of log time over monotonic time, and a
+//! node whose wall clock leaves that line signs no reading.
+//!
+//! In three cases there is no line, and the node must sign anyway: the process just started, it is catching up with the log, or all clocks
+//! were wrong and have been corrected. Then only `apply` bounds each step. It cannot bound an endless series of small steps, so a deviating
+//! clock is signed only as long as log time has not run far ahead of the monotonic clock.
+//!
 //! Source: threshold.md §2.6 "Beacons and log time".
-//!
-//! A host can set a guest's wall clock, hardly its monotonic one. So a node whose wall clock leaves the line signs no reading. Three cases
-//! must not end in silence for good: a process that just started, a log that this node still catches up with, and clocks that were all
-//! wrong and were set right. In each there is no line, or none any more, and `apply` alone bounds the step. It cannot bound small steps without
-//! end, so a clock that is off and is signed all the same is signed only while log time has not run away since.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,7 @@ use dstack_protocol::limits::CLOCK_SKEW_MS_MAX;
 
 /// Log time that goes as fast as the monotonic clock for this long is running, not being caught up with.
 const STEADY: Duration = Duration::from_secs(60);
-/// What two beacons may be off from the monotonic clock, beside an eighth of the time between them: clocks differ, and readings take time.
+/// Tolerance between two beacons, in addition to an eighth of their distance: clocks differ, and readings take time.
 const SLACK: Duration = Duration::from_secs(5);
 /// Without a beacon for this long nothing is known of log time any more.
 const STALLED: Duration = Duration::from_secs(300);
@@ -31,7 +32,6 @@ struct Mark {
     at: Instant,
 }
 
-/// See the module text.
 #[derive(Debug, Default)]
 pub(crate) struct ClockReference {
     latest: Option<Mark>,
@@ -44,7 +44,7 @@ pub(crate) struct ClockReference {
 }
 
 impl ClockReference {
-    /// The latest beacon is that at `pos`; `wall`: this node's clock at that moment.
+    /// Records the latest beacon. `wall` is this node's wall clock at that moment.
     pub(super) fn note(&mut self, pos: u64, log_time: UnixMillis, wall: UnixMillis, at: Instant) {
         let mark = Mark { pos, log_time, at };
         match self.latest.replace(mark) {
@@ -72,7 +72,7 @@ impl ClockReference {
         }
     }
 
-    /// What log time would be at that moment; `None` where this process cannot tell.
+    /// The extrapolated log time at `at`, or `None` without a line.
     pub(super) fn expected(&self, at: Instant) -> Option<UnixMillis> {
         self.latest.filter(|latest| at.duration_since(latest.at) <= STALLED)?;
         let line = self.line?;
@@ -81,7 +81,7 @@ impl ClockReference {
 }
 
 impl ClockReference {
-    /// What `wall` should show where it is not fit to be signed, as a reading for the beacon after the latest.
+    /// Returns the expected time if `wall` must not be signed for the next beacon.
     pub(super) fn deviates(&mut self, wall: UnixMillis, at: Instant) -> Option<UnixMillis> {
         let is_off = |expected: UnixMillis| expected.0.abs_diff(wall.0) > CLOCK_SKEW_MS_MAX;
         if let Some(expected) = self.expected(at) {

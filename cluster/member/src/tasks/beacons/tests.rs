@@ -1,4 +1,4 @@
-//! Readings of real node keys over a real log: whose count, what one bad answer costs.
+//! Tests of beacons with wrong clocks and invalid readings.
 
 use std::sync::Mutex;
 
@@ -58,7 +58,7 @@ async fn propose(leader: &Beacons, cluster: &Cluster) -> Result<(), Refusal> {
     leader.propose(&due).await
 }
 
-/// What a node with a clock ten years ahead and a wrong signature says.
+/// A reading that is ten years ahead and has a wrong signature.
 fn forged(cluster: &Cluster, index: u16) -> Vec<u8> {
     let ask = ask(cluster);
     let reading = Reading {

@@ -1,4 +1,4 @@
-//! Mode E under faults: the node named is down, a holder lies, the leader changes; the key comes all the same, and it is the right one.
+//! Tests of env-key mode with a dead combiner, a lying holder and a change of leader.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -55,7 +55,7 @@ impl World {
         app_id
     }
 
-    /// That node's combiner at work, over these peers.
+    /// Runs the combiner of `seat` over these peers.
     fn works(&self, seat: u16, peers: Arc<dyn Peers>) {
         let node = &self.nodes[usize::from(seat) - 1];
         let node_key = Arc::clone(&self.cluster.keys[usize::from(seat) - 1]);
@@ -68,7 +68,7 @@ impl World {
         InProcess::asked_by(asker, others.map(|node| (node.seat.0, Manner::Honest(Arc::clone(&node.holder)))))
     }
 
-    /// Somebody who leads, as far as it knows.
+    /// Runs the task of a node that considers itself the leader.
     fn leader(&self) -> JoinHandle<()> {
         tokio::spawn(env_attempts::run(self.cluster.log.node(true)))
     }
@@ -119,7 +119,7 @@ fn another_node_is_named_when_the_first_is_down_and_another_leader_goes_on() {
         first.abort();
         w.time_passes();
         assert_eq!(w.row(app).map(|row| (row.attempt, row.published)), Some((1, None)));
-        // Two that both believe they lead begin one attempt between them.
+        // Two concurrent leaders begin only one attempt.
         let leaders = [w.leader(), w.leader()];
         assert_eq!(w.begun(app, 2).await.combiner, NodeIndex(3));
         assert_eq!(w.published(app).await.to_vec(), w.expected(app));
@@ -142,7 +142,7 @@ fn a_lying_holder_does_not_change_the_key_and_a_lying_combiner_is_not_believed_a
         let leader = w.leader();
         assert_eq!(w.published(app).await.to_vec(), w.expected(app));
 
-        // An app whose attempt names node 2, which is down: node 1 says a key of its own for it, node 2 one of low order.
+        // The attempt names node 2, which is down. Node 1 proposes a key without being named, and node 2 one of low order.
         let other = w.app(&[2, 3]);
         w.begun(other, 1).await;
         let say = |index: u16, attempt: u8, envpub: [u8; 32]| {

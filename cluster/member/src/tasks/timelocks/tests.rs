@@ -1,4 +1,4 @@
-//! Timelocks over a real log: who may say how long, what one bad answer costs, when an action takes effect.
+//! Tests of timelocks with restarts and invalid answers.
 
 use dstack_actors::ports::Later;
 
