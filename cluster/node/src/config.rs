@@ -1,4 +1,4 @@
-//! Configuration of a node: raw from file, environment and flags, checked once.
+//! Configuration of a node, read from file, environment and flags and validated once.
 //!
 //! Owns: keys, defaults, relations. Trust roots, members and policy have no default. Source: style.md §8.
 
@@ -64,14 +64,14 @@ impl Default for RawCollateral {
             renew_before_s: 7 * 86_400,
             age_s_max: 30 * 86_400,
             amd: vec!["https://kdsintf.amd.com".to_owned()],
-            // Where Google's attestation keys say that their issuers and revocation lists are.
+            // Hosts of the issuers and revocation lists that Google's attestation key certificates link to.
             link_hosts: vec!["storage.googleapis.com".to_owned(), "pki.goog".to_owned()],
             accept_missing_crl: false,
         }
     }
 }
 
-/// How collateral is kept fresh.
+/// Section `[collateral]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CollateralConfig {
     /// Whether this node fetches while it leads; otherwise operators bring collateral.
@@ -80,7 +80,7 @@ pub(crate) struct CollateralConfig {
     pub(crate) intel: Vec<String>,
     /// Collateral is asked for this often.
     pub(crate) refresh_every: Duration,
-    /// And at every turn when it ends within this time.
+    /// Collateral that expires within this time is fetched more often.
     pub(crate) renew_before: Duration,
     /// Hard maximum age since issue, ms.
     pub(crate) age_ms_max: u64,
@@ -88,7 +88,7 @@ pub(crate) struct CollateralConfig {
     pub(crate) amd: Vec<String>,
     /// Hosts that the addresses inside certificates may lead to.
     pub(crate) link_hosts: Vec<String>,
-    /// Whether chains of AMD and Google are judged without the revocation lists that they name.
+    /// Whether chains of AMD and Google are accepted without the revocation lists that they name.
     pub(crate) accept_missing_crl: bool,
 }
 
@@ -186,7 +186,7 @@ fn default_format() -> LogFormat {
     LogFormat::Json
 }
 fn default_level() -> String {
-    // openraft warns of each heartbeat that a dead peer missed; `dstack_raft` says it once.
+    // openraft warns of each heartbeat that a dead peer missed; `dstack_raft` logs it once.
     "info,openraft=error".to_owned()
 }
 fn default_tcb() -> Vec<String> {
@@ -213,9 +213,7 @@ pub(crate) struct Config {
     pub(crate) genesis: PathBuf,
     /// Collateral bundle file of the genesis document.
     pub(crate) first_collateral: PathBuf,
-    /// This node's seat.
     pub(crate) seat: Seat,
-    /// Where everything durable is.
     pub(crate) data_dir: PathBuf,
     /// RA-TLS listener.
     pub(crate) listen: SocketAddr,
@@ -225,15 +223,13 @@ pub(crate) struct Config {
     pub(crate) device: String,
     /// Software roots trusted; the genesis document must name them too.
     pub(crate) software_roots: Vec<PathBuf>,
-    /// Whether this start may give up the share of this seat's earlier life. By the command line only: a file would say it at every start.
+    /// Whether this start may give up the seat's earlier share. It is a flag only, because a file would consent at every start.
     pub(crate) accept_share_loss: bool,
-    /// Storage engine.
     pub(crate) engine: EngineKind,
-    /// Log format.
     pub(crate) log_format: LogFormat,
     /// Log filter.
     pub(crate) log_level: String,
-    /// What is asked of the TCB of nodes. The same in the configuration of every node, or they disagree about a peer.
+    /// TCB policy for nodes. It must be equal on all nodes, or they disagree about a peer.
     pub(crate) node_tcb: TcbPolicy,
     /// Lifetime of this node's certificate, seconds; below the age at which its evidence expires.
     pub(crate) certificate_lifetime_s: u64,
@@ -241,9 +237,7 @@ pub(crate) struct Config {
     pub(crate) releases_max: usize,
     /// Log entries after which the leader asks for a checkpoint.
     pub(crate) checkpoint_every_entries: u64,
-    /// Raft timing.
     pub(crate) raft: dstack_raft::RaftConfig,
-    /// How collateral is kept fresh.
     pub(crate) collateral: CollateralConfig,
     /// dstack's KMS protocol, where this node serves it.
     pub(crate) dstack: Option<DstackConfig>,
@@ -254,14 +248,12 @@ pub(crate) struct Config {
 /// A configuration with the text that `--check-config` prints.
 #[derive(Debug)]
 pub(crate) struct Loaded {
-    /// Checked.
     pub(crate) config: Config,
     /// In force, as TOML.
     pub(crate) effective: String,
 }
 
 impl Config {
-    /// Loads file and environment, checks.
     pub(crate) fn load(path: &Path) -> anyhow::Result<Loaded> {
         let loader = Loader::new().file(path).environment("DSTACK_KMS");
         let loaded = dstack::sources(loader).load::<Raw>()?;

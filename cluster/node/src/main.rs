@@ -59,7 +59,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!(reason = format!("{error:#}"), "node ends");
-            // Before logging is up this is the only word.
+            // Logging may not be set up yet.
             eprint_line(&format!("dstack-kms: {error:#}"));
             ExitCode::from(start::exit_status::status(&error))
         }

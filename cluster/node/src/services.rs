@@ -15,7 +15,7 @@ use dstack_actors::signing::{Signing, signer};
 use dstack_protocol::{Generation, Refusal, RefusalCode, RootTag};
 use tokio::sync::Notify;
 
-use crate::adapters::collateral_proposer::Gate;
+use crate::adapters::collateral_proposer::CollateralProposer;
 use crate::adapters::trust::Trust;
 use crate::config::CollateralConfig;
 use crate::dstack::listener_status::ListenerStatus;
@@ -27,43 +27,33 @@ pub(crate) type Member = dstack_member::Member<dstack_raft::peers::Peers>;
 
 pub(crate) struct Services {
     pub(crate) member: Arc<Member>,
-    /// Whether a majority answered last.
     pub(crate) quorum: Quorum,
-    /// Whom this node believes.
     pub(crate) trust: Trust,
-    /// The genesis certificate last made for each root, encoded.
+    /// The last genesis attestation of each root, encoded.
     pub(crate) genesis_attestations: tokio::sync::Mutex<BTreeMap<RootTag, (Instant, Vec<u8>)>>,
-    /// The status last told to anybody, and when it was made.
-    pub(crate) status_told: tokio::sync::Mutex<Option<(Instant, axum::body::Bytes)>>,
-    /// A holder's side.
+    /// The cached status document, and when it was made.
+    pub(crate) status_cache: tokio::sync::Mutex<Option<(Instant, axum::body::Bytes)>>,
     pub(crate) holder: Arc<Holder>,
-    /// Signatures of the roots.
     pub(crate) signing: Signing,
-    /// Judges apps' claims to their keys.
     pub(crate) claims: signer::ClaimJudge,
-    /// How often they may be made: by strangers, by an app that has proved itself.
+    /// Rate limits of claims: by source, and by authenticated app.
     pub(crate) claim_budget: Budget,
     pub(crate) claims_of_apps: AppBudget,
-    /// Linearizable reads for anybody.
     pub(crate) reads: Reads,
-    /// A coordinator's side.
     pub(crate) coordinator: Coordinator,
     /// An operator's request to join anew after a fork.
     pub(crate) rejoining: Rejoining,
     /// Thread of the ceremonies, which ends with the log.
     pub(crate) ceremonies: Arbiter,
-    /// How collateral is kept fresh.
     pub(crate) collateral: CollateralConfig,
-    /// What evidence lacked, here and at nodes that told.
-    pub(crate) noted: Arc<crate::tasks::collateral::Noted>,
-    /// Whether guests of dstack are served.
-    pub(crate) for_guests: Arc<ListenerStatus>,
+    /// Missing collateral, found here or reported by other nodes.
+    pub(crate) noted: Arc<crate::tasks::collateral::MissingReports>,
+    pub(crate) dstack_listener: Arc<ListenerStatus>,
 }
 
 impl Services {
-    /// What a pin of collateral passes through.
-    pub(crate) fn collateral_gate(&self) -> Gate {
-        Gate {
+    pub(crate) fn collateral_proposer(&self) -> CollateralProposer {
+        CollateralProposer {
             definition: Arc::clone(&self.member.definition),
             log: Arc::clone(&self.member.log),
             pinned: Arc::clone(&self.trust.pinned),
@@ -71,7 +61,7 @@ impl Services {
         }
     }
 
-    /// This node as its own client, in modes L and E.
+    /// This node as the combiner of partials, in legacy and env-key mode.
     pub(crate) fn combine(&self) -> Combine {
         let certified_heads = Arc::clone(&self.member.heads) as _;
         Combine::new(*self.member.definition.cluster_id(), self.coordinator.clone(), certified_heads)
@@ -112,8 +102,7 @@ impl Services {
     }
 }
 
-/// Last answer to whether a majority answers, with its time. Anybody may ask, and each question costs a round between the nodes: one of
-/// them serves all who ask within a second.
+/// Cached result of the last quorum check. Anybody may trigger one, so a result serves all requests within a second.
 pub(crate) type Quorum = tokio::sync::Mutex<Option<(Instant, Option<String>)>>;
 
 /// An operator's request, awaited for as long as the node has its log.

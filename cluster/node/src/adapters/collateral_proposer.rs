@@ -16,38 +16,33 @@ use super::pinned_collateral::Pinned;
 
 const PATIENCE: Duration = Duration::from_secs(8);
 
-/// What a pin passes through at this node.
 #[derive(Clone)]
-pub(crate) struct Gate {
-    /// Roots to judge under.
+pub(crate) struct CollateralProposer {
     pub(crate) definition: Arc<ClusterDefinition>,
-    /// The log.
     pub(crate) log: Arc<dyn Log>,
-    /// Bundles here.
     pub(crate) pinned: Arc<Pinned>,
-    /// Own clock.
     pub(crate) now: Now,
 }
 
-impl Gate {
-    /// Judges a pin by this node's clock and keeps its bundle for connections between nodes.
+impl CollateralProposer {
+    /// Verifies a bundle at this node's time and stages it for connections between nodes.
     ///
     /// # Errors
-    /// The first rule broken.
+    /// The first check that fails.
     pub(crate) async fn stage(&self, pin: &Pin) -> Result<(), Refusal> {
         let standing = read(&*self.log, Standing::of)?.at((self.now)());
-        let bundle = self.judged(standing, pin).await?;
+        let bundle = self.verify(standing, pin).await?;
         self.pinned.stage(bundle);
         Ok(())
     }
 
-    /// Judges a pin at log time and proposes it: what the log would refuse costs no entry.
+    /// Verifies a bundle at log time and proposes it, so that an invalid one costs no log entry.
     ///
     /// # Errors
-    /// The first rule broken, or what the log says.
+    /// The first check that fails, or the refusal of the proposal.
     pub(crate) async fn propose(&self, pin: Pin) -> Result<CommandAnswer, Refusal> {
         let standing = read(&*self.log, Standing::of)?;
-        self.judged(standing, &pin).await?;
+        self.verify(standing, &pin).await?;
         let answer = self.log.propose(Command::Collateral(pin), PATIENCE).await?;
         match answer.outcomes.first().and_then(|outcome| RefusalCode::from_number(outcome.code)) {
             None => Ok(answer),
@@ -55,11 +50,11 @@ impl Gate {
         }
     }
 
-    /// Judged on a blocking thread, guarded against the parsers' panics.
-    async fn judged(&self, standing: Standing, pin: &Pin) -> Result<dstack_attest::CollateralBundle, Refusal> {
+    /// Verifies on a blocking thread, guarded against the parsers' panics.
+    async fn verify(&self, standing: Standing, pin: &Pin) -> Result<dstack_attest::CollateralBundle, Refusal> {
         let (definition, pin) = (Arc::clone(&self.definition), pin.clone());
-        let judged = tokio::task::spawn_blocking(move || dstack_runtime::guard::run(|| judge(&standing, definition.roots(), &pin))).await;
-        match judged {
+        let verify = tokio::task::spawn_blocking(move || dstack_runtime::guard::run(|| judge(&standing, definition.roots(), &pin))).await;
+        match verify {
             Ok(Ok(verdict)) => verdict,
             _ => Err(Refusal::new(RefusalCode::InternalParser, "a verdict", "the parser failed on this bundle")),
         }

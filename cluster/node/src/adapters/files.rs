@@ -1,4 +1,4 @@
-//! Files beside the store: sealed shares, certificates, fork evidence.
+//! Files beside the store: sealed shares, cosigned tree heads and proof of a fork.
 //!
 //! Owns: writing a file so that it is whole or absent after a crash. Never: a secret in clear.
 
@@ -50,7 +50,7 @@ impl Files for DataFolder {
     }
 }
 
-/// Names for files that did not open: more of one share are never made in a life.
+/// Names under which an unreadable share file is set aside.
 fn asides(path: &Path) -> impl Iterator<Item = PathBuf> {
     (1..=9).map(|number| path.with_added_extension(format!("unopened-{number}")))
 }
@@ -81,8 +81,8 @@ impl SealedShares {
 }
 
 impl SealedShares {
-    /// What `open` makes of a file. One that it refuses is set aside and tried again at each start: a disk can read wrongly once, and there
-    /// may be no other copy of this share anywhere.
+    /// Opens a file with `open`. An unreadable file is set aside and retried at each start: a read can fail once, and there may be no other
+    /// copy of this share.
     fn opened<T>(path: &Path, open: impl Fn(&[u8]) -> Result<T, ShareFileError>) -> Option<T> {
         if let Ok(file) = fs::read(path) {
             match open(&file) {

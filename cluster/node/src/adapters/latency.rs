@@ -1,7 +1,7 @@
-//! How far away a peer is: the smoothed time of its answers, and the time that the oldest unanswered request waits by now.
+//! Latency estimates of peers.
 //!
-//! Owns: that bookkeeping. Never: reads a clock, decides. A peer that falls silent is far from the moment on in which it is late, not only
-//! once its requests have timed out: whoever orders peers by this turns to others after one hedge.
+//! The estimate is the smoothed response time, or the age of the oldest unanswered request if that is larger. A silent peer thus ranks last
+//! as soon as it is late, long before its requests time out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -11,7 +11,6 @@ use dstack_protocol::Seat;
 /// Smoothing of measured answers: 1/8 of the newest.
 const SMOOTHING: u32 = 8;
 
-/// See the module text.
 #[derive(Debug, Default)]
 pub(crate) struct Latencies {
     by_seat: BTreeMap<Seat, Peer>,
@@ -25,7 +24,7 @@ struct Peer {
     waiting: BTreeSet<(Instant, u64)>,
 }
 
-/// A request on its way; given back with its end.
+/// Token of a request in flight.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Sent {
     seat: Seat,
@@ -34,7 +33,6 @@ pub(crate) struct Sent {
 }
 
 impl Latencies {
-    /// A request leaves.
     pub(crate) fn sent(&mut self, seat: Seat, at: Instant) -> Sent {
         let number = self.next;
         self.next = self.next.wrapping_add(1);
@@ -42,7 +40,6 @@ impl Latencies {
         Sent { seat, at, number }
     }
 
-    /// Its answer is there, or will not come.
     pub(crate) fn ended(&mut self, sent: Sent, now: Instant, answered: bool) {
         let peer = self.by_seat.entry(sent.seat).or_default();
         peer.waiting.remove(&(sent.at, sent.number));
@@ -54,7 +51,7 @@ impl Latencies {
         };
     }
 
-    /// How far away that peer is; `None` when it was not reached lately.
+    /// The latency of `seat`, or `None` if it was not reached lately.
     pub(crate) fn of(&self, seat: Seat, now: Instant) -> Option<Duration> {
         let peer = self.by_seat.get(&seat)?;
         let waited = peer.waiting.first().map(|(at, _)| now.saturating_duration_since(*at));

@@ -14,7 +14,6 @@ use tokio::runtime::Handle;
 
 use crate::adapters::latency::Latencies;
 
-/// The other nodes.
 pub(crate) struct PeerNodes {
     clients: BTreeMap<Seat, PeerClient>,
     latencies: Arc<Mutex<Latencies>>,
@@ -22,12 +21,11 @@ pub(crate) struct PeerNodes {
 }
 
 impl PeerNodes {
-    /// Clients by seat.
     pub(crate) fn new(clients: BTreeMap<Seat, PeerClient>, runtime: Handle) -> Self {
         Self { clients, latencies: Arc::default(), runtime }
     }
 
-    /// Asks `seat`. `measured`: how long it takes tells how long a holder needs for its part of an answer.
+    /// Sends a request to `seat`. With `measured`, its duration counts towards the latency estimate.
     fn send(&self, seat: Seat, path: &'static str, body: Vec<u8>, timeout: Duration, measured: bool) -> Later<Result<Vec<u8>, Refusal>> {
         let Some(client) = self.clients.get(&seat).cloned() else {
             let refusal = Refusal::new(RefusalCode::NotReady, "a seat of the genesis document", seat.to_string());

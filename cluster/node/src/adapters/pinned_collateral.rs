@@ -1,7 +1,6 @@
-//! Pinned bundles, parsed once.
+//! Cache of the parsed collateral bundle in force, and of a staged newer one.
 //!
-//! Owns: the bundle in force as this node reads it, and one staged beside it. Never: verifies; the log did, and a staged one was
-//! judged by the same rules before it came here.
+//! Never: verifies. `apply` verified the pinned bundle, and a staged one passed the same checks.
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
@@ -11,7 +10,7 @@ use dstack_protocol::UnixMillis;
 use dstack_protocol::state::State;
 use dstack_ratls::attest_judge::PinnedCollateral;
 
-/// See the module text. Connected to the log once that runs; before, there is nothing pinned.
+/// Empty until it is connected to the running log.
 #[derive(Default)]
 pub(crate) struct Pinned {
     log: OnceLock<Arc<dyn Log>>,
@@ -31,7 +30,6 @@ pub(crate) struct Dates {
 }
 
 impl Pinned {
-    /// Connects the log.
     pub(crate) fn connect(&self, log: Arc<dyn Log>) {
         let _second_time_is_the_same = self.log.set(log);
     }
@@ -66,8 +64,8 @@ impl Pinned {
         dates(&*self.current()?)
     }
 
-    /// Keeps a judged bundle for connections between nodes until the log has one at least as new: after everything has expired,
-    /// nodes could not talk to pin it otherwise.
+    /// Keeps a verified bundle for connections between nodes until the log has one at least as new. Without it, nodes whose collateral has
+    /// expired could not connect to pin a new bundle.
     pub(crate) fn stage(&self, bundle: CollateralBundle) {
         *lock(&self.staged) = Some(Arc::new(bundle));
     }
@@ -111,7 +109,7 @@ impl PinnedCollateral for Pinned {
     }
 }
 
-/// What connections between nodes are judged with: a staged bundle before the pinned one.
+/// The collateral for connections between nodes: the staged bundle if there is one, else the pinned one.
 pub(crate) struct ForNodes(pub(crate) Arc<Pinned>);
 
 impl PinnedCollateral for ForNodes {

@@ -1,5 +1,4 @@
-//! Receipts of intents that this node applied before its restart. Owns: rebuilding one from the audit log. Never: makes up what the log
-//! does not hold.
+//! Reconstruction of inclusion receipts from the audit log, after a restart emptied the cache.
 
 use std::sync::Arc;
 
@@ -14,7 +13,6 @@ use dstack_raft::audit_log::AuditLog;
 /// Leaves that a receipt is rebuilt from at most, after a restart.
 const REBUILD_LEAVES_MAX: u64 = 100_000;
 
-/// A receipt from the audit log, for intents whose receipt the restart forgot.
 pub(crate) fn rebuild(log: Arc<dyn Log>, audit: AuditLog) -> dstack_actors::recorder::Rebuild {
     Arc::new(move |intent: &Intent| -> Option<Receipt> {
         let row = read(&*log, |state| state.intents.get(&intent.id()).cloned()).ok().flatten()?;

@@ -1,7 +1,7 @@
-//! Whom this node believes: roots, collateral, measurements, platform identities.
+//! Trust decisions of a node: roots, collateral, allowed measurements and platform identities.
 //!
-//! Owns: the judges of peers and clients, made from the genesis document and the applied state. Never: verifies by itself (`attest`).
-//! Source: architecture.md §2, §7 "Seats"; threshold.md §3.
+//! Owns: the verifiers of peers and clients, configured by the genesis document and the applied state. The evidence itself is verified in
+//! `dstack-attest`. Source: architecture.md §2, §7 "Seats"; threshold.md §3.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -37,18 +37,17 @@ const TCB_EXAMINED: [TcbStatus; 6] = [
     TcbStatus::OutOfDateConfigurationNeeded,
 ];
 
-/// What evidence may be at all: an app's policy and `node_tcb` choose among it, VLEKs included.
+/// The widest TCB policy. An app's policy and `node_tcb` narrow it, also for VLEKs.
 fn examined(config: &Config) -> TcbPolicy {
     let examined = TcbPolicy::allowing(&TCB_EXAMINED).accepting_vlek();
     if config.collateral.accept_missing_crl { examined.accepting_missing_crl() } else { examined }
 }
 
-/// The applied state, once there is one; judges are made before Raft starts.
+/// The applied state, connected late because verifiers are made before Raft starts.
 #[derive(Default)]
 pub(crate) struct Applied(OnceLock<Arc<dyn Log>>);
 
 impl Applied {
-    /// Connects the state.
     pub(crate) fn connect(&self, log: Arc<dyn Log>) {
         let _second_time_is_the_same = self.0.set(log);
     }
@@ -73,18 +72,16 @@ impl Beacons for AppliedBeacons {
     }
 }
 
-/// Everything that judges.
 #[derive(Clone)]
 pub(crate) struct Trust {
     definition: Arc<ClusterDefinition>,
     applied: Arc<Applied>,
     node_tcb: TcbPolicy,
     now: Now,
-    /// Whose TCB is accepted and not up to date: apps and nodes.
+    /// Apps and nodes whose TCB is accepted but not up to date.
     pub(crate) tcb_warnings: Arc<TcbWarnings>,
-    /// Judges nodes that connect to us, and those we connect to.
+    /// Verifies nodes on inbound and outbound connections.
     pub(crate) nodes: Arc<AttestJudge>,
-    /// Judges clients.
     pub(crate) clients: Arc<AttestJudge>,
     /// Whether a software root is trusted here.
     pub(crate) software: bool,
@@ -142,7 +139,7 @@ impl Trust {
         Ok(trust)
     }
 
-    /// Names the rules by which this node takes another's TCB: nodes whose rules differ may disagree about a peer.
+    /// Digest of this node's TCB policy for peers. Nodes with different digests may disagree about a peer.
     pub(crate) fn node_policy(&self) -> [u8; 32] {
         self.node_tcb.digest()
     }
@@ -153,13 +150,13 @@ impl Trust {
         self.pinned.connect(log);
     }
 
-    /// The verifier pool's judge: evidence of clients, guarded against the parser's panics.
+    /// Verification of clients' evidence for the verifier pool, guarded against the parser's panics.
     pub(crate) fn client_evidence(&self) -> dstack_actors::ports::Judge {
         let judge = Arc::clone(&self.clients);
         Arc::new(move |evidence, collateral_id, now| identity(&judge, evidence, collateral_id, now))
     }
 
-    /// Judges a node's evidence for a seat: identity of that seat, allowed measurement, `report_data` as expected.
+    /// Verifies a node's evidence: the platform identity of `seat`, an allowed measurement, and `report_data`.
     pub(crate) fn node_evidence(&self, seat: Seat, evidence: &[u8], report_data: &[u8; 64], now: UnixMillis) -> Result<(), Refusal> {
         let identity = identity(&self.nodes, evidence, &self.nodes.collateral_id(), now)?;
         if identity.report_data() != report_data {
@@ -168,7 +165,7 @@ impl Trust {
         self.admissible(seat, &identity)
     }
 
-    /// What evidence of this node's own device proves, by the rules for nodes.
+    /// Verifies evidence of this node's own device by the rules for nodes.
     pub(crate) fn own(&self, evidence: &[u8], now: UnixMillis) -> Result<Arc<VerifiedIdentity>, Refusal> {
         identity(&self.nodes, evidence, &self.nodes.collateral_id(), now)
     }

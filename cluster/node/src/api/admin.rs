@@ -1,6 +1,6 @@
-//! The admin listener: metrics, health, status. Plain HTTP, on an address of its own, unaffected by floods of clients.
+//! Read-only routes of the admin listener: metrics, health and status.
 //!
-//! Owns: its routes. Never: changes anything.
+//! The listener uses plain HTTP on an address of its own, so floods of clients do not affect it.
 
 use std::sync::Arc;
 
@@ -15,7 +15,6 @@ use serde_json::Value;
 use crate::api::status;
 use crate::services::Services;
 
-/// Routes of the admin listener.
 pub(crate) fn router(services: Arc<Services>, metrics: Metrics) -> Router {
     Router::new()
         .route("/metrics", get(scrape))

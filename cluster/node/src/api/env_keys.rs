@@ -1,4 +1,4 @@
-//! Env keys for operators: what the log has of an app's, and the attempt that an operator begins after the free ones are spent.
+//! Operators' routes to show an app's env public key and to retry its computation.
 //!
 //! Owns: the two routes. Never: lets an attempt into the log that no operator in force signed, or that it would refuse.
 //! Source: threshold.md §2.5.

@@ -43,17 +43,17 @@ use tracing::{Instrument as _, info};
 
 use crate::api::responses::{Answer, Encoded, Refused, Shared};
 use crate::api::{env_keys, rejoin, status};
-use crate::limits::concurrency::{BODY_WITHIN, Places};
+use crate::limits::concurrency::{BODY_WITHIN, ConcurrencyLimits};
 use crate::services::Services;
 
 const PATIENCE: Duration = Duration::from_secs(8);
-/// A genesis certificate is answered from memory for this long; Nitro evidence lives an hour.
-const CERTIFICATE_KEPT: Duration = Duration::from_secs(600);
-/// A status is told from memory for this long.
+/// A genesis attestation is cached for this long; Nitro evidence lives an hour.
+const ATTESTATION_KEPT: Duration = Duration::from_secs(600);
+/// The status document is cached for this long.
 const STATUS_KEPT: Duration = Duration::from_millis(100);
-/// Pending actions told at once. An operator has a bound on those that lack approvals.
+/// Most pending actions in one answer. Those that lack approvals are bounded for each operator.
 const ACTIONS_LISTED_MAX: usize = 2000;
-/// Apps told at once.
+/// Most apps in one answer.
 const APPS_LISTED_MAX: usize = 100;
 /// Longest request id kept from a client, characters.
 const REQUEST_ID_CHARS_MAX: usize = 64;
@@ -79,13 +79,13 @@ pub(crate) fn router(services: Arc<Services>) -> Router {
         .route(PATH_REJOIN, post(rejoin::request))
         .route(PATH_COLLATERAL, get(collateral_in_force).post(collateral))
         .fallback(unknown)
-        .layer(middleware::from_fn_with_state(Arc::new(Places::new("api", "api without evidence")), body_in_its_place))
+        .layer(middleware::from_fn_with_state(Arc::new(ConcurrencyLimits::new("api", "api without evidence")), read_body_with_permit))
         .with_state(services)
 }
 
-/// Reads the body before anything else, in a place: strangers hold theirs until they are answered, callers with evidence while they send.
-async fn body_in_its_place(
-    State(places): State<Arc<Places>>,
+/// Reads the body under a concurrency permit. Anonymous callers hold theirs until they are answered, attested ones only while they send.
+async fn read_body_with_permit(
+    State(concurrency): State<Arc<ConcurrencyLimits>>,
     Extension(peer): Extension<ClientPeer>,
     request: Request,
     next: Next,
@@ -99,8 +99,8 @@ async fn body_in_its_place(
         _ => CLIENT_BODY_BYTES_MAX,
     };
     let is_attested = peer.attested.is_some();
-    let turn = places.turn(peer.address.ip(), is_attested).await;
-    let place = places.enter(is_attested)?;
+    let turn = concurrency.turn(peer.address.ip(), is_attested).await;
+    let place = concurrency.enter(is_attested)?;
     let (parts, body) = request.into_parts();
     let late = |_| Refusal::new(RefusalCode::DeadlineExceeded, format!("a body within {} s", BODY_WITHIN.as_secs()), "a part of it");
     let too_large = |_| Refusal::new(RefusalCode::TooLarge, format!("a body of up to {bytes_max} bytes"), "a longer or broken one");
@@ -155,8 +155,8 @@ async fn release(State(services): State<Arc<Services>>, Extension(peer): Extensi
     Ok(Encoded(answer?.encode()))
 }
 
-/// The identity's signature over an app's key, for the app's own claim. Judged here before it costs a log entry; each signer judges again.
-/// What is stored costs nothing; before that a source, and behind the proof the app, has a rate of its own.
+/// Returns the KMS identity's signature over the key that an app claims. The claim is verified here before it costs a log entry, and again
+/// by each signer. A stored signature is free; a new one is rate-limited by source and, after verification, by app.
 async fn app_key(State(services): State<Arc<Services>>, Extension(peer): Extension<ClientPeer>, body: Bytes) -> Answer {
     services.member.serving()?;
     let claim = AppPkClaim::decode(&body)?;
@@ -171,7 +171,7 @@ async fn app_key(State(services): State<Arc<Services>>, Extension(peer): Extensi
     Ok(Encoded(row.bytes.0))
 }
 
-/// The root's certificate, as the log has it: the leader has it signed, nobody's question does.
+/// The root CA certificate from the log. The leader has it signed; no request triggers that.
 async fn root_ca(State(services): State<Arc<Services>>) -> Answer {
     services.member.serving()?;
     let object = SignObject::RootCa { generation: Generation(0) };
@@ -186,7 +186,7 @@ fn request_id(headers: &HeaderMap) -> String {
     text.chars().filter(|c| c.is_ascii_alphanumeric() || *c == '-').take(REQUEST_ID_CHARS_MAX).collect()
 }
 
-/// The certificate of root `prf`.
+/// The genesis attestation of root `prf`.
 async fn genesis_attestation(State(services): State<Arc<Services>>) -> Answer {
     certify(&services, RootTag::Prf).await
 }
@@ -207,15 +207,15 @@ async fn certify(services: &Services, root: RootTag) -> Answer {
         Refusal::new(RefusalCode::NotReady, expected, "the key generation is not complete").retry_after(500)
     };
     let (public_key, transcript) = found.ok_or_else(not_ready)?;
-    // The log alone shows no more than that somebody made a root. A holder judged the evidence of all others and dealt a part of it itself, so
-    // it proves that no single node knows the root.
+    // The log shows only that somebody made a root. A holder verified the evidence of all dealers and dealt a part itself, so only a holder
+    // can attest that no single node knows the root.
     if services.holder.shares().in_use_of(root).is_none() {
         let expected = format!("a node that took part in making root `{}`", root.name());
         return Err(Refusal::new(RefusalCode::ShareLost, expected, "one without a share of it").retry_after(500).into());
     }
-    // Kept for a while, made by one at a time: the device is slow, and anybody may ask.
+    // Cached and made one at a time, because the device is slow and anybody may ask.
     let mut kept = services.genesis_attestations.lock().await;
-    if let Some((_, bytes)) = kept.get(&root).filter(|(made, _)| made.elapsed() < CERTIFICATE_KEPT) {
+    if let Some((_, bytes)) = kept.get(&root).filter(|(made, _)| made.elapsed() < ATTESTATION_KEPT) {
         return Ok(Encoded(bytes.clone()));
     }
     let report_data = binding::genesis_attestation(services.member.definition.cluster_id(), Generation(0), root, &public_key, &transcript);
@@ -259,7 +259,7 @@ impl AsRef<[u8]> for BundleBytes {
     }
 }
 
-/// An operator brings collateral. Judged before it costs a log entry; kept for connections between nodes until the log has it.
+/// Imports an operator's collateral. It is verified before it is proposed, and staged for connections between nodes meanwhile.
 async fn collateral(State(services): State<Arc<Services>>, body: Bytes) -> Answer {
     let request = PinRequest::decode(&body)?;
     let signed = PinRequest::signed_bytes(services.member.definition.cluster_id(), &request.pin);
@@ -267,7 +267,7 @@ async fn collateral(State(services): State<Arc<Services>>, body: Bytes) -> Answe
     if !is_operator || !dstack_threshold::node_key::verify(&request.operator, &signed, &request.sig) {
         return Err(Refusal::new(RefusalCode::BadApproval, "a signature by an operator in force", hex::encode(request.operator)).into());
     }
-    let answer = services.collateral_gate().import(request.pin).await?;
+    let answer = services.collateral_proposer().import(request.pin).await?;
     Ok(Encoded(answer.encode()))
 }
 
@@ -285,7 +285,7 @@ impl Services {
     }
 }
 
-/// What waits for approvals or its timelock. What an action does, its bytes say: ask for it by its id, which is their hash.
+/// Lists the actions that wait for approvals or a timelock. An action's id is the hash of its content.
 async fn actions(State(services): State<Arc<Services>>, Extension(peer): Extension<ClientPeer>) -> Result<Json<Value>, Refused> {
     services.committed(&peer).await?;
     let shown = read(&*services.member.log, |state| {
@@ -377,7 +377,7 @@ async fn policy(
     Ok(Json(shown))
 }
 
-/// What a revocation of the object would leave, for an operator who is about to sign one.
+/// The voters and holders that would remain after revoking the object.
 fn revoking_json(state: &ReplicatedState, object: &Object) -> Value {
     let left = view::left_without(state, object);
     let stops = left.iter().any(view::Left::stops);
@@ -427,7 +427,7 @@ fn policy_json(policy: &AppPolicy) -> Value {
 
 /// Anybody may ask, and an answer looks at the whole state: one is made at a time, for all who ask within [`STATUS_KEPT`].
 async fn status_json(State(services): State<Arc<Services>>) -> Shared {
-    let mut told = services.status_told.lock().await;
+    let mut told = services.status_cache.lock().await;
     let fresh = told.as_ref().filter(|(made, _)| made.elapsed() < STATUS_KEPT).map(|(_, bytes)| bytes.clone());
     let bytes = match fresh {
         Some(bytes) => bytes,

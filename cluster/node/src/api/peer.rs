@@ -1,7 +1,7 @@
-//! What other nodes may ask of this one.
+//! Routes under `/peer`, for other nodes, and their access control.
 //!
-//! Owns: routes under `/peer` and the rule who may use them. Never: believes a coordinator (the holder checks everything itself).
-//! Source: architecture.md §2: a key that the log has not admitted for its seat may only send its Admit and receive the log.
+//! A key that the log has not admitted for its seat may only send its Admit and receive the log. Never: trusts a coordinator; the holder
+//! checks everything itself. Source: architecture.md §2.
 
 use std::sync::Arc;
 
@@ -55,12 +55,12 @@ pub(crate) fn router(services: Arc<Services>) -> Router {
         .merge(raft)
         // Also for keys that are not admitted yet: a node learns at its first start that its address is wrong.
         .merge(Router::new().route(PATH_PEER_REACH, post(reach)).with_state(Arc::clone(&services)))
-        .layer(middleware::from_fn_with_state(Arc::<SeatBodies>::default(), within_its_seats_share))
+        .layer(middleware::from_fn_with_state(Arc::<SeatBodies>::default(), limit_seat_bytes))
         .layer(middleware::from_fn_with_state(services, seated))
 }
 
-/// Lets a seat's requests wait for each other where their bodies are many or large.
-async fn within_its_seats_share(
+/// Bounds the bytes of request bodies that one seat has in flight.
+async fn limit_seat_bytes(
     State(bodies): State<Arc<SeatBodies>>,
     Extension(peer): Extension<NodePeer>,
     request: Request,
@@ -96,7 +96,7 @@ async fn reach(State(services): State<Arc<Services>>, Extension(peer): Extension
 async fn ask(State(services): State<Arc<Services>>, Extension(peer): Extension<NodePeer>, body: Bytes) -> Answer {
     services.member.serving()?;
     services.holding()?;
-    // In modes L and E the asking node is the coordinator that the intent names (threshold.md §2.4).
+    // In legacy and env-key mode the requesting node is the coordinator that the intent names (threshold.md §2.4).
     let seat = peer.hello.seat;
     let index = read(&*services.member.log, |state| state.seats.get(&seat).map(|row| row.index))?;
     let unknown = || Refusal::new(RefusalCode::NotAdmitted, "a seat that the log has filled", format!("seat {seat}"));
@@ -114,7 +114,7 @@ async fn duty(State(services): State<Arc<Services>>, uri: Uri, body: Bytes) -> A
     Ok(Encoded(services.member.answer(uri.path(), &body)?))
 }
 
-/// A message of a signature or of a pairwise setup. Its author is the node that the connection is attested to, whatever it says inside.
+/// Handles a message of a signing run or a pairwise setup. The attested connection identifies the sender; the content does not.
 async fn signing(State(services): State<Arc<Services>>, Extension(peer): Extension<NodePeer>, uri: Uri, body: Bytes) -> Answer {
     services.member.serving()?;
     let (seat, key) = (peer.hello.seat, peer.hello.node_key);
@@ -123,7 +123,7 @@ async fn signing(State(services): State<Arc<Services>>, Extension(peer): Extensi
     Ok(Encoded(services.signing.answer(index.ok_or_else(not_admitted)?, uri.path(), &body).await?))
 }
 
-/// What evidence at another node lacked: asked for where this node leads.
+/// Records the missing collateral that another node reports, to be fetched while this node leads.
 async fn wants(State(services): State<Arc<Services>>, body: Bytes) -> Answer {
     services.noted.add(MissingCollateral::decode(&body)?);
     Ok(Encoded(Vec::new()))

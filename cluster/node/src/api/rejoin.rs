@@ -1,7 +1,7 @@
-//! Return of a node whose log is not the cluster's: it sets its records aside, keeps its keys and shares, and joins anew.
+//! Route by which an operator makes a forked node rejoin the cluster.
 //!
-//! Owns: whose request counts, setting the records aside. Never: deletes them; never lets a node go whose log nobody contradicts.
-//! Source: architecture.md §2 "Leaders and forks".
+//! The node sets its log aside and keeps its keys and shares. The request is refused unless something contradicts that log. Source:
+//! architecture.md §2 "Leaders and forks".
 
 use std::sync::Arc;
 
@@ -16,14 +16,13 @@ use tracing::info;
 use crate::api::responses::{Answer, Encoded};
 use crate::services::Services;
 
-/// What contradicts this node's log: a certificate, which proves a fork, or a leader. A leader alone proves nothing; an operator who asks the
-/// other nodes can tell.
+/// Describes what contradicts this node's log: a cosigned tree head, which proves a fork, or a leader. A leader alone proves nothing, so
+/// the operator must compare with the other nodes.
 pub(crate) fn contradiction(services: &Services) -> Option<String> {
     let fork = services.member.heads.watch_fork().borrow().clone();
     fork.or_else(|| services.member.raft.status().contradicted.map(|contradiction| contradiction.to_string()))
 }
 
-/// Takes an operator's request.
 pub(crate) async fn request(State(services): State<Arc<Services>>, body: Bytes) -> Answer {
     let request = Rejoin::decode(&body)?;
     let Some(fork) = contradiction(&services) else {

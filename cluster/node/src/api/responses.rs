@@ -1,4 +1,4 @@
-//! How answers and refusals travel over HTTP.
+//! Answers and refusals as HTTP responses.
 //!
 //! Owns: status, media type, body of a refusal. Source: `dstack_protocol::rpc`.
 
@@ -8,7 +8,6 @@ use axum::response::{IntoResponse, Response};
 use dstack_protocol::rpc::MEDIA_TYPE;
 use dstack_protocol::{Refusal, Wire};
 
-/// A refusal as a response.
 pub(crate) struct Refused(pub(crate) Refusal);
 
 impl From<Refusal> for Refused {
@@ -31,7 +30,6 @@ impl IntoResponse for Refused {
     }
 }
 
-/// An encoded answer.
 pub(crate) struct Encoded(pub(crate) Vec<u8>);
 
 impl IntoResponse for Encoded {
@@ -40,7 +38,7 @@ impl IntoResponse for Encoded {
     }
 }
 
-/// Bytes that many callers share: none of them has a copy made.
+/// A media type and a body that many responses share without copying.
 pub(crate) struct Shared(pub(crate) &'static str, pub(crate) Bytes);
 
 impl IntoResponse for Shared {
@@ -49,5 +47,4 @@ impl IntoResponse for Shared {
     }
 }
 
-/// What handlers return.
 pub(crate) type Answer = Result<Encoded, Refused>;

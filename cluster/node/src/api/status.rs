@@ -1,6 +1,6 @@
-//! What a node says of itself: status JSON and gauges.
+//! Status document, readiness and gauges of a node.
 //!
-//! Owns: their content. Never: a secret, an id of a guest.
+//! Never: contains a secret or the id of a guest.
 
 use std::time::{Duration, Instant};
 
@@ -91,7 +91,7 @@ pub(crate) fn not_ready(services: &Services) -> Option<String> {
     let (log_time, may_go) = read(&*services.member.log, |state| (state.log_time, leap(state, now).is_ok())).unwrap_or_default();
     dstack_release::clearance::check_clock(log_time, now).err().map(|refusal| match may_go {
         true => refusal.to_string(),
-        // The log does not come to this clock by itself: one of them is wrong, or the cluster was off.
+        // Log time cannot catch up with this clock by itself: one of them is wrong, or the cluster was off.
         false => format!("{refusal}; {}: {}", RefusalCode::ClockStep, RefusalCode::ClockStep.fix()),
     })
 }
@@ -99,7 +99,7 @@ pub(crate) fn not_ready(services: &Services) -> Option<String> {
 /// Why a majority does not answer now; `None` when it does. A follower of a dead leader learns of it here first.
 async fn without_quorum(services: &Services) -> Option<String> {
     let mut kept = services.quorum.lock().await;
-    // A good answer ends with its leader.
+    // A cached success expires when the leader is lost.
     let leads = || services.member.raft.status().leadership.leader.is_some() && services.member.reachability.leader_silent().is_none();
     let is_fresh = |(at, answer): &&(Instant, Option<String>)| at.elapsed() < QUORUM_KEPT && (answer.is_some() || leads());
     if let Some((_, answer)) = kept.as_ref().filter(is_fresh) {
@@ -114,7 +114,7 @@ async fn without_quorum(services: &Services) -> Option<String> {
 
 /// Why this node gives no keys now; `None` when it does: it serves, and a majority answers.
 pub(crate) async fn gives_no_keys(services: &Services) -> Option<String> {
-    // The majority first: who asks during an election is told of the leader that comes out of it.
+    // Wait for the majority first, so that a request during an election reports the new leader.
     let quorum = without_quorum(services).await;
     not_ready(services).or(quorum)
 }
@@ -150,7 +150,7 @@ pub(crate) async fn json(services: &Services) -> Value {
         "share": share.map(|share| json!({ "index": share.index.0, "generation": share.generation.0, "epoch": share.epoch.0 })),
         "share_lost": services.share_lost(),
         "shares": shares_json(services),
-        "dstack": services.for_guests.json(),
+        "dstack": services.dstack_listener.json(),
         "signing_runs": services.signing.running(),
         "seals": services.member.claimant.seals,
         "certified_size": services.member.heads.certified_size(),

@@ -65,7 +65,7 @@ impl AuthorityConfig {
         if !(1..=TIMEOUT_MS_MAX).contains(&timeout_ms) {
             bail!("authority.timeout_ms: 1 to {TIMEOUT_MS_MAX}, got {timeout_ms}");
         }
-        // Shorter, a release would outlive the yes that it began with.
+        // With a shorter lease, an authorization could expire during its release.
         if !(1..=LEASE_MAX.as_secs()).contains(&lease_s) {
             bail!("authority.lease_s: 1 to {}, got {lease_s}", LEASE_MAX.as_secs());
         }
@@ -79,7 +79,7 @@ impl AuthorityConfig {
         Settings { url: self.url.clone(), timeout: self.timeout, lease: self.lease, token, roots, plain_http: self.plain_http }
     }
 
-    /// Boot registers and the image that they are of, as the operator says.
+    /// The operator's mapping from boot registers to OS image hashes.
     pub(crate) fn os_images(&self) -> &OsImages {
         &self.os_images
     }

@@ -1,4 +1,4 @@
-//! Section `[dstack]`: the listener for dstack's guests, and the two of upstream's operators. Owns: its keys, defaults, relations.
+//! Section `[dstack]`: the listeners of dstack's KMS, `Admin` and `Onboard` services.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -68,7 +68,7 @@ fn default_wait_s() -> u64 {
     40
 }
 
-/// Text that nobody prints.
+/// A secret string of the configuration.
 #[derive(Debug)]
 struct RawSecret(SecretBytes);
 
@@ -91,9 +91,9 @@ pub(crate) struct DstackConfig {
     pub(crate) listen: SocketAddr,
     /// Host names and addresses that guests reach it by, ascending.
     pub(crate) hosts: Vec<String>,
-    /// What guests are told as their gateway's app id; may be empty. The same on every node.
+    /// The gateway's app id as reported to guests; it may be empty, and must be equal on all nodes.
     pub(crate) gateway_app_id: String,
-    /// Load balancers in front of the listener that tell their clients' addresses.
+    /// Load balancers that report client addresses by the PROXY protocol.
     pub(crate) balancers: Balancers,
     /// The listener of service `Admin`.
     pub(crate) admin: Option<AdminConfig>,
@@ -115,9 +115,9 @@ pub(crate) struct AdminConfig {
 pub(crate) struct OnboardConfig {
     /// Plain HTTP; may be the address of the TLS listener, which begins when onboarding has ended.
     pub(crate) listen: SocketAddr,
-    /// What `GetAttestationInfo` tells as `site_name`.
+    /// The `site_name` of `GetAttestationInfo`.
     pub(crate) site_name: String,
-    /// How long `Bootstrap` and `Onboard` wait before they say what they wait for.
+    /// How long `Bootstrap` and `Onboard` wait before they report what is still missing.
     pub(crate) wait: Duration,
 }
 

@@ -1,5 +1,7 @@
-//! `GetAppKey`: an app's keys for the guest whose TLS ends here. Owns: order of checks, upstream's texts, the answer. Never: keeps a key,
-//! decides (holders do, and this node's own is one of them). Source: dstack/kms-api.md §4; threshold.md §2.4.
+//! `GetAppKey`: release of an app's keys in legacy mode.
+//!
+//! Owns: order of checks, upstream's texts, the answer. Never: keeps a key, decides (holders do, and this node's own is one of them).
+//! Source: dstack/kms-api.md §4; threshold.md §2.4.
 
 use std::sync::Arc;
 
@@ -26,7 +28,6 @@ const NOT_ALLOWED: &str = "App not allowed";
 const DENIED: &str = "Boot denied";
 
 impl Dstack {
-    /// See the module text.
     pub(super) async fn app_key(&self, caller: &Caller, request: GetAppKeyRequest) -> Result<AppKeyResponse, RpcError> {
         if request.api_version > 1 {
             return Err(RpcError::refused(format!("Unsupported API version: {}", request.api_version)));
@@ -44,7 +45,7 @@ impl Dstack {
         let object = SignObject::AppKey { generation: GENERATION, app_id, app_pk };
         let k256_signature = match self.parts.signatures.sign(object, Some(request)).await {
             Ok(signed) => signed.bytes.0,
-            // Somebody of the app claimed another key, or two nodes lied. That must keep no guest from its disk.
+            // An instance of the app claimed another key, or two nodes lied. That must not keep a guest from its disk.
             Err(refusal) if refusal.code == RefusalCode::SignPinned => {
                 warn!(%app_id, "another key of this app is signed: its guests get theirs without the identity's signature; see `dstack policy forget-keys`");
                 Vec::new()
@@ -89,8 +90,8 @@ impl Dstack {
         self.keys(evidence, spki, Arc::clone(signature), app_id, key_requests).await
     }
 
-    /// Keys of legacy mode for evidence that was verified here; refusals of policy in upstream's words. `signature`: the
-    /// guest's own, verified here.
+    /// Releases keys in legacy mode, with upstream's texts for policy refusals. The evidence and the guest's `signature` were verified
+    /// here.
     pub(super) async fn keys(
         &self,
         evidence: &[u8],
@@ -101,7 +102,7 @@ impl Dstack {
     ) -> Result<Served, RpcError> {
         let wanted = Wanted::Legacy { evidence: evidence.to_vec(), spki: spki.to_vec(), signature };
         self.combine.keys(wanted, GENERATION, app_id, key_requests).await.map_err(|refusal| match refusal.code {
-            // What another node, or this one a little later, may serve is no word on the app.
+            // A failure that a retry or another node may overcome must not read as a refusal of the app.
             code if code.retryable() || code == RefusalCode::Fork => error_of(&refusal),
             // The authority's own reason, as upstream passes it on.
             RefusalCode::AuthorityDenied => {

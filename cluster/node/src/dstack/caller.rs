@@ -1,5 +1,6 @@
-//! Who calls: what the client's certificate proves. Owns: judging it for a request, upstream's text where it does not hold. Never: what
-//! the caller may do. Source: dstack/kms-api.md §2, dstack/attestation.md §3.
+//! Authentication of a caller by the evidence in its client certificate.
+//!
+//! Source: dstack/kms-api.md §2, dstack/attestation.md §3.
 
 use std::sync::Arc;
 
@@ -12,22 +13,19 @@ use dstack_ratls::dstack_server::DstackPeer;
 use super::Dstack;
 use super::errors::{error_of, prefixed};
 
-/// The caller of one request.
 pub(super) struct Caller {
-    /// What its certificate proves; `None` for an anonymous caller.
+    /// `None` for an anonymous caller.
     pub(super) attested: Option<Attested>,
 }
 
-/// A caller with evidence that holds and is bound to its TLS key.
+/// A caller whose evidence is verified and bound to its TLS key.
 pub(super) struct Attested {
-    /// What the evidence proves.
     pub(super) identity: Arc<VerifiedIdentity>,
     /// The evidence and the key.
     pub(super) shown: ShownEvidence,
 }
 
 impl Caller {
-    /// Judges what the connection showed.
     pub(super) async fn of(dstack: &Dstack, peer: &DstackPeer) -> Result<Self, RpcError> {
         let Some(shown) = peer.shown.clone() else { return Ok(Self { attested: None }) };
         let now = (dstack.parts.now)();

@@ -15,46 +15,33 @@ use super::onboard::bootstrap::BootstrapInfo;
 use super::signatures::Signatures;
 use super::{counters, refresh};
 use crate::config::DstackConfig;
-use crate::limits::concurrency::Places;
+use crate::limits::concurrency::ConcurrencyLimits;
 use crate::limits::rates::Budget;
 use crate::services::Services;
 
 /// Whether the node answers anything that rests on the log.
 pub(crate) type Serving = Arc<dyn Fn() -> Result<(), Refusal> + Send + Sync>;
 
-/// What of a node this protocol needs.
+/// The parts of a node that this protocol uses.
 #[derive(Clone)]
 pub(crate) struct Parts {
-    /// Genesis.
     pub(crate) definition: Arc<ClusterDefinition>,
-    /// This node's seat.
     pub(crate) seat: Seat,
-    /// Its public key.
     pub(crate) node_key: [u8; 32],
-    /// Applied state.
     pub(crate) log: Arc<dyn Log>,
-    /// Judges evidence.
     pub(crate) holder: Arc<Holder>,
-    /// Releases requests.
     pub(crate) coordinator: Coordinator,
-    /// Head certificates at hand.
     pub(crate) certified_heads: Arc<dyn CertifiedHeads>,
-    /// Own clock.
     pub(crate) now: Now,
     /// Whether a software root is trusted here.
     pub(crate) software: bool,
-    /// Whether the node serves.
     pub(crate) serving: Serving,
-    /// Signatures of the roots.
     pub(crate) signatures: Arc<dyn Signatures>,
-    /// What `Bootstrap` answered here.
     pub(crate) bootstrap: Arc<BootstrapInfo>,
-    /// Whether the listener serves.
     pub(crate) listener_status: Arc<ListenerStatus>,
 }
 
 impl Parts {
-    /// Those of a node.
     pub(super) fn of(services: &Arc<Services>, bootstrap: Arc<BootstrapInfo>) -> Self {
         let serving = Arc::clone(services);
         Self {
@@ -70,19 +57,18 @@ impl Parts {
             serving: Arc::new(move || serving.member.serving()),
             signatures: Arc::new(services.signing.clone()),
             bootstrap,
-            listener_status: Arc::clone(&services.for_guests),
+            listener_status: Arc::clone(&services.dstack_listener),
         }
     }
 }
 
-/// Everything that the methods use.
 pub(crate) struct Dstack {
     pub(super) parts: Parts,
     pub(super) config: DstackConfig,
     pub(super) combine: Combine,
     pub(super) temp_ca: TempCa,
     pub(super) budget: Budget,
-    pub(super) asked: refresh::Asked,
-    pub(super) places: Places,
+    pub(super) asked: refresh::RecentApps,
+    pub(super) concurrency: ConcurrencyLimits,
     pub(super) counters: counters::Counters,
 }

@@ -1,8 +1,10 @@
-//! The two counters of dstack's own `/metrics`. Owns: their names and text. Our own metrics are on the admin listener. Source: dstack/kms-api.md §1: calls to `GetAppKey`, `GetKmsKey` and `SignCert`, and of those the ones answered with status 400 or more.
+//! The two counters of dstack's own `/metrics`.
+//!
+//! They count calls to `GetAppKey`, `GetKmsKey` and `SignCert`, and those answered with status 400 or more (dstack/kms-api.md §1). Our own
+//! metrics are on the admin listener.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// See the module text.
 #[derive(Debug, Default)]
 pub(super) struct Counters {
     requests: AtomicU64,

@@ -1,6 +1,7 @@
-//! `GetAppEnvEncryptPubKey`: the logged public key of an app's env key, with dstack's two signatures. Owns: when a dated signature is
-//! still good, the rate of callers. Never: computes the key (threshold.md §2.5), checks who asks: it is public.
-//! Source: dstack/kms-api.md §4, §6.2; threshold.md §5.1.
+//! `GetAppEnvEncryptPubKey`: an app's env public key with dstack's two signatures.
+//!
+//! Owns: when a dated signature is still good, the rate of callers. Never: computes the key (threshold.md §2.5), checks who asks: it is
+//! public. Source: dstack/kms-api.md §4, §6.2; threshold.md §5.1.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -25,7 +26,6 @@ const STALE_S: u64 = 240;
 const COMPUTED_WITHIN: Duration = Duration::from_secs(20);
 
 impl Dstack {
-    /// See the module text.
     pub(super) async fn env_key(&self, source: IpAddr, request: AppIdMessage) -> Result<PublicKeyResponse, RpcError> {
         let app_id: [u8; 20] = request.app_id.as_slice().try_into().map_err(|_| RpcError::refused("app_id must be 20 bytes"))?;
         let app_id = AppId(app_id);
@@ -64,10 +64,10 @@ impl Dstack {
     /// env key alone, and the caller waits until a node has computed it.
     async fn adopted_for_env_key(&self, app_id: AppId) -> Result<(), Refusal> {
         let mut applied = self.parts.log.applied();
-        if !read(&*self.parts.log, |state| state.wants_adoption(&app_id, AdoptBasis::Asked))? {
+        if !read(&*self.parts.log, |state| state.wants_adoption(&app_id, AdoptBasis::RecentApps))? {
             return Ok(());
         }
-        self.parts.coordinator.adoption.of(app_id, AdoptBasis::Asked).await?;
+        self.parts.coordinator.adoption.of(app_id, AdoptBasis::RecentApps).await?;
         let computed = async {
             // A key that is missing may come, any other refusal stays.
             while read(&*self.parts.log, |state| state.env_key(GENERATION, &app_id))?

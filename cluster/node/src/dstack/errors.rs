@@ -3,8 +3,7 @@
 use dstack_protocol::Refusal;
 use dstack_prpc::RpcError;
 
-/// A refusal in dstack's terms: its own text; 400 as upstream answers every failure, but where the same request may succeed later or
-/// elsewhere, or the fault is ours.
+/// Maps a refusal to status 400, as upstream does for every failure, unless a retry may succeed or the fault is ours.
 pub(super) fn error_of(refusal: &Refusal) -> RpcError {
     crate::metrics::refused(refusal.code);
     let status = match refusal.code.http_status() {
@@ -14,7 +13,7 @@ pub(super) fn error_of(refusal: &Refusal) -> RpcError {
     RpcError::Refused { status, reason: refusal.to_string() }
 }
 
-/// The same behind a text of upstream's.
+/// Puts upstream's text before the message.
 pub(super) fn prefixed(prefix: &str, error: RpcError) -> RpcError {
     match error {
         RpcError::Refused { status, reason } => RpcError::Refused { status, reason: format!("{prefix}: {reason}") },

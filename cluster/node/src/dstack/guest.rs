@@ -1,5 +1,6 @@
-//! What verified evidence says of a guest, in the shapes of dstack's answers. Owns: those. Never: a value that was not verified.
-//! Source: dstack/kms-api.md §4, §7; dstack/attestation.md §2.4, §7. What an authority is told of it: crate `authority`.
+//! A guest's verified identity in the fields of dstack's answers.
+//!
+//! Never: passes on an unverified value. Source: dstack/kms-api.md §4, §7; dstack/attestation.md §2.4, §7.
 
 use dstack_attest::VerifiedIdentity;
 use dstack_attest::wire::AppInfo;

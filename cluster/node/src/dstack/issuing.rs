@@ -1,6 +1,7 @@
-//! This node's issuing CA and the certificate of its listener. Owns: when they are made, and the CA's key, which never leaves this process.
-//! Never: signs the CA (the root does), writes a key to disk: a restart asks for a new CA.
-//! Source: threshold.md §5.2; dstack/kms-api.md §8.
+//! This node's issuing CA and the certificate of its listener.
+//!
+//! Owns: when they are made, and the CA's key, which never leaves this process. Never: signs the CA (the root does), writes a key to disk:
+//! a restart asks for a new CA. Source: threshold.md §5.2; dstack/kms-api.md §8.
 //!
 //! The server's certificate carries no evidence (extension `.8`): guests accept one without, those of 0.5.x would measure *which* node
 //! they asked into RTMR3 if it had one, and NSM evidence would have to be renewed every hour. What makes a node trusted is the chain to
@@ -22,8 +23,8 @@ use tracing::{info, warn};
 
 use super::{Dstack, GENERATION};
 
-/// Between two looks whether the roots are there, and whether it is time to renew.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Poll interval for the roots and the renewal time.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// After a failure. The log gives a node six CAs an hour.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// Between two certificates at least.
@@ -34,7 +35,7 @@ pub(super) async fn keep(dstack: Arc<Dstack>, chain: Arc<ServerChain>) {
     let mut made: Option<(Instant, UnixMillis)> = None;
     dstack.parts.listener_status.waits("this node's seat, and the roots");
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let now = (dstack.parts.now)();
         // Both clocks: a wall clock that runs ahead must not cost a certificate at each look.
         let is_fresh = |(at, renew_at): (Instant, UnixMillis)| now < renew_at || at.elapsed() < RENEWED_EVERY;
@@ -93,6 +94,6 @@ async fn make(dstack: &Dstack, chain: &ServerChain) -> anyhow::Result<UnixMillis
     chain.install(vec![leaf, signed.bytes.0], &key);
     let (not_before_s, not_after_s) = ca.certificate().validity_s();
     info!(not_after_s, hosts = ?hosts, "certificate of the dstack listener issued");
-    // Half of the certificate's own life, whatever this node's clock says now: it may be set right later.
+    // Renew at half of the certificate's lifetime, independently of this node's clock, which may be corrected later.
     Ok(UnixMillis(not_before_s.midpoint(not_after_s).saturating_mul(1000)))
 }

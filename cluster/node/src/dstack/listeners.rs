@@ -21,7 +21,7 @@ use super::onboard::bootstrap::BootstrapInfo;
 use super::onboard::consent::{Consent, Permit};
 use super::{BODY_BYTES_MAX, admin, counters, issuing, onboard, refresh, serve};
 use crate::config::{Config, DstackConfig};
-use crate::limits::concurrency::Places;
+use crate::limits::concurrency::ConcurrencyLimits;
 use crate::limits::rates::Budget;
 use crate::services::Services;
 
@@ -53,7 +53,7 @@ impl Running {
 
 /// All listeners of the section, running.
 pub(crate) struct Listeners {
-    /// Given when this node may take part in its cluster: at once, but at a first boot that an operator attends.
+    /// Granted at once, except at a first boot that waits for an operator.
     pub(crate) permit: Permit,
     listening: Vec<JoinHandle<()>>,
     background: Vec<JoinHandle<()>>,
@@ -98,7 +98,7 @@ pub(crate) async fn start_configured(
         return Ok(listeners);
     };
     listeners.permit = consent.permit();
-    services.for_guests.waits("onboarding: call Bootstrap or Onboard, then /finish");
+    services.dstack_listener.waits("onboarding: call Bootstrap or Onboard, then /finish");
     let attended = (consent, info);
     let onboarding = onboard::Listening::bind(Arc::clone(services), onboard.clone(), dstack.hosts.clone(), attended, stop).await?;
     let (config, runtime_of_it, stop) = (dstack.clone(), runtime.clone(), stop.clone());
@@ -133,13 +133,13 @@ pub(super) async fn start(parts: Parts, config: &DstackConfig, runtime: &Handle,
         combine,
         temp_ca: temp_ca(&cluster_id).map_err(anyhow::Error::msg).context("temp CA")?,
         budget: Budget::new(PER_SOURCE, IN_TOTAL),
-        asked: refresh::Asked::default(),
-        places: Places::new("dstack", "dstack without evidence"),
+        asked: refresh::RecentApps::default(),
+        concurrency: ConcurrencyLimits::new("dstack", "dstack without evidence"),
         counters: counters::Counters::default(),
     });
     let chain = Arc::new(ServerChain::default());
     let limits = Limits {
-        // Places of connections whose balancer has not told yet whose they are.
+        // Connections whose PROXY header has not arrived yet.
         greetings_known_max: if config.balancers == Balancers::default() { 0 } else { 512 },
         ..limits()
     };
@@ -160,7 +160,7 @@ pub(super) async fn start(parts: Parts, config: &DstackConfig, runtime: &Handle,
     })
 }
 
-/// The verifier's pool, for connections: what does not hold, or finds no room, is judged again with the first request.
+/// Verifies a connection's evidence in the pool. After a failure or overload, the first request verifies it again.
 fn verify(parts: &Parts) -> Verify {
     let holder = Arc::clone(&parts.holder);
     Arc::new(move |evidence| {

@@ -1,22 +1,15 @@
-//! dstack's KMS protocol on this node: the listener that unmodified guests, SDKs and tools talk to.
+//! dstack's KMS protocol, for unmodified guests, SDKs and tools.
 //!
-//! Owns: what the listeners are made of and when they run. Never: a key (mode L of the release gives one for as long as an answer takes), a
-//! root's signature (the signing service's), a rule of policy. Source: dstack/kms-api.md; threshold.md §2.4, §5; ADR 0019.
+//! Never: keeps a key beyond one answer, or decides policy. Source: dstack/kms-api.md; threshold.md §2.4, §5; ADR 0019.
 //!
-//! | module | what |
+//! | module | contents |
 //! | --- | --- |
-//! | [`serve`] | routes, dispatch, errors in the caller's form |
+//! | [`listeners`], [`context`], [`listener_status`] | start and stop, shared state, status |
+//! | [`serve`], [`caller`], [`guest`] | dispatch, authentication, the guest's identity |
 //! | [`public`] | `GetMeta`, `GetTempCaCert`, `GetKmsKey` |
-//! | [`app_key`], [`env_key`], [`sign_cert`] | the methods with a key or a signature |
-//! | [`listeners`], [`context`] | start and stop; the state that the methods share |
-//! | [`refresh`] | dated signatures renewed in the background |
-//! | [`caller`] | what a caller's certificate proves |
-//! | [`guest`] | what verified evidence says of it |
-//! | [`issuing`] | this node's issuing CA and server certificate |
-//! | [`signatures`] | signatures of the roots, and those that are stored |
-//! | [`counters`] | the two counters of dstack's `/metrics` |
-//! | [`admin`], [`onboard`] | listeners of upstream's operators |
-//! | [`listener_status`] | whether the listener serves, and why not |
+//! | [`app_key`], [`env_key`], [`sign_cert`] | the methods that return a key or a signature |
+//! | [`signatures`], [`refresh`], [`issuing`] | root signatures, their renewal, this node's issuing CA |
+//! | [`admin`], [`onboard`] | services for operators |
 
 pub(crate) mod admin;
 mod app_key;

@@ -1,4 +1,6 @@
-//! Methods without a caller: `GetMeta`, `GetTempCaCert`; and those that a cluster has nothing to answer with. Source: dstack/kms-api.md §3, §4.
+//! Methods without authentication (`GetMeta`, `GetTempCaCert`), and those that a cluster cannot serve.
+//!
+//! Source: dstack/kms-api.md §3, §4.
 
 use dstack_actors::ports::read;
 use dstack_certificates::pem;
@@ -60,7 +62,7 @@ impl Dstack {
     }
 }
 
-/// `GetKmsKey`: what it asks for exists nowhere.
+/// `GetKmsKey` always fails: no root key exists in one place.
 pub(super) fn no_root_key() -> Result<KmsKeyResponse, RpcError> {
     let reason = "KMS not allowed: this KMS is a cluster whose root keys exist only as shares, at no time and in no place whole: there is \
                   nothing to hand over; a node joins by admission (docs/operations.md)";

@@ -1,4 +1,4 @@
-//! Dated signatures of env keys, renewed before somebody has to wait for one.
+//! Background renewal of the timestamped signatures over env public keys.
 //!
 //! Owns: which apps were asked for lately at this node, when their signature is renewed, how much of that is done at a time. Never: takes
 //! from the callers' budget (threshold.md §5.1: a refresh is never starved by rate limits), renews for an app that nobody asks for.
@@ -22,7 +22,7 @@ use super::{Dstack, GENERATION};
 const ASKED_FOR_MS: u64 = 3_600_000;
 /// Apps remembered; further ones are served, and pay for their signature themselves.
 const APPS_MAX: usize = 1000;
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// From this age on a signature is renewed: the log takes one in a minute.
 const RENEW_S: u64 = 60;
 /// Nodes that were asked for the same app do not all renew at once: each waits this much longer than the one before it.
@@ -42,9 +42,9 @@ struct Row {
 
 /// Apps whose env key was asked for lately.
 #[derive(Debug, Default)]
-pub(super) struct Asked(Mutex<HashMap<AppId, Row>>);
+pub(super) struct RecentApps(Mutex<HashMap<AppId, Row>>);
 
-impl Asked {
+impl RecentApps {
     /// Somebody asked for this registered app.
     pub(super) fn note(&self, app_id: AppId, now: UnixMillis) {
         let mut rows = lock(&self.0);
@@ -74,7 +74,7 @@ impl Asked {
 /// Renews for the life of the listener.
 pub(super) async fn keep(dstack: Arc<Dstack>) {
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         if (dstack.parts.serving)().is_ok() {
             dstack.renew().await;
         }
@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn an_app_is_renewed_for_an_hour_after_it_was_asked_for() {
-        let (asked, app) = (Asked::default(), AppId([1; 20]));
+        let (asked, app) = (RecentApps::default(), AppId([1; 20]));
         asked.note(app, AT);
         assert_eq!(asked.lately(AT), [app]);
         asked.tried(&app, AT);
@@ -141,7 +141,7 @@ mod tests {
 
     #[test]
     fn a_full_list_keeps_who_is_in_it_and_makes_room_in_time() {
-        let asked = Asked::default();
+        let asked = RecentApps::default();
         let app = |number: usize| {
             let mut id = [0; 20];
             id[..8].copy_from_slice(&number.to_be_bytes());

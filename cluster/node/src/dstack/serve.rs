@@ -1,5 +1,7 @@
-//! Routes and dispatch of dstack's protocol. Owns: `/prpc/*`, `/health`, `/metrics`, the header with the version, the order: evidence
-//! first, then the method. Never: a method. Source: dstack/kms-api.md §1, §2.
+//! Routes and dispatch of dstack's protocol.
+//!
+//! Owns: `/prpc/*`, `/health`, `/metrics`, the header with the version, the order: evidence first, then the method. Never: a method.
+//! Source: dstack/kms-api.md §1, §2.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +63,7 @@ async fn call(
 
 async fn answer(dstack: &Arc<Dstack>, peer: &DstackPeer, method: Result<Kms, RpcError>, request: Request) -> Response<Body> {
     let early = form(&request);
-    // The client's certificate is judged before anything else is looked at, for every method.
+    // The client's certificate is verified first, for every method.
     let caller = match Caller::of(dstack, peer).await {
         Ok(caller) => caller,
         Err(error) => return refuse(early, &error),
@@ -70,8 +72,8 @@ async fn answer(dstack: &Arc<Dstack>, peer: &DstackPeer, method: Result<Kms, Rpc
         Ok(method) => method,
         Err(error) => return refuse(early, &error),
     };
-    let turn = dstack.places.turn(peer.address.ip(), caller.attested.is_some()).await;
-    let _place = match dstack.places.enter(caller.attested.is_some()) {
+    let turn = dstack.concurrency.turn(peer.address.ip(), caller.attested.is_some()).await;
+    let _place = match dstack.concurrency.enter(caller.attested.is_some()) {
         Ok(place) => place,
         Err(refusal) => return refuse(early, &error_of(&refusal)),
     };

@@ -1,5 +1,7 @@
-//! `SignCert`: a certificate for the key of a CSR whose evidence names an app. Owns: the order of checks, the chain. Never: keeps the app
-//! CA's key, which is derived for the moment of one signature. Source: dstack/kms-api.md §7; threshold.md §5.2.
+//! `SignCert`: certificates for attested signing requests of apps.
+//!
+//! Owns: the order of checks, the chain. Never: keeps the app CA's key, which is derived for the moment of one signature. Source:
+//! dstack/kms-api.md §7; threshold.md §5.2.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,7 +31,6 @@ use super::{Dstack, GENERATION, guest};
 const UNVERIFIED: &str = "Quote verification failed";
 
 impl Dstack {
-    /// See the module text.
     pub(super) async fn sign_cert(&self, request: SignCertRequest) -> Result<SignCertResponse, RpcError> {
         let csr = CertificateRequest::decode(request.api_version, &request.csr).map_err(RpcError::refused)?;
         csr.check(&request.csr, &request.signature).map_err(RpcError::refused)?;

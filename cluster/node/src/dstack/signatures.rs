@@ -1,4 +1,5 @@
-//! Signatures of the roots, as this protocol asks for them. Owns: the question. Never: signs; the signing service does.
+//! Port to the threshold signing service.
+//!
 //! Source: threshold.md §5.
 
 use dstack_actors::combine::OwnRequest;

@@ -1,4 +1,4 @@
-//! The channel of the memory-search test: every dealer constant that this node deals.
+//! Export of the dealer's secret constants to the memory-search test.
 //!
 //! Owns: appending to the file that the test names. Never: built without `insecure-test-export`, which release builds refuse.
 

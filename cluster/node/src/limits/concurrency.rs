@@ -1,9 +1,7 @@
-//! Bounds on requests that are read and answered at once. Owns: places, apart for callers with evidence and without; turns of one source. Never:
-//! who may call, how often (`budget`).
+//! Concurrency limits on requests, in total and for each source.
 //!
-//! A body may be sent slowly. What one source has under way waits for its own turns, so that nobody holds all places with bodies that never
-//! end; and strangers take no place of guests that have proved themselves. So a listener holds no more than its places times its longest body.
-//! Source: dstack/kms-api.md §1 ("Body limit").
+//! A body may be sent slowly. Each source therefore queues behind its own requests, and anonymous callers have permits apart from attested
+//! ones. A listener's memory is bounded by its permits times its longest body. Source: dstack/kms-api.md §1 ("Body limit").
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -17,38 +15,37 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::limits::rates::network;
 
-/// Requests of callers with evidence, and of those without: bounds what they make this node hold.
+/// Concurrent requests of attested callers, and of anonymous ones.
 const ATTESTED_MAX: usize = 96;
 const ANONYMOUS_MAX: usize = 96;
 /// Requests of one source that are read at once; of callers without evidence until they are answered. Further ones wait.
 const OF_SOURCE_MAX: usize = 32;
 /// Sources remembered before those with nothing under way are forgotten.
 const SOURCES_KEPT: usize = 1024;
-/// A body is here within this time, or the request is over.
+/// Timeout for receiving a body.
 pub(crate) const BODY_WITHIN: Duration = Duration::from_secs(20);
 
-/// See the module text.
-pub(crate) struct Places {
+pub(crate) struct ConcurrencyLimits {
     attested: Gate,
     anonymous: Gate,
     sources: Mutex<HashMap<(IpAddr, bool), Arc<Semaphore>>>,
 }
 
-impl Places {
-    /// Those of one listener: for callers with evidence and without, by their names in refusals.
+impl ConcurrencyLimits {
+    /// The limits of one listener. The arguments name them in refusals.
     pub(crate) fn new(attested: &'static str, anonymous: &'static str) -> Self {
         let (attested, anonymous) = (Gate::new(attested, ATTESTED_MAX), Gate::new(anonymous, ANONYMOUS_MAX));
         Self { attested, anonymous, sources: Mutex::default() }
     }
 
-    /// Waits until this source has less under way, callers with evidence apart from those without: they may share an address. `None` never
-    /// comes: nobody closes the semaphore.
+    /// Waits for a permit of this source. Attested and anonymous callers count apart, as they may share an address. The result is never
+    /// `None`, since the semaphore is never closed.
     pub(crate) async fn turn(&self, source: IpAddr, is_attested: bool) -> Option<OwnedSemaphorePermit> {
         let turns = self.turns((network(source), is_attested));
         turns.acquire_owned().await.ok()
     }
 
-    /// A place until it is dropped.
+    /// Takes a permit of the listener.
     ///
     /// # Errors
     /// `OVERLOADED`, with a retry hint.
@@ -68,10 +65,10 @@ impl Places {
 
 /// Bytes of bodies that one seat may have under way or in work at this node.
 const SEAT_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// What they are counted in: a semaphore takes no larger numbers.
+/// Bytes for each permit, since a semaphore's count is limited.
 const UNIT_BYTES: usize = 1024;
 
-/// Bodies of other nodes' requests, seat by seat: a member may send the longest frames without end, and takes nothing from others.
+/// Budget of request bytes in flight for each seat, so that one member cannot starve the others.
 #[derive(Default)]
 pub(crate) struct SeatBodies(Mutex<BTreeMap<Seat, Arc<Semaphore>>>);
 
@@ -100,20 +97,20 @@ mod tests {
 
     #[tokio::test]
     async fn one_source_waits_for_itself_and_strangers_take_nothing_from_guests() {
-        let places = Places::new("attested", "anonymous");
+        let concurrency = ConcurrencyLimits::new("attested", "anonymous");
         let mut held = Vec::new();
         for _ in 0..OF_SOURCE_MAX {
-            held.push((places.turn(source(1), false).await, places.enter(false).unwrap()));
+            held.push((concurrency.turn(source(1), false).await, concurrency.enter(false).unwrap()));
         }
-        let mut waiting = Box::pin(places.turn(source(1), false));
+        let mut waiting = Box::pin(concurrency.turn(source(1), false));
         assert!(poll!(&mut waiting).is_pending());
-        assert!(poll!(Box::pin(places.turn(source(1), true))).is_ready(), "a guest behind the same address");
+        assert!(poll!(Box::pin(concurrency.turn(source(1), true))).is_ready(), "a guest behind the same address");
         for _ in OF_SOURCE_MAX..ANONYMOUS_MAX {
-            held.push((places.turn(source(2 + u32::try_from(held.len()).unwrap()), false).await, places.enter(false).unwrap()));
+            held.push((concurrency.turn(source(2 + u32::try_from(held.len()).unwrap()), false).await, concurrency.enter(false).unwrap()));
         }
-        assert!(places.enter(false).is_err() && places.enter(true).is_ok());
+        assert!(concurrency.enter(false).is_err() && concurrency.enter(true).is_ok());
         drop(held.remove(0));
-        assert!(poll!(&mut waiting).is_ready() && places.enter(false).is_ok());
+        assert!(poll!(&mut waiting).is_ready() && concurrency.enter(false).is_ok());
     }
 
     #[tokio::test]
@@ -132,16 +129,16 @@ mod tests {
 
     #[tokio::test]
     async fn sources_with_nothing_under_way_are_forgotten_and_the_others_keep_their_turns() {
-        let places = Places::new("attested", "anonymous");
+        let concurrency = ConcurrencyLimits::new("attested", "anonymous");
         let mut held = Vec::new();
         for _ in 0..OF_SOURCE_MAX {
-            held.push(places.turn(source(0), false).await);
+            held.push(concurrency.turn(source(0), false).await);
         }
         for number in 1..=u32::try_from(2 * SOURCES_KEPT).unwrap() {
-            drop(places.turn(source(number), false).await);
+            drop(concurrency.turn(source(number), false).await);
         }
-        assert!(places.sources.lock().unwrap().len() <= SOURCES_KEPT);
-        let mut waiting = Box::pin(places.turn(source(0), false));
+        assert!(concurrency.sources.lock().unwrap().len() <= SOURCES_KEPT);
+        let mut waiting = Box::pin(concurrency.turn(source(0), false));
         assert!(poll!(&mut waiting).is_pending(), "it still waits for its own");
     }
 }

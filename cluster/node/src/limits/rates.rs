@@ -1,5 +1,6 @@
-//! How often one source, one app, and all together may ask for what nodes have to sign. Owns: the buckets, in this node's memory. Never:
-//! a clock; the log (what it limits is counted in `apply`). Source: threshold.md §5.1: rate limits are per source and in total.
+//! Token-bucket rate limits for each source, for each app and in total.
+//!
+//! The buckets are local to this node; cluster-wide limits are counted in `apply`. Source: threshold.md §5.1.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -67,7 +68,7 @@ fn refused(rate: Rate, who: &str, wait_ms: u64) -> Refusal {
     Refusal::new(RefusalCode::RateLimited, format!("{} calls a second {who}", rate.per_second), "more").retry_after(wait_ms)
 }
 
-/// Of strangers: by the address, and all together where all together cost something.
+/// Rate limit for unauthenticated callers, by address and optionally in total.
 #[derive(Debug)]
 pub(crate) struct Budget {
     in_total: Option<Rate>,
@@ -99,7 +100,7 @@ impl Budget {
     /// Takes one call of `source`.
     pub(crate) fn take(&self, source: IpAddr, now: UnixMillis) -> Result<(), Refusal> {
         let mut buckets = lock(&self.buckets);
-        // The source first: who asks too much takes nothing from the others.
+        // Charge the source first, so that one over its limit does not drain the shared bucket.
         let own = buckets.sources.rate;
         buckets.sources.take(network(source), now).map_err(|wait_ms| refused(own, "of one source", wait_ms))?;
         let Some(in_total) = self.in_total else { return Ok(()) };
@@ -108,7 +109,7 @@ impl Budget {
     }
 }
 
-/// Of apps, each for itself. To be taken from only after the app has proved itself: nobody spends another's.
+/// Rate limit for each app. Charge it only after authentication, so that nobody spends another app's budget.
 #[derive(Debug)]
 pub(crate) struct AppBudget(Mutex<PerKey<AppId>>);
 
@@ -130,7 +131,7 @@ impl AppBudget {
     }
 }
 
-/// What counts as one source.
+/// The address, or the /64 network of an IPv6 address.
 pub(crate) fn network(source: IpAddr) -> IpAddr {
     match source {
         IpAddr::V6(address) if address.to_ipv4_mapped().is_none() => IpAddr::V6((u128::from(address) >> 64 << 64).into()),

@@ -1,7 +1,7 @@
-//! Linearizable reads for anybody who asks.
+//! Batched linearizable reads for unauthenticated callers.
 //!
-//! Owns: the rate of one source, and that all who wait share one round of the quorum: however many ask, one round runs at a time. Never: answers
-//! by a round that began before the question, which could miss what the asker knows to be committed.
+//! One quorum round runs at a time, and all waiting requests share the next one. Never: answers from a round that began before the request,
+//! which could miss a write that the caller knows to be committed.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -12,10 +12,9 @@ use tokio::sync::Mutex;
 
 use crate::limits::rates::Budget;
 
-/// Questions of one address. All together have no bound of their own: it would let strangers keep operators from reading what they revoke.
+/// Rate for each address. There is no total limit, which strangers could exhaust to keep operators from revoking.
 const OF_SOURCE: Rate = Rate { per_second: 20, burst: 200 };
 
-/// See the module text.
 pub(crate) struct Reads {
     budget: Budget,
     /// When the last round began, and what became of it. Locked while one runs.

@@ -27,13 +27,12 @@ use crate::limits::rates::{AppBudget, Budget};
 use crate::limits::reads::Reads;
 use crate::services::{Member, Rejoining, Services};
 
-/// What a node keeps when it drops its log: its device, its keys and its shares.
+/// The device, keys and shares, which survive when a node sets its log aside.
 pub(super) struct Kept {
     pub(super) identity: Identity,
     pub(super) shares: ShareHolderPool,
 }
 
-/// Cores that may compute.
 pub(super) fn threads() -> usize {
     std::thread::available_parallelism().map_or(2, std::num::NonZero::get)
 }
@@ -115,7 +114,7 @@ pub(super) fn assemble(
         quorum: tokio::sync::Mutex::default(),
         trust: trust.clone(),
         genesis_attestations: tokio::sync::Mutex::default(),
-        status_told: tokio::sync::Mutex::default(),
+        status_cache: tokio::sync::Mutex::default(),
         holder,
         signing,
         claims,
@@ -127,6 +126,6 @@ pub(super) fn assemble(
         ceremonies,
         collateral: config.collateral.clone(),
         noted: Arc::default(),
-        for_guests: Arc::default(),
+        dstack_listener: Arc::default(),
     })
 }

@@ -1,10 +1,10 @@
-//! What a node may conclude from its own disk at a start: whether the records there are its own, and whether it ever took part.
+//! Boot record: the readability of local records, and whether this node ever voted.
 //!
-//! Owns: the file `standing`, the record key of a node whose device has none, removing what such a node can no longer read.
-//! Never: touches records that a device with a key wrote. Source: threshold.md §6; architecture.md §7 "Rollback of a disk", §8.
+//! Owns: the file `standing`, and the in-memory record key of a node that cannot seal. Never: touches records that were written under a
+//! device's key. Source: threshold.md §6; architecture.md §7 "Rollback of a disk", §8.
 //!
-//! The file is no secret and proves nothing to others: a host that alters it gains no vote, because a node without its records votes only
-//! by the word of the others (`dstack_raft::Confirmation`).
+//! The file is not secret and proves nothing. A host that alters it gains no vote, because a node without its records votes only after its
+//! peers confirmed its position (`dstack_raft::Confirmation`).
 
 use std::path::{Path, PathBuf};
 
@@ -18,12 +18,12 @@ use crate::adapters::files::write_durably;
 
 const FILE: &str = "standing";
 const RAFT: &str = "raft";
-/// What only a device with a key leaves behind.
+/// Files that only a device with a sealing key writes.
 const SEALED: [&str; 2] = ["node-key.sealed", "shares"];
 
-/// What is known of the runs before this one.
+/// Content of the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Noted {
+struct Record {
     /// The records are under a key that was in memory only.
     keyless: bool,
     /// This node took part in the cluster.
@@ -32,19 +32,18 @@ struct Noted {
     confirmed: bool,
 }
 
-/// See the module text.
 #[derive(Debug)]
 pub(crate) struct BootRecord {
     path: PathBuf,
     keyless: bool,
-    before: Option<Noted>,
+    before: Option<Record>,
 }
 
 impl BootRecord {
     /// Reads what earlier runs noted.
     ///
     /// # Errors
-    /// Says what is in the way and what to do; nothing was changed.
+    /// The text reports what is in the way and what to do; nothing was changed.
     pub(crate) fn read(data_dir: &Path, keyless: bool) -> anyhow::Result<Self> {
         let path = data_dir.join(FILE);
         let before = match std::fs::read_to_string(&path) {
@@ -98,7 +97,7 @@ impl BootRecord {
         if own_record {
             return Ok(None);
         }
-        // Whoever has a share took part, whatever this file says.
+        // A node with a share took part, regardless of this file.
         let shares = self.path.with_file_name("shares");
         let has_share = shares.read_dir().is_ok_and(|mut entries| entries.next().is_some());
         let took_part = has_share || self.before.is_some_and(|before| before.took_part);
@@ -136,7 +135,7 @@ const UNCONFIRMED: &str = "unconfirmed";
 /// It took part, and lost its records since.
 const RETURNING: &str = "returning";
 
-fn parse(text: &str) -> anyhow::Result<Noted> {
+fn parse(text: &str) -> anyhow::Result<Record> {
     let (key, standing) = text.trim_end().split_once(' ').context("want two words")?;
     let keyless = match key {
         KEYLESS => true,
@@ -149,7 +148,7 @@ fn parse(text: &str) -> anyhow::Result<Noted> {
         UNCONFIRMED => (false, false),
         _ => bail!("want {CONFIRMED}, {RETURNING} or {UNCONFIRMED}"),
     };
-    Ok(Noted { keyless, took_part, confirmed })
+    Ok(Record { keyless, took_part, confirmed })
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
-//! Why a node ends by itself, and with which exit status.
+//! Exit statuses of a node, for process managers.
 //!
-//! Owns: the statuses that process managers act on (docs/operations.md). Never: decides that a node ends.
-//! Source: style.md §4; the statuses are those of sysexits(3).
+//! Source: docs/operations.md; the values are those of sysexits(3).
 
 use dstack_protocol::RefusalCode;
 use dstack_raft::Halt;
@@ -18,12 +17,12 @@ const TRY_AGAIN: u8 = 75;
 /// The node stopped by itself, in order.
 #[derive(Debug, thiserror::Error)]
 #[error("{code}: {halt}; {}", code.fix())]
-pub(crate) struct Ending {
+pub(crate) struct FatalError {
     code: RefusalCode,
     halt: Halt,
 }
 
-impl Ending {
+impl FatalError {
     /// The end that a stopped Raft leads to.
     pub(crate) fn of(halt: Halt) -> Self {
         let code = match halt {
@@ -39,13 +38,13 @@ pub(crate) fn status(error: &anyhow::Error) -> u8 {
     if error.chain().any(is_full) {
         return TRY_AGAIN;
     }
-    if error.chain().any(|cause| cause.is::<Ending>()) { STORE_FAILED } else { FAILURE }
+    if error.chain().any(|cause| cause.is::<FatalError>()) { STORE_FAILED } else { FAILURE }
 }
 
-/// Whether an error says that space on the disk is what is missing.
+/// Whether an error reports a full disk.
 fn is_full(cause: &(dyn std::error::Error + 'static)) -> bool {
     let io = |error: &std::io::Error| matches!(error.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded);
-    cause.downcast_ref::<Ending>().is_some_and(|ending| matches!(ending.halt, Halt::DiskFull { .. }))
+    cause.downcast_ref::<FatalError>().is_some_and(|ending| matches!(ending.halt, Halt::DiskFull { .. }))
         || cause.downcast_ref::<StoreError>().is_some_and(StoreError::is_full)
         || cause.downcast_ref::<EngineError>().is_some_and(EngineError::is_full)
         || cause.downcast_ref::<AuditLogError>().is_some_and(AuditLogError::is_full)
@@ -61,7 +60,7 @@ mod tests {
     #[test]
     fn a_full_disk_means_try_again_however_it_was_noticed() {
         let full = || EngineError::Full { need_bytes: 2, free_bytes: 1 };
-        let halt = |halt| anyhow::Error::from(Ending::of(halt));
+        let halt = |halt| anyhow::Error::from(FatalError::of(halt));
         assert_eq!(status(&halt(Halt::DiskFull { detail: "append".to_owned() })), TRY_AGAIN);
         assert_eq!(status(&anyhow::Error::from(StoreError::from(full())).context("store")), TRY_AGAIN);
         let io = Err::<(), _>(std::io::Error::from(std::io::ErrorKind::StorageFull)).context("cannot write x").unwrap_err();
@@ -72,7 +71,7 @@ mod tests {
 
     #[test]
     fn the_last_line_names_the_code_and_what_to_do() {
-        let line = Ending::of(Halt::DiskFull { detail: "append".to_owned() }).to_string();
+        let line = FatalError::of(Halt::DiskFull { detail: "append".to_owned() }).to_string();
         assert!(line.starts_with("STORAGE_FULL: no space") && line.contains("append") && line.contains("free space"), "{line}");
     }
 }

@@ -1,7 +1,7 @@
-//! Whose data a folder holds: the file `owner`, with cluster and seat.
+//! Ownership marker of the data folder: the file `owner`, with cluster and seat.
 //!
-//! Owns: refusing the folder of another cluster or seat before anything in it is read or written. Never: proves anything to others; it
-//! guards operators against a wrong path, not against a host.
+//! The folder of another cluster or seat is refused before anything in it is read or written. This guards against a wrong path, not against
+//! a hostile host.
 
 use std::path::Path;
 
@@ -17,7 +17,7 @@ const FILE: &str = "owner";
 /// Takes `data_dir` for this node, where nobody else has it.
 ///
 /// # Errors
-/// Says whose data it holds and what to do; nothing in it was changed.
+/// The text reports whose data it holds and what to do; nothing in it was changed.
 pub(crate) fn claim(data_dir: &Path, cluster_id: &ClusterId, seat: Seat) -> anyhow::Result<()> {
     let own = format!("seat {seat} of cluster {cluster_id}");
     let path = data_dir.join(FILE);
@@ -36,7 +36,7 @@ pub(crate) fn claim(data_dir: &Path, cluster_id: &ClusterId, seat: Seat) -> anyh
     }
 }
 
-/// Whose node key lies in a folder without the file.
+/// The owner named by the sealed node key, for a folder without the marker.
 fn sealed_for(data_dir: &Path) -> Option<String> {
     let name = name_of(&std::fs::read(data_dir.join(NODE_KEY_FILE)).ok()?).ok()?;
     Some(format!("seat {} of cluster {}", name.index.0, name.cluster_id))

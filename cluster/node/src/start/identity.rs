@@ -1,4 +1,4 @@
-//! What this node is: device, measurement, sealing key, node key, certificate.
+//! Identity of a node: its device, sealing key, node key and RA-TLS certificate.
 //!
 //! Owns: opening the device, what is sealed to it, making certificates. Never: exports a key. Source: threshold.md §6.
 
@@ -23,10 +23,8 @@ const PURPOSE_RECORDS: &[u8] = b"DKMS-V1-RECORDS";
 /// Where the node key lies, sealed.
 pub(crate) const NODE_KEY_FILE: &str = "node-key.sealed";
 
-/// See the module text.
 pub(crate) struct Identity {
     device: Arc<dyn Device>,
-    /// Node key.
     pub(crate) node_key: Arc<NodeKey>,
     /// Seals shares; `None` where the platform has no key bound to its measurement.
     pub(crate) sealing: Option<Arc<SealingKey>>,
@@ -34,7 +32,7 @@ pub(crate) struct Identity {
     pub(crate) record_key: Option<Arc<RecordKey>>,
 }
 
-/// The node key as HELLO wants it.
+/// The node key as the signer of HELLO messages.
 pub(crate) struct Signer(pub Arc<NodeKey>);
 
 impl HelloSigner for Signer {
@@ -46,7 +44,6 @@ impl HelloSigner for Signer {
     }
 }
 
-/// The device, for actors.
 pub(crate) struct DeviceEvidence(Arc<dyn Device>);
 
 impl Evidence for DeviceEvidence {
@@ -76,7 +73,6 @@ impl Identity {
         Ok(Self { device, node_key, sealing, record_key: records.map(|key| Arc::new(RecordKey::new(key))) })
     }
 
-    /// The device, for actors.
     pub(crate) fn evidence(&self) -> Arc<dyn Evidence> {
         Arc::new(DeviceEvidence(Arc::clone(&self.device)))
     }

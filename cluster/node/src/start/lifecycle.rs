@@ -1,13 +1,10 @@
-//! A node from start to stop.
-//!
-//! Owns: who is made of what, in which order things start and end. Never: a rule.
+//! Lifecycle of a node: the order in which its parts start and stop.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use dstack_actors::ceremony::ShareFiles;
 use dstack_actors::ports::{Now, read};
 use dstack_actors::share_holder::ShareHolderPool;
 use dstack_ledger::ClusterDefinition;
@@ -28,7 +25,7 @@ use tokio::sync::oneshot;
 use tracing::{info, warn};
 
 use super::assembly::{Kept, assemble, threads};
-use super::exit_status::Ending;
+use super::exit_status::FatalError;
 use super::identity::{Identity, Signer};
 use super::{boot_record, store};
 use crate::adapters::files::DataFolder;
@@ -57,7 +54,7 @@ enum Ended {
 /// Runs a node until a signal, or until its log cannot go on.
 ///
 /// # Errors
-/// What keeps it from starting; [`Ending`] when it stopped by itself.
+/// What keeps it from starting; [`FatalError`] when it stopped by itself.
 pub(crate) async fn run(config: Config, metrics: Metrics, runtime: Handle) -> anyhow::Result<()> {
     let shutdown = Shutdown::on_signals().context("signals")?;
     let definition = definition(&config)?;
@@ -109,7 +106,7 @@ async fn live(
     let hello =
         HelloIdentity { cluster_id: *definition.cluster_id(), seat: config.seat, signer: Arc::new(Signer(Arc::clone(&identity.node_key))) };
 
-    // A node that comes back is wanted back at once.
+    // A short backoff, so that a restarted peer is reconnected at once.
     let peer_limits = PeerLimits { backoff_max: Duration::from_millis(250), ..PeerLimits::default() };
     let dialer = PeerDialer::new(Arc::clone(&source), Arc::clone(&trust.nodes) as _, Arc::clone(&now), hello.clone(), peer_limits)
         .context("peer connections")?
@@ -178,7 +175,7 @@ async fn live(
     let admin_server = PlainServer::bind(config.admin_listen, PlainLimits::default()).await.context("admin listener")?;
     info!(listen = %config.listen, admin_listen = %config.admin_listen, "listening");
     let serving = runtime.spawn(server.run(stop.clone()));
-    let for_guests = dstack::listeners::start_configured(&services, config, unconfirmed, &runtime, &stop).await?;
+    let dstack_listener = dstack::listeners::start_configured(&services, config, unconfirmed, &runtime, &stop).await?;
     let admin_stop = tokio_util::sync::CancellationToken::new();
     let admin_serving = runtime.spawn(admin_server.run(api::admin::router(Arc::clone(&services), metrics), admin_stop.clone()));
 
@@ -187,7 +184,7 @@ async fn live(
         Arc::new(move |at| Identity::certificate(&*device, at, lifetime))
     };
     let collateral = crate::tasks::collateral::Service {
-        gate: services.collateral_gate(),
+        gate: services.collateral_proposer(),
         config: config.collateral.clone(),
         missing: {
             let (clients, nodes) = (Arc::clone(&trust.clients), Arc::clone(&trust.nodes));
@@ -207,7 +204,7 @@ async fn live(
     let ahead = CERTIFICATE_AHEAD.min(lifetime / 2);
     let (joined_is, joined) = oneshot::channel();
     let joining = {
-        let (member, permit) = (Arc::clone(&member), for_guests.permit.clone());
+        let (member, permit) = (Arc::clone(&member), dstack_listener.permit.clone());
         async move {
             permit.given().await;
             if let Err(error) = joining::join(&member, unconfirmed, || disk.note_confirmed(&store)).await {
@@ -221,7 +218,7 @@ async fn live(
     if let Some(authority) = services.holder.authority() {
         runtime.spawn(authority.clone().watch());
     }
-    let mut tasks = dstack_member::tasks::spawn(&member, effects, for_guests.permit.clone().given());
+    let mut tasks = dstack_member::tasks::spawn(&member, effects, dstack_listener.permit.clone().given());
     tasks.spawn_on(joining, &runtime);
     tasks.spawn_on(peer_addresses, &runtime);
     tasks.spawn_on(services.signing.clone().keep_root_certificate(), &runtime);
@@ -239,8 +236,8 @@ async fn live(
         () = shutdown.requested() => info!("stopping"),
         _ = fork.wait_for(Option::is_some) => ended = stopped_by_fork(&services, shutdown).await,
         () = services.rejoining.requested() => ended = Ended::Rejoins,
-        // What Raft could not write it may not skip, so it does not go on; a new start does.
-        Ok(halt) = halt.wait_for(Option::is_some) => ending = halt.clone().map(|halt| Ending::of(halt).into()),
+        // Raft must not skip an entry that it could not write, so the process exits and a restart recovers.
+        Ok(halt) = halt.wait_for(Option::is_some) => ending = halt.clone().map(|halt| FatalError::of(halt).into()),
         Ok(error) = joined => ending = Some(error),
     }
     if let Some(ending) = &ending {
@@ -251,7 +248,7 @@ async fn live(
     if serving.await.is_err() {
         warn!("listener task failed");
     }
-    for_guests.stopped().await;
+    dstack_listener.stopped().await;
     tasks.abort_all();
     services.ceremonies.stop();
     raft.shutdown(HANDOVER).await;
@@ -261,8 +258,8 @@ async fn live(
     ending.map_or(Ok(ended), Err)
 }
 
-/// `FORK`: two histories are proven. The log is at rest and the state closed; the process goes on and keeps its share, and the listeners say
-/// why, until an operator ends it or has the node join anew.
+/// Waits after a proven fork. The log is stopped and the listeners report why, but the process keeps its share until an operator ends it or
+/// requests a rejoin.
 async fn stopped_by_fork(services: &Services, shutdown: &Shutdown) -> Ended {
     let fork = services.member.heads.watch_fork().borrow().clone().unwrap_or_default();
     let operators = read(&*services.member.log, |state| state.governance.operators.keys.clone()).unwrap_or_default();
@@ -274,7 +271,7 @@ async fn stopped_by_fork(services: &Services, shutdown: &Shutdown) -> Ended {
     }
 }
 
-/// Genesis document, its bundle, and the roots that every node judges collateral under.
+/// Loads the genesis document, its collateral bundle and the trust roots.
 fn definition(config: &Config) -> anyhow::Result<Arc<ClusterDefinition>> {
     let definition = ClusterDefinition::new(&Config::read(&config.genesis)?, &Config::read(&config.first_collateral)?);
     let definition = definition.map_err(anyhow::Error::msg).context("genesis")?;

@@ -13,7 +13,7 @@ use tracing::info;
 use super::boot_record::{self, BootRecord};
 use crate::config::Config;
 
-/// What belongs to one history of the log.
+/// Files and folders that belong to one history of the log.
 const OF_THE_LOG: [&str; 4] = ["raft", "audit", "certificates", "FORK.txt"];
 
 pub(super) async fn open(config: &Config, key: Option<Arc<RecordKey>>) -> anyhow::Result<(Arc<LogStore>, AuditLog, BootRecord)> {
@@ -28,7 +28,7 @@ pub(super) async fn open(config: &Config, key: Option<Arc<RecordKey>>) -> anyhow
         let config = StoreConfig::new(engine, dir.join("raft"));
         config.check_room().context("store")?;
         let mut store = LogStore::open(&config, &key).context("store")?;
-        // What a run received that nobody confirmed may be anybody's invention: it is no record of this node.
+        // Records that no peer confirmed may be forged.
         let doubtful = !store.is_blank().context("store")? && !boot_record::is_confirmed(&store)?;
         if doubtful || disk.left_unconfirmed() {
             drop(store);

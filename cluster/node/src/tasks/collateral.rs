@@ -1,7 +1,7 @@
-//! Keeps the pinned collateral fresh: the leader asks the publishers, in a thread of its own, and proposes what is newer.
+//! Background renewal of the pinned collateral.
 //!
-//! Owns: when to ask and when to propose. Never: runs on the way of a request, decides what may be pinned, asks while another node
-//! leads (unless nobody does and the collateral is over: then nodes could not form a quorum to pin any).
+//! The leader fetches from the vendors and proposes newer parts. Other nodes fetch only if there is no leader and the collateral has
+//! expired, because no quorum can form without it. Never: runs on the path of a request.
 
 mod sources;
 
@@ -16,29 +16,28 @@ use dstack_protocol::rpc::PATH_PEER_WANTS;
 use dstack_protocol::{Refusal, RefusalCode, Seat, Wire as _};
 use tracing::{debug, info, warn};
 
-use crate::adapters::collateral_proposer::Gate;
+use crate::adapters::collateral_proposer::CollateralProposer;
 use crate::adapters::pinned_collateral::dates;
 use crate::config::CollateralConfig;
 use sources::Sources;
 
-/// How often it looks whether something is to be done.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A staged bundle is proposed this often until the log has it.
 const PROPOSE_EVERY: Duration = Duration::from_secs(5);
 
-/// After what was missing was asked for, it is not asked for again for so long, whatever evidence names meanwhile.
+/// Least time between two fetches of missing collateral.
 const MISSING_EVERY: Duration = Duration::from_secs(30);
-/// How long the leader may take to note what is missing here.
-const TELL_PATIENCE: Duration = Duration::from_secs(3);
+/// Timeout for reporting missing collateral to the leader.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What evidence here needed and the collateral in force lacks, since the last look.
+/// Returns the collateral that verification has missed since the last call.
 pub(crate) type Missing = Arc<dyn Fn() -> MissingCollateral + Send + Sync>;
 
-/// What other nodes told this one, and what was noted here; bounded as one message is.
+/// Missing collateral, found here or reported by other nodes. It has the bound of one message.
 #[derive(Debug, Default)]
-pub(crate) struct Noted(Mutex<MissingCollateral>);
+pub(crate) struct MissingReports(Mutex<MissingCollateral>);
 
-impl Noted {
+impl MissingReports {
     /// Adds what there is room for.
     pub(crate) fn add(&self, wants: MissingCollateral) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).add(wants.0);
@@ -53,10 +52,8 @@ impl Noted {
     }
 }
 
-/// Who leads, as this node knows.
 pub(crate) type Leader = Arc<dyn Fn() -> Option<Seat> + Send + Sync>;
 
-/// What one round asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Round {
     /// Everything in force anew, and what is missing.
@@ -65,19 +62,13 @@ pub(super) enum Round {
     Missing,
 }
 
-/// See the module text.
 pub(crate) struct Service {
-    /// What a pin passes through.
-    pub(crate) gate: Gate,
-    /// How.
+    pub(crate) gate: CollateralProposer,
     pub(crate) config: CollateralConfig,
-    /// What evidence here lacked.
     pub(crate) missing: Missing,
-    /// The same of all nodes, where this one leads.
-    pub(crate) noted: Arc<Noted>,
-    /// Who leads.
+    /// The reports of all nodes, while this one leads.
+    pub(crate) noted: Arc<MissingReports>,
     pub(crate) leader: Leader,
-    /// Other nodes.
     pub(crate) peers: Arc<dyn Peers>,
 }
 
@@ -94,7 +85,7 @@ impl Service {
         let mut proposed: Option<Instant> = None;
         let mut led = false;
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             if self.gate.pinned.staged().is_some() && proposed.is_none_or(|at| at.elapsed() >= PROPOSE_EVERY) {
                 proposed = Some(Instant::now());
                 self.propose_staged().await;
@@ -106,7 +97,7 @@ impl Service {
             led = leads;
             self.noted.add((self.missing)());
             if !leads {
-                self.tell().await;
+                self.report().await;
             }
             let Some(current) = self.gate.pinned.current() else { continue };
             if !self.config.fetch || !(leads || self.is_over(&current)) {
@@ -123,7 +114,7 @@ impl Service {
                 };
                 next = Instant::now() + pause.min(self.until_renewal());
             } else if now >= next_missing && !self.noted.is_empty() {
-                // Strangers name what is missing: what nobody has is asked for ever more rarely.
+                // Unauthenticated evidence decides what is missing, so failed fetches back off.
                 let pause = match self.fetch(&sources, current, Round::Missing).await {
                     Ok(()) => {
                         missing_backoff.reset();
@@ -136,14 +127,14 @@ impl Service {
         }
     }
 
-    /// Tells the leader what evidence here lacked. Kept where it could not be told.
-    async fn tell(&self) {
+    /// Reports missing collateral to the leader, and keeps it if that fails.
+    async fn report(&self) {
         let Some(leader) = (self.leader)() else { return };
         let wants = self.noted.take();
         if wants.0.is_empty() {
             return;
         }
-        if let Err(refusal) = self.peers.post(leader, PATH_PEER_WANTS, wants.encode(), TELL_PATIENCE).await {
+        if let Err(refusal) = self.peers.post(leader, PATH_PEER_WANTS, wants.encode(), REPORT_TIMEOUT).await {
             debug!(%leader, %refusal, "what is missing could not be told");
             self.noted.add(wants);
         }

@@ -9,10 +9,8 @@ use dstack_ratls::peer_client::Lookup;
 use dstack_ratls::server::ServerHandle;
 use tracing::{info, warn};
 
-/// Between two looks where the peers' names lead.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Where the peers are, by their names in the genesis document.
 pub(crate) struct PeerAddresses {
     names: BTreeMap<Seat, String>,
     lookup: Lookup,
@@ -21,13 +19,11 @@ pub(crate) struct PeerAddresses {
 }
 
 impl PeerAddresses {
-    /// Knows nothing yet.
     pub(crate) fn new(names: BTreeMap<Seat, String>, lookup: Lookup) -> Self {
         Self { names, lookup, found: BTreeMap::new(), missing: HashSet::new() }
     }
 
-    /// Tells `server` whose connections it keeps places for, as long as the node runs. Peers move, and their names lead nowhere for a while
-    /// when a cluster starts: then the address of before counts, and each connection tries anew.
+    /// Keeps the reserved addresses of `server` current. While a name does not resolve, its previous addresses stay.
     pub(crate) async fn follow(mut self, server: ServerHandle) {
         let fixed = self.names.values().all(|name| name.parse::<SocketAddr>().is_ok());
         loop {
@@ -35,7 +31,7 @@ impl PeerAddresses {
             if fixed {
                 return;
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -1,5 +1,4 @@
-//! Apps that only a webhook authority knows, over processes: dstack's guests (mode L) and agents (mode C) are served while the authority
-//! of the nodes allows them, and not a lease longer.
+//! Tests of a webhook authority as the source of policy, in legacy and client mode.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,7 +16,7 @@ use crate::workload::{Workload, compose_file};
 /// The guests' OS image, as the authority knows it.
 const IMAGE: &str = "1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a";
 
-/// Three nodes that ask this authority and believe it for two seconds.
+/// Three nodes that ask this authority and cache its answer for two seconds.
 fn spec(authority: &AuthSimple) -> ClusterSpec {
     let section = format!(
         "mode = \"pinned\"\n\n[dstack]\nlisten = \"127.0.0.1:0\"\nhosts = [\"kms.test\"]\ngateway_app_id = \"of-the-config\"\n\n\
@@ -131,7 +130,7 @@ fn an_existing_authority_decides_about_apps_that_nobody_registered() {
     assert_eq!(env["public_key"], hex::encode(public), "the key that was asked for before the boot");
     assert_eq!(w.served(3)["disk_crypt_key"], keys["disk_crypt_key"], "any node");
 
-    // An agent of the same app, in mode C.
+    // An agent of the same app, in client mode.
     let agent = AgentSpec { machine: "web", device: None, app: &w.app, app_id: None, instance_seed: None, name: "agent" };
     let agent = Agent::start(&w.cluster, &agent).unwrap();
     agent.stop().unwrap();
@@ -160,7 +159,7 @@ fn an_existing_authority_decides_about_apps_that_nobody_registered() {
     w.cluster.wait_ready(Duration::from_secs(60)).unwrap();
     assert_eq!(w.served(2)["disk_crypt_key"], keys["disk_crypt_key"]);
 
-    // The operators' word ends it at once, while the authority still says yes.
+    // A revocation ends it at once, while the authority still says yes.
     assert_eq!(value(&run(w.cluster.policy("revoke").unwrap().arg("--delegation")).unwrap(), "state").unwrap(), "applied");
     w.refused(1, "DELEGATION_REVOKED");
     assert!(!authority.asked().is_empty());

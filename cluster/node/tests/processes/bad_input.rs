@@ -1,4 +1,4 @@
-//! What strangers and lying clients may send: every lie has its refusal, nothing is recorded for it, nobody falls.
+//! Tests of malformed and forged requests at the native listener.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -118,7 +118,7 @@ async fn certificates_that_lie(web: &Workload, address: SocketAddr) {
     other = beacon;
     other.beacon_pos += 1_000_000;
     refused_session(web.connect(address, other, web.certificate(&other, |data| data)).await, RefusalCode::UnknownBeacon).await;
-    // dstack's own binding: a connection, but no keys in mode C.
+    // dstack's own binding: a connection, but no keys in client mode.
     let identity = CertifiedIdentity::for_node((web.now)(), Duration::from_secs(600), |data| web.evidence(data)).unwrap();
     let legacy = web.connect(address, beacon, identity).await.unwrap();
     let refusal = legacy.ask(&legacy.signed(legacy.request())).await.unwrap_err();

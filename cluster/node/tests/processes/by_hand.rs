@@ -1,5 +1,7 @@
-//! The commands of a page, run from the page. Owns: finding its blocks, one shell for all of them, comparing what they print with what the
-//! page says they print. Never: a command of its own.
+//! Runner of the shell commands in a documentation page.
+//!
+//! Owns: finding its blocks, one shell for all of them, comparing what they print with what the page says they print. Never: a command of
+//! its own.
 //!
 //! A block ```` ```sh ```` is run; a block ```` ```json ```` or ```` ```text ```` right behind it is its answer. `…` in an answer stands for
 //! at least one character; alone in a JSON string for hex digits; a number for any number.

@@ -1,4 +1,4 @@
-//! The client library when one node of three fails, in every way a node can: what that costs is counted by the client itself.
+//! Tests of the client library's failover when one node of three fails.
 //!
 //! The next node is asked at once when one fails, and after `hedge_after` when it is silent. Where a test is of failures that show by
 //! themselves, that delay is longer than the test.
@@ -290,7 +290,7 @@ fn a_node_that_refuses_costs_one_retry_and_what_two_refuse_for_good_is_passed_on
     let untrusted =
         |fault: &NodeFault| matches!(fault, NodeFault::Connection(PeerError::Untrusted { error: JudgeError::NotAccepted { .. }, .. }));
     assert!(faults.len() == 1 && untrusted(&faults[0].1), "{error}");
-    // A final refusal is believed when a second node says so, and nobody else is asked.
+    // A final refusal counts when a second node confirms it, and nobody else is asked.
     assert_eq!(cluster.revoke(&app.app_id).unwrap(), "applied");
     let nodes = [cluster.node(1).url(), cluster.node(2).url(), outsider].join(",");
     until("both nodes to know of the revocation", FORMING, || {

@@ -1,4 +1,4 @@
-//! Collateral that ends while the cluster runs: renewed before that by the leader, brought by an operator after it.
+//! Tests of collateral that expires while the cluster runs.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Nodes that stop, in order or not, and clocks that are wrong.
+//! Tests of stopped nodes and wrong clocks.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! More connections than a node takes: bounded memory, peers and operators are still served. The flood comes from several processes, each
-//! this executable started again with one ignored test.
+//! Test of a connection flood: memory stays bounded, and peers and operators are still served.
+//!
+//! The flood comes from several processes, each this executable started again with one ignored test.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Child, Command, Stdio};

@@ -1,4 +1,4 @@
-//! A node whose disk fills up: it acknowledges nothing more, ends with the status that says so, and comes back when there is space.
+//! Test of a full disk: the node exits with its own status, and recovers when there is space.
 
 use std::time::{Duration, Instant};
 

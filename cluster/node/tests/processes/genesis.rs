@@ -1,4 +1,4 @@
-//! How a cluster forms, and who may take part.
+//! Tests of cluster formation and admission.
 
 use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;

@@ -1,4 +1,4 @@
-//! What the host of a guest, and a container in it, get of the app's keys from a cluster of processes.
+//! Attacks on an app's keys by the guest's host and by one of its containers.
 
 use dstack_protocol::release::KeyClass;
 use dstack_protocol::{ClusterId, RefusalCode};

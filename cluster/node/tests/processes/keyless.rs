@@ -1,4 +1,4 @@
-//! Nodes whose device has no key bound to its measurement, as plain TDX, GCP and AWS: what they know is in memory only (threshold.md §6).
+//! Tests of nodes that cannot seal, as on plain TDX, GCP and AWS (threshold.md §6).
 
 use std::time::Duration;
 

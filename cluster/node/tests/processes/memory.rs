@@ -1,6 +1,7 @@
-//! No process memory ever holds a root (threshold.md §10, 7). The node is a build that exports each dealer's constants to this test and
-//! to nobody else; their sums are the three roots. Every node's memory is searched for them in all encodings, while the cluster forms
-//! during 100 releases, and while all three roots are at work for new apps of dstack's guests. What is known to be there is found by the same search.
+//! Search of the nodes' memory for a root secret (threshold.md §10, 7).
+//!
+//! A special build exports each dealer's constants to this test; their sums are the three roots. Every node's memory is searched for them
+//! in all encodings while the cluster forms, releases keys and signs. As a control, the same search must find values known to be there.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -109,7 +110,7 @@ fn no_memory_holds_a_root() {
     }
 }
 
-/// New apps, one after the other: each costs root `prf` a release of mode L, root `ca` an app CA, root `id` three signatures.
+/// New apps, one after the other: each costs root `prf` a release of legacy mode, root `ca` an app CA, root `id` three signatures.
 fn searched_while_roots_sign(cluster: &mut Cluster, needles: &Needles, pids: &[u32]) {
     let (guests, _) = Guests::new(cluster);
     let id: [u8; 32] = hex::decode(&cluster.cluster_id).unwrap().try_into().unwrap();

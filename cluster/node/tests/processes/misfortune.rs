@@ -1,5 +1,4 @@
-//! Ordinary misfortune: a volume that is not mounted, names that move or vanish, a leader that nobody can dial, a clock that jumped, a node
-//! that came back by a snapshot and is killed again, the folder of another cluster.
+//! Tests of operational faults: missing volumes, changing addresses, an unreachable leader, clock jumps and foreign data folders.
 
 use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
@@ -318,7 +317,7 @@ fn guests_behind_a_load_balancer_do_not_share_one_address() {
     let held: Vec<_> = (0..40).map(|_| through_balancer(address, "203.0.113.7", "{")).collect();
     let began = Instant::now();
     let mut answer = String::new();
-    // The server may end without a word of TLS.
+    // The server may end without a TLS alert.
     let _ = through_balancer(address, "203.0.113.8", "{}").read_to_string(&mut answer);
     assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("ca_cert"), "{answer}");
     assert!(began.elapsed() < Duration::from_secs(10), "waited {:?} for another guest's requests", began.elapsed());

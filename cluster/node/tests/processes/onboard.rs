@@ -1,4 +1,4 @@
-//! dstack's operators bring a cluster up: `Bootstrap` on each of its nodes, `/finish`, an upgraded node by `Onboard`, and service `Admin`.
+//! Tests of bringing up a cluster by dstack's `Onboard` and `Admin` services.
 
 use std::process::Command;
 

@@ -1,5 +1,4 @@
-//! Calls of dstack's operators that cannot have their answer yet, or not any more: 503 with what is missing, 409 before the end, upstream's
-//! texts the second time; in all three forms of a request.
+//! Tests of `Onboard` calls that come too early or too late, in all three request encodings.
 
 use std::net::SocketAddr;
 
@@ -52,7 +51,7 @@ fn calls_say_what_they_wait_for_and_what_is_over() {
     let alone = onboarding(&mut cluster, 1);
     let domain = [("domain", "kms.test")];
 
-    // Before anything, and with the operator's word but without the other nodes.
+    // Before anything, and with the operator's consent but without the other nodes.
     let finish = refused(&alone, "Finish", &[]);
     assert!(finish.0 == 409 && finish.1.starts_with("onboarding has not ended: call Bootstrap or Onboard first; "), "{finish:?}");
     let (status, text) = refused(&alone, "Bootstrap", &domain);

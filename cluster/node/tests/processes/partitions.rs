@@ -1,4 +1,4 @@
-//! Partitions of the nodes among themselves: a leader that is cut off keeps what it could not commit, and brings it along when the cut heals.
+//! Test of repeated partitions of a leader with uncommitted entries.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The main path: keys, the same at every node and after every restart; who is refused.
+//! Tests of key release across nodes and restarts, and of its refusals.
 
 use std::process::Command;
 
@@ -147,7 +147,7 @@ fn a_retried_request_is_recorded_once() {
     }
 }
 
-/// Intents of mode C in a node's log: applied and rejected. The cluster makes intents of its own, for the env keys of registered apps.
+/// Intents of client mode in a node's log: applied and rejected. The cluster makes intents of its own, for the env keys of registered apps.
 pub(crate) fn intents(cluster: &mut Cluster, seat: u16) -> (u64, u64) {
     let report = audited(cluster, seat);
     let count = |outcome: &str| report["intents"]["client"][outcome].as_u64().unwrap_or(0);

@@ -1,4 +1,4 @@
-//! Signatures of a real cluster: the root CA's certificate is there after genesis, at every node; pairwise secrets are made anew at each start; apps that claim their key, and those that lie about it.
+//! Tests of threshold signatures: the root CA certificate, pairwise setup, and apps' key claims.
 
 use dstack_certificates::identity::{recover, verify};
 use dstack_protocol::release::KeyClass;

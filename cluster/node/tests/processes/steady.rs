@@ -1,4 +1,4 @@
-//! What the surroundings of a node do to it by accident: signals of terminals and of tools that rotate logs, a log that nobody reads.
+//! Tests of stray signals and of a log pipe that nobody reads.
 
 use std::io::Read as _;
 use std::net::SocketAddr;

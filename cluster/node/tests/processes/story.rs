@@ -1,5 +1,4 @@
-//! The demo, as a person runs it with `--keep`: it tells its story, prints how to use the cluster, the documented commands work against
-//! it, and it leaves nothing behind.
+//! Test of the demo with `--keep`, and of the documented commands against its cluster.
 
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;

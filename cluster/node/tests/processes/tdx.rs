@@ -1,5 +1,4 @@
-//! A guest and a node on device `tdx`: the files by which a TD's kernel gives quotes and registers, mounted over an emulated TD. Their
-//! programs know of no emulation; only the root behind the quotes is the testkit's.
+//! Tests of a guest and a node on device `tdx`, over an emulated kernel interface.
 
 use std::path::PathBuf;
 

@@ -46,7 +46,7 @@ pub(crate) fn registered(cluster: &Cluster, name: &str, kind: MachineKind) -> Ap
     app
 }
 
-/// The wishes of most tests.
+/// The key requests of most tests.
 pub(crate) fn key_requests() -> Vec<KeyRequest> {
     vec![key_request(KeyClass::Env, ""), key_request(KeyClass::K256, ""), key_request(KeyClass::Custom, "db/password")]
 }
@@ -120,12 +120,12 @@ impl Workload {
         KmsClient::new(self.pin, urls, settings, judge, self.now.clone(), self.evidence_of(), None).unwrap()
     }
 
-    /// Keys of the usual wishes through a new client of these nodes.
+    /// Keys of the usual key requests through a new client of these nodes.
     pub(crate) async fn keys(&self, urls: &str) -> ReleasedKeys {
         self.client(urls).release(&self.app_id, &key_requests()).await.unwrap()
     }
 
-    /// The refusal that a new client of these nodes gets for the usual wishes.
+    /// The refusal that a new client of these nodes gets for the usual key requests.
     pub(crate) async fn refusal(&self, urls: &str) -> Refusal {
         let error = self.client(urls).release(&self.app_id, &key_requests()).await.unwrap_err();
         error.refusal().unwrap_or_else(|| panic!("no refusal, but {error}")).clone()

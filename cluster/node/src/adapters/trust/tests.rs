@@ -1,4 +1,4 @@
-//! Whom a node believes: software roots on both sides, measurements by the log, platforms by the genesis document.
+//! Tests of a node's trust in software roots, measurements and platform identities.
 
 use dstack_attest::TcbAcceptance;
 use dstack_protocol::governance::{ActionKind, Object};

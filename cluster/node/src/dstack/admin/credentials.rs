@@ -1,6 +1,7 @@
-//! Who may call the service `Admin`. Owns: the token's digest, the users of an htpasswd file, the rules for both. Never: keeps a token or
-//! a password, prints either or a hash.
-//! Source: dstack/kms-api.md §12: bcrypt `$2a$`, `$2b$`, `$2y$` only; tokens compared as SHA-256 digests in constant time.
+//! Credentials of service `Admin`: a token and the users of an htpasswd file.
+//!
+//! Owns: the token's digest, the users of an htpasswd file, the rules for both. Never: keeps a token or a password, prints either or a
+//! hash. Source: dstack/kms-api.md §12: bcrypt `$2a$`, `$2b$`, `$2y$` only; tokens compared as SHA-256 digests in constant time.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,7 @@ const PASSWORD_BYTES_MAX: usize = 72;
 /// Length of a bcrypt hash in its text form.
 const HASH_BYTES: usize = 60;
 
-/// Why there are no credentials. The operator's to mend: the node does not start.
+/// Invalid credentials in the configuration. The node does not start.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CredentialsError {
@@ -29,16 +30,10 @@ pub(crate) enum CredentialsError {
     Nobody,
     /// The token could never arrive in a header.
     #[error("auth_token: expected 1 to {TOKEN_BYTES_MAX} visible ASCII characters without spaces, got {got}")]
-    Token {
-        /// What is wrong with it.
-        got: String,
-    },
+    Token { got: String },
     /// The file is too large.
     #[error("htpasswd_file: at most {HTPASSWD_BYTES_MAX} bytes and {USERS_MAX} users, got {got}")]
-    TooLarge {
-        /// What it has.
-        got: String,
-    },
+    TooLarge { got: String },
     /// A line is no user with a bcrypt hash.
     #[error("htpasswd_file line {line}: expected user:hash with a bcrypt hash ($2a$, $2b$ or $2y$), got {got}; make it with htpasswd -B")]
     Line {
@@ -52,7 +47,6 @@ pub(crate) enum CredentialsError {
     Cost {
         /// From 1.
         line: usize,
-        /// The cost.
         got: u32,
     },
     /// A user stands there twice.
@@ -63,9 +57,9 @@ pub(crate) enum CredentialsError {
     },
 }
 
-/// What a caller shows.
+/// Credentials that a caller presents.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Shown {
+pub(crate) enum Presented {
     /// A token alone.
     Token(SecretBytes),
     /// A user and a password.
@@ -77,7 +71,7 @@ pub(crate) enum Shown {
     },
 }
 
-/// What is known of a caller without hashing a password.
+/// Result of the checks that need no password hash.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// Shows the token.
@@ -109,7 +103,6 @@ impl PasswordCheck {
     }
 }
 
-/// See the module text.
 pub(crate) struct Credentials {
     token: Option<Secret<32>>,
     users: BTreeMap<Vec<u8>, String>,
@@ -156,14 +149,14 @@ impl Credentials {
         Ok(Self { token, users, decoy })
     }
 
-    /// Looks at what a caller shows.
-    pub(crate) fn judge(&self, shown: Shown) -> Verdict {
-        match shown {
-            Shown::Token(token) if self.is_token(&token) => Verdict::Allowed,
-            Shown::Token(_) => Verdict::Denied,
+    /// Checks presented credentials, leaving any password hash to the caller.
+    pub(crate) fn check(&self, presented: Presented) -> Verdict {
+        match presented {
+            Presented::Token(token) if self.is_token(&token) => Verdict::Allowed,
+            Presented::Token(_) => Verdict::Denied,
             // The token as password, or as user without one.
-            Shown::Basic { user, password } if self.is_token(if password.is_empty() { &user } else { &password }) => Verdict::Allowed,
-            Shown::Basic { user, password } => {
+            Presented::Basic { user, password } if self.is_token(if password.is_empty() { &user } else { &password }) => Verdict::Allowed,
+            Presented::Basic { user, password } => {
                 // bcrypt ends a password with a zero and repeats it: "a" and "a\0a" have one hash.
                 let is_possible = password.expose(|bytes| (1..=PASSWORD_BYTES_MAX).contains(&bytes.len()) && !bytes.contains(&0));
                 if self.users.is_empty() || !is_possible {
@@ -176,8 +169,8 @@ impl Credentials {
     }
 
     /// Compares digests in constant time: neither content nor length of the token shows in how long that takes.
-    fn is_token(&self, shown: &SecretBytes) -> bool {
-        let digest = shown.expose(digest);
+    fn is_token(&self, presented: &SecretBytes) -> bool {
+        let digest = presented.expose(digest);
         self.token.as_ref().is_some_and(|token| *token == digest)
     }
 }
@@ -246,12 +239,12 @@ mod tests {
         bcrypt::hash_with_salt(password, 4, [7; 16]).map(|parts| parts.format_for_version(kind)).unwrap_or_default()
     }
 
-    fn basic(user: &str, password: impl AsRef<[u8]>) -> Shown {
-        Shown::Basic { user: secret(user), password: secret(password) }
+    fn basic(user: &str, password: impl AsRef<[u8]>) -> Presented {
+        Presented::Basic { user: secret(user), password: secret(password) }
     }
 
-    fn holds(credentials: &Credentials, shown: Shown) -> bool {
-        match credentials.judge(shown) {
+    fn holds(credentials: &Credentials, presented: Presented) -> bool {
+        match credentials.check(presented) {
             Verdict::Allowed => true,
             Verdict::Denied => false,
             Verdict::Hashing(check) => check.holds(),
@@ -265,13 +258,14 @@ mod tests {
     #[test]
     fn a_token_opens_in_every_form() {
         let credentials = Credentials::new(&secret("the-token"), None).unwrap();
-        for shown in [Shown::Token(secret("the-token")), basic("any", "the-token"), basic("the-token", "")] {
-            assert_eq!(credentials.judge(shown), Verdict::Allowed);
+        for presented in [Presented::Token(secret("the-token")), basic("any", "the-token"), basic("the-token", "")] {
+            assert_eq!(credentials.check(presented), Verdict::Allowed);
         }
-        let wrong = [Shown::Token(secret("the-tokem")), Shown::Token(secret("")), basic("the-token", "x"), basic("", ""), basic("x", "")];
-        for shown in wrong {
+        let wrong =
+            [Presented::Token(secret("the-tokem")), Presented::Token(secret("")), basic("the-token", "x"), basic("", ""), basic("x", "")];
+        for presented in wrong {
             // Without users no password is ever hashed.
-            assert_eq!(credentials.judge(shown), Verdict::Denied);
+            assert_eq!(credentials.check(presented), Verdict::Denied);
         }
     }
 
@@ -284,11 +278,11 @@ mod tests {
         for (user, _) in kinds {
             assert!(holds(&credentials, basic(user, format!("pass-{user}:x"))));
             assert!(!holds(&credentials, basic(user, "pass")));
-            assert!(!holds(&credentials, Shown::Token(secret(format!("pass-{user}:x")))));
+            assert!(!holds(&credentials, Presented::Token(secret(format!("pass-{user}:x")))));
         }
         assert!(!holds(&credentials, basic("c", "pass-a:x")));
         // A user that is not there costs a hash too; the decoy has the cost of the others.
-        assert!(matches!(credentials.judge(basic("c", "pass-a:x")), Verdict::Hashing(check) if check.hash.starts_with("$2b$04$")));
+        assert!(matches!(credentials.check(basic("c", "pass-a:x")), Verdict::Hashing(check) if check.hash.starts_with("$2b$04$")));
     }
 
     #[test]
@@ -300,8 +294,8 @@ mod tests {
         // bcrypt itself takes these for the same passwords.
         assert!(bcrypt::verify(format!("{long}y"), &hash_of(&long, bcrypt::Version::TwoY)).unwrap());
         for password in [format!("{long}y"), "a\0a".to_owned(), "a\0".to_owned(), String::new(), "x".repeat(100_000)] {
-            assert_eq!(credentials.judge(basic("long", &password)), Verdict::Denied);
-            assert_eq!(credentials.judge(basic("short", &password)), Verdict::Denied);
+            assert_eq!(credentials.check(basic("long", &password)), Verdict::Denied);
+            assert_eq!(credentials.check(basic("short", &password)), Verdict::Denied);
         }
     }
 
@@ -341,7 +335,7 @@ mod tests {
     fn nothing_of_it_is_printed() {
         let file = format!("alice:{}\n", hash_of("pass", bcrypt::Version::TwoY));
         let credentials = Credentials::new(&secret("the-token"), Some(file.as_bytes())).unwrap();
-        let check = credentials.judge(basic("alice", "pass"));
+        let check = credentials.check(basic("alice", "pass"));
         let printed = format!("{credentials:?} {check:?} {:?}", basic("alice", "the-token"));
         for word in ["the-token", "pass\"", "$2y$", "alice"] {
             assert!(!printed.contains(word), "{printed}");
@@ -357,9 +351,9 @@ mod tests {
         #[test]
         fn no_other_token_opens(token in "[!-~]{1,40}", other in "[!-~]{0,40}") {
             let credentials = Credentials::new(&secret(&token), None).unwrap();
-            prop_assert_eq!(credentials.judge(Shown::Token(secret(&other))) == Verdict::Allowed, token == other);
+            prop_assert_eq!(credentials.check(Presented::Token(secret(&other))) == Verdict::Allowed, token == other);
             // A user that no token can be: alone, without a password, it would be one.
-            prop_assert_eq!(credentials.judge(basic("a user", &other)) == Verdict::Allowed, token == other);
+            prop_assert_eq!(credentials.check(basic("a user", &other)) == Verdict::Allowed, token == other);
         }
     }
 }

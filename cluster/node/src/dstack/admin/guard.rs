@@ -1,6 +1,6 @@
-//! Lets a request pass that shows the right credentials. Owns: how often and how many at once passwords are hashed, the answers 401 and
-//! 429. Never: a method.
-//! Source: dstack/kms-api.md §12: a failure is 401 with an empty body on any path. 429 is ours: a guess that is not even looked at.
+//! Authentication middleware of service `Admin`, with rate limits on password hashing.
+//!
+//! A failure is 401 with an empty body on any path (dstack/kms-api.md §12). Status 429 is our addition, for a guess that was not checked.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,8 +18,8 @@ use dstack_ratls::plain::PlainPeer;
 use dstack_secret::Secret;
 use tokio::sync::Semaphore;
 
-use super::credentials::{Credentials, PasswordCheck, Shown, Verdict};
-use super::shown::shown;
+use super::credentials::{Credentials, PasswordCheck, Presented, Verdict};
+use super::headers::presented;
 use crate::limits::rates::Budget;
 use crate::metrics;
 
@@ -31,7 +31,6 @@ const IN_TOTAL: Rate = Rate { per_second: 1, burst: 10 };
 const TURN_PATIENCE: Duration = Duration::from_secs(5);
 const CHALLENGE: HeaderValue = HeaderValue::from_static("Basic realm=\"dstack-kms admin\"");
 
-/// See the module text.
 pub(super) struct Guard {
     credentials: Arc<Credentials>,
     budget: Budget,
@@ -60,7 +59,6 @@ impl Guard {
         Ok(Self { credentials, budget, turn, now, salt, right: Mutex::default() })
     }
 
-    /// The middleware.
     pub(super) async fn pass(
         State(guard): State<Arc<Self>>,
         Extension(PlainPeer(address)): Extension<PlainPeer>,
@@ -78,9 +76,9 @@ impl Guard {
     }
 
     async fn check(&self, headers: &HeaderMap, source: IpAddr) -> Result<(), Stopped> {
-        for shown in shown(headers) {
-            let digest = self.digest(&shown);
-            match self.credentials.judge(shown) {
+        for presented in presented(headers) {
+            let digest = self.digest(&presented);
+            match self.credentials.check(presented) {
                 Verdict::Allowed => return Ok(()),
                 Verdict::Denied => {}
                 Verdict::Hashing(_) if self.is_right(&digest) => return Ok(()),
@@ -105,10 +103,10 @@ impl Guard {
         Ok(holds)
     }
 
-    fn digest(&self, shown: &Shown) -> Secret<32> {
-        let mut digest = match shown {
-            Shown::Token(_) => [0; 32],
-            Shown::Basic { user, password } => self.salt.expose(|salt| {
+    fn digest(&self, presented: &Presented) -> Secret<32> {
+        let mut digest = match presented {
+            Presented::Token(_) => [0; 32],
+            Presented::Basic { user, password } => self.salt.expose(|salt| {
                 let user = user.expose(|user| sha256(&[salt, user]));
                 password.expose(|password| sha256(&[salt, &user, password]))
             }),

@@ -1,4 +1,4 @@
-//! dstack's service `Admin`, for upstream's operators and their scripts: a listener of its own, plain HTTP, off unless configured.
+//! dstack's service `Admin`, on an optional plain HTTP listener of its own.
 //!
 //! Owns: its routes and methods. Never: changes anything of the cluster: that takes the operators' quorum (`dstack policy`). Our own
 //! admin listener (`crate::api::admin`: metrics, health, status) is another one.
@@ -6,7 +6,7 @@
 
 pub(crate) mod credentials;
 mod guard;
-mod shown;
+mod headers;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ fn router(config: &AdminConfig, now: Now) -> anyhow::Result<Router> {
         None => routes,
         Some(credentials) => {
             let guard = Arc::new(Guard::new(Arc::clone(credentials), now)?);
-            // Around what is no route as well: who shows nothing learns nothing.
+            // Unknown paths are guarded too, so an unauthenticated caller learns nothing.
             routes.fallback(async || axum::http::StatusCode::NOT_FOUND).layer(axum::middleware::from_fn_with_state(guard, Guard::pass))
         }
     })

@@ -1,4 +1,4 @@
-//! The listener over a socket: authentication on every path, the method, bad input.
+//! Tests of the `Admin` listener over a socket.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

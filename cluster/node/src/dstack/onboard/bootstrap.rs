@@ -1,6 +1,7 @@
-//! What `Bootstrap` answers with: the cluster's public keys and this node's evidence for them. Owns: making it once, the file it is kept
-//! in. Never: a key that is not public.
-//! Source: dstack/kms-api.md §11 (report data; `bootstrap-info.json`), §4 (`GetMeta` reads it).
+//! The answer of `Bootstrap`: the cluster's public keys and this node's evidence over them.
+//!
+//! Owns: making it once, the file it is kept in. Never: a key that is not public. Source: dstack/kms-api.md §11 (report data;
+//! `bootstrap-info.json`), §4 (`GetMeta` reads it).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,10 +24,9 @@ const FILE: &str = "bootstrap-info.json";
 const FILE_BYTES_MAX: u64 = 2 * 1024 * 1024;
 /// A public key of secp256k1, SEC1 compressed.
 const K256_BYTES: usize = 33;
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
-/// See the module text.
 #[derive(Debug)]
 pub(crate) struct BootstrapInfo {
     path: PathBuf,
@@ -59,7 +59,6 @@ impl BootstrapInfo {
         Arc::new(Self { path: PathBuf::new(), made: watch::Sender::new(None) })
     }
 
-    /// What there is.
     pub(crate) fn current(&self) -> Option<BootstrapResponse> {
         self.made.borrow().clone()
     }
@@ -71,7 +70,7 @@ impl BootstrapInfo {
         }
         consent.given_by(By::Bootstrap).await;
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             if services.member.serving().is_err() {
                 continue;
             }

@@ -1,7 +1,7 @@
-//! Whether this node may take part in its cluster yet, where an operator has to say so. Owns: the word for it, on disk and for those who
-//! wait. Never: a secret; decides membership: that is attestation, the genesis document and the quorum.
+//! The operator's stored consent that this node may join its cluster.
 //!
-//! The file proves nothing to anybody: a host that makes or removes it makes a node ask for admission, or wait for its operator.
+//! It does not decide membership: attestation, the genesis document and the quorum do. A host that creates or removes the file only makes
+//! the node request admission, or wait for its operator.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -34,19 +34,18 @@ impl By {
     }
 }
 
-/// See the module text.
 pub(crate) struct Consent {
     path: PathBuf,
-    /// `None` while nobody has said so.
+    /// `None` until an operator consents.
     given: watch::Sender<Option<By>>,
 }
 
-/// Waits for it.
+/// A handle to wait for the consent.
 #[derive(Debug, Clone)]
 pub(crate) struct Permit(Option<watch::Receiver<Option<By>>>);
 
 impl Permit {
-    /// Of a node that asks nobody.
+    /// A permit that needs no consent.
     pub(crate) const fn free() -> Self {
         Self(None)
     }
@@ -63,7 +62,7 @@ impl Permit {
 }
 
 impl Consent {
-    /// Reads what was said before this start.
+    /// Reads the consent of an earlier run.
     ///
     /// # Errors
     /// The file cannot be read, or no node wrote it.
@@ -80,12 +79,10 @@ impl Consent {
         Ok(Arc::new(Self { path, given: watch::Sender::new(given) }))
     }
 
-    /// What was said.
     pub(crate) fn by(&self) -> Option<By> {
         *self.given.borrow()
     }
 
-    /// For those who wait.
     pub(crate) fn permit(&self) -> Permit {
         Permit(Some(self.given.subscribe()))
     }

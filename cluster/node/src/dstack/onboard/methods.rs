@@ -1,5 +1,7 @@
-//! The methods of service `Onboard`. Owns: their order of checks, how long they wait, upstream's texts. Never: a key: what `Bootstrap`
-//! and `Onboard` answer is public, and what upstream hands over does not exist (dstack/kms-api.md §11; ADR 0026).
+//! The methods of service `Onboard`.
+//!
+//! Owns: their order of checks, how long they wait, upstream's texts. Never: a key: what `Bootstrap` and `Onboard` answer is public, and
+//! what upstream hands over does not exist (dstack/kms-api.md §11; ADR 0026).
 
 use std::time::Duration;
 
@@ -15,16 +17,16 @@ use super::super::GENERATION;
 use super::super::errors::{error_of, prefixed};
 use super::Onboarding;
 use super::consent::By;
-use super::own::Own;
 use super::progress::{Keys, Progress};
+use super::self_check::SelfCheck;
 use super::source::Source;
 
 const BOOTSTRAPPED: &str = "KMS has already been bootstrapped";
 const ONBOARDED: &str = "KMS has already been onboarded";
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a node that would refuse itself waits to be let in all the same, at most.
 const PATIENCE_REFUSED: Duration = Duration::from_secs(10);
-/// What `GetAttestationInfo` told is told again for so long: each new answer costs the platform a quote.
+/// The answer of `GetAttestationInfo` is cached for this long, since each new one costs a quote.
 const ATTESTED_FOR: Duration = Duration::from_secs(30);
 
 /// Which methods have answered since the start.
@@ -35,7 +37,6 @@ pub(super) struct Answered {
 }
 
 impl Onboarding {
-    /// `Bootstrap`.
     pub(super) async fn bootstrap(&self, request: BootstrapRequest) -> Result<BootstrapResponse, RpcError> {
         self.check_domain(&request.domain)?;
         let mut answered = self.answered.try_lock().map_err(|_| busy())?;
@@ -45,7 +46,7 @@ impl Onboarding {
             Some(By::Bootstrap) => {}
             None => {
                 self.check_early()?;
-                let own = Own::of(&self.services).await?;
+                let own = SelfCheck::of(&self.services).await?;
                 if let Some(why) = own.remedy() {
                     return Err(RpcError::refused(format!("KMS is not allowed to bootstrap: boot denied: {why}")));
                 }
@@ -60,13 +61,12 @@ impl Onboarding {
             }
             self.check_early()?;
             if Instant::now() >= until {
-                return Err(later(format!("KMS is not bootstrapped yet: {}; then call Bootstrap again", self.progress().words())));
+                return Err(later(format!("KMS is not bootstrapped yet: {}; then call Bootstrap again", self.progress().describe())));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// `Onboard`.
     pub(super) async fn onboard(&self, request: OnboardRequest) -> Result<OnboardResponse, RpcError> {
         self.check_domain(&request.domain)?;
         let mut answered = self.answered.try_lock().map_err(|_| busy())?;
@@ -90,7 +90,6 @@ impl Onboarding {
         Ok(OnboardResponse { k256_pubkey: k256 })
     }
 
-    /// `GetAttestationInfo`.
     pub(super) async fn attestation_info(&self) -> Result<AttestationInfoResponse, RpcError> {
         // One at a time; the others find its answer.
         let mut attested = self.attested.lock().await;
@@ -98,7 +97,7 @@ impl Onboarding {
             tracing::trace!(age_ms = at.elapsed().as_millis(), "attestation info told again");
             return Ok(info.clone());
         }
-        let info = Own::of(&self.services).await?.info(&self.config.site_name);
+        let info = SelfCheck::of(&self.services).await?.info(&self.config.site_name);
         *attested = Some((Instant::now(), info.clone()));
         Ok(info)
     }
@@ -113,12 +112,11 @@ impl Onboarding {
             }
             progress => {
                 let call = if self.consent.by().is_none() { "call Bootstrap or Onboard first; " } else { "" };
-                Err(RpcError::Refused { status: 409, reason: format!("onboarding has not ended: {call}{}", progress.words()) })
+                Err(RpcError::Refused { status: 409, reason: format!("onboarding has not ended: {call}{}", progress.describe()) })
             }
         }
     }
 
-    /// How far this node is.
     pub(super) fn progress(&self) -> Progress {
         Progress::of(&*self.services.member.log, self.services.member.seat, &self.services.member.node_key.public())
     }
@@ -126,7 +124,7 @@ impl Onboarding {
     /// The cluster's keys as soon as this node is in its seat and its state is certified.
     async fn joined(&self) -> Result<Keys, RpcError> {
         let began = Instant::now();
-        let mut own: Option<Own> = None;
+        let mut own: Option<SelfCheck> = None;
         loop {
             let progress = self.progress();
             if let Progress::Joined { keys, .. } = &progress
@@ -136,14 +134,14 @@ impl Onboarding {
             }
             let waited = began.elapsed();
             if waited >= PATIENCE_REFUSED.min(self.config.wait) && own.is_none() {
-                own = Some(Own::of(&self.services).await?);
+                own = Some(SelfCheck::of(&self.services).await?);
             }
             // By the state that this node has; another node's may allow more, and then it is let in.
-            let remedy = own.as_ref().and_then(Own::remedy).filter(|_| progress == Progress::NoLog);
+            let remedy = own.as_ref().and_then(SelfCheck::remedy).filter(|_| progress == Progress::NoLog);
             match remedy {
                 Some(remedy) => return Err(RpcError::refused(format!("boot denied: {remedy}"))),
-                None if waited >= self.config.wait => return Err(later(format!("{}; then call Onboard again", progress.words()))),
-                None => tokio::time::sleep(LOOK_EVERY).await,
+                None if waited >= self.config.wait => return Err(later(format!("{}; then call Onboard again", progress.describe()))),
+                None => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }

@@ -1,23 +1,13 @@
-//! dstack's service `Onboard`: how upstream's operators bring a node up, over plain HTTP, at its first boot only, off unless configured.
+//! dstack's service `Onboard`, on an optional plain HTTP listener at the first boot.
 //!
-//! Owns: its listener, routes, when it is there. Never: a secret: upstream makes or fetches root keys here, while this cluster's are born
-//! as shares and stay that. What is left of the two calls is the operator's word that this node may take part: until then it neither
-//! votes nor asks for its seat. Source: dstack/kms-api.md §3.3, §11; ADR 0026.
-//!
-//! | module | what |
-//! | --- | --- |
-//! | [`consent`] | the operator's word |
-//! | [`methods`] | `Bootstrap`, `Onboard`, `GetAttestationInfo`, `Finish` |
-//! | [`bootstrap`] | what `Bootstrap` answers with |
-//! | [`progress`] | how far this node is |
-//! | [`own`] | what its own evidence proves |
-//! | [`source`] | the KMS that `Onboard` names |
+//! Upstream generates or fetches root keys here. This cluster's roots exist only as shares, so `Bootstrap` and `Onboard` only record the
+//! operator's [`consent`]. Until then the node neither votes nor requests its seat. Source: dstack/kms-api.md §3.3, §11; ADR 0026.
 
 pub(super) mod bootstrap;
 pub(super) mod consent;
 mod methods;
-mod own;
 mod progress;
+mod self_check;
 mod source;
 
 use std::sync::Arc;
@@ -54,7 +44,6 @@ const PAGE_RULES: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'; frame-ancestors 'none'; base-uri 'none'",
 );
 
-/// See the module text.
 pub(super) struct Onboarding {
     services: Arc<Services>,
     config: OnboardConfig,
@@ -120,7 +109,7 @@ async fn page(State(onboarding): State<Arc<Onboarding>>) -> Response {
     let text = PAGE
         .replace("{{seat}}", &services.member.seat.to_string())
         .replace("{{cluster}}", &services.member.definition.cluster_id().to_string())
-        .replace("{{progress}}", &onboarding.progress().words())
+        .replace("{{progress}}", &onboarding.progress().describe())
         .replace("{{domain}}", onboarding.hosts.first().map_or("", String::as_str));
     ([(header::CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8")), (header::CONTENT_SECURITY_POLICY, PAGE_RULES)], text)
         .into_response()

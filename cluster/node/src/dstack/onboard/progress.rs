@@ -1,5 +1,6 @@
-//! How far this node is on its way into the cluster, and what it waits for. Owns: reading that from the applied state, the words for
-//! operators. Never: changes it. Source: threshold.md §3 "Admit"; ADR 0026.
+//! Onboarding progress, read from the applied state.
+//!
+//! Source: threshold.md §3 "Admit"; ADR 0026.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,6 @@ pub(super) struct Keys {
     pub(super) k256: Vec<u8>,
 }
 
-/// See the module text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Progress {
     /// Nothing of the log has arrived.
@@ -38,7 +38,6 @@ pub(super) enum Progress {
     AwaitingRoots,
     /// In its seat, and the roots are in force.
     Joined {
-        /// Their public keys.
         keys: Keys,
         /// Whether it was there when they were made.
         at_genesis: bool,
@@ -46,7 +45,6 @@ pub(super) enum Progress {
 }
 
 impl Progress {
-    /// By the applied state.
     pub(super) fn of(log: &dyn Log, seat: Seat, node_key: &[u8; 32]) -> Self {
         read(log, |state| Self::in_state(state, seat, node_key)).unwrap_or(Self::NoLog)
     }
@@ -79,8 +77,8 @@ impl Progress {
         }
     }
 
-    /// What it waits for, for operators.
-    pub(super) fn words(&self) -> String {
+    /// Describes for operators what is still missing.
+    pub(super) fn describe(&self) -> String {
         match self {
             Self::NoLog => {
                 "no node of the cluster has let this one in: start the others; they refuse a node whose evidence, measurement or \

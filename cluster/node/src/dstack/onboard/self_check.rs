@@ -1,6 +1,6 @@
-//! What this node's own evidence proves, as its cluster would judge it. Owns: making and judging it, the words for an operator whose node
-//! would be refused. Never: a verdict that counts: the other nodes judge for themselves.
-//! Source: dstack/kms-api.md §11 ("GetAttestationInfo", self-check); ADR 0026.
+//! Self-check of this node's evidence by the cluster's admission rules.
+//!
+//! The result only advises the operator; the other nodes verify for themselves. Source: dstack/kms-api.md §11; ADR 0026.
 
 use std::sync::Arc;
 
@@ -12,16 +12,14 @@ use dstack_prpc::kms::AttestationInfoResponse;
 use super::super::errors::error_of;
 use crate::services::Services;
 
-/// A node's view of itself.
-pub(super) struct Own {
-    /// What its evidence proves.
+pub(super) struct SelfCheck {
     pub(super) identity: Arc<VerifiedIdentity>,
     /// Why this node would not vouch for another with the same evidence.
     pub(super) refused: Option<Refusal>,
 }
 
-impl Own {
-    /// Makes evidence and judges it.
+impl SelfCheck {
+    /// Makes evidence and verifies it.
     pub(super) async fn of(services: &Arc<Services>) -> Result<Self, RpcError> {
         let own = Arc::clone(services);
         let judged = tokio::task::spawn_blocking(move || {
@@ -50,7 +48,7 @@ impl Own {
         }
     }
 
-    /// What the operators do so that the cluster lets this node in.
+    /// The steps by which operators can have this node admitted.
     pub(super) fn remedy(&self) -> Option<String> {
         let refusal = self.refused.as_ref()?;
         let what = match refusal.code {

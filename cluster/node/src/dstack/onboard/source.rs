@@ -1,6 +1,6 @@
-//! The KMS that `Onboard` names as its source. Owns: reading its address, asking it whether it is a node of this node's own cluster.
-//! Never: takes a key from it, believes it: what it says is compared with what this node knows.
-//! Source: dstack/kms-api.md §11 (`source_url` is trimmed of `/` and ends in `/prpc`); ADR 0026.
+//! Check that the `source_url` of `Onboard` belongs to this node's cluster.
+//!
+//! Never: takes a key from the source. Its answers are compared with this node's own state. Source: dstack/kms-api.md §11; ADR 0026.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -14,14 +14,11 @@ use dstack_ratls::prpc_client::{RpcCallError, RpcClient, RpcTarget, ServerTrust}
 
 /// Longest address, bytes.
 const URL_BYTES_MAX: usize = 512;
-/// For each question.
 const TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Why the source is none.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum SourceError {
-    /// The operator's to mend.
     #[error("source_url: expected https://host[:port][/prpc] of a node of this cluster, got {got:?}")]
     Url {
         /// Start of what was given.
@@ -30,7 +27,6 @@ pub(super) enum SourceError {
     /// No address for the name.
     #[error("source KMS: no address for {host}: {reason}")]
     Name {
-        /// The name.
         host: String,
         /// The resolver's answer.
         reason: String,
@@ -40,15 +36,9 @@ pub(super) enum SourceError {
     Call(RpcCallError),
     /// It is a node of another cluster, or no cluster.
     #[error("source KMS {host} is not a node of the cluster that this node's genesis document makes: {what} differs")]
-    Foreign {
-        /// The server.
-        host: String,
-        /// What does not agree.
-        what: &'static str,
-    },
+    Foreign { host: String, what: &'static str },
 }
 
-/// Where the source is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Source {
     host: String,
@@ -83,8 +73,7 @@ impl Source {
         if is_host { Ok(Self { host: host.to_owned(), port, path }) } else { Err(wrong()) }
     }
 
-    /// Whether it says to be a node of the cluster with this temp CA, which is made of the cluster's id. That is no proof: it keeps a
-    /// mistaken operator from letting the node take part.
+    /// Checks that the source reports this cluster's temp CA, which derives from the cluster id. That catches a mistake, but is no proof.
     pub(super) async fn names_cluster(&self, temp_ca: &TempCa, now: &Now) -> Result<(), SourceError> {
         let answer: GetTempCaCertResponse = self.ask(ServerTrust::AnyServer, Kms::GetTempCaCert, now).await?;
         match answer.temp_ca_cert.trim() == temp_ca.certificate_pem().trim() {

@@ -1,5 +1,6 @@
-//! dstack's protocol over real TLS and HTTP: curl, as an operator or a guest's script uses it, and certificates as upstream's tools make
-//! them. Every answer that a client can check is checked the way that client does it.
+//! Tests of dstack's protocol over real TLS, with curl as the client.
+//!
+//! Certificates are made as upstream's tools make them, and answers are verified as upstream's clients verify them.
 
 mod sign_cert;
 mod world;

@@ -1,4 +1,4 @@
-//! `SignCert` against what clients check: the chain, names, extensions; and everything that makes it refuse.
+//! Tests of `SignCert`: the chain, names, extensions and refusals.
 
 use dstack_attest::wire::{AppInfo, Attestation, CertificateConfig, CertificateRequest};
 use dstack_attest::x509ext::CertificateEvidence;
@@ -77,7 +77,7 @@ fn the_chain_is_leaf_app_ca_root_and_verifies() {
         let old = chain(&w.post(3, "SignCert", &request(1, legacy), &[]).await);
         assert_eq!(old[1..], ders[1..]);
         assert!(Certificate::read(&old[0]).unwrap().extension(8).is_none());
-        // Mode L is not needed for it: the class is listed.
+        // Legacy mode need not be allowed: the class is listed.
         w.set_policy(&AppPolicy { allow_legacy: false, ..Cluster::legacy_policy() });
         let again = chain(&w.post(2, "SignCert", &request(2, guest.csr(config(), versioned(&guest))), &[]).await);
         assert_eq!(again[1..], ders[1..]);
@@ -91,7 +91,7 @@ fn the_chain_is_leaf_app_ca_root_and_verifies() {
 fn a_guest_measures_what_it_was_told_of_its_image_and_goes_on() {
     run(async {
         let w = World::new().await;
-        // What it says itself goes into no certificate: no register ties it to an image.
+        // An image hash that the guest merely claims goes into no certificate.
         let liar = Guest::booting(&w, "liar");
         liar.measure("os-image-hash", &[7; 32]);
         let with_info = CertificateConfig { ext_app_info: true, ..config() };

@@ -1,7 +1,6 @@
-//! The publishers that the configuration names, asked in one go.
+//! The configured collateral services, fetched together into one bundle.
 //!
-//! Owns: which of them a round asks for what, and putting the answers into one bundle. Never: proposes, believes an answer (each part
-//! is checked before it is in the bundle, and again by the log).
+//! Never: trusts an answer. Each part is verified before it enters the bundle, and again by `apply`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +12,6 @@ use dstack_protocol::collateral::{MissingCollateral, MissingItem};
 use super::Round;
 use crate::config::CollateralConfig;
 
-/// See the module text.
 #[derive(Clone)]
 pub(super) struct Sources {
     intel: Vec<Intel>,
@@ -21,7 +19,6 @@ pub(super) struct Sources {
 }
 
 impl Sources {
-    /// Those of a checked configuration.
     pub(super) fn of(config: &CollateralConfig) -> Self {
         let endpoints = |urls: &[String]| urls.iter().filter_map(|url| Endpoint::parse(url).ok()).collect::<Vec<_>>();
         let http = Http::default();
@@ -36,7 +33,7 @@ impl Sources {
         }
     }
 
-    /// Asks. Blocking.
+    /// Fetches one round. Blocking.
     pub(super) fn ask(
         &self,
         current: &CollateralBundle,

@@ -1,5 +1,6 @@
-//! Requests for certificates that lie, in both versions, and client certificates whose time is not now or whose key is not theirs. Owns: the
-//! lies, and upstream's words for each. Source: dstack/kms-api.md §2, §7; threshold.md §5.2.
+//! Tests of forged certificate requests, and of expired or stolen client certificates.
+//!
+//! Owns: the lies, and upstream's texts for each. Source: dstack/kms-api.md §2, §7; threshold.md §5.2.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;

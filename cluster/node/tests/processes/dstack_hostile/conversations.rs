@@ -1,5 +1,6 @@
-//! TLS that is none: what a fuzzer of TLS servers tries, on the listener for dstack's guests, in both versions that it speaks. For each
-//! conversation the node says an alert or closes, and an honest handshake works right after.
+//! Tests of malformed TLS 1.2 and 1.3 at the dstack listener.
+//!
+//! The node must send an alert or close, and an honest handshake must work right after.
 //!
 //! Where a connection is ended by us, the node has nothing more to wait for; where it is not, the node's own timeouts end it.
 
@@ -17,7 +18,7 @@ use rustls::{SignatureAlgorithm, SignatureScheme, SupportedProtocolVersion};
 use super::hello::{CCS, HANDSHAKE, Hello, WARNING, record, sized};
 use super::{BOTH, Extensions, Target, connect, get, signing};
 
-/// Reads until the end: what the node said. Silence past every timeout of the node is the failure.
+/// Reads until the end: what the node sent. Silence past every timeout of the node is the failure.
 fn until_closed(socket: &mut TcpStream, what: &str) -> Vec<u8> {
     let mut said = Vec::new();
     match socket.read_to_end(&mut said) {
@@ -28,7 +29,7 @@ fn until_closed(socket: &mut TcpStream, what: &str) -> Vec<u8> {
     }
 }
 
-/// The node's word on bytes that end there.
+/// The response to bytes that end there.
 fn word(target: &Target, bytes: &[u8], what: &str) -> Vec<u8> {
     let mut socket = socket(target.address).unwrap();
     // It may have hung up before it has read all.
@@ -233,7 +234,7 @@ fn long_form(content: &[u8]) -> Vec<u8> {
     [&[0x04][..], &[0x84], &u32::try_from(content.len()).unwrap().to_be_bytes(), content].concat()
 }
 
-/// The node's word on what a client shows: the status of an answer, or nothing where the handshake or the connection ended.
+/// The response to what a client shows: the status of an answer, or nothing where the handshake or the connection ended.
 fn status(target: &Target, version: &'static SupportedProtocolVersion, shown: Option<Shown>) -> Option<u16> {
     let mut stream = match connect(target.address, &[version], shown) {
         Ok(stream) => stream,

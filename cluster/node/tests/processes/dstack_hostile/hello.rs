@@ -1,4 +1,6 @@
-//! A ClientHello in parts, to be put together wrongly. Owns: reading one that a library made, its bytes and records. Source: RFC 8446 §4.1.2, §5.1.
+//! Builder of malformed ClientHello messages.
+//!
+//! Owns: reading one that a library made, its bytes and records. Source: RFC 8446 §4.1.2, §5.1.
 
 use dstack_testkit::raw_tls::client;
 use rustls::SupportedProtocolVersion;

@@ -1,6 +1,7 @@
-//! HTTP/2 as an attacker writes it, at both TLS listeners of a node: floods that cost more to read than to send, bombs, windows that never
-//! open, frames that are none. Owns: the conversations, and which of them the node has to end. Never: waits without an end.
-//! Source: RFC 9113 §5.4, §6, §10.5; CVE-2023-44487 (resets), CVE-2024-27316 (CONTINUATION), CVE-2025-8671 (resets by the server).
+//! Tests of HTTP/2 abuse at both TLS listeners: floods, compression bombs, closed windows and invalid frames.
+//!
+//! Owns: the conversations, and which of them the node has to end. Never: waits without an end. Source: RFC 9113 §5.4, §6, §10.5;
+//! CVE-2023-44487 (resets), CVE-2024-27316 (CONTINUATION), CVE-2025-8671 (resets by the server).
 
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -55,15 +56,15 @@ impl Place {
 /// How a conversation ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum End {
-    /// The node said that it ends the connection, and why; then it did.
+    /// The node sent that it ends the connection, and why; then it did.
     Goaway(u32),
-    /// It ended it without a word.
+    /// It ended it silently.
     Closed,
     /// It goes on.
     Alive,
 }
 
-/// What the node said.
+/// What the node sent.
 #[derive(Debug)]
 struct Heard {
     end: End,

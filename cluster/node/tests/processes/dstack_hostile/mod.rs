@@ -1,5 +1,6 @@
-//! Strangers at a node's listener for dstack's guests, over sockets: wrong requests by fields and by bytes, TLS that is none. Owns: the
-//! cluster that they are sent to, and what has to hold afterwards: the node lives, serves, and has not grown.
+//! Hostile-input tests of the dstack listeners.
+//!
+//! Owns: the cluster that they are sent to, and what has to hold afterwards: the node lives, serves, and has not grown.
 
 mod certificates;
 mod conversations;

@@ -1,5 +1,6 @@
-//! Strangers at the two plain listeners of dstack's operators: every field of `Onboard` and `Admin`, everything that is no credential,
-//! bodies that are too large. Owns: what is shown there. Never: finds a secret in an answer or in the log.
+//! Tests of invalid fields, credentials and bodies at the `Onboard` and `Admin` listeners.
+//!
+//! Owns: what is shown there. Never: finds a secret in an answer or in the log.
 
 use std::io::{Read as _, Result, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -46,7 +47,7 @@ fn silent_on_secrets(answer: &Answer) -> std::result::Result<(), String> {
     }
 }
 
-/// 401 without a word, on every path.
+/// 401 silently, on every path.
 fn stopped(answer: &Answer) -> std::result::Result<(), String> {
     let challenge = answer.field("www-authenticate") == Some("Basic realm=\"dstack-kms admin\"");
     if answer.status == 401 && answer.body.is_empty() && challenge { Ok(()) } else { Err(format!("expected 401, got {answer:?}")) }
@@ -244,7 +245,7 @@ fn every_field_of_onboard_and_admin_may_be_wrong_and_every_credential() {
     }
     let info = call(&bases[0], "GetAttestationInfo", &json!({}));
     assert_eq!((info.0, &info.1["site_name"]), (200, &Value::from("here")));
-    // None of it was the operator's word.
+    // None of it was the operator's consent.
     let (status, text) = curl(&format!("{}/finish", bases[0]), &[]);
     assert!(status == 409 && text.contains("call Bootstrap or Onboard first"), "{text}");
     assert_eq!(cluster.node(1).status().unwrap()["raft"]["votes"], json!(false));

@@ -1,4 +1,4 @@
-//! Wrong requests over a right connection: every field of every method, and HTTP as no library writes it.
+//! Tests of invalid RPC fields and malformed HTTP over a valid TLS connection.
 
 use std::io::{Read as _, Write as _};
 
@@ -38,7 +38,7 @@ fn every_field_of_every_method_may_be_wrong() {
     target.still_serves(&keys, resident);
 }
 
-/// Sends bytes, and reads until the node closes: everything it said.
+/// Sends bytes, and reads until the node closes: everything it sent.
 fn said(target: &Target, bytes: &[u8]) -> String {
     let mut stream = connect(target.address, BOTH, None).unwrap();
     // It may hang up before it has read all.
@@ -84,7 +84,7 @@ fn http_that_no_library_writes() {
     let post = |method: &str, fields: &str, body: &str| {
         format!("POST /prpc/{method} HTTP/1.1\r\nHost: k\r\n{last}{fields}Content-Length: {}\r\n\r\n{body}", body.len())
     };
-    // Bytes, and the statuses that are right; 0 is a closed connection without a word.
+    // Bytes, and the statuses that are right; 0 is a closed connection silently.
     let cases: Vec<(String, &[u16])> = vec![
         (format!("{head}{last}{}\r\n", fields(1000, 1)), &[0, 400, 431]),
         (format!("{head}{last}{}\r\n", fields(1, 100_000)), &[0, 400, 431]),
