@@ -1,4 +1,6 @@
-//! Benchmarks. Owns: how they are called. Never: judges a figure; `docs/performance.md` holds them with their conditions.
+//! `cargo xtask bench`.
+//!
+//! Owns: how they are called. Never: judges a figure; `docs/performance.md` holds them with their conditions.
 
 use crate::shell::{Shell, seconds};
 

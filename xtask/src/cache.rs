@@ -1,5 +1,7 @@
-//! The cache folder: `$XDG_CACHE_HOME/dstack-kms`, else `~/.cache/dstack-kms`. Owns: that an entry is there whole or not at all.
-//! Never: removes an entry; a new version or hash is a new one. Workshops of ended processes go.
+//! Cache of built tools in `$XDG_CACHE_HOME/dstack-kms`, else `~/.cache/dstack-kms`.
+//!
+//! Owns: that an entry is there whole or not at all. Never: removes an entry; a new version or hash is a new one. Workshops of ended
+//! processes go.
 
 use std::env;
 use std::fs;
@@ -8,7 +10,6 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use sha2::{Digest as _, Sha256};
 
-/// See the module text.
 pub(crate) struct Cache {
     folder: PathBuf,
 }

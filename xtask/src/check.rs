@@ -1,5 +1,6 @@
-//! Read-only checks, cheapest first, and `fix`, the one command that rewrites. Owns: their order.
-//! Never: stops at the first failure; all are run, then all that failed are named.
+//! `cargo xtask check` and `cargo xtask fix`.
+//!
+//! Owns: their order. Never: stops at the first failure; all are run, then all that failed are named.
 
 use std::time::Instant;
 

@@ -1,5 +1,7 @@
-//! The tables of attestation checks and of dated parts. Owns: reading the `Check` and `DatedPart` values of the attestation crate, their
-//! tables in docs/attestation.md, and whether the negative test that each names exists. Never: runs a test; `xtask test` does.
+//! Generated tables of attestation checks and validity periods.
+//!
+//! Owns: reading the `Check` and `DatedPart` values of the attestation crate, their tables in docs/attestation.md, and whether the negative
+//! test that each names exists. Never: runs a test; `xtask test` does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

@@ -1,4 +1,6 @@
-//! What CI runs: check, test, each benchmark once. Owns: the summary. Never: does anything that a person cannot run as `cargo xtask ci`.
+//! `cargo xtask ci`: checks, tests, and one run of each benchmark.
+//!
+//! Owns: the summary. Never: does anything that a person cannot run as `cargo xtask ci`.
 
 use std::time::Instant;
 

@@ -1,5 +1,7 @@
-//! dstack's published SDKs against an agent and three nodes: `conformance/`. Owns: fetching them by the versions written there, each from
-//! its own registry, and calling them with the addresses of a cluster that the testkit starts. Never: changes a line of an SDK.
+//! Conformance tests with dstack's published SDKs.
+//!
+//! Owns: fetching them by the versions written there, each from its own registry, and calling them with the addresses of a cluster that the
+//! testkit starts. Never: changes a line of an SDK.
 //!
 //! The Rust SDK is a program of its own with a tree of some three hundred crates, so it is built once and kept in the cache folder by
 //! the hash of its sources and lock file. The others are unpacked below the target directory.

@@ -1,4 +1,4 @@
-//! The story of the README: three nodes, two apps, one killed leader, one refused change.
+//! `cargo xtask demo`.
 //!
 //! Owns: installing and building what the story runs; `dstack-testkit demo` tells it. Never: links a crate of the product.
 

@@ -1,4 +1,5 @@
-//! Rules of foreign crates (deny.toml): fences, licences, sources; advisories where a database is at hand.
+//! Dependency rules of deny.toml: allowed users, licences, sources and advisories.
+//!
 //! Owns: how cargo-deny is called offline. Never: says "checked" of what was not.
 
 use std::env;

@@ -1,6 +1,7 @@
-//! Documents that are made from the source: refusal codes and metrics, and the made parts of others. Owns: reading the two tables and
-//! writing Markdown.
-//! Never: invents a text; what is not in a table is not documented, and `tidy` refuses a document that is not fresh.
+//! Generated documents: refusal codes, metrics, and the tables of other pages.
+//!
+//! Owns: reading the two tables and writing Markdown. Never: invents a text; what is not in a table is not documented, and `tidy` refuses a
+//! document that is not fresh.
 
 use std::fmt::Write as _;
 use std::fs;

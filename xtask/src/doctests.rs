@@ -1,6 +1,7 @@
-//! Whether there are documentation tests. Owns: seeing in the sources that rustdoc could find one, in doubt that it could.
-//! Never: runs a test. Where there are none, asking rustdoc crate by crate takes minutes.
-//! Source: the rustdoc book, "Documentation tests".
+//! Detection of documentation tests in the sources.
+//!
+//! Owns: seeing in the sources that rustdoc could find one, in doubt that it could. Never: runs a test. Where there are none, asking
+//! rustdoc crate by crate takes minutes. Source: the rustdoc book, "Documentation tests".
 
 use std::fs;
 use std::path::{Path, PathBuf};

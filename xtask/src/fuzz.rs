@@ -1,5 +1,7 @@
-//! Fuzzing of the decoders. Owns: which targets there are, what they begin with and how cargo-fuzz is called on a stable toolchain.
-//! Never: part of CI; there the same targets run over seeds and mutations without the fuzzer (`chaos/fuzz-targets/tests/smoke.rs`).
+//! `cargo xtask fuzz`.
+//!
+//! Owns: which targets there are, what they begin with and how cargo-fuzz is called on a stable toolchain. Never: part of CI; there the
+//! same targets run over seeds and mutations without the fuzzer (`chaos/fuzz-targets/tests/smoke.rs`).
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! One entry to everything: what a person runs, and what CI runs, is `cargo xtask …`.
+//! The task runner for developers and CI: `cargo xtask …`.
 //!
 //! Owns: the order of the steps and their options. Never: holds logic of the product; needs nothing but a Rust toolchain to start.
 #![forbid(unsafe_code)]

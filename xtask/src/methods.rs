@@ -1,6 +1,7 @@
-//! The table of every dstack method and field in docs/dstack-compat.md. Owns: reading the services and messages of `core/prpc`, the rows
-//! they demand, and the statuses that people wrote beside them. Never: writes a status: a row without one is a finding, and a row whose
-//! method or field is gone goes with it.
+//! Generated table of dstack's methods and fields in docs/dstack-compat.md.
+//!
+//! Owns: reading the services and messages of `core/prpc`, the rows they demand, and the statuses that people wrote beside them. Never:
+//! writes a status: a row without one is a finding, and a row whose method or field is gone goes with it.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -1,5 +1,7 @@
-//! What a fresh machine lacks: Debian packages and cargo tools. Owns: the one table of both, with reasons.
-//! Never: touches what is already there; a program found on the path counts, wherever it came from.
+//! Installation of missing Debian packages and cargo tools.
+//!
+//! Owns: the one table of both, with reasons. Never: touches what is already there; a program found on the path counts, wherever it came
+//! from.
 
 use anyhow::{Context, bail};
 

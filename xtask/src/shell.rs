@@ -1,5 +1,6 @@
-//! Running other programs from the workspace root, visibly. Owns: echo, time, the error that names the command.
-//! Never: hides a program's output unless the caller reads it.
+//! Execution of commands in the workspace root.
+//!
+//! Owns: echo, time, the error that names the command. Never: hides a program's output unless the caller reads it.
 
 use std::env;
 use std::ffi::OsStr;

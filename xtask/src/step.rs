@@ -1,4 +1,6 @@
-//! A long step: its output in a file, its price in processor time. Owns: what is shown of it. Never: hides why it failed.
+//! A long build step with a log file and a report of its processor time.
+//!
+//! Owns: what is shown of it. Never: hides why it failed.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -14,7 +16,6 @@ const TAIL_LINES: usize = 40;
 /// Of the times in the kernel's process files.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// See the module text.
 pub(crate) struct Step {
     name: &'static str,
     log: PathBuf,
@@ -47,7 +48,7 @@ impl Step {
         bail!("{}: `{program}` failed ({status})", self.name)
     }
 
-    /// Says what it took.
+    /// The text reports what it took.
     pub(crate) fn end(self) {
         let processor_s = processor_s() - self.processor_s;
         eprintln!("{}: done, {}, {processor_s:.0} s of processor time", self.name, seconds(self.begun.elapsed()));

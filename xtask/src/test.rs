@@ -1,5 +1,6 @@
-//! All tests: nextest for the workspace, then documentation tests. Owns: how they are called, and that the programs which tests run as
-//! processes are built before. Never: retries a failure.
+//! `cargo xtask test`: nextest, documentation tests and conformance.
+//!
+//! Owns: how they are called, and that the programs which tests run as processes are built before. Never: retries a failure.
 
 use std::fs;
 use std::time::Duration;

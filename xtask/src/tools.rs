@@ -1,5 +1,7 @@
-//! Cargo tools: cargo-nextest, cargo-deny, cargo-fuzz. Owns: their versions, where they come from and by which hash they are believed.
-//! Never: runs a downloaded file whose hash differs from the one written here.
+//! Pinned cargo tools: cargo-nextest, cargo-deny and cargo-fuzz.
+//!
+//! Owns: their versions, where they come from and by which hash they are verified. Never: runs a downloaded file whose hash differs from
+//! the one written here.
 
 use std::fs;
 use std::path::{Path, PathBuf};

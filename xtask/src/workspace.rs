@@ -1,4 +1,6 @@
-//! The manifests of the workspace. Owns: reading them and telling whose dependency is whose. Never: asks cargo, so it works offline.
+//! Parsed manifests of the workspace.
+//!
+//! Owns: reading them and telling whose dependency is whose. Never: asks cargo, so it works offline.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,5 +1,6 @@
-//! A private view of Debian's archive: another suite, or source packages, beside what this machine uses. Owns: its lists, in a folder of
-//! ours. Never: changes the machine's sources; installs from another suite.
+//! Private apt lists for another Debian suite or for source packages.
+//!
+//! Owns: its lists, in a folder of ours. Never: changes the machine's sources; installs from another suite.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,6 @@ const SOURCES: &str = "/etc/apt/sources.list.d/debian.sources";
 /// The older form, one line an archive: what debootstrap and machines upgraded from before have.
 const SOURCES_LIST: &str = "/etc/apt/sources.list";
 
-/// See the module text.
 pub(super) struct View {
     folder: PathBuf,
 }

@@ -1,5 +1,6 @@
-//! Debian's cloud kernel, its drivers of NSM and vsock or of disks, and a module of ours that makes devices of the command line. Owns:
-//! which, and the order of loading. Never: installs a kernel; packages are unpacked in a folder of ours.
+//! Kernel and modules of the emulated machines.
+//!
+//! Owns: which, and the order of loading. Never: installs a kernel; packages are unpacked in a folder of ours.
 
 use std::collections::BTreeMap;
 use std::fs;

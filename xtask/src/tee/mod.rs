@@ -1,5 +1,4 @@
-//! What tests of devices need beyond a Rust toolchain: a Nitro enclave in QEMU, with a signing NSM, Debian's kernel and a real vsock; a
-//! machine with a disk on the same kernel.
+//! The QEMU kit for device tests: a Nitro enclave with a signing NSM, and a machine with a disk.
 //!
 //! Owns: building each part once, keeping it in the user's cache folder by version and hash of what made it, putting them together as a
 //! kit. Never: writes to the system but by apt-get; uses KVM. About ten minutes of processor time on a machine without the cache.

@@ -1,4 +1,6 @@
-//! Our own programs for the enclave: static, because its image has no libraries. Owns: how they are built.
+//! Static builds of our programs, for an enclave image without libraries.
+//!
+//! Owns: how they are built.
 
 use std::fs;
 use std::path::PathBuf;

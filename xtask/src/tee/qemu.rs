@@ -1,6 +1,7 @@
-//! QEMU with its machine `nitro-enclave`, which no Debian package of it has, and an NSM that signs with a test's key. Owns: what it is
-//! built from and how. Never: keeps QEMU's text in this repository; a script matches short anchors of it.
-//! Source: Debian's source package; QEMU's documentation of the machine.
+//! Build of QEMU with the machine `nitro-enclave` and an NSM that signs with a test key.
+//!
+//! Owns: what it is built from and how. Never: keeps QEMU's text in this repository; a script matches short anchors of it. Source: Debian's
+//! source package; QEMU's documentation of the machine.
 
 use std::fs;
 use std::path::{Path, PathBuf};

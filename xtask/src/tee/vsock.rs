@@ -1,4 +1,6 @@
-//! The vsock device of the emulated machine: rust-vmm's vhost-device-vsock. Owns: its version.
+//! Build of vhost-device-vsock, the vsock device of the emulated machine.
+//!
+//! Owns: its version.
 
 use std::path::PathBuf;
 

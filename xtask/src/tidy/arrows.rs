@@ -1,5 +1,7 @@
-//! Who may lean on whom. Owns: the table of arrows between our crates, and the fences of deny.toml held against our manifests.
-//! Never: judges dev-dependencies; tests may use anything. Source: style.md §1, architecture.md §5; a new arrow needs an ADR.
+//! Allowed dependencies between our crates.
+//!
+//! Owns: the table of arrows between our crates, and the fences of deny.toml held against our manifests. Never: judges dev-dependencies;
+//! tests may use anything. Source: style.md §1, architecture.md §5; a new arrow needs an ADR.
 
 use std::collections::BTreeMap;
 use std::path::Path;

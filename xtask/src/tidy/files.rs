@@ -1,4 +1,6 @@
-//! Which files the rules look at. Owns: the walk. Never: follows links or enters build output.
+//! Listing of the files that the rules apply to.
+//!
+//! Owns: the walk. Never: follows links or enters build output.
 
 use std::fs;
 use std::path::{Path, PathBuf};

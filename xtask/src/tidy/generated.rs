@@ -1,4 +1,6 @@
-//! Whether the generated documents are fresh. Owns: the comparison. Never: writes; `cargo xtask docs` does.
+//! Freshness of the generated documents.
+//!
+//! Owns: the comparison. Never: writes; `cargo xtask docs` does.
 
 use std::fs;
 use std::path::Path;

@@ -1,5 +1,7 @@
-//! Rules of the tree itself, as a test. Owns: arrows, circles, references, module docs, lengths, words, fresh documents.
-//! Never: rewrites; each finding names file, line and what to do.
+//! `cargo xtask tidy`: structural rules of the source tree.
+//!
+//! Owns: arrows, circles, references, module docs, lengths, words, fresh documents. Never: rewrites; each finding names file, line and what
+//! to do.
 
 mod arrows;
 mod circles;

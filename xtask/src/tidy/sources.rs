@@ -1,5 +1,6 @@
-//! How a Rust file looks. Owns: module doc first, at most 600 lines, no stray markers. Never: judges prose.
-//! Source: style.md §2 and §14.
+//! Rules for each Rust file.
+//!
+//! Owns: module doc first, at most 600 lines, no stray markers. Never: judges prose. Source: style.md §2 and §14.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! Threat model against the tree: each attack that docs/security.md names is a test that exists.
+//! Existence of the tests that docs/security.md names.
+//!
 //! Owns: reading the table. Never: runs a test.
 
 use std::collections::BTreeSet;

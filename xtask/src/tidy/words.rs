@@ -1,4 +1,5 @@
-//! Words that do not belong into a public tree: paths of one machine, names of one workplace's tools, hosts of registries.
+//! Forbidden words: machine paths, workplace tools and registry hosts.
+//!
 //! Owns: the list, in parts, so that this file does not hold the words. Never: looks at the lock file, which cargo writes.
 
 use std::fs;
