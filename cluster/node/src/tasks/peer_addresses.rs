@@ -58,6 +58,7 @@ impl PeerAddresses {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
     use std::sync::Mutex;
 
     use super::*;
