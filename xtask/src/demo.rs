@@ -12,8 +12,14 @@ use crate::shell::Shell;
 
 /// Sets up, builds, and becomes the story: an interrupt or SIGTERM to us is one to it, and it leaves nothing running.
 pub(crate) fn run(shell: &Shell, keep: bool) -> anyhow::Result<()> {
+    eprintln!("demo, step 1 of 3: installing the C compiler and the TPM library where they are missing");
     setup::for_demo(shell)?;
+    eprintln!("demo, step 2 of 3: building {}", Binaries::NAMES.join(", "));
+    eprintln!(
+        "The first build takes about five minutes on two cores. Cargo names each crate; aws-lc-sys and dstack-threshold take longest."
+    );
     let binaries = Binaries::build(shell)?;
+    eprintln!("demo, step 3 of 3: forming a cluster of three nodes on emulated TEEs");
     let mut story = shell.command(binaries.path("dstack-testkit"), &["demo", "--examples"]);
     story.arg(shell.root().join("examples"));
     if keep {

@@ -53,7 +53,7 @@ enum Command {
     },
     /// Read-only: format, lints, tidy, dependency rules, documentation
     Check,
-    /// Only the rules of the tree itself: arrows, module docs, lengths, words, generated files
+    /// Only the rules of the tree itself: dependencies between crates, import circles, references, module docs, lengths, words, generated files
     Tidy,
     /// All tests: nextest, then documentation tests
     ///

@@ -61,7 +61,7 @@ const DEBIAN: &[Debian] = &[
 
 /// Installs everything and says what was missing.
 pub(crate) fn run(shell: &Shell) -> anyhow::Result<()> {
-    debian(shell)?;
+    debian(shell, |_| true)?;
     tools::nextest(shell)?;
     tools::deny(shell)?;
     // Everything that is built later is fetched once, so that checks can run offline.
@@ -72,17 +72,17 @@ pub(crate) fn run(shell: &Shell) -> anyhow::Result<()> {
 
 /// Only what building needs; `demo` calls it.
 pub(crate) fn for_demo(shell: &Shell) -> anyhow::Result<()> {
-    debian(shell)
+    debian(shell, |row| row.required)
 }
 
 /// Only what building and testing need; `test` calls it.
 pub(crate) fn for_tests(shell: &Shell) -> anyhow::Result<()> {
-    debian(shell)?;
+    debian(shell, |_| true)?;
     tools::nextest(shell)
 }
 
-fn debian(shell: &Shell) -> anyhow::Result<()> {
-    let missing: Vec<&Debian> = DEBIAN.iter().filter(|row| find_program(row.probe).is_none()).collect();
+fn debian(shell: &Shell, is_wanted: fn(&Debian) -> bool) -> anyhow::Result<()> {
+    let missing: Vec<&Debian> = DEBIAN.iter().filter(|row| is_wanted(row) && find_program(row.probe).is_none()).collect();
     if missing.is_empty() {
         eprintln!("setup: all Debian packages are there");
         return Ok(());

@@ -77,6 +77,7 @@ const PROOF: &[&str] = &[
     "dstack-harness",
     "dstack-fuzz-targets",
     "dstack-benches",
+    "dstack-examples",
     "xtask",
 ];
 

@@ -7,6 +7,7 @@ mod arrows;
 mod circles;
 pub(crate) mod files;
 mod generated;
+mod paths;
 mod references;
 mod sources;
 mod threats;
@@ -23,6 +24,7 @@ pub(crate) fn run(shell: &Shell) -> anyhow::Result<String> {
     let mut findings = arrows::check(root)?;
     findings.extend(circles::check(root)?);
     findings.extend(references::check(root)?);
+    findings.extend(paths::check(root)?);
     findings.extend(sources::check(root)?);
     findings.extend(words::check(root)?);
     findings.extend(generated::check(root)?);

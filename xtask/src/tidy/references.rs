@@ -26,6 +26,10 @@ pub(crate) fn check(root: &Path) -> anyhow::Result<Vec<String>> {
     }
     let mut findings = Vec::new();
     for file in all.iter().filter(|file| file.extension().is_some_and(|end| end == "rs" || end == "md" || end == "toml")) {
+        // This file's tests hold broken references on purpose.
+        if file == Path::new(file!()) {
+            continue;
+        }
         let Ok(text) = fs::read_to_string(root.join(file)) else { continue };
         // A page with numbered sections means its own where it names no other.
         let own = file.strip_prefix("docs").ok().map(|name| name.to_string_lossy().into_owned());
@@ -35,9 +39,9 @@ pub(crate) fn check(root: &Path) -> anyhow::Result<Vec<String>> {
     Ok(findings)
 }
 
-/// `2.4` of `### 2.4 Title` and `7` of `## 7. Title`.
+/// `2.4` of `### 2.4 Title` and `7` of `## 7. Title`. The title of a page is no section, even if it has a number, as an ADR's does.
 fn heading_number(line: &str) -> Option<String> {
-    let title = line.strip_prefix('#')?.trim_start_matches('#').trim_start();
+    let title = line.strip_prefix("##")?.trim_start_matches('#').trim_start();
     let number = title.split_whitespace().next()?.trim_end_matches('.');
     number.chars().all(|char| char.is_ascii_digit() || char == '.').then(|| number.to_owned()).filter(|number| !number.is_empty())
 }
@@ -116,5 +120,6 @@ mod tests {
         assert_eq!(heading_number("### 2.4 Legacy mode"), Some("2.4".to_owned()));
         assert_eq!(heading_number("## 7. The replicated state"), Some("7".to_owned()));
         assert_eq!(heading_number("## Title"), None);
+        assert_eq!(heading_number("# 0007 Title"), None);
     }
 }
