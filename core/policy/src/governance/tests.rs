@@ -252,7 +252,7 @@ fn flooded(w: &mut World) -> usize {
 }
 
 #[test]
-fn s9_one_operator_cannot_block_a_revocation() {
+fn s9_one_operator_cannot_stand_in_the_way_of_a_revocation() {
     let mut w = World::new(3600);
     flooded(&mut w);
     let revoke = action(ActionKind::Revoke, Object::App(AppId([1; 20])), 0, vec![]);
@@ -326,7 +326,7 @@ fn s9_the_state_is_clean_after_a_flood_expired() {
 }
 
 #[test]
-fn m12_checking_an_unsigned_action_copies_nothing_of_the_state() {
+fn m12_what_no_operator_signed_copies_nothing_of_the_state() {
     let mut w = World::new(0);
     let a = policy_action(1, 0);
     w.propose(&a, &[0, 1]).unwrap();
