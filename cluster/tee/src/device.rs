@@ -2,14 +2,10 @@
 //! Never: knows how a device does it.
 
 use crate::TeeError;
-use crate::options::{Kind, Options};
-use crate::software::SoftwareDevice;
 use crate::software::protocol::{self, Boot, Booted};
-use crate::tdx::TdxDevice;
 use dstack_attest::wire::{Attestation, RuntimeEvent};
 use dstack_protocol::Platform;
 use dstack_secret::Secret;
-use std::path::Path;
 use std::sync::Arc;
 
 /// A producer of evidence. Calls block, some for tens of milliseconds and a busy TDX host for seconds: an async caller uses a worker
@@ -148,28 +144,6 @@ pub struct Quote {
 /// A device that was opened, to be shared between tasks.
 pub type SharedDevice = Arc<dyn Device>;
 
-/// Opens the device that a config names: `software:/path/to/socket`, `tdx`, `tdx:ROOT`, `gcp`, `nsm` or `nsm:/dev/nsm`; see [`crate::options`] for what may
-/// follow.
-///
-/// # Errors
-/// [`TeeError::UnknownDevice`] for any other text, [`TeeError::BadOption`], [`TeeError::NotBuilt`] for a device that this build
-/// lacks, and what the device answers.
-pub fn open(config: &str) -> Result<SharedDevice, TeeError> {
-    let options = Options::parse(config)?;
-    match options.kind {
-        Kind::Software => Ok(Arc::new(SoftwareDevice::open(Path::new(&options.root))?)),
-        Kind::Tdx => Ok(Arc::new(TdxDevice::open(&options)?)),
-        #[cfg(feature = "tpm")]
-        Kind::Gcp => Ok(Arc::new(crate::tpm::GcpDevice::open(&options)?)),
-        #[cfg(not(feature = "tpm"))]
-        Kind::Gcp => Err(TeeError::NotBuilt { config: config.to_owned(), feature: "tpm" }),
-        #[cfg(feature = "nsm")]
-        Kind::Nsm => Ok(Arc::new(crate::nsm::NsmDevice::open(&options.root)?)),
-        #[cfg(not(feature = "nsm"))]
-        Kind::Nsm => Err(TeeError::NotBuilt { config: config.to_owned(), feature: "nsm" }),
-    }
-}
-
 /// Evidence with this VmConfig where it carries none. Nothing signs a VmConfig: verifiers tie what it claims to the registers.
 ///
 /// # Errors
@@ -184,48 +158,4 @@ pub fn with_vm_config(evidence: Vec<u8>, vm_config: &str) -> Result<Vec<u8>, Tee
     }
     vm_config.clone_into(&mut attestation.config);
     Ok(attestation.encode())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn other_devices_are_refused_by_name() {
-        for config in ["", "software:", "sgx", "tdxx", "/run/tee.sock"] {
-            let refused = open(config).unwrap_err();
-            assert_eq!(refused, TeeError::UnknownDevice { config: config.to_owned() });
-            assert!(refused.to_string().contains("\"tdx\""));
-        }
-    }
-
-    #[test]
-    fn an_nsm_that_is_not_there_is_named() {
-        let refused = open("nsm:/nonexistent/nsm").unwrap_err();
-        let expected = if cfg!(feature = "nsm") {
-            TeeError::DeviceFile { path: "/nonexistent/nsm".into(), kind: std::io::ErrorKind::NotFound }
-        } else {
-            TeeError::NotBuilt { config: "nsm:/nonexistent/nsm".into(), feature: "nsm" }
-        };
-        assert_eq!(refused, expected);
-    }
-
-    #[test]
-    fn a_missing_socket_is_named() {
-        let refused = open("software:/nonexistent/tee.sock").unwrap_err();
-        assert_eq!(refused, TeeError::Connect { path: "/nonexistent/tee.sock".into(), kind: std::io::ErrorKind::NotFound });
-    }
-
-    #[test]
-    fn hardware_that_is_not_there_is_refused_with_what_to_do() {
-        let refused = open("tdx:/nonexistent/tsm").unwrap_err();
-        assert!(refused.to_string().contains("no configfs-tsm at /nonexistent/tsm"), "{refused}");
-    }
-
-    #[cfg(not(feature = "tpm"))]
-    #[test]
-    fn a_device_of_another_build_is_refused_by_its_feature() {
-        let refused = open("gcp").unwrap_err();
-        assert_eq!(refused, TeeError::NotBuilt { config: "gcp".to_owned(), feature: "tpm" });
-    }
 }

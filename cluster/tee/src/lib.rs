@@ -11,14 +11,16 @@ mod error;
 pub mod nsm;
 pub mod options;
 pub mod runtime_log;
+mod select;
 pub mod software;
 pub mod tdx;
 #[cfg(feature = "tpm")]
 pub mod tpm;
 
-pub use device::{Description, Device, Quote, SharedDevice, SoftwareTrust, open, with_vm_config};
+pub use device::{Description, Device, Quote, SharedDevice, SoftwareTrust, with_vm_config};
 pub use error::TeeError;
 #[cfg(feature = "nsm")]
 pub use nsm::NsmDevice;
+pub use select::open;
 pub use software::SoftwareDevice;
 pub use software::protocol::{Boot, Booted, KeyProvider};
