@@ -7,6 +7,7 @@
 
 pub mod bad_requests;
 pub mod cluster;
+pub mod dates;
 mod der;
 pub mod device;
 pub mod eif;

@@ -2,14 +2,11 @@
 //! named, refused with the right class otherwise.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-#[path = "../../../core/attest/tests/common/dates.rs"]
-mod dates;
-
-use dates::Dated;
 use dstack_attest::{AttestError, CollateralBundle, TcbAcceptance, TcbPolicy, TrustRoots, VerifiedIdentity, VerifyContext, verify};
 use dstack_protocol::{Platform, TcbStatus, UnixMillis};
 use dstack_secret::Secret;
 use dstack_tee::software::protocol::{Boot, HexArray, HexBytes, KeyProvider};
+use dstack_testkit::dates::{self, Dated};
 use dstack_testkit::tdx::{CollateralSpec, PlatformSpec, QuoteFormat, TdReport, bundle_json};
 use dstack_testkit::{Host, Measured, SoftwareRoots, Validity, evidence};
 
@@ -321,7 +318,7 @@ fn dates_of_tdx_evidence() {
         }
     };
     let moments_ms = (short.from_s * 1000, dates::end_of_second(short.until_s * 1000));
-    dates::hold(
+    dates::assert_validity(
         "tdx",
         &[
             Dated { part: "certificate", moments_ms, judge: Box::new(judge(&spec(), short)) },

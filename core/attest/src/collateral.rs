@@ -9,8 +9,8 @@ use dstack_protocol::{UnixMillis, genesis::collateral_id};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    AttestError, TrustRoots, X509Pool,
-    tdx::{self, CheckedCollateral, CollateralDates, CollateralFacts, PckChainCache},
+    AttestError, TdxCollateral, TrustRoots, X509Pool,
+    tdx::{self, CheckedCollateral, CollateralDates, CollateralFacts, PckChainCache, collateral::capped},
     x509pool::RawPool,
 };
 
@@ -18,46 +18,6 @@ use crate::{
 pub const BUNDLE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Most platforms in one bundle.
 pub const BUNDLE_PLATFORMS_MAX: usize = 256;
-/// Largest collateral of one platform; the PCK CRL grows with revocations.
-pub const COLLATERAL_BYTES_MAX: usize = 1024 * 1024;
-
-/// Collateral of one TDX platform: revocation lists and signatures as bytes, signed texts exactly as published.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(deny_unknown_fields)]
-pub struct TdxCollateral {
-    /// PEM chain of the PCK CRL's issuer. The list is judged under the quote's own chain; this one is kept for tools.
-    pub pck_crl_issuer_chain: String,
-    /// The root's revocation list, DER.
-    #[serde(with = "hex::serde")]
-    pub root_ca_crl: Vec<u8>,
-    /// The PCK CA's revocation list, DER.
-    #[serde(with = "hex::serde")]
-    pub pck_crl: Vec<u8>,
-    /// PEM chain of the TCB info's signer.
-    pub tcb_info_issuer_chain: String,
-    /// TCB info, the exact signed text.
-    pub tcb_info: String,
-    /// `r ‖ s` over the TCB info.
-    #[serde(with = "hex::serde")]
-    pub tcb_info_signature: Vec<u8>,
-    /// PEM chain of the QE identity's signer.
-    pub qe_identity_issuer_chain: String,
-    /// QE identity, the exact signed text.
-    pub qe_identity: String,
-    /// `r ‖ s` over the QE identity.
-    #[serde(with = "hex::serde")]
-    pub qe_identity_signature: Vec<u8>,
-}
-
-impl TdxCollateral {
-    /// Reads one collateral object.
-    /// # Errors
-    /// [`AttestError::Length`] above the cap, [`AttestError::Malformed`] for anything but the nine members.
-    pub fn parse(json: &[u8]) -> Result<Self, AttestError> {
-        capped(json, "collateral", COLLATERAL_BYTES_MAX)?;
-        serde_json::from_slice(json).map_err(|_| AttestError::Malformed { part: "collateral", why: "not an object of its nine members" })
-    }
-}
 
 /// The collateral of every platform a verifier serves: Intel's keyed by FMSPC, one pool for all others.
 #[derive(Debug, Clone)]
@@ -252,13 +212,6 @@ impl CollateralBundle {
             Ok(Members { tcb_info: None }) => Self::parse(json),
             Err(_) => Err(AttestError::Malformed { part: "collateral", why: "neither a bundle nor one platform's object" }),
         }
-    }
-}
-
-const fn capped(json: &[u8], part: &'static str, limit_bytes: usize) -> Result<(), AttestError> {
-    match json.len() > limit_bytes {
-        true => Err(AttestError::Length { part, length_bytes: json.len(), limit_bytes }),
-        false => Ok(()),
     }
 }
 

@@ -4,7 +4,7 @@
 use base64::{Engine, engine::general_purpose::STANDARD};
 
 use crate::AttestError;
-use crate::x509ext::CERTIFICATE_BYTES_MAX;
+use crate::wire::CERTIFICATE_BYTES_MAX;
 
 /// Most certificates a chain may hold: leaf, intermediate, root, and one more to be refused by name.
 const CERTIFICATES_MAX: usize = 4;
@@ -31,7 +31,9 @@ pub fn certificate_of_pem(text: &str) -> Result<Vec<u8>, AttestError> {
 }
 
 /// The DER certificates of `text`, in its order. `chain` names the text in errors.
-pub(crate) fn certificates(text: &[u8], chain: &'static str) -> Result<Vec<Vec<u8>>, AttestError> {
+/// # Errors
+/// Parse classes.
+pub fn certificates(text: &[u8], chain: &'static str) -> Result<Vec<Vec<u8>>, AttestError> {
     read(text, chain, PEM_BYTES_MAX)
 }
 

@@ -9,6 +9,9 @@ use x509_parser::prelude::{ASN1Time, X509Certificate};
 
 use crate::AttestError;
 
+/// Name of Intel's root CRL in refusals. It is renewed only yearly, so its date does not count for the age of collateral.
+pub(crate) const ROOT_CRL: &str = "root crl";
+
 /// What a check came across that depends on the time, as it was asked of the validity.
 #[derive(Debug, Clone, Copy)]
 enum Period {
@@ -108,7 +111,7 @@ impl Validity {
             Period::Collateral { part, issued_ms, next_update_ms } => {
                 self.require_started(issued_ms, part)?;
                 self.oldest_issue_ms = self.oldest_issue_ms.min(issued_ms);
-                if part != crate::tdx::ROOT_CRL {
+                if part != ROOT_CRL {
                     self.renewed_issue_ms = self.renewed_issue_ms.min(issued_ms);
                 }
                 if self.has_ended(next_update_ms) {

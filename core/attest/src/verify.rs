@@ -2,10 +2,10 @@
 //! the parts of an attestation. Never: fetches, reads the clock, or decides who gets a key.
 //! Source: dstack/attestation.md §2 and §5.
 
-use dstack_protocol::{Platform, UnixMillis, binding};
+use dstack_protocol::{Platform, binding};
 
 use crate::{
-    AttestError, Check, Class, CollateralBundle, TcbAcceptance, TcbPolicy, Trace, TrustRoots, VerifiedIdentity,
+    AttestError, Check, Class, TcbAcceptance, Trace, VerifiedIdentity, VerifyContext, azure,
     eventlog::{self, ProvenEvents},
     gcp, nitro, snp,
     tdx::{self, VerifiedTd},
@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// The checks that are the same for every platform.
-pub(crate) static CHECKS: &[&Check] = &[&DECODED];
+static CHECKS: &[&Check] = &[&DECODED];
 
 static DECODED: Check = Check {
     id: "evidence.encoding",
@@ -23,17 +23,10 @@ static DECODED: Check = Check {
     test: "any_bytes_are_refused",
 };
 
-/// What evidence is judged against.
-#[derive(Debug, Clone, Copy)]
-pub struct VerifyContext<'a> {
-    /// The time of judgement.
-    pub now: UnixMillis,
-    /// Roots a chain may end at.
-    pub roots: &'a TrustRoots,
-    /// Collateral of the platforms that are served.
-    pub collateral: &'a CollateralBundle,
-    /// TCB statuses that are good enough.
-    pub tcb: &'a TcbPolicy,
+/// All checks, platform by platform, in the order of judgement.
+pub fn checks() -> impl Iterator<Item = &'static Check> {
+    let platforms = [CHECKS, tdx::CHECKS, azure::CHECKS, gcp::CHECKS, nitro::CHECKS, nitro::TPM_CHECKS, snp::CHECKS];
+    platforms.into_iter().flatten().copied()
 }
 
 /// Verifies a versioned attestation (SCALE V0 or msgpack V1, the content of X.509 extension `.8`).
@@ -180,10 +173,11 @@ fn verify_nitro_tpm(
 
 #[cfg(test)]
 mod tests {
+    use dstack_protocol::UnixMillis;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::wire::TdxEvent;
+    use crate::{CollateralBundle, TcbPolicy, TrustRoots, wire::TdxEvent};
 
     fn refused(evidence: &[u8]) -> AttestError {
         let (roots, collateral, tcb) = (TrustRoots::production(), CollateralBundle::empty(), TcbPolicy::default());

@@ -2,7 +2,7 @@
 //! certificate. Never: verifies the certificate or its evidence; everything read here is a claim of whoever made it.
 //! Source: dstack/attestation.md §1.
 
-use crate::wire::{ATTESTATION_BYTES_MAX, AppInfo};
+use crate::wire::{ATTESTATION_BYTES_MAX, AppInfo, CERTIFICATE_BYTES_MAX};
 use crate::{AttestError, Trace, VerifiedIdentity, VerifyContext, verify_legacy_traced, verify_traced};
 use dstack_protocol::binding;
 use x509_parser::oid_registry::Oid;
@@ -26,8 +26,6 @@ const fn oid(last: u64) -> [u64; 9] {
 }
 
 const PART: &str = "certificate";
-/// Largest certificate read, in bytes.
-pub(crate) const CERTIFICATE_BYTES_MAX: usize = ATTESTATION_BYTES_MAX + (64 << 10);
 /// Longest usage text, in bytes.
 const USAGE_BYTES_MAX: usize = 64;
 

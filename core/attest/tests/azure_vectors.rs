@@ -2,19 +2,17 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 mod common;
-#[path = "common/dates.rs"]
-mod dates;
 
 use std::collections::BTreeMap;
 
 use aws_lc_rs::encoding::AsDer as _;
 use aws_lc_rs::rsa::{KeyPair as RsaKeyPair, KeySize};
 use base64::{Engine, engine::general_purpose::STANDARD};
-use dates::Dated;
 use dstack_attest::azure::{self, Parts, VerifiedVm};
 use dstack_attest::tpm::{Bank, PcrValues};
 use dstack_attest::{AttestError, CollateralBundle, TcbPolicy, TdxCollateral, Trace, TrustRoots, VerifyContext, X509Pool};
 use dstack_protocol::UnixMillis;
+use dstack_testkit::dates::{self, Dated};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod,
     KeyPair, KeyUsagePurpose, PKCS_RSA_SHA256, SerialNumber,
@@ -236,7 +234,7 @@ fn dates_of_azure_evidence() {
     };
     let (short, listed) = (certified(&short, Vec::new()), certified(&leaf, vec![list]));
     let moments_ms = (first_ms, dates::end_of_second(last_ms));
-    dates::hold(
+    dates::assert_validity(
         "azure",
         &[
             Dated { part: "certificate of the attestation key", moments_ms, judge: Box::new(|now| at(&short, now)) },

@@ -2,8 +2,6 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 mod common;
-#[path = "common/dates.rs"]
-mod dates;
 
 use std::collections::BTreeMap;
 
@@ -12,7 +10,6 @@ use aws_lc_rs::{
     signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair},
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
-use dates::Dated;
 use dstack_attest::{
     AttestError, CollateralBundle, TcbPolicy, Trace, TrustRoots, VerifyContext, X509Pool,
     eventlog::tpm::replay_runtime,
@@ -22,6 +19,7 @@ use dstack_attest::{
     wire::{Attestation, EventVersion, PcrValue, PlatformEvidence, RuntimeEvent, TdxEvidence, TpmEvent, TpmPlatform, TpmQuote},
 };
 use dstack_protocol::{Platform, UnixMillis};
+use dstack_testkit::dates::{self, Dated};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, SerialNumber, date_time_ymd,
@@ -363,7 +361,7 @@ fn dates_of_google_evidence() {
     let roots = TrustRoots::production().with_software_root(&half.root).unwrap();
     let tcb = TcbPolicy::allowing(&dstack_protocol::TcbStatus::ALL);
     let judge_whole = |now| verify(&evidence, &VerifyContext { now, roots: &roots, collateral: &bundle, tcb: &tcb }).map(drop);
-    dates::hold(
+    dates::assert_validity(
         "gcp",
         &[
             Dated {

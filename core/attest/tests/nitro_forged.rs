@@ -2,19 +2,16 @@
 //! Every signature is real: what is refused is refused for the rule named.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-#[path = "common/dates.rs"]
-mod dates;
-
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use ciborium::Value;
-use dates::Dated;
 use dstack_attest::eventlog::replay_runtime;
 use dstack_attest::nitro::{self, VerifiedDocument};
 use dstack_attest::wire::{Attestation, EventVersion, PlatformEvidence, RuntimeEvent};
 use dstack_attest::{AttestError, CollateralBundle, TcbPolicy, Trace, TrustRoots, VerifiedIdentity, VerifyContext, verify, verify_traced};
 use dstack_protocol::{Platform, UnixMillis};
+use dstack_testkit::dates::{self, Dated};
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, SignatureAlgorithm, date_time_ymd,
@@ -288,7 +285,7 @@ fn documents_hold(platform: &str, kind: fn(Forge) -> Forge, judge: VerifyDocumen
     (short.leaf.not_before, short.leaf.not_after) = (at(NOW.0 + minute_ms), at(NOW.0 + 2 * minute_ms));
     let (short, long) = (short.make(), kind(Forge::new()).make());
     let judged = |(message, roots): &(Vec<u8>, TrustRoots), now| judge(message, roots, now).map(drop);
-    dates::hold(
+    dates::assert_validity(
         platform,
         &[
             Dated {

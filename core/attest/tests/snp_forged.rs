@@ -2,20 +2,17 @@
 //! because nobody has AMD's keys to sign a bad one.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-#[path = "common/dates.rs"]
-mod dates;
-
 use aws_lc_rs::{
     rand::SystemRandom,
     signature::{ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair},
 };
-use dates::Dated;
 use dstack_attest::snp::{self, host_data};
 use dstack_attest::wire::{Attestation, PlatformEvidence};
 use dstack_attest::{
     AttestError, CollateralBundle, TcbPolicy, Trace, TrustRoots, VerifiedIdentity, VerifyContext, X509Pool, verify_traced,
 };
 use dstack_protocol::{AppId, Platform, TcbStatus, UnixMillis};
+use dstack_testkit::dates::{self, Dated};
 use sha2::{Digest, Sha256};
 
 const ARK: &[u8] = include_bytes!("snp/ark.der");
@@ -442,7 +439,7 @@ fn dates_of_snp_evidence() {
         guest.now = now;
         guest.verify().map(drop)
     };
-    dates::hold(
+    dates::assert_validity(
         "snp",
         &[
             Dated {

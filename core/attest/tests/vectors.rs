@@ -4,11 +4,11 @@
 
 mod common;
 
-use dstack_attest::{TdxCollateral, Trace, TrustRoots, manifest, tdx};
+use dstack_attest::{TdxCollateral, Trace, TrustRoots, tdx};
 use serde_json::Value;
 
-fn run(platforms: &[&str]) -> Option<manifest::Report> {
-    let report = manifest::check(&common::manifest_path()?, Some(platforms)).unwrap();
+fn run(platforms: &[&str]) -> Option<dstack_vectors::Report> {
+    let report = dstack_vectors::check(&common::manifest_path()?, Some(platforms)).unwrap();
     for line in report.failures.iter().chain(&report.differing) {
         println!("{line}");
     }

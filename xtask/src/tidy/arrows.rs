@@ -61,7 +61,24 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("guest", &["client", "attest", "audit", "certificates", "prpc", "ratls", "runtime", "tee"]),
     ("util", &["client", "attest", "audit", "certificates", "prpc", "ratls", "runtime", "tee"]),
-    ("cli", &["client", "attest", "audit", "certificates", "prpc", "collateral", "ratls", "runtime", "policy", "threshold", "storage"]),
+    (
+        "cli",
+        &[
+            "client",
+            "attest",
+            "audit",
+            "certificates",
+            "prpc",
+            "collateral",
+            "ratls",
+            "runtime",
+            "policy",
+            "threshold",
+            "storage",
+            "vectors",
+        ],
+    ),
+    ("vectors", &["attest"]),
     ("deploy", &["client", "attest", "audit", "ratls", "runtime"]),
 ];
 

@@ -48,7 +48,7 @@ pub fn chain_of_pem(text: &[u8]) -> Result<Vec<Vec<u8>>, AttestError> {
 /// Walks a path given whole. Its last certificate has to be one of `roots`, byte for byte.
 /// # Errors
 /// As [`verify_ak`]; no revocation list is asked for.
-pub(crate) fn walk_ak<'a, 'r>(chain: &'a [Vec<u8>], roots: &'r TrustRoots, now: UnixMillis) -> Result<Path<'a, 'r>, AttestError> {
+pub fn walk_ak<'a, 'r>(chain: &'a [Vec<u8>], roots: &'r TrustRoots, now: UnixMillis) -> Result<Path<'a, 'r>, AttestError> {
     let untrusted = AttestError::UntrustedRoot { chain: RULES.chain };
     let (last, below) = chain.split_last().ok_or(untrusted.clone())?;
     let root = roots.serving(RULES.vendor).find(|root| root.der() == *last).ok_or(untrusted)?;

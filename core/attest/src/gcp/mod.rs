@@ -5,13 +5,13 @@
 //! The TPM's quote signs the hash of the TD quote, and both halves have to be reached by one list of runtime events: RTMR3 in the TD,
 //! PCR14 in the TPM. Evidence whose TPM half does not hold is refused whole: it is not TDX evidence of another kind.
 
-pub(crate) mod chain;
+mod chain;
 mod checks;
 
 use dstack_protocol::UnixMillis;
 use sha2::{Digest, Sha256};
 
-pub use chain::{chain_of_pem, verify_ak};
+pub use chain::{chain_of_pem, verify_ak, walk_ak};
 pub use checks::CHECKS;
 
 use crate::{

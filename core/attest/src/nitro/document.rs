@@ -3,7 +3,7 @@
 //! Source: AWS Nitro Enclaves attestation process (document syntax); dstack/attestation.md §5.3 rule 2;
 //! vectors' README (null for absent optional fields, maps of indefinite length).
 
-use super::{PCR_BYTES, PcrMap};
+use super::pcr::{PCR_BYTES, PcrMap};
 use crate::AttestError;
 use crate::cbor::{Head, Length, Reader};
 use std::collections::BTreeMap;

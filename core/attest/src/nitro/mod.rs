@@ -9,10 +9,12 @@ pub(crate) mod checks;
 mod claims;
 mod cose;
 mod document;
+mod pcr;
 pub mod tpm;
 
 pub use checks::{CHECKS, TPM_CHECKS};
 pub use claims::{Claims, claims};
+pub use pcr::{PCR_BYTES, PcrMap};
 
 use crate::{AttestError, Trace, TrustRoots, validity::Validity};
 use cose::Sign1;
@@ -20,10 +22,7 @@ use document::{Document, DocumentKind};
 use dstack_protocol::UnixMillis;
 use dstack_protocol::binding::{self, Statement};
 use sha2::{Digest, Sha256};
-use std::collections::BTreeMap;
 
-/// Bytes of a PCR (SHA-384).
-pub const PCR_BYTES: usize = 48;
 /// Largest document taken: real ones have 4 to 6 KiB; the fields' own limits add up to less than this.
 pub const DOCUMENT_BYTES_MAX: usize = 32 * 1024;
 /// Oldest document taken, in milliseconds (§5.3 rule 3).
@@ -32,27 +31,6 @@ pub const AGE_MS_MAX: u64 = 3_600_000;
 pub const FUTURE_MS_MAX: u64 = 300_000;
 
 const PART: &str = "nsm document";
-
-/// PCR values by index, 0 to 31.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PcrMap(BTreeMap<u8, [u8; PCR_BYTES]>);
-
-impl PcrMap {
-    /// The PCR of that index, if the document lists it.
-    #[must_use]
-    pub fn pcr(&self, index: u8) -> Option<&[u8; PCR_BYTES]> {
-        self.0.get(&index)
-    }
-
-    /// All, by index.
-    pub fn iter(&self) -> impl Iterator<Item = (u8, &[u8; PCR_BYTES])> {
-        self.0.iter().map(|(index, value)| (*index, value))
-    }
-
-    fn required(&self, index: u8) -> Result<&[u8; PCR_BYTES], AttestError> {
-        self.pcr(index).ok_or(AttestError::Field { field: "pcrs", why: "one that is needed is missing" })
-    }
-}
 
 /// What a verified document says. Made by [`verify`] only.
 #[derive(Debug, Clone, PartialEq, Eq)]

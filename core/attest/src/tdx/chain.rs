@@ -18,6 +18,19 @@ use crate::{
 
 /// Names a root certificate in refusals.
 pub(crate) const ROOT: &str = "root certificate";
+pub(super) const PCK_CHAIN: &str = "pck certificate chain";
+pub(super) const PCK_CRL: &str = "pck crl";
+pub(super) const PCK_CRL_CHAIN: &str = "pck crl issuer chain";
+
+/// The key of a PCK certificate.
+pub(super) fn pck_key<'l>(leaf: &'l X509Certificate<'_>) -> Result<&'l [u8], AttestError> {
+    let other = || AttestError::Algorithm { part: PCK_CHAIN, got: leaf.public_key().algorithm.algorithm.to_id_string() };
+    p256_point(leaf.public_key()).ok_or_else(other)
+}
+
+pub(super) fn parse_all<'a>(ders: &'a [Vec<u8>], chain: &'static str) -> Result<Vec<X509Certificate<'a>>, AttestError> {
+    ders.iter().map(|der| certificate(der, chain)).collect()
+}
 
 /// Parses one certificate that ends where its bytes end.
 pub(crate) fn certificate<'a>(der: &'a [u8], chain: &'static str) -> Result<X509Certificate<'a>, AttestError> {

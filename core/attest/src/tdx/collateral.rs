@@ -1,132 +1,53 @@
-//! Collateral of one platform, its chains and signatures checked once. Owns: what of it holds whatever the time is, and the dates by
-//! which it is judged each time a quote is. Never: a verdict about a quote, a date that is judged once and then believed.
-//! Source: `docs/adr/0011-collateral-checked-once.md`.
+//! Collateral of one TDX platform, as published and not yet verified.
 
-use std::sync::Arc;
+use serde::{Deserialize, Serialize};
 
-use dstack_protocol::UnixMillis;
-use x509_parser::prelude::X509Certificate;
+use crate::AttestError;
 
-use super::{
-    PCK_CRL, PCK_CRL_CHAIN, ROOT_CRL,
-    chain::{self, RevocationList, VerifiedCertificate},
-    parse_all,
-    signed_json::{VerifiedQeIdentity, VerifiedTcbInfo},
-};
-use crate::{
-    AttestError, Root, TdxCollateral, TrustRoots, pem,
-    validity::{CheckedOnce, Validity},
-};
+/// Largest collateral of one platform; the PCK CRL grows with revocations.
+pub const COLLATERAL_BYTES_MAX: usize = 1024 * 1024;
 
-/// Collateral and, where all of it is signed under one trusted root, what was found in it. Verdicts are those of the collateral
-/// alone, bit for bit, at any time and under any roots; only the work is saved.
-#[derive(Debug, Clone)]
-pub struct CheckedCollateral {
-    collateral: Arc<TdxCollateral>,
-    known: Option<Arc<VerifiedParts>>,
+/// Collateral of one TDX platform: revocation lists and signatures as bytes, signed texts exactly as published.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct TdxCollateral {
+    /// PEM chain of the PCK CRL's issuer. The list is judged under the quote's own chain; this one is kept for tools.
+    pub pck_crl_issuer_chain: String,
+    /// The root's revocation list, DER.
+    #[serde(with = "hex::serde")]
+    pub root_ca_crl: Vec<u8>,
+    /// The PCK CA's revocation list, DER.
+    #[serde(with = "hex::serde")]
+    pub pck_crl: Vec<u8>,
+    /// PEM chain of the TCB info's signer.
+    pub tcb_info_issuer_chain: String,
+    /// TCB info, the exact signed text.
+    pub tcb_info: String,
+    /// `r ‖ s` over the TCB info.
+    #[serde(with = "hex::serde")]
+    pub tcb_info_signature: Vec<u8>,
+    /// PEM chain of the QE identity's signer.
+    pub qe_identity_issuer_chain: String,
+    /// QE identity, the exact signed text.
+    pub qe_identity: String,
+    /// `r ‖ s` over the QE identity.
+    #[serde(with = "hex::serde")]
+    pub qe_identity_signature: Vec<u8>,
 }
 
-/// What holds under one root.
-#[derive(Debug)]
-pub(super) struct VerifiedParts {
-    root_der: Vec<u8>,
-    pck_ca: VerifiedCertificate,
-    pub(super) root_crl: CheckedOnce<RevocationList>,
-    pub(super) pck_crl: CheckedOnce<RevocationList>,
-    pub(super) tcb_info: CheckedOnce<VerifiedTcbInfo>,
-    pub(super) qe_identity: CheckedOnce<VerifiedQeIdentity>,
-}
-
-impl CheckedCollateral {
-    /// Checks all that does not depend on the time. Collateral that does not hold is kept as well: quotes are then refused as they
-    /// are with it, at the cost of checking it each time.
-    #[must_use]
-    pub fn new(collateral: Arc<TdxCollateral>, roots: &TrustRoots) -> Self {
-        let known = VerifiedParts::find(&collateral, roots).ok().map(Arc::new);
-        Self { collateral, known }
-    }
-
-    pub(super) fn collateral(&self) -> &TdxCollateral {
-        &self.collateral
-    }
-
-    /// What is known under `root`.
-    pub(super) fn under(&self, root: &Root) -> Option<&VerifiedParts> {
-        self.known.as_deref().filter(|known| known.root_der == root.der())
+impl TdxCollateral {
+    /// Reads one collateral object.
+    /// # Errors
+    /// [`AttestError::Length`] above the cap, [`AttestError::Malformed`] for anything but the nine members.
+    pub fn parse(json: &[u8]) -> Result<Self, AttestError> {
+        capped(json, "collateral", COLLATERAL_BYTES_MAX)?;
+        serde_json::from_slice(json).map_err(|_| AttestError::Malformed { part: "collateral", why: "not an object of its nine members" })
     }
 }
 
-impl VerifiedParts {
-    fn find(collateral: &TdxCollateral, roots: &TrustRoots) -> Result<Self, AttestError> {
-        let ders = pem::certificates(collateral.pck_crl_issuer_chain.as_bytes(), PCK_CRL_CHAIN)?;
-        let issuers = parse_all(&ders, PCK_CRL_CHAIN)?;
-        let root = chain::root_of(&issuers, roots, PCK_CRL_CHAIN)?;
-        let anchor = chain::certificate(root.der(), chain::ROOT)?;
-        // Its dates are those of the quote's own path, which is judged each time.
-        let pck_ca = CheckedOnce::of(|validity| Ok(pck_ca(&issuers, &anchor, validity)?.clone()))?;
-        let pck_ca = pck_ca.value();
-        let root_crl = CheckedOnce::of(|validity| RevocationList::verify(&collateral.root_ca_crl, &anchor, ROOT_CRL, validity))?;
-        let pck_crl = CheckedOnce::of(|validity| RevocationList::verify(&collateral.pck_crl, pck_ca, PCK_CRL, validity))?;
-        let tcb_info = CheckedOnce::of(|validity| VerifiedTcbInfo::verify(collateral, &anchor, root_crl.value(), validity))?;
-        let qe_identity = CheckedOnce::of(|validity| VerifiedQeIdentity::verify(collateral, &anchor, root_crl.value(), validity))?;
-        Ok(Self { root_der: root.der().to_vec(), pck_ca: VerifiedCertificate::of(pck_ca), root_crl, pck_crl, tcb_info, qe_identity })
+pub(crate) const fn capped(json: &[u8], part: &'static str, limit_bytes: usize) -> Result<(), AttestError> {
+    match json.len() > limit_bytes {
+        true => Err(AttestError::Length { part, length_bytes: json.len(), limit_bytes }),
+        false => Ok(()),
     }
-
-    /// The PCK CA, to be found in the path of a quote.
-    pub(super) const fn pck_ca(&self) -> &VerifiedCertificate {
-        &self.pck_ca
-    }
-}
-
-fn pck_ca<'c, 'a>(
-    issuers: &'c [X509Certificate<'a>],
-    anchor: &X509Certificate<'_>,
-    validity: &mut Validity,
-) -> Result<&'c X509Certificate<'a>, AttestError> {
-    match chain::verify_path(issuers, anchor, None, PCK_CRL_CHAIN, validity)? {
-        [pck_ca] => Ok(pck_ca),
-        path => Err(AttestError::PathLength { chain: PCK_CRL_CHAIN, count: path.len() }),
-    }
-}
-
-/// Verifies collateral on its own: before it is pinned, and to tell how long it lasts.
-/// # Errors
-/// Chain, time and collateral classes; protocol_status to fix by fetching again.
-pub fn check_collateral(
-    fmspc: &[u8; 6],
-    collateral: &TdxCollateral,
-    now_ms: u64,
-    roots: &TrustRoots,
-) -> Result<CollateralDates, AttestError> {
-    let mut validity = Validity::at(now_ms);
-    let ders = pem::certificates(collateral.pck_crl_issuer_chain.as_bytes(), PCK_CRL_CHAIN)?;
-    let issuers = parse_all(&ders, PCK_CRL_CHAIN)?;
-    let root = chain::root_of(&issuers, roots, PCK_CRL_CHAIN)?;
-    let anchor = chain::certificate(root.der(), chain::ROOT)?;
-    let pck_ca = pck_ca(&issuers, &anchor, &mut validity)?;
-    let root_crl = RevocationList::verify(&collateral.root_ca_crl, &anchor, ROOT_CRL, &mut validity)?;
-    root_crl.check(&anchor, PCK_CRL_CHAIN)?;
-    root_crl.check(pck_ca, PCK_CRL_CHAIN)?;
-    RevocationList::verify(&collateral.pck_crl, pck_ca, PCK_CRL, &mut validity)?;
-    VerifiedTcbInfo::verify(collateral, &anchor, &root_crl, &mut validity)?.check_fmspc(fmspc)?;
-    VerifiedQeIdentity::verify(collateral, &anchor, &root_crl, &mut validity)?.check_kind()?;
-    Ok(CollateralDates {
-        oldest_issue: UnixMillis(validity.oldest_issue_ms()),
-        renewed_issue: UnixMillis(validity.renewed_issue_ms()),
-        earliest_expiry: UnixMillis(validity.earliest_expiry_ms()),
-        software_root: root.is_software(),
-    })
-}
-
-/// How old collateral is and how long it lasts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CollateralDates {
-    /// When the oldest of its signed parts was issued.
-    pub oldest_issue: UnixMillis,
-    /// The same without the root's revocation list, which is renewed about once a year.
-    pub renewed_issue: UnixMillis,
-    /// The first moment at which one of its parts is over.
-    pub earliest_expiry: UnixMillis,
-    /// Whether it was signed under a software root.
-    pub software_root: bool,
 }

@@ -4,10 +4,15 @@
 
 use std::collections::BTreeMap;
 
-use dcap_qvl::{QuoteCollateralV3, TcbStatus as Status, verify::QuoteVerifier};
+use dcap_qvl::verify::QuoteVerifier;
 
 use super::{
-    LevelVerdict, PCK_CHAIN, Quote, VerifiedTd, chain, parse_all, pck_cache::CachedPckChain, tcb::protocol_status, verify_bundled,
+    LevelVerdict, Quote, VerifiedTd,
+    chain::{self, PCK_CHAIN, parse_all},
+    pck_cache::CachedPckChain,
+    qvl::{collateral_of, status_of},
+    tcb::protocol_status,
+    verify_bundled,
 };
 use crate::{AttestError, CollateralBundle, TdxCollateral, Trace, TrustRoots, X509Pool, pem, validity::CheckedOnce};
 
@@ -76,25 +81,4 @@ pub fn verify_quote_cached(
     let bundle = CollateralBundle::compose(&tdx, &X509Pool::default()).ok()?;
     bundle.pck_chains().keep(quote.parts.pck_chain_pem, remembered);
     Some(verify_bundled(bytes, &bundle, now_ms, roots, &Trace::new()))
-}
-
-pub(super) fn collateral_of(collateral: &TdxCollateral) -> QuoteCollateralV3 {
-    QuoteCollateralV3 {
-        pck_crl_issuer_chain: collateral.pck_crl_issuer_chain.clone(),
-        root_ca_crl: collateral.root_ca_crl.clone(),
-        pck_crl: collateral.pck_crl.clone(),
-        tcb_info_issuer_chain: collateral.tcb_info_issuer_chain.clone(),
-        tcb_info: collateral.tcb_info.clone(),
-        tcb_info_signature: collateral.tcb_info_signature.clone(),
-        qe_identity_issuer_chain: collateral.qe_identity_issuer_chain.clone(),
-        qe_identity: collateral.qe_identity.clone(),
-        qe_identity_signature: collateral.qe_identity_signature.clone(),
-        // `None`: the chain inside the quote is the one that is judged.
-        pck_certificate_chain: None,
-    }
-}
-
-/// The overall status comes as text.
-pub(super) fn status_of(text: &str) -> Option<Status> {
-    serde_json::from_value(serde_json::Value::from(text)).ok()
 }

@@ -8,8 +8,11 @@ use dcap_qvl::{QeIdentity, TcbInfo};
 use dstack_protocol::UnixMillis;
 use x509_parser::prelude::{CertificateRevocationList, FromDer};
 
-use super::rfc3339::ms_of_rfc3339;
-use crate::{AttestError, TdxCollateral, validity::ms_of};
+use super::{chain::PCK_CRL, rfc3339::ms_of_rfc3339};
+use crate::{
+    AttestError, TdxCollateral,
+    validity::{ROOT_CRL, ms_of},
+};
 
 /// Evaluation numbers and dates of one platform's collateral.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,8 +63,8 @@ pub fn collateral_facts(collateral: &TdxCollateral) -> Result<CollateralFacts, A
     let malformed = |part| move |_| AttestError::Malformed { part, why: "not an object of its kind" };
     let tcb: TcbInfo = serde_json::from_str(&collateral.tcb_info).map_err(malformed("tcb info"))?;
     let qe: QeIdentity = serde_json::from_str(&collateral.qe_identity).map_err(malformed("qe identity"))?;
-    let (pck_crl_issued, pck_crl_next) = list_dates(&collateral.pck_crl, super::PCK_CRL)?;
-    let (root_crl_issued, root_crl_next) = list_dates(&collateral.root_ca_crl, super::ROOT_CRL)?;
+    let (pck_crl_issued, pck_crl_next) = list_dates(&collateral.pck_crl, PCK_CRL)?;
+    let (root_crl_issued, root_crl_next) = list_dates(&collateral.root_ca_crl, ROOT_CRL)?;
     let date = |text: &str| ms_of_rfc3339(text, "collateral date").map(UnixMillis);
     Ok(CollateralFacts {
         tcb_evaluation: tcb.tcb_evaluation_data_number,

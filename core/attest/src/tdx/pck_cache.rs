@@ -10,8 +10,7 @@ use std::{
 use x509_parser::prelude::X509Certificate;
 
 use super::{
-    PCK_CHAIN,
-    chain::{Serial, VerifiedCertificate},
+    chain::{PCK_CHAIN, Serial, VerifiedCertificate, pck_key},
     pck::PckPlatform,
 };
 use crate::{
@@ -75,7 +74,7 @@ impl CachedPckChain {
             ca: VerifiedCertificate::of(ca),
             dates,
             platform: PckPlatform::of(leaf, PCK_CHAIN)?,
-            key: super::pck_key(leaf)?.to_vec(),
+            key: pck_key(leaf)?.to_vec(),
             serials: [anchor, ca, leaf].map(Serial::of),
         })
     }

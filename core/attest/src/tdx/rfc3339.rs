@@ -2,6 +2,13 @@
 
 use crate::AttestError;
 
+/// Parses a date of the form `2025-01-31T00:00:00Z`, the only one that Intel's collateral uses, into milliseconds since 1970.
+/// # Errors
+/// [`AttestError::Field`] for any other form.
+pub fn millis_of_rfc3339(text: &str) -> Result<u64, AttestError> {
+    ms_of_rfc3339(text, "date")
+}
+
 /// Milliseconds since 1970 of the only RFC 3339 form Intel and the vectors use, `YYYY-MM-DDThh:mm:ssZ`.
 pub(crate) fn ms_of_rfc3339(text: &str, field: &'static str) -> Result<u64, AttestError> {
     let malformed = AttestError::Field { field, why: "not a date of the form 2025-01-31T00:00:00Z" };

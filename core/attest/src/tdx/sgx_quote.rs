@@ -6,8 +6,11 @@
 use dcap_qvl::verify::QuoteVerifier;
 use dstack_protocol::TcbStatus;
 
-use super::cross_check::{collateral_of, status_of};
-use super::{PCK_CHAIN, chain, parse_all, tcb::protocol_status};
+use super::qvl::{collateral_of, status_of};
+use super::{
+    chain::{self, PCK_CHAIN, parse_all},
+    tcb::protocol_status,
+};
 use crate::{AttestError, TdxCollateral, TrustRoots, pem, reader::Reader};
 
 /// Largest quote looked at.

@@ -6,15 +6,13 @@ use dcap_qvl::{QeIdentity, TcbInfo};
 use x509_parser::prelude::X509Certificate;
 
 use super::{
-    chain::{self, RevocationList},
-    parse_all,
+    chain::{self, RevocationList, parse_all},
     pck::PckPlatform,
-    pem,
     quote::QeReport,
     rfc3339::ms_of_rfc3339,
     tcb::highest_first,
 };
-use crate::{AttestError, TdxCollateral, validity::Validity};
+use crate::{AttestError, TdxCollateral, pem, validity::Validity};
 
 const TCB_INFO: &str = "tcb info";
 const TCB_INFO_CHAIN: &str = "tcb info issuer chain";

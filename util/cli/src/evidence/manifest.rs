@@ -3,13 +3,13 @@
 
 use std::path::Path;
 
-use dstack_attest::manifest::{self, Report};
+use dstack_vectors::Report;
 
 use crate::failure::{Done, Failure};
 
 pub(super) fn check(path: &Path, platforms: &[String]) -> Done {
     let names: Vec<&str> = platforms.iter().map(String::as_str).collect();
-    let report = manifest::check(path, if names.is_empty() { None } else { Some(&names) })
+    let report = dstack_vectors::check(path, if names.is_empty() { None } else { Some(&names) })
         .map_err(|error| Failure::wrong(error.to_string(), "give the path of a vector manifest"))?;
     let text = manifest_text(&report);
     if report.passed() {

@@ -15,7 +15,7 @@ const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// A file as the manifest names it.
 #[derive(Deserialize)]
-pub(super) struct FileRef {
+pub(crate) struct FileRef {
     path: String,
     size: u64,
     sha256: String,
@@ -23,14 +23,14 @@ pub(super) struct FileRef {
 
 impl FileRef {
     /// Whether its name says that it is DER.
-    pub(super) fn is_der(&self) -> bool {
+    pub(crate) fn is_der(&self) -> bool {
         Path::new(&self.path).extension().is_some_and(|extension| extension == "der")
     }
 }
 
 /// Why a file was not read.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-pub(super) enum FileError {
+pub(crate) enum FileError {
     /// It is not there.
     #[error("file is absent")]
     Absent,
@@ -46,10 +46,10 @@ pub(super) enum FileError {
 }
 
 /// The folder of a manifest, links resolved.
-pub(super) struct Folder(PathBuf);
+pub(crate) struct Folder(PathBuf);
 
 impl Folder {
-    pub(super) fn of(manifest: &Path) -> Result<Self, ManifestError> {
+    pub(crate) fn of(manifest: &Path) -> Result<Self, ManifestError> {
         let resolved = manifest.canonicalize();
         let resolved =
             resolved.map_err(|error| ManifestError::Unreadable { path: manifest.display().to_string(), why: error.to_string() })?;
@@ -57,7 +57,7 @@ impl Folder {
     }
 
     /// The bytes of `file`.
-    pub(super) fn read(&self, file: &FileRef) -> Result<Vec<u8>, FileError> {
+    pub(crate) fn read(&self, file: &FileRef) -> Result<Vec<u8>, FileError> {
         let path = || file.path.clone();
         let unreadable = |error: std::io::Error| match error.kind() {
             std::io::ErrorKind::NotFound => FileError::Absent,

@@ -1,21 +1,21 @@
 //! Compares what a verifier read out of evidence with the manifest's `identity`, member by member. A member that is not known here
 //! is a difference: nothing the manifest states goes unchecked.
 
-use serde_json::{Map, Value};
-
-use super::{Expect, StatusAndAdvisories};
-use crate::{
+use dstack_attest::{
     eventlog::ccel,
     nitro::VerifiedDocument,
     snp::{SignedReport, SigningKey, policy},
     tdx::{self, LevelVerdict, Quote, TcbVerdict, TdBody},
     x509,
 };
+use serde_json::{Map, Value};
+
+use crate::manifest::{Expect, StatusAndAdvisories};
 
 type Identity = Map<String, Value>;
 
 /// TDX facts. They are read from the quote as parsed, so that refused quotes are compared as well.
-pub(super) fn td_difference(identity: &Identity, bytes: &[u8]) -> Option<String> {
+pub(crate) fn td_difference(identity: &Identity, bytes: &[u8]) -> Option<String> {
     let quote = match Quote::parse(bytes) {
         Ok(quote) => quote,
         Err(error) => return Some(format!("identity cannot be read: {error}")),
@@ -35,7 +35,7 @@ pub(super) fn td_difference(identity: &Identity, bytes: &[u8]) -> Option<String>
             "cert_data_type" => Value::from(5),
             "fmspc" => Value::from(hex::encode(certificate.platform.fmspc)),
             "pck" => {
-                let date = |name| expected.get(name).and_then(Value::as_str).and_then(|text| tdx::ms_of_rfc3339(text, "pck validity").ok());
+                let date = |name| expected.get(name).and_then(Value::as_str).and_then(|text| tdx::millis_of_rfc3339(text).ok());
                 let same = expected.get("fmspc").and_then(Value::as_str) == Some(hex::encode(certificate.platform.fmspc).as_str())
                     && expected.get("issuer").and_then(Value::as_str) == Some(certificate.issuer.as_str())
                     && date("not_before") == Some(certificate.validity_ms.0)
@@ -97,7 +97,7 @@ fn flags(body: &TdBody) -> Vec<&'static str> {
 
 /// Facts of an NSM's or NitroTPM's document, whose verifier takes its PCRs from the member `pcr_map` only. The leaf's subject and dates, the number of certificates and the COSE tag are facts of the encoding
 /// that its verifier does not report.
-pub(super) fn document_difference(identity: &Identity, document: &VerifiedDocument, pcr_map: &str) -> Option<String> {
+pub(crate) fn document_difference(identity: &Identity, document: &VerifiedDocument, pcr_map: &str) -> Option<String> {
     let bytes = |bytes: Option<&[u8]>| bytes.map_or(Value::Null, |bytes| Value::from(hex::encode(bytes)));
     identity.iter().find_map(|(name, expected)| {
         let got = match name.as_str() {
@@ -105,7 +105,7 @@ pub(super) fn document_difference(identity: &Identity, document: &VerifiedDocume
             "digest" => Value::from("SHA384"),
             "timestamp_ms" => Value::from(document.timestamp().0),
             "timestamp" => {
-                let whole_seconds = expected.as_str().and_then(|text| tdx::ms_of_rfc3339(text, "timestamp").ok());
+                let whole_seconds = expected.as_str().and_then(|text| tdx::millis_of_rfc3339(text).ok());
                 let same = whole_seconds == Some(document.timestamp().0 / 1000 * 1000);
                 return (!same).then(|| format!("identity.timestamp is {}, expected {expected}", document.timestamp()));
             }
@@ -125,7 +125,7 @@ pub(super) fn document_difference(identity: &Identity, document: &VerifiedDocume
 }
 
 /// Facts of a bare firmware log.
-pub(super) fn log_difference(identity: &Identity, replay: &ccel::Replay) -> Option<String> {
+pub(crate) fn log_difference(identity: &Identity, replay: &ccel::Replay) -> Option<String> {
     identity.iter().find_map(|(name, expected)| {
         let got = match name.as_str() {
             "events" => Value::from(replay.event_count),
@@ -140,7 +140,7 @@ pub(super) fn log_difference(identity: &Identity, replay: &ccel::Replay) -> Opti
 }
 
 /// The TCB facts of `expect`, each where it is stated.
-pub(super) fn tcb_difference(expect: &Expect, tcb: &TcbVerdict) -> Option<String> {
+pub(crate) fn tcb_difference(expect: &Expect, tcb: &TcbVerdict) -> Option<String> {
     let status = expect.tcb_status.as_ref().filter(|status| *status != tcb.overall.status.name());
     if let Some(status) = status {
         return Some(format!("tcb status is {}, expected {status}", tcb.overall.status.name()));
@@ -157,12 +157,12 @@ pub(super) fn tcb_difference(expect: &Expect, tcb: &TcbVerdict) -> Option<String
     level("platform status", &expect.platform_status, &tcb.platform).or_else(|| level("qe status", &expect.qe_status, &tcb.qe))
 }
 
-fn differs(name: &str, got: &Value, expected: &Value) -> Option<String> {
+pub(crate) fn differs(name: &str, got: &Value, expected: &Value) -> Option<String> {
     (got != expected).then(|| format!("identity.{name} is {got}, expected {expected}"))
 }
 
 /// Facts of a SEV-SNP report as parsed, so that refused ones are compared as well. Names come from the certificates beside it.
-pub(super) fn snp_difference(identity: &Identity, report: &[u8], vek: &[u8], issuers: &[Vec<u8>]) -> Option<String> {
+pub(crate) fn snp_difference(identity: &Identity, report: &[u8], vek: &[u8], issuers: &[Vec<u8>]) -> Option<String> {
     let report = match SignedReport::parse(report) {
         Ok(signed) => signed.report,
         Err(error) => return Some(format!("identity cannot be read: {error}")),

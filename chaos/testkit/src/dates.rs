@@ -5,23 +5,24 @@ use dstack_attest::{AttestError, DATED_PARTS};
 use dstack_protocol::UnixMillis;
 
 /// Evidence in which one part is what decides at its own dates.
-pub(crate) struct Dated<'t> {
+pub struct Dated<'t> {
     /// As in `DATED_PARTS`.
-    pub(crate) part: &'static str,
+    pub part: &'static str,
     /// The first and the last moment, both inside.
-    pub(crate) moments_ms: (u64, u64),
+    pub moments_ms: (u64, u64),
     /// Judges the evidence at a time.
-    pub(crate) judge: Box<dyn Fn(UnixMillis) -> Result<(), AttestError> + 't>,
+    pub judge: Box<dyn Fn(UnixMillis) -> Result<(), AttestError> + 't>,
 }
 
 /// The last moment of a date that names a second.
-pub(crate) fn end_of_second(ms: u64) -> u64 {
+#[must_use]
+pub fn end_of_second(ms: u64) -> u64 {
     ms - ms % 1000 + 999
 }
 
 /// Judges every part of `platform` at both moments and just outside; `parts` are those of the table, in its order.
 #[track_caller]
-pub(crate) fn hold(platform: &str, parts: &[Dated<'_>]) {
+pub fn assert_validity(platform: &str, parts: &[Dated<'_>]) {
     let rows: Vec<_> = DATED_PARTS.iter().filter(|row| row.platform == platform).collect();
     let named: Vec<&str> = rows.iter().map(|row| row.part).collect();
     assert_eq!(parts.iter().map(|dated| dated.part).collect::<Vec<_>>(), named, "{platform}: the parts of the table");

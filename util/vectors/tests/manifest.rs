@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use dstack_attest::manifest::{ManifestError, Report, check};
+use dstack_vectors::{ManifestError, Report, check};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;

@@ -1,20 +1,23 @@
 //! Runs a manifest of attestation vectors through the verifiers. Owns: the manifest's format, which vectors run, the verdicts.
 //! Never: reads a file outside the manifest's folder, or one whose size or hash is not the manifest's.
 //! Source: the vectors' README ("A real vector", "A derived vector", the policy of `expect.result`).
+#![forbid(unsafe_code)]
 
+mod case;
+mod error;
 mod files;
 mod identity;
-mod judge;
+mod manifest;
+mod platforms;
 mod vtpm;
 
 use std::{collections::BTreeMap, path::Path};
 
-use serde::Deserialize;
+pub use error::ManifestError;
+pub use manifest::MANIFEST_BYTES_MAX;
 
 use self::files::{FileError, FileRef, Folder};
-
-/// Largest manifest read.
-pub const MANIFEST_BYTES_MAX: u64 = 64 * 1024 * 1024;
+use self::manifest::{Expect, Kind, Level, Manifest, Outcome, Vector, load};
 
 /// Platforms this runner judges. `ccel` and `sgx` are not evidence that is served: the first is replayed, the second must be refused.
 pub const PLATFORMS: [&str; 13] = [
@@ -32,40 +35,6 @@ pub const PLATFORMS: [&str; 13] = [
     "sev-snp",
     "azure-tdx",
 ];
-
-/// Why a manifest could not be run at all. The caller's fault: the path or the manifest is wrong.
-#[non_exhaustive]
-#[derive(Debug, thiserror::Error, PartialEq, Eq)]
-pub enum ManifestError {
-    /// The manifest cannot be read.
-    #[error("manifest {path} cannot be read: {why}")]
-    Unreadable {
-        /// Its path.
-        path: String,
-        /// The system's words.
-        why: String,
-    },
-    /// The manifest is larger than it may be.
-    #[error("manifest has {size_bytes} bytes, at most {limit_bytes} are read")]
-    TooLarge {
-        /// Its size.
-        size_bytes: u64,
-        /// The cap.
-        limit_bytes: u64,
-    },
-    /// The manifest is not JSON of the expected shape.
-    #[error("manifest is malformed: {why}")]
-    Malformed {
-        /// The parser's words.
-        why: String,
-    },
-    /// The manifest has another format number.
-    #[error("manifest has format {got}, this reads format 1")]
-    Format {
-        /// The number found.
-        got: u64,
-    },
-}
 
 /// What a run found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -92,75 +61,6 @@ impl Report {
     pub const fn passed(&self) -> bool {
         self.wrong == 0 && self.right > 0
     }
-}
-
-#[derive(Deserialize)]
-struct Manifest {
-    format: u64,
-    /// Certificates of the vendors; untrusted here, the product has its own roots.
-    #[serde(default)]
-    roots: Vec<FileRef>,
-    vectors: Vec<Vector>,
-}
-
-/// One vector. Members that are notes for people are not read.
-#[derive(Deserialize)]
-struct Vector {
-    id: String,
-    platform: String,
-    kind: Kind,
-    base: Option<String>,
-    files: BTreeMap<String, FileRef>,
-    valid_at: Option<String>,
-    expect: Expect,
-    expect_as_tdx: Option<Expect>,
-    identity: Option<serde_json::Map<String, serde_json::Value>>,
-    context: Option<Context>,
-}
-
-#[derive(Deserialize, PartialEq, Eq, Clone, Copy)]
-#[serde(rename_all = "lowercase")]
-enum Kind {
-    Real,
-    Derived,
-}
-
-#[derive(Deserialize)]
-struct Context {
-    expected: Option<BTreeMap<String, String>>,
-    trust_root: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct Expect {
-    result: Outcome,
-    class: Option<String>,
-    class_any: Option<Vec<String>>,
-    level: Option<Level>,
-    tcb_status: Option<String>,
-    advisory_ids: Option<Vec<String>>,
-    platform_status: Option<StatusAndAdvisories>,
-    qe_status: Option<StatusAndAdvisories>,
-}
-
-#[derive(Deserialize)]
-struct StatusAndAdvisories {
-    status: String,
-    advisory_ids: Vec<String>,
-}
-
-#[derive(Deserialize, PartialEq, Eq, Clone, Copy)]
-#[serde(rename_all = "lowercase")]
-enum Outcome {
-    Ok,
-    Reject,
-}
-
-#[derive(Deserialize, PartialEq, Eq, Clone, Copy)]
-#[serde(rename_all = "lowercase")]
-enum Level {
-    Required,
-    Recommended,
 }
 
 /// Runs the vectors of `platforms` (all platforms of the manifest when `None`) in `manifest_path`.
@@ -247,15 +147,15 @@ fn run(vector: &Vector, by_id: &BTreeMap<&str, &Vector>, folder: &Folder, pool: 
             Err(error) => return Verdict::Wrong(format!("role {role}: {error}")),
         };
     }
-    match judge::judge(vector, &contents, pool) {
-        Ok(judged) => compare(vector, &judged),
+    match platforms::run(vector, &contents, pool) {
+        Ok(observed) => compare(vector, &observed),
         Err(why) => Verdict::Wrong(why),
     }
 }
 
-fn compare(vector: &Vector, judged: &judge::Judged) -> Verdict {
+fn compare(vector: &Vector, observed: &case::Observed) -> Verdict {
     let expect = vector.expect_as_tdx.as_ref().unwrap_or(&vector.expect);
-    let wrong = match (&judged.result, expect.result) {
+    let wrong = match (&observed.result, expect.result) {
         (Ok(()), Outcome::Ok) => None,
         (Ok(()), Outcome::Reject) => Some(format!("accepted, expected {}", wanted(expect))),
         (Err(error), Outcome::Ok) => Some(format!("refused as {} ({error}), expected ok", error.class())),
@@ -264,9 +164,9 @@ fn compare(vector: &Vector, judged: &judge::Judged) -> Verdict {
             (!accepts(expect, class)).then(|| format!("refused as {class} ({error}), expected {}", wanted(expect)))
         }
     };
-    let tcb = || judged.tcb.as_ref().and_then(|tcb| identity::tcb_difference(expect, tcb));
-    let missing_tcb = || (judged.tcb.is_none() && expect.tcb_status.is_some()).then(|| "no tcb status was reported".to_owned());
-    match wrong.or_else(|| judged.difference.clone()).or_else(tcb).or_else(missing_tcb) {
+    let tcb = || observed.tcb.as_ref().and_then(|tcb| identity::tcb_difference(expect, tcb));
+    let missing_tcb = || (observed.tcb.is_none() && expect.tcb_status.is_some()).then(|| "no tcb status was reported".to_owned());
+    match wrong.or_else(|| observed.difference.clone()).or_else(tcb).or_else(missing_tcb) {
         None => Verdict::Right,
         Some(why) => Verdict::Wrong(why),
     }
@@ -284,19 +184,5 @@ fn wanted(expect: &Expect) -> String {
         (Some(any), _) => any.join(" or "),
         (None, Some(class)) => class.clone(),
         (None, None) => "a refusal".to_owned(),
-    }
-}
-
-fn load(path: &Path) -> Result<Manifest, ManifestError> {
-    let unreadable = |error: std::io::Error| ManifestError::Unreadable { path: path.display().to_string(), why: error.to_string() };
-    let size_bytes = std::fs::metadata(path).map_err(unreadable)?.len();
-    if size_bytes > MANIFEST_BYTES_MAX {
-        return Err(ManifestError::TooLarge { size_bytes, limit_bytes: MANIFEST_BYTES_MAX });
-    }
-    let json = std::fs::read(path).map_err(unreadable)?;
-    let manifest: Manifest = serde_json::from_slice(&json).map_err(|error| ManifestError::Malformed { why: error.to_string() })?;
-    match manifest.format {
-        1 => Ok(manifest),
-        got => Err(ManifestError::Format { got }),
     }
 }

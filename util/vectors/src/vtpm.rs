@@ -4,20 +4,22 @@
 
 use std::collections::BTreeMap;
 
-use dstack_protocol::UnixMillis;
-use serde_json::{Map, Value};
-use x509_parser::x509::X509Name;
-
-use super::{
-    Vector,
-    judge::{Contents, Judged, expected, role, roots, valid_at},
-};
-use crate::{
+use dstack_attest::{
     AttestError,
     eventlog::tpm,
     gcp,
     tpm::{Bank, PcrValues, Quote, Signature, verify_quote},
     x509::{Path, Revocation, Untrusted},
+};
+use dstack_protocol::UnixMillis;
+use serde_json::{Map, Value};
+use sha2::{Digest, Sha256};
+use x509_parser::x509::X509Name;
+
+use crate::{
+    case::{Contents, Observed, expected, role, roots, valid_at},
+    identity::differs,
+    manifest::Vector,
 };
 
 type Identity = Map<String, Value>;
@@ -26,7 +28,7 @@ type Identity = Map<String, Value>;
 const INSTANCE_EXTENSION: &str = "1.3.6.1.4.1.11129.2.1.21";
 
 /// `gcp-tpm`: a quote of ours to ask for, its attestation key's whole path beside it.
-pub(super) fn judge_quote(vector: &Vector, contents: &Contents<'_>) -> Result<Judged, String> {
+pub(crate) fn run_quote(vector: &Vector, contents: &Contents<'_>) -> Result<Observed, String> {
     let (roots, now) = (roots(vector, contents)?, UnixMillis(valid_at(vector)?));
     let (message, signature) = (role(contents, "message")?, role(contents, "signature")?);
     let values = json_of(role(contents, "pcrs")?)?;
@@ -42,16 +44,16 @@ pub(super) fn judge_quote(vector: &Vector, contents: &Contents<'_>) -> Result<Ju
     let nonce = nonce.map(|nonce| hex::decode(nonce).map_err(|_| "a nonce is not hex".to_owned())).transpose()?;
     let chain = match gcp::chain_of_pem(role(contents, "ak_chain")?) {
         Ok(chain) => chain,
-        Err(error) => return Ok(Judged::from(Err(error))),
+        Err(error) => return Ok(Observed::from(Err(error))),
     };
-    let judged = || -> Result<(Quote<'_>, Path<'_, '_>), AttestError> {
+    let observed = || -> Result<(Quote<'_>, Path<'_, '_>), AttestError> {
         Quote::parse(message)?;
         // a SEQUENCE is the DER form; a TPMT_SIGNATURE begins with its scheme
         let signature = match signature.first() {
             Some(0x30) => Signature::EcdsaDer(signature),
             _ => Signature::parse(signature)?,
         };
-        let path = gcp::chain::walk_ak(&chain, &roots, now)?;
+        let path = gcp::walk_ak(&chain, &roots, now)?;
         let quote = verify_quote(message, &signature, path.key()?)?;
         if nonce.is_some_and(|nonce| nonce != quote.extra_data) {
             return Err(AttestError::Nonce);
@@ -68,30 +70,30 @@ pub(super) fn judge_quote(vector: &Vector, contents: &Contents<'_>) -> Result<Ju
         quote.require_values(&given)?;
         Ok((quote, path))
     };
-    match judged() {
+    match observed() {
         Ok((quote, path)) => {
             let difference = vector.identity.as_ref().and_then(|identity| quote_difference(identity, &quote, &path, &|_| None));
-            Ok(Judged { result: Ok(()), tcb: None, difference })
+            Ok(Observed { result: Ok(()), tcb: None, difference })
         }
-        Err(error) => Ok(Judged::from(Err(error))),
+        Err(error) => Ok(Observed::from(Err(error))),
     }
 }
 
 /// `gce-tpm`: one quote per bank, and the firmware log that leads to their PCRs.
-pub(super) fn judge_gce(vector: &Vector, contents: &Contents<'_>, pool: &[Vec<u8>]) -> Result<Judged, String> {
+pub(crate) fn run_gce(vector: &Vector, contents: &Contents<'_>, pool: &[Vec<u8>]) -> Result<Observed, String> {
     let (roots, now) = (roots(vector, contents)?, UnixMillis(valid_at(vector)?));
     let (leaf, log) = (role(contents, "ak_cert")?, role(contents, "event_log")?);
     let untrusted = Untrusted { pinned: pool, ..Untrusted::default() };
     let path = match gcp::verify_ak(leaf, &untrusted, &roots, now, Revocation::WhereGiven) {
         Ok(path) => path,
-        Err(error) => return Ok(Judged::from(Err(error))),
+        Err(error) => return Ok(Observed::from(Err(error))),
     };
     let (mut banks, mut differing, mut newest) = (Vec::new(), Vec::new(), None);
     for bank in Bank::ALL {
         let Some(message) = contents.get(format!("message_{}", bank.name()).as_str()) else { continue };
         let signature = role(contents, &format!("signature_{}", bank.name()))?;
         let values = json_of(role(contents, &format!("pcrs_{}", bank.name()))?)?;
-        let mut judged = || -> Result<Quote<'_>, AttestError> {
+        let mut observed = || -> Result<Quote<'_>, AttestError> {
             let quote = verify_quote(message, &Signature::parse(signature)?, path.key()?)?;
             let mut given = PcrValues::default();
             add(&mut given, bank, &values)?;
@@ -100,19 +102,19 @@ pub(super) fn judge_gce(vector: &Vector, contents: &Contents<'_>, pool: &[Vec<u8
             differing.extend(replayed.into_iter().filter(|(index, pcr)| given.get(bank, *index) != Some(pcr)).map(|(index, _)| index));
             Ok(quote)
         };
-        match judged() {
+        match observed() {
             Ok(quote) => {
                 banks.push(bank.name());
                 if bank == Bank::Sha256 {
                     newest = Some(quote);
                 }
             }
-            Err(error) => return Ok(Judged::from(Err(error))),
+            Err(error) => return Ok(Observed::from(Err(error))),
         }
     }
     let Some(quote) = newest else { return Err("no quote over the bank sha256".to_owned()) };
     if let Some(register) = differing.first() {
-        return Ok(Judged::from(Err(AttestError::ReplayMismatch { register: *register })));
+        return Ok(Observed::from(Err(AttestError::ReplayMismatch { register: *register })));
     }
     let more = |name: &str| match name {
         "banks" => Some(Value::from(banks.clone())),
@@ -120,21 +122,21 @@ pub(super) fn judge_gce(vector: &Vector, contents: &Contents<'_>, pool: &[Vec<u8
         _ => None,
     };
     let difference = vector.identity.as_ref().and_then(|identity| quote_difference(identity, &quote, &path, &more));
-    Ok(Judged { result: Ok(()), tcb: None, difference })
+    Ok(Observed { result: Ok(()), tcb: None, difference })
 }
 
 /// `gce-ak-cert`: an attestation key's certificate alone.
-pub(super) fn judge_certificate(vector: &Vector, contents: &Contents<'_>, pool: &[Vec<u8>]) -> Result<Judged, String> {
+pub(crate) fn run_certificate(vector: &Vector, contents: &Contents<'_>, pool: &[Vec<u8>]) -> Result<Observed, String> {
     let (roots, now) = (roots(vector, contents)?, UnixMillis(valid_at(vector)?));
     let untrusted = Untrusted { pinned: pool, ..Untrusted::default() };
     let certificates = match gcp::chain_of_pem(role(contents, "cert")?) {
         Ok(certificates) => certificates,
-        Err(error) => return Ok(Judged::from(Err(error))),
+        Err(error) => return Ok(Observed::from(Err(error))),
     };
     let [leaf] = &certificates[..] else { return Err("not one certificate".to_owned()) };
     let path = match gcp::verify_ak(leaf, &untrusted, &roots, now, Revocation::WhereGiven) {
         Ok(path) => path,
-        Err(error) => return Ok(Judged::from(Err(error))),
+        Err(error) => return Ok(Observed::from(Err(error))),
     };
     let difference = vector.identity.as_ref().and_then(|identity| {
         let instance = path.leaf().extensions().iter().find(|extension| extension.oid.to_id_string() == INSTANCE_EXTENSION);
@@ -154,14 +156,14 @@ pub(super) fn judge_certificate(vector: &Vector, contents: &Contents<'_>, pool: 
             differs(name, &got, expected)
         })
     });
-    Ok(Judged { result: Ok(()), tcb: None, difference })
+    Ok(Observed { result: Ok(()), tcb: None, difference })
 }
 
 /// `tpm-log`: a firmware log alone.
-pub(super) fn judge_log(vector: &Vector, contents: &Contents<'_>) -> Result<Judged, String> {
+pub(crate) fn run_log(vector: &Vector, contents: &Contents<'_>) -> Result<Observed, String> {
     let replay = match tpm::replay(role(contents, "event_log")?, Bank::Sha256) {
         Ok(replay) => replay,
-        Err(error) => return Ok(Judged::from(Err(error))),
+        Err(error) => return Ok(Observed::from(Err(error))),
     };
     let difference = vector.identity.as_ref().and_then(|identity| {
         identity.iter().find_map(|(name, expected)| {
@@ -175,7 +177,7 @@ pub(super) fn judge_log(vector: &Vector, contents: &Contents<'_>) -> Result<Judg
             differs(name, &got, expected)
         })
     });
-    Ok(Judged { result: Ok(()), tcb: None, difference })
+    Ok(Observed { result: Ok(()), tcb: None, difference })
 }
 
 /// Facts of a quote and of the key that signed it; `more` knows those of one platform.
@@ -191,14 +193,14 @@ fn quote_difference(identity: &Identity, quote: &Quote<'_>, path: &Path<'_, '_>,
             "firmware_version" => Value::from(format!("{:016x}", quote.firmware_version)),
             "selections" => {
                 let set =
-                    |set: &crate::tpm::PcrSet| serde_json::json!({ "alg": set.bank().name(), "pcrs": set.indices().collect::<Vec<_>>() });
+                    |set: &dstack_attest::tpm::PcrSet| serde_json::json!({ "alg": set.bank().name(), "pcrs": set.indices().collect::<Vec<_>>() });
                 Value::from(quote.selections.iter().map(set).collect::<Vec<_>>())
             }
             "pcr_digest" => Value::from(hex::encode(quote.pcr_digest)),
             "trailing" => Value::from(0),
             "ak_subject" => Value::from(text_of(path.leaf().subject())),
             "ak_issuer" => Value::from(text_of(path.leaf().issuer())),
-            "root_sha256" => Value::from(hex::encode(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, path.root().der()))),
+            "root_sha256" => Value::from(hex::encode(Sha256::digest(path.root().der()))),
             "signature_encoding" => Value::from("DER ECDSA P-256/SHA-256"),
             // names of the publisher's files: as many as ours
             "chain" => {
@@ -212,10 +214,6 @@ fn quote_difference(identity: &Identity, quote: &Quote<'_>, path: &Path<'_, '_>,
         };
         differs(name, &got, expected)
     })
-}
-
-fn differs(name: &str, got: &Value, expected: &Value) -> Option<String> {
-    (got != expected).then(|| format!("identity.{name} is {got}, expected {expected}"))
 }
 
 fn json_of(bytes: &[u8]) -> Result<Value, String> {
