@@ -1,21 +1,21 @@
-//! Reads and writes of files that a kernel driver answers (configfs, sysfs, securityfs). Owns: bounded retries of `EINTR`, a cap
-//! on what is read, whole writes. Never: retries anything else; what an error means is for the caller.
-//! Own calls, because `std::fs::read` retries `EINTR` without an end and a driver may answer it for ever.
+//! Access to kernel attribute files (configfs, sysfs, securityfs).
+//!
+//! Reads are capped in size, and `EINTR` is retried a bounded number of times. `std::fs::read` is unsuitable because it retries `EINTR`
+//! without a limit, and a driver may return it forever.
 
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-/// How often one call may be interrupted.
+/// Limit on the interruptions of one call.
 const INTERRUPTIONS_MAX: u32 = 32;
 /// First size of a read buffer; text attributes fit.
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// Why an attribute was not read or written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// The system's answer, [`Errno::INTR`] when it came [`INTERRUPTIONS_MAX`] times.
+    /// A system error; [`Errno::INTR`] after [`INTERRUPTIONS_MAX`] interruptions.
     Errno(Errno),
     /// More bytes than the caller allows.
     TooLarge,
@@ -50,12 +50,10 @@ pub(crate) fn write(path: &Path, bytes: &[u8]) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Makes the directory `path`.
 pub(crate) fn make_dir(path: &Path) -> Result<(), Fault> {
     patiently(|| rustix::fs::mkdir(path, Mode::from_raw_mode(0o700)))
 }
 
-/// Removes the directory `path`.
 pub(crate) fn remove_dir(path: &Path) -> Result<(), Fault> {
     patiently(|| rustix::fs::rmdir(path))
 }

@@ -1,5 +1,4 @@
-//! The device a program runs in, as the program sees it. Owns: the trait, what a device says of itself, opening by a config's text.
-//! Never: knows how a device does it.
+//! The [`Device`] trait: a program's interface to the TEE that it runs in.
 
 use crate::TeeError;
 use crate::software::protocol::{self, Boot, Booted};
@@ -8,59 +7,46 @@ use dstack_protocol::Platform;
 use dstack_secret::Secret;
 use std::sync::Arc;
 
-/// A producer of evidence. Calls block, some for tens of milliseconds and a busy TDX host for seconds: an async caller uses a worker
-/// thread.
+/// A producer of evidence.
+///
+/// Calls block for tens of milliseconds, or for seconds on a busy TDX host, so async callers must use a worker thread.
 pub trait Device: Send + Sync + std::fmt::Debug {
-    /// What the evidence is of.
     fn platform(&self) -> Platform;
 
-    /// The versioned attestation of what runs here, bound to `report_data`: content of X.509 extension `.8`. SCALE V0, stripped; msgpack
-    /// V1 where a runtime event of version 2 was measured, which V0 cannot carry.
+    /// Produces a versioned attestation bound to `report_data`: the content of X.509 extension `.8`.
     ///
-    /// # Errors
-    /// The device's; see [`TeeError`].
+    /// It is stripped and encoded as SCALE V0, or as msgpack V1 if there is a runtime event of version 2, which V0 cannot carry.
     fn evidence(&self, report_data: [u8; 64]) -> Result<Vec<u8>, TeeError>;
 
-    /// As [`Self::evidence`], nothing stripped: the whole event log with its digests, for those who show it to verifiers. The same
-    /// where there is no event log.
-    ///
-    /// # Errors
-    /// The device's; see [`TeeError`].
+    /// As [`Self::evidence`], but with the whole event log and its digests.
     fn whole_evidence(&self, report_data: [u8; 64]) -> Result<Vec<u8>, TeeError> {
         self.evidence(report_data)
     }
 
-    /// The raw quote and its log, bound to `report_data`, as dstack's guest API hands them out.
-    ///
-    /// # Errors
-    /// The device's; see [`TeeError`].
+    /// Produces a raw quote bound to `report_data`, with its log, as dstack's guest API returns them.
     fn quote(&self, report_data: [u8; 64]) -> Result<Quote, TeeError>;
 
-    /// A key that only this code on this platform gets, the same each time for one `purpose`; `None` where the platform has
-    /// none (plain TDX, GCP, AWS: a vTPM run by the host is outside the trust boundary), so that nothing can be sealed there.
+    /// Derives a stable key for `purpose` that only this code on this platform can obtain.
     ///
-    /// # Errors
-    /// The device's; see [`TeeError`].
+    /// Returns `None` on platforms that cannot seal: plain TDX, GCP and AWS. A vTPM run by the host is outside the trust boundary.
     fn platform_key(&self, purpose: &[u8]) -> Result<Option<Secret<32>>, TeeError>;
 
-    /// Boots an emulated guest: from here on evidence and keys are the guest's. Once per device value; hardware refuses
-    /// with [`TeeError::NoGuests`], for there the program is part of the guest that was booted. An enclave's NSM, which
-    /// measures no app id, takes from it the one that evidence claims.
+    /// Boots an emulated guest, at most once per device. Later evidence and keys belong to that guest.
+    ///
+    /// An NSM measures no app id, and only takes from `boot` the one that its evidence will claim.
     ///
     /// # Errors
-    /// The device's; see [`TeeError`].
+    /// [`TeeError::NoGuests`] on other hardware, where the program is already part of a booted guest.
     fn boot_app(&self, boot: Boot) -> Result<Booted, TeeError>;
 
-    /// Starts an emulated guest of which nothing is measured yet, in the place of [`Self::boot_app`]: its events follow by
-    /// [`Self::measure`]. Once per device value. On hardware the guest was started before this program: nothing happens.
+    /// Starts an emulated guest without events, at most once per device and instead of [`Self::boot_app`].
     ///
-    /// # Errors
-    /// The device's; see [`TeeError`].
+    /// Events are added with [`Self::measure`]. On hardware the guest is already running, and this does nothing.
     fn start_app(&self) -> Result<(), TeeError> {
         Ok(())
     }
 
-    /// Measures `event` into every register of runtime events and notes it where evidence takes its events from.
+    /// Extends every runtime register with `event` and appends it to the runtime event log.
     ///
     /// # Errors
     /// [`TeeError::NoEvents`] where nothing can be measured at run time; see [`crate::runtime_log::RuntimeLog::append`] for hardware.
@@ -70,47 +56,36 @@ pub trait Device: Send + Sync + std::fmt::Debug {
     }
 
     /// The runtime events measured so far, in order.
-    ///
-    /// # Errors
-    /// The device's; see [`TeeError`].
     fn runtime_events(&self) -> Result<Vec<RuntimeEvent>, TeeError> {
         let evidence = self.evidence([0; 64])?;
         Ok(Attestation::decode(&evidence).map_err(TeeError::UndecodableEvidence)?.runtime_events)
     }
 
-    /// What an instance id is bound to beside its seed: the hash of a key that this machine alone has. `None` where it has none (plain
-    /// TDX).
-    ///
-    /// # Errors
-    /// The device's; see [`TeeError`].
+    /// Hash of a key unique to this machine, to which the instance id is bound. `None` if there is no such key (plain TDX).
     fn instance_binding(&self) -> Result<Option<[u8; 32]>, TeeError> {
         Ok(None)
     }
 
-    /// What this device is and measures now.
-    ///
-    /// # Errors
-    /// The device's; see [`TeeError`].
+    /// Reports the platform and its current measurement.
     fn describe(&self) -> Result<Description, TeeError>;
 
-    /// Whether no hardware stands behind the evidence. Programs say so in log and status.
+    /// Whether the TEE is emulated. Programs report this in their log and status.
     fn is_software(&self) -> bool;
 }
 
-/// What a device is. For people and for setting up a cluster; never a reason to trust anything in it.
+/// Unverified self-description of a device, for display and for setting up a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Description {
-    /// What its evidence is of.
     pub platform: Platform,
-    /// Canonical measurement of what runs here, in the platform's form.
+    /// Canonical measurement of the running code, in the platform's layout.
     pub measurement: Vec<u8>,
-    /// Which machine it is (PPID, PCR4); empty where only a verifier can tell.
+    /// Machine identifier (PPID, PCR4); empty if only verification yields it.
     pub platform_identity: Vec<u8>,
-    /// What evidence of a software device is judged with; `None` for hardware.
+    /// `None` for hardware.
     pub software: Option<SoftwareTrust>,
 }
 
-/// What a verifier of a software device's evidence has to be given.
+/// Root and collateral needed to verify the evidence of a software device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SoftwareTrust {
     /// DER of the software root the evidence chains to.
@@ -130,7 +105,7 @@ impl From<protocol::Description> for Description {
     }
 }
 
-/// A raw quote and what is needed to replay it.
+/// A raw quote with its event log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Quote {
     /// The DCAP quote (TDX) or the NSM document (Nitro).
@@ -141,10 +116,9 @@ pub struct Quote {
     pub vm_config: String,
 }
 
-/// A device that was opened, to be shared between tasks.
 pub type SharedDevice = Arc<dyn Device>;
 
-/// Evidence with this VmConfig where it carries none. Nothing signs a VmConfig: verifiers tie what it claims to the registers.
+/// Adds `vm_config` to evidence that carries none. A VmConfig is unsigned: verifiers check its claims against the registers.
 ///
 /// # Errors
 /// [`TeeError::UndecodableEvidence`].

@@ -1,6 +1,8 @@
-//! Evidence producers: TDX by the kernel's configfs-tsm, Google's vTPM, a Nitro enclave's NSM, the software device. Owns: the [`Device`] trait, its
-//! implementations, opening one by its name in a config, the guest's runtime event log. Never: judges evidence (crate `attest`), decides
-//! which root to trust.
+//! TEE devices that produce attestation evidence.
+//!
+//! Owns: the [`Device`] trait; its implementations for TDX, Google Cloud, Nitro Enclaves and the software TEE; the runtime event log.
+//! Never: verifies evidence or chooses trust roots (see `dstack-attest`).
+//!
 //! Source: architecture.md §5, threshold.md §6 (`platform_key`).
 #![forbid(unsafe_code)]
 

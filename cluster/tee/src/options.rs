@@ -1,6 +1,6 @@
-//! The text by which a config names a device. Owns: its grammar and every default path. Never: opens anything.
+//! Grammar and default paths of device strings.
 //!
-//! `NAME[:WHERE][;KEY=VALUE]…`, for one `tdx`, `tdx:/sys/kernel/config/tsm;events=/run/log/events`, `gcp;tpm=device:/dev/tpmrm0`.
+//! `NAME[:WHERE][;KEY=VALUE]…`, for example `tdx`, `tdx:/sys/kernel/config/tsm;events=/run/log/events`, `gcp;tpm=device:/dev/tpmrm0`.
 //! `software:PATH` takes no options: everything after the colon is the socket's path. `nsm[:PATH]` takes none either.
 //!
 //! | key | of | default |
@@ -17,14 +17,13 @@ use crate::runtime_log::RUNTIME_EVENTS;
 use crate::tdx::{RTMR_DIR, TSM_ROOT};
 use std::path::PathBuf;
 
-/// Where Linux shows the log that the ACPI table CCEL points to.
+/// Path of the log that the ACPI table CCEL points to.
 pub const CCEL: &str = "/sys/firmware/acpi/tables/data/CCEL";
-/// Where Linux shows a TPM with its own resource manager, as a TCTI.
+/// TCTI of the TPM behind the kernel's resource manager.
 pub const TPM: &str = "device:/dev/tpmrm0";
-/// Where Linux shows the event log of the first TPM.
+/// Path of the first TPM's event log.
 pub const TPM_LOG: &str = "/sys/kernel/security/tpm0/binary_bios_measurements";
 
-/// Where the kernel's driver puts an enclave's NSM.
 pub const NSM: &str = "/dev/nsm";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,15 +41,15 @@ pub enum Kind {
 /// A file that a machine may lack.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source {
-    /// Nobody named it: read it where it is there.
+    /// The default path, read only if it exists.
     Default(PathBuf),
-    /// The config names it: it has to be there.
+    /// A configured path, which must exist.
     Named(PathBuf),
-    /// The config leaves it out.
+    /// Disabled in the configuration.
     None,
 }
 
-/// The text, taken apart.
+/// A parsed device string.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Options {
@@ -72,7 +71,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// Reads the text.
+    /// Parses a device string.
     ///
     /// # Errors
     /// [`TeeError::UnknownDevice`], [`TeeError::BadOption`].

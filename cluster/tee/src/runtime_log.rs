@@ -1,5 +1,7 @@
-//! The guest's runtime events: a file of JSON lines beside the registers they were measured into. Owns: its form, its lock, the order
-//! "register first, line after". Never: measures without writing, or writes what was not measured.
+//! Runtime event log of a guest, stored as JSON lines.
+//!
+//! Owns: the format, the file lock, and the rule that an event is measured before it is written.
+//!
 //! Source: dstack/attestation.md §4 (guest store).
 
 use crate::TeeError;
@@ -13,7 +15,7 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-/// Where a dstack guest keeps it.
+/// Path of the log in a dstack guest.
 pub const RUNTIME_EVENTS: &str = "/run/log/dstack/runtime_events.log";
 /// Longest payload of an event.
 pub const PAYLOAD_BYTES_MAX: usize = 64 << 10;
@@ -22,10 +24,10 @@ pub const NAME_BYTES_MAX: usize = 256;
 
 /// A register that runtime events extend.
 pub trait Register {
-    /// That `log` is what the register holds so far.
+    /// Checks that `log` replays to the current value of the register.
     ///
     /// # Errors
-    /// [`TeeError::LogDiverged`] where it is not, [`TeeError::NoRegister`] where nothing can be measured, the device's own.
+    /// [`TeeError::LogDiverged`] on a mismatch, [`TeeError::NoRegister`] if the register is absent, or a device error.
     fn require(&self, log: &[RuntimeEvent]) -> Result<(), TeeError>;
 
     /// Extends the register by the digest of `event`.
@@ -40,7 +42,6 @@ pub struct RuntimeLog {
     path: PathBuf,
 }
 
-/// One line.
 #[derive(Serialize, Deserialize)]
 struct Line {
     event: String,
@@ -50,7 +51,7 @@ struct Line {
 }
 
 impl RuntimeLog {
-    /// The log at `path`, [`RUNTIME_EVENTS`] in production. Nothing is touched yet.
+    /// The log at `path`, [`RUNTIME_EVENTS`] in production. No I/O is performed.
     #[must_use]
     pub fn at(path: &Path) -> Self {
         Self { path: path.to_owned() }
@@ -70,10 +71,10 @@ impl RuntimeLog {
         self.parse(&mut file)
     }
 
-    /// Measures `event` into `registers`, then appends it. Nobody else appends meanwhile.
+    /// Measures `event` into `registers` and then appends it, under an exclusive lock.
     ///
-    /// An end between the two steps leaves registers ahead of the log: no verifier accepts this guest any more, and neither does the next
-    /// append ([`TeeError::LogDiverged`]). Only a new boot heals that.
+    /// A crash between the two steps leaves the registers ahead of the log. Until the guest reboots, verifiers then refuse it and further
+    /// appends fail with [`TeeError::LogDiverged`].
     ///
     /// # Errors
     /// [`TeeError::BadEvent`] for an event that verifiers would refuse, those of the registers, [`TeeError::File`].
@@ -140,7 +141,7 @@ fn event_of(line: &str) -> Result<RuntimeEvent, &'static str> {
     Ok(RuntimeEvent { event: line.event, payload, version })
 }
 
-/// What would make the whole log worthless is refused before it is measured.
+/// Refuses an event that would make the whole log unverifiable, before it is measured.
 pub(crate) fn check(event: &RuntimeEvent, log: &[RuntimeEvent]) -> Result<(), TeeError> {
     let names_count = !log.iter().any(|event| event.event == "system-ready");
     let why = if event.event.is_empty() || event.event.len() > NAME_BYTES_MAX {

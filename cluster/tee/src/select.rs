@@ -8,12 +8,11 @@ use crate::software::SoftwareDevice;
 use crate::tdx::TdxDevice;
 use crate::{SharedDevice, TeeError};
 
-/// Opens the device that a config names: `software:/path/to/socket`, `tdx`, `tdx:ROOT`, `gcp`, `nsm` or `nsm:/dev/nsm`; see [`crate::options`] for what may
-/// follow.
+/// Opens the device named by `config`: `software:/path/to/socket`, `tdx`, `tdx:ROOT`, `gcp`, `nsm` or `nsm:/dev/nsm`. See
+/// [`crate::options`] for the full grammar.
 ///
 /// # Errors
-/// [`TeeError::UnknownDevice`] for any other text, [`TeeError::BadOption`], [`TeeError::NotBuilt`] for a device that this build
-/// lacks, and what the device answers.
+/// [`TeeError::UnknownDevice`], [`TeeError::BadOption`], [`TeeError::NotBuilt`], or an error of the device.
 pub fn open(config: &str) -> Result<SharedDevice, TeeError> {
     let options = Options::parse(config)?;
     match options.kind {

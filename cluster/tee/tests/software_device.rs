@@ -1,4 +1,4 @@
-//! The client against the testkit's own device: what it hands out is what production code verifies.
+//! Tests of the software device client against the testkit's server and the production verifier.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use dstack_attest::wire::{Attestation, EventVersion, PlatformEvidence, RuntimeEvent, TdxEvent};
@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 use std::path::Path;
 use std::sync::Arc;
 
-/// A machine of each platform, and what a verifier is told of them.
+/// One machine of each platform, with the inputs needed to verify its evidence.
 struct Machines {
     roots: SoftwareRoots,
     clock: Arc<SystemClock>,

@@ -1,14 +1,13 @@
-//! What an attestation document is asked to carry. Owns: the sizes that AWS documents. Never: leaves them to the module, since not
-//! every implementation of it keeps them.
+//! Caller-supplied fields of an NSM attestation document.
+//!
+//! The size limits are enforced here because not every NSM implementation enforces them.
+//!
 //! Source: AWS Nitro Enclaves, attestation process: `user_data` and `nonce` up to 512 bytes, `public_key` up to 1024.
 
 use crate::TeeError;
 
-/// Largest `user_data`.
 pub const USER_DATA_BYTES_MAX: usize = 512;
-/// Largest `nonce`.
 pub const NONCE_BYTES_MAX: usize = 512;
-/// Largest `public_key`.
 pub const PUBLIC_KEY_BYTES_MAX: usize = 1024;
 
 /// Optional parts of a document.
@@ -16,13 +15,15 @@ pub const PUBLIC_KEY_BYTES_MAX: usize = 1024;
 pub struct DocumentRequest {
     /// Anything; dstack puts its report data here.
     pub user_data: Option<Vec<u8>>,
-    /// A challenge of whoever will judge the document.
+    /// The verifier's challenge.
     pub nonce: Option<Vec<u8>>,
     /// A key of the enclave.
     pub public_key: Option<Vec<u8>>,
 }
 
 impl DocumentRequest {
+    /// Checks the size of each field.
+    ///
     /// # Errors
     /// [`TeeError::TooLarge`] names the part.
     pub(super) fn check(&self) -> Result<(), TeeError> {

@@ -1,4 +1,6 @@
-//! Calls of the kernel's NSM driver through AWS's own client. Owns: the open file, what answers mean. Never: retries; the driver queues.
+//! Calls to the kernel's NSM driver, through AWS's client library.
+//!
+//! Never: retries, because the driver queues requests.
 
 use super::PCR_BYTES;
 use super::document_request::DocumentRequest;
@@ -17,15 +19,13 @@ pub struct Facts {
     pub version: (u16, u16, u16),
     /// Parent instance's id, `-enc`, enclave's id.
     pub module_id: String,
-    /// How many registers there are.
     pub max_pcrs: u16,
     /// Registers that no longer change.
     pub locked_pcrs: BTreeSet<u16>,
-    /// Hash of the registers.
+    /// Hash algorithm of the registers.
     pub digest: &'static str,
 }
 
-/// The open device.
 #[derive(Debug)]
 pub(super) struct Driver {
     file: File,
@@ -88,7 +88,7 @@ impl Driver {
     }
 }
 
-/// What an answer that is not the wished one means.
+/// Converts an unexpected response into an error.
 fn failed(call: &'static str, response: &Response) -> TeeError {
     let why = match response {
         Response::Error(code) => match code {
@@ -100,7 +100,7 @@ fn failed(call: &'static str, response: &Response) -> TeeError {
             ErrorCode::InvalidOperation => "not supported",
             ErrorCode::BufferTooSmall => "the answer is too large",
             ErrorCode::InputTooLarge => "the input is too large",
-            // the client also says this when the file is no nsm, or the answer does not decode
+            // The library also returns this when the file is not an NSM or the response does not decode.
             ErrorCode::InternalError => "internal error, or not an nsm",
         },
         _ => "an answer to another call",

@@ -1,9 +1,11 @@
-//! The Nitro Secure Module of the enclave that this program runs in. Owns: the [`Device`] over `/dev/nsm`, the evidence it writes.
-//! Never: seals anything (an enclave has no key that survives it), measures, or judges its own evidence.
+//! Nitro Secure Module (NSM) device.
+//!
+//! Never: seals (no key outlives an enclave) or measures runtime events.
+//!
 //! Source: AWS Nitro Enclaves, "Cryptographic attestation" and the NSM API; dstack/attestation.md §2.1 and §7.
 //!
-//! An enclave is measured whole before it starts, so nothing is booted here: [`Device::boot_app`] only notes the app id that evidence
-//! then claims in an `app-id` event. The NSM signs registers and report data, never that claim; policy ties the two together.
+//! An enclave is measured whole before it starts, so nothing is booted here: [`Device::boot_app`] only notes the app id that evidence then
+//! claims in an `app-id` event. The NSM signs registers and report data, never that claim; policy ties the two together.
 
 mod document_request;
 mod driver;
@@ -20,7 +22,7 @@ use dstack_secret::Secret;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
-/// Bytes of a register (SHA-384).
+/// Size in bytes of a register (SHA-384).
 const PCR_BYTES: usize = 48;
 
 /// The enclave's NSM. Calls from several threads are queued by the driver.
@@ -52,7 +54,6 @@ impl NsmDevice {
         Ok(Self { driver, facts, image, parent, claim: Mutex::new(None) })
     }
 
-    /// What the module says about itself.
     #[must_use]
     pub const fn facts(&self) -> &Facts {
         &self.facts
@@ -64,13 +65,13 @@ impl NsmDevice {
         sha256(&[self.image.as_flattened()])
     }
 
-    /// An attestation document over `ask`: COSE_Sign1, not judged here.
+    /// Requests an attestation document (COSE_Sign1) and returns it unverified.
     ///
     /// # Errors
     /// [`TeeError::TooLarge`] before the module is asked; [`TeeError::DebugEnclave`]; [`TeeError::Nsm`].
     pub fn document(&self, ask: DocumentRequest) -> Result<Vec<u8>, TeeError> {
         ask.check()?;
-        // every verifier refuses it: say here, where it can be mended, why
+        // Every verifier refuses a debug enclave, so report the cause here, where it can be fixed.
         if self.image.contains(&[0; PCR_BYTES]) {
             return Err(TeeError::DebugEnclave);
         }
@@ -125,7 +126,7 @@ impl Device for NsmDevice {
         Ok(None)
     }
 
-    /// Notes the claim alone: the app id of `boot`, else the first 20 bytes of its compose document's hash.
+    /// Records the app id to claim: that of `boot`, or else the first 20 bytes of the compose hash.
     fn boot_app(&self, boot: Boot) -> Result<Booted, TeeError> {
         let first_20 = |hash: [u8; 32]| std::array::from_fn(|at| hash.get(at).copied().unwrap_or_default());
         let id = boot.app_id.map_or_else(|| first_20(sha256(&[&boot.compose.0])), |HexArray(id)| id);

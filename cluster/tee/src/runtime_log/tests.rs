@@ -1,11 +1,11 @@
-//! The runtime event log against a register in memory.
+//! Tests of the runtime event log against an in-memory register.
 
 use super::*;
 use dstack_attest::eventlog::{Digest384, replay_runtime, runtime_digest};
 use sha2::{Digest as _, Sha384};
 use std::sync::Mutex;
 
-/// RTMR3 as hardware does it.
+/// An in-memory RTMR3.
 struct Memory(Mutex<Digest384>);
 
 impl Memory {
@@ -62,7 +62,7 @@ fn a_register_that_is_ahead_stops_every_append() {
     let (_dir, log) = log();
     let register = Memory::new();
     log.append(&event("a", &[], EventVersion::V1), &[&register]).unwrap();
-    // as after an end between the two steps
+    // Simulate a crash between measuring and appending.
     register.measure(&event("b", &[], EventVersion::V1)).unwrap();
     let refused = log.append(&event("c", &[], EventVersion::V1), &[&register]);
     assert_eq!(refused, Err(TeeError::LogDiverged { register: "memory" }));

@@ -1,5 +1,7 @@
-//! The software device's client. Owns: one connection, and booting again after it was lost. Never: trusts the device's root;
-//! whoever verifies the evidence was told of it in a config.
+//! Client of the software TEE.
+//!
+//! Owns: one connection, and restoring the guest after a reconnect.
+//! Never: trusts the device's root; verifiers take it from their configuration.
 
 use super::connection::Connection;
 use super::protocol::{
@@ -14,10 +16,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// How long a device may take for one read or write. Making a quote takes milliseconds; a loaded machine some more.
+/// Timeout of one read or write. A quote normally takes milliseconds.
 pub const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
-/// A device behind a unix socket. Calls from several threads take turns.
+/// A device behind a Unix socket. Concurrent calls are serialized.
 #[derive(Debug)]
 pub struct SoftwareDevice {
     path: PathBuf,
@@ -26,17 +28,17 @@ pub struct SoftwareDevice {
     session: Mutex<Session>,
 }
 
-/// The connection, while there is one, and what was booted on it.
+/// The current connection and the guest state to restore on the next one.
 #[derive(Debug, Default)]
 struct Session {
     connection: Option<Connection>,
-    /// Repeated on a new connection, since a device forgets a guest with its connection.
+    /// Replayed on a new connection, because the device drops a guest when its connection closes.
     guest: Option<Guest>,
-    /// Measured after the guest began; repeated as well.
+    /// Events measured since the guest started, which are replayed too.
     events: Vec<RuntimeEvent>,
 }
 
-/// How the guest of a session began.
+/// The request that created the session's guest.
 #[derive(Debug, Clone)]
 enum Guest {
     Booted(Box<(Boot, Booted)>),
@@ -44,7 +46,7 @@ enum Guest {
 }
 
 impl SoftwareDevice {
-    /// Connects to the socket and asks what is there. Each answer may take [`ANSWER_LIMIT`].
+    /// Connects and requests the device's description. Each response may take [`ANSWER_LIMIT`].
     ///
     /// # Errors
     /// [`TeeError::Connect`], [`TeeError::Version`], or those of a call.
@@ -71,9 +73,10 @@ impl SoftwareDevice {
         Ok(Self { path: path.to_owned(), limit, platform, session })
     }
 
-    /// Asks, over a new connection where the old one broke. Every request gives the same answer twice but `Boot`, which
-    /// only ever is the first on a connection, so asking again is safe. An event that was on its way when the connection broke counts
-    /// for nothing, since the register went with the connection: it is measured again after those before it.
+    /// Sends `request`, reconnecting if the connection broke.
+    ///
+    /// Resending is safe because all guest state is lost with the connection and is rebuilt on the new one. An event in flight is therefore
+    /// measured exactly once, after the earlier events.
     fn call(&self, request: &Request) -> Result<Response, TeeError> {
         let mut session = self.session.lock().unwrap_or_else(PoisonError::into_inner);
         match session.call(self, request) {
@@ -90,7 +93,7 @@ impl Session {
             None => self.connect(device)?,
         };
         let result = connection.call(request);
-        // after a refusal the connection is whole, unless the device says that it could not read the request
+        // The connection survives a refusal, unless the device could not parse the request.
         if result.is_ok() || matches!(&result, Err(TeeError::Refused { code, .. }) if *code != RefusedCode::BadRequest) {
             self.connection = Some(connection);
         }
@@ -139,7 +142,7 @@ impl Device for SoftwareDevice {
             Response::Evidence { evidence } => evidence.0,
             _ => return Err(OTHER_ANSWER),
         };
-        // refuse here what every verifier would refuse later
+        // Fail early on evidence that every verifier would refuse.
         if Encoding::of(&evidence) != Ok(Encoding::ScaleV0) {
             return Err(TeeError::BadEvidence { why: "is not SCALE V0" });
         }
@@ -153,7 +156,7 @@ impl Device for SoftwareDevice {
         Ok(evidence)
     }
 
-    /// The emulated machine says its whole log beside a quote; the quote in the evidence explains it as well.
+    /// Takes the unstripped log from a separate quote request; it also replays to the quote in the evidence.
     fn whole_evidence(&self, report_data: [u8; 64]) -> Result<Vec<u8>, TeeError> {
         let mut attestation = Attestation::decode(&self.evidence(report_data)?).map_err(TeeError::UndecodableEvidence)?;
         if let PlatformEvidence::Tdx(td) = &mut attestation.platform {
@@ -187,7 +190,7 @@ impl Device for SoftwareDevice {
             let message = "a guest was booted on this device value already".to_owned();
             return Err(TeeError::Refused { code: RefusedCode::AlreadyBooted, message });
         }
-        // not repeated when the connection breaks: the caller learns of it and starts over
+        // A boot is not retried on a broken connection; the caller starts over.
         match session.call(self, &Request::Boot(boot.clone()))? {
             Response::Booted(booted) => {
                 session.guest = Some(Guest::Booted(Box::new((boot, booted.clone()))));
@@ -213,7 +216,7 @@ impl Device for SoftwareDevice {
             return Err(TeeError::BadEvent { why: "is of version 2, which an emulated guest does not measure" });
         }
         let mut session = self.session.lock().unwrap_or_else(PoisonError::into_inner);
-        // what would make the whole log worthless is refused before it is measured, as on hardware
+        // As on hardware, refuse an event that would make the whole log unverifiable.
         let booted = matches!(session.guest, Some(Guest::Booted(_)));
         let ready = RuntimeEvent { event: "system-ready".to_owned(), payload: Vec::new(), version: EventVersion::V1 };
         let log: Vec<RuntimeEvent> = booted.then_some(ready).into_iter().chain(session.events.iter().cloned()).collect();

@@ -1,5 +1,6 @@
-//! One connection to a software device: request out, response in, within a time. Owns: the stream and its limits.
-//! Never: retries; after an error the connection is of no use, since an answer may still be under way.
+//! Request-response connection to a software device.
+//!
+//! Never: retries. After an I/O error the connection is unusable, because a response may still be in flight.
 
 use super::frame::{read_frame, write_frame};
 use super::protocol::{FRAME_BYTES_MAX, Request, Response};
@@ -25,7 +26,7 @@ impl Connection {
         Ok(Self { stream, limit })
     }
 
-    /// One request, one response. A refusal is an error of its own; the connection stays usable after it.
+    /// Sends a request and reads its response. A refusal is returned as an error but leaves the connection usable.
     pub(super) fn call(&mut self, request: &Request) -> Result<Response, TeeError> {
         let json = serde_json::to_vec(request).map_err(|_| TeeError::Protocol { why: "a request has no JSON form" })?;
         if json.len() > FRAME_BYTES_MAX {
@@ -34,7 +35,7 @@ impl Connection {
         write_frame(&mut self.stream, &json).map_err(|error| self.broken(error.kind()))?;
         let frame = read_frame(&mut self.stream).map_err(|error| self.broken(error.kind()))?;
         let frame = frame.ok_or_else(|| self.broken(ErrorKind::UnexpectedEof))?;
-        // the frame may hold a key: it is wiped when dropped, and the decoder borrows from it
+        // The frame may hold a key: it is wiped when dropped, and the decoder borrows from it.
         match serde_json::from_slice(&frame).map_err(|_| TeeError::Protocol { why: "a response is not of this protocol" })? {
             Response::Refused(refused) => Err(TeeError::Refused { code: refused.code, message: refused.message }),
             response => Ok(response),

@@ -1,15 +1,16 @@
-//! Length-prefixed frames of the software device's socket. Owns: `length(u32 BE) ‖ bytes` on a blocking stream.
-//! Never: allocates more than a peer has sent or was allowed to announce; knows what the bytes mean.
+//! Length-prefixed frames of the software device's socket.
+//!
+//! A frame is `length(u32 BE) ‖ bytes`. The length is checked before memory is allocated.
 
 use super::protocol::FRAME_BYTES_MAX;
 use std::io::{Error, ErrorKind, Read, Result, Write};
 use zeroize::Zeroizing;
 
-/// Reads one frame. `None`: the peer closed between two frames.
+/// Reads one frame, or `None` if the peer closed between frames.
 ///
 /// # Errors
-/// `InvalidData`: the announced length is 0 or above [`FRAME_BYTES_MAX`] (the stream is unusable then);
-/// `UnexpectedEof`: closed inside a frame; else what the stream says, its timeout among it.
+/// `InvalidData` for a length of 0 or above [`FRAME_BYTES_MAX`], after which the stream is unusable; `UnexpectedEof` inside a frame; or an
+/// error of the stream, including its timeout.
 pub fn read_frame(stream: &mut impl Read) -> Result<Option<Zeroizing<Vec<u8>>>> {
     let mut prefix = [0u8; 4];
     let Some((first, rest)) = prefix.split_first_mut() else {
@@ -36,7 +37,7 @@ pub fn read_frame(stream: &mut impl Read) -> Result<Option<Zeroizing<Vec<u8>>>> 
 /// Writes one frame in a single write and flushes it.
 ///
 /// # Errors
-/// `InvalidInput`: `bytes` is empty or above [`FRAME_BYTES_MAX`] (nothing was written); else what the stream says.
+/// `InvalidInput`, before writing, if `bytes` is empty or above [`FRAME_BYTES_MAX`]; or an error of the stream.
 pub fn write_frame(stream: &mut impl Write, bytes: &[u8]) -> Result<()> {
     let length = u32::try_from(bytes.len()).ok().filter(|_| !bytes.is_empty() && bytes.len() <= FRAME_BYTES_MAX);
     let Some(length) = length else {

@@ -1,5 +1,7 @@
-//! The software TEE as a device: a unix socket served by a testkit process. Owns: the socket's protocol and its client.
-//! Never: links the server or holds a root's key; a binary that trusts a software root was told so in its config.
+//! Software TEE, served by a testkit process over a Unix socket.
+//!
+//! Owns: the protocol and its client.
+//! Never: links the server or holds the key of a software root.
 
 mod client;
 mod connection;

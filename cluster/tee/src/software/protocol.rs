@@ -1,13 +1,11 @@
-//! What is said over the unix socket of a software TEE. Owns: the request and response types, their sizes and their
-//! JSON form. Never: opens a socket, measures anything, holds a signing key.
+//! Messages of the software TEE's socket.
 //!
-//! A frame is `length(u32 BE) ‖ JSON`; one request frame is answered by exactly one response frame, in order, on the
-//! same connection. Enums are externally tagged (`{"evidence":{"report_data":"00…"}}`, `"describe"`), so that a
-//! decoder never buffers a value (a key among them) in a generic tree. Byte strings are lowercase hex.
+//! A frame is `length(u32 BE) ‖ JSON`. Each request gets exactly one response, in order. Enums are externally tagged
+//! (`{"evidence":{"report_data":"00…"}}`, `"describe"`), so that the decoder never buffers a key in a generic value tree. Byte strings are
+//! lowercase hex.
 //!
-//! The state made by [`Request::Boot`] belongs to its connection: a device remembers nothing after the close. Without
-//! it the caller is a node, and its measurement is that of the executable on the other end of the socket, which the
-//! server learns from the peer credentials and never from the request.
+//! The state created by [`Request::Boot`] ends with its connection. Without a boot the caller is a node, and its measurement is that of its
+//! executable, which the server finds through the peer credentials and never through the request.
 
 use crate::runtime_log::{NAME_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use dstack_protocol::Platform;
@@ -28,11 +26,10 @@ pub const PURPOSE_BYTES_MAX: usize = 256;
 const _: () = assert!(2 * PAYLOAD_BYTES_MAX + 6 * NAME_BYTES_MAX + 4096 < FRAME_BYTES_MAX);
 const _: () = assert!(2 * COMPOSE_BYTES_MAX + 4096 < FRAME_BYTES_MAX);
 
-/// What a caller asks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Request {
-    /// What this device is. Answered by [`Response::Description`].
+    /// Requests a [`Response::Description`].
     Describe,
     /// Boots an emulated guest on this connection; once per connection. Answered by [`Response::Booted`].
     Boot(Boot),
@@ -81,9 +78,9 @@ pub struct Boot {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Measure {
-    /// Its name, at most [`NAME_BYTES_MAX`] bytes.
+    /// At most [`NAME_BYTES_MAX`] bytes.
     pub event: String,
-    /// Its payload, at most [`PAYLOAD_BYTES_MAX`] bytes.
+    /// At most [`PAYLOAD_BYTES_MAX`] bytes.
     pub payload: HexBytes,
 }
 
@@ -97,7 +94,6 @@ pub struct KeyProvider {
     pub id: String,
 }
 
-/// What a device answers.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Response {
@@ -123,13 +119,12 @@ pub enum Response {
     Refused(Refused),
 }
 
-/// What a device is. For people and for setting up a test cluster; never a reason to trust the root in it.
+/// Self-description of a device, for display and test setup. It is no reason to trust the root that it contains.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Description {
     /// [`PROTOCOL_VERSION`].
     pub version: u32,
-    /// What the device emulates.
     pub platform: EmulatedPlatform,
     /// DER of the software root the evidence chains to.
     pub root_der: HexBytes,
@@ -137,7 +132,7 @@ pub struct Description {
     pub measurement: HexBytes,
     /// PPID (16 bytes) or PCR4 (48 bytes) of the emulated machine.
     pub platform_identity: HexBytes,
-    /// Collateral bundle JSON that the evidence is to be judged with; `None` where the platform has none (Nitro).
+    /// Collateral bundle JSON that the evidence is to be verified with; `None` where the platform has none (Nitro).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub collateral: Option<String>,
 }
@@ -153,7 +148,6 @@ pub enum EmulatedPlatform {
 }
 
 impl EmulatedPlatform {
-    /// As evidence names it.
     #[must_use]
     pub const fn platform(self) -> Platform {
         match self {
@@ -175,7 +169,7 @@ pub struct Booted {
     pub instance_id: HexBytes,
 }
 
-/// A raw quote and what is needed to replay it.
+/// A raw quote with its event log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Quote {
@@ -187,13 +181,11 @@ pub struct Quote {
     pub vm_config: String,
 }
 
-/// Why a device refused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Refused {
-    /// For code.
     pub code: RefusedCode,
-    /// For people: one line, without secrets.
+    /// One human-readable line, without secrets.
     pub message: String,
 }
 
@@ -201,17 +193,17 @@ pub struct Refused {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RefusedCode {
-    /// The frame is no request of this protocol, or a field is out of bounds. Caller's fault; the server closes.
+    /// The frame is not a valid request, or a field is out of bounds. The server closes the connection.
     BadRequest,
-    /// A second boot on one connection. Caller's fault: open another connection.
+    /// A guest already exists on this connection. The caller must open another one.
     AlreadyBooted,
-    /// The executable at the other end could not be read or measured. Operator's to fix.
+    /// The caller's executable could not be read or measured.
     UnknownCaller,
-    /// This machine has no key bound to a measurement. Nobody's fault: nothing can be sealed there.
+    /// The machine has no measurement-bound key, so it cannot seal.
     NoPlatformKey,
-    /// What runs on this connection has no register for events: a node, or an enclave. Nobody's fault.
+    /// The caller is a node or an enclave, and has no runtime register.
     NoRegister,
-    /// The device failed. Not the caller's fault: retry.
+    /// The device failed; the caller may retry.
     Internal,
 }
 
@@ -223,7 +215,7 @@ pub struct HexBytes(pub Vec<u8>);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HexArray<const N: usize>(pub [u8; N]);
 
-/// A 32-byte key as hex. Redacted when printed, wiped when dropped. Whoever holds the frame's bytes wipes those.
+/// A 32-byte key as hex, redacted in `Debug` and wiped on drop. The owner of the frame buffer must wipe that too.
 pub struct KeyHex(Zeroizing<[u8; 32]>);
 
 impl KeyHex {
@@ -309,7 +301,7 @@ impl<'de> Deserialize<'de> for KeyHex {
             }
             fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<KeyHex, E> {
                 let mut key = Zeroizing::new([0u8; 32]);
-                // the error of the hex library names a digit; ours names nothing of a key
+                // The error of the hex library would reveal a digit of the key.
                 hex::decode_to_slice(text, &mut key[..]).map_err(|_| E::custom("not 64 hex digits"))?;
                 Ok(KeyHex(key))
             }

@@ -1,4 +1,6 @@
-//! A TD as a [`Device`]. Owns: the forms in which a TD's evidence is handed out. Never: seals: a plain TD has no key of its own.
+//! [`Device`] implementation for a TDX guest.
+//!
+//! Never: seals, because a plain TD has no key of its own.
 
 use super::TdGuest;
 use super::guest::Attested;
@@ -9,14 +11,14 @@ use dstack_attest::wire::{Attestation, PlatformEvidence, RuntimeEvent, TdxEvent}
 use dstack_protocol::Platform;
 use dstack_secret::Secret;
 
-/// The TD this program runs in. Several threads may ask at once: each request has an entry of its own.
+/// The TD this program runs in. Concurrent requests use separate configfs-tsm entries.
 #[derive(Debug)]
 pub struct TdxDevice {
     guest: TdGuest,
 }
 
 impl TdxDevice {
-    /// Opens it as the config says.
+    /// Opens the device.
     ///
     /// # Errors
     /// As [`TdGuest::open`].
@@ -32,7 +34,6 @@ impl TdxDevice {
         Ok(Attestation { platform, report_data, runtime_events, config, report_data_payload: None })
     }
 
-    /// The TD below.
     #[must_use]
     pub const fn guest(&self) -> &TdGuest {
         &self.guest

@@ -1,5 +1,6 @@
-//! This TD: its quotes with what explains them. Owns: quote, firmware log and runtime log read so that they fit. Never: decides in
-//! which form they are handed out (the devices do).
+//! Consistent snapshots of a TD's quote, firmware log and runtime log.
+//!
+//! The TDX and Google Cloud devices both build their evidence from these.
 
 use super::{Rtmr, Tsm};
 use crate::TeeError;
@@ -13,7 +14,7 @@ use dstack_attest::wire::{EventVersion, RUNTIME_EVENT_TYPE, RuntimeEvent, TdxEve
 use rustix::io::Errno;
 use std::path::Path;
 
-/// How often a quote is made anew when an event was measured between reading the log and quoting.
+/// Limit on attempts when an event is measured between reading the log and quoting.
 const TRIES_MAX: u32 = 4;
 /// Largest VmConfig text.
 const VM_CONFIG_BYTES_MAX: usize = 1 << 20;
@@ -28,19 +29,19 @@ pub struct TdGuest {
     vm_config: String,
 }
 
-/// A quote and the events that explain its registers.
+/// A quote with the runtime events that it covers.
 #[derive(Debug)]
 pub struct Attested {
     /// The DCAP quote, as the host made it.
     pub quote: Vec<u8>,
-    /// What is in it.
+    /// The parsed TD report.
     pub body: TdBody,
-    /// Runtime events; they lead to RTMR3.
+    /// Runtime events that replay to RTMR3.
     pub events: ProvenEvents,
 }
 
 impl TdGuest {
-    /// Reads the firmware's log and the VmConfig text, and looks whether quotes can be made.
+    /// Reads the firmware log and the VmConfig, and probes the quoting interface.
     ///
     /// # Errors
     /// [`TeeError::Tsm`], [`TeeError::BadFirmwareLog`], [`TeeError::File`].
@@ -71,8 +72,7 @@ impl TdGuest {
         &self.vm_config
     }
 
-    /// A quote over `report_data` with the events behind it. Both are checked against each other: what this gives out, a verifier that
-    /// trusts the machine's root accepts.
+    /// Produces a quote over `report_data` and checks that the runtime events replay to it.
     ///
     /// # Errors
     /// [`TeeError::Tsm`], [`TeeError::LogDiverged`], [`TeeError::BadEvidence`] for a quote of other report data.
@@ -112,7 +112,7 @@ fn logged(event: &RuntimeEvent) -> TdxEvent {
     }
 }
 
-/// The events of a firmware log that this machine may lack.
+/// Reads the events of an optional firmware log.
 pub(crate) fn firmware_log<E>(
     source: &Source,
     option: &'static str,

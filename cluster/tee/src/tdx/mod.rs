@@ -1,5 +1,7 @@
-//! Evidence of a TD, made by its kernel. Owns: quotes by configfs-tsm, runtime registers by sysfs, the two event logs, the device.
-//! Never: judges a quote; talks to the host beside the kernel.
+//! TDX evidence, obtained through the guest kernel.
+//!
+//! Owns: quotes (configfs-tsm), runtime registers (sysfs) and both event logs.
+//! Never: contacts the host directly.
 
 mod device;
 mod guest;

@@ -1,6 +1,8 @@
-//! Runtime registers by sysfs. Owns: reading and extending one register. Never: decides what is measured; keeps the events.
-//! Source: Linux, `Documentation/ABI/testing/sysfs-devices-virtual-misc-tdx_guest` (6.16). Before it a kernel has no such files:
-//! a normal state, in which nothing can be measured at run time.
+//! Runtime measurement registers in sysfs.
+//!
+//! Kernels before 6.16 lack these files. That is not an error, but nothing can then be measured at run time.
+//!
+//! Source: Linux, `Documentation/ABI/testing/sysfs-devices-virtual-misc-tdx_guest`.
 
 use crate::TeeError;
 use crate::attribute::{self, Fault};
@@ -10,7 +12,6 @@ use dstack_attest::wire::RuntimeEvent;
 use rustix::io::Errno;
 use std::path::{Path, PathBuf};
 
-/// Where the kernel has the registers.
 pub const RTMR_DIR: &str = "/sys/devices/virtual/misc/tdx_guest/measurements";
 
 /// RTMR3, the register of runtime events.
@@ -20,13 +21,13 @@ pub struct Rtmr {
 }
 
 impl Rtmr {
-    /// RTMR3 below `dir`, [`RTMR_DIR`] in production. Nothing is touched yet.
+    /// RTMR3 below `dir`, [`RTMR_DIR`] in production. No I/O is performed.
     #[must_use]
     pub fn below(dir: &Path) -> Self {
         Self { path: dir.join("rtmr3:sha384") }
     }
 
-    /// Its value; `None` on a kernel without these files.
+    /// Reads the register; `None` on a kernel without these files.
     ///
     /// # Errors
     /// [`TeeError::File`], [`TeeError::BadRegister`].

@@ -1,5 +1,7 @@
-//! Quotes by the kernel's configfs-tsm. Owns: one entry per request, its generation, what every errno means. Never: interprets a quote
-//! beyond its report data, keeps an entry.
+//! Quote generation through the kernel's configfs-tsm.
+//!
+//! Owns: one temporary entry per request, the check of its generation counter, and the interpretation of each errno.
+//!
 //! Source: Linux, `Documentation/ABI/testing/configfs-tsm-report` and `drivers/virt/coco/tsm.c`, `tdx-guest.c` (6.7 to 7.0).
 
 use crate::attribute::{self, Fault};
@@ -7,48 +9,46 @@ use rustix::io::Errno;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Where the kernel has it once configfs is mounted.
 pub const TSM_ROOT: &str = "/sys/kernel/config/tsm";
 /// Largest quote that is read. Today's have 5 to 9 KiB; the kernel's own limit rose to 16 MiB for other platforms.
 pub const QUOTE_BYTES_MAX: usize = 1 << 20;
 /// The provider of a TD.
 const PROVIDER: &str = "tdx_guest";
-/// How often a request is begun anew after another process used its entry.
+/// Limit on attempts when another process interferes with the entry.
 const TRIES_MAX: u32 = 5;
-/// How often a busy host is asked again, and how long is waited before the first time; each wait is twice the one before.
+/// Limit on attempts while the host is busy. The delay doubles each time.
 const BUSY_TRIES_MAX: u32 = 9;
 const BUSY_WAIT: Duration = Duration::from_millis(5);
 const TEXT_BYTES_MAX: usize = 4096;
 
-/// Why there is no quote. Nothing of it is a remote peer's fault.
+/// Failure to obtain a quote. No variant is caused by a remote peer.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TsmError {
-    /// No such interface. Operator's to fix.
+    /// configfs-tsm is absent. The operator must mount it.
     #[error("no configfs-tsm at {path}: mount configfs at /sys/kernel/config and load tdx_guest, or name its root as \"tdx:ROOT\"")]
     NotMounted { path: String },
-    /// The interface is there, no driver behind it. Operator's to fix.
+    /// No driver is registered. The operator must load it.
     #[error("no provider behind configfs-tsm: load the driver tdx_guest; is this machine a TD?")]
     NoProvider,
-    /// Another kind of machine. Operator's to fix: name the device of this platform.
+    /// The machine is not a TD. The operator must configure the right device.
     #[error("the provider is {got:?}, not \"tdx_guest\": this machine is no TD, name its own device")]
     WrongProvider { got: String },
-    /// Not allowed. Operator's to fix: quotes are for root.
+    /// Permission was denied; quotes require root.
     #[error("no permission for {path}: run as root, or let this user make directories there")]
     Denied { path: String },
-    /// A signal came again and again. Retry.
+    /// Signals interrupted the call repeatedly. Retry.
     #[error("the request was interrupted again and again: retry")]
     Interrupted,
     /// Earlier requests are in flight with the host. Retry later.
     #[error("the host still works on earlier requests after {waited_ms} ms: retry later")]
     Busy {
-        /// How long was waited.
         waited_ms: u64,
     },
-    /// The host's quoting service did not answer the kernel. Retry; the host's operator to fix.
+    /// The host's quoting service timed out. Retry, or contact the host's operator.
     #[error("the host's quoting service did not answer in the kernel's time: is its QGS running and reachable from the VM? retry")]
     HostTimeout,
-    /// The host refused. The host's operator to fix.
+    /// The host refused the request. Its operator must fix this.
     #[error("the host refused to quote: look at its quoting service (QGS, PCK certificate, TDX module)")]
     HostRefused,
     /// The provider went away during the request. Retry once the driver is loaded again.
@@ -57,25 +57,24 @@ pub enum TsmError {
     /// The quote is larger than the kernel or this program takes.
     #[error("the quote is larger than {limit_bytes} bytes or than the kernel takes")]
     TooLarge {
-        /// Our cap.
         limit_bytes: usize,
     },
-    /// The kernel calls the request malformed. Ours to fix: report it with the kernel's version.
+    /// The kernel rejected the request as malformed. Report this bug with the kernel version.
     #[error("the kernel refuses the request as malformed (EINVAL): report this with the kernel's version")]
     Malformed,
-    /// An empty quote: how kernels before the EIO fix say that the host failed. The host's operator to fix.
+    /// The quote is empty, which is how older kernels report a failure of the host.
     #[error("the quote is empty: the host failed and this kernel cannot say so; look at the host's quoting service")]
     Empty,
-    /// Another process wrote into the entry every time. Operator's to fix: who uses these entries?
+    /// Another process wrote to the entry in every attempt. The operator must find it.
     #[error("another process used the request's entry {tries} times in a row: who else writes below {path}?")]
     Disturbed { tries: u32, path: String },
-    /// The generation is no number. The kernel's fault.
+    /// The kernel returned a generation that is not a number.
     #[error("the generation of a request is {got:?}, not a number")]
     BadGeneration { got: String },
-    /// No random name for an entry. The machine's fault: retry.
+    /// No randomness was available for the entry's name. Retry.
     #[error("no randomness for the name of a request")]
     NoRandomness,
-    /// Anything else the system says.
+    /// Any other system error.
     #[error("{path}: {}", std::io::Error::from_raw_os_error(*errno))]
     System { path: String, errno: i32 },
 }
@@ -87,19 +86,18 @@ pub struct Tsm {
 }
 
 impl Tsm {
-    /// The interface at `root`, [`TSM_ROOT`] in production. Nothing is touched yet.
+    /// The interface at `root`, [`TSM_ROOT`] in production. No I/O is performed.
     #[must_use]
     pub fn at(root: &Path) -> Self {
         Self { root: root.to_owned() }
     }
 
-    /// Its root.
     #[must_use]
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// Whether a TD's provider answers there.
+    /// Checks that the TDX provider is available.
     ///
     /// # Errors
     /// The first [`TsmError`] that a request would meet.
@@ -124,7 +122,7 @@ impl Tsm {
         Err(TsmError::Disturbed { tries: TRIES_MAX, path: self.root.display().to_string() })
     }
 
-    /// A directory of this request's own.
+    /// Creates a private entry for one request.
     fn entry(&self) -> Result<Entry, TsmError> {
         let reports = self.root.join("report");
         for _ in 0..TRIES_MAX {
@@ -144,19 +142,19 @@ impl Tsm {
     }
 }
 
-/// One request. Its directory goes with it.
+/// The directory of one request, removed on drop.
 struct Entry {
     path: PathBuf,
 }
 
 impl Entry {
-    /// The quote, or `None` when another process had its hands in this entry.
+    /// Returns the quote, or `None` if another process interfered with this entry.
     fn quote(&self, report_data: &[u8; 64]) -> Result<Option<Vec<u8>>, TsmError> {
         let attempt = || {
             self.require_provider()?;
             let before = self.generation()?;
             self.done("inblob", |path| attribute::write(path, report_data))?;
-            // the kernel drops an error of the commit: only the generation tells whether it happened, and who else wrote
+            // The kernel drops commit errors, so only the generation shows that our write, and no other, took effect.
             let ours = before.wrapping_add(1);
             if self.generation()? != ours {
                 return Ok(None);
@@ -165,7 +163,7 @@ impl Entry {
             Ok((self.generation()? == ours).then_some(quote))
         };
         match attempt() {
-            // the entry was removed under us
+            // The entry was removed under us.
             Err(TsmError::System { errno, .. }) if errno == Errno::NOENT.raw_os_error() => Ok(None),
             result => result,
         }
@@ -200,7 +198,7 @@ impl Entry {
 
     fn text(&self, name: &str) -> Result<String, TsmError> {
         let bytes = self.done(name, |path| attribute::read(path, TEXT_BYTES_MAX))?;
-        // what a kernel writes is ASCII; anything else is shown as it is
+        // The kernel writes ASCII, so the lossy conversion loses nothing.
         Ok(String::from_utf8_lossy(&bytes).trim_end().chars().take(64).collect())
     }
 
@@ -219,7 +217,7 @@ impl Drop for Entry {
     }
 }
 
-/// What the kernel means by an errno in this interface.
+/// Maps an errno to its meaning in configfs-tsm.
 fn meaning(fault: Fault, path: &Path) -> TsmError {
     let path = || path.display().to_string();
     let errno = match fault {
@@ -256,7 +254,7 @@ mod tests {
     fn a_plain_directory_is_no_interface() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("report")).unwrap();
-        // a fresh directory has no attributes there, so every try looks as if another process had removed the entry
+        // A fresh directory has no attributes there, so every try looks as if another process had removed the entry.
         let refused = Tsm::at(dir.path()).quote(&[0; 64]).unwrap_err();
         assert!(matches!(refused, TsmError::Disturbed { tries: TRIES_MAX, .. }), "{refused}");
         assert_eq!(std::fs::read_dir(dir.path().join("report")).unwrap().count(), 0, "entries stay behind");

@@ -1,5 +1,6 @@
-//! Talking to the TPM. Owns: the TCTI text, a context per request, turns. Never: keeps an object in the TPM between two requests: a raw
-//! TPM has three slots and nobody to swap them.
+//! Serialized connections to a TPM.
+//!
+//! Never: keeps an object loaded between requests, because a TPM without a resource manager has only three slots.
 
 use super::TpmError;
 use std::str::FromStr;
@@ -7,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use tss_esapi::handles::ObjectHandle;
 use tss_esapi::{Context, TctiNameConf};
 
-/// One TPM. Threads take turns: a context belongs to one of them, and a TPM without a resource manager to one connection.
+/// A TPM. Access is serialized: a context belongs to one thread, and a TPM without a resource manager serves one connection.
 #[derive(Debug)]
 pub struct Tpm {
     tcti: String,
@@ -29,7 +30,7 @@ impl Tpm {
         Ok(tpm)
     }
 
-    /// Runs `work` on a connection of its own. What it loaded is flushed at the end.
+    /// Runs `work` on a new connection and flushes the objects that it loaded.
     pub(super) fn with<T>(&self, work: impl FnOnce(&mut Context) -> Result<T, TpmError>) -> Result<T, TpmError> {
         let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
         let unreachable = |cause: tss_esapi::Error| TpmError::Unreachable { tcti: self.tcti.clone(), cause: cause.to_string() };
@@ -38,7 +39,7 @@ impl Tpm {
     }
 }
 
-/// Gives `object` to `work` and flushes it, whatever became of the work.
+/// Runs `work` with `object`, and flushes the object even if `work` fails.
 pub(super) fn with_object<T>(
     context: &mut Context,
     object: ObjectHandle,

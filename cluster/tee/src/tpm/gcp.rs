@@ -1,5 +1,7 @@
-//! A TD of Google Cloud as a [`Device`]: two quotes, the TPM's over the hash of the TD's. Owns: how both are made to fit and handed out.
-//! Never: seals (the vTPM is run by the host); judges the certificate of the attestation key.
+//! [`Device`] implementation for a TD on Google Cloud.
+//!
+//! Evidence consists of a TD quote and a vTPM quote over its hash. The device never seals, because the host runs the vTPM.
+//!
 //! Source: dstack/attestation.md §2.1, §4 and §5.2.
 
 use super::quote::RUNTIME_PCR;
@@ -17,7 +19,7 @@ use sha2::{Digest as _, Sha256};
 
 /// The PCRs of the SHA-256 bank that are quoted: firmware, option ROMs and the UKI, runtime events.
 pub const QUOTED_PCRS: [u32; 3] = [0, 2, RUNTIME_PCR];
-/// How often the quotes are made anew when an event was measured between them.
+/// Limit on attempts when an event is measured between the two quotes.
 const TRIES_MAX: u32 = 4;
 
 /// The TD this program runs in, and its vTPM.
@@ -30,33 +32,32 @@ pub struct GcpDevice {
 }
 
 impl GcpDevice {
-    /// Opens both as the config says.
+    /// Opens the TD and its vTPM.
     ///
     /// # Errors
-    /// As [`TdGuest::open`] and [`Tpm::open`]; [`NoTemplate`](super::TpmError::NoTemplate), `NoCertificate` and `BadCertificate`
-    /// where no verifier would believe the TPM.
+    /// As [`TdGuest::open`] and [`Tpm::open`]; [`NoTemplate`](super::TpmError::NoTemplate), `NoCertificate` or `BadCertificate` if the
+    /// attestation key is not properly provisioned.
     pub fn open(options: &Options) -> Result<Self, TeeError> {
         let guest = TdGuest::open(options)?;
         let tpm = Tpm::open(&options.tpm)?;
         let mut boot_log = firmware_log(&options.tpm_log, "tpm-log", |log| eventlog::tpm::events(log, Bank::Sha256))?;
         boot_log.retain(|event| QUOTED_PCRS.contains(&event.pcr_index));
-        // now rather than at the first request of a peer
+        // Fail now rather than at the first request of a peer.
         tpm.quote(&QUOTED_PCRS, [0; 32], AkKind::Cloud)?;
         Ok(Self { guest, tpm, boot_log })
     }
 
-    /// The TPM below.
     #[must_use]
     pub const fn tpm(&self) -> &Tpm {
         &self.tpm
     }
 
-    /// Both quotes, with one list of events behind RTMR3 and PCR 14.
+    /// Produces both quotes, such that one event list replays to RTMR3 and to PCR 14.
     fn attest(&self, report_data: &[u8; 64]) -> Result<(Attested, Quoted), TeeError> {
         for _ in 0..TRIES_MAX {
             let attested = self.guest.attest(report_data)?;
             let quoted = self.tpm.quote(&QUOTED_PCRS, Sha256::digest(&attested.quote).into(), AkKind::Cloud)?;
-            // the TD's events are proven against its own quote; these have to be the same ones
+            // The events already replay to RTMR3; they must also replay to PCR 14.
             let pcr14 = eventlog::tpm::replay_runtime(attested.events.all(), Bank::Sha256);
             if quoted.pcr_values.iter().any(|(pcr, value)| *pcr == RUNTIME_PCR && value[..] == pcr14) {
                 return Ok((attested, quoted));

@@ -1,5 +1,8 @@
-//! The attestation key. Owns: where the cloud keeps its template and certificate, making it from the template, a template of our own
-//! where there is none. Never: verifies the certificate's chain; but hands out no certificate of another key.
+//! TPM attestation key and its certificate.
+//!
+//! The key is created from the template that the cloud provisions in NV storage, or from a built-in one. The certificate is checked to
+//! contain the key, but its chain is not verified.
+//!
 //! Source: Google's go-tpm-tools, `client` (NV indices); TCG EK credential profile for the fallback's attributes.
 
 use super::TpmError;
@@ -23,16 +26,16 @@ pub const NV_AK_RSA: u32 = 0x01c1_0000;
 /// Largest certificate or template.
 const NV_BYTES_MAX: usize = 16 << 10;
 
-/// Which attestation key quotes.
+/// Choice of attestation key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AkKind {
-    /// The one whose template the cloud wrote: ECC where there is one (its making takes milliseconds), else RSA.
+    /// The key provisioned by the cloud. ECC is preferred to RSA because it is created in milliseconds.
     Cloud,
     /// One of our own template, without a certificate: for tests and for machines whose owner certifies it.
     Own,
 }
 
-/// A key in the TPM, to be flushed by whoever asked for it.
+/// A loaded key, which the caller must flush.
 pub(super) struct AttestationKey {
     pub(super) handle: KeyHandle,
     pub(super) public: Public,
@@ -40,7 +43,7 @@ pub(super) struct AttestationKey {
     pub(super) certificate: Option<u32>,
 }
 
-/// Makes the key: a primary key of the endorsement hierarchy is the same each time for one template.
+/// Creates the key. A primary key of the endorsement hierarchy is determined by its template.
 pub(super) fn make(context: &mut Context, kind: AkKind) -> Result<AttestationKey, TpmError> {
     let (template, certificate) = match kind {
         AkKind::Cloud => {
@@ -120,7 +123,7 @@ pub(super) fn read_nv(context: &mut Context, index: u32) -> Result<Option<Vec<u8
     fits.then_some(Some(content)).ok_or(TpmError::Command { what: "hold a certificate of a sane size", cause: "it is too long".to_owned() })
 }
 
-/// The first DER element of `bytes`, which has to be a sequence: an NV index may be longer than what is in it.
+/// The first DER element of `bytes`, which must be a sequence: an NV index may be longer than what is in it.
 fn der_element(bytes: &[u8]) -> Option<&[u8]> {
     let (tag, rest) = bytes.split_first()?;
     let (first, rest) = rest.split_first()?;

@@ -1,6 +1,8 @@
-//! A TPM 2.0 through the TSS: quotes with an attestation key, PCR 14, sealing under a PCR policy, Google Cloud's device. Owns: every
-//! TPM command this program sends. Never: judges a quote; offers a sealed key as a platform key (a vTPM run by the host is outside the
-//! trust boundary: threshold.md §6).
+//! TPM 2.0 access through the TSS.
+//!
+//! Owns: quotes, PCR 14, sealing under a PCR policy, and the Google Cloud device.
+//! Never: offers a sealed key as a platform key, because a vTPM run by the host is outside the trust boundary (threshold.md §6).
+//!
 //! Source: TCG TPM 2.0 Library, parts 2 and 3; dstack/attestation.md §5.2; Google's go-tpm-tools (NV indices of the AK).
 
 mod context;

@@ -1,4 +1,5 @@
-//! NV indices of our own. Owns: defining one for the owner, writing and reading it whole. Never: an index of the cloud's.
+//! Owner-defined NV indices.
+//!
 //! Source: TCG TPM 2.0 Library, part 3, §31 (non-volatile storage).
 
 use super::key::read_nv;
@@ -11,11 +12,11 @@ use tss_esapi::interface_types::algorithm::HashingAlgorithm;
 use tss_esapi::interface_types::resource_handles::NvAuth;
 use tss_esapi::structures::NvPublicBuilder;
 
-/// Where dstack keeps the seed of key provider `tpm`.
+/// NV index of the seed of dstack's key provider `tpm`.
 pub const NV_SEED: u32 = 0x0180_1101;
 
 impl Tpm {
-    /// What an index holds; `None` where it is not defined.
+    /// Reads an index; `None` if it is not defined.
     ///
     /// # Errors
     /// [`TpmError::Command`].
@@ -23,7 +24,7 @@ impl Tpm {
         self.with(|context| read_nv(context, index))
     }
 
-    /// Defines an index and writes `content`. One that is defined is never written over: what it protects would be lost.
+    /// Defines an index and writes `content`. An existing index is never overwritten, because the data that it protects would be lost.
     ///
     /// # Errors
     /// [`TpmError::Command`], also for an index that is defined.

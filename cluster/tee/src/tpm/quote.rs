@@ -1,4 +1,4 @@
-//! Quotes and PCRs. Owns: quoting with PCR values that fit the quote, PCR 14. Never: computes a nonce.
+//! TPM quotes and PCR access.
 
 use super::context::with_object;
 use super::key::{self, AkKind};
@@ -16,12 +16,12 @@ use tss_esapi::interface_types::algorithm::HashingAlgorithm;
 use tss_esapi::structures::{AttestInfo, Data, Digest, DigestValues, PcrSelectionList, PcrSelectionListBuilder, PcrSlot, SignatureScheme};
 use tss_esapi::traits::Marshall;
 
-/// How often a quote is made anew when a PCR moved under it.
+/// Limit on attempts when a PCR changes during quoting.
 const TRIES_MAX: u32 = 4;
 /// PCR of runtime events.
 pub(super) const RUNTIME_PCR: u32 = 14;
 
-/// A TPM quote with what is needed to check it.
+/// A TPM quote with its PCR values and certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Quoted {
     /// TPMS_ATTEST.
@@ -35,10 +35,7 @@ pub struct Quoted {
 }
 
 impl Tpm {
-    /// Quotes `pcrs` of the SHA-256 bank over `qualifying`, with the values that the quote is of.
-    ///
-    /// # Errors
-    /// [`TpmError`].
+    /// Quotes `pcrs` of the SHA-256 bank over `qualifying`, and returns the matching PCR values.
     pub fn quote(&self, pcrs: &[u32], qualifying: [u8; 32], kind: AkKind) -> Result<Quoted, TpmError> {
         let selection = selection(pcrs)?;
         self.with(|context| {

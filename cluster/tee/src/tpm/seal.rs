@@ -1,8 +1,9 @@
-//! A secret that this TPM opens while its PCRs are as they were. Owns: the storage key, the policy, the sealed form. Never: stores the
-//! sealed bytes; decides whether a TPM is inside the trust boundary (one that the host runs is not).
+//! Sealing of a secret under a PCR policy.
 //!
-//! Form: `1(u8) ‖ count(u8) ‖ PCR numbers(u8 each) ‖ length(u16 BE) ‖ TPMT_PUBLIC ‖ length(u16 BE) ‖ private part`.
-//! The secret crosses the bus encrypted under a session salted with the storage key.
+//! The caller stores the blob and decides whether the TPM is inside the trust boundary; one run by the host is not. On the bus, the secret
+//! is encrypted in a session salted with the storage key.
+//!
+//! Blob: `1(u8) ‖ count(u8) ‖ PCR numbers(u8 each) ‖ length(u16 BE) ‖ TPMT_PUBLIC ‖ length(u16 BE) ‖ private part`.
 
 use super::context::with_object;
 use super::quote::selection;
@@ -110,7 +111,7 @@ fn with_session<T>(
     })
 }
 
-/// Binds a policy session to the present values of the PCRs: an empty digest means those.
+/// Binds a policy session to the current PCR values, which an empty digest selects.
 fn policy(context: &mut Context, session: AuthSession, selection: &PcrSelectionList) -> Result<(), TpmError> {
     let session = policy_session(session)?;
     let bound = context.execute_without_session(|context| context.policy_pcr(session, Digest::default(), selection.clone()));
@@ -147,7 +148,7 @@ fn storage_template() -> tss_esapi::Result<Public> {
         .build()
 }
 
-/// Data that the policy alone opens: no password does.
+/// Template of a data object that only the policy can unseal, and no password.
 fn sealed_template(policy: Digest) -> tss_esapi::Result<Public> {
     let attributes =
         ObjectAttributesBuilder::new().with_fixed_tpm(true).with_fixed_parent(true).with_no_da(true).with_admin_with_policy(true);

@@ -1,4 +1,4 @@
-//! Bad days: every errno of the interface, hosts that lie, processes that interfere or die.
+//! Fault tests: every errno of configfs-tsm, dishonest hosts, and processes that interfere or die.
 
 use super::guest::Td;
 use dstack_tee::tdx::{QUOTE_BYTES_MAX, Tsm, TsmError};
@@ -37,7 +37,7 @@ fn every_errno_has_its_own_error_and_leaves_no_entry() {
         td.mounted.inject(fault.clone());
         assert_eq!(tsm.quote(&[1; 64]), Err(expected), "{fault:?}");
         assert_eq!((td.mounted.pending_faults(), td.mounted.entries().len()), (0, 0), "{fault:?}");
-        // the next request is served
+        // The next request is supported.
         assert!(tsm.quote(&[1; 64]).is_ok(), "{fault:?}");
     }
     td.mounted.inject(Fault::Outblob(ENOMEM));
@@ -121,7 +121,7 @@ fn the_emulation_refuses_what_the_kernel_refuses() {
     assert_eq!(errno(std::fs::remove_file(entry.join("inblob"))), Some(1));
     assert!(std::fs::write(entry.join("other"), []).is_err());
     assert_eq!(td.mounted.entries(), ["mine"]);
-    // one that somebody left behind hinders nobody
+    // An abandoned entry does not block other requests.
     assert!(td.tsm().quote(&[1; 64]).is_ok());
     assert_eq!(td.mounted.entries(), ["mine"]);
     std::fs::remove_dir(&entry).unwrap();

@@ -1,4 +1,4 @@
-//! An emulated TD with all files of a guest, and how its evidence is judged.
+//! Fixture: an emulated TD with a guest's files and a verifier for its evidence.
 
 use dstack_attest::wire::{Attestation, EventVersion, RuntimeEvent};
 use dstack_attest::{AttestError, CollateralBundle, TcbPolicy, TrustRoots, VerifiedIdentity, VerifyContext, verify};
@@ -9,7 +9,7 @@ use dstack_testkit::tsm::{Mounted, SoftwareTd, mount};
 use dstack_testkit::{Measured, SoftwareRoots};
 use std::path::PathBuf;
 
-/// A mounted TD. The mount goes before the directory.
+/// A mounted TD. The mount is dropped before the directory.
 pub(crate) struct Td {
     pub(crate) mounted: Mounted,
     pub(crate) roots: SoftwareRoots,
@@ -17,7 +17,7 @@ pub(crate) struct Td {
 }
 
 impl Td {
-    /// `None` on a machine that cannot mount: said, and a failure under CI.
+    /// Prints a notice and returns `None` if FUSE is unavailable; fails instead in CI.
     pub(crate) fn new() -> Option<Self> {
         Self::booted(|td| td)
     }
@@ -26,7 +26,7 @@ impl Td {
         Self::of(SoftwareRoots::generate(SystemClock::new().now()).unwrap(), boot)
     }
 
-    /// On a machine under these roots.
+    /// Mounts a TD whose evidence chains to `roots`.
     pub(crate) fn of(roots: SoftwareRoots, boot: impl FnOnce(SoftwareTd) -> SoftwareTd) -> Option<Self> {
         if let Err(error) = std::fs::OpenOptions::new().read(true).write(true).open("/dev/fuse") {
             #[allow(clippy::disallowed_methods, reason = "whether tests may be left out is CI's to say")]
@@ -50,7 +50,7 @@ impl Td {
         self.dir.path().join("runtime_events.log")
     }
 
-    /// The text of a config.
+    /// The device string for this TD.
     pub(crate) fn text(&self, more: &str) -> String {
         let (root, rtmr) = (self.mounted.tsm_root(), self.mounted.measurements());
         format!("tdx:{};rtmr={};events={}{more}", root.display(), rtmr.display(), self.events().display())
@@ -72,7 +72,7 @@ pub(crate) fn event(name: &str, payload: &[u8], version: EventVersion) -> Runtim
     RuntimeEvent { event: name.to_owned(), payload: payload.to_vec(), version }
 }
 
-/// How often runtime events stand in evidence.
+/// Number of runtime events in `evidence`.
 pub(crate) fn runtime_events(evidence: &[u8]) -> usize {
     Attestation::decode(evidence).unwrap().runtime_events.len()
 }

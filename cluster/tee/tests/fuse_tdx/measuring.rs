@@ -1,4 +1,4 @@
-//! Good days: quotes that verify, events measured into RTMR3, the firmware's log in the event log.
+//! Tests of quotes, RTMR3 measurements and the firmware log without kernel faults.
 
 use super::guest::{Td, event, runtime_events};
 use dstack_attest::eventlog::{ccel, prove_json};
@@ -42,13 +42,13 @@ fn what_is_measured_is_what_a_verifier_reads() {
     assert_eq!((identity.compose_hash(), identity.instance_id()), (Some([0x44; 32]), &[0x22; 20][..]));
     assert_eq!(identity.measurement(), device.describe().unwrap().measurement);
 
-    // a version 2 event: SCALE V0 cannot carry it
+    // A version 2 event: SCALE V0 cannot carry it.
     device.measure(&event("gpu:attestation", b"{}", EventVersion::V2)).unwrap();
     let evidence = device.evidence([2; 64]).unwrap();
     assert_eq!((Encoding::of(&evidence), runtime_events(&evidence)), (Ok(Encoding::MsgpackV1), 5));
     assert_eq!(td.verify(&evidence).unwrap().app_id().unwrap().0, [0x11; 20]);
 
-    // another process of the guest measured without the log: nothing is handed out, nothing is measured on top
+    // Another process extends the register without logging. Both quoting and measuring must then fail.
     std::fs::write(td.mounted.measurements().join("rtmr3:sha384"), [9; 48]).unwrap();
     assert_eq!(device.evidence([3; 64]), Err(TeeError::LogDiverged { register: "RTMR3" }));
     assert_eq!(device.measure(&event("late", &[], EventVersion::V1)), Err(TeeError::LogDiverged { register: "RTMR3" }));

@@ -1,6 +1,7 @@
-//! The boot of a guest, `dstack-util setup` as a process, on the devices of hardware: a TD by the kernel's files (FUSE) with keys of a
-//! cluster of processes, a machine of Google Cloud with a real vTPM and keys sealed in it. What was measured is judged by our own verifier.
-//! Needs root, /dev/fuse and swtpm.
+//! Tests of `dstack-util setup` on the hardware device drivers.
+//!
+//! Guests boot on a TD emulated with FUSE and on a Google Cloud machine with swtpm. Keys come from a cluster of processes or are sealed in
+//! the TPM. Needs root, /dev/fuse and swtpm.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 #[path = "../fuse_tdx/guest.rs"]
@@ -36,7 +37,7 @@ use crate::guest::Td;
 use crate::machine::{GOOGLE_FIRMWARE_V2, Machine};
 use crate::pki::AkAuthority;
 
-/// For a new cluster to sign the first time.
+/// Time allowed for a new cluster's first signature.
 const SIGNING: Duration = Duration::from_secs(180);
 
 /// One machine's files: the host's share, work directories.
@@ -86,7 +87,7 @@ fn succeeds(output: &Output) {
     assert!(output.status.success(), "{}", said(output));
 }
 
-/// What a boot measured, by its own evidence.
+/// The runtime events in `evidence`.
 fn measured(evidence: &[u8]) -> Vec<RuntimeEvent> {
     Attestation::decode(evidence).unwrap().runtime_events
 }
@@ -109,9 +110,9 @@ struct Setting {
     /// Certifies the keys of Google Cloud's vTPMs; nodes trust its root.
     authority: Rc<AkAuthority>,
     app: App,
-    /// Pins the cluster: its own protocol.
+    /// Compose document that pins the cluster and uses client mode.
     native: Vec<u8>,
-    /// Pins nothing: dstack's protocol.
+    /// Compose document without a pin, which uses legacy mode.
     legacy: Vec<u8>,
     /// Outlives the cluster in it.
     _dir: tempfile::TempDir,
@@ -137,7 +138,7 @@ impl Setting {
         let app = cluster.measure("web", &compose, MachineKind::Tdx).unwrap();
         let mut native = read_json(&app.compose);
         native["secure_time"] = json!(false);
-        // the whole pin, so that the root's certificate and the identity's signature are held against it
+        // Use the whole pin, so that the root certificate and the identity signature are checked against it.
         let pin = read_json(cluster.pin().unwrap());
         for name in ["ca_pub", "id_pub"] {
             native["dstack_kms"][name] = pin[name].clone();
@@ -152,7 +153,7 @@ impl Setting {
         let app = App { compose_hash: hashes[0].clone(), app_id: hashes[0][..40].to_owned(), ..app };
         let mut propose = cluster.policy("propose").unwrap();
         propose.args(["--app-id", &app.app_id, "--name", "web", "--platform", "tdx,gcp-tdx", "--allow-legacy"]);
-        // The images of both kinds of machines by evidence of a machine of each; `wait_for_signatures` asks from an emulated guest.
+        // Allow the images of both machine kinds, and of the emulated guest that `wait_for_signatures` uses.
         propose.args(emulated_guests(MachineKind::Tdx));
         let machines = || SoftwareRoots::load(&dir.path().join("roots")).unwrap();
         let td = Td::of(machines(), |td| td).map(|td| open(&td.text(";ccel=none")).unwrap().evidence([0; 64]).unwrap());
@@ -171,7 +172,7 @@ impl Setting {
         setting
     }
 
-    /// A young cluster may not have signed yet; what it signed once it answers at once.
+    /// Waits for the cluster's first signatures; later requests for them return immediately.
     fn wait_for_signatures(&self) {
         let mut tries = 0;
         let whole = until("the cluster's signatures", SIGNING, || {
@@ -191,7 +192,7 @@ impl Setting {
         self.cluster.kms_urls().split(',').map(str::to_owned).collect()
     }
 
-    /// What makes a guest of the cluster's own protocol trust emulated nodes.
+    /// Arguments that make a guest in client mode trust emulated nodes.
     fn trust(&self) -> [String; 4] {
         let [tdx_root, _] = self.cluster.device.roots();
         let shown = |file: PathBuf| file.display().to_string();
@@ -208,7 +209,7 @@ impl Setting {
     }
 }
 
-/// Boots on a TD, twice; the events, the keys, and that nothing is measured twice.
+/// Runs the boot twice on one TD, and checks the events, the keys and that nothing is measured twice.
 fn boot_twice(td: &Td, guest: &Guest, document: &[u8], more: &[&str]) -> (Vec<RuntimeEvent>, Value) {
     let text = td.text(";ccel=none");
     succeeds(&guest.setup(&text, more));
@@ -217,7 +218,7 @@ fn boot_twice(td: &Td, guest: &Guest, document: &[u8], more: &[&str]) -> (Vec<Ru
     let events = measured(&evidence);
     let register = td.mounted.registers()[3];
     assert_eq!(register, replay_runtime(&events), "RTMR3 is what the log says");
-    // our own judge: quote, certificates, replay, identity
+    // Verify quote, certificates, replay and identity.
     let identity = td.verify(&evidence).unwrap();
     assert_eq!((identity.platform(), identity.report_data()), (Platform::Tdx, &[7; 64]));
     assert_eq!(identity.compose_hash(), Some(Sha256::digest(document).into()));
@@ -253,11 +254,11 @@ fn a_td_gets_its_keys_from_a_cluster_by_both_protocols() {
     assert!(keys["ca_cert"].as_str().unwrap().starts_with("-----BEGIN CERTIFICATE-----\n"));
     assert_eq!(keys["k256_signature"].as_str().unwrap().len(), 130);
 
-    // another boot of the same instance: another TD, the same keys
+    // Another boot of the same instance: another TD, the same keys.
     let next = setting.guest(&setting.native, &urls);
     assert_eq!(boot_twice(&machine(), &next, &setting.native, &more).1, keys);
 
-    // by dstack's protocol another document, and the node that answers learns the keys: they are the same, by the same roots
+    // Legacy mode uses another compose document but derives the same keys from the same roots.
     let guest = setting.guest(&setting.legacy, &setting.cluster.dstack_urls());
     let (events, by_dstack) = boot_twice(&machine(), &guest, &setting.legacy, &[]);
     let kept: Vec<&str> = names(&events).into_iter().filter(|name| *name != "os-image-hash").collect();
@@ -269,7 +270,7 @@ fn a_td_gets_its_keys_from_a_cluster_by_both_protocols() {
     assert_eq!(payload(&events, "key-provider"), format!(r#"{{"name":"kms","id":"{root}"}}"#).as_bytes());
     assert_eq!(keys["key_provider"]["Kms"]["pubkey"], root);
 
-    // another instance has another disk, in one boot with the first nothing at all
+    // Another instance gets another disk key.
     let td = machine();
     succeeds(&guest.setup(&td.text(";ccel=none"), &[]));
     let info = json!({ "instance_id_seed": "02".repeat(20), "app_id": setting.app.app_id });
@@ -300,7 +301,7 @@ fn a_machine_of_google_cloud_gets_its_keys_from_a_cluster_by_both_protocols() {
     assert_eq!(names(&measured(&evidence)), [&BEFORE[..], &AFTER].concat());
     assert_eq!(identity.key_provider(), format!(r#"{{"name":"kms","id":"{}"}}"#, setting.cluster.cluster_id).as_bytes());
 
-    // Another machine by dstack's protocol: the app's keys are the same, the disk is another instance's.
+    // Another machine in legacy mode: the app's keys are the same, the disk is another instance's.
     let other = Machine::of(setting.roots(), &setting.authority).unwrap();
     let (guest, output) = boot(&other, &setting.legacy, &setting.cluster.dstack_urls(), &[]);
     succeeds(&output);
@@ -345,7 +346,7 @@ fn a_machine_of_google_cloud_measures_into_both_registers_and_seals_its_keys() {
     let events = measured(&evidence);
     assert_eq!(names(&events), [&BEFORE[..], &AFTER].concat());
 
-    // one list of events behind RTMR3 and PCR 14
+    // One event list replays to RTMR3 and to PCR 14.
     let digests = events.iter().map(|event| <[u8; 32]>::from(Sha256::digest(runtime_preimage(event))));
     let pcr14 = digests.fold([0; 32], |pcr, digest| <[u8; 32]>::from(Sha256::digest([pcr, digest].concat())));
     let PlatformEvidence::GcpTdx(_, quoted) = Attestation::decode(&evidence).unwrap().platform else { panic!("another platform") };
@@ -355,13 +356,13 @@ fn a_machine_of_google_cloud_measures_into_both_registers_and_seals_its_keys() {
     assert_eq!((identity.platform(), identity.compose_hash()), (Platform::GcpTdx, Some(Sha256::digest(&document).into())));
     assert_eq!(identity.key_provider(), br#"{"name":"tpm","id":""}"#);
 
-    // the instance is bound to this TPM's key
+    // The instance is bound to this TPM's key.
     let instance = |binding: &[u8]| hex::encode(&Sha256::digest([&[1; 20][..], &[0x11; 20], binding].concat())[..20]);
     let binding = open(&text).unwrap().instance_binding().unwrap().unwrap();
     assert_eq!(hex::encode(identity.instance_id()), instance(&binding));
     assert_ne!(hex::encode(identity.instance_id()), instance(&[]));
 
-    // a second run measures nothing twice; a changed document cannot follow the registers
+    // A second run measures nothing twice; a changed document cannot follow the registers.
     let again = guest.setup(&text, &more);
     succeeds(&again);
     assert_eq!((guest.keys(), measured(&open(&text).unwrap().evidence([6; 64]).unwrap())), (keys, events));
@@ -371,7 +372,7 @@ fn a_machine_of_google_cloud_measures_into_both_registers_and_seals_its_keys() {
     assert!(!refused.status.success() && said(&refused).contains("boot anew"), "{}", said(&refused));
 }
 
-/// `None` on a machine that cannot mount: said, and a failure under CI.
+/// Prints a notice and returns `None` if FUSE is unavailable; fails instead in CI.
 fn fuse_is_here() -> Option<()> {
     Td::new().map(drop)
 }

@@ -1,4 +1,4 @@
-//! Google Cloud's evidence: a software TD by FUSE and a real vTPM, one list of events behind RTMR3 and PCR 14.
+//! Tests of Google Cloud evidence from an emulated TD and swtpm.
 
 use super::guest::{Td, event};
 use super::machine::Machine;
@@ -70,7 +70,7 @@ fn a_pcr_that_moved_without_the_log_stops_evidence() {
     assert!(device.evidence([1; 64]).is_ok());
     device.tpm().extend(14, [9; 32]).unwrap();
     assert_eq!(device.evidence([1; 64]), Err(TeeError::LogDiverged { register: "PCR14" }));
-    // neither register moves when one of them does not fit
+    // Neither register moves when one of them does not fit.
     let rtmr3 = machine.td.mounted.registers()[3];
     assert_eq!(device.measure(&event("b", &[], EventVersion::V1)), Err(TeeError::LogDiverged { register: "PCR14" }));
     assert_eq!(machine.td.mounted.registers()[3], rtmr3);
@@ -91,14 +91,14 @@ fn halves_that_do_not_belong_together_are_refused() {
         machine.verify(&changed.encode()).map_err(|error| error.class()).err()
     };
     assert_eq!(class(&|_, _| ()), None);
-    // the TPM's quote is over another TD quote
+    // The TPM's quote is over another TD quote.
     assert_eq!(class(&|ours, theirs| *ours = theirs.clone()), Some(Class::BindingTpmQuote));
     assert_eq!(class(&|ours, _| ours.message[60] ^= 1), Some(Class::SigBody));
     assert_eq!(class(&|ours, _| ours.pcr_values[1].value[0] ^= 1), Some(Class::PcrDigestMismatch));
     assert_eq!(class(&|ours, _| ours.event_log[0].digest[0] ^= 1), Some(Class::EventlogReplayMismatch));
-    // the authority's certificate, but of another key
+    // The authority's certificate, but of another key.
     assert_eq!(class(&|ours, _| ours.ak_cert = machine.authority.certify(other_key())), Some(Class::SigBody));
-    // a key that another authority certifies
+    // A key that another authority certifies.
     assert_eq!(class(&|ours, _| ours.ak_cert = AkAuthority::new().certify(other_key())), Some(Class::ChainUntrustedRoot));
 }
 

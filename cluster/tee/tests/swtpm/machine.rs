@@ -1,5 +1,4 @@
-//! A machine of Google Cloud: a software TD by FUSE, a real vTPM with the cloud's key, firmware that has measured. How its evidence is
-//! judged.
+//! Fixture: a Google Cloud machine made of an emulated TD, a provisioned swtpm and a firmware log.
 
 use super::guest::Td;
 use super::pki::AkAuthority;
@@ -11,7 +10,7 @@ use dstack_tee::tpm::GcpDevice;
 use dstack_testkit::SoftwareRoots;
 use std::rc::Rc;
 
-/// A machine of Google Cloud. The order is that in which its parts end.
+/// A Google Cloud machine. Fields are declared in drop order.
 pub(crate) struct Machine {
     pub(crate) td: Td,
     pub(crate) swtpm: Swtpm,
@@ -23,18 +22,18 @@ impl Machine {
         Self::of(SoftwareRoots::generate(SystemClock::new().now()).unwrap(), &Rc::new(AkAuthority::new()))
     }
 
-    /// Under these roots, its vTPM's key certified by this authority.
+    /// Creates a machine under `roots` whose attestation key is certified by `authority`.
     pub(crate) fn of(roots: SoftwareRoots, authority: &Rc<AkAuthority>) -> Option<Self> {
         Self::with_firmware(roots, authority, GOOGLE_FIRMWARE_V2)
     }
 
-    /// The same above a firmware that logs these digests in PCR 0.
+    /// As [`Self::of`], with firmware that measures these digests into PCR 0.
     pub(crate) fn with_firmware(roots: SoftwareRoots, authority: &Rc<AkAuthority>, firmware: [&str; 3]) -> Option<Self> {
         let events = firmware_events(firmware);
         let (td, swtpm) = (Td::of(roots, |td| td)?, Swtpm::start()?);
         let key = swtpm.write_template();
         swtpm.write_certificate(&authority.certify(key));
-        // the firmware's work: what its log says is what the PCRs hold
+        // Act as the firmware: extend the PCRs with the logged events.
         for (pcr, digest) in &events {
             swtpm.tpm().extend(*pcr, *digest).unwrap();
         }
@@ -51,7 +50,7 @@ impl Machine {
         GcpDevice::open(&Options::parse(&self.text()).unwrap()).unwrap()
     }
 
-    /// Judges evidence as a node does whose roots are this machine's.
+    /// Verifies evidence as a node does whose roots are this machine's.
     pub(crate) fn verify(&self, evidence: &[u8]) -> Result<VerifiedIdentity, AttestError> {
         let roots = TrustRoots::none().with_software_root(self.td.roots.tdx_root_der()).unwrap();
         let roots = roots.with_software_root(&self.authority.root_der).unwrap();
@@ -62,8 +61,7 @@ impl Machine {
     }
 }
 
-/// SHA-256 of the three events behind PCR 0 of Google's firmware version 2, as real machines log them: the version's text, what is not of
-/// the host, the separator.
+/// SHA-256 digests of the three PCR 0 events of Google's firmware version 2: version string, non-host info and separator.
 pub(crate) const GOOGLE_FIRMWARE_V2: [&str; 3] = [
     "fa129a8f82b65bcbce8f9e8e5f6de509beff9b1df33714116bf918c5a3bba45d",
     "b20ec425e0cea851df1ae32f426cff2e4b8e50e77883b8e9890dcf5369f90e1f",

@@ -1,5 +1,6 @@
-//! The TPM producer against real TPMs (swtpm, one per test): the attestation key from NV as Google keeps it, quotes, PCR 14, sealing,
-//! and Google Cloud's evidence with a software TD beside the TPM. Needs swtpm; the last also root and /dev/fuse.
+//! Tests of the TPM code against swtpm, one instance per test.
+//!
+//! Needs swtpm. The Google Cloud tests also need root and /dev/fuse.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 mod gcp;

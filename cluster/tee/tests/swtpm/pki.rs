@@ -1,4 +1,4 @@
-//! A software stand-in for the cloud's AK authority: root → intermediate → certificate over the TPM's own key.
+//! Fixture: a root and an intermediate CA that certify attestation keys in place of the cloud.
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType, IsCa, Issuer, KeyIdMethod, KeyPair,
@@ -8,7 +8,7 @@ use rcgen::{
 pub(crate) struct AkAuthority {
     pub(crate) root_der: Vec<u8>,
     pub(crate) intermediate_der: Vec<u8>,
-    /// Of the root and of the intermediate, both empty.
+    /// Empty CRLs of the root and the intermediate.
     pub(crate) crls: Vec<Vec<u8>>,
     intermediate: CertificateParams,
     key: KeyPair,

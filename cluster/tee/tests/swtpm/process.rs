@@ -1,4 +1,4 @@
-//! One swtpm process, and writing into its NV what a cloud writes.
+//! Fixture: an swtpm process, provisioned as a cloud provisions its vTPMs.
 
 use dstack_tee::tpm::Tpm;
 use std::io::Write as _;
@@ -20,7 +20,7 @@ use tss_esapi::structures::{
 use tss_esapi::traits::Marshall as _;
 use tss_esapi::{Context, TctiNameConf};
 
-/// A fresh TPM. Ends with its value.
+/// A fresh TPM, stopped on drop.
 pub(crate) struct Swtpm {
     child: Child,
     port: u16,
@@ -28,7 +28,7 @@ pub(crate) struct Swtpm {
 }
 
 impl Swtpm {
-    /// `None` where swtpm is not installed: said, and a failure under CI.
+    /// Prints a notice and returns `None` if swtpm is not installed; fails instead in CI.
     pub(crate) fn start() -> Option<Self> {
         if Command::new("swtpm").arg("--version").output().is_err() {
             #[allow(clippy::disallowed_methods, reason = "whether tests may be left out is CI's to say")]
@@ -37,13 +37,13 @@ impl Swtpm {
             eprintln!("left out: swtpm is not installed");
             return None;
         }
-        // another process may take the ports between looking and starting
+        // Another process may take the ports between looking and starting.
         (0..5).find_map(|_| Self::at_free_ports()).or_else(|| panic!("swtpm does not start"))
     }
 
     fn at_free_ports() -> Option<Self> {
         let port = free_pair();
-        // an absolute path: swtpm would look for a relative one elsewhere
+        // An absolute path: swtpm would look for a relative one elsewhere.
         let state = tempfile::tempdir().unwrap();
         let mut child = Command::new("swtpm")
             .args(["socket", "--tpm2", "--tpmstate"])
@@ -78,7 +78,7 @@ impl Swtpm {
         Tpm::open(&self.tcti()).unwrap()
     }
 
-    /// Writes a template as Google does and answers the key that it makes: x ‖ y.
+    /// Writes an ECC template as Google does, and returns its key as x ‖ y.
     pub(crate) fn write_template(&self) -> [u8; 64] {
         let mut context = self.context();
         let template = template();
@@ -97,7 +97,7 @@ impl Swtpm {
         key
     }
 
-    /// The same for an RSA key; answers its modulus.
+    /// Writes an RSA template and returns the modulus of its key.
     pub(crate) fn write_rsa_template(&self) -> Vec<u8> {
         let mut context = self.context();
         let template = rsa_template();
@@ -117,7 +117,7 @@ impl Swtpm {
         self.write_nv(0x01c1_0002, der, der.len() + 100);
     }
 
-    /// The same for the RSA key's.
+    /// Writes the certificate of the RSA key.
     pub(crate) fn write_rsa_certificate(&self, der: &[u8]) {
         self.write_nv(0x01c1_0000, der, der.len() + 100);
     }

@@ -1,4 +1,4 @@
-//! Quotes, judged here by the specification and not by our verifier: signature, nonce, PCR digest.
+//! Tests of TPM quotes against the specification, independently of our verifier.
 
 use super::pki::AkAuthority;
 use super::process::Swtpm;
@@ -9,7 +9,7 @@ use p256::ecdsa::{Signature, VerifyingKey};
 use sha2::{Digest as _, Sha256};
 use std::time::Instant;
 
-/// What a quote says, taken apart by hand: TPMS_ATTEST with TPMS_QUOTE_INFO.
+/// A hand-parsed TPMS_ATTEST with TPMS_QUOTE_INFO.
 #[derive(Debug, PartialEq, Eq)]
 struct Said {
     nonce: Vec<u8>,
@@ -67,7 +67,7 @@ fn the_clouds_key_quotes_what_was_asked() {
     let mut tampered = quoted.clone();
     tampered.message[40] ^= 1;
     assert_eq!(verify(&tampered, &key), None);
-    // a new boot's TPM, or another machine's, is another key
+    // Another TPM has another key.
     let Some(other) = Swtpm::start() else { return };
     let other_key = other.write_template();
     assert_ne!(other_key, key);
@@ -96,7 +96,7 @@ fn forty_quotes_stay_exact_and_leave_no_object() {
     let key = swtpm.write_template();
     swtpm.write_certificate(&AkAuthority::new().certify(key));
     let tpm = swtpm.tpm();
-    // three slots, no resource manager: an object left behind would stop the fourth; short signature parts come one in 128
+    // With three slots and no resource manager, a leaked object would fail the fourth quote. One signature in 128 has a short scalar.
     for nonce in 0..40u8 {
         let quoted = tpm.quote(&[14], [nonce; 32], AkKind::Cloud).unwrap();
         assert_eq!(verify(&quoted, &key).unwrap().nonce, [nonce; 32]);
@@ -109,7 +109,7 @@ fn a_key_of_our_own_needs_no_cloud_and_has_no_certificate() {
     let tpm = swtpm.tpm();
     let quoted = tpm.quote(&[0], [1; 32], AkKind::Own).unwrap();
     assert!(quoted.certificate.is_empty());
-    // the same key each time: what a machine's owner certified stays certified
+    // The same key each time: what a machine's owner certified stays certified.
     let again = tpm.quote(&[0], [1; 32], AkKind::Own).unwrap();
     let signer = |quoted: &Quoted| sized(&quoted.message[6..]).unwrap().0.to_vec();
     assert_eq!(signer(&quoted), signer(&again));

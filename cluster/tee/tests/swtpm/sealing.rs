@@ -1,4 +1,4 @@
-//! Sealing under a PCR policy.
+//! Tests of sealing under a PCR policy.
 
 use super::process::Swtpm;
 use dstack_secret::Secret;
@@ -16,7 +16,7 @@ fn a_secret_opens_while_the_pcrs_are_as_they_were() {
     let sealed = tpm.seal(&secret(), &[0, 2, 14]).unwrap();
     assert!(sealed.len() < SEALED_BYTES_MAX && !sealed.windows(32).any(|window| window == [0x5e; 32]), "the secret is in the sealed bytes");
     for _ in 0..5 {
-        // more often than the TPM has slots
+        // More often than the TPM has slots.
         assert!(tpm.unseal(&sealed).unwrap() == secret());
     }
     tpm.extend(7, [9; 32]).unwrap();
@@ -37,7 +37,7 @@ fn sealed_bytes_of_another_tpm_or_damaged_ones_do_not_open() {
         damaged[at] ^= 0x40;
         assert!(swtpm.tpm().unseal(&damaged).is_err(), "byte {at}");
     }
-    // the policy is of PCR 0: claiming another selection does not help
+    // The policy is of PCR 0: claiming another selection does not help.
     let mut claimed = sealed.clone();
     claimed[2] = 23;
     assert!(swtpm.tpm().unseal(&claimed).is_err());

@@ -1,4 +1,4 @@
-//! The client against devices that misbehave; the testkit's own device is in `tests/`.
+//! Tests of the client against scripted, faulty devices.
 
 use super::*;
 use crate::software::frame::{read_frame, write_frame};
@@ -10,12 +10,12 @@ use std::os::unix::net::UnixListener;
 use std::sync::mpsc;
 use std::thread::JoinHandle;
 
-/// What a scripted device does with the next request.
+/// Reaction of a scripted device to the next request.
 enum Act {
     Answer(Response),
     Raw(Vec<u8>),
     Close,
-    /// Says nothing until the client has gone.
+    /// Sends nothing until the client disconnects.
     Hang,
 }
 
@@ -123,7 +123,7 @@ fn a_silent_device_costs_the_limit_and_no_more() {
     let device = scripted(vec![vec![described(), Act::Hang], vec![evidence([3; 64])]]);
     let client = SoftwareDevice::open_within(&device.path, Duration::from_millis(100)).unwrap();
     assert_eq!(client.evidence([3; 64]), Err(TeeError::Timeout { limit_ms: 100 }));
-    // the late answer of the first connection can never be taken for an answer to this
+    // The late answer of the first connection can never be taken for an answer to this.
     assert!(client.evidence([3; 64]).is_ok());
 }
 
