@@ -1,26 +1,27 @@
-//! The one temporal rule, shown of one platform's evidence: each part holds from its first to its last moment, to the millisecond, and is
-//! refused just outside of both with the class that `DATED_PARTS` says.
+//! Boundary assertions for the validity periods of evidence.
+//!
+//! Each part must be valid from its first to its last millisecond, and refused just outside with the class listed in `DATED_PARTS`.
 
 use dstack_attest::{AttestError, DATED_PARTS};
 use dstack_protocol::UnixMillis;
 
-/// Evidence in which one part is what decides at its own dates.
+/// Evidence whose validity is limited by the dates of one part.
 pub struct Dated<'t> {
     /// As in `DATED_PARTS`.
     pub part: &'static str,
     /// The first and the last moment, both inside.
     pub moments_ms: (u64, u64),
-    /// Judges the evidence at a time.
+    /// Verifies the evidence at the given time.
     pub judge: Box<dyn Fn(UnixMillis) -> Result<(), AttestError> + 't>,
 }
 
-/// The last moment of a date that names a second.
+/// The last millisecond of the second that contains `ms`.
 #[must_use]
 pub fn end_of_second(ms: u64) -> u64 {
     ms - ms % 1000 + 999
 }
 
-/// Judges every part of `platform` at both moments and just outside; `parts` are those of the table, in its order.
+/// Verifies every part of `platform` at and just outside both ends of its validity. `parts` must be in the order of the table.
 #[track_caller]
 pub fn assert_validity(platform: &str, parts: &[Dated<'_>]) {
     let rows: Vec<_> = DATED_PARTS.iter().filter(|row| row.platform == platform).collect();

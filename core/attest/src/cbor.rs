@@ -1,14 +1,16 @@
-//! The subset of CBOR that COSE_Sign1 and NSM documents use, read off a slice. Owns: heads, strings, arrays and maps of
-//! definite or indefinite length, skipping. Never: recurses, allocates by a length of the input, or copies.
-//! A general decoder builds a tree, by recursion, from whatever a peer nests; this one follows the document's schema.
+//! Reader for the subset of CBOR used by COSE_Sign1 and NSM documents.
+//!
+//! A general decoder recursively builds a tree from whatever a peer nests. This one follows the document's schema, and never recurses,
+//! copies, or allocates according to a length in the input.
+//!
 //! Source: RFC 8949; deterministic encoding is not required, since the signed bytes are taken as they came.
 
 use crate::AttestError;
 
-/// Values that may be nested inside a value that is skipped.
+/// Maximum nesting depth of a skipped value.
 const SKIP_DEPTH_MAX: usize = 16;
 
-/// Reads CBOR items off the front of a slice. `part` names in errors what was read.
+/// Reads CBOR items from the front of a slice. `part` names the input in errors.
 pub(super) struct Reader<'a> {
     part: &'static str,
     rest: &'a [u8],
@@ -32,7 +34,7 @@ pub(super) enum Head {
     Break,
 }
 
-/// How many bytes or items follow a head.
+/// Number of bytes or items that follow a head.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Length {
     Of(u64),
@@ -99,7 +101,7 @@ impl<'a> Reader<'a> {
         std::str::from_utf8(body).map_err(|_| self.malformed("text is not utf-8"))
     }
 
-    /// A byte string, or an error that says `field` is of another type.
+    /// Reads a byte string; `field` names it in a type error.
     pub(super) fn bytes(&mut self, field: &'static str) -> Result<&'a [u8], AttestError> {
         match self.head()? {
             Head::Bytes(length) => self.body(length),
@@ -126,9 +128,9 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Passes over one item. A stack of bounded depth stands for the recursion.
+    /// Skips one item, using a bounded stack instead of recursion.
     pub(super) fn skip(&mut self) -> Result<(), AttestError> {
-        // items still owed at each level; `None` until a break
+        // Items remaining at each level; `None` for an indefinite length.
         let mut open: Vec<Option<u64>> = vec![Some(1)];
         while let Some(level) = open.last_mut() {
             match level {
@@ -164,7 +166,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Nothing may be left.
+    /// Requires that all input was consumed.
     pub(super) const fn end(self) -> Result<(), AttestError> {
         if self.rest.is_empty() { Ok(()) } else { Err(AttestError::TrailingBytes { part: self.part, count_bytes: self.rest.len() }) }
     }

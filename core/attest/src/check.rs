@@ -1,6 +1,6 @@
-//! The checks of a verification, by name and in the order they are made. Owns: what a check is, and the trace of one judgement.
-//! Never: decides anything; a verifier enters a check, and what it answers is the outcome.
-//! Source: the table of `docs/attestation.md` is made from these values; `xtask check` compares their tests with the tests that exist.
+//! Named checks and the trace of one verification.
+//!
+//! The table in `docs/attestation.md` is generated from the [`Check`] values, and `xtask check` confirms that their tests exist.
 
 use std::cell::RefCell;
 
@@ -11,17 +11,17 @@ use crate::Class;
 pub struct Check {
     /// Stable name, `platform.part`: `tdx.quote-signature`.
     pub id: &'static str,
-    /// What holds when it passes, in one clause.
+    /// The condition checked, in one clause.
     pub what: &'static str,
-    /// Where the rule is written.
+    /// The document that specifies the rule.
     pub source: &'static str,
     /// Classes of the refusals it makes, the likeliest first.
     pub classes: &'static [Class],
-    /// Its negative test: the name of a test function, or of a derived vector as `vector:ID`.
+    /// The negative test: the name of a test function, or of a derived vector as `vector:ID`.
     pub test: &'static str,
 }
 
-/// The checks that one judgement entered. The last one entered is the one that refused, if it was refused.
+/// The checks that one verification entered. If it failed, the last one caused the refusal.
 #[derive(Debug, Default)]
 pub struct Trace(RefCell<Vec<&'static Check>>);
 
@@ -32,7 +32,7 @@ impl Trace {
         Self(RefCell::new(Vec::new()))
     }
 
-    /// Notes that `check` begins, so that all before it passed.
+    /// Records the start of `check`, which implies that all earlier checks passed.
     pub(crate) fn enter(&self, check: &'static Check) {
         self.0.borrow_mut().push(check);
     }

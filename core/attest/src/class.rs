@@ -1,13 +1,15 @@
-//! The closed vocabulary of refusals: [`Class`], one name per kind of reason. Owns: the refusal classes of the attestation vectors.
-//! Never: says more than the kind; that is [`crate::AttestError`].
+//! Refusal classes: the stable, closed set of reasons for refusing evidence.
+//!
+//! [`crate::AttestError`] carries the details.
+//!
 //! Source: the refusal class table of the vectors' README.
 
-/// Why evidence was refused, in the closed vocabulary the vectors use; the text is part of the audit record.
+/// Reason for refusing evidence. Its text appears in test vectors and audit records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Class {
     /// The encoding ends too early.
     ParseTruncated,
-    /// The bytes are not of the format.
+    /// The encoding is invalid.
     ParseMalformed,
     /// A length reaches beyond its buffer.
     ParseLength,
@@ -15,9 +17,9 @@ pub enum Class {
     ParseTrailingBytes,
     /// A field is outside its stated type or size.
     ParseField,
-    /// Good bytes of another kind of TEE.
+    /// The evidence is well formed but from another kind of TEE.
     TypeWrongTee,
-    /// Good bytes of a version not asked for.
+    /// The format version is not supported.
     TypeUnsupportedVersion,
     /// Not a quote at all.
     TypeNotAQuote,
@@ -45,7 +47,7 @@ pub enum Class {
     ChainCrlMismatch,
     /// A certificate was revoked.
     ChainRevoked,
-    /// A certificate is past its last day.
+    /// A certificate has expired.
     TimeCertExpired,
     /// A certificate or collateral is not valid yet.
     TimeNotYetValid,
@@ -67,15 +69,15 @@ pub enum Class {
     PolicyServiceTd,
     /// A measurement is not an allowed one.
     PolicyMeasurement,
-    /// Genuine, but the report data is not of this request.
+    /// The signed report data does not match the request.
     BindingReportData,
-    /// Genuine, but the nonce is not of this request.
+    /// The signed nonce does not match the request.
     BindingNonce,
-    /// Genuine, but the user data is not of this request.
+    /// The signed user data does not match the request.
     BindingUserData,
-    /// Genuine, but of another chip than its certificate.
+    /// The report and its certificate name different chips.
     BindingChipId,
-    /// Genuine, but of another TCB than its certificate.
+    /// The report and its certificate name different TCB versions.
     BindingTcb,
     /// The TPM half is not bound to the quote.
     BindingTpmQuote,
@@ -83,7 +85,7 @@ pub enum Class {
     PcrSelection,
     /// The claimed PCRs do not fit the signed digest.
     PcrDigestMismatch,
-    /// An event log that does not lead to the signed registers.
+    /// An event log that does not replay to the signed registers.
     EventlogReplayMismatch,
     /// An event's digest is not that of its content.
     EventlogEventDigest,

@@ -1,6 +1,8 @@
-//! Collateral: what vendors publish about platforms, given by the caller. Owns: its container format and size caps.
-//! Never: fetches it, or believes what was not verified; its dates are judged each time evidence is.
-//! Source: the vectors' README (members of a collateral file); the bundle is pinned in the cluster's log.
+//! Collateral bundle: the vendor data against which evidence is verified.
+//!
+//! The caller supplies the bundle, normally the one pinned in the cluster's log. Its dates are checked at every verification.
+//!
+//! Source: the vectors' README (members of a collateral file).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -16,7 +18,7 @@ use crate::{
 
 /// Largest bundle: two hundred platforms of about 20 KiB.
 pub const BUNDLE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Most platforms in one bundle.
+/// Maximum number of platforms in one bundle.
 pub const BUNDLE_PLATFORMS_MAX: usize = 256;
 
 /// The collateral of every platform a verifier serves: Intel's keyed by FMSPC, one pool for all others.
@@ -26,9 +28,9 @@ pub struct CollateralBundle {
     id: [u8; 32],
     tdx: BTreeMap<[u8; 6], TdxCollateral>,
     x509: X509Pool,
-    /// What was found in a platform's collateral when it was first needed. No verdict depends on it.
+    /// Cache of each platform's signature checks, filled at first use. It never changes a result.
     checked: BTreeMap<[u8; 6], OnceLock<CheckedCollateral>>,
-    /// PCK chains of the quotes accepted with it; clones share them. No verdict depends on it.
+    /// Cache of the PCK chains of accepted quotes, shared between clones. It never changes a result.
     pck_chains: Arc<PckChainCache>,
 }
 
@@ -52,6 +54,7 @@ struct RawBundle {
 impl CollateralBundle {
     /// Reads `{"format":1,"tdx":{"<fmspc, 12 lower-case hex digits>":{…}}}` with, if there is a pool,
     /// `"x509":{"certificates":["<hex DER>"…],"crls":[…]}`. Nothing in it is verified yet.
+    ///
     /// # Errors
     /// [`AttestError::Length`] above a cap, [`AttestError::UnsupportedVersion`] for another format, else [`AttestError::Malformed`].
     pub fn parse(json: &[u8]) -> Result<Self, AttestError> {
@@ -77,7 +80,8 @@ impl CollateralBundle {
         Ok(Self { bytes: json.to_vec(), id: collateral_id(json), tdx, x509, checked, pck_chains: Arc::default() })
     }
 
-    /// The bundle of these parts, in the one text that stands for them: members in order, no white space.
+    /// Builds a bundle in canonical form: members in order, no white space.
+    ///
     /// # Errors
     /// [`AttestError::Length`] above a cap, else what [`Self::parse`] refuses.
     pub fn compose(tdx: &BTreeMap<[u8; 6], TdxCollateral>, x509: &X509Pool) -> Result<Self, AttestError> {
@@ -92,7 +96,7 @@ impl CollateralBundle {
         Self::parse(&json)
     }
 
-    /// Whether its bytes are the one text that stands for its parts; asked of every bundle that is pinned after genesis.
+    /// Whether the bytes are in canonical form, as required of every bundle pinned after genesis.
     #[must_use]
     pub fn is_canonical(&self) -> bool {
         Self::compose(&self.tdx, &self.x509).is_ok_and(|same| same.bytes == self.bytes)
@@ -112,7 +116,7 @@ impl CollateralBundle {
         &self.bytes
     }
 
-    /// `collateral_id`: its name in the log, in rows of intents and in verdicts.
+    /// The `collateral_id` that identifies this bundle in the log, in intent rows and in verified identities.
     #[must_use]
     pub const fn id(&self) -> &[u8; 32] {
         &self.id
@@ -135,8 +139,8 @@ impl CollateralBundle {
         &self.x509
     }
 
-    /// Verifies every platform's collateral, as is done before a bundle is pinned, beside [`X509Pool::check`] of its pool. Answers the
-    /// dates of each platform.
+    /// Verifies the collateral of every TDX platform and returns its dates. A bundle must pass this and [`X509Pool::check`] to be pinned.
+    ///
     /// # Errors
     /// The first fault found; see [`tdx::check_collateral`].
     pub fn check(&self, now: UnixMillis, roots: &TrustRoots) -> Result<BTreeMap<[u8; 6], CollateralDates>, AttestError> {
@@ -144,8 +148,7 @@ impl CollateralBundle {
         self.tdx.iter().map(checked).collect()
     }
 
-    /// What every platform's collateral says of its age, read without verifying it: for a bundle that was verified before, or to
-    /// name the difference of two. A platform whose parts cannot be read is left out.
+    /// Reads each platform's dates and evaluation numbers without verifying them. Platforms that do not parse are omitted.
     #[must_use]
     pub fn facts(&self) -> BTreeMap<[u8; 6], CollateralFacts> {
         let read = |(fmspc, collateral): (&[u8; 6], _)| Some((*fmspc, tdx::collateral_facts(collateral).ok()?));
@@ -160,16 +163,18 @@ impl CollateralBundle {
     }
 
     /// The collateral of the platform `fmspc`.
+    ///
     /// # Errors
-    /// [`AttestError::CollateralMissing`]: ours to fix, fetch it.
+    /// [`AttestError::CollateralMissing`] if it has yet to be fetched.
     pub fn tdx(&self, fmspc: &[u8; 6]) -> Result<&TdxCollateral, AttestError> {
         self.tdx.get(fmspc).ok_or_else(|| AttestError::CollateralMissing { fmspc: hex::encode(fmspc) })
     }
 }
 
 impl CollateralBundle {
-    /// As [`Self::tdx`], with its chains and signatures checked once, at the first use. It remembers what it found under the root
-    /// among `roots` that signed it, and is right under any roots.
+    /// As [`Self::tdx`], with chains and signatures checked at first use. The cached result applies only under the root that signed the
+    /// collateral, so later calls may pass other `roots`.
+    ///
     /// # Errors
     /// [`AttestError::CollateralMissing`].
     pub fn checked_tdx(&self, fmspc: &[u8; 6], roots: &TrustRoots) -> Result<&CheckedCollateral, AttestError> {
@@ -183,7 +188,7 @@ impl CollateralBundle {
         &self.pck_chains
     }
 
-    /// This collateral as a bundle of one platform, for the tools that are given files; `fmspc` is what its TCB info names.
+    /// Wraps one platform's collateral in a bundle, keyed by the FMSPC in its TCB info.
     fn of_one(one: &TdxCollateral) -> Result<Self, AttestError> {
         #[derive(Deserialize)]
         struct Named {
@@ -196,11 +201,10 @@ impl CollateralBundle {
         Self::compose(&BTreeMap::from([(fmspc, one.clone())]), &X509Pool::default())
     }
 
-    /// Reads a bundle, or one TDX platform's collateral as publishers keep it, which becomes a bundle of that platform. Which of both it
-    /// is, is told by its members; nothing is verified.
+    /// Parses either a bundle or the collateral of a single TDX platform, distinguished by their members. Nothing is verified.
+    ///
     /// # Errors
-    /// Of a bundle those of [`Self::parse`], of one platform's object those of [`TdxCollateral::parse`], and [`AttestError::Field`] where
-    /// its TCB info names no platform.
+    /// As [`Self::parse`] or [`TdxCollateral::parse`]; [`AttestError::Field`] if a single platform's TCB info has no FMSPC.
     pub fn parse_any(json: &[u8]) -> Result<Self, AttestError> {
         #[derive(Deserialize)]
         struct Members {
@@ -288,7 +292,7 @@ mod tests {
         assert!(CollateralBundle::empty().is_canonical());
         let spaced = text.replacen(':', ": ", 1);
         assert!(!CollateralBundle::parse(spaced.as_bytes()).unwrap().is_canonical());
-        // A platform that stands twice reads as the second one: such a text is not the one of its parts.
+        // A duplicate platform overrides the first, so such a text is not canonical.
         let twice = format!(r#"{{"format":1,"tdx":{{"00806f050000":{ONE},"00806f050000":{ONE}}}}}"#);
         assert!(!CollateralBundle::parse(twice.as_bytes()).is_ok_and(|bundle| bundle.is_canonical()));
     }

@@ -4,15 +4,15 @@ use dstack_protocol::UnixMillis;
 
 use crate::{CollateralBundle, TcbPolicy, TrustRoots};
 
-/// What evidence is judged against.
+/// The time, roots, collateral and TCB policy against which evidence is verified.
 #[derive(Debug, Clone, Copy)]
 pub struct VerifyContext<'a> {
-    /// The time of judgement.
+    /// The verification time.
     pub now: UnixMillis,
     /// Roots a chain may end at.
     pub roots: &'a TrustRoots,
-    /// Collateral of the platforms that are served.
+    /// Collateral of the platforms that are supported.
     pub collateral: &'a CollateralBundle,
-    /// TCB statuses that are good enough.
+    /// Policy for accepting a platform's TCB.
     pub tcb: &'a TcbPolicy,
 }

@@ -1,20 +1,21 @@
-//! Which parts of each platform's evidence have dates. Owns: the rows that tests, the table of `docs/attestation.md` and `xtask check` are
-//! held against. Never: judges; [`crate::window`] is the one rule, and the named tests show that each platform applies it.
+//! Table of the parts of evidence that have a validity period.
+//!
+//! [`crate::validity`] implements the rule. This table feeds `docs/attestation.md` and names the test of each part.
 
 use crate::Class;
 
 /// A part with dates, on one platform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DatedPart {
-    /// As in the names of checks.
+    /// Platform prefix, as in check ids.
     pub platform: &'static str,
-    /// What has the dates.
+    /// Name of the part.
     pub part: &'static str,
-    /// The refusal before its first moment.
+    /// Refusal class before the validity period.
     pub early: Class,
-    /// The refusal after its last moment.
+    /// Refusal class after the validity period.
     pub late: Class,
-    /// The test that judges evidence at, before and after both moments.
+    /// The test that covers both ends of the period.
     pub test: &'static str,
 }
 

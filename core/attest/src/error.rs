@@ -1,58 +1,59 @@
-//! What attest answers when it refuses: [`AttestError`], one variant per reason, each of one [`Class`].
-//! Owns: the reasons and their words. Never: decides what to refuse, holds secrets (evidence is public).
+//! Verification errors, each of which belongs to one [`Class`].
+//!
 //! Source: the refusal class table of the vectors' README.
 
 use dstack_protocol::collateral::MissingItem;
 
 use crate::{Class, snp::Product};
 
-/// Why evidence is refused. All variants are the fault of whoever sent the evidence, except where the doc says it is ours
-/// (collateral, clock, roots). Times are milliseconds since 1970.
+/// Reason for refusing evidence.
+///
+/// The sender is at fault unless the variant points to the verifier's collateral, clock or roots. Times are milliseconds since 1970.
 #[non_exhaustive]
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
 pub enum AttestError {
-    /// The bytes end before a field they promise. Peer's fault: refuse.
+    /// The input ends before a required field.
     #[error("{part} truncated: need {need_bytes} bytes, have {have_bytes}")]
     Truncated {
-        /// What was read.
+        /// Name of the part being parsed.
         part: &'static str,
         /// Bytes needed.
         need_bytes: usize,
-        /// Bytes there.
+        /// Bytes available.
         have_bytes: usize,
     },
-    /// The bytes are not of the format. Peer's fault: refuse.
+    /// The encoding is invalid.
     #[error("{part} malformed: {why}")]
     Malformed {
-        /// What was read.
+        /// Name of the part being parsed.
         part: &'static str,
-        /// What is wrong with it.
+        /// Description of the defect.
         why: &'static str,
     },
-    /// A length field reaches beyond its buffer or our limit. Peer's fault: refuse.
+    /// A length exceeds its buffer or a limit.
     #[error("{part}: length {length_bytes} does not fit, limit {limit_bytes}")]
     Length {
-        /// Whose length.
+        /// Name of the oversized part.
         part: &'static str,
         /// The claimed length.
         length_bytes: usize,
-        /// The most it could be.
+        /// The largest permitted length.
         limit_bytes: usize,
     },
-    /// Bytes other than zero padding follow the end. Peer's fault: refuse.
+    /// Bytes other than zero padding follow the end.
     #[error("{part}: {count_bytes} bytes left over after the end")]
     TrailingBytes {
-        /// After what.
+        /// Name of the part that they follow.
         part: &'static str,
-        /// How many.
+        /// Number of trailing bytes.
         count_bytes: usize,
     },
-    /// A field is outside its stated type, size or value. Peer's fault: refuse.
+    /// A field has an invalid type, size or value.
     #[error("field {field}: {why}")]
     Field {
         /// Name of the field.
         field: &'static str,
-        /// What is wrong with it.
+        /// Description of the defect.
         why: &'static str,
     },
     /// Evidence of another kind of TEE than asked for. Send evidence of a TD or an enclave.
@@ -61,10 +62,10 @@ pub enum AttestError {
         /// The type found.
         got: u64,
     },
-    /// A version or kind we do not read.
+    /// A format version or kind is not supported.
     #[error("{part}: version or kind {got} is not supported")]
     UnsupportedVersion {
-        /// Of what.
+        /// Name of the versioned part.
         part: &'static str,
         /// The version found.
         got: u64,
@@ -72,7 +73,7 @@ pub enum AttestError {
     /// Not a quote or document at all.
     #[error("not a quote: {why}")]
     NotAQuote {
-        /// What was found in its place.
+        /// Description of the input.
         why: &'static str,
     },
     /// The signature over the evidence body does not verify.
@@ -87,163 +88,163 @@ pub enum AttestError {
     /// A signature algorithm that is not allowed.
     #[error("{part}: signature algorithm {got} is not allowed")]
     Algorithm {
-        /// Whose algorithm.
+        /// Name of the part that uses it.
         part: &'static str,
-        /// Its identifier.
+        /// The identifier.
         got: String,
     },
     /// Reserved bytes beside a signature are set.
     #[error("reserved bytes of {part} are set")]
     ReservedBytes {
-        /// Which bytes.
+        /// Name of the reserved field.
         part: &'static str,
     },
     /// The path ends at no root we trust. Either the evidence is forged or our list of roots lacks one.
     #[error("{chain}: ends at no trusted root")]
     UntrustedRoot {
-        /// Which chain.
+        /// Name of the certificate chain.
         chain: &'static str,
     },
-    /// Nobody presented or pinned a certificate of an issuer. Ours to fix where the vendor has a new intermediate: refresh the collateral.
+    /// An issuer's certificate is neither presented nor pinned. If the vendor has a new intermediate, refresh the collateral.
     #[error("{chain}: no certificate of the issuer {issuer}{}", told(from))]
     IssuerUnknown {
-        /// Which chain.
+        /// Name of the certificate chain.
         chain: &'static str,
         /// The issuer's name.
         issuer: String,
-        /// Where the certificate that it issued says it is.
+        /// URL of the issuer's certificate, from the authority information access extension.
         from: Option<String>,
     },
     /// A signature in a certificate path or on a revocation list does not verify.
     #[error("{chain}: a signature of the certificate path does not verify")]
     ChainSignature {
-        /// Which chain.
+        /// Name of the certificate chain.
         chain: &'static str,
     },
     /// A certificate path or certificate is not well formed.
     #[error("{chain}: {why}")]
     ChainInvalid {
-        /// Which chain.
+        /// Name of the certificate chain.
         chain: &'static str,
-        /// What is wrong with it.
+        /// Description of the defect.
         why: &'static str,
     },
     /// A certificate that issues others is not a CA.
     #[error("{chain}: an issuer is not a CA")]
     NotCa {
-        /// Which chain.
+        /// Name of the certificate chain.
         chain: &'static str,
     },
     /// A path longer than allowed.
     #[error("{chain}: path of {count} certificates is too long")]
     PathLength {
-        /// Which chain.
+        /// Name of the certificate chain.
         chain: &'static str,
         /// Certificates on the path.
         count: usize,
     },
-    /// A revocation list is not that of the issuer. Ours to fix: refresh the collateral.
+    /// A revocation list is not that of the issuer. The verifier must refresh the collateral.
     #[error("{crl}: not the revocation list of the issuer it is used for")]
     CrlMismatch {
-        /// Which list.
+        /// Name of the CRL.
         crl: &'static str,
     },
-    /// An issuer publishes a revocation list and the collateral has none. Ours to fix: refresh the collateral.
+    /// An issuer publishes a revocation list and the collateral has none. The verifier must refresh the collateral.
     #[error("{chain}: no revocation list of {issuer}{}", told(from))]
     CrlMissing {
-        /// Which chain.
+        /// Name of the certificate chain.
         chain: &'static str,
         /// The issuer's name.
         issuer: String,
-        /// Where the certificate in question says the list is.
+        /// URL of the CRL, from the distribution points extension.
         from: Option<String>,
     },
     /// A certificate was revoked by its issuer.
     #[error("{chain}: certificate with serial {serial} is revoked")]
     Revoked {
-        /// Which chain.
+        /// Name of the certificate chain.
         chain: &'static str,
         /// Serial number, hex.
         serial: String,
     },
-    /// A certificate is past its last day.
+    /// A certificate has expired.
     #[error("{part}: certificate expired at {expired_at_ms}, now {now_ms}")]
     CertExpired {
-        /// Which certificate or chain.
+        /// Name of the certificate or chain.
         part: &'static str,
-        /// Its last moment.
+        /// End of the validity period.
         expired_at_ms: u64,
-        /// The time of judgement.
+        /// The verification time.
         now_ms: u64,
     },
     /// A certificate or collateral is not valid yet: a clock is wrong, or the evidence is from the future.
     #[error("{part}: valid from {valid_from_ms}, now {now_ms}")]
     NotYetValid {
-        /// Which part.
+        /// Name of the affected part.
         part: &'static str,
-        /// Its first moment.
+        /// Start of the validity period.
         valid_from_ms: u64,
-        /// The time of judgement.
+        /// The verification time.
         now_ms: u64,
     },
-    /// A document is past its time. Peer's fault: ask for a fresh one.
+    /// An attestation document is too old. The sender must produce a fresh one.
     #[error("{part}: expired at {expired_at_ms}, now {now_ms}")]
     DocumentExpired {
-        /// Which part.
+        /// Name of the affected part.
         part: &'static str,
-        /// Its last moment.
+        /// End of the validity period.
         expired_at_ms: u64,
-        /// The time of judgement.
+        /// The verification time.
         now_ms: u64,
     },
-    /// Collateral is past its time. Ours to fix by a refresh.
+    /// Collateral has expired. The verifier must refresh it.
     #[error("{part}: expired at {expired_at_ms}, now {now_ms}")]
     CollateralExpired {
-        /// Which part.
+        /// Name of the affected part.
         part: &'static str,
-        /// Its last moment.
+        /// End of the validity period.
         expired_at_ms: u64,
-        /// The time of judgement.
+        /// The verification time.
         now_ms: u64,
     },
-    /// TCB info or QE identity was altered. Ours to fix: refresh the collateral.
+    /// TCB info or QE identity was altered. The verifier must refresh the collateral.
     #[error("signature over {part} does not verify")]
     CollateralSignature {
-        /// Which part.
+        /// Name of the affected part.
         part: &'static str,
     },
-    /// Collateral of another platform or TEE. Ours to fix: refresh the collateral.
+    /// Collateral of another platform or TEE. The verifier must refresh the collateral.
     #[error("{part} does not fit the quote: {why}")]
     CollateralMismatch {
-        /// Which part.
+        /// Name of the affected part.
         part: &'static str,
-        /// How it differs.
+        /// Description of the mismatch.
         why: &'static str,
     },
-    /// The bundle holds no collateral for this platform. Ours to fix: fetch it.
+    /// The bundle holds no collateral for this platform. The verifier must fetch it.
     #[error("no collateral for fmspc {fmspc}")]
     CollateralMissing {
         /// The platform's FMSPC, hex.
         fmspc: String,
     },
-    /// Neither the evidence nor the bundle holds the certificate of the key that signed it. Ours to fix: fetch it.
+    /// Neither the evidence nor the bundle holds the certificate of the key that signed it. The verifier must fetch it.
     #[error("no certificate for chip {chip_id} at reported tcb {reported_tcb}")]
     VekMissing {
         /// The chip, hex.
         chip_id: String,
-        /// Its reported TCB, hex as in the report.
+        /// The reported TCB, hex as in the report.
         reported_tcb: String,
     },
     /// No level of the collateral fits the platform.
     #[error("no tcb level of {part} fits the platform")]
     NoTcbLevel {
-        /// Which part.
+        /// Name of the affected part.
         part: &'static str,
     },
     /// The guest runs in debug mode: its memory is open to the host. Never accepted.
     #[error("the guest runs in debug mode")]
     Debug,
-    /// The TCB status is not allowed. The platform's operator has to update it.
+    /// The TCB status is not allowed. The platform's operator must update it.
     #[error("tcb status {status} is not allowed")]
     TcbStatus {
         /// The status found.
@@ -252,13 +253,13 @@ pub enum AttestError {
     /// TD attributes outside what is allowed.
     #[error("td attributes: {why}")]
     TdAttributes {
-        /// What is wrong with them.
+        /// The violated rule.
         why: &'static str,
     },
-    /// The guest's launch policy or its platform's settings are outside what is allowed. The host's operator has to change them.
+    /// The guest's launch policy or its platform's settings are outside what is allowed. The host's operator must change them.
     #[error("guest policy: {why}")]
     GuestPolicy {
-        /// What is wrong with it.
+        /// Description of the defect.
         why: &'static str,
     },
     /// A service TD is bound to the guest.
@@ -267,34 +268,34 @@ pub enum AttestError {
     /// A measurement is not an allowed one.
     #[error("measurement {register} is not an allowed one")]
     Measurement {
-        /// Which measurement.
+        /// Name of the measurement.
         register: &'static str,
     },
-    /// The report data is not of this request, or the copy in the evidence differs from the signed one.
+    /// The report data does not match the request, or its copy in the evidence differs from the signed value.
     #[error("report data is not the expected one")]
     ReportData,
-    /// The nonce is not of this request.
+    /// The nonce does not match the request.
     #[error("nonce is not the expected one")]
     Nonce,
-    /// The user data is not of this request.
+    /// The user data does not match the request.
     #[error("user data is not the expected one")]
     UserData,
-    /// Genuine, but of another chip than the one its certificate names.
+    /// The report and its certificate name different chips.
     #[error("chip id: {why}")]
     ChipId {
-        /// How they differ.
+        /// Description of the mismatch.
         why: &'static str,
     },
-    /// Genuine, but the firmware versions contradict each other or the certificate.
+    /// The firmware versions in a report contradict each other or the certificate.
     #[error("firmware versions: {why}")]
     FirmwareVersion {
-        /// What contradicts what.
+        /// Description of the contradiction.
         why: &'static str,
     },
     /// The document beside the evidence is not the one that its launch was bound to.
     #[error("{document} is not the one that {field} binds")]
     Document {
-        /// Which document.
+        /// Name of the document.
         document: &'static str,
         /// The signed field.
         field: &'static str,
@@ -305,13 +306,13 @@ pub enum AttestError {
     /// The PCR selection is not the wanted one.
     #[error("pcr selection: {why}")]
     PcrSelection {
-        /// What is wrong with it.
+        /// Description of the defect.
         why: &'static str,
     },
     /// The claimed PCRs do not fit the signed digest.
     #[error("claimed pcrs do not fit the signed digest")]
     PcrDigest,
-    /// The event log does not lead to the signed register.
+    /// The event log does not replay to the signed register.
     #[error("event log does not lead to register {register}")]
     ReplayMismatch {
         /// Index of the first register that differs.
@@ -331,45 +332,45 @@ pub enum AttestError {
         /// The register named.
         register: u32,
     },
-    /// The platform is out of date and the grace of the policy is over. Update its firmware and attest anew, or lengthen the grace.
+    /// The platform is out of date and its grace period has ended. Update the firmware and attest again, or extend the grace period.
     #[error(
         "tcb status {status} is out of date since {outdated_since_ms}, the grace of {grace_ms} ms ended at {ended_at_ms}; tcb date \
          {tcb_date_ms}, advisories: {advisories}"
     )]
     TcbGraceOver {
-        /// Its name.
+        /// Name of the TCB status.
         status: String,
         /// `tcbDate` of the level reached.
         tcb_date_ms: u64,
         /// `tcbDate` of the next better level.
         outdated_since_ms: u64,
-        /// The grace.
+        /// Length of the grace period.
         grace_ms: u64,
-        /// Its last moment.
+        /// End of the grace period.
         ended_at_ms: u64,
         /// Advisories that apply.
         advisories: String,
     },
-    /// An advisory applies to the platform that the policy refuses. Update its firmware and attest anew.
+    /// An advisory applies to the platform that the policy refuses. Update its firmware and attest again.
     #[error("advisory {id} applies to the platform (tcb status {status}), and the policy refuses it")]
     TcbAdvisory {
         /// The advisory.
         id: String,
-        /// The status beside it.
+        /// The platform's TCB status.
         status: String,
     },
-    /// The collateral is of an earlier TCB recovery than the policy asks for. Ours to fix: refresh the collateral.
+    /// The collateral is of an earlier TCB recovery than the policy asks for. The verifier must refresh the collateral.
     #[error("collateral is of tcb evaluation {got}, the policy asks for {least} or later")]
     TcbEvaluation {
-        /// Number of the collateral.
+        /// TCB evaluation data number of the collateral.
         got: u32,
         /// Least number allowed.
         least: u32,
     },
-    /// Our own steps all passed and the second verifier still refused. A bug in one of the two: refuse and report.
+    /// `dcap-qvl` refused an SGX quote, or a cross-check disagreed with the TDX verifier. The latter is a bug in one of them.
     #[error("second verifier refused: {detail}")]
     SecondVerifier {
-        /// Its words, for people.
+        /// Human-readable cause.
         detail: String,
     },
 }
@@ -379,7 +380,7 @@ fn told(from: &Option<String>) -> String {
 }
 
 impl AttestError {
-    /// What fetching might give to make such evidence pass; nothing of it is proven.
+    /// Collateral whose absence caused this error. It is derived from unverified evidence.
     #[must_use]
     pub fn missing_collateral(&self) -> Option<MissingItem> {
         match self {

@@ -1,24 +1,24 @@
-//! What a refusal means, for people. Owns: the words "expected", "got" and "what to do" of each [`AttestError`], and one sentence for
-//! each [`Class`]. Never: decides; the texts may change, classes may not.
-//! Source: the refusal class table of the vectors' README, in our words.
+//! Human-readable explanations of refusals.
+//!
+//! These texts may change; programs should match on [`Class`].
 
 use x509_parser::time::ASN1Time;
 
 use crate::{AttestError, Class};
 
-/// A refusal taken apart.
+/// A refusal as expectation, finding and remedy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Explanation {
-    /// What would have passed.
+    /// The value or condition required.
     pub expected: String,
-    /// What came.
+    /// The value or condition found.
     pub got: String,
-    /// What to do.
+    /// The suggested remedy.
     pub fix: &'static str,
 }
 
 impl AttestError {
-    /// What was expected, what came, and what to do.
+    /// Explains this error for display.
     #[must_use]
     pub fn explain(&self) -> Explanation {
         let (expected, got) = self.sides();
@@ -82,7 +82,7 @@ impl Class {
         Self::ALL.into_iter().find(|class| class.as_str() == text)
     }
 
-    /// What holds when no refusal of this class is made.
+    /// The condition whose violation this class reports.
     #[must_use]
     pub const fn meaning(self) -> &'static str {
         match self {
@@ -131,7 +131,7 @@ impl Class {
         }
     }
 
-    /// What to do about a refusal of this class.
+    /// The suggested remedy for a refusal of this class.
     #[must_use]
     pub const fn fix(self) -> &'static str {
         match self {
@@ -170,7 +170,7 @@ impl Class {
     }
 }
 
-/// `2025-07-01T00:00:00Z`, or the number where no calendar reaches.
+/// Formats a time as `2025-07-01T00:00:00Z`, or as a number if it is out of range.
 fn time(ms: u64) -> String {
     let seconds = i64::try_from(ms / 1000).ok().and_then(|seconds| ASN1Time::from_timestamp(seconds).ok());
     let Some(at) = seconds.map(|seconds| seconds.to_datetime()) else { return format!("{ms} ms") };

@@ -1,5 +1,7 @@
-//! What verified evidence proves. Owns: the one shape all platforms end in, and its canonical bytes.
-//! Never: crosses a wire (no serde), is made anywhere but from verified evidence in this crate.
+//! Platform-independent identity of a verified guest.
+//!
+//! It is a proof value: it has no serialization, and only this crate constructs it, from verified evidence.
+//!
 //! Source: dstack/attestation.md §7 (values per platform); threshold.md section 1.6 names the platforms.
 
 use dstack_protocol::{AppId, Platform, TcbStatus, UnixMillis, binding};
@@ -44,14 +46,15 @@ pub struct VerifiedIdentity {
     collateral_used: CollateralUsed,
 }
 
-/// dstack's two hashes as they were when the guest had booted: no runtime event after `boot-mr-done`, no key provider (dstack/kms-api.md §4, `boottime_mr`).
+/// dstack's two hashes as they were when the guest had booted: no runtime event after `boot-mr-done`, no key provider (dstack/kms-api.md
+/// §4, `boottime_mr`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct AtBoot {
     mr_aggregated: [u8; 32],
     mr_system: [u8; 32],
 }
 
-/// The collateral that a verdict rests on. A platform's module gives the issue date; [`crate::verify`] names the bundle.
+/// The collateral used for a verification. The platform module sets the issue date, and [`crate::verify`] the bundle id.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct CollateralUsed {
     collateral_id: [u8; 32],
@@ -65,22 +68,26 @@ impl VerifiedIdentity {
         self.platform
     }
 
-    /// What the guest had signed with its evidence. Compare it with [`Self::require_report_data`].
+    /// The signed report data. Check it with [`Self::require_report_data`].
     #[must_use]
     pub const fn report_data(&self) -> &[u8; 64] {
         &self.report_data
     }
 
-    /// Canonical measurement of the code. TDX: MRTD ‖ RTMR0 ‖ RTMR1 ‖ RTMR2 ‖ compose hash (32 zero bytes without one), 224 bytes.
-    /// GCP TDX: the same, then PCR0 ‖ PCR2, 288 bytes. Nitro: PCR0 ‖ PCR1 ‖ PCR2, 144 bytes. NitroTPM: PCR4 ‖ PCR7 ‖ PCR12 ‖ compose
-    /// hash, 176 bytes. SEV-SNP: launch measurement ‖ HOST_DATA, 80 bytes.
+    /// Canonical measurement of the code:
+    ///
+    /// - TDX: MRTD ‖ RTMR0 ‖ RTMR1 ‖ RTMR2 ‖ compose hash (zero if absent), 224 bytes.
+    /// - GCP TDX: the same, then PCR0 ‖ PCR2, 288 bytes.
+    /// - Nitro: PCR0 ‖ PCR1 ‖ PCR2, 144 bytes.
+    /// - NitroTPM: PCR4 ‖ PCR7 ‖ PCR12 ‖ compose hash, 176 bytes.
+    /// - SEV-SNP: launch measurement ‖ HOST_DATA, 80 bytes.
     #[must_use]
     pub fn measurement(&self) -> &[u8] {
         &self.measurement
     }
 
-    /// Which machine: PPID (16 bytes) on TDX, PCR4 (48 bytes) on Nitro, module id (filled up to 48 bytes) on NitroTPM,
-    /// chip id (64 bytes) on SEV-SNP; a VLEK's report may have zeros there.
+    /// Machine identifier: PPID (16 bytes) on TDX, PCR4 (48 bytes) on Nitro, module id (padded to 48 bytes) on NitroTPM, chip id (64 bytes)
+    /// on SEV-SNP. The chip id of a VLEK-signed report may be zero.
     #[must_use]
     pub fn platform_identity(&self) -> &[u8] {
         &self.platform_identity
@@ -104,11 +111,13 @@ impl VerifiedIdentity {
         &self.instance_id
     }
 
-    /// Hash of the OS image, where the processor's or the Nitro system's signature proves it. TDX: none, the registers in
-    /// [`Self::measurement`] are what a policy pins; event `os-image-hash` is a claim of the guest, and of an OS that may be any. Google
-    /// Cloud: none either, since its TPM is run by the host, which may let it name an image that the TD did not boot. NitroTPM: of the
-    /// measurement document. Nitro: SHA-256 over PCR0 to PCR2. SEV-SNP: only where the launch measurement was recomputed from a document of
-    /// that image.
+    /// Hash of the OS image, if a hardware signature proves it:
+    ///
+    /// - TDX: `None`. The `os-image-hash` event is only a claim, so a policy pins [`Self::measurement`] instead.
+    /// - GCP TDX: `None`. The host runs the TPM and could make it name an image that the TD did not boot.
+    /// - Nitro: SHA-256 over PCR0 to PCR2.
+    /// - NitroTPM: taken from the measurement document.
+    /// - SEV-SNP: present only if the launch measurement was recomputed from a document of that image.
     #[must_use]
     pub const fn os_image_hash(&self) -> Option<[u8; 32]> {
         self.os_image_hash
@@ -151,7 +160,7 @@ impl VerifiedIdentity {
         self.at_boot.mr_system
     }
 
-    /// [`Self::platform_identity`], on a NitroTPM without its fill: the platform's own id of the device.
+    /// [`Self::platform_identity`] without the padding added on NitroTPM.
     #[must_use]
     pub fn device(&self) -> &[u8] {
         let fill = match self.platform {
@@ -174,19 +183,19 @@ impl VerifiedIdentity {
         self.tcb.status
     }
 
-    /// All that a policy asks of the TCB; an app's own policy judges it again.
+    /// The TCB facts, for evaluation under an app's own policy.
     #[must_use]
     pub const fn tcb(&self) -> &TcbFacts {
         &self.tcb
     }
 
-    /// How the TCB stands under the policy given to [`crate::verify`]. The end of a grace is part of [`Self::earliest_expiry`].
+    /// Grounds on which the policy given to [`crate::verify`] accepted the TCB. A grace period also limits [`Self::earliest_expiry`].
     #[must_use]
     pub const fn tcb_acceptance(&self) -> TcbAcceptance {
         self.tcb_acceptance
     }
 
-    /// Until when a TCB that is out of date is accepted by the policy given to [`crate::verify`].
+    /// End of the grace period, if the policy given to [`crate::verify`] accepted an outdated TCB under one.
     #[must_use]
     pub const fn tcb_grace_until(&self) -> Option<UnixMillis> {
         self.tcb_acceptance.grace_until()
@@ -198,51 +207,50 @@ impl VerifiedIdentity {
         &self.tcb.advisory_ids
     }
 
-    /// The first moment at which this verdict no longer holds: a certificate, list, collateral part or document age ends.
+    /// Expiry of this result: the earliest end of a certificate, CRL, collateral part, document age limit or grace period.
     #[must_use]
     pub const fn earliest_expiry(&self) -> UnixMillis {
         self.earliest_expiry
     }
 
-    /// Whether the chain ended at a software root: then no hardware stands behind any of this.
+    /// Whether the chain ended at a software root, in which case the TEE is emulated.
     #[must_use]
     pub const fn software_root(&self) -> bool {
         self.software_root
     }
 
-    /// Names the evidence: `SHA-256("DKMS-V1-EVIDENCE" ‖ evidence)`.
+    /// Hash of the evidence: `SHA-256("DKMS-V1-EVIDENCE" ‖ evidence)`.
     #[must_use]
     pub const fn evidence_hash(&self) -> [u8; 32] {
         self.evidence_hash
     }
 
-    /// Names what the platform signed, whatever its encoding: [`binding::statement_id`]. On Google Cloud of the TDX quote alone, which is
-    /// what the guest's key is bound to.
+    /// Encoding-independent id of the signed statement ([`binding::statement_id`]). On Google Cloud it covers only the TDX quote, which
+    /// binds the guest's key.
     #[must_use]
     pub const fn statement_id(&self) -> [u8; 32] {
         self.statement_id
     }
 
-    /// The bundle that the evidence was judged with ([`crate::CollateralBundle::id`]): what makes a verdict provable later.
+    /// Id of the bundle used ([`crate::CollateralBundle::id`]), with which the verification can be reproduced.
     #[must_use]
     pub const fn collateral_id(&self) -> &[u8; 32] {
         &self.collateral_used.collateral_id
     }
 
-    /// When the oldest part was issued that its vendor renews within weeks (TDX: TCB info, QE identity, PCK CRL); `None` where the
-    /// platform's evidence needs no such part.
+    /// Issue date of the oldest frequently renewed collateral (TDX: TCB info, QE identity, PCK CRL); `None` on platforms without any.
     #[must_use]
     pub const fn collateral_issued(&self) -> Option<UnixMillis> {
         self.collateral_used.issued
     }
 
-    /// Names the bundle it was judged with.
     pub(crate) const fn with_collateral_id(mut self, collateral_id: [u8; 32]) -> Self {
         self.collateral_used.collateral_id = collateral_id;
         self
     }
 
-    /// Refuses evidence that was made for something else.
+    /// Requires that the signed report data equals `expected`.
+    ///
     /// # Errors
     /// [`AttestError::ReportData`].
     pub fn require_report_data(&self, expected: &[u8; 64]) -> Result<(), AttestError> {
@@ -307,8 +315,8 @@ impl VerifiedIdentity {
             app_id: events.exact("app-id", "app-id event")?.map(AppId),
             compose_hash,
             instance_id: instance_id(events)?,
-            // Section 6 ties the image to the boot registers. The event of that name is what the guest was told by its KMS or says itself:
-            // nothing where the KMS told nothing.
+            // dstack/attestation.md §6 ties the image to the boot registers. The `os-image-hash` event only repeats a value from the guest
+            // or its KMS, and may be empty.
             os_image_hash: None,
             mr_system: system(&key_provider),
             mr_aggregated: aggregated(rtmr3),
@@ -325,8 +333,8 @@ impl VerifiedIdentity {
         })
     }
 
-    /// A TD's identity on Google Cloud: the TD's, with what its vTPM adds (section 7). The image that the vTPM names goes into dstack's
-    /// `mr_system` alone.
+    /// A TD's identity with the additions of its Google Cloud vTPM (dstack/attestation.md §7). The image named by the vTPM affects only
+    /// `mr_system`.
     pub(crate) fn of_gcp(
         td: &VerifiedTd,
         tcb_acceptance: TcbAcceptance,
@@ -420,7 +428,7 @@ impl VerifiedIdentity {
     }
 }
 
-/// A NitroTPM's name, filled up with zeros to the platform's size: dstack's device id is the hash of the name itself.
+/// Pads a NitroTPM's module id with zeros. dstack's device id is the hash of the unpadded id.
 fn instance_name(module_id: &str) -> Result<Vec<u8>, AttestError> {
     let mut name = module_id.as_bytes().to_vec();
     let size_bytes = Platform::NitroTpm.identity_bytes();
@@ -431,7 +439,7 @@ fn instance_name(module_id: &str) -> Result<Vec<u8>, AttestError> {
     Ok(name)
 }
 
-/// A verdict that rests on a grace is over with it: the moment after its last one, of which an expiry is the first.
+/// Limits the expiry to the first millisecond after the grace period, if there is one.
 fn earliest_expiry(evidence_ms: u64, acceptance: TcbAcceptance) -> UnixMillis {
     let grace_ms = acceptance.grace_until().map_or(u64::MAX, |until| until.0.saturating_add(1));
     UnixMillis(evidence_ms.min(grace_ms))
@@ -445,7 +453,7 @@ fn instance_id(events: &ProvenEvents) -> Result<Vec<u8>, AttestError> {
     }
 }
 
-/// Section 7: `H256(key_provider_info)`, or 32 zero bytes when that is empty.
+/// dstack/attestation.md §7: `H256(key_provider_info)`, or 32 zero bytes when that is empty.
 fn key_provider_hash(key_provider: &[u8]) -> [u8; 32] {
     match key_provider.is_empty() {
         true => [0; 32],

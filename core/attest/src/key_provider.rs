@@ -1,5 +1,7 @@
-//! The provider of the keys that a guest booted with, as its boot measured it. Owns: the form of event `key-provider`.
-//! Never: decides which provider is trusted (crate `policy`).
+//! The `key-provider` event: the measured source of a guest's boot keys.
+//!
+//! Never: decides which provider is trusted (see `dstack-policy`).
+//!
 //! Source: dstack/attestation.md §4; section 7 for SEV-SNP, where the launch document names it.
 
 use serde::Deserialize;
@@ -7,7 +9,7 @@ use serde::Deserialize;
 /// Longest text of an unknown provider that is kept for messages, characters.
 const SHOWN_CHARACTERS_MAX: usize = 80;
 
-/// Who gave a guest the keys that it booted with.
+/// Source of the keys that a guest booted with.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeyProvider {
     /// The evidence names none: a guest measures it once it has keys.

@@ -1,5 +1,9 @@
-//! Evidence + collateral + time -> `VerifiedIdentity`; one module per platform.
-//! Owns: decoding and judging of attestation evidence. Never: fetches collateral, reads the clock, decides who gets a key.
+//! Verification of attestation evidence.
+//!
+//! [`verify()`] takes evidence, collateral and a time, and returns a [`VerifiedIdentity`]. Each platform has its own module.
+//!
+//! Never: fetches collateral, reads the clock or a file, or decides who gets a key.
+//!
 //! Source: architecture.md §4 (`VerifiedIdentity` is the first proof value of a request).
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]

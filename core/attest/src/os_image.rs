@@ -1,5 +1,7 @@
-//! The OS image a guest claims, and the measurement documents that tie the claim to what was measured. Owns: the members of VmConfig
-//! that say so, and the documents' form. Never: lets another member of that text reach anyone: nothing else in it is proven.
+//! OS image claims in a VmConfig, and the measurement documents that prove them.
+//!
+//! Never: exposes other members of the VmConfig, because they are unproven.
+//!
 //! Source: dstack/attestation.md §6 and §8.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -15,7 +17,7 @@ use crate::{
 const DOCUMENT_BYTES_MAX: usize = 64 * 1024;
 const PART: &str = "measurement document";
 
-/// What VmConfig claims of the OS image.
+/// The OS image claimed by a VmConfig.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ImageClaim {
     /// Hash of the image, where one is claimed.
@@ -33,7 +35,7 @@ struct RawConfig {
     aws_measurement: Option<RawDocument>,
 }
 
-/// An object, or the text of one: both are written.
+/// A JSON object, or a string that contains one; both occur in practice.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum RawDocument {
@@ -119,7 +121,7 @@ pub(crate) fn aws_boot(cbor: &[u8]) -> Result<[u8; 32], AttestError> {
     members(cbor, "boot_pcr_digest").map(|(_, hash)| hash)
 }
 
-/// The version and the hash called `field` of a map; other members are passed over, each member stands once.
+/// Reads the version and the hash `field` from a map, refusing duplicates of them and skipping other members.
 fn members(cbor: &[u8], field: &'static str) -> Result<(Option<u64>, [u8; 32]), AttestError> {
     let malformed = |why| AttestError::Malformed { part: PART, why };
     let mut reader = Reader::new(PART, cbor);

@@ -1,4 +1,5 @@
-//! PEM certificate chains as Intel and Google write them. Owns: the text form and its limits. Never: parses a certificate.
+//! Strict decoder for PEM certificate chains.
+//!
 //! Source: RFC 7468, the strict form, with LF or CRLF line ends; quotes may end the text with one NUL.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -6,7 +7,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use crate::AttestError;
 use crate::wire::CERTIFICATE_BYTES_MAX;
 
-/// Most certificates a chain may hold: leaf, intermediate, root, and one more to be refused by name.
+/// Maximum number of certificates a chain may hold: leaf, intermediate, root, and one more to be refused by name.
 const CERTIFICATES_MAX: usize = 4;
 /// Longest PEM text: four certificates of 3 KiB.
 const PEM_BYTES_MAX: usize = 16 * 1024;
@@ -14,13 +15,13 @@ const PEM_BYTES_MAX: usize = 16 * 1024;
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
 
-/// The DER of a text that is one certificate and nothing else.
+/// Decodes a PEM text that contains exactly one certificate and nothing else.
 ///
-/// Whoever judges a certificate and whoever then uses it have to read it here: in a text with two, or with a line that only some parsers take
-/// for a beginning, each may find another.
+/// Code that verifies a certificate and code that later uses it must both decode it here. Lenient parsers can extract different
+/// certificates from the same text.
 ///
 /// # Errors
-/// Parse classes.
+/// Classes `parse.*`.
 pub fn certificate_of_pem(text: &str) -> Result<Vec<u8>, AttestError> {
     const PART: &str = "PEM certificate";
     let mut certificates = read(text.as_bytes(), PART, 2 * CERTIFICATE_BYTES_MAX)?;
@@ -30,9 +31,10 @@ pub fn certificate_of_pem(text: &str) -> Result<Vec<u8>, AttestError> {
     }
 }
 
-/// The DER certificates of `text`, in its order. `chain` names the text in errors.
+/// Decodes a PEM chain of at most four certificates and 16 KiB into DER, in order. `chain` names the input in errors.
+///
 /// # Errors
-/// Parse classes.
+/// Classes `parse.*`.
 pub fn certificates(text: &[u8], chain: &'static str) -> Result<Vec<Vec<u8>>, AttestError> {
     read(text, chain, PEM_BYTES_MAX)
 }

@@ -1,8 +1,8 @@
-//! A cursor over foreign bytes that never reads past their end. Owns: bounds. Never: allocates, interprets a field.
+//! Bounds-checked cursor over untrusted bytes.
 
 use crate::AttestError;
 
-/// Reads fields from the front of a slice: little-endian ones, and big-endian ones where the name says so.
+/// Reads fields from the front of a slice. Integers are little-endian, except in methods that end in `_be`.
 #[derive(Debug, Clone)]
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],
@@ -68,7 +68,7 @@ impl<'a> Reader<'a> {
         self.take(usize::from(size))
     }
 
-    /// Reads `size_bytes` that a length field before them claims; too many is the length's fault.
+    /// Reads `size_bytes` as announced by a length field. An overrun is reported as a length error.
     pub(crate) fn claimed(&mut self, size_bytes: usize, field: &'static str) -> Result<&'a [u8], AttestError> {
         if size_bytes > self.rest.len() {
             return Err(AttestError::Length { part: field, length_bytes: size_bytes, limit_bytes: self.rest.len() });

@@ -1,7 +1,8 @@
-//! Whether a platform's TCB is good enough. Owns: the rule: allowed, out of date within its grace, refused. Never: derives a status
-//! (that is `tdx::tcb`), reads the clock.
-//! Source: Intel PCS API v4, `tcbStatus`, `tcbDate`, `tcbEvaluationDataNumber`; the vectors' README: `UpToDate` only unless told
-//! otherwise; `docs/adr/0011-collateral-checked-once.md` for where a grace begins.
+//! TCB acceptance policy: allowed statuses, grace periods and refused advisories.
+//!
+//! Never: derives a status (see `tdx::tcb`).
+//!
+//! Source: Intel PCS API v4 (`tcbStatus`, `tcbDate`, `tcbEvaluationDataNumber`); ADR 0011 for the start of a grace period.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +11,9 @@ use sha2::{Digest as _, Sha256};
 
 use crate::AttestError;
 
-/// How long after a `tcbDate` a cluster's first knowledge of it may lie and still move the beginning of a grace. Intel's standard update
-/// lags behind its recoveries by up to a year; what a cluster learns later than this was withheld from it.
+/// Maximum delay from a `tcbDate` to the start of its grace period, in milliseconds.
+///
+/// Intel's standard update lags its TCB recoveries by up to a year. A date that a cluster learns even later was withheld from it.
 pub const TCB_LAG_MS_MAX: u64 = 400 * 86_400_000;
 
 /// PCR0 of Google's OVMF version 2 (dstack/attestation.md §6).
@@ -20,7 +22,7 @@ const GOOGLE_FIRMWARE_V2: [u8; 32] = [
     0xe2, 0x9c, 0xec, 0xcc, 0xfd, 0x8f, 0x67, 0xb9, 0xf8, 0x02,
 ];
 
-/// What evidence and collateral say of a platform's TCB, as far as a policy asks.
+/// Properties of a platform's TCB that a policy evaluates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TcbFacts {
     /// The status.
@@ -29,23 +31,24 @@ pub struct TcbFacts {
     pub advisory_ids: Vec<String>,
     /// `tcbDate` of the level that was reached: no advisory published until then applies. The earliest, where several parts count.
     pub date: Option<UnixMillis>,
-    /// Where the status is out of date: `tcbDate` of the next better level, the day from which the one reached was not enough.
+    /// For an outdated status, the `tcbDate` of the next better level.
     pub outdated_since: Option<UnixMillis>,
-    /// Number of the TCB recovery that the collateral stands for.
+    /// TCB evaluation data number of the collateral.
     pub evaluation: Option<u32>,
-    /// Whether a key that a vendor gave to a cloud signed (SEV-SNP's VLEK): no chip is named.
+    /// Whether an SEV-SNP VLEK signed the evidence, which then identifies no chip.
     pub vlek: bool,
 }
 
 impl TcbFacts {
-    /// Of a platform that has no such notion.
+    /// Facts for a platform without a TCB status.
     #[must_use]
     pub const fn none() -> Self {
         Self { status: TcbStatus::None, advisory_ids: Vec::new(), date: None, outdated_since: None, evaluation: None, vlek: false }
     }
 
-    /// As a cluster judges that pinned a `tcbDate` at the log time that `known` names for it: what is out of date counts as such from
-    /// the later of both, at most [`TCB_LAG_MS_MAX`] after the `tcbDate`. A date that is not among `known` counts from itself.
+    /// Postpones `outdated_since` to the time at which the cluster first pinned that `tcbDate`, by at most [`TCB_LAG_MS_MAX`].
+    ///
+    /// `known` maps each `tcbDate` to that log time. Dates absent from it are unchanged.
     #[must_use]
     pub fn with_pinned_dates(&self, known: &BTreeMap<UnixMillis, UnixMillis>) -> Self {
         let later = |date: UnixMillis| {
@@ -56,16 +59,16 @@ impl TcbFacts {
     }
 }
 
-/// How a TCB that is accepted stands.
+/// Grounds on which a TCB was accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TcbAcceptance {
-    /// Up to date, or a platform without the notion.
+    /// The TCB is up to date, or the platform has no TCB status.
     Current,
-    /// Not up to date, and allowed by name: nothing ends it but another policy.
+    /// The TCB is not up to date, but the policy allows its status without a time limit.
     Warn,
-    /// Out of date, and accepted until its grace ends.
+    /// Out of date, and accepted until its grace period ends.
     Grace {
-        /// The last moment of the grace.
+        /// The last moment of the grace period.
         until: UnixMillis,
     },
 }
@@ -81,7 +84,7 @@ impl TcbAcceptance {
         }
     }
 
-    /// The end of the grace, where there is one.
+    /// The end of the grace period, where there is one.
     #[must_use]
     pub const fn grace_until(self) -> Option<UnixMillis> {
         match self {
@@ -91,7 +94,7 @@ impl TcbAcceptance {
     }
 }
 
-/// The rule of a verifier. [`TcbStatus::Revoked`] is never accepted; [`TcbStatus::None`] (Nitro) always is.
+/// Policy for accepting a TCB. [`TcbStatus::Revoked`] is never accepted; [`TcbStatus::None`] (Nitro) always is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TcbPolicy {
     allowed: Vec<TcbStatus>,
@@ -126,7 +129,7 @@ impl TcbPolicy {
         }
     }
 
-    /// Also accepts what is out of date, and would be allowed were it not, for this long after it became so.
+    /// Accepts an outdated TCB for `grace_ms` after it became outdated, provided that its status is otherwise allowed.
     #[must_use]
     pub const fn with_grace_ms(mut self, grace_ms: u64) -> Self {
         self.grace_ms = grace_ms;
@@ -154,7 +157,7 @@ impl TcbPolicy {
         self
     }
 
-    /// Also accepts a chain of AMD or Google whose issuers have no revocation list in the bundle. A list that is there is obeyed anyway.
+    /// Also accepts a chain of AMD or Google whose issuers have no revocation list in the bundle. A list that is there is enforced anyway.
     #[must_use]
     pub fn accepting_missing_crl(mut self) -> Self {
         self.accept_missing_crl = true;
@@ -174,7 +177,7 @@ impl TcbPolicy {
         &self.google_firmware
     }
 
-    /// Names the rule: equal for policies that judge alike.
+    /// Digest of the policy, equal for equivalent policies.
     #[must_use]
     pub fn digest(&self) -> [u8; 32] {
         let mut allowed: Vec<&str> = self.allowed.iter().map(|status| status.name()).collect();
@@ -197,13 +200,13 @@ impl TcbPolicy {
         hash.finalize().into()
     }
 
-    /// Whether VLEK-signed reports are accepted; not unless asked for.
+    /// Whether VLEK-signed reports are accepted; off by default.
     #[must_use]
     pub const fn accepts_vlek(&self) -> bool {
         self.accept_vlek
     }
 
-    /// Whether a chain of AMD or Google is accepted without a revocation list of its issuers; not unless asked for.
+    /// Whether a chain of AMD or Google is accepted without a revocation list of its issuers; off by default.
     #[must_use]
     pub const fn accepts_missing_crl(&self) -> bool {
         self.accept_missing_crl
@@ -215,7 +218,8 @@ impl TcbPolicy {
         &self.allowed
     }
 
-    /// Judges `facts` at `now`.
+    /// Evaluates `facts` at `now`.
+    ///
     /// # Errors
     /// [`AttestError::GuestPolicy`] for a VLEK, [`AttestError::TcbEvaluation`], [`AttestError::TcbAdvisory`],
     /// [`AttestError::TcbGraceOver`], [`AttestError::TcbStatus`].
@@ -243,7 +247,7 @@ impl TcbPolicy {
         }
     }
 
-    /// A grace excuses being out of date and nothing else: the status without that has to be allowed.
+    /// A grace period excuses only being out of date; the rest of the status must be allowed.
     fn would_allow(&self, status: TcbStatus) -> bool {
         use TcbStatus as S;
         let updated: &[S] = match status {
@@ -270,6 +274,7 @@ impl TcbPolicy {
     }
 
     /// Refuses a status that is not accepted by name.
+    ///
     /// # Errors
     /// [`AttestError::TcbStatus`].
     pub fn check(&self, status: TcbStatus) -> Result<(), AttestError> {
@@ -403,7 +408,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever the status, the grace and the moment: time only ever takes away, a longer grace only ever gives.
+        /// Acceptance is monotonic: a later time never accepts more, and a longer grace period never accepts less.
         #[test]
         fn time_takes_and_grace_gives(
             status in 0usize..8, allowed in proptest::collection::vec(0usize..8, 0..4), days in 0u64..100, later in 0u64..100,

@@ -1,9 +1,9 @@
-//! Time of judgement against the validity of every part: the one temporal rule of all platforms. Owns: which moments a date includes,
-//! and how long a verdict lasts. Never: reads the clock.
-//! Source: RFC 5280 sections 4.1.2.5 and 5.1.2.4 (both ends are inside); the table of `docs/attestation.md`, "Time".
+//! Validity-period checks, shared by all platforms.
 //!
-//! A date of ASN.1 or RFC 3339 names a second: the whole second counts, at both ends, and without any skew. A document's age is
-//! counted in milliseconds. A verdict is to be renewed at the second that its earliest date names.
+//! An ASN.1 or RFC 3339 date names a whole second, which is included at both ends, without allowance for clock skew. The age of a document
+//! is counted in milliseconds. A verification result expires with the earliest of its dates.
+//!
+//! Source: RFC 5280 sections 4.1.2.5 and 5.1.2.4; `docs/attestation.md`, "Time".
 
 use x509_parser::prelude::{ASN1Time, X509Certificate};
 
@@ -12,7 +12,7 @@ use crate::AttestError;
 /// Name of Intel's root CRL in refusals. It is renewed only yearly, so its date does not count for the age of collateral.
 pub(crate) const ROOT_CRL: &str = "root crl";
 
-/// What a check came across that depends on the time, as it was asked of the validity.
+/// A validity period encountered during a check.
 #[derive(Debug, Clone, Copy)]
 enum Period {
     Certificate { part: &'static str, from_ms: u64, last_ms: u64 },
@@ -20,18 +20,18 @@ enum Period {
     Document { part: &'static str, made_at_ms: u64, age_ms_max: u64, ahead_ms_max: u64 },
 }
 
-/// The time of judgement and how long what was seen so far stays valid, in milliseconds since 1970.
+/// The verification time and the earliest dates seen so far, in milliseconds since 1970.
 #[derive(Debug, Clone)]
 pub(crate) struct Validity {
     now_ms: u64,
     earliest_expiry_ms: u64,
     oldest_issue_ms: u64,
     renewed_issue_ms: u64,
-    /// Where dates are recorded instead of judged.
+    /// If set, periods are recorded here instead of being checked.
     recorded: Option<Vec<Period>>,
 }
 
-/// What a check value that holds at any time, beside the dates it came across: made once, judged for time at each use.
+/// The time-independent result of a check, with the validity periods to check at each use.
 #[derive(Debug, Clone)]
 pub(crate) struct CheckedOnce<T> {
     value: T,
@@ -39,20 +39,20 @@ pub(crate) struct CheckedOnce<T> {
 }
 
 impl<T> CheckedOnce<T> {
-    /// Makes `check` without a time.
+    /// Runs `check`, recording its validity periods instead of checking them.
     pub(crate) fn of(check: impl FnOnce(&mut Validity) -> Result<T, AttestError>) -> Result<Self, AttestError> {
         let mut validity = Validity { recorded: Some(Vec::new()), ..Validity::at(0) };
         let value = check(&mut validity)?;
         Ok(Self { value, dates: validity.recorded.unwrap_or_default() })
     }
 
-    /// What was value, if all of its dates hold at the time of `validity`, in the order in which the check came across them.
+    /// Checks the recorded periods against `validity`, in their original order, and returns the value.
     pub(crate) fn at(&self, validity: &mut Validity) -> Result<&T, AttestError> {
         self.dates.iter().try_for_each(|period| validity.judge(*period))?;
         Ok(&self.value)
     }
 
-    /// What was value, at no particular time.
+    /// Returns the value without checking its periods.
     pub(crate) const fn value(&self) -> &T {
         &self.value
     }
@@ -64,7 +64,7 @@ impl Validity {
         Self { now_ms, earliest_expiry_ms: u64::MAX, oldest_issue_ms: u64::MAX, renewed_issue_ms: u64::MAX, recorded: None }
     }
 
-    /// The first moment at which one of the parts is over.
+    /// Earliest expiry among the parts checked so far.
     pub(crate) const fn earliest_expiry_ms(&self) -> u64 {
         self.earliest_expiry_ms
     }
@@ -79,18 +79,18 @@ impl Validity {
         self.renewed_issue_ms
     }
 
-    /// Judges a certificate's validity.
+    /// Checks a certificate's validity period.
     pub(crate) fn certificate(&mut self, certificate: &X509Certificate<'_>, part: &'static str) -> Result<(), AttestError> {
         let (from_ms, last_ms) = validity_ms(certificate)?;
         self.judge(Period::Certificate { part, from_ms, last_ms })
     }
 
-    /// Judges the dates of a revocation list, TCB info or QE identity.
+    /// Checks the dates of a CRL, TCB info or QE identity.
     pub(crate) fn collateral(&mut self, issued_ms: u64, next_update_ms: u64, part: &'static str) -> Result<(), AttestError> {
         self.judge(Period::Collateral { part, issued_ms, next_update_ms })
     }
 
-    /// Judges the age of a document made at `made_at_ms`, which may be `ahead_ms_max` in our future: another clock wrote it.
+    /// Checks the age of a document. Its timestamp comes from another clock and may be up to `ahead_ms_max` in the future.
     pub(crate) fn document(&mut self, made_at_ms: u64, age_ms_max: u64, ahead_ms_max: u64, part: &'static str) -> Result<(), AttestError> {
         self.judge(Period::Document { part, made_at_ms, age_ms_max, ahead_ms_max })
     }

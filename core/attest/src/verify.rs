@@ -1,5 +1,7 @@
-//! The one entry: a versioned attestation in, a verified identity out. Owns: which platforms are served and the bindings between
-//! the parts of an attestation. Never: fetches, reads the clock, or decides who gets a key.
+//! Entry point of verification: from a versioned attestation to a verified identity.
+//!
+//! Owns: the dispatch by platform, and the bindings between the parts of an attestation.
+//!
 //! Source: dstack/attestation.md §2 and §5.
 
 use dstack_protocol::{Platform, binding};
@@ -23,7 +25,7 @@ static DECODED: Check = Check {
     test: "any_bytes_are_refused",
 };
 
-/// All checks, platform by platform, in the order of judgement.
+/// All checks, by platform and in execution order.
 pub fn checks() -> impl Iterator<Item = &'static Check> {
     let platforms = [CHECKS, tdx::CHECKS, azure::CHECKS, gcp::CHECKS, nitro::CHECKS, nitro::TPM_CHECKS, snp::CHECKS];
     platforms.into_iter().flatten().copied()
@@ -31,15 +33,17 @@ pub fn checks() -> impl Iterator<Item = &'static Check> {
 
 /// Verifies a versioned attestation (SCALE V0 or msgpack V1, the content of X.509 extension `.8`).
 ///
-/// The report data is proven to be signed; that it is the caller's is for [`VerifiedIdentity::require_report_data`]. Of GCP TDX
-/// evidence both halves are judged, and each has to hold.
+/// The caller must still bind the result to its request with [`VerifiedIdentity::require_report_data`]. For GCP TDX, both the TD quote and
+/// the vTPM quote must be valid.
+///
 /// # Errors
 /// One [`AttestError`] per reason, see its variants for whose fault it is.
 pub fn verify(evidence: &[u8], context: &VerifyContext<'_>) -> Result<VerifiedIdentity, AttestError> {
     verify_traced(evidence, context, &Trace::new())
 }
 
-/// As [`verify`], and notes in `trace` every check that was begun: the last one is the one that refused.
+/// As [`verify`], and records in `trace` every check that it enters: the last one is the one that refused.
+///
 /// # Errors
 /// As [`verify`].
 pub fn verify_traced(evidence: &[u8], context: &VerifyContext<'_>, trace: &Trace) -> Result<VerifiedIdentity, AttestError> {
@@ -47,13 +51,15 @@ pub fn verify_traced(evidence: &[u8], context: &VerifyContext<'_>, trace: &Trace
 }
 
 /// Verifies the legacy pair of X.509 extensions `.1` (quote) and `.2` (event log, JSON), which 0.5.x guests present on TDX.
+///
 /// # Errors
 /// As [`verify`].
 pub fn verify_legacy(quote: &[u8], event_log_json: &[u8], context: &VerifyContext<'_>) -> Result<VerifiedIdentity, AttestError> {
     verify_legacy_traced(quote, event_log_json, context, &Trace::new())
 }
 
-/// As [`verify_legacy`], and notes in `trace` every check that was begun.
+/// As [`verify_legacy`], and records in `trace` every check that it enters.
+///
 /// # Errors
 /// As [`verify`].
 pub fn verify_legacy_traced(
@@ -106,12 +112,12 @@ fn verify_td(
 ) -> Result<(VerifiedTd, ProvenEvents, TcbAcceptance), AttestError> {
     let verified = tdx::verify_bundled(&td.quote, context.collateral, context.now.0, context.roots, trace)?;
     let body = verified.body();
-    // Section 5.1 step 4: the copy is the signed one.
+    // dstack/attestation.md §5.1 step 4: the copy of the report data equals the signed value.
     trace.enter(&tdx::REPORT_DATA);
     if body.report_data != attestation.report_data {
         return Err(AttestError::ReportData);
     }
-    // Section 5.1 step 3: all runtime events lead to RTMR3. A log that is proven to hold the same events has shown it already.
+    // dstack/attestation.md §5.1 step 3: the runtime events replay to RTMR3. A proven log with the same events implies this.
     trace.enter(&tdx::RUNTIME_EVENTS);
     let [_, _, _, rtmr3] = &body.rtmr;
     let is_admitted = td.event_log.iter().any(|event| event.imr == eventlog::RUNTIME_REGISTER);
@@ -123,7 +129,7 @@ fn verify_td(
         }
         logged => {
             let events = eventlog::prove(&attestation.runtime_events, rtmr3)?;
-            // What the log says has to be what is replayed, or two readers see two guests; a log without runtime events says nothing.
+            // If the log has runtime events, they must equal the replayed ones, or two consumers could derive different identities.
             trace.enter(&tdx::EVENT_LOG);
             if logged.transpose()?.is_some_and(|logged| logged != events) {
                 return Err(AttestError::ReplayMismatch { register: eventlog::RUNTIME_REGISTER });
@@ -144,7 +150,7 @@ fn verify_enclave(
     trace: &Trace,
 ) -> Result<VerifiedIdentity, AttestError> {
     let verified = nitro::verify_traced(document, context.roots, context.now, trace)?;
-    // Section 5.3 step 6: `user_data` is present and equal to the copy.
+    // dstack/attestation.md §5.3 step 6: `user_data` is present and equal to the copy.
     trace.enter(&nitro::checks::REPORT_DATA);
     if *verified.report_data()? != attestation.report_data {
         return Err(AttestError::ReportData);

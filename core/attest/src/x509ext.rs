@@ -1,8 +1,10 @@
-//! Attestation in X.509 certificates: dstack's extensions. Owns: their OIDs, their wrapping, reading them off a
-//! certificate. Never: verifies the certificate or its evidence; everything read here is a claim of whoever made it.
+//! dstack's X.509 extensions for attestation.
+//!
+//! Reading them verifies nothing: the values are claims of whoever made the certificate.
+//!
 //! Source: dstack/attestation.md §1.
 
-use crate::wire::{ATTESTATION_BYTES_MAX, AppInfo, CERTIFICATE_BYTES_MAX};
+use crate::wire::{AppInfo, CERTIFICATE_BYTES_MAX};
 use crate::{AttestError, Trace, VerifiedIdentity, VerifyContext, verify_legacy_traced, verify_traced};
 use dstack_protocol::binding;
 use x509_parser::oid_registry::Oid;
@@ -29,18 +31,18 @@ const PART: &str = "certificate";
 /// Longest usage text, in bytes.
 const USAGE_BYTES_MAX: usize = 64;
 
-/// What the extensions of a certificate claim.
+/// Unverified contents of a certificate's dstack extensions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateClaims {
     /// DER of the SubjectPublicKeyInfo, which report data is bound to.
     pub spki: Vec<u8>,
-    /// `.8`, else `.1` with `.2`.
+    /// Evidence from extension `.8`, or else from `.1` and `.2`.
     pub evidence: Option<CertificateEvidence>,
-    /// `.4`.
+    /// Certificate usage, from extension `.4`.
     pub usage: Option<String>,
-    /// `.3`.
+    /// App id, from extension `.3`.
     pub app_id: Option<[u8; 20]>,
-    /// `.9`.
+    /// AppInfo, from extension `.9`.
     pub app_info: Option<AppInfo>,
 }
 
@@ -59,7 +61,7 @@ pub enum CertificateEvidence {
 }
 
 impl CertificateEvidence {
-    /// Verifies it. That its report data is bound to the certificate's key is for the caller to require.
+    /// Verifies the evidence. The caller must check that its report data binds the certificate's key.
     ///
     /// # Errors
     /// As [`crate::verify`].
@@ -67,7 +69,7 @@ impl CertificateEvidence {
         self.verify_traced(context, &Trace::new())
     }
 
-    /// As [`Self::verify`], and notes in `trace` every check that was begun.
+    /// As [`Self::verify`], and records in `trace` every check that it enters.
     ///
     /// # Errors
     /// As [`crate::verify`].
@@ -103,7 +105,7 @@ impl CertificateClaims {
         if !rest.is_empty() {
             return Err(AttestError::TrailingBytes { part: PART, count_bytes: rest.len() });
         }
-        // section 1: `.8` if present; else `.1`, in which case `.2` must exist
+        // dstack/attestation.md §1: `.8` if present; else `.1`, in which case `.2` must exist
         let evidence = match (content(&certificate, &OID_ATTESTATION)?, content(&certificate, &OID_TDX_QUOTE)?) {
             (Some(attestation), _) => Some(CertificateEvidence::Versioned(attestation.to_vec())),
             (None, Some(quote)) => {
@@ -129,7 +131,7 @@ impl CertificateClaims {
     }
 }
 
-/// What an extension's `extnValue` holds for `content`: a DER OCTET STRING. A certificate builder wraps it once more.
+/// Wraps `content` in a DER OCTET STRING, the content of `extnValue`. A certificate builder adds the outer OCTET STRING.
 #[must_use]
 pub fn wrap(content: &[u8]) -> Vec<u8> {
     let mut out = vec![0x04];
@@ -139,7 +141,7 @@ pub fn wrap(content: &[u8]) -> Vec<u8> {
         ([], _) => out.push(0),
         ([short], 0..=0x7f) => out.push(*short),
         (long, _) => {
-            // at most 8 length bytes
+            // At most 8 length bytes.
             out.push(0x80 | long.len() as u8);
             out.extend_from_slice(long);
         }

@@ -1,6 +1,7 @@
-//! Certificates and revocation lists that every platform but TDX draws on: one pool of DER. Owns: its caps and its one order.
-//! Never: believes anything in it; what is pinned was checked ([`X509Pool::check`]), and still a platform's verifier checks each chain
-//! up to a root of its own.
+//! Pool of DER certificates and CRLs for every platform except TDX.
+//!
+//! The pool is untrusted. It passes [`X509Pool::check`] before it is pinned, yet each verifier still validates its own path to a root.
+//!
 //! Source: RFC 5280 (path building takes any set of candidates); AMD KDS and Google publish VCEKs, intermediates and CRLs as DER.
 
 use dstack_protocol::UnixMillis;
@@ -12,9 +13,9 @@ use crate::{
     x509::{self, PoolFinding},
 };
 
-/// Most certificates in a pool: a VCEK per chip and TCB, and few intermediates.
+/// Maximum number of certificates in a pool: a VCEK per chip and TCB, and few intermediates.
 pub const POOL_CERTIFICATES_MAX: usize = 512;
-/// Most revocation lists in a pool.
+/// Maximum number of revocation lists in a pool.
 pub const POOL_CRLS_MAX: usize = 64;
 /// Largest certificate of a pool.
 pub const POOL_CERTIFICATE_BYTES_MAX: usize = 8 * 1024;
@@ -24,7 +25,7 @@ pub const POOL_CRL_BYTES_MAX: usize = 256 * 1024;
 const CERTIFICATE: &str = "certificate of the x509 pool";
 const CRL: &str = "crl of the x509 pool";
 
-/// Untrusted certificates and revocation lists, DER each, ascending and without doubles.
+/// Untrusted DER certificates and CRLs, sorted and without duplicates.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct X509Pool {
     /// Certificates: intermediates, VCEKs.
@@ -34,9 +35,10 @@ pub struct X509Pool {
 }
 
 impl X509Pool {
-    /// A pool of these, in order and without doubles.
+    /// Builds a pool, sorting the entries and removing duplicates.
+    ///
     /// # Errors
-    /// [`AttestError::Length`] above a cap, [`AttestError::Malformed`] for what is no single DER sequence.
+    /// [`AttestError::Length`] above a limit; [`AttestError::Malformed`] for an entry that is not a single DER sequence.
     pub fn new(mut certificates: Vec<Vec<u8>>, mut crls: Vec<Vec<u8>>) -> Result<Self, AttestError> {
         for ders in [&mut certificates, &mut crls] {
             ders.sort_unstable();
@@ -53,15 +55,14 @@ impl X509Pool {
         self.certificates.is_empty() && self.crls.is_empty()
     }
 
-    /// Everything that keeps this pool from being pinned at `now`: certificates that end at none of `roots`, lists that no certificate of
-    /// the pool and no root signed, and whatever is out of its time. Empty: it may be.
+    /// Lists the entries that prevent pinning at `now`: certificates that do not chain to `roots`, CRLs without a trusted issuer, and
+    /// entries outside their validity period.
     #[must_use]
     pub fn check(&self, now: UnixMillis, roots: &TrustRoots) -> Vec<PoolFinding> {
         x509::findings(&self.certificates, &self.crls, roots, now)
     }
 
-    /// The pool without what is over at `now`, and without lists that a later one of the same issuer stands for. What cannot be read
-    /// stays, for [`Self::check`] to name.
+    /// Returns the pool without expired entries and superseded CRLs. Unreadable entries remain, for [`Self::check`] to report.
     #[must_use]
     pub fn pruned(&self, now: UnixMillis) -> Self {
         let holds = |end: Option<u64>| end.is_none_or(|end_ms| now.0 <= end_ms);
@@ -79,8 +80,8 @@ impl X509Pool {
         }
     }
 
-    /// What of `self` a pool without it lost while it still held at `now`: a certificate before its end, a list before its next update
-    /// unless a later one of the same issuer came. What cannot be read holds never. Nothing is verified here.
+    /// Finds entries that `newer` drops although they are unexpired at `now` and, for CRLs, not superseded. Unreadable entries count as
+    /// expired. Nothing is verified.
     #[must_use]
     pub fn unexpired_missing_from(&self, newer: &Self, now: UnixMillis) -> Option<&'static str> {
         let lost = |ders: &[Vec<u8>], newer: &[Vec<u8>], ends: fn(&[u8]) -> Option<u64>| {
@@ -104,7 +105,7 @@ impl X509Pool {
     }
 }
 
-/// Whose list it is, and of when.
+/// Issuer and dates of a CRL.
 #[derive(Debug, PartialEq, Eq)]
 struct ListKey {
     issuer: Vec<u8>,
@@ -139,7 +140,7 @@ fn list_end_ms(der: &[u8]) -> Option<u64> {
     u64::try_from(list.next_update()?.timestamp()).ok()?.checked_mul(1000)
 }
 
-/// What the bundle's JSON holds: hex, and nothing but the two members.
+/// JSON form of a pool in a bundle, with hex entries.
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RawPool {
@@ -157,7 +158,7 @@ impl RawPool {
         Self { certificates: raw(&pool.certificates), crls: raw(&pool.crls) }
     }
 
-    /// The pool it is, whose order is its own: one set of DER has one text.
+    /// Converts to a pool. The entries must already be sorted, so that each pool has one encoding.
     pub(crate) fn pool(self) -> Result<X509Pool, AttestError> {
         let ders = |raw: Vec<HexDer>| raw.into_iter().map(|der| der.0).collect::<Vec<_>>();
         let pool = X509Pool { certificates: ders(self.certificates), crls: ders(self.crls) };

@@ -1,4 +1,4 @@
-//! Real evidence of an Azure confidential VM on TDX: it passes, and nothing of it can change.
+//! Tests with real evidence of an Azure confidential VM on TDX, intact and tampered.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 mod common;
@@ -119,12 +119,12 @@ fn no_byte_of_a_part_can_change_unnoticed() {
     for at in 0..evidence.tpm_signature.len() {
         assert_eq!(flipped(|evidence| &mut evidence.tpm_signature, at), Err("sig.body"), "signature {at}");
     }
-    // the hardware report inside is not signed, and nothing of it is believed; header, runtime data and padding are
+    // The embedded hardware report is unsigned and ignored. Header, runtime data and padding are checked.
     for at in (0..8).chain(1216..evidence.hcl_report.len()) {
         assert!(flipped(|evidence| &mut evidence.hcl_report, at).is_err(), "hcl report {at}");
     }
     assert_eq!(flipped(|evidence| &mut evidence.hcl_report, 1300), Err("binding.report_data"));
-    // the root inside the quote is known by its key alone: it is ours that is trusted
+    // The root in the quote is matched by key only; our own copy is the trust anchor.
     let begin = b"-----BEGIN CERTIFICATE-----";
     let root = evidence.quote.windows(begin.len()).rposition(|window| window == begin).unwrap();
     for at in (0..root).step_by(41).chain([evidence.quote.len() - 1]) {
@@ -191,7 +191,7 @@ fn rsa_key() -> KeyPair {
 #[test]
 fn dates_of_azure_evidence() {
     let Some(evidence) = real() else { return };
-    // A certificate of another key under a root of ours: its path is judged first, and then the key is not the bound one.
+    // This certificate chains to a test root but certifies another key. The path is checked before the key binding.
     let around = |ms: u64| std::time::UNIX_EPOCH + std::time::Duration::from_millis(ms);
     let now_ms = evidence.now.0;
     let hour_ms = 3_600_000;

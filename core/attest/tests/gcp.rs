@@ -1,4 +1,4 @@
-//! The vTPM half of Google Cloud evidence, made under a root of our own: good, and with one defect each. Every signature is real.
+//! Tests of Google Cloud vTPM evidence, validly signed under a test root, with one defect each.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 mod common;
@@ -31,7 +31,7 @@ const NOW: UnixMillis = UnixMillis(1_783_209_600_000);
 const FIRMWARE: &str = "0cca9ec161b09288802e5a112255d21340ed5b797f5fe29cecccfd8f67b9f802";
 const TD_QUOTE: &[u8] = b"a td quote, padding included";
 
-/// A vTPM half to be spoilt.
+/// The vTPM half of the evidence, for tests to corrupt.
 struct Half {
     root: Vec<u8>,
     ak_cert: Vec<u8>,
@@ -142,7 +142,7 @@ impl Half {
         self.judge_quote(&self.quote(), &Trace::new())
     }
 
-    /// Refused with that class, at the check of that name.
+    /// Asserts that `check` refuses the evidence with `class`.
     #[track_caller]
     fn refused(&self, class: &str, check: &str) {
         self.refused_quote(&self.quote(), class, check);
@@ -285,7 +285,7 @@ fn an_image_that_was_not_loaded_is_refused() {
     half.config = with_document(9).0;
     half.refused("policy.measurement", "gcp.os-image");
 
-    // without boot events nothing ties a claim to PCR2
+    // Without boot events nothing ties a claim to PCR2.
     half.event_log.clear();
     half.refused("policy.measurement", "gcp.os-image");
     half.config = String::new();

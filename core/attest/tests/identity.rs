@@ -1,4 +1,4 @@
-//! Real evidence of dstack guests through the public entry: what identity it proves, and that no changed byte proves another.
+//! Tests of the identities derived from real dstack evidence, intact and tampered.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 mod common;
@@ -88,14 +88,14 @@ fn a_guest_is_what_its_registers_and_events_say() {
         if let Some(compose) = &guest.compose {
             assert_eq!(compose_hash, <[u8; 32]>::from(Sha256::digest(compose)), "{}", guest.id);
         }
-        // dstack's own answers beside the evidence. Its device id then was a hash of the quote's user data; ours is of the PPID,
-        // so only that the same machine stays the same can be compared.
+        // These values were reported by dstack. Its device id hashed the quote's user data while ours hashes the PPID, so only its
+        // stability per machine can be compared.
         let app = &guest.vector["app"];
         if let Some(device) = app["device_id"].as_str().filter(|device| *device != hex::encode(Sha256::digest([]))) {
             let ours = devices.entry(device.to_owned()).or_insert_with(|| identity.device_id());
             assert_eq!(*ours, identity.device_id(), "{}", guest.id);
         }
-        // Most of them measured an event `os-image-hash`: their own word, which no register ties to the image.
+        // Most guests measured an `os-image-hash` event, which is a claim that no register ties to the image.
         assert_eq!(identity.os_image_hash(), None, "{}", guest.id);
         assert_eq!(identity.app_id().unwrap().0.len(), 20);
     }
@@ -118,7 +118,7 @@ fn every_form_of_the_evidence_proves_the_same_guest() {
     }
 }
 
-/// The quote with the other signature that verifies wherever its own does: `n - s` in place of `s`.
+/// The quote with its signature malleated: `n - s` in place of `s`.
 fn turned(quote: &[u8]) -> Vec<u8> {
     const ORDER: &str = "ffffffff00000000ffffffffffffffffbce6faada7179e84f3b9cac2fc632551";
     let at = dstack_attest::tdx::Quote::parse(quote).unwrap().signed.len() + 4 + 32;
@@ -224,8 +224,7 @@ fn no_changed_byte_proves_another_guest() {
     cut.unwrap();
 }
 
-/// Whatever is changed in quote or collateral: with collateral checked before the verdict is the same to the last word, and what is
-/// accepted `dcap-qvl` accepts as well.
+/// For any mutation of quote or collateral, checked collateral gives an identical result, and `dcap-qvl` accepts whatever we accept.
 #[test]
 fn checked_collateral_and_the_second_implementation_agree_on_changed_bytes() {
     let Some(guests) = guests() else { return };
@@ -353,7 +352,7 @@ fn a_nitro_attestation_of_dstack_proves_its_image() {
     let now = UnixMillis(common::millis(vector["valid_at"].as_str().unwrap()));
     let (roots, collateral, tcb) = (TrustRoots::production(), CollateralBundle::empty(), TcbPolicy::default());
     let identity = verify(&evidence, &VerifyContext { now, roots: &roots, collateral: &collateral, tcb: &tcb }).unwrap();
-    // Values of the dstack/attestation.md §12.
+    // Values from dstack/attestation.md §12.
     let image = "1894b0b29e94a9db16e88a2914f0923e52bb16c08bf3bb484df786a147e2eb79";
     assert_eq!(identity.os_image_hash().map(hex::encode).as_deref(), Some(image));
     assert_eq!((identity.compose_hash(), Some(identity.mr_system())), (identity.os_image_hash(), identity.os_image_hash()));

@@ -1,5 +1,6 @@
-//! Documents made under a root of our own, good but for one defect each, for the rules that no published vector covers.
-//! Every signature is real: what is refused is refused for the rule named.
+//! Tests of Nitro documents, validly signed under a test root, with one defect each.
+//!
+//! They cover the rules for which no vector is published.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use aws_lc_rs::rand::SystemRandom;
@@ -22,7 +23,7 @@ use sha2::{Digest, Sha256};
 const NOW: UnixMillis = UnixMillis(1_769_904_000_000);
 const LAST_DAY_MS: u64 = 1_772_323_200_000;
 
-/// A chain root → CA → leaf and a document, each to be spoilt.
+/// A chain (root, CA, leaf) and a document, for tests to corrupt.
 struct Forge {
     leaf: CertificateParams,
     leaf_algorithm: &'static SignatureAlgorithm,
@@ -128,7 +129,7 @@ fn tpm_events() -> Vec<RuntimeEvent> {
     vec![event("app-id", vec![9; 20]), event("compose-hash", vec![8; 32]), event("instance-id", vec![7; 20])]
 }
 
-/// A NitroTPM's attestation around a forged document, and what judges it.
+/// A NitroTPM attestation around a forged document, with the roots to verify it.
 fn tpm_attestation(forge: Forge) -> (Attestation, TrustRoots) {
     let (attestation_doc, roots) = forge.make();
     let platform = PlatformEvidence::NitroTpm { attestation_doc };
@@ -275,7 +276,7 @@ fn age_is_judged_after_the_signature() {
     assert_eq!(early.class().as_str(), "time.not_yet_valid");
 }
 
-/// Documents of either kind: a leaf that holds for two minutes around the document, and the document itself.
+/// Asserts the validity periods of a short-lived leaf and of the document itself.
 #[track_caller]
 fn documents_hold(platform: &str, kind: fn(Forge) -> Forge, judge: VerifyDocument) {
     // Dates of certificates name seconds, so the last one counts whole.

@@ -1,5 +1,6 @@
-//! Every vector of platform `nitro`, real and derived: outcome, class, identity of the real ones; and the wrapped forms
-//! in which dstack publishes them. Owns: nothing but the comparison. Source: the vectors' README.
+//! Tests with the published Nitro vectors, bare and in dstack's encodings.
+//!
+//! Source: the vectors' README.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use dstack_attest::nitro::{self, VerifiedDocument};
@@ -15,7 +16,7 @@ struct Vectors {
     list: Vec<Value>,
 }
 
-/// The vectors, or none where they are not installed (in CI they have to be).
+/// The vectors, or none where they are not installed (in CI they must be).
 fn vectors() -> Option<Vectors> {
     let beside = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../shared/vectors");
     let dir = std::env::var_os("DSTACK_VECTORS").map_or_else(|| PathBuf::from(beside), PathBuf::from);
@@ -70,7 +71,7 @@ fn millis(text: &str) -> UnixMillis {
     let field = |range: std::ops::Range<usize>| text[range].parse::<i64>().unwrap();
     assert!(text.len() == 20 && text.ends_with('Z'), "{text}");
     let (year, month, day) = (field(0..4), field(5..7), field(8..10));
-    // days of the proleptic Gregorian calendar, years beginning in March
+    // Days of the proleptic Gregorian calendar, years beginning in March.
     let (y, m) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
     let days = 365 * y + y / 4 - y / 100 + y / 400 + (153 * m + 2) / 5 + day - 1 - 719_468;
     let seconds = ((days * 24 + field(11..13)) * 60 + field(14..16)) * 60 + field(17..19);
@@ -150,7 +151,7 @@ fn dstacks_published_attestation_is_read_as_the_reference_says() {
     let PlatformEvidence::NitroEnclave { nsm_quote } = &attestation.platform else { panic!("{:?}", attestation.platform.platform()) };
     assert_eq!(Some(nsm_quote), vectors.file(vector, "document").as_ref());
     let verified = nitro::verify(nsm_quote, &TrustRoots::production(), UnixMillis(1_766_678_659_346)).unwrap();
-    // reference, section 12
+    // Values from dstack/attestation.md §12.
     assert_eq!(verified.module_id(), "i-0827e799ec9232d44-enc019b5640fdf630d6");
     assert_eq!(hex::encode(verified.image_hash()), "1894b0b29e94a9db16e88a2914f0923e52bb16c08bf3bb484df786a147e2eb79");
     assert_eq!(verified.report_data(), Ok(&attestation.report_data));
@@ -176,7 +177,7 @@ fn every_cut_and_every_changed_byte_is_refused() {
         assert!(nitro::verify(&document[..end], &roots, now).is_err(), "cut to {end}");
     }
     let mut changed = document.clone();
-    // the unprotected header is the one part that is not signed; it is `a0` at offset 6
+    // The unprotected header is the one part that is not signed; it is `a0` at offset 6.
     for at in (0..document.len()).filter(|at| *at != 6) {
         for flip in [0x01, 0x80] {
             changed[at] ^= flip;

@@ -1,4 +1,4 @@
-//! What may be pinned for platforms other than TDX: certificates that end at a root, lists that their issuer signed, all in their time.
+//! Tests of the validation of a certificate pool before it is pinned.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 mod common;
@@ -18,7 +18,7 @@ const CRL: &[u8] = include_bytes!("snp/crl-none.der");
 const NOW: UnixMillis = UnixMillis(1_780_272_000_000);
 /// The second after the list's next update.
 const AFTER_CRL: UnixMillis = UnixMillis(1_798_761_601_000);
-/// 2036: every certificate is over.
+/// 2036, when every certificate has expired.
 const AFTER_ALL: UnixMillis = UnixMillis(2_082_758_400_000);
 
 fn pool(certificates: &[&[u8]], crls: &[&[u8]]) -> X509Pool {

@@ -1,5 +1,6 @@
-//! SEV-SNP evidence signed by a hierarchy of our own: what passes, and one refusal for each check that published reports cannot reach,
-//! because nobody has AMD's keys to sign a bad one.
+//! Tests of SEV-SNP evidence signed under a test hierarchy.
+//!
+//! They reach the checks that published reports cannot, because a defective report would need AMD's signature.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use aws_lc_rs::{
@@ -32,7 +33,7 @@ const AFTER_CRL: UnixMillis = UnixMillis(1_798_761_601_000);
 const TCB: [u8; 8] = [4, 0, 0, 0, 0, 0, 0x18, 0xd5];
 const DOCUMENT: &str = r#"{"app_id":"1111111111111111111111111111111111111111","compose_hash":"4444444444444444444444444444444444444444444444444444444444444444","instance_id":"2222222222222222222222222222222222222222","key_provider":"kms","key_provider_id":"aa01","version":3}"#;
 
-/// A guest and what judges it; each test changes one thing.
+/// A guest and its verification inputs; each test changes one of them.
 struct Guest {
     report: Vec<u8>,
     key: &'static [u8],
@@ -118,7 +119,7 @@ impl Guest {
         verify_traced(evidence, &context, &self.trace)
     }
 
-    /// The refusal, which the named check has to have made.
+    /// The refusal, which the named check must have made.
     fn refused(&self, check: &str) -> AttestError {
         let error = self.verify().unwrap_err();
         let last = *self.trace.entered().last().unwrap();
@@ -155,7 +156,7 @@ fn a_guest_is_who_its_document_says() {
     assert_eq!(entered, all, "every check, in the order of the table");
 }
 
-/// The report with the other signature that verifies wherever its own does: `n - s` in place of `s`, which is little-endian.
+/// The report with its signature malleated: `n - s` in place of `s`, which is little-endian.
 fn turned(report: &[u8]) -> Vec<u8> {
     const ORDER: &str = "ffffffffffffffffffffffffffffffffffffffffffffffffc7634d81f4372ddf581a0db248b0a77aecec196accc52973";
     let mut turned = report.to_vec();
@@ -224,7 +225,7 @@ fn a_report_without_its_certificate_is_refused_by_the_name_of_its_chip() {
     let guest = changed(|guest| guest.cert_chain = Vec::new());
     let missing = AttestError::VekMissing { chip_id: hex::encode([9; 64]), reported_tcb: hex::encode(TCB) };
     assert_eq!(guest.refused("snp.endorsement"), missing);
-    // the pinned one is of another firmware: not the key that signed
+    // The pinned VCEK is for other firmware, so it is not the signing key.
     let mut older = changed(|guest| (guest.cert_chain, guest.pool.0) = (Vec::new(), vec![VCEK.to_vec(), ASK.to_vec()]));
     older.put(0x180, &[3]);
     assert_eq!(older.refused("snp.endorsement").class().as_str(), "collateral.mismatch");
@@ -297,7 +298,7 @@ fn refuses_a_report_of_another_chip_or_product() {
         guest.put(0x189, &[0x11]);
     });
     assert_eq!(product.refused("snp.chip"), AttestError::ChipId { why: "the processor is of another product than its root" });
-    // a version 2 report names no processor: its root says which product it is of
+    // A version 2 report has no CPUID, so the root determines the product.
     let unnamed = changed(|guest| {
         guest.put(0, &[2]).put(0x188, &[0; 3]);
     });
@@ -456,7 +457,7 @@ fn dates_of_snp_evidence() {
     );
 }
 
-/// What a guest under a cloud's key sends, for tests of other crates.
+/// VLEK-signed evidence, kept for the tests of other crates.
 const VLEK_EVIDENCE: &[u8] = include_bytes!("snp/vlek-evidence.bin");
 
 #[test]
@@ -471,7 +472,7 @@ fn the_evidence_kept_for_other_crates_is_of_a_vlek() {
     assert_eq!(identity.app_id(), Some(AppId([0x11; 20])));
 }
 
-/// Run with `--ignored` to write it anew.
+/// Run with `--ignored` to write it again.
 #[test]
 #[ignore = "writes a file of the repository"]
 fn writes_the_evidence_kept_for_other_crates() {

@@ -1,4 +1,4 @@
-//! Real SEV-SNP evidence as dstack's guest wrote it: certificates from the bundle, identity from the document, launch recomputed.
+//! Tests with real SEV-SNP evidence of a dstack guest.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 mod common;
@@ -97,7 +97,7 @@ fn no_byte_of_real_evidence_can_change_unnoticed() {
         let evidence = Attestation { platform, ..whole.clone() }.encode();
         assert_eq!(real.verify_other(&evidence, real.pool(), &lenient()).unwrap_err().class().as_str(), "binding.user_data");
     }
-    // the command line is part of the launch
+    // The command line is part of the launch.
     let config = whole.config.replace("panic=1", "panic=2");
     assert_ne!(config, whole.config);
     let evidence = Attestation { config, ..whole }.encode();

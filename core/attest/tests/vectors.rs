@@ -1,5 +1,4 @@
-//! Runs the published vectors through the verifiers: every expectation of the manifest, class included, and the identity of the
-//! real ones. The vectors lie outside the repository; without them the tests say so and pass, except where `CI` is set.
+//! Tests of every expectation in the manifest of published vectors.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 mod common;

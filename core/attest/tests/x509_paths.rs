@@ -1,5 +1,4 @@
-//! Certificate paths of a made-up PKI, one fault at a time: paths given in order, paths found in a pool, revocation lists.
-//! Every signature is real: what is refused is refused for the rule named.
+//! Tests of path validation, path building and CRLs in a test PKI, with one defect each.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use dstack_attest::{
@@ -97,7 +96,7 @@ impl Ca {
     }
 }
 
-/// root → ca → leaf, to be spoilt.
+/// A chain (root, CA, leaf) for tests to corrupt.
 struct World {
     root: Ca,
     ca: CertificateParams,
@@ -122,7 +121,7 @@ impl World {
         TrustRoots::none().with_software_root(&self.root.der).unwrap()
     }
 
-    /// What both ways of checking say, who have to agree.
+    /// Verifies the chain with both `walk` and `build`, which must agree.
     fn judge_at(&self, now: UnixMillis) -> Result<UnixMillis, AttestError> {
         let ((ca, leaf), roots) = (self.made(), self.roots());
         let walked = x509::walk(roots.iter().next().unwrap(), &[&ca.der], &leaf.der, &[], now, &self.rules);
@@ -253,7 +252,7 @@ fn another_key_under_the_same_name_signs_nothing() {
         let untrusted = Untrusted { presented: pool, ..Untrusted::default() };
         x509::build(&leaf.der, &untrusted, roots, NOW, &RULES).map(|path| path.intermediates())
     };
-    // the right one is found wherever it stands, a root of the same name is not taken
+    // The right one is found wherever it stands, a root of the same name is not taken.
     assert_eq!(built(&[other_ca.der.clone(), ca.der.clone()], &roots), Ok(1));
     assert_eq!(built(std::slice::from_ref(&ca.der), &other.roots()).unwrap_err().class().as_str(), "chain.signature");
     assert_eq!(built(std::slice::from_ref(&ca.der), &TrustRoots::production()).unwrap_err().class().as_str(), "chain.untrusted_root");
@@ -311,7 +310,7 @@ fn revocation_lists_are_needed_where_named_and_obeyed_where_given() {
     let naming = ca.list(|list| list.this_update = date_time_ymd(2026, 1, 10), &[7]);
     let revoked = world.with_lists(&ca, &leaf, &[clean.clone(), naming.clone()]).unwrap_err();
     assert_eq!(revoked, AttestError::Revoked { chain: "test chain", serial: "07".to_owned() });
-    // a list of another CA of that name is no list of this one
+    // A list of another CA of that name is no list of this one.
     let other = world.root.issue(world.ca.clone());
     let foreign = other.list(|_| {}, &[7]);
     assert_eq!(world.with_lists(&ca, &leaf, std::slice::from_ref(&foreign)).unwrap_err().class().as_str(), "collateral.mismatch");

@@ -9,12 +9,12 @@ use dstack_attest::{
 
 use crate::manifest::Vector;
 
-/// What the verifiers said of one vector.
+/// Result of verifying one vector.
 pub(crate) struct Observed {
     pub(crate) result: Result<(), AttestError>,
-    /// TCB status, where a quote was verified so far.
+    /// TCB status, if verification got that far.
     pub(crate) tcb: Option<TcbVerdict>,
-    /// The first identity fact that is not the manifest's.
+    /// The first identity field that differs from the manifest.
     pub(crate) difference: Option<String>,
 }
 

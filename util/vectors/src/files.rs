@@ -1,4 +1,6 @@
-//! Files of a manifest. Owns: that a path stays in the manifest's folder and that size and SHA-256 are the manifest's.
+//! Access to the files of a manifest.
+//!
+//! A file is read only if it lies inside the manifest's folder and has the listed size and SHA-256.
 
 use std::{
     io::Read,
@@ -22,25 +24,22 @@ pub(crate) struct FileRef {
 }
 
 impl FileRef {
-    /// Whether its name says that it is DER.
+    /// Whether the file extension is `der`.
     pub(crate) fn is_der(&self) -> bool {
         Path::new(&self.path).extension().is_some_and(|extension| extension == "der")
     }
 }
 
-/// Why a file was not read.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub(crate) enum FileError {
-    /// It is not there.
     #[error("file is absent")]
     Absent,
-    /// Its path leads out of the folder.
+    /// The path leads out of the folder.
     #[error("path {path} leads out of the manifest's folder")]
     Outside { path: String },
-    /// It is not the file the manifest means.
+    /// The size or hash differs from the manifest.
     #[error("file {path} is not of the manifest's size and hash")]
     Different { path: String },
-    /// The system refused.
     #[error("file {path} cannot be read: {why}")]
     Unreadable { path: String, why: String },
 }
@@ -56,7 +55,6 @@ impl Folder {
         Ok(Self(resolved.parent().unwrap_or(Path::new("/")).to_path_buf()))
     }
 
-    /// The bytes of `file`.
     pub(crate) fn read(&self, file: &FileRef) -> Result<Vec<u8>, FileError> {
         let path = || file.path.clone();
         let unreadable = |error: std::io::Error| match error.kind() {

@@ -1,5 +1,6 @@
-//! Compares what a verifier read out of evidence with the manifest's `identity`, member by member. A member that is not known here
-//! is a difference: nothing the manifest states goes unchecked.
+//! Comparison of parsed evidence with a vector's `identity`.
+//!
+//! An unknown member counts as a difference, so that no expectation is silently ignored.
 
 use dstack_attest::{
     eventlog::ccel,
@@ -95,8 +96,8 @@ fn flags(body: &TdBody) -> Vec<&'static str> {
     NAMES.iter().filter(|(bit, _)| attributes >> bit & 1 == 1).map(|(_, name)| *name).collect()
 }
 
-/// Facts of an NSM's or NitroTPM's document, whose verifier takes its PCRs from the member `pcr_map` only. The leaf's subject and dates, the number of certificates and the COSE tag are facts of the encoding
-/// that its verifier does not report.
+/// Compares an NSM or NitroTPM document whose PCRs are in the member `pcr_map`. The verifier does not report the leaf's subject and dates,
+/// the number of certificates or the COSE tag, so these are skipped.
 pub(crate) fn document_difference(identity: &Identity, document: &VerifiedDocument, pcr_map: &str) -> Option<String> {
     let bytes = |bytes: Option<&[u8]>| bytes.map_or(Value::Null, |bytes| Value::from(hex::encode(bytes)));
     identity.iter().find_map(|(name, expected)| {

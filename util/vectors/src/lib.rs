@@ -1,5 +1,8 @@
-//! Runs a manifest of attestation vectors through the verifiers. Owns: the manifest's format, which vectors run, the verdicts.
-//! Never: reads a file outside the manifest's folder, or one whose size or hash is not the manifest's.
+//! Runner of attestation test vectors.
+//!
+//! It serves the tests of `dstack-attest` and `dstack evidence check-manifest`. It is a separate crate because it reads files, which the
+//! verifier never does.
+//!
 //! Source: the vectors' README ("A real vector", "A derived vector", the policy of `expect.result`).
 #![forbid(unsafe_code)]
 
@@ -19,7 +22,7 @@ pub use manifest::MANIFEST_BYTES_MAX;
 use self::files::{FileError, FileRef, Folder};
 use self::manifest::{Expect, Kind, Level, Manifest, Outcome, Vector, load};
 
-/// Platforms this runner judges. `ccel` and `sgx` are not evidence that is served: the first is replayed, the second must be refused.
+/// Platforms that can be run. `ccel` logs are only replayed, and `sgx` quotes must be refused.
 pub const PLATFORMS: [&str; 13] = [
     "tdx",
     "dstack-tdx",
@@ -36,7 +39,7 @@ pub const PLATFORMS: [&str; 13] = [
     "azure-tdx",
 ];
 
-/// What a run found.
+/// Summary of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Report {
     /// Vectors with the expected outcome.
@@ -51,12 +54,12 @@ pub struct Report {
     pub failures: Vec<String>,
     /// One line for each differing `recommended` vector.
     pub differing: Vec<String>,
-    /// Chosen platforms that are not judged here, with their number of vectors (0: the manifest has none of that name).
+    /// Selected platforms that were not run, with their number of vectors; 0 if the manifest has none.
     pub not_judged: BTreeMap<String, usize>,
 }
 
 impl Report {
-    /// Whether something was judged and nothing was wrong.
+    /// Whether at least one vector was right and none was wrong.
     #[must_use]
     pub const fn passed(&self) -> bool {
         self.wrong == 0 && self.right > 0
@@ -64,6 +67,7 @@ impl Report {
 }
 
 /// Runs the vectors of `platforms` (all platforms of the manifest when `None`) in `manifest_path`.
+///
 /// # Errors
 /// [`ManifestError`] when there is nothing to run; a vector that goes wrong is counted, not an error.
 pub fn check(manifest_path: &Path, platforms: Option<&[&str]>) -> Result<Report, ManifestError> {
@@ -93,7 +97,6 @@ pub fn check(manifest_path: &Path, platforms: Option<&[&str]>) -> Result<Report,
     Ok(report)
 }
 
-/// What became of one vector.
 enum Verdict {
     Right,
     Skipped,

@@ -1,4 +1,4 @@
-//! Judges one vector as the product would: role files in, refusal or acceptance out. Owns: which checks a platform's vector takes.
+//! Verification steps for the vectors of each platform.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -20,7 +20,7 @@ use crate::{
     vtpm,
 };
 
-/// Judges `vector`; the error is a line about the manifest, not about the evidence.
+/// Verifies `vector`. An error describes a defect of the manifest, not of the evidence.
 pub(crate) fn run(vector: &Vector, contents: &Contents<'_>, pool: &[Vec<u8>]) -> Result<Observed, String> {
     match vector.platform.as_str() {
         "nitro" => run_document(vector, contents, "pcrs", nitro::verify),
@@ -45,7 +45,7 @@ fn run_td(vector: &Vector, contents: &Contents<'_>) -> Result<Observed, String> 
     let verified = collateral.and_then(|collateral| verify_by_all_paths(quote, collateral, now_ms, &roots));
     let verified = match verified {
         Ok(verified) => verified,
-        // An SGX quote is refused before its identity can be read; `identity` then speaks of another kind of report.
+        // An SGX quote is refused before its identity can be read, and `identity` does not describe a TD report.
         Err(error @ AttestError::WrongTee { .. }) => return Ok(Observed::from(Err(error))),
         Err(error) => return Ok(Observed { result: Err(error), tcb: None, difference }),
     };
@@ -54,8 +54,7 @@ fn run_td(vector: &Vector, contents: &Contents<'_>) -> Result<Observed, String> 
     Ok(Observed { result, tcb: Some(verified.tcb().clone()), difference })
 }
 
-/// Judged as the product does it, against collateral checked now, collateral checked before, and with the quote's chain remembered, and by
-/// the second implementation.
+/// Verifies a quote without caches, with checked collateral, with a cached PCK chain and with `dcap-qvl`. All results must agree.
 fn verify_by_all_paths(quote: &[u8], collateral: TdxCollateral, now_ms: u64, roots: &TrustRoots) -> Result<tdx::VerifiedTd, AttestError> {
     let fresh = tdx::verify_quote(quote, &collateral, now_ms, roots);
     if let Ok(verified) = &fresh {
@@ -71,7 +70,7 @@ fn verify_by_all_paths(quote: &[u8], collateral: TdxCollateral, now_ms: u64, roo
     }
 }
 
-/// What the caller of the vector compares beside the verifier.
+/// Makes the comparisons that the verifier leaves to its caller.
 fn check_expected(vector: &Vector, contents: &Contents<'_>, td: &tdx::VerifiedTd) -> Result<Result<(), AttestError>, String> {
     let body = td.body();
     if contents.get("report_data").is_some_and(|expected| *expected != body.report_data) {

@@ -1,5 +1,7 @@
-//! Judges the vectors of TPMs: Google's quotes and certificates, firmware logs. Owns: which checks such a vector takes and the facts
-//! compared. Never: judges a TD half; `gcp-bound` vectors are given no collateral for it.
+//! Verification steps for TPM vectors: quotes, attestation key certificates and firmware logs.
+//!
+//! Never: verifies the TD quote of a `gcp-bound` vector, which comes without collateral.
+//!
 //! Source: the vectors' README (roles of `gcp-tpm`, `gce-tpm`, `gce-ak-cert`, `tpm-log`; "The `gcp-bound/*` vectors").
 
 use std::collections::BTreeMap;
@@ -27,7 +29,7 @@ type Identity = Map<String, Value>;
 /// GCE's instance facts, as an extension of attestation key certificates.
 const INSTANCE_EXTENSION: &str = "1.3.6.1.4.1.11129.2.1.21";
 
-/// `gcp-tpm`: a quote of ours to ask for, its attestation key's whole path beside it.
+/// `gcp-tpm`: a quote with the full chain of its attestation key.
 pub(crate) fn run_quote(vector: &Vector, contents: &Contents<'_>) -> Result<Observed, String> {
     let (roots, now) = (roots(vector, contents)?, UnixMillis(valid_at(vector)?));
     let (message, signature) = (role(contents, "message")?, role(contents, "signature")?);
@@ -48,7 +50,7 @@ pub(crate) fn run_quote(vector: &Vector, contents: &Contents<'_>) -> Result<Obse
     };
     let observed = || -> Result<(Quote<'_>, Path<'_, '_>), AttestError> {
         Quote::parse(message)?;
-        // a SEQUENCE is the DER form; a TPMT_SIGNATURE begins with its scheme
+        // A SEQUENCE is the DER form; a TPMT_SIGNATURE begins with its scheme.
         let signature = match signature.first() {
             Some(0x30) => Signature::EcdsaDer(signature),
             _ => Signature::parse(signature)?,
@@ -145,7 +147,7 @@ pub(crate) fn run_certificate(vector: &Vector, contents: &Contents<'_>, pool: &[
                 "subject" => Value::from(text_of(path.leaf().subject())),
                 "issuer" => Value::from(text_of(path.leaf().issuer())),
                 "instance_extension" => instance.map_or(Value::Null, |extension| Value::from(hex::encode(extension.value))),
-                // how the publisher found the path: as long as ours
+                // Only the length of the publisher's path is comparable.
                 "chain_tried" => {
                     let same = expected.as_array().is_some_and(|tried| tried.len() == path.intermediates().saturating_add(1));
                     return (!same)
@@ -180,7 +182,7 @@ pub(crate) fn run_log(vector: &Vector, contents: &Contents<'_>) -> Result<Observ
     Ok(Observed { result: Ok(()), tcb: None, difference })
 }
 
-/// Facts of a quote and of the key that signed it; `more` knows those of one platform.
+/// Compares a quote and its signing key; `more` supplies platform-specific fields.
 fn quote_difference(identity: &Identity, quote: &Quote<'_>, path: &Path<'_, '_>, more: &dyn Fn(&str) -> Option<Value>) -> Option<String> {
     identity.iter().find_map(|(name, expected)| {
         let got = match name.as_str() {
@@ -202,7 +204,7 @@ fn quote_difference(identity: &Identity, quote: &Quote<'_>, path: &Path<'_, '_>,
             "ak_issuer" => Value::from(text_of(path.leaf().issuer())),
             "root_sha256" => Value::from(hex::encode(Sha256::digest(path.root().der()))),
             "signature_encoding" => Value::from("DER ECDSA P-256/SHA-256"),
-            // names of the publisher's files: as many as ours
+            // These are the publisher's file names, so only their number is comparable.
             "chain" => {
                 let same = expected.as_str().is_some_and(|files| files.split(',').count() == path.intermediates().saturating_add(1));
                 return (!same).then(|| format!("identity.chain is {} certificates long", path.intermediates().saturating_add(1)));

@@ -1,4 +1,4 @@
-//! The runner of manifests has to notice what is wrong: each test is a small manifest with one fault.
+//! Tests of the runner, each on a small manifest with one fault.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::path::PathBuf;
@@ -31,7 +31,7 @@ impl Folder {
         check(&self.manifest(vectors), None).unwrap()
     }
 
-    /// A firmware log that is none: refused as `parse.malformed`.
+    /// A vector with an invalid firmware log, which is refused as `parse.malformed`.
     fn vector(&self, class: &str) -> Value {
         json!({ "id": "v", "platform": "ccel", "kind": "real", "files": { "ccel": self.file("log.bin", b"no log") },
             "valid_at": null, "expect": { "result": "reject", "class": class } })

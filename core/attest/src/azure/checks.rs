@@ -1,4 +1,5 @@
-//! The checks of Azure TDX evidence by name, beside those of its TD quote. Owns: their table. Never: makes one.
+//! Check table for Azure TDX evidence, in addition to that of the TD quote.
+//!
 //! Source: Microsoft, "Guest attestation for confidential VMs: design and reference" (HCL report); TPM 2.0 Library, part 2; ADR 0008.
 
 use crate::{Check, Class};

@@ -1,5 +1,7 @@
-//! The report of Azure's paravisor (HCL). Owns: its layout, and the attestation key in its runtime data.
-//! Never: verifies it; the TD quote binds the runtime data, the hardware report inside is not a signed one and proves nothing.
+//! Parser for the report of Azure's paravisor (HCL).
+//!
+//! Only the runtime data, which holds the attestation key, is bound by the TD quote. The embedded hardware report is unsigned and ignored.
+//!
 //! Source: Microsoft, "Guest attestation for confidential VMs: design and reference": header, hardware report, runtime data as JSON.
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -8,11 +10,10 @@ use serde_json::Value;
 
 use crate::{AttestError, reader::Reader};
 
-/// Largest report taken: the TPM's index has 2600 bytes.
+/// Largest report accepted: the TPM's index has 2600 bytes.
 const REPORT_BYTES_MAX: usize = 16 * 1024;
 const PART: &str = "hcl report";
 const RUNTIME: &str = "hcl runtime data";
-/// `HCLA`.
 const MAGIC: [u8; 4] = *b"HCLA";
 /// Bytes after the magic number up to the hardware report: version, size, type, status, three reserved words.
 const HEADER_REST_BYTES: usize = 28;
@@ -29,7 +30,7 @@ const RUNTIME_HEADER_BYTES: u32 = 20;
 /// RSA moduli of 2048 to 4096 bits.
 const MODULUS_BYTES: std::ops::RangeInclusive<usize> = 256..=512;
 
-/// Runtime data of a report, as it is bound.
+/// Extracts the exact bytes of runtime data that the TD quote binds.
 pub(super) fn runtime_data(report: &[u8]) -> Result<&[u8], AttestError> {
     if report.len() > REPORT_BYTES_MAX {
         return Err(AttestError::Length { part: PART, length_bytes: report.len(), limit_bytes: REPORT_BYTES_MAX });
@@ -62,14 +63,14 @@ pub(super) fn runtime_data(report: &[u8]) -> Result<&[u8], AttestError> {
     }
     let size = usize::try_from(size).map_err(|_| AttestError::Field { field: "size of the runtime data", why: "beyond this machine" })?;
     let data = reader.claimed(size, RUNTIME)?;
-    // the TPM's index is longer than its content
+    // The TPM's index is longer than its content.
     match reader.rest().iter().all(|byte| *byte == 0) {
         true => Ok(data),
         false => Err(AttestError::TrailingBytes { part: PART, count_bytes: reader.remaining() }),
     }
 }
 
-/// What the runtime data says, as far as it is looked at.
+/// The members of the runtime data that are used.
 #[derive(Deserialize)]
 struct Runtime {
     keys: Vec<Jwk>,
@@ -77,7 +78,7 @@ struct Runtime {
     vm_configuration: Option<Value>,
 }
 
-/// A JSON web key. Members that say nothing about an RSA key are not looked at.
+/// A JSON Web Key, reduced to the members of an RSA key.
 #[derive(Deserialize)]
 struct Jwk {
     kid: String,
@@ -87,7 +88,7 @@ struct Jwk {
     key_ops: Option<Vec<String>>,
 }
 
-/// The attestation key of the virtual TPM, and what the host says of the machine.
+/// The vTPM's attestation key and the VM configuration reported by the host.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct RuntimeClaims {
     /// RSAPublicKey, DER.
@@ -95,7 +96,6 @@ pub(super) struct RuntimeClaims {
     pub(super) vm_configuration: Option<Value>,
 }
 
-/// Reads runtime data.
 pub(super) fn runtime_claims(data: &[u8]) -> Result<RuntimeClaims, AttestError> {
     let wrong = |why| AttestError::Field { field: "HCLAkPub", why };
     let runtime: Runtime =

@@ -1,10 +1,13 @@
-//! Verifies evidence of Azure's confidential VMs on TDX: a TD quote whose report data binds the virtual TPM's key, and that TPM's quote.
-//! Owns: the bindings between the parts. Never: fetches a part, reads the clock, decides which PCRs are good.
-//! Source: Microsoft, "Guest attestation for confidential VMs: design and reference"; TPM 2.0 Library, part 2; ADR 0008.
+//! Verifier for Azure confidential VMs on TDX.
 //!
-//! In such a VM Microsoft's paravisor owns the TD: it is what MRTD measures, RTMRs stay zero, and the guest above it is measured into
-//! the virtual TPM. So the PCRs are what tells one guest from another, and they are worth what the paravisor is. dstack has no encoding
-//! for this platform; the parts are given one by one, and no [`crate::VerifiedIdentity`] is made of them: nothing here names an app.
+//! The evidence is a TD quote whose report data binds the vTPM's key, and a quote of that vTPM. MRTD measures Microsoft's paravisor, the
+//! RTMRs stay zero, and the guest is measured into the vTPM. The PCRs therefore identify the guest, and are only as trustworthy as the
+//! paravisor.
+//!
+//! dstack has no encoding for this platform and the evidence names no app. The parts are passed separately and yield no
+//! [`crate::VerifiedIdentity`].
+//!
+//! Source: Microsoft, "Guest attestation for confidential VMs: design and reference"; TPM 2.0 Library, part 2; ADR 0008.
 
 mod checks;
 mod hcl;
@@ -34,7 +37,7 @@ pub static CHECKS: &[&Check] = &[
 /// tcg-kp-AIKCertificate: a certificate for an attestation key.
 static ATTESTATION_KEY: Oid<'static> = oid!(2.23.133.8.3);
 const CHAIN: &str = "azure attestation key chain";
-/// PCRs that have to be signed: all of them.
+/// PCRs that must be signed: all of them.
 const ALL_PCRS: PcrSet = PcrSet::new(Bank::Sha256, &[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23]);
 
 /// The parts of a VM's evidence, as its paravisor, its TPM and the host's metadata service give them.
@@ -46,17 +49,17 @@ pub struct Parts<'a> {
     pub hcl_report: &'a [u8],
     /// TPMS_ATTEST.
     pub tpm_message: &'a [u8],
-    /// RSASSA-PKCS1-v1_5 with SHA-256 over it, as it is.
+    /// Raw RSASSA-PKCS1-v1_5 signature with SHA-256 over `tpm_message`.
     pub tpm_signature: &'a [u8],
     /// All PCRs of the SHA-256 bank.
     pub pcrs: &'a PcrValues,
-    /// Certificate of the attestation key, DER; without one the key is believed for the paravisor's sake alone.
+    /// Certificate of the attestation key, DER. Without it, only the paravisor authenticates the key.
     pub ak_certificate: Option<&'a [u8]>,
     /// Certificates of its issuers, DER.
     pub ak_intermediates: &'a [Vec<u8>],
 }
 
-/// A VM whose parts fit. Made by [`verify`] only.
+/// A VM whose evidence was verified. Only [`verify`] constructs one.
 #[derive(Debug, Clone)]
 pub struct VerifiedVm {
     td: VerifiedTd,
@@ -80,13 +83,13 @@ impl VerifiedVm {
         &self.pcrs
     }
 
-    /// What the TPM's caller had signed: compare it, or evidence of yesterday passes today.
+    /// The nonce in the TPM quote. The caller must compare it to prevent replay.
     #[must_use]
     pub fn nonce(&self) -> &[u8] {
         &self.nonce
     }
 
-    /// What the host says of the machine, bound by the quote: `secure-boot`, `console-enabled`, `vmUniqueId` and others.
+    /// VM configuration reported by the host and bound by the quote: `secure-boot`, `console-enabled`, `vmUniqueId` and others.
     #[must_use]
     pub const fn vm_configuration(&self) -> Option<&serde_json::Value> {
         self.vm_configuration.as_ref()
@@ -108,13 +111,14 @@ impl VerifiedVm {
         measurement
     }
 
-    /// The first moment at which a part of this is over.
+    /// Earliest expiry among the certificates and collateral used.
     #[must_use]
     pub const fn earliest_expiry(&self) -> UnixMillis {
         self.earliest_expiry
     }
 
     /// Refuses evidence that was made for another request.
+    ///
     /// # Errors
     /// [`AttestError::Nonce`].
     pub fn require_nonce(&self, expected: &[u8]) -> Result<(), AttestError> {
@@ -125,16 +129,17 @@ impl VerifiedVm {
     }
 }
 
-/// What a paravisor's report says, before any of it is verified.
+/// Unverified contents of a paravisor report.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ClaimedReport {
     /// The attestation key: RSAPublicKey, DER.
     pub key: Vec<u8>,
-    /// What the host says of the machine.
+    /// VM configuration reported by the host.
     pub vm_configuration: Option<serde_json::Value>,
 }
 
 /// Reads a paravisor's report without verifying it.
+///
 /// # Errors
 /// Parse and type classes only.
 pub fn claimed_report(hcl_report: &[u8]) -> Result<ClaimedReport, AttestError> {
@@ -142,7 +147,8 @@ pub fn claimed_report(hcl_report: &[u8]) -> Result<ClaimedReport, AttestError> {
     Ok(ClaimedReport { key, vm_configuration })
 }
 
-/// Verifies the parts under the collateral of the TD's platform. The TCB status and the nonce are for the caller to judge.
+/// Verifies the parts against the collateral of the TD's platform. The caller must check the TCB status and the nonce.
+///
 /// # Errors
 /// One [`AttestError`] per reason; those of [`tdx::verify_quote`] for the quote.
 pub fn verify(
@@ -182,7 +188,7 @@ pub fn verify(
     })
 }
 
-/// Walks the path of the attestation key's certificate; answers when it ends.
+/// Validates the path of the attestation key's certificate and returns its expiry.
 fn certified(der: &[u8], key: &[u8], parts: &Parts<'_>, context: &VerifyContext<'_>) -> Result<UnixMillis, AttestError> {
     let rules = Rules {
         chain: CHAIN,
@@ -191,7 +197,7 @@ fn certified(der: &[u8], key: &[u8], parts: &Parts<'_>, context: &VerifyContext<
         signatures: &[SignatureAlgorithm::RsaPkcs1Sha256, SignatureAlgorithm::RsaPkcs1Sha384, SignatureAlgorithm::RsaPkcs1Sha512],
         purpose: Some(Purpose::Other(&ATTESTATION_KEY)),
         alternative_names: false,
-        // ADR 0008: its issuers' lists are obeyed where the bundle has them; the quote's collateral is what has to be there.
+        // ADR 0008: CRLs for this path are enforced if the bundle has them, but only the quote's collateral is mandatory.
         revocation: Revocation::WhereGiven,
         intermediates_max: 3,
     };

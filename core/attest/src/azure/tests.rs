@@ -1,4 +1,6 @@
-//! Shapes of HCL reports and runtime data; the bindings are tested on real evidence in `tests/azure_vectors.rs`.
+//! Tests of the HCL report parser.
+//!
+//! The bindings are tested with real evidence in `tests/azure_vectors.rs`.
 
 use proptest::prelude::*;
 use serde_json::json;

@@ -1,5 +1,7 @@
-//! The firmware's own event log of a TD (CCEL): TCG2 crypto-agile form, SHA-384 bank. Owns: its replay, its events in dstack's form.
-//! Never: judges what an event describes. Register index 1 to 4 of the log is RTMR0 to RTMR3.
+//! Firmware event log of a TD (CCEL).
+//!
+//! The log has the TCG2 crypto-agile format, of which the SHA-384 bank is replayed. Its register indices 1 to 4 are RTMR0 to RTMR3.
+//!
 //! Source: TCG PC Client Platform Firmware Profile, "crypto agile log format"; UEFI "confidential computing", table CCEL.
 
 use super::{Digest384, extend, tcg2};
@@ -12,12 +14,12 @@ pub const CCEL_BYTES_MAX: usize = tcg2::LOG_BYTES_MAX;
 const ALGORITHM_SHA384: u16 = 0x000c;
 const PART: &str = "ccel";
 
-/// What a log leads to.
+/// Result of replaying a log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replay {
     /// RTMR0 to RTMR3 from all zero.
     pub registers: [Digest384; 4],
-    /// Which of them the log extends.
+    /// Whether the log extends each register.
     pub extended: [bool; 4],
     /// Entries after the header.
     pub event_count: usize,
@@ -25,6 +27,7 @@ pub struct Replay {
 
 impl Replay {
     /// Compares with the signed registers: RTMR0 to RTMR2 always, RTMR3 where the log extends it.
+    ///
     /// # Errors
     /// [`AttestError::ReplayMismatch`] with the first register that differs.
     pub fn check(&self, signed: &[Digest384; 4]) -> Result<(), AttestError> {
@@ -37,9 +40,10 @@ impl Replay {
     }
 }
 
-/// Replays a log area. What follows the last event has to be fill: all `0xff` or all zero.
+/// Replays a log area. The padding after the last event must be all `0xff` or all zero.
+///
 /// # Errors
-/// Parse classes, or [`AttestError::EventRegister`] for a register that is none.
+/// Classes `parse.*`, or [`AttestError::EventRegister`] for an unknown register.
 pub fn replay(area: &[u8]) -> Result<Replay, AttestError> {
     let mut log = tcg2::Log::begin(area, PART)?;
     let mut replay = Replay { registers: [[0; 48]; 4], extended: [false; 4], event_count: 0 };
@@ -57,6 +61,7 @@ pub fn replay(area: &[u8]) -> Result<Replay, AttestError> {
 }
 
 /// The events of a log area that extend a register, as dstack's logs carry boot events: without a name, the content as payload.
+///
 /// # Errors
 /// As [`replay`], and [`AttestError::Length`] above [`EVENTS_MAX`].
 pub fn events(area: &[u8]) -> Result<Vec<TdxEvent>, AttestError> {
@@ -74,7 +79,7 @@ pub fn events(area: &[u8]) -> Result<Vec<TdxEvent>, AttestError> {
     Ok(events)
 }
 
-/// Which of the four registers an event extends, with what; `None` for a note.
+/// The register and digest of an event; `None` for `EV_NO_ACTION`.
 fn extension(event: &tcg2::Event<'_>) -> Result<Option<(usize, Digest384)>, AttestError> {
     if event.is_note() {
         return Ok(None);

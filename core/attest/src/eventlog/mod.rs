@@ -1,5 +1,8 @@
-//! dstack's event log: from a list of events to the signed registers, and from proven events to what they say.
-//! Owns: digests of runtime events (V1, V2), replay, by-name lookup. Never: decides what a payload is worth.
+//! Replay of dstack's event log against signed registers.
+//!
+//! Owns: the digests of runtime events (V1, V2) and the lookup of proven events by name.
+//! Never: interprets a payload.
+//!
 //! Source: dstack/attestation.md §2.5 and §4; the vectors' README.
 
 pub mod ccel;
@@ -18,10 +21,10 @@ pub type Digest384 = [u8; 48];
 
 /// Index of the register that runtime events extend.
 pub const RUNTIME_REGISTER: u32 = 3;
-/// TCG type of entries that are notes and extend nothing.
+/// TCG type of informational entries, which extend no register.
 pub(crate) const EV_NO_ACTION: u32 = 3;
 
-/// The event after which nothing can name the guest's identity any more.
+/// The event that ends the boot. Later events do not affect the guest's identity.
 const SYSTEM_READY: &str = "system-ready";
 /// The event that ends what `mr_aggregated` covers in the boot-time form.
 const BOOT_MR_DONE: &str = "boot-mr-done";
@@ -37,7 +40,7 @@ pub fn runtime_digest(event: &RuntimeEvent) -> Digest384 {
     Sha384::digest(preimage(event.version, &event.event, &event.payload)).into()
 }
 
-/// What the digest of a runtime event is the hash of, for any register.
+/// The bytes that are hashed into the digest of a runtime event, for any register.
 #[must_use]
 pub fn runtime_preimage(event: &RuntimeEvent) -> Vec<u8> {
     preimage(event.version, &event.event, &event.payload)
@@ -59,7 +62,7 @@ pub(crate) fn extend(register: &mut Digest384, digest: &Digest384) {
     *register = Sha384::new().chain_update(*register).chain_update(digest).finalize().into();
 }
 
-/// The register that `events` lead to from all zero.
+/// The register that `events` replay to from all zero.
 #[must_use]
 pub fn replay_runtime(events: &[RuntimeEvent]) -> Digest384 {
     events.iter().fold([0; 48], |mut register, event| {
@@ -68,27 +71,27 @@ pub fn replay_runtime(events: &[RuntimeEvent]) -> Digest384 {
     })
 }
 
-/// Runtime events that lead to a signed register. Made only by [`prove`] and [`prove_log`].
+/// Runtime events that replay to a signed register. Made only by [`prove`] and [`prove_log`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProvenEvents {
     events: Vec<RuntimeEvent>,
 }
 
 impl ProvenEvents {
-    /// All of them, in the order they were measured.
+    /// All events, in the order in which they were measured.
     #[must_use]
     pub fn all(&self) -> &[RuntimeEvent] {
         &self.events
     }
 
-    /// Payload of the first event called `name` before `system-ready`: what an application appends later names nothing.
+    /// Payload of the first event called `name` before `system-ready`. Later events are ignored because the application controls them.
     #[must_use]
     pub fn payload(&self, name: &str) -> Option<&[u8]> {
         let before_ready = self.events.iter().take_while(|event| event.event != SYSTEM_READY);
         before_ready.into_iter().find(|event| event.event == name).map(|event| &event.payload[..])
     }
 
-    /// The payload of `name`, which has to be of `N` bytes where it stands at all.
+    /// The payload of `name`, which must have `N` bytes if present.
     pub(crate) fn exact<const N: usize>(&self, name: &str, field: &'static str) -> Result<Option<[u8; N]>, AttestError> {
         let Some(payload) = self.payload(name) else {
             return Ok(None);
@@ -96,13 +99,13 @@ impl ProvenEvents {
         payload.try_into().map(Some).map_err(|_| AttestError::Field { field, why: "of another size than it must be" })
     }
 
-    /// Whether the guest had booted: `system-ready` stands among them.
+    /// Whether the events include `system-ready`.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.events.iter().any(|event| event.event == SYSTEM_READY)
     }
 
-    /// Those up to `boot-mr-done`, or all without one.
+    /// The events up to `boot-mr-done`, or all events if it is absent.
     #[must_use]
     pub fn boot_events(&self) -> &[RuntimeEvent] {
         let last = self.events.iter().position(|event| event.event == BOOT_MR_DONE);
@@ -117,8 +120,9 @@ impl ProvenEvents {
 }
 
 /// Proves that `events` are what was measured into `register`.
+///
 /// # Errors
-/// [`AttestError::EventDigest`] for a name that could be read two ways, [`AttestError::ReplayMismatch`] otherwise.
+/// [`AttestError::EventDigest`] for an ambiguous event name, [`AttestError::ReplayMismatch`] otherwise.
 pub fn prove(events: &[RuntimeEvent], register: &Digest384) -> Result<ProvenEvents, AttestError> {
     prove_into(events, register, RUNTIME_REGISTER)
 }
@@ -135,14 +139,16 @@ pub(crate) fn prove_into(events: &[RuntimeEvent], register: &Digest384, name: u3
     Ok(ProvenEvents { events: events.to_vec() })
 }
 
-/// A V1 digest does not tell where the name ends: `a` + `b:c` hashes as `a:b` + `c`. So a name with a colon is refused where names
-/// count, before `system-ready` (which has no payload and so no second reading); applications may use colons after it.
+/// A V1 digest does not delimit the name: `a` + `b:c` hashes like `a:b` + `c`. Colons in names are therefore refused before `system-ready`,
+/// which has no payload and is unambiguous itself. Applications may use colons after it.
 fn is_ambiguous(version: EventVersion, name: &str) -> bool {
     version == EventVersion::V1 && name.contains(':')
 }
 
-/// Proves a whole log: every digest is its event's, and each register that the log speaks of is the signed one.
-/// A stripped log has no boot events but three of RTMR0; its RTMR0 is then not replayed.
+/// Proves a whole log: the digests match their events, and each register in the log replays to its signed value.
+///
+/// A stripped log keeps only three boot events of RTMR0, so its RTMR0 is not replayed.
+///
 /// # Errors
 /// Event log classes, or [`AttestError::Malformed`] for a digest that is no SHA-384 digest.
 pub fn prove_log(log: &[TdxEvent], signed: &[Digest384; 4]) -> Result<ProvenEvents, AttestError> {
@@ -160,8 +166,8 @@ pub fn prove_log(log: &[TdxEvent], signed: &[Digest384; 4]) -> Result<ProvenEven
         if event.event_type == EV_NO_ACTION {
             continue;
         }
-        // The digest of any other event is only stated, so it could stand for a runtime event that is to be hidden: `system-ready`, after
-        // which an app measures what it likes.
+        // The digest of a non-runtime event is not recomputed. Such an event could disguise `system-ready`, so that events which the app
+        // measured later would count as part of the boot.
         if event.imr == RUNTIME_REGISTER && !is_runtime(event) {
             return Err(AttestError::Malformed { part: LOG, why: "an entry of RTMR3 is no runtime event" });
         }
@@ -186,6 +192,7 @@ pub fn prove_log(log: &[TdxEvent], signed: &[Digest384; 4]) -> Result<ProvenEven
 }
 
 /// Proves the JSON form of a log.
+///
 /// # Errors
 /// As [`prove_log`], and [`AttestError::Malformed`] for anything but an array of events.
 pub fn prove_json(json: &[u8], signed: &[Digest384; 4]) -> Result<ProvenEvents, AttestError> {
@@ -206,7 +213,7 @@ fn is_stripped(log: &[TdxEvent]) -> bool {
     boot().count() <= 3 && boot().all(is_acpi)
 }
 
-/// The digest to extend. A runtime event's is computed, and the one in the log has to be the same unless it is empty.
+/// The digest to extend. A runtime event's is computed, and the one in the log must be the same unless it is empty.
 fn event_digest(index: usize, event: &TdxEvent) -> Result<Digest384, AttestError> {
     let stated = match event.digest.len() {
         0 => None,
@@ -348,7 +355,7 @@ mod tests {
     fn no_runtime_event_is_hidden_behind_a_bare_digest() {
         let mut events = boot_events();
         events.push(event("system-ready", &[], EventVersion::V1));
-        // What an app may append to its own log, to be taken for another one.
+        // An app appends an event to impersonate another app.
         events.push(event("app-id", &[9; 20], EventVersion::V1));
         for hidden in 0..events.len() {
             let mut log = log_of(&events);

@@ -1,5 +1,7 @@
-//! The crypto-agile event log of TCG firmware: one header that lists the digests' sizes, then events. Owns: its parser and its bounds.
-//! Never: decides which register an index means or which events extend it (that is `ccel` for a TD, [`super::tpm`] for a TPM).
+//! Parser for the TCG crypto-agile event log.
+//!
+//! The meaning of a register index is left to `ccel` for a TD and to [`super::tpm`] for a TPM.
+//!
 //! Source: TCG PC Client Platform Firmware Profile, sections 9.4.5 ("Spec ID Event03") and 10.2 (TCG_PCR_EVENT2).
 
 use super::EV_NO_ACTION;
@@ -34,17 +36,16 @@ pub(super) struct Event<'a> {
     /// TCG event type.
     pub(super) event_type: u32,
     digests: Vec<(u16, &'a [u8])>,
-    /// What was measured, or a description of it.
+    /// The measured data or its description.
     pub(super) content: &'a [u8],
 }
 
 impl<'a> Event<'a> {
-    /// Its digest of `algorithm`.
     pub(super) fn digest(&self, algorithm: u16) -> Option<&'a [u8]> {
         self.digests.iter().find(|(listed, _)| *listed == algorithm).map(|(_, digest)| *digest)
     }
 
-    /// Whether it is a note that extends nothing.
+    /// Whether the type is `EV_NO_ACTION`, which extends no register.
     pub(super) const fn is_note(&self) -> bool {
         self.event_type == EV_NO_ACTION
     }
@@ -62,7 +63,7 @@ impl<'a> Log<'a> {
         Ok(Self { part, reader, algorithms, count: 0 })
     }
 
-    /// The next event, or `None` where only fill follows: all `0xff` or all zero.
+    /// The next event, or `None` if only padding follows: all `0xff` or all zero.
     pub(super) fn next(&mut self) -> Result<Option<Event<'a>>, AttestError> {
         let rest = self.reader.rest();
         if rest.iter().all(|byte| *byte == 0xff) || rest.iter().all(|byte| *byte == 0) {

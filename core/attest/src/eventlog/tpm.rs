@@ -1,5 +1,5 @@
-//! The firmware log of a TPM, and the event lists evidence carries in its place: replay to PCRs. Owns: both replays.
-//! Never: judges what an event describes.
+//! Replay of TPM firmware logs and event lists into PCRs.
+//!
 //! Source: TCG PC Client Platform Firmware Profile, sections 10.2 and 10.4.5.3 (StartupLocality); dstack/attestation.md §4 and §5.2.
 
 use std::collections::BTreeMap;
@@ -16,10 +16,10 @@ use crate::{
 const PART: &str = "tpm event log";
 /// PCRs of a PC client's TPM.
 const PCR_COUNT: u32 = 24;
-/// Content of the note that says from which locality the TPM was started; one byte follows.
+/// Prefix of the event that records the TPM's startup locality in one further byte.
 const STARTUP_LOCALITY: &[u8; 16] = b"StartupLocality\0";
 
-/// What a firmware log leads to in one bank.
+/// Result of replaying one bank of a firmware log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replay {
     /// Entries after the header.
@@ -28,7 +28,8 @@ pub struct Replay {
     pub pcrs: BTreeMap<u32, Vec<u8>>,
 }
 
-/// Replays a firmware log in `bank`. What follows the last event has to be fill: all `0xff` or all zero.
+/// Replays `bank` of a firmware log. The padding after the last event must be all `0xff` or all zero.
+///
 /// # Errors
 /// Parse classes, [`AttestError::EventRegister`] for a PCR that does not exist.
 pub fn replay(area: &[u8], bank: Bank) -> Result<Replay, AttestError> {
@@ -51,7 +52,7 @@ pub fn replay(area: &[u8], bank: Bank) -> Result<Replay, AttestError> {
         let digest =
             event.digest(bank.algorithm()).ok_or(AttestError::Malformed { part: PART, why: "an event without a digest of the bank" })?;
         let pcr = pcrs.entry(event.register).or_insert_with(|| bank.zero());
-        // a TPM started from another locality has it in the last byte of PCR 0
+        // The startup locality is the last byte of the initial value of PCR 0.
         if event.register == 0
             && pcr.iter().all(|byte| *byte == 0)
             && let Some(last) = pcr.last_mut()
@@ -64,6 +65,7 @@ pub fn replay(area: &[u8], bank: Bank) -> Result<Replay, AttestError> {
 }
 
 /// The events of a firmware log that extend `bank`, as evidence carries them.
+///
 /// # Errors
 /// As [`replay`], and [`AttestError::Length`] above [`EVENTS_MAX`].
 pub fn events(area: &[u8], bank: Bank) -> Result<Vec<TpmEvent>, AttestError> {
@@ -83,7 +85,8 @@ pub fn events(area: &[u8], bank: Bank) -> Result<Vec<TpmEvent>, AttestError> {
     Ok(events)
 }
 
-/// The PCR that `events` of `index` lead to, or `None` where the list has none of it.
+/// Replays the `events` of PCR `index`; `None` if there are none.
+///
 /// # Errors
 /// [`AttestError::EventRegister`] for a PCR that does not exist, [`AttestError::EventDigest`] for a digest of another size.
 pub fn replay_list(events: &[TpmEvent], index: u32, bank: Bank) -> Result<Option<Vec<u8>>, AttestError> {
@@ -103,7 +106,7 @@ pub fn replay_list(events: &[TpmEvent], index: u32, bank: Bank) -> Result<Option
     Ok(replayed)
 }
 
-/// The PCR that runtime events lead to from all zero.
+/// The PCR that runtime events replay to from all zero.
 #[must_use]
 pub fn replay_runtime(events: &[RuntimeEvent], bank: Bank) -> Vec<u8> {
     events.iter().fold(bank.zero(), |mut pcr, event| {

@@ -1,5 +1,7 @@
-//! The path of a vTPM's attestation key on Google Cloud. Owns: what those paths are like, found in a pool or given whole.
-//! Never: takes a root from the evidence.
+//! Certificate path of a Google Cloud vTPM's attestation key.
+//!
+//! Never: trusts a root because the evidence carries it.
+//!
 //! Source: dstack/attestation.md §5.2 rule 4; the vectors' README (`gcp-tpm`, `gce-ak-cert`).
 
 use dstack_protocol::UnixMillis;
@@ -13,7 +15,7 @@ use crate::{
 /// tcg-kp-EKCertificate, which Google's CA certificates name; newer leaves name no purpose.
 static EK_CERTIFICATE: Oid<'static> = oid!(2.23.133.8.1);
 
-/// The older leaves have an empty subject and, critical, the TPM's maker as alternative name.
+/// Older leaves have an empty subject and a critical alternative name that identifies the TPM's manufacturer.
 static RULES: Rules = Rules {
     chain: "ak certificate chain",
     vendor: Vendor::Google,
@@ -26,6 +28,7 @@ static RULES: Rules = Rules {
 };
 
 /// Finds the path from an attestation key's certificate to one of Google's roots (or a software root).
+///
 /// # Errors
 /// Classes `chain.*`, `time.*`, `sig.algorithm`, `parse.*`; `collateral.mismatch` for a list that is not there.
 pub fn verify_ak<'a, 'r>(
@@ -38,14 +41,16 @@ pub fn verify_ak<'a, 'r>(
     x509::build(leaf, untrusted, roots, now, &Rules { revocation, ..RULES })
 }
 
-/// A path given whole, leaf first and its root last, as PEM.
+/// Decodes a PEM chain, leaf first and root last, into DER certificates.
+///
 /// # Errors
-/// Parse classes.
+/// Classes `parse.*`.
 pub fn chain_of_pem(text: &[u8]) -> Result<Vec<Vec<u8>>, AttestError> {
     pem::certificates(text, RULES.chain)
 }
 
-/// Walks a path given whole. Its last certificate has to be one of `roots`, byte for byte.
+/// Validates a complete chain, leaf first. Its last certificate must be one of `roots`, byte for byte.
+///
 /// # Errors
 /// As [`verify_ak`]; no revocation list is asked for.
 pub fn walk_ak<'a, 'r>(chain: &'a [Vec<u8>], roots: &'r TrustRoots, now: UnixMillis) -> Result<Path<'a, 'r>, AttestError> {

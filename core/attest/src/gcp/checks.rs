@@ -1,4 +1,4 @@
-//! The checks of the vTPM half of Google Cloud evidence, in their order; those of the TD half are `tdx`'s.
+//! Check table for the vTPM half of Google Cloud evidence.
 
 use crate::{Check, Class};
 

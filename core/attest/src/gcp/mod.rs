@@ -1,9 +1,9 @@
-//! Verifies the vTPM half of Google Cloud evidence. Owns: the order of its checks and what they prove together.
-//! Never: fetches an intermediate or a list, reads the clock, judges the TD quote (that is `tdx`).
-//! Source: dstack/attestation.md §5.2 and §6; the vectors' README ("The `gcp-bound/*` vectors").
+//! Verifier for the vTPM half of Google Cloud evidence.
 //!
-//! The TPM's quote signs the hash of the TD quote, and both halves have to be reached by one list of runtime events: RTMR3 in the TD,
-//! PCR14 in the TPM. Evidence whose TPM half does not hold is refused whole: it is not TDX evidence of another kind.
+//! The TPM quote signs the hash of the TD quote, which `tdx` verifies. One list of runtime events must replay to both RTMR3 and PCR14.
+//! Evidence with an invalid TPM half is refused, and never downgraded to plain TDX.
+//!
+//! Source: dstack/attestation.md §5.2 and §6; the vectors' README ("The `gcp-bound/*` vectors").
 
 mod chain;
 mod checks;
@@ -28,10 +28,10 @@ pub const QUOTED: PcrSet = PcrSet::new(Bank::Sha256, &[FIRMWARE, KERNEL, RUNTIME
 const FIRMWARE: u32 = 0;
 const KERNEL: u32 = 2;
 const RUNTIME: u32 = 14;
-/// Which event of PCR2 measures the unified kernel image.
+/// Index of the PCR2 event that measures the unified kernel image.
 const KERNEL_EVENT: usize = 2;
 
-/// What the vTPM half proves. Made by [`verify`] only.
+/// Verified vTPM measurements. Only [`verify`] constructs them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VerifiedVtpm {
     firmware: [u8; 32],
@@ -61,14 +61,15 @@ impl VerifiedVtpm {
         &self.runtime
     }
 
-    /// Hash of the OS image that the TPM names, tied to the third event of PCR2; `None` where the evidence carries no events of PCR2. Google's
+    /// Hash of the OS image that the TPM names, tied to the third event of PCR2; `None` where the evidence carries no events of PCR2.
+    /// Google's
     /// host runs the TPM and nothing ties PCR2 to the TD, so no decision may rest on it.
     #[must_use]
     pub const fn os_image_hash(&self) -> Option<[u8; 32]> {
         self.os_image_hash
     }
 
-    /// When a certificate or list of the attestation key's path is to be renewed.
+    /// Earliest expiry among the certificates and CRLs of the attestation key's path.
     #[must_use]
     pub const fn earliest_expiry(&self) -> UnixMillis {
         self.earliest_expiry
@@ -82,6 +83,7 @@ impl VerifiedVtpm {
 }
 
 /// Verifies the vTPM half that came with `td_quote` (the bytes as given, padding included), `events` and the VmConfig `config`.
+///
 /// # Errors
 /// One [`AttestError`] per reason, in the order of [`CHECKS`].
 pub fn verify(
@@ -152,7 +154,8 @@ pub fn verify(
     })
 }
 
-/// The TPM's quote was made for exactly these bytes of a TD quote.
+/// Requires that the TPM quote binds exactly the bytes of `td_quote`.
+///
 /// # Errors
 /// [`AttestError::TpmQuote`].
 pub fn require_bound(quote: &Quote<'_>, td_quote: &[u8]) -> Result<(), AttestError> {
@@ -162,8 +165,8 @@ pub fn require_bound(quote: &Quote<'_>, td_quote: &[u8]) -> Result<(), AttestErr
     }
 }
 
-/// Both forms in the field: with a measurement document the claimed hash is the image's, and the document names the kernel; without,
-/// the hash is the kernel's own (0.5.x), claimed or not.
+/// Derives the OS image hash. With a measurement document, it is the claimed hash, and the document names the kernel. Without one (dstack
+/// 0.5.x), it is the hash of the kernel itself.
 fn os_image(evidence: &TpmQuote, config: &str) -> Result<Option<[u8; 32]>, AttestError> {
     let claim = ImageClaim::parse(config)?;
     let other = AttestError::Measurement { register: "os image: not the one the third event of pcr 2 measures" };

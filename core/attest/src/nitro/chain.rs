@@ -1,5 +1,7 @@
-//! The certificate path of an NSM or NitroTPM document. Owns: what AWS's paths are like, and that the bundle begins with the root.
-//! Never: asks for a revocation list (AWS publishes none: its certificates live hours to days), reads the clock.
+//! Certificate path of an NSM or NitroTPM document.
+//!
+//! Never: requires a CRL. AWS publishes none, since its certificates last only hours to days.
+//!
 //! Source: dstack/attestation.md §5.3 rule 4.
 
 use dstack_protocol::UnixMillis;
@@ -22,9 +24,9 @@ static RULES: Rules = Rules {
     intermediates_max: CABUNDLE_MAX,
 };
 
-/// Walks `bundle` (root first) and `leaf`.
+/// Validates `bundle` (root first) and `leaf`.
 ///
-/// The bundle's first certificate has to be one of `roots`, byte for byte: dstack ignores it and uses its own root, which
+/// The bundle's first certificate must be one of `roots`, byte for byte: dstack ignores it and uses its own root, which
 /// accepts the same paths, but a bundle that names another root is not what an NSM wrote.
 ///
 /// # Errors

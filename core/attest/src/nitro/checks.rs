@@ -1,8 +1,8 @@
-//! The checks of both kinds of Nitro documents, in their order.
+//! Check tables for NSM and NitroTPM documents.
 
 use crate::{Check, Class};
 
-/// What both kinds are checked for, each under its own name.
+/// Checks that both kinds of document share, under different ids.
 pub(super) struct CommonChecks {
     pub(super) form: &'static Check,
     pub(super) fields: &'static Check,

@@ -1,4 +1,4 @@
-//! What an NSM document claims, for tools that show it. Owns: that list. Never: verifies; no judgement may rest on it.
+//! Unverified contents of an NSM document, for display only.
 
 use super::cose::Sign1;
 use super::document::{Document, DocumentKind};
@@ -6,7 +6,7 @@ use super::{DOCUMENT_BYTES_MAX, PART, PcrMap};
 use crate::AttestError;
 use dstack_protocol::UnixMillis;
 
-/// The members of a document of which nothing is verified.
+/// The unverified fields of a document.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claims {
     /// Name of the enclave.
@@ -21,11 +21,12 @@ pub struct Claims {
     pub nonce: Option<Vec<u8>>,
     /// `public_key` of the request.
     pub public_key: Option<Vec<u8>>,
-    /// Certificates of the bundle, without the leaf.
+    /// Number of certificates in the CA bundle, which excludes the leaf.
     pub certificates: usize,
 }
 
 /// Decodes a document without verifying it.
+///
 /// # Errors
 /// Classes `parse.*` and `sig.algorithm`, as [`super::verify`].
 pub fn claims(document: &[u8]) -> Result<Claims, AttestError> {

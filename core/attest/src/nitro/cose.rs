@@ -1,5 +1,7 @@
-//! COSE_Sign1 as the NSM writes it. Owns: its structure, the protected header, the signature check.
-//! Never: looks into the payload, trusts the key it is given.
+//! COSE_Sign1 envelope of Nitro documents.
+//!
+//! Owns: the structure, the protected header and the signature check. The caller authenticates the key and parses the payload.
+//!
 //! Source: RFC 9052 sections 3.1, 4.2, 4.4; RFC 9053 section 2.1 (ES384); dstack/attestation.md §5.3.
 
 use crate::AttestError;
@@ -16,11 +18,11 @@ const LABEL_CRIT: u64 = 2;
 /// r and s, 48 bytes each.
 const SIGNATURE_BYTES: usize = 96;
 
-/// A decoded message; the slices are parts of the input.
+/// A decoded message; its slices borrow from the input.
 #[derive(Debug)]
 pub(super) struct Sign1<'a> {
     protected: &'a [u8],
-    /// What is signed; unverified until [`Sign1::verify`] has passed.
+    /// Unverified until [`Sign1::verify`] succeeds.
     pub(super) payload: &'a [u8],
     signature: &'a [u8],
 }
@@ -62,7 +64,7 @@ impl<'a> Sign1<'a> {
     /// # Errors
     /// [`AttestError::BodySignature`], also for a signature that is not 96 bytes.
     pub(super) fn verify(&self, public_key: &[u8]) -> Result<(), AttestError> {
-        // §5.3 rule 5: 96 bytes (r‖s) over H384 of Sig_structure
+        // dstack/attestation.md §5.3 rule 5: 96 bytes (r‖s) over the SHA-384 of Sig_structure.
         if self.signature.len() != SIGNATURE_BYTES {
             return Err(AttestError::BodySignature);
         }
@@ -83,7 +85,7 @@ fn byte_string<'a>(reader: &mut Reader<'a>, why: &'static str) -> Result<&'a [u8
     }
 }
 
-/// The unprotected header is not signed: it is passed over, whatever it holds.
+/// Skips the unprotected header, which is not signed.
 fn unprotected(reader: &mut Reader<'_>) -> Result<(), AttestError> {
     let Head::Map(mut length) = reader.head()? else {
         return Err(AttestError::Malformed { part: PART, why: "the unprotected header is not a map" });
@@ -95,7 +97,7 @@ fn unprotected(reader: &mut Reader<'_>) -> Result<(), AttestError> {
     Ok(())
 }
 
-/// §5.3 rule 1: `alg` is ES384, `crit` lists only understood parameters (of which `alg` is the only one).
+/// dstack/attestation.md §5.3 rule 1: `alg` is ES384, and `crit` lists no parameter other than `alg`.
 fn check_protected(protected: &[u8]) -> Result<(), AttestError> {
     let mut reader = Reader::new("cose protected header", protected);
     let Head::Map(mut length) = reader.head()? else {

@@ -1,7 +1,9 @@
-//! The document inside the COSE payload, of an NSM or of a NitroTPM. Owns: its fields, their types and sizes. Never: judges a value beyond its
-//! type and size; the fields are claims until the signature is checked.
-//! Source: AWS Nitro Enclaves attestation process (document syntax); dstack/attestation.md §5.3 rule 2;
-//! vectors' README (null for absent optional fields, maps of indefinite length).
+//! Parser for the payload of an NSM or NitroTPM document.
+//!
+//! Only types and sizes are checked. The fields are claims until the signature is verified.
+//!
+//! Source: AWS Nitro Enclaves attestation process (document syntax); dstack/attestation.md §5.3 rule 2; vectors' README (null for absent
+//! optional fields, maps of indefinite length).
 
 use super::pcr::{PCR_BYTES, PcrMap};
 use crate::AttestError;
@@ -9,7 +11,7 @@ use crate::cbor::{Head, Length, Reader};
 use std::collections::BTreeMap;
 
 const PART: &str = "nsm document";
-/// Most PCRs, and the first index that does not exist.
+/// Maximum number of PCRs, and the first index that does not exist.
 const PCRS_MAX: usize = 32;
 /// Largest `user_data` and `nonce`.
 const DATA_BYTES_MAX: usize = 512;
@@ -17,10 +19,10 @@ const DATA_BYTES_MAX: usize = 512;
 const KEY_BYTES_MAX: usize = 1024;
 /// Longest `module_id`; a real one has 39 characters.
 const MODULE_ID_BYTES_MAX: usize = 256;
-/// Most certificates of a `cabundle`; real ones have 4.
+/// Maximum number of certificates of a `cabundle`; real ones have 4.
 pub(super) const CABUNDLE_MAX: usize = 10;
 
-/// Who made a document. The two name their PCRs differently, so neither passes for the other.
+/// Producer of a document. The two use different names for the PCR map, so neither can pass for the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DocumentKind {
     /// The security module of an enclave.
@@ -38,7 +40,7 @@ impl DocumentKind {
     }
 }
 
-/// A decoded document; the slices are parts of the payload.
+/// A decoded document; its slices borrow from the payload.
 #[derive(Debug)]
 pub(super) struct Document<'a> {
     pub(super) module_id: &'a str,
@@ -55,7 +57,7 @@ pub(super) struct Document<'a> {
 }
 
 impl<'a> Document<'a> {
-    /// Decodes the whole payload. Members may come in any order, each once; unknown ones are passed over, for the NSM's
+    /// Decodes the whole payload. Members may come in any order, each once; unknown ones are skipped, for the NSM's
     /// signature covers them.
     pub(super) fn decode(payload: &'a [u8], kind: DocumentKind) -> Result<Self, AttestError> {
         let mut reader = Reader::new(PART, payload);
@@ -83,7 +85,7 @@ impl<'a> Document<'a> {
         }
         reader.end()?;
 
-        // §5.3 rule 2: digest == "SHA384"
+        // dstack/attestation.md §5.3 rule 2: the digest is "SHA384".
         if required(digest, "digest")? != "SHA384" {
             return Err(AttestError::Field { field: "digest", why: "not SHA384" });
         }
@@ -148,7 +150,7 @@ fn optional<'a>(reader: &mut Reader<'a>, field: &'static str, bytes_max: usize) 
     if bytes.len() > bytes_max { Err(AttestError::Field { field, why: "too long" }) } else { Ok(Some(bytes)) }
 }
 
-/// §5.3 rule 2: at least one PCR, every PCR 48 bytes; index 0 to 31, each once.
+/// dstack/attestation.md §5.3 rule 2: at least one PCR, each of 48 bytes, with a unique index from 0 to 31.
 fn pcr_map(reader: &mut Reader<'_>) -> Result<PcrMap, AttestError> {
     let refuse = |why| AttestError::Field { field: "pcrs", why };
     let Head::Map(mut length) = reader.head()? else { return Err(refuse("not a map")) };

@@ -1,8 +1,9 @@
-//! Verifies documents of AWS Nitro: COSE_Sign1 of an enclave's NSM, and of an instance's NitroTPM. Owns: the order of the checks and their
-//! result. Never: fetches anything, reads the clock, decides policy beyond "no debug enclave".
-//! Source: dstack/attestation.md §5.3 and §5.4; vectors' README for the stricter rules.
+//! Verifier for AWS Nitro attestation documents, from an enclave's NSM or an instance's NitroTPM.
 //!
-//! Nothing binds runtime events or config to a document: of an enclave only its PCRs and its `user_data` are known.
+//! An enclave's document proves only its PCRs and request fields; nothing binds runtime events or the VmConfig to it. The only policy
+//! applied here is the refusal of debug enclaves.
+//!
+//! Source: dstack/attestation.md §5.3 and §5.4; the vectors' README for the stricter rules.
 
 mod chain;
 pub(crate) mod checks;
@@ -23,16 +24,16 @@ use dstack_protocol::UnixMillis;
 use dstack_protocol::binding::{self, Statement};
 use sha2::{Digest, Sha256};
 
-/// Largest document taken: real ones have 4 to 6 KiB; the fields' own limits add up to less than this.
+/// Largest document accepted: real ones have 4 to 6 KiB; the fields' own limits add up to less than this.
 pub const DOCUMENT_BYTES_MAX: usize = 32 * 1024;
-/// Oldest document taken, in milliseconds (§5.3 rule 3).
+/// Maximum age of a document, in milliseconds (dstack/attestation.md §5.3 rule 3).
 pub const AGE_MS_MAX: u64 = 3_600_000;
-/// How far a document's clock may be ahead of ours, in milliseconds (§5.3 rule 3).
+/// Maximum time by which a document may be ahead of our clock, in milliseconds (dstack/attestation.md §5.3 rule 3).
 pub const FUTURE_MS_MAX: u64 = 300_000;
 
 const PART: &str = "nsm document";
 
-/// What a verified document says. Made by [`verify`] only.
+/// Contents of a verified document. Only [`verify`] and its NitroTPM counterpart construct one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VerifiedDocument {
     module_id: String,
@@ -55,7 +56,7 @@ impl VerifiedDocument {
         &self.module_id
     }
 
-    /// Names what was signed: [`binding::statement_id`].
+    /// Id of the signed statement: [`binding::statement_id`].
     #[must_use]
     pub const fn statement_id(&self) -> [u8; 32] {
         self.statement_id
@@ -79,7 +80,7 @@ impl VerifiedDocument {
         &self.image
     }
 
-    /// SHA-256 of [`Self::image`] (section 6): OS image hash, compose hash, `mr_system` and `mr_aggregated` in one.
+    /// SHA-256 of [`Self::image`] (dstack/attestation.md §6): OS image hash, compose hash, `mr_system` and `mr_aggregated` in one.
     #[must_use]
     pub fn image_hash(&self) -> [u8; 32] {
         Sha256::digest(self.image).into()
@@ -119,7 +120,7 @@ impl VerifiedDocument {
         self.public_key.as_deref()
     }
 
-    /// When this judgement ends: the document's age limit or a certificate's end, whichever comes first.
+    /// The document's age limit or the earliest certificate expiry, whichever comes first.
     #[must_use]
     pub const fn earliest_expiry(&self) -> UnixMillis {
         self.earliest_expiry
@@ -131,28 +132,29 @@ impl VerifiedDocument {
         &self.root_spki_sha256
     }
 
-    /// Whether the path ended at a software root: then no hardware stands behind it.
+    /// Whether the path ended at a software root, in which case the TEE is emulated.
     #[must_use]
     pub const fn software_root(&self) -> bool {
         self.software_root
     }
 }
 
-/// Verifies an enclave's document at `now` under `roots`, in the order of §5.3. The caller compares `user_data` or `nonce`.
+/// Verifies an enclave's document at `now` under `roots`, in the order of dstack/attestation.md §5.3. The caller compares `user_data` or
+/// `nonce`.
 ///
 /// # Errors
-/// One variant per reason. The sender's fault, but for [`AttestError::UntrustedRoot`] (perhaps a root is missing in our
-/// config) and the time variants (perhaps our clock is wrong, else ask for a fresh document).
+/// The sender is at fault, except that [`AttestError::UntrustedRoot`] may indicate a missing root, and a time error a wrong clock.
 pub fn verify(document: &[u8], roots: &TrustRoots, now: UnixMillis) -> Result<VerifiedDocument, AttestError> {
     verify_traced(document, roots, now, &Trace::new())
 }
 
-/// As [`verify`], and notes in `trace` every check that was begun.
+/// As [`verify`], and records in `trace` every check that it enters.
+///
 /// # Errors
 /// As [`verify`].
 pub fn verify_traced(document: &[u8], roots: &TrustRoots, now: UnixMillis, trace: &Trace) -> Result<VerifiedDocument, AttestError> {
     let verified = verify_document(document, DocumentKind::Nsm, roots, now, trace)?;
-    // §5.3 rule 7: PCR0, PCR1, PCR2 required; zero in debug mode, in no other
+    // dstack/attestation.md §5.3 rule 7: PCR0, PCR1 and PCR2 are required, and are zero only in debug mode.
     trace.enter(&checks::NOT_DEBUG);
     match verified.image.chunks_exact(PCR_BYTES).any(|pcr| pcr.iter().all(|byte| *byte == 0)) {
         true => Err(AttestError::Debug),
@@ -160,7 +162,7 @@ pub fn verify_traced(document: &[u8], roots: &TrustRoots, now: UnixMillis, trace
     }
 }
 
-/// What both kinds of documents have in common: form, chain, signature, age, and the PCRs that name the image.
+/// Runs the checks common to both kinds of document: format, chain, signature, age and image PCRs.
 fn verify_document(
     document: &[u8],
     kind: DocumentKind,

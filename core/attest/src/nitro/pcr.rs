@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::AttestError;
 
-/// Bytes of a PCR (SHA-384).
+/// Size in bytes of a PCR (SHA-384).
 pub const PCR_BYTES: usize = 48;
 
 /// PCR values by index, 0 to 31.
@@ -18,7 +18,7 @@ impl PcrMap {
         self.0.get(&index)
     }
 
-    /// All, by index.
+    /// All PCRs, by ascending index.
     pub fn iter(&self) -> impl Iterator<Item = (u8, &[u8; PCR_BYTES])> {
         self.0.iter().map(|(index, value)| (*index, value))
     }

@@ -1,5 +1,7 @@
-//! NitroTPM: the document that the TPM of an EC2 instance makes. Owns: what it proves beyond an enclave's document.
-//! Never: asks for enclave PCRs; the two kinds of documents name their PCRs differently and neither passes for the other.
+//! Verifier for the NitroTPM documents of EC2 instances.
+//!
+//! Unlike an enclave's document, these also prove runtime events and an OS image.
+//!
 //! Source: dstack/attestation.md §5.4, §6 and §7.
 
 use dstack_protocol::UnixMillis;
@@ -19,27 +21,31 @@ pub(super) const BOOT_PCRS: [u8; 3] = [4, 7, 12];
 const RUNTIME_PCR: u8 = 14;
 
 /// Verifies a NitroTPM's document at `now` under `roots`. The caller compares `user_data` or `nonce`.
+///
 /// # Errors
 /// As [`super::verify`].
 pub fn verify(document: &[u8], roots: &TrustRoots, now: UnixMillis) -> Result<VerifiedDocument, AttestError> {
     verify_traced(document, roots, now, &Trace::new())
 }
 
-/// As [`verify`], and notes in `trace` every check that was begun.
+/// As [`verify`], and records in `trace` every check that it enters.
+///
 /// # Errors
 /// As [`verify`].
 pub fn verify_traced(document: &[u8], roots: &TrustRoots, now: UnixMillis, trace: &Trace) -> Result<VerifiedDocument, AttestError> {
     verify_document(document, DocumentKind::NitroTpm, roots, now, trace)
 }
 
-/// Proves `events`: the document's PCR14 is what they lead to.
+/// Proves that `events` replay to the document's PCR14.
+///
 /// # Errors
-/// [`AttestError::ReplayMismatch`], [`AttestError::EventDigest`] for a name that could be read two ways.
+/// [`AttestError::ReplayMismatch`], [`AttestError::EventDigest`] for an ambiguous event name.
 pub fn prove_events(document: &VerifiedDocument, events: &[RuntimeEvent]) -> Result<ProvenEvents, AttestError> {
     eventlog::prove_into(events, document.pcrs().required(RUNTIME_PCR)?, RUNTIME_PCR.into())
 }
 
-/// The OS image of VmConfig, where one is claimed: its measurement document has to name the boot PCRs.
+/// The OS image of VmConfig, where one is claimed: its measurement document must name the boot PCRs.
+///
 /// # Errors
 /// [`AttestError::Measurement`], parse classes.
 pub fn os_image(document: &VerifiedDocument, config: &str) -> Result<Option<[u8; 32]>, AttestError> {

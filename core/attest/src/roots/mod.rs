@@ -1,5 +1,7 @@
-//! The roots evidence may end at. Owns: the vendors' built-in roots and the operator's software roots. Never: verifies a chain.
-//! A root is known by the SHA-256 of its SubjectPublicKeyInfo, so a re-issued certificate of one key is the same root.
+//! Trust anchors: built-in vendor roots and operator-supplied software roots.
+//!
+//! A root is identified by the SHA-256 of its SubjectPublicKeyInfo, so a reissued certificate for the same key is the same root.
+//!
 //! Source: README.md beside this file for the certificates' origin.
 
 use sha2::{Digest, Sha256};
@@ -19,7 +21,7 @@ const AZURE_VIRTUAL_TPM_ROOT_2023: &[u8] = include_bytes!("azure-virtual-tpm-roo
 /// Largest certificate taken as a root.
 const ROOT_BYTES_MAX: usize = 8 * 1024;
 
-/// Who signs evidence of a platform: a root ends the paths of its own vendor and no other's.
+/// Owner of a root. A root anchors only the paths of its own vendor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Vendor {
     /// Intel: PCK certificates and collateral.
@@ -66,7 +68,7 @@ impl Root {
         &self.der
     }
 
-    /// Its subject, DER.
+    /// The subject, DER.
     pub(crate) fn subject(&self) -> &[u8] {
         &self.subject
     }
@@ -102,7 +104,7 @@ pub struct TrustRoots {
 }
 
 impl TrustRoots {
-    /// The vendors' roots, one or more of each [`Vendor`] whose platforms are served.
+    /// The vendors' roots, one or more of each [`Vendor`] whose platforms are supported.
     #[must_use]
     pub fn production() -> Self {
         let built_in = [
@@ -125,9 +127,10 @@ impl TrustRoots {
         Self { roots: Vec::new() }
     }
 
-    /// Adds a software root (DER certificate) beside those already there.
+    /// Adds a software root, given as a DER certificate.
+    ///
     /// # Errors
-    /// [`AttestError::Malformed`] and its kin when `der` is no certificate: the configuration is wrong.
+    /// Classes `parse.*` if `der` is not a certificate, which is a configuration error.
     pub fn with_software_root(mut self, der: &[u8]) -> Result<Self, AttestError> {
         self.roots.push(Root::parse(der, None)?);
         Ok(self)

@@ -1,19 +1,20 @@
-//! Certificates as a guest's kernel hands them out: one table for all. Owns: its layout. Never: parses a certificate.
+//! Parser for the certificate table of an SNP extended guest request.
+//!
 //! Source: AMD GHCB specification (56421), section "SNP Extended Guest Request": entries of GUID, offset, length; ended by zeros.
 
 use crate::{AttestError, reader::Reader};
 
 const PART: &str = "snp certificate table";
-/// Most entries: AMD defines five.
+/// Maximum number of entries: AMD defines five.
 const ENTRIES_MAX: usize = 32;
 
-/// GUIDs as text has them. Hosts write them in that order, or with the first three fields turned round.
+/// GUIDs in textual byte order. Some hosts write the first three fields little-endian instead.
 const VCEK: u128 = 0x63da_758d_e664_4564_adc5_f4b9_3be8_accd;
 const VLEK: u128 = 0xa807_4bc2_a25a_483e_aae6_39c0_45a0_b8a1;
 const ASK: u128 = 0x4ab7_b379_bbac_4fe4_a02f_05ae_f327_c782;
 const ARK: u128 = 0xc0b4_06a4_a803_4952_9743_3fb6_014c_d0ae;
 
-/// The certificates of a table; each is a part of it.
+/// The certificates of a table, borrowed from its bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct CertTable<'a> {
     pub(super) vcek: Option<&'a [u8]>,
@@ -28,7 +29,8 @@ impl<'a> CertTable<'a> {
         bytes.first() != Some(&0x30)
     }
 
-    /// Reads a table. Entries of other GUIDs are passed over.
+    /// Reads a table. Entries of other GUIDs are skipped.
+    ///
     /// # Errors
     /// Classes `parse.truncated`, `parse.length`, `parse.malformed`.
     pub(super) fn parse(bytes: &'a [u8]) -> Result<Self, AttestError> {

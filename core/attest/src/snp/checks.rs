@@ -1,4 +1,5 @@
-//! The checks of SEV-SNP evidence by name. Owns: their table. Never: makes one.
+//! Check table for SEV-SNP evidence.
+//!
 //! Source: AMD SEV-SNP firmware ABI (56860) and KDS specification (57230); dstack/attestation.md §5.5 to §9.
 
 use crate::{Check, Class};

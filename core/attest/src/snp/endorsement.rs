@@ -1,5 +1,7 @@
-//! Where the certificates of a report come from. Owns: the forms in which they travel, and finding a VCEK among pinned ones.
-//! Never: believes one of them.
+//! Lookup of a report's endorsement certificates, in the evidence or the pinned pool.
+//!
+//! The certificates found are untrusted until their path is validated.
+//!
 //! Source: dstack/attestation.md §5.5 (`cert_chain`); AMD GHCB specification (56421) for the kernel's table.
 
 use super::{
@@ -18,12 +20,13 @@ pub(super) const CHAIN: &str = "amd certificate chain";
 pub struct Endorsement<'a> {
     /// Certificate of the key that signed, DER.
     pub(super) vek: &'a [u8],
-    /// Its issuer, ASK or ASVK. Without one it has to be in the bundle.
+    /// The issuer, ASK or ASVK. Without one it must be in the bundle.
     pub(super) issuer: Option<&'a [u8]>,
 }
 
 impl<'a> Endorsement<'a> {
-    /// As AMD's key service gives them: the VEK, and the chain of its issuers upwards, with or without the root.
+    /// Takes a VEK and its issuers in the order of AMD's key service: upwards, with or without the root.
+    ///
     /// # Errors
     /// [`AttestError::UntrustedRoot`] for a chain that ends at no root of ours, [`AttestError::ChainInvalid`] for one of another length.
     pub fn with_chain(vek: &'a [u8], issuers: &'a [Vec<u8>], roots: &TrustRoots) -> Result<Self, AttestError> {
@@ -37,7 +40,7 @@ impl<'a> Endorsement<'a> {
     }
 }
 
-/// Certificates as evidence carries them, made whole from the bundle.
+/// The certificates in the evidence, completed from the bundle.
 #[derive(Debug)]
 pub(super) struct Presented {
     vek: Vec<u8>,
@@ -46,6 +49,7 @@ pub(super) struct Presented {
 
 impl Presented {
     /// `chain` is empty, `[ASK, VEK]`, `[VEK]`, or the kernel's table alone.
+    ///
     /// # Errors
     /// [`AttestError::VekMissing`] where neither holds the key's certificate, `parse.*` for another form, [`AttestError::UntrustedRoot`]
     /// for a table with a root that is not ours.
@@ -87,19 +91,19 @@ fn is_root(der: &[u8], roots: &TrustRoots) -> bool {
     roots.serving(Vendor::Amd).map(Root::der).any(|root| root == der)
 }
 
-/// The VCEK of the report's chip and firmware among the bundle's certificates. A VLEK is of no chip: it has to come with the evidence.
+/// Finds the pinned VCEK for the report's chip and firmware. A VLEK names no chip, so it must come with the evidence.
 fn pinned<'p>(report: &Report, key: SigningKey, pool: &'p X509Pool) -> Option<&'p [u8]> {
     if key == SigningKey::Vlek {
         return None;
     }
     let products = match report.cpuid {
         Some(cpuid) => Product::of_cpuid(cpuid.family, cpuid.model).into_iter().collect(),
-        // only these two were there when version 2 was written
+        // Only these products existed with report version 2.
         None => vec![Product::Milan, Product::Genoa],
     };
     let fits = |der: &[u8], product: Product| {
         let (id, _) = report.chip_id.split_at_checked(product.hardware_id_bytes())?;
-        // cheap, before one of hundreds is parsed
+        // A cheap filter avoids parsing hundreds of certificates.
         der.windows(id.len()).any(|window| window == id).then_some(())?;
         let certificate = x509::parse(der, CHAIN).ok()?;
         let vek = Vek::read(&certificate, product).ok()?;

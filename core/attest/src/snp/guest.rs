@@ -1,4 +1,5 @@
-//! dstack's rules on top of AMD's. Owns: the bindings between a report and what lies beside it. Never: judges a signature itself.
+//! dstack's bindings between an SEV-SNP report and its accompanying documents.
+//!
 //! Source: dstack/attestation.md §5.5 (order of checks), 6, 7, 9.
 
 use super::{SignedReport, SigningKey, VerifiedReport, checks, endorsement::Presented, judge, launch, mr_config::MrConfig, signing_key};
@@ -15,9 +16,10 @@ pub(crate) struct Guest {
     pub(crate) acceptance: TcbAcceptance,
 }
 
-/// Verifies SEV-SNP evidence: `report`, `cert_chain` and `mr_config` as they travel in `attestation`.
+/// Verifies the `report`, `cert_chain` and `mr_config` of `attestation`.
 ///
-/// Runtime events are bound by nothing on this platform (section 4); the document says who the guest is, and they are not looked at.
+/// Runtime events are ignored, because nothing binds them on this platform (dstack/attestation.md §4). `mr_config` identifies the guest.
+///
 /// # Errors
 /// As [`super::verify`], and for each binding that does not hold.
 pub(crate) fn verify_guest(
@@ -34,7 +36,7 @@ pub(crate) fn verify_guest(
     let presented = Presented::find(cert_chain, &signed.report, key, context.collateral.x509(), context.roots)?;
     let verified = judge(signed, key, &presented.as_endorsement(), context, trace)?;
     let report = verified.report();
-    // A lower level is a guest inside the guest: what asked may be what the measured firmware keeps out.
+    // A less privileged VMPL may run code that the measured firmware does not trust.
     trace.enter(&checks::VMPL);
     if report.vmpl != 0 {
         return Err(AttestError::GuestPolicy { why: "the report was asked for at a lower privilege level than 0" });

@@ -1,9 +1,10 @@
-//! Verifies AMD SEV-SNP reports. Owns: the order of their checks and what is known afterwards. Never: fetches a certificate, reads
-//! the clock, decides which code may run.
+//! Verifier for AMD SEV-SNP reports.
+//!
 //! Source: AMD SEV-SNP firmware ABI (56860), KDS specification (57230); dstack/attestation.md §5.5 to §9; ADR 0008.
 //!
-//! [`verify`] judges a report under AMD's rules; `guest` adds dstack's: privilege level 0, report data, the document that HOST_DATA
-//! binds, the launch measurement. A report alone names neither an app nor an image.
+//! [`verify`] verifies a report under AMD's rules; `guest` adds dstack's: privilege level 0, report data, the document that HOST_DATA
+//! binds,
+//! the launch measurement. A report alone names neither an app nor an image.
 
 mod cert_table;
 mod checks;
@@ -61,7 +62,7 @@ pub static CHECKS: &[&Check] = &[
     &checks::TCB_STATUS,
 ];
 
-/// A report that AMD's hardware signed and whose guest may be trusted. Made by [`verify`] only.
+/// A report with a valid signature and an acceptable guest policy. Only [`verify`] constructs one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VerifiedReport {
     report: Report,
@@ -75,7 +76,7 @@ pub struct VerifiedReport {
 }
 
 impl VerifiedReport {
-    /// What it says.
+    /// The fields of the report.
     #[must_use]
     pub const fn report(&self) -> &Report {
         &self.report
@@ -87,20 +88,21 @@ impl VerifiedReport {
         self.product
     }
 
-    /// Which key signed it.
+    /// The kind of key that signed the report.
     #[must_use]
     pub const fn signing_key(&self) -> SigningKey {
         self.key
     }
 
-    /// The firmware that the signing key stands for.
+    /// The TCB version from which the signing key is derived.
     #[must_use]
     pub const fn reported_tcb(&self) -> Tcb {
         self.reported_tcb
     }
 
-    /// `UpToDate` where running, reported, committed and launch firmware are one, else `OutOfDate` (dstack/kms-api.md §9.2).
-    /// It says whether an update is under way, not whether AMD has a newer one: AMD publishes no list of that.
+    /// `UpToDate` if the current, reported, committed and launch TCB are equal, otherwise `OutOfDate` (dstack/kms-api.md §9.2).
+    ///
+    /// This shows an update in progress. It cannot show that newer firmware exists, because AMD publishes no such list.
     #[must_use]
     pub fn tcb_status(&self) -> TcbStatus {
         let Report { current_tcb, reported_tcb, committed_tcb, launch_tcb, .. } = &self.report;
@@ -110,7 +112,7 @@ impl VerifiedReport {
         }
     }
 
-    /// Names what was signed: [`dstack_protocol::binding::statement_id`].
+    /// Id of the signed statement: [`dstack_protocol::binding::statement_id`].
     #[must_use]
     pub const fn statement_id(&self) -> [u8; 32] {
         self.statement_id
@@ -128,17 +130,18 @@ impl VerifiedReport {
         &self.root_spki_sha256
     }
 
-    /// Whether the path ended at a software root: then no hardware stands behind it.
+    /// Whether the path ended at a software root, in which case the TEE is emulated.
     #[must_use]
     pub const fn software_root(&self) -> bool {
         self.software_root
     }
 }
 
-/// Verifies a report with the certificates that go with it. Report data, measurement, privilege level and [`VerifiedReport::tcb_status`]
-/// are for the caller to judge.
+/// Verifies a report and its certificates. The caller must check report data, measurement, privilege level and
+/// [`VerifiedReport::tcb_status`].
+///
 /// # Errors
-/// One [`AttestError`] per reason. [`AttestError::VekMissing`], [`AttestError::CrlMissing`] and the `time.*` classes may be ours to fix.
+/// The sender is at fault, except that [`AttestError::VekMissing`], [`AttestError::CrlMissing`] and `time.*` may indicate stale collateral.
 pub fn verify(
     report: &[u8],
     endorsement: &Endorsement<'_>,
@@ -151,10 +154,10 @@ pub fn verify(
     judge(signed, key, endorsement, context, trace)
 }
 
-/// Which key a report names, if that one is served. Nothing of it is proven here.
+/// Returns the kind of signing key that an unverified report claims, if it is accepted.
 fn signing_key(report: &Report, context: &VerifyContext<'_>, trace: &Trace) -> Result<SigningKey, AttestError> {
     trace.enter(&checks::SIGNING_KEY);
-    // Section 5.5: a report that the chip's key did not sign says nothing.
+    // dstack/attestation.md §5.5: a report with a masked chip key proves nothing.
     if report.key_info & policy::MASK_CHIP_KEY != 0 {
         return Err(AttestError::ChipId { why: "the host masks the chip's key" });
     }
@@ -176,7 +179,7 @@ fn judge(
 ) -> Result<VerifiedReport, AttestError> {
     trace.enter(&checks::CHAIN);
     let path = walk(endorsement, context).map_err(|error| match error {
-        // AMD's issuers have RSA keys: what is signed in another way, they did not sign
+        // AMD's issuers have RSA keys, so they made no signature with another algorithm.
         AttestError::Algorithm { .. } => AttestError::ChainSignature { chain: CHAIN },
         other => other,
     })?;
@@ -208,7 +211,7 @@ fn judge(
     })
 }
 
-/// ADR 0008: a revocation list of the root is obeyed where the bundle has one, and there has to be one unless the policy says otherwise.
+/// Validates the VEK's path. The root's CRL is enforced if present, and required unless the policy waives it (ADR 0008).
 fn walk<'e, 'r: 'e>(endorsement: &Endorsement<'e>, context: &VerifyContext<'r>) -> Result<Path<'e, 'r>, AttestError> {
     let revocation = match context.tcb.accepts_missing_crl() {
         true => Revocation::WhereGiven,
@@ -229,7 +232,7 @@ fn walk<'e, 'r: 'e>(endorsement: &Endorsement<'e>, context: &VerifyContext<'r>) 
         let untrusted = Untrusted { presented: &[], pinned: &pool.certificates, crls: &pool.crls };
         return x509::build(endorsement.vek, &untrusted, context.roots, context.now, &rules);
     };
-    // An issuer that came along stands where it says or the path is refused; only the root is ours to choose.
+    // A presented issuer must be the one on the path; only the root is looked up.
     let root_name = x509::parse(issuer, CHAIN)?.issuer().as_raw().to_vec();
     let mut refusal = AttestError::UntrustedRoot { chain: CHAIN };
     for root in context.roots.serving(Vendor::Amd).filter(|root| root.subject() == root_name) {
@@ -241,7 +244,7 @@ fn walk<'e, 'r: 'e>(endorsement: &Endorsement<'e>, context: &VerifyContext<'r>) 
     Err(refusal)
 }
 
-/// AMD's names are of one product, and of the kind of key that the report names.
+/// Determines the product. The names on the path must agree on it and match the kind of signing key.
 fn product_of(path: &Path<'_, '_>, key: SigningKey) -> Result<(Product, Vek), AttestError> {
     let invalid = |why| AttestError::ChainInvalid { chain: CHAIN, why };
     let root = x509::parse(path.root().der(), CHAIN)?;

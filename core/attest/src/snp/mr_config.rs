@@ -1,4 +1,5 @@
-//! The document that HOST_DATA binds: who the guest is. Owns: MrConfigV3, its digest and its fields. Never: judges who may run.
+//! MrConfigV3: the guest identity document that HOST_DATA binds.
+//!
 //! Source: dstack/attestation.md §5.5 and 9 (MrConfigV3), 7 (`key_provider_info`).
 
 use dstack_protocol::AppId;
@@ -13,7 +14,7 @@ pub const DOCUMENT_BYTES_MAX: usize = 16 * 1024;
 const PART: &str = "mr-config document";
 const DOMAIN: &[u8] = b"dstack-mr-config-v3:\0";
 
-/// What the document says. Made only from a document that a report binds.
+/// Contents of a document that a report binds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct MrConfig {
     pub(crate) app_id: Option<AppId>,
@@ -42,7 +43,7 @@ struct KeyProvider<'a> {
     id: &'a str,
 }
 
-/// What HOST_DATA has to be: `SHA-256("dstack-mr-config-v3:" ‖ 0x00 ‖ document)`.
+/// Computes HOST_DATA: `SHA-256("dstack-mr-config-v3:" ‖ 0x00 ‖ document)`.
 #[must_use]
 pub fn host_data(document: &[u8]) -> [u8; 32] {
     Sha256::new().chain_update(DOMAIN).chain_update(document).finalize().into()
@@ -50,6 +51,7 @@ pub fn host_data(document: &[u8]) -> [u8; 32] {
 
 impl MrConfig {
     /// Reads the document that `bound` (HOST_DATA) binds.
+    ///
     /// # Errors
     /// [`AttestError::Document`] for another document, [`AttestError::Malformed`], [`AttestError::Field`] and
     /// [`AttestError::UnsupportedVersion`] for one that is not of version 3.
@@ -57,14 +59,14 @@ impl MrConfig {
         if document.len() > DOCUMENT_BYTES_MAX {
             return Err(AttestError::Length { part: PART, length_bytes: document.len(), limit_bytes: DOCUMENT_BYTES_MAX });
         }
-        // Section 5.5: HOST_DATA is the digest of the document's bytes, whatever they are.
+        // dstack/attestation.md §5.5: HOST_DATA is the digest of the document's bytes, whatever they are.
         if host_data(document.as_bytes()) != *bound {
             return Err(AttestError::Document { document: PART, field: "host_data" });
         }
         Self::parse(document)
     }
 
-    /// Reads one that is bound already.
+    /// Parses a document whose binding was already checked.
     pub(crate) fn parse(document: &str) -> Result<Self, AttestError> {
         let raw: Raw =
             serde_json::from_str(document).map_err(|_| AttestError::Malformed { part: PART, why: "not an object of its members" })?;

@@ -1,5 +1,5 @@
-//! What guest policy, platform and key flags of a genuine report must say. Owns: their bits and the rules about them.
-//! Never: judges firmware versions or signatures.
+//! Guest policy, platform and key flags of an SEV-SNP report.
+//!
 //! Source: AMD SEV-SNP firmware ABI (56860), tables "Guest Policy" and "ATTESTATION_REPORT"; dstack/attestation.md §5.5.
 
 use super::{checks, report::Report};
@@ -13,9 +13,9 @@ const MUST_BE_ONE: u64 = 1 << 17;
 pub const MIGRATE_MA: u64 = 1 << 18;
 /// Guest policy: may be debugged.
 pub const DEBUG: u64 = 1 << 19;
-/// Guest policy: RAPL has to be off.
+/// Guest policy: RAPL must be off.
 const RAPL_DIS: u64 = 1 << 23;
-/// Guest policy: ciphertext hiding has to be on.
+/// Guest policy: ciphertext hiding must be on.
 const CIPHERTEXT_HIDING: u64 = 1 << 24;
 /// Guest policy: bits 0 to 25 are defined (ABI version, and ten flags).
 const DEFINED: u64 = (1 << 26) - 1;
@@ -40,14 +40,14 @@ const NO_AGENT: [u8; 32] = [0xff; 32];
 /// The key that signed a report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SigningKey {
-    /// Of one chip at one firmware version.
+    /// Versioned chip endorsement key, specific to one chip and firmware version.
     Vcek,
-    /// Of a cloud at one firmware version: AMD loaded it into the cloud's chips.
+    /// Versioned loaded endorsement key, shared by a cloud provider's chips at one firmware version.
     Vlek,
 }
 
 impl SigningKey {
-    /// AMD's name of it.
+    /// AMD's abbreviation for the key.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -56,7 +56,7 @@ impl SigningKey {
         }
     }
 
-    /// The key that `report` says it is signed by; `None` where it names none of the two.
+    /// The signing key that `report` claims; `None` if it is neither kind.
     #[must_use]
     pub const fn of(report: &Report) -> Option<Self> {
         match report.key_info >> 2 & 7 {
@@ -67,7 +67,7 @@ impl SigningKey {
     }
 }
 
-/// Judges flags of a report whose signature is good.
+/// Checks the flags of a report whose signature was verified.
 pub(super) fn check(report: &Report, trace: &Trace) -> Result<(), AttestError> {
     let refused = |why| Err(AttestError::GuestPolicy { why });
     trace.enter(&checks::RESERVED);
@@ -83,7 +83,7 @@ pub(super) fn check(report: &Report, trace: &Trace) -> Result<(), AttestError> {
     if report.vmpl > 3 {
         return Err(AttestError::Field { field: "vmpl", why: "no privilege level of a guest" });
     }
-    // Section 5.5: policy without debug and without migration agent.
+    // dstack/attestation.md §5.5: policy without debug and without migration agent.
     trace.enter(&checks::DEBUG);
     if report.policy & DEBUG != 0 {
         return Err(AttestError::Debug);
@@ -92,7 +92,7 @@ pub(super) fn check(report: &Report, trace: &Trace) -> Result<(), AttestError> {
     if report.policy & MIGRATE_MA != 0 || report.report_id_ma != NO_AGENT {
         return refused("a migration agent may be or is bound to the guest");
     }
-    // Section 5.5: policy and platform agree. Firmware refuses such a launch, so a report that says otherwise is not of a sound one.
+    // dstack/attestation.md §5.5: policy and platform must agree. Sound firmware refuses any other launch.
     trace.enter(&checks::PLATFORM);
     if report.policy & SMT == 0 && report.platform_info & PLATFORM_SMT != 0 {
         return refused("smt is on, which the policy forbids");
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
     use crate::snp::report::{REPORT_BYTES, SignedReport};
 
-    /// A report that passes, with `change` made to it.
+    /// Checks a valid report after applying `change`.
     fn judged(change: impl FnOnce(&mut Report)) -> Result<(), AttestError> {
         let mut bytes = vec![0; REPORT_BYTES];
         bytes[..1].copy_from_slice(&[3]);

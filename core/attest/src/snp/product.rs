@@ -1,4 +1,5 @@
-//! AMD's server products and the layout of their firmware versions. Owns: both. Never: reads a report or a certificate.
+//! AMD product lines and their `TCB_VERSION` layouts.
+//!
 //! Source: AMD SEV-SNP firmware ABI (56860), section 2.2 (`TCB_VERSION`); dstack/attestation.md §5.5 (CPUID models).
 
 /// A product line: each has a root key (ARK) of its own.

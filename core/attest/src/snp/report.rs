@@ -1,5 +1,7 @@
-//! The attestation report as firmware writes it. Owns: its layout, versions and the encoding of its signature.
-//! Never: judges what it says; reserved bits are noted here and judged once the signature is known to be good.
+//! Parser and signature check for SEV-SNP attestation reports.
+//!
+//! Nonzero reserved fields are only recorded here; they are refused after the signature is verified.
+//!
 //! Source: AMD SEV-SNP firmware ABI (56860), table "ATTESTATION_REPORT" and chapter 10 (signature format); versions 2, 3 and 5.
 
 use aws_lc_rs::signature::{ECDSA_P384_SHA384_FIXED, UnparsedPublicKey};
@@ -9,11 +11,11 @@ use crate::{AttestError, Trace, reader::Reader};
 
 use super::checks;
 
-/// Bytes of a report, in every version.
+/// Size in bytes of a report, in every version.
 pub const REPORT_BYTES: usize = 1184;
 /// Bytes of it that are signed.
 const SIGNED_BYTES: usize = 0x2a0;
-/// Bytes of a component of the signature; 48 of them count.
+/// Size in bytes of a component of the signature; 48 of them count.
 const COMPONENT_BYTES: usize = 72;
 /// ECDSA P-384 with SHA-384.
 const SIGNATURE_ALGORITHM: u32 = 1;
@@ -42,7 +44,7 @@ pub struct Cpuid {
     pub stepping: u8,
 }
 
-/// What a report says. Versions of firmware are raw: their layout is the product's ([`super::Tcb::of`]).
+/// Fields of a report. TCB versions are raw bytes because their layout depends on the product ([`super::Tcb::of`]).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
     /// Version of the layout.
@@ -61,13 +63,13 @@ pub struct Report {
     pub current_tcb: [u8; 8],
     /// Settings of the machine; see [`super::policy`].
     pub platform_info: u64,
-    /// Which key signed, and two flags; see [`super::policy`].
+    /// Kind of signing key and two flags; see [`super::policy`].
     pub key_info: u32,
-    /// What the guest had signed.
+    /// Data supplied by the guest.
     pub report_data: [u8; 64],
     /// Launch digest.
     pub measurement: [u8; 48],
-    /// What the host bound to the launch.
+    /// Data supplied by the host at launch.
     pub host_data: [u8; 32],
     /// SHA-384 of the key that signed the id block.
     pub id_key_digest: [u8; 48],
@@ -77,7 +79,7 @@ pub struct Report {
     pub report_id: [u8; 32],
     /// Id of its migration agent; all ones without one.
     pub report_id_ma: [u8; 32],
-    /// Firmware that the signing key stands for.
+    /// TCB version from which the signing key is derived.
     pub reported_tcb: [u8; 8],
     /// Processor, from version 3 on.
     pub cpuid: Option<Cpuid>,
@@ -100,7 +102,7 @@ pub struct Report {
 /// A report as it came: parsed, not yet verified.
 #[derive(Debug, Clone)]
 pub struct SignedReport<'a> {
-    /// Its fields.
+    /// The parsed fields.
     pub report: Report,
     signed: &'a [u8],
     /// `r ‖ s`, 48 bytes each, big-endian.
@@ -109,6 +111,7 @@ pub struct SignedReport<'a> {
 
 impl<'a> SignedReport<'a> {
     /// Reads all of `bytes`.
+    ///
     /// # Errors
     /// `parse.truncated`, `parse.trailing_bytes`, `type.unsupported_version`, `sig.algorithm`, `sig.reserved`.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, AttestError> {
@@ -145,7 +148,7 @@ impl<'a> SignedReport<'a> {
         Ok(Self { report, signed, signature: big_endian(&r).zip(big_endian(&s)).map(|(r, s)| joined(&r, &s)) })
     }
 
-    /// Checks the signature with a P-384 key (uncompressed point), and names what it stands under.
+    /// Verifies the signature with a P-384 key (uncompressed point) and returns the statement id.
     pub(super) fn verify(&self, key: &[u8]) -> Result<[u8; 32], AttestError> {
         let signature = self.signature.as_ref().ok_or(AttestError::BodySignature)?;
         let key = UnparsedPublicKey::new(&ECDSA_P384_SHA384_FIXED, key);
@@ -239,7 +242,7 @@ fn is_set(bytes: &[u8]) -> bool {
     bytes.iter().any(|byte| *byte != 0)
 }
 
-/// A component of the signature, turned round; `None` where it is larger than P-384 allows.
+/// Converts a signature component to big-endian; `None` if it is too large for P-384.
 fn big_endian(component: &[u8; COMPONENT_BYTES]) -> Option<[u8; 48]> {
     let (low, high) = component.split_first_chunk::<48>()?;
     let mut turned = *low;

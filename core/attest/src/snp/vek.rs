@@ -1,5 +1,7 @@
-//! The certificate of the key that signs reports (VCEK or VLEK). Owns: AMD's extensions in it, and that they fit the report.
-//! Never: walks its path, which has to be done before.
+//! AMD's extensions in VCEK and VLEK certificates.
+//!
+//! Never: validates the certificate's path, which is the caller's duty.
+//!
 //! Source: AMD "Versioned Chip Endorsement Key (VCEK) Certificate and KDS Interface Specification" (57230), table of X.509 extensions.
 
 use x509_parser::{
@@ -26,11 +28,11 @@ const FMC: [u64; 3] = [1, 3, 9];
 const HARDWARE_ID: [u64; 2] = [1, 4];
 const CLOUD: [u64; 2] = [1, 5];
 
-/// What a certificate of a signing key says.
+/// Contents of a VCEK or VLEK certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Vek {
     pub(super) kind: SigningKey,
-    /// Firmware that the key stands for.
+    /// TCB version from which the key is derived.
     pub(super) tcb: Tcb,
     /// The chip of a VCEK.
     hardware_id: Option<Vec<u8>>,
@@ -38,6 +40,7 @@ pub(super) struct Vek {
 
 impl Vek {
     /// Reads the extensions of a certificate of `product`.
+    ///
     /// # Errors
     /// [`AttestError::ChainInvalid`] for a certificate that is neither, [`AttestError::Malformed`] for extensions unlike AMD's.
     pub(super) fn read(certificate: &X509Certificate<'_>, product: Product) -> Result<Self, AttestError> {
@@ -63,7 +66,7 @@ impl Vek {
         }
     }
 
-    /// Whether it is of the chip that `chip_id` names. A VLEK is of no chip.
+    /// Whether the key matches `chip_id`. A VLEK is not tied to a chip.
     pub(super) fn is_of_chip(&self, chip_id: &[u8; 64]) -> bool {
         match &self.hardware_id {
             Some(id) => chip_id.strip_prefix(id.as_slice()).is_some_and(|rest| rest.iter().all(|byte| *byte == 0)),
@@ -72,8 +75,7 @@ impl Vek {
     }
 }
 
-/// The chip that a VCEK names, with zeros behind a short id as reports have it; `None` for any other certificate. A claim: its path is not
-/// walked.
+/// The unverified chip id in a VCEK, zero-padded to 64 bytes as in reports; `None` for any other certificate.
 #[must_use]
 pub fn claimed_chip(der: &[u8]) -> Option<[u8; 64]> {
     let (_, certificate) = X509Certificate::from_der(der).ok()?;

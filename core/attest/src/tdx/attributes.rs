@@ -1,5 +1,7 @@
-//! What a TD's own registers must say before it is served: no debug, no profiling, no migration, no service TD, an Intel module.
-//! Owns: the attribute rules. Never: looks at measurements of the guest.
+//! Rules for TD attributes and the TDX module.
+//!
+//! Debugging, profiling, migration, service TDs and modules not signed by Intel are refused.
+//!
 //! Source: Intel TDX Module ABI specification, ATTRIBUTES table; the policy of the vectors' README.
 
 use dcap_qvl::TcbInfo;
@@ -14,7 +16,7 @@ const MIGRATABLE: u64 = 1 << 29;
 /// ICSSD, LASS, SEPT_VE_DISABLE, PKS, KL, PERFMON: what a workload may have. Every other bit is refused, known or not.
 const ALLOWED: u64 = 1 << 16 | 1 << 27 | SEPT_VE_DISABLE | 1 << 30 | 1 << 31 | 1 << 63;
 
-/// Judges the attributes and service TDs of `body`, whose signature was verified.
+/// Checks the attributes and service TDs of `body`, whose signature was verified.
 pub(crate) fn check(body: &TdBody) -> Result<(), AttestError> {
     check_attributes(u64::from_le_bytes(body.td_attributes))?;
     check_service_td(body)

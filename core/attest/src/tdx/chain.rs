@@ -1,5 +1,7 @@
-//! Certificate paths and revocation lists of Intel's PKI: P-256 with SHA-256 throughout, leaf → [intermediate] → root.
-//! Owns: path rules, validity, revocation, with one refusal class each. Never: reads the clock, picks a root nobody named.
+//! Certificate paths and CRLs of Intel's PKI.
+//!
+//! A path consists of a leaf, an optional intermediate and a root, with P-256 and SHA-256 throughout.
+//!
 //! Source: RFC 5280 section 6 restricted to this PKI; Intel SGX PCK Certificate and CRL specification.
 
 use std::collections::HashSet;
@@ -43,7 +45,7 @@ pub(crate) fn certificate<'a>(der: &'a [u8], chain: &'static str) -> Result<X509
 }
 
 /// Finds the root the path `certificates` (leaf first) ends at, by key.
-/// A self-issued last certificate has to be that root itself; without one, the last certificate has to be issued by it.
+/// A self-issued last certificate must be that root itself; without one, the last certificate must be issued by it.
 pub(crate) fn root_of<'r>(
     certificates: &[X509Certificate<'_>],
     roots: &'r TrustRoots,
@@ -65,7 +67,7 @@ pub(crate) fn root_of<'r>(
     Err(untrusted)
 }
 
-/// A certificate whose signature by a given root was seen to be right. Kept with the root it is right under.
+/// A certificate whose signature was verified under a root. Its owner must keep track of that root.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct VerifiedCertificate {
     signed: Vec<u8>,
@@ -73,7 +75,7 @@ pub(crate) struct VerifiedCertificate {
 }
 
 impl VerifiedCertificate {
-    /// Notes `certificate`, whose path was verified.
+    /// Records `certificate`, whose path was verified.
     pub(crate) fn of(certificate: &X509Certificate<'_>) -> Self {
         let (signed, signature) = signed_parts(certificate);
         Self { signed: signed.to_vec(), signature: signature.to_vec() }
@@ -193,7 +195,7 @@ fn is_self_issued(certificate: &X509Certificate<'_>) -> bool {
     certificate.issuer().as_raw() == certificate.subject().as_raw()
 }
 
-/// The serial number of a certificate, as lists are asked for it and as it is shown.
+/// A serial number, in the forms for CRL lookup and for display.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Serial {
     number: Vec<u8>,
@@ -230,7 +232,7 @@ impl RevocationList {
         if !verifies(issuer.public_key(), list.tbs_cert_list.as_ref(), list.signature_value.data.as_ref()) {
             return Err(AttestError::ChainSignature { chain: crl });
         }
-        // A list limited to some certificates says so in a critical extension (RFC 5280 5.2.5); such a one is not taken.
+        // A critical extension marks a partial CRL (RFC 5280 5.2.5), which is refused.
         if list.extensions().iter().any(|extension| extension.critical) {
             return Err(AttestError::ChainInvalid { chain: crl, why: "a critical extension is not understood" });
         }

@@ -1,5 +1,7 @@
-//! Collateral of one platform, its chains and signatures checked once. Owns: what of it holds whatever the time is, and the dates by
-//! which it is judged each time a quote is. Never: a verdict about a quote, a date that is judged once and then believed.
+//! Cache of the time-independent checks of one platform's collateral.
+//!
+//! Chains and signatures are verified once. Dates are recorded and checked again for every quote.
+//!
 //! Source: `docs/adr/0011-collateral-checked-once.md`.
 
 use std::sync::Arc;
@@ -16,15 +18,15 @@ use crate::{
     validity::{CheckedOnce, ROOT_CRL, Validity},
 };
 
-/// Collateral and, where all of it is signed under one trusted root, what was found in it. Verdicts are those of the collateral
-/// alone, bit for bit, at any time and under any roots; only the work is saved.
+/// Collateral with the cached result of its signature checks. Verification gives the same result as without the cache, at any time and
+/// under any roots.
 #[derive(Debug, Clone)]
 pub struct CheckedCollateral {
     collateral: Arc<TdxCollateral>,
     known: Option<Arc<VerifiedParts>>,
 }
 
-/// What holds under one root.
+/// The parts of the collateral, verified under one root.
 #[derive(Debug)]
 pub(super) struct VerifiedParts {
     root_der: Vec<u8>,
@@ -36,8 +38,7 @@ pub(super) struct VerifiedParts {
 }
 
 impl CheckedCollateral {
-    /// Checks all that does not depend on the time. Collateral that does not hold is kept as well: quotes are then refused as they
-    /// are with it, at the cost of checking it each time.
+    /// Runs all time-independent checks. Invalid collateral is kept too, and is then checked in full for every quote.
     #[must_use]
     pub fn new(collateral: Arc<TdxCollateral>, roots: &TrustRoots) -> Self {
         let known = VerifiedParts::find(&collateral, roots).ok().map(Arc::new);
@@ -48,7 +49,7 @@ impl CheckedCollateral {
         &self.collateral
     }
 
-    /// What is known under `root`.
+    /// The cached parts, if they were verified under `root`.
     pub(super) fn under(&self, root: &Root) -> Option<&VerifiedParts> {
         self.known.as_deref().filter(|known| known.root_der == root.der())
     }
@@ -60,7 +61,7 @@ impl VerifiedParts {
         let issuers = parse_all(&ders, PCK_CRL_CHAIN)?;
         let root = chain::root_of(&issuers, roots, PCK_CRL_CHAIN)?;
         let anchor = chain::certificate(root.der(), chain::ROOT)?;
-        // Its dates are those of the quote's own path, which is judged each time.
+        // The CA's dates are checked for every quote, as part of the quote's own path.
         let pck_ca = CheckedOnce::of(|validity| Ok(pck_ca(&issuers, &anchor, validity)?.clone()))?;
         let pck_ca = pck_ca.value();
         let root_crl = CheckedOnce::of(|validity| RevocationList::verify(&collateral.root_ca_crl, &anchor, ROOT_CRL, validity))?;
@@ -87,9 +88,10 @@ fn pck_ca<'c, 'a>(
     }
 }
 
-/// Verifies collateral on its own: before it is pinned, and to tell how long it lasts.
+/// Verifies collateral without a quote, as is done before pinning it, and returns its dates.
+///
 /// # Errors
-/// Chain, time and collateral classes; protocol_status to fix by fetching again.
+/// Classes `chain.*`, `time.*` and `collateral.*`. The collateral must be fetched again.
 pub fn check_collateral(
     fmspc: &[u8; 6],
     collateral: &TdxCollateral,
@@ -116,14 +118,14 @@ pub fn check_collateral(
     })
 }
 
-/// How old collateral is and how long it lasts.
+/// Age and expiry of verified collateral.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CollateralDates {
     /// When the oldest of its signed parts was issued.
     pub oldest_issue: UnixMillis,
     /// The same without the root's revocation list, which is renewed about once a year.
     pub renewed_issue: UnixMillis,
-    /// The first moment at which one of its parts is over.
+    /// Earliest expiry among its parts.
     pub earliest_expiry: UnixMillis,
     /// Whether it was signed under a software root.
     pub software_root: bool,

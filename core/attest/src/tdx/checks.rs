@@ -1,4 +1,4 @@
-//! The checks of TDX evidence, in the order in which they are made. Owns: their names, sources and negative tests.
+//! Check table for TDX evidence.
 
 use crate::{Check, Class};
 

@@ -11,7 +11,7 @@ pub const COLLATERAL_BYTES_MAX: usize = 1024 * 1024;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct TdxCollateral {
-    /// PEM chain of the PCK CRL's issuer. The list is judged under the quote's own chain; this one is kept for tools.
+    /// PEM chain of the PCK CRL's issuer. When a quote is verified, the CRL must be signed by the CA in the quote's own chain.
     pub pck_crl_issuer_chain: String,
     /// The root's revocation list, DER.
     #[serde(with = "hex::serde")]
@@ -37,6 +37,7 @@ pub struct TdxCollateral {
 
 impl TdxCollateral {
     /// Reads one collateral object.
+    ///
     /// # Errors
     /// [`AttestError::Length`] above the cap, [`AttestError::Malformed`] for anything but the nine members.
     pub fn parse(json: &[u8]) -> Result<Self, AttestError> {

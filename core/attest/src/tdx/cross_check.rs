@@ -1,6 +1,6 @@
-//! Other ways to the same verdict: `dcap-qvl` judges the same bytes under the same root, time and collateral; our own verifier judges them
-//! as if it had seen their chain before. Owns: the comparison. Never: runs when a quote is judged (ADR 0011, 0022); tests and
-//! `check-manifest` ask for it.
+//! Differential checks of the TDX verifier, against `dcap-qvl` and against its own cached path.
+//!
+//! Only tests and `check-manifest` call them (ADR 0011, 0022). They live in this crate because they need the verifier's private parts.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +16,9 @@ use super::{
 };
 use crate::{AttestError, CollateralBundle, TdxCollateral, Trace, TrustRoots, X509Pool, pem, validity::CheckedOnce};
 
-/// Refuses unless `dcap-qvl` accepts the quote as well, of which [`super::verify_quote`] said `first`, and reports the same TCB,
-/// advisories, platform and TD.
+/// Requires that `dcap-qvl` also accepts the quote, and agrees on TCB, advisories, platform and TD with `first`, the result of
+/// [`super::verify_quote`].
+///
 /// # Errors
 /// [`AttestError::SecondVerifier`].
 pub fn cross_check(
@@ -60,8 +61,9 @@ pub fn cross_check(
     }
 }
 
-/// Judges a quote whose chain is already remembered, whatever the rest of it is; the verdict has to be that of [`super::verify_quote`].
-/// `None` where the chain is none that could have been remembered: it does not hold at any time, or is not of a leaf and a CA.
+/// Verifies a quote as if its PCK chain were cached. The result must equal that of [`super::verify_quote`].
+///
+/// Returns `None` if the chain could never be cached, because it is invalid or does not consist of a leaf and a CA.
 #[must_use]
 pub fn verify_quote_cached(
     bytes: &[u8],

@@ -1,5 +1,7 @@
-//! How old collateral is, part by part. Owns: reading those numbers, and which of two is the older.
-//! Never: verifies (`check_collateral` does; what is read here counts only for collateral that was verified).
+//! Issue dates and evaluation numbers of collateral, for detecting rollbacks.
+//!
+//! The values are read without verification, and are reliable only for collateral that passed `check_collateral`.
+//!
 //! Source: Intel PCS API v4: `tcbEvaluationDataNumber` never decreases, texts and revocation lists carry their issue date.
 
 use std::collections::BTreeSet;
@@ -56,9 +58,10 @@ impl CollateralFacts {
     }
 }
 
-/// Reads numbers and dates; see the module text.
+/// Reads the evaluation numbers and dates without verifying them.
+///
 /// # Errors
-/// Parse classes.
+/// Classes `parse.*`.
 pub fn collateral_facts(collateral: &TdxCollateral) -> Result<CollateralFacts, AttestError> {
     let malformed = |part| move |_| AttestError::Malformed { part, why: "not an object of its kind" };
     let tcb: TcbInfo = serde_json::from_str(&collateral.tcb_info).map_err(malformed("tcb info"))?;
@@ -77,10 +80,10 @@ pub fn collateral_facts(collateral: &TdxCollateral) -> Result<CollateralFacts, A
     })
 }
 
-/// Every `tcbDate` that stands in a platform's TCB info and QE identity: of levels of the platform, the TDX modules and the quoting
-/// enclave.
+/// Every `tcbDate` in the levels of the platform, the TDX modules and the quoting enclave.
+///
 /// # Errors
-/// Parse classes.
+/// Classes `parse.*`.
 pub fn tcb_dates(collateral: &TdxCollateral) -> Result<BTreeSet<UnixMillis>, AttestError> {
     let malformed = |part| move |_| AttestError::Malformed { part, why: "not an object of its kind" };
     let tcb: TcbInfo = serde_json::from_str(&collateral.tcb_info).map_err(malformed("tcb info"))?;

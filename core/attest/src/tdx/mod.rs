@@ -1,6 +1,8 @@
-//! Verifies TDX quotes. Owns: the order of all checks from bytes to a verified TD, each with its own refusal class.
-//! Never: fetches collateral, reads the clock, judges guest measurements or TCB status (the caller's policy does).
-//! `dcap-qvl`, a second implementation, is held against this one by tests and `check-manifest`, not on each quote (ADR 0011).
+//! Verifier for Intel TDX quotes.
+//!
+//! Guest measurements and the TCB status are left to the caller's policy. Tests and `check-manifest` compare this implementation with
+//! `dcap-qvl` (ADR 0011).
+//!
 //! Source: Intel TDX DCAP Quoting Library API and PCK/TCB/QE collateral specifications.
 
 mod attributes;

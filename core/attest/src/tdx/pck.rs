@@ -1,4 +1,5 @@
-//! What a PCK certificate says about its platform: the Intel SGX extension. Owns: its strict DER. Never: verifies the certificate.
+//! Strict parser for the Intel SGX extension of a PCK certificate.
+//!
 //! Source: Intel SGX PCK Certificate and CRL specification, section 1.3.5 (extension 1.2.840.113741.1.13.1).
 
 use x509_parser::prelude::X509Certificate;
@@ -35,6 +36,7 @@ pub struct PckPlatform {
 
 impl PckPlatform {
     /// Reads the extension out of a PCK certificate.
+    ///
     /// # Errors
     /// [`AttestError::ChainInvalid`] without the extension, [`AttestError::Malformed`] when it does not hold what it has to.
     pub fn of(certificate: &X509Certificate<'_>, chain: &'static str) -> Result<Self, AttestError> {

@@ -1,5 +1,7 @@
-//! PCK chains that were verified before, by their exact text. Owns: what of such a chain holds at any time, and when it may stand for the
-//! chain's own verification. Never: remembers a verdict about a quote, a revocation, or a date as judged.
+//! Cache of verified PCK chains, keyed by their exact PEM text.
+//!
+//! Never: caches the result for a quote, a revocation check or a validity check.
+//!
 //! Source: `docs/adr/0022-pck-chains-are-remembered.md`.
 
 use std::{
@@ -18,14 +20,14 @@ use crate::{
     validity::{CheckedOnce, Validity},
 };
 
-/// Most chains remembered with one bundle, of at most 16 KiB of text each (4 KiB in the field): one for each platform and TCB level.
+/// Capacity per bundle. There is one chain per platform and TCB level, of typically 4 KiB and at most 16 KiB.
 const CHAINS_MAX: usize = 256;
 
-/// What was found in chains whose quotes were accepted. No verdict depends on it.
+/// The chains of accepted quotes. The cache never changes a result.
 #[derive(Debug, Default)]
 pub(crate) struct PckChainCache(Mutex<BTreeMap<Vec<u8>, Arc<CachedPckChain>>>);
 
-/// A PCK chain of leaf and CA that holds under a root whenever its dates do.
+/// A leaf and CA verified under `root`, except for their dates.
 #[derive(Debug)]
 pub(super) struct CachedPckChain {
     root: Root,
@@ -34,17 +36,16 @@ pub(super) struct CachedPckChain {
     pub(super) platform: PckPlatform,
     /// The leaf's key, an uncompressed point.
     pub(super) key: Vec<u8>,
-    /// Of root, CA and leaf: the order in which they are judged.
+    /// Serial numbers of root, CA and leaf, in the order in which they are checked.
     pub(super) serials: [Serial; 3],
 }
 
 impl PckChainCache {
-    /// The chain with this text, if one was remembered.
     pub(super) fn find(&self, text: &[u8]) -> Option<Arc<CachedPckChain>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).get(text).cloned()
     }
 
-    /// Keeps `chain`. A full memory is emptied: what was forgotten is verified once more.
+    /// Inserts `chain`, clearing the cache first if it is full.
     pub(super) fn keep(&self, text: &[u8], chain: CachedPckChain) {
         let mut chains = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if chains.len() >= CHAINS_MAX {
@@ -60,14 +61,14 @@ impl PckChainCache {
 }
 
 impl CachedPckChain {
-    /// Notes the path leaf, CA, `anchor`, which was verified under `root`.
+    /// Records the path leaf, CA, `anchor`, which was verified under `root`.
     pub(super) fn of(
         leaf: &X509Certificate<'_>,
         ca: &X509Certificate<'_>,
         anchor: &X509Certificate<'_>,
         root: &Root,
     ) -> Result<Self, AttestError> {
-        // In the order of `chain::verify_path`: which of two dates refuses is part of the verdict.
+        // Keep the order of `chain::verify_path`, so that the same date causes the refusal.
         let dates = CheckedOnce::of(|validity| [leaf, ca, anchor].into_iter().try_for_each(|part| validity.certificate(part, PCK_CHAIN)))?;
         Ok(Self {
             root: root.clone(),
@@ -91,7 +92,7 @@ impl CachedPckChain {
         self.ca == *ca
     }
 
-    /// Judges the dates of leaf, CA and root.
+    /// Checks the dates of leaf, CA and root.
     pub(super) fn at(&self, validity: &mut Validity) -> Result<(), AttestError> {
         self.dates.at(validity)?;
         Ok(())

@@ -1,11 +1,13 @@
-//! The bytes of a TDX quote, versions 4 and 5, taken apart strictly. Owns: every length, type and version of the encoding.
-//! Never: verifies a signature, accepts an SGX body. What it returns is unverified until `tdx::verify_quote` says otherwise.
-//! Source: Intel TDX DCAP Quoting Library API, appendix "Quote format" (v4: 3.1, v5: 3.2), as the vectors' README tightens it:
-//! zero padding after the end is accepted, any other byte is not.
+//! Strict parser for TDX quotes of versions 4 and 5.
+//!
+//! The result is unverified. SGX quotes are refused.
+//!
+//! Source: Intel TDX DCAP Quoting Library API, appendix "Quote format" (v4: 3.1, v5: 3.2), as the vectors' README tightens it: zero padding
+//! after the end is accepted, any other byte is not.
 
 use crate::{AttestError, reader::Reader};
 
-/// Largest quote buffer looked at. Field: 8000 bytes on GCP; the certificate chain is the largest part.
+/// Largest quote accepted, in bytes. Quotes on GCP have 8000 bytes, mostly the certificate chain.
 pub const QUOTE_BYTES_MAX: usize = 64 * 1024;
 
 const HEADER_BYTES: usize = 48;
@@ -23,7 +25,7 @@ const BODY_TD_1_0_BYTES: usize = 584;
 const BODY_TD_1_5_BYTES: usize = 648;
 const BODY_TD_1_5_EX_BYTES: usize = 885;
 
-/// What a TD 1.5 body adds to a TD 1.0 body.
+/// Fields that a TD 1.5 body adds to a TD 1.0 body.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TdBody15 {
     /// The TCB that runs now, after module updates that kept the TD.
@@ -62,7 +64,7 @@ pub struct TdBody {
     pub td15: Option<TdBody15>,
 }
 
-/// The quoting enclave's report, as far as it is judged.
+/// The checked fields of the quoting enclave's report.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "members carry the specification's own names")]
 pub struct QeReport {
@@ -83,7 +85,7 @@ pub struct SignatureData<'a> {
     pub attestation_key: [u8; 64],
     /// The quoting enclave's report as signed by the PCK.
     pub qe_report_bytes: &'a [u8],
-    /// The same, taken apart.
+    /// The parsed form of `qe_report_bytes`.
     pub qe_report: QeReport,
     /// `r ‖ s` over `qe_report_bytes`.
     pub qe_report_signature: [u8; 64],
@@ -93,7 +95,7 @@ pub struct SignatureData<'a> {
     pub pck_chain_pem: &'a [u8],
 }
 
-/// A quote taken apart. Slices point into the given bytes.
+/// A parsed quote that borrows from its input.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Quote<'a> {
     /// 4 or 5.
@@ -106,14 +108,15 @@ pub struct Quote<'a> {
     pub signed: &'a [u8],
     /// Signatures, keys and certificates.
     pub parts: SignatureData<'a>,
-    /// The quote without what follows its end.
+    /// The quote without trailing bytes.
     pub unpadded: &'a [u8],
-    /// What follows its end; see [`Self::require_padding`].
+    /// Bytes after the end of the quote; see [`Self::require_padding`].
     pub trailing: &'a [u8],
 }
 
 impl<'a> Quote<'a> {
-    /// Takes `bytes` apart.
+    /// Parses a quote.
+    ///
     /// # Errors
     /// Parse and type classes only; nothing is verified here.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, AttestError> {
@@ -144,7 +147,8 @@ impl<'a> Quote<'a> {
         Ok(Self { version, body_type, body, signed, parts, unpadded, trailing })
     }
 
-    /// Refuses anything but zero bytes after the end. Apart from parsing, so that a quote with two faults is refused for the graver one.
+    /// Refuses nonzero trailing bytes. This is separate from parsing so that a more serious defect is reported first.
+    ///
     /// # Errors
     /// [`AttestError::TrailingBytes`], counted from the first byte that is not zero.
     pub fn require_padding(&self) -> Result<(), AttestError> {
@@ -187,7 +191,7 @@ impl<'a> SignatureData<'a> {
     }
 }
 
-/// A length that covers more than its content is wrong by as much.
+/// Refuses a length field that covers more than its content.
 const fn finished(reader: &Reader<'_>, part: &'static str) -> Result<(), AttestError> {
     match reader.remaining() {
         0 => Ok(()),
@@ -211,7 +215,7 @@ fn parse_header(header: &mut Reader<'_>) -> Result<u16, AttestError> {
     if key_type != KEY_TYPE_ECDSA_P256 {
         return Err(AttestError::Algorithm { part: "attestation key", got: key_type.to_string() });
     }
-    // Two SVNs (reserved in v4, not judged: the body signature covers them), then the vendor; 20 bytes of user data follow.
+    // Two SVNs (reserved in v4, not verified: the body signature covers them), then the vendor; 20 bytes of user data follow.
     header.take(4)?;
     if header.array()? != QE_VENDOR_INTEL {
         return Err(AttestError::Malformed { part: "quote header", why: "unknown qe vendor id" });

@@ -15,7 +15,7 @@ pub(super) fn collateral_of(collateral: &TdxCollateral) -> QuoteCollateralV3 {
         qe_identity_issuer_chain: collateral.qe_identity_issuer_chain.clone(),
         qe_identity: collateral.qe_identity.clone(),
         qe_identity_signature: collateral.qe_identity_signature.clone(),
-        // `None`: the chain inside the quote is the one that is judged.
+        // `None`: the chain inside the quote is the one that is verified.
         pck_certificate_chain: None,
     }
 }

@@ -1,8 +1,9 @@
-//! Dates as Intel's collateral writes them. Owns: the one form that is read. Never: judges them (that is [`crate::validity`]).
+//! Parser for the RFC 3339 dates in Intel's collateral.
 
 use crate::AttestError;
 
 /// Parses a date of the form `2025-01-31T00:00:00Z`, the only one that Intel's collateral uses, into milliseconds since 1970.
+///
 /// # Errors
 /// [`AttestError::Field`] for any other form.
 pub fn millis_of_rfc3339(text: &str) -> Result<u64, AttestError> {

@@ -1,7 +1,9 @@
-//! Verifies SGX quotes of version 3: which enclave said this, on which platform. Owns: the root that the chain must end at, reading the
-//! verdict. Never: judges MRENCLAVE or TCB status (the caller's policy does), fetches collateral.
-//! Source: Intel SGX ECDSA Quote Library API, appendix A. The signatures, lists, TCB levels and the debug bit are judged by `dcap-qvl`
-//! alone: the one user of such quotes is the local key provider of dstack, whose own implementation judges by the same library.
+//! Verifier for SGX quotes of version 3.
+//!
+//! These quotes come only from dstack's local key provider. As in dstack, `dcap-qvl` checks the signatures, CRLs, TCB levels and debug bit.
+//! This module selects the root, and leaves MRENCLAVE and the TCB status to the caller's policy.
+//!
+//! Source: Intel SGX ECDSA Quote Library API, appendix A.
 
 use dcap_qvl::verify::QuoteVerifier;
 use dstack_protocol::TcbStatus;
@@ -13,7 +15,7 @@ use super::{
 };
 use crate::{AttestError, TdxCollateral, TrustRoots, pem, reader::Reader};
 
-/// Largest quote looked at.
+/// Largest quote accepted.
 const QUOTE_BYTES_MAX: usize = 64 * 1024;
 const PART: &str = "sgx quote";
 const BODY_BYTES: usize = 384;
@@ -45,13 +47,13 @@ impl VerifiedEnclave {
         &self.mr_signer
     }
 
-    /// What it bound to the quote.
+    /// Data that the enclave bound to the quote.
     #[must_use]
     pub const fn report_data(&self) -> &[u8; 64] {
         &self.report_data
     }
 
-    /// TCB status; whether it is good enough is the caller's policy.
+    /// TCB status, to be evaluated by the caller's policy.
     #[must_use]
     pub const fn status(&self) -> TcbStatus {
         self.status
@@ -73,7 +75,7 @@ impl VerifiedEnclave {
 /// Verifies an SGX quote with the SGX collateral of its platform (TCB info `SGX`, QE identity `QE`).
 ///
 /// # Errors
-/// Parse and chain classes; [`AttestError::SecondVerifier`] with the library's words; [`AttestError::TcbStatus`] where it is revoked.
+/// Classes `parse.*` and `chain.*`; [`AttestError::SecondVerifier`] if `dcap-qvl` refuses; [`AttestError::TcbStatus`] for a revoked TCB.
 pub fn verify_enclave(bytes: &[u8], collateral: &TdxCollateral, now_ms: u64, roots: &TrustRoots) -> Result<VerifiedEnclave, AttestError> {
     let ders = pem::certificates(pck_chain(bytes)?, PCK_CHAIN)?;
     let root = chain::root_of(&parse_all(&ders, PCK_CHAIN)?, roots, PCK_CHAIN)?;
@@ -96,7 +98,7 @@ pub fn verify_enclave(bytes: &[u8], collateral: &TdxCollateral, now_ms: u64, roo
     })
 }
 
-/// The PEM chain of a quote of version 3; every length of the way there, and nothing after it.
+/// Extracts the PEM chain of a version 3 quote, checking every length and refusing trailing bytes.
 fn pck_chain(bytes: &[u8]) -> Result<&[u8], AttestError> {
     if bytes.len() > QUOTE_BYTES_MAX {
         return Err(AttestError::Length { part: PART, length_bytes: bytes.len(), limit_bytes: QUOTE_BYTES_MAX });

@@ -1,5 +1,9 @@
-//! TCB info and QE identity: texts signed by Intel. Owns: signature before content, dates, and that they speak of this platform.
-//! Never: selects a level (`tcb`). Source: Intel PCS API v4, "Get TDX TCB info" and "Get TD QE identity".
+//! Intel's signed JSON collateral: TCB info and QE identity.
+//!
+//! Owns: the signature check, which precedes parsing; the dates; the match with the platform.
+//! Never: selects a TCB level (see `tcb`).
+//!
+//! Source: Intel PCS API v4, "Get TDX TCB info" and "Get TD QE identity".
 
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED, UnparsedPublicKey};
 use dcap_qvl::{QeIdentity, TcbInfo};
@@ -50,7 +54,7 @@ impl VerifiedTcbInfo {
         &self.0
     }
 
-    /// The text has to speak of TDX and of the platform of the PCK certificate.
+    /// Requires TCB info for TDX and for the platform of the PCK certificate.
     pub(crate) fn check_platform(&self, pck: &PckPlatform) -> Result<(), AttestError> {
         self.check_fmspc(&pck.fmspc)?;
         match hex::decode(&self.0.pce_id).ok().as_deref() == Some(&pck.pce_id[..]) {
@@ -59,7 +63,7 @@ impl VerifiedTcbInfo {
         }
     }
 
-    /// The text has to speak of TDX and of platforms of this FMSPC.
+    /// Requires TCB info for TDX and for `fmspc`.
     pub(crate) fn check_fmspc(&self, fmspc: &[u8; 6]) -> Result<(), AttestError> {
         let mismatch = |why| AttestError::CollateralMismatch { part: TCB_INFO, why };
         if self.0.id != "TDX" || self.0.version < 3 || self.0.tcb_type != 0 {
@@ -100,7 +104,7 @@ impl VerifiedQeIdentity {
         &self.0
     }
 
-    /// The text has to describe the quoting enclave of TDs.
+    /// Requires the identity of the TD quoting enclave.
     pub(crate) fn check_kind(&self) -> Result<(), AttestError> {
         match self.0.id == "TD_QE" && matches!(self.0.version, 2 | 3) {
             true => Ok(()),
@@ -108,7 +112,7 @@ impl VerifiedQeIdentity {
         }
     }
 
-    /// The enclave that made the quote has to be the one the text describes. Its report was verified.
+    /// Requires that the verified `report` matches this identity.
     pub(crate) fn check_enclave(&self, report: &QeReport) -> Result<(), AttestError> {
         let mismatch = |why| AttestError::CollateralMismatch { part: QE_IDENTITY, why };
         let identity = &self.0;
@@ -137,7 +141,7 @@ fn masked_equal(actual: &[u8], expected: &[u8], mask: &[u8]) -> bool {
     actual.iter().zip(expected).zip(mask).all(|((actual, expected), mask)| actual & mask == expected & mask)
 }
 
-/// A text is signed by a certificate that the root itself issued and that issues none.
+/// Verifies a document, whose signer must be an end-entity certificate issued directly by the root.
 fn verify_document(
     text: &[u8],
     signature: &[u8],

@@ -1,5 +1,7 @@
-//! Which TCB level a platform, its TDX module and its quoting enclave reach. Owns: level selection and how statuses combine.
-//! Never: verifies a signature, decides whether a status is good enough.
+//! TCB level selection for the platform, the TDX module and the quoting enclave.
+//!
+//! Never: decides whether the combined status is acceptable.
+//!
 //! Source: Intel PCS API v4 "TCB info"/"Enclave identity" level selection; Intel QVL for combining and for the two relaunch statuses.
 
 use std::cmp::Reverse;
@@ -14,7 +16,7 @@ use super::{
 };
 use crate::{AttestError, TcbFacts};
 
-/// A status and the advisories it stands for.
+/// Status and advisories of one TCB level.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LevelVerdict {
     /// The status.
@@ -34,13 +36,13 @@ pub struct TcbVerdict {
     pub qe: LevelVerdict,
     /// `tcbDate` of the level that was reached, the earliest of platform, module and quoting enclave.
     pub date: UnixMillis,
-    /// Where the overall status is out of date: since when, the earliest of the parts that are.
+    /// For an outdated status, the earliest date at which a component became outdated.
     pub outdated_since: Option<UnixMillis>,
     /// Number of the TCB recovery, the lower of both documents.
     pub evaluation: u32,
 }
 
-/// A level found, and its place in time.
+/// A matching level with its dates.
 struct LevelMatch {
     verdict: LevelVerdict,
     date_ms: u64,
@@ -48,8 +50,8 @@ struct LevelMatch {
 }
 
 impl LevelMatch {
-    /// The level of `date` and `status` among levels of `dates`. What is out of date is so since the next better level: with a later
-    /// recovery that day stays the same, so a grace that is over stays over.
+    /// Attaches dates to a level. It is outdated since the next better level among `dates`. Later TCB recoveries do not move that date, so
+    /// an expired grace period never restarts.
     fn dated<'d>(verdict: LevelVerdict, date: &str, status: Status, dates: impl Iterator<Item = &'d String>) -> Result<Self, AttestError> {
         const FIELD: &str = "tcb date";
         let date_ms = ms_of_rfc3339(date, FIELD)?;
@@ -84,7 +86,7 @@ const fn is_outdated(status: TcbStatus) -> bool {
 }
 
 impl TcbVerdict {
-    /// What a policy judges.
+    /// The facts that a TCB policy evaluates.
     #[must_use]
     pub fn facts(&self) -> TcbFacts {
         TcbFacts {
@@ -111,7 +113,7 @@ impl TcbVerdict {
         let LevelMatch { verdict: qe, date_ms: qe_date_ms, outdated_since_ms: qe_since_ms } = qe;
         let mut status = converge(platform.status, qe.status);
         if let Some(td15) = &body.td15 {
-            // The module may have been updated under a running TD: what runs now has to be known as well.
+            // The module may have been updated under a running TD: what runs now must be known as well.
             let current = converge(platform_level(tcb_info, pck, &td15.tee_tcb_svn2)?.verdict.status, qe.status);
             status = if current == TcbStatus::Revoked { current } else { relaunch(status, current) };
         }
@@ -128,7 +130,7 @@ impl TcbVerdict {
     }
 }
 
-/// Puts the levels into the order in which Intel's library tries them: not that of the text, but the highest first.
+/// Sorts the levels as Intel's library tries them: highest first, regardless of their order in the document.
 pub(super) fn highest_first(tcb_info: &mut TcbInfo) {
     let key = |level: &TcbLevel| (level.tcb.sgx_components.clone(), level.tcb.pce_svn, level.tcb.tdx_components.clone());
     tcb_info.tcb_levels.sort_by_cached_key(|level| Reverse(key(level)));
@@ -213,7 +215,7 @@ const fn converge(platform: TcbStatus, component: TcbStatus) -> TcbStatus {
     }
 }
 
-/// A TD launched under an outdated module stays outdated until it is launched anew, even when the module is current by now
+/// A TD launched under an outdated module stays outdated until it is launched again, even when the module is current by now
 /// (Intel's `TDRelaunchAdvised`); what the current module needs comes on top.
 const fn relaunch(launch: TcbStatus, current: TcbStatus) -> TcbStatus {
     use TcbStatus as S;
@@ -294,7 +296,7 @@ mod tests {
         assert_eq!(level(tee_tcb_svn(9, 2)), none, "a version without identity");
         assert_eq!(level(tee_tcb_svn(2, 3)), Ok(TcbStatus::OutOfDate));
         assert_eq!(level(tee_tcb_svn(1, 4)), Ok(TcbStatus::Revoked));
-        // Version 0 has no identity: its components are judged with the platform's.
+        // Version 0 has no identity: its components are verified with the platform's.
         assert_eq!(level(tee_tcb_svn(3, 0)), Err(AttestError::NoTcbLevel { part: "tcb info" }), "version 0 is below 2");
     }
 

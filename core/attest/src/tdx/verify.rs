@@ -51,7 +51,7 @@ impl VerifiedTd {
     pub const fn quote_version(&self) -> u16 {
         self.version
     }
-    /// Names what the quoting enclave signed: [`dstack_protocol::binding::statement_id`].
+    /// Id of the statement that the quoting enclave signed: [`dstack_protocol::binding::statement_id`].
     #[must_use]
     pub const fn statement_id(&self) -> [u8; 32] {
         self.statement_id
@@ -61,12 +61,12 @@ impl VerifiedTd {
     pub const fn pck(&self) -> &PckPlatform {
         &self.pck
     }
-    /// TCB status and advisories; whether they are good enough is the caller's policy.
+    /// TCB status and advisories, to be evaluated by the caller's policy.
     #[must_use]
     pub const fn tcb(&self) -> &TcbVerdict {
         &self.tcb
     }
-    /// The first moment at which a certificate, revocation list or collateral part is over, milliseconds since 1970.
+    /// Earliest expiry among the certificates, CRLs and collateral, in milliseconds since 1970.
     #[must_use]
     pub const fn earliest_expiry_ms(&self) -> u64 {
         self.earliest_expiry_ms
@@ -88,7 +88,7 @@ impl VerifiedTd {
     }
 }
 
-/// What a quote's PCK certificate says, before any of it is verified.
+/// Unverified contents of a quote's PCK certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClaimedCertificate {
     /// The platform.
@@ -100,6 +100,7 @@ pub struct ClaimedCertificate {
 }
 
 /// The FMSPC a quote claims: selects its collateral. Unverified; collateral of another platform is refused later.
+///
 /// # Errors
 /// Parse classes of the quote, its chain and the PCK certificate.
 pub fn claimed_fmspc(quote: &[u8]) -> Result<[u8; 6], AttestError> {
@@ -107,6 +108,7 @@ pub fn claimed_fmspc(quote: &[u8]) -> Result<[u8; 6], AttestError> {
 }
 
 /// Reads the PCK certificate of a quote without verifying it.
+///
 /// # Errors
 /// Parse classes of the chain and the PCK certificate.
 pub fn claimed_certificate(quote: &Quote<'_>) -> Result<ClaimedCertificate, AttestError> {
@@ -125,7 +127,8 @@ pub fn verify_quote(bytes: &[u8], collateral: &TdxCollateral, now_ms: u64, roots
     verify_quote_traced(bytes, collateral, now_ms, roots, &Trace::new())
 }
 
-/// As [`verify_quote`], and notes in `trace` every check that was begun.
+/// As [`verify_quote`], and records in `trace` every check that it enters.
+///
 /// # Errors
 /// As [`verify_quote`].
 pub fn verify_quote_traced(
@@ -140,6 +143,7 @@ pub fn verify_quote_traced(
 }
 
 /// As [`verify_quote`], with collateral whose own signatures were checked before: the same verdict, for a third of the work.
+///
 /// # Errors
 /// As [`verify_quote`].
 pub fn verify_quote_checked(
@@ -183,7 +187,7 @@ pub(crate) fn verify_bundled(
     judge(quote, &pck_chain, CollateralInput::Bundled(collateral, chains), now_ms, roots, trace)
 }
 
-/// Takes a quote apart, down to the DER of its certificates.
+/// Parses a quote and decodes its PCK chain into DER.
 fn open<'q>(bytes: &'q [u8], trace: &Trace) -> Result<(Quote<'q>, Vec<Vec<u8>>), AttestError> {
     trace.enter(&checks::QUOTE);
     let quote = Quote::parse(bytes)?;
@@ -192,12 +196,12 @@ fn open<'q>(bytes: &'q [u8], trace: &Trace) -> Result<(Quote<'q>, Vec<Vec<u8>>),
     Ok((quote, ders))
 }
 
-/// Collateral as the caller has it.
+/// Collateral with the caches available to the caller.
 #[derive(Clone, Copy)]
 enum CollateralInput<'c> {
     Unchecked(&'c TdxCollateral),
     Checked(&'c CheckedCollateral),
-    /// With the memory for the quote's chain, if all of it turns out right.
+    /// Also carries the cache that receives the quote's chain if verification succeeds.
     Bundled(&'c CheckedCollateral, &'c PckChainCache),
 }
 
@@ -227,7 +231,7 @@ fn judge(
         return Err(AttestError::ChainInvalid { chain: PCK_CHAIN, why: "the leaf is a CA" });
     }
 
-    // Each part is either known, and judged for time alone, or checked here.
+    // A cached part needs only its dates checked; any other part is verified here.
     let (mut fresh_root_crl, mut fresh_pck_crl, mut fresh_tcb_info, mut fresh_qe_identity) = (None, None, None, None);
     trace.enter(&checks::ROOT_CRL);
     let root_crl = part(known.map(|known| &known.root_crl), &mut fresh_root_crl, &mut validity, |validity| {
@@ -264,7 +268,7 @@ fn judge(
     Ok(verified)
 }
 
-/// As [`judge`], of a chain that was verified before and collateral that was checked before: the same checks in the same order.
+/// As [`verify_with_chain`], for a cached chain and checked collateral. The same checks run in the same order.
 fn judge_cached(
     quote: Quote<'_>,
     chain: &CachedPckChain,
@@ -294,13 +298,13 @@ fn judge_cached(
     judge_quote(quote, pck, tcb_info, qe_identity, &validity, root, trace)
 }
 
-/// What a quote needs of its PCK certificate; what it lacks refuses where it is needed.
+/// Values from the PCK certificate. Errors are deferred to the check that needs the value.
 struct Pck<'p> {
     key: Result<&'p [u8], AttestError>,
     platform: Result<PckPlatform, AttestError>,
 }
 
-/// The quote itself, after its chain and the collateral.
+/// Verifies the quote itself, once its chain and the collateral are verified.
 fn judge_quote(
     quote: Quote<'_>,
     pck: Pck<'_>,
@@ -343,7 +347,7 @@ fn judge_quote(
     })
 }
 
-/// A part of the collateral: the known one if its dates hold, else the one that `check` makes.
+/// Returns the cached part after checking its dates, or runs `check` if none is cached.
 fn part<'p, T>(
     known: Option<&'p CheckedOnce<T>>,
     fresh: &'p mut Option<T>,
@@ -356,7 +360,7 @@ fn part<'p, T>(
     }
 }
 
-/// PCK signs the QE report, the QE report binds the attestation key, the attestation key signs header and body: the statement.
+/// Verifies that the PCK signs the QE report, which binds the attestation key, which signs header and body. Returns the statement id.
 fn verify_signatures(quote: &Quote<'_>, pck_key: Result<&[u8], AttestError>, trace: &Trace) -> Result<[u8; 32], AttestError> {
     trace.enter(&checks::QE_REPORT_SIGNATURE);
     UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, pck_key?)

@@ -1,5 +1,7 @@
-//! PCR banks, selections and the values claimed for them. Owns: sizes, sets, the digest over a selection.
-//! Never: trusts a value that was not compared with a signed digest.
+//! PCR banks, selections and values.
+//!
+//! A value is a claim until it is compared with a signed digest.
+//!
 //! Source: TPM 2.0 Library, part 1, section 17.5 (the order of a digest's PCRs), part 2, section 10.6.
 
 use std::collections::BTreeMap;
@@ -25,7 +27,7 @@ pub enum Bank {
 }
 
 impl Bank {
-    /// All of them.
+    /// All supported banks.
     pub const ALL: [Self; 4] = [Self::Sha1, Self::Sha256, Self::Sha384, Self::Sha512];
 
     /// The bank of a TPM_ALG_ID.
@@ -34,13 +36,13 @@ impl Bank {
         Self::ALL.into_iter().find(|bank| bank.algorithm() == algorithm)
     }
 
-    /// The bank called `name`: `sha256` for one.
+    /// The bank called `name`, for example `sha256`.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|bank| bank.name() == name)
     }
 
-    /// Its TPM_ALG_ID.
+    /// The TPM_ALG_ID.
     #[must_use]
     pub const fn algorithm(self) -> u16 {
         match self {
@@ -51,7 +53,7 @@ impl Bank {
         }
     }
 
-    /// Its name, as evidence writes it.
+    /// The name, as evidence writes it.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -62,7 +64,7 @@ impl Bank {
         }
     }
 
-    /// Bytes of a PCR.
+    /// Size in bytes of a PCR.
     #[must_use]
     pub fn size_bytes(self) -> usize {
         self.hash().output_len()
@@ -100,7 +102,7 @@ pub struct PcrSet {
 }
 
 impl PcrSet {
-    /// Those of `indices` that exist.
+    /// Selects `indices` of `bank`, ignoring any that are out of range.
     #[must_use]
     pub const fn new(bank: Bank, indices: &[u32]) -> Self {
         let (mut bits, mut rest) = (0, indices);
@@ -136,6 +138,7 @@ pub struct PcrValues(BTreeMap<(Bank, u32), Vec<u8>>);
 
 impl PcrValues {
     /// Adds a value.
+    ///
     /// # Errors
     /// [`AttestError::Field`] for a value of another size than its bank's, [`AttestError::PcrSelection`] for a PCR that is
     /// given twice or does not exist.
@@ -152,7 +155,7 @@ impl PcrValues {
         }
     }
 
-    /// A value.
+    /// The value of PCR `index` in `bank`, if present.
     #[must_use]
     pub fn get(&self, bank: Bank, index: u32) -> Option<&[u8]> {
         self.0.get(&(bank, index)).map(Vec::as_slice)

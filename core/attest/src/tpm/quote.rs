@@ -1,27 +1,29 @@
-//! TPMS_ATTEST of a quote. Owns: its layout, and the comparison of claimed PCRs with what it signs.
-//! Never: verifies a signature; the fields are claims until [`super::verify_quote`] has passed.
+//! Parser for the TPMS_ATTEST structure of a quote.
+//!
+//! The fields are claims until [`super::verify_quote`] succeeds.
+//!
 //! Source: TPM 2.0 Library, part 2, sections 10.12.8 (TPMS_ATTEST), 10.12.1 (TPMS_QUOTE_INFO), 10.11 (TPMS_CLOCK_INFO).
 
 use super::pcr::{Bank, PcrSet, PcrValues};
 use crate::{AttestError, reader::Reader};
 
-/// Largest message taken; one of all 24 PCRs has 145 bytes.
+/// Largest message accepted; one of all 24 PCRs has 145 bytes.
 pub const QUOTE_BYTES_MAX: usize = 4 * 1024;
 
 const PART: &str = "tpm quote";
-/// TPM_GENERATED_VALUE: no key of the TPM signs foreign bytes that begin so.
+/// TPM_GENERATED_VALUE. A restricted key never signs external data with this prefix.
 const MAGIC: u32 = 0xff54_4347;
 /// TPM_ST_ATTEST_QUOTE.
 const TYPE_QUOTE: u16 = 0x8018;
-/// Most selections: a TPM has at most 16 banks.
+/// Maximum number of selections: a TPM has at most 16 banks.
 const SELECTIONS_MAX: u32 = 16;
 
-/// A parsed quote; the slices are parts of the message.
+/// A parsed quote; its slices borrow from the message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Quote<'a> {
     /// Name of the signing key, with its parents' hashed in.
     pub qualified_signer: &'a [u8],
-    /// What the caller gave to be signed: the nonce, or the hash of what is bound.
+    /// Caller-supplied qualifying data: a nonce, or the hash of bound data.
     pub extra_data: &'a [u8],
     /// Milliseconds the TPM was powered.
     pub clock_ms: u64,
@@ -41,6 +43,7 @@ pub struct Quote<'a> {
 
 impl<'a> Quote<'a> {
     /// Parses the whole of `message`.
+    ///
     /// # Errors
     /// Parse classes, [`AttestError::NotAQuote`] for a message of another type, [`AttestError::PcrSelection`] for an unknown bank.
     pub fn parse(message: &'a [u8]) -> Result<Self, AttestError> {
@@ -76,6 +79,7 @@ impl<'a> Quote<'a> {
     }
 
     /// Refuses a quote over any other PCRs than exactly `wanted`.
+    ///
     /// # Errors
     /// [`AttestError::PcrSelection`].
     pub fn require_selection(&self, wanted: PcrSet) -> Result<(), AttestError> {
@@ -85,7 +89,8 @@ impl<'a> Quote<'a> {
         }
     }
 
-    /// Proves `values`: exactly the signed PCRs, and those whose digest is signed. The quote has to be signed with SHA-256.
+    /// Requires that `values` are exactly the selected PCRs and match the signed digest. The quote must be signed with SHA-256.
+    ///
     /// # Errors
     /// [`AttestError::PcrSelection`], [`AttestError::PcrDigest`].
     pub fn require_values(&self, values: &PcrValues) -> Result<(), AttestError> {
@@ -99,7 +104,7 @@ impl<'a> Quote<'a> {
     }
 }
 
-/// TPML_PCR_SELECTION. A bank may stand once.
+/// Parses a TPML_PCR_SELECTION, refusing duplicate banks.
 fn selections(reader: &mut Reader<'_>) -> Result<Vec<PcrSet>, AttestError> {
     let count = reader.u32_be()?;
     if count > SELECTIONS_MAX {

@@ -1,5 +1,7 @@
-//! Signatures of a TPM's attestation key. Owns: TPMT_SIGNATURE and the two plain forms evidence carries instead.
-//! Never: takes a hash other than SHA-256 or a scheme other than RSASSA and ECDSA on P-256.
+//! Signatures of a TPM attestation key.
+//!
+//! Only RSASSA and ECDSA on P-256 are supported, both with SHA-256.
+//!
 //! Source: TPM 2.0 Library, part 2, section 11.3 (TPMT_SIGNATURE); dstack/attestation.md §5.2 rule 3.
 
 use crate::{
@@ -18,16 +20,17 @@ const RSA_BYTES_MAX: usize = 1024;
 /// A signature over a TPMS_ATTEST, with SHA-256.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Signature<'a> {
-    /// RSASSA-PKCS1-v1_5, as it is.
+    /// Raw RSASSA-PKCS1-v1_5.
     Rsassa(&'a [u8]),
     /// ECDSA on P-256, `r ‖ s`.
     Ecdsa([u8; 64]),
-    /// ECDSA on P-256, in DER: the form a library gives that has read the TPM's.
+    /// ECDSA on P-256 in DER, as TPM libraries re-encode it.
     EcdsaDer(&'a [u8]),
 }
 
 impl<'a> Signature<'a> {
     /// Parses a whole TPMT_SIGNATURE.
+    ///
     /// # Errors
     /// Parse classes, [`AttestError::Algorithm`] for any other scheme or hash.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, AttestError> {
@@ -59,7 +62,7 @@ impl<'a> Signature<'a> {
         }
     }
 
-    /// Whether it is `key`'s over `message`; a key of another kind made no such signature.
+    /// Whether the signature over `message` verifies under `key`. A key of the wrong kind fails.
     pub(super) fn verifies(&self, message: &[u8], key: Key<'_>) -> bool {
         match self {
             Self::Rsassa(signature) => key.verifies(SignatureAlgorithm::RsaPkcs1Sha256, message, signature),
@@ -69,7 +72,7 @@ impl<'a> Signature<'a> {
     }
 }
 
-/// An integer of at most 32 bytes, filled up to them: a TPM may leave leading zeros away.
+/// Reads a scalar and pads it to 32 bytes, since a TPM may omit leading zeros.
 fn scalar(reader: &mut Reader<'_>) -> Result<[u8; 32], AttestError> {
     let bytes = reader.sized_be()?;
     let mut scalar = [0; 32];

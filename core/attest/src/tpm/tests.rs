@@ -1,4 +1,4 @@
-//! Quotes made by a key of our own, spoilt one field at a time.
+//! Tests of TPM quotes signed by a test key, with one corrupted field each.
 
 use aws_lc_rs::{
     rand::SystemRandom,

@@ -1,5 +1,8 @@
-//! AppInfo, the content of X.509 extension `.9`. Owns: its msgpack array form. Never: proves anything; it is
-//! unauthenticated unless the certificate chains to the KMS root. Source: dstack/attestation.md §2.4.
+//! AppInfo, the msgpack content of X.509 extension `.9`.
+//!
+//! It is unauthenticated unless the certificate chains to the KMS root.
+//!
+//! Source: dstack/attestation.md §2.4.
 
 use super::ITEMS_MAX;
 use super::msgpack::{Reader, put_array, put_bin};
@@ -8,10 +11,10 @@ use crate::AttestError;
 /// Largest AppInfo, in bytes.
 const APP_INFO_BYTES_MAX: usize = 64 * 1024;
 
-/// What a certificate says of the app it was made for.
+/// Description of the app for which a certificate was issued.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AppInfo {
-    /// 20 bytes, or what the writer had.
+    /// Normally 20 bytes; the length is not enforced.
     pub app_id: Vec<u8>,
     /// 32 bytes.
     pub compose_hash: Vec<u8>,

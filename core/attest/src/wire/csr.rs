@@ -1,5 +1,8 @@
-//! Certificate requests of `SignCert`: what a guest asks to have certified, with the evidence that speaks for the key.
-//! Owns: the layouts V1 and V2, the signature by the request's own key, the confirm word. Never: judges the evidence or what is asked for.
+//! dstack's certificate signing requests (`SignCert`).
+//!
+//! Owns: the layouts V1 and V2, and the proof of possession.
+//! Never: verifies the evidence or authorizes the requested contents.
+//!
 //! Source: dstack/kms-api.md §7.
 
 use x509_parser::prelude::FromDer;
@@ -11,14 +14,14 @@ use crate::AttestError;
 use crate::x509::{Key, SignatureAlgorithm};
 use crate::x509ext::CertificateEvidence;
 
-/// What `confirm` has to say: it keeps a signature made for something else from being one over a request.
+/// Required value of `confirm`. It separates signatures over requests from other signatures by the same key.
 pub const CONFIRM: &str = "please sign cert:";
-/// Most alternative names of one request.
+/// Maximum number of alternative names of one request.
 pub const ALT_NAMES_MAX: usize = 128;
 /// Largest request, bytes: its evidence, and room for the rest.
 pub const CSR_BYTES_MAX: usize = ATTESTATION_BYTES_MAX + (64 << 10);
 
-/// Why a request is none. All variants are the sender's fault: refuse.
+/// Defect of a certificate request. The sender is always at fault.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CsrError {
@@ -28,10 +31,10 @@ pub enum CsrError {
         /// The version found.
         got: u32,
     },
-    /// The bytes are no request.
+    /// The request does not decode.
     #[error("certificate request: {0}")]
     Wire(#[from] AttestError),
-    /// Its public key is no P-256 key in SubjectPublicKeyInfo form.
+    /// The public key is not a P-256 SubjectPublicKeyInfo.
     #[error("the request's public key is not a P-256 SubjectPublicKeyInfo")]
     PublicKey,
     /// The signature does not verify under that key.
@@ -42,7 +45,7 @@ pub enum CsrError {
     Confirm,
 }
 
-/// What the certificate shall say.
+/// Requested contents of the certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CertificateConfig {
     /// Organization.
@@ -51,9 +54,9 @@ pub struct CertificateConfig {
     pub subject: String,
     /// Host names and addresses, in text.
     pub alt_names: Vec<String>,
-    /// Extended key usage.
+    /// Whether to include the extended key usage `serverAuth`.
     pub usage_server_auth: bool,
-    /// Extended key usage.
+    /// Whether to include the extended key usage `clientAuth`.
     pub usage_client_auth: bool,
     /// Extension `.8` with the stripped evidence.
     pub ext_quote: bool,
@@ -72,9 +75,9 @@ pub struct CertificateRequest {
     pub confirm: String,
     /// SubjectPublicKeyInfo, DER.
     pub public_key: Vec<u8>,
-    /// What is asked for.
+    /// Requested contents of the certificate.
     pub config: CertificateConfig,
-    /// Not decoded yet.
+    /// Evidence for the key, still encoded.
     pub evidence: CertificateEvidence,
 }
 
@@ -108,7 +111,7 @@ impl CertificateRequest {
         }
     }
 
-    /// Its version: 1 with legacy evidence, else 2.
+    /// The version: 1 with legacy evidence, else 2.
     #[must_use]
     pub const fn api_version(&self) -> u32 {
         match self.evidence {
@@ -152,11 +155,10 @@ impl CertificateRequest {
         out
     }
 
-    /// Checks that `csr`, the bytes this was decoded from, is signed by the request's own key (ECDSA P-256 with SHA-256, DER) and means
-    /// a certificate.
+    /// Checks the signature (ECDSA P-256 with SHA-256, DER) of the request's own key over `csr`, its encoded form, and then `confirm`.
     ///
     /// # Errors
-    /// [`CsrError::PublicKey`], [`CsrError::Signature`], [`CsrError::Confirm`], in this order (section 7, "Checks in order").
+    /// [`CsrError::PublicKey`], [`CsrError::Signature`], [`CsrError::Confirm`], in this order (dstack/kms-api.md §7).
     pub fn check(&self, csr: &[u8], signature: &[u8]) -> Result<(), CsrError> {
         verify_csr_signature(&self.public_key, csr, signature)?;
         if self.confirm != CONFIRM {
@@ -166,8 +168,7 @@ impl CertificateRequest {
     }
 }
 
-/// Whether `csr` begins as each request for a certificate over this key does: with the confirm word and the key. Nothing else that a key
-/// signs begins so, a TLS handshake least of all.
+/// Whether `csr` starts with [`CONFIRM`] and `public_key`. No other signed message, in particular no TLS handshake, has this prefix.
 #[must_use]
 pub fn is_request_for(csr: &[u8], public_key: &[u8]) -> bool {
     let mut reader = Reader::new(csr);
@@ -185,7 +186,7 @@ pub fn verify_csr_signature(public_key: &[u8], csr: &[u8], signature: &[u8]) -> 
     if key.verifies(algorithm, csr, signature) { Ok(()) } else { Err(CsrError::Signature) }
 }
 
-/// What both versions begin with.
+/// Reads the fields common to both versions.
 fn head(reader: &mut Reader<'_>) -> Result<(String, Vec<u8>, CertificateConfig), AttestError> {
     let confirm = reader.text("confirm")?;
     let public_key = reader.bytes("pubkey")?.to_vec();
@@ -251,7 +252,7 @@ mod tests {
         .concat()
     }
 
-    /// The vectors of section 7.
+    /// The vectors of dstack/kms-api.md §7.
     #[test]
     fn v2_is_the_references() {
         let head = "44706c65617365207369676e20636572743a0c0102030040746573742e6578616d706c652e636f6d";
@@ -290,7 +291,7 @@ mod tests {
         for end in 0..bytes.len() - attestation(&[]).len() + 1 {
             assert!(matches!(CertificateRequest::decode(2, &bytes[..end]), Err(CsrError::Wire(_))), "{end}");
         }
-        // The flag after the names, a version of the evidence that is none, names without end.
+        // Try an invalid flag after the names, an unknown evidence version, and too many names.
         let flag = bytes.len() - attestation(&[]).len() - 6;
         for (at, value) in [(flag, 2), (bytes.len() - attestation(&[]).len(), 7), (flag - 1, 0xfe)] {
             let mut bad = bytes.clone();

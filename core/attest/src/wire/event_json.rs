@@ -1,5 +1,6 @@
-//! The JSON form of an event log: extension `.2`, the `event_log` member of dstack's APIs, the vectors' files.
-//! Owns: its members. Source: dstack/attestation.md §1 and §2.2.
+//! JSON encoding of an event log, as in extension `.2` and dstack's APIs.
+//!
+//! Source: dstack/attestation.md §1 and §2.2.
 
 use std::borrow::Cow;
 
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 const PART: &str = "event log";
 
-/// Texts stand where they were read, unless they hold escapes: half of a log is hex.
+/// Strings are borrowed unless they contain escapes, because half of a log is hex.
 #[derive(Serialize, Deserialize)]
 struct JsonEvent<'a> {
     imr: u32,
@@ -55,10 +56,10 @@ fn event(json: JsonEvent<'_>) -> Result<TdxEvent, AttestError> {
     })
 }
 
-/// A value no nibble has.
+/// Marks a byte that is not a hex digit.
 const NO_DIGIT: u8 = 0xff;
 
-/// What each byte is worth as a hex digit of either case.
+/// Value of each byte as a hex digit of either case.
 #[expect(clippy::indexing_slicing, reason = "evaluated by the compiler")]
 const DIGITS: [u8; 256] = {
     let mut digits = [NO_DIGIT; 256];

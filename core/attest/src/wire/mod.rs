@@ -1,6 +1,7 @@
-//! The versioned attestation: what X.509 extension `.8`, a certificate request or an API answer carries.
-//! Owns: its two encodings (SCALE V0, msgpack V1), the types they decode into, stripping, AppInfo, requests. Never: verifies
-//! anything; what is decoded here is a claim until a platform module has judged it.
+//! Encodings of dstack's versioned attestation (SCALE V0, msgpack V1), AppInfo and certificate requests.
+//!
+//! Decoded values are claims until a platform module verifies them.
+//!
 //! Source: dstack/attestation.md §2.
 
 mod app_info;
@@ -25,7 +26,7 @@ pub use types::{
 
 use crate::AttestError;
 
-/// Which of the two encodings bytes are in.
+/// Encoding of a versioned attestation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Encoding {
     /// SCALE V0.
@@ -35,7 +36,7 @@ pub enum Encoding {
 }
 
 impl Encoding {
-    /// Tells by the first byte (section 2): `0x00` is V0, a msgpack map is V1.
+    /// Detects the encoding from the first byte: `0x00` is V0, and a msgpack map is V1 (dstack/attestation.md §2).
     ///
     /// # Errors
     /// [`AttestError::Truncated`] when empty, [`AttestError::Malformed`] for any other first byte.
@@ -65,7 +66,7 @@ impl Attestation {
         }
     }
 
-    /// Encodes as dstack does (section 2.3): V0 where it can carry all of it, else V1.
+    /// Encodes as dstack does (dstack/attestation.md §2.3): V0 where it can carry all of it, else V1.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         self.encode_v0().unwrap_or_else(|| self.encode_v1())
@@ -78,24 +79,24 @@ impl Attestation {
         carries_all.then(|| v0::encode(self))
     }
 
-    /// msgpack V1.
+    /// Encodes as msgpack V1.
     #[must_use]
     pub fn encode_v1(&self) -> Vec<u8> {
         v1::encode(self)
     }
 
-    /// Drops what a certificate need not carry (section 2.5). What is left still verifies.
+    /// Drops what a certificate need not carry (dstack/attestation.md §2.5). What is left still verifies.
     #[must_use]
     pub fn stripped(self) -> Self {
         strip::strip(self)
     }
 
-    /// The attestation a legacy certificate carries in `.1` and `.2` (section 1).
+    /// The attestation a legacy certificate carries in `.1` and `.2` (dstack/attestation.md §1).
     ///
     /// # Errors
     /// As [`TdxEvent::parse_log`], and [`AttestError::Truncated`] when `quote` is too short to hold report data.
     pub fn from_legacy_pair(quote: &[u8], event_log_json: &[u8]) -> Result<Self, AttestError> {
-        // header 48 bytes; a v5 quote has 6 more before its body; report data is the body's last field in TD 1.0
+        // Header 48 bytes; a v5 quote has 6 more before its body; report data is the body's last field in TD 1.0.
         let body_at = match quote.first() {
             Some(5) => 54_usize,
             _ => 48,
@@ -120,7 +121,7 @@ impl TdxEvent {
         event_json::parse(json)
     }
 
-    /// The JSON form of a log, compact; a decoder of the vectors' `event_log` files reads it.
+    /// Encodes a log as compact JSON, the inverse of [`Self::parse_log`].
     #[must_use]
     pub fn log_to_json(log: &[Self]) -> String {
         event_json::to_json(log)

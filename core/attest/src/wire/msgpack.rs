@@ -1,9 +1,12 @@
-//! msgpack primitives. Owns: reading and writing of the few msgpack types the attestation uses. Never: recurses,
-//! or allocates by a count or length that the input does not hold. Source: the MessagePack specification.
+//! MessagePack primitives for the versioned attestation.
+//!
+//! Never: recurses, or allocates for a length that exceeds the input.
+//!
+//! Source: the MessagePack specification.
 
 use crate::AttestError;
 
-/// Most members of one map that is read by name; the largest known one has 7.
+/// Maximum number of members of one map that is read by name; the largest known one has 7.
 const MEMBERS_MAX: usize = 32;
 
 /// Reads msgpack values off the front of a slice.
@@ -186,7 +189,7 @@ impl<'a> Reader<'a> {
         Ok(Map { part, members })
     }
 
-    /// Passes over one value of any depth, without recursion: an open count stands for the values still owed.
+    /// Skips one value of any depth, counting the remaining values instead of recursing.
     fn skip(&mut self, part: &'static str) -> Result<&'a [u8], AttestError> {
         let before = self.rest;
         let mut owed: usize = 1;
@@ -211,7 +214,7 @@ impl<'a> Reader<'a> {
         Ok(before.get(..used).unwrap_or_default())
     }
 
-    /// Nothing may be left.
+    /// Requires that all input was consumed.
     pub(super) fn end(self, part: &'static str) -> Result<(), AttestError> {
         if self.rest.is_empty() { Ok(()) } else { Err(AttestError::TrailingBytes { part, count_bytes: self.rest.len() }) }
     }
@@ -241,7 +244,7 @@ impl<'a> Map<'a> {
     }
 }
 
-/// Why a member cannot be read; errors hold static texts only.
+/// Static error text for a missing member of `part`.
 fn missing_from(part: &'static str) -> &'static str {
     match part {
         "attestation" => "missing from the attestation",
@@ -291,7 +294,7 @@ pub(super) fn put_unsigned(out: &mut Vec<u8>, value: u64) {
 
 /// The smallest head that holds `size`: the one-byte form (base, most), then 8, 16 and 32 bits where they exist.
 fn put_size(out: &mut Vec<u8>, size: usize, short: Option<(u8, u8)>, long: [Option<u8>; 3]) {
-    // more than 32 bits cannot occur: evidence is capped at 10 MiB long before
+    // More than 32 bits cannot occur: evidence is capped at 10 MiB long before.
     let size = u32::try_from(size).unwrap_or(u32::MAX);
     let [c, d, e, f] = size.to_be_bytes();
     match (short, long) {

@@ -1,5 +1,8 @@
-//! SCALE primitives. Owns: reading and writing of the few SCALE types the attestation uses. Never: allocates by a
-//! count or length that the input does not hold. Source: dstack/attestation.md §2.
+//! SCALE primitives for the versioned attestation.
+//!
+//! Never: allocates for a length that exceeds the input.
+//!
+//! Source: dstack/attestation.md §2.
 
 use crate::AttestError;
 
@@ -33,7 +36,7 @@ impl<'a> Reader<'a> {
         self.array(part).map(u32::from_le_bytes)
     }
 
-    /// A compact integer that counts bytes or items. Only the shortest form is taken; the big form (2^30 and more)
+    /// A compact integer that counts bytes or items. Only the shortest form is accepted; the big form (2^30 and more)
     /// cannot fit the size cap and is refused.
     fn compact(&mut self, part: &'static str) -> Result<usize, AttestError> {
         let first = self.u8(part)?;
@@ -83,12 +86,11 @@ impl<'a> Reader<'a> {
         (0..count).map(|_| item(self)).collect()
     }
 
-    /// All that is left.
     pub(super) const fn rest(self) -> &'a [u8] {
         self.rest
     }
 
-    /// Nothing may be left.
+    /// Requires that all input was consumed.
     pub(super) fn end(self, part: &'static str) -> Result<(), AttestError> {
         if self.rest.is_empty() { Ok(()) } else { Err(AttestError::TrailingBytes { part, count_bytes: self.rest.len() }) }
     }

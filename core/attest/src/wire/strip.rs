@@ -1,5 +1,7 @@
-//! Stripping: what a certificate or certificate request leaves out of its evidence. Owns: which events stay and in which
-//! form. Never: changes what verifies: every event that is replayed from the log keeps what its digest is made of.
+//! Stripping of evidence for certificates and certificate requests.
+//!
+//! Every replayed event keeps the inputs of its digest, so stripped evidence still verifies.
+//!
 //! Source: dstack/attestation.md §2.5.
 
 use super::{Attestation, EventVersion, PlatformEvidence, TdxEvent};
@@ -30,9 +32,9 @@ fn is_acpi(event: &TdxEvent) -> bool {
 
 fn shorten(event: &mut TdxEvent) {
     match (event.is_runtime(), event.version) {
-        // the digest is computed from name and payload
+        // The digest is computed from name and payload.
         (true, EventVersion::V1) => event.digest.clear(),
-        // a V2 event is checked by its preimage and digest, so both stay (dstack drops them and then fails, #1038)
+        // A V2 event is checked by its preimage and digest, so both stay (dstack drops them and then fails, #1038).
         (true, EventVersion::V2) => {}
         (false, _) => {
             let kept: &[u8] = if is_acpi(event) { ACPI_PAYLOAD } else { &[] };

@@ -1,9 +1,9 @@
-//! Golden bytes of the reference's section 12, round trips of every variant, and hostile encodings.
+//! Tests of the encodings: golden bytes (dstack/attestation.md §12), round trips and hostile input.
 
 use super::*;
 use proptest::prelude::*;
 
-/// The Nitro evidence of section 12.
+/// The Nitro evidence of dstack/attestation.md §12.
 fn golden_attestation() -> Attestation {
     Attestation {
         platform: PlatformEvidence::NitroEnclave { nsm_quote: vec![0xaa, 0xbb] },
@@ -211,9 +211,9 @@ fn names_what_is_wrong_with_bad_encodings() {
     let mut version = golden_v1();
     version[9] = 2;
     check(&version, AttestError::UnsupportedVersion { part: "attestation", got: 2 });
-    // a count of 2^30-1 events in 5 bytes of input
+    // A count of 2^30-1 events in 5 bytes of input.
     check(&[0, 0, 0, 0xfe, 0xff, 0xff, 0xff], AttestError::Length { part: "event_log", length_bytes: 0x3fff_ffff, limit_bytes: 0 });
-    // an array of 2^32-1 in a member that is skipped
+    // An array of 2^32-1 in a member that is skipped.
     check(b"\x81\xa1x\xdd\xff\xff\xff\xff", AttestError::Length { part: "attestation", length_bytes: 0xffff_ffff, limit_bytes: 0 });
     check(b"\x82\xa1x\x01\xa1x\x01", AttestError::Malformed { part: "attestation", why: "a member occurs twice" });
     let oversized = vec![0; ATTESTATION_BYTES_MAX + 1];

@@ -4,33 +4,33 @@
 
 use dstack_protocol::Platform;
 
-/// Largest versioned attestation, in bytes (section 2).
+/// Largest versioned attestation, in bytes (dstack/attestation.md §2).
 pub const ATTESTATION_BYTES_MAX: usize = 10 << 20;
 /// Largest certificate that carries an attestation, in bytes.
 pub(crate) const CERTIFICATE_BYTES_MAX: usize = ATTESTATION_BYTES_MAX + (64 << 10);
-/// Most events of one log. A real log has about 30; an application may append some.
+/// Maximum number of events of one log. A real log has about 30; an application may append some.
 pub const EVENTS_MAX: usize = 16_384;
-/// Most certificates of a SEV-SNP chain, and most PCR values of a TPM quote.
+/// Maximum number of certificates of a SEV-SNP chain, and most PCR values of a TPM quote.
 pub const ITEMS_MAX: usize = 64;
-/// `event_type` of runtime events: those that dstack or an application measures after boot (section 4).
+/// `event_type` of runtime events: those that dstack or an application measures after boot (dstack/attestation.md §4).
 pub const RUNTIME_EVENT_TYPE: u32 = 0x0800_0001;
 
 /// A decoded versioned attestation, the same for both encodings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Attestation {
-    /// What the hardware signed, with what is needed to check it.
+    /// The hardware-signed evidence and its supporting data.
     pub platform: PlatformEvidence,
     /// Copy of the report data; must equal the one that the hardware signed.
     pub report_data: [u8; 64],
     /// Runtime events in the order they were measured.
     pub runtime_events: Vec<RuntimeEvent>,
-    /// VmConfig JSON text; may be empty. Unverified, whatever the hardware said.
+    /// VmConfig JSON; may be empty. The hardware does not sign it.
     pub config: String,
     /// Stack `dstack-pod`: the text that `report_data` = SHA-512("app-data:" ‖ text) was made of. V1 only.
     pub report_data_payload: Option<String>,
 }
 
-/// Evidence of one platform, as it came.
+/// Unverified evidence of one platform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PlatformEvidence {
     /// Intel TDX.
@@ -59,7 +59,7 @@ pub enum PlatformEvidence {
 }
 
 impl PlatformEvidence {
-    /// Which platform this claims to be of.
+    /// The platform that the evidence claims.
     #[must_use]
     pub const fn platform(&self) -> Platform {
         match self {
@@ -81,7 +81,7 @@ pub struct TdxEvidence {
     pub event_log: Vec<TdxEvent>,
 }
 
-/// How the digest of a runtime event is made (section 4).
+/// Digest scheme of a runtime event (dstack/attestation.md §4).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum EventVersion {
     /// Over `LE32(event_type) ‖ ":" ‖ name ‖ ":" ‖ payload`.
@@ -91,14 +91,14 @@ pub enum EventVersion {
     V2,
 }
 
-/// A runtime event: a name and what was measured under it.
+/// A named payload measured at run time.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RuntimeEvent {
-    /// Its name, `app-id` for one.
+    /// Event name, for example `app-id`.
     pub event: String,
-    /// Its payload.
+    /// The measured bytes.
     pub payload: Vec<u8>,
-    /// How its digest is made.
+    /// Digest scheme.
     pub version: EventVersion,
 }
 
@@ -115,9 +115,9 @@ pub struct TdxEvent {
     pub event: String,
     /// Payload; empty in a stripped boot event.
     pub event_payload: Vec<u8>,
-    /// How its digest is made.
+    /// Digest scheme.
     pub version: EventVersion,
-    /// What `digest` is the hash of, where the event says so (V2). Not in V0.
+    /// Preimage of `digest`, carried by V2 events. SCALE V0 cannot encode it.
     pub preimage: Option<Vec<u8>>,
 }
 
@@ -147,7 +147,7 @@ pub struct TpmQuote {
     pub pcr_values: Vec<PcrValue>,
     /// Certificate of the attestation key, DER.
     pub ak_cert: Vec<u8>,
-    /// Where the quote was made.
+    /// Platform that produced the quote.
     pub platform: TpmPlatform,
     /// Events by PCR, for replay.
     pub event_log: Vec<TpmEvent>,
@@ -158,9 +158,9 @@ pub struct TpmQuote {
 pub struct PcrValue {
     /// PCR number.
     pub index: u32,
-    /// Bank, `sha256` for one.
+    /// Bank name, for example `sha256`.
     pub algorithm: String,
-    /// Its value.
+    /// Value of the PCR, of the bank's digest size.
     pub value: Vec<u8>,
 }
 
@@ -169,11 +169,11 @@ pub struct PcrValue {
 pub struct TpmEvent {
     /// PCR it was extended into.
     pub pcr_index: u32,
-    /// Its digest.
+    /// Digest that was extended.
     pub digest: Vec<u8>,
 }
 
-/// Where a TPM quote was made, by its SCALE index.
+/// Platform of a TPM quote. The discriminant is its SCALE index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum TpmPlatform {
     /// A dstack host.

@@ -1,4 +1,6 @@
-//! SCALE V0 of the versioned attestation. Owns: its layout. Source: dstack/attestation.md §2.1.
+//! SCALE V0 encoding of the versioned attestation.
+//!
+//! Source: dstack/attestation.md §2.1.
 
 use super::scale::{Reader, put_bytes, put_compact};
 use super::{

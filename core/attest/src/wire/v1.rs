@@ -1,5 +1,7 @@
-//! msgpack V1 of the versioned attestation: named maps. Owns: its members and their byte forms. A reader takes members
-//! in any order, ignores unknown ones (as dstack's own does) and reads either byte form.
+//! MessagePack V1 encoding of the versioned attestation.
+//!
+//! The decoder accepts members in any order and both forms of byte strings. Like dstack's, it ignores unknown members.
+//!
 //! Source: dstack/attestation.md §2.2.
 
 use super::msgpack::{Map, Reader, put_array, put_bin, put_int_array, put_map, put_text, put_unsigned};
@@ -29,7 +31,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Attestation, AttestError> {
         "dstack" => None,
         "dstack-pod" => {
             let payload = data.member("report_data_payload")?.text("report_data_payload")?;
-            // section 2.2: stack `dstack-pod` requires report_data == H512("app-data:" ‖ payload)
+            // dstack/attestation.md §2.2: stack `dstack-pod` requires report_data == H512("app-data:" ‖ payload)
             if Sha512::new().chain_update(b"app-data:").chain_update(payload).finalize().as_slice() != report_data.as_slice() {
                 return Err(AttestError::ReportData);
             }

@@ -1,5 +1,7 @@
-//! Revocation lists of a path's issuers. Owns: which list of a pool is an issuer's, its signature, its time, whom it names.
-//! Never: fetches, or takes a list that covers only some certificates.
+//! CRL selection and revocation checks.
+//!
+//! Partial and indirect CRLs are refused.
+//!
 //! Source: RFC 5280 sections 5 and 6.3.3, for complete lists signed by the issuer itself.
 
 use std::cell::OnceCell;
@@ -33,7 +35,7 @@ impl<'a> Lists<'a> {
         Self { ders, parsed: ders.iter().map(|_| OnceCell::new()).collect() }
     }
 
-    /// Judges `subject` by the lists of `issuer` and narrows `validity` by the newest of them.
+    /// Checks `subject` against the CRLs of `issuer`, and narrows `validity` by the newest one.
     pub(super) fn check(
         &self,
         subject: &X509Certificate<'_>,
@@ -96,8 +98,7 @@ pub(super) fn parse<'a>(der: &'a [u8], rules: &Rules) -> Result<CertificateRevoc
     Ok(list)
 }
 
-/// Whether `list`, which names `issuer`, was signed by it. Two CAs may bear one name: then the key identifiers tell, and where they do
-/// not, the signature.
+/// Whether `issuer` signed `list`. CAs with the same name are distinguished by key identifier, or failing that by signature.
 pub(super) fn is_of(list: &CertificateRevocationList<'_>, issuer: &X509Certificate<'_>, rules: &Rules) -> Result<bool, AttestError> {
     let theirs = authority(list.extensions());
     let ours = subject_key(issuer);
@@ -114,7 +115,7 @@ pub(super) fn is_of(list: &CertificateRevocationList<'_>, issuer: &X509Certifica
             false => Ok(false),
         };
     }
-    // a list of only some certificates, or of another CA's, says so in a critical extension (5.2.5, 5.3.3)
+    // A critical extension marks a partial or indirect CRL (RFC 5280 5.2.5, 5.3.3).
     let critical = |extensions: &[X509Extension<'_>]| extensions.iter().any(|extension| extension.critical);
     let of_entries = list.iter_revoked_certificates().any(|revoked| critical(revoked.extensions()));
     if critical(list.extensions()) || of_entries {

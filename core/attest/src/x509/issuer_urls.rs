@@ -1,5 +1,7 @@
-//! Where a certificate says that its issuer and its issuer's revocation list are. Owns: reading the first such address.
-//! Never: follows it, believes it.
+//! Issuer and CRL URLs in a certificate.
+//!
+//! They are untrusted hints, and this crate never fetches them.
+//!
 //! Source: RFC 5280 sections 4.2.1.13 (CRL distribution points) and 4.2.2.1 (authority information access).
 
 use x509_parser::{

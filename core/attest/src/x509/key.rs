@@ -1,5 +1,7 @@
-//! Public keys and signature algorithms of certificates. Owns: which pairs of key, hash and padding are served, and the one call
-//! that verifies. Never: SHA-1, RSA below 2048 bits, a curve other than P-256 and P-384.
+//! Supported public keys and signature algorithms.
+//!
+//! Never: accepts SHA-1, RSA below 2048 bits, or a curve other than P-256 and P-384.
+//!
 //! Source: RFC 5480, RFC 4055 (PSS parameters), RFC 8017.
 
 use aws_lc_rs::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
@@ -28,7 +30,7 @@ pub enum KeyKind {
     Rsa,
 }
 
-/// A public key of a kind that is served: an uncompressed point, or an RSAPublicKey in DER.
+/// A public key of a kind that is supported: an uncompressed point, or an RSAPublicKey in DER.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Key<'a> {
     kind: KeyKind,
@@ -36,7 +38,7 @@ pub struct Key<'a> {
 }
 
 impl<'a> Key<'a> {
-    /// The key of a certificate, or `None` for a kind that is not served.
+    /// The key of a certificate, or `None` for a kind that is not supported.
     #[must_use]
     pub fn of(key: &'a SubjectPublicKeyInfo<'_>) -> Option<Self> {
         let bytes: &[u8] = key.subject_public_key.data.as_ref();
@@ -62,12 +64,12 @@ impl<'a> Key<'a> {
         (point.len() == 65 && point.first() == Some(&4)).then_some(Self { kind: KeyKind::P256, bytes: point })
     }
 
-    /// An RSA key that stands in no certificate: RSAPublicKey in DER.
+    /// Wraps a bare RSAPublicKey in DER.
     pub(crate) const fn rsa(bytes: &'a [u8]) -> Self {
         Self { kind: KeyKind::Rsa, bytes }
     }
 
-    /// Its kind.
+    /// The key's algorithm and curve.
     #[must_use]
     pub const fn kind(&self) -> KeyKind {
         self.kind
@@ -79,7 +81,7 @@ impl<'a> Key<'a> {
         self.bytes
     }
 
-    /// Whether `signature` over `message` verifies. The algorithm has to be one for this kind of key.
+    /// Whether `signature` over `message` verifies. The algorithm must be one for this kind of key.
     #[must_use]
     pub fn verifies(&self, algorithm: SignatureAlgorithm, message: &[u8], signature: &[u8]) -> bool {
         algorithm.key() == self.kind && UnparsedPublicKey::new(algorithm.verifier(), self.bytes).verify(message, signature).is_ok()
@@ -106,7 +108,7 @@ pub enum SignatureAlgorithm {
 }
 
 impl SignatureAlgorithm {
-    /// The algorithm an identifier names, or `None` for one that is not served.
+    /// The algorithm an identifier names, or `None` for one that is not supported.
     #[must_use]
     pub fn of(identifier: &AlgorithmIdentifier<'_>) -> Option<Self> {
         let oid = &identifier.algorithm;

@@ -1,10 +1,10 @@
-//! Certificate paths and revocation lists of every platform but TDX. Owns: building and walking a path under a vendor's rules.
-//! Never: fetches, reads the clock, compares names of hosts or persons.
+//! X.509 path validation for every platform except TDX.
+//!
 //! Source: RFC 5280 sections 4 to 6, with the rules each vendor's certificates keep.
 //!
-//! A path is given in order ([`walk`]) or found among untrusted certificates ([`build`]). Either way every certificate of it is
-//! checked: signature, name of its issuer, validity, CA flag, path length, key usage, purpose, no critical extension that is not
-//! understood, not revoked. Only roots of the rules' vendor (or software roots) may end it.
+//! A path is given in order ([`walk`]) or found among untrusted certificates ([`build`]). Either way every certificate of it is checked:
+//! signature, name of its issuer, validity, CA flag, path length, key usage, purpose, no critical extension that is not understood, not
+//! revoked. Only roots of the rules' vendor (or software roots) may end it.
 
 mod crl;
 mod issuer_urls;
@@ -21,7 +21,7 @@ pub(crate) use pool_check::findings;
 pub use pool_check::{PoolFinding, PoolPart};
 pub use rules::{CERTIFICATE_BYTES_MAX, Purpose, Revocation, Rules, parse};
 
-/// A name as people read it, at most 200 characters of it: it is a stranger's text.
+/// Formats an untrusted name for display: no control characters, and at most 200 characters.
 pub(crate) fn name_of(name: &x509_parser::x509::X509Name<'_>) -> String {
     name.to_string().chars().filter(|character| !character.is_control()).take(200).collect()
 }

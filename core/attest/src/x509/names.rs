@@ -1,5 +1,7 @@
-//! Issuer and subject of a certificate or revocation list, read off its first fields. Owns: finding candidates in a pool without
-//! parsing all of it. Never: judges; what it picks is parsed and verified.
+//! Fast extraction of issuer and subject names from DER.
+//!
+//! It selects candidates from a pool without parsing every entry. The candidates are then fully parsed and verified.
+//!
 //! Source: RFC 5280 sections 4.1 and 5.1; X.690 section 8.1 (tag, length, value).
 
 const SEQUENCE: u8 = 0x30;

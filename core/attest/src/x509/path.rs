@@ -1,5 +1,5 @@
-//! Certificate paths: from a root down to a leaf, given in order or to be found in a pool. Owns: the order of the checks of a path.
-//! Never: trusts a certificate of the pool before the path to it was walked; reads the clock.
+//! Building and validation of certificate paths.
+//!
 //! Source: RFC 5280 section 6.1 for paths without policies; RFC 4158 for building.
 
 use dstack_protocol::UnixMillis;
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{AttestError, Root, TrustRoots, validity::Validity};
 
-/// Signatures that are verified at most while a path is looked for: candidates of one name are few.
+/// Limit on signature verifications while building a path. Few legitimate candidates share a name.
 const ATTEMPTS_MAX: usize = 16;
 
 /// Untrusted certificates and revocation lists to build a path from.
@@ -27,7 +27,7 @@ pub struct Untrusted<'a> {
     pub crls: &'a [Vec<u8>],
 }
 
-/// A path that was walked from its root to its leaf. Made by [`walk`] and [`build`] only.
+/// A validated path. Only [`walk`] and [`build`] construct one.
 #[derive(Debug)]
 pub struct Path<'a, 'r> {
     leaf: X509Certificate<'a>,
@@ -44,32 +44,34 @@ impl<'a, 'r> Path<'a, 'r> {
     }
 
     /// The leaf's key.
+    ///
     /// # Errors
     /// Never for a path that was walked: its keys are of the kinds that the rules allow.
     pub fn key(&self) -> Result<Key<'_>, AttestError> {
         Key::of(self.leaf.public_key()).ok_or(AttestError::Malformed { part: "leaf key", why: "of a kind that is not served" })
     }
 
-    /// CA certificates between root and leaf.
+    /// Number of CA certificates between root and leaf.
     #[must_use]
     pub const fn intermediates(&self) -> usize {
         self.intermediates
     }
 
-    /// Where it ends.
+    /// The trust anchor.
     #[must_use]
     pub const fn root(&self) -> &'r Root {
         self.root
     }
 
-    /// The first second at which a certificate or revocation list of the path is to be renewed.
+    /// Earliest expiry among the path's certificates and CRLs.
     #[must_use]
     pub const fn earliest_expiry(&self) -> UnixMillis {
         self.earliest_expiry
     }
 }
 
-/// Walks a path that is given in order: `root`, then `intermediates` downwards, then `leaf`.
+/// Validates a path that is given in order: `root`, then `intermediates` downwards, then `leaf`.
+///
 /// # Errors
 /// Classes `chain.*`, `time.*`, `sig.algorithm`, `parse.*`.
 pub fn walk<'a, 'r>(
@@ -91,7 +93,8 @@ pub fn walk<'a, 'r>(
     Ok(Path { leaf, intermediates: issuers.len(), root, earliest_expiry })
 }
 
-/// Finds the path from `leaf` to a root of the rules' vendor, or to a software root, and walks it. Of several, the first that is good.
+/// Returns the first valid path from `leaf` to a root of the rules' vendor or to a software root.
+///
 /// # Errors
 /// Classes `chain.*`, `time.*`, `sig.algorithm`, `parse.*`: of the last path tried, or why none could be built.
 pub fn build<'a, 'r>(
@@ -121,7 +124,7 @@ struct Search<'s, 'a, 'r> {
     rules: &'s Rules,
     lists: &'s Lists<'a>,
     attempts: usize,
-    /// Why the most promising path so far is none.
+    /// Error of the most promising path so far.
     refusal: Option<AttestError>,
 }
 
@@ -193,7 +196,7 @@ impl<'a, 'r> Search<'_, 'a, 'r> {
         }
     }
 
-    /// Keeps the first reason: what a whole path was refused for overwrites it, what a later candidate lacks does not.
+    /// Records `error` unless one is already recorded. Only the error of a complete path replaces an earlier one.
     fn refuse(&mut self, error: AttestError) {
         self.refusal.get_or_insert(error);
     }
@@ -206,7 +209,7 @@ enum Signatures {
     Unverified,
 }
 
-/// Checks a path from the root downwards; answers when it is to be renewed.
+/// Validates a path from the root downwards and returns its expiry.
 fn check(
     downwards: &[&X509Certificate<'_>],
     signatures: Signatures,
@@ -224,7 +227,7 @@ fn check(
         };
         rules.check(certificate, position, count)?;
         validity.certificate(certificate, rules.chain)?;
-        // the root is trusted as it is; its own signature says nothing
+        // The root is a trust anchor, so its self-signature is not checked.
         if let Some(issuer) = issuer {
             if signatures == Signatures::Unverified {
                 verify_issued(certificate, issuer, rules)?;
@@ -236,7 +239,7 @@ fn check(
     Ok(UnixMillis(validity.earliest_expiry_ms()))
 }
 
-/// Names the issuer and carries its signature.
+/// Requires that `certificate` names `issuer` and is signed by it.
 pub(super) fn verify_issued(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>, rules: &Rules) -> Result<(), AttestError> {
     if certificate.issuer().as_raw() != issuer.subject().as_raw() {
         return Err(rules.invalid("a certificate names another issuer"));

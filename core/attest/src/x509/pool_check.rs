@@ -1,10 +1,9 @@
-//! Whether a whole pool may be pinned: every certificate ends at a root of a vendor, every revocation list is its issuer's, all in
-//! their time. Owns: what is found wrong, item by item. Never: judges evidence (that walks its own path, with its vendor's full rules and
-//! revocation), reads the clock.
-//! Source: RFC 5280 sections 4.1.2.5, 4.2.1.9 and 5; ADR 0010, "What a pool must be".
+//! Validation of a whole certificate pool before it is pinned.
 //!
-//! Certificates are trusted for from the roots downwards, one generation a round, so the work is bounded by certificates times rounds
-//! however the pool is made.
+//! Every certificate must chain to a root, every CRL must be signed by its issuer, and all must be current. Trust spreads downwards from
+//! the roots, one generation per round, which bounds the work for any pool. Verification of evidence still validates its own path.
+//!
+//! Source: RFC 5280 sections 4.1.2.5, 4.2.1.9 and 5; ADR 0010.
 
 use std::fmt;
 
@@ -23,10 +22,10 @@ use crate::{AttestError, TrustRoots, Vendor, validity::Validity, validity::ms_of
 
 const CERTIFICATE: &str = "certificate of the x509 pool";
 const LIST: &str = "crl of the x509 pool";
-/// Certificates between a root and what is furthest from it, that included.
+/// Maximum depth of a certificate below its root.
 const GENERATIONS_MAX: usize = 4;
 
-/// What a finding is about.
+/// Kind of pool entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PoolPart {
     /// A certificate.
@@ -40,11 +39,11 @@ pub enum PoolPart {
 pub struct PoolFinding {
     /// Certificate or list.
     pub part: PoolPart,
-    /// Its subject, or a list's issuer; empty where it cannot be read. A stranger's text, at most 200 characters.
+    /// Subject of the certificate or issuer of the CRL; empty if unreadable. Untrusted text of at most 200 characters.
     pub name: String,
     /// SHA-256 of its DER.
     pub sha256: [u8; 32],
-    /// Why.
+    /// The defect.
     pub error: AttestError,
 }
 
@@ -59,13 +58,13 @@ impl fmt::Display for PoolFinding {
     }
 }
 
-/// A certificate that ends at a root, and whose root that is; `None` is a software root's.
+/// A certificate that chains to a root, with that root's vendor; `None` for a software root.
 struct TrustedIssuer<'p> {
     certificate: &'p X509Certificate<'p>,
     vendor: Option<Vendor>,
 }
 
-/// All that is wrong with a pool at `now`, certificates first, in the pool's order.
+/// Lists all defects of a pool at `now`, certificates first, in pool order.
 pub(crate) fn findings(certificates: &[Vec<u8>], crls: &[Vec<u8>], roots: &TrustRoots, now: UnixMillis) -> Vec<PoolFinding> {
     let (mut found, mut parsed) = (Vec::new(), Vec::new());
     for der in certificates {
@@ -119,7 +118,7 @@ fn finding(part: PoolPart, name: String, der: &[u8], error: AttestError) -> Pool
     PoolFinding { part, name, sha256: Sha256::digest(der).into(), error }
 }
 
-/// Whose root a certificate ends at: it is that root, or one of `trusted` issued it.
+/// Finds the vendor of a certificate that is a root or was issued by one of `trusted`.
 fn issued_by(certificate: &X509Certificate<'_>, trusted: &[TrustedIssuer<'_>]) -> Result<Option<Vendor>, AttestError> {
     let is_anchor = |one: &&TrustedIssuer<'_>| {
         one.certificate.subject().as_raw() == certificate.subject().as_raw()
@@ -176,7 +175,7 @@ fn check_list(der: &[u8], trusted: &[TrustedIssuer<'_>], now: UnixMillis) -> Res
     Validity::at(now.0).collateral(issued, next_update, LIST).map_err(named)
 }
 
-/// What one vendor signs with. A software root may stand for any vendor.
+/// The algorithms of `vendor`. A software root may use those of any vendor.
 fn rules(vendor: Option<Vendor>, chain: &'static str) -> Rules {
     use SignatureAlgorithm as S;
     let signatures: &'static [S] = match vendor {

@@ -1,5 +1,7 @@
-//! What a certificate of a path has to be. Owns: the rules of one vendor's paths and the checks of one certificate alone.
-//! Never: verifies a signature, judges time.
+//! Per-vendor certificate profiles.
+//!
+//! Owns: the checks that need neither the issuer nor the time.
+//!
 //! Source: RFC 5280 sections 4.2 and 6.1.4 (k) to (o).
 
 use x509_parser::{
@@ -14,24 +16,24 @@ use crate::{AttestError, Vendor};
 /// Largest certificate that is parsed.
 pub const CERTIFICATE_BYTES_MAX: usize = 8 * 1024;
 
-/// What the certificate paths of one vendor are like.
+/// Certificate profile of one vendor's paths.
 #[derive(Debug, Clone, Copy)]
 pub struct Rules {
     /// Names the path in errors.
     pub chain: &'static str,
-    /// Whose roots may end it; software roots may end any.
+    /// Vendor whose roots may anchor the path. Software roots may anchor any path.
     pub vendor: Vendor,
-    /// Kinds of keys that may stand on it.
+    /// Permitted kinds of key.
     pub keys: &'static [KeyKind],
-    /// Signature algorithms that may stand on it.
+    /// Permitted signature algorithms.
     pub signatures: &'static [SignatureAlgorithm],
-    /// What a certificate that names purposes has to name among them.
+    /// Purpose that an extended key usage extension must include, if the extension is present.
     pub purpose: Option<Purpose>,
-    /// Whether a critical alternative name is understood: on paths whose names nobody compares, it may say what it likes.
+    /// Whether a critical subject alternative name is tolerated. Its content is ignored.
     pub alternative_names: bool,
-    /// Which certificates need a revocation list.
+    /// CRL requirement.
     pub revocation: Revocation,
-    /// Most CA certificates between root and leaf.
+    /// Maximum number of CA certificates between root and leaf.
     pub intermediates_max: usize,
 }
 
@@ -40,7 +42,7 @@ pub struct Rules {
 pub enum Purpose {
     /// TLS client authentication; a certificate for any purpose has it as well.
     ClientAuthentication,
-    /// Another one, by its identifier and by no other.
+    /// Exactly the purpose with this OID.
     Other(&'static Oid<'static>),
 }
 
@@ -53,16 +55,17 @@ impl Purpose {
     }
 }
 
-/// Which certificates of a path need a revocation list. A list that is there is always obeyed.
+/// CRL requirement of a path. A CRL that is present is always enforced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Revocation {
-    /// None does: the vendor publishes no list, or vectors are judged that come without.
+    /// No CRL is required.
     WhereGiven,
-    /// One that names where its issuer publishes its list.
+    /// A CRL is required for each certificate with a CRL distribution point.
     WhereNamed,
 }
 
 /// Parses one certificate that ends where its bytes end.
+///
 /// # Errors
 /// [`AttestError::Length`] above [`CERTIFICATE_BYTES_MAX`], [`AttestError::Malformed`].
 pub fn parse<'a>(der: &'a [u8], part: &'static str) -> Result<X509Certificate<'a>, AttestError> {
@@ -80,7 +83,7 @@ pub fn parse<'a>(der: &'a [u8], part: &'static str) -> Result<X509Certificate<'a
     Ok(certificate)
 }
 
-/// Where a certificate stands: what is asked of it depends on that.
+/// Position of a certificate in its path.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Position {
     Leaf,
@@ -95,7 +98,7 @@ impl Rules {
         AttestError::ChainInvalid { chain: self.chain, why }
     }
 
-    /// All that a certificate tells without its issuer and without the time. `count` is the length of the path, for the error.
+    /// Checks a certificate in isolation. `count` is the path length, used in errors.
     pub(super) fn check(&self, certificate: &X509Certificate<'_>, position: Position, count: usize) -> Result<(), AttestError> {
         let key = Key::of(certificate.public_key());
         if !key.is_some_and(|key| self.keys.contains(&key.kind())) {
@@ -139,7 +142,7 @@ impl Rules {
         }
     }
 
-    /// CA flag, path length and key usage for the position it stands at.
+    /// Checks the CA flag, path length and key usage required at `position`.
     fn check_position(&self, certificate: &X509Certificate<'_>, position: Position, count: usize) -> Result<(), AttestError> {
         let constraints = certificate.basic_constraints().map_err(|_| self.invalid("basic constraints unreadable or twice"))?;
         let usage = certificate.key_usage().map_err(|_| self.invalid("key usage unreadable or twice"))?;

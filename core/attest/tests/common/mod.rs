@@ -1,5 +1,6 @@
-//! Finds the published vectors for the tests. They lie outside the repository; without them a test says so and passes, except
-//! where `CI` is set.
+//! Access to the published test vectors.
+//!
+//! They live outside the repository. Without them a test prints a notice and passes, unless `CI` is set.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, dead_code, reason = "tests; each uses a part of this")]
 
 use std::path::PathBuf;
@@ -57,7 +58,7 @@ pub(crate) fn millis(text: &str) -> u64 {
     dstack_attest::tdx::millis_of_rfc3339(text).unwrap()
 }
 
-/// The first and the last moment of a TD's collateral: all of its parts were issued, none is over.
+/// The first and last millisecond at which all parts of the collateral are valid.
 pub(crate) fn moments_ms(collateral: &[u8]) -> (u64, u64) {
     let collateral = TdxCollateral::parse(collateral).unwrap();
     let of_text = |text: &str| {

@@ -1,20 +1,22 @@
-//! The launch digest: what firmware computes while a host loads a guest, page by page. Owns: that computation for QEMU with measured
-//! kernel, initrd and command line. Never: reads a document, or the firmware's image (its part of the digest comes in).
-//! Source: AMD SEV-SNP firmware ABI (56860), SNP_LAUNCH_UPDATE, table "PAGE_INFO"; QEMU `docs/system/i386/amd-memory-encryption`
-//! (table of kernel hashes); OVMF `OvmfSevMetadata` (section types).
+//! Computation of the SEV-SNP launch digest for QEMU with a measured kernel, initrd and command line.
+//!
+//! The digest of the firmware image is an input; the image itself is never read.
+//!
+//! Source: AMD SEV-SNP firmware ABI (56860), SNP_LAUNCH_UPDATE, table "PAGE_INFO"; QEMU `docs/system/i386/amd-memory-encryption` (table of
+//! kernel hashes); OVMF `OvmfSevMetadata` (section types).
 
 use sha2::{Digest, Sha256, Sha384};
 
 use super::vmsa::{self, PAGE_BYTES};
 use crate::AttestError;
 
-/// Most pages of all sections, 256 MiB: what a document can make us compute.
+/// Limit on the pages of all sections (256 MiB), which bounds the work that a document can cause.
 const PAGES_MAX: u64 = 1 << 16;
-/// Most virtual processors.
+/// Maximum number of virtual processors.
 pub(super) const VCPUS_MAX: u32 = 4096;
-/// Bytes of a `PAGE_INFO`.
+/// Size in bytes of a `PAGE_INFO`.
 const PAGE_INFO_BYTES: u16 = 0x70;
-/// Where firmware says that a processor's state lies: the highest page of 52 bits, of -1.
+/// Guest physical address at which a VMSA page is measured.
 const VMSA_GPA: u64 = 0xffff_ffff_f000;
 const PAGE: u64 = PAGE_BYTES as u64;
 
@@ -33,7 +35,6 @@ pub(super) struct Section {
     pub(super) kind: SectionKind,
 }
 
-/// What a section is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SectionKind {
     /// Zeroed memory, also that of a service module that is not there.
@@ -55,7 +56,7 @@ impl SectionKind {
     }
 }
 
-/// All that a launch depends on.
+/// The inputs of the launch digest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Launch {
     /// Launch digest after the firmware's image.
@@ -72,9 +73,10 @@ pub(super) struct Launch {
 }
 
 impl Launch {
-    /// The digest that a report of such a launch has as its measurement.
+    /// Computes the measurement that a report of this launch contains.
+    ///
     /// # Errors
-    /// [`AttestError::Field`] for sections that are no pages, are too many, or hold no table of hashes.
+    /// [`AttestError::Field`] if the sections are not whole pages, are too large, or have no table of hashes.
     pub(super) fn digest(&self) -> Result<[u8; 48], AttestError> {
         let mut chain = Chain(self.firmware);
         let mut pages_left = PAGES_MAX;

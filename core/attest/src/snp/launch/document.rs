@@ -1,4 +1,5 @@
-//! The measurement document in its two forms. Owns: JSON, CBOR and manifest of it. Never: computes a digest of a launch.
+//! Parser for both forms of the SEV-SNP measurement document.
+//!
 //! Source: dstack/attestation.md §8: `sev_snp_measurement`, `measurement.snp.cbor` (version 3), `sha256sum.txt`.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -16,10 +17,9 @@ use crate::{
 
 const PART: &str = "snp measurement document";
 const CBOR: &str = "measurement.snp.cbor";
-/// Most sections of a firmware image; OVMF has seven.
+/// Maximum number of sections of a firmware image; OVMF has seven.
 const SECTIONS_MAX: usize = 64;
 
-/// A document, read.
 pub(super) struct Document {
     pub(super) launch: Launch,
     /// `sha256sum.txt` of the image, in the later form.
@@ -80,7 +80,7 @@ impl Document {
     fn of_image(raw: &RawImage) -> Result<Self, AttestError> {
         let decoded = |text: &str| STANDARD.decode(text).map_err(|_| AttestError::Malformed { part: PART, why: "a member is not base64" });
         let (manifest, measurement) = (decoded(&raw.checksum_file)?, decoded(&raw.measurement)?);
-        // Section 8: the manifest's entry of the CBOR file is that file's digest.
+        // dstack/attestation.md §8: the manifest's entry of the CBOR file is that file's digest.
         if listed(&manifest)? != <[u8; 32]>::from(Sha256::digest(&measurement)) {
             return Err(AttestError::Measurement { register: CBOR });
         }

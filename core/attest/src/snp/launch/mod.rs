@@ -1,9 +1,9 @@
-//! Ties the OS image to the launch measurement. Owns: the measurement documents beside a report and their proof by recomputing.
-//! Never: believes an image hash that no recomputed measurement stands behind; fetches an image.
-//! Source: dstack/attestation.md §6 (SEV-SNP row) and 8 (VmConfig, `sev_snp_measurement`, `measurement.snp.cbor`).
+//! Proof of the OS image by recomputing the launch measurement.
 //!
-//! Two forms are read. The later one carries `sha256sum.txt` of the image, whose digest is the image's hash, and the measured values in
-//! CBOR that this file lists. The earlier one carries the values alone: it explains the measurement, but names no image.
+//! The later form of the measurement document carries the image's `sha256sum.txt`, whose digest is the image hash, and a CBOR file of
+//! measured values that it lists. The earlier form carries only the values, so it reproduces the measurement but names no image.
+//!
+//! Source: dstack/attestation.md §6 and §8.
 
 mod digest;
 mod document;
@@ -23,9 +23,10 @@ struct VmConfig {
     sev_snp_measurement: Option<String>,
 }
 
-/// The hash of the OS image that `measurement` is of, as far as `config` (VmConfig text) proves one.
+/// Returns the OS image hash that the VmConfig `config` proves for `measurement`, if any.
+///
 /// # Errors
-/// [`AttestError::Measurement`] where the documents lead to another measurement or image; `parse.*` where they are none.
+/// [`AttestError::Measurement`] if the documents yield another measurement or image; `parse.*` if they are malformed.
 pub(super) fn os_image_hash(config: &str, measurement: &[u8; 48]) -> Result<Option<[u8; 32]>, AttestError> {
     if config.is_empty() {
         return Ok(None);
@@ -37,7 +38,7 @@ pub(super) fn os_image_hash(config: &str, measurement: &[u8; 48]) -> Result<Opti
         serde_json::from_str(config).map_err(|_| AttestError::Malformed { part: "vm config", why: "not a json object" })?;
     let Some(text) = config.sev_snp_measurement else { return Ok(None) };
     let document = document::Document::parse(&text)?;
-    // Section 6: the launch measurement is recomputed; nothing else makes an image hash more than a claim.
+    // dstack/attestation.md §6: the launch measurement is recomputed; nothing else makes an image hash more than a claim.
     if document.launch.digest()? != *measurement {
         return Err(AttestError::Measurement { register: "snp launch digest" });
     }

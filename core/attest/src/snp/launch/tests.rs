@@ -1,4 +1,4 @@
-//! The launch of a real guest, and each way in which documents can lie about one.
+//! Tests with the launch of a real guest, and with falsified documents for it.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use ciborium::Value;
@@ -94,7 +94,7 @@ fn an_image_is_proven_by_its_manifest_and_its_launch() {
     assert_eq!(os_image_hash(&config(&document, &hex::encode(hash)), &measured()), Ok(Some(hash)));
     let claimed = os_image_hash(&config(&document, KERNEL), &measured());
     assert_eq!(claimed, Err(AttestError::Measurement { register: "os image hash" }));
-    // digests as arrays of numbers, which a plain array of bytes becomes
+    // Digests as arrays of numbers, which a plain array of bytes becomes.
     let numbers = members().into_iter().map(|(name, value)| match value {
         Value::Bytes(bytes) => (name, Value::Array(bytes.into_iter().map(Value::from).collect())),
         other => (name, other),

@@ -1,12 +1,14 @@
-//! The state in which a virtual processor starts, as QEMU and KVM set it and firmware measures it. Owns: that page, and the signatures
-//! of QEMU's processor models. Never: serves another virtual machine monitor.
+//! Initial vCPU state (VMSA) as QEMU and KVM set it.
+//!
+//! Other virtual machine monitors are not supported.
+//!
 //! Source: AMD64 Architecture Programmer's Manual volume 2, table B-4 (save area) and section 14.1.3 (state after reset).
 
 use crate::AttestError;
 
-/// Bytes of a page.
+/// Size in bytes of a page.
 pub(super) const PAGE_BYTES: usize = 4096;
-/// Where the boot processor starts.
+/// Start address of the boot processor.
 const RESET_VECTOR: u32 = 0xffff_fff0;
 
 /// A segment register: offset in the page, selector, attributes, limit.

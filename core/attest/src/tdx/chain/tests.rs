@@ -1,4 +1,4 @@
-//! Paths and lists of a made-up PKI, one fault at a time.
+//! Tests of paths and CRLs in a test PKI, with one defect each.
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CustomExtension, DnType, IsCa, Issuer, KeyIdMethod, KeyPair,
