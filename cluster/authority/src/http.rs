@@ -1,12 +1,9 @@
 //! One question over HTTP. Owns: timeouts and caps. Never: follows a redirect, uses a proxy, keeps a cookie, shows the token.
 
-use std::sync::Arc;
 use std::time::Duration;
 
+use dstack_http::{Client, Config, Destinations, HeaderValue, HttpError, Response, Uri};
 use dstack_secret::SecretBytes;
-use ureq::http::Uri;
-use ureq::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
-use ureq::tls::{Certificate, RootCerts, TlsConfig, TlsProvider};
 
 use crate::error::{AuthorityError, shown};
 
@@ -17,7 +14,7 @@ const SHOWN_CHARS: usize = 200;
 
 /// See the module text. Blocking: for a thread of its own.
 pub(crate) struct Http {
-    agent: ureq::Agent,
+    client: Client,
     /// As configured: what `GET` asks.
     url: String,
     /// The same with one slash at its end.
@@ -55,44 +52,26 @@ impl Http {
         if uri.query().is_some() {
             return Err(wrong("has a query"));
         }
-        let certificates = || roots.iter().map(|der| Certificate::from_der(der).to_owned());
-        let root_certs = if roots.is_empty() { RootCerts::WebPki } else { RootCerts::new_with_certs(&certificates().collect::<Vec<_>>()) };
-        let tls = TlsConfig::builder()
-            .provider(TlsProvider::Rustls)
-            .root_certs(root_certs)
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-            .build();
-        let config = ureq::Agent::config_builder()
-            .http_status_as_error(false)
-            .max_redirects(0)
-            .max_redirects_will_error(false)
-            .proxy(None)
-            .accept_encoding("identity")
-            .user_agent(concat!("dstack-kms/", env!("CARGO_PKG_VERSION")))
-            .max_response_header_size(64 * 1024)
-            .timeout_connect(Some(total))
-            .timeout_global(Some(total))
-            .tls_config(tls)
-            .build();
-        Ok(Self { agent: config.into(), url: url.to_owned(), base: format!("{}/", url.trim_end_matches('/')), token, total })
+        let client = Client::new(Config {
+            user_agent: concat!("dstack-kms/", env!("CARGO_PKG_VERSION")),
+            roots,
+            destinations: Destinations::Any,
+            resolve_timeout: None,
+            connect_timeout: total,
+            read_timeout: None,
+            total_timeout: total,
+        });
+        Ok(Self { client, url: url.to_owned(), base: format!("{}/", url.trim_end_matches('/')), token, total })
     }
 
     /// `POST base + path` with a JSON body.
     pub(crate) fn post(&self, path: &str, body: &[u8]) -> Result<Vec<u8>, AuthorityError> {
-        let mut request = self.agent.post(format!("{}{path}", self.base)).header(CONTENT_TYPE, "application/json");
-        if let Some(value) = self.authorization()? {
-            request = request.header(AUTHORIZATION, value);
-        }
-        self.read(request.send(body))
+        self.read(self.client.post_json(&format!("{}{path}", self.base), self.authorization()?, body))
     }
 
     /// `GET` of the very address that is configured, its last slash included.
     pub(crate) fn get(&self) -> Result<Vec<u8>, AuthorityError> {
-        let mut request = self.agent.get(&self.url);
-        if let Some(value) = self.authorization()? {
-            request = request.header(AUTHORIZATION, value);
-        }
-        self.read(request.call())
+        self.read(self.client.get(&self.url, self.authorization()?))
     }
 
     fn authorization(&self) -> Result<Option<HeaderValue>, AuthorityError> {
@@ -103,15 +82,17 @@ impl Http {
         Ok(Some(value))
     }
 
-    fn read(&self, answer: Result<ureq::http::Response<ureq::Body>, ureq::Error>) -> Result<Vec<u8>, AuthorityError> {
-        let failed = |error: ureq::Error| match error {
-            ureq::Error::Timeout(_) => AuthorityError::Timeout { limit_ms: u64::try_from(self.total.as_millis()).unwrap_or(u64::MAX) },
-            ureq::Error::BodyExceedsLimit(_) => AuthorityError::Answer { expected: "at most 64 KiB" },
-            error => AuthorityError::Unreachable { why: shown(&error.to_string(), SHOWN_CHARS) },
+    fn read(&self, answer: Result<Response, HttpError>) -> Result<Vec<u8>, AuthorityError> {
+        let failed = |error: HttpError| match error {
+            HttpError::Timeout => AuthorityError::Timeout { limit_ms: u64::try_from(self.total.as_millis()).unwrap_or(u64::MAX) },
+            HttpError::TooLarge => AuthorityError::Answer { expected: "at most 64 KiB" },
+            HttpError::Forbidden { .. } | HttpError::Unreachable { .. } => {
+                AuthorityError::Unreachable { why: shown(&error.to_string(), SHOWN_CHARS) }
+            }
         };
-        let mut answer = answer.map_err(failed)?;
-        match answer.status().as_u16() {
-            200..=299 => answer.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_vec().map_err(failed),
+        let answer = answer.map_err(failed)?;
+        match answer.status() {
+            200..=299 => answer.read_body(ANSWER_BYTES_MAX).map_err(failed),
             status => Err(AuthorityError::Status { status }),
         }
     }

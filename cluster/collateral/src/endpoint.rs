@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use ureq::http::Uri;
+use dstack_http::Uri;
 
 use crate::FetchError;
 

@@ -1,13 +1,10 @@
 //! One GET. Owns: timeouts, caps, what may be answered. Never: follows a redirect, uses a proxy, decompresses, keeps a cookie.
 
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use ureq::tls::{RootCerts, TlsConfig, TlsProvider};
-use ureq::unversioned::transport::DefaultConnector;
+use dstack_http::{Client, Config, Destinations, HeaderMap, HttpError};
 
-use crate::address_filter::FilteringResolver;
 use crate::error::shown;
 use crate::{Endpoint, FetchError};
 
@@ -44,7 +41,7 @@ pub struct Http {
 pub(crate) struct Fetched {
     pub(crate) url: String,
     pub(crate) body: Vec<u8>,
-    headers: ureq::http::HeaderMap,
+    headers: HeaderMap,
 }
 
 impl Fetched {
@@ -84,39 +81,24 @@ impl Http {
     }
 
     fn fetch(&self, url: String, named: Option<IpAddr>, kinds: &[&str]) -> Result<Fetched, FetchError> {
-        let (resolver, refused) = FilteringResolver::new(named);
-        let tls = TlsConfig::builder()
-            .provider(TlsProvider::Rustls)
-            .root_certs(RootCerts::WebPki)
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-            .build();
-        let config = ureq::Agent::config_builder()
-            .http_status_as_error(false)
-            .max_redirects(0)
-            .max_redirects_will_error(false)
-            .proxy(None)
-            .accept_encoding("identity")
-            .user_agent("dstack-kms")
-            .max_response_header_size(64 * 1024)
-            .timeout_resolve(Some(self.limits.connect))
-            .timeout_connect(Some(self.limits.connect))
-            .timeout_per_read(Some(self.limits.read))
-            .timeout_global(Some(self.limits.total))
-            .tls_config(tls)
-            .build();
-        let agent = ureq::Agent::with_parts(config, DefaultConnector::default(), resolver);
-        let failed = |error: ureq::Error| {
-            let forbidden = *refused.lock().unwrap_or_else(PoisonError::into_inner);
-            match (error, forbidden) {
-                (ureq::Error::HostNotFound, Some(address)) => FetchError::Forbidden { url: url.clone(), address: address.to_string() },
-                (ureq::Error::Timeout(_), _) => FetchError::Timeout { url: url.clone() },
-                (ureq::Error::BodyExceedsLimit(_), _) => FetchError::TooLarge { url: url.clone(), limit_bytes: self.limits.body_bytes },
-                (error, _) => FetchError::Unreachable { url: url.clone(), why: shown(&error.to_string()) },
-            }
+        let client = Client::new(Config {
+            user_agent: "dstack-kms",
+            roots: &[],
+            destinations: Destinations::Public { also: named },
+            resolve_timeout: Some(self.limits.connect),
+            connect_timeout: self.limits.connect,
+            read_timeout: Some(self.limits.read),
+            total_timeout: self.limits.total,
+        });
+        let failed = |error: HttpError| match error {
+            HttpError::Forbidden { address } => FetchError::Forbidden { url: url.clone(), address: address.to_string() },
+            HttpError::Timeout => FetchError::Timeout { url: url.clone() },
+            HttpError::TooLarge => FetchError::TooLarge { url: url.clone(), limit_bytes: self.limits.body_bytes },
+            HttpError::Unreachable { reason } => FetchError::Unreachable { url: url.clone(), why: shown(&reason) },
         };
-        let mut response = agent.get(&url).call().map_err(failed)?;
-        let status = response.status().as_u16();
-        if response.status().is_redirection() {
+        let response = client.get(&url, None).map_err(failed)?;
+        let status = response.status();
+        if (300..400).contains(&status) {
             let to = response.headers().get("location").and_then(|value| value.to_str().ok()).unwrap_or_default();
             return Err(FetchError::Redirect { to: shown(to), url });
         }
@@ -137,7 +119,7 @@ impl Http {
                 expected: "the type of what was asked for",
             });
         }
-        let body = response.body_mut().with_config().limit(self.limits.body_bytes).read_to_vec().map_err(failed)?;
+        let body = response.read_body(self.limits.body_bytes).map_err(failed)?;
         Ok(Fetched { url, body, headers })
     }
 }

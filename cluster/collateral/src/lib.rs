@@ -3,7 +3,6 @@
 //! Source: Intel PCS API v4, AMD KDS, RFC 5280 (AIA, CRL distribution points).
 #![forbid(unsafe_code)]
 
-mod address_filter;
 mod amd;
 mod backoff;
 mod endpoint;

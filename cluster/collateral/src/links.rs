@@ -101,7 +101,7 @@ impl LinkHosts {
     fn allow(&self, url: &str) -> Result<Option<IpAddr>, FetchError> {
         let Some(hosts) = &self.0 else { return Ok(None) };
         let refused = || FetchError::Endpoint { url: crate::error::shown(url), why: "a host that the configuration does not name" };
-        let uri: ureq::http::Uri = url.parse().map_err(|_| refused())?;
+        let uri: dstack_http::Uri = url.parse().map_err(|_| refused())?;
         let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']').to_ascii_lowercase();
         let below = |named: &String| host == *named || host.strip_suffix(named.as_str()).is_some_and(|head| head.ends_with('.'));
         match hosts.iter().find(|named| below(named)) {

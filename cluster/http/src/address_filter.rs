@@ -1,17 +1,18 @@
-//! Which addresses a name may lead to. Owns: the rule, and a resolver that applies it to the very addresses that are connected to.
-//! Never: follows a name into a private network, whatever DNS says.
+//! Address filter against server-side request forgery.
+//!
+//! The filter runs inside the resolver, so the addresses that it checks are those that the client connects to. DNS rebinding cannot lead
+//! a request into a private network.
 //! Source: IANA special-purpose address registries (RFC 6890 and its successors).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::Arc;
 
 use ureq::config::Config;
 use ureq::http::Uri;
 use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
 use ureq::unversioned::transport::NextTimeout;
 
-/// Whether packets to this address leave for the public internet.
-pub(crate) fn is_public(address: IpAddr) -> bool {
+/// Whether the address is a globally routable unicast address.
+fn is_public(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(v4) => is_public_v4(v4),
         IpAddr::V6(v6) => is_public_v6(v6),
@@ -42,20 +43,22 @@ fn is_public_v6(address: Ipv6Addr) -> bool {
     (0x2000..0x4000).contains(&a) && a != 0x2002 && !(a == 0x2001 && (b == 0xdb8 || b < 0x200)) && a != 0x3fff
 }
 
-/// Resolves as the system does and keeps what may be reached; what it answers is what is connected to.
+/// The system's resolver, without the addresses that are not public.
 #[derive(Debug)]
 pub(crate) struct FilteringResolver {
     system: DefaultResolver,
-    /// An address that the configuration names literally.
-    named: Option<IpAddr>,
-    refused: Arc<std::sync::Mutex<Option<IpAddr>>>,
+    /// An address that is allowed even if it is not public.
+    also: Option<IpAddr>,
 }
 
+/// The last address of a host whose addresses were all refused.
+#[derive(Debug, thiserror::Error)]
+#[error("{0} is not a public address")]
+pub(crate) struct ForbiddenAddress(pub(crate) IpAddr);
+
 impl FilteringResolver {
-    /// A resolver that also allows `named`. The second half tells which address was refused last.
-    pub(crate) fn new(named: Option<IpAddr>) -> (Self, Arc<std::sync::Mutex<Option<IpAddr>>>) {
-        let refused = Arc::default();
-        (Self { system: DefaultResolver::default(), named, refused: Arc::clone(&refused) }, refused)
+    pub(crate) fn new(also: Option<IpAddr>) -> Self {
+        Self { system: DefaultResolver::default(), also }
     }
 }
 
@@ -63,14 +66,15 @@ impl Resolver for FilteringResolver {
     fn resolve(&self, uri: &Uri, config: &Config, timeout: NextTimeout) -> Result<ResolvedSocketAddrs, ureq::Error> {
         let found = self.system.resolve(uri, config, timeout)?;
         let mut kept = self.empty();
+        let mut refusal = ureq::Error::HostNotFound;
         for address in found.iter() {
-            if is_public(address.ip()) || self.named == Some(address.ip()) {
+            if is_public(address.ip()) || self.also == Some(address.ip()) {
                 kept.push(*address);
             } else {
-                *self.refused.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = Some(address.ip());
+                refusal = ureq::Error::Other(Box::new(ForbiddenAddress(address.ip())));
             }
         }
-        if kept.is_empty() { Err(ureq::Error::HostNotFound) } else { Ok(kept) }
+        if kept.is_empty() { Err(refusal) } else { Ok(kept) }
     }
 }
 
