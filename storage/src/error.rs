@@ -3,8 +3,8 @@
 
 use std::io;
 
-use crate::engine::Tree;
-use crate::log_store::LogPosition;
+use crate::log_entry::LogPosition;
+use crate::tree::Tree;
 
 /// Errors of a key-value engine.
 #[non_exhaustive]

@@ -12,16 +12,22 @@
 //! Limit: the replacement of *all* files by an older state, anchor included, cannot be detected here (ADR 0014, decision 5).
 //! Source: ADR 0001.
 
+#![forbid(unsafe_code)]
+
 pub mod engine;
 pub mod error;
+mod log_entry;
 pub mod log_store;
 pub mod sealed;
 pub mod segments;
+mod tree;
 pub mod writer;
 
-pub use engine::{Batch, Engine, EngineConfig, EngineKind, Page, Tree, open_engine};
+pub use engine::{Batch, Engine, EngineConfig, EngineKind, Page, open_engine};
 pub use error::{EngineError, SegmentError, StoreError};
-pub use log_store::{Change, LogEntry, LogPosition, LogStore, SnapshotRecord, SnapshotWriter, StoreConfig};
+pub use log_entry::{LogEntry, LogPosition};
+pub use log_store::{Change, LogStore, SnapshotRecord, SnapshotWriter, StoreConfig};
 pub use sealed::{LogBounds, RecordKey, Recovered};
 pub use segments::{SegmentConfig, SegmentReader, Segments};
+pub use tree::Tree;
 pub use writer::LogWriter;

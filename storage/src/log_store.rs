@@ -14,33 +14,11 @@ use std::time::Duration;
 
 use self::change_batch::ChangeBatch;
 pub use self::snapshot::{CHUNK_BYTES, SnapshotRecord, SnapshotWriter};
-use crate::engine::{Engine, EngineConfig, EngineKind, Page, Tree, check_space, open_engine};
+use crate::engine::{Engine, EngineConfig, EngineKind, Page, check_space, open_engine};
 use crate::error::{EngineError, StoreError};
+use crate::log_entry::{LogEntry, LogPosition};
 use crate::sealed::{LogBounds, OpenedRecord, RecordKey, Recovered, Sealed, Stamp};
-
-/// Index and term of a log entry. Other parts of the consensus library's log id, such as the leader's seat, belong to the payload.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LogPosition {
-    /// Consecutive, without gaps.
-    pub index: u64,
-    /// Never lower than the term of the entry before.
-    pub term: u64,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LogEntry {
-    pub index: u64,
-    pub term: u64,
-    /// At most [`ENTRY_BYTES_MAX`] bytes.
-    pub payload: Vec<u8>,
-}
-
-impl LogEntry {
-    /// Index and term.
-    pub fn position(&self) -> LogPosition {
-        LogPosition { index: self.index, term: self.term }
-    }
-}
+use crate::tree::Tree;
 
 /// One change of the store.
 #[derive(Debug, Clone, PartialEq, Eq)]

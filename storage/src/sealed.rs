@@ -27,27 +27,13 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use self::anchor::Anchor;
 pub use self::head::LogBounds;
-use self::head::{Fingerprint, Head};
-pub use self::record::RecordKey;
+use self::head::{Fingerprint, Head, KEY_HEAD};
 pub(crate) use self::record::hex;
-use self::record::{Keys, StoreId};
-use crate::engine::{Batch, Engine, Page, Tree, scan};
+use self::record::{KEY_STORE, Keys, StoreId};
+pub use self::record::{OpenedRecord, RecordKey, Stamp};
+use crate::engine::{Batch, Engine, Page, scan};
 use crate::error::{EngineError, StoreError};
-
-/// Index and term of a log entry, authenticated with its record. Zeros for records that are not log entries.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Stamp {
-    pub index: u64,
-    pub term: u64,
-}
-
-/// A record, decrypted and authenticated.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OpenedRecord {
-    pub key: Vec<u8>,
-    pub stamp: Stamp,
-    pub value: Vec<u8>,
-}
+use crate::tree::Tree;
 
 /// One change of a [`SealedBatch`].
 #[derive(Debug)]
@@ -388,7 +374,5 @@ fn check_trees(engine: &dyn Engine, keys: &Keys, head: &Head) -> Result<(), Stor
     Ok(())
 }
 
-const KEY_STORE: &[u8] = b"store";
-const KEY_HEAD: &[u8] = b"head";
 /// Commits after which the anchor is synced even if the writer is never idle.
 const SYNC_ANCHOR_EVERY: u32 = 64;

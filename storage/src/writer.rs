@@ -18,7 +18,8 @@ use std::time::Duration;
 use self::log_view::{LogView, ViewChange};
 use crate::engine::Page;
 use crate::error::{EngineError, StoreError};
-use crate::log_store::{Change, LogEntry, LogStore};
+use crate::log_entry::LogEntry;
+use crate::log_store::{Change, LogStore};
 use crate::sealed::{LogBounds, Recovered};
 
 /// Callback with the result of a change. It runs on the writer thread when the change is durable or has failed, and must not block.

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
-use super::{Batch, Engine, EngineKind, Op, Page, PageBuilder, Record, Tree};
+use super::{Batch, Engine, EngineKind, Op, Page, PageBuilder, Record};
 use crate::error::EngineError;
+use crate::tree::Tree;
 
 /// Trees in memory. Clones share them, so that a test can read, alter or reopen what another handle wrote.
 #[derive(Debug, Clone, Default)]

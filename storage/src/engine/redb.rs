@@ -11,8 +11,9 @@ use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
 use redb::{Builder, Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
 
-use super::{Batch, Engine, EngineConfig, EngineKind, Op, Page, PageBuilder, Record, Tree, check_space, guarded, sync_dir};
+use super::{Batch, Engine, EngineConfig, EngineKind, Op, Page, PageBuilder, Record, check_space, guarded, sync_dir};
 use crate::error::EngineError;
+use crate::tree::Tree;
 
 #[derive(Debug)]
 pub struct RedbEngine {

@@ -23,10 +23,9 @@ use std::time::Duration;
 
 use sled::transaction::{TransactionError, Transactional};
 
-use super::{
-    Batch, Engine, EngineConfig, EngineKind, Op, Page, PageBuilder, Record, Tree, VALUE_BYTES_MAX, check_space, guarded, sync_dir,
-};
+use super::{Batch, Engine, EngineConfig, EngineKind, Op, Page, PageBuilder, Record, VALUE_BYTES_MAX, check_space, guarded, sync_dir};
 use crate::error::EngineError;
+use crate::tree::Tree;
 
 #[derive(Debug)]
 pub struct SledEngine {

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use super::{Change, ENTRY_BYTES_MAX, KEY_COMMITTED, KEY_VOTE, LogEntry, LogPosition, NAME_BYTES_MAX};
-use crate::engine::Tree;
+use super::{Change, ENTRY_BYTES_MAX, KEY_COMMITTED, KEY_VOTE, NAME_BYTES_MAX};
 use crate::error::StoreError;
+use crate::log_entry::{LogEntry, LogPosition};
 use crate::sealed::{LogBounds, Sealed, SealedBatch, Stamp};
+use crate::tree::Tree;
 
 pub(super) struct ChangeBatch<'a> {
     sealed: &'a Sealed,

@@ -8,9 +8,10 @@ use std::io::Read;
 use sha2::{Digest, Sha256};
 
 use super::{ENTRY_BYTES_MAX, LogStore};
-use crate::engine::{Page, Tree};
+use crate::engine::Page;
 use crate::error::StoreError;
 use crate::sealed::{SealedBatch, Stamp};
+use crate::tree::Tree;
 
 /// Description of the newest snapshot, without its data.
 #[derive(Debug, Clone, PartialEq, Eq)]

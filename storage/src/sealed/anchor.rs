@@ -12,7 +12,7 @@ use super::head::{Head, decode_position, encode_position, take};
 use super::record::{Keys, VERSION};
 use crate::engine::sync_dir;
 use crate::error::{EngineError, StoreError};
-use crate::log_store::LogPosition;
+use crate::log_entry::LogPosition;
 
 #[derive(Debug)]
 pub(super) struct Anchor {

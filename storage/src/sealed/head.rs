@@ -2,9 +2,9 @@
 //! Layout (version 1, big-endian): `version(1) ‖ sequence(8) ‖ 5 × fingerprint(32) ‖ purged ‖ last`, where a position is `0` or `1 ‖
 //! index(8) ‖ term(8)`.
 
-use crate::engine::Tree;
 use crate::error::StoreError;
-use crate::log_store::LogPosition;
+use crate::log_entry::LogPosition;
+use crate::tree::Tree;
 
 use super::record::{VERSION, hex};
 
@@ -69,11 +69,7 @@ impl Head {
         let decoded = Self::decode_from(&mut rest).filter(|_| rest.is_empty());
         match bytes.first() {
             Some(&version) if version != VERSION => Err(StoreError::Version { found: version, supported: VERSION }),
-            _ => decoded.ok_or_else(|| StoreError::Tampered {
-                tree: Tree::Meta,
-                key: hex(super::KEY_HEAD),
-                detail: "layout of the head record",
-            }),
+            _ => decoded.ok_or_else(|| StoreError::Tampered { tree: Tree::Meta, key: hex(KEY_HEAD), detail: "layout of the head record" }),
         }
     }
 
@@ -120,6 +116,7 @@ pub(super) fn take<'a, const N: usize>(rest: &mut &'a [u8]) -> Option<&'a [u8; N
 
 /// Number of trees with a fingerprint: all but [`Tree::Meta`], which holds the head itself.
 const TREES: usize = 5;
+pub(super) const KEY_HEAD: &[u8] = b"head";
 
 #[cfg(test)]
 mod tests {

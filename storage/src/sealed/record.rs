@@ -15,9 +15,23 @@ use hmac::{Hmac, Mac};
 use sha2::Sha256;
 
 use super::head::Fingerprint;
-use super::{OpenedRecord, Stamp};
-use crate::engine::Tree;
 use crate::error::StoreError;
+use crate::tree::Tree;
+
+/// Index and term of a log entry, authenticated with its record. Zeros for records that are not log entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Stamp {
+    pub index: u64,
+    pub term: u64,
+}
+
+/// A record, decrypted and authenticated.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OpenedRecord {
+    pub key: Vec<u8>,
+    pub stamp: Stamp,
+    pub value: Vec<u8>,
+}
 
 /// The 32-byte key from which all storage keys of a node are derived. It is sealed to the platform or kept in memory only, like the
 /// shares (threshold.md §6). A node that lost it starts with an empty directory (ADR 0014).
@@ -61,7 +75,7 @@ impl StoreId {
     }
 
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, StoreError> {
-        let tampered = StoreError::Tampered { tree: Tree::Meta, key: hex(super::KEY_STORE), detail: "header has a wrong size" };
+        let tampered = StoreError::Tampered { tree: Tree::Meta, key: hex(KEY_STORE), detail: "header has a wrong size" };
         let (&version, id) = bytes.split_first().ok_or(tampered.clone())?;
         if version != VERSION {
             return Err(StoreError::Version { found: version, supported: VERSION });
@@ -189,6 +203,7 @@ pub(super) const VERSION: u8 = 1;
 const NONCE_BYTES: usize = 24;
 const TAG_BYTES: usize = 16;
 const HEADER_BYTES: usize = 1 + 8 + 8 + NONCE_BYTES;
+pub(super) const KEY_STORE: &[u8] = b"store";
 
 #[cfg(test)]
 mod tests {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::log_store::{LogEntry, LogPosition};
+use crate::log_entry::{LogEntry, LogPosition};
 use crate::sealed::LogBounds;
 
 #[derive(Debug)]
