@@ -42,8 +42,6 @@ mod server;
 pub mod status;
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod toy;
 pub mod transport;
 mod types;
 

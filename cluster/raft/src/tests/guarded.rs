@@ -14,7 +14,7 @@ use dstack_ledger::EntryId;
 use crate::{
     Abstention, Refused, RpcKind, Voting, format,
     rpc::{self, AppendRequest, SnapshotChunk, VoteRequest, VoteWire},
-    toy::Toy,
+    tests::toy::Toy,
     types::{Command, Entry, LeaderId, LogId, Membership, Payload, SnapshotMeta, StoredMembership, Vote},
 };
 

@@ -6,7 +6,7 @@ use dstack_protocol::Seat;
 use dstack_storage::EngineKind;
 
 use super::{Cluster, Fault, PATIENCE, eventually};
-use crate::{Abstention, MembersError, ProposeError, RpcKind, Voting, toy::Toy};
+use crate::{Abstention, MembersError, ProposeError, RpcKind, Voting, tests::toy::Toy};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_node_elects_itself_and_applies() {

@@ -18,7 +18,7 @@ use crate::{
     NoObserver,
     apply::{State, StateMachine},
     disk::{Disk, LogStorage},
-    toy::Toy,
+    tests::toy::Toy,
     types::{Entry, LogId, TypeConfig, Vote},
 };
 
