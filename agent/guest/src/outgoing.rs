@@ -6,11 +6,9 @@ use std::time::Duration;
 
 use dstack_prpc::Codec;
 use dstack_prpc::host::Notification;
-use http_body_util::{BodyExt as _, Full, Limited};
+use dstack_ratls::http_client::{read_body, send_once};
 use hyper::body::{Bytes, Incoming};
-use hyper::client::conn::http1;
 use hyper::{Method, Request, Response};
-use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_vsock::{VsockAddr, VsockStream};
@@ -87,9 +85,9 @@ pub async fn get_tcp(address: std::net::SocketAddr, path: &str) -> Result<Respon
 /// # Errors
 /// [`OutgoingError::Answer`].
 pub async fn whole(response: Response<Incoming>, place: &str, bytes_max: usize) -> Result<Bytes, OutgoingError> {
-    let collect = Limited::new(response.into_body(), bytes_max).collect();
+    let collect = read_body(response.into_body(), bytes_max);
     match tokio::time::timeout(ANSWER_TIMEOUT, collect).await {
-        Ok(Ok(body)) => Ok(body.to_bytes()),
+        Ok(Ok(body)) => Ok(body),
         Ok(Err(error)) => Err(OutgoingError::Answer { place: place.to_owned(), reason: error.to_string() }),
         Err(_elapsed) => Err(OutgoingError::Timeout { place: place.to_owned() }),
     }
@@ -137,11 +135,9 @@ where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     let exchange = async {
-        let (mut requests, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| unreachable(place, &error))?;
-        tokio::spawn(connection);
-        let request = Request::builder().method(method).uri(path).header("host", host).body(Full::new(body));
+        let request = Request::builder().method(method).uri(path).header("host", host).body(body);
         let request = request.map_err(|error| unreachable(place, &error))?;
-        requests.send_request(request).await.map_err(|error| unreachable(place, &error))
+        send_once(stream, request).await.map_err(|error| unreachable(place, &error))
     };
     let response =
         tokio::time::timeout(ANSWER_TIMEOUT, exchange).await.map_err(|_| OutgoingError::Timeout { place: place.to_owned() })??;

@@ -8,9 +8,9 @@ use std::time::Duration;
 use dstack_attest::VerifiedIdentity;
 use http_body_util::Full;
 use hyper::body::Bytes;
-use hyper::client::conn::{http1, http2};
+use hyper::client::conn::http2;
 use hyper::header::{CONTENT_TYPE, HOST};
-use hyper::{Method, Request, Response};
+use hyper::{Method, Request};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -21,6 +21,7 @@ use crate::certificate_source::CertificateSource;
 use crate::dial::{Fault, Watched};
 use crate::error::{PeerError, RatlsError};
 use crate::guarded_pool::GuardedPool;
+use crate::http_client::Http1Connection;
 use crate::judge::EvidenceJudge;
 use crate::peer_certificate::PeerRole;
 use crate::peer_client::collect;
@@ -90,20 +91,19 @@ impl ClientDialer {
     {
         let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
         let (stream, fault) = Watched::new(stream, address);
-        let io = TokioIo::new(stream);
         let refused = |error: hyper::Error| fault.classify(&error);
         let requests = if is_http2 {
             let (requests, connection) = http2::Builder::new(TokioExecutor::new())
                 .timer(TokioTimer::new())
                 .keep_alive_interval(Duration::from_secs(10))
                 .keep_alive_timeout(Duration::from_secs(10))
-                .handshake(io)
+                .handshake(TokioIo::new(stream))
                 .await
                 .map_err(refused)?;
             tokio::spawn(run(address, connection));
             Requests::Two(requests)
         } else {
-            let (requests, connection) = http1::Builder::new().handshake(io).await.map_err(refused)?;
+            let (requests, connection) = Http1Connection::open(stream).await.map_err(refused)?;
             tokio::spawn(run(address, connection));
             Requests::One(Arc::new(Mutex::new(requests)))
         };
@@ -134,7 +134,7 @@ pub struct ClientConnection {
 #[derive(Clone)]
 enum Requests {
     /// One request at a time.
-    One(Arc<Mutex<http1::SendRequest<Full<Bytes>>>>),
+    One(Arc<Mutex<Http1Connection>>),
     Two(http2::SendRequest<Full<Bytes>>),
 }
 
@@ -191,11 +191,12 @@ impl ClientConnection {
 
     async fn send(&self, request: ClientRequest<'_>) -> Result<(u16, Bytes), PeerError> {
         let limit_bytes = request.answer_bytes_max;
+        let failed = |error: hyper::Error| self.fault.classify(&error);
         let response = match &self.requests {
             Requests::One(requests) => {
                 let request = self.build(request, false)?;
                 let mut requests = requests.lock().await;
-                let response = answered(requests.ready().await, || requests.send_request(request), &self.fault).await?;
+                let response = requests.send(request).await.map_err(failed)?;
                 // The body is read under the lock: HTTP/1.1 has one answer at a time.
                 let status = response.status().as_u16();
                 return Ok((status, collect(response.into_body(), &self.fault, limit_bytes).await?));
@@ -203,7 +204,8 @@ impl ClientConnection {
             Requests::Two(requests) => {
                 let request = self.build(request, true)?;
                 let mut requests = requests.clone();
-                answered(requests.ready().await, || requests.send_request(request), &self.fault).await?
+                requests.ready().await.map_err(failed)?;
+                requests.send_request(request).await.map_err(failed)?
             }
         };
         let status = response.status().as_u16();
@@ -226,17 +228,6 @@ impl ClientConnection {
         }
         builder.body(Full::new(body)).map_err(|error| PeerError::Protocol { address: self.address(), reason: error.to_string() })
     }
-}
-
-async fn answered<B, F>(ready: hyper::Result<()>, send: impl FnOnce() -> F, fault: &Fault) -> Result<Response<B>, PeerError>
-where
-    F: Future<Output = hyper::Result<Response<B>>>,
-{
-    let answer = match ready {
-        Ok(()) => send().await,
-        Err(error) => Err(error),
-    };
-    answer.map_err(|error| fault.classify(&error))
 }
 
 impl std::fmt::Debug for ClientConnection {

@@ -29,6 +29,7 @@ pub mod fuzzing;
 mod guarded_pool;
 pub mod hello;
 mod http;
+pub mod http_client;
 pub mod judge;
 pub mod limits;
 pub mod metrics;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use dstack_attest::VerifiedIdentity;
 use dstack_protocol::Seat;
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper::{Method, Request};
@@ -23,6 +23,7 @@ use crate::dial::{Fault, Watched};
 use crate::error::{PeerError, RatlsError};
 use crate::guarded_pool::GuardedPool;
 use crate::hello::{ExpectedPeer, Exporters, HelloError, HelloIdentity, PeerHello, Side, exchange};
+use crate::http_client::{BodyError, read_body};
 use crate::judge::{EvidenceJudge, JudgeError};
 use crate::peer_certificate::PeerRole;
 use crate::verifier::Verifier;
@@ -380,12 +381,8 @@ fn was_left_out(error: &hyper::Error) -> bool {
 
 /// The whole body of an answer, or an error beyond the limit.
 pub(crate) async fn collect(body: hyper::body::Incoming, fault: &Fault, limit_bytes: usize) -> Result<Bytes, PeerError> {
-    match Limited::new(body, limit_bytes).collect().await {
-        Ok(collected) => Ok(collected.to_bytes()),
-        Err(error) if error.is::<LengthLimitError>() => Err(PeerError::TooLarge { address: fault.address(), limit_bytes }),
-        Err(error) => match error.downcast_ref::<hyper::Error>() {
-            Some(error) => Err(fault.classify(error)),
-            None => Err(PeerError::Unreachable { address: fault.address(), reason: error.to_string() }),
-        },
-    }
+    read_body(body, limit_bytes).await.map_err(|error| match error {
+        BodyError::TooLarge => PeerError::TooLarge { address: fault.address(), limit_bytes },
+        BodyError::Http(error) => fault.classify(&error),
+    })
 }

@@ -11,12 +11,10 @@ use dstack_attest::x509ext::CertificateClaims;
 use dstack_certificates::names::USAGE_APP_CA;
 use dstack_certificates::read::Certificate;
 use dstack_prpc::{Codec, Rpc};
-use http_body_util::{BodyExt as _, Full, Limited};
+use http_body_util::Full;
 use hyper::body::Bytes;
-use hyper::client::conn::http1;
 use hyper::header::HOST;
 use hyper::{Method, Request};
-use hyper_util::rt::TokioIo;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -29,6 +27,7 @@ use tokio::task::JoinHandle;
 use tokio_rustls::TlsConnector;
 
 use crate::certificate::CertifiedIdentity;
+use crate::http_client::{Http1Connection, read_body};
 use crate::probe::RecordingVerifier;
 use crate::tls::{GivenTime, provider};
 use crate::{Now, RatlsError};
@@ -259,14 +258,14 @@ impl RpcClient {
             .map_err(|error| RpcCallError::Setup { host: host.to_owned(), reason: error.to_string() })?;
         let stream = TlsConnector::from(Arc::clone(&self.tls)).connect(name, stream).await.map_err(|error| unreachable(target, &error))?;
         self.require(stream.get_ref().1.peer_certificates().unwrap_or_default(), target)?;
-        let (requests, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| unreachable(target, &error))?;
+        let (requests, connection) = Http1Connection::open(stream).await.map_err(|error| unreachable(target, &error))?;
         Ok(RpcConnection { requests, driver: tokio::spawn(async { drop(connection.await) }) })
     }
 }
 
 /// A connection whose server was checked. Closed when dropped.
 pub struct RpcConnection {
-    requests: http1::SendRequest<Full<Bytes>>,
+    requests: Http1Connection,
     driver: JoinHandle<()>,
 }
 
@@ -286,13 +285,10 @@ impl RpcConnection {
         let authority = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
         let request = Request::builder().method(Method::POST).uri(format!("{path}/{method}?json")).header(HOST, authority).body(body);
         let request = request.map_err(|error| setup(error.to_string()))?;
-        // The answer before this one was read to its end; the connection may take a moment to notice.
-        self.requests.ready().await.map_err(|error| unreachable(target, &error))?;
-        let response = self.requests.send_request(request).await.map_err(|error| unreachable(target, &error))?;
+        let response = self.requests.send(request).await.map_err(|error| unreachable(target, &error))?;
         let status = response.status().as_u16();
         let answer = |reason: String| RpcCallError::Answer { host: host.to_owned(), method, reason };
-        let body =
-            Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await.map_err(|error| answer(error.to_string()))?.to_bytes();
+        let body = read_body(response.into_body(), ANSWER_BYTES_MAX).await.map_err(|error| answer(error.to_string()))?;
         if status != 200 {
             let answer = String::from_utf8_lossy(&body).chars().filter(|shown| !shown.is_control()).take(ECHO_CHARS_MAX).collect();
             return Err(RpcCallError::Refused { host: host.to_owned(), method, status, answer });

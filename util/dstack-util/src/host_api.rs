@@ -7,8 +7,8 @@ use std::pin::Pin;
 use std::str::FromStr;
 use std::time::Duration;
 
+use dstack_ratls::http_client::{Request, read_body, send_once};
 use serde_json::{Value, json};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 use tokio_vsock::{VsockAddr, VsockStream};
@@ -16,7 +16,7 @@ use tokio_vsock::{VsockAddr, VsockStream};
 use crate::forward::listen::Stream;
 
 /// Largest answer.
-const ANSWER_BYTES_MAX: u64 = 1 << 20;
+const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// For connecting, and for everything after it.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// A key provider makes a quote first.
@@ -154,47 +154,39 @@ impl HostUrl {
     async fn call(&self, method: &str, body: Value, patience: Duration) -> Result<Value, HostError> {
         let unreachable = |what: String| HostError::Unreachable { url: self.to_string(), what };
         let work = async {
-            let mut stream = self.connect().await.map_err(|error| unreachable(format!("cannot be reached: {error}")))?;
-            let body = body.to_string();
-            let head = format!(
-                "POST {}/{method}?json HTTP/1.1\r\nhost: host\r\ncontent-type: application/json\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
-                self.path,
-                body.len()
-            );
-            let broke = |error: std::io::Error| unreachable(format!("broke the connection: {error}"));
-            stream.write_all(head.as_bytes()).await.map_err(broke)?;
-            stream.write_all(body.as_bytes()).await.map_err(broke)?;
-            stream.flush().await.map_err(broke)?;
-            let mut answer = Vec::new();
-            stream.take(ANSWER_BYTES_MAX).read_to_end(&mut answer).await.map_err(broke)?;
-            Ok(answer)
+            let stream = self.connect().await.map_err(|error| unreachable(format!("cannot be reached: {error}")))?;
+            self.exchange(stream, method, body.to_string()).await
         };
-        let answer = timeout(patience, work).await.unwrap_or_else(|_| Err(unreachable(format!("did not answer within {patience:?}"))))?;
-        self.read(&answer)
+        timeout(patience, work).await.unwrap_or_else(|_| Err(unreachable(format!("did not answer within {patience:?}"))))
     }
 
-    fn read(&self, answer: &[u8]) -> Result<Value, HostError> {
+    async fn exchange(&self, stream: Pin<Box<dyn Stream>>, method: &str, body: String) -> Result<Value, HostError> {
         let wrong = |why| HostError::Answer { url: self.to_string(), why };
-        let end = answer.windows(4).position(|window| window == b"\r\n\r\n").ok_or_else(|| wrong("no HTTP answer"))?;
-        let (head, rest) = answer.split_at_checked(end).ok_or_else(|| wrong("no HTTP answer"))?;
-        let body = rest.get(4..).unwrap_or_default();
-        let head = std::str::from_utf8(head).map_err(|_| wrong("no HTTP answer"))?;
-        let status = head.strip_prefix("HTTP/1.").and_then(|rest| rest.get(2..5)).and_then(|code| code.parse::<u16>().ok());
-        let status = status.ok_or_else(|| wrong("no HTTP status"))?;
-        let chunked = head.lines().any(|line| {
-            let (name, value) = line.split_once(':').unwrap_or_default();
-            name.eq_ignore_ascii_case("transfer-encoding") && value.trim().eq_ignore_ascii_case("chunked")
-        });
-        let joined = if chunked { dechunk(body).ok_or_else(|| wrong("a broken chunk"))? } else { body.to_vec() };
+        let request = Request::post(format!("{}/{method}?json", self.path))
+            .header("host", "host")
+            .header("content-type", "application/json")
+            .header("content-length", body.len())
+            .header("connection", "close")
+            .body(body.into())
+            .map_err(|_| HostError::Address { text: self.to_string() })?;
+        let response = send_once(stream, request).await.map_err(|error| {
+            if error.is_parse() || error.is_incomplete_message() {
+                wrong("no HTTP answer")
+            } else {
+                HostError::Unreachable { url: self.to_string(), what: format!("broke the connection: {error}") }
+            }
+        })?;
+        let status = response.status().as_u16();
+        let body = read_body(response.into_body(), ANSWER_BYTES_MAX).await.map_err(|_| wrong("a broken or oversized body"))?;
         if !(200..300).contains(&status) {
-            let error = serde_json::from_slice::<Value>(&joined).ok();
+            let error = serde_json::from_slice::<Value>(&body).ok();
             let words = error.as_ref().and_then(|error| error.get("error")?.as_str()).unwrap_or("no reason").chars().take(300).collect();
             return Err(HostError::Refused { url: self.to_string(), status, words });
         }
-        if joined.is_empty() {
+        if body.is_empty() {
             return Ok(Value::Null);
         }
-        serde_json::from_slice(&joined).map_err(|_| wrong("an answer that is no JSON"))
+        serde_json::from_slice(&body).map_err(|_| wrong("an answer that is no JSON"))
     }
 
     async fn connect(&self) -> std::io::Result<Pin<Box<dyn Stream>>> {
@@ -206,29 +198,26 @@ impl HostUrl {
     }
 }
 
-fn dechunk(mut body: &[u8]) -> Option<Vec<u8>> {
-    let mut out = Vec::new();
-    loop {
-        let end = body.windows(2).position(|window| window == b"\r\n")?;
-        let (size, rest) = body.split_at_checked(end)?;
-        let size = std::str::from_utf8(size).ok()?.split(';').next()?.trim();
-        let size = usize::from_str_radix(size, 16).ok()?;
-        let rest = rest.get(2..)?;
-        if size == 0 {
-            return Some(out);
-        }
-        let (chunk, rest) = rest.split_at_checked(size)?;
-        out.extend_from_slice(chunk);
-        body = rest.strip_prefix(b"\r\n")?;
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
     use super::*;
 
-    #[test]
-    fn addresses_and_answers() {
+    /// Calls a host that reads the request, sends `response` and closes its side.
+    async fn call_host(response: &[u8]) -> Result<Value, HostError> {
+        let url: HostUrl = DEFAULT_URL.parse().unwrap();
+        let (guest, mut host) = UnixStream::pair().unwrap();
+        let serve = async {
+            while host.read_u8().await.unwrap() != b'}' {}
+            host.write_all(response).await.unwrap();
+            drop(host);
+        };
+        tokio::join!(url.exchange(Box::pin(guest), "Notify", "{}".to_owned()), serve).0
+    }
+
+    #[tokio::test]
+    async fn addresses_and_answers() {
         for text in ["vsock://2:12000/api", "http://127.0.0.1:80/x/api", "unix:/run/host.sock"] {
             assert_eq!(text.parse::<HostUrl>().unwrap().to_string(), text);
         }
@@ -236,10 +225,12 @@ mod tests {
         for text in ["", "vsock://2", "https://h", "http:///api", "http://h\r\nx: y/api", "unix:"] {
             assert!(matches!(text.parse::<HostUrl>(), Err(HostError::Address { .. })), "{text}");
         }
-        let url: HostUrl = DEFAULT_URL.parse().unwrap();
-        assert_eq!(url.read(b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nnull").unwrap(), Value::Null);
-        assert_eq!(url.read(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n[1\r\n1\r\n]\r\n0\r\n\r\n").unwrap(), json!([1]));
-        let refused = url.read(b"HTTP/1.1 400 Bad Request\r\n\r\n{\"error\":\"no quote\"}").unwrap_err();
+        assert_eq!(call_host(b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nnull").await.unwrap(), Value::Null);
+        assert_eq!(
+            call_host(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n[1\r\n1\r\n]\r\n0\r\n\r\n").await.unwrap(),
+            json!([1])
+        );
+        let refused = call_host(b"HTTP/1.1 400 Bad Request\r\n\r\n{\"error\":\"no quote\"}").await.unwrap_err();
         assert!(refused.to_string().ends_with("400: no quote"), "{refused}");
         for bad in [
             &b""[..],
@@ -247,7 +238,7 @@ mod tests {
             b"HTTP/1.1 200 OK\r\n\r\n{",
             b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\nffffffffffffffffff\r\n",
         ] {
-            assert!(matches!(url.read(bad), Err(HostError::Answer { .. })));
+            assert!(matches!(call_host(bad).await, Err(HostError::Answer { .. })));
         }
     }
 }
