@@ -1,5 +1,8 @@
-//! openraft's state machine over a [`Machine`]: applies committed entries, takes and installs snapshots.
-//! Owns: the order "state, leaves durable, observer, response", and the applied position. Never: reads a command.
+//! openraft state machine over a [`Machine`].
+//!
+//! Owns: the applied position, taking and installing snapshots, and the order of an apply: change the state, make the leaves durable,
+//! notify the observer, respond.
+//! Never: interprets a command.
 //! Source: architecture.md §7 (snapshots at checkpoint positions only), threshold.md §2.6; openraft's "persistent snapshot" model.
 //!
 //! The state lives in memory. A start installs the newest stored snapshot and applies the log behind it up to the stored committed
@@ -28,14 +31,14 @@ use crate::{
 /// Entries applied before their leaves are written out together.
 const APPLY_BATCH_MAX: usize = 64;
 
-/// The state as others in this crate see it.
+/// The machine and its applied position, shared with the rest of this crate.
 pub(crate) struct State<M> {
     machine: RwLock<M>,
     /// Last applied entry; changes after the leaves of that entry are durable.
     applied: watch::Sender<Option<LogId>>,
     /// Index of the last entry that ended at a checkpoint position.
     checkpoint: watch::Sender<u64>,
-    /// False while a start repeats what was applied before the stop.
+    /// False while a starting node replays entries that it had already applied.
     live: watch::Sender<bool>,
 }
 
@@ -91,7 +94,7 @@ struct Pending {
     data: Arc<Vec<u8>>,
 }
 
-/// What openraft drives.
+/// Implementation of openraft's state machine trait.
 pub(crate) struct StateMachine<M, O> {
     state: Arc<State<M>>,
     disk: Disk,
@@ -111,7 +114,7 @@ impl<M: Machine, O: AppliedObserver<M>> StateMachine<M, O> {
         SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() }
     }
 
-    /// Applies one batch to the state in memory; nothing is told to anyone yet.
+    /// Applies one batch to the state in memory. Neither observer nor proposer is notified yet.
     fn apply_batch(&mut self, batch: Vec<Result<EntryResponder<TypeConfig>, io::Error>>) -> Result<Batch<M>, io::Error> {
         let replayed = !*self.state.live.borrow();
         let state = Arc::clone(&self.state);
@@ -127,7 +130,7 @@ impl<M: Machine, O: AppliedObserver<M>> StateMachine<M, O> {
                     Vec::new()
                 }
                 Payload::Normal(command) => {
-                    // Locked for one command at a time: some take milliseconds, and readers wait.
+                    // The lock is taken per command, because some take milliseconds and readers wait for it.
                     let mut machine = state.write()?;
                     machine.enter(EntryId { term: log_id.leader_id.term, leader: log_id.leader_id.node_id, index: log_id.index });
                     let applied = machine.apply(&command.0);
@@ -147,7 +150,7 @@ impl<M: Machine, O: AppliedObserver<M>> StateMachine<M, O> {
     }
 }
 
-/// What one batch of entries leaves to be done, in this order.
+/// Work that remains after a batch was applied in memory, in the order of the fields.
 struct Batch<M: Machine> {
     leaves: Vec<Leaf>,
     told: Vec<(AppliedAt, Vec<M::Effect>)>,
@@ -257,7 +260,7 @@ impl<M: Machine, O: AppliedObserver<M>> StateMachine<M, O> {
     }
 }
 
-/// Stores a snapshot that was taken at a checkpoint position, while the state goes on.
+/// Stores a snapshot that was taken at a checkpoint position, while further entries are applied.
 pub(crate) struct Builder {
     disk: Disk,
     pending: Result<Pending, io::Error>,

@@ -1,6 +1,7 @@
-//! [`AuditLog`]: the leaves of the audit log in segment files.
-//! Owns: the bytes of one leaf in a segment, and the runs of segments that snapshots cut the log into.
-//! Never: what a record says; never a leaf twice with different bytes.
+//! Audit log leaves in segment files.
+//!
+//! Owns: the encoding of a leaf in a segment, and the runs of segments into which snapshots cut the log.
+//! Never: interprets a record, or replaces a leaf by different bytes.
 //! Source: threshold.md §2.6 (leaves), architecture.md §8 (append-only segment files).
 //!
 //! A node that installs a snapshot has no leaves for the entries it skipped. Segments hold no gaps, so each snapshot that leaves one
@@ -31,35 +32,20 @@ const BATCH_BYTES_MAX: usize = 4 << 20;
 #[non_exhaustive]
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
 pub enum AuditLogError {
-    /// From the segment files; the text says what to do.
     #[error(transparent)]
     Segments(#[from] SegmentError),
-    /// The directory cannot be read or made. The operator's to fix.
+    /// The directory cannot be read or created. The operator must fix it.
     #[error("audit directory {path}: {detail}")]
-    Directory {
-        /// Which.
-        path: String,
-        /// The system's reason.
-        detail: String,
-    },
-    /// A stored entry is no leaf of a known version: damaged, or written by a newer build.
+    Directory { path: String, detail: String },
+    /// A stored entry is not a leaf of a known version: it is damaged, or a newer build wrote it.
     #[error("audit entry {pos} is no leaf of version {LEAF_VERSION}")]
-    Entry {
-        /// Its position.
-        pos: u64,
-    },
+    Entry { pos: u64 },
     /// A record is longer than its length field allows. Our fault.
     #[error("record of {got_bytes} bytes at {pos}")]
-    RecordTooLong {
-        /// Its position.
-        pos: u64,
-        /// Its length.
-        got_bytes: usize,
-    },
+    RecordTooLong { pos: u64, got_bytes: usize },
 }
 
 impl AuditLogError {
-    /// Whether space on the disk is what is missing.
     pub fn is_full(&self) -> bool {
         matches!(self, Self::Segments(SegmentError::Full { .. }))
     }
@@ -122,7 +108,7 @@ impl Inner {
         Ok(())
     }
 
-    /// The run that may hold `pos`, as the only one beside the newest with open files.
+    /// The run that may hold `pos`. The files of all other runs but the newest are closed.
     fn run_of(&mut self, pos: u64) -> Option<&Segments> {
         let first = *self.runs.range(..=pos).next_back()?.0;
         if self.runs.last_key_value().is_some_and(|(newest, _)| *newest != first)
@@ -140,10 +126,7 @@ impl Inner {
 }
 
 impl AuditLog {
-    /// Opens or creates the log in `dir`. With `key` the files' checksums are bound to it.
-    ///
-    /// # Errors
-    /// [`AuditLogError`]: do not start; the text says what to do.
+    /// Opens or creates the log in `dir`. With a `key`, the checksums of the files are keyed. After an error the node must not start.
     pub fn open(dir: impl Into<PathBuf>, key: Option<RecordKey>) -> Result<Self, AuditLogError> {
         let dir = dir.into();
         std::fs::create_dir_all(&dir).map_err(|cause| directory(&dir, &cause))?;
@@ -173,9 +156,6 @@ impl AuditLog {
 
     /// Leaves from `from` on, in order and without a gap, at most `leaves_max` and, after the first, no more than `bytes_max`
     /// together. Empty if this node does not have the leaf at `from`.
-    ///
-    /// # Errors
-    /// [`AuditLogError`].
     pub fn read_range(&self, from: u64, leaves_max: usize, bytes_max: usize) -> Result<Vec<Leaf>, AuditLogError> {
         let mut inner = self.lock();
         let Some(run) = inner.run_of(from) else { return Ok(Vec::new()) };
@@ -204,10 +184,7 @@ impl AuditLog {
         if batch.is_empty() { Ok(()) } else { Ok(run.append(&batch)?) }
     }
 
-    /// Goes on at `size`; see [`LeafSink::skip_to`].
-    ///
-    /// # Errors
-    /// [`AuditLogError`].
+    /// Continues the log at position `size`; see [`LeafSink::skip_to`].
     pub fn skip_to(&self, size: u64) -> Result<(), AuditLogError> {
         let mut inner = self.lock();
         let next = inner.newest().map_or(0, |run| run.next_position());

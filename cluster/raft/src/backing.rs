@@ -1,5 +1,9 @@
-//! Question to the other voters whether a majority stands behind a new leader.
-//! Owns: asking, one question at a time, and for how long a leader has been without a majority. Never: decides whom to follow.
+//! Poll of the other voters for a new leader's majority.
+//!
+//! Any member can claim to lead, so a follower checks the claim with its peers.
+//!
+//! Owns: the poll, and the time for which a leader has lacked a majority.
+//! Never: decides which leader to follow.
 //! Source: architecture.md §2 "Leaders and forks".
 
 use std::{
@@ -18,23 +22,23 @@ use crate::{
     types::{LeaderId, Membership, node_id, seat_of},
 };
 
-/// How long one of the others may take.
+/// Time limit for one voter's response.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Asks one seat for its position; `None` where it does not answer.
+/// Requests the position of one seat; `None` if it does not respond.
 type Ask = Box<dyn Fn(Seat) -> BoxFuture<'static, Option<Position>> + Send + Sync>;
 
-/// Whose voices make a leader one that is followed.
+/// Support that a leader needs before this node follows it.
 #[derive(Debug, Clone)]
 pub(crate) enum Needed {
     /// A majority of the voters in force; of each set of them while the configuration changes.
     MajorityOf(Membership),
-    /// Of these voters, for one that lost its state and has no voice: as many as make it vote again (architecture.md §7, `n − majority + 1`).
+    /// `n − majority + 1` of these voters. Applies to a node that lost its state, whose own vote does not count (architecture.md §7).
     OthersOf(BTreeSet<u64>),
 }
 
 impl Needed {
-    /// Whether `behind` are enough.
+    /// Whether the voters in `behind` suffice.
     pub(crate) fn are_met_by(&self, behind: &BTreeSet<u64>) -> bool {
         match self {
             Self::MajorityOf(membership) => guard::is_majority(membership, behind),
@@ -50,10 +54,10 @@ impl Needed {
     }
 }
 
-/// The questions of one node.
+/// Polling state of one node.
 pub(crate) struct Backing {
     ask: Ask,
-    /// One question at a time: a leader's heartbeats come faster than answers may.
+    /// Allows one poll at a time, because heartbeats can arrive faster than responses.
     asking: tokio::sync::Mutex<()>,
     /// The leader of each seat that was last refused, and since when.
     refused: Mutex<BTreeMap<u64, (LeaderId, Instant)>>,
@@ -77,8 +81,8 @@ impl Backing {
         Self { ask, asking: tokio::sync::Mutex::default(), refused: Mutex::default(), patience: 2 * election_max }
     }
 
-    /// Adds to `behind` the voters that follow `leader` or voted for it, until they are enough or all were asked. Only nodes that lost none of
-    /// their votes count. Adds nobody while another question is open.
+    /// Adds to `behind` the voters that follow `leader` or voted for it, until they suffice or all were polled. Only nodes that lost none
+    /// of their votes count. Adds none while another poll is running.
     pub(crate) async fn ask(&self, leader: LeaderId, mut behind: BTreeSet<u64>, needed: &Needed) -> BTreeSet<u64> {
         let Ok(_one_at_a_time) = self.asking.try_lock() else { return behind };
         let others = needed.voters().into_iter().filter(|voter| !behind.contains(voter)).filter_map(seat_of);

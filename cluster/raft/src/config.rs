@@ -1,5 +1,6 @@
-//! Timing and batch sizes of Raft on one node.
-//! Owns: the checked values and how they become openraft's. Never: reads a file; the node's configuration does.
+//! Raft timing and batch sizes.
+//!
+//! Owns: their validation and their conversion to openraft's configuration.
 //! Source: ADR 0002, "Failover time" and pitfall 12.
 
 use openraft::{Config, SnapshotPolicy};
@@ -7,13 +8,13 @@ use openraft::{Config, SnapshotPolicy};
 /// Timing of heartbeats and elections, and how much log stays behind a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RaftConfig {
-    /// Between two heartbeats of the leader; also the bound of one append's way to a peer. openraft looks at its timers five times as often.
+    /// Interval between heartbeats, and time limit of one append. openraft checks its timers five times per interval.
     pub heartbeat_ms: u64,
     /// Shortest silence after which a follower becomes a candidate.
     pub election_min_ms: u64,
     /// Longest such silence; also the lease during which followers refuse other candidates.
     pub election_max_ms: u64,
-    /// Bound of one snapshot chunk's way to a peer.
+    /// Time limit for sending one snapshot chunk.
     pub snapshot_chunk_timeout_ms: u64,
     /// First pause after a peer was unreachable.
     pub backoff_ms: u64,
@@ -34,26 +35,16 @@ impl Default for RaftConfig {
     }
 }
 
-/// Timing that cannot work. The operator's to fix.
+/// Invalid timing, which the operator must fix.
 #[non_exhaustive]
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
 pub enum ConfigError {
-    /// Elections would begin between two heartbeats, or at no time at all.
+    /// The election timeout is too short for the heartbeat interval, or its range is empty.
     #[error("need heartbeat_ms < election_min_ms < election_max_ms, have {heartbeat_ms}, {election_min_ms}, {election_max_ms}")]
-    Elections {
-        /// As configured.
-        heartbeat_ms: u64,
-        /// As configured.
-        election_min_ms: u64,
-        /// As configured.
-        election_max_ms: u64,
-    },
+    Elections { heartbeat_ms: u64, election_min_ms: u64, election_max_ms: u64 },
     /// A value is zero, or openraft refuses it.
     #[error("raft configuration refused: {detail}")]
-    Value {
-        /// Which and why.
-        detail: String,
-    },
+    Value { detail: String },
 }
 
 impl RaftConfig {
@@ -75,15 +66,15 @@ impl RaftConfig {
             // Snapshots are taken at checkpoint positions, which only the machine knows (threshold.md §2.6).
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: self.log_kept_entries,
-            // Purges follow snapshots, which are rare: each takes all it may, however little.
+            // Purges follow snapshots, which are rare, so each removes all it can, however little that is.
             purge_batch_size: 1,
             max_payload_entries: 512,
             backoff: format!("{}ms", self.backoff_ms),
             enable_pre_vote: Some(true),
             // A leader that comes back on an older disk would write other entries under log ids that it used before.
             enable_leader_restore: Some(false),
-            // A follower on an older disk says so by its conflicts. It is sent everything again and abstains until it has caught up
-            // (architecture.md §7, "Rollback of a disk"); without this its conflicts would stop the leader.
+            // A follower that restarts on an older disk reports conflicts below its matched position, which would otherwise stop the
+            // leader. It receives the entries again and abstains until it has caught up (architecture.md §7, "Rollback of a disk").
             allow_log_reversion: Some(true),
             ..Config::default()
         };

@@ -6,23 +6,22 @@ use std::io;
 
 use dstack_ledger::{Leaf, Machine};
 
-/// Where an applied entry stands.
+/// Log position of an applied entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AppliedAt {
-    /// Raft log index.
     pub index: u64,
     /// Raft term it was written in.
     pub term: u64,
-    /// Whether this node starts and repeats what it knows to have applied before. The newest entries before a stop may come again
-    /// without this mark: observers do nothing that may not be done twice.
+    /// Whether a starting node is replaying an entry that it applied before. The last entries before a stop may be repeated without this
+    /// flag, so observers must be idempotent.
     pub replayed: bool,
 }
 
-/// Told of every applied command on this node, in order, after its leaves are durable and before its proposer hears of it.
+/// Observer of every command applied on this node. It is called in log order, after the command's leaves are durable and before its
+/// proposer gets the response.
 ///
-/// Called on the apply task: implementations hand the effects to a queue and return; whatever blocks here blocks the log.
+/// Calls run on the apply task, so blocking here blocks the log. Implementations queue the effects and return.
 pub trait AppliedObserver<M: Machine>: Send + Sync + 'static {
-    /// One command was applied.
     fn applied(&self, at: AppliedAt, effects: Vec<M::Effect>);
 
     /// The state was replaced by a snapshot whose last entry is `index`.
@@ -38,17 +37,16 @@ impl<M: Machine> AppliedObserver<M> for NoObserver {
     fn restored(&self, _index: u64) {}
 }
 
-/// The audit store as Raft sees it. Blocking; called on a worker thread.
+/// Store of audit leaves. Calls block and run on a worker thread.
 pub trait LeafSink: Send + 'static {
-    /// Makes `leaves` durable. Those already stored with equal bytes are skipped, so a replay is harmless.
+    /// Makes `leaves` durable. Leaves that are already stored with equal bytes are skipped, so a replay is harmless.
+    ///
     /// # Errors
-    /// Says why, a full disk as [`io::ErrorKind::StorageFull`]; also when a stored leaf differs, which means that this node's log was
-    /// rewritten. The node then stops.
+    /// Any error stops the node. A full disk is [`io::ErrorKind::StorageFull`]. A stored leaf with other bytes is an error too, because it
+    /// means that this node's log was rewritten.
     fn append(&mut self, leaves: &[Leaf]) -> io::Result<()>;
 
-    /// The state now comes from a snapshot of `size` leaves: what is missing below is fetched by others. No effect when
-    /// at least `size` leaves are stored.
-    /// # Errors
-    /// Says why the store cannot; the node then stops.
+    /// Continues after a snapshot of `size` leaves; the missing leaves are fetched elsewhere. Has no effect if at least `size` leaves are
+    /// stored. An error stops the node.
     fn skip_to(&mut self, size: u64) -> io::Result<()>;
 }

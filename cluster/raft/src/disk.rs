@@ -1,6 +1,7 @@
-//! Raft's log, vote and snapshot in the node's store.
-//! Owns: which record goes where, and the newest entries in memory so that replication and apply need not read the disk.
-//! Never: an engine; [`dstack_storage`] owns durability, order and authentication.
+//! Raft log, vote and snapshot in the node's store.
+//!
+//! Owns: the placement of the records, and a cache of the newest entries so that replication and apply need not read the disk. Durability,
+//! ordering and authentication belong to [`dstack_storage`].
 //! Source: ADR 0002, pitfalls 3 to 5; architecture.md §8.
 
 use std::{
@@ -35,7 +36,8 @@ const PURGED: &str = "raft.purged";
 const TAIL_BYTES_MAX: usize = 8 << 20;
 /// Entries kept in memory behind the newest entry.
 const TAIL_ENTRIES_MAX: usize = 2048;
-/// The committed position is saved at most this often; a restart re-applies up to the saved one and hears the rest from the leader.
+/// Shortest interval between saves of the committed position. A restarted node replays up to the saved position and learns the rest from
+/// the leader.
 const COMMITTED_PAUSE: Duration = Duration::from_millis(200);
 /// Pause when the writer's queue is full: the disk is behind.
 const QUEUE_PAUSE: Duration = Duration::from_millis(1);
@@ -51,14 +53,14 @@ fn damaged(cause: FormatError) -> io::Error {
 /// One node's Raft records. Clones share everything.
 #[derive(Clone)]
 pub(crate) struct Disk {
-    /// Gone after [`Disk::close`], so that the files can be opened again while tasks of openraft still end.
+    /// `None` after [`Disk::close`], so that the files can be reopened while tasks of openraft are still ending.
     writer: Arc<Mutex<Option<Arc<LogWriter>>>>,
     tail: Arc<Mutex<Tail>>,
-    /// Whether anything failed for want of space: openraft keeps only the text of an error.
+    /// Whether a write failed on a full disk. It is recorded here because openraft keeps only the text of an error.
     full: Arc<AtomicBool>,
 }
 
-/// What is known without reading the disk.
+/// In-memory copy of the end of the log.
 struct Tail {
     purged: Option<LogId>,
     last: Option<LogId>,
@@ -145,7 +147,7 @@ impl Disk {
         Ok(Self { writer: Arc::new(Mutex::new(Some(writer))), tail: Arc::new(Mutex::new(tail)), full: Arc::default() })
     }
 
-    /// Saves the committed position and lets go of the store; every later call fails.
+    /// Saves the committed position and releases the store; every later call fails.
     pub(crate) fn close(&self) {
         if let Err(cause) = self.save_committed_now() {
             warn!(%cause, "committed position not saved; a restart hears it from the leader");
@@ -153,12 +155,12 @@ impl Disk {
         drop(self.writer.lock().unwrap_or_else(PoisonError::into_inner).take());
     }
 
-    /// Whether a write failed for want of space.
+    /// Whether a write failed on a full disk.
     pub(crate) fn was_full(&self) -> bool {
         self.full.load(Ordering::SeqCst)
     }
 
-    /// Remembers an error that was for want of space, on its way to openraft.
+    /// Passes an error through, and records whether a full disk caused it.
     pub(crate) fn noted(&self, cause: io::Error) -> io::Error {
         if cause.kind() == io::ErrorKind::StorageFull {
             self.full.store(true, Ordering::SeqCst);
@@ -175,7 +177,7 @@ impl Disk {
         writer.clone().ok_or_else(|| io::Error::other("raft has stopped"))
     }
 
-    /// Not awaited: an older position on disk only makes a restart hear more from the leader.
+    /// The write is not awaited: with an older position on disk, a restarted node only learns more from the leader.
     fn save_committed_now(&self) -> Result<(), io::Error> {
         let committed = {
             let mut tail = self.tail();
@@ -190,12 +192,12 @@ impl Disk {
         self.tail.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Hands `change` to the writer; the answer comes when it is durable. Waits only while the writer's queue is full.
+    /// Queues `change` and returns a receiver that completes when it is durable. Waits only while the writer's queue is full.
     async fn submit(&self, change: Change) -> Result<oneshot::Receiver<Result<(), StoreError>>, io::Error> {
         loop {
             let (done, durable) = oneshot::channel();
             let asked = self.writer()?.submit(change.clone(), move |result| {
-                // Whoever no longer waits does not need the answer.
+                // The caller may have stopped waiting.
                 let _ = done.send(result);
             });
             match asked {
@@ -211,7 +213,7 @@ impl Disk {
         durable.await.map_err(|_| io::Error::other("the writer ended"))?.map_err(|cause| self.failed(cause))
     }
 
-    /// Entries of `range` that the log has, without a gap; ends early after `bytes_max` bytes.
+    /// The entries of `from..to` that the log has, without a gap. Stops early after `bytes_max` bytes.
     async fn read(&self, from: u64, to: u64, bytes_max: usize) -> Result<Vec<Entry>, io::Error> {
         let (from, to) = {
             let tail = self.tail();
@@ -241,8 +243,8 @@ impl Disk {
         ids.try_collect().await
     }
 
-    /// The same entries as [`Disk::read`], of which never more than [`APPEND_BYTES_TARGET`] and one entry are in memory: how many wait to be
-    /// applied is a leader's choice.
+    /// Streams the same entries as [`Disk::read`], with at most [`APPEND_BYTES_TARGET`] and one entry in memory, because a leader controls
+    /// how many entries wait to be applied.
     fn pages(&self, from: u64, to: u64) -> impl Stream<Item = Result<Entry, io::Error>> + Send + use<> {
         let pages = futures::stream::try_unfold((self.clone(), from), move |(disk, from)| async move {
             let page = disk.read(from, to, APPEND_BYTES_TARGET).await?;
@@ -282,7 +284,7 @@ const PURGED_ID_BYTES: usize = 19;
 
 fn decode(entry: &LogEntry) -> Result<Entry, io::Error> {
     let decoded = format::decode_entry(&entry.payload).map_err(damaged)?;
-    // The place is authenticated by the store, the content by us: they must agree.
+    // The log id inside the entry must match the position that the store authenticated.
     if (decoded.log_id.index, decoded.log_id.leader_id.term) != (entry.index, entry.term) {
         return Err(io::Error::other(format!("log entry {} holds the entry of another place", entry.index)));
     }
@@ -391,7 +393,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
             let disk = self.disk.clone();
             tokio::spawn(async move {
                 tokio::time::sleep(COMMITTED_PAUSE).await;
-                // Fails only when Raft has stopped or the disk fails, which the next append will tell.
+                // This fails only if Raft has stopped or the disk fails, which the next append reports.
                 let _ = disk.save_committed_now();
             });
         }
@@ -428,7 +430,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
                 Err(cause) => return Err(self.disk.failed(cause)),
             }
         }
-        // Readable from here on, before it is durable (pitfall 4).
+        // The entries are readable from here on, before they are durable (ADR 0002, pitfall 4).
         let mut tail = self.disk.tail();
         for entry in entries {
             tail.push(entry);
@@ -437,7 +439,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
     }
 
     async fn truncate_after(&mut self, kept: Option<LogId>) -> Result<(), io::Error> {
-        // A node never un-applies (architecture.md §2). The server refuses such a leader first; this is the second line.
+        // A node never un-applies an entry (architecture.md §2). The server already refuses such a leader; this is defence in depth.
         let applied = *self.applied.borrow();
         if applied.is_some_and(|applied| kept.is_none_or(|kept| kept.index < applied.index)) {
             error!(log_index = applied.map_or(0, |applied| applied.index), "refusing to truncate an applied entry");
@@ -462,7 +464,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         if let Some(before) = before {
             blob.extend(format::encode_log_id(&before).map_err(damaged)?);
         }
-        // First the ids, then the purge they describe: after a crash between the two, the older id still matches.
+        // The ids are written before the purge that they describe, so that the older id still matches after a crash in between.
         self.disk.write(Change::State(vec![(PURGED.to_owned(), Some(blob))])).await?;
         let position = LogPosition { index: upto.index, term: upto.leader_id.term };
         let durable = self.disk.submit(Change::PurgeUpto(position)).await?;

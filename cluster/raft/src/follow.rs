@@ -1,5 +1,6 @@
-//! The tasks beside a running Raft: who leads, whether it failed, when a checkpoint's snapshot is due.
-//! Owns: turning openraft's metrics into what a node watches. Never: decides anything; [`crate::handle`] starts and ends them.
+//! Background tasks that monitor openraft: leadership, fatal errors and due snapshots.
+//!
+//! [`crate::handle`] starts and stops them.
 
 use std::time::Duration;
 
@@ -16,10 +17,10 @@ use crate::{
     types::TypeConfig,
 };
 
-/// Between two tries to have a checkpoint's snapshot stored.
+/// Pause between attempts to trigger a checkpoint's snapshot.
 const SNAPSHOT_PAUSE: Duration = Duration::from_millis(200);
 
-/// Term and leader, as they change.
+/// Publishes changes of term and leader.
 pub(crate) async fn follow_leadership<M: Machine, O: AppliedObserver<M>>(
     raft: Raft<TypeConfig, StateMachine<M, O>>,
     leadership: watch::Sender<Leadership>,
@@ -41,7 +42,7 @@ pub(crate) async fn follow_leadership<M: Machine, O: AppliedObserver<M>>(
     }
 }
 
-/// Raft that fails stays stopped: an append that was refused may not be skipped.
+/// Publishes a fatal error. Raft stays stopped after one, because a failed append must not be skipped.
 pub(crate) async fn notice_halt<M: Machine, O: AppliedObserver<M>>(
     raft: Raft<TypeConfig, StateMachine<M, O>>,
     disk: Disk,
@@ -60,14 +61,14 @@ pub(crate) async fn notice_halt<M: Machine, O: AppliedObserver<M>>(
     }
 }
 
-/// Has each checkpoint's snapshot stored; then the log up to it may go.
+/// Triggers a snapshot at each checkpoint, after which the log up to it can be purged.
 pub(crate) async fn store_checkpoints<M: Machine, O: AppliedObserver<M>>(
     raft: Raft<TypeConfig, StateMachine<M, O>>,
     mut checkpoint: watch::Receiver<u64>,
 ) {
     while checkpoint.changed().await.is_ok() {
         let index = *checkpoint.borrow_and_update();
-        // openraft takes one at a time and ignores a trigger while it builds, so ask until this one is stored.
+        // openraft ignores a trigger while it builds a snapshot, so the trigger is repeated until this one is stored.
         while raft.metrics().borrow_watched().snapshot.is_none_or(|stored| stored.index < index) {
             if raft.trigger().snapshot().await.is_err() {
                 return;

@@ -1,5 +1,6 @@
-//! Byte layouts of everything Raft keeps on disk: log entries, the vote, log ids, snapshot descriptions.
-//! Owns: these layouts and their versions. Never: what a command means, and never a type of openraft on disk.
+//! On-disk formats of Raft: log entries, the vote, log ids and snapshot metadata.
+//!
+//! Never: interprets a command, or serializes a type of openraft directly.
 //! Source: architecture.md §8 (versions in every record), ADR 0002.
 //!
 //! Integers are big-endian.
@@ -30,47 +31,26 @@ const VOTER_SETS_MAX: usize = 2;
 #[non_exhaustive]
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
 pub enum FormatError {
-    /// The record ends early. Damaged disk or a peer's fault: never used in part.
+    /// The record is truncated, by a damaged disk or by a peer. No part of it is used.
     #[error("raft record truncated: need {need_bytes} more bytes, have {have_bytes}")]
-    Truncated {
-        /// Bytes the next field needs.
-        need_bytes: usize,
-        /// Bytes left.
-        have_bytes: usize,
-    },
+    Truncated { need_bytes: usize, have_bytes: usize },
     /// Bytes follow the record's end.
     #[error("{extra_bytes} bytes after the end of a raft record")]
-    Trailing {
-        /// How many.
-        extra_bytes: usize,
-    },
+    Trailing { extra_bytes: usize },
     /// Written by a version this build does not know: upgrade, or the disk is damaged.
     #[error("unknown raft record version {got}, this build knows {FORMAT_VERSION}")]
-    Version {
-        /// The version byte found.
-        got: u8,
-    },
+    Version { got: u8 },
     /// A field holds a value outside its range.
     #[error("raft record field {field} is invalid")]
-    Invalid {
-        /// The field's name.
-        field: &'static str,
-    },
+    Invalid { field: &'static str },
     /// A command is longer than any that may be proposed.
     #[error("command of {got_bytes} bytes, the limit is {COMMAND_BYTES_MAX}")]
-    TooLong {
-        /// Its length.
-        got_bytes: usize,
-    },
-    /// A node id is no seat number. Our fault: only seats become node ids.
+    TooLong { got_bytes: usize },
+    /// A node id is not a seat number. Our fault: only seats become node ids.
     #[error("node id {node_id} is not a seat")]
-    NotASeat {
-        /// The id.
-        node_id: u64,
-    },
+    NotASeat { node_id: u64 },
 }
 
-/// Encodes one log entry.
 pub(crate) fn encode_entry(entry: &Entry) -> Result<Vec<u8>, FormatError> {
     let mut out = Vec::with_capacity(ENTRY_OVERHEAD_BYTES + 64);
     out.push(FORMAT_VERSION);
@@ -92,7 +72,6 @@ pub(crate) fn encode_entry(entry: &Entry) -> Result<Vec<u8>, FormatError> {
     Ok(out)
 }
 
-/// Decodes one log entry; the inverse of [`encode_entry`].
 pub(crate) fn decode_entry(bytes: &[u8]) -> Result<Entry, FormatError> {
     let mut input = Input(bytes);
     input.version()?;
@@ -113,7 +92,6 @@ pub(crate) fn decode_entry(bytes: &[u8]) -> Result<Entry, FormatError> {
     Ok(Entry::new(log_id, payload))
 }
 
-/// Encodes the vote.
 pub(crate) fn encode_vote(vote: &Vote) -> Result<Vec<u8>, FormatError> {
     let mut out = Vec::with_capacity(12);
     out.push(FORMAT_VERSION);
@@ -123,7 +101,6 @@ pub(crate) fn encode_vote(vote: &Vote) -> Result<Vec<u8>, FormatError> {
     Ok(out)
 }
 
-/// Decodes the vote; the inverse of [`encode_vote`].
 pub(crate) fn decode_vote(bytes: &[u8]) -> Result<Vote, FormatError> {
     let mut input = Input(bytes);
     input.version()?;
@@ -141,7 +118,6 @@ pub(crate) fn encode_log_id(log_id: &LogId) -> Result<Vec<u8>, FormatError> {
     Ok(out)
 }
 
-/// Decodes a log id; the inverse of [`encode_log_id`].
 pub(crate) fn decode_log_id(bytes: &[u8]) -> Result<LogId, FormatError> {
     let mut input = Input(bytes);
     input.version()?;
@@ -150,7 +126,6 @@ pub(crate) fn decode_log_id(bytes: &[u8]) -> Result<LogId, FormatError> {
     Ok(log_id)
 }
 
-/// Encodes what a snapshot says about itself.
 pub(crate) fn encode_snapshot_meta(meta: &SnapshotMeta) -> Result<Vec<u8>, FormatError> {
     let mut out = vec![FORMAT_VERSION];
     put_optional(&mut out, meta.last_log_id.as_ref())?;
@@ -159,7 +134,6 @@ pub(crate) fn encode_snapshot_meta(meta: &SnapshotMeta) -> Result<Vec<u8>, Forma
     Ok(out)
 }
 
-/// Decodes what a snapshot says about itself; the inverse of [`encode_snapshot_meta`].
 pub(crate) fn decode_snapshot_meta(bytes: &[u8]) -> Result<SnapshotMeta, FormatError> {
     let mut input = Input(bytes);
     input.version()?;
@@ -212,7 +186,7 @@ fn put_seats(out: &mut Vec<u8>, seats: Vec<u64>) -> Result<(), FormatError> {
     seats.into_iter().try_for_each(|node_id| put_seat(out, node_id))
 }
 
-/// Reads fields off the front; every failure is typed.
+/// Cursor that decodes fields from the front of a byte string.
 struct Input<'a>(&'a [u8]);
 
 impl<'a> Input<'a> {

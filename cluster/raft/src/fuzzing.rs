@@ -1,14 +1,13 @@
-//! What the fuzz targets call: every decoder of Raft messages, of Raft records on disk and of audit leaves.
+//! Entry point for fuzzing the decoders of Raft messages, Raft records and audit leaves.
 //!
-//! Owns: the list, by the number that selects. Never: part of the public face; no product uses it.
+//! It is in this crate because the decoders are private. Product code does not call it.
 
 use crate::{audit_log, format, rpc};
 
 /// Number of decoders that [`any`] knows.
 pub const DECODERS: u8 = 16;
 
-/// What decodes can be written, and what was written reads as the same. Two encodings of one message exist (postcard's numbers may be
-/// padded), two messages of one encoding do not.
+/// Asserts that a decoded message survives a round trip. The bytes may differ, because postcard accepts padded integers.
 macro_rules! again {
     ($bytes:expr, $decode:expr, $encode:expr) => {
         if let Ok(value) = $decode($bytes) {
@@ -19,7 +18,7 @@ macro_rules! again {
     };
 }
 
-/// A record on disk has one encoding.
+/// Asserts that a stored record has exactly one encoding.
 macro_rules! exact {
     ($bytes:expr, $decode:expr, $encode:expr) => {
         if let Ok(value) = $decode($bytes) {
@@ -28,10 +27,10 @@ macro_rules! exact {
     };
 }
 
-/// Decodes `bytes` as what `selected` names.
+/// Decodes `bytes` with the decoder numbered `selected`.
 ///
 /// # Panics
-/// When bytes break one of the promises above: a finding.
+/// If a round trip fails, which is a finding.
 pub fn any(selected: u8, bytes: &[u8]) {
     match selected % DECODERS {
         0 => again!(bytes, rpc::decode_append, rpc::encode_append),
@@ -60,7 +59,7 @@ mod tests {
     use super::*;
     use crate::types::{Command, Entry, LeaderId, LogId, Payload, Vote};
 
-    /// Real messages behind their selecting byte pass every promise: these are the fuzzer's seeds too.
+    /// These messages, prefixed by their selector byte, are also the fuzzer's seeds.
     #[test]
     fn real_messages_keep_the_promises() {
         let log_id = LogId::new(LeaderId { term: 3, node_id: 2 }, 9);

@@ -1,5 +1,6 @@
-//! Gate of one node: whether it votes, whom it follows, from whom it takes nothing.
-//! Owns: what the node has concluded about its peers and itself, for as long as the process runs. Never: judges an RPC; [`crate::guard`] does.
+//! Participation state of a node: abstention, the verified leader, and banned leaders.
+//!
+//! The state lives in memory for the life of the process. The checks of RPCs are in [`crate::guard`].
 //! Source: architecture.md §7, ADR 0014, ADR 0035.
 
 use std::{
@@ -21,30 +22,28 @@ use crate::{
     types::LeaderId,
 };
 
-/// How long nothing is taken from a leader or candidate after its log contradicted an applied entry. It may come back as a follower at once,
-/// and as a leader once an operator has mended it.
+/// Duration of the ban on a leader or candidate whose log contradicted an applied entry. It may return as a follower at once, and as a
+/// leader once an operator has repaired it.
 const CUT_OFF: Duration = Duration::from_secs(600);
-/// How long a handover that the leader announced lets its successor stand although the leader was heard of.
+/// Time after an announced handover in which the successor may stand for election despite the leader's lease.
 const HANDOVER: Duration = Duration::from_secs(5);
 /// How long a successor's request waits for the leader's announcement.
 const ANNOUNCEMENT: Duration = Duration::from_millis(300);
 
-/// What this node has concluded about its peers and itself, for as long as the process runs: whether it votes, whom it follows, whose log
-/// contradicted its own.
 #[derive(Debug)]
 pub(crate) struct Gate {
     closed: AtomicBool,
     /// Whether this process began without its own records.
     began_closed: bool,
-    /// Never took part, so that nothing it lost was ever counted.
+    /// Whether this node never took part, so that no quorum ever included it.
     first_run: AtomicBool,
     terms_to: AtomicU64,
     until_index: AtomicU64,
-    /// The leader that a majority is known to stand behind.
+    /// The leader that is known to have a majority.
     backed: Mutex<Option<LeaderId>>,
     /// The newest candidate that this node gave its vote.
     granted: Mutex<Option<LeaderId>>,
-    /// Seats that nothing is taken from as leaders, and until when.
+    /// Seats that are banned as leaders, with the end of each ban.
     cut_off: Mutex<BTreeMap<Seat, Instant>>,
     /// The seat that our leader hands over to.
     successor: Mutex<Option<(u64, Instant)>>,
@@ -82,17 +81,17 @@ impl Gate {
             && applied >= self.until_index.load(Ordering::SeqCst)
     }
 
-    /// Says that this node never took part.
+    /// Records that this node never took part.
     pub(crate) fn note_first_run(&self) {
         self.first_run.store(true, Ordering::SeqCst);
     }
 
-    /// Whether this node took part before and lost what it knew.
+    /// Whether this node took part before and lost its records.
     pub(crate) fn lost_its_state(&self) -> bool {
         self.began_closed && !self.first_run.load(Ordering::SeqCst)
     }
 
-    /// What this node's word about its position is worth once it has applied `applied`.
+    /// Completeness of this node's records once it has applied `applied`.
     pub(crate) fn standing(&self, applied: u64) -> Standing {
         match self.voting(applied) {
             Voting::Votes => Standing::Confirmed,
@@ -113,12 +112,12 @@ impl Gate {
         }
     }
 
-    /// Whether the others have confirmed where this node must have been, or it kept its own record.
+    /// Whether this node kept its records, or its peers have confirmed a safe position.
     pub(crate) fn is_open(&self) -> bool {
         !self.closed.load(Ordering::SeqCst)
     }
 
-    /// No vote in this term or before it.
+    /// Highest term in which this node must not vote.
     pub(crate) fn terms_to(&self) -> u64 {
         self.terms_to.load(Ordering::SeqCst)
     }
@@ -130,27 +129,26 @@ impl Gate {
         self.until_index.fetch_min(index, Ordering::SeqCst);
     }
 
-    /// Notes a leader that a majority stands behind.
+    /// Records that `leader` has a majority.
     pub(crate) fn note_backed(&self, leader: LeaderId) {
         *locked(&self.backed) = Some(leader);
     }
 
-    /// Whether a majority is known to stand behind `leader`.
+    /// Whether `leader` is known to have a majority.
     pub(crate) fn is_backed(&self, leader: &LeaderId) -> bool {
         locked(&self.backed).as_ref() == Some(leader)
     }
 
-    /// Notes that this node gave `candidate` its vote.
     pub(crate) fn note_granted(&self, candidate: LeaderId) {
         *locked(&self.granted) = Some(candidate);
     }
 
-    /// Notes whom the leader hands over to.
+    /// Records the successor that the leader announced.
     pub(crate) fn note_successor(&self, node: u64) {
         *locked(&self.successor) = Some((node, Instant::now()));
     }
 
-    /// Whether the leader handed over to `node` just now. The successor stands at once, so its request may come before the leader's word.
+    /// Whether the leader has just handed over to `node`. The successor stands at once, so its vote request may overtake the announcement.
     pub(crate) async fn is_successor(&self, node: u64) -> bool {
         let asked = Instant::now();
         loop {
@@ -164,23 +162,22 @@ impl Gate {
         }
     }
 
-    /// Whether this node gave `candidate` its vote.
     pub(crate) fn has_granted(&self, candidate: &LeaderId) -> bool {
         locked(&self.granted).as_ref() == Some(candidate)
     }
 
-    /// Takes nothing from `peer` as a leader for a while.
+    /// Bans `peer` as a leader because its log contradicted an applied entry.
     pub(crate) fn cut_off(&self, peer: Seat, contradiction: Contradiction) {
         self.take_nothing_from(peer, CUT_OFF);
         self.contradicted.send_replace(Some(contradiction));
     }
 
-    /// As [`Gate::cut_off`], for another reason and time.
+    /// Bans `peer` as a leader for `time`.
     pub(crate) fn take_nothing_from(&self, peer: Seat, time: Duration) {
         locked(&self.cut_off).insert(peer, Instant::now() + time);
     }
 
-    /// Refuses a peer that contradicted an applied entry a short time ago.
+    /// Refuses a peer that is banned.
     pub(crate) fn check_not_cut_off(&self, peer: Seat) -> Result<(), Refused> {
         let mut cut_off = locked(&self.cut_off);
         let now = Instant::now();
@@ -195,7 +192,7 @@ impl Gate {
         self.contradicted.subscribe()
     }
 
-    /// Closes the state: two histories are proven, and nothing may be decided from this one.
+    /// Closes the state after a proven fork, so that no decision is based on it any more.
     pub(crate) fn close_by_fork(&self, fork: String) {
         self.fork.get_or_init(|| fork);
     }

@@ -1,6 +1,6 @@
-//! What is checked of every RPC before openraft sees it, and of every answer before it counts.
-//! Owns: who may say what. Never: consensus itself. openraft trusts its peers and panics on some impossible messages; a compromised
-//! member must not be able to use either.
+//! Validation of Raft RPCs and their responses before openraft sees them.
+//!
+//! openraft trusts its peers and panics on some impossible messages. A compromised member must not be able to exploit either.
 //! Source: architecture.md §2 (each RPC's leader or candidate is the authenticated peer; a leader that contradicts an applied entry is
 //! refused), §7 (voters are admitted seats; abstention after a restart).
 
@@ -14,103 +14,65 @@ use crate::{
     types::{LogId, Membership, Payload, SnapshotMeta, Vote, node_id, seat_of},
 };
 
-/// A peer's term may lie at most this far above ours: else one message could exhaust the terms. Far beyond any real gap.
+/// Largest lead of a peer's term over ours. It is far beyond any real gap, and keeps one message from exhausting the terms.
 pub(crate) const TERM_STEP_MAX: u64 = 1 << 32;
 
-/// Why an RPC of a peer is refused. The peer's fault unless a variant says otherwise; nothing of the RPC was done.
+/// Reason for refusing a peer's RPC, which then has no effect. The peer is at fault unless a variant states otherwise.
 #[non_exhaustive]
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
 pub enum Refused {
-    /// The RPC speaks for another node than the one that sent it.
+    /// The RPC names another sender than the authenticated peer.
     #[error("{kind} names node {claimed} as its sender, but the peer is seat {peer}")]
     NotThePeer {
-        /// What was called.
         kind: RpcKind,
         /// The node id in the leader or candidate field.
         claimed: u64,
-        /// The authenticated peer.
         peer: u16,
     },
     /// Larger than any valid RPC of its kind.
     #[error("{kind} of {got_bytes} bytes, the limit is {max_bytes}")]
-    TooLarge {
-        /// What was called.
-        kind: RpcKind,
-        /// Its size.
-        got_bytes: usize,
-        /// The limit.
-        max_bytes: usize,
-    },
-    /// Bytes that are no message of this version.
+    TooLarge { kind: RpcKind, got_bytes: usize, max_bytes: usize },
+    /// The bytes are not a message of this version.
     #[error(transparent)]
     Malformed(#[from] RpcFormatError),
     /// The term is so far ahead that it can only serve to exhaust the terms.
     #[error("term {got} is too far above ours, {ours}")]
-    TermTooFar {
-        /// The peer's.
-        got: u64,
-        /// Ours.
-        ours: u64,
-    },
+    TermTooFar { got: u64, ours: u64 },
     /// Fields that contradict each other; no correct node sends them.
     #[error("impossible {kind}: {detail}")]
-    Impossible {
-        /// What was called.
-        kind: RpcKind,
-        /// Which rule is broken.
-        detail: &'static str,
-    },
-    /// The leader's log contradicts an entry that this node has applied. The leader's fault, or this node's state was forged: a head
-    /// certificate decides which, not this leader (`FORK`).
+    Impossible { kind: RpcKind, detail: &'static str },
+    /// The leader's log contradicts an entry that this node has applied. Either the leader is at fault or this node's state was forged.
+    /// Only a cosigned tree head decides which (`FORK`).
     #[error("{}", .0)]
     Contradicted(Contradiction),
-    /// This peer's log contradicted an applied entry a short time ago, or it kept an action of the operators out of the log: nothing is taken from
-    /// it as a leader or candidate.
+    /// The peer is banned as a leader and candidate: its log recently contradicted an applied entry, or it kept an operators' action out of
+    /// the log.
     #[error("seat {peer} lied as a leader: nothing is taken from it as one for {left_s} s more")]
-    CutOff {
-        /// The peer.
-        peer: u16,
-        /// How long this lasts, seconds.
-        left_s: u64,
-    },
-    /// A new leader, and no majority is known to stand behind it.
+    CutOff { peer: u16, left_s: u64 },
+    /// The sender claims to be a new leader, but is not known to have a majority.
     #[error("seat {leader} claims to lead in term {term}, with {behind} voters known behind it")]
     Unelected {
-        /// The leader's seat.
         leader: u64,
-        /// Its term.
         term: u64,
         /// Voters that follow it or voted for it, itself included.
         behind: usize,
     },
     /// A Raft configuration whose voters hold no admitted seat in this node's applied state, or that leaves out fixed voters.
     #[error("configuration with other voters than the cluster has; they differ in {seats:?}")]
-    Voters {
-        /// Those voters.
-        seats: Vec<u64>,
-    },
+    Voters { seats: Vec<u64> },
     /// The snapshot, or a chunk of it, is not acceptable.
     #[error("snapshot refused: {detail}")]
-    Snapshot {
-        /// Why.
-        detail: String,
-    },
-    /// This node gives no vote now: it restarted and is not yet confirmed. Nobody's fault; ask again later.
+    Snapshot { detail: String },
+    /// This node restarted and does not vote until it is confirmed. Nobody's fault; retry later.
     #[error("not voting in term {term}: position after a restart is not confirmed")]
-    Abstaining {
-        /// The term asked for.
-        term: u64,
-    },
+    Abstaining { term: u64 },
     /// This node's Raft has stopped. Ours to fix.
     #[error("raft on this node has stopped: {detail}")]
-    Stopped {
-        /// Why.
-        detail: String,
-    },
+    Stopped { detail: String },
 }
 
 impl Refused {
-    /// Stable short code: what the peer is told.
+    /// Stable short code that is sent to the peer.
     pub fn code(&self) -> &'static str {
         match self {
             Self::NotThePeer { .. } => "raft.not-the-peer",
@@ -133,7 +95,6 @@ impl Refused {
 #[derive(Debug, Clone, Copy, thiserror::Error, PartialEq, Eq)]
 #[error("leader seat {leader} (term {leader_term}) has term {theirs} at index {index}, this node applied term {ours} there")]
 pub struct Contradiction {
-    /// The log index.
     pub index: u64,
     /// Term of the entry this node has.
     pub ours: u64,
@@ -141,7 +102,6 @@ pub struct Contradiction {
     pub theirs: u64,
     /// The leader's seat.
     pub leader: u64,
-    /// The leader's term.
     pub leader_term: u64,
 }
 
@@ -160,7 +120,7 @@ pub(crate) fn check_term(vote: &Vote, our_term: u64) -> Result<(), Refused> {
     if got > our_term.saturating_add(TERM_STEP_MAX) { Err(Refused::TermTooFar { got, ours: our_term }) } else { Ok(()) }
 }
 
-/// The shape of a vote request: a candidate has not been granted anything yet.
+/// Checks that a vote request is consistent; in particular, a candidate's vote is not committed yet.
 pub(crate) fn check_vote_request(kind: RpcKind, request: &VoteRequest) -> Result<(), Refused> {
     let impossible = |detail| Err(Refused::Impossible { kind, detail });
     if request.vote.committed {
@@ -175,7 +135,7 @@ pub(crate) fn check_vote_request(kind: RpcKind, request: &VoteRequest) -> Result
     Ok(())
 }
 
-/// The shape of an append: granted vote, consecutive indices, leaders that never go back.
+/// Checks that an append has a committed vote, consecutive indices, and leader ids that never decrease.
 pub(crate) fn check_append(request: &AppendRequest) -> Result<(), Refused> {
     let impossible = |detail| Err(Refused::Impossible { kind: RpcKind::Append, detail });
     if !request.vote.committed {
@@ -204,9 +164,9 @@ pub(crate) fn check_append(request: &AppendRequest) -> Result<(), Refused> {
     Ok(())
 }
 
-/// The shape of a snapshot's description against the leader that sends it and what this node has committed.
+/// Checks a snapshot's metadata against its sender's vote and this node's committed position.
 ///
-/// openraft panics on two of these; see `Raft::install_full_snapshot`.
+/// openraft panics on two of these violations; see `Raft::install_full_snapshot`.
 pub(crate) fn check_snapshot(vote: &Vote, meta: &SnapshotMeta, committed: Option<LogId>) -> Result<(), Refused> {
     let impossible = |detail| Err(Refused::Impossible { kind: RpcKind::Snapshot, detail });
     if !vote.committed {
@@ -225,7 +185,7 @@ pub(crate) fn check_snapshot(vote: &Vote, meta: &SnapshotMeta, committed: Option
     Ok(())
 }
 
-/// A request to take over comes from a leader.
+/// Checks that a leadership transfer comes from a leader.
 pub(crate) fn check_transfer(request: &TransferRequest) -> Result<(), Refused> {
     if request.from_leader().committed {
         return Ok(());
@@ -233,7 +193,7 @@ pub(crate) fn check_transfer(request: &TransferRequest) -> Result<(), Refused> {
     Err(Refused::Impossible { kind: RpcKind::TransferLeader, detail: "a leader's vote is not granted" })
 }
 
-/// What a follower may answer to an append. openraft indexes its own log by these and panics on some.
+/// Checks a follower's response to an append. openraft indexes its own log by these values and panics on some.
 pub(crate) fn check_append_response(
     request: &[LogId],
     prev: Option<LogId>,
@@ -251,7 +211,7 @@ pub(crate) fn check_append_response(
     }
 }
 
-/// Where a leader's commit position lies in what it sends.
+/// A leader's commit position, relative to the entries of its append.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Commit {
     /// At this entry, which the request names.
@@ -262,8 +222,8 @@ pub(crate) enum Commit {
     None,
 }
 
-/// The last entry that a request can prove to be committed. A leader that names a later one, or another entry at an index, has committed
-/// nothing by it: openraft would take what it names as this node's own position.
+/// The last entry that a request can prove to be committed. A later position, or another entry at the same index, does not count: openraft
+/// would adopt it unchecked as this node's commit position.
 pub(crate) fn commit_within(request: &AppendRequest) -> Commit {
     let sent = || request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
     match (request.leader_commit, request.prev_log_id) {
@@ -273,8 +233,8 @@ pub(crate) fn commit_within(request: &AppendRequest) -> Commit {
     }
 }
 
-/// Who may vote: the fixed voters where the cluster has such; else the admitted seats of the applied state, and the voters of the
-/// configuration in force (a seat that was revoked while a change of configuration is under way must not block that change).
+/// Seats that may be voters. These are the fixed voters, if the cluster has them. Otherwise they are the admitted seats of the applied
+/// state and the current voters, so that a seat revoked during a membership change does not block that change.
 pub(crate) struct Eligible {
     /// The voters of every configuration.
     pub(crate) fixed: Option<BTreeSet<Seat>>,
@@ -300,7 +260,7 @@ impl Eligible {
         membership.voter_ids().filter(|voter| !seated(*voter) && !self.in_force.contains(voter)).collect()
     }
 
-    /// Index in `request` of the first configuration with strangers among its voters, and those strangers.
+    /// Index in `request` of the first configuration with ineligible voters, and those voters.
     pub(crate) fn first_bad_membership(&self, request: &AppendRequest) -> Option<(usize, Vec<u64>)> {
         request.entries.iter().enumerate().find_map(|(at, entry)| match &entry.payload {
             Payload::Membership(membership) => {
@@ -320,7 +280,7 @@ pub(crate) fn contradiction(request: &AppendRequest, applied: Option<LogId>, kno
         let ours = if theirs.index == applied.index { Some(&applied) } else { known.get(&theirs.index) };
         let contradicts = match ours {
             Some(ours) => *ours != theirs,
-            // Purged here. Leaders never go back along a log, so one later than the applied entry's cannot stand before it.
+            // Our entry is purged. Leader ids never decrease along a log, so a later leader cannot precede the applied entry.
             None => theirs.leader_id > applied.leader_id,
         };
         contradicts.then(|| Contradiction {
@@ -333,13 +293,13 @@ pub(crate) fn contradiction(request: &AppendRequest, applied: Option<LogId>, kno
     })
 }
 
-/// Whether `behind` is a majority of the voters; of each set of voters while the configuration changes. A node that knows of no voters
-/// cannot tell and says yes: it has nothing that a leader could replace.
+/// Whether `behind` is a majority of the voters, or of each voter set during a membership change. True if no voters are known: such a node
+/// has nothing that a leader could replace.
 pub(crate) fn is_majority(membership: &Membership, behind: &BTreeSet<u64>) -> bool {
     membership.get_joint_config().iter().all(|voters| voters.intersection(behind).count() > voters.len() / 2)
 }
 
-/// What a restarted node learned from the others about where it must have been (architecture.md §7, "Rollback of a disk").
+/// Term and index up to which a restarted node must not vote, as learned from its peers (architecture.md §7, "Rollback of a disk").
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Abstention {
     /// No vote in this term or any before it: this node may have voted there before its disk was rolled back.

@@ -1,6 +1,7 @@
-//! [`RaftHandle`]: what the rest of a node uses of Raft.
-//! Owns: starting and stopping, proposing through whoever leads, linearizable reads, members, the state for reading.
-//! Never: retries a proposal whose outcome is unknown; never a rule of the KMS.
+//! Public interface of a Raft node.
+//!
+//! Owns: start and stop, proposals through the current leader, linearizable reads, membership changes, read access to the state.
+//! Never: retries a proposal whose outcome is unknown.
 //! Source: architecture.md §7; ADR 0002, pitfalls 8, 11 and 12.
 
 use std::{
@@ -44,38 +45,33 @@ use crate::{
 
 mod positions;
 
-/// Pauses while there is no leader: first, and longest.
+/// First and longest pause between retries while there is no leader.
 const RETRY_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(200));
 
-/// What a node's Raft is started with.
+/// Arguments of [`RaftHandle::start`].
 pub struct Parts<M: Machine, O, T> {
     /// This node's seat: its Raft node id.
     pub seat: Seat,
-    /// Timing.
     pub config: RaftConfig,
     /// The writer of the node's store.
     pub writer: Arc<LogWriter>,
     /// The machine with an empty state.
     pub machine: M,
-    /// Where audit leaves go.
     pub sink: Box<dyn LeafSink>,
-    /// Told of every applied command.
     pub observer: Arc<O>,
-    /// The way to the other seats.
     pub transport: Arc<T>,
     /// Whether this node votes from the start. A node that lost its log and votes must not, until the others confirmed its position:
     /// see [`RaftHandle::confirm`] and [`RaftHandle::vote_again`].
     pub votes: bool,
-    /// Says of a snapshot that a leader sends whether its head is certified by signers that this node knows; asked before it is installed.
+    /// Checks, before a received snapshot is installed, that signers known to this node cosigned its tree head.
     pub vouched: Vouched<M>,
-    /// The voters of every configuration, where they never change: then no leader can bring another one.
+    /// The voters, if they are fixed. No leader can then introduce a configuration with others.
     pub voters: Option<BTreeSet<Seat>>,
 }
 
 /// A command that was committed and applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Committed {
-    /// Its log index.
     pub index: u64,
     /// The term it was written in.
     pub term: u64,
@@ -123,10 +119,7 @@ fn wire_ms(patience: Duration) -> u32 {
 }
 
 impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
-    /// Rebuilds the state from snapshot and log, then takes part.
-    ///
-    /// # Errors
-    /// [`StartError`]: do not go on; the store or the configuration cannot be used.
+    /// Rebuilds the state from snapshot and log, then starts Raft. After an error the node must not continue.
     pub async fn start(parts: Parts<M, O, T>) -> Result<Self, StartError> {
         let Parts { seat, config, writer, machine, sink, observer, transport, votes, vouched, voters } = parts;
         let backing = Arc::new(Backing::new(&transport, Duration::from_millis(config.election_max_ms)));
@@ -157,27 +150,27 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         Ok(Self { shared: Arc::new(Shared { server, transport, leadership, halt, tasks: Mutex::new(tasks) }) })
     }
 
-    /// Handles one RPC that the authenticated `peer` sent.
+    /// Handles one RPC of the authenticated `peer`.
     ///
     /// # Errors
-    /// [`Refused`]: tell the peer its code; nothing was done.
+    /// [`Refused`]: the RPC had no effect; send its code to the peer.
     pub async fn handle(&self, kind: RpcKind, peer: Seat, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
         if kind != RpcKind::Snapshot {
             return self.shared.server.handle(kind, peer, bytes).await;
         }
-        // In a task of its own: a leader may give up before a large state is checked, and finds it installed when it comes again.
+        // A separate task finishes the work if the leader times out on a large state. Its retry then finds the snapshot installed.
         let (this, bytes) = (self.clone(), bytes.to_vec());
         let handled = tokio::spawn(async move { this.shared.server.handle(kind, peer, &bytes).await });
         handled.await.unwrap_or_else(|ended| Err(Refused::Stopped { detail: ended.to_string() }))
     }
 
-    /// Decides something while no snapshot is received, checked or installed; `None` where one is.
+    /// Runs `decide` while no snapshot is being received, checked or installed; `None` if one is.
     pub fn between_snapshots<R>(&self, decide: impl FnOnce() -> R) -> Option<R> {
         let _no_snapshot = self.shared.server.incoming.try_lock().ok()?;
         Some(decide())
     }
 
-    /// Proposes `command` through whoever leads and waits for its answer, at most `patience`.
+    /// Proposes `command` through the current leader and waits at most `patience` for the response.
     ///
     /// # Errors
     /// [`ProposeError`]; only [`ProposeError::Unknown`] leaves open whether the command is or will be applied.
@@ -218,7 +211,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
                     Ok(Proposal::Unknown) => return Err(unknown(format!("appended at seat {leader}, not confirmed"))),
                     Ok(Proposal::Stopped(detail)) => return Err(unknown(detail)),
                     Err(TransportError::Unreachable { .. }) => {}
-                    // Its Raft stopped before it looked at the command, or this node proposed too much in the last seconds.
+                    // The leader's Raft stopped before it saw the command, or this node exceeded its proposal rate.
                     Err(TransportError::Refused { code, .. }) if code == "raft.stopped" || code == TOO_MUCH => {}
                     Err(TransportError::Refused { code, detail, .. }) => return Err(ProposeError::Refused { code, detail }),
                     Err(error) => return Err(unknown(error.to_string())),
@@ -268,7 +261,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
             };
             if let Some(leader) = leader {
                 let left = patience.saturating_sub(started.elapsed());
-                // A question changes nothing, so every failure is only a reason to ask again.
+                // The request has no side effect, so it is retried after any failure.
                 let body = rpc::encode(&wire_ms(left)).unwrap_or_default();
                 let answer = self.call(leader, RpcKind::ReadIndex, body, left).await;
                 if let Ok(rpc::ReadIndexResponse::Index(index)) =
@@ -289,9 +282,6 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     }
 
     /// Waits until entry `index` is applied here; false if it was not within `patience`.
-    ///
-    /// # Errors
-    /// [`Stopped`].
     pub async fn wait_applied(&self, index: u64, patience: Duration) -> Result<bool, Stopped> {
         let mut applied = self.shared.server.state.watch_applied();
         let reached = applied.wait_for(|applied| applied.is_some_and(|applied| applied.index >= index));
@@ -312,34 +302,34 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         Ok(read(&machine))
     }
 
-    /// Position of the last applied entry, as it moves.
+    /// Watches the position of the last applied entry.
     pub fn watch_applied(&self) -> AppliedWatch {
         AppliedWatch(self.shared.server.state.watch_applied())
     }
 
-    /// Term and leader, as they change.
+    /// Watches term and leader.
     pub fn watch_leadership(&self) -> watch::Receiver<Leadership> {
         self.shared.leadership.clone()
     }
 
-    /// The last leader whose log contradicted an applied entry. That is one peer's claim: a head certificate that differs proves a fork.
+    /// Watches the last leader whose log contradicted an applied entry. That is only one peer's claim; proof of a fork takes a conflicting
+    /// cosigned tree head.
     pub fn watch_contradicted(&self) -> watch::Receiver<Option<Contradiction>> {
         self.shared.server.gate.watch_contradicted()
     }
 
-    /// Takes nothing from `leader` as a leader or candidate for a while: it keeps something out of the log that belongs there. Once a majority
-    /// does so another node is elected.
+    /// Bans `leader` as a leader and candidate for `time`, because it censors entries. Once a majority does so, another node is elected.
     pub fn take_nothing_from(&self, leader: Seat, time: Duration) {
         self.shared.server.gate.take_nothing_from(leader, time);
     }
 
-    /// Whether nothing is taken from `leader` at present.
+    /// Whether `leader` is banned at present.
     #[must_use]
     pub fn takes_nothing_from(&self, leader: Seat) -> bool {
         self.shared.server.gate.check_not_cut_off(leader).is_err()
     }
 
-    /// Ends Raft and closes the state, because two histories are proven (`FORK`): from now on nothing may be decided from this one.
+    /// Stops Raft and closes the state after a proven fork (`FORK`), so that no decision is based on it any more.
     pub async fn close_by_fork(&self, fork: String) {
         self.shared.server.gate.close_by_fork(fork);
         self.stop().await;
@@ -355,12 +345,10 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         self.raft().metrics().borrow_watched().current_leader.and_then(seat_of)
     }
 
-    /// All figures at this moment.
     pub fn status(&self) -> RaftStatus {
         status::status(self.seat(), &self.raft().metrics().borrow_watched(), &self.shared.server.gate)
     }
 
-    /// This node's seat.
     pub fn seat(&self) -> Seat {
         self.shared.server.seat
     }
@@ -385,9 +373,6 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     }
 
     /// Adds a member that receives the log and has no vote; returns when it is committed. Leader only.
-    ///
-    /// # Errors
-    /// [`MembersError`].
     pub async fn add_learner(&self, seat: Seat, patience: Duration) -> Result<(), MembersError> {
         let change = ChangeMembers::AddNodes([(node_id(seat), ())].into());
         self.change(change, patience).await
@@ -395,9 +380,6 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
 
     /// Makes `seats` the voters. Those who are new must be learners already and admitted seats; voters left out leave the cluster.
     /// Leader only.
-    ///
-    /// # Errors
-    /// [`MembersError`].
     pub async fn change_voters(&self, seats: &BTreeSet<Seat>, patience: Duration) -> Result<(), MembersError> {
         let voters: BTreeSet<u64> = seats.iter().copied().map(node_id).collect();
         self.check_admitted(&voters)?;
@@ -435,16 +417,13 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         }
     }
 
-    /// Whether this node, while it leads, keeps the others from electing another leader. On again, its next heartbeat tells it who leads by
-    /// then: a leader whom nobody reaches hears of that in no other way, so it cannot use [`RaftHandle::transfer_leader`].
+    /// Turns this leader's heartbeats off, so that the others elect a new leader, or on again, so that it learns the result. A leader that
+    /// no peer can connect to learns it in no other way, and therefore cannot use [`RaftHandle::transfer_leader`].
     pub fn heartbeats(&self, enabled: bool) {
         self.raft().runtime_config().heartbeat(enabled);
     }
 
     /// Hands leadership to `to`, or to the voter whose log is longest; true once another seat leads. No effect on a follower.
-    ///
-    /// # Errors
-    /// [`Stopped`].
     pub async fn transfer_leader(&self, to: Option<Seat>, patience: Duration) -> Result<bool, Stopped> {
         let own = node_id(self.seat());
         let target = {
@@ -481,7 +460,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         self.stop().await;
     }
 
-    /// Ends Raft at once, without handing over: what a crash looks like to the others.
+    /// Stops Raft at once, without a handover. To the other nodes this looks like a crash.
     pub async fn stop(&self) {
         if let Err(error) = self.raft().shutdown().await {
             warn!(%error, "raft core ended by a panic");
@@ -502,7 +481,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     }
 }
 
-/// The position of the last applied entry, as it moves.
+/// Watch on the position of the last applied entry.
 #[derive(Debug, Clone)]
 pub struct AppliedWatch(watch::Receiver<Option<LogId>>);
 
@@ -518,7 +497,7 @@ impl AppliedWatch {
     }
 }
 
-/// A sized home for the caller's sink.
+/// Sized wrapper of the caller's sink.
 struct SinkBox(Box<dyn LeafSink>);
 
 impl LeafSink for SinkBox {

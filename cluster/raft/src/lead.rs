@@ -1,6 +1,7 @@
-//! What only the leader can do: append a proposal, confirm a read index.
-//! Owns: these two steps on this node, each bounded in time. Never: looks for the leader elsewhere; [`crate::handle`] does.
-//! Source: ADR 0002, pitfalls 8 and 11 (a missing leader is normal and passes).
+//! Leader-only operations: appending a proposal and confirming a read index.
+//!
+//! Both run on this node and have a time limit. [`crate::handle`] forwards them to a remote leader.
+//! Source: ADR 0002, pitfalls 8 and 11 (a missing leader is normal and transient).
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use openraft::{
 use crate::types::{Command, TypeConfig, seat_of};
 use dstack_protocol::Seat;
 
-/// How a proposal on this node ended.
+/// Outcome of a proposal on this node.
 pub(crate) enum Proposal {
     Applied {
         index: u64,
@@ -22,7 +23,7 @@ pub(crate) enum Proposal {
     },
     /// Nothing was appended.
     NotLeader(Option<Seat>),
-    /// Appended, perhaps; whether it is committed will show.
+    /// The entry may have been appended, and may still be committed.
     Unknown,
     Stopped(String),
 }
@@ -39,7 +40,7 @@ pub(crate) async fn propose<SM: RaftStateMachine<TypeConfig>>(
         Ok(done) => Proposal::Applied { index: done.log_id.index, term: done.log_id.leader_id.term, response: done.data.0 },
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => Proposal::NotLeader(forward.leader_id.and_then(seat_of)),
         Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => Proposal::Unknown,
-        // Neither can come from a command; both say that nothing was appended.
+        // A command causes neither error, and both mean that nothing was appended.
         Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_))) => {
             Proposal::NotLeader(None)
         }
@@ -47,7 +48,7 @@ pub(crate) async fn propose<SM: RaftStateMachine<TypeConfig>>(
     }
 }
 
-/// How a request for a read index ended.
+/// Outcome of a request for a read index.
 pub(crate) enum ReadIndex {
     Index(u64),
     NotLeader(Option<Seat>),
@@ -56,7 +57,7 @@ pub(crate) enum ReadIndex {
 }
 
 pub(crate) async fn read_index<SM: RaftStateMachine<TypeConfig>>(raft: &Raft<TypeConfig, SM>, patience: Duration) -> ReadIndex {
-    // The quorum round, not the lease: a lease trusts clocks that the host can bend.
+    // A quorum round is used instead of the lease, which would rely on clocks that the host controls.
     let Ok(result) = tokio::time::timeout(patience, raft.get_read_linearizer(ReadPolicy::ReadIndex)).await else {
         return ReadIndex::NoQuorum;
     };

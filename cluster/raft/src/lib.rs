@@ -1,14 +1,15 @@
-//! Consensus: an openraft node over our own log format and network, driving a [`dstack_ledger::Machine`].
+//! Raft consensus: the openraft adapter that drives a [`dstack_ledger::Machine`].
 //!
-//! Owns: the Raft node of a seat, its RPCs and what is checked of them, snapshots at checkpoint positions, linearizable reads.
-//! Never: shares, sockets, a rule of the KMS, or an openraft type in its public face.
+//! Owns: the Raft node of a seat, its RPCs and their validation, snapshots at checkpoint positions, linearizable reads.
+//! Never: holds a share, opens a socket, contains a rule of the KMS, or exposes an openraft type.
 //! Source: architecture.md §2 and §7, threshold.md §2.6, ADR 0002.
 //!
+//! - [`handle`], [`error`], [`status`], [`config`]: the interface for the rest of the node.
 //! - [`contract`]: ports for observers of applied commands and for the store of audit leaves.
-//! - [`handle`], [`error`], [`status`], [`config`]: what the node uses.
-//! - [`transport`], [`guard`]: what peers may ask, and what is refused.
-//! - [`mod@format`], [`rpc`]: bytes on disk and between nodes.
-//! - [`peers`]: RPCs over attested connections; [`audit_log`]: leaves in segment files.
+//! - [`transport`], [`guard`]: the kinds of RPC and their validation.
+//! - [`mod@format`], [`rpc`]: formats on disk and between nodes.
+//! - [`peers`]: the transport over RA-TLS.
+//! - [`audit_log`]: leaves in segment files.
 
 #![forbid(unsafe_code)]
 

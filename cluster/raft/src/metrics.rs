@@ -1,4 +1,5 @@
-//! Metrics of this crate. Owns: their names, labels and help texts. Never: an id as a label.
+//! Raft metrics.
+//!
 //! Source: style.md §9.
 
 use std::time::Duration;

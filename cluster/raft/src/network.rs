@@ -1,5 +1,6 @@
-//! openraft's network over a [`Transport`].
-//! Owns: encoding requests, checking answers, the errors that make openraft wait or retry. Never: sockets.
+//! openraft network over a [`Transport`].
+//!
+//! Owns: encoding of requests, validation of responses, and the errors that make openraft back off or retry.
 //! Source: ADR 0002, pitfalls 7 and 10 (bounded calls, pre-vote and transfer implemented).
 
 use std::{
@@ -43,13 +44,15 @@ pub(crate) struct Network<T> {
     pub(crate) depositions: Arc<Depositions>,
 }
 
-/// How often a peer's newer vote ends this node's office. One answer is enough, as Raft has it; but one peer could answer so for ever, and
-/// nobody would lead. So what a peer answers soon after an answer that counted counts only beside another peer's. An honest peer that holds
-/// a newer vote by bad luck is heard again after this time: it follows nobody until then.
+/// Rate limit on step-downs caused by a peer's newer vote.
+///
+/// In Raft, one response with a newer vote deposes the leader, so a malicious peer could keep the cluster leaderless. After such a response
+/// has counted, further ones from that peer count for a while only together with another peer's. An honest peer that happens to hold a
+/// newer vote follows no leader until that time has passed.
 #[derive(Debug, Default)]
 pub(crate) struct Depositions(Mutex<BTreeMap<u64, Told>>);
 
-/// Newer votes that one peer answered with.
+/// History of the newer votes that one peer reported.
 #[derive(Debug, Clone, Copy)]
 struct Told {
     last: Instant,
@@ -58,9 +61,9 @@ struct Told {
     pause: Duration,
 }
 
-/// The first pause; it doubles with each answer that counts, up to the longest, and begins anew after a longer quiet.
+/// First and longest pause. It doubles with each response that counts, and is reset after a longer quiet period.
 const DEPOSITION_PAUSE: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));
-/// Answers of two peers that come so close tell of the same election.
+/// Responses of two peers within this time are attributed to the same election.
 const DEPOSITION_TOGETHER: Duration = Duration::from_secs(3);
 
 impl Depositions {
@@ -98,7 +101,7 @@ impl<T: Transport> RaftNetworkFactory<TypeConfig> for Network<T> {
     }
 }
 
-/// The way to one peer.
+/// Connection to one peer.
 pub(crate) struct Peer<T> {
     seat: Seat,
     target: u64,
@@ -107,7 +110,7 @@ pub(crate) struct Peer<T> {
     depositions: Arc<Depositions>,
 }
 
-/// A vote that a peer only tells of. It ends this node's office; whom this node follows, that leader has to show itself.
+/// Marks a vote that a peer merely reports as uncommitted. It deposes this node, but the new leader must still prove itself.
 fn uncommitted(vote: Vote) -> Vote {
     Vote { committed: false, ..vote }
 }
@@ -121,7 +124,7 @@ impl<T: Transport> Peer<T> {
         let Some(seat) = seat_of(self.target) else {
             return Err(RPCError::Unreachable(Unreachable::from_string(format!("node id {} is no seat", self.target))));
         };
-        // The transport keeps the time too; this bound holds even if it does not.
+        // The transport has a timeout too; this one holds even if that fails.
         let answer = tokio::time::timeout(timeout, self.transport.call(seat, kind, body, timeout)).await;
         let error = match answer {
             Ok(Ok(bytes)) => return Ok(bytes),
@@ -271,7 +274,7 @@ mod tests {
         let counted: Vec<u64> = (0..18_000u64).filter(|beat| depositions.counts(2, start + Duration::from_millis(beat * 200))).collect();
         let at_s: Vec<u64> = counted.iter().map(|beat| beat / 5).collect();
         assert_eq!(at_s, [0, 30, 90, 210, 450, 930, 1530, 2130, 2730, 3330]);
-        // Beside another peer's it counts at once.
+        // Together with another peer's response it counts at once.
         let now = start + Duration::from_secs(3601);
         assert!(!depositions.counts(2, now) && depositions.counts(3, now) && depositions.counts(2, now));
     }

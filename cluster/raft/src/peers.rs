@@ -1,6 +1,7 @@
-//! Raft RPCs over attested node connections.
-//! Owns: the way of an RPC through HTTP/2: `POST /raft/v1/<kind>`, 200 and the answer, or a refusal as `code`, newline, text.
-//! Never: decides who may connect; [`dstack_ratls`] proves the peer's seat, [`crate::guard`] judges what it says.
+//! Raft transport over RA-TLS.
+//!
+//! An RPC is an HTTP/2 request `POST /raft/v1/<kind>`. The reply is status 200 with the response, or a refusal as code, newline and text.
+//! [`dstack_ratls`] authenticates the peer, and [`crate::guard`] validates its messages.
 //! Source: architecture.md §2 (HELLO, RPCs); ADR 0002, pitfall 7.
 
 use std::{
@@ -30,7 +31,6 @@ use crate::{
     transport::{RpcKind, Transport, TransportError},
 };
 
-/// Where the RPCs are served.
 pub const PATH: &str = "/raft/v1";
 /// Longest refusal text that is kept.
 const REFUSAL_CHARS_MAX: usize = 512;
@@ -42,7 +42,7 @@ pub struct Peers {
     silent: Mutex<BTreeMap<Seat, Silence>>,
 }
 
-/// A seat that does not answer, and what was last said of it in the log.
+/// Logging state for a seat that does not respond.
 #[derive(Debug)]
 struct Silence {
     /// The reason without its numbers.
@@ -50,11 +50,10 @@ struct Silence {
     logged: Instant,
 }
 
-/// Between two lines about one seat.
+/// Shortest interval between log lines about one seat.
 const LINE_EVERY: Duration = Duration::from_secs(1);
 
 impl Peers {
-    /// No peers yet.
     pub fn new() -> Self {
         Self::default()
     }
@@ -64,7 +63,6 @@ impl Peers {
         self.clients.write().unwrap_or_else(PoisonError::into_inner).insert(seat, client);
     }
 
-    /// Forgets `seat`.
     pub fn remove(&self, seat: Seat) {
         self.clients.write().unwrap_or_else(PoisonError::into_inner).remove(&seat);
     }
@@ -73,7 +71,7 @@ impl Peers {
         self.clients.read().unwrap_or_else(PoisonError::into_inner).get(&seat).cloned()
     }
 
-    /// One line when a seat falls silent or does so for another reason, one when it answers again: not one for each heartbeat.
+    /// Logs when a seat stops responding, when the reason changes and when it responds again, instead of at each heartbeat.
     fn note(&self, seat: Seat, outcome: &Result<Vec<u8>, TransportError>) {
         let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
         let error = match outcome {
@@ -98,7 +96,7 @@ impl Peers {
         let unreachable = |detail: String| TransportError::Unreachable { to: to.0, detail };
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         let client = self.client(to).ok_or_else(|| unreachable("address unknown".to_owned()))?;
-        // First the connection alone: until it stands, the peer has certainly seen nothing of the call.
+        // Connect separately, because a failure up to here guarantees that the peer has not seen the call.
         match tokio::time::timeout(timeout, client.peer()).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => return Err(unreachable(error.to_string())),
@@ -125,7 +123,7 @@ impl Peers {
 
 #[cfg(feature = "insecure-rogue")]
 impl Peers {
-    /// Says what a liar wants to say, to a muted seat too.
+    /// Sends a forged RPC, even to a muted seat.
     ///
     /// # Errors
     /// As [`Transport::call`].
@@ -146,15 +144,15 @@ impl Transport for Peers {
     }
 }
 
-/// Whether a peer's node key may speak for its seat. Its HELLO proves only that it holds the key and claims the seat.
+/// Check that a peer's node key is admitted for its seat. HELLO proves only that the peer holds the key and claims the seat.
 ///
-/// architecture.md §2: a key that the log has not admitted for that seat may only send its Admit and receive the log. So this
-/// answers false for a seat that the state gives to another key, and for keys it does not know, except while this node itself has
-/// no state: then it knows nobody and takes the log from whom its configuration names.
+/// A key that the log has not admitted may only send its Admit and receive the log (architecture.md §2). The check therefore fails for a
+/// seat that belongs to another key, and for unknown keys. The exception is a node without state, which knows no keys and accepts the log
+/// from its configured peers.
 pub type IsAdmitted = Arc<dyn Fn(&NodePeer) -> bool + Send + Sync>;
 
-/// The routes that answer the other seats; to be merged into the router of node connections. Peers that `is_admitted` refuses may only
-/// propose, which the machine judges, and ask where this node's log is.
+/// Routes of the Raft RPCs, to be merged into the router of node connections. Peers that fail `is_admitted` may only request this node's
+/// position and propose commands, which the machine validates.
 pub fn router<M: Machine, O: AppliedObserver<M>, T: Transport>(handle: RaftHandle<M, O, T>, is_admitted: IsAdmitted) -> Router {
     Router::new()
         .route(&format!("{PATH}/{{kind}}"), post(answer::<M, O, T>))
@@ -162,20 +160,20 @@ pub fn router<M: Machine, O: AppliedObserver<M>, T: Transport>(handle: RaftHandl
         .with_state(Served { handle, is_admitted, proposed: Arc::default() })
 }
 
-/// Bytes that one seat may propose a second, and at once. Every node keeps them for ever, and a liar would fill all disks.
+/// Rate and burst of the bytes that one seat may propose. Every node keeps them for ever, so a malicious member could fill all disks.
 const PROPOSED_BYTES_EACH_S: u64 = 4 * 1024 * 1024;
 const PROPOSED_BYTES_BURST: u64 = 64 * 1024 * 1024;
-/// Least that one proposal counts for.
+/// Minimum charge for one proposal.
 const PROPOSAL_BYTES_MIN: usize = 4 * 1024;
-/// Refusal code of a proposal above that; nothing was done, and it may come again.
+/// Refusal code of a proposal above the rate. It had no effect and may be retried.
 pub(crate) const TOO_MUCH: &str = "raft.too-much";
 
-/// What each seat may still propose, and since when.
+/// Token bucket of each seat: remaining bytes and time of the last refill.
 #[derive(Default)]
 struct Proposed(Mutex<BTreeMap<Seat, (u64, Instant)>>);
 
 impl Proposed {
-    /// Takes `bytes` of what `seat` may propose; false, and nothing taken, where it is not enough.
+    /// Charges `bytes` to `seat`. Returns false, and charges nothing, if its budget is too small.
     fn take(&self, seat: Seat, bytes: usize, now: Instant) -> bool {
         let mut seats = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (left, since) = seats.entry(seat).or_insert((PROPOSED_BYTES_BURST, now));
@@ -213,7 +211,7 @@ async fn answer<M: Machine, O: AppliedObserver<M>, T: Transport>(
     let Some(kind) = RpcKind::from_name(&kind) else {
         return (StatusCode::NOT_FOUND, "raft.unknown\nno such rpc").into_response();
     };
-    // A node that lost its key asks whom the others follow before it takes the log from anybody.
+    // A node that lost its key must be able to poll for the leader before it accepts a log.
     if !matches!(kind, RpcKind::Propose | RpcKind::Position) && !is_admitted(&peer) {
         return (StatusCode::FORBIDDEN, "raft.not-admitted\nthis node key is not admitted for its seat").into_response();
     }
@@ -237,7 +235,7 @@ async fn answer<M: Machine, O: AppliedObserver<M>, T: Transport>(
     }
 }
 
-/// What a proposal counts for: each is an entry, a sync and a message to everybody, however short.
+/// Charge for a proposal. Even the shortest costs an entry, a sync and a message to every node.
 fn weight<M: Machine>(body: &[u8]) -> usize {
     let command = rpc::decode::<rpc::ProposeRequest<'_>>(body).map_or(body.len(), |request| M::weight(request.command));
     command.max(PROPOSAL_BYTES_MIN)
@@ -270,7 +268,7 @@ mod tests {
         assert_eq!((taken(3, 1000), taken(3, 1500)), (4, 2));
         assert_eq!(taken(2, 1500), 64, "another seat has its own");
         assert_eq!(taken(3, 3_600_000), 64, "and no more after an hour");
-        // Many small ones in little time: fractions are not lost, nor made.
+        // Many small proposals in a short time neither lose nor gain budget by rounding.
         let small =
             (0..1000u64).filter(|step| proposed.take(Seat(3), 4194, start + Duration::from_micros(3_600_000_000 + step * 1000))).count();
         assert!((990..=1000).contains(&small), "{small}");

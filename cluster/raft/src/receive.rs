@@ -1,6 +1,7 @@
-//! Collects a snapshot that arrives in chunks.
-//! Owns: the one transfer under way and its bounds. Never: reads the snapshot.
-//! Source: architecture.md §7 (a snapshot is data from a stranger).
+//! Reassembly of a snapshot from its chunks.
+//!
+//! Never: interprets the snapshot.
+//! Source: architecture.md §7 (the sender of a snapshot is not trusted).
 //!
 //! Only the newest leader's transfer is kept, so a node holds at most one snapshot of at most [`SNAPSHOT_BYTES_MAX`] in memory,
 //! and memory grows with what arrives, not with what is announced.
@@ -24,7 +25,7 @@ pub(crate) struct Incoming {
     data: Vec<u8>,
 }
 
-/// What a chunk led to.
+/// State of the transfer after a chunk.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Received {
     /// Send from this offset on.

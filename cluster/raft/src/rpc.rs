@@ -1,5 +1,6 @@
-//! Bytes of the Raft RPCs: a version byte, then postcard.
-//! Owns: message layouts and their conversion from and to openraft's types. Never: trusts them; see [`crate::guard`].
+//! Wire format of the Raft RPCs: a version byte, then postcard.
+//!
+//! Owns: message layouts and their conversion from and to openraft's types. [`crate::guard`] validates their content.
 //! Source: ADR 0003 (postcard is positional: a changed layout is a new version).
 //!
 //! Entries travel in their stored layout ([`crate::format`]), so what is replicated is what is kept.
@@ -22,25 +23,16 @@ pub(crate) const APPEND_ENTRIES_MAX: usize = 1024;
 pub enum RpcFormatError {
     /// Empty, or another version: the peer runs another release.
     #[error("unknown rpc version {got:?}, this build speaks {RPC_VERSION}")]
-    Version {
-        /// The first byte, if any.
-        got: Option<u8>,
-    },
+    Version { got: Option<u8> },
     /// Not the postcard layout of the message.
     #[error("malformed rpc: {detail}")]
-    Malformed {
-        /// For people.
-        detail: String,
-    },
+    Malformed { detail: String },
     /// An entry, vote or membership inside does not follow its layout.
     #[error("malformed record in rpc: {0}")]
     Record(#[from] FormatError),
     /// More entries than one append may carry.
     #[error("{got} entries in one append, the limit is {APPEND_ENTRIES_MAX}")]
-    Entries {
-        /// How many.
-        got: usize,
-    },
+    Entries { got: usize },
 }
 
 pub(crate) fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, RpcFormatError> {
@@ -58,7 +50,7 @@ pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, RpcFo
     }
 }
 
-/// Position of an entry: the leader that wrote it, and where.
+/// Id of an entry: the leader that wrote it, and its index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LogIdWire {
     term: u64,
@@ -86,7 +78,7 @@ fn wire_log_id(log_id: Option<&LogId>) -> Result<Option<LogIdWire>, FormatError>
     log_id.map(LogIdWire::try_from).transpose()
 }
 
-/// Who leads or wants to, and whether a quorum granted it.
+/// A leader or candidate, and whether a quorum has elected it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VoteWire {
     term: u64,
@@ -300,9 +292,9 @@ pub(crate) enum ProposeResponse<'a> {
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ReadIndexResponse {
-    /// A read at or after this index sees every write acknowledged before the question.
+    /// A read at or after this index sees every write that was acknowledged before the request.
     Index(u64),
-    /// Ask that seat, if one is named.
+    /// Retry at that seat, if one is named.
     NotLeader(Option<u16>),
     /// No quorum confirmed the leader.
     NoQuorum,

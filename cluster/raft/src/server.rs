@@ -1,5 +1,6 @@
-//! Answers the Raft RPCs of peers.
-//! Owns: the way of one RPC from bytes to openraft and back. Never: accepts one that [`crate::guard`] refuses; never sends any.
+//! Server side of the Raft RPCs.
+//!
+//! Each RPC is decoded, validated by [`crate::guard`], and only then passed to openraft.
 //! Source: architecture.md §2 and §7.
 
 use std::{
@@ -39,7 +40,6 @@ use crate::{
 /// Longest time a forwarded proposal or read may wait here, whatever the peer asks for.
 const PATIENCE_MAX: Duration = Duration::from_secs(30);
 
-/// The server side of one node's Raft.
 pub(crate) struct Server<M: Machine, O: AppliedObserver<M>> {
     pub(crate) seat: Seat,
     pub(crate) raft: Raft<TypeConfig, StateMachine<M, O>>,
@@ -53,7 +53,7 @@ pub(crate) struct Server<M: Machine, O: AppliedObserver<M>> {
     pub(crate) voters: Option<BTreeSet<Seat>>,
 }
 
-/// Asks for a certificate of a snapshot's head before the snapshot replaces the state. Handed the state that it would become.
+/// Check that a snapshot's tree head is cosigned, before the snapshot replaces the state. Its argument is the restored machine.
 pub type Vouched<M> = Arc<dyn Fn(M) -> futures::future::BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
 fn higher_vote(vote: Vote) -> Result<Vec<u8>, Refused> {
@@ -119,7 +119,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         self.state.applied().map_or(0, |applied| applied.index)
     }
 
-    /// Who may vote by this node's applied state (architecture.md §7, Seats).
+    /// The eligible voters according to this node's applied state (architecture.md §7, Seats).
     pub(crate) fn eligible(&self) -> Result<Eligible, Refused> {
         let seats = self.state.read().map_err(|broken| Refused::Stopped { detail: broken.to_string() })?.seats();
         let in_force = self.raft.metrics().borrow_watched().membership_config.voter_ids().collect();
@@ -130,7 +130,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         let mut request = rpc::decode_append(bytes)?;
         self.check_sender(RpcKind::Append, &request.vote, peer)?;
         guard::check_append(&request)?;
-        // Before anything is compared: a leader that was cut off holds entries that were never committed, and has only to hear of its
+        // This comes before any comparison of logs: a leader that was partitioned holds uncommitted entries, and only needs to learn of its
         // successor.
         if let Some(newer) = self.newer_vote(&request.vote) {
             return higher_vote(newer);
@@ -139,7 +139,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
             return higher_vote(asked_to_stand_again);
         }
         if let Some(contradiction) = self.contradiction(&request).await? {
-            // The vote again: a successor's entry may have been applied since it was looked at first.
+            // Check the vote again, because a successor's entry may have been applied since the first check.
             if let Some(newer) = self.newer_vote(&request.vote) {
                 return higher_vote(newer);
             }
@@ -175,12 +175,11 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         (ours > *leader).then_some(ours)
     }
 
-    /// A node that has state follows a new leader only with a majority of the voters behind it, because anybody may claim to lead
-    /// (architecture.md §2, "Leaders and forks").
-    /// The leader itself counts, this node if it gave its vote, and others that voted for the leader or follow it.
+    /// Checks that a new leader has a majority of the voters, because any member can claim to lead (architecture.md §2, "Leaders and
+    /// forks"). The majority can include the leader, this node if it voted for it, and others that voted for it or follow it.
     ///
-    /// Returns a vote that has the leader stand for election again, where a majority cannot be found for a while and this node did not vote:
-    /// those who voted may have stopped since. An honest leader is elected again, with this node's vote.
+    /// If no majority is found for a while and this node did not vote, the leader's voters may have stopped since. The returned vote then
+    /// forces a new election, which an honest leader wins with this node's vote.
     async fn check_backed(&self, vote: &Vote) -> Result<Option<Vote>, Refused> {
         let leader = vote.leader_id;
         let ours = self.our_vote();
@@ -190,8 +189,8 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         let trusts_its_state = self.applied_index() > 0 && self.gate.is_open();
         let needed = match &self.voters {
             _ if trusts_its_state => Needed::MajorityOf(self.raft.metrics().borrow_watched().membership_config.membership().clone()),
-            // It knows no configuration yet. Who may vote does not change, and others know whom they follow: a liar that had it to itself would
-            // have two voices against each leader.
+            // This node has no configuration yet, but the voters are fixed and can be polled. Otherwise a malicious member could capture
+            // this node and hold two votes against every leader.
             Some(voters) if self.gate.lost_its_state() => Needed::OthersOf(voters.iter().copied().map(node_id).collect()),
             // The cluster is being formed.
             _ => return Ok(None),
@@ -203,7 +202,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         if !needed.are_met_by(&behind) {
             let voted = behind.len() > 1;
             let (backing, gate, asked) = (Arc::clone(&self.backing), Arc::clone(&self.gate), needed.clone());
-            // In a task of its own: a leader may give up this append before the farthest voter answers, and the next one finds what was learned.
+            // A separate task finishes the poll if the leader times out first. Its next append then finds the result.
             let asking = tokio::spawn(async move {
                 let behind = backing.ask(leader, behind, &asked).await;
                 if asked.are_met_by(&behind) {
@@ -234,7 +233,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         ids.map(|ids| ids.get(&index).copied()).map_err(|cause| Refused::Stopped { detail: cause.to_string() })
     }
 
-    /// Where the leader's log contradicts what is applied here. A node never un-applies (architecture.md §2).
+    /// Finds a contradiction between the leader's log and the applied entries, which are never undone (architecture.md §2).
     async fn contradiction(&self, request: &AppendRequest) -> Result<Option<guard::Contradiction>, Refused> {
         let applied = self.state.applied();
         let first = request.prev_log_id.map_or(0, |prev| prev.index);
@@ -258,7 +257,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
             return Err(Refused::Abstaining { term });
         }
         let candidate = request.vote.leader_id;
-        // Only a leader can end its own lease: a candidate that says so by itself waits like any other.
+        // Only a leader can end its own lease. A candidate that merely claims a transfer waits like any other.
         request.leadership_transfer = request.leadership_transfer && self.gate.is_successor(candidate.node_id).await;
         let response = match kind {
             RpcKind::PreVote => self.raft.pre_vote(request).await,
@@ -287,7 +286,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
             let asked = VoteWire::try_from(&asked_to_stand_again).map_err(rpc::RpcFormatError::from)?;
             return Ok(rpc::encode(&SnapshotResponseWire::Done(asked))?);
         }
-        // Kept until the snapshot is installed: a leader that gave up meanwhile and begins anew has to wait, and is told below that it is there.
+        // The lock is held until the snapshot is installed. A leader that restarts the transfer has to wait, and then finds it installed.
         let Ok(mut incoming) = self.incoming.try_lock() else {
             return Err(Refused::Snapshot { detail: "the one before is still being checked".to_owned() });
         };
@@ -324,7 +323,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         if !at_checkpoint {
             return Err(refused("not taken at a checkpoint position".to_owned()));
         }
-        // Nothing in the snapshot vouches for the snapshot: its head must be certified by signers that this node knows already.
+        // A snapshot cannot authenticate itself: signers that this node already knows must have cosigned its tree head.
         (self.vouched)(restored).await.map_err(refused)?;
         let eligible = Eligible { seats, ..self.eligible()? };
         let seats = eligible.strangers(meta.last_membership.membership());
@@ -339,7 +338,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         if followed.committed && followed.leader_id == request.from_leader().leader_id {
             self.gate.note_successor(*request.to_node_id());
         }
-        // All are told, so that they let the successor stand; it alone acts.
+        // Every node gets the announcement, so that it lets the successor stand. Only the successor acts on it.
         if *request.to_node_id() != node_id(self.seat) {
             return Ok(rpc::encode(&TransferResponseWire::Accepted)?);
         }
@@ -378,7 +377,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         Ok(rpc::encode(&wire)?)
     }
 
-    /// architecture.md §7: highest term seen, last index. It changes nothing.
+    /// Reports the highest term seen and the last index (architecture.md §7). Has no side effect.
     fn position(&self, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
         rpc::decode::<()>(bytes)?;
         let (term, last_index) = {

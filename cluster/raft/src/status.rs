@@ -1,5 +1,4 @@
-//! What a node's Raft looks like at one moment.
-//! Owns: the figures for operators, metrics and the recovery protocol. Never: decides anything.
+//! Status of a Raft node, for operators, metrics and vote recovery.
 
 use std::collections::BTreeSet;
 
@@ -12,37 +11,31 @@ use crate::{
     types::{TypeConfig, seat_of},
 };
 
-/// Who leads, by this node's knowledge.
+/// Term and leader as known to this node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Leadership {
-    /// Current term.
     pub term: u64,
-    /// The leader, if known.
     pub leader: Option<Seat>,
-    /// Whether this node is it.
+    /// Whether this node is the leader.
     pub is_leader: bool,
 }
 
 /// Whether a node votes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Voting {
-    /// It lost its votes and asks the others where it must have been.
+    /// The node lost its votes and is polling its peers for a safe position.
     AwaitingConfirmation,
-    /// The others said where it must have been; it has not come there again.
+    /// The peers confirmed a safe position, which the node has not reached yet.
     CatchingUp {
         /// The entry that it must have applied.
         until_index: u64,
     },
-    /// It votes.
     Votes,
 }
 
-/// A node's Raft at one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftStatus {
-    /// This node.
     pub seat: Seat,
-    /// Term and leader.
     pub leadership: Leadership,
     /// Highest term in which this node voted or follows.
     pub voted_term: u64,
@@ -60,38 +53,31 @@ pub struct RaftStatus {
     pub voters: BTreeSet<Seat>,
     /// Members that do not vote.
     pub learners: BTreeSet<Seat>,
-    /// Whether it votes.
     pub voting: Voting,
     /// Whether Raft runs; the reason if it stopped by an error.
     pub running: Result<(), String>,
-    /// The last leader whose log contradicted an applied entry; nothing is taken from it for a while.
+    /// The last leader that was banned because its log contradicted an applied entry.
     pub contradicted: Option<Contradiction>,
-    /// Set once two histories are proven: the state is closed.
+    /// Set once a fork is proven and the state is closed.
     pub fork: Option<String>,
 }
 
-/// Why Raft stopped by itself. The process ends and may start again, unless a variant says otherwise.
+/// Fatal error of Raft. The process exits and may be restarted.
 #[non_exhaustive]
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
 pub enum Halt {
-    /// There was no space for what had to be durable; nothing of it was acknowledged. The operator's to fix: free space.
+    /// The disk is full; the failed write was not acknowledged. The operator must free space.
     #[error("no space for what must be durable: {detail}")]
-    DiskFull {
-        /// What could not be written.
-        detail: String,
-    },
-    /// The store failed otherwise: after a failed flush nobody knows what the disk holds until it is read anew.
+    DiskFull { detail: String },
+    /// The store failed for another reason. After a failed flush, the disk's content is unknown until it is read again.
     #[error("the store failed: {detail}")]
-    Store {
-        /// From the store.
-        detail: String,
-    },
+    Store { detail: String },
     /// Our fault.
     #[error("raft panicked")]
     Panicked,
 }
 
-/// `None` while Raft runs, and after it was told to stop.
+/// `None` while Raft runs, and after a requested stop.
 pub(crate) fn halt(metrics: &RaftMetrics<TypeConfig>, disk_was_full: bool) -> Option<Halt> {
     match &metrics.running_state {
         Ok(()) | Err(Fatal::Stopped) => None,

@@ -1,5 +1,6 @@
-//! How one node's Raft reaches another's.
-//! Owns: the kinds of RPC, their size limits, the trait and its errors. Never: sockets; those are in [`crate::peers`] and in tests.
+//! Transport interface between Raft nodes.
+//!
+//! Owns: the kinds of RPC, their size limits, the trait and its errors. [`crate::peers`] implements it.
 //! Source: architecture.md §2 (peers are authenticated); ADR 0002, pitfall 7 (every call is bounded in time).
 
 use std::{fmt, future::Future, time::Duration};
@@ -11,14 +12,14 @@ use dstack_protocol::{
 
 use crate::{format::ENTRY_OVERHEAD_BYTES, rpc::APPEND_ENTRIES_MAX};
 
-/// What a peer may ask of a node's Raft.
+/// Kind of a Raft RPC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RpcKind {
     /// Log entries from the leader; empty ones are heartbeats.
     Append,
     /// A candidate's request for a vote.
     Vote,
-    /// Whether a vote would be granted; changes nothing.
+    /// A request whether a vote would be granted. It has no side effect.
     PreVote,
     /// One chunk of a snapshot from the leader.
     Snapshot,
@@ -28,7 +29,7 @@ pub enum RpcKind {
     Propose,
     /// The log index that a linearizable read must wait for.
     ReadIndex,
-    /// Where the receiver's log and votes are, for a node that lost its own.
+    /// The receiver's term and log position, for a node that lost its own.
     Position,
 }
 
@@ -99,47 +100,30 @@ impl fmt::Display for RpcKind {
     }
 }
 
-/// Why a call gave no answer.
+/// Failure of an RPC.
 #[non_exhaustive]
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
 pub enum TransportError {
     /// No connection: the peer has seen nothing of this call. Retry later.
     #[error("seat {to} is unreachable: {detail}")]
-    Unreachable {
-        /// The peer.
-        to: u16,
-        /// For people.
-        detail: String,
-    },
+    Unreachable { to: u16, detail: String },
     /// No answer in time; the peer may or may not have acted.
     #[error("no answer from seat {to} within {timeout_ms} ms")]
-    Timeout {
-        /// The peer.
-        to: u16,
-        /// The bound that passed.
-        timeout_ms: u64,
-    },
+    Timeout { to: u16, timeout_ms: u64 },
     /// The connection broke before the answer; the peer may or may not have acted.
     #[error("connection to seat {to} broke: {detail}")]
-    Broken {
-        /// The peer.
-        to: u16,
-        /// For people.
-        detail: String,
-    },
+    Broken { to: u16, detail: String },
     /// The peer refused the call and has not acted.
     #[error("seat {to} refused: {code}: {detail}")]
     Refused {
-        /// The peer.
         to: u16,
         /// The refusal's stable code, see [`crate::guard::Refused::code`].
         code: String,
-        /// For people.
         detail: String,
     },
 }
 
-/// A way to call the Raft of another seat. The implementation authenticates the peer as that seat.
+/// Client side of the Raft RPCs. An implementation must authenticate the peer as the addressed seat.
 pub trait Transport: Send + Sync + 'static {
     /// Sends `body` to `to` and waits at most `timeout` for the answer.
     fn call(

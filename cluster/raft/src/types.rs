@@ -1,6 +1,7 @@
-//! The openraft type configuration and its aliases.
-//! Owns: which concrete types openraft runs with here. Never: bytes on disk or on a wire; those are [`crate::format`] and
-//! [`crate::rpc`], so that no alpha release owns a stored byte.
+//! openraft type configuration and aliases.
+//!
+//! These types are never serialized directly. [`crate::format`] and [`crate::rpc`] define the bytes, so that no format depends on an alpha
+//! release of openraft.
 //! Source: ADR 0002.
 
 use std::fmt;
@@ -43,7 +44,7 @@ impl fmt::Display for Response {
 }
 
 openraft::declare_raft_types!(
-    /// Node ids are seats; addresses are none of Raft's business, so a node carries nothing.
+    /// Node ids are seats. Addresses belong to the transport, so a node carries no data.
     pub TypeConfig:
         D = Command,
         R = Response,

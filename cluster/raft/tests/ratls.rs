@@ -1,4 +1,4 @@
-//! Three nodes whose Raft runs over attested TLS connections on the loopback, on disk, with audit segments.
+//! Three Raft nodes over RA-TLS on loopback, with on-disk stores and audit segments.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::{
@@ -165,7 +165,7 @@ impl World {
         Node { seat, raft, peers, audit, address, server, shutdown, _dir: dir }
     }
 
-    /// Tells every node of `nodes` how to reach the others.
+    /// Gives every node of `nodes` a client for each of the others.
     fn connect(&self, nodes: &[Node]) {
         for node in nodes {
             let limits = PeerLimits { backoff_max: Duration::from_millis(200), ..PeerLimits::default() };
@@ -208,7 +208,7 @@ async fn three_nodes_agree_over_attested_connections() {
         assert_eq!(leaves[29].body, b"command 29");
     }
 
-    // One member asks another with an RPC that names a third: refused over the wire, with its code.
+    // An RPC that names a third member as its sender is refused over the wire, with its code.
     let leader = nodes[0].raft.leader().unwrap();
     let liar = nodes.iter().find(|node| Seat(node.seat) != leader).unwrap();
     let victim = nodes.iter().find(|node| Seat(node.seat) != leader && node.seat != liar.seat).unwrap();

@@ -1,5 +1,6 @@
-//! Positions of the other nodes in the log, and the return to voting of a node that lost its votes.
-//! Owns: asking them, the return to voting. Never: the rule by which answers count ([`crate::confirm`]).
+//! Polling of peers' log positions, and the return to voting after lost votes.
+//!
+//! The rule that evaluates the reports is in [`crate::confirm`].
 //! Source: architecture.md §7, "Rollback of a disk".
 
 use std::{sync::Arc, time::Instant};
@@ -35,11 +36,8 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         futures::future::join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Asks the others where a node without a record of its own votes must have been, until enough of them answered. It does not vote
-    /// yet: see [`RaftHandle::vote_again`]. `first_run`: this node knows that it never took part.
-    ///
-    /// # Errors
-    /// [`Stopped`].
+    /// Polls `others` until their reports yield a safe term and index for a node that has no record of its votes. The node does not vote
+    /// yet; see [`RaftHandle::vote_again`]. `first_run`: this node is known never to have taken part.
     pub async fn confirm(&self, others: &[Seat], first_run: bool) -> Result<Confirmation, Stopped> {
         if first_run {
             self.shared.server.gate.note_first_run();
@@ -64,16 +62,16 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
 
     /// Lets this node vote again after a restart, as far as `abstention` allows (architecture.md §7, "Rollback of a disk").
     ///
-    /// The abstention rests on what others say of their positions, and one of them may name one that no log reaches. So it also ends once
-    /// reads through one leader have had a majority for `confirm::CLAIM_PATIENCE` and this node has applied what they name: every entry
-    /// that it ever acknowledged and that was committed is among those.
+    /// The abstention rests on reported positions, and a malicious peer may report one that no log reaches. It therefore also ends once
+    /// reads through one leader have had a majority for `CLAIM_PATIENCE` and this node has applied their read index. That index covers
+    /// every committed entry that the node ever acknowledged.
     pub fn vote_again(&self, abstention: Abstention) {
         self.shared.server.gate.open(abstention);
         let weak = Arc::downgrade(&self.shared);
         let task = tokio::spawn(async move {
             let blocked = Instant::now();
             let mut led: Option<(u64, Instant)> = None;
-            // It stands for election itself only in terms in which it may vote.
+            // The node stands for election only in terms in which it may vote.
             while let Some(shared) = weak.upgrade() {
                 let this = Self { shared };
                 let (raft, gate) = (this.raft(), &this.shared.server.gate);
@@ -98,7 +96,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
                         _ => None,
                     };
                 }
-                // Not held while it sleeps: the handle may be dropped.
+                // The handle is released during the sleep, so that it can be dropped.
                 drop(this);
                 let _moved_or_not = tokio::time::timeout(RETRY_PAUSE.1, applied.changed()).await;
             }

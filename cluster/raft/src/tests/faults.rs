@@ -1,4 +1,4 @@
-//! Clusters with faults: crashes, cuts, slow and lossy wires, nodes that fell behind.
+//! Clusters under faults: crashes, partitions, slow and lossy links, lagging nodes.
 
 use std::time::{Duration, Instant};
 
@@ -77,7 +77,7 @@ async fn a_node_that_was_cut_off_does_not_raise_the_term() {
     tokio::time::sleep(Duration::from_millis(4 * cluster.config.election_max_ms)).await;
     cluster.wires.heal();
     assert_eq!(cluster.leader(&[1, 2, 3]).await, leader);
-    // Pre-vote: it asked and was told no, so its return disturbs nobody.
+    // Its pre-votes were refused, so its return causes no election.
     assert_eq!(cluster.node(leader).status().leadership.term, term);
 }
 

@@ -1,4 +1,4 @@
-//! Members that lie: what a node refuses of them.
+//! Refusal of RPCs from Byzantine members.
 
 use std::collections::BTreeSet;
 
@@ -63,7 +63,7 @@ impl Scene {
         self.cluster.node(self.victim).handle(kind, Seat(self.liar), body).await
     }
 
-    /// The victim, which hears of nobody else, gives the liar its vote: of three, that is a majority.
+    /// Isolates the victim until it votes for the liar, which makes a majority of three.
     async fn elected(&self) -> LeaderId {
         let all: Vec<u16> = self.cluster.nodes.keys().copied().filter(|seat| *seat != self.victim).collect();
         self.cluster.wires.cut(&[self.victim], &all, Some(Fault::Down));
@@ -79,7 +79,7 @@ impl Scene {
         leader
     }
 
-    /// Nothing disturbed the leader.
+    /// Asserts that the leader was not disturbed.
     async fn still_works(&self) {
         self.cluster.set(self.victim, "z", "9").await.unwrap();
         let all: Vec<u16> = self.cluster.nodes.keys().copied().collect();
@@ -153,7 +153,7 @@ async fn an_elected_leader_that_contradicts_an_applied_entry_is_cut_off_and_the_
     let Err(Refused::Contradicted(seen)) = scene.send(RpcKind::Append, &body).await else { panic!("the contradiction was not seen") };
     assert_eq!((seen.index, seen.ours, seen.theirs, seen.leader), (applied, scene.term, usurper.term, u64::from(scene.liar)));
     assert_eq!(scene.cluster.node(scene.victim).status().contradicted, Some(seen));
-    // Nothing more is taken from it as a leader or candidate.
+    // It is now banned as a leader and candidate.
     assert!(matches!(scene.send(RpcKind::Append, &body).await, Err(Refused::CutOff { .. })));
     assert!(matches!(scene.send(RpcKind::Vote, &[]).await, Err(Refused::CutOff { .. })));
     // One peer's claim stops nobody: the other two go on.
@@ -222,7 +222,7 @@ async fn a_claimed_position_that_no_log_reaches_keeps_nobody_from_voting() {
     scene.cluster.kill(scene.victim).await;
     scene.cluster.nodes.get_mut(&scene.victim).unwrap().wipe();
     scene.cluster.restart_abstaining(scene.victim).await;
-    // What `confirm` concludes where one answer names a plausible position that is not so.
+    // This is the result of `confirm` if one peer reports a plausible but false position.
     let victim = scene.cluster.node(scene.victim).clone();
     victim.vote_again(Abstention { terms_to: scene.term + 1000, until_index: 1_000_000 });
     assert_eq!(victim.status().voting, Voting::CatchingUp { until_index: 1_000_000 });
@@ -294,7 +294,7 @@ async fn refuses_a_configuration_whose_voters_hold_no_seat() {
     let voters = Membership::new_with_defaults(vec![BTreeSet::from([u64::from(scene.liar), 77])], []);
     let entries = vec![Entry::new(id(1), Payload::Blank), Entry::new(id(2), Payload::Membership(voters.clone()))];
     let body = append(Vote { leader_id: liar, committed: true }, Some(prev), entries);
-    // What stands before it is taken, for it may admit the voters; the configuration is not.
+    // The entries before the configuration are accepted, because they may admit its voters. The configuration is not.
     let answer: rpc::AppendResponseWire = rpc::decode(&scene.send(RpcKind::Append, &body).await.unwrap()).unwrap();
     assert_eq!(rpc::AppendResponse::from(answer), rpc::AppendResponse::PartialSuccess(Some(id(1))));
     let again = append(Vote { leader_id: liar, committed: true }, Some(id(1)), vec![Entry::new(id(2), Payload::Membership(voters))]);

@@ -83,7 +83,7 @@ async fn comes_back_from_disk(engine: EngineKind) {
     let after = cluster.assert_equal(&[1, 2, 3]).await;
     assert_eq!(after.size, before.size + 1);
     assert!(before.map.iter().all(|(key, value)| after.map.get(key) == Some(value)));
-    // Entries were applied again and marked so; their leaves were the same (the ledger refuses others).
+    // The entries were replayed and flagged as such. Their leaves were the same, or the sink would have refused them.
     let replays = |seat: u16| cluster.nodes[&seat].watcher.told.lock().unwrap().iter().filter(|(at, _)| at.replayed).count();
     assert!((1..=3).any(|seat| replays(seat) > 0), "nothing was replayed");
 }
@@ -194,7 +194,7 @@ async fn a_node_that_lost_its_disk_votes_after_the_others_said_from_where_on() {
     let others = [Seat(leader), Seat(stays)];
     cluster.kill(lost).await;
     cluster.nodes.get_mut(&lost).unwrap().wipe();
-    // One of the others is away too: its word is missing, and nobody knows what the lost node acknowledged.
+    // With one more node away, too few reports remain to establish what the wiped node acknowledged.
     cluster.wires.cut(&[stays], &[leader, lost], Some(Fault::Down));
     cluster.restart_abstaining(lost).await;
     let node = cluster.node(lost).clone();

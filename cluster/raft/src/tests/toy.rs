@@ -1,5 +1,4 @@
-//! A small machine for tests: an ordered map with leaves, checkpoints and seats.
-//! Owns: nothing that ships; compiled for tests only.
+//! Minimal state machine for tests: an ordered map with leaves, checkpoints and seats.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
