@@ -1,5 +1,7 @@
-//! The accept loop of every listener. Owns: taking connections in until the shutdown, waiting where the system is out of descriptors,
-//! the drain afterwards; for TLS listeners the steps up to a session: greeting, handshake, alert. Never: a route; decides who may stay.
+//! Accept loop shared by all listeners.
+//!
+//! Owns: accepting until shutdown, backing off when descriptors run out, and the drain afterwards. For TLS listeners it also runs the steps
+//! up to a session: ClientHello, handshake, alert.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,17 +23,15 @@ use crate::http::Version;
 use crate::limits::Limits;
 use crate::{metrics, proxy_protocol};
 
-/// Added to the drain, for what was under way before HTTP began: each connection bounds its own drain.
+/// Added to the drain time for connections that have not reached HTTP yet. Each HTTP connection limits its own drain.
 const DRAIN_MARGIN: Duration = Duration::from_secs(2);
 
-/// Where connections come from.
+/// A listening socket.
 pub(crate) trait Source: Send {
-    /// A connection.
     type Stream: Send;
-    /// What the system says of its other end.
+    /// Address or credentials of the other end.
     type Peer: Send;
 
-    /// The next one.
     fn accept(&self) -> impl Future<Output = std::io::Result<(Self::Stream, Self::Peer)>> + Send;
 }
 
@@ -44,35 +44,30 @@ impl Source for TcpListener {
     }
 }
 
-/// Binds a TCP address.
-///
-/// # Errors
-/// [`RatlsError::Bind`].
 pub(crate) async fn bind(address: SocketAddr) -> Result<TcpListener, RatlsError> {
     let refused = |error: std::io::Error| RatlsError::Bind { address: address.to_string(), reason: error.to_string() };
     TcpListener::bind(address).await.map_err(refused)
 }
 
-/// How many connections are held at once; more wait in the kernel's queue.
+/// Limit on open connections. Further ones wait in the kernel's queue.
 pub(crate) struct ConnectionLimit(Option<Arc<Semaphore>>);
 
 impl ConnectionLimit {
-    /// At most so many.
     pub(crate) fn of(count: usize) -> Self {
         Self::shared(Arc::new(Semaphore::new(count)))
     }
 
-    /// As many as there are permits, which others may look at.
+    /// A limit whose semaphore the caller can observe.
     pub(crate) fn shared(permits: Arc<Semaphore>) -> Self {
         Self(Some(permits))
     }
 
-    /// As many as come: the listener's [`Admission`] decides which of them stay.
+    /// No limit here, because the listener's [`Admission`] decides which connections stay.
     fn unbounded() -> Self {
         Self(None)
     }
 
-    /// Waits for a place; `None` on shutdown.
+    /// Waits for a permit; `None` on shutdown.
     async fn next(&self, shutdown: &CancellationToken) -> Option<Option<OwnedSemaphorePermit>> {
         let Some(places) = &self.0 else { return (!shutdown.is_cancelled()).then_some(None) };
         tokio::select! {
@@ -83,7 +78,8 @@ impl ConnectionLimit {
     }
 }
 
-/// Takes connections in until `shutdown`, then lets them end for `drain` and a margin. `begin`: what is done with one; `None` refuses it.
+/// Accepts connections until `shutdown`, then gives them `drain` and a margin to finish. `begin` returns the future that serves a
+/// connection, or `None` to refuse it.
 pub(crate) async fn run<S, C>(
     source: S,
     places: ConnectionLimit,
@@ -136,7 +132,7 @@ fn is_of_one_connection(error: &std::io::Error) -> bool {
     matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset | Interrupted | NotConnected)
 }
 
-/// As [`run`], where `admission` decides which connections stay. `begin`: how one that has a slot is served.
+/// As [`run`], with `admission` deciding which connections stay. `begin` serves a connection that has a slot.
 pub(crate) async fn run_admitted<C, F>(
     listener: TcpListener,
     admission: Arc<Admission>,
@@ -151,7 +147,7 @@ pub(crate) async fn run_admitted<C, F>(
         .await;
 }
 
-/// Serves a connection that `admission` has room for, until it ends or must give way to another.
+/// Serves a connection that `admission` has room for, until it ends or is evicted.
 fn admitted<C>(
     admission: &Arc<Admission>,
     address: SocketAddr,
@@ -171,15 +167,15 @@ where
     })
 }
 
-/// A TLS session that began.
+/// An established TLS session.
 pub(crate) struct Session<T> {
     pub(crate) stream: TlsStream<TcpStream>,
-    /// What the handshake left behind of the client's certificate.
+    /// The result of checking the client's certificate.
     pub(crate) shown: T,
     pub(crate) is_node: bool,
 }
 
-/// Which HTTP was agreed upon.
+/// The HTTP version negotiated by ALPN.
 pub(crate) fn version(stream: &TlsStream<TcpStream>) -> Version {
     match stream.get_ref().1.alpn_protocol() {
         Some(b"h2") => Version::Two,
@@ -187,7 +183,7 @@ pub(crate) fn version(stream: &TlsStream<TcpStream>) -> Version {
     }
 }
 
-/// Where the client of a load balancer connected from, by the header that comes first; `slot` counts for it from then on.
+/// Reads the client's address from a load balancer's PROXY header, and charges `slot` to that address.
 pub(crate) async fn client_behind(
     limits: &Limits,
     stream: &mut TcpStream,
@@ -200,7 +196,7 @@ pub(crate) async fn client_behind(
     Ok(client)
 }
 
-/// A session, or `None` where the handshake is refused, which is counted here, or the listener stops.
+/// Awaits the handshake. Returns `None` if the listener stops, or if the handshake is refused, which is counted here.
 pub(crate) async fn greeted<S>(
     shutdown: &CancellationToken,
     address: SocketAddr,
@@ -218,8 +214,8 @@ pub(crate) async fn greeted<S>(
     greeted.inspect_err(counted).ok()
 }
 
-/// Greeting and handshake within their times. `choose`: the side of TLS for a ClientHello, and whether it is the nodes'. `watch`: drives
-/// the handshake and keeps what the client's certificate showed.
+/// Reads the ClientHello and runs the handshake, each within its timeout. `choose` selects the TLS configuration and whether this is a node
+/// connection. `watch` drives the handshake and captures the result of checking the client's certificate.
 pub(crate) async fn handshake<T, F>(
     limits: &Limits,
     stream: TcpStream,
@@ -263,13 +259,13 @@ async fn linger(mut stream: TcpStream) {
         }
         std::io::Result::Ok(())
     };
-    // Whatever ends it, the connection is over.
+    // The connection is closed whatever the outcome.
     let _ = tokio::time::timeout(LINGER_TIMEOUT, drain).await;
 }
 
 /// How long a refused connection is kept for its alert.
 const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
-/// Reads of up to 4 KiB while it is.
+/// Most reads, of up to 4 KiB each, during that time.
 const LINGER_READS_MAX: u32 = 32;
 
 /// Why a connection ended before it was served.

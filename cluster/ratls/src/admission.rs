@@ -1,10 +1,9 @@
-//! Who may hold a connection. Owns: bounded tables of connections by stage, and who gives way when one is full.
-//! Never: reads a byte.
+//! Admission control for connections.
 //!
-//! Connections that have proven nothing give way oldest first, so a flood of half-open ones only displaces itself: a
-//! peer that completes each stage promptly passes. A stage is left for the next only by proof: a ClientHello, then
-//! evidence. Addresses of known peers have their own first stage, which strangers cannot fill. Places of those who proved who they are
-//! are shared by machine and app.
+//! Each stage of a connection has a bounded table. Unauthenticated connections are evicted oldest first, so a flood of half-open ones
+//! displaces only itself, and a peer that completes each stage promptly gets through. A connection advances with its ClientHello and then
+//! with verified evidence. Addresses of known peers have early stages of their own, which others cannot fill. The slots of authenticated
+//! connections are shared fairly among machines and apps.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
@@ -20,7 +19,7 @@ use crate::limits::Limits;
 use crate::metrics;
 use crate::proxy_protocol::Balancers;
 
-/// How far a connection has come.
+/// Progress of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum Stage {
     /// Accepted, from the address of a known peer.
@@ -37,7 +36,7 @@ pub(crate) enum Stage {
     Node,
     /// A client with verified evidence.
     Attested,
-    /// A client without.
+    /// A client without evidence.
     Anonymous,
 }
 
@@ -55,7 +54,7 @@ impl Stage {
         }
     }
 
-    /// True where those inside have proven who they are: each of them has its part of the places.
+    /// Whether the connections of this stage are authenticated, so that its slots are shared by [`Party`].
     fn is_of_parties(self) -> bool {
         matches!(self, Self::Node | Self::Attested)
     }
@@ -73,7 +72,7 @@ impl Stage {
         }
     }
 
-    /// A node proved a key; what bounds it is its group, and its address may be shared with strangers.
+    /// Nodes are limited per machine instead, because they may share an address with unauthenticated clients.
     fn counts_for_source(self) -> bool {
         !matches!(self, Self::GreetingKnown | Self::NodeHandshakeKnown | Self::Node)
     }
@@ -97,7 +96,7 @@ impl Full {
     }
 }
 
-/// To whom a proven connection counts, by what its evidence proves: keys, seats and addresses are as many as their owner likes.
+/// Owner of an authenticated connection. It is taken from the evidence, because anyone can invent keys, seats and addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Party {
     machine: [u8; 32],
@@ -111,7 +110,7 @@ impl Party {
     }
 }
 
-/// See the module text.
+/// Connection tables of one listener.
 pub(crate) struct Admission {
     limits: Limits,
     tables: Mutex<Tables>,
@@ -122,14 +121,14 @@ struct Tables {
     next_id: u64,
     stages: BTreeMap<Stage, BTreeMap<u64, CancellationToken>>,
     per_source: HashMap<IpAddr, usize>,
-    /// Proven connections, the oldest first.
+    /// Authenticated connections, oldest first.
     parties: BTreeMap<(Stage, Party), Vec<u64>>,
     known: HashSet<IpAddr>,
     balancers: Balancers,
     rate: Rate,
 }
 
-/// Handshakes of strangers cost processor time that peers need: they are counted out per second.
+/// Per-second limit on handshakes from unknown addresses, which would otherwise use the processor time that peers need.
 #[derive(Default)]
 struct Rate {
     window_began: Option<Instant>,
@@ -156,17 +155,17 @@ impl Admission {
         self.tables().known = addresses.into_iter().map(|address| address.to_canonical()).collect();
     }
 
-    /// Takes connections of these as those of clients whose address follows.
+    /// Sets the load balancers, whose connections are charged to the client in their PROXY header.
     pub(crate) fn set_balancers(&self, balancers: Balancers) {
         self.tables().balancers = balancers;
     }
 
-    /// Whether a connection from there tells first whose it is.
+    /// Whether connections from `source` begin with a PROXY header.
     pub(crate) fn is_balancer(&self, source: IpAddr) -> bool {
         self.tables().balancers.contains(source)
     }
 
-    /// Takes in a new connection, at the expense of the oldest of its stage if need be.
+    /// Admits a new connection, evicting the oldest of its stage if necessary.
     pub(crate) fn admit(self: &Arc<Self>, source: IpAddr) -> Result<Slot, Full> {
         let source = source.to_canonical();
         let mut tables = self.tables();
@@ -198,8 +197,7 @@ impl Admission {
 
 impl Tables {
     fn make_room(&mut self, stage: Stage, source: IpAddr, limits: &Limits) -> Result<(), Full> {
-        // Known peers keep their privilege in later stages: an address is not proof, but a stranger's flood from
-        // elsewhere must not count against them.
+        // Known peers stay exempt in later stages. An address proves nothing, but a flood from elsewhere must not count against them.
         let counted = stage.counts_for_source() && !self.known.contains(&source);
         if counted && self.per_source.get(&network(source)).copied().unwrap_or(0) >= limits.per_source_max {
             return Err(Full::Source);
@@ -210,8 +208,7 @@ impl Tables {
         }
         match table.first_key_value() {
             Some((_, oldest)) => {
-                // Its task leaves the table when it notices; until then the table is one over, bounded by the
-                // capacity again as entries are removed here already.
+                // The entry is removed here at once. The connection stays open until its task notices the cancellation.
                 oldest.cancel();
                 table.pop_first();
                 metrics::evicted(stage);
@@ -221,8 +218,8 @@ impl Tables {
         }
     }
 
-    /// Makes a place for one more connection of `party`. In a full stage the machine with the most gives way, and on it the app with the
-    /// most; a machine never displaces one that has no more than itself, so nobody's proofs shut others out.
+    /// Makes room for one more connection of `party`. In a full stage, the machine with the most connections loses one, taken from its app
+    /// with the most. A machine never displaces one that has no more than itself, so no party can lock out the others.
     fn make_room_for(&mut self, stage: Stage, party: Party, limits: &Limits) -> Result<(), Full> {
         let mut machines: BTreeMap<[u8; 32], usize> = BTreeMap::new();
         for ((_, other), ids) in self.parties.iter().filter(|(key, _)| key.0 == stage) {
@@ -278,7 +275,7 @@ impl Tables {
     }
 }
 
-/// What one sender has at least: an address, in IPv6 a network of 64 bits.
+/// The unit that counts as one source: an IPv4 address, or an IPv6 /64.
 fn network(source: IpAddr) -> IpAddr {
     match source {
         IpAddr::V4(_) => source,
@@ -286,7 +283,7 @@ fn network(source: IpAddr) -> IpAddr {
     }
 }
 
-/// One connection's place; leaving is dropping it.
+/// One connection's entry in the tables, released on drop.
 pub(crate) struct Slot {
     admission: Arc<Admission>,
     id: u64,
@@ -297,12 +294,12 @@ pub(crate) struct Slot {
 }
 
 impl Slot {
-    /// Ends when this connection must give way.
+    /// A token that is cancelled when this connection is evicted.
     pub(crate) fn evicted(&self) -> CancellationToken {
         self.evicted.clone()
     }
 
-    /// A balancer told whose connection this is: from now on it counts as that client's.
+    /// Charges this connection to the client that the load balancer reported.
     pub(crate) fn belongs_to(&mut self, client: IpAddr) -> Result<(), Full> {
         // Nothing was counted for the balancer's address: known peers and balancers are exempt in their first stage.
         self.source = client.to_canonical();
@@ -329,20 +326,20 @@ impl Slot {
     /// Moves on to the next stage.
     pub(crate) fn advance(&mut self, to: Stage) -> Result<(), Full> {
         let mut tables = self.admission.tables();
-        // Left first, so that a connection never counts twice against its own source.
+        // Leave the old stage first, so that a connection never counts twice against its source.
         tables.leave(self.stage, self.id, self.source);
         let room = tables.make_room(to, self.source, &self.admission.limits);
-        // Entered in any case: `drop` leaves exactly once.
+        // Enter the new stage in any case, because `drop` leaves exactly once.
         self.stage = to;
         tables.enter(to, self.id, self.source, self.evicted.clone());
         room
     }
 
-    /// As [`Slot::advance`], to a stage whose places are shared among those who proved who they are.
+    /// As [`Slot::advance`], to a stage whose slots are shared among authenticated parties.
     pub(crate) fn advance_proven(&mut self, to: Stage, party: Party) -> Result<(), Full> {
         self.advance(to)?;
         let mut tables = self.admission.tables();
-        // Out for the count: what is full without it has no place for it.
+        // The connection itself is left out while room is made for it.
         let own = tables.stages.get_mut(&to).and_then(|table| table.remove(&self.id));
         let room = tables.make_room_for(to, party, &self.admission.limits);
         if let Some(token) = own {
@@ -462,7 +459,7 @@ mod tests {
         Party { machine: [machine; 32], app: Some(AppId([app; 20])) }
     }
 
-    /// One after the other, each from an address of its own; how many of each are still there.
+    /// Connects `parties` in order, each from an address of its own, and counts the surviving connections.
     fn held(admission: &Arc<Admission>, to: Stage, parties: &[Party]) -> (Vec<Slot>, Vec<Result<(), Full>>) {
         let enter = |(number, party): (usize, &Party)| {
             let mut slot = admission.admit(ip(u8::try_from(number % 250).unwrap())).unwrap_or_else(|_| panic!());
@@ -494,7 +491,7 @@ mod tests {
         assert_eq!(check(&[(1, 1), (1, 2), (1, 3), (1, 4), (1, 5), (1, 6), (2, 1), (3, 1)]), (vec![2, 3, 4, 5, 6, 7], 0));
         // It displaces only itself, and a neighbour on its machine keeps what it has.
         assert_eq!(check(&[(2, 1), (3, 1), (1, 9), (1, 1), (1, 1), (1, 1), (1, 1), (1, 1)]), (vec![0, 1, 2, 5, 6, 7], 0));
-        // All have one: the newest has none.
+        // If every machine has one connection, the newcomer gets none.
         assert_eq!(check(&[(1, 1), (2, 1), (3, 1), (4, 1), (5, 1), (6, 1), (7, 1)]).1, 1);
     }
 

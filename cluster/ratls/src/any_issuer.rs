@@ -1,6 +1,7 @@
-//! Client certificates of any issuer. Owns: what of one is enough for a handshake to go on, and carrying its evidence and the client's
-//! signature out of it, of which every holder is shown a proof. Never: trusts an issuer (dstack's temp CA has a public key), judges evidence,
-//! skips the handshake signature.
+//! Verifier for client certificates of any issuer.
+//!
+//! Owns: the checks during the handshake, and capturing the evidence and the client's handshake signature for the share holders.
+//! Never: trusts an issuer (the private key of dstack's temporary CA is public), verifies evidence, or skips the handshake signature.
 //! Source: dstack/kms-api.md §2 ("later"); dstack/attestation.md §1.
 
 use std::cell::RefCell;
@@ -21,12 +22,12 @@ use crate::judge::JudgeError;
 use crate::metrics;
 use crate::peer_certificate::{ParsedPeer, PeerRole};
 
-/// What a client's certificate carries. Not judged.
+/// Evidence that a client presented in its certificate. It is not verified yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShownEvidence {
     /// Content of the evidence extension, or of the legacy pair as one byte string.
     pub evidence: Arc<[u8]>,
-    /// The certificate's key, DER: what the handshake proved possession of.
+    /// The certificate's key in DER. The handshake proved possession of it.
     pub spki: Arc<[u8]>,
     /// The client's signature over this handshake, verified.
     pub signature: Arc<GuestSignature>,
@@ -35,7 +36,7 @@ pub struct ShownEvidence {
 /// Evidence and key of a certificate.
 type Bound = (Arc<[u8]>, Arc<[u8]>);
 
-/// What a handshake left so far.
+/// Values captured so far during a handshake.
 #[derive(Default)]
 struct Seen {
     certificate: Option<Bound>,
@@ -47,7 +48,7 @@ tokio::task_local! {
     static SEEN: RefCell<Seen>;
 }
 
-/// Drives a handshake; also returns what the client showed.
+/// Drives a handshake and also returns the evidence that the client presented.
 pub(crate) async fn with_shown<T>(handshake: impl Future<Output = T>) -> (T, Option<ShownEvidence>) {
     SEEN.scope(RefCell::default(), async move {
         let outcome = handshake.await;
@@ -58,14 +59,13 @@ pub(crate) async fn with_shown<T>(handshake: impl Future<Output = T>) -> (T, Opt
     .await
 }
 
-/// Keeps a signature that was verified. Outside of [`with_shown`] there is nobody to tell.
+/// Captures a verified signature. Has no effect outside [`with_shown`].
 fn keep(occasion: Occasion, message: &[u8], signed: &DigitallySignedStruct) {
     let sig = signed.signature().to_vec();
     let signature = GuestSignature { occasion, scheme: signed.scheme.into(), message: message.to_vec(), sig };
     let _ = SEEN.try_with(|seen| seen.borrow_mut().signature = Some(signature));
 }
 
-/// See the module text.
 pub(crate) struct AnyIssuer {
     pool: Arc<GuardedPool>,
     algorithms: WebPkiSupportedAlgorithms,
@@ -110,7 +110,7 @@ impl ClientCertVerifier for AnyIssuer {
         &[]
     }
 
-    /// The chain above the leaf is not looked at.
+    /// Certificates above the leaf are ignored.
     fn verify_client_cert(
         &self,
         end_entity: &CertificateDer<'_>,

@@ -1,5 +1,7 @@
-//! The judge of production: the attestation crate, a cache of its verdicts, the two bindings, a rule of acceptance.
-//! Owns: which trust material is in force. Never: fetches collateral, keeps a refusal.
+//! Production [`EvidenceJudge`], built on `dstack-attest`.
+//!
+//! Owns: the trust material in force, the verdict cache, the check of both key bindings, and the caller's acceptance rule.
+//! Never: fetches collateral, or caches a refusal.
 //! Source: threshold.md §2.2 (session rule; verdicts cached until earliest expiry or a change of collateral).
 
 use std::collections::BTreeSet;
@@ -26,37 +28,35 @@ pub trait Beacons: Send + Sync {
     fn beacon(&self, beacon_pos: u64) -> Option<[u8; 32]>;
 }
 
-/// The collateral that the log pins. Asked at each judgement: it answers from memory.
+/// The collateral that the log pins. It is consulted at each verification, so it must answer from memory.
 pub trait PinnedCollateral: Send + Sync {
-    /// The bundle in force; `None` before the log has one, then that of the trust material counts.
+    /// Id of the bundle in force. `None` until the log has one; the bundle of the trust material applies until then.
     fn in_force(&self) -> Option<[u8; 32]>;
     /// The bundle of that id: in force, or named by an open intent.
     fn bundle(&self, id: &[u8; 32]) -> Option<CollateralBundle>;
 }
 
-/// Bundles kept beside the first, parsed.
+/// Number of parsed bundles that are cached besides the initial one.
 const BUNDLES_KEPT: usize = 8;
 
-/// Decides on a verified identity; the text says what was expected and what came.
+/// Rule that accepts or refuses a verified identity. Its error states the expected and the actual value.
 pub type Acceptance = Box<dyn Fn(PeerRole, &VerifiedIdentity) -> Result<(), String> + Send + Sync>;
 
-/// What evidence is verified with.
+/// Inputs of evidence verification.
 pub struct TrustMaterial {
-    /// Roots of trust.
     pub roots: TrustRoots,
-    /// Collateral of the platforms.
     pub collateral: CollateralBundle,
     /// Allowed states of the platforms.
     pub tcb: TcbPolicy,
 }
 
-/// See the module text.
+/// Verifies peers' evidence and caches the verdicts.
 pub struct AttestJudge {
     material: RwLock<Arc<InForce>>,
     verdicts: Mutex<VerdictCache<VerifiedIdentity>>,
     beacons: Option<Arc<dyn Beacons>>,
     pinned: Option<Arc<dyn PinnedCollateral>>,
-    /// Trust material with pinned bundles, the latest used last.
+    /// Trust material for each pinned bundle, most recently used last.
     others: Mutex<Vec<Arc<InForce>>>,
     collateral_age_ms_max: u64,
     wants: Mutex<MissingCollateral>,
@@ -70,7 +70,7 @@ struct InForce {
 }
 
 impl AttestJudge {
-    /// A judge that accepts every identity whose evidence holds in dstack's binding.
+    /// Accepts every identity whose evidence verifies under dstack's binding.
     pub fn new(material: TrustMaterial) -> Self {
         Self {
             material: RwLock::new(Arc::new(InForce::new(material, 0))),
@@ -90,19 +90,19 @@ impl AttestJudge {
         self
     }
 
-    /// Judges with the collateral that the log pins, from the moment on that it pins it.
+    /// Verifies with the collateral that the log pins, as soon as there is any.
     pub fn with_pinned(mut self, pinned: Arc<dyn PinnedCollateral>) -> Self {
         self.pinned = Some(pinned);
         self
     }
 
-    /// Refuses what rests on collateral issued longer ago than this, whatever its own dates say.
+    /// Refuses evidence whose collateral is older than this, even if it has not expired.
     pub fn with_collateral_age_max(mut self, age_ms_max: u64) -> Self {
         self.collateral_age_ms_max = age_ms_max;
         self
     }
 
-    /// Asks this rule about every identity, cached or not.
+    /// Applies this rule to every identity, cached or not.
     pub fn with_acceptance(mut self, acceptance: Acceptance) -> Self {
         self.acceptance = acceptance;
         self
@@ -123,7 +123,7 @@ impl AttestJudge {
         pinned.unwrap_or_else(|| *self.in_force().material.collateral.id())
     }
 
-    /// The identity that evidence proves, from the cache where it is known. Binding and acceptance are not asked.
+    /// The identity that `evidence` proves, from the cache if possible. Key binding and acceptance rule are not checked.
     ///
     /// # Errors
     /// [`JudgeError::Evidence`].
@@ -131,13 +131,13 @@ impl AttestJudge {
         self.identity_under(&self.collateral_id(), evidence, now)
     }
 
-    /// As [`Self::identity`], judged with the bundle `collateral_id`: the one that an intent's row names.
+    /// As [`Self::identity`], with the bundle `collateral_id` that an intent's row names.
     ///
     /// # Errors
     /// [`JudgeError::Evidence`], [`JudgeError::CollateralTooOld`], [`JudgeError::CollateralMissing`].
     pub fn identity_under(&self, collateral_id: &[u8; 32], evidence: &[u8], now: UnixMillis) -> Result<Arc<VerifiedIdentity>, JudgeError> {
         let identity = self.verdict(&*self.with_bundle(collateral_id)?, evidence, now)?;
-        // Asked of cached verdicts too: age passes while they are kept.
+        // This applies to cached verdicts too, because their collateral keeps ageing.
         match identity.collateral_issued() {
             Some(issued) if now.since(issued) > self.collateral_age_ms_max => {
                 Err(JudgeError::CollateralTooOld { issued_ms: issued.0, age_ms_max: self.collateral_age_ms_max, now_ms: now.0 })
@@ -193,8 +193,8 @@ impl AttestJudge {
         Ok(made)
     }
 
-    /// What evidence needed and the collateral did not hold, since this was asked last. Claims, bounded: whoever fetches for them finds
-    /// out whether it exists.
+    /// Takes the list of collateral that was missing since the last call. The list is bounded. It comes from unverified evidence, so the
+    /// collateral may not exist.
     pub fn wants(&self) -> MissingCollateral {
         std::mem::take(&mut *self.wants.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -230,10 +230,10 @@ impl AttestJudge {
 
 impl EvidenceJudge for AttestJudge {
     fn judge(&self, certificate: &PeerCertificate<'_>) -> Result<Arc<VerifiedIdentity>, JudgeError> {
-        // Cheap first: a session that names no known beacon costs no verification.
+        // The cheap check comes first, so that a session with an unknown beacon costs no verification.
         let expected = self.expected_report_data(certificate)?;
         let identity = self.identity(certificate.evidence, certificate.now)?;
-        // Attestation reference §3: report_data == SHA-512("ratls-cert:" ‖ SPKI); threshold.md §2.2 for sessions.
+        // dstack/attestation.md §3: report_data == SHA-512("ratls-cert:" ‖ SPKI); threshold.md §2.2 for sessions.
         if *identity.report_data() != expected {
             return Err(JudgeError::Binding);
         }
@@ -250,7 +250,7 @@ impl fmt::Debug for AttestJudge {
 
 impl InForce {
     fn new(material: TrustMaterial, version: u64) -> Self {
-        // Issue 2, item 4: whoever trusts a software root says so.
+        // Trust in a software root must be visible in the log.
         for root in material.roots.iter().filter(|root| root.is_software() && is_first(root.spki_sha256())) {
             tracing::warn!(root = hex::encode(root.spki_sha256()), "a software root is trusted: nothing under it is backed by hardware");
         }
@@ -258,7 +258,7 @@ impl InForce {
     }
 }
 
-/// Whether this process names this root for the first time: its judges, one for each kind of peer, trust the same ones.
+/// Whether this process sees the root for the first time. Its verifiers, one for each kind of peer, trust the same roots.
 fn is_first(spki_sha256: &[u8; 32]) -> bool {
     static NAMED: Mutex<BTreeSet<[u8; 32]>> = Mutex::new(BTreeSet::new());
     NAMED.lock().unwrap_or_else(PoisonError::into_inner).insert(*spki_sha256)
@@ -272,7 +272,7 @@ fn verify_any(evidence: &[u8], context: &VerifyContext<'_>) -> Result<VerifiedId
     }
 }
 
-/// The pair inside evidence of that form.
+/// Splits legacy evidence into quote and event log.
 pub(crate) fn legacy_pair(evidence: &[u8]) -> Option<(&[u8], &[u8])> {
     let mut reader = Reader::new(evidence);
     reader.label("DKMS-V1-LEGACY").ok()?;

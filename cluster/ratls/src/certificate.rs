@@ -1,5 +1,7 @@
-//! Our own certificates. Owns: self-signed P-256 certificates with evidence, in dstack's binding and in the session
-//! binding. Never: judges evidence, keeps a certificate (that is [`crate::certificate_source`]).
+//! Creation of RA-TLS certificates.
+//!
+//! They have a P-256 key and carry evidence, in dstack's binding or in the session binding. [`crate::certificate_source`] holds and rotates
+//! them.
 //! Source: dstack/attestation.md §1, §3; threshold.md §2.2.
 
 use std::sync::Arc;
@@ -25,14 +27,12 @@ const BACKDATED: Duration = Duration::from_secs(600);
 /// `2.5.4.5`, serialNumber of a distinguished name.
 pub(crate) const SERIAL_NUMBER_OID: &[u64] = &[2, 5, 4, 5];
 
-/// What a session commits to beside the key (threshold.md §2.2).
+/// Values that a session's evidence commits to besides the key (threshold.md §2.2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SessionBinding {
-    /// The cluster that shall accept it.
     pub cluster_id: ClusterId,
     /// Leaf number of the beacon.
     pub beacon_pos: u64,
-    /// Its value.
     pub beacon: [u8; 32],
 }
 
@@ -48,9 +48,9 @@ pub struct CertifiedIdentity {
 }
 
 impl CertifiedIdentity {
-    /// A certificate in dstack's own binding: `report_data = SHA-512("ratls-cert:" ‖ SPKI)`.
+    /// A certificate in dstack's binding: `report_data = SHA-512("ratls-cert:" ‖ SPKI)`.
     ///
-    /// `evidence_of`: asks the device; blocks for as long as the device takes. `lifetime`: not longer than the evidence.
+    /// `evidence_of` requests evidence from the device and may block. `lifetime` must not exceed that of the evidence.
     ///
     /// # Errors
     /// [`RatlsError`]; the device's failure is [`RatlsError::Evidence`].
@@ -83,8 +83,8 @@ impl CertifiedIdentity {
         Self::assemble(key, spki, evidence, subject, now, lifetime)
     }
 
-    /// A guest's certificate for dstack's listener, in dstack's own binding. `temp_ca`: certificate and key, PEM, of the CA that a KMS
-    /// hands to anybody; without it the certificate is self-signed. Neither proves anything, the evidence does.
+    /// A guest's certificate for the dstack listener, in dstack's binding. `temp_ca` is the certificate and key, in PEM, of the CA that a
+    /// KMS hands to anyone; without it the certificate is self-signed. Either way only the evidence authenticates the guest.
     ///
     /// # Errors
     /// As [`CertifiedIdentity::for_node`].
@@ -142,7 +142,7 @@ impl CertifiedIdentity {
         Ok(Self { key, certified, spki, evidence, not_before, not_after })
     }
 
-    /// The key, to sign release requests with.
+    /// The key, which also signs key requests.
     pub fn key(&self) -> &CertificateKey {
         &self.key
     }
@@ -162,12 +162,10 @@ impl CertifiedIdentity {
         self.certified.cert.first().map_or(&[], |certificate| certificate.as_ref())
     }
 
-    /// From when on peers accept the certificate.
     pub fn not_before(&self) -> UnixMillis {
         self.not_before
     }
 
-    /// Until when peers accept the certificate.
     pub fn not_after(&self) -> UnixMillis {
         self.not_after
     }

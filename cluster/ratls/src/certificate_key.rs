@@ -1,5 +1,6 @@
-//! The P-256 key of a certificate. Owns: generation, signatures. Never: exports the private key; it lives and dies in
-//! the cryptographic library's memory, which wipes it when the key is dropped.
+//! P-256 key of a certificate.
+//!
+//! The private key is never exported. It stays in the memory of the cryptographic library, which wipes it on drop.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ pub struct CertificateKey {
 }
 
 impl CertificateKey {
-    /// Makes one from the library's own random source.
+    /// Generates a key from the library's random source.
     ///
     /// # Errors
     /// [`RatlsError::Key`], when that source fails.
@@ -32,8 +33,7 @@ impl CertificateKey {
         self.subject_public_key_info()
     }
 
-    /// ECDSA with SHA-256 over `message`, as `r(32) ‖ s(32)`: the signature of a release request, whose digest is the
-    /// request's hash (threshold.md §2.2).
+    /// ECDSA with SHA-256 over `message`, as `r(32) ‖ s(32)`. This is the signature of a key request (threshold.md §2.2).
     ///
     /// # Errors
     /// [`RatlsError::Key`], when the library fails to sign.
@@ -69,7 +69,7 @@ impl rcgen::SigningKey for CertificateKey {
     }
 }
 
-/// The same key as rustls wants it.
+/// The key as a rustls signer.
 struct TlsKey {
     pair: Arc<EcdsaKeyPair>,
 }

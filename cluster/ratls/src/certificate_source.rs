@@ -1,6 +1,6 @@
-//! The certificate in use. Owns: the swap to a fresh one before the evidence expires, without touching open
-//! connections. Never: makes evidence itself.
-//! Source: issue "ratls": rotation before evidence expiry without dropping connections.
+//! Certificate rotation.
+//!
+//! The certificate is replaced before its evidence expires. Open connections are not affected.
 
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::certificate_key::SCHEME;
 use crate::error::RatlsError;
 use crate::{Now, metrics};
 
-/// Makes the next certificate; blocks for as long as the device takes.
+/// Issues the next certificate. Blocks while the device produces evidence.
 pub type Issue = Arc<dyn Fn(UnixMillis) -> Result<CertifiedIdentity, RatlsError> + Send + Sync>;
 
 /// Gives every new handshake the newest certificate; handshakes and connections under way keep theirs.
@@ -26,25 +26,23 @@ pub struct CertificateSource {
 }
 
 impl CertificateSource {
-    /// Begins with this one.
     pub fn new(identity: CertifiedIdentity) -> Arc<Self> {
         Arc::new(Self { current: RwLock::new(Arc::new(identity)) })
     }
 
-    /// The one that new handshakes use.
+    /// The certificate that new handshakes use.
     pub fn current(&self) -> Arc<CertifiedIdentity> {
         Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Uses this one from now on.
+    /// Replaces the certificate for new handshakes.
     pub fn rotate(&self, identity: CertifiedIdentity) {
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(identity);
         metrics::rotated();
     }
 
-    /// Rotates `ahead` of each certificate's end until `stop`, and at once where a certificate begins in the future: it was made before the
-    /// clock was set back, and every peer refuses it. A failure is logged and tried again soon: the old
-    /// certificate serves until it ends.
+    /// Rotates each certificate `ahead` of its expiry, until `stop`. A certificate that is not valid yet, because the clock was set back,
+    /// is rotated at once. A failure is logged and retried soon, while the old certificate stays in use.
     pub async fn keep_fresh(self: Arc<Self>, issue: Issue, now: Now, ahead: Duration, stop: CancellationToken) {
         loop {
             let wait = self.due_in(ahead, now()).min(LOOK_EVERY);
@@ -87,7 +85,7 @@ impl CertificateSource {
     }
 }
 
-/// The wall clock is looked at this often, because it may jump while the task sleeps.
+/// Interval between readings of the wall clock, which may jump while the task sleeps.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 

@@ -1,5 +1,7 @@
-//! A client's connection to a node. Owns: HTTP over RA-TLS with or without a certificate of its own, the server's
-//! evidence verified. Never: picks a node or retries; the client crate does.
+//! RA-TLS connection from a client to a node.
+//!
+//! The node's evidence is always verified; a client certificate is optional.
+//! Never: selects a node or retries, which `dstack-client` does.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -28,15 +30,15 @@ use crate::peer_client::collect;
 use crate::verifier::{Verdict, Verifier};
 use crate::{Now, dial, tls};
 
-/// What all connections of a client share.
+/// TLS configuration shared by all connections of a client.
 #[derive(Clone)]
 pub struct ClientDialer {
     tls: Arc<ClientConfig>,
 }
 
 impl ClientDialer {
-    /// `source`: the session's certificate, `None` for an anonymous client. `judge` sees every node we connect to, in
-    /// the role [`PeerRole::Server`]. HTTP/2 is preferred.
+    /// `source` is the session's certificate, or `None` for an anonymous client. `judge` verifies every node in the role
+    /// [`PeerRole::Server`]. HTTP/2 is preferred.
     ///
     /// # Errors
     /// [`RatlsError::Tls`], [`RatlsError::Threads`].
@@ -45,9 +47,6 @@ impl ClientDialer {
     }
 
     /// As [`ClientDialer::new`], HTTP/1.1 only.
-    ///
-    /// # Errors
-    /// As there.
     pub fn http1(source: Option<Arc<CertificateSource>>, judge: Arc<dyn EvidenceJudge>, now: Now) -> Result<Self, RatlsError> {
         Self::speaking(source, judge, now, &[b"http/1.1"])
     }
@@ -72,11 +71,7 @@ impl ClientDialer {
         Self::speak(stream, verdict, address).await
     }
 
-    /// As [`ClientDialer::connect`], over a stream that leads to the node already: a tunnel. `address` is for messages, and for the
-    /// name that requests carry; nothing is decided by it.
-    ///
-    /// # Errors
-    /// As there.
+    /// As [`ClientDialer::connect`], over an open stream such as a tunnel. `address` only appears in errors and as the host of requests.
     pub async fn connect_over<S>(&self, stream: S, address: SocketAddr, timeout: Duration) -> Result<ClientConnection, PeerError>
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -138,32 +133,28 @@ enum Requests {
     Two(http2::SendRequest<Full<Bytes>>),
 }
 
-/// A request, of HTTP what our protocols need.
+/// An HTTP request with its limits.
 #[derive(Debug, Clone)]
 pub struct ClientRequest<'a> {
-    /// Method.
     pub method: Method,
     /// Path and query.
     pub path: &'a str,
     /// Media type of the body; empty for none.
     pub content_type: &'a str,
-    /// Body.
     pub body: Bytes,
     /// Further header fields, names in lower case.
     pub headers: &'a [(&'a str, &'a str)],
-    /// Largest answer, bytes.
     pub answer_bytes_max: usize,
-    /// For everything up to the answer's last byte.
+    /// Time limit up to the last byte of the response.
     pub timeout: Duration,
 }
 
 impl ClientConnection {
-    /// Where the node is.
     pub fn address(&self) -> SocketAddr {
         self.fault.address()
     }
 
-    /// What its evidence proved.
+    /// The identity that the node's evidence proved.
     pub fn identity(&self) -> &Arc<VerifiedIdentity> {
         &self.identity
     }
@@ -178,9 +169,6 @@ impl ClientConnection {
     }
 
     /// Sends a request and waits for the whole answer: status and body.
-    ///
-    /// # Errors
-    /// [`PeerError`].
     pub async fn request(&self, request: ClientRequest<'_>) -> Result<(u16, Bytes), PeerError> {
         let waited = request.timeout;
         match tokio::time::timeout(waited, self.send(request)).await {

@@ -1,4 +1,4 @@
-//! Opening a verified TLS connection. Owns: turning rustls' and the system's errors into whose fault it was.
+//! Outgoing RA-TLS handshake and classification of connection errors.
 
 use std::io;
 use std::net::SocketAddr;
@@ -51,7 +51,7 @@ async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
     let name = ServerName::IpAddress(address.ip().into());
     let (stream, verdict) = with_verdict(TlsConnector::from(Arc::clone(config)).connect(name, stream)).await;
     let stream = stream.map_err(|error| classify(address, &error))?;
-    // rustls ends no handshake as a client without asking the verifier.
+    // rustls never completes a client handshake without calling the verifier.
     let verdict = verdict.ok_or(PeerError::Untrusted { address, error: JudgeError::NoEvidence })?;
     Ok((stream, verdict))
 }
@@ -63,7 +63,7 @@ async fn within<T>(timeout: Duration, address: SocketAddr, dial: impl Future<Out
     }
 }
 
-/// What an error of the TLS stream means.
+/// Classifies an error of the TLS stream.
 pub(crate) fn classify(address: SocketAddr, error: &io::Error) -> PeerError {
     let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else {
         return PeerError::Unreachable { address, reason: error.to_string() };
@@ -81,7 +81,7 @@ pub(crate) fn classify(address: SocketAddr, error: &io::Error) -> PeerError {
     }
 }
 
-/// An alert has room for no reason: where it is about our certificate, this is what to look at.
+/// Describes a TLS alert. Alerts carry no reason, so those about our certificate get a hint at the likely causes.
 fn meaning(alert: AlertDescription) -> String {
     use AlertDescription::{BadCertificate, CertificateExpired, CertificateRevoked, CertificateUnknown, UnknownCA, UnsupportedCertificate};
     let of_ours = [BadCertificate, CertificateExpired, CertificateRevoked, CertificateUnknown, UnknownCA, UnsupportedCertificate];
@@ -94,8 +94,7 @@ fn meaning(alert: AlertDescription) -> String {
     }
 }
 
-/// What first went wrong on a connection. The HTTP/2 layer keeps only the text of such an error, so the stream below
-/// it remembers the meaning.
+/// First error of a connection. It is recorded at the stream, because the HTTP/2 layer keeps only its text.
 #[derive(Debug, Clone)]
 pub(crate) struct Fault {
     address: SocketAddr,
@@ -103,7 +102,7 @@ pub(crate) struct Fault {
 }
 
 impl Fault {
-    /// What an error of the HTTP layer means.
+    /// Classifies an error of the HTTP layer.
     pub(crate) fn classify(&self, error: &hyper::Error) -> PeerError {
         if let Some(first) = self.first.lock().unwrap_or_else(PoisonError::into_inner).clone() {
             return first;
@@ -116,13 +115,12 @@ impl Fault {
         }
     }
 
-    /// True where the peer said no, as far as is known yet.
+    /// Whether either side is known to have refused the other.
     pub(crate) fn is_refusal(&self) -> bool {
         let first = self.first.lock().unwrap_or_else(PoisonError::into_inner);
         matches!(*first, Some(PeerError::RefusedByPeer { .. } | PeerError::Untrusted { .. }))
     }
 
-    /// Where the peer is.
     pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
@@ -163,7 +161,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Watched<IO> {
 }
 
 impl<IO: AsyncWrite + Unpin> AsyncWrite for Watched<IO> {
-    // A failing write says less than the alert that the peer sent before it hung up, so only reads are remembered.
+    // Only read errors are recorded, because the peer's last alert is more informative than a failed write.
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.io).poll_write(context, bytes)
     }

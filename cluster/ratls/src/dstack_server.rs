@@ -1,7 +1,8 @@
-//! The TLS listener of dstack's KMS protocol. Owns: its handshakes, the server chain in use, what a client's certificate shows. Never: a
-//! route; decides what evidence opens (its verdict is asked of whoever made the listener).
-//! Source: dstack/kms-api.md §2 ("later"): client certificates are optional and of any issuer; one that is shown must parse, be valid now
-//! and carry evidence that decodes, or the handshake is refused. What the evidence proves is judged afterwards, for each request.
+//! TLS listener for dstack's KMS protocol.
+//!
+//! Client certificates are optional and may have any issuer. If one is presented, it must parse, be valid now and carry evidence that
+//! decodes, or the handshake fails. The routes authorize each request afterwards.
+//! Source: dstack/kms-api.md §2 ("later").
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -31,30 +32,29 @@ use crate::{Now, metrics, tls};
 /// A client of dstack's protocol; an extension of each of its requests.
 #[derive(Debug, Clone)]
 pub struct DstackPeer {
-    /// What its certificate carries; `None` for an anonymous client.
+    /// Evidence from the client's certificate; `None` for an anonymous client.
     pub shown: Option<ShownEvidence>,
-    /// What that proved when the connection began, where it did; bound to the certificate's key.
+    /// The identity, if the evidence verified when the connection began and is bound to the certificate's key.
     pub identity: Option<Arc<VerifiedIdentity>>,
-    /// Where it connected from; behind a load balancer as that tells it.
+    /// The client's address, as reported by the load balancer if there is one.
     pub address: SocketAddr,
 }
 
-/// Judges evidence in dstack's encoding; `None` where it does not hold, or there is no room to judge it now.
+/// Verifies evidence in dstack's encoding; `None` if it is invalid or the verifier is busy.
 pub type Verify = Arc<dyn Fn(Arc<[u8]>) -> Pin<Box<dyn Future<Output = Option<Arc<VerifiedIdentity>>> + Send>> + Send + Sync>;
 
-/// The chain that new handshakes show: leaf and issuing CA. Without one, handshakes fail.
+/// The server's certificate chain: leaf and issuing CA. Handshakes fail until one is installed.
 #[derive(Debug, Default)]
 pub struct ServerChain(RwLock<Option<Arc<CertifiedKey>>>);
 
 impl ServerChain {
-    /// Shows this chain from now on; connections under way keep theirs. `chain`: DER, leaf first; `key`: the leaf's.
+    /// Replaces the chain for new handshakes. `chain` is DER with the leaf first; `key` belongs to the leaf.
     pub fn install(&self, chain: Vec<Vec<u8>>, key: &CertificateKey) {
         let chain = chain.into_iter().map(CertificateDer::from).collect();
         let certified = Arc::new(CertifiedKey::new(chain, key.for_tls()));
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = Some(certified);
     }
 
-    /// Whether there is one.
     #[must_use]
     pub fn is_installed(&self) -> bool {
         self.current().is_some()
@@ -71,19 +71,15 @@ impl ResolvesServerCert for ServerChain {
     }
 }
 
-/// What the listener is made of.
+/// Arguments of [`DstackServer::bind`].
 pub struct DstackSetup {
-    /// The chain it shows.
     pub chain: Arc<ServerChain>,
-    /// Judges what clients show.
     pub verify: Verify,
-    /// Time.
     pub now: Now,
     /// Limits; those of nodes do not apply.
     pub limits: Limits,
     /// Threads that parse certificates.
     pub parser_threads: usize,
-    /// Requests.
     pub router: Router,
 }
 
@@ -122,17 +118,13 @@ impl DstackServer {
         Ok(Self { listener, shared: Arc::new(Shared { admission, limits, tls, verify, router }) })
     }
 
-    /// Expects connections of `balancers` to begin with a header of the PROXY protocol, and takes those of nobody else.
+    /// Requires a PROXY protocol header from `balancers`, and accepts one from no other address.
     #[must_use]
     pub fn behind(self, balancers: Balancers) -> Self {
         self.shared.admission.set_balancers(balancers);
         self
     }
 
-    /// Where it listens.
-    ///
-    /// # Errors
-    /// The operating system's.
     pub fn local_address(&self) -> std::io::Result<SocketAddr> {
         self.listener.local_addr()
     }
@@ -157,18 +149,18 @@ impl Shared {
             let Some(client) = accept_loop::greeted(&shutdown, address, told).await else { return };
             address = client;
         }
-        // On the heap for as long as it takes: its state is the largest of a connection, and floods are held in this stage.
+        // The handshake is boxed, because it is the largest state of a connection and floods are held in this stage.
         let handshake = Box::pin(self.handshake(stream, &mut slot));
         let Some(Session { stream, shown, .. }) = accept_loop::greeted(&shutdown, address, handshake).await else { return };
         let identity = match &shown {
             None => None,
             Some(shown) => {
                 let verdict = (self.verify)(Arc::clone(&shown.evidence)).await;
-                // Attestation reference §3: report_data == SHA-512("ratls-cert:" ‖ SPKI).
+                // dstack/attestation.md §3: report_data == SHA-512("ratls-cert:" ‖ SPKI).
                 verdict.filter(|identity| *identity.report_data() == binding::ratls_certificate(&shown.spki))
             }
         };
-        // Only evidence that holds keeps a place against a flood.
+        // Only verified evidence protects a connection from eviction by a flood.
         let place = match &identity {
             Some(identity) => slot.advance_proven(Stage::Attested, Party::of(identity)),
             None => slot.advance(Stage::Anonymous),

@@ -1,4 +1,6 @@
-//! Errors of this crate. Each variant says whose fault it is; [`RatlsError::code`] and [`PeerError::code`] are stable.
+//! Errors of RA-TLS set-up and of requests to peers.
+//!
+//! [`RatlsError::code`] and [`PeerError::code`] are stable.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -6,56 +8,35 @@ use std::time::Duration;
 use crate::hello::HelloError;
 use crate::judge::JudgeError;
 
-/// Making certificates, opening listeners. Ours or the operator's to mend.
+/// Failure to create a certificate or to open a listener. Our fault or the operator's.
 #[non_exhaustive]
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
 pub enum RatlsError {
     /// The cryptographic library refused to make or use a key.
     #[error("cannot {operation} the certificate key")]
-    Key {
-        /// What was attempted.
-        operation: &'static str,
-    },
+    Key { operation: &'static str },
     /// The device gave no evidence.
     #[error("no evidence for the certificate: {reason}")]
-    Evidence {
-        /// The device's reason.
-        reason: String,
-    },
-    /// Evidence so large that no peer would take the certificate.
+    Evidence { reason: String },
+    /// The evidence is so large that no peer would accept the certificate.
     #[error("certificate would have {size_bytes} bytes, the limit is {limit_bytes}; strip the event log")]
     CertificateTooLarge {
-        /// Its size.
         size_bytes: usize,
         /// [`crate::CERTIFICATE_BYTES_MAX`].
         limit_bytes: usize,
     },
     /// The certificate could not be encoded.
     #[error("cannot build certificate: {reason}")]
-    Certificate {
-        /// The encoder's reason.
-        reason: String,
-    },
+    Certificate { reason: String },
     /// The TLS configuration was refused.
     #[error("cannot configure tls: {reason}")]
-    Tls {
-        /// The library's reason.
-        reason: String,
-    },
+    Tls { reason: String },
     /// The socket cannot be bound.
     #[error("cannot listen on {address}: {reason}")]
-    Bind {
-        /// As configured.
-        address: String,
-        /// The operating system's answer.
-        reason: String,
-    },
+    Bind { address: String, reason: String },
     /// Worker threads for verification could not be started.
     #[error("cannot start verification threads: {reason}")]
-    Threads {
-        /// The operating system's answer.
-        reason: String,
-    },
+    Threads { reason: String },
 }
 
 impl RatlsError {
@@ -77,72 +58,38 @@ impl RatlsError {
 #[non_exhaustive]
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
 pub enum PeerError {
-    /// Its name leads to no address now. The operator's to mend, in the names or in the configuration; asked again at each dial.
+    /// The peer's name does not resolve. The operator must fix DNS or the configuration; each dial resolves it again.
     #[error("{name} has no address: {reason}")]
-    Unresolved {
-        /// Name and port, as configured.
-        name: String,
-        /// The resolver's answer.
-        reason: String,
-    },
-    /// Nothing answers there, or the connection broke. Try again later, or another node.
+    Unresolved { name: String, reason: String },
+    /// The connection could not be opened, or it broke. Retry later, or at another node.
     #[error("{address} unreachable: {reason}")]
     Unreachable {
-        /// The peer.
         address: SocketAddr,
         /// The operating system's or the connection's reason.
         reason: String,
     },
     /// It did not answer in time. Whether the request took effect is unknown.
     #[error("{address} did not finish {stage} within {waited:?}")]
-    Timeout {
-        /// The peer.
-        address: SocketAddr,
-        /// What took too long.
-        stage: &'static str,
-        /// How long it was given.
-        waited: Duration,
-    },
-    /// We refuse the peer: its evidence or certificate does not hold. Peer's fault; do not retry blindly.
+    Timeout { address: SocketAddr, stage: &'static str, waited: Duration },
+    /// The peer's evidence or certificate does not verify. Peer's fault; do not retry blindly.
     #[error("{address} is not trusted: {error}")]
-    Untrusted {
-        /// The peer.
-        address: SocketAddr,
-        /// What did not hold.
-        error: JudgeError,
-    },
-    /// The peer's HELLO does not hold: another cluster, another seat, a wrong signature.
+    Untrusted { address: SocketAddr, error: JudgeError },
+    /// The peer's HELLO has the wrong cluster, seat or signature.
     #[error("{address} said a wrong hello: {error}")]
-    Hello {
-        /// The peer.
-        address: SocketAddr,
-        /// What is wrong with it.
-        error: HelloError,
-    },
-    /// The peer refuses us: our certificate, our HELLO, or it is overloaded. Its log says which.
+    Hello { address: SocketAddr, error: HelloError },
+    /// The peer refused our certificate or HELLO, or it is overloaded. Its log has the reason.
     #[error("{address} refused the connection: {reason}")]
     RefusedByPeer {
-        /// The peer.
         address: SocketAddr,
         /// TLS alert or the way it closed.
         reason: String,
     },
-    /// The peer's answer is larger than asked for.
+    /// The response exceeds the size limit.
     #[error("answer of {address} exceeds {limit_bytes} bytes")]
-    TooLarge {
-        /// The peer.
-        address: SocketAddr,
-        /// The limit.
-        limit_bytes: usize,
-    },
-    /// The peer speaks neither our TLS nor our HTTP, or our own request was malformed.
+    TooLarge { address: SocketAddr, limit_bytes: usize },
+    /// The peer violated TLS or HTTP, or our own request was malformed.
     #[error("protocol error with {address}: {reason}")]
-    Protocol {
-        /// The peer.
-        address: SocketAddr,
-        /// What did not fit.
-        reason: String,
-    },
+    Protocol { address: SocketAddr, reason: String },
 }
 
 impl PeerError {
@@ -160,7 +107,7 @@ impl PeerError {
         }
     }
 
-    /// True where the request was surely not carried out.
+    /// Whether the request certainly had no effect.
     pub fn surely_not_done(&self) -> bool {
         matches!(self, Self::Untrusted { .. } | Self::Hello { .. } | Self::Unresolved { .. })
     }

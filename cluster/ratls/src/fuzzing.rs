@@ -1,8 +1,10 @@
-//! What the fuzz targets call. Owns: nothing. Never: part of the public face; no product uses it.
+//! Entry point for fuzzing the certificate parser.
+//!
+//! It is in this crate because the parser is private. Product code does not call it.
 
 use crate::peer_certificate::ParsedPeer;
 
-/// Parses a certificate of any origin; what it holds stays inside.
+/// Parses an untrusted certificate and discards the result.
 pub fn certificate(der: &[u8]) {
     drop(ParsedPeer::parse(der));
 }

@@ -1,7 +1,7 @@
-//! Guarded threads that parse and judge certificates. Owns: the threads, their bounded queue, the catch of a panic.
-//! Never: state across jobs.
-//! Source: architecture.md §6: parsers of foreign bytes must not take down the process. Panic hooks of our binaries
-//! know these threads by their name.
+//! Guarded thread pool for parsing and verifying certificates.
+//!
+//! A panic on untrusted bytes must not end the process (architecture.md §6). The panic hook recognizes these threads by their name, and the
+//! pool turns the panic into an error. No state is kept across jobs.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
@@ -20,7 +20,7 @@ const QUEUE_MAX: usize = 256;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// See the module text. Threads end when the pool is dropped.
+/// The threads end when the pool is dropped.
 #[derive(Debug)]
 pub(crate) struct GuardedPool {
     queue: SyncSender<Job>,
@@ -44,7 +44,7 @@ impl GuardedPool {
     pub(crate) fn run<T: Send + 'static>(&self, job: impl FnOnce() -> Result<T, JudgeError> + Send + 'static) -> Result<T, JudgeError> {
         let (answer, answered) = sync_channel(1);
         let guarded: Job = Box::new(move || {
-            // The receiver is gone only when its connection was dropped; nobody misses the answer then.
+            // The receiver is gone only if its connection was dropped.
             let _ = answer.send(job());
         });
         self.queue.try_send(guarded).map_err(|error| match error {

@@ -1,5 +1,6 @@
-//! HELLO: the first bytes of each side of a node connection. Owns: signing ours, checking theirs, bound to this one TLS
-//! connection. Never: decides whether the log has admitted that key for that seat; who serves the connection does.
+//! HELLO exchange, which binds node keys to a TLS connection.
+//!
+//! Never: checks that the log has admitted the key for the seat. The code that serves the connection does.
 //! Source: architecture.md §2.
 
 use std::time::Duration;
@@ -10,9 +11,9 @@ use ed25519_dalek::{Signature, Signer, SigningKey, VerifyingKey};
 use rustls::ConnectionCommon;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// The node key, behind whatever keeps it.
+/// Signer with the node key.
 pub trait HelloSigner: Send + Sync {
-    /// Its public half.
+    /// The public key.
     fn node_key(&self) -> [u8; 32];
     /// Ed25519 over `message`.
     fn sign(&self, message: &[u8]) -> [u8; 64];
@@ -28,14 +29,11 @@ impl HelloSigner for SigningKey {
     }
 }
 
-/// Who we are on node connections.
+/// This node's identity on node connections.
 #[derive(Clone)]
 pub struct HelloIdentity {
-    /// Our cluster.
     pub cluster_id: ClusterId,
-    /// Our seat.
     pub seat: Seat,
-    /// Our node key.
     pub signer: std::sync::Arc<dyn HelloSigner>,
 }
 
@@ -45,12 +43,12 @@ impl std::fmt::Debug for HelloIdentity {
     }
 }
 
-/// What the peer's HELLO proved: it holds `node_key` and claims `seat`, on this connection.
+/// A verified HELLO: the peer of this connection holds `node_key` and claims `seat`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerHello {
     /// Claimed seat, `≥ 1` and not ours.
     pub seat: Seat,
-    /// Proven key. Whether the log admits it for that seat is the reader's question.
+    /// The authenticated key. The caller must check that the log admits it for `seat`.
     pub node_key: [u8; 32],
 }
 
@@ -58,53 +56,26 @@ pub struct PeerHello {
 #[non_exhaustive]
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
 pub enum HelloError {
-    /// It did not come, or the connection broke.
+    /// The connection ended before the HELLO arrived.
     #[error("no hello: {reason}")]
-    Missing {
-        /// The connection's reason.
-        reason: String,
-    },
-    /// It did not come in time.
+    Missing { reason: String },
     #[error("no hello within {waited:?}")]
-    Timeout {
-        /// How long we waited.
-        waited: Duration,
-    },
-    /// It does not decode.
+    Timeout { waited: Duration },
     #[error("malformed hello: {reason}")]
-    Malformed {
-        /// The decoder's reason.
-        reason: String,
-    },
-    /// It names another cluster.
+    Malformed { reason: String },
+    /// The HELLO names another cluster.
     #[error("hello of cluster {got}, expected {expected}")]
-    Cluster {
-        /// Ours.
-        expected: ClusterId,
-        /// Theirs.
-        got: ClusterId,
-    },
-    /// It names a seat that cannot be its.
+    Cluster { expected: ClusterId, got: ClusterId },
+    /// The HELLO names an invalid or unexpected seat.
     #[error("hello of seat {got}, expected {expected}")]
-    Seat {
-        /// What we expected, in words or as a number.
-        expected: String,
-        /// Theirs.
-        got: Seat,
-    },
-    /// It shows another key than the log has for that seat.
+    Seat { expected: String, got: Seat },
+    /// The key is not the one that the log has for that seat.
     #[error("hello of seat {seat} with an unexpected node key")]
-    NodeKey {
-        /// The seat.
-        seat: Seat,
-    },
+    NodeKey { seat: Seat },
     /// The signature does not verify for this connection.
     #[error("hello signature of seat {seat} does not verify on this connection")]
-    Signature {
-        /// The seat it claims.
-        seat: Seat,
-    },
-    /// The TLS session gives no exporter. Ours.
+    Signature { seat: Seat },
+    /// The TLS exporter is unavailable. Our fault.
     #[error("tls exporter not available")]
     Exporter,
 }
@@ -125,12 +96,12 @@ impl HelloError {
     }
 }
 
-/// Whom we expect on the other side.
+/// Constraints on the peer's HELLO.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ExpectedPeer {
-    /// Its seat, where we opened the connection to one.
+    /// Set if we dialled a particular seat.
     pub seat: Option<Seat>,
-    /// Its key, where the log has one already.
+    /// Set if the log already has a key for the seat.
     pub node_key: Option<[u8; 32]>,
 }
 
@@ -150,7 +121,7 @@ impl Exporters {
     }
 }
 
-/// Which side of the TLS connection we are.
+/// Our side of the TLS connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
     Client,

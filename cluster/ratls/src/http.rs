@@ -1,4 +1,6 @@
-//! HTTP on one connection. Owns: body cap, request and idle timeouts, orderly end. Never: routes.
+//! HTTP server for one connection.
+//!
+//! Owns: the body size limit, request and idle timeouts, graceful shutdown.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -24,20 +26,19 @@ use tower::ServiceExt;
 
 use crate::limits::{HEADER_BYTES_MAX, HEADER_TABLE_BYTES, HEADERS_MAX, HttpLimits, RESETS_BY_US_MAX, RESETS_UNSEEN_MAX};
 
-/// Which HTTP the connection speaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Version {
     One,
     Two,
 }
 
-/// Puts what is known about the connection into each request.
+/// Adds the connection's peer to the extensions of each request.
 pub(crate) type Stamp = Arc<dyn Fn(&mut Extensions) + Send + Sync>;
 
-/// How a connection is told to end.
+/// Signals that end a connection.
 #[derive(Debug, Clone)]
 pub(crate) struct End {
-    /// Finish what runs, take nothing new.
+    /// Finish running requests and accept no new ones.
     pub(crate) drain: CancellationToken,
     /// How long finishing may take.
     pub(crate) drain_timeout: Duration,
@@ -45,7 +46,7 @@ pub(crate) struct End {
     pub(crate) now: CancellationToken,
 }
 
-/// What requests do on a connection, for the idle timeout.
+/// Request activity on a connection, for the idle timeout.
 struct Activity {
     under_way: AtomicUsize,
     last: std::sync::Mutex<Instant>,
@@ -57,7 +58,7 @@ impl Activity {
         UnderWay(Arc::clone(self))
     }
 
-    /// Something was sent.
+    /// Records that data was sent.
     fn moved(&self) {
         *self.last.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = Instant::now();
     }
@@ -79,7 +80,7 @@ impl Drop for UnderWay {
     }
 }
 
-/// A response's body. Its connection is not idle as long as the peer takes pieces of it: a log that is followed may take hours.
+/// Response body that keeps its connection from being idle while the peer reads it. Following a log may take hours.
 struct Sent {
     body: Body,
     activity: Arc<Activity>,
@@ -106,11 +107,11 @@ impl HttpBody for Sent {
     }
 }
 
-/// What a refusal leaves of a request's body is still read, up to this length and time.
+/// Limits on size and time for discarding the unread body of a refused request.
 const UNREAD_MAX: (usize, Duration) = (64 * 1024, Duration::from_secs(1));
 
-/// A request's body. Where an answer is made before it was read, the rest is read and thrown away: else the stream is reset while the client still
-/// sends, and some clients then lose the answer.
+/// Request body whose unread rest is discarded after an early response. Otherwise the stream would be reset while the client still sends,
+/// and some clients would lose the response.
 struct Received(Option<Incoming>);
 
 impl HttpBody for Received {
@@ -151,7 +152,7 @@ impl Drop for Received {
     }
 }
 
-/// Serves requests until the peer leaves, falls idle, or `end` says so.
+/// Serves requests until the peer closes, the connection is idle, or `end` is signalled.
 pub(crate) async fn serve<IO>(io: IO, version: Version, router: Router, stamp: Stamp, limits: HttpLimits, end: End)
 where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,

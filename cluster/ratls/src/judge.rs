@@ -1,4 +1,6 @@
-//! Who says that a peer's evidence holds. Owns: the question and the reasons of a no. Never: what the peer may do then.
+//! Interface for verifying a peer's evidence, and its errors.
+//!
+//! Never: decides what a verified peer may do.
 
 use std::sync::Arc;
 
@@ -6,15 +8,11 @@ use dstack_attest::VerifiedIdentity;
 
 use crate::peer_certificate::{PeerCertificate, PeerRole};
 
-/// Judges the evidence of a peer during the handshake.
+/// Verifies a peer's evidence during the handshake.
 ///
-/// Runs on a guarded thread of this crate, where a panic refuses the one handshake. It may block for as long as a
-/// verification takes, never on the network.
+/// It runs on a guarded thread, where a panic refuses only this handshake. It may block on computation, but never on the network.
 pub trait EvidenceJudge: Send + Sync {
     /// The identity that the evidence proves, bound to the certificate's key.
-    ///
-    /// # Errors
-    /// [`JudgeError`]: why the peer is refused.
     fn judge(&self, certificate: &PeerCertificate<'_>) -> Result<Arc<VerifiedIdentity>, JudgeError>;
 }
 
@@ -24,28 +22,13 @@ pub trait EvidenceJudge: Send + Sync {
 pub enum JudgeError {
     /// The certificate is larger than allowed. Peer's fault.
     #[error("certificate has {size_bytes} bytes, the limit is {limit_bytes}")]
-    TooLarge {
-        /// Its size.
-        size_bytes: usize,
-        /// The limit.
-        limit_bytes: usize,
-    },
+    TooLarge { size_bytes: usize, limit_bytes: usize },
     /// The certificate is not of the form that carries evidence. Peer's fault.
     #[error("certificate refused: {reason}")]
-    Certificate {
-        /// What is wrong.
-        reason: &'static str,
-    },
+    Certificate { reason: &'static str },
     /// The certificate is not valid now. Peer's fault, or a clock's.
     #[error("certificate is valid from {not_before} to {not_after}, now is {now} (unix ms)")]
-    Validity {
-        /// Begin.
-        not_before: u64,
-        /// End.
-        not_after: u64,
-        /// Our clock.
-        now: u64,
-    },
+    Validity { not_before: u64, not_after: u64, now: u64 },
     /// The certificate has no evidence. Peer's fault.
     #[error("certificate carries no evidence")]
     NoEvidence,
@@ -54,54 +37,38 @@ pub enum JudgeError {
     Binding,
     /// A session certificate where none is allowed. Peer's fault.
     #[error("session certificate shown as {role:?}")]
-    SessionNotAllowed {
-        /// In which role it was shown.
-        role: PeerRole,
-    },
+    SessionNotAllowed { role: PeerRole },
     /// The session names a beacon that this node does not know: too old, or not yet applied here. Try another node.
     #[error("no beacon at position {beacon_pos}")]
-    UnknownBeacon {
-        /// As named by the certificate.
-        beacon_pos: u64,
-    },
-    /// The evidence does not verify. Peer's fault, or our collateral is stale; the class says which.
+    UnknownBeacon { beacon_pos: u64 },
+    /// The evidence does not verify. `class` shows whether the peer is at fault or our collateral is stale.
     #[error("evidence refused ({class}): {detail}")]
     Evidence {
         /// Refusal class of the attestation crate.
         class: &'static str,
-        /// Its message.
         detail: String,
     },
-    /// Collateral of the bundle is over. Ours to fix: pin fresh collateral. (A document that is over is evidence that is refused.)
+    /// Collateral in the bundle has expired. Ours to fix: pin fresh collateral. Expired evidence is an `Evidence` error instead.
     #[error("{part} expired at {expired_at_ms}, judged at {now_ms} (unix ms)")]
-    CollateralExpired {
-        /// What is over.
-        part: &'static str,
-        /// Since when.
-        expired_at_ms: u64,
-        /// Time of judgement.
-        now_ms: u64,
-    },
-    /// The bundle that the log names is not at hand. Ours: this node is behind, or its state is damaged.
+    CollateralExpired { part: &'static str, expired_at_ms: u64, now_ms: u64 },
+    /// The bundle that the log names is unavailable, because this node is behind or its state is damaged.
     #[error("no collateral bundle {id} at hand")]
     CollateralMissing {
         /// Its id, hex.
         id: String,
     },
-    /// The evidence holds under collateral beyond its hard maximum age. Ours to fix: pin fresh collateral.
+    /// The evidence verifies, but its collateral exceeds the maximum age. Ours to fix: pin fresh collateral.
     #[error("collateral issued at {issued_ms} is older than {age_ms_max} ms at {now_ms} (unix ms)")]
     CollateralTooOld {
         /// When its oldest renewed part was issued.
         issued_ms: u64,
-        /// The maximum.
         age_ms_max: u64,
-        /// Time of judgement.
         now_ms: u64,
     },
-    /// The evidence holds, and the identity is not one we talk to. Peer's fault, or ours: a wrong list.
+    /// The evidence verifies, but the acceptance rule refuses the identity. Peer's fault, unless our configuration is wrong.
     #[error("identity not accepted: {reason}")]
     NotAccepted {
-        /// What was expected and what came.
+        /// The expected and the actual value.
         reason: String,
     },
     /// Too many certificates wait for verification. Nobody's fault: retry later.

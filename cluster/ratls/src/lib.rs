@@ -1,15 +1,14 @@
-//! Rustls with evidence in certificates; peer verification; HTTP edges.
+//! RA-TLS: TLS with attestation evidence in certificates, and HTTP over it.
 //!
-//! Owns: certificates that carry evidence, the handshakes that verify it, HELLO between nodes, listeners that survive
-//! floods, clients. Never: decides what a verified peer may do, reads the clock, holds a share.
+//! Never: decides what a verified peer may do, reads the clock, holds a share.
 //! Source: threshold.md §2.2 (session certificates), architecture.md §2 (HELLO), ADR 0005.
 //!
-//! - [`certificate`], [`key`], [`source`]: our own side: key, evidence, rotation.
-//! - [`peer`], [`judge`], [`attest_judge`]: the other side: what it showed and who says that it holds.
-//! - [`hello`]: which seat and node key a node connection speaks for.
-//! - [`server`], [`plain`], [`limits`]: listeners; [`dstack_server`]: that of dstack's KMS protocol, [`proxy_protocol`]: behind a balancer.
-//! - [`peer_client`], [`client`]: connections to nodes, as a node and as a client; [`probe`]: a look at a server's certificate.
-//! - [`prpc`], [`prpc_client`]: dstack's RPC over HTTP: forms, limits, statuses; a guest's side of it over TLS.
+//! - [`certificate`], [`certificate_key`], [`certificate_source`]: our own certificates and their rotation.
+//! - [`peer_certificate`], [`judge`], [`attest_judge`]: parsing and verification of a peer's certificate.
+//! - [`hello`]: authentication of the node key on a node connection.
+//! - [`server`], [`dstack_server`], [`plain`], [`limits`], [`proxy_protocol`]: listeners that withstand floods.
+//! - [`peer_client`], [`client`], [`http_client`], [`probe`]: outgoing connections.
+//! - [`prpc`], [`prpc_client`]: server and client side of dstack's RPC protocol.
 
 #![forbid(unsafe_code)]
 
@@ -60,7 +59,7 @@ pub use limits::Limits;
 pub use peer_certificate::{Binding, PeerCertificate, PeerRole};
 pub use server::{ClientPeer, NodePeer, Server};
 
-/// Where the time comes from. Binaries pass their clock's reading, tests a fixed one.
+/// Source of wall-clock time, which the binary or a test supplies.
 pub type Now = Arc<dyn Fn() -> UnixMillis + Send + Sync>;
 
 /// Object identifier of the extension that carries evidence; its content is a DER OCTET STRING around the versioned

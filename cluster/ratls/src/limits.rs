@@ -1,4 +1,4 @@
-//! Every limit of the listeners. Owns: the numbers and their relations. Never: reads configuration; binaries fill this.
+//! Limits and timeouts of the listeners.
 
 use std::time::Duration;
 
@@ -7,23 +7,23 @@ use dstack_protocol::limits::{CLIENT_BODY_BYTES_MAX, FRAME_BYTES_MAX, SESSION_MS
 /// Limits of one [`crate::Server`]. The defaults suit a node with 20,000 descriptors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
-    /// Connections that have sent nothing useful yet. The oldest gives way to the newest.
+    /// Connections that have not sent a ClientHello yet. The oldest is evicted.
     pub greetings_max: usize,
     /// The same, set aside for addresses of known peers.
     pub greetings_known_max: usize,
-    /// Node handshakes under way, HELLO included. The oldest gives way.
+    /// Node handshakes in progress, HELLO included. The oldest is evicted.
     pub node_handshakes_max: usize,
     /// The same, set aside for addresses of known peers.
     pub node_handshakes_known_max: usize,
-    /// Client handshakes under way. The oldest gives way.
+    /// Client handshakes in progress. The oldest is evicted.
     pub client_handshakes_max: usize,
-    /// Open node connections. The machine with the most gives way.
+    /// Open node connections. The machine with the most loses one.
     pub nodes_max: usize,
-    /// Open node connections of one machine, whatever keys and seats it names. The oldest gives way.
+    /// Open node connections of one machine, whatever keys and seats it claims. The oldest is evicted.
     pub connections_per_node_max: usize,
-    /// Open connections of clients with evidence. The machine with the most gives way, on it the app with the most.
+    /// Open connections of attested clients. The machine with the most loses one, taken from its app with the most.
     pub attested_max: usize,
-    /// Open connections of clients without. The oldest gives way.
+    /// Open connections of anonymous clients. The oldest is evicted.
     pub anonymous_max: usize,
     /// Connections of one source (an address, an IPv6 network of 64 bits) in all stages but the node's. More are refused. Known peers are exempt.
     pub per_source_max: usize,
@@ -35,9 +35,7 @@ pub struct Limits {
     pub handshake_timeout: Duration,
     /// For the HELLO of both sides.
     pub hello_timeout: Duration,
-    /// HTTP, as below.
     pub node_http: HttpLimits,
-    /// HTTP, as below.
     pub client_http: HttpLimits,
     /// How long requests may still run after the shutdown began.
     pub drain_timeout: Duration,
@@ -56,17 +54,17 @@ pub struct HttpLimits {
     pub age_max: Duration,
     /// Body of a request, bytes.
     pub body_bytes_max: usize,
-    /// Requests at once on one HTTP/2 connection.
+    /// Concurrent requests on one HTTP/2 connection.
     pub streams_max: u32,
-    /// Bytes of one request's body that may be under way unread, HTTP/2.
+    /// HTTP/2 flow-control window of one request.
     pub stream_window_bytes: u32,
-    /// The same of all requests of a connection: what a peer may make this side hold before a handler takes it.
+    /// HTTP/2 flow-control window of a connection, which bounds the unread data that a peer can make us buffer.
     pub connection_window_bytes: u32,
 }
 
 /// Head of a request, bytes, both HTTP versions.
 pub(crate) const HEADER_BYTES_MAX: u32 = 16 * 1024;
-/// Fields of a head.
+/// Header fields of one request.
 pub(crate) const HEADERS_MAX: usize = 64;
 /// Streams that the peer opened and reset before a handler saw them, at once; one more ends the connection (CVE-2023-44487). Ours cancel
 /// requests that run.
@@ -74,7 +72,7 @@ pub(crate) const RESETS_UNSEEN_MAX: usize = 20;
 /// Streams that this side refused or ended for the peer's faults, in a connection's life; one more ends it (CVE-2025-8671). A client that
 /// has not read our settings may open a hundred at once, and those above [`HttpLimits::streams_max`] are refused: that is no attack.
 pub(crate) const RESETS_BY_US_MAX: usize = 128;
-/// Dynamic table of a head's compression, bytes: the protocol's own default.
+/// Size of the HPACK dynamic table; the protocol's default.
 pub(crate) const HEADER_TABLE_BYTES: u32 = 4096;
 
 impl Default for Limits {
@@ -98,7 +96,7 @@ impl Default for Limits {
                 header_timeout: Duration::from_secs(5),
                 request_timeout: Duration::from_secs(60),
                 idle_timeout: Duration::from_secs(300),
-                // Twice what the connecting side keeps one for: normally that side renews, without a failed request.
+                // Twice the limit of the dialling side, so that it normally renews the connection first and no request fails.
                 age_max: Duration::from_secs(7200),
                 body_bytes_max: FRAME_BYTES_MAX,
                 streams_max: 256,

@@ -1,4 +1,4 @@
-//! Metrics of this crate. Owns: their names and closed label sets.
+//! RA-TLS metrics.
 
 use std::time::Duration;
 

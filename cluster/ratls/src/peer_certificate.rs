@@ -1,5 +1,7 @@
-//! What a peer's certificate says. Owns: strict parsing with bounds before it, the rule that the common name selects
-//! the binding. Never: judges evidence (that is [`crate::judge`]) or the handshake signature (`crate::verifier`).
+//! Strict, bounded parser of a peer's certificate.
+//!
+//! Owns: the rule that the common name selects the binding.
+//! Never: verifies evidence ([`crate::judge`] does) or the handshake signature.
 //! Source: threshold.md §2.2; dstack/attestation.md §1.
 //!
 //! The certificate's own signature is not trusted for anything: possession of the key is proven by the handshake, whose
@@ -14,7 +16,7 @@ use x509_parser::x509::{X509Name, X509Version};
 use crate::judge::JudgeError;
 use crate::{CERTIFICATE_BYTES_MAX, SESSION_COMMON_NAME};
 
-/// In which role the peer shows its certificate.
+/// Role in which a peer presents its certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum PeerRole {
     /// The other node of a node connection, whichever side opened it.
@@ -25,10 +27,10 @@ pub enum PeerRole {
     Server,
 }
 
-/// What the evidence must be bound to.
+/// The values that the evidence must commit to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Binding {
-    /// dstack's own: the key alone.
+    /// dstack's binding: the key alone.
     Dstack,
     /// A session: cluster, beacon and key.
     Session {
@@ -37,16 +39,14 @@ pub enum Binding {
     },
 }
 
-/// A peer's certificate, as a judge sees it.
+/// A peer's parsed certificate, as input to evidence verification.
 #[derive(Debug, Clone, Copy)]
 pub struct PeerCertificate<'a> {
-    /// In which role it was shown.
     pub role: PeerRole,
     /// Content of the evidence extension, or of the legacy pair as [`binding::legacy_evidence`] joins it.
     pub evidence: &'a [u8],
-    /// SubjectPublicKeyInfo, DER: what the handshake proves possession of.
+    /// SubjectPublicKeyInfo in DER. The handshake proves possession of this key.
     pub spki: &'a [u8],
-    /// Which rule binds evidence and key.
     pub binding: Binding,
     /// End of the certificate's validity.
     pub not_after: UnixMillis,
@@ -132,7 +132,7 @@ fn check_algorithms(certificate: &X509Certificate<'_>) -> Result<(), &'static st
     Ok(())
 }
 
-/// `.8` where it is, else the legacy pair `.1` and `.2` as one byte string (dstack/attestation.md §1; threshold.md §2.2).
+/// The extension `.8` if present, otherwise the legacy pair `.1` and `.2` as one byte string (dstack/attestation.md §1; threshold.md §2.2).
 fn evidence(certificate: &X509Certificate<'_>) -> Result<Option<Vec<u8>>, &'static str> {
     if certificate.extensions().len() > EXTENSIONS_MAX {
         return Err("too many extensions");

@@ -1,5 +1,8 @@
-//! A node's connection to another node. Owns: one multiplexed HTTP/2 connection, kept and remade; the peer's name, looked up at each dial,
-//! since addresses change while a node runs. Never: retries a request; the caller knows whether it may.
+//! Connection from one node to another.
+//!
+//! Owns: one multiplexed HTTP/2 connection that is reopened when necessary. The peer's name is resolved at each dial, because addresses
+//! change while a node runs.
+//! Never: repeats a request that the peer may have processed.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -29,7 +32,7 @@ use crate::peer_certificate::PeerRole;
 use crate::verifier::Verifier;
 use crate::{ALPN_NODE, Now, dial, metrics, tls};
 
-/// What all connections to nodes share.
+/// Configuration shared by all connections to nodes.
 #[derive(Clone)]
 pub struct PeerDialer {
     tls: Arc<ClientConfig>,
@@ -39,7 +42,7 @@ pub struct PeerDialer {
     check: PeerCheck,
 }
 
-/// Whether a node that was accepted when it was connected to may still be asked; decided anew for each request.
+/// Check, repeated for each request, that a connected node is still acceptable.
 pub type PeerCheck = Arc<dyn Fn(Option<Seat>, &VerifiedIdentity) -> Result<(), String> + Send + Sync>;
 
 /// Finds the addresses of `host:port`.
@@ -60,13 +63,11 @@ const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 pub struct PeerLimits {
     /// From the first packet to the peer's HELLO.
     pub connect_timeout: Duration,
-    /// After a failure the first pause; doubles to the last.
+    /// First pause after a failure. It doubles up to `backoff_max`.
     pub backoff_min: Duration,
-    /// Longest pause.
     pub backoff_max: Duration,
     /// A connection older than this is replaced, so that evidence is verified anew; its requests finish.
     pub age_max: Duration,
-    /// Largest answer, bytes.
     pub answer_bytes_max: usize,
 }
 
@@ -83,7 +84,7 @@ impl Default for PeerLimits {
 }
 
 impl PeerDialer {
-    /// `judge` sees every node we connect to, in the role [`PeerRole::Node`].
+    /// `judge` verifies every node in the role [`PeerRole::Node`].
     ///
     /// # Errors
     /// [`RatlsError::Tls`], [`RatlsError::Threads`].
@@ -100,14 +101,14 @@ impl PeerDialer {
         Ok(Self { tls, hello, limits, lookup: system_lookup(), check: Arc::new(|_, _| Ok(())) })
     }
 
-    /// The same with another resolver.
+    /// Replaces the name resolver.
     #[must_use]
     pub fn with_lookup(self, lookup: Lookup) -> Self {
         Self { lookup, ..self }
     }
 
-    /// The same with a rule on which node may answer for a seat: asked for each new connection and for each request over one, since a node
-    /// may be excluded meanwhile. A HELLO proves only that the node claims the seat.
+    /// Restricts which machine may answer for a seat, which a HELLO only claims. `check` runs for each new connection and each request,
+    /// because a node can be revoked at any time.
     #[must_use]
     pub fn with_peer_check(self, check: PeerCheck) -> Self {
         Self { check, ..self }
@@ -127,12 +128,12 @@ impl std::fmt::Debug for PeerDialer {
     }
 }
 
-/// One node. Clones share the connection.
+/// Client of one node. Clones share the connection.
 #[derive(Clone)]
 pub struct PeerClient {
     dialer: PeerDialer,
     name: Arc<str>,
-    /// Where it answered last; of a name that is an address, that one.
+    /// The address that responded last, or the name itself if that is an address.
     place: Arc<RwLock<Option<SocketAddr>>>,
     expected: ExpectedPeer,
     state: Arc<Mutex<State>>,
@@ -191,10 +192,7 @@ impl PeerClient {
         outcome
     }
 
-    /// Connects if need be; who the peer is.
-    ///
-    /// # Errors
-    /// [`PeerError`].
+    /// Connects if necessary and returns the peer's HELLO and identity.
     pub async fn peer(&self) -> Result<(PeerHello, Arc<VerifiedIdentity>), PeerError> {
         let connection = self.connection().await?;
         Ok((connection.hello, connection.identity))
@@ -226,8 +224,8 @@ impl PeerClient {
                 },
                 Err(error) => error,
             };
-            // The connection ended before the peer took the request, as when it drains: one new one may take it. A peer that
-            // refuses us ends each at once, and is not asked again.
+            // The connection ended before the peer accepted the request, as in a drain, so it is sent once more on a new connection. A peer
+            // that refuses us closes every connection at once and is not tried again.
             if !may_reopen || connection.fault.is_refusal() {
                 return Err(connection.fault.classify(&failed));
             }
@@ -263,7 +261,7 @@ impl PeerClient {
             }
             pause = failure.pause.saturating_mul(2).min(self.dialer.limits.backoff_max);
         }
-        // A task of its own: callers with less patience than a connection takes would end each before it stands.
+        // A separate task opens the connection. Otherwise callers with short timeouts would cancel every attempt.
         let opening = tokio::spawn(self.clone().reopen(state, pause));
         opening.await.unwrap_or_else(|error| Err(self.unresolved(error)))
     }
@@ -295,7 +293,7 @@ impl PeerClient {
         };
         let mut addresses = match (found, last) {
             (Ok(found), _) if !found.is_empty() => found,
-            // Names fail sooner than nodes move.
+            // A failed lookup is more likely than a node that moved.
             (_, Some(last)) => vec![last],
             (Ok(_), None) => return Err(self.unresolved("the name leads to nothing")),
             (Err(error), None) => return Err(error),
@@ -318,7 +316,7 @@ impl PeerClient {
             let pause = if waiting.len() > 0 { NEXT_ADDRESS_AFTER } else { Duration::MAX };
             match tokio::time::timeout(pause, dials.join_next()).await {
                 Ok(Some(Ok(Ok(connection)))) => return Ok(connection),
-                // What a node answered tells more than that nothing answered elsewhere.
+                // An error from a node is more informative than another address being unreachable.
                 Ok(Some(Ok(Err(error)))) if failed.as_ref().is_none_or(|failed| matches!(failed, PeerError::Unreachable { .. })) => {
                     failed = Some(error);
                 }
@@ -341,7 +339,7 @@ impl PeerClient {
             Err(error) => Err(error),
         };
         let hello = hello.map_err(|error| match error {
-            // In TLS 1.3 the server judges our certificate after our handshake is over, and says so in place of HELLO.
+            // In TLS 1.3 the server verifies our certificate after our handshake has finished, so its alert arrives in place of the HELLO.
             HelloError::Missing { reason } => PeerError::RefusedByPeer { address, reason },
             error => PeerError::Hello { address, error },
         })?;
@@ -373,7 +371,7 @@ impl std::fmt::Debug for PeerClient {
     }
 }
 
-/// Whether the peer said that it did not look at the request: it ended the connection while the request was on its way (RFC 9113 §6.8).
+/// Whether the peer's GOAWAY shows that it did not process the request (RFC 9113 §6.8).
 fn was_left_out(error: &hyper::Error) -> bool {
     let error = std::error::Error::source(error).and_then(|source| source.downcast_ref::<h2::Error>());
     error.is_some_and(|error| error.is_go_away() && error.is_remote() && error.reason() == Some(h2::Reason::NO_ERROR))

@@ -1,5 +1,6 @@
-//! Listeners without TLS: administration on TCP, the agent's Unix socket. Owns: their caps and timeouts, peer
-//! credentials of Unix sockets. Never: shares a limit with the TLS listener, so a flood there leaves these alone.
+//! Listeners without TLS: administration over TCP, and the agent's Unix socket.
+//!
+//! They share no limit with the TLS listener, so a flood there does not affect them.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
@@ -22,7 +23,6 @@ use crate::limits::HttpLimits;
 pub struct PlainLimits {
     /// Open connections; more wait in the kernel's queue.
     pub connections_max: usize,
-    /// HTTP.
     pub http: HttpLimits,
     /// How long requests may still run after the shutdown began.
     pub drain_timeout: Duration,
@@ -37,11 +37,9 @@ impl Default for PlainLimits {
 /// The process at the other end of a Unix socket; an extension of each of its requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnixPeer {
-    /// Its process, where the kernel says.
+    /// `None` if the kernel does not report it.
     pub pid: Option<i32>,
-    /// Its user.
     pub uid: u32,
-    /// Its group.
     pub gid: u32,
 }
 
@@ -57,12 +55,12 @@ pub struct PlainServer {
     places: Arc<Semaphore>,
 }
 
-/// How full a listener is, while it serves.
+/// View of a running listener's free capacity.
 #[derive(Debug, Clone)]
 pub struct Fullness(Arc<Semaphore>);
 
 impl Fullness {
-    /// Whether it holds as many connections as it may, so that the next one waits.
+    /// Whether the listener is at its connection limit, so that the next connection waits.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.0.available_permits() == 0
@@ -70,26 +68,17 @@ impl Fullness {
 }
 
 impl PlainServer {
-    /// Binds the address.
-    ///
-    /// # Errors
-    /// [`RatlsError::Bind`].
     pub async fn bind(address: SocketAddr, limits: PlainLimits) -> Result<Self, RatlsError> {
         let listener = accept_loop::bind(address).await?;
         let places = Arc::new(Semaphore::new(limits.connections_max));
         Ok(Self { listener, limits, places })
     }
 
-    /// How full it is from now on.
     #[must_use]
     pub fn fullness(&self) -> Fullness {
         Fullness(Arc::clone(&self.places))
     }
 
-    /// Where it listens.
-    ///
-    /// # Errors
-    /// The operating system's.
     pub fn local_address(&self) -> std::io::Result<SocketAddr> {
         self.listener.local_addr()
     }
@@ -109,7 +98,7 @@ impl PlainServer {
     }
 }
 
-/// HTTP/1.1 on a Unix socket. The socket file goes with it.
+/// HTTP/1.1 on a Unix socket. The socket file is removed on drop.
 #[derive(Debug)]
 pub struct UnixServer {
     socket: Socket,
@@ -129,7 +118,7 @@ impl UnixServer {
         Ok(Self { socket: Socket { listener, path: Some(path.to_owned()) }, limits })
     }
 
-    /// A socket that somebody else opened: systemd. Its file stays.
+    /// Adopts a socket that systemd opened. Its file is not removed.
     ///
     /// # Errors
     /// [`RatlsError::Bind`].
@@ -155,11 +144,11 @@ impl UnixServer {
     }
 }
 
-/// A Unix listener; its file goes with it.
+/// A Unix listener that removes its file on drop.
 #[derive(Debug)]
 struct Socket {
     listener: UnixListener,
-    /// Where this is its own socket.
+    /// `None` for an adopted socket.
     path: Option<PathBuf>,
 }
 
@@ -192,7 +181,7 @@ where
     serve(io, router, Arc::new(|_| {}), limits, shutdown).await;
 }
 
-/// Until the connection ends.
+/// Serves one connection until it ends.
 fn serve<IO>(
     io: IO,
     router: Router,
@@ -207,11 +196,11 @@ where
     http::serve(io, Version::One, router, stamp, limits.http.clone(), end)
 }
 
-/// Makes the folder of a socket, and takes away what may stand in the socket's place: a socket that nobody serves any more, and an empty
-/// folder, which container engines make where a volume names a socket that is not there yet.
+/// Creates the directory of a socket and clears its path. It removes a stale socket, and the empty directory that container engines create
+/// when a volume names a socket that does not exist yet.
 ///
 /// # Errors
-/// [`RatlsError::Bind`] says what is in the way.
+/// [`RatlsError::Bind`] if anything else is in the way.
 pub fn prepare_socket_path(path: &Path) -> Result<(), RatlsError> {
     let refused = |reason: String| RatlsError::Bind { address: path.display().to_string(), reason };
     let failed = |error: std::io::Error| refused(error.to_string());
@@ -245,11 +234,11 @@ mod tests {
             Err(RatlsError::Bind { reason, .. }) => assert!(reason.contains(words), "{reason}"),
             other => panic!("{other:?}"),
         };
-        // Its folder is made; while it is served nobody else gets it.
+        // The directory is created, and a socket in use cannot be bound again.
         let served = bind().unwrap();
         refused("another process serves this socket");
         drop(served);
-        // What `docker run -v` leaves where the agent came too late.
+        // `docker run -v` leaves a directory if the agent starts too late.
         std::fs::create_dir(&path).unwrap();
         drop(bind().unwrap());
         std::fs::create_dir(&path).unwrap();

@@ -1,6 +1,7 @@
-//! Looking at a server's certificate without trusting it. Owns: one handshake that keeps what was shown. Never: sends or reads a byte
-//! of application data, judges evidence; what is returned is a claim, of which only possession of its key was proven.
-//! Source: issue "attestation complete", live evidence of `host:port`.
+//! Retrieval of a server's certificates without trusting them.
+//!
+//! The handshake proves only that the server holds the leaf's key.
+//! Never: exchanges application data, or verifies evidence.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,9 +18,10 @@ use tokio_rustls::TlsConnector;
 use crate::error::PeerError;
 use crate::{dial, tls};
 
-/// Connects, takes the server's certificates (its own first) and hangs up. The server proved that it holds the key of the first.
+/// Connects, returns the server's certificates with the leaf first, and closes.
 ///
-/// A server that refuses anonymous clients has shown its certificates by then, so its refusal is no error.
+/// A server that refuses anonymous clients has already sent its certificates, so its refusal is not an error.
+///
 /// # Errors
 /// [`PeerError`] where no certificate was seen.
 pub async fn server_certificates(address: SocketAddr, timeout: Duration) -> Result<Vec<Vec<u8>>, PeerError> {
@@ -58,7 +60,7 @@ struct Shown {
     is_proven: bool,
 }
 
-/// A verifier that takes every certificate and notes it.
+/// A verifier that accepts and records every certificate.
 #[derive(Debug)]
 pub(crate) struct RecordingVerifier {
     algorithms: WebPkiSupportedAlgorithms,
@@ -103,7 +105,7 @@ impl ServerCertVerifier for RecordingVerifier {
 }
 
 impl RecordingVerifier {
-    /// Takes any server, of which only possession of the key is proven.
+    /// Accepts any server that proves possession of its key.
     pub(crate) fn new(algorithms: WebPkiSupportedAlgorithms) -> Arc<Self> {
         Arc::new(Self { algorithms, shown: Mutex::default() })
     }

@@ -1,7 +1,8 @@
-//! PROXY protocol, versions 1 and 2: the client's address, which a load balancer sends in front of the client's own bytes.
+//! PROXY protocol, versions 1 and 2.
 //!
-//! Owns: whose header is taken, and reading exactly its bytes, so that TLS begins where it ends. Never: takes one from an address that is
-//! not listed, since every sender could then choose its own; lets a listed one go without, since its clients would all have one address.
+//! A load balancer sends the client's address ahead of the client's bytes. Exactly that header is read, so that TLS begins where it ends.
+//! Only listed balancers may send one, or any client could choose its address. They must send one, or all their clients would share an
+//! address.
 //! Source: HAProxy, "The PROXY protocol, versions 1 & 2", sections 2.1 and 2.2.
 
 use std::io::{Error, ErrorKind, Result};
@@ -16,7 +17,7 @@ const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 const WORD: &[u8] = b"PROXY ";
 /// Longest header of version 1, with its end of line.
 const LINE_BYTES_MAX: usize = 107;
-/// Longest rest of a header of version 2: addresses, and the balancer's remarks, which are skipped.
+/// Longest variable part of a version 2 header: addresses, and TLVs, which are skipped.
 const REST_BYTES_MAX: usize = 4096;
 
 /// Addresses that share a prefix, as in `10.0.0.0/24`; a single address stands for itself.
@@ -26,7 +27,7 @@ pub struct Network {
     prefix_bits: u8,
 }
 
-/// Text is no address and no `address/prefix` with zeros behind the prefix.
+/// The text is neither an address nor an `address/prefix` whose host bits are zero.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is neither an IP address nor a network such as 10.0.0.0/24")]
 pub struct NotANetwork(String);
@@ -65,7 +66,7 @@ fn first_bits(address: IpAddr, bits: u8) -> u128 {
     value(address) & u128::MAX.checked_shl(128 - u32::from(bits.min(128))).unwrap_or(0)
 }
 
-/// Load balancers whose headers are taken.
+/// Load balancers whose headers are trusted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Balancers(pub Vec<Network>);
 
@@ -77,11 +78,10 @@ impl Balancers {
     }
 }
 
-/// Reads the header and nothing behind it. Answers where the client connected from: `balancer` itself where the header tells none, as
-/// those of health checks do.
+/// Reads exactly the header and returns the client's address, or `balancer` if the header has none, as in health checks.
 ///
 /// # Errors
-/// What stands there is no header of a TCP connection.
+/// The bytes are not the header of a TCP connection.
 pub(crate) async fn client_address(stream: &mut (impl AsyncRead + Unpin), balancer: SocketAddr) -> Result<SocketAddr> {
     // The shortest header of either version is longer.
     let mut start = [0; SIGNATURE.len()];
@@ -128,7 +128,7 @@ async fn binary(stream: &mut (impl AsyncRead + Unpin), balancer: SocketAddr) -> 
     let mut rest = vec![0; rest_bytes];
     stream.read_exact(&mut rest).await?;
     match (version_and_command, family) {
-        // The balancer's own connection, and one of which it knows nothing.
+        // The command LOCAL, or an unspecified address family.
         (0x20, _) | (0x21, 0x00) => Ok(balancer),
         (0x21, 0x11) => addresses::<4>(&rest),
         (0x21, 0x21) => addresses::<16>(&rest),
@@ -159,7 +159,7 @@ mod tests {
 
     const BALANCER: &str = "10.0.0.9:4711";
 
-    /// The address told, and what was left unread.
+    /// The reported address, and the bytes left unread.
     async fn read(bytes: &[u8]) -> Result<(String, Vec<u8>)> {
         let mut stream = bytes;
         let address = client_address(&mut stream, BALANCER.parse().unwrap()).await?;

@@ -1,5 +1,6 @@
-//! dstack's RPC over HTTP. Owns: which form a request is in, the limit of its body, statuses and bodies of answers. Never: a method, a
-//! route; who may call.
+//! Server side of dstack's RPC protocol.
+//!
+//! Owns: detection of the codec, the body size limit, and the statuses and bodies of responses.
 //! Source: dstack/kms-api.md §1; dstack/guest-api.md §12 (answers have a `Content-Length`, none is chunked).
 
 use axum::body::{Body, Bytes, to_bytes};
@@ -8,10 +9,10 @@ use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use axum::http::{HeaderValue, Method, Response, StatusCode};
 use dstack_prpc::{Codec, Encoded, Rpc, RpcError};
 
-/// A body is read up to so many times its limit before it is refused, so that its sender gets to read why.
+/// An oversized body is read up to this multiple of its limit, so that its sender can receive the error.
 pub const BODY_READ_FACTOR: usize = 4;
 
-/// A request, read.
+/// A request whose body has been read.
 #[derive(Debug, Clone)]
 pub struct Call {
     codec: Codec,
@@ -20,10 +21,10 @@ pub struct Call {
 }
 
 impl Call {
-    /// Reads a request whose body may have `body_bytes_max` bytes.
+    /// Reads a request whose body has at most `body_bytes_max` bytes.
     ///
     /// # Errors
-    /// The answer that says why not: another method than GET and POST, a body that is too large or does not arrive.
+    /// The response to send if the method is neither GET nor POST, or if the body is too large or does not arrive.
     pub async fn read(request: Request, body_bytes_max: usize) -> Result<Self, Response<Body>> {
         let codec = form(&request);
         let fail = |error: RpcError| respond(codec.fail(&error));
@@ -46,7 +47,7 @@ impl Call {
         Ok(Self { codec, query, body })
     }
 
-    /// The form of the request and of its answer.
+    /// The codec of the request and of its response.
     #[must_use]
     pub const fn codec(&self) -> Codec {
         self.codec
@@ -60,7 +61,7 @@ impl Call {
         self.codec.decode(&self.query, &self.body)
     }
 
-    /// The answer, or the error in the caller's form.
+    /// Encodes the result or the error in the request's codec.
     #[must_use]
     pub fn answer<M: Rpc>(&self, outcome: Result<M, RpcError>) -> Response<Body> {
         match outcome {
@@ -69,7 +70,7 @@ impl Call {
         }
     }
 
-    /// Decodes, calls, answers.
+    /// Decodes the request, calls the handler and encodes its result.
     pub async fn serve<M: Rpc, A: Rpc, F: Future<Output = Result<A, RpcError>>>(&self, method: impl FnOnce(M) -> F) -> Response<Body> {
         match self.decode() {
             Ok(message) => self.answer(method(message).await),
@@ -78,14 +79,14 @@ impl Call {
     }
 }
 
-/// The form of a request whose body was not read.
+/// The codec of a request whose body was not read.
 #[must_use]
 pub fn form(request: &Request) -> Codec {
     let content_type = request.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     Codec::of(request.method() == Method::GET, request.uri().query().unwrap_or_default(), content_type)
 }
 
-/// An error in the form of a request whose body was not read.
+/// An error response to a request whose body was not read.
 #[must_use]
 pub fn refuse(codec: Codec, error: &RpcError) -> Response<Body> {
     respond(codec.fail(error))

@@ -1,5 +1,7 @@
-//! A guest's side of dstack's listener: RPCs on a TLS connection, one or several. Owns: how the server is checked (chain under a given
-//! root, host name, usage `kms:rpc`), the JSON form of requests as dstack's own clients send it. Never: picks a server, retries.
+//! Client side of dstack's RPC protocol over TLS.
+//!
+//! Owns: server authentication (chain under a given root, host name, usage `kms:rpc`), and JSON requests as dstack's clients send them.
+//! Never: selects a server, or retries.
 //! Source: dstack/kms-api.md §1 (Rust clients), §2, §8 ("Guest requirements on the server").
 
 use std::net::SocketAddr;
@@ -32,17 +34,16 @@ use crate::probe::RecordingVerifier;
 use crate::tls::{GivenTime, provider};
 use crate::{Now, RatlsError};
 
-/// Largest answer, bytes.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// Longest part of a server's answer that an error repeats, characters.
 const ECHO_CHARS_MAX: usize = 300;
 /// Usage of a KMS server's certificate.
 const USAGE: &str = "kms:rpc";
 
-/// How the server is checked.
+/// Authentication of the server.
 #[derive(Debug, Clone, Copy)]
 pub enum ServerTrust<'a> {
-    /// Not at all: for the question which root it claims.
+    /// None. Used only to fetch the root that the server claims.
     AnyServer,
     /// Its chain ends at this root (PEM), names the host, and its usage is `kms:rpc`.
     Root(&'a str),
@@ -55,7 +56,7 @@ pub enum ServerTrust<'a> {
     },
 }
 
-/// What the server's certificate has to say beside its name.
+/// Requirement on the server's certificate besides its name.
 #[derive(Debug, Clone)]
 enum Check {
     Nothing,
@@ -68,79 +69,39 @@ enum Check {
     },
 }
 
-/// Why an RPC has no answer.
+/// Failure of an RPC.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RpcCallError {
-    /// Our own side: a root or name that is none.
+    /// Our root certificate or the host name is invalid.
     #[error("cannot ask {host}: {reason}")]
-    Setup {
-        /// The server.
-        host: String,
-        /// What is wrong.
-        reason: String,
-    },
-    /// No connection, no TLS session, no HTTP answer. Try another server, or later.
+    Setup { host: String, reason: String },
+    /// TCP, TLS or HTTP failed. Retry later, or at another server.
     #[error("{host} unreachable: {reason}")]
-    Connection {
-        /// The server.
-        host: String,
-        /// What failed.
-        reason: String,
-    },
+    Connection { host: String, reason: String },
     /// It did not answer in time.
     #[error("{host} did not answer {method} within {waited:?}")]
-    Timeout {
-        /// The server.
-        host: String,
-        /// The method.
-        method: &'static str,
-        /// How long it was given.
-        waited: Duration,
-    },
+    Timeout { host: String, method: &'static str, waited: Duration },
     /// The server's certificate is not that of a KMS.
     #[error("{host}: Invalid server cert usage: expected {USAGE}, got {got:?}")]
-    Usage {
-        /// The server.
-        host: String,
-        /// The usage found.
-        got: Option<String>,
-    },
-    /// The server's certificate is of another app than those that may be the gateway, or a CA signed it that is not this app's.
+    Usage { host: String, got: Option<String> },
+    /// The server's certificate does not belong to an allowed gateway app, or was signed by a CA other than that app's.
     #[error("{host}: Invalid dstack-gateway app id: expected one in {expected:?}, signed by the app's CA, got {got:?}")]
     App {
-        /// The server.
         host: String,
-        /// Those that may.
         expected: String,
         /// The id found, hex.
         got: Option<String>,
     },
-    /// The server refuses; its own words.
+    /// The server returned an error status. `answer` is the start of its body.
     #[error("{host} refuses {method} with status {status}: {answer}")]
-    Refused {
-        /// The server.
-        host: String,
-        /// The method.
-        method: &'static str,
-        /// HTTP status.
-        status: u16,
-        /// Start of its answer.
-        answer: String,
-    },
-    /// The answer is none.
+    Refused { host: String, method: &'static str, status: u16, answer: String },
+    /// The response is malformed.
     #[error("answer of {host} to {method}: {reason}")]
-    Answer {
-        /// The server.
-        host: String,
-        /// The method.
-        method: &'static str,
-        /// What is wrong with it.
-        reason: String,
-    },
+    Answer { host: String, method: &'static str, reason: String },
 }
 
-/// Where an RPC goes.
+/// Destination of an RPC.
 #[derive(Debug, Clone, Copy)]
 pub struct RpcTarget<'a> {
     /// Name or address in the server's certificate.
@@ -149,9 +110,8 @@ pub struct RpcTarget<'a> {
     pub port: u16,
     /// Ends in `/prpc`.
     pub path: &'a str,
-    /// Name of the method.
     pub method: &'static str,
-    /// For everything.
+    /// Time limit of the whole call.
     pub timeout: Duration,
 }
 
@@ -171,10 +131,10 @@ impl RpcClient {
         Self::build(trust, identity.map(CertifiedIdentity::certified_key), now)
     }
 
-    /// With a certificate that a KMS signed. `chain`: PEM, the leaf first; `key`: PKCS#8, DER.
+    /// A client with a certificate that a KMS signed. `chain` is PEM with the leaf first; `key` is PKCS#8 DER.
     ///
     /// # Errors
-    /// [`RatlsError::Tls`], also of a chain or key that is none.
+    /// [`RatlsError::Tls`], also if the chain or key is malformed.
     pub fn with_chain(trust: ServerTrust<'_>, chain: &[String], key: &[u8], now: &Now) -> Result<Self, RatlsError> {
         let refused = |reason: String| RatlsError::Tls { reason };
         let chain = chain.iter().map(|pem| certificate_of_pem(pem).map(CertificateDer::from));
@@ -220,18 +180,12 @@ impl RpcClient {
         Ok(Self { tls: Arc::new(tls), check })
     }
 
-    /// Connects by TCP and asks, once.
-    ///
-    /// # Errors
-    /// [`RpcCallError`].
+    /// Connects over TCP and makes one call.
     pub async fn call<Q: Rpc, A: Rpc>(&self, address: SocketAddr, target: RpcTarget<'_>, request: &Q) -> Result<A, RpcCallError> {
         within(target, async { self.open(tcp(address, target).await?, target).await?.ask(target, request).await }).await
     }
 
-    /// Asks once over a stream that leads to the server already: a tunnel.
-    ///
-    /// # Errors
-    /// [`RpcCallError`].
+    /// Makes one call over an open stream, such as a tunnel.
     pub async fn call_over<S, Q, A>(&self, stream: S, target: RpcTarget<'_>, request: &Q) -> Result<A, RpcCallError>
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -241,10 +195,7 @@ impl RpcClient {
         within(target, async { self.open(stream, target).await?.ask(target, request).await }).await
     }
 
-    /// Connects by TCP, for one question after the other.
-    ///
-    /// # Errors
-    /// [`RpcCallError`].
+    /// Connects over TCP for a sequence of calls.
     pub async fn connect(&self, address: SocketAddr, target: RpcTarget<'_>) -> Result<RpcConnection, RpcCallError> {
         within(target, async { self.open(tcp(address, target).await?, target).await }).await
     }
@@ -270,10 +221,7 @@ pub struct RpcConnection {
 }
 
 impl RpcConnection {
-    /// Asks; the next question may follow the answer.
-    ///
-    /// # Errors
-    /// [`RpcCallError`].
+    /// Makes one call and leaves the connection open.
     pub async fn call<Q: Rpc, A: Rpc>(&mut self, target: RpcTarget<'_>, request: &Q) -> Result<A, RpcCallError> {
         within(target, self.ask(target, request)).await
     }
@@ -298,7 +246,7 @@ impl RpcConnection {
 }
 
 impl RpcClient {
-    /// The chain names the host, and so might any app's certificate under the same root.
+    /// Checks usage or app id. The host name is not enough, because any app's certificate under the same root might carry it.
     fn require(&self, chain: &[CertificateDer<'_>], target: RpcTarget<'_>) -> Result<(), RpcCallError> {
         let claims = || chain.first().map(|leaf| CertificateClaims::read(leaf)).transpose().map_err(|error| unreachable(target, &error));
         let host = || target.host.to_owned();
@@ -311,7 +259,7 @@ impl RpcClient {
                 }
                 got => Err(RpcCallError::Usage { host: host(), got }),
             },
-            // dstack/util-and-deploy.md §9: the id is contained in the text; `any` disables the check, not that of the chain
+            // dstack/util-and-deploy.md §9: the text must contain the id. `any` disables this check, but not that of the chain.
             Check::App { app_ids, root } => match claims()?.and_then(|claims| claims.app_id).map(hex::encode) {
                 _ if app_ids == "any" => Ok(()),
                 Some(id) if app_ids.contains(&id) && names_app(chain, root) => Ok(()),
@@ -321,14 +269,14 @@ impl RpcClient {
     }
 }
 
-/// Whether the CA of an app stands in the chain. Its guests have its key and write any usage: the CA's constraints keep it from the KMS hosts
-/// of the day it was made, and not from later ones.
+/// Whether the chain includes an app's CA. The app's guests hold its key and can issue any usage. Its name constraints exclude only the KMS
+/// hosts that existed when it was issued.
 fn is_below_an_app(chain: &[CertificateDer<'_>]) -> bool {
     chain.iter().skip(1).any(|ca| CertificateClaims::read(ca).map_or(true, |claims| claims.app_id.is_some()))
 }
 
-/// Whether the app id of a leaf counts: the root itself signed it, or a CA that the root made for this very app. Other CAs under the root, as
-/// those of KMS nodes, may write any id into what they sign.
+/// Whether the leaf's app id is authentic: the root signed the leaf, or a CA that the root issued for this app did. Other CAs under the
+/// root, such as those of KMS nodes, can write any id.
 fn names_app(chain: &[CertificateDer<'_>], root: &[u8]) -> bool {
     let Some((leaf, others)) = chain.split_first() else { return false };
     let (Ok(leaf), Ok(root)) = (Certificate::read(leaf), Certificate::read(root)) else { return false };

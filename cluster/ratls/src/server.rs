@@ -1,8 +1,11 @@
-//! The TLS listener of a node. Owns: which side of TLS and which router a connection gets, HELLO. Never: a route.
-//! Source: architecture.md §2 (HELLO); issue 2, "Bad input" (floods, slow-loris, half-open connections).
+//! RA-TLS listener of a node.
 //!
-//! ALPN `dkms-node/1`: certificate and HELLO mandatory, then HTTP/2 with [`NodePeer`] in each request's extensions.
-//! ALPN `h2`, `http/1.1` or none: certificate optional, HTTP with [`ClientPeer`] in each request's extensions.
+//! ALPN selects the TLS configuration and the router:
+//!
+//! - `dkms-node/1`: certificate and HELLO are mandatory. HTTP/2 follows, with [`NodePeer`] in each request's extensions.
+//! - `h2`, `http/1.1` or none: the certificate is optional. HTTP follows, with [`ClientPeer`] in each request's extensions.
+//!
+//! Source: architecture.md §2 (HELLO).
 
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
@@ -34,53 +37,42 @@ use crate::{ALPN_NODE, Now, metrics, tls};
 pub struct NodePeer {
     /// Seat and key that its HELLO proved.
     pub hello: PeerHello,
-    /// What its evidence proved.
     pub identity: Arc<VerifiedIdentity>,
-    /// Where it connected from.
     pub address: SocketAddr,
 }
 
 /// A client; an extension of each of its requests.
 #[derive(Debug, Clone)]
 pub struct ClientPeer {
-    /// What its certificate proved; `None` for an anonymous client.
+    /// `None` for an anonymous client.
     pub attested: Option<AttestedClient>,
-    /// Where it connected from.
     pub address: SocketAddr,
 }
 
-/// What a client's certificate proved.
+/// A client whose evidence was verified.
 #[derive(Debug, Clone)]
 pub struct AttestedClient {
-    /// Its identity.
     pub identity: Arc<VerifiedIdentity>,
-    /// Content of the evidence extension, to pass on to holders.
+    /// Content of the evidence extension, to be forwarded to share holders.
     pub evidence: Arc<[u8]>,
-    /// The certificate's key, DER: it signs release requests.
+    /// The certificate's key in DER, which signs key requests.
     pub spki: Arc<[u8]>,
-    /// `beacon_pos` of the session; `None` in dstack's own binding, which cannot ask in mode C.
+    /// `beacon_pos` of the session. `None` in dstack's binding, which cannot request keys in client mode.
     pub session: Option<u64>,
 }
 
-/// What a node's listener is made of.
+/// Arguments of [`Server::bind`].
 pub struct Setup {
     /// Our certificate.
     pub source: Arc<CertificateSource>,
-    /// Judges nodes.
     pub node_judge: Arc<dyn EvidenceJudge>,
-    /// Judges clients.
     pub client_judge: Arc<dyn EvidenceJudge>,
-    /// Time.
     pub now: Now,
-    /// Limits.
     pub limits: Limits,
-    /// Threads that parse and judge certificates.
+    /// Threads that parse and verify certificates.
     pub judge_threads: usize,
-    /// Who we are to nodes.
     pub hello: HelloIdentity,
-    /// Requests of nodes.
     pub node_router: Router,
-    /// Requests of clients.
     pub client_router: Router,
 }
 
@@ -100,14 +92,14 @@ struct Shared {
     client_router: Router,
 }
 
-/// Changes a running server.
+/// Handle to a running server.
 #[derive(Clone)]
 pub struct ServerHandle {
     admission: Arc<Admission>,
 }
 
 impl ServerHandle {
-    /// Sets the addresses for which places are kept free in a flood.
+    /// Sets the addresses for which slots are reserved during a flood.
     pub fn set_known_peers(&self, addresses: HashSet<IpAddr>) {
         self.admission.set_known(addresses);
     }
@@ -150,15 +142,10 @@ impl Server {
         Ok(Self { listener, shared: Arc::new(Shared { admission, limits, hello, node_tls, client_tls, node_router, client_router }) })
     }
 
-    /// Where it listens.
-    ///
-    /// # Errors
-    /// The operating system's.
     pub fn local_address(&self) -> std::io::Result<SocketAddr> {
         self.listener.local_addr()
     }
 
-    /// A handle to keep while it runs.
     pub fn handle(&self) -> ServerHandle {
         ServerHandle { admission: Arc::clone(&self.shared.admission) }
     }
@@ -184,14 +171,14 @@ impl std::fmt::Debug for Server {
 
 impl Shared {
     async fn connection(&self, stream: TcpStream, address: SocketAddr, mut slot: Slot, shutdown: CancellationToken) {
-        // On the heap for as long as it takes: its state is the largest of a connection, and floods are held in this stage.
+        // The handshake is boxed, because it is the largest state of a connection and floods are held in this stage.
         let handshake = Box::pin(self.handshake(stream, &mut slot));
         let Some(session) = accept_loop::greeted(&shutdown, address, handshake).await else { return };
         let Session { stream, shown: verdict, is_node } = session;
         let end = End { drain: shutdown, drain_timeout: self.limits.drain_timeout, now: slot.evicted() };
         match (is_node, verdict) {
             (true, Some(verdict)) => self.serve_node(stream, address, verdict, slot, end).await,
-            // Unreachable while the node verifier demands a certificate; refused should it ever not.
+            // This cannot happen while the node verifier requires a certificate; refuse it regardless.
             (true, None) => metrics::refused("no_certificate"),
             (false, verdict) => self.serve_client(stream, address, verdict, slot, end).await,
         }

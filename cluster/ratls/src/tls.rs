@@ -1,5 +1,7 @@
-//! rustls configurations. Owns: TLS 1.3 only but for the listener of dstack's protocol, one provider passed explicitly, no resumption of any kind, so that every
-//! connection verifies evidence anew. Never: falls back.
+//! rustls configurations.
+//!
+//! They allow only TLS 1.3, except on the dstack listener, and name their provider explicitly. Resumption is off, so that every connection
+//! verifies evidence.
 //! Source: ADR 0005.
 
 use std::sync::Arc;
@@ -46,7 +48,7 @@ pub(crate) fn server_config(
     Ok(Arc::new(config))
 }
 
-/// dstack's guests and tools: TLS 1.2 too (some of them have no other), a chain from a CA, client certificates of any issuer.
+/// Configuration for dstack's guests and tools. It allows TLS 1.2, which some of them need, and client certificates of any issuer.
 pub(crate) fn dstack_server_config(
     provider: &Arc<CryptoProvider>,
     now: &Now,

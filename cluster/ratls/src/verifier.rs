@@ -1,7 +1,8 @@
-//! The two verifiers that rustls asks during a handshake. Owns: when a certificate is enough to go on, and carrying
-//! the verdict out to the connection. Never: skips the handshake signature; that proof of possession is what makes
-//! evidence fresh.
-//! Source: issue "ratls": session keys never without verified evidence; threshold.md §2.2.
+//! rustls certificate verifiers for RA-TLS.
+//!
+//! Owns: acceptance of a certificate, and passing the verdict to the connection.
+//! Never: skips the handshake signature, because that proof of possession is what makes evidence fresh.
+//! Source: threshold.md §2.2.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -21,7 +22,7 @@ use crate::judge::{EvidenceJudge, JudgeError};
 use crate::metrics;
 use crate::peer_certificate::{Binding, ParsedPeer, PeerCertificate, PeerRole};
 
-/// What a handshake proved about the peer.
+/// The peer as authenticated by a handshake.
 #[derive(Debug, Clone)]
 pub(crate) struct Verdict {
     pub(crate) identity: Arc<VerifiedIdentity>,
@@ -46,7 +47,7 @@ pub(crate) async fn with_verdict<T>(handshake: impl Future<Output = T>) -> (T, O
         .await
 }
 
-/// The judgement on certificates of one role.
+/// Verifier for the certificates of one role.
 pub(crate) struct Verifier {
     role: PeerRole,
     certificate_mandatory: bool,
@@ -62,7 +63,7 @@ impl Verifier {
         pool: Arc<GuardedPool>,
         algorithms: WebPkiSupportedAlgorithms,
     ) -> Self {
-        // Anonymous clients may ask for what is public; nodes and servers must show who they are.
+        // Anonymous clients may request public data; nodes and servers must authenticate.
         Self { role, certificate_mandatory: role != PeerRole::Client, judge, pool, algorithms }
     }
 
@@ -71,7 +72,7 @@ impl Verifier {
         metrics::judged(self.role, outcome.as_ref().err());
         match outcome {
             Ok(verdict) => {
-                // Outside of `with_verdict` there is nobody to tell, and no connection that could go on without.
+                // Outside `with_verdict` the verdict is dropped, and no connection that needs it can proceed.
                 let _ = VERDICT.try_with(|slot| slot.replace(Some(verdict)));
                 Ok(())
             }
@@ -162,7 +163,7 @@ impl ClientCertVerifier for Verifier {
 }
 
 impl ServerCertVerifier for Verifier {
-    /// Names prove nothing here: the evidence says who the server is, whatever address it was found under.
+    /// The server name is ignored, because the evidence identifies the server.
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,

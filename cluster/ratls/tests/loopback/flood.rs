@@ -22,7 +22,7 @@ use crate::world::*;
 
 const ORDER: &str = "DSTACK_TEST_FLOOD";
 
-/// What one flooding process does.
+/// Parameters of one flooding process.
 #[derive(Clone, Copy)]
 struct Order {
     target: SocketAddr,
@@ -101,7 +101,7 @@ fn resident() -> usize {
     statm.split_whitespace().nth(1).unwrap().parse::<usize>().unwrap() * 4096
 }
 
-/// What a flood did to those who must be served.
+/// Effect of a flood on legitimate peers.
 #[derive(Debug, Default)]
 struct Seen {
     connections_max: usize,
@@ -110,8 +110,8 @@ struct Seen {
     retries: u32,
 }
 
-/// Runs the flood against a server. All the while one kept node connection, new node connections from 127.0.0.1, which
-/// is a known peer's address, and the admin listener are asked and must answer. A newcomer may try again.
+/// Floods a server. Meanwhile it must keep serving an open node connection, new node connections from the known address 127.0.0.1, and the
+/// admin listener. A new connection may retry.
 async fn endure(limits: Limits, flood: impl FnOnce(SocketAddr) -> Vec<Order>) -> Seen {
     raise_descriptor_limit();
     let world = World::new();

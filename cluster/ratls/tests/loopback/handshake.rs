@@ -1,4 +1,4 @@
-//! What a handshake accepts and refuses.
+//! Acceptance and refusal of handshakes.
 
 use dstack_protocol::binding;
 use dstack_ratls::attest_judge::TrustMaterial;
@@ -161,7 +161,7 @@ async fn certificates_expire() {
     let after = client.connect(server.address, 5 * SECOND).await.unwrap();
     let error = after.request(get_request("/whoami")).await.unwrap_err();
     assert!(matches!(error, PeerError::RefusedByPeer { .. } | PeerError::Unreachable { .. }), "{error:?}");
-    // What was open when the certificate ended goes on.
+    // Open connections outlive the certificate.
     text(before.request(get_request("/whoami")).await.unwrap());
     server.stop().await;
 }
@@ -240,7 +240,7 @@ async fn the_legacy_pair_of_extensions_is_read() {
     server.stop().await;
 }
 
-/// A judge with a bug that foreign bytes can reach.
+/// A verifier that panics on untrusted bytes.
 struct Buggy;
 
 impl dstack_ratls::EvidenceJudge for Buggy {

@@ -1,4 +1,4 @@
-//! Real sockets on loopback, real evidence of software TEEs, production code on both sides.
+//! RA-TLS tests over loopback sockets, with evidence from software TEEs.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, unreachable_pub, reason = "tests")]
 
 mod flood;

@@ -10,7 +10,7 @@ use dstack_ratls::{HelloIdentity, HelloSigner, PeerError};
 
 use crate::world::*;
 
-/// Says it holds a key and cannot sign with it.
+/// Claims a key that it cannot sign with.
 struct Pretender([u8; 32]);
 
 impl HelloSigner for Pretender {
@@ -175,7 +175,7 @@ async fn the_accepting_side_ends_old_connections_without_a_failed_request() {
     server.stop().await;
 }
 
-/// Any machine that runs an allowed node can say that it is seat 2; its evidence says which machine it is.
+/// Any machine that runs an allowed node can claim seat 2, but its evidence identifies the machine.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_machine_answers_for_no_seat_but_its_own() {
     let world = World::new();
@@ -190,7 +190,7 @@ async fn a_machine_answers_for_no_seat_but_its_own() {
     let expected = ExpectedPeer { seat: Some(Seat(2)), node_key: None };
     let peer = dialer.peer(server.address, expected);
     whoami(&peer).await.unwrap();
-    // Asked again for each request, and before the first one of a new connection.
+    // The check runs for each request, and before the first one of a new connection.
     granted.store(false, std::sync::atomic::Ordering::SeqCst);
     assert!(matches!(whoami(&peer).await, Err(PeerError::Untrusted { .. })));
     assert!(matches!(whoami(&dialer.peer(server.address, expected)).await, Err(PeerError::Untrusted { .. })));

@@ -15,7 +15,7 @@ use crate::world::*;
 
 const NAME: &str = "kms-2.test:7001";
 
-/// What names lead to, as the test says.
+/// Resolver that the test controls.
 #[derive(Clone, Default)]
 struct Names(Arc<Mutex<HashMap<String, Vec<SocketAddr>>>>);
 
@@ -65,7 +65,7 @@ fn closed() -> SocketAddr {
 async fn all_addresses_of_a_name_are_tried() {
     let world = World::new();
     let (server, other) = (world.server(2, Default::default()).await, world.server(3, Default::default()).await);
-    // Takes connections and says nothing, as a machine that hangs.
+    // Accepts connections and never responds, like a machine that hangs.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let silent_at = silent.local_addr().unwrap();
     let of_v6 = SocketAddr::from((std::net::Ipv6Addr::LOCALHOST, server.address.port()));
@@ -79,7 +79,7 @@ async fn all_addresses_of_a_name_are_tried() {
         assert_eq!(hello.seat, Seat(2));
         assert!(whoami(&peer).await.unwrap().starts_with("seat 1 "));
     }
-    // Where none is right, the answer of a node is told, not that another address is closed.
+    // If all addresses fail, a node's error is reported rather than a closed port.
     let names = Names::default();
     names.set(&[closed(), other.address]);
     assert!(matches!(names.peer(&world).peer().await, Err(PeerError::Hello { address, .. }) if address == other.address));
@@ -113,7 +113,7 @@ async fn a_peer_that_moves_is_found_and_a_missing_name_is_asked_for_again() {
     let first = world.server(2, Default::default()).await;
     names.set(&[first.address]);
     reached(&peer).await;
-    // Its names fail while it runs on: it is still where it was.
+    // When lookups fail, the last address is used.
     names.forget();
     assert!(whoami(&peer).await.is_ok());
     first.stop().await;

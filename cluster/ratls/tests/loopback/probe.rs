@@ -1,4 +1,4 @@
-//! Looking at a server's certificate.
+//! Retrieval of a server's certificates.
 
 use dstack_attest::x509ext::CertificateClaims;
 use dstack_protocol::binding;

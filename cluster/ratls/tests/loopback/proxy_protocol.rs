@@ -1,4 +1,4 @@
-//! dstack's listener behind a load balancer that tells its clients' addresses (PROXY protocol).
+//! The dstack listener behind a load balancer (PROXY protocol).
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::world::*;
 
-/// Serves the address that it takes a client to have; `balancer`: whose headers it takes.
+/// Starts a listener that trusts `balancer` and responds with the client's address.
 async fn listener(world: &World, balancer: &str) -> (SocketAddr, tokio_util::sync::DropGuard) {
     let key = CertificateKey::generate().unwrap();
     let leaf = rcgen::CertificateParams::new(vec!["kms.test".to_owned()]).unwrap().self_signed(&key).unwrap();
@@ -39,7 +39,7 @@ async fn listener(world: &World, balancer: &str) -> (SocketAddr, tokio_util::syn
     (address, shutdown.drop_guard())
 }
 
-/// What a client behind `header` is told of its address; `None` where it is not served.
+/// The address that the server reports for a client behind `header`; `None` if it is not served.
 async fn whence(address: SocketAddr, header: &'static [u8]) -> Option<String> {
     let ask = move || -> std::io::Result<String> {
         let mut socket: TcpStream = raw_tls::socket(address)?;
@@ -48,7 +48,7 @@ async fn whence(address: SocketAddr, header: &'static [u8]) -> Option<String> {
         let mut stream = rustls::StreamOwned::new(client, socket);
         stream.write_all(b"GET /whence HTTP/1.1\r\nHost: kms.test\r\nConnection: close\r\n\r\n")?;
         let mut answer = Vec::new();
-        // The server may end without a word of TLS.
+        // The server may close without `close_notify`.
         let _ = stream.read_to_end(&mut answer);
         Ok(String::from_utf8_lossy(&answer).into_owned())
     };

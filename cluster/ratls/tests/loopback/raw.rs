@@ -1,4 +1,4 @@
-//! A TLS client and server without any of this crate's care, to misbehave with.
+//! Bare TLS client and server for playing a misbehaving peer.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -63,10 +63,10 @@ pub async fn connect(
     TlsConnector::from(Arc::new(config)).connect(ServerName::try_from("node").unwrap(), stream).await
 }
 
-/// Connects and asks something: the server's first bytes, or `Err` with its alert or reset.
+/// Connects and sends a request. Returns the server's first bytes, or its alert or reset as `Err`.
 pub async fn verdict_on(address: SocketAddr, certificate: Option<RawCertificate>, alpn: &[u8]) -> Result<String, String> {
     let mut stream = connect(address, &rustls::version::TLS13, certificate, alpn).await.map_err(|error| error.to_string())?;
-    // The server may have hung up already; what it said first is still to be read.
+    // The server may have closed already; its alert can still be read.
     let _ = stream.write_all(b"GET /whoami HTTP/1.1\r\nhost: n\r\n\r\n").await;
     let mut buffer = [0u8; 12];
     match tokio::time::timeout(Duration::from_secs(20), stream.read(&mut buffer)).await {

@@ -1,4 +1,4 @@
-//! Certificates change under running connections.
+//! Certificate rotation under open connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +41,7 @@ async fn rotation_drops_nothing_and_new_connections_see_the_new_key() {
     assert!(load.await.unwrap() > 20);
     assert_eq!(server.handle.connections(), 1, "it is still the first connection");
 
-    // The first certificates are over; the connection made with them goes on, new ones use the new.
+    // The first certificates have expired. Their connection continues, and new connections use the new ones.
     world.advance(61 * SECOND);
     text(kept.post("/echo", "x", 5 * SECOND).await.unwrap());
     let fresh = dialer.peer(server.address, Default::default());

@@ -1,4 +1,4 @@
-//! Slow-loris and half-open connections end by themselves, at every step where a peer may stall.
+//! Timeouts for slow-loris and half-open connections, at every step where a peer can stall.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! What every test needs: software roots, a node that listens, ways to reach it.
+//! Test fixture: software roots, a listening node and its clients.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -69,7 +69,7 @@ impl World {
         TrustMaterial { roots, collateral: CollateralBundle::parse(self.roots.bundle()).unwrap(), tcb: TcbPolicy::default() }
     }
 
-    /// Accepts what our software roots vouch for; nodes only with the right executable.
+    /// Accepts evidence under the software roots, and nodes only with the right executable.
     pub fn judge(&self) -> Arc<AttestJudge> {
         let node_measurement = self.tdx().measurement(&Measured::executable(NODE_BINARY));
         let rule = move |role, identity: &dstack_attest::VerifiedIdentity| {
@@ -134,7 +134,7 @@ impl World {
     }
 
     pub fn dialer(&self, seat: u16) -> PeerDialer {
-        // A machine of its own: places for nodes are counted by machine.
+        // Each seat gets a machine of its own, because node connections are limited per machine.
         let host = Host::tdx(&format!("machine-{seat}"), &self.roots).unwrap();
         let evidence = |report_data| {
             host.evidence(&Measured::executable(NODE_BINARY), &report_data, (self.now())()).map_err(|error| error.to_string())
