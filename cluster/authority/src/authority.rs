@@ -1,4 +1,6 @@
-//! Asking, and believing for a lease. Owns: [`Authority`]. Never: answers for it when it is silent.
+//! Authorization requests to the webhook, with leases on approvals.
+//!
+//! Never: approves a guest without a valid lease while the authority is unreachable.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -14,30 +16,30 @@ use crate::error::{AuthorityError, shown};
 use crate::http::Http;
 use crate::leases::Leases;
 
-/// Longest lease: an operator who takes a permission back waits no longer than this.
+/// Longest lease, and therefore the longest time until a withdrawn approval stops counting.
 pub const LEASE_MAX: Duration = Duration::from_secs(300);
-/// Questions at once.
+/// Limit on concurrent requests.
 const REQUESTS_MAX: usize = 64;
 /// Longest gateway id and reason that are passed on, characters.
 const TEXT_CHARS_MAX: usize = 256;
 
-/// How an authority is reached.
+/// Connection settings of an authority.
 pub struct Settings {
     /// Base address; `bootAuth/app` is appended.
     pub url: String,
-    /// Until an answer is there.
+    /// Time limit of one request.
     pub timeout: Duration,
-    /// How long a yes is believed, at most [`LEASE_MAX`]; zero asks each time, as upstream does.
+    /// Time for which an approval is cached, at most [`LEASE_MAX`]. With zero, every check is a request, as upstream.
     pub lease: Duration,
     /// Sent as `Authorization: Bearer`.
     pub token: Option<SecretBytes>,
-    /// Roots of its TLS certificate, DER; the public ones where empty.
+    /// Roots for the authority's TLS certificate, in DER. If empty, the Web PKI is used.
     pub roots: Vec<Vec<u8>>,
-    /// Plain HTTP also to another machine. Whoever is on the way can then say yes: only inside one VM's or pod's own network.
+    /// Allows plain HTTP to other machines. Anyone on the path can then forge approvals, so use it only within one VM's or pod's network.
     pub plain_http: bool,
 }
 
-/// Whom a question is about.
+/// Kind of machine to be authorized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Subject {
     /// An app's guest: `bootAuth/app`.
@@ -55,7 +57,7 @@ impl Subject {
     }
 }
 
-/// A yes.
+/// An approval.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Allowed {
     /// The gateway that the guest may register with; may be empty, or `any`.
@@ -64,17 +66,16 @@ pub struct Allowed {
     pub until: UnixMillis,
 }
 
-/// What an authority says of itself.
+/// The authority's description of itself.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct About {
-    /// `ok`, if it is well.
+    /// `ok` if it is healthy.
     pub status: String,
     /// Address of the KMS contract.
     pub kms_contract_addr: String,
     /// Gateway of the deployment.
     pub gateway_app_id: String,
-    /// Chain.
     pub chain_id: u64,
     /// Implementation contract of apps.
     pub app_implementation: String,
@@ -88,7 +89,7 @@ struct Answer {
     reason: String,
 }
 
-/// An authority. Blocking: for threads that may wait.
+/// Client of an authority. Its requests block.
 pub struct Authority {
     http: Http,
     lease: Duration,
@@ -97,7 +98,7 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Checks the settings; asks nothing yet.
+    /// Validates the settings without sending a request.
     ///
     /// # Errors
     /// [`AuthorityError::Address`].
@@ -106,10 +107,7 @@ impl Authority {
         Ok(Self { http, lease: settings.lease.min(LEASE_MAX), leases: Mutex::default(), waiting: AtomicUsize::new(0) })
     }
 
-    /// Whether `info` may boot: a yes in its lease, else the authority's answer now.
-    ///
-    /// # Errors
-    /// [`AuthorityError`]: every one is a no.
+    /// Authorizes `info` by a valid lease, or else by a request. Every error is a refusal.
     pub fn ask(&self, subject: Subject, info: &BootInfo, now: UnixMillis) -> Result<Allowed, AuthorityError> {
         match self.leased(subject, info, now) {
             Some(allowed) => Ok(allowed),
@@ -117,28 +115,27 @@ impl Authority {
         }
     }
 
-    /// A yes in its lease, without a question. Does not wait.
+    /// The approval of a valid lease, if there is one. Does not block.
     #[must_use]
     pub fn leased(&self, subject: Subject, info: &BootInfo, now: UnixMillis) -> Option<Allowed> {
         let found = |info: &BootInfo| self.leases().get(&question(subject, &body(info)), now, self.lease_ms());
         found(info).or_else(|| info.by_older_device_id().as_ref().and_then(found))
     }
 
-    /// How long a yes is believed, ms.
     #[must_use]
     pub fn lease_ms(&self) -> u64 {
         u64::try_from(self.lease.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// The authority's answer now, whatever was leased: renews a lease, or ends it. An enclave that it refuses is asked about once more under
-    /// the device id that older KMS told of every enclave: what it registered then still holds.
+    /// Sends a request regardless of any lease, and renews or ends the lease. A denied enclave is retried under the device id that older
+    /// KMS versions reported for all enclaves, so that existing registrations stay valid.
     ///
     /// # Errors
-    /// As [`Authority::ask`]; only a no ends a lease that still runs.
+    /// As [`Authority::ask`]. Only a denial ends a valid lease.
     pub fn ask_now(&self, subject: Subject, info: &BootInfo, now: UnixMillis) -> Result<Allowed, AuthorityError> {
         match (self.ask_once(subject, info, now), info.by_older_device_id()) {
             (Err(AuthorityError::Denied { reason }), Some(older)) => match self.ask_once(subject, &older, now) {
-                // Its word on the guest as it is says more.
+                // The reason given for the current device id is the more useful one.
                 Err(AuthorityError::Denied { .. }) => Err(AuthorityError::Denied { reason }),
                 other => other,
             },
@@ -160,7 +157,7 @@ impl Authority {
         if answer.gateway_app_id.chars().count() > TEXT_CHARS_MAX || answer.gateway_app_id.chars().any(char::is_control) {
             return Err(AuthorityError::Answer { expected: "a gatewayAppId of at most 256 printable characters" });
         }
-        // From when the question was asked: an answer that took long is believed for less.
+        // The lease starts at the time of the request, so a slow response does not extend it.
         let allowed = Allowed { gateway_app_id: answer.gateway_app_id, until: now.plus_ms(lease_ms) };
         if lease_ms > 0 {
             self.leases().put(question, allowed.clone());
@@ -168,10 +165,7 @@ impl Authority {
         Ok(allowed)
     }
 
-    /// What it says of itself, for `GetMeta`.
-    ///
-    /// # Errors
-    /// [`AuthorityError`].
+    /// Fetches the authority's description, for `GetMeta`.
     pub fn about(&self) -> Result<About, AuthorityError> {
         let _slot = RequestSlot::take(&self.waiting)?;
         let expected = "JSON with status, kmsContractAddr, gatewayAppId, appImplementation (strings) and chainId (number)";
@@ -191,12 +185,12 @@ fn question(subject: Subject, body: &[u8]) -> [u8; 32] {
     Sha256::new().chain_update(subject.path()).chain_update([0]).chain_update(body).finalize().into()
 }
 
-/// A place among the questions that wait; given back on drop.
+/// One of the [`REQUESTS_MAX`] concurrent requests, released on drop.
 struct RequestSlot<'a>(&'a AtomicUsize);
 
 impl<'a> RequestSlot<'a> {
     fn take(waiting: &'a AtomicUsize) -> Result<Self, AuthorityError> {
-        // The guard first: its drop takes back what is added here, also when there was no place.
+        // The guard is created first, so that its drop undoes the increment even when the limit is exceeded.
         let place = Self(waiting);
         match waiting.fetch_add(1, Ordering::AcqRel) < REQUESTS_MAX {
             true => Ok(place),

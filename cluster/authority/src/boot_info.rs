@@ -1,4 +1,6 @@
-//! What an authority is told of a guest. Owns: the members and their text. Never: a value that was not verified.
+//! Description of a guest for the authority.
+//!
+//! Never: includes a value that was not verified.
 //! Source: dstack/kms-api.md §9.2; dstack/attestation.md §7.
 
 use dstack_attest::VerifiedIdentity;
@@ -38,22 +40,21 @@ pub struct BootInfo {
 }
 
 impl BootInfo {
-    /// Of a verified guest that runs this OS image; `None` without an app id, for which no authority can decide, and on a platform that
-    /// dstack has no name for.
+    /// Describes a verified guest that runs this OS image. `None` if it has no app id, or if dstack has no name for its platform.
     #[must_use]
     pub fn of(identity: &VerifiedIdentity, os_image_hash: Option<[u8; 32]>) -> Option<Self> {
         Self::with(identity, os_image_hash, identity.mr_aggregated(), identity.mr_system(), identity.key_provider())
     }
 
-    /// The guest as it had booted, which is what an authority judges for `SignCert` (dstack/kms-api.md §4, `boottime_mr`): no runtime
-    /// event after `boot-mr-done`, no key provider.
+    /// Describes the guest as it booted, which `SignCert` authorizes (dstack/kms-api.md §4, `boottime_mr`): without runtime events after
+    /// `boot-mr-done`, and without a key provider.
     #[must_use]
     pub fn at_boot(identity: &VerifiedIdentity, os_image_hash: Option<[u8; 32]>) -> Option<Self> {
         Self::with(identity, os_image_hash, identity.mr_aggregated_at_boot(), identity.mr_system_at_boot(), &[])
     }
 
-    /// The same guest as its KMS of 0.5.x and 0.6.0 names its device, where that is another name: those know no enclave's machine and take
-    /// the letter that its module id begins with (dstack/attestation.md §7).
+    /// The same guest under the device id of dstack KMS 0.5.x and 0.6.0, if that differs. Those versions derive an enclave's device id from
+    /// the first letter of its module id (dstack/attestation.md §7).
     pub(crate) fn by_older_device_id(&self) -> Option<Self> {
         (self.tee_variant == NITRO).then(|| Self { device_id: hex::encode(Sha256::digest(b"i")), ..self.clone() })
     }

@@ -1,4 +1,7 @@
-//! One question over HTTP. Owns: timeouts and caps. Never: follows a redirect, uses a proxy, keeps a cookie, shows the token.
+//! HTTP requests to the authority.
+//!
+//! Owns: the rules for its URL, the bearer token and the limits. Private addresses are allowed, because only the operator sets the URL.
+//! Never: puts the token into an error or a log.
 
 use std::time::Duration;
 
@@ -12,10 +15,10 @@ const ANSWER_BYTES_MAX: u64 = 64 * 1024;
 /// Longest part of a foreign text in an error.
 const SHOWN_CHARS: usize = 200;
 
-/// See the module text. Blocking: for a thread of its own.
+/// Blocking client for one authority.
 pub(crate) struct Http {
     client: Client,
-    /// As configured: what `GET` asks.
+    /// The URL as configured, for `GET`.
     url: String,
     /// The same with one slash at its end.
     base: String,
@@ -39,8 +42,8 @@ impl Http {
         }
         match uri.scheme_str() {
             Some("https") => {}
-            // Upstream's authorities listen beside the KMS without TLS: their answer decides who gets keys, so only on a link that
-            // nobody else can reach.
+            // Upstream's authorities run beside the KMS without TLS. Their response decides who gets keys, so plain HTTP is allowed only on
+            // a private link.
             Some("http") if plain || uri.host().is_some_and(is_beside_us) => {}
             Some("http") => {
                 return Err(wrong(
@@ -69,7 +72,7 @@ impl Http {
         self.read(self.client.post_json(&format!("{}{path}", self.base), self.authorization()?, body))
     }
 
-    /// `GET` of the very address that is configured, its last slash included.
+    /// `GET` of exactly the configured URL, including any trailing slash.
     pub(crate) fn get(&self) -> Result<Vec<u8>, AuthorityError> {
         self.read(self.client.get(&self.url, self.authorization()?))
     }
@@ -98,7 +101,6 @@ impl Http {
     }
 }
 
-/// Whether a host of an address is this machine.
 fn is_beside_us(host: &str) -> bool {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())

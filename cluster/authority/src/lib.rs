@@ -1,9 +1,11 @@
-//! Client of dstack's webhook authority, so that an existing `auth-simple` or `auth-eth` deployment decides which apps may boot.
+//! Client of dstack's webhook authority.
 //!
-//! Owns: what is told of a guest ([`BootInfo`]), asking, how long a yes is believed. Never: a yes without an answer of the authority in
-//! its lease; a redirect, a proxy, a retry that hides an outage. Each holder asks for itself, so no node's word stands for another's.
-//! Source: dstack/kms-api.md §9. Stricter than upstream: timeouts, an answer's size is bounded, the caller can authenticate, and a yes
-//! is kept for a lease instead of being asked for twice a request.
+//! It lets an existing `auth-simple` or `auth-eth` deployment decide which apps may boot. Each share holder sends its own request
+//! ([`BootInfo`]), so no node relies on another's result.
+//!
+//! Unlike upstream, requests have time and size limits and can carry a token, and an approval is cached for a lease.
+//! Never: approves without a valid lease, follows a redirect, uses a proxy, or hides an outage by retrying.
+//! Source: dstack/kms-api.md §9.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,6 @@
-//! What authorities are told, byte by byte, of guests on emulated machines; the formulas are written out here, apart from the code.
+//! Exact request bodies for guests on emulated machines.
+//!
+//! The formulas are written out here, independently of the code under test.
 
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots, VerifiedIdentity, VerifyContext, verify};
 use dstack_authority::BootInfo;

@@ -1,4 +1,4 @@
-//! The client against a server that answers as upstream's authorities do, and as they should not.
+//! The client against correct and misbehaving authorities.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -9,7 +9,7 @@ use dstack_authority::{Authority, AuthorityError, BootInfo, Settings, Subject};
 use dstack_protocol::UnixMillis;
 use dstack_secret::SecretBytes;
 
-/// What a request looked like.
+/// A request as the server received it.
 struct Seen {
     line: String,
     headers: Vec<String>,
@@ -114,7 +114,7 @@ fn asks_as_upstream_does_and_believes_a_yes_for_its_lease() {
     ];
     assert_eq!(members, expected);
 
-    // In its lease nobody is asked; another guest, another subject and a later time ask anew.
+    // A valid lease needs no request. Another guest, another subject or a later time does.
     authority.ask(Subject::App, &info(), NOW.plus_ms(9_999)).unwrap();
     assert!(requests.try_recv().is_err());
     authority.ask(Subject::Kms, &info(), NOW).unwrap();
@@ -136,11 +136,11 @@ fn an_enclave_that_is_refused_is_asked_about_under_the_device_id_of_older_kms() 
     };
     let older = "de7d1b721a1e0632b7cf04edf5032c8ecffa9f9a08492152b926f1a5a7e765d7";
     assert_eq!([device(&requests), device(&requests)], [enclave.device_id.clone(), older.to_owned()]);
-    // Its lease is found by the guest as it is.
+    // The lease is found under the current device id.
     assert!(authority.leased(Subject::App, &enclave, NOW.plus_ms(1)).is_some());
     assert_eq!(authority.ask_now(Subject::App, &enclave, NOW), Err(AuthorityError::Denied { reason: "first".to_owned() }));
     assert!(authority.leased(Subject::App, &enclave, NOW.plus_ms(1)).is_none(), "both forms ended");
-    // Other machines have one name.
+    // Other platforms have only one device id.
     assert!(authority.ask(Subject::App, &info(), NOW).is_err());
     assert_eq!(requests.iter().take(3).count(), 3);
     assert!(requests.try_recv().is_err());
@@ -191,7 +191,7 @@ fn everything_but_a_yes_is_a_no() {
     }
     assert_eq!(refusals[10], AuthorityError::Timeout { limit_ms: 700 });
     assert!(refusals[1..].iter().all(AuthorityError::is_temporary));
-    // Nothing of it was believed.
+    // None of these responses created a lease.
     assert!(authority.ask(Subject::App, &info(), NOW).is_err(), "the server is gone");
 }
 
