@@ -1,4 +1,6 @@
-//! AMD's key distribution service. Owns: its paths. Never: verifies what it answers; a chain is checked when evidence is judged.
+//! Client of AMD's Key Distribution Service (KDS).
+//!
+//! Never: verifies a response. Chains are verified together with the evidence.
 //! Source: AMD VCEK Certificate and KDS Interface Specification (57230), sections "VCEK" and "Certificate chain", "CRL".
 
 use dstack_attest::X509Pool;
@@ -11,12 +13,12 @@ use crate::{Endpoint, FetchError};
 const DER: &[&str] = &["application/pkix-cert", "application/pkix-crl", "application/octet-stream", "binary/octet-stream"];
 const PEM: &[&str] = &["application/x-pem-file", "application/pem-certificate-chain", "text/plain", "application/octet-stream"];
 
-/// Whose keys a chain issues.
+/// Kind of key that a chain certifies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EndorsementKey {
-    /// Chips: VCEK.
+    /// A chip's key.
     Vcek,
-    /// Clouds: VLEK. Such a certificate itself comes with the evidence; the service gives it to its cloud only.
+    /// A cloud provider's key. Its certificate comes with the evidence, because the service gives it only to that provider.
     Vlek,
 }
 
@@ -42,9 +44,7 @@ impl Kds {
         Self { http, endpoint }
     }
 
-    /// The chip's certificate for these versions, DER.
-    /// # Errors
-    /// The request failed, or what came is no DER.
+    /// Fetches the chip's certificate for these TCB versions, in DER.
     pub fn vcek(&self, product: Product, chip_id: &[u8; 64], tcb: Tcb) -> Result<Vec<u8>, FetchError> {
         let Tcb { fmc, boot_loader, tee, snp, microcode } = tcb;
         let fmc = fmc.map(|fmc| format!("fmcSPL={fmc:02}&")).unwrap_or_default();
@@ -60,9 +60,7 @@ impl Kds {
         Ok(fetched.body)
     }
 
-    /// Intermediates, root and revocation list of a product.
-    /// # Errors
-    /// A request failed, or an answer is not what was asked for.
+    /// Fetches the intermediates, root and revocation list of a product.
     pub fn product(&self, product: &str, keys: EndorsementKey) -> Result<X509Pool, FetchError> {
         let (name, folder) = (named(product)?, keys.folder());
         let chain = self.http.get(&self.endpoint, &format!("/{folder}/v1/{name}/cert_chain"), PEM)?;
@@ -77,7 +75,7 @@ impl Kds {
     }
 }
 
-/// Product names stand in a path.
+/// Validates a product name, which becomes part of a URL.
 fn named(product: &str) -> Result<&str, FetchError> {
     match !product.is_empty() && product.len() <= 32 && product.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
         true => Ok(product),

@@ -1,4 +1,6 @@
-//! When to try again. Owns: the exponent and its bounds. Never: sleeps, draws randomness (jitter comes in).
+//! Exponential backoff with jitter.
+//!
+//! The caller supplies the randomness and does the sleeping.
 
 use std::time::Duration;
 
@@ -17,7 +19,7 @@ impl Backoff {
         Self { least, most, failures: 0 }
     }
 
-    /// A success: the next failure pauses for the least time again.
+    /// Returns to the shortest pause, after a success.
     pub const fn reset(&mut self) {
         self.failures = 0;
     }

@@ -1,4 +1,4 @@
-//! A configured address. Owns: which forms are taken. Never: resolves a name.
+//! Validated URL of a collateral service.
 
 use std::net::IpAddr;
 
@@ -6,9 +6,9 @@ use dstack_http::Uri;
 
 use crate::FetchError;
 
-/// `https://host[:port][/path]`, or `http://` where the host is an address written out or `localhost`.
+/// `https://host[:port][/path]`, or `http://` if the host is an IP literal or `localhost`.
 ///
-/// An address that is not public is reached only if it stands here literally: then the configuration wants it.
+/// A private address is reached only if the URL names it literally, which shows that the operator intends it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
     base: String,
@@ -43,7 +43,7 @@ impl Endpoint {
         Ok(Self { base: url.trim_end_matches('/').to_owned(), named })
     }
 
-    /// The address with `path` behind it.
+    /// The URL with `path` appended.
     #[must_use]
     pub fn join(&self, path: &str) -> String {
         format!("{}{path}", self.base)

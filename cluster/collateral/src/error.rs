@@ -1,19 +1,15 @@
-//! Why collateral was not fetched. Owns: the reasons, each with whose fault it is.
+//! Errors of fetching collateral.
 
-/// One failed request, or an answer that is not what was asked for.
+/// A failed request or an unusable response.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FetchError {
-    /// The configured address is none. Ours: mend the configuration.
+    /// The configured URL is invalid. The operator must fix it.
     #[error("endpoint {url}: {why}")]
     Endpoint { url: String, why: &'static str },
-    /// The name leads to an address that must not be reached from here. The network's or the vendor's DNS: refuse.
+    /// The host resolves to an address that the filter forbids. The fault of the network or of the vendor's DNS.
     #[error("{url} leads to {address}, which is not public and not what the configuration names")]
-    Forbidden {
-        url: String,
-        /// Where its name leads.
-        address: String,
-    },
+    Forbidden { url: String, address: String },
     /// No connection, or it broke. Try the next endpoint, then later.
     #[error("{url} unreachable: {why}")]
     Unreachable { url: String, why: String },
@@ -23,35 +19,33 @@ pub enum FetchError {
     /// The server refused. 404: it does not know the platform.
     #[error("{url} answered status {status}")]
     Status { url: String, status: u16 },
-    /// The server sent us elsewhere; nobody is followed.
+    /// The server sent a redirect, which is never followed.
     #[error("{url} redirects to `{to}`: redirects are not followed")]
     Redirect {
         url: String,
-        /// Where to, cut to 200 characters.
+        /// The target, cut to 200 characters.
         to: String,
     },
     /// The answer is larger than allowed.
     #[error("{url} answers more than {limit_bytes} bytes")]
     TooLarge { url: String, limit_bytes: u64 },
-    /// The answer is of another kind than asked for.
+    /// The response has unexpected content.
     #[error("{url} answers {part}, expected {expected}")]
     Content {
         url: String,
-        /// What came, cut to 200 characters.
+        /// The unexpected part, cut to 200 characters.
         part: String,
         expected: &'static str,
     },
-    /// What was put together from the answers does not verify. The server's fault: use another.
+    /// The assembled collateral does not verify. The server's fault: use another.
     #[error("collateral of platform {fmspc} does not verify: {class}: {detail}")]
     Invalid {
         /// The platform, hex.
         fmspc: String,
-        /// Refusal class.
         class: &'static str,
-        /// Its message.
         detail: String,
     },
-    /// A certificate or list that came may not be pinned. The server's fault: use another.
+    /// A fetched certificate or revocation list may not be pinned. The server's fault: use another.
     #[error("fetched: {0}")]
     Item(String),
     /// The merged bundle is too large for a pin.
@@ -59,7 +53,7 @@ pub enum FetchError {
     Bundle(String),
 }
 
-/// Foreign text for an error: printable, at most 200 characters.
+/// Reduces untrusted text to at most 200 printable characters, for an error message.
 pub(crate) fn shown(text: &str) -> String {
     text.chars().filter(|c| !c.is_control()).take(200).collect()
 }

@@ -1,4 +1,6 @@
-//! Collateral from a folder, as it crosses an air gap. Owns: which files are read and as what. Never: verifies, follows a link.
+//! Import of collateral from a folder, for air-gapped clusters.
+//!
+//! Never: verifies the collateral, or follows a link.
 //!
 //! | file | read as |
 //! | --- | --- |
@@ -17,14 +19,14 @@ use dstack_attest::{BUNDLE_BYTES_MAX, CollateralBundle, TdxCollateral, X509Pool}
 /// Most files looked at.
 const FILES_MAX: usize = 4096;
 
-/// Why a folder is no collateral. Whoever filled it mends it.
+/// Failure to read collateral from a folder. The operator must fix its content.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FolderError {
     /// A file or the folder cannot be read.
     #[error("{path}: {why}")]
     Read { path: PathBuf, why: String },
-    /// A file is not what its name says.
+    /// A file's content does not match its extension.
     #[error("{path}: {why}")]
     File { path: PathBuf, why: String },
     /// Nothing in the folder is collateral.
@@ -32,9 +34,7 @@ pub enum FolderError {
     Empty { path: PathBuf },
 }
 
-/// Reads every file of a folder, by name; a platform that stands in two files is taken from the later name.
-/// # Errors
-/// [`FolderError`] names the file. Files of other kinds are passed over.
+/// Reads the files of a folder in name order, skipping unknown kinds. If two files have the same platform, the later one wins.
 pub fn read_folder(dir: &Path) -> Result<(BTreeMap<[u8; 6], TdxCollateral>, X509Pool), FolderError> {
     let unreadable = |path: &Path| {
         let path = path.to_path_buf();

@@ -1,4 +1,7 @@
-//! One GET. Owns: timeouts, caps, what may be answered. Never: follows a redirect, uses a proxy, decompresses, keeps a cookie.
+//! GET requests for collateral.
+//!
+//! Owns: the limits, the accepted statuses and content types, and the rule that only public addresses and configured IP literals are
+//! reached.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -11,7 +14,7 @@ use crate::{Endpoint, FetchError};
 /// Bounds of one request.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// Until a connection stands.
+    /// For name resolution, and again for connecting.
     pub connect: Duration,
     /// Between two reads.
     pub read: Duration,
@@ -28,11 +31,11 @@ impl Default for Limits {
     }
 }
 
-/// The client. Blocking: for a thread of its own.
+/// Blocking client for collateral services.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Http {
     limits: Limits,
-    /// An address that links of certificates may lead to though it is not public.
+    /// A private address that URLs in certificates may lead to.
     also: Option<IpAddr>,
 }
 
@@ -57,20 +60,19 @@ impl Fetched {
 }
 
 impl Http {
-    /// A client with these bounds.
     #[must_use]
     pub const fn new(limits: Limits) -> Self {
         Self { limits, also: None }
     }
 
-    /// Lets the addresses in certificates lead to this one too: for tests on loopback.
+    /// Allows URLs in certificates to lead to `address`, even if it is private.
     #[must_use]
     pub const fn dangerous_reaching(mut self, address: IpAddr) -> Self {
         self.also = Some(address);
         self
     }
 
-    /// Gets what a certificate points at: a name that is public, whatever it resolves to.
+    /// Fetches a URL from a certificate. Its host must resolve to an allowed address.
     pub(crate) fn get_link(&self, url: &str, kinds: &[&str]) -> Result<Fetched, FetchError> {
         self.fetch(url.to_owned(), self.also, kinds)
     }

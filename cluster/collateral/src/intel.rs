@@ -1,5 +1,6 @@
-//! Intel's provisioning service, and caches with its interface. Owns: paths, headers, what is cut out of an answer.
-//! Never: verifies (the caller checks the whole), changes a byte of what is signed.
+//! Client of Intel's Provisioning Certification Service (PCS) and its caches (PCCS).
+//!
+//! Never: verifies a response, which the caller does, or changes signed bytes.
 //! Source: Intel SGX and TDX PCS API v4: `tdx/…/tcb`, `tdx/…/qe/identity`, `sgx/…/pckcrl`; PCCS `sgx/…/rootcacrl` (hex of the DER).
 
 use dstack_attest::TdxCollateral;
@@ -13,7 +14,7 @@ const LIST: &[&str] = &["application/pkix-crl", "application/octet-stream", "tex
 /// PCS has no path for the root's list; it is published here.
 const ROOT_LIST: &str = "https://certificates.trustedservices.intel.com";
 
-/// Which CA issues the PCK certificates of a platform.
+/// The CA that issues a platform's PCK certificates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PckCa {
     Processor,
@@ -21,7 +22,7 @@ pub(crate) enum PckCa {
 }
 
 impl PckCa {
-    /// That of the collateral at hand; `Platform`, as TDX machines have it, where none is.
+    /// The CA of the known collateral. The default is `Platform`, which TDX machines use.
     pub(crate) fn of(known: Option<&TdxCollateral>) -> Self {
         let list = known.map_or(&[][..], |one| one.pck_crl.as_slice());
         let name = b"Intel SGX PCK Processor CA";
@@ -49,9 +50,7 @@ impl Intel {
         Self { http, endpoint }
     }
 
-    /// Everything about one platform, unverified.
-    /// # Errors
-    /// The first request that failed.
+    /// Fetches all collateral of one platform, unverified. Stops at the first failed request.
     pub fn collateral(&self, fmspc: &[u8; 6], known: Option<&TdxCollateral>) -> Result<TdxCollateral, FetchError> {
         let tcb = self.http.get(&self.endpoint, &format!("/tdx/certification/v4/tcb?fmspc={}", hex::encode_upper(fmspc)), JSON)?;
         let qe = self.http.get(&self.endpoint, "/tdx/certification/v4/qe/identity", JSON)?;

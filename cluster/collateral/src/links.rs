@@ -1,5 +1,6 @@
-//! What certificates say about where their issuer and their revocation list are. Owns: reading those addresses, and how far they are
-//! followed. Never: believes what they lead to, follows them into a private network.
+//! Retrieval of issuers and revocation lists by the URLs in certificates.
+//!
+//! The URLs are untrusted, so their number, length and hosts are limited.
 //! Source: RFC 5280 sections 4.2.1.13 (CRL distribution points) and 4.2.2.1 (authority information access).
 
 use std::collections::BTreeSet;
@@ -13,11 +14,10 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 use crate::folder::pem_blocks;
 use crate::{FetchError, Http};
 
-/// Requests of one walk at most.
+/// Most requests in one call of [`follow`].
 const REQUESTS_MAX: usize = 64;
-/// Addresses read from one certificate.
+/// Most URLs read from one certificate.
 const LINKS_MAX: usize = 8;
-/// Longest address followed.
 const URL_BYTES_MAX: usize = 1024;
 const ANY: &[&str] = &[
     "application/pkix-cert",
@@ -31,7 +31,7 @@ const ANY: &[&str] = &[
     "",
 ];
 
-/// Addresses of a certificate's issuer and of its issuer's revocation list; none of what cannot be read.
+/// URLs of a certificate's issuer and of that issuer's revocation list. Empty if the certificate does not parse.
 #[must_use]
 pub fn links(der: &[u8]) -> Vec<String> {
     let Ok((_, certificate)) = X509Certificate::from_der(der) else { return Vec::new() };
@@ -65,26 +65,26 @@ fn url(name: &GeneralName<'_>) -> Option<String> {
     }
 }
 
-/// Hosts that addresses inside certificates may lead to: evidence of strangers names them.
+/// Allow list for the hosts of URLs in certificates, which come from untrusted evidence.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkHosts(Option<Vec<String>>);
 
 impl LinkHosts {
-    /// Any that is public: for a person who names the certificates.
+    /// Allows every public host. Use this only for certificates that an operator supplies.
     #[must_use]
     pub const fn any() -> Self {
         Self(None)
     }
 
-    /// None.
     #[must_use]
     pub const fn none() -> Self {
         Self(Some(Vec::new()))
     }
 
-    /// These and names below them. An address that is written out is reached although it is not public.
+    /// Allows `hosts` and their subdomains. An IP literal is allowed even if it is private.
+    ///
     /// # Errors
-    /// [`FetchError::Endpoint`] for what is no host.
+    /// [`FetchError::Endpoint`] for an invalid host.
     pub fn new(hosts: &[String]) -> Result<Self, FetchError> {
         let is_host = |host: &String| {
             !host.is_empty()
@@ -97,7 +97,7 @@ impl LinkHosts {
         }
     }
 
-    /// Whether `url` leads to one of them; and where the configuration wrote an address out, which.
+    /// Checks the host of `url`, and returns its address if the list has it as an IP literal.
     fn allow(&self, url: &str) -> Result<Option<IpAddr>, FetchError> {
         let Some(hosts) = &self.0 else { return Ok(None) };
         let refused = || FetchError::Endpoint { url: crate::error::shown(url), why: "a host that the configuration does not name" };
@@ -111,8 +111,8 @@ impl LinkHosts {
     }
 }
 
-/// Follows the addresses of `certificates`, those of `more`, and those of what they lead to. What an answer is, it says itself. Plain
-/// `http` is taken: what comes carries its own signature.
+/// Fetches the URLs in `certificates` and in `more`, and recursively those in the results. The kind of a response is detected from its
+/// content. Plain `http` is allowed, because certificates and revocation lists are signed.
 #[must_use]
 pub fn follow(http: &Http, hosts: &LinkHosts, certificates: &[Vec<u8>], more: &[String]) -> (X509Pool, Vec<FetchError>) {
     let (mut pool, mut failures, mut asked) = (X509Pool::default(), Vec::new(), BTreeSet::new());

@@ -1,5 +1,7 @@
-//! What other platforms than TDX need, out of AMD's service and out of what certificates point at. Owns: what to ask for, and that
-//! nothing is given on that may not be pinned. Never: asks hosts that the configuration does not name; proposes.
+//! Collection of X.509 collateral for platforms other than TDX.
+//!
+//! The sources are AMD's KDS and the URLs in certificates.
+//! Never: contacts a host that is not configured, or returns an item that may not be pinned.
 
 use std::collections::BTreeSet;
 
@@ -13,33 +15,31 @@ use crate::amd::{EndorsementKey, Kds};
 use crate::links::{LinkHosts, follow};
 use crate::{FetchError, Http};
 
-/// Certificates of one chip that are asked for at most, one for each firmware version. AMD signs them for whatever versions are named, so
-/// that strangers could fill the pool; the owner of a chip that needs another has it in its evidence, or an operator brings it.
+/// Most certificates requested for one chip, one per firmware version. AMD signs them for any requested version, so an attacker could
+/// otherwise fill the pool. A further certificate must come with the evidence or from an operator.
 const VCEKS_OF_CHIP_MAX: usize = 4;
 
-/// Whom to ask.
 #[derive(Debug, Clone)]
 pub struct PoolSources {
     /// AMD's key distribution service and mirrors of it, in order.
     pub kds: Vec<Kds>,
-    /// For what certificates point at.
+    /// Client for the URLs in certificates.
     pub http: Http,
-    /// Where that may be.
+    /// Hosts that those URLs may name.
     pub hosts: LinkHosts,
 }
 
-/// What asking gave.
+/// Result of [`gather`].
 #[derive(Debug, Default)]
 pub struct Gathered {
     /// Certificates and lists that `current` lacks; each may be pinned beside it.
     pub pool: X509Pool,
-    /// What went wrong on the way.
     pub failures: Vec<FetchError>,
-    /// Wants that nobody had.
+    /// Number of missing items that no source had.
     pub unanswered: usize,
 }
 
-/// Asks for `wants`; with `renew` also for the present lists and issuers of everything in `current`. Blocking.
+/// Fetches `wants`, and with `renew` also the current revocation lists and issuers of everything in `current`. Blocks.
 #[must_use]
 pub fn gather(
     current: &X509Pool,
@@ -103,7 +103,7 @@ pub fn gather(
 
 impl PoolSources {
     fn chip(&self, id: &[u8; 64], tcb: [u8; 8], failures: &mut Vec<FetchError>) -> Option<(Product, Vec<u8>)> {
-        // Only Turin's ids are short; the report of a chip of the others has a byte behind the eighth, or it would name nobody.
+        // Only Turin has short chip ids. The id of any other product has a non-zero byte after the eighth.
         let is_short = id.get(8..).is_some_and(|rest| rest.iter().all(|byte| *byte == 0));
         let products = Product::ALL.into_iter().filter(|product| (*product == Product::Turin) == is_short);
         for (product, tcb) in products.filter_map(|product| Some((product, Tcb::of(tcb, product)?))) {
@@ -117,7 +117,7 @@ impl PoolSources {
         None
     }
 
-    /// The first endpoint's answer that holds as a whole.
+    /// The first endpoint's response that is valid as a whole.
     fn product(
         &self,
         name: &str,
@@ -143,7 +143,7 @@ fn of_chip(certificates: &[Vec<u8>], id: &[u8; 64]) -> usize {
     certificates.iter().filter(|der| claimed_chip(der).as_ref() == Some(id)).count()
 }
 
-/// What of these is new and may be pinned beside `current`.
+/// The items that are new and may be pinned together with `current`.
 fn usable(
     current: &X509Pool,
     certificates: Vec<Vec<u8>>,
@@ -170,7 +170,7 @@ fn usable(
     X509Pool { certificates: new(&whole.certificates, &current.certificates), crls: new(&whole.crls, &current.crls) }
 }
 
-/// The product whose issuers and list a certificate of AMD's hangs from: its own for an issuer, its issuer's for a key.
+/// The product whose chain an AMD certificate belongs to. An issuer names it itself; for a key, its issuer does.
 fn product_of(der: &[u8]) -> Option<(&'static str, EndorsementKey)> {
     let (_, certificate) = X509Certificate::from_der(der).ok()?;
     let mut names = certificate.subject().iter_common_name().chain(certificate.issuer().iter_common_name());
@@ -183,7 +183,7 @@ fn product_of(der: &[u8]) -> Option<(&'static str, EndorsementKey)> {
     })
 }
 
-/// Whether it is one of AMD's roots, which point at nothing.
+/// Whether the certificate is one of AMD's roots, which contain no URLs to follow.
 fn is_amd(der: &[u8]) -> bool {
     let Ok((_, certificate)) = X509Certificate::from_der(der) else { return false };
     certificate.subject().iter_common_name().any(|name| name.as_str().is_ok_and(|name| name.starts_with("ARK-")))

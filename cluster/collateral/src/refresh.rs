@@ -1,5 +1,6 @@
-//! A new bundle out of the one in force. Owns: whom to ask for which platform, in which order; what is kept when nobody has better.
-//! Never: gives anything on that does not verify now, or that is older than what is in force.
+//! Refresh of the collateral bundle.
+//!
+//! Endpoints are tried in order for each platform. Collateral is replaced only by newer collateral that verifies now.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,22 +9,23 @@ use dstack_protocol::UnixMillis;
 
 use crate::{FetchError, Intel};
 
-/// What asking around gave.
+/// Result of [`refresh`].
 #[derive(Debug)]
 pub struct Refreshed {
     /// The new bundle; `None` where nothing is newer.
     pub bundle: Option<CollateralBundle>,
     /// Platforms that are newer, or new.
     pub renewed: Vec<[u8; 6]>,
-    /// What went wrong on the way; an endpoint's failure matters only if no other endpoint answered.
+    /// An endpoint's failure matters only if no other endpoint responded.
     pub failures: Vec<FetchError>,
     /// Platforms that no endpoint answered for.
     pub unanswered: Vec<[u8; 6]>,
-    /// What of other platforms nobody answered for; [`crate::gather`] counts it.
+    /// Number of items for other platforms that no source had, as counted by [`crate::gather`].
     pub unanswered_others: usize,
 }
 
-/// Asks the endpoints in order for every platform of `current` and for `more`. Blocking.
+/// Fetches collateral for every platform of `current` and for `more`. Blocks.
+///
 /// # Errors
 /// [`FetchError::Bundle`] where the whole does not fit into a bundle.
 pub fn refresh(
@@ -85,8 +87,9 @@ fn verified(
     }
 }
 
-/// `current` with these platforms replaced or added, and these certificates and lists added; what of the pool is over at `now`, or a
-/// later list stands for, is left out.
+/// Adds or replaces platforms, certificates and revocation lists in `current`. Pool items that have expired at `now` or are superseded are
+/// dropped.
+///
 /// # Errors
 /// [`FetchError::Bundle`] above a cap.
 pub fn merge(

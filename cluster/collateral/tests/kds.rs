@@ -1,4 +1,4 @@
-//! AMD's key service and what certificates point at, against a server that answers rightly, fails and lies.
+//! The KDS client and certificate URLs against correct, failing and malicious servers.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::collections::BTreeSet;
@@ -198,7 +198,7 @@ fn what_may_not_be_pinned_is_not_given_on() {
     let over = gather(&X509Pool::default(), &chip, false, &sources(&[&server.url()]), &roots(), late);
     assert!(over.pool.crls.is_empty() && over.unanswered == 1, "a list that is over");
 
-    // A liar before an honest one is passed over.
+    // A malicious endpoint before an honest one is skipped.
     let liar = amd();
     let mut forged = ASK.to_vec();
     *forged.last_mut().unwrap() ^= 1;
@@ -232,7 +232,7 @@ fn links_of_certificates_are_followed_to_named_hosts_only() {
     let middle = params.signed_by(&rcgen::KeyPair::generate().unwrap(), &issuer).unwrap().der().to_vec();
     server.put("/middle.crt", "application/pkix-cert", &middle);
     server.put("/root.crl", "application/pkix-crl", &list);
-    // Addresses need not tell what they lead to; vendors' do not always.
+    // A URL need not reveal the kind of its content, and vendors' URLs do not always.
     server.put("/lists/1", "application/octet-stream", &list);
     server.put("/neither", "application/octet-stream", b"\x30\x03\x02\x01\x01");
 
@@ -250,7 +250,7 @@ fn links_of_certificates_are_followed_to_named_hosts_only() {
     let elsewhere = PoolSources { hosts: LinkHosts::new(&["pki.test".to_owned()]).unwrap(), ..sources(&[]) };
     let refused = gather(&X509Pool::default(), &link, false, &elsewhere, &trusted, NOW);
     assert!(refused.pool.is_empty() && matches!(refused.failures[..], [FetchError::Endpoint { .. }]), "{:?}", refused.failures);
-    // A name that is public by its form and leads inside, where any host may be named.
+    // Even if any host is allowed, one that leads to a private address is refused.
     let inside = follow(&http(), &LinkHosts::any(), &[], &[format!("{}/middle.crt", server.url())]);
     assert!(
         inside.0.is_empty() && matches!(inside.1[..], [FetchError::Forbidden { .. } | FetchError::Unreachable { .. }]),

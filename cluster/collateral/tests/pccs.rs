@@ -1,4 +1,4 @@
-//! The clients against a server on loopback that answers rightly, fails and lies.
+//! The PCS client against correct, failing and malicious servers on loopback.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::collections::BTreeSet;
