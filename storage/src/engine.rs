@@ -1,4 +1,5 @@
 //! Key-value engine interface: separate trees, ordered reads, atomic durable batches.
+//!
 //! Owns: the trait [`Engine`], the write [`Batch`], opening an engine by its configured name, and the checks that all engines share (sizes,
 //! free space, panics turned into errors).
 //! Never: interprets, authenticates or encrypts a value ([`crate::sealed`] does).
@@ -113,7 +114,6 @@ pub enum Op {
     /// Removes every record with `start <= key`, and `key < end` if there is an `end`.
     DeleteRange {
         tree: Tree,
-        /// First key removed.
         start: Vec<u8>,
         /// First key kept; `None` removes to the end of the tree.
         end: Option<Vec<u8>>,

@@ -1,5 +1,7 @@
-//! Storage errors, one type per layer: [`EngineError`] (key-value engine), [`StoreError`] (authenticated records and log) and
-//! [`SegmentError`] (audit files). Each variant states whose fault it is and what to do.
+//! Storage errors.
+//!
+//! There is one type per layer: [`EngineError`] (key-value engine), [`StoreError`] (authenticated records and log) and [`SegmentError`]
+//! (audit files). Each variant states whose fault it is and what to do.
 
 use std::io;
 

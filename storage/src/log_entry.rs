@@ -18,7 +18,6 @@ pub struct LogEntry {
 }
 
 impl LogEntry {
-    /// Index and term.
     pub fn position(&self) -> LogPosition {
         LogPosition { index: self.index, term: self.term }
     }

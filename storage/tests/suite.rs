@@ -367,7 +367,7 @@ fn reads_beside_writes_see_whole_batches(kind: EngineKind) {
     assert!(reader.join().unwrap() > 0);
 }
 
-/// What an attacker with the disk, but without the key, can do to records; and what start says.
+/// Every change by an attacker who has the disk but not the key is reported at start.
 fn tampering_is_noticed_and_named(kind: EngineKind) {
     type Attack = fn(&dyn Engine);
     fn put(engine: &dyn Engine, tree: Tree, key: &[u8], value: Vec<u8>) {
@@ -516,7 +516,7 @@ fn older_records_and_older_commits_are_noticed(kind: EngineKind) {
     batch.put(Tree::Vote, vote.1.clone(), vote.2.clone());
     bed.engine().write(&batch).unwrap();
     assert_eq!(bed.try_store().unwrap_err(), StoreError::TreeChanged { tree: Tree::Vote, sequence: 3 });
-    // The anchor gone, damaged in one slot (the other still tells), damaged in both, in an empty engine's company.
+    // The anchor is missing, damaged in one slot (the other suffices), damaged in both, or found beside an empty engine.
     restore(bed.engine().as_ref(), &new);
     let anchor = bed.path().join("anchor");
     let good = std::fs::read(&anchor).unwrap();

@@ -1,5 +1,6 @@
-//! Validation of a sequence of changes: each is checked against the log as the changes before it leave it, and all are collected into one
-//! atomic batch.
+//! Validation of a sequence of changes.
+//!
+//! Each change is checked against the log as the earlier ones leave it, and all are collected into one atomic batch.
 
 use std::collections::BTreeMap;
 

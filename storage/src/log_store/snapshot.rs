@@ -1,4 +1,6 @@
-//! The newest Raft snapshot, stored in chunks. A new snapshot is written beside the old one and replaces it in one commit.
+//! Chunked storage of the newest Raft snapshot.
+//!
+//! A new snapshot is written beside the old one and replaces it in one commit.
 //!
 //! Layout in [`Tree::Snapshot`]: `newest` → `version(1) ‖ generation(8) ‖ bytes(8) ‖ SHA-256 of the data(32) ‖ meta`;
 //! `c ‖ generation(8) ‖ number(4)` → chunk.

@@ -1,4 +1,6 @@
-//! Anchor file: records the newest acknowledged commit outside the engine, so that an engine that went back to an older commit is detected.
+//! Anchor file against rollback of the engine.
+//!
+//! It records the newest acknowledged commit outside the engine.
 //!
 //! The file has two slots of 512 bytes, 4096 bytes apart, which are written alternately, so that a torn write leaves the other slot intact.
 //! Slot (version 1, big-endian): `magic(8) ‖ version(1) ‖ sequence(8) ‖ last position ‖ HMAC-SHA-256 of the head(32) ‖ tag(32)`, padded

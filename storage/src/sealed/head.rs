@@ -1,4 +1,5 @@
 //! Head record: the state of the whole store as of one commit.
+//!
 //! Layout (version 1, big-endian): `version(1) ‖ sequence(8) ‖ 5 × fingerprint(32) ‖ purged ‖ last`, where a position is `0` or `1 ‖
 //! index(8) ‖ term(8)`.
 

@@ -1,4 +1,7 @@
-//! Offline reader of audit segments: returns all entries of a directory in order and verifies every checksum and link.
+//! Offline reader of audit segments.
+//!
+//! It returns all entries of a directory in order, and verifies every checksum and link.
+//!
 //! Never: changes a file. It can therefore read the directory of a running node, whose last batch may then look torn.
 
 use std::collections::VecDeque;

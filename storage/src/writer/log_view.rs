@@ -1,5 +1,6 @@
-//! View of the log with all accepted changes, before they are flushed: unflushed entries and the ends of the log. After a failed change, it
-//! falls back to the state of the store.
+//! View of the log that includes accepted but unflushed changes.
+//!
+//! After a failed change, it falls back to the state of the store.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What the integration tests share: stores on any engine, entries, a model of the log.
+//! Fixtures of the integration tests: stores, entries and seeded randomness.
 #![allow(dead_code, clippy::unwrap_used, clippy::indexing_slicing, reason = "tests, each of which uses a part")]
 
 use std::path::Path;
@@ -20,7 +20,7 @@ pub(crate) fn open(engine: EngineKind, dir: &Path) -> LogStore {
     LogStore::open(&config(engine, dir), &key()).unwrap()
 }
 
-/// An entry whose bytes follow from its place, so that any reader can tell whether it is right.
+/// An entry whose bytes follow from its position, so that any reader can check it.
 pub(crate) fn entry(index: u64, term: u64, bytes: usize) -> LogEntry {
     let mut payload = format!("entry {index} of term {term};").into_bytes();
     let pattern = payload.clone();
