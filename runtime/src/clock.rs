@@ -1,5 +1,7 @@
-//! Wall and monotonic time. Owns: the one call of `SystemTime::now` in the workspace.
-//! Never: decides whether a clock may be trusted; that is judged against log time (threshold.md §2.6).
+//! Wall and monotonic clocks.
+//!
+//! Owns: the product's call of `SystemTime::now`.
+//! Never: decides whether the clock can be trusted; it is checked against log time (threshold.md §2.6).
 
 use std::fmt::Debug;
 use std::sync::Mutex;
@@ -80,7 +82,7 @@ impl TestClock {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, TestTime> {
-        // The guarded value is plain data: a holder that panicked left it whole.
+        // Poisoning is ignored, because a panic cannot leave this plain data inconsistent.
         self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 }

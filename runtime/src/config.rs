@@ -1,5 +1,7 @@
-//! Typed configuration. Owns: reading a TOML file, overlaying environment and flags, naming the culprit of an error,
-//! printing what is in force. Never: knows a key of any binary, keeps a secret value in an error or a print.
+//! Layered, typed configuration.
+//!
+//! Owns: reading a TOML file, overlaying environment and flags, naming the source of an error, printing the effective configuration.
+//! Never: knows the keys of a binary, or prints a secret value.
 //! Source: style.md §8.
 //!
 //! A binary defines a raw struct (`#[serde(deny_unknown_fields)]`), loads it here, and checks it once into its own
@@ -15,7 +17,7 @@ use toml::{Table, Value};
 /// Largest configuration file that is read.
 pub const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
-/// Where a value came from.
+/// Source of a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Origin {
@@ -40,7 +42,7 @@ impl fmt::Display for Origin {
     }
 }
 
-/// Why there is no configuration. Always the operator's to mend; the process must not start.
+/// Invalid configuration. The operator must fix it, and the process must not start.
 #[non_exhaustive]
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum ConfigError {
@@ -50,7 +52,7 @@ pub enum ConfigError {
     /// The file is larger than any sensible configuration.
     #[error("config file {} has {size_bytes} bytes, the limit is {CONFIG_BYTES_MAX}", path.display())]
     TooLarge { path: PathBuf, size_bytes: u64 },
-    /// The file is no TOML.
+    /// The file is not valid TOML.
     #[error("config file {} line {line}: {message}", path.display())]
     Syntax {
         path: PathBuf,
@@ -58,11 +60,10 @@ pub enum ConfigError {
         line: usize,
         message: String,
     },
-    /// An override names a path through something that is no section.
+    /// The key of an override leads through a value that is not a section.
     #[error("{origin} sets `{key}`, but `{blocker}` is a value, not a section")]
     NotASection {
         origin: Origin,
-        /// The key it sets.
         key: String,
         /// The part of the key that already holds a value.
         blocker: String,
@@ -70,11 +71,8 @@ pub enum ConfigError {
     /// A key that was renamed is still in use.
     #[error("{origin} uses `{old}`, which is now `{new}`")]
     Renamed {
-        /// Who uses it.
         origin: Origin,
-        /// The key of old.
         old: String,
-        /// What to write now.
         new: String,
     },
     /// A key is unknown, missing or of the wrong type.
@@ -82,14 +80,12 @@ pub enum ConfigError {
     Key {
         /// Dotted key, or the section in which one is missing.
         key: String,
-        /// Who set it.
         origin: Origin,
         message: String,
     },
     /// A value is well-formed and out of bounds, or contradicts another. Made by the binaries' own checks.
     #[error("config key `{key}`: expected {expected}, got {got}")]
     Value {
-        /// Dotted key.
         key: &'static str,
         expected: String,
         got: String,
@@ -124,7 +120,7 @@ impl Loader {
     /// Values are TOML where they parse as number, boolean, array, table or quoted string, else plain text; a value
     /// that replaces text in the file stays text.
     pub fn environment(self, prefix: &str) -> Self {
-        // Names and values that are no UTF-8 cannot be ours.
+        // Variables that are not UTF-8 cannot be ours.
         let pairs = std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
         self.environment_from(prefix, pairs)
     }
@@ -136,8 +132,8 @@ impl Loader {
         self
     }
 
-    /// Takes a variable that is named without our prefix, as another program names it: its text, as it stands, sets the key where nothing
-    /// else does and the section that holds the key, if one does, is there. The first that is set and not empty wins.
+    /// Uses another program's environment variable as the default of `key`. Its text applies verbatim if no other source sets the key and
+    /// the key's section exists. The first fallback that is set and not empty wins.
     pub fn fallback(mut self, variable: &'static str, key: &'static str) -> Self {
         self.fallbacks.push((variable, key));
         self
@@ -219,7 +215,7 @@ impl Loader {
     }
 }
 
-/// A raw configuration and what it was made of.
+/// A raw configuration together with its merged sources.
 #[derive(Debug)]
 pub struct Loaded<R> {
     /// To be checked by the binary.
@@ -229,7 +225,7 @@ pub struct Loaded<R> {
 }
 
 impl<R> Loaded<R> {
-    /// What is in force after all overrides, as TOML, without secret values. For `--check-config`.
+    /// The configuration after all overrides, as TOML without secret values, for `--check-config`.
     pub fn effective(&self) -> String {
         let mut shown = self.effective.clone();
         for key in &self.secret_keys {

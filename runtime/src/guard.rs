@@ -1,5 +1,6 @@
-//! Guarded execution of parsers of foreign bytes. Owns: which threads may survive a panic, and turning such a panic
-//! into a refusal. Never: hides a panic; each is counted and logged by the hook of [`crate::hardening`].
+//! Panic containment for parsers of untrusted bytes.
+//!
+//! Never: hides a panic. The hook of [`crate::hardening`] counts and logs each.
 //! Source: architecture.md §6: a panic aborts the process, except in the guarded parser pool.
 //!
 //! A thread is guarded while it is inside [`run`], or for its whole life when its name begins with
@@ -12,7 +13,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 /// Threads whose name begins with this are guarded.
 pub const THREAD_NAME_PREFIX: &str = "guarded-";
 
-/// The closure panicked. The peer's bytes found a bug of ours: refuse with `INTERNAL_PARSER`, alarm, do not retry.
+/// The closure panicked, which is our bug. Refuse with `INTERNAL_PARSER`, raise an alarm, and do not retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("parser failed on these bytes")]
 pub struct Panicked;
@@ -21,12 +22,9 @@ thread_local! {
     static DEPTH: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Runs a pure function of foreign bytes; its panic becomes an error.
+/// Runs a pure function of untrusted bytes and turns its panic into an error.
 ///
-/// The closure must not touch state that outlives it: whatever it captured by reference is suspect afterwards.
-///
-/// # Errors
-/// [`Panicked`], when it did.
+/// The closure must not change state that outlives it, because a panic could leave that state inconsistent.
 pub fn run<T>(parse: impl FnOnce() -> T) -> Result<T, Panicked> {
     DEPTH.set(DEPTH.get().saturating_add(1));
     let outcome = catch_unwind(AssertUnwindSafe(parse));

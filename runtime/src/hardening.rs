@@ -1,5 +1,6 @@
-//! Process hardening. Owns: what the process asks of the kernel at start, and what a panic does.
-//! Never: fails the start for a measure that only lessens harm; it reports instead.
+//! Process hardening and the panic hook.
+//!
+//! Never: fails the start because the kernel refused a mitigation. It logs a warning instead.
 //! Source: architecture.md §6 (panic policy), style.md §7 (an abort skips drops, so core dumps are off).
 
 use rustix::mm::{MlockAllFlags, mlockall};
@@ -7,7 +8,7 @@ use rustix::process::{DumpableBehavior, Resource, Rlimit, getrlimit, set_dumpabl
 
 use crate::{guard, telemetry};
 
-/// What to ask for.
+/// Requested measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hardening {
     /// Lock all memory, now and later, so that no secret reaches swap. Needs `RLIMIT_MEMLOCK` or a capability.
@@ -17,7 +18,7 @@ pub struct Hardening {
     pub inspectable: bool,
 }
 
-/// What the kernel granted. Every refusal was logged as a warning.
+/// Measures that the kernel granted. Every refusal was logged as a warning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hardened {
     /// Core dumps are impossible.
@@ -41,7 +42,7 @@ pub fn harden(wish: Hardening) -> Hardened {
     Hardened { core_dumps_off, uninspectable, memory_locked, descriptors_max: raise_descriptor_limit() }
 }
 
-/// Raises the soft limit of open descriptors to the hard one; returns what holds afterwards.
+/// Raises the soft limit of open descriptors to the hard one, and returns the resulting limit.
 pub fn raise_descriptor_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {
@@ -50,9 +51,9 @@ pub fn raise_descriptor_limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Makes every panic fatal but those of guarded threads (see [`crate::guard`]).
+/// Makes every panic fatal, except on guarded threads (see [`crate::guard`]).
 ///
-/// The log line has place and thread, not the message: that may quote foreign bytes or worse. Standard error gets the
+/// The log line has the location and the thread but not the message, which may quote untrusted or secret bytes. Standard error gets the
 /// message only in builds with debug assertions.
 pub fn install_panic_hook() {
     std::panic::set_hook(Box::new(|panic| {

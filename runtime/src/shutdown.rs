@@ -1,25 +1,27 @@
-//! Orderly end. Owns: SIGTERM and SIGINT, turned into a token that every task can await; SIGHUP, SIGUSR1 and SIGUSR2, which end nothing.
-//! Never: ends the process itself, except when a second signal says that waiting takes too long.
+//! Graceful shutdown on signals.
+//!
+//! SIGTERM and SIGINT cancel a token that every task can await, and a second one ends the process at once. SIGHUP, SIGUSR1 and SIGUSR2 are
+//! ignored.
 
 use std::future::Future;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-/// Signals whose default would end the process at once, without a word: a closed terminal and tools that rotate logs send them, and a node
-/// whose device seals nothing would lose its share.
+/// Signals that would kill the process by default. Closed terminals and log rotation send them, and a node without a sealing key would lose
+/// its share.
 fn ignored() -> [(&'static str, SignalKind); 3] {
     [("SIGHUP", SignalKind::hangup()), ("SIGUSR1", SignalKind::user_defined1()), ("SIGUSR2", SignalKind::user_defined2())]
 }
 
-/// Tells that the process should end. Clones share one state.
+/// Shutdown signal. Clones share one state.
 #[derive(Debug, Clone, Default)]
 pub struct Shutdown {
     token: CancellationToken,
 }
 
 impl Shutdown {
-    /// Never ends by a signal; for tests and for parts that end on their own.
+    /// A shutdown that no signal triggers, for tests and for parts that end on their own.
     pub fn new() -> Self {
         Self::default()
     }
@@ -55,10 +57,7 @@ impl Shutdown {
         Ok(shutdown)
     }
 
-    /// As [`Self::on_signals`], for a program that somebody sits in front of: it ends in order when the terminal is closed, too.
-    ///
-    /// # Errors
-    /// As there.
+    /// As [`Self::on_signals`], for interactive programs: closing the terminal also requests shutdown.
     pub fn on_signals_of_terminal() -> std::io::Result<Self> {
         let shutdown = Self::on_signals()?;
         let (mut hangup, closed) = (signal(SignalKind::hangup())?, shutdown.clone());
@@ -74,7 +73,6 @@ impl Shutdown {
         self.token.cancel();
     }
 
-    /// True once requested.
     pub fn is_requested(&self) -> bool {
         self.token.is_cancelled()
     }
@@ -128,7 +126,7 @@ mod tests {
             rustix::process::kill_process(rustix::process::getpid(), signal).unwrap();
         }
         tokio::time::timeout(Duration::from_secs(5), hangup.recv()).await.unwrap();
-        // Another test of this process may have sent SIGTERM meanwhile: what counts is that we are here.
+        // Another test of this process may have sent SIGTERM, so only survival is checked.
         drop(shutdown);
     }
 }

@@ -1,5 +1,6 @@
-//! Logs and metrics. Owns: the log subscriber, the Prometheus recorder, the list of all metrics of a binary.
-//! Never: a listener (the admin listener of a binary serves [`Metrics::render`]).
+//! Logs and metrics.
+//!
+//! Owns: the log subscriber, the Prometheus recorder, the catalogue of metrics. A binary's admin listener serves [`Metrics::render`].
 //! Source: style.md §9.
 
 mod catalogue;
@@ -23,13 +24,12 @@ pub enum TelemetryError {
     /// Logging or metrics were already started in this process.
     #[error("{part} already started in this process")]
     AlreadyStarted { part: &'static str },
-    /// The log's thread or descriptor cannot be had.
+    /// The log's thread or descriptor could not be created.
     #[error("the log cannot start: {reason}")]
     Log { reason: String },
     /// The recorder could not be built or its thread not started.
     #[error("metrics cannot start: {reason}")]
     Metrics {
-        /// What the recorder or the system said.
         reason: String,
     },
 }

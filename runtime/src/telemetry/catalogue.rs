@@ -1,5 +1,6 @@
-//! The list of all metrics. Owns: the form of a crate's `metrics.rs`, its check, the generated page `docs/metrics.md`.
-//! Never: records a value.
+//! Catalogue of all metrics.
+//!
+//! Owns: the format of a crate's `metrics.rs`, its validation, and the generated page `docs/metrics.md`.
 //!
 //! Crates that do not depend on this one list their metrics as plain rows, so that the list lives beside the code that
 //! records them.
@@ -18,14 +19,10 @@ pub const METRICS: &[MetricRow] = &[
     ),
 ];
 
-/// Kind of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MetricKind {
-    /// Only grows.
     Counter,
-    /// Goes up and down.
     Gauge,
-    /// Distribution.
     Histogram,
 }
 
@@ -40,7 +37,6 @@ pub enum CatalogueError {
     #[error("metric `{name}` cannot be a {kind}: a counter ends in _total, nothing else does")]
     Kind {
         name: &'static str,
-        /// As written in the row.
         kind: &'static str,
     },
     /// Two rows with one name.
@@ -62,7 +58,7 @@ struct Entry {
 }
 
 impl Catalogue {
-    /// Begins with this crate's own.
+    /// A catalogue with the metrics of this crate.
     pub fn new() -> Self {
         let entries = METRICS.iter().map(|row| Entry { crate_name: "runtime", kind: MetricKind::Counter, row: *row }).collect();
         Self { entries }

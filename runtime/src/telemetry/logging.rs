@@ -1,8 +1,7 @@
-//! The log subscriber. Owns: format, filter and destination (standard error). Never: a file or a network sink; the
-//! process manager takes standard error where it should go.
+//! Log subscriber that writes to standard error.
 //!
-//! A tool writes its lines itself ([`init_logging`]). A service hands them to a thread ([`init_service_logging`]): it must go on where
-//! nobody reads them, and calls [`flush_log`] before it ends.
+//! A tool writes its lines directly ([`init_logging`]). A service must keep running when nobody reads them, so it queues them for a thread
+//! ([`init_service_logging`]) and calls [`flush_log`] before it exits.
 
 use std::fs::File;
 use std::os::fd::AsFd as _;
@@ -19,10 +18,9 @@ use super::queue::{Line, Queue};
 
 /// Lines of a service.
 static QUEUE: Queue = Queue::new();
-/// How long the end of a process waits for the reader of its last lines.
+/// Time that an exiting process waits for its last lines to be read.
 const LAST_LINES: Duration = Duration::from_secs(1);
 
-/// How log lines look.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
@@ -40,15 +38,15 @@ pub fn init_logging(format: LogFormat, filter: &str) -> Result<(), TelemetryErro
     init(format, filter, std::io::stderr)
 }
 
-/// Starts the log of a service, which no reader of standard error can stop: lines that it does not take in time are dropped and counted
-/// (`kms_runtime_log_lines_dropped_total`). `filter`: as for [`init_logging`].
+/// Starts the log of a service. A slow reader never blocks it: excess lines are dropped and counted
+/// (`kms_runtime_log_lines_dropped_total`). `filter` is as for [`init_logging`].
 ///
 /// # Errors
 /// [`TelemetryError::Filter`], [`TelemetryError::AlreadyStarted`] or [`TelemetryError::Log`].
 pub fn init_service_logging(format: LogFormat, filter: &str) -> Result<(), TelemetryError> {
     init(format, filter, || Line(&QUEUE))?;
     let failed = |error: std::io::Error| TelemetryError::Log { reason: error.to_string() };
-    // A descriptor of its own: the library's lock on standard error would be held as long as a write waits.
+    // The descriptor is duplicated, because a blocked write would otherwise hold the standard library's lock on standard error.
     let out = std::io::stderr().as_fd().try_clone_to_owned().map_err(failed)?;
     QUEUE.start(File::from(out)).map_err(failed)
 }
@@ -58,8 +56,8 @@ pub fn flush_log() {
     QUEUE.flush(LAST_LINES);
 }
 
-/// Writes a line for people to standard error, in a service by the way of its log, so that it waits for no reader.
-/// A peer or a file may have written part of it, so nothing in it moves the terminal's cursor.
+/// Writes a human-readable line to standard error, in a service through the log queue. Control characters are neutralized, because parts of
+/// the line may come from a peer or a file.
 pub fn eprint_line(line: &str) {
     let line = dstack_protocol::printable::lines(line);
     if QUEUE.is_drained() {

@@ -1,14 +1,14 @@
-//! Bounded queue of log lines between a service and whoever reads its standard error. Owns: the thread that writes, and counting what did
-//! not fit. Never: makes a thread of the service wait for the reader: a pipe that nobody empties would stop the whole process.
+//! Bounded queue of log lines, and the thread that writes them.
+//!
+//! Logging never blocks, because a pipe that nobody reads would stop the whole process. Lines that do not fit are dropped and counted.
 
 use std::io::{self, Write};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Lines that wait for a slow reader, together. A line that does not fit is dropped whole, so that every line that arrives can be parsed.
+/// Total size of queued lines. A line that does not fit is dropped whole, so that the output stays parseable.
 const WAITING_BYTES_MAX: usize = 1 << 20;
 
-/// See the module text.
 #[derive(Debug)]
 pub(super) struct Queue {
     state: Mutex<State>,
@@ -19,11 +19,11 @@ pub(super) struct Queue {
 #[derive(Debug)]
 struct State {
     waiting: Vec<u8>,
-    /// Whether a thread takes lines out.
+    /// Whether the writer thread runs.
     is_drained: bool,
     /// Whether that thread is in the middle of a write.
     is_writing: bool,
-    /// Lines dropped since the log last told of it.
+    /// Lines dropped since the last report in the log.
     dropped: u64,
 }
 
@@ -84,7 +84,7 @@ impl Queue {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Plain data: a holder that panicked left it whole.
+        // Poisoning is ignored, because a panic cannot leave this plain data inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -111,7 +111,7 @@ mod tests {
 
     use super::*;
 
-    /// A reader that takes one write each time it is told to.
+    /// A reader that accepts one write per signal.
     struct Reader {
         may: Receiver<()>,
         got: Sender<Vec<u8>>,
