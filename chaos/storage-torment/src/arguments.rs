@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use dstack_storage::EngineKind;
 
-/// What a trial is told.
+/// Parameters of a trial.
 #[derive(Debug, Clone)]
 pub(crate) struct Arguments {
     pub(crate) command: String,
@@ -37,7 +37,7 @@ impl Arguments {
         Ok(arguments)
     }
 
-    /// How to run one case of this trial again.
+    /// Command line that replays one case of this trial.
     pub(crate) fn replay(&self, case: u64) -> String {
         format!("storage-torment {} --engine {} --seed {} --from {case} --count 1", self.command, self.engine, self.seed)
     }
@@ -90,7 +90,6 @@ impl Seeded {
     }
 }
 
-/// Milliseconds at the middle and the end of a sorted list.
 pub(crate) fn median_and_max(mut values: Vec<u128>) -> (u128, u128) {
     values.sort_unstable();
     let middle = values.get(values.len() / 2).copied().unwrap_or(0);

@@ -1,4 +1,4 @@
-//! Directories: temporary ones, copies in memory, writing them back.
+//! Temporary directories and in-memory images of directories.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +11,7 @@ pub(crate) type Image = BTreeMap<PathBuf, Vec<u8>>;
 pub(crate) struct TempDir(PathBuf);
 
 impl TempDir {
-    /// In `parent`, or in shared memory if there is some (its sync costs nothing), or in the system's place.
+    /// Creates it in `parent`, else in shared memory, where syncs are free, else in the system's temporary directory.
     pub(crate) fn new(parent: Option<&Path>) -> Result<Self, String> {
         let shared = Path::new("/dev/shm");
         let parent = match parent {

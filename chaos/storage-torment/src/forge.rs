@@ -1,6 +1,7 @@
-//! sled's checksums have no key, so an adversary makes them right again. Owns: finding whole messages in a sled log file, altering one
-//! and renewing its CRC-32; the same for sled's snapshot and configuration files. (redb's checksums form a tree up to its commit slot;
-//! forging it is not done here.)
+//! Forgery of sled's files with valid checksums.
+//!
+//! sled's CRC-32 has no key, so an adversary can alter a log message, snapshot or configuration file and recompute it. redb's checksums,
+//! which form a tree up to its commit slot, are not forged.
 
 use std::path::Path;
 

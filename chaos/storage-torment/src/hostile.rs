@@ -1,5 +1,6 @@
-//! `hostile`: damaged files of a stopped node, opened in a child process with limited memory and time. `forged`: the same, the engine's
-//! own checksums made right again where that is known how ([`crate::forge`]).
+//! Trials `hostile` and `forged`: damaged files of a stopped node.
+//!
+//! A child process with limited memory and time opens them. `forged` also repairs the engine's checksums ([`crate::forge`]).
 //!
 //! Allowed outcomes: a typed error, or exactly the data that was written. An image that opens is also written to and opened again.
 //! Counted as failures: other data, a process that dies (signal, abort, memory), a hang. A panic inside an engine that comes back as a
@@ -64,7 +65,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), String> {
     if failures.is_empty() { Ok(()) } else { Err(format!("{} of {} images", failures.len(), arguments.count)) }
 }
 
-/// Writes the image of a failed case anew, where it stays: nonces are random, so the same seed gives other files the next time.
+/// Saves the image of a failed case. Nonces are random, so the same seed would not reproduce it.
 fn keep(arguments: &Arguments, dir: &Path, case: u64) -> Result<String, String> {
     let (image, story) = damaged(arguments, &read(&dir.join("golden"))?, case);
     let kept =
@@ -133,7 +134,7 @@ impl Opener {
         Ok(Self { child, outcomes })
     }
 
-    /// The next line. A child that used [`IMAGE_CPU_MAX`] for one image loops; one that says nothing for [`IMAGE_TIME_MAX`] waits for ever.
+    /// The next line. A child counts as looping after [`IMAGE_CPU_MAX`] on one image, and as hung after [`IMAGE_TIME_MAX`] without output.
     fn next_outcome(&mut self) -> String {
         let begun = Instant::now();
         let cpu_before = cpu_time(self.child.id());

@@ -1,4 +1,6 @@
-//! `kill`: a child writes and acknowledges over a pipe, is killed with SIGKILL at a random moment, its files are checked, again.
+//! Trial `kill`: SIGKILL during writes.
+//!
+//! A child writes and acknowledges over a pipe. It is killed at a random moment, and its files are checked.
 //!
 //! Even cases write one operation at a time, odd ones keep up to `IN_FLIGHT_MAX` in a [`LogWriter`].
 
@@ -71,7 +73,7 @@ impl Writer {
         let (sender, acknowledged) = mpsc::channel();
         std::thread::spawn(move || {
             for line in lines.map_while(Result::ok) {
-                // A line that was cut by the kill is no number, or a smaller one.
+                // A line that the kill truncated parses as a smaller number, or not at all.
                 if let Ok(number) = line.parse::<u64>()
                     && sender.send(number).is_err()
                 {
@@ -89,7 +91,7 @@ impl Writer {
         self.newest
     }
 
-    /// Kills it and answers how many operations it acknowledged.
+    /// Kills the child and returns the number of operations that it acknowledged.
     pub(crate) fn kill(&mut self) -> Result<u64, String> {
         self.child.kill().map_err(|error| error.to_string())?;
         self.child.wait().map_err(|error| error.to_string())?;
@@ -107,7 +109,7 @@ pub(crate) fn child(arguments: &Arguments) -> Result<(), String> {
     let mut model = Model::after(seed, number);
     let store = Arc::new(open_store(arguments.engine, dir)?);
     let mut segments = open_segments(dir)?;
-    // What a state machine does after a crash: apply again; positions that are there are skipped.
+    // Replay as a state machine does after a crash; existing positions are skipped.
     for position in segments.next_position().saturating_sub(3)..number {
         segments.append(&[(position, audit_entry(seed, position))]).map_err(|error| error.to_string())?;
     }

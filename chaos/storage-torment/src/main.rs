@@ -1,8 +1,8 @@
-//! `storage-torment`: kills, power cuts, torn writes and damaged files, counted. Tests run it with small counts, people with large ones.
+//! Crash and corruption trials for `dstack-storage`: kills, power cuts, torn writes and damaged files.
 //!
-//! Owns: the choice of the trial, its arguments, one line of figures at the end, exit status 1 if anything acknowledged was lost,
-//! anything unauthentic was accepted, or a process hung or died by itself.
-//! Never: touches anything outside the directory it is given (or a temporary one). `power` needs root and a loop device.
+//! A trial prints one line of figures. It exits with status 1 if acknowledged data was lost, forged data was accepted, or a process hung or
+//! died. It works in the given directory or a temporary one. `power` needs root and a loop device.
+//! Source: ADR 0001, which has the results of long runs.
 
 #![deny(unsafe_code)]
 

@@ -1,5 +1,7 @@
-//! The workload and its oracle. Owns: operation `k` of a seed, which depends on the seed, `k` and the state before only, and what the store
-//! must hold after it. Whoever knows how many operations were acknowledged knows everything.
+//! Deterministic workload and its oracle.
+//!
+//! Operation `k` depends only on the seed, `k` and the previous state, so the number of acknowledged operations determines what the store
+//! must hold.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,7 +13,7 @@ use dstack_storage::{
 
 use crate::arguments::Seeded;
 
-/// What the store should hold.
+/// Expected content of the store.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Model {
     log: BTreeMap<u64, LogEntry>,
@@ -22,11 +24,10 @@ pub(crate) struct Model {
     snapshot: Option<(Vec<u8>, Vec<u8>)>,
 }
 
-/// One operation.
 #[derive(Debug, Clone)]
 pub(crate) enum Operation {
     Change(Change),
-    /// Meta and data; not one commit but several.
+    /// Metadata and data, written in several commits.
     Snapshot(Vec<u8>, Vec<u8>),
 }
 
@@ -114,7 +115,7 @@ impl Model {
         }
     }
 
-    /// What `store` holds.
+    /// Reads the content of `store`.
     pub(crate) fn of(store: &LogStore) -> Result<Self, String> {
         let text = |error: dstack_storage::StoreError| error.to_string();
         let mut model = Self { purged: store.last_purged(), vote: store.read_vote().map_err(text)?, ..Self::default() };
@@ -167,8 +168,8 @@ pub(crate) fn key() -> RecordKey {
     RecordKey::new(Secret::from_fn(|bytes| bytes.fill(0x5a)))
 }
 
-/// Checks a directory after a crash: everything acknowledged is there, and what is there beyond it is one of the next `ahead_max`
-/// operations in whole. Answers how many operations the store holds.
+/// Checks a directory after a crash: it holds every acknowledged operation, and at most `ahead_max` further whole ones. Returns the number
+/// of operations that it holds.
 pub(crate) fn check(engine: EngineKind, dir: &Path, seed: u64, acknowledged: u64, ahead_max: u64) -> Result<u64, String> {
     let store = open_store(engine, dir)?;
     let found = Model::of(&store)?;

@@ -1,4 +1,4 @@
-//! What an adversary or a bad disk does to the files of a stopped node. Owns: one seeded mutation of an image, in words too.
+//! Seeded mutations of a stopped node's files.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use crate::arguments::Seeded;
 use crate::files::Image;
 use crate::forge::forge;
 
-/// Damages `image` and says how. Files are chosen by size, the anchor now and then.
+/// Damages `image` and returns a description of the damage. Files are weighted by size, and the anchor is chosen occasionally.
 pub(crate) fn mutate(image: &mut Image, forging: bool, seeded: &mut Seeded) -> String {
     let rounds = if seeded.below(4) == 0 { 1u64.saturating_add(seeded.below(4)) } else { 1 };
     let mut story = Vec::new();
@@ -98,7 +98,7 @@ fn damage(bytes: &mut Vec<u8>, seeded: &mut Seeded) -> String {
     }
 }
 
-/// Anywhere, or (one in four) in the first page, where the engines keep what everything hangs on.
+/// A random offset. One in four is in the first page, where the engines keep their headers.
 fn offset(bytes: &[u8], seeded: &mut Seeded) -> usize {
     if seeded.below(4) == 0 { seeded.size_below(bytes.len().min(4096)) } else { seeded.size_below(bytes.len()) }
 }

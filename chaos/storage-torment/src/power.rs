@@ -1,5 +1,7 @@
-//! `power`: the store on an ext4 of its own (loop device), the file system shut down in the middle of writing without a flush of its
-//! journal, mounted again (real journal recovery), checked; again. Needs root, `mkfs.ext4`, `losetup`.
+//! Trial `power`: simulated power cuts.
+//!
+//! The store is on an ext4 loop device, which is shut down during writes without a journal flush, mounted again and checked. This needs
+//! root, `mkfs.ext4` and `losetup`.
 //!
 //! Case 0 is a canary: a file written without any sync must be gone afterwards, or the trial shows nothing.
 
@@ -25,8 +27,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), String> {
         let mut writer = Writer::start(arguments.engine, &disk.mount, arguments.seed, case, held)?;
         let mut seeded = Seeded::new(arguments.seed ^ 0x90e5, case);
         std::thread::sleep(Duration::from_millis(5u64.saturating_add(seeded.below(250))));
-        // What is acknowledged from here on counts for nothing: the machine is off. (A sync that is under way while the journal is
-        // aborted may still answer that all is well: seen in 2 of 147 cuts.)
+        // Later acknowledgements do not count, because the machine is off. A sync that races with the journal abort may still succeed, as
+        // it did in 2 of 147 cuts.
         let acknowledged = writer.acknowledged_now();
         disk.cut_power()?;
         let in_the_cut = writer.kill()?.saturating_sub(acknowledged);

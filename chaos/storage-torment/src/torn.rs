@@ -1,5 +1,7 @@
-//! `torn`: the files before the last batch and after it; of the sectors that differ only some reach the disk. The last batch must be
-//! there in whole or not at all, everything before it intact. Sectors of 512 and 4096 bytes by turns; 30, 50 and 90 % written.
+//! Trial `torn`: partly written batches.
+//!
+//! Only 30, 50 or 90 % of the sectors of the last batch reach the disk, with sectors of 512 and 4096 bytes in turn. That batch must be
+//! complete or absent, and everything before it intact.
 
 use crate::arguments::{Arguments, Seeded};
 use crate::files::{Image, TempDir, read, write};

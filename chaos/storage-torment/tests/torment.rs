@@ -1,5 +1,6 @@
-//! Crashes and damage, in a number that fits CI: the program `storage-torment` runs each trial on each durable engine. Larger counts are
-//! run by hand; their figures are in `docs/adr/0001-storage-engine.md`.
+//! Short runs of every trial on each durable engine, and tests on a full disk.
+//!
+//! ADR 0001 has the results of long runs.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::process::Command;
@@ -162,7 +163,7 @@ mod full_disk {
         };
         assert!(error.is_full(), "{engine}: {error}");
         assert!(next > 10, "{engine}: full after {next} entries");
-        // Full again and again, and what is there can be read.
+        // Writes keep failing, and stored entries stay readable.
         for _ in 0..3 {
             let again = writer.write(Change::Append(vec![entry(next)])).unwrap_err();
             assert!(again.is_full(), "{engine}: {again}");
