@@ -14,7 +14,7 @@ pub mod clock;
 pub mod cpu;
 pub mod estimates;
 pub mod holders;
-pub mod log_world;
+pub mod intents;
 pub mod meter;
 pub mod report;
 pub mod series;

@@ -1,4 +1,4 @@
-//! A client of mode C: a guest with a session key, its requests, and what it does with the answer.
+//! Emulated guests: their sessions and key requests, and the client's side of combining.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use dstack_protocol::possession::{GuestSignature, Occasion};
 use dstack_protocol::release::{Ask, KeyClass, KeyRequest, Mode, Out, PartialPlain, ReleaseRequest};
 use dstack_protocol::rpc::ReleaseAnswer;
 use dstack_protocol::sign::AppPkClaim;
-use dstack_protocol::{Generation, NodeIndex, Wire};
+use dstack_protocol::{AppId, Generation, NodeIndex, Wire};
 use dstack_secret::Secret;
 use dstack_tee::Device as _;
 use dstack_tee::software::protocol::{Boot, HexArray, HexBytes};
@@ -27,8 +27,15 @@ use dstack_threshold::combine::{CombineError, Combiner};
 use dstack_threshold::prf::Batch;
 
 use super::cluster::{APP, COMPOSE, Cluster};
+use super::random;
 
-/// One session.
+/// The boot of instance `name` of an app that runs [`COMPOSE`].
+pub fn boot(name: &str, app: AppId) -> Boot {
+    let instance_seed = Some(HexBytes(name.as_bytes().to_vec()));
+    Boot { compose: HexBytes(COMPOSE.to_vec()), app_id: Some(HexArray(app.0)), instance_seed, key_provider: None }
+}
+
+/// A guest with one session key.
 pub struct Client {
     machine: Machine,
     key: EcdsaKeyPair,
@@ -41,37 +48,27 @@ pub struct Client {
 impl Client {
     /// A guest of the app with a session over the latest beacon.
     pub fn new(cluster: &Cluster, name: &str) -> Self {
-        Self::bound(cluster, name, |pos, beacon, spki| binding::session(&cluster.id, pos, beacon, spki))
+        Self::measured(cluster, name, &[], |pos, beacon, spki| binding::session(&cluster.id, pos, beacon, spki))
     }
 
-    /// A guest of dstack's, whose evidence is bound to its TLS key alone.
+    /// A legacy-mode guest, whose evidence is bound to its TLS key alone.
     pub fn legacy(cluster: &Cluster, name: &str) -> Self {
-        Self::bound(cluster, name, |_, _, spki| binding::ratls_certificate(spki))
+        Self::legacy_after(cluster, name, &[])
     }
 
-    /// The same of a guest that measured these events too while it booted.
+    /// A legacy-mode guest that also measured `events` during its boot.
     pub fn legacy_after(cluster: &Cluster, name: &str, events: &[(&str, &[u8])]) -> Self {
         Self::measured(cluster, name, events, |_, _, spki| binding::ratls_certificate(spki))
     }
 
-    /// A guest of the same events as the guest `name`, under an operating system that its owner built.
+    /// A guest that replays the events of guest `name` under an OS image that no policy allows.
     pub fn under_a_strangers_os(cluster: &Cluster, name: &str) -> Self {
         let guest = Self::new(cluster, name);
-        let boot = Boot {
-            compose: HexBytes(COMPOSE.to_vec()),
-            app_id: Some(HexArray(APP.0)),
-            instance_seed: Some(HexBytes(name.as_bytes().to_vec())),
-            key_provider: None,
-        };
-        let events = Measured::guest(&boot).td_registers().events;
+        let events = Measured::guest(&boot(name, APP)).td_registers().events;
         let machine = Machine::tdx("rented", &cluster.roots).unwrap().running(Measured::Foreign(events));
         let (session_pos, beacon) = cluster.latest_beacon();
         let evidence = machine.evidence(binding::session(&cluster.id, session_pos, &beacon, &guest.spki)).unwrap();
         Self { machine, evidence, ..guest }
-    }
-
-    fn bound(cluster: &Cluster, name: &str, report_data: impl FnOnce(u64, &[u8; 32], &[u8]) -> [u8; 64]) -> Self {
-        Self::measured(cluster, name, &[], report_data)
     }
 
     fn measured(
@@ -80,17 +77,11 @@ impl Client {
         events: &[(&str, &[u8])],
         report_data: impl FnOnce(u64, &[u8; 32], &[u8]) -> [u8; 64],
     ) -> Self {
-        let boot = Boot {
-            compose: HexBytes(COMPOSE.to_vec()),
-            app_id: Some(HexArray(APP.0)),
-            instance_seed: Some(HexBytes(name.as_bytes().to_vec())),
-            key_provider: None,
-        };
-        let measured = Measured::guest(&boot);
+        let measured = Measured::guest(&boot(name, APP));
         let machine = Machine::tdx(name, &cluster.roots).unwrap();
         let instance = machine.host().booted(&measured).unwrap().instance_id.0;
         let mut measuring = measured.td_registers().events;
-        // Before the last one, `system-ready`: what comes later names nothing.
+        // The events go before `system-ready`, because later ones are not part of the identity.
         measuring.splice(measuring.len() - 1..measuring.len() - 1, events.iter().map(|(name, payload)| RuntimeEvent::new(name, *payload)));
         let machine = machine.running(if events.is_empty() { measured } else { Measured::Started(measuring) });
         let key = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).unwrap();
@@ -115,8 +106,6 @@ impl Client {
     /// A request over the latest beacon, with the key that its partials are sealed to.
     pub fn request(&self, cluster: &Cluster, key_requests: Vec<KeyRequest>) -> (ReleaseRequest, RecipientKey) {
         let recipient = RecipientKey::new(Secret::from_fn(|b| getrandom::fill(b).unwrap()));
-        let mut nonce = [0; 32];
-        getrandom::fill(&mut nonce).unwrap();
         let (beacon_pos, beacon) = cluster.latest_beacon();
         let request = ReleaseRequest {
             cluster_id: cluster.id,
@@ -126,20 +115,20 @@ impl Client {
             mode: Mode::Client,
             evidence_hash: binding::evidence_hash(&self.evidence),
             epk: recipient.public(),
-            nonce,
+            nonce: random(),
             app_id: APP,
             key_requests,
         };
         (request, recipient)
     }
 
-    /// This guest's signature as a TLS client, over some handshake.
+    /// The guest's TLS 1.3 `CertificateVerify` signature over an arbitrary transcript.
     pub fn handshake(&self) -> GuestSignature {
         let context = b"TLS 1.3, client CertificateVerify\0";
         self.signed(Occasion::Tls13, [&[b' '; 64][..], context, &[7; 32]].concat())
     }
 
-    /// Its signature over a certificate request.
+    /// The guest's signature over a certificate request.
     pub fn certificate_request(&self) -> GuestSignature {
         let evidence = CertificateEvidence::Versioned(self.evidence.clone());
         let request = CertificateRequest {
@@ -153,7 +142,7 @@ impl Client {
 
     fn signed(&self, occasion: Occasion, message: Vec<u8>) -> GuestSignature {
         let sig = self.key.sign(&SystemRandom::new(), &message).unwrap();
-        // As TLS and requests carry it: two integers in DER.
+        // TLS and certificate requests carry the signature as two DER integers.
         let integer = |bytes: &[u8]| {
             let digits: Vec<u8> = bytes.iter().copied().skip_while(|byte| *byte == 0).collect();
             let sign = if digits[0] >= 0x80 { &[0][..] } else { &[] };
@@ -165,12 +154,12 @@ impl Client {
         GuestSignature { occasion, scheme: 0x0403, message, sig }
     }
 
-    /// A release of one key of this guest's app in legacy mode by that node, recorded: the request as others are shown it.
+    /// Like [`Self::released`], but returns the request as other share holders receive it.
     pub fn released_to(&self, cluster: &Cluster, node: u16, class: KeyClass) -> Ask {
         self.released(cluster, node, class).shown(NodeIndex(node)).unwrap()
     }
 
-    /// The same as that node has it.
+    /// Records a legacy-mode release of one key with `node` as coordinator, and returns that node's request.
     pub fn released(&self, cluster: &Cluster, node: u16, class: KeyClass) -> OwnRequest {
         let (request, _) = self.request(cluster, vec![KeyRequest::new(class, vec![]).unwrap()]);
         let request = ReleaseRequest { mode: Mode::Legacy, ..request };
@@ -182,7 +171,7 @@ impl Client {
         OwnRequest { ask, signature: Some(Arc::new(signature)) }
     }
 
-    /// The usual wishes: the disk of this instance and a custom path.
+    /// Requests for this instance's disk key and for one custom path.
     pub fn key_requests(&self) -> Vec<KeyRequest> {
         vec![
             KeyRequest::new(KeyClass::Disk, self.instance.clone()).unwrap(),
@@ -190,7 +179,7 @@ impl Client {
         ]
     }
 
-    /// Signs a request by this session's key.
+    /// Signs a request with the session key.
     pub fn ask(&self, request: &ReleaseRequest) -> Ask {
         let sig = self.key.sign(&SystemRandom::new(), &request.encode()).unwrap();
         Ask {
@@ -204,7 +193,7 @@ impl Client {
     }
 }
 
-/// The name of what the evidence's quote says, taken from its bytes.
+/// The statement id of the TDX quote in `evidence`, computed without verifying it.
 pub fn statement(evidence: &[u8]) -> [u8; 32] {
     let PlatformEvidence::Tdx(td) = Attestation::decode(evidence).unwrap().platform else { panic!("a TDX guest") };
     let quote = Quote::parse(&td.quote).unwrap();
@@ -218,7 +207,7 @@ pub fn open(request: &ReleaseRequest, key: &RecipientKey, out: &Out) -> Option<P
     open_partial(out, &context, key).ok()
 }
 
-/// What a client does: receipt, partials against it, combination under the pinned key alone.
+/// Verifies the receipt, checks the partials against it and combines them under the pinned public key, as a client does.
 pub fn combine(
     cluster: &Cluster,
     request: &ReleaseRequest,
@@ -228,7 +217,7 @@ pub fn combine(
     combine_certified(cluster, request, key, answer, None)
 }
 
-/// The same with the verification keys of the epoch at hand.
+/// Like [`combine`], optionally with the share holders' verification keys.
 pub fn combine_certified(
     cluster: &Cluster,
     request: &ReleaseRequest,
@@ -253,7 +242,7 @@ pub fn combine_certified(
     Ok(combined.outputs.iter().map(|output| output.expose(|z| *z)).collect())
 }
 
-/// A secp256k1 key as apps have it.
+/// An app's secp256k1 key.
 pub struct AppKey(EcdsaKeyPair);
 
 impl AppKey {
@@ -273,7 +262,7 @@ impl AppKey {
     pub fn sign(&self, message: &[u8]) -> [u8; 64] {
         loop {
             let signature: [u8; 64] = self.0.sign(&SystemRandom::new(), message).unwrap().as_ref().try_into().unwrap();
-            // Half the order begins with 0x7fff…: below that s is low beyond doubt.
+            // Half the group order starts with 0x7fff, so such an `s` is certainly low.
             if signature[32] < 0x7f {
                 return signature;
             }

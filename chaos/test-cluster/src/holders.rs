@@ -1,4 +1,4 @@
-//! The actors of one node that answer clients, over the log of a test.
+//! Nodes with the actors that release keys.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -23,7 +23,7 @@ use super::TestNow;
 use super::cluster::Cluster;
 use super::log::{NodeLog, SharedLog};
 
-/// Certificates at hand: of every beacon, but those taken away.
+/// Stub of the cosigned tree heads: every beacon has one, unless the test withholds it.
 #[derive(Default)]
 pub struct Certs {
     missing: Mutex<BTreeSet<u64>>,
@@ -44,7 +44,6 @@ impl CertifiedHeads for Certs {
     }
 }
 
-/// One node.
 pub struct Node {
     pub seat: Seat,
     pub adoption: Arc<Adoption>,
@@ -60,19 +59,19 @@ pub struct Node {
 }
 
 impl Node {
-    /// A node with a share, at log time.
+    /// A node with one share and a clock set to log time.
     pub fn start(cluster: &Cluster, seat: u16, share: PrfShare) -> Self {
         let shares = ShareHolderPool::start(1, 64, cluster.id);
         shares.install(share);
         Self::with(cluster, seat, shares, cluster.judge(), 64)
     }
 
-    /// A node around a pool of shares.
+    /// A node with the given shares and verifier.
     pub fn with(cluster: &Cluster, seat: u16, shares: ShareHolderPool, judge: Judge, verifiers: usize) -> Self {
         Self::asking(cluster, seat, shares, judge, verifiers, None)
     }
 
-    /// A node with an authority of its own, and what its operator knows of OS images.
+    /// Like [`Self::with`], optionally with an authority and the OS images that the operator configured.
     pub fn asking(
         cluster: &Cluster,
         seat: u16,
@@ -105,13 +104,13 @@ impl Node {
         Self { seat: Seat(seat), adoption, log, holder, policy, recorder, verifier, shares, certs, now, tcb_warnings }
     }
 
-    /// This node as its own client, over its coordinator.
+    /// The combiner of this node, for legacy mode and env-key mode.
     pub fn combine(&self, cluster: &Cluster, peers: Arc<dyn Peers>) -> Combine {
         let certified_heads: Arc<dyn CertifiedHeads> = self.certs.clone();
         Combine::new(cluster.id, self.coordinator(peers, 8), certified_heads)
     }
 
-    /// Coordinates releases at this node.
+    /// A coordinator that admits `releases` concurrent releases.
     pub fn coordinator(&self, peers: Arc<dyn Peers>, releases: usize) -> Coordinator {
         Coordinator {
             seat: self.seat,
@@ -127,7 +126,7 @@ impl Node {
     }
 }
 
-/// A recorder that waits on the log's board and rebuilds from its leaves.
+/// A recorder that waits on the log's receipt cache, and rebuilds missing receipts from the leaves.
 pub fn recorder(shared: &Arc<SharedLog>, port: Arc<dyn Log>, author: Author) -> Recorder {
     let leaves = Arc::clone(shared);
     Recorder::new(author, port, Arc::clone(&shared.receipt_cache), Arc::new(move |intent| leaves.rebuild(intent)))

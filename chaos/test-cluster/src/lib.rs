@@ -1,15 +1,29 @@
-//! Shared by the tests of the actors and of the node: a whole cluster's state machine, machines, clients and holders in one process.
+//! In-process KMS cluster for tests and benchmarks.
 //!
-//! Owns: the in-process ports. The state machine, the evidence, the shares and the sealed partials are the real ones.
-//! Never: a verdict of its own; faults are put between the parts, not into them.
+//! The ledger, the evidence and the cryptography are real. Raft and the network are replaced, and faults are injected there. A test takes
+//! the lowest layer that suffices:
+//!
+//! - [`genesis`], [`messages`] and [`signing_roots`]: fixed keys and signed messages.
+//! - [`driver`]: the steps that form a cluster on any ledger.
+//! - [`cluster`], [`log`] and [`client`]: a formed cluster on software TEEs, and its guests.
+//! - [`holders`] and [`peers`]: the actors that release keys.
+//! - [`members`]: the actors that generate roots and sign.
+//! - [`scripted`]: RA-TLS listeners with scripted answers and no ledger, for tests of clients.
+//!
+//! For a cluster of real processes, see [`dstack_testkit::cluster`].
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a failed step fails the test")]
 
 pub mod client;
 pub mod cluster;
+pub mod driver;
+pub mod genesis;
 pub mod holders;
 pub mod log;
 pub mod members;
+pub mod messages;
 pub mod peers;
+pub mod scripted;
+pub mod signing_roots;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -20,7 +34,6 @@ use dstack_actors::ports::Now;
 use dstack_protocol::UnixMillis;
 use dstack_runtime::clock::{Clock as _, SystemClock};
 
-/// Longest run of one test.
 const TEST_MAX: Duration = Duration::from_secs(400);
 
 /// Runs a test inside an actix system, with a timeout.
@@ -28,7 +41,7 @@ pub fn run<T>(test: impl Future<Output = T>) -> T {
     actix::System::new().block_on(async { tokio::time::timeout(TEST_MAX, test).await.expect("the test hangs") })
 }
 
-/// Waits until `there` gives something.
+/// Polls until the closure returns a value. Panics after about 40 s.
 pub async fn until<T>(what: &str, mut there: impl FnMut() -> Option<T>) -> T {
     for _ in 0..4_000 {
         if let Some(found) = there() {
@@ -39,9 +52,14 @@ pub async fn until<T>(what: &str, mut there: impl FnMut() -> Option<T>) -> T {
     panic!("waited in vain for {what}");
 }
 
-/// Time of the machine that runs the test.
 pub fn system_now() -> UnixMillis {
     SystemClock::new().now()
+}
+
+fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    getrandom::fill(&mut bytes).unwrap();
+    bytes
 }
 
 /// A clock that a test sets.

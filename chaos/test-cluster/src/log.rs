@@ -1,4 +1,4 @@
-//! The replicated log of a test: the real machine behind a mutex, applied at once on "all nodes".
+//! Replacement for Raft: one ledger behind a mutex, shared by all nodes.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,19 +15,21 @@ use dstack_protocol::log::{Head, Record};
 use dstack_protocol::receipt::Receipt;
 use dstack_protocol::release::Intent;
 use dstack_protocol::state::State;
-use dstack_protocol::{Refusal, RefusalCode, Wire};
+use dstack_protocol::{ClusterId, Refusal, RefusalCode, Wire};
+use dstack_secret::Secret;
 use tokio::sync::watch;
 
-/// What may happen to a proposal on its way.
+use crate::driver::Driver;
+
+/// A fault of one proposal. The proposer sees the same timeout in both cases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// It never reaches the log; who proposed cannot know.
+    /// The proposal never reaches the log.
     Lost,
-    /// It is applied, the answer is lost.
+    /// The proposal is applied, but the answer is lost.
     Unanswered,
 }
 
-/// One log for all nodes of a test.
 pub struct SharedLog {
     pub receipt_cache: Arc<ReceiptCache>,
     machine: Mutex<KmsMachine>,
@@ -57,7 +59,7 @@ impl SharedLog {
         })
     }
 
-    /// Applies a command as it comes out of consensus.
+    /// Applies a command as if consensus had committed it.
     pub fn apply(&self, command: &Command) -> CommandAnswer {
         let mut machine = self.machine.lock().unwrap();
         let applied = machine.apply(&command.encode());
@@ -85,23 +87,27 @@ impl SharedLog {
         read(self.machine.lock().unwrap().state().expect("genesis is applied"))
     }
 
-    /// Proposals wait from now on.
+    /// A copy of the ledger as it is now.
+    pub fn machine(&self) -> KmsMachine {
+        self.machine.lock().unwrap().clone()
+    }
+
+    /// Holds back proposals until [`Self::open`].
     pub fn close(&self) {
         self.open.send_replace(false);
     }
-    /// Proposals go on.
     pub fn open(&self) {
         self.open.send_replace(true);
     }
-    /// What happens to the next proposals.
+    /// Queues a fault. Each proposal consumes one.
     pub fn fault(&self, fault: Fault) {
         self.faults.lock().unwrap().push_back(fault);
     }
-    /// Intents of each proposal so far.
+    /// The number of intents in each batch proposed so far.
     pub fn batches(&self) -> Vec<usize> {
         self.batches.lock().unwrap().clone()
     }
-    /// Heads that were due, oldest first.
+    /// Tree heads that became due for signing, oldest first.
     pub fn heads(&self) -> Vec<Head> {
         self.heads.lock().unwrap().clone()
     }
@@ -113,7 +119,7 @@ impl SharedLog {
         self.machine.lock().unwrap().size()
     }
 
-    /// A receipt made from the leaves, as a node does that lost its board.
+    /// Rebuilds a receipt from the leaves, as a node does after a cache miss.
     pub fn rebuild(&self, intent: &Intent) -> Option<Receipt> {
         let pos = self.read(|state| state.intents.get(&intent.id()).map(|row| row.pos))?;
         let mut tree = MemoryTree::new();
@@ -125,7 +131,7 @@ impl SharedLog {
         make_receipt(intent.clone(), record, &tree, tree.size()).ok()
     }
 
-    /// A node that has not applied the last `missing` commands yet.
+    /// The log of a node that has not applied the last `missing` commands yet.
     pub fn behind(&self, missing: usize) -> Arc<Self> {
         let other = Self::new(Arc::clone(self.machine.lock().unwrap().definition()));
         let commands = self.commands.lock().unwrap();
@@ -147,7 +153,22 @@ impl SharedLog {
     }
 }
 
-/// The port of one node.
+impl Driver for &SharedLog {
+    fn cluster_id(&self) -> ClusterId {
+        *self.machine.lock().unwrap().definition().cluster_id()
+    }
+    fn apply(&mut self, command: &Command) -> CommandAnswer {
+        SharedLog::apply(self, command)
+    }
+    fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        SharedLog::read(self, read)
+    }
+    fn dealer_seed(&self, _index: u16) -> Secret<64> {
+        Secret::take(&mut crate::random())
+    }
+}
+
+/// The [`Log`] port of one node.
 pub struct NodeLog {
     pub shared: Arc<SharedLog>,
     leads: AtomicBool,

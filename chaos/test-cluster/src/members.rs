@@ -1,4 +1,4 @@
-//! Nodes that make roots and sign with them: the real ceremony actor, share holder and signing service over one log of a test.
+//! Nodes with the actors that generate roots and sign, and the network between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -23,7 +23,7 @@ use tokio::runtime::Handle;
 
 use super::cluster::{Cluster, DeviceEvidence};
 use super::holders::Certs;
-use super::until;
+use super::{random, until};
 
 /// Sealed shares of one machine, in memory.
 pub struct Sealed {
@@ -42,21 +42,14 @@ impl Sealed {
         self.files.lock().unwrap().len()
     }
 
-    /// Takes over another's files.
+    /// Replaces the files with those of `other`.
     pub fn copy(&self, other: &Self) {
         self.files.lock().unwrap().clone_from(&other.files.lock().unwrap());
     }
 
-    /// Loses every file.
     pub fn wipe(&self) {
         self.files.lock().unwrap().clear();
     }
-}
-
-fn nonce() -> [u8; 24] {
-    let mut nonce = [0; 24];
-    getrandom::fill(&mut nonce).unwrap();
-    nonce
 }
 
 impl ShareFiles for Sealed {
@@ -64,12 +57,12 @@ impl ShareFiles for Sealed {
         open(&self.key, name, self.files.lock().unwrap().get(&format!("{name:?}"))?).ok()
     }
     fn save(&self, name: &ShareName, share: &Locked<32>) -> Result<(), String> {
-        self.files.lock().unwrap().insert(format!("{name:?}"), seal(&self.key, name, share, nonce()));
+        self.files.lock().unwrap().insert(format!("{name:?}"), seal(&self.key, name, share, random()));
         Ok(())
     }
 }
 
-/// What a node does with another's evidence: verified, of that seat's machine, of an allowed measurement, over that report data.
+/// Verifies a node's evidence, and checks its report data, its measurement and the platform identity of its seat.
 pub fn judge(cluster: &Cluster) -> NodeJudge {
     let (verify, definition, now) = (cluster.judge(), Arc::clone(&cluster.definition), cluster.born);
     Arc::new(move |seat, evidence, report_data| {
@@ -89,15 +82,15 @@ pub fn judge(cluster: &Cluster) -> NodeJudge {
     })
 }
 
-/// A message on its way: from, to, path, bytes.
+/// Sender, recipient, path and body of a request.
 pub type Letter = (Seat, Seat, &'static str, Vec<u8>);
-/// What a wire does to a message; false swallows it.
+/// A hook that may alter a request, or drop it by returning `false`.
 pub type Wire = Box<dyn FnMut(&mut Letter) -> bool + Send>;
 
-/// What happens to an answer on its way back.
+/// A hook that may alter an answer.
 pub type Back = Box<dyn FnMut(Seat, &'static str, &mut Vec<u8>) + Send>;
 
-/// The wires between the nodes of a test.
+/// An in-memory network with fault injection.
 #[derive(Default)]
 pub struct Net {
     nodes: Mutex<BTreeMap<Seat, Signing>>,
@@ -112,18 +105,16 @@ impl Net {
         Arc::default()
     }
 
-    /// From now on nobody reaches this node, nor does it reach anybody.
+    /// Disconnects a node in both directions.
     pub fn cut(&self, seat: u16) {
         self.dead.lock().unwrap().insert(Seat(seat));
     }
     pub fn heal(&self, seat: u16) {
         self.dead.lock().unwrap().remove(&Seat(seat));
     }
-    /// What happens to each message.
     pub fn wire(&self, wire: impl FnMut(&mut Letter) -> bool + Send + 'static) {
         *self.wire.lock().unwrap() = Some(Box::new(wire));
     }
-    /// What happens to the answers of a node.
     pub fn answers(&self, back: impl FnMut(Seat, &'static str, &mut Vec<u8>) + Send + 'static) {
         *self.back.lock().unwrap() = Some(Box::new(back));
     }
@@ -131,7 +122,7 @@ impl Net {
         *self.wire.lock().unwrap() = None;
         *self.back.lock().unwrap() = None;
     }
-    /// Everything that was sent to a path.
+    /// All requests sent to `path` so far.
     pub fn sent(&self, path: &str) -> Vec<Letter> {
         self.sent.lock().unwrap().iter().filter(|letter| letter.2 == path).cloned().collect()
     }
@@ -140,7 +131,7 @@ impl Net {
     }
 }
 
-/// One node's end of the wires. Who sends is known to whom it reaches, as over RA-TLS.
+/// One node's [`Peers`] port. The recipient learns the true sender, as it does over RA-TLS.
 pub struct Post {
     net: Arc<Net>,
     own: Seat,
@@ -180,7 +171,7 @@ impl Peers for Post {
     }
 }
 
-/// One node on a thread of its own, so that it can end like a process.
+/// A node on its own thread, so that a test can kill it.
 pub struct Member {
     arbiter: Arbiter,
     seat: Seat,
@@ -198,7 +189,7 @@ impl Member {
         let node_key = Arc::clone(&cluster.keys[usize::from(seat) - 1]);
         let peers: Arc<dyn Peers> = Arc::new(Post { net: Arc::clone(net), own: Seat(seat) });
         let setups = Setups::new(Arc::clone(&peers), Handle::current());
-        // Log time, so that a test that moves it moves every clock.
+        // Every clock follows log time, which the test controls.
         let shared = Arc::clone(&cluster.log);
         let now: Now = Arc::new(move || shared.read(|state| state.log_time));
         let verifier = VerifierPool::start(1, 64, cluster.judge(), Arc::clone(&now));
@@ -260,7 +251,7 @@ impl Member {
         members
     }
 
-    /// Ends like a process that is killed: nothing of its memory is left.
+    /// Stops the node. Only its sealed shares survive, as when a process is killed.
     pub fn kill(self) -> Arc<Sealed> {
         self.net.nodes.lock().unwrap().remove(&self.seat);
         self.pairs.abort();

@@ -1,4 +1,4 @@
-//! Other nodes in the same process, honest ones and others.
+//! Honest and faulty share holders behind a coordinator's [`Peers`] port.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -10,33 +10,28 @@ use dstack_protocol::release::{Ask, Go};
 use dstack_protocol::rpc::{PATH_PEER_ASK, PATH_PEER_GO};
 use dstack_protocol::{NodeIndex, Refusal, RefusalCode, Seat, Wire};
 
-/// How a peer behaves.
 #[derive(Clone)]
 pub enum Manner {
-    /// Its holder answers.
     Honest(Arc<Holder>),
-    /// Its holder answers, but a `go` only once that seat has been sent one: a machine under load changes no order.
+    /// Answers a `go` only after the given seat was sent one. This fixes the order even on a busy machine.
     Behind(Arc<Holder>, Seat),
-    /// It never answers.
     Silent,
-    /// It refuses everything.
     Refuses(RefusalCode),
-    /// It takes every ask and answers each `go` with these bytes.
+    /// Accepts every `ask`, and answers each `go` with these bytes.
     Says(Vec<u8>),
-    /// It takes every ask, and answers each `go` after a while that it knows nothing.
+    /// Accepts every `ask`, and refuses each `go` as unknown after this delay.
     Dawdles(Duration),
 }
 
-/// What was sent to whom: path and bytes.
+/// Recipient, path and body length of a request.
 pub type Sent = (Seat, &'static str, usize);
 
-/// See the module text.
 #[derive(Default)]
 pub struct InProcess {
     by_seat: BTreeMap<Seat, Manner>,
     latencies: BTreeMap<Seat, Duration>,
     sent: Arc<Mutex<Vec<Sent>>>,
-    /// Index of the node that asks, where it is not the first.
+    /// The coordinator; node 1 by default.
     asker: Option<NodeIndex>,
 }
 
@@ -46,14 +41,14 @@ impl InProcess {
         Arc::new(Self { by_seat, ..Self::default() })
     }
 
-    /// With measured latencies.
+    /// Peers with known latencies, as `(seat, ms)`.
     pub fn measured(peers: impl IntoIterator<Item = (u16, Manner)>, latencies: &[(u16, u64)]) -> Arc<Self> {
         let by_seat = peers.into_iter().map(|(seat, manner)| (Seat(seat), manner)).collect();
         let latencies = latencies.iter().map(|(seat, ms)| (Seat(*seat), Duration::from_millis(*ms))).collect();
         Arc::new(Self { by_seat, latencies, ..Self::default() })
     }
 
-    /// As another node than the first sees them.
+    /// The peers of coordinator `asker`.
     pub fn asked_by(asker: u16, peers: impl IntoIterator<Item = (u16, Manner)>) -> Arc<Self> {
         let by_seat = peers.into_iter().map(|(seat, manner)| (Seat(seat), manner)).collect();
         Arc::new(Self { by_seat, asker: Some(NodeIndex(asker)), ..Self::default() })
@@ -63,7 +58,7 @@ impl InProcess {
         self.sent.lock().unwrap().clone()
     }
 
-    /// Seats that were sent something to that path.
+    /// The recipients of all requests to `path`.
     pub fn reached(&self, path: &str) -> Vec<Seat> {
         self.sent().into_iter().filter(|(_, to, _)| *to == path).map(|(seat, _, _)| seat).collect()
     }

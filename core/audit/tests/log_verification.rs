@@ -4,47 +4,16 @@
 use dstack_audit::{
     AuditError, CommittedIntent, Fork, HeadTally, HeadVote, MemoryTree, SignerSet, VouchedHead, make_receipt, verify_log, verify_receipt,
 };
-use dstack_protocol::ceremony::{AdmitBody, Message, MessageKind};
 use dstack_protocol::codec::sha256;
-use dstack_protocol::genesis::{AllowedNode, Authority, CaAlgorithm, Genesis, SeatGrant};
-use dstack_protocol::log::{BeaconBody, CosignedTreeHead, Head, Reading, Record, RecordKind, SignedTreeHead, body_hash};
+use dstack_protocol::log::{BeaconBody, CosignedTreeHead, Head, Record, RecordKind, SignedTreeHead, body_hash};
 use dstack_protocol::receipt::Receipt;
-use dstack_protocol::release::{Intent, KeyClass, Mode};
-use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex, Platform, Seat, UnixMillis, Wire};
+use dstack_protocol::release::Intent;
+use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, UnixMillis, Wire};
+use dstack_test_cluster::genesis::{document, key, node_key};
+use dstack_test_cluster::messages;
 use ed25519_dalek::{Signer, SigningKey};
 
 const START_MS: u64 = 1_790_000_000_000;
-
-fn genesis() -> Genesis {
-    Genesis {
-        random: [7; 32],
-        n: 3,
-        t: 2,
-        f: 0,
-        ca_algorithm: CaAlgorithm::Ed25519,
-        authority: Authority::OperatorQuorum,
-        chain_settings: Vec::new(),
-        k: 1,
-        r: 1,
-        timelock_s: 0,
-        operators: vec![key(100).verifying_key().to_bytes()],
-        allowed_nodes: Vec::new(),
-        software_roots: Vec::new(),
-        seats: (1..=3)
-            .map(|seat| SeatGrant {
-                seat: Seat(seat),
-                address: format!("127.0.0.1:{seat}"),
-                platform_identity: vec![seat as u8; 16],
-                hosts: vec![],
-            })
-            .collect(),
-        collateral_id: [9; 32],
-    }
-}
-
-fn key(seed: u8) -> SigningKey {
-    SigningKey::from_bytes(&[seed; 32])
-}
 
 /// A log in the making: what an honest leader and three honest signers write.
 struct Log {
@@ -63,7 +32,7 @@ struct Log {
 impl Log {
     /// Genesis, three Admits, nine Vouches, one beacon.
     fn begun() -> Self {
-        let genesis = genesis();
+        let genesis = document(3);
         let cluster_id = genesis.cluster_id();
         let mut log = Self {
             cluster_id,
@@ -74,11 +43,11 @@ impl Log {
             log_time: UnixMillis(0),
             epoch: Epoch(0),
             beacon: (0, cluster_id.0),
-            keys: (1..=3).map(|i| (NodeIndex(i), key(i as u8))).collect(),
+            keys: (1..=3).map(|i| (NodeIndex(i), node_key(i))).collect(),
             members_version: 0,
         };
         log.record(RecordKind::Genesis, 0, genesis.encode());
-        let admits: Vec<[u8; 32]> = (1..=3).map(|seat| log.admit(seat, &key(seat as u8))).collect();
+        let admits: Vec<[u8; 32]> = (1..=3).map(|seat| log.admit(seat, &node_key(seat))).collect();
         for admit in &admits {
             for voucher in 1..=3 {
                 log.vouch(voucher, admit);
@@ -98,42 +67,23 @@ impl Log {
         pos
     }
 
-    fn message(&mut self, kind: MessageKind, index: u16, key: &SigningKey, body: Vec<u8>) {
-        let mut message = Message { kind, index: NodeIndex(index), inst: [0; 32], body, sig: [0; 64] };
-        message.sig = key.sign(&message.signed_bytes(&self.cluster_id)).to_bytes();
-        self.record(RecordKind::Admission, 0, message.encode());
+    fn key(&self, index: u16) -> &SigningKey {
+        &self.keys.iter().find(|(i, _)| i.0 == index).unwrap().1
     }
 
     fn admit(&mut self, seat: u16, key: &SigningKey) -> [u8; 32] {
-        let node_key = key.verifying_key().to_bytes();
-        let (beacon_pos, beacon) = self.beacon;
-        let node = AllowedNode { platform: Platform::Tdx, measurement: vec![1; 224] };
-        let body =
-            AdmitBody { seat: Seat(seat), node_key, incarnation: 1, node, beacon_pos, beacon, evidence: b"evidence".to_vec() }.encode();
-        self.message(MessageKind::Admit, 0, key, body.clone());
-        AdmitBody::digest(&body)
+        let (admit, digest) = messages::admit(&self.cluster_id, key, &messages::admit_body(key, seat, self.beacon));
+        self.record(RecordKind::Admission, 0, admit.encode());
+        digest
     }
 
     fn vouch(&mut self, index: u16, admit_hash: &[u8; 32]) {
-        let key = self.keys.iter().find(|(i, _)| i.0 == index).unwrap().1.clone();
-        self.message(MessageKind::Vouch, index, &key, admit_hash.to_vec());
+        self.record(RecordKind::Admission, 0, messages::vouch(&self.cluster_id, self.key(index), index, *admit_hash).encode());
     }
 
     fn readings(&self, unix_ms: u64, indices: &[u16]) -> Vec<u8> {
-        let sign = |(at, index): (usize, &u16)| {
-            let key = &self.keys.iter().find(|(i, _)| i.0 == *index).unwrap().1;
-            let mut reading = Reading {
-                prev_beacon_pos: self.beacon.0,
-                prev_beacon: self.beacon.1,
-                index: NodeIndex(*index),
-                unix_ms: UnixMillis(unix_ms + at as u64),
-                rand: [at as u8; 32],
-                sig: [0; 64],
-            };
-            reading.sig = key.sign(&reading.signed_bytes(&self.cluster_id)).to_bytes();
-            reading
-        };
-        BeaconBody { cluster_id: self.cluster_id, readings: indices.iter().enumerate().map(sign).collect() }.encode()
+        let clocks = indices.iter().zip(unix_ms..).map(|(index, unix_ms)| (*index, self.key(*index).clone(), unix_ms));
+        messages::beacon(&self.cluster_id, self.beacon, clocks).encode()
     }
 
     fn tick(&mut self, unix_ms: u64) {
@@ -149,8 +99,7 @@ impl Log {
     }
 
     fn signed(&self, head: Head, index: u16) -> SignedTreeHead {
-        let key = &self.keys.iter().find(|(i, _)| i.0 == index).unwrap().1;
-        SignedTreeHead { head, index: NodeIndex(index), sig: key.sign(&head.signed_bytes(&self.cluster_id)).to_bytes() }
+        SignedTreeHead { head, index: NodeIndex(index), sig: self.key(index).sign(&head.signed_bytes(&self.cluster_id)).to_bytes() }
     }
 
     fn certificate(&self, head: Head, indices: &[u16]) -> CosignedTreeHead {
@@ -164,16 +113,7 @@ impl Log {
     }
 
     fn intent(&self, number: u8) -> Intent {
-        Intent {
-            req_hash: [number; 32],
-            evidence_hash: [number; 32],
-            generation: Generation(0),
-            mode: Mode::Client,
-            coordinator: NodeIndex(0),
-            beacon_pos: self.beacon.0,
-            app_id: AppId([4; 20]),
-            key_requests: vec![(KeyClass::K256, [5; 32])],
-        }
+        messages::intent(number, self.beacon.0)
     }
 
     fn release(&mut self, number: u8) -> u64 {
@@ -308,7 +248,7 @@ fn a_foreign_or_second_genesis_is_refused() {
     let headless = verify_log(log.cluster_id, Vec::new(), log.records.iter().map(|record| (record.encode(), None::<&[u8]>)));
     assert_eq!(rule(headless), (0, "the genesis document is at hand"));
     let mut twice = busy_log();
-    twice.record(RecordKind::Genesis, 0, genesis().encode());
+    twice.record(RecordKind::Genesis, 0, document(3).encode());
     assert_eq!(rule(twice.judge()), (20, "the genesis document is record 0 and no other"));
     assert_eq!(rule(verify_log::<Vec<u8>, Vec<u8>>(log.cluster_id, Vec::new(), Vec::new())).0, 0);
 }
@@ -340,7 +280,7 @@ fn a_new_key_of_a_seat_counts_from_its_last_vouch_on() {
 fn a_forged_admission_is_refused() {
     let mut log = busy_log();
     let admit = log.admit(3, &key(44));
-    log.message(MessageKind::Vouch, 1, &key(44), admit.to_vec());
+    log.record(RecordKind::Admission, 0, messages::vouch(&log.cluster_id, &key(44), 1, admit).encode());
     assert_eq!(log.judge(), Err(AuditError::BadSignature { index: NodeIndex(1) }));
 }
 

@@ -14,88 +14,50 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dstack_audit::{VouchedHead, verify_log, verify_receipt};
-use dstack_protocol::ceremony::{AdmitBody, JoinBody, Message, MessageKind, Open, Step, StepKind, What};
+use dstack_protocol::adopt::{Adopt, AdoptBasis};
+use dstack_protocol::ceremony::{AdmitBody, Message, MessageKind, Open, StepKind};
 use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::coordinated::IntentBatch;
-use dstack_protocol::genesis::{AllowedNode, Authority, CaAlgorithm, Genesis, SeatGrant, collateral_id};
-use dstack_protocol::governance::{Action, ActionKind, Approval, Entry, Object};
-use dstack_protocol::log::{BeaconBody, Reading, Record, RecordKind, body_hash};
+use dstack_protocol::env::{EnvAttempt, EnvPubBody};
+use dstack_protocol::genesis::AllowedNode;
+use dstack_protocol::governance::{Action, ActionKind, Entry, Object};
+use dstack_protocol::log::{Record, RecordKind, body_hash};
 use dstack_protocol::policy::{AppPolicy, Rate};
 use dstack_protocol::release::{Intent, KeyClass, Mode};
-use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex, Platform, RefusalCode, RootTag, Seat, TcbStatus, UnixMillis, Wire};
+use dstack_protocol::sign::{Basis, SignAsk, SignObject};
+use dstack_protocol::state::State;
+use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex, Platform, RefusalCode, Seat, UnixMillis, Wire};
 use dstack_secret::Secret;
-use dstack_threshold::dkg::{Checked, EncryptionKey, Participant};
-use dstack_threshold::group::Ristretto255;
+use dstack_test_cluster::cluster::Cluster;
+use dstack_test_cluster::driver::Driver;
+use dstack_test_cluster::genesis::{self, APP, node_key, node_kind, operators};
+use dstack_test_cluster::{messages, signing_roots};
 use ed25519_dalek::{Signer as _, SigningKey};
 
-use crate::commands::ceremony;
 use crate::{Applied, ClusterDefinition, Effect, Formation, KmsMachine, Leaf, Machine, view};
 
 const T0: u64 = 1_800_000_000_000;
-const APP: AppId = AppId([1; 20]);
+const GENERATION: Generation = Generation(0);
 
+#[derive(Clone)]
 struct World {
     machine: KmsMachine,
     cluster_id: ClusterId,
     nodes: Vec<SigningKey>,
     /// What they run, and on what.
     kinds: Vec<AllowedNode>,
-    operators: Vec<SigningKey>,
     leaves: Vec<Leaf>,
     commands: Vec<Vec<u8>>,
     effects: Vec<Effect>,
 }
 
-/// What every node of the tests is, until a test says otherwise.
-fn node_kind() -> AllowedNode {
-    AllowedNode { platform: Platform::Tdx, measurement: vec![1; 224] }
-}
-
 fn definition() -> Arc<ClusterDefinition> {
-    let operators: Vec<SigningKey> = (1..=3).map(|i| SigningKey::from_bytes(&[i; 32])).collect();
-    let mut keys: Vec<[u8; 32]> = operators.iter().map(|k| k.verifying_key().to_bytes()).collect();
-    keys.sort_unstable();
-    let collateral = br#"{"format":1,"tdx":{}}"#;
-    let genesis = Genesis {
-        random: [7; 32],
-        n: 3,
-        t: 2,
-        f: 0,
-        ca_algorithm: CaAlgorithm::Ed25519,
-        authority: Authority::OperatorQuorum,
-        chain_settings: vec![],
-        k: 2,
-        r: 1,
-        timelock_s: 0,
-        operators: keys,
-        allowed_nodes: vec![node_kind()],
-        software_roots: vec![],
-        seats: (1..=3u16)
-            .map(|i| SeatGrant {
-                seat: Seat(i),
-                address: format!("127.0.0.1:{i}"),
-                platform_identity: vec![i as u8; 16],
-                hosts: vec!["kms.example".to_owned()],
-            })
-            .collect(),
-        collateral_id: collateral_id(collateral),
-    };
-    Arc::new(ClusterDefinition::new(&genesis.encode(), collateral).unwrap())
+    Arc::new(ClusterDefinition::new(&genesis::document(3).encode(), genesis::COLLATERAL).unwrap())
 }
 
-impl World {
-    fn new() -> Self {
-        let definition = definition();
-        Self {
-            cluster_id: *definition.cluster_id(),
-            machine: KmsMachine::new(definition),
-            nodes: (11..=13).map(|i| SigningKey::from_bytes(&[i; 32])).collect(),
-            kinds: vec![node_kind(); 3],
-            operators: (1..=3).map(|i| SigningKey::from_bytes(&[i; 32])).collect(),
-            leaves: vec![],
-            commands: vec![],
-            effects: vec![],
-        }
+impl Driver for World {
+    fn cluster_id(&self) -> ClusterId {
+        self.cluster_id
     }
 
     fn apply(&mut self, command: &Command) -> CommandAnswer {
@@ -107,200 +69,87 @@ impl World {
         CommandAnswer::decode(&response).unwrap()
     }
 
-    fn code(&mut self, command: &Command) -> Option<RefusalCode> {
-        RefusalCode::from_number(self.apply(command).outcomes[0].code)
+    fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        read(self.state())
     }
+}
 
-    fn sign(&self, node: usize, kind: MessageKind, index: u16, inst: [u8; 32], body: Vec<u8>) -> Command {
-        let mut message = Message { kind, index: NodeIndex(index), inst, body, sig: [0; 64] };
-        message.sig = self.nodes[node].sign(&message.signed_bytes(&self.cluster_id)).to_bytes();
-        Command::Ceremony(message)
-    }
-
-    fn admit(&self, node: usize, incarnation: u64) -> (Command, [u8; 32]) {
-        let body = AdmitBody {
-            seat: Seat(node as u16 + 1),
-            node_key: self.nodes[node].verifying_key().to_bytes(),
-            incarnation,
-            node: self.kinds[node].clone(),
-            beacon_pos: 0,
-            beacon: self.cluster_id.0,
-            evidence: vec![1, 2, 3],
+impl World {
+    fn new() -> Self {
+        let definition = definition();
+        Self {
+            cluster_id: *definition.cluster_id(),
+            machine: KmsMachine::new(definition),
+            nodes: (1..=3).map(node_key).collect(),
+            kinds: vec![node_kind(); 3],
+            leaves: vec![],
+            commands: vec![],
+            effects: vec![],
         }
-        .encode();
-        let hash = AdmitBody::digest(&body);
-        (self.sign(node, MessageKind::Admit, 0, [0; 32], body), hash)
+    }
+
+    fn state(&self) -> &State {
+        self.machine.state().unwrap()
+    }
+
+    /// An Admit of `key` over the latest beacon, and the digest by which a Vouch names it.
+    fn admit(&self, key: &SigningKey, seat: u16, incarnation: u64) -> (Message, [u8; 32]) {
+        let node = self.kinds[usize::from(seat) - 1].clone();
+        messages::admit(&self.cluster_id, key, &AdmitBody { incarnation, node, ..messages::admit_body(key, seat, self.latest_beacon()) })
+    }
+
+    /// An adoption in the name of `author`, signed by the node at `signer`.
+    fn adoption(&self, author: u16, signer: u16, app_id: AppId, basis: AdoptBasis) -> Adopt {
+        let adopt = Adopt { app_id, basis, author: NodeIndex(author), beacon_pos: self.latest_beacon().0, sig: [0; 64] };
+        Adopt { sig: node_key(signer).sign(&adopt.signed_bytes(&self.cluster_id)).to_bytes(), ..adopt }
+    }
+
+    /// A signing request of `node` (from 0).
+    fn sign_ask(&self, node: usize, object: &SignObject, basis: Basis) -> Command {
+        let (author, beacon_pos) = (NodeIndex(node as u16 + 1), self.latest_beacon().0);
+        let ask = SignAsk { author, beacon_pos, object: object.clone(), basis, sig: [0; 64] };
+        Command::Sign(SignAsk { sig: self.nodes[node].sign(&ask.signed_bytes(&self.cluster_id)).to_bytes(), ..ask })
+    }
+
+    /// Publishes an env key of the app at the first attempt, and returns it.
+    fn publish_env(&mut self, app_id: AppId) -> [u8; 32] {
+        assert_eq!(self.code(&Command::Env(EnvAttempt { app_id, generation: GENERATION, attempt: 1, operator: None })), None);
+        let combiner = self.state().env_keys[&(GENERATION, app_id)].combiner.0;
+        let body = EnvPubBody { app_id, generation: GENERATION, attempt: 1, envpub: [9; 32] };
+        assert_eq!(self.code(&self.message(combiner, MessageKind::EnvPub, [0; 32], body.encode())), None);
+        body.envpub
     }
 
     fn form(&mut self) {
-        let genesis = self.machine.definition().command();
-        assert_eq!(self.code(&genesis), None);
-        let hashes: Vec<[u8; 32]> = (0..3)
-            .map(|node| {
-                let (command, hash) = self.admit(node, 1);
-                assert_eq!(self.code(&command), None);
-                hash
-            })
-            .collect();
-        for hash in hashes {
-            for node in 0..3 {
-                let vouch = self.sign(node, MessageKind::Vouch, node as u16 + 1, [0; 32], hash.to_vec());
-                assert_eq!(self.code(&vouch), None);
-            }
-        }
-    }
-
-    fn beacon(&mut self, clocks: &[u64]) -> Option<RefusalCode> {
-        let command = self.beacon_command(clocks);
-        self.code(&command)
-    }
-
-    fn beacon_command(&self, clocks: &[u64]) -> Command {
-        let state = self.machine.state().unwrap();
-        let (prev_beacon_pos, prev_beacon) = view::latest_beacon(state).map_or((0, self.cluster_id.0), |(pos, row)| (pos, row.value));
-        let readings = clocks
-            .iter()
-            .enumerate()
-            .map(|(node, unix_ms)| {
-                let mut reading = Reading {
-                    prev_beacon_pos,
-                    prev_beacon,
-                    index: NodeIndex(node as u16 + 1),
-                    unix_ms: UnixMillis(*unix_ms),
-                    rand: [9; 32],
-                    sig: [0; 64],
-                };
-                reading.sig = self.nodes[node].sign(&reading.signed_bytes(&self.cluster_id)).to_bytes();
-                reading
-            })
-            .collect();
-        Command::Beacon(BeaconBody { cluster_id: self.cluster_id, readings })
-    }
-
-    fn open(attempt: u32) -> Open {
-        let all: Vec<NodeIndex> = (1..=3).map(NodeIndex).collect();
-        Open {
-            generation: Generation(0),
-            what: What::Dkg,
-            old_epoch: Epoch(0),
-            new_epoch: Epoch(1),
-            attempt,
-            t: 2,
-            roots: vec![RootTag::Prf],
-            dealers: all.clone(),
-            holders: all,
-        }
-    }
-
-    /// Opens attempt `attempt` and joins all; returns the participants.
-    fn joined(&mut self, attempt: u32) -> Vec<Participant<Ristretto255>> {
-        let open = Self::open(attempt);
-        assert_eq!(self.code(&Command::Open(open.clone())), None);
-        let join_id = open.join_id(&self.cluster_id);
-        let keys: Vec<EncryptionKey> = (0..3).map(|i| EncryptionKey::new(Secret::from_fn(|b| b.fill(20 + i)))).collect();
-        let (beacon_pos, beacon) = view::latest_beacon(self.machine.state().unwrap()).map(|(p, r)| (p, r.value)).unwrap();
-        for (node, key) in keys.iter().enumerate() {
-            let body = JoinBody { beacon_pos, beacon, keys: vec![(RootTag::Prf, key.public())], evidence: vec![5] }.encode();
-            let join = self.sign(node, MessageKind::Join, node as u16 + 1, join_id, body);
-            assert_eq!(self.code(&join), None);
-        }
-        let run = self.run();
-        keys.into_iter()
-            .enumerate()
-            .map(|(node, key)| {
-                let seed = Secret::from_fn(|b| b.fill(40 + node as u8));
-                Participant::new(run.instance().clone(), NodeIndex(node as u16 + 1), key, seed).unwrap()
-            })
-            .collect()
-    }
-
-    fn run(&self) -> dstack_threshold::dkg::Ceremony<Ristretto255> {
-        let state = self.machine.state().unwrap();
-        ceremony::instance(state, &self.cluster_id, state.attempt.as_ref().unwrap()).unwrap()
-    }
-
-    fn dkg(&mut self) {
-        let mut participants = self.joined(1);
-        let inst = self.run().instance().inst();
-        for kind in [MessageKind::Commit, MessageKind::Deal] {
-            for (node, participant) in participants.iter().enumerate() {
-                let package = participant.package();
-                let body = if kind == MessageKind::Commit { package.commit.to_vec() } else { package.body.clone() };
-                let command = self.sign(node, kind, node as u16 + 1, inst, body);
-                assert_eq!(self.code(&command), None);
-            }
-        }
-        let run = self.run();
-        for (node, participant) in participants.iter_mut().enumerate() {
-            let Checked::Ready(ready) = participant.check(&run).unwrap() else { panic!("honest deals are right") };
-            let command = self.sign(node, MessageKind::Ready, node as u16 + 1, inst, ready.encode());
-            assert_eq!(self.code(&command), None);
-        }
-        let step = Command::Step(Step { kind: StepKind::Switched, join_id: Self::open(1).join_id(&self.cluster_id) });
-        assert_eq!(self.code(&step), None);
+        assert_eq!(self.code(&self.machine.definition().command()), None);
+        let kinds = self.kinds.clone();
+        self.admit_all(|body| AdmitBody { node: kinds[usize::from(body.seat.0) - 1].clone(), ..body });
     }
 
     fn govern(&mut self, kind: ActionKind, object: Object, base_version: u64, body: Vec<u8>, id: u8) -> Option<RefusalCode> {
-        let action = Action {
-            cluster_id: self.cluster_id,
-            kind,
-            object,
-            base_version,
-            body,
-            // The same content twice is one action, so each has its own end.
-            not_after: UnixMillis(T0 + 10_000_000 + u64::from(id)),
-        };
-        let approvals = self
-            .operators
-            .iter()
-            .take(2)
-            .map(|k| Approval { operator: k.verifying_key().to_bytes(), sig: k.sign(&action.encode()).to_bytes() })
-            .collect();
-        self.code(&Command::Governance(Entry::Propose { action, approvals }))
+        // Actions with equal content are one action, so `id` gives each its own expiry.
+        let not_after = UnixMillis(T0 + 10_000_000 + u64::from(id));
+        self.propose(Action { base_version, not_after, ..self.action(kind, object, body) }, 2)
     }
 
     fn policy(rate: Rate) -> AppPolicy {
-        AppPolicy {
-            name: "web".into(),
-            platforms: vec![Platform::Tdx],
-            compose_hashes: vec![[4; 32]],
-            any_os_image: false,
-            os_images: vec![[5; 32]],
-            tcb_allowed: vec![TcbStatus::UpToDate],
-            classes: vec![KeyClass::K256],
-            paths: vec![],
-            rate,
-            session_ms: 3_600_000,
-            allow_legacy: false,
-            tcb: dstack_protocol::policy::TcbRules::default(),
-            ask_authority: false,
-            boot_only: vec![],
-        }
+        let (compose_hashes, os_images) = (vec![[4; 32]], vec![[5; 32]]);
+        AppPolicy { compose_hashes, os_images, classes: vec![KeyClass::K256], paths: vec![], rate, ..Cluster::policy() }
     }
 
     fn intent(&self, nonce: u8) -> Intent {
-        let (beacon_pos, _) = view::latest_beacon(self.machine.state().unwrap()).unwrap();
-        Intent {
-            req_hash: [nonce; 32],
-            evidence_hash: [2; 32],
-            generation: Generation(0),
-            mode: Mode::Client,
-            coordinator: NodeIndex(0),
-            beacon_pos,
-            app_id: APP,
-            key_requests: vec![(KeyClass::K256, [0; 32])],
-        }
+        messages::intent(nonce, self.latest_beacon().0)
     }
 
     /// The batch as node `by` (from 0) signs it in the name of `coordinator`.
-    fn spoken(&self, by: usize, coordinator: u16, intents: Vec<Intent>) -> IntentBatch {
+    fn batch(&self, by: usize, coordinator: u16, intents: Vec<Intent>) -> IntentBatch {
         // One statement in one encoding, where a test does not say otherwise.
         let statements = intents.iter().filter(|intent| intent.mode != Mode::Client).map(|intent| intent.evidence_hash).collect();
-        self.told(by, IntentBatch { coordinator: NodeIndex(coordinator), sig: [0; 64], intents, statements })
+        self.signed_batch(by, IntentBatch { coordinator: NodeIndex(coordinator), sig: [0; 64], intents, statements })
     }
 
     /// The batch, signed by node `by` (from 0).
-    fn told(&self, by: usize, mut batch: IntentBatch) -> IntentBatch {
+    fn signed_batch(&self, by: usize, mut batch: IntentBatch) -> IntentBatch {
         batch.sig = self.nodes[by].sign(&batch.signature().signed_bytes(&self.cluster_id)).to_bytes();
         batch
     }
@@ -313,15 +162,15 @@ impl World {
 
     fn recorded_by(&self, node: u16, intents: Vec<Intent>) -> Command {
         let key = usize::from(node - 1).min(2);
-        Command::Intents(self.spoken(key, node, intents))
+        Command::Intents(self.batch(key, node, intents))
     }
 
     /// A formed cluster with a root and one app.
     fn formed(rate: Rate) -> Self {
-        Self::new().grown(rate)
+        Self::new().with_root_and_app(rate)
     }
 
-    fn grown(mut self, rate: Rate) -> Self {
+    fn with_root_and_app(mut self, rate: Rate) -> Self {
         self.form();
         assert_eq!(self.beacon(&[T0, T0 + 5]), None);
         self.dkg();
@@ -331,20 +180,8 @@ impl World {
 
     /// Both clocks show `at`, and the operators let log time go there however far it is.
     fn leap(&mut self, at: u64) -> Option<RefusalCode> {
-        let state = self.machine.state().unwrap();
-        let (log_time, version) = (state.log_time, state.governance.versions.get(&Object::Settings).copied().unwrap_or(0));
-        let (cluster_id, body) = (self.cluster_id, at.to_be_bytes().to_vec());
-        let not_after = log_time.plus_ms(1000);
-        let action = Action { cluster_id, kind: ActionKind::Resume, object: Object::Settings, base_version: version, body, not_after };
-        let approvals = self.approvals(&action, 2);
-        assert_eq!(self.code(&Command::Governance(Entry::Propose { action, approvals })), None);
+        assert_eq!(self.propose(self.action(ActionKind::Resume, Object::Settings, at.to_be_bytes().to_vec()), 2), None);
         self.beacon(&[at, at])
-    }
-
-    /// By the first `count` operators.
-    fn approvals(&self, action: &Action, count: usize) -> Vec<Approval> {
-        let keys = self.operators.iter().take(count);
-        keys.map(|k| Approval { operator: k.verifying_key().to_bytes(), sig: k.sign(&action.encode()).to_bytes() }).collect()
     }
 }
 
@@ -370,7 +207,7 @@ fn forms_step_by_step_and_the_whole_log_verifies() {
     assert_eq!(w.beacon(&[T0]), Some(RefusalCode::TooFewReadings));
     assert_eq!(w.beacon(&[T0 + 7, T0 + 3]), None);
     assert!(w.effects.iter().any(|e| matches!(e, Effect::HeadDue(head) if head.state_root == [0; 32])));
-    assert_eq!(w.machine.state().unwrap().log_time, UnixMillis(T0 + 3));
+    assert_eq!(w.state().log_time, UnixMillis(T0 + 3));
     w.dkg();
     assert_eq!(view::formation(w.machine.state()), Formation::Formed);
     let records = w.leaves.iter().map(|leaf| (leaf.record.clone(), Some(leaf.body.clone())));
@@ -433,19 +270,19 @@ fn rows_beacons_and_policies_leave_with_log_time() {
     let intent = w.intent(1);
     let command = w.recorded(vec![intent.clone()]);
     w.apply(&command);
-    let old_policy = w.machine.state().unwrap().apps[&APP].policy_hash;
+    let old_policy = w.state().apps[&APP].policy_hash;
     let mut next = World::policy(Rate::DEFAULT);
     next.name = "web2".into();
     assert_eq!(w.govern(ActionKind::SetAppPolicy, Object::App(APP), 1, next.encode(), 3), None);
     assert_eq!(w.beacon(&[T0 + 200_000, T0 + 200_000]), None);
-    assert!(w.machine.state().unwrap().policies.contains_key(&old_policy), "a row names it");
+    assert!(w.state().policies.contains_key(&old_policy), "a row names it");
     assert_eq!(w.beacon(&[T0 + 250_000, T0 + 250_000]), None);
-    let state = w.machine.state().unwrap();
+    let state = w.state();
     assert!(state.intents.is_empty());
     assert!(!state.policies.contains_key(&old_policy));
     assert_eq!(state.beacons.len(), 3);
     assert_eq!(w.beacon(&[T0 + 5_000_000, T0 + 5_000_000]), None);
-    assert_eq!(w.machine.state().unwrap().beacons.len(), 1);
+    assert_eq!(w.state().beacons.len(), 1);
 }
 
 #[test]
@@ -455,14 +292,14 @@ fn log_time_never_runs_back_and_bad_readings_are_refused() {
     assert_eq!(w.beacon(&[T0, T0]), None);
     let stale = w.beacon_command(&[T0 + 9, T0 + 9]);
     assert_eq!(w.beacon(&[T0 - 500, T0 + 500]), None);
-    assert_eq!(w.machine.state().unwrap().log_time, UnixMillis(T0));
+    assert_eq!(w.state().log_time, UnixMillis(T0));
     assert_eq!(w.code(&stale), Some(RefusalCode::BadReading), "names an older beacon");
     let Command::Beacon(mut body) = w.beacon_command(&[T0 + 9, T0 + 9]) else { panic!() };
     body.readings[0].unix_ms.0 += 1;
     assert_eq!(w.code(&Command::Beacon(body)), Some(RefusalCode::BadReading));
     // One clock ten years ahead does not move time: the earliest of t readings counts.
     assert_eq!(w.beacon(&[T0 + 10, T0 + 315_360_000_000]), None);
-    assert_eq!(w.machine.state().unwrap().log_time, UnixMillis(T0 + 10));
+    assert_eq!(w.state().log_time, UnixMillis(T0 + 10));
 }
 
 #[test]
@@ -471,15 +308,14 @@ fn admissions_need_their_own_signature_and_every_vouch() {
     let genesis = w.machine.definition().command();
     w.apply(&genesis);
     assert_eq!(w.code(&genesis), Some(RefusalCode::GenesisRepeated));
-    let (good, hash) = w.admit(0, 5);
-    let Command::Ceremony(mut forged) = good.clone() else { panic!() };
+    let (good, hash) = w.admit(&node_key(1), 1, 5);
+    let mut forged = good.clone();
     forged.sig[0] ^= 1;
     assert_eq!(w.code(&Command::Ceremony(forged)), Some(RefusalCode::BadMessageSignature));
-    assert_eq!(w.code(&good), None);
-    let (again, _) = w.admit(0, 4);
-    assert_eq!(w.code(&again), Some(RefusalCode::Duplicate), "the same key waits already");
-    let stranger = w.sign(1, MessageKind::Vouch, 2, [0; 32], hash.to_vec());
-    assert_eq!(w.code(&stranger), Some(RefusalCode::NotAdmitted), "seat 2 has brought no key");
+    assert_eq!(w.code(&Command::Ceremony(good)), None);
+    let (again, _) = w.admit(&node_key(1), 1, 4);
+    assert_eq!(w.code(&Command::Ceremony(again)), Some(RefusalCode::Duplicate), "the same key waits already");
+    assert_eq!(w.vouch(2, hash), Some(RefusalCode::NotAdmitted), "seat 2 has brought no key");
     assert_eq!(view::formation(w.machine.state()), Formation::AwaitingAdmissions);
 }
 
@@ -488,31 +324,20 @@ fn a_silent_dealer_times_out_and_a_false_complaint_convicts() {
     let mut w = World::new();
     w.form();
     assert_eq!(w.beacon(&[T0, T0]), None);
-    w.joined(1);
-    let abort = |attempt| {
-        Command::Step(Step { kind: StepKind::Aborted, join_id: World::open(attempt).join_id(&definition().cluster_id().to_owned()) })
-    };
-    assert_eq!(w.code(&abort(1)), Some(RefusalCode::OutOfOrder), "the round is not over");
+    w.join_all(1);
+    assert_eq!(w.end_attempt(1, StepKind::Aborted), Some(RefusalCode::OutOfOrder), "the round is not over");
     assert_eq!(w.beacon(&[T0 + 60_001, T0 + 60_001]), None);
-    assert_eq!(w.code(&abort(1)), None);
-    assert_eq!(w.code(&Command::Open(World::open(1))), Some(RefusalCode::OutOfOrder), "attempts are numbered");
-    let participants = w.joined(2);
-    let inst = w.run().instance().inst();
-    for kind in [MessageKind::Commit, MessageKind::Deal] {
-        for (node, participant) in participants.iter().enumerate() {
-            let package = participant.package();
-            let body = if kind == MessageKind::Commit { package.commit.to_vec() } else { package.body.clone() };
-            let command = w.sign(node, kind, node as u16 + 1, inst, body);
-            assert_eq!(w.code(&command), None);
-        }
-    }
+    assert_eq!(w.end_attempt(1, StepKind::Aborted), None);
+    assert_eq!(w.code(&Command::Open(messages::open(3, 1))), Some(RefusalCode::OutOfOrder), "attempts are numbered");
+    let participants = w.join_all(2);
+    w.deal_all(&participants);
     let lie = dstack_protocol::ceremony::ComplainBody { dealer: NodeIndex(1), shared: [3; 32], c: [0; 32], s: [0; 32] };
-    let complain = w.sign(2, MessageKind::Complain, 3, inst, lie.encode());
+    let complain = w.message(3, MessageKind::Complain, w.ceremony().instance().inst(), lie.encode());
     assert_eq!(w.code(&complain), None, "it counts, against its author");
-    let attempt = w.machine.state().unwrap().attempt.clone().unwrap();
+    let attempt = w.state().attempt.clone().unwrap();
     assert!(attempt.ended);
     assert_eq!(attempt.convicted.into_iter().collect::<Vec<_>>(), vec![NodeIndex(3)]);
-    assert_eq!(w.code(&abort(2)), None);
+    assert_eq!(w.end_attempt(2, StepKind::Aborted), None);
 }
 
 #[test]
@@ -528,8 +353,8 @@ fn snapshots_restore_the_same_state_and_forgeries_are_refused() {
     assert_eq!(head.state_root, dstack_protocol::codec::sha256(&[&bytes]));
     let restored = KmsMachine::new(definition()).restored(&bytes).unwrap();
     assert_eq!(restored.snapshot(), bytes);
-    let forge = |change: &dyn Fn(&mut dstack_protocol::state::State)| {
-        let mut state = w.machine.state().unwrap().clone();
+    let forge = |change: &dyn Fn(&mut State)| {
+        let mut state = w.state().clone();
         change(&mut state);
         KmsMachine::new(definition()).restored(&state.to_bytes())
     };

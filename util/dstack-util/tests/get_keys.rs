@@ -1,21 +1,17 @@
 //! The binary `dstack-util` between an emulated enclave and nodes on loopback: arguments, files, exit status.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, unreachable_pub, dead_code, reason = "tests")]
 
-#[path = "../../../agent/client/tests/release/cluster.rs"]
-mod cluster;
-
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::sync::Arc;
 
 use dstack_protocol::RefusalCode;
+use dstack_test_cluster::scripted::{APP, Cluster, Conduct, IDENTITY, Node, PK_PRF};
 use dstack_testkit::{SoftwareRoots, World};
 use k256::ecdsa::{RecoveryId, Signature, SigningKey, VerifyingKey};
 use serde_json::{Value, json};
 use sha3::{Digest as _, Keccak256};
-
-use crate::cluster::{APP, Cluster, Conduct, IDENTITY, Node, PK_PRF};
 
 /// threshold.md §1.5: known keys of this cluster and app, the disk key without instance.
 const DISK: &str = "cd68c7a54eecf9921bee2c39bd9762493093e8f496021e5e4f3eb603a7929d17";

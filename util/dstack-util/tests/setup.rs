@@ -2,9 +2,6 @@
 //! is told.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::expect_used, unreachable_pub, dead_code, reason = "tests")]
 
-#[path = "../../../agent/client/tests/release/cluster.rs"]
-mod cluster;
-
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -13,12 +10,11 @@ use std::sync::Arc;
 
 use dstack_attest::VerifiedIdentity;
 use dstack_protocol::codec::sha256;
+use dstack_test_cluster::scripted::{self, APP, CLUSTER, Cluster, PK_PRF};
 use dstack_testkit::local_provider::{LocalProvider, mr_enclave};
 use dstack_testkit::{SoftwareRoots, World};
 use dstack_util::machine::{Machine, events_below};
 use serde_json::{Value, json};
-
-use crate::cluster::{APP, CLUSTER, Cluster, PK_PRF};
 
 /// One emulated machine with a host's share.
 struct Guest {
@@ -189,7 +185,7 @@ async fn a_cluster_gives_keys_environment_and_disk() {
     let cluster = Cluster::under(SoftwareRoots::load(guest.world.dir()).unwrap());
     let nodes = [cluster.node().await, cluster.node().await];
     tokio::task::spawn_blocking(move || {
-        let pin = json!({ "cluster_id": hex::encode(CLUSTER.0), "pk_prf": PK_PRF, "ca_pub": hex::encode(cluster::ca_pub()) });
+        let pin = json!({ "cluster_id": hex::encode(CLUSTER.0), "pk_prf": PK_PRF, "ca_pub": hex::encode(scripted::ca_pub()) });
         guest.compose(json!({ "key_provider": "kms", "allowed_envs": ["TOKEN"], "dstack_kms": pin }));
         let urls: Vec<String> = nodes.iter().map(|node| format!("{}/prpc", node.url)).collect();
         guest.share(".sys-config.json", &json!({ "kms_urls": urls, "pccs_url": "https://pccs" }).to_string());
@@ -207,7 +203,7 @@ async fn a_cluster_gives_keys_environment_and_disk() {
         let keys = guest.succeeds("one", &more);
         assert_eq!(keys["env_crypt_key"], hex::encode(&env_key));
         // what the cluster publishes of it, as dstack's tools expect to find it
-        let (root, spki) = (cluster::root_ca(), dstack_client::CaPub::P256(cluster::ca_pub()).spki().unwrap());
+        let (root, spki) = (scripted::root_ca(), dstack_client::CaPub::P256(scripted::ca_pub()).spki().unwrap());
         assert_eq!(keys["ca_cert"], dstack_certificates::pem::certificate(&root));
         assert_eq!(keys["key_provider"]["Kms"]["pubkey"], hex::encode(spki));
         signed_by_identity(&keys);
@@ -224,18 +220,18 @@ async fn a_cluster_gives_keys_environment_and_disk() {
         assert_eq!(cluster.asked.load(std::sync::atomic::Ordering::SeqCst), asked);
 
         // dstack's own pin beside ours: the root CA of the same cluster, which also stands for a missing ca_pub
-        let root = hex::encode(dstack_client::CaPub::P256(cluster::ca_pub()).spki().unwrap());
+        let root = hex::encode(dstack_client::CaPub::P256(scripted::ca_pub()).spki().unwrap());
         let both = |id: &str, ca_pub: Value| {
             let pin = json!({ "cluster_id": hex::encode(CLUSTER.0), "pk_prf": PK_PRF, "ca_pub": ca_pub });
             guest.compose(json!({ "key_provider": "kms", "allowed_envs": ["TOKEN"], "dstack_kms": pin, "key_provider_id": id }));
         };
-        for (boot, ca_pub) in [("both", json!(hex::encode(cluster::ca_pub()))), ("one-each", json!(""))] {
+        for (boot, ca_pub) in [("both", json!(hex::encode(scripted::ca_pub()))), ("one-each", json!(""))] {
             both(&root, ca_pub);
             let again = guest.succeeds(boot, &more);
             assert_eq!((&again["disk_crypt_key"], &again["ca_cert"]), (&keys["disk_crypt_key"], &keys["ca_cert"]));
             assert_eq!(guest.judged(boot).1.key_provider(), provider.as_bytes());
         }
-        both(&"aa".repeat(91), json!(hex::encode(cluster::ca_pub())));
+        both(&"aa".repeat(91), json!(hex::encode(scripted::ca_pub())));
         guest.fails("two-clusters", &more, &["setup step 5 (keys)", "names another key provider than dstack_kms"]);
 
         // a host that takes the environment away does not get the app started without it
@@ -272,7 +268,7 @@ async fn a_cluster_gives_keys_environment_and_disk() {
         }
 
         // nobody there; an environment to another key
-        nodes.iter().for_each(cluster::Node::stop);
+        nodes.iter().for_each(scripted::Node::stop);
         guest.fails("four", &more, &["setup step 5 (keys)"]);
     })
     .await
@@ -285,7 +281,7 @@ fn signed_by_identity(keys: &Value) {
     let app_key = k256::ecdsa::SigningKey::from_slice(&bytes("k256_key")).unwrap();
     let app_pk: [u8; 33] = app_key.verifying_key().to_sec1_point(true).as_bytes().try_into().unwrap();
     let object = dstack_protocol::sign::SignObject::AppKey { generation: dstack_protocol::Generation(0), app_id: APP, app_pk };
-    let identity = k256::ecdsa::SigningKey::from_slice(&cluster::IDENTITY).unwrap();
+    let identity = k256::ecdsa::SigningKey::from_slice(&scripted::IDENTITY).unwrap();
     let by = dstack_certificates::identity::recover(&object.identity_digest().unwrap(), &bytes("k256_signature"));
     assert_eq!(by.unwrap(), *identity.verifying_key().to_sec1_point(true).as_bytes());
 }

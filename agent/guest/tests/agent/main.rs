@@ -1,8 +1,6 @@
 //! The binary `dstack-agent` between a software TEE, nodes on loopback and callers on its socket.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, unreachable_pub, dead_code, reason = "tests")]
 
-#[path = "../../../client/tests/release/cluster.rs"]
-mod cluster;
 mod fields;
 mod hostile;
 mod kms;
@@ -20,11 +18,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dstack_protocol::RefusalCode;
+use dstack_test_cluster::scripted::{self, Cluster, Conduct, Node, PK_PRF};
 use dstack_testkit::{SoftwareRoots, World};
 use serde_json::{Value, json};
 use sha3::Digest as _;
-
-use crate::cluster::{Cluster, Conduct, Node, PK_PRF};
 
 const ANY_ANSWER: Duration = Duration::from_secs(60);
 
@@ -177,7 +174,7 @@ async fn serves_the_v0_api_from_released_keys() {
         let app_pk = dstack_certificates::identity::recover(&claim, &by_app).unwrap();
         let app_id = hex::decode(info["app_id"].as_str().unwrap()).unwrap();
         let issued: [u8; 32] = sha3::Keccak256::digest([b"dstack-kms-issued:".as_slice(), &app_id, &app_pk].concat()).into();
-        let identity = k256::ecdsa::SigningKey::from_slice(&cluster::IDENTITY).unwrap();
+        let identity = k256::ecdsa::SigningKey::from_slice(&scripted::IDENTITY).unwrap();
         let identity: [u8; 33] = identity.verifying_key().to_sec1_point(true).as_bytes().try_into().unwrap();
         assert_eq!(dstack_certificates::identity::recover(&issued, &signature), Ok(identity));
         let (_, same) =

@@ -1,10 +1,7 @@
 //! The delegation and adoption under it: who, how many, how fast, what ends it.
 
-use dstack_protocol::adopt::{Adopt, AdoptBasis};
-use dstack_protocol::env::{EnvAttempt, EnvPubBody};
 use dstack_protocol::limits::{ADOPTED_APPS_MAX, ASKED_APPS_MAX};
 use dstack_protocol::log::{Record, RecordKind};
-use dstack_protocol::state::State;
 
 use super::*;
 
@@ -28,20 +25,9 @@ impl World {
         self.govern(ActionKind::SetDelegation, Object::Delegation, base_version, policy.encode(), id)
     }
 
-    fn adoption(&self, node: u16, app_id: AppId, basis: AdoptBasis) -> Adopt {
-        let (beacon_pos, _) = view::latest_beacon(self.machine.state().unwrap()).unwrap();
-        let mut adopt = Adopt { app_id, basis, author: NodeIndex(node), beacon_pos, sig: [0; 64] };
-        adopt.sig = self.nodes[usize::from(node) - 1].sign(&adopt.signed_bytes(&self.cluster_id)).to_bytes();
-        adopt
-    }
-
     fn adopt(&mut self, node: u16, app_id: AppId, basis: AdoptBasis) -> Option<RefusalCode> {
-        let adopt = self.adoption(node, app_id, basis);
+        let adopt = self.adoption(node, node, app_id, basis);
         self.code(&Command::Adopt(adopt))
-    }
-
-    fn now(&self) -> &State {
-        self.machine.state().unwrap()
     }
 
     fn release_of(&mut self, app_id: AppId, nonce: u8) -> Option<RefusalCode> {
@@ -49,54 +35,45 @@ impl World {
         let command = self.recorded(vec![intent]);
         self.code(&command)
     }
-
-    fn publish_env(&mut self, app_id: AppId) {
-        let generation = Generation(0);
-        assert_eq!(self.code(&Command::Env(EnvAttempt { app_id, generation, attempt: 1, operator: None })), None);
-        let combiner = self.now().env_keys[&(generation, app_id)].combiner.0;
-        let body = EnvPubBody { app_id, generation, attempt: 1, envpub: [9; 32] }.encode();
-        let message = self.sign(usize::from(combiner) - 1, MessageKind::EnvPub, combiner, [0; 32], body);
-        assert_eq!(self.code(&message), None);
-    }
 }
 
 #[test]
 fn an_app_that_nobody_registered_is_adopted_under_the_delegation_and_released_to() {
     let mut w = World::formed(Rate::DEFAULT);
     assert_eq!(w.adopt(1, NEWCOMER, AdoptBasis::Booted), Some(RefusalCode::NotAdoptable), "nothing is delegated");
-    assert_eq!(w.now().policy_of(&NEWCOMER).unwrap_err().code, RefusalCode::AppUnknown);
+    assert_eq!(w.state().policy_of(&NEWCOMER).unwrap_err().code, RefusalCode::AppUnknown);
     let admits_anybody = AppPolicy { ask_authority: false, compose_hashes: vec![[4; 32]], ..World::delegable() };
     assert_eq!(w.delegate(admits_anybody, 0, 9), Some(RefusalCode::BadActionBody), "a delegation asks the authority");
     assert_eq!(w.delegate(World::delegable(), 0, 2), None);
-    assert_eq!(w.now().policy_of(&NEWCOMER), Ok(World::delegable().hash()));
-    assert!(w.now().wants_adoption(&NEWCOMER, AdoptBasis::Booted) && !w.now().wants_adoption(&APP, AdoptBasis::Booted));
+    assert_eq!(w.state().policy_of(&NEWCOMER), Ok(World::delegable().hash()));
+    assert!(w.state().wants_adoption(&NEWCOMER, AdoptBasis::Booted) && !w.state().wants_adoption(&APP, AdoptBasis::Booted));
     assert_eq!(w.release_of(NEWCOMER, 1), Some(RefusalCode::AppUnknown), "nothing is recorded before it is adopted");
 
     // Somebody asks for its env key: that is computed, and nothing else.
     assert_eq!(w.adopt(2, NEWCOMER, AdoptBasis::Asked), None);
     assert_eq!(w.leaves.last().map(|leaf| Record::decode(&leaf.record).unwrap().kind), Some(RecordKind::Adoption));
     w.publish_env(NEWCOMER);
-    assert_eq!(w.now().env_key(Generation(0), &NEWCOMER), Ok([9; 32]));
+    assert_eq!(w.state().env_key(Generation(0), &NEWCOMER), Ok([9; 32]));
     assert_eq!(w.release_of(NEWCOMER, 2), Some(RefusalCode::AppUnknown));
 
     // A guest of it boots.
-    assert!(w.now().wants_adoption(&NEWCOMER, AdoptBasis::Booted) && !w.now().wants_adoption(&NEWCOMER, AdoptBasis::Asked));
+    assert!(w.state().wants_adoption(&NEWCOMER, AdoptBasis::Booted) && !w.state().wants_adoption(&NEWCOMER, AdoptBasis::Asked));
     assert_eq!(w.adopt(3, NEWCOMER, AdoptBasis::Booted), None);
     assert_eq!(w.release_of(NEWCOMER, 3), None);
-    assert_eq!(w.now().env_key(Generation(0), &NEWCOMER), Ok([9; 32]), "its env key stays");
+    assert_eq!(w.state().env_key(Generation(0), &NEWCOMER), Ok([9; 32]), "its env key stays");
     // Later words change nothing, also the weaker one.
-    let row = w.now().apps[&NEWCOMER].clone();
+    let row = w.state().apps[&NEWCOMER].clone();
     for (node, basis) in [(1, AdoptBasis::Booted), (1, AdoptBasis::Asked)] {
         assert_eq!(w.adopt(node, NEWCOMER, basis), None);
     }
-    assert_eq!(w.now().apps[&NEWCOMER], row);
+    assert_eq!(w.state().apps[&NEWCOMER], row);
     assert_eq!(w.adopt(1, APP, AdoptBasis::Booted), Some(RefusalCode::NotAdoptable), "the operators registered it");
 }
 
 #[test]
 fn only_a_node_in_force_adopts_and_only_by_a_fresh_signed_word() {
     let mut w = World::delegated();
-    let good = w.adoption(1, NEWCOMER, AdoptBasis::Booted);
+    let good = w.adoption(1, 1, NEWCOMER, AdoptBasis::Booted);
     let code = |w: &mut World, adopt: Adopt| w.code(&Command::Adopt(adopt));
     assert_eq!(code(&mut w, Adopt { author: NodeIndex(9), ..good }), Some(RefusalCode::NotAdmitted));
     assert_eq!(code(&mut w, Adopt { author: NodeIndex(2), ..good }), Some(RefusalCode::BadMessageSignature));
@@ -107,7 +84,7 @@ fn only_a_node_in_force_adopts_and_only_by_a_fresh_signed_word() {
     assert_eq!(code(&mut w, elsewhere), Some(RefusalCode::UnknownBeacon));
     assert_eq!(w.beacon(&[T0 + 120_001, T0 + 120_001]), None);
     assert_eq!(code(&mut w, good), Some(RefusalCode::BeaconStale));
-    assert!(!w.now().apps.contains_key(&NEWCOMER));
+    assert!(!w.state().apps.contains_key(&NEWCOMER));
 }
 
 #[test]
@@ -120,8 +97,8 @@ fn registration_and_revocation_win_and_a_revoked_delegation_ends_what_rests_on_i
     // Another policy of the delegation is that of all adopted apps.
     let narrower = AppPolicy { platforms: vec![Platform::Nitro], ..World::delegable() };
     assert_eq!(w.delegate(narrower.clone(), 1, 3), None);
-    assert_eq!(w.now().policy_of(&NEWCOMER), Ok(narrower.hash()));
-    assert_ne!(w.now().policy_of(&APP), Ok(narrower.hash()));
+    assert_eq!(w.state().policy_of(&NEWCOMER), Ok(narrower.hash()));
+    assert_ne!(w.state().policy_of(&APP), Ok(narrower.hash()));
 
     // The app alone.
     assert_eq!(w.govern(ActionKind::Revoke, Object::App(NEWCOMER), 0, vec![], 4), None);
@@ -134,9 +111,9 @@ fn registration_and_revocation_win_and_a_revoked_delegation_ends_what_rests_on_i
     assert_eq!(w.govern(ActionKind::Revoke, Object::Delegation, 2, vec![], 6), None);
     assert_eq!(w.release_of(NEWCOMER, 4), Some(RefusalCode::DelegationRevoked));
     assert_eq!(w.adopt(1, AppId([8; 20]), AdoptBasis::Asked), Some(RefusalCode::DelegationRevoked));
-    assert_eq!(w.now().policy_of(&NEWCOMER).unwrap_err().code, RefusalCode::DelegationRevoked);
-    assert_eq!(w.now().policy_of(&AppId([8; 20])).unwrap_err().code, RefusalCode::AppUnknown);
-    assert!(!w.now().wants_adoption(&AppId([8; 20]), AdoptBasis::Booted));
+    assert_eq!(w.state().policy_of(&NEWCOMER).unwrap_err().code, RefusalCode::DelegationRevoked);
+    assert_eq!(w.state().policy_of(&AppId([8; 20])).unwrap_err().code, RefusalCode::AppUnknown);
+    assert!(!w.state().wants_adoption(&AppId([8; 20]), AdoptBasis::Booted));
     assert_eq!(w.release_of(APP, 5), None, "what operators registered goes on");
 
     // The operators' own word on the app ends its being adopted.
@@ -160,7 +137,7 @@ fn strangers_who_ask_fill_nothing_and_take_nothing_from_boots() {
     for number in 0..60 {
         assert_eq!(w.adopt(1, numbered(number), AdoptBasis::Asked), None, "{number}");
     }
-    let over = w.adoption(1, numbered(60), AdoptBasis::Asked);
+    let over = w.adoption(1, 1, numbered(60), AdoptBasis::Asked);
     let outcome = w.apply(&Command::Adopt(over)).outcomes[0];
     assert_eq!((RefusalCode::from_number(outcome.code), outcome.retry_after_ms), (Some(RefusalCode::RateLimited), 10_000));
     assert_eq!(w.adopt(2, numbered(60), AdoptBasis::Asked), None, "another node has its own");
@@ -181,13 +158,13 @@ fn strangers_who_ask_fill_nothing_and_take_nothing_from_boots() {
             }
         }
     }
-    let state = w.now();
+    let state = w.state();
     assert_eq!((state.adopted(AdoptBasis::Asked), state.adopted(AdoptBasis::Booted)), (ASKED_APPS_MAX, 1));
     assert!(!state.apps.contains_key(&numbered(0)) && state.apps.contains_key(&numbered(number - 1)));
     assert!(!state.env_keys.contains_key(&(Generation(0), numbered(0))));
     assert_eq!(w.release_of(NEWCOMER, 7), None);
     assert_eq!(w.beacon(&[at + 10 * MINUTE, at + 10 * MINUTE]), None);
-    assert!(w.now().adopt_rates.is_empty(), "full buckets have no row");
+    assert!(w.state().adopt_rates.is_empty(), "full buckets have no row");
     assert_eq!(w.adopt(1, numbered(0), AdoptBasis::Asked), None);
     w.publish_env(numbered(0));
 }
@@ -196,7 +173,7 @@ fn strangers_who_ask_fill_nothing_and_take_nothing_from_boots() {
 fn a_node_that_invents_apps_leaves_the_others_room() {
     let mut w = World::delegated();
     assert_eq!(w.adopt(1, NEWCOMER, AdoptBasis::Booted), None);
-    let mut state = w.now().clone();
+    let mut state = w.state().clone();
     // By the node itself and by the one that had its seat before.
     let before = state.admissions[&NodeIndex(1)].clone();
     state.admissions.insert(NodeIndex(4), before);
@@ -205,7 +182,7 @@ fn a_node_that_invents_apps_leaves_the_others_room() {
     let part = ADOPTED_APPS_MAX / 3;
     state.apps.extend((1..part).map(|number| (numbered(number), invented.clone())));
     let mut adopt = |node| {
-        let adoption = w.adoption(node, numbered(part + usize::from(node)), AdoptBasis::Booted);
+        let adoption = w.adoption(node, node, numbered(part + usize::from(node)), AdoptBasis::Booted);
         crate::commands::adoption::apply(&mut state, &w.cluster_id, &adoption)
     };
     assert_eq!(adopt(1), Err((RefusalCode::AdoptedFull, 0)));
@@ -222,7 +199,7 @@ fn a_snapshot_carries_adoptions_and_forged_ones_are_refused() {
     let restored = w.machine.restored(&w.machine.snapshot()).unwrap();
     assert_eq!(restored.state(), w.machine.state());
     let forge = |change: &dyn Fn(&mut State)| {
-        let mut state = w.now().clone();
+        let mut state = w.state().clone();
         change(&mut state);
         KmsMachine::new(definition()).restored(&state.to_bytes()).map(drop)
     };
@@ -235,7 +212,7 @@ fn a_snapshot_carries_adoptions_and_forged_ones_are_refused() {
     assert!(forge(&|s| row(s).adopt.basis = AdoptBasis::Asked).is_err());
     assert!(forge(&|s| s.delegation = None).is_err());
     assert!(forge(&|s| s.apps.get_mut(&NEWCOMER).unwrap().adopted = None).is_err(), "registered by nobody");
-    let own = w.now().apps[&APP].policy_hash;
+    let own = w.state().apps[&APP].policy_hash;
     assert!(forge(&|s| s.delegation = Some(own)).is_err(), "a policy that was signed for something else");
     assert!(forge(&|s| s.apps.get_mut(&NEWCOMER).unwrap().policy_hash = own).is_err());
 }

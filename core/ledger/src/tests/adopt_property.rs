@@ -3,8 +3,7 @@
 use std::sync::OnceLock;
 
 use dstack_policy::rate;
-use dstack_protocol::adopt::{Adopt, AdoptBasis};
-use dstack_protocol::state::{AppRow, State};
+use dstack_protocol::state::AppRow;
 use proptest::prelude::*;
 
 use super::*;
@@ -80,12 +79,8 @@ fn op() -> impl Strategy<Value = Op> {
 
 /// A formed cluster, made once, with a machine of its own for each case.
 fn formed() -> World {
-    static BASE: OnceLock<(KmsMachine, Vec<Leaf>, Vec<Vec<u8>>)> = OnceLock::new();
-    let (machine, leaves, commands) = BASE.get_or_init(|| {
-        let w = World::formed(Rate::DEFAULT);
-        (w.machine, w.leaves, w.commands)
-    });
-    World { machine: machine.clone(), leaves: leaves.clone(), commands: commands.clone(), ..World::new() }
+    static BASE: OnceLock<World> = OnceLock::new();
+    BASE.get_or_init(|| World::formed(Rate::DEFAULT)).clone()
 }
 
 /// A run with what the property counts beside it.
@@ -102,12 +97,12 @@ struct Case {
 impl Case {
     fn new() -> Self {
         let w = formed();
-        let began = w.machine.state().unwrap().log_time;
+        let began = w.state().log_time;
         Self { w, actions: 1, fresh: 0, words: Vec::new(), spent: BTreeMap::new(), began }
     }
 
     fn state(&self) -> &State {
-        self.w.machine.state().unwrap()
+        self.w.state()
     }
 
     fn govern(&mut self, kind: ActionKind, object: Object, body: Vec<u8>) -> Option<RefusalCode> {
@@ -115,13 +110,6 @@ impl Case {
         self.actions += 1;
         let id = self.actions;
         self.w.govern(kind, object, version, body, id)
-    }
-
-    fn signature(&self, node: u16, signer: u16, app_id: AppId, basis: AdoptBasis) -> Adopt {
-        let (beacon_pos, _) = view::latest_beacon(self.state()).unwrap();
-        let mut adopt = Adopt { app_id, basis, author: NodeIndex(node), beacon_pos, sig: [0; 64] };
-        adopt.sig = self.w.nodes[usize::from(signer) - 1].sign(&adopt.signed_bytes(&self.w.cluster_id)).to_bytes();
-        adopt
     }
 
     /// Applies one word and holds what it did against the state before.
@@ -174,7 +162,7 @@ impl Case {
     fn step(&mut self, op: &Op) {
         match *op {
             Op::Adopt { node, app: number, basis } => {
-                let word = self.signature(node, node, app(number), basis);
+                let word = self.w.adoption(node, node, app(number), basis);
                 self.adopt_twice(word);
             }
             Op::Many { node, basis, count } => {
@@ -182,7 +170,7 @@ impl Case {
                     self.fresh += 1;
                     let mut id = [0x99; 20];
                     id[..8].copy_from_slice(&self.fresh.to_be_bytes());
-                    let word = self.signature(node, node, AppId(id), basis);
+                    let word = self.w.adoption(node, node, AppId(id), basis);
                     self.adopt(word);
                 }
             }
@@ -192,7 +180,7 @@ impl Case {
                 }
             }
             Op::Forged { author, signer, app: number } => {
-                let forged = self.signature(author, signer, app(number), AdoptBasis::Booted);
+                let forged = self.w.adoption(author, signer, app(number), AdoptBasis::Booted);
                 if author != signer {
                     let expected = if author > 3 { RefusalCode::NotAdmitted } else { RefusalCode::BadMessageSignature };
                     assert_eq!(self.adopt(forged), Some(expected));

@@ -1,18 +1,14 @@
 //! Attacks of the security review of turn 2 on the machine. Each test says what should hold; all but the controls fail at f4f5f67.
 
 use dstack_protocol::governance::{Mono, policy_hash};
-use dstack_protocol::sign::{Basis, SignAsk, SignObject};
-use dstack_protocol::state::{AdmitRow, Blob, Members, ProofRow, SeatRow, State};
+use dstack_protocol::state::{AdmitRow, Blob, Members, ProofRow, SeatRow};
+use dstack_test_cluster::genesis::key as stranger;
 
 use super::*;
 
-fn stranger(number: u8) -> SigningKey {
-    SigningKey::from_bytes(&[number; 32])
-}
-
 /// What a node with the same history says of a snapshot that one liar changed.
 fn installed(w: &World, change: impl FnOnce(&mut State)) -> Result<(), String> {
-    let mut state = w.machine.state().unwrap().clone();
+    let mut state = w.state().clone();
     change(&mut state);
     w.machine.restored(&state.to_bytes()).map(drop)
 }
@@ -47,8 +43,7 @@ fn k1_a_snapshot_cannot_bring_a_policy_that_a_stranger_signed() {
         policy.compose_hashes = vec![[0xee; 32]];
         let proof = &s.governance.proofs[&Object::App(APP)];
         let action = Action { body: policy.encode(), ..proof.action.clone() };
-        let key = stranger(99);
-        let approvals = vec![Approval { operator: key.verifying_key().to_bytes(), sig: key.sign(&action.encode()).to_bytes() }];
+        let approvals = messages::approvals(&action, &[stranger(99)]);
         let hash = policy_hash(&action.body);
         s.policies.insert(hash, Blob(action.body.clone()));
         s.apps.get_mut(&APP).unwrap().policy_hash = hash;
@@ -57,29 +52,12 @@ fn k1_a_snapshot_cannot_bring_a_policy_that_a_stranger_signed() {
     assert!(verdict.is_err(), "accepted: the app admits the stranger's code, approved by nobody but the stranger");
 }
 
-/// A message of a node key that is none of the world's.
-fn told(w: &World, key: &SigningKey, kind: MessageKind, index: u16, body: Vec<u8>) -> Message {
-    let mut message = Message { kind, index: NodeIndex(index), inst: [0; 32], body, sig: [0; 64] };
-    message.sig = key.sign(&message.signed_bytes(&w.cluster_id)).to_bytes();
-    message
-}
-
-/// An Admit of `key` for `seat` over the latest beacon.
-fn admit_of(w: &World, key: &SigningKey, seat: u16, incarnation: u64) -> Message {
-    let (beacon_pos, beacon) = view::latest_beacon(w.machine.state().unwrap()).map(|(pos, row)| (pos, row.value)).unwrap();
-    let node = w.kinds[usize::from(seat) - 1].clone();
-    let node_key = key.verifying_key().to_bytes();
-    let body = AdmitBody { seat: Seat(seat), node_key, incarnation, node, beacon_pos, beacon, evidence: vec![1] }.encode();
-    told(w, key, MessageKind::Admit, 0, body)
-}
-
 /// Adds admissions of strangers with the vouches that `vouchers` names, and makes seats and signers follow from them as `apply` would.
 fn forge_admissions(w: &World, state: &mut State, strangers: &[(u16, SigningKey)], vouchers: &dyn Fn(usize) -> Vec<(u16, SigningKey)>) {
     for (number, (seat, key)) in strangers.iter().enumerate() {
-        let admit = admit_of(w, key, *seat, 2);
-        let hash = AdmitBody::digest(&admit.body).to_vec();
+        let (admit, hash) = w.admit(key, *seat, 2);
         let vouches = vouchers(number).into_iter();
-        let vouches = vouches.map(|(index, key)| (NodeIndex(index), told(w, &key, MessageKind::Vouch, index, hash.clone()))).collect();
+        let vouches = vouches.map(|(index, key)| (NodeIndex(index), messages::vouch(&w.cluster_id, &key, index, hash))).collect();
         let index = state.next_index;
         state.next_index = NodeIndex(index.0 + 1);
         state.admissions.insert(index, AdmitRow { admit, since: state.log_time, vouches });
@@ -134,9 +112,7 @@ fn k1_operators_of_a_snapshot_follow_from_the_genesis_document() {
             let (cluster_id, body) = (w.cluster_id, body(&[stranger(99)], 1));
             let not_after = UnixMillis(T0 + 1_000);
             let action = Action { cluster_id, kind: ActionKind::SetOperators, object: Object::Operators, base_version: 1, body, not_after };
-            let approve =
-                |key: &SigningKey| Approval { operator: key.verifying_key().to_bytes(), sig: key.sign(&action.encode()).to_bytes() };
-            let approvals = approving.iter().map(approve).collect();
+            let approvals = messages::approvals(&action, &approving);
             let proof = ProofRow { action, operators: 1, approvals, monos: vec![] };
             s.governance.operators =
                 dstack_protocol::state::Operators { k: 1, r: 1, keys: [stranger(99).verifying_key().to_bytes()].into() };
@@ -153,7 +129,7 @@ fn k1_operators_of_a_snapshot_follow_from_the_genesis_document() {
 #[test]
 fn k1_a_snapshot_takes_nothing_back_that_this_node_applied() {
     let mut w = World::formed(Rate::DEFAULT);
-    let before = w.machine.state().unwrap().clone();
+    let before = w.state().clone();
     assert_eq!(w.govern(ActionKind::Revoke, Object::App(APP), 1, vec![], 8), None);
     let without = |s: &mut State| {
         s.governance.revoked.clear();
@@ -183,13 +159,6 @@ impl World {
         let command = self.recorded(vec![intent.clone()]);
         (self.code(&command), Basis::Release { intent_id: intent.id() })
     }
-
-    fn asks(&self, node: usize, object: SignObject, basis: Basis) -> Command {
-        let (beacon_pos, _) = view::latest_beacon(self.machine.state().unwrap()).unwrap();
-        let mut ask = SignAsk { author: NodeIndex(node as u16 + 1), beacon_pos, object, basis, sig: [0; 64] };
-        ask.sig = self.nodes[node].sign(&ask.signed_bytes(&self.cluster_id)).to_bytes();
-        Command::Sign(ask)
-    }
 }
 
 #[test]
@@ -197,7 +166,7 @@ fn s6_a_revoked_seat_records_no_release() {
     let mut w = World::formed(Rate { per_second: 100, burst: 100 });
     assert_eq!(w.invented(2, 1).0, None, "control: in force it may");
     assert_eq!(w.govern(ActionKind::Revoke, Object::Seat(Seat(3)), 0, vec![], 2), None);
-    assert!(w.machine.state().unwrap().governance.revoked.contains(&Object::Seat(Seat(3))));
+    assert!(w.state().governance.revoked.contains(&Object::Seat(Seat(3))));
     assert!(w.invented(2, 2).0.is_some(), "accepted: the revoked node still records releases in its own name");
 }
 
@@ -205,7 +174,7 @@ fn s6_a_revoked_seat_records_no_release() {
 fn s6_a_revoked_seat_gets_no_certificate() {
     let mut r = sign::Roots::new();
     assert_eq!(r.w.govern(ActionKind::Revoke, Object::Seat(Seat(3)), 0, vec![], 2), None);
-    let ask = r.w.asks(2, sign::issuing(3, 3), Basis::State);
+    let ask = r.w.sign_ask(2, &sign::issuing(3, 3), Basis::State);
     assert!(r.w.code(&ask).is_some(), "accepted: the revoked node still asks for an issuing CA");
 }
 
@@ -217,7 +186,7 @@ fn s8_a_seat_gets_no_ca_over_hosts_that_nobody_granted_it() {
     for host in ["kms-1.example", "gateway.example", "com"] {
         let SignObject::IssuingCa { generation, index, public_key, .. } = sign::issuing(3, 3) else { unreachable!() };
         let object = SignObject::IssuingCa { generation, index, public_key, hosts: vec![host.to_owned()] };
-        let ask = r.w.asks(2, object, Basis::State);
+        let ask = r.w.sign_ask(2, &object, Basis::State);
         if r.w.code(&ask).is_none() {
             permitted.push(host);
         }
@@ -231,38 +200,24 @@ fn c6_timelocks_still_end_after_two_restarts_without_a_disk() {
     let mut w = World::formed(Rate::DEFAULT);
     w.machine.state.as_mut().unwrap().governance.timelock_s = 10;
     let cluster_id = w.cluster_id;
-    let told = |key: &SigningKey, kind, index: u16, body: Vec<u8>| {
-        let mut message = Message { kind, index: NodeIndex(index), inst: [0; 32], body, sig: [0; 64] };
-        message.sig = key.sign(&message.signed_bytes(&cluster_id)).to_bytes();
-        Command::Ceremony(message)
-    };
     let mut nodes = vec![(1, w.nodes[0].clone()), (2, w.nodes[1].clone()), (3, w.nodes[2].clone())];
     for seat in [2u16, 3] {
         let key = stranger(50 + seat as u8);
-        let (beacon_pos, beacon) = view::latest_beacon(w.machine.state().unwrap()).map(|(pos, row)| (pos, row.value)).unwrap();
-        let node_key = key.verifying_key().to_bytes();
-        let body =
-            AdmitBody { seat: Seat(seat), node_key, incarnation: T0, node: node_kind(), beacon_pos, beacon, evidence: vec![1] }.encode();
-        assert_eq!(w.code(&told(&key, MessageKind::Admit, 0, body.clone())), None);
+        let (admit, hash) = w.admit(&key, seat, T0);
+        assert_eq!(w.code(&Command::Ceremony(admit)), None);
         nodes.remove(1);
         for (index, voucher) in &nodes {
-            assert_eq!(w.code(&told(voucher, MessageKind::Vouch, *index, AdmitBody::digest(&body).to_vec())), None);
+            assert_eq!(w.code(&Command::Ceremony(messages::vouch(&cluster_id, voucher, *index, hash))), None);
         }
         nodes.push((seat + 2, key));
     }
-    let indices: Vec<u16> = view::signers(w.machine.state().unwrap()).unwrap().keys.keys().map(|index| index.0).collect();
+    let indices: Vec<u16> = view::signers(w.state()).unwrap().keys.keys().map(|index| index.0).collect();
     assert_eq!(indices, [1, 4, 5]);
     // An honest policy, approved, and ten seconds later.
     assert_eq!(w.govern(ActionKind::SetAppPolicy, Object::App(AppId([2; 20])), 0, World::policy(Rate::DEFAULT).encode(), 5), None);
-    let action_id = *w.machine.state().unwrap().governance.pending.keys().next().unwrap();
-    let (prev_beacon_pos, prev_beacon) = view::latest_beacon(w.machine.state().unwrap()).map(|(pos, row)| (pos, row.value)).unwrap();
-    let readings = nodes.iter().map(|(index, key)| {
-        let unix_ms = UnixMillis(T0 + 20_000);
-        let mut reading = Reading { prev_beacon_pos, prev_beacon, index: NodeIndex(*index), unix_ms, rand: [9; 32], sig: [0; 64] };
-        reading.sig = key.sign(&reading.signed_bytes(&cluster_id)).to_bytes();
-        reading
-    });
-    assert_eq!(w.code(&Command::Beacon(BeaconBody { cluster_id, readings: readings.collect() })), None);
+    let action_id = *w.state().governance.pending.keys().next().unwrap();
+    let clocks = nodes.iter().map(|(index, key)| (*index, key.clone(), T0 + 20_000));
+    assert_eq!(w.code(&Command::Beacon(messages::beacon(&cluster_id, w.latest_beacon(), clocks))), None);
     let mono = |(index, key): &(u16, SigningKey)| {
         let mut mono = Mono { index: NodeIndex(*index), elapsed_ms: 20_000, sig: [0; 64] };
         mono.sig = key.sign(&mono.signed_bytes(&cluster_id, &action_id)).to_bytes();
@@ -277,14 +232,7 @@ fn c6_timelocks_still_end_after_two_restarts_without_a_disk() {
 #[test]
 fn m10_an_admit_of_the_last_incarnation_locks_nobody_out() {
     let mut w = World::formed(Rate::DEFAULT);
-    let admit = |w: &World, key: &SigningKey, incarnation| {
-        let (beacon_pos, beacon) = view::latest_beacon(w.machine.state().unwrap()).map(|(pos, row)| (pos, row.value)).unwrap();
-        let node_key = key.verifying_key().to_bytes();
-        let body = AdmitBody { seat: Seat(2), node_key, incarnation, node: node_kind(), beacon_pos, beacon, evidence: vec![1] }.encode();
-        let mut message = Message { kind: MessageKind::Admit, index: NodeIndex(0), inst: [0; 32], body, sig: [0; 64] };
-        message.sig = key.sign(&message.signed_bytes(&w.cluster_id)).to_bytes();
-        Command::Ceremony(message)
-    };
+    let admit = |w: &World, key: &SigningKey, incarnation| Command::Ceremony(w.admit(key, 2, incarnation).0);
     // Node 3 proposes it, nobody vouches for it.
     let lie = admit(&w, &stranger(66), u64::MAX);
     let _refused_or_not = w.code(&lie);
@@ -300,7 +248,7 @@ fn m10_an_admit_of_the_last_incarnation_locks_nobody_out() {
 #[test]
 fn m10_an_admit_is_proposed_by_the_node_that_it_is_about() {
     let w = World::formed(Rate::DEFAULT);
-    let admit = Command::Ceremony(admit_of(&w, &stranger(67), 2, 1));
+    let admit = Command::Ceremony(w.admit(&stranger(67), 2, 1).0);
     assert_eq!(KmsMachine::proposer(&admit.encode()), Some(Seat(2)));
     for other in [Command::Checkpoint, w.recorded(vec![w.intent(1)])] {
         assert_eq!(KmsMachine::proposer(&other.encode()), None, "any node may");
@@ -338,14 +286,13 @@ fn m10_a_node_that_comes_back_without_end_does_not_fill_the_state() {
     let vouchers = [(1, w.nodes[0].clone()), (2, w.nodes[1].clone())];
     let mut admitted = 0;
     for number in 0..60u8 {
-        let admit = admit_of(&w, &stranger(100 + number), 3, 0);
-        let hash = AdmitBody::digest(&admit.body).to_vec();
+        let (admit, hash) = w.admit(&stranger(100 + number), 3, 0);
         if w.code(&Command::Ceremony(admit)).is_some() {
             continue;
         }
         admitted += 1;
         for (index, key) in &vouchers {
-            let vouch = told(&w, key, MessageKind::Vouch, *index, hash.clone());
+            let vouch = messages::vouch(&w.cluster_id, key, *index, hash);
             assert_eq!(w.code(&Command::Ceremony(vouch)), None);
         }
     }
@@ -354,6 +301,6 @@ fn m10_a_node_that_comes_back_without_end_does_not_fill_the_state() {
     for beat in 1..=130 {
         assert_eq!(w.beacon(&[T0 + beat * 30_000, T0 + beat * 30_000]), None);
     }
-    let honest = admit_of(&w, &stranger(99), 3, 0);
+    let honest = w.admit(&stranger(99), 3, 0).0;
     assert_eq!(w.code(&Command::Ceremony(honest)), None);
 }

@@ -10,7 +10,7 @@ const DAY: u64 = 24 * HOUR;
 
 impl World {
     fn log_time(&self) -> u64 {
-        self.machine.state().unwrap().log_time.0 - T0
+        self.state().log_time.0 - T0
     }
 
     fn clocks(&mut self, at: u64) -> Option<RefusalCode> {
@@ -55,25 +55,17 @@ fn s7_a_cluster_that_was_off_for_a_year_goes_on_when_k_operators_say_so() {
     let year = 365 * DAY;
     assert_eq!(w.clocks(year), Some(RefusalCode::ClockStep));
     let until = T0 + year + HOUR;
-    let action = Action {
-        cluster_id: w.cluster_id,
-        kind: ActionKind::Resume,
-        object: Object::Settings,
-        base_version: 0,
-        body: until.to_be_bytes().to_vec(),
-        not_after: UnixMillis(T0 + HOUR),
-    };
-    let one = w.approvals(&action, 1);
+    let action = w.action(ActionKind::Resume, Object::Settings, until.to_be_bytes().to_vec());
     let action_id = action.id();
-    assert_eq!(w.code(&Command::Governance(Entry::Propose { action: action.clone(), approvals: one })), None);
+    assert_eq!(w.propose(action.clone(), 1), None);
     assert_eq!(w.clocks(year), Some(RefusalCode::ClockStep), "one operator is not k");
-    let both = w.approvals(&action, 2);
+    let both = messages::approvals(&action, &operators()[..2]);
     assert_eq!(w.code(&Command::Governance(Entry::Approve { action_id, approvals: both })), None);
-    assert_eq!(approved_until(w.machine.state().unwrap()), UnixMillis(until));
+    assert_eq!(approved_until(w.state()), UnixMillis(until));
     assert_eq!(w.clocks(2 * year), Some(RefusalCode::ClockStep), "not further than they said");
     assert_eq!(w.clocks(year), None);
     assert_eq!(w.log_time(), year);
-    assert!(leap(w.machine.state().unwrap(), UnixMillis(T0 + year + 2 * DAY)).is_err(), "the approval is used up");
+    assert!(leap(w.state(), UnixMillis(T0 + year + 2 * DAY)).is_err(), "the approval is used up");
     // A body that is no moment is refused.
     let short = w.govern(ActionKind::Resume, Object::Settings, 1, vec![1; 7], 9);
     assert!(matches!(short, Some(RefusalCode::BadActionBody | RefusalCode::ActionExpired)), "{short:?}");

@@ -17,7 +17,7 @@ fn kinds(w: &World, from: usize) -> Vec<RecordKind> {
     w.leaves[from..].iter().map(|leaf| Record::decode(&leaf.record).unwrap().kind).collect()
 }
 
-fn judged(w: &World) -> Result<dstack_audit::LogReport, AuditError> {
+fn verified(w: &World) -> Result<dstack_audit::LogReport, AuditError> {
     verify_log(w.cluster_id, [], w.leaves.iter().map(|leaf| (leaf.record.clone(), Some(leaf.body.clone()))))
 }
 
@@ -26,15 +26,15 @@ fn judged(w: &World) -> Result<dstack_audit::LogReport, AuditError> {
 fn a_leader_that_names_another_node_spends_and_records_nothing() {
     let mut w = World::formed(Rate { per_second: 100, burst: 100 });
     let intent = legacy(&w, 1, NAMED, 7);
-    let right = w.spoken(1, NAMED, vec![intent.clone()]);
+    let right = w.batch(1, NAMED, vec![intent.clone()]);
     let mut bent = right.clone();
     bent.sig[3] ^= 1;
     let other = legacy(&w, 2, NAMED, 7);
     let elsewhere = IntentBatch { statements: vec![[8; 32]], ..right.clone() };
     let lies = [
         ("unsigned", Command::Intents(IntentBatch { sig: [0; 64], ..right.clone() })),
-        ("signed by the liar", Command::Intents(w.spoken(0, NAMED, vec![intent.clone()]))),
-        ("signed by the liar in its own name", Command::Intents(w.spoken(0, 1, vec![intent.clone()]))),
+        ("signed by the liar", Command::Intents(w.batch(0, NAMED, vec![intent.clone()]))),
+        ("signed by the liar in its own name", Command::Intents(w.batch(0, 1, vec![intent.clone()]))),
         ("a bent signature", Command::Intents(bent)),
         ("another statement", Command::Intents(elsewhere)),
         ("the signature of another batch", Command::Intents(IntentBatch { intents: vec![other], ..right.clone() })),
@@ -42,16 +42,16 @@ fn a_leader_that_names_another_node_spends_and_records_nothing() {
             "an intent smuggled into a signed batch",
             Command::Intents(IntentBatch { intents: vec![intent.clone(), legacy(&w, 3, NAMED, 8)], ..right.clone() }),
         ),
-        ("an index without a seat", Command::Intents(w.spoken(0, 9, vec![Intent { coordinator: NodeIndex(9), ..intent.clone() }]))),
+        ("an index without a seat", Command::Intents(w.batch(0, 9, vec![Intent { coordinator: NodeIndex(9), ..intent.clone() }]))),
     ];
-    let before = w.machine.state().unwrap().clone();
+    let before = w.state().clone();
     for (what, command) in lies {
         let from = w.leaves.len();
         let answer = w.apply(&command);
         assert!(codes(&answer).iter().all(|code| *code == Some(RefusalCode::NotTheCoordinator)), "{what}: {answer:?}");
         assert!(w.effects.contains(&Effect::Rejected { kind: RecordKind::Intent, code: RefusalCode::NotTheCoordinator }), "{what}");
         assert!(kinds(&w, from).iter().all(|kind| *kind == RecordKind::Intent), "{what}: no word of anybody is recorded");
-        let after = w.machine.state().unwrap();
+        let after = w.state();
         assert_eq!(
             (&after.intents, &after.node_rates, &after.sightings, &after.release_rates),
             (&before.intents, &before.node_rates, &before.sightings, &before.release_rates),
@@ -60,15 +60,15 @@ fn a_leader_that_names_another_node_spends_and_records_nothing() {
     }
     // What was refused is not lost: the node itself records it.
     assert_eq!(codes(&w.apply(&Command::Intents(right.clone()))), [None]);
-    assert_eq!(w.machine.state().unwrap().node_rates.keys().copied().collect::<Vec<_>>(), [(NodeIndex(NAMED), Mode::Legacy)]);
+    assert_eq!(w.state().node_rates.keys().copied().collect::<Vec<_>>(), [(NodeIndex(NAMED), Mode::Legacy)]);
     // Brought again by whoever has seen it, it is the same intent: no leaf, nothing spent.
-    let spent = w.machine.state().unwrap().node_rates.clone();
+    let spent = w.state().node_rates.clone();
     let size = w.machine.size();
     let again = w.apply(&Command::Intents(right));
     assert_eq!(codes(&again), [None]);
     assert_eq!((again.outcomes[0].pos, w.machine.size()), (size - 1, size));
-    assert_eq!(w.machine.state().unwrap().node_rates, spent);
-    assert_eq!(judged(&w).unwrap().combined, BTreeMap::from([(NodeIndex(NAMED), 1)]));
+    assert_eq!(w.state().node_rates, spent);
+    assert_eq!(verified(&w).unwrap().combined, BTreeMap::from([(NodeIndex(NAMED), 1)]));
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn one_signature_stands_for_the_batch_of_all_modes() {
     let mut w = World::formed(Rate { per_second: 100, burst: 100 });
     let from = w.leaves.len();
     let batch = vec![w.intent(1), legacy(&w, 1, NAMED, 7), w.intent(2), legacy(&w, 2, NAMED, 7), legacy(&w, 1, NAMED, 7)];
-    let answer = w.apply(&Command::Intents(w.spoken(1, NAMED, batch.clone())));
+    let answer = w.apply(&Command::Intents(w.batch(1, NAMED, batch.clone())));
     assert_eq!(codes(&answer), [None; 5]);
     let first = from as u64;
     let positions: Vec<u64> = answer.outcomes.iter().map(|outcome| outcome.pos).collect();
@@ -91,12 +91,12 @@ fn one_signature_stands_for_the_batch_of_all_modes() {
     }
     // A wrong signature spends nobody's rate, neither does an intent of mode C that was not under it.
     let mixed = vec![w.intent(3), legacy(&w, 5, NAMED, 7)];
-    let smuggled = IntentBatch { intents: vec![w.intent(4), w.intent(3), legacy(&w, 5, NAMED, 7)], ..w.spoken(1, NAMED, mixed.clone()) };
-    for lie in [w.spoken(0, NAMED, mixed), smuggled] {
+    let smuggled = IntentBatch { intents: vec![w.intent(4), w.intent(3), legacy(&w, 5, NAMED, 7)], ..w.batch(1, NAMED, mixed.clone()) };
+    for lie in [w.batch(0, NAMED, mixed), smuggled] {
         let answer = w.apply(&Command::Intents(lie));
         assert!(codes(&answer).iter().all(|code| *code == Some(RefusalCode::NotTheCoordinator)), "{answer:?}");
     }
-    let report = judged(&w).unwrap();
+    let report = verified(&w).unwrap();
     assert_eq!(report.combined, BTreeMap::from([(NodeIndex(NAMED), 2)]));
     assert_eq!(report.intents["legacy"], (2, 2));
 }
@@ -112,11 +112,11 @@ fn m11_a_node_that_makes_up_releases_spends_its_own_rate() {
     assert_eq!(by(&mut w, 3, &[1, 2, 3, 4]), [None, None, limited, limited]);
     assert_eq!(by(&mut w, 1, &[5, 6]), [None, None], "guests of another node have theirs");
     assert_eq!(by(&mut w, 2, &[1]), [None], "recorded already: nothing is spent");
-    assert_eq!(above_rate(w.machine.state().unwrap(), &w.intent(7), NodeIndex(1)), Some(1000));
-    assert_eq!(above_rate(w.machine.state().unwrap(), &w.intent(7), NodeIndex(2)), None);
-    assert_eq!(w.machine.state().unwrap().release_rates.len(), 2);
+    assert_eq!(above_rate(w.state(), &w.intent(7), NodeIndex(1)), Some(1000));
+    assert_eq!(above_rate(w.state(), &w.intent(7), NodeIndex(2)), None);
+    assert_eq!(w.state().release_rates.len(), 2);
     assert_eq!(w.beacon(&[T0 + 2000, T0 + 2000]), None);
-    assert!(w.machine.state().unwrap().release_rates.is_empty(), "full buckets have no rows");
+    assert!(w.state().release_rates.is_empty(), "full buckets have no rows");
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn a_log_in_which_a_node_is_named_without_its_word_is_found_offline() {
     let from = w.leaves.len();
     let command = w.recorded(vec![legacy(&w, 1, NAMED, 7)]);
     assert_eq!(w.code(&command), None);
-    assert_eq!(judged(&w).unwrap().combined, BTreeMap::from([(NodeIndex(NAMED), 1)]));
+    assert_eq!(verified(&w).unwrap().combined, BTreeMap::from([(NodeIndex(NAMED), 1)]));
     // The log as dishonest nodes would have written it: the leaf after the word replaced, the word replaced, the word left out.
     let entry = |w: &World, at: usize, kind: RecordKind, body: Vec<u8>| {
         let record = Record { pos: at as u64, body_hash: body_hash(kind, &body), ..Record::decode(&w.leaves[at].record).unwrap() };
@@ -138,14 +138,14 @@ fn a_log_in_which_a_node_is_named_without_its_word_is_found_offline() {
     let stands = "an applied intent of modes L and E stands behind its coordinator's signature";
     let honest = w.leaves.clone();
     w.leaves[from + 1] = entry(&w, from + 1, RecordKind::Intent, legacy(&w, 2, NAMED, 7).encode());
-    assert_eq!(rule(judged(&w)), (from + 1, stands));
+    assert_eq!(rule(verified(&w)), (from + 1, stands));
     w.leaves = honest.clone();
-    let liars = w.spoken(0, NAMED, vec![legacy(&w, 1, NAMED, 7)]).signature().encode();
+    let liars = w.batch(0, NAMED, vec![legacy(&w, 1, NAMED, 7)]).signature().encode();
     w.leaves[from] = entry(&w, from, RecordKind::Coordinator, liars);
-    assert_eq!(judged(&w).unwrap_err(), AuditError::BadSignature { index: NodeIndex(NAMED) });
+    assert_eq!(verified(&w).unwrap_err(), AuditError::BadSignature { index: NodeIndex(NAMED) });
     w.leaves = honest;
     let intent = w.leaves[from + 1].body.clone();
     w.leaves[from] = entry(&w, from, RecordKind::Intent, intent);
     w.leaves.truncate(from + 1);
-    assert_eq!(rule(judged(&w)), (from, stands));
+    assert_eq!(rule(verified(&w)), (from, stands));
 }

@@ -1,11 +1,9 @@
 //! Env attempts: one at a time, numbered, ending by a key or by log time; the key pinned.
 
-use dstack_protocol::env::{EnvAttempt, EnvPubBody, combiner};
+use dstack_protocol::env::combiner;
 
 use super::*;
 use crate::commands::env_key;
-
-const GENERATION: Generation = Generation(0);
 
 fn attempt(number: u8) -> Command {
     Command::Env(EnvAttempt { app_id: APP, generation: GENERATION, attempt: number, operator: None })
@@ -21,15 +19,15 @@ impl World {
 
     fn publish(&self, node: u16, number: u8, envpub: [u8; 32]) -> Command {
         let body = EnvPubBody { app_id: APP, generation: GENERATION, attempt: number, envpub }.encode();
-        self.sign(usize::from(node) - 1, MessageKind::EnvPub, node, [0; 32], body)
+        self.message(node, MessageKind::EnvPub, [0; 32], body)
     }
 
     fn combiner(&self) -> u16 {
-        self.machine.state().unwrap().env_keys[&(GENERATION, APP)].combiner.0
+        self.state().env_keys[&(GENERATION, APP)].combiner.0
     }
 
     fn due(&self) -> Option<u8> {
-        env_key::due(self.machine.state().unwrap()).map(|attempt| attempt.attempt)
+        env_key::due(self.state()).map(|attempt| attempt.attempt)
     }
 }
 
@@ -44,14 +42,14 @@ fn an_app_registered_before_the_root_gets_its_attempt_with_it() {
     assert_eq!(w.code(&attempt(1)), Some(RefusalCode::RootMissing));
     w.dkg();
     assert_eq!(w.due(), Some(1));
-    let refusal = w.machine.state().unwrap().env_key(GENERATION, &APP).unwrap_err();
+    let refusal = w.state().env_key(GENERATION, &APP).unwrap_err();
     assert_eq!((refusal.code, refusal.got.as_str()), (RefusalCode::EnvKeyMissing, "no attempt yet"));
     assert_eq!(w.code(&attempt(1)), None);
     assert_eq!(
         w.leaves.last().map(|leaf| leaf.body.clone()),
         Some(EnvAttempt { app_id: APP, generation: GENERATION, attempt: 1, operator: None }.encode())
     );
-    let state = w.machine.state().unwrap();
+    let state = w.state();
     let row = &state.env_keys[&(GENERATION, APP)];
     assert_eq!(row.attempt_pos, state.size - 1);
     let holders: Vec<NodeIndex> = (1..=3).map(NodeIndex).collect();
@@ -64,7 +62,7 @@ fn an_app_registered_before_the_root_gets_its_attempt_with_it() {
 #[test]
 fn only_the_named_node_publishes_and_the_key_is_pinned() {
     let mut w = World::formed(Rate { per_second: 1, burst: 1 });
-    let policy = |w: &World| w.machine.state().unwrap().env_key(GENERATION, &APP);
+    let policy = |w: &World| w.state().env_key(GENERATION, &APP);
     assert_eq!(w.code(&w.publish(1, 1, [9; 32])), Some(RefusalCode::EnvNotNamed), "no attempt");
     assert_eq!(w.code(&attempt(2)), Some(RefusalCode::EnvAttemptOpen), "numbered from 1");
     assert_eq!(w.code(&attempt(1)), None);
@@ -89,7 +87,7 @@ fn only_the_named_node_publishes_and_the_key_is_pinned() {
     assert_eq!(w.code(&w.publish(named, 1, [7; 32])), Some(RefusalCode::EnvKeyPinned));
     assert_eq!(w.code(&attempt(2)), Some(RefusalCode::EnvKeyPinned));
     assert_eq!(w.due(), None);
-    assert_eq!(w.machine.state().unwrap().env_key(GENERATION, &AppId([9; 20])).unwrap_err().code, RefusalCode::AppUnknown);
+    assert_eq!(w.state().env_key(GENERATION, &AppId([9; 20])).unwrap_err().code, RefusalCode::AppUnknown);
 }
 
 #[test]
@@ -110,15 +108,15 @@ fn attempts_end_by_log_time_and_the_fourth_is_an_operators() {
     assert!(named.windows(2).any(|pair| pair[0] != pair[1]), "the number of the attempt moves the name: {named:?}");
     assert_eq!(w.code(&attempt(4)), Some(RefusalCode::EnvAttemptsSpent));
     assert_eq!(w.code(&w.by_operator(4, &SigningKey::from_bytes(&[99; 32]))), Some(RefusalCode::BadApproval));
-    let Command::Env(mut forged) = w.by_operator(4, &w.operators[0]) else { unreachable!() };
+    let Command::Env(mut forged) = w.by_operator(4, &operators()[0]) else { unreachable!() };
     forged.operator.as_mut().unwrap().1[1] ^= 1;
     assert_eq!(w.code(&Command::Env(forged)), Some(RefusalCode::BadApproval));
-    let Command::Env(mut replayed) = w.by_operator(4, &w.operators[0]) else { unreachable!() };
+    let Command::Env(mut replayed) = w.by_operator(4, &operators()[0]) else { unreachable!() };
     replayed.attempt = 5;
     assert_eq!(w.code(&Command::Env(replayed)), Some(RefusalCode::EnvAttemptOpen));
-    assert_eq!(w.code(&w.by_operator(4, &w.operators[0])), None);
+    assert_eq!(w.code(&w.by_operator(4, &operators()[0])), None);
     assert_eq!(w.code(&w.publish(w.combiner(), 4, [9; 32])), None);
-    assert_eq!(w.machine.state().unwrap().env_key(GENERATION, &APP), Ok([9; 32]));
+    assert_eq!(w.state().env_key(GENERATION, &APP), Ok([9; 32]));
 }
 
 #[test]
@@ -137,7 +135,7 @@ fn a_published_key_survives_a_snapshot_and_a_forged_one_does_not() {
     let restored = w.machine.restored(&w.machine.snapshot()).unwrap();
     assert_eq!(restored.state().unwrap().env_key(GENERATION, &APP), Ok([9; 32]));
     let change = |change: &dyn Fn(&mut dstack_protocol::state::EnvRow)| {
-        let mut state = w.machine.state().unwrap().clone();
+        let mut state = w.state().clone();
         change(state.env_keys.get_mut(&(GENERATION, APP)).unwrap());
         w.machine.restored(&state.to_bytes()).err()
     };

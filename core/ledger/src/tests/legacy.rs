@@ -8,7 +8,7 @@ fn a_sighting_is_of_the_statement_and_not_of_its_encoding() {
     let over = |w: &World, number: u32, encoding: u8| {
         let intents = vec![legacy(w, number, 1, encoding)];
         let unsigned = IntentBatch { coordinator: NodeIndex(1), sig: [0; 64], intents, statements: vec![[7; 32]] };
-        Command::Intents(w.told(0, unsigned))
+        Command::Intents(w.signed_batch(0, unsigned))
     };
     for (at, expected) in [(0, None), (86_400_000, None), (86_400_001, Some(RefusalCode::EvidenceSeen))] {
         if at > 0 {
@@ -19,7 +19,7 @@ fn a_sighting_is_of_the_statement_and_not_of_its_encoding() {
             assert_eq!(w.code(&command), expected, "encoding {encoding} after {at} ms");
         }
     }
-    let sightings = &w.machine.state().unwrap().sightings;
+    let sightings = &w.state().sightings;
     assert_eq!(sightings[&APP].iter().map(|(name, at)| (*name, at.0)).collect::<Vec<_>>(), [([7; 32], T0)]);
 }
 
@@ -42,7 +42,7 @@ fn a_serving_node_spends_thirty_seconds_worth_and_waits_for_log_time() {
     let later = legacy(&w, burst + 1, 1, 7);
     assert_eq!(outcome(&mut w, later).0, None);
     assert_eq!(w.beacon(&[T0 + 30_100, T0 + 30_100]), None);
-    assert!(w.machine.state().unwrap().node_rates.is_empty(), "full buckets have no rows");
+    assert!(w.state().node_rates.is_empty(), "full buckets have no rows");
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn first_sightings_are_noted_by_accepted_intents_and_kept_for_400_days() {
     let day = 86_400_000;
     let mut w = World::formed(Rate { per_second: 1, burst: 2 });
     let seen = |w: &World| -> Vec<(u8, u64)> {
-        w.machine.state().unwrap().sightings.get(&APP).into_iter().flatten().map(|(hash, at)| (hash[0], at.0 - T0)).collect()
+        w.state().sightings.get(&APP).into_iter().flatten().map(|(hash, at)| (hash[0], at.0 - T0)).collect()
     };
     let stranger = legacy(&w, 0, 9, 1);
     assert_eq!(outcome(&mut w, stranger).0, Some(RefusalCode::NotTheCoordinator), "no node of that index");

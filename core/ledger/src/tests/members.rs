@@ -1,15 +1,9 @@
 //! Revocations that take a node out, at each place of the machine that asks who is a member.
 
-use dstack_protocol::adopt::{Adopt, AdoptBasis};
-use dstack_protocol::env::{EnvAttempt, EnvPubBody};
 use dstack_protocol::governance::Mono;
-use dstack_protocol::sign::{Basis, SignAsk};
-use dstack_protocol::state::{Blob, RootRow, State};
 
 use super::*;
 use crate::commands::{admission::next_incarnation, intents::above_rate};
-
-const GENERATION: Generation = Generation(0);
 
 /// A node that shares neither platform nor measurement with the others.
 fn third() -> AllowedNode {
@@ -20,11 +14,8 @@ fn third() -> AllowedNode {
 fn mixed() -> World {
     let mut w = World::new();
     w.kinds[2] = third();
-    let mut w = w.grown(Rate { per_second: 100, burst: 100 });
-    let state = w.machine.state.as_mut().unwrap();
-    let prf = state.roots[&(GENERATION, RootTag::Prf)].clone();
-    let public_key = Blob(SigningKey::from_bytes(&[77; 32]).verifying_key().to_bytes().to_vec());
-    state.roots.insert((GENERATION, RootTag::Ca), RootRow { public_key, ..prf });
+    let mut w = w.with_root_and_app(Rate { per_second: 100, burst: 100 });
+    signing_roots::insert(w.machine.state.as_mut().unwrap());
     w
 }
 
@@ -52,35 +43,14 @@ fn revocable() -> Vec<Object> {
 }
 
 impl World {
-    fn state(&self) -> &State {
-        self.machine.state().unwrap()
-    }
-
     fn revoke(&mut self, object: &Object, approvals: usize) -> Option<RefusalCode> {
-        let base_version = self.state().governance.versions.get(object).copied().unwrap_or(0);
-        let not_after = self.state().log_time.plus_ms(1_000_000);
-        let (cluster_id, object) = (self.cluster_id, object.clone());
-        let action = Action { cluster_id, kind: ActionKind::Revoke, object, base_version, body: vec![], not_after };
-        let approvals = self.approvals(&action, approvals);
-        self.code(&Command::Governance(Entry::Propose { action, approvals }))
+        self.propose(self.action(ActionKind::Revoke, object.clone(), vec![]), approvals)
     }
 
     /// An Admit for that seat with a new key, and the hash that vouches name.
-    fn newcomer(&self, seat: u16, key: u8, node: AllowedNode) -> (Command, [u8; 32]) {
-        let key = SigningKey::from_bytes(&[key; 32]);
-        let (beacon_pos, beacon) = view::latest_beacon(self.state()).map(|(pos, row)| (pos, row.value)).unwrap();
-        let (seat, node_key) = (Seat(seat), key.verifying_key().to_bytes());
-        let incarnation = next_incarnation(self.state(), seat);
-        let body = AdmitBody { seat, node_key, incarnation, node, beacon_pos, beacon, evidence: vec![1] }.encode();
-        let hash = AdmitBody::digest(&body);
-        let mut message = Message { kind: MessageKind::Admit, index: NodeIndex(0), inst: [0; 32], body, sig: [0; 64] };
-        message.sig = key.sign(&message.signed_bytes(&self.cluster_id)).to_bytes();
-        (Command::Ceremony(message), hash)
-    }
-
-    fn vouch(&mut self, node: usize, hash: [u8; 32]) -> Option<RefusalCode> {
-        let vouch = self.sign(node, MessageKind::Vouch, node as u16 + 1, [0; 32], hash.to_vec());
-        self.code(&vouch)
+    fn newcomer(&self, seat: u16, key: u8) -> (Command, [u8; 32]) {
+        let (admit, hash) = self.admit(&genesis::key(key), seat, next_incarnation(self.state(), Seat(seat)));
+        (Command::Ceremony(admit), hash)
     }
 }
 
@@ -102,13 +72,7 @@ const GATES: [Gate; 11] = [
         let command = w.recorded(vec![intent]);
         w.code(&command).is_none()
     }),
-    ("asks for an issuing CA", |w, n| {
-        let (beacon_pos, _) = view::latest_beacon(w.state()).unwrap();
-        let (author, object) = (NodeIndex(n as u16 + 1), sign::issuing(n as u16 + 1, 3));
-        let mut ask = SignAsk { author, beacon_pos, object, basis: Basis::State, sig: [0; 64] };
-        ask.sig = w.nodes[n].sign(&ask.signed_bytes(&w.cluster_id)).to_bytes();
-        w.code(&Command::Sign(ask)).is_none()
-    }),
+    ("asks for an issuing CA", |w, n| w.code(&w.sign_ask(n, &sign::issuing(n as u16 + 1, 3), Basis::State)).is_none()),
     ("computes an env key", |w, n| {
         let attempt = EnvAttempt { app_id: APP, generation: GENERATION, attempt: 1, operator: None };
         w.code(&Command::Env(attempt));
@@ -116,24 +80,21 @@ const GATES: [Gate; 11] = [
         let Some(row) = rows.get_mut(&(GENERATION, APP)) else { return false };
         row.combiner = NodeIndex(n as u16 + 1);
         let body = EnvPubBody { app_id: APP, generation: GENERATION, attempt: 1, envpub: [9; 32] }.encode();
-        let published = w.sign(n, MessageKind::EnvPub, n as u16 + 1, [0; 32], body);
+        let published = w.message(n as u16 + 1, MessageKind::EnvPub, [0; 32], body);
         w.code(&published).is_none()
     }),
     ("adopts apps", |w, n| {
-        let (beacon_pos, _) = view::latest_beacon(w.state()).unwrap();
-        let author = NodeIndex(n as u16 + 1);
-        let mut adopt = Adopt { app_id: AppId([8; 20]), basis: AdoptBasis::Booted, author, beacon_pos, sig: [0; 64] };
-        adopt.sig = w.nodes[n].sign(&adopt.signed_bytes(&w.cluster_id)).to_bytes();
+        let adopt = w.adoption(n as u16 + 1, n as u16 + 1, AppId([8; 20]), AdoptBasis::Booted);
         // Nothing is delegated here: a member is told so, a stranger is not even heard.
         w.code(&Command::Adopt(adopt)) != Some(RefusalCode::NotAdmitted)
     }),
     ("vouches", |w, n| {
-        let (admit, hash) = w.newcomer(1, 60, node_kind());
+        let (admit, hash) = w.newcomer(1, 60);
         assert_eq!(w.code(&admit), None);
-        w.vouch(n, hash).is_none()
+        w.vouch(n as u16 + 1, hash).is_none()
     }),
     ("takes its seat again after a restart", |w, n| {
-        let (admit, _) = w.newcomer(n as u16 + 1, 61, w.kinds[n].clone());
+        let (admit, _) = w.newcomer(n as u16 + 1, 61);
         w.code(&admit).is_none()
     }),
 ];
@@ -191,7 +152,7 @@ fn s6_the_emergency_brake_is_no_switch_that_turns_the_cluster_off() {
     assert_eq!(w.revoke(&second, 1), None);
     let (action_id, row) = w.state().governance.pending.iter().next().map(|(id, row)| (*id, row.clone())).unwrap();
     assert!(!w.state().governance.revoked.contains(&second), "one operator stopped the cluster");
-    let approvals = w.approvals(&row.action, 2);
+    let approvals = messages::approvals(&row.action, &operators()[..2]);
     assert_eq!(w.code(&Command::Governance(Entry::Approve { action_id, approvals })), None);
     assert!(w.state().governance.revoked.contains(&second), "k operators may");
     // Nothing moves any more.
@@ -214,18 +175,17 @@ fn s6_a_revocation_ends_what_the_node_takes_part_in() {
     let mut w = World::new();
     w.form();
     assert_eq!(w.beacon(&[T0, T0]), None);
-    w.joined(1);
-    let (admit, hash) = w.newcomer(1, 60, node_kind());
-    assert_eq!((w.code(&admit), w.vouch(2, hash)), (None, None));
+    w.join_all(1);
+    let (admit, hash) = w.newcomer(1, 60);
+    assert_eq!((w.code(&admit), w.vouch(3, hash)), (None, None));
     assert_eq!(w.revoke(&Object::Seat(Seat(3)), 1), None);
     assert!(w.state().attempt.as_ref().unwrap().ended, "it would have got a share");
-    assert_eq!(w.vouch(1, hash), Some(RefusalCode::UnknownInstance), "the revoked node's vouch still counts");
-    let abort = Command::Step(Step { kind: StepKind::Aborted, join_id: World::open(1).join_id(&w.cluster_id) });
-    assert_eq!(w.code(&abort), None);
+    assert_eq!(w.vouch(2, hash), Some(RefusalCode::UnknownInstance), "the revoked node's vouch still counts");
+    assert_eq!(w.end_attempt(1, StepKind::Aborted), None);
     // The next attempt is among those who are left.
     let members = vec![NodeIndex(1), NodeIndex(2)];
-    let next = Open { dealers: members.clone(), holders: members, ..World::open(2) };
-    assert_eq!(w.code(&Command::Open(World::open(2))), Some(RefusalCode::OutOfOrder));
+    let next = Open { dealers: members.clone(), holders: members, ..messages::open(3, 2) };
+    assert_eq!(w.code(&Command::Open(messages::open(3, 2))), Some(RefusalCode::OutOfOrder));
     assert_eq!(w.code(&Command::Open(next)), None);
 }
 
@@ -233,14 +193,14 @@ fn s6_a_revocation_ends_what_the_node_takes_part_in() {
 #[test]
 fn s6_the_whole_log_verifies_with_revocations_between_admissions() {
     let mut w = mixed();
-    let (admit, hash) = w.newcomer(2, 60, node_kind());
-    assert_eq!((w.code(&admit), w.vouch(2, hash)), (None, None));
+    let (admit, hash) = w.newcomer(2, 60);
+    assert_eq!((w.code(&admit), w.vouch(3, hash)), (None, None));
     assert_eq!(w.revoke(&Object::Seat(Seat(3)), 1), None);
     // Posted again: two vouches of those in force fill the seat, the revoked node's is none of them.
-    let (admit, hash) = w.newcomer(2, 61, node_kind());
-    assert_eq!((w.code(&admit), w.vouch(2, hash), w.vouch(0, hash)), (None, Some(RefusalCode::NotAdmitted), None));
+    let (admit, hash) = w.newcomer(2, 61);
+    assert_eq!((w.code(&admit), w.vouch(3, hash), w.vouch(1, hash)), (None, Some(RefusalCode::NotAdmitted), None));
     assert_eq!(w.state().members_version, 0);
-    assert_eq!(w.vouch(1, hash), None);
+    assert_eq!(w.vouch(2, hash), None);
     assert_eq!(w.state().members_version, 1);
     let signers = view::signers(w.state()).unwrap();
     assert_eq!((signers.keys.keys().map(|index| index.0).collect::<Vec<_>>(), signers.quorum), (vec![1, 4], 2));

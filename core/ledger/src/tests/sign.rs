@@ -1,41 +1,27 @@
 //! Asks for signatures and signatures stored: pins, limits, replacement, forgeries, snapshots.
 
-use dstack_certificates::PublicKey;
-use dstack_certificates::issue::{assemble, to_be_signed};
-use dstack_protocol::ceremony::MessageKind;
-use dstack_protocol::env::{EnvAttempt, EnvPubBody};
 use dstack_protocol::governance::HostsBody;
-use dstack_protocol::sign::{Basis, SignAsk, SignObject, Signed};
-use dstack_protocol::state::{AskRow, Blob, RootRow};
+use dstack_protocol::sign::Signed;
+use dstack_protocol::state::AskRow;
 
 use super::*;
 use crate::commands::{env_key, signature};
 
-const GENERATION: Generation = Generation(0);
-
 /// A formed world whose roots `ca` and `id` are whole keys, as no cluster has them.
 pub(super) struct Roots {
     pub(super) w: World,
-    ca: SigningKey,
-    id: k256::ecdsa::SigningKey,
     beat: u64,
 }
 
 impl Roots {
     pub(super) fn new() -> Self {
         let mut w = World::formed(Rate { per_second: 100, burst: 1000 });
-        let ca = SigningKey::from_bytes(&[77; 32]);
-        let id = k256::ecdsa::SigningKey::from_slice(&[78; 32]).unwrap();
-        let state = w.machine.state.as_mut().unwrap();
-        let prf = state.roots[&(GENERATION, RootTag::Prf)].clone();
-        let row = |public_key: Vec<u8>| RootRow { public_key: Blob(public_key), ..prf.clone() };
-        state.roots.insert((GENERATION, RootTag::Ca), row(ca.verifying_key().to_bytes().to_vec()));
-        state.roots.insert((GENERATION, RootTag::Id), row(id.verifying_key().to_sec1_bytes().to_vec()));
-        Self { w, ca, id, beat: T0 }
+        signing_roots::insert(w.machine.state.as_mut().unwrap());
+        Self { w, beat: T0 }
     }
 
-    pub(super) fn state(&self) -> &dstack_protocol::state::State {
-        self.w.machine.state().unwrap()
+    pub(super) fn state(&self) -> &State {
+        self.w.state()
     }
 
     /// Moves log time by `ms`.
@@ -44,16 +30,9 @@ impl Roots {
         assert_eq!(self.w.beacon(&[self.beat, self.beat]), None);
     }
 
-    fn ask_command(&self, node: usize, object: &SignObject, basis: Basis) -> Command {
-        let (beacon_pos, _) = view::latest_beacon(self.state()).unwrap();
-        let mut ask = SignAsk { author: NodeIndex(node as u16 + 1), beacon_pos, object: object.clone(), basis, sig: [0; 64] };
-        ask.sig = self.w.nodes[node].sign(&ask.signed_bytes(&self.w.cluster_id)).to_bytes();
-        Command::Sign(ask)
-    }
-
     /// The code, or the position answered.
     fn ask(&mut self, node: usize, object: &SignObject, basis: Basis) -> Result<u64, RefusalCode> {
-        let command = self.ask_command(node, object, basis);
+        let command = self.w.sign_ask(node, object, basis);
         let outcome = self.w.apply(&command).outcomes[0];
         RefusalCode::from_number(outcome.code).map_or(Ok(outcome.pos), Err)
     }
@@ -70,17 +49,7 @@ impl Roots {
     }
 
     fn make(&self, asked: &AskRow) -> Vec<u8> {
-        match asked.object.identity_digest() {
-            None => {
-                let root = PublicKey::Ed25519(self.ca.verifying_key().to_bytes());
-                let tbs = to_be_signed(&self.w.cluster_id, asked, &root, &self.state().kms_hosts()).unwrap();
-                assemble(&tbs, &root, &self.ca.sign(&tbs).to_bytes()).unwrap()
-            }
-            Some(digest) => {
-                let (signature, recid) = self.id.sign_prehash_recoverable(&digest);
-                [signature.to_bytes().as_slice(), &[recid.to_byte()]].concat()
-            }
-        }
+        signing_roots::sign(self.state(), asked)
     }
 
     /// Brings the signature of the ask at `pos`.
@@ -94,18 +63,6 @@ impl Roots {
         let pos = self.ask(node, object, basis).unwrap();
         assert_eq!(self.bring(object, pos), None);
         pos
-    }
-
-    /// Publishes an env key for the app.
-    pub(super) fn publish(&mut self) -> [u8; 32] {
-        let attempt = EnvAttempt { app_id: APP, generation: GENERATION, attempt: 1, operator: None };
-        assert_eq!(self.w.code(&Command::Env(attempt)), None);
-        let combiner = self.state().env_keys[&(GENERATION, APP)].combiner.0;
-        let envpub = [9; 32];
-        let body = EnvPubBody { app_id: APP, generation: GENERATION, attempt: 1, envpub }.encode();
-        let message = self.w.sign(usize::from(combiner) - 1, MessageKind::EnvPub, combiner, [0; 32], body);
-        assert_eq!(self.w.code(&message), None);
-        envpub
     }
 }
 
@@ -159,7 +116,7 @@ fn the_root_certifies_itself_once() {
 fn an_ask_is_its_authors_and_fresh() {
     let mut r = Roots::new();
     let root = SignObject::RootCa { generation: GENERATION };
-    let Command::Sign(good) = r.ask_command(0, &root, Basis::State) else { unreachable!() };
+    let Command::Sign(good) = r.w.sign_ask(0, &root, Basis::State) else { unreachable!() };
     let mut change = |change: &dyn Fn(&mut SignAsk)| {
         let mut ask = good.clone();
         change(&mut ask);
@@ -273,7 +230,7 @@ fn s4_a_seat_is_one_witness_under_whatever_index_its_node_comes_back() {
     let signers = &mut state.members.get_mut(&state.members_version).unwrap().signers;
     let key = signers.remove(&NodeIndex(3)).unwrap();
     signers.insert(NodeIndex(4), key);
-    let Command::Sign(ask) = r.ask_command(2, &app_ca(9), liar) else { unreachable!() };
+    let Command::Sign(ask) = r.w.sign_ask(2, &app_ca(9), liar) else { unreachable!() };
     let mut again = SignAsk { author: NodeIndex(4), ..ask };
     again.sig = r.w.nodes[2].sign(&again.signed_bytes(&r.w.cluster_id)).to_bytes();
     assert_eq!(r.w.code(&Command::Sign(again)), None);
@@ -311,7 +268,7 @@ fn s4_a_wrong_env_key_is_forgotten_with_the_rest_and_another_node_computes_it() 
     let publish = |r: &Roots, attempt: u8, envpub: [u8; 32]| {
         let named = r.state().env_keys[&(GENERATION, APP)].combiner.0;
         let body = EnvPubBody { app_id: APP, generation: GENERATION, attempt, envpub }.encode();
-        r.w.sign(usize::from(named) - 1, MessageKind::EnvPub, named, [0; 32], body)
+        r.w.message(named, MessageKind::EnvPub, [0; 32], body)
     };
     assert_eq!(r.w.code(&attempt(1)), None);
     assert_eq!(r.w.code(&publish(&r, 1, [9; 32])), None);
@@ -385,7 +342,7 @@ fn env_keys_are_signed_as_published_and_dated_by_the_log() {
     let mut r = Roots::new();
     let undated = |envpub| SignObject::EnvKey { generation: GENERATION, app_id: APP, envpub };
     assert_eq!(r.ask(0, &undated([9; 32]), Basis::State), Err(RefusalCode::EnvKeyMissing));
-    let envpub = r.publish();
+    let envpub = r.w.publish_env(APP);
     assert_eq!(r.ask(0, &undated([8; 32]), Basis::State), Err(RefusalCode::SignPinned));
     r.signed(0, &undated(envpub), Basis::State);
 
@@ -513,7 +470,7 @@ fn a_state_after_these_actions_is_taken_from_a_snapshot() {
     assert_eq!(w.govern(ActionKind::ForgetAppKeys, Object::App(APP), 1, vec![], 7), None);
     let hosts = HostsBody(vec!["kms-2.example".to_owned()]).encode();
     assert_eq!(w.govern(ActionKind::SetSeatHosts, Object::Seat(Seat(2)), 0, hosts, 8), None);
-    let state = w.machine.state().unwrap();
+    let state = w.state();
     assert_eq!(state.hosts_of(Seat(2)).into_iter().collect::<Vec<_>>(), ["kms-2.example"]);
     assert_eq!(w.machine.restored(&state.to_bytes()).map(drop), Ok(()));
 }
@@ -546,5 +503,5 @@ fn a_snapshot_is_checked_signature_by_signature() {
     row.open.insert(NodeIndex(2), asked);
     assert!(signature::check_snapshot(&state, &cluster_id).is_err(), "filed under another author");
     // The whole way: the state's bytes come back as they were.
-    assert_eq!(dstack_protocol::state::State::from_bytes(&good.to_bytes()), Ok(good));
+    assert_eq!(State::from_bytes(&good.to_bytes()), Ok(good));
 }

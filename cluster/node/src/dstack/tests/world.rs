@@ -12,18 +12,16 @@ use dstack_actors::combine::OwnRequest;
 use dstack_actors::ports::{Later, Log, read};
 use dstack_attest::wire::{Attestation, CertificateConfig, CertificateRequest, EventVersion, PlatformEvidence, RuntimeEvent, TdxEvent};
 use dstack_attest::x509ext::CertificateEvidence;
-use dstack_certificates::{PublicKey, issue, pem, temp_ca::temp_ca};
+use dstack_certificates::{PublicKey, pem, temp_ca::temp_ca};
 use dstack_protocol::command::{Command as LogCommand, CommandAnswer};
 use dstack_protocol::env::EnvPubBody;
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::sign::{Basis, SignKey, SignObject};
 use dstack_protocol::state::{AskRow, Blob, EnvRow, SignedRow, State};
-use dstack_protocol::{NodeIndex, Refusal, RefusalCode, RootTag, UnixMillis, Wire as _, binding};
+use dstack_protocol::{NodeIndex, Refusal, RefusalCode, UnixMillis, Wire as _, binding};
 use dstack_tee::Device as _;
-use dstack_tee::software::protocol::{Boot, HexArray, HexBytes};
 use dstack_testkit::{Machine, Measured};
-use ed25519_dalek::Signer as _;
 use rcgen::{CertificateParams, CustomExtension, KeyPair, SigningKey as _};
 use serde_json::Value;
 use tokio::runtime::Handle;
@@ -36,53 +34,39 @@ use super::super::listeners::start;
 use super::super::onboard::bootstrap::BootstrapInfo;
 use super::super::signatures::Signatures;
 use crate::config::DstackConfig;
-use dstack_test_cluster::cluster::{APP, COMPOSE, Cluster, copy};
+use dstack_test_cluster::cluster::{APP, Cluster, copy};
 use dstack_test_cluster::holders::Node;
 use dstack_test_cluster::peers::{InProcess, Manner};
-use dstack_test_cluster::{system_now, until};
+use dstack_test_cluster::{client::boot, signing_roots, system_now};
 
 /// The app's env public key, as the log would hold it.
 pub(super) const ENVPUB: [u8; 32] = [0x42; 32];
 
 /// Roots `ca` and `id` with one holder, signing as a committee would: from the rows, with the roots' own rules.
 pub(super) struct Roots {
-    cluster_id: dstack_protocol::ClusterId,
-    ca: ed25519_dalek::SigningKey,
-    id: k256::ecdsa::SigningKey,
-    book: Mutex<BTreeMap<SignKey, SignedRow>>,
+    rows: Mutex<BTreeMap<SignKey, SignedRow>>,
     log: Arc<dyn Log>,
     /// Another key of each app is signed.
     pub(super) are_others_pinned: AtomicBool,
 }
 
 impl Roots {
-    fn ca_public(&self) -> PublicKey {
-        PublicKey::Ed25519(self.ca.verifying_key().to_bytes())
-    }
     pub(super) fn identity(&self) -> Vec<u8> {
-        self.id.verifying_key().to_sec1_point(true).as_bytes().to_vec()
+        signing_roots::identity()
     }
     /// The date of the env key's latest signature with one, s.
     pub(super) fn dated(&self) -> Option<u64> {
-        match self.book.lock().unwrap().get(&SignKey::EnvKeyAt(GENERATION, APP))?.ask.object {
+        match self.rows.lock().unwrap().get(&SignKey::EnvKeyAt(GENERATION, APP))?.ask.object {
             SignObject::EnvKeyAt { timestamp_s, .. } => Some(timestamp_s),
             _ => None,
         }
     }
     fn made(&self, object: SignObject, basis: Basis, pos: u64) -> SignedRow {
-        let (log_time, kms_hosts) = read(&*self.log, |state| (state.log_time, state.kms_hosts())).unwrap();
-        let ask = AskRow { pos, log_time, author: NodeIndex(1), object, basis, attempts: 1 };
-        let bytes = match ask.object.identity_digest() {
-            Some(digest) => {
-                let (signature, recovery) = self.id.sign_prehash_recoverable(&digest);
-                [&signature.to_bytes()[..], &[recovery.to_byte()]].concat()
-            }
-            None => {
-                let tbs = issue::to_be_signed(&self.cluster_id, &ask, &self.ca_public(), &kms_hosts).unwrap();
-                issue::assemble(&tbs, &self.ca_public(), &self.ca.sign(&tbs).to_bytes()).unwrap()
-            }
+        let sign = |state: &State| {
+            let ask = AskRow { pos, log_time: state.log_time, author: NodeIndex(1), object, basis, attempts: 1 };
+            SignedRow { bytes: Blob(signing_roots::sign(state, &ask)), ask, pos: pos + 1 }
         };
-        SignedRow { ask, pos: pos + 1, bytes: Blob(bytes) }
+        read(&*self.log, sign).unwrap()
     }
 }
 
@@ -101,44 +85,38 @@ impl Signatures for Roots {
             let refusal = Refusal::new(RefusalCode::SignPinned, "the key that is pinned", "another");
             return Box::pin(std::future::ready(Err(refusal)));
         }
-        let mut book = self.book.lock().unwrap();
-        let pos = 1000 + u64::try_from(book.len()).unwrap();
-        let row = match book.get(&object.key()) {
+        let mut rows = self.rows.lock().unwrap();
+        let pos = 1000 + u64::try_from(rows.len()).unwrap();
+        let row = match rows.get(&object.key()) {
             Some(row) if row.ask.object == object => row.clone(),
             _ => self.made(object.clone(), basis, pos),
         };
-        book.insert(object.key(), row.clone());
+        rows.insert(object.key(), row.clone());
         Box::pin(std::future::ready(Ok(row)))
     }
 }
 
 /// The log with rows of the two roots and of the env key, which the support's cluster does not make.
-struct Grown {
+struct ExtendedLog {
     log: Arc<dyn Log>,
-    roots: Mutex<Option<Arc<Roots>>>,
+    roots: Arc<Roots>,
 }
 
-impl Log for Grown {
+impl Log for ExtendedLog {
     fn propose(&self, command: LogCommand, patience: Duration) -> Later<Result<CommandAnswer, Refusal>> {
         self.log.propose(command, patience)
     }
     fn show(&self, read: &mut dyn FnMut(Option<&State>)) -> Result<(), Refusal> {
-        let roots = self.roots.lock().unwrap().clone().unwrap();
         self.log.show(&mut |state| {
             let mut state = state.cloned().unwrap();
-            let prf = state.roots[&(GENERATION, RootTag::Prf)].clone();
-            for (tag, key) in [(RootTag::Ca, roots.ca.verifying_key().to_bytes().to_vec()), (RootTag::Id, roots.identity())] {
-                let mut root = prf.clone();
-                root.public_key = Blob(key);
-                state.roots.insert((GENERATION, tag), root);
-            }
+            signing_roots::insert(&mut state);
             let body = EnvPubBody { app_id: APP, generation: GENERATION, attempt: 1, envpub: ENVPUB }.encode();
             let kind = dstack_protocol::ceremony::MessageKind::EnvPub;
             let message = dstack_protocol::ceremony::Message { kind, index: NodeIndex(1), inst: [0; 32], body, sig: [0; 64] };
             let row = EnvRow { attempt: 1, attempt_pos: 9, since: UnixMillis(1), combiner: NodeIndex(1), published: Some(message) };
             state.env_keys.insert((GENERATION, APP), row);
-            let book = roots.book.lock().unwrap();
-            for (key, row) in book.iter() {
+            let rows = self.roots.rows.lock().unwrap();
+            for (key, row) in rows.iter() {
                 let held = dstack_protocol::state::SignRow {
                     open: BTreeMap::new(),
                     signed: Some(row.clone()),
@@ -147,7 +125,7 @@ impl Log for Grown {
                 };
                 state.signatures.insert(*key, held);
             }
-            drop(book);
+            drop(rows);
             read(Some(&state));
         })
     }
@@ -182,14 +160,7 @@ impl World {
         let nodes: Vec<Node> = (1..).zip(&shares).map(|(seat, share)| Node::start(&cluster, seat, copy(share))).collect();
         let dir = tempfile::tempdir().unwrap();
         let log: Arc<dyn Log> = nodes[0].log.clone();
-        let roots = Arc::new(Roots {
-            cluster_id: cluster.id,
-            ca: ed25519_dalek::SigningKey::from_bytes(&[7; 32]),
-            id: k256::ecdsa::SigningKey::from_slice(&[8; 32]).unwrap(),
-            book: Mutex::default(),
-            log,
-            are_others_pinned: AtomicBool::new(false),
-        });
+        let roots = Arc::new(Roots { rows: Mutex::default(), log, are_others_pinned: AtomicBool::new(false) });
         let stop = CancellationToken::new();
         let mut world = Self { cluster, nodes, roots, addresses: Vec::new(), dir, stop };
         world.set_policy(&Cluster::legacy_policy());
@@ -201,15 +172,10 @@ impl World {
         std::fs::write(world.root(), pem::certificate(&root.bytes.0)).unwrap();
         for seat in 1..=3 {
             // The first certificate is made soon after the start.
-            let up = async { world.get(seat, "GetMeta", &[]).await.0 == 200 };
-            tokio::pin!(up);
-            let mut is_up = up.await;
-            while !is_up {
+            while world.get(seat, "GetMeta", &[]).await.0 != 200 {
                 tokio::time::sleep(Duration::from_millis(100)).await;
-                is_up = world.get(seat, "GetMeta", &[]).await.0 == 200;
             }
         }
-        until("three listeners", || (world.addresses.len() == 3).then_some(())).await;
         world
     }
 
@@ -219,7 +185,7 @@ impl World {
         let others = self.nodes.iter().filter(|other| other.seat.0 != seat);
         let manner = |other: &Node| if dead.contains(&other.seat.0) { Manner::Silent } else { Manner::Honest(Arc::clone(&other.holder)) };
         let peers = InProcess::asked_by(seat, others.map(|other| (other.seat.0, manner(other))));
-        let log = Arc::new(Grown { log: node.log.clone(), roots: Mutex::new(Some(Arc::clone(&self.roots))) });
+        let log = Arc::new(ExtendedLog { log: node.log.clone(), roots: Arc::clone(&self.roots) });
         let parts = Parts {
             definition: Arc::clone(&self.cluster.definition),
             seat: node.seat,
@@ -316,13 +282,13 @@ impl Guest {
     /// A guest in the middle of its boot: it has measured itself, and nothing of its keys.
     pub(super) fn booting(world: &World, name: &str) -> Self {
         let Self { machine, key, instance } = Self::new(world, name);
-        let mut events = Measured::guest(&boot_of(name, APP)).td_registers().events;
+        let mut events = Measured::guest(&boot(name, APP)).td_registers().events;
         events.truncate(events.iter().position(|event| event.name == "boot-mr-done").unwrap() + 1);
         Self { machine: machine.running(Measured::Started(events)), key, instance }
     }
 
     pub(super) fn of_app(world: &World, name: &str, app: dstack_protocol::AppId) -> Self {
-        let measured = Measured::guest(&boot_of(name, app));
+        let measured = Measured::guest(&boot(name, app));
         let machine = Machine::tdx(name, &world.cluster.roots).unwrap().running(measured.clone());
         let instance = machine.host().booted(&measured).unwrap().instance_id.0;
         Self { machine, key: KeyPair::generate().unwrap(), instance }
@@ -387,11 +353,6 @@ impl Guest {
         let signature = self.key.sign(&csr).unwrap();
         (csr, signature)
     }
-}
-
-fn boot_of(name: &str, app: dstack_protocol::AppId) -> Boot {
-    let instance_seed = Some(HexBytes(name.as_bytes().to_vec()));
-    Boot { compose: HexBytes(COMPOSE.to_vec()), app_id: Some(HexArray(app.0)), instance_seed, key_provider: None }
 }
 
 /// DER OCTET STRING.

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use dstack_attest::{CollateralBundle, TrustRoots, X509Pool};
 use dstack_protocol::collateral::Pin;
 use dstack_protocol::command::{Command, CommandAnswer};
-use dstack_protocol::genesis::{AllowedNode, Authority, CaAlgorithm, Genesis, SeatGrant, collateral_id};
+use dstack_protocol::genesis::{Genesis, collateral_id};
 use dstack_protocol::log::{Record, RecordKind, body_hash};
 use dstack_protocol::release::Mode;
 use dstack_protocol::state::IntentRow;
-use dstack_protocol::{AppId, Generation, NodeIndex, Platform, RefusalCode, Seat, UnixMillis, Wire};
+use dstack_protocol::{AppId, Generation, NodeIndex, RefusalCode, UnixMillis, Wire};
 use dstack_secret::Secret;
 use dstack_testkit::tdx::{CollateralSpec, bundle_json};
 use dstack_testkit::{SoftwareRoots, Validity};
@@ -36,21 +36,9 @@ impl World {
         let trusted = TrustRoots::none().with_software_root(roots.tdx_root_der()).unwrap().with_software_root(ARK).unwrap();
         let first = Self::of(&roots, &[spec(17, 10)]);
         let genesis = Genesis {
-            random: [7; 32],
-            n: 1,
-            t: 1,
-            f: 0,
-            ca_algorithm: CaAlgorithm::Ed25519,
-            authority: Authority::OperatorQuorum,
-            chain_settings: vec![],
-            k: 1,
-            r: 1,
-            timelock_s: 0,
-            operators: vec![[1; 32]],
-            allowed_nodes: vec![AllowedNode { platform: Platform::Tdx, measurement: vec![1; 224] }],
             software_roots: trusted.iter().map(|root| *root.spki_sha256()).collect(),
-            seats: vec![SeatGrant { seat: Seat(1), address: "127.0.0.1:1".to_owned(), platform_identity: vec![1; 16], hosts: vec![] }],
             collateral_id: collateral_id(first.bytes()),
+            ..dstack_test_cluster::genesis::document(1)
         };
         let definition = Arc::new(ClusterDefinition::new(&genesis.encode(), first.bytes()).unwrap().with_roots(trusted).unwrap());
         let mut machine = KmsMachine::new(Arc::clone(&definition));

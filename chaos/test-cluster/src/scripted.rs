@@ -1,5 +1,7 @@
-//! A cluster's outside: real TLS listeners with real evidence, real shares and a real log behind them. What it leaves out is how nodes
-//! agree; what it adds is nodes that lie.
+//! Scripted nodes for tests of clients.
+//!
+//! TLS, evidence, partials and receipts are real. There is no ledger, because the known answers need a fixed cluster id and root secret,
+//! which no genesis document and no key generation can produce. Each node and share holder can be made to misbehave.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,7 +20,6 @@ use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots};
 use dstack_audit::{Frontier, leaf_hash, make_receipt};
 use dstack_client::{EvidenceOf, KcvStore, KmsClient, NodeUrl, Pin, Settings, trust};
 use dstack_protocol::binding::evidence_hash;
-use dstack_protocol::genesis::{Authority, CaAlgorithm, Genesis, SeatGrant};
 use dstack_protocol::log::{Record, RecordKind, body_hash};
 use dstack_protocol::receipt::Receipt;
 use dstack_protocol::release::Out;
@@ -37,12 +38,14 @@ use dstack_tee::{Boot, Device};
 use dstack_testkit::{Machine, SoftwareRoots};
 use dstack_threshold::answer::{AnswerContext, seal_partial};
 use dstack_threshold::prf::{Batch, PrfShare, evaluate};
-use ed25519_dalek::SigningKey;
 use p256::ecdsa::signature::Verifier as _;
 use p256::pkcs8::DecodePublicKey as _;
 use tokio_util::sync::CancellationToken;
 
-/// threshold.md §1.5: secret, cluster and app of the known answers, so that the keys can be compared with it.
+pub use crate::signing_roots::IDENTITY;
+use crate::{genesis, random, signing_roots, system_now};
+
+/// Cluster, app and secret are those of the known answers in threshold.md §1.5.
 pub const CLUSTER: ClusterId = ClusterId([0x11; 32]);
 pub const APP: AppId = AppId([0x22; 20]);
 const SECRET: &str = "e6f73f344b79b379f1a0dd37e07ff62e38d9f71345ce62ae3a9bc60b04ccd909";
@@ -53,36 +56,36 @@ const HOLDERS: u16 = 3;
 const EPOCH: Epoch = Epoch(1);
 const BEACON_POS: u64 = 4;
 
-/// How a node misbehaves, if at all.
+/// The behaviour of a node as coordinator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Conduct {
     Honest,
-    /// Answers nothing but this status.
+    /// Answers with this HTTP status and a meaningless body.
     Status(u16),
     Refuses(RefusalCode),
     /// Never answers.
     Silent,
-    /// Says that it belongs to another cluster.
+    /// Reports another cluster id.
     OtherCluster,
-    /// Its receipt names another intent.
+    /// Returns a receipt for another intent.
     ReceiptOfAnother,
-    /// Its receipt holds by itself, in a log that no holder has.
+    /// Returns a valid receipt from a log that no share holder has.
     ReceiptOfItsOwnLog,
-    /// Gives a beacon that the log does not have.
+    /// Returns a beacon that is not in the log.
     FalseBeacon,
-    /// Puts the intent on record, then finds too few holders.
+    /// Records the intent, then reports too few partials.
     RecordsOnly,
-    /// Spoils the answers of all other holders on their way.
+    /// Corrupts the partials of all other share holders.
     SpoilsOthers,
 }
 
-/// How a holder misbehaves, if at all.
+/// The behaviour of a share holder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Holding {
     Honest,
-    /// One element is not its share's.
+    /// Replaces one element after proving it.
     WrongElement,
-    /// Everything fits a share that is not its own.
+    /// Evaluates and proves consistently with a wrong share.
     WrongShare,
 }
 
@@ -90,15 +93,15 @@ pub struct Cluster {
     roots: SoftwareRoots,
     holdings: Mutex<Vec<Holding>>,
     log: Mutex<Log>,
-    /// What nodes and clients are ahead of the system's clock by, ms.
+    /// Offset of the nodes' and clients' clocks from the system clock.
     ahead_ms: Arc<AtomicU64>,
-    /// Requests by path, over all nodes.
+    /// Release requests received by all nodes.
     pub asked: AtomicUsize,
     pub request_ids: Mutex<Vec<String>>,
     pub session_keys: Mutex<std::collections::BTreeSet<Vec<u8>>>,
-    /// What nodes give out as the addresses of the cluster's nodes. The document is of their own making, so it is a lie.
-    pub given_out: Mutex<Vec<String>>,
-    /// How often they did.
+    /// The node addresses in the forged genesis document that the nodes serve.
+    pub advertised: Mutex<Vec<String>>,
+    /// Requests for the node list.
     pub lists: AtomicUsize,
 }
 
@@ -129,13 +132,13 @@ impl Drop for Node {
     }
 }
 
-struct TheBeacon;
+struct FixedBeacon;
 
 fn beacon() -> [u8; 32] {
     [0xbe; 32]
 }
 
-impl Beacons for TheBeacon {
+impl Beacons for FixedBeacon {
     fn cluster_id(&self) -> ClusterId {
         CLUSTER
     }
@@ -145,13 +148,9 @@ impl Beacons for TheBeacon {
     }
 }
 
-fn wall() -> UnixMillis {
-    dstack_runtime::clock::Clock::now(&dstack_runtime::clock::SystemClock::new())
-}
-
 impl Cluster {
     pub fn new() -> Arc<Self> {
-        Self::under(SoftwareRoots::generate(wall()).unwrap())
+        Self::under(SoftwareRoots::generate(system_now()).unwrap())
     }
 
     /// A cluster whose nodes run on machines under these roots.
@@ -170,7 +169,7 @@ impl Cluster {
             asked: AtomicUsize::new(0),
             request_ids: Mutex::default(),
             session_keys: Mutex::default(),
-            given_out: Mutex::default(),
+            advertised: Mutex::default(),
             lists: AtomicUsize::new(0),
         })
     }
@@ -181,15 +180,15 @@ impl Cluster {
 
     fn now(&self) -> Now {
         let ahead_ms = Arc::clone(&self.ahead_ms);
-        Arc::new(move || wall().plus_ms(ahead_ms.load(Ordering::SeqCst)))
+        Arc::new(move || system_now().plus_ms(ahead_ms.load(Ordering::SeqCst)))
     }
 
-    /// Time passes for nodes and clients.
+    /// Advances the clocks of nodes and clients.
     pub fn advance(&self, by: Duration) {
         self.ahead_ms.fetch_add(u64::try_from(by.as_millis()).unwrap(), Ordering::SeqCst);
     }
 
-    /// Intents on record.
+    /// The number of recorded intents.
     pub fn recorded(&self) -> usize {
         self.log.lock().unwrap().receipts.len()
     }
@@ -200,7 +199,6 @@ impl Cluster {
         TrustMaterial { roots, collateral: CollateralBundle::parse(self.roots.bundle()).unwrap(), tcb: TcbPolicy::default() }
     }
 
-    /// Measurement of the nodes.
     pub fn node_measurement(&self) -> Vec<u8> {
         Machine::tdx("node", &self.roots).unwrap().measurement()
     }
@@ -210,7 +208,7 @@ impl Cluster {
         let certified = CertifiedIdentity::for_node((self.now())(), Duration::from_secs(3600), |report_data| {
             machine.evidence(report_data).map_err(|error| error.to_string())
         });
-        let judge = || Arc::new(AttestJudge::new(self.material()).with_beacons(Arc::new(TheBeacon)));
+        let judge = || Arc::new(AttestJudge::new(self.material()).with_beacons(Arc::new(FixedBeacon)));
         let conduct = Arc::new(Mutex::new(Conduct::Honest));
         let router = Router::new()
             .route(PATH_BEACON, get(serve_beacon))
@@ -227,7 +225,7 @@ impl Cluster {
             now: self.now(),
             limits: Limits::default(),
             judge_threads: 1,
-            hello: HelloIdentity { cluster_id: CLUSTER, seat: Seat(1), signer: Arc::new(SigningKey::from_bytes(&[1; 32])) },
+            hello: HelloIdentity { cluster_id: CLUSTER, seat: Seat(1), signer: Arc::new(genesis::node_key(1)) },
             node_router: Router::new(),
             client_router: router,
         };
@@ -238,12 +236,12 @@ impl Cluster {
         Node { url, conduct, shutdown }
     }
 
-    /// A client in a guest of its own on TDX.
+    /// A client in a new TDX guest.
     pub fn client(&self, pin: Pin, nodes: &[&Node], measurements: Vec<Vec<u8>>, kcvs: Option<KcvStore>) -> KmsClient {
         self.patient_client(pin, nodes, measurements, kcvs, Duration::from_millis(100))
     }
 
-    /// As above; tries again for as long as `patience`.
+    /// A client that retries for as long as `patience`.
     pub fn patient_client(
         &self,
         pin: Pin,
@@ -262,7 +260,6 @@ impl Cluster {
         self.client_with(pin, nodes, measurements, kcvs, settings)
     }
 
-    /// As above, with all settings.
     pub fn client_with(
         &self,
         pin: Pin,
@@ -279,7 +276,7 @@ impl Cluster {
         KmsClient::new(pin, urls, settings, trust::judge_of(self.material(), measurements), self.now(), evidence_of, kcvs).unwrap()
     }
 
-    /// Puts the intent on record, once.
+    /// Records the intent. A retry gets the same receipt.
     fn record(&self, ask: &ReleaseAsk) -> Receipt {
         let intent = ask.request.intent(NodeIndex(0));
         let mut log = self.log.lock().unwrap();
@@ -300,13 +297,12 @@ impl Cluster {
         receipt
     }
 
-    /// What holder `index` answers.
     fn partial(&self, index: u16, ask: &ReleaseAsk, receipt: &Receipt) -> Out {
         let holding = self.holdings.lock().unwrap()[usize::from(index) - 1];
         let scalar = |text: &str| Scalar::from_canonical_bytes(hex::decode(text).unwrap().try_into().unwrap()).unwrap();
         let mut share = scalar(SECRET) + scalar(SLOPE) * Scalar::from(index);
         if holding == Holding::WrongShare {
-            // On no line, or the errors of two would cancel out.
+            // The error is not linear in the index, so that the errors of two share holders cannot cancel out.
             share += Scalar::from(1 + index * index);
         }
         let vk = RistrettoPoint::mul_base(&share).compress();
@@ -320,12 +316,6 @@ impl Cluster {
         let context = AnswerContext { cluster_id: &CLUSTER, generation: Generation(0), req_hash: &req_hash };
         seal_partial(plain, &context, &ask.request.epk, Secret::from_fn(|seed| *seed = random())).unwrap()
     }
-}
-
-fn random<const N: usize>() -> [u8; N] {
-    let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).unwrap();
-    bytes
 }
 
 type Answer = (StatusCode, Vec<u8>);
@@ -345,7 +335,7 @@ async fn misconduct(conduct: Conduct) -> Option<Answer> {
 
 async fn serve_beacon(Extension(conduct): Extension<Arc<Mutex<Conduct>>>) -> Answer {
     let conduct = *conduct.lock().unwrap();
-    // Refusals are for releases; a silent or broken node is so for everything.
+    // `Refuses` applies to releases only. A silent or broken node fails on every path.
     if !matches!(conduct, Conduct::Refuses(_))
         && let Some(answer) = misconduct(conduct).await
     {
@@ -357,52 +347,27 @@ async fn serve_beacon(Extension(conduct): Extension<Arc<Mutex<Conduct>>>) -> Ans
     (StatusCode::OK, answer.encode())
 }
 
-/// A list of nodes in the form of a true one, out of a document that is not the cluster's.
+/// Serves a well-formed node list whose genesis document does not match the cluster id.
 async fn serve_nodes(Extension(cluster): Extension<Arc<Cluster>>, Extension(conduct): Extension<Arc<Mutex<Conduct>>>) -> Answer {
     let conduct = *conduct.lock().unwrap();
     cluster.lists.fetch_add(1, Ordering::SeqCst);
     if let Some(answer) = misconduct(conduct).await {
         return answer;
     }
-    let given_out = cluster.given_out.lock().unwrap().clone();
-    let grant = |(seat, address): (u16, String)| SeatGrant {
-        seat: Seat(seat),
-        address,
-        platform_identity: seat.to_be_bytes().to_vec(),
-        hosts: vec![],
-    };
-    let seats: Vec<SeatGrant> = (1..).zip(given_out).map(grant).collect();
-    let n = u16::try_from(seats.len()).unwrap();
-    let genesis = Genesis {
-        random: [0; 32],
-        n,
-        t: Genesis::threshold_for(n),
-        f: 0,
-        ca_algorithm: CaAlgorithm::Ed25519,
-        authority: Authority::OperatorQuorum,
-        chain_settings: Vec::new(),
-        k: 1,
-        r: 1,
-        timelock_s: 0,
-        operators: vec![[1; 32]],
-        allowed_nodes: Vec::new(),
-        software_roots: Vec::new(),
-        seats,
-        collateral_id: [0; 32],
-    };
+    let advertised = cluster.advertised.lock().unwrap().clone();
+    let n = u16::try_from(advertised.len()).unwrap();
+    let mut genesis = genesis::document(n);
+    genesis.seats.iter_mut().zip(advertised).for_each(|(grant, address)| grant.address = address);
     let answer = NodesAnswer { genesis, own: Seat(1), seats: (1..=n).map(Seat).collect() };
     (StatusCode::OK, answer.encode())
 }
 
-/// Secret of the identity that signs app keys here.
-pub const IDENTITY: [u8; 32] = [9; 32];
-
-/// A self-signed CA that stands for the cluster's root.
+/// A self-signed certificate in place of the cluster's root CA.
 pub fn root_ca() -> Vec<u8> {
     dstack_certificates::temp_ca::temp_ca(&CLUSTER).unwrap().der().to_vec()
 }
 
-/// Its public key, as a pin names it.
+/// The public key of [`root_ca`], encoded as in a pin.
 pub fn ca_pub() -> [u8; 33] {
     dstack_certificates::read::Certificate::read(&root_ca()).unwrap().key().p256_compressed().unwrap()
 }
@@ -415,7 +380,7 @@ async fn serve_root_ca(Extension(conduct): Extension<Arc<Mutex<Conduct>>>) -> An
     }
 }
 
-/// Judges a claim as nodes do (threshold.md §5.1) and signs.
+/// Verifies a claim as nodes do (threshold.md §5.1), and signs the app key.
 async fn serve_app_key(
     Extension(cluster): Extension<Arc<Cluster>>,
     Extension(conduct): Extension<Arc<Mutex<Conduct>>>,
@@ -439,9 +404,7 @@ async fn serve_app_key(
     let proven = dstack_attest::verify(&claim.evidence, &context).unwrap();
     assert_eq!((proven.report_data(), proven.app_id()), (&claim.report_data(&CLUSTER), Some(claim.app_id)));
     dstack_certificates::identity::verify_plain(&claim.app_pk, &claim.digest(&CLUSTER), &claim.sig).unwrap();
-    let key = k256::ecdsa::SigningKey::from_slice(&IDENTITY).unwrap();
-    let (rs, recovery) = key.sign_prehash_recoverable(&claim.object().identity_digest().unwrap());
-    (StatusCode::OK, [rs.to_bytes().as_slice(), &[recovery.to_byte()]].concat())
+    (StatusCode::OK, signing_roots::sign_digest(&claim.object().identity_digest().unwrap()))
 }
 
 async fn serve_release(

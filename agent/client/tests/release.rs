@@ -1,7 +1,5 @@
 //! Keys over real sockets: RA-TLS on both sides, evidence of software TEEs, shares of the known answers of threshold.md §1.5.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, unreachable_pub, reason = "tests")]
-
-mod cluster;
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,9 +10,8 @@ use dstack_client::{CaPub, ClientError, KcvError, KcvStore, KmsClient, NodeFault
 use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, RefusalCode};
 use dstack_ratls::{JudgeError, PeerError};
+use dstack_test_cluster::scripted::{APP, CLUSTER, Cluster, Conduct, Holding, IDENTITY, PK_PRF, ca_pub, root_ca};
 use dstack_threshold::combine::PartialFault;
-
-use crate::cluster::*;
 
 const ENV: &str = "a89faa62b8e2acb479a6c6404b78350fe3fd37ef8877091c425dbdd542c125e3";
 const ENV_KCV: &str = "b41a354772d9adbcce5eb3a4780aca88";
@@ -218,7 +215,7 @@ async fn a_list_of_nodes_that_the_pin_does_not_prove_leads_nowhere() {
     let bait = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     bait.set_nonblocking(true).unwrap();
     let address = bait.local_addr().unwrap().to_string();
-    *cluster.given_out.lock().unwrap() = vec![address, "169.254.169.254:80".to_owned(), "10.0.0.1:1".to_owned()];
+    *cluster.advertised.lock().unwrap() = vec![address, "169.254.169.254:80".to_owned(), "10.0.0.1:1".to_owned()];
     let settings = Settings { discover_every: Some(Duration::ZERO), patience: Duration::from_millis(100), ..Settings::default() };
     let client = cluster.client_with(pin(), &[&nodes[0], &nodes[1]], Vec::new(), None, settings);
     let configured: Vec<String> = nodes.iter().map(|node| node.url.to_string()).collect();
@@ -377,7 +374,7 @@ async fn the_identity_signs_the_apps_key_and_no_other_does() {
     let cluster = Cluster::new();
     let node = cluster.node().await;
     let key = dstack_secret::Locked::new(dstack_secret::Secret::take(&mut [7; 32]));
-    let identity = k256::ecdsa::SigningKey::from_slice(&cluster::IDENTITY).unwrap();
+    let identity = k256::ecdsa::SigningKey::from_slice(&IDENTITY).unwrap();
     let identity: [u8; 33] = identity.verifying_key().to_sec1_point(true).as_bytes().try_into().unwrap();
     let signed = async |id_pub| cluster.client(Pin { id_pub, ..pin() }, &[&node], Vec::new(), None).app_key_signature(&APP, &key).await;
     let signature = signed(None).await.unwrap();
@@ -393,12 +390,12 @@ async fn a_root_certificate_is_the_pinned_ones_or_none() {
     let cluster = Cluster::new();
     let node = cluster.node().await;
     let root = async |ca_pub| cluster.client(Pin { ca_pub, ..pin() }, &[&node], Vec::new(), None).root_ca().await;
-    let pinned = CaPub::P256(cluster::ca_pub());
+    let pinned = CaPub::P256(ca_pub());
     let got = root(Some(pinned)).await.unwrap().unwrap();
-    assert_eq!(got.pem, dstack_certificates::pem::certificate(&cluster::root_ca()));
+    assert_eq!(got.pem, dstack_certificates::pem::certificate(&root_ca()));
     assert_eq!(Some(got.spki), pinned.spki());
     assert_eq!(root(None).await.unwrap(), None, "nothing to hold it against");
-    let mut other = cluster::ca_pub();
+    let mut other = ca_pub();
     other[0] ^= 1;
     let refused = root(Some(CaPub::P256(other))).await.unwrap_err();
     assert!(refused.to_string().contains("it is of another key"), "{refused}");
