@@ -1,5 +1,4 @@
-//! From a kernel's first process to a machine with devices. Owns: mounts, modules, the end. Never: continues without the devices that the
-//! image names.
+//! Start-up and shutdown of the guest: mounts, kernel modules and devices.
 
 use std::ffi::CString;
 use std::fs;
@@ -10,18 +9,18 @@ use anyhow::{Context as _, bail};
 use rustix::mount::{MountFlags, mount};
 use rustix::system::{RebootCommand, init_module, reboot};
 
-use crate::say;
+use crate::console::report;
 
-/// Loaded in the order of their names.
+/// Kernel modules, loaded in the order of their names.
 const MODULES: &str = "/modules";
-/// The one that makes devices of what the command line says.
+/// The module that registers the virtio devices named on the kernel command line.
 const COMMAND_LINE_MODULE: &str = "vmmio_cmdline";
-/// What has to be there, one path a line.
+/// Devices to wait for, one path per line.
 const DEVICES: &str = "/app/devices";
-/// How QEMU names a device on the command line.
-const DEVICE_WORD: &str = "virtio_mmio.";
-/// For the devices to appear.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Prefix of the device parameters that QEMU adds to the kernel command line.
+const DEVICE_PREFIX: &str = "virtio_mmio.";
+/// Time for the devices to appear.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Mounts, loads the modules, waits for the devices.
 pub(crate) fn prepare() -> anyhow::Result<()> {
@@ -41,17 +40,17 @@ pub(crate) fn prepare() -> anyhow::Result<()> {
     let begun = Instant::now();
     for device in fs::read_to_string(DEVICES).with_context(|| format!("cannot read {DEVICES}"))?.lines() {
         while !Path::new(device).exists() {
-            if begun.elapsed() > PATIENCE {
-                bail!("no {device} within {PATIENCE:?}");
+            if begun.elapsed() > TIMEOUT {
+                bail!("no {device} within {TIMEOUT:?}");
             }
             std::thread::sleep(Duration::from_millis(20));
         }
     }
-    say("clock", &clock_s().to_string());
+    report("clock", &clock_s().to_string());
     Ok(())
 }
 
-#[expect(clippy::disallowed_methods, reason = "what the guest's clock says is what is reported")]
+#[expect(clippy::disallowed_methods, reason = "the test checks the clock of the guest")]
 fn clock_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
@@ -60,7 +59,7 @@ fn load(file: &Path) -> anyhow::Result<()> {
     let is_command_line = file.file_stem().is_some_and(|name| name.to_string_lossy().ends_with(COMMAND_LINE_MODULE));
     let parameters = if is_command_line {
         let words = fs::read_to_string("/proc/cmdline")?;
-        words.split_whitespace().filter_map(|word| word.strip_prefix(DEVICE_WORD)).collect::<Vec<_>>().join(" ")
+        words.split_whitespace().filter_map(|word| word.strip_prefix(DEVICE_PREFIX)).collect::<Vec<_>>().join(" ")
     } else {
         String::new()
     };
@@ -68,9 +67,9 @@ fn load(file: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Ends the machine. Returns only where the kernel refuses.
-pub(crate) fn end() {
+/// Reboots, which ends a QEMU started with `-no-reboot`. Returns only if the kernel refuses.
+pub(crate) fn shut_down() {
     if let Err(error) = reboot(RebootCommand::Restart) {
-        say("failed", &format!("cannot end: {error}"));
+        report("failed", &format!("cannot end: {error}"));
     }
 }

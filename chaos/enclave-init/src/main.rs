@@ -1,18 +1,22 @@
-//! First process of a test machine under QEMU, an enclave or one with a disk: makes the machine usable, looks at its NSM where it has one,
-//! runs the programs of the image, ends. Owns: what the console says, one `enclave <word> <value>` a line, which the test reads.
-//! Never: prints a key; is in a production image.
+//! Init process of the test guests under QEMU.
+//!
+//! It prepares the machine, probes the NSM if there is one, runs the image's programs and shuts down. The test reads the results from the
+//! [`console`].
+//!
+//! Never: prints a key, or is part of a production image.
 //! Source: AWS Nitro Enclaves image format (ramdisk 0 holds the init); docs/agent.md, "In a Nitro enclave".
 //!
-//! | file of the image | says |
+//! | file of the image | content |
 //! | --- | --- |
-//! | `/app/devices` | what the kernel has to show before anything runs, one path a line |
-//! | `/app/relays` | `SOCKET CID:PORT` a line: a vsock of the host as a unix socket inside |
+//! | `/app/devices` | devices to wait for before anything runs, one path per line |
+//! | `/app/relays` | `SOCKET CID:PORT` per line: a vsock port of the host, offered as a unix socket |
 //! | `/app/run` | programs, see [`program`] |
 #![forbid(unsafe_code)]
 
-mod ask;
+mod console;
+mod http;
 mod machine;
-mod module;
+mod nsm;
 mod program;
 mod relay;
 
@@ -21,28 +25,23 @@ use std::process::ExitCode;
 
 use dstack_tee::options::NSM;
 
+use crate::console::report;
+
 fn main() -> ExitCode {
-    // Our return would be a kernel panic, after which nobody reads the console.
+    // The kernel panics when init returns, so errors are reported here and the machine is shut down.
     if let Err(error) = run() {
-        say("failed", &format!("{error:#}"));
+        report("failed", &format!("{error:#}"));
     }
-    say("end", "");
-    machine::end();
+    report("end", "");
+    machine::shut_down();
     ExitCode::FAILURE
 }
 
 fn run() -> anyhow::Result<()> {
     machine::prepare()?;
     if Path::new(NSM).exists() {
-        module::look()?;
+        nsm::probe()?;
     }
-    relay::begin()?;
+    relay::start()?;
     program::run()
-}
-
-/// One line of the report.
-fn say(word: &str, value: &str) {
-    for line in value.lines().chain(value.is_empty().then_some("")) {
-        println!("enclave {word} {line}");
-    }
 }

@@ -1,7 +1,7 @@
-//! The programs of the image: `/app/run` holds their words, one a line, the program first; an empty line lies between two. Owns: running
-//! them in order, reporting their ends and the check values of keys that they got. Never: reads the keys.
+//! Interpreter of `/app/run`, the list of programs to run.
 //!
-//! A first word `start` runs the rest beside what follows, `ask` is a question to a socket ([`crate::ask`]), `wait` waits for a file.
+//! The file has one argument per line, the program first, and an empty line between programs. Three commands are built in: `start` runs a
+//! program in the background, `ask` sends a request to a socket ([`crate::http`]), and `wait` waits for files.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -10,36 +10,36 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 
-use crate::ask::ask;
-use crate::say;
+use crate::console::report;
+use crate::http::post;
 
-/// Where the image says what to run.
 const RUN: &str = "/app/run";
-/// Where a program keeps check values.
+/// Key check values, reported after each program in place of the keys.
 const CHECK_VALUES: &str = "/tmp/kcv.json";
-/// What started programs write.
+/// Output of the background programs.
 const STARTED: &str = "/tmp/started.log";
-/// For a file to be there.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// Where programs of the system are, for those that call them.
+/// Timeout of `wait`.
+const TIMEOUT: Duration = Duration::from_secs(120);
 const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Runs them and reports.
+/// Runs the programs in order, and reports their output and exit status.
 pub(crate) fn run() -> anyhow::Result<()> {
     let text = fs::read_to_string(RUN).with_context(|| format!("cannot read {RUN}"))?;
-    let outcome = all(&text);
-    say("started", &fs::read_to_string(STARTED).unwrap_or_default());
+    let outcome = run_all(&text);
+    report("started", &fs::read_to_string(STARTED).unwrap_or_default());
     outcome
 }
 
-fn all(text: &str) -> anyhow::Result<()> {
+fn run_all(text: &str) -> anyhow::Result<()> {
     for block in text.split("\n\n") {
         let words: Vec<&str> = block.lines().collect();
         match words.split_first() {
-            Some((&"ask", rest)) => ask(rest)?,
+            Some((&"ask", rest)) => post(rest)?,
             Some((&"start", rest)) => start(rest)?,
             Some((&"wait", rest)) => wait(rest)?,
-            Some((program, rest)) => report(program, &command(program, rest).output().with_context(|| format!("cannot run {program}"))?)?,
+            Some((program, rest)) => {
+                report_exit(program, &command(program, rest).output().with_context(|| format!("cannot run {program}"))?)?
+            }
             None => {}
         }
     }
@@ -52,7 +52,7 @@ fn command(program: &str, words: &[&str]) -> Command {
     command
 }
 
-/// Beside what follows. It ends with the machine.
+/// Starts a program that runs until the machine shuts down.
 fn start(words: &[&str]) -> anyhow::Result<()> {
     let (program, rest) = words.split_first().context("nothing to start")?;
     let log = File::options().create(true).append(true).open(STARTED)?;
@@ -64,21 +64,21 @@ fn wait(files: &[&str]) -> anyhow::Result<()> {
     let begun = Instant::now();
     for file in files {
         while !Path::new(file).exists() {
-            ensure!(begun.elapsed() < PATIENCE, "no {file} within {PATIENCE:?}");
+            ensure!(begun.elapsed() < TIMEOUT, "no {file} within {TIMEOUT:?}");
             std::thread::sleep(Duration::from_millis(50));
         }
     }
     Ok(())
 }
 
-fn report(program: &str, output: &Output) -> anyhow::Result<()> {
-    say("ran", program);
-    say("said", &String::from_utf8_lossy(&output.stderr));
-    // Standard output is for what is no secret; keys go to a file.
-    say("printed", &String::from_utf8_lossy(&output.stdout));
+fn report_exit(program: &str, output: &Output) -> anyhow::Result<()> {
+    report("ran", program);
+    report("said", &String::from_utf8_lossy(&output.stderr));
+    // Programs write keys to files, so standard output is safe to report.
+    report("printed", &String::from_utf8_lossy(&output.stdout));
     if Path::new(CHECK_VALUES).exists() {
-        say("check-values", &fs::read_to_string(CHECK_VALUES)?.split_whitespace().collect::<String>());
+        report("check-values", &fs::read_to_string(CHECK_VALUES)?.split_whitespace().collect::<String>());
     }
-    say("exit", &output.status.code().map_or_else(|| output.status.to_string(), |code| code.to_string()));
+    report("exit", &output.status.code().map_or_else(|| output.status.to_string(), |code| code.to_string()));
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! A vsock port of the host, seen as a unix socket inside. Owns: carrying bytes both ways until either side ends. Never: reads them.
+//! Relay from unix sockets in the guest to vsock ports of the host.
 
 use std::fs;
 use std::io;
@@ -9,11 +9,10 @@ use std::thread;
 use anyhow::Context as _;
 use vsock::{VsockAddr, VsockStream};
 
-/// Where the image names them.
 const RELAYS: &str = "/app/relays";
 
-/// Listens at every socket that the image names.
-pub(crate) fn begin() -> anyhow::Result<()> {
+/// Listens on every socket that the image lists.
+pub(crate) fn start() -> anyhow::Result<()> {
     let Ok(text) = fs::read_to_string(RELAYS) else { return Ok(()) };
     for line in text.lines() {
         let (socket, place) = line.split_once(' ').with_context(|| format!("{RELAYS}: {line:?}"))?;

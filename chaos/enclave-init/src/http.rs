@@ -1,5 +1,6 @@
-//! One question to a unix socket inside: HTTP/1.1, the connection closed after the answer. Owns: what is reported of it: the status, the
-//! members of a JSON answer that are no key, the answer's hash. Never: prints the whole answer, which may hold a key.
+//! One HTTP/1.1 request to a unix socket in the guest.
+//!
+//! The answer may hold a key, so only its status, its hash and selected JSON members are reported.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
@@ -9,23 +10,22 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use sha2::{Digest as _, Sha256};
 
-use crate::say;
+use crate::console::report;
 
-/// For the socket to be there.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// Longest answer.
+/// Time for the socket to appear.
+const TIMEOUT: Duration = Duration::from_secs(120);
 const ANSWER_BYTES_MAX: u64 = 4 << 20;
-/// Members whose value is shown.
+/// JSON members that are safe to print.
 const SHOWN: &[&str] = &["app_id", "instance_id", "quote", "attestation", "version", "error", "report_data"];
 
 /// `words`: socket, path, body.
-pub(crate) fn ask(words: &[&str]) -> anyhow::Result<()> {
+pub(crate) fn post(words: &[&str]) -> anyhow::Result<()> {
     let [socket, path, body] = words else { bail!("ask: a socket, a path and a body, not {words:?}") };
     let begun = Instant::now();
     let mut stream = loop {
         match UnixStream::connect(Path::new(socket)) {
             Ok(stream) => break stream,
-            Err(error) if begun.elapsed() > PATIENCE => return Err(error).with_context(|| format!("nobody at {socket}")),
+            Err(error) if begun.elapsed() > TIMEOUT => return Err(error).with_context(|| format!("nobody at {socket}")),
             Err(_) => std::thread::sleep(Duration::from_millis(100)),
         }
     };
@@ -35,13 +35,13 @@ pub(crate) fn ask(words: &[&str]) -> anyhow::Result<()> {
     stream.take(ANSWER_BYTES_MAX).read_to_end(&mut answer)?;
     let answer = String::from_utf8(answer).context("the answer is no text")?;
     let (head, body) = answer.split_once("\r\n\r\n").context("the answer has no end of its head")?;
-    say("answered", &format!("{path} {}", head.lines().next().unwrap_or_default()));
-    say("answer-hash", &format!("{path} {}", hex::encode(Sha256::digest(body))));
+    report("answered", &format!("{path} {}", head.lines().next().unwrap_or_default()));
+    report("answer-hash", &format!("{path} {}", hex::encode(Sha256::digest(body))));
     for name in SHOWN {
-        // dstack's answers are flat, and hex has no quotation mark
+        // No JSON parser is needed: dstack's answers are flat, and hex contains no quotation mark.
         let found = body.split_once(&format!("\"{name}\":\"")).and_then(|(_, rest)| rest.split_once('"'));
         if let Some((value, _)) = found {
-            say("answer", &format!("{path} {name} {value}"));
+            report("answer", &format!("{path} {name} {value}"));
         }
     }
     Ok(())
