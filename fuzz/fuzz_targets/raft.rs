@@ -1,4 +1,4 @@
-//! Calls the target `raft` of `chaos/fuzz-targets`; see there.
+//! libFuzzer entry point for the target `raft` of `chaos/fuzz-targets`.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

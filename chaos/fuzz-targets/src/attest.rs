@@ -1,4 +1,6 @@
-//! Evidence, certificates, event logs, collateral: foreign bytes end in a refusal. No root signs what a fuzzer makes, so nothing may pass.
+//! Fuzz target for evidence, certificates, event logs and collateral.
+//!
+//! The first byte selects the decoder. No trust root has signed the input, so nothing may verify.
 
 use dstack_attest::eventlog::{self, ccel};
 use dstack_attest::snp::SignedReport;
@@ -13,13 +15,12 @@ use dstack_protocol::UnixMillis;
 /// 2026-01-01: inside the validity of the vendors' roots.
 const NOW: UnixMillis = UnixMillis(1_767_225_600_000);
 
-/// See the module text.
 pub(crate) fn run(data: &[u8]) {
-    let Some((way, bytes)) = data.split_first() else { return };
+    let Some((selector, bytes)) = data.split_first() else { return };
     let (roots, tcb) = (TrustRoots::production(), TcbPolicy::default());
     let none = CollateralBundle::parse(br#"{"format":1,"tdx":{}}"#).expect("an empty bundle is a bundle");
     let context = VerifyContext { now: NOW, roots: &roots, collateral: &none, tcb: &tcb };
-    match way % 16 {
+    match selector % 16 {
         0 => assert!(verify(bytes, &context).is_err(), "no root signed this"),
         1 => {
             let (quote, log) = bytes.split_at(bytes.len() / 2);
@@ -45,7 +46,7 @@ pub(crate) fn run(data: &[u8]) {
             }
         }
         10 => {
-            let bank = Bank::ALL.into_iter().cycle().nth(usize::from(*way >> 4)).expect("a cycle has no end");
+            let bank = Bank::ALL.into_iter().cycle().nth(usize::from(*selector >> 4)).expect("a cycle has no end");
             drop(eventlog::tpm::replay(bytes, bank));
         }
         11 => drop((tpm::Quote::parse(bytes), tpm::Signature::parse(bytes))),

@@ -1,5 +1,7 @@
-//! The parsers of evidence over one and the same bytes, without a selecting byte: published evidence of real machines serves as corpus as
-//! it is, from where it lies.
+//! Fuzz target that gives the whole input to every evidence parser.
+//!
+//! There is no selector byte, so published evidence of real machines can serve as the corpus. Such evidence may verify; only a panic is a
+//! finding.
 
 use dstack_attest::azure;
 use dstack_attest::eventlog::{self, ccel};
@@ -12,7 +14,6 @@ use dstack_protocol::UnixMillis;
 /// 2026-01-01.
 const NOW: UnixMillis = UnixMillis(1_767_225_600_000);
 
-/// See the module text. Real evidence is signed, so that nothing passes cannot be asserted here.
 pub(crate) fn run(bytes: &[u8]) {
     let (roots, tcb) = (TrustRoots::production(), TcbPolicy::default());
     let none = CollateralBundle::parse(br#"{"format":1,"tdx":{}}"#).expect("an empty bundle is a bundle");

@@ -1,4 +1,6 @@
-//! Proofs, receipts and whole logs of foreign bytes: they end in a value or an error, and what is proven by itself is accepted.
+//! Fuzz target for Merkle proofs, receipts and whole audit logs.
+//!
+//! Proofs that the library generates must also verify.
 
 use dstack_audit::{
     Hash, MemoryTree, consistency_proof, inclusion_proof, leaf_hash, verify_consistency, verify_inclusion, verify_log, verify_receipt,
@@ -8,10 +10,9 @@ use dstack_protocol::log::CosignedTreeHead;
 use dstack_protocol::receipt::Receipt;
 use dstack_protocol::{ClusterId, DecodeError, Wire};
 
-/// See the module text.
 pub(crate) fn run(data: &[u8]) {
-    let Some((way, bytes)) = data.split_first() else { return };
-    let _: Result<(), DecodeError> = match way % 4 {
+    let Some((selector, bytes)) = data.split_first() else { return };
+    let _: Result<(), DecodeError> = match selector % 4 {
         0 => foreign_proof(bytes),
         1 => own_proof(bytes),
         2 => foreign_receipt(bytes),

@@ -1,4 +1,4 @@
-//! What a guest reads at its boot from a host it does not trust: shared files, the disk's header, the kernel's command line, addresses.
+//! Fuzz target for a guest's untrusted boot input: shared files, LUKS2 header, kernel command line and addresses.
 
 use dstack_client::{NodeUrl, Pin, Route};
 use dstack_protocol::codec::sha256;
@@ -14,11 +14,10 @@ use dstack_util::setup::identity::InstanceInfo;
 use dstack_util::setup::images::Mirror;
 use dstack_util::setup::provider;
 
-/// See the module text.
 pub(crate) fn run(data: &[u8]) {
-    let Some((way, bytes)) = data.split_first() else { return };
+    let Some((selector, bytes)) = data.split_first() else { return };
     let secret = || SecretBytes::take(bytes.to_vec());
-    match way % 8 {
+    match selector % 8 {
         0 => {
             let (compose, pin) = (Compose::parse(bytes), Pin::of_compose(bytes));
             assert!(compose.is_err() || pin.is_ok() || pin.is_err_and(|error| !error.to_string().is_empty()));
@@ -59,7 +58,7 @@ pub(crate) fn run(data: &[u8]) {
     }
 }
 
-/// A variable is one line, whatever is in it: another would be a variable that nobody allowed.
+/// Each variable must take exactly one line, because a second line would inject a variable that is not allowed.
 fn variables(text: &SecretBytes) {
     let names = ["A", "PATH", "B_1"].map(str::to_owned);
     if let Ok(variables) = Environment::parse(text, &names) {
@@ -72,21 +71,20 @@ fn variables(text: &SecretBytes) {
     }
 }
 
-/// As it came, and as the text of a header that is right in all else: no fuzzer finds a checksum.
+/// Tries the input as a header, and as the JSON area of an otherwise valid one, because a fuzzer cannot find the checksum.
 fn header(bytes: &[u8]) {
     drop(Header::judge(bytes));
-    drop(Header::judge(&around(bytes)));
+    drop(Header::judge(&header_with_json(bytes)));
 }
 
 /// One of the header's two copies.
 const COPY_BYTES: usize = 16 << 10;
 /// The binary part of each, before the JSON text.
 const BINARY_BYTES: usize = 4096;
-/// Where its checksum stands.
 const CHECKSUM: std::ops::Range<usize> = 448..480;
 
 /// Both copies of a LUKS2 header (on-disk format, section 2.1) with `text` as their JSON.
-fn around(text: &[u8]) -> Vec<u8> {
+fn header_with_json(text: &[u8]) -> Vec<u8> {
     let text = &text[..text.len().min(COPY_BYTES - BINARY_BYTES - 1)];
     let copy = |magic: &[u8], at: u64| {
         let mut copy = vec![0; COPY_BYTES];

@@ -1,11 +1,13 @@
-//! Certificates, certificate requests and signatures of the dstack surface. No root signs what a fuzzer makes, so nothing may verify.
+//! Fuzz target for X.509 certificates, certificate requests and recoverable signatures.
+//!
+//! Nothing may verify under the target's key.
 
 use dstack_attest::wire::CertificateRequest;
 use dstack_attest::x509ext::CertificateEvidence;
 use dstack_certificates::read::{AppCa, AppLeafCertificate, Certificate, IssuingCa, KmsServer, RootCa};
 use dstack_certificates::{PublicKey, identity, issue, path};
 
-/// The base point of P-256, compressed: a key whose secret is known, but to no fuzzer.
+/// The compressed base point of P-256. Its secret key is 1, but a fuzzer cannot sign with it.
 const POINT: [u8; 33] = [
     0x03, 0x6b, 0x17, 0xd1, 0xf2, 0xe1, 0x2c, 0x42, 0x47, 0xf8, 0xbc, 0xe6, 0xe5, 0x63, 0xa4, 0x40, 0xf2, 0x77, 0x03, 0x7d, 0x81, 0x2d,
     0xeb, 0x33, 0xa0, 0xf4, 0xa1, 0x39, 0x45, 0xd8, 0x98, 0xc2, 0x96,
@@ -13,14 +15,13 @@ const POINT: [u8; 33] = [
 /// 2026-01-01, seconds.
 const NOW_S: u64 = 1_767_225_600;
 
-/// See the module text.
 pub(crate) fn run(data: &[u8]) {
-    let Some((way, bytes)) = data.split_first() else { return };
+    let Some((selector, bytes)) = data.split_first() else { return };
     let foreign = PublicKey::p256("the target's", &POINT).expect("a point of P-256");
-    match way % 6 {
+    match selector % 6 {
         0 => certificate(bytes, &foreign),
         1 | 2 => {
-            let version = u32::from(way % 6);
+            let version = u32::from(selector % 6);
             if let Ok(request) = CertificateRequest::decode(version, bytes) {
                 assert_eq!(request.api_version(), version);
                 assert_eq!(CertificateRequest::decode(version, &request.encode()).as_ref(), Ok(&request), "what is read can be written");
@@ -57,7 +58,7 @@ fn certificate(der: &[u8], foreign: &PublicKey) {
     let _ = (read.app_id(), read.usage(), read.key_ids(), read.validity_s());
     drop((IssuingCa::read(der), KmsServer::read(der), AppCa::read(der), AppLeafCertificate::read(der)));
     if let Ok(root) = RootCa::read(der) {
-        // a root is under no other, and a chain of it alone proves nothing
+        // The certificate is its own trust anchor here, so either outcome is acceptable.
         let _ = path::verify(&[&read], &root, NOW_S);
     }
 }

@@ -1,10 +1,11 @@
-//! The software device's socket: frames of foreign bytes, and the JSON in them. What reads as a message reads the same when written again.
+//! Fuzz target for the frames and JSON messages of the software TEE's socket.
+//!
+//! Whatever decodes must survive a round trip.
 
 use dstack_tee::software::frame::{read_frame, write_frame};
 use dstack_tee::software::protocol::{FRAME_BYTES_MAX, Request, Response};
 
-/// See the module text. An input is a stream of frames; the JSON of each is tried as a request and as an answer. An input that is no
-/// stream of frames is tried as JSON itself, or the fuzzer would first have to learn to write lengths.
+/// Reads the input as a stream of frames, and also as bare JSON, so that the fuzzer need not first learn the length prefix.
 pub(crate) fn run(data: &[u8]) {
     let mut stream = data;
     while let Ok(Some(frame)) = read_frame(&mut stream) {
@@ -12,12 +13,12 @@ pub(crate) fn run(data: &[u8]) {
         let mut again = Vec::new();
         write_frame(&mut again, &frame).expect("what was read can be written");
         assert_eq!(read_frame(&mut again.as_slice()).expect("a frame").expect("one frame"), frame, "and read again");
-        judge(&frame);
+        round_trip(&frame);
     }
-    judge(data);
+    round_trip(data);
 }
 
-fn judge(json: &[u8]) {
+fn round_trip(json: &[u8]) {
     if let Ok(request) = serde_json::from_slice::<Request>(json) {
         let again = serde_json::to_vec(&request).expect("a request can be written");
         assert_eq!(serde_json::from_slice::<Request>(&again).expect("and read again"), request);

@@ -1,6 +1,7 @@
-//! Every decoder of foreign bytes as one function of bytes: called by libFuzzer (`fuzz/`) and, with seeds and mutations, by a test.
+//! Fuzz targets for every decoder of untrusted bytes.
 //!
-//! Owns: the targets and what must hold beyond "no panic". Never: depends on the fuzzer, so that the stable toolchain runs them in CI.
+//! libFuzzer calls them from `fuzz/`. This crate does not depend on it, so that CI can run the same targets over seeds and mutations on the
+//! stable toolchain.
 #![forbid(unsafe_code)]
 #![allow(
     clippy::expect_used,
@@ -24,15 +25,13 @@ mod share_file;
 mod sign;
 mod store;
 
-/// A target: its name, as in `fuzz/fuzz_targets` and `fuzz/seeds`, and its function.
 pub struct Target {
-    /// Name.
+    /// The name used in `fuzz/fuzz_targets` and `fuzz/seeds`.
     pub name: &'static str,
-    /// Panics if the bytes break a promise.
+    /// Panics if the input violates an invariant.
     pub run: fn(&[u8]),
 }
 
-/// All of them.
 pub const TARGETS: &[Target] = &[
     Target { name: "protocol", run: protocol::run },
     Target { name: "audit", run: audit::run },

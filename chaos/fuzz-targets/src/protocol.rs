@@ -1,28 +1,30 @@
-//! Every decoder of `protocol`, the replicated state included: the first byte selects the format. What decodes must encode to the same bytes: one encoding for each value.
+//! Fuzz target for every format of `dstack-protocol`, including the replicated state.
+//!
+//! The first byte selects the format. Encodings are canonical: whatever decodes must encode to the same bytes.
 
 use dstack_protocol::Wire;
 use dstack_protocol::{
     ceremony, command, coordinated, env, genesis, governance, hello, log, policy, receipt, refusal, release, rpc, sign, state,
 };
 
-/// Calls `judge` for the format with the number `selected`.
+/// Calls `round_trip` for the format with the number `selected`.
 macro_rules! select {
     ($selected:expr, $bytes:expr, $($format:ty),+ $(,)?) => {{
-        let formats: &[fn(&[u8])] = &[$(judge::<$format>),+];
-        if let Some(judge) = formats.get(usize::from($selected)) {
-            judge($bytes);
+        let formats: &[fn(&[u8])] = &[$(round_trip::<$format>),+];
+        if let Some(round_trip) = formats.get(usize::from($selected)) {
+            round_trip($bytes);
         }
     }};
 }
 
-fn judge<F: Wire>(bytes: &[u8]) {
+fn round_trip<F: Wire>(bytes: &[u8]) {
     if let Ok(value) = F::decode(bytes) {
         assert_eq!(value.encode(), bytes, "one encoding for each value");
     }
 }
 
-/// The two that are no `Wire`: a Deal needs to know its group, the state has no cap of its own.
-fn judge_others(selected: u8, bytes: &[u8]) {
+/// Two formats do not implement `Wire`: a Deal depends on its group, and the state has no size limit.
+fn round_trip_others(selected: u8, bytes: &[u8]) {
     match selected {
         0xff => {
             if let Ok(state) = state::State::from_bytes(bytes) {
@@ -39,10 +41,9 @@ fn judge_others(selected: u8, bytes: &[u8]) {
     }
 }
 
-/// See the module text.
 pub(crate) fn run(data: &[u8]) {
     let Some((selected, bytes)) = data.split_first() else { return };
-    judge_others(*selected, bytes);
+    round_trip_others(*selected, bytes);
     select!(
         *selected,
         bytes,

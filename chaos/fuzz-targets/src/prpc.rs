@@ -1,56 +1,56 @@
-//! dstack's messages in all three forms. What reads as a message reads the same when written again, in both forms that are written; a
-//! path's segment names a method or is refused.
+//! Fuzz target for dstack's RPC messages as JSON, protobuf and query string, and for method names.
+//!
+//! Whatever decodes must survive a round trip through JSON and through protobuf.
 
 use dstack_prpc::{Codec, Rpc, gateway, guest, guest_v1, host, kms};
 
-/// Every message, by the second byte of an input.
 const MESSAGES: &[fn(Codec, &[u8])] = &[
-    judge::<kms::GetAppKeyRequest>,
-    judge::<kms::AppKeyResponse>,
-    judge::<kms::AppId>,
-    judge::<kms::PublicKeyResponse>,
-    judge::<kms::GetMetaResponse>,
-    judge::<kms::GetKmsKeyRequest>,
-    judge::<kms::KmsKeyResponse>,
-    judge::<kms::GetTempCaCertResponse>,
-    judge::<kms::SignCertRequest>,
-    judge::<kms::SignCertResponse>,
-    judge::<kms::LegacyClearImageCacheRequest>,
-    judge::<kms::ClearImageCacheRequest>,
-    judge::<kms::BootstrapRequest>,
-    judge::<kms::BootstrapResponse>,
-    judge::<kms::OnboardRequest>,
-    judge::<kms::OnboardResponse>,
-    judge::<kms::AttestationInfoResponse>,
-    judge::<guest::GetTlsKeyArgs>,
-    judge::<guest::GetKeyArgs>,
-    judge::<guest::RawQuoteArgs>,
-    judge::<guest::GetQuoteResponse>,
-    judge::<guest::AttestResponse>,
-    judge::<guest::AppInfo>,
-    judge::<guest::SignRequest>,
-    judge::<guest::VerifyRequest>,
-    judge::<guest::VerifyResponse>,
-    judge::<guest::EmitEventArgs>,
-    judge::<guest::DeriveKeyArgs>,
-    judge::<guest::TdxQuoteArgs>,
-    judge::<guest::GetAttestationForAppKeyRequest>,
-    judge::<guest_v1::GetKeyRequest>,
-    judge::<guest_v1::AttestRequest>,
-    judge::<guest_v1::AttestGpuRequest>,
-    judge::<guest_v1::InfoResponse>,
-    judge::<guest_v1::HealthResponse>,
-    judge::<host::SystemInfo>,
-    judge::<host::NetworkInformation>,
-    judge::<host::ListContainersResponse>,
-    judge::<host::Notification>,
-    judge::<host::GetSealingKeyRequest>,
-    judge::<host::GetSealingKeyResponse>,
-    judge::<gateway::RegisterCvmRequest>,
-    judge::<gateway::RegisterCvmResponse>,
+    round_trip::<kms::GetAppKeyRequest>,
+    round_trip::<kms::AppKeyResponse>,
+    round_trip::<kms::AppId>,
+    round_trip::<kms::PublicKeyResponse>,
+    round_trip::<kms::GetMetaResponse>,
+    round_trip::<kms::GetKmsKeyRequest>,
+    round_trip::<kms::KmsKeyResponse>,
+    round_trip::<kms::GetTempCaCertResponse>,
+    round_trip::<kms::SignCertRequest>,
+    round_trip::<kms::SignCertResponse>,
+    round_trip::<kms::LegacyClearImageCacheRequest>,
+    round_trip::<kms::ClearImageCacheRequest>,
+    round_trip::<kms::BootstrapRequest>,
+    round_trip::<kms::BootstrapResponse>,
+    round_trip::<kms::OnboardRequest>,
+    round_trip::<kms::OnboardResponse>,
+    round_trip::<kms::AttestationInfoResponse>,
+    round_trip::<guest::GetTlsKeyArgs>,
+    round_trip::<guest::GetKeyArgs>,
+    round_trip::<guest::RawQuoteArgs>,
+    round_trip::<guest::GetQuoteResponse>,
+    round_trip::<guest::AttestResponse>,
+    round_trip::<guest::AppInfo>,
+    round_trip::<guest::SignRequest>,
+    round_trip::<guest::VerifyRequest>,
+    round_trip::<guest::VerifyResponse>,
+    round_trip::<guest::EmitEventArgs>,
+    round_trip::<guest::DeriveKeyArgs>,
+    round_trip::<guest::TdxQuoteArgs>,
+    round_trip::<guest::GetAttestationForAppKeyRequest>,
+    round_trip::<guest_v1::GetKeyRequest>,
+    round_trip::<guest_v1::AttestRequest>,
+    round_trip::<guest_v1::AttestGpuRequest>,
+    round_trip::<guest_v1::InfoResponse>,
+    round_trip::<guest_v1::HealthResponse>,
+    round_trip::<host::SystemInfo>,
+    round_trip::<host::NetworkInformation>,
+    round_trip::<host::ListContainersResponse>,
+    round_trip::<host::Notification>,
+    round_trip::<host::GetSealingKeyRequest>,
+    round_trip::<host::GetSealingKeyResponse>,
+    round_trip::<gateway::RegisterCvmRequest>,
+    round_trip::<gateway::RegisterCvmResponse>,
 ];
 
-/// See the module text. The first byte selects the form, the second the message.
+/// The first byte selects the codec, and the second the message.
 pub(crate) fn run(data: &[u8]) {
     let [form, message, bytes @ ..] = data else { return };
     let codec = [Codec::Json, Codec::Protobuf, Codec::JsonQuery][usize::from(form % 3)];
@@ -62,7 +62,7 @@ pub(crate) fn run(data: &[u8]) {
     let _ = Codec::of(form & 0x80 != 0, &segment, Some(&segment));
 }
 
-fn judge<M: Rpc + PartialEq>(codec: Codec, bytes: &[u8]) {
+fn round_trip<M: Rpc + PartialEq>(codec: Codec, bytes: &[u8]) {
     let read: Result<M, _> = codec.decode(&String::from_utf8_lossy(bytes), bytes);
     match read {
         Ok(message) => {

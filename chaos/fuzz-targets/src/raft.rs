@@ -1,7 +1,7 @@
-//! Raft: messages between nodes, records on disk, leaves of the audit log. The first byte selects; what decodes encodes to something that
-//! decodes to the same.
+//! Fuzz target for Raft messages, stored records and audit leaves.
+//!
+//! The first byte selects the format. Whatever decodes must survive a round trip.
 
-/// See the module text.
 pub(crate) fn run(data: &[u8]) {
     let Some((selected, bytes)) = data.split_first() else { return };
     dstack_raft::fuzzing::any(*selected, bytes);

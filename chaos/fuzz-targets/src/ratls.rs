@@ -1,6 +1,5 @@
-//! The certificate that a peer shows in a handshake, before anything of it is believed.
+//! Fuzz target for the unverified certificate that a peer presents in an RA-TLS handshake.
 
-/// See the module text.
 pub(crate) fn run(data: &[u8]) {
     dstack_ratls::fuzzing::certificate(data);
 }

@@ -1,8 +1,9 @@
-//! Audit segment files of foreign bytes: reading ends, in entries or an error, and never goes beyond the file. Reading twice is the same.
+//! Fuzz target for audit segment files.
+//!
+//! Reading must terminate, stay within the file and be repeatable.
 
 use dstack_storage::segments::SegmentReader;
 
-/// See the module text.
 pub(crate) fn run(data: &[u8]) {
     let dir = tempfile::tempdir().expect("a folder for the segment");
     std::fs::write(dir.path().join("audit-00000000000000000000.seg"), data).expect("the segment is written");

@@ -1,6 +1,7 @@
-//! Messages of signing runs from foreign bytes: FROST's formats, envelopes of setups and runs, what nodes say to each other about runs and
-//! about pairs made anew, pairwise state at rest; and real messages of a run with bytes changed, which reach the engine's own decoders and checks. What must hold beyond "no panic": no signature comes
-//! out that does not verify, and what is no message leaves a run as it was.
+//! Fuzz target for threshold signing: FROST and ECDSA messages, and stored pairwise state.
+//!
+//! Real messages with altered bytes reach the ECDSA engine's own decoders. No invalid signature may result, and bytes that do not belong to
+//! a run must not abort it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -18,7 +19,6 @@ const DIGEST: [u8; 32] = [9; 32];
 const SIGNERS: [NodeIndex; 2] = [NodeIndex(1), NodeIndex(2)];
 const ROUND_AT: usize = 14 + 1 + 32;
 
-/// See the module text.
 pub(crate) fn run(data: &[u8]) {
     let Some((selector, data)) = data.split_first() else { return };
     match selector % 6 {
@@ -31,20 +31,20 @@ pub(crate) fn run(data: &[u8]) {
     }
 }
 
-/// The second byte selects the format. What decodes encodes to the same bytes: one encoding for each message.
+/// The second byte selects the format. Whatever decodes must encode to the same bytes.
 fn between_nodes(data: &[u8]) {
-    fn judge<F: Wire>(bytes: &[u8]) {
+    fn round_trip<F: Wire>(bytes: &[u8]) {
         if let Ok(message) = F::decode(bytes) {
             assert_eq!(message.encode(), bytes, "one encoding for each message");
         }
     }
     let Some((selector, data)) = data.split_first() else { return };
     match selector % 5 {
-        0 => judge::<wire::PairAsk>(data),
-        1 => judge::<wire::PairDone>(data),
-        2 => judge::<wire::RunAsk>(data),
-        3 => judge::<wire::ShareAsk>(data),
-        _ => judge::<wire::RoundMessage>(data),
+        0 => round_trip::<wire::PairAsk>(data),
+        1 => round_trip::<wire::PairDone>(data),
+        2 => round_trip::<wire::RunAsk>(data),
+        3 => round_trip::<wire::ShareAsk>(data),
+        _ => round_trip::<wire::RoundMessage>(data),
     }
 }
 
@@ -53,7 +53,7 @@ fn of(root: RootTag, digest: [u8; 32]) -> Run {
     Run::new(&scope, digest, &SIGNERS).expect("two signers")
 }
 
-/// Two shares of a root, both needed.
+/// A 2-of-2 sharing of a root.
 fn shares<G: Group>() -> Vec<RootShare<G>> {
     let value = |at: u64| G::scalar_from_u64(1_000_003) + G::scalar_from_u64(77 * at);
     let encoded = |at: u64| G::encode(&G::mul_base(&value(at))).as_ref().to_vec();
@@ -84,7 +84,7 @@ fn frost_package(data: &[u8]) {
     assert!(frost::sign_share(&all[0], nonces, &run, MESSAGE, data).is_err(), "not with these nonces");
 }
 
-/// Any bytes to a setup and to a run: they are no message of either, so both go on.
+/// Gives the input to a setup and to a signing run. Both must reject it and continue.
 fn envelopes(data: &[u8]) {
     static MACHINES: OnceLock<Mutex<(Setup<Secp256k1>, Signing<Secp256k1>)>> = OnceLock::new();
     let machines = MACHINES.get_or_init(|| {
@@ -94,18 +94,18 @@ fn envelopes(data: &[u8]) {
     let mut machines = machines.lock().expect("no panic before");
     let setup = machines.0.receive(SIGNERS[1], data).expect_err("no message of a setup");
     let signing = machines.1.receive(SIGNERS[1], data).expect_err("no message of a run");
-    // A body that is none ends a machine; without its name nobody gets there.
+    // A malformed body would abort the run, but it is only read inside an envelope with the run's id.
     assert!(!setup.ends_run() && !signing.ends_run());
 }
 
 type Cluster = (Vec<RootShare<Secp256k1>>, BTreeMap<NodeIndex, Pairwise<Secp256k1>>);
 
-/// Two holders after their setup: made once, it takes a second or more.
+/// Two share holders after their pairwise setup, which is cached because it takes a second or more.
 fn cluster() -> &'static Cluster {
     static CLUSTER: OnceLock<Cluster> = OnceLock::new();
     CLUSTER.get_or_init(|| {
         let begun = SIGNERS.map(|i| (i, Dkls23::<Secp256k1>::setup([7; 32], i, &SIGNERS).expect("two members")));
-        (shares(), settle(begun, |_| {}))
+        (shares(), deliver_all(begun, |_| {}))
     })
 }
 
@@ -115,34 +115,34 @@ fn begin(place: usize) -> (Signing<Secp256k1>, Vec<Outgoing>) {
     Dkls23::sign(&shares[place], &pairwise[&SIGNERS[place]], &run, DIGEST).expect("both are holders")
 }
 
-/// Delivers messages, each after `change` has seen it, until nothing is on the way.
-fn settle<M: Rounds>(
+/// Delivers messages until none is left. `change` may alter each one first.
+fn deliver_all<M: Rounds>(
     begun: impl IntoIterator<Item = (NodeIndex, (M, Vec<Outgoing>))>,
     mut change: impl FnMut(&mut Vec<u8>),
 ) -> BTreeMap<NodeIndex, M::Output> {
-    let (mut machines, mut mail, mut done) = (BTreeMap::new(), VecDeque::new(), BTreeMap::new());
+    let (mut machines, mut queue, mut done) = (BTreeMap::new(), VecDeque::new(), BTreeMap::new());
     for (i, (machine, send)) in begun {
         machines.insert(i, machine);
-        mail.extend(send.into_iter().map(|o| (i, o)));
+        queue.extend(send.into_iter().map(|o| (i, o)));
     }
-    while let Some((from, letter)) = mail.pop_front() {
-        let mut bytes = letter.bytes.expose(<[u8]>::to_vec);
+    while let Some((from, outgoing)) = queue.pop_front() {
+        let mut bytes = outgoing.bytes.expose(<[u8]>::to_vec);
         change(&mut bytes);
-        let machine: &mut M = machines.get_mut(&letter.to).expect("letters go to participants");
+        let machine: &mut M = machines.get_mut(&outgoing.to).expect("letters go to participants");
         if let Ok(progress) = machine.receive(from, &bytes) {
-            mail.extend(progress.send.into_iter().map(|o| (letter.to, o)));
-            done.extend(progress.done.map(|output| (letter.to, output)));
+            queue.extend(progress.send.into_iter().map(|o| (outgoing.to, o)));
+            done.extend(progress.done.map(|output| (outgoing.to, output)));
         }
     }
     done
 }
 
-/// `round ‖ { place(2) ‖ xor(1) }*` over the first message of that round.
+/// Reads the input as `round ‖ { offset(2) ‖ xor(1) }*`, and patches the first message of that round.
 fn changed_messages(data: &[u8]) {
     let Some((round, patches)) = data.split_first() else { return };
     let round = round % 3 + 1;
     let mut once = true;
-    let done = settle(SIGNERS.iter().zip([0, 1]).map(|(i, place)| (*i, begin(place))), |bytes| {
+    let done = deliver_all(SIGNERS.iter().zip([0, 1]).map(|(i, place)| (*i, begin(place))), |bytes| {
         if once && bytes[ROUND_AT] == round {
             once = false;
             for patch in patches.chunks_exact(3) {

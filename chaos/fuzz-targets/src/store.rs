@@ -1,5 +1,6 @@
-//! Records and anchor of a store whose engine hands out foreign bytes: nobody but the key's owner can make them, so nothing but an empty
-//! store opens, and what opens is empty.
+//! Fuzz target for the records and the anchor file of the sealed store.
+//!
+//! The fuzzer lacks the record key, so only an empty store may open.
 
 use dstack_protocol::DecodeError;
 use dstack_protocol::codec::Reader;
@@ -7,7 +8,7 @@ use dstack_secret::Secret;
 use dstack_storage::engine::MemoryEngine;
 use dstack_storage::{Batch, Engine as _, LogStore, RecordKey, Tree};
 
-/// See the module text. Input: one byte whether there is an anchor file, its bytes, then records: tree, key, value.
+/// The input is a flag byte, the anchor file if the flag is set, and then records as tree, key and value.
 pub(crate) fn run(data: &[u8]) {
     let _: Result<(), DecodeError> = fill(data);
 }

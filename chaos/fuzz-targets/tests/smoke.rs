@@ -1,5 +1,6 @@
-//! Every target over its committed seeds, over published evidence where it is there, and over mutations of both, for a short time: what
-//! CI runs of the fuzzer, on the stable toolchain and without a sanitizer's build.
+//! Short run of every fuzz target over its seeds and random mutations of them.
+//!
+//! CI runs this in place of libFuzzer, because it needs no sanitizer build.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::disallowed_methods, reason = "tests")]
 
 use std::path::{Path, PathBuf};
@@ -7,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use dstack_fuzz_targets::TARGETS;
 
-/// For each target, unless `DSTACK_SMOKE_SECONDS` says more.
+/// Time per target. `DSTACK_SMOKE_SECONDS` overrides it.
 const TIME_MAX: Duration = Duration::from_secs(3);
 const MUTATIONS_MAX: u64 = 4_000;
 const BYTES_MAX: usize = 64 << 10;
@@ -33,7 +34,7 @@ fn files(folder: &Path, out: &mut Vec<(String, Vec<u8>)>) {
     }
 }
 
-/// Seeds of a target; those of `attest_raw` lie outside the repository.
+/// The seeds of a target. Those of `attest_raw` are published evidence outside the repository.
 fn seeds(name: &str) -> Vec<(String, Vec<u8>)> {
     let mut out = Vec::new();
     files(&fuzz_folder().join("seeds").join(name), &mut out);
@@ -61,7 +62,7 @@ impl Random {
     }
 }
 
-/// What a fuzzer does, without its feedback: bits, edges of numbers, cuts, repeats, pieces of another seed.
+/// Mutates without coverage feedback: bit flips, boundary values, cuts, repeats and splices from another seed.
 fn mutate(bytes: &mut Vec<u8>, other: &[u8], random: &mut Random) {
     for _ in 0..=random.below(4) {
         let at = random.below(bytes.len());
