@@ -1,4 +1,4 @@
-//! Apps that ask their guest agent over its socket, as SDKs do: HTTP/1.1, kept alive. Owns: the questions. Never: prints a key.
+//! Load on the guest agent's socket, over persistent HTTP/1.1 connections as the SDKs use them.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,46 +8,45 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
-/// Largest answer: a quote with its log, in hex.
+/// The largest answer is a quote with its event log, in hex.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
-/// What is asked.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Question {
+pub(crate) struct Call {
     pub(crate) method: &'static str,
     arguments: &'static str,
-    /// A member that a good answer has.
+    /// A JSON member that a successful answer contains.
     member: &'static str,
 }
 
-/// The three methods with work behind them.
-pub(crate) const QUESTIONS: [Question; 3] = [
-    Question { method: "GetKey", arguments: r#"{"path":"bench/1","purpose":"bench","algorithm":"secp256k1"}"#, member: "key" },
-    Question {
+/// The methods that do cryptographic work.
+pub(crate) const CALLS: [Call; 3] = [
+    Call { method: "GetKey", arguments: r#"{"path":"bench/1","purpose":"bench","algorithm":"secp256k1"}"#, member: "key" },
+    Call {
         method: "Sign",
         arguments: r#"{"algorithm":"secp256k1","data":"616e7920646174612074686174206973207369676e6564"}"#,
         member: "signature",
     },
-    Question { method: "GetQuote", arguments: r#"{"report_data":"00112233445566778899aabbccddeeff"}"#, member: "quote" },
+    Call { method: "GetQuote", arguments: r#"{"report_data":"00112233445566778899aabbccddeeff"}"#, member: "quote" },
 ];
 
-/// Has `clients` connections ask.
-pub(crate) async fn run(socket: PathBuf, question: Question, clients: usize, requests: usize, patience: Duration) -> Series {
+/// Runs one series over `clients` connections.
+pub(crate) async fn run(socket: PathBuf, call: Call, clients: usize, requests: usize, patience: Duration) -> Series {
     let mut connections = Vec::new();
     for _ in 0..clients {
         let mut stream = UnixStream::connect(&socket).await.unwrap();
-        ask(&mut stream, question).await.unwrap();
+        ask(&mut stream, call).await.unwrap();
         connections.push(stream);
     }
     series::run(connections, requests, patience, move |mut stream: UnixStream| async move {
-        let outcome = ask(&mut stream, question).await;
+        let outcome = ask(&mut stream, call).await;
         (stream, outcome)
     })
     .await
 }
 
-async fn ask(stream: &mut UnixStream, question: Question) -> Result<(), &'static str> {
-    let Question { method, arguments, member } = question;
+async fn ask(stream: &mut UnixStream, call: Call) -> Result<(), &'static str> {
+    let Call { method, arguments, member } = call;
     let length = arguments.len();
     let request =
         format!("POST /{method} HTTP/1.1\r\nhost: dstack\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n\r\n{arguments}");

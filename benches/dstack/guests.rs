@@ -1,5 +1,4 @@
-//! dstack's guests: emulated machines that booted an app, certificates with their evidence, `GetAppKey`. Owns: those. Never: prints or
-//! keeps a key.
+//! Emulated legacy-mode guests that call `GetAppKey`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,21 +19,18 @@ use dstack_testkit::cluster::{App, Cluster, FORMING};
 const HOST: &str = "127.0.0.1";
 const TIMEOUT: Duration = Duration::from_secs(30);
 const LIFETIME: Duration = Duration::from_secs(3600);
-/// Between two looks at whether the cluster serves.
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How a request reaches its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Way {
-    /// One connection a client.
+pub(crate) enum Connecting {
+    /// One connection per client.
     Kept,
-    /// A connection for each request, under the certificate that the client had before.
+    /// A new connection per request, with the same client certificate.
     NewHandshake,
-    /// The same with a certificate, and evidence in it, that no node has seen.
+    /// A new connection per request, with evidence that no node has verified yet.
     NewEvidence,
 }
 
-/// The machines and the nodes.
 pub(crate) struct Guests {
     machines: Vec<SharedDevice>,
     nodes: Vec<SocketAddr>,
@@ -42,16 +38,15 @@ pub(crate) struct Guests {
     now: Now,
 }
 
-/// One guest that asks.
 pub(crate) struct Guest {
-    way: Way,
+    connecting: Connecting,
     client: RpcClient,
     node: SocketAddr,
     connection: Option<RpcConnection>,
 }
 
 impl Guests {
-    /// Boots `app` on the machines of that names, each as an instance of its own, and asks the cluster for its root.
+    /// Boots one instance of `app` on each machine, and fetches the cluster's root certificate.
     pub(crate) async fn boot(cluster: &Cluster, app: &App, machines: &[String]) -> Self {
         let compose = fs::read(&app.compose).unwrap();
         let boot = |(number, name): (usize, &String)| {
@@ -72,27 +67,27 @@ impl Guests {
                 Ok(meta) => break meta.ca_cert,
                 Err(error) => assert!(begun.elapsed() < FORMING, "{error}"),
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         };
         Self { machines, nodes, root, now }
     }
 
-    /// A guest on the machine of that number, with new evidence. Numbers spread over nodes.
-    fn guest(&self, number: usize, way: Way) -> Guest {
+    /// A guest with new evidence. Consecutive numbers are spread over machines and nodes.
+    fn guest(&self, number: usize, connecting: Connecting) -> Guest {
         let device = &self.machines[number % self.machines.len()];
         let evidence = |report_data| device.evidence(report_data).map_err(|error| error.to_string());
         let identity = CertifiedIdentity::for_dstack_client((self.now)(), LIFETIME, None, evidence).unwrap();
         let client = RpcClient::new(ServerTrust::Root(&self.root), Some(&identity), &self.now).unwrap();
-        Guest { way, client, node: self.nodes[number % self.nodes.len()], connection: None }
+        Guest { connecting, client, node: self.nodes[number % self.nodes.len()], connection: None }
     }
 
-    /// The clients of a series, with their certificates; a stock of `requests` where each request needs its own. What the series takes for
-    /// known has been asked once.
-    pub(crate) async fn clients(&self, way: Way, clients: usize, requests: usize) -> Clients {
-        let mut guests: Vec<Guest> = (0..clients).map(|number| self.guest(number, way)).collect();
+    /// Prepares a series outside the measured time: either makes a certificate for each request, or warms the nodes' caches with one
+    /// request per client.
+    pub(crate) async fn clients(&self, connecting: Connecting, clients: usize, requests: usize) -> Clients {
+        let mut guests: Vec<Guest> = (0..clients).map(|number| self.guest(number, connecting)).collect();
         let mut stock = Vec::new();
-        if way == Way::NewEvidence {
-            stock = (0..requests).map(|number| self.guest(number, way)).collect();
+        if connecting == Connecting::NewEvidence {
+            stock = (0..requests).map(|number| self.guest(number, connecting)).collect();
         } else {
             for guest in &mut guests {
                 guest.ask().await.unwrap();
@@ -101,19 +96,19 @@ impl Guests {
         Clients { guests, stock: Arc::new(Mutex::new(stock)) }
     }
 
-    /// Asks every node until it serves: the policy and the app's signature are there.
+    /// Waits until every node has the policy and the signature of the app key.
     pub(crate) async fn settle(&self) {
         let mut keys: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
         for node in 0..self.nodes.len() {
-            // The same machine on every node: its keys are the same, too.
-            let mut guest = Guest { node: self.nodes[node], ..self.guest(0, Way::NewHandshake) };
+            // One machine calls every node, so the keys must be equal.
+            let mut guest = Guest { node: self.nodes[node], ..self.guest(0, Connecting::NewHandshake) };
             let begun = Instant::now();
             let answer = loop {
                 match guest.answer().await {
                     Ok(answer) => break answer,
                     Err(error) => assert!(begun.elapsed() < FORMING, "{error}"),
                 }
-                tokio::time::sleep(LOOK_AGAIN).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             };
             *keys.entry(answer.k256_signature.clone()).or_default() += 1;
         }
@@ -128,13 +123,12 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    /// Has them ask.
     pub(crate) async fn run(self, requests: usize, patience: Duration) -> Series {
         let Self { guests, stock } = self;
         series::run(guests, requests, patience, move |mut guest: Guest| {
             let fresh = stock.lock().unwrap().pop();
             async move {
-                // The old one's connection ended with its answer.
+                // The previous guest's connection closed with its answer.
                 guest = fresh.unwrap_or(guest);
                 let outcome = guest.ask().await;
                 (guest, outcome.map_err(|error| code(&error)))
@@ -151,7 +145,7 @@ impl Guest {
 
     async fn answer(&mut self) -> Result<AppKeyResponse, RpcCallError> {
         let (target, request) = (target(self.node, "GetAppKey"), GetAppKeyRequest { api_version: 1, vm_config: String::new() });
-        if self.way != Way::Kept {
+        if self.connecting != Connecting::Kept {
             return self.client.call(self.node, target, &request).await;
         }
         let mut connection = match self.connection.take() {

@@ -1,13 +1,12 @@
-//! dstack's `GetAppKey` on three node processes of this machine, and the guest agent on its socket: rate, latency, and what they cost.
-//! Owns: the series and their bounds, the tables. Never: another address than loopback; more than four minutes of load.
+//! Load benchmark of dstack's `GetAppKey` on three local node processes, and of the guest agent.
 //!
-//! The yardstick: upstream's single process, with the root in memory, no record and no second opinion, in its release profile on two
-//! busy cores, spent 2.8 ms of processor time a request on kept connections and 3.5 ms with a new handshake each.
+//! The load lasts at most four minutes. The baseline is upstream's single process, which holds the root in memory and records nothing. In
+//! its release profile on two busy cores it took 2.8 ms of processor time per request on kept connections, and 3.5 ms with a handshake.
 //!
 //! Estimates (written before the first run), processor time of the three nodes together. From the table of single parts: a release of
-//! three keys in mode L is 2 partials with proof (0.42 ms each), sealed (0.12) and opened (0.08), combined (0.79), TLS and HTTP 0.16,
-//! Raft and flushes 0.84 alone and 0.17 shared by 64, JSON, decisions and receipt 0.1: 3.1 ms alone, 2.5 ms of 64. Whole releases of
-//! mode C took 2.9 and 1.6 times such a sum.
+//! three keys in legacy mode is 2 partials with proof (0.42 ms each), sealed (0.12) and opened (0.08), combined (0.79), TLS and HTTP 0.16,
+//! Raft and flushes 0.84 alone and 0.17 shared by 64, JSON, decisions and receipt 0.1: 3.1 ms alone, 2.5 ms of 64. Whole releases in
+//! client mode took 2.9 and 1.6 times such a sum.
 //!
 //! | series | estimate |
 //! | --- | --- |
@@ -20,7 +19,7 @@
 //! | agent, `Sign` | 0.35 ms: two signatures |
 //! | agent, `GetQuote` | 0.3 ms, and 0.6 ms of the device |
 #![forbid(unsafe_code)]
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "whatever fails here ends the benchmark")]
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a failure ends the benchmark")]
 
 mod agent;
 mod guests;
@@ -36,13 +35,13 @@ use dstack_benches::series::Series;
 use dstack_benches::stages;
 use dstack_testkit::cluster::process::run;
 use dstack_testkit::cluster::{Agent, AgentSpec, App, Cluster, ClusterSpec, MachineKind, emulated_guests, value};
-use guests::{Guests, Way};
+use guests::{Connecting, Guests};
 
-/// Emulated machines of guests: an instance of the app each.
+/// Each machine runs one instance of the app.
 const MACHINES: usize = 64;
-/// After this no request of a series is begun.
+/// A series starts no request after this time.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// Machine of the agent.
+/// The machine that the agent runs on.
 const AGENT: &str = "agent";
 
 fn main() {
@@ -71,14 +70,14 @@ fn main() {
     println!("idle cluster: {:.1} ms of processor time and {wakes:.0} wake-ups a second", idle_rate * 1e3);
 
     let (mut table, mut details) = (String::new(), String::new());
-    // Names some of the series, as `Kept, 1 client`; all without one. The agent comes with all.
+    // An argument such as `Kept, 1 client` selects series by prefix, and skips the agent.
     let only: Option<String> = std::env::args().skip(1).find(|argument| !argument.starts_with("--"));
-    for (way, clients, requests) in series(measuring) {
-        let name = format!("{way:?}, {clients} clients");
+    for (connecting, clients, requests) in series(measuring) {
+        let name = format!("{connecting:?}, {clients} clients");
         if only.as_ref().is_some_and(|only| !name.starts_with(only)) {
             continue;
         }
-        let ready = runtime.block_on(guests.clients(way, clients, requests));
+        let ready = runtime.block_on(guests.clients(connecting, clients, requests));
         let meter = Meter::start(&mut cluster);
         let series = runtime.block_on(ready.run(requests, PATIENCE));
         let cost = meter.stop(&mut cluster);
@@ -96,17 +95,19 @@ fn main() {
     println!("\nleader: seat {}; log of node 1: {}", cluster.leader().unwrap(), cluster.node(1).log().display());
 }
 
-/// Way, clients, requests.
-fn series(measuring: bool) -> Vec<(Way, usize, usize)> {
+/// Connection mode, clients and requests of each series.
+fn series(measuring: bool) -> Vec<(Connecting, usize, usize)> {
     if !measuring {
-        return [Way::Kept, Way::NewHandshake, Way::NewEvidence].map(|way| (way, 2, 4)).to_vec();
+        return [Connecting::Kept, Connecting::NewHandshake, Connecting::NewEvidence].map(|connecting| (connecting, 2, 4)).to_vec();
     }
-    let of = |way, requests: [usize; 3]| [1, 8, 64].into_iter().zip(requests).map(move |(clients, requests)| (way, clients, requests));
-    let kept = of(Way::Kept, [400, 2000, 4000]).chain(of(Way::NewHandshake, [400, 1500, 2500]));
-    kept.chain(of(Way::NewEvidence, [300, 800, 1200])).collect()
+    let of = |connecting, requests: [usize; 3]| {
+        [1, 8, 64].into_iter().zip(requests).map(move |(clients, requests)| (connecting, clients, requests))
+    };
+    let kept = of(Connecting::Kept, [400, 2000, 4000]).chain(of(Connecting::NewHandshake, [400, 1500, 2500]));
+    kept.chain(of(Connecting::NewEvidence, [300, 800, 1200])).collect()
 }
 
-/// Registers the app for guests of dstack, with a rate limit that the load does not reach.
+/// Registers the app for legacy mode, with a rate limit that the load does not reach.
 fn register(cluster: &Cluster, app: &App) {
     let mut command = cluster.policy("propose").unwrap();
     command.args(["--app-id", &app.app_id, "--name", &app.name, "--platform", "tdx", "--allow-legacy"]);
@@ -176,12 +177,12 @@ fn agent_series(cluster: &Cluster, app: &App, runtime: &tokio::runtime::Runtime,
     println!("\n## Agent\n");
     println!("| series | requests | rate per s | p50 | p99 | agent cpu each |\n| --- | ---: | ---: | ---: | ---: | ---: |");
     let loads: &[(usize, usize)] = if measuring { &[(1, 2000), (8, 4000), (64, 6000)] } else { &[(2, 4)] };
-    for question in agent::QUESTIONS {
+    for call in agent::CALLS {
         for (clients, requests) in loads {
             let before = Usage::of(pid);
-            let series = runtime.block_on(agent::run(agent.socket().to_owned(), question, *clients, *requests, PATIENCE / 2));
+            let series = runtime.block_on(agent::run(agent.socket().to_owned(), call, *clients, *requests, PATIENCE / 2));
             let (used, _) = Usage::of(pid).since(&before);
-            let name = format!("{}, {clients} clients", question.method);
+            let name = format!("{}, {clients} clients", call.method);
             let (p50, p99) = (short(series.percentile(50)), short(series.percentile(99)));
             println!("| {name} | {} | {:.0} | {p50} | {p99} | {} |", series.latencies.len(), series.rate(), each(used, &series));
             check(&name, &series, measuring);

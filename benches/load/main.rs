@@ -1,6 +1,6 @@
-//! Releases on three node processes of this machine, over real sockets, with evidence of emulated machines: latency, rate, and what
-//! they cost the cluster. Owns: the series and their bounds, the tables. Never: another address than loopback; more than two minutes
-//! of load.
+//! Load benchmark of client-mode releases on three local node processes.
+//!
+//! It reports latency, rate and processor time, with real sockets and evidence from software TEEs. The load lasts at most two minutes.
 //!
 //! Estimates (written before the first run; two cores for three nodes, the client and the device):
 //!
@@ -12,7 +12,7 @@
 //! | cold, 64 clients | 90 releases a second |
 //! | cluster's processor time, warm | 2.0 ms a release: partials 1.2, sealing 0.2, TLS 0.2, storage 0.1, Raft and HTTP 0.3 |
 #![forbid(unsafe_code)]
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "whatever fails here ends the benchmark")]
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a failure ends the benchmark")]
 
 mod workload;
 

@@ -1,5 +1,4 @@
-//! A workload on an emulated machine: its evidence, its clients, its wishes. Owns: booting it, making clients, releasing in parallel.
-//! Never: prints or keeps a key.
+//! A client-mode workload on an emulated machine.
 
 use std::fs;
 use std::sync::Arc;
@@ -14,7 +13,6 @@ use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_tee::software::protocol::{Boot, HexBytes};
 use dstack_testkit::cluster::{App, Cluster};
 
-/// See the module text.
 pub(crate) struct Workload {
     pin: Pin,
     urls: Vec<NodeUrl>,
@@ -25,21 +23,21 @@ pub(crate) struct Workload {
     key_requests: Vec<KeyRequest>,
 }
 
-/// How many releases, by how many clients, in what time at most.
+/// Parameters of one series.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Load {
-    /// Clients at once.
+    /// Concurrent clients.
     pub(crate) clients: usize,
     /// Releases of all clients together.
     pub(crate) releases: usize,
-    /// After this none is begun.
+    /// No release starts after this time.
     pub(crate) patience: Duration,
     /// A new session for each release.
     pub(crate) cold: bool,
 }
 
 impl Workload {
-    /// Boots `app` on the machine `machine`. It asks for four keys: disk, env, k256 and one by path.
+    /// Boots `app`, which requests four keys: disk, env, k256 and one custom path.
     pub(crate) fn boot(cluster: &Cluster, app: &App, machine: &str) -> Self {
         let compose = fs::read(&app.compose).unwrap();
         let pin = Pin::of_compose(&compose).unwrap();
@@ -79,7 +77,7 @@ impl Workload {
         KmsClient::new(self.pin, urls, settings, judge, self.now.clone(), self.evidence_of.clone(), None).unwrap()
     }
 
-    /// Releases until it works once: the policy has reached all nodes.
+    /// Retries until the policy has reached every node.
     pub(crate) async fn settle(&self) {
         let begun = Instant::now();
         for place in 0..self.urls.len() {
@@ -90,7 +88,7 @@ impl Workload {
         }
     }
 
-    /// The clients of a series; warm ones have their session.
+    /// The clients of a series. Warm clients already have a session.
     pub(crate) async fn clients(&self, load: Load) -> Vec<KmsClient> {
         let clients: Vec<KmsClient> = (0..load.clients).map(|place| self.client(place)).collect();
         for client in clients.iter().filter(|_| !load.cold) {

@@ -1,5 +1,6 @@
-//! Judging evidence: collateral and all, with collateral checked before, from the cache of verdicts; beside it the signature
-//! verifications alone and `dcap-qvl` alone. Software evidence, and real where the vectors are.
+//! Benchmarks of evidence verification: cold, with verified collateral, and from the cache.
+//!
+//! The baselines are the bare signature checks and `dcap-qvl`. Real evidence is measured too if the vectors are present.
 
 use std::cell::LazyCell;
 use std::sync::Arc;
@@ -27,8 +28,8 @@ use crate::measure;
 const REPORT_DATA: [u8; 64] = [5; 64];
 
 pub(crate) fn all(criterion: &mut Criterion<CpuTime>) {
-    // What a verifier cannot do without, in the same run. TDX: PCK certificate, QE report and quote; cold also the PCK CA, both
-    // CRLs, TCB info and QE identity with one certificate each. NSM: four certificates and the document.
+    // The unavoidable signature checks. TDX has the PCK certificate, the QE report and the quote; a cold run adds the PCK CA, both CRLs,
+    // and TCB info and QE identity with one certificate each. NSM has four certificates and the document.
     let p256 = signed(&ECDSA_P256_SHA256_ASN1_SIGNING);
     let p384 = signed(&ECDSA_P384_SHA384_ASN1_SIGNING);
     measure(criterion, "attest/ecdsa_p256/3", |bencher| bencher.iter(|| verify_each(&ECDSA_P256_SHA256_ASN1, &p256, 3)));
@@ -48,7 +49,7 @@ fn signed(algorithm: &'static EcdsaSigningAlgorithm) -> Signed {
     (key.public_key().as_ref().to_vec(), message, signature.as_ref().to_vec())
 }
 
-/// P-256 verifications and nothing else.
+/// Bare P-256 verifications.
 pub(crate) struct EcdsaP256(Signed);
 
 impl EcdsaP256 {
@@ -131,7 +132,7 @@ fn real(criterion: &mut Criterion<CpuTime>) {
     }
     if let Some(guest) = real_report() {
         snp_signatures(criterion);
-        // AMD's revocation lists are not among the vectors
+        // The vectors do not include AMD's CRLs.
         let (none, tcb) = (CollateralBundle::empty(), TcbPolicy::default().accepting_missing_crl());
         let context = VerifyContext { now: guest.now, roots: &trust, collateral: &none, tcb: &tcb };
         measure(criterion, "attest/verify_snp/real", |bencher| {
@@ -143,7 +144,7 @@ fn real(criterion: &mut Criterion<CpuTime>) {
     }
 }
 
-/// What a report cannot be judged without: two signatures of AMD's RSA-4096 keys, and the report's own.
+/// The unavoidable signature checks of an SEV-SNP report: two RSA-4096 certificates and the report itself.
 fn snp_signatures(criterion: &mut Criterion<CpuTime>) {
     let issuer = RsaKeyPair::generate(KeySize::Rsa4096).unwrap();
     let message = vec![7; 1024];

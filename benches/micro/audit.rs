@@ -1,4 +1,4 @@
-//! The Merkle log: appending, proving, verifying, at 100,000 leaves.
+//! Benchmarks of the Merkle tree at 100,000 leaves.
 
 use std::cell::{LazyCell, RefCell};
 

@@ -1,7 +1,8 @@
-//! Benchmarks of single parts, the pure cores first, the replicated machine last. Owns: their order and the table at the end.
-//! Never: starts a node; that is `load`. `cargo bench` measures; without `--bench` each runs once, to see that it works.
+//! Micro-benchmarks of single components.
+//!
+//! `cargo bench` measures them and prints the results beside the estimates. Without `--bench`, each runs once as a test.
 #![forbid(unsafe_code)]
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "whatever fails here ends the benchmark")]
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a failure ends the benchmark")]
 
 mod attest;
 mod audit;
@@ -37,7 +38,7 @@ fn main() {
     }
 }
 
-/// Runs one benchmark; its name needs an estimate.
+/// Runs one benchmark. Panics if it has no estimate.
 fn measure<M: Measurement>(criterion: &mut Criterion<M>, name: &'static str, mut routine: impl FnMut(&mut Bencher<'_, M>)) {
     let estimate = estimates::of(name);
     let mut parts = estimate.name.splitn(3, '/');
@@ -45,7 +46,7 @@ fn measure<M: Measurement>(criterion: &mut Criterion<M>, name: &'static str, mut
     let (core, operation, size) = (part(), part(), part());
     let mut group = criterion.benchmark_group(core);
     if estimate.clock == estimates::Clock::Wall {
-        // A disk's time does not grow with the number of iterations in a sample.
+        // Disk time is not linear in the number of iterations, as the default sampling assumes.
         group.sampling_mode(SamplingMode::Flat);
     }
     if estimate.expected > Duration::from_millis(200) {
@@ -65,7 +66,7 @@ fn settings<M: Measurement>(measurement: M) -> Criterion<M> {
         .configure_from_args()
 }
 
-/// Where results are kept: with what else the build made.
+/// The results directory, inside the build directory.
 fn folder() -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join("criterion")
 }

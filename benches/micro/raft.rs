@@ -1,4 +1,4 @@
-//! The replicated machine: a batch of intents, from the command's bytes to leaves and receipts. No disk, no network.
+//! Benchmark of the ledger: applying a batch of intents, without disk or network.
 
 use std::cell::LazyCell;
 

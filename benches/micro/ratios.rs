@@ -1,5 +1,6 @@
-//! TDX evidence over the ECDSA verifications in it, as ratios within one run. Owns: calling each routine in turn and keeping the least
-//! time of each, so that a busy machine spoils single rounds and not the ratio. Never: a distribution; `attest` has those.
+//! Cost of TDX verification relative to its bare ECDSA checks.
+//!
+//! The routines run interleaved and the minimum of each is kept, so that a busy machine distorts single rounds but not the ratio.
 
 use std::fmt::Write as _;
 use std::hint::black_box;
@@ -17,16 +18,15 @@ use dstack_testkit::{Host, Measured};
 
 use crate::attest::EcdsaP256;
 
-/// Every routine is called this often.
 const ROUNDS: usize = 1500;
 const REPORT_DATA: [u8; 64] = [5; 64];
 
-/// A routine, the verifications it cannot do without, and its name. What it is given is made before its time is taken.
+/// A routine to time, with the number of ECDSA checks that it cannot avoid.
 struct Routine<'r> {
     name: &'static str,
     ecdsa: usize,
     run: Box<dyn FnMut(&CollateralBundle) + 'r>,
-    /// The bundle it gets: one that has seen nothing, one whose collateral is checked, or one that has seen the same evidence.
+    /// Prepares the collateral and the state of its caches, outside the measured time.
     bundle: Box<dyn Fn() -> CollateralBundle + 'r>,
 }
 
@@ -78,7 +78,7 @@ fn of_real<'r>(td: &'r RealTd, roots: &'r TrustRoots, tcb: &'r TcbPolicy) -> Vec
     routines
 }
 
-/// Evidence with its log by three bundles: one that has seen it, one with checked collateral, one that has seen nothing.
+/// Three routines for one piece of evidence: with warm caches, with only the collateral verified, and cold.
 fn with_log<'r>(
     names: [&'static str; 3],
     bundle: &'r [u8],

@@ -1,4 +1,4 @@
-//! Mutual RA-TLS over loopback, verdicts on the evidence cached: the handshake, and a request on an open connection.
+//! Benchmarks of mutual RA-TLS on loopback: the handshake, and a request on an open connection.
 
 use std::cell::LazyCell;
 
@@ -11,7 +11,7 @@ use crate::measure;
 
 pub(crate) fn cpu(criterion: &mut Criterion<CpuTime>) {
     let world = LazyCell::new(TlsWorld::new);
-    // The first connection fills the cache of verdicts.
+    // The first connection fills the cache of verified evidence.
     measure(criterion, "ratls/handshake/mutual", |bencher| bencher.iter(|| world.request(&world.connect(), 0)));
     let connection = LazyCell::new(|| world.connect());
     measure(criterion, "ratls/request/1k", |bencher| bencher.iter(|| world.request(&connection, 1024)));

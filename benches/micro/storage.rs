@@ -1,4 +1,4 @@
-//! A durable append of 512-byte entries: a plain file, both engines behind the authenticated log, the audit segments.
+//! Benchmarks of durable appends: a plain file, the Raft log on both engines, and audit segments.
 
 use std::cell::{Cell, LazyCell, RefCell};
 use std::fs::{File, OpenOptions};
@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use crate::measure;
 
 const ENTRY_BYTES: usize = 512;
-/// The plain file; writing begins anew at its end.
+/// Size of the plain file. Writes wrap around at its end.
 const PLAIN_BYTES: u64 = 16 << 20;
 
 pub(crate) fn all(criterion: &mut Criterion<WallTime>) {
@@ -34,14 +34,14 @@ pub(crate) fn all(criterion: &mut Criterion<WallTime>) {
     segments(criterion, "storage/segments/128", 128);
 }
 
-/// What the processor does for an append of one entry, without waiting for the disk.
+/// Processor time of appending one entry, without the wait for the disk.
 pub(crate) fn cpu(criterion: &mut Criterion<CpuTime>) {
     engine(criterion, "storage/append_cpu/sled", EngineKind::Sled, 1);
     engine(criterion, "storage/append_cpu/redb", EngineKind::Redb, 1);
     segments(criterion, "storage/append_cpu/segments", 1);
 }
 
-/// The physical limit: blocks that exist already, one write, one sync.
+/// The lower bound: one write to allocated blocks, and one sync.
 fn plain(criterion: &mut Criterion<WallTime>, name: &'static str, entries: usize) {
     let bytes = vec![0xa5; entries * ENTRY_BYTES];
     let opened = LazyCell::new(|| {
@@ -96,7 +96,7 @@ fn segments<M: Measurement>(criterion: &mut Criterion<M>, name: &'static str, en
     });
 }
 
-/// On the disk of the build, not in memory.
+/// Uses the build directory, because the system's temporary directory may be in memory.
 fn folder() -> TempDir {
     let parent = Path::new(env!("CARGO_TARGET_TMPDIR"));
     std::fs::create_dir_all(parent).unwrap();

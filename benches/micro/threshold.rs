@@ -1,4 +1,4 @@
-//! A holder's part (partial with proof, sealing), a client's part (opening, verifying, combining), and signatures of the roots.
+//! Benchmarks of the threshold PRF and of threshold signing.
 
 use criterion::{BatchSize, Criterion};
 use dstack_benches::clock::CpuTime;
@@ -33,7 +33,7 @@ pub(crate) fn all(criterion: &mut Criterion<CpuTime>) {
     measure(criterion, "threshold/frost_sign/2of3", |bencher| bencher.iter(|| frost.sign()));
     measure(criterion, "threshold/ecdsa_setup/secp256k1_pair", |bencher| bencher.iter(|| set_up::<Secp256k1>(2)));
     measure(criterion, "threshold/ecdsa_setup/p256_pair", |bencher| bencher.iter(|| set_up::<NistP256>(2)));
-    // What a signature costs depends on the number of signers, not of holders.
+    // The cost of a signature depends on the number of signers, not of share holders.
     let (two, p256, three) =
         (EcdsaSigners::<Secp256k1>::deal(2, 2), EcdsaSigners::<NistP256>::deal(2, 2), EcdsaSigners::<Secp256k1>::deal(3, 3));
     measure(criterion, "threshold/ecdsa_sign/secp256k1_2", |bencher| bencher.iter(|| two.sign()));

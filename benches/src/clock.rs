@@ -1,5 +1,6 @@
-//! Processor time as criterion's measurement. Owns: the clock. Never: counts what other processes do, so that a busy machine
-//! spoils a figure only through caches and clock rate.
+//! Processor time as a criterion measurement.
+//!
+//! Unlike wall time, it depends on other processes only through caches and clock rate.
 
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ impl Measurement for CpuTime {
     }
 
     fn to_f64(&self, value: &Duration) -> f64 {
-        // A sample is never shorter than the clock's step: criterion divides by it.
+        // Criterion divides by this value, so it must not be zero.
         value.as_nanos().max(1) as f64
     }
 
@@ -41,7 +42,7 @@ impl Measurement for CpuTime {
     }
 }
 
-/// Wall time's units, with the word that says which clock it is.
+/// Formats like wall time, with the suffix `cpu`.
 struct Cpu;
 
 impl ValueFormatter for Cpu {

@@ -1,28 +1,26 @@
-//! Processor time of other processes and how often their threads went to sleep, by thread name. Owns: reading `/proc`. Never: counts
-//! waiting.
+//! Processor time and wake-ups of other processes by thread name, read from `/proc`.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
-/// What a process has used so far.
+/// The cumulative usage of a process.
 #[derive(Debug, Clone, Default)]
 pub struct Usage {
     total: Duration,
     threads: BTreeMap<u32, (String, Used)>,
 }
 
-/// Of threads of one name.
+/// The usage of all threads with one name.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Used {
     /// Processor time.
     pub time: Duration,
-    /// How often one of them went to sleep: each is a wake-up, whatever else the machine does.
+    /// Voluntary context switches. Unlike times, they hardly depend on the load of the machine.
     pub sleeps: u64,
 }
 
 impl Used {
-    /// Adds another's.
     pub fn add(&mut self, other: Self) {
         self.time += other.time;
         self.sleeps += other.sleeps;
@@ -34,7 +32,7 @@ impl Used {
 }
 
 impl Usage {
-    /// Reads it; a thread that ends meanwhile is left out.
+    /// Reads the usage of a process. A thread that exits meanwhile is skipped.
     #[must_use]
     pub fn of(pid: u32) -> Self {
         let mut threads = BTreeMap::new();
@@ -50,7 +48,7 @@ impl Usage {
         Self { total: total(&fs::read_to_string(format!("/proc/{pid}/stat")).unwrap()), threads }
     }
 
-    /// What was used since `before`: in all, and by thread name. Threads that ended in between count in all only.
+    /// The usage since `before`, in total and by thread name. Threads that exited in between count in the total only.
     #[must_use]
     pub fn since(&self, before: &Self) -> (Duration, BTreeMap<String, Used>) {
         let mut by_name: BTreeMap<String, Used> = BTreeMap::new();
@@ -67,7 +65,7 @@ fn sleeps(status: &str) -> u64 {
     count.and_then(|text| text.trim().parse().ok()).unwrap_or(0)
 }
 
-/// Threads of one pool differ in a number at the end.
+/// Strips the number that distinguishes the threads of a pool.
 fn kind(name: &str) -> String {
     name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '-').to_owned()
 }

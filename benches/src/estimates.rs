@@ -1,35 +1,32 @@
-//! What each benchmark was expected to cost, written before it ran, and why. Owns: the table. Never: corrected after a
-//! measurement; a wrong estimate is a finding, and `docs/performance.md` says what was wrong with it.
+//! Cost estimates, each written before its benchmark first ran.
 //!
-//! Parts used below, for one core of about 3 GHz: P-256 verification 50 µs, P-384 verification 190 µs, P-256 signature 20 µs,
-//! variable-base multiplication in ristretto255 40 µs, base multiplication 12 µs, encoding or decoding an element 5 µs,
-//! SHA-256 of 64 bytes 0.1 µs, `fdatasync` 110 µs, a thread hop 10 µs.
+//! An estimate is never corrected after a measurement. A wrong one is a finding, which `docs/performance.md` explains.
+//!
+//! The assumed costs on one core of about 3 GHz are: P-256 verification 50 µs, P-384 verification 190 µs, P-256 signature 20 µs,
+//! variable-base multiplication in ristretto255 40 µs, base multiplication 12 µs, encoding or decoding an element 5 µs, SHA-256 of 64 bytes
+//! 0.1 µs, `fdatasync` 110 µs, a thread hop 10 µs.
 
 use std::time::Duration;
 
-/// Which clock a benchmark is read on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Clock {
     /// Processor time of the process.
     Cpu,
-    /// Time on the wall: where a disk is waited for.
+    /// Wall time, for benchmarks that wait for I/O.
     Wall,
 }
 
-/// One line of the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Estimate {
     /// `core/operation/size`.
     pub name: &'static str,
-    /// The clock.
     pub clock: Clock,
-    /// What was expected.
     pub expected: Duration,
-    /// The sum behind it.
+    /// The calculation behind the estimate.
     pub because: &'static str,
 }
 
-/// The estimate of `name`; none is a mistake of whoever added the benchmark.
+/// The estimate of a benchmark. Panics if there is none.
 #[must_use]
 pub fn of(name: &str) -> Estimate {
     let found = ESTIMATES.iter().find(|estimate| estimate.name == name);
@@ -48,7 +45,7 @@ const fn wall(name: &'static str, expected_us: u64, because: &'static str) -> Es
     Estimate { name, clock: Clock::Wall, expected: Duration::from_micros(expected_us), because }
 }
 
-/// All of them, in the order in which they run.
+/// All estimates, in the order in which the benchmarks run.
 pub const ESTIMATES: &[Estimate] = &[
     cpu("attest/ecdsa_p256/3", 150, "3 verifications of 50"),
     cpu("attest/ecdsa_p256/10", 500, "10 verifications of 50"),
@@ -126,7 +123,7 @@ pub const ESTIMATES: &[Estimate] = &[
     cpu("raft/apply_intents/128", 1200, "128 times"),
 ];
 
-/// What cannot be done without its signature verifications, beside them: (benchmark, the verifications alone). TDX has its own table.
+/// Pairs of a benchmark and its bare signature checks. TDX has its own table.
 pub const OVER_ECDSA: &[(&str, &str)] = &[
     ("attest/verify_nsm/testkit", "attest/ecdsa_p384/5"),
     ("attest/verify_nsm/real", "attest/ecdsa_p384/5"),

@@ -1,5 +1,6 @@
-//! Holders of a root whose shares were dealt here, in the open: for benchmarks of the arithmetic. Owns: shares, a request, answers.
-//! Never: near a production binary; a real root comes from key generation, and no process ever knows its polynomial.
+//! PRF share holders for benchmarks of the arithmetic.
+//!
+//! The shares come from a fixed public polynomial instead of key generation.
 
 use curve25519_dalek::ristretto::RistrettoPoint;
 use curve25519_dalek::scalar::Scalar;
@@ -10,18 +11,16 @@ use dstack_threshold::answer::{AnswerContext, RecipientKey, open_partial, seal_p
 use dstack_threshold::combine::{AnswerGroup, Combined, Combiner};
 use dstack_threshold::prf::{Batch, PrfShare, evaluate};
 
-/// `n` holders, any `threshold` of which serve.
+/// A `threshold`-of-`n` sharing of a root.
 pub struct Holders {
     /// The shares, indices from 1.
     pub shares: Vec<PrfShare>,
-    /// The root's public key.
     pub public_key: [u8; 32],
     threshold: u16,
     recipient: RecipientKey,
 }
 
 impl Holders {
-    /// Deals a root.
     #[must_use]
     pub fn deal(threshold: u16, n: u16) -> Self {
         let coefficients: Vec<Scalar> = (0..threshold).map(|at| Scalar::from(0x9e37_79b9_7f4a_7c15u64 + u64::from(at))).collect();
@@ -59,7 +58,7 @@ impl Holders {
         }
     }
 
-    /// What holder `at` (from 0) contributes.
+    /// The partial of the share holder at position `at`, counted from 0.
     #[must_use]
     pub fn partial(&self, at: usize, request: &ReleaseRequest) -> PartialPlain {
         let batch = Batch::of_request(request).unwrap();
@@ -79,7 +78,6 @@ impl Holders {
         seal_partial(plain, &context, &request.epk, Secret::from_fn(|seed| seed.fill(9))).unwrap()
     }
 
-    /// Opens an answer.
     #[must_use]
     pub fn open(&self, out: &Out, request: &ReleaseRequest, req_hash: &[u8; 32]) -> PartialPlain {
         let context = AnswerContext { cluster_id: &request.cluster_id, generation: request.generation, req_hash };

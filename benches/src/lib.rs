@@ -1,14 +1,14 @@
-//! Benchmarks of the whole workspace: what they need, and what was expected before they ran.
+//! Fixtures, meters and estimates shared by the benchmarks.
 //!
-//! Owns: estimates, the processor clock, the table at the end, worlds to measure in. Never: a figure that nobody estimated first;
-//! conditions and results stand in `docs/performance.md`. Source: style.md §12.
-//!
-//! - `micro` (criterion): the pure cores first, then TLS, storage and the replicated machine.
-//! - `load`: releases on three local node processes.
+//! - `micro` (criterion): the pure cores, TLS, storage and the ledger.
+//! - `load`: client-mode releases on three local node processes.
 //! - `dstack`: dstack's `GetAppKey` on such nodes, and the guest agent on its socket.
+//!
+//! Conditions and results are in `docs/performance.md`.
+//! Source: style.md §12.
 
 #![forbid(unsafe_code)]
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "whatever fails here ends the benchmark")]
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a failure ends the benchmark")]
 
 pub mod clock;
 pub mod cpu;

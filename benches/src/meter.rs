@@ -1,5 +1,4 @@
-//! What a series costs the processes of a cluster: processor time by node and thread, stages. Owns: readings before and after. Never:
-//! wall time; the clients' own time but that of this process.
+//! Processor time that a series of requests costs the processes of a cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,12 +9,11 @@ use dstack_testkit::cluster::Cluster;
 use crate::cpu::{Usage, Used};
 use crate::stages::{self, Means, Stages};
 
-/// What a series used.
 #[derive(Debug)]
 pub struct Cost {
     /// By node, in the order of seats.
     pub nodes: Vec<Duration>,
-    /// Of the nodes, by thread name.
+    /// Summed over the nodes, by thread name.
     pub threads: BTreeMap<String, Used>,
     /// The process with the emulated machines.
     pub device: Duration,
@@ -32,7 +30,7 @@ impl Cost {
         self.nodes.iter().sum()
     }
 
-    /// How often a thread of a node went to sleep.
+    /// Voluntary context switches of all nodes.
     #[must_use]
     pub fn sleeps(&self) -> u64 {
         self.threads.values().map(|used| used.sleeps).sum()
@@ -48,14 +46,13 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// Reads.
     #[must_use]
     pub fn start(cluster: &mut Cluster) -> Self {
         let (nodes, device, stages) = readings(cluster);
         Self { nodes, device, clients: ProcessTime::now(), stages }
     }
 
-    /// What was used since the start.
+    /// The cost since [`Self::start`].
     #[must_use]
     pub fn stop(&self, cluster: &mut Cluster) -> Cost {
         let clients = self.clients.elapsed();

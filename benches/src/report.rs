@@ -1,4 +1,4 @@
-//! The table at the end: estimate, measured, ratio. Owns: reading what criterion wrote, formatting. Never: judges a figure.
+//! Markdown tables of criterion's results beside the estimates.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,7 @@ pub fn table(folder: &Path) -> String {
     out
 }
 
-/// Verifications of evidence over those of their signatures alone, of the same run, as a Markdown table.
+/// The cost of evidence verification relative to its bare signature checks, as a Markdown table.
 #[must_use]
 pub fn over_ecdsa(folder: &Path) -> String {
     let mut out = "| benchmark | measured | its ECDSA alone | ratio |\n| --- | ---: | ---: | ---: |\n".to_owned();

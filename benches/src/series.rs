@@ -1,18 +1,17 @@
-//! Many requests by several clients at once: how long each took and what went wrong. Owns: the shared count, the end, percentiles.
-//! Never: a request; more than it was told.
+//! Load generator: concurrent clients that share a budget of requests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-/// How one series ended.
+/// The results of one series.
 #[derive(Debug, Default)]
 pub struct Series {
-    /// Of the requests that succeeded, in order.
+    /// Latencies of the successful requests, sorted.
     pub latencies: Vec<Duration>,
-    /// Codes of those that did not.
+    /// Error codes of the failed requests.
     pub failures: Vec<&'static str>,
-    /// From the first to the last.
+    /// Wall time of the whole series.
     pub took: Duration,
 }
 
@@ -24,14 +23,14 @@ impl Series {
         self.latencies.get(at).copied().unwrap_or_default()
     }
 
-    /// Requests that succeeded, a second.
+    /// Successful requests per second.
     #[must_use]
     pub fn rate(&self) -> f64 {
         self.latencies.len() as f64 / self.took.as_secs_f64()
     }
 }
 
-/// Has each of `clients` repeat `request` until all together began `requests` of them, or `patience` is over.
+/// Each client repeats `request` until `requests` have been started in total, or `patience` has passed.
 pub async fn run<C, F, R>(clients: Vec<C>, requests: usize, patience: Duration, request: F) -> Series
 where
     C: Send + 'static,

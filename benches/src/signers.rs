@@ -1,5 +1,6 @@
-//! Holders of the signing roots whose shares were dealt here, in the open: for benchmarks of setups and signing runs.
-//! Owns: shares, pairwise state, delivery of messages. Never: near a production binary.
+//! FROST and ECDSA signers for benchmarks of setups and signing runs.
+//!
+//! The shares come from a fixed public polynomial instead of key generation.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,19 +41,19 @@ fn run(root: RootTag, digest: [u8; 32], t: u16) -> Run {
 }
 
 /// Delivers messages until every machine has ended.
-fn settle<M: Rounds>(begun: impl Iterator<Item = (NodeIndex, (M, Vec<Outgoing>))>) -> BTreeMap<NodeIndex, M::Output> {
+fn deliver_all<M: Rounds>(begun: impl Iterator<Item = (NodeIndex, (M, Vec<Outgoing>))>) -> BTreeMap<NodeIndex, M::Output> {
     let mut machines = BTreeMap::new();
-    let mut mail = std::collections::VecDeque::new();
+    let mut queue = std::collections::VecDeque::new();
     for (i, (machine, send)) in begun {
         machines.insert(i, machine);
-        mail.extend(send.into_iter().map(|o| (i, o)));
+        queue.extend(send.into_iter().map(|o| (i, o)));
     }
     let mut done = BTreeMap::new();
-    while let Some((from, letter)) = mail.pop_front() {
-        let machine: &mut M = machines.get_mut(&letter.to).unwrap();
-        let progress = letter.bytes.expose(|bytes| machine.receive(from, bytes)).unwrap();
-        mail.extend(progress.send.into_iter().map(|o| (letter.to, o)));
-        done.extend(progress.done.map(|output| (letter.to, output)));
+    while let Some((from, outgoing)) = queue.pop_front() {
+        let machine: &mut M = machines.get_mut(&outgoing.to).unwrap();
+        let progress = outgoing.bytes.expose(|bytes| machine.receive(from, bytes)).unwrap();
+        queue.extend(progress.send.into_iter().map(|o| (outgoing.to, o)));
+        done.extend(progress.done.map(|output| (outgoing.to, output)));
     }
     done
 }
@@ -94,7 +95,7 @@ impl FrostSigners {
 #[must_use]
 pub fn set_up<G: EcdsaGroup>(n: u16) -> BTreeMap<NodeIndex, Pairwise<G>> {
     let all = members(n);
-    settle(all.iter().map(|i| (*i, Dkls23::<G>::setup([7; 32], *i, &all).unwrap())))
+    deliver_all(all.iter().map(|i| (*i, Dkls23::<G>::setup([7; 32], *i, &all).unwrap())))
 }
 
 /// Holders of an ECDSA root after their setup.
@@ -118,7 +119,7 @@ impl<G: EcdsaGroup> EcdsaSigners<G> {
         let begin = |share: &RootShare<G>| {
             (share.index(), Dkls23::sign(share, &self.pairwise[&share.index()], &self.run, self.run.digest()).unwrap())
         };
-        *settle(signers.map(begin)).values().next().unwrap()
+        *deliver_all(signers.map(begin)).values().next().unwrap()
     }
 
     /// Bytes of one holder's pairwise state at rest.

@@ -1,5 +1,6 @@
-//! Stages of a release as nodes report them. Owns: reading sums and counts from a Prometheus text. Never: a quantile; buckets are
-//! too wide for that.
+//! Mean durations of the release stages, read from the nodes' Prometheus metrics.
+//!
+//! The histogram buckets are too wide for quantiles.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +11,7 @@ pub type Stages = BTreeMap<String, (f64, f64)>;
 pub type Means = BTreeMap<String, (Duration, f64)>;
 
 const NAME: &str = "kms_actors_stage_seconds";
-/// Not a time: intents in one proposal, kept in the same table.
+/// A pseudo-stage that holds the number of intents per proposal instead of a time.
 pub const BATCH: &str = "intents in a batch";
 const BATCH_NAME: &str = "kms_actors_batch_intents";
 

@@ -1,6 +1,6 @@
-//! A node's listener and a client with evidence on loopback, both in this process. Owns: software machines, certificates, the
-//! server task. Never: an exception for the benchmark: production listener, production judge, limits raised where they would
-//! count the benchmark as a flood.
+//! An RA-TLS listener and an attested client on loopback.
+//!
+//! Listener and verifier are the production ones. Only the flood limits are raised.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,11 +18,11 @@ use ed25519_dalek::SigningKey;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
-/// The time of this world.
+/// The fixed time at which evidence is made and verified.
 pub const NOW: UnixMillis = UnixMillis(1_790_000_000_000);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Software roots and the trust in them.
+/// Software roots from a fixed seed.
 #[must_use]
 pub fn roots() -> SoftwareRoots {
     SoftwareRoots::from_seed(&Secret::from_fn(|seed| seed.fill(1)), Validity::around(NOW.0 / 1000)).unwrap()
@@ -36,7 +36,6 @@ pub fn material(roots: &SoftwareRoots) -> TrustMaterial {
     TrustMaterial { roots: trust, collateral: CollateralBundle::parse(roots.bundle()).unwrap(), tcb: TcbPolicy::default() }
 }
 
-/// See the module text.
 pub struct TlsWorld {
     runtime: Runtime,
     address: SocketAddr,
@@ -82,7 +81,7 @@ impl TlsWorld {
         Self { runtime, address, dialer, shutdown }
     }
 
-    /// Connects, mutually attested. The server has judged the client when its first answer is there.
+    /// Connects with mutual attestation. Only the first answer shows that the server has verified the client.
     #[must_use]
     pub fn connect(&self) -> ClientConnection {
         self.runtime.block_on(self.dialer.connect(self.address, Duration::from_secs(10))).unwrap()
