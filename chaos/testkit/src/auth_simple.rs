@@ -1,5 +1,6 @@
-//! A webhook authority for tests: decides as upstream's `auth-simple` does, from lists that a test changes while it runs.
-//! Owns: its questions, the order of its checks, its reasons and texts; a fault or silence on demand. Never: listens on anything but loopback.
+//! A webhook authority that behaves like upstream's `auth-simple`.
+//!
+//! It makes the same checks in the same order, and gives the same reasons. A test can change its lists, or make it fail or stall.
 //! Source: dstack/kms-api.md §9; dstack/on-chain.md §9 (`auth-simple`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,13 +13,11 @@ use serde_json::{Value, json};
 use crate::TestkitError;
 use crate::listening::Listening;
 
-/// Largest request.
 const REQUEST_BYTES_MAX: usize = 256 * 1024;
 
-/// What the server decides by: the members of `auth-config.json`, in lower-case hex without a prefix.
+/// The members of `auth-config.json`, in lower-case hex without a prefix.
 #[derive(Debug, Clone, Default)]
 pub struct Lists {
-    /// Gateway of the deployment.
     pub gateway_app_id: String,
     /// Address of the KMS contract, for `GET /`.
     pub kms_contract_addr: String,
@@ -37,7 +36,7 @@ pub struct Lists {
 }
 
 impl Lists {
-    /// The reason of a no.
+    /// The reason to refuse a boot, if there is one.
     fn refusal(&self, is_kms: bool, info: &Value) -> Option<&'static str> {
         let text = |name: &str| {
             let text = info.get(name).and_then(Value::as_str).unwrap_or_default().to_ascii_lowercase();
@@ -67,16 +66,16 @@ impl Lists {
 #[derive(Debug, Default)]
 struct Content {
     lists: Lists,
-    /// Answers every question with this status instead.
+    /// If set, every request gets this HTTP status.
     status: Option<u16>,
     asked: Vec<Value>,
-    /// Questions that came, answered or not.
+    /// Requests received, answered or not.
     came: usize,
     /// Answers nothing while this is set.
     held: bool,
 }
 
-/// What the server's threads share; the condition is told when `held` ends.
+/// The condition variable is notified when `held` changes.
 type Shared = (Mutex<Content>, Condvar);
 
 /// A running server; ends when dropped.
@@ -87,57 +86,51 @@ pub struct AuthSimple {
 }
 
 impl AuthSimple {
-    /// Listens on a free port of loopback (0), or on this one, and allows nothing.
-    ///
-    /// # Errors
-    /// [`TestkitError::File`]: the port is taken.
+    /// Listens on loopback. Port 0 selects a free port.
     pub fn start(port: u16, lists: Lists) -> Result<Self, TestkitError> {
         let shared = Arc::new((Mutex::new(Content { lists, ..Content::default() }), Condvar::new()));
         let content = Arc::clone(&shared);
         Ok(Self { listening: Listening::start("auth-simple listener", port, move |stream| answer(stream, &content))?, shared })
     }
 
-    /// Its port.
     #[must_use]
     pub fn port(&self) -> u16 {
         self.listening.address.port()
     }
 
-    /// Base address.
     #[must_use]
     pub fn url(&self) -> String {
         self.listening.url()
     }
 
-    /// Changes what it decides by.
     pub fn change(&self, change: impl FnOnce(&mut Lists)) {
         change(&mut lock(&self.shared.0).lists);
     }
 
-    /// Answers every question with this status from now on, or rightly again.
+    /// Answers every request with this HTTP status from now on. `None` restores normal answers.
     pub fn fail(&self, status: Option<u16>) {
         lock(&self.shared.0).status = status;
     }
 
-    /// Takes questions and answers none from now on, or answers all that wait.
+    /// Holds back all answers, or releases them.
     pub fn hold(&self, held: bool) {
         lock(&self.shared.0).held = held;
         self.shared.1.notify_all();
     }
 
-    /// Questions that came so far, those not answered yet among them.
+    /// The number of requests received, including unanswered ones.
     #[must_use]
     pub fn came(&self) -> usize {
         lock(&self.shared.0).came
     }
 
-    /// What it was asked so far: the bodies.
+    /// The bodies of the authorization requests answered so far.
     #[must_use]
     pub fn asked(&self) -> Vec<Value> {
         lock(&self.shared.0).asked.clone()
     }
 
-    /// What it decides by, to start another one alike.
+    /// A copy of the current lists.
     #[must_use]
     pub fn lists(&self) -> Lists {
         lock(&self.shared.0).lists.clone()
@@ -160,7 +153,7 @@ fn answer(mut stream: TcpStream, (content, released): &Shared) {
     let reply = reply.to_string();
     let head =
         format!("HTTP/1.1 {status} Test\r\nContent-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n\r\n", reply.len());
-    // The client may have gone: nothing to say to it then.
+    // The client may have disconnected.
     let _ = stream.write_all(&[head.into_bytes(), reply.into_bytes()].concat());
 }
 

@@ -1,5 +1,6 @@
-//! Wrong requests to dstack's methods, made from what `dstack-prpc` says of itself: every field of every request in every form with what it
-//! cannot hold. Owns: the bytes and what the answer has to be. Never: sends one. A field that is added there is covered here by itself.
+//! Malformed and borderline requests to dstack's RPC methods, with the answers that they must get.
+//!
+//! They are generated from the schema of `dstack-prpc` for every field and encoding, so new fields are covered automatically.
 //! Source: dstack/kms-api.md §1.
 
 use std::fmt::Write as _;
@@ -9,51 +10,44 @@ use serde_json::Value;
 
 use crate::raw_http::Answer;
 
-/// How a request travels.
+/// The encoding of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Form {
-    /// Body in JSON.
     Json,
-    /// Body in protobuf.
     Protobuf,
     /// GET, everything in the query.
     Query,
 }
 
-/// What the answer has to be, beside one of the form that was asked in.
+/// The expected answer. It must also use the encoding of the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expect {
     /// 400, `request is not well formed: …`.
     Malformed,
-    /// The request decodes: whatever the method says to it, but for 500.
+    /// The request decodes, and the method answers with anything but an internal error.
     Answered,
 }
 
-/// A wrong request.
 #[derive(Debug, Clone)]
 pub struct BadRequest {
-    /// Method.
     pub method: &'static str,
     /// Which field, and what is wrong with it.
     pub what: String,
-    /// How it travels.
     pub form: Form,
     /// Query string, without the question mark.
     pub query: String,
-    /// Body.
     pub body: Vec<u8>,
-    /// What has to come back.
     pub expect: Expect,
 }
 
 impl BadRequest {
-    /// The whole request, for a connection that is kept. `before`: the path up to the method's name.
+    /// The HTTP/1.1 request for a persistent connection. `before` is the path up to the method name.
     #[must_use]
     pub fn bytes(&self, before: &str) -> Vec<u8> {
         self.bytes_with(before, "")
     }
 
-    /// The same with further fields of its head, each with its line's end.
+    /// Like [`Self::bytes`], with additional header lines that each end in CRLF.
     #[must_use]
     pub fn bytes_with(&self, before: &str, fields: &str) -> Vec<u8> {
         let verb = if self.form == Form::Query { "GET" } else { "POST" };
@@ -66,10 +60,7 @@ impl BadRequest {
         [head.as_bytes(), &self.body].concat()
     }
 
-    /// Whether the answer is one that it may have.
-    ///
-    /// # Errors
-    /// What is wrong with the answer.
+    /// Checks the answer against the expectation. The error describes the difference.
     pub fn judge(&self, answer: &Answer) -> Result<(), String> {
         let wrong = |why: &str| {
             let body: String = String::from_utf8_lossy(&answer.body).chars().take(300).collect();
@@ -105,14 +96,14 @@ impl BadRequest {
     }
 }
 
-/// The text of upstream's error object, which has no other member and is pretty.
+/// The text of upstream's error object, which is pretty-printed and has no other member.
 fn error_text(body: &[u8]) -> Option<String> {
     let document: Value = serde_json::from_slice(body).ok()?;
     let text = document.as_object().filter(|members| members.len() == 1)?.get("error")?.as_str()?;
     (body.is_ascii() && body.starts_with(b"{\n  \"error\": \"")).then(|| text.to_owned())
 }
 
-/// All of them for a service, but for the methods in `without`.
+/// The bad requests for all methods of a service, except those in `without`.
 #[must_use]
 pub fn bad_requests(service: &Service, without: &[&str]) -> Vec<BadRequest> {
     let mut found = Vec::new();
@@ -174,7 +165,7 @@ fn right_json(kind: Kind) -> &'static str {
 
 fn json_documents(is_empty: bool) -> Vec<(&'static str, Vec<u8>, Expect)> {
     use Expect::{Answered, Malformed};
-    // Where nothing is asked, any document says it.
+    // A method without parameters also accepts JSON scalars.
     let unless_empty = if is_empty { Answered } else { Malformed };
     vec![
         ("nothing", Vec::new(), Answered),
@@ -260,7 +251,6 @@ fn query_values(kind: Kind) -> Vec<(&'static str, Expect)> {
     }
 }
 
-/// A number as protobuf writes it.
 fn varint(mut value: u64) -> Vec<u8> {
     let mut out = Vec::new();
     while value >= 0x80 {
@@ -275,7 +265,7 @@ fn key(tag: u32, wire_type: u64) -> Vec<u8> {
     varint((u64::from(tag) << 3) | wire_type)
 }
 
-/// What is wrong with any message. Fields with numbers that it does not know are skipped, if they are whole.
+/// Cases that apply to every message. Well-formed unknown fields must be skipped.
 fn protobuf_messages(message: &Message) -> Vec<(String, Vec<u8>, Expect)> {
     use Expect::{Answered, Malformed};
     let unknown = message.fields.iter().map(|field| field.tag).max().unwrap_or(0) + 1;

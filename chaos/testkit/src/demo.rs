@@ -1,5 +1,6 @@
-//! The story of the README, told while it happens. Owns: its order and words. Never: shows a key; check values and fingerprints tell
-//! whether two are equal. Leaves no process and no file behind, however it ends.
+//! The demo that the README describes.
+//!
+//! Never: prints a key (it shows key check values), or leaves a process or a file behind.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -8,14 +9,14 @@ use anyhow::{Context as _, bail, ensure};
 use dstack_runtime::shutdown::Shutdown;
 use dstack_testkit::cluster::{Agent, AgentSpec, App, Cluster, ClusterError, ClusterSpec, MachineKind, process};
 
-/// Runs it to its end, or until SIGINT or SIGTERM.
+/// Runs the demo to its end, or until SIGINT or SIGTERM.
 pub(crate) fn run(examples: &Path, keep: bool) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let shutdown = {
         let _inside = runtime.enter();
         Shutdown::on_signals_of_terminal().context("signal handlers")?
     };
-    // The story blocks on a thread of its own: processes end with the thread that started them, so it must be the one that cleans up.
+    // Child processes die with the thread that started them, so one thread runs the whole demo and also cleans up.
     let (told, mut end) = tokio::sync::oneshot::channel::<anyhow::Result<()>>();
     let (leave, left) = std::sync::mpsc::channel::<()>();
     let examples = examples.to_owned();
@@ -44,7 +45,7 @@ pub(crate) fn run(examples: &Path, keep: bool) -> anyhow::Result<()> {
     outcome
 }
 
-/// Prints lines with the time since the begin, and breaks off when the reader has left.
+/// Prints each step with the elapsed time, and fails once the user has interrupted.
 struct Teller<'a> {
     begun: Instant,
     left: &'a std::sync::mpsc::Receiver<()>,
@@ -120,7 +121,7 @@ fn tell(examples: &Path, keep: bool, left: &std::sync::mpsc::Receiver<()>) -> an
     story.say("all processes ended in order; nothing is left behind")
 }
 
-/// One byte of the compose file changes: the agent is refused, and told why.
+/// Shows that an agent is refused after one byte of its compose file changed.
 fn refused(story: &Teller<'_>, cluster: &Cluster, examples: &Path, web: &App) -> anyhow::Result<()> {
     let original = std::fs::read_to_string(examples.join("web-db/docker-compose.yml"))?;
     let modified = original.replacen("nginx:", "ngimx:", 1);
@@ -146,7 +147,7 @@ fn refused(story: &Teller<'_>, cluster: &Cluster, examples: &Path, web: &App) ->
     Ok(())
 }
 
-/// Leaves everything up until the reader leaves.
+/// Keeps the cluster running until the user interrupts.
 fn stay(story: &Teller<'_>, cluster: &mut Cluster, web: &App, left: &std::sync::mpsc::Receiver<()>) -> anyhow::Result<()> {
     let agent = Agent::start(cluster, &the_web_app(web, "web-db"))?;
     story.say("the cluster stays up; end it with Ctrl-C")?;
@@ -171,7 +172,7 @@ fn stay(story: &Teller<'_>, cluster: &mut Cluster, web: &App, left: &std::sync::
     println!("KMS={}", dstack_urls.first().context("the nodes serve no guests of dstack")?);
     println!("DSTACK_URLS={}", dstack_urls.join(","));
     println!("KMS_URLS={}", cluster.kms_urls());
-    // The sender is dropped when the reader leaves; meanwhile nothing is sent.
+    // Nothing is ever sent: the sender is dropped on an interrupt.
     while let Err(std::sync::mpsc::RecvTimeoutError::Timeout) = left.recv_timeout(Duration::from_millis(500)) {
         cluster.check_running()?;
     }
@@ -180,7 +181,7 @@ fn stay(story: &Teller<'_>, cluster: &mut Cluster, web: &App, left: &std::sync::
     story.say("all processes ended; nothing is left behind").or(Ok(()))
 }
 
-/// What tells the keys of both apps from others, without the keys.
+/// The key check values of both apps.
 struct Keys {
     web: Vec<(String, String)>,
     signer: Vec<(String, String)>,
@@ -188,10 +189,10 @@ struct Keys {
 }
 
 impl Keys {
-    /// Starts both workloads anew and lets them fetch.
+    /// Starts both workloads afresh, so that they fetch their keys.
     fn fetch(cluster: &Cluster, web: &App, signer: &App, round: &str) -> anyhow::Result<Self> {
         let begun = Instant::now();
-        // A state directory of its own each time, so that nothing is compared by the agent itself.
+        // Each round has a new state directory, so that the demo compares the keys and not the agent.
         let agent = Agent::start(cluster, &the_web_app(web, &format!("web-{round}")))?;
         let values = agent.check_values()?;
         agent.stop()?;

@@ -1,5 +1,5 @@
-//! Writes the few DER values that the PCK certificate's SGX extension is made of. Owns: tag, length, value.
-//! Never: reads DER (the verifiers under test do that) or writes whole certificates (rcgen does).
+//! A minimal DER encoder for the SGX extension of PCK certificates.
+//!
 //! Source: ITU-T X.690 §8 and §10 (definite, shortest length).
 
 /// `SEQUENCE` of the already encoded `parts`.

@@ -1,20 +1,18 @@
-//! dstack's runtime events, version 1: the order a guest writes them in, digests, replay, the JSON log.
-//! Source: reference `dstack-attestation.md` §4 (preimage, register, order).
+//! dstack's runtime events of version 1: digests, replay, boot order and the JSON log.
+//!
+//! Source: dstack/attestation.md §4.
 
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha384};
 
-/// One runtime event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RuntimeEvent {
     /// `app-id`, `compose-hash`, …
     pub name: String,
-    /// Its content.
     pub payload: Vec<u8>,
 }
 
 impl RuntimeEvent {
-    /// An event.
     pub fn new(name: &str, payload: impl Into<Vec<u8>>) -> Self {
         Self { name: name.to_owned(), payload: payload.into() }
     }
@@ -78,7 +76,7 @@ mod tests {
 
     #[test]
     fn digests_and_replay_are_the_references() {
-        // Known answers of the reference, §12.
+        // The known answers of dstack/attestation.md §12.
         let events = [
             RuntimeEvent::new("system-preparing", []),
             RuntimeEvent::new("app-id", [0x11; 20]),

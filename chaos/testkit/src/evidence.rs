@@ -1,6 +1,7 @@
-//! The versioned attestation, SCALE form V0, as a dstack guest writes it into a certificate. Owns: encoding only; written
-//! apart from the decoder in `attest`, so that the two check each other.
-//! Source: reference `dstack-attestation.md` §2.1 and §2.5 (stripped: digests of runtime events empty).
+//! An encoder of dstack's versioned attestation in SCALE form V0.
+//!
+//! It shares no code with the decoder in `dstack-attest`, so that each checks the other.
+//! Source: dstack/attestation.md §2.1 and §2.5 (the digests of runtime events are stripped).
 
 use crate::eventlog::{RUNTIME_EVENT_TYPE, RUNTIME_REGISTER, RuntimeEvent};
 

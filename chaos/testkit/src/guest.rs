@@ -1,5 +1,6 @@
-//! A guest of dstack for a command of somebody else: a cluster, an app, its agent, and their addresses in the command's environment.
-//! Owns: the names of those variables (`conformance/python/check.py` tells what each is). Never: looks at what the command does.
+//! The `guest` subcommand: a cluster and an agent for an external test suite.
+//!
+//! The suite gets their addresses in environment variables, which `conformance/python/check.py` describes.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,7 +9,7 @@ use anyhow::{Context as _, bail, ensure};
 use dstack_testkit::cluster::{Agent, AgentSpec, Cluster, ClusterSpec, MachineKind, process};
 use serde_json::Value;
 
-/// Runs `command` beside a cluster; its failure is ours.
+/// Runs `command` against a new cluster, and fails if the command does.
 pub(crate) fn run(examples: &Path, command: &[String]) -> anyhow::Result<()> {
     let guests = ["web", "beside"].map(|name| (name.to_owned(), MachineKind::Tdx)).to_vec();
     let mut cluster = Cluster::start(&ClusterSpec { dstack: true, guests, ..ClusterSpec::default() })?;
@@ -17,7 +18,7 @@ pub(crate) fn run(examples: &Path, command: &[String]) -> anyhow::Result<()> {
     ensure!(state == "applied", "registering ended as {state}");
     let spec = AgentSpec { machine: "web", device: None, app: &app, app_id: None, instance_seed: Some("5eed"), name: "web-db" };
     let agent = Agent::start(&cluster, &spec)?;
-    // The same app on another machine: its env key is the app's.
+    // A second instance gets the same env key, which the suite needs to check decryption.
     let keys = cluster.fetch_keys("beside", &app, "beside")?;
 
     let url = cluster.dstack_urls().into_iter().next().context("the nodes serve no guests of dstack")?;
@@ -55,7 +56,7 @@ pub(crate) fn run(examples: &Path, command: &[String]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The root CA as a node shows it. Believed only because its key is the one in the pin, which the nodes' evidence vouches for.
+/// Fetches the root certificate over unauthenticated TLS, then checks its key against the attested pin.
 fn root_certificate(cluster: &Cluster, url: &str) -> anyhow::Result<String> {
     let meta = process::run(
         Command::new("curl")

@@ -1,30 +1,21 @@
-//! HTTP/2 as frames, for tests that send what no library would. Owns: the layout of frames, header blocks without compression, reading
-//! frames. Never: keeps a rule of the protocol. Source: RFC 9113 §3.4, §4.1, §6; RFC 7541 §5, §6.
+//! Raw HTTP/2 frames, for tests that violate the protocol.
+//!
+//! Source: RFC 9113 §3.4, §4.1, §6; RFC 7541 §5, §6.
 
 use std::io::{Error, ErrorKind, Read, Result};
 
-/// What a client begins with.
+/// The client connection preface.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Kinds of frames.
 pub const DATA: u8 = 0;
-/// Opens a stream, or ends its body.
 pub const HEADERS: u8 = 1;
-/// Deprecated, and still to be read.
 pub const PRIORITY: u8 = 2;
-/// Ends a stream.
 pub const RST_STREAM: u8 = 3;
-/// Parameters of the connection.
 pub const SETTINGS: u8 = 4;
-/// Only servers may send it.
 pub const PUSH_PROMISE: u8 = 5;
-/// Asks for an answer with the same eight bytes.
 pub const PING: u8 = 6;
-/// Ends the connection.
 pub const GOAWAY: u8 = 7;
-/// Allows more bytes of bodies.
 pub const WINDOW_UPDATE: u8 = 8;
-/// More of a header block.
 pub const CONTINUATION: u8 = 9;
 
 /// Flag of `DATA` and `HEADERS`: the last of its stream.
@@ -38,21 +29,20 @@ pub const PADDED: u8 = 0x8;
 /// Flag of `HEADERS`: five bytes of priority before the block.
 pub const PRIORITIZED: u8 = 0x20;
 
-/// Error code: the peer does too much.
+/// Error code: the peer generates excessive load.
 pub const ENHANCE_YOUR_CALM: u32 = 11;
-/// Error code: not even looked at.
+/// Error code: the stream was refused before any processing.
 pub const REFUSED_STREAM: u32 = 7;
 
 /// Largest frame that is read.
 const FRAME_BYTES_MAX: usize = 1 << 20;
 
-/// A frame of this content.
 #[must_use]
 pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     head(u32::try_from(payload.len()).unwrap_or(u32::MAX), kind, flags, stream).into_iter().chain(payload.iter().copied()).collect()
 }
 
-/// The head of a frame that says to be so long.
+/// A frame header that declares `length`, whatever follows.
 #[must_use]
 pub fn head(length: u32, kind: u8, flags: u8, stream: u32) -> Vec<u8> {
     let [_, length @ ..] = length.to_be_bytes();
@@ -66,7 +56,7 @@ pub fn settings(parameters: &[(u16, u32)]) -> Vec<u8> {
     frame(SETTINGS, 0, 0, &payload)
 }
 
-/// An integer behind a prefix of so many bits. `first`: what stands before the prefix.
+/// An HPACK integer with a prefix of `bits` bits. `first` holds the bits before the prefix.
 #[must_use]
 pub fn integer(first: u8, bits: u32, value: usize) -> Vec<u8> {
     let limit = (1_usize << bits) - 1;
@@ -87,13 +77,13 @@ fn text(bytes: &[u8]) -> Vec<u8> {
     [integer(0, 7, bytes.len()), bytes.to_vec()].concat()
 }
 
-/// A field that is kept in no table.
+/// A literal field without indexing.
 #[must_use]
 pub fn field(name: &[u8], value: &[u8]) -> Vec<u8> {
     [vec![0], text(name), text(value)].concat()
 }
 
-/// A field that is put into the dynamic table.
+/// A literal field with incremental indexing.
 #[must_use]
 pub fn kept_field(name: &[u8], value: &[u8]) -> Vec<u8> {
     [vec![0x40], text(name), text(value)].concat()
@@ -112,24 +102,20 @@ pub fn get(stream: u32, path: &str) -> Vec<u8> {
     frame(HEADERS, END_STREAM | END_HEADERS, stream, &request_block("GET", path))
 }
 
-/// A frame as it was read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
-    /// Kind.
     pub kind: u8,
-    /// Flags.
     pub flags: u8,
     /// Stream; 0 is the connection.
     pub stream: u32,
-    /// Content.
     pub payload: Vec<u8>,
 }
 
 impl Frame {
-    /// Reads one; `None` where the peer ends the connection, also in the middle of one.
+    /// Reads a frame. Returns `None` if the peer closes the connection, even within a frame.
     ///
     /// # Errors
-    /// The stream's, silence among them; a frame that is too large.
+    /// I/O errors, including timeouts; an oversized frame.
     pub fn read(stream: &mut impl Read) -> Result<Option<Self>> {
         let mut head = [0; 9];
         if !whole(stream, &mut head)? {
@@ -156,10 +142,10 @@ impl Frame {
         self.payload.get(at..)?.first_chunk().map(|code| u32::from_be_bytes(*code))
     }
 
-    /// Whether it is the head of an answer with status 200, which servers take from the static table.
+    /// Whether this is a response with `:status: 200`, encoded from the static table.
     #[must_use]
     pub fn is_ok(&self) -> bool {
-        // A new size of the table may come first.
+        // A dynamic table size update may come first.
         self.kind == HEADERS && self.payload.iter().find(|byte| *byte & 0xe0 != 0x20) == Some(&0x88)
     }
 }

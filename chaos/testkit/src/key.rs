@@ -1,5 +1,6 @@
-//! Signing keys of the software PKIs: P-256 (TDX) and P-384 (Nitro). Owns: making them, signing, the public encoding.
-//! Never: leaves this crate. The scalars sit in the curve crates' key types, which wipe themselves.
+//! Signing keys of the software PKIs: P-256 for TDX and P-384 for Nitro.
+//!
+//! The scalars stay in the curve crates' key types, which are zeroized on drop.
 
 use dstack_secret::Secret;
 use hkdf::Hkdf;
@@ -12,7 +13,7 @@ use crate::error::TestkitError;
 
 /// A curve with its certificate signature algorithm; the two that platform PKIs use.
 pub(crate) trait Key: SigningKey + Sized {
-    /// Makes a key of 64 uniform bytes and a label; the same bytes and label give the same key.
+    /// Derives a key deterministically from a secret and a label.
     fn derive(secret: &Secret<32>, info: &[&[u8]]) -> Self;
     /// PKCS#8 DER, for a file readable by its owner only.
     fn to_pkcs8(&self) -> Result<dstack_secret::SecretBytes, String>;
@@ -147,7 +148,7 @@ pub(crate) fn derive_secret(secret: &Secret<32>, info: &[&[u8]]) -> Secret<32> {
     Secret::from_fn(|out| expand(secret, info, 0, out))
 }
 
-/// Tries counters until the bytes are a scalar of the curve; the first one is, but for one case in 2^32 and fewer.
+/// Rejection sampling. The first candidate fails with a probability of at most 2^-32.
 fn derive_scalar<const N: usize, T>(secret: &Secret<32>, info: &[&[u8]], make: impl Fn(&[u8; N]) -> Option<T>) -> T {
     let mut counter = 0u32;
     loop {
@@ -159,7 +160,7 @@ fn derive_scalar<const N: usize, T>(secret: &Secret<32>, info: &[&[u8]], make: i
     }
 }
 
-/// HKDF-SHA-512; each part of the label carries its length, so that no two labels meet.
+/// HKDF-SHA-512. Each part of the label has a length prefix, so that different labels cannot collide.
 fn expand(secret: &Secret<32>, info: &[&[u8]], counter: u32, out: &mut [u8]) {
     let mut label = counter.to_be_bytes().to_vec();
     for part in info {

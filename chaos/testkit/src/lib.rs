@@ -1,8 +1,9 @@
-//! Software TEEs for tests and demos: byte-true TDX quotes and NSM documents under roots of their own, so that production
-//! code verifies them unchanged once its configuration names those roots.
+//! Software TEEs and test harnesses, for tests and demos.
 //!
-//! Owns: producers of evidence, collateral and event logs, the device process that serves them. Never: is linked by a
-//! production binary; runs without its names saying that it is software.
+//! The TDX quotes and NSM documents have their real formats, but are signed under software roots. Production code verifies them unchanged
+//! if its configuration names those roots. [`cluster`] runs whole clusters of processes on them.
+//!
+//! Never: is linked into a production binary.
 #![forbid(unsafe_code)]
 
 pub mod bad_requests;

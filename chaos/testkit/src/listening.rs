@@ -1,5 +1,4 @@
-//! The accept loop of the kit's plain HTTP servers. Owns: the listener, a thread a connection, their end. Never: listens on anything but
-//! loopback; a byte of a request.
+//! The accept loop of the test HTTP servers: loopback only, with a thread per connection.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
@@ -19,10 +18,7 @@ pub(crate) struct Listening {
 }
 
 impl Listening {
-    /// On a free port of loopback (0), or on this one. `answer`: what is done with a connection.
-    ///
-    /// # Errors
-    /// [`TestkitError::File`]: the port is taken.
+    /// Calls `answer` for each connection. Port 0 selects a free port.
     pub(crate) fn start(name: &str, port: u16, answer: impl Fn(TcpStream) + Send + Sync + 'static) -> Result<Self, TestkitError> {
         let io = |error: std::io::Error| TestkitError::file(name, error);
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(io)?;
@@ -44,7 +40,6 @@ impl Listening {
         Ok(Self { address, stop })
     }
 
-    /// Base address.
     pub(crate) fn url(&self) -> String {
         format!("http://{}", self.address)
     }
@@ -53,7 +48,7 @@ impl Listening {
 impl Drop for Listening {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::SeqCst);
-        // Wakes the listener, so that it sees.
+        // Wakes the blocked `accept`.
         let _ = TcpStream::connect(self.address);
     }
 }

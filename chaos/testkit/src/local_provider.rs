@@ -1,8 +1,8 @@
-//! A local key provider of our own: the protocol of dstack's SGX provider over TCP. Owns: judging a TD's quote, the key of its measurements,
-//! the sealed box, an SGX-type quote over it. Never: gives two TDs of different measurements one key.
-//! Source: dstack/util-and-deploy.md §4 (local); Intel SGX ECDSA Quote Library API, appendix A (quote v3).
+//! An emulation of dstack's local SGX key provider.
 //!
-//! Its "sealing key" depends on the roots and the provider's name alone, as an enclave's depends on processor and MRENCLAVE.
+//! It verifies a TD's quote, derives a key from its measurements, and returns that in a sealed box with an SGX quote over it. The sealing
+//! key depends only on the roots and the provider's name, as an enclave's depends on the processor and MRENCLAVE.
+//! Source: dstack/util-and-deploy.md §4 (local); Intel SGX ECDSA Quote Library API, appendix A (quote v3).
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -24,9 +24,8 @@ use crate::key::derive_secret;
 use crate::roots::SoftwareRoots;
 use crate::tdx::QuotingEnclave;
 
-/// Largest question.
 const QUESTION_BYTES_MAX: usize = 1 << 20;
-/// For one connection.
+/// Read and write timeout.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// A provider that listens. Dropping it stops it.
@@ -62,10 +61,7 @@ pub fn mr_enclave(name: &str) -> [u8; 32] {
 }
 
 impl LocalProvider {
-    /// Starts the provider `name` on a free port of loopback.
-    ///
-    /// # Errors
-    /// [`TestkitError`] of the roots; [`TestkitError::File`] when it cannot listen.
+    /// Starts the provider `name` on a free loopback port.
     pub fn start(name: &str, roots: &SoftwareRoots) -> Result<Self, TestkitError> {
         let quoting = roots.quoting_enclave(name, roots.platform(name), roots.validity())?;
         let trusted = TrustRoots::none().with_software_root(roots.tdx_root_der());
@@ -105,7 +101,7 @@ impl LocalProvider {
 impl Drop for LocalProvider {
     fn drop(&mut self) {
         self.stopping.store(true, Ordering::SeqCst);
-        // wakes the blocked accept
+        // Wakes the blocked `accept`.
         let _ = TcpStream::connect(self.address);
         if let Some(accepting) = self.accepting.take() {
             let _ = accepting.join();

@@ -1,5 +1,6 @@
-//! A software TEE inside the test's own process, for unit tests of other crates. Owns: what runs on it.
-//! Never: differs from a served one in what it signs; only nobody measures the caller here, the test says what runs.
+//! A software TEE inside the test's own process.
+//!
+//! It signs the same evidence as a served machine, but the test chooses the measurement.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,7 +17,7 @@ use crate::host::Host;
 use crate::measure::Measured;
 use crate::roots::SoftwareRoots;
 
-/// An emulated machine with what runs on it.
+/// An emulated machine and its workload.
 pub struct Machine {
     host: Host,
     clock: Arc<dyn Clock>,
@@ -25,42 +26,35 @@ pub struct Machine {
 
 impl Machine {
     /// A TDX machine running a node, at the system's time.
-    ///
-    /// # Errors
-    /// [`TestkitError::Certificate`].
     pub fn tdx(name: &str, roots: &SoftwareRoots) -> Result<Self, TestkitError> {
         Ok(Self::new(Host::tdx(name, roots)?))
     }
 
     /// A Nitro machine running a node, at the system's time.
-    ///
-    /// # Errors
-    /// [`TestkitError::Certificate`].
     pub fn nitro(name: &str, roots: &SoftwareRoots) -> Result<Self, TestkitError> {
         Ok(Self::new(Host::nitro(name, roots)?))
     }
 
-    /// Any machine, running a node: all machines made so run the same executable until [`Machine::running`] says otherwise.
+    /// A machine that runs a node. All such machines have the same executable, unless [`Machine::running`] changes it.
     pub fn new(host: Host) -> Self {
         let node = Measured::executable(b"dstack software TEE 1: a test's node");
         Self { host, clock: Arc::new(SystemClock::new()), measured: Mutex::new(node) }
     }
 
-    /// Runs something else.
+    /// Replaces the workload.
     #[must_use]
     pub fn running(mut self, measured: Measured) -> Self {
         self.measured = Mutex::new(measured);
         self
     }
 
-    /// Lives at another time.
+    /// Replaces the clock.
     #[must_use]
     pub fn at(mut self, clock: Arc<dyn Clock>) -> Self {
         self.clock = clock;
         self
     }
 
-    /// The hardware.
     pub fn host(&self) -> &Host {
         &self.host
     }
@@ -71,7 +65,7 @@ impl Machine {
     }
 
     fn measured(&self) -> MutexGuard<'_, Measured> {
-        // Replaced in one step: a thread that panicked left it whole.
+        // A panic cannot leave the value inconsistent.
         self.measured.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,5 +1,6 @@
-//! A server with the interface of Intel's collateral service, for tests: it serves what it is given, or lies and fails on demand.
-//! Owns: the paths and headers of PCS v4 as a PCCS answers them; any other path that a test puts (AMD's, a certificate's links). Never: listens on anything but loopback, checks what it serves.
+//! A collateral server with the interface of Intel's PCCS, and with fault injection.
+//!
+//! It does not check what it serves. A test can add other paths, such as those of AMD's service.
 //! Source: Intel SGX and TDX PCS API v4; PCCS for `rootcacrl` (hex of the DER).
 
 use std::collections::BTreeMap;
@@ -14,10 +15,8 @@ use dstack_attest::{CollateralBundle, TdxCollateral};
 use crate::TestkitError;
 use crate::listening::Listening;
 
-/// What the server does instead of answering rightly.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Fault {
-    /// Nothing: it answers.
     #[default]
     None,
     /// This status, without a body.
@@ -28,13 +27,13 @@ pub enum Fault {
     Oversized(usize),
     /// A redirect to this address.
     Redirect(String),
-    /// Right bytes under a content type of a web page.
+    /// The right body with an HTML content type.
     WrongType,
-    /// The headers promise more than comes.
+    /// The body is shorter than its `Content-Length`.
     Truncated,
-    /// Compressed, it says.
+    /// A false `Content-Encoding: gzip`.
     Encoded,
-    /// Bytes that are nothing.
+    /// A meaningless body.
     Garbage,
     /// `UpToDate` becomes `OutOfDate` in signed texts.
     Altered,
@@ -57,32 +56,28 @@ pub struct Pccs {
 }
 
 impl Pccs {
-    /// Listens on a free port of loopback, or on this one, with nothing to serve yet.
-    ///
-    /// # Errors
-    /// [`TestkitError::File`]: the port is taken.
+    /// Listens on loopback, with nothing to serve yet. Port 0 selects a free port.
     pub fn start(port: u16) -> Result<Self, TestkitError> {
         let content = Arc::<Mutex<Content>>::default();
         let shared = Arc::clone(&content);
         Ok(Self { listening: Listening::start("pccs listener", port, move |stream| answer(stream, &shared))?, content })
     }
 
-    /// Base address.
     pub fn url(&self) -> String {
         self.listening.url()
     }
 
-    /// Serves this from now on.
+    /// Replaces the served TDX collateral.
     pub fn serve(&self, bundle: &CollateralBundle) {
         lock(&self.content).platforms = bundle.tdx_platforms().clone();
     }
 
-    /// Also answers this target (path and query) so: AMD's service, and what certificates point at.
+    /// Serves `body` with content type `kind` at `target`, which is a path with its query.
     pub fn put(&self, target: &str, kind: &'static str, body: &[u8]) {
         lock(&self.content).files.insert(target.to_owned(), (kind, body.to_vec()));
     }
 
-    /// Behaves so from now on.
+    /// Applies `fault` to all further answers.
     pub fn fault(&self, fault: Fault) {
         lock(&self.content).fault = fault;
     }
@@ -106,7 +101,7 @@ fn answer(mut stream: TcpStream, content: &Mutex<Content>) {
         content.requests += 1;
         (reply(&content, &target), content.fault.clone())
     };
-    // The client may have gone: nothing to say to it then.
+    // The client may have disconnected.
     let _ = stream.write_all(&encoded(reply, fault));
 }
 
@@ -176,7 +171,7 @@ fn reply(content: &Content, target: &str) -> Option<Reply> {
     }
 }
 
-/// The target of a GET; headers are read and passed over.
+/// The target of a GET. Headers are ignored.
 fn request_target(stream: &mut TcpStream) -> Option<String> {
     let mut bytes = Vec::new();
     let mut chunk = [0; 1024];

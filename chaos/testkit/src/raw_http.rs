@@ -1,34 +1,30 @@
-//! HTTP/1.1 as bytes, for tests that send what no library would. Owns: one connection at a time over any stream, reading whole answers.
-//! Never: writes a byte of its own; waits without the stream's own limit.
+//! Raw HTTP/1.1 over any stream, for tests that send malformed requests.
 
 use std::io::{Error, ErrorKind, Read, Result, Write};
 
 /// Largest head and body that are read.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 
-/// A whole answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
-    /// Status.
     pub status: u16,
     /// Status line and fields.
     pub head: String,
-    /// Body.
     pub body: Vec<u8>,
 }
 
 impl Answer {
-    /// A field of the head; `name` in lower case.
+    /// The value of a header field.
     #[must_use]
     pub fn field(&self, name: &str) -> Option<&str> {
         let mut fields = self.head.lines().skip(1).filter_map(|line| line.split_once(':'));
         fields.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
     }
 
-    /// Reads one; `None` where the peer closes instead.
+    /// Reads an answer. Returns `None` if the peer closes the connection first.
     ///
     /// # Errors
-    /// The stream's; an answer that is cut short, is no HTTP, or has a body of unknown length.
+    /// I/O errors; an answer that is truncated, is not HTTP or has no `Content-Length`.
     pub fn read(stream: &mut impl Read) -> Result<Option<Self>> {
         let wrong = |why: &str| Error::new(ErrorKind::InvalidData, why.to_owned());
         let mut bytes = Vec::new();
@@ -54,7 +50,7 @@ impl Answer {
                 return Err(wrong("the body is cut short"));
             }
         }
-        // What is pipelined behind it would be lost: callers that pipeline read to the end.
+        // Pipelined answers are discarded, so a caller that pipelines must read the stream itself.
         body.truncate(length);
         answer.body = body;
         Ok(Some(answer))
@@ -71,7 +67,7 @@ fn read_some(stream: &mut impl Read, bytes: &mut Vec<u8>) -> Result<usize> {
     Ok(count)
 }
 
-/// Asks over a kept connection, and over a new one when the peer has ended that.
+/// A client that reuses its connection, and reconnects after the peer has closed it.
 #[derive(Debug)]
 pub struct Asking<C, S> {
     connect: C,
@@ -84,13 +80,13 @@ impl<C: FnMut() -> Result<S>, S: Read + Write> Asking<C, S> {
         Self { connect, stream: None }
     }
 
-    /// The answer to a whole request.
+    /// Sends a request and reads the answer.
     ///
     /// # Errors
-    /// The stream's; none where a fresh connection is closed without an answer.
+    /// I/O errors, or `UnexpectedEof` if a new connection is closed without an answer.
     pub fn ask(&mut self, request: &[u8]) -> Result<Answer> {
         if let Some(stream) = &mut self.stream {
-            // A kept connection may have ended since: only silence is tried again.
+            // The peer may have closed the idle connection. Only that case is retried.
             let _ = stream.write_all(request).and_then(|()| stream.flush());
             match Answer::read(stream) {
                 Ok(Some(answer)) => return Ok(self.kept(answer)),
@@ -101,7 +97,7 @@ impl<C: FnMut() -> Result<S>, S: Read + Write> Asking<C, S> {
             }
         }
         let stream = self.stream.insert((self.connect)()?);
-        // It may refuse before it has read all.
+        // The server may answer and close before it has read the whole request.
         let _ = stream.write_all(request).and_then(|()| stream.flush());
         let answer = Answer::read(stream)?.ok_or_else(|| Error::new(ErrorKind::UnexpectedEof, "closed without an answer"))?;
         Ok(self.kept(answer))

@@ -1,5 +1,4 @@
-//! A TLS client that believes every server and shows any certificate, for tests that misbehave on top of it. Owns: its configuration, the
-//! sockets. Never: verifies anything; waits longer than [`PATIENCE`].
+//! A TLS client that accepts any server and presents any certificate, for tests of hostile clients.
 
 use std::io::{Error, ErrorKind, Result};
 use std::net::{SocketAddr, TcpStream};
@@ -13,35 +12,28 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::sign::{CertifiedKey, SigningKey};
 use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, SignatureScheme, StreamOwned, SupportedProtocolVersion};
 
-/// A server that is silent for so long hangs: the timeouts of ours are 5 and 10 seconds.
+/// A server that is silent for this long hangs, because its own timeouts are 5 and 10 seconds.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A connection.
 pub type Stream = StreamOwned<ClientConnection, TcpStream>;
 
-/// What a client shows.
+/// The certificate chain and key that a client presents.
 #[derive(Debug, Clone)]
 pub struct Shown {
     /// Leaf first.
     pub chain: Vec<CertificateDer<'static>>,
-    /// What it signs with; need not be the leaf's.
+    /// The signing key, which need not match the leaf.
     pub key: Arc<dyn SigningKey>,
 }
 
 impl Shown {
-    /// With a key that the provider knows.
-    ///
-    /// # Errors
-    /// It does not know the key.
+    /// Fails if the crypto provider does not support the key.
     pub fn new(chain: Vec<CertificateDer<'static>>, key: &PrivateKeyDer<'_>) -> Result<Self> {
         Ok(Self { chain, key: aws_lc_rs::sign::any_supported_type(key).map_err(Error::other)? })
     }
 }
 
-/// A TCP connection that does not wait for ever.
-///
-/// # Errors
-/// The system's.
+/// A TCP connection with read and write timeouts.
 pub fn socket(address: SocketAddr) -> Result<TcpStream> {
     let socket = TcpStream::connect(address)?;
     socket.set_read_timeout(Some(PATIENCE))?;
@@ -50,10 +42,7 @@ pub fn socket(address: SocketAddr) -> Result<TcpStream> {
     Ok(socket)
 }
 
-/// A configuration. `alpn`: in order of preference.
-///
-/// # Errors
-/// The provider does not know these versions.
+/// A client configuration. `alpn` is in order of preference.
 pub fn config(
     provider: CryptoProvider,
     versions: &[&'static SupportedProtocolVersion],
@@ -71,10 +60,7 @@ pub fn config(
     Ok(config)
 }
 
-/// The client's side of a connection that has not begun. Its ClientHello is short, without the hybrid group: tests try every byte of it.
-///
-/// # Errors
-/// As of [`config`].
+/// A client before its handshake. It omits the hybrid group to keep the ClientHello short, because tests alter every byte of it.
 pub fn client(versions: &[&'static SupportedProtocolVersion], shown: Option<Shown>, alpn: &[&[u8]]) -> Result<ClientConnection> {
     let mut provider = aws_lc_rs::default_provider();
     provider.kx_groups = vec![aws_lc_rs::kx_group::X25519, aws_lc_rs::kx_group::SECP256R1];
@@ -82,10 +68,7 @@ pub fn client(versions: &[&'static SupportedProtocolVersion], shown: Option<Show
     ClientConnection::new(Arc::new(config(provider, versions, shown, alpn)?), name).map_err(Error::other)
 }
 
-/// A connection after its handshake, as far as the client can tell.
-///
-/// # Errors
-/// The system's; the server's alert.
+/// Connects and completes the client's side of the handshake. In TLS 1.3 the server may still reject the certificate afterwards.
 pub fn connect(
     address: SocketAddr,
     versions: &[&'static SupportedProtocolVersion],
@@ -101,13 +84,13 @@ pub fn connect(
     Ok(stream)
 }
 
-/// Whether an error says that the server was silent for [`PATIENCE`].
+/// Whether the error is the timeout after [`PATIENCE`].
 #[must_use]
 pub fn is_silence(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut)
 }
 
-/// Shows its certificate whatever the server asked for.
+/// Presents its certificate whatever the server requested.
 #[derive(Debug)]
 struct Always(Arc<CertifiedKey>);
 
@@ -121,7 +104,7 @@ impl ResolvesClientCert for Always {
     }
 }
 
-/// Believes every certificate and every signature.
+/// Accepts every certificate and every signature.
 #[derive(Debug)]
 struct Believes;
 

@@ -1,9 +1,8 @@
-//! The software roots of one test world: both PKIs, the device secret, the directory that holds them.
-//! Owns: CA keys (files readable by their owner only). Never: reads the clock, serves anything.
+//! The software roots: the TDX and Nitro PKIs, the device secret, and their directory.
 //!
-//! Layout of the directory: `tdx-root.der`, `nitro-root.der`, `collateral.json`, `roots.json` are public; `private/` holds the
-//! CA keys (PKCS#8) and the device secret. Certificates are rebuilt from keys and validity, since signing is deterministic,
-//! and compared with the public files.
+//! `tdx-root.der`, `nitro-root.der`, `collateral.json` and `roots.json` are public. `private/` holds the CA keys (PKCS#8) and the device
+//! secret, readable by the owner only. Signing is deterministic, so loading rebuilds the certificates from the keys and compares them with
+//! the public files.
 
 use std::fs;
 use std::io::Write as _;
@@ -21,7 +20,7 @@ use crate::nitro::{EnclaveHost, NitroPki};
 use crate::tdx::{Collateral, CollateralSpec, PlatformSpec, QuotingEnclave, TdxPki, bundle_json};
 use crate::validity::Validity;
 
-/// Both software roots with all that hangs from them.
+/// Both software roots, from which the keys of all machines are derived.
 pub struct SoftwareRoots {
     tdx: TdxPki,
     nitro: NitroPki,
@@ -30,11 +29,11 @@ pub struct SoftwareRoots {
     bundle: Vec<u8>,
 }
 
-/// `roots.json`: what tests and configs need to name the roots.
+/// The content of `roots.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Summary {
-    /// 1.
+    /// Always 1.
     pub format: u32,
     /// First second of every certificate.
     pub valid_from_s: u64,
@@ -48,9 +47,6 @@ pub struct Summary {
 
 impl SoftwareRoots {
     /// New roots with fresh keys, valid from a day before `now` until 365 days after it.
-    ///
-    /// # Errors
-    /// [`TestkitError::Randomness`].
     pub fn generate(now: UnixMillis) -> Result<Self, TestkitError> {
         Self::from_seed(&fresh_secret()?, Validity::around(now.0 / 1000))
     }
@@ -70,17 +66,14 @@ impl SoftwareRoots {
         Ok(Self { tdx, nitro, device_secret, validity, bundle })
     }
 
-    /// DER of the TDX root.
     pub fn tdx_root_der(&self) -> &[u8] {
         &self.tdx.root.der
     }
 
-    /// DER of the Nitro root.
     pub fn nitro_root_der(&self) -> &[u8] {
         &self.nitro.root.der
     }
 
-    /// Names of the roots.
     pub fn summary(&self) -> Summary {
         Summary {
             format: 1,
@@ -91,7 +84,6 @@ impl SoftwareRoots {
         }
     }
 
-    /// When the certificates hold.
     pub fn validity(&self) -> Validity {
         self.validity
     }
@@ -109,10 +101,7 @@ impl SoftwareRoots {
         Collateral::sign(&self.tdx, spec)
     }
 
-    /// Collateral of quotes of enclaves on the software family, as the default collateral is for TDs.
-    ///
-    /// # Errors
-    /// [`TestkitError::Certificate`] for an empty validity.
+    /// The default collateral for SGX quotes.
     pub fn sgx_collateral(&self) -> Result<Collateral, TestkitError> {
         Collateral::sign_sgx(&self.tdx, &CollateralSpec::new(self.validity))
     }
@@ -125,10 +114,7 @@ impl SoftwareRoots {
         )
     }
 
-    /// Quoting enclave of the machine `name` with platform `spec`; its PCK certificate holds for `validity`.
-    ///
-    /// # Errors
-    /// [`TestkitError::Certificate`] for an empty validity.
+    /// The quoting enclave of machine `name`, with a PCK certificate for `spec` and `validity`.
     pub fn quoting_enclave(&self, name: &str, spec: PlatformSpec, validity: Validity) -> Result<QuotingEnclave, TestkitError> {
         let key = |label: &[u8]| P256Key::derive(&self.device_secret, &[b"tdx", label, name.as_bytes()]);
         let pck = self.tdx.issue_pck(&spec, key(b"pck"), validity)?;
@@ -137,9 +123,6 @@ impl SoftwareRoots {
     }
 
     /// Nitro host `name`: its PCR4 depends on the roots and the name alone.
-    ///
-    /// # Errors
-    /// [`TestkitError::Certificate`].
     pub fn enclave_host(&self, name: &str) -> Result<EnclaveHost, TestkitError> {
         self.nitro.host(&self.device_secret, name, self.validity)
     }

@@ -1,18 +1,16 @@
-//! A span of time and its two spellings: X.509 time and RFC 3339. Never: reads the clock.
+//! Validity periods, and their X.509 and RFC 3339 encodings.
 
 use std::time::Duration;
 
-/// From when until when a certificate, CRL or collateral document holds. Seconds since 1970, both ends included.
+/// The validity of a certificate, CRL or collateral document, in seconds since 1970. Both ends are included.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
-    /// First second.
     pub from_s: u64,
-    /// Last second.
     pub until_s: u64,
 }
 
 impl Validity {
-    /// What `dstack-testkit init` gives: from a day before `now_s` until 365 days after it.
+    /// From a day before `now_s` until 365 days after it, as `dstack-testkit init` uses.
     pub fn around(now_s: u64) -> Self {
         Self { from_s: now_s.saturating_sub(DAY_S), until_s: now_s.saturating_add(365 * DAY_S) }
     }

@@ -1,5 +1,4 @@
-//! A test world in one value: roots in a temporary directory, machines served from it, a verifier that trusts them.
-//! Owns: the directory and the servers; both end with the value. Never: used by the device process.
+//! A test fixture of software roots, served machines and a verifier that trusts them.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,21 +11,18 @@ use crate::error::TestkitError;
 use crate::host::Host;
 use crate::roots::{SoftwareRoots, public_files};
 
-/// Software roots with the machines under them, at the system's time.
+/// Uses the system clock. Dropping it stops the servers and removes the temporary directory.
 pub struct World {
     roots: SoftwareRoots,
     clock: Arc<dyn Clock>,
     executables: Arc<Executables>,
-    /// Before the directory, so that sockets are removed while it is there.
+    /// Declared before `dir`, so that the sockets are removed first.
     serving: Vec<Serving>,
     dir: tempfile::TempDir,
 }
 
 impl World {
     /// A world with new roots and no machine.
-    ///
-    /// # Errors
-    /// [`TestkitError`] of making or writing the roots.
     pub fn new() -> Result<Self, TestkitError> {
         let clock = Arc::new(SystemClock::new());
         let roots = SoftwareRoots::generate(clock.now())?;
@@ -35,26 +31,20 @@ impl World {
         Ok(Self { roots, clock, executables: Arc::default(), serving: Vec::new(), dir })
     }
 
-    /// Serves a TDX machine; the answer is the device text for a config, `software:<socket>`.
-    ///
-    /// # Errors
-    /// [`TestkitError::File`] when the socket cannot be made, a second machine of one name among the reasons.
+    /// Serves a TDX machine; see [`World::serve`].
     pub fn tdx(&mut self, name: &str) -> Result<String, TestkitError> {
         self.serve(Host::tdx(name, &self.roots)?)
     }
 
-    /// Serves a Nitro machine; the answer is the device text for a config.
-    ///
-    /// # Errors
-    /// As [`World::tdx`].
+    /// Serves a Nitro machine; see [`World::serve`].
     pub fn nitro(&mut self, name: &str) -> Result<String, TestkitError> {
         self.serve(Host::nitro(name, &self.roots)?)
     }
 
-    /// Serves any machine; the answer is the device text for a config.
+    /// Serves a machine, and returns its device string `software:<socket>`.
     ///
     /// # Errors
-    /// As [`World::tdx`].
+    /// [`TestkitError::File`] if the socket cannot be created, for example because the name is taken.
     pub fn serve(&mut self, host: Host) -> Result<String, TestkitError> {
         let path = self.dir.path().join(format!("{}.sock", host.name()));
         let one = serve(host, &path, 0o600, Arc::clone(&self.executables), Arc::clone(&self.clock))
@@ -63,7 +53,6 @@ impl World {
         Ok(format!("software:{}", path.display()))
     }
 
-    /// The roots.
     pub fn roots(&self) -> &SoftwareRoots {
         &self.roots
     }
@@ -78,19 +67,13 @@ impl World {
         public_files(self.dir.path())
     }
 
-    /// Trust in both software roots and nothing else.
-    ///
-    /// # Errors
-    /// What `attest` says of the certificates: never, unless this crate is wrong.
+    /// Both software roots, and no others.
     pub fn trust_roots(&self) -> Result<TrustRoots, AttestError> {
         let tdx = TrustRoots::none().with_software_root(self.roots.tdx_root_der())?;
         tdx.with_software_root(self.roots.nitro_root_der())
     }
 
-    /// Judges evidence by production code, now.
-    ///
-    /// # Errors
-    /// Its refusal.
+    /// Verifies evidence with the production verifier at the current time.
     pub fn verify(&self, evidence: &[u8]) -> Result<VerifiedIdentity, AttestError> {
         let roots = self.trust_roots()?;
         let collateral = CollateralBundle::parse(self.roots.bundle())?;

@@ -1,5 +1,4 @@
-//! Certificates and CRLs of the software PKIs, by role. Owns: names, key usages and path lengths as the real platforms set
-//! them, chains in PEM. Never: decides which role signs which (the platform modules do).
+//! Certificates and CRLs of the software PKIs, with the key usages and path lengths of the real platforms.
 
 use std::time::Duration;
 
@@ -14,7 +13,6 @@ use crate::error::TestkitError;
 use crate::key::Key;
 use crate::validity::Validity;
 
-/// What a certificate is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
     /// CA with at most this many CAs below it.
@@ -23,7 +21,6 @@ pub(crate) enum Role {
     Signer,
 }
 
-/// The description of one certificate.
 #[derive(Debug, Clone)]
 pub(crate) struct Template {
     /// Attribute order of the platform, common name first for Intel, last for AWS.
@@ -34,7 +31,7 @@ pub(crate) struct Template {
     pub(crate) validity: Validity,
 }
 
-/// A certificate with its private key: an authority, or a signer's own.
+/// A certificate with its private key.
 pub(crate) struct Certified<K> {
     pub(crate) der: Vec<u8>,
     pub(crate) key: K,
@@ -42,7 +39,7 @@ pub(crate) struct Certified<K> {
 }
 
 impl<K: Key> Certified<K> {
-    /// A root: signed by itself.
+    /// A self-signed root.
     pub(crate) fn root(template: Template, key: K) -> Result<Self, TestkitError> {
         let params = template.params(&key);
         let der = params.self_signed(&key).map_err(|error| template.failed(error))?.der().to_vec();
@@ -123,7 +120,7 @@ impl Template {
         params
     }
 
-    /// 20 bytes, positive, that differ whenever key, subject or dates do: issuing the same twice gives the same certificate name.
+    /// A positive 20-byte serial number derived from key, subject and dates, so that issuing is reproducible.
     fn serial(&self, key: &impl Key) -> Vec<u8> {
         let mut hash = Sha256::new();
         hash.update(key.subject_public_key_info());

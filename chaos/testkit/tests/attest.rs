@@ -1,5 +1,4 @@
-//! Software evidence of both platforms through `dstack-attest`, production code as it is: accepted with the software root
-//! named, refused with the right class otherwise.
+//! Software evidence of both platforms against the production verifier, `dstack-attest`.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use dstack_attest::{AttestError, CollateralBundle, TcbAcceptance, TcbPolicy, TrustRoots, VerifiedIdentity, VerifyContext, verify};
@@ -198,7 +197,7 @@ fn refuses_outside_every_time() {
         assert!(at(now).verify(&tdx).unwrap_err().class().as_str().starts_with("time."));
         assert!(at(now).verify(&nitro).unwrap_err().class().as_str().starts_with("time."));
     }
-    // A document lives an hour, though its certificate would live longer.
+    // A document expires after an hour, although its certificate is valid for longer.
     assert!(at(NOW.plus_ms(3_500_000)).verify(&nitro).is_ok());
     assert!(at(NOW.plus_ms(3_700_000)).verify(&nitro).is_err());
 
@@ -245,7 +244,7 @@ fn refuses_revoked_platforms() {
         let bundle = bundle_json(&[roots.collateral(&spec).unwrap()]);
         let judge = Judge { collateral: CollateralBundle::parse(&bundle).unwrap(), ..Judge::of(&roots) };
         judge.refuses(&evidence, "chain.revoked");
-        // a chain that was right before is not so under a list that names it
+        // A chain that verified before is refused once a CRL lists it.
         let one = judge.collateral.tdx(&roots.platform("m").fmspc).unwrap();
         let quote = enclave.quote(&enclave.report(), QuoteFormat::V4);
         let remembered = dstack_attest::tdx::verify_quote_cached(&quote, one, NOW.0, &judge.roots).unwrap();
@@ -273,7 +272,7 @@ fn a_tcb_recovery_warns_graces_and_refuses() {
     let judge = |tcb: TcbPolicy, now| Judge { collateral: after.clone(), tcb, now, ..Judge::of(&roots) };
     let graced = || TcbPolicy::default().with_grace_ms(30 * DAY_MS);
 
-    // Under the collateral before it, nothing is to be said.
+    // The collateral from before the recovery gives no warning.
     let before = Judge { tcb: graced(), ..Judge::of(&roots) }.verify(&evidence).unwrap();
     assert_eq!((before.tcb_acceptance(), before.tcb().evaluation), (TcbAcceptance::Current, Some(19)));
 
@@ -307,7 +306,7 @@ fn dates_of_tdx_evidence() {
         evidence::tdx(&enclave.quote(&report, QuoteFormat::V5Td15), &registers.events, &REPORT_DATA, "")
     };
     let spec = || CollateralSpec::new(roots.validity());
-    // One bundle for all times of a part, so that everything that is remembered is judged again at each.
+    // One bundle serves all times, which shows that cached results are checked against the time again.
     let judge = |spec: &CollateralSpec, validity| {
         let collateral = bundle_json(&[roots.collateral(spec).unwrap()]);
         let (judge, evidence) =

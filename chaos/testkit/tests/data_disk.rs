@@ -1,7 +1,7 @@
-//! The data disk of a guest in a machine that has device-mapper: `dstack-util setup` with keys of a cluster of processes formats, opens and
-//! mounts a real LUKS2 disk, finds it again after a power cycle, and refuses what is not its own.
+//! Disk encryption by `dstack-util setup` in a QEMU guest, with keys from a cluster of processes.
 //!
-//! Needs the kit that `cargo xtask test` builds once and keeps; without it the test says so and ends, in CI it fails.
+//! The test formats a real LUKS2 disk, opens it again after a power cycle, and checks that another instance cannot. It needs the kit that
+//! `cargo xtask test` builds. Without the kit it is skipped, except in CI, where it fails.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::fs;
@@ -12,15 +12,14 @@ use dstack_testkit::qemu::{DiskMachine, Kit, Report, run_with_disk};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-/// The emulated TD, as the machine sees it.
+/// The guest's socket of the emulated TD.
 const TEE: &str = "/run/tee.sock";
-/// More than the header, and a small file system.
+/// Enough for the LUKS2 header and a small file system.
 const DISK_BYTES: u64 = 96 << 20;
 const SWAP_BYTES: u64 = 8 << 20;
-/// How the log shows event `data-disk`, its payload in hex: `new`, `known`.
+/// The event `data-disk` in the log, with the payloads `new` and `known` in hex.
 const EVENT_NEW: &str = "event=\"data-disk\" payload=\"6e6577\"";
 const EVENT_KNOWN: &str = "event=\"data-disk\" payload=\"6b6e6f776e\"";
-/// What the app keeps.
 const NOTE: &str = "kept by the app on its data disk";
 
 struct Setting {
@@ -120,7 +119,7 @@ fn a_disk_is_made_once_opened_again_and_kept_from_others() {
     };
     let close = shell("swapoff /data/.swap; umount /data; cryptsetup close dstack_data_disk; sync");
 
-    // a blank disk; zfs, which this kernel has not, leaves it blank
+    // The disk is blank, and stays so with zfs, which this kernel lacks.
     let refused: Share<'_> = ("zfs", &zfs, 1);
     let look = format!("cat /sys/block/dm-0/dm/name /sys/block/dm-0/dm/uuid /proc/mounts /proc/swaps; echo '{NOTE}' > /data/note");
     let first = run("m1", &[own, refused], &[setup("zfs"), setup("own"), setup("own"), shell(&look), close.clone()]);
@@ -137,12 +136,12 @@ fn a_disk_is_made_once_opened_again_and_kept_from_others() {
         assert!(printed.contains(words), "no {words:?} in {printed}");
     }
 
-    // what lies on the disk is no plain text
+    // The disk holds no plaintext.
     let image = fs::read(&setting.disk).unwrap();
     assert!(image.starts_with(b"LUKS\xba\xbe\x00\x02"), "LUKS2");
     assert!(!image.windows(NOTE.len()).any(|bytes| bytes == NOTE.as_bytes()));
 
-    // the next boot: another instance's key is refused before anything is opened, our own finds what was kept
+    // On the next boot another instance's key is refused before anything is opened, and the right key finds the data.
     let other: Share<'_> = ("other", &ext4, 2);
     let second = run("m2", &[own, other], &[setup("other"), setup("own"), shell("cat /data/note /proc/swaps"), close]);
     assert_eq!(second.all("exit"), "1\n0\n0\n0", "{}", second.console);

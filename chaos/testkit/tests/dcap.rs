@@ -1,4 +1,4 @@
-//! Software TDX quotes against `dcap-qvl`, told nothing but the root: what it accepts, and what it refuses and why.
+//! Software TDX quotes against `dcap-qvl`, an independent verifier that is given only the root.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use dcap_qvl::QuoteCollateralV3;

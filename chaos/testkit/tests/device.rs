@@ -1,4 +1,4 @@
-//! The device process over its socket: real process, real peers, good and bad clients.
+//! Tests of the device process over its socket, with well-behaved and hostile clients.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -139,7 +139,7 @@ fn measures_who_asks() {
     assert_ne!(tdx.platform_identity, describe(&mut device.connect("b")).platform_identity);
     assert!(tdx.collateral.is_some() && nitro.collateral.is_none());
 
-    // Another program, one byte longer, is another node, as `measure` says beforehand.
+    // A program that is one byte longer has another measurement, which `measure` predicts.
     let copy = device.socket("copy");
     let mut bytes = std::fs::read(PROGRAM).unwrap();
     bytes.push(0);
@@ -228,7 +228,7 @@ fn survives_bad_clients() {
         let mut stream = device.connect("a");
         write_frame(&mut stream, &serde_json::to_vec(&Request::Describe).unwrap()).unwrap();
     }
-    // More connections than it serves at once: the rest are closed, and service returns with their end.
+    // Connections beyond the limit are closed, and service resumes when the others end.
     let crowd: Vec<UnixStream> = (0..600).map_while(|_| UnixStream::connect(device.socket("a")).ok()).collect();
     assert!(crowd.len() > 512);
     assert_eq!(describe(&mut device.connect("b")).platform, EmulatedPlatform::Tdx);

@@ -1,6 +1,6 @@
-//! An enclave in QEMU and a cluster of processes: what the image proves decides whether it gets keys, over vsock and nothing else.
+//! Key release over vsock to an enclave under QEMU, from a cluster of processes.
 //!
-//! Needs the kit that `cargo xtask test` builds once and keeps; without it the test says so and ends, in CI it fails.
+//! The test needs the kit that `cargo xtask test` builds. Without the kit it is skipped, except in CI, where it fails.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::fs;
@@ -76,7 +76,7 @@ impl Setting {
         self.kit.image(&[&words], &files).unwrap()
     }
 
-    /// Allows an image: as OS image and as what runs, which is the same in an enclave.
+    /// Allows an image both as OS image and as compose hash, which are the same for an enclave.
     fn allow(&self, image: &Image) {
         let hash = hex::encode(image.pcrs().image_hash());
         let mut command = self.cluster.policy("propose").unwrap();
@@ -132,7 +132,7 @@ fn an_enclave_gets_its_keys_and_a_changed_one_does_not() {
     let second = setting.run("e2", &image, &setting.host);
     assert_eq!((second.all("exit").as_str(), second.all("check-values")), ("0", values), "{}", second.console);
 
-    // One byte of the ramdisk is another: other PCR0 and PCR2, refused by name, and no key.
+    // One changed byte in the ramdisk changes PCR0 and PCR2, and the enclave is refused.
     let changed = setting.image(b"build 2\n");
     assert_eq!(image.ramdisks[0], changed.ramdisks[0]);
     let differing = image.ramdisks[1].iter().zip(&changed.ramdisks[1]).filter(|(a, b)| a != b).count();
@@ -154,7 +154,7 @@ fn an_enclave_gets_its_keys_and_a_changed_one_does_not() {
     assert!(!forged.has("check-values"), "{}", forged.console);
 }
 
-/// What the first process found: the real driver's answers, and our own limits where the emulated module has none.
+/// Checks the NSM probe: the real driver's answers, and our size limits, which the emulated module does not enforce.
 fn the_module_is_as_documented(report: &Report, image: &Image, host: &EnclaveHost) {
     let facts = report.all("nsm");
     for part in ["version: (1, 0, 0)", host.module_id(), "max_pcrs: 32", "locked_pcrs: {0, 1, 2,", "digest: \"SHA384\""] {
@@ -172,13 +172,13 @@ fn the_module_is_as_documented(report: &Report, image: &Image, host: &EnclaveHos
     ] {
         assert_eq!(report.all(&format!("beyond-{name}")), format!("refused: {text}"));
     }
-    // The guest's clock is the host's, so certificates mean something there.
+    // The guest's clock must match the host's for certificates to be valid.
     let now = SystemClock::new().now().0 / 1000;
     let clock: u64 = report.all("clock").parse().unwrap();
     assert!(now.abs_diff(clock) < 600, "clock {clock}, now {now}");
 }
 
-/// What the host is told to do at the end: a file that the first process waits for.
+/// The file that `Shutdown` creates, and that the init process waits for.
 const OFF: &str = "/tmp/off";
 const HOST_PORT: u32 = 8000;
 
@@ -219,12 +219,12 @@ fn the_agent_serves_inside(setting: &Setting) {
     let image = setting.kit.image(&programs, &files).unwrap();
     setting.allow(&image);
 
-    // Once the agent has answered inside, the host asks it over vsock, and has it switch off.
+    // Once the agent has answered inside, the host calls it over vsock and shuts it down.
     let mut told = None;
     let report = setting.run_and_meet("e5", &image, &mut |vsock, console| {
         if told.is_none() && console.contains("enclave answered /Info") {
             let info = host_asks(vsock, "Info");
-            // The machine may be off before the answer is out of it; that it goes off is what counts.
+            // The machine may power off before the answer is sent.
             let last = host_call(vsock, "Shutdown");
             assert!(last.is_empty() || last.starts_with("HTTP/1.1 200"), "{last}");
             told = Some(info);
@@ -239,7 +239,7 @@ fn the_agent_serves_inside(setting: &Setting) {
     assert!(answer.contains(&format!("/Info app_id {}", setting.app.app_id)), "{answer}");
     assert!(told.unwrap().contains("\"version\""), "the host's side answers on vsock");
 
-    // The evidence of the socket is the module's: the image's measurement, the caller's data.
+    // The agent's evidence comes from the NSM, with the image's measurement and the caller's data.
     let attestation = answer.lines().find_map(|line| line.strip_prefix("/GetQuote attestation ")).unwrap();
     let roots = dstack_attest::TrustRoots::none().with_software_root(&nitro_root).unwrap();
     let bundle = dstack_attest::CollateralBundle::parse(&collateral).unwrap();
@@ -250,14 +250,14 @@ fn the_agent_serves_inside(setting: &Setting) {
     assert_eq!(identity.measurement(), image.pcrs().measurement());
 }
 
-/// One call of `GuestApi` by the enclave's vsock that has to succeed; its answer.
+/// Calls `GuestApi` over vsock and expects success.
 fn host_asks(vsock: &std::path::Path, method: &str) -> String {
     let answer = host_call(vsock, method);
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     answer
 }
 
-/// One call of `GuestApi` by the enclave's vsock; all that comes back.
+/// Calls `GuestApi` over vsock and returns the raw answer.
 fn host_call(vsock: &std::path::Path, method: &str) -> String {
     use std::io::{BufRead as _, BufReader, Read as _, Write as _};
     let mut stream = std::os::unix::net::UnixStream::connect(vsock).unwrap();
@@ -272,7 +272,7 @@ fn host_call(vsock: &std::path::Path, method: &str) -> String {
     )
     .unwrap();
     let mut answer = String::new();
-    // A machine that goes off resets the connection; what came before stays.
+    // Powering off resets the connection, but the bytes read so far are kept.
     let _ = reader.read_to_string(&mut answer);
     answer
 }

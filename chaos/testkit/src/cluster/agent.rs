@@ -1,5 +1,4 @@
-//! A guest agent as a process: `dstack-agent` on an emulated TDX machine. Owns: its configuration, state directory and socket; asking it
-//! as an app does. Never: prints a key.
+//! A `dstack-agent` process on an emulated TDX machine.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
@@ -15,7 +14,6 @@ use super::process::Process;
 use super::wait::until;
 use super::{Cluster, FORMING};
 
-/// A running agent.
 #[derive(Debug)]
 pub struct Agent {
     process: Process,
@@ -23,28 +21,26 @@ pub struct Agent {
     state_dir: PathBuf,
 }
 
-/// What an agent is started with.
 #[derive(Debug, Clone)]
 pub struct AgentSpec<'a> {
-    /// Machine it runs on.
+    /// The name of the emulated machine.
     pub machine: &'a str,
-    /// Text of another device than that machine's.
+    /// A device string to use instead of the machine's.
     pub device: Option<&'a str>,
-    /// The app.
     pub app: &'a App,
-    /// Another app id than that of the compose document.
+    /// Overrides the app id derived from the compose document.
     pub app_id: Option<&'a str>,
-    /// Seed of the instance id, in hex; without one it is made anew with each state directory.
+    /// Seed of the instance id, in hex. By default each state directory gets a new one.
     pub instance_seed: Option<&'a str>,
-    /// Name of its files.
+    /// The stem of the agent's file names.
     pub name: &'a str,
 }
 
 impl Agent {
-    /// Starts an agent and waits until it holds its keys and serves them.
+    /// Starts an agent and waits until it serves its keys.
     ///
     /// # Errors
-    /// [`ClusterError::Ended`] with the agent's own words when it gets no keys.
+    /// [`ClusterError::Ended`] with the agent's log if it gets no keys.
     pub fn start(cluster: &Cluster, spec: &AgentSpec<'_>) -> Result<Self, ClusterError> {
         let dir = cluster.dir();
         let (socket, state_dir) = (dir.join(format!("{}.agent.sock", spec.name)), dir.join(format!("{}.state", spec.name)));
@@ -73,15 +69,11 @@ impl Agent {
         self.socket.with_extension("tappd")
     }
 
-    /// Its process.
     pub fn process(&mut self) -> &mut Process {
         &mut self.process
     }
 
-    /// Calls a method of the guest API.
-    ///
-    /// # Errors
-    /// [`ClusterError::Unexpected`] with its answer when that is no success.
+    /// Calls a method of the guest API. Any status other than 200 is an error.
     pub fn call(&self, method: &str, arguments: &str) -> Result<Value, ClusterError> {
         let wrong = |reason: &dyn ToString| ClusterError::unexpected(format!("{method} at {}", self.socket.display()), reason.to_string());
         let mut stream = UnixStream::connect(&self.socket).map_err(|error| wrong(&error))?;
@@ -101,24 +93,18 @@ impl Agent {
         serde_json::from_str(body).map_err(|error| wrong(&error))
     }
 
-    /// Check values of the keys it holds, by class: equal ones mean equal keys, and they betray nothing.
-    ///
-    /// # Errors
-    /// [`ClusterError`] when there are none.
+    /// The key check values by class. They show whether keys are equal without revealing them.
     pub fn check_values(&self) -> Result<Vec<(String, String)>, ClusterError> {
         check_values(&self.state_dir.join("kcv.json"))
     }
 
-    /// SIGTERM, and waits for the end.
-    ///
-    /// # Errors
-    /// [`ClusterError::TimedOut`].
+    /// Sends SIGTERM and waits for the exit.
     pub fn stop(mut self) -> Result<(), ClusterError> {
         self.process.terminate(super::ENDING).map(drop)
     }
 }
 
-/// The check values in a file of them.
+/// Reads a file of key check values.
 pub(crate) fn check_values(file: &Path) -> Result<Vec<(String, String)>, ClusterError> {
     let text = std::fs::read_to_string(file).map_err(|error| ClusterError::file(file, error))?;
     let wrong = || ClusterError::file(file, "no check values in it");

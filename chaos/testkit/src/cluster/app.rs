@@ -1,4 +1,4 @@
-//! An app as its owner and the operators know it: measured from a docker-compose file by `dstack app measure`. Owns: its app-compose.json.
+//! Measurement and registration of apps through the `dstack` command.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,20 +13,18 @@ use crate::measure::guest_image;
 /// A measured app.
 #[derive(Debug, Clone)]
 pub struct App {
-    /// Its app-compose.json.
+    /// The path of `app-compose.json`.
     pub compose: PathBuf,
-    /// What a policy lists: SHA-256 of the document on TDX, of the image on Nitro. In hex.
+    /// The hash that a policy lists, in hex: of the document on TDX, of the image on Nitro.
     pub compose_hash: String,
-    /// Its id, in hex.
+    /// In hex.
     pub app_id: String,
-    /// Where it runs.
     pub kind: MachineKind,
-    /// For people.
     pub name: String,
 }
 
-/// Arguments of `dstack policy propose` for guests of software TEEs: their OS image, and every key class once they have booted, which is
-/// when their agents ask.
+/// Arguments of `dstack policy propose` for guests of software TEEs. They allow the emulated OS image, and all key classes after the boot,
+/// because emulated agents request their keys only then.
 pub fn emulated_guests(kind: MachineKind) -> Vec<String> {
     let image = match kind {
         MachineKind::Tdx => vec!["--os-image".to_owned(), hex::encode(guest_image())],
@@ -37,10 +35,7 @@ pub fn emulated_guests(kind: MachineKind) -> Vec<String> {
 }
 
 impl Cluster {
-    /// Measures a docker-compose file for a kind of machine, with this cluster's pin in it.
-    ///
-    /// # Errors
-    /// [`ClusterError`] of the program; before [`Cluster::init`].
+    /// Measures a docker-compose file with this cluster's pin in it. Fails before [`Cluster::init`].
     pub fn measure(&self, name: &str, docker_compose: &Path, kind: MachineKind) -> Result<App, ClusterError> {
         let compose = self.dir().join(format!("{name}-app-compose.json"));
         let mut command = self.dstack()?;
@@ -52,18 +47,14 @@ impl Cluster {
         let mut out = run(command.arg("--force").arg("--out").arg(&compose))?;
         let app_id = value(&out, "app_id")?;
         if kind == MachineKind::Nitro {
-            // There the image is what is proven; the emulated machine measures the document as its image.
+            // Nitro attests only the image, and the emulated machine measures the document as its image.
             let mut measure = Command::new(self.binaries.path("dstack-testkit")?);
             out = run(measure.args(["measure", "--platform", "nitro", "--compose"]).arg(&compose))?;
         }
         Ok(App { compose, compose_hash: value(&out, "compose_hash")?, app_id, kind, name: name.to_owned() })
     }
 
-    /// Registers an app, or allows a changed one: `compose_hashes` may run. All key classes of its platform, any path.
-    /// Answers the action's state.
-    ///
-    /// # Errors
-    /// [`ClusterError`] of the program.
+    /// Registers or updates an app with `compose_hashes`, all key classes and any path. Returns the state of the action.
     pub fn register(&self, app: &App, compose_hashes: &[&str]) -> Result<String, ClusterError> {
         let mut command = self.policy("propose")?;
         command.args(["--app-id", &app.app_id, "--name", &app.name, "--platform", app.kind.name()]);
@@ -78,18 +69,12 @@ impl Cluster {
         value(&run(&mut command)?, "state")
     }
 
-    /// Revokes an app. Answers the action's state.
-    ///
-    /// # Errors
-    /// [`ClusterError`] of the program.
+    /// Revokes an app. Returns the state of the action.
     pub fn revoke(&self, app_id: &str) -> Result<String, ClusterError> {
         value(&run(self.policy("revoke")?.args(["--app-id", app_id]))?, "state")
     }
 
     /// `dstack policy` with the first operator's key.
-    ///
-    /// # Errors
-    /// [`ClusterError::NotBuilt`].
     pub fn policy(&self, what: &str) -> Result<Command, ClusterError> {
         let key = self.operators.first().ok_or_else(|| ClusterError::unexpected("cluster", "no operator"))?;
         let mut command = self.dstack()?;

@@ -1,4 +1,4 @@
-//! Where the programs are. Owns: finding them beside whoever runs. Never: builds one.
+//! Lookup of the workspace's binaries, which must already be built.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -12,10 +12,10 @@ pub struct Binaries {
 }
 
 impl Binaries {
-    /// The folder named by `DSTACK_BIN_DIR`, else the one that cargo built the running program into: a test lies in its `deps`.
+    /// Uses `DSTACK_BIN_DIR`, or else the cargo output directory of the running executable.
     ///
     /// # Errors
-    /// [`ClusterError::NotBuilt`] when a program of the cluster is not there.
+    /// [`ClusterError::NotBuilt`] if a binary that every cluster needs is missing.
     pub fn find() -> Result<Self, ClusterError> {
         let folder = match env::var_os("DSTACK_BIN_DIR") {
             Some(folder) => PathBuf::from(folder),
@@ -28,16 +28,11 @@ impl Binaries {
         Ok(found)
     }
 
-    /// Path of a program.
-    ///
-    /// # Errors
-    /// [`ClusterError::NotBuilt`].
     pub fn path(&self, name: &str) -> Result<PathBuf, ClusterError> {
         let path = self.folder.join(name);
         if path.is_file() { Ok(path) } else { Err(ClusterError::NotBuilt { name: name.to_owned(), folder: self.folder.clone() }) }
     }
 
-    /// The folder itself.
     #[must_use]
     pub fn folder(&self) -> &Path {
         &self.folder

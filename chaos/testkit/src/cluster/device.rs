@@ -1,4 +1,4 @@
-//! The process that serves the emulated machines. Owns: its roots and sockets. Never: runs inside a node.
+//! The `dstack-testkit tee` process, which serves a cluster's emulated machines.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,15 +11,13 @@ use super::process::{Process, run};
 use super::spec::MachineKind;
 use super::wait::until;
 
-/// How long it may take to serve.
+/// Time for the process to start serving.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A machine to serve.
 #[derive(Debug, Clone)]
 pub struct Machine {
-    /// Its name.
     pub name: String,
-    /// What it emulates.
     pub kind: MachineKind,
     /// Whether it has a measurement-bound key.
     pub platform_key: bool,
@@ -34,10 +32,7 @@ pub struct Device {
 }
 
 impl Device {
-    /// Makes roots in `dir` if there are none, and serves `machines` from it.
-    ///
-    /// # Errors
-    /// [`ClusterError`] of the process.
+    /// Creates software roots in `dir` if there are none, and serves `machines`.
     pub fn start(binaries: &Binaries, dir: &Path, machines: &[Machine]) -> Result<Self, ClusterError> {
         let program = binaries.path("dstack-testkit")?;
         let roots = dir.join("roots");
@@ -63,22 +58,18 @@ impl Device {
         Ok(Self { process, dir: dir.to_owned(), identities })
     }
 
-    /// Text of a machine for configs.
+    /// The device string of a machine for a configuration file, `software:<socket>`.
     #[must_use]
     pub fn text(&self, machine: &str) -> String {
         format!("software:{}", self.socket(machine).display())
     }
 
-    /// Socket of a machine.
     #[must_use]
     pub fn socket(&self, machine: &str) -> PathBuf {
         self.dir.join(format!("{machine}.sock"))
     }
 
-    /// Platform identity of a machine, in hex.
-    ///
-    /// # Errors
-    /// [`ClusterError::Unexpected`] when there is no such machine.
+    /// The platform identity of a machine, in hex.
     pub fn identity(&self, machine: &str) -> Result<&str, ClusterError> {
         self.identities.get(machine).map(String::as_str).ok_or_else(|| ClusterError::unexpected("device", format!("no machine {machine}")))
     }
@@ -89,13 +80,12 @@ impl Device {
         [self.dir.join("roots/tdx-root.der"), self.dir.join("roots/nitro-root.der")]
     }
 
-    /// Its collateral bundle.
+    /// The path of the collateral bundle.
     #[must_use]
     pub fn collateral(&self) -> PathBuf {
         self.dir.join("roots/collateral.json")
     }
 
-    /// Its process.
     pub fn process(&mut self) -> &mut Process {
         &mut self.process
     }
@@ -109,10 +99,7 @@ fn machine_line(line: &str) -> Option<(String, String)> {
     Some((name.to_owned(), identity.to_owned()))
 }
 
-/// What a machine measures for an executable, in hex.
-///
-/// # Errors
-/// [`ClusterError`] of the measuring program.
+/// The measurement of an executable on an emulated machine, in hex.
 pub fn measure_executable(binaries: &Binaries, kind: MachineKind, program: &Path) -> Result<String, ClusterError> {
     let mut command = Command::new(binaries.path("dstack-testkit")?);
     let out = run(command.args(["measure", "--platform", kind.name(), "--exe"]).arg(program))?;

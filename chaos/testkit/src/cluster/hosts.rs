@@ -1,15 +1,17 @@
-//! Host names of a cluster's own, which lead where a test says. Owns: a hosts file, and that the processes of the cluster see it in place
-//! of the system's. Never: changes `/etc/hosts`: each process has a mount namespace of its own (needs root).
+//! Host names that a test controls.
+//!
+//! Each process of the cluster runs in its own mount namespace, with a private file bound over `/etc/hosts`. The system's file is not
+//! changed. This needs root.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use super::error::ClusterError;
 
-/// In the namespace: no name server beside the file, then the program itself, under the same process id.
+/// Binds both files inside the namespace, then executes the program under the same process id.
 const SCRIPT: &str = r#"mount --bind "$1" /etc/hosts && mount --bind "$2" /etc/resolv.conf && shift 2 && exec "$@""#;
 
-/// The file. Clones are the same one.
+/// The cluster's hosts file. Clones refer to the same file.
 #[derive(Debug, Clone)]
 pub struct Hosts {
     file: PathBuf,
@@ -17,7 +19,7 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    /// Whether this process may give others a file system of their own.
+    /// Whether this process may create mount namespaces.
     #[must_use]
     pub fn possible() -> bool {
         let mut probe = Command::new("unshare");
@@ -35,19 +37,15 @@ impl Hosts {
         Ok(hosts)
     }
 
-    /// Name of a node.
     #[must_use]
     pub fn name(seat: u16) -> String {
         format!("node-{seat}.test")
     }
 
-    /// Where names lead from now on, in this order; a seat may have several addresses or none.
-    ///
-    /// # Errors
-    /// [`ClusterError::File`].
+    /// Replaces all entries, keeping their order. A seat may have several addresses or none.
     pub fn set(&self, rows: &[(u16, &str)]) -> Result<(), ClusterError> {
         let rows: String = rows.iter().map(|(seat, address)| format!("{address} {}\n", Self::name(*seat))).collect();
-        // In place: processes see this file, not its name.
+        // The file is rewritten in place, because a bind mount follows the inode and not the name.
         std::fs::write(&self.file, format!("127.0.0.1 localhost\n{rows}")).map_err(|error| ClusterError::file(&self.file, error))
     }
 

@@ -1,4 +1,4 @@
-//! Plain HTTP to admin listeners. Owns: one GET on one connection. Never: TLS, redirects, a second try.
+//! A minimal HTTP client for the nodes' admin listeners.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -6,15 +6,12 @@ use std::time::Duration;
 
 use super::error::ClusterError;
 
-/// Longest wait for a whole answer's next bytes.
+/// Timeout of connecting, and of each read and write.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Largest answer.
 const BYTES_MAX: u64 = 4 << 20;
 
 /// Status and body of `GET path`.
-///
-/// # Errors
-/// [`ClusterError::Unexpected`] when nobody answers or it is no HTTP.
 pub fn get(address: SocketAddr, path: &str) -> Result<(u16, String), ClusterError> {
     let wrong = |reason: &dyn ToString| ClusterError::unexpected(format!("http://{address}{path}"), reason.to_string());
     let mut stream = TcpStream::connect_timeout(&address, PATIENCE).map_err(|error| wrong(&error))?;

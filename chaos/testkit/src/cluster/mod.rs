@@ -1,11 +1,11 @@
-//! A whole cluster of real processes on one machine: emulated machines, nodes, operators, workloads.
+//! Harness for a cluster of real processes on one machine.
 //!
-//! Owns: starting them, waiting for conditions, breaking them, ending every process that it started and nothing else.
-//! Never: builds a program; reaches into a node but by its listeners, signals and files; passes over an end that nobody asked for.
+//! Owns: starting the processes, injecting faults, and ending exactly those that it started.
+//! Never: builds a binary, ignores an unexpected exit, or accesses a node other than by its listeners, signals and files.
 //!
-//! - [`ClusterSpec`] → [`Cluster::plan`] (nothing runs but the device) or [`Cluster::start`] (formed, ready, pinned).
-//! - [`Node`], [`Device`], [`Agent`], [`Process`]: what runs. [`Operator`], [`App`]: what people do by `dstack`.
-//! - [`until`]: waits for a condition, with an end.
+//! - [`ClusterSpec`] → [`Cluster::plan`] (only the device runs) or [`Cluster::start`] (formed, ready and pinned).
+//! - [`Node`], [`Device`], [`Agent`] and [`Process`] are the processes. [`Operator`] and [`App`] come from the `dstack` command.
+//! - [`until`] waits for a condition.
 
 mod agent;
 mod app;
@@ -54,15 +54,13 @@ pub const ENDING: Duration = Duration::from_secs(30);
 pub struct Cluster {
     /// Nodes by seat, from 1.
     nodes: Vec<Node>,
-    /// Operators.
     pub operators: Vec<Operator>,
     /// The emulated machines.
     pub device: Device,
-    /// Where the programs are.
     pub binaries: Binaries,
     /// Cluster id in hex.
     pub cluster_id: String,
-    /// What the names of its nodes lead to, where they have names.
+    /// Present if [`ClusterSpec::host_names`] is set.
     pub hosts: Option<Hosts>,
     genesis: PathBuf,
     pin: Option<PathBuf>,
@@ -72,10 +70,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Everything but running nodes: machines, keys of operators, genesis document, configurations.
-    ///
-    /// # Errors
-    /// [`ClusterError`].
+    /// Prepares machines, operator keys, genesis document and configurations, but starts no node.
     pub fn plan(spec: &ClusterSpec) -> Result<Self, ClusterError> {
         let binaries = Binaries::find()?;
         let temporary = match &spec.dir {
@@ -120,10 +115,7 @@ impl Cluster {
         Ok(Self { nodes, operators, device, binaries, cluster_id, hosts, genesis, pin: None, dir, _temporary: temporary })
     }
 
-    /// A formed cluster: all nodes run, proved their root, and serve.
-    ///
-    /// # Errors
-    /// [`ClusterError`].
+    /// Starts a cluster, and waits until it has formed and all nodes are ready.
     pub fn start(spec: &ClusterSpec) -> Result<Self, ClusterError> {
         let mut cluster = Self::plan(spec)?;
         cluster.start_all()?;
@@ -135,9 +127,6 @@ impl Cluster {
     }
 
     /// Starts every node that does not run.
-    ///
-    /// # Errors
-    /// [`ClusterError::Process`].
     pub fn start_all(&mut self) -> Result<(), ClusterError> {
         for node in &mut self.nodes {
             if !node.runs() {
@@ -147,10 +136,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// SIGTERM to every running node at once, and waits for all ends: seats with how they ended.
+    /// Sends SIGTERM to all running nodes at once, and returns their seats and exit statuses.
     ///
     /// # Errors
-    /// [`ClusterError::TimedOut`] when one does not end; the others are killed with the cluster.
+    /// [`ClusterError::TimedOut`] if one does not exit. The rest are killed when the cluster is dropped.
     pub fn terminate_all(&mut self) -> Result<Vec<(u16, ExitStatus)>, ClusterError> {
         self.nodes.iter_mut().try_for_each(Node::ask_to_end)?;
         let mut ends = Vec::new();
@@ -160,10 +149,8 @@ impl Cluster {
         Ok(ends)
     }
 
-    /// Waits for the root, verifies every node's certificate, keeps and answers the pin. Ends early if a node ends.
-    ///
-    /// # Errors
-    /// [`ClusterError`] of the operators' program, or the node that ended.
+    /// Runs `dstack cluster init`, which waits for the roots and verifies every node's genesis attestation. Returns the path of the pin, or
+    /// fails as soon as a node exits.
     pub fn init(&mut self) -> Result<PathBuf, ClusterError> {
         let pin = self.dir.join("pin.json");
         let mut command = self.dstack()?;
@@ -183,8 +170,7 @@ impl Cluster {
         Ok(pin)
     }
 
-    /// # Errors
-    /// [`ClusterError::Ended`] of a started node that ended by itself.
+    /// Fails if a started node has exited.
     pub fn check_running(&mut self) -> Result<(), ClusterError> {
         self.nodes.iter_mut().filter(|node| node.pid().is_some()).try_for_each(Node::check_running)
     }
@@ -199,25 +185,18 @@ impl Cluster {
         })
     }
 
-    /// A node by its seat.
-    ///
-    /// # Panics
-    /// When there is no such seat: the test is wrong.
+    /// The node on `seat`. Panics if there is none.
     #[must_use]
     pub fn node(&mut self, seat: u16) -> &mut Node {
         self.nodes.iter_mut().find(|node| node.seat == seat).expect("the test names a seat of its cluster")
     }
 
-    /// All nodes.
     #[must_use]
     pub fn nodes(&mut self) -> &mut [Node] {
         &mut self.nodes
     }
 
-    /// Seat of the leader, as soon as a majority of the running nodes names one that runs.
-    ///
-    /// # Errors
-    /// [`ClusterError::TimedOut`].
+    /// Waits until a majority of the running nodes report the same running leader, and returns its seat.
     pub fn leader(&mut self) -> Result<u16, ClusterError> {
         until("a leader", FORMING, || {
             let running: Vec<u16> = self.nodes.iter_mut().filter_map(|node| node.runs().then_some(node.seat)).collect();
@@ -237,7 +216,7 @@ impl Cluster {
         self.nodes.iter().map(Node::url).collect::<Vec<_>>().join(",")
     }
 
-    /// Addresses of the listeners for guests of dstack.
+    /// The URLs of the legacy-mode listeners.
     #[must_use]
     pub fn dstack_urls(&self) -> Vec<String> {
         self.nodes.iter().filter_map(|node| node.dstack).map(|address| format!("https://{address}")).collect()
@@ -257,16 +236,13 @@ impl Cluster {
         self.pin.as_deref().ok_or_else(|| ClusterError::unexpected("cluster", "not formed yet"))
     }
 
-    /// Where everything of this cluster is.
+    /// The directory with all files of this cluster.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The operators' program.
-    ///
-    /// # Errors
-    /// [`ClusterError::NotBuilt`].
+    /// A command that runs `dstack`, the operators' tool.
     pub fn dstack(&self) -> Result<Command, ClusterError> {
         self.binaries.path("dstack").map(|program| Hosts::command(self.hosts.as_ref(), &program))
     }

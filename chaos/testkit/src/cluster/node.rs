@@ -1,5 +1,4 @@
-//! One node process. Owns: its configuration, data directory and life; what it says of itself on its admin listener.
-//! Never: trusts what it says for more than a test's condition.
+//! A node process: its configuration, its files and its admin listener.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -17,21 +16,19 @@ use super::process::Process;
 /// A node, running or not.
 #[derive(Debug)]
 pub struct Node {
-    /// Its seat.
     pub seat: u16,
-    /// Where it serves nodes and clients.
+    /// The listener for nodes and clients.
     pub address: SocketAddr,
-    /// Where it serves operators.
+    /// The listener for operators.
     pub admin: SocketAddr,
-    /// Where it serves guests of dstack, if it does.
+    /// The listener for legacy-mode guests.
     pub dstack: Option<SocketAddr>,
-    /// Its program.
     pub program: PathBuf,
-    /// Its environment, beside ours.
+    /// Variables added to the inherited environment.
     pub environment: Vec<(String, String)>,
-    /// Its arguments, beside the configuration.
+    /// Arguments in addition to `--config`.
     pub arguments: Vec<String>,
-    /// Names that it resolves, where they are the cluster's own.
+    /// The cluster's hosts file, if it has one.
     pub(crate) hosts: Option<Hosts>,
     dir: PathBuf,
     process: Option<Process>,
@@ -43,19 +40,19 @@ impl Node {
         Self { seat, address: port, admin, dstack: None, program, environment, arguments: Vec::new(), hosts: None, dir, process: None }
     }
 
-    /// The same with a listener for guests of dstack.
+    /// Adds a listener for legacy-mode guests.
     pub(crate) fn serving_dstack(mut self, port: u16) -> Self {
         self.dstack = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
         self
     }
 
-    /// Name in logs and of its machine.
+    /// The name of the node's files and of its machine.
     #[must_use]
     pub fn name(&self) -> String {
         format!("node-{}", self.seat)
     }
 
-    /// Where the genesis document says that it is.
+    /// The node's address in the genesis document.
     pub(crate) fn place(&self) -> String {
         match &self.hosts {
             Some(_) => format!("{}:{}", Hosts::name(self.seat), self.address.port()),
@@ -63,16 +60,12 @@ impl Node {
         }
     }
 
-    /// Its configuration file.
     #[must_use]
     pub fn config(&self) -> PathBuf {
         self.dir.join(format!("{}.toml", self.name()))
     }
 
-    /// Replaces a part of its configuration, which must be there; for the next start.
-    ///
-    /// # Errors
-    /// [`ClusterError`] when the file cannot be changed or has no such part.
+    /// Replaces `part` in the configuration file, for the next start. Fails if the file does not contain it.
     pub fn reconfigure(&self, part: &str, by: &str) -> Result<(), ClusterError> {
         let text = std::fs::read_to_string(self.config()).map_err(|error| ClusterError::file(self.config(), error))?;
         if !text.contains(part) {
@@ -81,13 +74,11 @@ impl Node {
         std::fs::write(self.config(), text.replace(part, by)).map_err(|error| ClusterError::file(self.config(), error))
     }
 
-    /// Its data directory.
     #[must_use]
     pub fn data_dir(&self) -> PathBuf {
         self.dir.join(format!("{}.data", self.name()))
     }
 
-    /// Its log.
     #[must_use]
     pub fn log(&self) -> PathBuf {
         self.dir.join(format!("{}.log", self.name()))
@@ -99,16 +90,12 @@ impl Node {
         String::from_utf8_lossy(&std::fs::read(self.log()).unwrap_or_default()).into_owned()
     }
 
-    /// Where clients find it.
+    /// The URL for clients.
     #[must_use]
     pub fn url(&self) -> String {
         format!("https://{}", self.address)
     }
 
-    /// Starts it.
-    ///
-    /// # Errors
-    /// [`ClusterError::Process`].
     pub fn start(&mut self) -> Result<(), ClusterError> {
         let mut command = Hosts::command(self.hosts.as_ref(), &self.program);
         command.arg("--config").arg(self.config()).args(&self.arguments).envs(self.environment.iter().map(|(key, value)| (key, value)));
@@ -116,13 +103,11 @@ impl Node {
         Ok(())
     }
 
-    /// Whether it runs.
     pub fn runs(&mut self) -> bool {
         self.process.as_mut().is_some_and(|process| process.ended().is_none())
     }
 
-    /// # Errors
-    /// [`ClusterError::Ended`] when it was started and ended by itself.
+    /// Fails if the node was not started or has exited.
     pub fn check_running(&mut self) -> Result<(), ClusterError> {
         match &mut self.process {
             Some(process) => process.check_running(),
@@ -130,7 +115,7 @@ impl Node {
         }
     }
 
-    /// Its process id, while it is started.
+    /// The process id, from the start until the test stops the node.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.process.as_ref().map(Process::pid)
@@ -143,18 +128,11 @@ impl Node {
         }
     }
 
-    /// Stops it without a word, as a machine that hangs: its connections stay open and nothing answers.
-    ///
-    /// # Errors
-    /// [`ClusterError::Process`] when the system does not deliver the signal.
+    /// Sends SIGSTOP. As with a machine that hangs, connections stay open but nothing answers.
     pub fn pause(&mut self) -> Result<(), ClusterError> {
         self.process.as_mut().map_or(Ok(()), |process| process.signal(Signal::STOP))
     }
 
-    /// Lets it go on.
-    ///
-    /// # Errors
-    /// [`ClusterError::Process`] when the system does not deliver the signal.
     pub fn resume(&mut self) -> Result<(), ClusterError> {
         self.process.as_mut().map_or(Ok(()), |process| process.signal(Signal::CONT))
     }
@@ -164,10 +142,7 @@ impl Node {
         self.process.as_mut().map_or(Ok(()), Process::ask_to_end)
     }
 
-    /// SIGTERM, and waits for the end.
-    ///
-    /// # Errors
-    /// [`ClusterError::TimedOut`] when it does not end; it is killed then.
+    /// Sends SIGTERM and waits for the exit. After `patience` it kills the process and fails.
     pub fn terminate(&mut self, patience: Duration) -> Result<Option<ExitStatus>, ClusterError> {
         match self.process.take() {
             Some(mut process) => process.terminate(patience).map(Some),
@@ -175,18 +150,12 @@ impl Node {
         }
     }
 
-    /// Waits for an end that it comes to by itself.
-    ///
-    /// # Errors
-    /// [`ClusterError::TimedOut`].
+    /// Waits for the process to exit by itself.
     pub fn wait(&mut self, patience: Duration) -> Result<Option<ExitStatus>, ClusterError> {
         self.process.as_mut().map(|process| process.wait(patience)).transpose()
     }
 
-    /// Its status, as JSON.
-    ///
-    /// # Errors
-    /// [`ClusterError`] when it does not answer, or ended.
+    /// The answer of `/status`.
     pub fn status(&mut self) -> Result<Value, ClusterError> {
         self.check_running()?;
         let (code, body) = http::get(self.admin, "/status")?;
@@ -196,8 +165,7 @@ impl Node {
         serde_json::from_str(&body).map_err(|error| ClusterError::unexpected(self.name(), format!("{error}: {body}")))
     }
 
-    /// # Errors
-    /// [`ClusterError`] with its own words when it does not serve.
+    /// Fails with the node's own reason if it is not ready.
     pub fn check_ready(&mut self) -> Result<(), ClusterError> {
         self.check_running()?;
         match http::get(self.admin, "/readyz")? {
@@ -206,18 +174,12 @@ impl Node {
         }
     }
 
-    /// Its metrics in Prometheus' text form.
-    ///
-    /// # Errors
-    /// [`ClusterError`] when it does not answer.
+    /// The metrics in the Prometheus text format.
     pub fn metrics(&self) -> Result<String, ClusterError> {
         http::get(self.admin, "/metrics").map(|(_, body)| body)
     }
 
-    /// Sum of all samples of a metric, whatever their labels; 0 when there is none.
-    ///
-    /// # Errors
-    /// [`ClusterError`] when it does not answer.
+    /// The sum of a metric over all labels; 0 if it has no samples.
     pub fn metric(&self, name: &str) -> Result<f64, ClusterError> {
         let text = self.metrics()?;
         let samples = text.lines().filter(|line| {
@@ -228,7 +190,6 @@ impl Node {
     }
 }
 
-/// The configuration of a node.
 pub(crate) struct NodeConfig<'a> {
     pub(crate) node: &'a Node,
     pub(crate) genesis: &'a Path,
@@ -236,7 +197,7 @@ pub(crate) struct NodeConfig<'a> {
     pub(crate) roots: &'a [PathBuf],
     pub(crate) engine: &'a str,
     pub(crate) more: &'a str,
-    /// Section `collateral`: a cluster of tests reaches no vendor.
+    /// The body of the `[collateral]` section.
     pub(crate) collateral: &'a str,
 }
 

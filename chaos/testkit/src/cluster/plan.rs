@@ -1,4 +1,4 @@
-//! From a specification to the folder of a genesis document, by the operators' own program. Owns: keys of operators, the plan's text.
+//! Operator keys and the genesis document, created with the `dstack` command.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -15,9 +15,8 @@ use super::spec::ClusterSpec;
 /// An operator's key file and public key.
 #[derive(Debug, Clone)]
 pub struct Operator {
-    /// File with the private half.
     pub key: PathBuf,
-    /// Public half, in hex.
+    /// In hex.
     pub public_key: String,
 }
 
@@ -31,7 +30,7 @@ pub(crate) fn operators(binaries: &Binaries, dir: &Path, count: u8) -> Result<Ve
     (1..=count).map(make).collect()
 }
 
-/// Makes the genesis folder; its cluster id in hex.
+/// Runs `dstack cluster plan`. Returns the genesis folder and the cluster id in hex.
 pub(crate) fn genesis(
     binaries: &Binaries,
     dir: &Path,

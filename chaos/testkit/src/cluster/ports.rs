@@ -1,5 +1,6 @@
-//! Free ports of the loopback interface. Owns: choosing them outside the range that the system gives to outgoing connections, so that
-//! a node that restarts finds its port free. Never: gives one port twice in a process.
+//! Allocation of free loopback ports.
+//!
+//! They lie below the ephemeral range, so that no outgoing connection takes the port of a node while it restarts.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, TcpListener};
@@ -9,15 +10,10 @@ use super::error::ClusterError;
 
 static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
-/// Lowest port we use.
 const LOWEST: u16 = 11_000;
-/// Tries until the machine counts as full.
 const TRIES: usize = 2000;
 
-/// A port that nobody listens at now.
-///
-/// # Errors
-/// [`ClusterError::Process`] when none was found or the system gives no randomness.
+/// A port that is free now, and that this process has not handed out before.
 pub fn free_port() -> Result<u16, ClusterError> {
     let highest = first_ephemeral().max(LOWEST + 1000);
     for _ in 0..TRIES {

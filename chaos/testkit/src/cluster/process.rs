@@ -1,4 +1,4 @@
-//! One process that the harness started. Owns: its end, also when the test panics or the harness is killed. Never: touches another.
+//! A child process that does not outlive its test, even if the test panics or is killed.
 
 use std::fs::File;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
@@ -29,16 +29,15 @@ pub struct Process {
     child: Child,
     log: PathBuf,
     ended: Option<ExitStatus>,
-    /// A second SIGTERM would mean: at once.
+    /// Whether SIGTERM was sent. A second one would skip the graceful shutdown.
     asked: bool,
 }
 
 impl Process {
-    /// Starts `command`; standard output and error are appended to `log`. The process gets its own group, so an interrupt at the
-    /// keyboard reaches us alone, and the kernel kills it when our thread ends (by `setpriv` of util-linux, where it is).
+    /// Starts `command`, and appends its standard output and error to `log`.
     ///
-    /// # Errors
-    /// [`ClusterError::Process`] when the system does not start it.
+    /// The process gets its own group, so that Ctrl-C reaches only the harness. If `setpriv` is installed, the kernel kills the process
+    /// when the calling thread ends.
     pub fn spawn(name: &str, command: &Command, log: &Path) -> Result<Self, ClusterError> {
         let file = File::options().create(true).append(true).open(log).map_err(|error| ClusterError::file(log, error))?;
         let twin = file.try_clone().map_err(|error| ClusterError::file(log, error))?;
@@ -48,19 +47,17 @@ impl Process {
         Ok(Self { name: name.to_owned(), child, log: log.to_owned(), ended: None, asked: false })
     }
 
-    /// Its process id.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Its log file.
     #[must_use]
     pub fn log(&self) -> &Path {
         &self.log
     }
 
-    /// How it ended, if it did.
+    /// The exit status, if the process has exited.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         if self.ended.is_none() {
             self.ended = self.child.try_wait().ok().flatten();
@@ -68,8 +65,7 @@ impl Process {
         self.ended
     }
 
-    /// # Errors
-    /// [`ClusterError::Ended`] with the end of the log when it runs no more.
+    /// Fails with the end of the log if the process has exited.
     pub fn check_running(&mut self) -> Result<(), ClusterError> {
         match self.ended() {
             None => Ok(()),
@@ -77,7 +73,7 @@ impl Process {
         }
     }
 
-    /// Kills it at once, without a chance to tidy up.
+    /// Sends SIGKILL and reaps the process.
     pub fn kill(&mut self) {
         if self.ended().is_none() {
             let _ = self.child.kill();
@@ -85,10 +81,7 @@ impl Process {
         }
     }
 
-    /// SIGTERM, once, without waiting.
-    ///
-    /// # Errors
-    /// [`ClusterError::Process`] when the system does not deliver it.
+    /// Sends SIGTERM at most once, without waiting.
     pub fn ask_to_end(&mut self) -> Result<(), ClusterError> {
         if self.asked || self.ended().is_some() {
             return Ok(());
@@ -98,32 +91,23 @@ impl Process {
         Ok(())
     }
 
-    /// Any signal.
     pub(crate) fn signal(&mut self, signal: Signal) -> Result<(), ClusterError> {
         let failed = |reason: String| ClusterError::Process { name: self.name.clone(), reason };
         let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw).ok_or_else(|| failed("no process id".to_owned()))?;
         kill_process(pid, signal).map_err(|error| failed(error.to_string()))
     }
 
-    /// SIGTERM, then waits for its end.
-    ///
-    /// # Errors
-    /// [`ClusterError::TimedOut`] when it does not end; it goes on running.
+    /// Sends SIGTERM and waits for the exit. After a timeout the process keeps running.
     pub fn terminate(&mut self, patience: Duration) -> Result<ExitStatus, ClusterError> {
         self.ask_to_end()?;
         self.wait(patience)
     }
 
-    /// Waits for its end.
-    ///
-    /// # Errors
-    /// [`ClusterError::TimedOut`] when it does not end.
     pub fn wait(&mut self, patience: Duration) -> Result<ExitStatus, ClusterError> {
         let what = format!("the end of {}", self.name);
         until(&what, patience, || self.ended().ok_or_else(|| ClusterError::unexpected(&self.name, "it runs")))
     }
 
-    /// Whole log so far.
     #[must_use]
     pub fn log_text(&self) -> String {
         String::from_utf8_lossy(&std::fs::read(&self.log).unwrap_or_default()).into_owned()
@@ -155,7 +139,7 @@ fn describe(status: ExitStatus) -> String {
     }
 }
 
-/// `command` behind `setpriv --pdeathsig`, which replaces itself by it: process id and executable stay those of the program.
+/// Wraps `command` in `setpriv --pdeathsig`. That executes it in place, so process id and measured executable are the program's.
 fn with_parent(command: &Command) -> Command {
     let helper = Path::new("/usr/bin/setpriv");
     let mut wrapped = if helper.is_file() {
@@ -179,10 +163,10 @@ fn with_parent(command: &Command) -> Command {
     wrapped
 }
 
-/// Runs a command to its end; its standard output if it succeeds.
+/// Runs a command and returns its standard output.
 ///
 /// # Errors
-/// [`ClusterError::Command`] with everything it printed.
+/// [`ClusterError::Command`] with all its output if it fails.
 pub fn run(command: &mut Command) -> Result<String, ClusterError> {
     let (status, stdout, stderr) = outcome(command)?;
     if status.success() {
@@ -191,10 +175,7 @@ pub fn run(command: &mut Command) -> Result<String, ClusterError> {
     Err(ClusterError::Command { command: text(command), status: status.to_string(), output: format!("{stdout}{stderr}") })
 }
 
-/// Runs a command to its end: status, standard output, standard error.
-///
-/// # Errors
-/// [`ClusterError::Process`] when it cannot be started.
+/// Runs a command and returns its exit status, standard output and standard error.
 pub fn outcome(command: &mut Command) -> Result<(ExitStatus, String, String), ClusterError> {
     let output = command
         .stdin(Stdio::null())

@@ -1,5 +1,7 @@
-//! A small file system of its own, to be filled. Owns: its image, loop device and mount, and that both go when it is dropped.
-//! Never: touches another loop device. Source: ADR 0001 (full disk: ext4 on a loop device; needs root).
+//! A small ext4 file system on a loop device, for tests of a full disk.
+//!
+//! It needs root, and is unmounted and detached when dropped.
+//! Source: ADR 0001.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -9,7 +11,6 @@ use std::process::Command;
 use super::error::ClusterError;
 use super::process::run;
 
-/// Written at once while filling.
 const BLOCK: [u8; 4096] = [0x5a; 4096];
 
 /// A mounted ext4 image.
@@ -28,9 +29,6 @@ impl SmallDisk {
     }
 
     /// An empty file system of `mib` MiB at `mount`, which is made if absent.
-    ///
-    /// # Errors
-    /// [`ClusterError`] of mkfs.ext4, losetup or mount.
     pub fn mount(mount: &Path, mib: u64) -> Result<Self, ClusterError> {
         let image = mount.with_extension("img");
         let file = |error| ClusterError::file(&image, error);
@@ -38,7 +36,7 @@ impl SmallDisk {
         run(Command::new("mkfs.ext4").args(["-q", "-F", "-m", "0"]).arg(&image))?;
         std::fs::create_dir_all(mount).map_err(|error| ClusterError::file(mount, error))?;
         let device = run(Command::new("losetup").args(["-f", "--show"]).arg(&image))?.trim().to_owned();
-        // From here on dropping gives the device back.
+        // From here on, `Drop` detaches the device.
         let disk = Self { device, mount: mount.to_owned(), image };
         run(Command::new("mount").arg(&disk.device).arg(mount))?;
         Ok(disk)
@@ -49,9 +47,6 @@ impl SmallDisk {
     }
 
     /// Writes until there is no space left.
-    ///
-    /// # Errors
-    /// [`ClusterError::File`] for anything but the end of space.
     pub fn fill(&self) -> Result<(), ClusterError> {
         let wrong = |error: std::io::Error| ClusterError::file(self.filler(), error);
         let mut file = File::options().create(true).append(true).open(self.filler()).map_err(wrong)?;
@@ -64,10 +59,7 @@ impl SmallDisk {
         }
     }
 
-    /// Gives the space back.
-    ///
-    /// # Errors
-    /// [`ClusterError::File`].
+    /// Undoes [`Self::fill`].
     pub fn free(&self) -> Result<(), ClusterError> {
         std::fs::remove_file(self.filler()).map_err(|error| ClusterError::file(self.filler(), error))
     }
@@ -75,7 +67,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Lazily: a process that still ends may hold files; the device goes with the last of them.
+        // The unmount is lazy, because an exiting process may still hold files. The device is freed with the last of them.
         for command in [Command::new("umount").arg("-l").arg(&self.mount), Command::new("losetup").arg("-d").arg(&self.device)] {
             if let Err(error) = run(command) {
                 eprintln!("small disk: {error}");

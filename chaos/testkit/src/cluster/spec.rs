@@ -1,5 +1,4 @@
-//! What a cluster is made of. Owns: defaults for tests: three TDX nodes, two operators of whom one suffices, no timelock, two guests.
-//! Never: starts anything.
+//! Parameters of a cluster of processes.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,7 +7,7 @@ use super::device::Device;
 #[cfg(doc)]
 use super::hosts::Hosts;
 
-/// Kind of an emulated machine, in the words of `dstack-testkit tee`.
+/// The platform of an emulated machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MachineKind {
     /// Intel TDX.
@@ -28,12 +27,12 @@ impl MachineKind {
     }
 }
 
-/// A cluster to be.
+/// The default is three TDX nodes, two operators of whom one suffices, no timelock and two guest machines.
 #[derive(Debug, Clone)]
 pub struct ClusterSpec {
-    /// How many nodes: 1, or 3 and more.
+    /// The number of nodes: 1, or at least 3.
     pub nodes: u16,
-    /// Machines of all nodes.
+    /// The platform of all nodes.
     pub kind: MachineKind,
     /// Whether the machines of nodes have a measurement-bound key; without one a node keeps everything in memory.
     pub platform_key: bool,
@@ -49,23 +48,23 @@ pub struct ClusterSpec {
     pub timelock_s: u64,
     /// Machines for workloads, by name.
     pub guests: Vec<(String, MachineKind)>,
-    /// Another node program than the one that was built.
+    /// Replaces the `dstack-kms` binary.
     pub node_program: Option<PathBuf>,
-    /// Programs of single seats, other than those of the rest; the genesis document allows what they measure as well.
+    /// Replaces the binary on single seats. The genesis document allows these measurements too.
     pub seat_programs: BTreeMap<u16, PathBuf>,
-    /// More of a node's `[node]` section.
+    /// Additional lines of the `[node]` section.
     pub more_config: String,
-    /// A node's `[collateral]` section. By default nothing is fetched: a cluster of tests reaches no vendor.
+    /// The `[collateral]` section. By default nothing is fetched, because tests must not contact a vendor.
     pub collateral: String,
-    /// Software roots beside those of the emulated machines, DER files: of platforms that a test emulates itself.
+    /// DER files of additional software roots, for platforms that the test emulates itself.
     pub more_roots: Vec<PathBuf>,
-    /// Whether nodes serve guests of dstack as well, and apps are registered for them (mode L).
+    /// Whether nodes serve legacy mode too, and apps are registered for it.
     pub dstack: bool,
-    /// Whether the genesis document names nodes by host names of the cluster's own; see [`Hosts::possible`].
+    /// Whether the genesis document has host names instead of IP addresses; see [`Hosts::possible`].
     pub host_names: bool,
     /// Environment of every node.
     pub environment: Vec<(String, String)>,
-    /// Where everything is kept; a temporary directory by default.
+    /// The directory for all files; a temporary one by default.
     pub dir: Option<PathBuf>,
 }
 

@@ -1,16 +1,15 @@
-//! Waiting for conditions. Owns: the pause between two looks. Never: waits without an end.
+//! Polling for a condition, with a timeout.
 
 use std::time::{Duration, Instant};
 
 use super::error::ClusterError;
 
-/// Between two looks.
 const PAUSE: Duration = Duration::from_millis(25);
 
-/// Looks until `look` gives a value; `what` is the condition in words. `look` says what it saw instead.
+/// Calls `look` until it succeeds. `what` names the condition in the error.
 ///
 /// # Errors
-/// [`ClusterError::TimedOut`] with what was seen last; [`ClusterError::Ended`] of `look` at once: that does not pass by waiting.
+/// [`ClusterError::TimedOut`] with the last error. [`ClusterError::Ended`] is returned at once, because waiting cannot cure it.
 pub fn until<T>(what: &str, patience: Duration, mut look: impl FnMut() -> Result<T, ClusterError>) -> Result<T, ClusterError> {
     let begun = Instant::now();
     loop {

@@ -1,5 +1,7 @@
-//! One connection of the device: frames in, frames out, its guest. Source: `dstack_tee::software::protocol`.
-//! Never: waits without a limit, keeps anything after the connection ends.
+//! One connection to the software device, and the guest booted on it.
+//!
+//! No state outlives the connection.
+//! Source: `dstack_tee::software::protocol`.
 
 use std::io::{Error, ErrorKind, Read, Result};
 use std::os::unix::net::UnixStream;
@@ -20,11 +22,10 @@ use crate::eventlog::RuntimeEvent;
 use crate::host::Host;
 use crate::measure::Measured;
 
-/// What one connection knows.
 pub(crate) struct Connection<'a> {
     host: &'a Host,
     clock: &'a dyn Clock,
-    /// The executable of who connected; after a boot, the guest.
+    /// The caller's executable, or the guest once one is booted.
     measured: std::result::Result<Measured, TestkitError>,
 }
 
@@ -33,7 +34,7 @@ impl<'a> Connection<'a> {
         Self { host, clock, measured: executable.map(Measured::Executable) }
     }
 
-    /// Answers frames until the client closes, is silent for too long, or sends what is no frame.
+    /// Answers requests until the client disconnects, times out or sends a malformed frame.
     pub(crate) fn run(mut self, stream: &UnixStream) -> Result<()> {
         stream.set_write_timeout(Some(FRAME_TIME))?;
         loop {
@@ -151,7 +152,7 @@ fn send(mut stream: &UnixStream, response: &Response) -> Result<()> {
     write_frame(&mut stream, &frame)
 }
 
-/// Reads one frame: waits long for its first byte, and from then on briefly for all of it.
+/// A reader for one frame, with a long timeout for the first byte and a short deadline for the rest.
 struct Patient<'a> {
     stream: &'a UnixStream,
     deadline: Option<Instant>,
@@ -179,7 +180,7 @@ impl Read for Patient<'_> {
     }
 }
 
-/// How long a connection may be silent between two requests; clients connect, and boot, again.
+/// The idle timeout. After it a client must connect and boot again.
 const IDLE_TIME: Duration = Duration::from_secs(24 * 3600);
 /// How long one frame may take, in either direction.
 const FRAME_TIME: Duration = Duration::from_secs(10);

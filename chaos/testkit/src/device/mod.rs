@@ -1,5 +1,6 @@
-//! The device process: one unix socket per emulated machine. Owns: sockets, connections, the measurement of who asks.
-//! Never: lets a client choose its measurement, or its machine's identity.
+//! The software device, which serves each emulated machine on a unix socket.
+//!
+//! Never: lets a client choose its measurement or the identity of its machine.
 
 mod connection;
 mod peer;

@@ -1,8 +1,7 @@
-//! Who asks: the executable behind the other end of a socket, from the kernel's peer credentials. Never: believes a request.
+//! Measurement of the caller's executable, found through the socket's peer credentials.
 //!
-//! Limits of an emulation: the process id is that of `connect`, so a process that connects and then executes another program
-//! is measured as whichever runs when its connection is accepted; a script is measured as its interpreter. Hardware measures
-//! before anything runs and has neither gap.
+//! The emulation has two gaps that hardware does not have. A process that connects and then executes another program is measured as
+//! whichever runs when the connection is accepted, and a script is measured as its interpreter.
 
 use std::collections::HashMap;
 use std::fs::{File, Metadata};
@@ -15,7 +14,7 @@ use sha2::{Digest as _, Sha384};
 
 use crate::error::TestkitError;
 
-/// SHA-384 of executables, remembered by identity and times of the file.
+/// A cache of the SHA-384 digests of executables, keyed by inode, size and times.
 #[derive(Debug, Default)]
 pub struct Executables {
     known: Mutex<HashMap<FileKey, [u8; 48]>>,
@@ -43,14 +42,11 @@ impl Executables {
     }
 
     /// Measures the process `pid` by the file it executes, also when that file was unlinked since.
-    ///
-    /// # Errors
-    /// [`TestkitError::Unmeasurable`].
     pub fn of_process(&self, pid: i32) -> Result<[u8; 48], TestkitError> {
         let unmeasurable = |error: std::io::Error| TestkitError::Unmeasurable { pid, reason: error.to_string() };
         let mut file = File::open(format!("/proc/{pid}/exe")).map_err(unmeasurable)?;
         let key = FileKey::of(&file.metadata().map_err(unmeasurable)?);
-        // Held while it is read: nodes that start together are one executable.
+        // The lock is held while hashing, so that nodes that start together hash their executable once.
         let mut known = self.lock();
         if let Some(digest) = known.get(&key) {
             return Ok(*digest);
@@ -67,7 +63,7 @@ impl Executables {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<FileKey, [u8; 48]>> {
-        // Plain data: a thread that panicked left it whole.
+        // A panic cannot leave the map inconsistent.
         self.known.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 }
@@ -117,7 +113,7 @@ mod tests {
 
     #[test]
     fn a_replaced_file_is_measured_anew() {
-        // Two programs one after the other under one path: the inode or its times differ, so the memory does not mix them.
+        // Two programs take the same path in turn. The inode or its times differ, so the cache keeps them apart.
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("program");
         let executables = Executables::default();

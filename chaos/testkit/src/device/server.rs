@@ -1,5 +1,6 @@
-//! One socket, its connections, their end. Owns: the socket file, a bounded number of threads.
-//! Never: more than `CONNECTIONS_MAX` connections at once; a client beyond is closed at once and may retry.
+//! The socket server of one emulated machine, with a thread per connection.
+//!
+//! Connections beyond `CONNECTIONS_MAX` are closed at once.
 
 use std::collections::HashMap;
 use std::io::{Error, ErrorKind, Result};
@@ -42,10 +43,10 @@ struct Open {
     streams: HashMap<u64, UnixStream>,
 }
 
-/// Serves `host` on a new socket at `path` with permissions `mode`. A dead server's socket file is replaced.
+/// Serves `host` on a new socket at `path` with permissions `mode`. A stale socket file is replaced.
 ///
 /// # Errors
-/// `AddrInUse` when a server answers there or the file is no socket; else what the system says.
+/// `AddrInUse` if a server listens there or the file is not a socket; any other I/O error.
 pub fn serve(host: Host, path: &Path, mode: u32, executables: Arc<Executables>, clock: Arc<dyn Clock>) -> Result<Serving> {
     remove_stale(path)?;
     let listener = bind(path, mode)?;
@@ -57,12 +58,10 @@ pub fn serve(host: Host, path: &Path, mode: u32, executables: Arc<Executables>, 
 }
 
 impl Serving {
-    /// The machine.
     pub fn host(&self) -> &Host {
         &self.shared.host
     }
 
-    /// Its socket.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -98,7 +97,7 @@ impl Drop for Serving {
 
 impl Shared {
     fn open(&self) -> std::sync::MutexGuard<'_, Open> {
-        // Plain data: a thread that panicked left it whole.
+        // A panic cannot leave the map inconsistent.
         self.open.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
@@ -147,7 +146,7 @@ impl Shared {
     }
 }
 
-/// Forgets the connection however its thread ends.
+/// Removes the connection from the table when its thread ends, even by a panic.
 struct Closed<'a> {
     shared: &'a Shared,
     number: u64,
@@ -188,5 +187,5 @@ fn remove_stale(path: &Path) -> Result<()> {
 }
 
 const CONNECTIONS_MAX: usize = 512;
-/// Signing and JSON need little; the default of 2 MiB a thread would not.
+/// Signing and JSON need little stack. The default of 2 MiB per thread would add up.
 const STACK_BYTES: usize = 512 * 1024;

@@ -1,5 +1,6 @@
-//! How the command line names a machine:
-//! `NAME=SOCKET[,platform=tdx|nitro][,quote=4|5|5.td15][,tcb=up-to-date|out-of-date|revoked][,platform-key=none]`.
+//! The command-line syntax of an emulated machine.
+//!
+//! `NAME=SOCKET[,platform=tdx|nitro][,quote=4|5|5.td15][,tcb=up-to-date|out-of-date|revoked][,platform-key=none]`
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -12,11 +13,9 @@ use crate::tdx::{PlatformSpec, QuoteFormat};
 /// One machine to emulate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineSpec {
-    /// Letters, digits, `.`, `_`, `-`; with the roots it decides PPID or PCR4.
+    /// Letters, digits, `.`, `_` and `-`. The name and the roots determine the PPID or PCR4.
     pub name: String,
-    /// Where to listen.
     pub socket: PathBuf,
-    /// Hardware.
     pub kind: MachineKind,
     /// Whether it has a key bound to the measurement; plain TDX, GCP and AWS have none.
     pub platform_key: bool,
@@ -25,28 +24,20 @@ pub struct MachineSpec {
 /// Hardware of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MachineKind {
-    /// TDX with this quote format and TCB.
     Tdx(QuoteFormat, Tcb),
-    /// Nitro.
     Nitro,
 }
 
-/// How the default collateral judges a machine.
+/// The TCB status of a machine under the default collateral.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tcb {
-    /// `UpToDate`.
     UpToDate,
-    /// `OutOfDate`.
     OutOfDate,
-    /// `Revoked`.
     Revoked,
 }
 
 impl MachineSpec {
     /// Builds the machine.
-    ///
-    /// # Errors
-    /// [`TestkitError::Certificate`].
     pub fn host(&self, roots: &SoftwareRoots) -> Result<Host, TestkitError> {
         let host = match self.kind {
             MachineKind::Nitro => Host::nitro(&self.name, roots),

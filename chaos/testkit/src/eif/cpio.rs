@@ -1,34 +1,32 @@
-//! A ramdisk: files and folders in cpio's "newc" form, uncompressed. Owns: an archive that depends on content alone: times, owners and
-//! device numbers are zero, the order is the one in which entries were added.
+//! A writer of uncompressed ramdisks in cpio's "newc" format.
+//!
+//! Archives are reproducible: times, owners and device numbers are zero, and entries keep the order in which they were added.
 //! Source: the kernel's documentation of initramfs buffers.
 
-/// An archive in the making.
 #[derive(Debug, Clone, Default)]
 pub struct Ramdisk {
     bytes: Vec<u8>,
     entries: u32,
 }
 
-/// Ramdisks lie one after the other in memory; the kernel looks for the next at a multiple of four, and skips zeros.
+/// Padding unit. Ramdisks are concatenated in memory; the kernel skips zeros and expects the next at a multiple of four.
 const BLOCK_BYTES: usize = 512;
 const FOLDER: u32 = 0o040_000;
 const FILE: u32 = 0o100_000;
 
 impl Ramdisk {
-    /// An empty one.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A folder, mode 0755; those above it come first. `path` without a leading slash.
+    /// Adds a folder with mode 0755. Its parent must be added first, and `path` has no leading slash.
     #[must_use]
     pub fn folder(mut self, path: &str) -> Self {
         self.entry(path, FOLDER | 0o755, 2, &[]);
         self
     }
 
-    /// A file.
     #[must_use]
     pub fn file(mut self, path: &str, mode: u32, content: &[u8]) -> Self {
         self.entry(path, FILE | (mode & 0o777), 1, content);

@@ -1,4 +1,4 @@
-//! The image: a header with the places of its sections, and a checksum over everything. Owns: bytes and PCRs.
+//! The file layout of an enclave image, and its PCRs.
 
 use sha2::{Digest as _, Sha384};
 
@@ -7,15 +7,14 @@ use sha2::{Digest as _, Sha384};
 pub struct Image {
     /// The kernel (bzImage).
     pub kernel: Vec<u8>,
-    /// Its command line.
     pub command_line: String,
-    /// What built it, JSON; not measured.
+    /// Build information as JSON; not measured.
     pub metadata: String,
-    /// The boot ramdisk, then those of the application. At least two, or PCR2 is that of nothing.
+    /// The boot ramdisk, then those of the application, which PCR2 measures.
     pub ramdisks: Vec<Vec<u8>>,
 }
 
-/// What Nitro measures of an image.
+/// The measurements of an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pcrs {
     /// The whole image.
@@ -33,15 +32,12 @@ const KERNEL: u16 = 1;
 const COMMAND_LINE: u16 = 2;
 const RAMDISK: u16 = 3;
 const METADATA: u16 = 5;
-/// Memory and processors that the image asks for; whoever runs it decides.
+/// Memory and processor counts in the header are only defaults; the host decides.
 const DEFAULT_MEMORY_BYTES: u64 = 1 << 30;
 const DEFAULT_CPUS: u64 = 2;
 
 impl Image {
-    /// The image file.
-    ///
-    /// # Panics
-    /// With more ramdisks than the format has sections: the test is wrong.
+    /// The image file. Panics if there are more ramdisks than the format has sections for.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut sections: Vec<(u16, &[u8])> =

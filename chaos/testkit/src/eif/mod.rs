@@ -1,6 +1,6 @@
-//! Nitro enclave images (EIF) of a kernel, a command line and ramdisks. Owns: the format and its measurements; the same parts give the
-//! same bytes. Never: signs an image, builds a kernel.
-//! Source: the public enclave image format, version 4; its measurements are compared with those of a booted image in a test.
+//! Reproducible, unsigned Nitro enclave images (EIF).
+//!
+//! Source: the enclave image format, version 4. A test compares the computed PCRs with those of a booted image.
 
 mod cpio;
 mod image;

@@ -1,5 +1,6 @@
-//! The NSM attestation document and its COSE_Sign1 envelope, in the shape that published documents have: an untagged array
-//! of four, an indefinite-length map, `null` for what is absent.
+//! The NSM attestation document and its COSE_Sign1 envelope.
+//!
+//! The encoding follows published documents: an untagged array of four, an indefinite-length map, and `null` for absent members.
 //! Source: AWS Nitro Enclaves NSM API, "attestation process"; RFC 9052 §4.2 and §4.4 (`Sig_structure`), algorithm ES384.
 
 use std::collections::BTreeMap;
@@ -8,7 +9,7 @@ use ciborium::Value;
 
 use crate::key::{Key as _, P384Key};
 
-/// What a Nitro hypervisor says about one enclave.
+/// The payload that a Nitro hypervisor signs for an enclave.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NsmDocument {
     /// `<instance id>-enc<id>`.
@@ -23,12 +24,11 @@ pub struct NsmDocument {
     pub public_key: Option<Vec<u8>>,
     /// dstack's report data.
     pub user_data: Option<Vec<u8>>,
-    /// A challenge.
     pub nonce: Option<Vec<u8>>,
 }
 
 impl NsmDocument {
-    /// Zero registers but for PCR4.
+    /// A document in which all registers except PCR4 are zero.
     pub fn new(module_id: String, timestamp_ms: u64, pcr4: [u8; 48]) -> Self {
         let mut pcrs: BTreeMap<u8, Vec<u8>> = (0..16).map(|index| (index, vec![0; 48])).collect();
         pcrs.insert(4, pcr4.to_vec());

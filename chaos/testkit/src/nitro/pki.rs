@@ -1,5 +1,6 @@
-//! Root, regional, zonal and instance certificates of one emulated Nitro host, and the enclave's own leaf.
-//! Source: the chains of published documents (names, path lengths 2, 1, 0, a short-lived leaf `CA:FALSE`).
+//! The certificate chain of an emulated Nitro host: root, regional, zonal, instance and enclave.
+//!
+//! Source: the chains of published documents (names, path lengths 2, 1, 0, a short-lived leaf with `CA:FALSE`).
 
 use std::fmt;
 use std::path::Path;
@@ -16,7 +17,6 @@ use crate::roots::write_new;
 use crate::validity::Validity;
 use crate::x509::{Certified, Role, Template};
 
-/// The root of one software Nitro world.
 pub(crate) struct NitroPki {
     pub(crate) root: Certified<P384Key>,
 }
@@ -80,7 +80,6 @@ impl EnclaveHost {
         extend_pcr(&Sha384::digest(self.instance_id.as_bytes()))
     }
 
-    /// What the document calls `module_id`.
     pub fn module_id(&self) -> &str {
         &self.module_id
     }
@@ -90,24 +89,18 @@ impl EnclaveHost {
         NsmDocument::new(self.module_id.clone(), now_ms, self.pcr4())
     }
 
-    /// Signs `document` with a leaf certificate that holds between two and three hours more, never beyond its host's.
-    ///
-    /// # Errors
-    /// [`TestkitError::Certificate`] when the leaf cannot be written.
+    /// Signs `document` with a leaf certificate that is valid for two to three more hours, but not beyond the host's.
     pub fn sign(&self, document: &NsmDocument, now_ms: u64) -> Result<Vec<u8>, TestkitError> {
         let leaf = self.leaf(now_ms)?;
         Ok(document.cose_sign1(&leaf.der, &self.bundle, &leaf.key))
     }
 }
 
-/// Environment of a QEMU whose NSM signs as this host's: names with the files they name.
+/// Environment variables that point QEMU's NSM to a host's key and certificates.
 pub type SigningFiles = Vec<(&'static str, String)>;
 
 impl EnclaveHost {
     /// Writes the leaf's key (PKCS#8, PEM, mode 0600) and the certificates (DER) to `dir`, as the patched device of QEMU reads them.
-    ///
-    /// # Errors
-    /// [`TestkitError::Certificate`], [`TestkitError::File`].
     pub fn signing_files(&self, dir: &Path, now_ms: u64) -> Result<SigningFiles, TestkitError> {
         let leaf = self.leaf(now_ms)?;
         let named = |name: &str| dir.join(name);

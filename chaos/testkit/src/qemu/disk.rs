@@ -1,5 +1,6 @@
-//! A machine with a disk, from start to end: Debian's kernel with device-mapper, the system's own `cryptsetup`, `mkfs.ext4` and the like,
-//! no TEE but what is relayed to it. Owns: its ramdisk, QEMU's words, the time it gets. Never: touches another disk than the file named.
+//! A QEMU guest with a disk, for tests of disk encryption.
+//!
+//! It runs Debian's kernel with device-mapper, and the host's `cryptsetup` and `mkfs.ext4`. A software TEE is relayed from the host.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -14,35 +15,31 @@ use super::system;
 use super::tree::Tree;
 use crate::cluster::{ClusterError, Process, until};
 
-/// From power on to power off. An idle machine takes half a minute.
+/// Timeout from power-on to power-off. A run takes half a minute on an idle host.
 const RUNNING: Duration = Duration::from_secs(300);
 const MEMORY: &str = "768M";
-/// What setup calls, and what looks at its work.
+/// Programs that `dstack-util setup` calls, or that check its results.
 const PROGRAMS: [&str; 10] = ["cryptsetup", "mkfs.ext4", "mount", "umount", "mkswap", "swapon", "swapoff", "sh", "cat", "sync"];
 /// The first port of a relayed socket on the parent.
 const RELAYS: u32 = 5000;
 
-/// What runs.
 #[derive(Debug)]
 pub struct DiskMachine<'a> {
-    /// One after the other; see [`Kit::image`].
+    /// Programs to run in order; see [`Kit::image`].
     pub programs: &'a [&'a [&'a str]],
     /// Files below `/app`.
     pub files: &'a [(&'a str, &'a [u8])],
-    /// Sockets: the path inside, and the one here that answers.
+    /// Relayed sockets: the path in the guest, and the path on the host.
     pub relays: &'a [(&'a str, &'a Path)],
     /// `host:port` that its parent lets it connect to.
     pub allowed: &'a [String],
     /// Image of its disk, `/dev/vda`.
     pub disk: &'a Path,
-    /// A new folder for its files. Short: sockets lie in it.
+    /// A folder to create. Its path must be short enough for unix sockets.
     pub dir: PathBuf,
 }
 
-/// Runs it to its end.
-///
-/// # Errors
-/// [`ClusterError`]; a console without a last word is [`ClusterError::Unexpected`].
+/// Runs the guest until it powers off. Fails if its report is incomplete.
 pub fn run_with_disk(kit: &Kit, forwarder: &Path, machine: &DiskMachine<'_>) -> Result<Report, ClusterError> {
     let dir = &machine.dir;
     fs::create_dir(dir).map_err(|error| ClusterError::file(dir, error))?;
@@ -56,7 +53,7 @@ pub fn run_with_disk(kit: &Kit, forwarder: &Path, machine: &DiskMachine<'_>) -> 
 
     let parent = Parent::start(kit, forwarder, dir, machine.allowed)?;
     let mut command = Command::new(kit.path("qemu-system-x86_64")?);
-    // Never kvm: see the enclave.
+    // KVM is not used, because nested virtualization may be unable to run this machine.
     command.args([
         "-M",
         "microvm,acpi=off,rtc=on,memory-backend=m",
@@ -69,7 +66,7 @@ pub fn run_with_disk(kit: &Kit, forwarder: &Path, machine: &DiskMachine<'_>) -> 
         "-nographic",
         "-no-reboot",
     ]);
-    // memory that the vsock's device shares
+    // The vsock daemon needs shared access to guest memory.
     command.arg("-object").arg(format!("memory-backend-memfd,id=m,size={MEMORY},share=on"));
     command.arg("-chardev").arg(parent.channel()).args(["-device", "vhost-user-vsock-device,chardev=c"]);
     command.arg("-drive").arg(format!("id=d,if=none,format=raw,cache=unsafe,file={}", machine.disk.display()));
@@ -87,7 +84,7 @@ pub fn run_with_disk(kit: &Kit, forwarder: &Path, machine: &DiskMachine<'_>) -> 
     Ok(report)
 }
 
-/// A relayed socket is a port of the parent, hence a name beside the vsock's.
+/// Each vsock port of the parent is a socket file, so a symbolic link relays it.
 fn add_relays(tree: &mut Tree, relays: &[(&str, &Path)], dir: &Path) -> Result<(), ClusterError> {
     let mut lines = String::new();
     for (port, (inside, here)) in (RELAYS..).zip(relays) {

@@ -1,4 +1,4 @@
-//! The folder with everything that an enclave is made of. Owns: names in it. Never: builds one of them.
+//! The prebuilt parts of the QEMU guests: emulator, kernel, modules and programs.
 
 use std::env;
 use std::fs;
@@ -8,22 +8,20 @@ use super::tree::Tree;
 use crate::cluster::ClusterError;
 use crate::eif::Image;
 
-/// Names the folder.
 const KIT: &str = "DSTACK_ENCLAVE_KIT";
-/// Boots without further questions; a panic is the end.
+/// The kernel command line. A kernel panic ends the machine.
 pub(super) const COMMAND_LINE: &str = "console=ttyS0 quiet panic=1 reboot=t random.trust_cpu=on";
 
-/// See the module text.
 #[derive(Debug, Clone)]
 pub struct Kit {
     folder: PathBuf,
 }
 
 impl Kit {
-    /// The folder that `DSTACK_ENCLAVE_KIT` names. `None`: it names none, and nothing can be run.
+    /// The kit in `DSTACK_ENCLAVE_KIT`; `None` if the variable is unset.
     ///
     /// # Errors
-    /// [`ClusterError::NotBuilt`] when it is not complete.
+    /// [`ClusterError::NotBuilt`] if the kit is incomplete.
     pub fn find() -> Result<Option<Self>, ClusterError> {
         let Some(folder) = env::var_os(KIT) else { return Ok(None) };
         let kit = Self { folder: folder.into() };
@@ -34,9 +32,6 @@ impl Kit {
     }
 
     /// A file of the kit.
-    ///
-    /// # Errors
-    /// [`ClusterError::NotBuilt`].
     pub fn path(&self, name: &str) -> Result<PathBuf, ClusterError> {
         let path = self.folder.join(name);
         if path.is_file() { Ok(path) } else { Err(ClusterError::NotBuilt { name: name.to_owned(), folder: self.folder.clone() }) }
@@ -48,11 +43,8 @@ impl Kit {
         self.folder.join("firmware")
     }
 
-    /// An enclave's image that runs `programs` one after the other (words each, the program first; `start` and `ask` are the first process's
-    /// own) with `files` below `/app`, where `dstack-util` is.
-    ///
-    /// # Errors
-    /// [`ClusterError::File`].
+    /// An enclave image with `dstack-util` and `files` below `/app`, which runs `programs` in order. Each is a list of arguments, the
+    /// program first; `start`, `ask` and `wait` are built into the init process.
     pub fn image(&self, programs: &[&[&str]], files: &[(&str, &[u8])]) -> Result<Image, ClusterError> {
         let mut app = Tree::new();
         app.add("app/devices", 0o644, b"/dev/nsm\n".to_vec());
@@ -66,7 +58,7 @@ impl Kit {
         })
     }
 
-    /// What is run, with the program it is mostly about.
+    /// Adds the list of programs, `dstack-util` and `files`.
     pub(super) fn add_programs(&self, tree: &mut Tree, programs: &[&[&str]], files: &[(&str, &[u8])]) -> Result<(), ClusterError> {
         tree.add("app/dstack-util", 0o755, read(&self.path("dstack-util")?)?);
         let blocks: Vec<String> = programs.iter().map(|words| words.join("\n")).collect();
@@ -77,7 +69,7 @@ impl Kit {
         Ok(())
     }
 
-    /// The first process and the modules it loads, in the order of their names.
+    /// The init process and its kernel modules.
     pub(super) fn boot(&self, modules: &str) -> Result<Tree, ClusterError> {
         let mut boot = Tree::new();
         boot.add("init", 0o755, read(&self.path("dstack-enclave-init")?)?);

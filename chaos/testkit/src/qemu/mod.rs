@@ -1,9 +1,9 @@
-//! Machines in QEMU, on Debian's kernel: a Nitro enclave (a real image, the kernel's NSM driver, a real vsock), and one with a disk and
-//! device-mapper. Owns: starting what it takes, for a limited time. Never: hardware; documents of the NSM are signed under a software root
-//! by a patched device.
+//! Test guests under QEMU: a Nitro enclave, and a machine with a disk.
 //!
-//! - [`Kit`]: programs, kernel and modules, as `cargo xtask test --tee` puts them together. [`Kit::image`]: an enclave image of it.
-//! - [`run`]: one enclave from start to end; its [`Report`]; [`run_and_meet`] speaks with it. [`run_with_disk`]: the same of a machine with a disk.
+//! The enclave image, the kernel's NSM driver and the vsock are real. A patched QEMU signs the NSM documents under a software root.
+//!
+//! - [`Kit`] holds the parts that `cargo xtask test --tee` builds, and [`Kit::image`] makes an enclave image of them.
+//! - [`run`], [`run_and_meet`] and [`run_with_disk`] boot a guest and return its [`Report`].
 
 mod disk;
 mod kit;

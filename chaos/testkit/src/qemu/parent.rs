@@ -1,4 +1,4 @@
-//! What a machine in QEMU has outside: the forwarder to nodes, and the device of its vsock. Owns: their start, their end when dropped.
+//! The host side of a QEMU guest: the forwarder to the nodes, and the vsock daemon.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,12 +7,12 @@ use std::time::Duration;
 use super::kit::Kit;
 use crate::cluster::{ClusterError, Process, until};
 
-/// For the forwarder and the device to listen.
+/// Time for each process to start listening.
 const STARTING: Duration = Duration::from_secs(20);
-/// Port of the forwarder on the parent, which has this number under QEMU.
+/// The forwarder's vsock port.
 const FORWARDER_PORT: u32 = 3128;
 
-/// See the module text.
+/// Both processes end when this is dropped.
 pub(super) struct Parent {
     _forwarder: Process,
     _device: Process,
@@ -20,7 +20,7 @@ pub(super) struct Parent {
 }
 
 impl Parent {
-    /// Starts both; sockets and logs lie in `dir`. `allowed`: `host:port` that may be connected to.
+    /// Starts both, with sockets and logs in `dir`. The guest may connect to each `host:port` in `allowed`.
     pub(super) fn start(kit: &Kit, forwarder: &Path, dir: &Path, allowed: &[String]) -> Result<Self, ClusterError> {
         let (socket, vsock) = (dir.join("device.sock"), vsock(dir));
         let mut command = Command::new(forwarder);
@@ -42,7 +42,7 @@ impl Parent {
         Ok(Self { _forwarder: parent, _device: device, socket })
     }
 
-    /// QEMU's character device with the name `c`, behind which the vsock is.
+    /// The `-chardev` argument, with id `c`, that connects QEMU to the vsock daemon.
     pub(super) fn channel(&self) -> String {
         format!("socket,id=c,path={}", self.socket.display())
     }

@@ -1,16 +1,16 @@
-//! What a test enclave's first process says on its console. Owns: reading it. The enclave is not trusted with more than words.
+//! Parser of the report that a guest's init process prints on the console.
 
-/// Lines `enclave <word> <value>` of a console, in order.
+/// The lines `enclave <tag> <value>` of a console, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
     lines: Vec<(String, String)>,
-    /// Everything on the console, for people.
+    /// The whole console, for failure messages.
     pub console: String,
 }
 
 impl Report {
     pub(crate) fn of(console: String) -> Self {
-        // A terminal's line ends, and whatever the kernel says between.
+        // Lines end in CRLF, and kernel messages may come between them.
         let lines = console.lines().filter_map(|line| {
             let said = line.trim_end().strip_prefix("enclave ")?;
             let (word, value) = said.split_once(' ').unwrap_or((said, ""));
@@ -19,14 +19,13 @@ impl Report {
         Self { lines: lines.collect(), console }
     }
 
-    /// All values of a word, one a line.
+    /// All values of a tag, one per line.
     #[must_use]
     pub fn all(&self, word: &str) -> String {
         let found: Vec<&str> = self.lines.iter().filter(|(name, _)| name == word).map(|(_, value)| value.as_str()).collect();
         found.join("\n")
     }
 
-    /// Whether a word was said.
     #[must_use]
     pub fn has(&self, word: &str) -> bool {
         self.lines.iter().any(|(name, _)| name == word)

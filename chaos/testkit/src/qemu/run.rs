@@ -1,4 +1,4 @@
-//! One enclave from start to end. Owns: QEMU's words, the time it gets, what it is asked from outside.
+//! A Nitro enclave under QEMU.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,37 +14,29 @@ use crate::cluster::{ClusterError, Process, until};
 use crate::eif::Image;
 use crate::nitro::EnclaveHost;
 
-/// From power on to power off. An idle machine takes ten seconds.
+/// Timeout from power-on to power-off. A run takes ten seconds on an idle host.
 const RUNNING: Duration = Duration::from_secs(240);
 const MEMORY: &str = "512M";
 const PARENT_ID: &str = "i-0123456789abcdef0";
 
-/// What runs.
 #[derive(Debug)]
 pub struct Enclave<'a> {
-    /// The image.
     pub image: &'a Image,
     /// Signs its documents.
     pub host: &'a EnclaveHost,
     /// `host:port` that its parent lets it connect to.
     pub allowed: &'a [String],
-    /// A new folder for its files. Short: sockets lie in it.
+    /// A folder to create. Its path must be short enough for unix sockets.
     pub dir: PathBuf,
 }
 
-/// Runs it to its end.
-///
-/// # Errors
-/// [`ClusterError`]; a console without a last word is [`ClusterError::Unexpected`].
+/// Runs the enclave until it powers off. Fails if its report is incomplete.
 pub fn run(kit: &Kit, forwarder: &Path, enclave: &Enclave<'_>) -> Result<Report, ClusterError> {
     run_and_meet(kit, forwarder, enclave, &mut |_, _| Ok(()))
 }
 
-/// As [`run`]. While it runs `meet` looks again and again at its console, and may connect to its ports: by the socket that it is given,
-/// `CONNECT PORT` in a line first.
-///
-/// # Errors
-/// As [`run`]; what `meet` says.
+/// Like [`run`], but calls `meet` repeatedly with the vsock path and the console so far. To reach a port of the enclave, connect to that
+/// path and send the line `CONNECT PORT`. The first error of `meet` is returned after the run.
 pub fn run_and_meet(
     kit: &Kit,
     forwarder: &Path,
@@ -63,7 +55,7 @@ pub fn run_and_meet(
         "nitro-enclave,vsock=c,rtc=on,id={},parent-role=arn:aws:iam::123456789012:role/test,parent-id={PARENT_ID}",
         enclave.host.module_id()
     );
-    // Never kvm: a device file that is there may be a hypervisor inside one, which does not run this machine.
+    // KVM is not used, because nested virtualization may be unable to run this machine.
     command.args(["-M", &machine, "-accel", "tcg", "-cpu", "max", "-m", MEMORY, "-nographic", "-no-reboot", "-kernel"]).arg(&file);
     command.arg("-L").arg(kit.firmware()).arg("-chardev").arg(parent.channel());
     command.envs(signing);

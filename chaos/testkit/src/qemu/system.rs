@@ -1,5 +1,4 @@
-//! Programs of this machine's system, for a machine in QEMU. Owns: finding them with the libraries that they are linked to.
-//! Never: installs one.
+//! Copies of the host's programs and their shared libraries, for a QEMU guest.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,13 +7,10 @@ use super::kit::read;
 use super::tree::Tree;
 use crate::cluster::{ClusterError, process};
 
-/// Where programs are, in the order of looking.
+/// The search path.
 const FOLDERS: [&str; 4] = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"];
 
-/// Adds programs and their libraries at the paths that they have here.
-///
-/// # Errors
-/// [`ClusterError::NotBuilt`] of one that is not installed, [`ClusterError::Command`] of `ldd`.
+/// Adds programs below `/usr/bin`, and their libraries at the same paths as on the host.
 pub(super) fn add(tree: &mut Tree, programs: &[&str]) -> Result<(), ClusterError> {
     for name in programs {
         let candidates = FOLDERS.iter().map(|folder| Path::new(folder).join(name));

@@ -1,10 +1,10 @@
-//! Files of a ramdisk, by path. Owns: the folders above them. Never: the same path twice with different content.
+//! The file tree of a ramdisk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::eif::Ramdisk;
 
-/// See the module text. The order of the archive is that of the paths.
+/// Parent folders are added automatically, and the archive is sorted by path.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Tree {
     folders: BTreeSet<String>,

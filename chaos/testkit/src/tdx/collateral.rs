@@ -1,6 +1,6 @@
-//! Collateral: TCB info, QE identity and CRLs, signed as Intel's provisioning service signs them.
-//! Source: Intel SGX and TDX PCS API v4 (appendix "TCB info v3", "enclave identity v2"); members of a collateral object as
-//! `vectors/README.md` lists them; bundle form of `CollateralBundle`.
+//! TDX collateral in the format of Intel's provisioning service: TCB info, QE identity and CRLs.
+//!
+//! Source: Intel SGX and TDX PCS API v4 (appendices "TCB info v3" and "enclave identity v2"); the bundle format of `CollateralBundle`.
 
 use serde_json::{Value, json};
 
@@ -16,9 +16,8 @@ use crate::x509::pem_chain;
 pub struct TcbLevel {
     /// SGX component SVNs.
     pub sgx: [u8; 16],
-    /// PCE SVN.
     pub pce_svn: u16,
-    /// TDX component SVNs (of modules with a version, components 0 and 1 are judged by [`ModuleLevel`]).
+    /// TDX component SVNs. For versioned modules, components 0 and 1 are matched against [`ModuleLevel`] instead.
     pub tdx: [u8; 16],
     /// `UpToDate`, `OutOfDate`, `SWHardeningNeeded`, `Revoked`, …
     pub status: &'static str,
@@ -35,14 +34,12 @@ pub struct ModuleLevel {
     pub isv_svn: u8,
     /// `UpToDate`, `OutOfDate` or `Revoked`.
     pub status: &'static str,
-    /// Advisories.
     pub advisory_ids: Vec<String>,
 }
 
-/// What the collateral of one platform family says.
+/// The content of the collateral of one platform family.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CollateralSpec {
-    /// Family.
     pub fmspc: [u8; 6],
     /// `issueDate` to `nextUpdate` of both documents.
     pub validity: Validity,
@@ -99,8 +96,8 @@ impl CollateralSpec {
         }
     }
 
-    /// What the service publishes after a TCB recovery of `date_s`: the level that was up to date has `advisory`, and one above it,
-    /// which no machine of this testkit reaches, is up to date.
+    /// The collateral after a TCB recovery at `date_s`. The top level becomes `OutOfDate` with `advisory`, below a new level that no
+    /// emulated machine reaches.
     #[must_use]
     pub fn recovered(mut self, date_s: u64, advisory: &str) -> Self {
         self.evaluation += 1;
@@ -193,7 +190,6 @@ impl CollateralSpec {
 /// Everything a verifier needs beside the quote, for one family.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Collateral {
-    /// Family it is for.
     pub fmspc: [u8; 6],
     /// PEM: PCK CA, root.
     pub pck_crl_issuer_chain: String,
@@ -235,7 +231,7 @@ impl Collateral {
         })
     }
 
-    /// The same for quotes of enclaves: TCB info `SGX`, QE identity `QE`.
+    /// Collateral for SGX quotes: TCB info `SGX` and QE identity `QE`.
     pub(crate) fn sign_sgx(pki: &TdxPki, spec: &CollateralSpec) -> Result<Self, TestkitError> {
         let (mut tcb_info, mut qe_identity) = (spec.tcb_info(), spec.qe_identity());
         if let Some(members) = tcb_info.as_object_mut() {

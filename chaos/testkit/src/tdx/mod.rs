@@ -1,7 +1,8 @@
-//! Software TDX: Intel's formats over a PKI of our own. Owns: root, PCK and TCB signing certificates, collateral, quotes.
-//! Never: pretends to be Intel's; every name says "Software", and only a verifier whose trust roots name the root accepts it.
-//! Source: Intel SGX PCK Certificate and CRL Profile Specification; Intel SGX and TDX PCS API v4 (TCB info v3,
-//! QE identity v2); Intel TDX DCAP Quoting Library API, appendix A (quote v4 and v5).
+//! Software TDX: Intel's quote, certificate and collateral formats under a software root.
+//!
+//! Every certificate has "Software" in its name, so that none can be mistaken for Intel's.
+//! Source: Intel SGX PCK Certificate and CRL Profile Specification; Intel SGX and TDX PCS API v4 (TCB info v3, QE identity v2); Intel TDX
+//! DCAP Quoting Library API, appendix A (quote v4 and v5).
 
 mod collateral;
 mod pck;

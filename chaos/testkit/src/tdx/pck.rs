@@ -1,4 +1,5 @@
-//! What a PCK certificate says about its platform. Owns: the Intel SGX extension, OID 1.2.840.113741.1.13.1.
+//! The SGX extension of a PCK certificate (OID 1.2.840.113741.1.13.1), which describes the platform.
+//!
 //! Source: Intel SGX PCK Certificate and CRL Profile Specification §1.3.5 and §1.3.6.
 
 use crate::der;
@@ -8,7 +9,7 @@ use crate::der;
 /// [`CollateralSpec`]: crate::tdx::CollateralSpec
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlatformSpec {
-    /// Platform provisioning id: what a seat of the cluster is given to.
+    /// Platform provisioning id, the identity to which a seat is bound.
     pub ppid: [u8; 16],
     /// Platform instance id (multi-package platforms).
     pub platform_instance_id: [u8; 16],
@@ -26,7 +27,7 @@ pub struct PlatformSpec {
     pub tee_tcb_svn: [u8; 16],
     /// ISVSVN of the quoting enclave.
     pub qe_isv_svn: u16,
-    /// MRSIGNER of the quoting enclave; the QE identity's is [`QE_MRSIGNER`](crate::tdx::CollateralSpec).
+    /// MRSIGNER of the quoting enclave, which verifiers compare with the QE identity.
     pub qe_mrsigner: [u8; 32],
 }
 

@@ -1,4 +1,5 @@
-//! The four certificates above every TDX quote: root, PCK CA, TCB signing, and their names.
+//! The certificates of software TDX: root CA, PCK CA, TCB signer and PCK.
+//!
 //! Source: Intel SGX PCK Certificate and CRL Profile Specification §1.3 (names, usages, path lengths).
 
 use dstack_secret::Secret;
@@ -10,7 +11,6 @@ use crate::tdx::pck::{PlatformSpec, SGX_EXTENSION};
 use crate::validity::Validity;
 use crate::x509::{Certified, Role, Template};
 
-/// Root CA, PCK platform CA and TCB signer of one software TDX world.
 pub(crate) struct TdxPki {
     pub(crate) root: Certified<P256Key>,
     pub(crate) pck_ca: Certified<P256Key>,

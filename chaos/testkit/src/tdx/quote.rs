@@ -1,6 +1,7 @@
-//! The quoting enclave: TD reports into signed quotes. Owns: header, body, attestation key binding, certification data.
-//! Source: Intel TDX DCAP Quoting Library API, appendix A.3 (quote v4) and A.4 (quote v5, body descriptors 2 and 3);
-//! certification data type 6 (QE report) around type 5 (PCK chain in PEM).
+//! The emulated quoting enclave, which signs TD reports.
+//!
+//! Source: Intel TDX DCAP Quoting Library API, appendix A.3 (quote v4) and A.4 (quote v5, body descriptors 2 and 3); certification data
+//! type 6 (QE report) around type 5 (PCK chain in PEM).
 
 use sha2::{Digest as _, Sha256, Sha384};
 
@@ -19,7 +20,7 @@ pub enum QuoteFormat {
     V5Td15,
 }
 
-/// What the TDX module reports about one TD. The default is a production TD with nothing measured.
+/// The TDX module's report on a TD. [`QuotingEnclave::report`] gives a blank one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TdReport {
     /// Set from the platform by [`QuotingEnclave::report`].
@@ -36,15 +37,11 @@ pub struct TdReport {
     pub xfam: [u8; 8],
     /// Measurement of the initial contents.
     pub mrtd: [u8; 48],
-    /// Configuration id.
     pub mr_config_id: [u8; 48],
-    /// Owner.
     pub mr_owner: [u8; 48],
-    /// Owner's configuration.
     pub mr_owner_config: [u8; 48],
     /// Runtime registers.
     pub rtmr: [[u8; 48]; 4],
-    /// What the TD binds to the quote.
     pub report_data: [u8; 64],
     /// TDX 1.5 only: current SVNs.
     pub tee_tcb_svn2: [u8; 16],
@@ -97,7 +94,6 @@ impl QuotingEnclave {
         Self { spec, pck, chain, attestation_key }
     }
 
-    /// The platform.
     pub fn platform(&self) -> &PlatformSpec {
         &self.spec
     }
@@ -127,7 +123,7 @@ impl QuotingEnclave {
         }
     }
 
-    /// Signs `report` as it is: what a verifier has to refuse is signed as faithfully as the rest.
+    /// Signs `report` without checking it, so that tests can make quotes that a verifier must refuse.
     pub fn quote(&self, report: &TdReport, format: QuoteFormat) -> Vec<u8> {
         let mut quote = self.header(format);
         let body = report.body(format);
@@ -201,7 +197,7 @@ impl QuotingEnclave {
     }
 
     fn qe_report(&self, product: u16) -> Vec<u8> {
-        // The attestation key is the QE's because the QE's report data is its hash: SHA-256(key ‖ authentication data).
+        // The QE's report data binds the attestation key: SHA-256(key ‖ authentication data).
         let binding = Sha256::new().chain_update(self.attestation_key.xy()).chain_update(QE_AUTH_DATA).finalize();
         let mut out = Vec::with_capacity(384);
         out.extend(self.spec.cpu_svn);
@@ -235,7 +231,7 @@ fn length(bytes: &[u8]) -> [u8; 4] {
 
 /// ISVPRODID of the quoting enclave for TDs.
 const TD_QE_PRODUCT: u16 = 2;
-/// ISVPRODID of the one for enclaves.
+/// ISVPRODID of the quoting enclave for SGX.
 const QE_PRODUCT: u16 = 1;
 /// Header and report of an SGX quote.
 const HEADER_AND_REPORT_BYTES: usize = 48 + 384;

@@ -1,8 +1,7 @@
-//! The files, for FUSE. Owns: names, modes, sizes, what is buffered until a close, which errno an access gets. Never: decides what a
-//! request leads to (the emulated kernel does).
+//! The FUSE file system in front of the emulated kernel: names, modes, buffering and error numbers.
 //!
-//! `tsm/report/NAME/{generation,provider,inblob,outblob}` and `measurements/{mrtd:sha384,…,rtmr3:sha384}`. Contents are snapshots of
-//! the first read of an open file; nothing is cached by the real kernel above (direct I/O, no attribute lifetime).
+//! The files are `tsm/report/NAME/{generation,provider,inblob,outblob}` and `measurements/{mrtd:sha384,…,rtmr3:sha384}`. An open file keeps
+//! the content of its first read. Direct I/O and a zero attribute lifetime keep the real kernel from caching anything.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -15,7 +14,7 @@ use rustix::io::Errno;
 
 use super::kernel::Kernel;
 
-/// One thing that has an inode.
+/// A file or directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Node {
     Root,
@@ -105,7 +104,7 @@ struct Handle {
     node: Node,
     /// Snapshot of the first read.
     content: Option<Vec<u8>>,
-    /// What was written to a blob and is committed at the close.
+    /// Data written to a blob, to be committed on close.
     written: Option<Vec<u8>>,
 }
 
@@ -252,7 +251,7 @@ impl TsmFs {
         }
     }
 
-    /// What configfs does at the close of the file. Done in `flush`, which `close` waits for; `release` comes later.
+    /// Commits a blob, as configfs does on close. `flush` calls this because `close` waits for it, but not for `release`.
     fn commit(&mut self, fh: u64) {
         let Some(handle) = self.handles.get_mut(&fh) else { return };
         if let (Node::Attribute(id, Attribute::Inblob), Some(inblob)) = (handle.node, handle.written.take()) {
@@ -402,7 +401,7 @@ impl Filesystem for TsmFs {
     }
 }
 
-/// The real kernel above asks every time.
+/// Disables the real kernel's attribute cache.
 const NO_LIFETIME: Duration = Duration::ZERO;
 const INBLOB_BYTES_MAX: usize = 64;
 

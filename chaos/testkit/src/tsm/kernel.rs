@@ -1,5 +1,6 @@
-//! What the kernel does behind the files. Owns: entries, generations, the cached quote, measurement registers, injected faults.
-//! Never: speaks FUSE; sleeps (a slow host is the file system's to act out).
+//! The kernel state behind the emulated files: report entries, generations, cached quotes and injected faults.
+//!
+//! It never sleeps. It returns the delay of a slow host, so that the file system can wait without holding the lock.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -8,10 +9,10 @@ use rustix::io::Errno;
 
 use super::td::SoftwareTd;
 
-/// What goes wrong with a later request. Each strikes once; several strike in the order they were injected.
+/// A fault of a later request. Each occurs once, in the order of injection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fault {
-    /// Reading `outblob` answers this errno.
+    /// Reading `outblob` fails with this errno.
     Outblob(i32),
     /// `outblob` is empty, as on kernels that cannot report a failed host.
     Empty,
@@ -25,15 +26,15 @@ pub enum Fault {
     WriteBefore,
     /// Another process writes into the entry while the quote is read.
     WriteAfter,
-    /// The commit of `inblob` fails, which no call tells.
+    /// The commit of `inblob` fails silently.
     LostCommit,
     /// Another process removes the entry after `inblob` was committed.
     Removed,
-    /// Making a directory answers this errno.
+    /// Creating an entry fails with this errno.
     Mkdir(i32),
 }
 
-/// When a fault strikes.
+/// The operation that a fault affects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Mkdir,
@@ -115,7 +116,7 @@ impl Kernel {
         self.entries.get(&id).map(|entry| entry.generation).ok_or(Errno::NOENT)
     }
 
-    /// What a write of `inblob` does when its file is closed.
+    /// Commits `inblob` when its file is closed.
     pub(super) fn commit(&mut self, id: u64, inblob: Vec<u8>) {
         let fault = self.due(Stage::Commit);
         let Some(entry) = self.entries.get_mut(&id) else { return };

@@ -1,4 +1,4 @@
-//! A mounted emulation. Owns: the mount and its end, the knobs of a test. Never: stays mounted after its value is gone.
+//! The mount of the emulated files, and a test's controls over it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use super::filesystem::TsmFs;
 use super::kernel::{Fault, Kernel};
 use super::td::SoftwareTd;
 
-/// The emulation at one directory, until dropped.
+/// Unmounts when dropped.
 pub struct Mounted {
     dir: PathBuf,
     kernel: Arc<Mutex<Kernel>>,
@@ -19,9 +19,6 @@ pub struct Mounted {
 }
 
 /// Mounts the files of `td` at `dir`, an empty directory. Needs root and `/dev/fuse`.
-///
-/// # Errors
-/// What the system says of the mount.
 pub fn mount(dir: &Path, td: SoftwareTd) -> io::Result<Mounted> {
     let dir = dir.canonicalize()?;
     let kernel = Arc::new(Mutex::new(Kernel::new(td)));
@@ -32,24 +29,23 @@ pub fn mount(dir: &Path, td: SoftwareTd) -> io::Result<Mounted> {
 }
 
 impl Mounted {
-    /// What a real machine has at `/sys/kernel/config/tsm`.
+    /// The equivalent of `/sys/kernel/config/tsm`.
     #[must_use]
     pub fn tsm_root(&self) -> PathBuf {
         self.dir.join("tsm")
     }
 
-    /// What a real machine has at `/sys/devices/virtual/misc/tdx_guest/measurements`.
+    /// The equivalent of `/sys/devices/virtual/misc/tdx_guest/measurements`.
     #[must_use]
     pub fn measurements(&self) -> PathBuf {
         self.dir.join("measurements")
     }
 
-    /// Lets a later request fail.
+    /// Queues a fault for a later request.
     pub fn inject(&self, fault: Fault) {
         self.kernel().faults.push_back(fault);
     }
 
-    /// Faults that did not strike yet.
     #[must_use]
     pub fn pending_faults(&self) -> usize {
         self.kernel().faults.len()
@@ -85,7 +81,7 @@ impl Mounted {
 
 impl Drop for Mounted {
     fn drop(&mut self) {
-        // A process that still holds a file open keeps an ordinary unmount out; this one hides the directory at once.
+        // An ordinary unmount would fail while a process holds a file open.
         if let Err(error) = unmount(&self.dir, UnmountFlags::DETACH) {
             tracing::error!(dir = %self.dir.display(), %error, "the emulated configfs-tsm stays mounted: umount it");
         }

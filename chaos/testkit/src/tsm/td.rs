@@ -1,4 +1,4 @@
-//! A TD whose registers can be extended. Owns: its report, the quoting enclave that signs it. Never: serves a file.
+//! An emulated TD with extendable runtime registers.
 
 use sha2::{Digest as _, Sha384};
 
@@ -7,7 +7,6 @@ use crate::measure::Measured;
 use crate::roots::SoftwareRoots;
 use crate::tdx::{QuoteFormat, QuotingEnclave, TdReport};
 
-/// A TD on the emulated machine of one name.
 pub struct SoftwareTd {
     enclave: QuotingEnclave,
     format: QuoteFormat,
@@ -15,10 +14,7 @@ pub struct SoftwareTd {
 }
 
 impl SoftwareTd {
-    /// A TD right after its firmware has handed over: boot registers as `measured` says, RTMR3 zero.
-    ///
-    /// # Errors
-    /// [`TestkitError::Certificate`].
+    /// A TD on machine `name` just after its firmware ran: the boot registers are those of `measured`, and RTMR3 is zero.
     pub fn new(name: &str, roots: &SoftwareRoots, measured: &Measured) -> Result<Self, TestkitError> {
         let enclave = roots.quoting_enclave(name, roots.platform(name), roots.validity())?;
         let registers = measured.td_registers();
@@ -29,7 +25,7 @@ impl SoftwareTd {
         Ok(Self { enclave, format: QuoteFormat::V4, report })
     }
 
-    /// With other boot registers RTMR0 to RTMR2, those of a firmware log for one.
+    /// Replaces RTMR0 to RTMR2, for example with the replay of a firmware log.
     #[must_use]
     pub fn booted(mut self, registers: [[u8; 48]; 3]) -> Self {
         let [rtmr0, rtmr1, rtmr2] = registers;
@@ -38,7 +34,6 @@ impl SoftwareTd {
         self
     }
 
-    /// What the TDX module reports.
     #[must_use]
     pub fn report(&self) -> &TdReport {
         &self.report
