@@ -28,5 +28,5 @@ pub use deal::{CheckedDeal, DealFault, DealPackage, check_deal, commit_hash};
 pub use encryption::{EncryptionKey, SubshareFault};
 pub use instance::{Instance, InstanceError};
 pub use participant::{Checked, Outcome, Participant, ParticipantError};
-pub use root::{PublicSharing, RootParticipant, RootRun};
-pub use sharing::{ReadyFault, Sharing};
+pub use root::{RootParticipant, RootRun};
+pub use sharing::{PublicSharing, ReadyFault, Sharing};

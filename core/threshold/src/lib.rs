@@ -40,6 +40,7 @@ pub mod prf;
 pub mod shamir;
 pub mod share;
 pub mod share_file;
+mod share_id;
 pub mod sign;
 #[cfg(test)]
 mod testing;

@@ -16,7 +16,7 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::dleq::{self, Proof, Statement};
 use crate::group::{Group as _, Ristretto255, SecretScalar, hash_to_group};
-use crate::share::ShareId;
+use crate::share_id::ShareId;
 
 /// Why a batch or a share cannot be made.
 #[non_exhaustive]

@@ -6,12 +6,13 @@
 use std::sync::Arc;
 
 use dstack_protocol::genesis::CaAlgorithm;
-use dstack_protocol::{Epoch, Generation, NodeIndex, RootTag};
+use dstack_protocol::{NodeIndex, RootTag};
 use dstack_secret::{LockWarning, Locked, Secret};
 
 use crate::dkg::PublicSharing;
 use crate::group::{Edwards25519, Group, NistP256, Ristretto255, Secp256k1};
 use crate::prf::PrfShare;
+pub use crate::share_id::ShareId;
 use crate::sign;
 
 /// The bytes are no share of that root: not canonical, zero, or not the expected verification key. The file or the ceremony that gave
@@ -23,17 +24,6 @@ pub struct NotAShare {
     pub root: RootTag,
     /// The holder.
     pub index: NodeIndex,
-}
-
-/// Which share of a root: public.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ShareId {
-    /// Holder, the evaluation point.
-    pub index: NodeIndex,
-    /// Generation of the root.
-    pub generation: Generation,
-    /// Epoch of the sharing.
-    pub epoch: Epoch,
 }
 
 /// A share of a signing root, in locked memory. The group is the root: edwards25519 and P-256 are `ca`, secp256k1 is `id`.
@@ -200,6 +190,8 @@ pub fn has_pairwise_setup(root: RootTag, ca: CaAlgorithm) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use dstack_protocol::{Epoch, Generation};
+
     use super::*;
     use crate::group::SecretScalar;
     use crate::shamir::Polynomial;

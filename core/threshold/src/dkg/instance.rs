@@ -9,7 +9,7 @@ use dstack_protocol::limits::NODES_MAX;
 use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, RootTag};
 
 use crate::group::{Group, NistP256, Ristretto255, Secp256k1};
-use crate::share::ShareId;
+use crate::share_id::ShareId;
 
 /// Why an `Open` and its Joins make no instance. The proposer's fault: the entry has no effect.
 #[non_exhaustive]

@@ -13,33 +13,9 @@ use crate::dkg::deal::DealPackage;
 use crate::dkg::encryption::EncryptionKey;
 use crate::dkg::instance::{Instance, InstanceError};
 use crate::dkg::participant::{Checked, Participant, ParticipantError};
-use crate::dkg::sharing::Sharing;
-use crate::group::{Edwards25519, Group, NistP256, Ristretto255, Secp256k1};
+use crate::dkg::sharing::PublicSharing;
+use crate::group::{Edwards25519, NistP256, Ristretto255, Secp256k1};
 use crate::share::{CaShare, RootShare, ShareId};
-
-/// The public result of a root's run.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PublicSharing {
-    /// Threshold.
-    pub threshold: u16,
-    /// Digest over all deals.
-    pub transcript: [u8; 32],
-    /// The root's public key.
-    pub public_key: Vec<u8>,
-    /// Verification key of every holder, ascending.
-    pub verification_keys: Vec<(NodeIndex, Vec<u8>)>,
-}
-
-impl PublicSharing {
-    fn of<G: Group>(sharing: &Sharing<G>) -> Self {
-        Self {
-            threshold: sharing.threshold(),
-            transcript: sharing.transcript(),
-            public_key: sharing.public_key(),
-            verification_keys: sharing.verification_keys(),
-        }
-    }
-}
 
 /// The run of one root, as every node computes it from the log.
 #[derive(Debug, Clone)]

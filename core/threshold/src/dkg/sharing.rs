@@ -127,3 +127,27 @@ impl<G: Group> Sharing<G> {
         Ok(ready.setup)
     }
 }
+
+/// The public result of a root's run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PublicSharing {
+    /// Threshold.
+    pub threshold: u16,
+    /// Digest over all deals.
+    pub transcript: [u8; 32],
+    /// The root's public key.
+    pub public_key: Vec<u8>,
+    /// Verification key of every holder, ascending.
+    pub verification_keys: Vec<(NodeIndex, Vec<u8>)>,
+}
+
+impl PublicSharing {
+    pub(super) fn of<G: Group>(sharing: &Sharing<G>) -> Self {
+        Self {
+            threshold: sharing.threshold(),
+            transcript: sharing.transcript(),
+            public_key: sharing.public_key(),
+            verification_keys: sharing.verification_keys(),
+        }
+    }
+}
