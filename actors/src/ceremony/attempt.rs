@@ -18,11 +18,18 @@ use dstack_threshold::share::ShareId;
 use futures::future::join_all;
 use tracing::{error, warn};
 
-use super::seen::{OpenAttempt, Seen};
-use super::{Mine, Parts, propose, shares};
+use super::observation::{Observation, OpenAttempt};
+use super::participation::Participation;
+use super::parts::{Parts, propose};
+use super::shares;
 use crate::ports::{random_secret, read};
 
-pub(super) async fn take_part(parts: &Parts, mine: &mut Option<Mine>, seen: &Seen, open: &OpenAttempt) -> Result<(), Refusal> {
+pub(super) async fn take_part(
+    parts: &Parts,
+    participation: &mut Option<Participation>,
+    observation: &Observation,
+    open: &OpenAttempt,
+) -> Result<(), Refusal> {
     let attempt = &open.row;
     let runs: Option<Vec<RootRun>> = open.runs.as_ref().and_then(|runs| runs.iter().map(Replay::run).collect());
     if parts.log.leads()
@@ -31,7 +38,7 @@ pub(super) async fn take_part(parts: &Parts, mine: &mut Option<Mine>, seen: &See
         let join_id = attempt.open.join_id(&parts.cluster_id);
         return propose(parts, Command::Step(Step { kind: step, join_id })).await;
     }
-    let Some(index) = seen.index.filter(|index| attempt.open.holders.contains(index)) else { return Ok(()) };
+    let Some(index) = observation.index.filter(|index| attempt.open.holders.contains(index)) else { return Ok(()) };
     if attempt.ended {
         return Ok(());
     }
@@ -40,21 +47,21 @@ pub(super) async fn take_part(parts: &Parts, mine: &mut Option<Mine>, seen: &See
             // Others are still to join; or this node restarted, and the attempt will time out.
             return Ok(());
         }
-        return join(parts, mine, seen, attempt, index).await;
+        return join(parts, participation, observation, attempt, index).await;
     };
-    let Some(own) = mine.as_mut().filter(|own| own.attempt == attempt.open.attempt) else {
-        return after_a_restart(parts, seen, attempt, &runs, index).await;
+    let Some(own) = participation.as_mut().filter(|own| own.attempt == attempt.open.attempt) else {
+        return after_a_restart(parts, observation, attempt, &runs, index).await;
     };
-    if own.joins_judged.is_none() {
+    if own.joins_verified.is_none() {
         let judged = judge_joins(parts, attempt).await;
         if let Err(refusal) = &judged {
             error!(code = %refusal.code, expected = refusal.expected, got = refusal.got, "a Join is rejected: no Ready from this node");
         }
-        own.joins_judged = Some(judged);
+        own.joins_verified = Some(judged);
     }
     for run in runs.iter().filter(|run| run.has_pairwise_setup()) {
         // In the background, beside commits and deals.
-        parts.setups.begin(run.root(), seen.ca, run.inst(), index, seen.seats_of(&run.members()));
+        parts.setups.begin(run.root(), observation.ca, run.inst(), index, observation.seats_of(&run.members()));
     }
     let mut messages = Vec::new();
     for run in &runs {
@@ -93,7 +100,12 @@ fn leaders_step(open: &OpenAttempt, runs: Option<&[RootRun]>) -> Option<StepKind
 }
 
 /// What the run waits for from this node; deals first, if it has not yet.
-fn next_message(parts: &Parts, own: &mut Mine, run: &RootRun, index: NodeIndex) -> Result<Option<(MessageKind, Vec<u8>)>, Refusal> {
+fn next_message(
+    parts: &Parts,
+    own: &mut Participation,
+    run: &RootRun,
+    index: NodeIndex,
+) -> Result<Option<(MessageKind, Vec<u8>)>, Refusal> {
     let root = run.root();
     if let Some(key) = own.keys.remove(&root) {
         let participant = RootParticipant::new(run, index, key, random_secret::<64>()?)
@@ -110,7 +122,7 @@ fn next_message(parts: &Parts, own: &mut Mine, run: &RootRun, index: NodeIndex) 
         Stage::AwaitingCommits => Some((MessageKind::Commit, participant.package().commit.to_vec())),
         Stage::AwaitingDeals => Some((MessageKind::Deal, participant.package().body.clone())),
         Stage::AwaitingReady if own.posted.contains(&(root, MessageKind::Ready)) => None,
-        Stage::AwaitingReady if matches!(own.joins_judged, Some(Ok(()))) => {
+        Stage::AwaitingReady if matches!(own.joins_verified, Some(Ok(()))) => {
             if let Entry::Vacant(vacant) = own.checked.entry(root) {
                 match participant.check(run) {
                     Ok(Checked::Ready(ready)) => {
@@ -148,12 +160,18 @@ fn seal(parts: &Parts, run: &RootRun, participant: &RootParticipant) -> Result<(
 
 /// This process knows nothing of the attempt, so it is another than the one that joined. Of a run that it declared Ready it needs the
 /// sealed share: where that is gone, it says so, and the attempt ends instead of making a root with a holder less.
-async fn after_a_restart(parts: &Parts, seen: &Seen, attempt: &AttemptRow, runs: &[RootRun], index: NodeIndex) -> Result<(), Refusal> {
+async fn after_a_restart(
+    parts: &Parts,
+    observation: &Observation,
+    attempt: &AttemptRow,
+    runs: &[RootRun],
+    index: NodeIndex,
+) -> Result<(), Refusal> {
     for run in runs {
         let declared = matches!(run.stage(), Stage::AwaitingReady | Stage::Complete) && !run.missing().contains(&index);
         let Some(sharing) = run.dealt().filter(|_| declared) else { continue };
         let id = ShareId { index, generation: attempt.open.generation, epoch: attempt.open.new_epoch };
-        if shares::sealed(parts, seen.ca, run.root(), id, &sharing).is_some() {
+        if shares::sealed(parts, observation.ca, run.root(), id, &sharing).is_some() {
             continue;
         }
         warn!(root = run.root().name(), attempt = attempt.open.attempt, "share was lost after Ready");
@@ -163,9 +181,15 @@ async fn after_a_restart(parts: &Parts, seen: &Seen, attempt: &AttemptRow, runs:
     Ok(())
 }
 
-async fn join(parts: &Parts, mine: &mut Option<Mine>, seen: &Seen, attempt: &AttemptRow, index: NodeIndex) -> Result<(), Refusal> {
-    let Some((beacon_pos, beacon)) = seen.beacon else { return Ok(()) };
-    if mine.as_ref().is_some_and(|own| own.attempt == attempt.open.attempt && own.joined) {
+async fn join(
+    parts: &Parts,
+    participation: &mut Option<Participation>,
+    observation: &Observation,
+    attempt: &AttemptRow,
+    index: NodeIndex,
+) -> Result<(), Refusal> {
+    let Some((beacon_pos, beacon)) = observation.beacon else { return Ok(()) };
+    if participation.as_ref().is_some_and(|own| own.attempt == attempt.open.attempt && own.joined) {
         return Ok(());
     }
     let secrets: BTreeMap<RootTag, EncryptionKey> =
@@ -176,17 +200,17 @@ async fn join(parts: &Parts, mine: &mut Option<Mine>, seen: &Seen, attempt: &Att
     let body = JoinBody { beacon_pos, beacon, keys, evidence }.encode();
     let join_id = attempt.open.join_id(&parts.cluster_id);
     let message = parts.node_key.sign_message(&parts.cluster_id, MessageKind::Join, index, join_id, body);
-    *mine = Some(Mine {
+    *participation = Some(Participation {
         attempt: attempt.open.attempt,
         keys: secrets,
         participants: BTreeMap::new(),
         checked: BTreeMap::new(),
-        joins_judged: None,
+        joins_verified: None,
         joined: false,
         posted: std::collections::BTreeSet::new(),
     });
     propose(parts, Command::Ceremony(message)).await?;
-    if let Some(own) = mine {
+    if let Some(own) = participation {
         own.joined = true;
     }
     Ok(())

@@ -12,8 +12,9 @@ use dstack_threshold::share::{RootShare, ShareId, has_pairwise_setup};
 use dstack_threshold::share_file::ShareName;
 use tracing::{info, warn};
 
-use super::seen::{RootSeen, Seen};
-use super::{Mine, Parts};
+use super::observation::{Observation, PendingShare};
+use super::participation::Participation;
+use super::parts::Parts;
 use crate::share_holder::Pairs;
 
 /// The name of a share's sealed file.
@@ -35,25 +36,30 @@ pub(super) fn sealed(parts: &Parts, ca: CaAlgorithm, root: RootTag, id: ShareId,
 }
 
 /// The root is in force and its share is not in use: finish this node's run, or open what was sealed.
-pub(super) fn take(parts: &Parts, mine: &mut Option<Mine>, seen: &Seen, root: &RootSeen) -> Result<(), Refusal> {
-    let own = mine.as_mut().filter(|own| own.attempt == root.attempt);
+pub(super) fn take(
+    parts: &Parts,
+    participation: &mut Option<Participation>,
+    observation: &Observation,
+    root: &PendingShare,
+) -> Result<(), Refusal> {
+    let own = participation.as_mut().filter(|own| own.attempt == root.attempt);
     let share = if let Some(participant) = own.and_then(|own| own.participants.remove(&root.root)) {
         let internal = |what: String| Refusal::new(RefusalCode::Internal, "a share of the root in force", what);
         let run = root.run.as_ref().and_then(Replay::run).ok_or_else(|| internal("no run".to_owned()))?;
         info!(root = root.root.name(), epoch = root.id.epoch.0, index = root.id.index.0, "share in use");
         participant.finish(&run).map_err(|error| internal(error.to_string()))?
     } else {
-        let Some(share) = sealed(parts, seen.ca, root.root, root.id, &root.sharing) else { return Ok(()) };
+        let Some(share) = sealed(parts, observation.ca, root.root, root.id, &root.sharing) else { return Ok(()) };
         info!(root = root.root.name(), epoch = root.id.epoch.0, index = root.id.index.0, "sealed share in use");
         share
     };
-    if has_pairwise_setup(root.root, seen.ca) {
+    if has_pairwise_setup(root.root, observation.ca) {
         match parts.setups.take(&root.inst) {
             Some(pairs) => parts.shares.install_pairs(pairs),
             None => {
                 info!(root = root.root.name(), "this node signs with this root once its pairs with other holders are made anew");
                 let members: Vec<NodeIndex> = root.sharing.verification_keys.iter().map(|(index, _)| *index).collect();
-                let lost = Pairs::lost(root.root, seen.ca, root.inst, root.id.index, &members);
+                let lost = Pairs::lost(root.root, observation.ca, root.inst, root.id.index, &members);
                 let internal = |what: String| Refusal::new(RefusalCode::Internal, "holders of the root in force", what);
                 lost.map_err(|error| internal(error.to_string()))?.into_iter().for_each(|pairs| parts.shares.install_pairs(pairs));
             }

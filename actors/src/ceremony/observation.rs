@@ -13,10 +13,10 @@ use dstack_protocol::{Epoch, Generation, NodeIndex, RootTag, Seat};
 use dstack_threshold::dkg::PublicSharing;
 use dstack_threshold::share::ShareId;
 
-use super::Parts;
+use super::parts::Parts;
 
 /// See the module text.
-pub(super) struct Seen {
+pub(super) struct Observation {
     /// This node's index, once admitted with its key.
     pub(super) index: Option<NodeIndex>,
     /// The open attempt.
@@ -26,7 +26,7 @@ pub(super) struct Seen {
     /// Attempts opened since the last one that made roots.
     pub(super) attempts_failed: u32,
     /// Roots in force whose share this node has not in use.
-    pub(super) roots: Vec<RootSeen>,
+    pub(super) roots: Vec<PendingShare>,
     /// Roots that the cluster is to have and has not.
     pub(super) missing_roots: Vec<RootTag>,
     /// Epoch of roots made now.
@@ -43,7 +43,7 @@ pub(super) struct Seen {
     seats: BTreeMap<NodeIndex, Seat>,
 }
 
-impl Seen {
+impl Observation {
     /// Where these nodes are; one without a seat is left out.
     pub(super) fn seats_of(&self, members: &[NodeIndex]) -> BTreeMap<NodeIndex, Seat> {
         members.iter().filter_map(|index| Some((*index, *self.seats.get(index)?))).collect()
@@ -61,7 +61,7 @@ pub(super) struct OpenAttempt {
 }
 
 /// A root in force of which this node is a holder, without its share in use.
-pub(super) struct RootSeen {
+pub(super) struct PendingShare {
     /// Which.
     pub(super) root: RootTag,
     /// This node's share of it.
@@ -76,7 +76,7 @@ pub(super) struct RootSeen {
     pub(super) run: Option<Replay>,
 }
 
-pub(super) fn see(parts: &Parts, state: &State) -> Seen {
+pub(super) fn observe(parts: &Parts, state: &State) -> Observation {
     let own = state.seats.get(&parts.seat).filter(|row| row.node_key == parts.node_key.public());
     let index = own.map(|row| row.index);
     let lacking = |((generation, root), row): (&(Generation, RootTag), &dstack_protocol::state::RootRow)| {
@@ -92,14 +92,14 @@ pub(super) fn see(parts: &Parts, state: &State) -> Seen {
             public_key: row.public_key.0.clone(),
             verification_keys: row.vks.iter().map(|(index, vk)| (*index, vk.0.clone())).collect(),
         };
-        Some(RootSeen { root: *root, id, sharing, inst: row.inst, attempt: row.attempt, run })
+        Some(PendingShare { root: *root, id, sharing, inst: row.inst, attempt: row.attempt, run })
     };
     let open = state.attempt.as_ref().map(|row| OpenAttempt {
         row: row.clone(),
         overdue: state.log_time.since(row.round_since) > CEREMONY_ROUND_MS_MAX,
         runs: row.open.roots.iter().map(|root| Replay::of(state, &parts.cluster_id, row, *root)).collect(),
     });
-    Seen {
+    Observation {
         index,
         attempt: open,
         attempts: state.attempts,
