@@ -22,8 +22,8 @@ mod sharing;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use ceremony::{Ceremony, CeremonyError, End, Guilt, Progress, Stage};
-pub use complaint::{Verdict, judge};
+pub use ceremony::{Ceremony, CeremonyError, End, Misbehaviour, Progress, Stage};
+pub use complaint::{Verdict, resolve_complaint};
 pub use deal::{CheckedDeal, DealFault, DealPackage, check_deal, commit_hash};
 pub use encryption::{EncryptionKey, SubshareFault};
 pub use instance::{Instance, InstanceError};

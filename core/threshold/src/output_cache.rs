@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn known_outputs_are_told_again_by_any_holders_and_no_others() {
+    fn cached_outputs_match_any_valid_set_of_partials_and_no_other() {
         let mut known = OutputCache::default();
         let request = request("a");
         assert_eq!(known.expected(&request), None);

@@ -64,7 +64,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn any_body_at_any_stage_is_judged(
+    fn any_body_at_any_stage_is_handled(
         kind in any_kind(),
         from in 0u16..6,
         body in prop::collection::vec(any::<u8>(), 0..400),

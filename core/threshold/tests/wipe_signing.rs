@@ -153,18 +153,18 @@ fn sign_with_frost(shares: &[RootShare<Edwards25519>], learn: &mut dyn FnMut(&[u
 /// Delivers every message until all machines have ended.
 fn settle<M: Rounds>(begun: Vec<(NodeIndex, (M, Vec<Outgoing>))>) -> BTreeMap<NodeIndex, M::Output> {
     let mut machines = BTreeMap::new();
-    let mut mail = Vec::new();
+    let mut queue = Vec::new();
     for (i, (machine, send)) in begun {
         machines.insert(i, machine);
-        mail.extend(send.into_iter().map(|o| (i, o)));
+        queue.extend(send.into_iter().map(|o| (i, o)));
     }
     let mut done = BTreeMap::new();
-    while !mail.is_empty() {
-        let (from, letter) = mail.remove(0);
-        let machine: &mut M = machines.get_mut(&letter.to).unwrap();
-        let progress = letter.bytes.expose(|bytes| machine.receive(from, bytes)).unwrap();
-        mail.extend(progress.send.into_iter().map(|o| (letter.to, o)));
-        done.extend(progress.done.map(|output| (letter.to, output)));
+    while !queue.is_empty() {
+        let (from, packet) = queue.remove(0);
+        let machine: &mut M = machines.get_mut(&packet.to).unwrap();
+        let progress = packet.bytes.expose(|bytes| machine.receive(from, bytes)).unwrap();
+        queue.extend(progress.send.into_iter().map(|o| (packet.to, o)));
+        done.extend(progress.done.map(|output| (packet.to, output)));
     }
     done
 }

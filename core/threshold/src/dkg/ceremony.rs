@@ -9,7 +9,7 @@ use dstack_protocol::ceremony::{ComplainBody, MessageKind};
 use dstack_protocol::limits::CEREMONY_ROUND_MS_MAX;
 use dstack_protocol::{DecodeError, NodeIndex, UnixMillis, Wire as _};
 
-use crate::dkg::complaint::{Verdict, judge};
+use crate::dkg::complaint::{Verdict, resolve_complaint};
 use crate::dkg::deal::{CheckedDeal, DealFault, check_deal};
 use crate::dkg::encryption::SubshareFault;
 use crate::dkg::instance::Instance;
@@ -71,7 +71,7 @@ pub enum End {
         /// The guilty node.
         culprit: NodeIndex,
         /// What it did.
-        guilt: Guilt,
+        guilt: Misbehaviour,
     },
     /// A holder lost its share after Ready. No guilt.
     ShareLost(NodeIndex),
@@ -85,7 +85,7 @@ pub enum End {
 /// What a node is convicted of.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Guilt {
+pub enum Misbehaviour {
     /// A signed body that is not of its layout.
     Malformed(DecodeError),
     /// A wrong Deal.
@@ -221,14 +221,14 @@ impl<G: Group> Ceremony<G> {
     fn commit(&mut self, from: NodeIndex, body: &[u8]) -> Result<(), End> {
         let Ok(hash) = <[u8; 32]>::try_from(body) else {
             let error = DecodeError::Field { field: "h_i", reason: "32 bytes" };
-            return Err(End::Convicted { culprit: from, guilt: Guilt::Malformed(error) });
+            return Err(End::Convicted { culprit: from, guilt: Misbehaviour::Malformed(error) });
         };
         self.commits.insert(from, hash);
         Ok(())
     }
 
     fn deal(&mut self, from: NodeIndex, body: &[u8]) -> Result<(), End> {
-        let convicted = |fault| End::Convicted { culprit: from, guilt: Guilt::Deal(fault) };
+        let convicted = |fault| End::Convicted { culprit: from, guilt: Misbehaviour::Deal(fault) };
         let commit = self.commits.get(&from).ok_or_else(|| convicted(DealFault::NotCommitted))?;
         let deal = check_deal(&self.instance, from, commit, body).map_err(convicted)?;
         self.deals.insert(from, deal);
@@ -240,7 +240,7 @@ impl<G: Group> Ceremony<G> {
 
     fn ready(&mut self, from: NodeIndex, body: &[u8]) -> Result<(), End> {
         let sharing = self.sharing.as_ref().ok_or(End::Degenerate)?;
-        let setup = sharing.check_ready(from, body).map_err(|fault| End::Convicted { culprit: from, guilt: Guilt::Ready(fault) })?;
+        let setup = sharing.check_ready(from, body).map_err(|fault| End::Convicted { culprit: from, guilt: Misbehaviour::Ready(fault) })?;
         if let Some((other, _)) = self.ready.iter().find(|(_, theirs)| **theirs != setup) {
             return Err(End::SetupDiffers(*other, from));
         }
@@ -253,15 +253,15 @@ impl<G: Group> Ceremony<G> {
         let convicted = |culprit, guilt| Err(End::Convicted { culprit, guilt });
         let complaint = match ComplainBody::decode(body) {
             Ok(complaint) => complaint,
-            Err(error) => return convicted(from, Guilt::Malformed(error)),
+            Err(error) => return convicted(from, Misbehaviour::Malformed(error)),
         };
-        let false_complaint = Guilt::FalseComplaint { dealer: complaint.dealer };
+        let false_complaint = Misbehaviour::FalseComplaint { dealer: complaint.dealer };
         // A complaint about a node that is no dealer is false on its face.
         let Some(deal) = self.deals.get(&complaint.dealer) else {
             return convicted(from, false_complaint);
         };
-        match judge(&self.instance, from, &complaint, deal) {
-            Some(Verdict::Dealer { dealer, fault }) => convicted(dealer, Guilt::Subshare { recipient: from, fault }),
+        match resolve_complaint(&self.instance, from, &complaint, deal) {
+            Some(Verdict::Dealer { dealer, fault }) => convicted(dealer, Misbehaviour::Subshare { recipient: from, fault }),
             Some(Verdict::Complainer { .. }) | None => convicted(from, false_complaint),
         }
     }

@@ -47,7 +47,12 @@ pub(super) fn complain(
 ///
 /// `deal`: the Deal of `complaint.dealer`. Answers `None` if `complainer` is no member of the run.
 #[must_use]
-pub fn judge<G: Group>(instance: &Instance<G>, complainer: NodeIndex, complaint: &ComplainBody, deal: &CheckedDeal<G>) -> Option<Verdict> {
+pub fn resolve_complaint<G: Group>(
+    instance: &Instance<G>,
+    complainer: NodeIndex,
+    complaint: &ComplainBody,
+    deal: &CheckedDeal<G>,
+) -> Option<Verdict> {
     let key = instance.key(complainer)?;
     let share = deal.shares.get(&complainer)?;
     let guilty = |proof_verified| Some(Verdict::Complainer { complainer, proof_verified });

@@ -93,7 +93,7 @@ fn dealt_in<G: Group>(root: RootTag, change: impl FnOnce(&mut DealBody)) -> (Run
     (run, last)
 }
 
-fn ended(culprit: u16, guilt: Guilt) -> Result<Progress, CeremonyError> {
+fn ended(culprit: u16, guilt: Misbehaviour) -> Result<Progress, CeremonyError> {
     Ok(Progress::Moved(Stage::Ended(End::Convicted { culprit: NodeIndex(culprit), guilt })))
 }
 
@@ -209,7 +209,7 @@ fn a_bad_sub_share_convicts_its_dealer() {
         let Ok(Checked::Complaints(complaints)) = run.nodes[2].check(&run.ceremony) else { panic!("3 is content") };
         assert_eq!(complaints.iter().map(|c| c.dealer).collect::<Vec<_>>(), [NodeIndex(2)]);
         let verdict = run.ceremony.apply(MessageKind::Complain, NodeIndex(3), &complaints[0].encode());
-        assert_eq!(verdict, ended(2, Guilt::Subshare { recipient: NodeIndex(3), fault }));
+        assert_eq!(verdict, ended(2, Misbehaviour::Subshare { recipient: NodeIndex(3), fault }));
         assert!(matches!(run.ceremony.switched(), Err(CeremonyError::Ended(_))));
         assert_eq!(run.nodes[0].check(&run.ceremony), Err(ParticipantError::NotDealt));
         let late = run.ceremony.apply(MessageKind::Complain, NodeIndex(3), &complaints[0].encode());
@@ -297,7 +297,7 @@ fn a_false_complaint_convicts_its_author() {
     let (deals, _) = run.ceremony.deals().unwrap();
     let ephemeral = deals[&NodeIndex(1)].shares[&NodeIndex(3)].ephemeral;
     let honest = complain(NodeIndex(1), &key(NodeIndex(3)), &ephemeral, &seed("rng", NodeIndex(3)));
-    let guilt = Guilt::FalseComplaint { dealer: NodeIndex(1) };
+    let guilt = Misbehaviour::FalseComplaint { dealer: NodeIndex(1) };
     let apply = |from: u16, body: &[u8]| run.ceremony.clone().apply(MessageKind::Complain, NodeIndex(from), body);
     assert_eq!(apply(3, &honest.encode()), ended(3, guilt.clone()));
     // The same opening posted by another node proves nothing about that node's sub-share.
@@ -310,25 +310,25 @@ fn a_false_complaint_convicts_its_author() {
     c[0] ^= 1;
     assert_eq!(apply(3, &ComplainBody { c, ..honest.clone() }.encode()), ended(3, guilt));
     let stranger = ComplainBody { dealer: NodeIndex(9), ..honest };
-    assert_eq!(apply(3, &stranger.encode()), ended(3, Guilt::FalseComplaint { dealer: NodeIndex(9) }));
+    assert_eq!(apply(3, &stranger.encode()), ended(3, Misbehaviour::FalseComplaint { dealer: NodeIndex(9) }));
     // Bytes that are no complaint.
     let error = DecodeError::Truncated { field: "dealer", need: 2, have: 0 };
-    assert_eq!(apply(3, &[]), ended(3, Guilt::Malformed(error)));
+    assert_eq!(apply(3, &[]), ended(3, Misbehaviour::Malformed(error)));
 }
 
 #[test]
-fn judging_answers_who_and_why() {
+fn a_verdict_names_the_culprit_and_the_fault() {
     let (run, _) = dealt_with(|deal| deal.shares[2].ct[5] ^= 1);
     let (deals, _) = run.ceremony.deals().unwrap();
     let deal = &deals[&NodeIndex(2)];
     let instance = run.ceremony.instance();
     let complaint = complain(NodeIndex(2), &key(NodeIndex(3)), &deal.shares[&NodeIndex(3)].ephemeral, &seed("r", NodeIndex(3)));
     let dealer = Verdict::Dealer { dealer: NodeIndex(2), fault: SubshareFault::DoesNotOpen };
-    assert_eq!(judge(instance, NodeIndex(3), &complaint, deal), Some(dealer));
+    assert_eq!(resolve_complaint(instance, NodeIndex(3), &complaint, deal), Some(dealer));
     let forged = ComplainBody { s: [0; 32], ..complaint.clone() };
     let liar = Verdict::Complainer { complainer: NodeIndex(3), proof_verified: false };
-    assert_eq!(judge(instance, NodeIndex(3), &forged, deal), Some(liar));
-    assert_eq!(judge(instance, NodeIndex(4), &complaint, deal), None);
+    assert_eq!(resolve_complaint(instance, NodeIndex(3), &forged, deal), Some(liar));
+    assert_eq!(resolve_complaint(instance, NodeIndex(4), &complaint, deal), None);
 }
 
 #[test]
@@ -336,7 +336,7 @@ fn a_bad_deal_convicts_its_dealer_at_once() {
     let other = || Ristretto255::encode(&scalar::<Ristretto255>(b"other", 0).public());
     let refused = |fault: DealFault, change: &dyn Fn(&mut DealBody)| {
         let (_, last) = dealt_with(change);
-        assert_eq!(last, ended(2, Guilt::Deal(fault)));
+        assert_eq!(last, ended(2, Misbehaviour::Deal(fault)));
     };
     refused(DealFault::Degree { want: 2, got: 3 }, &|d| d.commitments.push(other().to_vec()));
     refused(DealFault::Degree { want: 2, got: 1 }, &|d| d.commitments.truncate(1));
@@ -375,7 +375,7 @@ fn a_deal_other_than_the_committed_one_is_refused() {
     let instance = run.ceremony.instance().clone();
     let again = Participant::new(instance, NodeIndex(1), key(NodeIndex(1)), seed("another", NodeIndex(1))).unwrap();
     let verdict = run.ceremony.apply(MessageKind::Deal, NodeIndex(1), &again.package().body);
-    assert_eq!(verdict, ended(1, Guilt::Deal(DealFault::NotCommitted)));
+    assert_eq!(verdict, ended(1, Misbehaviour::Deal(DealFault::NotCommitted)));
     assert_ne!(again.package().body, bodies[0]);
 }
 
@@ -458,7 +458,7 @@ fn an_equivocating_dealer_cannot_finish() {
     }
     let Checked::Ready(ready) = there.nodes[2].check(&there.ceremony).unwrap() else { panic!() };
     let verdict = here.ceremony.apply(MessageKind::Ready, NodeIndex(3), &ready.encode());
-    assert_eq!(verdict, ended(3, Guilt::Ready(ReadyFault::Transcript)));
+    assert_eq!(verdict, ended(3, Misbehaviour::Ready(ReadyFault::Transcript)));
     assert!(here.ceremony.switched().is_err());
 }
 
@@ -593,5 +593,5 @@ fn holders_state_one_pairwise_setup_or_the_run_ends() {
     assert_eq!(ready_with(7), Ok(Progress::Accepted));
     let differs = End::SetupDiffers(NodeIndex(1), NodeIndex(2));
     assert_eq!(ready_with(8), Ok(Progress::Moved(Stage::Ended(differs))), "one of two lies, and nobody is convicted");
-    assert_eq!(ready_with(0), ended(2, Guilt::Ready(ReadyFault::Setup)), "a Ready without a setup");
+    assert_eq!(ready_with(0), ended(2, Misbehaviour::Ready(ReadyFault::Setup)), "a Ready without a setup");
 }

@@ -53,7 +53,7 @@ impl Kind {
 }
 
 /// What a participant checks every message against before it looks into the body.
-pub(crate) struct Desk<'a> {
+pub(crate) struct Channel<'a> {
     pub(crate) kind: Kind,
     /// `inst` of the setup or `sign_id` of the run.
     pub(crate) id: &'a [u8; 32],
@@ -61,7 +61,7 @@ pub(crate) struct Desk<'a> {
     pub(crate) participants: &'a [NodeIndex],
 }
 
-impl Desk<'_> {
+impl Channel<'_> {
     /// `label ‖ version(1)=1 ‖ id(32) ‖ round(1) ‖ from(2) ‖ to(2) ‖ lp4(body)`.
     pub(crate) fn wrap(&self, round: u8, to: NodeIndex, body: &[u8]) -> Vec<u8> {
         let mut w = Writer::default();
@@ -134,17 +134,17 @@ mod tests {
     #[test]
     fn the_layout_is_the_documented_one() {
         let participants = [NodeIndex(1), PEER];
-        let ours = Desk { kind: Kind::Signing, id: &[7; 32], me: NodeIndex(1), participants: &participants };
+        let ours = Channel { kind: Kind::Signing, id: &[7; 32], me: NodeIndex(1), participants: &participants };
         let message = ours.wrap(3, PEER, b"body");
         let expected = [&b"DKMS-V1-ECDSAM"[..], &[1], &[7; 32], &[3, 0, 1, 0, 2], &[0, 0, 0, 4], b"body"].concat();
         assert_eq!(message, expected);
-        let theirs = Desk { kind: Kind::Signing, id: &[7; 32], me: PEER, participants: &participants };
+        let theirs = Channel { kind: Kind::Signing, id: &[7; 32], me: PEER, participants: &participants };
         assert_eq!(theirs.unwrap(NodeIndex(1), &message), Ok((3, &b"body"[..])));
         // A body above the cap of its round, a message for the other machine.
         let long = ours.wrap(3, PEER, &[0; SIGN_THIRD_BYTES_MAX + 1]);
         let error = DecodeError::TooLong { field: "body", max: SIGN_THIRD_BYTES_MAX, got: SIGN_THIRD_BYTES_MAX + 1 };
         assert_eq!(theirs.unwrap(NodeIndex(1), &long), Err(EcdsaError::Envelope(error)));
-        let setup = Desk { kind: Kind::Setup, ..theirs };
+        let setup = Channel { kind: Kind::Setup, ..theirs };
         assert!(matches!(setup.unwrap(NodeIndex(1), &message), Err(EcdsaError::Envelope(DecodeError::Label { .. }))));
     }
 

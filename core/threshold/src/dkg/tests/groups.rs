@@ -94,7 +94,7 @@ fn faults<G: Group>(root: RootTag) {
     let other = || G::encode(&scalar::<G>(b"other", 0).public()).as_ref().to_vec();
     let refused = |fault: DealFault, change: &dyn Fn(&mut DealBody)| {
         let (_, last) = dealt_in::<G>(root, change);
-        assert_eq!(last, ended(2, Guilt::Deal(fault)), "{}", G::NAME);
+        assert_eq!(last, ended(2, Misbehaviour::Deal(fault)), "{}", G::NAME);
     };
     let identity = || G::encode(&G::identity()).as_ref().to_vec();
     refused(DealFault::Commitment(0), &|d| d.commitments[0] = vec![0xff; G::ELEMENT_BYTES]);
@@ -124,7 +124,7 @@ fn faults<G: Group>(root: RootTag) {
         assert!(matches!(run.nodes[0].check(&run.ceremony), Ok(Checked::Ready(_))));
         let Ok(Checked::Complaints(complaints)) = run.nodes[2].check(&run.ceremony) else { panic!("3 is content") };
         let verdict = run.ceremony.apply(MessageKind::Complain, NodeIndex(3), &complaints[0].encode());
-        assert_eq!(verdict, ended(2, Guilt::Subshare { recipient: NodeIndex(3), fault }), "{}", G::NAME);
+        assert_eq!(verdict, ended(2, Misbehaviour::Subshare { recipient: NodeIndex(3), fault }), "{}", G::NAME);
     }
 
     // A complaint about a right sub-share convicts its author.
@@ -132,7 +132,7 @@ fn faults<G: Group>(root: RootTag) {
     let ephemeral = run.ceremony.deals().unwrap().0[&NodeIndex(1)].shares[&NodeIndex(3)].ephemeral;
     let false_one = complain(NodeIndex(1), &key(NodeIndex(3)), &ephemeral, &seed("rng", NodeIndex(3)));
     let verdict = run.ceremony.apply(MessageKind::Complain, NodeIndex(3), &false_one.encode());
-    assert_eq!(verdict, ended(3, Guilt::FalseComplaint { dealer: NodeIndex(1) }));
+    assert_eq!(verdict, ended(3, Misbehaviour::FalseComplaint { dealer: NodeIndex(1) }));
 }
 
 #[test]

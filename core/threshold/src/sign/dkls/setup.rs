@@ -28,7 +28,7 @@ use zeroize::{Zeroize as _, Zeroizing};
 use crate::sign::dkls::pairwise::{PairState, Pairwise};
 use crate::sign::dkls::{check_members, party};
 use crate::sign::ecdsa::{EcdsaError, EcdsaGroup, Outgoing, Progress, Rounds, guarded};
-use crate::sign::envelope::{Desk, Kind, decode_body, encode_body};
+use crate::sign::envelope::{Channel, Kind, decode_body, encode_body};
 
 /// Commitment to the seed, proof of `z = s·B`, gadget nonce, choices with proofs, seed of the base OT.
 type First<G> = ([u8; 32], DLogProof<Curve<G>>, Scalar<Curve<G>>, Vec<EncProof<Curve<G>>>, [u8; 32]);
@@ -119,11 +119,11 @@ impl<G: EcdsaGroup> Setup<G> {
         check_members(members)?;
         let own = party(members, me)?;
         let (mut pairs, mut openings, mut send) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
-        let desk = Desk { kind: Kind::Setup, id: &inst, me, participants: members };
+        let channel = Channel { kind: Kind::Setup, id: &inst, me, participants: members };
         for peer in members.iter().filter(|i| **i != me) {
             let other = party(members, *peer)?;
             let (mut bases, opening, first) = first_message::<G>(&inst, own, other);
-            let message = desk.wrap(1, *peer, &encode_body(&first)?);
+            let message = channel.wrap(1, *peer, &encode_body(&first)?);
             bases.first_hash = sha256(&[&message]);
             pairs.insert(*peer, Pair::AwaitingFirst(bases));
             openings.insert(*peer, opening);
@@ -192,7 +192,7 @@ impl<G: EcdsaGroup> Live<G> {
         from: NodeIndex,
         message: &[u8],
     ) -> Result<(Vec<Outgoing>, Option<[u8; 32]>), EcdsaError> {
-        let (round, body) = Desk { kind: Kind::Setup, id: &self.inst, me, participants: members }.unwrap(from, message)?;
+        let (round, body) = Channel { kind: Kind::Setup, id: &self.inst, me, participants: members }.unwrap(from, message)?;
         if round == 1 {
             self.first(me, members, from, message, body)?;
             if let Some(second) = self.early.remove(&from) {
@@ -258,11 +258,11 @@ impl<G: EcdsaGroup> Live<G> {
     fn second_messages(&mut self, me: NodeIndex, members: &[NodeIndex]) -> Vec<Outgoing> {
         self.second_sent = true;
         let digests: BTreeMap<NodeIndex, [u8; 32]> = self.pairs.iter().filter_map(|(peer, pair)| Some((*peer, pair.digest()?))).collect();
-        let desk = Desk { kind: Kind::Setup, id: &self.inst, me, participants: members };
+        let channel = Channel { kind: Kind::Setup, id: &self.inst, me, participants: members };
         let mut send = Vec::with_capacity(self.openings.len());
         for (peer, opening) in &self.openings {
             let body = second_body(opening, &digests);
-            send.push(Outgoing { to: *peer, bytes: SecretBytes::take(desk.wrap(2, *peer, &body)) });
+            send.push(Outgoing { to: *peer, bytes: SecretBytes::take(channel.wrap(2, *peer, &body)) });
         }
         send
     }

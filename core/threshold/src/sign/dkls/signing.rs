@@ -28,7 +28,7 @@ use crate::shamir::lagrange_at_zero;
 use crate::sign::dkls::pairwise::Pairwise;
 use crate::sign::dkls::{member, party};
 use crate::sign::ecdsa::{EcdsaError, EcdsaGroup, EcdsaSignature, Outgoing, Progress, Rounds, guarded};
-use crate::sign::envelope::{Desk, Kind, decode_body, encode_body};
+use crate::sign::envelope::{Channel, Kind, decode_body, encode_body};
 use crate::sign::{RootShare, Run};
 
 type Curve<G> = <G as EcdsaGroup>::Curve;
@@ -96,7 +96,7 @@ impl<G: EcdsaGroup> Signing<G> {
             party.mul_senders.insert(number, pair.sender.clone());
             party.mul_receivers.insert(number, pair.receiver.clone());
         }
-        weigh(&mut party, share, run, &members)?;
+        set_weighted_share(&mut party, share, run, &members)?;
         let counterparties = peers.iter().map(|peer| super::party(&members, *peer)).collect::<Result<_, _>>()?;
         let data = SignData { sign_id: run.id().to_vec(), counterparties, message_hash: digest };
         let (unique, kept, messages) = party.sign_phase1(&data).map_err(|abort| classify(&abort, &members))?;
@@ -111,8 +111,8 @@ impl<G: EcdsaGroup> Signing<G> {
             second: BTreeMap::new(),
             third: BTreeMap::new(),
         };
-        let desk = Desk { kind: Kind::Signing, id: &run.id(), me, participants: run.signers() };
-        let send = messages.iter().map(|m| live.outgoing(&desk, 1, m.parties.receiver, m)).collect::<Result<_, _>>()?;
+        let channel = Channel { kind: Kind::Signing, id: &run.id(), me, participants: run.signers() };
+        let send = messages.iter().map(|m| live.outgoing(&channel, 1, m.parties.receiver, m)).collect::<Result<_, _>>()?;
         Ok((Self { state: State::Live(Box::new(live)), me, run: run.clone() }, send))
     }
 
@@ -129,10 +129,10 @@ impl<G: EcdsaGroup> Rounds for Signing<G> {
     fn receive(&mut self, from: NodeIndex, message: &[u8]) -> Result<Progress<EcdsaSignature>, EcdsaError> {
         let State::Live(live) = &mut self.state else { return Err(EcdsaError::Ended) };
         let id = self.run.id();
-        let desk = Desk { kind: Kind::Signing, id: &id, me: self.me, participants: self.run.signers() };
+        let channel = Channel { kind: Kind::Signing, id: &id, me: self.me, participants: self.run.signers() };
         let outcome = guarded(from, || {
-            let (round, body) = desk.unwrap(from, message)?;
-            live.step(&desk, from, round, body)
+            let (round, body) = channel.unwrap(from, message)?;
+            live.step(&channel, from, round, body)
         });
         // One-shot: the state is destroyed on success and abort.
         let ended = match &outcome {
@@ -169,10 +169,10 @@ impl<G: EcdsaGroup> fmt::Debug for Signing<G> {
 
 impl<G: EcdsaGroup> Live<G> {
     /// Keeps a message, then runs every step whose messages are all here.
-    fn step(&mut self, desk: &Desk<'_>, from: NodeIndex, round: u8, body: &[u8]) -> Result<Progress<EcdsaSignature>, EcdsaError> {
-        self.keep(desk, from, round, body)?;
+    fn step(&mut self, channel: &Channel<'_>, from: NodeIndex, round: u8, body: &[u8]) -> Result<Progress<EcdsaSignature>, EcdsaError> {
+        self.keep(channel, from, round, body)?;
         let mut progress = Progress::waiting();
-        let peers = desk.participants.len().saturating_sub(1);
+        let peers = channel.participants.len().saturating_sub(1);
         loop {
             match std::mem::replace(&mut self.stage, Stage::Computing) {
                 Stage::AwaitingFirst(unique, kept) if self.first.len() == peers => {
@@ -180,7 +180,7 @@ impl<G: EcdsaGroup> Live<G> {
                     let (unique, kept, messages) =
                         self.party.sign_phase2(&self.data, *unique, kept, &received).map_err(|abort| classify(&abort, &self.members))?;
                     for m in &messages {
-                        progress.send.push(self.outgoing(desk, 2, m.parties.receiver, m)?);
+                        progress.send.push(self.outgoing(channel, 2, m.parties.receiver, m)?);
                     }
                     self.stage = Stage::AwaitingSecond(Box::new(unique), kept);
                 }
@@ -189,7 +189,7 @@ impl<G: EcdsaGroup> Live<G> {
                     let (x, broadcast) =
                         self.party.sign_phase3(&self.data, *unique, kept, &received).map_err(|abort| classify(&abort, &self.members))?;
                     for to in &self.data.counterparties {
-                        progress.send.push(self.outgoing(desk, 3, *to, &broadcast)?);
+                        progress.send.push(self.outgoing(channel, 3, *to, &broadcast)?);
                     }
                     self.stage = Stage::AwaitingThird(x, Box::new(broadcast));
                 }
@@ -207,7 +207,7 @@ impl<G: EcdsaGroup> Live<G> {
     }
 
     /// Decodes a message of a round that has not passed, the first one of its author.
-    fn keep(&mut self, desk: &Desk<'_>, from: NodeIndex, round: u8, body: &[u8]) -> Result<(), EcdsaError> {
+    fn keep(&mut self, channel: &Channel<'_>, from: NodeIndex, round: u8, body: &[u8]) -> Result<(), EcdsaError> {
         let passed = match self.stage {
             Stage::AwaitingFirst(..) => 0,
             Stage::AwaitingSecond(..) => 1,
@@ -226,12 +226,12 @@ impl<G: EcdsaGroup> Live<G> {
                     return Err(EcdsaError::OtherPair(from));
                 }
                 let message = decode_body::<TransmitPhase1to2>(from, body)?;
-                self.check_parties(desk, from, &message.parties)?;
+                self.check_parties(channel, from, &message.parties)?;
                 self.first.insert(from, message);
             }
             2 => {
                 let message = decode_body::<TransmitPhase2to3<Curve<G>>>(from, body)?;
-                self.check_parties(desk, from, &message.parties)?;
+                self.check_parties(channel, from, &message.parties)?;
                 self.second.insert(from, message);
             }
             _ => {
@@ -246,14 +246,14 @@ impl<G: EcdsaGroup> Live<G> {
     }
 
     /// The engine's own sender and recipient are those of the envelope.
-    fn check_parties(&self, desk: &Desk<'_>, from: NodeIndex, parties: &PartiesMessage) -> Result<(), EcdsaError> {
-        if parties.sender == party(&self.members, from)? && parties.receiver == party(&self.members, desk.me)? {
+    fn check_parties(&self, channel: &Channel<'_>, from: NodeIndex, parties: &PartiesMessage) -> Result<(), EcdsaError> {
+        if parties.sender == party(&self.members, from)? && parties.receiver == party(&self.members, channel.me)? {
             return Ok(());
         }
         Err(EcdsaError::Malformed { peer: from, error: DecodeError::Field { field: "parties", reason: "not those of the envelope" } })
     }
 
-    fn outgoing<T: serde::Serialize>(&self, desk: &Desk<'_>, round: u8, to: PartyIndex, body: &T) -> Result<Outgoing, EcdsaError> {
+    fn outgoing<T: serde::Serialize>(&self, channel: &Channel<'_>, round: u8, to: PartyIndex, body: &T) -> Result<Outgoing, EcdsaError> {
         let to = member(&self.members, to).ok_or(EcdsaError::Members)?;
         let mut body = encode_body(body)?;
         if round == 1 {
@@ -262,7 +262,7 @@ impl<G: EcdsaGroup> Live<G> {
             body.zeroize();
             body = bound;
         }
-        let bytes = SecretBytes::take(desk.wrap(round, to, &body));
+        let bytes = SecretBytes::take(channel.wrap(round, to, &body));
         body.zeroize();
         Ok(Outgoing { to, bytes })
     }
@@ -323,7 +323,12 @@ fn empty_party<G: EcdsaGroup>(share: &RootShare<G>, pairwise: &Pairwise<G>) -> R
 }
 
 /// Sets the share, weighed so that the engine's coefficient over places gives ours over indices (see the module's doc).
-fn weigh<G: EcdsaGroup>(party: &mut Party<Curve<G>>, share: &RootShare<G>, run: &Run, members: &[NodeIndex]) -> Result<(), EcdsaError> {
+fn set_weighted_share<G: EcdsaGroup>(
+    party: &mut Party<Curve<G>>,
+    share: &RootShare<G>,
+    run: &Run,
+    members: &[NodeIndex],
+) -> Result<(), EcdsaError> {
     let signers = run.signers();
     let places =
         signers.iter().map(|i| super::party(members, *i).map(|p| NodeIndex(u16::from(p.as_u8())))).collect::<Result<Vec<_>, _>>()?;

@@ -47,23 +47,23 @@ fn dealt<G: EcdsaGroup>(t: u16, members: &[NodeIndex]) -> Vec<RootShare<G>> {
     members.iter().zip(&secrets).map(import).collect()
 }
 
-struct Letter {
+struct Packet {
     from: NodeIndex,
     to: NodeIndex,
     bytes: Vec<u8>,
 }
 
 /// Participants and what is on the way between them.
-struct Post<M: Rounds> {
+struct Network<M: Rounds> {
     machines: BTreeMap<NodeIndex, M>,
-    mail: VecDeque<Letter>,
+    queue: VecDeque<Packet>,
     done: BTreeMap<NodeIndex, M::Output>,
     errors: Vec<(NodeIndex, EcdsaError)>,
 }
 
-impl<M: Rounds> Post<M> {
+impl<M: Rounds> Network<M> {
     fn new(begun: impl IntoIterator<Item = (NodeIndex, (M, Vec<Outgoing>))>) -> Self {
-        let mut post = Self { machines: BTreeMap::new(), mail: VecDeque::new(), done: BTreeMap::new(), errors: Vec::new() };
+        let mut post = Self { machines: BTreeMap::new(), queue: VecDeque::new(), done: BTreeMap::new(), errors: Vec::new() };
         for (index, (machine, send)) in begun {
             post.machines.insert(index, machine);
             post.put(index, send);
@@ -72,31 +72,31 @@ impl<M: Rounds> Post<M> {
     }
 
     fn put(&mut self, from: NodeIndex, send: Vec<Outgoing>) {
-        self.mail.extend(send.into_iter().map(|o| Letter { from, to: o.to, bytes: o.bytes.expose(<[u8]>::to_vec) }));
+        self.queue.extend(send.into_iter().map(|o| Packet { from, to: o.to, bytes: o.bytes.expose(<[u8]>::to_vec) }));
     }
 
-    fn deliver(&mut self, letter: &Letter) -> Result<(), EcdsaError> {
-        let machine = self.machines.get_mut(&letter.to).expect("letters go to participants");
-        let Progress { send, done } = machine.receive(letter.from, &letter.bytes).inspect_err(|error| {
-            self.errors.push((letter.to, error.clone()));
+    fn deliver(&mut self, packet: &Packet) -> Result<(), EcdsaError> {
+        let machine = self.machines.get_mut(&packet.to).expect("letters go to participants");
+        let Progress { send, done } = machine.receive(packet.from, &packet.bytes).inspect_err(|error| {
+            self.errors.push((packet.to, error.clone()));
         })?;
-        self.put(letter.to, send);
-        self.done.extend(done.map(|output| (letter.to, output)));
+        self.put(packet.to, send);
+        self.done.extend(done.map(|output| (packet.to, output)));
         Ok(())
     }
 
     /// Delivers until nothing is on the way. `pick`: which letter of how many goes next.
     fn settle(&mut self, mut pick: impl FnMut(usize) -> usize) {
-        while !self.mail.is_empty() {
-            let next = pick(self.mail.len());
-            let letter = self.mail.remove(next).expect("a place in the queue");
-            let _ = self.deliver(&letter);
+        while !self.queue.is_empty() {
+            let next = pick(self.queue.len());
+            let packet = self.queue.remove(next).expect("a place in the queue");
+            let _ = self.deliver(&packet);
         }
     }
 }
 
-fn setups<G: EcdsaGroup>(name: u8, members: &[NodeIndex]) -> Post<Setup<G>> {
-    Post::new(members.iter().map(|i| (*i, Dkls23::<G>::setup([name; 32], *i, members).unwrap())))
+fn setups<G: EcdsaGroup>(name: u8, members: &[NodeIndex]) -> Network<Setup<G>> {
+    Network::new(members.iter().map(|i| (*i, Dkls23::<G>::setup([name; 32], *i, members).unwrap())))
 }
 
 fn set_up<G: EcdsaGroup>(members: &[NodeIndex]) -> BTreeMap<NodeIndex, Pairwise<G>> {
@@ -125,8 +125,8 @@ impl<G: EcdsaGroup> Cluster<G> {
         Dkls23::sign(&self.shares[&index], &self.pairwise[&index], run, digest)
     }
 
-    fn runs(&self, run: &Run) -> Post<Signing<G>> {
-        Post::new(run.signers().iter().map(|i| (*i, self.begin(*i, run, DIGEST).unwrap())))
+    fn runs(&self, run: &Run) -> Network<Signing<G>> {
+        Network::new(run.signers().iter().map(|i| (*i, self.begin(*i, run, DIGEST).unwrap())))
     }
 
     fn public_key(&self) -> G::Element {
@@ -134,7 +134,7 @@ impl<G: EcdsaGroup> Cluster<G> {
     }
 
     /// All signers ended with one valid signature.
-    fn assert_signed(&self, post: &Post<Signing<G>>) -> EcdsaSignature {
+    fn assert_signed(&self, post: &Network<Signing<G>>) -> EcdsaSignature {
         assert_eq!(post.done.len(), post.machines.len(), "{:?}", post.errors);
         let first = *post.done.values().next().unwrap();
         assert!(post.done.values().all(|signature| *signature == first));
@@ -216,7 +216,7 @@ fn a_signature_is_accepted_by_ecrecover() {
     // The message of threshold.md §5.1, for one app.
     let digest: [u8; 32] = Keccak256::digest([&b"dstack-kms-issued:"[..], &[0x22; 20], &[2; 33]].concat()).into();
     let run = Run::new(&scope(0), digest, &indices(&[1, 3])).unwrap();
-    let mut post = Post::new(run.signers().iter().map(|i| (*i, cluster.begin(*i, &run, digest).unwrap())));
+    let mut post = Network::new(run.signers().iter().map(|i| (*i, cluster.begin(*i, &run, digest).unwrap())));
     post.settle(|_| 0);
     let bytes = post.done[&NodeIndex(1)].to_bytes();
     // What Ethereum's precompile does: recover the key of r ‖ s ‖ v, hash it, take 20 bytes. Low s as EIP-2 asks.
@@ -267,12 +267,12 @@ fn order_does_not_matter_and_repeats_are_refused() {
     // Everything twice.
     let mut post = cluster.runs(&run(9, &members));
     let mut repeated = 0;
-    while let Some(letter) = post.mail.pop_front() {
-        post.deliver(&letter).unwrap();
+    while let Some(packet) = post.queue.pop_front() {
+        post.deliver(&packet).unwrap();
         repeated += 1;
-        match post.deliver(&letter).unwrap_err() {
-            EcdsaError::Duplicate { peer, .. } => assert_eq!(peer, letter.from),
-            EcdsaError::Ended => assert!(post.done.contains_key(&letter.to)),
+        match post.deliver(&packet).unwrap_err() {
+            EcdsaError::Duplicate { peer, .. } => assert_eq!(peer, packet.from),
+            EcdsaError::Ended => assert!(post.done.contains_key(&packet.to)),
             other => panic!("{other}"),
         }
     }
@@ -287,10 +287,10 @@ fn what_is_dropped_is_named_and_nothing_comes_out() {
     for round in 1..=3u8 {
         let mut post = cluster.runs(&run(u32::from(round), &members));
         assert_eq!(post.machines[&NodeIndex(1)].missing(), indices(&[2, 3]));
-        while let Some(letter) = post.mail.pop_front() {
+        while let Some(packet) = post.queue.pop_front() {
             // Round is the byte after label, version and id.
-            if !(letter.from == NodeIndex(2) && letter.to == NodeIndex(1) && letter.bytes[47] == round) {
-                post.deliver(&letter).unwrap();
+            if !(packet.from == NodeIndex(2) && packet.to == NodeIndex(1) && packet.bytes[47] == round) {
+                post.deliver(&packet).unwrap();
             }
         }
         assert_eq!(post.machines[&NodeIndex(1)].missing(), [NodeIndex(2)]);
@@ -298,7 +298,7 @@ fn what_is_dropped_is_named_and_nothing_comes_out() {
         assert!(post.machines[&NodeIndex(1)].involves(NodeIndex(2)) && !post.machines[&NodeIndex(1)].involves(NodeIndex(4)));
     }
     let mut post = setups::<Secp256k1>(1, &members[..2]);
-    post.mail.retain(|letter| letter.from != NodeIndex(2));
+    post.queue.retain(|packet| packet.from != NodeIndex(2));
     post.settle(|_| 0);
     assert_eq!(post.machines[&NodeIndex(1)].missing(), [NodeIndex(2)]);
     assert!(post.done.is_empty());
@@ -311,12 +311,12 @@ fn messages_of_another_run_have_no_effect() {
     let mut post = cluster.runs(&this);
     let mut strange = cluster.runs(&other);
     let machine = post.machines.get_mut(&NodeIndex(1)).unwrap();
-    let good = strange.mail.iter().find(|l| l.to == NodeIndex(1)).unwrap().bytes.clone();
+    let good = strange.queue.iter().find(|l| l.to == NodeIndex(1)).unwrap().bytes.clone();
     assert_eq!(machine.receive(NodeIndex(2), &good).unwrap_err(), EcdsaError::OtherRun);
     // Its own message, one for another, one of a node that takes no part, one under another name, none at all.
-    let ours = post.mail.iter().find(|l| l.to == NodeIndex(1)).unwrap().bytes.clone();
+    let ours = post.queue.iter().find(|l| l.to == NodeIndex(1)).unwrap().bytes.clone();
     assert_eq!(machine.receive(NodeIndex(3), &ours).unwrap_err(), EcdsaError::Sender { peer: NodeIndex(3), claimed: NodeIndex(2) });
-    let theirs = post.mail.iter().find(|l| l.to == NodeIndex(2)).unwrap().bytes.clone();
+    let theirs = post.queue.iter().find(|l| l.to == NodeIndex(2)).unwrap().bytes.clone();
     assert_eq!(machine.receive(NodeIndex(1), &theirs).unwrap_err(), EcdsaError::NotForUs { to: NodeIndex(2) });
     let mut stranger = ours.clone();
     stranger[48..50].copy_from_slice(&[0, 3]);
@@ -337,8 +337,8 @@ fn messages_of_another_run_have_no_effect() {
     strange.settle(|_| 0);
     cluster.assert_signed(&strange);
     // And an ended one says so.
-    let letter = Letter { from: NodeIndex(2), to: NodeIndex(1), bytes: ours };
-    assert_eq!(post.deliver(&letter).unwrap_err(), EcdsaError::Ended);
+    let packet = Packet { from: NodeIndex(2), to: NodeIndex(1), bytes: ours };
+    assert_eq!(post.deliver(&packet).unwrap_err(), EcdsaError::Ended);
 }
 
 #[test]
@@ -348,7 +348,7 @@ fn another_digest_or_setup_is_a_mismatch_and_not_cheating() {
     let run = run(0, &indices(&[1, 2]));
     let other_digest = [0xee; 32];
     let begun = [(NodeIndex(1), DIGEST), (NodeIndex(2), other_digest)];
-    let mut post = Post::new(begun.map(|(i, digest)| (i, cluster.begin(i, &run, digest).unwrap())));
+    let mut post = Network::new(begun.map(|(i, digest)| (i, cluster.begin(i, &run, digest).unwrap())));
     post.settle(|_| 0);
     assert_eq!(post.errors, [(NodeIndex(2), EcdsaError::Mismatch(NodeIndex(1))), (NodeIndex(1), EcdsaError::Mismatch(NodeIndex(2)))]);
     assert!(post.errors.iter().all(|(_, e)| e.ends_run() && e.must_expel().is_none()));
@@ -356,7 +356,7 @@ fn another_digest_or_setup_is_a_mismatch_and_not_cheating() {
     let redone = set_up::<Secp256k1>(&members);
     let one = Dkls23::sign(&cluster.shares[&NodeIndex(1)], &redone[&NodeIndex(1)], &run, DIGEST).unwrap();
     let two = cluster.begin(NodeIndex(2), &run, DIGEST).unwrap();
-    let mut post = Post::new([(NodeIndex(1), one), (NodeIndex(2), two)]);
+    let mut post = Network::new([(NodeIndex(1), one), (NodeIndex(2), two)]);
     post.settle(|_| 0);
     let pair = [(NodeIndex(2), EcdsaError::OtherPair(NodeIndex(1))), (NodeIndex(1), EcdsaError::OtherPair(NodeIndex(2)))];
     assert_eq!(post.errors, pair);
@@ -365,17 +365,17 @@ fn another_digest_or_setup_is_a_mismatch_and_not_cheating() {
 }
 
 /// The letter of that round from 2 to 1, changed.
-fn tampered(cluster: &Cluster<Secp256k1>, attempt: u32, round: u8, change: impl FnOnce(&mut Vec<u8>)) -> Post<Signing<Secp256k1>> {
+fn tampered(cluster: &Cluster<Secp256k1>, attempt: u32, round: u8, change: impl FnOnce(&mut Vec<u8>)) -> Network<Signing<Secp256k1>> {
     let mut post = cluster.runs(&run(attempt, &indices(&[1, 2])));
     let mut change = Some(change);
-    while let Some(mut letter) = post.mail.pop_front() {
-        if letter.from == NodeIndex(2)
-            && letter.bytes[47] == round
+    while let Some(mut packet) = post.queue.pop_front() {
+        if packet.from == NodeIndex(2)
+            && packet.bytes[47] == round
             && let Some(change) = change.take()
         {
-            change(&mut letter.bytes);
+            change(&mut packet.bytes);
         }
-        let _ = post.deliver(&letter);
+        let _ = post.deliver(&packet);
     }
     post
 }
@@ -514,11 +514,11 @@ fn a_faulty_second_message_names_its_author() {
     // The second letter from 2 to 1, changed; what node 1 says.
     let among = |members: &[NodeIndex], change: &dyn Fn(&mut Vec<u8>)| {
         let mut post = setups::<Secp256k1>(1, members);
-        while let Some(mut letter) = post.mail.pop_front() {
-            if letter.from == NodeIndex(2) && letter.to == NodeIndex(1) && letter.bytes[47] == 2 {
-                change(&mut letter.bytes);
+        while let Some(mut packet) = post.queue.pop_front() {
+            if packet.from == NodeIndex(2) && packet.to == NodeIndex(1) && packet.bytes[47] == 2 {
+                change(&mut packet.bytes);
             }
-            let _ = post.deliver(&letter);
+            let _ = post.deliver(&packet);
         }
         assert!(!post.done.contains_key(&NodeIndex(1)));
         let (_, error) = post.errors.into_iter().find(|(i, _)| *i == NodeIndex(1)).expect("node 1 notices");

@@ -19,12 +19,12 @@ fn a_lost_pair_is_made_anew_between_its_two_ends() {
     let mut redone = setups::<Secp256k1>(0x44, &indices(&[2, 300]));
     redone.settle(|_| 0);
     assert_eq!(redone.errors, []);
-    let of = |redone: &mut Post<Setup<Secp256k1>>, i: u16| redone.done.remove(&NodeIndex(i)).unwrap();
+    let of = |redone: &mut Network<Setup<Secp256k1>>, i: u16| redone.done.remove(&NodeIndex(i)).unwrap();
     assert_eq!(cluster.pairwise.get_mut(&NodeIndex(300)).unwrap().adopt(of(&mut redone, 300)), Ok(NodeIndex(2)));
 
     // Between the two moments the one has new secrets and the other old ones: noticed before any is used.
     let begun = [2, 300].map(|i| (NodeIndex(i), cluster.begin(NodeIndex(i), &run(1, &indices(&[2, 300])), DIGEST).unwrap()));
-    let mut post = Post::new(begun);
+    let mut post = Network::new(begun);
     post.settle(|_| 0);
     assert!(post.done.is_empty() && post.errors.iter().all(|(_, error)| error.must_renew_pair().is_some()), "{:?}", post.errors);
 
