@@ -15,7 +15,7 @@ use k256::ecdsa::{Signature, VerifyingKey};
 
 /// What the log says of a claim's beacon, at the moment that judges it: for a signer that is the log time of the ask's row.
 #[derive(Debug, Clone, Copy)]
-pub struct At<'a> {
+pub struct BeaconContext<'a> {
     /// The beacon at the claim's position.
     pub beacon: Option<&'a BeaconRow>,
     /// Log time.
@@ -26,7 +26,13 @@ pub struct At<'a> {
 ///
 /// # Errors
 /// [`RefusalCode::ClaimInvalid`], [`RefusalCode::UnknownBeacon`], [`RefusalCode::BeaconStale`], or what the policy refuses.
-pub fn judge(claim: &AppPkClaim, cluster_id: &ClusterId, at: At<'_>, identity: &VerifiedIdentity, rules: Rules<'_>) -> Result<(), Refusal> {
+pub fn authorize(
+    claim: &AppPkClaim,
+    cluster_id: &ClusterId,
+    at: BeaconContext<'_>,
+    identity: &VerifiedIdentity,
+    rules: Rules<'_>,
+) -> Result<(), Refusal> {
     check(claim, cluster_id, at, identity.report_data())?;
     decide(identity, &as_request(claim, cluster_id)?, rules).map(|_grant| ())
 }
@@ -35,8 +41,8 @@ pub fn judge(claim: &AppPkClaim, cluster_id: &ClusterId, at: At<'_>, identity: &
 /// before it asks for a verdict on the evidence, each signer again.
 ///
 /// # Errors
-/// As [`judge`].
-pub fn check(claim: &AppPkClaim, cluster_id: &ClusterId, at: At<'_>, report_data: &[u8; 64]) -> Result<(), Refusal> {
+/// As [`authorize`].
+pub fn check(claim: &AppPkClaim, cluster_id: &ClusterId, at: BeaconContext<'_>, report_data: &[u8; 64]) -> Result<(), Refusal> {
     match at.beacon {
         Some(row) if row.value != claim.beacon => {
             return Err(Refusal::new(RefusalCode::UnknownBeacon, hex(&row.value), hex(&claim.beacon)));
@@ -109,7 +115,7 @@ mod tests {
     }
 
     fn code(claim: &AppPkClaim, row: Option<&BeaconRow>, log_time: UnixMillis, report_data: &[u8; 64]) -> Option<RefusalCode> {
-        check(claim, &CLUSTER, At { beacon: row, log_time }, report_data).err().map(|refusal| refusal.code)
+        check(claim, &CLUSTER, BeaconContext { beacon: row, log_time }, report_data).err().map(|refusal| refusal.code)
     }
 
     #[test]

@@ -97,7 +97,7 @@ pub fn precheck(
     check_clock(state.log_time, view.now)?;
     check_beacons(&ask, view)?;
     check_bound(&ask, identity, view)?;
-    let attributed = AuthenticatedAsk::check(Arc::clone(&ask), from, possessed)?;
+    let authenticated = AuthenticatedAsk::check(Arc::clone(&ask), from, possessed)?;
     let request_beacon = state.beacons.get(&request.beacon_pos).map_or(UnixMillis(0), |row| row.log_time);
     let age_ms = state.log_time.since(request_beacon);
     if age_ms > BEACON_FRESH_MS_MAX {
@@ -118,8 +118,8 @@ pub fn precheck(
         permit: view.permit,
         root_ca: state.root_key(request.generation, RootTag::Ca),
     };
-    judge(&attributed, identity, rules, view)?;
-    Ok(attributed)
+    decide_by_mode(&authenticated, identity, rules, view)?;
+    Ok(authenticated)
 }
 
 /// Judges `ask` against the committed row that `go` names. Who asks it is proven by its type.
@@ -127,17 +127,17 @@ pub fn precheck(
 /// # Errors
 /// The first rule of threshold.md §2.2, §2.4 or §2.5 that is broken.
 pub fn clear(
-    attributed: &AuthenticatedAsk,
+    authenticated: &AuthenticatedAsk,
     go: &Go,
     identity: Option<&VerifiedIdentity>,
     view: HolderView<'_>,
 ) -> Result<Clearance, Refusal> {
-    let ask = attributed.ask();
+    let ask = authenticated.ask();
     let request = &ask.request;
     let state = view.state;
     check_cluster(request, view)?;
     // Every field of the Intent equals what this holder computes: its id is the hash of all of them, who combines included.
-    let own = attributed.intent().id();
+    let own = authenticated.intent().id();
     if own != go.intent_id {
         return Err(Refusal::new(RefusalCode::IntentMismatch, hex(&own), hex(&go.intent_id)));
     }
@@ -174,7 +174,7 @@ pub fn clear(
         permit: view.permit,
         root_ca: state.root_key(request.generation, RootTag::Ca),
     };
-    let grant = judge(attributed, identity, rules, view)?;
+    let grant = decide_by_mode(authenticated, identity, rules, view)?;
     // And again at the latest applied position: a revocation that committed since stops the partial, of the delegation too.
     state.app(&request.app_id).map_err(|code| Refusal::new(code, "an app that may be served", request.app_id.to_string()))?;
     match identity {
@@ -206,13 +206,13 @@ fn check_bound(ask: &Ask, identity: Option<&VerifiedIdentity>, view: HolderView<
 }
 
 /// The decision, by mode. `rules.log_time` is that of the judgement: the row's, or before there is one the latest.
-fn judge(
-    attributed: &AuthenticatedAsk,
+fn decide_by_mode(
+    authenticated: &AuthenticatedAsk,
     identity: Option<&VerifiedIdentity>,
     rules: Rules<'_>,
     view: HolderView<'_>,
 ) -> Result<Grant, Refusal> {
-    let (ask, state) = (attributed.ask(), view.state);
+    let (ask, state) = (authenticated.ask(), view.state);
     let request = &ask.request;
     match (request.mode, identity) {
         (Mode::Client, Some(identity)) => {
@@ -222,7 +222,7 @@ fn judge(
         (Mode::Legacy, Some(identity)) => decide(identity, request, rules),
         // threshold.md §2.5: only the named node, only while the attempt is open: by the latest state, not by the row's.
         (Mode::Env, _) => {
-            env_attempt::check(state, request, attributed.coordinator())?;
+            env_attempt::check(state, request, authenticated.coordinator())?;
             decide_env(request, rules)
         }
         (Mode::Client | Mode::Legacy, None) => Err(Refusal::new(RefusalCode::NeedEvidence, "evidence", "none")),

@@ -18,11 +18,11 @@ const _: () = assert!(HEDGE_AFTER_FIRST.as_millis() < HEDGE_AFTER_MAX.as_millis(
 /// See the module text.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct HedgingDelay {
-    seen: Option<Seen>,
+    estimate: Option<Estimate>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Seen {
+struct Estimate {
     mean: Duration,
     deviation: Duration,
 }
@@ -32,16 +32,18 @@ impl HedgingDelay {
     /// estimate no further.
     pub fn record(&mut self, took: Duration) {
         let took = took.min(HEDGE_AFTER_MAX);
-        self.seen = Some(match self.seen {
-            None => Seen { mean: took, deviation: took / 2 },
-            Some(Seen { mean, deviation }) => Seen { mean: (mean * 7 + took) / 8, deviation: (deviation * 3 + took.abs_diff(mean)) / 4 },
+        self.estimate = Some(match self.estimate {
+            None => Estimate { mean: took, deviation: took / 2 },
+            Some(Estimate { mean, deviation }) => {
+                Estimate { mean: (mean * 7 + took) / 8, deviation: (deviation * 3 + took.abs_diff(mean)) / 4 }
+            }
         });
     }
 
     /// How long to wait for partials before another holder is asked.
     #[must_use]
     pub fn current(&self) -> Duration {
-        let Some(Seen { mean, deviation }) = self.seen else { return HEDGE_AFTER_FIRST };
+        let Some(Estimate { mean, deviation }) = self.estimate else { return HEDGE_AFTER_FIRST };
         (mean + deviation * 4).clamp(HEDGE_AFTER_MIN, HEDGE_AFTER_MAX)
     }
 }

@@ -54,7 +54,7 @@ impl Possessed {
     pub fn check(ask: &Ask, from: NodeIndex) -> Result<Self, Refusal> {
         let Possession { occasion, scheme, message, r, commitment, response } =
             ask.possession.as_ref().ok_or_else(|| unproven("no proof of it"))?;
-        check_meant(ask, *occasion, message)?;
+        check_purpose(ask, *occasion, message)?;
         let proof = SignatureProof { r: *r, commitment: *commitment, response: *response };
         if !statement(ask, from, *scheme, message)?.is_proven_by(&proof) {
             return Err(unproven("a proof of no signature, or one made for another node or request"));
@@ -67,7 +67,7 @@ impl Possessed {
     /// # Errors
     /// [`RefusalCode::PossessionUnproven`] for a signature that counts for other keys.
     pub fn by_guest(ask: &Ask, from: NodeIndex, signature: &GuestSignature) -> Result<Self, Refusal> {
-        check_meant(ask, signature.occasion, &signature.message)?;
+        check_purpose(ask, signature.occasion, &signature.message)?;
         Ok(Self(Self::name(ask, from)))
     }
 
@@ -111,7 +111,7 @@ fn statement(ask: &Ask, from: NodeIndex, scheme: u16, message: &[u8]) -> Result<
 }
 
 /// Checks that who signs this means to get the keys that are asked for.
-fn check_meant(ask: &Ask, occasion: Occasion, message: &[u8]) -> Result<(), Refusal> {
+fn check_purpose(ask: &Ask, occasion: Occasion, message: &[u8]) -> Result<(), Refusal> {
     let is_meant = match (uses(&ask.request), occasion) {
         ((false, true), Occasion::Tls13) => is_of_client(message),
         ((false, true), Occasion::Tls12) => is_handshake_of(message, &ask.spki),

@@ -147,9 +147,9 @@ mod tests {
 
     #[test]
     fn the_intent_names_who_combines() {
-        let attributed = AuthenticatedAsk::check(Arc::new(ask(Mode::Env)), NodeIndex(3), None).unwrap();
-        assert_eq!(attributed.intent().coordinator, NodeIndex(3));
-        assert_eq!(attributed.intent().id(), expected_intent_id(&ask(Mode::Env), NodeIndex(3)));
-        assert_ne!(attributed.intent().id(), expected_intent_id(&ask(Mode::Env), NodeIndex(2)));
+        let authenticated = AuthenticatedAsk::check(Arc::new(ask(Mode::Env)), NodeIndex(3), None).unwrap();
+        assert_eq!(authenticated.intent().coordinator, NodeIndex(3));
+        assert_eq!(authenticated.intent().id(), expected_intent_id(&ask(Mode::Env), NodeIndex(3)));
+        assert_ne!(authenticated.intent().id(), expected_intent_id(&ask(Mode::Env), NodeIndex(2)));
     }
 }
