@@ -97,9 +97,9 @@ impl KmsMachine {
         let mut effects = Vec::new();
         let (leaves, outcomes) = match command {
             Command::Intents(batch) => {
-                let word = batch.signature();
-                let word = intents::is_signed(state, &cluster_id, &word).then_some(word);
-                intents::record(state, word, batch.intents, &mut effects)
+                let batch_signature = batch.signature();
+                let batch_signature = intents::is_signed(state, &cluster_id, &batch_signature).then_some(batch_signature);
+                intents::record(state, batch_signature, batch.intents, &mut effects)
             }
             other => {
                 let (kind, body) = named(&other);

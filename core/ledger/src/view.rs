@@ -100,13 +100,13 @@ pub fn governance<'a>(
         }
     };
     let revoked = action.filter(|action| action.kind == ActionKind::Revoke).map(|action| &action.object);
-    let stops = revoked.is_some_and(|object| left_without(state, object).iter().any(Left::stops));
+    let stops = revoked.is_some_and(|object| remaining_without(state, object).iter().any(Remaining::stops));
     governance::Context { cluster_id, log_time: state.log_time, clocks, threshold: clocks_needed(state), stops }
 }
 
 /// What a revocation would leave of something that the cluster needs a number of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Left {
+pub struct Remaining {
     /// What it is needed for: `None` for entries and heads, else that root.
     pub root: Option<RootTag>,
     /// Nodes that count now.
@@ -117,7 +117,7 @@ pub struct Left {
     pub needed: usize,
 }
 
-impl Left {
+impl Remaining {
     /// Whether the cluster could not go on, and could not undo it either.
     #[must_use]
     pub fn stops(&self) -> bool {
@@ -127,15 +127,15 @@ impl Left {
 
 /// What revoking `object` would leave: nodes that vote and sign heads, and holders of each root.
 #[must_use]
-pub fn left_without(state: &State, object: &Object) -> Vec<Left> {
+pub fn remaining_without(state: &State, object: &Object) -> Vec<Remaining> {
     let object = BTreeSet::from([object.clone()]);
     let before: Vec<NodeIndex> = seats_in_force(state).map(|(_, row)| row.index).collect();
     let after: Vec<NodeIndex> = before.iter().copied().filter(|index| !is_named(state, *index, &object)).collect();
     let quorum = Genesis::certificate_quorum(usize::from(state.genesis.n), state.genesis.f);
-    let voters = Left { root: None, before: before.len(), after: after.len(), needed: quorum };
+    let voters = Remaining { root: None, before: before.len(), after: after.len(), needed: quorum };
     let holders = state.roots.iter().map(|((_, root), row)| {
         let count = |nodes: &[NodeIndex]| nodes.iter().filter(|index| row.vks.contains_key(index)).count();
-        Left { root: Some(*root), before: count(&before), after: count(&after), needed: usize::from(row.t) }
+        Remaining { root: Some(*root), before: count(&before), after: count(&after), needed: usize::from(row.t) }
     });
     std::iter::once(voters).chain(holders).collect()
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use dstack_actors::ports::{Log, Now, read};
 use dstack_ledger::ClusterDefinition;
-use dstack_ledger::commands::collateral::{Standing, judge};
+use dstack_ledger::commands::collateral::{PinContext, check_pin};
 use dstack_protocol::collateral::Pin;
 use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::{Refusal, RefusalCode};
@@ -30,8 +30,8 @@ impl CollateralProposer {
     /// # Errors
     /// The first check that fails.
     pub(crate) async fn stage(&self, pin: &Pin) -> Result<(), Refusal> {
-        let standing = read(&*self.log, Standing::of)?.at((self.now)());
-        let bundle = self.verify(standing, pin).await?;
+        let context = read(&*self.log, PinContext::of)?.at((self.now)());
+        let bundle = self.verify(context, pin).await?;
         self.pinned.stage(bundle);
         Ok(())
     }
@@ -41,8 +41,8 @@ impl CollateralProposer {
     /// # Errors
     /// The first check that fails, or the refusal of the proposal.
     pub(crate) async fn propose(&self, pin: Pin) -> Result<CommandAnswer, Refusal> {
-        let standing = read(&*self.log, Standing::of)?;
-        self.verify(standing, &pin).await?;
+        let context = read(&*self.log, PinContext::of)?;
+        self.verify(context, &pin).await?;
         let answer = self.log.propose(Command::Collateral(pin), PATIENCE).await?;
         match answer.outcomes.first().and_then(|outcome| RefusalCode::from_number(outcome.code)) {
             None => Ok(answer),
@@ -51,9 +51,10 @@ impl CollateralProposer {
     }
 
     /// Verifies on a blocking thread, guarded against the parsers' panics.
-    async fn verify(&self, standing: Standing, pin: &Pin) -> Result<dstack_attest::CollateralBundle, Refusal> {
+    async fn verify(&self, context: PinContext, pin: &Pin) -> Result<dstack_attest::CollateralBundle, Refusal> {
         let (definition, pin) = (Arc::clone(&self.definition), pin.clone());
-        let verify = tokio::task::spawn_blocking(move || dstack_runtime::guard::run(|| judge(&standing, definition.roots(), &pin))).await;
+        let verify =
+            tokio::task::spawn_blocking(move || dstack_runtime::guard::run(|| check_pin(&context, definition.roots(), &pin))).await;
         match verify {
             Ok(Ok(verdict)) => verdict,
             _ => Err(Refusal::new(RefusalCode::InternalParser, "a verdict", "the parser failed on this bundle")),

@@ -379,8 +379,8 @@ async fn policy(
 
 /// The voters and holders that would remain after revoking the object.
 fn revoking_json(state: &ReplicatedState, object: &Object) -> Value {
-    let left = view::left_without(state, object);
-    let stops = left.iter().any(view::Left::stops);
+    let left = view::remaining_without(state, object);
+    let stops = left.iter().any(view::Remaining::stops);
     let operators = &state.governance.operators;
     json!({
         "stops_the_cluster": stops,

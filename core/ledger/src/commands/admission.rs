@@ -70,7 +70,7 @@ fn admit(state: &mut State, cluster_id: &ClusterId, message: &Message) -> Result
     if state.admits.get(&place).is_some_and(|row| !is_over(row, log_time)) {
         return Err(RefusalCode::Duplicate);
     }
-    make_place(state, body.seat)?;
+    make_room(state, body.seat)?;
     state.admits.insert(place, AdmitRow { admit: message.clone(), since: log_time, vouches: BTreeMap::new() });
     Ok(())
 }
@@ -81,7 +81,7 @@ fn is_over(row: &AdmitRow, log_time: dstack_protocol::UnixMillis) -> bool {
 
 /// Anybody may propose an Admit for any seat, so those that nobody vouched for give way, the oldest first. A signer vouches for one node of a
 /// seat at a time, so a liar keeps one place.
-fn make_place(state: &mut State, seat: Seat) -> Result<(), RefusalCode> {
+fn make_room(state: &mut State, seat: Seat) -> Result<(), RefusalCode> {
     let log_time = state.log_time;
     state.admits.retain(|_, row| !is_over(row, log_time));
     let waiting = || state.admits.iter().filter(|((of, _), _)| *of == seat);

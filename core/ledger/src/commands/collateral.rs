@@ -16,14 +16,14 @@ const STACK_BYTES: usize = 8 * 1024 * 1024;
 
 /// What a pin is judged against, out of the state.
 #[derive(Debug, Clone)]
-pub struct Standing {
+pub struct PinContext {
     log_time: UnixMillis,
     collateral_id: [u8; 32],
     kept_count: usize,
     bundle: Vec<u8>,
 }
 
-impl Standing {
+impl PinContext {
     /// That of this state.
     #[must_use]
     pub fn of(state: &State) -> Self {
@@ -53,7 +53,7 @@ impl Standing {
 ///
 /// # Errors
 /// The first rule broken, cheap ones first.
-pub fn judge(state: &Standing, roots: &TrustRoots, pin: &Pin) -> Result<CollateralBundle, Refusal> {
+pub fn check_pin(state: &PinContext, roots: &TrustRoots, pin: &Pin) -> Result<CollateralBundle, Refusal> {
     let refuse = |code, expected: &str, got: String| Err(Refusal::new(code, expected, got));
     if state.log_time.0 == 0 {
         return refuse(RefusalCode::OutOfOrder, "a beacon before a pin", "log time 0".to_owned());
@@ -86,10 +86,10 @@ pub fn judge(state: &Standing, roots: &TrustRoots, pin: &Pin) -> Result<Collater
 
 /// Replaces the bundle in force. The old one stays while open intents name it (`beacon::settle`).
 pub(crate) fn apply(state: &mut State, roots: &TrustRoots, pin: &Pin) -> Result<(), RefusalCode> {
-    let standing = Standing::of(state);
+    let context = PinContext::of(state);
     let dates = guarded(|| {
-        let bundle = judge(&standing, roots, pin).map_err(|refusal| refusal.code)?;
-        Ok((standing.in_force().tcb_dates(), bundle.tcb_dates()))
+        let bundle = check_pin(&context, roots, pin).map_err(|refusal| refusal.code)?;
+        Ok((context.in_force().tcb_dates(), bundle.tcb_dates()))
     });
     let (before, after) = dates?;
     let known = &mut state.tcb_known;
@@ -108,9 +108,9 @@ pub(crate) fn apply(state: &mut State, roots: &TrustRoots, pin: &Pin) -> Result<
 
 /// Judges on a thread that is guarded by its name, with a stack of a fixed size: a panic of a parser refuses the pin, on every node
 /// alike, and does not stop the log. What it works on is gone with it.
-fn guarded<T: Send>(judge: impl FnOnce() -> Result<T, RefusalCode> + Send) -> Result<T, RefusalCode> {
+fn guarded<T: Send>(verify: impl FnOnce() -> Result<T, RefusalCode> + Send) -> Result<T, RefusalCode> {
     std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().name(GUARDED.to_owned()).stack_size(STACK_BYTES).spawn_scoped(scope, judge);
+        let thread = std::thread::Builder::new().name(GUARDED.to_owned()).stack_size(STACK_BYTES).spawn_scoped(scope, verify);
         // Without a thread no verdict can be the others': the process ends, and a start applies the entry anew.
         let thread = thread.expect("the system gives a thread to judge a pin");
         thread.join().unwrap_or(Err(RefusalCode::InternalParser))
@@ -118,7 +118,7 @@ fn guarded<T: Send>(judge: impl FnOnce() -> Result<T, RefusalCode> + Send) -> Re
 }
 
 /// No part is older than in force, no platform is lost, something is newer.
-fn not_older(state: &Standing, bundle: &CollateralBundle, pin: &Pin) -> Result<(), Refusal> {
+fn not_older(state: &PinContext, bundle: &CollateralBundle, pin: &Pin) -> Result<(), Refusal> {
     let current = state.in_force();
     let (before, after) = (current.facts(), bundle.facts());
     let mut newer = bundle.x509() != current.x509();

@@ -30,7 +30,7 @@ pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, entry: &Entry, ef
                 }
                 (ActionKind::ForgetAppKeys, Object::App(app_id)) => signature::forget(state, app_id),
                 (ActionKind::SetDelegation, Object::Delegation) => adoption::delegate(state, &action.body),
-                (ActionKind::Revoke, object) => take_out(state, object),
+                (ActionKind::Revoke, object) => exclude_revoked(state, object),
                 _ => {}
             }
         }
@@ -39,7 +39,7 @@ pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, entry: &Entry, ef
 }
 
 /// Ends what a node takes part in that a revocation names: Admits, the open ceremony, signatures that it asked for.
-fn take_out(state: &mut State, object: &Object) {
+fn exclude_revoked(state: &mut State, object: &Object) {
     let object = BTreeSet::from([object.clone()]);
     let named: BTreeSet<NodeIndex> = state.admissions.keys().copied().filter(|index| view::is_named(state, *index, &object)).collect();
     // dstack-audit counts vouches without knowing revocations. So nodes that wait post their Admit again, and both count from there.

@@ -35,19 +35,20 @@ pub(crate) enum Kind {
 }
 
 /// An intent with its verdict.
-pub(crate) struct Judged {
+pub(crate) struct Resolved {
     pub(crate) kind: Kind,
     pub(crate) body: Vec<u8>,
 }
 
 /// Whether a node in force signed, by its own key, for the intents of a batch.
-pub(crate) fn is_signed(state: &State, cluster_id: &ClusterId, word: &BatchSignature) -> bool {
-    view::key_in_force(state, word.coordinator).is_some_and(|key| verifies(&key, &word.signed_bytes(cluster_id), &word.sig))
+pub(crate) fn is_signed(state: &State, cluster_id: &ClusterId, batch_signature: &BatchSignature) -> bool {
+    view::key_in_force(state, batch_signature.coordinator)
+        .is_some_and(|key| verifies(&key, &batch_signature.signed_bytes(cluster_id), &batch_signature.sig))
 }
 
 /// Judges a batch in order. Tokens of the rate limit are taken here. `by`: the signed word for it.
-pub(crate) fn judge(state: &mut State, batch: &[Intent], by: Option<&BatchSignature>) -> Vec<Judged> {
-    let mut named = by.into_iter().flat_map(|word| &word.named);
+pub(crate) fn resolve_batch(state: &mut State, batch: &[Intent], by: Option<&BatchSignature>) -> Vec<Resolved> {
+    let mut named = by.into_iter().flat_map(|batch_signature| &batch_signature.named);
     let mut seen = BTreeSet::new();
     let mut out = Vec::with_capacity(batch.len());
     for intent in batch {
@@ -57,7 +58,7 @@ pub(crate) fn judge(state: &mut State, batch: &[Intent], by: Option<&BatchSignat
         let kind = if state.intents.contains_key(&id) || seen.contains(&id) {
             Kind::Duplicate(id)
         } else {
-            let verdict = resolve(state, intent, by.map(|word| word.coordinator), statement);
+            let verdict = resolve(state, intent, by.map(|batch_signature| batch_signature.coordinator), statement);
             if verdict.is_ok() {
                 seen.insert(id);
             }
@@ -66,7 +67,7 @@ pub(crate) fn judge(state: &mut State, batch: &[Intent], by: Option<&BatchSignat
                 verdict => Kind::New(verdict),
             }
         };
-        out.push(Judged { kind, body: intent.encode() });
+        out.push(Resolved { kind, body: intent.encode() });
     }
     out
 }
@@ -270,24 +271,28 @@ pub(crate) fn record(
     batch: Vec<Intent>,
     effects: &mut Vec<Effect>,
 ) -> (Vec<Leaf>, Vec<Outcome>) {
-    let judged = judge(state, &batch, by.as_ref());
+    let resolved = resolve_batch(state, &batch, by.as_ref());
     let is_combined =
-        judged.iter().zip(&batch).any(|(verdict, intent)| intent.mode != Mode::Client && matches!(verdict.kind, Kind::New(Ok(()))));
-    let word = by.filter(|_| is_combined).map(|word| Draft { kind: RecordKind::Coordinator, outcome: Ok(()), body: word.encode() });
-    let words = usize::from(word.is_some());
-    let of_intents = judged.iter().filter_map(|verdict| match verdict.kind {
+        resolved.iter().zip(&batch).any(|(verdict, intent)| intent.mode != Mode::Client && matches!(verdict.kind, Kind::New(Ok(()))));
+    let batch_signature = by.filter(|_| is_combined).map(|batch_signature| Draft {
+        kind: RecordKind::Coordinator,
+        outcome: Ok(()),
+        body: batch_signature.encode(),
+    });
+    let signature_leaves = usize::from(batch_signature.is_some());
+    let of_intents = resolved.iter().filter_map(|verdict| match verdict.kind {
         Kind::Duplicate(_) | Kind::Limited(_) => None,
         Kind::New(outcome) => {
             Some(Draft { kind: RecordKind::Intent, outcome: outcome.map_err(|(code, _)| code), body: verdict.body.clone() })
         }
     });
-    let drafts = word.into_iter().chain(of_intents).collect();
+    let drafts = batch_signature.into_iter().chain(of_intents).collect();
     let (leaves, fresh, nodes) = append(state, drafts);
     let mut receipts = Vec::new();
-    let mut fresh = fresh.into_iter().skip(words);
+    let mut fresh = fresh.into_iter().skip(signature_leaves);
     let size = state.size;
-    let mut outcomes = Vec::with_capacity(judged.len());
-    for (verdict, intent) in judged.into_iter().zip(batch) {
+    let mut outcomes = Vec::with_capacity(resolved.len());
+    for (verdict, intent) in resolved.into_iter().zip(batch) {
         let outcome = match verdict.kind {
             Kind::Duplicate(id) => {
                 let pos = state.intents.get(&id).map_or(0, |row| row.pos);

@@ -61,7 +61,7 @@ pub(crate) fn ask(state: &mut State, cluster_id: &ClusterId, ask: &SignAsk, pos:
         return Ok(first);
     }
     let now = state.log_time;
-    judge(state, ask)?;
+    check_basis(state, ask)?;
     let row = state.signatures.entry(sign_key).or_insert_with(|| SignRow {
         open: BTreeMap::new(),
         signed: None,
@@ -126,7 +126,7 @@ fn is_release(basis: Basis) -> bool {
     matches!(basis, Basis::Release { .. })
 }
 
-fn judge(state: &State, ask: &SignAsk) -> Result<(), RefusalCode> {
+fn check_basis(state: &State, ask: &SignAsk) -> Result<(), RefusalCode> {
     match (&ask.object, ask.basis) {
         (SignObject::RootCa { .. }, Basis::State) => Ok(()),
         (SignObject::AppCa { app_id, public_key, .. }, Basis::Release { intent_id }) => {

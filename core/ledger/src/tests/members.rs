@@ -143,8 +143,8 @@ fn what_nothing_enforces_cannot_be_revoked() {
 #[test]
 fn s6_the_emergency_brake_is_no_switch_that_turns_the_cluster_off() {
     let mut w = mixed();
-    assert!(view::left_without(w.state(), &Object::App(APP)).iter().all(|left| left.before == left.after));
-    let of_all = view::left_without(w.state(), &Object::Platform(Platform::Tdx));
+    assert!(view::remaining_without(w.state(), &Object::App(APP)).iter().all(|left| left.before == left.after));
+    let of_all = view::remaining_without(w.state(), &Object::Platform(Platform::Tdx));
     assert!(of_all.iter().all(|left| (left.before, left.after, left.needed) == (3, 1, 2) && left.stops()), "{of_all:?}");
     // One operator takes one node out. The next one would leave a single node: that needs k.
     assert_eq!(w.revoke(&Object::Seat(Seat(3)), 1), None);

@@ -266,7 +266,7 @@ fn the_dates_remembered_are_bounded_and_the_latest() {
 }
 
 #[test]
-fn a_panic_while_judging_refuses_the_pin_and_nothing_else() {
+fn a_panic_during_verification_refuses_the_pin_and_nothing_else() {
     let refused = super::guarded(|| -> Result<u8, RefusalCode> { panic!("a parser's bug") });
     assert_eq!(refused, Err(RefusalCode::InternalParser));
     assert_eq!(super::guarded(|| Ok(std::thread::current().name().is_some_and(|name| name.starts_with("guarded-")))), Ok(true));
