@@ -16,7 +16,7 @@ use tracing::info;
 use crate::ports::{Log, read};
 
 /// How long a proposal, and then its arrival here, may take.
-const PATIENCE: Duration = Duration::from_secs(5);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// See the module text.
 pub struct Adoption {
@@ -40,7 +40,7 @@ impl Adoption {
         let Some((author, beacon_pos)) = self.due(&app_id, basis)? else { return Ok(()) };
         let mut adopt = Adopt { app_id, basis, author, beacon_pos, sig: [0; 64] };
         adopt.sig = self.node_key.sign(&adopt.signed_bytes(&self.cluster_id));
-        let answer = self.log.propose(Command::Adopt(adopt), PATIENCE).await?;
+        let answer = self.log.propose(Command::Adopt(adopt), PROPOSAL_TIMEOUT).await?;
         let outcome = answer.outcomes.first();
         if let Some((code, outcome)) = outcome.and_then(|outcome| Some((RefusalCode::from_number(outcome.code)?, outcome))) {
             let refusal = Refusal::new(code, "an adoption that the log accepts", format!("rejected at position {}", outcome.pos));
@@ -54,7 +54,7 @@ impl Adoption {
             Ok(())
         };
         let late = || Refusal::new(RefusalCode::NotYet, "an adopted app", "this node is behind").retry_after(200);
-        tokio::time::timeout(PATIENCE, arrived).await.unwrap_or_else(|_| Err(late()))
+        tokio::time::timeout(PROPOSAL_TIMEOUT, arrived).await.unwrap_or_else(|_| Err(late()))
     }
 
     /// Author and beacon of an adoption that is due.

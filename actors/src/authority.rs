@@ -25,9 +25,9 @@ use crate::ports::Now;
 /// What it says of itself is kept for this long.
 const ABOUT_KEPT_MS: u64 = 30_000;
 /// Guests asked about at once; each has one question, however many requests wait for it.
-const ASKING_MAX: usize = 1024;
+const QUERIES_MAX: usize = 1024;
 /// How often its health is looked at when nothing else asks.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// What is known of an authority.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -50,21 +50,21 @@ struct Inner {
     authority: Authority,
     images: OsImages,
     now: Now,
-    asking: Mutex<HashMap<BootInfo, Asking>>,
+    asking: Mutex<HashMap<BootInfo, PendingAnswer>>,
     health: Mutex<Health>,
     about: Mutex<Option<(UnixMillis, About)>>,
 }
 
 /// What comes of a question that is out; `None` until then.
-type Asking = watch::Receiver<Option<Result<Allowed, Refusal>>>;
+type PendingAnswer = watch::Receiver<Option<Result<Allowed, Refusal>>>;
 
 /// A question that is out: gone with this, also when its thread ends in a panic.
-struct Out {
+struct InFlightGuard {
     authority: OwnAuthority,
     info: BootInfo,
 }
 
-impl Drop for Out {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         lock(&self.authority.0.asking).remove(&self.info);
     }
@@ -76,13 +76,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// A question about a guest.
 #[derive(Clone)]
-struct Question {
+struct Query {
     info: BootInfo,
     evidence_hash: [u8; 32],
     at_boot: bool,
 }
 
-impl Question {
+impl Query {
     /// `None`: the authority's protocol has no words for this guest.
     fn of(request: &ReleaseRequest, identity: &VerifiedIdentity, image: Option<[u8; 32]>) -> Option<Self> {
         let at_boot = judged_at_boot(request);
@@ -95,7 +95,7 @@ impl Question {
     }
 }
 
-fn wordless() -> Refusal {
+fn unsupported_guest() -> Refusal {
     Refusal::new(RefusalCode::AuthorityDenied, "a platform and an app id that dstack's authorities know", "a guest without")
 }
 
@@ -117,15 +117,15 @@ impl OwnAuthority {
     /// The permit of a yes in its lease. Waits for nothing.
     #[must_use]
     pub fn leased(&self, request: &ReleaseRequest, identity: &VerifiedIdentity) -> Option<Permit> {
-        let question = Question::of(request, identity, self.os_image_hash(identity))?;
+        let query = Query::of(request, identity, self.os_image_hash(identity))?;
         let now = (self.0.now)();
-        let allowed = self.0.authority.leased(Subject::App, &question.info, now)?;
+        let allowed = self.0.authority.leased(Subject::App, &query.info, now)?;
         metrics::authority("lease");
         if allowed.until.since(now) < self.0.authority.lease_ms() / 4 {
             // Beside this request, which nobody waits for.
-            let _renewed = self.question(question.info.clone(), Authority::ask_now);
+            let _renewed = self.query(query.info.clone(), Authority::ask_now);
         }
-        Some(question.permit())
+        Some(query.permit())
     }
 
     /// The permit of the authority's answer.
@@ -133,9 +133,9 @@ impl OwnAuthority {
     /// # Errors
     /// [`RefusalCode::AuthorityDenied`], [`RefusalCode::AuthorityUnavailable`].
     pub async fn permit(&self, request: &ReleaseRequest, identity: &VerifiedIdentity) -> Result<Permit, Refusal> {
-        let question = Question::of(request, identity, self.os_image_hash(identity)).ok_or_else(wordless)?;
-        self.ask(question.info.clone()).await?;
-        Ok(question.permit())
+        let query = Query::of(request, identity, self.os_image_hash(identity)).ok_or_else(unsupported_guest)?;
+        self.ask(query.info.clone()).await?;
+        Ok(query.permit())
     }
 
     /// The gateway that the authority names for a guest that it allows.
@@ -143,7 +143,7 @@ impl OwnAuthority {
     /// # Errors
     /// As [`OwnAuthority::permit`].
     pub async fn gateway(&self, identity: &VerifiedIdentity) -> Result<String, Refusal> {
-        let info = BootInfo::of(identity, self.os_image_hash(identity)).ok_or_else(wordless)?;
+        let info = BootInfo::of(identity, self.os_image_hash(identity)).ok_or_else(unsupported_guest)?;
         if let Some(allowed) = self.0.authority.leased(Subject::App, &info, (self.0.now)()) {
             return Ok(allowed.gateway_app_id);
         }
@@ -183,41 +183,41 @@ impl OwnAuthority {
             {
                 warn!(code = %refusal.code, got = refusal.got, "the authority does not answer: what asks it is refused once its leases end");
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
     async fn ask(&self, info: BootInfo) -> Result<Allowed, Refusal> {
-        let mut asking = self.question(info, Authority::ask)?;
+        let mut asking = self.query(info, Authority::ask)?;
         let answer = asking.wait_for(Option::is_some).await.map_err(|_| internal(&"its thread ended"))?;
         answer.clone().unwrap_or_else(|| Err(internal(&"no answer")))
     }
 
     /// The question about a guest that is out, or a new one on a thread of its own. It goes on when whoever began it does not wait any more.
-    fn question(
+    fn query(
         &self,
         info: BootInfo,
         ask: fn(&Authority, Subject, &BootInfo, UnixMillis) -> Result<Allowed, AuthorityError>,
-    ) -> Result<Asking, Refusal> {
+    ) -> Result<PendingAnswer, Refusal> {
         let mut all = lock(&self.0.asking);
         if let Some(asking) = all.get(&info) {
             metrics::authority("shared");
             return Ok(asking.clone());
         }
-        if all.len() >= ASKING_MAX {
-            let expected = format!("questions about at most {ASKING_MAX} guests at once");
+        if all.len() >= QUERIES_MAX {
+            let expected = format!("questions about at most {QUERIES_MAX} guests at once");
             return Err(Refusal::new(RefusalCode::AuthorityUnavailable, expected, "more").retry_after(1000));
         }
         let (answer, asking) = watch::channel(None);
         all.insert(info.clone(), asking.clone());
         drop(all);
-        let out = Out { authority: self.clone(), info };
+        let guard = InFlightGuard { authority: self.clone(), info };
         tokio::task::spawn_blocking(move || {
-            let this = &out.authority;
-            let asked = ask(&this.0.authority, Subject::App, &out.info, (this.0.now)());
+            let this = &guard.authority;
+            let asked = ask(&this.0.authority, Subject::App, &guard.info, (this.0.now)());
             this.count(&asked);
             // Whoever comes from here on asks anew, or finds the lease.
-            drop(out);
+            drop(guard);
             answer.send_replace(Some(asked.map_err(refusal_of)));
         });
         Ok(asking)

@@ -23,7 +23,7 @@ use self::participation::Participation;
 #[cfg(feature = "insecure-test-export")]
 pub use self::parts::Export;
 use self::parts::propose;
-pub use self::parts::{NodeJudge, Parts, ShareFiles};
+pub use self::parts::{Parts, ShareFiles, VerifyNodeEvidence};
 use crate::ports::read;
 
 /// How often the state is looked at, beside every change.
@@ -91,11 +91,11 @@ impl actix::Supervised for Ceremony {
 /// The state changed: look now.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Look;
+pub struct StateChanged;
 
-impl Handler<Look> for Ceremony {
+impl Handler<StateChanged> for Ceremony {
     type Result = ();
-    fn handle(&mut self, _message: Look, context: &mut Self::Context) {
+    fn handle(&mut self, _message: StateChanged, context: &mut Self::Context) {
         self.poll(context);
     }
 }
@@ -117,7 +117,7 @@ async fn advance(parts: &Parts, participation: &mut Option<Participation>) -> Re
 
 /// Opens an attempt for every root that the cluster lacks: all of them at genesis, later those that its first release did not have.
 async fn open_next(parts: &Parts, observation: &Observation) -> Result<(), Refusal> {
-    let ready = parts.log.leads() && observation.beacon.is_some() && !observation.everyone.is_empty();
+    let ready = parts.log.leads() && observation.beacon.is_some() && !observation.signers.is_empty();
     if observation.missing_roots.is_empty() || !ready || observation.attempts_failed >= ATTEMPTS_UNATTENDED_MAX {
         return Ok(());
     }
@@ -129,8 +129,8 @@ async fn open_next(parts: &Parts, observation: &Observation) -> Result<(), Refus
         attempt: observation.attempts.saturating_add(1),
         t: observation.t,
         roots: observation.missing_roots.clone(),
-        dealers: observation.everyone.clone(),
-        holders: observation.everyone.clone(),
+        dealers: observation.signers.clone(),
+        holders: observation.signers.clone(),
     };
     let roots: Vec<&str> = open.roots.iter().map(|root| root.name()).collect();
     info!(attempt = open.attempt, ?roots, "opening key generation");

@@ -181,7 +181,7 @@ impl Combine {
                 Ok(keys) => return Ok(Served { intent_id, request: own, keys }),
                 Err(Failed::Refused(refusal)) => return Err(refusal),
                 // Somebody lies, or an answer is none: proofs will tell who.
-                Err(Failed::NotAsKnown) => metrics::combined("mismatch"),
+                Err(Failed::CacheMismatch) => metrics::combined("mismatch"),
                 Err(Failed::Culprits(culprits)) => {
                     let named: Vec<u16> = culprits.iter().map(|index| index.0).collect();
                     warn!(%app_id, holders = ?named, "wrong partials: these holders are not asked again for this request");
@@ -214,7 +214,7 @@ enum Failed {
     /// These holders' partials do not belong.
     Culprits(Vec<NodeIndex>),
     /// They do not lead to the outputs that are known.
-    NotAsKnown,
+    CacheMismatch,
     Refused(Refusal),
 }
 
@@ -249,7 +249,7 @@ fn combine(
     for (index, plain) in partials {
         let added = plain.and_then(|plain| combiner.add(&plain).map_err(drop));
         // One that does not open, does not prove, or speaks of another head than the receipt does not belong.
-        if !added.is_ok_and(|group| vouches(&committed, &group, index)) {
+        if !added.is_ok_and(|group| confirms_receipt(&committed, &group, index)) {
             culprits.push(index);
         }
     }
@@ -291,15 +291,15 @@ fn recombine(
         None => {}
     }
     for out in answer.outs.iter().take(usize::from(root.t).saturating_sub(partials.len())) {
-        let plain = open_partial(out, &context, recipient).map_err(|_| Failed::NotAsKnown)?;
+        let plain = open_partial(out, &context, recipient).map_err(|_| Failed::CacheMismatch)?;
         let head = VouchedHead { holder: plain.index, pos: plain.pos, size: plain.size, log_root: plain.log_root };
-        committed.agrees_with(&[head]).map_err(|_| Failed::NotAsKnown)?;
-        partials.push(UnprovenPartial::of(&plain).ok_or(Failed::NotAsKnown)?);
+        committed.agrees_with(&[head]).map_err(|_| Failed::CacheMismatch)?;
+        partials.push(UnprovenPartial::of(&plain).ok_or(Failed::CacheMismatch)?);
     }
     if partials.len() != usize::from(root.t) {
-        return Err(Failed::NotAsKnown);
+        return Err(Failed::CacheMismatch);
     }
-    let outputs = expected.combine(&partials).ok_or(Failed::NotAsKnown)?;
+    let outputs = expected.combine(&partials).ok_or(Failed::CacheMismatch)?;
     metrics::combined("known");
     keys(request, &outputs)
 }
@@ -321,7 +321,7 @@ fn head(group: &AnswerGroup, holder: NodeIndex) -> VouchedHead {
     VouchedHead { holder, pos: group.pos, size: group.size, log_root: group.log_root }
 }
 
-fn vouches(committed: &CommittedIntent, group: &AnswerGroup, holder: NodeIndex) -> bool {
+fn confirms_receipt(committed: &CommittedIntent, group: &AnswerGroup, holder: NodeIndex) -> bool {
     committed.agrees_with(&[head(group, holder)]).is_ok()
 }
 

@@ -32,7 +32,7 @@ pub const SESSIONS_MAX: usize = 4096;
 
 #[derive(Clone)]
 struct Pending {
-    attributed: AuthenticatedAsk,
+    authenticated: AuthenticatedAsk,
     identity: Option<Arc<VerifiedIdentity>>,
 }
 
@@ -95,7 +95,7 @@ impl Holder {
 
     /// With an authority of this node's own; without one, every policy that asks it refuses here.
     #[must_use]
-    pub fn asking(self, authority: Option<OwnAuthority>) -> Self {
+    pub fn with_authority(self, authority: Option<OwnAuthority>) -> Self {
         Self { authority, ..self }
     }
 
@@ -125,10 +125,10 @@ impl Holder {
         let collateral_id = read(&*self.log, |state| state.intents.get(&id).map_or(state.collateral_id, |row| row.collateral_id))?;
         if ask.evidence.is_empty() {
             let needed = || Refusal::new(RefusalCode::NeedEvidence, "evidence judged here before, or sent", "neither");
-            return self.judged(&hash, &collateral_id).map(Some).ok_or_else(needed);
+            return self.cached_identity(&hash, &collateral_id).map(Some).ok_or_else(needed);
         }
         check_evidence_hash(&ask.request, &ask.evidence)?;
-        if let Some(identity) = self.judged(&hash, &collateral_id) {
+        if let Some(identity) = self.cached_identity(&hash, &collateral_id) {
             return Ok(Some(identity));
         }
         let identity = self.verifier.verify(Arc::from(ask.evidence.as_slice()), collateral_id).await?;
@@ -162,13 +162,13 @@ impl Holder {
 
     /// Whether this node met what a request of node `from` rests on before: the evidence and, in legacy mode, the guest's signature. Then
     /// others mostly did too.
-    pub(crate) fn has_met(&self, ask: &Ask, from: NodeIndex) -> bool {
+    pub(crate) fn is_cached(&self, ask: &Ask, from: NodeIndex) -> bool {
         let signed = ask.request.mode != Mode::Legacy || lock(&self.possessed).get(&Possessed::name(ask, from)).is_some();
         signed && lock(&self.sessions).get(&ask.request.evidence_hash).is_some()
     }
 
     /// The verdict on evidence of this hash, while it holds.
-    fn judged(&self, hash: &[u8; 32], collateral_id: &[u8; 32]) -> Option<Arc<VerifiedIdentity>> {
+    fn cached_identity(&self, hash: &[u8; 32], collateral_id: &[u8; 32]) -> Option<Arc<VerifiedIdentity>> {
         let known = lock(&self.sessions).get(hash);
         known.filter(|identity| identity.earliest_expiry() > (self.now)() && identity.collateral_id() == collateral_id)
     }
@@ -190,8 +190,8 @@ impl Holder {
         let identity = self.identify(&ask, from).await?;
         let possessed = self.possessed(&ask, from, None)?;
         (ask.evidence, ask.possession) = (Vec::new(), None);
-        let attributed = self.judge(Arc::new(ask), from, &identity, possessed).await?;
-        self.keep(attributed, identity);
+        let authenticated = self.precheck(Arc::new(ask), from, &identity, possessed).await?;
+        self.keep(authenticated, identity);
         Ok(())
     }
 
@@ -212,7 +212,7 @@ impl Holder {
     ///
     /// # Errors
     /// The first rule broken.
-    pub async fn judge(
+    pub async fn precheck(
         &self,
         ask: Arc<Ask>,
         from: NodeIndex,
@@ -230,21 +230,21 @@ impl Holder {
         &self,
         request: &ReleaseRequest,
         identity: &Option<Arc<VerifiedIdentity>>,
-        judge: impl Fn(Option<&Permit>) -> Result<T, Refusal>,
+        decide: impl Fn(Option<&Permit>) -> Result<T, Refusal>,
     ) -> Result<T, Refusal> {
-        let (Some(authority), Some(identity)) = (&self.authority, identity) else { return judge(None) };
-        match judge(authority.leased(request, identity).as_ref()) {
+        let (Some(authority), Some(identity)) = (&self.authority, identity) else { return decide(None) };
+        match decide(authority.leased(request, identity).as_ref()) {
             Err(refusal) if refusal.code == RefusalCode::AuthorityMissing => {}
-            judged => return judged,
+            decision => return decision,
         }
         let permit = authority.permit(request, identity).await?;
-        judge(Some(&permit))
+        decide(Some(&permit))
     }
 
     /// Keeps a request that was judged here until its `go`.
-    pub fn keep(&self, attributed: AuthenticatedAsk, identity: Option<Arc<VerifiedIdentity>>) {
-        let id = attributed.intent().id();
-        lock(&self.pending).put(id, Pending { attributed, identity });
+    pub fn keep(&self, authenticated: AuthenticatedAsk, identity: Option<Arc<VerifiedIdentity>>) {
+        let id = authenticated.intent().id();
+        lock(&self.pending).put(id, Pending { authenticated, identity });
     }
 
     /// Answers a request whose intent is committed at `go.pos`.
@@ -270,12 +270,12 @@ impl Holder {
     /// Judges what was asked before against its row.
     async fn cleared(&self, go: Go) -> Result<Clearance, Refusal> {
         let pending = lock(&self.pending).get(&go.intent_id);
-        let Some(Pending { attributed, identity }) = pending else {
+        let Some(Pending { authenticated, identity }) = pending else {
             return Err(Refusal::new(RefusalCode::IntentUnknown, "an ask before its go", "none").retry_after(50));
         };
         self.applied(go.pos).await?;
-        let clear = |permit: Option<&Permit>| self.policy.clear(&attributed, &go, identity.as_deref(), permit);
-        self.permitted(&attributed.ask().request, &identity, clear).await
+        let clear = |permit: Option<&Permit>| self.policy.clear(&authenticated, &go, identity.as_deref(), permit);
+        self.permitted(&authenticated.ask().request, &identity, clear).await
     }
 
     async fn applied(&self, pos: u64) -> Result<(), Refusal> {

@@ -32,12 +32,13 @@ pub struct Policy {
 }
 
 impl Policy {
-    fn view<T>(&self, permit: Option<&Permit>, judge: impl FnOnce(HolderView<'_>) -> Result<T, Refusal>) -> Result<T, Refusal> {
+    fn view<T>(&self, permit: Option<&Permit>, decide: impl FnOnce(HolderView<'_>) -> Result<T, Refusal>) -> Result<T, Refusal> {
         let began = Instant::now();
         let now = (self.now)();
         let certified = |pos| self.certified_heads.certifies_beacon(pos);
-        let verdict =
-            read(&*self.log, |state| judge(HolderView { cluster_id: &self.cluster_id, state, now, beacon_certified: &certified, permit }))?;
+        let verdict = read(&*self.log, |state| {
+            decide(HolderView { cluster_id: &self.cluster_id, state, now, beacon_certified: &certified, permit })
+        })?;
         metrics::stage("decide", began.elapsed());
         verdict
     }
@@ -65,12 +66,12 @@ impl Policy {
     /// The first rule broken.
     pub fn clear(
         &self,
-        attributed: &AuthenticatedAsk,
+        authenticated: &AuthenticatedAsk,
         go: &Go,
         identity: Option<&VerifiedIdentity>,
         permit: Option<&Permit>,
     ) -> Result<Clearance, Refusal> {
-        let clearance = self.view(permit, |view| clear(attributed, go, identity, view))?;
+        let clearance = self.view(permit, |view| clear(authenticated, go, identity, view))?;
         let grant = clearance.grant();
         self.tcb_warnings.note(Subject::App(grant.app_id()), grant.tcb_acceptance(), (self.now)());
         Ok(clearance)

@@ -18,8 +18,8 @@ pub type Later<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// The replicated log and the state applied here.
 pub trait Log: Send + Sync {
-    /// Proposes through whoever leads; waits at most `patience`.
-    fn propose(&self, command: Command, patience: Duration) -> Later<Result<CommandAnswer, Refusal>>;
+    /// Proposes through whoever leads; waits at most `timeout`.
+    fn propose(&self, command: Command, timeout: Duration) -> Later<Result<CommandAnswer, Refusal>>;
     /// Shows the state applied here; `None` before genesis. Short: applying waits.
     ///
     /// # Errors
@@ -70,7 +70,7 @@ pub trait Evidence: Send + Sync {
 }
 
 /// Judges foreign evidence with the collateral bundle of that id; guarded against the parser's panics by whoever implements it.
-pub type Judge = Arc<dyn Fn(&[u8], &[u8; 32], UnixMillis) -> Result<Arc<VerifiedIdentity>, Refusal> + Send + Sync>;
+pub type VerifyEvidence = Arc<dyn Fn(&[u8], &[u8; 32], UnixMillis) -> Result<Arc<VerifiedIdentity>, Refusal> + Send + Sync>;
 
 /// The node's clock.
 pub type Now = Arc<dyn Fn() -> UnixMillis + Send + Sync>;

@@ -27,11 +27,11 @@ pub const NAME: &str = "recorder";
 /// Intents that may wait beside the batch in flight.
 pub const QUEUE_MAX: usize = 4096;
 /// How long a proposal may take.
-pub const PATIENCE: Duration = Duration::from_secs(5);
+pub const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long this node may lag behind the leader before the request is refused.
-const APPLY_PATIENCE: Duration = Duration::from_secs(2);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a receipt may lag behind the state: one flush, on a busy disk.
-const POST_PATIENCE: Duration = Duration::from_millis(500);
+const RECEIPT_TIMEOUT: Duration = Duration::from_millis(500);
 
 struct Waiting {
     intent: Intent,
@@ -156,7 +156,7 @@ async fn propose(shared: Arc<Shared>) {
         let began = Instant::now();
         let intents = batch.iter().map(|waiting| (waiting.intent.clone(), waiting.statement_id)).collect();
         let answer = match shared.author.index(&*shared.log) {
-            Ok(index) => shared.log.propose(shared.author.command(index, intents), PATIENCE).await,
+            Ok(index) => shared.log.propose(shared.author.command(index, intents), PROPOSAL_TIMEOUT).await,
             Err(refusal) => Err(refusal),
         };
         metrics::stage("record", began.elapsed());
@@ -233,11 +233,11 @@ async fn receipt_of(log: &dyn Log, receipt_cache: &ReceiptCache, rebuild: &Rebui
     tokio::pin!(posted);
     // The state shows an entry before its leaves are durable and its receipts are posted, a moment later. Only what was posted before a
     // restart has to be rebuilt, which reads the log from its begin.
-    if let Ok(receipt) = tokio::time::timeout(POST_PATIENCE, &mut posted).await {
+    if let Ok(receipt) = tokio::time::timeout(RECEIPT_TIMEOUT, &mut posted).await {
         return receipt;
     }
     if read(log, |state| state.size > pos)? {
         return rebuild(intent).ok_or_else(lagging);
     }
-    tokio::time::timeout(APPLY_PATIENCE, posted).await.unwrap_or_else(|_| Err(lagging()))
+    tokio::time::timeout(APPLY_TIMEOUT, posted).await.unwrap_or_else(|_| Err(lagging()))
 }

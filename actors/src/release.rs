@@ -142,18 +142,18 @@ impl Coordinator {
     ) -> Result<Gathered, Refusal> {
         let from = opener.from();
         // Cheap refusal early, with its explanation: no other holder trusts anything of this. This node's own holder is the same judge.
-        let is_new = !self.holder.has_met(&ask, from);
+        let is_new = !self.holder.is_cached(&ask, from);
         let identity = self.holder.identify(&ask, from).await?;
         let possessed = self.holder.possessed(&ask, from, signature.as_deref())?;
         let evidence = std::mem::take(&mut ask.evidence);
-        let attributed = self.holder.judge(Arc::new(ask), from, &identity, possessed).await?;
+        let authenticated = self.holder.precheck(Arc::new(ask), from, &identity, possessed).await?;
         // Judged, so allowed by this node's authority where nobody registered the app: from here on the state knows it.
-        let request = &attributed.ask().request;
+        let request = &authenticated.ask().request;
         if request.mode != Mode::Env {
             self.adoption.of(request.app_id, AdoptBasis::Booted).await?;
         }
-        let (plan, seats) = self.plan(attributed.ask(), exclude)?;
-        let intent = attributed.intent();
+        let (plan, seats) = self.plan(authenticated.ask(), exclude)?;
+        let intent = authenticated.intent();
         let above = |state: &State| above_rate(state, &intent, state.seats.get(&self.seat)?.index);
         if let Some(wait_ms) = read(&*self.log, above)? {
             return Err(
@@ -163,7 +163,7 @@ impl Coordinator {
         let request = Request {
             intent_id: intent.id(),
             intent,
-            attributed,
+            authenticated,
             evidence,
             signature,
             shown: OnceLock::new(),
@@ -217,7 +217,7 @@ struct Request {
     intent: Intent,
     intent_id: [u8; 32],
     /// Without its evidence.
-    attributed: AuthenticatedAsk,
+    authenticated: AuthenticatedAsk,
     evidence: Vec<u8>,
     /// The guest's, where it called this node.
     signature: Option<Arc<GuestSignature>>,
@@ -233,8 +233,8 @@ struct Request {
 impl Request {
     /// The request as a holder needs it that has not met its evidence.
     fn whole(&self) -> Ask {
-        let ask = self.attributed.ask();
-        let shown = || show(self.signature.as_deref()?, ask, self.attributed.coordinator()).ok();
+        let ask = self.authenticated.ask();
+        let shown = || show(self.signature.as_deref()?, ask, self.authenticated.coordinator()).ok();
         Ask { evidence: self.evidence.clone(), possession: self.shown.get_or_init(shown).clone(), ..ask.clone() }
     }
 
@@ -253,18 +253,18 @@ struct Release {
     started: UnixMillis,
     began: Instant,
     /// What was begun, each with what it comes to.
-    under_way: FuturesUnordered<BoxFuture<'static, Happened>>,
+    under_way: FuturesUnordered<BoxFuture<'static, Event>>,
     /// When time is an input.
     wake_at: BTreeSet<UnixMillis>,
 }
 
 /// An input, and what came with it.
-struct Happened {
+struct Event {
     input: Input,
     own: Option<OwnPartial>,
 }
 
-impl From<Input> for Happened {
+impl From<Input> for Event {
     fn from(input: Input) -> Self {
         Self { input, own: None }
     }
@@ -308,7 +308,7 @@ impl Release {
         let wait = Duration::from_millis(first.since(now));
         tokio::select! {
             biased;
-            Some(Happened { input, own }) = self.under_way.next() => {
+            Some(Event { input, own }) = self.under_way.next() => {
                 self.own = own.or(self.own.take());
                 input
             }
@@ -357,13 +357,13 @@ impl Release {
         let seat = self.seat(index);
         if seat == self.shared.seat {
             // Judged here before anything was recorded.
-            self.shared.holder.keep(self.request.attributed.clone(), self.request.identity.clone());
+            self.shared.holder.keep(self.request.authenticated.clone(), self.request.identity.clone());
             return Some(Input::AskTaken(index));
         }
         let (request, peers) = (Arc::clone(&self.request), Arc::clone(&self.shared.peers));
         let asked = async move {
             // A holder that has judged this evidence needs only its hash.
-            let light = request.attributed.ask();
+            let light = request.authenticated.ask();
             let first = if request.is_new { request.whole().encode() } else { light.encode() };
             match peers.post(seat, PATH_PEER_ASK, first, PEER_TIMEOUT).await {
                 Err(refusal) if refusal.code == RefusalCode::NeedEvidence => {
@@ -389,12 +389,12 @@ impl Release {
                 Err(refusal) if refusal.code == RefusalCode::CollateralChanged => {}
                 other => return other,
             }
-            holder.ask(request.whole(), request.attributed.coordinator()).await?;
+            holder.ask(request.whole(), request.authenticated.coordinator()).await?;
             holder.go_own(go, is_known).await
         };
         self.under_way.push(Box::pin(async move {
             match evaluated.await {
-                Ok(own) => Happened { input: Input::OwnEvaluated(index), own: Some(own) },
+                Ok(own) => Event { input: Input::OwnEvaluated(index), own: Some(own) },
                 Err(refusal) => Input::PartialRefused(index, refusal).into(),
             }
         }));
@@ -425,7 +425,7 @@ impl Release {
             }
             // Collateral was pinned between ask and intent: the holder judges again, with the bundle of the row.
             if own {
-                holder.ask(request.whole(), request.attributed.coordinator()).await?;
+                holder.ask(request.whole(), request.authenticated.coordinator()).await?;
             } else {
                 peers.post(seat, PATH_PEER_ASK, request.whole().encode(), PEER_TIMEOUT).await?;
             }

@@ -20,7 +20,7 @@ use dstack_threshold::share::{CaShare, IdShare, RootShare, ShareId};
 
 pub use self::pairs::Pairs;
 use self::pairs::PairsInUse;
-pub use self::sign::{EcdsaRun, Under};
+pub use self::sign::{EcdsaRun, SharingId};
 use crate::mailbox::{Gate, of_mailbox};
 use crate::metrics;
 use crate::ports::{random, random_secret};

@@ -15,10 +15,10 @@
 //! ```
 
 pub mod claim;
-mod coordinate;
+mod coordinator;
+mod delivery;
+mod pair_renewal;
 pub mod pairwise;
-mod redo;
-mod send;
 pub mod signer;
 mod subject;
 pub mod wire;
@@ -41,25 +41,25 @@ use dstack_threshold::share::has_pairwise_setup;
 use tokio::sync::Mutex as AsyncMutex;
 use tracing::{debug, info, warn};
 
+use self::pair_renewal::PairRenewal;
 use self::pairwise::Setups;
-use self::redo::Redo;
-use self::signer::{Parts, Signer, applied, baseless};
+use self::signer::{Parts, Signer, applied, missing_basis};
 use self::subject::Subject;
 use self::wire::{RoundMessage, RunAsk, ShareAsk};
 use crate::combine::OwnRequest;
 use crate::metrics;
 use crate::ports::read;
 
-const PATIENCE: Duration = Duration::from_secs(8);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(8);
 /// Between two looks at whether the root's certificate is there.
-const KEEP_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// See the module text. Cheap to clone.
 #[derive(Clone)]
 pub struct Signing {
     signer: Arc<Signer>,
     setups: Arc<Setups>,
-    redo: Arc<Redo>,
+    pair_renewal: Arc<PairRenewal>,
     /// Counts this node's attempts; with its index in front no two coordinators name the same run.
     attempts: Arc<AtomicU16>,
     /// One signature of an object at a time.
@@ -73,8 +73,8 @@ impl Signing {
         // Not from 0: a restarted node does not name the runs of its last process again while others remember them.
         let start = u16::try_from((parts.now)().0 / 100 % u64::from(u16::MAX)).unwrap_or(0);
         let attempts = Arc::new(AtomicU16::new(start));
-        let redo = Redo::new(parts.clone(), Arc::clone(&setups));
-        Self { signer: Signer::new(parts), setups, redo, attempts, under_way: Arc::default() }
+        let pair_renewal = PairRenewal::new(parts.clone(), Arc::clone(&setups));
+        Self { signer: Signer::new(parts), setups, pair_renewal, attempts, under_way: Arc::default() }
     }
 
     /// The signature of `object` as the log has it; made now if it has none.
@@ -147,8 +147,8 @@ impl Signing {
         }
         let subject = subject?;
         // What this node refuses for good, no other signs.
-        match self.signer.judge(&subject, claim).await {
-            Ok(false) => return Err(baseless()),
+        match self.signer.verify_basis(&subject, claim).await {
+            Ok(false) => return Err(missing_basis()),
             Err(refusal) if !refusal.code.retryable() => return Err(refusal),
             Ok(true) | Err(_) => {}
         }
@@ -164,7 +164,7 @@ impl Signing {
         let beacon_pos = beacon.ok_or_else(|| Refusal::new(RefusalCode::NotReady, "a beacon", "none yet").retry_after(500))?;
         let mut ask = SignAsk { author, beacon_pos, object: object.clone(), basis, sig: [0; 64] };
         ask.sig = parts.node_key.sign(&ask.signed_bytes(&parts.cluster_id));
-        let answer = parts.log.propose(Command::Sign(ask), PATIENCE).await?;
+        let answer = parts.log.propose(Command::Sign(ask), PROPOSAL_TIMEOUT).await?;
         let outcome = answer.outcomes.first().ok_or_else(|| Refusal::new(RefusalCode::Internal, "an outcome", "none"))?;
         match RefusalCode::from_number(outcome.code) {
             None => Ok(outcome.pos),
@@ -175,7 +175,7 @@ impl Signing {
     /// Proposes the signature; the row as applied here.
     async fn store(&self, object: &SignObject, signed: Signed) -> Result<SignedRow, Refusal> {
         let parts = self.signer.parts();
-        let answer = parts.log.propose(Command::Signed(signed), PATIENCE).await?;
+        let answer = parts.log.propose(Command::Signed(signed), PROPOSAL_TIMEOUT).await?;
         let outcome = answer.outcomes.first().ok_or_else(|| Refusal::new(RefusalCode::Internal, "an outcome", "none"))?;
         let refused = RefusalCode::from_number(outcome.code);
         // Of two coordinators one is the first; the other finds its row.
@@ -196,8 +196,8 @@ impl Signing {
     pub async fn answer(&self, from: NodeIndex, path: &str, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         match path {
             PATH_PEER_SIGN_SETUP => self.setups.receive(from, body).await,
-            PATH_PEER_SIGN_PAIR => self.redo.answer(from, body),
-            PATH_PEER_SIGN_PAIR_DONE => self.redo.is_done(from, body),
+            PATH_PEER_SIGN_PAIR => self.pair_renewal.answer(from, body),
+            PATH_PEER_SIGN_PAIR_DONE => self.pair_renewal.is_done(from, body),
             PATH_PEER_SIGN_COMMIT => self.signer.commit(from, RunAsk::decode(body)?).await,
             PATH_PEER_SIGN_SHARE => self.signer.share(from, ShareAsk::decode(body)?).await,
             PATH_PEER_SIGN_RUN => self.signer.run(from, RunAsk::decode(body)?).await,
@@ -231,7 +231,7 @@ impl Signing {
 
     /// Makes anew the secrets of pairs that are missing, for the life of the node.
     pub async fn keep_pairs(self) {
-        self.redo.keep().await;
+        self.pair_renewal.keep().await;
     }
 
     /// Runs under way at this node.
@@ -248,15 +248,15 @@ impl Signing {
             if self.signer.parts().log.leads() && self.lacks(&object) {
                 match self.sign(object).await {
                     Ok(row) => info!(pos = row.pos, "the cluster's root certificate is signed"),
-                    Err(_) => tokio::time::sleep(KEEP_EVERY).await,
+                    Err(_) => tokio::time::sleep(CHECK_INTERVAL).await,
                 }
             }
-            let changed = tokio::time::timeout(KEEP_EVERY, applied.changed()).await;
+            let changed = tokio::time::timeout(CHECK_INTERVAL, applied.changed()).await;
             if matches!(changed, Ok(Err(_))) {
                 return;
             }
             // The log changes many times a second while the cluster works.
-            tokio::time::sleep(KEEP_EVERY / 4).await;
+            tokio::time::sleep(CHECK_INTERVAL / 4).await;
         }
     }
 

@@ -24,14 +24,14 @@ pub enum Subject {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Seen {
-    standing: TcbAcceptance,
+struct Warning {
+    acceptance: TcbAcceptance,
     at: UnixMillis,
 }
 
 /// See the module text.
 #[derive(Debug, Default)]
-pub struct TcbWarnings(Mutex<BTreeMap<Subject, Seen>>);
+pub struct TcbWarnings(Mutex<BTreeMap<Subject, Warning>>);
 
 /// How many stand in one way, of apps and of nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -45,23 +45,23 @@ pub struct Counts {
 impl TcbWarnings {
     /// Notes what was judged at `now`. What is current is not kept, and a worse standing stays until it was not seen for two hours:
     /// an app has many instances.
-    pub fn note(&self, subject: Subject, standing: TcbAcceptance, now: UnixMillis) {
-        if standing == TcbAcceptance::Current {
+    pub fn note(&self, subject: Subject, acceptance: TcbAcceptance, now: UnixMillis) {
+        if acceptance == TcbAcceptance::Current {
             return;
         }
         let mut seen = self.seen(now);
-        let before = seen.get(&subject).map(|seen| seen.standing);
+        let before = seen.get(&subject).map(|seen| seen.acceptance);
         let full = before.is_none() && matches!(subject, Subject::App(_)) && seen.len() >= APPS_MAX;
-        if full || before.is_some_and(|before| worse(before, standing)) {
+        if full || before.is_some_and(|before| worse(before, acceptance)) {
             return;
         }
-        seen.insert(subject, Seen { standing, at: now });
+        seen.insert(subject, Warning { acceptance, at: now });
         drop(seen);
-        if before == Some(standing) {
+        if before == Some(acceptance) {
             return;
         }
         let who = name(subject);
-        match standing.grace_until() {
+        match acceptance.grace_until() {
             None => tracing::warn!(who, "tcb is not up to date, and allowed by policy"),
             Some(UnixMillis(grace_until_ms)) => {
                 tracing::warn!(who, grace_until_ms, "tcb is out of date: refused when its grace ends; update the machine's firmware");
@@ -72,13 +72,13 @@ impl TcbWarnings {
     /// Those that are not current, in order.
     pub fn listed(&self, now: UnixMillis) -> Vec<(Subject, TcbAcceptance)> {
         let seen = self.seen(now);
-        seen.iter().map(|(subject, seen)| (*subject, seen.standing)).collect()
+        seen.iter().map(|(subject, seen)| (*subject, seen.acceptance)).collect()
     }
 
-    /// How many stand as `standing` is named.
-    pub fn count(&self, standing: &str, now: UnixMillis) -> Counts {
+    /// How many stand as `acceptance` is named.
+    pub fn count(&self, acceptance: &str, now: UnixMillis) -> Counts {
         let mut counts = Counts::default();
-        for (subject, _) in self.seen(now).iter().filter(|(_, seen)| seen.standing.name() == standing) {
+        for (subject, _) in self.seen(now).iter().filter(|(_, seen)| seen.acceptance.name() == acceptance) {
             let counter = match subject {
                 Subject::App(_) => &mut counts.apps,
                 Subject::Node(_) => &mut counts.nodes,
@@ -88,7 +88,7 @@ impl TcbWarnings {
         counts
     }
 
-    fn seen(&self, now: UnixMillis) -> MutexGuard<'_, BTreeMap<Subject, Seen>> {
+    fn seen(&self, now: UnixMillis) -> MutexGuard<'_, BTreeMap<Subject, Warning>> {
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         seen.retain(|_, seen| now.since(seen.at) <= SEEN_MS_MAX);
         seen
@@ -104,7 +104,7 @@ fn name(subject: Subject) -> String {
 
 /// Whether `one` needs more attention than `other`.
 fn worse(one: TcbAcceptance, other: TcbAcceptance) -> bool {
-    let rank = |standing: TcbAcceptance| match standing {
+    let rank = |acceptance: TcbAcceptance| match acceptance {
         TcbAcceptance::Current => (0, 0),
         TcbAcceptance::Warn => (1, 0),
         TcbAcceptance::Grace { until } => (2, u64::MAX - until.0),

@@ -11,13 +11,13 @@ use dstack_protocol::Refusal;
 
 use crate::mailbox::{Gate, of_mailbox};
 use crate::metrics;
-use crate::ports::{Judge, Now};
+use crate::ports::{Now, VerifyEvidence};
 
 const NAME: &str = "verifier";
 
 /// One thread of the pool.
 struct Verifier {
-    judge: Judge,
+    verify_evidence: VerifyEvidence,
     now: Now,
 }
 
@@ -38,7 +38,7 @@ impl Handler<Verify> for Verifier {
 
     fn handle(&mut self, message: Verify, _context: &mut Self::Context) -> Self::Result {
         let began = Instant::now();
-        let verdict = (self.judge)(&message.evidence, &message.collateral_id, (self.now)());
+        let verdict = (self.verify_evidence)(&message.evidence, &message.collateral_id, (self.now)());
         metrics::stage("verify", began.elapsed());
         verdict
     }
@@ -54,8 +54,9 @@ pub struct VerifierPool {
 impl VerifierPool {
     /// Starts `threads` threads with room for `capacity` pieces of evidence, waiting ones included. Inside an actix system.
     #[must_use]
-    pub fn start(threads: usize, capacity: usize, judge: Judge, now: Now) -> Self {
-        let address = SyncArbiter::start(threads.max(1), move || Verifier { judge: Arc::clone(&judge), now: Arc::clone(&now) });
+    pub fn start(threads: usize, capacity: usize, verify_evidence: VerifyEvidence, now: Now) -> Self {
+        let address =
+            SyncArbiter::start(threads.max(1), move || Verifier { verify_evidence: Arc::clone(&verify_evidence), now: Arc::clone(&now) });
         Self { address, gate: Gate::new(NAME, capacity) }
     }
 

@@ -141,7 +141,7 @@ impl World {
 }
 
 #[test]
-fn each_holder_asks_its_own_and_a_coordinator_whose_authority_says_yes_opens_nothing_alone() {
+fn approval_by_the_coordinators_authority_alone_releases_nothing() {
     run(async {
         let w = World::registered();
         assert_eq!(w.code().await, None);
@@ -249,7 +249,7 @@ fn a_lease_in_use_is_renewed_beside_the_request_that_finds_it_old() {
 }
 
 #[test]
-fn an_app_that_only_the_authority_knows_is_adopted_once_it_said_yes() {
+fn an_unregistered_app_is_adopted_once_the_authority_allows_it() {
     run(async {
         let w = World::delegated();
         w.forget_app(&[1, 2, 3]);
@@ -274,7 +274,7 @@ fn an_app_that_only_the_authority_knows_is_adopted_once_it_said_yes() {
 }
 
 #[test]
-fn the_certificates_guest_is_judged_as_it_had_booted() {
+fn a_certificate_request_is_authorized_by_the_guests_boot_state() {
     run(async {
         let w = World::registered();
         w.served(vec![KeyRequest::new(KeyClass::P256, vec![]).unwrap()]).await.unwrap();
@@ -287,12 +287,12 @@ fn the_certificates_guest_is_judged_as_it_had_booted() {
 }
 
 #[test]
-fn an_os_image_is_what_boot_registers_say_and_never_the_guests_word() {
+fn the_os_image_comes_from_boot_registers_and_never_from_the_guest() {
     run(async {
         // A guest measures what its KMS told it, or what it likes: an OS of anybody's make can say that it is the allowed one.
-        let saying =
+        let measuring =
             |payload: &'static [u8]| move |cluster: &Cluster| Client::legacy_after(cluster, "guest", &[("os-image-hash", payload)]);
-        let liar = World::of(saying(&IMAGE), &OsImages::new()).with_policy();
+        let liar = World::of(measuring(&IMAGE), &OsImages::new()).with_policy();
         let refusal = liar.served(liar.disk()).await.unwrap_err();
         assert_eq!((refusal.code, refusal.got.as_str()), (RefusalCode::AuthorityDenied, "OS image is not allowed"));
         assert_eq!(liar.authorities[0].asked()[0]["osImageHash"], "");
@@ -301,7 +301,7 @@ fn an_os_image_is_what_boot_registers_say_and_never_the_guests_word() {
         assert_eq!(liar.code().await, Some(RefusalCode::OsImageUnknown));
         // What it says matters as little where its registers are known; upstream's guests measure nothing where they were told nothing.
         for payload in [&b""[..], &[9; 32], &[9; 31]] {
-            let w = World::of(saying(payload), &known_images()).with_policy();
+            let w = World::of(measuring(payload), &known_images()).with_policy();
             assert_eq!(w.code().await, None, "{payload:?}");
             assert_eq!(w.authorities[0].asked()[0]["osImageHash"], w.info.os_image_hash.as_str());
         }
@@ -309,14 +309,14 @@ fn an_os_image_is_what_boot_registers_say_and_never_the_guests_word() {
 }
 
 #[test]
-fn a_claim_to_a_key_is_judged_with_the_signers_own_authority() {
+fn a_claim_to_a_key_is_checked_with_the_signers_own_authority() {
     run(async {
         let w = World::registered();
         let claim = w.guest.claim(&w.cluster, &AppKey::generate()).encode();
         let verdict = |authority: Option<OwnAuthority>| {
-            let judge = claim::judge(w.cluster.id, w.nodes[0].log.clone(), w.nodes[0].verifier.clone(), authority);
+            let verify = claim::verifier(w.cluster.id, w.nodes[0].log.clone(), w.nodes[0].verifier.clone(), authority);
             let claim = claim.clone();
-            async move { judge(claim).await.map_err(|refusal| refusal.code) }
+            async move { verify(claim).await.map_err(|refusal| refusal.code) }
         };
         assert_eq!(verdict(None).await, Err(RefusalCode::AuthorityMissing));
         assert_eq!(verdict(w.nodes[0].holder.authority().cloned()).await, Ok(()));

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 
 use dstack_actors::mailbox::FULL_RETRY_MS;
-use dstack_actors::ports::Judge;
+use dstack_actors::ports::VerifyEvidence;
 use dstack_actors::share_holder::ShareHolderPool;
 use dstack_actors::verifier::VerifierPool;
 use dstack_protocol::genesis::collateral_id;
@@ -20,13 +20,13 @@ use dstack_threshold::share::ShareId;
 
 /// A door in front of a judge.
 #[derive(Default)]
-struct Door {
+struct Latch {
     open: Mutex<bool>,
     moved: Condvar,
     waiting: AtomicUsize,
 }
 
-impl Door {
+impl Latch {
     fn pass(&self) {
         self.waiting.fetch_add(1, Ordering::SeqCst);
         let mut open = self.open.lock().unwrap();
@@ -50,14 +50,14 @@ fn a_full_verifier_refuses_early_and_recovers() {
     run(async {
         let cluster = Cluster::new(3, 0);
         let client = Client::new(&cluster, "guest");
-        let door = Arc::new(Door::default());
-        let (judge, before) = (cluster.judge(), Arc::clone(&door));
-        let behind_a_door: Judge = Arc::new(move |evidence, collateral_id, now| {
+        let latch = Arc::new(Latch::default());
+        let (verify, before) = (cluster.judge(), Arc::clone(&latch));
+        let blocking: VerifyEvidence = Arc::new(move |evidence, collateral_id, now| {
             before.pass();
-            judge(evidence, collateral_id, now)
+            verify(evidence, collateral_id, now)
         });
         let now = dstack_test_cluster::TestNow::at(cluster.born);
-        let pool = VerifierPool::start(1, 2, behind_a_door, now.port());
+        let pool = VerifierPool::start(1, 2, blocking, now.port());
         let evidence: Arc<[u8]> = Arc::from(client.evidence.as_slice());
         let id = collateral_id(cluster.roots.bundle());
         let running: Vec<_> = (0..2)
@@ -69,13 +69,13 @@ fn a_full_verifier_refuses_early_and_recovers() {
         until("both to enter", || (pool.free() == 0).then_some(())).await;
         overloaded(pool.verify(Arc::clone(&evidence), id).await);
         overloaded(pool.verify(Arc::clone(&evidence), id).await);
-        door.open();
+        latch.open();
         for task in running {
             assert_eq!(task.await.unwrap().unwrap().app_id(), Some(dstack_test_cluster::cluster::APP));
         }
         assert_eq!(pool.free(), 2);
         pool.verify(Arc::clone(&evidence), id).await.unwrap();
-        assert_eq!(door.waiting.load(Ordering::SeqCst), 3, "refused evidence was never judged");
+        assert_eq!(latch.waiting.load(Ordering::SeqCst), 3, "refused evidence was never judged");
         let mut forged = client.evidence.clone();
         let middle = forged.len() / 2;
         forged[middle] ^= 1;

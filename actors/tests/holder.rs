@@ -164,7 +164,7 @@ fn evidence_of_another_session_is_refused() {
 }
 
 #[test]
-fn wishes_beyond_the_identity_are_refused() {
+fn key_requests_beyond_the_identity_are_refused() {
     run(async {
         let w = World::new();
         let other_app = AppId([3; 20]);
@@ -217,7 +217,7 @@ fn an_intent_that_differs_from_the_request_gets_nothing() {
         other[3].app_id = AppId([3; 20]);
         assert_eq!(w.cluster.set_policy(AppId([3; 20])), None);
         let identity = w.holder().identify(&ask, NodeIndex(0)).await.unwrap();
-        let signed = w.holder().judge(Arc::new(ask), NodeIndex(0), &identity, None).await.unwrap();
+        let signed = w.holder().precheck(Arc::new(ask), NodeIndex(0), &identity, None).await.unwrap();
         for intent in other {
             let go = w.commit(&intent);
             assert_eq!(w.refused_go(go).await.code, RefusalCode::IntentUnknown, "its id is not that of an ask");
@@ -331,7 +331,7 @@ fn evidence_is_asked_for_until_it_is_known_and_again_when_it_has_expired() {
 }
 
 #[test]
-fn a_beacon_counts_only_with_its_certificate() {
+fn a_beacon_counts_only_with_a_cosigned_tree_head() {
     run(async {
         let w = World::new();
         let go = w.asked().await;
@@ -347,7 +347,7 @@ fn a_beacon_counts_only_with_its_certificate() {
 }
 
 #[test]
-fn a_node_without_a_share_says_so() {
+fn a_node_without_a_share_reports_it() {
     run(async {
         let (cluster, _) = Cluster::with_root(3);
         let client = Client::new(&cluster, "guest");

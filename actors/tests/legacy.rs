@@ -162,8 +162,8 @@ fn a_silent_peer_costs_one_delay_and_a_liar_is_replaced() {
             let peers = InProcess::measured(w.peers(&[(2, manner)]), &[(2, 1), (3, 5)]);
             assert_eq!(bytes(&w.served(1, peers.clone()).await.unwrap()), honest);
             assert_eq!(w.cluster.log.size(), size + 2, "the same request again: recorded once");
-            let told = peers.reached(PATH_PEER_GO);
-            assert!(told.contains(&Seat(2)) && told.contains(&Seat(3)), "{told:?}");
+            let sent_go = peers.reached(PATH_PEER_GO);
+            assert!(sent_go.contains(&Seat(2)) && sent_go.contains(&Seat(3)), "{sent_go:?}");
         }
         // Nobody is left to take its place.
         let manners = [(2, Manner::Honest(Arc::clone(&liar.holder))), (3, Manner::Refuses(RefusalCode::ShuttingDown))];
@@ -199,10 +199,10 @@ fn known_outputs_are_compared_and_a_liar_is_named_one_round_later() {
             combine.coordinator = w.nodes[0].coordinator(peers.clone(), 8);
             assert_eq!(bytes(&served(&combine).await), first);
             assert_eq!(w.cluster.log.size(), size + 2, "the same request: recorded once");
-            let told = peers.reached(PATH_PEER_GO);
-            let to = |seat| told.iter().filter(|reached| **reached == Seat(seat)).count();
+            let sent_go = peers.reached(PATH_PEER_GO);
+            let to = |seat| sent_go.iter().filter(|reached| **reached == Seat(seat)).count();
             // Twice or more, but where the machine was so busy that seat 3 had answered before it was asked again.
-            assert!(to(2) >= 1 && to(3) >= 1, "{told:?}");
+            assert!(to(2) >= 1 && to(3) >= 1, "{sent_go:?}");
         }
         // A key that is not known is proven: this node cannot tell it from memory.
         let key_requests = vec![KeyRequest::new(KeyClass::P256, vec![]).unwrap()];
@@ -342,7 +342,7 @@ fn evidence_is_taken_for_a_day_after_the_log_first_saw_it() {
 }
 
 #[test]
-fn a_node_that_tells_the_log_of_other_evidence_gets_no_partial() {
+fn a_node_that_records_other_evidence_gets_no_partial() {
     run(async {
         let w = World::new(3);
         let ask = w.ask();

@@ -125,7 +125,7 @@ fn a_full_queue_refuses_early_and_recovers() {
 }
 
 #[test]
-fn an_unknown_outcome_is_told_and_a_retry_is_recorded_once() {
+fn an_unknown_outcome_is_reported_and_a_retry_is_recorded_once() {
     run(async {
         let (cluster, _) = Cluster::with_root(3);
         let recorder = start(&cluster);
@@ -182,7 +182,7 @@ fn after_a_restart_receipts_come_from_the_audit_log() {
 }
 
 #[test]
-fn a_node_without_the_leaf_says_that_it_is_behind() {
+fn a_node_without_the_leaf_reports_that_it_is_behind() {
     run(async {
         let (cluster, _) = Cluster::with_root(3);
         let amnesiac = Recorder::new(cluster.author(1), cluster.log.node(true), Arc::new(ReceiptCache::default()), Arc::new(|_| None));

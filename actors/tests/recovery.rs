@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use dstack_actors::ports::Judge;
+use dstack_actors::ports::VerifyEvidence;
 use dstack_actors::share_holder::ShareHolderPool;
 use dstack_actors::tcb_warnings::Subject;
 use dstack_attest::{CollateralBundle, TcbAcceptance, TcbPolicy, TrustRoots, VerifyContext, verify};
@@ -22,7 +22,7 @@ use dstack_testkit::tdx::{CollateralSpec, bundle_json};
 const DAY_S: u64 = 86_400;
 
 /// Pins the collateral after a recovery of `recovery_s` and judges with it; policies decide about the status, as on a node.
-fn judge(cluster: &Cluster, recovery_s: u64) -> Judge {
+fn verifier_after_recovery(cluster: &Cluster, recovery_s: u64) -> VerifyEvidence {
     let roots = TrustRoots::none().with_software_root(cluster.roots.tdx_root_der()).unwrap();
     let spec = CollateralSpec::new(cluster.roots.validity()).recovered(recovery_s, "SOFTWARE-SA-00009");
     let loose = CollateralBundle::parse(&bundle_json(&[cluster.roots.collateral(&spec).unwrap()])).unwrap();
@@ -43,10 +43,10 @@ fn an_app_goes_on_until_its_grace_ends() {
         let (cluster, shares) = Cluster::with_root(3);
         // The recovery is ten days old, but the log learns of it only now: the grace begins here, and lasts a minute.
         let until = cluster.log_time().plus_ms(60_000);
-        let judge = judge(&cluster, cluster.log_time().0 / 1000 - 10 * DAY_S);
+        let verify_evidence = verifier_after_recovery(&cluster, cluster.log_time().0 / 1000 - 10 * DAY_S);
         let held = ShareHolderPool::start(1, 64, cluster.id);
         held.install(copy(&shares[0]));
-        let node = Node::with(&cluster, 1, held, judge, 64);
+        let node = Node::with(&cluster, 1, held, verify_evidence, 64);
         let client = Client::new(&cluster, "guest");
 
         let ask = async |client: &Client| -> Result<(), Refusal> {
@@ -84,7 +84,7 @@ fn an_app_goes_on_until_its_grace_ends() {
 }
 
 #[test]
-fn a_holder_judges_with_the_collateral_of_the_row() {
+fn a_holder_verifies_with_the_collateral_of_the_row() {
     run(async {
         let (cluster, shares) = Cluster::with_root(3);
         let roots = TrustRoots::none().with_software_root(cluster.roots.tdx_root_der()).unwrap();
@@ -94,14 +94,14 @@ fn a_holder_judges_with_the_collateral_of_the_row() {
         let second = CollateralBundle::compose(loose.tdx_platforms(), loose.x509()).unwrap();
         let (first_id, second_id) = (*first.id(), *second.id());
         let pin = Pin { dropped: Vec::new(), bundle: second.bytes().to_vec() };
-        let judge: Judge = Arc::new(move |evidence, collateral_id, now| {
+        let verify_evidence: VerifyEvidence = Arc::new(move |evidence, collateral_id, now| {
             let collateral = [&first, &second].into_iter().find(|bundle| bundle.id() == collateral_id).unwrap();
             let identity = verify(evidence, &VerifyContext { now, roots: &roots, collateral, tcb: &TcbPolicy::default() });
             identity.map(Arc::new).map_err(|error| Refusal::new(RefusalCode::EvidenceInvalid, "evidence that verifies", error.to_string()))
         });
         let held = ShareHolderPool::start(1, 64, cluster.id);
         held.install(copy(&shares[0]));
-        let node = Node::with(&cluster, 1, held, judge, 64);
+        let node = Node::with(&cluster, 1, held, verify_evidence, 64);
         let client = Client::new(&cluster, "guest");
         let committed = |intent: &dstack_protocol::release::Intent| {
             let pos = cluster.log.apply(&cluster.recorded(intent, None)).outcomes[0].pos;

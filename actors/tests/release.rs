@@ -183,16 +183,16 @@ fn holders_that_take_the_ask_and_never_answer_cost_one_delay_together() {
     run(async {
         let w = World::new(7);
         // 4 of 7: the node itself, and of the three nearest others two that never answer.
-        let dumb = Manner::Dawdles(Duration::from_secs(60));
+        let stalled = Manner::Dawdles(Duration::from_secs(60));
         let near: Vec<(u16, u64)> = (2..=7).map(|seat| (seat, u64::from(seat))).collect();
-        let peers = InProcess::measured(w.peers(&[(2, dumb.clone()), (3, dumb)]), &near);
+        let peers = InProcess::measured(w.peers(&[(2, stalled.clone()), (3, stalled)]), &near);
         let began = Instant::now();
         w.release(peers.clone(), &[]).await.unwrap();
         let took = began.elapsed();
         assert!(took >= HEDGE_AFTER_FIRST && took < Duration::from_secs(2), "{took:?}");
-        let mut told = peers.reached(PATH_PEER_GO);
-        told.sort_unstable();
-        assert_eq!(told, [2, 3, 4, 5, 6].map(Seat), "one more for each that is late; the last one rests");
+        let mut sent_go = peers.reached(PATH_PEER_GO);
+        sent_go.sort_unstable();
+        assert_eq!(sent_go, [2, 3, 4, 5, 6].map(Seat), "one more for each that is late; the last one rests");
     });
 }
 
@@ -235,7 +235,7 @@ fn a_wrong_partial_is_named_and_dropped_and_the_keys_are_served() {
 }
 
 #[test]
-fn a_release_that_this_node_can_tell_to_fail_records_nothing() {
+fn a_release_that_fails_the_precheck_records_nothing() {
     run(async {
         let w = World::new(3);
         let peers = InProcess::new(w.peers(&[]));

@@ -50,14 +50,14 @@ pub(super) async fn take_part(
         return join(parts, participation, observation, attempt, index).await;
     };
     let Some(own) = participation.as_mut().filter(|own| own.attempt == attempt.open.attempt) else {
-        return after_a_restart(parts, observation, attempt, &runs, index).await;
+        return resume_after_restart(parts, observation, attempt, &runs, index).await;
     };
     if own.joins_verified.is_none() {
-        let judged = judge_joins(parts, attempt).await;
-        if let Err(refusal) = &judged {
+        let verified = verify_joins(parts, attempt).await;
+        if let Err(refusal) = &verified {
             error!(code = %refusal.code, expected = refusal.expected, got = refusal.got, "a Join is rejected: no Ready from this node");
         }
-        own.joins_verified = Some(judged);
+        own.joins_verified = Some(verified);
     }
     for run in runs.iter().filter(|run| run.has_pairwise_setup()) {
         // In the background, beside commits and deals.
@@ -160,7 +160,7 @@ fn seal(parts: &Parts, run: &RootRun, participant: &RootParticipant) -> Result<(
 
 /// This process knows nothing of the attempt, so it is another than the one that joined. Of a run that it declared Ready it needs the
 /// sealed share: where that is gone, it says so, and the attempt ends instead of making a root with a holder less.
-async fn after_a_restart(
+async fn resume_after_restart(
     parts: &Parts,
     observation: &Observation,
     attempt: &AttemptRow,
@@ -246,7 +246,7 @@ async fn evidence(parts: &Parts, report_data: [u8; 64]) -> Result<Vec<u8>, Refus
 }
 
 /// threshold.md §3: every node verifies every Join; who rejects one posts no Ready.
-async fn judge_joins(parts: &Parts, attempt: &AttemptRow) -> Result<(), Refusal> {
+async fn verify_joins(parts: &Parts, attempt: &AttemptRow) -> Result<(), Refusal> {
     let bindings = read(&*parts.log, |state| {
         attempt
             .joins
@@ -262,9 +262,9 @@ async fn judge_joins(parts: &Parts, attempt: &AttemptRow) -> Result<(), Refusal>
     if bindings.len() != attempt.open.holders.len() {
         return Err(Refusal::new(RefusalCode::NotAdmitted, "a Join of every holder's seat", bindings.len().to_string()));
     }
-    let judge = Arc::clone(&parts.judge);
-    let judged = tokio::task::spawn_blocking(move || {
-        bindings.iter().try_for_each(|(seat, evidence, report_data)| judge(*seat, evidence, report_data))
+    let verify_node = Arc::clone(&parts.verify_node);
+    let verified = tokio::task::spawn_blocking(move || {
+        bindings.iter().try_for_each(|(seat, evidence, report_data)| verify_node(*seat, evidence, report_data))
     });
-    judged.await.map_err(|error| Refusal::new(RefusalCode::Internal, "a judgement", error.to_string()))?
+    verified.await.map_err(|error| Refusal::new(RefusalCode::Internal, "a judgement", error.to_string()))?
 }

@@ -34,7 +34,7 @@ pub(super) struct Observation {
     /// The latest beacon.
     pub(super) beacon: Option<(u64, [u8; 32])>,
     /// Indices of all signers in force.
-    pub(super) everyone: Vec<NodeIndex>,
+    pub(super) signers: Vec<NodeIndex>,
     /// Threshold of new roots.
     pub(super) t: u16,
     /// Algorithm of root `ca`.
@@ -108,7 +108,7 @@ pub(super) fn observe(parts: &Parts, state: &State) -> Observation {
         missing_roots: missing_roots(state),
         new_epoch: epoch_of_new_roots(state),
         beacon: view::latest_beacon(state).map(|(pos, row)| (pos, row.value)),
-        everyone: view::signers(state).map(|signers| signers.keys.into_keys().collect()).unwrap_or_default(),
+        signers: view::signers(state).map(|signers| signers.keys.into_keys().collect()).unwrap_or_default(),
         t: state.genesis.t,
         ca: state.genesis.ca_algorithm,
         seats: state.seats.iter().map(|(seat, row)| (row.index, *seat)).collect(),

@@ -18,7 +18,7 @@ use crate::signing::pairwise::Setups;
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Judges the evidence in another node's Join: who it is, what it measures, that it binds `report_data`.
-pub type NodeJudge = Arc<dyn Fn(Seat, &[u8], &[u8; 64]) -> Result<(), Refusal> + Send + Sync>;
+pub type VerifyNodeEvidence = Arc<dyn Fn(Seat, &[u8], &[u8; 64]) -> Result<(), Refusal> + Send + Sync>;
 
 /// Receives a dealer constant of a root.
 #[cfg(feature = "insecure-test-export")]
@@ -49,7 +49,7 @@ pub struct Parts {
     /// This node's device.
     pub evidence: Arc<dyn Evidence>,
     /// Judges other nodes.
-    pub judge: NodeJudge,
+    pub verify_node: VerifyNodeEvidence,
     /// Takes the shares into use.
     pub shares: ShareHolderPool,
     /// Shares at rest.

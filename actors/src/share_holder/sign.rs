@@ -21,7 +21,7 @@ pub type EcdsaRun = Box<dyn Rounds<Output = EcdsaSignature> + Send>;
 
 /// Which sharing a run is made under.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Under {
+pub struct SharingId {
     /// The root.
     pub root: RootTag,
     /// Its generation.
@@ -47,7 +47,7 @@ fn of_ecdsa(error: &EcdsaError) -> Refusal {
 #[derive(Message)]
 #[rtype(result = "Result<(Nonces, Vec<u8>), Refusal>")]
 struct FrostCommit {
-    under: Under,
+    sharing: SharingId,
     run: Run,
 }
 
@@ -55,7 +55,7 @@ impl Handler<FrostCommit> for ShareHolder {
     type Result = Result<(Nonces, Vec<u8>), Refusal>;
 
     fn handle(&mut self, message: FrostCommit, _context: &mut Self::Context) -> Self::Result {
-        let share = self.ca_share(message.under)?;
+        let share = self.ca_share(message.sharing)?;
         let CaShare::Ed25519(share) = &*share else { return Err(other_algorithm()) };
         frost::commit(share.engine(), &message.run, random_secret()?).map_err(|error| of_frost(&error))
     }
@@ -65,7 +65,7 @@ impl Handler<FrostCommit> for ShareHolder {
 #[derive(Message)]
 #[rtype(result = "Result<Vec<u8>, Refusal>")]
 struct FrostShare {
-    under: Under,
+    sharing: SharingId,
     nonces: Nonces,
     run: Run,
     message: Vec<u8>,
@@ -76,7 +76,7 @@ impl Handler<FrostShare> for ShareHolder {
     type Result = Result<Vec<u8>, Refusal>;
 
     fn handle(&mut self, message: FrostShare, _context: &mut Self::Context) -> Self::Result {
-        let share = self.ca_share(message.under)?;
+        let share = self.ca_share(message.sharing)?;
         let CaShare::Ed25519(share) = &*share else { return Err(other_algorithm()) };
         frost::sign_share(share.engine(), message.nonces, &message.run, &message.message, &message.package)
             .map_err(|error| of_frost(&error))
@@ -87,7 +87,7 @@ impl Handler<FrostShare> for ShareHolder {
 #[derive(Message)]
 #[rtype(result = "Result<(EcdsaRun, Vec<Outgoing>), Refusal>")]
 struct EcdsaBegin {
-    under: Under,
+    sharing: SharingId,
     run: Run,
     digest: [u8; 32],
 }
@@ -96,11 +96,11 @@ impl Handler<EcdsaBegin> for ShareHolder {
     type Result = Result<(EcdsaRun, Vec<Outgoing>), Refusal>;
 
     fn handle(&mut self, message: EcdsaBegin, _context: &mut Self::Context) -> Self::Result {
-        let EcdsaBegin { under, run, digest } = message;
-        match under.root {
+        let EcdsaBegin { sharing, run, digest } = message;
+        match sharing.root {
             RootTag::Prf => Err(other_algorithm()),
             RootTag::Ca => {
-                let share = self.ca_share(under)?;
+                let share = self.ca_share(sharing)?;
                 let CaShare::P256(share) = &*share else { return Err(other_algorithm()) };
                 let shares = reading(&self.shares);
                 let Some(Pairs::Ca(pairs)) = &shares.pairs.ca else { return Err(no_pairs()) };
@@ -108,7 +108,7 @@ impl Handler<EcdsaBegin> for ShareHolder {
             }
             RootTag::Id => {
                 let share = reading(&self.shares).id.clone().ok_or_else(no_share)?;
-                check(under, share.id())?;
+                check(sharing, share.id())?;
                 let shares = reading(&self.shares);
                 let Some(Pairs::Id(pairs)) = &shares.pairs.id else { return Err(no_pairs()) };
                 begin(share.engine(), pairs, &run, digest)
@@ -134,42 +134,42 @@ fn other_algorithm() -> Refusal {
     Refusal::new(RefusalCode::SignRun, "a run of the root's own algorithm", "another")
 }
 
-fn check(under: Under, id: dstack_threshold::share::ShareId) -> Result<(), Refusal> {
-    if (id.generation, id.epoch) == (under.generation, under.epoch) {
+fn check(sharing: SharingId, id: dstack_threshold::share::ShareId) -> Result<(), Refusal> {
+    if (id.generation, id.epoch) == (sharing.generation, sharing.epoch) {
         return Ok(());
     }
-    let expected = format!("epoch {} of generation {}", under.epoch, under.generation);
+    let expected = format!("epoch {} of generation {}", sharing.epoch, sharing.generation);
     Err(Refusal::new(RefusalCode::NotReady, expected, format!("a share of epoch {}", id.epoch)).retry_after(500))
 }
 
 impl ShareHolder {
-    fn ca_share(&self, under: Under) -> Result<std::sync::Arc<CaShare>, Refusal> {
+    fn ca_share(&self, sharing: SharingId) -> Result<std::sync::Arc<CaShare>, Refusal> {
         let share = reading(&self.shares).ca.clone().ok_or_else(no_share)?;
-        check(under, share.id())?;
+        check(sharing, share.id())?;
         Ok(share)
     }
 }
 
 impl ShareHolderPool {
-    pub(crate) async fn frost_commit(&self, under: Under, run: Run) -> Result<(Nonces, Vec<u8>), Refusal> {
+    pub(crate) async fn frost_commit(&self, sharing: SharingId, run: Run) -> Result<(Nonces, Vec<u8>), Refusal> {
         let _place = self.gate.enter()?;
-        self.address.send(FrostCommit { under, run }).await.map_err(|error| of_mailbox(NAME, error))?
+        self.address.send(FrostCommit { sharing, run }).await.map_err(|error| of_mailbox(NAME, error))?
     }
 
     pub(crate) async fn frost_share(
         &self,
-        under: Under,
+        sharing: SharingId,
         nonces: Nonces,
         run: Run,
         message: Vec<u8>,
         package: Vec<u8>,
     ) -> Result<Vec<u8>, Refusal> {
         let _place = self.gate.enter()?;
-        self.address.send(FrostShare { under, nonces, run, message, package }).await.map_err(|error| of_mailbox(NAME, error))?
+        self.address.send(FrostShare { sharing, nonces, run, message, package }).await.map_err(|error| of_mailbox(NAME, error))?
     }
 
-    pub(crate) async fn ecdsa_begin(&self, under: Under, run: Run, digest: [u8; 32]) -> Result<(EcdsaRun, Vec<Outgoing>), Refusal> {
+    pub(crate) async fn ecdsa_begin(&self, sharing: SharingId, run: Run, digest: [u8; 32]) -> Result<(EcdsaRun, Vec<Outgoing>), Refusal> {
         let _place = self.gate.enter()?;
-        self.address.send(EcdsaBegin { under, run, digest }).await.map_err(|error| of_mailbox(NAME, error))?
+        self.address.send(EcdsaBegin { sharing, run, digest }).await.map_err(|error| of_mailbox(NAME, error))?
     }
 }

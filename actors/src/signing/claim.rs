@@ -14,7 +14,7 @@ use dstack_protocol::sign::AppPkClaim;
 use dstack_protocol::state::State;
 use dstack_protocol::{ClusterId, Refusal, RefusalCode, RootTag, Wire};
 
-use super::signer::ClaimJudge;
+use super::signer::VerifyClaim;
 use crate::authority::OwnAuthority;
 use crate::ports::{Log, read};
 use crate::verifier::VerifierPool;
@@ -22,7 +22,7 @@ use crate::verifier::VerifierPool;
 /// A judge of claims over this node's state. `evidence`: the bounded pool that judges guests' evidence, a full one refuses at once.
 /// `authority`: this node's own, if it has one.
 #[must_use]
-pub fn judge(cluster_id: ClusterId, log: Arc<dyn Log>, evidence: VerifierPool, authority: Option<OwnAuthority>) -> ClaimJudge {
+pub fn verifier(cluster_id: ClusterId, log: Arc<dyn Log>, evidence: VerifierPool, authority: Option<OwnAuthority>) -> VerifyClaim {
     Arc::new(move |bytes| {
         let (log, evidence, authority) = (Arc::clone(&log), evidence.clone(), authority.clone());
         Box::pin(async move { check(&cluster_id, &*log, &evidence, authority.as_ref(), AppPkClaim::decode(&bytes)?).await })
@@ -84,7 +84,7 @@ async fn check(
         (Err(refusal), Some(authority)) if refusal.code == RefusalCode::AuthorityMissing => {
             decided(Some(&authority.permit(&request, &identity).await?))
         }
-        (judged, _) => judged,
+        (decision, _) => decision,
     }
 }
 

@@ -1,5 +1,5 @@
 //! Pairwise setups of the ECDSA roots: of all holders in the background of a key generation, before this node's Ready; of two holders
-//! whose secrets were lost (`redo`).
+//! whose secrets were lost (`pair_renewal`).
 //!
 //! Owns: setups in progress and those done, until their root is in force; who must get which message. Never: uses what comes out (the
 //! share holder does), decides whether the key generation goes on. A message is taken from the node that its connection is attested
@@ -19,14 +19,14 @@ use dstack_threshold::sign::ecdsa::{EcdsaError, EcdsaGroup, Outgoing, Rounds as 
 use tokio::runtime::Handle;
 use tracing::{error, info, warn};
 
-use super::send::{Letter, deliver};
+use super::delivery::{PeerMessage, deliver};
 use crate::guarded::guarded;
 use crate::metrics;
 use crate::ports::Peers;
 use crate::share_holder::Pairs;
 
 /// Setups kept at once: those of one attempt, of the one before it, and those of pairs made anew.
-const SETUPS_MAX: usize = 4 + super::redo::AT_ONCE_MAX;
+const SETUPS_MAX: usize = 4 + super::pair_renewal::AT_ONCE_MAX;
 /// A setup's messages are sent again until this is over: longer than the rounds of a key generation take.
 const SEND_FOR: Duration = Duration::from_secs(240);
 
@@ -169,8 +169,8 @@ impl Setups {
         for Outgoing { to, bytes } in send {
             let Some(seat) = entry.members.get(&to) else { continue };
             let body = bytes.expose(|bytes| [inst.as_slice(), bytes].concat());
-            let letter = Letter { seat: *seat, path: PATH_PEER_SIGN_SETUP, body: SecretBytes::take(body) };
-            self.runtime.spawn(deliver(Arc::clone(&self.peers), letter, SEND_FOR));
+            let peer_message = PeerMessage { seat: *seat, path: PATH_PEER_SIGN_SETUP, body: SecretBytes::take(body) };
+            self.runtime.spawn(deliver(Arc::clone(&self.peers), peer_message, SEND_FOR));
         }
     }
 }

@@ -27,7 +27,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Mutex as AsyncMutex, watch};
 use tracing::{error, info, warn};
 
-use super::send::{Letter, deliver};
+use super::delivery::{PeerMessage, deliver};
 use super::subject::{Algorithm, Subject};
 use super::wire::{RoundMessage, RunAsk, ShareAsk};
 use crate::guarded::guarded;
@@ -37,7 +37,7 @@ use crate::ports::{Later, Log, Now, Peers, read};
 use crate::share_holder::{EcdsaRun, ShareHolderPool};
 
 /// Judges the claim that an ask rests on: signature by the app's key, evidence, beacon (threshold.md §5.1).
-pub type ClaimJudge = Arc<dyn Fn(Vec<u8>) -> Later<Result<(), Refusal>> + Send + Sync>;
+pub type VerifyClaim = Arc<dyn Fn(Vec<u8>) -> Later<Result<(), Refusal>> + Send + Sync>;
 
 /// What a signer works with.
 #[derive(Clone)]
@@ -55,7 +55,7 @@ pub struct Parts {
     /// The shares.
     pub shares: ShareHolderPool,
     /// Judges claims.
-    pub claims: ClaimJudge,
+    pub claims: VerifyClaim,
     /// Judges releases, as before a partial.
     pub holder: Arc<Holder>,
     /// Own clock.
@@ -65,7 +65,7 @@ pub struct Parts {
 }
 
 /// The end of an ECDSA run: `r ‖ s ‖ recid`.
-type Ending = Result<[u8; 65], Refusal>;
+type RunResult = Result<[u8; 65], Refusal>;
 
 /// See the module text.
 pub(super) struct Signer {
@@ -95,14 +95,14 @@ impl Entry {
     fn runs(&self) -> bool {
         match &self.kind {
             Kind::Frost(_) => true,
-            Kind::Ecdsa(run) => run.ending.borrow().is_none(),
+            Kind::Ecdsa(run) => run.result.borrow().is_none(),
         }
     }
 }
 
 impl Table {
     /// Whether one more run may go on that is charged to `node`.
-    fn has_place(&self, node: NodeIndex, more: usize) -> bool {
+    fn has_capacity(&self, node: NodeIndex, more: usize) -> bool {
         let running = self.runs.values().filter(|other| other.runs());
         let (all, of_one) = running.fold((0, 0), |(all, of_one), other| (all + 1, of_one + usize::from(other.charged == node)));
         all + more <= SIGN_RUNS_MAX && of_one < SIGN_RUNS_OF_ONE_MAX
@@ -126,7 +126,7 @@ struct Ecdsa {
     ask: RunAsk,
     seats: std::collections::BTreeMap<NodeIndex, Seat>,
     machine: AsyncMutex<Machine>,
-    ending: watch::Sender<Option<Ending>>,
+    result: watch::Sender<Option<RunResult>>,
 }
 
 enum Machine {
@@ -158,19 +158,19 @@ impl Signer {
 
     /// Step 1 of FROST, for the coordinator `from`.
     pub(super) async fn commit(self: &Arc<Self>, from: NodeIndex, ask: RunAsk) -> Result<Vec<u8>, Refusal> {
-        let (subject, run, judged) = self.prepare(&ask).await?;
+        let (subject, run, is_verified) = self.prepare(&ask).await?;
         coordinates(from, &ask)?;
-        if !judged {
-            return Err(baseless());
+        if !is_verified {
+            return Err(missing_basis());
         }
         if subject.algorithm() != Algorithm::Frost {
             return Err(Refusal::new(RefusalCode::SignRun, "a run of the root's own algorithm", "FROST"));
         }
         let sign_id = run.id();
         let entry =
-            Entry { coordinator: from, charged: from, root: subject.under.root, signers: ask.signers.clone(), kind: Kind::Frost(None) };
+            Entry { coordinator: from, charged: from, root: subject.sharing.root, signers: ask.signers.clone(), kind: Kind::Frost(None) };
         self.enter(sign_id, entry)?;
-        let outcome = self.parts.shares.frost_commit(subject.under, run.clone()).await;
+        let outcome = self.parts.shares.frost_commit(subject.sharing, run.clone()).await;
         let mut table = lock(&self.table);
         match outcome {
             Ok((nonces, commitments)) => {
@@ -203,7 +203,7 @@ impl Signer {
         if run.id() != committed.run.id() {
             return Err(Refusal::new(RefusalCode::SignRun, "the run that was committed to", "another"));
         }
-        self.parts.shares.frost_share(subject.under, committed.nonces, run, subject.message(), ask.package).await
+        self.parts.shares.frost_share(subject.sharing, committed.nonces, run, subject.message(), ask.package).await
     }
 
     /// Takes part in an ECDSA run for the coordinator `from`, to its end.
@@ -211,9 +211,9 @@ impl Signer {
         coordinates(from, &ask)?;
         let ecdsa = self.ecdsa(from, ask).await?;
         self.charge(&ecdsa.sign_id, from)?;
-        let mut ending = ecdsa.ending.subscribe();
-        let ended = ending.wait_for(Option::is_some).await;
-        let outcome = ended.ok().and_then(|ending| ending.clone());
+        let mut result = ecdsa.result.subscribe();
+        let ended = result.wait_for(Option::is_some).await;
+        let outcome = ended.ok().and_then(|result| result.clone());
         outcome.unwrap_or_else(|| Err(timed_out())).map(|signature| signature.to_vec())
     }
 
@@ -233,7 +233,7 @@ impl Signer {
         if table.runs.get(sign_id).is_none_or(|entry| entry.charged == coordinator || !entry.runs()) {
             return Ok(());
         }
-        if !table.has_place(coordinator, 0) {
+        if !table.has_capacity(coordinator, 0) {
             return Err(crate::mailbox::full("signer"));
         }
         if let Some(entry) = table.runs.get_mut(sign_id) {
@@ -247,11 +247,11 @@ impl Signer {
         if let Some(known) = self.known(&ask) {
             return Ok(known);
         }
-        let (subject, run, judged) = self.prepare(&ask).await?;
+        let (subject, run, is_verified) = self.prepare(&ask).await?;
         if subject.algorithm() != Algorithm::Ecdsa {
             return Err(Refusal::new(RefusalCode::SignRun, "a run of the root's own algorithm", "ECDSA"));
         }
-        if !judged {
+        if !is_verified {
             // A fellow signer's message came before the coordinator's, which brings it.
             return Err(Refusal::new(RefusalCode::NotYet, "the claim or the release that the ask rests on", "not here yet").retry_after(50));
         }
@@ -260,12 +260,12 @@ impl Signer {
             ask: RunAsk { claim: Vec::new(), ..ask.clone() },
             seats: subject.seats.clone(),
             machine: AsyncMutex::new(Machine::NotBegun),
-            ending: watch::channel(None).0,
+            result: watch::channel(None).0,
         });
         let entry = Entry {
             coordinator: ask.coordinator(),
             charged: from,
-            root: subject.under.root,
+            root: subject.sharing.root,
             signers: ask.signers.clone(),
             kind: Kind::Ecdsa(Arc::clone(&fresh)),
         };
@@ -275,7 +275,7 @@ impl Signer {
             Ok(()) => {}
             Err(refusal) => return self.known(&ask).ok_or(refusal),
         }
-        match self.parts.shares.ecdsa_begin(subject.under, run, subject.digest()).await {
+        match self.parts.shares.ecdsa_begin(subject.sharing, run, subject.digest()).await {
             Ok((live, send)) => {
                 *machine = Machine::Live(live);
                 drop(machine);
@@ -321,13 +321,13 @@ impl Signer {
         }
         check_clock(log_time, (self.parts.now)())?;
         let run = subject.run(ask.epoch, ask.attempt, &ask.signers)?;
-        let judged = self.judge(&subject, &ask.claim).await?;
-        Ok((subject, run, judged))
+        let is_verified = self.verify_basis(&subject, &ask.claim).await?;
+        Ok((subject, run, is_verified))
     }
 
     /// Judges what an ask rests on; false if that is not at hand. An intent in the log shows that a release was meant, not that there was one:
     /// so the guest and its request are judged as before a partial.
-    pub(super) async fn judge(&self, subject: &Subject, claim: &[u8]) -> Result<bool, Refusal> {
+    pub(super) async fn verify_basis(&self, subject: &Subject, claim: &[u8]) -> Result<bool, Refusal> {
         match subject.ask.basis {
             Basis::State => {}
             Basis::Claim { .. } | Basis::Release { .. } if claim.is_empty() => return Ok(false),
@@ -359,7 +359,7 @@ impl Signer {
         if table.seen.contains(&sign_id) {
             return Err(Refusal::new(RefusalCode::Duplicate, "a run not begun before", "one that was"));
         }
-        if !table.has_place(entry.charged, 1) {
+        if !table.has_capacity(entry.charged, 1) {
             return Err(crate::mailbox::full("signer"));
         }
         table.runs.insert(sign_id, entry);
@@ -464,11 +464,11 @@ impl Signer {
     }
 
     /// The end of a run, once: whoever waits learns of it, its state is destroyed.
-    fn end(&self, ecdsa: &Arc<Ecdsa>, ending: Ending) {
-        let first = ecdsa.ending.send_if_modified(|known| {
+    fn end(&self, ecdsa: &Arc<Ecdsa>, result: RunResult) {
+        let first = ecdsa.result.send_if_modified(|known| {
             let first = known.is_none();
             if first {
-                *known = Some(ending.clone());
+                *known = Some(result.clone());
             }
             first
         });
@@ -476,15 +476,15 @@ impl Signer {
             return;
         }
         let root = ecdsa.ask.key.root();
-        match &ending {
+        match &result {
             Ok(_) => info!(root = root.name(), ask_pos = ecdsa.ask.ask_pos, "signed"),
             Err(refusal) => warn!(root = root.name(), ask_pos = ecdsa.ask.ask_pos, code = %refusal.code, got = refusal.got, "run ended"),
         }
-        metrics::signing_run(root, metrics::outcome(&ending));
+        metrics::signing_run(root, metrics::outcome(&result));
         let machine = Arc::clone(ecdsa);
         self.parts.runtime.spawn(async move { *machine.machine.lock().await = Machine::Ended });
         // One that succeeded stays until its timeout: its coordinator may still ask, and fellow signers send again what was lost.
-        if ending.is_err() {
+        if result.is_err() {
             lock(&self.table).runs.remove(&ecdsa.sign_id);
         }
     }
@@ -495,8 +495,8 @@ impl Signer {
             let message = RoundMessage { run: ecdsa.ask.clone(), message: bytes.expose(<[u8]>::to_vec) };
             let body = SecretBytes::take(message.encode());
             drop(SecretBytes::take(message.message));
-            let letter = Letter { seat: *seat, path: PATH_PEER_SIGN_ROUND, body };
-            self.parts.runtime.spawn(deliver(Arc::clone(&self.parts.peers), letter, Duration::from_millis(SIGN_RUN_MS_MAX)));
+            let peer_message = PeerMessage { seat: *seat, path: PATH_PEER_SIGN_ROUND, body };
+            self.parts.runtime.spawn(deliver(Arc::clone(&self.parts.peers), peer_message, Duration::from_millis(SIGN_RUN_MS_MAX)));
         }
     }
 }
@@ -510,7 +510,7 @@ fn coordinates(from: NodeIndex, ask: &RunAsk) -> Result<(), Refusal> {
 }
 
 /// Nothing was shown of what an ask rests on.
-pub(super) fn baseless() -> Refusal {
+pub(super) fn missing_basis() -> Refusal {
     Refusal::new(RefusalCode::SignBasis, "the claim or the release that the ask rests on", "none")
 }
 

@@ -15,14 +15,14 @@ use dstack_protocol::state::{AskRow, State};
 use dstack_protocol::{ClusterId, Epoch, NodeIndex, Refusal, RefusalCode, RootTag, Seat};
 use dstack_threshold::sign::{Run, Scope, tbs_digest};
 
-use crate::share_holder::Under;
+use crate::share_holder::SharingId;
 
 /// An ask that waits, with everything that a run over it needs.
 #[derive(Debug, Clone)]
 pub(super) struct Subject {
     pub(super) cluster_id: ClusterId,
     pub(super) ask: AskRow,
-    pub(super) under: Under,
+    pub(super) sharing: SharingId,
     pub(super) threshold: u16,
     pub(super) ca: CaAlgorithm,
     /// The root's public key and every holder's verification key, as the state has them.
@@ -71,7 +71,7 @@ impl Subject {
         };
         Ok(Self {
             cluster_id: *cluster_id,
-            under: Under { root, generation, epoch: row.epoch },
+            sharing: SharingId { root, generation, epoch: row.epoch },
             threshold: row.t,
             ca,
             public_key: row.public_key.0.clone(),
@@ -86,7 +86,7 @@ impl Subject {
     }
 
     pub(super) fn algorithm(&self) -> Algorithm {
-        match (self.under.root, self.ca) {
+        match (self.sharing.root, self.ca) {
             (RootTag::Ca, CaAlgorithm::Ed25519) => Algorithm::Frost,
             (RootTag::Ca | RootTag::Id | RootTag::Prf, _) => Algorithm::Ecdsa,
         }
@@ -111,15 +111,15 @@ impl Subject {
     /// The run of `signers`, if these are exactly `t` holders of the epoch in force.
     pub(super) fn run(&self, epoch: Epoch, attempt: u32, signers: &[NodeIndex]) -> Result<Run, Refusal> {
         let refuse = |expected: String, got: String| Refusal::new(RefusalCode::SignRun, expected, got).retry_after(200);
-        if epoch != self.under.epoch {
-            return Err(refuse(format!("a run of epoch {}", self.under.epoch), epoch.to_string()));
+        if epoch != self.sharing.epoch {
+            return Err(refuse(format!("a run of epoch {}", self.sharing.epoch), epoch.to_string()));
         }
         let holders = signers.iter().filter(|index| self.seats.contains_key(index)).count();
         if signers.len() != usize::from(self.threshold) || holders != usize::from(self.threshold) {
             let got = format!("{} signers, {holders} of them holders with a seat", signers.len());
             return Err(refuse(format!("exactly {} holders", self.threshold), got));
         }
-        let Under { root, generation, epoch } = self.under;
+        let SharingId { root, generation, epoch } = self.sharing;
         let scope = Scope { cluster_id: self.cluster_id, generation, root, epoch, attempt };
         let bound = match &self.content {
             Content::Bytes(bytes) => tbs_digest(bytes),

@@ -196,16 +196,16 @@ mod tests {
 
     #[test]
     fn seeds_of_the_fuzzer_are_messages_as_nodes_write_them() {
-        fn judge<F: Wire>(name: &str, selector: u8) {
+        fn check_seed<F: Wire>(name: &str, selector: u8) {
             let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/seeds/sign").join(name);
             let bytes = std::fs::read(file).unwrap();
             assert_eq!(bytes[..2], [5, selector], "{name}");
             assert_eq!(F::decode(&bytes[2..]).unwrap().encode(), bytes[2..], "{name}");
         }
-        judge::<PairAsk>("pair-ask", 0);
-        judge::<PairDone>("pair-done", 1);
-        judge::<RunAsk>("run-ask", 2);
-        judge::<ShareAsk>("share-ask", 3);
-        judge::<RoundMessage>("round-message", 4);
+        check_seed::<PairAsk>("pair-ask", 0);
+        check_seed::<PairDone>("pair-done", 1);
+        check_seed::<RunAsk>("run-ask", 2);
+        check_seed::<ShareAsk>("share-ask", 3);
+        check_seed::<RoundMessage>("round-message", 4);
     }
 }

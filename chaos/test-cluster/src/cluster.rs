@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dstack_actors::ports::{Evidence, Judge};
+use dstack_actors::ports::{Evidence, VerifyEvidence};
 use dstack_actors::recorder::Author;
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots, VerifyContext, verify, verify_legacy};
 use dstack_ledger::ClusterDefinition;
@@ -175,7 +175,7 @@ impl Cluster {
     }
 
     /// The production verifier, with the cluster's roots and collateral.
-    pub fn judge(&self) -> Judge {
+    pub fn judge(&self) -> VerifyEvidence {
         let trusted = TrustRoots::none().with_software_root(self.roots.tdx_root_der()).unwrap();
         let collateral = CollateralBundle::parse(self.roots.bundle()).unwrap();
         Arc::new(move |evidence, collateral_id, now| {

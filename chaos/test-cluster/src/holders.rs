@@ -9,7 +9,7 @@ use dstack_actors::combine::Combine;
 use dstack_actors::holder::Holder;
 use dstack_actors::mailbox::Gate;
 use dstack_actors::policy::Policy;
-use dstack_actors::ports::{CertifiedHeads, Judge, Log, Peers};
+use dstack_actors::ports::{CertifiedHeads, Log, Peers, VerifyEvidence};
 use dstack_actors::recorder::{Author, Recorder};
 use dstack_actors::release::Coordinator;
 use dstack_actors::share_holder::ShareHolderPool;
@@ -67,7 +67,7 @@ impl Node {
     }
 
     /// A node with the given shares and verifier.
-    pub fn with(cluster: &Cluster, seat: u16, shares: ShareHolderPool, judge: Judge, verifiers: usize) -> Self {
+    pub fn with(cluster: &Cluster, seat: u16, shares: ShareHolderPool, judge: VerifyEvidence, verifiers: usize) -> Self {
         Self::asking(cluster, seat, shares, judge, verifiers, None)
     }
 
@@ -76,7 +76,7 @@ impl Node {
         cluster: &Cluster,
         seat: u16,
         shares: ShareHolderPool,
-        judge: Judge,
+        judge: VerifyEvidence,
         verifiers: usize,
         authority: Option<(Authority, OsImages)>,
     ) -> Self {
@@ -91,7 +91,8 @@ impl Node {
         let authority = authority.map(|(authority, images)| OwnAuthority::new(authority, images, now.port()));
         let policy = Policy { cluster_id: cluster.id, log: Arc::clone(&port), certified_heads, now: now.port(), tcb_warnings: noted };
         let policy = Arc::new(policy);
-        let holder = Holder::new(Arc::clone(&port), now.port(), verifier.clone(), Arc::clone(&policy), shares.clone()).asking(authority);
+        let holder =
+            Holder::new(Arc::clone(&port), now.port(), verifier.clone(), Arc::clone(&policy), shares.clone()).with_authority(authority);
         let holder = Arc::new(holder);
         let recorder = recorder(&cluster.log, port, cluster.author(seat));
         let adoption = Adoption {

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use actix::{Actor as _, Arbiter};
-use dstack_actors::ceremony::{self, Ceremony, Look, NodeJudge, ShareFiles};
+use dstack_actors::ceremony::{self, Ceremony, ShareFiles, StateChanged, VerifyNodeEvidence};
 use dstack_actors::holder::Holder;
 use dstack_actors::policy::Policy;
 use dstack_actors::ports::{Later, Now, Peers};
@@ -63,7 +63,7 @@ impl ShareFiles for Sealed {
 }
 
 /// Verifies a node's evidence, and checks its report data, its measurement and the platform identity of its seat.
-pub fn judge(cluster: &Cluster) -> NodeJudge {
+pub fn judge(cluster: &Cluster) -> VerifyNodeEvidence {
     let (verify, definition, now) = (cluster.judge(), Arc::clone(&cluster.definition), cluster.born);
     Arc::new(move |seat, evidence, report_data| {
         let identity = verify(evidence, &definition.genesis().collateral_id, now)?;
@@ -208,7 +208,7 @@ impl Member {
             log: log.clone(),
             peers,
             shares: shares.clone(),
-            claims: claim::judge(cluster.id, log.clone(), verifier, None),
+            claims: claim::verifier(cluster.id, log.clone(), verifier, None),
             holder: Arc::new(holder),
             now,
             runtime: Handle::current(),
@@ -222,7 +222,7 @@ impl Member {
             node_key,
             log,
             evidence: Arc::new(DeviceEvidence(device)),
-            judge: judge(cluster),
+            verify_node: judge(cluster),
             shares: shares.clone(),
             files: Arc::clone(&files) as Arc<dyn ShareFiles>,
             setups,
@@ -231,7 +231,7 @@ impl Member {
         };
         let arbiter = Arbiter::new();
         let address = Ceremony::start_in_arbiter(&arbiter.handle(), move |_| Ceremony::new(parts));
-        address.try_send(Look).unwrap();
+        address.try_send(StateChanged).unwrap();
         Self { arbiter, seat: Seat(seat), net: Arc::clone(net), shares, signing, files, pairs }
     }
 

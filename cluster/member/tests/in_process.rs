@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use dstack_actors::ceremony::NodeJudge;
-use dstack_actors::ports::{Judge, Later, Peers, read};
+use dstack_actors::ceremony::VerifyNodeEvidence;
+use dstack_actors::ports::{Later, Peers, VerifyEvidence, read};
 use dstack_ledger::Leaf;
 use dstack_member::joining::{FirstRun, join};
 use dstack_member::ports::{Files, Network, NodeVerifier};
@@ -138,8 +138,8 @@ impl Network for Link {
 }
 
 struct Verifier {
-    any: Judge,
-    of_seat: NodeJudge,
+    any: VerifyEvidence,
+    of_seat: VerifyNodeEvidence,
     collateral_id: [u8; 32],
 }
 

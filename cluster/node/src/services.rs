@@ -35,7 +35,7 @@ pub(crate) struct Services {
     pub(crate) status_cache: tokio::sync::Mutex<Option<(Instant, axum::body::Bytes)>>,
     pub(crate) holder: Arc<Holder>,
     pub(crate) signing: Signing,
-    pub(crate) claims: signer::ClaimJudge,
+    pub(crate) claims: signer::VerifyClaim,
     /// Rate limits of claims: by source, and by authenticated app.
     pub(crate) claim_budget: Budget,
     pub(crate) claims_of_apps: AppBudget,

@@ -151,7 +151,7 @@ impl Trust {
     }
 
     /// Verification of clients' evidence for the verifier pool, guarded against the parser's panics.
-    pub(crate) fn client_evidence(&self) -> dstack_actors::ports::Judge {
+    pub(crate) fn client_evidence(&self) -> dstack_actors::ports::VerifyEvidence {
         let judge = Arc::clone(&self.clients);
         Arc::new(move |evidence, collateral_id, now| identity(&judge, evidence, collateral_id, now))
     }

@@ -62,8 +62,8 @@ pub(super) fn assemble(
     };
     let author = Author { cluster_id, node_key: Arc::clone(&identity.node_key) };
     let recorder = Recorder::new(author, Arc::clone(log), Arc::clone(receipt_cache), receipts::rebuild(Arc::clone(log), audit.clone()));
-    let claims = claim::judge(cluster_id, Arc::clone(log), verifier.clone(), authority.clone());
-    let holder = Holder::new(Arc::clone(log), Arc::clone(now), verifier, Arc::new(policy), shares.clone()).asking(authority);
+    let claims = claim::verifier(cluster_id, Arc::clone(log), verifier.clone(), authority.clone());
+    let holder = Holder::new(Arc::clone(log), Arc::clone(now), verifier, Arc::new(policy), shares.clone()).with_authority(authority);
     let holder = Arc::new(holder);
     let files: Arc<dyn ShareFiles> = Arc::new(SealedShares::new(config.data_dir.join("shares"), identity.sealing.clone()));
     let setups = Setups::new(Arc::clone(peers), runtime.clone());
@@ -86,7 +86,7 @@ pub(super) fn assemble(
         node_key: Arc::clone(&identity.node_key),
         log: Arc::clone(log),
         evidence: identity.evidence(),
-        judge: {
+        verify_node: {
             let (trust, now) = (trust.clone(), Arc::clone(now));
             Arc::new(move |seat, evidence, report_data| trust.node_evidence(seat, evidence, report_data, now()))
         },

@@ -33,12 +33,12 @@ use crate::ports::{random, read};
 /// Setups of pairs that a node takes part in at once: one that it asked for, one that it was asked for.
 pub(super) const AT_ONCE_MAX: usize = 2;
 /// Setups with one peer in an hour: one for each of its starts. Each costs about half a second of processor time and 300 kB.
-const OF_ONE_PER_HOUR: usize = 60;
+const SETUPS_PER_PEER_HOUR_MAX: usize = 60;
 const HOUR: Duration = Duration::from_secs(3600);
 /// From the name to the end of a setup. Far above what it takes, so that a busy machine finishes it.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(90);
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-const POLL_EVERY: Duration = Duration::from_millis(50);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Between two tries with a peer: from here, doubled up to the other.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -48,7 +48,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 const ROOTS: [RootTag; 2] = [RootTag::Ca, RootTag::Id];
 
 /// See the module text.
-pub(super) struct Redo {
+pub(super) struct PairRenewal {
     parts: Parts,
     setups: Arc<Setups>,
     peers: Mutex<BTreeMap<(RootTag, NodeIndex), Peer>>,
@@ -59,7 +59,7 @@ pub(super) struct Redo {
 struct Peer {
     /// When setups began, within the last hour.
     begun: VecDeque<Instant>,
-    current: Option<Current>,
+    current: Option<Role>,
     /// The setup last finished for that peer.
     finished: Option<[u8; 32]>,
     /// Not before this, and how long to wait after the next failure.
@@ -67,11 +67,11 @@ struct Peer {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Current {
+enum Role {
     /// This node asks; the nonce tells one try from another.
-    Asking([u8; 32]),
+    Initiator([u8; 32]),
     /// The peer asked for the setup of that name.
-    Answering([u8; 32]),
+    Responder([u8; 32]),
 }
 
 impl Peer {
@@ -80,9 +80,9 @@ impl Peer {
         while self.begun.front().is_some_and(|at| now.duration_since(*at) >= HOUR) {
             self.begun.pop_front();
         }
-        if let Some(oldest) = self.begun.front().filter(|_| self.begun.len() >= OF_ONE_PER_HOUR) {
+        if let Some(oldest) = self.begun.front().filter(|_| self.begun.len() >= SETUPS_PER_PEER_HOUR_MAX) {
             let wait = HOUR.saturating_sub(now.duration_since(*oldest));
-            let expected = format!("{OF_ONE_PER_HOUR} setups with one node in an hour");
+            let expected = format!("{SETUPS_PER_PEER_HOUR_MAX} setups with one node in an hour");
             let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
             return Err(Refusal::new(RefusalCode::RateLimited, expected, "more").retry_after(wait_ms));
         }
@@ -115,7 +115,7 @@ impl Root {
     }
 }
 
-impl Redo {
+impl PairRenewal {
     pub(super) fn new(parts: Parts, setups: Arc<Setups>) -> Arc<Self> {
         Arc::new(Self { parts, setups, peers: Mutex::default() })
     }
@@ -123,7 +123,7 @@ impl Redo {
     /// Makes anew what is missing, for the life of the node.
     pub(super) async fn keep(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             for tag in ROOTS {
                 let Ok(root) = self.root(tag) else { continue };
                 for peer in self.due(&root) {
@@ -164,7 +164,7 @@ impl Redo {
     async fn ask(&self, root: &Root, peer: NodeIndex) -> Result<(), Refusal> {
         let (members, seat) = root.pair(peer)?;
         let nonce = random::<32>()?;
-        let mine = Current::Asking(nonce);
+        let mine = Role::Initiator(nonce);
         let key = (root.tag, peer);
         {
             let mut peers = lock(&self.peers);
@@ -195,7 +195,7 @@ impl Redo {
         {
             let mut peers = lock(&self.peers);
             let known = peers.entry((root.tag, peer)).or_default();
-            if known.current != Some(Current::Asking(nonce)) {
+            if known.current != Some(Role::Initiator(nonce)) {
                 return Err(Refusal::new(RefusalCode::NotYet, "one setup of a pair at a time", "the peer's own goes first"));
             }
             known.begin(Instant::now())?;
@@ -203,13 +203,13 @@ impl Redo {
         self.setups.begin(root.tag, root.ca, name, root.index, members);
         let outcome = async {
             self.finished(&name).await?;
-            self.told(root.tag, seat, &name).await
+            self.await_confirmation(root.tag, seat, &name).await
         };
         let outcome = outcome.await;
         let pairs = self.setups.take(&name).filter(|_| outcome.is_ok());
         self.setups.forget(&name);
         outcome?;
-        let still_mine = lock(&self.peers).get(&(root.tag, peer)).is_some_and(|known| known.current == Some(Current::Asking(nonce)));
+        let still_mine = lock(&self.peers).get(&(root.tag, peer)).is_some_and(|known| known.current == Some(Role::Initiator(nonce)));
         let pairs = pairs.filter(|_| still_mine);
         let pairs = pairs.ok_or_else(|| Refusal::new(RefusalCode::NotYet, "the result of a setup", "the peer's own goes first"))?;
         self.parts.shares.adopt_pair(pairs)?;
@@ -218,13 +218,13 @@ impl Redo {
     }
 
     /// Waits until the other end has what came out in use.
-    async fn told(&self, root: RootTag, seat: Seat, name: &[u8; 32]) -> Result<(), Refusal> {
+    async fn await_confirmation(&self, root: RootTag, seat: Seat, name: &[u8; 32]) -> Result<(), Refusal> {
         let done = PairDone { root, name: *name }.encode();
         let until = Instant::now() + SETUP_TIMEOUT;
         loop {
             match self.parts.peers.post(seat, PATH_PEER_SIGN_PAIR_DONE, done.clone(), CALL_TIMEOUT).await {
                 Ok(_) => return Ok(()),
-                Err(refusal) if refusal.code == RefusalCode::NotYet && Instant::now() < until => tokio::time::sleep(POLL_EVERY).await,
+                Err(refusal) if refusal.code == RefusalCode::NotYet && Instant::now() < until => tokio::time::sleep(POLL_INTERVAL).await,
                 // A lost answer is asked for again; what the peer has taken over this node has not, until it knows.
                 Err(refusal) if refusal.code == RefusalCode::NotReady && Instant::now() < until => tokio::time::sleep(PAUSE_MIN).await,
                 Err(refusal) => return Err(refusal),
@@ -245,7 +245,7 @@ impl Redo {
         }
         let nonce = random::<32>()?;
         let name = name(&root.inst, from, root.index, &ask.nonce, &nonce);
-        self.take_place(&root, from, name)?;
+        self.reserve(&root, from, name)?;
         self.setups.begin(root.tag, root.ca, name, root.index, members);
         let this = Arc::clone(self);
         self.parts.runtime.spawn(async move { this.finish(&root, from, name).await });
@@ -253,22 +253,21 @@ impl Redo {
     }
 
     /// One setup of a pair at a time, few in an hour, one that was asked for at a time.
-    fn take_place(&self, root: &Root, from: NodeIndex, name: [u8; 32]) -> Result<(), Refusal> {
+    fn reserve(&self, root: &Root, from: NodeIndex, name: [u8; 32]) -> Result<(), Refusal> {
         let mut peers = lock(&self.peers);
-        let other = |(peer, known): (&(RootTag, NodeIndex), &Peer)| {
-            *peer != (root.tag, from) && matches!(known.current, Some(Current::Answering(_)))
-        };
+        let other =
+            |(peer, known): (&(RootTag, NodeIndex), &Peer)| *peer != (root.tag, from) && matches!(known.current, Some(Role::Responder(_)));
         if peers.iter().any(other) {
             return Err(Refusal::new(RefusalCode::Overloaded, "one setup of a pair at a time", "one under way").retry_after(1000));
         }
         let known = peers.entry((root.tag, from)).or_default();
-        if matches!(known.current, Some(Current::Asking(_))) && root.index < from {
+        if matches!(known.current, Some(Role::Initiator(_))) && root.index < from {
             let expected = format!("the setup that node {} asked for", root.index);
             return Err(Refusal::new(RefusalCode::NotYet, expected, "both ends asked: the lower index goes first").retry_after(1000));
         }
         known.begin(Instant::now())?;
         // A second ask of the same node means that it gave up the first one.
-        if let Some(Current::Answering(before)) = known.current.replace(Current::Answering(name)) {
+        if let Some(Role::Responder(before)) = known.current.replace(Role::Responder(name)) {
             self.setups.forget(&before);
         }
         Ok(())
@@ -283,7 +282,7 @@ impl Redo {
         metrics::pair_redone(root.tag, metrics::outcome(&outcome));
         let mut peers = lock(&self.peers);
         let known = peers.entry((root.tag, from)).or_default();
-        if known.current == Some(Current::Answering(name)) {
+        if known.current == Some(Role::Responder(name)) {
             known.current = None;
         }
         match outcome {
@@ -299,7 +298,7 @@ impl Redo {
 
     async fn taken_over(&self, root: &Root, from: NodeIndex, name: &[u8; 32]) -> Result<(), Refusal> {
         let pairs = self.setups.take(name).ok_or_else(|| Refusal::new(RefusalCode::NotYet, "the result of a setup", "none"))?;
-        let current = lock(&self.peers).get(&(root.tag, from)).is_some_and(|known| known.current == Some(Current::Answering(*name)));
+        let current = lock(&self.peers).get(&(root.tag, from)).is_some_and(|known| known.current == Some(Role::Responder(*name)));
         if !current {
             return Err(Refusal::new(RefusalCode::NotYet, "the latest setup of the pair", "one that was asked for before it"));
         }
@@ -314,7 +313,7 @@ impl Redo {
         if known.is_some_and(|known| known.finished == Some(done.name)) {
             return Ok(Vec::new());
         }
-        if known.is_some_and(|known| known.current == Some(Current::Answering(done.name))) {
+        if known.is_some_and(|known| known.current == Some(Role::Responder(done.name))) {
             return Err(Refusal::new(RefusalCode::NotYet, "a setup that is done", "under way").retry_after(50));
         }
         Err(Refusal::new(RefusalCode::SignRun, "a setup that this node knows", "none of that name"))
@@ -325,7 +324,7 @@ impl Redo {
         loop {
             match self.setups.is_done(name) {
                 Some(true) => return Ok(()),
-                Some(false) if Instant::now() < until => tokio::time::sleep(POLL_EVERY).await,
+                Some(false) if Instant::now() < until => tokio::time::sleep(POLL_INTERVAL).await,
                 Some(false) => return Err(Refusal::new(RefusalCode::DeadlineExceeded, "a setup of a pair to its end", "no end")),
                 None => return Err(Refusal::new(RefusalCode::SignRun, "a setup of a pair to its end", "it failed").retry_after(1000)),
             }
@@ -399,7 +398,7 @@ mod tests {
     #[test]
     fn a_peer_gets_few_setups_an_hour() {
         let (mut peer, start) = (Peer::default(), Instant::now());
-        for _ in 0..OF_ONE_PER_HOUR {
+        for _ in 0..SETUPS_PER_PEER_HOUR_MAX {
             peer.begin(start).unwrap();
         }
         let refusal = peer.begin(start + HOUR / 2).unwrap_err();

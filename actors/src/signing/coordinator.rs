@@ -25,9 +25,9 @@ use super::wire::{RunAsk, ShareAsk};
 use crate::metrics;
 
 /// How long a signature is tried for.
-const TRY_FOR: Duration = Duration::from_secs(30);
+const SIGN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Attempts at once: a second one with other signers begins when the first is late.
-const AT_ONCE: usize = 2;
+const CONCURRENT_ATTEMPTS_MAX: usize = 2;
 const HEDGE_FROST: Duration = Duration::from_millis(700);
 const HEDGE_ECDSA: Duration = Duration::from_millis(2500);
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,21 +42,21 @@ struct Failure {
 }
 
 /// What speaks against a holder: the higher, the later it is picked.
-type Marks = BTreeMap<NodeIndex, u32>;
+type Penalties = BTreeMap<NodeIndex, u32>;
 
 impl Signing {
     /// Runs attempts until one gives what the log stores.
     pub(super) async fn sign_now(&self, subject: &Subject, claim: &[u8]) -> Result<Vec<u8>, Refusal> {
         let hedge = if subject.algorithm() == Algorithm::Frost { HEDGE_FROST } else { HEDGE_ECDSA };
-        let until = tokio::time::Instant::now() + TRY_FOR;
-        let mut marks = Marks::new();
+        let until = tokio::time::Instant::now() + SIGN_TIMEOUT;
+        let mut penalties = Penalties::new();
         let mut running = FuturesUnordered::new();
         let mut sets: Vec<Vec<NodeIndex>> = Vec::new();
         let mut last = Refusal::new(RefusalCode::NotEnoughPartials, format!("{} signers", subject.threshold), "none answered");
         let mut begin = true;
         loop {
-            if begin && running.len() < AT_ONCE {
-                let signers = self.choose(subject, &marks)?;
+            if begin && running.len() < CONCURRENT_ATTEMPTS_MAX {
+                let signers = self.choose(subject, &penalties)?;
                 sets.push(signers.clone());
                 running.push(self.attempt(subject, claim, signers));
             }
@@ -68,7 +68,7 @@ impl Signing {
                         debug!(signers = ?failure.signers, avoid = ?failure.avoid, code = %failure.refusal.code, got = failure.refusal.got, "signing attempt failed");
                         sets.retain(|set| *set != failure.signers);
                         for index in failure.signers.iter().chain(failure.avoid.iter().flat_map(|index| [index; 4])) {
-                            *marks.entry(*index).or_default() += 1;
+                            *penalties.entry(*index).or_default() += 1;
                         }
                         last = failure.refusal;
                         begin = true;
@@ -79,7 +79,7 @@ impl Signing {
                 () = tokio::time::sleep(hedge) => {
                     // Whoever is in an attempt that is late is picked last.
                     for index in sets.iter().flatten() {
-                        *marks.entry(*index).or_default() += 1;
+                        *penalties.entry(*index).or_default() += 1;
                     }
                     begin = true;
                 }
@@ -92,12 +92,12 @@ impl Signing {
     }
 
     /// `t` holders: those with the fewest marks, this node before others, the nearest first.
-    fn choose(&self, subject: &Subject, marks: &Marks) -> Result<Vec<NodeIndex>, Refusal> {
+    fn choose(&self, subject: &Subject, penalties: &Penalties) -> Result<Vec<NodeIndex>, Refusal> {
         let parts = self.signer.parts();
         let distance = |seat: Seat| {
             if seat == parts.seat { Some(Duration::ZERO) } else { parts.peers.latency(seat) }
         };
-        let root = subject.under.root;
+        let root = subject.sharing.root;
         let own_signs = self.can_sign(root);
         // With these this node can make no run: what it knows of itself needs no try.
         let apart = if own_signs { [parts.shares.expelled(root), self.pairs_missing(root)].concat() } else { Vec::new() };
@@ -107,7 +107,7 @@ impl Signing {
             .map(|(index, seat)| {
                 let lost = *seat == parts.seat && !own_signs || apart.contains(index);
                 let distance = distance(*seat);
-                (lost, marks.get(index).copied().unwrap_or(0), distance.is_none(), distance, *index)
+                (lost, penalties.get(index).copied().unwrap_or(0), distance.is_none(), distance, *index)
             })
             .collect();
         holders.sort_unstable();
@@ -126,7 +126,7 @@ impl Signing {
         let ask = RunAsk {
             key: subject.ask.object.key(),
             ask_pos: subject.ask.pos,
-            epoch: subject.under.epoch,
+            epoch: subject.sharing.epoch,
             attempt,
             signers: signers.clone(),
             claim: claim.to_vec(),
@@ -137,7 +137,7 @@ impl Signing {
         };
         let stored = outcome.and_then(|signature| subject.stored(&signature).map_err(|refusal| (Vec::new(), refusal)));
         let checked = stored.and_then(|bytes| subject.check_stored(&bytes).map(|()| bytes).map_err(|refusal| (Vec::new(), refusal)));
-        metrics::signing_attempt(subject.under.root, checked.is_ok());
+        metrics::signing_attempt(subject.sharing.root, checked.is_ok());
         checked.map_err(|(avoid, refusal)| failed(avoid, refusal))
     }
 
@@ -146,18 +146,18 @@ impl Signing {
         let run = subject.run(ask.epoch, ask.attempt, &ask.signers).map_err(|refusal| (Vec::new(), refusal))?;
         let holders = Holders::<Edwards25519>::new(subject.threshold, &subject.public_key, &subject.verification_keys)
             .map_err(|error| (Vec::new(), Refusal::new(RefusalCode::Internal, "a root's public side", error.to_string())))?;
-        let commitments = self.of_all(subject, &ask.signers, PATH_PEER_SIGN_COMMIT, ask.encode()).await?;
+        let commitments = self.call_all(subject, &ask.signers, PATH_PEER_SIGN_COMMIT, ask.encode()).await?;
         let of_frost = |error: &FrostError| {
             let culprit: Vec<NodeIndex> = error.culprit().into_iter().collect();
             for index in &culprit {
-                metrics::misbehaved(subject.under.root);
-                warn!(root = subject.under.root.name(), peer_id = index.0, %error, "signer named");
+                metrics::misbehaved(subject.sharing.root);
+                warn!(root = subject.sharing.root.name(), peer_id = index.0, %error, "signer named");
             }
             (culprit, Refusal::new(RefusalCode::SignRun, "a FROST run to its end", error.to_string()))
         };
         let package = frost::package(&run, &commitments).map_err(|error| of_frost(&error))?;
         let share = ShareAsk { sign_id: run.id(), package: package.clone() };
-        let shares = self.of_all(subject, &ask.signers, PATH_PEER_SIGN_SHARE, share.encode()).await?;
+        let shares = self.call_all(subject, &ask.signers, PATH_PEER_SIGN_SHARE, share.encode()).await?;
         let message = subject.message();
         let signature = tokio::task::spawn_blocking(move || frost::aggregate(&holders, &run, &message, &package, &shares)).await;
         let internal = |what: String| (Vec::new(), Refusal::new(RefusalCode::Internal, "a combined signature", what));
@@ -165,7 +165,7 @@ impl Signing {
     }
 
     /// The answers of all signers, or who did not give one.
-    async fn of_all(
+    async fn call_all(
         &self,
         subject: &Subject,
         signers: &[NodeIndex],
@@ -210,8 +210,8 @@ impl Signing {
         match answer {
             Ok(signature) if subject.stored(&signature).and_then(|bytes| subject.check_stored(&bytes)).is_ok() => Ok(signature),
             Ok(_) => {
-                metrics::misbehaved(subject.under.root);
-                warn!(root = subject.under.root.name(), peer_id = index.0, "signer gives a signature that does not verify");
+                metrics::misbehaved(subject.sharing.root);
+                warn!(root = subject.sharing.root.name(), peer_id = index.0, "signer gives a signature that does not verify");
                 Err((vec![index], Refusal::new(RefusalCode::SignatureInvalid, "a signature", "one that does not verify")))
             }
             Err(refusal) => {
