@@ -1,4 +1,6 @@
-//! Refuses to build the feature `insecure-test-export` under profile release (threshold.md §8).
+//! Build guard for the feature `insecure-test-export`.
+//!
+//! The feature is refused under the release profile (threshold.md §8).
 
 #![allow(clippy::disallowed_methods, reason = "a build script is told its features and profile by environment variables")]
 

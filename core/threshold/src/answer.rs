@@ -1,6 +1,7 @@
-//! Partials sealed to a client's one-time key: relays see ciphertext.
+//! HPKE encryption of partials to a client's one-time key.
 //!
-//! Owns: HPKE sealing and opening with the exact info and associated data. The sender is authenticated by its proof, not by HPKE.
+//! Relays see only ciphertext. The sender is authenticated by its proof, not by HPKE.
+//!
 //! Source: threshold.md §2.3; RFC 9180 base mode, DHKEM(X25519, HKDF-SHA256), HKDF-SHA256, ChaCha20-Poly1305.
 
 use std::convert::Infallible;
@@ -15,25 +16,20 @@ use hpke::rand_core::{TryCryptoRng, TryRng};
 use hpke::{Deserializable as _, Kem, OpModeR, OpModeS, Serializable as _};
 use sha2::{Digest as _, Sha512};
 
-/// Why an answer cannot be sealed or opened.
+/// Failure to seal or open a partial.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AnswerError {
     /// The client's key is of low order. The client's fault: refuse the request.
     #[error("one-time key of the request is of low order")]
     RecipientKey,
-    /// The ciphertext is not for this request, or was altered. Holder or relay is at fault: ask another way.
+    /// The ciphertext is for another request or was altered. The holder or a relay is at fault: use another route.
     #[error("answer of holder {0} does not open")]
     DoesNotOpen(NodeIndex),
-    /// The opened bytes are no partial. The holder's fault.
+    /// The plaintext does not decode as a partial. The holder's fault.
     #[error("answer of holder {index}: {source}")]
-    NotAPartial {
-        /// Who answered.
-        index: NodeIndex,
-        /// What is wrong.
-        source: DecodeError,
-    },
-    /// Index or epoch inside differ from those outside. The holder's fault.
+    NotAPartial { index: NodeIndex, source: DecodeError },
+    /// The index or epoch in the plaintext differs from the header. The holder's fault.
     #[error("answer of holder {0} names another holder or epoch inside")]
     Header(NodeIndex),
 }
@@ -61,14 +57,11 @@ impl RecipientKey {
     }
 }
 
-/// What an answer belongs to.
+/// The request that a sealed partial is bound to.
 #[derive(Debug, Clone, Copy)]
 pub struct AnswerContext<'a> {
-    /// Cluster asked.
     pub cluster_id: &'a ClusterId,
-    /// Generation asked for.
     pub generation: Generation,
-    /// Hash of the request.
     pub req_hash: &'a [u8; 32],
 }
 
@@ -116,7 +109,7 @@ pub fn open_partial(out: &Out, context: &AnswerContext<'_>, key: &RecipientKey) 
     Ok(plain)
 }
 
-/// The caller's 32 bytes as the generator that the HPKE library asks for: `SHA-512("DKMS-V1-EPHEMERAL" ‖ seed ‖ block)`.
+/// Expands the caller's 32 bytes into the generator that the HPKE library needs: `SHA-512("DKMS-V1-EPHEMERAL" ‖ seed ‖ block)`.
 struct Ephemeral {
     seed: Secret<32>,
     block: u64,
@@ -243,7 +236,7 @@ mod tests {
 
     #[test]
     fn a_holder_that_contradicts_its_header_is_named() {
-        // Sealed under the header of holder 3, the plaintext says 2.
+        // The header names holder 3 and the plaintext holder 2.
         let key = RecipientKey::new(seed(1));
         let recipient = <X25519HkdfSha256 as Kem>::PublicKey::from_bytes(&key.public()).unwrap();
         let seal = |plaintext: &[u8]| {

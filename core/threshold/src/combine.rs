@@ -1,8 +1,10 @@
-//! Partials of several holders to PRF outputs, bad ones dropped and named.
+//! Verification and combination of partials into PRF outputs.
 //!
-//! Owns: the six steps of threshold.md §1.3. Trusts `PK_prf` of the generation and nothing else: not the holders' keys, the epoch
-//! or the threshold. Never: judges a receipt; the caller checks the group's `(pos, size, log_root)` against it (§2.7) before it
-//! asks for the combination.
+//! Only `PK_prf` of the generation is trusted; the holders' keys, the epoch and the threshold are not. An invalid partial is dropped and
+//! its holder reported.
+//!
+//! Never: verifies a receipt; the caller first checks the group's `(pos, size, log_root)` against it (threshold.md §2.7).
+//! Source: threshold.md §1.3, whose step numbers are used below.
 
 use std::collections::BTreeMap;
 
@@ -20,20 +22,19 @@ use crate::group::{Group as _, Ristretto255};
 use crate::prf::Batch;
 use crate::shamir::lagrange_at_zero;
 
-/// Sets of holders tried before the search ends; all sets of 5 out of 13.
+/// Limit on the sets of holders that are tried. It covers all sets of 5 out of 13.
 pub const SETS_TRIED_MAX: usize = 1287;
 
-/// One holder's answer is bad. That holder (or a relay that forged it) is at fault: drop it, ask another, report it.
+/// An invalid partial. Its holder, or a relay that forged it, is at fault: drop it, report it and ask another holder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("partial of holder {index}: {fault}")]
 pub struct PartialError {
-    /// Who the answer says it is from.
+    /// The holder that the partial names as its author.
     pub index: NodeIndex,
-    /// What is wrong with it.
     pub fault: PartialFault,
 }
 
-/// What is wrong with a partial.
+/// The defect of an invalid partial.
 #[non_exhaustive]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PartialFault {
@@ -45,20 +46,10 @@ pub enum PartialFault {
     Again,
     /// It answers for another generation of the root.
     #[error("generation {got}, asked for {want}")]
-    Generation {
-        /// Generation asked for.
-        want: Generation,
-        /// Generation answered.
-        got: Generation,
-    },
-    /// Not one element an input.
+    Generation { want: Generation, got: Generation },
+    /// The number of elements differs from the number of inputs.
     #[error("{got} elements for {want} inputs")]
-    Count {
-        /// Inputs asked for.
-        want: usize,
-        /// Elements answered.
-        got: usize,
-    },
+    Count { want: usize, got: usize },
     /// An element or scalar is not canonical, or is the identity.
     #[error("element or scalar is not canonical")]
     Encoding,
@@ -67,35 +58,35 @@ pub enum PartialFault {
     Proof,
 }
 
-/// Why there is no combination yet, or none at all.
+/// Failure to combine partials.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CombineError {
-    /// `PK_prf` is no element. The pin is at fault.
+    /// `PK_prf` is not a group element. The pin is at fault.
     #[error("the pinned public key is no group element")]
     PublicKey,
-    /// A threshold below 2 is none.
+    /// The threshold is below 2.
     #[error("threshold {0} is below 2")]
     Threshold(u16),
-    /// Ask more holders.
+    /// There are too few usable partials: ask more holders.
     #[error("{have} usable partials of this group, {need} needed")]
     TooFew {
         /// Usable partials of the group.
         have: usize,
-        /// The threshold.
         need: usize,
-        /// Dropped because their key is not the certified one.
+        /// Holders whose verification key differs from the one in the log.
         culprits: Vec<NodeIndex>,
     },
-    /// No set of `t` holders adds up to `PK_prf`: some of them lie, or `t` is wrong. Ask more holders, or get the certified keys.
+    /// No set of `t` holders interpolates to `PK_prf`, so a holder is faulty or `t` is wrong. Ask more holders, or get the verification
+    /// keys from the log.
     #[error("none of {} sets of holders leads to the public key", .failed_sets.len())]
     NoSet {
-        /// The sets that were tried, each reported whole.
+        /// The sets that were tried.
         failed_sets: Vec<Vec<NodeIndex>>,
-        /// Dropped because their key is not the certified one.
+        /// Holders whose verification key differs from the one in the log.
         culprits: Vec<NodeIndex>,
     },
-    /// An output would be the identity: cannot happen with an honest majority of inputs hashed to the group.
+    /// An output is the identity, which has negligible probability for inputs hashed to the group.
     #[error("an output is the identity")]
     Identity,
 }
@@ -111,7 +102,7 @@ impl CombineError {
     }
 }
 
-/// What the answers of one group agree on; only answers of one group are combined.
+/// The fields on which partials must agree in order to be combined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AnswerGroup {
     /// Epoch of the shares.
@@ -138,13 +129,13 @@ impl PrfOutput {
 
 /// A successful combination.
 pub struct Combined {
-    /// One output an input, in the batch's order.
+    /// One output for each input, in the batch's order.
     pub outputs: Vec<PrfOutput>,
     /// The holders whose partials were used.
     pub used: Vec<NodeIndex>,
-    /// Sets that did not add up, each reported whole: at least one member of each lies.
+    /// Sets that did not interpolate to `PK_prf`. Each has at least one faulty member.
     pub failed_sets: Vec<Vec<NodeIndex>>,
-    /// Holders dropped because their key is not the certified one.
+    /// Holders that were dropped because their verification key differs from the one in the log.
     pub culprits: Vec<NodeIndex>,
 }
 
@@ -179,7 +170,7 @@ impl Combiner {
         Ok(Self { batch, generation, public_key, accepted: BTreeMap::new() })
     }
 
-    /// Steps 1 and 3: takes an opened answer if it is well formed and its proof verifies. Answers the group that it belongs to.
+    /// Steps 1 and 3: accepts a decrypted partial if it is well-formed and its proof verifies. Returns its group.
     ///
     /// # Errors
     /// [`PartialError`] names the holder; nothing is kept of a refused answer.
@@ -202,13 +193,13 @@ impl Combiner {
         // Step 1: `decode` refuses non-canonical elements and the identity.
         let vk = Ristretto255::decode(&plain.vk).ok_or(fail(PartialFault::Encoding))?;
         let group = AnswerGroup { epoch: plain.epoch, pos: plain.pos, size: plain.size, log_root: plain.log_root };
-        // Room for all from the start: growing would leave copies of the elements in freed memory.
+        // Allocate once, because growing would leave copies of the elements in freed memory.
         let mut accepted = Accepted { group, vk, vk_encoded: plain.vk, elements: Vec::with_capacity(plain.elements.len()) };
         for bytes in plain.elements.iter() {
             accepted.elements.push(Ristretto255::decode(bytes).ok_or(fail(PartialFault::Encoding))?);
         }
         let proof = Proof::decode(&plain.c, &plain.s).ok_or(fail(PartialFault::Encoding))?;
-        // Step 3: each response alone.
+        // Step 3: verify each response separately.
         let statement = Statement {
             b: &accepted.vk,
             c: self.batch.points(),
@@ -224,8 +215,8 @@ impl Combiner {
         Ok(group)
     }
 
-    /// Forgets a holder's answer, so that it can be asked again. Anyone can make an answer with a valid proof in another's name; only
-    /// the sum tells.
+    /// Removes a holder's partial, so that it can be asked again. Anyone can make a valid proof in another holder's name, and only the
+    /// combination reveals that.
     pub fn remove(&mut self, index: NodeIndex) {
         self.accepted.remove(&index);
     }
@@ -240,13 +231,13 @@ impl Combiner {
         groups
     }
 
-    /// Steps 4 to 6 over the answers of `group`, which the caller has checked against the receipt.
+    /// Steps 4 to 6 over the partials of `group`, which the caller has checked against the receipt.
     ///
-    /// `threshold`: a hint; a wrong one only makes the search fail. `certified`: the verification keys of that epoch from the log, if at
-    /// hand; they name liars at once and make the first set succeed.
+    /// `threshold` is a hint: a wrong one only makes the search fail. `certified` holds the epoch's verification keys from the log, if
+    /// available. They identify faulty holders at once, so the first set succeeds.
     ///
     /// # Errors
-    /// [`CombineError::TooFew`] (ask more), [`CombineError::NoSet`] (somebody lies).
+    /// [`CombineError::TooFew`] if more partials are needed; [`CombineError::NoSet`] if a holder is faulty.
     pub fn combine(
         &self,
         group: &AnswerGroup,
@@ -343,7 +334,7 @@ impl Subsets {
             self.started = true;
             return (self.places.len() <= self.n).then_some(self.places.as_slice());
         }
-        // The last place that can still move; those after it follow it.
+        // Advance the last position that can move, and reset those after it.
         let k = self.places.len();
         let slack = self.n.checked_sub(k)?;
         let (moved, value) =

@@ -1,9 +1,10 @@
-//! Distributed key generation over a broadcast channel, generic over the group.
+//! Distributed key generation over a broadcast channel.
 //!
-//! Owns: the public ceremony that every node applies in log order ([`Ceremony`]) and the private side of one node
-//! ([`Participant`]). Both are deterministic: randomness is one 64-byte seed a participant, time is an argument.
-//! Never: verifies signatures or evidence of messages (the caller does, before [`Ceremony::apply`]), persists anything, or excludes
-//! anybody: at genesis a verdict ends the attempt and names the culprit. Source: threshold.md §3.
+//! Owns: the public state that every node computes in log order ([`Ceremony`]) and the private state of one node ([`Participant`]). Both
+//! are generic over the group and deterministic: each participant gets one 64-byte seed, and time is an argument.
+//! Never: verifies signatures or evidence (the caller does, before [`Ceremony::apply`]), persists anything, excludes a node (a verdict ends
+//! the attempt and names the culprit).
+//! Source: threshold.md §3.
 //!
 //! ```text
 //!   Commit (h_i) from all ─▶ Deal from all ─▶ Ready from all ─▶ complete: `Switched` is valid

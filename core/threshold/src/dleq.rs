@@ -1,4 +1,6 @@
-//! Batch proof that several elements have the same discrete logarithm: `B = k·G` and `D_j = k·C_j` for all `j`.
+//! Batched discrete-logarithm equality (DLEQ) proofs.
+//!
+//! A proof shows that `B = k·G` and `D_j = k·C_j` for all `j` and one `k`.
 //!
 //! Owns: GenerateProof and VerifyProof of RFC 9497 §2.2.1 with `A = G`, hedged nonces, the encoding `c ‖ s`.
 //! Source: threshold.md §1.2.
@@ -10,7 +12,7 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::group::{CONTEXT, Group as _, Ristretto255, SecretScalar, hash_to_scalar_parts};
 
-/// A proof, `c(32) ‖ s(32)`: public.
+/// A proof, encoded as `c(32) ‖ s(32)`. It contains no secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Proof {
     c: Scalar,
@@ -37,8 +39,8 @@ impl Proof {
     }
 }
 
-/// What is proven: `b = k·G` and `d_j = k·c_j` for one `k`. With the encodings, which callers have or need anyway: each costs an inversion.
-/// `c` and `d` have equal length, at most 65535; a longer one is cut to the other's length.
+/// The statement that `b = k·G` and `d_j = k·c_j` for one `k`. It includes the encodings, because each costs an inversion and callers need
+/// them anyway. `c` and `d` have equal length, at most 65535; otherwise the longer one is truncated.
 #[derive(Clone, Copy)]
 pub(crate) struct Statement<'a> {
     pub(crate) b: &'a RistrettoPoint,
@@ -49,7 +51,6 @@ pub(crate) struct Statement<'a> {
     pub(crate) d_bytes: &'a [[u8; 32]],
 }
 
-/// Encodings of `points`.
 pub(crate) fn encoded(points: &[RistrettoPoint]) -> Vec<[u8; 32]> {
     points.iter().map(enc).collect()
 }
@@ -67,7 +68,7 @@ pub(crate) fn prove(
     prove_statement(k, Statement { b, c, d, b_bytes: &b_bytes, c_bytes: &c_bytes, d_bytes: &d_bytes }, rng)
 }
 
-/// [`prove`] where the encodings are at hand.
+/// [`prove`] with precomputed encodings.
 pub(crate) fn prove_statement(k: &SecretScalar<Ristretto255>, statement: Statement<'_>, rng: &[u8; 64]) -> Proof {
     prove_with(k, statement, |m, z| {
         // threshold.md §1.2: r = H2S("DKMS-V1-NONCE" ‖ rng(64) ‖ k(32) ‖ enc(B) ‖ enc(M) ‖ enc(Z))
@@ -101,7 +102,7 @@ pub(crate) fn verify(b: &RistrettoPoint, c: &[RistrettoPoint], d: &[RistrettoPoi
     verify_statement(Statement { b, c, d, b_bytes: &b_bytes, c_bytes: &c_bytes, d_bytes: &d_bytes }, proof)
 }
 
-/// [`verify`] where the encodings are at hand.
+/// [`verify`] with precomputed encodings.
 #[must_use]
 pub(crate) fn verify_statement(statement: Statement<'_>, proof: &Proof) -> bool {
     let Statement { b, c, d, b_bytes, .. } = statement;

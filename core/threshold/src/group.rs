@@ -1,4 +1,6 @@
-//! Prime-order groups behind one small trait, so that sharing and key generation are written once.
+//! Prime-order groups.
+//!
+//! One small trait lets sharing and key generation be written once for all groups.
 //!
 //! Owns: scalar and element encodings, strict decoding, the rule which operation may take variable time.
 //! Never: hands out a secret scalar; [`SecretScalar`] lends it. Source: threshold.md §0, §3 step 2 (`H_s`).
@@ -33,17 +35,14 @@ pub trait Group: Copy + PartialEq + fmt::Debug + Send + Sync + 'static {
         + Send
         + Sync
         + 'static;
-    /// Group elements.
     type Element: Copy + PartialEq + fmt::Debug + Add<Output = Self::Element> + Sub<Output = Self::Element> + Send + Sync + 'static;
     /// An element's canonical encoding.
     type Encoding: AsRef<[u8]> + Copy + Ord + fmt::Debug + Send + Sync + 'static;
 
-    /// Name of the group.
     const NAME: &'static str;
     /// Bytes of an encoded element.
     const ELEMENT_BYTES: usize;
 
-    /// The scalar of a small number.
     fn scalar_from_u64(number: u64) -> Self::Scalar;
     /// Reads 32 bytes; `None` unless canonical.
     fn decode_scalar(bytes: &[u8; 32]) -> Option<Self::Scalar>;
@@ -76,7 +75,7 @@ pub struct SecretScalar<G: Group> {
 }
 
 impl<G: Group> SecretScalar<G> {
-    /// Takes over a scalar. The caller's copy is on its stack; keep it short-lived.
+    /// Moves a scalar to the heap. The caller's copy stays on its stack, so keep it short-lived.
     pub(crate) fn new(mut value: G::Scalar) -> Self {
         let scalar = Self { value: Box::new(value) };
         value.zeroize();
@@ -181,7 +180,7 @@ mod tests {
 
     #[test]
     fn edwards_refuses_points_of_small_order_and_non_canonical_ones() {
-        // y = −1: order 2. Then y = 1 + p, the identity written twice as large.
+        // y = −1 has order 2, and y = 1 + p is a non-canonical encoding of the identity.
         let mut order_two = [0xff; 32];
         order_two[0] = 0xec;
         order_two[31] = 0x7f;

@@ -1,4 +1,4 @@
-//! PRF output to typed keys and their public check values.
+//! Derivation of typed keys and key check values from PRF outputs.
 //!
 //! Owns: extraction, expansion, reduction to curve scalars, public keys, KCV. Source: threshold.md §1.4.
 
@@ -15,7 +15,7 @@ use zeroize::Zeroize as _;
 use crate::combine::PrfOutput;
 use crate::group::{Group, NistP256, Secp256k1, p256_scalar_from_48, secp256k1_scalar_from_48};
 
-/// Why there is no key.
+/// Failure to derive or check a key.
 #[non_exhaustive]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
@@ -25,7 +25,7 @@ pub enum KeyError {
     /// The key is not the one that the consumer used before. Do not use it: wrong cluster, generation or pin.
     #[error("key check value differs from the one kept: {kept} kept, {got} derived")]
     KcvDiffers {
-        /// The value kept by the consumer, hex.
+        /// The value that the consumer stored.
         kept: KeyCheckValue,
         /// The value of this key.
         got: KeyCheckValue,
@@ -51,19 +51,17 @@ pub struct TypedKey {
 }
 
 impl TypedKey {
-    /// Class of the key.
     #[must_use]
     pub fn class(&self) -> KeyClass {
         self.class
     }
 
-    /// The key. disk, custom: 32 bytes. env: X25519 private key, clamped at use. k256, p256: private scalar, big-endian.
+    /// The key: raw bytes for disk and custom, an X25519 private key (clamped at use) for env, a big-endian scalar for k256 and p256.
     #[must_use]
     pub fn bytes(&self) -> &Secret<32> {
         &self.bytes
     }
 
-    /// Consumes the key for its bytes.
     #[must_use]
     pub fn into_bytes(self) -> Secret<32> {
         self.bytes

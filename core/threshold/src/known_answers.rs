@@ -1,4 +1,6 @@
-//! Known answers: RFC 9497 appendix A.1.2 and threshold.md §1.5, whole and from every set of shares.
+//! Known-answer tests of the threshold PRF.
+//!
+//! The vectors of RFC 9497 appendix A.1.2 and threshold.md §1.5 are computed from the whole key and from every set of shares.
 
 use std::collections::BTreeMap;
 
@@ -180,7 +182,7 @@ fn our_proofs_convince_an_independent_client() {
     assert!(finalize(input, &y).unwrap().expose(|z| z[..] == theirs[..]));
 }
 
-/// A generator for the oracle's old generation of traits; its quality does not matter here.
+/// A generator for the older traits that the reference implementation uses. Its quality does not matter here.
 struct Counting(u64);
 
 impl rand_core_06::RngCore for Counting {
@@ -253,7 +255,7 @@ fn answers(t: u16, epoch: u64, holders: &[NodeIndex], batch: &Batch) -> Vec<Part
     holders.iter().map(|i| evaluate(&share(&polynomial, *i, epoch), batch, &[7; 64]).into_plain(5, 6, [9; 32])).collect()
 }
 
-/// Partials are no `Clone` on purpose; test values are no secrets.
+/// Partials deliberately lack `Clone`, but test values are not secret.
 fn copy(plain: &PartialPlain) -> PartialPlain {
     PartialPlain::decode(&plain.encode()).unwrap()
 }
@@ -391,11 +393,11 @@ fn a_liar_with_a_valid_proof_is_outvoted_and_named_by_certified_keys() {
     for answer in answers(3, 1, &honest[..2], &batch) {
         combiner.add(&answer).unwrap();
     }
-    // Three answers, one a lie: no set works, and the set is reported whole.
+    // One of three partials is wrong, so the only set fails and is reported.
     let error = combiner.combine(&GROUP, 3, None).err().unwrap();
     let failed_sets = vec![vec![NodeIndex(1), NodeIndex(2), NodeIndex(3)]];
     assert_eq!(error, CombineError::NoSet { failed_sets, culprits: vec![] });
-    // With the certified keys the liar is named before any set is tried.
+    // The verification keys identify the faulty holder before any set is tried.
     let certified: BTreeMap<NodeIndex, [u8; 32]> =
         (1..=5).map(NodeIndex).map(|i| (i, Ristretto255::encode(&polynomial.eval(i).public()))).collect();
     let error = combiner.combine(&GROUP, 3, Some(&certified)).err().unwrap();
@@ -409,7 +411,7 @@ fn a_liar_with_a_valid_proof_is_outvoted_and_named_by_certified_keys() {
     let combined = combiner.combine(&GROUP, 3, Some(&certified)).unwrap();
     assert!(combined.failed_sets.is_empty());
     assert_eq!(combined.culprits, [NodeIndex(2)]);
-    // A liar dropped by hand leaves its place to an honest answer.
+    // Removing the wrong partial makes room for an honest one.
     combiner.remove(NodeIndex(2));
     combiner.add(&answers(3, 1, &[NodeIndex(2)], &batch)[0]).unwrap();
     assert_eq!(combiner.combine(&GROUP, 3, None).unwrap().used, [1, 2, 3].map(NodeIndex));

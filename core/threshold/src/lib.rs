@@ -1,25 +1,25 @@
-//! DKG, partial evaluation, proofs, combination; knows nothing of policy.
+//! Threshold cryptography: key generation, PRF and signatures.
 //!
 //! Owns: the arithmetic of shared roots. A root secret exists only as shares; no function here computes one from shares.
 //! Never: reads a clock, draws randomness (it comes in as bytes; ADR 0017 names the one exception), decides who may have a key.
 //! Source: threshold.md §0 (constants), §1 (PRF), §2.3 (answers), §3 (key generation), §5 (signatures), §6 (shares at rest).
 //!
-//! | module | what |
+//! | module | contents |
 //! | --- | --- |
 //! | [`group`] | prime-order groups, secret scalars |
 //! | [`shamir`] | sharing over scalars, commitments |
 //! | [`prf`] | PRF inputs, shares, partial evaluation with proof |
-//! | [`combine`] | partials to PRF outputs, bad ones named |
-//! | [`output_cache`] | outputs proven before, told again without proofs |
-//! | [`keys`] | PRF output to typed keys and their check values |
+//! | [`combine`] | verification and combination of partials |
+//! | [`output_cache`] | cache of verified outputs, which lets repeated requests skip proofs |
+//! | [`keys`] | derivation of typed keys and their check values |
 //! | [`answer`] | partials sealed to a client's one-time key |
 //! | [`dkg`] | distributed key generation: dealer, recipient, verdict, ceremony |
-//! | [`share`] | shares of the signing roots, and of any root by its tag |
+//! | [`share`] | typed shares of the roots |
 //! | [`node_key`] | signatures of ceremony messages |
 //! | [`sign`] | threshold signatures: FROST, ECDSA |
 //! | [`share_file`] | shares and node keys at rest |
 //!
-//! What wiping does not cover: registers and stack slots of the arithmetic libraries, and the hash states of proofs.
+//! Wiping does not cover registers and stack slots of the arithmetic libraries, or the hash states of proofs.
 
 #![forbid(unsafe_code)]
 

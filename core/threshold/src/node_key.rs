@@ -9,7 +9,7 @@ use dstack_protocol::{ClusterId, NodeIndex};
 use dstack_secret::{LockWarning, Locked, Secret};
 use ed25519_dalek::{Signature, Signer as _, SigningKey, VerifyingKey};
 
-/// A node's signing key: heads, clock readings, ceremony messages. In locked memory.
+/// A node's key for signing tree heads, clock readings and ceremony messages. It is kept in locked memory.
 pub struct NodeKey {
     seed: Locked<32>,
     public: [u8; 32],
@@ -23,7 +23,6 @@ impl NodeKey {
         Self { seed: Locked::new(seed), public }
     }
 
-    /// The public key.
     #[must_use]
     pub fn public(&self) -> [u8; 32] {
         self.public

@@ -1,9 +1,11 @@
-//! Outputs that proofs led to once, told again without proofs.
+//! Cache of verified PRF outputs, stored as hashes.
 //!
-//! Owns: a check value for each such output, bounded; combination of partials that nobody proved, taken only if it gives what was proven
-//! before. Never: keeps an output or anything it could be computed from (a check value is a hash of 64 secret bytes); calls an output
-//! known that [`Combiner`](crate::combine::Combiner) did not give.
-//! Source: threshold.md §1.3; ADR 0027. `PK_prf` and an input have one output, so equality with it says all that the proofs say.
+//! A repeated request can skip proof verification: `PK_prf` and an input determine one output, so a combination that equals the verified
+//! output is correct.
+//!
+//! Never: stores an output or anything that reveals it (a check value is a hash of 64 secret bytes), caches an output that did not come
+//! from [`Combiner`](crate::combine::Combiner).
+//! Source: threshold.md §1.3; ADR 0027.
 
 use std::collections::HashMap;
 
@@ -18,20 +20,20 @@ use crate::group::{Group as _, Ristretto255};
 use crate::prf::Evaluation;
 use crate::shamir::lagrange_at_zero;
 
-/// Outputs remembered at most, 64 bytes each.
+/// Capacity of the cache. An entry takes 64 bytes.
 pub const OUTPUTS_MAX: usize = 65_536;
 
 type Name = [u8; 32];
 type Check = [u8; 32];
 
-/// See the module text. What was asked for in neither of the last two generations of the table is forgotten.
+/// Check values of verified outputs. An entry is evicted if it was used in neither of the table's last two generations.
 #[derive(Debug, Default)]
 pub struct OutputCache {
     young: HashMap<Name, Check>,
     old: HashMap<Name, Check>,
 }
 
-/// The outputs that a request leads to, by their check values.
+/// The check values of a request's outputs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExpectedOutputs {
     inputs: Vec<Vec<u8>>,
@@ -51,14 +53,14 @@ impl Drop for UnprovenPartial {
 }
 
 impl OutputCache {
-    /// What `request` leads to; `None` unless every one of its outputs is known.
+    /// The expected outputs of `request`; `None` unless all of them are cached.
     pub fn expected(&mut self, request: &ReleaseRequest) -> Option<ExpectedOutputs> {
         let inputs = inputs(request);
         let checks = inputs.iter().map(|input| self.find(&name(request.generation, input))).collect::<Option<_>>()?;
         Some(ExpectedOutputs { inputs, checks })
     }
 
-    /// Remembers what proofs led to. `outputs`: those of the request's wishes, in their order.
+    /// Caches verified outputs, given in the order of the key requests.
     pub fn insert(&mut self, request: &ReleaseRequest, outputs: &[PrfOutput]) {
         for (input, output) in inputs(request).iter().zip(outputs) {
             self.keep(name(request.generation, input), check(output));
@@ -83,7 +85,7 @@ impl OutputCache {
 }
 
 impl ExpectedOutputs {
-    /// Combines the partials of exactly `t` holders; `None` where they do not lead to what is known, whoever's fault that is.
+    /// Combines the partials of exactly `t` holders. Returns `None`, without naming a culprit, if the result is not the expected one.
     #[must_use]
     pub fn combine(&self, partials: &[UnprovenPartial]) -> Option<Vec<PrfOutput>> {
         let indices: Vec<NodeIndex> = partials.iter().map(|partial| partial.index).collect();
@@ -104,7 +106,7 @@ impl UnprovenPartial {
     /// The elements of an opened answer; `None` where one is not canonical.
     #[must_use]
     pub fn of(plain: &PartialPlain) -> Option<Self> {
-        // Room for all from the start: growing would leave copies of the elements in freed memory.
+        // Allocate once, because growing would leave copies of the elements in freed memory.
         let mut this = Self { index: plain.index, elements: Vec::with_capacity(plain.elements.len()) };
         for bytes in plain.elements.iter() {
             this.elements.push(Ristretto255::decode(bytes)?);
@@ -112,7 +114,7 @@ impl UnprovenPartial {
         Some(this)
     }
 
-    /// This process's own.
+    /// Wraps an evaluation that this process made.
     #[must_use]
     pub fn own(evaluation: Evaluation) -> Self {
         let (index, elements) = evaluation.into_elements();
@@ -198,7 +200,7 @@ mod tests {
         for holders in [[(1, 1), (3, 1)], [(1, 1), (2, 1)], [(2, 1), (3, 1)]] {
             assert_eq!(plain(&expected.combine(&partials(&request, &holders)).unwrap()), plain(&outputs), "{holders:?}");
         }
-        // Of another polynomial, too few, twice the same, of other inputs.
+        // The partials come from another polynomial, are too few, are duplicates, or are for other inputs.
         for holders in [vec![(1, 1), (3, 2)], vec![(1, 1)], vec![(1, 1), (1, 1)], vec![]] {
             assert!(expected.combine(&partials(&request, &holders)).is_none(), "{holders:?}");
         }

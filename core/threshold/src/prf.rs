@@ -1,8 +1,9 @@
 //! Partial evaluation of the threshold PRF at one holder.
 //!
-//! Owns: the map from authorised wishes to group elements, the holder's share, the partial with its proof.
-//! Never: evaluates an element that came from outside; a [`Batch`] can be made of wishes only, so the share is no oracle for
-//! points of an attacker's choice. Source: threshold.md §1.1, §1.2.
+//! Owns: the map from authorized key requests to group elements, the holder's share, the partial with its proof.
+//! Never: evaluates an element from outside. A [`Batch`] can be built only from key requests, so the share is not an oracle for points of
+//! an attacker's choice.
+//! Source: threshold.md §1.1, §1.2.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -18,15 +19,14 @@ use crate::dleq::{self, Proof, Statement};
 use crate::group::{Group as _, Ristretto255, SecretScalar, hash_to_group};
 use crate::share_id::ShareId;
 
-/// Why a batch or a share cannot be made.
+/// An invalid batch or share.
 #[non_exhaustive]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PrfError {
     /// A batch has 1 to 16 inputs. Caller's fault.
     #[error("a batch has 1 to {KEY_REQUESTS_MAX} inputs, not {0}")]
     BatchSize(usize),
-    /// The bytes are no share: not canonical, zero, or not the expected verification key. The file or the ceremony that gave them is
-    /// at fault.
+    /// The share is not canonical, is zero, or does not match its verification key. The file or ceremony that it came from is at fault.
     #[error("not the share of holder {0}")]
     NotAShare(NodeIndex),
 }
@@ -39,7 +39,8 @@ pub struct Batch {
     encoded: Vec<[u8; 32]>,
 }
 
-/// Group elements of inputs hashed lately: two of three keys that guests of an app ask for have the same input in every instance. Public.
+/// Cache of inputs hashed to the group. Two of the three keys that a guest requests have the same input in every instance of an app. The
+/// contents are public.
 #[derive(Debug, Default)]
 pub struct HashedInputCache {
     young: HashMap<Vec<u8>, (RistrettoPoint, [u8; 32])>,
@@ -60,7 +61,7 @@ impl HashedInputCache {
     }
 }
 
-/// Inputs kept by [`HashedInputCache`] at most, up to 1.3 kB each.
+/// Capacity of a [`HashedInputCache`]. An entry takes up to 1.3 kB.
 pub const HASHED_INPUTS_MAX: usize = 4096;
 
 fn hashed(input: &[u8]) -> (RistrettoPoint, [u8; 32]) {
@@ -70,15 +71,15 @@ fn hashed(input: &[u8]) -> (RistrettoPoint, [u8; 32]) {
 }
 
 impl Batch {
-    /// Hashes authorised wishes of one app to the group (`P_j = H2G(x_j)`).
+    /// Hashes the authorized key requests of one app to the group (`P_j = H2G(x_j)`).
     ///
     /// # Errors
-    /// [`PrfError::BatchSize`] unless there are 1 to 16 wishes.
+    /// [`PrfError::BatchSize`] unless there are 1 to 16 key requests.
     pub fn new(cluster_id: &ClusterId, app_id: &AppId, key_requests: &[KeyRequest]) -> Result<Self, PrfError> {
         Self::hashed_by(hashed, cluster_id, app_id, key_requests)
     }
 
-    /// As [`Batch::new`], with what was hashed lately.
+    /// Like [`Batch::new`], but reuses cached elements.
     ///
     /// # Errors
     /// As [`Batch::new`].
@@ -135,7 +136,7 @@ impl Batch {
         &self.points
     }
 
-    /// Their encodings.
+    /// The encodings of the elements `P_j`.
     pub(crate) fn encoded(&self) -> &[[u8; 32]] {
         &self.encoded
     }
@@ -152,7 +153,7 @@ pub struct PrfShare {
 }
 
 impl PrfShare {
-    /// Takes over a share. `expected_vk`: the holder's verification key as the log states it.
+    /// Imports a share. `expected_vk` is the holder's verification key from the log.
     ///
     /// # Errors
     /// [`PrfError::NotAShare`] when the bytes are not the scalar behind that key, or the index is 0.
@@ -166,7 +167,6 @@ impl PrfShare {
         Ok(Self { index, generation, epoch, vk, vk_encoded: Ristretto255::encode(&vk), scalar: Locked::new(share) })
     }
 
-    /// Which share it is.
     #[must_use]
     pub fn share_id(&self) -> ShareId {
         ShareId { index: self.index, generation: self.generation, epoch: self.epoch }
@@ -178,13 +178,11 @@ impl PrfShare {
         self.index
     }
 
-    /// Generation of the root.
     #[must_use]
     pub fn generation(&self) -> Generation {
         self.generation
     }
 
-    /// Epoch of the share.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.epoch
@@ -219,8 +217,7 @@ impl fmt::Debug for PrfShare {
     }
 }
 
-/// What one holder contributes to a batch without a proof: `Y_ij = s_i · P_j`. For a combiner in the same process that knows what must
-/// come out.
+/// One holder's elements `Y_ij = s_i · P_j` without a proof, for a combiner in the same process that has the expected outputs.
 pub struct Evaluation {
     index: NodeIndex,
     elements: Vec<RistrettoPoint>,
@@ -249,7 +246,7 @@ fn elements(scalar: &SecretScalar<Ristretto255>, batch: &Batch) -> Vec<Ristretto
     scalar.expose(|s| batch.points.iter().map(|point| Ristretto255::mul(point, s)).collect())
 }
 
-/// What one holder contributes to a batch: `Y_ij = s_i · P_j` and one proof for all.
+/// One holder's elements `Y_ij = s_i · P_j`, with one proof for all of them.
 pub struct PartialEvaluation {
     index: NodeIndex,
     generation: Generation,

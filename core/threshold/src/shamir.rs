@@ -1,4 +1,4 @@
-//! Shamir sharing over a group's scalars, with commitments to the polynomial.
+//! Shamir secret sharing with Feldman commitments.
 //!
 //! Owns: deal, eval, commit, Lagrange coefficients at 0, evaluation of commitments. Never: rebuilds a shared secret; the sum of
 //! weighted shares is taken over group elements only. Source: threshold.md §0 (`λ_i(Q)`), §3 steps 2, 3 and 5, §8.
@@ -8,22 +8,20 @@ use zeroize::{Zeroize, ZeroizeOnDrop};
 
 use crate::group::{Group, SecretScalar};
 
-/// Evaluation points that cannot be interpolated over. The fault of who chose the set.
+/// Evaluation points that cannot be interpolated over. The caller that chose them is at fault.
 #[non_exhaustive]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ShamirError {
-    /// Index 0 is the secret's own place.
+    /// Index 0 is the evaluation point of the secret.
     #[error("index 0 is not an evaluation point")]
     IndexZero,
-    /// Two shares of one index.
     #[error("index {0} occurs twice in a set")]
     DuplicateIndex(NodeIndex),
-    /// No index at all.
     #[error("empty set of indices")]
     Empty,
 }
 
-/// A secret polynomial over the scalars; its value at 0 is what is shared.
+/// A secret polynomial over the scalars. Its value at 0 is the shared secret.
 pub(crate) struct Polynomial<G: Group> {
     /// Lowest first; allocated once, so that no copy is left behind.
     coefficients: Vec<G::Scalar>,
@@ -68,7 +66,7 @@ impl<G: Group> Drop for Polynomial<G> {
 
 impl<G: Group> ZeroizeOnDrop for Polynomial<G> {}
 
-/// Public commitment to a polynomial (Feldman): one element a coefficient, lowest first.
+/// Feldman commitment to a polynomial: one public element for each coefficient, lowest first.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Commitment<G: Group> {
     pub(crate) points: Vec<G::Element>,
@@ -81,7 +79,7 @@ impl<G: Group> Commitment<G> {
         self.points.first().copied().unwrap_or_else(G::identity)
     }
 
-    /// `Σ_k index^k · C_k`: what the share of `index` must be a multiple of `B` by.
+    /// `Σ_k index^k · C_k`, which equals the share of `index` times `B`.
     #[must_use]
     pub fn eval(&self, index: NodeIndex) -> G::Element {
         let at = G::scalar_from_u64(u64::from(index.0));

@@ -1,4 +1,4 @@
-//! A holder's shares of the signing roots, in locked memory, and of any root by its tag.
+//! Typed shares of the root secrets.
 //!
 //! Owns: [`SigningShare`], one type for each group, so that a share of one root cannot enter the protocol of another; the check of a
 //! share against the verification key that the log states. Never: signs. Source: threshold.md §0 "Roots", §3, §6.
@@ -15,18 +15,15 @@ use crate::prf::PrfShare;
 pub use crate::share_id::ShareId;
 use crate::sign;
 
-/// The bytes are no share of that root: not canonical, zero, or not the expected verification key. The file or the ceremony that gave
-/// them is at fault.
+/// The share is not canonical, is zero, or does not match its verification key. The file or ceremony that it came from is at fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not the share of holder {index} of root {root:?}")]
 pub struct NotAShare {
-    /// The root.
     pub root: RootTag,
-    /// The holder.
     pub index: NodeIndex,
 }
 
-/// A share of a signing root, in locked memory. The group is the root: edwards25519 and P-256 are `ca`, secp256k1 is `id`.
+/// A share of a signing root, in locked memory. The group determines the root: edwards25519 and P-256 are `ca`, secp256k1 is `id`.
 #[derive(Debug)]
 pub struct SigningShare<G: Group> {
     id: ShareId,
@@ -34,7 +31,7 @@ pub struct SigningShare<G: Group> {
 }
 
 impl<G: Group> SigningShare<G> {
-    /// Takes over a share; `None` when the bytes are not the scalar behind the holder's verification key.
+    /// Imports a share; `None` if it does not match the holder's verification key.
     pub(crate) fn new(id: ShareId, holders: Arc<sign::Holders<G>>, share: Secret<32>) -> Option<Self> {
         let share = sign::RootShare::new(id.index, holders, Locked::new(share)).ok()?;
         Some(Self { id, share })
@@ -45,13 +42,12 @@ impl<G: Group> SigningShare<G> {
         Self::new(id, Arc::new(holders), share)
     }
 
-    /// Which share it is.
     #[must_use]
     pub fn id(&self) -> ShareId {
         self.id
     }
 
-    /// The share as the engine of this root takes it.
+    /// The share in the form that the signing engine takes.
     #[must_use]
     pub fn engine(&self) -> &sign::RootShare<G> {
         &self.share
@@ -61,14 +57,11 @@ impl<G: Group> SigningShare<G> {
 /// A share of root `ca`.
 #[derive(Debug)]
 pub enum CaShare {
-    /// `ca_alg` ed25519.
     Ed25519(SigningShare<Edwards25519>),
-    /// `ca_alg` p256.
     P256(SigningShare<NistP256>),
 }
 
 impl CaShare {
-    /// Which share it is.
     #[must_use]
     pub fn id(&self) -> ShareId {
         match self {
@@ -88,14 +81,11 @@ impl CaShare {
 /// A share of root `id`.
 pub type IdShare = SigningShare<Secp256k1>;
 
-/// A share of some root.
+/// A share of any root.
 #[derive(Debug)]
 pub enum RootShare {
-    /// Of `prf`.
     Prf(PrfShare),
-    /// Of `ca`.
     Ca(CaShare),
-    /// Of `id`.
     Id(IdShare),
 }
 
@@ -106,7 +96,7 @@ impl From<PrfShare> for RootShare {
 }
 
 impl RootShare {
-    /// Takes over the bytes of a share of `root`. `sharing`: its public side, as the log states it.
+    /// Imports a share of `root` and checks it against `sharing`, which comes from the log.
     ///
     /// # Errors
     /// [`NotAShare`] when the bytes are not the scalar behind the holder's verification key.
@@ -123,7 +113,6 @@ impl RootShare {
         found.ok_or(NotAShare { root, index: id.index })
     }
 
-    /// Whose share it is.
     #[must_use]
     pub fn root(&self) -> RootTag {
         match self {
@@ -133,7 +122,6 @@ impl RootShare {
         }
     }
 
-    /// Which share it is.
     #[must_use]
     pub fn id(&self) -> ShareId {
         match self {
@@ -182,7 +170,7 @@ pub fn is_public_key(root: RootTag, ca: CaAlgorithm, bytes: &[u8]) -> bool {
     }
 }
 
-/// Whether the holders of `root` sign by threshold ECDSA, for which every two of them set up secrets of their pair (threshold.md §5.1).
+/// Whether `root` signs by threshold ECDSA, which needs a setup between every two holders (threshold.md §5.1).
 #[must_use]
 pub fn has_pairwise_setup(root: RootTag, ca: CaAlgorithm) -> bool {
     matches!((root, ca), (RootTag::Id, _) | (RootTag::Ca, CaAlgorithm::P256))
@@ -243,7 +231,7 @@ mod tests {
 
     #[test]
     fn a_share_of_one_root_is_none_of_another() {
-        // ristretto255 and edwards25519 have the same scalars: only the public side tells their shares apart.
+        // ristretto255 and edwards25519 have the same scalars, so only the verification keys distinguish their shares.
         let (sharing, share) = shared::<Ristretto255>();
         assert!(RootShare::new(RootTag::Ca, CaAlgorithm::Ed25519, ID, &sharing, share.to_secret()).is_err());
         let (sharing, share) = shared::<Secp256k1>();

@@ -1,4 +1,4 @@
-//! Shares, node keys and the pairwise secrets of a signing root at rest.
+//! Sealed file format for shares and node keys.
 //!
 //! Owns: the layouts of both kinds of files, the sealing key, sealing and opening. Never: touches a disk, or decides whether a share may be loaded (the
 //! caller compares epoch and index with the log first; a sealed file is presumed copied). Source: threshold.md §6.
@@ -17,7 +17,7 @@ const HEADER_BYTES: usize = 13 + 1 + 32 + 1 + 4 + 8 + 2 + NONCE_BYTES;
 const NONCE_BYTES: usize = 24;
 const LABEL: &str = "DKMS-V1-SHARE";
 
-/// Why a file cannot be sealed or opened.
+/// Failure to seal or open a file.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ShareFileError {
@@ -27,26 +27,20 @@ pub enum ShareFileError {
     /// A measurement or secret too long for its length field. Caller's fault.
     #[error("{0} is too long")]
     TooLong(&'static str),
-    /// The bytes are no share file. The disk is at fault: delete the file and wait for a repair of the share.
+    /// The bytes do not decode as a share file. The disk is at fault: delete the file and wait for a repair of the share.
     #[error("share file: {0}")]
     Malformed(#[from] DecodeError),
     /// The file is of another cluster, root, generation, epoch or holder. Delete it and wait for the next reshare.
     #[error("share file names {found:?}, expected {expected:?}")]
-    OtherShare {
-        /// What the file says.
-        found: ShareName,
-        /// What was asked for.
-        expected: ShareName,
-    },
-    /// Altered, or sealed by other code or hardware. Delete it and wait for a repair of the share.
+    OtherShare { found: ShareName, expected: ShareName },
+    /// The file was altered, or sealed by other code or hardware. Delete it and wait for a repair of the share.
     #[error("share file does not open under this platform's sealing key")]
     DoesNotOpen,
 }
 
-/// What a file holds.
+/// Identifies the secret in a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShareName {
-    /// Cluster of the share.
     pub cluster_id: ClusterId,
     /// Root of the share; none for the node key.
     pub root: Option<RootTag>,
@@ -54,7 +48,6 @@ pub struct ShareName {
     pub generation: Generation,
     /// Epoch of the share; 0 for the node key.
     pub epoch: Epoch,
-    /// Holder.
     pub index: NodeIndex,
 }
 
@@ -137,7 +130,7 @@ pub fn seal(key: &SealingKey, name: &ShareName, secret: &Locked<32>, nonce: [u8;
     file
 }
 
-/// What a file says it holds, before anything of it is trusted.
+/// The name in a file's header, which is not authenticated yet.
 ///
 /// # Errors
 /// [`ShareFileError::Malformed`].

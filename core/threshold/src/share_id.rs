@@ -2,10 +2,10 @@
 
 use dstack_protocol::{Epoch, Generation, NodeIndex};
 
-/// Which share of a root: public.
+/// Identifies one share of a root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShareId {
-    /// Holder, the evaluation point.
+    /// The holder's index, which is the evaluation point.
     pub index: NodeIndex,
     /// Generation of the root.
     pub generation: Generation,

@@ -1,8 +1,11 @@
-//! Signatures of the roots `ca` and `id` by exactly `t` holders; no key is ever in one place.
+//! Threshold signatures of the roots `ca` and `id`.
 //!
-//! Owns: FROST(Ed25519, SHA-512) ([`frost`]) and threshold ECDSA ([`ecdsa`], [`dkls`]) as machines with bytes in and out.
-//! Never: decides what may be signed, opens a connection, keeps time. Whoever drives a run rebuilds the message from typed fields
-//! of its own applied state and passes that; it never passes on a digest that it was handed. Source: threshold.md §5, ADR 0017.
+//! Exactly `t` holders sign, and the key is never assembled.
+//!
+//! Owns: FROST(Ed25519, SHA-512) ([`frost`]) and threshold ECDSA ([`ecdsa`], [`dkls`]) as state machines over bytes.
+//! Never: decides what may be signed, opens a connection, keeps time. The driver of a run rebuilds the message from typed fields of its own
+//! applied state, and never passes on a digest from a peer.
+//! Source: threshold.md §5; ADR 0017.
 //!
 //! Every run has a [`Run`]: `sign_id` over cluster, generation, root, epoch, digest, attempt and signers. Each message carries it,
 //! and a message of another run is refused before it is looked into. Runs are one-shot: a retry is a new `attempt`.
@@ -12,15 +15,15 @@
 //! | --- | --- | --- | --- |
 //! | 1 | each of the `t` signers | [`frost::commit`] | commitments to the coordinator; keeps the [`frost::Nonces`] |
 //! | 2 | coordinator | [`frost::package`] | the package of all `t` commitments to every signer |
-//! | 3 | each signer | [`frost::sign_share`], which eats the nonces | its signature share to the coordinator |
+//! | 3 | each signer | [`frost::sign_share`], which consumes the nonces | its signature share to the coordinator |
 //! | 4 | coordinator | [`frost::aggregate`] | nothing: 64 bytes, verified; a bad share names its author |
 //!
-//! The coordinator may be a signer or not. None of these messages is secret; each must come from whom it says (node to node TLS).
+//! The coordinator need not be a signer. None of these messages is secret, but each must be authenticated (node-to-node TLS).
 //!
 //! ## ECDSA: a setup for each epoch, then three rounds between the signers
-//! Both machines have [`ecdsa::Rounds::receive`]; what it answers says what to send next. `from` is the node that the connection is
-//! attested to. A message goes from its author to its recipient over their own encrypted connection, never through a third node:
-//! setup messages hold secrets of the pair, and round messages are meant for one reader.
+//! Both machines implement [`ecdsa::Rounds::receive`], which returns the messages to send next. `from` is the authenticated peer. A message
+//! goes directly to its recipient over an encrypted connection, never through a third node: setup messages hold pairwise secrets, and round
+//! messages are meant for one reader.
 //!
 //! | machine | begins with | round | each participant sends to each other one | ends with |
 //! | --- | --- | --- | --- | --- |
@@ -30,14 +33,14 @@
 //! | | | 2 | multiplication, decommitment (≈ 55 kB) | |
 //! | | | 3 | its two scalars (66 bytes) | the signature at every signer that got all of round 3 |
 //!
-//! Messages may come in any order and twice; a machine keeps one message per peer and round. What came before `begin` the driver
-//! keeps or has sent again. An error with [`ecdsa::EcdsaError::ends_run`] has destroyed the run; any other left it as it was. After
-//! [`ecdsa::EcdsaError::Cheated`] the driver MUST call [`dkls::Pairwise::expel`] and drop every run with that peer: each further run
-//! leaks bits of the long-lived correlation. After [`ecdsa::EcdsaError::OtherPair`] it calls [`dkls::Pairwise::lose`]: a
-//! [`dkls::Setup`] between the two alone, under a name of its own, gives what [`dkls::Pairwise::adopt`] takes over.
+//! Messages may arrive in any order and more than once; a machine keeps one per peer and round. The driver must buffer messages that arrive
+//! before `begin`, or have them sent again. An error with [`ecdsa::EcdsaError::ends_run`] has destroyed the run; any other leaves it
+//! unchanged. After [`ecdsa::EcdsaError::Cheated`] the driver MUST call [`dkls::Pairwise::expel`] and drop every run with that peer,
+//! because each further run leaks bits of the long-lived correlation. After [`ecdsa::EcdsaError::OtherPair`] it calls
+//! [`dkls::Pairwise::lose`], runs a two-party [`dkls::Setup`] under a new name, and passes the result to [`dkls::Pairwise::adopt`].
 //!
-//! All calls compute (milliseconds to seconds, docs/performance.md): run them on a worker pool whose threads may survive a panic
-//! (`runtime::guard`): a panic of the engine is caught and ends its run, but the hook of our binaries would end the process first.
+//! All calls are CPU-bound and take milliseconds to seconds (docs/performance.md). Run them on guarded threads (`runtime::guard`): a panic
+//! of the engine is caught and ends its run, but on any other thread the panic hook of our binaries ends the process first.
 
 pub mod dkls;
 pub mod ecdsa;

@@ -1,4 +1,6 @@
-//! Bytes from peers: whatever they are, the answer is a typed error, never a panic.
+//! Property tests with arbitrary bytes from peers.
+//!
+//! Invalid input must give a typed error and never a panic.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 

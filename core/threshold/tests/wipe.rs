@@ -1,6 +1,7 @@
-//! Looks at every heap block at the moment it is freed, through a key generation, an evaluation, a combination and a key: none may
-//! still hold a secret. The run is deterministic, so a first pass learns the secrets and a second one searches for them.
-//! Reading a block there is sound, because the allocator is asked before the block is gone.
+//! Search for secrets in freed memory after key generation and release.
+//!
+//! The allocator inspects every heap block just before it frees it, while reading the block is still sound. The run is deterministic, so a
+//! first pass learns the secrets and a second one searches for them.
 
 #![allow(unsafe_code, reason = "a global allocator is an unsafe trait")]
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
@@ -21,7 +22,7 @@ use dstack_threshold::keys::derive;
 use dstack_threshold::prf::{Batch, evaluate};
 use dstack_threshold::share_file::{self, SealingKey, ShareName};
 
-/// What to search for: each secret as its 32 (or first 32) bytes.
+/// The first 32 bytes of each secret to search for.
 static SECRETS: OnceLock<Vec<[u8; 32]>> = OnceLock::new();
 static BLOCKS_FREED_WITH_SECRET: AtomicUsize = AtomicUsize::new(0);
 
@@ -124,7 +125,7 @@ fn run(learn: &mut dyn FnMut(&[u8])) {
     }
 }
 
-// One test: the search covers the whole process.
+// This is the only test in the file, because the search covers the whole process.
 #[test]
 fn no_freed_block_holds_a_share_an_output_or_a_key() {
     let mut learned: Vec<[u8; 32]> = Vec::new();
@@ -138,7 +139,7 @@ fn no_freed_block_holds_a_share_an_output_or_a_key() {
     assert!(again >= 7, "the second pass makes the same secrets");
     assert_eq!(BLOCKS_FREED_WITH_SECRET.load(Ordering::SeqCst), 0);
 
-    // The instrument sees what it must see.
+    // As a control, a planted secret must be found.
     drop(std::hint::black_box(planted.to_vec()));
     assert_eq!(BLOCKS_FREED_WITH_SECRET.load(Ordering::SeqCst), 1);
 }

@@ -1,6 +1,7 @@
-//! Looks at every heap block when it is freed, through setups and runs of both engines, twice: as the code leaves it, and behind the
-//! wiping allocator that nodes run under. Nothing that our own types hold is left by the code; behind the allocator nothing is.
-//! Reading a block there is sound, because the allocator is asked before the block is gone.
+//! Search for secrets in freed memory after FROST and ECDSA runs.
+//!
+//! Every heap block is inspected twice before it is freed: as the code leaves it, and after the wiping allocator that nodes use. The code
+//! must leave no secret of our own types, and the allocator no secret at all.
 
 #![allow(unsafe_code, reason = "a global allocator is an unsafe trait")]
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
@@ -20,14 +21,14 @@ use dstack_threshold::sign::dkls::{Dkls23, Pairwise};
 use dstack_threshold::sign::ecdsa::{EcdsaSignature, Outgoing, Rounds, ThresholdEcdsa};
 use dstack_threshold::sign::{Holders, RootShare, Run, Scope, frost, tbs_digest};
 
-/// What to search for, 32 bytes each.
+/// The secrets to search for, 32 bytes each.
 static SECRETS: OnceLock<Vec<[u8; 32]>> = OnceLock::new();
 static LEFT_BY_CODE: AtomicUsize = AtomicUsize::new(0);
 static LEFT_BEHIND: AtomicUsize = AtomicUsize::new(0);
-/// Which secret was in a block of how many bytes, for the first finds.
+/// The secret's index and the block's size, for the first matches.
 static FINDS: [(AtomicUsize, AtomicUsize); 16] = [const { (AtomicUsize::new(0), AtomicUsize::new(0)) }; 16];
 
-/// Counts blocks that hold a secret when they come back.
+/// Counts blocks that hold a secret when they are freed.
 struct Inspecting<A>(A, &'static AtomicUsize);
 
 // SAFETY: every call is handed to the inner allocator unchanged.
@@ -94,7 +95,7 @@ fn generate<G: Group>(root: RootTag, learn: &mut dyn FnMut(&[u8])) -> Vec<RootSh
     for (i, node) in members().iter().zip(&mut nodes) {
         let Checked::Ready(mut ready) = node.check(&ceremony).unwrap() else { panic!("{i} complains") };
         if root == RootTag::Id {
-            // What the holders say of a pairwise setup; the one looked at below is made afterwards.
+            // This digest is a placeholder; the setup under test is made afterwards.
             ready.setup = [1; 32];
         }
         ceremony.apply(MessageKind::Ready, *i, &ready.encode()).unwrap();
@@ -180,7 +181,7 @@ fn sign_with_dkls(
     settle(vec![begin(&shares[0]), begin(&shares[2])])
 }
 
-// One test: the search covers the whole process.
+// This is the only test in the file, because the search covers the whole process.
 #[test]
 fn nothing_of_a_share_a_nonce_or_a_pair_is_left() {
     let mut learned: Vec<[u8; 32]> = Vec::new();
@@ -188,8 +189,8 @@ fn nothing_of_a_share_a_nonce_or_a_pair_is_left() {
     let ca = generate::<Edwards25519>(RootTag::Ca, &mut learn);
     let id = generate::<Secp256k1>(RootTag::Id, &mut learn);
     sign_with_frost(&ca, &mut learn);
-    // Setups draw their own randomness: what they leave is learned from their form at rest. After the header comes the seed of the
-    // first pair; near the end of a pair lie seeds of its oblivious transfers.
+    // Setups draw their own randomness, so their secrets are read from the encoded state. The seed of the first pair follows the header,
+    // and the seeds of a pair's oblivious transfers lie near its end.
     let pairwise = settle(members().iter().map(|i| (*i, Engine::setup([5; 32], *i, &members()).unwrap())).collect());
     for state in pairwise.values() {
         state.to_secret().unwrap().expose(|bytes| {
@@ -207,7 +208,7 @@ fn nothing_of_a_share_a_nonce_or_a_pair_is_left() {
     sign_with_frost(&ca, &mut |_| {});
     let signed = sign_with_dkls(&id, &pairwise);
     assert_eq!(signed.len(), 2);
-    // At rest and back, one more run, then all of it is dropped.
+    // Encode and decode the pairs, sign once more, then drop everything.
     let restored: BTreeMap<_, _> =
         pairwise.iter().map(|(i, state)| (*i, Pairwise::from_secret(&state.to_secret().unwrap()).unwrap())).collect();
     assert_eq!(sign_with_dkls(&id, &restored).len(), 2);
@@ -216,11 +217,11 @@ fn nothing_of_a_share_a_nonce_or_a_pair_is_left() {
     assert_eq!(LEFT_BY_CODE.load(Ordering::SeqCst), 0, "freed unwiped, as secret and size of block: {finds:?}");
     assert_eq!(LEFT_BEHIND.load(Ordering::SeqCst), 0);
 
-    // The instrument sees what it must see, and the wiping allocator wipes what nobody else does.
+    // As a control, a planted secret must be found before the wiping allocator and not after it.
     drop(std::hint::black_box(planted.to_vec()));
     assert_eq!(LEFT_BY_CODE.load(Ordering::SeqCst), 1);
     assert_eq!(LEFT_BEHIND.load(Ordering::SeqCst), 0);
-    // Also where a vector grows.
+    // The same holds when a vector grows.
     let mut growing = Vec::with_capacity(32);
     growing.extend_from_slice(&planted);
     growing.extend_from_slice(&[0; 4096]);

@@ -1,7 +1,10 @@
-//! The public side of a run: what every node computes from the log alone.
+//! Public state machine of one key generation run.
 //!
-//! Owns: which message is expected when, verdicts, the validity of `Switched`. Same messages in the same order give the same state;
-//! a node rebuilds it by applying them again. Never: reads a clock. Source: threshold.md §3 steps 1 to 5.
+//! The same messages in the same order give the same state, so every node can rebuild it from the log.
+//!
+//! Owns: the order of messages, verdicts, the validity of `Switched`.
+//! Never: reads a clock.
+//! Source: threshold.md §3 steps 1 to 5.
 
 use std::collections::BTreeMap;
 
@@ -16,29 +19,19 @@ use crate::dkg::instance::Instance;
 use crate::dkg::sharing::{ReadyFault, Sharing};
 use crate::group::Group;
 
-/// Why a message has no effect. Nobody is convicted by these.
+/// The reason why a message has no effect. None of these proves misbehaviour.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CeremonyError {
-    /// Not a dealer or holder of this run.
+    /// The author is not a dealer or holder of this run.
     #[error("node {0} takes no part")]
     NotAMember(NodeIndex),
     /// The run is not at the stage of that message.
     #[error("{kind:?} has no place while {stage:?}")]
-    WrongStage {
-        /// Kind of the message.
-        kind: MessageKind,
-        /// Where the run is.
-        stage: Stage,
-    },
+    WrongStage { kind: MessageKind, stage: Stage },
     /// The node has sent that message already; the first one counts.
     #[error("node {index} has sent its {kind:?} already")]
-    Repeated {
-        /// Author.
-        index: NodeIndex,
-        /// Kind of the message.
-        kind: MessageKind,
-    },
+    Repeated { index: NodeIndex, kind: MessageKind },
     /// The run is not complete: some holders have not posted Ready.
     #[error("not complete, waiting for {0:?}")]
     Incomplete(Vec<NodeIndex>),
@@ -47,57 +40,46 @@ pub enum CeremonyError {
     Ended(End),
 }
 
-/// What the run waits for.
+/// The stage of a run. Each round needs a message from every member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Stage {
-    /// Commit of every dealer.
     AwaitingCommits,
-    /// Deal of every dealer.
     AwaitingDeals,
-    /// Ready of every holder, or a complaint.
+    /// A complaint may come in place of a Ready.
     AwaitingReady,
-    /// Nothing: `Switched` is valid.
+    /// `Switched` is valid.
     Complete,
-    /// Nothing: the attempt is to be aborted.
+    /// The attempt must be aborted.
     Ended(End),
 }
 
-/// Why a run ended without a result.
+/// The reason why a run ended without a result.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum End {
     /// A node signed something that is provably wrong.
-    Convicted {
-        /// The guilty node.
-        culprit: NodeIndex,
-        /// What it did.
-        guilt: Misbehaviour,
-    },
-    /// A holder lost its share after Ready. No guilt.
+    Convicted { culprit: NodeIndex, guilt: Misbehaviour },
+    /// A holder lost its share after Ready. This is not misbehaviour.
     ShareLost(NodeIndex),
-    /// Two holders state different transcripts of the pairwise setup that they made together (threshold.md §5.1). One of them lies; which
-    /// one, the log does not show.
+    /// Two holders report different transcripts of their pairwise setup (threshold.md §5.1). The log does not show which is faulty.
     SetupDiffers(NodeIndex, NodeIndex),
     /// The sum is the identity: probability 2⁻²⁵² in an honest run.
     Degenerate,
 }
 
-/// What a node is convicted of.
+/// A provable violation of the protocol.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Misbehaviour {
-    /// A signed body that is not of its layout.
+    /// A signed body that does not decode.
     Malformed(DecodeError),
-    /// A wrong Deal.
     Deal(DealFault),
     /// A wrong sub-share, opened by its recipient.
     Subshare {
-        /// Who complained, rightly.
         recipient: NodeIndex,
-        /// What is wrong with it.
         fault: SubshareFault,
     },
-    /// A complaint with a false proof or about a right sub-share.
+    /// A complaint with an invalid proof or about a valid sub-share.
     FalseComplaint {
         /// The dealer that was accused.
         dealer: NodeIndex,
@@ -106,16 +88,16 @@ pub enum Misbehaviour {
     Ready(ReadyFault),
 }
 
-/// What a message did.
+/// The effect of an accepted message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Progress {
-    /// Kept; the stage is the same.
+    /// The stage is unchanged.
     Accepted,
-    /// Kept; the run moved to this stage. Its round starts now.
+    /// The run moved to this stage, whose round starts now.
     Moved(Stage),
 }
 
-/// Deals whose public part is right, by dealer.
+/// Deals with a valid public part, by dealer.
 type Deals<G> = BTreeMap<NodeIndex, CheckedDeal<G>>;
 
 /// State of one root's key generation.
@@ -124,26 +106,23 @@ pub struct Ceremony<G: Group> {
     instance: Instance<G>,
     commits: BTreeMap<NodeIndex, [u8; 32]>,
     deals: Deals<G>,
-    /// Who is Ready, with the digest of the pairwise setup; zero where the root has none.
+    /// The holders that are Ready, each with its digest of the pairwise setup (zero if the root has none).
     ready: BTreeMap<NodeIndex, [u8; 32]>,
     sharing: Option<Sharing<G>>,
     end: Option<End>,
 }
 
 impl<G: Group> Ceremony<G> {
-    /// A run at its start.
     #[must_use]
     pub fn new(instance: Instance<G>) -> Self {
         Self { instance, commits: BTreeMap::new(), deals: BTreeMap::new(), ready: BTreeMap::new(), sharing: None, end: None }
     }
 
-    /// The run's members and name.
     #[must_use]
     pub fn instance(&self) -> &Instance<G> {
         &self.instance
     }
 
-    /// Where the run is.
     #[must_use]
     pub fn stage(&self) -> Stage {
         let members = self.instance.members_count();
@@ -172,7 +151,7 @@ impl<G: Group> Ceremony<G> {
         self.instance.members().filter(waits).collect()
     }
 
-    /// Members that let a round pass, once 60 s of log time are over since it started. A timeout names, it does not convict.
+    /// Members whose message is still missing 60 s of log time after the round started. A timeout does not prove misbehaviour.
     #[must_use]
     pub fn overdue(&self, round_started: UnixMillis, log_time: UnixMillis) -> Vec<NodeIndex> {
         if log_time.since(round_started) > CEREMONY_ROUND_MS_MAX { self.missing() } else { Vec::new() }
@@ -248,7 +227,7 @@ impl<G: Group> Ceremony<G> {
         Ok(())
     }
 
-    /// A complaint always ends the attempt: one of the two is guilty.
+    /// A complaint always ends the attempt, because either the dealer or the complainer misbehaved.
     fn complaint(&self, from: NodeIndex, body: &[u8]) -> Result<(), End> {
         let convicted = |culprit, guilt| Err(End::Convicted { culprit, guilt });
         let complaint = match ComplainBody::decode(body) {
@@ -256,7 +235,7 @@ impl<G: Group> Ceremony<G> {
             Err(error) => return convicted(from, Misbehaviour::Malformed(error)),
         };
         let false_complaint = Misbehaviour::FalseComplaint { dealer: complaint.dealer };
-        // A complaint about a node that is no dealer is false on its face.
+        // A complaint about a node that is not a dealer is always false.
         let Some(deal) = self.deals.get(&complaint.dealer) else {
             return convicted(from, false_complaint);
         };
@@ -274,7 +253,7 @@ impl<G: Group> Ceremony<G> {
         }
     }
 
-    /// Whether `Switched` is valid for this root: every holder's Ready over the one transcript, with the `VK_j` computed here.
+    /// Returns the sharing if `Switched` is valid for this root: every holder is Ready, with the transcript and `VK_j` computed here.
     ///
     /// # Errors
     /// [`CeremonyError::Incomplete`], [`CeremonyError::Ended`].

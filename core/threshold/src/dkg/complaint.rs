@@ -1,6 +1,9 @@
-//! A recipient's complaint opens one sub-share; everyone judges it alike.
+//! Publicly verifiable complaints about a sub-share.
 //!
-//! Never: opens `dk_j`, which would publish the sub-shares of honest dealers. Source: threshold.md §3 steps 3 and 4.
+//! A complaint reveals the key of one sub-share, so that every node reaches the same verdict.
+//!
+//! Never: reveals `dk_j`, which would publish the sub-shares of honest dealers.
+//! Source: threshold.md §3 steps 3 and 4.
 
 use dstack_protocol::NodeIndex;
 use dstack_protocol::ceremony::ComplainBody;
@@ -12,19 +15,13 @@ use crate::dkg::instance::Instance;
 use crate::dleq::{self, Proof};
 use crate::group::{Group, Ristretto255};
 
-/// Who is guilty after a complaint.
+/// The party that a complaint proves to be at fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     /// The opened sub-share is wrong.
-    Dealer {
-        /// The guilty dealer.
-        dealer: NodeIndex,
-        /// What is wrong with the sub-share.
-        fault: SubshareFault,
-    },
-    /// The proof is false, or the sub-share is right.
+    Dealer { dealer: NodeIndex, fault: SubshareFault },
+    /// The proof is invalid, or the sub-share is valid.
     Complainer {
-        /// The guilty complainer.
         complainer: NodeIndex,
         /// Whether the proof verified: if so, the sub-share is right.
         proof_verified: bool,
@@ -43,9 +40,9 @@ pub(super) fn complain(
     ComplainBody { dealer, shared: Ristretto255::encode(&shared.0), c: proof.c(), s: proof.s() }
 }
 
-/// Judges the complaint of `complainer` against a dealer whose Deal is in the log.
+/// Decides a complaint against a dealer whose Deal is in the log.
 ///
-/// `deal`: the Deal of `complaint.dealer`. Answers `None` if `complainer` is no member of the run.
+/// `deal` is the Deal of `complaint.dealer`. Returns `None` if `complainer` is not a member of the run.
 #[must_use]
 pub fn resolve_complaint<G: Group>(
     instance: &Instance<G>,

@@ -1,6 +1,7 @@
-//! A dealer's contribution: commitments, proof of possession, encrypted sub-shares.
+//! A dealer's contribution to key generation.
 //!
-//! Owns: making a Deal and checking everything in it that is public. Source: threshold.md §3 steps 1 and 2.
+//! A Deal holds commitments, a proof of possession and encrypted sub-shares. This module creates one and checks its public part.
+//! Source: threshold.md §3 steps 1 and 2.
 
 use std::collections::BTreeMap;
 
@@ -14,39 +15,34 @@ use crate::dkg::instance::Instance;
 use crate::group::{Group, Ristretto255};
 use crate::shamir::{Commitment, Polynomial};
 
-/// What is wrong with a Deal. The dealer signed it: the dealer is guilty.
+/// The defect of an invalid Deal. The dealer signed it and is at fault.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DealFault {
     /// It is not the deal that was committed to.
     #[error("deal differs from its commitment")]
     NotCommitted,
-    /// The body has not the layout of a Deal in this group.
+    /// The body does not decode as a Deal in this group.
     #[error("deal: {0}")]
     Malformed(#[from] DecodeError),
-    /// Not `t` commitments.
+    /// The number of commitments is not `t`.
     #[error("{got} commitments, threshold is {want}")]
-    Degree {
-        /// The threshold.
-        want: u16,
-        /// Commitments in the deal.
-        got: usize,
-    },
-    /// A commitment is not canonical or the identity.
+    Degree { want: u16, got: usize },
+    /// A commitment is not canonical, or is the identity.
     #[error("commitment {0} is not canonical")]
     Commitment(usize),
     /// The proof that the dealer knows its constant fails.
     #[error("proof of possession fails")]
     Possession,
-    /// Not one sub-share for each holder.
+    /// There is not exactly one sub-share for each holder.
     #[error("recipients are not the holders")]
     Recipients,
-    /// An ephemeral key is not canonical or the identity.
+    /// An ephemeral key is not canonical, or is the identity.
     #[error("ephemeral key for {0} is not canonical")]
     Ephemeral(NodeIndex),
 }
 
-/// What a dealer publishes: first the commit, after all commits the body.
+/// A dealer's two messages. The body is published only after all commits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DealPackage {
     /// Body of the Commit message, `h_i`.
@@ -107,7 +103,7 @@ fn possession_challenge<G: Group>(inst: &[u8; 32], dealer: NodeIndex, constant: 
     G::hash_to_scalar(&[b"DKMS-V1-POP", inst, &dealer.0.to_be_bytes(), G::encode(constant).as_ref(), G::encode(r).as_ref()])
 }
 
-/// A Deal whose public part is right. Whether a sub-share is right, only its recipient sees.
+/// A Deal with a valid public part. Only its recipient can check a sub-share.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CheckedDeal<G: Group> {
     pub(super) digest: [u8; 32],

@@ -1,4 +1,6 @@
-//! Sub-shares on their way: encrypted to each recipient under a fresh key, openable one at a time.
+//! Encryption of sub-shares.
+//!
+//! Each sub-share has its own key, so a complaint can reveal one without the others.
 //!
 //! Source: threshold.md §3 step 2. The zero nonce is safe because the ephemeral scalar, and with it the key, is fresh for each pair.
 
@@ -16,14 +18,14 @@ use zeroize::Zeroize as _;
 use crate::group::{Group, Ristretto255, SecretScalar};
 use crate::shamir::Commitment;
 
-/// What a recipient finds wrong with a sub-share. The dealer's fault.
+/// The defect that a recipient finds in a sub-share. The dealer's fault.
 #[non_exhaustive]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SubshareFault {
     /// The ciphertext does not open under the shared key.
     #[error("ciphertext does not open")]
     DoesNotOpen,
-    /// The plaintext is no canonical scalar.
+    /// The plaintext is not a canonical scalar.
     #[error("sub-share is not a canonical scalar")]
     NotCanonical,
     /// The scalar is not the committed polynomial's value.
@@ -77,7 +79,7 @@ impl Drop for SharedPoint {
     }
 }
 
-/// Which sub-share: names of run, dealer and recipient, and both public keys.
+/// The context that a sub-share's encryption is bound to: run, dealer, recipient and both public keys.
 pub(super) struct Envelope<'a> {
     pub(super) inst: &'a [u8; 32],
     pub(super) dealer: NodeIndex,

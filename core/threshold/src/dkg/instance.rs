@@ -1,4 +1,4 @@
-//! One root's run of one attempt: who deals to whom, under which name. All public.
+//! Public parameters of one key generation run.
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
@@ -11,41 +11,31 @@ use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, RootTag};
 use crate::group::{Group, NistP256, Ristretto255, Secp256k1};
 use crate::share_id::ShareId;
 
-/// Why an `Open` and its Joins make no instance. The proposer's fault: the entry has no effect.
+/// An `Open` and its Joins do not form a valid instance. The proposer's fault: the entry has no effect.
 #[non_exhaustive]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InstanceError {
-    /// Not a key generation from epoch 0.
+    /// The attempt is not a key generation from epoch 0.
     #[error("not a key generation from epoch 0")]
     NotDkg,
     /// The root is not one of this attempt.
     #[error("root {0:?} is not part of the attempt")]
     Root(RootTag),
-    /// A share of one root is never used in another's protocol.
+    /// The group is not the root's. A share of one root is never used in the protocol of another.
     #[error("root {root:?} does not live in {group}")]
-    Group {
-        /// The root.
-        root: RootTag,
-        /// The group asked for.
-        group: &'static str,
-    },
+    Group { root: RootTag, group: &'static str },
     /// A threshold below 2 or above the number of holders, fewer than 3 holders, or too many.
     #[error("threshold {t} of {n} holders")]
-    Threshold {
-        /// Threshold.
-        t: u16,
-        /// Holders.
-        n: usize,
-    },
-    /// In a key generation dealers and holders are the same, ascending, and each brings a key.
+    Threshold { t: u16, n: usize },
+    /// Dealers and holders must be the same nodes, in ascending order, each with a key.
     #[error("dealers, holders and joined nodes differ")]
     Members,
-    /// An encryption key is no element. That node's fault.
+    /// An encryption key is not a group element. That node's fault.
     #[error("encryption key of node {0} is not canonical")]
     Key(NodeIndex),
 }
 
-/// Members, threshold and name of one root's key generation.
+/// Members, threshold and instance id of one root's key generation.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Instance<G: Group> {
     inst: [u8; 32],
@@ -97,13 +87,12 @@ impl<G: Group> Instance<G> {
         })
     }
 
-    /// `inst`: the name that every message of this run carries.
+    /// The instance id, which every message of this run carries.
     #[must_use]
     pub fn inst(&self) -> [u8; 32] {
         self.inst
     }
 
-    /// Generation of the root.
     #[must_use]
     pub fn generation(&self) -> Generation {
         self.generation
@@ -115,7 +104,6 @@ impl<G: Group> Instance<G> {
         self.epoch
     }
 
-    /// Threshold `t` of the sharing.
     #[must_use]
     pub fn threshold(&self) -> u16 {
         self.threshold
@@ -126,7 +114,7 @@ impl<G: Group> Instance<G> {
         ShareId { index, generation: self.generation, epoch: self.epoch }
     }
 
-    /// Whether the group's signatures are threshold ECDSA, whose holders set up secrets of each pair before Ready (threshold.md §5.1).
+    /// Whether the root signs by threshold ECDSA, which needs a pairwise setup before Ready (threshold.md §5.1).
     #[must_use]
     pub fn has_pairwise_setup(&self) -> bool {
         G::NAME == Secp256k1::NAME || G::NAME == NistP256::NAME
@@ -137,13 +125,11 @@ impl<G: Group> Instance<G> {
         self.keys.keys().copied()
     }
 
-    /// Number of members.
     #[must_use]
     pub fn members_count(&self) -> usize {
         self.keys.len()
     }
 
-    /// Whether `index` takes part.
     #[must_use]
     pub fn is_member(&self, index: NodeIndex) -> bool {
         self.keys.contains_key(&index)

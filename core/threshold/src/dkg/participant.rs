@@ -1,4 +1,4 @@
-//! The private side of a run: one node's secrets from Join to `Switched`.
+//! Private state of one node in a key generation run.
 //!
 //! Owns: `dk_j`, the received sub-shares, the sum of them. The polynomial and the ephemeral scalars live only while dealing. Dropping
 //! the participant, on abort or after [`Participant::finish`], wipes everything; nothing is persisted before.
@@ -22,17 +22,17 @@ use crate::prf::{PrfError, PrfShare};
 use crate::share::{ShareId, SigningShare};
 use crate::sign::Holders;
 
-/// Why a participant cannot go on.
+/// The reason why a participant cannot continue.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParticipantError {
-    /// This node is no member, or its key is not the one in its Join. Our fault: the attempt will time out on us.
+    /// This node is not a member, or its key is not the one in its Join. Our fault: the attempt will time out.
     #[error("node {0} does not take part with this key")]
     NotAMember(NodeIndex),
     /// The ceremony is another run.
     #[error("ceremony of another run")]
     OtherRun,
-    /// The log has not all deals yet, or the run has ended.
+    /// Deals are still missing, or the run has ended.
     #[error("deals are not complete")]
     NotDealt,
     /// [`Participant::check`] has not accepted the deals of this run.
@@ -41,21 +41,21 @@ pub enum ParticipantError {
     /// `Switched` is not valid.
     #[error(transparent)]
     NotSwitched(#[from] CeremonyError),
-    /// The share is not the one that the log states, which a checked run does not give.
+    /// The share does not match the log. This cannot happen after a successful check.
     #[error(transparent)]
     NotAShare(#[from] PrfError),
 }
 
-/// What to post after all deals are in.
+/// The message to post once all deals are in the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Checked {
-    /// Every sub-share is right.
+    /// Every sub-share is valid.
     Ready(ReadyBody),
-    /// These dealers' sub-shares are wrong; each complaint opens one of them. At least one.
+    /// One complaint for each invalid sub-share. Never empty.
     Complaints(Vec<ComplainBody>),
 }
 
-/// One node in one run.
+/// One node's secrets, from its Join until `Switched`.
 pub struct Participant<G: Group> {
     instance: Instance<G>,
     index: NodeIndex,
@@ -80,7 +80,7 @@ impl<G: Group> Participant<G> {
         Ok(Self { instance, index, key, stream, package, share: None })
     }
 
-    /// What to publish: the commit at once, the body when all commits are in the log.
+    /// The messages to publish: the commit at once, the body when all commits are in the log.
     #[must_use]
     pub fn package(&self) -> &DealPackage {
         &self.package
@@ -122,7 +122,7 @@ impl<G: Group> Participant<G> {
         Ok(Checked::Ready(ready))
     }
 
-    /// The share that the checked deals give this node, before `Switched`: to seal it.
+    /// This node's share from the checked deals, so that it can be sealed before `Switched`.
     ///
     /// # Errors
     /// [`ParticipantError::NotChecked`].
@@ -131,10 +131,10 @@ impl<G: Group> Participant<G> {
         Ok((self.instance.share_id(self.index), Locked::new(share.to_secret())))
     }
 
-    /// The share, once `Switched` is valid. Everything else of the run is wiped.
+    /// Returns the share once `Switched` is valid, and wipes the other secrets of the run.
     ///
     /// # Errors
-    /// [`ParticipantError`]; the participant is gone, the attempt with it.
+    /// [`ParticipantError`]. The participant is consumed in any case.
     pub fn finish(self, ceremony: &Ceremony<G>) -> Result<Outcome<G>, ParticipantError> {
         if *ceremony.instance() != self.instance {
             return Err(ParticipantError::OtherRun);
@@ -154,7 +154,7 @@ impl<G: Group> fmt::Debug for Participant<G> {
     }
 }
 
-/// What a node takes away from a run.
+/// The result of a run for one node.
 pub struct Outcome<G: Group> {
     index: NodeIndex,
     share: Secret<32>,

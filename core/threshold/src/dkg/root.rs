@@ -1,7 +1,9 @@
-//! A run whose group is known only from its root's tag and the cluster's `ca_alg`.
+//! Dispatch of key generation to the group of each root.
 //!
-//! Owns: which group a root's run lives in; the way from tags to the typed run and participant, and back to a typed share.
-//! Never: mixes two groups: a participant of one root refuses the run of another. Source: threshold.md §0 "Roots", §3.
+//! The root's tag and the cluster's `ca_alg` select the group at run time.
+//!
+//! Never: mixes two groups; a participant of one root refuses the run of another.
+//! Source: threshold.md §0 "Roots", §3.
 
 use dstack_protocol::ceremony::{InstHolder, MessageKind, Open};
 use dstack_protocol::genesis::CaAlgorithm;
@@ -20,13 +22,9 @@ use crate::share::{CaShare, RootShare, ShareId};
 /// The run of one root, as every node computes it from the log.
 #[derive(Debug, Clone)]
 pub enum RootRun {
-    /// Of `prf`.
     Prf(Ceremony<Ristretto255>),
-    /// Of `ca`, `ca_alg` ed25519.
     CaEd25519(Ceremony<Edwards25519>),
-    /// Of `ca`, `ca_alg` p256.
     CaP256(Ceremony<NistP256>),
-    /// Of `id`.
     Id(Ceremony<Secp256k1>),
 }
 
@@ -55,7 +53,6 @@ impl RootRun {
         })
     }
 
-    /// Whose run it is.
     #[must_use]
     pub fn root(&self) -> RootTag {
         match self {
@@ -65,13 +62,12 @@ impl RootRun {
         }
     }
 
-    /// The name that every message of the run carries.
+    /// The instance id, which every message of the run carries.
     #[must_use]
     pub fn inst(&self) -> [u8; 32] {
         each!(self, Self, run => run.instance().inst())
     }
 
-    /// Where the run is.
     #[must_use]
     pub fn stage(&self) -> Stage {
         each!(self, Self, run => run.stage())
@@ -83,7 +79,7 @@ impl RootRun {
         each!(self, Self, run => run.missing())
     }
 
-    /// Whether the holders set up secrets of each pair before they are Ready.
+    /// Whether the holders run a pairwise setup before they are Ready.
     #[must_use]
     pub fn has_pairwise_setup(&self) -> bool {
         each!(self, Self, run => run.instance().has_pairwise_setup())
@@ -95,7 +91,6 @@ impl RootRun {
         each!(self, Self, run => run.instance().members().collect())
     }
 
-    /// Whether `index` takes part.
     #[must_use]
     pub fn is_member(&self, index: NodeIndex) -> bool {
         each!(self, Self, run => run.instance().is_member(index))
@@ -127,13 +122,9 @@ impl RootRun {
 /// One node in the run of one root.
 #[derive(Debug)]
 pub enum RootParticipant {
-    /// Of `prf`.
     Prf(Participant<Ristretto255>),
-    /// Of `ca`, `ca_alg` ed25519.
     CaEd25519(Participant<Edwards25519>),
-    /// Of `ca`, `ca_alg` p256.
     CaP256(Participant<NistP256>),
-    /// Of `id`.
     Id(Participant<Secp256k1>),
 }
 
@@ -179,10 +170,10 @@ impl RootParticipant {
         each!(self, Self, participant => participant.checked_share())
     }
 
-    /// The share, once `Switched` is valid. Everything else of the run is wiped.
+    /// Returns the share once `Switched` is valid, and wipes the other secrets of the run.
     ///
     /// # Errors
-    /// [`ParticipantError`]; the participant is gone, the attempt with it.
+    /// [`ParticipantError`]. The participant is consumed in any case.
     pub fn finish(self, run: &RootRun) -> Result<RootShare, ParticipantError> {
         match (self, run) {
             (Self::Prf(own), RootRun::Prf(run)) => own.finish(run)?.into_prf_share().map(RootShare::Prf).map_err(Into::into),

@@ -1,4 +1,4 @@
-//! What all deals together commit to: the public key, every holder's verification key, the transcript.
+//! Public result of key generation: public key, verification keys and transcript.
 //!
 //! Source: threshold.md §3 steps 3 (transcript) and 5.
 
@@ -13,14 +13,13 @@ use crate::dkg::instance::Instance;
 use crate::group::Group;
 use crate::shamir::Commitment;
 
-/// What is wrong with a Ready. Its author signed it.
+/// The defect of an invalid Ready. Its author signed it and is at fault.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadyFault {
-    /// The body has not the layout of a Ready.
+    /// The body does not decode as a Ready.
     #[error("ready: {0}")]
     Malformed(#[from] DecodeError),
-    /// The author is no holder.
     #[error("node {0} is no holder")]
     NotAHolder(NodeIndex),
     /// The author saw other deals.
@@ -68,13 +67,12 @@ impl<G: Group> Sharing<G> {
         })
     }
 
-    /// Threshold of the sharing.
     #[must_use]
     pub fn threshold(&self) -> u16 {
         self.threshold
     }
 
-    /// Digest over all deals; the genesis certificate names it.
+    /// Digest over all deals, which every Ready repeats.
     #[must_use]
     pub fn transcript(&self) -> [u8; 32] {
         self.transcript
@@ -128,14 +126,12 @@ impl<G: Group> Sharing<G> {
     }
 }
 
-/// The public result of a root's run.
+/// A [`Sharing`] in encoded form, with the same type for every group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PublicSharing {
-    /// Threshold.
     pub threshold: u16,
     /// Digest over all deals.
     pub transcript: [u8; 32],
-    /// The root's public key.
     pub public_key: Vec<u8>,
     /// Verification key of every holder, ascending.
     pub verification_keys: Vec<(NodeIndex, Vec<u8>)>,

@@ -1,4 +1,4 @@
-//! Whole runs, honest and faulty, in every group.
+//! Tests of honest and faulty key generation runs.
 
 mod groups;
 
@@ -59,7 +59,7 @@ struct Run<G: Group> {
     ceremony: Ceremony<G>,
 }
 
-/// A run after all commits, `bodies` being what will be dealt.
+/// A run after all commits, with the bodies that will be dealt.
 fn committed<G: Group>(root: RootTag, t: u16, n: u16) -> (Run<G>, Vec<Vec<u8>>) {
     let instance = instance::<G>(root, t, n);
     let nodes: Vec<Participant<G>> =
@@ -73,7 +73,7 @@ fn dealt_with(change: impl FnOnce(&mut DealBody)) -> (Run<Ristretto255>, Result<
     dealt_in(RootTag::Prf, change)
 }
 
-/// The same for any root and group.
+/// Like `dealt_with`, for any root and group.
 fn dealt_in<G: Group>(root: RootTag, change: impl FnOnce(&mut DealBody)) -> (Run<G>, Result<Progress, CeremonyError>) {
     let (mut run, mut bodies) = committed::<G>(root, 2, 3);
     let mut deal = DealBody::decode(&bodies[1], G::ELEMENT_BYTES, true).unwrap();
@@ -120,7 +120,7 @@ pub(crate) fn complete<G: Group>(root: RootTag, t: u16, n: u16) -> Vec<Outcome<G
     run.nodes.into_iter().map(|node| node.finish(&ceremony).unwrap()).collect()
 }
 
-/// Only tests sum what dealers know: `Σ_i a_i0` of an honest run, as the memory search does.
+/// The root secret `Σ_i a_i0` of an honest run. Only tests compute it.
 fn root_of<G: Group>(t: u16, n: u16, root: RootTag) -> G::Scalar {
     members(n).into_iter().fold(G::scalar_from_u64(0), |sum, i| {
         let mut stream = Stream::new(seed("deal", i), &instance::<G>(root, t, n).inst());
@@ -302,7 +302,7 @@ fn a_false_complaint_convicts_its_author() {
     assert_eq!(apply(3, &honest.encode()), ended(3, guilt.clone()));
     // The same opening posted by another node proves nothing about that node's sub-share.
     assert_eq!(apply(2, &honest.encode()), ended(2, guilt.clone()));
-    // A made-up shared key, a broken proof, a dealer that is none.
+    // The complaint has an invented shared key, a broken proof or an unknown dealer.
     let other = Ristretto255::encode(&scalar::<Ristretto255>(b"other", 0).public());
     assert_eq!(apply(3, &ComplainBody { shared: other, ..honest.clone() }.encode()), ended(3, guilt.clone()));
     assert_eq!(apply(3, &ComplainBody { shared: [0; 32], ..honest.clone() }.encode()), ended(3, guilt.clone()));
@@ -311,7 +311,7 @@ fn a_false_complaint_convicts_its_author() {
     assert_eq!(apply(3, &ComplainBody { c, ..honest.clone() }.encode()), ended(3, guilt));
     let stranger = ComplainBody { dealer: NodeIndex(9), ..honest };
     assert_eq!(apply(3, &stranger.encode()), ended(3, Misbehaviour::FalseComplaint { dealer: NodeIndex(9) }));
-    // Bytes that are no complaint.
+    // The bytes do not decode as a complaint.
     let error = DecodeError::Truncated { field: "dealer", need: 2, have: 0 };
     assert_eq!(apply(3, &[]), ended(3, Misbehaviour::Malformed(error)));
 }
@@ -396,7 +396,7 @@ fn truncated_and_extended_bodies_convict_without_panic() {
 
 #[test]
 fn every_flipped_byte_of_a_deal_is_noticed() {
-    // By the public checks, or by the recipient whose sub-share was touched.
+    // Either the public checks or the affected recipient detect the change.
     let (_, bodies) = committed::<Ristretto255>(RootTag::Prf, 2, 3);
     let instance = instance::<Ristretto255>(RootTag::Prf, 2, 3);
     let inst = instance.inst();
@@ -518,7 +518,7 @@ fn a_restarted_node_without_its_key_takes_no_part() {
     let fresh = EncryptionKey::new(seed("after restart", NodeIndex(1)));
     let error = Participant::new(instance.clone(), NodeIndex(1), fresh, seed("deal", NodeIndex(1))).unwrap_err();
     assert_eq!(error, ParticipantError::NotAMember(NodeIndex(1)));
-    // One that never checked its sub-shares has nothing to take away.
+    // A participant that never checked its sub-shares gets no share.
     let unchecked = Participant::new(instance, NodeIndex(1), key(NodeIndex(1)), seed("deal", NodeIndex(1))).unwrap();
     let (mut run, _) = dealt_with(|_| {});
     for (i, node) in members(3).into_iter().zip(&mut run.nodes) {
@@ -547,7 +547,7 @@ fn instances_are_checked() {
     // A share of one root is never used in another's protocol.
     let crossed = Instance::<Secp256k1>::new(&CLUSTER, &good, RootTag::Prf, &holders(3)).unwrap_err();
     assert_eq!(crossed, InstanceError::Group { root: RootTag::Prf, group: "secp256k1" });
-    // Every field of the attempt is in the name.
+    // The instance id covers every field of the attempt.
     let name = make(&good, &holders(3)).unwrap();
     assert_ne!(make(&Open { attempt: 2, ..good.clone() }, &holders(3)).unwrap(), name);
     assert_ne!(make(&Open { generation: Generation(1), ..good.clone() }, &holders(3)).unwrap(), name);

@@ -1,4 +1,6 @@
-//! ristretto255 (RFC 9496) with the hashes of RFC 9497's suite `ristretto255-SHA512`, mode VOPRF.
+//! The group ristretto255 (RFC 9496).
+//!
+//! The hashes are those of the RFC 9497 suite `ristretto255-SHA512` in VOPRF mode.
 
 use curve25519_dalek::ristretto::{CompressedRistretto, RistrettoPoint};
 use curve25519_dalek::scalar::Scalar;
@@ -28,7 +30,7 @@ pub(crate) fn hash_to_scalar_parts(parts: &[&[u8]]) -> Scalar {
     scalar
 }
 
-/// A scalar that is a small number, or the negative of one: Lagrange coefficients of few holders mostly are.
+/// A scalar of small absolute value, as most Lagrange coefficients of few holders are.
 struct Factor {
     size: u16,
     is_negative: bool,
@@ -45,7 +47,7 @@ impl Factor {
     }
 }
 
-/// Double and add over as many bits as the factors have. They are public; of the elements nothing shows in time.
+/// Double-and-add over the bits of the public factors. The timing does not depend on the elements.
 fn small_sum(factors: &[Factor], elements: &[RistrettoPoint]) -> RistrettoPoint {
     let bits = factors.iter().map(|factor| u16::BITS - factor.size.leading_zeros()).max().unwrap_or(0);
     let mut sum = RistrettoPoint::identity();

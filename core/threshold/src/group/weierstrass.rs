@@ -1,4 +1,6 @@
-//! secp256k1 and P-256, for roots `id` and `ca`: big-endian scalars, SEC1 compressed points.
+//! The groups secp256k1 and P-256, for roots `id` and `ca`.
+//!
+//! Scalars are big-endian, and points are SEC1 compressed.
 
 use k256::elliptic_curve::PrimeField as _;
 use k256::elliptic_curve::group::Group as _;

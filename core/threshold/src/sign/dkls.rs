@@ -1,15 +1,17 @@
-//! DKLs23 behind [`ThresholdEcdsa`]: the engine is `dkls23-core`, generic over secp256k1 and P-256.
+//! Threshold ECDSA by the DKLs23 protocol.
 //!
-//! Owns: import of shares of our own key generation, the pairwise setup without dealer, signing runs, secrets of pairs at rest.
-//! Never: uses the engine's own key generation, refresh or key import; no call here knows more than one share.
+//! Implements [`ThresholdEcdsa`] for secp256k1 and P-256 with the engine `dkls23-core`.
+//!
+//! Owns: the import of shares from our key generation, the dealerless pairwise setup and its secrets, signing runs.
+//! Never: uses the engine's own key generation, refresh or key import; no call here sees more than one share.
 //! Source: Doerner, Kondi, Lee, shelat, "Threshold ECDSA in Three Rounds" (DKLs23), Protocol 3.6; threshold.md §5.1; ADR 0017.
 //!
-//! The engine evaluates polynomials at party numbers of one byte. Ours are node indices of two bytes that are never reused, so a
-//! holder's party number is its place among the holders, and each run weighs the share such that the engine's Lagrange coefficient
-//! (over places) times the weighed share is our coefficient (over indices) times the share.
+//! The engine evaluates polynomials at one-byte party numbers, while node indices have two bytes and are never reused. A holder's party
+//! number is therefore its rank among the holders. Each run weights the share so that the engine's Lagrange coefficient (over ranks) times
+//! the weighted share equals our coefficient (over indices) times the share.
 //!
-//! What wiping does not cover: values inside the engine. It frees buffers with masks of a run, and with scalars of base OTs, unwiped;
-//! ADR 0017 lists them.
+//! Wiping does not cover values inside the engine, which frees buffers with a run's masks and with scalars of base OTs unwiped. ADR 0017
+//! lists them.
 
 mod pairwise;
 mod setup;
@@ -55,21 +57,21 @@ impl<G: EcdsaGroup> ThresholdEcdsa for Dkls23<G> {
     }
 }
 
-/// Members of a setup: 2 to 64 indices of nodes, ascending.
+/// Checks that `members` are 2 to 64 node indices in ascending order.
 fn check_members(members: &[NodeIndex]) -> Result<(), EcdsaError> {
     let ascending = members.windows(2).all(|pair| pair.first() < pair.last());
     let indices = members.iter().all(|i| (1..0x8000).contains(&i.0));
     if ascending && indices && (2..=NODES_MAX).contains(&members.len()) { Ok(()) } else { Err(EcdsaError::Members) }
 }
 
-/// The engine's number of a member: its place, from 1.
+/// The engine's party number of a member: its rank, counted from 1.
 fn party(members: &[NodeIndex], index: NodeIndex) -> Result<PartyIndex, EcdsaError> {
     let place = members.iter().position(|i| *i == index).ok_or(EcdsaError::NotAMember(index))?;
     let number = u8::try_from(place.saturating_add(1)).map_err(|_| EcdsaError::Members)?;
     PartyIndex::new(number).map_err(|_| EcdsaError::Members)
 }
 
-/// The member of a number of the engine.
+/// The member with the given party number.
 fn member(members: &[NodeIndex], party: PartyIndex) -> Option<NodeIndex> {
     members.get(usize::from(party.as_u8()).checked_sub(1)?).copied()
 }

@@ -1,7 +1,9 @@
-//! Threshold ECDSA as the rest of the system sees it: one trait, its messages, its errors, the signature.
+//! Interface of threshold ECDSA.
 //!
-//! Owns: the interface behind which the engine can be exchanged, and the verification of what it makes by another implementation.
-//! Never: knows the engine ([`crate::sign::dkls`] does). Source: threshold.md §5.1.
+//! Owns: the traits, messages and errors behind which the engine can be replaced; verification of its signatures by an independent
+//! implementation.
+//! Never: calls the engine ([`crate::sign::dkls`] does).
+//! Source: threshold.md §5.1.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -24,12 +26,12 @@ pub trait ThresholdEcdsa {
     type Group: Group;
     /// A setup in progress.
     type Setup: Rounds<Output = Self::Pairwise>;
-    /// What a setup leaves: secrets with every other holder, for all runs of one epoch.
+    /// The result of a setup: secrets with every other holder, for all runs of one epoch.
     type Pairwise;
     /// A signing run in progress.
     type Signing: Rounds<Output = EcdsaSignature>;
 
-    /// The share of our own key generation, checked against the holders' public side.
+    /// Imports a share from our key generation and checks it against the holder's verification key.
     ///
     /// # Errors
     /// [`HoldersError`].
@@ -58,9 +60,8 @@ pub trait ThresholdEcdsa {
     ) -> Result<(Self::Signing, Vec<Outgoing>), EcdsaError>;
 }
 
-/// A machine between participants that send each other one message a round.
+/// A state machine whose participants send each other one message in each round.
 pub trait Rounds {
-    /// What it ends with.
     type Output;
 
     /// Takes a message that arrived over the connection of node `from`.
@@ -69,19 +70,19 @@ pub trait Rounds {
     /// [`EcdsaError`]; [`EcdsaError::ends_run`] tells whether the machine is destroyed.
     fn receive(&mut self, from: NodeIndex, message: &[u8]) -> Result<Progress<Self::Output>, EcdsaError>;
 
-    /// Whose message the machine waits for now, ascending. Empty after its end.
+    /// The peers whose messages are outstanding, ascending. Empty once the machine has ended.
     fn missing(&self) -> Vec<NodeIndex>;
 
     /// Whether `peer` takes part.
     fn involves(&self, peer: NodeIndex) -> bool;
 }
 
-/// What a message led to. Both can be there at once.
+/// The effect of one message. There can be messages to send and a result at the same time.
 #[derive(Debug)]
 pub struct Progress<T> {
-    /// To be sent, each to its own recipient only.
+    /// Each message must go only to its own recipient.
     pub send: Vec<Outgoing>,
-    /// The machine's end.
+    /// The result, if the machine has finished.
     pub done: Option<T>,
 }
 
@@ -91,12 +92,10 @@ impl<T> Progress<T> {
     }
 }
 
-/// A message for one other participant. It may hold secrets of the pair: encrypted connection, no relay, wiped on drop.
+/// A message for one participant. It may hold pairwise secrets, so it needs a direct encrypted connection and is wiped on drop.
 #[derive(Debug)]
 pub struct Outgoing {
-    /// The recipient.
     pub to: NodeIndex,
-    /// The bytes.
     pub bytes: SecretBytes,
 }
 
@@ -133,14 +132,13 @@ impl EcdsaSignature {
     }
 }
 
-/// Why a machine refuses a message or has come to its end.
+/// The reason why a machine refused a message or ended.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EcdsaError {
-    /// The signers are not exactly `t` holders of the root. The fault of who chose them.
+    /// The signers are not exactly `t` holders of the root. The coordinator's fault.
     #[error("{got} signers that are not exactly {threshold} holders of the root")]
     Signers {
-        /// Threshold.
         threshold: u16,
         /// How many signers the run names.
         got: usize,
@@ -154,10 +152,10 @@ pub enum EcdsaError {
     /// The pairwise state belongs to other holders than the share. The caller's fault.
     #[error("the pairwise setup is that of other holders")]
     OtherHolders,
-    /// No run with that node any more: it cheated in the oblivious-transfer part (threshold.md §5.1).
+    /// That node is excluded from runs, because it cheated in an oblivious transfer (threshold.md §5.1).
     #[error("node {0} is expelled from this setup: it cheated")]
     Expelled(NodeIndex),
-    /// No secrets with that node: they were lost, and a setup with it makes new ones. Retry after that, or with others.
+    /// The secrets with that node are lost. Retry after the pair is renewed, or with other signers.
     #[error("no secrets with node {0}: they are to be made anew")]
     NoPair(NodeIndex),
     /// A stored pairwise state that does not decode. The file's fault: a new setup is needed.
@@ -167,7 +165,7 @@ pub enum EcdsaError {
     #[error("a message of the engine does not serialize")]
     Encode,
 
-    /// Not an envelope. Whoever sent it is at fault; the run goes on.
+    /// The envelope does not decode. The sender's fault; the run goes on.
     #[error("envelope: {0}")]
     Envelope(#[from] DecodeError),
     /// A message of another run. The run goes on.
@@ -175,16 +173,13 @@ pub enum EcdsaError {
     OtherRun,
     /// A message for another participant. The run goes on.
     #[error("message for node {to}")]
-    NotForUs {
-        /// Its recipient.
-        to: NodeIndex,
-    },
+    NotForUs { to: NodeIndex },
     /// A message under another index than its sender's. The run goes on.
     #[error("node {peer} sent a message of node {claimed}")]
     Sender {
-        /// Who sent it.
+        /// The authenticated sender.
         peer: NodeIndex,
-        /// Whom it names as author.
+        /// The author that the message names.
         claimed: NodeIndex,
     },
     /// A message of a node that takes no part. The run goes on.
@@ -192,63 +187,45 @@ pub enum EcdsaError {
     Stranger(NodeIndex),
     /// The first message of a peer and round counts. The run goes on.
     #[error("node {peer} has sent its message of round {round} already")]
-    Duplicate {
-        /// Author.
-        peer: NodeIndex,
-        /// Round.
-        round: u8,
-    },
+    Duplicate { peer: NodeIndex, round: u8 },
 
-    /// A body that is not of its round. That node's fault; the run has ended.
+    /// The body does not decode for its round. That node's fault; the run has ended.
     #[error("message of node {peer}: {error}")]
-    Malformed {
-        /// Author.
-        peer: NodeIndex,
-        /// What is wrong.
-        error: DecodeError,
-    },
+    Malformed { peer: NodeIndex, error: DecodeError },
     /// A proof or an opening of a setup is wrong. That node's fault; the setup has ended, nothing of it was used yet.
     #[error("setup with node {peer}: {reason}")]
-    SetupFault {
-        /// Who sent it.
-        peer: NodeIndex,
-        /// What is wrong.
-        reason: &'static str,
-    },
-    /// Two nodes state different transcripts of their setup with each other: one of them lies. The setup has ended.
+    SetupFault { peer: NodeIndex, reason: &'static str },
+    /// Two nodes report different transcripts of their setup, so one of them is faulty. The setup has ended.
     #[error("nodes {0} and {1} state different transcripts of their setup")]
     SetupDiffers(NodeIndex, NodeIndex),
     /// That node signs another digest, or has another setup. The run has ended; retry after both agree.
     #[error("node {0} signs another digest or holds another setup")]
     Mismatch(NodeIndex),
-    /// That node holds secrets of another setup of the pair than this one. The run has ended, nothing of them was used; a setup between
-    /// the two makes new ones.
+    /// That node's secrets come from another setup of the pair. The run has ended before any was used; renew the pair.
     #[error("node {0} holds secrets of another setup of our pair")]
     OtherPair(NodeIndex),
     /// That node cheated, or its state is broken, in the oblivious-transfer part: the run has ended, every run with it must end, and
     /// it is to be expelled. Each retry with it would leak bits of the long-lived correlation.
     #[error("node {peer} fails a check of the oblivious transfer: {reason}; end every run with it")]
     Cheated {
-        /// Who.
         peer: NodeIndex,
-        /// The check.
+        /// The check that failed.
         reason: String,
     },
-    /// The engine gave up without damage. The run has ended; retry.
+    /// The engine aborted without leaking anything. The run has ended; retry.
     #[error("aborted: {reason}")]
     Aborted {
-        /// Who is at fault, where that is known.
+        /// The culprit, if known.
         peer: Option<NodeIndex>,
-        /// Why.
         reason: String,
     },
-    /// What came out does not verify: some signer sent a wrong last message, nobody can tell who. The run has ended.
+    /// The signature does not verify: an unidentifiable signer sent a wrong last message. The run has ended.
     #[error("the combined signature does not verify")]
     BadSignature,
-    /// The engine panicked on that node's bytes: a fault of the engine, found by them. The run has ended.
+    /// The engine panicked on that node's bytes, which is a bug in the engine. The run has ended.
     #[error("the engine failed on a message of node {0}")]
     EngineFailed(NodeIndex),
-    /// The machine ended before.
+    /// The machine has already ended.
     #[error("the run has ended")]
     Ended,
 }
@@ -322,7 +299,7 @@ impl EcdsaError {
         if let Self::Cheated { peer, .. } = self { Some(*peer) } else { None }
     }
 
-    /// The node whose pair with this one is to be made anew (ADR 0029).
+    /// The peer whose pair must be renewed (ADR 0029).
     #[must_use]
     pub fn must_renew_pair(&self) -> Option<NodeIndex> {
         if let Self::OtherPair(peer) = self { Some(*peer) } else { None }

@@ -1,4 +1,4 @@
-//! The envelope of messages between two participants of a setup or a signing run.
+//! Message envelope of ECDSA setups and signing runs.
 //!
 //! Owns: its layout, the caps of the bodies, the engine's bodies in their one accepted encoding. Source: threshold.md §5.1
 //! ("messages are bound to `sign_id` and sender"), ADR 0017.
@@ -25,7 +25,7 @@ pub(crate) const SIGN_THIRD_BYTES_MAX: usize = 66;
 const HEAD_BYTES: usize = 14 + 1 + 32 + 1 + 2 + 2 + 4;
 const _: () = assert!(SETUP_FIRST_BYTES_MAX + HEAD_BYTES <= FRAME_BYTES_MAX);
 
-/// Which machine a message is for.
+/// The protocol that a message belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Setup,
@@ -52,7 +52,7 @@ impl Kind {
     }
 }
 
-/// What a participant checks every message against before it looks into the body.
+/// The context that a participant checks every envelope against before it reads the body.
 pub(crate) struct Channel<'a> {
     pub(crate) kind: Kind,
     /// `inst` of the setup or `sign_id` of the run.
@@ -109,7 +109,7 @@ pub(crate) fn encode_body<T: Serialize>(body: &T) -> Result<Vec<u8>, EcdsaError>
     Ok(bytes)
 }
 
-/// Reads the engine's body: all of it, in the encoding that we would write.
+/// Decodes the engine's body. Trailing bytes and non-canonical encodings are refused.
 pub(crate) fn decode_body<T: Serialize + DeserializeOwned>(peer: NodeIndex, body: &[u8]) -> Result<T, EcdsaError> {
     let malformed = |reason| EcdsaError::Malformed { peer, error: DecodeError::Field { field: "body", reason } };
     let (value, rest) = postcard::take_from_bytes::<T>(body).map_err(|_| malformed("not the message of this round"))?;
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn only_the_canonical_encoding_is_read() {
-        // postcard writes 1 as one byte; two bytes say the same and are refused.
+        // postcard writes 1 as one byte, so the equivalent two-byte form is refused.
         assert_eq!(decode_body::<u64>(PEER, &[1]), Ok(1));
         assert!(matches!(decode_body::<u64>(PEER, &[0x81, 0]), Err(EcdsaError::Malformed { peer: PEER, .. })));
         assert!(matches!(decode_body::<u64>(PEER, &[1, 0]), Err(EcdsaError::Malformed { error: DecodeError::Trailing { extra: 1 }, .. })));

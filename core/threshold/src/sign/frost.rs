@@ -1,4 +1,6 @@
-//! FROST(Ed25519, SHA-512) over shares of root `ca`: the engine is `frost-ed25519`, encodings and bookkeeping are ours.
+//! FROST(Ed25519, SHA-512) signatures of root `ca`.
+//!
+//! The engine is `frost-ed25519`; the encodings and the bookkeeping are ours.
 //!
 //! Owns: one-shot nonces, three message formats, naming the author of a bad share, strict verification of what comes out.
 //! Never: stores or copies a nonce; [`sign_share`] takes it by value, whatever the outcome. Source: RFC 9591, threshold.md §5.2.
@@ -31,32 +33,26 @@ use crate::group::{Edwards25519, Group as _};
 use crate::node_key;
 use crate::sign::{Holders, RootShare, Run, tbs_digest};
 
-/// Why a step of a run has no result. The run is over; the next try is a new `attempt`.
+/// Failure of a step. It ends the run; a retry needs a new `attempt`.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrostError {
-    /// The signers are not exactly `t` holders. The fault of who chose them.
+    /// The signers are not exactly `t` holders. The coordinator's fault.
     #[error("{got} signers that are not exactly {threshold} holders of the root")]
     Signers {
-        /// Threshold.
         threshold: u16,
         /// How many signers the run names.
         got: usize,
     },
-    /// This node is no signer of the run.
+    /// This node is not a signer of the run.
     #[error("node {0} does not sign in this run")]
     NotASigner(NodeIndex),
     /// The run is bound to another message. The caller's fault.
     #[error("the run is bound to another message")]
     Message,
-    /// Bytes of a signer that are not the message due. That node's fault.
+    /// A signer's message does not decode. That node's fault.
     #[error("message of node {peer}: {error}")]
-    Malformed {
-        /// Author.
-        peer: NodeIndex,
-        /// What is wrong.
-        error: DecodeError,
-    },
+    Malformed { peer: NodeIndex, error: DecodeError },
     /// A package that does not decode. The coordinator's fault.
     #[error("package: {0}")]
     Package(#[from] DecodeError),
@@ -66,9 +62,9 @@ pub enum FrostError {
     /// A message under another index than its sender's. That node's fault.
     #[error("node {peer} sent a message of node {claimed}")]
     Sender {
-        /// Who sent it.
+        /// The authenticated sender.
         peer: NodeIndex,
-        /// Whom it names as author.
+        /// The author that the message names.
         claimed: NodeIndex,
     },
     /// The nonces were made for another run. The caller's fault; they are destroyed.
@@ -89,7 +85,7 @@ pub enum FrostError {
     /// A signature share that is wrong. That node's fault: choose others.
     #[error("signature share of node {0} is wrong")]
     BadShare(NodeIndex),
-    /// The engine refused. An error of ours, or of its.
+    /// The engine refused its input, which is a bug here or in the engine.
     #[error("engine: {0}")]
     Engine(String),
     /// The combined signature is not valid, and no share is to blame. An error of ours, or of the engine's.
@@ -118,7 +114,7 @@ impl FrostError {
     }
 }
 
-/// What a signer keeps between [`commit`] and [`sign_share`]: gone with the first use. Not cloned, not stored, wiped on drop.
+/// A signer's single-use nonces between [`commit`] and [`sign_share`]. They cannot be cloned or stored, and are wiped on drop.
 pub struct Nonces {
     sign_id: [u8; 32],
     index: NodeIndex,
@@ -127,7 +123,7 @@ pub struct Nonces {
 
 impl Drop for Nonces {
     fn drop(&mut self) {
-        // The engine wipes by plain assignments, which the compiler leaves out before a block is freed: it must believe in a reader.
+        // The engine wipes by plain assignments, which the compiler removes before a free unless the value appears to be read.
         self.nonces.zeroize();
         black_box(&*self.nonces);
     }

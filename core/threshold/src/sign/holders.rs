@@ -1,4 +1,4 @@
-//! The public side of a shared signing root, and one holder's share of it.
+//! Verification keys and shares of a signing root.
 //!
 //! Owns: the check that verification keys, public key and threshold belong together, the share in locked memory.
 //! Never: lends a share to anything but the engines of this module. Source: threshold.md §3 step 5 (`PK`, `VK_j`), §8.
@@ -15,31 +15,25 @@ use crate::dkg::Sharing;
 use crate::group::{Group, SecretScalar};
 use crate::shamir::lagrange_at_zero;
 
-/// Why keys make no shared root, or bytes no share of it. The fault of the state or file they were read from.
+/// Inconsistent keys or an invalid share. The state or file that they were read from is at fault.
 #[non_exhaustive]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum HoldersError {
     /// A threshold below 2 or above the number of holders, or too many holders.
     #[error("threshold {t} of {n} holders")]
-    Threshold {
-        /// Threshold.
-        t: u16,
-        /// Holders.
-        n: usize,
-    },
-    /// Holders are indices of nodes in ascending order, each once.
+    Threshold { t: u16, n: usize },
+    /// Holders must be distinct node indices in ascending order.
     #[error("holders are not ascending indices of nodes")]
     Order,
-    /// The public key is no element of the group.
+    /// The public key is not an element of the group.
     #[error("public key is no element of {0}")]
     PublicKey(&'static str),
-    /// A verification key is no element of the group.
+    /// A verification key is not an element of the group.
     #[error("verification key of node {0} is no element")]
     VerificationKey(NodeIndex),
     /// The verification keys do not lie on one polynomial of that degree with the public key at 0.
     #[error("verification key of node {0} does not fit the public key")]
     Inconsistent(NodeIndex),
-    /// Not a holder.
     #[error("node {0} is no holder")]
     NotAHolder(NodeIndex),
     /// The bytes are not the scalar behind the holder's verification key.
@@ -56,7 +50,7 @@ pub struct Holders<G: Group> {
 }
 
 impl<G: Group> Holders<G> {
-    /// Of stored encodings: `PK` and `VK_j` of every holder, ascending.
+    /// Decodes `PK` and the `VK_j` of every holder, which must be in ascending order.
     ///
     /// # Errors
     /// [`HoldersError`]; keys that do not belong together are refused, so that every `t` holders sign under `public_key`.
@@ -79,7 +73,7 @@ impl<G: Group> Holders<G> {
         Ok(holders)
     }
 
-    /// Of a finished key generation.
+    /// The holders of a finished key generation.
     #[must_use]
     pub fn of(sharing: &Sharing<G>) -> Self {
         let (public_key, verification_keys) = sharing.elements();
@@ -100,7 +94,6 @@ impl<G: Group> Holders<G> {
         Ok(())
     }
 
-    /// Threshold `t`.
     #[must_use]
     pub fn threshold(&self) -> u16 {
         self.threshold
@@ -143,7 +136,7 @@ impl<G: Group> Holders<G> {
     }
 }
 
-/// A holder's share of a signing root, in locked memory, with the public side that it was checked against.
+/// A holder's share of a signing root, in locked memory, with the public keys that it was checked against.
 pub struct RootShare<G: Group> {
     index: NodeIndex,
     holders: Arc<Holders<G>>,
@@ -151,7 +144,7 @@ pub struct RootShare<G: Group> {
 }
 
 impl<G: Group> RootShare<G> {
-    /// Takes over the share of `index`.
+    /// Imports the share of `index`.
     ///
     /// # Errors
     /// [`HoldersError::NotAHolder`], [`HoldersError::NotAShare`].
@@ -164,13 +157,11 @@ impl<G: Group> RootShare<G> {
         Ok(Self { index, holders, share })
     }
 
-    /// The holder.
     #[must_use]
     pub fn index(&self) -> NodeIndex {
         self.index
     }
 
-    /// The public side.
     #[must_use]
     pub fn holders(&self) -> &Arc<Holders<G>> {
         &self.holders

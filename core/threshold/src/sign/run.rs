@@ -1,4 +1,4 @@
-//! The name of one signing run, `sign_id`, and what it stands for.
+//! Identity of a signing run (`sign_id`).
 //!
 //! Source: threshold.md §5.1 (`sign_id`), §5.2 (digest of a certificate's TBS).
 
@@ -6,7 +6,7 @@ use dstack_protocol::codec::{Writer, sha256};
 use dstack_protocol::limits::NODES_MAX;
 use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, RootTag};
 
-/// Why there is no such run. The fault of who chose the signers.
+/// Invalid parameters of a run. The coordinator's fault.
 #[non_exhaustive]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RunError {
@@ -18,12 +18,10 @@ pub enum RunError {
     Root(RootTag),
 }
 
-/// Where a run belongs: everything of `sign_id` but digest and signers.
+/// All inputs of `sign_id` except the digest and the signers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Scope {
-    /// The cluster.
     pub cluster_id: ClusterId,
-    /// Generation of the root.
     pub generation: Generation,
     /// The root that signs.
     pub root: RootTag,
@@ -33,7 +31,7 @@ pub struct Scope {
     pub attempt: u32,
 }
 
-/// One signing run: its signers and its name. All public.
+/// The public description of one signing run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Run {
     id: [u8; 32],
@@ -78,7 +76,7 @@ impl Run {
         self.digest
     }
 
-    /// Who signs, ascending.
+    /// In ascending order.
     #[must_use]
     pub fn signers(&self) -> &[NodeIndex] {
         &self.signers

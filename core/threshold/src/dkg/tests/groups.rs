@@ -1,11 +1,11 @@
-//! The groups of roots `ca` and `id`: known answers, proofs of possession by other code, complaints.
+//! Tests of key generation in the groups of roots `ca` and `id`.
 
 use sha2::{Digest as _, Sha256, Sha512};
 use shamir_secret_sharing::num_bigint::BigUint;
 
 use super::*;
 
-/// `H_s` of one group, by other code than ours; canonical encoding.
+/// An independent implementation of a group's `H_s`, with canonically encoded output.
 type Challenge = fn(&[u8]) -> [u8; 32];
 
 fn of_edwards25519(message: &[u8]) -> [u8; 32] {
@@ -34,7 +34,7 @@ fn of_p256(message: &[u8]) -> [u8; 32] {
     field(message, b"DKMS-V1-POP-P256", "ffffffff00000000ffffffffffffffffbce6faada7179e84f3b9cac2fc632551")
 }
 
-/// The proof of possession in a Deal of node 1, checked as the text of threshold.md §3 step 2 says.
+/// Checks the proof of possession in a Deal of node 1 directly from threshold.md §3 step 2.
 fn possession<G: Group>(root: RootTag, challenge: Challenge) {
     let (run, bodies) = committed::<G>(root, 2, 3);
     let e = G::ELEMENT_BYTES;

@@ -1,15 +1,16 @@
-//! What a setup leaves at one holder: its secrets with every other one, and their form in one piece.
+//! Pairwise secrets of one holder, and their encoding.
 //!
-//! Owns: the list of expelled peers, pairs that are missing and made anew. Never: cloned, printed or serialized but to [`SecretBytes`], which
-//! no node writes to a disk; a run takes a copy of the pairs it needs and wipes it at its end. Source: threshold.md §5.1, ADR 0029 (what is
-//! made anew).
+//! Owns: the result of a setup, the expelled peers, the pairs that need renewal. A run copies the pairs that it needs and wipes them at its
+//! end.
+//! Never: prints the secrets, or serializes them other than to [`SecretBytes`], which no node writes to disk.
+//! Source: threshold.md §5.1; ADR 0029.
 //!
 //! ```text
 //!   state = "DKMS-V1-PAIRS" ‖ version(1)=1 ‖ lp(group) ‖ inst(32) ‖ digest(32) ‖ i(2) ‖ count(2) ‖ { member(2) }* ascending
 //!         ‖ count(2) ‖ { j(2) ‖ lp4(engine's zero seed, multiplication sender, multiplication receiver) }* ascending
 //! ```
-//! A member without an entry is missing: its secrets are gone for good, and a setup between the two makes new ones. Who is expelled is
-//! remembered in memory only: after a start all pairs are new, and what a cheat learnt of the old ones is worth nothing.
+//! A member without an entry has lost its pair, which a two-party setup renews. Expulsions are kept in memory only: all pairs are new after
+//! a restart, so the bits that a cheater learnt of the old ones are useless.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -24,7 +25,7 @@ use dstack_secret::SecretBytes;
 use crate::sign::dkls::{check_members, party};
 use crate::sign::ecdsa::{EcdsaError, EcdsaGroup};
 
-/// Engine state of one pair at rest, bytes; about 52 kB today.
+/// Limit on the encoded engine state of one pair, which takes about 52 kB.
 const PAIR_BYTES_MAX: usize = 64 * 1024;
 
 type Curve<G> = <G as EcdsaGroup>::Curve;
@@ -38,8 +39,8 @@ pub(crate) struct PairState<G: EcdsaGroup> {
 }
 
 impl<G: EcdsaGroup> PairState<G> {
-    /// What both ends of a pair know of it and nobody else, so that they begin no run with secrets of two different setups:
-    /// `SHA-256("DKMS-V1-PAIRBIND" ‖ inst(32) ‖ seed(32))`, the seed being the pair's own.
+    /// `SHA-256("DKMS-V1-PAIRBIND" ‖ inst(32) ‖ seed(32))` over the pair's secret seed. The two ends compare it, so that no run uses
+    /// secrets of two different setups.
     pub(crate) fn binding(&self, inst: &[u8; 32]) -> [u8; 32] {
         sha256(&[b"DKMS-V1-PAIRBIND", inst, &self.zero.seed])
     }
@@ -66,7 +67,7 @@ impl<G: EcdsaGroup> Pairwise<G> {
         Self { inst, digest, me, members, pairs, expelled: BTreeSet::new() }
     }
 
-    /// Of a holder that lost its secrets with all others: every pair is missing, and no run can begin before [`Pairwise::adopt`].
+    /// The state of a holder that lost all its pairs. No run can begin before [`Pairwise::adopt`].
     ///
     /// # Errors
     /// [`EcdsaError::Members`], [`EcdsaError::NotAMember`].
@@ -76,10 +77,10 @@ impl<G: EcdsaGroup> Pairwise<G> {
         Ok(Self::new(inst, me, members.to_vec(), [0; 32], BTreeMap::new()))
     }
 
-    /// Takes over the secrets of a setup between this holder and one other, in place of those it had with it; the other one.
+    /// Replaces one pair with the result of a two-party setup, and returns the peer's index.
     ///
     /// # Errors
-    /// [`EcdsaError::OtherHolders`] where it is not a setup of two holders of this one, [`EcdsaError::Expelled`].
+    /// [`EcdsaError::OtherHolders`] unless the setup was between this holder and one other member; [`EcdsaError::Expelled`].
     pub fn adopt(&mut self, mut redone: Self) -> Result<NodeIndex, EcdsaError> {
         let (Some((peer, mut pair)), true) = (redone.pairs.pop_first(), redone.pairs.is_empty()) else {
             return Err(EcdsaError::OtherHolders);
@@ -87,7 +88,7 @@ impl<G: EcdsaGroup> Pairwise<G> {
         if redone.me != self.me || peer == self.me {
             return Err(EcdsaError::OtherHolders);
         }
-        // The engine's number of the peer: its place among all holders, which was one of two in the setup.
+        // Renumber the peer from its rank in the two-party setup to its rank among all holders.
         pair.zero.index_counterparty = party(&self.members, peer).map_err(|_| EcdsaError::OtherHolders)?;
         if self.expelled.contains(&peer) {
             return Err(EcdsaError::Expelled(peer));
@@ -102,13 +103,13 @@ impl<G: EcdsaGroup> Pairwise<G> {
         self.digest
     }
 
-    /// Name of the ceremony that the setup belongs to.
+    /// The instance id of the key generation that the setup belongs to.
     #[must_use]
     pub fn inst(&self) -> [u8; 32] {
         self.inst
     }
 
-    /// This holder.
+    /// This holder's index.
     #[must_use]
     pub fn index(&self) -> NodeIndex {
         self.me
@@ -120,14 +121,14 @@ impl<G: EcdsaGroup> Pairwise<G> {
         &self.members
     }
 
-    /// Destroys the secrets with a peer that cheated: no run with it any more (threshold.md §5.1). Runs in progress with it are the
-    /// caller's to drop. True if it was not expelled before.
+    /// Destroys the secrets with a peer that cheated, and excludes it from new runs (threshold.md §5.1). The caller must drop the runs in
+    /// progress with it. Returns true if it was not expelled before.
     pub fn expel(&mut self, peer: NodeIndex) -> bool {
         self.pairs.remove(&peer);
         peer != self.me && self.members.contains(&peer) && self.expelled.insert(peer)
     }
 
-    /// Destroys the secrets with a peer that has others: a setup between the two makes new ones. True if there were some.
+    /// Destroys the secrets with a peer that holds different ones, so that the pair can be renewed. Returns true if there were any.
     pub fn lose(&mut self, peer: NodeIndex) -> bool {
         self.pairs.remove(&peer).is_some()
     }
@@ -138,7 +139,7 @@ impl<G: EcdsaGroup> Pairwise<G> {
         self.expelled.iter().copied().collect()
     }
 
-    /// Members without secrets that are not expelled, ascending: a setup with each is to be made anew.
+    /// Members whose pair needs renewal, ascending. Expelled members are omitted.
     #[must_use]
     pub fn missing(&self) -> Vec<NodeIndex> {
         let there = |i: &NodeIndex| *i == self.me || self.pairs.contains_key(i) || self.expelled.contains(i);
@@ -151,7 +152,7 @@ impl<G: EcdsaGroup> Pairwise<G> {
         self.pairs.get(&peer).map(|pair| &**pair).ok_or_else(none)
     }
 
-    /// The state as secret bytes: what tests look for in memory, and benches measure.
+    /// Encodes the state as secret bytes, which tests search for in memory and benchmarks measure.
     ///
     /// # Errors
     /// [`EcdsaError::Encode`].
@@ -246,7 +247,7 @@ fn read_pair<G: EcdsaGroup>(body: &[u8]) -> Option<Box<PairState<G>>> {
     sound.then(|| Box::new(PairState { zero, sender, receiver }))
 }
 
-/// Writes at the front of `to` and moves it behind.
+/// Writes `bytes` at the front of `to` and advances it.
 fn put(to: &mut &mut [u8], bytes: &[u8]) -> Result<(), EcdsaError> {
     let (front, rest) = std::mem::take(to).split_at_mut_checked(bytes.len()).ok_or(EcdsaError::Encode)?;
     front.copy_from_slice(bytes);

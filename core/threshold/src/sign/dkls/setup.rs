@@ -1,4 +1,6 @@
-//! The pairwise setup: base oblivious transfers in both directions and a common seed for zero shares, with every other holder.
+//! Pairwise setup of DKLs23.
+//!
+//! Every two holders run base oblivious transfers (OTs) in both directions and agree on a seed for zero shares.
 //!
 //! Owns: two rounds of messages, the digest that all holders agree on. Never: touches a share; no dealer takes part.
 //! Source: DKLs23 functionalities 3.4 (zero shares, by commitment) and 3.5 (multiplication); threshold.md §5.1, ADR 0017.
@@ -52,7 +54,7 @@ enum State<G: EcdsaGroup> {
 struct Live<G: EcdsaGroup> {
     inst: [u8; 32],
     pairs: BTreeMap<NodeIndex, Pair<G>>,
-    /// What this node committed to towards each peer.
+    /// The opening of this node's commitment to each peer.
     openings: BTreeMap<NodeIndex, Box<Opening>>,
     /// Second messages that came before the peer's first one.
     early: BTreeMap<NodeIndex, Second>,
@@ -72,7 +74,7 @@ struct Bases<G: EcdsaGroup> {
     ot_receiver: OTReceiver,
     correlation: Vec<bool>,
     vec_r: Vec<Scalar<Curve<G>>>,
-    /// Of the message that went out.
+    /// The hash of this node's first message.
     first_hash: [u8; 32],
 }
 
@@ -84,7 +86,7 @@ impl<G: EcdsaGroup> Drop for Bases<G> {
     }
 }
 
-/// After the peer's first message.
+/// The state of a pair after the peer's first message was verified.
 struct Checked<G: EcdsaGroup> {
     sender: MulSender<Curve<G>>,
     receiver: MulReceiver<Curve<G>>,
@@ -92,7 +94,7 @@ struct Checked<G: EcdsaGroup> {
     digest: [u8; 32],
 }
 
-/// What a pair's two ends have seen of each other, and the peer of all others.
+/// The transcript digest of this pair, and the peer's digests of all its pairs.
 struct PairDigests {
     ours: [u8; 32],
     theirs: BTreeMap<NodeIndex, [u8; 32]>,
@@ -133,7 +135,7 @@ impl<G: EcdsaGroup> Setup<G> {
         Ok((Self { state: State::Live(Box::new(live)), me, members: members.to_vec() }, send))
     }
 
-    /// The state after the last message, taken apart.
+    /// Moves the pairwise secrets out of the finished setup.
     fn finish(&mut self, digest: [u8; 32]) -> Option<Pairwise<G>> {
         let State::Live(live) = std::mem::replace(&mut self.state, State::Ended) else { return None };
         let pairs = live.pairs.into_iter().filter_map(|(peer, pair)| match pair {
@@ -184,7 +186,7 @@ impl<G: EcdsaGroup> fmt::Debug for Setup<G> {
 }
 
 impl<G: EcdsaGroup> Live<G> {
-    /// What to send after a message, and the digest once all is there and agrees.
+    /// Processes a message. Returns the messages to send, and the digest once the setup is complete and consistent.
     fn step(
         &mut self,
         me: NodeIndex,
@@ -207,7 +209,7 @@ impl<G: EcdsaGroup> Live<G> {
         Ok((send, self.agreed(me)?))
     }
 
-    /// The peer's base OTs: verified at once, against ours.
+    /// Verifies the peer's base OTs at once.
     fn first(&mut self, me: NodeIndex, members: &[NodeIndex], from: NodeIndex, message: &[u8], body: &[u8]) -> Result<(), EcdsaError> {
         let pair = self.pairs.get_mut(&from).ok_or(EcdsaError::Stranger(from))?;
         let Pair::AwaitingFirst(bases) = pair else { return Err(EcdsaError::Duplicate { peer: from, round: 1 }) };
@@ -221,7 +223,7 @@ impl<G: EcdsaGroup> Live<G> {
         Ok(())
     }
 
-    /// The peer's opening: kept until its first message is here, then checked against it.
+    /// Checks the peer's opening against its first message, or buffers it until that arrives.
     fn second(&mut self, me: NodeIndex, members: &[NodeIndex], from: NodeIndex, second: Second) -> Result<(), EcdsaError> {
         let duplicate = EcdsaError::Duplicate { peer: from, round: 2 };
         let pair = self.pairs.get_mut(&from).ok_or(EcdsaError::Stranger(from))?;

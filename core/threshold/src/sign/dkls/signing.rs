@@ -1,10 +1,12 @@
-//! One signing run: three rounds between exactly `t` holders, DKLs23 Protocol 3.6.
+//! Signing run of DKLs23 (Protocol 3.6).
 //!
-//! Owns: a copy of the pairs' secrets for the length of the run, the order of rounds, the class of each abort, verification of the
-//! result. Never: outlives its end: result, abort and drop destroy everything. Source: threshold.md §5.1, ADR 0029.
+//! A run has three rounds between exactly `t` holders. Success, abort and drop all destroy its state.
 //!
-//! The body of a first message is `pair(32) ‖ engine's`: both ends show that they have the secrets of one setup before the extension
-//! of the transfer begins. With secrets of two setups its check would fail, and an honest node would be expelled.
+//! Owns: a copy of the pairwise secrets, the order of rounds, the classification of aborts, verification of the result.
+//! Source: threshold.md §5.1; ADR 0029.
+//!
+//! A first message has `pair(32)` in front of the engine's body, so both ends confirm that their secrets come from one setup before the OT
+//! extension begins. Otherwise its consistency check would fail, and an honest node would be expelled.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -51,7 +53,7 @@ struct Live<G: EcdsaGroup> {
     data: SignData,
     public_key: G::Element,
     members: Vec<NodeIndex>,
-    /// Of the pair with each other signer.
+    /// The binding value of the pair with each other signer.
     bindings: BTreeMap<NodeIndex, [u8; 32]>,
     stage: Stage<G>,
     first: BTreeMap<NodeIndex, TransmitPhase1to2>,
@@ -59,7 +61,7 @@ struct Live<G: EcdsaGroup> {
     third: BTreeMap<NodeIndex, Broadcast3to4<Curve<G>>>,
 }
 
-/// What the run waits for; each stage's secrets are moved into the next step and gone.
+/// The round that the run waits for. The next step consumes the secrets of each stage.
 enum Stage<G: EcdsaGroup> {
     AwaitingFirst(Box<UniqueKeep1to2<Curve<G>>>, Kept<KeepPhase1to2<Curve<G>>>),
     AwaitingSecond(Box<UniqueKeep2to3<Curve<G>>>, Kept<KeepPhase2to3<Curve<G>>>),
@@ -116,7 +118,6 @@ impl<G: EcdsaGroup> Signing<G> {
         Ok((Self { state: State::Live(Box::new(live)), me, run: run.clone() }, send))
     }
 
-    /// The run.
     #[must_use]
     pub fn run(&self) -> &Run {
         &self.run
@@ -206,7 +207,7 @@ impl<G: EcdsaGroup> Live<G> {
         }
     }
 
-    /// Decodes a message of a round that has not passed, the first one of its author.
+    /// Decodes and buffers a message, unless its round has passed or its author has sent one already.
     fn keep(&mut self, channel: &Channel<'_>, from: NodeIndex, round: u8, body: &[u8]) -> Result<(), EcdsaError> {
         let passed = match self.stage {
             Stage::AwaitingFirst(..) => 0,
@@ -245,7 +246,7 @@ impl<G: EcdsaGroup> Live<G> {
         self.bindings.get(&peer).copied().ok_or(EcdsaError::NotAMember(peer))
     }
 
-    /// The engine's own sender and recipient are those of the envelope.
+    /// Checks that the engine's sender and recipient are those of the envelope.
     fn check_parties(&self, channel: &Channel<'_>, from: NodeIndex, parties: &PartiesMessage) -> Result<(), EcdsaError> {
         if parties.sender == party(&self.members, from)? && parties.receiver == party(&self.members, channel.me)? {
             return Ok(());
@@ -257,7 +258,7 @@ impl<G: EcdsaGroup> Live<G> {
         let to = member(&self.members, to).ok_or(EcdsaError::Members)?;
         let mut body = encode_body(body)?;
         if round == 1 {
-            // One allocation: the engine's part is wiped where it was.
+            // Allocate once, and wipe the engine's part in its old buffer.
             let bound = [&self.binding(to)?[..], &body].concat();
             body.zeroize();
             body = bound;
@@ -309,7 +310,7 @@ fn empty_party<G: EcdsaGroup>(share: &RootShare<G>, pairwise: &Pairwise<G>) -> R
         zero_share: ZeroShare::initialize(Vec::with_capacity(holders.count())),
         mul_senders: BTreeMap::new(),
         mul_receivers: BTreeMap::new(),
-        // No key is derived from a root: all zero but the public key.
+        // No key is derived from a root, so everything but the public key is zero.
         derivation_data: DerivData {
             depth: 0,
             child_number: 0,
@@ -322,7 +323,7 @@ fn empty_party<G: EcdsaGroup>(share: &RootShare<G>, pairwise: &Pairwise<G>) -> R
     })
 }
 
-/// Sets the share, weighed so that the engine's coefficient over places gives ours over indices (see the module's doc).
+/// Weights the share so that the engine's Lagrange coefficient over ranks gives ours over indices (see [`crate::sign::dkls`]).
 fn set_weighted_share<G: EcdsaGroup>(
     party: &mut Party<Curve<G>>,
     share: &RootShare<G>,
@@ -341,7 +342,7 @@ fn set_weighted_share<G: EcdsaGroup>(
     Ok(())
 }
 
-/// The engine's abort as one of ours.
+/// Converts the engine's abort into an [`EcdsaError`].
 fn classify(abort: &Abort, members: &[NodeIndex]) -> EcdsaError {
     let peer = counterparty(&abort.reason).and_then(|number| member(members, number));
     match (&abort.kind, &abort.reason) {
@@ -357,7 +358,7 @@ fn classify(abort: &Abort, members: &[NodeIndex]) -> EcdsaError {
     }
 }
 
-/// Whom a reason of a signing step names. `AbortReason` is open: what is not known names nobody.
+/// The party that an abort blames. `AbortReason` is non-exhaustive, and an unknown reason blames nobody.
 fn counterparty(reason: &AbortReason) -> Option<PartyIndex> {
     match reason {
         AbortReason::SessionBindingMismatch { counterparty }

@@ -1,4 +1,4 @@
-//! Setups and runs between simulated holders: whole, disturbed, dishonest.
+//! Tests of DKLs23 setups and runs between simulated holders.
 
 mod pair_renewal;
 
@@ -53,7 +53,7 @@ struct Packet {
     bytes: Vec<u8>,
 }
 
-/// Participants and what is on the way between them.
+/// The participants and the messages in flight between them.
 struct Network<M: Rounds> {
     machines: BTreeMap<NodeIndex, M>,
     queue: VecDeque<Packet>,
@@ -85,7 +85,7 @@ impl<M: Rounds> Network<M> {
         Ok(())
     }
 
-    /// Delivers until nothing is on the way. `pick`: which letter of how many goes next.
+    /// Delivers until the queue is empty. `pick` maps the queue's length to the index of the next packet.
     fn settle(&mut self, mut pick: impl FnMut(usize) -> usize) {
         while !self.queue.is_empty() {
             let next = pick(self.queue.len());
@@ -171,7 +171,7 @@ fn every_3_of_5_sign() {
 
 #[test]
 fn indices_need_not_be_small_or_dense() {
-    // Beyond one byte, which the engine's own party numbers are.
+    // These indices do not fit the engine's one-byte party numbers.
     let members = indices(&[2, 300, 0x7fff]);
     let cluster = Cluster::<Secp256k1>::new(2, &members);
     for (attempt, set) in (0..).zip([[2, 300], [2, 0x7fff], [300, 0x7fff]]) {
@@ -190,7 +190,7 @@ fn five_of_nine_of_our_own_key_generation_sign() {
         let locked = Locked::new(outcome.share().expose(|s| dstack_secret::Secret::from_fn(|to| *to = *s)));
         (*i, Dkls23::<Secp256k1>::import_share(*i, Arc::clone(&holders), locked).unwrap())
     };
-    // The setup of five of the holders is enough for them, so the test need not make 36 pairs: what it proves is the sharing.
+    // The test is about the sharing, so a setup among five of the holders suffices and saves making 36 pairs.
     let five = indices(&[1, 3, 4, 7, 9]);
     let all: BTreeMap<NodeIndex, RootShare<Secp256k1>> = members.iter().zip(&outcomes).map(share).collect();
     let vks = outcomes[0].sharing().verification_keys().into_iter().filter(|(i, _)| five.contains(i)).collect::<Vec<_>>();
@@ -219,7 +219,7 @@ fn a_signature_is_accepted_by_ecrecover() {
     let mut post = Network::new(run.signers().iter().map(|i| (*i, cluster.begin(*i, &run, digest).unwrap())));
     post.settle(|_| 0);
     let bytes = post.done[&NodeIndex(1)].to_bytes();
-    // What Ethereum's precompile does: recover the key of r ‖ s ‖ v, hash it, take 20 bytes. Low s as EIP-2 asks.
+    // Do as Ethereum's precompile does: recover the key from r ‖ s ‖ v, hash it, take 20 bytes. EIP-2 requires low s.
     let signature = k256::ecdsa::Signature::from_slice(&bytes[..64]).unwrap();
     assert_eq!(signature.normalize_s(), signature);
     let recid = k256::ecdsa::RecoveryId::from_byte(bytes[64]).unwrap();
@@ -239,7 +239,7 @@ fn a_signature_is_accepted_by_ecrecover() {
     assert!(!Secp256k1::verify(&cluster.public_key(), &digest, &EcdsaSignature { s: [0; 32], ..good }));
 }
 
-/// A small generator of places, so that failures repeat.
+/// A deterministic generator of queue positions, so that failures repeat.
 fn places(seed: u64) -> impl FnMut(usize) -> usize {
     let mut state = seed;
     move |bound| {
@@ -264,7 +264,7 @@ fn order_does_not_matter_and_repeats_are_refused() {
         assert_eq!(post.errors, []);
         cluster.assert_signed(&post);
     }
-    // Everything twice.
+    // Every message is delivered twice.
     let mut post = cluster.runs(&run(9, &members));
     let mut repeated = 0;
     while let Some(packet) = post.queue.pop_front() {
@@ -313,7 +313,7 @@ fn messages_of_another_run_have_no_effect() {
     let machine = post.machines.get_mut(&NodeIndex(1)).unwrap();
     let good = strange.queue.iter().find(|l| l.to == NodeIndex(1)).unwrap().bytes.clone();
     assert_eq!(machine.receive(NodeIndex(2), &good).unwrap_err(), EcdsaError::OtherRun);
-    // Its own message, one for another, one of a node that takes no part, one under another name, none at all.
+    // Its own message, one for another node, one from a non-participant, one with a false sender, and garbage.
     let ours = post.queue.iter().find(|l| l.to == NodeIndex(1)).unwrap().bytes.clone();
     assert_eq!(machine.receive(NodeIndex(3), &ours).unwrap_err(), EcdsaError::Sender { peer: NodeIndex(3), claimed: NodeIndex(2) });
     let theirs = post.queue.iter().find(|l| l.to == NodeIndex(2)).unwrap().bytes.clone();
@@ -336,7 +336,7 @@ fn messages_of_another_run_have_no_effect() {
     cluster.assert_signed(&post);
     strange.settle(|_| 0);
     cluster.assert_signed(&strange);
-    // And an ended one says so.
+    // A run that has ended reports so.
     let packet = Packet { from: NodeIndex(2), to: NodeIndex(1), bytes: ours };
     assert_eq!(post.deliver(&packet).unwrap_err(), EcdsaError::Ended);
 }
@@ -364,7 +364,7 @@ fn another_digest_or_setup_is_a_mismatch_and_not_cheating() {
     assert!(post.done.is_empty());
 }
 
-/// The letter of that round from 2 to 1, changed.
+/// Runs with an altered message from node 2 to node 1 in `round`.
 fn tampered(cluster: &Cluster<Secp256k1>, attempt: u32, round: u8, change: impl FnOnce(&mut Vec<u8>)) -> Network<Signing<Secp256k1>> {
     let mut post = cluster.runs(&run(attempt, &indices(&[1, 2])));
     let mut change = Some(change);
@@ -392,7 +392,7 @@ fn flipped_bits_give_typed_errors_and_never_a_bad_signature() {
         let round = u8::try_from(attempt % 3 + 1).unwrap();
         let mut at = 0;
         let post = tampered(&cluster, attempt, round, |bytes| {
-            // The first ones at the body's head, where lengths and parties are.
+            // The first changes hit the start of the body, which holds lengths and parties.
             let head = if round == 1 { HEAD + 32 } else { HEAD };
             at = if attempt < 12 { head + usize::try_from(attempt).unwrap() / 3 } else { place(bytes.len()) };
             bytes[at] ^= 1 << place(8);
@@ -423,11 +423,11 @@ fn cheating_in_the_transfer_expels() {
     });
     let (_, error) = post.errors.iter().find(|(i, _)| *i == NodeIndex(1)).unwrap();
     assert_eq!(error.must_expel(), Some(NodeIndex(2)), "{error}");
-    // Its last message: nobody can be named, no signature.
+    // A wrong last message prevents the signature but identifies no culprit.
     let post = tampered(&cluster, 2, 3, |bytes| bytes[HEAD + 5] ^= 1);
     assert_eq!(post.errors, [(NodeIndex(1), EcdsaError::BadSignature)]);
 
-    // The peer is expelled: no run with it, runs with others go on. After a restart from sealed bytes the secrets with it are gone.
+    // Runs with an expelled peer are refused and others continue. The encoded state has no secrets with it.
     let pairwise = cluster.pairwise.get_mut(&NodeIndex(1)).unwrap();
     assert!(pairwise.expel(NodeIndex(2)) && !pairwise.expel(NodeIndex(2)));
     assert_eq!((pairwise.expelled(), pairwise.missing()), (vec![NodeIndex(2)], vec![]));
@@ -502,7 +502,7 @@ fn a_faulty_first_message_names_its_author() {
         assert!(matches!(error, EcdsaError::SetupFault { peer: NodeIndex(2), .. }) && error.ends_run(), "{error}");
         assert_eq!(one.receive(NodeIndex(2), &good).unwrap_err(), EcdsaError::Ended);
     }
-    // A point that is none.
+    // An invalid point.
     let mut bytes = good;
     bytes[HEAD + 32 + 1] = 7;
     let (mut one, _) = begin(1);
@@ -511,7 +511,7 @@ fn a_faulty_first_message_names_its_author() {
 
 #[test]
 fn a_faulty_second_message_names_its_author() {
-    // The second letter from 2 to 1, changed; what node 1 says.
+    // Alters the second message from node 2 to node 1, and returns the error of node 1.
     let among = |members: &[NodeIndex], change: &dyn Fn(&mut Vec<u8>)| {
         let mut post = setups::<Secp256k1>(1, members);
         while let Some(mut packet) = post.queue.pop_front() {

@@ -1,4 +1,4 @@
-//! RFC 9591's vectors, every subset of signers, and every way to go wrong.
+//! Tests of FROST: RFC 9591 vectors, signer subsets and failures.
 
 use std::sync::Arc;
 
@@ -168,12 +168,12 @@ fn a_wrong_share_names_its_author() {
         let error = aggregate(all[0].holders(), &run, TBS, &package, &shares).unwrap_err();
         assert!(matches!(error, FrostError::Malformed { .. }) && error.culprit() == Some(set[place]), "{error}");
     }
-    // Of two signers, swapped: each sent the other's message.
+    // Two signers each send the other's message.
     let mut shares = good.clone();
     shares[0].1 = good[1].1.clone();
     let error = aggregate(all[0].holders(), &run, TBS, &package, &shares).unwrap_err();
     assert_eq!(error, FrostError::Sender { peer: NodeIndex(1), claimed: NodeIndex(3) });
-    // Missing, repeated, of a stranger.
+    // A share is missing, repeated, or from a non-signer.
     assert_eq!(aggregate(all[0].holders(), &run, TBS, &package, &good[1..]).unwrap_err(), FrostError::Missing(NodeIndex(1)));
     shares = good.clone();
     shares.push(good[2].clone());
@@ -191,7 +191,7 @@ fn replaced_commitments_are_noticed() {
     let swapped = package(&run, &[others[0].clone(), commitments[1].clone()]).unwrap();
     let error = sign_share(&all[0], nonces.remove(0), &run, TBS, &swapped).unwrap_err();
     assert_eq!(error, FrostError::CommitmentReplaced);
-    // It shows node 2 what it will not aggregate with: the shares do not fit, and no signature comes out.
+    // The coordinator sends node 2 another package than it aggregates with, so the shares give no signature.
     let (nonces, _) = committed(&signers, &run, 0);
     let honest = package(&run, &commitments).unwrap();
     let lied = package(&run, &[others[0].clone(), commitments[1].clone()]).unwrap();
@@ -261,7 +261,7 @@ fn nonces_differ_per_randomness_and_print_nothing() {
     assert_eq!(format!("{:?}", all[0]), "RootShare { group: \"edwards25519\", index: NodeIndex(1), .. }");
 }
 
-/// `fn(Nonces)` twice would not compile: the value is moved and has no `Clone`.
+/// Nonce reuse needs no test: `Nonces` is moved and has no `Clone`.
 #[test]
 fn trailing_bytes_identities_and_small_orders_are_refused() {
     let all = shares(2, &[1, 2, 3]);
@@ -301,7 +301,7 @@ proptest! {
         let all = shares(2, &[1, 2, 3]);
         let run = run(&SCOPE, &[NodeIndex(1), NodeIndex(2)]);
         let (mut package, mut shares) = signed(&[&all[0], &all[1]], &run, TBS);
-        // One of the three messages, at any place.
+        // Alter any position in one of the three messages.
         let lengths = [package.len(), shares[0].1.len(), shares[1].1.len()];
         let mut at = place % lengths.iter().sum::<usize>();
         if at < lengths[0] {

@@ -1,10 +1,10 @@
-//! A pair's secrets made anew between its two ends (ADR 0029).
+//! Tests of pair renewal (ADR 0029).
 
 use super::*;
 
 #[test]
 fn a_lost_pair_is_made_anew_between_its_two_ends() {
-    // Node 300 lost what it had; the third holder takes no part, and its pairs stay as they are.
+    // Node 300 lost its secrets. The third holder takes no part and keeps its pairs.
     let members = indices(&[2, 300, 0x7fff]);
     let mut cluster = Cluster::<Secp256k1>::new(2, &members);
     let inst = cluster.pairwise[&NodeIndex(2)].inst();
@@ -22,7 +22,7 @@ fn a_lost_pair_is_made_anew_between_its_two_ends() {
     let of = |redone: &mut Network<Setup<Secp256k1>>, i: u16| redone.done.remove(&NodeIndex(i)).unwrap();
     assert_eq!(cluster.pairwise.get_mut(&NodeIndex(300)).unwrap().adopt(of(&mut redone, 300)), Ok(NodeIndex(2)));
 
-    // Between the two moments the one has new secrets and the other old ones: noticed before any is used.
+    // For a moment one end has new secrets and the other old ones. This is detected before any is used.
     let begun = [2, 300].map(|i| (NodeIndex(i), cluster.begin(NodeIndex(i), &run(1, &indices(&[2, 300])), DIGEST).unwrap()));
     let mut post = Network::new(begun);
     post.settle(|_| 0);
@@ -36,7 +36,7 @@ fn a_lost_pair_is_made_anew_between_its_two_ends() {
         assert_eq!(post.errors, []);
         cluster.assert_signed(&post);
     }
-    // At rest too, with the pair that is still missing.
+    // The encoding preserves this state, including the pair that is still missing.
     let again = Pairwise::from_secret(&cluster.pairwise[&NodeIndex(300)].to_secret().unwrap()).unwrap();
     assert_eq!(again.missing(), indices(&[0x7fff]));
     cluster.pairwise.insert(NodeIndex(300), again);
@@ -44,7 +44,7 @@ fn a_lost_pair_is_made_anew_between_its_two_ends() {
     post.settle(|_| 0);
     cluster.assert_signed(&post);
 
-    // Not of these two, of more than two, with one that is expelled.
+    // A setup is refused if it is of other holders, of more than two, or with an expelled peer.
     let mut three = set_up::<Secp256k1>(&members);
     let mut foreign = set_up::<Secp256k1>(&indices(&[2, 9]));
     let two = cluster.pairwise.get_mut(&NodeIndex(2)).unwrap();
