@@ -1,6 +1,7 @@
-//! An app's claim to its secp256k1 key (mode C): what each signer checks before it lends its share.
+//! Verification of an app's claim to its secp256k1 key (client mode).
 //!
-//! Owns: signature, freshness, binding, the app's policy. Never: verifies evidence (who calls has the verdict), reads a clock.
+//! Owns: the checks of signature, freshness, binding and policy that precede a signature over the claimed key.
+//! Never: verifies evidence (the caller passes the verified identity), reads a clock.
 //! Source: threshold.md §5.1.
 
 use dstack_attest::VerifiedIdentity;
@@ -13,16 +14,15 @@ use dstack_protocol::{ClusterId, Refusal, RefusalCode, UnixMillis, binding};
 use k256::ecdsa::signature::hazmat::PrehashVerifier as _;
 use k256::ecdsa::{Signature, VerifyingKey};
 
-/// What the log says of a claim's beacon, at the moment that judges it: for a signer that is the log time of the ask's row.
+/// The log state that a claim's freshness is checked against. A signer uses the log time of the signature request's row.
 #[derive(Debug, Clone, Copy)]
 pub struct BeaconContext<'a> {
     /// The beacon at the claim's position.
     pub beacon: Option<&'a BeaconRow>,
-    /// Log time.
     pub log_time: UnixMillis,
 }
 
-/// Judges a claim whose evidence verified as `identity`: as a request for class 0x03 of that app would be judged.
+/// Authorizes a claim whose evidence verified as `identity`, by the same rules as a key request for class 0x03 of that app.
 ///
 /// # Errors
 /// [`RefusalCode::ClaimInvalid`], [`RefusalCode::UnknownBeacon`], [`RefusalCode::BeaconStale`], or what the policy refuses.
@@ -37,8 +37,8 @@ pub fn authorize(
     decide(identity, &as_request(claim, cluster_id)?, rules).map(|_grant| ())
 }
 
-/// Everything but evidence and policy: the signature by the key claimed, the beacon, what the evidence is bound to. A node checks this
-/// before it asks for a verdict on the evidence, each signer again.
+/// Checks the signature by the claimed key, the beacon and the report data, but neither evidence nor policy. The receiving node calls this
+/// before it verifies the evidence, and each signer calls it again.
 ///
 /// # Errors
 /// As [`authorize`].
@@ -66,7 +66,7 @@ pub fn check(claim: &AppPkClaim, cluster_id: &ClusterId, at: BeaconContext<'_>, 
     key.verify_prehash(&claim.digest(cluster_id), &signature).map_err(|_| invalid("a signature by the key claimed", hex(&claim.sig)))
 }
 
-/// The request in mode C that the claim amounts to, for the policy's question alone.
+/// The equivalent request in client mode. It serves only as input to the policy decision.
 fn as_request(claim: &AppPkClaim, cluster_id: &ClusterId) -> Result<ReleaseRequest, Refusal> {
     Ok(ReleaseRequest {
         cluster_id: *cluster_id,
@@ -130,7 +130,7 @@ mod tests {
         let other = BeaconRow { value: [4; 32], log_time: NOW };
         assert_eq!(code(&good, Some(&other), NOW, &data), Some(RefusalCode::UnknownBeacon));
         assert_eq!(code(&good, Some(&row), NOW, &[0; 64]), Some(RefusalCode::ClaimInvalid), "evidence of something else");
-        // Another app, another key, another generation: the evidence is not bound to it.
+        // The evidence is not bound to another app, key or generation.
         for changed in [
             AppPkClaim { app_id: AppId([2; 20]), ..good.clone() },
             AppPkClaim { generation: Generation(1), ..good.clone() },
@@ -144,7 +144,7 @@ mod tests {
             },
         ] {
             assert_eq!(code(&changed, Some(&row), NOW, &data), Some(RefusalCode::ClaimInvalid));
-            // Bound, and still not signed by the key.
+            // A correct binding does not replace the signature by the key.
             assert_eq!(code(&changed, Some(&row), NOW, &changed.report_data(&CLUSTER)), Some(RefusalCode::ClaimInvalid));
         }
     }

@@ -1,7 +1,8 @@
-//! What a holder checks before it evaluates: the list of threshold.md §2.2 "Holder", with what §2.4 and §2.5 put in its place for modes
-//! L and E.
+//! Checks that a share holder makes before it evaluates its share.
 //!
-//! Owns: [`Clearance`], the proof that a request was judged here against a committed row. Never: takes the coordinator's word.
+//! Owns: [`Clearance`], the proof that this node authorized a request against its committed row.
+//! Never: relies on a check that the coordinator made.
+//! Source: threshold.md §2.2 "Holder"; §2.4 for legacy mode; §2.5 for env-key mode.
 
 use std::sync::Arc;
 
@@ -19,22 +20,21 @@ use crate::possession::Possessed;
 use crate::requester::AuthenticatedAsk;
 use crate::session::check_session;
 
-/// What a holder sees when it judges: its latest applied state and its own clock.
+/// The local inputs of a holder's decision.
 #[derive(Clone, Copy)]
 pub struct HolderView<'a> {
-    /// Cluster.
     pub cluster_id: &'a ClusterId,
     /// Latest applied state.
     pub state: &'a State,
-    /// Own clock.
+    /// This node's wall clock.
     pub now: UnixMillis,
-    /// Whether a head certificate for the beacon at that position is at hand.
+    /// Whether this node has a cosigned tree head for the beacon at the given position.
     pub beacon_certified: &'a dyn Fn(u64) -> bool,
-    /// The word of this node's own authority on the guest, where it was asked.
+    /// The permit that this node's own authority gave the guest, if it was queried.
     pub permit: Option<&'a Permit>,
 }
 
-/// The proof that this node judged a request against its committed intent. It cannot cross a wire.
+/// Proof that this node authorized a request against its committed intent. It has no serialization, so no peer can supply one.
 #[derive(Debug)]
 pub struct Clearance {
     grant: Grant,
@@ -44,29 +44,27 @@ pub struct Clearance {
 }
 
 impl Clearance {
-    /// What may be evaluated.
+    /// The keys that may be evaluated.
     #[must_use]
     pub fn grant(&self) -> &Grant {
         &self.grant
     }
-    /// The committed row.
     #[must_use]
     pub fn row(&self) -> &IntentRow {
         &self.row
     }
-    /// Hash of the request.
     #[must_use]
     pub fn req_hash(&self) -> &[u8; 32] {
         &self.req_hash
     }
-    /// Key that the partial is sealed to.
+    /// The one-time key that the partial is sealed to.
     #[must_use]
     pub fn epk(&self) -> &[u8; 32] {
         &self.epk
     }
 }
 
-/// Whether a node's clock is close enough to log time to serve.
+/// Checks that this node's clock is close enough to log time to serve requests.
 ///
 /// # Errors
 /// [`RefusalCode::ClockSkew`].
@@ -78,9 +76,13 @@ pub fn check_clock(log_time: UnixMillis, now: UnixMillis) -> Result<(), Refusal>
     Ok(())
 }
 
-/// What a coordinator checks before it spends a log entry, and a holder when it is asked early: everything but the row.
-/// Its answer is the request with the proof who asks it; [`clear`] takes nothing less. `from`: index of the node that asks, 0 for a
-/// client. `identity`: what the evidence proved; none in env mode alone. `possessed`: that the guest signed, in legacy mode.
+/// Makes every check that needs no committed row, and returns the authenticated request that [`clear`] requires.
+///
+/// A coordinator calls this before it spends a log entry, and a holder while the intent is being committed.
+///
+/// - `from`: index of the requesting node, or 0 for a client.
+/// - `identity`: the result of verifying the evidence; `None` only in env-key mode.
+/// - `possessed`: proof of the guest's signature, in legacy mode.
 ///
 /// # Errors
 /// The first rule broken.
@@ -122,7 +124,7 @@ pub fn precheck(
     Ok(authenticated)
 }
 
-/// Judges `ask` against the committed row that `go` names. Who asks it is proven by its type.
+/// Authorizes an authenticated request against the committed row that `go` names.
 ///
 /// # Errors
 /// The first rule of threshold.md §2.2, §2.4 or §2.5 that is broken.
@@ -136,7 +138,7 @@ pub fn clear(
     let request = &ask.request;
     let state = view.state;
     check_cluster(request, view)?;
-    // Every field of the Intent equals what this holder computes: its id is the hash of all of them, who combines included.
+    // The intent id hashes every field, including the combining node, so this compares the whole intent.
     let own = authenticated.intent().id();
     if own != go.intent_id {
         return Err(Refusal::new(RefusalCode::IntentMismatch, hex(&own), hex(&go.intent_id)));
@@ -147,7 +149,7 @@ pub fn clear(
     if row.pos != go.pos {
         return Err(Refusal::new(RefusalCode::IntentPosition, row.pos.to_string(), go.pos.to_string()));
     }
-    // The verdict on the evidence is one under the row's collateral.
+    // The evidence must have been verified with the row's collateral.
     if let Some(identity) = identity.filter(|identity| *identity.collateral_id() != row.collateral_id) {
         let (expected, got) = (hex(&row.collateral_id), hex(identity.collateral_id()));
         return Err(Refusal::new(RefusalCode::CollateralChanged, expected, got).retry_after(50));
@@ -156,12 +158,12 @@ pub fn clear(
     check_age(row, state.log_time, view.now)?;
     check_beacons(ask, view)?;
     check_bound(ask, identity, view)?;
-    // Judged by the row's policy, never by re-reading old state.
+    // The policy that the row names decides, so no old state has to be read.
     let Some(policy) = state.policies.get(&row.policy_hash).and_then(|blob| AppPolicy::decode(&blob.0).ok()) else {
         return Err(Refusal::new(RefusalCode::Internal, "the policy that the row names", hex(&row.policy_hash)));
     };
     if let (Mode::Legacy, Some(identity)) = (request.mode, identity) {
-        // None, or not for this evidence: the node that combines told the log of other evidence.
+        // A missing sighting means that the combining node recorded other evidence in the log.
         let unseen = || Refusal::new(RefusalCode::EvidenceSeen, "a first sighting, noted with the intent", "none");
         check_sighting(first_sighting(state, request, identity).ok_or_else(unseen)?, row.log_time)?;
     }
@@ -175,7 +177,7 @@ pub fn clear(
         root_ca: state.root_key(request.generation, RootTag::Ca),
     };
     let grant = decide_by_mode(authenticated, identity, rules, view)?;
-    // And again at the latest applied position: a revocation that committed since stops the partial, of the delegation too.
+    // Check again at the latest applied position: a revocation since the intent, also of the delegation, stops the partial.
     state.app(&request.app_id).map_err(|code| Refusal::new(code, "an app that may be served", request.app_id.to_string()))?;
     match identity {
         Some(identity) => still_allowed(&Facts::from(identity), request, &state.governance.revoked)?,
@@ -191,7 +193,7 @@ fn check_cluster(request: &ReleaseRequest, view: HolderView<'_>) -> Result<(), R
     Err(Refusal::new(RefusalCode::WrongCluster, view.cluster_id.to_string(), request.cluster_id.to_string()))
 }
 
-/// The evidence commits to the key that asks: the session's in mode C, the guest's TLS key in mode L.
+/// Checks that the evidence commits to the requesting key: the session key in client mode, the guest's TLS key in legacy mode.
 fn check_bound(ask: &Ask, identity: Option<&VerifiedIdentity>, view: HolderView<'_>) -> Result<(), Refusal> {
     match (ask.request.mode, identity) {
         (Mode::Client, Some(identity)) => {
@@ -205,7 +207,7 @@ fn check_bound(ask: &Ask, identity: Option<&VerifiedIdentity>, view: HolderView<
     }
 }
 
-/// The decision, by mode. `rules.log_time` is that of the judgement: the row's, or before there is one the latest.
+/// Makes the policy decision. `rules.log_time` is the row's log time, or the latest one while there is no row.
 fn decide_by_mode(
     authenticated: &AuthenticatedAsk,
     identity: Option<&VerifiedIdentity>,
@@ -220,7 +222,7 @@ fn decide_by_mode(
             decide(identity, request, rules)
         }
         (Mode::Legacy, Some(identity)) => decide(identity, request, rules),
-        // threshold.md §2.5: only the named node, only while the attempt is open: by the latest state, not by the row's.
+        // threshold.md §2.5: only the named node may ask, and only while the attempt is open in the latest state.
         (Mode::Env, _) => {
             env_attempt::check(state, request, authenticated.coordinator())?;
             decide_env(request, rules)
@@ -230,7 +232,7 @@ fn decide_by_mode(
 }
 
 fn policy_in_force(state: &State, ask: &Ask) -> Result<(AppPolicy, [u8; 32]), Refusal> {
-    // Of an app that nobody registered it is the delegation's, before the app is adopted too.
+    // An unregistered app falls under the delegation's policy, even before it is adopted.
     let policy_hash = state.policy_of(&ask.request.app_id)?;
     let policy = state.policies.get(&policy_hash).and_then(|blob| AppPolicy::decode(&blob.0).ok());
     let policy = policy.ok_or_else(|| Refusal::new(RefusalCode::Internal, "the policy in force", hex(&policy_hash)))?;
@@ -238,7 +240,7 @@ fn policy_in_force(state: &State, ask: &Ask) -> Result<(AppPolicy, [u8; 32]), Re
 }
 
 fn check_age(row: &IntentRow, log_time: UnixMillis, now: UnixMillis) -> Result<(), Refusal> {
-    // By log time and by the holder's own clock: either says no.
+    // The row must be fresh both by log time and by the holder's own clock.
     let age_ms = log_time.since(row.log_time).max(now.since(row.log_time));
     if age_ms > INTENT_ROW_MS_MAX {
         return Err(Refusal::new(RefusalCode::IntentTooOld, format!("at most {INTENT_ROW_MS_MAX} ms"), format!("{age_ms} ms")));
@@ -249,7 +251,7 @@ fn check_age(row: &IntentRow, log_time: UnixMillis, now: UnixMillis) -> Result<(
 fn check_beacons(ask: &Ask, view: HolderView<'_>) -> Result<(), Refusal> {
     let request = &ask.request;
     let unknown = |pos: u64| match pos.checked_sub(view.state.size) {
-        // Another node was quicker: this one comes to it in a moment.
+        // This node lags slightly behind and will apply that beacon soon.
         Some(ahead) if ahead < CHECKPOINT_EVERY_LEAVES => {
             Refusal::new(RefusalCode::NotYet, format!("position {pos}"), format!("{} leaves", view.state.size)).retry_after(100)
         }
@@ -259,7 +261,7 @@ fn check_beacons(ask: &Ask, view: HolderView<'_>) -> Result<(), Refusal> {
     if beacon.value != request.beacon {
         return Err(Refusal::new(RefusalCode::UnknownBeacon, hex(&beacon.value), hex(&request.beacon)));
     }
-    // Modes L and E have no session.
+    // Legacy mode and env-key mode have no session.
     let session = (request.mode == Mode::Client).then_some(ask.session_pos);
     if let Some(pos) = session.filter(|pos| !view.state.beacons.contains_key(pos)) {
         return Err(unknown(pos));

@@ -1,6 +1,9 @@
-//! How a coordinator drives one request: ask early, record, then `go`; intent before partials, always.
+//! State machine of the coordinator of one key request.
 //!
-//! Owns: whom to ask, when to ask one more, when to answer or give up. Never: opens a partial (they are sealed to the client), waits.
+//! The coordinator sends the request to holders while it records the intent, and sends `go` only after the intent is committed.
+//!
+//! Owns: the choice of holders, hedging, and the decision to answer or give up.
+//! Never: opens a partial (they are sealed to the client), waits.
 //! Source: architecture.md §4; ADR 0015; style.md §5.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,54 +14,50 @@ use dstack_protocol::release::Out;
 use dstack_protocol::rpc::ReleaseAnswer;
 use dstack_protocol::{NodeIndex, Refusal, RefusalCode, UnixMillis};
 
-/// What one request needs.
+/// Parameters of one coordination.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
-    /// Partials that make a key.
+    /// Number of partials needed for a key.
     pub threshold: usize,
     /// Holders, nearest first, without those the client excluded.
     pub holders: Vec<NodeIndex>,
     /// How long partials may be outstanding before as many further holders are asked.
     pub hedge_after: Duration,
-    /// When to give up.
     pub deadline: UnixMillis,
 }
 
-/// What happened.
+/// An event that advances a [`Coordination`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input {
     /// The intent is committed and applied here.
     Recorded(Receipt),
-    /// The intent was refused.
     RecordRefused(Refusal),
-    /// A holder took the early ask.
+    /// A holder accepted the request and waits for `go`.
     AskTaken(NodeIndex),
-    /// A holder refused the early ask.
+    /// A holder refused the request.
     AskRefused(NodeIndex, Refusal),
-    /// A holder answered.
     PartialArrived(Out),
-    /// The coordinator's own holder evaluated, and the partial stays in this process: it combines itself (modes L and E).
+    /// The coordinator evaluated its own share and keeps the partial, because it combines the key (legacy and env-key mode).
     OwnEvaluated(NodeIndex),
     /// A holder refused, or could not be reached.
     PartialRefused(NodeIndex, Refusal),
-    /// Time passed.
     Tick,
 }
 
-/// What to do.
+/// An action that the caller must carry out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// Hand the request to a holder.
+    /// Send the request to a holder.
     Ask(NodeIndex),
     /// Commit the intent.
     Record,
-    /// Tell a holder that took the ask where the intent is.
+    /// Send the intent's position to a holder that accepted the request.
     Go(NodeIndex, u64),
     /// Step with [`Input::Tick`] at that time.
     WakeAt(UnixMillis),
-    /// Done. The coordinator's own partial, where it stays here, is not in it.
+    /// Finish with this answer. It omits a partial that the coordinator keeps for itself.
     Answer(Box<ReleaseAnswer>),
-    /// Done, without a key.
+    /// Finish without a key.
     Refuse(Refusal),
 }
 
@@ -73,20 +72,20 @@ enum Stage {
 struct AwaitingPartials {
     receipt: Receipt,
     outs: BTreeMap<NodeIndex, Out>,
-    /// The coordinator's own holder, once its partial is here.
+    /// The coordinator's index, once it has evaluated the partial that it keeps.
     own: Option<NodeIndex>,
-    /// When further holders are asked; none once all were.
+    /// The time to ask further holders; `None` once all were asked.
     hedge_at: Option<UnixMillis>,
 }
 
 impl AwaitingPartials {
-    /// Partials that are here.
+    /// Number of partials so far.
     fn count(&self) -> usize {
         self.outs.len().saturating_add(usize::from(self.own.is_some()))
     }
 }
 
-/// One request on its way.
+/// The state of one request in progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Coordination {
     plan: Plan,
@@ -97,11 +96,11 @@ pub struct Coordination {
     again: BTreeMap<NodeIndex, u8>,
 }
 
-/// How often one holder is told `go`, or asked, again when it answers that it may succeed later.
+/// Limit on the tries at a holder that keeps answering with a retryable refusal.
 pub const GO_TRIES_MAX: u8 = 4;
 
 impl Coordination {
-    /// Begins: asks as many holders as partials are needed, and commits the intent at the same time.
+    /// Asks as many holders as partials are needed, and records the intent at the same time.
     #[must_use]
     pub fn begin(plan: Plan, out: &mut Vec<Effect>) -> Self {
         let mut this = Self {
@@ -177,7 +176,7 @@ impl Coordination {
         self.give_up_if_hopeless(out);
     }
 
-    /// A holder that took the ask before the intent was recorded is told `go` then, a later one at once.
+    /// Notes that a holder accepted the request. It is sent `go` as soon as the intent is recorded.
     fn taken(&mut self, from: NodeIndex, out: &mut Vec<Effect>) {
         let expected = self.asked.contains(&from) && !self.failed.contains_key(&from);
         if !expected || !self.taken.insert(from) {
@@ -188,7 +187,7 @@ impl Coordination {
         }
     }
 
-    /// Partials are late: a further holder for each that is missing. A silent holder costs this delay, not the release.
+    /// Asks one further holder for each late partial, so that a silent holder delays the release but does not fail it.
     fn hedge(&mut self, now: UnixMillis, out: &mut Vec<Effect>) {
         let Stage::AwaitingPartials(awaiting) = &self.stage else { return };
         if awaiting.hedge_at.is_none_or(|at| now < at) {
@@ -243,7 +242,7 @@ impl Coordination {
             if *tries < GO_TRIES_MAX {
                 *tries += 1;
                 if refusal.code == RefusalCode::IntentUnknown {
-                    // It took the ask and knows it no more: it was restarted, or has forgotten the oldest of too many.
+                    // The holder no longer has the request that it accepted: it restarted or evicted it.
                     self.taken.remove(&from);
                     out.push(Effect::Ask(from));
                 } else {
@@ -255,7 +254,7 @@ impl Coordination {
         self.lost(from, refusal, out);
     }
 
-    /// A holder is out: the next one takes its place.
+    /// Replaces a failed holder with the next one.
     fn lost(&mut self, from: NodeIndex, refusal: Refusal, out: &mut Vec<Effect>) {
         if !self.asked.contains(&from) || self.failed.contains_key(&from) {
             return;
@@ -273,7 +272,7 @@ impl Coordination {
         }
     }
 
-    /// The refusal that explains best: a final one before one that may pass.
+    /// The most informative refusal. A final one takes precedence over a retryable one.
     fn worst(&self) -> Option<Refusal> {
         self.failed.values().find(|refusal| !refusal.code.retryable()).or_else(|| self.failed.values().next()).cloned()
     }
@@ -343,7 +342,7 @@ mod tests {
         timed(plan, inputs.into_iter().map(|input| (1, input)))
     }
 
-    /// Inputs at their times.
+    /// Steps through `inputs`, each at its time.
     fn timed(plan: Plan, inputs: impl IntoIterator<Item = (u64, Input)>) -> (Coordination, Vec<Effect>) {
         let mut out = Vec::new();
         let mut c = Coordination::begin(plan, &mut out);
@@ -397,7 +396,7 @@ mod tests {
             assert!(c.is_done());
             assert!(matches!(out.last(), Some(Effect::Answer(answer)) if answer.outs == [partial(2)]));
         }
-        // Of one that was not asked it says nothing, and twice is once.
+        // Inputs from a holder that was not asked are ignored, and so are duplicates.
         let strange = asked.into_iter().chain([
             (3, Input::OwnEvaluated(NodeIndex(3))),
             (4, Input::OwnEvaluated(NodeIndex(1))),
@@ -416,14 +415,14 @@ mod tests {
         let c = c.step(UnixMillis(10 + HEDGE_MS - 1), Input::Tick, &mut out);
         assert_eq!(out, vec![], "not yet");
         let c = c.step(UnixMillis(10 + HEDGE_MS), Input::Tick, &mut out);
-        // Two are missing, so two more at once: two silent holders cost one delay.
+        // Two partials are missing, so two more holders are asked at once: two silent holders cost one delay.
         let again = Effect::WakeAt(UnixMillis(10 + 2 * HEDGE_MS));
         assert_eq!(out, vec![Effect::Ask(NodeIndex(4)), Effect::Ask(NodeIndex(5)), again]);
         out.clear();
         let c = c.step(UnixMillis(31), taken(4), &mut out);
         let c = c.step(UnixMillis(31), taken(5), &mut out);
         assert_eq!(out, vec![Effect::Go(NodeIndex(4), 7), Effect::Go(NodeIndex(5), 7)]);
-        // The slow one may still win; what is missing after another delay is asked for again, until nobody is left.
+        // A slow holder's partial still counts. After each further delay more holders are asked, until none is left.
         let c = c.step(UnixMillis(32), Input::PartialArrived(partial(2)), &mut out);
         out.clear();
         let c = c.step(UnixMillis(50), Input::Tick, &mut out);
@@ -507,7 +506,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever comes in whatever order: at most one end, nothing after it, never a `go` before the record.
+        /// For any inputs in any order there is at most one end, no effect after it, and no `go` before the record.
         #[test]
         fn ends_at_most_once(script in proptest::collection::vec((0u8..7, 1u16..6, 0u64..9), 0..40)) {
             let mut out = Vec::new();
@@ -536,13 +535,13 @@ mod tests {
             prop_assert_eq!(ends == 1, c.is_done());
         }
 
-        /// Whichever holders are silent: with `t` that answer, the release is served, and it costs one delay.
+        /// If any `t` holders answer, the release is served after at most one hedging delay.
         #[test]
         fn enough_honest_holders_serve_after_at_most_one_delay(n in 2u16..8, t in 1usize..6, silent in proptest::collection::vec(any::<bool>(), 8)) {
             let honest = |index: &NodeIndex| !silent[usize::from(index.0)];
             let plan = Plan { deadline: UnixMillis(10_000), ..plan(n, t) };
             let answering = plan.holders.iter().filter(|index| honest(index)).count();
-            // As many as were asked first can be silent: what is missing then is asked for at once.
+            // All holders of the first round may be silent, because the missing partials are requested together.
             let first_enough = plan.holders.iter().take(t).filter(|index| !honest(index)).count();
             let spare_honest = plan.holders.iter().skip(t).take(first_enough).all(honest);
             prop_assume!(answering >= t && spare_honest);

@@ -1,6 +1,7 @@
-//! Mode E: whether the state's open env attempt names who asks.
+//! Authorization of the combining node in env-key mode.
 //!
-//! Owns: that rule. Never: names a combiner (`apply` does). Source: threshold.md §2.5.
+//! Never: chooses that node (`apply` does).
+//! Source: threshold.md §2.5.
 
 use dstack_protocol::release::ReleaseRequest;
 use dstack_protocol::state::State;

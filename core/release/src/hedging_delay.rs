@@ -1,21 +1,24 @@
-//! When a coordinator asks one holder more: after a time that nearly every answer stays under.
+//! Hedging delay, estimated from recent holder latency.
 //!
-//! Owns: the moving estimate of how long holders take from `go` to their partial. Never: reads a clock; whoever measures says what it took.
-//! Source: ADR 0015; the estimate is that of a retransmission timer (RFC 6298 §2): mean plus four mean deviations.
+//! A coordinator asks further holders after a delay that nearly every answer stays under. As in a retransmission timer, the delay is the
+//! smoothed mean plus four mean deviations.
+//!
+//! Never: reads a clock; the caller reports each latency.
+//! Source: ADR 0015; RFC 6298 §2.
 
 use std::time::Duration;
 
-/// Never less: below this a pause of a scheduler would cost an evaluation.
+/// Lower bound. With a shorter delay, a scheduler pause would cause a needless evaluation.
 pub const HEDGE_AFTER_MIN: Duration = Duration::from_millis(50);
-/// Never more, however slowly holders answer: what one silent holder costs a release at most.
+/// Upper bound, and thus the longest that one silent holder can delay a release.
 pub const HEDGE_AFTER_MAX: Duration = Duration::from_millis(500);
-/// Before the first answer was seen.
+/// The delay before the first sample.
 pub const HEDGE_AFTER_FIRST: Duration = Duration::from_millis(100);
 
 const _: () = assert!(HEDGE_AFTER_MIN.as_millis() < HEDGE_AFTER_FIRST.as_millis());
 const _: () = assert!(HEDGE_AFTER_FIRST.as_millis() < HEDGE_AFTER_MAX.as_millis());
 
-/// See the module text.
+/// Moving estimate of the time from `go` to a holder's partial.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct HedgingDelay {
     estimate: Option<Estimate>,
@@ -28,8 +31,7 @@ struct Estimate {
 }
 
 impl HedgingDelay {
-    /// One answer took this long. A longer time than the longest delay counts as that: a holder that is slow on purpose moves the
-    /// estimate no further.
+    /// Adds a sample. It is capped at the longest delay, which limits the influence of a deliberately slow holder.
     pub fn record(&mut self, took: Duration) {
         let took = took.min(HEDGE_AFTER_MAX);
         self.estimate = Some(match self.estimate {
@@ -71,7 +73,7 @@ mod tests {
 
     #[test]
     fn a_loaded_cluster_is_given_more_time_than_nearly_every_answer_takes() {
-        // 60 to 140 ms, evenly: a fixed delay of 100 ms would ask a third holder for half of the releases.
+        // With latencies spread evenly from 60 to 140 ms, a fixed delay of 100 ms would hedge half of the releases.
         let times: Vec<u32> = (0..400).map(|at| 60 + at * 37 % 81).collect();
         let delay = after(times.iter().copied());
         let late = times.iter().filter(|ms| MS * **ms > delay).count();

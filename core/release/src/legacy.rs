@@ -1,7 +1,9 @@
-//! Mode L: what takes the place of the session where the node that terminates the guest's TLS combines.
+//! Binding and freshness of evidence in legacy mode.
 //!
-//! Owns: dstack's own binding, the rule on the evidence's first sighting. Never: reads a clock; sightings are log time.
-//! Source: threshold.md §2.4. That an NSM document is at most an hour old is part of verifying it (crate `attest`).
+//! A dstack guest has no session. Its evidence commits only to its TLS key, so the age of the evidence is counted in log time from its
+//! first sighting. `dstack-attest` additionally limits the age of an NSM document to one hour.
+//!
+//! Source: threshold.md §2.4.
 
 use dstack_attest::VerifiedIdentity;
 use dstack_protocol::limits::SIGHTING_MS_MAX;
@@ -9,7 +11,7 @@ use dstack_protocol::release::{Ask, ReleaseRequest};
 use dstack_protocol::state::State;
 use dstack_protocol::{Refusal, RefusalCode, UnixMillis, binding};
 
-/// When the log first saw the evidence of a request in mode L, in whatever encoding (ADR 0033).
+/// The log time at which the evidence of a legacy-mode request was first recorded, in any encoding (ADR 0033).
 #[must_use]
 pub fn first_sighting(state: &State, request: &ReleaseRequest, identity: &VerifiedIdentity) -> Option<UnixMillis> {
     state.sightings.get(&request.app_id)?.get(&identity.statement_id()).copied()

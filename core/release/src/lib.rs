@@ -1,8 +1,12 @@
-//! The state machine that joins grant, intent, partials and receipt; the only door a key leaves by.
+//! Rules of a key release, for share holders and for the coordinator.
 //!
-//! Owns: what a holder checks before it evaluates ([`clearance`]), who may ask ([`asker`]), what the evidence must be bound to
-//! ([`session`] in client mode, [`legacy`] in legacy mode) and that the guest holds that key ([`possession`]), how a coordinator drives one
-//! request ([`coordination`]) and when it asks a holder more ([`pace`]). Never: evaluates, waits, sends; those who step it do.
+//! - [`clearance`]: the checks that a holder makes before it evaluates. No partial is computed without them.
+//! - [`requester`]: authentication of the requester.
+//! - [`session`], [`legacy`]: binding of the evidence in client mode and in legacy mode.
+//! - [`possession`]: proof that a legacy guest holds its key.
+//! - [`coordination`], [`hedging_delay`]: the state machine that drives one request, and its timer.
+//!
+//! Never: evaluates, waits or sends; the callers do.
 //! Source: threshold.md §2.2 to §2.5; architecture.md §4.
 #![forbid(unsafe_code)]
 

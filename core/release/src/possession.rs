@@ -1,17 +1,17 @@
-//! Possession of the guest's key, proven to this node (legacy mode).
+//! Proof of possession of a guest's key (legacy mode).
 //!
-//! Owns: [`Possessed`], which signatures of a guest count for which keys, and the proof of one that other nodes are shown. Never: takes
-//! another node's statement that it saw one; a guest's evidence and public key stand in its certificates, for anybody to copy.
+//! Owns: [`Possessed`], the rule of which guest signature authorizes which keys, and the proof of a signature for other nodes.
+//! Never: accepts a peer's report of a signature, because anybody can copy evidence and public key from a guest's certificate.
 //! Source: threshold.md §2.4; RFC 8446 §4.4.3; RFC 5246 §7.4.8; dstack/kms-api.md §7; ADR 0034.
 //!
-//! | asked for | the guest signed |
+//! | requested keys | the guest signed |
 //! | --- | --- |
 //! | disk, env and secp256k1 keys | as a TLS client, when it connected |
 //! | the key of its app's CA, alone | a certificate request |
 //!
-//! Neither is a signature that the app gives as a server, whoever calls it. The signature stays with the node that the guest called. Others
-//! see a proof that this node knows it, made for one request: what they saw is of no use to them. The node itself can make more of them
-//! until the evidence is too old, and gets the keys that it was given before.
+//! No caller can obtain either signature from the app as a TLS server. The signature stays with the node that the guest called. Other nodes
+//! see only a proof of knowledge that is bound to one request, so they cannot reuse it. The called node can make further proofs until the
+//! evidence is too old, but they yield only keys that it has already seen.
 
 use aws_lc_rs::digest::{SHA256, SHA384, digest};
 use dstack_attest::wire::is_request_for;
@@ -25,29 +25,29 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 
 use crate::signature_proof::{SignatureProof, Statement};
 
-/// What a TLS 1.3 client signs before the transcript's hash (RFC 8446 §4.4.3): 64 spaces, its context string, 0.
+/// The prefix that a TLS 1.3 client signs before the transcript hash (RFC 8446 §4.4.3): 64 spaces, its context string, 0.
 const CLIENT_CONTEXT: &[u8] = b"                                                                TLS 1.3, client CertificateVerify\0";
 /// Types of handshake messages (RFC 5246 §7.4).
 const CLIENT_HELLO: u8 = 1;
 const CERTIFICATE: u8 = 11;
 const CLIENT_KEY_EXCHANGE: u8 = 16;
-/// Messages of a handshake up to the client's CertificateVerify.
+/// Limit on handshake messages up to the client's CertificateVerify.
 const MESSAGES_MAX: usize = 12;
 
-/// The proof that this node has a guest's signature, or met one that knows it: by which key, for what, and which node brought it.
+/// Proof that this node verified a guest's signature, or a peer's knowledge of it. It is bound to the key, the purpose and the requesting
+/// node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Possessed([u8; 32]);
 
 impl Possessed {
-    /// What a proof for this request is called, to look for one that this node has: another request of the same node over the same key and
-    /// for the same use needs no second verification.
+    /// The cache key of the proof for this request. A later request with the same node, key and purpose needs no second verification.
     #[must_use]
     pub fn name(ask: &Ask, from: NodeIndex) -> [u8; 32] {
         let (for_ca, for_keys) = uses(&ask.request);
         sha256(&[b"DKMS-V1-POSSESSED", &from.0.to_be_bytes(), &[u8::from(for_ca), u8::from(for_keys)], &ask.spki])
     }
 
-    /// Verifies what node `from` shows with a request.
+    /// Verifies the proof that node `from` attached to a request.
     ///
     /// # Errors
     /// [`RefusalCode::PossessionUnproven`].
@@ -62,10 +62,10 @@ impl Possessed {
         Ok(Self(Self::name(ask, from)))
     }
 
-    /// For this node's own request, `from` being its index: the guest called it, and it verified the signature then.
+    /// The proof for this node's own request. `from` is its index; it verified `signature` when the guest called it.
     ///
     /// # Errors
-    /// [`RefusalCode::PossessionUnproven`] for a signature that counts for other keys.
+    /// [`RefusalCode::PossessionUnproven`] for a signature that authorizes other keys.
     pub fn by_guest(ask: &Ask, from: NodeIndex, signature: &GuestSignature) -> Result<Self, Refusal> {
         check_purpose(ask, signature.occasion, &signature.message)?;
         Ok(Self(Self::name(ask, from)))
@@ -77,7 +77,7 @@ impl Possessed {
     }
 }
 
-/// What node `from` shows others with this request, instead of the guest's signature.
+/// Makes the proof that node `from` attaches to this request in place of the guest's signature.
 ///
 /// # Errors
 /// [`RefusalCode::PossessionUnproven`] for keys and schemes other than ECDSA of P-256, which is what guests have.
@@ -94,9 +94,9 @@ pub(crate) fn unproven(got: &str) -> Refusal {
     Refusal::new(RefusalCode::PossessionUnproven, "the guest's signature by the key that its evidence is bound to", got)
 }
 
-/// That a guest signed this by the request's key, as node `from` proves it for this request.
+/// The statement that the request's key signed `message`, bound to this request and to node `from`.
 fn statement(ask: &Ask, from: NodeIndex, scheme: u16, message: &[u8]) -> Result<Statement, Refusal> {
-    // Of TLS (RFC 8446 §4.2.3). TLS 1.2 leaves the curve open, and ECDSA takes the first 256 bits (FIPS 186-5 §6.4).
+    // TLS signature schemes (RFC 8446 §4.2.3). TLS 1.2 leaves the curve open, and ECDSA takes the first 256 bits (FIPS 186-5 §6.4).
     let hash = match scheme {
         0x0403 => digest(&SHA256, message),
         0x0503 => digest(&SHA384, message),
@@ -110,7 +110,7 @@ fn statement(ask: &Ask, from: NodeIndex, scheme: u16, message: &[u8]) -> Result<
     Ok(Statement { key, hash, context })
 }
 
-/// Checks that who signs this means to get the keys that are asked for.
+/// Checks that a signature over `message` authorizes the requested keys.
 fn check_purpose(ask: &Ask, occasion: Occasion, message: &[u8]) -> Result<(), Refusal> {
     let is_meant = match (uses(&ask.request), occasion) {
         ((false, true), Occasion::Tls13) => is_of_client(message),
@@ -130,13 +130,13 @@ fn uses(request: &ReleaseRequest) -> (bool, bool) {
     )
 }
 
-/// Whether a TLS 1.3 client signs this; a server has another context string.
+/// Whether `message` is the signed content of a TLS 1.3 client. A server uses another context string.
 fn is_of_client(message: &[u8]) -> bool {
     message.strip_prefix(CLIENT_CONTEXT).is_some_and(|hash| matches!(hash.len(), 32 | 48))
 }
 
-/// Whether a TLS 1.2 client with this key signs these handshake messages: from a ClientHello to its own certificate and key exchange. What
-/// a TLS 1.2 server signs is two random numbers and its key exchange: it has no certificate in it.
+/// Whether `rest` is the transcript that a TLS 1.2 client with this key signs, from the ClientHello to its certificate and key exchange. A
+/// TLS 1.2 server signs only two random numbers and its key exchange, without a certificate.
 fn is_handshake_of(mut rest: &[u8], spki: &[u8]) -> bool {
     let mut messages = Vec::new();
     while let Some(([kind, length @ ..], body)) = rest.split_first_chunk::<4>() {
@@ -183,7 +183,7 @@ mod tests {
             GuestSignature { occasion, scheme: 0x0403, message, sig }
         }
 
-        /// A request as node `FROM` shows it.
+        /// A request with the proof of node `FROM`.
         fn shown(&self, classes: &[KeyClass], signature: &GuestSignature) -> Ask {
             let ask = self.ask(classes);
             Ask { possession: Some(show(signature, &ask, FROM).unwrap()), ..ask }
@@ -270,7 +270,7 @@ mod tests {
         for length in [0, 31, 33, 64] {
             assert!(!shown(Occasion::Tls13, [CLIENT_CONTEXT, &vec![4; length]].concat()), "{length}");
         }
-        // TLS 1.2: the caller's random number, the server's, its key exchange; however the first is chosen.
+        // A TLS 1.2 server signs the caller's random number, its own and its key exchange. No choice of the first one helps.
         let handshake = guest.handshake();
         let key_exchange = [&handshake[..32], &[5; 32], &[3, 0, 23, 65], &[6; 65]].concat();
         assert!(!shown(Occasion::Tls12, key_exchange));
@@ -309,7 +309,7 @@ mod tests {
         }
     }
 
-    /// A holder is shown everything that node 3 shows. It may ask in its own name, but has nothing to show for it.
+    /// A holder sees the whole proof of node 3, but cannot reuse it in its own name.
     #[test]
     fn what_a_holder_is_shown_serves_neither_it_nor_another_request() {
         let guest = Guest::new();
@@ -324,7 +324,7 @@ mod tests {
             let mut sealed_to_the_liar = ask.clone();
             sealed_to_the_liar.request.epk[0] ^= 1;
             assert!(!is_proven(&sealed_to_the_liar));
-            // Taken for a signature, its numbers are none.
+            // The numbers of the proof do not form a signature.
             let shown = ask.possession.clone().unwrap();
             let sig = Signature::from_scalars(shown.r, shown.response).unwrap().to_der().as_bytes().to_vec();
             assert!(!is_proven(&guest.shown(classes, &GuestSignature { sig, ..signature })));

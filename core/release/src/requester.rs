@@ -1,7 +1,11 @@
-//! Who asks: a client by its session's signature, or the node that combines by the connection it asks over.
+//! Authentication of the requester.
 //!
-//! Owns: [`AuthenticatedAsk`], the proof that this node knows. Never: verifies evidence, judges policy.
-//! Source: threshold.md §2.2 (signature, every time), §2.4 and §2.5 (zero signature, the RA-TLS peer is the coordinator).
+//! A client authenticates every request with its session key. A combining node is authenticated by its RA-TLS connection, and leaves the
+//! signature zero.
+//!
+//! Owns: [`AuthenticatedAsk`].
+//! Never: verifies evidence, evaluates policy.
+//! Source: threshold.md §2.2, §2.4, §2.5.
 
 use std::sync::Arc;
 
@@ -13,10 +17,9 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 
 use crate::possession::{Possessed, unproven};
 
-/// The proof that this node checked who asks: what [`crate::clear`] takes, so that no partial leaves without it.
+/// A request whose requester this node has authenticated. [`crate::clear`] requires one, so no partial leaves without this check.
 ///
-/// Each request that a holder is handed is checked there, once: the proof holds exactly the bytes that were checked, nothing in it can
-/// be changed, and it cannot cross a wire.
+/// It holds exactly the bytes that were checked, is immutable and has no serialization.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuthenticatedAsk {
     ask: Arc<Ask>,
@@ -24,9 +27,10 @@ pub struct AuthenticatedAsk {
 }
 
 impl AuthenticatedAsk {
-    /// Checks a request. `from`: index of the node whose connection brought it, 0 for a client's. In client mode whoever brings it is a
-    /// relay and the session's signature counts. In legacy and env mode the connection does, and the request carries no signature; in
-    /// legacy mode the guest's own signature counts beside it: `possessed`.
+    /// Authenticates a request. `from` is the index of the node whose connection delivered it, or 0 for a client.
+    ///
+    /// In client mode the sender is only a relay, and the session's signature counts. In legacy and env-key mode the connection counts, and
+    /// the request carries no signature. Legacy mode also needs `possessed`, the proof of the guest's signature.
     ///
     /// # Errors
     /// [`RefusalCode::BadSignature`], [`RefusalCode::NotTheCoordinator`], [`RefusalCode::PossessionUnproven`].
@@ -47,13 +51,12 @@ impl AuthenticatedAsk {
         Ok(Self { ask, coordinator })
     }
 
-    /// The request.
     #[must_use]
     pub fn ask(&self) -> &Ask {
         &self.ask
     }
 
-    /// Who combines: 0 in mode C, else the node that asks.
+    /// The index of the combining node; 0 in client mode.
     #[must_use]
     pub fn coordinator(&self) -> NodeIndex {
         self.coordinator
@@ -66,7 +69,7 @@ impl AuthenticatedAsk {
     }
 }
 
-/// The intent's id as this node will compute it, before the request is checked: only to find a row or a kept request by.
+/// The intent id of a request that is not authenticated yet. Use it only to look up a row or a pending request.
 #[must_use]
 pub fn expected_intent_id(ask: &Ask, from: NodeIndex) -> [u8; 32] {
     let coordinator = match ask.request.mode {
@@ -91,7 +94,7 @@ fn check_signature(ask: &Ask) -> Result<(), Refusal> {
 }
 
 fn check_unsigned(ask: &Ask, from: NodeIndex) -> Result<(), Refusal> {
-    // threshold.md §2.4, §2.5: `sig` is 64 zero bytes, `session_pos` 0; mode E has neither key nor evidence.
+    // threshold.md §2.4, §2.5: `sig` is 64 zero bytes and `session_pos` is 0; env-key mode has neither key nor evidence.
     if ask.sig != [0; 64] || ask.session_pos != 0 {
         return Err(Refusal::new(RefusalCode::BadSignature, "zeros: no session in modes L and E", "a signature or a session"));
     }

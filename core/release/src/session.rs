@@ -1,6 +1,7 @@
-//! Whether a request comes from the session that its evidence commits to.
+//! Binding of evidence to a request and its session.
 //!
-//! Owns: evidence hash and report data. Never: verifies evidence (`attest` did), judges policy.
+//! Owns: the checks of evidence hash and report data.
+//! Never: verifies evidence (`attest` does), evaluates policy.
 //! Source: threshold.md §2.2 "Session".
 
 use dstack_protocol::release::{Ask, ReleaseRequest};

@@ -1,30 +1,31 @@
-//! SignatureProof of an ECDSA signature of P-256, proven to others who cannot prove it again.
+//! Proof of knowledge of a P-256 ECDSA signature.
 //!
-//! Owns: the proof and its check. Never: decides what a signature counts for. Source: ADR 0034; C. P. Schnorr's proof of a discrete
-//! logarithm, made non-interactive by a hash (Fiat and Shamir).
+//! The verifier does not learn the signature, so it cannot make a proof for another context.
+//! Never: decides what a signature authorizes.
+//! Source: ADR 0034; Schnorr's proof of a discrete logarithm, made non-interactive by the Fiat-Shamir transform.
 //!
 //! A signature `(r, s)` of the hash `e` by the key `Q` is one where `s·R = T`, with `T = e·B + r·Q` and `R` a point with the x-coordinate `r`.
 //! Everybody may know `r`; `s` stays secret, and is proven as the discrete logarithm of `T` to the base `R`: a commitment `A = k·R`, a
 //! challenge `c` that is a hash of it and of the context, a response `z = k + c·s`, so that `z·R = A + c·T`.
 //!
-//! Points are told by their x-coordinates, so each stands for two that differ in sign, and the equation for `z·R = ±A ± c·T`. Whoever
-//! answers three challenges for one commitment has answered two with the same signs, and so knows `s` or `−s`; either completes a signature.
-//! It is what lets aws-lc do all multiplications, five times faster than our groups: `k·R` and `z·R` as key agreements, `c·T` as
-//! the verification of an ECDSA signature `(x, s')` of a hash `e'`, which says that `(e'/s')·B + (x/s')·Q` has the x-coordinate `x`.
+//! Points are represented by their x-coordinates, so each is known only up to its sign, and the equation becomes `z·R = ±A ± c·T`. A prover
+//! that answers three challenges for one commitment has answered two with the same signs, and so knows `s` or `−s`; either completes a
+//! signature. This form lets aws-lc do all multiplications, five times faster than our groups: `k·R` and `z·R` as key agreements, and `c·T`
+//! as the verification of an ECDSA signature `(x, s')` of a hash `e'`, which checks that `(e'/s')·B + (x/s')·Q` has the x-coordinate `x`.
 
 use aws_lc_rs::agreement::{self, ECDH_P256, PrivateKey, agree};
 use aws_lc_rs::digest::{Digest, SHA256};
 use aws_lc_rs::signature::{self, ECDSA_P256_SHA256_FIXED};
 use dstack_threshold::group::{Group, NistP256};
 
-/// That there is a signature by `key` (SEC1, uncompressed) over `hash`, and that who proves it does so in this context.
+/// The statement that the prover knows a signature by `key` (SEC1, uncompressed) over `hash`, bound to a context.
 pub(crate) struct Statement {
     pub(crate) key: [u8; 65],
     pub(crate) hash: [u8; 32],
     pub(crate) context: [u8; 32],
 }
 
-/// A proof: public.
+/// A proof. It contains no secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SignatureProof {
     pub(crate) r: [u8; 32],
@@ -36,8 +37,8 @@ type Scalar = <NistP256 as Group>::Scalar;
 type Point = <NistP256 as Group>::Element;
 
 impl Statement {
-    /// Proves it by the signature `(r, s)`, which is not verified here. The nonce follows from the signature and the context, so that none
-    /// is used twice. `None` where these are no numbers of a signature.
+    /// Proves the statement from the signature `(r, s)`, which is not verified here. The nonce is derived from signature and context, so
+    /// none is reused. Returns `None` if `r` or `s` cannot be part of a signature.
     pub(crate) fn prove(&self, r: [u8; 32], s: &[u8; 32]) -> Option<SignatureProof> {
         let secret = NistP256::decode_scalar(s)?;
         let nonce = NistP256::hash_to_scalar(&[b"DKMS-V1-NONCE-BY-SIGNATURE", s, &self.context, &self.key, &self.hash, &r]);
@@ -46,7 +47,6 @@ impl Statement {
         Some(SignatureProof { r, commitment, response })
     }
 
-    /// Whether the proof holds.
     pub(crate) fn is_proven_by(&self, proof: &SignatureProof) -> bool {
         self.sums(proof).is_some_and(|(sums, challenge)| sums.iter().any(|x| self.is_multiple(&challenge, &proof.r, x)))
     }
@@ -100,7 +100,7 @@ fn x_of(point: &Point) -> Option<[u8; 32]> {
     NistP256::encode(point).last_chunk().copied()
 }
 
-/// The x-coordinate of a multiple of a point with this one. None for x = 0, with which there is no signature.
+/// The x-coordinate of `scalar` times the point with x-coordinate `x`. `None` for x = 0, which occurs in no signature.
 fn multiplied(scalar: &Scalar, x: &[u8; 32]) -> Option<[u8; 32]> {
     let scalar = PrivateKey::from_private_key(&ECDH_P256, &NistP256::encode_scalar(scalar)).ok().filter(|_| *x != [0; 32])?;
     agree(&scalar, agreement::UnparsedPublicKey::new(&ECDH_P256, compressed(x)), (), |x| x.try_into().map_err(drop)).ok()
@@ -149,7 +149,7 @@ mod tests {
             Statement { key: other.key, hash, context },
         ] {
             assert!(!changed.is_proven_by(&proof));
-            // Whoever has seen the proof has no `s`: neither its response nor a guess makes another one.
+            // A verifier does not learn `s`: neither the response nor a guess yields another proof.
             assert!(!changed.is_proven_by(&changed.prove(r, &proof.response).unwrap()));
         }
         assert!(!statement.is_proven_by(&SignatureProof { r: other_r, ..proof }));
