@@ -1,4 +1,4 @@
-//! Definition of a cluster: genesis document, first collateral bundle and trust roots, equal on all its nodes.
+//! Cluster definition: genesis document, first collateral bundle and trust roots.
 //!
 //! Owns: the check that the three belong together. Never: changes after genesis; what may change is replicated state.
 
@@ -9,7 +9,7 @@ use dstack_protocol::command::Command;
 use dstack_protocol::genesis::{Genesis, collateral_id};
 use dstack_protocol::{ClusterId, Wire as _};
 
-/// What every node of a cluster is given at its start: the genesis document and the bundle it names.
+/// The inputs that every node of a cluster starts with. They must be equal on all nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterDefinition {
     genesis: Genesis,
@@ -23,7 +23,7 @@ impl ClusterDefinition {
     /// Checks that document and bundle belong together.
     ///
     /// # Errors
-    /// Says which of them is wrong.
+    /// A message that names the invalid one.
     pub fn new(document: &[u8], collateral: &[u8]) -> Result<Self, String> {
         let genesis = Genesis::decode(document).map_err(|error| format!("genesis document: {error}"))?;
         if genesis.collateral_id != collateral_id(collateral) {
@@ -33,10 +33,10 @@ impl ClusterDefinition {
         Ok(Self { genesis, document: document.to_vec(), collateral: collateral.to_vec(), cluster_id, roots: TrustRoots::production() })
     }
 
-    /// With the software roots that the genesis document names: pinned collateral is judged under these roots, by all nodes alike.
+    /// Adds the software roots that the genesis document names. All nodes verify pinned collateral under these roots.
     ///
     /// # Errors
-    /// Says which root is named and not given, or given and not named.
+    /// A message that names a missing or unexpected root.
     pub fn with_roots(mut self, roots: TrustRoots) -> Result<Self, String> {
         let given: BTreeSet<[u8; 32]> = roots.iter().filter(|root| root.is_software()).map(|root| *root.spki_sha256()).collect();
         let named: BTreeSet<[u8; 32]> = self.genesis.software_roots.iter().copied().collect();
@@ -48,13 +48,12 @@ impl ClusterDefinition {
         Ok(self)
     }
 
-    /// The roots that collateral is judged under.
+    /// The trust roots for collateral.
     #[must_use]
     pub fn roots(&self) -> &TrustRoots {
         &self.roots
     }
 
-    /// The genesis document.
     #[must_use]
     pub fn genesis(&self) -> &Genesis {
         &self.genesis
@@ -65,13 +64,12 @@ impl ClusterDefinition {
         &self.document
     }
 
-    /// Its name.
     #[must_use]
     pub fn cluster_id(&self) -> &ClusterId {
         &self.cluster_id
     }
 
-    /// The collateral bundle.
+    /// The collateral bundle that the genesis document names.
     #[must_use]
     pub fn collateral(&self) -> &[u8] {
         &self.collateral

@@ -1,6 +1,6 @@
-//! Effects of an applied command on this node: heads to sign, receipts to deliver, alarms.
+//! Local effects of an applied command.
 //!
-//! Never: part of the replicated state. A node that misses one loses nothing that the state does not tell.
+//! Effects are not part of the replicated state. A node that misses one can read what it needs from the state.
 
 use dstack_protocol::log::{Head, RecordKind};
 use dstack_protocol::receipt::Receipt;
@@ -8,31 +8,24 @@ use dstack_protocol::{RefusalCode, UnixMillis};
 
 use crate::commands::signature::Replaced;
 
-/// What this node must do, or may want to know, after a command was applied.
+/// A task or notification for this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// Sign this head and push the signature to all nodes.
+    /// Sign this tree head and send the signature to all nodes.
     HeadDue(Head),
-    /// Intents were recorded: their receipts, in the order of their leaves.
+    /// The receipts of newly recorded intents, in the order of their leaves.
     IntentsRecorded(Vec<Receipt>),
-    /// A beacon was applied.
     BeaconApplied {
-        /// Its leaf number.
         pos: u64,
-        /// Log time it set.
+        /// The new log time.
         log_time: UnixMillis,
     },
-    /// Something of that kind changed: who acts on it looks at the state.
+    /// A command of that kind changed the state; observers should read it again.
     Changed(RecordKind),
     /// A governance action began to wait for its timelock; the node counts from here with its monotonic clock.
     TimelockStarted([u8; 16]),
-    /// An app's key was replaced by the app's own claim. An alarm.
+    /// An alarm: an app's key was replaced, by its own claim or by another node's release.
     AppKeyReplaced(Replaced),
     /// A command was rejected.
-    Rejected {
-        /// What it was.
-        kind: RecordKind,
-        /// Why.
-        code: RefusalCode,
-    },
+    Rejected { kind: RecordKind, code: RefusalCode },
 }

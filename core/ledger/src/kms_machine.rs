@@ -1,7 +1,10 @@
-//! Replicated state machine of the KMS: a committed command in, leaves of the audit log, outcomes and effects out.
+//! Replicated state machine of the KMS.
 //!
-//! Owns: the order of steps inside `apply`, checkpoint positions, heads that are due. Never: reads a clock or makes randomness (both come in
-//! commands); judges evidence, because verdicts may differ between builds; fails. Source: architecture.md §7; threshold.md §2.2, §2.6, §3.
+//! `apply` turns a committed command into audit log leaves, outcomes and effects.
+//!
+//! Owns: the order of steps inside `apply`, checkpoint positions, the tree heads that are due.
+//! Never: fails, reads a clock or makes randomness (both come in commands), verifies evidence (results may differ between builds).
+//! Source: architecture.md §7; threshold.md §2.2, §2.6, §3.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,7 +31,7 @@ pub struct KmsMachine {
     at_checkpoint: bool,
     /// The state's canonical bytes at a checkpoint position, encoded once for its head and its snapshot.
     encoded: Option<Arc<Vec<u8>>>,
-    /// How many they were last time: a buffer that grows by doubling leaves holes of its own size in the heap.
+    /// The size of the last encoding. It sizes the next buffer, because growing by doubling fragments the heap.
     encoded_bytes: usize,
     received: Option<Head>,
     /// Entry of the command that is applied next.
@@ -54,7 +57,6 @@ impl KmsMachine {
         self.received.as_ref()
     }
 
-    /// What this cluster was born from.
     #[must_use]
     pub fn definition(&self) -> &Arc<ClusterDefinition> {
         &self.definition
@@ -103,7 +105,7 @@ impl KmsMachine {
             }
             other => {
                 let (kind, body) = named(&other);
-                // Leaf of the first ask, where a signature is asked for again.
+                // The position of the first request, if a signature is requested again.
                 let mut first = None;
                 let mut retry_after_ms = 0;
                 let outcome = match &other {
@@ -187,7 +189,7 @@ fn named(command: &Command) -> (RecordKind, Vec<u8>) {
     }
 }
 
-/// A checkpoint has every node encode and hash its state. One of them serves everybody who waits for one.
+/// A checkpoint is expensive, because every node encodes and hashes its state. One serves all nodes that wait for it.
 const CHECKPOINT_WEIGHT: usize = 1024 * 1024;
 
 impl Machine for KmsMachine {
@@ -201,8 +203,8 @@ impl Machine for KmsMachine {
         if command == Command::Checkpoint.encode() { CHECKPOINT_WEIGHT } else { command.len() }
     }
 
-    /// An Admit is proposed by the node that it is about, whose evidence the connection has shown: else one member could push a newcomer's out with
-    /// others, faster than anybody verifies evidence.
+    /// Only the node that an Admit is about may propose it, over its attested connection. Otherwise a member could evict a newcomer's Admit
+    /// with forged ones faster than its evidence can be verified.
     fn proposer(command: &[u8]) -> Option<Seat> {
         match Command::decode(command) {
             Ok(Command::Ceremony(message)) if message.kind == MessageKind::Admit => {
@@ -222,7 +224,7 @@ impl Machine for KmsMachine {
         self.encoded = None;
         match Command::decode(command) {
             Ok(command) => self.run(command),
-            // Bytes that are no command name no kind, so they make no leaf; proposers decode before they propose.
+            // Undecodable bytes have no kind and make no leaf. Proposers decode a command before they propose it.
             Err(_) => refused(RefusalCode::Malformed),
         }
     }

@@ -1,4 +1,4 @@
-//! Leaves of the audit log: records made of applied commands, and the tree over them.
+//! Audit log leaves of applied commands.
 //!
 //! Owns: positions, record layout, log root and head of the state. Source: threshold.md §2.6.
 
@@ -11,7 +11,7 @@ use dstack_protocol::{RefusalCode, Wire as _};
 use crate::effect::Effect;
 use crate::machine::{Applied, Leaf};
 
-/// A leaf to be: kind, outcome, body.
+/// A leaf that has no position yet.
 pub(crate) struct Draft {
     pub(crate) kind: RecordKind,
     pub(crate) outcome: Result<(), RefusalCode>,
@@ -44,7 +44,7 @@ pub(crate) fn append(state: &mut State, drafts: Vec<Draft>) -> (Vec<Leaf>, Vec<O
     (leaves, outcomes, nodes)
 }
 
-/// `encoded`: the state's canonical bytes at a checkpoint position.
+/// The tree head of `state`. `encoded` holds the state's canonical bytes at a checkpoint position.
 pub(crate) fn head(state: &State, encoded: Option<&[u8]>) -> Head {
     Head {
         members_version: state.members_version,
@@ -58,7 +58,7 @@ pub(crate) fn answer(state: &State, outcomes: Vec<Outcome>) -> Vec<u8> {
     CommandAnswer { outcomes, size: state.size, log_root: frontier(state).root() }.encode()
 }
 
-/// A command that makes no leaf: there is no log yet, or its bytes are no command.
+/// Refuses a command without a leaf, because there is no log yet or the command does not decode.
 pub(crate) fn refused(code: RefusalCode) -> Applied<Effect> {
     let outcomes = vec![Outcome { pos: 0, code: code.number(), retry_after_ms: 0 }];
     let response = CommandAnswer { outcomes, size: 0, log_root: dstack_audit::empty_root() }.encode();

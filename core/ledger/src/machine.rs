@@ -1,6 +1,7 @@
-//! Contract between consensus and the replicated state: what applies commands, what applying one produces.
+//! Contract between consensus and the replicated state machine.
 //!
-//! Never: a rule of the KMS; those are in [`crate::commands`]. Source: architecture.md §7; threshold.md §2.6.
+//! Never: defines a rule of the KMS; those are in [`crate::commands`].
+//! Source: architecture.md §7; threshold.md §2.6.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -17,25 +18,24 @@ pub struct Leaf {
     pub body: Vec<u8>,
 }
 
-/// What applying one command produced.
+/// The result of applying one command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied<E> {
-    /// For the proposer, and only for the proposer; at most what one Raft answer may hold.
+    /// Sent only to the proposer. It must fit into one Raft answer.
     pub response: Vec<u8>,
     /// Leaves made by this command, ascending and without a gap; made durable before the response is sent.
     pub leaves: Vec<Leaf>,
-    /// For the observer of this node: a head to sign, a ceremony step to answer. Called before the response is sent.
+    /// Passed to this node's observer before the response is sent, for example a tree head to sign.
     pub effects: Vec<E>,
 }
 
-/// A Raft log entry by its name.
+/// Identifies a Raft log entry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct EntryId {
     /// Term of the leader that wrote it.
     pub term: u64,
     /// Node id of that leader.
     pub leader: u64,
-    /// Its index.
     pub index: u64,
 }
 
@@ -44,10 +44,10 @@ pub struct EntryId {
 /// It lives in memory. A start rebuilds it from the newest snapshot and the log behind it, so `apply` runs again for entries that
 /// were applied before the stop.
 pub trait Machine: Send + Sync + Sized + 'static {
-    /// What the observer is told of an applied command.
+    /// A notification to this node's observer about an applied command.
     type Effect: Send + 'static;
 
-    /// Tells of which entry the next command is. A machine whose snapshots hold it lets a receiver check where they belong in the log.
+    /// Announces the Raft entry of the next command. If snapshots include it, a receiver can check their place in the log.
     fn enter(&mut self, _entry: EntryId) {}
 
     /// The entry of the last applied command, where the state holds it.
@@ -55,12 +55,12 @@ pub trait Machine: Send + Sync + Sized + 'static {
         None
     }
 
-    /// What a command costs each node, in bytes of log: how much of it one seat may propose is bounded.
+    /// The cost of a command to each node, in bytes of log. The total that one seat may propose is limited.
     fn weight(command: &[u8]) -> usize {
         command.len()
     }
 
-    /// The seat whose node alone may propose a command, where it has one.
+    /// The only seat that may propose this command, if it is restricted.
     fn proposer(_command: &[u8]) -> Option<Seat> {
         None
     }
@@ -68,14 +68,15 @@ pub trait Machine: Send + Sync + Sized + 'static {
     /// Applies one committed command. Never fails and never panics, whatever the bytes: a bad command is answered with a refusal.
     fn apply(&mut self, command: &[u8]) -> Applied<Self::Effect>;
 
-    /// The canonical serialization of the state. Asked for again at the same position, it costs nothing.
+    /// The canonical serialization of the state. A second call at the same position costs nothing.
     fn snapshot(&self) -> Arc<Vec<u8>>;
 
-    /// A machine holding the state of `snapshot`, with what is not replicated (trust roots, own seat) taken from `self`.
+    /// A machine with the state of `snapshot` and the unreplicated parts of `self`, such as the trust roots.
     ///
-    /// A snapshot is data from a stranger: everything in it is checked (signatures, admissions, commitments).
+    /// A snapshot is untrusted, so its signatures, admissions and commitments are all checked.
+    ///
     /// # Errors
-    /// Says what is wrong with it; the snapshot is then refused and `self` stays in use.
+    /// A description of the defect. The snapshot is then refused, and `self` stays in use.
     fn restored(&self, snapshot: &[u8]) -> Result<Self, String>;
 
     /// Whether the state is now at a checkpoint position: the only positions where snapshots are taken.

@@ -1,6 +1,8 @@
-//! A snapshot is data from a stranger: everything in it that signatures can vouch for is checked.
+//! Validation of received snapshots.
 //!
-//! Owns: those checks. Never: evidence (a head certificate over the state root vouches for what was judged outside).
+//! The sender is untrusted, so everything that a signature can prove is checked.
+//!
+//! Never: verifies evidence; the cosigned tree head over the state root covers what was verified outside `apply`.
 //! Source: architecture.md §7 "Snapshots".
 
 use dstack_audit::Frontier;
@@ -37,7 +39,7 @@ pub(crate) fn checked(definition: &ClusterDefinition, bytes: &[u8]) -> Result<St
     Ok(state)
 }
 
-/// Objects named by hash are what their names say, and everything named is there.
+/// Checks that objects match the hashes that they are stored under, and that every referenced object is present.
 fn objects(state: &State) -> Result<(), String> {
     for (hash, policy) in &state.policies {
         if policy_hash(&policy.0) != *hash || AppPolicy::decode(&policy.0).is_err() {
@@ -62,7 +64,7 @@ fn objects(state: &State) -> Result<(), String> {
             return Err(format!("snapshot: collateral {} is missing", hex(&id)));
         }
     }
-    // Every policy in force rests on an action signed by operators; of adopted apps the delegation's does.
+    // Every policy in force needs an action signed by the operators. For adopted apps that is the delegation.
     for (app_id, app) in state.apps.iter().filter(|(_, app)| app.adopted.is_none()) {
         let object = dstack_protocol::governance::Object::App(*app_id);
         let signed = state.governance.proofs.get(&object).is_some_and(|proof| policy_hash(&proof.action.body) == app.policy_hash);
@@ -73,8 +75,8 @@ fn objects(state: &State) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether `next` continues what this node has applied itself: what only grows has grown, and nothing that was decided is missing. A
-/// certificate vouches for the rest (architecture.md §7, "Snapshots").
+/// Checks that `next` continues this node's own state: no monotonic value has decreased, and no decision is missing. The cosigned tree head
+/// covers the rest (architecture.md §7, "Snapshots").
 pub(crate) fn continues(own: &State, next: &State) -> Result<(), String> {
     let missing = |what: &str| Err(format!("snapshot does not continue this node's state: {what}"));
     if next.size < own.size || next.log_time < own.log_time {
@@ -100,7 +102,7 @@ pub(crate) fn continues(own: &State, next: &State) -> Result<(), String> {
     if objects.into_iter().flat_map(|rows| rows.keys()).any(|object| untouched(object) && differs(object)) {
         return missing("a decision of the operators differs");
     }
-    // Apps that an authority alone knows may be forgotten, and come back with another attempt.
+    // Adopted apps may be evicted and return with another attempt.
     let registered = |app_id: &AppId| own.apps.get(app_id).is_some_and(|app| app.adopted.is_none());
     let mut pinned = own.env_keys.iter().filter(|((_, app_id), row)| row.published.is_some() && registered(app_id));
     let replaced = |((generation, app_id), row): (&(Generation, AppId), &EnvRow)| {

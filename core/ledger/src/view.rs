@@ -1,6 +1,6 @@
-//! What others read from the state: nodes in force, signers, beacons, formation.
+//! Read-only views of the state: nodes in force, signers, beacons and formation.
 //!
-//! Owns: derived views; who is a member in force, which every gate asks here. Never: changes anything.
+//! Every membership check uses this module, so that a revocation applies everywhere alike.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,22 +18,20 @@ pub struct Signers {
     pub version: u64,
     /// Node keys by index.
     pub keys: BTreeMap<NodeIndex, [u8; 32]>,
-    /// Signatures that make a certificate.
+    /// Number of signatures that a cosigned tree head needs.
     pub quorum: usize,
 }
 
-/// How far a cluster is on its way from an empty log to serving.
+/// The progress of a cluster from an empty log to serving keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Formation {
-    /// No genesis applied.
     AwaitingGenesis,
     /// Not every seat is filled.
     AwaitingAdmissions,
-    /// No beacon yet.
     AwaitingBeacon,
     /// Root `prf` is not in force.
     AwaitingRoot,
-    /// Everything is there. A single node without roots is formed with its first beacon.
+    /// The cluster can serve. A single node without roots is formed with its first beacon.
     Formed,
 }
 
@@ -43,14 +41,14 @@ pub(crate) fn verifies(key: &[u8; 32], message: &[u8], sig: &[u8; 64]) -> bool {
         .is_ok_and(|key| !key.is_weak() && key.verify_strict(message, &ed25519_dalek::Signature::from_bytes(sig)).is_ok())
 }
 
-/// Whether the node at `index` holds a seat and nothing of it is revoked: what each gate asks that takes a node's word for anything.
-/// A node that is known by its connection alone, before it was admitted, is judged by the same rule ([`node_revocation::revoked`]).
+/// Whether the node at `index` holds a seat and is not affected by a revocation. Every check that relies on a node's signature calls this.
+/// The same rule ([`node_revocation::revoked`]) applies to a node that is connected but not yet admitted.
 #[must_use]
 pub fn node_in_force(state: &State, index: NodeIndex) -> bool {
     seat_of(state, index).is_some() && !is_named(state, index, &state.governance.revoked)
 }
 
-/// Whether `objects` name that node by what its Admit states. A node without an Admit is named by everything.
+/// Whether one of `objects` matches the node's Admit. A node without an Admit always matches.
 pub(crate) fn is_named(state: &State, index: NodeIndex, objects: &BTreeSet<Object>) -> bool {
     if objects.is_empty() {
         return false;
@@ -65,15 +63,15 @@ pub fn seats_in_force(state: &State) -> impl Iterator<Item = (Seat, &SeatRow)> {
     state.seats.iter().filter(|(_, row)| !is_named(state, row.index, revoked)).map(|(seat, row)| (*seat, row))
 }
 
-/// The key that speaks for `index`, while its node is in force.
+/// The node key of `index`, while that node is in force.
 #[must_use]
 pub fn key_in_force(state: &State, index: NodeIndex) -> Option<[u8; 32]> {
     let row = state.seats.values().find(|row| row.index == index)?;
     node_in_force(state, index).then_some(row.node_key)
 }
 
-/// The signers in force; `None` before every seat was filled once. Revoked ones are left out, the quorum stays that of all seats: else
-/// whoever may revoke could shrink it to the nodes that he has.
+/// The signers in force; `None` before every seat was filled once. Revoked nodes are omitted, but the quorum remains that of all seats.
+/// Otherwise an operator could shrink it, by revocations, to the nodes under their control.
 #[must_use]
 pub fn signers(state: &State) -> Option<Signers> {
     let members = state.members.get(&state.members_version)?;
@@ -85,7 +83,7 @@ pub fn signers(state: &State) -> Option<Signers> {
     })
 }
 
-/// What a governance entry is judged against. `clocks`: [`clock_keys`].
+/// The context in which a governance entry is checked. `clocks` comes from [`clock_keys`].
 #[must_use]
 pub fn governance<'a>(
     state: &State,
@@ -104,28 +102,27 @@ pub fn governance<'a>(
     governance::Context { cluster_id, log_time: state.log_time, clocks, threshold: clocks_needed(state), stops }
 }
 
-/// What a revocation would leave of something that the cluster needs a number of.
+/// The effect of a revocation on one quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Remaining {
-    /// What it is needed for: `None` for entries and heads, else that root.
+    /// The root whose holders are counted; `None` for the nodes that vote and sign tree heads.
     pub root: Option<RootTag>,
     /// Nodes that count now.
     pub before: usize,
     /// Nodes that would count.
     pub after: usize,
-    /// Nodes that are needed.
     pub needed: usize,
 }
 
 impl Remaining {
-    /// Whether the cluster could not go on, and could not undo it either.
+    /// Whether the revocation would stop the cluster, which could then not undo it.
     #[must_use]
     pub fn stops(&self) -> bool {
         node_revocation::stops(self.before, self.after, self.needed)
     }
 }
 
-/// What revoking `object` would leave: nodes that vote and sign heads, and holders of each root.
+/// The effect of revoking `object` on the voters and on the holders of each root.
 #[must_use]
 pub fn remaining_without(state: &State, object: &Object) -> Vec<Remaining> {
     let object = BTreeSet::from([object.clone()]);
@@ -140,20 +137,20 @@ pub fn remaining_without(state: &State, object: &Object) -> Vec<Remaining> {
     std::iter::once(voters).chain(holders).collect()
 }
 
-/// The latest beacon.
+/// The latest beacon, with its position.
 #[must_use]
 pub fn latest_beacon(state: &State) -> Option<(u64, &BeaconRow)> {
     let pos = state.latest_beacon?;
     state.beacons.get(&pos).map(|row| (pos, row))
 }
 
-/// Clocks that move log time, and that end a timelock: those of a majority of all seats, whoever holds a share.
+/// Number of clock readings that move log time or end a timelock: a majority of all seats, with or without shares.
 #[must_use]
 pub fn clocks_needed(state: &State) -> usize {
     usize::from(Genesis::threshold_for(state.genesis.n))
 }
 
-/// Keys whose clock readings count: of all signers in force. A node that lost its share with its process keeps its clock.
+/// The keys whose clock readings count: those of all signers in force, including nodes that lost their shares.
 #[must_use]
 pub fn clock_keys(state: &State) -> BTreeMap<NodeIndex, [u8; 32]> {
     signers(state).map(|signers| signers.keys).unwrap_or_default()
@@ -165,7 +162,7 @@ pub fn seat_of(state: &State, index: NodeIndex) -> Option<Seat> {
     state.seats.iter().find(|(_, row)| row.index == index).map(|(seat, _)| *seat)
 }
 
-/// How far the cluster is.
+/// The formation stage of the cluster; `state` is `None` before genesis.
 #[must_use]
 pub fn formation(state: Option<&State>) -> Formation {
     let Some(state) = state else { return Formation::AwaitingGenesis };

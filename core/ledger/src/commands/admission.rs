@@ -1,7 +1,8 @@
-//! Admissions: how a node key comes to hold a seat.
+//! Admission of a node key to a seat.
 //!
-//! Owns: signatures, counting vouches, indices, members versions, and the same rules over the admissions of a received state. Never: evidence;
-//! those who vouch judged it. Source: threshold.md §3 "Admit", §2.6 `members_version`; counted exactly as `dstack_audit::SignerHistory` does.
+//! Owns: signature checks, the counting of vouches, indices and members versions, for commands and for received snapshots.
+//! Never: verifies evidence; the vouching nodes do.
+//! Source: threshold.md §3 "Admit", §2.6 `members_version`. Vouches are counted exactly as in `dstack_audit::SignerHistory`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,8 +25,8 @@ pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, message: &Message
     }
 }
 
-/// The incarnation that the next node of a seat states: for people, since no rule compares them. A liar's number would be the highest of all; an old
-/// Admit is worth nothing without it, because no key is admitted twice and its beacon must be recent.
+/// The incarnation number for the next node of a seat. It is informational: no rule compares incarnations, because an attacker would claim
+/// the highest. Replay of an Admit fails anyway, because no key is admitted twice and its beacon must be recent.
 #[must_use]
 pub fn next_incarnation(state: &State, seat: Seat) -> u64 {
     state.seats.get(&seat).map_or(0, |row| row.incarnation).saturating_add(1)
@@ -36,7 +37,7 @@ fn admit(state: &mut State, cluster_id: &ClusterId, message: &Message) -> Result
     if message.index.0 != 0 || body.seat.0 == 0 || body.seat.0 > state.genesis.n {
         return Err(RefusalCode::NotAdmitted);
     }
-    // Signed by the key it brings.
+    // An Admit is signed by the key that it introduces.
     if !verifies(&body.node_key, &message.signed_bytes(cluster_id), &message.sig) {
         return Err(RefusalCode::BadMessageSignature);
     }
@@ -60,7 +61,7 @@ fn admit(state: &mut State, cluster_id: &ClusterId, message: &Message) -> Result
         }
     }
     let log_time = state.log_time;
-    // Each admission stays for good: a node that comes back without end would fill the state.
+    // Admissions are kept forever, so a node that restarts endlessly would fill the state.
     let lately = state.admissions.values().rev().take_while(|row| log_time.since(row.since) < 3_600_000);
     let same_seat = lately.filter(|row| Admitted::of(&row.admit.body).is_ok_and(|other| other.seat == body.seat));
     if same_seat.count() >= ADMISSIONS_PER_HOUR_MAX {
@@ -79,8 +80,8 @@ fn is_over(row: &AdmitRow, log_time: dstack_protocol::UnixMillis) -> bool {
     log_time.since(row.since) > CEREMONY_ROUND_MS_MAX
 }
 
-/// Anybody may propose an Admit for any seat, so those that nobody vouched for give way, the oldest first. A signer vouches for one node of a
-/// seat at a time, so a liar keeps one place.
+/// Evicts the oldest pending Admit without a vouch when a seat has too many, because an Admit alone proves nothing. A signer vouches for
+/// one node of a seat at a time, so a malicious signer can hold only one slot.
 fn make_room(state: &mut State, seat: Seat) -> Result<(), RefusalCode> {
     let log_time = state.log_time;
     state.admits.retain(|_, row| !is_over(row, log_time));
@@ -118,7 +119,7 @@ fn vouch(state: &mut State, cluster_id: &ClusterId, message: &Message) -> Result
     let signers = view::signers(state);
     let Some(row) = state.admits.get_mut(&place) else { return Ok(()) };
     row.vouches.insert(message.index, message.clone());
-    // Those who left since they vouched do not count.
+    // Vouches of nodes that are no longer signers do not count.
     let (counted, need) = match &signers {
         Some(signers) => (row.vouches.keys().filter(|index| signers.keys.contains_key(index)).count(), signers.quorum),
         None => (row.vouches.len(), usize::from(state.genesis.n)),
@@ -142,7 +143,7 @@ fn voucher_keys(state: &State, index: NodeIndex) -> Vec<[u8; 32]> {
 fn seat_filled(state: &mut State, place: (Seat, [u8; 32])) {
     let Some(mut row) = state.admits.remove(&place) else { return };
     let Ok(body) = Admitted::of(&row.admit.body) else { return };
-    // Those who vouched have judged it, and the log keeps it.
+    // The vouching nodes have verified the evidence and the log keeps it, so the state need not.
     row.admit.body = AdmitBody::without_evidence(&row.admit.body);
     let (seat, node_key) = place;
     state.admits.retain(|(other, _), _| *other != seat);
@@ -165,9 +166,10 @@ fn seat_filled(state: &mut State, place: (Seat, [u8; 32])) {
     }
 }
 
-/// Recomputes seats and signers of a received state from its admissions, and compares. From the first members version on each
-/// admission makes one members version and needs a quorum of the version before it (architecture.md §7, "Snapshots"): so no two admissions vouch for each
-/// other, and whoever knows one version of the signers can follow them to the last.
+/// Recomputes the seats and signers of a received state from its admissions, and compares them.
+///
+/// After the first members version, each admission creates one version and needs a quorum of the previous one (architecture.md §7,
+/// "Snapshots"). So no two admissions vouch for each other, and a node that knows one version can verify all later ones.
 ///
 /// Returns every node key that an index ever had.
 pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<BTreeMap<NodeIndex, BTreeSet<[u8; 32]>>, String> {
@@ -188,7 +190,7 @@ pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<BT
             return wrong("has an index that no admission gave it");
         }
         let admit_hash = AdmitBody::digest(&row.admit.body);
-        // At genesis all vouch for all: a circle, which proves nothing to a stranger.
+        // At genesis all nodes vouch for each other, which proves nothing to an outsider.
         if let Some(signers) = versions.last() {
             let vouched = row.vouches.iter().filter(|(author, vouch)| {
                 let names = vouch.kind == MessageKind::Vouch && vouch.index == **author && vouch.body == admit_hash;

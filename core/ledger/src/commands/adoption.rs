@@ -1,12 +1,13 @@
-//! Apps that only the authority knows: the delegation of the operators, and adoption under it.
+//! Delegation to a webhook authority, and adoption of apps under it.
 //!
-//! Owns: who may adopt, how many, how fast, what is forgotten. Never: asks an authority (each node does, and each holder before its
-//! partial): a node that adopts an app which no authority allows has gained nothing. Source: ADR 0024.
+//! Owns: the permission to adopt, its quotas and rates, eviction.
+//! Never: queries an authority. Each holder does so before its partial, so adopting an app that no authority allows gains nothing.
+//! Source: ADR 0024.
 //!
-//! | basis | what it opens | bound | full |
+//! | basis | allows | limit | at the limit |
 //! | --- | --- | --- | --- |
-//! | booted | releases, as a registered app has them | 65 536, for each node its part of them | refused |
-//! | asked | its env public key, signed | 4 096 | the oldest is forgotten; its key would be the same again |
+//! | booted | releases, as a registered app has them | 65 536, divided among the seats | refused |
+//! | asked | its env public key, signed | 4 096 | the oldest is evicted; its key would be the same again |
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,7 @@ use dstack_protocol::{ClusterId, NodeIndex, RefusalCode, Seat};
 
 use crate::view::{self, verifies};
 
-/// Sets the policy of apps that nobody registered; those adopted so far stand under it from now on.
+/// Sets the policy of unregistered apps, including those that are already adopted.
 pub(crate) fn delegate(state: &mut State, body: &[u8]) {
     let hash = policy_hash(body);
     state.policies.insert(hash, Blob(body.to_vec()));
@@ -31,7 +32,7 @@ pub(crate) fn delegate(state: &mut State, body: &[u8]) {
     }
 }
 
-/// Adopts an app; a repetition changes nothing. A refusal has its retry hint, ms.
+/// Adopts an app; a repetition changes nothing. A refusal comes with a retry hint in ms.
 pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, adopt: &Adopt) -> Result<(), (RefusalCode, u32)> {
     let refuse = |code| Err((code, 0));
     let Some(signers) = view::signers(state) else { return refuse(RefusalCode::OutOfOrder) };
@@ -70,8 +71,8 @@ pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, adopt: &Adopt) ->
     Ok(())
 }
 
-/// Whether no more apps are adopted by the word of `author`. Nobody but that node knows whether a guest booted, so one that invents apps
-/// uses up the part of its seat, whatever keys it had there, and leaves the others theirs.
+/// Whether `author` has used up its quota of adoptions. Only that node knows whether a guest booted, so the quota is per seat, across all
+/// its node keys: a node that invents apps cannot use up the quotas of others.
 fn is_full(state: &State, author: NodeIndex) -> bool {
     let seats: BTreeMap<NodeIndex, Seat> =
         state.admissions.iter().filter_map(|(index, row)| Some((*index, Admitted::of(&row.admit.body).ok()?.seat))).collect();
@@ -92,7 +93,7 @@ const fn rate_of(basis: AdoptBasis) -> (Rate, u32) {
     }
 }
 
-/// One adoption of the author's rate. Strangers who ask for env keys spend nothing of what boots need.
+/// Takes one token from the author's bucket. Each basis has its own, so anonymous requests for env keys cannot starve boots.
 fn spend(state: &mut State, adopt: &Adopt) -> Result<(), (RefusalCode, u32)> {
     let (now, (limit, cost)) = (state.log_time, rate_of(adopt.basis));
     let of_node = (adopt.author, adopt.basis);
@@ -104,7 +105,7 @@ fn spend(state: &mut State, adopt: &Adopt) -> Result<(), (RefusalCode, u32)> {
     Ok(())
 }
 
-/// Forgets the app that was asked for first, with its env key and the signatures over it: all of them come again as they were.
+/// Evicts the oldest app that was adopted only for its env key, with that key and its signatures. All of them can be made again.
 fn forget_oldest(state: &mut State) {
     let asked = state.apps.iter().filter_map(|(app_id, row)| {
         let adopted = row.adopted.as_ref().filter(|adopted| adopted.adopt.basis == AdoptBasis::Asked)?;
@@ -125,7 +126,7 @@ pub(crate) fn prune(state: &mut State) {
     });
 }
 
-/// Checks what a snapshot holds: each adopted app stands under the delegation and was adopted by a node that was admitted.
+/// Checks that each adopted app in a snapshot has the delegation's policy and was adopted by an admitted node.
 pub(crate) fn check_snapshot(
     state: &State,
     cluster_id: &ClusterId,

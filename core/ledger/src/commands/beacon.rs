@@ -1,7 +1,10 @@
-//! Beacons: how log time moves, and what fresh evidence commits to.
+//! Beacons and log time.
 //!
-//! Owns: judging readings, log time, how far it may leap, what expires with it. Never: a clock of its own, so it cannot tell a wrong clock
-//! from a cluster that was off; it bounds what wrong clocks can do. Source: threshold.md §2.6.
+//! A beacon advances log time and provides the value that fresh evidence commits to. The state machine has no clock, so it cannot
+//! distinguish wrong clocks from a cluster that was switched off. It only bounds the damage that wrong clocks can do.
+//!
+//! Owns: the checks of clock readings, the limit on leaps, expiry by log time.
+//! Source: threshold.md §2.6.
 
 use std::collections::BTreeSet;
 
@@ -16,14 +19,14 @@ use dstack_protocol::{ClusterId, RefusalCode, UnixMillis};
 use super::{adoption, intents};
 use crate::view::{self, verifies};
 
-/// How far log time may leap, in seconds: a day at once, three seconds for each that passes in between. So a cluster that runs for six hours
-/// a day needs nobody's approval, and wrong clocks cannot throw log time further than a day and three times as long as they are wrong.
+/// The budget for leaps of log time, in seconds: one day, refilled by three seconds for each second that passes. A cluster that runs six
+/// hours a day thus needs no approval, and wrong clocks gain at most a day plus three times the duration of the fault.
 const LEAPS: Rate = Rate { per_second: 3, burst: 86_400 };
 
-/// Log time before its first leap.
+/// The full budget before the first leap.
 pub(crate) const NO_LEAP: BucketRow = BucketRow { tokens_milli: 86_400_000, refilled: UnixMillis(0) };
 
-/// Judges the readings and moves log time.
+/// Checks the clock readings and advances log time.
 pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, body: &BeaconBody) -> Result<(), RefusalCode> {
     let voters = view::signers(state).ok_or(RefusalCode::OutOfOrder)?;
     if body.cluster_id != *cluster_id {
@@ -42,13 +45,13 @@ pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, body: &BeaconBody
     }
     let earliest = body.readings.iter().map(|reading| reading.unix_ms).min().ok_or(RefusalCode::TooFewReadings)?;
     state.leaps = leap(state, earliest)?;
-    // threshold.md §2.6: max(previous, min): the leader picks whose, and time never runs back.
+    // threshold.md §2.6: take the minimum, because the leader picks the readings, and never go back.
     state.log_time = state.log_time.max(earliest);
     Ok(())
 }
 
-/// Whether log time may go to `to` in one step; what is left for further leaps. Nothing takes log time back, so a step that only wrong
-/// clocks or a long stop explain is bounded, unless operators approved it (`dstack policy resume`).
+/// Checks that log time may advance to `to` in one step, and returns the remaining budget. Log time never goes back, so a long step is
+/// bounded unless the operators approved it (`dstack policy resume`).
 ///
 /// # Errors
 /// [`RefusalCode::ClockStep`].
@@ -59,7 +62,7 @@ pub fn leap(state: &State, to: UnixMillis) -> Result<BucketRow, RefusalCode> {
     }
     let seconds = u32::try_from(step_ms.div_ceil(1000)).map_err(|_| RefusalCode::ClockStep)?;
     let left = rate::take(seconds, state.leaps.tokens_milli, state.leaps.refilled, state.log_time, LEAPS);
-    // What is leapt over is no time that passed.
+    // Skipped time does not refill the budget.
     left.map(|tokens_milli| BucketRow { tokens_milli, refilled: to }).map_err(|_| RefusalCode::ClockStep)
 }
 
@@ -70,7 +73,7 @@ pub fn approved_until(state: &State) -> UnixMillis {
     last.and_then(|proof| resumed_until(&proof.action.body)).unwrap_or_default()
 }
 
-/// Notes the beacon at its leaf and forgets what log time has passed by.
+/// Records the beacon at its position and removes expired rows.
 pub(crate) fn settle(state: &mut State, pos: u64, value: [u8; 32]) {
     let log_time = state.log_time;
     state.beacons.insert(pos, BeaconRow { value, log_time });

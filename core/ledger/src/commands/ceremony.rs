@@ -1,8 +1,11 @@
-//! Key generation through the log: attempts, messages, steps.
+//! Key generation commands: attempts, messages and steps.
 //!
-//! Owns: which attempt is open, who speaks in it, its rounds and timeouts. An attempt makes one or more roots, each in a run of its own;
-//! a message names its run by `inst`. The arithmetic and the verdicts are `dstack_threshold::dkg`'s, replayed from the messages kept in
-//! the state. Never: evidence in a Join (each node judges it outside `apply`; who rejects it posts no Ready). Source: threshold.md §3.
+//! An attempt generates one or more roots, each in its own run, which a message names by `inst`. `dstack_threshold::dkg` computes results
+//! and verdicts by replaying the messages that the state keeps.
+//!
+//! Owns: the open attempt, its participants, rounds and timeouts.
+//! Never: verifies the evidence in a Join. Each node does so outside `apply`, and posts no Ready if it fails.
+//! Source: threshold.md §3.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +34,7 @@ pub fn joined_holders(state: &State, attempt: &AttemptRow, root: RootTag) -> Opt
         .collect()
 }
 
-/// What one root's run is replayed from, outside the state: replaying takes a while, and the state must not wait for it.
+/// A copy of the inputs of one root's run, so that the slow replay does not block the state.
 #[derive(Debug, Clone)]
 pub struct Replay {
     cluster_id: ClusterId,
@@ -43,7 +46,7 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// Of `root` in `attempt`; `None` while joins are missing, or where the attempt does not make that root.
+    /// Copies the run of `root` from `attempt`; `None` while Joins are missing, or if the attempt does not generate that root.
     #[must_use]
     pub fn of(state: &State, cluster_id: &ClusterId, attempt: &AttemptRow, root: RootTag) -> Option<Self> {
         let holders = joined_holders(state, attempt, root)?;
@@ -53,7 +56,7 @@ impl Replay {
         Some(Self { cluster_id: *cluster_id, open, root, ca, holders, messages })
     }
 
-    /// The run as far as the log has it.
+    /// Replays the messages that were logged so far.
     #[must_use]
     pub fn run(&self) -> Option<RootRun> {
         let mut run = RootRun::new(&self.cluster_id, &self.open, self.root, self.ca, &self.holders).ok()?;
@@ -79,7 +82,7 @@ pub fn instance(state: &State, cluster_id: &ClusterId, attempt: &AttemptRow) -> 
     }
 }
 
-/// Roots that the cluster is to have and has not. A cluster that was born before roots `ca` and `id` existed lacks these two.
+/// Roots that have yet to be generated. A cluster that was created before roots `ca` and `id` existed lacks these two.
 #[must_use]
 pub fn missing_roots(state: &State) -> Vec<RootTag> {
     let has = |root: &RootTag| state.roots.contains_key(&(Generation(0), *root));
@@ -106,7 +109,7 @@ pub(crate) fn open(state: &mut State, open: &Open) -> Result<(), RefusalCode> {
     if open.roots.iter().any(|root| state.roots.contains_key(&(open.generation, *root))) {
         return Err(RefusalCode::Duplicate);
     }
-    // Any of the missing roots, but `prf` never last: without it nothing is served. The log of an older release opened `prf` alone.
+    // Any missing roots may be opened, but none before `prf`, without which nothing is served. Older releases opened `prf` alone.
     let prf_first = open.roots.contains(&RootTag::Prf) || state.roots.contains_key(&(open.generation, RootTag::Prf));
     let everyone: Vec<NodeIndex> = signers.keys.keys().copied().collect();
     let expected = Open {
@@ -185,7 +188,7 @@ fn join(state: &State, cluster_id: &ClusterId, attempt: &mut AttemptRow, message
     Ok(())
 }
 
-/// A message of one root's run, which it names by `inst`.
+/// Applies a message to the run that its `inst` names.
 fn run(state: &State, cluster_id: &ClusterId, attempt: &mut AttemptRow, message: &Message) -> Result<(), RefusalCode> {
     let replays: Option<Vec<Replay>> = attempt.open.roots.iter().map(|root| Replay::of(state, cluster_id, attempt, *root)).collect();
     let named = |replay: &&Replay| inst(cluster_id, &replay.open, replay.root, &replay.holders) == message.inst;
@@ -237,7 +240,7 @@ pub(crate) fn step(state: &mut State, cluster_id: &ClusterId, step: &Step) -> Re
     }
 }
 
-/// Whether the present round is over its 60 s of log time.
+/// Whether the current round has exceeded its 60 s of log time.
 pub(crate) fn overdue(state: &State, attempt: &AttemptRow) -> bool {
     state.log_time.since(attempt.round_since) > CEREMONY_ROUND_MS_MAX
 }
@@ -261,8 +264,7 @@ fn root_rows(state: &State, cluster_id: &ClusterId, attempt: &AttemptRow) -> Opt
     if attempt.ended { None } else { attempt.open.roots.iter().map(row).collect() }
 }
 
-/// Checks the roots of a snapshot: every message is signed, replayed they give these very rows, and each attempt is there because of the
-/// roots that it made.
+/// Checks the roots of a snapshot: every message is signed, a replay gives exactly these rows, and every stored attempt made a root.
 pub(crate) fn check_roots(state: &State, cluster_id: &ClusterId) -> Result<(), RefusalCode> {
     let mut replayed = BTreeMap::new();
     for (number, attempt) in &state.ceremonies {

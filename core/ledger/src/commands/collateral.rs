@@ -1,8 +1,10 @@
-//! Pins: how the collateral in force is replaced.
+//! Pinning of a new collateral bundle.
 //!
-//! Owns: what a new bundle must be, judged at log time by every node alike. Never: fetches one, judges evidence with it.
-//! The vendors' signatures make a bundle true; these rules keep a proposer from going back to an older truth. A change of them, or
-//! of what `attest` takes for verified collateral, needs a new version of the command. Source: issue "attestation complete" item 4; ADR 0010.
+//! Vendor signatures make a bundle authentic, and these rules prevent a rollback to an older one. Every node checks them at log time and
+//! must reach the same result, so a change to them, or to the collateral checks of `attest`, needs a new version of the command.
+//!
+//! Never: fetches collateral, verifies evidence.
+//! Source: ADR 0010.
 
 use dstack_attest::{CollateralBundle, TrustRoots};
 use dstack_protocol::collateral::Pin;
@@ -10,11 +12,11 @@ use dstack_protocol::limits::{COLLATERALS_KEPT_MAX, TCB_DATES_MAX};
 use dstack_protocol::state::{Blob, State};
 use dstack_protocol::{Refusal, RefusalCode, UnixMillis};
 
-/// Its beginning is what the panic hook knows guarded threads by (`dstack_runtime::guard`).
+/// The panic hook recognizes guarded threads by the prefix of this name (`dstack_runtime::guard`).
 const GUARDED: &str = "guarded-pin";
 const STACK_BYTES: usize = 8 * 1024 * 1024;
 
-/// What a pin is judged against, out of the state.
+/// A copy of the state that a pin is checked against.
 #[derive(Debug, Clone)]
 pub struct PinContext {
     log_time: UnixMillis,
@@ -24,7 +26,6 @@ pub struct PinContext {
 }
 
 impl PinContext {
-    /// That of this state.
     #[must_use]
     pub fn of(state: &State) -> Self {
         Self {
@@ -35,21 +36,21 @@ impl PinContext {
         }
     }
 
-    /// The same at another time: a node whose log stands still judges by its own clock what it takes for itself.
+    /// Replaces log time by `now`. A node whose log has stalled checks collateral for its own use by its own clock.
     #[must_use]
     pub fn at(mut self, now: UnixMillis) -> Self {
         self.log_time = now;
         self
     }
 
-    /// The bundle in force, which was verified when it was pinned (that of the genesis document: when that was made).
+    /// The bundle in force. It was verified when it was pinned, or when the genesis document was made.
     #[must_use]
     pub fn in_force(&self) -> CollateralBundle {
         CollateralBundle::parse(&self.bundle).unwrap_or_else(|_| CollateralBundle::empty())
     }
 }
 
-/// Judges a pin against the state it would change. What `apply` answers, with its reason.
+/// Checks a pin as `apply` does, but explains a refusal.
 ///
 /// # Errors
 /// The first rule broken, cheap ones first.
@@ -93,7 +94,7 @@ pub(crate) fn apply(state: &mut State, roots: &TrustRoots, pin: &Pin) -> Result<
     });
     let (before, after) = dates?;
     let known = &mut state.tcb_known;
-    // What the genesis document's bundle has was known before the first pin.
+    // The dates of the genesis bundle count as known before the first pin.
     let early = if known.is_empty() { UnixMillis(0) } else { state.log_time };
     before.into_iter().for_each(|date| _ = known.entry(date).or_insert(early));
     after.into_iter().for_each(|date| _ = known.entry(date).or_insert(state.log_time));
@@ -106,18 +107,18 @@ pub(crate) fn apply(state: &mut State, roots: &TrustRoots, pin: &Pin) -> Result<
     Ok(())
 }
 
-/// Judges on a thread that is guarded by its name, with a stack of a fixed size: a panic of a parser refuses the pin, on every node
-/// alike, and does not stop the log. What it works on is gone with it.
+/// Runs `verify` on a guarded thread with a fixed stack size. A panic of a parser then refuses the pin on every node alike, and does not
+/// stop the log.
 fn guarded<T: Send>(verify: impl FnOnce() -> Result<T, RefusalCode> + Send) -> Result<T, RefusalCode> {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().name(GUARDED.to_owned()).stack_size(STACK_BYTES).spawn_scoped(scope, verify);
-        // Without a thread no verdict can be the others': the process ends, and a start applies the entry anew.
+        // A refusal here would diverge from the other nodes. The process ends instead, and applies the entry again at its next start.
         let thread = thread.expect("the system gives a thread to judge a pin");
         thread.join().unwrap_or(Err(RefusalCode::InternalParser))
     })
 }
 
-/// No part is older than in force, no platform is lost, something is newer.
+/// Checks that no part is older than the one in force, that no platform is lost, and that something is newer.
 fn not_older(state: &PinContext, bundle: &CollateralBundle, pin: &Pin) -> Result<(), Refusal> {
     let current = state.in_force();
     let (before, after) = (current.facts(), bundle.facts());

@@ -1,8 +1,11 @@
-//! Env public keys: attempts, the node each names, the key that one of them publishes.
+//! Publication of an app's env public key.
 //!
-//! Owns: when an attempt may begin, when it is over, the pin. Never: computes a key (the named node does, in mode E).
-//! Source: threshold.md §2.5. An attempt is a command of its own, since one command is one leaf (§2.6): whoever leads proposes it as
-//! soon as [`due`] names it, for apps registered before the root was in force too.
+//! An attempt names one node, which combines the key in env-key mode and publishes the public half. Each attempt is a command of its own,
+//! because one command makes one leaf. The leader proposes it as soon as [`due`] returns it, also for apps that were registered before the
+//! root was in force.
+//!
+//! Owns: the start and end of attempts, the pinning of the key.
+//! Source: threshold.md §2.5, §2.6.
 
 use dstack_protocol::ceremony::Message;
 use dstack_protocol::env::{EnvAttempt, EnvPubBody, combiner};
@@ -21,7 +24,7 @@ pub(crate) fn attempt(state: &mut State, cluster_id: &ClusterId, attempt: &EnvAt
     Ok(())
 }
 
-/// Whether an attempt may begin now, and whom it would name.
+/// Checks that an attempt may begin now, and determines the node that it would name.
 ///
 /// # Errors
 /// The first rule broken.
@@ -47,8 +50,8 @@ pub fn check(state: &State, cluster_id: &ClusterId, attempt: &EnvAttempt) -> Res
             }
         }
     }
-    // Whoever is revoked, or lost its share with its process, would let the attempt pass. Who had the last attempt let it pass, or published a
-    // key that operators had forgotten.
+    // A node that is revoked or lost its share would let the attempt expire. The node of the last attempt either did so, or published a key
+    // that the operators discarded.
     let may_be_named = |index: &NodeIndex| view::node_in_force(state, *index) && row.is_none_or(|row| row.combiner != *index);
     let holders: Vec<NodeIndex> = root.vks.keys().copied().filter(may_be_named).collect();
     combiner(&app_id, generation, number, &holders).ok_or(RefusalCode::Internal)
@@ -61,7 +64,7 @@ fn allowed(state: &State, generation: Generation, app_id: &AppId) -> Result<(), 
     state.app(app_id).map(drop)
 }
 
-/// Publishes a key: signed by the node that the open attempt names.
+/// Publishes a key, which must be signed by the node that the open attempt names.
 pub(crate) fn publish(state: &mut State, cluster_id: &ClusterId, message: &Message) -> Result<(), RefusalCode> {
     if message.inst != [0; 32] {
         return Err(RefusalCode::UnknownInstance);
@@ -85,7 +88,7 @@ pub(crate) fn publish(state: &mut State, cluster_id: &ClusterId, message: &Messa
     Ok(())
 }
 
-/// The next attempt that needs no operator, if one is due: what the leader proposes.
+/// The next attempt for the leader to propose, if one is due that needs no operator.
 #[must_use]
 pub fn due(state: &State) -> Option<EnvAttempt> {
     let generation = Generation(0);
@@ -107,7 +110,7 @@ pub fn named(state: &State, index: NodeIndex) -> Vec<(Generation, AppId, EnvRow)
     open.map(|((generation, app_id), row)| (*generation, *app_id, row.clone())).collect()
 }
 
-/// Checks what a snapshot holds: every published key is signed by the node named, with a key it was admitted with.
+/// Checks that every published key in a snapshot is signed by the named node, with a key that it was admitted with.
 pub(crate) fn check_snapshot(
     state: &State,
     cluster_id: &ClusterId,

@@ -1,4 +1,4 @@
-//! Genesis: the state that the first command of a log creates.
+//! Initial state of a cluster.
 //!
 //! Source: threshold.md §1.6.
 

@@ -1,4 +1,4 @@
-//! Governance entries: operators' proposals, approvals and activations, and what an activated action changes in the state.
+//! Governance entries: proposals, approvals and activations.
 //!
 //! Owns: the effect of each action on apps, policies and members. Never: counts signatures; `dstack_policy::governance` does.
 //! Source: architecture.md §7.
@@ -25,7 +25,7 @@ pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, entry: &Entry, ef
                 (ActionKind::SetAppPolicy, Object::App(app_id)) => {
                     let policy_hash = policy_hash(&action.body);
                     state.policies.insert(policy_hash, Blob(action.body));
-                    // The operators' word replaces an adoption.
+                    // Registration by the operators replaces an adoption.
                     state.apps.insert(*app_id, AppRow { policy_hash, adopted: None });
                 }
                 (ActionKind::ForgetAppKeys, Object::App(app_id)) => signature::forget(state, app_id),
@@ -38,11 +38,11 @@ pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, entry: &Entry, ef
     Ok(())
 }
 
-/// Ends what a node takes part in that a revocation names: Admits, the open ceremony, signatures that it asked for.
+/// Cancels what a revoked node takes part in: Admits, the open ceremony and its signature requests.
 fn exclude_revoked(state: &mut State, object: &Object) {
     let object = BTreeSet::from([object.clone()]);
     let named: BTreeSet<NodeIndex> = state.admissions.keys().copied().filter(|index| view::is_named(state, *index, &object)).collect();
-    // dstack-audit counts vouches without knowing revocations. So nodes that wait post their Admit again, and both count from there.
+    // dstack-audit counts vouches without knowing revocations. Pending nodes must post their Admit again, so that both counts agree.
     let of_member = state.seats.values().any(|row| named.contains(&row.index));
     state.admits.retain(|_, row| {
         !of_member && Admitted::of(&row.admit.body).is_ok_and(|node| node_revocation::revoked(&object, node.seat, &node.node).is_none())

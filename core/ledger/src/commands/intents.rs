@@ -1,7 +1,11 @@
-//! Intents: the record that a release is about to happen.
+//! Release intents.
 //!
-//! Owns: resolving an intent against the state at its position; who speaks for it; deduplication; rates and quotas; first sightings of evidence
-//! in mode L. Never: judges evidence. Source: threshold.md §2.2 "Intent", §2.4, §2.5; ADR 0032, 0037.
+//! An intent is the committed record that a release is about to happen.
+//!
+//! Owns: resolving an intent against the state at its position, the batch signature, deduplication, rates and quotas, first sightings of
+//! evidence in legacy mode.
+//! Never: verifies evidence.
+//! Source: threshold.md §2.2 "Intent", §2.4, §2.5; ADR 0032, 0037.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,14 +27,14 @@ use crate::leaves::{Draft, append, frontier};
 use crate::machine::Leaf;
 use crate::view::{self, verifies};
 
-/// What an intent of a batch is.
+/// The verdict on one intent of a batch.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Kind {
-    /// Already in the table, or earlier in this batch: no leaf.
+    /// The intent is already in the table or earlier in this batch. It makes no leaf.
     Duplicate([u8; 32]),
-    /// Above a rate, with the wait in ms: no leaf, else who asks too much fills every node's disk.
+    /// The intent exceeds a rate; the value is the wait in ms. It makes no leaf, or else a flood would fill every node's disk.
     Limited(u32),
-    /// A leaf, accepted or refused with a retry hint in ms.
+    /// The intent makes a leaf, whether accepted or refused. A refusal has a retry hint in ms.
     New(Result<(), (RefusalCode, u32)>),
 }
 
@@ -40,13 +44,13 @@ pub(crate) struct Resolved {
     pub(crate) body: Vec<u8>,
 }
 
-/// Whether a node in force signed, by its own key, for the intents of a batch.
+/// Whether the batch is signed by the node that it names, and that node is in force.
 pub(crate) fn is_signed(state: &State, cluster_id: &ClusterId, batch_signature: &BatchSignature) -> bool {
     view::key_in_force(state, batch_signature.coordinator)
         .is_some_and(|key| verifies(&key, &batch_signature.signed_bytes(cluster_id), &batch_signature.sig))
 }
 
-/// Judges a batch in order. Tokens of the rate limit are taken here. `by`: the signed word for it.
+/// Resolves the intents in order and takes their rate tokens. `by` is the verified batch signature.
 pub(crate) fn resolve_batch(state: &mut State, batch: &[Intent], by: Option<&BatchSignature>) -> Vec<Resolved> {
     let mut named = by.into_iter().flat_map(|batch_signature| &batch_signature.named);
     let mut seen = BTreeSet::new();
@@ -72,7 +76,7 @@ pub(crate) fn resolve_batch(state: &mut State, batch: &[Intent], by: Option<&Bat
     out
 }
 
-/// `by`: who signed for it; `statement_id`: of the evidence it rests on, in mode L.
+/// `by` is the node that signed the batch. `statement_id` identifies the evidence in legacy mode.
 fn resolve(state: &mut State, intent: &Intent, by: Option<NodeIndex>, statement_id: [u8; 32]) -> Result<(), (RefusalCode, u32)> {
     let refuse = |code| Err((code, 0));
     if !state.roots.contains_key(&(intent.generation, RootTag::Prf)) {
@@ -83,7 +87,7 @@ fn resolve(state: &mut State, intent: &Intent, by: Option<NodeIndex>, statement_
     }
     match state.app(&intent.app_id) {
         Err(code) => return refuse(code),
-        // Of an app that somebody only asked for nothing but its env key is computed.
+        // An app that was adopted only for its env key gets no other key.
         Ok(row) if intent.mode != Mode::Env && !row.may_release() => return refuse(RefusalCode::AppUnknown),
         Ok(_) => {}
     }
@@ -93,7 +97,7 @@ fn resolve(state: &mut State, intent: &Intent, by: Option<NodeIndex>, statement_
     if state.log_time.since(beacon.log_time) > BEACON_FRESH_MS_MAX {
         return refuse(RefusalCode::BeaconStale);
     }
-    // Who signed spends its own rate. In modes L and E the intent also says who may have had the keys: only that node may say it.
+    // The signer spends its own rate. In legacy and env-key mode the intent names the node that sees the keys, so that node must sign.
     match (intent.mode, by) {
         (Mode::Client, Some(by)) => take(state, intent, by),
         (Mode::Legacy, Some(by)) if by == intent.coordinator => legacy(state, intent, statement_id),
@@ -102,7 +106,7 @@ fn resolve(state: &mut State, intent: &Intent, by: Option<NodeIndex>, statement_
     }
 }
 
-/// Mode E (threshold.md §2.5): class env alone, by the node that the app's open attempt names.
+/// Env-key mode (threshold.md §2.5) allows only class env, and only for the node that the app's open attempt names.
 fn of_attempt(state: &State, intent: &Intent) -> Result<(), RefusalCode> {
     let classes: Vec<KeyClass> = intent.key_requests.iter().map(|(class, _)| *class).collect();
     if classes != [KeyClass::Env] {
@@ -113,7 +117,7 @@ fn of_attempt(state: &State, intent: &Intent) -> Result<(), RefusalCode> {
     if named { Ok(()) } else { Err(RefusalCode::EnvNotNamed) }
 }
 
-/// One release of the part of the app's rate that each node has for itself, and of what the node may record of all apps.
+/// Takes one token from the node's part of the app's rate, and one from the node's rate over all apps.
 fn take(state: &mut State, intent: &Intent, by: NodeIndex) -> Result<(), (RefusalCode, u32)> {
     let of_node = left_of_node(state, intent.mode, by)?;
     let of_app = left_of_app(state, intent, by)?;
@@ -124,7 +128,7 @@ fn take(state: &mut State, intent: &Intent, by: NodeIndex) -> Result<(), (Refusa
     Ok(())
 }
 
-/// What the app's bucket at the node `by` holds after one more release, in thousandths.
+/// The tokens left in the app's bucket at node `by` after one more release, in thousandths.
 fn left_of_app(state: &State, intent: &Intent, by: NodeIndex) -> Result<u64, (RefusalCode, u32)> {
     let rate = rate_of(state, &intent.app_id).ok_or((RefusalCode::Internal, 0))?;
     let full = BucketRow { tokens_milli: rate::full(rate), refilled: state.log_time };
@@ -137,7 +141,7 @@ fn rate_of(state: &State, app_id: &AppId) -> Option<Rate> {
     AppPolicy::decode(&policy.0).ok().map(|policy| policy.rate)
 }
 
-/// What a node may record of all apps in a mode. One computation of an env key costs an attempt, which has its own bound.
+/// A node's rate over all apps in a mode. Each computation of an env key costs an attempt, which has its own limit.
 const fn rate_of_node(mode: Mode) -> Rate {
     match mode {
         Mode::Legacy => Rate::LEGACY_NODE,
@@ -145,7 +149,7 @@ const fn rate_of_node(mode: Mode) -> Rate {
     }
 }
 
-/// What the node's bucket holds after one more release, in thousandths.
+/// The tokens left in the node's bucket after one more release, in thousandths.
 fn left_of_node(state: &State, mode: Mode, by: NodeIndex) -> Result<u64, (RefusalCode, u32)> {
     let rate = rate_of_node(mode);
     let full = BucketRow { tokens_milli: rate::full(rate), refilled: state.log_time };
@@ -153,8 +157,8 @@ fn left_of_node(state: &State, mode: Mode, by: NodeIndex) -> Result<u64, (Refusa
     rate::take_one(spent.tokens_milli, spent.refilled, state.log_time, rate).map_err(limited)
 }
 
-/// Whether the log would refuse an intent that the node at `by` records for its rate, with the wait in ms: asked before it is proposed, so
-/// that asking too much costs no entry. One that is recorded already is no second release.
+/// The wait in ms, if the log would rate-limit this intent of node `by`. A node checks this before it proposes, so that a flood costs no
+/// entries. An intent that is already recorded does not count again.
 #[must_use]
 pub fn above_rate(state: &State, intent: &Intent, by: NodeIndex) -> Option<u32> {
     let left = match intent.mode {
@@ -169,13 +173,13 @@ fn limited(wait_ms: u64) -> (RefusalCode, u32) {
     (RefusalCode::RateLimited, u32::try_from(wait_ms).unwrap_or(u32::MAX))
 }
 
-/// Mode L (threshold.md §2.4): evidence that the log first saw at most 24 h before, quotas of node and app.
-/// Nothing is taken and nothing noted of an intent that is refused. Noted is the statement, which no other encoding of the evidence
-/// changes; that it is this evidence's, holders check (ADR 0033).
+/// Legacy mode (threshold.md §2.4) needs evidence that the log first saw at most 24 h ago, and quota of both node and app. A refused intent
+/// changes nothing. A sighting is stored under the statement id, which is the same for every encoding of the evidence; holders check that
+/// it matches the evidence (ADR 0033).
 fn legacy(state: &mut State, intent: &Intent, statement_id: [u8; 32]) -> Result<(), (RefusalCode, u32)> {
     let log_time = state.log_time;
     let of_app = state.sightings.get(&intent.app_id);
-    // A row that is over and not swept yet counts as none.
+    // An expired row that is not swept yet counts as absent.
     let known = of_app.and_then(|seen| seen.get(&statement_id)).copied().filter(|first| !is_over(*first, log_time));
     if known.is_some_and(|first| log_time.since(first) > SIGHTING_MS_MAX) {
         return Err((RefusalCode::EvidenceSeen, 0));
@@ -191,9 +195,9 @@ fn legacy(state: &mut State, intent: &Intent, statement_id: [u8; 32]) -> Result<
 
 type Sightings = BTreeMap<AppId, BTreeMap<[u8; 32], UnixMillis>>;
 
-/// Makes room for one more first sighting of `app`: where its own rows are full, its oldest go; where all are, the oldest of the app that has
-/// the most. Who makes evidence without end loses the memory of its own, and locks out nobody. A sixteenth goes at once, so that a
-/// full table is not looked through for each row.
+/// Makes room for one more first sighting of `app`. If the app is at its limit, its oldest rows are evicted; if the table is, those of the
+/// app with the most. An app that floods the table thus evicts only its own entries. A sixteenth is evicted at once, so that a full table
+/// is not scanned for each row.
 fn make_room(sightings: &mut Sightings, app: &AppId, of_app_max: usize, all_max: usize) {
     let victim = if sightings.get(app).is_some_and(|seen| seen.len() >= of_app_max) {
         *app
@@ -218,8 +222,8 @@ fn is_over(first: UnixMillis, log_time: UnixMillis) -> bool {
     log_time.since(first) > SIGHTING_KEEP_MS
 }
 
-/// Forgets old sightings, of one 256th of all hashes: a beacon must not look at a million rows. Which one follows from log time, the same
-/// at every node, and over a day every one is met.
+/// Removes expired sightings in one 256th of the hash space, because a beacon must not scan a million rows. Log time selects the part, so
+/// all nodes agree and every part is visited within a day.
 fn sweep(sightings: &mut Sightings, log_time: UnixMillis) {
     let [part, ..] = sha256(&[b"DKMS-V1-SWEEP", &log_time.0.to_be_bytes()]);
     let (mut from, mut to) = ([0; 32], [0xff; 32]);
@@ -233,7 +237,7 @@ fn sweep(sightings: &mut Sightings, log_time: UnixMillis) {
     sightings.retain(|_, seen| !seen.is_empty());
 }
 
-/// Forgets what log time has passed by: old sightings, full buckets.
+/// Removes expired sightings and full buckets.
 pub(crate) fn prune(state: &mut State) {
     let log_time = state.log_time;
     sweep(&mut state.sightings, log_time);
@@ -264,7 +268,7 @@ pub(crate) fn insert(state: &mut State, intent: &Intent, pos: u64) {
     state.intents.insert(intent.id(), row);
 }
 
-/// Records a batch. `by`: the word of who signed for it; it stands before the first intent of modes L and E that is accepted.
+/// Records a batch. `by` is its verified signature, which gets the first leaf if an intent of legacy or env-key mode is accepted.
 pub(crate) fn record(
     state: &mut State,
     by: Option<BatchSignature>,
@@ -340,12 +344,12 @@ mod tests {
         let before = all.clone();
         make_room(&mut all, &app(2), 33, 39);
         assert_eq!(all, before, "there is room");
-        // An app that is full: a sixteenth of its own, the oldest.
+        // An app at its limit loses the oldest sixteenth of its own rows.
         make_room(&mut all, &app(1), 32, 1000);
         let mut left = rows(32);
         left.retain(|_, first| first.0 >= 2);
         assert_eq!((&all[&app(1)], &all[&app(2)], &all[&app(3)]), (&left, &before[&app(2)], &before[&app(3)]));
-        // A full log: of the one that has the most, whoever comes; a new app too.
+        // In a full table the app with the most rows loses some, whichever app needs room.
         for newcomer in [app(3), app(9)] {
             let largest = all[&app(1)].len();
             make_room(&mut all, &newcomer, 1000, 36);
@@ -365,7 +369,7 @@ mod tests {
         let after = start.plus_ms(SIGHTING_KEEP_MS);
         sweep(&mut sightings, after);
         assert_eq!(sightings.values().map(BTreeMap::len).sum::<usize>(), 3 * 256, "400 days and no moment less");
-        // One that is young stays, wherever it stands.
+        // A recent sighting survives the sweep.
         sightings.get_mut(&AppId([2; 20])).unwrap().insert([7; 32], after);
         let mut swept = 0;
         for beacon in 1..=2880u64 {

@@ -1,4 +1,6 @@
-//! One module for each kind of command: who may propose it, the rules it is judged by, and what it changes in the state.
+//! Rules of the replicated commands.
+//!
+//! Each kind of command has a module with its permitted authors, its checks and its changes to the state.
 
 pub mod admission;
 pub mod adoption;

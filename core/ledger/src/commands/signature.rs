@@ -1,9 +1,10 @@
-//! Asks for signatures of roots `ca` and `id`, and the signatures stored.
+//! Signature requests and stored signatures of the roots `ca` and `id`.
 //!
-//! Owns: who may ask for what, pins, limits, what replaces what. Never: builds a certificate, judges evidence (each signer does), makes
-//! a signature. Source: threshold.md §5; architecture.md §7.
+//! Owns: the permission to request a signature, pins, limits, replacement.
+//! Never: builds a certificate, verifies evidence (each signer does), makes a signature.
+//! Source: threshold.md §5; architecture.md §7.
 //!
-//! | object | rests on | again |
+//! | object | basis | repetition |
 //! | --- | --- | --- |
 //! | root CA, env key | the state | once per generation |
 //! | app CA, app key | a release of class 0x05 or 0x03 in legacy mode, which the author combined | replaced by another node's release, until two seats stated the same key |
@@ -11,9 +12,9 @@
 //! | env key with a date | the state; date = log time | once in 60 s |
 //! | issuing CA | the author itself, own index, hosts that its seat was given | six in an hour |
 //!
-//! An ask is a record of intention and pins nothing. A signature does: it shows that `t` signers judged the guest that a release or a claim
-//! rests on. Which key came out of a release only the node knows that combined it, so one node's word is not final either. Nobody else
-//! could tell without learning the key.
+//! A request records an intention and pins nothing. A signature does: it shows that `t` signers verified the guest behind a release or a
+//! claim. But only the combining node knows which key a release produced, and no other node can check that without learning the key. One
+//! node's report is therefore not final.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,15 +29,12 @@ use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, RefusalCode, Seat
 
 use crate::view::{self, verifies};
 
-/// An app's key in force was replaced, by the app's own claim or by another node's release: a node lied when it served the app before, or it
-/// does now, or an app does.
+/// An app's key was replaced, by the app's own claim or by another node's release. One of the nodes, or the app, reported a wrong key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Replaced {
-    /// Generation of the key.
     pub generation: Generation,
-    /// The app.
     pub app_id: AppId,
-    /// The node on whose word the old key rested.
+    /// The node that reported the old key.
     pub author: NodeIndex,
     /// The old key.
     pub from: [u8; 33],
@@ -44,7 +42,7 @@ pub struct Replaced {
     pub to: [u8; 33],
 }
 
-/// Applies an ask at leaf `pos`; answers the leaf of the first ask for the same.
+/// Applies a signature request at leaf `pos`. Returns the position of the first equal request.
 pub(crate) fn ask(state: &mut State, cluster_id: &ClusterId, ask: &SignAsk, pos: u64) -> Result<u64, RefusalCode> {
     let signers = view::signers(state).ok_or(RefusalCode::OutOfOrder)?;
     let key = signers.keys.get(&ask.author).ok_or(RefusalCode::SignAuthor)?;
@@ -72,18 +70,18 @@ pub(crate) fn ask(state: &mut State, cluster_id: &ClusterId, ask: &SignAsk, pos:
         row.recent.retain(|at| now.since(*at) < ISSUING_WINDOW_MS);
         row.recent.push(now);
     }
-    // Asked for anew: what waits of the same kind is over.
+    // A new request supersedes the pending ones of the same kind.
     if matches!(ask.object, SignObject::IssuingCa { .. } | SignObject::EnvKeyAt { .. }) {
         row.open.clear();
     }
     let asked = AskRow { pos, log_time: now, author: ask.author, object: ask.object.clone(), basis: ask.basis, attempts: 1 };
     row.open.insert(ask.author, asked);
-    // Rows of nodes that no longer are: nothing renews them.
+    // Remove the rows of former nodes, which nothing renews.
     state.signatures.retain(|key, _| !matches!(key, SignKey::IssuingCa(_, index) if !signers.keys.contains_key(index)));
     Ok(pos)
 }
 
-/// What holds for an object at any time: its root is in force, its app registered, neither is revoked.
+/// Checks that the object's root is in force, that its app is registered, and that neither is revoked.
 fn may_be_signed(state: &State, object: &SignObject) -> Result<(), RefusalCode> {
     if matches!(object, SignObject::Generation { .. }) {
         return Err(RefusalCode::SignUnsupported);
@@ -101,11 +99,11 @@ fn may_be_signed(state: &State, object: &SignObject) -> Result<(), RefusalCode> 
     Ok(())
 }
 
-/// The leaf of the first ask for the same object, which counts one attempt more while it waits.
+/// The position of an earlier request for the same object. A pending one counts one more attempt.
 fn repeated(state: &mut State, ask: &SignAsk) -> Option<u64> {
     let seat = view::seat_of(state, ask.author);
     let row = state.signatures.get_mut(&ask.object.key())?;
-    // Each signer judges the guest that an ask rests on, so another claim or another release is another ask.
+    // Each signer verifies the guest behind a request, so another claim or release makes a different request.
     if let Some(asked) = row.open.values_mut().find(|asked| asked.object == ask.object && asked.basis == ask.basis) {
         asked.attempts = asked.attempts.saturating_add(1);
         return Some(asked.pos);
@@ -119,7 +117,7 @@ fn repeated(state: &mut State, ask: &SignAsk) -> Option<u64> {
     Some(signed.ask.pos)
 }
 
-/// Seats whose nodes have to state an app's key before it is pinned: of two one is honest.
+/// Number of seats that must report the same app key before it is pinned. One of two is assumed to be honest.
 const STATEMENTS: usize = 2;
 
 fn is_release(basis: Basis) -> bool {
@@ -145,7 +143,7 @@ fn check_basis(state: &State, ask: &SignAsk) -> Result<(), RefusalCode> {
             if !identity::is_point(app_pk) {
                 return Err(RefusalCode::Malformed);
             }
-            // threshold.md §5.1: a claim replaces a release's word; any other change is refused.
+            // threshold.md §5.1: a claim replaces a key that was reported from a release; any other change is refused.
             match state.latest_signed(&ask.object.key()) {
                 Some(signed) if matches!(signed.ask.basis, Basis::Claim { .. }) => Err(RefusalCode::SignPinned),
                 _ => Ok(()),
@@ -183,8 +181,8 @@ fn check_basis(state: &State, ask: &SignAsk) -> Result<(), RefusalCode> {
     }
 }
 
-/// Whether a node may state this key of an app, over a release that it combined: there is none, or another one that rests on a single other
-/// node's release.
+/// Checks that a node may report this app key from a release that it combined: the app has no key yet, or one that only a single other node
+/// reported.
 fn may_state(state: &State, object: &SignObject, author: NodeIndex) -> Result<(), RefusalCode> {
     let Some(row) = state.signatures.get(&object.key()) else { return Ok(()) };
     let Some(signed) = row.signed.as_ref().filter(|signed| signed.ask.object != *object) else { return Ok(()) };
@@ -193,7 +191,7 @@ fn may_state(state: &State, object: &SignObject, author: NodeIndex) -> Result<()
     if may { Ok(()) } else { Err(RefusalCode::SignPinned) }
 }
 
-/// A mode L release of that class of that app, combined by the author, is in the table of open intents.
+/// Checks that the open intents include a legacy-mode release of that app and class, combined by the author.
 fn released(state: &State, intent_id: &[u8; 32], author: NodeIndex, app_id: &AppId, class: KeyClass) -> Result<(), RefusalCode> {
     let row = state.intents.get(intent_id).ok_or(RefusalCode::SignBasis)?;
     let fits = row.mode == Mode::Legacy && row.coordinator == author && row.app_id == *app_id && row.classes.contains(&class);
@@ -205,7 +203,7 @@ fn published(state: &State, generation: Generation, app_id: &AppId, envpub: &[u8
     if known == *envpub { Ok(()) } else { Err(RefusalCode::SignPinned) }
 }
 
-/// Stores a signature at leaf `pos`. It proves itself: under the root in force, over what the open ask names.
+/// Stores a signature at leaf `pos`. It needs no author, because it is verified under the root in force against the pending request.
 pub(crate) fn stored(state: &mut State, cluster_id: &ClusterId, signed: &Signed, pos: u64) -> Result<Option<Replaced>, RefusalCode> {
     let asked = state.asked_at(&signed.key, signed.ask_pos).ok_or(RefusalCode::SignUnknown)?.clone();
     check(state, cluster_id, &asked, &signed.bytes)?;
@@ -217,7 +215,7 @@ pub(crate) fn stored(state: &mut State, cluster_id: &ClusterId, signed: &Signed,
     let Some(row) = state.signatures.get_mut(&signed.key) else { return Err(RefusalCode::SignUnknown) };
     let states = |other: &&AskRow| by_release && is_release(other.basis) && other.object == asked.object;
     row.stated = row.open.values().filter(states).filter_map(|other| seats.get(&other.author).copied()).take(STATEMENTS).collect();
-    // Another key may still replace a release's; nothing else that waited before has a use.
+    // Keep only the pending requests that may still replace a key from a release.
     row.open.retain(|_, other| match other.object {
         SignObject::AppKey { .. } | SignObject::AppCa { .. } => by_release && other.object != asked.object,
         _ => other.pos > asked.pos,
@@ -232,7 +230,7 @@ pub(crate) fn stored(state: &mut State, cluster_id: &ClusterId, signed: &Signed,
     }))
 }
 
-/// The key of an app that an object is about: of its CA, or its own.
+/// The app key or app CA key that an object names.
 fn key_of(object: &SignObject) -> Option<(Generation, AppId, [u8; 33])> {
     match object {
         SignObject::AppCa { generation, app_id, public_key: key } | SignObject::AppKey { generation, app_id, app_pk: key } => {
@@ -242,8 +240,8 @@ fn key_of(object: &SignObject) -> Option<(Generation, AppId, [u8; 33])> {
     }
 }
 
-/// Forgets which keys of an app were signed and published, and who asks for which: operators say that one of them is wrong. The next attempt
-/// for its env key is due at once.
+/// Discards an app's signed and published keys and its pending requests, after the operators declared one of the keys wrong. The next
+/// attempt for its env key is due at once.
 pub(crate) fn forget(state: &mut State, app_id: &AppId) {
     state.signatures.retain(|key, _| key.app_id() != Some(app_id));
     let of_app = state.env_keys.iter_mut().filter(|((_, other), _)| other == app_id);
@@ -258,7 +256,7 @@ fn check(state: &State, cluster_id: &ClusterId, asked: &AskRow, bytes: &[u8]) ->
     check_stored(cluster_id, state.genesis.ca_algorithm, &root.public_key.0, asked, bytes).map_err(|_| RefusalCode::SignatureInvalid)
 }
 
-/// Checks what a snapshot holds: each object under its own key, each signature.
+/// Checks that each object in a snapshot is stored under its own key, and that each signature verifies.
 pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<(), String> {
     for (key, row) in &state.signatures {
         let asks = row.open.iter().map(|(author, asked)| (asked, *author == asked.author));

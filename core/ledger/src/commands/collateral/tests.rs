@@ -1,4 +1,4 @@
-//! Pins against software collateral: what replaces the bundle in force and what does not.
+//! Tests of pins with software collateral.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -230,7 +230,7 @@ fn the_first_pinning_of_each_date_is_remembered() {
     let (new, first) = (UnixMillis(recovery * 1000), UnixMillis(NOW_S * 1000));
     assert_eq!(known(&w).get(&new), Some(&first));
     assert!(!old.is_empty() && old.iter().all(|date| known(&w).get(date) == Some(&UnixMillis(0))), "known at genesis");
-    // Later pins with the same date change nothing, and a platform of an old date brings no new beginning.
+    // Later pins with the same date change nothing, and neither does a new platform with an old date.
     w.machine.state.as_mut().unwrap().log_time = UnixMillis(first.0 + 1000);
     let bundle = w.bundle(&[spec(18, 1).recovered(recovery, "SOFTWARE-SA-00009"), other_family(3, 1)]);
     assert_eq!(w.pin(&[], bundle.bytes()), None);
@@ -255,7 +255,7 @@ fn the_dates_remembered_are_bounded_and_the_latest() {
         let spec = CollateralSpec { evaluation: 18, levels: dated.collect(), ..CollateralSpec::new(validity) };
         let bundle = w.bundle(&[spec]);
         assert_eq!(w.pin(&[], bundle.bytes()), None, "{index}");
-        // Bundles nobody names go with the next beacon; here there is none.
+        // Only a beacon removes unreferenced bundles, and this test applies none.
         let state = w.machine.state.as_mut().unwrap();
         let in_force = state.collateral_id;
         state.collaterals.retain(|id, _| *id == in_force);
