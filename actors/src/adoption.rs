@@ -1,7 +1,9 @@
-//! Taking an app into the state that only the authority knows.
+//! Adoption of apps that only the webhook authority knows.
 //!
-//! Owns: this node's signed word, and the wait until it is applied here. Never: decides whether the app may be adopted (`apply` does), asks
-//! the authority (who calls has its yes, or asks for an env key alone). Source: ADR 0024.
+//! Owns: the signed adoption command, and the wait until this node has applied it.
+//! Never: decides whether the app may be adopted (`apply` does), queries the authority (the caller has its permit, or needs only an env
+//! key).
+//! Source: ADR 0024.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,26 +17,22 @@ use tracing::info;
 
 use crate::ports::{Log, read};
 
-/// How long a proposal, and then its arrival here, may take.
+/// Applies to the proposal, and again to the wait until it is applied here.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// See the module text.
+/// Proposes adoptions in the name of this node.
 pub struct Adoption {
-    /// Cluster.
     pub cluster_id: ClusterId,
-    /// This node's seat.
     pub seat: Seat,
-    /// What its word is signed by.
     pub node_key: Arc<NodeKey>,
-    /// Applied state.
     pub log: Arc<dyn Log>,
 }
 
 impl Adoption {
-    /// Adopts an app, if it is neither registered nor adopted and the operators have delegated; else nothing is done.
+    /// Adopts an app if it is neither registered nor adopted and the operators have delegated. Otherwise does nothing.
     ///
     /// # Errors
-    /// What the log refuses: [`RefusalCode::RateLimited`], [`RefusalCode::AdoptedFull`]; or why it was not reached.
+    /// [`RefusalCode::RateLimited`] or [`RefusalCode::AdoptedFull`] from the log, or the reason why the log was not reached.
     pub async fn of(&self, app_id: AppId, basis: AdoptBasis) -> Result<(), Refusal> {
         let mut applied = self.log.applied();
         let Some((author, beacon_pos)) = self.due(&app_id, basis)? else { return Ok(()) };

@@ -1,11 +1,12 @@
-//! This node's own webhook authority: what it says of a guest, asked by this node for itself.
+//! Queries to this node's own webhook authority.
 //!
-//! Owns: asking off the threads that serve, one question at a time about a guest, the renewal of leases, what is known of its health.
-//! Never: another node's word for its own; a yes where there is none. Source: ADR 0024; dstack/kms-api.md §4, §9.
+//! An approval is valid for its lease. A request in the last quarter of the lease renews it in the background, so an active guest never
+//! waits for the network. A denial ends the lease at once. Concurrent requests about one guest share one query and its result, including an
+//! error.
 //!
-//! A yes is believed for its lease. In the last quarter of it a request that finds it renews it beside itself, so that what is in use never
-//! waits for the network; a no ends the lease at once. Requests that come while a question about the same guest is out wait for its answer,
-//! whatever that is: a yes, a no, or why there is none.
+//! Owns: the query threads, lease renewal, the health record.
+//! Never: accepts the answer of another node's authority, allows a guest without an answer.
+//! Source: ADR 0024; dstack/kms-api.md §4, §9.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,27 +23,27 @@ use tracing::warn;
 use crate::metrics;
 use crate::ports::Now;
 
-/// What it says of itself is kept for this long.
+/// How long the authority's self-description is cached.
 const ABOUT_KEPT_MS: u64 = 30_000;
-/// Guests asked about at once; each has one question, however many requests wait for it.
+/// Limit on concurrent queries. A guest has one query, however many requests wait for it.
 const QUERIES_MAX: usize = 1024;
-/// How often its health is looked at when nothing else asks.
+/// Interval of health checks while there are no queries.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What is known of an authority.
+/// The recent availability of an authority.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Health {
-    /// When it last answered anything of the protocol, a no included.
+    /// The time of its last well-formed answer, which may be a denial.
     pub answered: Option<UnixMillis>,
-    /// When it last did not, and why. Over once it answers.
+    /// Time and cause of the last failure. The next answer clears it.
     pub failed: Option<(UnixMillis, String)>,
 }
 
-/// What this node's operator knows of OS images: the hash of boot registers, as policies list it, and the hash that authorities know the
-/// image by. For guests whose evidence names no image that its registers prove: TDX, on Google Cloud too.
+/// The operator's map from a hash of boot registers, as policies list it, to the OS image hash that authorities use. It serves guests whose
+/// evidence proves no image hash: those on TDX, including Google Cloud.
 pub type OsImages = BTreeMap<[u8; 32], [u8; 32]>;
 
-/// See the module text. Cheap to clone.
+/// Handle to this node's authority. Cheap to clone.
 #[derive(Clone)]
 pub struct OwnAuthority(Arc<Inner>);
 
@@ -55,10 +56,10 @@ struct Inner {
     about: Mutex<Option<(UnixMillis, About)>>,
 }
 
-/// What comes of a question that is out; `None` until then.
+/// The result of a query; `None` while it is in flight.
 type PendingAnswer = watch::Receiver<Option<Result<Allowed, Refusal>>>;
 
-/// A question that is out: gone with this, also when its thread ends in a panic.
+/// Removes a query from those in flight on drop, even if its thread panics.
 struct InFlightGuard {
     authority: OwnAuthority,
     info: BootInfo,
@@ -74,7 +75,6 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A question about a guest.
 #[derive(Clone)]
 struct Query {
     info: BootInfo,
@@ -83,7 +83,7 @@ struct Query {
 }
 
 impl Query {
-    /// `None`: the authority's protocol has no words for this guest.
+    /// Returns `None` if the authority's protocol cannot describe this guest.
     fn of(request: &ReleaseRequest, identity: &VerifiedIdentity, image: Option<[u8; 32]>) -> Option<Self> {
         let at_boot = judged_at_boot(request);
         let info = if at_boot { BootInfo::at_boot(identity, image) } else { BootInfo::of(identity, image) }?;
@@ -100,21 +100,20 @@ fn unsupported_guest() -> Refusal {
 }
 
 impl OwnAuthority {
-    /// Around a client.
     #[must_use]
     pub fn new(authority: Authority, images: OsImages, now: Now) -> Self {
         let (asking, health, about) = (Mutex::default(), Mutex::default(), Mutex::default());
         Self(Arc::new(Inner { authority, images, now, asking, health, about }))
     }
 
-    /// The OS image that a guest runs: what its evidence proves, else what the operator says of its boot registers. Never a claim of the
-    /// guest or of its host's TPM.
+    /// The guest's OS image: the one that its evidence proves, or else the one that the operator configured for its boot registers. Claims
+    /// of the guest or of its host's TPM are ignored.
     #[must_use]
     pub fn os_image_hash(&self, identity: &VerifiedIdentity) -> Option<[u8; 32]> {
         identity.os_image_hash().or_else(|| self.0.images.get(&Facts::from(identity).os_image()).copied())
     }
 
-    /// The permit of a yes in its lease. Waits for nothing.
+    /// The permit of an unexpired lease. Does not wait.
     #[must_use]
     pub fn leased(&self, request: &ReleaseRequest, identity: &VerifiedIdentity) -> Option<Permit> {
         let query = Query::of(request, identity, self.os_image_hash(identity))?;
@@ -122,13 +121,13 @@ impl OwnAuthority {
         let allowed = self.0.authority.leased(Subject::App, &query.info, now)?;
         metrics::authority("lease");
         if allowed.until.since(now) < self.0.authority.lease_ms() / 4 {
-            // Beside this request, which nobody waits for.
+            // Renew in the background; this request does not wait.
             let _renewed = self.query(query.info.clone(), Authority::ask_now);
         }
         Some(query.permit())
     }
 
-    /// The permit of the authority's answer.
+    /// Obtains a permit from the authority.
     ///
     /// # Errors
     /// [`RefusalCode::AuthorityDenied`], [`RefusalCode::AuthorityUnavailable`].
@@ -150,7 +149,7 @@ impl OwnAuthority {
         self.ask(info).await.map(|allowed| allowed.gateway_app_id)
     }
 
-    /// What it says of itself, at most half a minute old.
+    /// The authority's self-description, at most 30 s old.
     ///
     /// # Errors
     /// [`RefusalCode::AuthorityUnavailable`].
@@ -168,13 +167,12 @@ impl OwnAuthority {
         Ok(about)
     }
 
-    /// What is known of it.
     #[must_use]
     pub fn health(&self) -> Health {
         lock(&self.0.health).clone()
     }
 
-    /// Looks at it now and then, so that an operator learns of an outage before a guest does. Runs for the life of the node.
+    /// Checks the authority periodically, so that an operator learns of an outage before a guest does. Runs for the life of the node.
     pub async fn watch(self) {
         loop {
             let was = self.health().failed.is_some();
@@ -193,7 +191,7 @@ impl OwnAuthority {
         answer.clone().unwrap_or_else(|| Err(internal(&"no answer")))
     }
 
-    /// The question about a guest that is out, or a new one on a thread of its own. It goes on when whoever began it does not wait any more.
+    /// Joins the query in flight for a guest, or starts one on its own thread. The query continues if its caller stops waiting.
     fn query(
         &self,
         info: BootInfo,
@@ -216,7 +214,7 @@ impl OwnAuthority {
             let this = &guard.authority;
             let asked = ask(&this.0.authority, Subject::App, &guard.info, (this.0.now)());
             this.count(&asked);
-            // Whoever comes from here on asks anew, or finds the lease.
+            // Later requests start a new query or find the lease.
             drop(guard);
             answer.send_replace(Some(asked.map_err(refusal_of)));
         });
@@ -236,7 +234,7 @@ impl OwnAuthority {
         let (mut health, now) = (lock(&self.0.health), (self.0.now)());
         match asked {
             Ok(_) | Err(AuthorityError::Denied { .. }) => *health = Health { answered: Some(now), failed: None },
-            // Ours, not its fault.
+            // A local limit was reached; the authority is not at fault.
             Err(AuthorityError::Busy { .. }) => {}
             Err(error) => health.failed = Some((now, error.to_string())),
         }

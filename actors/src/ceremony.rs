@@ -1,8 +1,11 @@
-//! The actor that takes part in key generation, and leads it when this node leads the log.
+//! Actor for distributed key generation.
 //!
-//! Owns: this node's secrets of the open attempt, in memory only; when it looks at the state. Never: decides what is valid (`apply`
-//! and the threshold core do). Of an attempt nothing is persisted outside the log but the finished share, sealed, before `Ready`: a
-//! restart before `Ready` makes the attempt fail, one after it does not. Source: threshold.md §3, §6.
+//! Every node takes part in an attempt, and the Raft leader also opens and closes it. Outside the log, only the finished share is
+//! persisted: it is sealed before `Ready`. A restart before `Ready` therefore fails the attempt, and a later one does not.
+//!
+//! Owns: this node's secrets of the open attempt, the polling of the state.
+//! Never: decides what is valid (`apply` and the threshold core do).
+//! Source: threshold.md §3, §6.
 
 mod attempt;
 mod observation;
@@ -26,13 +29,13 @@ use self::parts::propose;
 pub use self::parts::{Parts, ShareFiles, VerifyNodeEvidence};
 use crate::ports::read;
 
-/// How often the state is looked at, beside every change.
+/// The state is polled at this interval and after every change.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Attempts that the leader opens by itself. Each aborted one leaves its last dealer one bit of choice (threshold.md §3), so after
-/// these the operators decide.
+/// Limit on the attempts that the leader opens without the operators. Each abort lets the last dealer bias the key by one bit (threshold.md
+/// §3).
 pub const ATTEMPTS_UNATTENDED_MAX: u32 = 8;
 
-/// See the module text.
+/// The key generation actor of one node.
 pub struct Ceremony {
     parts: Parts,
     participation: Option<Participation>,
@@ -40,7 +43,6 @@ pub struct Ceremony {
 }
 
 impl Ceremony {
-    /// An actor that knows nothing of earlier attempts.
     #[must_use]
     pub fn new(parts: Parts) -> Self {
         Self { parts, participation: None, busy: false }
@@ -82,13 +84,13 @@ impl Actor for Ceremony {
 
 impl actix::Supervised for Ceremony {
     fn restarting(&mut self, _context: &mut Self::Context) {
-        // The state says where the attempt is; what this node held for it is gone, and the attempt times out.
+        // This node's secrets of the attempt are dropped, so the attempt will time out.
         self.participation = None;
         self.busy = false;
     }
 }
 
-/// The state changed: look now.
+/// Makes the actor poll the state at once.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct StateChanged;
@@ -108,14 +110,14 @@ async fn advance(parts: &Parts, participation: &mut Option<Participation>) -> Re
     match &observation.attempt {
         Some(open) => attempt::take_part(parts, participation, &observation, open).await,
         None => {
-            // What an attempt left behind is wiped with it, once its roots are in use or it was aborted.
+            // The attempt has completed or was aborted, so its secrets are wiped.
             *participation = None;
             open_next(parts, &observation).await
         }
     }
 }
 
-/// Opens an attempt for every root that the cluster lacks: all of them at genesis, later those that its first release did not have.
+/// Opens one attempt for all missing roots: every root at genesis, and later those that a newer release introduced.
 async fn open_next(parts: &Parts, observation: &Observation) -> Result<(), Refusal> {
     let ready = parts.log.leads() && observation.beacon.is_some() && !observation.signers.is_empty();
     if observation.missing_roots.is_empty() || !ready || observation.attempts_failed >= ATTEMPTS_UNATTENDED_MAX {

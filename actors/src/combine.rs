@@ -1,7 +1,9 @@
-//! This node as its own client: it makes a request, releases it as any other, opens the partials and combines them.
+//! Key combination on a node, for legacy mode and env-key mode.
 //!
-//! Owns: modes L (for the guest whose TLS ends here) and E (for an env attempt that names this node), from the wanted keys to the keys in
-//! locked memory. Never: keeps a key, trusts a peer's partial without proof, receipt and public key.
+//! The node acts as its own client: it makes a request, releases it like any other, and combines the partials into keys in locked memory.
+//! It does so for a guest whose TLS it terminates, or for an env attempt that names it.
+//!
+//! Never: stores a key, uses a peer's partial without checking it against the receipt and the public key.
 //! Source: threshold.md §1.3, §2.4, §2.5, §2.7; ADR 0027.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,31 +29,29 @@ use crate::ports::{CertifiedHeads, Log, random, random_secret, read};
 use crate::release::{Coordinator, Gathered};
 use crate::share_holder::OwnPartial;
 
-/// See the module text. Cheap to clone.
+/// Obtains and combines keys on this node. Cheap to clone.
 #[derive(Clone)]
 pub struct Combine {
-    /// Cluster.
     pub cluster_id: ClusterId,
-    /// Releases requests, this node's own too.
     pub coordinator: Coordinator,
-    /// Certificates at hand: a request names a beacon that has one.
+    /// A request must name a beacon that has a cosigned tree head.
     pub certified_heads: Arc<dyn CertifiedHeads>,
     known: Arc<Mutex<OutputCache>>,
 }
 
-/// For whom.
+/// The purpose for which this node combines keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Wanted {
-    /// Mode L: a guest with evidence in dstack's own binding.
+    /// Legacy mode: a guest whose evidence has dstack's own binding.
     Legacy {
-        /// The evidence, as holders judge it.
+        /// The evidence that holders will verify.
         evidence: Vec<u8>,
-        /// The key that it is bound to, DER.
+        /// The public key that the evidence is bound to, in DER.
         spki: Vec<u8>,
-        /// The guest's signature by that key, verified. Each holder is shown a proof of it.
+        /// The guest's verified signature by that key. Each holder receives a proof of it.
         signature: Arc<GuestSignature>,
     },
-    /// Mode E: the open attempt at this position.
+    /// Env-key mode: the open attempt at this position.
     Env {
         /// Leaf number of the attempt.
         attempt_pos: u64,
@@ -61,38 +61,37 @@ pub enum Wanted {
 /// A request that this node makes for itself.
 #[derive(Debug, Clone)]
 pub struct OwnRequest {
-    /// With its evidence.
+    /// The request, including its evidence.
     pub ask: Ask,
-    /// The guest's signature, in mode L.
+    /// The guest's signature, in legacy mode.
     pub signature: Option<Arc<GuestSignature>>,
 }
 
 impl OwnRequest {
-    /// As node `from`, which this is, shows it to others.
+    /// The request as peers receive it, with the proof of possession. `from` is this node's index.
     ///
     /// # Errors
-    /// [`RefusalCode::PossessionUnproven`] for a signature that cannot be shown.
+    /// [`RefusalCode::PossessionUnproven`] for a signature of which no proof can be made.
     pub fn shown(&self, from: NodeIndex) -> Result<Ask, Refusal> {
         let possession = self.signature.as_ref().map(|signature| show(signature, &self.ask, from)).transpose()?;
         Ok(Ask { possession, ..self.ask.clone() })
     }
 }
 
-/// What a release gave this node.
+/// The result of a release to this node.
 #[derive(Debug)]
 pub struct Served {
     /// The committed intent.
     pub intent_id: [u8; 32],
-    /// What this node's claim to a signature over one of the keys rests on.
+    /// The basis for a later request to sign one of the keys.
     pub request: OwnRequest,
-    /// One key a wish, in the order of the wishes.
+    /// One key for each key request, in the same order.
     pub keys: Vec<ServedKey>,
 }
 
 /// A key of one app in this node's memory, for as long as it takes to answer.
 #[derive(Debug)]
 pub struct ServedKey {
-    /// Kind of key.
     pub class: KeyClass,
     /// Public key, where the class has one: X25519 (32 bytes) or SEC1 compressed (33 bytes).
     pub public: Option<Vec<u8>>,
@@ -100,7 +99,7 @@ pub struct ServedKey {
     pub bytes: Locked<32>,
 }
 
-/// The latest beacon that has a head certificate: an uncertified one does not count (threshold.md §2.6).
+/// The latest beacon with a cosigned tree head. No other beacon counts (threshold.md §2.6).
 ///
 /// # Errors
 /// [`RefusalCode::NoCert`] before there is one.
@@ -112,7 +111,7 @@ pub fn certified_beacon(log: &dyn Log, certified_heads: &dyn CertifiedHeads) -> 
     read(log, latest)?.ok_or_else(|| Refusal::new(RefusalCode::NoCert, "a beacon with a head certificate", "none yet").retry_after(300))
 }
 
-/// What of the state a combination rests on.
+/// The public data of root `prf` that a combination is checked against.
 struct Root {
     own: NodeIndex,
     public_key: [u8; 32],
@@ -121,17 +120,16 @@ struct Root {
 }
 
 impl Combine {
-    /// One that knows no output yet.
     #[must_use]
     pub fn new(cluster_id: ClusterId, coordinator: Coordinator, certified_heads: Arc<dyn CertifiedHeads>) -> Self {
         Self { cluster_id, coordinator, certified_heads, known: Arc::default() }
     }
 
-    /// The keys of `key_requests`, in their order. A holder whose partial is wrong is named in the log and replaced, as a client does; the
-    /// request stays the same and is recorded once.
+    /// Returns the keys of `key_requests`, in their order. A holder with a wrong partial is logged and replaced; the request stays the same
+    /// and is recorded once.
     ///
     /// # Errors
-    /// What the release refuses, here or at the holders.
+    /// The refusal of this node or of the holders.
     pub async fn keys(
         &self,
         wanted: Wanted,
@@ -180,7 +178,7 @@ impl Combine {
             match combined.map_err(|error| internal(error.to_string()))? {
                 Ok(keys) => return Ok(Served { intent_id, request: own, keys }),
                 Err(Failed::Refused(refusal)) => return Err(refusal),
-                // Somebody lies, or an answer is none: proofs will tell who.
+                // A partial is wrong or malformed. The retry with proofs identifies its holder.
                 Err(Failed::CacheMismatch) => metrics::combined("mismatch"),
                 Err(Failed::Culprits(culprits)) => {
                     let named: Vec<u16> = culprits.iter().map(|index| index.0).collect();
@@ -211,9 +209,9 @@ impl Combine {
 }
 
 enum Failed {
-    /// These holders' partials do not belong.
+    /// The partials of these holders are invalid.
     Culprits(Vec<NodeIndex>),
-    /// They do not lead to the outputs that are known.
+    /// The partials do not combine to the cached outputs.
     CacheMismatch,
     Refused(Refusal),
 }
@@ -222,8 +220,8 @@ fn internal(what: String) -> Refusal {
     Refusal::new(RefusalCode::Internal, "keys of a release", what)
 }
 
-/// Receipt, partials against it, combination under the public key, typed keys: what a client does (threshold.md §1.3, §1.4, §2.7). The
-/// certified keys are at hand here, so a liar is named at once.
+/// Does what a client does: checks the partials against the receipt, combines them under the public key and derives typed keys
+/// (threshold.md §1.3, §1.4, §2.7). A node has the verification keys, so it identifies a faulty holder at once.
 fn combine(
     request: &ReleaseRequest,
     recipient: &RecipientKey,
@@ -248,7 +246,7 @@ fn combine(
     }
     for (index, plain) in partials {
         let added = plain.and_then(|plain| combiner.add(&plain).map_err(drop));
-        // One that does not open, does not prove, or speaks of another head than the receipt does not belong.
+        // A partial is invalid if it does not decrypt, its proof fails, or its tree head differs from the receipt's.
         if !added.is_ok_and(|group| confirms_receipt(&committed, &group, index)) {
             culprits.push(index);
         }
@@ -256,7 +254,7 @@ fn combine(
     if !culprits.is_empty() {
         return Err(Failed::Culprits(culprits));
     }
-    // Newest epoch first: holders of an older one did not lie, but are not of use either.
+    // Prefer the newest epoch. Partials of an older one are honest but unusable.
     let groups = combiner.groups();
     let Some((group, _)) = groups.iter().next_back() else { return Err(refused("no partials".to_owned())) };
     let combined = match combiner.combine(group, root.t, Some(&root.certified)) {
@@ -270,7 +268,7 @@ fn combine(
     keys(request, &combined.outputs)
 }
 
-/// The same where proofs led to these outputs before (ADR 0027): receipt, partials against it, and what comes out must be what is known.
+/// Combines without proofs (ADR 0027). The partials are checked against the receipt, and the result against the cached outputs.
 fn recombine(
     request: &ReleaseRequest,
     recipient: &RecipientKey,
@@ -285,7 +283,7 @@ fn recombine(
     let context = AnswerContext { cluster_id: &request.cluster_id, generation: request.generation, req_hash: &req_hash };
     let mut partials = Vec::new();
     match own {
-        // It was cleared against the row that the receipt is of.
+        // This node's partial was cleared against the row of this receipt.
         Some(OwnPartial::Unproven(evaluation)) => partials.push(UnprovenPartial::own(evaluation)),
         Some(OwnPartial::Proven(plain)) => partials.extend(UnprovenPartial::of(&plain)),
         None => {}
@@ -313,7 +311,7 @@ fn keys(request: &ReleaseRequest, outputs: &[PrfOutput]) -> Result<Vec<ServedKey
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Plain data: a holder that panicked left it whole.
+    // The data stays consistent even if a thread panicked while it held the lock.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -325,7 +323,7 @@ fn confirms_receipt(committed: &CommittedIntent, group: &AnswerGroup, holder: No
     committed.agrees_with(&[head(group, holder)]).is_ok()
 }
 
-/// Whom to leave out next time: whose key is not the certified one, or who answered under an older epoch.
+/// The holders to exclude from the retry: those with a wrong verification key or an older epoch.
 fn blamed(error: &CombineError, newest: Option<&AnswerGroup>, groups: &BTreeMap<AnswerGroup, Vec<NodeIndex>>) -> Failed {
     let older = groups.iter().filter(|(group, _)| Some(*group) != newest).flat_map(|(_, holders)| holders);
     let culprits: Vec<NodeIndex> = error.culprits().iter().chain(older).copied().collect();

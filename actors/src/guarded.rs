@@ -1,10 +1,12 @@
-//! A step of an engine over a peer's bytes, on a thread where a panic refuses that step. Owns: the thread's name, by which the process's
-//! panic hook knows it (architecture.md §6). Never: shares state with its caller; the step's own catch destroys what panicked.
+//! Panic isolation for signing engines that process a peer's bytes.
+//!
+//! A step runs on a thread whose name the panic hook recognizes, so a panic fails that step and not the process (architecture.md §6). The
+//! step itself must destroy the state that a panic leaves behind.
 
 use dstack_protocol::{Refusal, RefusalCode};
 use tokio::sync::oneshot;
 
-/// Guarded, by the prefix that the panic hook of the node looks for.
+/// The node's panic hook recognizes guarded threads by this prefix.
 const THREAD_NAME: &str = "guarded-sign";
 
 /// Runs `step` to its end, whether or not the caller waits for it.
@@ -17,7 +19,7 @@ pub(crate) async fn guarded<T: Send + 'static>(step: impl FnOnce() -> T + Send +
     let thread = std::thread::Builder::new().name(THREAD_NAME.to_owned());
     thread
         .spawn(move || {
-            // The caller may have gone; the step counts all the same.
+            // The step takes effect even if the caller is gone.
             let _ = reply.send(step());
         })
         .map_err(|error| failed(error.to_string()))?;

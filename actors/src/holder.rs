@@ -1,6 +1,9 @@
-//! A holder's side: `ask` early, `go` when the intent is committed.
+//! The share holder's side of the release protocol.
 //!
-//! Owns: what was asked and not yet answered, bounded. Never: answers without a committed row, or by another node's word.
+//! `ask` delivers a request while its intent is being committed, and `go` requests the partial afterwards.
+//!
+//! Owns: the bounded tables of pending requests and verified evidence.
+//! Never: answers without a committed row, relies on another node's checks.
 //! Source: threshold.md §2.2 "Holder".
 
 use std::collections::{HashMap, VecDeque};
@@ -25,9 +28,9 @@ use crate::ports::{Log, Now, read};
 use crate::share_holder::{OwnPartial, ShareHolderPool};
 use crate::verifier::VerifierPool;
 
-/// Asks kept until their `go`.
+/// Limit on requests that wait for their `go`.
 pub const PENDING_MAX: usize = 8192;
-/// Judged sessions kept, so that later asks come without evidence.
+/// Limit on cached sessions, whose later requests may omit the evidence.
 pub const SESSIONS_MAX: usize = 4096;
 
 #[derive(Clone)]
@@ -63,7 +66,7 @@ impl<V: Clone> Bounded<V> {
     }
 }
 
-/// See the module text. Cheap to share.
+/// Answers `ask` and `go` with this node's verifier, policy and share.
 pub struct Holder {
     log: Arc<dyn Log>,
     now: Now,
@@ -77,7 +80,6 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// A holder with nothing asked.
     #[must_use]
     pub fn new(log: Arc<dyn Log>, now: Now, verifier: VerifierPool, policy: Arc<Policy>, shares: ShareHolderPool) -> Self {
         Self {
@@ -93,29 +95,27 @@ impl Holder {
         }
     }
 
-    /// With an authority of this node's own; without one, every policy that asks it refuses here.
+    /// Sets this node's authority. Without one, this node refuses every request whose policy requires it.
     #[must_use]
     pub fn with_authority(self, authority: Option<OwnAuthority>) -> Self {
         Self { authority, ..self }
     }
 
-    /// This node's authority.
     #[must_use]
     pub fn authority(&self) -> Option<&OwnAuthority> {
         self.authority.as_ref()
     }
 
-    /// The share holder.
     #[must_use]
     pub fn shares(&self) -> &ShareHolderPool {
         &self.shares
     }
 
-    /// Judges evidence, or finds the session it judged before: with the collateral that the intent's row names, before there is
-    /// a row with the collateral in force. `from`: index of the node that brings the request, 0 for a client. Mode E has no evidence.
+    /// Verifies the evidence or finds it in the cache. Uses the collateral of the intent's row, or the collateral in force while there is
+    /// no row. `from` is the index of the requesting node, or 0 for a client. Env-key mode has no evidence and gives `None`.
     ///
     /// # Errors
-    /// [`RefusalCode::NeedEvidence`] when it is neither sent nor known; the verifier's refusal.
+    /// [`RefusalCode::NeedEvidence`] if the evidence is neither attached nor cached; otherwise the verifier's refusal.
     pub async fn identify(&self, ask: &Ask, from: NodeIndex) -> Result<Option<Arc<VerifiedIdentity>>, Refusal> {
         if ask.request.mode == Mode::Env {
             return Ok(None);
@@ -136,11 +136,11 @@ impl Holder {
         Ok(Some(identity))
     }
 
-    /// Legacy mode: verifies that `from` knows the guest's signature, or finds that it showed it here before. Another node's proof is not
-    /// enough: evidence and key of a guest are public. `own`: the signature, where the guest called this node.
+    /// In legacy mode, verifies that `from` knows the guest's signature, unless it proved that before. Each node needs its own proof,
+    /// because a guest's evidence and key are public. `own` is the signature itself, if the guest called this node.
     ///
     /// # Errors
-    /// [`RefusalCode::NeedEvidence`] when it is neither sent nor known; [`RefusalCode::PossessionUnproven`].
+    /// [`RefusalCode::NeedEvidence`] if the proof is neither attached nor cached; [`RefusalCode::PossessionUnproven`].
     pub(crate) fn possessed(&self, ask: &Ask, from: NodeIndex, own: Option<&GuestSignature>) -> Result<Option<Possessed>, Refusal> {
         if ask.request.mode != Mode::Legacy {
             return Ok(None);
@@ -160,20 +160,20 @@ impl Holder {
         Ok(Some(proof))
     }
 
-    /// Whether this node met what a request of node `from` rests on before: the evidence and, in legacy mode, the guest's signature. Then
-    /// others mostly did too.
+    /// Whether the evidence and, in legacy mode, the proof of possession of node `from` are cached here. If so, peers probably have them
+    /// too.
     pub(crate) fn is_cached(&self, ask: &Ask, from: NodeIndex) -> bool {
         let signed = ask.request.mode != Mode::Legacy || lock(&self.possessed).get(&Possessed::name(ask, from)).is_some();
         signed && lock(&self.sessions).get(&ask.request.evidence_hash).is_some()
     }
 
-    /// The verdict on evidence of this hash, while it holds.
+    /// The identity that the evidence with this hash proved, while that result is valid.
     fn cached_identity(&self, hash: &[u8; 32], collateral_id: &[u8; 32]) -> Option<Arc<VerifiedIdentity>> {
         let known = lock(&self.sessions).get(hash);
         known.filter(|identity| identity.earliest_expiry() > (self.now)() && identity.collateral_id() == collateral_id)
     }
 
-    /// Judges evidence with the collateral in force.
+    /// Verifies evidence with the collateral in force.
     ///
     /// # Errors
     /// The verifier's refusal.
@@ -182,7 +182,7 @@ impl Holder {
         self.verifier.verify(evidence, collateral_id).await
     }
 
-    /// Takes a request early: verifies and judges it beside the commit. `from`: index of the node that brings it.
+    /// Verifies and prechecks a request of node `from` while its intent is being committed, and keeps it for `go`.
     ///
     /// # Errors
     /// The first rule broken.
@@ -195,8 +195,8 @@ impl Holder {
         Ok(())
     }
 
-    /// Judges a release to node `from` as before a partial, and gives none: what this node's signature over a key rests on that `from`
-    /// says it combined. The intent has to be committed.
+    /// Makes all checks of a release to node `from`, but evaluates nothing. This node does so before it signs a key that `from` claims to
+    /// have combined. The intent must be committed.
     ///
     /// # Errors
     /// As [`Self::ask`] and [`Self::go`].
@@ -208,7 +208,7 @@ impl Holder {
         self.cleared(Go { intent_id, pos }).await.map(drop)
     }
 
-    /// Judges a request against the applied state, who asks it included; the proof of that is the answer.
+    /// Authenticates a request and checks it against the applied state.
     ///
     /// # Errors
     /// The first rule broken.
@@ -224,8 +224,8 @@ impl Holder {
         self.permitted(&ask.request, identity, precheck).await
     }
 
-    /// Judges with what is leased; where the judgement wants the authority's word and has none, asks for it and judges again. So nobody
-    /// is asked about a guest that any other rule refuses, and a lease that is in use costs no wait.
+    /// Runs `decide` with the leased permit, if any. If only a permit is missing, queries the authority and decides again. So the authority
+    /// is not queried about a guest that another rule refuses, and an active lease causes no wait.
     async fn permitted<T>(
         &self,
         request: &ReleaseRequest,
@@ -241,7 +241,7 @@ impl Holder {
         decide(Some(&permit))
     }
 
-    /// Keeps a request that was judged here until its `go`.
+    /// Keeps a prechecked request until its `go`.
     pub fn keep(&self, authenticated: AuthenticatedAsk, identity: Option<Arc<VerifiedIdentity>>) {
         let id = authenticated.intent().id();
         lock(&self.pending).put(id, Pending { authenticated, identity });
@@ -257,7 +257,7 @@ impl Holder {
         answer
     }
 
-    /// The same for a request that this node combines itself.
+    /// Like [`Self::go`], for a request that this node combines itself.
     ///
     /// # Errors
     /// As [`Self::go`].
@@ -267,7 +267,7 @@ impl Holder {
         answer
     }
 
-    /// Judges what was asked before against its row.
+    /// Authorizes a pending request against its committed row.
     async fn cleared(&self, go: Go) -> Result<Clearance, Refusal> {
         let pending = lock(&self.pending).get(&go.intent_id);
         let Some(Pending { authenticated, identity }) = pending else {

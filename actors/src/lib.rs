@@ -1,7 +1,11 @@
-//! Thin shells around the cores: actix actors where something computes for long or must not leave its threads, tasks elsewhere (ADR 0031).
+//! Actors and tasks that run the pure cores.
 //!
-//! Owns: the actors of a node and the ports they reach the rest through. Never: a rule (the cores hold those), a socket, a file.
-//! Every mailbox and queue is bounded and a full one refuses early with a retry hint. Source: architecture.md §6, style.md §6.
+//! Work that computes for long or guards a secret runs in actix actors, and everything else in tasks (ADR 0031). Every mailbox and queue is
+//! bounded, and a full one refuses early with a retry hint.
+//!
+//! Owns: the actors of a node, and their ports to the rest of it.
+//! Never: defines a rule (the cores do), opens a socket or a file.
+//! Source: architecture.md §6; style.md §6.
 //!
 //! | part | core | runs on |
 //! | --- | --- | --- |
@@ -10,7 +14,7 @@
 //! | [`share_holder`] | threshold | its own threads; the only one that touches a share |
 //! | [`recorder`] | audit | the node's runtime; one task proposes batch after batch |
 //! | [`release`] | release | the node's runtime, one task per request with its own inputs |
-//! | [`combine`] | threshold, audit | modes L and E: this node is its own client |
+//! | [`combine`] | threshold, audit | the node's runtime; serves legacy and env-key mode |
 //! | [`ceremony`] | threshold | an arbiter |
 //! | [`signing`] | threshold, certificates | the node's runtime; shares stay with the share holder |
 //! | [`authority`], [`adoption`] | | threads that may wait: this node's webhook authority, and apps that only it knows |

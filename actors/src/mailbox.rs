@@ -1,6 +1,6 @@
-//! What a caller learns when an actor does not take a message.
+//! Mailbox limits, and the refusals for undelivered messages.
 //!
-//! Owns: turning mailbox errors into refusals. Source: style.md §6: a caller distinguishes full, gone, refused.
+//! A caller can distinguish a full mailbox, a stopped actor and a refused request (style.md §6).
 
 use std::sync::Arc;
 
@@ -19,13 +19,13 @@ pub fn full(actor: &'static str) -> Refusal {
     Refusal::new(RefusalCode::Overloaded, "room in a mailbox", format!("{actor} is full")).retry_after(FULL_RETRY_MS)
 }
 
-/// The refusal of an actor that is gone; its supervisor is bringing it back.
+/// The refusal for a stopped actor, which its supervisor will restart.
 #[must_use]
 pub fn gone(actor: &'static str) -> Refusal {
     Refusal::new(RefusalCode::Internal, "a running actor", format!("{actor} is not running")).retry_after(FULL_RETRY_MS)
 }
 
-/// What [`actix::Addr::try_send`] said.
+/// Converts an error of [`actix::Addr::try_send`].
 #[must_use]
 pub fn of_send<M>(actor: &'static str, error: &SendError<M>) -> Refusal {
     match error {
@@ -34,7 +34,7 @@ pub fn of_send<M>(actor: &'static str, error: &SendError<M>) -> Refusal {
     }
 }
 
-/// What [`actix::Addr::send`] said.
+/// Converts an error of [`actix::Addr::send`].
 #[must_use]
 pub fn of_mailbox(actor: &'static str, error: MailboxError) -> Refusal {
     match error {
@@ -43,7 +43,7 @@ pub fn of_mailbox(actor: &'static str, error: MailboxError) -> Refusal {
     }
 }
 
-/// Bounds what waits at one actor: actix's sync arbiters queue without a bound of their own.
+/// Limits the messages in flight to one actor, because the queue of an actix sync arbiter is unbounded.
 #[derive(Debug, Clone)]
 pub struct Gate {
     actor: &'static str,
@@ -51,13 +51,12 @@ pub struct Gate {
 }
 
 impl Gate {
-    /// A gate with `capacity` places.
     #[must_use]
     pub fn new(actor: &'static str, capacity: usize) -> Self {
         Self { actor, places: Arc::new(Semaphore::new(capacity)) }
     }
 
-    /// Takes a place, or refuses at once.
+    /// Acquires a permit without waiting.
     ///
     /// # Errors
     /// [`RefusalCode::Overloaded`] with a retry hint.
@@ -65,7 +64,7 @@ impl Gate {
         Arc::clone(&self.places).try_acquire_owned().map_err(|_| full(self.actor))
     }
 
-    /// Places that are free.
+    /// Number of available permits.
     #[must_use]
     pub fn free(&self) -> usize {
         self.places.available_permits()

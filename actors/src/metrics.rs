@@ -1,4 +1,4 @@
-//! Metrics of this crate. Owns: their names and closed label sets.
+//! Metrics of the actors, with their closed label sets.
 
 use std::time::Duration;
 
@@ -64,7 +64,7 @@ pub const METRICS: &[(&str, &str, &str, &str)] = &[
     ),
 ];
 
-/// Text of an outcome.
+/// The label value for an outcome.
 pub(crate) fn outcome<T>(result: &Result<T, dstack_protocol::Refusal>) -> &'static str {
     result.as_ref().err().map_or("ok", |refusal| RefusalCode::text(refusal.code))
 }
@@ -73,7 +73,7 @@ pub(crate) fn overload(actor: &'static str) {
     metrics::counter!("kms_actors_overload_total", "actor" => actor).increment(1);
 }
 
-/// Notes how long a stage took.
+/// Records the duration of a stage.
 pub fn stage(stage: &'static str, took: Duration) {
     metrics::histogram!("kms_actors_stage_seconds", "stage" => stage).record(took.as_secs_f64());
 }

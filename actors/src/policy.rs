@@ -1,7 +1,8 @@
-//! Judges requests against the applied state.
+//! Authorization of requests against the applied state.
 //!
-//! Owns: reading the state at one moment and handing it to the core. Never: a rule, a state of its own; so it is called, not sent to
-//! (ADR 0031). Source: architecture.md §4, §6.
+//! Passes a consistent view of the state to `dstack-release`. It has no state of its own, so it is called directly and is not an actor (ADR
+//! 0031).
+//! Source: architecture.md §4, §6.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -17,17 +18,13 @@ use crate::metrics;
 use crate::ports::{CertifiedHeads, Log, Now, read};
 use crate::tcb_warnings::{Subject, TcbWarnings};
 
-/// See the module text.
+/// The sources from which a holder's view is built.
 pub struct Policy {
-    /// Cluster.
     pub cluster_id: ClusterId,
-    /// Applied state.
     pub log: Arc<dyn Log>,
-    /// Certificates at hand.
     pub certified_heads: Arc<dyn CertifiedHeads>,
-    /// Own clock.
     pub now: Now,
-    /// Where the TCB of an app is noted that is accepted and not up to date.
+    /// Records apps whose TCB is accepted but not up to date.
     pub tcb_warnings: Arc<TcbWarnings>,
 }
 
@@ -43,9 +40,12 @@ impl Policy {
         verdict
     }
 
-    /// Everything but the committed row: asked before anything is recorded, and by a holder that is asked early. The answer proves who
-    /// asks. `from`: index of the node that brings it, 0 for a client; `identity`: what its evidence proved, none in mode E; `permit`: the
-    /// word of this node's own authority, where there is one at hand; `possessed`: the guest's signature, verified, in legacy mode.
+    /// Authenticates a request and makes every check that needs no committed row.
+    ///
+    /// - `from`: index of the requesting node, or 0 for a client.
+    /// - `identity`: the result of verifying the evidence; `None` in env-key mode.
+    /// - `permit`: the permit of this node's own authority, if there is one.
+    /// - `possessed`: proof of the guest's signature, in legacy mode.
     ///
     /// # Errors
     /// The first rule broken.
@@ -60,7 +60,7 @@ impl Policy {
         self.view(permit, |view| precheck(ask, from, identity, possessed, view))
     }
 
-    /// The whole judgement of a holder against the committed row. `identity` and `permit` as in [`Self::precheck`].
+    /// Authorizes a request against its committed row. `identity` and `permit` are as in [`Self::precheck`].
     ///
     /// # Errors
     /// The first rule broken.

@@ -1,6 +1,6 @@
-//! What the actors need of the rest of a node.
+//! Ports from the actors to the rest of a node.
 //!
-//! Owns: the traits. Never: an implementation; the node has those over Raft, RA-TLS and the device.
+//! The node implements them over Raft, RA-TLS and the TEE device.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -18,9 +18,9 @@ pub type Later<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// The replicated log and the state applied here.
 pub trait Log: Send + Sync {
-    /// Proposes through whoever leads; waits at most `timeout`.
+    /// Proposes a command through the current leader, and waits for at most `timeout`.
     fn propose(&self, command: Command, timeout: Duration) -> Later<Result<CommandAnswer, Refusal>>;
-    /// Shows the state applied here; `None` before genesis. Short: applying waits.
+    /// Calls `read` with the applied state, which is `None` before genesis. `read` must be short, because it blocks `apply`.
     ///
     /// # Errors
     /// [`RefusalCode::Fork`] or [`RefusalCode::Internal`] once nothing may be decided from the state any more.
@@ -31,7 +31,7 @@ pub trait Log: Send + Sync {
     fn leads(&self) -> bool;
 }
 
-/// Reads something from the state; before genesis that is a refusal.
+/// Reads a value from the applied state.
 ///
 /// # Errors
 /// [`RefusalCode::NoGenesis`], or why the state cannot be read.
@@ -46,30 +46,30 @@ pub fn read<T>(log: &dyn Log, read: impl FnOnce(&State) -> T) -> Result<T, Refus
     out.ok_or_else(|| Refusal::new(RefusalCode::NoGenesis, "an applied genesis", "an empty log").retry_after(500))
 }
 
-/// Other nodes.
+/// Transport to the other nodes.
 pub trait Peers: Send + Sync {
-    /// Sends `body` to `path` of the node at `seat`; its refusals come back as such.
+    /// Sends `body` to `path` of the node at `seat`. A refusal of the peer is returned unchanged.
     fn post(&self, seat: Seat, path: &'static str, body: Vec<u8>, timeout: Duration) -> Later<Result<Vec<u8>, Refusal>>;
-    /// Smoothed time of an answer from that node; `None` when it was not reached lately.
+    /// Smoothed response time of that node; `None` if it was not reached recently.
     fn latency(&self, seat: Seat) -> Option<Duration>;
 }
 
-/// Head certificates at hand.
+/// The cosigned tree heads that this node has.
 pub trait CertifiedHeads: Send + Sync {
-    /// Whether a certificate covers the beacon at leaf `pos`.
+    /// Whether a cosigned tree head covers the beacon at leaf `pos`.
     fn certifies_beacon(&self, pos: u64) -> bool;
 }
 
-/// Evidence from this node's own device. Blocking: called on a blocking thread.
+/// This node's TEE device. Calls block, so they are made on a blocking thread.
 pub trait Evidence: Send + Sync {
-    /// Evidence over `report_data`.
+    /// Produces evidence over `report_data`.
     ///
     /// # Errors
-    /// Says what the device said.
+    /// The device's error message.
     fn evidence(&self, report_data: [u8; 64]) -> Result<Vec<u8>, String>;
 }
 
-/// Judges foreign evidence with the collateral bundle of that id; guarded against the parser's panics by whoever implements it.
+/// Verifies untrusted evidence with the collateral bundle of the given id. The implementation must contain panics of the parser.
 pub type VerifyEvidence = Arc<dyn Fn(&[u8], &[u8; 32], UnixMillis) -> Result<Arc<VerifiedIdentity>, Refusal> + Send + Sync>;
 
 /// The node's clock.

@@ -1,17 +1,16 @@
-//! Receipts of recent intents, as this node applied them.
+//! Bounded cache of inclusion receipts.
 //!
-//! Owns: a bounded book of receipts and the wait for one. Never: makes a receipt; `apply` did. A node that lost the book (restart)
-//! rebuilds a receipt from its audit log.
+//! `apply` produces the receipts. A node rebuilds one from its audit log if the cache lacks it, for example after a restart.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use dstack_protocol::receipt::Receipt;
 
-/// Receipts kept: more than 240 s of a busy cluster would need are rebuilt from the audit log.
+/// Capacity of the cache. An evicted receipt is rebuilt from the audit log.
 pub const RECEIPTS_MAX: usize = 65_536;
 
-/// The book of receipts.
+/// The receipts of recent intents, by intent id.
 #[derive(Debug, Default)]
 pub struct ReceiptCache {
     book: Mutex<Book>,
@@ -24,7 +23,7 @@ struct Book {
 }
 
 impl ReceiptCache {
-    /// Adds receipts of an applied entry. Called while applying: no waiting here.
+    /// Adds the receipts of an applied entry. It is called during `apply` and must not wait.
     pub fn post(&self, receipts: Vec<Receipt>) {
         let mut book = self.book();
         for receipt in receipts {
@@ -40,7 +39,6 @@ impl ReceiptCache {
         }
     }
 
-    /// The receipt of an intent.
     #[must_use]
     pub fn receipt(&self, intent_id: &[u8; 32]) -> Option<Receipt> {
         self.book().by_intent.get(intent_id).cloned()

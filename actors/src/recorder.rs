@@ -1,7 +1,10 @@
-//! Commits intents: collects while one proposal is in flight, proposes them together.
+//! Group commit of release intents.
 //!
-//! Owns: the batch and who waits for which intent; this node's signature for them (ADR 0032, 0037). Never: answers before
-//! this node has applied the entry. Source: architecture.md §6; ADR 0002 (batching), 0031.
+//! Intents that arrive while a proposal is in flight are proposed together in the next one.
+//!
+//! Owns: the batch, its waiters, and this node's signature over it (ADR 0032, 0037).
+//! Never: answers before this node has applied the entry.
+//! Source: architecture.md §6; ADR 0002 (batching), 0031.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,9 +27,8 @@ use crate::receipt_cache::ReceiptCache;
 
 /// Name in refusals and metrics.
 pub const NAME: &str = "recorder";
-/// Intents that may wait beside the batch in flight.
+/// Limit on intents queued behind the batch in flight.
 pub const QUEUE_MAX: usize = 4096;
-/// How long a proposal may take.
 pub const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long this node may lag behind the leader before the request is refused.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,20 +41,18 @@ struct Waiting {
     reply: oneshot::Sender<Result<Receipt, Refusal>>,
 }
 
-/// Makes a receipt from the audit log where the board has none: after a restart.
+/// Rebuilds a receipt from the audit log when the cache lacks it, as after a restart.
 pub type Rebuild = Arc<dyn Fn(&Intent) -> Option<Receipt> + Send + Sync>;
 
-/// Signs for this node.
+/// Signs batches in the name of this node.
 #[derive(Clone)]
 pub struct Author {
-    /// Cluster.
     pub cluster_id: ClusterId,
-    /// The key that the log knows this node by.
     pub node_key: Arc<NodeKey>,
 }
 
 impl Author {
-    /// The command by which the node at `index`, this one, records these intents. Beside each in mode L the statement of its evidence.
+    /// The signed command that records `batch`. `index` is this node's. A legacy-mode intent comes with the statement id of its evidence.
     #[must_use]
     pub fn command(&self, index: NodeIndex, batch: Vec<(Intent, Option<[u8; 32]>)>) -> Command {
         let named = batch.iter().filter(|(intent, _)| intent.mode != Mode::Client);
@@ -63,7 +63,7 @@ impl Author {
         Command::Intents(batch)
     }
 
-    /// The index that the log knows this node by.
+    /// This node's index in the applied state.
     fn index(&self, log: &dyn Log) -> Result<NodeIndex, Refusal> {
         let key = self.node_key.public();
         let admitted = |state: &State| state.seats.values().find(|row| row.node_key == key).map(|row| row.index);
@@ -71,7 +71,7 @@ impl Author {
     }
 }
 
-/// See the module text. Clones share the batch.
+/// Handle to the queue of intents. Clones share the queue.
 #[derive(Clone)]
 pub struct Recorder {
     shared: Arc<Shared>,
@@ -92,23 +92,22 @@ struct Batch {
 }
 
 impl Recorder {
-    /// A recorder with nothing to do.
     #[must_use]
     pub fn new(author: Author, log: Arc<dyn Log>, receipt_cache: Arc<ReceiptCache>, rebuild: Rebuild) -> Self {
         Self { shared: Arc::new(Shared { author, log, receipt_cache, rebuild, batch: Mutex::default() }) }
     }
 
-    /// Queues `intent` at once, and gives its receipt when it is committed and applied here. Inside a tokio runtime. `statement_id`: of
-    /// the evidence, in mode L.
+    /// Queues `intent` at once. The future yields its receipt when it is committed and applied here. `statement_id` identifies the evidence
+    /// in legacy mode. Must be called inside a tokio runtime.
     ///
     /// # Errors
-    /// [`RefusalCode::Overloaded`] when full, what the log refuses, or that the outcome is unknown.
+    /// [`RefusalCode::Overloaded`] if the queue is full, the log's refusal, or a refusal that reports an unknown outcome.
     pub fn record(&self, intent: Intent, statement_id: Option<[u8; 32]>) -> impl Future<Output = Result<Receipt, Refusal>> + Send + use<> {
         let (reply, answer) = oneshot::channel();
         let begin = {
             let mut batch = self.shared.batch();
             if batch.queue.len() >= QUEUE_MAX {
-                // Nobody listens yet, so this cannot fail.
+                // The receiver is still held here, so this cannot fail.
                 let _ = reply.send(Err(full(NAME)));
                 false
             } else {
@@ -117,13 +116,13 @@ impl Recorder {
             }
         };
         if begin {
-            // On its own: it proposes for all who wait, whoever of them leaves.
+            // A separate task proposes, so that a cancelled caller does not affect the other waiters.
             tokio::spawn(propose(Arc::clone(&self.shared)));
         }
         async move { answer.await.unwrap_or_else(|_| Err(crate::mailbox::gone(NAME))) }
     }
 
-    /// What it holds, for tests.
+    /// The current state, for tests.
     #[must_use]
     pub fn observed(&self) -> Observed {
         let batch = self.shared.batch();
@@ -134,13 +133,12 @@ impl Recorder {
 /// Snapshot of a recorder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Observed {
-    /// Intents waiting.
     pub queued: usize,
     /// Whether a proposal is in flight.
     pub in_flight: bool,
 }
 
-/// Proposes batch after batch until nobody waits.
+/// Proposes batches until the queue is empty.
 async fn propose(shared: Arc<Shared>) {
     loop {
         let batch: Vec<Waiting> = {
@@ -166,7 +164,7 @@ async fn propose(shared: Arc<Shared>) {
 
 impl Shared {
     fn batch(&self) -> MutexGuard<'_, Batch> {
-        // Whole after every statement, so also where one panicked.
+        // The batch is consistent after every statement, so poisoning can be ignored.
         self.batch.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -213,7 +211,7 @@ impl Shared {
 }
 
 fn reply(waiting: Waiting, answer: Result<Receipt, Refusal>) {
-    // Who asked may have given up; then nobody waits for this.
+    // The caller may have stopped waiting.
     let _ = waiting.reply.send(answer);
 }
 
@@ -231,8 +229,8 @@ async fn receipt_of(log: &dyn Log, receipt_cache: &ReceiptCache, rebuild: &Rebui
         }
     };
     tokio::pin!(posted);
-    // The state shows an entry before its leaves are durable and its receipts are posted, a moment later. Only what was posted before a
-    // restart has to be rebuilt, which reads the log from its begin.
+    // The state shows an entry shortly before its leaves are durable and its receipts are cached. Waiting is cheaper than rebuilding, which
+    // reads the log from its start and is needed only for receipts from before a restart.
     if let Ok(receipt) = tokio::time::timeout(RECEIPT_TIMEOUT, &mut posted).await {
         return receipt;
     }

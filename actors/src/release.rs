@@ -1,6 +1,8 @@
-//! One task per request that this node coordinates; its deadline is inside.
+//! Coordinator of key requests.
 //!
-//! Owns: carrying out the effects of [`Coordination`]. Never: opens a partial; they are sealed to the client.
+//! Each request runs in a task of its own, with a deadline, and carries out the effects of a [`Coordination`].
+//!
+//! Never: opens a partial; they are sealed to the client.
 //! Source: architecture.md §4, §6; ADR 0031.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,35 +39,27 @@ pub const NAME: &str = "release";
 pub const DEADLINE: Duration = Duration::from_secs(8);
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What every release of a node shares.
+/// The dependencies that all releases of a node share.
 #[derive(Clone)]
 pub struct Coordinator {
-    /// This node's seat.
     pub seat: Seat,
-    /// Applied state.
     pub log: Arc<dyn Log>,
-    /// Other nodes.
     pub peers: Arc<dyn Peers>,
-    /// This node's own holder.
     pub holder: Arc<Holder>,
-    /// Commits intents.
     pub recorder: Recorder,
-    /// Own clock.
     pub now: Now,
-    /// Releases at once.
+    /// Limits concurrent releases.
     pub gate: Gate,
-    /// How long other holders took lately.
     pub hedging_delay: Arc<Mutex<HedgingDelay>>,
-    /// Takes apps into the state that only the authority knows.
     pub adoption: Arc<Adoption>,
 }
 
-/// Who opens the partials.
+/// The party that opens the partials.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Opener {
-    /// The client: this node's partial is sealed to it as any other.
+    /// This node's partial is sealed to the client like any other.
     Client,
-    /// This node: its own partial stays as it is, and has no proof where all outputs are known.
+    /// This node's partial stays unsealed, and needs no proof if all outputs are cached.
     ThisNode { index: NodeIndex, is_known: bool },
 }
 
@@ -79,24 +73,25 @@ impl Opener {
     }
 }
 
-/// What this node needs to combine keys itself.
+/// The inputs of a combination on this node.
 pub(crate) struct Gathered {
-    /// Receipt, and the partials of others.
+    /// The receipt and the peers' partials.
     pub(crate) answer: ReleaseAnswer,
-    /// This node's, if it was among the first.
+    /// This node's partial, if it was among the first `t`.
     pub(crate) own: Option<OwnPartial>,
 }
 
 impl Coordinator {
-    /// Releases for a client: verifies, judges, records, collects `t` sealed partials.
+    /// Serves a client: verifies the evidence, authorizes the request, records the intent and collects `t` sealed partials.
     ///
     /// # Errors
-    /// The refusal, with its explanation; nothing is recorded when this node can tell beforehand.
+    /// The refusal with its explanation. A request that fails this node's precheck is not recorded.
     pub async fn release(&self, ask: Ask, exclude: &[NodeIndex]) -> Result<ReleaseAnswer, Refusal> {
         self.counted(ask, None, Opener::Client, exclude).await.map(|gathered| gathered.answer)
     }
 
-    /// The same for this node, which combines (modes L and E). `index`: its own; `is_known`: whether all outputs are.
+    /// Like [`Self::release`], for keys that this node combines (legacy and env-key mode). `index` is its own index, and `is_known` is true
+    /// if all outputs are cached.
     ///
     /// # Errors
     /// As [`Self::release`].
@@ -141,13 +136,13 @@ impl Coordinator {
         exclude: &[NodeIndex],
     ) -> Result<Gathered, Refusal> {
         let from = opener.from();
-        // Cheap refusal early, with its explanation: no other holder trusts anything of this. This node's own holder is the same judge.
+        // The precheck refuses early and cheaply. It also counts for this node's own holder; every other holder repeats it.
         let is_new = !self.holder.is_cached(&ask, from);
         let identity = self.holder.identify(&ask, from).await?;
         let possessed = self.holder.possessed(&ask, from, signature.as_deref())?;
         let evidence = std::mem::take(&mut ask.evidence);
         let authenticated = self.holder.precheck(Arc::new(ask), from, &identity, possessed).await?;
-        // Judged, so allowed by this node's authority where nobody registered the app: from here on the state knows it.
+        // An unregistered app passes the precheck only with a permit of this node's authority, so it can be adopted now.
         let request = &authenticated.ask().request;
         if request.mode != Mode::Env {
             self.adoption.of(request.app_id, AdoptBasis::Booted).await?;
@@ -181,7 +176,7 @@ impl Coordinator {
             under_way: FuturesUnordered::new(),
             wake_at: BTreeSet::new(),
         };
-        // A task of its own: a client that leaves ends no request that the log may have recorded.
+        // A separate task finishes the request even if the client disconnects, because the log may have recorded it.
         tokio::spawn(release.run(plan)).await.unwrap_or_else(|_| Err(gone(NAME)))
     }
 
@@ -212,18 +207,18 @@ impl Coordinator {
     }
 }
 
-/// What is asked, and of whom.
+/// The fixed data of one request.
 struct Request {
     intent: Intent,
     intent_id: [u8; 32],
-    /// Without its evidence.
+    /// The request without its evidence.
     authenticated: AuthenticatedAsk,
     evidence: Vec<u8>,
-    /// The guest's, where it called this node.
+    /// The guest's signature, if the guest called this node.
     signature: Option<Arc<GuestSignature>>,
-    /// The proof of that signature, once another node needs it.
+    /// The proof of that signature, computed when a peer first needs it.
     shown: OnceLock<Option<Possession>>,
-    /// Whether this node met the evidence with this request: then others hardly know it.
+    /// Whether the evidence was new to this node, and so is probably new to its peers.
     is_new: bool,
     identity: Option<Arc<VerifiedIdentity>>,
     seats: BTreeMap<NodeIndex, Seat>,
@@ -231,34 +226,34 @@ struct Request {
 }
 
 impl Request {
-    /// The request as a holder needs it that has not met its evidence.
+    /// The full request, for a holder that has not cached the evidence.
     fn whole(&self) -> Ask {
         let ask = self.authenticated.ask();
         let shown = || show(self.signature.as_deref()?, ask, self.authenticated.coordinator()).ok();
         Ask { evidence: self.evidence.clone(), possession: self.shown.get_or_init(shown).clone(), ..ask.clone() }
     }
 
-    /// Of the evidence, where the log notes when it first saw it.
+    /// The id under which the log records the first sighting of the evidence.
     fn statement_id(&self) -> Option<[u8; 32]> {
         let identity = self.identity.as_deref().filter(|_| self.intent.mode == Mode::Legacy)?;
         Some(identity.statement_id())
     }
 }
 
-/// One request on its way.
+/// One request in progress.
 struct Release {
     shared: Coordinator,
     request: Arc<Request>,
     own: Option<OwnPartial>,
     started: UnixMillis,
     began: Instant,
-    /// What was begun, each with what it comes to.
+    /// Effects in progress.
     under_way: FuturesUnordered<BoxFuture<'static, Event>>,
-    /// When time is an input.
+    /// The times at which a tick is due.
     wake_at: BTreeSet<UnixMillis>,
 }
 
-/// An input, and what came with it.
+/// An input, with this node's own partial if the input reports one.
 struct Event {
     input: Input,
     own: Option<OwnPartial>,
@@ -295,15 +290,15 @@ impl Release {
         }
     }
 
-    /// The wall clock at the start and what was measured since: a clock that stands still or was set back keeps no request alive.
+    /// The wall clock at the start plus monotonic time, so that a stopped or rewound clock cannot keep a request alive.
     fn now(&self) -> UnixMillis {
         self.started.plus_ms(u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// Waits for what comes first: something begun, or a time.
+    /// Waits for the next completed effect or timer.
     async fn next(&mut self) -> Input {
         let now = self.now();
-        // The deadline is always among them.
+        // The set always contains the deadline.
         let first = self.wake_at.first().copied().unwrap_or(now);
         let wait = Duration::from_millis(first.since(now));
         tokio::select! {
@@ -319,7 +314,7 @@ impl Release {
         }
     }
 
-    /// Begins `effect`; what it comes to at once is an input, an end is the answer.
+    /// Starts `effect` and adds an immediate result to `inputs`. Returns the answer if the effect is final.
     fn carry_out(&mut self, effect: Effect, inputs: &mut Vec<Input>) -> Option<Result<Gathered, Refusal>> {
         match effect {
             Effect::Ask(index) => inputs.extend(self.send_ask(index)),
@@ -356,13 +351,13 @@ impl Release {
     fn send_ask(&self, index: NodeIndex) -> Option<Input> {
         let seat = self.seat(index);
         if seat == self.shared.seat {
-            // Judged here before anything was recorded.
+            // This node has prechecked the request already.
             self.shared.holder.keep(self.request.authenticated.clone(), self.request.identity.clone());
             return Some(Input::AskTaken(index));
         }
         let (request, peers) = (Arc::clone(&self.request), Arc::clone(&self.shared.peers));
         let asked = async move {
-            // A holder that has judged this evidence needs only its hash.
+            // A holder that has verified this evidence needs only its hash.
             let light = request.authenticated.ask();
             let first = if request.is_new { request.whole().encode() } else { light.encode() };
             match peers.post(seat, PATH_PEER_ASK, first, PEER_TIMEOUT).await {
@@ -381,7 +376,7 @@ impl Release {
         None
     }
 
-    /// This node's own partial, which stays here.
+    /// Evaluates the partial that this node keeps for its own combination.
     fn go_own(&self, index: NodeIndex, go: Go, is_known: bool) {
         let (holder, request) = (Arc::clone(&self.shared.holder), Arc::clone(&self.request));
         let evaluated = async move {
@@ -423,7 +418,7 @@ impl Release {
                 Err(refusal) if refusal.code == RefusalCode::CollateralChanged => {}
                 other => return other,
             }
-            // Collateral was pinned between ask and intent: the holder judges again, with the bundle of the row.
+            // New collateral was pinned between ask and intent, so the holder verifies again with the row's bundle.
             if own {
                 holder.ask(request.whole(), request.authenticated.coordinator()).await?;
             } else {

@@ -1,5 +1,7 @@
-//! A holder that lies, for tests of clients that must notice. Owns: whether this process lies.
-//! Never: part of a build without the feature `insecure-rogue`, which release builds refuse. Source: threshold.md §1.3, §10, 5.
+//! Fault injection: a share holder that returns wrong partials.
+//!
+//! Tests use it to show that clients notice. It needs the feature `insecure-rogue`, which release builds refuse.
+//! Source: threshold.md §1.3, §10 item 5.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -7,12 +9,12 @@ use dstack_protocol::release::PartialPlain;
 
 static TWISTS: AtomicBool = AtomicBool::new(false);
 
-/// From now on this process's partials are wrong, or right again.
+/// Switches wrong partials on or off for this process.
 pub fn twist(twists: bool) {
     TWISTS.store(twists, Ordering::SeqCst);
 }
 
-/// The partial that leaves: well formed, sealed like any other, and of another point.
+/// If switched on, makes the partial wrong but leaves it well-formed.
 pub(crate) fn twisted(mut plain: PartialPlain) -> PartialPlain {
     if TWISTS.load(Ordering::SeqCst)
         && let Some(element) = plain.elements.first_mut()

@@ -1,7 +1,9 @@
-//! The only actor that touches a share: evaluates what was cleared, seals the partial.
+//! The actor that holds this node's shares.
 //!
-//! Owns: the shares of the active epoch in locked memory, one of each root, its threads. Never: evaluates without a [`Clearance`],
-//! evaluates a point that came from outside, uses a share of one root for another (each has a type of its own).
+//! It evaluates cleared requests and seals the partials. No other actor uses a share.
+//!
+//! Owns: one share of each root for the active epoch, in locked memory, and the threads that use them.
+//! Never: evaluates without a [`Clearance`], evaluates a point from outside, uses a share for another root (each has its own type).
 //! Source: threshold.md §0 "Roots", §1.2, §2.3.
 
 mod pairs;
@@ -48,14 +50,14 @@ impl Actor for ShareHolder {
     type Context = SyncContext<Self>;
 }
 
-/// A cleared request to evaluate, for whoever holds its one-time key.
+/// Evaluates a cleared request and seals the partial to its one-time key.
 #[derive(Message)]
 #[rtype(result = "Result<Out, Refusal>")]
 struct Evaluate {
     clearance: Clearance,
 }
 
-/// A cleared request of this node itself: modes L and E.
+/// Evaluates a cleared request that this node combines (legacy and env-key mode).
 #[derive(Message)]
 #[rtype(result = "Result<OwnPartial, Refusal>")]
 struct EvaluateOwn {
@@ -63,11 +65,10 @@ struct EvaluateOwn {
     is_known: bool,
 }
 
-/// This node's partial of a request that it combines itself. It leaves the process as little as a share does.
+/// This node's partial for its own combination. Like a share, it never leaves the process.
 pub enum OwnPartial {
-    /// With its proof.
     Proven(PartialPlain),
-    /// For outputs that are known: what comes out of the combination is compared with them.
+    /// No proof is needed, because the combination is compared with cached outputs.
     Unproven(Evaluation),
 }
 
@@ -101,7 +102,7 @@ impl Handler<EvaluateOwn> for ShareHolder {
 }
 
 impl ShareHolder {
-    /// What `clearance` allows, as group elements.
+    /// Hashes the inputs that `clearance` allows to the group.
     fn batch(&mut self, share: &PrfShare, clearance: &Clearance) -> Result<Batch, Refusal> {
         let grant = clearance.grant();
         if share.generation() != grant.generation() {
@@ -140,7 +141,7 @@ fn no_share() -> Refusal {
     Refusal::new(RefusalCode::NotReady, "a share of the active epoch", "none").retry_after(1000)
 }
 
-/// The share holder, for callers.
+/// Handle to the share holder's threads.
 #[derive(Clone)]
 pub struct ShareHolderPool {
     address: Addr<ShareHolder>,
@@ -149,7 +150,7 @@ pub struct ShareHolderPool {
 }
 
 impl ShareHolderPool {
-    /// Starts `threads` threads without any share. Inside an actix system.
+    /// Starts `threads` threads without any share. Must be called inside an actix system.
     #[must_use]
     pub fn start(threads: usize, capacity: usize, cluster_id: ClusterId) -> Self {
         let shares: Slot = Arc::default();
@@ -162,7 +163,7 @@ impl ShareHolderPool {
         Self { address, gate: Gate::new(NAME, capacity), shares }
     }
 
-    /// Takes a share into use; the one of that root before it is wiped with its last use.
+    /// Installs a share. The previous share of that root is wiped after its last use.
     pub fn install(&self, share: impl Into<RootShare>) {
         let share = share.into();
         let mut shares = writing(&self.shares);
@@ -199,7 +200,7 @@ impl ShareHolderPool {
         self.address.send(Evaluate { clearance }).await.map_err(|error| of_mailbox(NAME, error))?
     }
 
-    /// Evaluates a cleared request that this node combines itself. `is_known`: every output is, so that no proof is needed.
+    /// Evaluates a cleared request that this node combines itself. If `is_known`, all outputs are cached and the proof is omitted.
     ///
     /// # Errors
     /// As [`Self::evaluate`].

@@ -1,8 +1,8 @@
-//! Signatures of the roots `ca` and `id`, by `t` holders.
+//! Threshold signing service for the roots `ca` and `id`.
 //!
-//! Owns: the way from a typed object to its signature in the log: ask, runs, proof, row; the cluster's root certificate right after its
-//! root is in force. Never: bytes to be signed from outside; every signer rebuilds them from its own applied state.
-//! Source: threshold.md §5, ADR 0018.
+//! Owns: the steps from a typed object to its signature in the log; the request for the root certificate once root `ca` is in force.
+//! Never: accepts bytes to sign from outside; every signer rebuilds them from its own applied state.
+//! Source: threshold.md §5; ADR 0018.
 //!
 //! ```text
 //! sign(object) ─▶ row in the log? ──yes──▶ done
@@ -51,42 +51,41 @@ use crate::metrics;
 use crate::ports::read;
 
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(8);
-/// Between two looks at whether the root's certificate is there.
+/// Interval between checks for the root certificate.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// See the module text. Cheap to clone.
+/// Handle to the signing service of one node. Cheap to clone.
 #[derive(Clone)]
 pub struct Signing {
     signer: Arc<Signer>,
     setups: Arc<Setups>,
     pair_renewal: Arc<PairRenewal>,
-    /// Counts this node's attempts; with its index in front no two coordinators name the same run.
+    /// Counts this node's attempts. Prefixed with the node's index, the count is unique among coordinators.
     attempts: Arc<AtomicU16>,
-    /// One signature of an object at a time.
+    /// Serializes requests for the same object.
     under_way: Arc<Mutex<HashMap<SignKey, Weak<AsyncMutex<()>>>>>,
 }
 
 impl Signing {
-    /// A signing service over `parts`. `setups`: those that the ceremony actor begins.
+    /// `setups` must be shared with the ceremony actor, which starts them.
     #[must_use]
     pub fn new(parts: Parts, setups: Arc<Setups>) -> Self {
-        // Not from 0: a restarted node does not name the runs of its last process again while others remember them.
+        // Starting from the clock keeps a restarted node from reusing run ids that its peers still remember.
         let start = u16::try_from((parts.now)().0 / 100 % u64::from(u16::MAX)).unwrap_or(0);
         let attempts = Arc::new(AtomicU16::new(start));
         let pair_renewal = PairRenewal::new(parts.clone(), Arc::clone(&setups));
         Self { signer: Signer::new(parts), setups, pair_renewal, attempts, under_way: Arc::default() }
     }
 
-    /// The signature of `object` as the log has it; made now if it has none.
+    /// Returns the signature of `object` from the log, and creates it first if there is none.
     ///
     /// # Errors
-    /// What `apply` said of the ask; [`RefusalCode::NotEnoughPartials`] and others that may be tried again when fewer than `t` holders
-    /// could be brought to sign.
+    /// The refusal of `apply`; [`RefusalCode::NotEnoughPartials`] or another retryable code if fewer than `t` holders signed.
     pub async fn sign(&self, object: SignObject) -> Result<SignedRow, Refusal> {
         self.sign_on(object, Basis::State, &[]).await
     }
 
-    /// As [`Signing::sign`], where the ask rests on something. `claim`: the encoded claim or request that `basis` names.
+    /// Like [`Signing::sign`], with an explicit basis. `claim` is the encoded claim or request that `basis` names.
     ///
     /// # Errors
     /// As [`Signing::sign`].
@@ -103,7 +102,7 @@ impl Signing {
         outcome
     }
 
-    /// As [`Signing::sign`], of an object over a key that this node combined. `request`: that of the release; each signer judges it.
+    /// Like [`Signing::sign`], for a key that this node combined. Each signer verifies `request`, the request of that release.
     ///
     /// # Errors
     /// As [`Signing::sign`].
@@ -114,7 +113,7 @@ impl Signing {
         match known()? {
             (Some(row), false) => Ok(row),
             (Some(row), true) => {
-                // Only one other node ever combined this key: that this one did too pins it. The answer does not depend on it.
+                // Only one other node has combined this key, so this node's confirmation pins it. The answer does not depend on that.
                 let one = self.one_at_a_time(object.key());
                 let _turn = one.lock().await;
                 if known()?.1
@@ -146,7 +145,7 @@ impl Signing {
             return Ok(row);
         }
         let subject = subject?;
-        // What this node refuses for good, no other signs.
+        // If this node's refusal is final, no other node would sign either.
         match self.signer.verify_basis(&subject, claim).await {
             Ok(false) => return Err(missing_basis()),
             Err(refusal) if !refusal.code.retryable() => return Err(refusal),
@@ -156,7 +155,7 @@ impl Signing {
         self.store(object, Signed { ask_pos: pos, key, bytes }).await
     }
 
-    /// Proposes the ask; its leaf.
+    /// Proposes the signature request and returns its position.
     async fn ask(&self, object: &SignObject, basis: Basis) -> Result<u64, Refusal> {
         let parts = self.signer.parts();
         let author = self.signer.index()?;
@@ -172,13 +171,13 @@ impl Signing {
         }
     }
 
-    /// Proposes the signature; the row as applied here.
+    /// Proposes the signature and returns its row once it is applied here.
     async fn store(&self, object: &SignObject, signed: Signed) -> Result<SignedRow, Refusal> {
         let parts = self.signer.parts();
         let answer = parts.log.propose(Command::Signed(signed), PROPOSAL_TIMEOUT).await?;
         let outcome = answer.outcomes.first().ok_or_else(|| Refusal::new(RefusalCode::Internal, "an outcome", "none"))?;
         let refused = RefusalCode::from_number(outcome.code);
-        // Of two coordinators one is the first; the other finds its row.
+        // If another coordinator stored the signature first, its row is used.
         if let Some(code) = refused.filter(|code| !matches!(code, RefusalCode::SignUnknown | RefusalCode::Duplicate)) {
             return Err(Refusal::new(code, "a signature that the log accepts", "rejected"));
         }
@@ -189,7 +188,7 @@ impl Signing {
         })
     }
 
-    /// Answers another node, whose index its connection is attested to.
+    /// Handles a peer's message. `from` is the index that the connection authenticated.
     ///
     /// # Errors
     /// The first rule broken.
@@ -206,13 +205,13 @@ impl Signing {
         }
     }
 
-    /// Whom this node makes no more runs of `root` with, since they cheated.
+    /// Peers that this node excludes from runs of `root` because they cheated.
     #[must_use]
     pub fn expelled(&self, root: RootTag) -> Vec<NodeIndex> {
         self.signer.parts().shares.expelled(root)
     }
 
-    /// Holders with whom this node has no secrets for runs of `root`, since they were lost; they are being made anew.
+    /// Peers whose pairwise secrets for `root` are lost and being renewed.
     #[must_use]
     pub fn pairs_missing(&self, root: RootTag) -> Vec<NodeIndex> {
         self.signer.parts().shares.pairs_missing(root).unwrap_or_default()
@@ -229,12 +228,12 @@ impl Signing {
         root != RootTag::Prf && parts.shares.in_use_of(root).is_some() && pairs
     }
 
-    /// Makes anew the secrets of pairs that are missing, for the life of the node.
+    /// Renews missing pairs. Runs for the life of the node.
     pub async fn keep_pairs(self) {
         self.pair_renewal.keep().await;
     }
 
-    /// Runs under way at this node.
+    /// Number of runs in progress at this node.
     #[must_use]
     pub fn running(&self) -> usize {
         self.signer.running()
@@ -285,7 +284,8 @@ impl Signing {
     }
 }
 
-/// The leaf of an ask that serves as well as an own one. Each claim and each release is an ask of its own: signers judge its evidence.
+/// The position of an equivalent pending request. Requests with different claims or releases are distinct, because signers verify the
+/// evidence of each.
 fn waiting(state: &State, object: &SignObject, basis: Basis) -> Option<u64> {
     let serves = |ask: &&AskRow| ask.object == *object && ask.basis == basis;
     state.signatures.get(&object.key())?.open.values().find(serves).map(|ask| ask.pos)

@@ -1,7 +1,8 @@
-//! How the TCBs stand of those that were judged here: apps under their policies, nodes under the node's own rule.
+//! Warnings about apps and nodes whose TCB is accepted but not current.
 //!
-//! Owns: the last standing of each, bounded; saying once in the log when one changes. Never: judges. Source: docs/attestation.md,
-//! "TCB policy": warn, grace, refuse.
+//! Owns: a bounded table of the latest results, and one log line for each change.
+//! Never: decides whether a TCB is accepted.
+//! Source: docs/attestation.md, "TCB policy".
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,17 +10,15 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use dstack_attest::TcbAcceptance;
 use dstack_protocol::{AppId, Seat, UnixMillis};
 
-/// Apps remembered at most.
 const APPS_MAX: usize = 4096;
-/// Standings are forgotten this long after they were last seen: a session's evidence is judged again within an hour.
+/// A warning expires this long after it was last seen. The evidence of a live session is verified again within an hour.
 const SEEN_MS_MAX: u64 = 2 * 3_600_000;
 
-/// Who was judged.
+/// The app or node that a warning is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
-    /// An app: the worst of its instances since the last change.
+    /// An app, represented by its worst instance.
     App(AppId),
-    /// A node.
     Node(Seat),
 }
 
@@ -29,22 +28,20 @@ struct Warning {
     at: UnixMillis,
 }
 
-/// See the module text.
+/// The current warnings of one node.
 #[derive(Debug, Default)]
 pub struct TcbWarnings(Mutex<BTreeMap<Subject, Warning>>);
 
-/// How many stand in one way, of apps and of nodes.
+/// The numbers of apps and of nodes with one kind of warning.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Apps.
     pub apps: u32,
-    /// Nodes.
     pub nodes: u32,
 }
 
 impl TcbWarnings {
-    /// Notes what was judged at `now`. What is current is not kept, and a worse standing stays until it was not seen for two hours:
-    /// an app has many instances.
+    /// Records a result at `now`. A current TCB is not stored. A worse result stays until it was not seen for two hours, because an app has
+    /// many instances.
     pub fn note(&self, subject: Subject, acceptance: TcbAcceptance, now: UnixMillis) {
         if acceptance == TcbAcceptance::Current {
             return;
@@ -69,13 +66,13 @@ impl TcbWarnings {
         }
     }
 
-    /// Those that are not current, in order.
+    /// All warnings, ordered by subject.
     pub fn listed(&self, now: UnixMillis) -> Vec<(Subject, TcbAcceptance)> {
         let seen = self.seen(now);
         seen.iter().map(|(subject, seen)| (*subject, seen.acceptance)).collect()
     }
 
-    /// How many stand as `acceptance` is named.
+    /// Counts the warnings whose kind has the name `acceptance`.
     pub fn count(&self, acceptance: &str, now: UnixMillis) -> Counts {
         let mut counts = Counts::default();
         for (subject, _) in self.seen(now).iter().filter(|(_, seen)| seen.acceptance.name() == acceptance) {

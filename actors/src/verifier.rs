@@ -1,6 +1,9 @@
-//! The pool that judges evidence: CPU bound, on its own threads, bounded, refusing early.
+//! Thread pool for evidence verification.
 //!
-//! Owns: the threads and their gate. Never: keeps a verdict (the judge's cache does), decides policy. Source: architecture.md §6.
+//! Verification is CPU-bound, so it has its own threads and a bounded queue that refuses early.
+//!
+//! Never: caches a result (the verification function does), decides policy.
+//! Source: architecture.md §6.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -25,7 +28,6 @@ impl Actor for Verifier {
     type Context = SyncContext<Self>;
 }
 
-/// Evidence to judge.
 #[derive(Message)]
 #[rtype(result = "Result<Arc<VerifiedIdentity>, Refusal>")]
 struct Verify {
@@ -44,7 +46,7 @@ impl Handler<Verify> for Verifier {
     }
 }
 
-/// The pool, for callers.
+/// Handle to the pool.
 #[derive(Clone)]
 pub struct VerifierPool {
     address: Addr<Verifier>,
@@ -52,7 +54,7 @@ pub struct VerifierPool {
 }
 
 impl VerifierPool {
-    /// Starts `threads` threads with room for `capacity` pieces of evidence, waiting ones included. Inside an actix system.
+    /// Starts `threads` threads with room for `capacity` jobs, including queued ones. Must be called inside an actix system.
     #[must_use]
     pub fn start(threads: usize, capacity: usize, verify_evidence: VerifyEvidence, now: Now) -> Self {
         let address =
@@ -60,16 +62,16 @@ impl VerifierPool {
         Self { address, gate: Gate::new(NAME, capacity) }
     }
 
-    /// Judges evidence with the collateral bundle of that id.
+    /// Verifies evidence with the collateral bundle of that id.
     ///
     /// # Errors
-    /// The judge's refusal, or [`dstack_protocol::RefusalCode::Overloaded`] at once.
+    /// The reason why verification failed, or [`dstack_protocol::RefusalCode::Overloaded`] at once if the pool is full.
     pub async fn verify(&self, evidence: Arc<[u8]>, collateral_id: [u8; 32]) -> Result<Arc<VerifiedIdentity>, Refusal> {
         let _place = self.gate.enter()?;
         self.address.send(Verify { evidence, collateral_id }).await.map_err(|error| of_mailbox(NAME, error))?
     }
 
-    /// Places that are free.
+    /// The remaining capacity.
     #[must_use]
     pub fn free(&self) -> usize {
         self.gate.free()

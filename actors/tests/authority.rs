@@ -1,4 +1,6 @@
-//! Policies that ask the webhook authority: each node asks its own, for itself, and without its yes there is no partial.
+//! Tests of policies that require the webhook authority.
+//!
+//! Each node queries its own authority and gives no partial without its approval.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +33,7 @@ const IMAGE: [u8; 32] = [0x1a; 32];
 
 struct World {
     cluster: Cluster,
-    /// One authority a node, in the order of the nodes.
+    /// One authority for each node, in the order of the nodes.
     authorities: Vec<AuthSimple>,
     nodes: Vec<Node>,
     guest: Client,
@@ -48,12 +50,12 @@ fn identity(cluster: &Cluster, evidence: &[u8]) -> Arc<VerifiedIdentity> {
     (cluster.judge())(evidence, &collateral_id, cluster.log_time()).unwrap()
 }
 
-/// The image by the boot registers of every emulated guest.
+/// Maps the boot registers of the emulated guests to their image.
 fn known_images() -> OsImages {
     BTreeMap::from([(guest_image(), IMAGE)])
 }
 
-/// Any compose hash and any OS image that the authority allows, all that mode L and `SignCert` ask for.
+/// A policy that leaves compose hash and OS image to the authority, and allows all keys of legacy mode and `SignCert`.
 fn asking() -> AppPolicy {
     let (any_os_image, os_images, compose_hashes) = (true, vec![], vec![]);
     let mut policy = AppPolicy { ask_authority: true, any_os_image, os_images, compose_hashes, ..Cluster::legacy_policy() };
@@ -70,7 +72,7 @@ impl World {
         Self::of(|cluster| Client::legacy(cluster, "guest"), &known_images())
     }
 
-    /// The same with another guest, and nodes whose operators know these images.
+    /// Like `new`, with another guest and with nodes that are configured with `images`.
     fn of(guest: impl FnOnce(&Cluster) -> Client, images: &OsImages) -> Self {
         let cluster = Cluster::new(3, 0);
         let shares = cluster.dkg();
@@ -133,7 +135,7 @@ impl World {
         seats.iter().for_each(|seat| self.authorities[usize::from(*seat) - 1].change(|lists| lists.apps.clear()));
     }
 
-    /// Past every lease.
+    /// Advances the clocks until every lease has expired.
     fn past_the_lease(&self) {
         let later = self.nodes[0].now.get().plus_ms(u64::try_from(LEASE.as_millis()).unwrap());
         self.nodes.iter().for_each(|node| node.now.set(later));
@@ -151,14 +153,14 @@ fn approval_by_the_coordinators_authority_alone_releases_nothing() {
         assert_eq!(body["appId"], w.info.app_id.as_str());
         assert_eq!(body["mrAggregated"], w.info.mr_aggregated.as_str());
 
-        // The coordinator's authority says yes to anything; the others' do not know the app.
+        // The coordinator's authority allows everything; the other authorities do not know the app.
         let w = World::registered();
         w.forget_app(&[2, 3]);
         let refusal = w.served(w.disk()).await.unwrap_err();
         assert_eq!((refusal.code, refusal.got.as_str()), (RefusalCode::AuthorityDenied, "app not registered"));
         assert_eq!(w.asked(), [1, 1, 1]);
 
-        // Its own says no: nothing is recorded, nobody else is troubled.
+        // The coordinator's authority denies: nothing is recorded and no peer is contacted.
         let w = World::registered();
         w.forget_app(&[1]);
         let size = w.cluster.log.read(|state| state.size);
@@ -214,7 +216,7 @@ fn within_its_lease_a_yes_needs_nobody_and_after_it_silence_is_a_no() {
         assert_eq!(w.code().await, None, "back");
         assert_eq!(w.nodes[0].holder.authority().unwrap().health().failed, None);
 
-        // What is taken back ends with the lease, not before.
+        // A withdrawn approval lasts until its lease ends.
         w.forget_app(&[1, 2, 3]);
         assert_eq!(w.code().await, None);
         w.past_the_lease();
@@ -234,7 +236,7 @@ fn a_lease_in_use_is_renewed_beside_the_request_that_finds_it_old() {
         w.nodes.iter().for_each(|node| node.now.set(old));
         assert_eq!(w.code().await, None);
         dstack_test_cluster::until("the renewal", || (w.asked()[0] > asked).then_some(())).await;
-        // Renewed, it outlives what the first answer gave; and a no at a renewal ends it before its time.
+        // A renewal extends the lease, and a denial at a renewal ends it early.
         let over = w.nodes[0].now.get().plus_ms(7_900);
         w.nodes.iter().for_each(|node| node.now.set(over));
         w.forget_app(&[1]);
@@ -265,7 +267,7 @@ fn an_unregistered_app_is_adopted_once_the_authority_allows_it() {
         assert!(keys[0].bytes.expose(|first| again[0].bytes.expose(|second| first == second)));
         assert_eq!(known(&w).unwrap().adopted, row.adopted, "once");
 
-        // The operators end it at once, whatever is leased.
+        // A revocation by the operators takes effect at once, despite any lease.
         assert_eq!(w.cluster.govern(ActionKind::Revoke, Object::Delegation, vec![]), None);
         assert_eq!(w.code().await, Some(RefusalCode::DelegationRevoked));
         assert_eq!(w.cluster.govern(ActionKind::SetAppPolicy, Object::App(APP), asking().encode()), None);
@@ -289,17 +291,17 @@ fn a_certificate_request_is_authorized_by_the_guests_boot_state() {
 #[test]
 fn the_os_image_comes_from_boot_registers_and_never_from_the_guest() {
     run(async {
-        // A guest measures what its KMS told it, or what it likes: an OS of anybody's make can say that it is the allowed one.
+        // A guest can measure any image hash, so any OS can claim to be the allowed one.
         let measuring =
             |payload: &'static [u8]| move |cluster: &Cluster| Client::legacy_after(cluster, "guest", &[("os-image-hash", payload)]);
         let liar = World::of(measuring(&IMAGE), &OsImages::new()).with_policy();
         let refusal = liar.served(liar.disk()).await.unwrap_err();
         assert_eq!((refusal.code, refusal.got.as_str()), (RefusalCode::AuthorityDenied, "OS image is not allowed"));
         assert_eq!(liar.authorities[0].asked()[0]["osImageHash"], "");
-        // One that lists the empty hash would take any OS; the holders do not.
+        // An authority that lists the empty hash would accept any OS, but the holders do not.
         liar.authorities.iter().for_each(|server| server.change(|lists| _ = lists.os_images.insert(String::new())));
         assert_eq!(liar.code().await, Some(RefusalCode::OsImageUnknown));
-        // What it says matters as little where its registers are known; upstream's guests measure nothing where they were told nothing.
+        // The claim is also ignored if the registers are known. Upstream guests measure nothing if their KMS sent no hash.
         for payload in [&b""[..], &[9; 32], &[9; 31]] {
             let w = World::of(measuring(payload), &known_images()).with_policy();
             assert_eq!(w.code().await, None, "{payload:?}");
@@ -336,7 +338,7 @@ fn requests_about_a_guest_that_come_while_it_is_asked_about_share_the_answer() {
         let of_certificates = ReleaseRequest { mode: Mode::Legacy, ..of_certificates };
         let came = |wanted: usize| dstack_test_cluster::until("the question", move || (server.came() == wanted).then_some(()));
 
-        // Twenty at once, of which the first gives up; and one about the guest as it booted, which is another question.
+        // Twenty concurrent requests share a query, although the first gives up. The guest's boot state needs a second query.
         server.hold(true);
         let mut all: Vec<_> = (0..20).map(|_| Box::pin(own.permit(&request, &identity))).collect();
         let mut other = Box::pin(own.permit(&of_certificates, &identity));
@@ -352,7 +354,7 @@ fn requests_about_a_guest_that_come_while_it_is_asked_about_share_the_answer() {
         own.permit(&request, &identity).await.unwrap();
         assert_eq!(server.came(), 2, "a lease");
 
-        // A fault is shared as well, and kept for nobody who comes later; so is a no.
+        // Errors and denials are shared too, but are not cached for later requests.
         w.past_the_lease();
         for (status, code) in [(Some(500), RefusalCode::AuthorityUnavailable), (None, RefusalCode::AuthorityDenied)] {
             let before = server.came();

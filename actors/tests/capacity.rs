@@ -1,4 +1,6 @@
-//! Pools under more than they hold: refused at once with a hint, served again when there is room.
+//! Tests of overloaded pools.
+//!
+//! A full pool refuses at once with a retry hint, and serves again when it has room.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,7 +20,7 @@ use dstack_test_cluster::cluster::{Cluster, copy};
 use dstack_test_cluster::{run, until};
 use dstack_threshold::share::ShareId;
 
-/// A door in front of a judge.
+/// Blocks verification until the test opens it.
 #[derive(Default)]
 struct Latch {
     open: Mutex<bool>,
@@ -118,7 +120,7 @@ fn a_full_share_holder_refuses_early_and_recovers() {
 
         pool.install(copy(&shares[0]));
         assert_eq!(pool.in_use(), Some(ShareId { index: NodeIndex(1), generation: Generation(0), epoch: Epoch(1) }));
-        // Both are polled before either can end; the pool has one place.
+        // Both are polled before either can finish, and the pool's capacity is one.
         let (served, refused) = futures::join!(pool.evaluate(first), pool.evaluate(second));
         overloaded(refused);
         let plain = open(&request, &recipient, &served.unwrap()).expect("sealed to the client");

@@ -1,4 +1,4 @@
-//! Key generation by three ceremony actors over one log: completed, interrupted by a restart, spoiled by false evidence.
+//! Tests of key generation by three ceremony actors over one log.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::sync::Arc;
@@ -28,7 +28,7 @@ async fn stage(cluster: &Cluster, attempt: u32, wanted: Stage) {
     .await;
 }
 
-/// Log time passes the end of the round.
+/// Advances log time past the end of the round.
 fn time_passes(cluster: &Cluster) {
     assert_eq!(cluster.beacon(cluster.log_time().plus_ms(CEREMONY_ROUND_MS_MAX + 1)), None);
 }

@@ -1,4 +1,4 @@
-//! A holder against everything that a coordinator or a client may get wrong: no partial without its own judgement.
+//! Tests of a share holder against faulty coordinators and clients.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::sync::Arc;
@@ -43,7 +43,7 @@ impl World {
         Go { intent_id: intent.id(), pos: outcome.pos }
     }
 
-    /// Asks, commits; what is left is `go`.
+    /// Sends `ask` and commits the intent; returns the `go`.
     async fn asked(&self) -> Go {
         let (request, _) = self.request();
         self.holder().ask(self.client.ask(&request), NodeIndex(0)).await.unwrap();
@@ -123,13 +123,13 @@ fn evidence_of_another_session_is_refused() {
     run(async {
         let w = World::new();
         let stranger = Client::new(&w.cluster, "stranger");
-        // Another's evidence under an own key: its report data binds another key.
+        // The attacker uses the victim's evidence with its own key, which the report data does not bind.
         let (mut request, _) = w.request();
         request.evidence_hash = dstack_protocol::binding::evidence_hash(&stranger.evidence);
         let mut ask = w.client.ask(&request);
         ask.evidence = stranger.evidence.clone();
         assert_eq!(w.refused_ask(ask).await, RefusalCode::SessionMismatch);
-        // Another's evidence and key, own signature.
+        // The attacker uses the victim's evidence and public key, but signs with its own key.
         let mut ask = w.client.ask(&request);
         ask.evidence = stranger.evidence.clone();
         ask.spki = stranger.spki.clone();
@@ -139,7 +139,7 @@ fn evidence_of_another_session_is_refused() {
         let mut ask = w.client.ask(&request);
         ask.evidence = stranger.evidence;
         assert_eq!(w.refused_ask(ask).await, RefusalCode::EvidenceHash);
-        // A session that began at another beacon than the evidence says.
+        // The session names another beacon than the evidence commits to.
         assert_eq!(w.cluster.beacon(w.cluster.born.plus_ms(1000)), None);
         let mut ask = w.client.ask(&w.request().0);
         ask.session_pos = w.cluster.latest_beacon().0;
@@ -262,7 +262,7 @@ fn a_stale_row_is_refused_by_log_time_and_by_the_own_clock() {
         assert_eq!(w.refused_go(go).await.code, RefusalCode::IntentTooOld);
         w.node.now.set(born.plus_ms(240_000));
         assert!(w.holder().go(go).await.is_ok());
-        // The log forgets the row with its time.
+        // The row expires with log time.
         assert_eq!(w.cluster.beacon(born.plus_ms(240_001)), None);
         w.node.now.set(born.plus_ms(200_000));
         assert_eq!(w.refused_go(go).await.code, RefusalCode::IntentUnknown);

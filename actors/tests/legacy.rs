@@ -1,4 +1,6 @@
-//! Mode L: the node that terminates a guest's TLS is its own client, and its peers believe it nothing.
+//! Tests of legacy mode.
+//!
+//! The node that terminates a guest's TLS acts as its own client, and its peers verify everything that it sends.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::sync::Arc;
@@ -59,12 +61,12 @@ impl World {
         Wanted::Legacy { evidence: guest.evidence.clone(), spki: guest.spki.clone(), signature: Arc::new(guest.handshake()) }
     }
 
-    /// For a certificate.
+    /// The guest authenticates by a certificate request.
     fn wanted_by_request(&self, guest: &Client) -> Wanted {
         Wanted::Legacy { evidence: guest.evidence.clone(), spki: guest.spki.clone(), signature: Arc::new(guest.certificate_request()) }
     }
 
-    /// Served by that node, over those peers.
+    /// Combines the keys at the node of `seat`, which reaches the others through `peers`.
     async fn served(&self, seat: u16, peers: Arc<dyn Peers>) -> Result<Vec<ServedKey>, Refusal> {
         let combine = self.nodes[usize::from(seat) - 1].combine(&self.cluster, peers);
         combine.keys(self.wanted(&self.guest), Generation(0), APP, self.key_requests()).await.map(|served| served.keys)
@@ -82,7 +84,7 @@ impl World {
         self.commit_over(intent, statement(&self.guest.evidence))
     }
 
-    /// Records an intent as a node that tells the log of that statement.
+    /// Records an intent with the given statement id.
     fn commit_over(&self, intent: &Intent, statement_id: [u8; 32]) -> Result<Go, (RefusalCode, u32)> {
         let outcome = self.cluster.log.apply(&self.cluster.recorded(intent, Some(statement_id))).outcomes[0];
         match RefusalCode::from_number(outcome.code) {
@@ -91,7 +93,7 @@ impl World {
         }
     }
 
-    /// What node 2's holder says to an ask of that node, which this guest called.
+    /// The refusal of node 2's holder, if any, for a request of node `from`, which the guest called.
     async fn asked(&self, ask: Ask, from: u16) -> Option<RefusalCode> {
         self.asked_for(&self.guest, ask, from).await
     }
@@ -112,7 +114,7 @@ fn bytes(keys: &[ServedKey]) -> Vec<(KeyClass, [u8; 32])> {
 
 const ME: NodeIndex = NodeIndex(1);
 
-/// The same evidence, written in another way: the encoding and the VmConfig are nobody's signature.
+/// Re-encodes the evidence. No signature covers its encoding or the VmConfig.
 fn rewritten(evidence: &[u8], config: &str) -> Vec<u8> {
     let mut attestation = Attestation::decode(evidence).unwrap();
     attestation.config = config.to_owned();
@@ -154,7 +156,7 @@ fn a_silent_peer_costs_one_delay_and_a_liar_is_replaced() {
         assert!(began.elapsed() < HEDGE_AFTER_FIRST + Duration::from_secs(2));
         assert_eq!(w.cluster.log.size(), size + 2);
 
-        // Sealed well, proven well, for a key of its own; and bytes that do not open at all.
+        // One partial has a valid proof for a wrong key; another does not decrypt.
         let liar = Node::start(&w.cluster, 2, renamed(&w.shares[2], NodeIndex(2)));
         let noise = Out { index: NodeIndex(2), epoch: Epoch(1), kem: [1; 32], ct: vec![2; 64] };
         for manner in [Manner::Honest(Arc::clone(&liar.holder)), Manner::Says(noise.encode())] {
@@ -179,7 +181,7 @@ fn known_outputs_are_compared_and_a_liar_is_named_one_round_later() {
         let mut combine = w.nodes[0].combine(&w.cluster, InProcess::new(w.peers(&[])));
         let served = async |combine: &Combine| combine.keys(w.wanted(&w.guest), Generation(0), APP, w.key_requests()).await.unwrap().keys;
         let first = bytes(&served(&combine).await);
-        // Known now; each time an intent of its own, and the holder that answers changes.
+        // The outputs are cached now. Each request has its own intent, and another holder answers.
         for near in [2, 3] {
             let size = w.cluster.log.size();
             let far = Manner::Behind(Arc::clone(&w.nodes[usize::from(4 - near)].holder), Seat(near));
@@ -189,7 +191,7 @@ fn known_outputs_are_compared_and_a_liar_is_named_one_round_later() {
             assert_eq!(w.cluster.log.size(), size + 2, "the intent, behind this node's word");
             assert!(peers.reached(PATH_PEER_GO).contains(&Seat(near)));
         }
-        // Whoever lies is asked once without and once with proofs, then another in its place.
+        // A faulty holder is asked once without and once with proofs, and is then replaced.
         let liar = Node::start(&w.cluster, 2, renamed(&w.shares[2], NodeIndex(2)));
         let noise = Out { index: NodeIndex(2), epoch: Epoch(1), kem: [1; 32], ct: vec![2; 64] };
         for manner in [Manner::Honest(Arc::clone(&liar.holder)), Manner::Says(noise.encode())] {
@@ -201,10 +203,10 @@ fn known_outputs_are_compared_and_a_liar_is_named_one_round_later() {
             assert_eq!(w.cluster.log.size(), size + 2, "the same request: recorded once");
             let sent_go = peers.reached(PATH_PEER_GO);
             let to = |seat| sent_go.iter().filter(|reached| **reached == Seat(seat)).count();
-            // Twice or more, but where the machine was so busy that seat 3 had answered before it was asked again.
+            // It is usually asked twice, but on a busy machine seat 3 may answer first.
             assert!(to(2) >= 1 && to(3) >= 1, "{sent_go:?}");
         }
-        // A key that is not known is proven: this node cannot tell it from memory.
+        // An output that is not cached needs proofs.
         let key_requests = vec![KeyRequest::new(KeyClass::P256, vec![]).unwrap()];
         combine.coordinator = w.nodes[0].coordinator(InProcess::new(w.peers(&[])), 8);
         let other = combine.keys(w.wanted_by_request(&w.guest), Generation(0), APP, key_requests).await.unwrap().keys;
@@ -219,7 +221,7 @@ fn a_peer_answers_the_node_that_the_intent_names_and_no_other() {
         let ask = w.ask();
         assert_eq!(w.asked(ask.clone(), 1).await, None);
         let intent = ask.request.intent(ME);
-        // Each field of the intent changed: its id is not that of what was asked.
+        // A change of any field gives an intent id that does not match the request.
         let mut other = vec![intent.clone(); 6];
         other[0].key_requests.pop();
         other[1].evidence_hash[0] ^= 1;
@@ -241,7 +243,7 @@ fn a_peer_answers_the_node_that_the_intent_names_and_no_other() {
         assert_eq!(fresh.asked(ask.clone(), 3).await, None);
         let go = fresh.commit(&ask.request.intent(ME)).unwrap();
         assert_eq!(fresh.gone(go).await, Some(RefusalCode::IntentUnknown));
-        // A client cannot ask in a mode of nodes, and a request of this mode has no session.
+        // A client cannot use a mode that is meant for nodes, and a legacy-mode request has no session.
         assert_eq!(fresh.asked(ask.clone(), 0).await, Some(RefusalCode::NotTheCoordinator));
         assert_eq!(fresh.asked(Ask { sig: [1; 64], ..ask.clone() }, 1).await, Some(RefusalCode::BadSignature));
         assert_eq!(fresh.asked(Ask { session_pos: 3, ..ask }, 1).await, Some(RefusalCode::BadSignature));
@@ -274,7 +276,7 @@ fn evidence_counts_for_its_tls_key_its_app_and_its_instance() {
         assert_eq!(w.asked(ask.clone(), 1).await, Some(RefusalCode::AppUnknown));
         assert_eq!(w.cluster.govern(ActionKind::SetAppPolicy, Object::App(AppId([3; 20])), Cluster::legacy_policy().encode()), None);
         assert_eq!(w.asked(ask, 1).await, Some(RefusalCode::AppIdMismatch));
-        // Evidence of a session in mode C, and of this mode in a session.
+        // Client-mode evidence is refused in legacy mode, and the reverse.
         let (request, _) = w.guest.request(&w.cluster, w.key_requests());
         assert_eq!(w.asked(w.guest.ask(&request), 1).await, Some(RefusalCode::SessionMismatch));
     });
@@ -322,11 +324,11 @@ fn evidence_is_taken_for_a_day_after_the_log_first_saw_it() {
         at(w.cluster.born.plus_ms(DAY_MS + 1));
         let refusal = w.served(1, InProcess::new(w.peers(&[]))).await.unwrap_err();
         assert_eq!(refusal.code, RefusalCode::EvidenceSeen);
-        // A serving node that does not look is refused by the log and by its peers.
+        // If the serving node skips the check, the log and its peers refuse.
         let ask = w.ask();
         assert_eq!(w.commit(&ask.request.intent(ME)), Err((RefusalCode::EvidenceSeen, 0)));
         assert_eq!(w.asked(ask, 1).await, Some(RefusalCode::EvidenceSeen));
-        // Whoever has stolen it with its key writes it in ever new ways: it is the old evidence.
+        // A thief of evidence and key cannot make the evidence new by re-encoding it.
         let mut w = w;
         let original = w.guest.evidence.clone();
         for config in ["", "{}", "{ }"] {

@@ -1,4 +1,4 @@
-//! The recorder over the real state machine: group commit, duplicates, bounds, unknown outcomes.
+//! Tests of the recorder over the real state machine.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::sync::Arc;
@@ -34,7 +34,7 @@ fn intent(cluster: &Cluster, nonce: u32) -> Intent {
     }
 }
 
-/// Waits until so many intents wait beside a proposal in flight.
+/// Waits until `wanted` intents are queued behind a proposal in flight.
 async fn queued(recorder: &Recorder, wanted: usize) {
     while recorder.observed() != (Observed { queued: wanted, in_flight: true }) {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -112,7 +112,7 @@ fn a_full_queue_refuses_early_and_recovers() {
         queued(&recorder, 0).await;
         all.extend((1..flood).map(|nonce| recorder.record(intent(&cluster, nonce), None)));
         assert_eq!(recorder.observed().queued, QUEUE_MAX);
-        // Refused at once, although nothing moves.
+        // The refusal is immediate, although the log is stalled.
         let refusal = recorder.record(intent(&cluster, 1_000_000), None).await.unwrap_err();
         assert_eq!((refusal.code, refusal.retry_after_ms), (RefusalCode::Overloaded, FULL_RETRY_MS));
         cluster.log.open();
@@ -203,7 +203,7 @@ fn what_this_node_combines_is_recorded_under_its_signature() {
         let of_node = |nonce: u32, node: u16| Intent { mode: Mode::Legacy, coordinator: NodeIndex(node), ..intent(&cluster, nonce) };
         let mut all = vec![recorder.record(intent(&cluster, 0), None)];
         queued(&recorder, 0).await;
-        // One batch: clients' and its own, and one in another's name, which its key cannot speak for.
+        // The batch has intents of clients, of this node, and one in the name of another node, for which its key cannot sign.
         let waiting = [intent(&cluster, 1), of_node(2, 1), of_node(3, 2), of_node(4, 1)];
         all.extend(waiting.iter().map(|intent| recorder.record(intent.clone(), None)));
         cluster.log.open();

@@ -1,5 +1,7 @@
-//! A TCB recovery, from the app's side: new collateral says that its machine is out of date. It goes on, marked, until the grace of
-//! its policy ends in log time, and is refused after it.
+//! Tests of a TCB recovery as an app experiences it.
+//!
+//! New collateral marks the app's machine as out of date. The app is served with a warning until the grace period of its policy ends in log
+//! time.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::sync::Arc;
@@ -21,7 +23,7 @@ use dstack_testkit::tdx::{CollateralSpec, bundle_json};
 
 const DAY_S: u64 = 86_400;
 
-/// Pins the collateral after a recovery of `recovery_s` and judges with it; policies decide about the status, as on a node.
+/// Pins the collateral of a recovery at `recovery_s` and returns a verifier over it. As on a node, policies decide on the TCB status.
 fn verifier_after_recovery(cluster: &Cluster, recovery_s: u64) -> VerifyEvidence {
     let roots = TrustRoots::none().with_software_root(cluster.roots.tdx_root_der()).unwrap();
     let spec = CollateralSpec::new(cluster.roots.validity()).recovered(recovery_s, "SOFTWARE-SA-00009");
@@ -63,7 +65,7 @@ fn an_app_goes_on_until_its_grace_ends() {
         let policy = AppPolicy { tcb: rules, ..Cluster::policy() };
         assert_eq!(cluster.govern(ActionKind::SetAppPolicy, Object::App(APP), policy.encode()), None);
 
-        // Within the grace: served, and marked.
+        // Within the grace period the app is served with a warning.
         ask(&client).await.unwrap();
         let listed = node.tcb_warnings.listed(node.now.get());
         assert_eq!(listed, [(Subject::App(APP), TcbAcceptance::Grace { until })]);
@@ -108,7 +110,7 @@ fn a_holder_verifies_with_the_collateral_of_the_row() {
             Go { intent_id: intent.id(), pos }
         };
 
-        // Judged before the pin, recorded after it: no partial on a verdict under the old bundle.
+        // The evidence is verified before the pin and the intent recorded after it. The old result yields no partial.
         let (request, _) = client.request(&cluster, client.key_requests());
         let ask = client.ask(&request);
         assert_eq!(node.holder.identify(&ask, NodeIndex(0)).await.unwrap().unwrap().collateral_id(), &first_id);
@@ -120,7 +122,7 @@ fn a_holder_verifies_with_the_collateral_of_the_row() {
         let refused = node.holder.go(go).await.map(drop).unwrap_err();
         assert_eq!(refused.code, RefusalCode::CollateralChanged);
 
-        // Its hash alone is not enough any more; with the evidence it is judged under the row's bundle.
+        // The hash alone no longer suffices. The full evidence is verified with the row's bundle.
         let mut light = ask.clone();
         light.evidence.clear();
         assert_eq!(node.holder.ask(light, NodeIndex(0)).await.unwrap_err().code, RefusalCode::NeedEvidence);
@@ -128,7 +130,7 @@ fn a_holder_verifies_with_the_collateral_of_the_row() {
         assert_eq!(node.holder.identify(&ask, NodeIndex(0)).await.unwrap().unwrap().collateral_id(), &second_id);
         node.holder.go(go).await.map(drop).unwrap();
 
-        // An intent that was recorded before the pin is still judged with the bundle of its row.
+        // An intent that was recorded before the pin is still verified with the bundle of its row.
         let early_ask = client.ask(&early);
         node.holder.ask(early_ask.clone(), NodeIndex(0)).await.unwrap();
         assert_eq!(node.holder.identify(&early_ask, NodeIndex(0)).await.unwrap().unwrap().collateral_id(), &first_id);

@@ -1,4 +1,4 @@
-//! A whole release over holders in one process: some silent, some refusing, some lying; the client combines what it gets.
+//! Tests of whole releases with silent, refusing and malicious holders.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::sync::Arc;
@@ -35,7 +35,7 @@ impl World {
         Self { cluster, shares, nodes, client }
     }
 
-    /// The other nodes as node 1 sees them, the named ones with other manners.
+    /// The peers of node 1. `others` overrides the behaviour of the given seats.
     fn peers(&self, others: &[(u16, Manner)]) -> Vec<(u16, Manner)> {
         let honest = self.nodes.iter().skip(1).map(|node| (node.seat.0, Manner::Honest(Arc::clone(&node.holder))));
         let changed = |seat: u16| others.iter().find(|(other, _)| *other == seat).map(|(_, manner)| manner.clone());
@@ -140,7 +140,7 @@ fn evidence_is_sent_only_to_holders_that_do_not_know_it() {
         let second = InProcess::new(w.peers(&[]));
         w.release(second.clone(), &[1]).await.unwrap();
         assert_eq!((long(&second), second.reached(PATH_PEER_ASK).len()), (0, 2), "the hash is enough");
-        // One of them was restarted, and says so.
+        // One holder was restarted and reports that it lost the request.
         let restarted = Node::start(&w.cluster, 2, copy(&w.shares[1]));
         let third = InProcess::new(w.peers(&[(2, Manner::Honest(Arc::clone(&restarted.holder)))]));
         w.release(third.clone(), &[1]).await.unwrap();
@@ -167,7 +167,7 @@ fn a_silent_holder_costs_one_delay() {
     run(async {
         let w = World::new(3);
         let silent = [(2, Manner::Silent)];
-        // Seat 2 is the nearest as far as anybody measured; it takes nothing and says nothing.
+        // Seat 2 has the lowest measured latency, but never answers.
         let peers = InProcess::measured(w.peers(&silent), &[(2, 1), (3, 5)]);
         let began = Instant::now();
         w.release(peers.clone(), &[]).await.unwrap();
@@ -216,7 +216,7 @@ fn a_wrong_partial_is_named_and_dropped_and_the_keys_are_served() {
     run(async {
         let w = World::new(3);
         let (request, recipient) = w.client.request(&w.cluster, w.client.key_requests());
-        // Seat 2 evaluates under a share of its own making: sealed well, proven well for the wrong key.
+        // Seat 2 evaluates with a wrong share, so its proof is valid for the wrong key.
         let liar = Node::start(&w.cluster, 2, renamed(&w.shares[2], NodeIndex(2)));
         let manners = [(2, Manner::Honest(Arc::clone(&liar.holder)))];
         let coordinator = w.nodes[0].coordinator(InProcess::measured(w.peers(&manners), &[(2, 1), (3, 5)]), 8);
@@ -224,7 +224,7 @@ fn a_wrong_partial_is_named_and_dropped_and_the_keys_are_served() {
         assert_eq!(answer.outs.iter().map(|out| out.index.0).collect::<Vec<_>>(), vec![1, 2]);
         let failed = combine(&w.cluster, &request, &recipient, &answer).unwrap_err();
         assert_eq!(failed, CombineError::NoSet { failed_sets: vec![vec![NodeIndex(1), NodeIndex(2)]], culprits: vec![] });
-        // The client knows the certified keys of the epoch and names it; the same request without it is served.
+        // The client identifies it by the epoch's verification keys. The same request succeeds without it.
         let certified = w.shares.iter().map(|share| (share.index(), share.vk())).collect();
         let named = combine_certified(&w.cluster, &request, &recipient, &answer, Some(&certified)).unwrap_err();
         assert_eq!(named.culprits(), [NodeIndex(2)]);
@@ -269,7 +269,7 @@ fn fewer_than_t_holders_explain_why() {
 #[test]
 fn the_deadline_ends_a_release_even_when_the_wall_clock_stands_still() {
     run(async {
-        // The nodes' clocks stand at log time for the whole test; the deadline is measured, not read.
+        // The wall clocks stand still for the whole test, so the deadline must use monotonic time.
         let w = World::new(3);
         let slow = Manner::Dawdles(Duration::from_millis(2_500));
         let peers = InProcess::new(w.peers(&[(2, slow.clone()), (3, slow)]));

@@ -1,4 +1,4 @@
-//! Signatures by real engines between three nodes over one log: whole, disturbed, refused.
+//! Tests of threshold signing by three nodes over one log.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::sync::Arc;
@@ -24,7 +24,7 @@ fn root_key(cluster: &Cluster, root: RootTag) -> Vec<u8> {
     cluster.log.read(|state| state.roots[&(Generation(0), root)].public_key.0.clone())
 }
 
-/// The root's certificate, signed by itself; read by code that shares nothing with the signers.
+/// Checks the self-signed root certificate with code that is independent of the signers.
 fn certifies_root(cluster: &Cluster, row: &SignedRow, algorithm: CaAlgorithm) {
     let root = PublicKey::root(algorithm, &root_key(cluster, RootTag::Ca)).unwrap();
     let certificate = Certificate::read(&row.bytes.0).unwrap();
@@ -47,7 +47,7 @@ fn the_root_certificate_is_signed_once_whoever_asks() {
         let row = first.unwrap();
         assert_eq!(second.unwrap(), row);
         certifies_root(&cluster, &row, CaAlgorithm::Ed25519);
-        // Asked for again, the log answers and nobody signs.
+        // A repeated request is answered from the log, without a run.
         net.forget();
         assert_eq!(members[1].signing.sign(ROOT_CA).await.unwrap(), row);
         assert!(net.sent(PATH_PEER_SIGN_COMMIT).is_empty());
@@ -64,18 +64,18 @@ fn with_one_node_gone_and_one_that_hangs_up_in_the_middle_signatures_still_come(
         let members = Member::formed(&cluster, &net).await;
         let client = Client::new(&cluster, "guest");
 
-        // Node 2 commits and then says nothing more.
+        // Node 2 commits and then falls silent.
         net.wire(|(_, to, path, _)| !(*to == Seat(2) && *path == PATH_PEER_SIGN_SHARE));
         certifies_root(&cluster, &members[0].signing.sign(ROOT_CA).await.unwrap(), CaAlgorithm::Ed25519);
 
-        // Of an ECDSA run it takes the first message and sends none.
+        // In an ECDSA run it receives the first message and sends none.
         let key = AppKey::generate();
         let claim = client.claim(&cluster, &key);
         net.wire(|(from, _, path, _)| !(*from == Seat(2) && *path == PATH_PEER_SIGN_ROUND));
         let row = claimed(&members[0], &claim).await.unwrap();
         identity::verify(&root_key(&cluster, RootTag::Id), &claim.object().identity_digest().unwrap(), &row.bytes.0).unwrap();
 
-        // It is gone altogether, and was not known to be.
+        // It becomes unreachable without warning.
         net.straight();
         net.cut(2);
         let other = Client::new(&cluster, "another");
@@ -95,7 +95,7 @@ fn a_wrong_share_is_noticed_and_others_sign() {
         let count = Arc::clone(&spoiled);
         net.answers(move |seat, path, answer| {
             if seat == Seat(2) && path == PATH_PEER_SIGN_SHARE {
-                // The lowest byte of its scalar: another share, well formed.
+                // Changing the lowest byte of the scalar gives a wrong but well-formed share.
                 let at = answer.len() - 32;
                 answer[at] ^= 1;
                 count.fetch_add(1, Ordering::SeqCst);
@@ -129,7 +129,7 @@ fn a_signer_acts_on_rows_of_its_own_state_and_on_each_run_once() {
         assert_eq!(commit(1, ask(size - 1, 1 << 16, &[1, 2])).await, Err(RefusalCode::SignUnknown), "nobody has asked");
         assert_eq!(commit(1, ask(size + 5, 1 << 16, &[1, 2])).await, Err(RefusalCode::NotYet));
 
-        // Somebody asks, and the row waits.
+        // A signature request is pending.
         let (beacon_pos, _) = cluster.latest_beacon();
         let mut sign = SignAsk { author: NodeIndex(1), beacon_pos, object: ROOT_CA, basis: Basis::State, sig: [0; 64] };
         sign.sig = cluster.keys[0].sign(&sign.signed_bytes(&cluster.id));
@@ -143,7 +143,7 @@ fn a_signer_acts_on_rows_of_its_own_state_and_on_each_run_once() {
         assert_eq!(commit(1, other_epoch).await, Err(RefusalCode::SignRun));
         assert!(commit(1, ask(pos, 1 << 16, &[1, 2])).await.is_ok());
         assert_eq!(commit(1, ask(pos, 1 << 16, &[1, 2])).await, Err(RefusalCode::Duplicate), "one run for each name");
-        // FROST is the algorithm of this root, whoever says what.
+        // This root signs by FROST, whatever a peer requests.
         let signing = members[1].signing.clone();
         let run = signing.answer(NodeIndex(1), PATH_PEER_SIGN_RUN, &ask(pos, 1 << 16 | 1, &[1, 2]).encode()).await;
         assert_eq!(run.unwrap_err().code, RefusalCode::SignRun);
@@ -173,7 +173,7 @@ fn replayed_and_renamed_rounds_change_nothing_and_a_revoked_app_gets_no_signatur
         assert!(rounds.len() >= 6, "three rounds each way");
         for (from, to, path, body) in &rounds {
             let target = members[usize::from(to.0) - 1].signing.clone();
-            // Again, from its author: no effect. From another: refused.
+            // A replay by the author has no effect, and a replay by another node is refused.
             drop(target.answer(NodeIndex(from.0), path, body).await);
             let message = RoundMessage::decode(body).unwrap();
             let stranger = (1..=3).find(|i| !message.run.signers.contains(&NodeIndex(*i))).unwrap();
@@ -181,7 +181,7 @@ fn replayed_and_renamed_rounds_change_nothing_and_a_revoked_app_gets_no_signatur
         }
         assert_eq!(cluster.log.read(|state| state.signed(&claim.object()).cloned()), Some(row));
 
-        // An ask waits; the app is revoked; nobody signs.
+        // The app is revoked while its request is pending, so nobody signs.
         let other = AppKey::generate();
         let object = SignObject::AppKey { generation: Generation(0), app_id: APP, app_pk: other.public() };
         assert_eq!(cluster.govern(ActionKind::Revoke, Object::App(APP), Vec::new()), None);

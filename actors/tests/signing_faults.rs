@@ -1,4 +1,4 @@
-//! Signatures while nodes die, cheat, lose what they hold, or were born without the roots that sign.
+//! Tests of threshold signing under crashes, cheating, lost secrets and missing roots.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::sync::Arc;
@@ -33,18 +33,18 @@ async fn claimed(member: &Member, claim: &AppPkClaim) -> Result<SignedRow, Refus
     member.signing.sign_on(claim.object(), Basis::Claim { claim_hash: claim.hash() }, &claim.encode()).await
 }
 
-/// The identity's signature over that object, checked by code that shares nothing with the signers.
+/// Checks a signature of root `id` with code that is independent of the signers.
 fn by_identity(cluster: &Cluster, row: &SignedRow) {
     let digest = row.ask.object.identity_digest().unwrap();
     identity::verify(&root_key(cluster, RootTag::Id), &digest, &row.bytes.0).unwrap();
 }
 
-/// A key that was never asked for: each is an ECDSA run of its own.
+/// A claim to a new key, which needs an ECDSA run of its own.
 fn new_claim(cluster: &Cluster, name: &str) -> AppPkClaim {
     Client::new(cluster, name).claim(cluster, &AppKey::generate())
 }
 
-/// A dated signature of the env key by the identity: as many different ones as there are minutes. What may be tried again is.
+/// Obtains a dated signature over the env key, of which there is a new one each minute. Retries on retryable refusals.
 async fn dated(cluster: &Cluster, member: &Member) {
     assert_eq!(cluster.beacon(cluster.log_time().plus_ms(61_000)), None);
     let timestamp_s = cluster.log_time().0 / 1000;
@@ -61,7 +61,7 @@ async fn dated(cluster: &Cluster, member: &Member) {
     panic!("no signature");
 }
 
-/// The app's env key as the node named for it publishes it.
+/// Publishes the app's env key as the named node would.
 fn publish_env_key(cluster: &Cluster) {
     let attempt = EnvAttempt { app_id: APP, generation: GENERATION, attempt: 1, operator: None };
     assert_eq!(cluster.log.code(&Command::Env(attempt)), None);
@@ -71,7 +71,7 @@ fn publish_env_key(cluster: &Cluster) {
     assert_eq!(cluster.log.code(&Command::Ceremony(message)), None);
 }
 
-/// One guest of any app would be enough for a lying node: its claim is valid, and names a key. The node has the log ask for another.
+/// A malicious node has a guest's valid claim to one key, and uses it to request a signature over another key.
 #[test]
 fn s4_a_claim_has_no_other_key_signed() {
     run(async {
@@ -134,8 +134,8 @@ fn p256_point() -> [u8; 33] {
     point
 }
 
-/// A cheat learns a bit of a pair's secrets with each try, and whoever runs the victim's machine may restart it with any old disk. So nothing
-/// of a pair is on the disk, and what was learnt is worth nothing after a start.
+/// A cheater learns one bit of a pair's secrets with each try, and a host can restart the victim with an old disk. Pairwise secrets are
+/// therefore never stored, so a restart makes the leaked bits useless.
 #[test]
 fn g6_secrets_of_pairs_are_made_anew_at_each_start() {
     run(async {
@@ -155,14 +155,14 @@ fn g6_secrets_of_pairs_are_made_anew_at_each_start() {
                 (members[2].shares.pairs_count(RootTag::Id) == 2 && members[2].signing.can_sign(RootTag::Id)).then_some(())
             })
             .await;
-            // Between these two alone: the third is cut off.
+            // The third node is cut off, so these two must sign together.
             let third = u16::try_from(2 - with).unwrap();
             net.cut(third);
             dated(&cluster, &members[2]).await;
             net.heal(third);
         };
 
-        // Whoever asks first is told by the others; meanwhile they sign without it.
+        // While renewal is blocked, the other nodes sign without it.
         net.wire(|(_, _, path, _)| *path != PATH_PEER_SIGN_PAIR);
         restart(&mut members, 2);
         until("node 3 to hold its share without pairs", || {
@@ -173,12 +173,12 @@ fn g6_secrets_of_pairs_are_made_anew_at_each_start() {
         dated(&cluster, &members[0]).await;
         dated(&cluster, &members[2]).await;
 
-        // The way is open: made anew with both, and in use.
+        // Once renewal is unblocked, both pairs are renewed and installed.
         net.straight();
         signs(&members, 1).await;
         signs(&members, 0).await;
 
-        // Both ends of a pair start at once: one setup, not two that cross.
+        // If both ends of a pair start at once, only one setup runs.
         restart(&mut members, 1);
         restart(&mut members, 2);
         signs(&members, 1).await;
@@ -194,7 +194,7 @@ fn a_cheat_is_left_out_and_the_others_sign() {
         let net = Net::new();
         let members = Member::formed(&cluster, &net).await;
         publish_env_key(&cluster);
-        // One bit of the extension's matrix in each first message of node 2: behind the run, the envelope, the pair and the head.
+        // Flip one bit of the OT extension matrix in each first message of node 2, after the run, envelope, pair and header.
         let spoiled = Arc::new(AtomicU32::new(0));
         let count = Arc::clone(&spoiled);
         net.wire(move |letter: &mut Letter| {
@@ -215,7 +215,7 @@ fn a_cheat_is_left_out_and_the_others_sign() {
         assert_eq!(members[0].signing.expelled(RootTag::Id), [NodeIndex(2)]);
         net.straight();
 
-        // It is refused with a code from then on, by node 1, in this root and no other; a setup of the pair does not let it in again.
+        // From then on node 1 refuses it, for this root only. A pair renewal does not readmit it.
         let (beacon_pos, _) = cluster.latest_beacon();
         let object = SignObject::EnvKey { generation: GENERATION, app_id: APP, envpub: ENVPUB };
         let mut ask = SignAsk { author: NodeIndex(2), beacon_pos, object: object.clone(), basis: Basis::State, sig: [0; 64] };
@@ -228,14 +228,14 @@ fn a_cheat_is_left_out_and_the_others_sign() {
         assert_eq!(refused.code, RefusalCode::SignerExpelled, "{refused}");
         assert!(members[0].signing.pairs_missing(RootTag::Id).is_empty());
         members[0].signing.sign(ROOT_CA).await.unwrap();
-        // Node 3 has no quarrel with either.
+        // Node 3 has expelled neither of them.
         net.cut(1);
         dated(&cluster, &members[2]).await;
         members.into_iter().for_each(|member| drop(member.kill()));
     });
 }
 
-/// Node 3 sends first rounds of runs that it never goes on with, in the name of each node and of some that are none.
+/// Node 3 sends first rounds of runs that it abandons, and names real and invented nodes as their coordinators.
 #[test]
 fn g5_one_node_takes_its_own_places_whomever_it_names() {
     run(async {
@@ -250,7 +250,7 @@ fn g5_one_node_takes_its_own_places_whomever_it_names() {
         ask.sig = cluster.keys[2].sign(&ask.signed_bytes(&cluster.id));
         assert_eq!(cluster.log.code(&Command::Sign(ask)), None);
         let ask_pos = cluster.log.read(|state| state.asked(&object).unwrap().pos);
-        // Its own side of the runs says nothing.
+        // Node 3 sends nothing further in these runs.
         net.cut(3);
         for victim in [1u16, 2] {
             let signing = &members[usize::from(victim) - 1].signing;
@@ -295,7 +295,7 @@ fn a_cluster_with_prf_alone_gets_the_other_roots_and_one_that_lost_its_files_is_
         members[1].signing.sign(ROOT_CA).await.unwrap();
         by_identity(&cluster, &claimed(&members[0], &new_claim(&cluster, "guest")).await.unwrap());
 
-        // Node 3 loses everything: it holds nothing, says so, and is done without.
+        // Node 3 loses all its shares and reports that. The others sign without it.
         let files = members.remove(2).kill();
         files.wipe();
         members.push(Member::start(&cluster, &net, 3, Arc::clone(&cluster.machines[2]), files));

@@ -1,6 +1,9 @@
-//! This node's part in the open attempt: Join, and for each root Commit, Deal, Ready or Complain; the leader's steps.
+//! Messages of this node in the open key generation attempt.
 //!
-//! Owns: what is posted when. Never: judges messages of others (`apply` does) but their evidence, which `apply` cannot.
+//! A node posts Join, and then for each root Commit, Deal, and Ready or Complain. The leader also proposes the final step.
+//!
+//! Owns: the timing of these messages, and the verification of the evidence in Joins, which `apply` cannot do.
+//! Never: validates anything else in a peer's message (`apply` does).
 //! Source: threshold.md §3.
 
 use std::collections::BTreeMap;
@@ -44,7 +47,7 @@ pub(super) async fn take_part(
     }
     let Some(runs) = runs else {
         if attempt.joins.contains_key(&index) {
-            // Others are still to join; or this node restarted, and the attempt will time out.
+            // Either others have yet to join, or this node restarted and the attempt will time out.
             return Ok(());
         }
         return join(parts, participation, observation, attempt, index).await;
@@ -60,7 +63,7 @@ pub(super) async fn take_part(
         own.joins_verified = Some(verified);
     }
     for run in runs.iter().filter(|run| run.has_pairwise_setup()) {
-        // In the background, beside commits and deals.
+        // The pairwise setup runs in the background during commits and deals.
         parts.setups.begin(run.root(), observation.ca, run.inst(), index, observation.seats_of(&run.members()));
     }
     let mut messages = Vec::new();
@@ -71,7 +74,7 @@ pub(super) async fn take_part(
             messages.push((run.root(), parts.node_key.sign_message(&parts.cluster_id, kind, index, run.inst(), body)));
         }
     }
-    // Together, so that three roots take as many rounds of the log as one.
+    // Posting concurrently lets three roots take as many log rounds as one.
     let posting = messages.into_iter().map(|(root, message)| async move {
         let kind = message.kind;
         (root, kind, propose(parts, Command::Ceremony(message)).await)
@@ -86,7 +89,7 @@ pub(super) async fn take_part(
     outcome
 }
 
-/// What the leader does with the attempt: ends it when it cannot go on, switches when every root is complete.
+/// The leader's step: abort if the attempt cannot continue, switch if every root is complete.
 fn leaders_step(open: &OpenAttempt, runs: Option<&[RootRun]>) -> Option<StepKind> {
     let attempt = &open.row;
     if attempt.ended || open.overdue {
@@ -99,7 +102,7 @@ fn leaders_step(open: &OpenAttempt, runs: Option<&[RootRun]>) -> Option<StepKind
     runs?.iter().all(|run| run.stage() == Stage::Complete).then_some(StepKind::Switched)
 }
 
-/// What the run waits for from this node; deals first, if it has not yet.
+/// The message that the run needs next from this node. Creates the deal first if there is none.
 fn next_message(
     parts: &Parts,
     own: &mut Participation,
@@ -158,8 +161,8 @@ fn seal(parts: &Parts, run: &RootRun, participant: &RootParticipant) -> Result<(
     Ok(())
 }
 
-/// This process knows nothing of the attempt, so it is another than the one that joined. Of a run that it declared Ready it needs the
-/// sealed share: where that is gone, it says so, and the attempt ends instead of making a root with a holder less.
+/// Handles an attempt that an earlier process of this node joined. If the sealed share of a run that it declared Ready is gone, it reports
+/// that, so that the attempt ends instead of creating a root that lacks a holder.
 async fn resume_after_restart(
     parts: &Parts,
     observation: &Observation,
@@ -245,7 +248,7 @@ async fn evidence(parts: &Parts, report_data: [u8; 64]) -> Result<Vec<u8>, Refus
     answer.map_err(|error| failed(error.to_string()))?.map_err(failed)
 }
 
-/// threshold.md §3: every node verifies every Join; who rejects one posts no Ready.
+/// threshold.md §3: every node verifies every Join, and posts no Ready if it rejects one.
 async fn verify_joins(parts: &Parts, attempt: &AttemptRow) -> Result<(), Refusal> {
     let bindings = read(&*parts.log, |state| {
         attempt

@@ -1,6 +1,6 @@
-//! What of the state the ceremony actor needs, taken at one moment.
+//! Consistent copy of the state that the ceremony actor needs.
 //!
-//! Owns: the copy. Never: replays a run while the state waits; a [`Replay`] is taken along and run outside.
+//! Never: replays a run while the state is locked; a [`Replay`] is copied out and run later.
 
 use std::collections::BTreeMap;
 
@@ -15,23 +15,21 @@ use dstack_threshold::share::ShareId;
 
 use super::parts::Parts;
 
-/// See the module text.
 pub(super) struct Observation {
     /// This node's index, once admitted with its key.
     pub(super) index: Option<NodeIndex>,
-    /// The open attempt.
     pub(super) attempt: Option<OpenAttempt>,
     /// Attempts opened so far.
     pub(super) attempts: u32,
     /// Attempts opened since the last one that made roots.
     pub(super) attempts_failed: u32,
-    /// Roots in force whose share this node has not in use.
+    /// Roots in force whose share this node has not installed.
     pub(super) roots: Vec<PendingShare>,
-    /// Roots that the cluster is to have and has not.
+    /// Roots that have yet to be generated.
     pub(super) missing_roots: Vec<RootTag>,
     /// Epoch of roots made now.
     pub(super) new_epoch: Epoch,
-    /// The latest beacon.
+    /// Position and value of the latest beacon.
     pub(super) beacon: Option<(u64, [u8; 32])>,
     /// Indices of all signers in force.
     pub(super) signers: Vec<NodeIndex>,
@@ -39,40 +37,32 @@ pub(super) struct Observation {
     pub(super) t: u16,
     /// Algorithm of root `ca`.
     pub(super) ca: CaAlgorithm,
-    /// Who sits where.
     seats: BTreeMap<NodeIndex, Seat>,
 }
 
 impl Observation {
-    /// Where these nodes are; one without a seat is left out.
+    /// The seats of `members`. A node without a seat is omitted.
     pub(super) fn seats_of(&self, members: &[NodeIndex]) -> BTreeMap<NodeIndex, Seat> {
         members.iter().filter_map(|index| Some((*index, *self.seats.get(index)?))).collect()
     }
 }
 
-/// The open attempt.
 pub(super) struct OpenAttempt {
-    /// Its row.
     pub(super) row: AttemptRow,
-    /// Whether its present round is over its time.
+    /// Whether the current round has timed out.
     pub(super) overdue: bool,
-    /// What the run of each root is replayed from, in the order of the roots; none while joins are missing.
+    /// The replay of each root's run, in the order of the roots; `None` while Joins are missing.
     pub(super) runs: Option<Vec<Replay>>,
 }
 
-/// A root in force of which this node is a holder, without its share in use.
+/// This node's share of a root in force, not yet installed.
 pub(super) struct PendingShare {
-    /// Which.
     pub(super) root: RootTag,
-    /// This node's share of it.
     pub(super) id: ShareId,
-    /// The public side of it.
     pub(super) sharing: PublicSharing,
-    /// The name of its run.
+    /// The instance id of the run that generated the root.
     pub(super) inst: [u8; 32],
-    /// The attempt it came from.
     pub(super) attempt: u32,
-    /// What its run is replayed from.
     pub(super) run: Option<Replay>,
 }
 

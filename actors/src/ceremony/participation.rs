@@ -6,17 +6,17 @@ use dstack_protocol::ceremony::{MessageKind, ReadyBody};
 use dstack_protocol::{Refusal, RootTag};
 use dstack_threshold::dkg::{EncryptionKey, RootParticipant};
 
-/// This node's part in one attempt.
+/// Kept in memory only. Dropping it wipes the secrets.
 pub(super) struct Participation {
     pub(super) attempt: u32,
-    /// Keys of its Join, until each is used up by its root's participant.
+    /// The encryption keys of this node's Join. Each is moved into the participant of its root.
     pub(super) keys: BTreeMap<RootTag, EncryptionKey>,
     pub(super) participants: BTreeMap<RootTag, RootParticipant>,
-    /// Readys whose deals were checked, while their pairwise setup is still under way.
+    /// Ready bodies that wait for their pairwise setup to finish.
     pub(super) checked: BTreeMap<RootTag, ReadyBody>,
-    /// Whether every Join was judged; a rejected one means that this node posts no Ready.
+    /// The result of verifying all Joins. After a failure this node posts no Ready.
     pub(super) joins_verified: Option<Result<(), Refusal>>,
     pub(super) joined: bool,
-    /// Messages posted, which the state may not show yet, so that none is posted twice.
+    /// Prevents a second post of a message that the state does not show yet.
     pub(super) posted: BTreeSet<(RootTag, MessageKind)>,
 }

@@ -17,7 +17,7 @@ use crate::signing::pairwise::Setups;
 
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Judges the evidence in another node's Join: who it is, what it measures, that it binds `report_data`.
+/// Verifies the evidence in a peer's Join: its platform identity for the seat, its measurement, and its binding to `report_data`.
 pub type VerifyNodeEvidence = Arc<dyn Fn(Seat, &[u8], &[u8; 64]) -> Result<(), Refusal> + Send + Sync>;
 
 /// Receives a dealer constant of a root.
@@ -26,33 +26,27 @@ pub type Export = Arc<dyn Fn(RootTag, &[u8; 32]) + Send + Sync>;
 
 /// Shares at rest, where the platform can seal.
 pub trait ShareFiles: Send + Sync {
-    /// The sealed share of that name, if there is one that opens.
+    /// The share of that name, if its file exists and can be unsealed.
     fn load(&self, name: &ShareName) -> Option<Secret<32>>;
     /// Seals a share.
     ///
     /// # Errors
-    /// Says why; the share stays in memory only.
+    /// A description of the failure. The share then stays in memory only.
     fn save(&self, name: &ShareName, share: &Locked<32>) -> Result<(), String>;
 }
 
-/// What the actor works with.
+/// Dependencies of the ceremony actor.
 #[derive(Clone)]
 pub struct Parts {
-    /// Cluster.
     pub cluster_id: ClusterId,
-    /// This node's seat.
     pub seat: Seat,
-    /// This node's key.
     pub node_key: Arc<NodeKey>,
-    /// The log.
     pub log: Arc<dyn Log>,
-    /// This node's device.
+    /// This node's TEE device.
     pub evidence: Arc<dyn Evidence>,
-    /// Judges other nodes.
     pub verify_node: VerifyNodeEvidence,
-    /// Takes the shares into use.
+    /// Receives the finished shares.
     pub shares: ShareHolderPool,
-    /// Shares at rest.
     pub files: Arc<dyn ShareFiles>,
     /// Pairwise setups of the ECDSA roots.
     pub setups: Arc<Setups>,

@@ -1,7 +1,9 @@
-//! From a root in force to this node's share of it in use, with its secrets of pairs where the root has them.
+//! Installation of this node's share of a root in force.
 //!
-//! Owns: finishing this node's run, or opening what was sealed. Secrets of pairs never are: whoever restarts this node could bring back old
-//! ones, and let a cheat go on where it was expelled (ADR 0029). Never: takes a share into use that is not the one that the log states.
+//! The share comes from this node's finished run or from a sealed file. Pairwise secrets are never sealed: a host could restore old ones
+//! and so let an expelled peer continue its attack (ADR 0029).
+//!
+//! Never: installs a share that does not match the verification key in the log.
 //! Source: threshold.md §3 step 5, §5.1, §6.
 
 use dstack_ledger::commands::ceremony::Replay;
@@ -22,20 +24,20 @@ pub(super) fn name(cluster_id: ClusterId, root: RootTag, id: ShareId) -> ShareNa
     ShareName::share(cluster_id, root, id.generation, id.epoch, id.index)
 }
 
-/// The sealed share of that name, where it is the one of this sharing.
+/// Loads the sealed share, if it belongs to `sharing`.
 pub(super) fn sealed(parts: &Parts, ca: CaAlgorithm, root: RootTag, id: ShareId, sharing: &PublicSharing) -> Option<RootShare> {
     let secret = parts.files.load(&name(parts.cluster_id, root, id))?;
     match RootShare::new(root, ca, id, sharing, secret) {
         Ok(share) => Some(share),
         Err(error) => {
-            // Of an attempt that was aborted after this node's Ready.
+            // The file is left from an attempt that was aborted after this node's Ready.
             warn!(%error, root = root.name(), "sealed share is not the one of the log");
             None
         }
     }
 }
 
-/// The root is in force and its share is not in use: finish this node's run, or open what was sealed.
+/// Installs a pending share by finishing this node's run or by unsealing the share.
 pub(super) fn take(
     parts: &Parts,
     participation: &mut Option<Participation>,

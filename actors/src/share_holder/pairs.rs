@@ -1,6 +1,8 @@
-//! Secrets with every other holder, of the roots that sign with them.
+//! Pairwise secrets of the threshold ECDSA roots.
 //!
-//! Owns: the two groups behind one type. Never: a file, a message; they end with the process. Source: threshold.md §5.1, ADR 0029.
+//! Owns: one type over both curves.
+//! Never: stores or sends the secrets; they end with the process.
+//! Source: threshold.md §5.1; ADR 0029.
 
 use dstack_protocol::genesis::CaAlgorithm;
 use dstack_protocol::{NodeIndex, Refusal, RefusalCode, RootTag};
@@ -11,12 +13,11 @@ use dstack_threshold::sign::ecdsa::EcdsaError;
 
 use super::{ShareHolderPool, reading, writing};
 
-/// Secrets with every other holder, of the root that signs with them.
+/// The secrets that this node shares with every other holder of one root.
 #[derive(Debug)]
 pub enum Pairs {
-    /// Of `ca`, `ca_alg` p256.
+    /// Root `ca` with `ca_alg` p256.
     Ca(Pairwise<NistP256>),
-    /// Of `id`.
     Id(Pairwise<Secp256k1>),
 }
 
@@ -30,10 +31,10 @@ macro_rules! each {
 }
 
 impl Pairs {
-    /// Of a holder that lost all of them; `None` for a root that has no pairs.
+    /// The state of a holder that lost all its pairs; `None` for a root without pairs.
     ///
     /// # Errors
-    /// The engine's: `members` are no holders, or not this one's.
+    /// The engine's error if `members` is invalid or does not include this node.
     pub fn lost(
         root: RootTag,
         ca: CaAlgorithm,
@@ -51,7 +52,6 @@ impl Pairs {
         })
     }
 
-    /// The root.
     #[must_use]
     pub fn root(&self) -> RootTag {
         match self {
@@ -60,19 +60,19 @@ impl Pairs {
         }
     }
 
-    /// Name of the ceremony that they belong to.
+    /// The instance id of the root's key generation.
     #[must_use]
     pub fn inst(&self) -> [u8; 32] {
         each!(self, pairs => pairs.inst())
     }
 
-    /// `setup` of Ready.
+    /// The value of `setup` in Ready.
     #[must_use]
     pub fn digest(&self) -> [u8; 32] {
         each!(self, pairs => pairs.digest())
     }
 
-    /// This holder.
+    /// This holder's index.
     #[must_use]
     pub fn index(&self) -> NodeIndex {
         each!(self, pairs => pairs.index())
@@ -111,7 +111,6 @@ impl Pairs {
     }
 }
 
-/// Secrets of pairs in use.
 #[derive(Default)]
 pub(super) struct PairsInUse {
     pub(super) ca: Option<Pairs>,
@@ -137,7 +136,6 @@ impl PairsInUse {
 }
 
 impl ShareHolderPool {
-    /// Takes the secrets of pairs into use.
     pub fn install_pairs(&self, pairs: Pairs) {
         let mut shares = writing(&self.shares);
         match pairs {
@@ -146,7 +144,7 @@ impl ShareHolderPool {
         }
     }
 
-    /// With how many other holders there are secrets for runs of `root`.
+    /// Number of peers with which this node shares secrets for `root`.
     #[must_use]
     pub fn pairs_count(&self, root: RootTag) -> usize {
         let shares = reading(&self.shares);
@@ -156,32 +154,32 @@ impl ShareHolderPool {
         })
     }
 
-    /// Holders with whom the secrets are lost and to be made anew; `None` where the root has no pairs, or none are in use yet.
+    /// Peers whose pairs need renewal; `None` if the root has no pairs or none are installed yet.
     #[must_use]
     pub fn pairs_missing(&self, root: RootTag) -> Option<Vec<NodeIndex>> {
         reading(&self.shares).pairs.of(root).map(Pairs::missing)
     }
 
-    /// No run of `root` with that peer any more, until this process ends (threshold.md §5.1).
+    /// Excludes `peer` from all runs of `root` until this process ends (threshold.md §5.1).
     pub fn expel(&self, root: RootTag, peer: NodeIndex) -> bool {
         writing(&self.shares).pairs.of_mut(root).is_some_and(|pairs| pairs.expel(peer))
     }
 
-    /// Whom no run of `root` includes any more.
+    /// Peers that are excluded from runs of `root`.
     #[must_use]
     pub fn expelled(&self, root: RootTag) -> Vec<NodeIndex> {
         reading(&self.shares).pairs.of(root).map(Pairs::expelled).unwrap_or_default()
     }
 
-    /// The secrets with that peer are of another setup than the peer's: they are to be made anew.
+    /// Discards the secrets with a peer that holds those of another setup, so that the pair is renewed.
     pub fn lose_pair(&self, root: RootTag, peer: NodeIndex) -> bool {
         writing(&self.shares).pairs.of_mut(root).is_some_and(|pairs| pairs.lose(peer))
     }
 
-    /// Takes over what a setup with one other holder gave.
+    /// Installs a renewed pair and returns the peer's index.
     ///
     /// # Errors
-    /// [`RefusalCode::SignerExpelled`]; [`RefusalCode::SignRun`] where it is not of this node and a holder.
+    /// [`RefusalCode::SignerExpelled`]; [`RefusalCode::SignRun`] if the setup was not between this node and another holder.
     pub fn adopt_pair(&self, redone: Pairs) -> Result<NodeIndex, Refusal> {
         let mut shares = writing(&self.shares);
         let outcome = shares.pairs.of_mut(redone.root()).map_or(Err(EcdsaError::OtherHolders), |pairs| pairs.adopt(redone));

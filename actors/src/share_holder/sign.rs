@@ -1,7 +1,8 @@
-//! The share holder's side of signatures: everything that reads a share of root `ca` or `id`, or a secret of a pair.
+//! Signing steps that need a share or a pairwise secret.
 //!
-//! Owns: the steps of both engines that need a share, on the share holder's threads. Never: decides what may be signed (the signer has
-//! rebuilt it from its own state), keeps a run. Source: threshold.md §5.
+//! Owns: these steps of FROST and ECDSA, on the share holder's threads.
+//! Never: decides what may be signed (the signer does, from its own state), keeps a run.
+//! Source: threshold.md §5.
 
 use actix::{Handler, Message};
 use dstack_protocol::{Epoch, Generation, Refusal, RefusalCode, RootTag};
@@ -19,14 +20,11 @@ use crate::ports::random_secret;
 /// A signing run in progress, of either group.
 pub type EcdsaRun = Box<dyn Rounds<Output = EcdsaSignature> + Send>;
 
-/// Which sharing a run is made under.
+/// Identifies the sharing that a run uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SharingId {
-    /// The root.
     pub root: RootTag,
-    /// Its generation.
     pub generation: Generation,
-    /// Epoch of the shares.
     pub epoch: Epoch,
 }
 
@@ -43,7 +41,7 @@ fn of_ecdsa(error: &EcdsaError) -> Refusal {
     Refusal::new(code, "a step of an ECDSA run", error.to_string()).retry_after(100)
 }
 
-/// Fresh nonces and the commitments to them.
+/// Creates fresh nonces and the commitments to them.
 #[derive(Message)]
 #[rtype(result = "Result<(Nonces, Vec<u8>), Refusal>")]
 struct FrostCommit {
@@ -61,7 +59,7 @@ impl Handler<FrostCommit> for ShareHolder {
     }
 }
 
-/// A signature share under nonces that are gone with it.
+/// Computes a signature share and consumes the nonces.
 #[derive(Message)]
 #[rtype(result = "Result<Vec<u8>, Refusal>")]
 struct FrostShare {
@@ -83,7 +81,7 @@ impl Handler<FrostShare> for ShareHolder {
     }
 }
 
-/// This node's part in an ECDSA run over a digest that it computed itself.
+/// Starts this node's part of an ECDSA run over a digest that it computed itself.
 #[derive(Message)]
 #[rtype(result = "Result<(EcdsaRun, Vec<Outgoing>), Refusal>")]
 struct EcdsaBegin {

@@ -1,6 +1,8 @@
-//! Whether an app's claim to its secp256k1 key holds: what every signer checks of it (threshold.md §5.1).
+//! A signer's verification of an app's claim to its secp256k1 key.
 //!
-//! Owns: the order of the checks. Never: takes the coordinator's word; beacon, policy and collateral are those of this node's own state.
+//! Owns: the order of the checks.
+//! Never: relies on the coordinator; beacon, policy and collateral come from this node's own state.
+//! Source: threshold.md §5.1.
 
 use std::sync::Arc;
 
@@ -19,8 +21,8 @@ use crate::authority::OwnAuthority;
 use crate::ports::{Log, read};
 use crate::verifier::VerifierPool;
 
-/// A judge of claims over this node's state. `evidence`: the bounded pool that judges guests' evidence, a full one refuses at once.
-/// `authority`: this node's own, if it has one.
+/// Creates a verifier of claims over this node's state. `evidence` verifies guests' evidence and refuses at once when it is full.
+/// `authority` is this node's own, if it has one.
 #[must_use]
 pub fn verifier(cluster_id: ClusterId, log: Arc<dyn Log>, evidence: VerifierPool, authority: Option<OwnAuthority>) -> VerifyClaim {
     Arc::new(move |bytes| {
@@ -33,7 +35,7 @@ fn invalid(expected: &str, got: impl ToString) -> Refusal {
     Refusal::new(RefusalCode::ClaimInvalid, expected, got.to_string())
 }
 
-/// Signature by the key, a fresh beacon of this log, evidence that binds the claim, of the app, allowed by its policy.
+/// Checks that the claim is signed by its key, names a fresh beacon, is bound to evidence of the app, and is allowed by its policy.
 ///
 /// # Errors
 /// The first rule broken.
@@ -46,13 +48,13 @@ async fn check(
 ) -> Result<(), Refusal> {
     identity::verify_plain(&claim.app_pk, &claim.digest(cluster_id), &claim.sig)
         .map_err(|error| invalid("a signature by the key", error))?;
-    // What costs nothing comes before the evidence: an unknown app, an old beacon.
+    // The cheap checks, for an unknown app or an old beacon, come before the evidence.
     let collateral_id = read(log, |state| policy(state, &claim).and_then(|_| fresh(state, &claim)).map(|()| state.collateral_id))??;
     let identity = evidence.verify(Arc::from(claim.evidence.as_slice()), collateral_id).await?;
     if identity.report_data() != &claim.report_data(cluster_id) {
         return Err(invalid("evidence that binds this claim", "evidence of something else"));
     }
-    // The app's policy decides as it does of a release of the very key that is claimed.
+    // The policy decides as it would for a release of the claimed key.
     let request = ReleaseRequest {
         cluster_id: *cluster_id,
         generation: claim.generation,

@@ -1,6 +1,8 @@
-//! A coordinator's side: picks `t` holders, drives a run, turns to others when one is late, silent or wrong.
+//! Coordinator of signing runs.
 //!
-//! Owns: who is asked, when the next attempt begins. Never: a share; it sees commitments, signature shares, signatures.
+//! It picks `t` holders, drives a run, and tries other holders when one is late, silent or faulty.
+//!
+//! Never: sees a key share; it handles only commitments, signature shares and signatures.
 //! Source: threshold.md §5.
 
 use std::collections::BTreeMap;
@@ -24,28 +26,28 @@ use super::subject::{Algorithm, Subject};
 use super::wire::{RunAsk, ShareAsk};
 use crate::metrics;
 
-/// How long a signature is tried for.
+/// Time limit for all attempts at one signature.
 const SIGN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Attempts at once: a second one with other signers begins when the first is late.
+/// A second attempt with other signers starts when the first is late.
 const CONCURRENT_ATTEMPTS_MAX: usize = 2;
 const HEDGE_FROST: Duration = Duration::from_millis(700);
 const HEDGE_ECDSA: Duration = Duration::from_millis(2500);
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(150);
 
-/// Why an attempt gave nothing.
+/// The cause of a failed attempt.
 struct Failure {
     signers: Vec<NodeIndex>,
-    /// Who is to be left out: provably wrong, or did not answer.
+    /// Signers that were provably wrong or did not answer.
     avoid: Vec<NodeIndex>,
     refusal: Refusal,
 }
 
-/// What speaks against a holder: the higher, the later it is picked.
+/// Penalty points of holders. A holder with more points is picked later.
 type Penalties = BTreeMap<NodeIndex, u32>;
 
 impl Signing {
-    /// Runs attempts until one gives what the log stores.
+    /// Runs attempts until one succeeds, and returns the bytes to store in the log.
     pub(super) async fn sign_now(&self, subject: &Subject, claim: &[u8]) -> Result<Vec<u8>, Refusal> {
         let hedge = if subject.algorithm() == Algorithm::Frost { HEDGE_FROST } else { HEDGE_ECDSA };
         let until = tokio::time::Instant::now() + SIGN_TIMEOUT;
@@ -77,7 +79,7 @@ impl Signing {
                     None => begin = true,
                 },
                 () = tokio::time::sleep(hedge) => {
-                    // Whoever is in an attempt that is late is picked last.
+                    // The signers of a late attempt are picked last.
                     for index in sets.iter().flatten() {
                         *penalties.entry(*index).or_default() += 1;
                     }
@@ -91,7 +93,7 @@ impl Signing {
         }
     }
 
-    /// `t` holders: those with the fewest marks, this node before others, the nearest first.
+    /// Picks `t` holders: by fewest penalties, then this node first, then by latency.
     fn choose(&self, subject: &Subject, penalties: &Penalties) -> Result<Vec<NodeIndex>, Refusal> {
         let parts = self.signer.parts();
         let distance = |seat: Seat| {
@@ -99,7 +101,7 @@ impl Signing {
         };
         let root = subject.sharing.root;
         let own_signs = self.can_sign(root);
-        // With these this node can make no run: what it knows of itself needs no try.
+        // This node has no usable pair with these peers, so a run with them would fail.
         let apart = if own_signs { [parts.shares.expelled(root), self.pairs_missing(root)].concat() } else { Vec::new() };
         let mut holders: Vec<(bool, u32, bool, Option<Duration>, NodeIndex)> = subject
             .seats
@@ -164,7 +166,7 @@ impl Signing {
         signature.map_err(|error| internal(error.to_string()))?.map(|bytes| bytes.to_vec()).map_err(|error| of_frost(&error))
     }
 
-    /// The answers of all signers, or who did not give one.
+    /// Collects the answers of all signers. A failure names those that gave none.
     async fn call_all(
         &self,
         subject: &Subject,
@@ -193,7 +195,7 @@ impl Signing {
         }
     }
 
-    /// Every signer is asked to take part; the first that has the signature gives it.
+    /// Asks every signer to take part, and takes the signature from the first that finishes.
     async fn ecdsa(&self, subject: &Subject, ask: &RunAsk) -> Result<Vec<u8>, (Vec<NodeIndex>, Refusal)> {
         let body = ask.encode();
         let mut asked: FuturesUnordered<_> = ask
@@ -215,7 +217,7 @@ impl Signing {
                 Err((vec![index], Refusal::new(RefusalCode::SignatureInvalid, "a signature", "one that does not verify")))
             }
             Err(refusal) => {
-                // Refused at once, or not reached: that node. Ended in the middle: any of them.
+                // An immediate refusal or a failed connection blames that node. An abort during the run may be any signer's fault.
                 let alone = matches!(
                     refusal.code,
                     RefusalCode::NotReady | RefusalCode::Overloaded | RefusalCode::ShareLost | RefusalCode::NotYet | RefusalCode::ClockSkew

@@ -1,6 +1,6 @@
-//! Messages between two participants of a setup or a run: sent until they arrive, or until their time is over.
+//! Retransmission of messages between two participants of a setup or a run.
 //!
-//! Owns: repeating. Never: a third node in between (they may hold secrets of the pair; RA-TLS authenticates both ends).
+//! Never: relays through a third node, because a message may hold pairwise secrets. RA-TLS authenticates both ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,14 +15,13 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// A message and where it goes.
 pub(super) struct PeerMessage {
     pub(super) seat: Seat,
     pub(super) path: &'static str,
     pub(super) body: SecretBytes,
 }
 
-/// Sends until it arrived, was refused for good, or `timeout` is over. What does not arrive ends the run by its own timeout.
+/// Sends a message until it arrives, is finally refused, or `timeout` expires. Without the message, the run ends by its own timeout.
 pub(super) async fn deliver(peers: Arc<dyn Peers>, peer_message: PeerMessage, timeout: Duration) {
     let trying = async {
         let mut pause = PAUSE_MIN;

@@ -1,15 +1,18 @@
-//! Secrets of a pair made anew between its two ends: at each start of one of them, and where the two have others.
+//! Renewal of the pairwise secrets between two holders.
 //!
-//! Owns: the name of such a setup, who begins, how often, when each end takes it into use. Never: touches the pairs of
-//! others; lets a node in again that was named as a cheat; needs a third node. Source: ADR 0029.
+//! A pair is renewed whenever one of its ends starts, or when the two ends hold secrets of different setups.
+//!
+//! Owns: the name of the setup, the choice of initiator, rate limits, and the moment at which each end installs the result.
+//! Never: touches other pairs, readmits an expelled node, needs a third node.
+//! Source: ADR 0029.
 //!
 //! ```text
-//! i asks j by a `PairAsk`; the answer is nonce_j(32)
+//! i sends j a `PairAsk`; the answer is nonce_j(32)
 //! name = SHA-256("DKMS-V1-PAIRNAME" ‖ inst(32) ‖ i(2) ‖ j(2) ‖ nonce_i(32) ‖ nonce_j(32))
-//! i says `PairDone`; j answers when it has what came out in use
+//! i sends `PairDone`; j answers once it has installed the result
 //! ```
-//! `inst` names the root's key generation. Between the two runs the setup of [`super::pairwise`] under `name`, fresh by both nonces. The
-//! node that asked takes the result into use when the other one has it for good: whoever stops in between has none, and asks anew.
+//! `inst` identifies the root's key generation. The two nodes run the setup of [`super::pairwise`] under `name`, which both nonces make
+//! fresh. The initiator installs the result only after the responder has. A node that stops in between has no secrets and asks again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -30,52 +33,52 @@ use super::wire::{PairAsk, PairDone};
 use crate::metrics;
 use crate::ports::{random, read};
 
-/// Setups of pairs that a node takes part in at once: one that it asked for, one that it was asked for.
+/// Limit on concurrent renewals: one as initiator and one as responder.
 pub(super) const AT_ONCE_MAX: usize = 2;
-/// Setups with one peer in an hour: one for each of its starts. Each costs about half a second of processor time and 300 kB.
+/// A peer needs one setup for each of its starts. Each costs about half a second of processor time and 300 kB.
 const SETUPS_PER_PEER_HOUR_MAX: usize = 60;
 const HOUR: Duration = Duration::from_secs(3600);
-/// From the name to the end of a setup. Far above what it takes, so that a busy machine finishes it.
+/// Far longer than a setup takes, so that a busy machine still finishes it.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(90);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between two tries with a peer: from here, doubled up to the other.
+/// The pause between tries with one peer starts here and doubles up to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// Roots that may have pairs.
 const ROOTS: [RootTag; 2] = [RootTag::Ca, RootTag::Id];
 
-/// See the module text.
+/// Initiates and answers the renewals of one node.
 pub(super) struct PairRenewal {
     parts: Parts,
     setups: Arc<Setups>,
     peers: Mutex<BTreeMap<(RootTag, NodeIndex), Peer>>,
 }
 
-/// What goes on with one peer.
+/// The renewal state for one peer.
 #[derive(Default)]
 struct Peer {
-    /// When setups began, within the last hour.
+    /// Start times of the setups within the last hour.
     begun: VecDeque<Instant>,
     current: Option<Role>,
     /// The setup last finished for that peer.
     finished: Option<[u8; 32]>,
-    /// Not before this, and how long to wait after the next failure.
+    /// The earliest time of the next try, and the pause after the next failure.
     again: Option<(Instant, Duration)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Role {
-    /// This node asks; the nonce tells one try from another.
+    /// This node requested the setup. The nonce identifies the try.
     Initiator([u8; 32]),
     /// The peer asked for the setup of that name.
     Responder([u8; 32]),
 }
 
 impl Peer {
-    /// Counts one more setup, or says how long to wait.
+    /// Counts a new setup, or refuses with a retry hint at the rate limit.
     fn begin(&mut self, now: Instant) -> Result<(), Refusal> {
         while self.begun.front().is_some_and(|at| now.duration_since(*at) >= HOUR) {
             self.begun.pop_front();
@@ -101,7 +104,7 @@ struct Root {
 }
 
 impl Root {
-    /// Where this node and `peer` are.
+    /// The two members of the pair, and the seat of `peer`.
     fn pair(&self, peer: NodeIndex) -> Result<(Members, Seat), Refusal> {
         let seat = |index: NodeIndex| {
             let none = || Refusal::new(RefusalCode::SignRun, "a holder with a seat", index.to_string());
@@ -120,7 +123,7 @@ impl PairRenewal {
         Arc::new(Self { parts, setups, peers: Mutex::default() })
     }
 
-    /// Makes anew what is missing, for the life of the node.
+    /// Renews missing pairs. Runs for the life of the node.
     pub(super) async fn keep(self: Arc<Self>) {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -134,7 +137,7 @@ impl PairRenewal {
         }
     }
 
-    /// Peers without secrets with whom it is time to try.
+    /// Peers with a missing pair whose next try is due.
     fn due(&self, root: &Root) -> Vec<NodeIndex> {
         let missing = self.parts.shares.pairs_missing(root.tag).unwrap_or_default();
         let (peers, now) = (lock(&self.peers), Instant::now());
@@ -160,7 +163,7 @@ impl PairRenewal {
         }
     }
 
-    /// This node's side when it asks.
+    /// Runs the initiator's side of a renewal.
     async fn ask(&self, root: &Root, peer: NodeIndex) -> Result<(), Refusal> {
         let (members, seat) = root.pair(peer)?;
         let nonce = random::<32>()?;
@@ -177,7 +180,7 @@ impl PairRenewal {
         let outcome = self.asked_for(root, peer, members, seat, nonce).await;
         let mut peers = lock(&self.peers);
         let known = peers.entry(key).or_default();
-        // The peer may have begun one of its own in between, which goes on.
+        // The peer may have initiated a setup meanwhile, which must continue.
         if known.current == Some(mine) {
             known.current = None;
         }
@@ -217,7 +220,7 @@ impl PairRenewal {
         Ok(())
     }
 
-    /// Waits until the other end has what came out in use.
+    /// Waits until the responder has installed the new secrets.
     async fn await_confirmation(&self, root: RootTag, seat: Seat, name: &[u8; 32]) -> Result<(), Refusal> {
         let done = PairDone { root, name: *name }.encode();
         let until = Instant::now() + SETUP_TIMEOUT;
@@ -225,14 +228,14 @@ impl PairRenewal {
             match self.parts.peers.post(seat, PATH_PEER_SIGN_PAIR_DONE, done.clone(), CALL_TIMEOUT).await {
                 Ok(_) => return Ok(()),
                 Err(refusal) if refusal.code == RefusalCode::NotYet && Instant::now() < until => tokio::time::sleep(POLL_INTERVAL).await,
-                // A lost answer is asked for again; what the peer has taken over this node has not, until it knows.
+                // Ask again if the answer is lost: this node installs the secrets only after the peer has confirmed.
                 Err(refusal) if refusal.code == RefusalCode::NotReady && Instant::now() < until => tokio::time::sleep(PAUSE_MIN).await,
                 Err(refusal) => return Err(refusal),
             }
         }
     }
 
-    /// The other side: a holder has no secrets with this node any more, or other ones.
+    /// Starts the responder's side, for a peer whose secrets with this node are lost or differ.
     pub(super) fn answer(self: &Arc<Self>, from: NodeIndex, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         let ask = PairAsk::decode(body)?;
         let root = self.root(ask.root)?;
@@ -252,7 +255,7 @@ impl PairRenewal {
         Ok(nonce.to_vec())
     }
 
-    /// One setup of a pair at a time, few in an hour, one that was asked for at a time.
+    /// Enforces the limits: one setup for each pair, the hourly rate, and one setup as responder at a time.
     fn reserve(&self, root: &Root, from: NodeIndex, name: [u8; 32]) -> Result<(), Refusal> {
         let mut peers = lock(&self.peers);
         let other =
@@ -266,7 +269,7 @@ impl PairRenewal {
             return Err(Refusal::new(RefusalCode::NotYet, expected, "both ends asked: the lower index goes first").retry_after(1000));
         }
         known.begin(Instant::now())?;
-        // A second ask of the same node means that it gave up the first one.
+        // A second request of the same node means that it abandoned the first.
         if let Some(Role::Responder(before)) = known.current.replace(Role::Responder(name)) {
             self.setups.forget(&before);
         }
@@ -305,7 +308,7 @@ impl PairRenewal {
         self.parts.shares.adopt_pair(pairs).map(drop)
     }
 
-    /// Whether what came out of a setup that `from` asked for is in use here.
+    /// Confirms to the initiator `from` that the result of its setup is installed here.
     pub(super) fn is_done(&self, from: NodeIndex, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         let done = PairDone::decode(body)?;
         let peers = lock(&self.peers);
@@ -331,7 +334,7 @@ impl PairRenewal {
         }
     }
 
-    /// The pairs of `tag`, where this node holds a share of it in use and pairs.
+    /// The data of root `tag`, if this node has installed its share and its pairs.
     fn root(&self, tag: RootTag) -> Result<Root, Refusal> {
         let none = |what: &str| Refusal::new(RefusalCode::NotReady, "secrets of pairs of this root", what).retry_after(1000);
         if self.parts.shares.pairs_missing(tag).is_none() {
@@ -344,7 +347,7 @@ impl PairRenewal {
     }
 }
 
-/// Algorithm of root `ca`, name of the key generation, holders with a seat.
+/// Reads the algorithm of root `ca`, the instance id of the key generation, and the holders that have a seat.
 fn seen(state: &State, tag: RootTag, generation: Generation) -> Option<(CaAlgorithm, [u8; 32], Members)> {
     let ca = state.genesis.ca_algorithm;
     let row = state.roots.get(&(generation, tag)).filter(|_| has_pairwise_setup(tag, ca))?;

@@ -1,9 +1,11 @@
-//! Pairwise setups of the ECDSA roots: of all holders in the background of a key generation, before this node's Ready; of two holders
-//! whose secrets were lost (`pair_renewal`).
+//! Driver of the pairwise setups for threshold ECDSA.
 //!
-//! Owns: setups in progress and those done, until their root is in force; who must get which message. Never: uses what comes out (the
-//! share holder does), decides whether the key generation goes on. A message is taken from the node that its connection is attested
-//! to, and from nobody in its name. Source: threshold.md §5.1, ADR 0018.
+//! A setup runs among all holders during key generation, before this node's Ready, or between two holders that renew their pair.
+//!
+//! Owns: the setups until their results are taken, and the routing of their messages.
+//! Never: uses the resulting secrets (the share holder does), decides whether key generation continues, accepts a message from anybody but
+//! its authenticated author.
+//! Source: threshold.md §5.1; ADR 0018.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,15 +27,15 @@ use crate::metrics;
 use crate::ports::Peers;
 use crate::share_holder::Pairs;
 
-/// Setups kept at once: those of one attempt, of the one before it, and those of pairs made anew.
+/// Room for the setups of the current attempt, of the previous one, and of pair renewals.
 const SETUPS_MAX: usize = 4 + super::pair_renewal::AT_ONCE_MAX;
-/// A setup's messages are sent again until this is over: longer than the rounds of a key generation take.
+/// How long a setup message is retransmitted. This exceeds the rounds of a key generation.
 const SEND_FOR: Duration = Duration::from_secs(240);
 
-/// Members of a setup and where they are.
+/// The members of a setup, with their seats.
 pub type Members = BTreeMap<NodeIndex, Seat>;
 
-/// See the module text.
+/// This node's running and finished setups, by instance id.
 pub struct Setups {
     peers: Arc<dyn Peers>,
     runtime: Handle,
@@ -55,20 +57,19 @@ enum Machine {
     Failed,
 }
 
-/// What a message led to.
+/// The result of processing one message.
 struct Step {
     send: Vec<Outgoing>,
     done: bool,
 }
 
 impl Setups {
-    /// None in progress.
     #[must_use]
     pub fn new(peers: Arc<dyn Peers>, runtime: Handle) -> Arc<Self> {
         Arc::new(Self { peers, runtime, by_inst: Mutex::default() })
     }
 
-    /// Begins the setup of a run, once. `inst`: the run's name.
+    /// Starts the setup for the run with the instance id `inst`, unless it exists already.
     pub fn begin(self: &Arc<Self>, root: RootTag, ca: CaAlgorithm, inst: [u8; 32], index: NodeIndex, members: Members) {
         let entry = {
             let mut by_inst = lock(&self.by_inst);
@@ -100,10 +101,11 @@ impl Setups {
         });
     }
 
-    /// Takes a message of the setup `inst` that came over the connection of node `from`.
+    /// Processes a setup message from the authenticated node `from`.
     ///
     /// # Errors
-    /// [`RefusalCode::NotReady`] before this node has begun: to be sent again. [`RefusalCode::Malformed`] for what the engine refuses.
+    /// [`RefusalCode::NotReady`] if this node has not started the setup; the peer retries. [`RefusalCode::Malformed`] if the engine refuses
+    /// the message.
     pub async fn receive(self: &Arc<Self>, from: NodeIndex, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         let malformed = |what: &str| Refusal::new(RefusalCode::Malformed, "inst(32) and a message of a setup", what);
         let (inst, message) = body.split_first_chunk::<32>().ok_or_else(|| malformed("fewer than 32 bytes"))?;
@@ -122,7 +124,7 @@ impl Setups {
         .await?
     }
 
-    /// The digest of a setup that is done: `setup` of Ready.
+    /// The digest of a finished setup, which is the value of `setup` in Ready.
     #[must_use]
     pub fn digest(&self, inst: &[u8; 32]) -> Option<[u8; 32]> {
         self.entry(inst)?.with_pairs(Pairs::digest)
@@ -144,7 +146,7 @@ impl Setups {
         lock(&self.by_inst).retain(|(known, _)| known != inst);
     }
 
-    /// Hands over what a setup gave.
+    /// Takes the secrets out of a finished setup.
     #[must_use]
     pub fn take(&self, inst: &[u8; 32]) -> Option<Pairs> {
         let entry = self.entry(inst)?;
@@ -182,7 +184,7 @@ impl Entry {
             Machine::Beginning => {
                 return Err(Refusal::new(RefusalCode::NotReady, "a setup in progress", "it only begins").retry_after(200));
             }
-            // Sent again because the first answer was lost.
+            // The peer retransmitted because the first answer was lost.
             Machine::Done(_) => return Ok(Step { send: Vec::new(), done: false }),
             Machine::Failed => return Err(Refusal::new(RefusalCode::SignRun, "a setup in progress", "it has failed")),
             Machine::Ca(setup) => step(setup, from, message).map(|(send, done)| (send, done.map(Pairs::Ca))),
@@ -220,7 +222,7 @@ impl Entry {
             metrics::misbehaved(self.root);
         }
         if ended {
-            // No Ready from this node: the attempt ends by its timeout, and the next one begins anew.
+            // This node posts no Ready, so the attempt times out and the next one starts afresh.
             error!(root = self.root.name(), node = self.index.0, ?culprit, %error, "pairwise setup failed");
         } else {
             warn!(root = self.root.name(), node = self.index.0, ?culprit, %error, "message of a pairwise setup dropped");

@@ -1,8 +1,8 @@
-//! A signer's side of runs: commits and signs in FROST, takes part in ECDSA.
+//! The signer's side of FROST and ECDSA runs.
 //!
-//! Owns: the bounded table of runs, one for each `sign_id` ever; their end on success, abort and timeout. Never: signs without an ask
-//! that waits in its own applied state, or over a guest's key without having judged the guest; signs a digest it was handed; believes a
-//! message about who sent it.
+//! Owns: the bounded table of runs, with at most one run for each `sign_id`; their end on success, abort and timeout.
+//! Never: signs without a pending request in its own applied state, signs a guest's key without verifying the guest, signs a digest from a
+//! peer, trusts the sender field of a message.
 //! Source: threshold.md §5.1, §5.2.
 
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -36,38 +36,29 @@ use crate::metrics;
 use crate::ports::{Later, Log, Now, Peers, read};
 use crate::share_holder::{EcdsaRun, ShareHolderPool};
 
-/// Judges the claim that an ask rests on: signature by the app's key, evidence, beacon (threshold.md §5.1).
+/// Verifies the claim behind a signature request: signature by the app's key, evidence and beacon (threshold.md §5.1).
 pub type VerifyClaim = Arc<dyn Fn(Vec<u8>) -> Later<Result<(), Refusal>> + Send + Sync>;
 
-/// What a signer works with.
+/// Dependencies of a signer.
 #[derive(Clone)]
 pub struct Parts {
-    /// Cluster.
     pub cluster_id: ClusterId,
-    /// This node's seat.
     pub seat: Seat,
-    /// This node's key.
     pub node_key: Arc<NodeKey>,
-    /// The log.
     pub log: Arc<dyn Log>,
-    /// Other nodes.
     pub peers: Arc<dyn Peers>,
-    /// The shares.
     pub shares: ShareHolderPool,
-    /// Judges claims.
     pub claims: VerifyClaim,
-    /// Judges releases, as before a partial.
+    /// Checks the release behind a signature request, as it would before a partial.
     pub holder: Arc<Holder>,
-    /// Own clock.
     pub now: Now,
-    /// Where work in the background runs.
+    /// Runs background tasks.
     pub runtime: Handle,
 }
 
-/// The end of an ECDSA run: `r ‖ s ‖ recid`.
+/// The signature `r ‖ s ‖ recid` of an ECDSA run, or its failure.
 type RunResult = Result<[u8; 65], Refusal>;
 
-/// See the module text.
 pub(super) struct Signer {
     parts: Parts,
     table: Mutex<Table>,
@@ -76,14 +67,15 @@ pub(super) struct Signer {
 #[derive(Default)]
 struct Table {
     runs: HashMap<[u8; 32], Entry>,
-    /// Names of runs that were begun here, oldest first. None is begun twice.
+    /// Ids of the runs that were started here, so that none starts twice.
     seen: HashSet<[u8; 32]>,
     oldest_first: VecDeque<[u8; 32]>,
 }
 
 struct Entry {
     coordinator: NodeIndex,
-    /// Whose place it takes: of who brought it, until its coordinator calls. A message names whomever its author likes.
+    /// The node whose quota this run uses: the sender of its first message, until the coordinator itself calls. A sender can name any node
+    /// as coordinator.
     charged: NodeIndex,
     root: RootTag,
     signers: Vec<NodeIndex>,
@@ -91,7 +83,7 @@ struct Entry {
 }
 
 impl Entry {
-    /// Whether it has not ended; what has ended well is kept a while for those that ask late, and is small.
+    /// Whether the run is in progress. A successful run is small and is kept a while for late callers.
     fn runs(&self) -> bool {
         match &self.kind {
             Kind::Frost(_) => true,
@@ -101,7 +93,7 @@ impl Entry {
 }
 
 impl Table {
-    /// Whether one more run may go on that is charged to `node`.
+    /// Whether another run may be charged to `node`.
     fn has_capacity(&self, node: NodeIndex, more: usize) -> bool {
         let running = self.runs.values().filter(|other| other.runs());
         let (all, of_one) = running.fold((0, 0), |(all, of_one), other| (all + 1, of_one + usize::from(other.charged == node)));
@@ -144,7 +136,7 @@ impl Signer {
         &self.parts
     }
 
-    /// Runs under way here.
+    /// Number of runs in progress.
     pub(super) fn running(&self) -> usize {
         lock(&self.table).runs.values().filter(|entry| entry.runs()).count()
     }
@@ -186,7 +178,7 @@ impl Signer {
         }
     }
 
-    /// Step 3 of FROST. The nonces are gone whatever comes of it.
+    /// Step 3 of FROST. The nonces are consumed whatever the outcome.
     pub(super) async fn share(self: &Arc<Self>, from: NodeIndex, ask: ShareAsk) -> Result<Vec<u8>, Refusal> {
         let committed = {
             let mut table = lock(&self.table);
@@ -198,7 +190,7 @@ impl Signer {
             let Some(Entry { kind: Kind::Frost(Some(committed)), .. }) = table.runs.remove(&ask.sign_id) else { return Err(unknown()) };
             *committed
         };
-        // Once more against the state as it is now: a revocation since the commitment stops the share.
+        // Check against the current state again: a revocation since the commitment stops the share.
         let (subject, run, _) = self.prepare(&committed.ask).await?;
         if run.id() != committed.run.id() {
             return Err(Refusal::new(RefusalCode::SignRun, "the run that was committed to", "another"));
@@ -217,7 +209,7 @@ impl Signer {
         outcome.unwrap_or_else(|| Err(timed_out())).map(|signature| signature.to_vec())
     }
 
-    /// Takes a fellow signer's message of an ECDSA run; begins the run if this is the first that this node hears of it.
+    /// Processes another signer's ECDSA message, and starts the run if it is new to this node.
     pub(super) async fn round(self: &Arc<Self>, from: NodeIndex, message: RoundMessage) -> Result<Vec<u8>, Refusal> {
         if !message.run.signers.contains(&from) {
             return Err(Refusal::new(RefusalCode::SignRun, "a message of a signer of the run", from.to_string()));
@@ -227,7 +219,7 @@ impl Signer {
         Ok(Vec::new())
     }
 
-    /// From its coordinator's own call on a run takes that node's place.
+    /// Moves a run to its coordinator's quota once the coordinator itself has called.
     fn charge(&self, sign_id: &[u8; 32], coordinator: NodeIndex) -> Result<(), Refusal> {
         let mut table = lock(&self.table);
         if table.runs.get(sign_id).is_none_or(|entry| entry.charged == coordinator || !entry.runs()) {
@@ -242,7 +234,7 @@ impl Signer {
         Ok(())
     }
 
-    /// The run of `ask`, begun here now or before. `from`: who brings it.
+    /// Finds or starts the run of `ask`, which node `from` sent.
     async fn ecdsa(self: &Arc<Self>, from: NodeIndex, ask: RunAsk) -> Result<Arc<Ecdsa>, Refusal> {
         if let Some(known) = self.known(&ask) {
             return Ok(known);
@@ -252,7 +244,7 @@ impl Signer {
             return Err(Refusal::new(RefusalCode::SignRun, "a run of the root's own algorithm", "ECDSA"));
         }
         if !is_verified {
-            // A fellow signer's message came before the coordinator's, which brings it.
+            // Another signer's message overtook the coordinator's, which carries the basis.
             return Err(Refusal::new(RefusalCode::NotYet, "the claim or the release that the ask rests on", "not here yet").retry_after(50));
         }
         let fresh = Arc::new(Ecdsa {
@@ -269,7 +261,7 @@ impl Signer {
             signers: ask.signers.clone(),
             kind: Kind::Ecdsa(Arc::clone(&fresh)),
         };
-        // Held from before anybody else can find it until it has begun: a message that comes meanwhile waits.
+        // Lock before the run enters the table, so that an early message waits until it has started.
         let mut machine = fresh.machine.lock().await;
         match self.enter(run.id(), entry) {
             Ok(()) => {}
@@ -302,8 +294,8 @@ impl Signer {
         })
     }
 
-    /// Everything before a run: the ask as this node's own state has it, rebuilt. True if what it rests on was judged here, or the state
-    /// proves it.
+    /// Rebuilds the subject and the run from this node's own state. The flag is true if the basis was verified here or follows from the
+    /// state.
     async fn prepare(&self, ask: &RunAsk) -> Result<(Subject, Run, bool), Refusal> {
         let index = self.index()?;
         if !ask.signers.contains(&index) {
@@ -325,8 +317,8 @@ impl Signer {
         Ok((subject, run, is_verified))
     }
 
-    /// Judges what an ask rests on; false if that is not at hand. An intent in the log shows that a release was meant, not that there was one:
-    /// so the guest and its request are judged as before a partial.
+    /// Verifies the basis of a signature request; returns false if it was not supplied. An intent does not prove that a release happened,
+    /// so the guest and its request are checked as they are before a partial.
     pub(super) async fn verify_basis(&self, subject: &Subject, claim: &[u8]) -> Result<bool, Refusal> {
         match subject.ask.basis {
             Basis::State => {}
@@ -353,7 +345,7 @@ impl Signer {
         Ok(true)
     }
 
-    /// A place in the table, once for each name.
+    /// Adds a run to the table, at most once for each id.
     fn enter(self: &Arc<Self>, sign_id: [u8; 32], entry: Entry) -> Result<(), Refusal> {
         let mut table = lock(&self.table);
         if table.seen.contains(&sign_id) {
@@ -389,7 +381,7 @@ impl Signer {
 
     async fn feed(self: &Arc<Self>, ecdsa: &Arc<Ecdsa>, from: NodeIndex, message: Vec<u8>) -> Result<(), Refusal> {
         let (this, ecdsa) = (Arc::clone(self), Arc::clone(ecdsa));
-        // On its own task, so that a caller that goes away does not leave a step half done.
+        // A separate task ensures that a cancelled caller does not leave a step half done.
         let step = self.parts.runtime.spawn(async move {
             let mut machine = ecdsa.machine.lock().await;
             let Machine::Live(mut live) = std::mem::replace(&mut *machine, Machine::Ended) else { return Ok(()) };
@@ -430,7 +422,7 @@ impl Signer {
         step.await.map_err(|error| Refusal::new(RefusalCode::Internal, "a step of a run", error.to_string()))?
     }
 
-    /// A run went wrong: the culprit is named, and where threshold.md §5.1 demands it no run with that node goes on or begins any more.
+    /// Reports the culprit of a failed run. Where threshold.md §5.1 requires it, expels that node and ends all runs with it.
     fn blame(&self, ecdsa: &Arc<Ecdsa>, from: NodeIndex, fault: &EcdsaError, ends: bool) {
         let root = ecdsa.ask.key.root();
         let culprit = fault.culprit().map(|index| index.0);
@@ -463,7 +455,7 @@ impl Signer {
         }
     }
 
-    /// The end of a run, once: whoever waits learns of it, its state is destroyed.
+    /// Ends a run once: notifies its waiters and destroys its state.
     fn end(&self, ecdsa: &Arc<Ecdsa>, result: RunResult) {
         let first = ecdsa.result.send_if_modified(|known| {
             let first = known.is_none();
@@ -483,7 +475,7 @@ impl Signer {
         metrics::signing_run(root, metrics::outcome(&result));
         let machine = Arc::clone(ecdsa);
         self.parts.runtime.spawn(async move { *machine.machine.lock().await = Machine::Ended });
-        // One that succeeded stays until its timeout: its coordinator may still ask, and fellow signers send again what was lost.
+        // A successful run stays until its timeout, because its coordinator may still ask and other signers may retransmit.
         if result.is_err() {
             lock(&self.table).runs.remove(&ecdsa.sign_id);
         }
@@ -501,7 +493,7 @@ impl Signer {
     }
 }
 
-/// The attempt's number is the coordinator's own, so that no node spends another's.
+/// Checks that the attempt number belongs to `from`, so that no node can use up another's run ids.
 fn coordinates(from: NodeIndex, ask: &RunAsk) -> Result<(), Refusal> {
     if ask.coordinator() == from {
         return Ok(());
@@ -509,7 +501,7 @@ fn coordinates(from: NodeIndex, ask: &RunAsk) -> Result<(), Refusal> {
     Err(Refusal::new(RefusalCode::SignRun, format!("a run coordinated by node {from}"), ask.coordinator().to_string()))
 }
 
-/// Nothing was shown of what an ask rests on.
+/// The refusal for a request that came without its claim or release.
 pub(super) fn missing_basis() -> Refusal {
     Refusal::new(RefusalCode::SignBasis, "the claim or the release that the ask rests on", "none")
 }

@@ -1,6 +1,7 @@
-//! What a run is over, rebuilt from this node's own applied state.
+//! The subject of a signing run, rebuilt from this node's applied state.
 //!
-//! Owns: the checks before anything is signed, the bytes, the run's name. Never: takes a digest, a serial or a date from another node.
+//! Owns: the checks before signing, the bytes to sign, the run id.
+//! Never: takes a digest, a serial number or a date from another node.
 //! Source: threshold.md §5.1 ("signers MUST NOT sign a digest they were handed"), §5.2.
 
 use std::collections::BTreeMap;
@@ -17,7 +18,7 @@ use dstack_threshold::sign::{Run, Scope, tbs_digest};
 
 use crate::share_holder::SharingId;
 
-/// An ask that waits, with everything that a run over it needs.
+/// A pending signature request, with everything that a run needs.
 #[derive(Debug, Clone)]
 pub(super) struct Subject {
     pub(super) cluster_id: ClusterId,
@@ -28,22 +29,20 @@ pub(super) struct Subject {
     /// The root's public key and every holder's verification key, as the state has them.
     pub(super) public_key: Vec<u8>,
     pub(super) verification_keys: Vec<(NodeIndex, Vec<u8>)>,
-    /// Holders that have a seat, in force.
+    /// The holders in force, with their seats.
     pub(super) seats: BTreeMap<NodeIndex, Seat>,
-    /// What is signed.
     pub(super) content: Content,
 }
 
-/// What is signed.
+/// The data to sign.
 #[derive(Debug, Clone)]
 pub(super) enum Content {
-    /// Bytes: a TBSCertificate or a statement.
+    /// A TBSCertificate or a statement.
     Bytes(Vec<u8>),
     /// A digest of typed fields.
     Digest([u8; 32]),
 }
 
-/// How it is signed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Algorithm {
     Frost,
@@ -51,7 +50,7 @@ pub(super) enum Algorithm {
 }
 
 impl Subject {
-    /// Of the ask under `key` at leaf `pos`, if it still waits and may still be signed.
+    /// Rebuilds the request under `key` at leaf `pos`, if it is still pending and allowed.
     pub(super) fn of(state: &State, cluster_id: &ClusterId, key: &SignKey, pos: u64) -> Result<Self, Refusal> {
         let unknown = || Refusal::new(RefusalCode::SignUnknown, format!("an open ask at leaf {pos}"), "none");
         let ask = state.asked_at(key, pos).ok_or_else(unknown)?.clone();
@@ -128,7 +127,7 @@ impl Subject {
         Run::new(&scope, bound, signers).map_err(|error| refuse("a run".to_owned(), error.to_string()))
     }
 
-    /// What the log stores of a signature: the certificate around it, or itself.
+    /// The form in which the log stores a signature: inside its certificate, or bare.
     pub(super) fn stored(&self, signature: &[u8]) -> Result<Vec<u8>, Refusal> {
         let internal = |what: String| Refusal::new(RefusalCode::SignatureInvalid, "a signature over what was asked for", what);
         let Content::Bytes(tbs) = &self.content else { return Ok(signature.to_vec()) };
@@ -140,14 +139,14 @@ impl Subject {
         issue::assemble(tbs, &root, plain).map_err(|error| internal(error.to_string()))
     }
 
-    /// Whether `bytes` are what the log would store.
+    /// Checks that the log would accept `bytes` as the signature.
     pub(super) fn check_stored(&self, bytes: &[u8]) -> Result<(), Refusal> {
         issue::check_stored(&self.cluster_id, self.ca, &self.public_key, &self.ask, bytes)
             .map_err(|error| Refusal::new(RefusalCode::SignatureInvalid, "a signature over what was asked for", error.to_string()))
     }
 }
 
-/// The latest applied state still allows it: a revocation after the ask stops every signature not yet given.
+/// Checks the latest applied state: a revocation after the request stops every signature that is not given yet.
 fn allowed(state: &State, object: &SignObject) -> Result<(), Refusal> {
     let generation = object.generation();
     if state.governance.revoked.contains(&Object::Generation(generation)) {

@@ -1,6 +1,6 @@
-//! What nodes say to each other about a signing run, and about a pair made anew.
+//! Peer messages of signing runs and pair renewals.
 //!
-//! Owns: the layouts. Never: bytes to be signed: a run is named by the ask in the log, and each signer rebuilds what it is over.
+//! No message carries bytes to sign. A run names a request in the log, from which each signer rebuilds them.
 //!
 //! ```text
 //! run   = "DKMS-V1-SIGNRUN" ‖ version(1)=1 ‖ key ‖ ask_pos(8) ‖ epoch(8) ‖ attempt(4) ‖ count(2) ‖ { i(2) }* ascending ‖ lp4(claim)
@@ -9,8 +9,8 @@
 //! ask   = "DKMS-V1-PAIRASK" ‖ version(1)=1 ‖ root_tag(1) ‖ inst(32) ‖ nonce_i(32)
 //! done  = "DKMS-V1-PAIRDONE" ‖ version(1)=1 ‖ root_tag(1) ‖ name(32)
 //! ```
-//! `claim`: what the ask rests on: the app's own claim (threshold.md §5.1), which it names by its hash, or the request of a release, which it
-//! names by its intent. Empty where the state proves the object, and in a `round`.
+//! `claim` is the basis of the signature request: the app's own claim (threshold.md §5.1), which the log names by its hash, or a release
+//! request, which the log names by its intent. It is empty if the object follows from the state, and in a `round`.
 
 use dstack_protocol::codec::{DecodeError, Reader, Wire, Writer, ascending};
 use dstack_protocol::limits::{FRAME_BYTES_MAX, NODES_MAX};
@@ -20,23 +20,23 @@ use dstack_protocol::{Epoch, NodeIndex, RootTag};
 
 const CLAIM_BYTES_MAX: usize = Ask::BYTES_MAX;
 const _: () = assert!(AppPkClaim::BYTES_MAX <= CLAIM_BYTES_MAX && RoundMessage::BYTES_MAX + 4096 <= FRAME_BYTES_MAX);
-/// A message of an ECDSA run: the second one is the largest.
+/// Limit on a message of an ECDSA run. The second round has the largest.
 const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 
-/// One run over one ask.
+/// Describes one run for one signature request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunAsk {
-    /// The ask.
+    /// The key of the signature request in the state.
     pub key: SignKey,
-    /// Its leaf.
+    /// The position of that request in the log.
     pub ask_pos: u64,
     /// Epoch of the shares.
     pub epoch: Epoch,
     /// `coordinator(2) ‖ count(2)`: no two coordinators name the same run.
     pub attempt: u32,
-    /// Who signs, ascending.
+    /// In ascending order.
     pub signers: Vec<NodeIndex>,
-    /// The claim or the release's request that the ask rests on, if it does.
+    /// The claim or release request that is the basis of the signature request, or empty.
     pub claim: Vec<u8>,
 }
 
@@ -76,7 +76,6 @@ impl Wire for RunAsk {
 /// Asks for the signature share of a run that the signer has committed to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShareAsk {
-    /// The run.
     pub sign_id: [u8; 32],
     /// Commitments of all signers.
     pub package: Vec<u8>,
@@ -96,7 +95,7 @@ impl Wire for ShareAsk {
 /// A message of an ECDSA run, from signer to signer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RoundMessage {
-    /// The run, so that whoever hears of it first from a fellow signer can begin.
+    /// Lets a signer start a run that it first learns of from another signer.
     pub run: RunAsk,
     /// The engine's envelope.
     pub message: Vec<u8>,
@@ -113,14 +112,13 @@ impl Wire for RoundMessage {
     }
 }
 
-/// Asks a holder to make the secrets of a pair anew (ADR 0029).
+/// Asks a holder to renew a pair (ADR 0029).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PairAsk {
-    /// Whose pairs.
     pub root: RootTag,
     /// Names the root's key generation.
     pub inst: [u8; 32],
-    /// Of who asks.
+    /// The initiator's nonce.
     pub nonce: [u8; 32],
 }
 
@@ -135,12 +133,11 @@ impl Wire for PairAsk {
     }
 }
 
-/// Asks whether what came out of that setup is in use.
+/// Asks whether the responder has installed the result of a setup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PairDone {
-    /// Whose pairs.
     pub root: RootTag,
-    /// The setup.
+    /// The name of the setup.
     pub name: [u8; 32],
 }
 
