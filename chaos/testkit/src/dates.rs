@@ -12,7 +12,7 @@ pub struct Dated<'t> {
     /// The first and the last moment, both inside.
     pub moments_ms: (u64, u64),
     /// Verifies the evidence at the given time.
-    pub judge: Box<dyn Fn(UnixMillis) -> Result<(), AttestError> + 't>,
+    pub verify: Box<dyn Fn(UnixMillis) -> Result<(), AttestError> + 't>,
 }
 
 /// The last millisecond of the second that contains `ms`.
@@ -27,12 +27,12 @@ pub fn assert_validity(platform: &str, parts: &[Dated<'_>]) {
     let rows: Vec<_> = DATED_PARTS.iter().filter(|row| row.platform == platform).collect();
     let named: Vec<&str> = rows.iter().map(|row| row.part).collect();
     assert_eq!(parts.iter().map(|dated| dated.part).collect::<Vec<_>>(), named, "{platform}: the parts of the table");
-    for (row, Dated { part, moments_ms: (first_ms, last_ms), judge }) in rows.iter().zip(parts) {
-        let judged = |ms: u64| judge(UnixMillis(ms)).map_err(|error| error.class());
-        assert_eq!(judged(*first_ms), Ok(()), "{platform}, {part}: the first moment");
-        assert_eq!(judged(*last_ms), Ok(()), "{platform}, {part}: the last moment");
-        assert_eq!(judged(first_ms - 1), Err(row.early), "{platform}, {part}: a clock before the first moment");
-        assert_eq!(judged(last_ms + 1), Err(row.late), "{platform}, {part}: just over");
-        assert_eq!(judged(last_ms + 86_400_000), Err(row.late), "{platform}, {part}: over for a day");
+    for (row, Dated { part, moments_ms: (first_ms, last_ms), verify }) in rows.iter().zip(parts) {
+        let class_at = |ms: u64| verify(UnixMillis(ms)).map_err(|error| error.class());
+        assert_eq!(class_at(*first_ms), Ok(()), "{platform}, {part}: the first moment");
+        assert_eq!(class_at(*last_ms), Ok(()), "{platform}, {part}: the last moment");
+        assert_eq!(class_at(first_ms - 1), Err(row.early), "{platform}, {part}: a clock before the first moment");
+        assert_eq!(class_at(last_ms + 1), Err(row.late), "{platform}, {part}: just over");
+        assert_eq!(class_at(last_ms + 86_400_000), Err(row.late), "{platform}, {part}: over for a day");
     }
 }

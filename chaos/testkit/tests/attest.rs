@@ -320,16 +320,16 @@ fn dates_of_tdx_evidence() {
     dates::assert_validity(
         "tdx",
         &[
-            Dated { part: "certificate", moments_ms, judge: Box::new(judge(&spec(), short)) },
+            Dated { part: "certificate", moments_ms, verify: Box::new(judge(&spec(), short)) },
             Dated {
                 part: "revocation list",
                 moments_ms,
-                judge: Box::new(judge(&CollateralSpec { crl_validity: short, ..spec() }, roots.validity())),
+                verify: Box::new(judge(&CollateralSpec { crl_validity: short, ..spec() }, roots.validity())),
             },
             Dated {
                 part: "TCB info, QE identity",
                 moments_ms,
-                judge: Box::new(judge(&CollateralSpec { validity: short, ..spec() }, roots.validity())),
+                verify: Box::new(judge(&CollateralSpec { validity: short, ..spec() }, roots.validity())),
             },
         ],
     );

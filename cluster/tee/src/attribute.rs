@@ -26,7 +26,7 @@ pub(crate) fn read(path: &Path, limit_bytes: usize) -> Result<Vec<u8>, Fault> {
     let file = open(path, OFlags::RDONLY)?;
     let (mut content, mut chunk) = (Vec::new(), vec![0; CHUNK_BYTES]);
     loop {
-        let count = patiently(|| rustix::io::read(&file, &mut chunk[..]))?;
+        let count = retry_on_eintr(|| rustix::io::read(&file, &mut chunk[..]))?;
         let Some(new) = chunk.get(..count).filter(|new| !new.is_empty()) else {
             return Ok(content);
         };
@@ -42,7 +42,7 @@ pub(crate) fn write(path: &Path, bytes: &[u8]) -> Result<(), Fault> {
     let file = open(path, OFlags::WRONLY)?;
     let mut rest = bytes;
     while !rest.is_empty() {
-        match patiently(|| rustix::io::write(&file, rest))? {
+        match retry_on_eintr(|| rustix::io::write(&file, rest))? {
             0 => return Err(Fault::Errno(Errno::IO)),
             count => rest = rest.get(count..).unwrap_or_default(),
         }
@@ -51,18 +51,18 @@ pub(crate) fn write(path: &Path, bytes: &[u8]) -> Result<(), Fault> {
 }
 
 pub(crate) fn make_dir(path: &Path) -> Result<(), Fault> {
-    patiently(|| rustix::fs::mkdir(path, Mode::from_raw_mode(0o700)))
+    retry_on_eintr(|| rustix::fs::mkdir(path, Mode::from_raw_mode(0o700)))
 }
 
 pub(crate) fn remove_dir(path: &Path) -> Result<(), Fault> {
-    patiently(|| rustix::fs::rmdir(path))
+    retry_on_eintr(|| rustix::fs::rmdir(path))
 }
 
 fn open(path: &Path, access: OFlags) -> Result<OwnedFd, Fault> {
-    patiently(|| rustix::fs::open(path, access | OFlags::CLOEXEC, Mode::empty()))
+    retry_on_eintr(|| rustix::fs::open(path, access | OFlags::CLOEXEC, Mode::empty()))
 }
 
-fn patiently<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Result<T, Fault> {
+fn retry_on_eintr<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Result<T, Fault> {
     let mut interruptions = 0;
     loop {
         match call() {
@@ -79,7 +79,7 @@ mod tests {
     #[test]
     fn an_interruption_without_end_ends() {
         let mut calls = 0;
-        let result: Result<(), Fault> = patiently(|| {
+        let result: Result<(), Fault> = retry_on_eintr(|| {
             calls += 1;
             Err(Errno::INTR)
         });

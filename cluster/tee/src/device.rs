@@ -95,12 +95,12 @@ pub struct SoftwareTrust {
 }
 
 impl From<protocol::Description> for Description {
-    fn from(said: protocol::Description) -> Self {
+    fn from(description: protocol::Description) -> Self {
         Self {
-            platform: said.platform.platform(),
-            measurement: said.measurement.0,
-            platform_identity: said.platform_identity.0,
-            software: Some(SoftwareTrust { root_der: said.root_der.0, collateral: said.collateral }),
+            platform: description.platform.platform(),
+            measurement: description.measurement.0,
+            platform_identity: description.platform_identity.0,
+            software: Some(SoftwareTrust { root_der: description.root_der.0, collateral: description.collateral }),
         }
     }
 }

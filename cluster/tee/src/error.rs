@@ -46,15 +46,10 @@ pub enum TeeError {
     DebugEnclave,
     /// The connection to the socket failed. The operator should check that the device process is running.
     #[error("cannot connect to the software device at {path}: {kind}")]
-    Connect {
-        path: String,
-        kind: ErrorKind,
-    },
+    Connect { path: String, kind: ErrorKind },
     /// The device did not answer in time. Retry; the connection was given up.
     #[error("the device did not answer within {limit_ms} ms")]
-    Timeout {
-        limit_ms: u64,
-    },
+    Timeout { limit_ms: u64 },
     /// The connection broke again after reconnecting. Retry later.
     #[error("the connection to the device broke: {kind}")]
     Broken { kind: ErrorKind },

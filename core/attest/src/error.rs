@@ -106,7 +106,7 @@ pub enum AttestError {
         chain: &'static str,
     },
     /// An issuer's certificate is neither presented nor pinned. If the vendor has a new intermediate, refresh the collateral.
-    #[error("{chain}: no certificate of the issuer {issuer}{}", told(from))]
+    #[error("{chain}: no certificate of the issuer {issuer}{}", url_suffix(from))]
     IssuerUnknown {
         /// Name of the certificate chain.
         chain: &'static str,
@@ -150,7 +150,7 @@ pub enum AttestError {
         crl: &'static str,
     },
     /// An issuer publishes a revocation list and the collateral has none. The verifier must refresh the collateral.
-    #[error("{chain}: no revocation list of {issuer}{}", told(from))]
+    #[error("{chain}: no revocation list of {issuer}{}", url_suffix(from))]
     CrlMissing {
         /// Name of the certificate chain.
         chain: &'static str,
@@ -375,7 +375,7 @@ pub enum AttestError {
     },
 }
 
-fn told(from: &Option<String>) -> String {
+fn url_suffix(from: &Option<String>) -> String {
     from.as_ref().map(|url| format!(", published at {url}")).unwrap_or_default()
 }
 

@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_class_has_its_name_and_words() {
+    fn every_class_has_a_name_and_an_explanation() {
         for class in Class::ALL {
             assert_eq!(Class::named(class.as_str()), Some(class));
             assert!(!class.meaning().is_empty() && !class.fix().is_empty());
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn both_sides_of_a_refusal_are_told() {
+    fn an_explanation_has_expected_and_actual_values() {
         let error = AttestError::CertExpired { part: "leaf", expired_at_ms: 1_751_328_000_000, now_ms: 1_751_328_060_000 };
         let Explanation { expected, got, .. } = error.explain();
         assert_eq!((expected.as_str(), got.as_str()), ("leaf in force at 2025-07-01T00:01:00Z", "it ended at 2025-07-01T00:00:00Z"));

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_form_of_the_reference_is_told_apart() {
+    fn every_documented_form_is_recognized() {
         for (payload, expected) in [
             ("", KeyProvider::Unnamed),
             (r#"{"name":"none","id":""}"#, KeyProvider::Guest),

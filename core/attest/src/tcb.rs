@@ -223,7 +223,7 @@ impl TcbPolicy {
     /// # Errors
     /// [`AttestError::GuestPolicy`] for a VLEK, [`AttestError::TcbEvaluation`], [`AttestError::TcbAdvisory`],
     /// [`AttestError::TcbGraceOver`], [`AttestError::TcbStatus`].
-    pub fn judge(&self, facts: &TcbFacts, now: UnixMillis) -> Result<TcbAcceptance, AttestError> {
+    pub fn evaluate(&self, facts: &TcbFacts, now: UnixMillis) -> Result<TcbAcceptance, AttestError> {
         if facts.vlek && !self.accept_vlek {
             return Err(AttestError::GuestPolicy { why: "signed by a VLEK, which the policy does not take" });
         }
@@ -314,7 +314,7 @@ mod tests {
     fn revoked_is_refused_even_when_named() {
         let policy = TcbPolicy::allowing(&[TcbStatus::Revoked, TcbStatus::OutOfDate]).with_grace_ms(u64::MAX);
         assert_eq!(policy.check(TcbStatus::Revoked), Err(AttestError::TcbStatus { status: "Revoked".to_owned() }));
-        assert_eq!(policy.judge(&facts(TcbStatus::Revoked), SINCE), Err(AttestError::TcbStatus { status: "Revoked".to_owned() }));
+        assert_eq!(policy.evaluate(&facts(TcbStatus::Revoked), SINCE), Err(AttestError::TcbStatus { status: "Revoked".to_owned() }));
         assert_eq!(policy.check(TcbStatus::OutOfDate), Ok(()));
         assert_eq!(policy.check(TcbStatus::UpToDate), Err(AttestError::TcbStatus { status: "UpToDate".to_owned() }));
     }
@@ -324,7 +324,7 @@ mod tests {
         for status in TcbStatus::ALL {
             let good = matches!(status, TcbStatus::UpToDate | TcbStatus::None);
             assert_eq!(TcbPolicy::default().check(status).is_ok(), good, "{status:?}");
-            assert_eq!(TcbPolicy::default().judge(&facts(status), SINCE).is_ok(), good, "{status:?}");
+            assert_eq!(TcbPolicy::default().evaluate(&facts(status), SINCE).is_ok(), good, "{status:?}");
         }
     }
 
@@ -333,10 +333,10 @@ mod tests {
         let policy = TcbPolicy::default().with_grace_ms(30 * DAY_MS);
         let outdated = facts(TcbStatus::OutOfDate);
         let grace = Ok(TcbAcceptance::Grace { until: after(30) });
-        assert_eq!(policy.judge(&facts(TcbStatus::UpToDate), after(0)), Ok(TcbAcceptance::Current));
-        assert_eq!(policy.judge(&outdated, after(0)), grace);
-        assert_eq!(policy.judge(&outdated, after(30)), grace);
-        let over = policy.judge(&outdated, UnixMillis(after(30).0 + 1)).unwrap_err();
+        assert_eq!(policy.evaluate(&facts(TcbStatus::UpToDate), after(0)), Ok(TcbAcceptance::Current));
+        assert_eq!(policy.evaluate(&outdated, after(0)), grace);
+        assert_eq!(policy.evaluate(&outdated, after(30)), grace);
+        let over = policy.evaluate(&outdated, UnixMillis(after(30).0 + 1)).unwrap_err();
         assert_eq!(over.class(), crate::Class::PolicyTcbStatus);
         for part in ["OutOfDate", "1682720000000", "1700000000000", "2592000000", "1702592000000", "INTEL-SA-00828"] {
             assert!(over.to_string().contains(part), "{part} in {over}");
@@ -348,9 +348,9 @@ mod tests {
         let policy = TcbPolicy::default().with_grace_ms(30 * DAY_MS);
         let outdated = facts(TcbStatus::OutOfDate);
         let pinned = |days: u64| outdated.with_pinned_dates(&BTreeMap::from([(SINCE, after(days)), (after(7), after(300))]));
-        assert!(policy.judge(&outdated, after(200)).is_err());
-        assert_eq!(policy.judge(&pinned(190), after(200)), Ok(TcbAcceptance::Grace { until: after(220) }));
-        assert!(policy.judge(&pinned(190), UnixMillis(after(220).0 + 1)).is_err());
+        assert!(policy.evaluate(&outdated, after(200)).is_err());
+        assert_eq!(policy.evaluate(&pinned(190), after(200)), Ok(TcbAcceptance::Grace { until: after(220) }));
+        assert!(policy.evaluate(&pinned(190), UnixMillis(after(220).0 + 1)).is_err());
         assert_eq!(pinned(900).outdated_since, Some(after(400)), "never later than the longest lag");
         assert_eq!(outdated.with_pinned_dates(&BTreeMap::from([(SINCE, UnixMillis(0))])), outdated, "known at genesis: from its own day");
         assert_eq!(outdated.with_pinned_dates(&BTreeMap::new()), outdated);
@@ -378,33 +378,33 @@ mod tests {
     #[test]
     fn a_policy_takes_a_vlek_only_by_name() {
         let vlek = TcbFacts { vlek: true, ..facts(TcbStatus::UpToDate) };
-        assert!(matches!(TcbPolicy::default().judge(&vlek, SINCE), Err(AttestError::GuestPolicy { .. })));
-        assert_eq!(TcbPolicy::default().accepting_vlek().judge(&vlek, SINCE), Ok(TcbAcceptance::Current));
+        assert!(matches!(TcbPolicy::default().evaluate(&vlek, SINCE), Err(AttestError::GuestPolicy { .. })));
+        assert_eq!(TcbPolicy::default().accepting_vlek().evaluate(&vlek, SINCE), Ok(TcbAcceptance::Current));
     }
 
     #[test]
     fn a_grace_excuses_being_out_of_date_only() {
         let strict = TcbPolicy::default().with_grace_ms(30 * DAY_MS);
         let configured = facts(TcbStatus::OutOfDateConfigurationNeeded);
-        assert!(matches!(strict.judge(&configured, after(1)), Err(AttestError::TcbStatus { .. })));
-        assert!(matches!(strict.judge(&facts(TcbStatus::ConfigurationNeeded), after(1)), Err(AttestError::TcbStatus { .. })));
+        assert!(matches!(strict.evaluate(&configured, after(1)), Err(AttestError::TcbStatus { .. })));
+        assert!(matches!(strict.evaluate(&facts(TcbStatus::ConfigurationNeeded), after(1)), Err(AttestError::TcbStatus { .. })));
         let lax = TcbPolicy::allowing(&[TcbStatus::UpToDate, TcbStatus::ConfigurationNeeded]).with_grace_ms(30 * DAY_MS);
-        assert_eq!(lax.judge(&configured, after(1)), Ok(TcbAcceptance::Grace { until: after(30) }));
-        assert_eq!(lax.judge(&facts(TcbStatus::ConfigurationNeeded), after(900)), Ok(TcbAcceptance::Warn));
+        assert_eq!(lax.evaluate(&configured, after(1)), Ok(TcbAcceptance::Grace { until: after(30) }));
+        assert_eq!(lax.evaluate(&facts(TcbStatus::ConfigurationNeeded), after(900)), Ok(TcbAcceptance::Warn));
     }
 
     #[test]
     fn each_rule_refuses_on_its_own() {
         let outdated = facts(TcbStatus::OutOfDate);
         let allowing = || TcbPolicy::allowing(&[TcbStatus::UpToDate, TcbStatus::OutOfDate]);
-        assert_eq!(allowing().judge(&outdated, after(900)), Ok(TcbAcceptance::Warn));
-        let advisory = allowing().refusing_advisories(&["intel-sa-00828".to_owned()]).judge(&outdated, after(0));
+        assert_eq!(allowing().evaluate(&outdated, after(900)), Ok(TcbAcceptance::Warn));
+        let advisory = allowing().refusing_advisories(&["intel-sa-00828".to_owned()]).evaluate(&outdated, after(0));
         assert_eq!(advisory, Err(AttestError::TcbAdvisory { id: "INTEL-SA-00828".to_owned(), status: "OutOfDate".to_owned() }));
-        assert_eq!(allowing().with_min_evaluation(17).judge(&outdated, after(0)), Ok(TcbAcceptance::Warn));
-        let low = allowing().with_min_evaluation(18).judge(&outdated, after(0));
+        assert_eq!(allowing().with_min_evaluation(17).evaluate(&outdated, after(0)), Ok(TcbAcceptance::Warn));
+        let low = allowing().with_min_evaluation(18).evaluate(&outdated, after(0));
         assert_eq!(low, Err(AttestError::TcbEvaluation { got: 17, least: 18 }));
         let strict = TcbPolicy::default().refusing_advisories(&["INTEL-SA-00828".to_owned()]).with_min_evaluation(99);
-        assert_eq!(strict.judge(&TcbFacts::none(), after(0)), Ok(TcbAcceptance::Current));
+        assert_eq!(strict.evaluate(&TcbFacts::none(), after(0)), Ok(TcbAcceptance::Current));
     }
 
     proptest! {
@@ -417,16 +417,16 @@ mod tests {
             let status = TcbStatus::ALL[status];
             let allowed: Vec<TcbStatus> = allowed.iter().map(|index| TcbStatus::ALL[*index]).collect();
             let policy = |days: u64| TcbPolicy::allowing(&allowed).with_grace_ms(days * DAY_MS);
-            let judged = |grace: u64, days: u64| policy(grace).judge(&facts(status), after(days));
-            let now = judged(grace, days);
+            let evaluated = |grace: u64, days: u64| policy(grace).evaluate(&facts(status), after(days));
+            let now = evaluated(grace, days);
             if now.is_err() {
-                prop_assert!(judged(grace, days + later).is_err());
+                prop_assert!(evaluated(grace, days + later).is_err());
             } else {
-                prop_assert!(judged(grace + longer, days).is_ok());
+                prop_assert!(evaluated(grace + longer, days).is_ok());
             }
             prop_assert!(status != TcbStatus::Revoked || now.is_err());
             if let Ok(TcbAcceptance::Grace { until }) = now {
-                prop_assert!(after(days) <= until && policy(grace).judge(&facts(status), UnixMillis(until.0 + 1)).is_err());
+                prop_assert!(after(days) <= until && policy(grace).evaluate(&facts(status), UnixMillis(until.0 + 1)).is_err());
                 prop_assert!(!allowed.contains(&status));
             }
         }

@@ -48,7 +48,7 @@ impl<T> CheckedOnce<T> {
 
     /// Checks the recorded periods against `validity`, in their original order, and returns the value.
     pub(crate) fn at(&self, validity: &mut Validity) -> Result<&T, AttestError> {
-        self.dates.iter().try_for_each(|period| validity.judge(*period))?;
+        self.dates.iter().try_for_each(|period| validity.check_period(*period))?;
         Ok(&self.value)
     }
 
@@ -82,20 +82,20 @@ impl Validity {
     /// Checks a certificate's validity period.
     pub(crate) fn certificate(&mut self, certificate: &X509Certificate<'_>, part: &'static str) -> Result<(), AttestError> {
         let (from_ms, last_ms) = validity_ms(certificate)?;
-        self.judge(Period::Certificate { part, from_ms, last_ms })
+        self.check_period(Period::Certificate { part, from_ms, last_ms })
     }
 
     /// Checks the dates of a CRL, TCB info or QE identity.
     pub(crate) fn collateral(&mut self, issued_ms: u64, next_update_ms: u64, part: &'static str) -> Result<(), AttestError> {
-        self.judge(Period::Collateral { part, issued_ms, next_update_ms })
+        self.check_period(Period::Collateral { part, issued_ms, next_update_ms })
     }
 
     /// Checks the age of a document. Its timestamp comes from another clock and may be up to `ahead_ms_max` in the future.
     pub(crate) fn document(&mut self, made_at_ms: u64, age_ms_max: u64, ahead_ms_max: u64, part: &'static str) -> Result<(), AttestError> {
-        self.judge(Period::Document { part, made_at_ms, age_ms_max, ahead_ms_max })
+        self.check_period(Period::Document { part, made_at_ms, age_ms_max, ahead_ms_max })
     }
 
-    fn judge(&mut self, period: Period) -> Result<(), AttestError> {
+    fn check_period(&mut self, period: Period) -> Result<(), AttestError> {
         if let Some(recorded) = &mut self.recorded {
             recorded.push(period);
             return Ok(());

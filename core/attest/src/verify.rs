@@ -79,10 +79,15 @@ fn verify_decoded(
     trace: &Trace,
 ) -> Result<VerifiedIdentity, AttestError> {
     trace.enter(&DECODED);
-    judged(attestation, evidence, context, trace).map(|identity| identity.with_collateral_id(*context.collateral.id()))
+    verify_platform(attestation, evidence, context, trace).map(|identity| identity.with_collateral_id(*context.collateral.id()))
 }
 
-fn judged(attestation: &Attestation, evidence: &[u8], context: &VerifyContext<'_>, trace: &Trace) -> Result<VerifiedIdentity, AttestError> {
+fn verify_platform(
+    attestation: &Attestation,
+    evidence: &[u8],
+    context: &VerifyContext<'_>,
+    trace: &Trace,
+) -> Result<VerifiedIdentity, AttestError> {
     match &attestation.platform {
         PlatformEvidence::Tdx(td) => {
             let (verified, events, acceptance) = verify_td(td, attestation, context, trace)?;
@@ -138,7 +143,7 @@ fn verify_td(
         }
     };
     trace.enter(&tdx::TCB_POLICY);
-    let acceptance = context.tcb.judge(&verified.tcb().facts(), context.now)?;
+    let acceptance = context.tcb.evaluate(&verified.tcb().facts(), context.now)?;
     Ok((verified, events, acceptance))
 }
 

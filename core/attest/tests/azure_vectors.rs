@@ -237,12 +237,12 @@ fn dates_of_azure_evidence() {
     dates::assert_validity(
         "azure",
         &[
-            Dated { part: "certificate of the attestation key", moments_ms, judge: Box::new(|now| at(&short, now)) },
-            Dated { part: "revocation list of its issuer", moments_ms, judge: Box::new(|now| at(&listed, now)) },
+            Dated { part: "certificate of the attestation key", moments_ms, verify: Box::new(|now| at(&short, now)) },
+            Dated { part: "revocation list of its issuer", moments_ms, verify: Box::new(|now| at(&listed, now)) },
             Dated {
                 part: "collateral of the TD",
                 moments_ms: common::moments_ms(&evidence.collateral),
-                judge: Box::new(|now| Evidence { now, ak_certificate: None, ..evidence.clone() }.verify().map(drop)),
+                verify: Box::new(|now| Evidence { now, ak_certificate: None, ..evidence.clone() }.verify().map(drop)),
             },
         ],
     );

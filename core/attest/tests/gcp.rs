@@ -126,11 +126,11 @@ impl Half {
         }
     }
 
-    fn judge_quote(&self, quote: &TpmQuote, trace: &Trace) -> Result<VerifiedVtpm, AttestError> {
-        self.judge_at(quote, NOW, trace)
+    fn verify_quote(&self, quote: &TpmQuote, trace: &Trace) -> Result<VerifiedVtpm, AttestError> {
+        self.verify_at(quote, NOW, trace)
     }
 
-    fn judge_at(&self, quote: &TpmQuote, now: UnixMillis, trace: &Trace) -> Result<VerifiedVtpm, AttestError> {
+    fn verify_at(&self, quote: &TpmQuote, now: UnixMillis, trace: &Trace) -> Result<VerifiedVtpm, AttestError> {
         let roots = TrustRoots::none().with_software_root(&self.trusted).unwrap();
         let pool = X509Pool::new(Vec::new(), self.lists.clone()).unwrap();
         let collateral = CollateralBundle::compose(&BTreeMap::new(), &pool).unwrap();
@@ -138,8 +138,8 @@ impl Half {
         gcp::verify(TD_QUOTE, quote, &self.events, &self.config, &context, trace)
     }
 
-    fn judge(&self) -> Result<VerifiedVtpm, AttestError> {
-        self.judge_quote(&self.quote(), &Trace::new())
+    fn verify(&self) -> Result<VerifiedVtpm, AttestError> {
+        self.verify_quote(&self.quote(), &Trace::new())
     }
 
     /// Asserts that `check` refuses the evidence with `class`.
@@ -151,7 +151,7 @@ impl Half {
     #[track_caller]
     fn refused_quote(&self, quote: &TpmQuote, class: &str, check: &str) {
         let trace = Trace::new();
-        let error = self.judge_quote(quote, &trace).unwrap_err();
+        let error = self.verify_quote(quote, &trace).unwrap_err();
         assert_eq!((error.class().as_str(), trace.entered().last().unwrap().id), (class, check), "{error}");
     }
 }
@@ -167,7 +167,7 @@ fn half() -> Half {
 #[test]
 fn a_good_half_passes_every_check_in_order() {
     let (half, trace) = (half(), Trace::new());
-    let verified = half.judge_quote(&half.quote(), &trace).unwrap();
+    let verified = half.verify_quote(&half.quote(), &trace).unwrap();
     assert_eq!(trace.entered(), gcp::CHECKS);
     assert_eq!(hex::encode(verified.firmware()), FIRMWARE);
     assert_eq!((verified.os_image_hash(), verified.software_root()), (Some([3; 32]), true), "the third event of PCR2");
@@ -259,14 +259,14 @@ fn an_unlisted_firmware_is_refused() {
     old.pcrs[0].1 = vec![5; 32];
     old.refused("policy.measurement", "gcp.firmware");
     old.tcb = TcbPolicy::default().with_google_firmware(&[[5; 32]]);
-    assert!(old.judge().is_ok());
+    assert!(old.verify().is_ok());
 }
 
 #[test]
 fn an_image_that_was_not_loaded_is_refused() {
     let mut half = half();
     half.config = format!("{{\"os_image_hash\":\"{}\"}}", "03".repeat(32));
-    assert_eq!(half.judge().unwrap().os_image_hash(), Some([3; 32]), "0.5.x: the kernel's own hash");
+    assert_eq!(half.verify().unwrap().os_image_hash(), Some([3; 32]), "0.5.x: the kernel's own hash");
     half.config = format!("{{\"os_image_hash\":\"{}\"}}", "04".repeat(32));
     half.refused("policy.measurement", "gcp.os-image");
     half.config = "{".into();
@@ -281,7 +281,7 @@ fn an_image_that_was_not_loaded_is_refused() {
     };
     let (config, hash) = with_document(3);
     half.config = config;
-    assert_eq!(half.judge().unwrap().os_image_hash(), Some(hash), "the manifest's hash");
+    assert_eq!(half.verify().unwrap().os_image_hash(), Some(hash), "the manifest's hash");
     half.config = with_document(9).0;
     half.refused("policy.measurement", "gcp.os-image");
 
@@ -289,7 +289,7 @@ fn an_image_that_was_not_loaded_is_refused() {
     half.event_log.clear();
     half.refused("policy.measurement", "gcp.os-image");
     half.config = String::new();
-    assert_eq!(half.judge().unwrap().os_image_hash(), None);
+    assert_eq!(half.verify().unwrap().os_image_hash(), None);
 }
 
 #[test]
@@ -339,7 +339,7 @@ fn whole(quote: &[u8], vector: &serde_json::Value, tpm: TpmQuote) -> Vec<u8> {
 fn dates_of_google_evidence() {
     let Some(vectors) = common::vectors() else { return };
     let events = || vec![event("app-id", &[7; 20])];
-    let at = |half: &Half, now| half.judge_at(&half.quote(), now, &Trace::new()).map(drop);
+    let at = |half: &Half, now| half.verify_at(&half.quote(), now, &Trace::new()).map(drop);
     let (may, june) = (1_777_593_600_000, 1_780_272_000_000);
     let months = (date_time_ymd(2026, 5, 1), date_time_ymd(2026, 6, 1));
     let key = Half::dated(TD_QUOTE, events(), |leaf, _| (leaf.not_before, leaf.not_after) = months);
@@ -360,21 +360,21 @@ fn dates_of_google_evidence() {
     let bundle = common::bundle(vector["identity"]["fmspc"].as_str().unwrap(), &collateral);
     let roots = TrustRoots::production().with_software_root(&half.root).unwrap();
     let tcb = TcbPolicy::allowing(&dstack_protocol::TcbStatus::ALL);
-    let judge_whole = |now| verify(&evidence, &VerifyContext { now, roots: &roots, collateral: &bundle, tcb: &tcb }).map(drop);
+    let verify_whole = |now| verify(&evidence, &VerifyContext { now, roots: &roots, collateral: &bundle, tcb: &tcb }).map(drop);
     dates::assert_validity(
         "gcp",
         &[
             Dated {
                 part: "certificate of the attestation key",
                 moments_ms: (may, dates::end_of_second(june)),
-                judge: Box::new(|now| at(&key, now)),
+                verify: Box::new(|now| at(&key, now)),
             },
             Dated {
                 part: "revocation list of its issuer",
                 moments_ms: (may, dates::end_of_second(june)),
-                judge: Box::new(|now| at(&listed, now)),
+                verify: Box::new(|now| at(&listed, now)),
             },
-            Dated { part: "collateral of the TD", moments_ms: common::moments_ms(&collateral), judge: Box::new(judge_whole) },
+            Dated { part: "collateral of the TD", moments_ms: common::moments_ms(&collateral), verify: Box::new(verify_whole) },
         ],
     );
 }
@@ -386,6 +386,6 @@ proptest::proptest! {
         let mut quote = half.quote();
         let index = at % quote.message.len();
         quote.message[index] ^= flip;
-        proptest::prop_assert!(half.judge_quote(&quote, &Trace::new()).is_err());
+        proptest::prop_assert!(half.verify_quote(&quote, &Trace::new()).is_err());
     }
 }

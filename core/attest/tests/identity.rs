@@ -119,17 +119,17 @@ fn every_form_of_the_evidence_proves_the_same_guest() {
 }
 
 /// The quote with its signature malleated: `n - s` in place of `s`.
-fn turned(quote: &[u8]) -> Vec<u8> {
+fn malleated(quote: &[u8]) -> Vec<u8> {
     const ORDER: &str = "ffffffff00000000ffffffffffffffffbce6faada7179e84f3b9cac2fc632551";
     let at = dstack_attest::tdx::Quote::parse(quote).unwrap().signed.len() + 4 + 32;
-    let mut turned = quote.to_vec();
+    let mut malleated = quote.to_vec();
     let mut borrow = 0;
-    for (byte, order) in turned[at..at + 32].iter_mut().zip(hex::decode(ORDER).unwrap()).rev() {
+    for (byte, order) in malleated[at..at + 32].iter_mut().zip(hex::decode(ORDER).unwrap()).rev() {
         let digit = i16::from(order) - i16::from(*byte) - borrow;
         borrow = i16::from(digit < 0);
         *byte = u8::try_from(digit.rem_euclid(256)).unwrap();
     }
-    turned
+    malleated
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn a_quote_keeps_its_name_when_its_unsigned_parts_change() {
         let mut changed = guest.attestation();
         changed.config = "{}".to_owned();
         let PlatformEvidence::Tdx(td) = &mut changed.platform else { unreachable!() };
-        td.quote = turned(&td.quote);
+        td.quote = malleated(&td.quote);
         assert_ne!(td.quote, guest.quote);
         let identity = guest.verify(&changed.encode_v1()).unwrap();
         assert_eq!((identity.statement_id(), identity.measurement()), (own.statement_id(), own.measurement()), "{}", guest.id);
@@ -242,7 +242,7 @@ fn checked_collateral_and_the_second_implementation_agree_on_changed_bytes() {
         collateral.pck_crl_issuer_chain.len(),
     ];
     let mut runner = TestRunner::new(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() });
-    let judged = runner.run(&(0..16usize, any::<prop::sample::Index>(), 1u8..128, -40i64..40), |(part, at, mask, days)| {
+    let outcome = runner.run(&(0..16usize, any::<prop::sample::Index>(), 1u8..128, -40i64..40), |(part, at, mask, days)| {
         let (mut quote, mut changed) = (guest.quote.clone(), collateral.clone());
         let flip = |bytes: &mut [u8], at: usize| bytes[at] ^= mask;
         let flip_text = |text: &mut String, at: usize| {
@@ -266,15 +266,15 @@ fn checked_collateral_and_the_second_implementation_agree_on_changed_bytes() {
         let fresh = tdx::verify_quote(&quote, &changed, now_ms, &roots);
         let checked = tdx::CheckedCollateral::new(std::sync::Arc::new(changed.clone()), &roots);
         prop_assert_eq!(&tdx::verify_quote_checked(&quote, &checked, now_ms, &roots), &fresh);
-        if let Some(remembered) = tdx::verify_quote_cached(&quote, &changed, now_ms, &roots) {
-            prop_assert_eq!(&remembered, &fresh);
+        if let Some(cached) = tdx::verify_quote_cached(&quote, &changed, now_ms, &roots) {
+            prop_assert_eq!(&cached, &fresh);
         }
         if let Ok(verified) = &fresh {
             prop_assert_eq!(tdx::cross_check(&quote, &changed, now_ms, &roots, verified), Ok(()));
         }
         Ok(())
     });
-    judged.unwrap();
+    outcome.unwrap();
 }
 
 #[test]

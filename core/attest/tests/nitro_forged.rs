@@ -102,19 +102,19 @@ impl Forge {
         self.with("nitrotpm_pcrs", pcrs).with("module_id", Value::Text("i-1-tpm0000000000000000".into()))
     }
 
-    fn judge_tpm(self) -> Result<VerifiedDocument, AttestError> {
+    fn verify_tpm(self) -> Result<VerifiedDocument, AttestError> {
         let (message, roots) = self.make();
         nitro::tpm::verify(&message, &roots, NOW)
     }
 
-    fn judge(self) -> Result<VerifiedDocument, AttestError> {
+    fn verify(self) -> Result<VerifiedDocument, AttestError> {
         let (message, roots) = self.make();
         nitro::verify(&message, &roots, NOW)
     }
 
     #[track_caller]
     fn refused(self, text: &str) {
-        assert_eq!(self.judge().unwrap_err().to_string(), text);
+        assert_eq!(self.verify().unwrap_err().to_string(), text);
     }
 }
 
@@ -144,9 +144,9 @@ fn verify_tpm(attestation: &Attestation, roots: &TrustRoots) -> Result<VerifiedI
 
 #[test]
 fn an_enclaves_document_is_none_of_a_tpm() {
-    assert_eq!(Forge::new().judge_tpm().unwrap_err(), AttestError::Field { field: "nitrotpm_pcrs", why: "missing" });
+    assert_eq!(Forge::new().verify_tpm().unwrap_err(), AttestError::Field { field: "nitrotpm_pcrs", why: "missing" });
     Forge::new().of_tpm().refused("field pcrs: missing");
-    assert!(Forge::new().of_tpm().judge_tpm().is_ok());
+    assert!(Forge::new().of_tpm().verify_tpm().is_ok());
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn a_tpm_document_without_boot_pcrs_is_refused() {
     for missing in [4u8, 7, 12] {
         let value = |index: u8| (Value::Integer(index.into()), Value::Bytes(vec![1; 48]));
         let pcrs = Value::Map((0..24).filter(|index| *index != missing).map(value).collect());
-        let error = Forge::new().of_tpm().with("nitrotpm_pcrs", pcrs).judge_tpm().unwrap_err();
+        let error = Forge::new().of_tpm().with("nitrotpm_pcrs", pcrs).verify_tpm().unwrap_err();
         assert_eq!(error.class().as_str(), "parse.field");
     }
 }
@@ -171,7 +171,7 @@ fn a_document_without_its_image_is_refused() {
 
 #[test]
 fn a_tpm_document_ages_as_an_enclaves_does() {
-    let made = |at: u64| Forge::new().of_tpm().with("timestamp", Value::Integer(at.into())).judge_tpm();
+    let made = |at: u64| Forge::new().of_tpm().with("timestamp", Value::Integer(at.into())).verify_tpm();
     assert!(made(NOW.0 - 3_600_000).is_ok() && made(NOW.0 + 300_000).is_ok());
     assert_eq!(made(NOW.0 - 3_600_001).unwrap_err().class().as_str(), "time.collateral_expired");
     assert_eq!(made(NOW.0 + 300_001).unwrap_err().class().as_str(), "time.not_yet_valid");
@@ -247,7 +247,7 @@ fn the_checks_of_both_kinds_are_entered_in_order() {
 
 #[test]
 fn an_unspoilt_document_is_good() {
-    let verified = Forge::new().judge().unwrap();
+    let verified = Forge::new().verify().unwrap();
     assert_eq!((verified.module_id(), verified.software_root()), ("i-1-enc1", true));
     assert_eq!(verified.earliest_expiry(), NOW.plus_ms(3_600_000));
     let (message, roots) = Forge::new().with("timestamp", Value::Integer(LAST_DAY_MS.into())).make();
@@ -260,7 +260,7 @@ fn an_unspoilt_document_is_good() {
 #[test]
 fn unknown_members_are_passed_over_and_double_ones_refused() {
     let deep = (0..10).fold(Value::Null, |inner, _| Value::Array(vec![inner]));
-    assert!(Forge::new().with("later", deep).judge().is_ok());
+    assert!(Forge::new().with("later", deep).verify().is_ok());
     let deeper = (0..40).fold(Value::Null, |inner, _| Value::Array(vec![inner]));
     Forge::new().with("later", deeper).refused("nsm document malformed: nested too deep");
     let mut double = Forge::new();
@@ -270,31 +270,31 @@ fn unknown_members_are_passed_over_and_double_ones_refused() {
 
 #[test]
 fn age_is_judged_after_the_signature() {
-    let stale = Forge::new().with("timestamp", Value::Integer((NOW.0 - 3_600_001).into())).judge().unwrap_err();
+    let stale = Forge::new().with("timestamp", Value::Integer((NOW.0 - 3_600_001).into())).verify().unwrap_err();
     assert_eq!(stale.class().as_str(), "time.collateral_expired");
-    let early = Forge::new().with("timestamp", Value::Integer((NOW.0 + 300_001).into())).judge().unwrap_err();
+    let early = Forge::new().with("timestamp", Value::Integer((NOW.0 + 300_001).into())).verify().unwrap_err();
     assert_eq!(early.class().as_str(), "time.not_yet_valid");
 }
 
 /// Asserts the validity periods of a short-lived leaf and of the document itself.
 #[track_caller]
-fn documents_hold(platform: &str, kind: fn(Forge) -> Forge, judge: VerifyDocument) {
+fn assert_document_validity(platform: &str, kind: fn(Forge) -> Forge, verify: VerifyDocument) {
     // Dates of certificates name seconds, so the last one counts whole.
     let minute_ms = 60_000;
     let mut short = kind(Forge::new());
     let at = |ms: u64| date_time_ymd(2026, 2, 1) + std::time::Duration::from_millis(ms - NOW.0);
     (short.leaf.not_before, short.leaf.not_after) = (at(NOW.0 + minute_ms), at(NOW.0 + 2 * minute_ms));
     let (short, long) = (short.make(), kind(Forge::new()).make());
-    let judged = |(message, roots): &(Vec<u8>, TrustRoots), now| judge(message, roots, now).map(drop);
+    let verify_at = |(message, roots): &(Vec<u8>, TrustRoots), now| verify(message, roots, now).map(drop);
     dates::assert_validity(
         platform,
         &[
             Dated {
                 part: "certificate",
                 moments_ms: (NOW.0 + minute_ms, dates::end_of_second(NOW.0 + 2 * minute_ms)),
-                judge: Box::new(|now| judged(&short, now)),
+                verify: Box::new(|now| verify_at(&short, now)),
             },
-            Dated { part: "document", moments_ms: (NOW.0 - 300_000, NOW.0 + 3_600_000), judge: Box::new(|now| judged(&long, now)) },
+            Dated { part: "document", moments_ms: (NOW.0 - 300_000, NOW.0 + 3_600_000), verify: Box::new(|now| verify_at(&long, now)) },
         ],
     );
 }
@@ -303,20 +303,20 @@ type VerifyDocument = fn(&[u8], &TrustRoots, UnixMillis) -> Result<VerifiedDocum
 
 #[test]
 fn dates_of_enclave_documents() {
-    documents_hold("nitro", |forge| forge, nitro::verify);
+    assert_document_validity("nitro", |forge| forge, nitro::verify);
 }
 
 #[test]
 fn dates_of_tpm_documents() {
-    documents_hold("nitro-tpm", Forge::of_tpm, nitro::tpm::verify);
+    assert_document_validity("nitro-tpm", Forge::of_tpm, nitro::tpm::verify);
 }
 
 #[test]
 fn one_zero_pcr_of_the_image_is_debug() {
     for index in 0..3 {
-        assert_eq!(Forge::new().with("pcrs", pcrs(&[index])).judge(), Err(AttestError::Debug));
+        assert_eq!(Forge::new().with("pcrs", pcrs(&[index])).verify(), Err(AttestError::Debug));
     }
-    assert!(Forge::new().with("pcrs", pcrs(&[3])).judge().is_ok());
+    assert!(Forge::new().with("pcrs", pcrs(&[3])).verify().is_ok());
 }
 
 #[test]

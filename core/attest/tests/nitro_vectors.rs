@@ -47,7 +47,7 @@ impl Vectors {
         Some(bytes)
     }
 
-    fn judge(&self, vector: &Value) -> Result<VerifiedDocument, AttestError> {
+    fn verify(&self, vector: &Value) -> Result<VerifiedDocument, AttestError> {
         let document = self.file(vector, "document").unwrap();
         let roots = match self.file(vector, "trust_root") {
             Some(der) => TrustRoots::none().with_software_root(&der)?,
@@ -85,7 +85,7 @@ fn every_vector_has_its_outcome_and_class() {
     for vector in &vectors.list {
         let id = vector["id"].as_str().unwrap();
         let expect = &vector["expect"];
-        let (got, detail) = match vectors.judge(vector) {
+        let (got, detail) = match vectors.verify(vector) {
             Ok(_) => ("ok", String::new()),
             Err(error) => (error.class().as_str(), error.to_string()),
         };
@@ -119,7 +119,7 @@ fn real_documents_have_their_identity() {
     let mut compared = 0;
     for vector in vectors.list.iter().filter(|v| v["kind"] == "real" && v["expect"]["result"] == "ok") {
         let id = &vector["id"];
-        let verified = vectors.judge(vector).unwrap();
+        let verified = vectors.verify(vector).unwrap();
         let identity = &vector["identity"];
         let text = |bytes: Option<&[u8]>| bytes.map_or(Value::Null, |bytes| Value::String(hex::encode(bytes)));
         assert_eq!(identity["module_id"], verified.module_id(), "{id}");
@@ -141,7 +141,7 @@ fn real_documents_have_their_identity() {
 }
 
 #[test]
-fn dstacks_published_attestation_is_read_as_the_reference_says() {
+fn dstacks_published_attestation_has_the_documented_values() {
     let Some(vectors) = vectors() else { return };
     let vector = vectors.real("nitro-dstack-b");
     let wrapped = vectors.file(vector, "wrapped").unwrap();
@@ -160,10 +160,10 @@ fn dstacks_published_attestation_is_read_as_the_reference_says() {
 }
 
 #[test]
-fn a_software_root_is_told_apart() {
+fn a_software_root_is_flagged() {
     let Some(vectors) = vectors() else { return };
     let good = vectors.list.iter().find(|v| v["id"].as_str().unwrap().ends_with("/own-root-good")).unwrap();
-    assert!(vectors.judge(good).unwrap().software_root());
+    assert!(vectors.verify(good).unwrap().software_root());
 }
 
 #[test]

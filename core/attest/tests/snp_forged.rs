@@ -89,8 +89,8 @@ impl Guest {
         let signature = key.sign(&SystemRandom::new(), &self.report[..0x2a0]).unwrap();
         let mut report = self.report.clone();
         for (component, at) in signature.as_ref().chunks(48).zip([0x2a0, 0x2a0 + 72]) {
-            let turned: Vec<u8> = component.iter().rev().copied().collect();
-            report[at..at + 48].copy_from_slice(&turned);
+            let reversed: Vec<u8> = component.iter().rev().copied().collect();
+            report[at..at + 48].copy_from_slice(&reversed);
         }
         report
     }
@@ -108,10 +108,10 @@ impl Guest {
     }
 
     fn verify(&self) -> Result<VerifiedIdentity, AttestError> {
-        self.judge(&self.evidence())
+        self.verify_evidence(&self.evidence())
     }
 
-    fn judge(&self, evidence: &[u8]) -> Result<VerifiedIdentity, AttestError> {
+    fn verify_evidence(&self, evidence: &[u8]) -> Result<VerifiedIdentity, AttestError> {
         let roots = TrustRoots::none().with_software_root(ARK).unwrap();
         let pool = X509Pool::new(self.pool.0.clone(), self.pool.1.clone()).unwrap();
         let collateral = CollateralBundle::compose(&std::collections::BTreeMap::new(), &pool).unwrap();
@@ -136,7 +136,7 @@ fn changed(change: impl FnOnce(&mut Guest)) -> Guest {
 }
 
 #[test]
-fn a_guest_is_who_its_document_says() {
+fn a_guest_has_the_identity_in_its_document() {
     let guest = Guest::new();
     let identity = guest.verify().unwrap();
     assert_eq!(identity.platform(), Platform::SevSnp);
@@ -157,25 +157,25 @@ fn a_guest_is_who_its_document_says() {
 }
 
 /// The report with its signature malleated: `n - s` in place of `s`, which is little-endian.
-fn turned(report: &[u8]) -> Vec<u8> {
+fn malleated(report: &[u8]) -> Vec<u8> {
     const ORDER: &str = "ffffffffffffffffffffffffffffffffffffffffffffffffc7634d81f4372ddf581a0db248b0a77aecec196accc52973";
-    let mut turned = report.to_vec();
+    let mut malleated = report.to_vec();
     let mut borrow = 0;
-    for (byte, order) in turned[0x2a0 + 72..0x2a0 + 120].iter_mut().zip(hex::decode(ORDER).unwrap().into_iter().rev()) {
+    for (byte, order) in malleated[0x2a0 + 72..0x2a0 + 120].iter_mut().zip(hex::decode(ORDER).unwrap().into_iter().rev()) {
         let digit = i16::from(order) - i16::from(*byte) - borrow;
         borrow = i16::from(digit < 0);
         *byte = u8::try_from(digit.rem_euclid(256)).unwrap();
     }
-    turned
+    malleated
 }
 
 #[test]
 fn a_report_keeps_its_name_and_one_signed_anew_has_another() {
     let guest = Guest::new();
-    let name = |report: Vec<u8>| guest.judge(&guest.carrying(report)).unwrap().statement_id();
+    let name = |report: Vec<u8>| guest.verify_evidence(&guest.carrying(report)).unwrap().statement_id();
     let report = guest.signed();
-    assert_ne!(turned(&report), report);
-    assert_eq!(name(turned(&report)), name(report.clone()));
+    assert_ne!(malleated(&report), report);
+    assert_eq!(name(malleated(&report)), name(report.clone()));
     assert_ne!(name(guest.signed()), name(report));
 }
 
@@ -215,8 +215,8 @@ fn certificates_travel_in_every_form() {
     assert_eq!(foreign.refused("snp.endorsement").class().as_str(), "chain.untrusted_root");
     let three = with(vec![ARK.to_vec(), ASK.to_vec(), VCEK.to_vec()], &[]);
     assert_eq!(three.refused("snp.endorsement").class().as_str(), "parse.length");
-    let turned = with(vec![VCEK.to_vec(), ASK.to_vec()], &[]);
-    assert!(turned.verify().is_err());
+    let swapped = with(vec![VCEK.to_vec(), ASK.to_vec()], &[]);
+    assert!(swapped.verify().is_err());
     assert_eq!(with(vec![VCEK.to_vec()], &[]).refused("snp.chain").class().as_str(), "chain.untrusted_root");
 }
 
@@ -433,7 +433,7 @@ fn no_evidence_cut_short_passes() {
 #[test]
 fn dates_of_snp_evidence() {
     let (year_2025, year_2026, year_2027, year_2035) = (1_735_689_600_000, 1_767_225_600_000, 1_798_761_600_000, 2_051_222_400_000);
-    let judge = |lists: Vec<Vec<u8>>, now| {
+    let verify_evidence = |lists: Vec<Vec<u8>>, now| {
         let mut guest = Guest::new();
         guest.tcb = guest.tcb.accepting_missing_crl();
         guest.pool.1 = lists;
@@ -446,12 +446,12 @@ fn dates_of_snp_evidence() {
             Dated {
                 part: "certificate",
                 moments_ms: (year_2025, dates::end_of_second(year_2035)),
-                judge: Box::new(|now| judge(Vec::new(), now)),
+                verify: Box::new(|now| verify_evidence(Vec::new(), now)),
             },
             Dated {
                 part: "revocation list",
                 moments_ms: (year_2026, dates::end_of_second(year_2027)),
-                judge: Box::new(|now| judge(vec![CRL.to_vec()], now)),
+                verify: Box::new(|now| verify_evidence(vec![CRL.to_vec()], now)),
             },
         ],
     );

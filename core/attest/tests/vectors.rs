@@ -19,21 +19,21 @@ fn run(platforms: &[&str]) -> Option<dstack_vectors::Report> {
 }
 
 #[test]
-fn all_td_vectors_are_judged_as_expected() {
+fn all_td_vectors_have_the_expected_result() {
     let Some(report) = run(&["tdx", "dstack-tdx", "gcp-tdx"]) else { return };
     assert_eq!((report.wrong, report.skipped), (0, 0));
     assert_eq!(report.right + report.recommended_differ, 489);
 }
 
 #[test]
-fn all_enclave_vectors_are_judged_as_expected() {
+fn all_enclave_vectors_have_the_expected_result() {
     let Some(report) = run(&["nitro"]) else { return };
     assert_eq!((report.wrong, report.skipped), (0, 0));
     assert_eq!(report.right + report.recommended_differ, 164);
 }
 
 #[test]
-fn all_tpm_vectors_are_judged_as_expected() {
+fn all_tpm_vectors_have_the_expected_result() {
     for (platform, count) in [("gcp-tpm", 58), ("nitro-tpm", 78), ("gce-tpm", 1), ("gce-ak-cert", 4), ("tpm-log", 2)] {
         let Some(report) = run(&[platform]) else { return };
         assert_eq!((report.right, report.wrong, report.recommended_differ, report.skipped), (count, 0, 0, 0), "{platform}");
@@ -47,22 +47,22 @@ fn firmware_logs_replay_and_sgx_is_refused() {
 }
 
 #[test]
-fn all_snp_vectors_are_judged_as_expected() {
+fn all_snp_vectors_have_the_expected_result() {
     let Some(report) = run(&["sev-snp"]) else { return };
     assert_eq!((report.right, report.wrong, report.recommended_differ, report.skipped), (146, 0, 0, 0));
 }
 
 #[test]
-fn the_azure_vector_is_judged_as_expected() {
+fn the_azure_vector_has_the_expected_result() {
     let Some(report) = run(&["azure-tdx"]) else { return };
     assert_eq!((report.right, report.wrong), (1, 0));
 }
 
 #[test]
-fn other_platforms_are_named_and_not_judged() {
+fn unknown_platforms_are_reported_and_not_run() {
     let Some(report) = run(&["no-such-platform"]) else { return };
     assert!(!report.passed());
-    assert_eq!(report.not_judged["no-such-platform"], 0);
+    assert_eq!(report.not_run["no-such-platform"], 0);
 }
 
 /// The id of the check that refuses a TD's vector.

@@ -122,7 +122,7 @@ impl World {
     }
 
     /// Verifies the chain with both `walk` and `build`, which must agree.
-    fn judge_at(&self, now: UnixMillis) -> Result<UnixMillis, AttestError> {
+    fn verify_at(&self, now: UnixMillis) -> Result<UnixMillis, AttestError> {
         let ((ca, leaf), roots) = (self.made(), self.roots());
         let walked = x509::walk(roots.iter().next().unwrap(), &[&ca.der], &leaf.der, &[], now, &self.rules);
         let pool = [ca.der.clone()];
@@ -135,7 +135,7 @@ impl World {
 
     #[track_caller]
     fn refused(&self, class: &str, text: &str) {
-        let error = self.judge_at(NOW).unwrap_err();
+        let error = self.verify_at(NOW).unwrap_err();
         assert_eq!((error.class().as_str(), error.to_string().as_str()), (class, text));
     }
 
@@ -148,16 +148,16 @@ impl World {
 
 #[test]
 fn a_good_path_is_walked_and_built() {
-    assert_eq!(World::new().judge_at(NOW), Ok(UnixMillis(LAST_DAY_MS)));
+    assert_eq!(World::new().verify_at(NOW), Ok(UnixMillis(LAST_DAY_MS)));
 }
 
 #[test]
 fn certificates_hold_from_their_first_to_their_last_second() {
     let world = World::new();
-    assert!(world.judge_at(UnixMillis(FIRST_DAY_MS)).is_ok());
-    assert!(world.judge_at(UnixMillis(LAST_DAY_MS + 999)).is_ok());
-    assert_eq!(world.judge_at(UnixMillis(FIRST_DAY_MS - 1)).unwrap_err().class().as_str(), "time.not_yet_valid");
-    assert_eq!(world.judge_at(UnixMillis(LAST_DAY_MS + 1000)).unwrap_err().class().as_str(), "time.cert_expired");
+    assert!(world.verify_at(UnixMillis(FIRST_DAY_MS)).is_ok());
+    assert!(world.verify_at(UnixMillis(LAST_DAY_MS + 999)).is_ok());
+    assert_eq!(world.verify_at(UnixMillis(FIRST_DAY_MS - 1)).unwrap_err().class().as_str(), "time.not_yet_valid");
+    assert_eq!(world.verify_at(UnixMillis(LAST_DAY_MS + 1000)).unwrap_err().class().as_str(), "time.cert_expired");
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn issuers_are_cas_that_may_sign_and_allow_the_depth() {
     world.refused("chain.path_length", "test chain: path of 3 certificates is too long");
     let mut world = World::new();
     world.rules.intermediates_max = 0;
-    assert_eq!(world.judge_at(NOW).unwrap_err().class().as_str(), "chain.path_length");
+    assert_eq!(world.verify_at(NOW).unwrap_err().class().as_str(), "chain.path_length");
 }
 
 #[test]
@@ -200,7 +200,7 @@ fn a_named_purpose_is_the_wanted_one() {
     world.leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::Any];
     world.refused("chain.invalid", "test chain: extended key usage without the purpose");
     world.leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::Other(vec![2, 23, 133, 8, 1])];
-    assert!(world.judge_at(NOW).is_ok());
+    assert!(world.verify_at(NOW).is_ok());
     world.ca.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     world.refused("chain.invalid", "test chain: extended key usage without the purpose");
 }
@@ -210,7 +210,7 @@ fn critical_extensions_are_understood_or_refused() {
     let mut world = World::new();
     let mut unknown = CustomExtension::from_oid_content(&[1, 3, 6, 1, 4, 1, 62397, 99], vec![5, 0]);
     world.leaf.custom_extensions = vec![unknown.clone()];
-    assert!(world.judge_at(NOW).is_ok());
+    assert!(world.verify_at(NOW).is_ok());
     unknown.set_criticality(true);
     world.leaf.custom_extensions = vec![unknown];
     world.refused("chain.invalid", "test chain: a critical extension that is not understood");
@@ -221,7 +221,7 @@ fn critical_extensions_are_understood_or_refused() {
     world.leaf.subject_alt_names = vec![SanType::DnsName("vtpm.test".try_into().unwrap())];
     world.refused("chain.invalid", "test chain: a critical extension that is not understood");
     world.rules.alternative_names = true;
-    assert!(world.judge_at(NOW).is_ok(), "an empty subject makes the alternative name critical");
+    assert!(world.verify_at(NOW).is_ok(), "an empty subject makes the alternative name critical");
     world.leaf = name;
     world.leaf.custom_extensions = vec![CustomExtension::from_oid_content(&[2, 5, 29, 14], vec![4, 1, 9]); 2];
     world.refused("chain.invalid", "test chain: an extension stands twice");

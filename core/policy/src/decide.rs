@@ -318,7 +318,7 @@ pub fn check_tcb(
     known: &BTreeMap<UnixMillis, UnixMillis>,
     now: UnixMillis,
 ) -> Result<TcbAcceptance, Refusal> {
-    policy.judge(&facts.with_pinned_dates(known), now).map_err(|error| {
+    policy.evaluate(&facts.with_pinned_dates(known), now).map_err(|error| {
         let code = match &error {
             AttestError::GuestPolicy { .. } => {
                 let expected = "a report that the chip's own key signed (VCEK), or a policy that accepts VLEK";

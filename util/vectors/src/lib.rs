@@ -55,7 +55,7 @@ pub struct Report {
     /// One line for each differing `recommended` vector.
     pub differing: Vec<String>,
     /// Selected platforms that were not run, with their number of vectors; 0 if the manifest has none.
-    pub not_judged: BTreeMap<String, usize>,
+    pub not_run: BTreeMap<String, usize>,
 }
 
 impl Report {
@@ -79,7 +79,7 @@ pub fn check(manifest_path: &Path, platforms: Option<&[&str]>) -> Result<Report,
     for name in platforms.unwrap_or_default() {
         let known = PLATFORMS.contains(name) && manifest.vectors.iter().any(|vector| vector.platform == *name);
         if !known {
-            report.not_judged.insert((*name).to_owned(), 0);
+            report.not_run.insert((*name).to_owned(), 0);
         }
     }
     for vector in &manifest.vectors {
@@ -88,7 +88,7 @@ pub fn check(manifest_path: &Path, platforms: Option<&[&str]>) -> Result<Report,
             continue;
         }
         if !PLATFORMS.contains(&platform) {
-            let count = report.not_judged.entry(platform.to_owned()).or_default();
+            let count = report.not_run.entry(platform.to_owned()).or_default();
             *count = count.saturating_add(1);
             continue;
         }

@@ -106,12 +106,12 @@ fn derived_vectors_take_files_from_their_base_and_skip_absent_ones() {
 }
 
 #[test]
-fn nothing_judged_is_not_passed() {
+fn an_empty_run_does_not_pass() {
     let folder = Folder::new();
     let path = folder.manifest(&[folder.vector("parse.malformed")]);
     let report = check(&path, Some(&["tdx"])).unwrap();
     assert!(!report.passed());
-    assert_eq!(report.not_judged["tdx"], 0);
+    assert_eq!(report.not_run["tdx"], 0);
 }
 
 #[test]

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_of_the_module_are_told_apart() {
+    fn errors_of_the_module_are_distinct() {
         let why = |code| match failed("ExtendPCR", &Response::Error(code)) {
             TeeError::Nsm { why, .. } => why,
             _ => "another error",

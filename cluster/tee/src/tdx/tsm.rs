@@ -42,9 +42,7 @@ pub enum TsmError {
     Interrupted,
     /// Earlier requests are in flight with the host. Retry later.
     #[error("the host still works on earlier requests after {waited_ms} ms: retry later")]
-    Busy {
-        waited_ms: u64,
-    },
+    Busy { waited_ms: u64 },
     /// The host's quoting service timed out. Retry, or contact the host's operator.
     #[error("the host's quoting service did not answer in the kernel's time: is its QGS running and reachable from the VM? retry")]
     HostTimeout,
@@ -56,9 +54,7 @@ pub enum TsmError {
     ProviderGone,
     /// The quote is larger than the kernel or this program takes.
     #[error("the quote is larger than {limit_bytes} bytes or than the kernel takes")]
-    TooLarge {
-        limit_bytes: usize,
-    },
+    TooLarge { limit_bytes: usize },
     /// The kernel rejected the request as malformed. Report this bug with the kernel version.
     #[error("the kernel refuses the request as malformed (EINVAL): report this with the kernel's version")]
     Malformed,
@@ -135,7 +131,7 @@ impl Tsm {
                 Err(Fault::Errno(Errno::NOENT | Errno::NOTDIR)) => {
                     return Err(TsmError::NotMounted { path: self.root.display().to_string() });
                 }
-                Err(fault) => return Err(meaning(fault, &reports)),
+                Err(fault) => return Err(error_of(fault, &reports)),
             }
         }
         Err(TsmError::Disturbed { tries: TRIES_MAX, path: self.root.display().to_string() })
@@ -204,7 +200,7 @@ impl Entry {
 
     fn done<T>(&self, name: &str, act: impl FnOnce(&Path) -> Result<T, Fault>) -> Result<T, TsmError> {
         let path = self.path.join(name);
-        act(&path).map_err(|fault| meaning(fault, &path))
+        act(&path).map_err(|fault| error_of(fault, &path))
     }
 }
 
@@ -218,7 +214,7 @@ impl Drop for Entry {
 }
 
 /// Maps an errno to its meaning in configfs-tsm.
-fn meaning(fault: Fault, path: &Path) -> TsmError {
+fn error_of(fault: Fault, path: &Path) -> TsmError {
     let path = || path.display().to_string();
     let errno = match fault {
         Fault::TooLarge => return TsmError::TooLarge { limit_bytes: QUOTE_BYTES_MAX },
@@ -243,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_without_the_interface_is_told_what_to_do() {
+    fn a_missing_interface_is_reported_with_a_remedy() {
         let dir = tempfile::tempdir().unwrap();
         let refused = Tsm::at(dir.path()).probe().unwrap_err();
         assert_eq!(refused, TsmError::NotMounted { path: dir.path().display().to_string() });

@@ -32,9 +32,7 @@ pub enum TpmError {
     OtherPcrs,
     /// The sealed blob is damaged or belongs to another TPM.
     #[error("the sealed bytes are not of this TPM: {why}")]
-    BadSealed {
-        why: &'static str,
-    },
+    BadSealed { why: &'static str },
 }
 
 impl TpmError {

@@ -63,7 +63,7 @@ pub(super) fn certificate(context: &mut Context, key: &AttestationKey) -> Result
     let Some(index) = key.certificate else { return Ok(Vec::new()) };
     let stored = read_nv(context, index)?.ok_or(TpmError::NoCertificate { index })?;
     let der = der_element(&stored).ok_or(TpmError::BadCertificate { index, why: "holds no DER certificate" })?;
-    if !names(der, &key.public) {
+    if !contains_key(der, &key.public) {
         return Err(TpmError::BadCertificate { index, why: "certifies another key than the template makes" });
     }
     Ok(der.to_vec())
@@ -140,7 +140,7 @@ fn der_element(bytes: &[u8]) -> Option<&[u8]> {
 }
 
 /// Whether the certificate holds this key: the uncompressed point, or the modulus.
-fn names(der: &[u8], public: &Public) -> bool {
+fn contains_key(der: &[u8], public: &Public) -> bool {
     let needle = match public {
         Public::Ecc { unique, .. } => {
             let coordinate = |bytes: &[u8]| [&vec![0; 32usize.saturating_sub(bytes.len())], bytes].concat();
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_ends_where_its_length_says() {
+    fn a_certificate_ends_at_its_der_length() {
         assert_eq!(der_element(&[0x30, 2, 5, 0, 0, 0]), Some(&[0x30, 2, 5, 0][..]));
         let long = [&[0x30, 0x81, 0x80][..], &[7; 0x80], &[0xff; 9]].concat();
         assert_eq!(der_element(&long).map(<[u8]>::len), Some(0x83));

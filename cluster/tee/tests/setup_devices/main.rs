@@ -79,12 +79,12 @@ fn read_json(file: &Path) -> Value {
     serde_json::from_slice(&fs::read(file).unwrap()).unwrap()
 }
 
-fn said(output: &Output) -> String {
+fn output_text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 fn succeeds(output: &Output) {
-    assert!(output.status.success(), "{}", said(output));
+    assert!(output.status.success(), "{}", output_text(output));
 }
 
 /// The runtime events in `evidence`.
@@ -166,7 +166,7 @@ impl Setting {
         }
         propose.args(["--class", "disk,env,k256,p256", "--compose-hash", &hashes.join(",")]);
         let output = propose.output().unwrap();
-        assert!(String::from_utf8_lossy(&output.stdout).contains("applied"), "{}", said(&output));
+        assert!(String::from_utf8_lossy(&output.stdout).contains("applied"), "{}", output_text(&output));
         let setting = Self { cluster, authority, app, native, legacy, _dir: dir };
         setting.wait_for_signatures();
         setting
@@ -229,7 +229,7 @@ fn boot_twice(td: &Td, guest: &Guest, document: &[u8], more: &[&str]) -> (Vec<Ru
 
     let again = guest.setup(&text, more);
     succeeds(&again);
-    assert!(said(&again).contains("this boot has its keys already"), "{}", said(&again));
+    assert!(output_text(&again).contains("this boot has its keys already"), "{}", output_text(&again));
     assert_eq!((td.mounted.registers()[3], guest.keys()), (register, keys.clone()), "the second run measures and asks nothing");
     assert_eq!(measured(&open(&text).unwrap().evidence([8; 64]).unwrap()), events);
     (events, keys)
@@ -277,7 +277,7 @@ fn a_td_gets_its_keys_from_a_cluster_by_both_protocols() {
     let other = setting.guest(&setting.legacy, &setting.cluster.dstack_urls());
     other.share(".instance_info", info.to_string().as_bytes());
     let refused = other.setup(&td.text(";ccel=none"), &[]);
-    assert!(!refused.status.success() && said(&refused).contains("setup step 4 (measured events)"), "{}", said(&refused));
+    assert!(!refused.status.success() && output_text(&refused).contains("setup step 4 (measured events)"), "{}", output_text(&refused));
 }
 
 #[test]
@@ -321,8 +321,8 @@ fn a_machine_of_google_cloud_gets_its_keys_from_a_cluster_by_both_protocols() {
         (&changed, &setting.legacy, setting.cluster.dstack_urls(), &[], "a firmware that is not listed"),
     ] {
         let (guest, output) = boot(machine, document, &urls, more);
-        let said = said(&output);
-        assert!(!output.status.success() && said.contains("setup step 5 (keys)") && said.contains(why), "{said}");
+        let output_text = output_text(&output);
+        assert!(!output.status.success() && output_text.contains("setup step 5 (keys)") && output_text.contains(why), "{output_text}");
         assert!(!guest.path("work/.host-shared/.appkeys.json").exists());
     }
 }
@@ -369,7 +369,7 @@ fn a_machine_of_google_cloud_measures_into_both_registers_and_seals_its_keys() {
     let changed = String::from_utf8(document).unwrap().replace("\"web\"", "\"other\"");
     guest.share("app-compose.json", changed.as_bytes());
     let refused = guest.setup(&text, &more);
-    assert!(!refused.status.success() && said(&refused).contains("boot anew"), "{}", said(&refused));
+    assert!(!refused.status.success() && output_text(&refused).contains("boot anew"), "{}", output_text(&refused));
 }
 
 /// Prints a notice and returns `None` if FUSE is unavailable; fails instead in CI.

@@ -11,13 +11,13 @@ use std::time::Instant;
 
 /// A hand-parsed TPMS_ATTEST with TPMS_QUOTE_INFO.
 #[derive(Debug, PartialEq, Eq)]
-struct Said {
+struct ParsedQuote {
     nonce: Vec<u8>,
     pcrs: Vec<u32>,
     digest: Vec<u8>,
 }
 
-fn verify(quoted: &Quoted, key: &[u8; 64]) -> Option<Said> {
+fn verify(quoted: &Quoted, key: &[u8; 64]) -> Option<ParsedQuote> {
     let point = [&[4], &key[..]].concat();
     // TPMT_SIGNATURE: ECDSA, SHA-256, then r and s with their lengths; short ones lack leading zeros
     let rest = quoted.signature.strip_prefix(&[0, 0x18, 0, 0x0b])?;
@@ -34,7 +34,7 @@ fn verify(quoted: &Quoted, key: &[u8; 64]) -> Option<Said> {
     let (bits, rest) = rest.split_at_checked(3)?;
     let (digest, rest) = sized(rest)?;
     let pcrs = (0..24).filter(|pcr| bits[pcr / 8] >> (pcr % 8) & 1 == 1).map(|pcr| pcr as u32).collect();
-    rest.is_empty().then(|| Said { nonce: nonce.to_vec(), pcrs, digest: digest.to_vec() })
+    rest.is_empty().then(|| ParsedQuote { nonce: nonce.to_vec(), pcrs, digest: digest.to_vec() })
 }
 
 fn sized(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
@@ -62,7 +62,7 @@ fn the_clouds_key_quotes_what_was_asked() {
     assert_eq!(quoted.pcr_values.iter().map(|(pcr, _)| *pcr).collect::<Vec<_>>(), [0, 2, 14]);
     assert_eq!(quoted.pcr_values[2].1, pcr14);
     let digest = Sha256::digest(quoted.pcr_values.iter().flat_map(|(_, value)| *value).collect::<Vec<u8>>()).to_vec();
-    assert_eq!(verify(&quoted, &key), Some(Said { nonce: vec![0x5a; 32], pcrs: vec![0, 2, 14], digest }));
+    assert_eq!(verify(&quoted, &key), Some(ParsedQuote { nonce: vec![0x5a; 32], pcrs: vec![0, 2, 14], digest }));
 
     let mut tampered = quoted.clone();
     tampered.message[40] ^= 1;
@@ -116,7 +116,7 @@ fn a_key_of_our_own_needs_no_cloud_and_has_no_certificate() {
 }
 
 #[test]
-fn a_tpm_that_no_verifier_would_believe_is_refused() {
+fn a_tpm_without_a_certified_key_is_refused() {
     let Some(swtpm) = Swtpm::start() else { return };
     let tpm = swtpm.tpm();
     assert_eq!(tpm.quote(&[0], [0; 32], AkKind::Cloud), Err(TpmError::NoTemplate));

@@ -81,7 +81,7 @@ pub fn events(area: &[u8]) -> Result<Vec<TdxEvent>, AttestError> {
 
 /// The register and digest of an event; `None` for `EV_NO_ACTION`.
 fn extension(event: &tcg2::Event<'_>) -> Result<Option<(usize, Digest384)>, AttestError> {
-    if event.is_note() {
+    if event.is_no_action() {
         return Ok(None);
     }
     let at = (event.register as usize).checked_sub(1).filter(|at| *at < 4);

@@ -153,14 +153,14 @@ fn is_ambiguous(version: EventVersion, name: &str) -> bool {
 /// Event log classes, or [`AttestError::Malformed`] for a digest that is no SHA-384 digest.
 pub fn prove_log(log: &[TdxEvent], signed: &[Digest384; 4]) -> Result<ProvenEvents, AttestError> {
     let mut replayed = [[0; 48]; 4];
-    let mut spoken = [false; 4];
+    let mut is_logged = [false; 4];
     let mut events = Vec::new();
     let stripped = is_stripped(log);
     let mut ready = false;
     for (index, event) in log.iter().enumerate() {
         let bad_register = AttestError::EventRegister { index, register: event.imr };
         let at = event.imr as usize;
-        let (Some(register), Some(spoken)) = (replayed.get_mut(at), spoken.get_mut(at)) else {
+        let (Some(register), Some(is_logged)) = (replayed.get_mut(at), is_logged.get_mut(at)) else {
             return Err(bad_register);
         };
         if event.event_type == EV_NO_ACTION {
@@ -173,7 +173,7 @@ pub fn prove_log(log: &[TdxEvent], signed: &[Digest384; 4]) -> Result<ProvenEven
         }
         let digest = event_digest(index, event)?;
         extend(register, &digest);
-        *spoken = true;
+        *is_logged = true;
         if is_runtime(event) {
             ready |= event.event == SYSTEM_READY;
             if !ready && is_ambiguous(event.version, &event.event) {
@@ -182,9 +182,9 @@ pub fn prove_log(log: &[TdxEvent], signed: &[Digest384; 4]) -> Result<ProvenEven
             events.push(RuntimeEvent { event: event.event.clone(), payload: event.event_payload.clone(), version: event.version });
         }
     }
-    for (register, ((replayed, signed), spoken)) in (0u32..).zip(replayed.iter().zip(signed).zip(spoken)) {
-        let judged = register == RUNTIME_REGISTER || (spoken && !(stripped && register == 0));
-        if judged && replayed != signed {
+    for (register, ((replayed, signed), is_logged)) in (0u32..).zip(replayed.iter().zip(signed).zip(is_logged)) {
+        let must_match = register == RUNTIME_REGISTER || (is_logged && !(stripped && register == 0));
+        if must_match && replayed != signed {
             return Err(AttestError::ReplayMismatch { register });
         }
     }

@@ -46,7 +46,7 @@ impl<'a> Event<'a> {
     }
 
     /// Whether the type is `EV_NO_ACTION`, which extends no register.
-    pub(super) const fn is_note(&self) -> bool {
+    pub(super) const fn is_no_action(&self) -> bool {
         self.event_type == EV_NO_ACTION
     }
 }

@@ -37,10 +37,10 @@ pub fn replay(area: &[u8], bank: Bank) -> Result<Replay, AttestError> {
     let mut pcrs: BTreeMap<u32, Vec<u8>> = BTreeMap::new();
     let mut locality = 0;
     while let Some(event) = log.next()? {
-        if event.register >= PCR_COUNT && !event.is_note() {
+        if event.register >= PCR_COUNT && !event.is_no_action() {
             return Err(AttestError::EventRegister { index: event.index, register: event.register });
         }
-        if event.is_note() {
+        if event.is_no_action() {
             if let Some([at]) = event.content.strip_prefix(STARTUP_LOCALITY) {
                 if pcrs.contains_key(&0) {
                     return Err(AttestError::Malformed { part: PART, why: "a startup locality after pcr 0 was extended" });
@@ -75,7 +75,7 @@ pub fn events(area: &[u8], bank: Bank) -> Result<Vec<TpmEvent>, AttestError> {
         if event.index >= EVENTS_MAX {
             return Err(AttestError::Length { part: PART, length_bytes: log.count(), limit_bytes: EVENTS_MAX });
         }
-        if event.is_note() {
+        if event.is_no_action() {
             continue;
         }
         let digest = event.digest(bank.algorithm());

@@ -161,20 +161,23 @@ mod tests {
     }
 
     #[test]
-    fn reads_what_the_nsm_writes_and_judges_the_header() {
+    fn decodes_nsm_messages_and_checks_the_header() {
         let refusal = |protected: &[u8]| Sign1::decode(&message(protected)).map(|_| ()).map_err(|error| error.to_string());
         assert_eq!(refusal(&[0xa1, 0x01, 0x38, 0x22]), Ok(()));
         // {1: -35, 2: [1]}, {1: -35, "x": 0}
         assert_eq!(refusal(&[0xa2, 0x01, 0x38, 0x22, 0x02, 0x81, 0x01]), Ok(()));
         assert_eq!(refusal(&[0xa2, 0x01, 0x38, 0x22, 0x61, b'x', 0x00]), Ok(()));
-        let says = |protected: &[u8], text: &str| assert_eq!(refusal(protected), Err(text.to_owned()));
-        says(&[0xa1, 0x01, 0x26], "cose_sign1: signature algorithm -7 is not allowed");
-        says(&[0xa0], "cose_sign1: signature algorithm absent is not allowed");
-        says(&[], "cose protected header malformed: ends inside an item");
-        says(&[0xa2, 0x01, 0x38, 0x22, 0x01, 0x38, 0x22], "cose protected header malformed: a parameter occurs twice");
-        says(&[0xa2, 0x01, 0x38, 0x22, 0x02, 0x81, 0x04], "cose protected header malformed: crit lists a parameter that is not understood");
-        says(&[0xa2, 0x01, 0x38, 0x22, 0x02, 0x80], "cose protected header malformed: crit is empty");
-        says(&[0xa1, 0x01, 0x38, 0x22, 0x00], "cose protected header: 1 bytes left over after the end");
+        let assert_refusal = |protected: &[u8], text: &str| assert_eq!(refusal(protected), Err(text.to_owned()));
+        assert_refusal(&[0xa1, 0x01, 0x26], "cose_sign1: signature algorithm -7 is not allowed");
+        assert_refusal(&[0xa0], "cose_sign1: signature algorithm absent is not allowed");
+        assert_refusal(&[], "cose protected header malformed: ends inside an item");
+        assert_refusal(&[0xa2, 0x01, 0x38, 0x22, 0x01, 0x38, 0x22], "cose protected header malformed: a parameter occurs twice");
+        assert_refusal(
+            &[0xa2, 0x01, 0x38, 0x22, 0x02, 0x81, 0x04],
+            "cose protected header malformed: crit lists a parameter that is not understood",
+        );
+        assert_refusal(&[0xa2, 0x01, 0x38, 0x22, 0x02, 0x80], "cose protected header malformed: crit is empty");
+        assert_refusal(&[0xa1, 0x01, 0x38, 0x22, 0x00], "cose protected header: 1 bytes left over after the end");
     }
 
     #[test]

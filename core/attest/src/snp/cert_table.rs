@@ -101,7 +101,7 @@ mod tests {
         [head, blobs].concat()
     }
 
-    fn turned(guid: u128) -> [u8; 16] {
+    fn mixed_endian(guid: u128) -> [u8; 16] {
         let mut bytes = guid.to_be_bytes();
         bytes[..4].reverse();
         bytes[4..6].reverse();
@@ -111,17 +111,17 @@ mod tests {
 
     #[test]
     fn reads_guids_in_both_orders() {
-        let bytes = table(&[(VCEK.to_be_bytes(), b"vcek"), (turned(ASK), b"ask"), ([7; 16], b"other"), (turned(ARK), b"ark")]);
+        let bytes = table(&[(VCEK.to_be_bytes(), b"vcek"), (mixed_endian(ASK), b"ask"), ([7; 16], b"other"), (mixed_endian(ARK), b"ark")]);
         let read = CertTable::parse(&bytes).unwrap();
         assert_eq!(read, CertTable { vcek: Some(b"vcek"), vlek: None, issuer: Some(b"ask"), root: Some(b"ark") });
-        let vlek = table(&[(turned(VLEK), b"vlek")]);
+        let vlek = table(&[(mixed_endian(VLEK), b"vlek")]);
         assert_eq!(CertTable::parse(&vlek).unwrap().vlek, Some(&b"vlek"[..]));
         assert!(CertTable::looks_like(&bytes) && !CertTable::looks_like(&[0x30, 0x82]));
     }
 
     #[test]
     fn refuses_tables_that_lie() {
-        let twice = table(&[(VCEK.to_be_bytes(), b"a"), (turned(VCEK), b"b")]);
+        let twice = table(&[(VCEK.to_be_bytes(), b"a"), (mixed_endian(VCEK), b"b")]);
         assert_eq!(CertTable::parse(&twice), Err(AttestError::Malformed { part: PART, why: "a certificate is there twice" }));
         let mut beyond = table(&[(VCEK.to_be_bytes(), b"abc")]);
         beyond.pop();

@@ -2,7 +2,9 @@
 //!
 //! Source: dstack/attestation.md §5.5 (order of checks), 6, 7, 9.
 
-use super::{SignedReport, SigningKey, VerifiedReport, checks, endorsement::Presented, judge, launch, mr_config::MrConfig, signing_key};
+use super::{
+    SignedReport, SigningKey, VerifiedReport, checks, endorsement::Presented, launch, mr_config::MrConfig, signing_key, verify_signed,
+};
 use crate::{AttestError, TcbAcceptance, TcbFacts, Trace, VerifyContext, wire::Attestation};
 
 /// A guest whose report and documents were verified. Made by [`verify_guest`] only.
@@ -34,7 +36,7 @@ pub(crate) fn verify_guest(
     let key = signing_key(&signed.report, context, trace)?;
     trace.enter(&checks::ENDORSEMENT);
     let presented = Presented::find(cert_chain, &signed.report, key, context.collateral.x509(), context.roots)?;
-    let verified = judge(signed, key, &presented.as_endorsement(), context, trace)?;
+    let verified = verify_signed(signed, key, &presented.as_endorsement(), context, trace)?;
     let report = verified.report();
     // A less privileged VMPL may run code that the measured firmware does not trust.
     trace.enter(&checks::VMPL);
@@ -51,6 +53,6 @@ pub(crate) fn verify_guest(
     let os_image_hash = launch::os_image_hash(&attestation.config, &report.measurement)?;
     trace.enter(&checks::TCB_STATUS);
     let tcb = TcbFacts { status: verified.tcb_status(), vlek: key == SigningKey::Vlek, ..TcbFacts::none() };
-    let acceptance = context.tcb.judge(&tcb, context.now)?;
+    let acceptance = context.tcb.evaluate(&tcb, context.now)?;
     Ok(Guest { verified, config, os_image_hash, tcb, acceptance })
 }

@@ -151,7 +151,7 @@ pub fn verify(
     let signed = SignedReport::parse_traced(report, trace)?;
     let key = signing_key(&signed.report, context, trace)?;
     trace.enter(&checks::ENDORSEMENT);
-    judge(signed, key, endorsement, context, trace)
+    verify_signed(signed, key, endorsement, context, trace)
 }
 
 /// Returns the kind of signing key that an unverified report claims, if it is accepted.
@@ -170,7 +170,7 @@ fn signing_key(report: &Report, context: &VerifyContext<'_>, trace: &Trace) -> R
     }
 }
 
-fn judge(
+fn verify_signed(
     signed: SignedReport<'_>,
     key: SigningKey,
     endorsement: &Endorsement<'_>,

@@ -116,7 +116,7 @@ mod tests {
     use crate::snp::report::{REPORT_BYTES, SignedReport};
 
     /// Checks a valid report after applying `change`.
-    fn judged(change: impl FnOnce(&mut Report)) -> Result<(), AttestError> {
+    fn checked(change: impl FnOnce(&mut Report)) -> Result<(), AttestError> {
         let mut bytes = vec![0; REPORT_BYTES];
         bytes[..1].copy_from_slice(&[3]);
         bytes[0x34..0x35].copy_from_slice(&[1]);
@@ -133,32 +133,32 @@ mod tests {
 
     #[test]
     fn a_plain_policy_passes() {
-        assert_eq!(judged(|_| ()), Ok(()));
-        assert_eq!(judged(|report| report.platform_info = PLATFORM_SMT), Ok(()));
-        assert_eq!(judged(|report| report.key_info = AUTHOR_KEY), Ok(()));
+        assert_eq!(checked(|_| ()), Ok(()));
+        assert_eq!(checked(|report| report.platform_info = PLATFORM_SMT), Ok(()));
+        assert_eq!(checked(|report| report.key_info = AUTHOR_KEY), Ok(()));
     }
 
     #[test]
     fn refuses_a_guest_that_may_be_debugged() {
-        assert_eq!(judged(|report| report.policy |= DEBUG), Err(AttestError::Debug));
+        assert_eq!(checked(|report| report.policy |= DEBUG), Err(AttestError::Debug));
     }
 
     #[test]
     fn refuses_a_migration_agent() {
         let why = "a migration agent may be or is bound to the guest";
-        assert_eq!(judged(|report| report.policy |= MIGRATE_MA), refused(why));
-        assert_eq!(judged(|report| report.report_id_ma = [0; 32]), refused(why));
+        assert_eq!(checked(|report| report.policy |= MIGRATE_MA), refused(why));
+        assert_eq!(checked(|report| report.report_id_ma = [0; 32]), refused(why));
     }
 
     #[test]
     fn refuses_a_platform_that_contradicts_the_policy() {
-        let smt = judged(|report| (report.policy, report.platform_info) = (MUST_BE_ONE, PLATFORM_SMT));
+        let smt = checked(|report| (report.policy, report.platform_info) = (MUST_BE_ONE, PLATFORM_SMT));
         assert_eq!(smt, refused("smt is on, which the policy forbids"));
-        assert_eq!(judged(|report| report.policy |= RAPL_DIS), refused("rapl is on, which the policy forbids"));
-        let hiding = judged(|report| report.policy |= CIPHERTEXT_HIDING);
+        assert_eq!(checked(|report| report.policy |= RAPL_DIS), refused("rapl is on, which the policy forbids"));
+        let hiding = checked(|report| report.policy |= CIPHERTEXT_HIDING);
         assert_eq!(hiding, refused("ciphertext hiding is off, which the policy demands"));
         let both = PLATFORM_RAPL_DIS | PLATFORM_CIPHERTEXT_HIDING;
-        let agreed = judged(|report| {
+        let agreed = checked(|report| {
             report.policy |= RAPL_DIS | CIPHERTEXT_HIDING;
             report.platform_info = both;
         });
@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn refuses_firmware_older_than_the_policy_demands() {
         let asks = |major: u8, minor: u8| {
-            judged(|report| {
+            checked(|report| {
                 report.policy |= u64::from(major) << 8 | u64::from(minor);
                 report.current = crate::snp::report::Firmware { major: 1, minor: 55, build: 0 };
             })
@@ -180,27 +180,27 @@ mod tests {
 
     #[test]
     fn refuses_reserved_bits_of_a_signed_report() {
-        let field = |judged: Result<(), AttestError>| match judged {
+        let field = |checked: Result<(), AttestError>| match checked {
             Err(AttestError::Field { field, .. }) => field,
             other => unreachable!("{other:?}"),
         };
-        assert_eq!(field(judged(|report| report.policy &= !MUST_BE_ONE)), "guest policy");
+        assert_eq!(field(checked(|report| report.policy &= !MUST_BE_ONE)), "guest policy");
         for bit in 26..64 {
-            assert_eq!(field(judged(|report| report.policy |= 1 << bit)), "guest policy");
+            assert_eq!(field(checked(|report| report.policy |= 1 << bit)), "guest policy");
         }
         for bit in 5..32 {
-            assert_eq!(field(judged(|report| report.key_info |= 1 << bit)), "key flags");
+            assert_eq!(field(checked(|report| report.key_info |= 1 << bit)), "key flags");
         }
-        assert_eq!(field(judged(|report| report.vmpl = 4)), "vmpl");
-        assert_eq!(field(judged(|report| report.vmpl = u32::MAX)), "vmpl", "a report the host asked for");
-        assert_eq!(field(judged(|report| report.reserved = Some("reserved at 0x4c"))), "reserved at 0x4c");
+        assert_eq!(field(checked(|report| report.vmpl = 4)), "vmpl");
+        assert_eq!(field(checked(|report| report.vmpl = u32::MAX)), "vmpl", "a report the host asked for");
+        assert_eq!(field(checked(|report| report.reserved = Some("reserved at 0x4c"))), "reserved at 0x4c");
     }
 
     #[test]
     fn a_report_names_one_of_two_keys() {
         let key = |key_info| {
             let mut found = None;
-            let _ = judged(|report| {
+            let _ = checked(|report| {
                 report.key_info = key_info;
                 found = SigningKey::of(report);
             });

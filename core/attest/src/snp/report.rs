@@ -245,9 +245,9 @@ fn is_set(bytes: &[u8]) -> bool {
 /// Converts a signature component to big-endian; `None` if it is too large for P-384.
 fn big_endian(component: &[u8; COMPONENT_BYTES]) -> Option<[u8; 48]> {
     let (low, high) = component.split_first_chunk::<48>()?;
-    let mut turned = *low;
-    turned.reverse();
-    (!is_set(high)).then_some(turned)
+    let mut reversed = *low;
+    reversed.reverse();
+    (!is_set(high)).then_some(reversed)
 }
 
 fn joined(r: &[u8; 48], s: &[u8; 48]) -> [u8; 96] {

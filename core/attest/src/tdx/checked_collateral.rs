@@ -23,7 +23,7 @@ use crate::{
 #[derive(Debug, Clone)]
 pub struct CheckedCollateral {
     collateral: Arc<TdxCollateral>,
-    known: Option<Arc<VerifiedParts>>,
+    cached: Option<Arc<VerifiedParts>>,
 }
 
 /// The parts of the collateral, verified under one root.
@@ -41,8 +41,8 @@ impl CheckedCollateral {
     /// Runs all time-independent checks. Invalid collateral is kept too, and is then checked in full for every quote.
     #[must_use]
     pub fn new(collateral: Arc<TdxCollateral>, roots: &TrustRoots) -> Self {
-        let known = VerifiedParts::find(&collateral, roots).ok().map(Arc::new);
-        Self { collateral, known }
+        let cached = VerifiedParts::find(&collateral, roots).ok().map(Arc::new);
+        Self { collateral, cached }
     }
 
     pub(super) fn collateral(&self) -> &TdxCollateral {
@@ -51,7 +51,7 @@ impl CheckedCollateral {
 
     /// The cached parts, if they were verified under `root`.
     pub(super) fn under(&self, root: &Root) -> Option<&VerifiedParts> {
-        self.known.as_deref().filter(|known| known.root_der == root.der())
+        self.cached.as_deref().filter(|cached| cached.root_der == root.der())
     }
 }
 

@@ -78,9 +78,9 @@ pub fn verify_quote_cached(
     let anchor = chain::certificate(root.der(), chain::ROOT).ok()?;
     let path = CheckedOnce::of(|validity| chain::verify_path(&certificates, &anchor, None, PCK_CHAIN, validity)).ok()?;
     let [leaf, intermediate] = path.value() else { return None };
-    let remembered = CachedPckChain::of(leaf, intermediate, &anchor, root).ok().filter(|_| !leaf.is_ca())?;
-    let tdx = BTreeMap::from([(remembered.platform.fmspc, collateral.clone())]);
+    let cached = CachedPckChain::of(leaf, intermediate, &anchor, root).ok().filter(|_| !leaf.is_ca())?;
+    let tdx = BTreeMap::from([(cached.platform.fmspc, collateral.clone())]);
     let bundle = CollateralBundle::compose(&tdx, &X509Pool::default()).ok()?;
-    bundle.pck_chains().keep(quote.parts.pck_chain_pem, remembered);
+    bundle.pck_chains().insert(quote.parts.pck_chain_pem, cached);
     Some(verify_bundled(bytes, &bundle, now_ms, roots, &Trace::new()))
 }

@@ -2,7 +2,7 @@
 //!
 //! Never: caches the result for a quote, a revocation check or a validity check.
 //!
-//! Source: `docs/adr/0022-pck-chains-are-remembered.md`.
+//! Source: `docs/adr/0022-pck-chains-are-cached.md`.
 
 use std::{
     collections::BTreeMap,
@@ -46,7 +46,7 @@ impl PckChainCache {
     }
 
     /// Inserts `chain`, clearing the cache first if it is full.
-    pub(super) fn keep(&self, text: &[u8], chain: CachedPckChain) {
+    pub(super) fn insert(&self, text: &[u8], chain: CachedPckChain) {
         let mut chains = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if chains.len() >= CHAINS_MAX {
             chains.clear();
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_memory_is_bounded() {
+    fn the_cache_is_bounded() {
         let chain = || CachedPckChain {
             root: TrustRoots::production().serving(Vendor::Intel).next().unwrap().clone(),
             ca: VerifiedCertificate::default(),
@@ -115,10 +115,10 @@ mod tests {
         };
         let chains = PckChainCache::default();
         for number in 0..CHAINS_MAX {
-            chains.keep(&number.to_le_bytes(), chain());
+            chains.insert(&number.to_le_bytes(), chain());
         }
         assert_eq!(chains.count(), CHAINS_MAX);
-        chains.keep(b"one more", chain());
+        chains.insert(b"one more", chain());
         assert_eq!(chains.count(), 1);
         assert!(chains.find(b"one more").is_some() && chains.find(&0usize.to_le_bytes()).is_none());
     }

@@ -274,7 +274,7 @@ fn parse_service_td_ex(body: &mut Reader<'_>) -> Result<ServiceTdEx, AttestError
 }
 
 fn parse_qe_report(report: &mut Reader<'_>) -> Result<QeReport, AttestError> {
-    report.take(16)?; // CPUSVN: that of the PCK certificate is judged
+    report.take(16)?; // CPUSVN: that of the PCK certificate is checked
     let misc_select = report.array()?;
     report.take(28)?;
     let attributes = report.array()?;

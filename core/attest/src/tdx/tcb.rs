@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn the_module_is_judged_by_its_own_identity() {
+    fn the_module_is_matched_against_its_own_identity() {
         let level = |svn| platform_level(&tcb_info(), &pck(3, 13), &svn).map(|found| found.verdict.status);
         let none = Err(AttestError::NoTcbLevel { part: "tdx module identity" });
         assert_eq!(level(tee_tcb_svn(3, 1)), none, "below its lowest level");

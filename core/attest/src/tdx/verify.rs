@@ -139,7 +139,7 @@ pub fn verify_quote_traced(
     trace: &Trace,
 ) -> Result<VerifiedTd, AttestError> {
     let (quote, ders) = open(bytes, trace)?;
-    judge(quote, &parse_all(&ders, PCK_CHAIN)?, CollateralInput::Unchecked(collateral), now_ms, roots, trace)
+    verify_with_chain(quote, &parse_all(&ders, PCK_CHAIN)?, CollateralInput::Unchecked(collateral), now_ms, roots, trace)
 }
 
 /// As [`verify_quote`], with collateral whose own signatures were checked before: the same verdict, for a third of the work.
@@ -154,7 +154,7 @@ pub fn verify_quote_checked(
 ) -> Result<VerifiedTd, AttestError> {
     let trace = Trace::new();
     let (quote, ders) = open(bytes, &trace)?;
-    judge(quote, &parse_all(&ders, PCK_CHAIN)?, CollateralInput::Checked(collateral), now_ms, roots, &trace)
+    verify_with_chain(quote, &parse_all(&ders, PCK_CHAIN)?, CollateralInput::Checked(collateral), now_ms, roots, &trace)
 }
 
 /// As [`verify_quote`], with the collateral that `bundle` has for the platform named by the quote. Collateral is checked once, and so is
@@ -173,18 +173,18 @@ pub(crate) fn verify_bundled(
     if let Some(chain) = chains.find(quote.parts.pck_chain_pem)
         && let Some(root) = chain.root_among(roots)
         && let Ok(collateral) = bundle.checked_tdx(&chain.platform.fmspc, roots)
-        && let Some(known) = collateral.under(root)
-        && chain.is_issued_by(known.pck_ca())
+        && let Some(cached) = collateral.under(root)
+        && chain.is_issued_by(cached.pck_ca())
     {
         trace.enter(&checks::COLLATERAL);
-        return judge_cached(quote, &chain, known, now_ms, root, trace);
+        return verify_with_cached_chain(quote, &chain, cached, now_ms, root, trace);
     }
     let ders = pem::certificates(quote.parts.pck_chain_pem, PCK_CHAIN)?;
     let pck_chain = parse_all(&ders, PCK_CHAIN)?;
     let leaf = pck_chain.first().ok_or(AttestError::ChainInvalid { chain: PCK_CHAIN, why: "holds no certificate" })?;
     trace.enter(&checks::COLLATERAL);
     let collateral = bundle.checked_tdx(&PckPlatform::of(leaf, PCK_CHAIN)?.fmspc, roots)?;
-    judge(quote, &pck_chain, CollateralInput::Bundled(collateral, chains), now_ms, roots, trace)
+    verify_with_chain(quote, &pck_chain, CollateralInput::Bundled(collateral, chains), now_ms, roots, trace)
 }
 
 /// Parses a quote and decodes its PCK chain into DER.
@@ -205,7 +205,7 @@ enum CollateralInput<'c> {
     Bundled(&'c CheckedCollateral, &'c PckChainCache),
 }
 
-fn judge(
+fn verify_with_chain(
     quote: Quote<'_>,
     pck_chain: &[X509Certificate<'_>],
     given: CollateralInput<'_>,
@@ -216,14 +216,14 @@ fn judge(
     let mut validity = Validity::at(now_ms);
     trace.enter(&checks::PCK_ROOT);
     let root = chain::root_of(pck_chain, roots, PCK_CHAIN)?;
-    let (collateral, known) = match given {
+    let (collateral, cached) = match given {
         CollateralInput::Unchecked(collateral) => (collateral, None),
         CollateralInput::Checked(checked) | CollateralInput::Bundled(checked, _) => (checked.collateral(), checked.under(root)),
     };
 
     trace.enter(&checks::PCK_PATH);
     let anchor = chain::certificate(root.der(), chain::ROOT)?;
-    let path = chain::verify_path(pck_chain, &anchor, known.map(VerifiedParts::pck_ca), PCK_CHAIN, &mut validity)?;
+    let path = chain::verify_path(pck_chain, &anchor, cached.map(VerifiedParts::pck_ca), PCK_CHAIN, &mut validity)?;
     let [leaf, intermediate] = path else {
         return Err(AttestError::PathLength { chain: PCK_CHAIN, count: path.len() });
     };
@@ -234,12 +234,12 @@ fn judge(
     // A cached part needs only its dates checked; any other part is verified here.
     let (mut fresh_root_crl, mut fresh_pck_crl, mut fresh_tcb_info, mut fresh_qe_identity) = (None, None, None, None);
     trace.enter(&checks::ROOT_CRL);
-    let root_crl = part(known.map(|known| &known.root_crl), &mut fresh_root_crl, &mut validity, |validity| {
+    let root_crl = part(cached.map(|cached| &cached.root_crl), &mut fresh_root_crl, &mut validity, |validity| {
         RevocationList::verify(&collateral.root_ca_crl, &anchor, ROOT_CRL, validity)
     })?;
     trace.enter(&checks::PCK_CRL);
-    let same_ca = known.filter(|known| known.pck_ca().is(intermediate));
-    let pck_crl = part(same_ca.map(|known| &known.pck_crl), &mut fresh_pck_crl, &mut validity, |validity| {
+    let same_ca = cached.filter(|cached| cached.pck_ca().is(intermediate));
+    let pck_crl = part(same_ca.map(|cached| &cached.pck_crl), &mut fresh_pck_crl, &mut validity, |validity| {
         RevocationList::verify(&collateral.pck_crl, intermediate, PCK_CRL, validity)
     })?;
     trace.enter(&checks::REVOCATION);
@@ -248,31 +248,31 @@ fn judge(
     pck_crl.check(leaf, PCK_CHAIN)?;
 
     trace.enter(&checks::TCB_INFO);
-    let tcb_info = part(known.map(|known| &known.tcb_info), &mut fresh_tcb_info, &mut validity, |validity| {
+    let tcb_info = part(cached.map(|cached| &cached.tcb_info), &mut fresh_tcb_info, &mut validity, |validity| {
         VerifiedTcbInfo::verify(collateral, &anchor, root_crl, validity)
     })?;
     trace.enter(&checks::QE_IDENTITY);
-    let qe_identity = part(known.map(|known| &known.qe_identity), &mut fresh_qe_identity, &mut validity, |validity| {
+    let qe_identity = part(cached.map(|cached| &cached.qe_identity), &mut fresh_qe_identity, &mut validity, |validity| {
         VerifiedQeIdentity::verify(collateral, &anchor, root_crl, validity)
     })?;
 
-    let memory = match (given, same_ca) {
+    let cache = match (given, same_ca) {
         (CollateralInput::Bundled(_, chains), Some(_)) => Some((chains, quote.parts.pck_chain_pem)),
         _ => None,
     };
     let pck = Pck { key: pck_key(leaf), platform: PckPlatform::of(leaf, PCK_CHAIN) };
-    let verified = judge_quote(quote, pck, tcb_info, qe_identity, &validity, root, trace)?;
-    if let Some((chains, text)) = memory {
-        chains.keep(text, CachedPckChain::of(leaf, intermediate, &anchor, root)?);
+    let verified = verify_body(quote, pck, tcb_info, qe_identity, &validity, root, trace)?;
+    if let Some((chains, text)) = cache {
+        chains.insert(text, CachedPckChain::of(leaf, intermediate, &anchor, root)?);
     }
     Ok(verified)
 }
 
 /// As [`verify_with_chain`], for a cached chain and checked collateral. The same checks run in the same order.
-fn judge_cached(
+fn verify_with_cached_chain(
     quote: Quote<'_>,
     chain: &CachedPckChain,
-    known: &VerifiedParts,
+    cached: &VerifiedParts,
     now_ms: u64,
     root: &Root,
     trace: &Trace,
@@ -282,20 +282,20 @@ fn judge_cached(
     trace.enter(&checks::PCK_PATH);
     chain.at(&mut validity)?;
     trace.enter(&checks::ROOT_CRL);
-    let root_crl = known.root_crl.at(&mut validity)?;
+    let root_crl = cached.root_crl.at(&mut validity)?;
     trace.enter(&checks::PCK_CRL);
-    let pck_crl = known.pck_crl.at(&mut validity)?;
+    let pck_crl = cached.pck_crl.at(&mut validity)?;
     trace.enter(&checks::REVOCATION);
     let [anchor, intermediate, leaf] = &chain.serials;
     root_crl.check_serial(anchor, PCK_CHAIN)?;
     root_crl.check_serial(intermediate, PCK_CHAIN)?;
     pck_crl.check_serial(leaf, PCK_CHAIN)?;
     trace.enter(&checks::TCB_INFO);
-    let tcb_info = known.tcb_info.at(&mut validity)?;
+    let tcb_info = cached.tcb_info.at(&mut validity)?;
     trace.enter(&checks::QE_IDENTITY);
-    let qe_identity = known.qe_identity.at(&mut validity)?;
+    let qe_identity = cached.qe_identity.at(&mut validity)?;
     let pck = Pck { key: Ok(&chain.key), platform: Ok(chain.platform.clone()) };
-    judge_quote(quote, pck, tcb_info, qe_identity, &validity, root, trace)
+    verify_body(quote, pck, tcb_info, qe_identity, &validity, root, trace)
 }
 
 /// Values from the PCK certificate. Errors are deferred to the check that needs the value.
@@ -305,7 +305,7 @@ struct Pck<'p> {
 }
 
 /// Verifies the quote itself, once its chain and the collateral are verified.
-fn judge_quote(
+fn verify_body(
     quote: Quote<'_>,
     pck: Pck<'_>,
     tcb_info: &VerifiedTcbInfo,
@@ -349,13 +349,13 @@ fn judge_quote(
 
 /// Returns the cached part after checking its dates, or runs `check` if none is cached.
 fn part<'p, T>(
-    known: Option<&'p CheckedOnce<T>>,
+    cached: Option<&'p CheckedOnce<T>>,
     fresh: &'p mut Option<T>,
     validity: &mut Validity,
     check: impl FnOnce(&mut Validity) -> Result<T, AttestError>,
 ) -> Result<&'p T, AttestError> {
-    match known {
-        Some(known) => known.at(validity),
+    match cached {
+        Some(cached) => cached.at(validity),
         None => Ok(fresh.insert(check(validity)?)),
     }
 }

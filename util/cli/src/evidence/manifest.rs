@@ -25,7 +25,7 @@ pub(super) fn check(path: &Path, platforms: &[String]) -> Done {
 /// A line a failure; what was not run; last the count.
 fn manifest_text(report: &Report) -> String {
     let mut out: String = report.failures.iter().map(|line| format!("{line}\n")).collect();
-    for (platform, count) in &report.not_judged {
+    for (platform, count) in &report.not_run {
         out += &match count {
             0 => format!("the manifest has no vector of platform {platform}\n"),
             count => format!("{count} vectors of platform {platform} not judged by this build\n"),
@@ -49,7 +49,7 @@ mod tests {
             skipped: 4,
             failures: vec!["a: accepted".to_owned()],
             differing: vec!["b: not shown".to_owned()],
-            not_judged: [("arm-cca".to_owned(), 5)].into(),
+            not_run: [("arm-cca".to_owned(), 5)].into(),
         };
         let text = manifest_text(&report);
         assert_eq!(

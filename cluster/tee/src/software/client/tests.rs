@@ -150,7 +150,7 @@ fn another_identity_after_a_lost_connection_is_refused() {
 }
 
 #[test]
-fn refusals_are_told_and_leave_the_connection() {
+fn refusals_are_returned_and_keep_the_connection() {
     let refused = Refused { code: RefusedCode::Internal, message: "no entropy".into() };
     let device = scripted(vec![vec![described(), Act::Answer(Response::Refused(refused)), evidence([5; 64])]]);
     let client = SoftwareDevice::open(&device.path).unwrap();
