@@ -20,7 +20,7 @@ use dstack_attest::{CollateralBundle, TcbPolicy, TdxCollateral, Trace, TrustRoot
 use dstack_benches::clock::CpuTime;
 use dstack_benches::tls_world::{NOW, material, roots};
 use dstack_benches::vectors::{real_document, real_report, real_td};
-use dstack_ratls::AttestJudge;
+use dstack_ratls::AttestVerifier;
 use dstack_testkit::{Host, Measured};
 
 use crate::measure;
@@ -90,7 +90,7 @@ fn software(criterion: &mut Criterion<CpuTime>) {
         bencher.iter(|| verifier.verify(&quote, &collateral, NOW.0 / 1000).unwrap());
     });
 
-    let judge = AttestJudge::new(material(&roots));
+    let judge = AttestVerifier::new(material(&roots));
     judge.identity(&evidence, NOW).unwrap();
     measure(criterion, "attest/verdict_cached/testkit", |bencher| bencher.iter(|| judge.identity(&evidence, NOW).unwrap()));
 

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots};
 use dstack_protocol::{ClusterId, Seat, UnixMillis};
-use dstack_ratls::attest_judge::TrustMaterial;
+use dstack_ratls::attest_verifier::TrustMaterial;
 use dstack_ratls::client::{ClientConnection, ClientDialer, ClientRequest};
 use dstack_ratls::server::Setup;
-use dstack_ratls::{AttestJudge, CertificateSource, CertifiedIdentity, HelloIdentity, Limits, Now, Server};
+use dstack_ratls::{AttestVerifier, CertificateSource, CertifiedIdentity, HelloIdentity, Limits, Now, Server};
 use dstack_secret::Secret;
 use dstack_testkit::{Host, Measured, SoftwareRoots, Validity};
 use ed25519_dalek::SigningKey;
@@ -54,7 +54,7 @@ impl TlsWorld {
     #[must_use]
     pub fn new() -> Self {
         let roots = roots();
-        let judge = Arc::new(AttestJudge::new(material(&roots)));
+        let judge = Arc::new(AttestVerifier::new(material(&roots)));
         let now: Now = Arc::new(|| NOW);
         let host = Host::tdx("machine", &roots).unwrap();
         let certified = |measured: Measured| {
@@ -64,11 +64,11 @@ impl TlsWorld {
         let runtime = Runtime::new().unwrap();
         let setup = Setup {
             source: certified(Measured::executable(b"node")),
-            node_judge: judge.clone(),
-            client_judge: judge.clone(),
+            node_verifier: judge.clone(),
+            client_verifier: judge.clone(),
             now: now.clone(),
             limits: Limits { handshakes_per_second_max: u32::MAX, per_source_max: usize::MAX, ..Limits::default() },
-            judge_threads: 1,
+            verifier_threads: 1,
             hello: HelloIdentity { cluster_id: ClusterId([1; 32]), seat: Seat(1), signer: Arc::new(SigningKey::from_bytes(&[1; 32])) },
             node_router: Default::default(),
             client_router: Default::default(),

@@ -70,11 +70,7 @@ pub enum ConfigError {
     },
     /// A key that was renamed is still in use.
     #[error("{origin} uses `{old}`, which is now `{new}`")]
-    Renamed {
-        origin: Origin,
-        old: String,
-        new: String,
-    },
+    Renamed { origin: Origin, old: String, new: String },
     /// A key is unknown, missing or of the wrong type.
     #[error("config key `{key}` ({origin}): {message}")]
     Key {
@@ -85,11 +81,7 @@ pub enum ConfigError {
     },
     /// A value is well-formed and out of bounds, or contradicts another. Made by the binaries' own checks.
     #[error("config key `{key}`: expected {expected}, got {got}")]
-    Value {
-        key: &'static str,
-        expected: String,
-        got: String,
-    },
+    Value { key: &'static str, expected: String, got: String },
 }
 
 /// Collects the sources of one configuration. See the module text for their order.

@@ -32,13 +32,13 @@ pub struct Hardened {
 }
 
 /// Applies the measures, and installs the panic hook. Call first in `main`, after logging is up.
-pub fn harden(wish: Hardening) -> Hardened {
+pub fn harden(requested: Hardening) -> Hardened {
     install_panic_hook();
     let core_dumps_off = granted("core dump limit", setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) }));
-    let uninspectable = !wish.inspectable && granted("dumpable flag", set_dumpable_behavior(DumpableBehavior::NotDumpable));
+    let uninspectable = !requested.inspectable && granted("dumpable flag", set_dumpable_behavior(DumpableBehavior::NotDumpable));
     // ONFAULT: pages are locked as they are touched; locking whole reserved arenas would exhaust any limit.
     let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
-    let memory_locked = wish.lock_memory && granted("memory lock", mlockall(flags));
+    let memory_locked = requested.lock_memory && granted("memory lock", mlockall(flags));
     Hardened { core_dumps_off, uninspectable, memory_locked, descriptors_max: raise_descriptor_limit() }
 }
 

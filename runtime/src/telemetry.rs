@@ -29,9 +29,7 @@ pub enum TelemetryError {
     Log { reason: String },
     /// The recorder could not be built or its thread not started.
     #[error("metrics cannot start: {reason}")]
-    Metrics {
-        reason: String,
-    },
+    Metrics { reason: String },
 }
 
 /// Upper bounds, in seconds, of every histogram whose name ends in `_seconds`: 50 µs to 10 s.

@@ -14,7 +14,7 @@ use dstack_protocol::rpc::{BeaconAnswer, PATH_BEACON, PATH_RELEASE, ReleaseAnswe
 use dstack_protocol::{AppId, NodeIndex, Refusal, RefusalCode, Wire as _};
 use dstack_ratls::certificate::SessionBinding;
 use dstack_ratls::client::ClientDialer;
-use dstack_ratls::{AttestJudge, CertificateSource, CertifiedIdentity, Now, RatlsError};
+use dstack_ratls::{AttestVerifier, CertificateSource, CertifiedIdentity, Now, RatlsError};
 use dstack_secret::Secret;
 use dstack_threshold::answer::RecipientKey;
 use dstack_threshold::combine::CombineError;
@@ -81,7 +81,7 @@ pub struct KmsClient {
     nodes: Arc<Nodes>,
     discovery: Discovery,
     settings: Settings,
-    judge: Arc<AttestJudge>,
+    judge: Arc<AttestVerifier>,
     now: Now,
     evidence_of: EvidenceOf,
     kcvs: Option<KcvStore>,
@@ -100,7 +100,7 @@ impl KmsClient {
         pin: Pin,
         urls: Vec<NodeUrl>,
         settings: Settings,
-        judge: Arc<AttestJudge>,
+        judge: Arc<AttestVerifier>,
         now: Now,
         evidence_of: EvidenceOf,
         kcvs: Option<KcvStore>,

@@ -7,7 +7,7 @@ use dstack_attest::Class;
 use dstack_audit::AuditError;
 use dstack_protocol::printable::line;
 use dstack_protocol::{ClusterId, DecodeError, NodeIndex, Refusal, RefusalCode};
-use dstack_ratls::{JudgeError, PeerError, RatlsError};
+use dstack_ratls::{PeerError, PeerVerifyError, RatlsError};
 use dstack_threshold::answer::AnswerError;
 use dstack_threshold::combine::{CombineError, PartialFault};
 use dstack_threshold::keys::KeyError;
@@ -212,10 +212,10 @@ impl NodeFault {
     /// Whether we lack what its evidence is judged with: nothing changes until somebody changes our settings.
     pub(crate) fn lacks_collateral(&self) -> bool {
         match self {
-            Self::Connection(PeerError::Untrusted { error: JudgeError::Evidence { class, .. }, .. }) => {
+            Self::Connection(PeerError::Untrusted { error: PeerVerifyError::Evidence { class, .. }, .. }) => {
                 *class == Class::CollateralMismatch.as_str()
             }
-            Self::Connection(PeerError::Untrusted { error: JudgeError::CollateralExpired { .. }, .. }) => true,
+            Self::Connection(PeerError::Untrusted { error: PeerVerifyError::CollateralExpired { .. }, .. }) => true,
             _ => false,
         }
     }
@@ -287,7 +287,7 @@ fn list_bad(all: &[BadPartial]) -> impl fmt::Display {
 mod tests {
     use super::*;
 
-    fn untrusted(error: JudgeError) -> NodeFault {
+    fn untrusted(error: PeerVerifyError) -> NodeFault {
         NodeFault::Connection(PeerError::Untrusted { address: "127.0.0.1:1".parse().unwrap(), error })
     }
 
@@ -306,8 +306,9 @@ mod tests {
 
     #[test]
     fn missing_collateral_names_the_setting_and_is_not_waited_for() {
-        let missing = || untrusted(JudgeError::Evidence { class: "collateral.mismatch", detail: "no collateral for fmspc 00".to_owned() });
-        let expired = || untrusted(JudgeError::CollateralExpired { part: "tcb info", expired_at_ms: 1, now_ms: 2 });
+        let missing =
+            || untrusted(PeerVerifyError::Evidence { class: "collateral.mismatch", detail: "no collateral for fmspc 00".to_owned() });
+        let expired = || untrusted(PeerVerifyError::CollateralExpired { part: "tcb info", expired_at_ms: 1, now_ms: 2 });
         for error in [failed(vec![missing()]), failed(vec![missing(), expired(), missing()])] {
             assert!(!error.retryable(), "{error}");
             assert!(error.to_string().contains("trust.collateral"), "{error}");
@@ -316,7 +317,7 @@ mod tests {
         // Another node may still serve: one that lies about its platform ends nothing.
         let mixed = failed(vec![missing(), NodeFault::Status { status: 500 }]);
         assert!(mixed.retryable() && mixed.to_string().contains("trust.collateral"));
-        let other = failed(vec![untrusted(JudgeError::Binding)]);
+        let other = failed(vec![untrusted(PeerVerifyError::Binding)]);
         assert!(other.retryable() && !other.to_string().contains("trust.collateral"));
         assert!(failed(Vec::new()).retryable());
     }

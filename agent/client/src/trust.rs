@@ -12,8 +12,8 @@ use std::sync::Arc;
 use dstack_attest::{AttestError, BUNDLE_BYTES_MAX, CollateralBundle, TcbPolicy, TrustRoots};
 use dstack_protocol::TcbStatus;
 use dstack_protocol::limits::{MEASUREMENT_BYTES_MAX, MEASUREMENTS_MAX};
-use dstack_ratls::AttestJudge;
-use dstack_ratls::attest_judge::TrustMaterial;
+use dstack_ratls::AttestVerifier;
+use dstack_ratls::attest_verifier::TrustMaterial;
 use serde::{Deserialize, Serialize};
 
 /// Largest root certificate that is read, bytes.
@@ -124,7 +124,7 @@ impl Trust {
     ///
     /// # Errors
     /// [`TrustError`].
-    pub fn judge(&self) -> Result<Arc<AttestJudge>, TrustError> {
+    pub fn judge(&self) -> Result<Arc<AttestVerifier>, TrustError> {
         Ok(judge_of(self.material()?, self.measurements()?))
     }
 
@@ -143,9 +143,9 @@ impl Trust {
 }
 
 /// A judge that takes nodes of these measurements, or of any where the list is empty.
-pub fn judge_of(material: TrustMaterial, measurements: Vec<Vec<u8>>) -> Arc<AttestJudge> {
+pub fn judge_of(material: TrustMaterial, measurements: Vec<Vec<u8>>) -> Arc<AttestVerifier> {
     if measurements.is_empty() {
-        return Arc::new(AttestJudge::new(material));
+        return Arc::new(AttestVerifier::new(material));
     }
     let acceptance = move |_role, identity: &dstack_attest::VerifiedIdentity| {
         if measurements.iter().any(|allowed| allowed == identity.measurement()) {
@@ -153,7 +153,7 @@ pub fn judge_of(material: TrustMaterial, measurements: Vec<Vec<u8>>) -> Arc<Atte
         }
         Err(format!("node measurement {} is none of the {} allowed ones", hex::encode(identity.measurement()), measurements.len()))
     };
-    Arc::new(AttestJudge::new(material).with_acceptance(Box::new(acceptance)))
+    Arc::new(AttestVerifier::new(material).with_acceptance(Box::new(acceptance)))
 }
 
 fn setting(key: &'static str, expected: String, got: String) -> TrustError {

@@ -9,7 +9,7 @@ use dstack_client::error::BadPartialFault;
 use dstack_client::{CaPub, ClientError, KcvError, KcvStore, KmsClient, NodeFault, Pin, ReleasedKeys, Settings};
 use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, RefusalCode};
-use dstack_ratls::{JudgeError, PeerError};
+use dstack_ratls::{PeerError, PeerVerifyError};
 use dstack_test_cluster::scripted::{APP, CLUSTER, Cluster, Conduct, Holding, IDENTITY, PK_PRF, ca_pub, root_ca};
 use dstack_threshold::combine::PartialFault;
 
@@ -301,7 +301,7 @@ async fn nodes_of_another_measurement_are_not_asked() {
     let client = cluster.client(pin(), &[&node], vec![other], None);
     let ClientError::NoNode { faults } = release(&client).await.unwrap_err() else { panic!("asked a node of another measurement") };
     assert!(
-        matches!(&faults[..], [(_, NodeFault::Connection(PeerError::Untrusted { error: JudgeError::NotAccepted { .. }, .. }))]),
+        matches!(&faults[..], [(_, NodeFault::Connection(PeerError::Untrusted { error: PeerVerifyError::NotAccepted { .. }, .. }))]),
         "{faults:?}"
     );
     assert_eq!(cluster.asked.load(Ordering::SeqCst), 0);

@@ -29,9 +29,9 @@ use dstack_protocol::rpc::{
 };
 use dstack_protocol::sign::AppPkClaim;
 use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex, Refusal, RefusalCode, Seat, UnixMillis, Wire};
-use dstack_ratls::attest_judge::{Beacons, TrustMaterial};
+use dstack_ratls::attest_verifier::{Beacons, TrustMaterial};
 use dstack_ratls::server::{AttestedClient, Setup};
-use dstack_ratls::{AttestJudge, CertificateSource, CertifiedIdentity, ClientPeer, HelloIdentity, Limits, Now, Server};
+use dstack_ratls::{AttestVerifier, CertificateSource, CertifiedIdentity, ClientPeer, HelloIdentity, Limits, Now, Server};
 use dstack_secret::Secret;
 use dstack_tee::software::protocol::{HexArray, HexBytes};
 use dstack_tee::{Boot, Device};
@@ -208,7 +208,7 @@ impl Cluster {
         let certified = CertifiedIdentity::for_node((self.now())(), Duration::from_secs(3600), |report_data| {
             machine.evidence(report_data).map_err(|error| error.to_string())
         });
-        let judge = || Arc::new(AttestJudge::new(self.material()).with_beacons(Arc::new(FixedBeacon)));
+        let judge = || Arc::new(AttestVerifier::new(self.material()).with_beacons(Arc::new(FixedBeacon)));
         let conduct = Arc::new(Mutex::new(Conduct::Honest));
         let router = Router::new()
             .route(PATH_BEACON, get(serve_beacon))
@@ -220,11 +220,11 @@ impl Cluster {
             .layer(Extension(Arc::clone(self)));
         let setup = Setup {
             source: CertificateSource::new(certified.unwrap()),
-            node_judge: judge(),
-            client_judge: judge(),
+            node_verifier: judge(),
+            client_verifier: judge(),
             now: self.now(),
             limits: Limits::default(),
-            judge_threads: 1,
+            verifier_threads: 1,
             hello: HelloIdentity { cluster_id: CLUSTER, seat: Seat(1), signer: Arc::new(genesis::node_key(1)) },
             node_router: Router::new(),
             client_router: router,

@@ -15,16 +15,10 @@ pub enum TestkitError {
     },
     /// A file of the root directory is missing or unreadable. Operator's fault: run `init`, check the permissions.
     #[error("{path}: {reason}", path = path.display())]
-    File {
-        path: PathBuf,
-        reason: String,
-    },
+    File { path: PathBuf, reason: String },
     /// A file of the root directory differs from what `init` writes. Operator's fault: make a new directory.
     #[error("{path} is not what `init` writes: {reason}", path = path.display())]
-    Damaged {
-        path: PathBuf,
-        reason: String,
-    },
+    Damaged { path: PathBuf, reason: String },
     /// The system gave no random bytes. The machine's fault: retry.
     #[error("no randomness: {0}")]
     Randomness(String),
@@ -38,10 +32,7 @@ pub enum TestkitError {
     },
     /// A machine specification of the command line is malformed. Caller's fault.
     #[error("machine {spec:?}: {reason}")]
-    MachineSpec {
-        spec: String,
-        reason: String,
-    },
+    MachineSpec { spec: String, reason: String },
 }
 
 impl TestkitError {

@@ -148,10 +148,10 @@ fn failed(error: TestkitError) -> TeeError {
 
 #[cfg(test)]
 mod tests {
-    use dstack_runtime::clock::TestClock;
     use dstack_tee::software::protocol::HexBytes;
 
     use super::*;
+    use crate::clock::TestClock;
 
     #[test]
     fn machines_are_devices() {

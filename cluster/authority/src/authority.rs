@@ -12,7 +12,7 @@ use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 
 use crate::BootInfo;
-use crate::error::{AuthorityError, shown};
+use crate::error::{AuthorityError, printable};
 use crate::http::Http;
 use crate::leases::Leases;
 
@@ -118,7 +118,7 @@ impl Authority {
     /// The approval of a valid lease, if there is one. Does not block.
     #[must_use]
     pub fn leased(&self, subject: Subject, info: &BootInfo, now: UnixMillis) -> Option<Allowed> {
-        let found = |info: &BootInfo| self.leases().get(&question(subject, &body(info)), now, self.lease_ms());
+        let found = |info: &BootInfo| self.leases().get(&request_digest(subject, &body(info)), now, self.lease_ms());
         found(info).or_else(|| info.by_older_device_id().as_ref().and_then(found))
     }
 
@@ -145,14 +145,14 @@ impl Authority {
 
     fn ask_once(&self, subject: Subject, info: &BootInfo, now: UnixMillis) -> Result<Allowed, AuthorityError> {
         let body = body(info);
-        let (question, lease_ms) = (question(subject, &body), self.lease_ms());
+        let (request_digest, lease_ms) = (request_digest(subject, &body), self.lease_ms());
         let _slot = RequestSlot::take(&self.waiting)?;
         let answer = self.http.post(subject.path(), &body)?;
         let answer: Answer = serde_json::from_slice(&answer)
             .map_err(|_| AuthorityError::Answer { expected: "JSON with isAllowed (bool), gatewayAppId and reason (strings)" })?;
         if !answer.is_allowed {
-            self.leases().end(&question);
-            return Err(AuthorityError::Denied { reason: shown(&answer.reason, TEXT_CHARS_MAX) });
+            self.leases().end(&request_digest);
+            return Err(AuthorityError::Denied { reason: printable(&answer.reason, TEXT_CHARS_MAX) });
         }
         if answer.gateway_app_id.chars().count() > TEXT_CHARS_MAX || answer.gateway_app_id.chars().any(char::is_control) {
             return Err(AuthorityError::Answer { expected: "a gatewayAppId of at most 256 printable characters" });
@@ -160,7 +160,7 @@ impl Authority {
         // The lease starts at the time of the request, so a slow response does not extend it.
         let allowed = Allowed { gateway_app_id: answer.gateway_app_id, until: now.plus_ms(lease_ms) };
         if lease_ms > 0 {
-            self.leases().put(question, allowed.clone());
+            self.leases().put(request_digest, allowed.clone());
         }
         Ok(allowed)
     }
@@ -181,7 +181,7 @@ fn body(info: &BootInfo) -> Vec<u8> {
     serde_json::to_vec(info).expect("a structure of texts is JSON")
 }
 
-fn question(subject: Subject, body: &[u8]) -> [u8; 32] {
+fn request_digest(subject: Subject, body: &[u8]) -> [u8; 32] {
     Sha256::new().chain_update(subject.path()).chain_update([0]).chain_update(body).finalize().into()
 }
 

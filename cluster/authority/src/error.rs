@@ -39,6 +39,6 @@ impl AuthorityError {
 }
 
 /// Reduces untrusted text to at most `max` printable characters, for an error message.
-pub(crate) fn shown(text: &str, max: usize) -> String {
+pub(crate) fn printable(text: &str, max: usize) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(max).collect()
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use dstack_http::{Client, Config, Destinations, HeaderValue, HttpError, Response, Uri};
 use dstack_secret::SecretBytes;
 
-use crate::error::{AuthorityError, shown};
+use crate::error::{AuthorityError, printable};
 
 /// Largest answer, bytes. An answer holds a flag, a name and a reason.
 const ANSWER_BYTES_MAX: u64 = 64 * 1024;
@@ -34,7 +34,7 @@ impl Http {
         roots: &[Vec<u8>],
         plain: bool,
     ) -> Result<Self, AuthorityError> {
-        let wrong = |why| AuthorityError::Address { url: shown(url, SHOWN_CHARS), why };
+        let wrong = |why| AuthorityError::Address { url: printable(url, SHOWN_CHARS), why };
         let uri: Uri = url.parse().map_err(|_| wrong("not a url"))?;
         let authority = uri.authority().ok_or_else(|| wrong("no host"))?;
         if authority.as_str().contains('@') {
@@ -44,7 +44,7 @@ impl Http {
             Some("https") => {}
             // Upstream's authorities run beside the KMS without TLS. Their response decides who gets keys, so plain HTTP is allowed only on
             // a private link.
-            Some("http") if plain || uri.host().is_some_and(is_beside_us) => {}
+            Some("http") if plain || uri.host().is_some_and(is_loopback_host) => {}
             Some("http") => {
                 return Err(wrong(
                     "http only to this machine's own addresses, else anybody on the way could say yes; use https, or allow plain_http",
@@ -90,7 +90,7 @@ impl Http {
             HttpError::Timeout => AuthorityError::Timeout { limit_ms: u64::try_from(self.total.as_millis()).unwrap_or(u64::MAX) },
             HttpError::TooLarge => AuthorityError::Answer { expected: "at most 64 KiB" },
             HttpError::Forbidden { .. } | HttpError::Unreachable { .. } => {
-                AuthorityError::Unreachable { why: shown(&error.to_string(), SHOWN_CHARS) }
+                AuthorityError::Unreachable { why: printable(&error.to_string(), SHOWN_CHARS) }
             }
         };
         let answer = answer.map_err(failed)?;
@@ -101,7 +101,7 @@ impl Http {
     }
 }
 
-fn is_beside_us(host: &str) -> bool {
+fn is_loopback_host(host: &str) -> bool {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
 }

@@ -18,14 +18,14 @@ pub(crate) struct Leases {
 
 impl Leases {
     /// A yes in its lease. A clock that was set back ends leases too: one that ends too far in the future is not believed.
-    pub(crate) fn get(&self, question: &[u8; 32], now: UnixMillis, lease_ms: u64) -> Option<Allowed> {
-        let allowed = self.by_question.get(question)?;
+    pub(crate) fn get(&self, request_digest: &[u8; 32], now: UnixMillis, lease_ms: u64) -> Option<Allowed> {
+        let allowed = self.by_question.get(request_digest)?;
         (now < allowed.until && allowed.until.0 <= now.0.saturating_add(lease_ms)).then(|| allowed.clone())
     }
 
-    pub(crate) fn put(&mut self, question: [u8; 32], allowed: Allowed) {
-        if self.by_question.insert(question, allowed).is_none() {
-            self.oldest_first.push_back(question);
+    pub(crate) fn put(&mut self, request_digest: [u8; 32], allowed: Allowed) {
+        if self.by_question.insert(request_digest, allowed).is_none() {
+            self.oldest_first.push_back(request_digest);
         }
         while self.oldest_first.len() > LEASES_MAX {
             if let Some(oldest) = self.oldest_first.pop_front() {
@@ -35,8 +35,8 @@ impl Leases {
     }
 
     /// A no ends what was believed before.
-    pub(crate) fn end(&mut self, question: &[u8; 32]) {
-        self.by_question.remove(question);
+    pub(crate) fn end(&mut self, request_digest: &[u8; 32]) {
+        self.by_question.remove(request_digest);
     }
 }
 
@@ -58,9 +58,9 @@ mod tests {
         leases.end(&[1; 32]);
         assert!(leases.get(&[1; 32], UnixMillis(99), 100).is_none());
         for number in 0..=LEASES_MAX as u64 {
-            let mut question = [0; 32];
-            question[..8].copy_from_slice(&number.to_be_bytes());
-            leases.put(question, allowed(100));
+            let mut request_digest = [0; 32];
+            request_digest[..8].copy_from_slice(&number.to_be_bytes());
+            leases.put(request_digest, allowed(100));
         }
         assert!(leases.by_question.len() <= LEASES_MAX + 1 && leases.oldest_first.len() <= LEASES_MAX);
     }

@@ -87,7 +87,7 @@ fn info() -> BootInfo {
 const NOW: UnixMillis = UnixMillis(1_000_000);
 
 #[test]
-fn asks_as_upstream_does_and_believes_a_yes_for_its_lease() {
+fn requests_match_upstream_and_an_approval_lasts_for_its_lease() {
     let (address, requests) = serve(vec![yes(), yes(), yes()]);
     let authority = authority(address, Duration::from_secs(10));
     let allowed = authority.ask(Subject::App, &info(), NOW).unwrap();
@@ -147,7 +147,7 @@ fn an_enclave_that_is_refused_is_asked_about_under_the_device_id_of_older_kms() 
 }
 
 #[test]
-fn what_it_says_of_itself_is_asked_at_the_very_address() {
+fn the_description_is_fetched_from_the_exact_url() {
     let about = r#"{"status":"ok","kmsContractAddr":"0x1","gatewayAppId":"g","chainId":1,"appImplementation":"0x2"}"#;
     let created = format!("HTTP/1.1 201 Created\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{about}", about.len());
     let (address, requests) = serve(vec![ok(about), Some(created)]);
@@ -161,7 +161,7 @@ fn what_it_says_of_itself_is_asked_at_the_very_address() {
 }
 
 #[test]
-fn everything_but_a_yes_is_a_no() {
+fn everything_but_an_approval_is_a_refusal() {
     let long = format!(r#"{{"isAllowed":true,"gatewayAppId":"{}","reason":""}}"#, "x".repeat(70_000));
     let redirect = "HTTP/1.1 302 Found\r\nlocation: http://127.0.0.1:1/\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
     let answers = vec![
@@ -196,7 +196,7 @@ fn everything_but_a_yes_is_a_no() {
 }
 
 #[test]
-fn a_no_ends_an_earlier_yes_and_an_outage_only_waits_for_the_lease() {
+fn a_denial_ends_a_lease_and_an_outage_does_not() {
     let (address, _requests) = serve(vec![yes(), ok(r#"{"isAllowed":false,"gatewayAppId":"","reason":"taken back"}"#)]);
     let authority = authority(address, Duration::from_secs(10));
     authority.ask(Subject::App, &info(), NOW).unwrap();

@@ -79,6 +79,6 @@ impl Kds {
 fn named(product: &str) -> Result<&str, FetchError> {
     match !product.is_empty() && product.len() <= 32 && product.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
         true => Ok(product),
-        false => Err(FetchError::Endpoint { url: crate::error::shown(product), why: "not a product name such as Milan or Genoa" }),
+        false => Err(FetchError::Endpoint { url: crate::error::printable(product), why: "not a product name such as Milan or Genoa" }),
     }
 }

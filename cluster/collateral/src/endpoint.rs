@@ -20,7 +20,7 @@ impl Endpoint {
     /// # Errors
     /// [`FetchError::Endpoint`].
     pub fn parse(url: &str) -> Result<Self, FetchError> {
-        let wrong = |why| FetchError::Endpoint { url: crate::error::shown(url), why };
+        let wrong = |why| FetchError::Endpoint { url: crate::error::printable(url), why };
         let uri: Uri = url.parse().map_err(|_| wrong("not a url"))?;
         let authority = uri.authority().ok_or_else(|| wrong("no host"))?;
         if authority.as_str().contains('@') {

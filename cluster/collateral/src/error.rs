@@ -54,6 +54,6 @@ pub enum FetchError {
 }
 
 /// Reduces untrusted text to at most 200 printable characters, for an error message.
-pub(crate) fn shown(text: &str) -> String {
+pub(crate) fn printable(text: &str) -> String {
     text.chars().filter(|c| !c.is_control()).take(200).collect()
 }

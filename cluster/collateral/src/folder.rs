@@ -111,7 +111,7 @@ impl Found {
             match label.as_str() {
                 "CERTIFICATE" => self.certificates.push(der),
                 "X509 CRL" => self.crls.push(der),
-                other => return Err(format!("a block `{}`", crate::error::shown(other))),
+                other => return Err(format!("a block `{}`", crate::error::printable(other))),
             }
         }
         Ok(())

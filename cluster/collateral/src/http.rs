@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use dstack_http::{Client, Config, Destinations, HeaderMap, HttpError};
 
-use crate::error::shown;
+use crate::error::printable;
 use crate::{Endpoint, FetchError};
 
 /// Bounds of one request.
@@ -55,7 +55,7 @@ impl Fetched {
     }
 
     pub(crate) fn content(&self, part: &str, expected: &'static str) -> FetchError {
-        FetchError::Content { url: self.url.clone(), part: shown(part), expected }
+        FetchError::Content { url: self.url.clone(), part: printable(part), expected }
     }
 }
 
@@ -96,13 +96,13 @@ impl Http {
             HttpError::Forbidden { address } => FetchError::Forbidden { url: url.clone(), address: address.to_string() },
             HttpError::Timeout => FetchError::Timeout { url: url.clone() },
             HttpError::TooLarge => FetchError::TooLarge { url: url.clone(), limit_bytes: self.limits.body_bytes },
-            HttpError::Unreachable { reason } => FetchError::Unreachable { url: url.clone(), why: shown(&reason) },
+            HttpError::Unreachable { reason } => FetchError::Unreachable { url: url.clone(), why: printable(&reason) },
         };
         let response = client.get(&url, None).map_err(failed)?;
         let status = response.status();
         if (300..400).contains(&status) {
             let to = response.headers().get("location").and_then(|value| value.to_str().ok()).unwrap_or_default();
-            return Err(FetchError::Redirect { to: shown(to), url });
+            return Err(FetchError::Redirect { to: printable(to), url });
         }
         if status != 200 {
             return Err(FetchError::Status { url, status });
@@ -110,14 +110,14 @@ impl Http {
         let headers = response.headers().clone();
         let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("not text").to_ascii_lowercase());
         if let Some(coding) = text("content-encoding").filter(|coding| coding != "identity") {
-            return Err(FetchError::Content { url, part: format!("content encoding {}", shown(&coding)), expected: "none" });
+            return Err(FetchError::Content { url, part: format!("content encoding {}", printable(&coding)), expected: "none" });
         }
         let kind = text("content-type").unwrap_or_default();
         let kind = kind.split(';').next().unwrap_or_default().trim();
         if !kinds.contains(&kind) {
             return Err(FetchError::Content {
                 url,
-                part: format!("content type `{}`", shown(kind)),
+                part: format!("content type `{}`", printable(kind)),
                 expected: "the type of what was asked for",
             });
         }

@@ -5,7 +5,7 @@
 
 use dstack_attest::TdxCollateral;
 
-use crate::error::shown;
+use crate::error::printable;
 use crate::http::{Fetched, Http};
 use crate::{Endpoint, FetchError};
 
@@ -104,7 +104,7 @@ fn chain(fetched: &Fetched, names: &[&'static str]) -> Result<String, FetchError
     let text = percent_decoded(value).ok_or_else(|| fetched.content("a header that is not percent-encoded text", EXPECTED))?;
     match text.starts_with("-----BEGIN CERTIFICATE-----") {
         true => Ok(text),
-        false => Err(fetched.content(&shown(&text), EXPECTED)),
+        false => Err(fetched.content(&printable(&text), EXPECTED)),
     }
 }
 

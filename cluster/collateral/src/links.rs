@@ -92,7 +92,7 @@ impl LinkHosts {
                 && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b':'))
         };
         match hosts.iter().find(|host| !is_host(host)) {
-            Some(host) => Err(FetchError::Endpoint { url: crate::error::shown(host), why: "not a host" }),
+            Some(host) => Err(FetchError::Endpoint { url: crate::error::printable(host), why: "not a host" }),
             None => Ok(Self(Some(hosts.iter().map(|host| host.to_ascii_lowercase()).collect()))),
         }
     }
@@ -100,7 +100,7 @@ impl LinkHosts {
     /// Checks the host of `url`, and returns its address if the list has it as an IP literal.
     fn allow(&self, url: &str) -> Result<Option<IpAddr>, FetchError> {
         let Some(hosts) = &self.0 else { return Ok(None) };
-        let refused = || FetchError::Endpoint { url: crate::error::shown(url), why: "a host that the configuration does not name" };
+        let refused = || FetchError::Endpoint { url: crate::error::printable(url), why: "a host that the configuration does not name" };
         let uri: dstack_http::Uri = url.parse().map_err(|_| refused())?;
         let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']').to_ascii_lowercase();
         let below = |named: &String| host == *named || host.strip_suffix(named.as_str()).is_some_and(|head| head.ends_with('.'));

@@ -127,7 +127,7 @@ fn every_fault_is_a_typed_refusal_and_soon() {
 }
 
 #[test]
-fn what_evidence_lacked_is_gathered_whole() {
+fn missing_collateral_is_gathered_completely() {
     let server = amd();
     let url = server.url();
     let chip = wants(&[MissingItem::Chip { id: CHIP, tcb: RAW_TCB }]);
@@ -187,7 +187,7 @@ fn one_chip_gets_so_many_certificates_and_no_more() {
 }
 
 #[test]
-fn what_may_not_be_pinned_is_not_given_on() {
+fn items_that_may_not_be_pinned_are_dropped() {
     let server = amd();
     let chip = wants(&[MissingItem::Chip { id: CHIP, tcb: RAW_TCB }]);
     let strange = gather(&X509Pool::default(), &chip, false, &sources(&[&server.url()]), &TrustRoots::production(), NOW);

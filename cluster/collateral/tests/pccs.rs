@@ -90,7 +90,7 @@ fn every_fault_is_a_typed_refusal_and_soon() {
 }
 
 #[test]
-fn a_name_that_leads_inside_is_not_followed() {
+fn a_name_with_a_private_address_is_refused() {
     // `localhost` under another spelling: the system resolves it to loopback, and the configuration did not name that.
     let inside = client("https://localhost.localdomain:1").collateral(&[1; 6], None).unwrap_err();
     assert!(matches!(inside, FetchError::Forbidden { .. } | FetchError::Unreachable { .. }), "{inside}");

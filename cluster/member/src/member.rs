@@ -10,7 +10,7 @@ use dstack_ledger::{ClusterDefinition, KmsMachine, view};
 use dstack_policy::governance as quorum;
 use dstack_protocol::governance::Entry;
 use dstack_protocol::{Refusal, RefusalCode, Seat};
-use dstack_raft::{LeafSink, RaftConfig, RaftHandle, Transport, Vouched};
+use dstack_raft::{LeafSink, RaftConfig, RaftHandle, SnapshotCheck, Transport};
 use dstack_storage::LogWriter;
 use dstack_threshold::node_key::NodeKey;
 use tokio::runtime::Handle;
@@ -211,7 +211,7 @@ impl<T: Transport> Member<T> {
 }
 
 /// The check that Raft makes before it installs a snapshot. The tree heads need the log, so they are filled in after Raft has started.
-fn snapshot_check(heads: Arc<OnceLock<Weak<TreeHeads>>>) -> Vouched<KmsMachine> {
+fn snapshot_check(heads: Arc<OnceLock<Weak<TreeHeads>>>) -> SnapshotCheck<KmsMachine> {
     Arc::new(move |received| {
         let heads = heads.get().and_then(Weak::upgrade);
         Box::pin(async move { heads.ok_or_else(|| "this node still starts".to_owned())?.vouch_for(&received).await })

@@ -8,7 +8,7 @@ use crate::{audit_log, format, rpc};
 pub const DECODERS: u8 = 16;
 
 /// Asserts that a decoded message survives a round trip. The bytes may differ, because postcard accepts padded integers.
-macro_rules! again {
+macro_rules! round_trip {
     ($bytes:expr, $decode:expr, $encode:expr) => {
         if let Ok(value) = $decode($bytes) {
             let written = $encode(&value).expect("what was read can be written");
@@ -33,17 +33,17 @@ macro_rules! exact {
 /// If a round trip fails, which is a finding.
 pub fn any(selected: u8, bytes: &[u8]) {
     match selected % DECODERS {
-        0 => again!(bytes, rpc::decode_append, rpc::encode_append),
-        1 => again!(bytes, rpc::decode_vote_request, rpc::encode_vote_request),
-        2 => again!(bytes, rpc::decode_vote_response, rpc::encode_vote_response),
-        3 => again!(bytes, rpc::decode_transfer, rpc::encode_transfer),
-        4 => again!(bytes, rpc::decode::<rpc::SnapshotChunk<'_>>, rpc::encode),
-        5 => again!(bytes, rpc::decode::<rpc::ProposeRequest<'_>>, rpc::encode),
-        6 => again!(bytes, rpc::decode::<rpc::AppendResponseWire>, rpc::encode),
-        7 => again!(bytes, rpc::decode::<rpc::SnapshotResponseWire>, rpc::encode),
-        8 => again!(bytes, rpc::decode::<rpc::ProposeResponse<'_>>, rpc::encode),
-        9 => again!(bytes, rpc::decode::<rpc::ReadIndexResponse>, rpc::encode),
-        10 => again!(bytes, rpc::decode::<rpc::TransferResponseWire>, rpc::encode),
+        0 => round_trip!(bytes, rpc::decode_append, rpc::encode_append),
+        1 => round_trip!(bytes, rpc::decode_vote_request, rpc::encode_vote_request),
+        2 => round_trip!(bytes, rpc::decode_vote_response, rpc::encode_vote_response),
+        3 => round_trip!(bytes, rpc::decode_transfer, rpc::encode_transfer),
+        4 => round_trip!(bytes, rpc::decode::<rpc::SnapshotChunk<'_>>, rpc::encode),
+        5 => round_trip!(bytes, rpc::decode::<rpc::ProposeRequest<'_>>, rpc::encode),
+        6 => round_trip!(bytes, rpc::decode::<rpc::AppendResponseWire>, rpc::encode),
+        7 => round_trip!(bytes, rpc::decode::<rpc::SnapshotResponseWire>, rpc::encode),
+        8 => round_trip!(bytes, rpc::decode::<rpc::ProposeResponse<'_>>, rpc::encode),
+        9 => round_trip!(bytes, rpc::decode::<rpc::ReadIndexResponse>, rpc::encode),
+        10 => round_trip!(bytes, rpc::decode::<rpc::TransferResponseWire>, rpc::encode),
         11 => exact!(bytes, format::decode_entry, format::encode_entry),
         12 => exact!(bytes, format::decode_vote, format::encode_vote),
         13 => exact!(bytes, format::decode_log_id, format::encode_log_id),
@@ -61,7 +61,7 @@ mod tests {
 
     /// These messages, prefixed by their selector byte, are also the fuzzer's seeds.
     #[test]
-    fn real_messages_keep_the_promises() {
+    fn real_messages_survive_the_round_trips() {
         let log_id = LogId::new(LeaderId { term: 3, node_id: 2 }, 9);
         let vote = Vote { leader_id: LeaderId { term: 3, node_id: 2 }, committed: true };
         let entry = Entry::new(log_id, Payload::Normal(Command(vec![7; 30])));

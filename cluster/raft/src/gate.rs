@@ -16,15 +16,15 @@ use dstack_protocol::Seat;
 use tokio::sync::watch;
 
 use crate::{
-    confirm::Standing,
     guard::{Abstention, Contradiction, Refused},
     status::Voting,
     types::LeaderId,
+    vote_recovery::RecordState,
 };
 
 /// Duration of the ban on a leader or candidate whose log contradicted an applied entry. It may return as a follower at once, and as a
 /// leader once an operator has repaired it.
-const CUT_OFF: Duration = Duration::from_secs(600);
+const BAN_DURATION: Duration = Duration::from_secs(600);
 /// Time after an announced handover in which the successor may stand for election despite the leader's lease.
 const HANDOVER: Duration = Duration::from_secs(5);
 /// How long a successor's request waits for the leader's announcement.
@@ -92,11 +92,11 @@ impl Gate {
     }
 
     /// Completeness of this node's records once it has applied `applied`.
-    pub(crate) fn standing(&self, applied: u64) -> Standing {
+    pub(crate) fn record_state(&self, applied: u64) -> RecordState {
         match self.voting(applied) {
-            Voting::Votes => Standing::Confirmed,
-            _ if self.first_run.load(Ordering::SeqCst) => Standing::FirstRun,
-            _ => Standing::Unconfirmed,
+            Voting::Votes => RecordState::Confirmed,
+            _ if self.first_run.load(Ordering::SeqCst) => RecordState::FirstRun,
+            _ => RecordState::Unconfirmed,
         }
     }
 
@@ -168,17 +168,17 @@ impl Gate {
 
     /// Bans `peer` as a leader because its log contradicted an applied entry.
     pub(crate) fn cut_off(&self, peer: Seat, contradiction: Contradiction) {
-        self.take_nothing_from(peer, CUT_OFF);
+        self.ban_leader(peer, BAN_DURATION);
         self.contradicted.send_replace(Some(contradiction));
     }
 
     /// Bans `peer` as a leader for `time`.
-    pub(crate) fn take_nothing_from(&self, peer: Seat, time: Duration) {
+    pub(crate) fn ban_leader(&self, peer: Seat, time: Duration) {
         locked(&self.cut_off).insert(peer, Instant::now() + time);
     }
 
     /// Refuses a peer that is banned.
-    pub(crate) fn check_not_cut_off(&self, peer: Seat) -> Result<(), Refused> {
+    pub(crate) fn check_not_banned(&self, peer: Seat) -> Result<(), Refused> {
         let mut cut_off = locked(&self.cut_off);
         let now = Instant::now();
         cut_off.retain(|_, until| *until > now);
@@ -214,8 +214,8 @@ mod tests {
     fn a_leader_that_contradicted_an_applied_entry_is_cut_off_alone() {
         let gate = Gate::new(false);
         gate.cut_off(Seat(2), Contradiction { index: 5, ours: 2, theirs: 5, leader: 2, leader_term: 5 });
-        assert!(matches!(gate.check_not_cut_off(Seat(2)), Err(Refused::CutOff { peer: 2, .. })));
-        assert_eq!(gate.check_not_cut_off(Seat(3)), Ok(()));
+        assert!(matches!(gate.check_not_banned(Seat(2)), Err(Refused::CutOff { peer: 2, .. })));
+        assert_eq!(gate.check_not_banned(Seat(3)), Ok(()));
         assert_eq!(gate.fork(), None, "one peer's claim is no proof of a fork");
     }
 
@@ -223,12 +223,12 @@ mod tests {
     fn gives_no_vote_until_confirmed_caught_up_and_past_the_reported_term() {
         let gate = Gate::new(true);
         assert!(!gate.allows(9, 100));
-        assert_eq!((gate.voting(100), gate.standing(100)), (Voting::AwaitingConfirmation, Standing::Unconfirmed));
+        assert_eq!((gate.voting(100), gate.record_state(100)), (Voting::AwaitingConfirmation, RecordState::Unconfirmed));
         gate.open(Abstention { terms_to: 4, until_index: 50 });
         assert!(!gate.allows(4, 100));
         assert!(!gate.allows(5, 49));
         assert!(gate.allows(5, 50));
-        assert_eq!((gate.voting(49), gate.standing(49)), (Voting::CatchingUp { until_index: 50 }, Standing::Unconfirmed));
-        assert_eq!((gate.voting(50), gate.standing(50)), (Voting::Votes, Standing::Confirmed));
+        assert_eq!((gate.voting(49), gate.record_state(49)), (Voting::CatchingUp { until_index: 50 }, RecordState::Unconfirmed));
+        assert_eq!((gate.voting(50), gate.record_state(50)), (Voting::Votes, RecordState::Confirmed));
     }
 }

@@ -246,7 +246,7 @@ pub(crate) struct Eligible {
 
 impl Eligible {
     /// Voters of `membership` that may not vote, or that it lacks.
-    pub(crate) fn strangers(&self, membership: &Membership) -> Vec<u64> {
+    pub(crate) fn ineligible(&self, membership: &Membership) -> Vec<u64> {
         if let Some(fixed) = &self.fixed {
             // A configuration without the others would let one leader go on alone.
             let fixed: BTreeSet<u64> = fixed.iter().copied().map(node_id).collect();
@@ -264,8 +264,8 @@ impl Eligible {
     pub(crate) fn first_bad_membership(&self, request: &AppendRequest) -> Option<(usize, Vec<u64>)> {
         request.entries.iter().enumerate().find_map(|(at, entry)| match &entry.payload {
             Payload::Membership(membership) => {
-                let strangers = self.strangers(membership);
-                (!strangers.is_empty()).then_some((at, strangers))
+                let ineligible = self.ineligible(membership);
+                (!ineligible.is_empty()).then_some((at, ineligible))
             }
             Payload::Blank | Payload::Normal(_) => None,
         })
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_a_member_that_speaks_for_another() {
+    fn refuses_a_member_that_impersonates_another() {
         let vote = Vote { leader_id: LeaderId { term: 5, node_id: 2 }, committed: true };
         assert_eq!(check_sender(RpcKind::Append, &vote, Seat(2), 4), Ok(()));
         assert_eq!(
@@ -410,16 +410,16 @@ mod tests {
     fn refuses_voters_without_a_seat_unless_they_vote_already() {
         let voters = |set: &[u64]| Membership::new_with_defaults(vec![set.iter().copied().collect()], []);
         let mut eligible = Eligible { fixed: None, seats: None, in_force: BTreeSet::from([1, 2, 9]) };
-        assert_eq!(eligible.strangers(&voters(&[1, 2, 7])), Vec::<u64>::new());
+        assert_eq!(eligible.ineligible(&voters(&[1, 2, 7])), Vec::<u64>::new());
         eligible.seats = Some(BTreeSet::from([Seat(1), Seat(2), Seat(3)]));
-        assert_eq!(eligible.strangers(&voters(&[1, 2, 3, 9])), Vec::<u64>::new());
-        assert_eq!(eligible.strangers(&voters(&[1, 7, 70_000])), [7, 70_000]);
+        assert_eq!(eligible.ineligible(&voters(&[1, 2, 3, 9])), Vec::<u64>::new());
+        assert_eq!(eligible.ineligible(&voters(&[1, 7, 70_000])), [7, 70_000]);
         // Where the voters are fixed, none may be missing either.
         eligible.fixed = Some([1, 2, 3].map(Seat).into());
-        assert_eq!(eligible.strangers(&voters(&[1, 2, 3])), Vec::<u64>::new());
-        assert_eq!(eligible.strangers(&voters(&[2])), [1, 3]);
-        assert_eq!(eligible.strangers(&Membership::new_with_defaults(vec![], [])), [1, 2, 3]);
+        assert_eq!(eligible.ineligible(&voters(&[1, 2, 3])), Vec::<u64>::new());
+        assert_eq!(eligible.ineligible(&voters(&[2])), [1, 3]);
+        assert_eq!(eligible.ineligible(&Membership::new_with_defaults(vec![], [])), [1, 2, 3]);
         let joint = Membership::new_with_defaults(vec![[1, 2, 3].into(), [2].into()], []);
-        assert_eq!(eligible.strangers(&joint), [1, 2, 3]);
+        assert_eq!(eligible.ineligible(&joint), [1, 2, 3]);
     }
 }

@@ -24,20 +24,19 @@ use tracing::{info, warn};
 
 use crate::{
     apply::{State, StateMachine},
-    backing::Backing,
     config::RaftConfig,
     contract::{AppliedObserver, LeafSink},
     disk::{Disk, LogStorage},
     error::{MembersError, ProposeError, ReadError, StartError, Stopped},
-    follow,
     gate::Gate,
     guard::{Contradiction, Refused},
-    lead::{self, Proposal, ReadIndex},
-    metrics,
+    leader::{self, Proposal, ReadIndex},
+    leader_support::LeaderSupport,
+    metrics, monitor,
     network::Network,
-    peers::TOO_MUCH,
+    peers::RATE_LIMITED,
     rpc,
-    server::{Server, Vouched},
+    server::{Server, SnapshotCheck},
     status::{self, Halt, Leadership, RaftStatus},
     transport::{RpcKind, Transport, TransportError},
     types::{LogId, TypeConfig, node_id, seat_of},
@@ -64,7 +63,7 @@ pub struct Parts<M: Machine, O, T> {
     /// see [`RaftHandle::confirm`] and [`RaftHandle::vote_again`].
     pub votes: bool,
     /// Checks, before a received snapshot is installed, that signers known to this node cosigned its tree head.
-    pub vouched: Vouched<M>,
+    pub vouched: SnapshotCheck<M>,
     /// The voters, if they are fixed. No leader can then introduce a configuration with others.
     pub voters: Option<BTreeSet<Seat>>,
 }
@@ -122,13 +121,13 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     /// Rebuilds the state from snapshot and log, then starts Raft. After an error the node must not continue.
     pub async fn start(parts: Parts<M, O, T>) -> Result<Self, StartError> {
         let Parts { seat, config, writer, machine, sink, observer, transport, votes, vouched, voters } = parts;
-        let backing = Arc::new(Backing::new(&transport, Duration::from_millis(config.election_max_ms)));
+        let leader_support = Arc::new(LeaderSupport::new(&transport, Duration::from_millis(config.election_max_ms)));
         let unusable = |detail: String| StartError::Store { detail };
         let config = Arc::new(config.checked()?);
         let state = Arc::new(State::new(machine));
         let disk = Disk::open(writer).map_err(|cause| unusable(cause.to_string()))?;
         let (term_is, term) = watch::channel(0);
-        let network = Network { seat, transport: Arc::clone(&transport), term, depositions: Arc::default() };
+        let network = Network { seat, transport: Arc::clone(&transport), term, step_down_limiter: Arc::default() };
         let log = LogStorage::new(disk.clone(), state.watch_applied());
         let machine = StateMachine::new(Arc::clone(&state), disk.clone(), Arc::new(Mutex::new(SinkBox(sink))), observer);
         let raft = Raft::build(node_id(seat), config, network, log, machine).await.map_err(|fatal| unusable(fatal.to_string()))?;
@@ -142,11 +141,11 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         let (leadership_is, leadership) = watch::channel(Leadership::default());
         let (halt_is, halt) = watch::channel(None);
         let tasks = vec![
-            tokio::spawn(follow::follow_leadership(raft.clone(), leadership_is, term_is)),
-            tokio::spawn(follow::notice_halt(raft.clone(), disk.clone(), halt_is)),
-            tokio::spawn(follow::store_checkpoints(raft.clone(), state.watch_checkpoint())),
+            tokio::spawn(monitor::follow_leadership(raft.clone(), leadership_is, term_is)),
+            tokio::spawn(monitor::notice_halt(raft.clone(), disk.clone(), halt_is)),
+            tokio::spawn(monitor::store_checkpoints(raft.clone(), state.watch_checkpoint())),
         ];
-        let server = Server { seat, raft, state, gate, disk, incoming: tokio::sync::Mutex::new(None), backing, vouched, voters };
+        let server = Server { seat, raft, state, gate, disk, incoming: tokio::sync::Mutex::new(None), leader_support, vouched, voters };
         Ok(Self { shared: Arc::new(Shared { server, transport, leadership, halt, tasks: Mutex::new(tasks) }) })
     }
 
@@ -198,7 +197,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
             if left.is_zero() {
                 return Err(ProposeError::NoLeader { waited_ms: elapsed_ms(started) });
             }
-            let leader = match lead::propose(self.raft(), command.clone(), left).await {
+            let leader = match leader::propose(self.raft(), command.clone(), left).await {
                 Proposal::Applied { index, term, response } => return Ok(Committed { index, term, response }),
                 Proposal::NotLeader(leader) => leader.filter(|leader| *leader != self.seat()),
                 Proposal::Unknown => return Err(unknown("appended here, not confirmed".to_owned())),
@@ -212,7 +211,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
                     Ok(Proposal::Stopped(detail)) => return Err(unknown(detail)),
                     Err(TransportError::Unreachable { .. }) => {}
                     // The leader's Raft stopped before it saw the command, or this node exceeded its proposal rate.
-                    Err(TransportError::Refused { code, .. }) if code == "raft.stopped" || code == TOO_MUCH => {}
+                    Err(TransportError::Refused { code, .. }) if code == "raft.stopped" || code == RATE_LIMITED => {}
                     Err(TransportError::Refused { code, detail, .. }) => return Err(ProposeError::Refused { code, detail }),
                     Err(error) => return Err(unknown(error.to_string())),
                 }
@@ -253,7 +252,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
             if left.is_zero() {
                 return Err(ReadError::NoLeader { waited_ms: elapsed_ms(started) });
             }
-            let leader = match lead::read_index(self.raft(), left).await {
+            let leader = match leader::read_index(self.raft(), left).await {
                 ReadIndex::Index(index) => break index,
                 ReadIndex::NotLeader(leader) => leader.filter(|leader| *leader != self.seat()),
                 ReadIndex::NoQuorum => None,
@@ -319,14 +318,14 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     }
 
     /// Bans `leader` as a leader and candidate for `time`, because it censors entries. Once a majority does so, another node is elected.
-    pub fn take_nothing_from(&self, leader: Seat, time: Duration) {
-        self.shared.server.gate.take_nothing_from(leader, time);
+    pub fn ban_leader(&self, leader: Seat, time: Duration) {
+        self.shared.server.gate.ban_leader(leader, time);
     }
 
     /// Whether `leader` is banned at present.
     #[must_use]
-    pub fn takes_nothing_from(&self, leader: Seat) -> bool {
-        self.shared.server.gate.check_not_cut_off(leader).is_err()
+    pub fn is_leader_banned(&self, leader: Seat) -> bool {
+        self.shared.server.gate.check_not_banned(leader).is_err()
     }
 
     /// Stops Raft and closes the state after a proven fork (`FORK`), so that no decision is based on it any more.
@@ -389,9 +388,9 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     fn check_admitted(&self, voters: &BTreeSet<u64>) -> Result<(), MembersError> {
         let seats = self.with_state(Machine::seats)?;
         let Some(seats) = seats else { return Ok(()) };
-        let strangers = |voter: &u64| seat_of(*voter).is_none_or(|seat| !seats.contains(&seat));
-        let strangers: Vec<u64> = voters.iter().copied().filter(strangers).collect();
-        if strangers.is_empty() { Ok(()) } else { Err(MembersError::NotAdmitted { seats: strangers }) }
+        let ineligible = |voter: &u64| seat_of(*voter).is_none_or(|seat| !seats.contains(&seat));
+        let ineligible: Vec<u64> = voters.iter().copied().filter(ineligible).collect();
+        if ineligible.is_empty() { Ok(()) } else { Err(MembersError::NotAdmitted { seats: ineligible }) }
     }
 
     async fn change(&self, change: ChangeMembers<u64, ()>, patience: Duration) -> Result<(), MembersError> {

@@ -18,41 +18,41 @@ compile_error!("feature insecure-rogue forges appends: it is refused without deb
 
 mod apply;
 pub mod audit_log;
-mod backing;
 pub mod config;
-mod confirm;
 pub mod contract;
 mod disk;
 pub mod error;
-mod follow;
 pub mod format;
 #[doc(hidden)]
 pub mod fuzzing;
 mod gate;
 pub mod guard;
 pub mod handle;
-mod lead;
+mod leader;
+mod leader_support;
 pub mod metrics;
+mod monitor;
 mod network;
 pub mod peers;
-mod receive;
 #[cfg(feature = "insecure-rogue")]
 pub mod rogue;
 pub mod rpc;
 mod server;
+mod snapshot_receiver;
 pub mod status;
 #[cfg(test)]
 mod tests;
 pub mod transport;
 mod types;
+mod vote_recovery;
 
 pub use apply::StateBroken;
 pub use config::RaftConfig;
-pub use confirm::Confirmation;
 pub use contract::{AppliedAt, AppliedObserver, LeafSink, NoObserver};
 pub use error::{MembersError, ProposeError, ReadError, StartError, Stopped};
 pub use guard::{Abstention, Contradiction, Refused};
 pub use handle::{AppliedWatch, Committed, Parts, RaftHandle};
-pub use server::Vouched;
+pub use server::SnapshotCheck;
 pub use status::{Halt, Leadership, RaftStatus, Voting};
 pub use transport::{RpcKind, Transport, TransportError};
+pub use vote_recovery::Confirmation;

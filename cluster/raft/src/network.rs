@@ -41,7 +41,7 @@ pub(crate) struct Network<T> {
     pub(crate) transport: Arc<T>,
     /// Our current term, as far as it is known here; only bounds what peers may claim.
     pub(crate) term: watch::Receiver<u64>,
-    pub(crate) depositions: Arc<Depositions>,
+    pub(crate) step_down_limiter: Arc<StepDownLimiter>,
 }
 
 /// Rate limit on step-downs caused by a peer's newer vote.
@@ -50,11 +50,11 @@ pub(crate) struct Network<T> {
 /// has counted, further ones from that peer count for a while only together with another peer's. An honest peer that happens to hold a
 /// newer vote follows no leader until that time has passed.
 #[derive(Debug, Default)]
-pub(crate) struct Depositions(Mutex<BTreeMap<u64, Told>>);
+pub(crate) struct StepDownLimiter(Mutex<BTreeMap<u64, NewerVoteHistory>>);
 
 /// History of the newer votes that one peer reported.
 #[derive(Debug, Clone, Copy)]
-struct Told {
+struct NewerVoteHistory {
     last: Instant,
     /// The last one that counted, and for how long no further one does.
     counted: Instant,
@@ -62,18 +62,18 @@ struct Told {
 }
 
 /// First and longest pause. It doubles with each response that counts, and is reset after a longer quiet period.
-const DEPOSITION_PAUSE: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));
+const STEP_DOWN_PAUSE: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));
 /// Responses of two peers within this time are attributed to the same election.
-const DEPOSITION_TOGETHER: Duration = Duration::from_secs(3);
+const SAME_ELECTION_WINDOW: Duration = Duration::from_secs(3);
 
-impl Depositions {
+impl StepDownLimiter {
     /// Whether the newer vote that `peer` answers with counts.
     fn counts(&self, peer: u64, now: Instant) -> bool {
         let mut told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let others = told.iter().any(|(other, told)| *other != peer && now.duration_since(told.last) < DEPOSITION_TOGETHER);
-        let (first, longest) = DEPOSITION_PAUSE;
+        let others = told.iter().any(|(other, told)| *other != peer && now.duration_since(told.last) < SAME_ELECTION_WINDOW);
+        let (first, longest) = STEP_DOWN_PAUSE;
         let Some(before) = told.get_mut(&peer) else {
-            told.insert(peer, Told { last: now, counted: now, pause: first });
+            told.insert(peer, NewerVoteHistory { last: now, counted: now, pause: first });
             return true;
         };
         before.last = now;
@@ -96,7 +96,7 @@ impl<T: Transport> RaftNetworkFactory<TypeConfig> for Network<T> {
             target,
             transport: Arc::clone(&self.transport),
             term: self.term.clone(),
-            depositions: Arc::clone(&self.depositions),
+            step_down_limiter: Arc::clone(&self.step_down_limiter),
         }
     }
 }
@@ -107,7 +107,7 @@ pub(crate) struct Peer<T> {
     target: u64,
     transport: Arc<T>,
     term: watch::Receiver<u64>,
-    depositions: Arc<Depositions>,
+    step_down_limiter: Arc<StepDownLimiter>,
 }
 
 /// Marks a vote that a peer merely reports as uncommitted. It deposes this node, but the new leader must still prove itself.
@@ -208,7 +208,7 @@ impl<T: Transport> RaftNetworkV2<TypeConfig> for Peer<T> {
         guard::check_append_response(&sent, request.prev_log_id, &response, self.our_term(&request.vote))
             .map_err(|error| broken(&error))?;
         let AppendResponse::HigherVote(newer) = response else { return Ok(response) };
-        if !self.depositions.counts(self.target, Instant::now()) {
+        if !self.step_down_limiter.counts(self.target, Instant::now()) {
             warn!(
                 peer_id = self.target,
                 term = newer.leader_id.term,
@@ -268,14 +268,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_that_names_newer_votes_without_end_is_heard_ever_more_rarely_and_never_for_good_unheard() {
-        let (depositions, start) = (Depositions::default(), Instant::now());
+    fn newer_votes_of_one_peer_are_rate_limited_but_never_ignored_for_good() {
+        let (step_down_limiter, start) = (StepDownLimiter::default(), Instant::now());
         // A heartbeat every 200 ms, each answered with a newer vote.
-        let counted: Vec<u64> = (0..18_000u64).filter(|beat| depositions.counts(2, start + Duration::from_millis(beat * 200))).collect();
+        let counted: Vec<u64> =
+            (0..18_000u64).filter(|beat| step_down_limiter.counts(2, start + Duration::from_millis(beat * 200))).collect();
         let at_s: Vec<u64> = counted.iter().map(|beat| beat / 5).collect();
         assert_eq!(at_s, [0, 30, 90, 210, 450, 930, 1530, 2130, 2730, 3330]);
         // Together with another peer's response it counts at once.
         let now = start + Duration::from_secs(3601);
-        assert!(!depositions.counts(2, now) && depositions.counts(3, now) && depositions.counts(2, now));
+        assert!(!step_down_limiter.counts(2, now) && step_down_limiter.counts(3, now) && step_down_limiter.counts(2, now));
     }
 }

@@ -51,7 +51,7 @@ struct Silence {
 }
 
 /// Shortest interval between log lines about one seat.
-const LINE_EVERY: Duration = Duration::from_secs(1);
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Peers {
     pub fn new() -> Self {
@@ -85,7 +85,7 @@ impl Peers {
         };
         let reason = error.to_string();
         let class: String = reason.chars().filter(|c| !c.is_ascii_digit()).collect();
-        if silent.get(&seat).is_none_or(|said| said.class != class && said.logged.elapsed() >= LINE_EVERY) {
+        if silent.get(&seat).is_none_or(|said| said.class != class && said.logged.elapsed() >= LOG_INTERVAL) {
             warn!(peer_id = seat.0, reason, "peer does not answer");
             silent.insert(seat, Silence { class, logged: Instant::now() });
         }
@@ -166,13 +166,13 @@ const PROPOSED_BYTES_BURST: u64 = 64 * 1024 * 1024;
 /// Minimum charge for one proposal.
 const PROPOSAL_BYTES_MIN: usize = 4 * 1024;
 /// Refusal code of a proposal above the rate. It had no effect and may be retried.
-pub(crate) const TOO_MUCH: &str = "raft.too-much";
+pub(crate) const RATE_LIMITED: &str = "raft.too-much";
 
 /// Token bucket of each seat: remaining bytes and time of the last refill.
 #[derive(Default)]
-struct Proposed(Mutex<BTreeMap<Seat, (u64, Instant)>>);
+struct ProposalBudgets(Mutex<BTreeMap<Seat, (u64, Instant)>>);
 
-impl Proposed {
+impl ProposalBudgets {
     /// Charges `bytes` to `seat`. Returns false, and charges nothing, if its budget is too small.
     fn take(&self, seat: Seat, bytes: usize, now: Instant) -> bool {
         let mut seats = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -189,7 +189,7 @@ impl Proposed {
 struct Served<M: Machine, O: AppliedObserver<M>, T: Transport> {
     handle: RaftHandle<M, O, T>,
     is_admitted: IsAdmitted,
-    proposed: Arc<Proposed>,
+    proposed: Arc<ProposalBudgets>,
 }
 
 impl<M: Machine, O: AppliedObserver<M>, T: Transport> Clone for Served<M, O, T> {
@@ -216,7 +216,7 @@ async fn answer<M: Machine, O: AppliedObserver<M>, T: Transport>(
         return (StatusCode::FORBIDDEN, "raft.not-admitted\nthis node key is not admitted for its seat").into_response();
     }
     if kind == RpcKind::Propose && !proposed.take(peer.hello.seat, weight::<M>(&body), Instant::now()) {
-        let why = format!("{TOO_MUCH}\nat most {PROPOSED_BYTES_EACH_S} bytes a second are taken from one seat");
+        let why = format!("{RATE_LIMITED}\nat most {PROPOSED_BYTES_EACH_S} bytes a second are taken from one seat");
         return (StatusCode::TOO_MANY_REQUESTS, why).into_response();
     }
     if kind == RpcKind::Propose
@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn m11_a_seat_that_proposes_much_is_bounded_and_takes_nothing_from_others() {
-        let (proposed, start) = (Proposed::default(), Instant::now());
+        let (proposed, start) = (ProposalBudgets::default(), Instant::now());
         let mebibyte = 1024 * 1024;
         let taken = |seat: u16, after_ms: u64| {
             let now = start + Duration::from_millis(after_ms);

@@ -22,19 +22,19 @@ use tracing::{error, info, warn};
 
 use crate::{
     apply::{State, StateMachine},
-    backing::{Backing, Needed},
-    confirm::Position,
     contract::AppliedObserver,
     disk::Disk,
     format,
     gate::Gate,
     guard::{self, Commit, Eligible, Refused},
-    lead::{self, Proposal, ReadIndex},
+    leader::{self, Proposal, ReadIndex},
+    leader_support::{LeaderSupport, RequiredSupport},
     metrics,
-    receive::{self, Incoming, Received},
     rpc::{self, AppendRequest, AppendResponse, AppendResponseWire, SnapshotResponseWire, TransferResponseWire, VoteWire},
+    snapshot_receiver::{self, Incoming, Received},
     transport::RpcKind,
     types::{LeaderId, LogId, TypeConfig, Vote, node_id},
+    vote_recovery::Position,
 };
 
 /// Longest time a forwarded proposal or read may wait here, whatever the peer asks for.
@@ -47,14 +47,14 @@ pub(crate) struct Server<M: Machine, O: AppliedObserver<M>> {
     pub(crate) gate: Arc<Gate>,
     pub(crate) disk: Disk,
     pub(crate) incoming: Mutex<Option<Incoming>>,
-    pub(crate) backing: Arc<Backing>,
-    pub(crate) vouched: Vouched<M>,
+    pub(crate) leader_support: Arc<LeaderSupport>,
+    pub(crate) vouched: SnapshotCheck<M>,
     /// The voters of every configuration, where they never change.
     pub(crate) voters: Option<BTreeSet<Seat>>,
 }
 
 /// Check that a snapshot's tree head is cosigned, before the snapshot replaces the state. Its argument is the restored machine.
-pub type Vouched<M> = Arc<dyn Fn(M) -> futures::future::BoxFuture<'static, Result<(), String>> + Send + Sync>;
+pub type SnapshotCheck<M> = Arc<dyn Fn(M) -> futures::future::BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
 fn higher_vote(vote: Vote) -> Result<Vec<u8>, Refused> {
     let wire = AppendResponseWire::try_from(&AppendResponse::HigherVote(vote)).map_err(rpc::RpcFormatError::from)?;
@@ -94,7 +94,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
             return Err(Refused::Stopped { detail: fork.to_owned() });
         }
         if matches!(kind, RpcKind::Append | RpcKind::Snapshot | RpcKind::Vote | RpcKind::PreVote | RpcKind::TransferLeader) {
-            self.gate.check_not_cut_off(peer)?;
+            self.gate.check_not_banned(peer)?;
         }
         match kind {
             RpcKind::Append => self.append(peer, bytes).await,
@@ -188,10 +188,12 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         }
         let trusts_its_state = self.applied_index() > 0 && self.gate.is_open();
         let needed = match &self.voters {
-            _ if trusts_its_state => Needed::MajorityOf(self.raft.metrics().borrow_watched().membership_config.membership().clone()),
+            _ if trusts_its_state => {
+                RequiredSupport::MajorityOf(self.raft.metrics().borrow_watched().membership_config.membership().clone())
+            }
             // This node has no configuration yet, but the voters are fixed and can be polled. Otherwise a malicious member could capture
             // this node and hold two votes against every leader.
-            Some(voters) if self.gate.lost_its_state() => Needed::OthersOf(voters.iter().copied().map(node_id).collect()),
+            Some(voters) if self.gate.lost_its_state() => RequiredSupport::OthersOf(voters.iter().copied().map(node_id).collect()),
             // The cluster is being formed.
             _ => return Ok(None),
         };
@@ -201,10 +203,10 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         }
         if !needed.are_met_by(&behind) {
             let voted = behind.len() > 1;
-            let (backing, gate, asked) = (Arc::clone(&self.backing), Arc::clone(&self.gate), needed.clone());
+            let (leader_support, gate, asked) = (Arc::clone(&self.leader_support), Arc::clone(&self.gate), needed.clone());
             // A separate task finishes the poll if the leader times out first. Its next append then finds the result.
             let asking = tokio::spawn(async move {
-                let behind = backing.ask(leader, behind, &asked).await;
+                let behind = leader_support.ask(leader, behind, &asked).await;
                 if asked.are_met_by(&behind) {
                     gate.note_backed(leader);
                 }
@@ -213,7 +215,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
             let behind = asking.await.unwrap_or_default();
             if !needed.are_met_by(&behind) {
                 let term = leader.term.saturating_add(1);
-                let stand_again = trusts_its_state && !voted && self.backing.is_overdue(leader);
+                let stand_again = trusts_its_state && !voted && self.leader_support.is_overdue(leader);
                 let vote = Vote { leader_id: LeaderId { term, node_id: node_id(self.seat) }, committed: false };
                 let refused = Refused::Unelected { leader: leader.node_id, term: leader.term, behind: behind.len() };
                 return if stand_again { Ok(Some(vote)) } else { Err(refused) };
@@ -295,7 +297,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
             let ours = VoteWire::try_from(&self.our_vote()).map_err(rpc::RpcFormatError::from)?;
             return Ok(rpc::encode(&SnapshotResponseWire::Done(ours))?);
         }
-        let data = match receive::receive(&mut incoming, vote, &chunk)? {
+        let data = match snapshot_receiver::receive(&mut incoming, vote, &chunk)? {
             Received::Next(offset) => return Ok(rpc::encode(&SnapshotResponseWire::Next(offset))?),
             Received::Whole(data) => Arc::new(data),
         };
@@ -326,7 +328,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         // A snapshot cannot authenticate itself: signers that this node already knows must have cosigned its tree head.
         (self.vouched)(restored).await.map_err(refused)?;
         let eligible = Eligible { seats, ..self.eligible()? };
-        let seats = eligible.strangers(meta.last_membership.membership());
+        let seats = eligible.ineligible(meta.last_membership.membership());
         if seats.is_empty() { Ok(()) } else { Err(Refused::Voters { seats }) }
     }
 
@@ -367,7 +369,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         if request.command.len() > COMMAND_BYTES_MAX {
             return Err(Refused::TooLarge { kind: RpcKind::Propose, got_bytes: request.command.len(), max_bytes: COMMAND_BYTES_MAX });
         }
-        let outcome = lead::propose(&self.raft, request.command.to_vec(), patience).await;
+        let outcome = leader::propose(&self.raft, request.command.to_vec(), patience).await;
         let wire = match &outcome {
             Proposal::Applied { index, term, response } => rpc::ProposeResponse::Applied { index: *index, term: *term, response },
             Proposal::NotLeader(leader) => rpc::ProposeResponse::NotLeader(leader.map(|seat| seat.0)),
@@ -387,7 +389,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         };
         let followed = self.our_vote().leader_id;
         let position = Position {
-            standing: self.gate.standing(self.applied_index()),
+            record_state: self.gate.record_state(self.applied_index()),
             highest_term: term.max(self.gate.terms_to()),
             last_index,
             followed: (followed.term, followed.node_id),
@@ -398,7 +400,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
     async fn read_index(&self, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
         let patience_ms: u32 = rpc::decode(bytes)?;
         let patience = Duration::from_millis(u64::from(patience_ms)).min(PATIENCE_MAX);
-        let wire = match lead::read_index(&self.raft, patience).await {
+        let wire = match leader::read_index(&self.raft, patience).await {
             ReadIndex::Index(index) => rpc::ReadIndexResponse::Index(index),
             ReadIndex::NotLeader(leader) => rpc::ReadIndexResponse::NotLeader(leader.map(|seat| seat.0)),
             ReadIndex::NoQuorum => rpc::ReadIndexResponse::NoQuorum,

@@ -17,8 +17,8 @@ use dstack_raft::{
     peers::{self, Peers},
 };
 use dstack_ratls::{
-    AttestJudge, CertificateSource, CertifiedIdentity, HelloIdentity, HelloSigner as _, Limits, Now, Server,
-    attest_judge::TrustMaterial,
+    AttestVerifier, CertificateSource, CertifiedIdentity, HelloIdentity, HelloSigner as _, Limits, Now, Server,
+    attest_verifier::TrustMaterial,
     hello::ExpectedPeer,
     peer_client::{PeerDialer, PeerLimits},
     server::Setup,
@@ -112,10 +112,10 @@ impl World {
         Self { roots: SoftwareRoots::from_seed(&seed, Validity::around(NOW.0 / 1000)).unwrap() }
     }
 
-    fn judge(&self) -> Arc<AttestJudge> {
+    fn peer_verifier(&self) -> Arc<AttestVerifier> {
         let roots = TrustRoots::production().with_software_root(self.roots.tdx_root_der()).unwrap();
         let collateral = CollateralBundle::parse(self.roots.bundle()).unwrap();
-        Arc::new(AttestJudge::new(TrustMaterial { roots, collateral, tcb: TcbPolicy::default() }))
+        Arc::new(AttestVerifier::new(TrustMaterial { roots, collateral, tcb: TcbPolicy::default() }))
     }
 
     fn source(&self, seat: u16) -> Arc<CertificateSource> {
@@ -150,11 +150,11 @@ impl World {
         .unwrap();
         let setup = Setup {
             source: self.source(seat),
-            node_judge: self.judge(),
-            client_judge: self.judge(),
+            node_verifier: self.peer_verifier(),
+            client_verifier: self.peer_verifier(),
             now: now(),
             limits: Limits::default(),
-            judge_threads: 1,
+            verifier_threads: 1,
             hello: hello(seat),
             node_router: peers::router(raft.clone(), Arc::new(|peer| peer.hello.node_key == node_key(peer.hello.seat.0).node_key())),
             client_router: axum::Router::new(),
@@ -169,7 +169,7 @@ impl World {
     fn connect(&self, nodes: &[Node]) {
         for node in nodes {
             let limits = PeerLimits { backoff_max: Duration::from_millis(200), ..PeerLimits::default() };
-            let dialer = PeerDialer::new(self.source(node.seat), self.judge(), now(), hello(node.seat), limits).unwrap();
+            let dialer = PeerDialer::new(self.source(node.seat), self.peer_verifier(), now(), hello(node.seat), limits).unwrap();
             for other in nodes.iter().filter(|other| other.seat != node.seat) {
                 let expected = ExpectedPeer { seat: Some(Seat(other.seat)), node_key: None };
                 node.peers.set(Seat(other.seat), dialer.peer(other.address, expected));
@@ -220,7 +220,7 @@ async fn three_nodes_agree_over_attested_connections() {
 
     // Attested code that claims a member's seat with a key that was not admitted for it: it may propose, ask where the log is, and nothing else.
     let claim = HelloIdentity { signer: Arc::new(node_key(99)), ..hello(liar.seat) };
-    let dialer = PeerDialer::new(world.source(99), world.judge(), now(), claim, PeerLimits::default()).unwrap();
+    let dialer = PeerDialer::new(world.source(99), world.peer_verifier(), now(), claim, PeerLimits::default()).unwrap();
     let stranger = Peers::new();
     stranger.set(Seat(victim.seat), dialer.peer(victim.address, ExpectedPeer::default()));
     for kind in RpcKind::ALL {

@@ -19,7 +19,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::admission::{Admission, Full, Slot};
 use crate::error::RatlsError;
-use crate::http::Version;
+use crate::http_server::Version;
 use crate::limits::Limits;
 use crate::{metrics, proxy_protocol};
 
@@ -184,7 +184,7 @@ pub(crate) fn version(stream: &TlsStream<TcpStream>) -> Version {
 }
 
 /// Reads the client's address from a load balancer's PROXY header, and charges `slot` to that address.
-pub(crate) async fn client_behind(
+pub(crate) async fn proxied_client_address(
     limits: &Limits,
     stream: &mut TcpStream,
     balancer: SocketAddr,

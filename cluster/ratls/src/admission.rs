@@ -55,7 +55,7 @@ impl Stage {
     }
 
     /// Whether the connections of this stage are authenticated, so that its slots are shared by [`Party`].
-    fn is_of_parties(self) -> bool {
+    fn is_authenticated(self) -> bool {
         matches!(self, Self::Node | Self::Attested)
     }
 
@@ -203,7 +203,7 @@ impl Tables {
             return Err(Full::Source);
         }
         let table = self.stages.entry(stage).or_default();
-        if stage.is_of_parties() || table.len() < stage.capacity(limits) {
+        if stage.is_authenticated() || table.len() < stage.capacity(limits) {
             return Ok(());
         }
         match table.first_key_value() {
@@ -336,7 +336,7 @@ impl Slot {
     }
 
     /// As [`Slot::advance`], to a stage whose slots are shared among authenticated parties.
-    pub(crate) fn advance_proven(&mut self, to: Stage, party: Party) -> Result<(), Full> {
+    pub(crate) fn advance_authenticated(&mut self, to: Stage, party: Party) -> Result<(), Full> {
         self.advance(to)?;
         let mut tables = self.admission.tables();
         // The connection itself is left out while room is made for it.
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn handshakes_of_strangers_are_counted_out_and_those_of_peers_are_not() {
+    fn handshakes_are_rate_limited_except_for_known_peers() {
         let admission = Admission::new(Limits { handshakes_per_second_max: 2, node_handshakes_max: 1, ..Limits::default() });
         admission.set_known([ip(1)]);
         let began = Instant::now();
@@ -463,7 +463,7 @@ mod tests {
     fn held(admission: &Arc<Admission>, to: Stage, parties: &[Party]) -> (Vec<Slot>, Vec<Result<(), Full>>) {
         let enter = |(number, party): (usize, &Party)| {
             let mut slot = admission.admit(ip(u8::try_from(number % 250).unwrap())).unwrap_or_else(|_| panic!());
-            let outcome = slot.advance_proven(to, *party);
+            let outcome = slot.advance_authenticated(to, *party);
             (slot, outcome)
         };
         parties.iter().enumerate().map(enter).unzip()
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn places_of_the_proven_are_shared_by_machine_and_app() {
+    fn authenticated_slots_are_shared_by_machine_and_app() {
         let limits = Limits { attested_max: 6, ..Limits::default() };
         let check = |parties: &[(u8, u8)]| {
             let admission = Admission::new(limits.clone());
@@ -517,11 +517,11 @@ mod tests {
     }
 
     #[test]
-    fn the_proven_stay_and_the_anonymous_give_way() {
+    fn authenticated_connections_stay_and_anonymous_ones_are_evicted() {
         let admission = Admission::new(small());
         let mut slots: Vec<_> = (0..4).map(|i| admission.admit(ip(10 + i))).filter_map(Result::ok).collect();
-        assert!(slots[1].advance_proven(Stage::Attested, party(1, 1)).is_ok());
-        assert_eq!(slots[2].advance_proven(Stage::Attested, party(2, 1)), Err(Full::Stage(Stage::Attested)));
+        assert!(slots[1].advance_authenticated(Stage::Attested, party(1, 1)).is_ok());
+        assert_eq!(slots[2].advance_authenticated(Stage::Attested, party(2, 1)), Err(Full::Stage(Stage::Attested)));
         assert!(!slots[1].evicted().is_cancelled());
         let mut last = slots.pop().unwrap();
         let mut newest = admission.admit(ip(20)).unwrap_or_else(|_| panic!());
@@ -536,7 +536,7 @@ mod tests {
         let admission = Admission::new(small());
         let node = |key: u8| {
             let mut slot = admission.admit(ip(key)).unwrap_or_else(|_| panic!());
-            let outcome = slot.advance_proven(Stage::Node, party(key, 0));
+            let outcome = slot.advance_authenticated(Stage::Node, party(key, 0));
             (slot, outcome)
         };
         let (first, _) = node(1);

@@ -16,15 +16,15 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme};
 
-use crate::attest_judge::legacy_pair;
+use crate::attest_verifier::legacy_pair;
 use crate::guarded_pool::GuardedPool;
-use crate::judge::JudgeError;
 use crate::metrics;
 use crate::peer_certificate::{ParsedPeer, PeerRole};
+use crate::peer_verifier::PeerVerifyError;
 
 /// Evidence that a client presented in its certificate. It is not verified yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ShownEvidence {
+pub struct PresentedEvidence {
     /// Content of the evidence extension, or of the legacy pair as one byte string.
     pub evidence: Arc<[u8]>,
     /// The certificate's key in DER. The handshake proved possession of it.
@@ -34,32 +34,32 @@ pub struct ShownEvidence {
 }
 
 /// Evidence and key of a certificate.
-type Bound = (Arc<[u8]>, Arc<[u8]>);
+type EvidenceAndKey = (Arc<[u8]>, Arc<[u8]>);
 
 /// Values captured so far during a handshake.
 #[derive(Default)]
-struct Seen {
-    certificate: Option<Bound>,
+struct Captured {
+    certificate: Option<EvidenceAndKey>,
     /// The signature by that key, once it is verified.
     signature: Option<GuestSignature>,
 }
 
 tokio::task_local! {
-    static SEEN: RefCell<Seen>;
+    static SEEN: RefCell<Captured>;
 }
 
 /// Drives a handshake and also returns the evidence that the client presented.
-pub(crate) async fn with_shown<T>(handshake: impl Future<Output = T>) -> (T, Option<ShownEvidence>) {
+pub(crate) async fn with_presented_evidence<T>(handshake: impl Future<Output = T>) -> (T, Option<PresentedEvidence>) {
     SEEN.scope(RefCell::default(), async move {
         let outcome = handshake.await;
-        let Seen { certificate, signature } = SEEN.with(RefCell::take);
+        let Captured { certificate, signature } = SEEN.with(RefCell::take);
         let shown = certificate.zip(signature);
-        (outcome, shown.map(|((evidence, spki), signature)| ShownEvidence { evidence, spki, signature: Arc::new(signature) }))
+        (outcome, shown.map(|((evidence, spki), signature)| PresentedEvidence { evidence, spki, signature: Arc::new(signature) }))
     })
     .await
 }
 
-/// Captures a verified signature. Has no effect outside [`with_shown`].
+/// Captures a verified signature. Has no effect outside [`with_presented_evidence`].
 fn keep(occasion: Occasion, message: &[u8], signed: &DigitallySignedStruct) {
     let sig = signed.signature().to_vec();
     let signature = GuestSignature { occasion, scheme: signed.scheme.into(), message: message.to_vec(), sig };
@@ -83,17 +83,17 @@ impl std::fmt::Debug for AnyIssuer {
     }
 }
 
-fn shown(der: &[u8], now: UnixMillis) -> Result<Bound, JudgeError> {
+fn shown(der: &[u8], now: UnixMillis) -> Result<EvidenceAndKey, PeerVerifyError> {
     let ParsedPeer { evidence, spki, not_before, not_after, .. } = ParsedPeer::parse_of_any_issuer(der)?;
     if now < not_before || now > not_after {
-        return Err(JudgeError::Validity { not_before: not_before.0, not_after: not_after.0, now: now.0 });
+        return Err(PeerVerifyError::Validity { not_before: not_before.0, not_after: not_after.0, now: now.0 });
     }
-    let evidence = evidence.ok_or(JudgeError::NoEvidence)?;
+    let evidence = evidence.ok_or(PeerVerifyError::NoEvidence)?;
     let decoded = match legacy_pair(&evidence) {
         Some((quote, event_log)) => Attestation::from_legacy_pair(quote, event_log).map(drop),
         None => Attestation::decode(&evidence).map(drop),
     };
-    decoded.map_err(|error| JudgeError::Evidence { class: error.class().as_str(), detail: error.to_string() })?;
+    decoded.map_err(|error| PeerVerifyError::Evidence { class: error.class().as_str(), detail: error.to_string() })?;
     Ok((evidence.into(), spki.into()))
 }
 
@@ -119,7 +119,7 @@ impl ClientCertVerifier for AnyIssuer {
     ) -> Result<ClientCertVerified, Error> {
         let (der, now) = (end_entity.as_ref().to_vec(), UnixMillis(now.as_secs().saturating_mul(1000)));
         let outcome = self.pool.run(move || shown(&der, now));
-        metrics::judged(PeerRole::Client, outcome.as_ref().err());
+        metrics::evidence_verified(PeerRole::Client, outcome.as_ref().err());
         match outcome {
             Ok(shown) => {
                 let _ = SEEN.try_with(|seen| seen.borrow_mut().certificate = Some(shown));

@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn oversized_evidence_is_refused_at_home() {
+    fn oversized_evidence_is_refused_locally() {
         let error = CertifiedIdentity::for_node(NOW, HOUR, |_| Ok(vec![0; CERTIFICATE_BYTES_MAX])).unwrap_err();
         assert_eq!(error.code(), "ratls.certificate_too_large");
     }

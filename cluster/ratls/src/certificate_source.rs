@@ -45,7 +45,7 @@ impl CertificateSource {
     /// is rotated at once. A failure is logged and retried soon, while the old certificate stays in use.
     pub async fn keep_fresh(self: Arc<Self>, issue: Issue, now: Now, ahead: Duration, stop: CancellationToken) {
         loop {
-            let wait = self.due_in(ahead, now()).min(LOOK_EVERY);
+            let wait = self.due_in(ahead, now()).min(CLOCK_CHECK_INTERVAL);
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(wait) => {}
@@ -86,7 +86,7 @@ impl CertificateSource {
 }
 
 /// Interval between readings of the wall clock, which may jump while the task sleeps.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
 impl ResolvesServerCert for CertificateSource {

@@ -23,11 +23,11 @@ use crate::certificate_source::CertificateSource;
 use crate::dial::{Fault, Watched};
 use crate::error::{PeerError, RatlsError};
 use crate::guarded_pool::GuardedPool;
+use crate::handshake_verifier::{HandshakeVerifier, Verdict};
 use crate::http_client::Http1Connection;
-use crate::judge::EvidenceJudge;
 use crate::peer_certificate::PeerRole;
 use crate::peer_client::collect;
-use crate::verifier::{Verdict, Verifier};
+use crate::peer_verifier::PeerVerifier;
 use crate::{Now, dial, tls};
 
 /// TLS configuration shared by all connections of a client.
@@ -37,28 +37,29 @@ pub struct ClientDialer {
 }
 
 impl ClientDialer {
-    /// `source` is the session's certificate, or `None` for an anonymous client. `judge` verifies every node in the role
+    /// `source` is the session's certificate, or `None` for an anonymous client. `peer_verifier` verifies every node in the role
     /// [`PeerRole::Server`]. HTTP/2 is preferred.
     ///
     /// # Errors
     /// [`RatlsError::Tls`], [`RatlsError::Threads`].
-    pub fn new(source: Option<Arc<CertificateSource>>, judge: Arc<dyn EvidenceJudge>, now: Now) -> Result<Self, RatlsError> {
-        Self::speaking(source, judge, now, &[b"h2", b"http/1.1"])
+    pub fn new(source: Option<Arc<CertificateSource>>, peer_verifier: Arc<dyn PeerVerifier>, now: Now) -> Result<Self, RatlsError> {
+        Self::with_alpn(source, peer_verifier, now, &[b"h2", b"http/1.1"])
     }
 
     /// As [`ClientDialer::new`], HTTP/1.1 only.
-    pub fn http1(source: Option<Arc<CertificateSource>>, judge: Arc<dyn EvidenceJudge>, now: Now) -> Result<Self, RatlsError> {
-        Self::speaking(source, judge, now, &[b"http/1.1"])
+    pub fn http1(source: Option<Arc<CertificateSource>>, peer_verifier: Arc<dyn PeerVerifier>, now: Now) -> Result<Self, RatlsError> {
+        Self::with_alpn(source, peer_verifier, now, &[b"http/1.1"])
     }
 
-    fn speaking(
+    fn with_alpn(
         source: Option<Arc<CertificateSource>>,
-        judge: Arc<dyn EvidenceJudge>,
+        peer_verifier: Arc<dyn PeerVerifier>,
         now: Now,
         alpn: &[&[u8]],
     ) -> Result<Self, RatlsError> {
         let provider = tls::provider();
-        let verifier = Verifier::new(PeerRole::Server, judge, GuardedPool::start(1)?, provider.signature_verification_algorithms);
+        let verifier =
+            HandshakeVerifier::new(PeerRole::Server, peer_verifier, GuardedPool::start(1)?, provider.signature_verification_algorithms);
         Ok(Self { tls: tls::client_config(&provider, &now, source, verifier, alpn)? })
     }
 
@@ -68,7 +69,7 @@ impl ClientDialer {
     /// [`PeerError`]. The node's refusal of our certificate shows at the first request.
     pub async fn connect(&self, address: SocketAddr, timeout: Duration) -> Result<ClientConnection, PeerError> {
         let (stream, verdict) = dial::connect(address, &self.tls, timeout).await?;
-        Self::speak(stream, verdict, address).await
+        Self::start_http(stream, verdict, address).await
     }
 
     /// As [`ClientDialer::connect`], over an open stream such as a tunnel. `address` only appears in errors and as the host of requests.
@@ -77,10 +78,10 @@ impl ClientDialer {
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
         let (stream, verdict) = dial::connect_over(stream, address, &self.tls, timeout).await?;
-        Self::speak(stream, verdict, address).await
+        Self::start_http(stream, verdict, address).await
     }
 
-    async fn speak<S>(stream: TlsStream<S>, verdict: Verdict, address: SocketAddr) -> Result<ClientConnection, PeerError>
+    async fn start_http<S>(stream: TlsStream<S>, verdict: Verdict, address: SocketAddr) -> Result<ClientConnection, PeerError>
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
@@ -96,11 +97,11 @@ impl ClientDialer {
                 .await
                 .map_err(refused)?;
             tokio::spawn(run(address, connection));
-            Requests::Two(requests)
+            Requests::Http2(requests)
         } else {
             let (requests, connection) = Http1Connection::open(stream).await.map_err(refused)?;
             tokio::spawn(run(address, connection));
-            Requests::One(Arc::new(Mutex::new(requests)))
+            Requests::Http1(Arc::new(Mutex::new(requests)))
         };
         Ok(ClientConnection { fault, identity: verdict.identity, requests })
     }
@@ -129,8 +130,8 @@ pub struct ClientConnection {
 #[derive(Clone)]
 enum Requests {
     /// One request at a time.
-    One(Arc<Mutex<Http1Connection>>),
-    Two(http2::SendRequest<Full<Bytes>>),
+    Http1(Arc<Mutex<Http1Connection>>),
+    Http2(http2::SendRequest<Full<Bytes>>),
 }
 
 /// An HTTP request with its limits.
@@ -163,8 +164,8 @@ impl ClientConnection {
     pub fn is_closed(&self) -> bool {
         match &self.requests {
             // Locked means in use.
-            Requests::One(requests) => requests.try_lock().is_ok_and(|requests| requests.is_closed()),
-            Requests::Two(requests) => requests.is_closed(),
+            Requests::Http1(requests) => requests.try_lock().is_ok_and(|requests| requests.is_closed()),
+            Requests::Http2(requests) => requests.is_closed(),
         }
     }
 
@@ -181,7 +182,7 @@ impl ClientConnection {
         let limit_bytes = request.answer_bytes_max;
         let failed = |error: hyper::Error| self.fault.classify(&error);
         let response = match &self.requests {
-            Requests::One(requests) => {
+            Requests::Http1(requests) => {
                 let request = self.build(request, false)?;
                 let mut requests = requests.lock().await;
                 let response = requests.send(request).await.map_err(failed)?;
@@ -189,7 +190,7 @@ impl ClientConnection {
                 let status = response.status().as_u16();
                 return Ok((status, collect(response.into_body(), &self.fault, limit_bytes).await?));
             }
-            Requests::Two(requests) => {
+            Requests::Http2(requests) => {
                 let request = self.build(request, true)?;
                 let mut requests = requests.clone();
                 requests.ready().await.map_err(failed)?;

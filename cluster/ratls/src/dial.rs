@@ -15,8 +15,8 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::error::PeerError;
-use crate::judge::JudgeError;
-use crate::verifier::{Verdict, with_verdict};
+use crate::handshake_verifier::{Verdict, with_verdict};
+use crate::peer_verifier::PeerVerifyError;
 
 /// Connects and verifies the server's evidence.
 pub(crate) async fn connect(
@@ -52,7 +52,7 @@ async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
     let (stream, verdict) = with_verdict(TlsConnector::from(Arc::clone(config)).connect(name, stream)).await;
     let stream = stream.map_err(|error| classify(address, &error))?;
     // rustls never completes a client handshake without calling the verifier.
-    let verdict = verdict.ok_or(PeerError::Untrusted { address, error: JudgeError::NoEvidence })?;
+    let verdict = verdict.ok_or(PeerError::Untrusted { address, error: PeerVerifyError::NoEvidence })?;
     Ok((stream, verdict))
 }
 
@@ -69,20 +69,20 @@ pub(crate) fn classify(address: SocketAddr, error: &io::Error) -> PeerError {
         return PeerError::Unreachable { address, reason: error.to_string() };
     };
     match tls {
-        rustls::Error::AlertReceived(alert) => PeerError::RefusedByPeer { address, reason: meaning(*alert) },
-        rustls::Error::InvalidCertificate(CertificateError::Other(other)) => match other.0.downcast_ref::<JudgeError>() {
+        rustls::Error::AlertReceived(alert) => PeerError::RefusedByPeer { address, reason: describe_alert(*alert) },
+        rustls::Error::InvalidCertificate(CertificateError::Other(other)) => match other.0.downcast_ref::<PeerVerifyError>() {
             Some(error) => PeerError::Untrusted { address, error: error.clone() },
             None => PeerError::Protocol { address, reason: tls.to_string() },
         },
         rustls::Error::InvalidCertificate(_) => {
-            PeerError::Untrusted { address, error: JudgeError::Certificate { reason: "handshake signature or encoding" } }
+            PeerError::Untrusted { address, error: PeerVerifyError::Certificate { reason: "handshake signature or encoding" } }
         }
         other => PeerError::Protocol { address, reason: other.to_string() },
     }
 }
 
 /// Describes a TLS alert. Alerts carry no reason, so those about our certificate get a hint at the likely causes.
-fn meaning(alert: AlertDescription) -> String {
+fn describe_alert(alert: AlertDescription) -> String {
     use AlertDescription::{BadCertificate, CertificateExpired, CertificateRevoked, CertificateUnknown, UnknownCA, UnsupportedCertificate};
     let of_ours = [BadCertificate, CertificateExpired, CertificateRevoked, CertificateUnknown, UnknownCA, UnsupportedCertificate];
     match of_ours.contains(&alert) {

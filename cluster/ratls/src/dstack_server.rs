@@ -20,11 +20,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::accept_loop::{self, Refused, Session};
 use crate::admission::{Admission, Party, Slot, Stage};
-use crate::any_issuer::{AnyIssuer, ShownEvidence, with_shown};
+use crate::any_issuer::{AnyIssuer, PresentedEvidence, with_presented_evidence};
 use crate::certificate_key::CertificateKey;
 use crate::error::RatlsError;
 use crate::guarded_pool::GuardedPool;
-use crate::http::{self, End, Stamp};
+use crate::http_server::{self, End, Stamp};
 use crate::limits::Limits;
 use crate::proxy_protocol::Balancers;
 use crate::{Now, metrics, tls};
@@ -33,7 +33,7 @@ use crate::{Now, metrics, tls};
 #[derive(Debug, Clone)]
 pub struct DstackPeer {
     /// Evidence from the client's certificate; `None` for an anonymous client.
-    pub shown: Option<ShownEvidence>,
+    pub shown: Option<PresentedEvidence>,
     /// The identity, if the evidence verified when the connection began and is bound to the certificate's key.
     pub identity: Option<Arc<VerifiedIdentity>>,
     /// The client's address, as reported by the load balancer if there is one.
@@ -145,7 +145,7 @@ impl DstackServer {
 impl Shared {
     async fn connection(&self, mut stream: TcpStream, mut address: SocketAddr, mut slot: Slot, shutdown: CancellationToken) {
         if self.admission.is_balancer(address.ip()) {
-            let told = accept_loop::client_behind(&self.limits, &mut stream, address, &mut slot);
+            let told = accept_loop::proxied_client_address(&self.limits, &mut stream, address, &mut slot);
             let Some(client) = accept_loop::greeted(&shutdown, address, told).await else { return };
             address = client;
         }
@@ -162,7 +162,7 @@ impl Shared {
         };
         // Only verified evidence protects a connection from eviction by a flood.
         let place = match &identity {
-            Some(identity) => slot.advance_proven(Stage::Attested, Party::of(identity)),
+            Some(identity) => slot.advance_authenticated(Stage::Attested, Party::of(identity)),
             None => slot.advance(Stage::Anonymous),
         };
         if let Err(full) = place {
@@ -174,10 +174,10 @@ impl Shared {
         let stamp: Stamp = Arc::new(move |extensions| {
             extensions.insert(peer.clone());
         });
-        http::serve(stream, version, self.router.clone(), stamp, self.limits.client_http.clone(), end).await;
+        http_server::serve(stream, version, self.router.clone(), stamp, self.limits.client_http.clone(), end).await;
     }
 
-    async fn handshake(&self, stream: TcpStream, slot: &mut Slot) -> Result<Session<Option<ShownEvidence>>, Refused> {
-        accept_loop::handshake(&self.limits, stream, slot, |_| (Arc::clone(&self.tls), false), with_shown).await
+    async fn handshake(&self, stream: TcpStream, slot: &mut Slot) -> Result<Session<Option<PresentedEvidence>>, Refused> {
+        accept_loop::handshake(&self.limits, stream, slot, |_| (Arc::clone(&self.tls), false), with_presented_evidence).await
     }
 }

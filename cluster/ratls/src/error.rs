@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::hello::HelloError;
-use crate::judge::JudgeError;
+use crate::peer_verifier::PeerVerifyError;
 
 /// Failure to create a certificate or to open a listener. Our fault or the operator's.
 #[non_exhaustive]
@@ -73,7 +73,7 @@ pub enum PeerError {
     Timeout { address: SocketAddr, stage: &'static str, waited: Duration },
     /// The peer's evidence or certificate does not verify. Peer's fault; do not retry blindly.
     #[error("{address} is not trusted: {error}")]
-    Untrusted { address: SocketAddr, error: JudgeError },
+    Untrusted { address: SocketAddr, error: PeerVerifyError },
     /// The peer's HELLO has the wrong cluster, seat or signature.
     #[error("{address} said a wrong hello: {error}")]
     Hello { address: SocketAddr, error: HelloError },

@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::error::RatlsError;
-use crate::judge::JudgeError;
 use crate::metrics;
+use crate::peer_verifier::PeerVerifyError;
 
 /// Prefix of the threads' names.
 pub(crate) const THREAD_NAME_PREFIX: &str = "guarded-ratls-";
@@ -41,18 +41,21 @@ impl GuardedPool {
     }
 
     /// Runs `job` on a guarded thread and waits for it, without starving the runtime where it has other threads.
-    pub(crate) fn run<T: Send + 'static>(&self, job: impl FnOnce() -> Result<T, JudgeError> + Send + 'static) -> Result<T, JudgeError> {
+    pub(crate) fn run<T: Send + 'static>(
+        &self,
+        job: impl FnOnce() -> Result<T, PeerVerifyError> + Send + 'static,
+    ) -> Result<T, PeerVerifyError> {
         let (answer, answered) = sync_channel(1);
         let guarded: Job = Box::new(move || {
             // The receiver is gone only if its connection was dropped.
             let _ = answer.send(job());
         });
         self.queue.try_send(guarded).map_err(|error| match error {
-            TrySendError::Full(_job) => JudgeError::Busy,
-            TrySendError::Disconnected(_job) => JudgeError::ParserFailed,
+            TrySendError::Full(_job) => PeerVerifyError::Busy,
+            TrySendError::Disconnected(_job) => PeerVerifyError::ParserFailed,
         })?;
         // A job that panics drops its sender: the wait ends with an error.
-        let wait = || answered.recv().unwrap_or(Err(JudgeError::ParserFailed));
+        let wait = || answered.recv().unwrap_or(Err(PeerVerifyError::ParserFailed));
         match Handle::try_current().map(|handle| handle.runtime_flavor()) {
             Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(wait),
             _ => wait(),
@@ -82,7 +85,7 @@ mod tests {
         dstack_runtime::hardening::install_panic_hook();
         let pool = GuardedPool::start(1).unwrap();
         for _ in 0..3 {
-            assert_eq!(pool.run(|| -> Result<(), _> { panic!("foreign bytes") }), Err(JudgeError::ParserFailed));
+            assert_eq!(pool.run(|| -> Result<(), _> { panic!("foreign bytes") }), Err(PeerVerifyError::ParserFailed));
             assert_eq!(pool.run(|| Ok(std::thread::current().name().map(str::to_owned))), Ok(Some("guarded-ratls-0".to_owned())));
         }
     }
@@ -96,8 +99,8 @@ mod tests {
         let occupied = Arc::clone(&pool);
         let first = std::thread::spawn(move || {
             occupied.run(move || {
-                began.send(()).map_err(|_gone| JudgeError::Busy)?;
-                held.recv().map_err(|_gone| JudgeError::Busy)
+                began.send(()).map_err(|_gone| PeerVerifyError::Busy)?;
+                held.recv().map_err(|_gone| PeerVerifyError::Busy)
             })
         });
         // The one thread is taken: from here on the queue only fills.
@@ -110,7 +113,7 @@ mod tests {
             })
             .collect();
         for _ in 0..MORE {
-            assert_eq!(told.recv().unwrap(), Err(JudgeError::Busy));
+            assert_eq!(told.recv().unwrap(), Err(PeerVerifyError::Busy));
         }
         release.send(()).unwrap();
         assert_eq!(first.join().unwrap(), Ok(()));

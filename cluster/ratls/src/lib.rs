@@ -4,7 +4,7 @@
 //! Source: threshold.md §2.2 (session certificates), architecture.md §2 (HELLO), ADR 0005.
 //!
 //! - [`certificate`], [`certificate_key`], [`certificate_source`]: our own certificates and their rotation.
-//! - [`peer_certificate`], [`judge`], [`attest_judge`]: parsing and verification of a peer's certificate.
+//! - [`peer_certificate`], [`peer_verifier`], [`attest_verifier`]: parsing and verification of a peer's certificate.
 //! - [`hello`]: authentication of the node key on a node connection.
 //! - [`server`], [`dstack_server`], [`plain`], [`limits`], [`proxy_protocol`]: listeners that withstand floods.
 //! - [`peer_client`], [`client`], [`http_client`], [`probe`]: outgoing connections.
@@ -15,7 +15,7 @@
 mod accept_loop;
 mod admission;
 mod any_issuer;
-pub mod attest_judge;
+pub mod attest_verifier;
 pub mod certificate;
 pub mod certificate_key;
 pub mod certificate_source;
@@ -26,14 +26,15 @@ pub mod error;
 #[doc(hidden)]
 pub mod fuzzing;
 mod guarded_pool;
+mod handshake_verifier;
 pub mod hello;
-mod http;
 pub mod http_client;
-pub mod judge;
+mod http_server;
 pub mod limits;
 pub mod metrics;
 pub mod peer_certificate;
 pub mod peer_client;
+pub mod peer_verifier;
 pub mod plain;
 pub mod probe;
 pub mod proxy_protocol;
@@ -42,21 +43,20 @@ pub mod prpc_client;
 pub mod server;
 mod tls;
 mod verdict_cache;
-mod verifier;
 
 use std::sync::Arc;
 
 use dstack_protocol::UnixMillis;
 
-pub use any_issuer::ShownEvidence;
-pub use attest_judge::AttestJudge;
+pub use any_issuer::PresentedEvidence;
+pub use attest_verifier::AttestVerifier;
 pub use certificate::CertifiedIdentity;
 pub use certificate_source::CertificateSource;
 pub use error::{PeerError, RatlsError};
 pub use hello::{HelloIdentity, HelloSigner, PeerHello};
-pub use judge::{EvidenceJudge, JudgeError};
 pub use limits::Limits;
 pub use peer_certificate::{Binding, PeerCertificate, PeerRole};
+pub use peer_verifier::{PeerVerifier, PeerVerifyError};
 pub use server::{ClientPeer, NodePeer, Server};
 
 /// Source of wall-clock time, which the binary or a test supplies.

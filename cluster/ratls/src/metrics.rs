@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use crate::admission::Stage;
-use crate::judge::JudgeError;
 use crate::peer_certificate::PeerRole;
+use crate::peer_verifier::PeerVerifyError;
 
 /// `(name, kind, labels, meaning)` of every metric here.
 pub const METRICS: &[(&str, &str, &str, &str)] = &[
@@ -34,13 +34,13 @@ pub(crate) fn refused(reason: &'static str) {
     metrics::counter!("kms_ratls_refused_total", "reason" => reason).increment(1);
 }
 
-pub(crate) fn judged(role: PeerRole, error: Option<&JudgeError>) {
+pub(crate) fn evidence_verified(role: PeerRole, error: Option<&PeerVerifyError>) {
     let role = match role {
         PeerRole::Node => "node",
         PeerRole::Client => "client",
         PeerRole::Server => "server",
     };
-    let outcome = error.map_or("ok", JudgeError::code);
+    let outcome = error.map_or("ok", PeerVerifyError::code);
     metrics::counter!("kms_ratls_judged_total", "role" => role, "outcome" => outcome).increment(1);
 }
 

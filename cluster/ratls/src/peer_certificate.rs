@@ -1,7 +1,7 @@
 //! Strict, bounded parser of a peer's certificate.
 //!
 //! Owns: the rule that the common name selects the binding.
-//! Never: verifies evidence ([`crate::judge`] does) or the handshake signature.
+//! Never: verifies evidence ([`crate::peer_verifier`] does) or the handshake signature.
 //! Source: threshold.md §2.2; dstack/attestation.md §1.
 //!
 //! The certificate's own signature is not trusted for anything: possession of the key is proven by the handshake, whose
@@ -13,7 +13,7 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 use x509_parser::x509::{X509Name, X509Version};
 
-use crate::judge::JudgeError;
+use crate::peer_verifier::PeerVerifyError;
 use crate::{CERTIFICATE_BYTES_MAX, SESSION_COMMON_NAME};
 
 /// Role in which a peer presents its certificate.
@@ -77,7 +77,7 @@ const OID_SERIAL_NUMBER: &str = "2.5.4.5";
 
 impl ParsedPeer {
     /// Parses a certificate of any origin that claims to be self-signed, with a P-256 key.
-    pub(crate) fn parse(der: &[u8]) -> Result<Self, JudgeError> {
+    pub(crate) fn parse(der: &[u8]) -> Result<Self, PeerVerifyError> {
         Self::parsed(der, |certificate| {
             check_algorithms(certificate)?;
             match certificate.subject().as_raw() == certificate.issuer().as_raw() {
@@ -88,14 +88,14 @@ impl ParsedPeer {
     }
 
     /// Parses a certificate of any issuer, with a key of any kind.
-    pub(crate) fn parse_of_any_issuer(der: &[u8]) -> Result<Self, JudgeError> {
+    pub(crate) fn parse_of_any_issuer(der: &[u8]) -> Result<Self, PeerVerifyError> {
         Self::parsed(der, |_| Ok(()))
     }
 
-    fn parsed(der: &[u8], check: impl FnOnce(&X509Certificate<'_>) -> Result<(), &'static str>) -> Result<Self, JudgeError> {
-        let bad = |reason: &'static str| JudgeError::Certificate { reason };
+    fn parsed(der: &[u8], check: impl FnOnce(&X509Certificate<'_>) -> Result<(), &'static str>) -> Result<Self, PeerVerifyError> {
+        let bad = |reason: &'static str| PeerVerifyError::Certificate { reason };
         if der.len() > CERTIFICATE_BYTES_MAX {
-            return Err(JudgeError::TooLarge { size_bytes: der.len(), limit_bytes: CERTIFICATE_BYTES_MAX });
+            return Err(PeerVerifyError::TooLarge { size_bytes: der.len(), limit_bytes: CERTIFICATE_BYTES_MAX });
         }
         let (rest, certificate) = X509Certificate::from_der(der).map_err(|_error| bad("not a DER certificate"))?;
         if !rest.is_empty() {

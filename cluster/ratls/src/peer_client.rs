@@ -25,11 +25,11 @@ use crate::certificate_source::CertificateSource;
 use crate::dial::{Fault, Watched};
 use crate::error::{PeerError, RatlsError};
 use crate::guarded_pool::GuardedPool;
+use crate::handshake_verifier::HandshakeVerifier;
 use crate::hello::{ExpectedPeer, Exporters, HelloError, HelloIdentity, PeerHello, Side, exchange};
 use crate::http_client::{BodyError, read_body};
-use crate::judge::{EvidenceJudge, JudgeError};
 use crate::peer_certificate::PeerRole;
-use crate::verifier::Verifier;
+use crate::peer_verifier::{PeerVerifier, PeerVerifyError};
 use crate::{ALPN_NODE, Now, dial, metrics, tls};
 
 /// Configuration shared by all connections to nodes.
@@ -84,19 +84,20 @@ impl Default for PeerLimits {
 }
 
 impl PeerDialer {
-    /// `judge` verifies every node in the role [`PeerRole::Node`].
+    /// `peer_verifier` verifies every node in the role [`PeerRole::Node`].
     ///
     /// # Errors
     /// [`RatlsError::Tls`], [`RatlsError::Threads`].
     pub fn new(
         source: Arc<CertificateSource>,
-        judge: Arc<dyn EvidenceJudge>,
+        peer_verifier: Arc<dyn PeerVerifier>,
         now: Now,
         hello: HelloIdentity,
         limits: PeerLimits,
     ) -> Result<Self, RatlsError> {
         let provider = tls::provider();
-        let verifier = Verifier::new(PeerRole::Node, judge, GuardedPool::start(1)?, provider.signature_verification_algorithms);
+        let verifier =
+            HandshakeVerifier::new(PeerRole::Node, peer_verifier, GuardedPool::start(1)?, provider.signature_verification_algorithms);
         let tls = tls::client_config(&provider, &now, Some(source), verifier, &[ALPN_NODE])?;
         Ok(Self { tls, hello, limits, lookup: system_lookup(), check: Arc::new(|_, _| Ok(())) })
     }
@@ -117,8 +118,14 @@ impl PeerDialer {
     /// A client of one node. Connects when first used. `name`: `host:port`; all addresses of the host are tried.
     pub fn peer(&self, name: impl ToString, expected: ExpectedPeer) -> PeerClient {
         let name = name.to_string();
-        let place = Arc::new(RwLock::new(name.parse().ok()));
-        PeerClient { dialer: self.clone(), name: name.into(), place, expected, state: Arc::new(Mutex::new(State::Down { since: None })) }
+        let last_address = Arc::new(RwLock::new(name.parse().ok()));
+        PeerClient {
+            dialer: self.clone(),
+            name: name.into(),
+            last_address,
+            expected,
+            state: Arc::new(Mutex::new(State::Down { since: None })),
+        }
     }
 }
 
@@ -134,7 +141,7 @@ pub struct PeerClient {
     dialer: PeerDialer,
     name: Arc<str>,
     /// The address that responded last, or the name itself if that is an address.
-    place: Arc<RwLock<Option<SocketAddr>>>,
+    last_address: Arc<RwLock<Option<SocketAddr>>>,
     expected: ExpectedPeer,
     state: Arc<Mutex<State>>,
 }
@@ -166,8 +173,8 @@ impl PeerClient {
         &self.name
     }
 
-    fn place(&self) -> Option<SocketAddr> {
-        *self.place.read().unwrap_or_else(PoisonError::into_inner)
+    fn last_address(&self) -> Option<SocketAddr> {
+        *self.last_address.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn unresolved(&self, reason: impl ToString) -> PeerError {
@@ -183,7 +190,7 @@ impl PeerClient {
         let body = body.into();
         let outcome = match tokio::time::timeout(timeout, self.send(path, body)).await {
             Ok(outcome) => outcome,
-            Err(_elapsed) => Err(match self.place() {
+            Err(_elapsed) => Err(match self.last_address() {
                 Some(address) => PeerError::Timeout { address, stage: "request", waited: timeout },
                 None => self.unresolved(format!("not connected within {timeout:?}")),
             }),
@@ -216,7 +223,7 @@ impl PeerClient {
                     }
                     Err(mut failure) => {
                         let unsent = failure.take_message().is_some();
-                        if !unsent && !was_left_out(failure.error()) {
+                        if !unsent && !was_not_processed(failure.error()) {
                             return Err(connection.fault.classify(failure.error()));
                         }
                         failure.into_error()
@@ -269,7 +276,7 @@ impl PeerClient {
     async fn reopen(self, mut state: OwnedMutexGuard<State>, pause: Duration) -> Result<Connection, PeerError> {
         match self.open().await {
             Ok(connection) => {
-                *self.place.write().unwrap_or_else(PoisonError::into_inner) = Some(connection.address);
+                *self.last_address.write().unwrap_or_else(PoisonError::into_inner) = Some(connection.address);
                 *state = State::Up(connection.clone());
                 Ok(connection)
             }
@@ -286,7 +293,7 @@ impl PeerClient {
         if let Ok(address) = self.name.parse() {
             return Ok(vec![address]);
         }
-        let last = self.place();
+        let last = self.last_address();
         let found = match tokio::time::timeout(self.dialer.limits.connect_timeout, (self.dialer.lookup)(self.name.to_string())).await {
             Ok(found) => found.map_err(|error| self.unresolved(error)),
             Err(_elapsed) => Err(self.unresolved("the resolver does not answer")),
@@ -344,7 +351,7 @@ impl PeerClient {
             error => PeerError::Hello { address, error },
         })?;
         (self.dialer.check)(self.expected.seat, &verdict.identity)
-            .map_err(|reason| PeerError::Untrusted { address, error: JudgeError::NotAccepted { reason } })?;
+            .map_err(|reason| PeerError::Untrusted { address, error: PeerVerifyError::NotAccepted { reason } })?;
         let (stream, fault) = Watched::new(stream, address);
         let (requests, connection) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
@@ -372,7 +379,7 @@ impl std::fmt::Debug for PeerClient {
 }
 
 /// Whether the peer's GOAWAY shows that it did not process the request (RFC 9113 §6.8).
-fn was_left_out(error: &hyper::Error) -> bool {
+fn was_not_processed(error: &hyper::Error) -> bool {
     let error = std::error::Error::source(error).and_then(|source| source.downcast_ref::<h2::Error>());
     error.is_some_and(|error| error.is_go_away() && error.is_remote() && error.reason() == Some(h2::Reason::NO_ERROR))
 }

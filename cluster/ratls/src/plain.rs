@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::accept_loop::{self, ConnectionLimit, Source};
 use crate::error::RatlsError;
-use crate::http::{self, End, Stamp, Version};
+use crate::http_server::{self, End, Stamp, Version};
 use crate::limits::HttpLimits;
 
 /// Limits of a plain listener.
@@ -193,7 +193,7 @@ where
     IO: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
 {
     let end = End { drain: shutdown.clone(), drain_timeout: limits.drain_timeout, now: CancellationToken::new() };
-    http::serve(io, Version::One, router, stamp, limits.http.clone(), end)
+    http_server::serve(io, Version::One, router, stamp, limits.http.clone(), end)
 }
 
 /// Creates the directory of a socket and clears its path. It removes a stale socket, and the empty directory that container engines create
@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_socket_takes_the_place_of_what_nobody_needs() {
+    async fn binding_replaces_a_stale_socket_or_an_empty_directory() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("run/dstack/dstack.sock");
         let bind = || UnixServer::bind(&path, 0o666, PlainLimits::default());

@@ -12,9 +12,9 @@ use std::str::FromStr;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 /// First bytes of version 2.
-const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
+const V2_SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 /// First bytes of version 1.
-const WORD: &[u8] = b"PROXY ";
+const V1_PREFIX: &[u8] = b"PROXY ";
 /// Longest header of version 1, with its end of line.
 const LINE_BYTES_MAX: usize = 107;
 /// Longest variable part of a version 2 header: addresses, and TLVs, which are skipped.
@@ -84,12 +84,12 @@ impl Balancers {
 /// The bytes are not the header of a TCP connection.
 pub(crate) async fn client_address(stream: &mut (impl AsyncRead + Unpin), balancer: SocketAddr) -> Result<SocketAddr> {
     // The shortest header of either version is longer.
-    let mut start = [0; SIGNATURE.len()];
+    let mut start = [0; V2_SIGNATURE.len()];
     stream.read_exact(&mut start).await?;
-    if start == *SIGNATURE {
+    if start == *V2_SIGNATURE {
         return binary(stream, balancer).await;
     }
-    if !start.starts_with(WORD) {
+    if !start.starts_with(V1_PREFIX) {
         return Err(wrong("the connection does not begin with a PROXY header"));
     }
     let mut line = start.to_vec();
@@ -168,7 +168,7 @@ mod tests {
 
     fn version_2(command: u8, family: u8, rest: &[u8]) -> Vec<u8> {
         let length = u16::try_from(rest.len()).unwrap().to_be_bytes();
-        [&SIGNATURE[..], &[command, family], &length, rest].concat()
+        [&V2_SIGNATURE[..], &[command, family], &length, rest].concat()
     }
 
     #[tokio::test]

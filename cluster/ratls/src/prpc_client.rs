@@ -31,7 +31,7 @@ use tokio_rustls::TlsConnector;
 use crate::certificate::CertifiedIdentity;
 use crate::http_client::{Http1Connection, read_body};
 use crate::probe::RecordingVerifier;
-use crate::tls::{GivenTime, provider};
+use crate::tls::{InjectedTime, provider};
 use crate::{Now, RatlsError};
 
 const ANSWER_BYTES_MAX: usize = 1 << 20;
@@ -158,7 +158,7 @@ impl RpcClient {
                     .map_err(|error| refused(error.to_string()))?
             }
         };
-        let builder = ClientConfig::builder_with_details(provider, Arc::new(GivenTime(Arc::clone(now))))
+        let builder = ClientConfig::builder_with_details(provider, Arc::new(InjectedTime(Arc::clone(now))))
             .with_protocol_versions(&[&TLS13, &TLS12])
             .map_err(|error| refused(error.to_string()))?
             .dangerous()

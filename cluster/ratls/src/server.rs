@@ -24,12 +24,12 @@ use crate::admission::{Admission, Party, Slot, Stage};
 use crate::certificate_source::CertificateSource;
 use crate::error::RatlsError;
 use crate::guarded_pool::GuardedPool;
+use crate::handshake_verifier::{HandshakeVerifier, Verdict, with_verdict};
 use crate::hello::{ExpectedPeer, Exporters, HelloIdentity, PeerHello, Side, exchange};
-use crate::http::{self, End, Stamp, Version};
-use crate::judge::EvidenceJudge;
+use crate::http_server::{self, End, Stamp, Version};
 use crate::limits::Limits;
 use crate::peer_certificate::{Binding, PeerRole};
-use crate::verifier::{Verdict, Verifier, with_verdict};
+use crate::peer_verifier::PeerVerifier;
 use crate::{ALPN_NODE, Now, metrics, tls};
 
 /// The other node of a node connection; an extension of each of its requests.
@@ -65,12 +65,12 @@ pub struct AttestedClient {
 pub struct Setup {
     /// Our certificate.
     pub source: Arc<CertificateSource>,
-    pub node_judge: Arc<dyn EvidenceJudge>,
-    pub client_judge: Arc<dyn EvidenceJudge>,
+    pub node_verifier: Arc<dyn PeerVerifier>,
+    pub client_verifier: Arc<dyn PeerVerifier>,
     pub now: Now,
     pub limits: Limits,
     /// Threads that parse and verify certificates.
-    pub judge_threads: usize,
+    pub verifier_threads: usize,
     pub hello: HelloIdentity,
     pub node_router: Router,
     pub client_router: Router,
@@ -130,12 +130,12 @@ impl Server {
     /// # Errors
     /// [`RatlsError::Tls`], [`RatlsError::Threads`].
     pub fn from_listener(listener: TcpListener, setup: Setup) -> Result<Self, RatlsError> {
-        let Setup { source, node_judge, client_judge, now, limits, judge_threads, hello, node_router, client_router } = setup;
+        let Setup { source, node_verifier, client_verifier, now, limits, verifier_threads, hello, node_router, client_router } = setup;
         let provider = tls::provider();
-        let pool = GuardedPool::start(judge_threads)?;
+        let pool = GuardedPool::start(verifier_threads)?;
         let algorithms = provider.signature_verification_algorithms;
-        let node_verifier = Verifier::new(PeerRole::Node, node_judge, Arc::clone(&pool), algorithms);
-        let client_verifier = Verifier::new(PeerRole::Client, client_judge, pool, algorithms);
+        let node_verifier = HandshakeVerifier::new(PeerRole::Node, node_verifier, Arc::clone(&pool), algorithms);
+        let client_verifier = HandshakeVerifier::new(PeerRole::Client, client_verifier, pool, algorithms);
         let node_tls = tls::server_config(&provider, &now, Arc::clone(&source), node_verifier, &[ALPN_NODE])?;
         let client_tls = tls::server_config(&provider, &now, source, client_verifier, &[b"h2", b"http/1.1"])?;
         let admission = Admission::new(limits.clone());
@@ -207,19 +207,19 @@ impl Shared {
                 return;
             }
         };
-        if let Err(full) = slot.advance_proven(Stage::Node, Party::of(&verdict.identity)) {
+        if let Err(full) = slot.advance_authenticated(Stage::Node, Party::of(&verdict.identity)) {
             return metrics::refused(full.name());
         }
         let peer = NodePeer { hello, identity: verdict.identity, address };
         let stamp: Stamp = Arc::new(move |extensions| {
             extensions.insert(peer.clone());
         });
-        http::serve(stream, Version::Two, self.node_router.clone(), stamp, self.limits.node_http.clone(), end).await;
+        http_server::serve(stream, Version::Two, self.node_router.clone(), stamp, self.limits.node_http.clone(), end).await;
     }
 
     async fn serve_client(&self, stream: TlsStream<TcpStream>, address: SocketAddr, verdict: Option<Verdict>, mut slot: Slot, end: End) {
         let place = match &verdict {
-            Some(verdict) => slot.advance_proven(Stage::Attested, Party::of(&verdict.identity)),
+            Some(verdict) => slot.advance_authenticated(Stage::Attested, Party::of(&verdict.identity)),
             None => slot.advance(Stage::Anonymous),
         };
         if let Err(full) = place {
@@ -239,6 +239,6 @@ impl Shared {
         let stamp: Stamp = Arc::new(move |extensions| {
             extensions.insert(peer.clone());
         });
-        http::serve(stream, version, self.client_router.clone(), stamp, self.limits.client_http.clone(), end).await;
+        http_server::serve(stream, version, self.client_router.clone(), stamp, self.limits.client_http.clone(), end).await;
     }
 }

@@ -20,7 +20,7 @@ use crate::any_issuer::AnyIssuer;
 use crate::certificate_source::CertificateSource;
 use crate::dstack_server::ServerChain;
 use crate::error::RatlsError;
-use crate::verifier::Verifier;
+use crate::handshake_verifier::HandshakeVerifier;
 
 /// AWS-LC with the hybrid post-quantum exchange first.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
@@ -33,10 +33,10 @@ pub(crate) fn server_config(
     provider: &Arc<CryptoProvider>,
     now: &Now,
     source: Arc<CertificateSource>,
-    verifier: Verifier,
+    verifier: HandshakeVerifier,
     alpn: &[&[u8]],
 ) -> Result<Arc<ServerConfig>, RatlsError> {
-    let mut config = ServerConfig::builder_with_details(Arc::clone(provider), Arc::new(GivenTime(Arc::clone(now))))
+    let mut config = ServerConfig::builder_with_details(Arc::clone(provider), Arc::new(InjectedTime(Arc::clone(now))))
         .with_protocol_versions(&[&TLS13])
         .map_err(refused)?
         .with_client_cert_verifier(Arc::new(verifier))
@@ -55,7 +55,7 @@ pub(crate) fn dstack_server_config(
     chain: Arc<ServerChain>,
     verifier: AnyIssuer,
 ) -> Result<Arc<ServerConfig>, RatlsError> {
-    let mut config = ServerConfig::builder_with_details(Arc::clone(provider), Arc::new(GivenTime(Arc::clone(now))))
+    let mut config = ServerConfig::builder_with_details(Arc::clone(provider), Arc::new(InjectedTime(Arc::clone(now))))
         .with_protocol_versions(&[&TLS13, &TLS12])
         .map_err(refused)?
         .with_client_cert_verifier(Arc::new(verifier))
@@ -72,10 +72,10 @@ pub(crate) fn client_config(
     provider: &Arc<CryptoProvider>,
     now: &Now,
     source: Option<Arc<CertificateSource>>,
-    verifier: Verifier,
+    verifier: HandshakeVerifier,
     alpn: &[&[u8]],
 ) -> Result<Arc<ClientConfig>, RatlsError> {
-    let builder = ClientConfig::builder_with_details(Arc::clone(provider), Arc::new(GivenTime(Arc::clone(now))))
+    let builder = ClientConfig::builder_with_details(Arc::clone(provider), Arc::new(InjectedTime(Arc::clone(now))))
         .with_protocol_versions(&[&TLS13])
         .map_err(refused)?
         .dangerous()
@@ -95,15 +95,15 @@ fn refused(error: rustls::Error) -> RatlsError {
     RatlsError::Tls { reason: error.to_string() }
 }
 
-pub(crate) struct GivenTime(pub(crate) Now);
+pub(crate) struct InjectedTime(pub(crate) Now);
 
-impl TimeProvider for GivenTime {
+impl TimeProvider for InjectedTime {
     fn current_time(&self) -> Option<UnixTime> {
         Some(UnixTime::since_unix_epoch(Duration::from_millis((self.0)().0)))
     }
 }
 
-impl std::fmt::Debug for GivenTime {
+impl std::fmt::Debug for InjectedTime {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("GivenTime")
     }

@@ -1,5 +1,5 @@
 //! VerdictCache on evidence that was judged before. Owns: how many are kept, and until when. Never: keeps a refusal: it is cheap to repeat
-//! for us and must not outlive new collateral. What a verdict was judged with is part of its key (`attest_judge`).
+//! for us and must not outlive new collateral. What a verdict was judged with is part of its key (`attest_verifier`).
 //! Source: threshold.md §2.2 (verdicts cached until earliest expiry or a change of collateral).
 
 use std::collections::HashMap;

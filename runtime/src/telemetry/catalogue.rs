@@ -35,10 +35,7 @@ pub enum CatalogueError {
     Name(&'static str),
     /// The kind is none of the three, or does not fit the name's unit.
     #[error("metric `{name}` cannot be a {kind}: a counter ends in _total, nothing else does")]
-    Kind {
-        name: &'static str,
-        kind: &'static str,
-    },
+    Kind { name: &'static str, kind: &'static str },
     /// Two rows with one name.
     #[error("metric `{0}` is listed twice")]
     Twice(&'static str),

@@ -19,7 +19,7 @@ use super::queue::{Line, Queue};
 /// Lines of a service.
 static QUEUE: Queue = Queue::new();
 /// Time that an exiting process waits for its last lines to be read.
-const LAST_LINES: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -53,7 +53,7 @@ pub fn init_service_logging(format: LogFormat, filter: &str) -> Result<(), Telem
 
 /// Waits, for a second at most, until the lines of a service are written. Call it last, before the process ends.
 pub fn flush_log() {
-    QUEUE.flush(LAST_LINES);
+    QUEUE.flush(FLUSH_TIMEOUT);
 }
 
 /// Writes a human-readable line to standard error, in a service through the log queue. Control characters are neutralized, because parts of

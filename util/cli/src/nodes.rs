@@ -14,7 +14,7 @@ use dstack_protocol::printable::line;
 use dstack_protocol::rpc::{MEDIA_TYPE, PATH_COLLATERAL, PATH_GOVERNANCE};
 use dstack_protocol::{Refusal, RefusalCode, TcbStatus, Wire};
 use dstack_ratls::client::{ClientConnection, ClientDialer, ClientRequest};
-use dstack_ratls::{AttestJudge, PeerError};
+use dstack_ratls::{AttestVerifier, PeerError};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 
 use crate::args;
@@ -155,7 +155,7 @@ impl Nodes {
         folder.node_tcb = arguments.tcb.policy();
         let folder = Arc::new(folder);
         let judged_by = Arc::clone(&folder);
-        let judge = AttestJudge::new(folder.trust()).with_acceptance(Box::new(move |_role, identity| judged_by.accepts(identity)));
+        let judge = AttestVerifier::new(folder.trust()).with_acceptance(Box::new(move |_role, identity| judged_by.accepts(identity)));
         let clock = SystemClock::new();
         let dialer = ClientDialer::new(None, Arc::new(judge), Arc::new(move || clock.now()))
             .map_err(|error| Failure::unable(error.to_string(), "report this"))?;

@@ -11,36 +11,19 @@ pub enum ClusterError {
         "{name} is not in {folder}; run `cargo build --workspace --bins` (`cargo xtask test` and `demo` do), or name its folder in DSTACK_BIN_DIR",
         folder = folder.display()
     )]
-    NotBuilt {
-        name: String,
-        folder: PathBuf,
-    },
+    NotBuilt { name: String, folder: PathBuf },
     /// A file or directory of the harness cannot be used.
     #[error("{path}: {reason}", path = path.display())]
-    File {
-        path: PathBuf,
-        reason: String,
-    },
+    File { path: PathBuf, reason: String },
     /// A process cannot be started or signalled.
     #[error("process {name}: {reason}")]
-    Process {
-        name: String,
-        reason: String,
-    },
+    Process { name: String, reason: String },
     /// A process exited unexpectedly.
     #[error("{name} ended by itself ({status}); its last lines:\n{log}")]
-    Ended {
-        name: String,
-        status: String,
-        log: String,
-    },
+    Ended { name: String, status: String, log: String },
     /// A command that should succeed failed.
     #[error("`{command}` failed ({status}):\n{output}")]
-    Command {
-        command: String,
-        status: String,
-        output: String,
-    },
+    Command { command: String, status: String, output: String },
     /// A condition did not come true in time.
     #[error("waited {waited_s} s for {what}; last seen: {seen}")]
     TimedOut {
@@ -51,10 +34,7 @@ pub enum ClusterError {
     },
     /// A process gave an unexpected answer.
     #[error("{from} answers what was not expected: {got}")]
-    Unexpected {
-        from: String,
-        got: String,
-    },
+    Unexpected { from: String, got: String },
 }
 
 impl ClusterError {

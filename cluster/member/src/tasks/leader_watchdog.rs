@@ -43,7 +43,7 @@ impl<T: Transport> Member<T> {
         let mut applied = self.log.applied();
         let taken = async { while !is_done() && applied.changed().await.is_ok() {} };
         // Without a majority nobody can record anything, and from a leader that is cut off already this node applies nothing.
-        if let Some(leader) = leader.filter(|leader| !self.raft.takes_nothing_from(*leader))
+        if let Some(leader) = leader.filter(|leader| !self.raft.is_leader_banned(*leader))
             && tokio::time::timeout(APPLIED_AFTER, taken).await.is_err()
             && self.is_where_others_are(leader).await
             && !is_done()
@@ -51,7 +51,7 @@ impl<T: Transport> Member<T> {
             && self.reachability.is_majority()
         {
             warn!(peer_id = leader.0, "the leader keeps an entry that is due out of the log; this node asks for another leader");
-            self.raft.take_nothing_from(leader, WITHHELD);
+            self.raft.ban_leader(leader, WITHHELD);
             let got = format!("seat {leader} leads and does not record it; another leader is asked for");
             return Err(Refusal::new(RefusalCode::DeadlineExceeded, "an entry that the log accepts", got).retry_after(2000));
         }

@@ -8,7 +8,7 @@ use dstack_actors::ports::{Log, read};
 use dstack_attest::CollateralBundle;
 use dstack_protocol::UnixMillis;
 use dstack_protocol::state::State;
-use dstack_ratls::attest_judge::PinnedCollateral;
+use dstack_ratls::attest_verifier::PinnedCollateral;
 
 /// Empty until it is connected to the running log.
 #[derive(Default)]

@@ -19,8 +19,8 @@ use dstack_protocol::codec::sha256;
 use dstack_protocol::genesis::AllowedNode;
 use dstack_protocol::state::State;
 use dstack_protocol::{ClusterId, Refusal, RefusalCode, Seat, TcbStatus, UnixMillis};
-use dstack_ratls::attest_judge::{Beacons, TrustMaterial};
-use dstack_ratls::{AttestJudge, JudgeError, PeerRole};
+use dstack_ratls::attest_verifier::{Beacons, TrustMaterial};
+use dstack_ratls::{AttestVerifier, PeerRole, PeerVerifyError};
 use dstack_runtime::guard;
 
 use crate::adapters::pinned_collateral::ForNodes;
@@ -81,8 +81,8 @@ pub(crate) struct Trust {
     /// Apps and nodes whose TCB is accepted but not up to date.
     pub(crate) tcb_warnings: Arc<TcbWarnings>,
     /// Verifies nodes on inbound and outbound connections.
-    pub(crate) nodes: Arc<AttestJudge>,
-    pub(crate) clients: Arc<AttestJudge>,
+    pub(crate) nodes: Arc<AttestVerifier>,
+    pub(crate) clients: Arc<AttestVerifier>,
     /// Whether a software root is trusted here.
     pub(crate) software: bool,
     /// The collateral that the log pins.
@@ -121,20 +121,20 @@ impl Trust {
             },
             now,
             tcb_warnings: Arc::default(),
-            nodes: Arc::new(AttestJudge::new(material()?)),
-            clients: Arc::new(AttestJudge::new(material()?)),
+            nodes: Arc::new(AttestVerifier::new(material()?)),
+            clients: Arc::new(AttestVerifier::new(material()?)),
             software,
             pinned: Arc::clone(&pinned),
         };
         let accepting = trust.clone();
         let for_nodes = Arc::new(ForNodes(Arc::clone(&pinned)));
-        let nodes = AttestJudge::new(material()?).with_pinned(for_nodes).with_acceptance(Box::new(move |role, identity| match role {
+        let nodes = AttestVerifier::new(material()?).with_pinned(for_nodes).with_acceptance(Box::new(move |role, identity| match role {
             PeerRole::Node | PeerRole::Server => accepting.measured(identity).map_err(|refusal| refusal.to_string()),
             PeerRole::Client => Ok(()),
         }));
         let beacons = Arc::new(AppliedBeacons { cluster_id: *definition.cluster_id(), applied });
         trust.nodes = Arc::new(nodes);
-        let clients = AttestJudge::new(material()?).with_beacons(beacons).with_pinned(pinned);
+        let clients = AttestVerifier::new(material()?).with_beacons(beacons).with_pinned(pinned);
         trust.clients = Arc::new(clients.with_collateral_age_max(config.collateral.age_ms_max));
         Ok(trust)
     }
@@ -242,21 +242,21 @@ impl NodeVerifier for Trust {
     }
 }
 
-fn identity(judge: &AttestJudge, evidence: &[u8], collateral_id: &[u8; 32], now: UnixMillis) -> Result<Arc<VerifiedIdentity>, Refusal> {
+fn identity(judge: &AttestVerifier, evidence: &[u8], collateral_id: &[u8; 32], now: UnixMillis) -> Result<Arc<VerifiedIdentity>, Refusal> {
     match guard::run(|| judge.identity_under(collateral_id, evidence, now)) {
         Ok(Ok(identity)) => Ok(identity),
-        Ok(Err(JudgeError::CollateralExpired { part, expired_at_ms, now_ms })) => {
+        Ok(Err(PeerVerifyError::CollateralExpired { part, expired_at_ms, now_ms })) => {
             let got = format!("{part} over since {expired_at_ms}, {} ms ago", now_ms.saturating_sub(expired_at_ms));
             Err(Refusal::new(RefusalCode::CollateralExpired, "collateral inside its validity", got))
         }
-        Ok(Err(JudgeError::Evidence { class, detail })) => {
+        Ok(Err(PeerVerifyError::Evidence { class, detail })) => {
             Err(Refusal::new(RefusalCode::EvidenceInvalid, "evidence that verifies", format!("{class}: {detail}")))
         }
-        Ok(Err(JudgeError::CollateralTooOld { issued_ms, age_ms_max, now_ms })) => {
+        Ok(Err(PeerVerifyError::CollateralTooOld { issued_ms, age_ms_max, now_ms })) => {
             let got = format!("issued at {issued_ms}, {} ms ago", now_ms.saturating_sub(issued_ms));
             Err(Refusal::new(RefusalCode::CollateralTooOld, format!("collateral issued at most {age_ms_max} ms ago"), got))
         }
-        Ok(Err(error @ JudgeError::CollateralMissing { .. })) => {
+        Ok(Err(error @ PeerVerifyError::CollateralMissing { .. })) => {
             Err(Refusal::new(RefusalCode::CollateralChanged, "a bundle of this node's state", error.to_string()).retry_after(100))
         }
         Ok(Err(error)) => Err(Refusal::new(RefusalCode::EvidenceInvalid, "evidence that verifies", error.to_string())),

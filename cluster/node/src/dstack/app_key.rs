@@ -15,7 +15,7 @@ use dstack_protocol::state::State;
 use dstack_protocol::{AppId, RefusalCode, Wire as _};
 use dstack_prpc::RpcError;
 use dstack_prpc::kms::{AppKeyResponse, GetAppKeyRequest};
-use dstack_ratls::ShownEvidence;
+use dstack_ratls::PresentedEvidence;
 use tracing::{info, warn};
 
 use super::caller::{Attested, Caller};
@@ -86,7 +86,7 @@ impl Dstack {
         let key_request = |class, ctx| KeyRequest::new(class, ctx).map_err(|error| RpcError::refused(error.to_string()));
         let key_requests =
             vec![key_request(KeyClass::Disk, instance)?, key_request(KeyClass::Env, vec![])?, key_request(KeyClass::K256, vec![])?];
-        let ShownEvidence { evidence, spki, signature } = &attested.shown;
+        let PresentedEvidence { evidence, spki, signature } = &attested.shown;
         self.keys(evidence, spki, Arc::clone(signature), app_id, key_requests).await
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use dstack_attest::VerifiedIdentity;
 use dstack_protocol::binding;
 use dstack_prpc::RpcError;
-use dstack_ratls::ShownEvidence;
+use dstack_ratls::PresentedEvidence;
 use dstack_ratls::dstack_server::DstackPeer;
 
 use super::Dstack;
@@ -22,7 +22,7 @@ pub(super) struct Caller {
 pub(super) struct Attested {
     pub(super) identity: Arc<VerifiedIdentity>,
     /// The evidence and the key.
-    pub(super) shown: ShownEvidence,
+    pub(super) shown: PresentedEvidence,
 }
 
 impl Caller {

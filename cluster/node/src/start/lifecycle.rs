@@ -160,11 +160,11 @@ async fn live(
     let limits = Limits::default();
     let setup = Setup {
         source: Arc::clone(&source),
-        node_judge: Arc::clone(&trust.nodes) as _,
-        client_judge: Arc::clone(&trust.clients) as _,
+        node_verifier: Arc::clone(&trust.nodes) as _,
+        client_verifier: Arc::clone(&trust.clients) as _,
         now: Arc::clone(&now),
         limits,
-        judge_threads: 2,
+        verifier_threads: 2,
         hello,
         node_router: api::peer::router(Arc::clone(&services)),
         client_router: api::native::router(Arc::clone(&services)),

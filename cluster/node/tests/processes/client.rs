@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use dstack_client::{ClientError, KmsClient, NodeFault, Settings};
 use dstack_protocol::RefusalCode;
-use dstack_ratls::{JudgeError, PeerError};
+use dstack_ratls::{PeerError, PeerVerifyError};
 use dstack_testkit::cluster::process::run;
 use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, free_port, until};
 
@@ -288,7 +288,7 @@ fn a_node_that_refuses_costs_one_retry_and_what_two_refuse_for_good_is_passed_on
     let error = runtime.block_on(strict(&outsider).beacon()).unwrap_err();
     let ClientError::NoNode { faults } = &error else { panic!("{error}") };
     let untrusted =
-        |fault: &NodeFault| matches!(fault, NodeFault::Connection(PeerError::Untrusted { error: JudgeError::NotAccepted { .. }, .. }));
+        |fault: &NodeFault| matches!(fault, NodeFault::Connection(PeerError::Untrusted { error: PeerVerifyError::NotAccepted { .. }, .. }));
     assert!(faults.len() == 1 && untrusted(&faults[0].1), "{error}");
     // A final refusal counts when a second node confirms it, and nobody else is asked.
     assert_eq!(cluster.revoke(&app.app_id).unwrap(), "applied");

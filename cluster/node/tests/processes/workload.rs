@@ -12,7 +12,7 @@ use dstack_protocol::rpc::{BeaconAnswer, MEDIA_TYPE, PATH_BEACON, PATH_RELEASE, 
 use dstack_protocol::{AppId, Refusal, Wire as _};
 use dstack_ratls::certificate::SessionBinding;
 use dstack_ratls::client::{ClientConnection, ClientDialer, ClientRequest};
-use dstack_ratls::{AttestJudge, CertificateSource, CertifiedIdentity, Now, PeerError};
+use dstack_ratls::{AttestVerifier, CertificateSource, CertifiedIdentity, Now, PeerError};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_secret::Secret;
 use dstack_tee::{Boot, Device};
@@ -28,7 +28,7 @@ pub(crate) struct Workload {
     pub(crate) pin: Pin,
     device: Arc<dyn Device>,
     trust: Trust,
-    judge: Arc<AttestJudge>,
+    judge: Arc<AttestVerifier>,
     pub(crate) now: Now,
 }
 

@@ -1,6 +1,6 @@
 //! Polling of peers' log positions, and the return to voting after lost votes.
 //!
-//! The rule that evaluates the reports is in [`crate::confirm`].
+//! The rule that evaluates the reports is in [`crate::vote_recovery`].
 //! Source: architecture.md §7, "Rollback of a disk".
 
 use std::{sync::Arc, time::Instant};
@@ -13,12 +13,12 @@ use super::{RETRY_PAUSE, RaftHandle};
 use dstack_ledger::Machine;
 
 use crate::{
-    confirm::{self, Confirmation, Position},
     contract::AppliedObserver,
     error::Stopped,
     guard::Abstention,
     rpc,
     transport::{RpcKind, Transport},
+    vote_recovery::{self, Confirmation, Position},
 };
 
 impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
@@ -30,7 +30,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     async fn positions(&self, others: impl IntoIterator<Item = Seat>) -> Vec<(Seat, Position)> {
         let asked = others.into_iter().map(|seat| async move {
             let body = rpc::encode(&()).ok()?;
-            let bytes = self.call(seat, RpcKind::Position, body, confirm::ASK_TIMEOUT).await.ok()?;
+            let bytes = self.call(seat, RpcKind::Position, body, vote_recovery::POLL_TIMEOUT).await.ok()?;
             rpc::decode::<Position>(&bytes).ok().map(|position| (seat, position))
         });
         futures::future::join_all(asked).await.into_iter().flatten().collect()
@@ -48,15 +48,15 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
             self.check_fork()?;
             let answers = self.positions(others.iter().copied()).await;
             let positions: Vec<Position> = answers.iter().map(|(_, position)| *position).collect();
-            if let Some(confirmation) = confirm::conclude(first_run, voters, &positions) {
+            if let Some(confirmation) = vote_recovery::conclude(first_run, voters, &positions) {
                 return Ok(confirmation);
             }
-            let waiting = confirm::waiting(voters, &answers);
+            let waiting = vote_recovery::waiting(voters, &answers);
             if waiting != said {
                 info!(reason = waiting, "this node does not vote yet");
                 said = waiting;
             }
-            tokio::time::sleep(confirm::ASK_EVERY).await;
+            tokio::time::sleep(vote_recovery::POLL_INTERVAL).await;
         }
     }
 
@@ -82,11 +82,13 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
                     raft.runtime_config().elect(true);
                     return;
                 }
-                if blocked.elapsed() >= confirm::CLAIM_PATIENCE {
-                    let read = this.linearizable_read(confirm::ASK_TIMEOUT).await;
+                if blocked.elapsed() >= vote_recovery::CLAIM_PATIENCE {
+                    let read = this.linearizable_read(vote_recovery::POLL_TIMEOUT).await;
                     let still = raft.metrics().borrow_watched().vote.leader_id.term == term;
                     led = match (read, led) {
-                        (Ok(index), Some((led_term, since))) if still && led_term == term && since.elapsed() >= confirm::CLAIM_PATIENCE => {
+                        (Ok(index), Some((led_term, since)))
+                            if still && led_term == term && since.elapsed() >= vote_recovery::CLAIM_PATIENCE =>
+                        {
                             warn!(term, log_index = index, "a peer named a position that no log reaches; this node votes from here on");
                             gate.disprove(term, index);
                             None

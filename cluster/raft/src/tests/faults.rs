@@ -47,7 +47,7 @@ async fn a_cut_off_leader_acknowledges_nothing_and_gives_way_when_the_cut_heals(
     let with = all.iter().copied().find(|seat| *seat != old).unwrap();
     let majority: Vec<u16> = all.iter().copied().filter(|seat| *seat != old && *seat != with).collect();
     cluster.set(old, "before", "1").await.unwrap();
-    cluster.wires.cut(&[old, with], &majority, Some(Fault::Lost));
+    cluster.network.cut(&[old, with], &majority, Some(Fault::Lost));
     // The minority's leader cannot commit, nor confirm a read.
     let lost = cluster.node(old).propose(b"set minority 1".to_vec(), Duration::from_secs(2)).await;
     assert!(matches!(lost, Err(ProposeError::Unknown { .. } | ProposeError::NoLeader { .. })), "{lost:?}");
@@ -56,7 +56,7 @@ async fn a_cut_off_leader_acknowledges_nothing_and_gives_way_when_the_cut_heals(
     // The majority goes on.
     let new = cluster.leader(&majority).await;
     cluster.set(majority[0], "majority", "1").await.unwrap();
-    cluster.wires.heal();
+    cluster.network.heal();
     assert_eq!(cluster.leader(&all).await, new);
     let state = cluster.assert_equal(&all).await;
     assert!(state.map.contains_key("before") && state.map.contains_key("majority"));
@@ -73,9 +73,9 @@ async fn a_node_that_was_cut_off_does_not_raise_the_term() {
     let term = cluster.node(leader).status().leadership.term;
     let alone = (1..=3).find(|seat| *seat != leader).unwrap();
     let others: Vec<u16> = (1..=3).filter(|seat| *seat != alone).collect();
-    cluster.wires.cut(&[alone], &others, Some(Fault::Down));
+    cluster.network.cut(&[alone], &others, Some(Fault::Down));
     tokio::time::sleep(Duration::from_millis(4 * cluster.config.election_max_ms)).await;
-    cluster.wires.heal();
+    cluster.network.heal();
     assert_eq!(cluster.leader(&[1, 2, 3]).await, leader);
     // Its pre-votes were refused, so its return causes no election.
     assert_eq!(cluster.node(leader).status().leadership.term, term);
@@ -94,11 +94,11 @@ async fn lagging_node_gets_a_snapshot(engine: EngineKind) {
     let checkpoint = cluster.node(leader).propose(b"checkpoint".to_vec(), PATIENCE).await.unwrap();
     cluster.set(leader, "late", "v").await.unwrap();
     eventually("a purged log", || (cluster.node(leader).status().purged_index == Some(checkpoint.index)).then_some(())).await;
-    let before = cluster.wires.delivered(RpcKind::Snapshot);
+    let before = cluster.network.delivered(RpcKind::Snapshot);
     cluster.restart(lagging).await;
     let state = cluster.assert_equal(&[1, 2, 3]).await;
     assert_eq!(state.map.len(), 26);
-    assert!(cluster.wires.delivered(RpcKind::Snapshot) >= before + 3, "the snapshot did not come in chunks");
+    assert!(cluster.network.delivered(RpcKind::Snapshot) >= before + 3, "the snapshot did not come in chunks");
     assert_eq!(cluster.nodes[&lagging].watcher.restored.lock().unwrap().as_slice(), [checkpoint.index]);
     // What it received is its own snapshot now: it starts from it.
     cluster.kill(lagging).await;
@@ -121,10 +121,10 @@ async fn a_lost_answer_is_unknown_and_the_command_is_applied_once() {
     let cluster = Cluster::formed(3, EngineKind::Memory).await;
     let leader = cluster.leader(&[1, 2, 3]).await;
     let follower = (1..=3).find(|seat| *seat != leader).unwrap();
-    cluster.wires.fault(Seat(follower), Seat(leader), Some(Fault::AnswerLost));
+    cluster.network.fault(Seat(follower), Seat(leader), Some(Fault::AnswerLost));
     let lost = cluster.set(follower, "a", "1").await;
     assert!(matches!(lost, Err(ProposeError::Unknown { .. })), "{lost:?}");
-    cluster.wires.heal();
+    cluster.network.heal();
     let state = cluster.assert_equal(&[1, 2, 3]).await;
     assert_eq!((state.size, state.map.len()), (1, 1));
 }
@@ -134,7 +134,7 @@ async fn slow_wires_slow_the_cluster_down_and_break_nothing() {
     let cluster = Cluster::formed(3, EngineKind::Memory).await;
     for from in 1..=3 {
         for to in 1..=3 {
-            cluster.wires.fault(Seat(from), Seat(to), Some(Fault::Slow(25)));
+            cluster.network.fault(Seat(from), Seat(to), Some(Fault::Slow(25)));
         }
     }
     for number in 0..10u16 {

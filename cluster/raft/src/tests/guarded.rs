@@ -66,7 +66,7 @@ impl Scene {
     /// Isolates the victim until it votes for the liar, which makes a majority of three.
     async fn elected(&self) -> LeaderId {
         let all: Vec<u16> = self.cluster.nodes.keys().copied().filter(|seat| *seat != self.victim).collect();
-        self.cluster.wires.cut(&[self.victim], &all, Some(Fault::Down));
+        self.cluster.network.cut(&[self.victim], &all, Some(Fault::Down));
         let leader = LeaderId { term: self.term + 1000, node_id: u64::from(self.liar) };
         let last = LogId::new(LeaderId { term: self.term, node_id: u64::from(self.leader) }, 1_000);
         let request = VoteRequest::new(Vote { leader_id: leader, committed: false }, Some(last));
@@ -89,7 +89,7 @@ impl Scene {
 
     /// The nodes that run find a leader again, after an election that the victim took part in.
     async fn goes_on(&self) {
-        self.cluster.wires.heal();
+        self.cluster.network.heal();
         self.cluster.set(self.victim, "z", "9").await.unwrap();
         let running: Vec<u16> = self.cluster.nodes.values().filter(|node| node.runs()).map(|node| node.seat.0).collect();
         self.cluster.assert_equal(&running).await;
@@ -191,11 +191,11 @@ async fn a_leader_that_nobody_elected_is_not_followed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_vote_of_five_puts_nobody_in_office() {
+async fn one_vote_of_five_elects_no_leader() {
     let scene = Scene::of(5).await;
     let usurper = scene.elected().await;
     let body = append(Vote { leader_id: usurper, committed: true }, None, vec![]);
-    scene.cluster.wires.heal();
+    scene.cluster.network.heal();
     let refused = scene.send(RpcKind::Append, &body).await;
     assert_eq!(refused, Err(Refused::Unelected { leader: usurper.node_id, term: usurper.term, behind: 2 }));
     scene.goes_on().await;
@@ -268,7 +268,7 @@ async fn a_candidate_does_not_end_anothers_lease_by_its_own_claim() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_true_snapshot_stands_where_its_state_says() {
+async fn a_snapshots_position_must_match_its_state() {
     let scene = Scene::set().await;
     let leader = scene.elected().await;
     let members = Membership::new_with_defaults(vec![BTreeSet::from([1, 2, 3])], []);

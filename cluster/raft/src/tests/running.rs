@@ -31,11 +31,11 @@ async fn every_node_proposes(count: u16, engine: EngineKind) {
     let state = cluster.assert_equal(&seats).await;
     assert_eq!(state.size, u64::from(count));
     for node in cluster.nodes.values() {
-        let leaves = node.ledger.0.lock().unwrap();
+        let leaves = node.leaf_sink.0.lock().unwrap();
         assert_eq!(leaves.keys().copied().collect::<Vec<_>>(), (0..state.size).collect::<Vec<_>>());
         assert_eq!(node.watcher.told.lock().unwrap().len() as u64, state.size);
     }
-    let proposes = cluster.wires.delivered(RpcKind::Propose);
+    let proposes = cluster.network.delivered(RpcKind::Propose);
     assert!(proposes >= u64::from(count) - 1, "followers did not forward: {proposes}");
 }
 
@@ -183,7 +183,7 @@ async fn a_leader_hands_over_before_it_shuts_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_lost_its_disk_votes_after_the_others_said_from_where_on() {
+async fn a_node_that_lost_its_disk_votes_after_its_peers_confirm_a_position() {
     let mut cluster = Cluster::formed(3, EngineKind::Memory).await;
     for number in 0..5 {
         cluster.set(1, &format!("k{number}"), "v").await.unwrap();
@@ -195,13 +195,13 @@ async fn a_node_that_lost_its_disk_votes_after_the_others_said_from_where_on() {
     cluster.kill(lost).await;
     cluster.nodes.get_mut(&lost).unwrap().wipe();
     // With one more node away, too few reports remain to establish what the wiped node acknowledged.
-    cluster.wires.cut(&[stays], &[leader, lost], Some(Fault::Down));
+    cluster.network.cut(&[stays], &[leader, lost], Some(Fault::Down));
     cluster.restart_abstaining(lost).await;
     let node = cluster.node(lost).clone();
     let alone = tokio::time::timeout(Duration::from_secs(2), node.confirm(&others, false)).await;
     assert!(alone.is_err(), "confirmed by one: {alone:?}");
     assert_eq!(node.status().voting, Voting::AwaitingConfirmation);
-    cluster.wires.heal();
+    cluster.network.heal();
     let reached = cluster.node(leader).status().last_index.unwrap();
     let confirmation = tokio::time::timeout(PATIENCE, node.confirm(&others, false)).await.unwrap().unwrap();
     assert!(!confirmation.forming && confirmation.abstention.until_index >= reached, "{confirmation:?}");

@@ -13,7 +13,7 @@ use openraft::{
 };
 use tempfile::TempDir;
 
-use super::{Ledger, open_writer};
+use super::{RecordingSink, open_writer};
 use crate::{
     NoObserver,
     apply::{State, StateMachine},
@@ -95,7 +95,7 @@ impl StoreBuilder<TypeConfig, Gapless, StateMachine<Toy, NoObserver>, TempDir> f
         let dir = tempfile::tempdir().unwrap();
         let disk = Disk::open(open_writer(self.0, dir.path())).unwrap();
         let state = Arc::new(State::new(Toy { checkpoint_everywhere: true, ..Toy::default() }));
-        let sink = Arc::new(std::sync::Mutex::new(Ledger::default()));
+        let sink = Arc::new(std::sync::Mutex::new(RecordingSink::default()));
         let log = LogStorage::new(disk.clone(), state.watch_applied());
         Ok((dir, Gapless(log), StateMachine::new(state, disk, sink, Arc::new(NoObserver))))
     }

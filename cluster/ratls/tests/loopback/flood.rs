@@ -182,7 +182,7 @@ async fn a_flood_from_a_peers_own_address_does_not_shut_it_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flood_of_half_handshakes_is_counted_out() {
+async fn a_flood_of_half_handshakes_is_rate_limited() {
     let limits = Limits { handshake_timeout: 2 * SECOND, ..Limits::default() };
     endure(limits, |target| (20..22).map(|network| Order { target, attempts: 6_000, held: 3_000, network, hello: true }).collect()).await;
 }

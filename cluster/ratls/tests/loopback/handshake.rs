@@ -1,8 +1,8 @@
 //! Acceptance and refusal of handshakes.
 
 use dstack_protocol::binding;
-use dstack_ratls::attest_judge::TrustMaterial;
-use dstack_ratls::{ALPN_NODE, CERTIFICATE_BYTES_MAX, JudgeError, PeerError};
+use dstack_ratls::attest_verifier::TrustMaterial;
+use dstack_ratls::{ALPN_NODE, CERTIFICATE_BYTES_MAX, PeerError, PeerVerifyError};
 use dstack_testkit::tdx::{CollateralSpec, bundle_json};
 use dstack_testkit::{Host, Measured};
 use rustls::version::{TLS12, TLS13};
@@ -75,7 +75,7 @@ async fn tls_12_is_refused_by_server_and_client() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_certificates_are_judged() {
+async fn client_certificates_are_verified() {
     let world = World::new();
     let server = world.server(2, Default::default()).await;
     let accepted = |certificate| verdict_on(server.address, Some(certificate), b"http/1.1");
@@ -120,7 +120,7 @@ async fn nodes_must_show_a_certificate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn servers_certificates_are_judged() {
+async fn server_certificates_are_verified() {
     let world = World::new();
     let outcome = async |certificate| {
         let (address, _task) = serve_once(&TLS13, certificate, ALPN_NODE).await;
@@ -129,15 +129,15 @@ async fn servers_certificates_are_judged() {
             other => panic!("{other:?}"),
         }
     };
-    assert_eq!(outcome(RawCertificate::with_evidence(|_| None)).await, JudgeError::NoEvidence);
-    assert_eq!(outcome(RawCertificate::with_evidence(|_| bound_evidence(&world, b"another key"))).await, JudgeError::Binding);
-    assert!(matches!(outcome(RawCertificate::with_evidence(|_| Some(vec![1; 99]))).await, JudgeError::Evidence { .. }));
+    assert_eq!(outcome(RawCertificate::with_evidence(|_| None)).await, PeerVerifyError::NoEvidence);
+    assert_eq!(outcome(RawCertificate::with_evidence(|_| bound_evidence(&world, b"another key"))).await, PeerVerifyError::Binding);
+    assert!(matches!(outcome(RawCertificate::with_evidence(|_| Some(vec![1; 99]))).await, PeerVerifyError::Evidence { .. }));
     let oversized = RawCertificate::with_evidence(|_| Some(vec![0; CERTIFICATE_BYTES_MAX]));
-    assert!(matches!(outcome(oversized).await, JudgeError::TooLarge { .. }));
+    assert!(matches!(outcome(oversized).await, PeerVerifyError::TooLarge { .. }));
     let other_binary = RawCertificate::with_evidence(|spki| {
         Some(world.evidence(&Measured::executable(b"another binary"), binding::ratls_certificate(spki)).unwrap())
     });
-    assert!(matches!(outcome(other_binary).await, JudgeError::NotAccepted { .. }));
+    assert!(matches!(outcome(other_binary).await, PeerVerifyError::NotAccepted { .. }));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -169,29 +169,32 @@ async fn certificates_expire() {
 #[tokio::test(flavor = "multi_thread")]
 async fn verdicts_are_kept_until_expiry_or_new_collateral() {
     let world = World::new();
-    let judge = world.judge();
+    let peer_verifier = world.peer_verifier();
     let evidence = world.evidence(&Measured::executable(NODE_BINARY), [1; 64]).unwrap();
     let now = (world.now())();
-    let first = judge.identity(&evidence, now).unwrap();
-    assert!(std::sync::Arc::ptr_eq(&first, &judge.identity(&evidence, now).unwrap()));
+    let first = peer_verifier.identity(&evidence, now).unwrap();
+    assert!(std::sync::Arc::ptr_eq(&first, &peer_verifier.identity(&evidence, now).unwrap()));
     // The second that a date names is the last one that counts.
     let expired = first.earliest_expiry().plus_ms(1000);
-    assert!(judge.identity(&evidence, expired).is_err(), "at its expiry the verdict is asked for anew, and the collateral is past its end");
-    let again = judge.identity(&evidence, now).unwrap();
+    assert!(
+        peer_verifier.identity(&evidence, expired).is_err(),
+        "at its expiry the verdict is asked for anew, and the collateral is past its end"
+    );
+    let again = peer_verifier.identity(&evidence, now).unwrap();
     assert!(!std::sync::Arc::ptr_eq(&first, &again));
-    judge.replace(world.material());
-    assert!(!std::sync::Arc::ptr_eq(&again, &judge.identity(&evidence, now).unwrap()));
+    peer_verifier.replace(world.material());
+    assert!(!std::sync::Arc::ptr_eq(&again, &peer_verifier.identity(&evidence, now).unwrap()));
     let mut strict = world.material();
     strict.roots = dstack_attest::TrustRoots::production();
-    judge.replace(strict);
-    assert!(matches!(judge.identity(&evidence, now), Err(JudgeError::Evidence { .. })));
+    peer_verifier.replace(strict);
+    assert!(matches!(peer_verifier.identity(&evidence, now), Err(PeerVerifyError::Evidence { .. })));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_verdict_in_grace_ends_with_it_and_with_another_policy() {
     const DAY_MS: u64 = 86_400_000;
     let world = World::new();
-    let judge = world.judge();
+    let peer_verifier = world.peer_verifier();
     let evidence = world.evidence(&Measured::executable(NODE_BINARY), [1; 64]).unwrap();
     let now = (world.now())();
     let recovery = dstack_protocol::UnixMillis(now.0 / 1000 * 1000 - 10 * DAY_MS);
@@ -205,17 +208,17 @@ async fn a_verdict_in_grace_ends_with_it_and_with_another_policy() {
         tcb: dstack_attest::TcbPolicy::default().with_grace_ms(grace_days * DAY_MS),
         ..world.material()
     };
-    assert!(judge.identity(&evidence, now).unwrap().tcb_grace_until().is_none());
-    judge.replace(under(30));
-    let marked = judge.identity(&evidence, now).unwrap();
+    assert!(peer_verifier.identity(&evidence, now).unwrap().tcb_grace_until().is_none());
+    peer_verifier.replace(under(30));
+    let marked = peer_verifier.identity(&evidence, now).unwrap();
     let until = recovery.plus_ms(30 * DAY_MS);
     assert_eq!(marked.tcb_grace_until(), Some(until));
-    assert!(std::sync::Arc::ptr_eq(&marked, &judge.identity(&evidence, until).unwrap()), "kept to the last moment of the grace");
-    let over = judge.identity(&evidence, until.plus_ms(1)).unwrap_err();
+    assert!(std::sync::Arc::ptr_eq(&marked, &peer_verifier.identity(&evidence, until).unwrap()), "kept to the last moment of the grace");
+    let over = peer_verifier.identity(&evidence, until.plus_ms(1)).unwrap_err();
     assert!(over.to_string().contains("grace"), "{over}");
-    assert!(judge.identity(&evidence, now).is_ok());
-    judge.replace(under(5));
-    assert!(matches!(judge.identity(&evidence, now), Err(JudgeError::Evidence { .. })), "a shorter grace counts at once");
+    assert!(peer_verifier.identity(&evidence, now).is_ok());
+    peer_verifier.replace(under(5));
+    assert!(matches!(peer_verifier.identity(&evidence, now), Err(PeerVerifyError::Evidence { .. })), "a shorter grace counts at once");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -243,11 +246,11 @@ async fn the_legacy_pair_of_extensions_is_read() {
 /// A verifier that panics on untrusted bytes.
 struct Buggy;
 
-impl dstack_ratls::EvidenceJudge for Buggy {
-    fn judge(
+impl dstack_ratls::PeerVerifier for Buggy {
+    fn verify_peer(
         &self,
         certificate: &dstack_ratls::PeerCertificate<'_>,
-    ) -> Result<std::sync::Arc<dstack_attest::VerifiedIdentity>, JudgeError> {
+    ) -> Result<std::sync::Arc<dstack_attest::VerifiedIdentity>, PeerVerifyError> {
         panic!("evidence of {} bytes", certificate.evidence.len())
     }
 }

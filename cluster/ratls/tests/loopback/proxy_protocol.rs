@@ -59,7 +59,7 @@ async fn whence(address: SocketAddr, header: &'static [u8]) -> Option<String> {
 const TOLD: &[u8] = b"PROXY TCP4 203.0.113.7 10.0.0.1 8080 443\r\n";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_listed_balancer_tells_whose_connection_it_is_and_nobody_else_does() {
+async fn only_a_listed_balancer_may_report_the_client_address() {
     let world = World::new();
     let (address, _running) = listener(&world, "127.0.0.0/8").await;
     assert_eq!(whence(address, TOLD).await.as_deref(), Some("203.0.113.7:8080"));

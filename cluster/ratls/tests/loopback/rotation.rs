@@ -63,7 +63,7 @@ async fn a_nitro_node_renews_before_its_hour_is_over() {
     };
     let source = dstack_ratls::CertificateSource::new(issue((world.now())()).unwrap());
     let server = world.server(2, Default::default()).await;
-    let client = dstack_ratls::client::ClientDialer::new(Some(Arc::clone(&source)), world.judge(), world.now()).unwrap();
+    let client = dstack_ratls::client::ClientDialer::new(Some(Arc::clone(&source)), world.peer_verifier(), world.now()).unwrap();
     let accepted = async || match client.connect(server.address, 5 * SECOND).await {
         Ok(connection) => connection.request(get_request("/echo")).await.map(|answer| answer.0),
         Err(error) => Err(error),

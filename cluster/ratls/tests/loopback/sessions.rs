@@ -22,8 +22,8 @@ async fn a_session_reaches_the_routes_over_both_http_versions() {
     let source = CertificateSource::new(certificate(&world, SESSION));
     let spki = hex::encode(source.current().spki());
     let dialers = [
-        ClientDialer::new(Some(source.clone()), world.judge(), world.now()).unwrap(),
-        ClientDialer::http1(Some(source), world.judge(), world.now()).unwrap(),
+        ClientDialer::new(Some(source.clone()), world.peer_verifier(), world.now()).unwrap(),
+        ClientDialer::http1(Some(source), world.peer_verifier(), world.now()).unwrap(),
     ];
     for dialer in dialers {
         let connection = dialer.connect(server.address, 5 * SECOND).await.unwrap();

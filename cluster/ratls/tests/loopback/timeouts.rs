@@ -93,7 +93,7 @@ async fn silence_in_the_middle_of_the_handshake() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_says_no_hello() {
+async fn a_node_that_sends_no_hello() {
     let world = World::new();
     let server = world.server(2, impatient()).await;
     let certificate = RawCertificate::with_evidence(|spki| {

@@ -10,12 +10,12 @@ use axum::routing::{get, post};
 use axum::{Router, body::Bytes};
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots};
 use dstack_protocol::{ClusterId, Seat, UnixMillis};
-use dstack_ratls::attest_judge::{Beacons, TrustMaterial};
+use dstack_ratls::attest_verifier::{Beacons, TrustMaterial};
 use dstack_ratls::client::{ClientDialer, ClientRequest};
 use dstack_ratls::peer_client::{PeerClient, PeerDialer, PeerLimits};
 use dstack_ratls::server::{ServerHandle, Setup};
 use dstack_ratls::{
-    AttestJudge, CertificateSource, CertifiedIdentity, ClientPeer, EvidenceJudge, HelloIdentity, Limits, NodePeer, Now, Server,
+    AttestVerifier, CertificateSource, CertifiedIdentity, ClientPeer, HelloIdentity, Limits, NodePeer, Now, PeerVerifier, Server,
 };
 use dstack_secret::Secret;
 use dstack_testkit::{Host, Measured, SoftwareRoots, Validity};
@@ -70,13 +70,13 @@ impl World {
     }
 
     /// Accepts evidence under the software roots, and nodes only with the right executable.
-    pub fn judge(&self) -> Arc<AttestJudge> {
+    pub fn peer_verifier(&self) -> Arc<AttestVerifier> {
         let node_measurement = self.tdx().measurement(&Measured::executable(NODE_BINARY));
         let rule = move |role, identity: &dstack_attest::VerifiedIdentity| {
             let is_client = role == dstack_ratls::PeerRole::Client;
             if is_client || identity.measurement() == node_measurement { Ok(()) } else { Err("another executable".to_owned()) }
         };
-        Arc::new(AttestJudge::new(self.material()).with_beacons(Arc::new(OneBeacon)).with_acceptance(Box::new(rule)))
+        Arc::new(AttestVerifier::new(self.material()).with_beacons(Arc::new(OneBeacon)).with_acceptance(Box::new(rule)))
     }
 
     pub fn tdx(&self) -> Host {
@@ -105,7 +105,7 @@ impl World {
     }
 
     pub async fn server_at(&self, address: SocketAddr, seat: u16, limits: Limits, source: Arc<CertificateSource>) -> Running {
-        self.server_judging(address, seat, limits, source, self.judge()).await
+        self.server_judging(address, seat, limits, source, self.peer_verifier()).await
     }
 
     pub async fn server_judging(
@@ -114,15 +114,15 @@ impl World {
         seat: u16,
         limits: Limits,
         source: Arc<CertificateSource>,
-        client_judge: Arc<dyn EvidenceJudge>,
+        client_verifier: Arc<dyn PeerVerifier>,
     ) -> Running {
         let setup = Setup {
             source: Arc::clone(&source),
-            node_judge: self.judge(),
-            client_judge,
+            node_verifier: self.peer_verifier(),
+            client_verifier,
             now: self.now(),
             limits,
-            judge_threads: 2,
+            verifier_threads: 2,
             hello: hello(seat),
             node_router: node_router(),
             client_router: client_router(),
@@ -144,11 +144,11 @@ impl World {
     }
 
     pub fn dialer_with(&self, hello: HelloIdentity, source: Arc<CertificateSource>, limits: PeerLimits) -> PeerDialer {
-        PeerDialer::new(source, self.judge(), self.now(), hello, limits).unwrap()
+        PeerDialer::new(source, self.peer_verifier(), self.now(), hello, limits).unwrap()
     }
 
     pub fn client(&self, certificate: Option<CertifiedIdentity>) -> ClientDialer {
-        ClientDialer::new(certificate.map(CertificateSource::new), self.judge(), self.now()).unwrap()
+        ClientDialer::new(certificate.map(CertificateSource::new), self.peer_verifier(), self.now()).unwrap()
     }
 }
 

@@ -7,7 +7,7 @@ use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots, VerifiedIdentity};
 use dstack_protocol::genesis::{Genesis, collateral_id};
 use dstack_protocol::limits::{COLLATERAL_BYTES_MAX, GENESIS_BYTES_MAX};
 use dstack_protocol::{ClusterId, Wire};
-use dstack_ratls::attest_judge::TrustMaterial;
+use dstack_ratls::attest_verifier::TrustMaterial;
 
 use crate::failure::Failure;
 use crate::files;

@@ -15,7 +15,7 @@ use dstack_attest::tdx::verify_enclave;
 use dstack_attest::{AttestError, TdxCollateral};
 use dstack_protocol::UnixMillis;
 use dstack_protocol::codec::sha256;
-use dstack_ratls::attest_judge::TrustMaterial;
+use dstack_ratls::attest_verifier::TrustMaterial;
 use dstack_secret::Secret;
 use dstack_tee::{Device, TeeError};
 use serde::{Deserialize, Serialize};

@@ -16,28 +16,28 @@ use dstack_protocol::Seat;
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 
 use crate::{
-    confirm::{Position, Standing},
     guard, rpc,
     transport::{RpcKind, Transport},
     types::{LeaderId, Membership, node_id, seat_of},
+    vote_recovery::{Position, RecordState},
 };
 
 /// Time limit for one voter's response.
-const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Requests the position of one seat; `None` if it does not respond.
 type Ask = Box<dyn Fn(Seat) -> BoxFuture<'static, Option<Position>> + Send + Sync>;
 
 /// Support that a leader needs before this node follows it.
 #[derive(Debug, Clone)]
-pub(crate) enum Needed {
+pub(crate) enum RequiredSupport {
     /// A majority of the voters in force; of each set of them while the configuration changes.
     MajorityOf(Membership),
     /// `n − majority + 1` of these voters. Applies to a node that lost its state, whose own vote does not count (architecture.md §7).
     OthersOf(BTreeSet<u64>),
 }
 
-impl Needed {
+impl RequiredSupport {
     /// Whether the voters in `behind` suffice.
     pub(crate) fn are_met_by(&self, behind: &BTreeSet<u64>) -> bool {
         match self {
@@ -55,7 +55,7 @@ impl Needed {
 }
 
 /// Polling state of one node.
-pub(crate) struct Backing {
+pub(crate) struct LeaderSupport {
     ask: Ask,
     /// Allows one poll at a time, because heartbeats can arrive faster than responses.
     asking: tokio::sync::Mutex<()>,
@@ -65,7 +65,7 @@ pub(crate) struct Backing {
     patience: Duration,
 }
 
-impl Backing {
+impl LeaderSupport {
     /// `election_max`: longest silence after which a follower becomes a candidate.
     pub(crate) fn new<T: Transport>(transport: &Arc<T>, election_max: Duration) -> Self {
         let transport = Arc::clone(transport);
@@ -73,8 +73,8 @@ impl Backing {
             let transport = Arc::clone(&transport);
             Box::pin(async move {
                 let body = rpc::encode(&()).ok()?;
-                let call = transport.call(seat, RpcKind::Position, body, ASK_TIMEOUT);
-                let bytes = tokio::time::timeout(ASK_TIMEOUT, call).await.ok()?.ok()?;
+                let call = transport.call(seat, RpcKind::Position, body, POLL_TIMEOUT);
+                let bytes = tokio::time::timeout(POLL_TIMEOUT, call).await.ok()?.ok()?;
                 rpc::decode::<Position>(&bytes).ok()
             })
         });
@@ -83,14 +83,14 @@ impl Backing {
 
     /// Adds to `behind` the voters that follow `leader` or voted for it, until they suffice or all were polled. Only nodes that lost none
     /// of their votes count. Adds none while another poll is running.
-    pub(crate) async fn ask(&self, leader: LeaderId, mut behind: BTreeSet<u64>, needed: &Needed) -> BTreeSet<u64> {
+    pub(crate) async fn ask(&self, leader: LeaderId, mut behind: BTreeSet<u64>, needed: &RequiredSupport) -> BTreeSet<u64> {
         let Ok(_one_at_a_time) = self.asking.try_lock() else { return behind };
         let others = needed.voters().into_iter().filter(|voter| !behind.contains(voter)).filter_map(seat_of);
         let mut answers: FuturesUnordered<_> =
             others.map(|seat| futures::future::join(std::future::ready(seat), (self.ask)(seat))).collect();
         while let Some((seat, answer)) = answers.next().await {
             if let Some(position) = answer
-                && position.standing == Standing::Confirmed
+                && position.record_state == RecordState::Confirmed
                 && position.followed == (leader.term, leader.node_id)
             {
                 behind.insert(node_id(seat));

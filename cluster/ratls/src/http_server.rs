@@ -53,9 +53,9 @@ struct Activity {
 }
 
 impl Activity {
-    fn begin(self: &Arc<Self>) -> UnderWay {
+    fn begin(self: &Arc<Self>) -> ActiveRequest {
         self.under_way.fetch_add(1, Ordering::AcqRel);
-        UnderWay(Arc::clone(self))
+        ActiveRequest(Arc::clone(self))
     }
 
     /// Records that data was sent.
@@ -71,9 +71,9 @@ impl Activity {
     }
 }
 
-struct UnderWay(Arc<Activity>);
+struct ActiveRequest(Arc<Activity>);
 
-impl Drop for UnderWay {
+impl Drop for ActiveRequest {
     fn drop(&mut self) {
         self.0.moved();
         self.0.under_way.fetch_sub(1, Ordering::AcqRel);
@@ -81,12 +81,12 @@ impl Drop for UnderWay {
 }
 
 /// Response body that keeps its connection from being idle while the peer reads it. Following a log may take hours.
-struct Sent {
+struct ResponseBody {
     body: Body,
     activity: Arc<Activity>,
 }
 
-impl HttpBody for Sent {
+impl HttpBody for ResponseBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -112,9 +112,9 @@ const UNREAD_MAX: (usize, Duration) = (64 * 1024, Duration::from_secs(1));
 
 /// Request body whose unread rest is discarded after an early response. Otherwise the stream would be reset while the client still sends,
 /// and some clients would lose the response.
-struct Received(Option<Incoming>);
+struct RequestBody(Option<Incoming>);
 
-impl HttpBody for Received {
+impl HttpBody for RequestBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -136,7 +136,7 @@ impl HttpBody for Received {
     }
 }
 
-impl Drop for Received {
+impl Drop for RequestBody {
     fn drop(&mut self) {
         let Some(mut body) = self.0.take().filter(|body| !body.is_end_stream()) else { return };
         let Ok(runtime) = Handle::try_current() else { return };
@@ -162,12 +162,12 @@ where
     let service = service_fn(move |request: Request<Incoming>| {
         let (router, stamp, under_way, activity) = (router.clone(), Arc::clone(&stamp), counted.begin(), Arc::clone(&counted));
         async move {
-            let mut request = request.map(|body| Body::new(Limited::new(Received(Some(body)), body_bytes_max)));
+            let mut request = request.map(|body| Body::new(Limited::new(RequestBody(Some(body)), body_bytes_max)));
             stamp(request.extensions_mut());
             let response = tokio::time::timeout(request_timeout, router.oneshot(request)).await;
             drop(under_way);
             let response = response.unwrap_or_else(|_elapsed| Ok(timed_out())).unwrap_or_else(|never| match never {});
-            Ok::<_, Infallible>(response.map(|body| Sent { body, activity }))
+            Ok::<_, Infallible>(response.map(|body| ResponseBody { body, activity }))
         }
     });
     let io = TokioIo::new(io);

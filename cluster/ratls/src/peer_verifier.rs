@@ -11,15 +11,15 @@ use crate::peer_certificate::{PeerCertificate, PeerRole};
 /// Verifies a peer's evidence during the handshake.
 ///
 /// It runs on a guarded thread, where a panic refuses only this handshake. It may block on computation, but never on the network.
-pub trait EvidenceJudge: Send + Sync {
+pub trait PeerVerifier: Send + Sync {
     /// The identity that the evidence proves, bound to the certificate's key.
-    fn judge(&self, certificate: &PeerCertificate<'_>) -> Result<Arc<VerifiedIdentity>, JudgeError>;
+    fn verify_peer(&self, certificate: &PeerCertificate<'_>) -> Result<Arc<VerifiedIdentity>, PeerVerifyError>;
 }
 
 /// Why a peer's certificate is refused.
 #[non_exhaustive]
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
-pub enum JudgeError {
+pub enum PeerVerifyError {
     /// The certificate is larger than allowed. Peer's fault.
     #[error("certificate has {size_bytes} bytes, the limit is {limit_bytes}")]
     TooLarge { size_bytes: usize, limit_bytes: usize },
@@ -79,7 +79,7 @@ pub enum JudgeError {
     ParserFailed,
 }
 
-impl JudgeError {
+impl PeerVerifyError {
     /// Stable short name.
     pub fn code(&self) -> &'static str {
         match self {

@@ -18,9 +18,9 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, 
 
 use crate::certificate_key::SCHEME;
 use crate::guarded_pool::GuardedPool;
-use crate::judge::{EvidenceJudge, JudgeError};
 use crate::metrics;
 use crate::peer_certificate::{Binding, ParsedPeer, PeerCertificate, PeerRole};
+use crate::peer_verifier::{PeerVerifier, PeerVerifyError};
 
 /// The peer as authenticated by a handshake.
 #[derive(Debug, Clone)]
@@ -48,28 +48,28 @@ pub(crate) async fn with_verdict<T>(handshake: impl Future<Output = T>) -> (T, O
 }
 
 /// Verifier for the certificates of one role.
-pub(crate) struct Verifier {
+pub(crate) struct HandshakeVerifier {
     role: PeerRole,
     certificate_mandatory: bool,
-    judge: Arc<dyn EvidenceJudge>,
+    peer_verifier: Arc<dyn PeerVerifier>,
     pool: Arc<GuardedPool>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Verifier {
+impl HandshakeVerifier {
     pub(crate) fn new(
         role: PeerRole,
-        judge: Arc<dyn EvidenceJudge>,
+        peer_verifier: Arc<dyn PeerVerifier>,
         pool: Arc<GuardedPool>,
         algorithms: WebPkiSupportedAlgorithms,
     ) -> Self {
         // Anonymous clients may request public data; nodes and servers must authenticate.
-        Self { role, certificate_mandatory: role != PeerRole::Client, judge, pool, algorithms }
+        Self { role, certificate_mandatory: role != PeerRole::Client, peer_verifier, pool, algorithms }
     }
 
     fn verify(&self, end_entity: &CertificateDer<'_>, intermediates: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
-        let outcome = self.judge_chain(end_entity, intermediates, UnixMillis(now.as_secs().saturating_mul(1000)));
-        metrics::judged(self.role, outcome.as_ref().err());
+        let outcome = self.verify_chain(end_entity, intermediates, UnixMillis(now.as_secs().saturating_mul(1000)));
+        metrics::evidence_verified(self.role, outcome.as_ref().err());
         match outcome {
             Ok(verdict) => {
                 // Outside `with_verdict` the verdict is dropped, and no connection that needs it can proceed.
@@ -80,18 +80,18 @@ impl Verifier {
         }
     }
 
-    fn judge_chain(
+    fn verify_chain(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixMillis,
-    ) -> Result<Verdict, JudgeError> {
+    ) -> Result<Verdict, PeerVerifyError> {
         if !intermediates.is_empty() {
-            return Err(JudgeError::Certificate { reason: "a chain instead of one self-signed certificate" });
+            return Err(PeerVerifyError::Certificate { reason: "a chain instead of one self-signed certificate" });
         }
         let der = end_entity.as_ref().to_vec();
-        let (judge, role) = (Arc::clone(&self.judge), self.role);
-        self.pool.run(move || judge_certificate(&der, role, now, judge.as_ref()))
+        let (peer_verifier, role) = (Arc::clone(&self.peer_verifier), self.role);
+        self.pool.run(move || verify_certificate(&der, role, now, peer_verifier.as_ref()))
     }
 
     fn check_signature(
@@ -107,17 +107,17 @@ impl Verifier {
     }
 }
 
-fn judge_certificate(der: &[u8], role: PeerRole, now: UnixMillis, judge: &dyn EvidenceJudge) -> Result<Verdict, JudgeError> {
+fn verify_certificate(der: &[u8], role: PeerRole, now: UnixMillis, peer_verifier: &dyn PeerVerifier) -> Result<Verdict, PeerVerifyError> {
     let ParsedPeer { evidence, spki, binding, not_before, not_after } = ParsedPeer::parse(der)?;
     if now < not_before || now >= not_after {
-        return Err(JudgeError::Validity { not_before: not_before.0, not_after: not_after.0, now: now.0 });
+        return Err(PeerVerifyError::Validity { not_before: not_before.0, not_after: not_after.0, now: now.0 });
     }
-    let evidence = evidence.ok_or(JudgeError::NoEvidence)?;
-    let identity = judge.judge(&PeerCertificate { role, evidence: &evidence, spki: &spki, binding, not_after, now })?;
+    let evidence = evidence.ok_or(PeerVerifyError::NoEvidence)?;
+    let identity = peer_verifier.verify_peer(&PeerCertificate { role, evidence: &evidence, spki: &spki, binding, not_after, now })?;
     Ok(Verdict { identity, evidence: evidence.into(), spki: spki.into(), binding })
 }
 
-impl ClientCertVerifier for Verifier {
+impl ClientCertVerifier for HandshakeVerifier {
     fn offer_client_auth(&self) -> bool {
         true
     }
@@ -162,7 +162,7 @@ impl ClientCertVerifier for Verifier {
     }
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for HandshakeVerifier {
     /// The server name is ignored, because the evidence identifies the server.
     fn verify_server_cert(
         &self,
@@ -198,8 +198,8 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-impl std::fmt::Debug for Verifier {
+impl std::fmt::Debug for HandshakeVerifier {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Verifier").field("role", &self.role).finish_non_exhaustive()
+        f.debug_struct("HandshakeVerifier").field("role", &self.role).finish_non_exhaustive()
     }
 }

@@ -1,4 +1,4 @@
-//! Production [`EvidenceJudge`], built on `dstack-attest`.
+//! Production [`PeerVerifier`], built on `dstack-attest`.
 //!
 //! Owns: the trust material in force, the verdict cache, the check of both key bindings, and the caller's acceptance rule.
 //! Never: fetches collateral, or caches a refusal.
@@ -14,9 +14,9 @@ use dstack_protocol::collateral::MissingCollateral;
 use dstack_protocol::limits::EVIDENCE_BYTES_MAX;
 use dstack_protocol::{ClusterId, UnixMillis, binding};
 
-use crate::judge::{EvidenceJudge, JudgeError};
 use crate::metrics;
 use crate::peer_certificate::{Binding, PeerCertificate, PeerRole};
+use crate::peer_verifier::{PeerVerifier, PeerVerifyError};
 pub use crate::verdict_cache::VERDICTS_MAX;
 use crate::verdict_cache::VerdictCache;
 
@@ -51,7 +51,7 @@ pub struct TrustMaterial {
 }
 
 /// Verifies peers' evidence and caches the verdicts.
-pub struct AttestJudge {
+pub struct AttestVerifier {
     material: RwLock<Arc<InForce>>,
     verdicts: Mutex<VerdictCache<VerifiedIdentity>>,
     beacons: Option<Arc<dyn Beacons>>,
@@ -69,7 +69,7 @@ struct InForce {
     version: u64,
 }
 
-impl AttestJudge {
+impl AttestVerifier {
     /// Accepts every identity whose evidence verifies under dstack's binding.
     pub fn new(material: TrustMaterial) -> Self {
         Self {
@@ -126,27 +126,32 @@ impl AttestJudge {
     /// The identity that `evidence` proves, from the cache if possible. Key binding and acceptance rule are not checked.
     ///
     /// # Errors
-    /// [`JudgeError::Evidence`].
-    pub fn identity(&self, evidence: &[u8], now: UnixMillis) -> Result<Arc<VerifiedIdentity>, JudgeError> {
+    /// [`PeerVerifyError::Evidence`].
+    pub fn identity(&self, evidence: &[u8], now: UnixMillis) -> Result<Arc<VerifiedIdentity>, PeerVerifyError> {
         self.identity_under(&self.collateral_id(), evidence, now)
     }
 
     /// As [`Self::identity`], with the bundle `collateral_id` that an intent's row names.
     ///
     /// # Errors
-    /// [`JudgeError::Evidence`], [`JudgeError::CollateralTooOld`], [`JudgeError::CollateralMissing`].
-    pub fn identity_under(&self, collateral_id: &[u8; 32], evidence: &[u8], now: UnixMillis) -> Result<Arc<VerifiedIdentity>, JudgeError> {
+    /// [`PeerVerifyError::Evidence`], [`PeerVerifyError::CollateralTooOld`], [`PeerVerifyError::CollateralMissing`].
+    pub fn identity_under(
+        &self,
+        collateral_id: &[u8; 32],
+        evidence: &[u8],
+        now: UnixMillis,
+    ) -> Result<Arc<VerifiedIdentity>, PeerVerifyError> {
         let identity = self.verdict(&*self.with_bundle(collateral_id)?, evidence, now)?;
         // This applies to cached verdicts too, because their collateral keeps ageing.
         match identity.collateral_issued() {
             Some(issued) if now.since(issued) > self.collateral_age_ms_max => {
-                Err(JudgeError::CollateralTooOld { issued_ms: issued.0, age_ms_max: self.collateral_age_ms_max, now_ms: now.0 })
+                Err(PeerVerifyError::CollateralTooOld { issued_ms: issued.0, age_ms_max: self.collateral_age_ms_max, now_ms: now.0 })
             }
             _ => Ok(identity),
         }
     }
 
-    fn verdict(&self, in_force: &InForce, evidence: &[u8], now: UnixMillis) -> Result<Arc<VerifiedIdentity>, JudgeError> {
+    fn verdict(&self, in_force: &InForce, evidence: &[u8], now: UnixMillis) -> Result<Arc<VerifiedIdentity>, PeerVerifyError> {
         let key = sha256(&[&in_force.version.to_be_bytes(), in_force.material.collateral.id(), evidence]);
         if let Some(identity) = self.verdicts().find(&key, now) {
             metrics::verdict("cached");
@@ -158,9 +163,9 @@ impl AttestJudge {
             metrics::verdict("refused");
             match error {
                 AttestError::CollateralExpired { part, expired_at_ms, now_ms } => {
-                    JudgeError::CollateralExpired { part, expired_at_ms, now_ms }
+                    PeerVerifyError::CollateralExpired { part, expired_at_ms, now_ms }
                 }
-                error => JudgeError::Evidence { class: error.class().as_str(), detail: error.to_string() },
+                error => PeerVerifyError::Evidence { class: error.class().as_str(), detail: error.to_string() },
             }
         })?;
         metrics::verdict("verified");
@@ -171,7 +176,7 @@ impl AttestJudge {
     }
 
     /// The trust material with the bundle `id`. A bundle is parsed once.
-    fn with_bundle(&self, id: &[u8; 32]) -> Result<Arc<InForce>, JudgeError> {
+    fn with_bundle(&self, id: &[u8; 32]) -> Result<Arc<InForce>, PeerVerifyError> {
         let first = self.in_force();
         if first.material.collateral.id() == id {
             return Ok(first);
@@ -182,7 +187,7 @@ impl AttestJudge {
             return Ok(known);
         }
         let bundle = self.pinned.as_ref().and_then(|pinned| pinned.bundle(id));
-        let collateral = bundle.ok_or_else(|| JudgeError::CollateralMissing { id: hex::encode(id) })?;
+        let collateral = bundle.ok_or_else(|| PeerVerifyError::CollateralMissing { id: hex::encode(id) })?;
         let material = TrustMaterial { roots: first.material.roots.clone(), collateral, tcb: first.material.tcb.clone() };
         let made = Arc::new(InForce { material, version: first.version });
         let mut others = self.others.lock().unwrap_or_else(PoisonError::into_inner);
@@ -213,38 +218,38 @@ impl AttestJudge {
         self.verdicts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn expected_report_data(&self, certificate: &PeerCertificate<'_>) -> Result<[u8; 64], JudgeError> {
+    fn expected_report_data(&self, certificate: &PeerCertificate<'_>) -> Result<[u8; 64], PeerVerifyError> {
         let beacon_pos = match certificate.binding {
             Binding::Dstack => return Ok(binding::ratls_certificate(certificate.spki)),
             Binding::Session { beacon_pos } => beacon_pos,
         };
-        let refused = JudgeError::SessionNotAllowed { role: certificate.role };
+        let refused = PeerVerifyError::SessionNotAllowed { role: certificate.role };
         if certificate.role != PeerRole::Client {
             return Err(refused);
         }
         let beacons = self.beacons.as_ref().ok_or(refused)?;
-        let beacon = beacons.beacon(beacon_pos).ok_or(JudgeError::UnknownBeacon { beacon_pos })?;
+        let beacon = beacons.beacon(beacon_pos).ok_or(PeerVerifyError::UnknownBeacon { beacon_pos })?;
         Ok(binding::session(&beacons.cluster_id(), beacon_pos, &beacon, certificate.spki))
     }
 }
 
-impl EvidenceJudge for AttestJudge {
-    fn judge(&self, certificate: &PeerCertificate<'_>) -> Result<Arc<VerifiedIdentity>, JudgeError> {
+impl PeerVerifier for AttestVerifier {
+    fn verify_peer(&self, certificate: &PeerCertificate<'_>) -> Result<Arc<VerifiedIdentity>, PeerVerifyError> {
         // The cheap check comes first, so that a session with an unknown beacon costs no verification.
         let expected = self.expected_report_data(certificate)?;
         let identity = self.identity(certificate.evidence, certificate.now)?;
         // dstack/attestation.md §3: report_data == SHA-512("ratls-cert:" ‖ SPKI); threshold.md §2.2 for sessions.
         if *identity.report_data() != expected {
-            return Err(JudgeError::Binding);
+            return Err(PeerVerifyError::Binding);
         }
-        (self.acceptance)(certificate.role, &identity).map_err(|reason| JudgeError::NotAccepted { reason })?;
+        (self.acceptance)(certificate.role, &identity).map_err(|reason| PeerVerifyError::NotAccepted { reason })?;
         Ok(identity)
     }
 }
 
-impl fmt::Debug for AttestJudge {
+impl fmt::Debug for AttestVerifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AttestJudge").field("collateral_id", &hex::encode(self.collateral_id())).finish_non_exhaustive()
+        f.debug_struct("AttestVerifier").field("collateral_id", &hex::encode(self.collateral_id())).finish_non_exhaustive()
     }
 }
 

@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 use crate::guard::{Abstention, TERM_STEP_MAX};
 
 /// Interval between polls of the other nodes.
-pub(crate) const ASK_EVERY: Duration = Duration::from_millis(300);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Time limit for one node's response.
-pub(crate) const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long reads through one leader must have had a majority before a position that a peer claimed, and that is still not reached, is
 /// dropped. Longer than any election that this node's lost vote could still decide.
@@ -25,7 +25,7 @@ pub(crate) const CLAIM_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Completeness of a node's records, which determines whether its reported position counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Standing {
+pub(crate) enum RecordState {
     /// The node lost its votes and its log, and has not been confirmed yet.
     Unconfirmed,
     /// The node never took part in a cluster, so no quorum ever included it.
@@ -37,7 +37,7 @@ pub(crate) enum Standing {
 /// A node's report of its term and log position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
-    pub(crate) standing: Standing,
+    pub(crate) record_state: RecordState,
     /// Highest term in which it voted, or knows that it may have.
     pub(crate) highest_term: u64,
     /// Last entry of its log.
@@ -49,7 +49,7 @@ pub(crate) struct Position {
 impl Position {
     /// Whether the log holds at most the entry that forms a cluster.
     fn blank(&self) -> bool {
-        self.standing != Standing::Unconfirmed && self.empty()
+        self.record_state != RecordState::Unconfirmed && self.empty()
     }
 
     fn empty(&self) -> bool {
@@ -72,7 +72,7 @@ pub struct Confirmation {
 pub(crate) fn conclude(first_run: bool, voters: usize, answers: &[Position]) -> Option<Confirmation> {
     let need = voters.saturating_sub(voters / 2);
     let forming = answers.iter().all(Position::empty);
-    let confirmed = answers.iter().filter(|answer| answer.standing == Standing::Confirmed).count();
+    let confirmed = answers.iter().filter(|answer| answer.record_state == RecordState::Confirmed).count();
     // Nothing can be lost before anything was acknowledged. Proving that takes as many empty logs as a confirmation takes reports: with
     // fewer, one malicious node could make this node form a second cluster. A single node has no peers to poll.
     let blank = first_run && forming && answers.iter().filter(|answer| answer.blank()).count() >= need.min(voters.saturating_sub(1));
@@ -96,7 +96,7 @@ fn highest_plausible(claims: impl Iterator<Item = u64> + Clone) -> u64 {
 /// Log message for the time in which the reports do not suffice.
 pub(crate) fn waiting(voters: usize, answers: &[(Seat, Position)]) -> String {
     let need = voters.saturating_sub(voters / 2);
-    let tcb_warnings: Vec<String> = answers.iter().map(|(seat, answer)| format!("seat {seat}: {:?}", answer.standing)).collect();
+    let tcb_warnings: Vec<String> = answers.iter().map(|(seat, answer)| format!("seat {seat}: {:?}", answer.record_state)).collect();
     format!("needs {need} confirmed nodes, has [{}]", tcb_warnings.join(", "))
 }
 
@@ -104,8 +104,8 @@ pub(crate) fn waiting(voters: usize, answers: &[(Seat, Position)]) -> String {
 mod tests {
     use super::*;
 
-    fn at(standing: Standing, highest_term: u64, last_index: Option<u64>) -> Position {
-        Position { standing, highest_term, last_index, followed: (highest_term, 1) }
+    fn at(record_state: RecordState, highest_term: u64, last_index: Option<u64>) -> Position {
+        Position { record_state, highest_term, last_index, followed: (highest_term, 1) }
     }
 
     fn allowed(terms_to: u64, until_index: u64) -> Option<Abstention> {
@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn takes_the_highest_of_enough_confirmed_answers() {
-        let (low, high) = (at(Standing::Confirmed, 4, Some(90)), at(Standing::Confirmed, 3, Some(100)));
+        let (low, high) = (at(RecordState::Confirmed, 4, Some(90)), at(RecordState::Confirmed, 3, Some(100)));
         assert_eq!(check(false, 3, &[low, high]), allowed(4, 100));
         assert_eq!(check(false, 3, &[high]), None, "the other may have more");
         assert_eq!(check(false, 5, &[low, high]), None);
@@ -128,8 +128,8 @@ mod tests {
     }
 
     #[test]
-    fn who_lost_everything_too_confirms_nobody() {
-        let (lost, kept) = (at(Standing::Unconfirmed, 0, None), at(Standing::Confirmed, 4, Some(90)));
+    fn reports_of_unconfirmed_nodes_do_not_count() {
+        let (lost, kept) = (at(RecordState::Unconfirmed, 0, None), at(RecordState::Confirmed, 4, Some(90)));
         assert_eq!(check(false, 3, &[lost, kept]), None);
         assert_eq!(check(true, 3, &[lost, kept]), None);
         assert_eq!(check(false, 3, &[lost, lost]), None);
@@ -139,20 +139,20 @@ mod tests {
 
     #[test]
     fn a_cluster_forms_when_enough_nodes_never_took_part() {
-        let (new, begun) = (at(Standing::FirstRun, 0, None), at(Standing::Confirmed, 1, Some(0)));
+        let (new, begun) = (at(RecordState::FirstRun, 0, None), at(RecordState::Confirmed, 1, Some(0)));
         assert!(conclude(true, 3, &[new, new]).unwrap().forming);
         assert_eq!(check(true, 3, &[new]), None, "that nobody has a log would be one node's word");
         assert_eq!(check(true, 3, &[begun, new]), allowed(1, 0), "one that was quicker stands already");
         assert_eq!(check(true, 5, &[new, new]), None);
         assert_eq!(check(true, 1, &[]), allowed(0, 0));
         // No cluster is formed if any node has a log, or if this node took part before.
-        assert_eq!(check(true, 3, &[new, at(Standing::Confirmed, 2, Some(7))]), None);
+        assert_eq!(check(true, 3, &[new, at(RecordState::Confirmed, 2, Some(7))]), None);
         assert_eq!(check(false, 3, &[new, new]), None, "all others are new: this node's cluster is gone");
     }
 
     #[test]
     fn m10_one_answer_cannot_name_a_position_that_no_log_reaches() {
-        let (honest, liar) = (at(Standing::Confirmed, 4, Some(90)), at(Standing::Confirmed, u64::MAX, Some(u64::MAX)));
+        let (honest, liar) = (at(RecordState::Confirmed, 4, Some(90)), at(RecordState::Confirmed, u64::MAX, Some(u64::MAX)));
         let abstention = check(false, 3, &[honest, liar]);
         let never = abstention.is_some_and(|abstention| abstention.until_index == u64::MAX || abstention.terms_to == u64::MAX);
         assert!(!never, "no vote in any term, nor before an index that is never applied: {abstention:?}");
