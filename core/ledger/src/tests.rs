@@ -1,4 +1,4 @@
-//! The machine driven as three nodes would: genesis, admissions, beacons, key generation, policy, intents, snapshots.
+//! Tests of the state machine, driven as three nodes would drive it.
 
 mod adopt;
 mod adopt_property;
@@ -44,7 +44,7 @@ struct World {
     machine: KmsMachine,
     cluster_id: ClusterId,
     nodes: Vec<SigningKey>,
-    /// What they run, and on what.
+    /// The platform and measurement of each node.
     kinds: Vec<AllowedNode>,
     leaves: Vec<Leaf>,
     commands: Vec<Vec<u8>>,
@@ -143,7 +143,7 @@ impl World {
 
     /// The batch as node `by` (from 0) signs it in the name of `coordinator`.
     fn batch(&self, by: usize, coordinator: u16, intents: Vec<Intent>) -> IntentBatch {
-        // One statement in one encoding, where a test does not say otherwise.
+        // By default each statement has a single encoding.
         let statements = intents.iter().filter(|intent| intent.mode != Mode::Client).map(|intent| intent.evidence_hash).collect();
         self.signed_batch(by, IntentBatch { coordinator: NodeIndex(coordinator), sig: [0; 64], intents, statements })
     }
@@ -154,7 +154,7 @@ impl World {
         batch
     }
 
-    /// The command by which the node that the first intent names records them; in mode C node 1.
+    /// The command that records `intents`, signed by the node that the first one names, or by node 1 in client mode.
     fn recorded(&self, intents: Vec<Intent>) -> Command {
         let coordinator = intents[0].coordinator.0.max(1);
         self.recorded_by(coordinator, intents)
@@ -178,7 +178,7 @@ impl World {
         self
     }
 
-    /// Both clocks show `at`, and the operators let log time go there however far it is.
+    /// Moves log time to `at`, with the operators' approval for the leap.
     fn leap(&mut self, at: u64) -> Option<RefusalCode> {
         assert_eq!(self.propose(self.action(ActionKind::Resume, Object::Settings, at.to_be_bytes().to_vec()), 2), None);
         self.beacon(&[at, at])
@@ -372,7 +372,7 @@ fn snapshots_restore_the_same_state_and_forgeries_are_refused() {
     }
 }
 
-/// A year of service has a checkpoint each ten seconds: two encodings in growing buffers left the heap full of holes.
+/// Regression test: with a checkpoint every ten seconds, encoding twice into growing buffers fragmented the heap.
 #[test]
 fn a_checkpoint_encodes_the_state_once_into_a_buffer_of_its_size() {
     let mut w = World::formed(Rate { per_second: 1000, burst: 1000 });

@@ -1,4 +1,4 @@
-//! The delegation and adoption under it: who, how many, how fast, what ends it.
+//! Tests of delegation and adoption.
 
 use dstack_protocol::limits::{ADOPTED_APPS_MAX, ASKED_APPS_MAX};
 use dstack_protocol::log::{Record, RecordKind};
@@ -49,7 +49,7 @@ fn an_app_that_nobody_registered_is_adopted_under_the_delegation_and_released_to
     assert!(w.state().wants_adoption(&NEWCOMER, AdoptBasis::Booted) && !w.state().wants_adoption(&APP, AdoptBasis::Booted));
     assert_eq!(w.release_of(NEWCOMER, 1), Some(RefusalCode::AppUnknown), "nothing is recorded before it is adopted");
 
-    // Somebody asks for its env key: that is computed, and nothing else.
+    // A request for the app's env key allows that key and no other.
     assert_eq!(w.adopt(2, NEWCOMER, AdoptBasis::Asked), None);
     assert_eq!(w.leaves.last().map(|leaf| Record::decode(&leaf.record).unwrap().kind), Some(RecordKind::Adoption));
     w.publish_env(NEWCOMER);
@@ -61,7 +61,7 @@ fn an_app_that_nobody_registered_is_adopted_under_the_delegation_and_released_to
     assert_eq!(w.adopt(3, NEWCOMER, AdoptBasis::Booted), None);
     assert_eq!(w.release_of(NEWCOMER, 3), None);
     assert_eq!(w.state().env_key(Generation(0), &NEWCOMER), Ok([9; 32]), "its env key stays");
-    // Later words change nothing, also the weaker one.
+    // Later adoptions change nothing, not even one with the weaker basis.
     let row = w.state().apps[&NEWCOMER].clone();
     for (node, basis) in [(1, AdoptBasis::Booted), (1, AdoptBasis::Asked)] {
         assert_eq!(w.adopt(node, NEWCOMER, basis), None);
@@ -71,7 +71,7 @@ fn an_app_that_nobody_registered_is_adopted_under_the_delegation_and_released_to
 }
 
 #[test]
-fn only_a_node_in_force_adopts_and_only_by_a_fresh_signed_word() {
+fn only_a_node_in_force_adopts_and_only_with_a_fresh_signature() {
     let mut w = World::delegated();
     let good = w.adoption(1, 1, NEWCOMER, AdoptBasis::Booted);
     let code = |w: &mut World, adopt: Adopt| w.code(&Command::Adopt(adopt));
@@ -94,20 +94,20 @@ fn registration_and_revocation_win_and_a_revoked_delegation_ends_what_rests_on_i
     assert_eq!(w.release_of(NEWCOMER, 1), None);
     w.publish_env(NEWCOMER);
 
-    // Another policy of the delegation is that of all adopted apps.
+    // A new delegation policy applies to all adopted apps.
     let narrower = AppPolicy { platforms: vec![Platform::Nitro], ..World::delegable() };
     assert_eq!(w.delegate(narrower.clone(), 1, 3), None);
     assert_eq!(w.state().policy_of(&NEWCOMER), Ok(narrower.hash()));
     assert_ne!(w.state().policy_of(&APP), Ok(narrower.hash()));
 
-    // The app alone.
+    // Revoke one app.
     assert_eq!(w.govern(ActionKind::Revoke, Object::App(NEWCOMER), 0, vec![], 4), None);
     assert_eq!(w.release_of(NEWCOMER, 2), Some(RefusalCode::AppRevoked));
     assert_eq!(w.adopt(1, NEWCOMER, AdoptBasis::Booted), Some(RefusalCode::AppRevoked));
     assert_eq!(w.govern(ActionKind::Unrevoke, Object::App(NEWCOMER), 1, vec![], 5), None);
     assert_eq!(w.release_of(NEWCOMER, 3), None);
 
-    // All of them.
+    // Revoke the delegation, and with it all adopted apps.
     assert_eq!(w.govern(ActionKind::Revoke, Object::Delegation, 2, vec![], 6), None);
     assert_eq!(w.release_of(NEWCOMER, 4), Some(RefusalCode::DelegationRevoked));
     assert_eq!(w.adopt(1, AppId([8; 20]), AdoptBasis::Asked), Some(RefusalCode::DelegationRevoked));
@@ -116,7 +116,7 @@ fn registration_and_revocation_win_and_a_revoked_delegation_ends_what_rests_on_i
     assert!(!w.state().wants_adoption(&AppId([8; 20]), AdoptBasis::Booted));
     assert_eq!(w.release_of(APP, 5), None, "what operators registered goes on");
 
-    // The operators' own word on the app ends its being adopted.
+    // Registration by the operators replaces the adoption.
     assert_eq!(w.govern(ActionKind::SetAppPolicy, Object::App(NEWCOMER), 2, World::policy(RATE).encode(), 7), None);
     assert_eq!(w.release_of(NEWCOMER, 6), None);
     assert_eq!(w.govern(ActionKind::Unrevoke, Object::Delegation, 3, vec![], 8), None);
@@ -145,7 +145,7 @@ fn strangers_who_ask_fill_nothing_and_take_nothing_from_boots() {
     w.publish_env(numbered(0));
     assert_eq!(w.adopt(1, numbered(0), AdoptBasis::Asked), None, "a repetition costs nothing");
 
-    // Full, the oldest is forgotten with all that came of it, and comes again as it was; a booted app never.
+    // At the limit the oldest app is evicted with its rows, and can be adopted again. A booted app is never evicted.
     let mut number = 61;
     let mut at = T0;
     while number < ASKED_APPS_MAX + 1 {
@@ -174,7 +174,7 @@ fn a_node_that_invents_apps_leaves_the_others_room() {
     let mut w = World::delegated();
     assert_eq!(w.adopt(1, NEWCOMER, AdoptBasis::Booted), None);
     let mut state = w.state().clone();
-    // By the node itself and by the one that had its seat before.
+    // The quota counts the adoptions of the node and of its predecessor on the seat.
     let before = state.admissions[&NodeIndex(1)].clone();
     state.admissions.insert(NodeIndex(4), before);
     let mut invented = state.apps[&NEWCOMER].clone();

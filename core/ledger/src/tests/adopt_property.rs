@@ -1,4 +1,4 @@
-//! Adoption under any order of words, boots, governance and time: what must hold after each step, and what order must not change.
+//! Property tests of adoption under any order of commands.
 
 use std::sync::OnceLock;
 
@@ -18,17 +18,17 @@ enum Op {
         app: u8,
         basis: AdoptBasis,
     },
-    /// So many apps of their own, one after the other.
+    /// Adopts several new apps in a row.
     Many {
         node: u16,
         basis: AdoptBasis,
         count: u16,
     },
-    /// An earlier word again, as whoever has the log can bring it.
+    /// Replays an earlier adoption, as any reader of the log can.
     Again {
         which: usize,
     },
-    /// A word that its author did not sign.
+    /// An adoption that its author did not sign.
     Forged {
         author: u16,
         signer: u16,
@@ -83,12 +83,12 @@ fn formed() -> World {
     BASE.get_or_init(|| World::formed(Rate::DEFAULT)).clone()
 }
 
-/// A run with what the property counts beside it.
+/// One test case, with the counters that the properties need.
 struct Case {
     w: World,
     actions: u8,
     fresh: u64,
-    words: Vec<Adopt>,
+    adoptions: Vec<Adopt>,
     /// Adoptions that took effect since the start, by node and basis.
     spent: BTreeMap<(NodeIndex, AdoptBasis), u64>,
     began: UnixMillis,
@@ -98,7 +98,7 @@ impl Case {
     fn new() -> Self {
         let w = formed();
         let began = w.state().log_time;
-        Self { w, actions: 1, fresh: 0, words: Vec::new(), spent: BTreeMap::new(), began }
+        Self { w, actions: 1, fresh: 0, adoptions: Vec::new(), spent: BTreeMap::new(), began }
     }
 
     fn state(&self) -> &State {
@@ -112,7 +112,7 @@ impl Case {
         self.w.govern(kind, object, version, body, id)
     }
 
-    /// Applies one word and holds what it did against the state before.
+    /// Applies one adoption and checks its effect against the previous state.
     fn adopt(&mut self, adopt: Adopt) -> Option<RefusalCode> {
         let before = self.state().clone();
         let code = self.w.code(&Command::Adopt(adopt));
@@ -126,7 +126,7 @@ impl Case {
         let forgotten = others(&before).len().saturating_sub(others(after).len());
         assert!(forgotten == 0 || before.adopted(AdoptBasis::Asked) >= dstack_protocol::limits::ASKED_APPS_MAX);
         if forgotten == 0 {
-            assert_eq!(others(after), others(&before), "a word changes its own app alone");
+            assert_eq!(others(after), others(&before), "an adoption changes its own app alone");
         }
         match (row(&before), row(after)) {
             (was, is) if was == is => {
@@ -138,7 +138,7 @@ impl Case {
                 assert_eq!(code, None, "what is refused changes nothing");
                 assert_eq!((adopted.adopt, adopted.since, Some(policy_hash)), (adopt, before.log_time, before.delegation));
                 let was = was.map(|row| row.adopted.expect("a registered app stays as its operators made it").adopt.basis);
-                assert!(was.is_none() || (was, adopt.basis) == (Some(AdoptBasis::Asked), AdoptBasis::Booted), "only to the stronger word");
+                assert!(was.is_none() || (was, adopt.basis) == (Some(AdoptBasis::Asked), AdoptBasis::Booted), "only to the stronger basis");
                 assert!(before.wants_adoption(&adopt.app_id, adopt.basis), "as nodes see it before they propose");
                 *self.spent.entry((adopt.author, adopt.basis)).or_default() += 1;
             }
@@ -150,33 +150,33 @@ impl Case {
         code
     }
 
-    /// A word, and the same at once again.
+    /// Applies an adoption and repeats it at once.
     fn adopt_twice(&mut self, adopt: Adopt) {
         let first = self.adopt(adopt);
         let (apps, rates) = (self.state().apps.clone(), self.state().adopt_rates.clone());
         assert_eq!(self.adopt(adopt), first, "the same answer");
         assert_eq!((&self.state().apps, &self.state().adopt_rates), (&apps, &rates), "and no second effect");
-        self.words.push(adopt);
+        self.adoptions.push(adopt);
     }
 
     fn step(&mut self, op: &Op) {
         match *op {
             Op::Adopt { node, app: number, basis } => {
-                let word = self.w.adoption(node, node, app(number), basis);
-                self.adopt_twice(word);
+                let adoption = self.w.adoption(node, node, app(number), basis);
+                self.adopt_twice(adoption);
             }
             Op::Many { node, basis, count } => {
                 for _ in 0..count {
                     self.fresh += 1;
                     let mut id = [0x99; 20];
                     id[..8].copy_from_slice(&self.fresh.to_be_bytes());
-                    let word = self.w.adoption(node, node, AppId(id), basis);
-                    self.adopt(word);
+                    let adoption = self.w.adoption(node, node, AppId(id), basis);
+                    self.adopt(adoption);
                 }
             }
             Op::Again { which } => {
-                if let Some(word) = self.words.get(which % self.words.len().max(1)).copied() {
-                    self.adopt(word);
+                if let Some(adoption) = self.adoptions.get(which % self.adoptions.len().max(1)).copied() {
+                    self.adopt(adoption);
                 }
             }
             Op::Forged { author, signer, app: number } => {
@@ -212,13 +212,13 @@ impl Case {
         self.holds();
     }
 
-    /// What holds after every step.
+    /// Checks the invariants after a step.
     fn holds(&self) {
         let state = self.state();
         for (app_id, row) in state.apps.iter().filter(|(_, row)| row.adopted.is_some()) {
             assert_eq!(Some(row.policy_hash), state.delegation, "{app_id} stands under the delegation in force");
         }
-        // Whatever came in which order: no node took more than its burst and what log time gave.
+        // No node has spent more than its burst plus the refill by log time.
         let passed_ms = state.log_time.since(self.began);
         for ((node, basis), spent) in &self.spent {
             let (limit, cost) = match basis {
@@ -230,7 +230,7 @@ impl Case {
         }
     }
 
-    /// Every other node gets there by the same commands, and by a snapshot.
+    /// Checks that another node reaches the same state, both by replay and from a snapshot.
     fn ends(mut self) {
         let mut other = KmsMachine::new(definition());
         for command in &self.w.commands {
@@ -253,30 +253,30 @@ proptest! {
         case.ends();
     }
 
-    /// Within the nodes' rates the order of words changes who was first, and nothing else.
+    /// Within the nodes' rates, the order of adoptions determines only which node was first.
     #[test]
     fn which_apps_are_adopted_does_not_depend_on_the_order(
-        words in prop::collection::vec((1..=3u16, 1..APPS, basis()), 1..30),
+        adoptions in prop::collection::vec((1..=3u16, 1..APPS, basis()), 1..30),
         order in prop::collection::vec(any::<u32>(), 30),
     ) {
-        let adopted = |words: &[(u16, u8, AdoptBasis)]| {
+        let adopted = |adoptions: &[(u16, u8, AdoptBasis)]| {
             let mut case = Case::new();
             case.step(&Op::Delegate { wide: true });
-            words.iter().for_each(|(node, app, basis)| case.step(&Op::Adopt { node: *node, app: *app, basis: *basis }));
+            adoptions.iter().for_each(|(node, app, basis)| case.step(&Op::Adopt { node: *node, app: *app, basis: *basis }));
             let of = |row: &AppRow| (row.policy_hash, row.adopted.as_ref().map(|row| (row.adopt.basis, row.since)));
             let rows: BTreeMap<AppId, _> = case.state().apps.iter().map(|(app_id, row)| (*app_id, of(row))).collect();
             case.ends();
             rows
         };
-        let mut other: Vec<_> = order.into_iter().zip(words.iter().copied()).collect();
+        let mut other: Vec<_> = order.into_iter().zip(adoptions.iter().copied()).collect();
         other.sort_by_key(|(key, _)| *key);
-        let other: Vec<_> = other.into_iter().map(|(_, word)| word).collect();
-        let (one, two) = (adopted(&words), adopted(&other));
+        let other: Vec<_> = other.into_iter().map(|(_, adoption)| adoption).collect();
+        let (one, two) = (adopted(&adoptions), adopted(&other));
         prop_assert_eq!(&one, &two);
-        for (_, number, _) in &words {
-            let booted = words.iter().any(|(_, app, basis)| app == number && *basis == AdoptBasis::Booted);
+        for (_, number, _) in &adoptions {
+            let booted = adoptions.iter().any(|(_, app, basis)| app == number && *basis == AdoptBasis::Booted);
             let basis = if booted { AdoptBasis::Booted } else { AdoptBasis::Asked };
-            prop_assert_eq!(one[&app(*number)].1.map(|(basis, _)| basis), Some(basis), "the strongest word said");
+            prop_assert_eq!(one[&app(*number)].1.map(|(basis, _)| basis), Some(basis), "the strongest basis");
         }
     }
 }

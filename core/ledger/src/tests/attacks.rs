@@ -1,4 +1,6 @@
-//! Attacks of the security review of turn 2 on the machine. Each test says what should hold; all but the controls fail at f4f5f67.
+//! Regression tests for attacks on the state machine.
+//!
+//! A security review found these attacks; all tests but the controls failed at commit f4f5f67.
 
 use dstack_protocol::governance::{Mono, policy_hash};
 use dstack_protocol::state::{AdmitRow, Blob, Members, ProofRow, SeatRow};
@@ -6,7 +8,7 @@ use dstack_test_cluster::genesis::key as stranger;
 
 use super::*;
 
-/// What a node with the same history says of a snapshot that one liar changed.
+/// Offers a tampered snapshot to a node with the same history.
 fn installed(w: &World, change: impl FnOnce(&mut State)) -> Result<(), String> {
     let mut state = w.state().clone();
     change(&mut state);
@@ -75,7 +77,7 @@ fn k1_admissions_of_a_snapshot_need_vouches_of_signers_before_them() {
     let honest = [(1, w.nodes[0].clone()), (3, liar.clone())];
     let control = installed(&w, |s| forge_admissions(&w, s, &[(2, sybil.clone())], &|_| honest.to_vec()));
     assert_eq!(control, Ok(()), "control: with the vouches of a quorum it is an admission like any other");
-    // One vouch, its own and the liar's, the same vouch under two numbers.
+    // The vouches are the attacker's alone, the attacker's and the candidate's own, or one vouch under two indices.
     for vouchers in [vec![(3, liar.clone())], vec![(3, liar.clone()), (4, sybil.clone())], vec![(3, liar.clone()), (1, liar.clone())]] {
         let verdict = installed(&w, |s| forge_admissions(&w, s, &[(2, sybil.clone())], &|_| vouchers.clone()));
         assert!(verdict.is_err_and(|why| why.contains("1 vouches")), "{} vouchers", vouchers.len());
@@ -122,7 +124,7 @@ fn k1_operators_of_a_snapshot_follow_from_the_genesis_document() {
         });
         assert!(verdict.is_err(), "{} approvals by the wrong keys made new operators", approving.len());
     }
-    // The change that was approved, left out again.
+    // The snapshot omits the approved change.
     assert!(installed(&w, |s| s.governance.operator_changes.clear()).is_err());
 }
 
@@ -147,12 +149,12 @@ fn k1_a_snapshot_takes_nothing_back_that_this_node_applied() {
     assert!(installed(&w, |s| drop(s.governance.proofs.remove(&Object::App(APP)))).is_err());
     let older = w.machine.restored(&before.to_bytes()).map(drop);
     assert!(older.is_err_and(|why| why.contains("older")), "a state from before it");
-    // A node without state cannot tell: for it the other seats confirm the head.
+    // A node without state cannot detect this, so the other seats must confirm its tree head.
     assert!(KmsMachine::new(definition()).restored(&before.to_bytes()).is_ok());
 }
 
 impl World {
-    /// An intent of mode L, class p256, that node `by` (from 0) records in its own name.
+    /// A legacy-mode intent of class p256 that node `by` (from 0) records in its own name.
     fn invented(&mut self, by: usize, nonce: u8) -> (Option<RefusalCode>, Basis) {
         let mut intent = legacy(self, u32::from(nonce), by as u16 + 1, nonce);
         intent.key_requests = vec![(KeyClass::P256, [0; 32])];
@@ -213,7 +215,7 @@ fn c6_timelocks_still_end_after_two_restarts_without_a_disk() {
     }
     let indices: Vec<u16> = view::signers(w.state()).unwrap().keys.keys().map(|index| index.0).collect();
     assert_eq!(indices, [1, 4, 5]);
-    // An honest policy, approved, and ten seconds later.
+    // A valid policy is approved, and ten seconds pass.
     assert_eq!(w.govern(ActionKind::SetAppPolicy, Object::App(AppId([2; 20])), 0, World::policy(Rate::DEFAULT).encode(), 5), None);
     let action_id = *w.state().governance.pending.keys().next().unwrap();
     let clocks = nodes.iter().map(|(index, key)| (*index, key.clone(), T0 + 20_000));
@@ -223,7 +225,7 @@ fn c6_timelocks_still_end_after_two_restarts_without_a_disk() {
         mono.sig = key.sign(&mono.signed_bytes(&cluster_id, &action_id)).to_bytes();
         mono
     };
-    // By all nodes in force, or by those of them that still hold a share.
+    // Try the activation with all nodes in force, and with only those that still hold a share.
     let tries = [nodes.iter().map(mono).collect(), nodes.iter().take(1).map(mono).collect()];
     let outcomes = tries.map(|monos| w.code(&Command::Governance(Entry::Activate { action_id, monos })));
     assert!(outcomes.contains(&None), "all three nodes say that the time is over, and the policy is never activated: {outcomes:?}");
@@ -244,7 +246,7 @@ fn m10_an_admit_of_the_last_incarnation_locks_nobody_out() {
     assert_eq!(w.code(&honest), None, "an honest node can never have its seat again");
 }
 
-/// Sixteen others, with junk for evidence, would push the honest one out before anybody has verified its evidence.
+/// Otherwise sixteen forged Admits could evict the honest one before its evidence is verified.
 #[test]
 fn m10_an_admit_is_proposed_by_the_node_that_it_is_about() {
     let w = World::formed(Rate::DEFAULT);

@@ -1,4 +1,4 @@
-//! Log time that clocks of several nodes throw ahead, and what it takes to go on.
+//! Tests of leaps of log time.
 
 use dstack_protocol::limits::LOG_STEP_FREE_MS_MAX;
 
@@ -25,7 +25,7 @@ fn s7_clocks_of_a_majority_cannot_throw_log_time_years_ahead() {
         assert_eq!(w.clocks(ahead), Some(RefusalCode::ClockStep), "{ahead} ms");
         assert_eq!(w.log_time(), 0);
     }
-    // Set right, the same clocks count at once.
+    // Once corrected, the same clocks are accepted at once.
     assert_eq!(w.clocks(30_000), None);
     assert_eq!(w.log_time(), 30_000);
 }
@@ -66,7 +66,7 @@ fn s7_a_cluster_that_was_off_for_a_year_goes_on_when_k_operators_say_so() {
     assert_eq!(w.clocks(year), None);
     assert_eq!(w.log_time(), year);
     assert!(leap(w.state(), UnixMillis(T0 + year + 2 * DAY)).is_err(), "the approval is used up");
-    // A body that is no moment is refused.
+    // A body that is not a timestamp is refused.
     let short = w.govern(ActionKind::Resume, Object::Settings, 1, vec![1; 7], 9);
     assert!(matches!(short, Some(RefusalCode::BadActionBody | RefusalCode::ActionExpired)), "{short:?}");
 }

@@ -1,4 +1,4 @@
-//! The signature over a batch of intents: by the node that records them; in modes L and E they name it.
+//! Tests of the coordinator's signature over a batch of intents.
 
 use dstack_audit::AuditError;
 use dstack_protocol::command::CommandAnswer;
@@ -21,7 +21,7 @@ fn verified(w: &World) -> Result<dstack_audit::LogReport, AuditError> {
     verify_log(w.cluster_id, [], w.leaves.iter().map(|leaf| (leaf.record.clone(), Some(leaf.body.clone()))))
 }
 
-/// A batch that a lying leader writes into the log itself: nothing but `apply` stands between it and the record.
+/// A malicious leader can write any batch into the Raft log, so `apply` must refuse it.
 #[test]
 fn a_leader_that_names_another_node_spends_and_records_nothing() {
     let mut w = World::formed(Rate { per_second: 100, burst: 100 });
@@ -50,7 +50,7 @@ fn a_leader_that_names_another_node_spends_and_records_nothing() {
         let answer = w.apply(&command);
         assert!(codes(&answer).iter().all(|code| *code == Some(RefusalCode::NotTheCoordinator)), "{what}: {answer:?}");
         assert!(w.effects.contains(&Effect::Rejected { kind: RecordKind::Intent, code: RefusalCode::NotTheCoordinator }), "{what}");
-        assert!(kinds(&w, from).iter().all(|kind| *kind == RecordKind::Intent), "{what}: no word of anybody is recorded");
+        assert!(kinds(&w, from).iter().all(|kind| *kind == RecordKind::Intent), "{what}: no batch signature is recorded");
         let after = w.state();
         assert_eq!(
             (&after.intents, &after.node_rates, &after.sightings, &after.release_rates),
@@ -58,10 +58,10 @@ fn a_leader_that_names_another_node_spends_and_records_nothing() {
             "{what}"
         );
     }
-    // What was refused is not lost: the node itself records it.
+    // The named node can still record the refused intent itself.
     assert_eq!(codes(&w.apply(&Command::Intents(right.clone()))), [None]);
     assert_eq!(w.state().node_rates.keys().copied().collect::<Vec<_>>(), [(NodeIndex(NAMED), Mode::Legacy)]);
-    // Brought again by whoever has seen it, it is the same intent: no leaf, nothing spent.
+    // A replay is a duplicate: it makes no leaf and spends nothing.
     let spent = w.state().node_rates.clone();
     let size = w.machine.size();
     let again = w.apply(&Command::Intents(right));
@@ -80,16 +80,16 @@ fn one_signature_stands_for_the_batch_of_all_modes() {
     assert_eq!(codes(&answer), [None; 5]);
     let first = from as u64;
     let positions: Vec<u64> = answer.outcomes.iter().map(|outcome| outcome.pos).collect();
-    assert_eq!(positions, [first + 1, first + 2, first + 3, first + 4, first + 2], "the word has the first leaf, the copy none");
+    assert_eq!(positions, [first + 1, first + 2, first + 3, first + 4, first + 2], "the signature has the first leaf, the copy none");
     assert_eq!(kinds(&w, from), [RecordKind::Coordinator, RecordKind::Intent, RecordKind::Intent, RecordKind::Intent, RecordKind::Intent]);
-    let word = BatchSignature::decode(&w.leaves[from].body).unwrap();
-    let named: Vec<_> = word.named.iter().map(|named| (named.intent_id, named.statement_id)).collect();
+    let batch_signature = BatchSignature::decode(&w.leaves[from].body).unwrap();
+    let named: Vec<_> = batch_signature.named.iter().map(|named| (named.intent_id, named.statement_id)).collect();
     assert_eq!(named, [1, 3, 1].map(|at: usize| (batch[at].id(), [7; 32])));
     let Some(Effect::IntentsRecorded(receipts)) = w.effects.pop() else { panic!("receipts") };
     for (receipt, intent) in receipts.iter().zip(&batch) {
         verify_receipt(receipt, intent).unwrap();
     }
-    // A wrong signature spends nobody's rate, neither does an intent of mode C that was not under it.
+    // Neither a wrong signature nor a client-mode intent that the signature does not cover spends any rate.
     let mixed = vec![w.intent(3), legacy(&w, 5, NAMED, 7)];
     let smuggled = IntentBatch { intents: vec![w.intent(4), w.intent(3), legacy(&w, 5, NAMED, 7)], ..w.batch(1, NAMED, mixed.clone()) };
     for lie in [w.batch(0, NAMED, mixed), smuggled] {
@@ -120,13 +120,13 @@ fn m11_a_node_that_makes_up_releases_spends_its_own_rate() {
 }
 
 #[test]
-fn a_log_in_which_a_node_is_named_without_its_word_is_found_offline() {
+fn a_log_that_names_a_node_without_its_signature_is_found_offline() {
     let mut w = World::formed(Rate { per_second: 100, burst: 100 });
     let from = w.leaves.len();
     let command = w.recorded(vec![legacy(&w, 1, NAMED, 7)]);
     assert_eq!(w.code(&command), None);
     assert_eq!(verified(&w).unwrap().combined, BTreeMap::from([(NodeIndex(NAMED), 1)]));
-    // The log as dishonest nodes would have written it: the leaf after the word replaced, the word replaced, the word left out.
+    // Forge the log: replace the leaf after the batch signature, replace the signature, or omit it.
     let entry = |w: &World, at: usize, kind: RecordKind, body: Vec<u8>| {
         let record = Record { pos: at as u64, body_hash: body_hash(kind, &body), ..Record::decode(&w.leaves[at].record).unwrap() };
         Leaf { pos: at as u64, record: Record { kind, ..record }.encode(), body }

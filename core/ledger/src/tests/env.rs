@@ -1,4 +1,4 @@
-//! Env attempts: one at a time, numbered, ending by a key or by log time; the key pinned.
+//! Tests of env attempts and the pinning of env keys.
 
 use dstack_protocol::env::combiner;
 

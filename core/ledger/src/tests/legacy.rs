@@ -1,4 +1,4 @@
-//! Mode L in the machine: what a serving node may spend, and how often a statement of evidence counts.
+//! Tests of quotas and first sightings in legacy mode.
 
 use super::*;
 

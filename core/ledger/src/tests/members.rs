@@ -1,4 +1,4 @@
-//! Revocations that take a node out, at each place of the machine that asks who is a member.
+//! Tests of node revocation at every membership check.
 
 use dstack_protocol::governance::Mono;
 
@@ -19,7 +19,7 @@ fn mixed() -> World {
     w
 }
 
-/// Whether revoking `object` takes the third node out, and nobody else. A new kind of object has to be placed here.
+/// Whether revoking `object` excludes exactly the third node. A new kind of object must be classified here.
 fn takes_third_out(object: &Object) -> bool {
     match object {
         Object::Seat(seat) => *seat == Seat(3),
@@ -54,7 +54,7 @@ impl World {
     }
 }
 
-/// What a member may do, tried by the node `n` (from 0).
+/// A named operation that only members may perform, tried by node `n` (from 0).
 type Gate = (&'static str, fn(&mut World, usize) -> bool);
 
 const GATES: [Gate; 11] = [
@@ -85,7 +85,7 @@ const GATES: [Gate; 11] = [
     }),
     ("adopts apps", |w, n| {
         let adopt = w.adoption(n as u16 + 1, n as u16 + 1, AppId([8; 20]), AdoptBasis::Booted);
-        // Nothing is delegated here: a member is told so, a stranger is not even heard.
+        // Nothing is delegated, so a member is refused too, but with another code than a non-member.
         w.code(&Command::Adopt(adopt)) != Some(RefusalCode::NotAdmitted)
     }),
     ("vouches", |w, n| {
@@ -146,7 +146,7 @@ fn s6_the_emergency_brake_is_no_switch_that_turns_the_cluster_off() {
     assert!(view::remaining_without(w.state(), &Object::App(APP)).iter().all(|left| left.before == left.after));
     let of_all = view::remaining_without(w.state(), &Object::Platform(Platform::Tdx));
     assert!(of_all.iter().all(|left| (left.before, left.after, left.needed) == (3, 1, 2) && left.stops()), "{of_all:?}");
-    // One operator takes one node out. The next one would leave a single node: that needs k.
+    // One operator can revoke one node. A second revocation would leave a single node, so it needs k.
     assert_eq!(w.revoke(&Object::Seat(Seat(3)), 1), None);
     let second = Object::Seat(Seat(2));
     assert_eq!(w.revoke(&second, 1), None);
@@ -155,7 +155,7 @@ fn s6_the_emergency_brake_is_no_switch_that_turns_the_cluster_off() {
     let approvals = messages::approvals(&row.action, &operators()[..2]);
     assert_eq!(w.code(&Command::Governance(Entry::Approve { action_id, approvals })), None);
     assert!(w.state().governance.revoked.contains(&second), "k operators may");
-    // Nothing moves any more.
+    // The cluster has stopped.
     assert!(w.beacon(&[T0 + 9, T0 + 9]).is_some());
 }
 
@@ -196,7 +196,7 @@ fn s6_the_whole_log_verifies_with_revocations_between_admissions() {
     let (admit, hash) = w.newcomer(2, 60);
     assert_eq!((w.code(&admit), w.vouch(3, hash)), (None, None));
     assert_eq!(w.revoke(&Object::Seat(Seat(3)), 1), None);
-    // Posted again: two vouches of those in force fill the seat, the revoked node's is none of them.
+    // After a new Admit, two vouches of nodes in force fill the seat. The revoked node's does not count.
     let (admit, hash) = w.newcomer(2, 61);
     assert_eq!((w.code(&admit), w.vouch(3, hash), w.vouch(1, hash)), (None, Some(RefusalCode::NotAdmitted), None));
     assert_eq!(w.state().members_version, 0);
@@ -249,7 +249,7 @@ fn m11_what_is_above_a_rate_is_known_before_it_is_proposed() {
     }
     assert_eq!(w.machine.size(), size, "leaves for refused intents");
     assert_eq!(above_rate(w.state(), &legacy(&w, 1, 1, 7), NodeIndex(1)), None, "a repetition is no second release");
-    // What a person may want to know of is recorded as before.
+    // Other refusals are still recorded, because operators may want to see them.
     let stranger = Intent { app_id: AppId([9; 20]), ..w.intent(1) };
     let command = w.recorded(vec![stranger]);
     assert_eq!(w.code(&command), Some(RefusalCode::AppUnknown));

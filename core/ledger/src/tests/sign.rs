@@ -1,4 +1,4 @@
-//! Asks for signatures and signatures stored: pins, limits, replacement, forgeries, snapshots.
+//! Tests of signature requests and stored signatures.
 
 use dstack_protocol::governance::HostsBody;
 use dstack_protocol::sign::Signed;
@@ -7,7 +7,7 @@ use dstack_protocol::state::AskRow;
 use super::*;
 use crate::commands::{env_key, signature};
 
-/// A formed world whose roots `ca` and `id` are whole keys, as no cluster has them.
+/// A formed world whose roots `ca` and `id` are whole keys, unlike those of a real cluster.
 pub(super) struct Roots {
     pub(super) w: World,
     beat: u64,
@@ -30,14 +30,14 @@ impl Roots {
         assert_eq!(self.w.beacon(&[self.beat, self.beat]), None);
     }
 
-    /// The code, or the position answered.
+    /// Requests a signature, and returns its position or the refusal code.
     fn ask(&mut self, node: usize, object: &SignObject, basis: Basis) -> Result<u64, RefusalCode> {
         let command = self.w.sign_ask(node, object, basis);
         let outcome = self.w.apply(&command).outcomes[0];
         RefusalCode::from_number(outcome.code).map_or(Ok(outcome.pos), Err)
     }
 
-    /// A mode L release of these classes by `node`; names the intent.
+    /// Records a legacy-mode release of these classes by `node`, and returns a reference to its intent.
     fn release(&mut self, node: usize, nonce: u8, classes: &[KeyClass]) -> Basis {
         let mut intent = self.w.intent(nonce);
         intent.mode = Mode::Legacy;
@@ -52,7 +52,7 @@ impl Roots {
         signing_roots::sign(self.state(), asked)
     }
 
-    /// Brings the signature of the ask at `pos`.
+    /// Stores the signature for the request at `pos`.
     fn bring(&mut self, object: &SignObject, pos: u64) -> Option<RefusalCode> {
         let asked = self.state().asked_at(&object.key(), pos).cloned();
         let bytes = asked.map_or_else(|| vec![0; 65], |asked| self.make(&asked));
@@ -98,7 +98,7 @@ fn the_root_certifies_itself_once() {
     let root = SignObject::RootCa { generation: GENERATION };
     let pos = r.ask(0, &root, Basis::State).unwrap();
     assert_eq!(pos, r.w.machine.size() - 1);
-    // Others ask too: a leaf each, one position, one more attempt.
+    // Each repeated request makes a leaf and counts an attempt, but gets the same position.
     assert_eq!(r.ask(1, &root, Basis::State), Ok(pos));
     assert_eq!(r.state().asked(&root).map(|asked| (asked.pos, asked.attempts, asked.author)), Some((pos, 2, NodeIndex(1))));
     assert_eq!(r.w.machine.size(), pos + 2);
@@ -146,7 +146,7 @@ fn an_apps_keys_rest_on_a_release_to_the_author() {
     assert_eq!(r.ask(1, &app_key(1), k256_release), Err(RefusalCode::SignBasis), "another node's release");
     assert_eq!(r.ask(0, &app_ca(1), k256_release), Err(RefusalCode::SignBasis), "another class");
     assert_eq!(r.ask(0, &app_ca(1), claim(1)), Err(RefusalCode::SignBasis));
-    // A mode C release names no node.
+    // A client-mode release names no node.
     let intent = r.w.intent(50);
     let command = r.w.recorded(vec![intent.clone()]);
     assert_eq!(r.w.code(&command), None);
@@ -190,14 +190,14 @@ fn replaced(r: &Roots) -> Option<signature::Replaced> {
     })
 }
 
-/// Which key signers let through is theirs to judge; here every ask that is allowed gets its signature.
+/// The signers' checks are out of scope here: every request that the log allows gets its signature.
 #[test]
 fn s4_a_key_is_pinned_by_two_seats_and_until_then_yields_to_another_nodes_release() {
     for key in [app_ca as fn(u8) -> SignObject, app_key] {
         let mut r = Roots::new();
         let classes = [KeyClass::K256, KeyClass::P256];
         let [first, second, liar] = [0, 1, 2].map(|node| r.release(node, node as u8 + 1, &classes));
-        // An ask that nobody signs stands in nobody's way.
+        // An unsigned request blocks no other request.
         let lie = r.ask(2, &key(9), liar).unwrap();
         let honest = r.ask(0, &key(1), first).unwrap();
         assert_eq!(r.bring(&key(9), lie), None, "a guest called the liar, which then states a key of its own");
@@ -256,7 +256,7 @@ fn s4_operators_have_a_wrongly_pinned_key_forgotten() {
     assert_eq!(r.state().apps[&APP].policy_hash, policy);
     r.signed(2, &app_ca(1), third);
     r.signed(2, &app_key(1), third);
-    // The state with its proofs is still one that a node takes from a snapshot.
+    // The resulting state still passes the snapshot checks.
     assert_eq!(r.w.govern(ActionKind::ForgetAppKeys, Object::App(APP), 1, vec![], 10), Some(RefusalCode::StaleVersion));
     assert_eq!(signature::check_snapshot(r.state(), &r.w.cluster_id), Ok(()));
 }
@@ -291,7 +291,7 @@ fn a_claim_replaces_a_releases_key_once_and_nothing_replaces_a_claims() {
     let first = r.signed(0, &app_key(1), by_first);
     // The app's claim to the same key changes nothing: its signature would be the same bytes, and prove nothing new.
     assert_eq!(r.ask(1, &app_key(1), claim(1)), Ok(first));
-    // To another key: the old one serves until signers have judged the evidence, which the signature shows.
+    // After a claim to another key, the old key serves until a signature shows that the signers verified the evidence.
     let claimed = r.ask(1, &app_key(3), claim(3)).unwrap();
     assert_eq!(r.state().latest_signed(&app_key(3).key()).unwrap().ask.object, app_key(1));
     assert_eq!(r.bring(&app_key(3), claimed), None);
@@ -310,11 +310,11 @@ fn a_claim_replaces_a_releases_key_once_and_nothing_replaces_a_claims() {
 #[test]
 fn a_claim_that_nobody_signs_stands_in_nobodys_way() {
     let mut r = Roots::new();
-    // A lying node claims a key for an app; no signer believes it.
+    // A malicious node claims a key for an app, and no signer signs it.
     let lie = r.ask(2, &app_key(9), claim(9)).unwrap();
     let honest = r.ask(1, &app_key(1), claim(1)).unwrap();
     assert_ne!(lie, honest);
-    // The same key by another claim is another ask: signers judge that one's evidence.
+    // Another claim to the same key is a separate request, because signers verify its evidence.
     let other_guest = r.ask(0, &app_key(1), claim(2)).unwrap();
     assert_ne!(other_guest, honest);
     assert_eq!(r.state().signatures[&app_key(1).key()].open.len(), 3);
@@ -389,7 +389,7 @@ fn a_node_gets_issuing_cas_for_itself_and_few() {
     r.wait(3_600_000);
     r.signed(0, &issuing(1, 7), Basis::State);
     let old = r.ask(0, &issuing(1, 8), Basis::State).unwrap();
-    // A new ask ends one that waits; the certificate in force stays.
+    // A new request replaces a pending one; the certificate in force stays.
     r.signed(0, &issuing(1, 9), Basis::State);
     assert_eq!(r.bring(&issuing(1, 8), old), Some(RefusalCode::SignUnknown));
     // Renewed with the same key.
@@ -405,7 +405,7 @@ fn naming(node: u16, byte: u8, hosts: &[&str]) -> SignObject {
 #[test]
 fn s8_operators_set_the_hosts_of_a_seat_and_of_no_other() {
     let mut r = Roots::new();
-    // The address's host and those of the plan, one, both, and never one more.
+    // A node may name the host of its address and the hosts of the plan, but no other.
     r.signed(2, &naming(3, 1, &["127.0.0.1"]), Basis::State);
     r.signed(2, &naming(3, 2, &["127.0.0.1", "kms.example"]), Basis::State);
     for more in [&["127.0.0.1", "127.0.0.2"][..], &["127.0.0.1", "::1"], &["a.kms.example"], &["example"]] {
@@ -463,7 +463,7 @@ fn a_signature_is_of_the_root_and_of_what_was_asked() {
     assert_eq!(bring(good), None);
 }
 
-/// What operators did to an app's keys and a seat's hosts is explained to a node that takes the state from another.
+/// The snapshot checks accept the operators' changes to an app's keys and a seat's hosts.
 #[test]
 fn a_state_after_these_actions_is_taken_from_a_snapshot() {
     let mut w = World::formed(Rate::DEFAULT);
@@ -502,6 +502,6 @@ fn a_snapshot_is_checked_signature_by_signature() {
     let asked = row.open.remove(&NodeIndex(1)).unwrap();
     row.open.insert(NodeIndex(2), asked);
     assert!(signature::check_snapshot(&state, &cluster_id).is_err(), "filed under another author");
-    // The whole way: the state's bytes come back as they were.
+    // The state survives encoding and decoding.
     assert_eq!(State::from_bytes(&good.to_bytes()), Ok(good));
 }
