@@ -77,7 +77,7 @@ fn a_full_verifier_refuses_early_and_recovers() {
         }
         assert_eq!(pool.free(), 2);
         pool.verify(Arc::clone(&evidence), id).await.unwrap();
-        assert_eq!(latch.waiting.load(Ordering::SeqCst), 3, "refused evidence was never judged");
+        assert_eq!(latch.waiting.load(Ordering::SeqCst), 3, "refused evidence was never verified");
         let mut forged = client.evidence.clone();
         let middle = forged.len() / 2;
         forged[middle] ^= 1;

@@ -188,7 +188,7 @@ fn known_outputs_are_compared_and_a_liar_is_named_one_round_later() {
             let peers = InProcess::measured(w.peers(&[(5 - near, far)]), &[(near, 1), (5 - near, 5)]);
             combine.coordinator = w.nodes[0].coordinator(peers.clone(), 8);
             assert_eq!(bytes(&served(&combine).await), first);
-            assert_eq!(w.cluster.log.size(), size + 2, "the intent, behind this node's word");
+            assert_eq!(w.cluster.log.size(), size + 2, "the intent, after the batch signature");
             assert!(peers.reached(PATH_PEER_GO).contains(&Seat(near)));
         }
         // A faulty holder is asked once without and once with proofs, and is then replaced.
