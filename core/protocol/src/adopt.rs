@@ -2,8 +2,10 @@
 //!
 //! Owns: the layout. Never: judges it (`apply` does), asks the authority.
 
-use crate::codec::{DecodeError, Reader, Wire, Writer};
+use crate::codec::Writer;
+use crate::enums::enum_bytes;
 use crate::ids::{AppId, ClusterId, NodeIndex};
+use crate::wire_layout;
 
 /// Why an app is adopted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,24 +17,7 @@ pub enum AdoptBasis {
     Asked = 2,
 }
 
-impl AdoptBasis {
-    /// Both.
-    pub const ALL: [Self; 2] = [Self::Booted, Self::Asked];
-
-    /// The basis of that byte.
-    #[must_use]
-    pub fn from_byte(byte: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|basis| *basis as u8 == byte)
-    }
-
-    /// Reads it.
-    ///
-    /// # Errors
-    /// [`DecodeError::Field`].
-    pub fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Self::from_byte(r.u8("adopt_basis")?).ok_or(DecodeError::Field { field: "adopt_basis", reason: "1 booted, 2 asked" })
-    }
-}
+enum_bytes!(AdoptBasis as "adopt_basis", else "1 booted, 2 asked"; Booted, Asked);
 
 /// `"DKMS-V1-ADOPT" ‖ version(1)=1 ‖ app_id(20) ‖ basis(1) ‖ i(2) ‖ beacon_pos(8) ‖ sig(64)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,19 +44,11 @@ impl Adopt {
     }
 }
 
-impl Wire for Adopt {
-    const BYTES_MAX: usize = 160;
-    fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-ADOPT").raw(&self.app_id.0).u8(self.basis as u8).u16(self.author.0).u64(self.beacon_pos).raw(&self.sig);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-ADOPT")?;
-        Ok(Self {
-            app_id: AppId::read("app_id", r)?,
-            basis: AdoptBasis::read(r)?,
-            author: NodeIndex::read("i", r)?,
-            beacon_pos: r.u64("beacon_pos")?,
-            sig: r.array("sig")?,
-        })
-    }
+wire_layout! {
+    Adopt, label "DKMS-V1-ADOPT", max 160;
+    app_id,
+    basis,
+    author as "i",
+    beacon_pos,
+    sig,
 }

@@ -2,9 +2,8 @@
 //!
 //! Source: threshold.md §1.6, §2.2, §3; dstack's own binding from the dstack/attestation.md §3.
 
-use crate::codec::{Writer, sha256, sha512};
+use crate::codec::{Writer, keccak256, sha256, sha512};
 use crate::ids::{AppId, ClusterId, Epoch, Generation, NodeIndex, RootTag, Seat};
-use crate::sign::keccak256;
 
 /// 64 bytes that a platform signs with the measurement.
 pub type ReportData = [u8; 64];

@@ -3,9 +3,11 @@
 //! Owns: layouts and the hashes that name a ceremony. Never: verifies a proof or a signature.
 
 use crate::codec::{DecodeError, Reader, Wire, Writer, ascending, sha256};
+use crate::enums::enum_bytes;
 use crate::genesis::AllowedNode;
 use crate::ids::{ClusterId, Epoch, Generation, NodeIndex, Platform, RootTag, Seat};
 use crate::limits::{CEREMONY_BODY_BYTES_MAX, EVIDENCE_BYTES_MAX, MEASUREMENT_BYTES_MAX, NODES_MAX};
+use crate::wire_layout;
 
 /// Kind of a ceremony message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,26 +37,9 @@ pub enum MessageKind {
     EnvPub = 0x20,
 }
 
-impl MessageKind {
-    /// The kind of that byte.
-    #[must_use]
-    pub fn from_byte(byte: u8) -> Option<Self> {
-        [
-            Self::Admit,
-            Self::Join,
-            Self::Commit,
-            Self::Deal,
-            Self::Ready,
-            Self::Complain,
-            Self::Unready,
-            Self::Live,
-            Self::Erased,
-            Self::Vouch,
-            Self::EnvPub,
-        ]
-        .into_iter()
-        .find(|kind| *kind as u8 == byte)
-    }
+enum_bytes! {
+    MessageKind as "kind", else "unknown message kind";
+    Admit, Join, Commit, Deal, Ready, Complain, Unready, Live, Erased, Vouch, EnvPub,
 }
 
 /// `bd(b) = SHA-256("DKMS-V1-CBODY" ‖ b)`.
@@ -95,21 +80,13 @@ impl Message {
     }
 }
 
-impl Wire for Message {
-    const BYTES_MAX: usize = CEREMONY_BODY_BYTES_MAX + 256;
-    fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-CER").u8(self.kind as u8).u16(self.index.0).raw(&self.inst).lp4(&self.body).raw(&self.sig);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-CER")?;
-        Ok(Self {
-            kind: MessageKind::from_byte(r.u8("kind")?).ok_or(DecodeError::Field { field: "kind", reason: "unknown message kind" })?,
-            index: NodeIndex::read("i", r)?,
-            inst: r.array("inst")?,
-            body: r.lp4("body", CEREMONY_BODY_BYTES_MAX)?.to_vec(),
-            sig: r.array("sig")?,
-        })
-    }
+wire_layout! {
+    Message, label "DKMS-V1-CER", max CEREMONY_BODY_BYTES_MAX + 256;
+    kind,
+    index as "i",
+    inst,
+    body: lp4(CEREMONY_BODY_BYTES_MAX),
+    sig,
 }
 
 /// Body of an Admit: `seat(2) ‖ node_key(32) ‖ incarnation(8) ‖ platform(1) ‖ lp(measurement) ‖ beacon_pos(8) ‖ beacon(32) ‖
@@ -307,14 +284,11 @@ pub struct ReadyBody {
     pub setup: [u8; 32],
 }
 
-impl Wire for ReadyBody {
-    const BYTES_MAX: usize = 160;
-    fn write(&self, w: &mut Writer) {
-        w.raw(&self.transcript).lp(&self.vk).raw(&self.setup);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Ok(Self { transcript: r.array("transcript")?, vk: r.lp("vk", 64)?.to_vec(), setup: r.array("setup")? })
-    }
+wire_layout! {
+    ReadyBody, max 160;
+    transcript,
+    vk: lp(64),
+    setup,
 }
 
 /// Body of a Complain: the shared key with one dealer, opened, with proof.
@@ -330,14 +304,12 @@ pub struct ComplainBody {
     pub s: [u8; 32],
 }
 
-impl Wire for ComplainBody {
-    const BYTES_MAX: usize = 98;
-    fn write(&self, w: &mut Writer) {
-        w.u16(self.dealer.0).raw(&self.shared).raw(&self.c).raw(&self.s);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Ok(Self { dealer: NodeIndex::read("dealer", r)?, shared: r.array("K")?, c: r.array("c")?, s: r.array("s")? })
-    }
+wire_layout! {
+    ComplainBody, max 98;
+    dealer,
+    shared as "K",
+    c,
+    s,
 }
 
 /// What a ceremony is for.
@@ -354,17 +326,7 @@ pub enum What {
     Recovery = b'V',
 }
 
-impl What {
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        match r.u8("what")? {
-            b'D' => Ok(Self::Dkg),
-            b'R' => Ok(Self::Reshare),
-            b'B' => Ok(Self::Backup),
-            b'V' => Ok(Self::Recovery),
-            _ => Err(DecodeError::Field { field: "what", reason: "unknown ceremony" }),
-        }
-    }
-}
+enum_bytes!(What as "what", else "unknown ceremony"; Dkg, Reshare, Backup, Recovery);
 
 /// `Open`: the entry that opens an attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -477,6 +439,8 @@ pub enum StepKind {
     Reverted = 0x05,
 }
 
+enum_bytes!(StepKind as "step", else "unknown step"; Switched, Finalized, Aborted, Reverted);
+
 /// `step`: names the attempt by its `join_id`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Step {
@@ -486,24 +450,10 @@ pub struct Step {
     pub join_id: [u8; 32],
 }
 
-impl Wire for Step {
-    const BYTES_MAX: usize = 64;
-    fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-STEP").u8(self.kind as u8).raw(&self.join_id);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-STEP")?;
-        let kind = match r.u8("step")? {
-            2 => StepKind::Switched,
-            3 => StepKind::Finalized,
-            4 => StepKind::Aborted,
-            5 => StepKind::Reverted,
-            _ => {
-                return Err(DecodeError::Field { field: "step", reason: "unknown step" });
-            }
-        };
-        Ok(Self { kind, join_id: r.array("join_id")? })
-    }
+wire_layout! {
+    Step, label "DKMS-V1-STEP", max 64;
+    kind,
+    join_id,
 }
 
 /// A holder in [`inst`].

@@ -232,6 +232,24 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Reads a list length of one byte.
+    ///
+    /// # Errors
+    /// [`DecodeError::TooLong`] above `max`, [`DecodeError::Truncated`].
+    pub fn count1(&mut self, field: &'static str, max: usize) -> Result<usize, DecodeError> {
+        let got = usize::from(self.u8(field)?);
+        if got > max { Err(DecodeError::TooLong { field, max, got }) } else { Ok(got) }
+    }
+
+    /// Reads a list length of two bytes.
+    ///
+    /// # Errors
+    /// [`DecodeError::TooLong`] above `max`, [`DecodeError::Truncated`].
+    pub fn count2(&mut self, field: &'static str, max: usize) -> Result<usize, DecodeError> {
+        let got = usize::from(self.u16(field)?);
+        if got > max { Err(DecodeError::TooLong { field, max, got }) } else { Ok(got) }
+    }
+
     /// Reads `count` items; refuses a count that the remaining bytes cannot hold.
     ///
     /// # Errors
@@ -282,6 +300,11 @@ pub fn ascending<T: Ord>(field: &'static str, mut keys: impl Iterator<Item = T>)
         last = key;
     }
     Ok(())
+}
+
+/// UTF-8 text of a field.
+pub(crate) fn text(field: &'static str, bytes: &[u8]) -> Result<String, DecodeError> {
+    std::str::from_utf8(bytes).map(str::to_owned).map_err(|_| DecodeError::Field { field, reason: "not UTF-8" })
 }
 
 /// Appends fields to a byte vector.
@@ -403,4 +426,14 @@ pub fn sha512(parts: &[&[u8]]) -> [u8; 64] {
         h.update(part);
     }
     h.finalize().into()
+}
+
+/// Keccak-256 of the parts one after the other.
+pub(crate) fn keccak256(parts: &[&[u8]]) -> [u8; 32] {
+    use sha3::Digest as _;
+    let mut hasher = sha3::Keccak256::new();
+    for part in parts {
+        hasher.update(part);
+    }
+    hasher.finalize().into()
 }

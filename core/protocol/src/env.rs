@@ -4,6 +4,7 @@
 
 use crate::codec::{DecodeError, Reader, Wire, Writer, sha256};
 use crate::ids::{AppId, ClusterId, Generation, NodeIndex};
+use crate::wire_layout;
 
 /// One attempt to compute an app's env public key:
 /// `"DKMS-V1-ENVATT" ‖ version(1)=1 ‖ app_id(20) ‖ generation(4) ‖ attempt(1) ‖ by(1: 0x00 a node | 0x01 operator(32) ‖ sig(64))`.
@@ -65,23 +66,21 @@ pub struct EnvPubBody {
     pub envpub: [u8; 32],
 }
 
-impl Wire for EnvPubBody {
-    const BYTES_MAX: usize = 57;
-    fn write(&self, w: &mut Writer) {
-        w.raw(&self.app_id.0).u32(self.generation.0).u8(self.attempt).raw(&self.envpub);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let body = Self {
-            app_id: AppId::read("app_id", r)?,
-            generation: Generation::read("generation", r)?,
-            attempt: r.u8("attempt")?,
-            envpub: r.array("envpub")?,
-        };
-        if crate::release::is_low_order(body.envpub) {
+impl EnvPubBody {
+    fn check(&self) -> Result<(), DecodeError> {
+        if crate::release::is_low_order(self.envpub) {
             return Err(DecodeError::Field { field: "envpub", reason: "zero or low order" });
         }
-        Ok(body)
+        Ok(())
     }
+}
+
+wire_layout! {
+    EnvPubBody, max 57, check Self::check;
+    app_id,
+    generation,
+    attempt,
+    envpub,
 }
 
 /// The node that an attempt names: of the holders' indices ascending, element number

@@ -2,13 +2,15 @@
 //!
 //! Owns: its layout and the consistency rules that every node checks before it takes part. Never: judges collateral.
 
-use crate::codec::{DecodeError, Reader, Wire, Writer, ascending, sha256};
+use crate::codec::{DecodeError, Reader, Wire, Writer, ascending, sha256, text};
+use crate::enums::enum_bytes;
+use crate::hosts::{read_hosts, write_hosts};
 use crate::ids::{ClusterId, Generation, Platform, RootTag, Seat};
 use crate::limits::{
     ADDRESS_BYTES_MAX, CHAIN_SETTINGS_BYTES_MAX, GENESIS_BYTES_MAX, MEASUREMENT_BYTES_MAX, MEASUREMENTS_MAX, NODES_MAX, OPERATORS_MAX,
     PLATFORM_IDENTITY_BYTES_MAX,
 };
-use crate::sign::{read_hosts, write_hosts};
+use crate::wire_layout;
 
 /// Signature algorithm of the cluster root CA; permanent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,6 +22,8 @@ pub enum CaAlgorithm {
     P256 = 2,
 }
 
+enum_bytes!(CaAlgorithm as "ca_alg", else "unknown algorithm"; Ed25519, P256);
+
 /// Where policy comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
@@ -29,6 +33,8 @@ pub enum Authority {
     /// Contracts.
     OnChain = 2,
 }
+
+enum_bytes!(Authority as "governance", else "unknown authority"; OperatorQuorum, OnChain);
 
 /// A measurement whose nodes may take part.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -214,31 +220,12 @@ impl Wire for Genesis {
         r.label_v1("DKMS-V1-GENDOC")?;
         let random = r.array("random")?;
         let (n, t, f) = (r.u16("n")?, r.u16("t")?, r.u16("f")?);
-        let ca_algorithm = match r.u8("ca_alg")? {
-            1 => CaAlgorithm::Ed25519,
-            2 => CaAlgorithm::P256,
-            _ => {
-                return Err(DecodeError::Field { field: "ca_alg", reason: "unknown algorithm" });
-            }
-        };
-        let authority = match r.u8("governance")? {
-            1 => Authority::OperatorQuorum,
-            2 => Authority::OnChain,
-            _ => {
-                return Err(DecodeError::Field { field: "governance", reason: "unknown authority" });
-            }
-        };
+        let (ca_algorithm, authority) = (CaAlgorithm::read(r)?, Authority::read(r)?);
         let chain_settings = r.lp("chain_settings", CHAIN_SETTINGS_BYTES_MAX)?.to_vec();
         let (k, r_quorum, timelock_s) = (r.u8("k")?, r.u8("r")?, r.u64("timelock_s")?);
-        let count = usize::from(r.u8("operators")?);
-        if count > OPERATORS_MAX {
-            return Err(DecodeError::TooLong { field: "operators", max: OPERATORS_MAX, got: count });
-        }
+        let count = r.count1("operators", OPERATORS_MAX)?;
         let operators = r.list("operators", count, 32, |r| r.array("operator_pk"))?;
-        let count = usize::from(r.u16("allowed_nodes")?);
-        if count > MEASUREMENTS_MAX {
-            return Err(DecodeError::TooLong { field: "allowed_nodes", max: MEASUREMENTS_MAX, got: count });
-        }
+        let count = r.count2("allowed_nodes", MEASUREMENTS_MAX)?;
         let allowed_nodes = r.list("allowed_nodes", count, 3, |r| {
             Ok(AllowedNode { platform: Platform::read(r)?, measurement: r.lp("measurement", MEASUREMENT_BYTES_MAX)?.to_vec() })
         })?;
@@ -275,11 +262,6 @@ impl Wire for Genesis {
     }
 }
 
-/// UTF-8 text of a field.
-pub(crate) fn text(field: &'static str, bytes: &[u8]) -> Result<String, DecodeError> {
-    std::str::from_utf8(bytes).map(str::to_owned).map_err(|_| DecodeError::Field { field, reason: "not UTF-8" })
-}
-
 /// One node's proof that a root was born in attested nodes (threshold.md §1.6 "Genesis certificate").
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GenesisAttestation {
@@ -297,26 +279,12 @@ pub struct GenesisAttestation {
     pub evidence: Vec<u8>,
 }
 
-impl Wire for GenesisAttestation {
-    const BYTES_MAX: usize = crate::limits::EVIDENCE_BYTES_MAX + 512;
-    fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-GENCERT")
-            .u16(self.seat.0)
-            .u32(self.generation.0)
-            .u8(self.root.byte())
-            .lp(&self.public_key)
-            .raw(&self.transcript)
-            .lp4(&self.evidence);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-GENCERT")?;
-        Ok(Self {
-            seat: Seat::read("seat", r)?,
-            generation: Generation::read("generation", r)?,
-            root: RootTag::read(r)?,
-            public_key: r.lp("public_key", 64)?.to_vec(),
-            transcript: r.array("transcript")?,
-            evidence: r.lp4("evidence", crate::limits::EVIDENCE_BYTES_MAX)?.to_vec(),
-        })
-    }
+wire_layout! {
+    GenesisAttestation, label "DKMS-V1-GENCERT", max crate::limits::EVIDENCE_BYTES_MAX + 512;
+    seat,
+    generation,
+    root,
+    public_key: lp(64),
+    transcript,
+    evidence: lp4(crate::limits::EVIDENCE_BYTES_MAX),
 }

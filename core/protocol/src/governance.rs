@@ -1,11 +1,14 @@
 //! Actions, approvals and entries of the operator quorum (architecture.md §9).
 
 use crate::codec::{DecodeError, Reader, Wire, Writer, sha256};
+use crate::enums::enum_bytes;
+use crate::hosts::{read_hosts, write_hosts};
 use crate::ids::{AppId, ClusterId, Generation, NodeIndex, Platform, Seat, UnixMillis};
+use crate::layout::impl_field;
 use crate::limits::{
     ACTION_BYTES_MAX, APPROVALS_MAX, HOST_BYTES_MAX, ISSUING_HOSTS_MAX, MEASUREMENT_BYTES_MAX, NODES_MAX, POLICY_BYTES_MAX,
 };
-use crate::sign::{read_hosts, write_hosts};
+use crate::wire_layout;
 
 /// What an action does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,29 +42,13 @@ pub enum ActionKind {
     SetSeatHosts = 0x0d,
 }
 
-impl ActionKind {
-    /// The kind of that byte.
-    #[must_use]
-    pub fn from_byte(byte: u8) -> Option<Self> {
-        [
-            Self::SetAppPolicy,
-            Self::Revoke,
-            Self::Unrevoke,
-            Self::SetOperators,
-            Self::GrantSeat,
-            Self::SetSettings,
-            Self::AllowNodeMeasurement,
-            Self::NewGeneration,
-            Self::DestroyGeneration,
-            Self::Resume,
-            Self::SetDelegation,
-            Self::ForgetAppKeys,
-            Self::SetSeatHosts,
-        ]
-        .into_iter()
-        .find(|kind| *kind as u8 == byte)
-    }
+enum_bytes! {
+    ActionKind as "kind", else "unknown action";
+    SetAppPolicy, Revoke, Unrevoke, SetOperators, GrantSeat, SetSettings, AllowNodeMeasurement, NewGeneration, DestroyGeneration,
+    Resume, SetDelegation, ForgetAppKeys, SetSeatHosts,
+}
 
+impl ActionKind {
     /// Whether the action waits for the timelock.
     #[must_use]
     pub fn has_timelock(self) -> bool {
@@ -174,6 +161,8 @@ impl Object {
     }
 }
 
+impl_field!(Object);
+
 /// `Action`: what operators sign.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Action {
@@ -198,45 +187,38 @@ impl Action {
     pub fn id(&self) -> [u8; 16] {
         *sha256(&[&self.encode()]).first_chunk().expect("a digest has 32 bytes")
     }
+
+    fn check(&self) -> Result<(), DecodeError> {
+        let fits = match self.kind {
+            ActionKind::SetAppPolicy => matches!(self.object, Object::App(_)),
+            ActionKind::Revoke | ActionKind::Unrevoke => {
+                !matches!(self.object, Object::Operators | Object::Settings) && self.body.is_empty()
+            }
+            ActionKind::SetOperators => matches!(self.object, Object::Operators),
+            ActionKind::GrantSeat => matches!(self.object, Object::Seat(_)),
+            ActionKind::SetSettings | ActionKind::Resume => {
+                matches!(self.object, Object::Settings)
+            }
+            ActionKind::AllowNodeMeasurement => matches!(self.object, Object::Measurement(_)),
+            ActionKind::NewGeneration | ActionKind::DestroyGeneration => {
+                matches!(self.object, Object::Generation(_))
+            }
+            ActionKind::SetDelegation => matches!(self.object, Object::Delegation),
+            ActionKind::ForgetAppKeys => matches!(self.object, Object::App(_)) && self.body.is_empty(),
+            ActionKind::SetSeatHosts => matches!(self.object, Object::Seat(_)),
+        };
+        if fits { Ok(()) } else { Err(DecodeError::Field { field: "object", reason: "does not fit the action" }) }
+    }
 }
 
-impl Wire for Action {
-    const BYTES_MAX: usize = ACTION_BYTES_MAX;
-    fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-GOV").raw(&self.cluster_id.0).u8(self.kind as u8);
-        self.object.write(w);
-        w.u64(self.base_version).lp(&self.body).u64(self.not_after.0);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-GOV")?;
-        let action = Self {
-            cluster_id: ClusterId::read("cluster_id", r)?,
-            kind: ActionKind::from_byte(r.u8("kind")?).ok_or(DecodeError::Field { field: "kind", reason: "unknown action" })?,
-            object: Object::read(r)?,
-            base_version: r.u64("base_version")?,
-            body: r.lp("body", POLICY_BYTES_MAX)?.to_vec(),
-            not_after: UnixMillis::read("not_after", r)?,
-        };
-        let fits = match action.kind {
-            ActionKind::SetAppPolicy => matches!(action.object, Object::App(_)),
-            ActionKind::Revoke | ActionKind::Unrevoke => {
-                !matches!(action.object, Object::Operators | Object::Settings) && action.body.is_empty()
-            }
-            ActionKind::SetOperators => matches!(action.object, Object::Operators),
-            ActionKind::GrantSeat => matches!(action.object, Object::Seat(_)),
-            ActionKind::SetSettings | ActionKind::Resume => {
-                matches!(action.object, Object::Settings)
-            }
-            ActionKind::AllowNodeMeasurement => matches!(action.object, Object::Measurement(_)),
-            ActionKind::NewGeneration | ActionKind::DestroyGeneration => {
-                matches!(action.object, Object::Generation(_))
-            }
-            ActionKind::SetDelegation => matches!(action.object, Object::Delegation),
-            ActionKind::ForgetAppKeys => matches!(action.object, Object::App(_)) && action.body.is_empty(),
-            ActionKind::SetSeatHosts => matches!(action.object, Object::Seat(_)),
-        };
-        if fits { Ok(action) } else { Err(DecodeError::Field { field: "object", reason: "does not fit the action" }) }
-    }
+wire_layout! {
+    Action, label "DKMS-V1-GOV", max ACTION_BYTES_MAX, check Self::check;
+    cluster_id,
+    kind,
+    object,
+    base_version,
+    body: lp(POLICY_BYTES_MAX),
+    not_after,
 }
 
 /// `approval = operator_pk(32) ‖ Sign(operator, Action)(64)`.
@@ -303,10 +285,7 @@ fn write_approvals(w: &mut Writer, approvals: &[Approval]) {
 }
 
 fn read_approvals(r: &mut Reader<'_>) -> Result<Vec<Approval>, DecodeError> {
-    let count = usize::from(r.u8("approvals")?);
-    if count > APPROVALS_MAX {
-        return Err(DecodeError::TooLong { field: "approvals", max: APPROVALS_MAX, got: count });
-    }
+    let count = r.count1("approvals", APPROVALS_MAX)?;
     r.list("approvals", count, 96, |r| Ok(Approval { operator: r.array("operator")?, sig: r.array("sig")? }))
 }
 
@@ -337,10 +316,7 @@ impl Wire for Entry {
             3 => Ok(Self::Activate {
                 action_id: r.array("action_id")?,
                 monos: {
-                    let count = usize::from(r.u16("monos")?);
-                    if count > NODES_MAX {
-                        return Err(DecodeError::TooLong { field: "monos", max: NODES_MAX, got: count });
-                    }
+                    let count = r.count2("monos", NODES_MAX)?;
                     r.list("monos", count, 74, |r| {
                         Ok(Mono { index: NodeIndex::read("i", r)?, elapsed_ms: r.u64("elapsed_ms")?, sig: r.array("sig")? })
                     })?

@@ -1,7 +1,8 @@
 //! First bytes of each side of a node connection (architecture.md §2).
 
-use crate::codec::{DecodeError, Reader, Wire, Writer};
+use crate::codec::Writer;
 use crate::ids::{ClusterId, Seat};
+use crate::wire_layout;
 
 /// Exporter label under which the connecting node signs.
 pub const EXPORTER_LABEL_CLIENT: &str = "EXPORTER-DKMS-V1-C";
@@ -31,18 +32,10 @@ pub fn signed_bytes(cluster_id: &ClusterId, seat: Seat, exporter: &[u8; 32]) -> 
     w.into_bytes()
 }
 
-impl Wire for Hello {
-    const BYTES_MAX: usize = HELLO_BYTES;
-    fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-HELLO").raw(&self.cluster_id.0).u16(self.seat.0).raw(&self.node_key).raw(&self.sig);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-HELLO")?;
-        Ok(Self {
-            cluster_id: ClusterId::read("cluster_id", r)?,
-            seat: Seat::read("seat", r)?,
-            node_key: r.array("node_key")?,
-            sig: r.array("sig")?,
-        })
-    }
+wire_layout! {
+    Hello, label "DKMS-V1-HELLO", max HELLO_BYTES;
+    cluster_id,
+    seat,
+    node_key,
+    sig,
 }

@@ -3,6 +3,9 @@
 //! Source: threshold.md §0.
 
 use crate::codec::{DecodeError, Reader, Writer};
+use crate::enum_names;
+use crate::enums::enum_bytes;
+use crate::layout::Field;
 
 macro_rules! id_number {
     ($(#[$doc:meta])* $name:ident($int:ty), $read:ident) => {
@@ -21,6 +24,15 @@ macro_rules! id_number {
             /// [`DecodeError::Truncated`].
             pub fn read(field: &'static str, r: &mut Reader<'_>) -> Result<Self, DecodeError> {
                 r.$read(field).map(Self)
+            }
+        }
+
+        impl Field for $name {
+            fn write_field(&self, w: &mut Writer) {
+                self.0.write_field(w);
+            }
+            fn read_field(field: &'static str, r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+                Self::read(field, r)
             }
         }
 
@@ -53,6 +65,15 @@ macro_rules! id_bytes {
                 let mut out = [0u8; $len];
                 hex::decode_to_slice(digits, &mut out).ok()?;
                 Some(Self(out))
+            }
+        }
+
+        impl Field for $name {
+            fn write_field(&self, w: &mut Writer) {
+                self.0.write_field(w);
+            }
+            fn read_field(field: &'static str, r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+                Self::read(field, r)
             }
         }
 
@@ -131,29 +152,18 @@ pub enum Platform {
     AzureTdx = 6,
 }
 
+enum_names! {
+    Platform:
+    Tdx => "tdx",
+    GcpTdx => "gcp-tdx",
+    Nitro => "nitro",
+    NitroTpm => "nitro-tpm",
+    SevSnp => "sev-snp",
+    AzureTdx => "azure-tdx",
+}
+enum_bytes!(Platform as "platform", else "unknown platform");
+
 impl Platform {
-    /// All platforms, in the order of their bytes.
-    pub const ALL: [Self; 6] = [Self::Tdx, Self::GcpTdx, Self::Nitro, Self::NitroTpm, Self::SevSnp, Self::AzureTdx];
-
-    /// The byte that names the platform.
-    #[must_use]
-    pub fn byte(self) -> u8 {
-        self as u8
-    }
-
-    /// Short stable name.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Tdx => "tdx",
-            Self::GcpTdx => "gcp-tdx",
-            Self::Nitro => "nitro",
-            Self::NitroTpm => "nitro-tpm",
-            Self::SevSnp => "sev-snp",
-            Self::AzureTdx => "azure-tdx",
-        }
-    }
-
     /// dstack's own name (dstack/kms-api.md §9.2); `None` where it has none.
     #[must_use]
     pub fn tee_variant(self) -> Option<&'static str> {
@@ -165,26 +175,6 @@ impl Platform {
             Self::SevSnp => Some("dstack-amd-sev-snp"),
             Self::AzureTdx => None,
         }
-    }
-
-    /// The platform of that byte.
-    #[must_use]
-    pub fn from_byte(byte: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|p| p.byte() == byte)
-    }
-
-    /// The platform of that name.
-    #[must_use]
-    pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|p| p.name() == name)
-    }
-
-    /// Reads the byte.
-    ///
-    /// # Errors
-    /// [`DecodeError::Field`] on an unknown platform.
-    pub fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Self::from_byte(r.u8("platform")?).ok_or(DecodeError::Field { field: "platform", reason: "unknown platform" })
     }
 
     /// Length of `platform_identity` in bytes: PPID, PCR4, chip id or EK digest.
@@ -243,46 +233,18 @@ pub enum TcbStatus {
     Revoked = 7,
 }
 
-impl TcbStatus {
-    /// All, in the order of their bytes.
-    pub const ALL: [Self; 8] = [
-        Self::None,
-        Self::UpToDate,
-        Self::SwHardeningNeeded,
-        Self::ConfigurationNeeded,
-        Self::ConfigurationAndSwHardeningNeeded,
-        Self::OutOfDate,
-        Self::OutOfDateConfigurationNeeded,
-        Self::Revoked,
-    ];
-
-    /// Intel's text, empty where the platform has none.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::None => "",
-            Self::UpToDate => "UpToDate",
-            Self::SwHardeningNeeded => "SWHardeningNeeded",
-            Self::ConfigurationNeeded => "ConfigurationNeeded",
-            Self::ConfigurationAndSwHardeningNeeded => "ConfigurationAndSWHardeningNeeded",
-            Self::OutOfDate => "OutOfDate",
-            Self::OutOfDateConfigurationNeeded => "OutOfDateConfigurationNeeded",
-            Self::Revoked => "Revoked",
-        }
-    }
-
-    /// The status of that text.
-    #[must_use]
-    pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|s| s.name() == name)
-    }
-
-    /// The status of that byte.
-    #[must_use]
-    pub fn from_byte(byte: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|s| *s as u8 == byte)
-    }
+enum_names! {
+    TcbStatus:
+    None => "",
+    UpToDate => "UpToDate",
+    SwHardeningNeeded => "SWHardeningNeeded",
+    ConfigurationNeeded => "ConfigurationNeeded",
+    ConfigurationAndSwHardeningNeeded => "ConfigurationAndSWHardeningNeeded",
+    OutOfDate => "OutOfDate",
+    OutOfDateConfigurationNeeded => "OutOfDateConfigurationNeeded",
+    Revoked => "Revoked",
 }
+enum_bytes!(TcbStatus as "tcb_status", else "unknown status");
 
 /// Which root secret (threshold.md §0 "Roots").
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -296,36 +258,10 @@ pub enum RootTag {
     Id = 3,
 }
 
-impl RootTag {
-    /// Every root, ascending.
-    pub const ALL: [Self; 3] = [Self::Prf, Self::Ca, Self::Id];
-
-    /// Name in status, logs and documents.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Prf => "prf",
-            Self::Ca => "ca",
-            Self::Id => "id",
-        }
-    }
-
-    /// The byte that names the root.
-    #[must_use]
-    pub fn byte(self) -> u8 {
-        self as u8
-    }
-
-    /// Reads the byte.
-    ///
-    /// # Errors
-    /// [`DecodeError::Field`] on an unknown root.
-    pub fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        match r.u8("root_tag")? {
-            1 => Ok(Self::Prf),
-            2 => Ok(Self::Ca),
-            3 => Ok(Self::Id),
-            _ => Err(DecodeError::Field { field: "root_tag", reason: "unknown root" }),
-        }
-    }
+enum_names! {
+    RootTag:
+    Prf => "prf",
+    Ca => "ca",
+    Id => "id",
 }
+enum_bytes!(RootTag as "root_tag", else "unknown root");

@@ -7,16 +7,20 @@
 
 pub mod adopt;
 pub mod binding;
+pub mod bounded;
 pub mod ceremony;
 pub mod codec;
 pub mod collateral;
 pub mod command;
 pub mod coordinated;
+mod enums;
 pub mod env;
 pub mod genesis;
 pub mod governance;
 pub mod hello;
+mod hosts;
 pub mod ids;
+pub mod layout;
 pub mod limits;
 pub mod log;
 pub mod policy;

@@ -1,8 +1,12 @@
 //! Records, heads, certificates, clock readings and beacons of the one log (threshold.md §2.6).
 
 use crate::codec::{DecodeError, Reader, Wire, Writer, ascending, sha256};
+use crate::enum_names;
+use crate::enums::enum_bytes;
 use crate::ids::{ClusterId, Epoch, NodeIndex, UnixMillis};
+use crate::layout::impl_field;
 use crate::limits::NODES_MAX;
+use crate::wire_layout;
 
 /// What a leaf records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,50 +40,23 @@ pub enum RecordKind {
     Coordinator = 13,
 }
 
-impl RecordKind {
-    /// All kinds.
-    pub const ALL: [Self; 13] = [
-        Self::Genesis,
-        Self::Beacon,
-        Self::Intent,
-        Self::Admission,
-        Self::Ceremony,
-        Self::Governance,
-        Self::Collateral,
-        Self::Env,
-        Self::Signature,
-        Self::ChainView,
-        Self::Checkpoint,
-        Self::Adoption,
-        Self::Coordinator,
-    ];
-
-    /// Stable name.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Genesis => "genesis",
-            Self::Beacon => "beacon",
-            Self::Intent => "intent",
-            Self::Admission => "admission",
-            Self::Ceremony => "ceremony",
-            Self::Governance => "governance",
-            Self::Collateral => "collateral",
-            Self::Env => "env",
-            Self::Signature => "signature",
-            Self::ChainView => "chain-view",
-            Self::Checkpoint => "checkpoint",
-            Self::Adoption => "adoption",
-            Self::Coordinator => "coordinator",
-        }
-    }
-
-    /// The kind of that byte.
-    #[must_use]
-    pub fn from_byte(byte: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|k| *k as u8 == byte)
-    }
+enum_names! {
+    RecordKind:
+    Genesis => "genesis",
+    Beacon => "beacon",
+    Intent => "intent",
+    Admission => "admission",
+    Ceremony => "ceremony",
+    Governance => "governance",
+    Collateral => "collateral",
+    Env => "env",
+    Signature => "signature",
+    ChainView => "chain-view",
+    Checkpoint => "checkpoint",
+    Adoption => "adoption",
+    Coordinator => "coordinator",
 }
+enum_bytes!(RecordKind as "kind", else "reserved record kind");
 
 /// One leaf's record, 71 bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,28 +92,14 @@ impl Record {
     }
 }
 
-impl Wire for Record {
-    const BYTES_MAX: usize = RECORD_BYTES;
-    fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-REC")
-            .u64(self.pos)
-            .u64(self.log_time.0)
-            .u64(self.epoch.0)
-            .u8(self.kind as u8)
-            .u16(self.outcome)
-            .raw(&self.body_hash);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-REC")?;
-        Ok(Self {
-            pos: r.u64("pos")?,
-            log_time: UnixMillis::read("log_time", r)?,
-            epoch: Epoch::read("epoch", r)?,
-            kind: RecordKind::from_byte(r.u8("kind")?).ok_or(DecodeError::Field { field: "kind", reason: "reserved record kind" })?,
-            outcome: r.u16("outcome")?,
-            body_hash: r.array("body_hash")?,
-        })
-    }
+wire_layout! {
+    Record, label "DKMS-V1-REC", max RECORD_BYTES;
+    pos,
+    log_time,
+    epoch,
+    kind,
+    outcome,
+    body_hash,
 }
 
 /// `HEAD`: size and root of the log, signed after applying.
@@ -163,19 +126,14 @@ impl Head {
     }
 }
 
-impl Wire for Head {
-    const BYTES_MAX: usize = 80;
-    fn write(&self, w: &mut Writer) {
-        w.u64(self.members_version).u64(self.size).raw(&self.log_root).raw(&self.state_root);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Ok(Self {
-            members_version: r.u64("members_version")?,
-            size: r.u64("size")?,
-            log_root: r.array("log_root")?,
-            state_root: r.array("state_root")?,
-        })
-    }
+impl_field!(Head);
+
+wire_layout! {
+    Head, max 80;
+    members_version,
+    size,
+    log_root,
+    state_root,
 }
 
 /// One node's signature on a head, as pushed to all nodes.
@@ -189,15 +147,11 @@ pub struct SignedTreeHead {
     pub sig: [u8; 64],
 }
 
-impl Wire for SignedTreeHead {
-    const BYTES_MAX: usize = 160;
-    fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-SHEAD").value(&self.head).u16(self.index.0).raw(&self.sig);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-SHEAD")?;
-        Ok(Self { head: Head::read(r)?, index: NodeIndex::read("i", r)?, sig: r.array("sig")? })
-    }
+wire_layout! {
+    SignedTreeHead, label "DKMS-V1-SHEAD", max 160;
+    head,
+    index as "i",
+    sig,
 }
 
 /// `CosignedTreeHead`: a head with signatures, ascending by index.

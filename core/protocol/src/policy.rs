@@ -2,7 +2,7 @@
 //!
 //! Owns: the layout and its consistency rules. Never: judges an identity (crate `policy`).
 
-use crate::codec::{DecodeError, Reader, Wire, Writer, ascending};
+use crate::codec::{DecodeError, Reader, Wire, Writer, ascending, text};
 use crate::ids::{Platform, TcbStatus};
 use crate::limits::{
     ADVISORY_BYTES_MAX, PATH_BYTES_MAX, POLICY_ADVISORIES_MAX, POLICY_BYTES_MAX, POLICY_HASHES_MAX, POLICY_PATHS_MAX, SESSION_MS_MAX,
@@ -135,22 +135,15 @@ impl TcbRules {
 
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let (grace_s, min_evaluation) = (r.u32("tcb_grace_s")?, r.u32("min_evaluation")?);
-        let count = usize::from(r.u8("refused_advisories")?);
-        if count > POLICY_ADVISORIES_MAX {
-            return Err(DecodeError::TooLong { field: "refused_advisories", max: POLICY_ADVISORIES_MAX, got: count });
-        }
-        let refused_advisories =
-            r.list("refused_advisories", count, 3, |r| crate::genesis::text("advisory", r.lp("advisory", ADVISORY_BYTES_MAX)?))?;
+        let count = r.count1("refused_advisories", POLICY_ADVISORIES_MAX)?;
+        let refused_advisories = r.list("refused_advisories", count, 3, |r| text("advisory", r.lp("advisory", ADVISORY_BYTES_MAX)?))?;
         ascending("refused_advisories", refused_advisories.iter())?;
         Ok(Self { grace_s, min_evaluation, refused_advisories, accept_vlek: r.flag("accept_vlek")? })
     }
 }
 
 fn hashes(field: &'static str, r: &mut Reader<'_>) -> Result<Vec<[u8; 32]>, DecodeError> {
-    let count = usize::from(r.u16(field)?);
-    if count > POLICY_HASHES_MAX {
-        return Err(DecodeError::TooLong { field, max: POLICY_HASHES_MAX, got: count });
-    }
+    let count = r.count2(field, POLICY_HASHES_MAX)?;
     let list = r.list(field, count, 32, |r| r.array(field))?;
     ascending(field, list.iter())?;
     Ok(list)
@@ -165,9 +158,7 @@ fn write_classes(classes: &[KeyClass], w: &mut Writer) {
 
 fn read_classes(field: &'static str, r: &mut Reader<'_>) -> Result<Vec<KeyClass>, DecodeError> {
     let count = usize::from(r.u8(field)?);
-    let classes = r.list(field, count, 1, |r| {
-        KeyClass::from_byte(r.u8("class")?).ok_or(DecodeError::Field { field: "class", reason: "reserved key class" })
-    })?;
+    let classes = r.list(field, count, 1, KeyClass::read)?;
     ascending(field, classes.iter())?;
     Ok(classes)
 }
@@ -280,7 +271,7 @@ impl Wire for AppPolicy {
             version @ 1..=4 => version,
             got => return Err(DecodeError::Version { format: "DKMS-V1-APPPOL", got }),
         };
-        let name = crate::genesis::text("name", r.lp("name", 64)?)?;
+        let name = text("name", r.lp("name", 64)?)?;
         let count = usize::from(r.u8("platforms")?);
         let platforms = r.list("platforms", count, 1, Platform::read)?;
         ascending("platforms", platforms.iter())?;
@@ -288,18 +279,13 @@ impl Wire for AppPolicy {
         let any_os_image = r.flag("any_os_image")?;
         let os_images = hashes("os_images", r)?;
         let count = usize::from(r.u8("tcb_allowed")?);
-        let tcb_allowed = r.list("tcb_allowed", count, 1, |r| {
-            TcbStatus::from_byte(r.u8("tcb_status")?).ok_or(DecodeError::Field { field: "tcb_status", reason: "unknown status" })
-        })?;
+        let tcb_allowed = r.list("tcb_allowed", count, 1, TcbStatus::read)?;
         ascending("tcb_allowed", tcb_allowed.iter())?;
         let classes = read_classes("classes", r)?;
-        let count = usize::from(r.u8("paths")?);
-        if count > POLICY_PATHS_MAX {
-            return Err(DecodeError::TooLong { field: "paths", max: POLICY_PATHS_MAX, got: count });
-        }
+        let count = r.count1("paths", POLICY_PATHS_MAX)?;
         let paths = r.list("paths", count, 3, |r| {
             let prefix = r.flag("match")?;
-            let path = crate::genesis::text("path", r.lp("path", PATH_BYTES_MAX)?)?;
+            let path = text("path", r.lp("path", PATH_BYTES_MAX)?)?;
             Ok(if prefix { PathRule::Prefix(path) } else { PathRule::Exact(path) })
         })?;
         ascending("paths", paths.iter())?;

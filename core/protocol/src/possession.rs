@@ -7,6 +7,7 @@
 use std::fmt;
 
 use crate::codec::{DecodeError, Reader, Writer};
+use crate::layout::Field;
 use crate::limits::EVIDENCE_BYTES_MAX;
 
 /// Longest message that a guest signed: all of a TLS 1.2 handshake, or a certificate request, each with the evidence inside.
@@ -66,29 +67,29 @@ pub struct Possession {
     pub response: [u8; 32],
 }
 
-/// Appends one, or that there is none.
-pub(crate) fn write(possession: Option<&Possession>, w: &mut Writer) {
-    match possession {
-        None => w.u8(0),
-        Some(Possession { occasion, scheme, message, r, commitment, response }) => {
-            w.u8(*occasion as u8).u16(*scheme).lp4(message).raw(r).raw(commitment).raw(response)
-        }
-    };
-}
-
-/// Reads what [`write`] wrote.
-pub(crate) fn read(r: &mut Reader<'_>) -> Result<Option<Possession>, DecodeError> {
-    let byte = r.u8("occasion")?;
-    if byte == 0 {
-        return Ok(None);
+impl Field for Option<Possession> {
+    fn write_field(&self, w: &mut Writer) {
+        match self {
+            None => w.u8(0),
+            Some(Possession { occasion, scheme, message, r, commitment, response }) => {
+                w.u8(*occasion as u8).u16(*scheme).lp4(message).raw(r).raw(commitment).raw(response)
+            }
+        };
     }
-    let occasion = Occasion::ALL.into_iter().find(|occasion| *occasion as u8 == byte);
-    Ok(Some(Possession {
-        occasion: occasion.ok_or(DecodeError::Field { field: "occasion", reason: "unknown" })?,
-        scheme: r.u16("scheme")?,
-        message: r.lp4("message", POSSESSION_BYTES_MAX)?.to_vec(),
-        r: r.array("r")?,
-        commitment: r.array("commitment")?,
-        response: r.array("response")?,
-    }))
+
+    fn read_field(_: &'static str, r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let byte = r.u8("occasion")?;
+        if byte == 0 {
+            return Ok(None);
+        }
+        let occasion = Occasion::ALL.into_iter().find(|occasion| *occasion as u8 == byte);
+        Ok(Some(Possession {
+            occasion: occasion.ok_or(DecodeError::Field { field: "occasion", reason: "unknown" })?,
+            scheme: r.u16("scheme")?,
+            message: r.lp4("message", POSSESSION_BYTES_MAX)?.to_vec(),
+            r: r.array("r")?,
+            commitment: r.array("commitment")?,
+            response: r.array("response")?,
+        }))
+    }
 }

@@ -46,10 +46,7 @@ impl Wire for Receipt {
             size: r.u64("size")?,
             log_root: r.array("log_root")?,
             path: {
-                let count = usize::from(r.u8("path")?);
-                if count > PROOF_HASHES_MAX {
-                    return Err(DecodeError::TooLong { field: "path", max: PROOF_HASHES_MAX, got: count });
-                }
+                let count = r.count1("path", PROOF_HASHES_MAX)?;
                 r.list("path", count, 32, |r| r.array("hash"))?
             },
         })

@@ -3,8 +3,10 @@
 //! Owns: the code table (number, text, rule, fix) and [`Refusal`]. Never: free text as the only reason.
 //! Numbers appear in log records (threshold.md §2.6 `outcome`) and never change meaning.
 
-use crate::codec::{DecodeError, Reader, Wire, Writer};
+use crate::codec::{DecodeError, Reader, Writer};
+use crate::layout::Field;
 use crate::printable::line;
+use crate::wire_layout;
 
 /// Longest `expected` or `got` text kept, bytes.
 pub const DETAIL_BYTES_MAX: usize = 512;
@@ -211,6 +213,15 @@ impl RefusalCode {
     }
 }
 
+impl Field for RefusalCode {
+    fn write_field(&self, w: &mut Writer) {
+        w.u16(self.number());
+    }
+    fn read_field(field: &'static str, r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Self::from_number(r.u16(field)?).ok_or(DecodeError::Field { field, reason: "unknown refusal code" })
+    }
+}
+
 impl std::fmt::Display for RefusalCode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.text())
@@ -268,25 +279,18 @@ impl From<DecodeError> for Refusal {
     }
 }
 
-impl Wire for Refusal {
-    const BYTES_MAX: usize = 2 * DETAIL_BYTES_MAX + 64;
-    fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-REFUSAL").u16(self.code.number()).lp(self.expected.as_bytes()).lp(self.got.as_bytes()).u32(self.retry_after_ms);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-REFUSAL")?;
-        Ok(Self {
-            code: RefusalCode::from_number(r.u16("code")?).ok_or(DecodeError::Field { field: "code", reason: "unknown refusal code" })?,
-            expected: crate::genesis::text("expected", r.lp("expected", DETAIL_BYTES_MAX)?)?,
-            got: crate::genesis::text("got", r.lp("got", DETAIL_BYTES_MAX)?)?,
-            retry_after_ms: r.u32("retry_after_ms")?,
-        })
-    }
+wire_layout! {
+    Refusal, label "DKMS-V1-REFUSAL", max 2 * DETAIL_BYTES_MAX + 64;
+    code,
+    expected: lp(DETAIL_BYTES_MAX),
+    got: lp(DETAIL_BYTES_MAX),
+    retry_after_ms,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::codec::Wire as _;
 
     #[test]
     fn every_code_is_found_by_number_and_text_and_explains_itself() {

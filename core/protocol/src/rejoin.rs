@@ -2,8 +2,9 @@
 //!
 //! Owns: its layout. Never: asks a node to drop a share. Source: architecture.md §2 "Leaders and forks".
 
-use crate::codec::{DecodeError, Reader, Wire, Writer, sha256};
+use crate::codec::{Writer, sha256};
 use crate::ids::{ClusterId, Seat};
+use crate::wire_layout;
 
 /// `seat(2) ‖ fork_hash(32) ‖ operator(32) ‖ sig(64)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,12 +35,10 @@ impl Rejoin {
     }
 }
 
-impl Wire for Rejoin {
-    const BYTES_MAX: usize = 130;
-    fn write(&self, w: &mut Writer) {
-        w.u16(self.seat.0).raw(&self.fork_hash).raw(&self.operator).raw(&self.sig);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Ok(Self { seat: Seat::read("seat", r)?, fork_hash: r.array("fork_hash")?, operator: r.array("operator")?, sig: r.array("sig")? })
-    }
+wire_layout! {
+    Rejoin, max 130;
+    seat,
+    fork_hash,
+    operator,
+    sig,
 }

@@ -3,9 +3,12 @@
 use zeroize::Zeroizing;
 
 use crate::codec::{DecodeError, Reader, Wire, Writer, sha256};
+use crate::enum_names;
+use crate::enums::enum_bytes;
 use crate::ids::{AppId, ClusterId, Epoch, Generation, NodeIndex};
 use crate::limits::{EVIDENCE_BYTES_MAX, KEY_REQUESTS_MAX, PATH_BYTES_MAX, RELEASE_REQUEST_BYTES_MAX, SPKI_BYTES_MAX};
-use crate::possession::{self, POSSESSION_BYTES_MAX, Possession};
+use crate::possession::{POSSESSION_BYTES_MAX, Possession};
+use crate::wire_layout;
 
 /// Kind of key (threshold.md §1.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -23,44 +26,15 @@ pub enum KeyClass {
     P256 = 5,
 }
 
-impl KeyClass {
-    /// All classes.
-    pub const ALL: [Self; 5] = [Self::Disk, Self::Env, Self::K256, Self::Custom, Self::P256];
-
-    /// The byte that names the class.
-    #[must_use]
-    pub fn byte(self) -> u8 {
-        self as u8
-    }
-
-    /// Stable name.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Disk => "disk",
-            Self::Env => "env",
-            Self::K256 => "k256",
-            Self::Custom => "custom",
-            Self::P256 => "p256",
-        }
-    }
-
-    /// The class of that byte.
-    #[must_use]
-    pub fn from_byte(byte: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|c| c.byte() == byte)
-    }
-
-    /// The class of that name.
-    #[must_use]
-    pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|c| c.name() == name)
-    }
-
-    pub(crate) fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Self::from_byte(r.u8("class")?).ok_or(DecodeError::Field { field: "class", reason: "reserved key class" })
-    }
+enum_names! {
+    KeyClass:
+    Disk => "disk",
+    Env => "env",
+    K256 => "k256",
+    Custom => "custom",
+    P256 => "p256",
 }
+enum_bytes!(KeyClass as "class", else "reserved key class");
 
 /// One wanted key: class and context. The app is that of the request.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -114,26 +88,13 @@ pub enum Mode {
     Env = 0x45,
 }
 
-impl Mode {
-    /// Name in reports.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Client => "client",
-            Self::Legacy => "legacy",
-            Self::Env => "env",
-        }
-    }
-
-    pub(crate) fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        match r.u8("mode")? {
-            0x43 => Ok(Self::Client),
-            0x4c => Ok(Self::Legacy),
-            0x45 => Ok(Self::Env),
-            _ => Err(DecodeError::Field { field: "mode", reason: "unknown mode" }),
-        }
-    }
+enum_names! {
+    Mode:
+    Client => "client",
+    Legacy => "legacy",
+    Env => "env",
 }
+enum_bytes!(Mode as "mode", else "unknown mode");
 
 /// Whether an X25519 key has low order (RFC 7748 §6.1): every shared secret with it is zero, so what is sealed to it is sealed to nobody.
 pub(crate) fn is_low_order(mut u: [u8; 32]) -> bool {
@@ -362,25 +323,14 @@ pub struct Ask {
     pub possession: Option<Possession>,
 }
 
-impl Wire for Ask {
-    const BYTES_MAX: usize = EVIDENCE_BYTES_MAX + POSSESSION_BYTES_MAX + RELEASE_REQUEST_BYTES_MAX + SPKI_BYTES_MAX + 2048;
-
-    fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-ASK").lp(&self.request.encode()).raw(&self.sig).u64(self.session_pos).lp(&self.spki).lp4(&self.evidence);
-        possession::write(self.possession.as_ref(), w);
-    }
-
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-ASK")?;
-        Ok(Self {
-            request: ReleaseRequest::decode(r.lp("request", RELEASE_REQUEST_BYTES_MAX)?)?,
-            sig: r.array("sig")?,
-            session_pos: r.u64("session_pos")?,
-            spki: r.lp("spki", SPKI_BYTES_MAX)?.to_vec(),
-            evidence: r.lp4("evidence", EVIDENCE_BYTES_MAX)?.to_vec(),
-            possession: possession::read(r)?,
-        })
-    }
+wire_layout! {
+    Ask, label "DKMS-V1-ASK", max EVIDENCE_BYTES_MAX + POSSESSION_BYTES_MAX + RELEASE_REQUEST_BYTES_MAX + SPKI_BYTES_MAX + 2048;
+    request: lp(RELEASE_REQUEST_BYTES_MAX),
+    sig,
+    session_pos,
+    spki: lp(SPKI_BYTES_MAX),
+    evidence: lp4(EVIDENCE_BYTES_MAX),
+    possession,
 }
 
 /// `go`: the intent is committed at `pos`; answer now.
@@ -392,15 +342,10 @@ pub struct Go {
     pub pos: u64,
 }
 
-impl Wire for Go {
-    const BYTES_MAX: usize = 64;
-    fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-GO").raw(&self.intent_id).u64(self.pos);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-GO")?;
-        Ok(Self { intent_id: r.array("intent_id")?, pos: r.u64("pos")? })
-    }
+wire_layout! {
+    Go, label "DKMS-V1-GO", max 64;
+    intent_id,
+    pos,
 }
 
 /// `pt`: a holder's partial evaluations before sealing. Elements are canonical encodings, checked by `threshold`.
@@ -493,20 +438,12 @@ pub struct Out {
 /// Largest ciphertext of an [`Out`]: a partial and the AEAD tag.
 pub const OUT_CT_BYTES_MAX: usize = PartialPlain::BYTES_MAX + 16;
 
-impl Wire for Out {
-    const BYTES_MAX: usize = OUT_CT_BYTES_MAX + 128;
-    fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-OUT").u16(self.index.0).u64(self.epoch.0).raw(&self.kem).lp(&self.ct);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-OUT")?;
-        Ok(Self {
-            index: NodeIndex::read("i", r)?,
-            epoch: Epoch::read("epoch", r)?,
-            kem: r.array("kem")?,
-            ct: r.lp("ct", OUT_CT_BYTES_MAX)?.to_vec(),
-        })
-    }
+wire_layout! {
+    Out, label "DKMS-V1-OUT", max OUT_CT_BYTES_MAX + 128;
+    index as "i",
+    epoch,
+    kem,
+    ct: lp(OUT_CT_BYTES_MAX),
 }
 
 /// HPKE `info` of a sealed partial (threshold.md §2.3).

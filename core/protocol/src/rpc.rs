@@ -9,6 +9,7 @@ use crate::ids::{ClusterId, Generation, NodeIndex, Seat, UnixMillis};
 use crate::limits::{FRAME_BYTES_MAX, GENESIS_BYTES_MAX, NODES_MAX, RELEASE_REQUEST_BYTES_MAX};
 use crate::receipt::Receipt;
 use crate::release::{Out, ReleaseRequest};
+use crate::wire_layout;
 
 /// Media type of every binary body.
 pub const MEDIA_TYPE: &str = "application/x-dkms";
@@ -104,26 +105,13 @@ pub struct BeaconAnswer {
     pub log_time: UnixMillis,
 }
 
-impl Wire for BeaconAnswer {
-    const BYTES_MAX: usize = 128;
-    fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-BEACON")
-            .raw(&self.cluster_id.0)
-            .u32(self.generation.0)
-            .u64(self.beacon_pos)
-            .raw(&self.beacon)
-            .u64(self.log_time.0);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-BEACON")?;
-        Ok(Self {
-            cluster_id: ClusterId::read("cluster_id", r)?,
-            generation: Generation::read("generation", r)?,
-            beacon_pos: r.u64("beacon_pos")?,
-            beacon: r.array("beacon")?,
-            log_time: UnixMillis::read("log_time", r)?,
-        })
-    }
+wire_layout! {
+    BeaconAnswer, label "DKMS-V1-BEACON", max 128;
+    cluster_id,
+    generation,
+    beacon_pos,
+    beacon,
+    log_time,
 }
 
 /// The cluster's nodes, as one of them sees them.
@@ -151,10 +139,7 @@ impl Wire for NodesAnswer {
         r.label_v1("DKMS-V1-NODES")?;
         let genesis = Genesis::decode(r.lp4("genesis", GENESIS_BYTES_MAX)?)?;
         let own = Seat::read("own", r)?;
-        let count = usize::from(r.u8("seats")?);
-        if count > NODES_MAX {
-            return Err(DecodeError::TooLong { field: "seats", max: NODES_MAX, got: count });
-        }
+        let count = r.count1("seats", NODES_MAX)?;
         let seats = r.list("seats", count, 2, |r| Seat::read("seat", r))?;
         ascending("seats", seats.iter())?;
         let of_the_document = 1..=genesis.n;
@@ -194,10 +179,7 @@ impl Wire for ReleaseAsk {
             request: ReleaseRequest::decode(r.lp("request", RELEASE_REQUEST_BYTES_MAX)?)?,
             sig: r.array("sig")?,
             exclude: {
-                let count = usize::from(r.u8("exclude")?);
-                if count > NODES_MAX {
-                    return Err(DecodeError::TooLong { field: "exclude", max: NODES_MAX, got: count });
-                }
+                let count = r.count1("exclude", NODES_MAX)?;
                 r.list("exclude", count, 2, |r| NodeIndex::read("i", r))?
             },
         })
@@ -226,10 +208,7 @@ impl Wire for ReleaseAnswer {
         Ok(Self {
             receipt: Receipt::decode(r.lp("receipt", Receipt::BYTES_MAX)?)?,
             outs: {
-                let count = usize::from(r.u8("outs")?);
-                if count > NODES_MAX {
-                    return Err(DecodeError::TooLong { field: "outs", max: NODES_MAX, got: count });
-                }
+                let count = r.count1("outs", NODES_MAX)?;
                 r.list("outs", count, 2, |r| Out::decode(r.lp("out", Out::BYTES_MAX)?))?
             },
         })
@@ -245,13 +224,8 @@ pub struct ClockAsk {
     pub prev_beacon: [u8; 32],
 }
 
-impl Wire for ClockAsk {
-    const BYTES_MAX: usize = 64;
-    fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-CLKASK").u64(self.prev_beacon_pos).raw(&self.prev_beacon);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-CLKASK")?;
-        Ok(Self { prev_beacon_pos: r.u64("prev_beacon_pos")?, prev_beacon: r.array("prev_beacon")? })
-    }
+wire_layout! {
+    ClockAsk, label "DKMS-V1-CLKASK", max 64;
+    prev_beacon_pos,
+    prev_beacon,
 }

@@ -3,14 +3,16 @@
 //! Owns: their layouts. Never: judges a bundle (`apply` does, at log time), parses one.
 //! Source: threshold.md §2.6 "collateral: `collateral_id(32)`"; ADR 0010.
 
-mod wants;
+mod missing;
 
-pub use wants::{MissingCollateral, MissingItem, WANT_URL_BYTES_MAX, WANTS_MAX};
+pub use missing::{MissingCollateral, MissingItem, WANT_URL_BYTES_MAX, WANTS_MAX};
 
 use crate::codec::{DecodeError, Reader, Wire, Writer, ascending, sha256};
 use crate::genesis::collateral_id;
 use crate::ids::ClusterId;
+use crate::layout::impl_field;
 use crate::limits::{COLLATERAL_BYTES_MAX, COLLATERAL_PLATFORMS_MAX};
+use crate::wire_layout;
 
 /// Replaces the bundle in force: `"DKMS-V1-PIN" ‖ version(1)=1 ‖ count(2) ‖ { fmspc(6) }* ascending ‖ lp4(bundle)`.
 ///
@@ -31,6 +33,8 @@ impl Pin {
     }
 }
 
+impl_field!(Pin);
+
 impl Wire for Pin {
     const BYTES_MAX: usize = 64 + 6 * COLLATERAL_PLATFORMS_MAX + COLLATERAL_BYTES_MAX;
     fn write(&self, w: &mut Writer) {
@@ -42,10 +46,7 @@ impl Wire for Pin {
     }
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         r.label_v1("DKMS-V1-PIN")?;
-        let count = usize::from(r.u16("dropped")?);
-        if count > COLLATERAL_PLATFORMS_MAX {
-            return Err(DecodeError::TooLong { field: "dropped", max: COLLATERAL_PLATFORMS_MAX, got: count });
-        }
+        let count = r.count2("dropped", COLLATERAL_PLATFORMS_MAX)?;
         let dropped: Vec<[u8; 6]> = r.list("dropped", count, 6, |r| r.array("fmspc"))?;
         ascending("dropped", dropped.iter())?;
         Ok(Self { dropped, bundle: r.lp4("bundle", COLLATERAL_BYTES_MAX)?.to_vec() })
@@ -75,15 +76,11 @@ impl PinRequest {
     }
 }
 
-impl Wire for PinRequest {
-    const BYTES_MAX: usize = 128 + Pin::BYTES_MAX;
-    fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-PINREQ").raw(&self.operator).raw(&self.sig).value(&self.pin);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-PINREQ")?;
-        Ok(Self { operator: r.array("operator")?, sig: r.array("sig")?, pin: Pin::read(r)? })
-    }
+wire_layout! {
+    PinRequest, label "DKMS-V1-PINREQ", max 128 + Pin::BYTES_MAX;
+    operator,
+    sig,
+    pin,
 }
 
 #[cfg(test)]

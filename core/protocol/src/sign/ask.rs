@@ -2,9 +2,11 @@
 //!
 //! Owns: their layouts. Never: judges either (`apply` does).
 
-use crate::codec::{DecodeError, Reader, Wire, Writer};
+use crate::codec::{DecodeError, Reader, Writer};
 use crate::ids::{ClusterId, NodeIndex};
+use crate::layout::impl_field;
 use crate::limits::SIGNED_BYTES_MAX;
+use crate::wire_layout;
 
 use super::object::{SignKey, SignObject};
 
@@ -49,6 +51,8 @@ impl Basis {
     }
 }
 
+impl_field!(Basis);
+
 /// A node asks for a signature: `"DKMS-V1-SIGNASK" ‖ version(1)=1 ‖ i(2) ‖ beacon_pos(8) ‖ lp(object) ‖ basis ‖ sig(64)`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignAsk {
@@ -75,23 +79,13 @@ impl SignAsk {
     }
 }
 
-impl Wire for SignAsk {
-    const BYTES_MAX: usize = SignObject::BYTES_MAX + 160;
-    fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-SIGNASK").u16(self.author.0).u64(self.beacon_pos).lp(&self.object.encode());
-        self.basis.write(w);
-        w.raw(&self.sig);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-SIGNASK")?;
-        Ok(Self {
-            author: NodeIndex::read("i", r)?,
-            beacon_pos: r.u64("beacon_pos")?,
-            object: SignObject::decode(r.lp("object", SignObject::BYTES_MAX)?)?,
-            basis: Basis::read(r)?,
-            sig: r.array("sig")?,
-        })
-    }
+wire_layout! {
+    SignAsk, label "DKMS-V1-SIGNASK", max SignObject::BYTES_MAX + 160;
+    author as "i",
+    beacon_pos,
+    object: lp(SignObject::BYTES_MAX),
+    basis,
+    sig,
 }
 
 /// A signature for an open ask: `"DKMS-V1-SIGNED" ‖ version(1)=1 ‖ ask_pos(8) ‖ key ‖ lp(bytes)`. It proves itself; anyone may bring it.
@@ -105,15 +99,9 @@ pub struct Signed {
     pub bytes: Vec<u8>,
 }
 
-impl Wire for Signed {
-    const BYTES_MAX: usize = SIGNED_BYTES_MAX + 64;
-    fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-SIGNED").u64(self.ask_pos);
-        self.key.write(w);
-        w.lp(&self.bytes);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-SIGNED")?;
-        Ok(Self { ask_pos: r.u64("ask_pos")?, key: SignKey::read(r)?, bytes: r.lp("bytes", SIGNED_BYTES_MAX)?.to_vec() })
-    }
+wire_layout! {
+    Signed, label "DKMS-V1-SIGNED", max SIGNED_BYTES_MAX + 64;
+    ask_pos,
+    key,
+    bytes: lp(SIGNED_BYTES_MAX),
 }

@@ -9,8 +9,9 @@ mod object;
 
 pub use ask::{Basis, SignAsk, Signed};
 pub use claim::AppPkClaim;
-pub use object::{SignKey, SignObject, host_is_well_formed};
-pub(crate) use object::{keccak256, read_hosts, write_hosts};
+pub use object::{SignKey, SignObject};
+
+pub use crate::hosts::host_is_well_formed;
 
 use crate::codec::{Writer, sha256};
 use crate::ids::{ClusterId, Epoch, Generation, NodeIndex, RootTag};

@@ -2,10 +2,10 @@
 //!
 //! Owns: their layout, their keys, the digests of root `id`. Never: a certificate (`dstack-certificates` builds it from these fields).
 
-use sha3::Digest as _;
-
-use crate::codec::{DecodeError, Reader, Wire, Writer, ascending, sha256};
+use crate::codec::{DecodeError, Reader, Wire, Writer, keccak256, sha256};
+use crate::hosts::{read_hosts, write_hosts};
 use crate::ids::{AppId, Generation, NodeIndex, RootTag};
+use crate::layout::impl_field;
 use crate::limits::{HOST_BYTES_MAX, ISSUING_HOSTS_MAX};
 
 /// Something that a root signs. Public keys of P-256 and secp256k1 are SEC1 compressed.
@@ -35,7 +35,7 @@ pub enum SignObject {
         index: NodeIndex,
         /// Key made in the node, P-256.
         public_key: [u8; 33],
-        /// The node's host names and IP addresses, ascending, 1 to 8; see [`host_is_well_formed`].
+        /// The node's host names and IP addresses, ascending, 1 to 8; see [`host_is_well_formed`](super::host_is_well_formed).
         hosts: Vec<String>,
     },
     /// 0x04: the statement that a later generation's `PK_prf` is this (threshold.md §1.6).
@@ -159,33 +159,6 @@ impl SignObject {
     }
 }
 
-/// Keccak-256 of the parts one after the other.
-pub(crate) fn keccak256(parts: &[&[u8]]) -> [u8; 32] {
-    let mut hasher = sha3::Keccak256::new();
-    for part in parts {
-        hasher.update(part);
-    }
-    hasher.finalize().into()
-}
-
-/// Whether a host is an IP address in its one spelling, or a DNS name: lower-case letters, digits and dashes in labels of 1 to 63
-/// bytes that neither begin nor end with a dash, 253 bytes together.
-#[must_use]
-pub fn host_is_well_formed(host: &str) -> bool {
-    if let Ok(address) = host.parse::<std::net::IpAddr>() {
-        return address.to_string() == host;
-    }
-    let label = |label: &str| {
-        (1..=63).contains(&label.len())
-            && label.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
-            && !label.starts_with('-')
-            && !label.ends_with('-')
-    };
-    // A last label of digits would read as an address elsewhere.
-    let named = host.rsplit('.').next().is_some_and(|last| last.bytes().any(|byte| !byte.is_ascii_digit()));
-    host.len() <= HOST_BYTES_MAX && named && host.split('.').all(label)
-}
-
 /// A compressed point by its first byte; whether it is on the curve is for who uses it.
 pub(super) fn point(field: &'static str, r: &mut Reader<'_>) -> Result<[u8; 33], DecodeError> {
     let bytes: [u8; 33] = r.array(field)?;
@@ -196,28 +169,6 @@ pub(super) fn point(field: &'static str, r: &mut Reader<'_>) -> Result<[u8; 33],
 fn node(r: &mut Reader<'_>) -> Result<NodeIndex, DecodeError> {
     let index = NodeIndex::read("i", r)?;
     if (1..0x8000).contains(&index.0) { Ok(index) } else { Err(DecodeError::Field { field: "i", reason: "not the index of a node" }) }
-}
-
-/// `count(1) ‖ { lp(host) }* ascending`.
-pub(crate) fn write_hosts(w: &mut Writer, hosts: &[String]) {
-    w.count1(hosts.len());
-    for host in hosts {
-        w.lp(host.as_bytes());
-    }
-}
-
-/// Reads hosts: at most eight, well formed, ascending. `least`: how many there have to be.
-pub(crate) fn read_hosts(r: &mut Reader<'_>, least: usize) -> Result<Vec<String>, DecodeError> {
-    let count = usize::from(r.u8("hosts")?);
-    if count < least || count > ISSUING_HOSTS_MAX {
-        return Err(DecodeError::Field { field: "hosts", reason: "too few, or more than 8" });
-    }
-    let hosts = r.list("hosts", count, 3, |r| {
-        let host = crate::genesis::text("host", r.lp("host", HOST_BYTES_MAX)?)?;
-        if host_is_well_formed(&host) { Ok(host) } else { Err(DecodeError::Field { field: "host", reason: "not a host name or address" }) }
-    })?;
-    ascending("hosts", hosts.iter())?;
-    Ok(hosts)
 }
 
 impl Wire for SignObject {
@@ -315,3 +266,5 @@ impl SignKey {
         }
     }
 }
+
+impl_field!(SignKey);

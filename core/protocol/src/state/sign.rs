@@ -4,7 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Blob, Canonical, State};
+use super::State;
+use super::canonical::{Blob, Canonical, state_struct};
 use crate::ceremony::Message;
 use crate::codec::{DecodeError, Reader, Wire, Writer};
 use crate::env::EnvPubBody;
@@ -12,33 +13,6 @@ use crate::governance::{ActionKind, HostsBody, Object};
 use crate::ids::{AppId, Generation, NodeIndex, Seat, UnixMillis};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::sign::{Basis, SignKey, SignObject, host_is_well_formed};
-
-impl Canonical for SignKey {
-    fn put(&self, w: &mut Writer) {
-        self.write(w);
-    }
-    fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Self::read(r)
-    }
-}
-
-impl Canonical for Basis {
-    fn put(&self, w: &mut Writer) {
-        self.write(w);
-    }
-    fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Self::read(r)
-    }
-}
-
-impl Canonical for SignObject {
-    fn put(&self, w: &mut Writer) {
-        w.lp(&self.encode());
-    }
-    fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Self::decode(r.lp("object", Self::BYTES_MAX)?)
-    }
-}
 
 state_struct!(
     /// An ask for a signature, as the signers read it: serial and dates of a certificate derive from `pos` and `log_time`.

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::codec::{DecodeError, Reader, Wire, Writer, ascending};
+use crate::codec::{DecodeError, Reader, Wire, Writer, ascending, text};
 
 /// Wants of one message, and of one node between two rounds of asking.
 pub const WANTS_MAX: usize = 32;
@@ -68,20 +68,14 @@ impl Wire for MissingCollateral {
     }
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         r.label_v1("DKMS-V1-WANTS")?;
-        let count = usize::from(r.u16("wants")?);
-        if count > WANTS_MAX {
-            return Err(DecodeError::TooLong { field: "wants", max: WANTS_MAX, got: count });
-        }
-        let wants: Vec<MissingItem> = r.list("wants", count, 4, one)?;
+        let count = r.count2("wants", WANTS_MAX)?;
+        let wants: Vec<MissingItem> = r.list("wants", count, 4, read_item)?;
         ascending("wants", wants.iter())?;
         Ok(Self(wants.into_iter().collect()))
     }
 }
 
-fn one(r: &mut Reader<'_>) -> Result<MissingItem, DecodeError> {
-    let text = |field: &'static str, bytes: &[u8]| {
-        String::from_utf8(bytes.to_vec()).map_err(|_| DecodeError::Field { field, reason: "not UTF-8" })
-    };
+fn read_item(r: &mut Reader<'_>) -> Result<MissingItem, DecodeError> {
     match r.u8("want kind")? {
         1 => Ok(MissingItem::Tdx(r.array("fmspc")?)),
         2 => Ok(MissingItem::Chip { id: r.array("chip")?, tcb: r.array("tcb")? }),

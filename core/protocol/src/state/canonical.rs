@@ -1,0 +1,224 @@
+//! Canonical encoding of the values in the replicated state.
+//!
+//! Nodes sign the hash of the state, so every value has exactly one encoding, and decoders refuse any other.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::adopt::{Adopt, AdoptBasis};
+use crate::ceremony::{Message, Open};
+use crate::codec::{DecodeError, Reader, Wire, Writer};
+use crate::genesis::Genesis;
+use crate::governance::{Action, Approval, Mono, Object};
+use crate::ids::{AppId, Epoch, Generation, NodeIndex, RootTag, Seat, UnixMillis};
+use crate::limits::{COMMAND_BYTES_MAX, GENESIS_BYTES_MAX};
+use crate::release::{KeyClass, Mode};
+use crate::sign::{Basis, SignKey, SignObject};
+
+/// A value inside the state. Like [`Wire`], without a cap of its own: the snapshot is capped as a whole.
+pub trait Canonical: Sized {
+    /// Appends the encoding.
+    fn put(&self, w: &mut Writer);
+    /// Reads one value.
+    ///
+    /// # Errors
+    /// [`DecodeError`] names the field.
+    fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError>;
+}
+
+macro_rules! canonical_number {
+    ($($t:ty => $f:ident),*) => {$(
+        impl Canonical for $t {
+            fn put(&self, w: &mut Writer) { w.$f(*self); }
+            fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> { r.$f("number") }
+        }
+    )*};
+}
+canonical_number!(u8 => u8, u16 => u16, u32 => u32, u64 => u64);
+
+macro_rules! canonical_id {
+    ($($t:ident),*) => {$(
+        impl Canonical for $t {
+            fn put(&self, w: &mut Writer) { self.0.put(w); }
+            fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> { Canonical::take(r).map(Self) }
+        }
+    )*};
+}
+canonical_id!(UnixMillis, NodeIndex, Seat, Generation, Epoch, AppId);
+
+impl<const N: usize> Canonical for [u8; N] {
+    fn put(&self, w: &mut Writer) {
+        w.raw(self);
+    }
+    fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        r.array("bytes")
+    }
+}
+
+impl Canonical for bool {
+    fn put(&self, w: &mut Writer) {
+        w.u8(u8::from(*self));
+    }
+    fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        r.flag("flag")
+    }
+}
+
+macro_rules! canonical_enum {
+    ($($t:ty),*) => {$(
+        impl Canonical for $t {
+            fn put(&self, w: &mut Writer) { self.write(w); }
+            fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> { Self::read(r) }
+        }
+    )*};
+}
+canonical_enum!(RootTag, Mode, KeyClass, AdoptBasis, Object, SignKey, Basis);
+
+impl<A: Canonical, B: Canonical> Canonical for (A, B) {
+    fn put(&self, w: &mut Writer) {
+        self.0.put(w);
+        self.1.put(w);
+    }
+    fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok((A::take(r)?, B::take(r)?))
+    }
+}
+
+impl<T: Canonical> Canonical for Option<T> {
+    fn put(&self, w: &mut Writer) {
+        match self {
+            None => {
+                w.u8(0);
+            }
+            Some(value) => {
+                w.u8(1);
+                value.put(w);
+            }
+        }
+    }
+    fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok(if r.flag("option")? { Some(<T as Canonical>::take(r)?) } else { None })
+    }
+}
+
+impl<T: Canonical> Canonical for Vec<T> {
+    fn put(&self, w: &mut Writer) {
+        w.u32(u32::try_from(self.len()).expect("lists of the state are capped far below 2^32"));
+        for item in self {
+            item.put(w);
+        }
+    }
+    fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let count = count(r)?;
+        r.list("list", count, 1, T::take)
+    }
+}
+
+impl<K: Canonical + Ord, V: Canonical> Canonical for BTreeMap<K, V> {
+    fn put(&self, w: &mut Writer) {
+        w.u32(u32::try_from(self.len()).expect("maps of the state are capped far below 2^32"));
+        for (key, value) in self {
+            key.put(w);
+            value.put(w);
+        }
+    }
+    fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let count = count(r)?;
+        let rows = r.list("map", count, 1, <(K, V)>::take)?;
+        crate::codec::ascending("map", rows.iter().map(|(key, _)| key))?;
+        Ok(rows.into_iter().collect())
+    }
+}
+
+impl<K: Canonical + Ord> Canonical for BTreeSet<K> {
+    fn put(&self, w: &mut Writer) {
+        w.u32(u32::try_from(self.len()).expect("sets of the state are capped far below 2^32"));
+        for key in self {
+            key.put(w);
+        }
+    }
+    fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let count = count(r)?;
+        let rows = r.list("set", count, 1, K::take)?;
+        crate::codec::ascending("set", rows.iter())?;
+        Ok(rows.into_iter().collect())
+    }
+}
+
+fn count(r: &mut Reader<'_>) -> Result<usize, DecodeError> {
+    Ok(usize::try_from(r.u32("count")?).unwrap_or(usize::MAX))
+}
+
+/// Bytes of a bounded length inside the state.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Blob(pub Vec<u8>);
+
+impl Canonical for Blob {
+    fn put(&self, w: &mut Writer) {
+        w.lp4(&self.0);
+    }
+    fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok(Self(r.lp4("blob", COMMAND_BYTES_MAX)?.to_vec()))
+    }
+}
+
+macro_rules! canonical_wire {
+    ($($t:ty => $cap:expr),*) => {$(
+        impl Canonical for $t {
+            fn put(&self, w: &mut Writer) { w.lp4(&self.encode()); }
+            fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+                <$t as Wire>::decode(r.lp4(stringify!($t), $cap)?)
+            }
+        }
+    )*};
+}
+canonical_wire!(
+    Genesis => GENESIS_BYTES_MAX,
+    Message => <Message as Wire>::BYTES_MAX,
+    Open => <Open as Wire>::BYTES_MAX,
+    Action => <Action as Wire>::BYTES_MAX,
+    Adopt => <Adopt as Wire>::BYTES_MAX
+);
+
+impl Canonical for Approval {
+    fn put(&self, w: &mut Writer) {
+        w.raw(&self.operator).raw(&self.sig);
+    }
+    fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok(Self { operator: r.array("operator")?, sig: r.array("sig")? })
+    }
+}
+
+impl Canonical for Mono {
+    fn put(&self, w: &mut Writer) {
+        w.u16(self.index.0).u64(self.elapsed_ms).raw(&self.sig);
+    }
+    fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok(Self { index: NodeIndex::read("i", r)?, elapsed_ms: r.u64("elapsed_ms")?, sig: r.array("sig")? })
+    }
+}
+
+impl Canonical for SignObject {
+    fn put(&self, w: &mut Writer) {
+        w.lp(&self.encode());
+    }
+    fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Self::decode(r.lp("object", Self::BYTES_MAX)?)
+    }
+}
+
+/// Declares a struct whose encoding is that of its fields, in their order.
+macro_rules! state_struct {
+    ($(#[$doc:meta])* $name:ident { $($(#[$fdoc:meta])* $field:ident : $t:ty,)* }) => {
+        $(#[$doc])*
+        #[derive(Debug, Clone, PartialEq, Eq)]
+        pub struct $name { $($(#[$fdoc])* pub $field: $t,)* }
+
+        impl Canonical for $name {
+            fn put(&self, w: &mut Writer) { $(self.$field.put(w);)* }
+            fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+                Ok(Self { $($field: <$t as Canonical>::take(r)?,)* })
+            }
+        }
+    };
+}
+pub(super) use state_struct;
