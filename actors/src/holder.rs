@@ -6,12 +6,12 @@
 //! Never: answers without a committed row, relies on another node's checks.
 //! Source: threshold.md §2.2 "Holder".
 
-use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dstack_attest::VerifiedIdentity;
 use dstack_policy::Permit;
+use dstack_protocol::bounded::FifoMap;
 use dstack_protocol::limits::HOLDER_WAIT_MS_MAX;
 use dstack_protocol::possession::GuestSignature;
 use dstack_protocol::release::{Ask, Go, Mode, Out, ReleaseRequest};
@@ -39,33 +39,6 @@ struct Pending {
     identity: Option<Arc<VerifiedIdentity>>,
 }
 
-struct Bounded<V> {
-    by_key: HashMap<[u8; 32], V>,
-    oldest_first: VecDeque<[u8; 32]>,
-    max: usize,
-}
-
-impl<V: Clone> Bounded<V> {
-    fn new(max: usize) -> Self {
-        Self { by_key: HashMap::new(), oldest_first: VecDeque::new(), max }
-    }
-
-    fn put(&mut self, key: [u8; 32], value: V) {
-        if self.by_key.insert(key, value).is_none() {
-            self.oldest_first.push_back(key);
-        }
-        while self.oldest_first.len() > self.max {
-            if let Some(oldest) = self.oldest_first.pop_front() {
-                self.by_key.remove(&oldest);
-            }
-        }
-    }
-
-    fn get(&self, key: &[u8; 32]) -> Option<V> {
-        self.by_key.get(key).cloned()
-    }
-}
-
 /// Answers `ask` and `go` with this node's verifier, policy and share.
 pub struct Holder {
     log: Arc<dyn Log>,
@@ -74,9 +47,9 @@ pub struct Holder {
     policy: Arc<Policy>,
     shares: ShareHolderPool,
     authority: Option<OwnAuthority>,
-    pending: Mutex<Bounded<Pending>>,
-    sessions: Mutex<Bounded<Arc<VerifiedIdentity>>>,
-    possessed: Mutex<Bounded<Possessed>>,
+    pending: Mutex<FifoMap<[u8; 32], Pending, PENDING_MAX>>,
+    sessions: Mutex<FifoMap<[u8; 32], Arc<VerifiedIdentity>, SESSIONS_MAX>>,
+    possessed: Mutex<FifoMap<[u8; 32], Possessed, SESSIONS_MAX>>,
 }
 
 impl Holder {
@@ -89,9 +62,9 @@ impl Holder {
             policy,
             shares,
             authority: None,
-            pending: Mutex::new(Bounded::new(PENDING_MAX)),
-            sessions: Mutex::new(Bounded::new(SESSIONS_MAX)),
-            possessed: Mutex::new(Bounded::new(SESSIONS_MAX)),
+            pending: Mutex::default(),
+            sessions: Mutex::default(),
+            possessed: Mutex::default(),
         }
     }
 
@@ -132,7 +105,7 @@ impl Holder {
             return Ok(Some(identity));
         }
         let identity = self.verifier.verify(Arc::from(ask.evidence.as_slice()), collateral_id).await?;
-        lock(&self.sessions).put(hash, Arc::clone(&identity));
+        lock(&self.sessions).insert(hash, Arc::clone(&identity));
         Ok(Some(identity))
     }
 
@@ -146,7 +119,7 @@ impl Holder {
             return Ok(None);
         }
         let name = Possessed::name(ask, from);
-        if let Some(known) = lock(&self.possessed).get(&name) {
+        if let Some(known) = lock(&self.possessed).get(&name).copied() {
             return Ok(Some(known));
         }
         let proof = match own {
@@ -156,7 +129,7 @@ impl Holder {
             }
             None => Possessed::check(ask, from)?,
         };
-        lock(&self.possessed).put(name, proof);
+        lock(&self.possessed).insert(name, proof);
         Ok(Some(proof))
     }
 
@@ -169,7 +142,7 @@ impl Holder {
 
     /// The identity that the evidence with this hash proved, while that result is valid.
     fn cached_identity(&self, hash: &[u8; 32], collateral_id: &[u8; 32]) -> Option<Arc<VerifiedIdentity>> {
-        let known = lock(&self.sessions).get(hash);
+        let known = lock(&self.sessions).get(hash).cloned();
         known.filter(|identity| identity.earliest_expiry() > (self.now)() && identity.collateral_id() == collateral_id)
     }
 
@@ -244,7 +217,7 @@ impl Holder {
     /// Keeps a prechecked request until its `go`.
     pub fn keep(&self, authenticated: AuthenticatedAsk, identity: Option<Arc<VerifiedIdentity>>) {
         let id = authenticated.intent().id();
-        lock(&self.pending).put(id, Pending { authenticated, identity });
+        lock(&self.pending).insert(id, Pending { authenticated, identity });
     }
 
     /// Answers a request whose intent is committed at `go.pos`.
@@ -269,7 +242,7 @@ impl Holder {
 
     /// Authorizes a pending request against its committed row.
     async fn cleared(&self, go: Go) -> Result<Clearance, Refusal> {
-        let pending = lock(&self.pending).get(&go.intent_id);
+        let pending = lock(&self.pending).get(&go.intent_id).cloned();
         let Some(Pending { authenticated, identity }) = pending else {
             return Err(Refusal::new(RefusalCode::IntentUnknown, "an ask before its go", "none").retry_after(50));
         };

@@ -5,11 +5,12 @@
 //! peer, trusts the sender field of a message.
 //! Source: threshold.md §5.1, §5.2.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dstack_ledger::view;
+use dstack_protocol::bounded::FifoMap;
 use dstack_protocol::codec::sha256;
 use dstack_protocol::limits::{HOLDER_WAIT_MS_MAX, SIGN_RUN_MS_MAX, SIGN_RUNS_MAX, SIGN_RUNS_OF_ONE_MAX, SIGN_RUNS_REMEMBERED};
 use dstack_protocol::release::Ask;
@@ -68,8 +69,7 @@ pub(super) struct Signer {
 struct Table {
     runs: HashMap<[u8; 32], Entry>,
     /// Ids of the runs that were started here, so that none starts twice.
-    seen: HashSet<[u8; 32]>,
-    oldest_first: VecDeque<[u8; 32]>,
+    seen: FifoMap<[u8; 32], (), SIGN_RUNS_REMEMBERED>,
 }
 
 struct Entry {
@@ -348,20 +348,14 @@ impl Signer {
     /// Adds a run to the table, at most once for each id.
     fn enter(self: &Arc<Self>, sign_id: [u8; 32], entry: Entry) -> Result<(), Refusal> {
         let mut table = lock(&self.table);
-        if table.seen.contains(&sign_id) {
+        if table.seen.get(&sign_id).is_some() {
             return Err(Refusal::new(RefusalCode::Duplicate, "a run not begun before", "one that was"));
         }
         if !table.has_capacity(entry.charged, 1) {
             return Err(crate::mailbox::full("signer"));
         }
         table.runs.insert(sign_id, entry);
-        table.seen.insert(sign_id);
-        table.oldest_first.push_back(sign_id);
-        while table.oldest_first.len() > SIGN_RUNS_REMEMBERED {
-            if let Some(oldest) = table.oldest_first.pop_front() {
-                table.seen.remove(&oldest);
-            }
-        }
+        table.seen.insert(sign_id, ());
         drop(table);
         let this = Arc::clone(self);
         self.parts.runtime.spawn(async move {

@@ -16,6 +16,7 @@ use dstack_protocol::codec::{DecodeError, Reader, Wire, Writer, ascending};
 use dstack_protocol::limits::{FRAME_BYTES_MAX, NODES_MAX};
 use dstack_protocol::release::Ask;
 use dstack_protocol::sign::{AppPkClaim, SignKey};
+use dstack_protocol::wire_layout;
 use dstack_protocol::{Epoch, NodeIndex, RootTag};
 
 const CLAIM_BYTES_MAX: usize = Ask::BYTES_MAX;
@@ -81,15 +82,10 @@ pub struct ShareAsk {
     pub package: Vec<u8>,
 }
 
-impl Wire for ShareAsk {
-    const BYTES_MAX: usize = 8 * 1024;
-    fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-SIGNSHR").raw(&self.sign_id).lp4(&self.package);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-SIGNSHR")?;
-        Ok(Self { sign_id: r.array("sign_id")?, package: r.lp4("package", 6 * 1024)?.to_vec() })
-    }
+wire_layout! {
+    ShareAsk, label "DKMS-V1-SIGNSHR", max 8 * 1024;
+    sign_id,
+    package: lp4(6 * 1024),
 }
 
 /// A message of an ECDSA run, from signer to signer.
@@ -101,15 +97,10 @@ pub struct RoundMessage {
     pub message: Vec<u8>,
 }
 
-impl Wire for RoundMessage {
-    const BYTES_MAX: usize = RunAsk::BYTES_MAX + MESSAGE_BYTES_MAX + 64;
-    fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-SIGNRND").lp4(&self.run.encode()).lp4(&self.message);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-SIGNRND")?;
-        Ok(Self { run: RunAsk::decode(r.lp4("run", RunAsk::BYTES_MAX)?)?, message: r.lp4("message", MESSAGE_BYTES_MAX)?.to_vec() })
-    }
+wire_layout! {
+    RoundMessage, label "DKMS-V1-SIGNRND", max RunAsk::BYTES_MAX + MESSAGE_BYTES_MAX + 64;
+    run: lp4(RunAsk::BYTES_MAX),
+    message: lp4(MESSAGE_BYTES_MAX),
 }
 
 /// Asks a holder to renew a pair (ADR 0029).
@@ -122,15 +113,11 @@ pub struct PairAsk {
     pub nonce: [u8; 32],
 }
 
-impl Wire for PairAsk {
-    const BYTES_MAX: usize = 128;
-    fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-PAIRASK").u8(self.root.byte()).raw(&self.inst).raw(&self.nonce);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-PAIRASK")?;
-        Ok(Self { root: RootTag::read(r)?, inst: r.array("inst")?, nonce: r.array("nonce")? })
-    }
+wire_layout! {
+    PairAsk, label "DKMS-V1-PAIRASK", max 128;
+    root,
+    inst,
+    nonce,
 }
 
 /// Asks whether the responder has installed the result of a setup.
@@ -141,15 +128,10 @@ pub struct PairDone {
     pub name: [u8; 32],
 }
 
-impl Wire for PairDone {
-    const BYTES_MAX: usize = 96;
-    fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-PAIRDONE").u8(self.root.byte()).raw(&self.name);
-    }
-    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        r.label_v1("DKMS-V1-PAIRDONE")?;
-        Ok(Self { root: RootTag::read(r)?, name: r.array("name")? })
-    }
+wire_layout! {
+    PairDone, label "DKMS-V1-PAIRDONE", max 96;
+    root,
+    name,
 }
 
 #[cfg(test)]

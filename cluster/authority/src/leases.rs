@@ -1,8 +1,7 @@
 //! Yeses that are still believed. Owns: their bound and their end. Never: keeps a no for longer than a moment.
 
-use std::collections::{HashMap, VecDeque};
-
 use dstack_protocol::UnixMillis;
+use dstack_protocol::bounded::FifoMap;
 
 use crate::Allowed;
 
@@ -12,8 +11,7 @@ const LEASES_MAX: usize = 8192;
 /// Yeses by the digest of the question.
 #[derive(Default)]
 pub(crate) struct Leases {
-    by_question: HashMap<[u8; 32], Allowed>,
-    oldest_first: VecDeque<[u8; 32]>,
+    by_question: FifoMap<[u8; 32], Allowed, LEASES_MAX>,
 }
 
 impl Leases {
@@ -24,14 +22,7 @@ impl Leases {
     }
 
     pub(crate) fn put(&mut self, request_digest: [u8; 32], allowed: Allowed) {
-        if self.by_question.insert(request_digest, allowed).is_none() {
-            self.oldest_first.push_back(request_digest);
-        }
-        while self.oldest_first.len() > LEASES_MAX {
-            if let Some(oldest) = self.oldest_first.pop_front() {
-                self.by_question.remove(&oldest);
-            }
-        }
+        self.by_question.insert(request_digest, allowed);
     }
 
     /// A no ends what was believed before.
@@ -62,6 +53,6 @@ mod tests {
             request_digest[..8].copy_from_slice(&number.to_be_bytes());
             leases.put(request_digest, allowed(100));
         }
-        assert!(leases.by_question.len() <= LEASES_MAX + 1 && leases.oldest_first.len() <= LEASES_MAX);
+        assert!(leases.by_question.count() <= LEASES_MAX);
     }
 }

@@ -69,7 +69,7 @@ pub fn gather(
                 None => all.unanswered = all.unanswered.saturating_add(1),
             },
             MissingItem::Product { name, vlek } => {
-                let known = Product::ALL.into_iter().find(|product| product.name() == name);
+                let known = Product::from_name(name);
                 let keys = if *vlek { EndorsementKey::Vlek } else { EndorsementKey::Vcek };
                 products.extend(known.map(|product| (product.name(), keys)));
             }

@@ -5,6 +5,7 @@
 
 use std::{fmt, future::Future, time::Duration};
 
+use dstack_protocol::enum_names;
 use dstack_protocol::{
     Seat,
     limits::{COMMAND_BYTES_MAX, FRAME_BYTES_MAX},
@@ -33,6 +34,18 @@ pub enum RpcKind {
     Position,
 }
 
+enum_names! {
+    RpcKind:
+    Append => "append",
+    Vote => "vote",
+    PreVote => "pre-vote",
+    Snapshot => "snapshot",
+    TransferLeader => "transfer-leader",
+    Propose => "propose",
+    ReadIndex => "read-index",
+    Position => "position",
+}
+
 /// An append takes no further entry once it holds this many bytes.
 pub const APPEND_BYTES_TARGET: usize = 1 << 20;
 /// Bytes of snapshot in one chunk.
@@ -50,29 +63,6 @@ const _: () =
     assert!(APPEND_BYTES_TARGET + COMMAND_BYTES_MAX + APPEND_ENTRIES_MAX * (ENTRY_OVERHEAD_BYTES + 8) + ENVELOPE_BYTES <= FRAME_BYTES_MAX);
 
 impl RpcKind {
-    /// All kinds.
-    pub const ALL: [Self; 8] =
-        [Self::Append, Self::Vote, Self::PreVote, Self::Snapshot, Self::TransferLeader, Self::Propose, Self::ReadIndex, Self::Position];
-
-    /// Its name on the wire: the last segment of the request path.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Append => "append",
-            Self::Vote => "vote",
-            Self::PreVote => "pre-vote",
-            Self::Snapshot => "snapshot",
-            Self::TransferLeader => "transfer-leader",
-            Self::Propose => "propose",
-            Self::ReadIndex => "read-index",
-            Self::Position => "position",
-        }
-    }
-
-    /// The kind of that name.
-    pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| kind.name() == name)
-    }
-
     /// Longest request of this kind; a server reads no more than this.
     pub fn request_bytes_max(self) -> usize {
         match self {

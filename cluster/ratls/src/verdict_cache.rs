@@ -2,10 +2,10 @@
 //! for us and must not outlive new collateral. What a verdict was judged with is part of its key (`attest_verifier`).
 //! Source: threshold.md §2.2 (verdicts cached until earliest expiry or a change of collateral).
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use dstack_protocol::UnixMillis;
+use dstack_protocol::bounded::LruMap;
 
 /// VerdictCache kept at most. An identity takes a few KiB.
 pub const VERDICTS_MAX: usize = 1024;
@@ -15,8 +15,7 @@ type Key = [u8; 32];
 /// Two generations: what was used since the last change of generation, and what was used in the one before. What was used in neither
 /// is forgotten.
 pub(crate) struct VerdictCache<V> {
-    young: HashMap<Key, Kept<V>>,
-    old: HashMap<Key, Kept<V>>,
+    entries: LruMap<Key, Kept<V>, VERDICTS_MAX>,
 }
 
 struct Kept<V> {
@@ -26,33 +25,25 @@ struct Kept<V> {
 
 impl<V> Default for VerdictCache<V> {
     fn default() -> Self {
-        Self { young: HashMap::new(), old: HashMap::new() }
+        Self { entries: LruMap::default() }
     }
 }
 
 impl<V> VerdictCache<V> {
     /// The verdict of `key`, if it still holds. The end of a TCB's grace is one of the expiries.
     pub(crate) fn find(&mut self, key: &Key, now: UnixMillis) -> Option<Arc<V>> {
-        if !self.young.contains_key(key) {
-            let Kept { verdict, expiry } = self.old.remove(key)?;
-            self.keep(*key, &verdict, expiry);
-        }
-        let kept = self.young.get(key)?;
+        let kept = self.entries.get(key)?;
         if kept.expiry > now {
             return Some(Arc::clone(&kept.verdict));
         }
-        self.young.remove(key);
+        self.entries.remove(key);
         None
     }
 
     /// Keeps a verdict until `expiry`; the least lately used give way. Answers how many are kept.
     pub(crate) fn keep(&mut self, key: Key, verdict: &Arc<V>, expiry: UnixMillis) -> usize {
-        if self.young.len() >= VERDICTS_MAX / 2 {
-            self.old = std::mem::take(&mut self.young);
-        }
-        self.old.remove(&key);
-        self.young.insert(key, Kept { verdict: Arc::clone(verdict), expiry });
-        self.young.len().saturating_add(self.old.len())
+        self.entries.insert(key, Kept { verdict: Arc::clone(verdict), expiry });
+        self.entries.count()
     }
 }
 

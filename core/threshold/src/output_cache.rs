@@ -7,9 +7,8 @@
 //! from [`Combiner`](crate::combine::Combiner).
 //! Source: threshold.md §1.3; ADR 0027.
 
-use std::collections::HashMap;
-
 use curve25519_dalek::ristretto::RistrettoPoint;
+use dstack_protocol::bounded::LruMap;
 use dstack_protocol::codec::sha256;
 use dstack_protocol::release::{PartialPlain, ReleaseRequest};
 use dstack_protocol::{Generation, NodeIndex};
@@ -29,8 +28,7 @@ type Check = [u8; 32];
 /// Check values of verified outputs. An entry is evicted if it was used in neither of the table's last two generations.
 #[derive(Debug, Default)]
 pub struct OutputCache {
-    young: HashMap<Name, Check>,
-    old: HashMap<Name, Check>,
+    checks: LruMap<Name, Check, OUTPUTS_MAX>,
 }
 
 /// The check values of a request's outputs.
@@ -56,31 +54,15 @@ impl OutputCache {
     /// The expected outputs of `request`; `None` unless all of them are cached.
     pub fn expected(&mut self, request: &ReleaseRequest) -> Option<ExpectedOutputs> {
         let inputs = inputs(request);
-        let checks = inputs.iter().map(|input| self.find(&name(request.generation, input))).collect::<Option<_>>()?;
+        let checks = inputs.iter().map(|input| self.checks.get(&name(request.generation, input)).copied()).collect::<Option<_>>()?;
         Some(ExpectedOutputs { inputs, checks })
     }
 
     /// Caches verified outputs, given in the order of the key requests.
     pub fn insert(&mut self, request: &ReleaseRequest, outputs: &[PrfOutput]) {
         for (input, output) in inputs(request).iter().zip(outputs) {
-            self.keep(name(request.generation, input), check(output));
+            self.checks.insert(name(request.generation, input), check(output));
         }
-    }
-
-    fn find(&mut self, name: &Name) -> Option<Check> {
-        if let Some(check) = self.young.get(name) {
-            return Some(*check);
-        }
-        let check = self.old.remove(name)?;
-        self.keep(*name, check);
-        Some(check)
-    }
-
-    fn keep(&mut self, name: Name, check: Check) {
-        if self.young.len() >= OUTPUTS_MAX / 2 {
-            self.old = std::mem::take(&mut self.young);
-        }
-        self.young.insert(name, check);
     }
 }
 
@@ -227,12 +209,12 @@ mod tests {
         let mut known = OutputCache::default();
         let name = |number: usize| sha256(&[&number.to_be_bytes()]);
         for number in 0..3 * OUTPUTS_MAX {
-            known.keep(name(number), [1; 32]);
+            known.checks.insert(name(number), [1; 32]);
             if number % 1000 == 0 {
-                assert!(known.find(&name(0)).is_some(), "{number}");
+                assert!(known.checks.get(&name(0)).is_some(), "{number}");
             }
-            assert!(known.young.len() + known.old.len() <= OUTPUTS_MAX);
+            assert!(known.checks.count() <= OUTPUTS_MAX);
         }
-        assert_eq!(known.find(&name(1)), None);
+        assert_eq!(known.checks.get(&name(1)), None);
     }
 }

@@ -5,10 +5,10 @@
 //! an attacker's choice.
 //! Source: threshold.md §1.1, §1.2.
 
-use std::collections::HashMap;
 use std::fmt;
 
 use curve25519_dalek::ristretto::RistrettoPoint;
+use dstack_protocol::bounded::LruMap;
 use dstack_protocol::limits::KEY_REQUESTS_MAX;
 use dstack_protocol::release::{KeyRequest, PartialPlain, ReleaseRequest};
 use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex};
@@ -43,20 +43,16 @@ pub struct Batch {
 /// contents are public.
 #[derive(Debug, Default)]
 pub struct HashedInputCache {
-    young: HashMap<Vec<u8>, (RistrettoPoint, [u8; 32])>,
-    old: HashMap<Vec<u8>, (RistrettoPoint, [u8; 32])>,
+    points: LruMap<Vec<u8>, (RistrettoPoint, [u8; 32]), HASHED_INPUTS_MAX>,
 }
 
 impl HashedInputCache {
     fn point(&mut self, input: &[u8]) -> (RistrettoPoint, [u8; 32]) {
-        if let Some(known) = self.young.get(input) {
+        if let Some(known) = self.points.get(input) {
             return *known;
         }
-        let hashed = self.old.remove(input).unwrap_or_else(|| hashed(input));
-        if self.young.len() >= HASHED_INPUTS_MAX / 2 {
-            self.old = std::mem::take(&mut self.young);
-        }
-        self.young.insert(input.to_vec(), hashed);
+        let hashed = hashed(input);
+        self.points.insert(input.to_vec(), hashed);
         hashed
     }
 }
@@ -316,7 +312,7 @@ mod tests {
             if number % 64 == 0 {
                 assert_eq!(remembered, Batch::new(&ClusterId([1; 32]), &AppId([2; 20]), &key_requests).unwrap());
             }
-            assert!(inputs.young.len() + inputs.old.len() <= HASHED_INPUTS_MAX);
+            assert!(inputs.points.count() <= HASHED_INPUTS_MAX);
         }
     }
 

@@ -215,7 +215,7 @@ fn pcrs(json: &[u8]) -> Result<PcrValues, String> {
     let banks: BTreeMap<String, BTreeMap<u32, String>> = serde_json::from_slice(json).map_err(|error| format!("pcrs: {error}"))?;
     let mut values = PcrValues::default();
     for (name, pcrs) in banks {
-        let bank = Bank::named(&name).ok_or_else(|| format!("pcrs: no bank {name}"))?;
+        let bank = Bank::from_name(&name).ok_or_else(|| format!("pcrs: no bank {name}"))?;
         for (index, value) in pcrs {
             let value = hex::decode(value).map_err(|error| format!("pcr {index}: {error}"))?;
             values.add(bank, index, value).map_err(|error| format!("pcr {index}: {error}"))?;

@@ -66,7 +66,7 @@ pub(crate) fn run_quote(vector: &Vector, contents: &Contents<'_>) -> Result<Obse
         }
         let mut given = PcrValues::default();
         for (name, values) in values.as_object().into_iter().flatten() {
-            let bank = Bank::named(name).ok_or(AttestError::PcrSelection { why: "a bank of an unknown hash" })?;
+            let bank = Bank::from_name(name).ok_or(AttestError::PcrSelection { why: "a bank of an unknown hash" })?;
             add(&mut given, bank, values)?;
         }
         quote.require_values(&given)?;

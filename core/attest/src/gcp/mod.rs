@@ -120,7 +120,7 @@ pub fn verify(
     quote.require_selection(QUOTED)?;
     let mut values = PcrValues::default();
     for pcr in &evidence.pcr_values {
-        let bank = Bank::named(&pcr.algorithm).ok_or(AttestError::PcrSelection { why: "a bank of an unknown hash" })?;
+        let bank = Bank::from_name(&pcr.algorithm).ok_or(AttestError::PcrSelection { why: "a bank of an unknown hash" })?;
         values.add(bank, pcr.index, pcr.value.clone())?;
     }
     trace.enter(&checks::PCR_DIGEST);

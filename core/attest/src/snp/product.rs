@@ -2,6 +2,8 @@
 //!
 //! Source: AMD SEV-SNP firmware ABI (56860), section 2.2 (`TCB_VERSION`); dstack/attestation.md §5.5 (CPUID models).
 
+use dstack_protocol::enum_names;
+
 /// A product line: each has a root key (ARK) of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Product {
@@ -13,25 +15,19 @@ pub enum Product {
     Turin,
 }
 
+enum_names! {
+    Product:
+    Milan => "Milan",
+    Genoa => "Genoa",
+    Turin => "Turin",
+}
+
 impl Product {
-    /// All, oldest first.
-    pub const ALL: [Self; 3] = [Self::Milan, Self::Genoa, Self::Turin];
-
-    /// AMD's name, as in its certificates.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Milan => "Milan",
-            Self::Genoa => "Genoa",
-            Self::Turin => "Turin",
-        }
-    }
-
     /// The product of a root's common name, `ARK-Milan`.
     #[must_use]
     pub fn of_root(common_name: &str) -> Option<Self> {
         let name = common_name.strip_prefix("ARK-")?;
-        Self::ALL.into_iter().find(|product| product.name() == name)
+        Self::from_name(name)
     }
 
     /// The product of a CPUID family and model, as reports from version 3 on carry them.

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use aws_lc_rs::digest;
+use dstack_protocol::enum_names;
 
 use crate::AttestError;
 
@@ -26,20 +27,19 @@ pub enum Bank {
     Sha512,
 }
 
-impl Bank {
-    /// All supported banks.
-    pub const ALL: [Self; 4] = [Self::Sha1, Self::Sha256, Self::Sha384, Self::Sha512];
+enum_names! {
+    Bank:
+    Sha1 => "sha1",
+    Sha256 => "sha256",
+    Sha384 => "sha384",
+    Sha512 => "sha512",
+}
 
+impl Bank {
     /// The bank of a TPM_ALG_ID.
     #[must_use]
     pub fn of(algorithm: u16) -> Option<Self> {
         Self::ALL.into_iter().find(|bank| bank.algorithm() == algorithm)
-    }
-
-    /// The bank called `name`, for example `sha256`.
-    #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|bank| bank.name() == name)
     }
 
     /// The TPM_ALG_ID.
@@ -50,17 +50,6 @@ impl Bank {
             Self::Sha256 => 0x000b,
             Self::Sha384 => 0x000c,
             Self::Sha512 => 0x000d,
-        }
-    }
-
-    /// The name, as evidence writes it.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Sha1 => "sha1",
-            Self::Sha256 => "sha256",
-            Self::Sha384 => "sha384",
-            Self::Sha512 => "sha512",
         }
     }
 

@@ -106,7 +106,7 @@ fn judge(evidence: &TpmQuote, authorities: &[u8], now: UnixMillis) -> anyhow::Re
     let quote: Quote<'_> = verify_quote(&evidence.message, &signature, path.key()?).context("the quote")?;
     let mut values = PcrValues::default();
     for pcr in &evidence.pcr_values {
-        let bank = Bank::named(&pcr.algorithm).with_context(|| format!("a bank of hash {:?}", pcr.algorithm))?;
+        let bank = Bank::from_name(&pcr.algorithm).with_context(|| format!("a bank of hash {:?}", pcr.algorithm))?;
         values.add(bank, pcr.index, pcr.value.clone())?;
     }
     quote.require_values(&values).context("the PCR values")?;
