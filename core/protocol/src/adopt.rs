@@ -1,34 +1,35 @@
-//! A node takes an app into the state that only the authority knows (ADR 0024).
+//! App adoption command.
 //!
-//! Owns: the layout. Never: judges it (`apply` does), asks the authority.
+//! A node adds an app to the replicated state that operators did not register and that only the webhook authority knows. `apply` validates
+//! the command. Source: ADR 0024.
 
 use crate::codec::Writer;
 use crate::enums::enum_bytes;
 use crate::ids::{AppId, ClusterId, NodeIndex};
 use crate::wire_layout;
 
-/// Why an app is adopted.
+/// Reason for an adoption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum AdoptBasis {
-    /// 0x01: the author's authority allowed a guest of it, whose evidence the author verified.
+    /// 0x01: the author verified the evidence of a guest of the app, and its authority allowed the guest.
     Booted = 1,
-    /// 0x02: somebody asked for its env public key, as deploy tools do before the first boot. Nothing is released on it.
+    /// 0x02: a caller requested the app's env public key, as deploy tools do before the first boot. This allows no key release.
     Asked = 2,
 }
 
 enum_bytes!(AdoptBasis as "adopt_basis", else "1 booted, 2 asked"; Booted, Asked);
 
-/// `"DKMS-V1-ADOPT" ‖ version(1)=1 ‖ app_id(20) ‖ basis(1) ‖ i(2) ‖ beacon_pos(8) ‖ sig(64)`.
+/// Signed adoption: `"DKMS-V1-ADOPT" ‖ version(1)=1 ‖ app_id(20) ‖ basis(1) ‖ i(2) ‖ beacon_pos(8) ‖ sig(64)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Adopt {
-    /// The app.
+    /// The adopted app.
     pub app_id: AppId,
-    /// Why.
+    /// Reason for the adoption.
     pub basis: AdoptBasis,
-    /// Who adopts it.
+    /// The adopting node.
     pub author: NodeIndex,
-    /// A beacon at most 120 s old, so that it cannot be brought again later.
+    /// Position of a beacon at most 120 s old, which prevents a later replay.
     pub beacon_pos: u64,
     /// Ed25519 by the author's node key over [`Adopt::signed_bytes`].
     pub sig: [u8; 64],

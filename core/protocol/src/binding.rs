@@ -1,6 +1,7 @@
-//! What evidence commits to: the report data of each use.
+//! Report data and identifiers of evidence.
 //!
-//! Source: threshold.md §1.6, §2.2, §3; dstack's own binding from the dstack/attestation.md §3.
+//! Each use of evidence hashes its own label into the report data, so that evidence made for one use is invalid for every other. Source:
+//! threshold.md §1.6, §2.2, §3; dstack/attestation.md §3.
 
 use crate::codec::{Writer, keccak256, sha256, sha512};
 use crate::ids::{AppId, ClusterId, Epoch, Generation, NodeIndex, RootTag, Seat};
@@ -25,7 +26,7 @@ pub fn bootstrapped(ca_spki_der: &[u8], k256_pubkey: &[u8]) -> ReportData {
     data
 }
 
-/// Session of a client in mode C (threshold.md §2.2).
+/// Report data of a session in client mode (threshold.md §2.2).
 #[must_use]
 pub fn session(cluster_id: &ClusterId, beacon_pos: u64, beacon: &[u8; 32], spki_der: &[u8]) -> ReportData {
     let mut w = Writer::labelled("DKMS-V1-SESSION");
@@ -33,7 +34,7 @@ pub fn session(cluster_id: &ClusterId, beacon_pos: u64, beacon: &[u8; 32], spki_
     sha512(&[&w.into_bytes()])
 }
 
-/// A node's Admit (threshold.md §3).
+/// Report data of an Admit (threshold.md §3).
 #[must_use]
 pub fn admit(cluster_id: &ClusterId, seat: Seat, node_key: &[u8; 32], incarnation: u64, beacon_pos: u64, beacon: &[u8; 32]) -> ReportData {
     let mut w = Writer::labelled("DKMS-V1-ADMIT");
@@ -41,14 +42,14 @@ pub fn admit(cluster_id: &ClusterId, seat: Seat, node_key: &[u8; 32], incarnatio
     sha512(&[&w.into_bytes()])
 }
 
-/// What a [`join`] commits to.
+/// Inputs of [`join`].
 #[derive(Debug, Clone, Copy)]
 pub struct JoinBinding<'a> {
-    /// Cluster.
+    /// Binds the value to one cluster.
     pub cluster_id: &'a ClusterId,
     /// Generation of the roots.
     pub generation: Generation,
-    /// `'D'`, `'R'`, `'B'` or `'V'`.
+    /// Kind of ceremony: `'D'`, `'R'`, `'B'` or `'V'`.
     pub what: u8,
     /// Epoch the ceremony leads to.
     pub new_epoch: Epoch,
@@ -56,9 +57,9 @@ pub struct JoinBinding<'a> {
     pub attempt: u32,
     /// Index of the node.
     pub index: NodeIndex,
-    /// Recent beacon.
+    /// Position of a recent beacon.
     pub beacon_pos: u64,
-    /// Its value.
+    /// Value of that beacon.
     pub beacon: &'a [u8; 32],
     /// The node's signing key.
     pub node_key: &'a [u8; 32],
@@ -66,7 +67,7 @@ pub struct JoinBinding<'a> {
     pub keys: &'a [(RootTag, [u8; 32])],
 }
 
-/// A node's Join (threshold.md §3).
+/// Report data of a Join (threshold.md §3).
 #[must_use]
 pub fn join(b: &JoinBinding<'_>) -> ReportData {
     let mut w = Writer::labelled("DKMS-V1-JOIN");
@@ -85,7 +86,7 @@ pub fn join(b: &JoinBinding<'_>) -> ReportData {
     sha512(&[&w.into_bytes()])
 }
 
-/// The genesis certificate of one root (threshold.md §1.6).
+/// Report data of the genesis attestation of one root (threshold.md §1.6).
 #[must_use]
 pub fn genesis_attestation(
     cluster_id: &ClusterId,
@@ -99,7 +100,7 @@ pub fn genesis_attestation(
     sha512(&[&w.into_bytes()])
 }
 
-/// An app's claim to its secp256k1 key in mode C (threshold.md §5.1).
+/// Report data of an app's claim to its secp256k1 key in client mode (threshold.md §5.1).
 #[must_use]
 pub fn app_pk(
     cluster_id: &ClusterId,
@@ -114,13 +115,13 @@ pub fn app_pk(
     sha512(&[&w.into_bytes()])
 }
 
-/// `SHA-256("DKMS-V1-EVIDENCE" ‖ evidence)`: the name of a piece of evidence.
+/// Identifier of encoded evidence: `SHA-256("DKMS-V1-EVIDENCE" ‖ evidence)`.
 #[must_use]
 pub fn evidence_hash(evidence: &[u8]) -> [u8; 32] {
     sha256(&[b"DKMS-V1-EVIDENCE", evidence])
 }
 
-/// What kind of statement a platform's key signs.
+/// The part of evidence that the platform signed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Statement<'a> {
     /// A TDX quote: header and TD report, and `r` of the quote's signature.
@@ -131,9 +132,10 @@ pub enum Statement<'a> {
     SnpReport(&'a [u8], &'a [u8; 48]),
 }
 
-/// `SHA-256("DKMS-V1-STATEMENT" ‖ kind(1) ‖ SHA-256(signed) ‖ r)`: the name of what a platform signed once, however it is encoded and
-/// whatever stands beside it (ADR 0033). `kind`: 1, 2, 3 in the order of [`Statement`]. `r` tells a new quote over the same report from
-/// the old one; `s` is left out, because anybody can turn its sign.
+/// Identifier of a signed statement: `SHA-256("DKMS-V1-STATEMENT" ‖ kind(1) ‖ SHA-256(signed) ‖ r)`.
+///
+/// It does not depend on the encoding of the evidence or on its unsigned parts (ADR 0033). `kind` is 1, 2 or 3, in the order of
+/// [`Statement`]. `r` distinguishes two quotes over the same report. `s` is left out because ECDSA is malleable: anybody can negate it.
 #[must_use]
 pub fn statement_id(statement: Statement<'_>) -> [u8; 32] {
     let (kind, signed, r) = match statement {
@@ -156,7 +158,7 @@ pub fn legacy_evidence(quote: &[u8], event_log: &[u8]) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    /// The public keys are those of the dstack/kms-api.md §15; the digest was computed by another implementation of Keccak.
+    /// The public keys are from dstack/kms-api.md §15; the digest was computed by another implementation of Keccak.
     #[test]
     fn binds_a_bootstrapped_kms_as_upstream_does() {
         let ca = "3059301306072a8648ce3d020106082a8648ce3d0301070342000491f50522407ce29dce3ed7d31a15d80c1c42f13a23552d2b33a0ce09ee11e47b\

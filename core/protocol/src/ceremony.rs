@@ -1,6 +1,6 @@
-//! Messages and steps of admission and key ceremonies (threshold.md §3).
+//! Messages of node admission and key ceremonies.
 //!
-//! Owns: layouts and the hashes that name a ceremony. Never: verifies a proof or a signature.
+//! Owns: their layouts, and the hashes that identify a ceremony. Never: verifies a proof or a signature. Source: threshold.md §3.
 
 use crate::codec::{DecodeError, Reader, Wire, Writer, ascending, sha256};
 use crate::enums::enum_bytes;
@@ -13,25 +13,25 @@ use crate::wire_layout;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum MessageKind {
-    /// A node asks for its seat.
+    /// A node requests admission to its seat.
     Admit = 0x01,
-    /// A holder-to-be brings its encryption keys.
+    /// A future share holder publishes its encryption keys.
     Join = 0x02,
-    /// Hash of the deal to come.
+    /// A dealer commits to the hash of its Deal.
     Commit = 0x03,
     /// Commitments and encrypted sub-shares.
     Deal = 0x04,
-    /// Everything received is right.
+    /// All sub-shares that the author received are valid.
     Ready = 0x05,
-    /// A dealer's sub-share is wrong; opened with proof.
+    /// The author proves that a dealer's sub-share is invalid.
     Complain = 0x06,
     /// The share was lost after Ready.
     Unready = 0x07,
-    /// The new share answers.
+    /// The author serves requests with its new share.
     Live = 0x08,
     /// The old share is erased.
     Erased = 0x09,
-    /// A signer's word for an Admit.
+    /// A signer confirms that it verified the evidence of an Admit.
     Vouch = 0x0a,
     /// Public key of an app's env key (threshold.md §2.5).
     EnvPub = 0x20,
@@ -57,20 +57,20 @@ pub fn key_hash(node_key: &[u8; 32]) -> [u8; 32] {
 /// A signed ceremony message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Message {
-    /// What it is.
+    /// Determines the layout of `body`.
     pub kind: MessageKind,
     /// Author; 0 in an Admit.
     pub index: NodeIndex,
     /// Ceremony instance, `join_id` for a Join, zero for Admit and Vouch.
     pub inst: [u8; 32],
-    /// Body of the kind.
+    /// Encoded body, such as an [`AdmitBody`] or a [`DealBody`].
     pub body: Vec<u8>,
     /// Ed25519 by the author's node key over [`Message::signed_bytes`].
     pub sig: [u8; 64],
 }
 
 impl Message {
-    /// `"DKMS-V1-MSG" ‖ cluster_id ‖ kind ‖ i ‖ inst ‖ bd(body)`; of an Admit [`AdmitBody::digest`].
+    /// `"DKMS-V1-MSG" ‖ cluster_id ‖ kind ‖ i ‖ inst ‖ bd(body)`. For an Admit, [`AdmitBody::digest`] replaces `bd(body)`.
     #[must_use]
     pub fn signed_bytes(&self, cluster_id: &ClusterId) -> Vec<u8> {
         let digest = if self.kind == MessageKind::Admit { AdmitBody::digest(&self.body) } else { body_digest(&self.body) };
@@ -90,20 +90,20 @@ wire_layout! {
 }
 
 /// Body of an Admit: `seat(2) ‖ node_key(32) ‖ incarnation(8) ‖ platform(1) ‖ lp(measurement) ‖ beacon_pos(8) ‖ beacon(32) ‖
-/// SHA-256(evidence)(32) ‖ lp4(evidence)`. The state keeps those of admitted nodes for good, without the evidence.
+/// SHA-256(evidence)(32) ‖ lp4(evidence)`. The state keeps the bodies of admitted nodes permanently, without the evidence.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AdmitBody {
-    /// Seat asked for.
+    /// The requested seat.
     pub seat: Seat,
-    /// Key it brings.
+    /// Ed25519 public key of the node.
     pub node_key: [u8; 32],
-    /// Greater than any before for that seat.
+    /// Must exceed every earlier incarnation of the seat.
     pub incarnation: u64,
-    /// Platform and measurement that the evidence proves: each voucher compares them, so that the state knows what a revocation names.
+    /// Platform and measurement, which revocations are matched against. Each vouching node compares them with the evidence.
     pub node: AllowedNode,
-    /// 0 at genesis.
+    /// Position of a recent beacon; 0 at genesis.
     pub beacon_pos: u64,
-    /// `cluster_id` at genesis.
+    /// Value of that beacon; `cluster_id` at genesis.
     pub beacon: [u8; 32],
     /// Evidence with report data [`crate::binding::admit`].
     pub evidence: Vec<u8>,
@@ -130,21 +130,21 @@ fn read_node(r: &mut Reader<'_>) -> Result<AllowedNode, DecodeError> {
     Ok(AllowedNode { platform: Platform::read(r)?, measurement: r.lp("measurement", MEASUREMENT_BYTES_MAX)?.to_vec() })
 }
 
-/// What an Admit says of its node.
+/// The leading fields of an [`AdmitBody`], which describe the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Admitted {
-    /// Seat asked for.
+    /// The requested seat.
     pub seat: Seat,
-    /// Key it brings.
+    /// Ed25519 public key of the node.
     pub node_key: [u8; 32],
-    /// As its node counts them.
+    /// Orders the successive nodes of the seat.
     pub incarnation: u64,
-    /// All that a revocation can name of it.
+    /// Platform and measurement, which revocations are matched against.
     pub node: AllowedNode,
 }
 
 impl Admitted {
-    /// Of the body of an Admit, with its evidence or without.
+    /// Decodes the fields from the body of an Admit, with or without its evidence.
     ///
     /// # Errors
     /// [`DecodeError`] names the field.
@@ -158,13 +158,14 @@ impl Admitted {
 }
 
 impl AdmitBody {
-    /// `bd` of all before the evidence itself, so of its hash too: the same with the evidence and without. Signatures and vouches name it.
+    /// [`body_digest`] of the fields up to and including the evidence hash. Signatures and vouches cover this digest, so they stay valid
+    /// when the evidence is removed.
     #[must_use]
     pub fn digest(body: &[u8]) -> [u8; 32] {
         body_digest(Self::before_evidence(body).unwrap_or(body))
     }
 
-    /// The body without the evidence that its hash names. What is no Admit stays as it is.
+    /// Returns the body with empty evidence; the evidence hash remains. Bytes that are not an Admit body are returned unchanged.
     #[must_use]
     pub fn without_evidence(body: &[u8]) -> Vec<u8> {
         Self::before_evidence(body).map_or_else(|| body.to_vec(), |head| [head, &[0; 4]].concat())
@@ -181,9 +182,9 @@ impl AdmitBody {
 /// Body of a Join.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinBody {
-    /// Beacon at most 120 s old.
+    /// Position of a beacon at most 120 s old.
     pub beacon_pos: u64,
-    /// Its value.
+    /// Value of that beacon.
     pub beacon: [u8; 32],
     /// Encryption key (ristretto255) for each root, ascending.
     pub keys: Vec<(RootTag, [u8; 32])>,
@@ -224,16 +225,16 @@ pub struct DealtShare {
 /// Body of a Deal. Points have the length of the root's group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DealBody {
-    /// `C_ik`, `t` of them.
+    /// The `t` commitments `C_ik` to the dealer's polynomial.
     pub commitments: Vec<Vec<u8>>,
-    /// `c ‖ z`, absent in a resharing.
+    /// Proof of possession `c ‖ z`; absent in a resharing.
     pub possession: Option<([u8; 32], [u8; 32])>,
     /// Sub-shares, ascending by recipient.
     pub shares: Vec<DealtShare>,
 }
 
 impl DealBody {
-    /// The encoding.
+    /// Encodes the body. The type is not [`Wire`] because decoding needs the size of a point.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut w = Writer::default();
@@ -254,7 +255,7 @@ impl DealBody {
     /// Decodes a Deal of a group whose points have `point_bytes` bytes.
     ///
     /// # Errors
-    /// [`DecodeError`] names the field; trailing bytes are one.
+    /// [`DecodeError`] names the field. Trailing bytes are refused.
     pub fn decode(bytes: &[u8], point_bytes: usize, with_possession: bool) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
         let count = usize::from(r.u16("commitments")?);
@@ -291,10 +292,10 @@ wire_layout! {
     setup,
 }
 
-/// Body of a Complain: the shared key with one dealer, opened, with proof.
+/// Body of a Complain. It reveals the key shared with one dealer, with a proof, so that every node can check the sub-share.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ComplainBody {
-    /// The accused.
+    /// The accused dealer.
     pub dealer: NodeIndex,
     /// `K = dk_j·E_ij`.
     pub shared: [u8; 32],
@@ -312,7 +313,7 @@ wire_layout! {
     s,
 }
 
-/// What a ceremony is for.
+/// Kind of ceremony.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum What {
@@ -328,12 +329,12 @@ pub enum What {
 
 enum_bytes!(What as "what", else "unknown ceremony"; Dkg, Reshare, Backup, Recovery);
 
-/// `Open`: the entry that opens an attempt.
+/// Command that opens an attempt of a ceremony.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Open {
     /// Generation of the roots.
     pub generation: Generation,
-    /// What the ceremony is for.
+    /// Kind of ceremony.
     pub what: What,
     /// Epoch it starts from; 0 in a DKG.
     pub old_epoch: Epoch,
@@ -431,7 +432,7 @@ impl Wire for Open {
 pub enum StepKind {
     /// The new sharing is in force.
     Switched = 0x02,
-    /// The old one is to be erased.
+    /// The old sharing is to be erased.
     Finalized = 0x03,
     /// The attempt ended without effect.
     Aborted = 0x04,
@@ -441,12 +442,12 @@ pub enum StepKind {
 
 enum_bytes!(StepKind as "step", else "unknown step"; Switched, Finalized, Aborted, Reverted);
 
-/// `step`: names the attempt by its `join_id`.
+/// Command that advances or ends an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Step {
-    /// Which step.
+    /// The transition to make.
     pub kind: StepKind,
-    /// The attempt.
+    /// [`Open::join_id`] of the attempt.
     pub join_id: [u8; 32],
 }
 
@@ -459,7 +460,7 @@ wire_layout! {
 /// A holder in [`inst`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InstHolder {
-    /// Its index.
+    /// Share index of the holder.
     pub index: NodeIndex,
     /// [`key_hash`] of its node key.
     pub key_hash: [u8; 32],
@@ -467,7 +468,7 @@ pub struct InstHolder {
     pub ek: [u8; 32],
 }
 
-/// `inst`: names one root's run of an attempt. Holders ascending.
+/// Identifier of a ceremony instance: the part of an attempt that concerns one root. `holders` must ascend by index.
 #[must_use]
 pub fn inst(cluster_id: &ClusterId, open: &Open, root: RootTag, holders: &[InstHolder]) -> [u8; 32] {
     let mut w = Writer::labelled("DKMS-V1-INST");

@@ -1,9 +1,9 @@
-//! Strict binary codec: big-endian integers, length prefixes, labels.
+//! Strict binary codec.
 //!
-//! Owns: [`Reader`], [`Writer`], [`Wire`], [`DecodeError`]. Never: allocates more than the input justifies; every list
-//! is bounded by the bytes that are left. Source: threshold.md §0 ("every format ends exactly where its layout ends").
+//! Integers are big-endian, and trailing bytes are an error. Never: allocates more than the input justifies; every list is bounded by the
+//! remaining bytes. Source: threshold.md §0.
 
-/// Why bytes are not the format they were said to be. The sender's fault: refuse, never retry unchanged.
+/// Decoding failure. The sender is at fault: refuse the input, and do not retry it unchanged.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
@@ -20,7 +20,7 @@ pub enum DecodeError {
     /// Bytes are left after the last field.
     #[error("{extra} trailing bytes")]
     Trailing {
-        /// How many.
+        /// Number of unread bytes.
         extra: usize,
     },
     /// The label at the start is not the one of this format.
@@ -42,7 +42,7 @@ pub enum DecodeError {
     Field {
         /// Name of the field.
         field: &'static str,
-        /// What is wrong with it.
+        /// The rule that the value breaks.
         reason: &'static str,
     },
     /// A field or the whole input is longer than its cap.
@@ -50,9 +50,9 @@ pub enum DecodeError {
     TooLong {
         /// Name of the field.
         field: &'static str,
-        /// The cap.
+        /// The limit: bytes, or items of a list.
         max: usize,
-        /// What came.
+        /// The actual length, in the same unit.
         got: usize,
     },
     /// A list that must be strictly ascending is not.
@@ -69,7 +69,7 @@ pub trait Wire: Sized {
     const BYTES_MAX: usize;
     /// Appends the encoding.
     fn write(&self, w: &mut Writer);
-    /// Reads one value; leaves the reader behind it.
+    /// Reads one value and advances the reader past it.
     ///
     /// # Errors
     /// [`DecodeError`] names the field.
@@ -83,7 +83,7 @@ pub trait Wire: Sized {
     /// Decodes exactly `bytes`.
     ///
     /// # Errors
-    /// [`DecodeError`]; trailing bytes are one.
+    /// [`DecodeError`], also for trailing bytes and for more than [`Wire::BYTES_MAX`] bytes.
     fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         if bytes.len() > Self::BYTES_MAX {
             return Err(DecodeError::TooLong { field: "input", max: Self::BYTES_MAX, got: bytes.len() });
@@ -268,7 +268,7 @@ impl<'a> Reader<'a> {
         (0..count).map(|_| item(self)).collect()
     }
 
-    /// Everything that is left.
+    /// Takes all remaining bytes.
     pub fn rest(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.rest)
     }
@@ -428,7 +428,7 @@ pub fn sha512(parts: &[&[u8]]) -> [u8; 64] {
     h.finalize().into()
 }
 
-/// Keccak-256 of the parts one after the other.
+/// Keccak-256 of the concatenation of `parts`.
 pub(crate) fn keccak256(parts: &[&[u8]]) -> [u8; 32] {
     use sha3::Digest as _;
     let mut hasher = sha3::Keccak256::new();

@@ -1,6 +1,6 @@
-//! Commands of the replicated log and what `apply` answers.
+//! Commands of the replicated log, and their outcomes.
 //!
-//! Owns: the envelope of a Raft entry's payload. All of it is public data (architecture.md §7).
+//! A command is the payload of a Raft entry, and contains public data only. Source: architecture.md §7.
 
 use crate::adopt::Adopt;
 use crate::ceremony::{Message, Open, Step};
@@ -13,10 +13,10 @@ use crate::limits::{COLLATERAL_BYTES_MAX, COMMAND_BYTES_MAX, GENESIS_BYTES_MAX, 
 use crate::log::BeaconBody;
 use crate::sign::{SignAsk, Signed};
 
-/// One command.
+/// Input of the replicated state machine: `"DKMS-V1-CMD" ‖ version(1)=1 ‖ tag(1) ‖ body`, with tags from 1 in the order below.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
-    /// Opens the log. The record's body is the genesis document alone; the bundle is named by it.
+    /// Opens the log. The record's body is the genesis document alone, which contains the hash of the bundle.
     Genesis {
         /// Encoded genesis document.
         genesis: Vec<u8>,
@@ -29,23 +29,23 @@ pub enum Command {
     Intents(IntentBatch),
     /// Admission or ceremony message.
     Ceremony(Message),
-    /// Opens an attempt.
+    /// Opens an attempt of a ceremony.
     Open(Open),
-    /// Moves an attempt.
+    /// Advances or ends the open attempt.
     Step(Step),
     /// Governance entry.
     Governance(Entry),
-    /// Asks for a checkpoint position.
+    /// Marks a checkpoint position.
     Checkpoint,
     /// Replaces the collateral in force.
     Collateral(Pin),
-    /// Asks for a root's signature.
+    /// Requests a signature of a root.
     Sign(SignAsk),
-    /// Stores one.
+    /// Stores a requested signature.
     Signed(Signed),
     /// Begins an attempt to compute an app's env public key.
     Env(EnvAttempt),
-    /// Takes an app into the state that only the authority knows.
+    /// Adds an app that only the webhook authority knows.
     Adopt(Adopt),
 }
 
@@ -95,23 +95,23 @@ impl Wire for Command {
     }
 }
 
-/// What became of one leaf, or of one intent of a batch.
+/// Result of one command, or of one intent of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Outcome {
-    /// Leaf number; of a duplicate intent or of a repeated ask for a signature, the first copy's.
+    /// Leaf number. A repeated intent or signing request gets the number of its first occurrence.
     pub pos: u64,
-    /// 0 applied, else the refusal code.
+    /// 0 if the command was applied, else the refusal code.
     pub code: u16,
     /// Retry hint of a refusal, ms.
     pub retry_after_ms: u32,
 }
 
-/// Answer of `apply` to the proposer: one outcome per leaf asked for, and the log after the entry.
+/// Result of `apply` for the proposer: the outcomes, and the tree head after the entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommandAnswer {
     /// In the order of the command; one unless it is a batch of intents.
     pub outcomes: Vec<Outcome>,
-    /// Leaves after the entry.
+    /// Number of leaves after the entry.
     pub size: u64,
     /// Log root after the entry.
     pub log_root: [u8; 32],

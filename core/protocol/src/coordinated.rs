@@ -1,6 +1,8 @@
-//! Intents with the signature of the node that records them: whose rate they spend, and who combines those of modes L and E (ADR 0032, 0037).
+//! Signed batches of release intents.
 //!
-//! Owns: the layouts. Never: verifies the signature (`apply` does). Source: threshold.md §2.2, §2.4, §2.5; ADR 0033 (statements).
+//! The coordinator signs each batch. Its signature determines whose rate limit the intents count against and, in legacy and env-key mode,
+//! which node combines the partials. Never: verifies the signature (`apply` does). Source: threshold.md §2.2, §2.4, §2.5; ADR 0032, 0033,
+//! 0037.
 
 use crate::codec::{DecodeError, Reader, Wire, Writer, sha256};
 use crate::ids::{ClusterId, NodeIndex};
@@ -12,19 +14,19 @@ use crate::release::{Intent, Mode};
 /// `"DKMS-V1-COORDINATED" ‖ version(1)=1 ‖ i(2) ‖ sig(64) ‖ count(2) ‖ { lp(Intent) }* ‖ { statement_id(32) }*`
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IntentBatch {
-    /// Who records them, combines those of modes L and E, and signs.
+    /// The node that signs the batch, and combines the partials in legacy and env-key mode.
     pub coordinator: NodeIndex,
     /// Ed25519 by its node key over [`BatchSignature::signed_bytes`].
     pub sig: [u8; 64],
-    /// The batch.
+    /// 1 to 256 intents, of any mode.
     pub intents: Vec<Intent>,
-    /// One for each intent of modes L and E, in their order: [`binding::statement_id`](crate::binding::statement_id) of the evidence; 32
-    /// zero bytes in mode E, which has none.
+    /// [`statement_id`](crate::binding::statement_id) of the evidence for each intent in legacy or env-key mode, in their order. Env-key
+    /// mode has no evidence and uses 32 zero bytes.
     pub statements: Vec<[u8; 32]>,
 }
 
 impl IntentBatch {
-    /// What is signed of it, as the log keeps it.
+    /// The signature with the fields that it covers, as the audit log stores it.
     #[must_use]
     pub fn signature(&self) -> BatchSignature {
         let named = self.named().map(|(intent, statement_id)| Named { intent_id: intent.id(), statement_id });
@@ -33,14 +35,14 @@ impl IntentBatch {
         BatchSignature { coordinator: self.coordinator, named: named.collect(), of_clients, sig: self.sig }
     }
 
-    /// Intents of modes L and E, each with its statement.
+    /// Intents in legacy and env-key mode, each with its statement id.
     fn named(&self) -> impl Iterator<Item = (&Intent, [u8; 32])> {
         let statements = self.statements.iter().copied().chain(std::iter::repeat([0; 32]));
         self.intents.iter().filter(|intent| is_named(intent)).zip(statements)
     }
 }
 
-/// Whether an intent names who combines it.
+/// Whether the intent names a node as its combiner.
 fn is_named(intent: &Intent) -> bool {
     intent.mode != Mode::Client
 }
@@ -85,27 +87,27 @@ impl Wire for IntentBatch {
     }
 }
 
-/// A node's word that it combines these intents: body of the record before theirs.
+/// The coordinator's signature over a batch. It is the body of the record that precedes those of the intents.
 ///
 /// `"DKMS-V1-COORD" ‖ version(1)=1 ‖ i(2) ‖ count(2) ‖ { intent_id(32) ‖ statement_id(32) }* ‖ of_clients(32) ‖ sig(64)`
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BatchSignature {
-    /// Who combines.
+    /// The signing node.
     pub coordinator: NodeIndex,
-    /// Its intents of modes L and E in that entry, refused ones and repetitions too.
+    /// The batch's intents in legacy and env-key mode, including refused and repeated ones.
     pub named: Vec<Named>,
-    /// SHA-256 of the ids of that entry's intents of mode C, in their order: it records them too, and spends its rate.
+    /// SHA-256 of the concatenated ids of the batch's intents in client mode, which also count against the coordinator's rate limit.
     pub of_clients: [u8; 32],
     /// Ed25519 by its node key.
     pub sig: [u8; 64],
 }
 
-/// An intent of mode L or E, as its coordinator names it.
+/// Reference to an intent whose partials the coordinator combines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Named {
-    /// Which intent.
+    /// [`Intent::id`] of the intent.
     pub intent_id: [u8; 32],
-    /// Which evidence, whatever its encoding: the log notes when it first saw it (threshold.md §2.4).
+    /// Identifies the evidence independently of its encoding. The state records when it first appeared (threshold.md §2.4).
     pub statement_id: [u8; 32],
 }
 

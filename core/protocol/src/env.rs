@@ -1,6 +1,7 @@
-//! An app's env public key: which node computes it, and the key it publishes (threshold.md §2.5).
+//! Publication of an app's env public key.
 //!
-//! Owns: layouts, the formula that names the combiner. Never: decides whether an attempt may begin (`apply` does), computes a key.
+//! Owns: the layouts, and the formula that selects the combining node. Never: decides whether an attempt may begin (`apply` does), computes
+//! a key. Source: threshold.md §2.5.
 
 use crate::codec::{DecodeError, Reader, Wire, Writer, sha256};
 use crate::ids::{AppId, ClusterId, Generation, NodeIndex};
@@ -13,18 +14,18 @@ use crate::wire_layout;
 /// kind 0x08. The leader proposes the first as soon as it sees an app without one; `attempt_pos` is this command's leaf number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EnvAttempt {
-    /// The app.
+    /// The app that owns the key.
     pub app_id: AppId,
     /// Generation of the root.
     pub generation: Generation,
-    /// From 1; one more than the last.
+    /// Attempt number, consecutive from 1.
     pub attempt: u8,
-    /// The operator who starts it, needed after the third.
+    /// Key and signature of the operator who starts the attempt; required from the fourth attempt on.
     pub operator: Option<([u8; 32], [u8; 64])>,
 }
 
 impl EnvAttempt {
-    /// What an operator signs: `"DKMS-V1-ENVRETRY" ‖ cluster_id(32) ‖ app_id(20) ‖ generation(4) ‖ attempt(1)`.
+    /// The bytes that an operator signs: `"DKMS-V1-ENVRETRY" ‖ cluster_id(32) ‖ app_id(20) ‖ generation(4) ‖ attempt(1)`.
     #[must_use]
     pub fn signed_bytes(&self, cluster_id: &ClusterId) -> Vec<u8> {
         let mut w = Writer::labelled("DKMS-V1-ENVRETRY");
@@ -56,11 +57,11 @@ impl Wire for EnvAttempt {
 /// Body of an EnvPub message (kind 0x20, inst zero): `app_id(20) ‖ generation(4) ‖ attempt(1) ‖ envpub(32)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EnvPubBody {
-    /// The app.
+    /// The app that owns the key.
     pub app_id: AppId,
     /// Generation of the root.
     pub generation: Generation,
-    /// The attempt it ends.
+    /// Number of the attempt that this message completes.
     pub attempt: u8,
     /// X25519 public key.
     pub envpub: [u8; 32],
@@ -83,8 +84,9 @@ wire_layout! {
     envpub,
 }
 
-/// The node that an attempt names: of the holders' indices ascending, element number
-/// `OS2IP(SHA-256("DKMS-V1-ENVREG" ‖ app_id(20) ‖ generation(4) ‖ attempt(1))) mod count`. `None` without holders.
+/// Selects the node that combines the key in an attempt; `None` if `holders` is empty.
+///
+/// `holders` must ascend. The result is element `OS2IP(SHA-256("DKMS-V1-ENVREG" ‖ app_id(20) ‖ generation(4) ‖ attempt(1))) mod count`.
 #[must_use]
 pub fn combiner(app_id: &AppId, generation: Generation, attempt: u8, holders: &[NodeIndex]) -> Option<NodeIndex> {
     let count = u64::try_from(holders.len()).ok().filter(|count| *count > 0)?;
@@ -96,7 +98,7 @@ pub fn combiner(app_id: &AppId, generation: Generation, attempt: u8, holders: &[
     holders.get(usize::try_from(rest).ok()?).copied()
 }
 
-/// `evidence_hash` of a RelReq in mode E: `I2OSP(attempt_pos, 32)`.
+/// `evidence_hash` of a release request in env-key mode: `I2OSP(attempt_pos, 32)`.
 #[must_use]
 pub fn evidence_hash(attempt_pos: u64) -> [u8; 32] {
     let mut hash = [0; 32];

@@ -1,6 +1,7 @@
-//! The genesis document, from which the cluster id comes (threshold.md §1.6).
+//! Genesis document and genesis attestation.
 //!
-//! Owns: its layout and the consistency rules that every node checks before it takes part. Never: judges collateral.
+//! The hash of the document is the cluster id. Owns: the layouts, and the consistency rules that every node checks before it takes part.
+//! Never: verifies collateral. Source: threshold.md §1.6.
 
 use crate::codec::{DecodeError, Reader, Wire, Writer, ascending, sha256, text};
 use crate::enums::enum_bytes;
@@ -24,13 +25,13 @@ pub enum CaAlgorithm {
 
 enum_bytes!(CaAlgorithm as "ca_alg", else "unknown algorithm"; Ed25519, P256);
 
-/// Where policy comes from.
+/// Source of policy decisions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Authority {
     /// k-of-m Ed25519 operators.
     OperatorQuorum = 1,
-    /// Contracts.
+    /// Contracts on a blockchain.
     OnChain = 2,
 }
 
@@ -45,7 +46,7 @@ pub struct AllowedNode {
     pub measurement: Vec<u8>,
 }
 
-/// A seat and whom it is granted to.
+/// Assignment of a seat to a platform identity.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SeatGrant {
     /// `1..=n`, in order.
@@ -54,8 +55,8 @@ pub struct SeatGrant {
     pub address: String,
     /// PPID, chip id, EK or NSM instance.
     pub platform_identity: Vec<u8>,
-    /// Further names and addresses that dstack's guests reach it by, ascending, at most 8: with the host of `address` the only ones that its
-    /// server certificate may have.
+    /// Further names and addresses by which dstack guests reach the node, ascending, at most 8. Its server certificate may name only these
+    /// and the host of `address`.
     pub hosts: Vec<String>,
 }
 
@@ -73,17 +74,17 @@ impl SeatGrant {
 pub struct Genesis {
     /// Makes two clusters of the same settings differ.
     pub random: [u8; 32],
-    /// Seats.
+    /// Number of seats: 1, or 3 to 64.
     pub n: u16,
     /// Threshold of every root.
     pub t: u16,
-    /// Lying signers tolerated by head certificates.
+    /// Number of Byzantine signers that cosigned tree heads tolerate.
     pub f: u16,
     /// Algorithm of root `ca`.
     pub ca_algorithm: CaAlgorithm,
-    /// Who decides policy.
+    /// Source of policy decisions.
     pub authority: Authority,
-    /// Empty unless on chain.
+    /// Settings of [`Authority::OnChain`]; otherwise empty.
     pub chain_settings: Vec<u8>,
     /// Approvals that an action needs.
     pub k: u8,
@@ -128,7 +129,7 @@ impl Genesis {
         self.n >= 3
     }
 
-    /// Signatures that certify a head: `⌊(N+f)/2⌋+1` of `N` signers.
+    /// Number of signatures that a cosigned tree head needs: `⌊(N+f)/2⌋+1` of `N` signers.
     #[must_use]
     pub fn certificate_quorum(signers: usize, f: u16) -> usize {
         (signers + usize::from(f)) / 2 + 1
@@ -262,16 +263,16 @@ impl Wire for Genesis {
     }
 }
 
-/// One node's proof that a root was born in attested nodes (threshold.md §1.6 "Genesis certificate").
+/// One node's evidence that a root was generated in attested nodes (threshold.md §1.6).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GenesisAttestation {
-    /// Seat of the node that speaks.
+    /// Seat of the attesting node.
     pub seat: Seat,
     /// Generation of the root.
     pub generation: Generation,
-    /// Which root.
+    /// The attested root.
     pub root: RootTag,
-    /// Its public key.
+    /// Public key of the root, in the encoding of its group.
     pub public_key: Vec<u8>,
     /// Transcript of the ceremony.
     pub transcript: [u8; 32],

@@ -1,4 +1,6 @@
-//! Actions, approvals and entries of the operator quorum (architecture.md §9).
+//! Governance actions, approvals and log entries.
+//!
+//! Never: verifies an approval (crate `policy` does). Source: architecture.md §9.
 
 use crate::codec::{DecodeError, Reader, Wire, Writer, sha256};
 use crate::enums::enum_bytes;
@@ -10,7 +12,7 @@ use crate::limits::{
 };
 use crate::wire_layout;
 
-/// What an action does.
+/// Kind of governance action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum ActionKind {
@@ -32,11 +34,11 @@ pub enum ActionKind {
     NewGeneration = 0x08,
     /// Destroy a generation.
     DestroyGeneration = 0x09,
-    /// Let log time leap over a long stop.
+    /// Allow log time to leap after a long outage.
     Resume = 0x0a,
     /// Set the policy of apps that only the authority knows (ADR 0024).
     SetDelegation = 0x0b,
-    /// Forget which keys of an app the roots signed, so that they are signed anew: where a wrong one was pinned.
+    /// Discard the roots' signatures over an app's keys, so that a wrongly pinned key can be replaced.
     ForgetAppKeys = 0x0c,
     /// Set the hosts that a seat's server certificate may name, in place of the genesis document's.
     SetSeatHosts = 0x0d,
@@ -56,22 +58,22 @@ impl ActionKind {
     }
 }
 
-/// What an action is about: type and canonical id.
+/// Target of an action. Each object has its own version number.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Object {
-    /// An app.
+    /// An app with its policy.
     App(AppId),
     /// A measurement: of a node, or an app's compose hash or image hash.
     Measurement(Vec<u8>),
-    /// A platform.
+    /// All nodes and guests on a platform.
     Platform(Platform),
-    /// A seat.
+    /// A seat with its host names.
     Seat(Seat),
-    /// The operators.
+    /// The operators' keys and their quorums `k` and `r`.
     Operators,
-    /// The settings.
+    /// Cluster-wide settings.
     Settings,
-    /// A generation.
+    /// A generation of root secrets.
     Generation(Generation),
     /// The delegation of apps to the authority.
     Delegation,
@@ -104,7 +106,7 @@ impl Object {
         }
     }
 
-    /// Its name in a path of the native API: an app's id, `delegation`, else `object-` and the encoding in hex.
+    /// The object as a path segment of the native API: an app's id, `delegation`, or `object-` followed by the encoding in hex.
     #[must_use]
     pub fn path_name(&self) -> String {
         match self {
@@ -118,7 +120,7 @@ impl Object {
         }
     }
 
-    /// The object of that name.
+    /// Parses the output of [`Object::path_name`].
     #[must_use]
     pub fn from_path_name(name: &str) -> Option<Self> {
         if name == "delegation" {
@@ -163,26 +165,26 @@ impl Object {
 
 impl_field!(Object);
 
-/// `Action`: what operators sign.
+/// A change that operators approve by signing its encoding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Action {
-    /// Cluster.
+    /// Binds the value to one cluster.
     pub cluster_id: ClusterId,
-    /// What it does.
+    /// Determines the layout of `body` and the allowed types of `object`.
     pub kind: ActionKind,
-    /// To what.
+    /// Target of the action.
     pub object: Object,
     /// Version of the object that the action builds on.
     pub base_version: u64,
-    /// Body of the kind.
+    /// Encoded argument, such as a policy or an [`OperatorsBody`]; empty for a revocation.
     pub body: Vec<u8>,
     /// Void after this log time.
     pub not_after: UnixMillis,
 }
 
 impl Action {
-    /// The name under which operators approve it: the first 16 bytes of SHA-256 over its encoding. Computed and never sent beside the
-    /// action, so that no node can show one action and have another one approved.
+    /// Identifier of the action: the first 16 bytes of SHA-256 over its encoding. Receivers of an action compute it themselves, so that no
+    /// node can show one action and have another one approved.
     #[must_use]
     pub fn id(&self) -> [u8; 16] {
         *sha256(&[&self.encode()]).first_chunk().expect("a digest has 32 bytes")
@@ -224,18 +226,18 @@ wire_layout! {
 /// `approval = operator_pk(32) ‖ Sign(operator, Action)(64)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Approval {
-    /// Operator.
+    /// Ed25519 public key of the operator.
     pub operator: [u8; 32],
     /// Ed25519 over the action's encoding.
     pub sig: [u8; 64],
 }
 
-/// `mono`: a holder's word on how long ago, by its monotonic clock, it applied the proposal.
+/// A node's signed measurement of an action's timelock, taken with its monotonic clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mono {
-    /// Holder.
+    /// The measuring node.
     pub index: NodeIndex,
-    /// Elapsed, ms.
+    /// Time that the node has measured, ms.
     pub elapsed_ms: u64,
     /// Ed25519 over [`Mono::signed_bytes`].
     pub sig: [u8; 64],
@@ -254,23 +256,23 @@ impl Mono {
 /// A governance entry of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Entry {
-    /// Brings an action, with its first approvals.
+    /// Proposes an action, with its first approvals.
     Propose {
-        /// The action.
+        /// The proposed action.
         action: Action,
-        /// Approvals.
+        /// At most [`APPROVALS_MAX`] approvals.
         approvals: Vec<Approval>,
     },
-    /// Brings more approvals.
+    /// Adds approvals to a pending action.
     Approve {
-        /// The action.
+        /// [`Action::id`] of the pending action.
         action_id: [u8; 16],
-        /// Approvals.
+        /// At most [`APPROVALS_MAX`] approvals.
         approvals: Vec<Approval>,
     },
     /// Ends the timelock.
     Activate {
-        /// The action.
+        /// [`Action::id`] of the pending action.
         action_id: [u8; 16],
         /// Monotonic readings.
         monos: Vec<Mono>,

@@ -1,4 +1,6 @@
-//! First bytes of each side of a node connection (architecture.md §2).
+//! HELLO message of a connection between nodes.
+//!
+//! Each side signs a TLS exporter value, which binds its long-lived node key to this connection. Source: architecture.md §2.
 
 use crate::codec::Writer;
 use crate::ids::{ClusterId, Seat};
@@ -16,7 +18,7 @@ pub const HELLO_BYTES: usize = 13 + 1 + 32 + 2 + 32 + 64;
 pub struct Hello {
     /// Cluster the sender belongs to.
     pub cluster_id: ClusterId,
-    /// Seat it holds.
+    /// Seat of the sender.
     pub seat: Seat,
     /// Ed25519 key of the node.
     pub node_key: [u8; 32],

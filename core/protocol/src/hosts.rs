@@ -3,8 +3,8 @@
 use crate::codec::{DecodeError, Reader, Writer, ascending, text};
 use crate::limits::{HOST_BYTES_MAX, ISSUING_HOSTS_MAX};
 
-/// Whether a host is an IP address in its one spelling, or a DNS name: lower-case letters, digits and dashes in labels of 1 to 63
-/// bytes that neither begin nor end with a dash, 253 bytes together.
+/// Whether `host` is an IP address in canonical form, or a DNS name of at most 253 bytes. A label has 1 to 63 lower-case letters, digits
+/// and dashes, and neither begins nor ends with a dash.
 #[must_use]
 pub fn host_is_well_formed(host: &str) -> bool {
     if let Ok(address) = host.parse::<std::net::IpAddr>() {
@@ -16,7 +16,7 @@ pub fn host_is_well_formed(host: &str) -> bool {
             && !label.starts_with('-')
             && !label.ends_with('-')
     };
-    // A last label of digits would read as an address elsewhere.
+    // Other parsers would take a name with a numeric last label for an IP address.
     let named = host.rsplit('.').next().is_some_and(|last| last.bytes().any(|byte| !byte.is_ascii_digit()));
     host.len() <= HOST_BYTES_MAX && named && host.split('.').all(label)
 }
@@ -29,7 +29,7 @@ pub(crate) fn write_hosts(w: &mut Writer, hosts: &[String]) {
     }
 }
 
-/// Reads hosts: at most eight, well formed, ascending. `least`: how many there have to be.
+/// Reads `least` to 8 well-formed hosts in ascending order.
 pub(crate) fn read_hosts(r: &mut Reader<'_>, least: usize) -> Result<Vec<String>, DecodeError> {
     let count = usize::from(r.u8("hosts")?);
     if count < least || count > ISSUING_HOSTS_MAX {

@@ -1,6 +1,6 @@
-//! Identifiers as newtypes, so that two of them cannot be exchanged by mistake.
+//! Identifiers and tags.
 //!
-//! Source: threshold.md §0.
+//! Each has its own type, so that two of them cannot be swapped by mistake. Source: threshold.md §0.
 
 use crate::codec::{DecodeError, Reader, Writer};
 use crate::enum_names;
@@ -104,15 +104,15 @@ id_number!(
     Seat(u16), u16
 );
 id_number!(
-    /// Numbers root secrets, from 0.
+    /// Number of a set of root secrets, from 0.
     Generation(u32), u32
 );
 id_number!(
-    /// Counts resharings of one generation; 1 after its DKG, 0 before.
+    /// Number of a sharing within one generation: 0 before its DKG, 1 after it, and one more after each resharing.
     Epoch(u64), u64
 );
 id_bytes!(
-    /// Names a cluster for ever: hash of its genesis document.
+    /// Permanent identifier of a cluster: the hash of its genesis document.
     ClusterId(32)
 );
 id_bytes!(
@@ -193,15 +193,15 @@ impl Platform {
         !matches!(self, Self::Nitro)
     }
 
-    /// Whether the hardware measures the app as part of the image that boots. Elsewhere the operating system measures app id and compose
-    /// hash, so these count only where something vouches for the operating system.
+    /// Whether the hardware measures the app as part of the boot image. On other platforms the operating system measures app id and compose
+    /// hash, so these are only as trustworthy as the OS image.
     #[must_use]
     pub fn measures_app(self) -> bool {
         matches!(self, Self::Nitro)
     }
 
-    /// Whether evidence carries events that are measured one after the other while a guest boots, so that a guest that boots can be told
-    /// from one that has booted. SEV-SNP binds one document at launch; an enclave is measured whole.
+    /// Whether the evidence has a sequence of boot events, which distinguishes a booting guest from one that has booted. SEV-SNP binds one
+    /// document at launch, and a Nitro Enclave is measured as a whole.
     #[must_use]
     pub fn shows_boot(self) -> bool {
         match self {
@@ -211,11 +211,11 @@ impl Platform {
     }
 }
 
-/// TCB status of the platform that made the evidence, worst of its parts.
+/// TCB status of a platform: the worst status of its components. The names are Intel's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum TcbStatus {
-    /// The platform has no such notion (Nitro).
+    /// The platform has no TCB status (Nitro); the name is empty.
     None = 0,
     /// Up to date.
     UpToDate = 1,
@@ -223,7 +223,7 @@ pub enum TcbStatus {
     SwHardeningNeeded = 2,
     /// Configuration needed.
     ConfigurationNeeded = 3,
-    /// Both.
+    /// Configuration and software hardening needed.
     ConfigurationAndSwHardeningNeeded = 4,
     /// Out of date.
     OutOfDate = 5,
@@ -246,7 +246,7 @@ enum_names! {
 }
 enum_bytes!(TcbStatus as "tcb_status", else "unknown status");
 
-/// Which root secret (threshold.md §0 "Roots").
+/// One of the three root secrets (threshold.md §0).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum RootTag {

@@ -1,7 +1,17 @@
-//! Every type and byte format on a wire, in the log or on disk, with its limits and versions.
+//! Formats of the wire, the log and the disk.
 //!
-//! Owns: layouts, their strict decoders, identifiers, refusal codes. Never: verifies a signature, reads a clock,
-//! opens a socket. Source: `threshold.md` §0–§3, §5 and `architecture.md` §2, §9; a layout's doc names its section.
+//! Owns: layouts, their strict decoders, identifiers, limits, refusal codes. Never: verifies a signature, reads a clock, opens a socket.
+//! Source: threshold.md §0–§3, §5; architecture.md §2, §9.
+//!
+//! | modules | contents |
+//! | --- | --- |
+//! | [`release`], [`possession`], [`coordinated`], [`receipt`] | key release |
+//! | [`command`], [`log`], [`state`] | replicated commands, audit log, replicated state |
+//! | [`genesis`], [`ceremony`], [`hello`], [`rejoin`] | cluster formation and membership |
+//! | [`governance`], [`policy`], [`adopt`], [`collateral`] | operators' actions, apps, pinned collateral |
+//! | [`sign`], [`env`](mod@env) | signatures of the roots, env public keys |
+//! | [`rpc`], [`refusal`], [`binding`] | native API, refusal codes, report data |
+//! | [`codec`], [`layout`], [`ids`], [`limits`], [`bounded`], [`printable`] | building blocks |
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 

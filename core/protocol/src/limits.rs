@@ -1,4 +1,6 @@
-//! Every limit of the protocol, in one place. Units are in the names.
+//! Limits and time bounds of the protocol.
+//!
+//! Units are part of the names. Relations between limits are asserted at compile time.
 
 /// Evidence of one attestation, bytes (dstack allows 10 MiB; ours is what fits one frame with room to spare).
 pub const EVIDENCE_BYTES_MAX: usize = 256 * 1024;
@@ -12,7 +14,7 @@ pub const KEY_REQUESTS_MAX: usize = 16;
 pub const RELEASE_REQUEST_BYTES_MAX: usize = 32 * 1024;
 /// Nodes of a cluster.
 pub const NODES_MAX: usize = 64;
-/// Operators.
+/// Operators of a cluster.
 pub const OPERATORS_MAX: usize = 64;
 /// Allowed node measurements.
 pub const MEASUREMENTS_MAX: usize = 256;
@@ -48,9 +50,9 @@ pub const POLICY_ADVISORIES_MAX: usize = 64;
 pub const ADVISORY_BYTES_MAX: usize = 32;
 /// Longest grace for an outdated TCB, seconds (two years).
 pub const TCB_GRACE_S_MAX: u32 = 2 * 366 * 86_400;
-/// Apps adopted because a guest of them booted; each node has its part. Full means refused: an app that has keys is never forgotten.
+/// Apps adopted because a guest booted; each node has a quota. Further adoptions are refused, because an app with keys is never evicted.
 pub const ADOPTED_APPS_MAX: usize = 65_536;
-/// Apps adopted because somebody asked for their env key. Full means that the oldest is forgotten: asked for again, its key is the same.
+/// Apps adopted because their env key was requested. The oldest is evicted; a later request derives the same key again.
 pub const ASKED_APPS_MAX: usize = 4096;
 /// Approvals in one entry.
 pub const APPROVALS_MAX: usize = OPERATORS_MAX;
@@ -81,17 +83,17 @@ pub const SESSION_MS_MAX: u64 = 3_600_000;
 pub const INTENT_ROW_MS_MAX: u64 = 240_000;
 /// A node whose clock is further than this from log time does not serve, ms.
 pub const CLOCK_SKEW_MS_MAX: u64 = 90_000;
-/// Log time may go ahead by this much in one step at any time, ms: a leader was missing. More is a leap, of which there are few.
+/// Largest step of log time that is always allowed, as after a time without a leader, ms. Larger steps (leaps) draw on a budget.
 pub const LOG_STEP_FREE_MS_MAX: u64 = 600_000;
 /// State keeps beacons for this long, ms of log time.
 pub const BEACON_KEEP_MS: u64 = 4_000_000;
-/// The leader proposes a beacon every so often, ms.
+/// Interval at which the leader proposes beacons, ms.
 pub const BEACON_EVERY_MS: u64 = 30_000;
-/// An env attempt ends after this, ms of log time.
+/// Timeout of an env attempt, ms of log time.
 pub const ENV_ATTEMPT_MS_MAX: u64 = 60_000;
 /// Env attempts that need no operator.
 pub const ENV_ATTEMPTS_FREE: u8 = 3;
-/// An app's env key is signed with a date at most once in this, ms of log time.
+/// Shortest interval between two timestamped signatures of an app's env key, ms of log time.
 pub const ENV_KEY_AT_EVERY_MS: u64 = 60_000;
 /// Window in which a node's issuing CAs are counted, ms of log time.
 pub const ISSUING_WINDOW_MS: u64 = 3_600_000;
@@ -101,31 +103,31 @@ pub const ISSUING_ASKS_MAX: usize = 6;
 pub const ISSUING_CA_S: u64 = 7 * 86_400;
 /// Timeout of one round of a ceremony, ms of log time.
 pub const CEREMONY_ROUND_MS_MAX: u64 = 60_000;
-/// Nodes that one seat may have in an hour of log time, one after the other.
+/// Admissions to one seat in an hour of log time.
 pub const ADMISSIONS_PER_HOUR_MAX: usize = 20;
 /// Admits that may wait for vouches at one time, for each seat.
 pub const ADMITS_WAITING_MAX: usize = 16;
-/// Mode L: evidence is taken for this long after the log first saw it, ms of log time (24 h).
+/// Legacy mode accepts evidence for this long after it first appeared in the log, ms of log time (24 h).
 pub const SIGHTING_MS_MAX: u64 = 86_400_000;
-/// Mode L: first sightings of evidence are kept this long, ms of log time (400 days).
+/// Legacy mode: first sightings of evidence are kept this long, ms of log time (400 days).
 pub const SIGHTING_KEEP_MS: u64 = 400 * 86_400_000;
-/// First sightings kept of one app; beyond, its oldest are forgotten.
+/// First sightings kept for one app; above it, the app's oldest are evicted.
 pub const SIGHTINGS_OF_APP_MAX: usize = 100_000;
-/// First sightings kept of all apps; beyond, the oldest of the app that has the most are forgotten.
+/// First sightings kept for all apps; above it, the oldest of the app that has the most are evicted.
 pub const SIGHTINGS_MAX: usize = 1_000_000;
 /// A holder waits this long for an intent's position to be applied, ms.
 pub const HOLDER_WAIT_MS_MAX: u64 = 500;
-/// A signing run ends after this, ms of the signer's own time.
+/// Timeout of a signing run, ms of the signer's own clock.
 pub const SIGN_RUN_MS_MAX: u64 = 20_000;
 /// Signing runs that a node takes part in at once.
 pub const SIGN_RUNS_MAX: usize = 64;
 /// Signing runs that a node takes part in at once for one coordinator.
 pub const SIGN_RUNS_OF_ONE_MAX: usize = 16;
-/// Names of ended runs that a node remembers, so that none is run twice.
+/// Ids of signing runs that a node remembers, so that it starts none twice.
 pub const SIGN_RUNS_REMEMBERED: usize = 8192;
-/// A governance action may lie at most this far ahead, ms (90 days).
+/// Longest time until the `not_after` of a governance action, ms (90 days).
 pub const ACTION_AHEAD_MS_MAX: u64 = 90 * 86_400_000;
-/// Checkpoint positions are at least every so many leaves.
+/// Interval between checkpoints, in leaves.
 pub const CHECKPOINT_EVERY_LEAVES: u64 = 10_000;
 
 const _: () = assert!(EVIDENCE_BYTES_MAX + RELEASE_REQUEST_BYTES_MAX + 4096 <= CLIENT_BODY_BYTES_MAX);

@@ -1,4 +1,6 @@
-//! Records, heads, certificates, clock readings and beacons of the one log (threshold.md §2.6).
+//! Records, tree heads and beacons of the audit log.
+//!
+//! Never: computes the Merkle tree or verifies a signature (crate `audit` does). Source: threshold.md §2.6.
 
 use crate::codec::{DecodeError, Reader, Wire, Writer, ascending, sha256};
 use crate::enum_names;
@@ -8,7 +10,7 @@ use crate::layout::impl_field;
 use crate::limits::NODES_MAX;
 use crate::wire_layout;
 
-/// What a leaf records.
+/// Kind of a log record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum RecordKind {
@@ -36,7 +38,7 @@ pub enum RecordKind {
     Checkpoint = 11,
     /// An app adopted under the delegation.
     Adoption = 12,
-    /// A node's word that it combines the intents that follow.
+    /// A coordinator's signature over the intents that follow.
     Coordinator = 13,
 }
 
@@ -67,9 +69,9 @@ pub struct Record {
     pub log_time: UnixMillis,
     /// Epoch of the newest generation after applying.
     pub epoch: Epoch,
-    /// What it records.
+    /// Determines the layout of the body.
     pub kind: RecordKind,
-    /// 0 applied, else the refusal code.
+    /// 0 if the command was applied, else the refusal code.
     pub outcome: u16,
     /// Hash of the body.
     pub body_hash: [u8; 32],
@@ -102,12 +104,12 @@ wire_layout! {
     body_hash,
 }
 
-/// `HEAD`: size and root of the log, signed after applying.
+/// Tree head: size and root hash of the log. A node signs it after it has applied that many leaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Head {
     /// Version of the signer list.
     pub members_version: u64,
-    /// Leaves.
+    /// Number of leaves.
     pub size: u64,
     /// Merkle root.
     pub log_root: [u8; 32],
@@ -136,14 +138,14 @@ wire_layout! {
     state_root,
 }
 
-/// One node's signature on a head, as pushed to all nodes.
+/// Tree head with the signature of one node, which sends it to all others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SignedTreeHead {
-    /// The head.
+    /// The signed content.
     pub head: Head,
-    /// Who signed.
+    /// The signing node.
     pub index: NodeIndex,
-    /// Ed25519.
+    /// Ed25519 by its node key over [`Head::signed_bytes`].
     pub sig: [u8; 64],
 }
 
@@ -154,12 +156,12 @@ wire_layout! {
     sig,
 }
 
-/// `CosignedTreeHead`: a head with signatures, ascending by index.
+/// Tree head with the signatures of several nodes. Decoding checks neither the signatures nor the quorum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CosignedTreeHead {
-    /// The head.
+    /// The signed content.
     pub head: Head,
-    /// Signatures.
+    /// Ed25519 signatures over [`Head::signed_bytes`], ascending by signer.
     pub signatures: Vec<(NodeIndex, [u8; 64])>,
 }
 
@@ -181,20 +183,20 @@ impl Wire for CosignedTreeHead {
     }
 }
 
-/// `reading`: one voter's clock, signed.
+/// Signed clock reading of one voter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reading {
     /// Position of the latest beacon, 0 before the first.
     pub prev_beacon_pos: u64,
-    /// Its value, the cluster id before the first.
+    /// Value of that beacon; the cluster id before the first.
     pub prev_beacon: [u8; 32],
-    /// Who reads.
+    /// The signing node.
     pub index: NodeIndex,
-    /// Its clock.
+    /// Its wall clock.
     pub unix_ms: UnixMillis,
     /// Makes the next beacon unpredictable.
     pub rand: [u8; 32],
-    /// Ed25519 by the node key over what precedes it.
+    /// Ed25519 by the node key over [`Reading::signed_bytes`].
     pub sig: [u8; 64],
 }
 
@@ -202,7 +204,7 @@ pub struct Reading {
 pub const READING_BYTES: usize = 13 + 32 + 8 + 32 + 2 + 8 + 32 + 64;
 
 impl Reading {
-    /// What the node key signs: everything before `sig`.
+    /// The bytes that the node key signs: the encoding without `sig`.
     #[must_use]
     pub fn signed_bytes(&self, cluster_id: &ClusterId) -> Vec<u8> {
         let mut w = Writer::labelled("DKMS-V1-CLOCK");
@@ -244,7 +246,7 @@ impl Reading {
 pub struct BeaconBody {
     /// Cluster of every reading.
     pub cluster_id: ClusterId,
-    /// The readings.
+    /// At least one reading.
     pub readings: Vec<Reading>,
 }
 

@@ -1,6 +1,6 @@
-//! An app's policy as canonical bytes.
+//! App policy and its canonical encoding.
 //!
-//! Owns: the layout and its consistency rules. Never: judges an identity (crate `policy`).
+//! Owns: the layout and its consistency rules. Never: authorizes a request (crate `policy` does).
 
 use crate::codec::{DecodeError, Reader, Wire, Writer, ascending, text};
 use crate::ids::{Platform, TcbStatus};
@@ -10,12 +10,12 @@ use crate::limits::{
 };
 use crate::release::KeyClass;
 
-/// Which paths of class `custom` an app may ask for.
+/// Rule that allows paths of key class `custom`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PathRule {
-    /// This path.
+    /// Exactly this path.
     Exact(String),
-    /// Every path that begins so; the empty prefix allows all.
+    /// Every path with this prefix; the empty prefix allows all.
     Prefix(String),
 }
 
@@ -42,16 +42,16 @@ pub struct Rate {
 impl Rate {
     /// 100 per second, 30 s worth of burst (threshold.md §2.4).
     pub const DEFAULT: Self = Self { per_second: 100, burst: 3000 };
-    /// Mode L releases of one serving node: 600 per second, 30 s worth of burst (threshold.md §2.4).
+    /// Legacy-mode releases of one node: 600 per second, with a burst of 30 s (threshold.md §2.4).
     pub const LEGACY_NODE: Self = Self { per_second: 600, burst: 18_000 };
-    /// Mode C releases that one node records: 2000 per second, 30 s worth of burst. A lying node makes up at most half a million open intents,
-    /// 100 MB of state, for the four minutes that they stay.
+    /// Client-mode releases that one node records: 2000 per second, with a burst of 30 s. A malicious node can thus fabricate about half a
+    /// million open intents (100 MB of state), which expire after four minutes.
     pub const CLIENT_NODE: Self = Self { per_second: 2000, burst: 60_000 };
     /// Adoptions of apps by one node because a guest of them booted: 5 per second, 60 s worth of burst.
     pub const ADOPTED_BOOTED: Self = Self { per_second: 5, burst: 300 };
-    /// Adoptions by one node because somebody asked, in tokens of which one takes [`Self::ADOPTED_ASKED_COST`]: 6 a minute, 60 at once.
+    /// Adoptions by one node for env key requests. Each costs [`Self::ADOPTED_ASKED_COST`] tokens: 6 per minute, with a burst of 60.
     pub const ADOPTED_ASKED: Self = Self { per_second: 1, burst: 600 };
-    /// Tokens of one adoption because somebody asked.
+    /// Tokens that one adoption for an env key request costs.
     pub const ADOPTED_ASKED_COST: u32 = 10;
 }
 
@@ -70,11 +70,11 @@ impl Rate {
 /// ascend. `os_image` is SHA-256(MRTD ‖ RTMR0 ‖ RTMR1 ‖ RTMR2) on TDX and SHA-256(PCR0 ‖ PCR1 ‖ PCR2) on Nitro.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppPolicy {
-    /// For people; 1..=64 bytes.
+    /// Display name, 1 to 64 bytes.
     pub name: String,
     /// Platforms allowed.
     pub platforms: Vec<Platform>,
-    /// Compose hashes allowed; on Nitro the image hash. Empty where the authority is asked: any that it allows.
+    /// Allowed compose hashes; on Nitro, image hashes. With `ask_authority` the list may be empty, which leaves them to the authority.
     pub compose_hashes: Vec<[u8; 32]>,
     /// Any OS image is allowed: then `os_images` is empty. Takes effect only where [`AppPolicy::vouches_for_os`].
     pub any_os_image: bool,
@@ -90,26 +90,26 @@ pub struct AppPolicy {
     pub rate: Rate,
     /// Longest session, ms of log time, at most 3 600 000.
     pub session_ms: u64,
-    /// Mode L allowed.
+    /// Whether legacy mode is allowed.
     pub allow_legacy: bool,
-    /// What is asked of the TCB beside its status.
+    /// Further requirements on the TCB.
     pub tcb: TcbRules,
-    /// Beside these rules each node asks its own webhook authority (ADR 0024).
+    /// Whether each node also needs the permission of its own webhook authority (ADR 0024).
     pub ask_authority: bool,
     /// Those of `classes` that are refused once evidence shows that the guest has booted ([`Platform::shows_boot`]).
     pub boot_only: Vec<KeyClass>,
 }
 
-/// What an app's policy asks of the TCB beside a list of statuses.
+/// Requirements on the TCB in addition to its status.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TcbRules {
-    /// How long a platform may be out of date, seconds since it became so; 0 refuses at once.
+    /// Grace period of an outdated platform, seconds; 0 refuses it at once.
     pub grace_s: u32,
-    /// Least number of the TCB recovery that the collateral stands for; 0 asks nothing.
+    /// Minimum TCB evaluation number of the collateral; 0 accepts any.
     pub min_evaluation: u32,
     /// Advisories that may not apply to the platform, ascending.
     pub refused_advisories: Vec<String>,
-    /// SEV-SNP reports signed by a VLEK are good enough.
+    /// Whether SEV-SNP reports signed by a VLEK are accepted.
     pub accept_vlek: bool,
 }
 
@@ -205,9 +205,10 @@ impl AppPolicy {
         self.tcb.check()
     }
 
-    /// Whether something outside the guest vouches for the operating system of every guest that this policy admits: a list of images; a
-    /// platform that measures the app as part of its image (Nitro Enclaves); or the authority, which is then told a proven image. App id and
-    /// compose hash are measured by the operating system, so one that nobody vouches for measures those of any app.
+    /// Whether the operating system of every guest that this policy admits is authenticated: by a list of images, by a platform that
+    /// measures the app as part of its image (Nitro Enclaves), or by the authority, which receives the proven image.
+    ///
+    /// The operating system measures app id and compose hash, so an unauthenticated one could impersonate any app.
     #[must_use]
     pub fn vouches_for_os(&self) -> bool {
         !self.any_os_image || self.ask_authority || self.platforms.iter().all(|platform| platform.measures_app())

@@ -1,7 +1,7 @@
-//! Possession of the key that a guest's evidence is bound to: the guest's signature, and the proof of it that every holder is shown (legacy
-//! mode).
+//! Proof of key possession in legacy mode.
 //!
-//! Owns: the layout. Never: makes or verifies a proof (`dstack-release` does); sends the signature itself.
+//! A guest signs with the key that its evidence is bound to. The node that it called proves knowledge of this signature to every share
+//! holder, without revealing it. Never: creates or verifies the proof (`dstack-release` does).
 //! Source: threshold.md §2.4; RFC 8446 §4.4.3; RFC 5246 §7.4.8; dstack/kms-api.md §7; ADR 0034.
 
 use std::fmt;
@@ -13,7 +13,7 @@ use crate::limits::EVIDENCE_BYTES_MAX;
 /// Longest message that a guest signed: all of a TLS 1.2 handshake, or a certificate request, each with the evidence inside.
 pub const POSSESSION_BYTES_MAX: usize = EVIDENCE_BYTES_MAX + 64 * 1024;
 
-/// On what occasion a guest signed with the key that its evidence is bound to.
+/// Context in which a guest signed with the key that its evidence is bound to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Occasion {
@@ -26,16 +26,17 @@ pub enum Occasion {
 }
 
 impl Occasion {
-    /// All of them.
+    /// Every variant.
     pub const ALL: [Self; 3] = [Self::Tls13, Self::Tls12, Self::CertificateRequest];
 }
 
-/// A guest's signature, verified by the node that the guest called. It stays there: whoever has it passes for that node.
+/// A guest's signature, verified by the node that the guest called. It must not leave that node: any other node could use it to prove that
+/// the guest called it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct GuestSignature {
-    /// On what occasion.
+    /// Context of the signature.
     pub occasion: Occasion,
-    /// Signature scheme, as TLS numbers them.
+    /// TLS `SignatureScheme` code point.
     pub scheme: u16,
     /// The signed bytes.
     pub message: Vec<u8>,
@@ -53,17 +54,17 @@ impl fmt::Debug for GuestSignature {
 /// `occasion(1) ‖ scheme(2) ‖ lp4(message) ‖ r(32) ‖ commitment(32) ‖ response(32)`; one byte 0 stands for none.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Possession {
-    /// On what occasion the guest signed.
+    /// Context of the guest's signature.
     pub occasion: Occasion,
-    /// Signature scheme, as TLS numbers them.
+    /// TLS `SignatureScheme` code point.
     pub scheme: u16,
     /// The signed bytes.
     pub message: Vec<u8>,
-    /// First half of the signature.
+    /// `r` of the ECDSA signature.
     pub r: [u8; 32],
-    /// Of the proof of the second half: x-coordinate of a point of P-256.
+    /// Commitment of the proof of knowledge of `s`: the x-coordinate of a P-256 point.
     pub commitment: [u8; 32],
-    /// Of the same: a scalar.
+    /// Response of that proof: a scalar.
     pub response: [u8; 32],
 }
 

@@ -1,11 +1,9 @@
-//! Text of others, made harmless for a terminal and for logs.
+//! Escaping of untrusted text for terminals and logs.
 //!
-//! Owns: which characters are escaped, and how. A node, a file or a certificate may say anything; printed raw, it could move the cursor, rewrite
-//! the lines above, or show its letters in another order than they stand.
+//! Text from a node, a file or a certificate could otherwise move the cursor, overwrite earlier lines or reorder what is displayed.
 
-/// Whether a terminal or a reader could take the character for something else than a character that stands there: control characters, and
-/// format characters that reorder, join or hide text.
-fn deceives(c: char) -> bool {
+/// Whether `c` is a control character, or a format character that reorders, joins or hides text.
+fn needs_escape(c: char) -> bool {
     let is_format = matches!(c,
         '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'
         | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e0fff}');
@@ -15,23 +13,23 @@ fn deceives(c: char) -> bool {
 fn escaped(text: &str, kept: impl Fn(char) -> bool) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
-        if kept(c) || !deceives(c) {
+        if kept(c) || !needs_escape(c) {
             out.push(c);
         } else {
-            // As in JSON strings, so that an escaped document stays the same document.
+            // The escapes are those of JSON, so that an escaped JSON document keeps its meaning.
             c.encode_utf16(&mut [0; 2]).iter().for_each(|unit| out += &format!("\\u{unit:04x}"));
         }
     }
     out
 }
 
-/// One line: a value that came from others, to stand inside a message.
+/// Escapes an untrusted value, including its line feeds, for use inside a message.
 #[must_use]
 pub fn line(text: &str) -> String {
     escaped(text, |_| false)
 }
 
-/// Whole lines: what a program is about to print. Line ends stay, so put every value of others through [`line()`] first.
+/// Escapes a program's output but keeps line feeds. Pass each untrusted value through [`line()`] first.
 #[must_use]
 pub fn lines(text: &str) -> String {
     escaped(text, |c| c == '\n')

@@ -1,4 +1,6 @@
-//! The proof that an intent is in the log (threshold.md §2.7).
+//! Inclusion receipt of a release intent.
+//!
+//! Never: verifies it (crate `audit` does). Source: threshold.md §2.7.
 
 use crate::codec::{DecodeError, Reader, Wire, Writer};
 use crate::ids::Generation;
@@ -6,14 +8,14 @@ use crate::limits::PROOF_HASHES_MAX;
 use crate::log::Record;
 use crate::release::Intent;
 
-/// `Receipt`: intent, its record, and an inclusion proof to `log_root` at `size`.
+/// An intent, its record, and an inclusion proof to `log_root` at `size`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Receipt {
     /// Generation of the root.
     pub generation: Generation,
-    /// The intent.
+    /// The recorded intent.
     pub intent: Intent,
-    /// Its leaf's record.
+    /// Log record whose body is the intent.
     pub record: Record,
     /// Log size the proof leads to.
     pub size: u64,

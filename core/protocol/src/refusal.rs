@@ -1,7 +1,7 @@
-//! Stable refusal codes and what to say about them.
+//! Stable refusal codes.
 //!
-//! Owns: the code table (number, text, rule, fix) and [`Refusal`]. Never: free text as the only reason.
-//! Numbers appear in log records (threshold.md §2.6 `outcome`) and never change meaning.
+//! Owns: the code table (number, text, rule, fix) and [`Refusal`]. Numbers appear in log records (threshold.md §2.6 `outcome`) and never
+//! change their meaning.
 
 use crate::codec::{DecodeError, Reader, Writer};
 use crate::layout::Field;
@@ -13,7 +13,7 @@ pub const DETAIL_BYTES_MAX: usize = 512;
 
 macro_rules! codes {
     ($($number:literal $name:ident $text:literal $retry:literal $rule:literal $fix:literal;)*) => {
-        /// Why something was refused. Numbers and texts are stable.
+        /// Reason for a refusal. Numbers and texts are stable.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr(u16)]
         pub enum RefusalCode {
@@ -36,7 +36,7 @@ macro_rules! codes {
                 match self { $(Self::$name => $rule,)* }
             }
 
-            /// What to do.
+            /// Advice on how to resolve the refusal.
             #[must_use]
             pub fn fix(self) -> &'static str {
                 match self { $(Self::$name => $fix,)* }
@@ -198,7 +198,7 @@ impl RefusalCode {
         Self::ALL.iter().copied().find(|c| c.text().eq_ignore_ascii_case(text))
     }
 
-    /// HTTP status it travels under.
+    /// HTTP status of a response with this code.
     #[must_use]
     pub fn http_status(self) -> u16 {
         match self {
@@ -228,15 +228,15 @@ impl std::fmt::Display for RefusalCode {
     }
 }
 
-/// A refusal: code, what was expected, what came. Holds public values only.
+/// A refusal code with the expected and the actual value. It must contain public values only.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{code}: {}; expected {}, got {}; {}", code.rule(), line(expected), line(got), code.fix())]
 pub struct Refusal {
     /// Stable code.
     pub code: RefusalCode,
-    /// What the rule wanted.
+    /// The value that the rule requires.
     pub expected: String,
-    /// What came.
+    /// The actual value.
     pub got: String,
     /// Retry hint, ms; 0 where there is none.
     pub retry_after_ms: u32,

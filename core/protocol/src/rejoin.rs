@@ -1,6 +1,7 @@
-//! Operator's request that a node which stopped on a fork drops its log and joins anew.
+//! Rejoin request after a fork.
 //!
-//! Owns: its layout. Never: asks a node to drop a share. Source: architecture.md §2 "Leaders and forks".
+//! An operator instructs a node that stopped on a fork to set its log aside and join again. The node keeps its shares. Source:
+//! architecture.md §2 "Leaders and forks".
 
 use crate::codec::{Writer, sha256};
 use crate::ids::{ClusterId, Seat};
@@ -11,9 +12,9 @@ use crate::wire_layout;
 pub struct Rejoin {
     /// Seat of the node.
     pub seat: Seat,
-    /// [`fork_hash`] of what the node states as its fork: the request is good for no other.
+    /// [`fork_hash`] of the fork that the node reports, so that the request cannot be replayed after another one.
     pub fork_hash: [u8; 32],
-    /// Operator.
+    /// Ed25519 public key of the operator.
     pub operator: [u8; 32],
     /// Ed25519 over [`Rejoin::signed_bytes`].
     pub sig: [u8; 64],

@@ -1,4 +1,7 @@
-//! Request, intent, ask, go, partial and answer of a key release (threshold.md §1.1, §2.2, §2.3).
+//! Messages of a key release.
+//!
+//! A client sends a [`ReleaseRequest`]. The coordinator forwards it to the share holders in an [`Ask`], and has its [`Intent`] committed.
+//! After [`Go`], each holder returns a [`PartialPlain`] sealed as an [`Out`]. Source: threshold.md §1.1, §2.2, §2.3.
 
 use zeroize::Zeroizing;
 
@@ -20,7 +23,7 @@ pub enum KeyClass {
     Env = 2,
     /// secp256k1 app key.
     K256 = 3,
-    /// Secret of the application's own, by path.
+    /// Application-defined secret, selected by a path.
     Custom = 4,
     /// P-256 key of the app CA.
     P256 = 5,
@@ -36,7 +39,7 @@ enum_names! {
 }
 enum_bytes!(KeyClass as "class", else "reserved key class");
 
-/// One wanted key: class and context. The app is that of the request.
+/// One requested key of the app that the [`ReleaseRequest`] names.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyRequest {
     /// Kind of key.
@@ -46,10 +49,10 @@ pub struct KeyRequest {
 }
 
 impl KeyRequest {
-    /// A wish whose context fits its class.
+    /// Creates a key request.
     ///
     /// # Errors
-    /// [`DecodeError::Field`] when it does not: disk takes 0 or 20 bytes, custom 1..=1024 bytes of UTF-8, others none.
+    /// [`DecodeError::Field`] unless `ctx` fits the class: 0 or 20 bytes for disk, 1 to 1024 bytes of UTF-8 for custom, else empty.
     pub fn new(class: KeyClass, ctx: Vec<u8>) -> Result<Self, DecodeError> {
         let right = match class {
             KeyClass::Disk => ctx.is_empty() || ctx.len() == 20,
@@ -76,15 +79,15 @@ impl KeyRequest {
     }
 }
 
-/// Who combines the partials.
+/// Release mode, which determines the party that combines the partials.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Mode {
-    /// The guest agent.
+    /// Client mode: the client combines them.
     Client = 0x43,
-    /// The node that terminates the guest's TLS.
+    /// Legacy mode: the node that terminates the guest's TLS connection combines them.
     Legacy = 0x4c,
-    /// The node named by an env attempt.
+    /// Env-key mode: the node that an env attempt selects combines them.
     Env = 0x45,
 }
 
@@ -96,7 +99,7 @@ enum_names! {
 }
 enum_bytes!(Mode as "mode", else "unknown mode");
 
-/// Whether an X25519 key has low order (RFC 7748 §6.1): every shared secret with it is zero, so what is sealed to it is sealed to nobody.
+/// Whether an X25519 key has low order (RFC 7748 §6.1). Every shared secret with such a key is zero, so anybody could decrypt.
 pub(crate) fn is_low_order(mut u: [u8; 32]) -> bool {
     // Orders 1, 2, 4, and both of order 8; then p − 1 (order 4 of the twist), p and p + 1: not canonical forms of 0 and 1.
     const LOW: [[u8; 32]; 7] = [
@@ -127,28 +130,28 @@ const fn near_p(first: u8) -> [u8; 32] {
     bytes
 }
 
-/// `ReleaseRequest`: what a client asks for. All wishes name one app.
+/// Request for keys of one app.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReleaseRequest {
-    /// Cluster asked.
+    /// Binds the value to one cluster.
     pub cluster_id: ClusterId,
     /// Generation of the root.
     pub generation: Generation,
-    /// Fresh beacon's position.
+    /// Position of a beacon at most 120 s old.
     pub beacon_pos: u64,
-    /// Its value.
+    /// Value of that beacon.
     pub beacon: [u8; 32],
-    /// Who combines.
+    /// Determines the party that combines the partials.
     pub mode: Mode,
-    /// Names the evidence.
+    /// Identifies the evidence ([`crate::binding::evidence_hash`]).
     pub evidence_hash: [u8; 32],
     /// One-time X25519 key that partials are sealed to.
     pub epk: [u8; 32],
-    /// Makes each request new.
+    /// Random value that makes each request unique.
     pub nonce: [u8; 32],
-    /// The app of every wish.
+    /// The app that all requested keys belong to.
     pub app_id: AppId,
-    /// 1 to 16 wishes, no duplicates.
+    /// 1 to 16 key requests, without duplicates.
     pub key_requests: Vec<KeyRequest>,
 }
 
@@ -159,7 +162,7 @@ impl ReleaseRequest {
         sha256(&[&self.encode()])
     }
 
-    /// The intent that this request leads to. `coordinator` is 0 in mode C.
+    /// The intent that this request leads to. `coordinator` is 0 in client mode.
     #[must_use]
     pub fn intent(&self, coordinator: NodeIndex) -> Intent {
         Intent {
@@ -234,24 +237,24 @@ impl Wire for ReleaseRequest {
     }
 }
 
-/// `Intent`: the record that a release is about to happen.
+/// Log entry that announces a release. It contains hashes of the contexts, never the contexts themselves.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Intent {
-    /// Names the request.
+    /// [`ReleaseRequest::req_hash`] of the request.
     pub req_hash: [u8; 32],
-    /// Names the evidence.
+    /// Identifies the evidence ([`crate::binding::evidence_hash`]).
     pub evidence_hash: [u8; 32],
     /// Generation of the root.
     pub generation: Generation,
-    /// Who combines.
+    /// Determines the party that combines the partials.
     pub mode: Mode,
-    /// 0 in mode C, else the combining node.
+    /// 0 in client mode, else the combining node.
     pub coordinator: NodeIndex,
-    /// Beacon of the request.
+    /// Position of the request's beacon.
     pub beacon_pos: u64,
-    /// The app.
+    /// The app that owns the key.
     pub app_id: AppId,
-    /// Class and context hash of each wish, in the request's order.
+    /// Class and context hash of each key request, in the request's order.
     pub key_requests: Vec<(KeyClass, [u8; 32])>,
 }
 
@@ -306,10 +309,10 @@ impl Wire for Intent {
     }
 }
 
-/// `ask`: a request handed to a holder, early.
+/// A request as the coordinator forwards it to a share holder, before the intent is committed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ask {
-    /// The request.
+    /// The request that `sig` covers.
     pub request: ReleaseRequest,
     /// `r ‖ s` by the session key over `req_hash`.
     pub sig: [u8; 64],
@@ -317,9 +320,10 @@ pub struct Ask {
     pub session_pos: u64,
     /// DER of the session key's SPKI.
     pub spki: Vec<u8>,
-    /// Evidence, or empty where the holder has judged its hash.
+    /// Evidence; empty if the holder has already verified evidence with this hash.
     pub evidence: Vec<u8>,
-    /// Legacy mode: the proof that who asks knows the guest's signature by the key of `spki`; left out with the evidence. Else none.
+    /// In legacy mode, proof that the sender knows the guest's signature under `spki`; omitted together with the evidence. Otherwise
+    /// `None`.
     pub possession: Option<Possession>,
 }
 
@@ -333,10 +337,10 @@ wire_layout! {
     possession,
 }
 
-/// `go`: the intent is committed at `pos`; answer now.
+/// Notice to a share holder that the intent is committed, which requests its partial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Go {
-    /// Names the intent.
+    /// [`Intent::id`] of the committed intent.
     pub intent_id: [u8; 32],
     /// Its leaf number.
     pub pos: u64,
@@ -348,13 +352,13 @@ wire_layout! {
     pos,
 }
 
-/// `pt`: a holder's partial evaluations before sealing. Elements are canonical encodings, checked by `threshold`.
+/// A share holder's partial evaluations before sealing (`pt`). Crate `threshold` checks that the elements are canonical.
 ///
-/// It holds partial secrets: keep it no longer than needed. The elements are wiped on drop; no `Clone`, no `Debug`. Whoever encodes it
-/// wipes the encoding, which is written in one piece and leaves no copies behind.
+/// The elements are secret and wiped on drop; the type has neither `Clone` nor `Debug`. The caller must wipe the encoding, which is written
+/// into one allocation and leaves no copies.
 #[derive(PartialEq, Eq)]
 pub struct PartialPlain {
-    /// Holder.
+    /// Index of the share holder.
     pub index: NodeIndex,
     /// Generation of the root.
     pub generation: Generation,
@@ -379,7 +383,7 @@ pub struct PartialPlain {
 impl Wire for PartialPlain {
     const BYTES_MAX: usize = 1024;
     fn write(&self, w: &mut Writer) {
-        // Room for all of it: growing would leave copies of the elements in freed memory.
+        // Growing the buffer later would leave copies of the elements in freed memory.
         w.reserve(Self::BYTES_MAX);
         w.raw(b"DKMS-V1-PARTIAL")
             .u16(self.index.0)
@@ -422,10 +426,10 @@ impl Wire for PartialPlain {
     }
 }
 
-/// `out`: a sealed partial. Travels through any node.
+/// A partial sealed to the request's one-time key, so that any node may relay it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Out {
-    /// Holder.
+    /// Index of the share holder.
     pub index: NodeIndex,
     /// Epoch of the share.
     pub epoch: Epoch,

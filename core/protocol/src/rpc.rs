@@ -1,6 +1,6 @@
-//! Bodies of the native API: client to node, and node to node beside Raft.
+//! Paths and bodies of the native API.
 //!
-//! Owns: layouts and paths. A refusal travels as [`crate::Refusal`] under its HTTP status, content type
+//! The API serves clients, and nodes among themselves. A refusal is sent as [`crate::Refusal`] with its HTTP status and the content type
 //! `application/x-dkms`.
 
 use crate::codec::{DecodeError, Reader, Wire, Writer, ascending};
@@ -22,27 +22,26 @@ pub const PATH_BEACON: &str = "/v1/beacon";
 pub const PATH_NODES: &str = "/v1/nodes";
 /// Client: release. POST [`ReleaseAsk`], session certificate. Answer [`ReleaseAnswer`].
 pub const PATH_RELEASE: &str = "/v1/release";
-/// Client: an app's claim to its secp256k1 key. POST [`crate::sign::AppPkClaim`]; the claim decides. Answer: `r(32) ‖ s(32) ‖ recid(1)` by
-/// the cluster's identity.
+/// Client: signature over an app's secp256k1 key. POST [`crate::sign::AppPkClaim`], which authenticates the request. Answer: `r(32) ‖ s(32)
+/// ‖ recid(1)` by root `id`.
 pub const PATH_APP_KEY: &str = "/v1/app-key";
-/// Client: certificate of root `ca`, DER. GET, anonymous. It is public, and what it is of is pinned.
+/// Client: certificate of root `ca`, DER. GET, anonymous. The client compares its key with the pinned one.
 pub const PATH_ROOT_CA: &str = "/v1/root-ca";
 /// Largest answer of [`PATH_ROOT_CA`].
 pub const ROOT_CA_BYTES_MAX: usize = 8 * 1024;
-/// Client: genesis certificate of root `prf`. GET. Answer [`crate::genesis::GenesisAttestation`].
+/// Client: genesis attestation of root `prf`. GET. Answer [`crate::genesis::GenesisAttestation`].
 pub const PATH_GENESIS_ATTESTATION: &str = "/v1/genesis-certificate";
 /// Client: governance entry. POST [`crate::governance::Entry`]. Answer [`crate::command::CommandAnswer`].
 pub const PATH_GOVERNANCE: &str = "/v1/governance";
 /// Client: collateral from an operator. POST [`crate::collateral::PinRequest`]. Answer [`crate::command::CommandAnswer`].
 pub const PATH_COLLATERAL: &str = "/v1/collateral";
-/// Client: pending actions. GET. Answer JSON. And one by its id in hex, with its approvals: `/v1/action/{id}`. Answer
+/// Client: pending actions. GET. Answer JSON. `/v1/action/{id}`, with the id in hex, returns one action with its approvals as
 /// [`crate::governance::Entry::Propose`].
 pub const PATH_ACTION: &str = "/v1/action";
-/// Client: how governance sees an object, an app with its policy: `/v1/policy/{object}`, named by
-/// [`path_name`](crate::governance::Object::path_name). Answer JSON. And registered apps: without an id, `?after={app_id}` for the next
-/// ones. Answer JSON.
+/// Client: registered apps, paged by `?after={app_id}`. `/v1/policy/{object}` returns the governance state of the object with that
+/// [`path_name`](crate::governance::Object::path_name), including an app's policy. Answer JSON.
 pub const PATH_POLICY: &str = "/v1/policy";
-/// Client: what the log has of an app's env key: `/v1/env-key/{app_id}`. GET. Answer JSON.
+/// Client: state of an app's env key: `/v1/env-key/{app_id}`. GET. Answer JSON.
 pub const PATH_ENV_KEY: &str = "/v1/env-key";
 /// Client: an attempt to compute an app's env key, signed by an operator. POST [`crate::env::EnvAttempt`]. Answer
 /// [`crate::command::CommandAnswer`].
@@ -60,9 +59,9 @@ pub const PATH_PEER_ASK: &str = "/peer/ask";
 pub const PATH_PEER_GO: &str = "/peer/go";
 /// Node: propose at the leader. POST [`crate::command::Command`]. Answer [`crate::command::CommandAnswer`].
 pub const PATH_PEER_PROPOSE: &str = "/peer/propose";
-/// Node: a signed head. POST [`crate::log::SignedTreeHead`]. Answer: empty.
+/// Node: signed tree head. POST [`crate::log::SignedTreeHead`]. Answer: empty.
 pub const PATH_PEER_HEAD: &str = "/peer/head";
-/// Node: a certificate. GET `/peer/certificate/{size}`. Answer [`crate::log::CosignedTreeHead`].
+/// Node: cosigned tree head. GET `/peer/certificate/{size}`. Answer [`crate::log::CosignedTreeHead`].
 pub const PATH_PEER_COSIGNED_HEAD: &str = "/peer/certificate";
 /// Node: the head that a node signed at its latest checkpoint, for a node that lost its state. POST, empty. Answer [`crate::log::Head`].
 pub const PATH_PEER_CHECKPOINT: &str = "/peer/checkpoint";
@@ -73,33 +72,33 @@ pub const PATH_PEER_MONO: &str = "/peer/mono";
 /// Node: whether the peer reaches this node by its address in the genesis document, and holds a share. POST, empty. Answer:
 /// `reached(1) ‖ holds(1) ‖ leader(2) ‖ lp(reason)`.
 pub const PATH_PEER_REACH: &str = "/peer/reach";
-/// What evidence needed at a node and the pinned collateral lacks, told to the leader.
+/// Node: report to the leader. POST [`crate::collateral::MissingCollateral`].
 pub const PATH_PEER_WANTS: &str = "/peer/wants";
-/// A node hands another its message of the pairwise setup of an ECDSA root.
+/// Node: message of the pairwise setup of an ECDSA root.
 pub const PATH_PEER_SIGN_SETUP: &str = "/peer/sign/setup";
-/// A node that has no secrets of a pair, or other ones than the peer, asks for a setup between the two.
+/// Node: request for a new pairwise setup, when the sender's secrets of the pair are missing or differ from the peer's.
 pub const PATH_PEER_SIGN_PAIR: &str = "/peer/sign/pair";
-/// It asks whether the other one has taken what came out into use.
+/// Node: query whether the peer uses the result of that setup.
 pub const PATH_PEER_SIGN_PAIR_DONE: &str = "/peer/sign/pair/done";
-/// A coordinator asks a signer for its FROST commitments.
+/// Node: request for a signer's FROST commitments.
 pub const PATH_PEER_SIGN_COMMIT: &str = "/peer/sign/commit";
-/// A coordinator asks a signer for its FROST signature share.
+/// Node: request for a signer's FROST signature share.
 pub const PATH_PEER_SIGN_SHARE: &str = "/peer/sign/share";
-/// A coordinator asks a signer to take part in an ECDSA run; the answer is the signature.
+/// Node: request to take part in an ECDSA run. Answer: the signature.
 pub const PATH_PEER_SIGN_RUN: &str = "/peer/sign/run";
-/// A signer hands another its message of an ECDSA run.
+/// Node: message between two signers of an ECDSA run.
 pub const PATH_PEER_SIGN_ROUND: &str = "/peer/sign/round";
 
-/// Latest certified beacon.
+/// The latest beacon that a cosigned tree head covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BeaconAnswer {
-    /// Cluster.
+    /// Cluster of the answering node.
     pub cluster_id: ClusterId,
     /// Newest generation in use.
     pub generation: Generation,
-    /// Position.
+    /// Leaf number of the beacon.
     pub beacon_pos: u64,
-    /// Value.
+    /// Value of the beacon: the log root after its leaf.
     pub beacon: [u8; 32],
     /// Log time of the beacon.
     pub log_time: UnixMillis,
@@ -114,16 +113,16 @@ wire_layout! {
     log_time,
 }
 
-/// The cluster's nodes, as one of them sees them.
+/// The cluster's nodes, as one of them reports them.
 ///
-/// The document proves its addresses to whoever knows the cluster id, which is its hash. The seats are the answering node's word.
+/// The cluster id authenticates the genesis document and thus the addresses. Nothing authenticates the list of seats.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodesAnswer {
-    /// Whose addresses are meant, by seat.
+    /// The genesis document, which has the address of each seat.
     pub genesis: Genesis,
     /// The seat of the node that answers.
     pub own: Seat,
-    /// Seats that are filled and not revoked, ascending; each one of the document.
+    /// Seats of the document that are filled and not revoked, ascending.
     pub seats: Vec<Seat>,
 }
 
@@ -157,11 +156,11 @@ const _: () = assert!(NodesAnswer::BYTES_MAX <= FRAME_BYTES_MAX);
 /// A client's release request. SPKI, evidence and session position come from its certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReleaseAsk {
-    /// The request.
+    /// The request that `sig` covers.
     pub request: ReleaseRequest,
     /// `r ‖ s` by the session key over `req_hash`.
     pub sig: [u8; 64],
-    /// Holders whose partials the client found bad: others are asked.
+    /// Share holders that the coordinator must skip, because the client found their partials invalid.
     pub exclude: Vec<NodeIndex>,
 }
 
@@ -215,12 +214,12 @@ impl Wire for ReleaseAnswer {
     }
 }
 
-/// The leader asks a voter for its clock.
+/// The leader's request for a voter's clock reading.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClockAsk {
     /// Latest beacon's position, 0 before the first.
     pub prev_beacon_pos: u64,
-    /// Its value, the cluster id before the first.
+    /// Value of that beacon; the cluster id before the first.
     pub prev_beacon: [u8; 32],
 }
 

@@ -1,7 +1,7 @@
-//! The replicated state as data: ordered maps, one encoding per value (threshold.md §2.6 `state`).
+//! The replicated state.
 //!
-//! Owns: the canonical serialization that `state_root` hashes and snapshots carry, with the signatures that its content
-//! rests on. Never: a rule; those live in the machine (`raft`) and in `policy`. Holds no head certificate and no secret.
+//! Owns: the data that `state_root` hashes and snapshots carry, including the signatures that justify it. Never: changes it (crates
+//! `ledger` and `policy` do), or contains a secret or a cosigned tree head. Source: threshold.md §2.6.
 
 mod apps;
 mod canonical;
@@ -28,19 +28,19 @@ state_struct!(
     BeaconRow {
         /// `log_root` at size `pos + 1`.
         value: [u8; 32],
-        /// Log time it set.
+        /// Log time after the beacon.
         log_time: UnixMillis,
     }
 );
 state_struct!(
-    /// The Raft log entry of the last applied command. Without it a leader could say of a true snapshot that it reaches further than it does.
+    /// The Raft log entry of the last applied command. It prevents a leader from presenting a valid snapshot under a later index.
     #[derive(Copy)]
     EntryRow {
         /// Term of the leader that wrote it.
         term: u64,
         /// Seat of that leader.
         leader: u64,
-        /// Its index.
+        /// Raft log index.
         index: u64,
     }
 );
@@ -54,20 +54,20 @@ state_struct!(
     }
 );
 state_struct!(
-    /// Who holds a seat.
+    /// The node in a seat.
     SeatRow {
-        /// Its index.
+        /// Share index of the node.
         index: NodeIndex,
-        /// Its node key.
+        /// Ed25519 public key of the node.
         node_key: [u8; 32],
-        /// Its incarnation.
+        /// Incarnation in the node's Admit.
         incarnation: u64,
     }
 );
 state_struct!(
     /// An Admit with the vouches for it so far.
     AdmitRow {
-        /// The Admit.
+        /// The node's signed Admit message.
         admit: Message,
         /// Log time at which it was applied.
         since: UnixMillis,
@@ -76,7 +76,7 @@ state_struct!(
     }
 );
 state_struct!(
-    /// An attempt of a ceremony with every message that counted.
+    /// An attempt of a ceremony, with every accepted message.
     AttemptRow {
         /// The entry that opened it.
         open: Open,
@@ -88,7 +88,7 @@ state_struct!(
         messages: Vec<Message>,
         /// The attempt ended without a result: it can only be aborted.
         ended: bool,
-        /// Who is convicted.
+        /// Nodes proven to have misbehaved.
         convicted: BTreeSet<NodeIndex>,
     }
 );
@@ -97,15 +97,15 @@ state_struct!(
     RootRow {
         /// Epoch of the sharing.
         epoch: Epoch,
-        /// Threshold.
+        /// Number of shares needed to use the root.
         t: u16,
-        /// Public key.
+        /// Public key, in the encoding of the root's group.
         public_key: Blob,
         /// Verification key of each holder.
         vks: BTreeMap<NodeIndex, Blob>,
-        /// Transcript.
+        /// Transcript hash of the ceremony.
         transcript: [u8; 32],
-        /// Instance.
+        /// Ceremony instance ([`crate::ceremony::inst`]).
         inst: [u8; 32],
         /// The attempt it came from, one of [`State::ceremonies`].
         attempt: u32,
@@ -114,18 +114,18 @@ state_struct!(
 state_struct!(
     /// The adoption of an app that only the authority knows.
     AdoptedRow {
-        /// The signed word of the node that adopted it.
+        /// The adopting node's signed command.
         adopt: Adopt,
         /// Log time when it was applied.
         since: UnixMillis,
     }
 );
 state_struct!(
-    /// An app.
+    /// A registered or adopted app.
     AppRow {
         /// Policy in force.
         policy_hash: [u8; 32],
-        /// How it came here without the operators; `None`: they registered it.
+        /// The adoption; `None` if operators registered the app.
         adopted: Option<AdoptedRow>,
     }
 );
@@ -134,7 +134,7 @@ state_struct!(
     IntentRow {
         /// Leaf number.
         pos: u64,
-        /// Leaves at the end of the entry that holds it.
+        /// Log size at the end of the intent's Raft entry.
         size: u64,
         /// Log root at that size.
         log_root: [u8; 32],
@@ -144,22 +144,22 @@ state_struct!(
         policy_hash: [u8; 32],
         /// Collateral in force.
         collateral_id: [u8; 32],
-        /// Members version.
+        /// Version of the signer set in force.
         members_version: u64,
-        /// Generation.
+        /// Generation of the root.
         generation: Generation,
-        /// The app.
+        /// The app that owns the key.
         app_id: AppId,
-        /// Who combines.
+        /// Determines the party that combines the partials.
         mode: Mode,
-        /// 0 in mode C, else the combining node.
+        /// 0 in client mode, else the combining node.
         coordinator: NodeIndex,
         /// Key classes asked for.
         classes: BTreeSet<KeyClass>,
     }
 );
 state_struct!(
-    /// A bucket of tokens that log time refills.
+    /// Token bucket that refills with log time.
     BucketRow {
         /// Tokens, in thousandths.
         tokens_milli: u64,
@@ -170,7 +170,7 @@ state_struct!(
 state_struct!(
     /// An action that waits for approvals or its timelock.
     PendingRow {
-        /// The action.
+        /// The proposed action.
         action: Action,
         /// Approvals by operator.
         approvals: Vec<Approval>,
@@ -179,13 +179,13 @@ state_struct!(
     }
 );
 state_struct!(
-    /// Why an object is as it is: the last applied action, with its signatures.
+    /// An applied action with the signatures that authorized it.
     ProofRow {
-        /// The action.
+        /// The applied action.
         action: Action,
-        /// The operators in force then: how many changes of the operators were applied before.
+        /// Selects the operators in force at that time: the number of earlier changes of the operators.
         operators: u32,
-        /// Approvals it had.
+        /// Approvals at activation.
         approvals: Vec<Approval>,
         /// Monotonic readings that ended its timelock.
         monos: Vec<Mono>,
@@ -198,29 +198,29 @@ state_struct!(
         k: u8,
         /// Approvals that a revocation needs.
         r: u8,
-        /// Keys.
+        /// Ed25519 public keys.
         keys: BTreeSet<[u8; 32]>,
     }
 );
 state_struct!(
-    /// Governance.
+    /// State of the operator quorum.
     Governance {
         /// Operators in force.
         operators: Operators,
         /// Timelock, seconds.
         timelock_s: u64,
-        /// Version of each object touched.
+        /// Version of each object that an action has changed.
         versions: BTreeMap<Object, u64>,
         /// Revoked objects.
         revoked: BTreeSet<Object>,
         /// Pending actions by id.
         pending: BTreeMap<[u8; 16], PendingRow>,
-        /// Every applied change of the operators, oldest first. Each was approved by the operators before it and the first by those of the
-        /// genesis document, so nobody has to vouch for the operators in force.
+        /// Every applied change of the operators, oldest first. Each was approved by the operators before it, which forms a chain of trust
+        /// from the genesis document.
         operator_changes: Vec<ProofRow>,
-        /// What the present state of each object rests on.
+        /// The action that set the present state of each object.
         proofs: BTreeMap<Object, ProofRow>,
-        /// What revocations in force rest on.
+        /// The action behind each revocation in force.
         revocations: BTreeMap<Object, ProofRow>,
         /// Node measurements allowed: platform byte and measurement.
         allowed_nodes: BTreeSet<(u8, Vec<u8>)>,
@@ -235,12 +235,12 @@ state_struct!(
         collaterals: BTreeMap<[u8; 32], Blob>,
         /// Collateral in force.
         collateral_id: [u8; 32],
-        /// When a bundle with this `tcbDate` was first pinned, by `tcbDate`; 0 where the genesis document's has it. The latest
-        /// [`TCB_DATES_MAX`](crate::limits::TCB_DATES_MAX) dates.
+        /// Log time at which each `tcbDate` was first pinned; 0 for the dates of the genesis bundle. Only the latest
+        /// [`TCB_DATES_MAX`](crate::limits::TCB_DATES_MAX) dates are kept.
         tcb_known: BTreeMap<UnixMillis, UnixMillis>,
-        /// Where the state stands in the Raft log.
+        /// The last applied Raft entry.
         entry: EntryRow,
-        /// Leaves of the log.
+        /// Number of leaves in the audit log.
         size: u64,
         /// Merkle frontier: peaks, largest first.
         peaks: Vec<[u8; 32]>,
@@ -260,9 +260,10 @@ state_struct!(
         members_version: u64,
         /// Seats that are filled.
         seats: BTreeMap<Seat, SeatRow>,
-        /// Admits that wait for vouches, by seat and the node key that they bring: anybody may propose one for any seat.
+        /// Admits that wait for vouches. They are keyed by seat and node key, because anybody may propose one for any seat.
         admits: BTreeMap<(Seat, [u8; 32]), AdmitRow>,
-        /// Every admission with its vouches, by index. Signers vouched for it who were admitted before, so seats and signers follow from these.
+        /// Every admission with its vouches, by index. Each was vouched for by earlier signers, so seats and signers can be derived from
+        /// them.
         admissions: BTreeMap<NodeIndex, AdmitRow>,
         /// Next unused index.
         next_index: NodeIndex,
@@ -274,27 +275,28 @@ state_struct!(
         roots: BTreeMap<(Generation, RootTag), RootRow>,
         /// Attempts that roots in force came from, by their number, with every signed message; one attempt may have made several roots.
         ceremonies: BTreeMap<u32, AttemptRow>,
-        /// Governance.
+        /// Operators, pending actions and revocations.
         governance: Governance,
-        /// Apps.
+        /// Registered and adopted apps.
         apps: BTreeMap<AppId, AppRow>,
         /// Policies by hash: those in force and those that open intents name.
         policies: BTreeMap<[u8; 32], Blob>,
         /// Open intents by id.
         intents: BTreeMap<[u8; 32], IntentRow>,
-        /// Signatures of roots `ca` and `id`: what was asked for, and what came of it.
+        /// Requested and stored signatures of the roots `ca` and `id`.
         signatures: BTreeMap<SignKey, SignRow>,
         /// Env public keys, and the attempts to compute them.
         env_keys: BTreeMap<(Generation, AppId), EnvRow>,
-        /// Mode L: when the log first saw a piece of evidence, by app and statement id (ADR 0033).
+        /// Log time at which evidence first appeared in legacy mode, by app and statement id (ADR 0033).
         sightings: BTreeMap<AppId, BTreeMap<[u8; 32], UnixMillis>>,
-        /// What each node has spent of each app's rate; a full bucket has no row. A node that makes up releases spends its own.
+        /// Release rate limits by app and node, so that a node that fabricates intents drains only its own bucket. Full buckets are
+        /// omitted.
         release_rates: BTreeMap<(AppId, NodeIndex), BucketRow>,
-        /// What each node has spent of its releases of all apps, by mode; a full bucket has no row. It bounds the open intents.
+        /// Release rate limits over all apps, by node and mode, which bound the open intents. Full buckets are omitted.
         node_rates: BTreeMap<(NodeIndex, Mode), BucketRow>,
-        /// Hash of the policy of apps that only the authority knows; `None`: there are none.
+        /// Hash of the policy for apps that only the webhook authority knows; `None` without a delegation.
         delegation: Option<[u8; 32]>,
-        /// What each node has spent of its adoptions, by basis; a full bucket has no row.
+        /// Adoption rate limits by node and basis. Full buckets are omitted.
         adopt_rates: BTreeMap<(NodeIndex, AdoptBasis), BucketRow>,
     }
 );
@@ -312,7 +314,7 @@ impl State {
         self.to_bytes_about(0)
     }
 
-    /// The same in a buffer that has room from the start. `bytes`: what they were not long ago; an eighth is added.
+    /// As [`State::to_bytes`], with a preallocated buffer. `bytes` is the size of a recent encoding; an eighth is added for growth.
     #[must_use]
     pub fn to_bytes_about(&self, bytes: usize) -> Vec<u8> {
         let mut w = Writer::default();

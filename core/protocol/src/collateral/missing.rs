@@ -1,39 +1,39 @@
-//! What evidence needed and the bundle in force lacks, as a node tells it to the leader, which fetches.
+//! Missing collateral that a node reports to the leader.
 //!
-//! Owns: its layout and caps. Never: believes it; evidence that was refused named these, so whoever fetches finds out whether they exist.
-//! Source: ADR 0010, "Other platforms".
+//! The items come from refused evidence, so they are untrusted and may not exist. The leader tries to fetch them. Source: ADR 0010, "Other
+//! platforms".
 
 use std::collections::BTreeSet;
 
 use crate::codec::{DecodeError, Reader, Wire, Writer, ascending, text};
 
-/// Wants of one message, and of one node between two rounds of asking.
+/// Most items in one report, and most items that a node collects between two reports.
 pub const WANTS_MAX: usize = 32;
-/// Longest address of a want.
+/// Longest URL of an item, bytes.
 pub const WANT_URL_BYTES_MAX: usize = 1024;
-/// Longest name of a product.
+/// Longest product name, bytes.
 const PRODUCT_BYTES_MAX: usize = 32;
 
-/// One thing that was missing.
+/// Collateral that evidence needed and that the bundle in force lacks.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MissingItem {
-    /// Intel's collateral of a platform.
+    /// Intel's collateral for an FMSPC.
     Tdx([u8; 6]),
-    /// AMD's certificate of a chip at a reported firmware version, as reports carry both.
+    /// AMD's certificate (VCEK) of a chip at a firmware version.
     Chip {
-        /// The chip.
+        /// `CHIP_ID` of the report.
         id: [u8; 64],
         /// `REPORTED_TCB`.
         tcb: [u8; 8],
     },
-    /// Issuers and revocation list of an AMD product, of its chips' keys or of those that clouds have.
+    /// Issuer certificates and revocation list of an AMD product.
     Product {
-        /// AMD's name, `Milan`.
+        /// AMD's product name, such as `Milan`.
         name: String,
-        /// Whether of VLEKs.
+        /// Selects the issuers of VLEKs (keys of cloud providers) instead of those of VCEKs (keys of chips).
         vlek: bool,
     },
-    /// What a certificate points at.
+    /// URL that a certificate refers to.
     Link(String),
 }
 
@@ -43,7 +43,7 @@ pub enum MissingItem {
 pub struct MissingCollateral(pub BTreeSet<MissingItem>);
 
 impl MissingCollateral {
-    /// Adds what there is room for.
+    /// Adds items until the set has [`WANTS_MAX`]; the rest are dropped.
     pub fn add(&mut self, more: impl IntoIterator<Item = MissingItem>) {
         for want in more {
             if self.0.len() < WANTS_MAX {

@@ -1,7 +1,7 @@
-//! Pinning collateral: the command that replaces the bundle in force, and an operator's request for it.
+//! Collateral pinning.
 //!
-//! Owns: their layouts. Never: judges a bundle (`apply` does, at log time), parses one.
-//! Source: threshold.md §2.6 "collateral: `collateral_id(32)`"; ADR 0010.
+//! Owns: the command that replaces the bundle in force, and an operator's request for it. Never: parses or verifies a bundle; `apply` does
+//! so at log time. Source: threshold.md §2.6; ADR 0010.
 
 mod missing;
 
@@ -16,17 +16,17 @@ use crate::wire_layout;
 
 /// Replaces the bundle in force: `"DKMS-V1-PIN" ‖ version(1)=1 ‖ count(2) ‖ { fmspc(6) }* ascending ‖ lp4(bundle)`.
 ///
-/// The version also names the rules that `apply` judges with: binaries that judge differently need another.
+/// The version also fixes the rules by which `apply` verifies the bundle. A build with other rules needs a new version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pin {
-    /// Platforms of the bundle in force that the new one leaves out, all of them.
+    /// Every FMSPC that the bundle in force has and the new one omits, ascending.
     pub dropped: Vec<[u8; 6]>,
     /// The new bundle.
     pub bundle: Vec<u8>,
 }
 
 impl Pin {
-    /// Name of the new bundle; the body of the record.
+    /// Identifier of the new bundle, which is also the body of the log record.
     #[must_use]
     pub fn collateral_id(&self) -> [u8; 32] {
         collateral_id(&self.bundle)
@@ -53,16 +53,16 @@ impl Wire for Pin {
     }
 }
 
-/// An operator brings collateral: `"DKMS-V1-PINREQ" ‖ version(1)=1 ‖ operator(32) ‖ sig(64) ‖ pin`.
+/// An operator's request to pin collateral: `"DKMS-V1-PINREQ" ‖ version(1)=1 ‖ operator(32) ‖ sig(64) ‖ pin`.
 ///
-/// Its vendors vouch for a bundle; the signature only says who may spend a node's time and an entry of the log.
+/// The vendors' signatures authenticate the bundle. The operator's signature only authorizes the cost of verifying and recording it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PinRequest {
     /// Key of an operator in force.
     pub operator: [u8; 32],
     /// Ed25519 over [`Self::signed_bytes`].
     pub sig: [u8; 64],
-    /// What to pin.
+    /// The command to propose.
     pub pin: Pin,
 }
 

@@ -1,6 +1,6 @@
-//! The two commands of a signature: a node asks for it, and what came of it is stored.
+//! Commands that request and store a signature of a root.
 //!
-//! Owns: their layouts. Never: judges either (`apply` does).
+//! Never: validates them (`apply` does).
 
 use crate::codec::{DecodeError, Reader, Writer};
 use crate::ids::{ClusterId, NodeIndex};
@@ -10,17 +10,17 @@ use crate::wire_layout;
 
 use super::object::{SignKey, SignObject};
 
-/// What an ask rests on, beside the author's word.
+/// Justification of a signing request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Basis {
-    /// 0x00: nothing; for objects that the state itself proves, and a node's own issuing CA.
+    /// 0x00: none is needed, because the object follows from the state or is the author's own issuing CA.
     State,
-    /// 0x01: a mode L release of the app's key to the author (threshold.md §2.4).
+    /// 0x01: a legacy-mode release of the app's key to the author (threshold.md §2.4).
     Release {
-        /// Its intent.
+        /// Id of the release's intent.
         intent_id: [u8; 32],
     },
-    /// 0x02: the app's own claim in mode C; each signer verifies claim and evidence (threshold.md §5.1).
+    /// 0x02: the app's own claim in client mode; each signer verifies claim and evidence (threshold.md §5.1).
     Claim {
         /// [`super::AppPkClaim::hash`].
         claim_hash: [u8; 32],
@@ -28,7 +28,7 @@ pub enum Basis {
 }
 
 impl Basis {
-    /// Appends the tag and what it names.
+    /// Appends the tag and, if there is one, the hash.
     pub fn write(&self, w: &mut Writer) {
         match self {
             Self::State => w.u8(0),
@@ -37,7 +37,7 @@ impl Basis {
         };
     }
 
-    /// Reads it.
+    /// Reads the output of [`Basis::write`].
     ///
     /// # Errors
     /// [`DecodeError`] names the field.
@@ -53,16 +53,16 @@ impl Basis {
 
 impl_field!(Basis);
 
-/// A node asks for a signature: `"DKMS-V1-SIGNASK" ‖ version(1)=1 ‖ i(2) ‖ beacon_pos(8) ‖ lp(object) ‖ basis ‖ sig(64)`.
+/// Signing request: `"DKMS-V1-SIGNASK" ‖ version(1)=1 ‖ i(2) ‖ beacon_pos(8) ‖ lp(object) ‖ basis ‖ sig(64)`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignAsk {
-    /// Who asks.
+    /// The requesting node.
     pub author: NodeIndex,
-    /// A beacon at most 120 s old, so that an ask cannot be brought again later.
+    /// Position of a beacon at most 120 s old, which prevents a later replay.
     pub beacon_pos: u64,
-    /// What is to be signed.
+    /// The object to sign.
     pub object: SignObject,
-    /// What it rests on.
+    /// Justification of the request.
     pub basis: Basis,
     /// Ed25519 by the author's node key over [`SignAsk::signed_bytes`].
     pub sig: [u8; 64],
@@ -88,12 +88,14 @@ wire_layout! {
     sig,
 }
 
-/// A signature for an open ask: `"DKMS-V1-SIGNED" ‖ version(1)=1 ‖ ask_pos(8) ‖ key ‖ lp(bytes)`. It proves itself; anyone may bring it.
+/// Result of a signing request: `"DKMS-V1-SIGNED" ‖ version(1)=1 ‖ ask_pos(8) ‖ key ‖ lp(bytes)`.
+///
+/// Any node may propose it, because it is verified under the root's public key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Signed {
-    /// Leaf number of the ask.
+    /// Leaf number of the request.
     pub ask_pos: u64,
-    /// [`SignObject::key`] of what was asked for.
+    /// [`SignObject::key`] of the signed object.
     pub key: SignKey,
     /// Root `ca`: the certificate's DER. Root `id`: `r(32) ‖ s(32) ‖ recid(1)`, low-s.
     pub bytes: Vec<u8>,

@@ -1,6 +1,7 @@
-//! An app's claim to its secp256k1 key, by a client in mode C (threshold.md §5.1).
+//! An app's claim to its secp256k1 key.
 //!
-//! Owns: the layout and what `app_pk` signs. Never: verifies the signature or judges the evidence (`dstack-policy` and its callers do).
+//! In client mode no node learns the key, so the app attests its public half and proves possession. Never: verifies the signature or the
+//! evidence. Source: threshold.md §5.1.
 
 use crate::binding::app_pk;
 use crate::codec::{DecodeError, Reader, Wire, Writer, sha256};
@@ -12,13 +13,13 @@ use crate::limits::EVIDENCE_BYTES_MAX;
 pub struct AppPkClaim {
     /// Generation of the roots.
     pub generation: Generation,
-    /// The app.
+    /// The app that owns the key.
     pub app_id: AppId,
     /// Its key of class 0x03, SEC1 compressed.
     pub app_pk: [u8; 33],
-    /// A beacon at most 120 s old.
+    /// Position of a beacon at most 120 s old.
     pub beacon_pos: u64,
-    /// Its value.
+    /// Value of that beacon.
     pub beacon: [u8; 32],
     /// `r ‖ s`, ECDSA secp256k1 by `app_pk`, low-s, with digest [`AppPkClaim::digest`].
     pub sig: [u8; 64],
@@ -33,19 +34,19 @@ impl AppPkClaim {
         app_pk(cluster_id, self.generation, &self.app_id, &self.app_pk, self.beacon_pos, &self.beacon)
     }
 
-    /// What `app_pk` signs: SHA-256 of the report data.
+    /// The digest that `app_pk` signs: SHA-256 of the report data.
     #[must_use]
     pub fn digest(&self, cluster_id: &ClusterId) -> [u8; 32] {
         sha256(&[&self.report_data(cluster_id)])
     }
 
-    /// SHA-256 of the encoding; an ask names the claim by it.
+    /// SHA-256 of the encoding, by which a signing request refers to the claim.
     #[must_use]
     pub fn hash(&self) -> [u8; 32] {
         sha256(&[&self.encode()])
     }
 
-    /// What it asks to have signed.
+    /// The object that root `id` signs for this claim.
     #[must_use]
     pub fn object(&self) -> super::SignObject {
         super::SignObject::AppKey { generation: self.generation, app_id: self.app_id, app_pk: self.app_pk }
@@ -69,7 +70,7 @@ impl Wire for AppPkClaim {
         Ok(Self {
             generation: Generation::read("generation", r)?,
             app_id: AppId::read("app_id", r)?,
-            app_pk: super::object::point("app_pk", r)?,
+            app_pk: super::object::read_point("app_pk", r)?,
             beacon_pos: r.u64("beacon_pos")?,
             beacon: r.array("beacon")?,
             sig: r.array("sig")?,

@@ -1,7 +1,7 @@
-//! What the roots `ca` and `id` sign: typed objects, the ask for a signature, the signature stored, an app's claim to its key.
+//! Formats of threshold signing by the roots `ca` and `id`.
 //!
-//! Owns: their layouts, what each is pinned by, the names of signing runs. Never: signs, verifies, decides what may be asked
-//! (`apply` does). Source: threshold.md §5; dstack/kms-api.md §6.
+//! Owns: signable objects, signing requests, stored signatures, app key claims and the ids of signing runs. Never: signs, verifies, or
+//! authorizes a request. Source: threshold.md §5; dstack/kms-api.md §6.
 
 mod ask;
 mod claim;
@@ -16,10 +16,10 @@ pub use crate::hosts::host_is_well_formed;
 use crate::codec::{Writer, sha256};
 use crate::ids::{ClusterId, Epoch, Generation, NodeIndex, RootTag};
 
-/// What a [`sign_id`] commits to.
+/// Inputs of [`sign_id`].
 #[derive(Debug, Clone, Copy)]
 pub struct Run<'a> {
-    /// Cluster.
+    /// Binds the value to one cluster.
     pub cluster_id: &'a ClusterId,
     /// Generation of the root.
     pub generation: Generation,
@@ -29,9 +29,9 @@ pub struct Run<'a> {
     pub epoch: Epoch,
     /// [`SignObject::identity_digest`] of an object of root `id`, [`tbs_digest`] of what root `ca` signs.
     pub digest: &'a [u8; 32],
-    /// Number of the run among those over this ask.
+    /// Distinguishes the runs for one signing request.
     pub attempt: u32,
-    /// Who takes part, ascending.
+    /// Participants, ascending.
     pub signers: &'a [NodeIndex],
 }
 
@@ -53,7 +53,7 @@ pub fn sign_id(run: &Run<'_>) -> [u8; 32] {
     sha256(&[&w.into_bytes()])
 }
 
-/// `SHA-256("DKMS-V1-TBS" ‖ TBS)`: what a run of root `ca` is bound to (threshold.md §5.2).
+/// Digest that binds a run of root `ca` to its message: `SHA-256("DKMS-V1-TBS" ‖ TBS)` (threshold.md §5.2).
 #[must_use]
 pub fn tbs_digest(tbs: &[u8]) -> [u8; 32] {
     sha256(&[b"DKMS-V1-TBS", tbs])

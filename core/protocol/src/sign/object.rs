@@ -1,6 +1,7 @@
-//! The typed objects that the roots sign, and nothing else is signed (threshold.md §5.1, §5.2).
+//! Typed objects that the roots sign.
 //!
-//! Owns: their layout, their keys, the digests of root `id`. Never: a certificate (`dstack-certificates` builds it from these fields).
+//! The roots sign nothing else. Owns: the objects' layout, their storage keys, and the digests of root `id`. Never: builds a certificate
+//! (`dstack-certificates` does). Source: threshold.md §5.1, §5.2.
 
 use crate::codec::{DecodeError, Reader, Wire, Writer, keccak256, sha256};
 use crate::hosts::{read_hosts, write_hosts};
@@ -22,7 +23,7 @@ pub enum SignObject {
     AppCa {
         /// Generation of the root.
         generation: Generation,
-        /// The app.
+        /// The app that owns the key.
         app_id: AppId,
         /// Its CA key (class 0x05), P-256.
         public_key: [u8; 33],
@@ -31,25 +32,25 @@ pub enum SignObject {
     IssuingCa {
         /// Generation of the root.
         generation: Generation,
-        /// The node.
+        /// The node that holds the CA's private key.
         index: NodeIndex,
         /// Key made in the node, P-256.
         public_key: [u8; 33],
         /// The node's host names and IP addresses, ascending, 1 to 8; see [`host_is_well_formed`](super::host_is_well_formed).
         hosts: Vec<String>,
     },
-    /// 0x04: the statement that a later generation's `PK_prf` is this (threshold.md §1.6).
+    /// 0x04: statement of a later generation's `PK_prf` (threshold.md §1.6).
     Generation {
         /// The generation stated.
         generation: Generation,
-        /// Its `PK_prf`.
+        /// Public key of its root `prf`, ristretto255.
         pk_prf: [u8; 32],
     },
     /// 0x05: an app's secp256k1 key.
     AppKey {
         /// Generation of the root.
         generation: Generation,
-        /// The app.
+        /// The app that owns the key.
         app_id: AppId,
         /// Its key (class 0x03), secp256k1.
         app_pk: [u8; 33],
@@ -58,7 +59,7 @@ pub enum SignObject {
     EnvKey {
         /// Generation of the root.
         generation: Generation,
-        /// The app.
+        /// The app that owns the key.
         app_id: AppId,
         /// Its env public key, X25519.
         envpub: [u8; 32],
@@ -67,16 +68,16 @@ pub enum SignObject {
     EnvKeyAt {
         /// Generation of the root.
         generation: Generation,
-        /// The app.
+        /// The app that owns the key.
         app_id: AppId,
         /// Its env public key, X25519.
         envpub: [u8; 32],
-        /// Unix seconds: log time of the ask.
+        /// Log time of the request, Unix seconds.
         timestamp_s: u64,
     },
 }
 
-/// What an object is pinned by: one key, one object (or the latest, for those that are asked for again).
+/// Lookup key of a signature in the state. Each key has one signature in force; for renewable objects it is the latest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SignKey {
     /// The root's certificate.
@@ -119,7 +120,7 @@ impl SignObject {
         }
     }
 
-    /// What it is pinned by.
+    /// The key under which the state stores the signature.
     #[must_use]
     pub fn key(&self) -> SignKey {
         match self {
@@ -133,7 +134,7 @@ impl SignObject {
         }
     }
 
-    /// The app it is about, if any.
+    /// The app that the object belongs to, if any.
     #[must_use]
     pub fn app_id(&self) -> Option<AppId> {
         self.key().app_id().copied()
@@ -159,14 +160,14 @@ impl SignObject {
     }
 }
 
-/// A compressed point by its first byte; whether it is on the curve is for who uses it.
-pub(super) fn point(field: &'static str, r: &mut Reader<'_>) -> Result<[u8; 33], DecodeError> {
+/// Reads a compressed point and checks its first byte only. Users must check that it is on the curve.
+pub(super) fn read_point(field: &'static str, r: &mut Reader<'_>) -> Result<[u8; 33], DecodeError> {
     let bytes: [u8; 33] = r.array(field)?;
     if matches!(bytes.first(), Some(2 | 3)) { Ok(bytes) } else { Err(DecodeError::Field { field, reason: "not a compressed point" }) }
 }
 
-/// An index that a node may have.
-fn node(r: &mut Reader<'_>) -> Result<NodeIndex, DecodeError> {
+/// Reads a node index and checks its range.
+fn read_node_index(r: &mut Reader<'_>) -> Result<NodeIndex, DecodeError> {
     let index = NodeIndex::read("i", r)?;
     if (1..0x8000).contains(&index.0) { Ok(index) } else { Err(DecodeError::Field { field: "i", reason: "not the index of a node" }) }
 }
@@ -199,10 +200,15 @@ impl Wire for SignObject {
         let generation = Generation::read("generation", r)?;
         match kind {
             1 => Ok(Self::RootCa { generation }),
-            2 => Ok(Self::AppCa { generation, app_id: AppId::read("app_id", r)?, public_key: point("public_key", r)? }),
-            3 => Ok(Self::IssuingCa { generation, index: node(r)?, public_key: point("public_key", r)?, hosts: read_hosts(r, 1)? }),
+            2 => Ok(Self::AppCa { generation, app_id: AppId::read("app_id", r)?, public_key: read_point("public_key", r)? }),
+            3 => Ok(Self::IssuingCa {
+                generation,
+                index: read_node_index(r)?,
+                public_key: read_point("public_key", r)?,
+                hosts: read_hosts(r, 1)?,
+            }),
             4 => Ok(Self::Generation { generation, pk_prf: r.array("pk_prf")? }),
-            5 => Ok(Self::AppKey { generation, app_id: AppId::read("app_id", r)?, app_pk: point("app_pk", r)? }),
+            5 => Ok(Self::AppKey { generation, app_id: AppId::read("app_id", r)?, app_pk: read_point("app_pk", r)? }),
             6 => Ok(Self::EnvKey { generation, app_id: AppId::read("app_id", r)?, envpub: r.array("envpub")? }),
             7 => Ok(Self::EnvKeyAt {
                 generation,
@@ -216,7 +222,7 @@ impl Wire for SignObject {
 }
 
 impl SignKey {
-    /// The root that signs what it pins.
+    /// The root that signs objects under this key.
     #[must_use]
     pub fn root(&self) -> RootTag {
         match self {
@@ -225,7 +231,7 @@ impl SignKey {
         }
     }
 
-    /// The app it is about, if any.
+    /// The app that the object belongs to, if any.
     #[must_use]
     pub fn app_id(&self) -> Option<&AppId> {
         match self {
@@ -257,7 +263,7 @@ impl SignKey {
         match kind {
             1 => Ok(Self::RootCa(generation)),
             2 => AppId::read("app_id", r).map(|app_id| Self::AppCa(generation, app_id)),
-            3 => node(r).map(|index| Self::IssuingCa(generation, index)),
+            3 => read_node_index(r).map(|index| Self::IssuingCa(generation, index)),
             4 => Ok(Self::Generation(generation)),
             5 => AppId::read("app_id", r).map(|app_id| Self::AppKey(generation, app_id)),
             6 => AppId::read("app_id", r).map(|app_id| Self::EnvKey(generation, app_id)),

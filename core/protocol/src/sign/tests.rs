@@ -1,4 +1,4 @@
-//! Digests against the reference's vectors, names of runs, hosts.
+//! Tests of signing digests, run ids, claims and host names.
 
 use super::*;
 use crate::codec::Wire as _;

@@ -1,6 +1,6 @@
-//! Which policy an app stands under: its own, or the delegation's.
+//! Lookup of an app's policy.
 //!
-//! Owns: that answer, in one place for `apply`, coordinators and holders. Never: decides by a policy. Source: ADR 0024.
+//! An app has its own policy or that of the delegation. `apply`, coordinators and share holders all resolve it here. Source: ADR 0024.
 
 use crate::adopt::AdoptBasis;
 use crate::governance::Object;
@@ -34,10 +34,10 @@ impl State {
         Ok(row)
     }
 
-    /// The policy that an app would be judged by now: its own, or of an app that nobody registered the delegation's.
+    /// Hash of the policy that applies to an app now: its own or, for an unknown app, that of the delegation.
     ///
     /// # Errors
-    /// The [`Refusal`] that says why there is none.
+    /// A [`Refusal`] with a code of [`State::app`].
     pub fn policy_of(&self, app_id: &AppId) -> Result<[u8; 32], Refusal> {
         let delegated = self.delegation.filter(|_| !self.governance.revoked.contains(&Object::Delegation));
         match (self.app(app_id), delegated) {
@@ -56,7 +56,7 @@ impl State {
         delegated && !known
     }
 
-    /// Adopted apps of that basis.
+    /// Number of apps adopted on that basis.
     #[must_use]
     pub fn adopted(&self, basis: AdoptBasis) -> usize {
         self.apps.values().filter(|row| row.adopted.as_ref().is_some_and(|row| row.adopt.basis == basis)).count()

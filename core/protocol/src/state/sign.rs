@@ -1,6 +1,4 @@
-//! Rows of signatures and env keys, and how others look them up.
-//!
-//! Owns: the rows' encodings and lookups. Never: a rule.
+//! Signatures and env keys in the replicated state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,43 +13,43 @@ use crate::refusal::{Refusal, RefusalCode};
 use crate::sign::{Basis, SignKey, SignObject, host_is_well_formed};
 
 state_struct!(
-    /// An ask for a signature, as the signers read it: serial and dates of a certificate derive from `pos` and `log_time`.
+    /// A recorded signing request. The serial number and validity of a certificate derive from `pos` and `log_time`.
     AskRow {
-        /// Leaf number of the first ask.
+        /// Leaf number of the first request.
         pos: u64,
         /// Log time when it was applied.
         log_time: UnixMillis,
-        /// Who asked first.
+        /// Author of the first request.
         author: NodeIndex,
-        /// What is to be signed.
+        /// The object to sign.
         object: SignObject,
-        /// What it rests on.
+        /// Justification of the request.
         basis: Basis,
-        /// How often it was asked for: 1, and one more with each repeated ask.
+        /// Number of requests for the object, including the first.
         attempts: u32,
     }
 );
 state_struct!(
-    /// An ask with its signature.
+    /// A completed signing request.
     SignedRow {
-        /// The ask.
+        /// The request that the signature answers.
         ask: AskRow,
-        /// Leaf number of the command that brought the signature.
+        /// Leaf number of the command that stored the signature.
         pos: u64,
         /// Root `ca`: the certificate's DER. Root `id`: `r ‖ s ‖ recid`.
         bytes: Blob,
     }
 );
 state_struct!(
-    /// All that the state keeps about one key: the asks that wait, and the last signature.
+    /// Open requests and the latest signature under one [`SignKey`].
     SignRow {
-        /// Asks that wait, by author: nobody's ask stands in another's way.
+        /// Open requests by author, so that no node's request can block that of another.
         open: BTreeMap<NodeIndex, AskRow>,
-        /// The signature in force. It stays while a newer one is asked for.
+        /// The signature in force. It remains while a newer one is requested.
         signed: Option<SignedRow>,
-        /// Log times of the asks that count against a limit (issuing CAs of the last hour).
+        /// Log times of the requests that count against a limit (issuing CAs of the last hour).
         recent: Vec<UnixMillis>,
-        /// Seats whose nodes asked for the key in force, each over a release that it combined; two of them pin it. Their signed asks are in
+        /// Seats whose nodes combined the key in force and requested its signature. Two of them pin the key. Their signed requests are in
         /// the log.
         stated: BTreeSet<Seat>,
     }
@@ -65,7 +63,7 @@ state_struct!(
         attempt_pos: u64,
         /// Log time when it began.
         since: UnixMillis,
-        /// The node it names.
+        /// The node selected to compute the key.
         combiner: NodeIndex,
         /// The message that published the key.
         published: Option<Message>,
@@ -87,7 +85,7 @@ impl EnvRow {
 }
 
 impl SignRow {
-    /// The ask that waits at `pos`.
+    /// The open request at leaf `pos`.
     #[must_use]
     pub fn open_at(&self, pos: u64) -> Option<&AskRow> {
         self.open.values().find(|ask| ask.pos == pos)
@@ -101,25 +99,25 @@ impl State {
         self.latest_signed(&object.key()).filter(|row| row.ask.object == *object)
     }
 
-    /// The last signature under a key: of an env key the latest date, of a node its latest issuing CA.
+    /// The latest signature under `key`.
     #[must_use]
     pub fn latest_signed(&self, key: &SignKey) -> Option<&SignedRow> {
         self.signatures.get(key)?.signed.as_ref()
     }
 
-    /// The ask for exactly this object that waits for its signature.
+    /// The open request for exactly this object.
     #[must_use]
     pub fn asked(&self, object: &SignObject) -> Option<&AskRow> {
         self.signatures.get(&object.key())?.open.values().find(|ask| ask.object == *object)
     }
 
-    /// The ask under this key at this leaf, if it still waits: what a signer acts on.
+    /// The request under `key` at leaf `pos`, if it is still open. Signers act on no other.
     #[must_use]
     pub fn asked_at(&self, key: &SignKey, pos: u64) -> Option<&AskRow> {
         self.signatures.get(key)?.open_at(pos)
     }
 
-    /// Whether the app's key in force under `key` rests on one node's word, and that node is another seat's.
+    /// Whether `seat` should confirm the signed app key under `key`, because only one other seat has reported it so far.
     #[must_use]
     pub fn wants_statement(&self, key: &SignKey, seat: Seat) -> bool {
         let row = self.signatures.get(key).filter(|row| row.stated.len() == 1 && !row.stated.contains(&seat));
@@ -138,7 +136,7 @@ impl State {
         std::iter::once(grant.host()).filter(|host| host_is_well_formed(host)).chain(grant.hosts.iter().cloned()).collect()
     }
 
-    /// Hosts of all seats: no app has a certificate for one.
+    /// Hosts of all seats. No app may get a certificate for one of them.
     #[must_use]
     pub fn kms_hosts(&self) -> BTreeSet<String> {
         self.genesis.seats.iter().flat_map(|grant| self.hosts_of(grant.seat)).collect()
@@ -147,7 +145,7 @@ impl State {
     /// An app's env public key.
     ///
     /// # Errors
-    /// [`RefusalCode::AppUnknown`], or [`RefusalCode::EnvKeyMissing`] with how far the attempts are and what to do.
+    /// [`RefusalCode::AppUnknown`], or [`RefusalCode::EnvKeyMissing`] with the state of the last attempt.
     pub fn env_key(&self, generation: Generation, app_id: &AppId) -> Result<[u8; 32], Refusal> {
         if !self.apps.contains_key(app_id) {
             return Err(Refusal::new(RefusalCode::AppUnknown, "a registered app", app_id.to_string()));

@@ -1,5 +1,7 @@
-//! The vectors of `tests/vectors/layouts`: bytes that were once written down and must be read for ever. Owns: comparing both
-//! ways. Never: writes a vector; a missing one fails with its bytes in the message.
+//! Golden vector tests.
+//!
+//! Every vector in `tests/vectors/layouts` must decode to its value and encode to the same bytes. Never: writes a vector; a missing one
+//! fails with its bytes in the message.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -19,7 +21,7 @@ pub(crate) fn vector(layout: &Layout) -> Option<Vec<u8>> {
     Some(hex::decode(text.split_whitespace().collect::<String>()).expect("a vector is hex"))
 }
 
-/// What a new layout's first vector is made from: a stream that depends on its name alone.
+/// Seed of a new layout's first vector, derived from its name.
 fn first_stream(name: &str) -> Vec<u8> {
     (0_u32..400).flat_map(|block| sha256(&[b"dstack protocol vector", name.as_bytes(), &block.to_be_bytes()])).collect()
 }

@@ -1,9 +1,10 @@
-//! Tests of every layout: golden vectors, round trips, strictness, any bytes.
+//! Tests of every layout.
 //!
-//! - `make`: values of every type from a stream of bytes.
-//! - `table`: every layout under its name.
-//! - `golden`: the vectors of `tests/vectors/layouts`.
-//! - `strict`: what must be refused. `property`: what holds for all values and all bytes.
+//! - `make`: value generators.
+//! - `table`: the list of all layouts.
+//! - `golden`: the vectors in `tests/vectors/layouts`.
+//! - `strict`: input that must be refused.
+//! - `property`: round trips and arbitrary input.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing, clippy::panic, reason = "tests")]
 
 mod golden;

@@ -1,5 +1,6 @@
-//! Values of every type from a stream of bytes: random streams for properties, a fixed one for vectors. Owns: staying
-//! inside the rules that the decoders check, and reaching every variant.
+//! Value generators.
+//!
+//! They turn a stream of bytes into a valid value, and reach every variant. Property tests use random streams, vectors fixed ones.
 
 mod collateral;
 mod coordinated;
@@ -243,7 +244,7 @@ impl DealBodyOf {
     }
 }
 
-/// A Deal of a group with points of 32 bytes, as at genesis; its decoder needs to be told so.
+/// A genesis Deal in a group with points of 32 bytes. The wrapper supplies these parameters to the decoder.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DealBodyOf(pub(crate) DealBody);
 

@@ -1,4 +1,4 @@
-//! What holds for all values and all bytes.
+//! Property tests of all layouts.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -7,7 +7,7 @@ use crate::golden::vector;
 use crate::make::Source;
 use crate::table::{Through, layouts};
 
-/// Any bytes end in a value or an error, and what decodes has one encoding only.
+/// Asserts that decoding does not panic, and that accepted bytes are canonical.
 fn survives(name: &str, through: Through, bytes: &[u8]) {
     if let Ok((_, again)) = through(bytes) {
         assert!(again == bytes, "{name}: two encodings of one value: {} and {}", hex::encode(bytes), hex::encode(again));

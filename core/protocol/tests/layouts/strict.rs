@@ -1,4 +1,6 @@
-//! What every decoder refuses: bytes missing, bytes left, lists out of order, values outside their type.
+//! Tests of strict decoding.
+//!
+//! Decoders must refuse truncated input, trailing bytes, unordered lists and invalid values.
 
 use dstack_protocol::ceremony::{DealBody, JoinBody, Open};
 use dstack_protocol::genesis::{Authority, Genesis};
@@ -54,7 +56,7 @@ fn labels_and_versions_are_those_of_the_layout() {
     assert!(labelled > 20, "most layouts have a label, {labelled} were seen");
 }
 
-/// The encoding of a changed value does not decode: the error is about order.
+/// Asserts that the changed value is refused for the order of a list.
 fn refuses_order<T: Wire + Clone + std::fmt::Debug>(value: &T, change: impl Fn(&mut T)) {
     assert!(T::decode(&value.encode()).is_ok(), "{value:?}");
     let mut changed = value.clone();
@@ -143,7 +145,7 @@ fn lists_that_ascend_must_do_so_strictly() {
     assert!(matches!(DealBody::decode(&deal.encode(), 32, true), Err(DecodeError::Order { .. })));
 }
 
-/// The encoding of a changed value is refused for this field.
+/// Asserts that the changed value is refused for this field.
 fn refuses_field<T: Wire + Clone + std::fmt::Debug>(value: &T, wanted: &str, change: impl Fn(&mut T)) {
     assert!(T::decode(&value.encode()).is_ok(), "{value:?}");
     let mut changed = value.clone();
@@ -203,14 +205,14 @@ fn a_policy_keeps_its_rules() {
     refuses_field(&policy, "tcb_allowed", |p| p.tcb_allowed.clear());
     refuses_field(&policy, "tcb_grace_s", |p| p.tcb.grace_s = u32::MAX);
     refuses_field(&policy, "refused_advisories", |p| p.tcb.refused_advisories = vec!["INTEL SA".to_owned()]);
-    // Each policy has one encoding: version 2 with nothing added is none.
+    // Each policy has one encoding, so version 2 with default additions is refused.
     let plain = AppPolicy { tcb: TcbRules::default(), boot_only: Vec::new(), ..policy.clone() };
     let mut bytes = plain.encode();
     assert_eq!(bytes.get(14), Some(&1));
     bytes[14] = 2;
     bytes.extend([0; 10]);
     assert!(matches!(AppPolicy::decode(&bytes), Err(DecodeError::Field { field: "version", .. })));
-    // Version 4 is the one with boot-only classes, of those that it allows, where evidence shows the end of a boot.
+    // Version 4 has boot-only classes. They must be allowed classes, and a platform's evidence must show the end of the boot.
     let boots = AppPolicy { platforms: vec![Platform::Tdx, Platform::Nitro], boot_only: vec![KeyClass::Custom], ..policy.clone() };
     assert_eq!(boots.encode().get(14), Some(&4));
     refuses_field(&boots, "boot_only", |p| p.boot_only = vec![KeyClass::Disk]);
@@ -219,7 +221,7 @@ fn a_policy_keeps_its_rules() {
     bytes.truncate(bytes.len() - 2);
     bytes.push(0);
     assert!(matches!(AppPolicy::decode(&bytes), Err(DecodeError::Field { field: "version", .. })), "without one it is of an older version");
-    // And version 3 is the one whose authority is asked, whatever version 2 adds.
+    // A policy that asks the authority is version 3, whatever its TCB rules.
     for tcb in [TcbRules::default(), TcbRules { grace_s: 7, ..TcbRules::default() }] {
         let asks = AppPolicy { ask_authority: true, compose_hashes: Vec::new(), tcb, ..policy.clone() };
         assert_eq!(asks.encode().get(14), Some(&3));

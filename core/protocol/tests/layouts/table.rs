@@ -1,4 +1,4 @@
-//! Every layout under its name, so that each test goes over all of them.
+//! Table of all layouts, over which the tests iterate.
 
 use dstack_protocol::ceremony::{AdmitBody, ComplainBody, DealBody, JoinBody, Message, Open, ReadyBody, Step};
 use dstack_protocol::collateral::{Pin, PinRequest};
@@ -19,7 +19,7 @@ use dstack_protocol::{DecodeError, Refusal, Wire};
 
 use crate::make::{DealBodyOf, Make, ReshareDeal, Source, Variants};
 
-/// A type with its codec, however that is called.
+/// Uniform interface to the codec of a type.
 pub(crate) trait Format: Make + PartialEq {
     fn to_wire(&self) -> Vec<u8>;
     fn from_wire(bytes: &[u8]) -> Result<Self, DecodeError>;
@@ -131,7 +131,7 @@ impl Format for State {
     }
 }
 
-/// Bytes to what is shown and the bytes again.
+/// Decodes bytes, and returns the value as text and encoded again.
 pub(crate) type Through = fn(&[u8]) -> Result<(String, Vec<u8>), DecodeError>;
 
 /// A layout, or one variant of it, without its type.
@@ -142,7 +142,7 @@ pub(crate) struct Layout {
     pub(crate) make: fn(&mut Source<'_>) -> Vec<u8>,
     /// Decodes, shows, encodes again.
     pub(crate) through: Through,
-    /// Makes a value and fails unless it survives the way there and back.
+    /// Generates a value and checks its round trip.
     pub(crate) round_trip: fn(&mut Source<'_>),
 }
 
@@ -171,7 +171,6 @@ macro_rules! variants {
     };
 }
 
-/// All of them.
 pub(crate) fn layouts() -> Vec<Layout> {
     let mut all = vec![
         layout::<Message>("ceremony-message"),

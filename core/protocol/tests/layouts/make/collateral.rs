@@ -1,4 +1,4 @@
-//! Values of what pins collateral.
+//! Generators of collateral pins.
 
 use dstack_protocol::collateral::{Pin, PinRequest};
 

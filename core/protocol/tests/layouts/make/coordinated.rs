@@ -1,4 +1,4 @@
-//! Makes what a node says of the intents it combines. Owns: as many statements as there are intents of modes L and E.
+//! Generators of intent batches and their signatures.
 
 use dstack_protocol::coordinated::{BatchSignature, IntentBatch, Named};
 use dstack_protocol::release::{Intent, Mode};

@@ -1,4 +1,4 @@
-//! Policies of every version.
+//! Generators of policies of every version.
 
 use std::collections::BTreeSet;
 
@@ -46,7 +46,7 @@ impl Make for AppPolicy {
 }
 
 impl Variants for AppPolicy {
-    /// 0: one whose authority is asked. 1: one with a class for guests that boot.
+    /// Variant 0 uses the webhook authority; variant 1 has a boot-only class.
     fn variant(s: &mut Source<'_>, which: usize) -> Self {
         let made = Self::make(s);
         match which {

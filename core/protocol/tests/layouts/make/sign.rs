@@ -1,4 +1,4 @@
-//! Values of what roots sign, of claims and env keys.
+//! Generators of signable objects, claims and env keys.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ impl<T: Make + Ord> Make for BTreeSet<T> {
     }
 }
 
-/// A compressed point by its first byte.
+/// Bytes with the prefix of a compressed point.
 fn point(s: &mut Source<'_>) -> [u8; 33] {
     let mut point = <[u8; 33]>::make(s);
     point[0] = 2 + (point[0] & 1);

@@ -1,4 +1,4 @@
-//! Values of the replicated state.
+//! Generators of the replicated state.
 
 use dstack_protocol::state::{
     AdmitRow, AttemptRow, BucketRow, EntryRow, Governance, Members, Operators, PendingRow, ProofRow, RootRow, State,
