@@ -1,4 +1,6 @@
-//! Error type of this crate. Each variant documents who is at fault.
+//! Error type of this crate.
+//!
+//! Each variant documents who is at fault.
 //!
 //! Never: contains key material or free text from a peer.
 
@@ -72,7 +74,7 @@ pub enum AuditError {
         /// Version in the head.
         have: u64,
     },
-    /// A certified head names a signer set that was not in force at its size. The head is forged, or the log lacks an admission.
+    /// A cosigned tree head names a signer set that was not in force at its size. The head is forged, or the log lacks an admission.
     #[error("certificate of size {size} names members version {members_version}, which was not in force there")]
     UnknownMembers { members_version: u64, size: u64 },
     /// A head of another size was added to a tally. Caller's fault.
@@ -113,13 +115,13 @@ pub enum AuditError {
     /// A record breaks a rule of the log. Fault of the node that wrote the log.
     #[error("record {pos}: {rule}")]
     LogRule { pos: u64, rule: &'static str },
-    /// A certified head contradicts the log. The log was altered, or the cluster forked; the evidence holds both sides.
+    /// A cosigned tree head contradicts the log. The log was altered, or the cluster forked; the evidence holds both sides.
     #[error("{0}")]
     Fork(Box<Fork>),
-    /// A certified head covers more leaves than the log has: the end of the log is missing.
+    /// A cosigned tree head covers more leaves than the log has: the end of the log is missing.
     #[error("log ends at {have} leaves, a certificate covers {need}")]
     LogTooShort {
-        /// Size of the certified head.
+        /// Size of the cosigned tree head.
         need: u64,
         /// Size of the log.
         have: u64,

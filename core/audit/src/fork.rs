@@ -12,22 +12,22 @@ use crate::signers::CertifiedHead;
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fork {
-    /// Two certified heads of the same size differ.
+    /// Two cosigned tree heads of the same size differ.
     Certificates {
-        /// The certified head that was seen first.
+        /// The cosigned tree head that was seen first.
         first: Box<CosignedTreeHead>,
         second: Box<CosignedTreeHead>,
         /// Nodes that signed both heads, ascending. Not empty if both heads have the same members version, because two quorums of one signer
         /// set overlap.
         signed_both: Vec<NodeIndex>,
     },
-    /// A certified head differs from the log that this node applied.
+    /// A cosigned tree head differs from the log that this node applied.
     OwnLog {
         /// Head of this node's log at that size.
         own: Head,
-        /// The contradicting certified head.
+        /// The contradicting cosigned tree head.
         certificate: Box<CosignedTreeHead>,
-        /// Nodes that signed the certified head, and of which a signature of this node's head is available too, ascending.
+        /// Nodes that signed the cosigned tree head, and of which a signature of this node's head is available too, ascending.
         signed_both: Vec<NodeIndex>,
     },
     /// The leader sent an entry that differs from the applied entry of the same index.
@@ -44,7 +44,7 @@ pub enum Fork {
 }
 
 impl Fork {
-    /// Compares two certified heads. `None` if they are equal or their sizes differ.
+    /// Compares two cosigned tree heads. `None` if they are equal or their sizes differ.
     #[must_use]
     pub fn between(first: &CertifiedHead, second: &CertifiedHead) -> Option<Self> {
         let contradicts = first.head().size == second.head().size && first.head() != second.head();
@@ -55,7 +55,7 @@ impl Fork {
         })
     }
 
-    /// Compares a certified head with this node's own head of that size. `None` if they are equal or their sizes differ.
+    /// Compares a cosigned tree head with this node's own head of that size. `None` if they are equal or their sizes differ.
     ///
     /// `own_signers`: nodes of which a valid signature of the own head is available.
     #[must_use]

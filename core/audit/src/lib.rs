@@ -1,11 +1,11 @@
 //! The audit log as a Merkle tree: inclusion and consistency proofs, receipts, signed heads, and offline verification.
 //!
-//! The log is a transparency log in the manner of Certificate Transparency. A *head* is a signed tree head: the size and root hash of the
-//! log. A *certified head* bears the signatures of a quorum. Never: reads a file, a clock or a socket.
+//! The log is a transparency log in the manner of Certificate Transparency. A *tree head* is the size and root hash of the
+//! log. A [`CertifiedHead`] is a cosigned tree head whose quorum was verified. Never: reads a file, a clock or a socket.
 //! Source: threshold.md §2.6 and §2.7; RFC 6962 §2.1; RFC 9162 §2.1.3.2 and §2.1.4.2.
 //!
 //! ```text
-//! record ─leaf_hash→ leaf ─Frontier→ root hash ─signatures→ HeadCert ─SignerSet::certify→ CertifiedHead ─Fork::between→ Fork
+//! record ─leaf_hash→ leaf ─Frontier→ root hash ─signatures→ CosignedTreeHead ─SignerSet::certify→ CertifiedHead ─Fork::between→ Fork
 //!                      └─MerkleNodes→ inclusion_proof ─Receipt→ verify_receipt → CommittedIntent ─agrees_with→ heads in the partials
 //! ```
 //!

@@ -1,6 +1,7 @@
-//! The offline judge of a whole log: every record, every body at hand, every certificate beside it.
-//! Owns: the rules that a log must keep by itself. Never: re-decides policy or evidence; what a refusal code means is not its business.
-//! Source: threshold.md §2.6. It walks the log once and keeps the frontier, recent beacons and recent intents only.
+//! Offline verification of a whole audit log.
+//!
+//! It checks every record, every available body and every cosigned tree head in one pass, and keeps only the frontier, recent beacons and
+//! recent intents. Never: repeats a decision on policy or evidence. Source: threshold.md §2.6.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -18,30 +19,29 @@ use crate::signer_history::SignerHistory;
 use crate::signers::{CertifiedHead, SignerSet};
 use crate::tree::{Hash, leaf_hash};
 
-/// What a log that passed holds.
+/// Summary of a verified log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogReport {
-    /// Leaves.
+    /// Number of leaves.
     pub size: u64,
-    /// Root of all of them.
     pub log_root: Hash,
-    /// Log time after the last.
+    /// Log time after the last record.
     pub log_time: UnixMillis,
-    /// Epoch after the last.
+    /// Epoch after the last record.
     pub epoch: Epoch,
     /// Version of the signer list in force; `None` before genesis is complete.
     pub members_version: Option<u64>,
-    /// Records of each kind by name: applied, rejected.
+    /// Numbers of applied and of refused records, by the name of their kind.
     pub kinds: BTreeMap<&'static str, (u64, u64)>,
-    /// Intents of each mode by name: applied, rejected; those whose body was at hand.
+    /// Numbers of applied and of refused intents, by the name of their mode. Intents without a body are not counted.
     pub intents: BTreeMap<&'static str, (u64, u64)>,
-    /// Applied intents of modes L and E by the node that combined them, each under that node's own signature.
+    /// Number of applied intents in legacy and env-key mode, by the node that signed as their combiner.
     pub combined: BTreeMap<NodeIndex, u64>,
-    /// Records whose body was not at hand; their hash stands in the record, their content was not judged.
+    /// Number of records whose body was unavailable and therefore not verified.
     pub bodies_missing: u64,
-    /// Certificates that were verified.
+    /// Number of verified cosigned tree heads.
     pub certificates: u64,
-    /// Highest certified size: no minority can have altered anything below. What follows rests on this node alone.
+    /// Size of the largest verified cosigned tree head. No minority can have altered the records below it; later ones are unauthenticated.
     pub certified_size: u64,
 }
 
@@ -49,7 +49,7 @@ pub struct LogReport {
 #[derive(Debug)]
 pub struct LogVerifier {
     cluster_id: ClusterId,
-    certificates: BTreeMap<u64, Vec<CosignedTreeHead>>,
+    heads: BTreeMap<u64, Vec<CosignedTreeHead>>,
     frontier: Frontier,
     log_time: UnixMillis,
     epoch: Epoch,
@@ -59,21 +59,21 @@ pub struct LogVerifier {
     intents_by_time: VecDeque<(UnixMillis, [u8; 32])>,
     kinds: BTreeMap<&'static str, (u64, u64)>,
     modes: BTreeMap<&'static str, (u64, u64)>,
-    word: Word,
+    batch: Batch,
     combined: BTreeMap<NodeIndex, u64>,
     bodies_missing: u64,
     admissions_missing: bool,
-    judged: u64,
+    heads_verified: u64,
     certified_size: u64,
 }
 
-/// Who speaks for the intents of modes L and E that follow.
+/// The batch signature that covers the following intents in legacy and env-key mode.
 #[derive(Debug)]
-enum Word {
-    Nobody,
-    /// A node, whose word was compacted.
-    Missing,
-    Of(NodeIndex, BTreeSet<[u8; 32]>),
+enum Batch {
+    Unsigned,
+    /// There is a signature record, but its body was compacted.
+    Compacted,
+    SignedBy(NodeIndex, BTreeSet<[u8; 32]>),
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -83,17 +83,17 @@ struct Beacon {
     log_time: UnixMillis,
 }
 
-/// Judges the log of one node: `(record, body)` in order, with the certificates kept beside it. A body may be missing where it was
-/// compacted; the genesis document may not.
+/// Verifies the log of one node: `(record, body)` in order, with its cosigned tree heads. Compacted bodies may be missing, except for the
+/// genesis document.
 ///
 /// # Errors
 /// The first rule that the log breaks; [`AuditError::Fork`] carries both sides.
 pub fn verify_log<R: AsRef<[u8]>, B: AsRef<[u8]>>(
     cluster_id: ClusterId,
-    certificates: impl IntoIterator<Item = CosignedTreeHead>,
+    heads: impl IntoIterator<Item = CosignedTreeHead>,
     records: impl IntoIterator<Item = (R, Option<B>)>,
 ) -> Result<LogReport, AuditError> {
-    let mut verifier = LogVerifier::new(cluster_id, certificates);
+    let mut verifier = LogVerifier::new(cluster_id, heads);
     for (record, body) in records {
         verifier.push(record.as_ref(), body.as_ref().map(AsRef::as_ref))?;
     }
@@ -101,16 +101,15 @@ pub fn verify_log<R: AsRef<[u8]>, B: AsRef<[u8]>>(
 }
 
 impl LogVerifier {
-    /// Before the first record.
     #[must_use]
-    pub fn new(cluster_id: ClusterId, certificates: impl IntoIterator<Item = CosignedTreeHead>) -> Self {
+    pub fn new(cluster_id: ClusterId, heads: impl IntoIterator<Item = CosignedTreeHead>) -> Self {
         let mut by_size: BTreeMap<u64, Vec<CosignedTreeHead>> = BTreeMap::new();
-        for certificate in certificates {
-            by_size.entry(certificate.head.size).or_default().push(certificate);
+        for cosigned in heads {
+            by_size.entry(cosigned.head.size).or_default().push(cosigned);
         }
         Self {
             cluster_id,
-            certificates: by_size,
+            heads: by_size,
             frontier: Frontier::new(),
             log_time: UnixMillis(0),
             epoch: Epoch(0),
@@ -120,19 +119,19 @@ impl LogVerifier {
             intents_by_time: VecDeque::new(),
             kinds: BTreeMap::new(),
             modes: BTreeMap::new(),
-            word: Word::Nobody,
+            batch: Batch::Unsigned,
             combined: BTreeMap::new(),
             bodies_missing: 0,
             admissions_missing: false,
-            judged: 0,
+            heads_verified: 0,
             certified_size: 0,
         }
     }
 
-    /// Takes the next record and its body, if at hand.
+    /// Verifies the next record, and its body if available.
     ///
     /// # Errors
-    /// The rule that it breaks; then the verifier is of no further use.
+    /// The rule that the record breaks. The verifier must not be used afterwards.
     pub fn push(&mut self, record_bytes: &[u8], body: Option<&[u8]>) -> Result<(), AuditError> {
         let pos = self.frontier.size();
         let rule = |rule| AuditError::LogRule { pos, rule };
@@ -161,7 +160,7 @@ impl LogVerifier {
         self.log_time = log_time;
         self.epoch = record.epoch;
         if record.kind != RecordKind::Intent {
-            self.word = Word::Nobody;
+            self.batch = Batch::Unsigned;
         }
         match (record.kind, body) {
             (RecordKind::Genesis, body) => self.genesis(pos, applied, body)?,
@@ -179,20 +178,20 @@ impl LogVerifier {
         if record.kind == RecordKind::Beacon && applied {
             self.beacons.push_back(Beacon { pos, value: self.frontier.root(), log_time });
         }
-        self.forget();
-        self.judge_certificates()
+        self.prune();
+        self.verify_heads()
     }
 
-    /// Ends the log.
+    /// Completes the verification.
     ///
     /// # Errors
-    /// [`AuditError::LogTooShort`] if a certificate covers more; [`AuditError::LogRule`] for an empty log.
+    /// [`AuditError::LogTooShort`] if a cosigned tree head covers more leaves; [`AuditError::LogRule`] for an empty log.
     pub fn finish(self) -> Result<LogReport, AuditError> {
         let have = self.frontier.size();
-        if let Some(need) = self.certificates.last_key_value().map(|(size, _)| *size) {
-            // Only a head of size 0 can be left below the end: nobody signs one.
-            let nobody = AuditError::UnknownMembers { members_version: 0, size: need };
-            return Err(if need > have { AuditError::LogTooShort { need, have } } else { nobody });
+        if let Some(need) = self.heads.last_key_value().map(|(size, _)| *size) {
+            // The only unchecked head that can remain within the log has size 0, for which no signer set exists.
+            let no_signers = AuditError::UnknownMembers { members_version: 0, size: need };
+            return Err(if need > have { AuditError::LogTooShort { need, have } } else { no_signers });
         }
         let Some((_, history)) = self.genesis else {
             return Err(AuditError::LogRule { pos: 0, rule: "a log begins with its genesis document" });
@@ -207,7 +206,7 @@ impl LogVerifier {
             intents: self.modes,
             combined: self.combined,
             bodies_missing: self.bodies_missing,
-            certificates: self.judged,
+            certificates: self.heads_verified,
             certified_size: self.certified_size,
         })
     }
@@ -268,7 +267,7 @@ impl LogVerifier {
             return Err(rule("an applied intent names a beacon of at most 120 s of log time"));
         }
         let id = intent.id();
-        self.spoken_for(pos, &intent, &id)?;
+        self.check_batch_covers(pos, &intent, &id)?;
         if self.intents.insert(id, self.log_time).is_some() {
             return Err(rule("an intent is recorded once"));
         }
@@ -276,36 +275,36 @@ impl LogVerifier {
         Ok(())
     }
 
-    /// ADR 0032: a node signs that it combines the intents of modes L and E that follow in the same entry.
+    /// ADR 0032: the coordinator signs the intents in legacy and env-key mode that follow in the same entry.
     fn coordinator(&mut self, pos: u64, body: Option<&[u8]>) -> Result<(), AuditError> {
         let Some(body) = body else {
-            self.word = Word::Missing;
+            self.batch = Batch::Compacted;
             return Ok(());
         };
-        let word = BatchSignature::decode(body).map_err(|source| AuditError::Undecodable { pos, source })?;
+        let batch = BatchSignature::decode(body).map_err(|source| AuditError::Undecodable { pos, source })?;
         if !self.admissions_missing {
-            let signed = word.signed_bytes(&self.cluster_id);
-            self.history(pos)?.verify(word.coordinator, &signed, &word.sig)?;
+            let signed = batch.signed_bytes(&self.cluster_id);
+            self.history(pos)?.verify(batch.coordinator, &signed, &batch.sig)?;
         }
-        self.word = Word::Of(word.coordinator, word.named.into_iter().map(|named| named.intent_id).collect());
+        self.batch = Batch::SignedBy(batch.coordinator, batch.named.into_iter().map(|named| named.intent_id).collect());
         Ok(())
     }
 
-    fn spoken_for(&mut self, pos: u64, intent: &Intent, id: &[u8; 32]) -> Result<(), AuditError> {
-        let by_itself = match &self.word {
+    fn check_batch_covers(&mut self, pos: u64, intent: &Intent, id: &[u8; 32]) -> Result<(), AuditError> {
+        let is_covered = match &self.batch {
             _ if intent.mode == Mode::Client => return Ok(()),
-            Word::Nobody => false,
-            Word::Missing => true,
-            Word::Of(index, ids) => *index == intent.coordinator && ids.contains(id),
+            Batch::Unsigned => false,
+            Batch::Compacted => true,
+            Batch::SignedBy(index, ids) => *index == intent.coordinator && ids.contains(id),
         };
-        if !by_itself {
+        if !is_covered {
             return Err(AuditError::LogRule { pos, rule: "an applied intent of modes L and E stands behind its coordinator's signature" });
         }
         *self.combined.entry(intent.coordinator).or_default() += 1;
         Ok(())
     }
 
-    /// No rule holds for the body of a refused intent: it is counted where it can be read.
+    /// Counts a refused intent if it decodes. No rule applies to its body.
     fn refused_intent(&mut self, body: &[u8]) {
         if let Ok(intent) = Intent::decode(body) {
             count(&mut self.modes, intent.mode.name(), false);
@@ -313,7 +312,7 @@ impl LogVerifier {
     }
 
     /// Drops beacons that no intent may name any more, except the latest, and intents whose copy would be refused for its beacon.
-    fn forget(&mut self) {
+    fn prune(&mut self) {
         while self.beacons.len() > 1 && self.beacons.front().is_some_and(|old| self.log_time.since(old.log_time) > BEACON_FRESH_MS_MAX) {
             self.beacons.pop_front();
         }
@@ -322,32 +321,32 @@ impl LogVerifier {
         }
     }
 
-    /// Judges the certificates of the size just reached.
-    fn judge_certificates(&mut self) -> Result<(), AuditError> {
+    /// Verifies the cosigned tree heads of the size just reached.
+    fn verify_heads(&mut self) -> Result<(), AuditError> {
         let size = self.frontier.size();
-        let Some(certificates) = self.certificates.remove(&size) else {
+        let Some(heads) = self.heads.remove(&size) else {
             return Ok(());
         };
         let log_root = self.frontier.root();
         let mut first: Option<CertifiedHead> = None;
-        for certificate in certificates {
-            let version = certificate.head.members_version;
+        for cosigned in heads {
+            let version = cosigned.head.members_version;
             let signers = self.genesis.as_ref().and_then(|(_, history)| history.at(version, size));
-            // Where an admission's body is missing the signers are not known; such a certificate is left uncounted.
+            // The signers are unknown if the body of an admission is missing. Such a head is skipped and not counted.
             let Some(signers) = signers else {
                 if self.admissions_missing {
                     continue;
                 }
                 return Err(AuditError::UnknownMembers { members_version: version, size });
             };
-            let certified = signers.certify(&self.cluster_id, &certificate)?;
-            let own = Head { log_root, ..certificate.head };
+            let certified = signers.certify(&self.cluster_id, &cosigned)?;
+            let own = Head { log_root, ..cosigned.head };
             let fork = first.as_ref().and_then(|first| Fork::between(first, &certified));
             if let Some(fork) = fork.or_else(|| Fork::with_own_log(&own, &[], &certified)) {
                 return Err(AuditError::Fork(Box::new(fork)));
             }
             first = Some(certified);
-            self.judged += 1;
+            self.heads_verified += 1;
             self.certified_size = size;
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Signer sets and certified heads: verification of head signatures against a quorum.
+//! Signer sets and cosigned tree heads: verification of head signatures against a quorum.
 //!
 //! Owns: the signer set of one `members_version`, strict Ed25519 verification, the quorum size. Never: holds a private key.
 //! Source: threshold.md §0 (`Sign`: strict, canonical, no small-order key) and §2.6 (`q = ⌊(N+f)/2⌋+1`).
@@ -77,7 +77,7 @@ impl SignerSet {
         self.verify(signed.index, &signed.head.signed_bytes(cluster_id), &signed.sig)
     }
 
-    /// Verifies a certified head: at least [`SignerSet::quorum`] distinct signers have signed it. Invalid signatures are dropped from the result.
+    /// Verifies a cosigned tree head: at least [`SignerSet::quorum`] distinct signers have signed it. Invalid signatures are dropped from the result.
     ///
     /// # Errors
     /// [`AuditError::OtherMembers`]; [`AuditError::BelowQuorum`] lists the indices of the invalid signatures.
@@ -97,7 +97,7 @@ impl SignerSet {
         self.certified(cert.head, valid).map_err(|have| AuditError::BelowQuorum { need: self.quorum, have, bad })
     }
 
-    /// The certified head with these already verified signatures. The error is their number, if it is below the quorum.
+    /// The cosigned tree head with these already verified signatures. The error is their number, if it is below the quorum.
     fn certified(&self, head: Head, signatures: BTreeMap<NodeIndex, [u8; 64]>) -> Result<CertifiedHead, usize> {
         if signatures.len() < self.quorum {
             return Err(signatures.len());

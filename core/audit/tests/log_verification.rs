@@ -1,4 +1,4 @@
-//! A three-node log made by hand, from genesis to releases, judged offline: as it is, and with every kind of tampering.
+//! Tests of offline verification on a hand-made three-node log, intact and tampered with.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use dstack_audit::{
@@ -15,7 +15,7 @@ use ed25519_dalek::{Signer, SigningKey};
 
 const START_MS: u64 = 1_790_000_000_000;
 
-/// A log in the making: what an honest leader and three honest signers write.
+/// Builder of the log that an honest leader and three honest signers write.
 struct Log {
     cluster_id: ClusterId,
     tree: MemoryTree,
@@ -125,7 +125,7 @@ impl Log {
         SignerSet::new(0, 0, self.keys.iter().map(|(i, key)| (*i, key.verifying_key().to_bytes()))).unwrap()
     }
 
-    fn judge(&self) -> Result<dstack_audit::LogReport, AuditError> {
+    fn verify(&self) -> Result<dstack_audit::LogReport, AuditError> {
         let records = self.records.iter().map(Wire::encode).zip(self.bodies.iter().map(Some));
         verify_log(self.cluster_id, self.certificates.clone(), records)
     }
@@ -158,7 +158,7 @@ fn busy_log() -> Log {
 
 #[test]
 fn a_whole_log_passes_and_is_counted() {
-    let report = busy_log().judge().unwrap();
+    let report = busy_log().verify().unwrap();
     assert_eq!(report.size, 20);
     assert_eq!(report.log_root, busy_log().tree.root());
     assert_eq!(report.log_time, UnixMillis(START_MS + 30_000));
@@ -170,7 +170,7 @@ fn a_whole_log_passes_and_is_counted() {
 }
 
 #[test]
-fn a_flipped_bit_of_a_record_below_a_certificate_is_noticed() {
+fn a_flipped_bit_below_a_cosigned_head_is_noticed() {
     let log = busy_log();
     let certified = 17;
     for pos in 0..certified {
@@ -188,7 +188,7 @@ fn a_missing_end_is_noticed() {
     let mut log = busy_log();
     log.records.truncate(16);
     log.bodies.truncate(16);
-    assert_eq!(log.judge(), Err(AuditError::LogTooShort { need: 17, have: 16 }));
+    assert_eq!(log.verify(), Err(AuditError::LogTooShort { need: 17, have: 16 }));
 }
 
 #[test]
@@ -196,47 +196,47 @@ fn a_missing_or_doubled_record_is_noticed() {
     let mut gap = busy_log();
     gap.records.remove(15);
     gap.bodies.remove(15);
-    assert_eq!(rule(gap.judge()), (15, "positions count up from 0 without a gap"));
+    assert_eq!(rule(gap.verify()), (15, "positions count up from 0 without a gap"));
 
     let mut log = busy_log();
     log.certificates.clear();
     let copy = log.bodies[18 - 1].clone();
     log.record(RecordKind::Intent, 0, copy);
-    assert_eq!(rule(log.judge()), (20, "an intent is recorded once"));
+    assert_eq!(rule(log.verify()), (20, "an intent is recorded once"));
 }
 
 #[test]
 fn rules_of_time_are_checked() {
     let mut jump = busy_log();
     jump.rewrite(15, |record, _| record.log_time = UnixMillis(START_MS + 1));
-    assert_eq!(rule(jump.judge()).0, 15);
+    assert_eq!(rule(jump.verify()).0, 15);
 
     let mut alone = busy_log();
     let body = alone.readings(START_MS + 60_000, &[1]);
     alone.log_time = UnixMillis(START_MS + 60_000);
     alone.record(RecordKind::Beacon, 0, body);
-    assert_eq!(rule(alone.judge()), (20, "a beacon has readings of at least t voters"));
+    assert_eq!(rule(alone.verify()), (20, "a beacon has readings of at least t voters"));
 
     let mut stale = busy_log();
     stale.beacon = (13, stale.beacon.1);
     let body = stale.readings(START_MS + 60_000, &[1, 2]);
     stale.log_time = UnixMillis(START_MS + 60_000);
     stale.record(RecordKind::Beacon, 0, body);
-    assert_eq!(rule(stale.judge()), (20, "clock readings name the latest beacon"));
+    assert_eq!(rule(stale.verify()), (20, "clock readings name the latest beacon"));
 
     let mut forged = busy_log();
     let mut body = BeaconBody::decode(&forged.readings(START_MS + 60_000, &[1, 2])).unwrap();
     body.readings[1].unix_ms = UnixMillis(START_MS + 61_000);
     forged.log_time = UnixMillis(START_MS + 60_000);
     forged.record(RecordKind::Beacon, 0, body.encode());
-    assert_eq!(forged.judge(), Err(AuditError::BadSignature { index: NodeIndex(2) }));
+    assert_eq!(forged.verify(), Err(AuditError::BadSignature { index: NodeIndex(2) }));
 
     let mut old = busy_log();
     let stale_intent = old.intent(9);
     old.tick(START_MS + 90_000);
     old.tick(START_MS + 151_000);
     old.record(RecordKind::Intent, 0, stale_intent.encode());
-    assert_eq!(rule(old.judge()).1, "an applied intent names a recent beacon");
+    assert_eq!(rule(old.verify()).1, "an applied intent names a recent beacon");
 }
 
 #[test]
@@ -249,7 +249,7 @@ fn a_foreign_or_second_genesis_is_refused() {
     assert_eq!(rule(headless), (0, "the genesis document is at hand"));
     let mut twice = busy_log();
     twice.record(RecordKind::Genesis, 0, document(3).encode());
-    assert_eq!(rule(twice.judge()), (20, "the genesis document is record 0 and no other"));
+    assert_eq!(rule(twice.verify()), (20, "the genesis document is record 0 and no other"));
     assert_eq!(rule(verify_log::<Vec<u8>, Vec<u8>>(log.cluster_id, Vec::new(), Vec::new())).0, 0);
 }
 
@@ -265,7 +265,7 @@ fn a_new_key_of_a_seat_counts_from_its_last_vouch_on() {
     log.tick(START_MS + 60_000);
     let with_newcomer = log.certificate(log.head(), &[1, 4]);
     log.certificates.push(with_newcomer);
-    let report = log.judge().unwrap();
+    let report = log.verify().unwrap();
     assert_eq!((report.members_version, report.certificates), (Some(1), 4));
 
     // The old list signs no head after the change.
@@ -273,7 +273,7 @@ fn a_new_key_of_a_seat_counts_from_its_last_vouch_on() {
     head.members_version = 0;
     let late = log.certificate(head, &[1, 2]);
     log.certificates.push(late);
-    assert_eq!(log.judge(), Err(AuditError::UnknownMembers { members_version: 0, size: head.size }));
+    assert_eq!(log.verify(), Err(AuditError::UnknownMembers { members_version: 0, size: head.size }));
 }
 
 #[test]
@@ -281,22 +281,22 @@ fn a_forged_admission_is_refused() {
     let mut log = busy_log();
     let admit = log.admit(3, &key(44));
     log.record(RecordKind::Admission, 0, messages::vouch(&log.cluster_id, &key(44), 1, admit).encode());
-    assert_eq!(log.judge(), Err(AuditError::BadSignature { index: NodeIndex(1) }));
+    assert_eq!(log.verify(), Err(AuditError::BadSignature { index: NodeIndex(1) }));
 }
 
 #[test]
-fn a_certificate_that_contradicts_the_log_is_a_fork() {
+fn a_cosigned_head_that_contradicts_the_log_is_a_fork() {
     let mut log = busy_log();
     let other = Head { log_root: [8; 32], ..log.certificates[1].head };
     log.certificates[1] = log.certificate(other, &[1, 2]);
-    match log.judge() {
+    match log.verify() {
         Err(AuditError::Fork(fork)) => assert!(matches!(*fork, Fork::OwnLog { .. })),
         outcome => panic!("expected a fork, got {outcome:?}"),
     }
 }
 
 #[test]
-fn two_certificates_of_one_size_name_who_signed_both() {
+fn conflicting_cosigned_heads_name_their_common_signers() {
     let log = busy_log();
     let signers = log.signers();
     let head = log.head();
@@ -312,7 +312,7 @@ fn two_certificates_of_one_size_name_who_signed_both() {
 }
 
 #[test]
-fn a_certificate_needs_a_quorum_of_valid_signatures() {
+fn a_cosigned_head_needs_a_quorum_of_valid_signatures() {
     let log = busy_log();
     let (signers, head) = (log.signers(), log.head());
     assert_eq!(signers.quorum(), 2);
@@ -345,7 +345,7 @@ fn a_certificate_needs_a_quorum_of_valid_signatures() {
 }
 
 #[test]
-fn quorum_grows_with_the_liars_that_are_tolerated() {
+fn quorum_grows_with_the_tolerated_faults() {
     let quorum = |n: u16, f: u16| {
         let keys = (1..=n).map(|i| (NodeIndex(i), key(i as u8).verifying_key().to_bytes()));
         SignerSet::new(0, f, keys).unwrap().quorum()
@@ -407,7 +407,7 @@ fn vouched(committed: &CommittedIntent, holder: u16) -> VouchedHead {
 }
 
 #[test]
-fn a_receipt_is_believed_only_with_all_holders() {
+fn a_receipt_must_agree_with_all_holders() {
     let mut log = busy_log();
     let (receipt, intent) = receipt_of(&mut log);
     let receipt = Receipt::decode(&receipt.encode()).unwrap();
@@ -430,21 +430,21 @@ fn a_receipt_for_anything_else_is_refused() {
     let generation = Receipt { generation: Generation(1), ..receipt.clone() };
     assert_eq!(verify_receipt(&generation, &intent), Err(AuditError::OtherIntent));
 
-    let judge = |change: &dyn Fn(&mut Receipt)| {
+    let verify = |change: &dyn Fn(&mut Receipt)| {
         let mut bent = receipt.clone();
         change(&mut bent);
         verify_receipt(&bent, &intent).unwrap_err()
     };
     let pos = receipt.record.pos;
-    assert_eq!(judge(&|bent| bent.record.outcome = 7), AuditError::NotTheRecord { pos, field: "outcome" });
-    assert_eq!(judge(&|bent| bent.record.kind = RecordKind::Beacon), AuditError::NotTheRecord { pos, field: "kind" });
-    assert_eq!(judge(&|bent| bent.record.body_hash[0] ^= 1), AuditError::NotTheRecord { pos, field: "body_hash" });
-    assert!(matches!(judge(&|bent| bent.record.pos += 1), AuditError::RootMismatch { .. }));
-    assert!(matches!(judge(&|bent| bent.record.log_time = UnixMillis(1)), AuditError::RootMismatch { .. }));
-    assert!(matches!(judge(&|bent| bent.log_root[3] ^= 1), AuditError::RootMismatch { .. }));
-    assert!(matches!(judge(&|bent| bent.size = pos), AuditError::OutOfTree { .. }));
-    assert!(matches!(judge(&|bent| bent.path.truncate(bent.path.len() - 1)), AuditError::ProofLength { too_long: false, .. }));
-    assert!(matches!(judge(&|bent| bent.path.push([0; 32])), AuditError::ProofLength { too_long: true, .. }));
+    assert_eq!(verify(&|bent| bent.record.outcome = 7), AuditError::NotTheRecord { pos, field: "outcome" });
+    assert_eq!(verify(&|bent| bent.record.kind = RecordKind::Beacon), AuditError::NotTheRecord { pos, field: "kind" });
+    assert_eq!(verify(&|bent| bent.record.body_hash[0] ^= 1), AuditError::NotTheRecord { pos, field: "body_hash" });
+    assert!(matches!(verify(&|bent| bent.record.pos += 1), AuditError::RootMismatch { .. }));
+    assert!(matches!(verify(&|bent| bent.record.log_time = UnixMillis(1)), AuditError::RootMismatch { .. }));
+    assert!(matches!(verify(&|bent| bent.log_root[3] ^= 1), AuditError::RootMismatch { .. }));
+    assert!(matches!(verify(&|bent| bent.size = pos), AuditError::OutOfTree { .. }));
+    assert!(matches!(verify(&|bent| bent.path.truncate(bent.path.len() - 1)), AuditError::ProofLength { too_long: false, .. }));
+    assert!(matches!(verify(&|bent| bent.path.push([0; 32])), AuditError::ProofLength { too_long: true, .. }));
 
     let refused = make_receipt(intent, log.records[0], &log.tree, log.tree.size());
     assert_eq!(refused, Err(AuditError::NotTheRecord { pos: 0, field: "kind" }));

@@ -1,7 +1,7 @@
-//! The eight-leaf tree that Certificate Transparency implementations share as a known answer, and properties against RFC 6962's
-//! recursive definitions written down naively.
+//! Merkle tree tests against RFC 6962.
 //!
-//! Source of the constants: `merkle_tree_test` of the certificate-transparency project (leaves, roots, audit and consistency paths).
+//! Known answers are the eight-leaf tree in `merkle_tree_test` of the certificate-transparency project. Property tests compare with a naive
+//! transcription of the RFC's recursive definitions.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use dstack_audit::{
