@@ -91,8 +91,8 @@ pub struct Permit {
 }
 
 impl Permit {
-    /// Called in one place: when the webhook allows a guest, or an earlier answer has not expired yet. `at_boot`: the webhook judged the
-    /// measurements that the guest had at boot. `image_proven`: it was told an OS image, and hardware registers prove that the guest runs
+    /// Called in one place: when the webhook allows a guest, or an earlier answer has not expired yet. `at_boot`: the webhook evaluated the
+    /// measurements that the guest had at boot. `image_proven`: it received an OS image, and hardware registers prove that the guest runs
     /// it.
     #[must_use]
     pub fn of_authority(evidence_hash: [u8; 32], at_boot: bool, image_proven: bool) -> Self {
@@ -104,7 +104,7 @@ impl Permit {
     }
 }
 
-/// Whether the authorization webhook judges this request by the guest's measurements at boot, as it does for `SignCert` (dstack/kms-api.md
+/// Whether the authorization webhook evaluates this request by the guest's measurements at boot, as it does for `SignCert` (dstack/kms-api.md
 /// §4).
 #[must_use]
 pub fn judged_at_boot(request: &ReleaseRequest) -> bool {
@@ -257,7 +257,7 @@ fn check(facts: &Facts, request: &ReleaseRequest, rules: Rules<'_>) -> Result<Tc
         return Err(Refusal::new(RefusalCode::PlatformNotAllowed, format!("one of {}", allowed.join(", ")), facts.platform.name()));
     }
     // Where the evidence does not cover events (Nitro Enclaves), app_id is a claim that holds only because this list names the image.
-    // Without a list the authorization webhook decides: it is told hash and app id together.
+    // Without a list the authorization webhook decides: it receives hash and app id together.
     let compose = facts.compose_hash.unwrap_or([0; 32]);
     let left_to_authority = policy.ask_authority && policy.compose_hashes.is_empty();
     if !left_to_authority && !policy.compose_hashes.contains(&compose) {

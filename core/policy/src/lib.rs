@@ -1,4 +1,4 @@
-//! Authorization: decides whether a verified identity may have a key, by the app's policy and the operators' revocations.
+//! Authorization of key requests by the app's policy and the operators' revocations.
 //!
 //! Owns: [`Grant`], governance by the operator quorum, revocation of nodes, rate limits. Never: verifies evidence, reads a clock, keeps
 //! state of its own. Source: architecture.md §9, threshold.md §2.2.

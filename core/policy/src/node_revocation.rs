@@ -1,6 +1,6 @@
 //! Revocation of cluster nodes by seat, platform or measurement.
 //!
-//! Every check of whether a node is still a member applies this rule. Never: knows the members (callers read the state), judges evidence.
+//! Every check of whether a node is still a member applies this rule. Never: knows the members (callers read the state), verifies evidence.
 //! Source: architecture.md §9.
 
 use std::collections::BTreeSet;
