@@ -1,4 +1,6 @@
-//! Subject names, usage strings and extension identifiers of the certificates. Source: dstack/kms-api.md §8, dstack/attestation.md §1.
+//! Subject names, usage strings and extension identifiers of the certificates.
+//!
+//! Source: dstack/kms-api.md §8, dstack/attestation.md §1.
 
 /// Organization of every CA.
 pub const ORGANIZATION: &str = "Dstack";

@@ -6,28 +6,28 @@ use dstack_certificates::path;
 use dstack_certificates::read::{AppLeafCertificate, Certificate, KmsServer, RootCa};
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyUsagePurpose, SanType};
 
-use crate::support::{APP, NOW_S, Root, Wants, key, openssl, webpki};
+use crate::support::{APP, NOW_S, Purpose, Root, key, openssl, webpki};
 
 fn strings(hosts: &[&str]) -> Vec<String> {
     hosts.iter().map(|host| (*host).to_owned()).collect()
 }
 
 /// Results of the three validators: this crate, openssl, webpki.
-fn validate_with_all(chain: &[&[u8]], root: &RootCa, wants: Wants<'_>, now_s: u64) -> [Result<(), String>; 3] {
+fn validate_with_all(chain: &[&[u8]], root: &RootCa, purpose: Purpose<'_>, now_s: u64) -> [Result<(), String>; 3] {
     let read: Vec<Certificate> = chain.iter().map(|der| Certificate::read(der).unwrap()).collect();
     let ours = path::verify(&read.iter().collect::<Vec<_>>(), root, now_s).map_err(|error| error.to_string());
     let whole: Vec<&[u8]> = chain.iter().copied().chain([root.certificate().der()]).collect();
-    [ours, openssl(&whole, wants, now_s), webpki(&whole, wants, now_s)]
+    [ours, openssl(&whole, purpose, now_s), webpki(&whole, purpose, now_s)]
 }
 
 #[track_caller]
-fn all_accept(chain: &[&[u8]], root: &RootCa, wants: Wants<'_>, now_s: u64) {
-    assert_eq!(validate_with_all(chain, root, wants, now_s), [const { Ok(()) }; 3]);
+fn all_accept(chain: &[&[u8]], root: &RootCa, purpose: Purpose<'_>, now_s: u64) {
+    assert_eq!(validate_with_all(chain, root, purpose, now_s), [const { Ok(()) }; 3]);
 }
 
 #[track_caller]
-fn all_refuse(chain: &[&[u8]], root: &RootCa, wants: Wants<'_>, now_s: u64) {
-    let results = validate_with_all(chain, root, wants, now_s);
+fn all_refuse(chain: &[&[u8]], root: &RootCa, purpose: Purpose<'_>, now_s: u64) {
+    let results = validate_with_all(chain, root, purpose, now_s);
     assert!(results.iter().all(Result::is_err), "{results:?}");
 }
 
@@ -70,7 +70,7 @@ fn servers_of_a_node_are_trusted_under_the_root() {
         let anchor = root.root_ca();
         let (leaf, ca) = server(&root, &["10.0.0.1", "::1", "kms.example"], &["kms.example", "10.0.0.1", "::1"]).unwrap();
         for host in ["kms.example", "10.0.0.1", "::1"] {
-            all_accept(&[&leaf, &ca], &anchor, Wants::Server(host), NOW_S);
+            all_accept(&[&leaf, &ca], &anchor, Purpose::Server(host), NOW_S);
         }
         let read = KmsServer::read(&leaf).unwrap();
         assert_eq!(read.hosts(), ["kms.example", "10.0.0.1", "::1"]);
@@ -79,16 +79,16 @@ fn servers_of_a_node_are_trusted_under_the_root() {
         // The certificate is valid for seven days, including the hour before the request.
         let (begin, end) = read.certificate().validity_s();
         assert_eq!((begin, end), (NOW_S - 3600, NOW_S - 3600 + 7 * 86_400));
-        all_accept(&[&leaf, &ca], &anchor, Wants::Server("kms.example"), begin);
-        all_accept(&[&leaf, &ca], &anchor, Wants::Server("kms.example"), end - 1);
-        all_refuse(&[&leaf, &ca], &anchor, Wants::Server("kms.example"), end + 1);
-        all_refuse(&[&leaf, &ca], &anchor, Wants::Server("kms.example"), begin - 1);
+        all_accept(&[&leaf, &ca], &anchor, Purpose::Server("kms.example"), begin);
+        all_accept(&[&leaf, &ca], &anchor, Purpose::Server("kms.example"), end - 1);
+        all_refuse(&[&leaf, &ca], &anchor, Purpose::Server("kms.example"), end + 1);
+        all_refuse(&[&leaf, &ca], &anchor, Purpose::Server("kms.example"), begin - 1);
         // Chains without the CA, under another root, and with the wrong CA are refused.
-        all_refuse(&[&leaf], &anchor, Wants::Server("kms.example"), NOW_S);
+        all_refuse(&[&leaf], &anchor, Purpose::Server("kms.example"), NOW_S);
         let [ed25519, p256] = Root::both();
         let other = if matches!(root, Root::P256(_)) { ed25519 } else { p256 };
-        all_refuse(&[&leaf, &ca], &other.root_ca(), Wants::Server("kms.example"), NOW_S);
-        all_refuse(&[&leaf, root.app_ca().certificate().der()], &anchor, Wants::Server("kms.example"), NOW_S);
+        all_refuse(&[&leaf, &ca], &other.root_ca(), Purpose::Server("kms.example"), NOW_S);
+        all_refuse(&[&leaf, root.app_ca().certificate().der()], &anchor, Purpose::Server("kms.example"), NOW_S);
     }
 }
 
@@ -141,9 +141,9 @@ fn a_nodes_ca_names_its_own_hosts_and_no_others() {
             let leaf = rogue(ca.certificate(), 3, |params| params.subject_alt_names = vec![name]);
             let chain = [leaf.as_slice(), ca.certificate().der()];
             if fine {
-                all_accept(&chain, &anchor, Wants::Server(host), NOW_S);
+                all_accept(&chain, &anchor, Purpose::Server(host), NOW_S);
             } else {
-                all_refuse(&chain, &anchor, Wants::Server(host), NOW_S);
+                all_refuse(&chain, &anchor, Purpose::Server(host), NOW_S);
             }
         }
     }
@@ -168,14 +168,14 @@ fn s8_an_apps_ca_names_no_node_and_a_nodes_ca_signs_no_client() {
             let leaf = rogue(ca.certificate(), 2, |params| params.subject_alt_names = vec![alternative]);
             let chain = [leaf.as_slice(), ca.certificate().der()];
             if fine {
-                all_accept(&chain, &anchor, Wants::Server(name), NOW_S);
+                all_accept(&chain, &anchor, Purpose::Server(name), NOW_S);
             } else {
-                all_refuse(&chain, &anchor, Wants::Server(name), NOW_S);
+                all_refuse(&chain, &anchor, Purpose::Server(name), NOW_S);
             }
         }
         let ca = root.issuing_ca(&["kms.example"]);
         let client = rogue(ca.certificate(), 3, |params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth]);
-        all_refuse(&[&client, ca.certificate().der()], &anchor, Wants::Client, NOW_S);
+        all_refuse(&[&client, ca.certificate().der()], &anchor, Purpose::Client, NOW_S);
     }
 }
 
@@ -192,7 +192,7 @@ fn no_ca_grows_below_a_nodes_or_an_apps() {
             });
             let below_read = Certificate::read(&below).unwrap();
             let leaf = rogue(&below_read, 9, |params| params.subject_alt_names = vec![SanType::DnsName("kms.example".try_into().unwrap())]);
-            all_refuse(&[&leaf, &below, ca.der()], &anchor, Wants::Server("kms.example"), NOW_S);
+            all_refuse(&[&leaf, &below, ca.der()], &anchor, Purpose::Server("kms.example"), NOW_S);
         }
         // A leaf cannot act as a CA.
         let (leaf, ca) = server(&root, &["kms.example"], &["kms.example"]).unwrap();
@@ -206,7 +206,7 @@ fn no_ca_grows_below_a_nodes_or_an_apps() {
         names(&mut params);
         params.use_authority_key_identifier_extension = true;
         let below = params.signed_by(key(8).public(), &Issuer::from_params(&issuer, key(9))).unwrap();
-        all_refuse(&[below.der(), &leaf, &ca], &anchor, Wants::Server("kms.example"), NOW_S);
+        all_refuse(&[below.der(), &leaf, &ca], &anchor, Purpose::Server("kms.example"), NOW_S);
     }
 }
 
@@ -216,8 +216,8 @@ fn leaves_of_an_app_hang_under_its_own_ca() {
         let anchor = root.root_ca();
         let ca = root.app_ca();
         let leaf = app_leaf(&root, |_| {}).unwrap();
-        for wants in [Wants::Server("web.example"), Wants::Server("10.1.2.3"), Wants::Client] {
-            all_accept(&[&leaf, ca.certificate().der()], &anchor, wants, NOW_S);
+        for purpose in [Purpose::Server("web.example"), Purpose::Server("10.1.2.3"), Purpose::Client] {
+            all_accept(&[&leaf, ca.certificate().der()], &anchor, purpose, NOW_S);
         }
         let read = AppLeafCertificate::read(&leaf).unwrap();
         let certificate = read.certificate();
@@ -231,7 +231,7 @@ fn leaves_of_an_app_hang_under_its_own_ca() {
         let plain = AppLeafCertificate::read(&plain).unwrap();
         assert_eq!((plain.certificate().usages(), plain.certificate().extension(8)), ((false, false), None));
         let serving = app_leaf(&root, |leaf| leaf.client_auth = false).unwrap();
-        let results = validate_with_all(&[&serving, ca.certificate().der()], &anchor, Wants::Client, NOW_S);
+        let results = validate_with_all(&[&serving, ca.certificate().der()], &anchor, Purpose::Client, NOW_S);
         assert!(results[1].is_err() && results[2].is_err(), "{results:?}");
         assert!(KmsServer::read(&leaf).is_err() && AppLeafCertificate::read(&server(&root, &["a"], &["a"]).unwrap().0).is_err());
     }

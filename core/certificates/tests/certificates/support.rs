@@ -106,13 +106,13 @@ impl Root {
 
 /// Purpose for which a relying party checks a leaf.
 #[derive(Clone, Copy)]
-pub(crate) enum Wants<'a> {
+pub(crate) enum Purpose<'a> {
     Server(&'a str),
     Client,
 }
 
 /// Validates a chain, leaf first and root last, with `openssl verify`.
-pub(crate) fn openssl(chain: &[&[u8]], wants: Wants<'_>, now_s: u64) -> Result<(), String> {
+pub(crate) fn openssl(chain: &[&[u8]], purpose: Purpose<'_>, now_s: u64) -> Result<(), String> {
     let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, ders: &[&[u8]]| {
         let path = dir.path().join(name);
@@ -126,31 +126,31 @@ pub(crate) fn openssl(chain: &[&[u8]], wants: Wants<'_>, now_s: u64) -> Result<(
     if !between.is_empty() {
         command.arg("-untrusted").arg(write("between.pem", between));
     }
-    match wants {
-        Wants::Server(host) if host.parse::<std::net::IpAddr>().is_ok() => command.args(["-purpose", "sslserver", "-verify_ip", host]),
-        Wants::Server(host) => command.args(["-purpose", "sslserver", "-verify_hostname", host]),
-        Wants::Client => command.args(["-purpose", "sslclient"]),
+    match purpose {
+        Purpose::Server(host) if host.parse::<std::net::IpAddr>().is_ok() => command.args(["-purpose", "sslserver", "-verify_ip", host]),
+        Purpose::Server(host) => command.args(["-purpose", "sslserver", "-verify_hostname", host]),
+        Purpose::Client => command.args(["-purpose", "sslclient"]),
     };
     let output = command.arg(write("leaf.pem", &[leaf])).output().expect("openssl is installed");
     if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
 }
 
 /// Validates a chain, leaf first and root last, with webpki, the validator of rustls.
-pub(crate) fn webpki(chain: &[&[u8]], wants: Wants<'_>, now_s: u64) -> Result<(), String> {
+pub(crate) fn webpki(chain: &[&[u8]], purpose: Purpose<'_>, now_s: u64) -> Result<(), String> {
     use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
     let ders: Vec<CertificateDer<'_>> = chain.iter().map(|der| CertificateDer::from(*der)).collect();
     let (leaf, rest) = ders.split_first().unwrap();
     let (root, between) = rest.split_last().unwrap();
     let anchor = webpki::anchor_from_trusted_cert(root).map_err(|error| error.to_string())?;
     let leaf = webpki::EndEntityCert::try_from(leaf).map_err(|error| error.to_string())?;
-    let usage = match wants {
-        Wants::Server(_) => webpki::KeyUsage::server_auth(),
-        Wants::Client => webpki::KeyUsage::client_auth(),
+    let usage = match purpose {
+        Purpose::Server(_) => webpki::KeyUsage::server_auth(),
+        Purpose::Client => webpki::KeyUsage::client_auth(),
     };
     let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(now_s));
     let algorithms = &[webpki::aws_lc_rs::ED25519, webpki::aws_lc_rs::ECDSA_P256_SHA256];
     leaf.verify_for_usage(algorithms, &[anchor], between, now, usage, None, None).map_err(|error| error.to_string())?;
-    if let Wants::Server(host) = wants {
+    if let Purpose::Server(host) = purpose {
         leaf.verify_is_valid_for_subject_name(&ServerName::try_from(host).unwrap()).map_err(|error| error.to_string())?;
     }
     Ok(())

@@ -5,7 +5,7 @@ use dstack_certificates::temp_ca::temp_ca;
 use dstack_protocol::ClusterId;
 use dstack_protocol::codec::sha256;
 
-use crate::support::{CLUSTER, NOW_S, Wants, key, openssl, webpki};
+use crate::support::{CLUSTER, NOW_S, Purpose, key, openssl, webpki};
 
 #[test]
 fn every_node_has_the_same_bytes() {
@@ -25,8 +25,8 @@ fn every_node_has_the_same_bytes() {
 fn a_client_makes_its_certificate_under_it() {
     let ca = temp_ca(&CLUSTER).unwrap();
     let client = ca.client(key(4).public(), b"attestation", [0xee; 16], NOW_S).unwrap();
-    openssl(&[&client, ca.der()], Wants::Client, NOW_S).unwrap();
-    webpki(&[&client, ca.der()], Wants::Client, NOW_S).unwrap();
+    openssl(&[&client, ca.der()], Purpose::Client, NOW_S).unwrap();
+    webpki(&[&client, ca.der()], Purpose::Client, NOW_S).unwrap();
     let read = Certificate::read(&client).unwrap();
     assert_eq!((read.common_name(), read.organization()), ("RA-TLS TEMP Cert", None));
     assert_eq!((read.extension(8), read.key()), (Some(&b"attestation"[..]), key(4).public()));
