@@ -1,4 +1,5 @@
-//! Encoding of a request and its response: JSON or protobuf, chosen as dstack does, with the matching content type.
+//! Content negotiation between JSON and protobuf.
+//!
 //! Source: dstack/kms-api.md §1, "Body codecs".
 
 use crate::message::Rpc;

@@ -1,4 +1,5 @@
 //! Errors of an RPC as a caller receives them, with text and HTTP status, in JSON and protobuf.
+//!
 //! Source: dstack/kms-api.md §1 (status 400 for every failure; later versions also use 404, 413 and statuses that the method chooses).
 
 use crate::json;

@@ -1,4 +1,5 @@
 //! Messages of `RegisterCvm`, the one method of dstack's service `Gateway` that a guest calls.
+//!
 //! Source: dstack/util-and-deploy.md §9; the public definition of dstack's gateway RPC (`gateway_rpc.proto`) for names and tags.
 
 messages! {

@@ -1,4 +1,5 @@
 //! Frozen API of the guest agent: methods and messages of `DstackGuest` v0, `Tappd` and `Worker`.
+//!
 //! Source: dstack/guest-api.md §3–§5.
 
 use crate::message::Empty;

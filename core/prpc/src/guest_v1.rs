@@ -1,5 +1,6 @@
-//! API v1 of the guest agent (package `dstack.guest.v1`): methods and messages. `Version` and `IssueCert` use the messages of v0.
-//! Source: dstack/guest-api.md §7.
+//! API v1 of the guest agent (package `dstack.guest.v1`): methods and messages.
+//!
+//! `Version` and `IssueCert` use the messages of v0. Source: dstack/guest-api.md §7.
 
 use crate::message::Empty;
 

@@ -1,5 +1,6 @@
-//! Services between a guest and its host: methods and messages of `GuestApi`, `ProxiedGuestApi` (the same through the VMM) and `HostApi`.
-//! Source: dstack/guest-api.md §6.
+//! Services between a guest and its host.
+//!
+//! They are `GuestApi`, `ProxiedGuestApi` (the same through the VMM) and `HostApi`. Source: dstack/guest-api.md §6.
 
 use crate::message::Empty;
 

@@ -1,4 +1,5 @@
 //! JSON encoding of messages: a tolerant reader, a writer that emits ASCII only, `bytes` as hex.
+//!
 //! Source: dstack/kms-api.md §1; dstack/guest-api.md §12 (one SDK counts characters where `Content-Length` counts bytes, so responses are
 //! ASCII).
 

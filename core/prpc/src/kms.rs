@@ -1,4 +1,6 @@
-//! Services `KMS`, `Admin` and `Onboard`: methods and messages. Source: dstack/kms-api.md §3.
+//! Services `KMS`, `Admin` and `Onboard`: methods and messages.
+//!
+//! Source: dstack/kms-api.md §3.
 
 use crate::message::Empty;
 

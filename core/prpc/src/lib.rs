@@ -1,5 +1,6 @@
-//! Messages, method names and errors of dstack's RPC protocol, in JSON and protobuf. Never: opens a socket, handles a call.
-//! Source: dstack/kms-api.md §1, §3; dstack/guest-api.md §2–§7.
+//! Messages, method names and errors of dstack's RPC protocol, in JSON and protobuf.
+//!
+//! Never: opens a socket, handles a call. Source: dstack/kms-api.md §1, §3; dstack/guest-api.md §2–§7.
 //!
 //! | module | content |
 //! | --- | --- |

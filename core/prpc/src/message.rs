@@ -1,5 +1,7 @@
-//! Macro `messages!`, which declares a message once for protobuf, JSON and [`schema`](crate::schema), with [`Rpc`] and [`Empty`].
-//! Source: dstack/kms-api.md §1, "JSON field rules".
+//! Message declarations.
+//!
+//! The macro `messages!` declares a message once for protobuf, JSON and [`schema`](crate::schema). Source: dstack/kms-api.md §1, "JSON
+//! field rules".
 
 use serde::de::{DeserializeOwned, Deserializer, IgnoredAny};
 use serde::{Deserialize, Serialize, Serializer};

@@ -1,6 +1,7 @@
 //! Reader of requests in query strings (GET): percent encoding, scalars, repeated fields as `a=1&a=2`, `a[]=1` or `a[0]=1`.
-//! Never: reads nested messages, which no request has.
-//! Source: dstack/kms-api.md §1, "GET"; the notations of repeated fields are those of `serde_qs`, which dstack uses.
+//!
+//! Never: reads nested messages, which no request has. Source: dstack/kms-api.md §1, "GET"; the notations of repeated fields are those of
+//! `serde_qs`, which dstack uses.
 
 use std::collections::BTreeMap;
 

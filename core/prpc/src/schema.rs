@@ -1,5 +1,6 @@
-//! Descriptions of all services, methods and messages as constants, for code that iterates over them. The macros derive them from the same
-//! declarations as the types, so that they always match the encodings.
+//! Descriptions of all services, methods and messages as constants, for code that iterates over them.
+//!
+//! The macros derive them from the same declarations as the types, so that they always match the encodings.
 
 use crate::guest::{DstackGuest, Tappd, Worker};
 use crate::guest_v1::{DstackGuestV1, WorkerV1};

@@ -1,5 +1,7 @@
-//! Macro `service!`, which declares a service as an enum of its methods, and the lookup of a method by name.
-//! Source: dstack/kms-api.md §1: a service's own prefix is stripped from the left, repeatedly; the name is case-sensitive.
+//! Service declarations.
+//!
+//! The macro `service!` declares a service as an enum of its methods. Source: dstack/kms-api.md §1: a service's own prefix is stripped from
+//! the left, repeatedly; the name is case-sensitive.
 
 /// Declares the methods of a service with request and response; the text is the prefix that its listener strips, empty where none is
 /// accepted.
