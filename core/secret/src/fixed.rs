@@ -1,4 +1,4 @@
-//! Fixed-size secret on the heap ([`Secret`]): filled in place, read through a closure, compared in constant time, wiped on drop.
+//! Fixed-size secret on the heap.
 
 use std::fmt;
 

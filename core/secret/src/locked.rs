@@ -1,4 +1,5 @@
 //! Long-lived secret on locked memory pages of its own ([`Locked`]).
+//!
 //! Never: fails because the system refuses a protection; each refusal is reported as a [`LockWarning`].
 //!
 //! Secrets do not share pages because page locks do not nest: unlocking one secret would unlock its neighbours on the same page.

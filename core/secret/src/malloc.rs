@@ -1,4 +1,5 @@
 //! Settings of glibc's allocator that return freed memory to the system, for processes that run for years.
+//!
 //! Never: fails a start; with another allocator nothing is set.
 //!
 //! By default glibc raises its thresholds with each large block that is freed and gives each thread an arena of its own, so that freed

@@ -1,4 +1,5 @@
 //! Test that freed memory returns to the system, also after large blocks were freed and with several threads.
+//!
 //! It is the only test of this binary because it changes the allocator of the whole process.
 #![cfg(all(target_os = "linux", target_env = "gnu"))]
 #![allow(clippy::unwrap_used, reason = "tests")]

@@ -1,4 +1,5 @@
 //! Test that no freed heap block still contains a secret: a global allocator searches each block for a marker when it is freed.
+//!
 //! Reading the block there is sound, because it is still allocated until the allocator passes the call on.
 
 #![allow(unsafe_code, reason = "a global allocator is an unsafe trait")]
