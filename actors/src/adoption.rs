@@ -46,7 +46,7 @@ impl Adoption {
         }
         info!(%app_id, basis = ?basis, "app adopted: the authority knows it, no operator registered it");
         let arrived = async {
-            while read(&*self.log, |state| state.wants_adoption(&app_id, basis))? {
+            while read(&*self.log, |state| state.needs_adoption(&app_id, basis))? {
                 applied.changed().await.map_err(|_| crate::mailbox::gone("raft"))?;
             }
             Ok(())
@@ -58,7 +58,7 @@ impl Adoption {
     /// Author and beacon of an adoption that is due.
     fn due(&self, app_id: &AppId, basis: AdoptBasis) -> Result<Option<(dstack_protocol::NodeIndex, u64)>, Refusal> {
         let found = read(&*self.log, |state| {
-            if !state.wants_adoption(app_id, basis) {
+            if !state.needs_adoption(app_id, basis) {
                 return Ok(None);
             }
             let own = state.seats.get(&self.seat).filter(|row| row.node_key == self.node_key.public()).map(|row| row.index);

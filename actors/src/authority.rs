@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use dstack_attest::VerifiedIdentity;
 use dstack_authority::{About, Allowed, Authority, AuthorityError, BootInfo, Subject};
-use dstack_policy::{Facts, Permit, judged_at_boot};
+use dstack_policy::{Facts, Permit, uses_boot_measurements};
 use dstack_protocol::release::ReleaseRequest;
 use dstack_protocol::{Refusal, RefusalCode, UnixMillis};
 use tokio::sync::watch;
@@ -85,7 +85,7 @@ struct Query {
 impl Query {
     /// Returns `None` if the authority's protocol cannot describe this guest.
     fn of(request: &ReleaseRequest, identity: &VerifiedIdentity, image: Option<[u8; 32]>) -> Option<Self> {
-        let at_boot = judged_at_boot(request);
+        let at_boot = uses_boot_measurements(request);
         let info = if at_boot { BootInfo::at_boot(identity, image) } else { BootInfo::of(identity, image) }?;
         Some(Self { info, evidence_hash: request.evidence_hash, at_boot })
     }

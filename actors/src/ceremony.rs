@@ -16,7 +16,7 @@ mod shares;
 use std::time::Duration;
 
 use actix::{Actor, ActorFutureExt, AsyncContext, Context, Handler, Message, WrapFuture};
-use dstack_protocol::ceremony::{Open, What};
+use dstack_protocol::ceremony::{CeremonyKind, Open};
 use dstack_protocol::command::Command;
 use dstack_protocol::{Epoch, Generation, Refusal, RefusalCode};
 use tracing::{info, warn};
@@ -125,7 +125,7 @@ async fn open_next(parts: &Parts, observation: &Observation) -> Result<(), Refus
     }
     let open = Open {
         generation: Generation(0),
-        what: What::Dkg,
+        what: CeremonyKind::Dkg,
         old_epoch: Epoch(0),
         new_epoch: observation.new_epoch,
         attempt: observation.attempts.saturating_add(1),

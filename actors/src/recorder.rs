@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dstack_protocol::command::{Command, CommandAnswer};
-use dstack_protocol::coordinated::IntentBatch;
+use dstack_protocol::intent_batch::IntentBatch;
 use dstack_protocol::limits::INTENT_BATCH_MAX;
 use dstack_protocol::receipt::Receipt;
 use dstack_protocol::release::{Intent, Mode};

@@ -108,7 +108,7 @@ impl Signing {
     /// As [`Signing::sign`].
     pub async fn sign_released(&self, object: SignObject, request: &OwnRequest) -> Result<SignedRow, Refusal> {
         let parts = self.signer.parts();
-        let known = || read(&*parts.log, |state| (state.signed(&object).cloned(), state.wants_statement(&object.key(), parts.seat)));
+        let known = || read(&*parts.log, |state| (state.signed(&object).cloned(), state.needs_confirmation(&object.key(), parts.seat)));
         let basis = || Ok::<_, Refusal>(Basis::Release { intent_id: request.ask.request.intent(self.signer.index()?).id() });
         match known()? {
             (Some(row), false) => Ok(row),

@@ -4,7 +4,7 @@
 
 use dstack_protocol::Wire;
 use dstack_protocol::{
-    ceremony, command, coordinated, env, genesis, governance, hello, log, policy, receipt, refusal, release, rpc, sign, state,
+    ceremony, command, env, genesis, governance, hello, intent_batch, log, policy, receipt, refusal, release, rpc, sign, state,
 };
 
 /// Calls `round_trip` for the format with the number `selected`.
@@ -88,6 +88,6 @@ pub(crate) fn run(data: &[u8]) {
         env::EnvAttempt,
         env::EnvPubBody,
         rpc::NodesAnswer,
-        coordinated::BatchSignature,
+        intent_batch::BatchSignature,
     );
 }

@@ -2,7 +2,7 @@
 //!
 //! The signing key is always an argument, so the same builders make forgeries.
 
-use dstack_protocol::ceremony::{AdmitBody, Message, MessageKind, Open, What};
+use dstack_protocol::ceremony::{AdmitBody, CeremonyKind, Message, MessageKind, Open};
 use dstack_protocol::genesis::Genesis;
 use dstack_protocol::governance::{Action, Approval};
 use dstack_protocol::log::{BeaconBody, Reading};
@@ -53,7 +53,7 @@ pub fn open(n: u16, attempt: u32) -> Open {
     let all: Vec<NodeIndex> = (1..=n).map(NodeIndex).collect();
     Open {
         generation: Generation(0),
-        what: What::Dkg,
+        what: CeremonyKind::Dkg,
         old_epoch: Epoch(0),
         new_epoch: Epoch(1),
         attempt,

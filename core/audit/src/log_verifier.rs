@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use dstack_protocol::coordinated::BatchSignature;
 use dstack_protocol::genesis::Genesis;
+use dstack_protocol::intent_batch::BatchSignature;
 use dstack_protocol::limits::{BEACON_FRESH_MS_MAX, INTENT_ROW_MS_MAX};
 use dstack_protocol::log::{BeaconBody, CosignedTreeHead, Head, Record, RecordKind, body_hash};
 use dstack_protocol::release::{Intent, Mode};

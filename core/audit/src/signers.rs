@@ -77,7 +77,8 @@ impl SignerSet {
         self.verify(signed.index, &signed.head.signed_bytes(cluster_id), &signed.sig)
     }
 
-    /// Verifies a cosigned tree head: at least [`SignerSet::quorum`] distinct signers have signed it. Invalid signatures are dropped from the result.
+    /// Verifies a cosigned tree head: at least [`SignerSet::quorum`] distinct signers have signed it. Invalid signatures are dropped from
+    /// the result.
     ///
     /// # Errors
     /// [`AuditError::OtherMembers`]; [`AuditError::BelowQuorum`] lists the indices of the invalid signatures.

@@ -150,7 +150,7 @@ impl KmsMachine {
         let grown = state.size / CHECKPOINT_EVERY_LEAVES > size_before / CHECKPOINT_EVERY_LEAVES;
         self.at_checkpoint = wants_checkpoint || grown;
         if self.at_checkpoint {
-            let encoded = state.to_bytes_about(self.encoded_bytes);
+            let encoded = state.to_bytes_with_size_hint(self.encoded_bytes);
             self.encoded_bytes = encoded.len();
             self.encoded = Some(Arc::new(encoded));
         }
@@ -230,7 +230,7 @@ impl Machine for KmsMachine {
     }
 
     fn snapshot(&self) -> Arc<Vec<u8>> {
-        let encode = || Arc::new(self.state.as_ref().map(|state| state.to_bytes_about(self.encoded_bytes)).unwrap_or_default());
+        let encode = || Arc::new(self.state.as_ref().map(|state| state.to_bytes_with_size_hint(self.encoded_bytes)).unwrap_or_default());
         self.encoded.clone().unwrap_or_else(encode)
     }
 

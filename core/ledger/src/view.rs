@@ -79,7 +79,7 @@ pub fn signers(state: &State) -> Option<Signers> {
     Some(Signers {
         version: state.members_version,
         keys: members.signers.iter().filter(|(index, _)| !is_named(state, **index, revoked)).map(|(index, key)| (*index, *key)).collect(),
-        quorum: Genesis::certificate_quorum(members.signers.len(), state.genesis.f),
+        quorum: Genesis::cosignature_quorum(members.signers.len(), state.genesis.f),
     })
 }
 
@@ -128,7 +128,7 @@ pub fn remaining_without(state: &State, object: &Object) -> Vec<Remaining> {
     let object = BTreeSet::from([object.clone()]);
     let before: Vec<NodeIndex> = seats_in_force(state).map(|(_, row)| row.index).collect();
     let after: Vec<NodeIndex> = before.iter().copied().filter(|index| !is_named(state, *index, &object)).collect();
-    let quorum = Genesis::certificate_quorum(usize::from(state.genesis.n), state.genesis.f);
+    let quorum = Genesis::cosignature_quorum(usize::from(state.genesis.n), state.genesis.f);
     let voters = Remaining { root: None, before: before.len(), after: after.len(), needed: quorum };
     let holders = state.roots.iter().map(|((_, root), row)| {
         let count = |nodes: &[NodeIndex]| nodes.iter().filter(|index| row.vks.contains_key(index)).count();

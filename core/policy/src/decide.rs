@@ -100,14 +100,14 @@ impl Permit {
     }
 
     fn covers(&self, request: &ReleaseRequest) -> bool {
-        self.evidence_hash == request.evidence_hash && self.at_boot == judged_at_boot(request)
+        self.evidence_hash == request.evidence_hash && self.at_boot == uses_boot_measurements(request)
     }
 }
 
-/// Whether the authorization webhook evaluates this request by the guest's measurements at boot, as it does for `SignCert` (dstack/kms-api.md
-/// §4).
+/// Whether the authorization webhook evaluates this request by the guest's measurements at boot, as it does for `SignCert`
+/// (dstack/kms-api.md §4).
 #[must_use]
-pub fn judged_at_boot(request: &ReleaseRequest) -> bool {
+pub fn uses_boot_measurements(request: &ReleaseRequest) -> bool {
     request.mode == Mode::Legacy && wants_only_app_ca(request)
 }
 

@@ -11,4 +11,6 @@ pub mod node_revocation;
 pub mod provenance;
 pub mod rate;
 
-pub use decide::{Facts, Grant, Permit, Rules, check_tcb, decide, decide_env, judged_at_boot, not_revoked, still_allowed, tcb_policy};
+pub use decide::{
+    Facts, Grant, Permit, Rules, check_tcb, decide, decide_env, not_revoked, still_allowed, tcb_policy, uses_boot_measurements,
+};

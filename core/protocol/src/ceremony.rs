@@ -316,7 +316,7 @@ wire_layout! {
 /// Kind of ceremony.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
-pub enum What {
+pub enum CeremonyKind {
     /// Distributed key generation.
     Dkg = b'D',
     /// Resharing.
@@ -327,7 +327,7 @@ pub enum What {
     Recovery = b'V',
 }
 
-enum_bytes!(What as "what", else "unknown ceremony"; Dkg, Reshare, Backup, Recovery);
+enum_bytes!(CeremonyKind as "what", else "unknown ceremony"; Dkg, Reshare, Backup, Recovery);
 
 /// Command that opens an attempt of a ceremony.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -335,7 +335,7 @@ pub struct Open {
     /// Generation of the roots.
     pub generation: Generation,
     /// Kind of ceremony.
-    pub what: What,
+    pub what: CeremonyKind,
     /// Epoch it starts from; 0 in a DKG.
     pub old_epoch: Epoch,
     /// Epoch it leads to.
@@ -403,7 +403,7 @@ impl Wire for Open {
             return Err(DecodeError::Field { field: "step", reason: "not an Open" });
         }
         let generation = Generation::read("generation", r)?;
-        let what = What::read(r)?;
+        let what = CeremonyKind::read(r)?;
         let (old_epoch, new_epoch) = (Epoch::read("old_epoch", r)?, Epoch::read("new_epoch", r)?);
         let (attempt, t) = (r.u32("attempt")?, r.u16("t")?);
         let count = usize::from(r.u8("roots")?);

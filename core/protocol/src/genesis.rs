@@ -131,7 +131,7 @@ impl Genesis {
 
     /// Number of signatures that a cosigned tree head needs: `⌊(N+f)/2⌋+1` of `N` signers.
     #[must_use]
-    pub fn certificate_quorum(signers: usize, f: u16) -> usize {
+    pub fn cosignature_quorum(signers: usize, f: u16) -> usize {
         (signers + usize::from(f)) / 2 + 1
     }
 

@@ -5,7 +5,7 @@
 //!
 //! | modules | contents |
 //! | --- | --- |
-//! | [`release`], [`possession`], [`coordinated`], [`receipt`] | key release |
+//! | [`release`], [`possession`], [`intent_batch`], [`receipt`] | key release |
 //! | [`command`], [`log`], [`state`] | replicated commands, audit log, replicated state |
 //! | [`genesis`], [`ceremony`], [`hello`], [`rejoin`] | cluster formation and membership |
 //! | [`governance`], [`policy`], [`adopt`], [`collateral`] | operators' actions, apps, pinned collateral |
@@ -22,7 +22,6 @@ pub mod ceremony;
 pub mod codec;
 pub mod collateral;
 pub mod command;
-pub mod coordinated;
 mod enums;
 pub mod env;
 pub mod genesis;
@@ -30,6 +29,7 @@ pub mod governance;
 pub mod hello;
 mod hosts;
 pub mod ids;
+pub mod intent_batch;
 pub mod layout;
 pub mod limits;
 pub mod log;

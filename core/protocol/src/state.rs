@@ -311,12 +311,12 @@ impl State {
     /// The canonical bytes.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        self.to_bytes_about(0)
+        self.to_bytes_with_size_hint(0)
     }
 
     /// As [`State::to_bytes`], with a preallocated buffer. `bytes` is the size of a recent encoding; an eighth is added for growth.
     #[must_use]
-    pub fn to_bytes_about(&self, bytes: usize) -> Vec<u8> {
+    pub fn to_bytes_with_size_hint(&self, bytes: usize) -> Vec<u8> {
         let mut w = Writer::default();
         w.reserve(bytes.saturating_add(bytes / 8).min(STATE_BYTES_MAX));
         w.label_v1("DKMS-V1-STATE");

@@ -4,7 +4,7 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-use dstack_protocol::ceremony::{InstHolder, MessageKind, Open, What, key_hash};
+use dstack_protocol::ceremony::{CeremonyKind, InstHolder, MessageKind, Open, key_hash};
 use dstack_protocol::release::{KeyClass, KeyRequest, Out, PartialPlain};
 use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex, RootTag, Wire as _};
 use dstack_secret::Secret;
@@ -27,7 +27,7 @@ fn instance<G: Group>(root: RootTag) -> Instance<G> {
     let members: Vec<NodeIndex> = (1..=3).map(NodeIndex).collect();
     let open = Open {
         generation: Generation(0),
-        what: What::Dkg,
+        what: CeremonyKind::Dkg,
         old_epoch: Epoch(0),
         new_epoch: Epoch(1),
         attempt: 1,

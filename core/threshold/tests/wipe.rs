@@ -10,7 +10,7 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use dstack_protocol::ceremony::{InstHolder, MessageKind, Open, What, key_hash};
+use dstack_protocol::ceremony::{CeremonyKind, InstHolder, MessageKind, Open, key_hash};
 use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex, RootTag, Wire as _};
 use dstack_secret::Secret;
@@ -62,7 +62,7 @@ fn run(learn: &mut dyn FnMut(&[u8])) {
     let members: Vec<NodeIndex> = (1..=3).map(NodeIndex).collect();
     let open = Open {
         generation: Generation(0),
-        what: What::Dkg,
+        what: CeremonyKind::Dkg,
         old_epoch: Epoch(0),
         new_epoch: Epoch(1),
         attempt: 1,

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use dstack_protocol::ceremony::{InstHolder, MessageKind, Open, What, key_hash};
+use dstack_protocol::ceremony::{CeremonyKind, InstHolder, MessageKind, Open, key_hash};
 use dstack_protocol::codec::sha512;
 use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, RootTag, Wire as _};
 use dstack_secret::{Locked, Secret, Wiping};
@@ -72,7 +72,7 @@ fn generate<G: Group>(root: RootTag, learn: &mut dyn FnMut(&[u8])) -> Vec<RootSh
     let key = |i| EncryptionKey::new(seed(1, i));
     let open = Open {
         generation: Generation(0),
-        what: What::Dkg,
+        what: CeremonyKind::Dkg,
         old_epoch: Epoch(0),
         new_epoch: Epoch(1),
         attempt: 1,

@@ -252,7 +252,7 @@ fn state_json(state: &State, services: &Services) -> Value {
         "t": state.genesis.t,
         "f": state.genesis.f,
         "members_version": state.members_version,
-        "certificate_quorum": Genesis::certificate_quorum(state.seats.len(), state.genesis.f),
+        "certificate_quorum": Genesis::cosignature_quorum(state.seats.len(), state.genesis.f),
         "seats": state.seats.iter().map(|(seat, row)| json!({ "seat": seat.0, "index": row.index.0, "incarnation": row.incarnation, "in_force": view::node_in_force(state, row.index) })).collect::<Vec<_>>(),
         "epoch": state.epoch.0,
         "pk_prf": public_key(RootTag::Prf),

@@ -64,7 +64,7 @@ impl Dstack {
     /// env key alone, and the caller waits until a node has computed it.
     async fn adopted_for_env_key(&self, app_id: AppId) -> Result<(), Refusal> {
         let mut applied = self.parts.log.applied();
-        if !read(&*self.parts.log, |state| state.wants_adoption(&app_id, AdoptBasis::Asked))? {
+        if !read(&*self.parts.log, |state| state.needs_adoption(&app_id, AdoptBasis::Asked))? {
             return Ok(());
         }
         self.parts.coordinator.adoption.of(app_id, AdoptBasis::Asked).await?;

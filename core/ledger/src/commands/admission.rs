@@ -196,7 +196,7 @@ pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<BT
                 let names = vouch.kind == MessageKind::Vouch && vouch.index == **author && vouch.body == admit_hash;
                 names && signers.get(author).is_some_and(|key| verifies(key, &vouch.signed_bytes(cluster_id), &vouch.sig))
             });
-            let (vouched, need) = (vouched.count(), Genesis::certificate_quorum(signers.len(), genesis.f));
+            let (vouched, need) = (vouched.count(), Genesis::cosignature_quorum(signers.len(), genesis.f));
             if vouched < need {
                 return wrong(&format!("has {vouched} vouches of signers of its time, {need} needed"));
             }

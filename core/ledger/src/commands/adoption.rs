@@ -55,7 +55,7 @@ pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, adopt: &Adopt) ->
     match state.apps.get(&adopt.app_id) {
         Some(AppRow { adopted: None, .. }) => return refuse(RefusalCode::NotAdoptable),
         // Another node was first.
-        Some(_) if !state.wants_adoption(&adopt.app_id, adopt.basis) => return Ok(()),
+        Some(_) if !state.needs_adoption(&adopt.app_id, adopt.basis) => return Ok(()),
         _ => {}
     }
     if adopt.basis == AdoptBasis::Booted && is_full(state, adopt.author) {

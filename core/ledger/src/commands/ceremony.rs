@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dstack_protocol::ceremony::{InstHolder, JoinBody, Message, MessageKind, Open, Step, StepKind, What, inst, key_hash};
+use dstack_protocol::ceremony::{CeremonyKind, InstHolder, JoinBody, Message, MessageKind, Open, Step, StepKind, inst, key_hash};
 use dstack_protocol::genesis::CaAlgorithm;
 use dstack_protocol::limits::{BEACON_FRESH_MS_MAX, CEREMONY_ROUND_MS_MAX};
 use dstack_protocol::state::{AttemptRow, Blob, RootRow, State};
@@ -114,7 +114,7 @@ pub(crate) fn open(state: &mut State, open: &Open) -> Result<(), RefusalCode> {
     let everyone: Vec<NodeIndex> = signers.keys.keys().copied().collect();
     let expected = Open {
         generation: Generation(0),
-        what: What::Dkg,
+        what: CeremonyKind::Dkg,
         old_epoch: Epoch(0),
         new_epoch: epoch_of_new_roots(state),
         attempt: state.attempts.saturating_add(1),

@@ -46,7 +46,7 @@ fn an_app_that_nobody_registered_is_adopted_under_the_delegation_and_released_to
     assert_eq!(w.delegate(admits_anybody, 0, 9), Some(RefusalCode::BadActionBody), "a delegation asks the authority");
     assert_eq!(w.delegate(World::delegable(), 0, 2), None);
     assert_eq!(w.state().policy_of(&NEWCOMER), Ok(World::delegable().hash()));
-    assert!(w.state().wants_adoption(&NEWCOMER, AdoptBasis::Booted) && !w.state().wants_adoption(&APP, AdoptBasis::Booted));
+    assert!(w.state().needs_adoption(&NEWCOMER, AdoptBasis::Booted) && !w.state().needs_adoption(&APP, AdoptBasis::Booted));
     assert_eq!(w.release_of(NEWCOMER, 1), Some(RefusalCode::AppUnknown), "nothing is recorded before it is adopted");
 
     // A request for the app's env key allows that key and no other.
@@ -57,7 +57,7 @@ fn an_app_that_nobody_registered_is_adopted_under_the_delegation_and_released_to
     assert_eq!(w.release_of(NEWCOMER, 2), Some(RefusalCode::AppUnknown));
 
     // A guest of it boots.
-    assert!(w.state().wants_adoption(&NEWCOMER, AdoptBasis::Booted) && !w.state().wants_adoption(&NEWCOMER, AdoptBasis::Asked));
+    assert!(w.state().needs_adoption(&NEWCOMER, AdoptBasis::Booted) && !w.state().needs_adoption(&NEWCOMER, AdoptBasis::Asked));
     assert_eq!(w.adopt(3, NEWCOMER, AdoptBasis::Booted), None);
     assert_eq!(w.release_of(NEWCOMER, 3), None);
     assert_eq!(w.state().env_key(Generation(0), &NEWCOMER), Ok([9; 32]), "its env key stays");
@@ -113,7 +113,7 @@ fn registration_and_revocation_win_and_a_revoked_delegation_ends_what_rests_on_i
     assert_eq!(w.adopt(1, AppId([8; 20]), AdoptBasis::Asked), Some(RefusalCode::DelegationRevoked));
     assert_eq!(w.state().policy_of(&NEWCOMER).unwrap_err().code, RefusalCode::DelegationRevoked);
     assert_eq!(w.state().policy_of(&AppId([8; 20])).unwrap_err().code, RefusalCode::AppUnknown);
-    assert!(!w.state().wants_adoption(&AppId([8; 20]), AdoptBasis::Booted));
+    assert!(!w.state().needs_adoption(&AppId([8; 20]), AdoptBasis::Booted));
     assert_eq!(w.release_of(APP, 5), None, "what operators registered goes on");
 
     // Registration by the operators replaces the adoption.

@@ -139,13 +139,13 @@ impl Case {
                 assert_eq!((adopted.adopt, adopted.since, Some(policy_hash)), (adopt, before.log_time, before.delegation));
                 let was = was.map(|row| row.adopted.expect("a registered app stays as its operators made it").adopt.basis);
                 assert!(was.is_none() || (was, adopt.basis) == (Some(AdoptBasis::Asked), AdoptBasis::Booted), "only to the stronger basis");
-                assert!(before.wants_adoption(&adopt.app_id, adopt.basis), "as nodes see it before they propose");
+                assert!(before.needs_adoption(&adopt.app_id, adopt.basis), "as nodes see it before they propose");
                 *self.spent.entry((adopt.author, adopt.basis)).or_default() += 1;
             }
             (was, is) => panic!("{was:?} became {is:?}"),
         }
         if code.is_none() {
-            assert!(!self.state().wants_adoption(&adopt.app_id, adopt.basis));
+            assert!(!self.state().needs_adoption(&adopt.app_id, adopt.basis));
         }
         code
     }

@@ -212,10 +212,10 @@ fn s4_a_key_is_pinned_by_two_seats_and_until_then_yields_to_another_nodes_releas
         r.signed(2, &key(9), liar);
         r.signed(0, &key(1), first);
         assert_eq!(r.ask(0, &key(2), first), Err(RefusalCode::SignPinned));
-        assert!(r.state().wants_statement(&key(1).key(), Seat(2)) && !r.state().wants_statement(&key(1).key(), Seat(1)));
+        assert!(r.state().needs_confirmation(&key(1).key(), Seat(2)) && !r.state().needs_confirmation(&key(1).key(), Seat(1)));
         assert_eq!(r.ask(1, &key(1), second).ok(), r.state().signed(&key(1)).map(|row| row.ask.pos));
         assert_eq!(r.ask(2, &key(9), liar), Err(RefusalCode::SignPinned), "two seats stated the other one");
-        assert!(!r.state().wants_statement(&key(1).key(), Seat(3)));
+        assert!(!r.state().needs_confirmation(&key(1).key(), Seat(3)));
         assert_eq!(signature::check_snapshot(r.state(), &r.w.cluster_id), Ok(()));
     }
 }

@@ -49,7 +49,7 @@ impl State {
 
     /// Whether a node has to adopt an app before it is served on that basis.
     #[must_use]
-    pub fn wants_adoption(&self, app_id: &AppId, basis: AdoptBasis) -> bool {
+    pub fn needs_adoption(&self, app_id: &AppId, basis: AdoptBasis) -> bool {
         let revoked = &self.governance.revoked;
         let delegated = self.delegation.is_some() && !revoked.contains(&Object::Delegation) && !revoked.contains(&Object::App(*app_id));
         let known = self.apps.get(app_id).is_some_and(|row| basis == AdoptBasis::Asked || row.may_release());

@@ -119,7 +119,7 @@ impl State {
 
     /// Whether `seat` should confirm the signed app key under `key`, because only one other seat has reported it so far.
     #[must_use]
-    pub fn wants_statement(&self, key: &SignKey, seat: Seat) -> bool {
+    pub fn needs_confirmation(&self, key: &SignKey, seat: Seat) -> bool {
         let row = self.signatures.get(key).filter(|row| row.stated.len() == 1 && !row.stated.contains(&seat));
         row.is_some_and(|row| row.signed.is_some())
     }

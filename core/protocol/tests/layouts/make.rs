@@ -3,7 +3,7 @@
 //! They turn a stream of bytes into a valid value, and reach every variant. Property tests use random streams, vectors fixed ones.
 
 mod collateral;
-mod coordinated;
+mod intent_batch;
 mod policy;
 mod sign;
 mod state;
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dstack_protocol::adopt::{Adopt, AdoptBasis};
 use dstack_protocol::ceremony::{
-    AdmitBody, ComplainBody, DealBody, DealtShare, JoinBody, Message, MessageKind, Open, ReadyBody, Step, StepKind, What,
+    AdmitBody, CeremonyKind, ComplainBody, DealBody, DealtShare, JoinBody, Message, MessageKind, Open, ReadyBody, Step, StepKind,
 };
 use dstack_protocol::command::{Command, CommandAnswer, Outcome};
 use dstack_protocol::genesis::{AllowedNode, Authority, CaAlgorithm, Genesis, GenesisAttestation, SeatGrant};
@@ -148,7 +148,7 @@ impl Make for Blob {
 one_of! {
     Platform => [Platform::Tdx, Platform::GcpTdx, Platform::Nitro, Platform::NitroTpm, Platform::SevSnp, Platform::AzureTdx]
     RootTag => [RootTag::Prf, RootTag::Ca, RootTag::Id]
-    What => [What::Dkg, What::Reshare, What::Backup, What::Recovery]
+    CeremonyKind => [CeremonyKind::Dkg, CeremonyKind::Reshare, CeremonyKind::Backup, CeremonyKind::Recovery]
     StepKind => [StepKind::Switched, StepKind::Finalized, StepKind::Aborted, StepKind::Reverted]
     KeyClass => [KeyClass::Disk, KeyClass::Env, KeyClass::K256, KeyClass::Custom, KeyClass::P256]
     CaAlgorithm => [CaAlgorithm::Ed25519, CaAlgorithm::P256]

@@ -3,11 +3,11 @@
 use dstack_protocol::ceremony::{AdmitBody, ComplainBody, DealBody, JoinBody, Message, Open, ReadyBody, Step};
 use dstack_protocol::collateral::{Pin, PinRequest};
 use dstack_protocol::command::{Command, CommandAnswer};
-use dstack_protocol::coordinated::BatchSignature;
 use dstack_protocol::env::{EnvAttempt, EnvPubBody};
 use dstack_protocol::genesis::{Genesis, GenesisAttestation};
 use dstack_protocol::governance::{Action, Entry, OperatorsBody};
 use dstack_protocol::hello::Hello;
+use dstack_protocol::intent_batch::BatchSignature;
 use dstack_protocol::log::{BeaconBody, CosignedTreeHead, Head, Record, SignedTreeHead};
 use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::receipt::Receipt;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::marker::PhantomData;
 
 use curve25519_dalek::ristretto::RistrettoPoint;
-use dstack_protocol::ceremony::{InstHolder, Open, What, inst};
+use dstack_protocol::ceremony::{CeremonyKind, InstHolder, Open, inst};
 use dstack_protocol::limits::NODES_MAX;
 use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, RootTag};
 
@@ -52,7 +52,7 @@ impl<G: Group> Instance<G> {
     /// # Errors
     /// [`InstanceError`].
     pub fn new(cluster_id: &ClusterId, open: &Open, root: RootTag, holders: &[InstHolder]) -> Result<Self, InstanceError> {
-        if open.what != What::Dkg || open.old_epoch != Epoch(0) || open.new_epoch == Epoch(0) {
+        if open.what != CeremonyKind::Dkg || open.old_epoch != Epoch(0) || open.new_epoch == Epoch(0) {
             return Err(InstanceError::NotDkg);
         }
         if !open.roots.contains(&root) {

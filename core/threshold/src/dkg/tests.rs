@@ -2,7 +2,7 @@
 
 mod groups;
 
-use dstack_protocol::ceremony::{ComplainBody, DealBody, InstHolder, MessageKind, Open, ReadyBody, What, key_hash};
+use dstack_protocol::ceremony::{CeremonyKind, ComplainBody, DealBody, InstHolder, MessageKind, Open, ReadyBody, key_hash};
 use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_protocol::{AppId, ClusterId, DecodeError, Epoch, Generation, NodeIndex, RootTag, UnixMillis, Wire as _};
 use dstack_secret::Secret;
@@ -35,7 +35,7 @@ fn members(n: u16) -> Vec<NodeIndex> {
 fn open(root: RootTag, t: u16, n: u16) -> Open {
     Open {
         generation: Generation(0),
-        what: What::Dkg,
+        what: CeremonyKind::Dkg,
         old_epoch: Epoch(0),
         new_epoch: Epoch(1),
         attempt: 1,
@@ -533,7 +533,7 @@ fn instances_are_checked() {
     let make = |open: &Open, holders: &[InstHolder]| Instance::<Ristretto255>::new(&CLUSTER, open, RootTag::Prf, holders).map(|i| i.inst());
     let good = open(RootTag::Prf, 2, 3);
     assert!(make(&good, &holders(3)).is_ok());
-    assert_eq!(make(&Open { what: What::Reshare, ..good.clone() }, &holders(3)), Err(InstanceError::NotDkg));
+    assert_eq!(make(&Open { what: CeremonyKind::Reshare, ..good.clone() }, &holders(3)), Err(InstanceError::NotDkg));
     assert_eq!(make(&Open { old_epoch: Epoch(1), ..good.clone() }, &holders(3)), Err(InstanceError::NotDkg));
     assert_eq!(make(&Open { roots: vec![RootTag::Id], ..good.clone() }, &holders(3)), Err(InstanceError::Root(RootTag::Prf)));
     assert_eq!(make(&Open { t: 1, ..good.clone() }, &holders(3)), Err(InstanceError::Threshold { t: 1, n: 3 }));

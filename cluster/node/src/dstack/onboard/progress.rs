@@ -58,7 +58,7 @@ impl Progress {
             }
             None => {
                 let admit = state.admits.get(&(seat, *node_key));
-                let needed = Genesis::certificate_quorum(state.seats.len(), state.genesis.f);
+                let needed = Genesis::cosignature_quorum(state.seats.len(), state.genesis.f);
                 Self::AwaitingVouches { vouches: admit.map(|row| row.vouches.len()), needed }
             }
             Some(row) => match Keys::of(state) {

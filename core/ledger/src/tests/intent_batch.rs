@@ -2,7 +2,7 @@
 
 use dstack_audit::AuditError;
 use dstack_protocol::command::CommandAnswer;
-use dstack_protocol::coordinated::BatchSignature;
+use dstack_protocol::intent_batch::BatchSignature;
 
 use super::*;
 use crate::commands::intents::above_rate;

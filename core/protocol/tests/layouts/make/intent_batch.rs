@@ -1,6 +1,6 @@
 //! Generators of intent batches and their signatures.
 
-use dstack_protocol::coordinated::{BatchSignature, IntentBatch, Named};
+use dstack_protocol::intent_batch::{BatchSignature, IntentBatch, Named};
 use dstack_protocol::release::{Intent, Mode};
 
 use super::{Make, Source};
