@@ -22,8 +22,8 @@ use crate::codec::{DecodeError, Reader, Wire, Writer, text};
 /// | `label "…"` | optional; the encoding begins with this label and the version byte 1 |
 /// | `max N` | [`Wire::BYTES_MAX`] |
 /// | `check f` | optional; `f(&value)?` validates the decoded value |
-/// | `field` | a [`Field`] |
-/// | `field: lp(N)`, `field: lp4(N)` | a [`Payload`] of at most `N` bytes, after a length of two or four bytes |
+/// | `field` | a [`crate::layout::Field`] |
+/// | `field: lp(N)`, `field: lp4(N)` | a [`crate::layout::Payload`] of at most `N` bytes, after a length of two or four bytes |
 /// | `field as "name"` | errors use the specification's name of the field |
 #[macro_export]
 macro_rules! wire_layout {
