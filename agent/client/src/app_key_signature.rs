@@ -1,7 +1,7 @@
 //! The KMS identity's signature over an app's secp256k1 key (`POST /v1/app-key`), in client mode.
 //!
-//! The client proves possession of the app key by a signed claim with evidence. The signature is constant for an app, and public. Never:
-//! sends the app key; accepts a signature of another identity than the pinned one, where `id_pub` is pinned.
+//! The client proves possession of the app key by a signed claim with evidence. The signature is constant for an app, and public.
+//! Never: sends the app key; accepts a signature of another identity than the pinned one, where `id_pub` is pinned.
 //! Source: threshold.md §5.1; dstack/kms-api.md §6.1.
 
 use dstack_certificates::identity;

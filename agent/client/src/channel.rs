@@ -1,5 +1,7 @@
-//! Connections to all nodes under one certificate, or under none. Owns: connecting, reuse, reading a refusal out of an answer.
-//! Never: picks a node. Every connection has verified the node's evidence before the first byte of a request.
+//! Pool of connections to the nodes, under one client certificate or none.
+//!
+//! Owns: connecting, reuse, decoding of refusals.
+//! Never: picks a node; sends a byte of a request before the node's evidence is verified.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +19,6 @@ use crate::metrics;
 use crate::nodes::{Nodes, PLACES_MAX};
 use crate::route::Route;
 
-/// See the module text.
 pub(crate) struct Channel {
     dialer: ClientDialer,
     connections: Vec<Mutex<Option<ClientConnection>>>,
@@ -25,7 +26,7 @@ pub(crate) struct Channel {
     route: Route,
 }
 
-/// A question to one node.
+/// An HTTP request to one node.
 #[derive(Debug, Clone)]
 pub(crate) struct Question<'a> {
     pub(crate) method: Method,
@@ -40,12 +41,12 @@ impl Channel {
         Self { dialer, connections: (0..PLACES_MAX).map(|_| Mutex::new(None)).collect(), connect_timeout, route }
     }
 
-    /// The same under no connection yet, by another way.
+    /// A channel with the same certificate, another route and no connections yet.
     pub(crate) fn by(&self, route: Route) -> Self {
         Self::new(self.dialer.clone(), self.connect_timeout, route)
     }
 
-    /// Asks one node and decodes its answer; notes its health.
+    /// Sends a request to one node, decodes the answer and records the node's health.
     pub(crate) async fn ask<T: Wire>(&self, nodes: &Nodes, place: usize, question: &Question<'_>) -> Result<T, NodeFault> {
         let began = Instant::now();
         nodes.asked(place);
@@ -57,7 +58,7 @@ impl Channel {
         outcome
     }
 
-    /// As [`Self::ask`], without counting; that it answered says nothing yet.
+    /// As [`Self::ask`], but the request is not counted, and an answer does not yet mark the node as healthy.
     pub(crate) async fn probe<T: Wire>(&self, nodes: &Nodes, place: usize, question: &Question<'_>) -> Result<T, NodeFault> {
         let outcome = self.try_ask(nodes, place, question).await.and_then(|bytes| T::decode(&bytes).map_err(NodeFault::Undecodable));
         if let Err(fault) = &outcome {
@@ -73,7 +74,7 @@ impl Channel {
     async fn try_ask(&self, nodes: &Nodes, place: usize, question: &Question<'_>) -> Result<Bytes, NodeFault> {
         let (connection, is_reused) = self.connection(nodes, place).await?;
         match send(&connection, question).await {
-            // Nodes close idle connections; that costs a new one, not the node. The bytes are the same, so nothing happens twice.
+            // Nodes close idle connections: reconnect, and count no fault. The bytes are the same, so nothing happens twice.
             Err(NodeFault::Connection(PeerError::Unreachable { .. })) if is_reused => {
                 self.forget(place, &connection).await;
                 let (connection, _) = self.connection(nodes, place).await?;
@@ -90,7 +91,7 @@ impl Channel {
     async fn connection(&self, nodes: &Nodes, place: usize) -> Result<(ClientConnection, bool), NodeFault> {
         let nowhere = || NodeFault::Resolve { reason: "no such node".to_owned() };
         let (slot, url) = (self.connections.get(place).ok_or_else(nowhere)?, nodes.url(place).ok_or_else(nowhere)?);
-        // Held while connecting, so that requests of one moment share one handshake.
+        // The lock is held while connecting, so that concurrent requests share one handshake.
         let mut slot = slot.lock().await;
         if let Some(connection) = slot.as_ref().filter(|connection| !connection.is_closed()) {
             return Ok((connection.clone(), true));

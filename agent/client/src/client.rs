@@ -1,5 +1,7 @@
-//! [`KmsClient`], the client of one KMS cluster. Owns: sessions, key requests, further rounds after bad partials, retries with backoff.
-//! Never: sends a key request without a session whose evidence names this cluster; sends anything to a node whose evidence was not
+//! [`KmsClient`], the client of one KMS cluster.
+//!
+//! Owns: sessions, release requests, further rounds after bad partials, retries with backoff.
+//! Never: sends a release request without a session whose evidence names this cluster; sends anything to a node whose evidence was not
 //! verified; uses a key without a verified receipt.
 //! Source: threshold.md §2.2. A retry repeats the same bytes, possibly through another node, and is recorded once.
 
@@ -66,7 +68,7 @@ impl Default for Settings {
     }
 }
 
-/// Most answers evaluated for one key request: the first, and those after bad partials.
+/// Most answers evaluated for one release request: the first, and those after bad partials.
 const ROUNDS_MAX: usize = 8;
 /// Most new sessions or beacons within one release.
 const RENEWALS_MAX: usize = 2;
@@ -344,7 +346,7 @@ impl KmsClient {
             app_id: *app_id,
             key_requests: key_requests.to_vec(),
         };
-        // Fails here for what every node would refuse: no wishes, too many, or duplicates.
+        // Fails here for what every node would refuse: no key requests, too many, or duplicates.
         ReleaseRequest::decode(&request.encode()).map_err(ClientError::KeyRequests)?;
         let sig = session.identity.key().sign_fixed(&request.encode()).map_err(ClientError::Session)?;
         let asking = Asking { client: self, session, request: &request, sig, own: request.intent(NodeIndex(0)), request_id };
@@ -377,7 +379,7 @@ fn telling(faults: &[(usize, NodeFault)]) -> Option<(usize, &Refusal)> {
     finals().next().filter(|_| !is_doubtful).or_else(|| refusals().find(|(_, refusal)| refusal.code.retryable()))
 }
 
-/// One signed key request, sent in several rounds with the same bytes.
+/// One signed release request, sent in several rounds with the same bytes.
 struct Asking<'a> {
     client: &'a KmsClient,
     session: &'a Session,
@@ -513,7 +515,7 @@ impl Patience {
     }
 }
 
-/// What nodes require to be renewed before the same wishes can succeed.
+/// What nodes require to be renewed before the same key requests can succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Renewal {
     Session,

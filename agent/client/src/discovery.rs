@@ -1,5 +1,7 @@
-//! Discovery of the cluster's nodes (`GET /v1/nodes`). Owns: when a round starts, which nodes are asked, which answers count. Never:
-//! accepts an address that the pinned cluster id does not prove; removes a configured node; delays a key request.
+//! Discovery of the cluster's nodes (`GET /v1/nodes`).
+//!
+//! Owns: when a round starts, which nodes are asked, which answers count.
+//! Never: accepts an address that the pinned cluster id does not prove; removes a configured node; delays a release.
 //! Source: ADR 0030.
 //!
 //! A node answers with the genesis document, whose hash is the pinned cluster id, and with the seats that it reports as filled. So

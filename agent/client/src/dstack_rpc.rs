@@ -1,4 +1,6 @@
-//! RPC calls to a node's dstack-compatible listener, along the client's route. The [`RpcClient`] that is passed in checks the server.
+//! RPC calls to a node's dstack-compatible listener, along the client's route.
+//!
+//! The [`RpcClient`] that is passed in checks the server.
 //! Source: dstack/kms-api.md §1; dstack/util-and-deploy.md §10.
 
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! What can go wrong between a wish and a key. Owns: [`ClientError`], and [`NodeFault`] for what one node did.
+//! Errors of a key release: [`ClientError`] for the whole request, [`NodeFault`] for one node.
+//!
 //! Never: carries a secret.
 
 use std::fmt;
@@ -18,18 +19,18 @@ use crate::kcv::KcvError;
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClientError {
-    /// The cluster refuses. The refusal says which rule, what was expected, what came, and what to do.
+    /// The cluster refuses. The refusal names the rule, the expected and the actual value, and the remedy.
     #[error("{node} refused: {}: expected {}; got {}; to do: {}", .refusal.code.text(), line(&.refusal.expected), line(&.refusal.got), .refusal.code.fix())]
     Refused {
-        /// The node that said so first.
+        /// Address of the node whose refusal is reported.
         node: String,
-        /// Its words.
+        /// The refusal as that node sent it.
         refusal: Box<Refusal>,
     },
-    /// No node served the request. Each fault says whose it is; retry later.
+    /// No node served the request. See the individual faults; retry later.
     #[error("no node served the request: {}", list_faults(.faults))]
     NoNode {
-        /// One for each try, in order.
+        /// Node address and fault of each attempt, in order.
         faults: Vec<(String, NodeFault)>,
     },
     /// There is no node to ask. The configuration is at fault.
@@ -40,10 +41,10 @@ pub enum ClientError {
     Partials {
         /// Partials refused, with their holders.
         bad: Vec<BadPartial>,
-        /// What the last combination said.
+        /// Error of the last attempt to combine.
         source: CombineError,
     },
-    /// A request has 1 to 16 wishes without duplicates. Caller's fault.
+    /// A release request needs 1 to 16 key requests without duplicates. The caller is at fault.
     #[error("not a request: {0}")]
     KeyRequests(DecodeError),
     /// A derived key is unusable.
@@ -58,13 +59,13 @@ pub enum ClientError {
     /// The operating system gives no randomness. Ours to fix.
     #[error("no randomness: {reason}")]
     Randomness {
-        /// Its words.
+        /// Error text of the operating system.
         reason: String,
     },
-    /// The app key is no scalar of secp256k1. The keys file or the cluster is at fault.
+    /// The app key is not a secp256k1 scalar. The keys file or the cluster is at fault.
     #[error("the app's key is no key of secp256k1")]
     AppKey,
-    /// `ca_pub` of the pin is no public key. Whoever wrote the compose file is at fault.
+    /// `ca_pub` of the pin is not a valid public key. Whoever wrote the compose file is at fault.
     #[error("ca_pub of the pin is no public key")]
     CaPub,
 }
@@ -96,12 +97,12 @@ impl ClientError {
         }
     }
 
-    /// Whether the same wish may be granted later without anybody changing a configuration.
+    /// Whether the same request may succeed later without a change of configuration.
     #[must_use]
     pub fn retryable(&self) -> bool {
         match self {
             Self::Refused { refusal, .. } => refusal.code.retryable(),
-            // What is missing on our side is read once, at the start. One node alone may have invented its platform.
+            // Collateral is read once, at start, so a retry cannot supply it. A single node, however, may have lied about its platform.
             Self::NoNode { faults } => faults.is_empty() || !faults.iter().all(|(_, fault)| fault.lacks_collateral()),
             Self::NoNodes
             | Self::Partials { .. }
@@ -125,57 +126,57 @@ impl ClientError {
     }
 }
 
-/// What one node did wrong, or said.
+/// Failure or refusal of one node.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NodeFault {
-    /// Its name does not resolve. The configuration or the resolver is at fault.
+    /// The host name does not resolve. The configuration or the resolver is at fault.
     #[error("name does not resolve: {reason}")]
     Resolve {
-        /// The system's words.
+        /// Error text of the resolver.
         reason: String,
     },
-    /// It cannot be reached, or its evidence is not trusted.
+    /// The node is unreachable, or its evidence is not trusted.
     #[error(transparent)]
     Connection(#[from] PeerError),
-    /// The proxy on the way gives no tunnel to it. The proxy or its allow-list is at fault.
+    /// The proxy opened no tunnel to the node. The proxy or its allow-list is at fault.
     #[error("proxy {route}: {reason}")]
     Proxy {
-        /// The way to it.
+        /// The route, in the form of the configuration.
         route: String,
         /// What went wrong.
         reason: String,
     },
-    /// It refuses.
+    /// The node refused the request.
     #[error("{}: expected {}; got {}", .0.code.text(), line(&.0.expected), line(&.0.got))]
     Refused(Box<Refusal>),
-    /// Its answer does not decode.
+    /// The answer does not decode.
     #[error("answer does not decode: {0}")]
     Undecodable(DecodeError),
-    /// It answers with a status that says nothing.
+    /// The node answered with an unexpected HTTP status and no refusal.
     #[error("status {status} without a refusal")]
     Status {
         /// HTTP status.
         status: u16,
     },
-    /// It belongs to another cluster than the pinned one.
+    /// The node belongs to another cluster than the pinned one.
     #[error("node of cluster {got}, pinned is {pinned}")]
     WrongCluster {
-        /// Ours.
+        /// Cluster id of the pin.
         pinned: ClusterId,
-        /// Its.
+        /// Cluster id that the node reported.
         got: ClusterId,
     },
-    /// Its receipt does not hold, or the holders contradict it.
+    /// The receipt does not verify, or the holders contradict it.
     #[error("receipt refused: {0}")]
     Receipt(AuditError),
-    /// Its signature over the app's key is none of the pinned identity.
+    /// The signature over the app key is not by the pinned identity.
     #[error("signature over the app's key is not by the pinned identity (id_pub)")]
     Signature,
-    /// Its root certificate is none of the pinned key, or not self-signed.
+    /// The root certificate does not have the pinned key, or is not self-signed.
     #[error("root CA certificate is not the pinned one's (ca_pub): {reason}")]
     RootCa {
-        /// What is wrong.
+        /// The check that failed.
         reason: &'static str,
     },
 }
@@ -197,7 +198,7 @@ impl NodeFault {
         }
     }
 
-    /// Whether the node ended the handshake, as one does that does not know the session's beacon.
+    /// Whether the node aborted the handshake, as nodes do when they do not know the session's beacon.
     pub(crate) fn is_unknown_session(&self) -> bool {
         matches!(self, Self::Connection(PeerError::RefusedByPeer { .. }))
     }
@@ -209,7 +210,7 @@ impl NodeFault {
         }
     }
 
-    /// Whether we lack what its evidence is judged with: nothing changes until somebody changes our settings.
+    /// Whether this client lacks the collateral for the node's evidence. Only a change of its settings helps.
     pub(crate) fn lacks_collateral(&self) -> bool {
         match self {
             Self::Connection(PeerError::Untrusted { error: PeerVerifyError::Evidence { class, .. }, .. }) => {
@@ -220,7 +221,7 @@ impl NodeFault {
         }
     }
 
-    /// Whether another node would most likely say the same. One node alone is not believed: it may lie or lag.
+    /// Whether another node would most likely refuse as well. It takes a second node to confirm that: one may lie or lag.
     pub(crate) fn is_final(&self) -> bool {
         match self {
             Self::Refused(refusal) => !refusal.code.retryable() && refusal.code != RefusalCode::Fork,
@@ -239,9 +240,9 @@ impl NodeFault {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("holder {index}: {fault}")]
 pub struct BadPartial {
-    /// The holder it names.
+    /// Index of the holder that the partial names.
     pub index: NodeIndex,
-    /// What is wrong.
+    /// Why the partial was dropped.
     pub fault: BadPartialFault,
 }
 
@@ -249,10 +250,10 @@ pub struct BadPartial {
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadPartialFault {
-    /// It does not open, or what opens is no partial.
+    /// It does not decrypt, or the plaintext is not a partial.
     #[error(transparent)]
     Sealed(AnswerError),
-    /// It is no partial of this request, or its proof fails.
+    /// It belongs to another request, or its proof fails.
     #[error("{0}")]
     Evaluation(PartialFault),
     /// Its verification key does not fit those of the others: with it the sum misses `PK_prf`.
@@ -260,14 +261,14 @@ pub enum BadPartialFault {
     OffThePolynomial,
 }
 
-/// What to do where evidence of nodes cannot be judged.
+/// Advice for when the nodes' evidence cannot be verified for lack of collateral.
 const LACKS_COLLATERAL: &str = "to do: name a collateral bundle that fits these nodes, setting trust.collateral (--collateral); the folder of the \
                                 cluster's genesis document has one, collateral.json";
 
 fn list_faults(faults: &[(String, NodeFault)]) -> impl fmt::Display {
     let mut texts: Vec<String> = Vec::new();
     for text in faults.iter().map(|(node, fault)| format!("{node}: {fault}")) {
-        // Rounds over the same nodes end alike.
+        // Retries at the same nodes repeat their faults; list each once.
         if !texts.contains(&text) {
             texts.push(text);
         }
@@ -314,7 +315,7 @@ mod tests {
             assert!(error.to_string().contains("trust.collateral"), "{error}");
             assert_eq!(error.to_string().matches("no collateral for fmspc 00").count(), 1, "told once: {error}");
         }
-        // Another node may still serve: one that lies about its platform ends nothing.
+        // Another node may still serve: one that lies about its platform must not end the retries.
         let mixed = failed(vec![missing(), NodeFault::Status { status: 500 }]);
         assert!(mixed.retryable() && mixed.to_string().contains("trust.collateral"));
         let other = failed(vec![untrusted(PeerVerifyError::Binding)]);

@@ -1,4 +1,6 @@
-//! Failover and hedging of one request over several nodes. Never: asks all nodes at once.
+//! Failover and hedging of one request over several nodes.
+//!
+//! Never: asks all nodes at once.
 //!
 //! The next node is asked when one fails, or when the last one asked has not answered within the hedging delay; the first good answer wins.
 //! A final refusal counts once a second node confirms it, since one node may lie or lag.
@@ -13,7 +15,7 @@ use crate::error::NodeFault;
 /// Number of final refusals that end the request.
 const OPINIONS: usize = 2;
 
-/// The first good answer with the place of its node, or all faults in order.
+/// The first good answer with the index of its node, or all faults in order.
 pub(crate) async fn first_answer<T, F>(
     order: &[usize],
     hedge_after: Duration,

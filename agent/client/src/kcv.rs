@@ -1,5 +1,7 @@
-//! Key check values (KCVs), stored in a file beside the data that the keys protect. Owns: one small file of mode 0600. Never: sends a check
-//! value; replaces one: a key that differs is refused, and a person decides.
+//! Key check values (KCVs), stored in a file beside the data that the keys protect.
+//!
+//! Owns: one small file of mode 0600.
+//! Never: sends a check value; replaces one: a key that differs is refused, and a person decides.
 //! Source: threshold.md §1.4 ("a consumer that holds a KCV refuses a key whose KCV differs").
 //!
 //! ```json

@@ -1,13 +1,13 @@
 //! Client library of the KMS cluster, for guests in client mode (`Mode::Client`).
 //!
-//! It finds a node, verifies the node's evidence, sends a key request, and combines the holders' partials into keys. Never: trusts a node
-//! for more than availability. Keys are combined here, verified against the pinned `PK_prf`, and used only with a receipt whose log head
-//! every contributing holder confirms. Never: sends a key or a key check value anywhere.
+//! It finds a node, verifies the node's evidence, sends a release request, and combines the holders' partials into keys. Keys are combined
+//! here, verified against the pinned `PK_prf`, and used only with a receipt whose log head every contributing holder confirms.
+//! Never: trusts a node for more than availability; sends a key or a key check value anywhere.
 //! Source: threshold.md §1.3, §1.4, §1.6, §2.2, §2.3, §2.7.
 //!
 //! | module | contents |
 //! | --- | --- |
-//! | [`client`] | [`KmsClient`]: sessions, key requests, retries |
+//! | [`client`] | [`KmsClient`]: sessions, release requests, retries |
 //! | [`pin`] | cluster id and public keys pinned in the measured app-compose.json |
 //! | [`nodes`], [`url`] | the nodes with their health and order; their addresses |
 //! | `discovery` | discovery of further nodes of the cluster |

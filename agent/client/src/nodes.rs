@@ -1,9 +1,12 @@
-//! The nodes a client knows: addresses, health, the order to ask them in. Owns: no connection. Never: drops a configured node.
-//! Order: those without recent failures first, of these the one that answered last, then by measured latency, then as configured,
-//! learnt ones behind.
+//! Node list of a client, with addresses, health and order of preference.
 //!
-//! What is learnt comes out of the genesis document, which never changes: so neither do the places of learnt nodes once they are known.
-//! Which of them are in use follows what nodes say.
+//! Never: holds a connection; drops a configured node.
+//!
+//! Nodes without recent failures come first, and among them the one that answered last. Ties go by measured latency, then by the order of
+//! the configuration, with discovered nodes last.
+//!
+//! Discovered addresses come from the genesis document, which never changes, so a node keeps its index in the list. Which of them are in
+//! use depends on the seats that nodes report as filled.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,12 +18,12 @@ use dstack_protocol::genesis::Genesis;
 
 use crate::url::NodeUrl;
 
-/// Configured nodes at most, and learnt ones.
+/// Limit on the number of configured nodes, and separately on that of discovered ones.
 pub const NODES_MAX: usize = dstack_protocol::limits::NODES_MAX;
-/// Places at most.
+/// Most entries of the list, configured and discovered together.
 pub(crate) const PLACES_MAX: usize = 2 * NODES_MAX;
 
-/// The list, with what is known of each.
+/// Configured and discovered nodes, each with its health.
 #[derive(Debug)]
 pub struct Nodes {
     configured: Vec<Node>,
@@ -39,27 +42,27 @@ struct Node {
 struct Health {
     /// Failures since the last answer.
     failures: u32,
-    /// Number of its last answer among all, 0 before the first.
+    /// Sequence number of its last answer among those of all nodes; 0 before the first.
     last_good: u64,
     latency: Option<Duration>,
     asked: u64,
     faults: u64,
-    /// Of a learnt node by the genesis document, of a configured one by its own word.
+    /// From the genesis document for a discovered node; self-reported for a configured one.
     seat: Option<Seat>,
-    /// Of a learnt node: whether nodes name its seat.
+    /// For a discovered node: whether nodes report its seat as filled.
     is_named: bool,
 }
 
-/// What one node was asked so far, and how often it did not serve. Questions about the list of nodes are left out.
+/// Request counters of one node. Discovery requests are not counted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tally {
-    /// The node.
+    /// Address of the node.
     pub url: NodeUrl,
-    /// Whether it was learnt from another node.
+    /// Whether the node was discovered, not configured.
     pub is_learnt: bool,
-    /// Questions put to it, whatever became of them. One that is repeated over a new connection counts once.
+    /// Requests sent, whatever their outcome. A request repeated over a new connection counts once.
     pub asked: u64,
-    /// Questions that it did not serve. One that nobody waits for any more, since another node answered, is none.
+    /// Requests that the node did not serve, except those abandoned because another node answered first.
     pub faults: u64,
 }
 
@@ -76,13 +79,13 @@ impl Nodes {
         Self { configured, learnt: OnceLock::new(), answers: AtomicU64::new(0), faults: AtomicU64::new(0) }
     }
 
-    /// How many are in use.
+    /// Number of nodes in use.
     #[must_use]
     pub fn len(&self) -> usize {
         self.in_use().len()
     }
 
-    /// Whether there is none.
+    /// Whether no node is in use.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.configured.is_empty()
@@ -95,7 +98,7 @@ impl Nodes {
         }
     }
 
-    /// The configured ones, and the learnt ones that are named and are none of the configured under another address.
+    /// The configured nodes, and the discovered ones whose seat is reported as filled and is not that of a configured node.
     fn in_use(&self) -> Vec<(usize, &Node, Health)> {
         let mut used: Vec<(usize, &Node, Health)> =
             self.configured.iter().enumerate().map(|(place, node)| (place, node, *node.health())).collect();
@@ -114,7 +117,7 @@ impl Nodes {
         self.url(place).map_or_else(String::new, ToString::to_string)
     }
 
-    /// Places in the order to ask them.
+    /// Indices of the nodes in use, in order of preference.
     pub(crate) fn order(&self) -> Vec<usize> {
         let mut known = self.in_use();
         let latest = known.iter().map(|(_, _, health)| health.last_good).max().unwrap_or(0);
@@ -125,7 +128,7 @@ impl Nodes {
         known.into_iter().map(|(place, ..)| place).collect()
     }
 
-    /// What each in use was asked: in the order of the configuration, then of the seats.
+    /// Counters of the nodes in use: in the order of the configuration, then of the seats.
     #[must_use]
     pub fn tallies(&self) -> Vec<Tally> {
         let tally = |(place, node, health): (usize, &Node, Health)| {
@@ -135,23 +138,23 @@ impl Nodes {
         self.in_use().into_iter().map(tally).collect()
     }
 
-    /// Questions that any node did not serve.
+    /// Failed requests, summed over all nodes.
     pub(crate) fn faults(&self) -> u64 {
         self.faults.load(Ordering::Relaxed)
     }
 
-    /// A question is put to it.
+    /// Counts a request.
     pub(crate) fn asked(&self, place: usize) {
         self.note(place, |health| health.asked = health.asked.saturating_add(1));
     }
 
-    /// It did not serve a question, whether that speaks against it or not.
+    /// Counts a request that was not served, whether or not it affects the node's health.
     pub(crate) fn faulted(&self, place: usize) {
         self.faults.fetch_add(1, Ordering::Relaxed);
         self.note(place, |health| health.faults = health.faults.saturating_add(1));
     }
 
-    /// It answered.
+    /// Records an answer and its latency.
     pub(crate) fn answered(&self, place: usize, took: Duration) {
         let number = self.answers.fetch_add(1, Ordering::Relaxed).saturating_add(1);
         self.note(place, |health| {
@@ -162,12 +165,12 @@ impl Nodes {
         });
     }
 
-    /// It failed.
+    /// Records a failure, which moves the node back in the order.
     pub(crate) fn failed(&self, place: usize) {
         self.note(place, |health| health.failures = health.failures.saturating_add(1));
     }
 
-    /// It serves, and says which seat it has. It is asked like others again; who is asked first stays.
+    /// Records the seat that a node reported and clears its failures. The preferred node does not change.
     pub(crate) fn serves(&self, place: usize, seat: Seat) {
         self.note(place, |health| {
             health.failures = 0;
@@ -175,7 +178,7 @@ impl Nodes {
         });
     }
 
-    /// Uses the seats `named` of the document, which the pin proves, beside those in use.
+    /// Adds the seats `named` to those in use. `genesis` must have been checked against the pin.
     pub(crate) fn learn(&self, genesis: &Genesis, named: &BTreeSet<Seat>) {
         for node in self.learnt.get_or_init(|| self.of_document(genesis)) {
             let mut health = node.health();
@@ -183,7 +186,7 @@ impl Nodes {
         }
     }
 
-    /// Uses no other learnt node than those of `named` any more.
+    /// Stops using discovered nodes whose seat is not in `named`.
     pub(crate) fn keep(&self, named: &BTreeSet<Seat>) {
         for node in self.learnt.get().into_iter().flatten() {
             let mut health = node.health();
@@ -191,8 +194,8 @@ impl Nodes {
         }
     }
 
-    /// What the document names and the configuration does not. An address of this machine or its link means another machine elsewhere:
-    /// it is left out unless the configuration has such addresses, too.
+    /// Nodes that the genesis document lists and the configuration does not. A loopback or link-local address means another machine here
+    /// than at the founding, so it is left out unless the configuration has such addresses too.
     fn of_document(&self, genesis: &Genesis) -> Vec<Node> {
         let local_too = self.configured.iter().any(|node| node.url.is_local());
         let mut learnt: Vec<Node> = Vec::new();
@@ -215,7 +218,7 @@ impl Nodes {
 
 impl Node {
     fn health(&self) -> MutexGuard<'_, Health> {
-        // Plain data: a holder that panicked left it whole.
+        // Plain data, consistent even if a thread panicked while it held the lock.
         self.health.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -291,10 +294,10 @@ mod tests {
         nodes.learn(&document, &seats(&[2, 4]));
         assert_eq!(urls(&nodes), ["https://a:1", "https://kms:1", "https://b:1", "https://c:1", "https://d:1"]);
         assert_eq!(nodes.order().len(), 5);
-        // What its own word makes out to be a configured one is not asked twice.
+        // A seat that a configured node reports as its own is not asked under a second address.
         nodes.serves(1, Seat(4));
         assert_eq!(urls(&nodes), ["https://a:1", "https://kms:1", "https://b:1", "https://c:1"]);
-        // Places stay, whoever leaves.
+        // Indices are stable when nodes leave.
         let place = *nodes.order().last().unwrap();
         assert_eq!(nodes.name(place), "https://c:1");
         nodes.keep(&seats(&[3]));

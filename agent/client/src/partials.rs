@@ -1,5 +1,7 @@
-//! Collection of the partials of one key request, from one answer or several, until they combine into keys. Owns: decryption, the list of
-//! rejected partials. Never: combines partials whose holders do not confirm the log head of the receipt.
+//! Collection of the partials of one release request, from one answer or several, until they combine into keys.
+//!
+//! Owns: decryption, the list of rejected partials.
+//! Never: combines partials whose holders do not confirm the log head of the receipt.
 //! Source: threshold.md §1.3, §2.7.
 
 use std::collections::BTreeMap;
@@ -29,7 +31,7 @@ pub(crate) struct Gather<'a> {
 
 /// Result of adding an answer.
 pub(crate) enum Gathered {
-    /// The keys, in the order of the wishes, and the holders whose partials were combined.
+    /// The keys, in the order of the key requests, and the holders whose partials were combined.
     Keys(Vec<TypedKey>, Vec<NodeIndex>),
     /// The partials do not combine yet. `pool`: holders with well-formed partials, of which some do not fit.
     Short { pool: Vec<NodeIndex>, source: CombineError },
@@ -40,7 +42,7 @@ pub(crate) enum Gathered {
 impl<'a> Gather<'a> {
     pub(crate) fn new(request: &'a ReleaseRequest, recipient: RecipientKey, pin: &Pin) -> Result<Self, ClientError> {
         let failed = |source| ClientError::Partials { bad: Vec::new(), source };
-        // The request was encoded and decoded before, so it has 1 to 16 wishes.
+        // The request was encoded and decoded before, so it has 1 to 16 key requests.
         let batch = Batch::of_request(request).map_err(|_| failed(CombineError::TooFew { have: 0, need: 0, culprits: Vec::new() }))?;
         let combiner = Combiner::new(batch, pin.generation, &pin.pk_prf).map_err(failed)?;
         Ok(Self { request, req_hash: request.req_hash(), recipient, combiner, bad: BTreeMap::new() })

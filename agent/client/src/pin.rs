@@ -1,5 +1,7 @@
-//! Pin of a cluster, `{cluster_id, PK_prf}`, read from app-compose.json. It is all that a guest trusts about the cluster. Never: comes from
-//! the network.
+//! Pin of a cluster, `{cluster_id, PK_prf}`, read from app-compose.json.
+//!
+//! It is all that a guest trusts about the cluster.
+//! Never: comes from the network.
 //! Source: threshold.md §1.6. The compose file is measured byte for byte, and with it its extra member `dstack_kms`:
 //!
 //! ```json

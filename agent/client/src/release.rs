@@ -11,7 +11,7 @@ use crate::error::BadPartial;
 /// Keys of one request, verified and recorded.
 #[derive(Debug)]
 pub struct ReleasedKeys {
-    /// One key per wish, in the order of the wishes. Check values: [`TypedKey::kcv`].
+    /// One key per key request, in their order. Check values: [`TypedKey::kcv`].
     pub keys: Vec<TypedKey>,
     /// The requested keys, in the same order.
     pub key_requests: Vec<KeyRequest>,
@@ -30,7 +30,7 @@ pub struct ReleasedKeys {
 }
 
 impl ReleasedKeys {
-    /// Removes the first key of a class, with its wish, and returns it.
+    /// Removes the first key of a class, with its key request, and returns it.
     pub fn take(&mut self, class: KeyClass) -> Option<TypedKey> {
         let place = self.keys.iter().position(|key| key.class() == class)?;
         self.key_requests.remove(place);

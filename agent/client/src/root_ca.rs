@@ -1,5 +1,6 @@
-//! Root CA certificate of the cluster, fetched in client mode (`GET /v1/root-ca`) and checked against the pin. Never: returns a certificate
-//! if the pin has no `ca_pub` to check it against.
+//! Root CA certificate of the cluster, fetched in client mode (`GET /v1/root-ca`) and checked against the pin.
+//!
+//! Never: returns a certificate if the pin has no `ca_pub` to check it against.
 //! Source: threshold.md §5.2; dstack/util-and-deploy.md §2 (`ca_cert`).
 
 use dstack_certificates::pem;

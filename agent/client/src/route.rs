@@ -1,5 +1,6 @@
-//! Network route to the nodes: direct, or through an HTTP CONNECT proxy, which an enclave reaches over vsock. Never: trusts a proxy. It
-//! carries RA-TLS: it sees which nodes are asked and when, and it can break connections, nothing more.
+//! Network route to the nodes: direct, or through an HTTP CONNECT proxy, which an enclave reaches over vsock.
+//!
+//! Never: trusts a proxy. It carries RA-TLS: it sees which nodes are asked and when, and it can break connections, nothing more.
 //! Source: dstack/util-and-deploy.md §10; RFC 9110 §9.3.6.
 
 use std::fmt;

@@ -1,5 +1,6 @@
-//! Client session: a TLS key with evidence over a recent beacon, its connections, and the beacon for the next request. Owns: when session
-//! and beacon are too old for a new request.
+//! Client session: a TLS key with evidence over a recent beacon, its connections, and the beacon for the next request.
+//!
+//! Owns: when session and beacon are too old for a new request.
 //! Source: threshold.md §2.2. Nodes refuse a session after 3600 s of log time.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -26,7 +27,7 @@ pub(crate) struct Session {
     beacon: Mutex<Option<KeptBeacon>>,
 }
 
-/// A beacon, when it was fetched, and the place of the node that sent it.
+/// A beacon, when it was fetched, and the index of the node that sent it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct KeptBeacon {
     pub(crate) beacon: BeaconAnswer,
@@ -54,7 +55,7 @@ impl Session {
         *self.kept() = Some(beacon);
     }
 
-    /// Drops the stored beacon; returns the place of the node that sent it.
+    /// Drops the stored beacon; returns the index of the node that sent it.
     pub(crate) fn forget_beacon(&self) -> Option<usize> {
         self.kept().take().map(|kept| kept.from)
     }

@@ -1,8 +1,10 @@
-//! What the evidence of nodes is judged by. Owns: reading roots and collateral from files, the rule on measurements.
-//! Never: trusts a software root that is not named, fetches collateral.
+//! Trust settings for verifying the evidence of nodes.
 //!
-//! Mode C needs little of this: no node learns a key, and the pin decides. Verified nodes keep a client from telling its plans, and
-//! from being led around, by machines that are no nodes at all.
+//! Owns: reading roots and collateral from files, the allow-list of measurements.
+//! Never: trusts a software root that is not configured; fetches collateral.
+//!
+//! In client mode keys do not depend on these settings: no node learns a key, and the pin authenticates it. Verifying nodes keeps machines
+//! outside the cluster from seeing the client's requests and from misleading it.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -18,7 +20,6 @@ use serde::{Deserialize, Serialize};
 
 /// Largest root certificate that is read, bytes.
 const ROOT_BYTES_MAX: usize = 64 * 1024;
-/// Software roots at most.
 const SOFTWARE_ROOTS_MAX: usize = 16;
 
 /// Section `[trust]` of a configuration.
@@ -27,17 +28,17 @@ const SOFTWARE_ROOTS_MAX: usize = 16;
 pub struct Trust {
     /// DER files of software roots. Empty in production: then only hardware is trusted.
     pub software_roots: Vec<PathBuf>,
-    /// The collateral bundle (JSON) that evidence of nodes is judged with. Without it only platforms that need none are.
+    /// Collateral bundle (JSON) for the nodes' evidence. Without it only platforms that need no collateral can be verified.
     pub collateral: Option<PathBuf>,
     /// Measurements of nodes, hex; one of these must be proven. Empty: any measurement, and the pin alone decides.
     pub node_measurements: Vec<String>,
-    /// TCB statuses of nodes beside `UpToDate`, in Intel's words.
+    /// TCB statuses accepted besides `UpToDate`, by Intel's names.
     pub tcb_also: Vec<String>,
     /// How long a node may be out of date after a TCB recovery, seconds; 0 refuses it at once.
     pub tcb_grace_s: u32,
-    /// Whether SEV-SNP nodes are taken whose reports a cloud's key (VLEK) signed.
+    /// Whether to accept SEV-SNP nodes whose reports are signed by a cloud provider's key (VLEK).
     pub accept_vlek: bool,
-    /// Whether nodes' chains of AMD and Google are taken without the revocation lists that they name.
+    /// Whether to accept AMD and Google certificate chains without the revocation lists that they name.
     pub accept_missing_crl: bool,
 }
 
@@ -63,33 +64,33 @@ pub enum TrustError {
     /// A file cannot be read.
     #[error("cannot read {}: {reason}", .path.display())]
     Unreadable {
-        /// The file.
+        /// Path as configured.
         path: PathBuf,
-        /// The system's words.
+        /// Error text of the operating system.
         reason: String,
     },
-    /// A file is no root, or no collateral bundle.
+    /// A file is not a root certificate, or not a collateral bundle.
     #[error("{}: {error}", .path.display())]
     Refused {
-        /// The file.
+        /// Path as configured.
         path: PathBuf,
-        /// What is wrong.
+        /// Why its content was rejected.
         error: AttestError,
     },
     /// A setting is out of bounds.
     #[error("trust.{key}: expected {expected}, got {got}")]
     Setting {
-        /// Its name.
+        /// Configuration key of the setting.
         key: &'static str,
-        /// What it may be.
+        /// Description of the allowed values.
         expected: String,
-        /// What it is.
+        /// The rejected value.
         got: String,
     },
 }
 
 impl Trust {
-    /// Reads the files.
+    /// Reads the software roots and the collateral bundle.
     ///
     /// # Errors
     /// [`TrustError`].
@@ -120,7 +121,7 @@ impl Trust {
         Ok(TrustMaterial { roots, collateral, tcb })
     }
 
-    /// The judge of nodes' evidence.
+    /// Builds the verifier of the nodes' evidence.
     ///
     /// # Errors
     /// [`TrustError`].
@@ -142,7 +143,7 @@ impl Trust {
     }
 }
 
-/// A judge that takes nodes of these measurements, or of any where the list is empty.
+/// A verifier that accepts nodes with one of these measurements, or any node if the list is empty.
 pub fn judge_of(material: TrustMaterial, measurements: Vec<Vec<u8>>) -> Arc<AttestVerifier> {
     if measurements.is_empty() {
         return Arc::new(AttestVerifier::new(material));

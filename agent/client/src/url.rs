@@ -1,5 +1,7 @@
-//! Node address of the form `https://host:port`. Owns: parsing, name resolution, which addresses are loopback or link-local. Never:
-//! connects.
+//! Node address of the form `https://host:port`.
+//!
+//! Owns: parsing, name resolution, which addresses are loopback or link-local.
+//! Never: connects.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -58,7 +60,6 @@ impl NodeUrl {
         &self.host
     }
 
-    /// Port number.
     pub(crate) fn port(&self) -> u16 {
         self.port
     }

@@ -1,4 +1,6 @@
-//! Keys over real sockets: RA-TLS on both sides, evidence of software TEEs, shares of the known answers of threshold.md §1.5.
+//! Key release over real sockets.
+//!
+//! The tests use RA-TLS on both sides, evidence of software TEEs, and the shares of the known-answer vectors of threshold.md §1.5.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::sync::atomic::Ordering;
@@ -197,7 +199,7 @@ async fn a_failing_node_costs_one_retry_and_is_asked_last_from_then_on() {
     assert!(matches!(release(&nobody).await.unwrap_err(), ClientError::NoNode { .. }));
 }
 
-/// Until `holds` does, a minute at most.
+/// Waits until `holds` is true, for at most a minute.
 async fn until(what: &str, holds: impl Fn() -> bool) {
     for _ in 0..6000 {
         if holds() {
@@ -225,7 +227,7 @@ async fn a_list_of_nodes_that_the_pin_does_not_prove_leads_nowhere() {
         until("both are asked for the list", || cluster.lists.load(Ordering::SeqCst) >= looks).await;
         assert_eq!(known(), configured);
     }
-    // No list at all, from one and from both: keys come all the same.
+    // Keys are released even if one node, or both, serve no node list.
     for node in &nodes {
         node.conducts(Conduct::Refuses(RefusalCode::UnknownMethod));
     }
