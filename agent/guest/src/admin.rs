@@ -1,4 +1,6 @@
-//! The admin listener: health, status, metrics. Owns: what is shown there. Never: a key; authentication (bind it to loopback).
+//! Admin listener: health, status and metrics.
+//!
+//! Never: shows a key; authenticates callers (bind it to loopback).
 
 use std::sync::Arc;
 

@@ -1,5 +1,7 @@
-//! `DstackGuest` v0: what each method does. Owns: their rules and error texts. Never: HTTP.
-//! Source: dstack/guest-api.md §3. Frozen; quirks are kept.
+//! Methods of `DstackGuest` v0.
+//!
+//! Owns: their rules and error texts, independent of HTTP.
+//! Source: dstack/guest-api.md §3. The API is frozen, so its quirks are kept.
 
 use std::sync::Arc;
 
@@ -21,28 +23,28 @@ use crate::identity::stripped_log;
 use crate::report_data::{ReportDataError, padded};
 use crate::signing::{self, SigningError};
 
-/// What `EmitEvent` answers, always.
+/// The error that `EmitEvent` always returns.
 pub const EMIT_EVENT_REMOVED: &str =
     "EmitEvent was removed in dstack 0.6.0; runtime RTMR3 events are system-owned and cannot be extended by apps";
-/// What the boot found out of GPUs.
+/// GPU attestation output written at boot.
 pub const GPU_ATTESTATION_FILE: &str = "/run/nvidia-gpu-attestation/attestation.out";
 /// Largest part of it that is read, bytes.
 const GPU_ATTESTATION_BYTES_MAX: u64 = 4 << 20;
 
-/// Why a method has no answer. Its text is what the caller sees.
+/// Failure of a method. The caller sees its text.
 #[non_exhaustive]
 #[derive(Debug, thiserror::Error)]
 pub enum ApiError {
-    /// Report data that is none. Caller's fault.
+    /// The report data is invalid. Caller's fault.
     #[error(transparent)]
     ReportData(#[from] ReportDataError),
     /// The key cannot be derived. Caller's fault.
     #[error(transparent)]
     Key(#[from] AppKeyError),
-    /// No signature, or no verdict. Caller's fault.
+    /// The arguments of `Sign` or `Verify` are invalid. Caller's fault.
     #[error(transparent)]
     Signing(#[from] SigningError),
-    /// No certificate; its own words.
+    /// No certificate could be issued.
     #[error(transparent)]
     Certify(#[from] CertifyError),
     /// The app key is not held. The configuration's fault.
@@ -51,34 +53,28 @@ pub enum ApiError {
     /// Another argument is wrong. Caller's fault.
     #[error("{field}: expected {expected}")]
     Argument {
-        /// Its name.
         field: &'static str,
-        /// What it may be.
         expected: &'static str,
     },
-    /// Not on this platform. Ask another method.
+    /// The method is not available on this platform.
     #[error("{method} needs Intel TDX, this is {platform}: use Attest")]
     Platform {
-        /// The method.
         method: &'static str,
-        /// What it runs on.
         platform: &'static str,
     },
-    /// Taken away for good.
+    /// The method was removed from the API.
     #[error("{}", EMIT_EVENT_REMOVED)]
     EmitEvent,
     /// The device failed. Not the caller's fault: retry.
     #[error(transparent)]
     Device(#[from] TeeError),
-    /// The device's event log or evidence is none. Not the caller's fault.
+    /// The device's event log or evidence is malformed. Not the caller's fault.
     #[error("evidence of the device: {0}")]
     Evidence(#[from] AttestError),
-    /// Something of the machine cannot be asked. Its words.
+    /// A facility of the machine cannot be queried.
     #[error("{what}: {reason}")]
     Machine {
-        /// What was asked.
         what: &'static str,
-        /// Why there is no answer.
         reason: String,
     },
 }
@@ -129,7 +125,6 @@ pub(crate) fn key(guest: &Guest, args: &GetKeyArgs) -> Result<GetKeyResponse, Ap
     Ok(response)
 }
 
-/// `Sign`.
 pub(crate) fn sign(guest: &Guest, request: &SignRequest) -> Result<SignResponse, ApiError> {
     let signed = signing::sign(app_key(guest)?, &request.algorithm, &request.data)?;
     Ok(SignResponse {
@@ -139,17 +134,15 @@ pub(crate) fn sign(guest: &Guest, request: &SignRequest) -> Result<SignResponse,
     })
 }
 
-/// `Verify`.
 pub(crate) fn verify(request: &VerifyRequest) -> Result<VerifyResponse, ApiError> {
     Ok(VerifyResponse { valid: signing::verify(&request.algorithm, &request.data, &request.signature, &request.public_key)? })
 }
 
-/// `EmitEvent`.
 pub(crate) fn emit_event(_args: &EmitEventArgs) -> Result<dstack_prpc::Empty, ApiError> {
     Err(ApiError::EmitEvent)
 }
 
-/// `GetQuote`: where there is no TD quote, an attestation stands beside an empty one.
+/// `GetQuote`. On platforms without TD quotes it returns an empty quote and an attestation.
 pub(crate) async fn quote(guest: &Arc<Guest>, report_data: [u8; 64]) -> Result<GetQuoteResponse, ApiError> {
     if has_td_quote(guest) {
         let (quote, event_log) = td_quote(guest, "GetQuote", report_data).await?;
@@ -171,13 +164,13 @@ pub(crate) async fn quote(guest: &Arc<Guest>, report_data: [u8; 64]) -> Result<G
     })
 }
 
-/// A TD quote with its log as callers get it.
+/// A TD quote with its stripped event log.
 pub(crate) async fn td_quote(guest: &Arc<Guest>, method: &'static str, report_data: [u8; 64]) -> Result<(Quote, String), ApiError> {
     require_td_quote(guest, method)?;
     with_stripped_log(guest.quote(report_data).await?)
 }
 
-/// As [`td_quote`], for strangers; `report_data`: no caller's choice.
+/// As [`td_quote`], but cached, for external callers. They must not be able to choose `report_data`.
 pub(crate) async fn shared_td_quote(guest: &Arc<Guest>, method: &'static str, report_data: [u8; 64]) -> Result<(Quote, String), ApiError> {
     require_td_quote(guest, method)?;
     with_stripped_log(guest.shared_quote(report_data).await?)
@@ -196,18 +189,16 @@ fn has_td_quote(guest: &Guest) -> bool {
     matches!(guest.identity.platform, Platform::Tdx | Platform::GcpTdx)
 }
 
-/// `Attest`.
 pub(crate) async fn attest(guest: &Arc<Guest>, args: &RawQuoteArgs) -> Result<AttestResponse, ApiError> {
     Ok(AttestResponse { attestation: guest.evidence(padded(&args.report_data)?).await? })
 }
 
-/// `GpuInfo`.
 pub(crate) async fn gpu_info() -> Result<GpuInfoResponse, ApiError> {
     let attestation = String::from_utf8_lossy(&boot_gpu_evidence().await?).into_owned();
     Ok(GpuInfoResponse { attestation })
 }
 
-/// What the boot found out of GPUs; empty where it found none.
+/// GPU attestation output of the boot; empty if there is none.
 pub(crate) async fn boot_gpu_evidence() -> Result<Vec<u8>, ApiError> {
     use tokio::io::AsyncReadExt as _;
     let wrong = |reason: String| ApiError::Machine { what: "GPU attestation of the boot", reason };

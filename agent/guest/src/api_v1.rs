@@ -1,4 +1,6 @@
-//! `dstack.guest.v1`: what each method does beyond v0. Owns: their rules. Never: HTTP.
+//! Methods of `dstack.guest.v1` that differ from v0.
+//!
+//! Owns: their rules, independent of HTTP.
 //! Source: dstack/guest-api.md §7.
 
 use std::path::Path;
@@ -66,7 +68,7 @@ fn attest_gpus_of(devices: &Path, request: &AttestGpuRequest) -> Result<AttestGp
     Ok(AttestGpuResponse { bundles: Vec::new() })
 }
 
-/// `Health`: containers that are not running, or say themselves that they are not well.
+/// `Health`: lists containers that are not running or that report themselves as unhealthy.
 pub(crate) async fn health(guest: &Guest) -> HealthResponse {
     match docker::containers(&guest.surroundings.docker_socket).await {
         Err(error) => HealthResponse { healthy: false, unhealthy: Vec::new(), error: error.to_string() },

@@ -1,7 +1,9 @@
-//! Keys that applications ask for by path. Owns: dstack's derivation from the app key, and the signature that ties them to it.
+//! Derivation of application keys by path (API v0).
+//!
+//! Owns: dstack's derivation from the app key, and the signature that ties them to it.
 //! Never: hands out the app key itself.
-//! Source: dstack/guest-api.md §3.2. `purpose` is no input of the derivation and both curves share the 32 bytes: quirks of the
-//! frozen API, kept bit-exact.
+//! Source: dstack/guest-api.md §3.2. `purpose` is no input of the derivation and both curves share the 32 bytes: quirks of the frozen API,
+//! kept bit-exact.
 
 use dstack_secret::{Locked, Secret};
 use hkdf::Hkdf;
@@ -21,28 +23,24 @@ pub enum Algorithm {
     Ed25519,
 }
 
-/// Why there is no key. The caller's fault, but for the last.
+/// Failure of a derivation. All but `NotAScalar` are the caller's fault.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AppKeyError {
-    /// No such algorithm.
     #[error("Unsupported algorithm")]
     Algorithm,
-    /// Path or purpose is too long.
     #[error("{field} has {have_bytes} bytes, at most {TEXT_BYTES_MAX} are taken")]
     TooLong {
-        /// Which.
         field: &'static str,
-        /// Its length.
         have_bytes: usize,
     },
-    /// The bytes are no scalar of the curve; happens with probability 2⁻¹²⁸. Use another path.
+    /// The bytes are not a scalar of the curve; happens with probability 2⁻¹²⁸. Use another path.
     #[error("the key of this path is no scalar of its curve")]
     NotAScalar,
 }
 
 impl Algorithm {
-    /// By dstack's names; empty is secp256k1.
+    /// Parses dstack's algorithm names; the empty name means secp256k1.
     ///
     /// # Errors
     /// [`AppKeyError::Algorithm`].
@@ -58,7 +56,6 @@ impl Algorithm {
 /// A derived key and the first element of its signature chain.
 #[derive(Debug)]
 pub struct DerivedKey {
-    /// The 32 bytes.
     pub key: Secret<32>,
     /// 33 bytes (SEC1 compressed) or 32.
     pub public_key: Vec<u8>,

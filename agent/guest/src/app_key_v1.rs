@@ -1,5 +1,7 @@
-//! Keys of API v1: named by domain and algorithm, every input length-prefixed. Owns: derivation and claim.
-//! Never: a key that v0 would give.
+//! Derivation of application keys by domain and algorithm (API v1).
+//!
+//! Owns: the derivation and the signed claim, with every input length-prefixed.
+//! Never: derives the same key as v0.
 //! Source: dstack/guest-api.md §7.
 
 use dstack_secret::{Locked, Secret};
@@ -12,7 +14,6 @@ use crate::app_key::{Algorithm, AppKeyError, TEXT_BYTES_MAX, public_key, sign_by
 /// A derived key with its public half and the first element of its chain.
 #[derive(Debug)]
 pub struct DerivedKey {
-    /// The 32 bytes.
     pub key: Secret<32>,
     /// 33 bytes (SEC1 compressed) or 32.
     pub public_key: Vec<u8>,
@@ -20,7 +21,7 @@ pub struct DerivedKey {
     pub signature: [u8; 65],
 }
 
-/// By v1's names: no alias, no default.
+/// Parses the algorithm names of v1, which has no aliases and no default.
 ///
 /// # Errors
 /// [`AppKeyError::Algorithm`].

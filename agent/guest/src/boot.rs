@@ -1,7 +1,9 @@
-//! From the compose file to a guest with keys. Owns: the order of the steps at start, the instance seed.
+//! Start-up sequence, from the compose file to a guest with keys.
+//!
+//! Owns: the order of the steps at start, the instance seed.
 //! Never: goes on with a compose file that is not the measured one, or with a key whose check value differs.
 //!
-//! Keys come from the cluster (mode C) or from the file that `dstack-util setup` left at boot; all that follows is the same.
+//! Keys come from the cluster (client mode) or from the file that `dstack-util setup` left at boot; all that follows is the same.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Read as _, Write as _};
@@ -36,7 +38,7 @@ pub const SEED_FILE: &str = "instance-seed";
 /// Largest sys-config, bytes: dstack's own limit.
 const SYS_CONFIG_BYTES_MAX: u64 = 32 * 1024;
 
-/// Members of the host's `.sys-config.json` that matter here. It is not measured, so nothing is trusted for it.
+/// Members of the host's `.sys-config.json` that matter here. It is not measured, so it is untrusted.
 #[derive(Debug, Default, Deserialize)]
 struct SysConfig {
     #[serde(default)]
@@ -48,7 +50,7 @@ struct SysConfig {
 /// Boots the guest and gets its keys.
 ///
 /// # Errors
-/// What failed and what to do; a refusal of the cluster in its own words.
+/// What failed and what to do; a refusal of the cluster is passed on unchanged.
 pub async fn start(config: &Config, now: Now) -> anyhow::Result<Guest> {
     let shown = config.app_compose.display();
     let bytes = fs::read(&config.app_compose).with_context(|| format!("cannot read the compose file {shown}"))?;
@@ -140,7 +142,7 @@ fn from_file(
     let ca_cert = std::mem::take(&mut file.ca_cert);
     let authority = match file.key_provider {
         Provider::Kms { .. } if ca_cert.is_empty() => Authority::None("the keys file holds no CA certificate of the KMS"),
-        // Mode C: the address is that of the cluster's own protocol, and its temp CA was not asked for.
+        // Client mode: the address is that of the cluster's own protocol, and its temp CA was not asked for.
         Provider::Kms { tmp_ca_key, tmp_ca_cert, .. } if tmp_ca_key.is_empty() && tmp_ca_cert.is_empty() && named.is_empty() => {
             Authority::None("the keys came by the cluster's own protocol: set dstack_urls to its dstack listeners")
         }
@@ -240,7 +242,7 @@ fn prepare(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }
 
-/// The seed of the configuration, or the one made at the first start. With keys from a file the boot had its own.
+/// The configured seed, or the one generated at the first start. With keys from a file, the boot already used its own.
 fn instance_seed(config: &Config) -> anyhow::Result<Option<Vec<u8>>> {
     if let Some(seed) = &config.instance_seed {
         return Ok(Some(seed.clone()));
@@ -257,7 +259,7 @@ fn instance_seed(config: &Config) -> anyhow::Result<Option<Vec<u8>>> {
             let mut seed = [0; 32];
             getrandom::fill(&mut seed).context("no randomness")?;
             let write = || -> io::Result<()> {
-                // Whole or not at all: a torn seed would be another instance.
+                // Written atomically: a torn seed would give another instance id.
                 let beside = file.with_extension("new");
                 let _ = fs::remove_file(&beside);
                 let mut out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;

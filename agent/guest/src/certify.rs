@@ -1,5 +1,7 @@
-//! Certificates for keys of the guest: by the KMS that released its keys, or by a CA of its own. Owns: which of both, the request with
-//! evidence, what an answer must be. Never: the private key leaves for a signer; a chain that is not for our key.
+//! Certificate issuance for keys of the guest, by the KMS that released its keys or by a local CA.
+//!
+//! Owns: the choice of issuer, the signing request with evidence, the checks of the answer.
+//! Never: sends the private key to a signer; accepts a chain for another key.
 //! Source: dstack/guest-api.md §3.1; dstack/kms-api.md §7, §8; dstack/util-and-deploy.md §4.
 
 use std::fmt;
@@ -28,7 +30,7 @@ use rcgen::{
 
 use crate::guest::Guest;
 
-/// For one RPC of the way to a certificate.
+/// Timeout of each RPC to the KMS.
 const RPC_TIMEOUT: Duration = Duration::from_secs(20);
 /// A client certificate is used this long; an NSM document is refused after an hour.
 const CLIENT_CERTIFICATE_USE: Duration = Duration::from_secs(30 * 60);
@@ -36,28 +38,25 @@ const CLIENT_CERTIFICATE_USE: Duration = Duration::from_secs(30 * 60);
 const CLIENT_CERTIFICATE_LIFETIME: Duration = Duration::from_secs(3600);
 /// Validity of a local leaf, days, where the caller asks for none.
 const LOCAL_DAYS: u64 = 3650;
-/// A local leaf begins this long before it is asked for.
+/// Backdating of a locally issued leaf, seconds.
 const BACKDATED_S: u64 = 3600;
 /// Most names of one certificate, and longest name or subject, bytes.
 const NAMES_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 253;
 
-/// Why there is no certificate.
 #[non_exhaustive]
 #[derive(Debug, thiserror::Error)]
 pub enum CertifyError {
-    /// What is asked for cannot be in a certificate. Caller's fault.
+    /// A requested value cannot be put into a certificate. Caller's fault.
     #[error("{field}: {why}")]
     Argument {
-        /// Which.
         field: &'static str,
-        /// What it may be.
         why: &'static str,
     },
-    /// dstack's words for it. Caller's fault.
+    /// The validity period is invalid; the message is dstack's. Caller's fault.
     #[error("not_before must be earlier than not_after")]
     Validity,
-    /// Nobody signs here. The configuration's fault.
+    /// No issuer is configured.
     #[error("no certificate authority: {reason}")]
     NoAuthority {
         /// What to set.
@@ -66,30 +65,24 @@ pub enum CertifyError {
     /// The device failed. Not the caller's fault: retry.
     #[error("no evidence for the certificate: {reason}")]
     Evidence {
-        /// Its reason.
         reason: String,
     },
-    /// No server of the KMS signed. Its words; retry when it is there.
+    /// No KMS server signed. Retry when the KMS is reachable.
     #[error("Failed to sign the CSR: {0}")]
     Kms(#[from] RpcCallError),
     /// The KMS's root is not the pinned one.
     #[error("the root CA of {host} is not the one that this guest pins")]
     OtherRoot {
-        /// The server.
         host: String,
     },
-    /// The KMS's answer is no chain for our key.
+    /// The KMS's answer is not a chain for our key.
     #[error("the certificate chain of {host} is not for this key: {why}")]
     Chain {
-        /// The server.
         host: String,
-        /// What is wrong.
         why: &'static str,
     },
-    /// Our own certificate library.
     #[error("cannot make the certificate: {0}")]
     Library(#[from] rcgen::Error),
-    /// Our own TLS.
     #[error(transparent)]
     Tls(#[from] RatlsError),
 }
@@ -103,21 +96,18 @@ pub struct Certified {
     pub chain: Vec<String>,
 }
 
-/// Who signs.
+/// Issuer of the guest's certificates.
 pub enum Authority {
-    /// A KMS by its dstack listener.
     Kms(KmsAuthority),
-    /// The guest's own CA.
     Local(LocalAuthority),
-    /// Nobody.
+    /// No issuer, with the reason to give to callers.
     None(&'static str),
 }
 
-/// A KMS by its dstack listener.
+/// A KMS, reached through its dstack listeners.
 pub struct KmsAuthority {
     /// Servers in order.
     pub urls: Vec<NodeUrl>,
-    /// The way to them.
     pub route: Route,
     /// SubjectPublicKeyInfo of the root, where it is pinned.
     pub root_spki: Option<Vec<u8>>,
@@ -125,11 +115,11 @@ pub struct KmsAuthority {
     pub authority: Mutex<Option<Arc<KnownRoot>>>,
     /// The client certificate in use, with its age.
     pub identity: tokio::sync::Mutex<Option<(UnixMillis, Arc<CertifiedIdentity>)>>,
-    /// Place of the server that answered last: it is asked first, so that one that fails costs one try.
+    /// Index of the server that answered last. It is asked first, so a failed server costs only one attempt.
     pub last_good: AtomicUsize,
 }
 
-/// What a KMS says of itself.
+/// CA material that a KMS publishes.
 #[derive(Debug)]
 pub struct KnownRoot {
     /// Root CA, PEM.
@@ -139,7 +129,7 @@ pub struct KnownRoot {
 }
 
 impl KmsAuthority {
-    /// A KMS of which the root is known, or will be learned from its first answer.
+    /// Without `known`, the root is fetched from the KMS at first use.
     #[must_use]
     pub fn new(urls: Vec<NodeUrl>, route: Route, root_spki: Option<Vec<u8>>, known: Option<KnownRoot>) -> Self {
         let authority = Mutex::new(known.map(Arc::new));
@@ -164,7 +154,7 @@ impl LocalAuthority {
     /// `certificate` as the boot left it.
     ///
     /// # Errors
-    /// [`CertifyError::Library`], [`CertifyError::Argument`] for what is no CA with that key.
+    /// [`CertifyError::Library`], [`CertifyError::Argument`] if it is not a CA with that key.
     pub fn new(key: SecretBytes, certificate: String) -> Result<Self, CertifyError> {
         let wrong = |why| CertifyError::Argument { field: "ca_cert", why };
         let der = certificate_of_pem(&certificate).map_err(|_| wrong("not one certificate in PEM"))?;
@@ -309,7 +299,7 @@ async fn signed(
     Ok(answer.certificate_chain)
 }
 
-/// Asks a server for its root. Nothing of the answer is proven but what the pin proves; without one the first answer counts.
+/// Fetches a server's root CA. Only the pin authenticates the answer; without a pin it is trusted on first use.
 async fn learned(now: &Now, kms: &KmsAuthority, url: &NodeUrl) -> Result<KnownRoot, CertifyError> {
     let anybody = RpcClient::new(ServerTrust::AnyServer, None, now)?;
     let answer: GetTempCaCertResponse = dstack_rpc::ask(&kms.route, &anybody, url, "GetTempCaCert", &Empty {}, RPC_TIMEOUT).await?;
@@ -319,7 +309,7 @@ async fn learned(now: &Now, kms: &KmsAuthority, url: &NodeUrl) -> Result<KnownRo
     Ok(KnownRoot { ca_cert, temp_ca })
 }
 
-/// The root that a server names, PEM, if it is the pinned one. Nothing else of its text is kept.
+/// Checks a server's root CA against the pin and returns it as PEM. Any other text of the answer is dropped.
 fn judged_root(pinned: Option<&[u8]>, ca_cert: &str, url: &NodeUrl) -> Result<String, CertifyError> {
     let host = || url.host().to_owned();
     let none = || CertifyError::Chain { host: host(), why: "its root is not one certificate" };

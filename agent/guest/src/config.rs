@@ -1,5 +1,8 @@
-//! Configuration of the agent. Owns: its keys and their checks. Never: a default for whom to trust.
-//! Source: style.md §8. Reference with an example: `docs/agent.md`.
+//! Configuration of the agent.
+//!
+//! Owns: its keys and their validation.
+//! Never: has a default for whom to trust.
+//! Source: `docs/agent.md`, the reference with an example.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -162,7 +165,6 @@ pub struct Config {
     pub device: String,
     /// app-compose.json, the measured file.
     pub app_compose: PathBuf,
-    /// Where keys come from.
     pub keys: KeySource,
     /// The host's `.sys-config.json`, where there is one.
     pub sys_config: Option<PathBuf>,
@@ -180,23 +182,19 @@ pub struct Config {
     pub external: Option<SocketAddr>,
     /// Listener for the host, where it is served.
     pub host: Option<HostListener>,
-    /// Connections to each listener.
+    /// Connection limit of each listener.
     pub connections_max: usize,
-    /// Machinery around the guest.
     pub surroundings: Surroundings,
     /// Health and metrics, where wanted.
     pub admin_listen: Option<SocketAddr>,
-    /// What nodes are judged by.
+    /// Trust settings for the nodes' evidence.
     pub trust: Trust,
     /// App id of an emulated boot; else from the compose hash.
     pub app_id: Option<[u8; 20]>,
     /// Instance seed of an emulated boot; else made once and kept in `state_dir`.
     pub instance_seed: Option<Vec<u8>>,
-    /// Of the client.
     pub settings: Settings,
-    /// Of the log.
     pub log_format: LogFormat,
-    /// Of the log.
     pub log_filter: String,
     /// Whether all memory is locked.
     pub lock_memory: bool,
@@ -205,7 +203,7 @@ pub struct Config {
 /// Where keys come from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeySource {
-    /// The cluster that the compose file pins, in mode C.
+    /// The cluster that the compose file pins, in client mode.
     Cluster {
         /// Nodes, in order of preference.
         kms_urls: Vec<NodeUrl>,
@@ -216,9 +214,8 @@ pub enum KeySource {
     },
     /// The file that the boot left.
     File {
-        /// The file.
         file: PathBuf,
-        /// Who certifies keys, instead of the KMS that the file names.
+        /// Listeners that certify keys, instead of the KMS that the file names.
         dstack_urls: Vec<NodeUrl>,
     },
 }
@@ -232,7 +229,7 @@ pub enum HostListener {
     Unix(PathBuf),
 }
 
-/// Reads file and environment. A file that is JSON is one of dstack's own agent: see [`crate::upstream`].
+/// Reads file and environment. A JSON file is read as the configuration of dstack's own agent: see [`crate::upstream`].
 ///
 /// # Errors
 /// [`ConfigError`] names the key.
@@ -240,7 +237,7 @@ pub fn load(file: PathBuf) -> Result<Loaded<RawConfig>, ConfigError> {
     if let Some(pairs) = crate::upstream::read(&file)? {
         let named = |key: String| format!("{ENVIRONMENT_PREFIX}__{}", key.to_uppercase().replace('.', "__"));
         let pairs = pairs.into_iter().map(|(key, value)| (named(key), value));
-        // The environment still has the last word.
+        // Environment variables still take precedence.
         return Loader::new().environment_from(ENVIRONMENT_PREFIX, pairs).environment(ENVIRONMENT_PREFIX).load();
     }
     Loader::new().file(file).environment(ENVIRONMENT_PREFIX).secret("boot.instance_seed").load()
@@ -333,7 +330,7 @@ impl TryFrom<RawConfig> for Config {
     }
 }
 
-/// Longest time between two looks for nodes.
+/// Longest interval of node discovery.
 const DISCOVER_S_MAX: u64 = 86_400;
 
 /// Most mount points shown.

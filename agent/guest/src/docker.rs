@@ -1,5 +1,6 @@
-//! The container runtime, as far as its socket says: containers, their logs. Owns: the questions, reading multiplexed logs.
-//! Never: starts, stops or changes a container.
+//! Read-only client of the container runtime.
+//!
+//! Owns: listing containers, reading and demultiplexing their logs.
 //! Source: Docker Engine API, "List containers", "Get container logs" (stream format).
 
 use std::path::Path;
@@ -20,7 +21,6 @@ const PIECE_BYTES_MAX: usize = 64 * 1024;
 #[serde(rename_all = "PascalCase", default)]
 #[derive(Default)]
 pub struct Container {
-    /// Of the runtime.
     pub id: String,
     /// With a leading slash.
     pub names: Vec<String>,
@@ -33,7 +33,7 @@ pub struct Container {
     pub created: i64,
     /// `running`, `exited`.
     pub state: String,
-    /// For people.
+    /// Human-readable status.
     pub status: String,
 }
 
@@ -56,7 +56,7 @@ pub async fn containers(socket: &Path) -> Result<Vec<Container>, OutgoingError> 
     serde_json::from_slice(&body).map_err(|error| OutgoingError::Answer { place, reason: error.to_string() })
 }
 
-/// What a reader of a log wants.
+/// Parameters of a log request.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LogQuery {
     /// Unix seconds; 0 for the beginning.
@@ -90,17 +90,15 @@ pub fn is_container_name(text: &str) -> bool {
     (1..=128).contains(&text.len()) && text.bytes().all(is_fine) && text.as_bytes().first().is_some_and(u8::is_ascii_alphanumeric)
 }
 
-/// Which stream a piece is of.
+/// Output stream of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Channel {
     /// Standard output, also of a container with a terminal.
     Stdout,
-    /// Standard error.
     Stderr,
 }
 
 impl Channel {
-    /// Its name.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -143,12 +141,12 @@ impl Log {
     }
 }
 
-/// Takes the runtime's frames apart: `channel(1) ‖ 0³ ‖ length(4, big-endian) ‖ data`. A container with a terminal has none: its bytes
-/// come as they are, so it can write whatever looks like frames, empty ones without end among them.
+/// Demultiplexer of the runtime's log frames: `channel(1) ‖ 0³ ‖ length(4, big-endian) ‖ data`. The output of a container with a terminal
+/// is not framed, so it can imitate any frames, including an endless run of empty ones.
 #[derive(Debug, Default)]
 struct Demux {
     held: Vec<u8>,
-    /// So many of them are taken.
+    /// Bytes of `held` already consumed.
     taken: usize,
     /// Bytes still to come of a frame, and its channel.
     open: Option<(Channel, usize)>,
@@ -157,7 +155,7 @@ struct Demux {
 
 impl Demux {
     fn push(&mut self, data: &Bytes) {
-        // Once a push: what is taken piece by piece is not moved each time.
+        // Compact once per push, not for every piece consumed.
         self.held.drain(..self.taken.min(self.held.len()));
         self.taken = 0;
         self.held.extend_from_slice(data);
@@ -191,7 +189,7 @@ impl Demux {
             if !data.is_empty() {
                 return Some((channel, data));
             }
-            // An empty frame: the next may stand behind it.
+            // After an empty frame, the next one may already be buffered.
             if self.open.is_some() || self.is_plain || self.rest().is_empty() {
                 return None;
             }

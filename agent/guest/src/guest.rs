@@ -1,5 +1,6 @@
-//! The guest as its services see it. Owns: device, identity, keys, who certifies; calls of the device off the runtime's threads.
-//! Never: a socket.
+//! State of the guest, shared by all services.
+//!
+//! Owns: device, identity, keys and certificate issuer; device calls on blocking threads.
 
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
@@ -17,22 +18,21 @@ use crate::identity::Identity;
 use crate::keys::AppKeys;
 use crate::shared_quotes::SharedQuotes;
 
-/// What the agent reads of app-compose.json beside the pin.
+/// Members of app-compose.json that the agent reads besides the pin.
 #[derive(Debug, Clone, Deserialize)]
 pub struct ComposeFacts {
-    /// Of the app.
     #[serde(default)]
     pub name: String,
-    /// All instances are one.
+    /// Whether all instances share one identity.
     #[serde(default)]
     pub no_instance_id: bool,
-    /// Whether strangers may read logs.
+    /// Whether external callers may read logs.
     #[serde(default)]
     pub public_logs: bool,
-    /// Whether strangers may read load and disks.
+    /// Whether external callers may read load and disks.
     #[serde(default)]
     pub public_sysinfo: bool,
-    /// Whether strangers may read measurements and the compose file.
+    /// Whether external callers may read measurements and the compose file.
     #[serde(default = "yes")]
     pub public_tcbinfo: bool,
 }
@@ -41,7 +41,7 @@ fn yes() -> bool {
     true
 }
 
-/// Machinery around the guest.
+/// Facilities of the machine that the agent uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Surroundings {
     /// Mount points shown in `SysInfo`.
@@ -50,7 +50,7 @@ pub struct Surroundings {
     pub docker_socket: PathBuf,
     /// Where the host listens, as sys-config names it; may be empty.
     pub host_api_url: String,
-    /// What powers the machine off.
+    /// Command that powers the machine off.
     pub poweroff: Vec<String>,
 }
 
@@ -59,11 +59,10 @@ pub struct Surroundings {
 pub struct Guest {
     /// Makes evidence and quotes of this guest.
     pub device: SharedDevice,
-    /// What the evidence says.
+    /// Read from the guest's own evidence.
     pub identity: Identity,
-    /// app-compose.json, the very text.
+    /// Exact text of app-compose.json.
     pub compose: String,
-    /// Of that file.
     pub facts: ComposeFacts,
     /// VmConfig text; may be empty.
     pub vm_config: String,
@@ -71,27 +70,22 @@ pub struct Guest {
     pub provider: (String, String),
     /// The cluster, where the keys come from one directly.
     pub cluster: Option<(ClusterId, Generation)>,
-    /// Client of that cluster, for what it signs later.
+    /// Client of that cluster, kept to fetch the identity signature later.
     pub client: Option<KmsClient>,
-    /// Keys by class.
     pub keys: AppKeys,
-    /// Who certifies keys.
     pub authority: Authority,
-    /// Time.
     pub now: NowSource,
-    /// Machinery around it.
     pub surroundings: Surroundings,
     /// Whether a software root is trusted, or the device is one.
     pub is_software: bool,
-    /// What strangers were given lately.
+    /// Recent quotes for external callers.
     pub shared_quotes: SharedQuotes,
-    /// Certificate of the app for `Info`, and when it was last tried, ms.
+    /// Certificate of the app for `Info`.
     pub app_cert: Mutex<String>,
-    /// See [`Guest::app_cert`].
+    /// Time of the last attempt to obtain [`Guest::app_cert`], ms.
     pub app_cert_tried: AtomicU64,
 }
 
-/// The clock.
 #[derive(Clone)]
 pub struct NowSource(pub Now);
 
@@ -119,7 +113,7 @@ impl Guest {
         self.on_device(move |guest| guest.device.quote(report_data)).await
     }
 
-    /// Raw quote over `report_data`, which no caller chose: made once for all who ask.
+    /// Cached raw quote over `report_data`, which callers must not be able to choose.
     ///
     /// # Errors
     /// The device's.
@@ -128,7 +122,7 @@ impl Guest {
         self.shared_quotes.get(report_data, async move { guest.quote(report_data).await }).await
     }
 
-    /// Devices block: a thread of its own.
+    /// Runs a device call on a blocking thread.
     async fn on_device<T: Send + 'static>(
         self: &Arc<Self>,
         call: impl FnOnce(&Self) -> Result<T, TeeError> + Send + 'static,

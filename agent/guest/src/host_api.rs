@@ -1,4 +1,6 @@
-//! `GuestApi`: what the host may ask of the guest, and the one thing told to the host. Owns: their rules. Never: a key.
+//! Methods of `GuestApi`, which the host calls, and the shutdown notification to the host.
+//!
+//! Never: returns a key.
 //! Source: dstack/guest-api.md §6.
 
 use std::sync::Arc;
@@ -11,7 +13,6 @@ use crate::guest::Guest;
 use crate::info::{Reader, app_info, version};
 use crate::{docker, machine, network, outgoing};
 
-/// `Info`.
 pub(crate) async fn info(guest: &Arc<Guest>) -> Result<GuestInfo, ApiError> {
     let info = app_info(guest, Reader::Stranger).await?;
     Ok(GuestInfo {
@@ -24,17 +25,14 @@ pub(crate) async fn info(guest: &Arc<Guest>) -> Result<GuestInfo, ApiError> {
     })
 }
 
-/// `SysInfo`.
 pub(crate) fn sys_info(guest: &Guest) -> SystemInfo {
     machine::system_info(&guest.surroundings.data_disks)
 }
 
-/// `NetworkInfo`.
 pub(crate) fn network_info() -> NetworkInformation {
     network::information()
 }
 
-/// `ListContainers`.
 pub(crate) async fn list_containers(guest: &Guest) -> Result<ListContainersResponse, ApiError> {
     let containers = docker::containers(&guest.surroundings.docker_socket).await;
     let containers = containers.map_err(|error| ApiError::Machine { what: "container runtime", reason: error.to_string() })?;

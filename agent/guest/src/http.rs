@@ -1,6 +1,8 @@
-//! Methods behind their paths, for every listener. Owns: the table of paths, dispatch, metrics of requests.
-//! Never: a method's rules; the forms of requests and answers (`dstack_ratls::prpc`).
-//! Source: dstack/guest-api.md §1, §2, §15.1.
+//! HTTP routers of all listeners.
+//!
+//! Owns: the table of paths, dispatch, request metrics.
+//! Never: implements a method, or the encoding of requests and answers (`dstack_ratls::prpc`).
+//! Source: dstack/guest-api.md §1, §2, §15 item 1.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -24,7 +26,7 @@ use crate::{api, api_v1, host_api, metrics, pages, report_data, tappd};
 
 /// Largest body of the app's own requests, bytes: data to sign is the longest argument.
 pub const BODY_BYTES_MAX: usize = 1 << 20;
-/// Largest body of a stranger's request, bytes.
+/// Largest body of an external request, bytes.
 pub const EXTERNAL_BODY_BYTES_MAX: usize = 64 * 1024;
 
 type Shared = State<Arc<Guest>>;
@@ -70,10 +72,10 @@ pub fn host(guest: Arc<Guest>) -> Router {
 
 async fn unknown(request: Request) -> Response<Body> {
     let name = request.uri().path().trim_start_matches('/').to_owned();
-    // None of the names is one with a slash in it.
+    // No method name contains a slash, so this lookup yields the error for an unknown method.
     let error = DstackGuest::method(&format!("{name}/")).map_or_else(|error| error, |_| RpcError::HttpMethod);
     let codec = form(&request);
-    // Whoever asks for a page reads text.
+    // A request for a page gets a readable error.
     refuse(if codec == Codec::Protobuf { Codec::Json } else { codec }, &shorn(error))
 }
 
@@ -85,7 +87,7 @@ fn shorn(error: RpcError) -> RpcError {
     }
 }
 
-/// Reads the call, has it answered, counts it.
+/// Decodes a call, dispatches it and counts it.
 async fn served<M: Copy>(
     service: &'static str,
     method: Result<M, RpcError>,

@@ -1,5 +1,7 @@
-//! What the guest's own evidence says of it. Owns: reading it, unverified, for `Info`. Never: decides anything by it but one rule: the
-//! compose file we were given must be the one that was measured.
+//! Identity of the guest, read from its own evidence without verification.
+//!
+//! Owns: the values for `Info`, and one check: the agent's compose file must be the measured one.
+//! Never: bases any other decision on them.
 //! Source: dstack/guest-api.md §3.6; dstack/attestation.md §7 for the aggregate.
 
 use dstack_attest::AttestError;
@@ -13,16 +15,13 @@ use dstack_protocol::{AppId, Platform};
 /// Registers of a TD, and the hash over all.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TdMeasurements {
-    /// MRTD.
     pub mrtd: [u8; 48],
     /// RTMR0 to RTMR3.
     pub rtmr: [[u8; 48]; 4],
 }
 
-/// See the module text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// Of the evidence.
     pub platform: Platform,
     /// Event `app-id`.
     pub app_id: AppId,
@@ -42,7 +41,7 @@ pub struct Identity {
     pub vm_config: String,
 }
 
-/// Why the guest cannot know itself.
+/// Failure to read the guest's identity.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
@@ -63,7 +62,7 @@ pub enum IdentityError {
 }
 
 impl Identity {
-    /// Reads own evidence, made for the compose file with these bytes. `vm_config`: the host's word, for evidence that carries none.
+    /// Reads the guest's own evidence and checks it against `compose`. `vm_config` is the host's claim, used if the evidence carries none.
     ///
     /// # Errors
     /// [`IdentityError`].
@@ -122,16 +121,16 @@ impl Identity {
     }
 }
 
-/// By name, of those that the boot measured: later ones are the app's (dstack/attestation.md §4).
+/// Finds an event among those that the boot measured; later ones are the app's (dstack/attestation.md §4).
 fn event<'a>(events: &'a [RuntimeEvent], name: &str) -> Option<&'a [u8]> {
     events.iter().take_while(|event| event.event != "system-ready").find(|event| event.event == name).map(|event| event.payload.as_slice())
 }
 
-/// The log as `GetQuote` hands it out: boot payloads removed but those of ACPI data (reference §10). Runtime events keep their
+/// The log as `GetQuote` hands it out: boot payloads removed but those of ACPI data (dstack/guest-api.md §10). Runtime events keep their
 /// digests, so that a reader can replay without computing them.
 ///
 /// # Errors
-/// What the device gave is no log.
+/// `json` is not an event log.
 pub fn stripped_log(json: &str) -> Result<String, AttestError> {
     let mut log = TdxEvent::parse_log(json.as_bytes())?;
     for event in log.iter_mut().filter(|event| event.imr < 3 && event.event_payload != b"ACPI DATA") {
@@ -198,7 +197,7 @@ mod tests {
         let plain = Identity::of_evidence(&evidence, COMPOSE, "").unwrap();
         let mut attestation = Attestation::decode(&evidence).unwrap();
         let image = format!(r#"{{"os_image_hash":"{}"}}"#, "55".repeat(32));
-        // An event of the app's own under a name of the boot's.
+        // An event of the app that reuses the name of a boot event.
         let late = RuntimeEvent { event: "os-image-hash".into(), payload: vec![6; 32], ..attestation.runtime_events[0].clone() };
         attestation.runtime_events.push(late);
         attestation.config.clear();

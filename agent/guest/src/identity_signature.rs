@@ -1,5 +1,7 @@
-//! The identity's signature over the app key, element 1 of signature chains. Owns: asking for it until it is there.
-//! Never: keeps the agent from serving; takes one that is not by the pinned identity (`dstack_client::app_key`).
+//! Retrieval of the KMS identity's signature over the app key, element 1 of signature chains.
+//!
+//! Owns: retries until the signature arrives.
+//! Never: keeps the agent from serving; accepts a signature of another than the pinned identity ([`KmsClient::app_key_signature`]).
 //! Source: threshold.md §5.1; dstack/guest-api.md §3.2.
 
 use std::sync::Arc;
@@ -15,10 +17,10 @@ use crate::keys::AppKeys;
 /// First and longest pause between tries: the cluster signs within seconds where it can, and a cluster without identity may get one.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
 
-/// For the try before the agent listens.
+/// Timeout of the attempt before the agent listens.
 const FIRST: Duration = Duration::from_secs(5);
 
-/// Asks once, not for long: an app that starts finds whole chains where the cluster signs at once.
+/// Makes one short attempt, so that a starting app gets complete chains if the cluster signs at once.
 pub async fn first(client: &KmsClient, app_id: &AppId, keys: &AppKeys) {
     let Some(app_key) = &keys.k256 else { return };
     match tokio::time::timeout(FIRST, client.app_key_signature(app_id, app_key)).await {

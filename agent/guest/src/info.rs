@@ -1,6 +1,8 @@
-//! What the guest says of itself. Owns: `AppInfo` and its v1 form, the certificate shown in it, what strangers may read of it.
+//! Self-description of the guest (`Info`).
+//!
+//! Owns: `AppInfo` and its v1 form, the certificate in it, the parts visible to external callers.
 //! Never: proves anything; relying parties ask for evidence.
-//! Source: dstack/guest-api.md §3.6, §7 (`Info`), §15.3.
+//! Source: dstack/guest-api.md §3.6, §7 (`Info`), §15 item 3.
 
 use std::sync::Arc;
 use std::sync::PoisonError;
@@ -15,18 +17,18 @@ use crate::certify::{Authority, certify, fresh_scalar};
 use crate::guest::Guest;
 use crate::identity::TdMeasurements;
 
-/// SHA-256 of nothing: what dstack says as `device_id`, for nothing of it is verified here.
+/// SHA-256 of the empty string, which dstack reports as `device_id` for unverified evidence.
 const DEVICE_ID: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 /// Pause between tries for the shown certificate, ms.
 const APP_CERT_PAUSE_MS: u64 = 60_000;
 
-/// The same in bytes.
+/// The reported `device_id`, as bytes.
 #[must_use]
 pub fn device_id() -> Vec<u8> {
     hex::decode(DEVICE_ID).unwrap_or_default()
 }
 
-/// Who reads it.
+/// Caller of `Info`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reader {
     /// The app itself.
@@ -41,7 +43,6 @@ impl Reader {
     }
 }
 
-/// Of the agent.
 #[must_use]
 pub fn version() -> WorkerVersion {
     WorkerVersion { version: env!("CARGO_PKG_VERSION").to_owned(), rev: option_env!("DSTACK_BUILD_REV").unwrap_or("").to_owned() }
@@ -100,10 +101,10 @@ pub async fn info_v1(guest: &Arc<Guest>, reader: Reader) -> InfoResponse {
 /// The device's.
 pub async fn tcb_info(guest: &Arc<Guest>) -> Result<String, dstack_tee::TeeError> {
     let own = &guest.identity;
-    // For its log alone, which ended with the boot.
+    // Only the event log is needed, and it does not change after boot.
     let quote = guest.shared_quote([0; 64]).await?;
     let event_log: Vec<Value> = serde_json::from_str(&quote.event_log).unwrap_or_default();
-    // Strings also where there is no TD report: SDKs read these members strictly (reference §15.3).
+    // Strings also where there is no TD report: SDKs read these members strictly (dstack/guest-api.md §15 item 3).
     let register = |read: fn(&TdMeasurements) -> &[u8; 48]| own.td.as_ref().map_or_else(String::new, |td| hex::encode(read(td)));
     let tcb_info = json!({
         "mrtd": register(|td| &td.mrtd),
@@ -121,7 +122,7 @@ pub async fn tcb_info(guest: &Arc<Guest>) -> Result<String, dstack_tee::TeeError
     Ok(format!("{tcb_info:#}"))
 }
 
-/// The certificate shown, or nothing until there is one. The first reader has it made, in the background.
+/// The app's certificate, or an empty string until there is one. The first call starts its issuance in the background.
 pub fn app_cert(guest: &Arc<Guest>) -> String {
     let shown = guest.app_cert.lock().unwrap_or_else(PoisonError::into_inner).clone();
     if !shown.is_empty() || matches!(guest.authority, Authority::None(_)) {
@@ -151,7 +152,7 @@ pub fn app_cert(guest: &Arc<Guest>) -> String {
     shown
 }
 
-/// What the firmware says of the machine; of an emulated one, that it is one.
+/// Vendor and product as the firmware reports them; an emulated machine is reported as such.
 async fn cloud(is_software: bool) -> (String, String) {
     if is_software {
         return (String::new(), "software TEE, no hardware".to_owned());

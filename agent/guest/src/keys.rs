@@ -1,4 +1,6 @@
-//! The app's keys. Owns: holding them in locked memory. Never: hands one out, but to the modules that derive and sign.
+//! The app's keys in locked memory.
+//!
+//! Never: exposes a key, except to the modules that derive and sign.
 
 use dstack_client::ReleasedKeys;
 use dstack_protocol::release::KeyClass;
@@ -8,7 +10,7 @@ use std::sync::OnceLock;
 /// The app's keys, in locked memory for as long as the agent runs.
 #[derive(Debug, Default)]
 pub struct AppKeys {
-    /// Of the instance's disk.
+    /// Key of the instance's disk.
     pub disk: Option<Locked<32>>,
     /// X25519 key of the encrypted environment.
     pub env: Option<Locked<32>>,
@@ -16,7 +18,7 @@ pub struct AppKeys {
     pub k256: Option<Locked<32>>,
     /// P-256 key of the app CA.
     pub p256: Option<Locked<32>>,
-    /// By the cluster's identity over the public half of `k256`, 65 bytes; not set until it is known. Public.
+    /// Signature of the cluster's identity over the public half of `k256`, 65 bytes; not set until it is known. Public.
     pub k256_signature: OnceLock<Vec<u8>>,
 }
 
@@ -53,7 +55,7 @@ impl AppKeys {
     }
 }
 
-/// Into locked memory; says in the log where that protects less than it could.
+/// Moves a key into locked memory, and logs if the protection is weaker than intended.
 pub(crate) fn locked(key: Secret<32>) -> Locked<32> {
     let locked = Locked::new(key);
     for warning in locked.warnings() {

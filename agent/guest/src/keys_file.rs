@@ -1,4 +1,6 @@
-//! Keys that the boot left for the agent: `.appkeys.json`. Owns: reading it, wiping what was read. Never: writes it.
+//! Reader of `.appkeys.json`, the keys that the boot left for the agent.
+//!
+//! Owns: parsing, wiping of the buffers.
 //! Source: dstack/util-and-deploy.md §2 step 5; §4 for the forms of `key_provider`.
 
 use std::fmt;
@@ -17,7 +19,6 @@ use crate::keys::{AppKeys, locked};
 /// Largest file that is read, bytes.
 const FILE_BYTES_MAX: u64 = 256 * 1024;
 
-/// The document.
 #[derive(Debug, Deserialize)]
 pub struct KeysFile {
     disk_crypt_key: HexKey,
@@ -36,7 +37,6 @@ pub struct KeysFile {
 /// `key_provider` of the document.
 #[derive(Debug, Deserialize)]
 pub enum Provider {
-    /// A KMS.
     Kms {
         /// Ends in `/prpc`.
         url: String,
@@ -52,12 +52,12 @@ pub enum Provider {
     },
     /// Random keys.
     None {
-        /// Of the local CA.
+        /// Key of the local CA.
         key: PemKey,
     },
     /// A local key provider.
     Local {
-        /// Of the local CA.
+        /// Key of the local CA.
         key: PemKey,
         /// Measurement of the provider, hex.
         #[serde(default)]
@@ -65,7 +65,7 @@ pub enum Provider {
     },
     /// Sealed by a TPM.
     Tpm {
-        /// Of the local CA.
+        /// Key of the local CA.
         key: PemKey,
         /// Public half, hex.
         #[serde(default)]
@@ -110,7 +110,7 @@ impl Visitor<'_> for HexVisitor {
             return Ok(HexKey(None));
         }
         let digits = text.strip_prefix("0x").unwrap_or(text);
-        // No word of the text in the error: it is a key.
+        // The error must not quote the text, which is a key.
         let key = Secret::try_from_fn(|bytes: &mut [u8; 32]| hex::decode_to_slice(digits, bytes).map_err(|_| ()));
         key.map(|key| HexKey(Some(key))).map_err(|()| E::custom("expected 64 hex digits or nothing"))
     }
@@ -137,7 +137,7 @@ impl KeysFile {
     /// Reads the file.
     ///
     /// # Errors
-    /// What is wrong with it, without a word of its content.
+    /// What is wrong with it, without quoting its content.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
         let shown = path.display();
         let file = File::open(path).with_context(|| format!("cannot read the keys in {shown}: did `dstack-util setup` run?"))?;
@@ -152,7 +152,7 @@ impl KeysFile {
             bail!("{shown} has more than {FILE_BYTES_MAX} bytes: no keys file");
         }
         text.expose(|text| serde_json::from_slice(text)).map_err(|error| {
-            // The reader's own words may repeat a value.
+            // The parser's message may quote a value.
             anyhow::anyhow!("{shown} line {} column {}: not the AppKeys document of dstack", error.line(), error.column())
         })
     }

@@ -1,19 +1,20 @@
 //! Guest agent behind the dstack socket.
 //!
-//! Owns: a guest with its keys, fetched from the cluster once at the start or left by the boot, in locked memory; dstack's guest APIs
-//! on their sockets. Never: writes a key to disk, sends one anywhere but to those sockets, talks to a cluster other than the one pinned
-//! in the measured compose file.
+//! Owns: a guest with its keys, fetched from the cluster once at the start or left by the boot, in locked memory; dstack's guest APIs on
+//! their sockets.
+//! Never: writes a key to disk, sends one anywhere but to those sockets, talks to a cluster other than the one pinned in the measured
+//! compose file.
 //! Source: dstack/guest-api.md; threshold.md §1.4, §2.2.
 //!
-//! | module | what |
+//! | module | contents |
 //! | --- | --- |
 //! | [`config`], [`upstream`] | the configuration, checked; files of dstack's own agent |
 //! | [`boot`], [`keys`], [`keys_file`] | compose file → measured guest → keys |
-//! | [`guest`], [`identity`], [`info`] | what is known of the guest, and what is told |
-//! | [`shared_quotes`] | one quote for all strangers who ask |
+//! | [`guest`], [`identity`], [`info`] | shared state, measured identity, `Info` |
+//! | [`quote_cache`] | cached quotes for external callers |
 //! | [`app_key`], [`app_key_v1`], [`signing`], [`report_data`], [`identity_signature`] | derivations, signatures, what quotes bind |
 //! | [`certify`] | certificates by the cluster or a local CA |
-//! | [`api`], [`api_v1`], `tappd`, `host_api`, `pages` | what each method and page does |
+//! | [`api`], [`api_v1`], `tappd`, `host_api`, `pages` | methods and pages |
 //! | [`http`], [`listen`], [`systemd`] | paths, sockets, readiness |
 //! | [`docker`], [`machine`], [`network`], [`outgoing`] | the machine around the guest |
 //! | [`admin`] | health, status, metrics |

@@ -1,4 +1,6 @@
-//! The agent's listeners. Owns: binding or taking over each of them, running them until the end. Never: a method.
+//! Listeners of the agent.
+//!
+//! Owns: binding them or inheriting them from systemd, serving until shutdown.
 //! Source: dstack/guest-api.md §1.
 
 use std::net::SocketAddr;
@@ -20,9 +22,9 @@ use crate::guest::Guest;
 use crate::http;
 use crate::systemd::Sockets;
 
-/// A log that is followed may be silent this long (reference §11).
+/// Idle limit of a followed log (dstack/guest-api.md §11).
 const EXTERNAL_IDLE: Duration = Duration::from_secs(600);
-/// And be followed this long: no evidence of the reader grows old.
+/// Age limit of an external connection. It can be long, since the caller presented no evidence that could expire.
 const EXTERNAL_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// All listeners, bound; nobody is served yet.
@@ -42,8 +44,8 @@ enum Host {
 }
 
 impl Listeners {
-    /// Makes way for the sockets that are configured and not handed over. Called before the keys are asked for: what stands in the way stays
-    /// there, and a cluster should not be asked at each try.
+    /// Frees the paths of sockets that are configured and not inherited. Called before keys are requested: an occupied path fails every
+    /// restart, and the cluster should not be asked each time.
     ///
     /// # Errors
     /// The path that is taken.
@@ -99,7 +101,6 @@ impl Listeners {
         Ok(Self { dstack, tappd, external, host, limits })
     }
 
-    /// Where the external listener is.
     #[must_use]
     pub fn external_address(&self) -> Option<SocketAddr> {
         self.external.as_ref().map(|(_, address)| *address)
@@ -166,7 +167,7 @@ async fn vsock(listener: VsockListener, router: Router, limits: PlainLimits, shu
     while connections.join_next().await.is_some() {}
 }
 
-/// Whether a caller is of this machine and not its host: a container may open vsock sockets too, and these methods power off.
+/// Whether a caller is on this machine, not its host. A container may open vsock sockets too, and these methods can power off.
 fn is_own(peer_cid: u32, own_cid: Option<u32>) -> bool {
     peer_cid == VMADDR_CID_LOCAL || own_cid.is_none_or(|own| own == peer_cid)
 }

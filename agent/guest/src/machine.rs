@@ -1,4 +1,6 @@
-//! The machine, as the kernel describes it. Owns: reading /proc, os-release and file systems for `SysInfo` and the pages.
+//! System information from the kernel.
+//!
+//! Owns: reading /proc, os-release and file systems for `SysInfo` and the pages.
 //! Never: fails; what cannot be read is empty or zero.
 //! Source: dstack/guest-api.md §6, §11.
 
@@ -11,7 +13,6 @@ use dstack_prpc::host::{DiskInfo, SystemInfo};
 /// Largest of these files that is read, bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// What is known now.
 #[must_use]
 pub fn system_info(data_disks: &[PathBuf]) -> SystemInfo {
     let release = read("/etc/os-release");
@@ -50,7 +51,7 @@ fn disk(mount_point: &Path) -> Option<DiskInfo> {
     let stat = rustix::fs::statvfs(mount_point).ok()?;
     let shown = mount_point.to_string_lossy().into_owned();
     let mounts = read("/proc/self/mounts");
-    // What is mounted last there is what is seen.
+    // The last mount at a mount point hides earlier ones.
     let mut device =
         mounts.lines().rev().filter_map(|line| line.split_once(' ')).filter(|(_, rest)| rest.split(' ').next() == Some(shown.as_str()));
     Some(DiskInfo {

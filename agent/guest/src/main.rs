@@ -1,4 +1,6 @@
-//! `dstack-agent`: the guest agent behind the dstack socket. Owns: arguments, start and end of the process.
+//! `dstack-agent`: the guest agent behind the dstack socket.
+//!
+//! Owns: arguments, start and end of the process.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -32,10 +34,10 @@ struct Arguments {
     /// Configuration file: TOML, or the JSON file of dstack's own agent.
     #[arg(short, long, default_value = "/etc/dstack/agent.toml")]
     config: PathBuf,
-    /// Check the configuration, print what is in force, and end.
+    /// Check the configuration, print the effective values, and exit.
     #[arg(long)]
     check_config: bool,
-    /// Answer systemd's watchdog, as long as the external port answers.
+    /// Notify systemd's watchdog as long as the external port answers.
     #[arg(long)]
     watchdog: bool,
 }
@@ -45,7 +47,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!(reason = format!("{error:#}"), "agent ends");
-            // Before logging is up this is the only word.
+            // Logging may not be set up yet.
             eprint_line(&printable::lines(&format!("Error: {error:?}")));
             ExitCode::FAILURE
         }

@@ -1,4 +1,6 @@
-//! Metrics of this crate. Owns: their names and closed label sets.
+//! Metrics of this crate.
+//!
+//! Owns: their names and closed label sets.
 
 use std::time::Duration;
 

@@ -1,5 +1,7 @@
-//! Networks, as the kernel describes them. Owns: reading /proc/net and /sys/class/net for `NetworkInfo`. Never: fails; what cannot be
-//! read is left out. Not told: the state of WireGuard, which needs a program of its own.
+//! Network information from the kernel.
+//!
+//! Owns: reading /proc/net and /sys/class/net for `NetworkInfo`.
+//! Never: fails (unreadable parts are left out); reports the state of WireGuard, which needs an external program.
 //! Source: dstack/guest-api.md §6; proc(5) on /proc/net.
 
 use std::fs;
@@ -9,7 +11,6 @@ use dstack_prpc::host::{Gateway, Interface, IpAddress, NetworkInformation};
 
 use crate::machine::read;
 
-/// What is known now.
 #[must_use]
 pub fn information() -> NetworkInformation {
     let routes = routes(&read("/proc/net/route"));
@@ -47,7 +48,7 @@ struct Route {
     mask: u32,
 }
 
-/// `Iface Destination Gateway Flags RefCnt Use Metric Mask …`, numbers in hex and in the machine's order.
+/// `Iface Destination Gateway Flags RefCnt Use Metric Mask …`, numbers in hex and in native byte order.
 fn routes(text: &str) -> Vec<Route> {
     let number = |text: &str| u32::from_str_radix(text, 16).ok().map(|value| u32::from_be_bytes(value.to_le_bytes()));
     let route = |line: &str| {

@@ -1,5 +1,7 @@
-//! Pages of the external port: dashboard, logs of containers, gauges. Owns: what a stranger may read (`public_*` of the compose file).
-//! Never: a key, a value that is not escaped.
+//! Pages of the external port: dashboard, container logs and gauges.
+//!
+//! Owns: what external callers may read (`public_*` of the compose file).
+//! Never: shows a key or an unescaped value.
 //! Source: dstack/guest-api.md §11.
 
 use std::convert::Infallible;
@@ -101,7 +103,7 @@ pub(crate) async fn gauges(State(guest): State<Arc<Guest>>) -> Response<Body> {
     text(StatusCode::OK, "text/plain; version=0.0.4", machine::gauges(&info))
 }
 
-/// Query of a log.
+/// Query parameters of `/logs`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Wanted {
@@ -145,7 +147,7 @@ pub(crate) async fn logs(State(guest): State<Arc<Guest>>, Path(container): Path<
                 Ok(Some((channel, data))) => shown(&wanted, channel, &data),
                 Err(error) => format!("{{\"error\": {}}}\n", json::string(&error.to_string())).into_bytes(),
             };
-            // A reader that left ends the question, too.
+            // When the reader disconnects, the request to the runtime ends too.
             if pieces.send(Bytes::from(piece)).await.is_err() {
                 return;
             }
@@ -193,7 +195,7 @@ fn seconds(text: &str) -> Option<i64> {
 fn shown(wanted: &Wanted, channel: Channel, data: &[u8]) -> Vec<u8> {
     if wanted.bare {
         return match (wanted.text, wanted.ansi) {
-            // Only here people read what is sent; programs get the bytes that were written.
+            // Only this form is for people; programs get the bytes unchanged.
             (true, false) => String::from_utf8_lossy(&without_ansi(data)).into_owned().into_bytes(),
             (true, true) => String::from_utf8_lossy(data).into_owned().into_bytes(),
             (false, _) => (STANDARD.encode(data) + "\n").into_bytes(),
@@ -219,7 +221,7 @@ fn without_ansi(data: &[u8]) -> Vec<u8> {
     out
 }
 
-/// A body out of a channel.
+/// Response body fed by a channel.
 struct Pieces(mpsc::Receiver<Bytes>);
 
 impl HttpBody for Pieces {

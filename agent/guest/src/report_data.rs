@@ -1,4 +1,6 @@
-//! How a caller's bytes become the 64 of a quote. Owns: padding, the hashes of `TdxQuote`, the text that names an app key.
+//! Construction of the 64 bytes of report data from a caller's input.
+//!
+//! Owns: padding, the hashes of `TdxQuote`, the text that names an app key.
 //! Source: dstack/guest-api.md §3.3, §4, §5, §9.
 
 use base64::Engine as _;
@@ -8,17 +10,16 @@ use sha3::{Keccak256, Keccak384, Keccak512, Sha3_256, Sha3_384, Sha3_512};
 
 use crate::app_key::Algorithm;
 
-/// Why there is no report data. The caller's fault.
+/// Invalid input for report data. The caller's fault.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReportDataError {
     /// More than 64 bytes.
     #[error("Report data is too long")]
     TooLong,
-    /// Raw report data of another length.
+    /// Raw report data is not exactly 64 bytes.
     #[error("invalid report data length: expected 64 bytes, got {have_bytes}")]
     NotWhole {
-        /// Its length.
         have_bytes: usize,
     },
     /// No such hash.
@@ -28,7 +29,7 @@ pub enum ReportDataError {
     Hash,
 }
 
-/// Zeros to the right.
+/// Pads with trailing zeros.
 ///
 /// # Errors
 /// [`ReportDataError::TooLong`].
@@ -49,9 +50,7 @@ pub fn whole(bytes: &[u8]) -> Result<[u8; 64], ReportDataError> {
 /// Report data of `TdxQuote`, with hash and tag as applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tagged {
-    /// The 64 bytes.
     pub report_data: [u8; 64],
-    /// Its name.
     pub hash_algorithm: &'static str,
     /// The tag; empty for raw.
     pub prefix: String,
@@ -80,10 +79,10 @@ pub fn tagged(data: &[u8], hash_algorithm: &str, prefix: &str) -> Result<Tagged,
     Ok(Tagged { report_data: padded(&digest)?, hash_algorithm, prefix: tag.to_owned() })
 }
 
-/// The text that binds an app's signing key: ASCII, zeros to the right.
+/// The text that binds an app's signing key: ASCII, padded with zeros.
 ///
 /// # Errors
-/// [`ReportDataError::TooLong`] for what is no public key of the curve.
+/// [`ReportDataError::TooLong`] if it is not a public key of the curve.
 pub fn of_app_key(algorithm: Algorithm, public_key: &[u8]) -> Result<[u8; 64], ReportDataError> {
     let tag = match algorithm {
         Algorithm::Secp256k1 => "dip1::secp256k1c-pk:",

@@ -1,8 +1,10 @@
-//! Quotes that strangers ask for. Owns: making one at a time, and giving it to everybody who asks for the same. Never: a quote over data that
-//! the caller chose: there are as many kinds as methods, so the memory is bounded.
+//! Cache of quotes for external callers.
 //!
-//! A machine has one quote device, and the app needs it. What the external port gives away is the same for all: the event log, and proofs of
-//! the app's public keys.
+//! Owns: making one quote at a time and sharing it among all callers.
+//! Never: caches a quote over data that a caller chose, so the number of entries is bounded.
+//!
+//! A machine has one quote device, and the app needs it. The external port serves the same to everyone: the event log, and proofs of the
+//! app's public keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,12 +13,11 @@ use dstack_tee::{Quote, TeeError};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// How long an answer is given again.
+/// Lifetime of a cached quote.
 const KEPT_FOR: Duration = Duration::from_secs(30);
-/// And a failure: the device may be well again.
+/// Lifetime of a cached failure; short, since the device may recover.
 const FAILURE_KEPT_FOR: Duration = Duration::from_secs(2);
 
-/// See the module text.
 #[derive(Debug, Default)]
 pub struct SharedQuotes(Arc<Mutex<Vec<Kept>>>);
 
@@ -34,7 +35,7 @@ impl Kept {
 }
 
 impl SharedQuotes {
-    /// The quote over `report_data` that is kept, or the one that `make` makes.
+    /// The cached quote over `report_data`, or a new one from `make`.
     ///
     /// # Errors
     /// The device's.
@@ -44,7 +45,7 @@ impl SharedQuotes {
         make: impl Future<Output = Result<Quote, TeeError>> + Send + 'static,
     ) -> Result<Quote, TeeError> {
         let shared = Arc::clone(&self.0);
-        // A task of its own: a caller that hangs up must not free the place while the device still works for it.
+        // A separate task: a caller that disconnects must not release the lock while the device still works for it.
         let asked = tokio::spawn(async move {
             let mut all = shared.lock().await;
             all.retain(Kept::is_fresh);
@@ -71,7 +72,7 @@ mod tests {
 
     use super::*;
 
-    /// A device that makes as many quotes as it may, and counts them.
+    /// A device that makes only as many quotes as the test permits, and counts them.
     struct Slow {
         begun: AtomicUsize,
         may: Semaphore,

@@ -1,4 +1,6 @@
-//! `Sign` and `Verify` of v0. Owns: their modes, the key they sign with.
+//! `Sign` and `Verify` of v0.
+//!
+//! Owns: their modes, the key they sign with.
 //! Source: dstack/guest-api.md §3.5. Frozen: a prehashed digest of another length than 32 is verified as the curve library reads it.
 
 use dstack_secret::Locked;
@@ -11,10 +13,9 @@ use crate::app_key::{Algorithm, AppKeyError, derive};
 
 /// Path of the signing key.
 pub const PATH: &str = "vms";
-/// What the chain says the key is for.
+/// Purpose of the key in its signature chain.
 const PURPOSE: &str = "signing";
 
-/// How data becomes a signature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mode {
     Ed25519,
@@ -22,33 +23,29 @@ enum Mode {
     Prehashed,
 }
 
-/// Why there is no signature or no verdict. The caller's fault.
+/// Failure of `Sign` or `Verify`. The caller's fault.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SigningError {
     /// No such mode, or no key.
     #[error(transparent)]
     Key(#[from] AppKeyError),
-    /// A digest of another length.
+    /// A prehashed digest is not 32 bytes.
     #[error("Pre-hashed signing requires a 32-byte digest, but received {have_bytes} bytes")]
     Digest {
-        /// Its length.
         have_bytes: usize,
     },
-    /// A signature or public key that is none.
+    /// A signature or public key is malformed.
     #[error("{field} is not {expected}")]
     Encoding {
-        /// Which.
         field: &'static str,
-        /// What it may be.
         expected: &'static str,
     },
 }
 
-/// A signature, and how its key hangs on the app key.
+/// A signature, with the link from its key to the app key.
 #[derive(Debug)]
 pub struct Signed {
-    /// 64 bytes.
     pub signature: [u8; 64],
     /// By the app key, over the public key.
     pub key_signature: [u8; 65],
@@ -91,10 +88,10 @@ pub fn sign(app_key: &Locked<32>, algorithm: &str, data: &[u8]) -> Result<Signed
     Ok(Signed { signature: signature.map_err(SigningError::Key)?, key_signature: derived.signature, public_key: derived.public_key })
 }
 
-/// Judges a signature. A high `s` is a signature that does not hold.
+/// Verifies a signature. One with a high `s` is invalid.
 ///
 /// # Errors
-/// [`SigningError`] for what is no signature or no key.
+/// [`SigningError`] for a malformed signature or key.
 pub fn verify(algorithm: &str, data: &[u8], signature: &[u8], public_key: &[u8]) -> Result<bool, SigningError> {
     let wrong = |field, expected| SigningError::Encoding { field, expected };
     match mode(algorithm)? {
@@ -156,7 +153,7 @@ mod tests {
         let low = Signature::from_slice(&signed.signature).unwrap();
         let high = Signature::from_scalars(low.r(), -low.s()).unwrap();
         assert_eq!(verify("secp256k1_prehashed", &digest, &high.to_bytes(), &signed.public_key), Ok(false), "high s");
-        // Longer digests are cut, shorter ones filled, very short ones hold for nothing.
+        // Longer digests are truncated, shorter ones padded, and very short ones never verify.
         let longer = [digest.as_slice(), b"more"].concat();
         assert_eq!(verify("secp256k1_prehashed", &longer, &signed.signature, &signed.public_key), Ok(true));
         let mut padded = [0; 32];

@@ -1,6 +1,8 @@
-//! What systemd and the agent tell each other: sockets it opened, readiness, the watchdog. Owns: which socket is which, the ping that
-//! earns a watchdog message. Never: says it is well without having been asked over its own port, but where callers hold all of that port's
-//! connections: otherwise any stranger could have the agent ended.
+//! systemd integration: socket activation, readiness and the watchdog.
+//!
+//! Owns: the order of inherited sockets, the self-check before each watchdog notification.
+//! Never: notifies the watchdog without an answer from its own port, unless that port is at its connection limit; otherwise any external
+//! caller could have the agent killed.
 //! Source: dstack/guest-api.md §1; sd_listen_fds(3), sd_notify(3), sd_watchdog_enabled(3).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -14,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::outgoing::{get_tcp, whole};
 
-/// What is asked of the own port.
+/// Path of the self-check.
 const PING: &str = "/prpc/Worker.Version";
 /// Shortest pause between pings.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -32,7 +34,7 @@ impl Sockets {
     /// Takes what was handed over to this process.
     ///
     /// # Errors
-    /// A descriptor that is no unix socket which listens.
+    /// A descriptor that is not a listening unix socket.
     pub fn take() -> std::io::Result<Self> {
         let mut handed = ListenFd::from_env();
         let mut take = |index| if handed.len() > index { handed.take_unix_listener(index) } else { Ok(None) };
@@ -40,12 +42,12 @@ impl Sockets {
     }
 }
 
-/// Says that the agent listens.
+/// Notifies systemd that the agent listens.
 pub fn ready() {
     told(&[NotifyState::Ready]);
 }
 
-/// Says that the agent ends.
+/// Notifies systemd that the agent shuts down.
 pub fn stopping() {
     told(&[NotifyState::Stopping]);
 }
@@ -56,10 +58,10 @@ fn told(states: &[NotifyState<'_>]) {
     }
 }
 
-/// Earns watchdog messages until `shutdown`: half as long as systemd waits, the agent asks its own external port.
+/// Pings the agent's external port at half the watchdog interval, and notifies the watchdog after each answer, until `shutdown`.
 ///
-/// Does nothing where systemd watches nobody. A ping without an answer is no message: after some of them systemd restarts the agent. It is
-/// one where the port is full: those connections are served, or end by their own limits.
+/// Does nothing if the watchdog is off. After unanswered pings systemd restarts the agent. A port at its connection limit counts as
+/// healthy: those connections are served, or end by their own limits.
 pub async fn watchdog(external: SocketAddr, fullness: Fullness, shutdown: CancellationToken) {
     let Some(limit) = sd_notify::watchdog_enabled() else {
         tracing::info!("no watchdog: systemd does not watch this process");
@@ -77,7 +79,7 @@ pub async fn watchdog(external: SocketAddr, fullness: Fullness, shutdown: Cancel
             let response = get_tcp(address, PING).await?;
             whole(response, "own port", 4096).await
         };
-        // Half the pause: a message after a ping in vain still comes in time.
+        // Half the pause, so that a notification after a timed-out ping is still in time.
         match tokio::time::timeout(limit / 4, ping).await {
             Ok(Ok(_)) => told(&[NotifyState::Watchdog]),
             _ if fullness.is_full() => {

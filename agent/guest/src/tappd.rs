@@ -1,4 +1,6 @@
-//! `Tappd`, the legacy API, and what `Worker` has beyond `Info` and `Version`. Owns: their rules. Never: HTTP.
+//! Methods of `Tappd`, the legacy API, and those of `Worker` beyond `Info` and `Version`.
+//!
+//! Owns: their rules, independent of HTTP.
 //! Source: dstack/guest-api.md §4, §5.
 
 use std::sync::Arc;
@@ -46,14 +48,12 @@ pub(crate) fn derive_k256_key(guest: &Guest, args: &GetKeyArgs) -> Result<Derive
     Ok(response)
 }
 
-/// `TdxQuote`.
 pub(crate) async fn tdx_quote(guest: &Arc<Guest>, args: &TdxQuoteArgs) -> Result<TdxQuoteResponse, ApiError> {
     let tagged = tagged(&args.report_data, &args.hash_algorithm, &args.prefix)?;
     let (quote, event_log) = td_quote(guest, "TdxQuote", tagged.report_data).await?;
     Ok(TdxQuoteResponse { quote: quote.quote, event_log, hash_algorithm: tagged.hash_algorithm.to_owned(), prefix: tagged.prefix })
 }
 
-/// `RawQuote`.
 pub(crate) async fn raw_quote(guest: &Arc<Guest>, args: &RawQuoteArgs) -> Result<TdxQuoteResponse, ApiError> {
     let (quote, event_log) = td_quote(guest, "RawQuote", whole(&args.report_data)?).await?;
     Ok(TdxQuoteResponse { quote: quote.quote, event_log, hash_algorithm: "raw".to_owned(), prefix: String::new() })

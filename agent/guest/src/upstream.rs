@@ -1,4 +1,7 @@
-//! Configuration files of dstack's own agent: `/dstack/agent.json`. Owns: which of its keys mean what here. Never: a key of ours.
+//! Reader of `/dstack/agent.json`, the configuration file of dstack's own agent.
+//!
+//! Owns: the translation of its settings.
+//! Never: reads this agent's own settings from that file.
 //! Source: dstack/guest-api.md §1; dstack/util-and-deploy.md §8.
 //!
 //! Upstream's agent has its listeners built in; so has this one where it is given upstream's file. Keys that have no meaning here
@@ -37,13 +40,13 @@ struct Core {
     data_disks: Option<Vec<PathBuf>>,
 }
 
-/// Our keys for a file of upstream's; `None` for a file that is not JSON.
+/// Translates an upstream file into this agent's settings; `None` if the file is not JSON.
 ///
 /// # Errors
 /// [`ConfigError`] for JSON of another form.
 pub fn read(path: &Path) -> Result<Option<Vec<(String, String)>>, ConfigError> {
     let mut text = String::new();
-    // What cannot be read is the loader's to say.
+    // The loader reports an unreadable file.
     let Ok(file) = File::open(path) else { return Ok(None) };
     if file.take(FILE_BYTES_MAX).read_to_string(&mut text).is_err() || !text.trim_start().starts_with('{') {
         return Ok(None);

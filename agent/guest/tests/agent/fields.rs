@@ -1,5 +1,6 @@
-//! Every field of every method, wrong, at every socket of a running agent. Owns: which service is where. The requests are made from what
-//! the messages say of themselves, so a field that is added is tried without a word here.
+//! Invalid values for every field of every method, at every socket of a running agent.
+//!
+//! Requests are generated from the message descriptors, so a new field is covered without a change here.
 
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;

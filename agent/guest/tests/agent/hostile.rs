@@ -1,4 +1,4 @@
-//! Callers that are wrong or mean: the agent answers or hangs up, and goes on serving.
+//! Malformed and hostile requests: the agent answers or disconnects, and keeps serving.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
@@ -24,7 +24,7 @@ fn every_request_ends_in_an_answer_or_a_closed_connection() {
     let local = Local::new(true);
     let _agent = local.start(&Local::compose(&json!({})));
     let head = "POST /Version HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n";
-    // 10 MiB, announced and not.
+    // 10 MiB, with and without Content-Length.
     let large = [format!("{head}Connection: close\r\nContent-Length: 10485760\r\n\r\n").into_bytes(), vec![b' '; 10 << 20]].concat();
     let answer = raw(&local, &large);
     assert!(answer.is_empty() || answer.contains(" 413 "), "{answer}");
@@ -37,10 +37,10 @@ fn every_request_ends_in_an_answer_or_a_closed_connection() {
     chunks.extend(b"0\r\n\r\n");
     let answer = raw(&local, &chunks);
     assert!(answer.is_empty() || answer.contains(" 413 "), "{}", &answer[..answer.len().min(300)]);
-    // A small chunked body is a body.
+    // A small chunked body is accepted.
     let answer = raw(&local, format!("{head}Connection: close\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{{}}\r\n0\r\n\r\n").as_bytes());
     assert!(answer.contains(" 200 ") && answer.contains("\"version\""), "{answer}");
-    // Two requests at once, the second the last.
+    // Two pipelined requests; the second closes the connection.
     let two = format!("{head}Content-Length: 2\r\n\r\n{{}}{head}Connection: close\r\nContent-Length: 2\r\n\r\n{{}}");
     assert_eq!(raw(&local, two.as_bytes()).matches(" 200 ").count(), 2);
     // HTTP/1.0 without a Host field.

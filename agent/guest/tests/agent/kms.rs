@@ -1,5 +1,7 @@
-//! Certificates by a KMS: a server that speaks dstack's protocol with an Ed25519 root above P-256, checks requests as the reference
-//! says, and takes client certificates of its temp CA only; and servers that are wrong.
+//! Certificate issuance by a mock KMS, correct or faulty.
+//!
+//! The server speaks dstack's protocol with an Ed25519 root above P-256, checks requests as dstack/kms-api.md describes, and accepts only
+//! client certificates of its temp CA.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -197,7 +199,7 @@ async fn a_kms_certifies_keys_of_the_guest() {
 async fn a_server_that_fails_is_passed_by_from_then_on() {
     let local = Local::new(true);
     let server = server(&local, Flaw::None).await;
-    // It takes connections, and is gone before anything is said.
+    // This server accepts connections and closes them at once.
     let failing = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = failing.local_addr().unwrap();
     let tried = Arc::new(AtomicUsize::new(0));

@@ -14,7 +14,7 @@ use crate::{ANY_ANSWER, Running};
 /// The reference's own fixture (dstack/guest-api.md §14).
 pub const APP_KEY: &str = "1a2b3c4d5e6f7a8b9c0d1e2f3a4b5c6d7e8f9a0b1c2d3e4f5a6b7c8d9e0f1a2b";
 
-/// What stands around such an agent.
+/// Files and addresses of such an agent.
 pub struct Local {
     pub world: World,
     pub external: SocketAddr,

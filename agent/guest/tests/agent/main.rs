@@ -164,7 +164,7 @@ async fn serves_the_v0_api_from_released_keys() {
         let (status, key) = setting.call("GetKey", &json!({ "path": "a/b", "purpose": "p", "algorithm": "ed25519", "more": 1 }));
         assert_eq!(status, 200, "{key}");
         assert_eq!(key["signature_chain"][0].as_str().unwrap().len(), 130);
-        // The cluster's identity says whose the app key is (reference §8).
+        // The cluster's identity signs which app the key belongs to (dstack/guest-api.md §8).
         let signature = hex::decode(key["signature_chain"][1].as_str().unwrap()).unwrap();
         assert_eq!(setting.call("Sign", &json!({ "algorithm": "k256", "data": "00" })).1["signature_chain"][2], key["signature_chain"][1]);
         let by_app = hex::decode(key["signature_chain"][0].as_str().unwrap()).unwrap();
@@ -193,7 +193,7 @@ async fn serves_the_v0_api_from_released_keys() {
         assert_eq!(hex::encode(proven.report_data()), quote["report_data"]);
         assert_eq!(setting.call("Version", &json!({})).1["version"], env!("CARGO_PKG_VERSION"));
 
-        // SIGTERM: in order, socket gone; the next start gives the same keys.
+        // SIGTERM shuts down cleanly and removes the socket; the next start gives the same keys.
         let output = agent.terminate();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         assert!(!setting.socket().exists());
@@ -285,7 +285,7 @@ async fn ends_with_the_reason_when_there_are_no_keys() {
     .await;
 }
 
-/// The first hour of a newcomer: nodes on TDX, and nothing to judge their evidence with.
+/// A common first mistake: nodes on TDX, and no collateral to verify their evidence with.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_collateral_bundle_is_named_at_once() {
     let setting = Setting::new(true).await;

@@ -1,4 +1,4 @@
-//! Every service with keys from a file: vectors of the reference, certificates that openssl verifies, what strangers may read.
+//! Every service with keys from a file: vectors of the reference, certificates that openssl verifies, external visibility.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixListener;

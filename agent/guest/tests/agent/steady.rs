@@ -1,5 +1,6 @@
-//! What the surroundings of a service do to it by accident: signals, a log that nobody reads, a folder in the socket's place. The agent goes on,
-//! or says at once what to do.
+//! Robustness against operational accidents: signals, an unread log, a directory at the socket's path.
+//!
+//! The agent keeps running, or fails at once with advice.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};

@@ -1,4 +1,4 @@
-//! Under systemd's protocol: sockets handed over, readiness and watchdog messages to a real datagram socket.
+//! systemd integration: sockets handed over, readiness and watchdog messages to a real datagram socket.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
@@ -45,7 +45,7 @@ fn takes_over_sockets_says_ready_and_earns_the_watchdog() {
     }
     assert!(messages[0].contains("READY=1"), "{messages:?}");
 
-    // Callers that hold every connection of the external port have nobody ended.
+    // Callers that hold every connection of the external port cannot get the agent killed.
     let holding = || {
         let mut stream = TcpStream::connect(local.external).unwrap();
         stream.write_all(b"POST /prpc/Worker.Version HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\n").unwrap();
@@ -57,7 +57,7 @@ fn takes_over_sockets_says_ready_and_earns_the_watchdog() {
     waiting.set_nonblocking(true).unwrap();
     let is_waiting = |mut stream: &TcpStream| stream.read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
     let mut earned = 0;
-    // The first ones may be of before.
+    // The first notifications may predate the held connections.
     while earned < 3 && is_waiting(&waiting) {
         let mut buffer = [0; 512];
         if let Ok(length) = notify.recv(&mut buffer) {

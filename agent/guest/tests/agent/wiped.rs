@@ -1,4 +1,4 @@
-//! What the agent's memory holds of keys once they are answered: their text went through buffers of HTTP and JSON, which are overwritten.
+//! Wiping of served keys from the agent's memory, including HTTP and JSON buffers.
 
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::local::{APP_KEY, Local};
 
-/// For the connection and its buffers to end.
+/// Time allowed for the connection to close and its buffers to be freed.
 const ENDING: Duration = Duration::from_secs(30);
 
 /// Whether a process's writable memory holds `text`. What vanishes while it is read is left out.
@@ -34,7 +34,7 @@ fn an_answered_key_is_nowhere_as_text() {
     assert_eq!(status, 200);
     let (status, info) = local.guest("Info", &json!({}));
     assert_eq!(status, 200);
-    // the search finds what is there
+    // Control: the search finds what is there.
     assert!(holds(pid, "docker_compose_file"), "the compose document is kept: {info}");
     let answered = key["key"].as_str().unwrap();
     assert_eq!(answered.len(), 64);
