@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::args;
-use crate::failure::{Done, Failure};
+use crate::failure::{CommandResult, Failure};
 use crate::files;
 
 #[derive(Subcommand)]
@@ -105,7 +105,7 @@ impl KeyProvider {
 /// Largest file measured.
 const FILE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-pub(crate) fn run(command: Command) -> Done {
+pub(crate) fn run(command: Command) -> CommandResult {
     let Command::Measure(measure) = command;
     let bytes = files::read(&measure.file, FILE_BYTES_MAX)?;
     // JSON is YAML too, so JSON is asked first, unless the name says YAML.

@@ -15,7 +15,7 @@ use dstack_storage::segments::SegmentReader;
 use serde_json::json;
 
 use crate::cluster::ClusterFolder;
-use crate::failure::{Done, Failure};
+use crate::failure::{CommandResult, Failure};
 use crate::files;
 
 #[derive(Subcommand)]
@@ -40,7 +40,7 @@ pub(crate) struct Verify {
     json: bool,
 }
 
-pub(crate) fn run(command: Command) -> Done {
+pub(crate) fn run(command: Command) -> CommandResult {
     let Command::Verify(arguments) = command;
     let folder = ClusterFolder::load(&arguments.genesis)?;
     let certificates = certificates(&arguments.data.join("certificates"))?;

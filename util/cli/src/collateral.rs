@@ -18,7 +18,7 @@ use dstack_runtime::clock::{Clock as _, SystemClock};
 
 use crate::args;
 use crate::cluster::{ClusterFolder, current_collateral};
-use crate::failure::{Done, Failure};
+use crate::failure::{CommandResult, Failure};
 use crate::files;
 use crate::nodes::{NodeArguments, Nodes, block_on};
 use crate::operator::{OperatorKey, Yes, consent};
@@ -89,13 +89,13 @@ fn fmspc(text: &str) -> Result<[u8; 6], String> {
     Ok(out)
 }
 
-pub(crate) fn run(command: Command) -> Done {
+pub(crate) fn run(command: Command) -> CommandResult {
     match command {
         Command::Import { dir, nodes, key, timeout, yes } => import(&dir, &nodes, &key, timeout, yes),
         Command::Show { nodes } => show(&nodes),
         Command::Check { dir, genesis } => check(&dir, &genesis),
         Command::Fetch { genesis, out, intel, amd, products, follow, more } => {
-            let others = Others { amd, products, follow };
+            let others = OtherPlatforms { amd, products, follow };
             fetch(&genesis, &out, &intel, &others, more.into_iter().collect())
         }
     }
@@ -115,12 +115,12 @@ fn read(dir: &Path) -> Result<(BTreeMap<[u8; 6], TdxCollateral>, X509Pool), Fail
 fn checked(folder: &ClusterFolder, base: &CollateralBundle, dir: &Path) -> Result<CollateralBundle, Failure> {
     let (tdx, pool) = read(dir)?;
     let merged = merge(base, tdx, &pool, now()).map_err(|error| Failure::wrong(error.to_string(), FETCH_AGAIN))?;
-    whole(&merged, folder)?;
+    verify_bundle(&merged, folder)?;
     Ok(merged)
 }
 
 /// Verifies a bundle and its pool under the cluster's roots now; all findings of the pool are told at once.
-fn whole(bundle: &CollateralBundle, folder: &ClusterFolder) -> Result<(), Failure> {
+fn verify_bundle(bundle: &CollateralBundle, folder: &ClusterFolder) -> Result<(), Failure> {
     bundle.check(now(), &folder.roots).map_err(|error| Failure::wrong(format!("{}: {error}", error.class().as_str()), FETCH_AGAIN))?;
     let findings = bundle.x509().check(now(), &folder.roots);
     if findings.is_empty() {
@@ -134,22 +134,22 @@ fn whole(bundle: &CollateralBundle, folder: &ClusterFolder) -> Result<(), Failur
     Err(Failure::wrong(what, "leave those out, or bring the issuers they lack").with_stdout(text))
 }
 
-fn check(dir: &Path, genesis: &Path) -> Done {
+fn check(dir: &Path, genesis: &Path) -> CommandResult {
     let folder = ClusterFolder::load(genesis)?;
     let (tdx, pool) = read(dir)?;
     let own = CollateralBundle::compose(&tdx, &pool).map_err(|error| Failure::wrong(error.to_string(), FETCH_AGAIN))?;
-    whole(&own, &folder)?;
+    verify_bundle(&own, &folder)?;
     Ok(described(&own))
 }
 
 /// What is fetched for other platforms than TDX.
-struct Others {
+struct OtherPlatforms {
     amd: String,
     products: Vec<String>,
     follow: Option<PathBuf>,
 }
 
-impl Others {
+impl OtherPlatforms {
     fn pool(&self, failures: &mut Vec<FetchError>) -> Result<X509Pool, Failure> {
         let mut certificates = Vec::new();
         let mut crls = Vec::new();
@@ -174,7 +174,7 @@ impl Others {
     }
 }
 
-fn fetch(genesis: &Path, out: &Path, intel: &[String], others: &Others, more: BTreeSet<[u8; 6]>) -> Done {
+fn fetch(genesis: &Path, out: &Path, intel: &[String], others: &OtherPlatforms, more: BTreeSet<[u8; 6]>) -> CommandResult {
     let folder = ClusterFolder::load(genesis)?;
     let wrong = |error: FetchError| Failure::usage(error.to_string(), "give https://host[:port]");
     let endpoints = intel.iter().map(|url| Endpoint::parse(url).map(|endpoint| Intel::new(Http::default(), endpoint)));
@@ -204,25 +204,25 @@ fn fetch(genesis: &Path, out: &Path, intel: &[String], others: &Others, more: BT
     Ok(format!("{text}{}state=fetched\n", described(&bundle)))
 }
 
-fn show(arguments: &NodeArguments) -> Done {
+fn show(arguments: &NodeArguments) -> CommandResult {
     let nodes = Nodes::new(arguments)?;
-    block_on(async { in_force(&nodes, Duration::from_secs(20)).await }).map(|bundle| described(&bundle))
+    block_on(async { pinned_bundle(&nodes, Duration::from_secs(20)).await }).map(|bundle| described(&bundle))
 }
 
 /// The bundle that the cluster has pinned, as a node gives it; what it says is checked by its signatures.
-async fn in_force(nodes: &Nodes, timeout: Duration) -> Result<CollateralBundle, Failure> {
+async fn pinned_bundle(nodes: &Nodes, timeout: Duration) -> Result<CollateralBundle, Failure> {
     let answer = nodes.get_any(PATH_COLLATERAL, timeout).await.map_err(|error| error.failure())?;
     CollateralBundle::parse(&answer.body).map_err(|error| Failure::wrong(format!("a node's bundle: {error}"), "ask another node"))
 }
 
-fn import(dir: &Path, arguments: &NodeArguments, key: &Path, timeout: Duration, yes: Yes) -> Done {
+fn import(dir: &Path, arguments: &NodeArguments, key: &Path, timeout: Duration, yes: Yes) -> CommandResult {
     let key = OperatorKey::load(key)?;
     let mut folder = ClusterFolder::load(&arguments.genesis)?;
     // What is brought judges the nodes as well: the folder's own may be over, which is why this is done.
     folder.collateral = checked(&folder, &folder.collateral, dir)?;
     let nodes = Nodes::of(folder, arguments)?;
     let (bundle, state) = block_on(async {
-        let base = in_force(&nodes, timeout).await?;
+        let base = pinned_bundle(&nodes, timeout).await?;
         let bundle = checked(&nodes.folder, &base, dir)?;
         let pin = Pin { dropped: Vec::new(), bundle: bundle.bytes().to_vec() };
         if pin.bundle.len() > COLLATERAL_BYTES_MAX {
@@ -230,8 +230,8 @@ fn import(dir: &Path, arguments: &NodeArguments, key: &Path, timeout: Duration, 
         }
         let cluster_id = &nodes.folder.cluster_id;
         let consent = consent(&format!("pin collateral\n  cluster       {cluster_id}\n{}", described(&bundle)), yes)?;
-        let request = key.bring(cluster_id, pin, &consent);
-        let state = match nodes.bring(&request, timeout).await {
+        let request = key.sign_collateral(cluster_id, pin, &consent);
+        let state = match nodes.submit_collateral(&request, timeout).await {
             Ok(()) => "pinned",
             Err(error) if error.0 == Some(RefusalCode::CollateralUnchanged) => "unchanged",
             Err(error) => return Err(error.1),

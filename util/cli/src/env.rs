@@ -13,8 +13,8 @@ use dstack_protocol::{AppId, Generation, RefusalCode, RootTag, Wire as _};
 use serde_json::{Value, json};
 
 use crate::cluster::root_key;
-use crate::failure::{Done, Failure};
-use crate::nodes::{NodeArguments, Nodes, PAUSE, block_on};
+use crate::failure::{CommandResult, Failure};
+use crate::nodes::{COMMAND_TIMEOUT, NodeArguments, Nodes, PAUSE, block_on};
 use crate::operator::{OperatorKey, Yes, consent};
 use crate::{args, files};
 
@@ -72,19 +72,17 @@ pub(crate) struct Retry {
     yes: Yes,
 }
 
-/// How long a command goes on trying.
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// Largest pin file read.
 const PIN_BYTES_MAX: usize = 4096;
 
-pub(crate) fn run(command: Command) -> Done {
+pub(crate) fn run(command: Command) -> CommandResult {
     match command {
         Command::Show(arguments) => show(&arguments),
         Command::Retry(arguments) => retry(&arguments),
     }
 }
 
-fn show(arguments: &Show) -> Done {
+fn show(arguments: &Show) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
     block_on(async {
         let row = signed_row(&nodes, &arguments.app_id).await?;
@@ -140,14 +138,14 @@ impl Row {
 }
 
 async fn row(nodes: &Nodes, app_id: &AppId) -> Result<Row, Failure> {
-    let answer = nodes.get_any(&format!("{PATH_ENV_KEY}/{app_id}"), TIMEOUT).await.map_err(|error| error.failure())?;
+    let answer = nodes.get_any(&format!("{PATH_ENV_KEY}/{app_id}"), COMMAND_TIMEOUT).await.map_err(|error| error.failure())?;
     Row::read(&answer.body)
         .ok_or_else(|| Failure::unable("the node answered something else than an env key", "use a `dstack` of the cluster's version"))
 }
 
 /// As [`row`]; a key that is new gets its signature within seconds.
 async fn signed_row(nodes: &Nodes, app_id: &AppId) -> Result<Row, Failure> {
-    let until = tokio::time::Instant::now() + TIMEOUT;
+    let until = tokio::time::Instant::now() + COMMAND_TIMEOUT;
     loop {
         let row = row(nodes, app_id).await?;
         if row.public_key.is_none() || row.signature.is_some() || tokio::time::Instant::now() >= until {
@@ -182,7 +180,7 @@ fn verified(row: &Row, identity: &[u8], app_id: &AppId) -> Result<String, Failur
     if holds { Ok(hex::encode(envpub)) } else { Err(Failure::wrong(forged, hint)) }
 }
 
-fn retry(arguments: &Retry) -> Done {
+fn retry(arguments: &Retry) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
     let key = OperatorKey::load(&arguments.key)?;
     block_on(async {
@@ -196,7 +194,7 @@ fn retry(arguments: &Retry) -> Done {
         let shown = format!("begin attempt {} to compute the env key of app {app_id}\n  cluster       {cluster_id}\n", attempt.attempt);
         let attempt = key.retry(cluster_id, attempt, &consent(&shown, arguments.yes)?);
         let taken = [RefusalCode::EnvAttemptOpen, RefusalCode::EnvKeyPinned];
-        nodes.hand_in(PATH_ENV_ATTEMPT, &attempt.encode(), None, &taken, TIMEOUT).await?;
+        nodes.submit_to_quorum(PATH_ENV_ATTEMPT, &attempt.encode(), None, &taken, COMMAND_TIMEOUT).await?;
         let begun = format!("app_id={app_id}\nattempt={}\n", attempt.attempt);
         match arguments.wait {
             None => Ok(format!("{begun}state=begun\n")),

@@ -2,7 +2,7 @@
 
 use dstack_protocol::RefusalCode;
 
-use crate::failure::{Done, Failure};
+use crate::failure::{CommandResult, Failure};
 
 #[derive(clap::Args)]
 #[command(after_help = "Examples: dstack explain COMPOSE_NOT_ALLOWED\n          dstack explain 33\n          dstack explain --list")]
@@ -15,7 +15,7 @@ pub(crate) struct Arguments {
     list: bool,
 }
 
-pub(crate) fn run(arguments: &Arguments) -> Done {
+pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let Some(text) = arguments.code.as_deref() else {
         return Ok(RefusalCode::ALL.iter().map(|code| format!("{:>3} {:<24} {}\n", code.number(), code.text(), code.rule())).collect());
     };

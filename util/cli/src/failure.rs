@@ -8,7 +8,7 @@ use dstack_protocol::printable::{line, lines};
 use dstack_protocol::{Refusal, RefusalCode};
 
 /// What a command answers: text for stdout, or why not.
-pub(crate) type Done = Result<String, Failure>;
+pub(crate) type CommandResult = Result<String, Failure>;
 
 /// A failure, for people.
 #[derive(Debug, Clone, PartialEq, Eq)]

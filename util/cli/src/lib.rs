@@ -2,7 +2,7 @@
 //! Owns: arguments, what is printed, exit codes. Never: holds a share, trusts what one node says as a pin, decides a rule
 //! that a node enforces. Source: architecture.md §9, threshold.md §1.6; `docs/operations.md` shows them in order.
 //!
-//! Every command is a function from arguments to `failure::Done`: the text for stdout, or a `failure::Failure` that
+//! Every command is a function from arguments to `failure::CommandResult`: the text for stdout, or a `failure::Failure` that
 //! knows its exit code and what to try.
 #![forbid(unsafe_code)]
 
@@ -26,7 +26,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use dstack_protocol::printable;
 
-use crate::failure::Done;
+use crate::failure::CommandResult;
 
 #[derive(Parser)]
 #[command(name = "dstack", version, about = "Operates a dstack KMS cluster and prepares apps for it", after_help = EXIT_CODES)]
@@ -87,7 +87,7 @@ pub fn run() -> ExitCode {
     code
 }
 
-fn dispatch(arguments: Arguments) -> Done {
+fn dispatch(arguments: Arguments) -> CommandResult {
     match arguments.command {
         Command::Cluster(command) => cluster::run(command),
         Command::Operator(command) => operator::run(command),

@@ -27,6 +27,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const ADDRESSES_MAX: usize = 8;
 /// How long one request may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a command keeps retrying.
+pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Between two rounds over all nodes.
 pub(crate) const PAUSE: Duration = Duration::from_millis(500);
 
@@ -95,7 +97,7 @@ pub(crate) enum CallError {
 
 impl CallError {
     /// Whether what was sent may have been carried out all the same.
-    fn leaves_open(&self) -> bool {
+    fn may_have_applied(&self) -> bool {
         match self {
             Self::Resolve { .. } => false,
             Self::Peer(PeerError::Unreachable { .. }) => true,
@@ -106,7 +108,7 @@ impl CallError {
     }
 
     /// Whether another try, later or elsewhere, may succeed.
-    pub(crate) fn is_passing(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         match self {
             Self::Resolve { .. } | Self::Answer { .. } => false,
             Self::Peer(PeerError::Untrusted { .. } | PeerError::Hello { .. } | PeerError::TooLarge { .. }) => false,
@@ -200,7 +202,7 @@ impl Nodes {
 
     /// Whether the machine that answered last at `address` is not among `counted` yet; then it is. Nodes are counted, and not addresses: whoever
     /// leads names astray has one node only.
-    fn is_another(&self, address: &str, counted: &mut BTreeSet<Vec<u8>>) -> bool {
+    fn count_once(&self, address: &str, counted: &mut BTreeSet<Vec<u8>>) -> bool {
         self.machines().get(address).is_none_or(|machine| counted.insert(machine.clone()))
     }
 
@@ -235,12 +237,12 @@ impl Nodes {
             for address in &self.addresses {
                 match self.get(address, path).await {
                     Ok(answer) => return Ok(answer),
-                    Err(error) if !error.is_passing() && matches!(error, CallError::Refused(_)) => return Err(error),
+                    Err(error) if !error.is_transient() && matches!(error, CallError::Refused(_)) => return Err(error),
                     Err(error) => last = Some(error),
                 }
             }
             let error = last.unwrap_or(CallError::Resolve { address: "-".to_owned(), reason: "no node is named".to_owned() });
-            if !error.is_passing() || tokio::time::Instant::now() >= until {
+            if !error.is_transient() || tokio::time::Instant::now() >= until {
                 return Err(error);
             }
             tokio::time::sleep(PAUSE).await;
@@ -266,7 +268,7 @@ impl Nodes {
             for address in &self.addresses {
                 let other = |what: &str| CallError::Answer { address: address.clone(), what: what.to_owned() };
                 match self.get(address, path).await {
-                    Ok(_) | Err(CallError::Refused(_)) if !self.is_another(address, &mut counted) => {
+                    Ok(_) | Err(CallError::Refused(_)) if !self.count_once(address, &mut counted) => {
                         last.get_or_insert_with(|| other("the node that answers at another address too"));
                     }
                     Ok(answer) => match read(&answer.body) {
@@ -298,12 +300,12 @@ impl Nodes {
     pub(crate) async fn submit(&self, entry: &Entry, timeout: Duration) -> Result<bool, Failure> {
         // Once one node has taken it, the others know it as repeated, applied or gone.
         let taken = [RefusalCode::StaleVersion, RefusalCode::UnknownAction];
-        self.hand_in(PATH_GOVERNANCE, &entry.encode(), Some(RefusalCode::ActionRepeated), &taken, timeout).await
+        self.submit_to_quorum(PATH_GOVERNANCE, &entry.encode(), Some(RefusalCode::ActionRepeated), &taken, timeout).await
     }
 
     /// Hands in what makes one leaf, to as many nodes as are enough: one alone could keep it for itself, or refuse it for no reason. `repeated`:
     /// how the log refuses it a second time, at any moment; `taken`: how else, once it has it. `false`: the log had it before.
-    pub(crate) async fn hand_in(
+    pub(crate) async fn submit_to_quorum(
         &self,
         path: &str,
         body: &[u8],
@@ -322,21 +324,21 @@ impl Nodes {
                 if answered && self.machines().get(address).is_some_and(|machine| judged.contains(machine)) {
                     continue;
                 }
-                let said = match called {
+                let reported = match called {
                     Ok(answer) => match outcome(&answer.body) {
-                        Some(0) => Said::Recorded,
-                        Some(code) => Said::Refused(RefusalCode::from_number(code), Failure::rejected(code)),
-                        None => {
-                            Said::Unclear(CallError::Answer { address: address.clone(), what: "no command answer".to_owned() }.failure())
-                        }
+                        Some(0) => SubmitOutcome::Recorded,
+                        Some(code) => SubmitOutcome::Refused(RefusalCode::from_number(code), Failure::rejected(code)),
+                        None => SubmitOutcome::Unknown(
+                            CallError::Answer { address: address.clone(), what: "no command answer".to_owned() }.failure(),
+                        ),
                     },
-                    Err(error) if error.leaves_open() => Said::Unclear(error.failure()),
-                    Err(CallError::Refused(refusal)) => Said::Refused(Some(refusal.code), CallError::Refused(refusal).failure()),
-                    Err(error) => Said::Nothing(error.failure()),
+                    Err(error) if error.may_have_applied() => SubmitOutcome::Unknown(error.failure()),
+                    Err(CallError::Refused(refusal)) => SubmitOutcome::Refused(Some(refusal.code), CallError::Refused(refusal).failure()),
+                    Err(error) => SubmitOutcome::Undelivered(error.failure()),
                 };
-                match verdicts.add(said) {
+                match verdicts.add(reported) {
                     None => {
-                        self.is_another(address, &mut judged);
+                        self.count_once(address, &mut judged);
                     }
                     Some(failure) => last = Some(failure),
                 }
@@ -354,15 +356,15 @@ impl Nodes {
 }
 
 /// What a node said of something that was handed in.
-enum Said {
+enum SubmitOutcome {
     /// The log took it.
     Recorded,
     /// The node or the log refuses it.
     Refused(Option<RefusalCode>, Failure),
     /// It may have been recorded though there was no answer.
-    Unclear(Failure),
+    Unknown(Failure),
     /// It did not get there.
-    Nothing(Failure),
+    Undelivered(Failure),
 }
 
 /// Verdicts of several nodes on something that was handed in to each. One of them may lie: say that it is recorded, or refuse it for no reason.
@@ -384,27 +386,27 @@ impl<'a> Verdicts<'a> {
     }
 
     /// `Some`: no verdict, the node has to be asked again.
-    fn add(&mut self, said: Said) -> Option<Failure> {
-        match said {
-            Said::Recorded => {
+    fn add(&mut self, reported: SubmitOutcome) -> Option<Failure> {
+        match reported {
+            SubmitOutcome::Recorded => {
                 self.new = true;
                 self.has_it += 1;
                 None
             }
-            Said::Refused(Some(code), _) if self.repeated == Some(code) || (self.new && self.taken.contains(&code)) => {
+            SubmitOutcome::Refused(Some(code), _) if self.repeated == Some(code) || (self.new && self.taken.contains(&code)) => {
                 self.has_it += 1;
                 None
             }
-            Said::Refused(Some(code), failure) if code.retryable() && !self.taken.contains(&code) => Some(failure),
-            Said::Refused(_, failure) => {
+            SubmitOutcome::Refused(Some(code), failure) if code.retryable() && !self.taken.contains(&code) => Some(failure),
+            SubmitOutcome::Refused(_, failure) => {
                 self.refusals.push(failure);
                 None
             }
-            Said::Unclear(failure) => {
+            SubmitOutcome::Unknown(failure) => {
                 self.new = true;
                 Some(failure)
             }
-            Said::Nothing(failure) => Some(failure),
+            SubmitOutcome::Undelivered(failure) => Some(failure),
         }
     }
 
@@ -441,7 +443,7 @@ impl<T: PartialEq> Tally<T> {
 impl Nodes {
     /// Brings collateral to every node: each uses it for its own connections at once, and the log takes it once. Done when one
     /// says so; the failure comes with its code.
-    pub(crate) async fn bring(&self, request: &PinRequest, timeout: Duration) -> Result<(), (Option<RefusalCode>, Failure)> {
+    pub(crate) async fn submit_collateral(&self, request: &PinRequest, timeout: Duration) -> Result<(), (Option<RefusalCode>, Failure)> {
         let until = tokio::time::Instant::now() + timeout;
         let body = request.encode();
         let mut pinned = false;
@@ -456,7 +458,7 @@ impl Nodes {
             // Once the log has it, the other nodes answer that nothing is newer, or are away and will read it there.
             let Some(error) = last.filter(|_| !pinned) else { return Ok(()) };
             let code = if let CallError::Refused(refusal) = &error { Some(refusal.code) } else { None };
-            if !error.is_passing() || tokio::time::Instant::now() >= until {
+            if !error.is_transient() || tokio::time::Instant::now() >= until {
                 return Err((code, error.failure()));
             }
             tokio::time::sleep(PAUSE).await;
@@ -485,15 +487,15 @@ mod tests {
     const REPEATED: RefusalCode = RefusalCode::ActionRepeated;
     const TAKEN: [RefusalCode; 2] = [RefusalCode::StaleVersion, RefusalCode::UnknownAction];
 
-    fn refused(code: RefusalCode) -> Said {
-        Said::Refused(Some(code), Failure::rejected(code.number()))
+    fn refused(code: RefusalCode) -> SubmitOutcome {
+        SubmitOutcome::Refused(Some(code), Failure::rejected(code.number()))
     }
 
     /// What three nodes say, of which two are enough: how many are asked, and how it ends.
-    fn ended(said: Vec<Said>) -> (usize, Option<Result<bool, Failure>>) {
+    fn ended(reported: Vec<SubmitOutcome>) -> (usize, Option<Result<bool, Failure>>) {
         let mut verdicts = Verdicts::new(2, Some(REPEATED), &TAKEN);
-        for (asked, said) in (1..).zip(said) {
-            let _again = verdicts.add(said);
+        for (asked, reported) in (1..).zip(reported) {
+            let _again = verdicts.add(reported);
             if let Some(end) = verdicts.end() {
                 return (asked, Some(end));
             }
@@ -504,12 +506,16 @@ mod tests {
     #[test]
     fn one_node_neither_keeps_an_entry_for_itself_nor_refuses_it() {
         // An honest node recorded it, and the next one knows that.
-        assert_eq!(ended(vec![Said::Recorded, refused(REPEATED)]), (2, Some(Ok(true))));
-        assert_eq!(ended(vec![Said::Recorded, refused(RefusalCode::UnknownAction)]), (2, Some(Ok(true))), "an approval that applied it");
+        assert_eq!(ended(vec![SubmitOutcome::Recorded, refused(REPEATED)]), (2, Some(Ok(true))));
+        assert_eq!(
+            ended(vec![SubmitOutcome::Recorded, refused(RefusalCode::UnknownAction)]),
+            (2, Some(Ok(true))),
+            "an approval that applied it"
+        );
         // The first one lies, in either way: the others get it all the same.
-        assert_eq!(ended(vec![Said::Recorded, Said::Recorded]), (2, Some(Ok(true))));
-        assert_eq!(ended(vec![refused(RefusalCode::BadApproval), Said::Recorded, refused(REPEATED)]), (3, Some(Ok(true))));
-        assert_eq!(ended(vec![refused(REPEATED), Said::Recorded]), (2, Some(Ok(true))));
+        assert_eq!(ended(vec![SubmitOutcome::Recorded, SubmitOutcome::Recorded]), (2, Some(Ok(true))));
+        assert_eq!(ended(vec![refused(RefusalCode::BadApproval), SubmitOutcome::Recorded, refused(REPEATED)]), (3, Some(Ok(true))));
+        assert_eq!(ended(vec![refused(REPEATED), SubmitOutcome::Recorded]), (2, Some(Ok(true))));
     }
 
     #[test]
@@ -519,9 +525,13 @@ mod tests {
         assert_eq!(ended(twice()), (2, Some(Err(stale))));
         assert_eq!(ended(vec![refused(REPEATED), refused(REPEATED)]), (2, Some(Ok(false))), "the log had it before");
         // Without an answer it may be there: then the same refusal means that it is.
-        let unclear = || Said::Unclear(Failure::unable("broke off", ""));
+        let unclear = || SubmitOutcome::Unknown(Failure::unable("broke off", ""));
         assert_eq!(ended(std::iter::once(unclear()).chain(twice()).collect()), (3, Some(Ok(true))));
-        assert_eq!(ended(vec![refused(RefusalCode::NoLeader), refused(RefusalCode::NoLeader), Said::Recorded]), (3, None), "ask again");
+        assert_eq!(
+            ended(vec![refused(RefusalCode::NoLeader), refused(RefusalCode::NoLeader), SubmitOutcome::Recorded]),
+            (3, None),
+            "ask again"
+        );
     }
 
     #[test]

@@ -14,7 +14,7 @@ use dstack_protocol::printable;
 use dstack_secret::{Secret, SecretBytes};
 use ed25519_dalek::{Signer as _, SigningKey};
 
-use crate::failure::{Done, Failure};
+use crate::failure::{CommandResult, Failure};
 use crate::files;
 
 #[derive(Subcommand)]
@@ -36,14 +36,14 @@ pub(crate) enum Command {
     },
 }
 
-pub(crate) fn run(command: Command) -> Done {
+pub(crate) fn run(command: Command) -> CommandResult {
     match command {
         Command::Keygen { out } => keygen(&out),
         Command::PublicKey { key } => OperatorKey::load(&key).map(|key| key.line()),
     }
 }
 
-fn keygen(out: &Path) -> Done {
+fn keygen(out: &Path) -> CommandResult {
     let seed = Secret::<32>::try_from_fn(|bytes| getrandom::fill(bytes))
         .map_err(|error| Failure::unable(format!("no randomness: {error}"), "see the operating system's log"))?;
     let text = SecretBytes::try_from_fn(65, |text| {
@@ -128,7 +128,7 @@ impl OperatorKey {
     }
 
     /// Signs collateral for a cluster.
-    pub(crate) fn bring(&self, cluster_id: &ClusterId, pin: Pin, consent: &Consent) -> PinRequest {
+    pub(crate) fn sign_collateral(&self, cluster_id: &ClusterId, pin: Pin, consent: &Consent) -> PinRequest {
         let Approval { operator, sig } = self.sign(&PinRequest::signed_bytes(cluster_id, &pin), consent);
         PinRequest { operator, sig, pin }
     }

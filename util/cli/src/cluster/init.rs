@@ -16,7 +16,7 @@ use dstack_threshold::share::{group_name, is_public_key};
 
 use super::ClusterFolder;
 use crate::args;
-use crate::failure::{Done, Failure};
+use crate::failure::{CommandResult, Failure};
 use crate::files;
 use crate::nodes::{CallError, NodeArguments, Nodes, PAUSE, block_on};
 
@@ -39,7 +39,7 @@ pub(crate) struct Arguments {
     pin_out: Option<PathBuf>,
 }
 
-pub(crate) fn run(arguments: &Arguments) -> Done {
+pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
     if !nodes.folder.genesis.has_roots() {
         return Err(Failure::usage("a cluster of fewer than 3 nodes has no root", "plan 3 or more seats"));
@@ -80,7 +80,7 @@ async fn collect(nodes: &Nodes, timeout: Duration) -> Result<Certificates, Failu
                     answered.insert((address, root));
                     certificates.insert((root, certificate.seat), certificate);
                 }
-                Err(error) if error.is_passing() || matches!(error, CallError::Resolve { .. }) => {
+                Err(error) if error.is_transient() || matches!(error, CallError::Resolve { .. }) => {
                     waiting_for.push(format!("root {}: {error}", root.name()));
                 }
                 Err(error) => return Err(error.failure()),
@@ -163,7 +163,7 @@ fn check(folder: &ClusterFolder, root: RootTag, certificate: &GenesisAttestation
 }
 
 /// All n certificates of all roots: the pin.
-fn agree(folder: &ClusterFolder, certificates: &Certificates, now: UnixMillis) -> Done {
+fn agree(folder: &ClusterFolder, certificates: &Certificates, now: UnixMillis) -> CommandResult {
     let public_key = |root| agreed(folder, certificates, root, now).map(|certificate| hex::encode(&certificate.public_key));
     let (pk_prf, ca_pub, id_pub) = (public_key(RootTag::Prf)?, public_key(RootTag::Ca)?, public_key(RootTag::Id)?);
     Ok(format!(

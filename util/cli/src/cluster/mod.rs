@@ -8,7 +8,7 @@ mod status;
 
 use clap::Subcommand;
 
-use crate::failure::Done;
+use crate::failure::CommandResult;
 
 pub(crate) use folder::{ClusterFolder, current_collateral, with_root};
 pub(crate) use init::root_key;
@@ -29,7 +29,7 @@ pub(crate) enum Command {
     Status(status::Arguments),
 }
 
-pub(crate) fn run(command: Command) -> Done {
+pub(crate) fn run(command: Command) -> CommandResult {
     match command {
         Command::Plan(arguments) => plan::run(&arguments),
         Command::Init(arguments) => init::run(&arguments),

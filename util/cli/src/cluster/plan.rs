@@ -14,7 +14,7 @@ use serde::Deserialize;
 
 use super::folder::{COLLATERAL_FILE, GENESIS_FILE, ROOT_BYTES_MAX, root_file, with_root};
 use crate::args;
-use crate::failure::{Done, Failure};
+use crate::failure::{CommandResult, Failure};
 use crate::files;
 
 pub(crate) const HELP: &str = r#"A plan (paths are relative to it; hex in lower or upper case):
@@ -114,7 +114,7 @@ struct Planned {
 /// Largest plan read.
 const PLAN_BYTES_MAX: usize = 1024 * 1024;
 
-pub(crate) fn run(arguments: &Arguments) -> Done {
+pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let text = files::read_text(&arguments.plan, PLAN_BYTES_MAX)?;
     let random = match arguments.random {
         Some(random) => random,

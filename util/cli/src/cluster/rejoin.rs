@@ -9,7 +9,7 @@ use dstack_protocol::rpc::{PATH_REJOIN, PATH_STATUS};
 use dstack_protocol::{Seat, Wire as _, printable};
 use serde_json::Value;
 
-use crate::failure::{Done, Failure};
+use crate::failure::{CommandResult, Failure};
 use crate::nodes::{NodeArguments, Nodes, block_on};
 use crate::operator::{OperatorKey, Yes, consent};
 
@@ -33,7 +33,7 @@ pub(crate) struct Arguments {
     yes: Yes,
 }
 
-pub(crate) fn run(arguments: &Arguments) -> Done {
+pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
     let key = OperatorKey::load(&arguments.key)?;
     let seat = Seat(arguments.seat);

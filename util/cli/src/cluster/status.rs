@@ -8,7 +8,7 @@ use dstack_protocol::printable::line;
 use dstack_protocol::rpc::PATH_STATUS;
 use serde_json::{Map, Value};
 
-use crate::failure::{Done, Failure};
+use crate::failure::{CommandResult, Failure};
 use crate::nodes::{Answer, CallError, NodeArguments, Nodes, block_on};
 
 pub(crate) const HELP: &str =
@@ -26,7 +26,7 @@ pub(crate) struct Arguments {
     json: bool,
 }
 
-pub(crate) fn run(arguments: &Arguments) -> Done {
+pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
     let rows = block_on(async {
         let mut rows = Vec::new();
@@ -41,7 +41,7 @@ pub(crate) fn run(arguments: &Arguments) -> Done {
         format!("{}\n", Value::Array(rows.into_iter().map(Value::Object).collect()))
     } else {
         let rows_text: String = rows.iter().map(lines).collect();
-        format!("cluster {}\n{}{rows_text}{}", nodes.folder.cluster_id, verdict(&rows), differing(&rows))
+        format!("cluster {}\n{}{rows_text}{}", nodes.folder.cluster_id, verdict(&rows), tcb_mismatch_warning(&rows))
     };
     let majority = usize::from(nodes.folder.genesis.n) / 2 + 1;
     if answered >= majority.min(nodes.addresses.len()) {
@@ -111,7 +111,7 @@ fn lines(row: &Map<String, Value>) -> String {
 
 /// A warning where the nodes' rules on each other's TCB differ: they are configuration of each node, and with different ones some
 /// take a node that others refuse.
-fn differing(rows: &[Map<String, Value>]) -> String {
+fn tcb_mismatch_warning(rows: &[Map<String, Value>]) -> String {
     let policies: BTreeMap<String, Vec<String>> = rows.iter().fold(BTreeMap::new(), |mut policies, row| {
         if let Some(policy) = row.get("status").and_then(|status| status.get("node_policy")) {
             policies.entry(plain(policy)).or_insert_with(Vec::new).push(row.get("address").map(plain).unwrap_or_default());
@@ -185,8 +185,8 @@ mod tests {
             row
         };
         let same = [row("a:1", Some("aa")), row("b:1", Some("aa")), row("c:1", None)];
-        assert_eq!(differing(&same), "");
-        let told = differing(&[row("a:1", Some("aa")), row("b:1", Some("bb")), row("c:1", Some("aa"))]);
+        assert_eq!(tcb_mismatch_warning(&same), "");
+        let told = tcb_mismatch_warning(&[row("a:1", Some("aa")), row("b:1", Some("bb")), row("c:1", Some("aa"))]);
         assert!(told.starts_with("warning: ") && told.contains("  aa: a:1 c:1\n") && told.contains("  bb: b:1\n"), "{told}");
     }
 }

@@ -3,20 +3,20 @@
 use dstack_attest::{Check, Class, checks};
 use dstack_protocol::printable::line;
 
-use super::judge::Judge;
-use crate::failure::{Done, Failure};
+use super::verify::VerifyArguments;
+use crate::failure::{CommandResult, Failure};
 
-pub(super) fn run(judge: &Judge) -> Done {
-    let name = judge.evidence.as_str();
+pub(super) fn run(arguments: &VerifyArguments) -> CommandResult {
+    let name = arguments.evidence.as_str();
     if let Some(class) = Class::named(name) {
         return Ok(of_class(class));
     }
     if let Some(check) = checks().find(|check| check.id == name) {
         return Ok(of_check(check));
     }
-    let judged = judge.run()?;
-    let mut out = format!("This is a {}.\n", judged.form.name());
-    for (check, passed) in judged.steps() {
+    let verification = arguments.run()?;
+    let mut out = format!("This is a {}.\n", verification.form.name());
+    for (check, passed) in verification.steps() {
         out += &format!(
             "\n{} {}\n  rule:   {}\n  source: {}\n",
             if passed { "passed " } else { "REFUSED" },
@@ -25,13 +25,13 @@ pub(super) fn run(judge: &Judge) -> Done {
             check.source
         );
     }
-    let error = match &judged.outcome {
+    let error = match &verification.outcome {
         Ok(_) => return Ok(out + "\nAll checks passed: `dstack evidence verify` prints what is proven.\n"),
         Err(error) => error,
     };
-    let words = error.explain();
-    out += &format!("  expected: {}\n  got:      {}\n\n{}", line(&words.expected), line(&words.got), of_class(error.class()));
-    Err(Failure::wrong(format!("{}: {}", error.class(), line(&error.to_string())), words.fix).with_stdout(out))
+    let explanation = error.explain();
+    out += &format!("  expected: {}\n  got:      {}\n\n{}", line(&explanation.expected), line(&explanation.got), of_class(error.class()));
+    Err(Failure::wrong(format!("{}: {}", error.class(), line(&error.to_string())), explanation.fix).with_stdout(out))
 }
 
 fn of_class(class: Class) -> String {

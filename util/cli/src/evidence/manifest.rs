@@ -5,9 +5,9 @@ use std::path::Path;
 
 use dstack_vectors::Report;
 
-use crate::failure::{Done, Failure};
+use crate::failure::{CommandResult, Failure};
 
-pub(super) fn check(path: &Path, platforms: &[String]) -> Done {
+pub(super) fn check(path: &Path, platforms: &[String]) -> CommandResult {
     let names: Vec<&str> = platforms.iter().map(String::as_str).collect();
     let report = dstack_vectors::check(path, if names.is_empty() { None } else { Some(&names) })
         .map_err(|error| Failure::wrong(error.to_string(), "give the path of a vector manifest"))?;

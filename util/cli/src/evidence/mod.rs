@@ -2,19 +2,19 @@
 //! collateral, decides a rule; all rules are those of the attestation crate.
 
 mod explain;
-mod judge;
 mod manifest;
 mod report;
 mod show;
 mod source;
+mod verify;
 
 use std::path::PathBuf;
 
 use clap::Subcommand;
 
-use self::judge::Judge;
-pub(crate) use self::judge::os_image;
-use crate::failure::Done;
+use self::verify::VerifyArguments;
+pub(crate) use self::verify::os_image;
+use crate::failure::CommandResult;
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
@@ -22,7 +22,7 @@ pub(crate) enum Command {
     #[command(after_help = VERIFY_HELP)]
     Verify {
         #[command(flatten)]
-        judge: Judge,
+        arguments: VerifyArguments,
         /// Print JSON, as docs/evidence.schema.json describes it.
         #[arg(long)]
         json: bool,
@@ -40,7 +40,7 @@ pub(crate) enum Command {
     #[command(after_help = EXPLAIN_HELP)]
     Explain {
         #[command(flatten)]
-        judge: Judge,
+        arguments: VerifyArguments,
     },
     /// Run a manifest of attestation vectors; exit code 1 if one is wrong or none was judged.
     #[command(after_help = "Example: dstack evidence check-manifest ../shared/vectors/manifest.json --platform tdx,nitro")]
@@ -66,11 +66,11 @@ const EXPLAIN_HELP: &str = "EVIDENCE may also be a class (sig.body) or the name 
 Examples: dstack evidence explain policy.tcb_status
           dstack evidence explain evidence.bin --collateral collateral.json";
 
-pub(crate) fn run(command: Command) -> Done {
+pub(crate) fn run(command: Command) -> CommandResult {
     match command {
-        Command::Verify { judge, json } => judge.run()?.done(json),
+        Command::Verify { arguments, json } => arguments.run()?.done(json),
         Command::Show { evidence, json } => show::run(&evidence, json),
-        Command::Explain { judge } => explain::run(&judge),
+        Command::Explain { arguments } => explain::run(&arguments),
         Command::CheckManifest { path, platform } => manifest::check(&path, &platform),
     }
 }

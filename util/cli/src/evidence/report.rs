@@ -8,26 +8,26 @@ use dstack_protocol::UnixMillis;
 use dstack_protocol::printable::line;
 use serde_json::{Map, Value, json};
 
-use super::judge::Proven;
 use super::source::Form;
-use crate::failure::{Done, Failure};
+use super::verify::Verified;
+use crate::failure::{CommandResult, Failure};
 
 /// Format of the JSON form; a change of meaning gets another number.
 const FORMAT: u32 = 1;
 
 /// What became of one piece of evidence.
 #[derive(Debug)]
-pub(super) struct Judged {
+pub(super) struct Verification {
     pub(super) form: Form,
     pub(super) at: UnixMillis,
     /// Checks that were begun; the last one refused, if there was a refusal.
     pub(super) checks: Vec<&'static Check>,
-    pub(super) outcome: Result<Proven, AttestError>,
+    pub(super) outcome: Result<Verified, AttestError>,
 }
 
-impl Judged {
+impl Verification {
     /// As the program's answer.
-    pub(super) fn done(&self, as_json: bool) -> Done {
+    pub(super) fn done(&self, as_json: bool) -> CommandResult {
         let text = if as_json { format!("{}\n", self.json()) } else { self.text() };
         match &self.outcome {
             Ok(_) => Ok(text),
@@ -56,10 +56,10 @@ impl Judged {
             })
             .collect();
         let refusal = self.outcome.as_ref().err().map(|error| {
-            let words = error.explain();
+            let explanation = error.explain();
             json!({
                 "class": error.class().as_str(), "check": self.failed().map(|check| check.id), "detail": error.to_string(),
-                "expected": words.expected, "got": words.got, "fix": words.fix,
+                "expected": explanation.expected, "got": explanation.got, "fix": explanation.fix,
             })
         });
         json!({
@@ -76,10 +76,10 @@ impl Judged {
     fn text(&self) -> String {
         let mut out = format!("result={}\n", if self.outcome.is_ok() { "ok" } else { "reject" });
         if let Err(error) = &self.outcome {
-            let words = error.explain();
+            let explanation = error.explain();
             out += &format!("class={}\n", error.class());
             out += &self.failed().map(|check| format!("check={}\n", check.id)).unwrap_or_default();
-            out += &format!("expected={}\ngot={}\n", line(&words.expected), line(&words.got));
+            out += &format!("expected={}\ngot={}\n", line(&explanation.expected), line(&explanation.got));
         }
         for (check, passed) in self.steps() {
             out += &format!("{} {}: {}\n", if passed { "passed " } else { "REFUSED" }, check.id, check.what);
@@ -104,11 +104,11 @@ pub(super) fn plain(fields: &Map<String, Value>) -> String {
     fields.iter().map(|(name, content)| format!("{name}={}\n", value(content))).collect()
 }
 
-fn fields(proven: &Proven) -> Map<String, Value> {
+fn fields(proven: &Verified) -> Map<String, Value> {
     let fields = match proven {
-        Proven::Identity(identity) => of_identity(identity),
-        Proven::Td(td) => of_td(td),
-        Proven::Document(document) => of_document(document),
+        Verified::Identity(identity) => of_identity(identity),
+        Verified::Td(td) => of_td(td),
+        Verified::Document(document) => of_document(document),
     };
     match fields {
         Value::Object(fields) => fields,

@@ -7,14 +7,14 @@ use dstack_attest::{AttestError, nitro};
 use dstack_protocol::printable::line;
 use serde_json::{Map, Value, json};
 
-use super::judge::legacy;
 use super::report::plain;
 use super::source::{Evidence, Form};
-use crate::failure::{Done, Failure};
+use super::verify::legacy;
+use crate::failure::{CommandResult, Failure};
 
 type Claims = Map<String, Value>;
 
-pub(super) fn run(evidence: &str, as_json: bool) -> Done {
+pub(super) fn run(evidence: &str, as_json: bool) -> CommandResult {
     let evidence = Evidence::read(evidence)?;
     let mut claims = Claims::new();
     claims.insert("form".to_owned(), json!(evidence.form.name()));

@@ -7,7 +7,7 @@ use dstack_protocol::limits::MEASUREMENT_BYTES_MAX;
 
 use super::entry::{self, Signing};
 use crate::args;
-use crate::failure::{Done, Failure};
+use crate::failure::{CommandResult, Failure};
 use crate::nodes::{NodeArguments, Nodes};
 
 pub(crate) const HELP: &str =
@@ -30,7 +30,7 @@ pub(crate) struct Arguments {
     measurement: String,
 }
 
-pub(crate) fn run(arguments: &Arguments) -> Done {
+pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let bytes =
         args::hex_bytes(&arguments.measurement).map_err(|why| Failure::usage(format!("--measurement: {why}"), "give its bytes in hex"))?;
     if bytes.is_empty() || bytes.len() > MEASUREMENT_BYTES_MAX {

@@ -9,12 +9,12 @@ use dstack_protocol::governance::{Action, ActionKind, Entry, Object};
 use dstack_protocol::{UnixMillis, Wire};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 
-use super::progress::{Progress, left};
-use super::{TIMEOUT, approve, waiting, words};
+use super::progress::{Progress, revocation_impact};
+use super::{description, list, proposal};
 use crate::args;
-use crate::failure::{Done, Failure};
+use crate::failure::{CommandResult, Failure};
 use crate::files;
-use crate::nodes::{Nodes, PAUSE, block_on};
+use crate::nodes::{COMMAND_TIMEOUT, Nodes, PAUSE, block_on};
 use crate::operator::{OperatorKey, Yes, consent};
 
 /// What every new action needs.
@@ -40,11 +40,11 @@ pub(crate) struct Signing {
 const ADVICE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Makes an action, shows it, has it agreed to, signs it, and sends it or writes it.
-pub(crate) fn propose(nodes: &Nodes, signing: &Signing, kind: ActionKind, object: Object, body: Vec<u8>) -> Done {
+pub(crate) fn propose(nodes: &Nodes, signing: &Signing, kind: ActionKind, object: Object, body: Vec<u8>) -> CommandResult {
     let key = OperatorKey::load(&signing.key)?;
     let ask = |timeout| block_on(async { Progress::of(nodes, &object, timeout).await.map_err(|error| error.failure()) });
     let progress = match (signing.base_version, &signing.sign_only) {
-        (None, _) => Some(ask(TIMEOUT)?),
+        (None, _) => Some(ask(COMMAND_TIMEOUT)?),
         // What a revocation leaves is worth asking for, and no reason to wait.
         (Some(_), None) if kind == ActionKind::Revoke => ask(ADVICE_TIMEOUT).ok(),
         (Some(_), _) => None,
@@ -57,9 +57,9 @@ pub(crate) fn propose(nodes: &Nodes, signing: &Signing, kind: ActionKind, object
     let action = Action { cluster_id: nodes.folder.cluster_id, kind, object, base_version, body, not_after };
     // What a node would not decode is not signed.
     let action = Action::decode(&action.encode()).map_err(|error| Failure::usage(error.to_string(), "mend the arguments"))?;
-    let mut shown = words::describe(&action);
+    let mut shown = description::describe(&action);
     if let Some(progress) = progress.filter(|_| kind == ActionKind::Revoke) {
-        shown += &left(&progress.revoking);
+        shown += &revocation_impact(&progress.revoking);
     }
     let consent = consent(&shown, signing.yes)?;
     let approvals = vec![key.approve(&action, &consent)];
@@ -67,7 +67,7 @@ pub(crate) fn propose(nodes: &Nodes, signing: &Signing, kind: ActionKind, object
 }
 
 /// Writes or sends a signed entry.
-pub(crate) fn finish(nodes: &Nodes, entry: &Entry, sign_only: Option<&Path>, shown: &str) -> Done {
+pub(crate) fn finish(nodes: &Nodes, entry: &Entry, sign_only: Option<&Path>, shown: &str) -> CommandResult {
     let head = format!("{shown}action={}\n", hex::encode(action_id(entry)));
     match sign_only {
         Some(path) => {
@@ -98,13 +98,13 @@ pub(crate) fn load(path: &Path) -> Result<Entry, Failure> {
 /// Sends an entry and tells how far its action is: `applied`, `pending` with what it waits for, or `recorded` where that cannot be told.
 pub(crate) async fn send(nodes: &Nodes, entry: &Entry) -> Result<String, Failure> {
     let (action, signers) = match entry {
-        Entry::Approve { action_id, approvals } => (approve::fetch(nodes, action_id).await.ok().map(|found| found.action), approvals),
+        Entry::Approve { action_id, approvals } => (proposal::fetch(nodes, action_id).await.ok().map(|found| found.action), approvals),
         Entry::Propose { action, approvals } => (Some(action.clone()), approvals),
         Entry::Activate { .. } => {
             return Err(Failure::wrong("an activation is no entry of operators", "nothing: nodes do that by themselves"));
         }
     };
-    let new = nodes.submit(entry, TIMEOUT).await?;
+    let new = nodes.submit(entry, COMMAND_TIMEOUT).await?;
     let recorded = || Ok("state=recorded\n".to_owned());
     let Some(action) = action else { return recorded() };
     let id = action.id();
@@ -113,9 +113,9 @@ pub(crate) async fn send(nodes: &Nodes, entry: &Entry) -> Result<String, Failure
         match Progress::of(nodes, &action.object, ADVICE_TIMEOUT).await {
             Ok(progress) if progress.pending.contains(&hex::encode(id)) => {
                 let already = if new { None } else { signers.first().map(|approval| approval.operator) };
-                return Ok(format!("state=pending\n{}", waiting::standing(nodes, &id, already).await));
+                return Ok(format!("state=pending\n{}", list::approval_status(nodes, &id, already).await));
             }
-            Ok(progress) if progress.version > action.base_version => return Ok(format!("state=applied\n{}", afterwards(&action))),
+            Ok(progress) if progress.version > action.base_version => return Ok(format!("state=applied\n{}", follow_up_note(&action))),
             _ => tokio::time::sleep(PAUSE).await,
         }
     }
@@ -123,7 +123,7 @@ pub(crate) async fn send(nodes: &Nodes, entry: &Entry) -> Result<String, Failure
 }
 
 /// What is left to do by hand.
-fn afterwards(action: &Action) -> &'static str {
+fn follow_up_note(action: &Action) -> &'static str {
     match (action.kind, &action.object) {
         (ActionKind::Revoke, Object::Seat(_)) => "note: the others answer this node no more; end its process\n",
         (ActionKind::Revoke, _) => "note: running guests keep the keys that they hold; stop them\n",
@@ -132,6 +132,6 @@ fn afterwards(action: &Action) -> &'static str {
 }
 
 /// Whether an action's time is over by this machine's clock. What lets log time leap is void by log time, which is far behind.
-pub(crate) fn is_over(action: &Action, now: UnixMillis) -> bool {
+pub(crate) fn is_expired(action: &Action, now: UnixMillis) -> bool {
     action.kind != ActionKind::Resume && action.not_after < now
 }

@@ -6,7 +6,7 @@ use dstack_protocol::governance::{ActionKind, Object};
 
 use super::entry::{self, Signing};
 use crate::args;
-use crate::failure::Done;
+use crate::failure::CommandResult;
 use crate::nodes::{NodeArguments, Nodes};
 
 pub(crate) const HELP: &str =
@@ -29,7 +29,7 @@ pub(crate) struct Arguments {
     app_id: AppId,
 }
 
-pub(crate) fn run(arguments: &Arguments) -> Done {
+pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
     entry::propose(&nodes, &arguments.signing, ActionKind::ForgetAppKeys, Object::App(arguments.app_id), Vec::new())
 }

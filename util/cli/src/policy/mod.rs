@@ -3,19 +3,19 @@
 
 mod allow_node;
 mod approve;
+mod description;
 mod draft;
 mod entry;
 mod forget_keys;
+mod list;
 mod progress;
+mod proposal;
 mod propose;
 mod resume;
 mod revoke;
 mod seat_hosts;
-mod waiting;
-mod words;
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use dstack_protocol::RefusalCode;
@@ -23,8 +23,8 @@ use dstack_protocol::rpc::PATH_POLICY;
 use serde_json::Value;
 
 use crate::args;
-use crate::failure::{Done, Failure};
-use crate::nodes::{NodeArguments, Nodes, block_on};
+use crate::failure::{CommandResult, Failure};
+use crate::nodes::{COMMAND_TIMEOUT, NodeArguments, Nodes, block_on};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
@@ -54,8 +54,8 @@ pub(crate) enum Command {
     /// Send entries that were signed offline.
     Submit(Submit),
     /// Registered apps; with --pending the actions that wait for approvals or their timelock.
-    #[command(after_help = waiting::HELP)]
-    List(waiting::Arguments),
+    #[command(after_help = list::HELP)]
+    List(list::Arguments),
     /// An app's policy and version, as a node tells them.
     Show(Show),
 }
@@ -85,26 +85,23 @@ fn app_or_delegation(text: &str) -> Result<String, String> {
     if text == DELEGATION { Ok(text.to_owned()) } else { args::app_id(text).map(|app_id| app_id.to_string()) }
 }
 
-/// How long a command goes on trying.
-const TIMEOUT: Duration = Duration::from_secs(60);
-
-pub(crate) fn run(command: Command) -> Done {
+pub(crate) fn run(command: Command) -> CommandResult {
     match command {
         Command::Propose(arguments) => propose::run(&arguments),
         Command::AllowNode(arguments) => allow_node::run(&arguments),
         Command::Approve(arguments) => approve::run(&arguments),
         Command::SeatHosts(arguments) => seat_hosts::run(&arguments),
         Command::ForgetKeys(arguments) => forget_keys::run(&arguments),
-        Command::Revoke(arguments) => revoke::run(&arguments, revoke::Way::Revoke),
-        Command::Unrevoke(arguments) => revoke::run(&arguments, revoke::Way::Undo),
+        Command::Revoke(arguments) => revoke::run(&arguments, revoke::Direction::Revoke),
+        Command::Unrevoke(arguments) => revoke::run(&arguments, revoke::Direction::Undo),
         Command::Resume(arguments) => resume::run(&arguments),
         Command::Submit(arguments) => submit(&arguments),
-        Command::List(arguments) => waiting::run(&arguments),
+        Command::List(arguments) => list::run(&arguments),
         Command::Show(arguments) => show(&arguments),
     }
 }
 
-fn submit(arguments: &Submit) -> Done {
+fn submit(arguments: &Submit) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
     let entries = arguments.entries.iter().map(|path| entry::load(path)).collect::<Result<Vec<_>, _>>()?;
     let mut out = String::new();
@@ -115,10 +112,10 @@ fn submit(arguments: &Submit) -> Done {
     Ok(out)
 }
 
-fn show(arguments: &Show) -> Done {
+fn show(arguments: &Show) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
     let path = format!("{PATH_POLICY}/{}", arguments.app_id);
-    let answer = block_on(async { nodes.get_any(&path, TIMEOUT).await.map_err(|error| error.failure()) })?;
+    let answer = block_on(async { nodes.get_any(&path, COMMAND_TIMEOUT).await.map_err(|error| error.failure()) })?;
     let policy: Value = serde_json::from_slice(&answer.body)
         .map_err(|error| Failure::unable(format!("the node's policy is no JSON: {error}"), "use a `dstack` of the cluster's version"))?;
     let text = format!("{policy:#}\n");

@@ -54,7 +54,7 @@ impl Progress {
 }
 
 /// What the nodes say that the revocation of an object would leave: a line for each number that falls.
-pub(super) fn left(revoking: &Value) -> String {
+pub(super) fn revocation_impact(revoking: &Value) -> String {
     let rows = revoking.get("leaves").and_then(Value::as_array).into_iter().flatten();
     let mut text: String = rows
         .filter_map(|row| {
@@ -94,12 +94,12 @@ mod tests {
 
     #[test]
     fn an_operator_reads_what_is_left_and_whether_it_can_be_undone() {
-        assert_eq!(left(&leaving(2, false, false)), "  leaves        2 of 3 nodes in force; 2 are needed\n");
-        assert_eq!(left(&leaving(3, false, false)), "", "an app's revocation takes no node out");
-        let last = left(&leaving(1, true, true));
+        assert_eq!(revocation_impact(&leaving(2, false, false)), "  leaves        2 of 3 nodes in force; 2 are needed\n");
+        assert_eq!(revocation_impact(&leaving(3, false, false)), "", "an app's revocation takes no node out");
+        let last = revocation_impact(&leaving(1, true, true));
         assert!(last.contains("1 of 3 nodes") && last.contains("2 approvals") && last.contains("CANNOT BE UNDONE"), "{last}");
-        assert!(left(&leaving(2, true, false)).contains("unrevoke"));
-        assert_eq!(left(&Value::Null), "", "an older node says nothing");
+        assert!(revocation_impact(&leaving(2, true, false)).contains("unrevoke"));
+        assert_eq!(revocation_impact(&Value::Null), "", "an older node says nothing");
     }
 
     #[test]

@@ -11,7 +11,7 @@ use super::draft::{Draft, unlisted};
 use super::entry::{self, Signing};
 use crate::cluster::ClusterFolder;
 use crate::evidence::os_image;
-use crate::failure::{Done, Failure};
+use crate::failure::{CommandResult, Failure};
 use crate::files;
 use crate::nodes::{NodeArguments, Nodes};
 
@@ -126,7 +126,7 @@ pub(crate) struct Arguments {
 /// Largest policy file read.
 const FILE_BYTES_MAX: usize = 256 * 1024;
 
-pub(crate) fn run(arguments: &Arguments) -> Done {
+pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let draft = match &arguments.file {
         Some(path) => Draft::parse(&files::read_text(path, FILE_BYTES_MAX)?)?,
         None => arguments.draft(),

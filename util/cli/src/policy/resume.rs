@@ -7,7 +7,7 @@ use dstack_runtime::clock::{Clock as _, SystemClock};
 
 use super::entry::{self, Signing};
 use crate::args;
-use crate::failure::Done;
+use crate::failure::CommandResult;
 use crate::nodes::{NodeArguments, Nodes};
 
 pub(crate) const HELP: &str =
@@ -30,7 +30,7 @@ pub(crate) struct Arguments {
     until: Option<UnixMillis>,
 }
 
-pub(crate) fn run(arguments: &Arguments) -> Done {
+pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
     let until = arguments.until.unwrap_or_else(|| SystemClock::new().now().plus_ms(AHEAD_MS));
     entry::propose(&nodes, &arguments.signing, ActionKind::Resume, Object::Settings, until.0.to_be_bytes().to_vec())

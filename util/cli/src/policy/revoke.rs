@@ -7,7 +7,7 @@ use dstack_protocol::{AppId, Generation, Platform, Seat};
 
 use super::entry::{self, Signing};
 use crate::args;
-use crate::failure::{Done, Failure};
+use crate::failure::{CommandResult, Failure};
 use crate::nodes::{NodeArguments, Nodes};
 
 pub(crate) const HELP: &str = "A revocation needs r signatures, waits for nothing, and voids what is pending on the object. A node is taken out at once by its
@@ -51,17 +51,17 @@ struct Target {
 
 /// Which way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum Direction {
     Revoke,
     Undo,
 }
 
-pub(crate) fn run(arguments: &Arguments, way: Way) -> Done {
+pub(crate) fn run(arguments: &Arguments, way: Direction) -> CommandResult {
     let object = arguments.target.object()?;
     let nodes = Nodes::new(&arguments.nodes)?;
     let kind = match way {
-        Way::Revoke => ActionKind::Revoke,
-        Way::Undo => ActionKind::Unrevoke,
+        Direction::Revoke => ActionKind::Revoke,
+        Direction::Undo => ActionKind::Unrevoke,
     };
     entry::propose(&nodes, &arguments.signing, kind, object, Vec::new())
 }

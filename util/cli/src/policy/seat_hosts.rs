@@ -9,7 +9,7 @@ use dstack_protocol::sign::host_is_well_formed;
 use dstack_protocol::{Seat, Wire};
 
 use super::entry::{self, Signing};
-use crate::failure::{Done, Failure};
+use crate::failure::{CommandResult, Failure};
 use crate::nodes::{NodeArguments, Nodes};
 
 pub(crate) const HELP: &str =
@@ -32,7 +32,7 @@ pub(crate) struct Arguments {
     hosts: Vec<String>,
 }
 
-pub(crate) fn run(arguments: &Arguments) -> Done {
+pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let hosts: BTreeSet<String> = arguments.hosts.iter().cloned().collect();
     if let Some(host) = hosts.iter().find(|host| !host_is_well_formed(host)) {
         return Err(Failure::usage(format!("--host {host:?} is no host"), "give a name in lower case or an IP address, without port"));

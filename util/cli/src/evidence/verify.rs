@@ -17,7 +17,7 @@ use dstack_protocol::printable::line;
 use dstack_protocol::{Platform, TcbStatus, UnixMillis, binding};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 
-use super::report::Judged;
+use super::report::Verification;
 use super::source::{Evidence, Form};
 use crate::args;
 use crate::cluster::{ClusterFolder, with_root};
@@ -26,7 +26,7 @@ use crate::files;
 
 /// What to judge, and against what.
 #[derive(Args)]
-pub(crate) struct Judge {
+pub(crate) struct VerifyArguments {
     /// File, hex, base64, or host:port of a TLS server.
     pub(super) evidence: String,
     /// Judge as of this time: 2026-01-31T12:00:00Z or seconds since 1970; without it now.
@@ -54,15 +54,15 @@ pub(crate) struct Judge {
 
 /// What verified evidence is, by its form.
 #[derive(Debug)]
-pub(super) enum Proven {
+pub(super) enum Verified {
     Identity(Box<VerifiedIdentity>),
     Td(Box<VerifiedTd>),
     Document(Box<VerifiedDocument>),
 }
 
-impl Judge {
+impl VerifyArguments {
     /// Judges; a refusal is a result, an error says why there is none.
-    pub(super) fn run(&self) -> Result<Judged, Failure> {
+    pub(super) fn run(&self) -> Result<Verification, Failure> {
         let evidence = Evidence::read(&self.evidence)?;
         let folder = self.genesis.as_deref().map(ClusterFolder::load).transpose()?;
         let (mut roots, pinned) = match folder {
@@ -80,7 +80,7 @@ impl Judge {
         let context = VerifyContext { now, roots: &roots, collateral: &collateral, tcb: &tcb };
         let trace = Trace::new();
         let outcome = proven(&evidence, &context, &trace);
-        Ok(Judged { form: evidence.form, at: now, checks: trace.entered(), outcome })
+        Ok(Verification { form: evidence.form, at: now, checks: trace.entered(), outcome })
     }
 }
 
@@ -94,18 +94,18 @@ pub(crate) fn os_image(text: &str, folder: &ClusterFolder, tcb: &TcbPolicy) -> R
     let refused =
         |error: AttestError| Failure::wrong(format!("{text}: {}: {}", error.class(), line(&error.to_string())), error.explain().fix);
     Ok(match proven(&evidence, &context, &Trace::new()).map_err(refused)? {
-        Proven::Identity(identity) => (identity.platform(), Facts::from(&*identity).os_image()),
-        Proven::Td(td) => {
+        Verified::Identity(identity) => (identity.platform(), Facts::from(&*identity).os_image()),
+        Verified::Td(td) => {
             let [rtmr0, rtmr1, rtmr2, _] = &td.body().rtmr;
             (Platform::Tdx, sha256(&[&td.body().mr_td, rtmr0, rtmr1, rtmr2]))
         }
-        Proven::Document(document) => (Platform::Nitro, document.image_hash()),
+        Verified::Document(document) => (Platform::Nitro, document.image_hash()),
     })
 }
 
-fn proven(evidence: &Evidence, context: &VerifyContext<'_>, trace: &Trace) -> Result<Proven, AttestError> {
+fn proven(evidence: &Evidence, context: &VerifyContext<'_>, trace: &Trace) -> Result<Verified, AttestError> {
     let bytes = &evidence.bytes;
-    let identity = |identity| Proven::Identity(Box::new(identity));
+    let identity = |identity| Verified::Identity(Box::new(identity));
     match evidence.form {
         Form::Versioned => verify_traced(bytes, context, trace).map(identity),
         Form::Certificate => certificate(bytes, context, trace).map(identity),
@@ -117,9 +117,9 @@ fn proven(evidence: &Evidence, context: &VerifyContext<'_>, trace: &Trace) -> Re
             let collateral = context.collateral.tdx(&tdx::claimed_fmspc(bytes)?)?;
             let td = tdx::verify_quote(bytes, collateral, context.now.0, context.roots)?;
             context.tcb.check(td.tcb().overall.status)?;
-            Ok(Proven::Td(Box::new(td)))
+            Ok(Verified::Td(Box::new(td)))
         }
-        Form::Document => nitro::verify(bytes, context.roots, context.now).map(|document| Proven::Document(Box::new(document))),
+        Form::Document => nitro::verify(bytes, context.roots, context.now).map(|document| Verified::Document(Box::new(document))),
     }
 }
 

@@ -7,10 +7,10 @@ use dstack_protocol::rpc::{PATH_ACTION, PATH_POLICY};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{TIMEOUT, approve, words};
+use super::{description, proposal};
 use crate::args;
-use crate::failure::{Done, Failure};
-use crate::nodes::{CallError, NodeArguments, Nodes, block_on};
+use crate::failure::{CommandResult, Failure};
+use crate::nodes::{COMMAND_TIMEOUT, CallError, NodeArguments, Nodes, block_on};
 
 pub(crate) const HELP: &str =
     "With --pending: what waits, who approved it, and what is missing. Look at it now and then: a timelock is the time in which a
@@ -42,26 +42,26 @@ struct Row {
 }
 
 #[derive(Deserialize, Debug)]
-struct Listed {
+struct PendingActions {
     actions: Vec<Row>,
     timelock_s: u64,
     log_time_ms: u64,
 }
 
 /// Log time goes on between two answers.
-impl PartialEq for Listed {
+impl PartialEq for PendingActions {
     fn eq(&self, other: &Self) -> bool {
         self.actions == other.actions && self.timelock_s == other.timelock_s
     }
 }
 
-impl Listed {
+impl PendingActions {
     async fn of(nodes: &Nodes) -> Result<Self, CallError> {
-        nodes.agreed(PATH_ACTION, TIMEOUT, |body| serde_json::from_slice(body).ok()).await
+        nodes.agreed(PATH_ACTION, COMMAND_TIMEOUT, |body| serde_json::from_slice(body).ok()).await
     }
 
     /// `1 of 2 approvals: bc93f0aa…`, and how long the timelock takes once all are there.
-    fn standing(&self, row: &Row, operators: &[[u8; 32]]) -> String {
+    fn approval_status(&self, row: &Row, operators: &[[u8; 32]]) -> String {
         let names: Vec<String> =
             operators.iter().map(|key| format!("{}…", hex::encode(key.first_chunk::<4>().unwrap_or(&[0; 4])))).collect();
         let left_s = row.ready_since_ms.map(|since| self.timelock_s.saturating_sub(self.log_time_ms.saturating_sub(since) / 1000));
@@ -71,28 +71,28 @@ impl Listed {
 }
 
 /// What a pending action waits for, a line. `already`: the operator whose approval the log had before. Empty where no node tells.
-pub(super) async fn standing(nodes: &Nodes, id: &[u8; 16], already: Option<[u8; 32]>) -> String {
-    let (Ok(listed), Ok(found)) = (Listed::of(nodes).await, approve::fetch(nodes, id).await) else { return String::new() };
+pub(super) async fn approval_status(nodes: &Nodes, id: &[u8; 16], already: Option<[u8; 32]>) -> String {
+    let (Ok(listed), Ok(found)) = (PendingActions::of(nodes).await, proposal::fetch(nodes, id).await) else { return String::new() };
     let Some(row) = listed.actions.iter().find(|row| row.id == hex::encode(id)) else { return String::new() };
     let again = if already.is_some_and(|key| found.approved_by.contains(&key)) { "; you have approved already" } else { "" };
-    format!("waits={}{again}\n", listed.standing(row, &found.approved_by))
+    format!("waits={}{again}\n", listed.approval_status(row, &found.approved_by))
 }
 
-pub(crate) fn run(arguments: &Arguments) -> Done {
+pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
     block_on(async { if arguments.pending { actions(&nodes, arguments.json).await } else { apps(&nodes, arguments.json).await } })
 }
 
-async fn actions(nodes: &Nodes, as_json: bool) -> Done {
-    let listed = Listed::of(nodes).await.map_err(|error| error.failure())?;
+async fn actions(nodes: &Nodes, as_json: bool) -> CommandResult {
+    let listed = PendingActions::of(nodes).await.map_err(|error| error.failure())?;
     let (mut text, mut rows) = (String::new(), Vec::new());
     for row in &listed.actions {
         let id = args::action_id(&row.id).map_err(|why| Failure::wrong(format!("a node lists an action id: {why}"), "ask another node"))?;
         // One that was applied or voided in between is left out.
-        let Ok(found) = approve::fetch(nodes, &id).await else { continue };
-        let (what, standing) = (words::headline(&found.action), listed.standing(row, &found.approved_by));
-        let ends = words::utc(found.action.not_after);
-        text += &format!("action={}\n  {what}\n  {standing}\n  void after {ends}\n", row.id);
+        let Ok(found) = proposal::fetch(nodes, &id).await else { continue };
+        let (what, approval_status) = (description::headline(&found.action), listed.approval_status(row, &found.approved_by));
+        let ends = description::utc(found.action.not_after);
+        text += &format!("action={}\n  {what}\n  {approval_status}\n  void after {ends}\n", row.id);
         rows.push(json!({
             "id": row.id, "what": what, "approvals": row.approvals, "needed": row.needed,
             "approved_by": found.approved_by.iter().map(hex::encode).collect::<Vec<_>>(),
@@ -102,7 +102,7 @@ async fn actions(nodes: &Nodes, as_json: bool) -> Done {
     Ok(if as_json { format!("{}\n", Value::Array(rows)) } else { format!("{text}{} actions wait\n", rows.len()) })
 }
 
-async fn apps(nodes: &Nodes, as_json: bool) -> Done {
+async fn apps(nodes: &Nodes, as_json: bool) -> CommandResult {
     let mut apps: Vec<Value> = Vec::new();
     loop {
         let after = apps.last().and_then(|app| app.get("app_id")?.as_str()).map(|app_id| format!("?after={app_id}")).unwrap_or_default();
@@ -110,7 +110,7 @@ async fn apps(nodes: &Nodes, as_json: bool) -> Done {
             let page: Value = serde_json::from_slice(body).ok()?;
             page.get("apps")?.as_array().cloned()
         };
-        let page = nodes.agreed(&format!("{PATH_POLICY}{after}"), TIMEOUT, read).await.map_err(|error| error.failure())?;
+        let page = nodes.agreed(&format!("{PATH_POLICY}{after}"), COMMAND_TIMEOUT, read).await.map_err(|error| error.failure())?;
         // Ascending, or a node could list for ever.
         let id = |app: Option<&Value>| app.and_then(|app| app.get("app_id")?.as_str()).and_then(|text| args::app_id(text).ok());
         let Some(first) = page.first() else { break };
@@ -145,9 +145,9 @@ mod tests {
     fn what_is_missing_is_said() {
         let body = br#"{"actions":[{"id":"aa","approvals":1,"needed":2,"ready_since_ms":null},
             {"id":"bb","approvals":2,"needed":2,"ready_since_ms":1000000}],"timelock_s":3600,"log_time_ms":1600000}"#;
-        let listed: Listed = serde_json::from_slice(body).unwrap();
-        assert_eq!(listed.standing(&listed.actions[0], &[[0xab; 32]]), "1 of 2 approvals: abababab…");
-        let both = listed.standing(&listed.actions[1], &[[0xab; 32], [1; 32]]);
+        let listed: PendingActions = serde_json::from_slice(body).unwrap();
+        assert_eq!(listed.approval_status(&listed.actions[0], &[[0xab; 32]]), "1 of 2 approvals: abababab…");
+        let both = listed.approval_status(&listed.actions[1], &[[0xab; 32], [1; 32]]);
         assert_eq!(both, "2 of 2 approvals: abababab… 01010101…; the timelock takes 3000 s more");
     }
 
