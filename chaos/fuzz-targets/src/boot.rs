@@ -73,8 +73,8 @@ fn variables(text: &SecretBytes) {
 
 /// Tries the input as a header, and as the JSON area of an otherwise valid one, because a fuzzer cannot find the checksum.
 fn header(bytes: &[u8]) {
-    drop(Header::judge(bytes));
-    drop(Header::judge(&header_with_json(bytes)));
+    drop(Header::validate(bytes));
+    drop(Header::validate(&header_with_json(bytes)));
 }
 
 /// One of the header's two copies.

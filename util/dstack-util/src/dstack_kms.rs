@@ -82,7 +82,7 @@ impl DstackKmsError {
 }
 
 /// What is asked.
-pub struct Question<'a> {
+pub struct AppKeyQuery<'a> {
     /// Nodes in order.
     pub urls: &'a [NodeUrl],
     /// The way to them.
@@ -103,7 +103,7 @@ pub struct Question<'a> {
 
 /// Keys and who gave them.
 #[derive(Debug)]
-pub struct Answered {
+pub struct FetchedKeys {
     /// The keys.
     pub keys: AppKeys,
     /// SubjectPublicKeyInfo of the KMS's root CA, DER: its id.
@@ -116,14 +116,14 @@ pub struct Answered {
 ///
 /// # Errors
 /// The first node's error of the last round, as dstack reports it.
-pub async fn fetch(question: &Question<'_>) -> Result<Answered, DstackKmsError> {
+pub async fn fetch(query: &AppKeyQuery<'_>) -> Result<FetchedKeys, DstackKmsError> {
     let begun = Instant::now();
     let mut pause = PAUSE.0;
     loop {
         let mut first = None;
         let mut may_pass = false;
-        for url in question.urls {
-            match one(question, url).await {
+        for url in query.urls {
+            match fetch_from(query, url).await {
                 Ok(answered) => {
                     tracing::info!(%url, "keys by dstack's protocol");
                     return Ok(answered);
@@ -136,7 +136,7 @@ pub async fn fetch(question: &Question<'_>) -> Result<Answered, DstackKmsError> 
             }
         }
         let first = first.unwrap_or(DstackKmsError::NoNodes);
-        if !may_pass || begun.elapsed().saturating_add(pause) > question.settings.patience {
+        if !may_pass || begun.elapsed().saturating_add(pause) > query.settings.patience {
             return Err(first);
         }
         tokio::time::sleep(pause).await;
@@ -144,12 +144,12 @@ pub async fn fetch(question: &Question<'_>) -> Result<Answered, DstackKmsError> 
     }
 }
 
-async fn one(question: &Question<'_>, url: &NodeUrl) -> Result<Answered, DstackKmsError> {
-    let Question { route, settings, now, .. } = question;
-    if question.root_ca.is_none() && *question.pinned == Pinned::Any {
+async fn fetch_from(query: &AppKeyQuery<'_>, url: &NodeUrl) -> Result<FetchedKeys, DstackKmsError> {
+    let AppKeyQuery { route, settings, now, .. } = query;
+    if query.root_ca.is_none() && *query.pinned == Pinned::Any {
         tracing::warn!(%url, "no root CA given: the first connection is checked by nothing, the second by the CA that this node claims");
     }
-    let trust = question.root_ca.map_or(ServerTrust::AnyServer, ServerTrust::Root);
+    let trust = query.root_ca.map_or(ServerTrust::AnyServer, ServerTrust::Root);
     let anybody = RpcClient::new(trust, None, now).map_err(DstackKmsError::Own)?;
     let mut temp: GetTempCaCertResponse =
         ask(route, &anybody, url, "GetTempCaCert", &Empty {}, settings.request_timeout).await.map_err(DstackKmsError::TempCa)?;
@@ -157,14 +157,14 @@ async fn one(question: &Question<'_>, url: &NodeUrl) -> Result<Answered, DstackK
     // From here on nothing of the answer's text counts but the certificate that is judged.
     temp.ca_cert = pem::certificate(&root.der);
     let root_spki = root.spki;
-    if let Some(root_ca) = question.root_ca
+    if let Some(root_ca) = query.root_ca
         && root_of(url, "the given root", root_ca)?.spki != root_spki
     {
         return Err(wrong(url, "ca_cert", "is another root than the given one"));
     }
     // dstack/util-and-deploy.md §4: trust in a KMS comes from the pin. The next connection has to end at this very key.
-    question.pinned.require(&root_spki).map_err(|error| DstackKmsError::Pinned { url: url.to_string(), error })?;
-    let evidence_of = std::sync::Arc::clone(question.evidence_of);
+    query.pinned.require(&root_spki).map_err(|error| DstackKmsError::Pinned { url: url.to_string(), error })?;
+    let evidence_of = std::sync::Arc::clone(query.evidence_of);
     let (ca, at) = ((temp.temp_ca_cert.clone(), temp.temp_ca_key.clone()), now());
     // the device blocks
     let made = tokio::task::spawn_blocking(move || {
@@ -173,13 +173,13 @@ async fn one(question: &Question<'_>, url: &NodeUrl) -> Result<Answered, DstackK
     let gone = |_| DstackKmsError::Own(RatlsError::Evidence { reason: "the device's thread ended".to_owned() });
     let identity = made.await.map_err(gone)?.map_err(DstackKmsError::Own)?;
     let known = RpcClient::new(ServerTrust::Root(&temp.ca_cert), Some(&identity), now).map_err(DstackKmsError::Own)?;
-    let request = GetAppKeyRequest { api_version: 1, vm_config: question.vm_config.to_owned() };
+    let request = GetAppKeyRequest { api_version: 1, vm_config: query.vm_config.to_owned() };
     let answer: AppKeyResponse =
         ask(route, &known, url, "GetAppKey", &request, settings.request_timeout).await.map_err(DstackKmsError::AppKey)?;
-    taken(url, temp, answer, root_spki)
+    keys_of(url, temp, answer, root_spki)
 }
 
-fn taken(url: &NodeUrl, temp: GetTempCaCertResponse, answer: AppKeyResponse, root_spki: Vec<u8>) -> Result<Answered, DstackKmsError> {
+fn keys_of(url: &NodeUrl, temp: GetTempCaCertResponse, answer: AppKeyResponse, root_spki: Vec<u8>) -> Result<FetchedKeys, DstackKmsError> {
     if !answer.ca_cert.is_empty() && root_of(url, "ca_cert", &answer.ca_cert)?.spki != root_spki {
         return Err(wrong(url, "ca_cert", "of GetAppKey is another root than that of GetTempCaCert"));
     }
@@ -216,7 +216,7 @@ fn taken(url: &NodeUrl, temp: GetTempCaCertResponse, answer: AppKeyResponse, roo
             tmp_ca_cert: temp.temp_ca_cert,
         },
     };
-    Ok(Answered { keys, root_spki, os_image_hash: std::mem::take(&mut answer.os_image_hash) })
+    Ok(FetchedKeys { keys, root_spki, os_image_hash: std::mem::take(&mut answer.os_image_hash) })
 }
 
 struct Root {

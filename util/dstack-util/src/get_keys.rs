@@ -17,7 +17,7 @@ use dstack_tee::{Boot, SharedDevice, TeeError};
 
 use crate::app_keys::AppKeys;
 use crate::config::{Config, Mode};
-use crate::dstack_kms::{self, Answered, DstackKmsError, Question};
+use crate::dstack_kms::{self, AppKeyQuery, DstackKmsError, FetchedKeys};
 use crate::machine::Machine;
 use crate::pinned::Pinned;
 use crate::published::Published;
@@ -83,7 +83,7 @@ fn mode_of(config: &Config, compose: Option<&[u8]>) -> anyhow::Result<(Mode, Opt
 async fn native(config: &Config, now: Now, compose: Vec<u8>, pin: Pin) -> anyhow::Result<AppKeys> {
     let (text, events, app_id) = (config.device.clone(), config.events.clone(), config.app_id);
     // The device blocks.
-    let measured = tokio::task::spawn_blocking(move || Own::measure(text.as_deref(), events, compose, app_id)).await;
+    let measured = tokio::task::spawn_blocking(move || OwnIdentity::measure(text.as_deref(), events, compose, app_id)).await;
     let own = measured.context("the device's thread failed")??;
     tracing::info!(app_id = %own.app_id, platform = own.device.platform().name(), software = own.device.is_software(), "machine measured");
     if let Some(wanted) = config.app_id.filter(|wanted| *wanted != own.app_id) {
@@ -115,7 +115,7 @@ async fn dstack(config: &Config, now: Now, compose: Option<Vec<u8>>) -> anyhow::
         Some(file) => Some(fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?),
     };
     let evidence_of = evidence_of(&device);
-    let question = Question {
+    let question = AppKeyQuery {
         urls: &config.kms_urls,
         route: &config.route,
         settings: config.settings,
@@ -125,7 +125,7 @@ async fn dstack(config: &Config, now: Now, compose: Option<Vec<u8>>) -> anyhow::
         vm_config: "",
         evidence_of: &evidence_of,
     };
-    let Answered { keys, root_spki, .. } = dstack_kms::fetch(&question).await?;
+    let FetchedKeys { keys, root_spki, .. } = dstack_kms::fetch(&question).await?;
     tracing::info!(key_provider_id = hex::encode(root_spki), "this KMS's id, for key_provider_id in app-compose.json");
     Ok(keys)
 }
@@ -159,14 +159,14 @@ fn open(
 }
 
 /// What this machine's evidence says.
-struct Own {
+struct OwnIdentity {
     device: SharedDevice,
     app_id: AppId,
     /// Empty in an enclave: all enclaves of an app share its disk key.
     instance_id: Vec<u8>,
 }
 
-impl Own {
+impl OwnIdentity {
     fn measure(text: Option<&str>, events: Option<std::path::PathBuf>, compose: Vec<u8>, app_id: Option<AppId>) -> anyhow::Result<Self> {
         let file = sha256(&[&compose]);
         let device = open(text, events, Some(compose), app_id)?;

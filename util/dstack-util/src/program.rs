@@ -20,7 +20,7 @@ pub enum ProgramError {
         package: &'static str,
     },
     /// It ended with an error. By its words: the operator's, or the disk's.
-    #[error("`{program} {first}` ended with {status}: {words}")]
+    #[error("`{program} {first}` ended with {status}: {stderr}")]
     Failed {
         /// Its name.
         program: String,
@@ -29,7 +29,7 @@ pub enum ProgramError {
         /// Exit status, as text.
         status: String,
         /// End of what it wrote to standard error.
-        words: String,
+        stderr: String,
     },
     /// It could not be started or fed.
     #[error("cannot run `{program}`: {kind}")]
@@ -107,14 +107,14 @@ impl Program {
         if output.status.success() {
             return Ok(output.stdout);
         }
-        let words = String::from_utf8_lossy(&output.stderr);
-        let words: Vec<&str> = words.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-        let tail = words.iter().rev().take(3).rev().copied().collect::<Vec<_>>().join("; ");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let stderr: Vec<&str> = stderr.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+        let tail = stderr.iter().rev().take(3).rev().copied().collect::<Vec<_>>().join("; ");
         Err(ProgramError::Failed {
             program: self.name.to_owned(),
             first: self.arguments.first().map(|first| first.to_string_lossy().into_owned()).unwrap_or_default(),
             status: output.status.code().map_or_else(|| "a signal".to_owned(), |code| format!("status {code}")),
-            words: tail.chars().take(500).collect(),
+            stderr: tail.chars().take(500).collect(),
         })
     }
 }

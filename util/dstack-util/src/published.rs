@@ -11,7 +11,7 @@ use dstack_secret::{Locked, Secret};
 use tokio::time::Instant;
 
 /// For both: a cluster signs within seconds where it can.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// Between two tries.
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -29,17 +29,17 @@ pub struct Published {
 impl Published {
     /// Asks the cluster that released `keys`.
     pub async fn of(client: &KmsClient, app_id: &AppId, keys: &[TypedKey]) -> Self {
-        let by = Instant::now() + PATIENCE;
+        let by = Instant::now() + TIMEOUT;
         let app_key = keys.iter().find(|key| key.class() == KeyClass::K256);
         let app_key =
             app_key.map(|key| key.bytes().expose(|bytes| Locked::new(Secret::from_fn(|copy: &mut [u8; 32]| copy.copy_from_slice(bytes)))));
         let signature = async {
             match &app_key {
-                Some(app_key) => asked("signature over the app key", by, || client.app_key_signature(app_id, app_key)).await,
+                Some(app_key) => with_retries("signature over the app key", by, || client.app_key_signature(app_id, app_key)).await,
                 None => None,
             }
         };
-        let (signature, root) = tokio::join!(signature, asked("root CA certificate", by, || client.root_ca()));
+        let (signature, root) = tokio::join!(signature, with_retries("root CA certificate", by, || client.root_ca()));
         let root = root.flatten();
         if client.pin().ca_pub.is_none() {
             tracing::warn!(
@@ -56,9 +56,9 @@ impl Published {
 }
 
 /// Asks until there is an answer, a final refusal, or no time.
-async fn asked<T>(what: &'static str, by: Instant, question: impl AsyncFn() -> Result<T, ClientError>) -> Option<T> {
+async fn with_retries<T>(what: &'static str, by: Instant, request: impl AsyncFn() -> Result<T, ClientError>) -> Option<T> {
     loop {
-        let error = match tokio::time::timeout_at(by, question()).await {
+        let error = match tokio::time::timeout_at(by, request()).await {
             Ok(Ok(answer)) => return Some(answer),
             Ok(Err(error)) => error,
             Err(_elapsed) => {

@@ -59,13 +59,13 @@ const CONTAINER_BYTES_MAX: u64 = 16 << 20;
 
 /// What the engine keeps of a container, `config.v2.json`.
 #[derive(Deserialize)]
-struct Kept {
+struct StoredContainer {
     #[serde(rename = "Config")]
-    config: KeptConfig,
+    config: StoredConfig,
 }
 
 #[derive(Deserialize)]
-struct KeptConfig {
+struct StoredConfig {
     #[serde(rename = "Labels", default)]
     labels: Option<BTreeMap<String, String>>,
 }
@@ -103,7 +103,7 @@ fn orphans_below(docker_root: &Path, compose: &Path, services: &BTreeSet<String>
         }
         let file = entry.path().join("config.v2.json");
         let kept = files::read_if_there(&file, CONTAINER_BYTES_MAX).map_err(anyhow::Error::from);
-        let kept = kept.and_then(|bytes| Ok(bytes.map(|bytes| serde_json::from_slice::<Kept>(&bytes)).transpose()?));
+        let kept = kept.and_then(|bytes| Ok(bytes.map(|bytes| serde_json::from_slice::<StoredContainer>(&bytes)).transpose()?));
         let labels = match kept {
             Ok(Some(kept)) => kept.config.labels.unwrap_or_default(),
             Ok(None) => continue,

@@ -90,12 +90,12 @@ pub fn tpm_verify(root_ca: &Path, file: &Path, now: UnixMillis) -> anyhow::Resul
         platform: TpmPlatform::Gcp,
         event_log: Vec::new(),
     };
-    let shown = judge(&quote, &files::read(root_ca, FILE_BYTES_MAX)?, now)?;
+    let shown = verify(&quote, &files::read(root_ca, FILE_BYTES_MAX)?, now)?;
     put(None, serde_json::to_string_pretty(&shown)?.as_bytes(), "\n", 0o644)
 }
 
 /// Chain, signature, PCR values. Revocation lists are not asked for: there is no network here.
-fn judge(evidence: &TpmQuote, authorities: &[u8], now: UnixMillis) -> anyhow::Result<Value> {
+fn verify(evidence: &TpmQuote, authorities: &[u8], now: UnixMillis) -> anyhow::Result<Value> {
     let authorities = chain_of_pem(authorities).context("the CA file is no PEM")?;
     let (root, between) = authorities.split_last().context("the CA file holds no certificate")?;
     let roots = TrustRoots::none().with_software_root(root).context("the root")?;
@@ -127,7 +127,7 @@ fn judge(evidence: &TpmQuote, authorities: &[u8], now: UnixMillis) -> anyhow::Re
 /// The TPM's, or the first check that fails.
 pub fn vtpm_attest(tpm: &Tpm, root_ca: &Path, nonce: &str, format: &str, now: UnixMillis) -> anyhow::Result<()> {
     let evidence = quote(tpm, sha256(&[nonce.as_bytes()]))?;
-    let mut shown = judge(&evidence, &files::read(root_ca, FILE_BYTES_MAX)?, now)?;
+    let mut shown = verify(&evidence, &files::read(root_ca, FILE_BYTES_MAX)?, now)?;
     if let Some(members) = shown.as_object_mut() {
         members.insert("nonce".to_owned(), nonce.into());
     }

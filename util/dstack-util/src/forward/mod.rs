@@ -26,7 +26,7 @@ pub async fn serve(listener: Listener, allowed: Vec<Target>) -> std::io::Result<
         let stream = match listener.accept().await {
             Ok(stream) => stream,
             // One peer that hung up too early is not the listener's end.
-            Err(error) if listen::is_passing(&error) => {
+            Err(error) if listen::is_transient(&error) => {
                 tracing::debug!(reason = %error, "a connection ended before it began");
                 continue;
             }

@@ -11,15 +11,15 @@ use super::listen::Stream;
 use super::target::Target;
 
 /// Largest question, bytes.
-const QUESTION_BYTES_MAX: usize = 1024;
+const REQUEST_BYTES_MAX: usize = 1024;
 /// For the question, and for connecting to the target.
-const OPENING: Duration = Duration::from_secs(10);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A tunnel ends after this long; sessions of clients last less.
 const TUNNEL_LIFE: Duration = Duration::from_secs(2 * 3600);
 
 /// What a tunnel carried.
 #[derive(Debug)]
-pub(super) struct Done {
+pub(super) struct Transferred {
     pub(super) target: Target,
     pub(super) up_bytes: u64,
     pub(super) down_bytes: u64,
@@ -29,11 +29,11 @@ pub(super) struct Done {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum TunnelError {
     /// Peer's fault.
-    #[error("no question within {OPENING:?}")]
+    #[error("no question within {OPEN_TIMEOUT:?}")]
     Silent,
     /// Peer's fault.
     #[error("the question {why}")]
-    Question { why: &'static str },
+    BadRequest { why: &'static str },
     /// Peer's fault, or ours when a node is missing in the list.
     #[error("{target} is not allowed")]
     NotAllowed { target: String },
@@ -49,7 +49,7 @@ pub(super) enum TunnelError {
 }
 
 /// Serves one connection to its end.
-pub(super) async fn run(mut stream: Pin<Box<dyn Stream>>, allowed: &[Target], has_place: bool) -> Result<Done, TunnelError> {
+pub(super) async fn run(mut stream: Pin<Box<dyn Stream>>, allowed: &[Target], has_place: bool) -> Result<Transferred, TunnelError> {
     let opened = match has_place {
         true => open(&mut stream, allowed).await,
         false => Err(TunnelError::Full),
@@ -58,7 +58,7 @@ pub(super) async fn run(mut stream: Pin<Box<dyn Stream>>, allowed: &[Target], ha
         Ok(opened) => opened,
         Err(error) => {
             let answer = format!("HTTP/1.1 {}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n", status(&error));
-            let _ = timeout(OPENING, async {
+            let _ = timeout(OPEN_TIMEOUT, async {
                 stream.write_all(answer.as_bytes()).await?;
                 stream.shutdown().await
             })
@@ -69,29 +69,30 @@ pub(super) async fn run(mut stream: Pin<Box<dyn Stream>>, allowed: &[Target], ha
     let broken = |error: std::io::Error| TunnelError::Broken(error.to_string());
     stream.write_all(b"HTTP/1.1 200 Connection established\r\n\r\n").await.map_err(broken)?;
     match timeout(TUNNEL_LIFE, tokio::io::copy_bidirectional(&mut stream, &mut node)).await {
-        Ok(carried) => carried.map(|(up_bytes, down_bytes)| Done { target, up_bytes, down_bytes }).map_err(broken),
+        Ok(carried) => carried.map(|(up_bytes, down_bytes)| Transferred { target, up_bytes, down_bytes }).map_err(broken),
         Err(_elapsed) => Err(TunnelError::Broken(format!("ended after {TUNNEL_LIFE:?}"))),
     }
 }
 
 async fn open(stream: &mut Pin<Box<dyn Stream>>, allowed: &[Target]) -> Result<(Target, TcpStream), TunnelError> {
-    let head = timeout(OPENING, question(stream)).await.map_err(|_| TunnelError::Silent)??;
+    let head = timeout(OPEN_TIMEOUT, read_request(stream)).await.map_err(|_| TunnelError::Silent)??;
     let asked = asked(&head)?;
     let target = asked.parse::<Target>().ok().filter(|target| allowed.contains(target));
     let target = target.ok_or_else(|| TunnelError::NotAllowed { target: asked.chars().take(200).collect() })?;
     let unreachable = |reason: String| TunnelError::Unreachable { target: target.to_string(), reason };
-    let node = timeout(OPENING, TcpStream::connect(target.authority())).await;
-    let node = node.map_err(|_| unreachable(format!("no answer within {OPENING:?}")))?.map_err(|error| unreachable(error.to_string()))?;
+    let node = timeout(OPEN_TIMEOUT, TcpStream::connect(target.authority())).await;
+    let node =
+        node.map_err(|_| unreachable(format!("no answer within {OPEN_TIMEOUT:?}")))?.map_err(|error| unreachable(error.to_string()))?;
     node.set_nodelay(true).map_err(|error| unreachable(error.to_string()))?;
     Ok((target, node))
 }
 
 /// The head of the request, without a byte of what follows.
-async fn question(stream: &mut Pin<Box<dyn Stream>>) -> Result<Vec<u8>, TunnelError> {
+async fn read_request(stream: &mut Pin<Box<dyn Stream>>) -> Result<Vec<u8>, TunnelError> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
-        if head.len() >= QUESTION_BYTES_MAX {
-            return Err(TunnelError::Question { why: "has more than 1024 bytes" });
+        if head.len() >= REQUEST_BYTES_MAX {
+            return Err(TunnelError::BadRequest { why: "has more than 1024 bytes" });
         }
         head.push(stream.read_u8().await.map_err(|error| TunnelError::Broken(error.to_string()))?);
     }
@@ -100,19 +101,19 @@ async fn question(stream: &mut Pin<Box<dyn Stream>>) -> Result<Vec<u8>, TunnelEr
 
 /// The authority that a CONNECT asks for.
 fn asked(head: &[u8]) -> Result<String, TunnelError> {
-    let head = std::str::from_utf8(head).map_err(|_| TunnelError::Question { why: "is no text" })?;
+    let head = std::str::from_utf8(head).map_err(|_| TunnelError::BadRequest { why: "is no text" })?;
     let mut words = head.lines().next().unwrap_or_default().split(' ');
     match (words.next(), words.next(), words.next(), words.next()) {
         (Some("CONNECT"), Some(authority), Some("HTTP/1.1" | "HTTP/1.0"), None) => Ok(authority.to_owned()),
-        (Some("CONNECT"), ..) => Err(TunnelError::Question { why: "is no HTTP/1 CONNECT" }),
-        _ => Err(TunnelError::Question { why: "is no CONNECT" }),
+        (Some("CONNECT"), ..) => Err(TunnelError::BadRequest { why: "is no HTTP/1 CONNECT" }),
+        _ => Err(TunnelError::BadRequest { why: "is no CONNECT" }),
     }
 }
 
 fn status(error: &TunnelError) -> &'static str {
     match error {
         TunnelError::Silent => "408 Request Timeout",
-        TunnelError::Question { .. } | TunnelError::Broken(_) => "400 Bad Request",
+        TunnelError::BadRequest { .. } | TunnelError::Broken(_) => "400 Bad Request",
         TunnelError::NotAllowed { .. } => "403 Forbidden",
         TunnelError::Full => "503 Service Unavailable",
         TunnelError::Unreachable { .. } => "502 Bad Gateway",
@@ -133,7 +134,7 @@ mod tests {
             (b"\xff\r\n\r\n", "is no text"),
             (b"\r\n\r\n", "is no CONNECT"),
         ] {
-            assert_eq!(asked(head), Err(TunnelError::Question { why }));
+            assert_eq!(asked(head), Err(TunnelError::BadRequest { why }));
         }
     }
 
@@ -172,7 +173,7 @@ mod tests {
         let (answer, error) = answer_to(ask.as_bytes(), &allowed, false).await;
         assert!(answer.starts_with("HTTP/1.1 503 ") && error == Some(TunnelError::Full), "{answer}");
         let (answer, error) = answer_to(&[b'x'; 2000], &allowed, true).await;
-        assert!(answer.starts_with("HTTP/1.1 400 ") && matches!(error, Some(TunnelError::Question { .. })), "{answer}");
+        assert!(answer.starts_with("HTTP/1.1 400 ") && matches!(error, Some(TunnelError::BadRequest { .. })), "{answer}");
         assert!(matches!(answer_to(b"CONN", &allowed, true).await.1, Some(TunnelError::Broken(_))));
     }
 }

@@ -24,7 +24,7 @@ const SUBJECT: &str = "dstack-guest-agent";
 /// Until when the certificate holds: dstack's ten days.
 const LIFETIME_S: u64 = 10 * 24 * 3600;
 /// Of the certificate that the KMS is asked with.
-const ASKING: Duration = Duration::from_secs(3600);
+const CLIENT_CERTIFICATE_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// A key and its chain.
 #[derive(Debug)]
@@ -67,7 +67,8 @@ pub async fn certified(refresh: &Refresh<'_>, keys: &AppKeys, signers: &[NodeUrl
         let evidence = evidence_of(ratls_certificate(&spki)).map_err(|reason| RatlsError::Evidence { reason })?;
         let decoded = Attestation::decode(&evidence).map_err(|error| RatlsError::Evidence { reason: error.to_string() })?;
         let temp_ca = temp_ca.as_ref().map(|(certificate, key)| (certificate.as_str(), key.as_str()));
-        let identity = CertifiedIdentity::for_dstack_client(now, ASKING, temp_ca, |report_data| evidence_of(report_data))?;
+        let identity =
+            CertifiedIdentity::for_dstack_client(now, CLIENT_CERTIFICATE_LIFETIME, temp_ca, |report_data| evidence_of(report_data))?;
         Ok::<_, RatlsError>((decoded.stripped().encode(), identity))
     });
     let gone = |_| GatewayError::Own(RatlsError::Evidence { reason: "the device's thread ended".to_owned() });

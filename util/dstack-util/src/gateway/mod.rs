@@ -25,8 +25,7 @@ use serde::Deserialize;
 use crate::app_keys::{AppKeys, DOCUMENT_BYTES_MAX, ProviderKeys};
 use crate::dstack_kms::base_of;
 use crate::files::{self, FileError};
-use crate::setup::APP_KEYS;
-use crate::setup::host_shared::{APP_COMPOSE, FOLDER, SYS_CONFIG, SysConfig};
+use crate::setup::host_shared::{APP_COMPOSE, APP_KEYS, FOLDER, SYS_CONFIG, SysConfig};
 use wireguard::{AnswerError, Key};
 
 /// The interface's configuration, where `wg-quick` looks for it.
@@ -162,7 +161,7 @@ pub async fn refresh(refresh: &Refresh<'_>) -> Result<Refreshed, GatewayError> {
         files::make_folder_of(file)?;
     }
     let certified = certificate::certified(refresh, &keys, &signers, &config.vm_config).await?;
-    let key = Key::kept(refresh.key)?;
+    let key = Key::load_or_create(refresh.key)?;
 
     let trust = ServerTrust::App { root: &keys.ca_cert, app_ids: &keys.gateway_app_id };
     let client = certified.key.expose(|key| RpcClient::with_chain(trust, &certified.chain, key, refresh.now))?;

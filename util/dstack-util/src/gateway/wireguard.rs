@@ -61,7 +61,7 @@ impl Key {
     ///
     /// # Errors
     /// [`GatewayError::File`], [`GatewayError::Document`] of a file that holds something else, [`GatewayError::Randomness`].
-    pub fn kept(file: &Path) -> Result<Self, GatewayError> {
+    pub fn load_or_create(file: &Path) -> Result<Self, GatewayError> {
         if let Some(text) = files::read_if_there(file, KEY_BYTES_MAX)? {
             let wrong =
                 || GatewayError::Document { name: "wireguard.key", reason: "no WireGuard key; remove it, and one is made".to_owned() };
@@ -238,11 +238,11 @@ mod tests {
     fn a_key_is_made_once() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("key");
-        let made = Key::kept(&file).unwrap();
-        assert_eq!(Key::kept(&file).unwrap().public(), made.public());
+        let made = Key::load_or_create(&file).unwrap();
+        assert_eq!(Key::load_or_create(&file).unwrap().public(), made.public());
         made.0.expose(|key| assert_eq!((key[0] & 7, key[31] & 192), (0, 64)));
         assert_eq!(std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&file).unwrap().permissions()) & 0o777, 0o600);
         std::fs::write(&file, "x").unwrap();
-        assert!(matches!(Key::kept(&file), Err(GatewayError::Document { .. })));
+        assert!(matches!(Key::load_or_create(&file), Err(GatewayError::Document { .. })));
     }
 }

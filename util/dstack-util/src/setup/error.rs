@@ -124,11 +124,11 @@ pub struct SetupError {
 }
 
 /// Names the step of a fault.
-pub(crate) trait In<T> {
+pub(crate) trait InStep<T> {
     fn step(self, step: Step) -> Result<T, SetupError>;
 }
 
-impl<T, F: Into<Fault>> In<T> for Result<T, F> {
+impl<T, F: Into<Fault>> InStep<T> for Result<T, F> {
     fn step(self, step: Step) -> Result<T, SetupError> {
         self.map_err(|fault| SetupError { step, fault: Box::new(fault.into()) })
     }

@@ -13,6 +13,8 @@ use crate::program::{Program, ProgramError};
 
 /// Folder of the copies below the work directory.
 pub const FOLDER: &str = ".host-shared";
+/// Name of the keys file that setup writes into [`FOLDER`].
+pub const APP_KEYS: &str = ".appkeys.json";
 /// Label of the disk with the host's files.
 pub const DISK_LABEL: &str = "DSTACKSHR";
 /// Its file system. It is named, else the kernel would try every driver it has on an image that the host made.

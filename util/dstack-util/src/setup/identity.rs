@@ -91,7 +91,7 @@ pub struct Identity {
 
 /// What the identity is made of.
 #[derive(Debug, Clone, Copy)]
-pub struct Origin<'a> {
+pub struct IdentityInputs<'a> {
     /// SHA-256 of app-compose.json.
     pub compose_hash: &'a [u8; 32],
     /// What was known before.
@@ -109,7 +109,7 @@ pub struct Origin<'a> {
 impl Identity {
     /// `app_id`: the known one, else the first 20 bytes of the compose hash. `instance_id`: `SHA-256(seed ‖ app_id [‖ binding])[..20]`.
     #[must_use]
-    pub fn of(origin: Origin<'_>) -> Self {
+    pub fn of(origin: IdentityInputs<'_>) -> Self {
         let app_id = origin.known.app_id.as_slice().try_into().unwrap_or_else(|_| first_20(origin.compose_hash));
         let is_known = !origin.always_fresh && !origin.known.instance_id_seed.is_empty();
         let seed = if is_known { origin.known.instance_id_seed.clone() } else { origin.fresh_seed.to_vec() };
@@ -135,8 +135,8 @@ fn first_20(digest: &[u8; 32]) -> [u8; 20] {
 mod tests {
     use super::*;
 
-    fn origin<'a>(known: &'a InstanceInfo, compose_hash: &'a [u8; 32]) -> Origin<'a> {
-        Origin { compose_hash, known, fresh_seed: [7; 20], always_fresh: false, without_instance_id: false, binding: None }
+    fn origin<'a>(known: &'a InstanceInfo, compose_hash: &'a [u8; 32]) -> IdentityInputs<'a> {
+        IdentityInputs { compose_hash, known, fresh_seed: [7; 20], always_fresh: false, without_instance_id: false, binding: None }
     }
 
     #[test]
@@ -147,15 +147,15 @@ mod tests {
         assert_eq!((fresh.app_id, fresh.seed.as_slice()), ([0x44; 20], &[7; 20][..]));
         // sha256sum of 20×07 ‖ 20×44, and of the same with 32×55, by another implementation
         assert_eq!(hex::encode(&fresh.instance_id), "ff586d2df6385dda5aa622bd383b416ab06e6a7b");
-        let bound = Identity::of(Origin { binding: Some(&[0x55; 32]), ..origin(&nothing, &hash) });
+        let bound = Identity::of(IdentityInputs { binding: Some(&[0x55; 32]), ..origin(&nothing, &hash) });
         assert_eq!(hex::encode(&bound.instance_id), "06c5bd70917864c40ce553a7262649a91a0226e7");
 
         let known = InstanceInfo { instance_id_seed: vec![1; 32], instance_id: Vec::new(), app_id: vec![0x11; 20] };
         let again = Identity::of(origin(&known, &hash));
         assert_eq!((again.app_id, again.seed.clone()), ([0x11; 20], vec![1; 32]));
         assert_eq!(again.instance_id, sha256(&[&[1; 32], &[0x11; 20]])[..20]);
-        assert_eq!(Identity::of(Origin { always_fresh: true, ..origin(&known, &hash) }).seed, [7; 20]);
-        assert!(Identity::of(Origin { without_instance_id: true, ..origin(&known, &hash) }).instance_id.is_empty());
+        assert_eq!(Identity::of(IdentityInputs { always_fresh: true, ..origin(&known, &hash) }).seed, [7; 20]);
+        assert!(Identity::of(IdentityInputs { without_instance_id: true, ..origin(&known, &hash) }).instance_id.is_empty());
         assert_eq!(InstanceInfo::parse(&serde_json::to_vec(&again.info()).unwrap()).unwrap(), again.info());
     }
 

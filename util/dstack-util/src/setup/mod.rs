@@ -51,15 +51,13 @@ use crate::program::Program;
 use compose::{Compose, ProviderKind, Requirements};
 use disk::KernelOptions;
 use environment::{Environment, EnvironmentError};
-use error::{Fault, In as _, SetupError, Step};
+use error::{Fault, InStep as _, SetupError, Step};
 use host_shared::SysConfig;
-use identity::{Identity, InstanceInfo, Origin, SEED_BYTES};
+use identity::{Identity, IdentityInputs, InstanceInfo, SEED_BYTES};
 use images::Mirror;
 use measure::Recorder;
 use provider::{Provided, ProviderError, local, seed};
 
-/// The keys, below the host-shared folder.
-pub const APP_KEYS: &str = ".appkeys.json";
 /// Event that tells a disk that was made in this boot from one that was there: `new` or `known`.
 pub const DATA_DISK: &str = "data-disk";
 /// Check values, below the work directory.
@@ -110,7 +108,7 @@ pub struct Options {
 
 /// What a boot came to.
 #[derive(Debug)]
-pub struct Done {
+pub struct Booted {
     /// The instance.
     pub identity: Identity,
     /// Where its keys came from.
@@ -122,7 +120,7 @@ pub struct Done {
 }
 
 /// The host's files, read once.
-struct Shared {
+struct HostFiles {
     folder: PathBuf,
     compose_bytes: Vec<u8>,
     config: SysConfig,
@@ -133,7 +131,7 @@ struct Shared {
 ///
 /// # Errors
 /// The step that failed, and why.
-pub fn run(options: &Options, now: &Now, runtime: &tokio::runtime::Runtime) -> Result<Done, SetupError> {
+pub fn run(options: &Options, now: &Now, runtime: &tokio::runtime::Runtime) -> Result<Booted, SetupError> {
     let shared = read_shared(options)?;
     let progress = |step: Step| notify(&shared, runtime, "boot.progress", step.name());
     // From here on the host can be told, of a document that is none as of everything else.
@@ -145,7 +143,7 @@ pub fn run(options: &Options, now: &Now, runtime: &tokio::runtime::Runtime) -> R
     outcome
 }
 
-fn notify(shared: &Shared, runtime: &tokio::runtime::Runtime, event: &str, payload: &str) {
+fn notify(shared: &HostFiles, runtime: &tokio::runtime::Runtime, event: &str, payload: &str) {
     let Some(host) = &shared.host else { return };
     if let Err(error) = runtime.block_on(host.notify(event, payload)) {
         tracing::warn!(reason = %error, event, "the host was not told");
@@ -153,7 +151,7 @@ fn notify(shared: &Shared, runtime: &tokio::runtime::Runtime, event: &str, paylo
 }
 
 /// Step 1.
-fn read_shared(options: &Options) -> Result<Shared, SetupError> {
+fn read_shared(options: &Options) -> Result<HostFiles, SetupError> {
     let mounted = options.work_dir.join(".host-shared-mount");
     let source = match &options.host_shared {
         Some(folder) => folder.clone(),
@@ -174,18 +172,18 @@ fn read_shared(options: &Options) -> Result<Shared, SetupError> {
         "" => None,
         url => url.parse::<HostUrl>().inspect_err(|error| tracing::warn!(reason = %error, "the host names no usable API")).ok(),
     };
-    Ok(Shared { folder, compose_bytes, config, host })
+    Ok(HostFiles { folder, compose_bytes, config, host })
 }
 
 fn boot(
     options: &Options,
     now: &Now,
     runtime: &tokio::runtime::Runtime,
-    shared: &Shared,
+    shared: &HostFiles,
     compose: &Compose,
     progress: &dyn Fn(Step),
-) -> Result<Done, SetupError> {
-    let Shared { folder, compose_bytes, config, .. } = shared;
+) -> Result<Booted, SetupError> {
+    let HostFiles { folder, compose_bytes, config, .. } = shared;
     progress(Step::Requirements);
     require_environment(shared, compose).step(Step::Requirements)?;
     let mirror = Mirror::of_host(&config.docker_registry, compose).step(Step::Requirements)?;
@@ -222,7 +220,7 @@ fn boot(
     measure().step(Step::Measure)?;
 
     progress(Step::Keys);
-    let keys_file = folder.join(APP_KEYS);
+    let keys_file = folder.join(host_shared::APP_KEYS);
     let (provided, resumed) = match kept_keys(&recorder, compose, &keys_file).step(Step::Keys)? {
         Some(kept) => (kept, true),
         None => {
@@ -263,7 +261,7 @@ fn boot(
     if let Some(data_disk) = &options.data_disk {
         progress(Step::Disk);
         kernel_options.require_measured(machine.device().platform()).step(Step::Disk)?;
-        let wanted = disk::Wanted {
+        let wanted = disk::DiskOptions {
             disk: data_disk,
             mount_point: &options.mount_point,
             key: &provided.keys.disk_crypt_key,
@@ -291,12 +289,12 @@ fn boot(
     agent::registry_mirror(&options.engine_config, mirror.as_ref()).step(Step::Environment)?;
     let gateway = runtime.block_on(register(options, now, &machine)).step(Step::Environment)?;
     notify(shared, runtime, "boot.progress", "done");
-    Ok(Done { identity, provider: provided.kind, resumed, gateway })
+    Ok(Booted { identity, provider: provided.kind, resumed, gateway })
 }
 
 /// Refuses to start an app without the environment that its document speaks of: the host would only have to remove a file. Key providers
 /// other than a KMS have no key for one.
-fn require_environment(shared: &Shared, compose: &Compose) -> Result<(), Fault> {
+fn require_environment(shared: &HostFiles, compose: &Compose) -> Result<(), Fault> {
     if compose.key_provider != ProviderKind::Kms || compose.allowed_envs.is_empty() || compose.allow_missing_env {
         return Ok(());
     }
@@ -345,7 +343,7 @@ fn open_tpm(tcti: &str) -> Result<dstack_tee::tpm::Tpm, ProviderError> {
 }
 
 /// Step 2, its conditions on the machine.
-fn require(options: &Options, machine: &Machine, shared: &Shared, requirements: &Requirements) -> Result<(), SetupError> {
+fn require(options: &Options, machine: &Machine, shared: &HostFiles, requirements: &Requirements) -> Result<(), SetupError> {
     let os_release = std::fs::read_to_string(&options.os_release).unwrap_or_default();
     let version = os_release.lines().find_map(|line| line.strip_prefix("VERSION_ID=")).unwrap_or_default().trim_matches('"').to_owned();
     let log = match requirements.tdx_measure_acpi_tables {
@@ -364,7 +362,7 @@ fn require(options: &Options, machine: &Machine, shared: &Shared, requirements: 
         event_log: &log,
         user_config: user_config.as_deref(),
     };
-    requirements::judge(requirements, facts).step(Step::Requirements)
+    requirements::check(requirements, facts).step(Step::Requirements)
 }
 
 /// As dstack names platforms.
@@ -382,7 +380,7 @@ const fn platform_name(platform: Platform) -> &'static str {
 fn identify(
     options: &Options,
     machine: &Machine,
-    shared: &Shared,
+    shared: &HostFiles,
     compose: &Compose,
     compose_hash: &[u8; 32],
     resumes: bool,
@@ -400,7 +398,7 @@ fn identify(
     let mut fresh_seed = [0; SEED_BYTES];
     getrandom::fill(&mut fresh_seed).map_err(|_| ProviderError::Randomness).step(Step::Measure)?;
     let binding = machine.device().instance_binding().map_err(crate::machine::MachineError::from).step(Step::Measure)?;
-    let identity = Identity::of(Origin {
+    let identity = Identity::of(IdentityInputs {
         compose_hash,
         known: &known,
         fresh_seed,
@@ -429,7 +427,7 @@ fn provide(
     now: &Now,
     runtime: &tokio::runtime::Runtime,
     machine: &Machine,
-    shared: &Shared,
+    shared: &HostFiles,
     compose: &Compose,
     identity: &Identity,
 ) -> Result<Provided, Fault> {
@@ -450,14 +448,14 @@ fn provide(
         }
         ProviderKind::Local => {
             let place = match (&options.local_provider, &shared.host) {
-                (Some(address), _) => local::Place::Tcp(address.clone()),
-                (None, Some(host)) => local::Place::Host(host.clone()),
+                (Some(address), _) => local::Endpoint::Tcp(address.clone()),
+                (None, Some(host)) => local::Endpoint::Host(host.clone()),
                 (None, None) => return Err(Fault::Other("key provider local: the host names no API (host_api_url)".to_owned())),
             };
             let device = machine.device().as_ref();
-            let judging = judging_of(options, now)?;
+            let verification = quote_verification(options, now)?;
             let pinned = pinned.or_else(|| options.accept_unverified_provider.then_some(Pinned::Any));
-            let got = local::seed(device, &place, &judging, pinned.as_ref(), runtime).map_err(ProviderError::from)?;
+            let got = local::seed(device, &place, &verification, pinned.as_ref(), runtime).map_err(ProviderError::from)?;
             seeded(&got.seed, seed::Seeded::Local(got.mr_enclave.clone()), got.mr_enclave.clone())
         }
         #[cfg(feature = "tpm")]
@@ -476,7 +474,7 @@ fn provide(
         #[cfg(not(feature = "tpm"))]
         ProviderKind::Tpm => Err(ProviderError::NoTpm.into()),
         ProviderKind::Kms => {
-            let asking = provider::kms::Asking {
+            let request = provider::kms::KmsRequest {
                 device: machine.device(),
                 urls: &shared.config.kms_urls,
                 route: &options.route,
@@ -488,14 +486,14 @@ fn provide(
                 instance_id: &identity.instance_id,
             };
             match Pin::of_compose(&shared.compose_bytes) {
-                Ok(pin) => Ok(runtime.block_on(provider::kms::native(&asking, pin)).map_err(ProviderError::from)?),
+                Ok(pin) => Ok(runtime.block_on(provider::kms::native(&request, pin)).map_err(ProviderError::from)?),
                 Err(PinError::Missing) => {
                     let pinned = Pinned::kms_of(&shared.compose_bytes, options.accept_unpinned_kms)?;
                     if pinned == Pinned::Any {
                         tracing::warn!("no KMS is pinned: the host chooses who knows this app's keys");
                     }
                     let vm_config = &shared.config.vm_config;
-                    Ok(runtime.block_on(provider::kms::dstack(&asking, &pinned, vm_config)).map_err(ProviderError::from)?)
+                    Ok(runtime.block_on(provider::kms::dstack(&request, &pinned, vm_config)).map_err(ProviderError::from)?)
                 }
                 Err(error) => Err(error.into()),
             }
@@ -504,15 +502,19 @@ fn provide(
 }
 
 /// How a local provider's quote is judged.
-fn judging_of(options: &Options, now: &Now) -> Result<local::Judging, Fault> {
+fn quote_verification(options: &Options, now: &Now) -> Result<local::QuoteVerification, Fault> {
     let Some(file) = &options.provider_collateral else {
-        return Ok(if options.accept_unverified_provider { local::Judging::Unverified } else { local::Judging::Refuse });
+        return Ok(if options.accept_unverified_provider {
+            local::QuoteVerification::Unverified
+        } else {
+            local::QuoteVerification::Refuse
+        });
     };
     let bytes = files::read(file, COLLATERAL_BYTES_MAX as u64)?;
     let wrong = |words: String| Fault::Other(format!("{}: {words}", file.display()));
     let collateral = TdxCollateral::parse(&bytes).map_err(|error| wrong(error.to_string()))?;
     let material = options.trust.material().map_err(|error| Fault::Other(error.to_string()))?;
-    Ok(local::Judging::By { collateral: Box::new(collateral), material: Box::new(material), now: now() })
+    Ok(local::QuoteVerification::By { collateral: Box::new(collateral), material: Box::new(material), now: now() })
 }
 
 /// `mr_config_id` of the TD report.
@@ -528,7 +530,7 @@ fn config_id_of(machine: &Machine) -> Result<[u8; verify_app::CONFIG_ID_BYTES], 
     }
 }
 
-fn write_environment(shared: &Shared, allowed_envs: &[String], keys: &AppKeys) -> Result<(), Fault> {
+fn write_environment(shared: &HostFiles, allowed_envs: &[String], keys: &AppKeys) -> Result<(), Fault> {
     let sealed = files::read_if_there(&shared.folder.join(host_shared::ENCRYPTED_ENV.name), host_shared::ENCRYPTED_ENV.limit_bytes)?;
     let environment = match sealed.filter(|sealed| !sealed.is_empty()) {
         None => Environment::parse(&SecretBytes::take(br#"{"env":[]}"#.to_vec()), &[])?,

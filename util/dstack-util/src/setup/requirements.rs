@@ -69,7 +69,7 @@ pub struct Facts<'a> {
 ///
 /// # Errors
 /// The first that fails.
-pub fn judge(requirements: &Requirements, facts: Facts<'_>) -> Result<(), RequirementError> {
+pub fn check(requirements: &Requirements, facts: Facts<'_>) -> Result<(), RequirementError> {
     if let Some(wanted) = requirements.os_version.as_ref().filter(|wanted| !version_fits(wanted, facts.os_version)) {
         return Err(RequirementError::OsVersion { wanted: wanted.clone(), got: facts.os_version.to_owned() });
     }
@@ -159,7 +159,7 @@ mod tests {
         let token = "t".repeat(32);
         let config = serde_json::json!({ "dstack": { "launch_token": token } }).to_string();
         let facts = Facts { os_version: "0.6.0", platform: "dstack-tdx", event_log: &[], user_config: Some(config.as_bytes()) };
-        let judged = |requirements: serde_json::Value| judge(&serde_json::from_value(requirements).unwrap(), facts);
+        let judged = |requirements: serde_json::Value| check(&serde_json::from_value(requirements).unwrap(), facts);
         assert_eq!(judged(serde_json::json!({})), Ok(()));
         assert_eq!(judged(serde_json::json!({ "platforms": ["dstack-tdx"], "tdx_measure_acpi_tables": false })), Ok(()));
         assert!(matches!(judged(serde_json::json!({ "platforms": [] })), Err(RequirementError::Platform { .. })));

@@ -26,8 +26,8 @@ const BOTH_BYTES: usize = 2 * ONE_BYTES;
 const MARK: &[u8; 32] = b"dstack: no file system here yet\n";
 const MARK_AT: usize = HEADER_BYTES - MARK.len();
 /// Stands before it on a disk whose key was made for one boot (key provider `none`): nobody can ever open it after that boot.
-const PASSING: &[u8; 32] = b"dstack: the key of one boot only";
-const PASSING_AT: usize = MARK_AT - PASSING.len();
+const EPHEMERAL_MARK: &[u8; 32] = b"dstack: the key of one boot only";
+const PASSING_AT: usize = MARK_AT - EPHEMERAL_MARK.len();
 /// How much behind an unfinished header has to be untouched, and at the disk's end: file systems that leave a disk's beginning alone have
 /// something there.
 const BEHIND_BYTES: usize = 65 << 20;
@@ -81,7 +81,7 @@ pub enum HeaderError {
     Differ,
     /// No memory file for the copy.
     #[error("cannot hold the header in memory: {kind}")]
-    Memory {
+    MemoryFile {
         /// The system's words.
         kind: std::io::ErrorKind,
     },
@@ -152,16 +152,16 @@ pub fn write(disk: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Notes in a header that is not written yet that its key is of this boot alone.
-pub fn note_passing(bytes: &mut [u8]) {
+pub fn mark_ephemeral(bytes: &mut [u8]) {
     if let Some(place) = bytes.get_mut(PASSING_AT..MARK_AT) {
-        place.copy_from_slice(PASSING);
+        place.copy_from_slice(EPHEMERAL_MARK);
     }
 }
 
 /// Whether the key of a disk with these first bytes was of one boot.
 #[must_use]
-pub fn is_passing(bytes: &[u8]) -> bool {
-    bytes.get(PASSING_AT..MARK_AT) == Some(PASSING)
+pub fn is_ephemeral(bytes: &[u8]) -> bool {
+    bytes.get(PASSING_AT..MARK_AT) == Some(EPHEMERAL_MARK)
 }
 
 /// Whether a disk with these first bytes was made, but not to the end.
@@ -205,9 +205,9 @@ const MAGIC_SECONDARY: &[u8] = b"SKUL\xba\xbe";
 
 /// A file in memory of this process, which a program that it starts can open.
 #[derive(Debug)]
-pub struct Memory(File);
+pub struct MemoryFile(File);
 
-impl Memory {
+impl MemoryFile {
     /// An empty one of [`HEADER_BYTES`].
     ///
     /// # Errors
@@ -238,7 +238,7 @@ impl Memory {
 /// A header that was judged, in memory of this process.
 #[derive(Debug)]
 pub struct Header {
-    memory: Memory,
+    memory: MemoryFile,
 }
 
 impl Header {
@@ -246,16 +246,16 @@ impl Header {
     ///
     /// # Errors
     /// [`HeaderError`].
-    pub fn judge(bytes: &[u8]) -> Result<Self, HeaderError> {
+    pub fn validate(bytes: &[u8]) -> Result<Self, HeaderError> {
         let primary = binary(bytes, 0, "primary", MAGIC_PRIMARY)?;
         let secondary = binary(bytes, ONE_BYTES, "secondary", MAGIC_SECONDARY)?;
         if primary != secondary {
             return Err(HeaderError::Differ);
         }
         let metadata: Metadata = serde_json::from_slice(primary).map_err(|error| HeaderError::Json { reason: error.to_string() })?;
-        metadata.judge()?;
-        let held = Memory::new().and_then(|memory| memory.0.write_all_at(bytes, 0).map(|()| memory));
-        Ok(Self { memory: held.map_err(|error| HeaderError::Memory { kind: error.kind() })? })
+        metadata.validate()?;
+        let held = MemoryFile::new().and_then(|memory| memory.0.write_all_at(bytes, 0).map(|()| memory));
+        Ok(Self { memory: held.map_err(|error| HeaderError::MemoryFile { kind: error.kind() })? })
     }
 
     /// A path that a program we start finds the copy at.
@@ -396,7 +396,7 @@ struct Config {
 }
 
 impl Metadata {
-    fn judge(&self) -> Result<(), HeaderError> {
+    fn validate(&self) -> Result<(), HeaderError> {
         let Only { zero: slot } = &self.keyslots;
         same("keyslots.0.type", "luks2", &slot.r#type)?;
         same_number("keyslots.0.key_size", 64, slot.key_size)?;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use dstack_secret::SecretBytes;
 
 use super::filesystem::Contents;
-use super::header::{self, Beginning, CIPHER, Header, HeaderError, Memory};
+use super::header::{self, Beginning, CIPHER, Header, HeaderError, MemoryFile};
 use crate::files::FileError;
 use crate::program::{Program, ProgramError};
 
@@ -58,14 +58,14 @@ pub fn passphrase(key: &SecretBytes) -> SecretBytes {
     })
 }
 
-/// Makes the disk a LUKS2 disk of the one layout that [`Header::judge`] takes; its header. `cryptsetup` works in memory: on the disk it would
+/// Makes the disk a LUKS2 disk of the one layout that [`Header::validate`] takes; its header. `cryptsetup` works in memory: on the disk it would
 /// leave a header without key slots for as long as it measures this machine's speed, and after a power cut nobody could tell why.
 ///
 /// # Errors
 /// [`LuksError::Program`], [`LuksError::Write`].
 pub fn format(disk: &Path, passphrase: &SecretBytes, key_lasts: bool) -> Result<Vec<u8>, LuksError> {
     let failed = |error: std::io::Error| FileError::system("write a header to", disk, &error);
-    let memory = Memory::new().map_err(failed)?;
+    let memory = MemoryFile::new().map_err(failed)?;
     let call = Program::new("cryptsetup", PACKAGE)
         .with(["luksFormat", "--type", "luks2", "--batch-mode", "--cipher", CIPHER, "--key-size", "512", "--hash", "sha256"])
         .with([
@@ -86,7 +86,7 @@ pub fn format(disk: &Path, passphrase: &SecretBytes, key_lasts: bool) -> Result<
     call.run_with_secret(passphrase)?;
     let mut bytes = memory.bytes().map_err(failed)?;
     if !key_lasts {
-        header::note_passing(&mut bytes);
+        header::mark_ephemeral(&mut bytes);
     }
     header::write(disk, &bytes).map_err(failed)?;
     Ok(bytes)
@@ -104,13 +104,13 @@ pub fn prepare(disk: &Path, passphrase: &SecretBytes, key_lasts: bool) -> Result
         Beginning::Foreign => return Err(LuksError::Foreign { disk: disk.to_owned() }),
         Beginning::Blank => (format(disk, passphrase, key_lasts)?, Contents::None),
     };
-    let header = Header::judge(&bytes)?;
+    let header = Header::validate(&bytes)?;
     let tried = call(disk, &header).with(["--test-passphrase"]).run_with_secret(passphrase);
     match tried {
         Ok(_) => Ok((header, contents)),
-        Err(error) if error.ended_with(NO_KEY) && header::is_passing(&bytes) => {
+        Err(error) if error.ended_with(NO_KEY) && header::is_ephemeral(&bytes) => {
             tracing::warn!(disk = %disk.display(), "the key of this data disk was of another boot (key provider none): it is made anew");
-            Ok((Header::judge(&format(disk, passphrase, key_lasts)?)?, Contents::None))
+            Ok((Header::validate(&format(disk, passphrase, key_lasts)?)?, Contents::None))
         }
         Err(error) if error.ended_with(NO_KEY) => Err(LuksError::OtherKey { disk: disk.to_owned() }),
         Err(error) => Err(error.into()),

@@ -79,7 +79,7 @@ impl KernelOptions {
 
 /// What the disk shall be.
 #[derive(Debug)]
-pub struct Wanted<'a> {
+pub struct DiskOptions<'a> {
     /// Block device, or an image file.
     pub disk: &'a Path,
     /// Where its file system goes.
@@ -101,7 +101,7 @@ pub struct Wanted<'a> {
 ///
 /// # Errors
 /// [`DiskError`], whose words name the step.
-pub fn open(wanted: &Wanted<'_>) -> Result<Disk, DiskError> {
+pub fn open(wanted: &DiskOptions<'_>) -> Result<Disk, DiskError> {
     // before the disk is touched: one that is formatted for nothing is not blank any more
     filesystem::require(wanted.file_system)?;
     let (device, contents) = if wanted.encrypted {
@@ -180,7 +180,7 @@ mod tests {
             }
         };
         let key = SecretBytes::take(vec![7; 32]);
-        let wanted = |encrypted, file_system| Wanted {
+        let wanted = |encrypted, file_system| DiskOptions {
             disk: &device.0,
             mount_point: &mount_point,
             key: &key,

@@ -13,7 +13,7 @@ use dstack_tee::SharedDevice;
 
 use super::Provided;
 use crate::app_keys::AppKeys;
-use crate::dstack_kms::{self, Answered, DstackKmsError, Question, base_of};
+use crate::dstack_kms::{self, AppKeyQuery, DstackKmsError, FetchedKeys, base_of};
 use crate::pinned::Pinned;
 use crate::published::Published;
 use crate::setup::compose::ProviderKind;
@@ -46,7 +46,7 @@ pub enum KmsError {
 }
 
 /// Who asks, and whom.
-pub struct Asking<'a> {
+pub struct KmsRequest<'a> {
     /// Makes evidence.
     pub device: &'a SharedDevice,
     /// Nodes, as the host names them.
@@ -71,22 +71,22 @@ pub struct Asking<'a> {
 ///
 /// # Errors
 /// [`KmsError`].
-pub async fn native(asking: &Asking<'_>, pin: Pin) -> Result<Provided, KmsError> {
-    let urls = nodes(asking.urls)?;
+pub async fn native(request: &KmsRequest<'_>, pin: Pin) -> Result<Provided, KmsError> {
+    let urls = nodes(request.urls)?;
     let first = urls.first().map(ToString::to_string).unwrap_or_default();
-    let device = Arc::clone(asking.device);
+    let device = Arc::clone(request.device);
     let evidence_of: EvidenceOf = Arc::new(move |report_data| device.evidence(report_data).map_err(|error| error.to_string()));
-    let kcvs = KcvStore::new(asking.kcv_file.clone());
+    let kcvs = KcvStore::new(request.kcv_file.clone());
     let cluster_id = pin.cluster_id;
-    let judge = asking.trust.judge()?;
-    let client = KmsClient::new(pin, urls, asking.settings, judge, Arc::clone(&asking.now), evidence_of, Some(kcvs))?;
-    let client = client.by(asking.route.clone());
+    let judge = request.trust.judge()?;
+    let client = KmsClient::new(pin, urls, request.settings, judge, Arc::clone(&request.now), evidence_of, Some(kcvs))?;
+    let client = client.by(request.route.clone());
     let key_request =
-        |class: KeyClass| KeyRequest::new(class, if class == KeyClass::Disk { asking.instance_id.to_vec() } else { Vec::new() });
+        |class: KeyClass| KeyRequest::new(class, if class == KeyClass::Disk { request.instance_id.to_vec() } else { Vec::new() });
     let key_requests = [KeyClass::Disk, KeyClass::Env, KeyClass::K256].map(key_request).into_iter().collect::<Result<Vec<_>, _>>();
     let key_requests = key_requests.map_err(|error| KmsError::KeyRequest { reason: error.to_string() })?;
-    let released = client.release(&AppId(asking.app_id), &key_requests).await?;
-    let published = Published::of(&client, &AppId(asking.app_id), &released.keys).await;
+    let released = client.release(&AppId(request.app_id), &key_requests).await?;
+    let published = Published::of(&client, &AppId(request.app_id), &released.keys).await;
     Ok(Provided {
         keys: AppKeys::released(&released.keys, &first, published),
         kind: ProviderKind::Kms,
@@ -99,21 +99,21 @@ pub async fn native(asking: &Asking<'_>, pin: Pin) -> Result<Provided, KmsError>
 ///
 /// # Errors
 /// [`KmsError`].
-pub async fn dstack(asking: &Asking<'_>, pinned: &Pinned, vm_config: &str) -> Result<Provided, KmsError> {
-    let urls = nodes(asking.urls)?;
-    let device = Arc::clone(asking.device);
+pub async fn dstack(request: &KmsRequest<'_>, pinned: &Pinned, vm_config: &str) -> Result<Provided, KmsError> {
+    let urls = nodes(request.urls)?;
+    let device = Arc::clone(request.device);
     let evidence_of: EvidenceOf = Arc::new(move |report_data| device.evidence(report_data).map_err(|error| error.to_string()));
-    let question = Question {
+    let question = AppKeyQuery {
         urls: &urls,
-        route: asking.route,
-        settings: asking.settings,
-        now: &asking.now,
+        route: request.route,
+        settings: request.settings,
+        now: &request.now,
         pinned,
         root_ca: None,
         vm_config,
         evidence_of: &evidence_of,
     };
-    let Answered { keys, root_spki, os_image_hash } = dstack_kms::fetch(&question).await?;
+    let FetchedKeys { keys, root_spki, os_image_hash } = dstack_kms::fetch(&question).await?;
     let os_image_hash = Some(os_image_hash).filter(|hash| !hash.is_empty());
     Ok(Provided { keys, kind: ProviderKind::Kms, id: root_spki, os_image_hash })
 }

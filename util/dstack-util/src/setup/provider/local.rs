@@ -27,7 +27,7 @@ use crate::pinned::{Pinned, PinnedError};
 /// Largest answer of a provider.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// For connecting, and for each read.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Header of an SGX quote: version(u16) 3, key type(u16), TEE type(u32) 0, …, 48 bytes.
 const HEADER_BYTES: usize = 48;
@@ -98,7 +98,7 @@ pub enum LocalError {
 }
 
 /// What the provider's quote is judged by.
-pub enum Judging {
+pub enum QuoteVerification {
     /// SGX collateral of its platform, whose roots are trusted at what time, and which TCB statuses are accepted.
     By {
         /// TCB info `SGX`, QE identity `QE`.
@@ -116,7 +116,7 @@ pub enum Judging {
 
 /// Where the provider is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Place {
+pub enum Endpoint {
     /// Through the host's API.
     Host(HostUrl),
     /// By its own protocol, `host:port`.
@@ -132,14 +132,14 @@ pub struct LocalSeed {
     pub mr_enclave: Vec<u8>,
 }
 
-/// Asks for the seed of this machine's measurements. `judging`, `pinned`: see the module text; `None` where the document pins nothing.
+/// Asks for the seed of this machine's measurements. `verification`, `pinned`: see the module text; `None` where the document pins nothing.
 ///
 /// # Errors
 /// [`LocalError`].
 pub fn seed(
     device: &dyn Device,
-    place: &Place,
-    judging: &Judging,
+    place: &Endpoint,
+    verification: &QuoteVerification,
     pinned: Option<&Pinned>,
     runtime: &tokio::runtime::Runtime,
 ) -> Result<LocalSeed, LocalError> {
@@ -153,31 +153,31 @@ pub fn seed(
     }
     let quote = device.quote(report_data)?.quote;
     let answer = match place {
-        Place::Host(host) => runtime.block_on(host.sealing_key(&quote))?,
-        Place::Tcp(address) => ask(address, &quote)?,
+        Endpoint::Host(host) => runtime.block_on(host.sealing_key(&quote))?,
+        Endpoint::Tcp(address) => ask(address, &quote)?,
     };
-    open(&own, &answer, judging, pinned)
+    open(&own, &answer, verification, pinned)
 }
 
-fn open(own: &SecretKey, answer: &SealingKey, judging: &Judging, pinned: Option<&Pinned>) -> Result<LocalSeed, LocalError> {
+fn open(own: &SecretKey, answer: &SealingKey, verification: &QuoteVerification, pinned: Option<&Pinned>) -> Result<LocalSeed, LocalError> {
     let (mr_enclave, report_data) = read_quote(&answer.provider_quote)?;
     let hash = sha256(&[&answer.encrypted_key]);
     if report_data.get(..32) != Some(&hash) {
         return Err(LocalError::NotBound);
     }
-    match judging {
-        Judging::By { collateral, material, now } => {
+    match verification {
+        QuoteVerification::By { collateral, material, now } => {
             let verified = verify_enclave(&answer.provider_quote, collateral, now.0, &material.roots).map_err(LocalError::Quote)?;
             material.tcb.check(verified.status()).map_err(LocalError::Quote)?;
             tracing::info!(mr_enclave = hex::encode(mr_enclave), status = verified.status().name(), "the key provider's quote verifies");
         }
-        Judging::Unverified => {
+        QuoteVerification::Unverified => {
             tracing::warn!(
                 mr_enclave = hex::encode(mr_enclave),
                 "the key provider's quote is not verified: the host is trusted with these keys"
             );
         }
-        Judging::Refuse => return Err(LocalError::Unverified { mr_enclave: hex::encode(mr_enclave) }),
+        QuoteVerification::Refuse => return Err(LocalError::Unverified { mr_enclave: hex::encode(mr_enclave) }),
     }
     pinned.ok_or_else(|| LocalError::Unpinned { mr_enclave: hex::encode(mr_enclave) })?.require(mr_enclave)?;
     let mut opened = own.unseal(&answer.encrypted_key).map_err(|_| LocalError::Box)?;
@@ -200,7 +200,7 @@ fn read_quote(quote: &[u8]) -> Result<(&[u8], &[u8]), LocalError> {
 
 /// Lists of numbers, as the provider's protocol has bytes.
 #[derive(Serialize)]
-struct Question<'a> {
+struct Request<'a> {
     quote: &'a [u8],
 }
 
@@ -216,10 +216,9 @@ fn ask(address: &str, quote: &[u8]) -> Result<SealingKey, LocalError> {
     let broke = |error: std::io::Error| failed(format!("broke the connection: {}", error.kind()));
     let found = address.to_socket_addrs().map_err(|error| failed(format!("has no address: {error}")))?.next();
     let found = found.ok_or_else(|| failed("has no address".to_owned()))?;
-    let mut stream =
-        TcpStream::connect_timeout(&found, PATIENCE).map_err(|error| failed(format!("cannot be reached: {}", error.kind())))?;
-    stream.set_read_timeout(Some(PATIENCE)).and_then(|()| stream.set_write_timeout(Some(PATIENCE))).map_err(broke)?;
-    let question = serde_json::to_vec(&Question { quote }).map_err(|_| LocalError::Answer { why: "cannot be asked for" })?;
+    let mut stream = TcpStream::connect_timeout(&found, TIMEOUT).map_err(|error| failed(format!("cannot be reached: {}", error.kind())))?;
+    stream.set_read_timeout(Some(TIMEOUT)).and_then(|()| stream.set_write_timeout(Some(TIMEOUT))).map_err(broke)?;
+    let question = serde_json::to_vec(&Request { quote }).map_err(|_| LocalError::Answer { why: "cannot be asked for" })?;
     let length = u32::try_from(question.len()).map_err(|_| LocalError::Answer { why: "cannot be asked for" })?;
     stream.write_all(&length.to_be_bytes()).and_then(|()| stream.write_all(&question)).and_then(|()| stream.flush()).map_err(broke)?;
     let mut length = [0; 4];
@@ -257,18 +256,18 @@ mod tests {
         let sealed = hex::decode(SEALED).unwrap();
         let answer = SealingKey { provider_quote: quote(&sealed), encrypted_key: sealed };
         let pinned = Pinned::Id(vec![0xee; 32]);
-        let open = |own: &SecretKey, answer: &SealingKey, judging: &Judging| open(own, answer, judging, Some(&pinned));
-        let opened = open(&own, &answer, &Judging::Unverified).unwrap();
+        let open = |own: &SecretKey, answer: &SealingKey, verification: &QuoteVerification| open(own, answer, verification, Some(&pinned));
+        let opened = open(&own, &answer, &QuoteVerification::Unverified).unwrap();
         assert!(opened.seed == Secret::from_fn(|out: &mut [u8; 32]| out.fill(42)));
         assert_eq!(opened.mr_enclave, [0xee; 32]);
-        assert_eq!(open(&own, &answer, &Judging::Refuse).unwrap_err(), LocalError::Unverified { mr_enclave: "ee".repeat(32) });
-        assert_eq!(open(&SecretKey::from_bytes([8; 32]), &answer, &Judging::Unverified).unwrap_err(), LocalError::Box);
+        assert_eq!(open(&own, &answer, &QuoteVerification::Refuse).unwrap_err(), LocalError::Unverified { mr_enclave: "ee".repeat(32) });
+        assert_eq!(open(&SecretKey::from_bytes([8; 32]), &answer, &QuoteVerification::Unverified).unwrap_err(), LocalError::Box);
         let mut swapped = answer.clone();
         swapped.encrypted_key[40] ^= 1;
-        assert_eq!(open(&own, &swapped, &Judging::Unverified).unwrap_err(), LocalError::NotBound);
+        assert_eq!(open(&own, &swapped, &QuoteVerification::Unverified).unwrap_err(), LocalError::NotBound);
         for bad in [&[][..], &answer.provider_quote[..100], &[4; 1000]] {
             let bad = SealingKey { provider_quote: bad.to_vec(), ..answer.clone() };
-            assert!(matches!(open(&own, &bad, &Judging::Unverified), Err(LocalError::Answer { .. })));
+            assert!(matches!(open(&own, &bad, &QuoteVerification::Unverified), Err(LocalError::Answer { .. })));
         }
     }
 
@@ -277,7 +276,7 @@ mod tests {
         let own = SecretKey::from_bytes([7; 32]);
         let sealed = hex::decode(SEALED).unwrap();
         let answer = SealingKey { provider_quote: quote(&sealed), encrypted_key: sealed };
-        let opened = |pinned: Option<&Pinned>| open(&own, &answer, &Judging::Unverified, pinned).map(|seed| seed.mr_enclave);
+        let opened = |pinned: Option<&Pinned>| open(&own, &answer, &QuoteVerification::Unverified, pinned).map(|seed| seed.mr_enclave);
         assert_eq!(opened(None), Err(LocalError::Unpinned { mr_enclave: "ee".repeat(32) }));
         for other in [vec![0xef; 32], vec![0xee; 31], Vec::new()] {
             assert!(matches!(opened(Some(&Pinned::Id(other))), Err(LocalError::Pinned(PinnedError::Other { .. }))));
