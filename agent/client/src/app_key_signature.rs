@@ -14,7 +14,7 @@ use hyper::Method;
 use k256::ecdsa::signature::hazmat::PrehashSigner as _;
 use k256::ecdsa::{Signature, SigningKey};
 
-use crate::channel::Question;
+use crate::channel::NodeRequest;
 use crate::client::KmsClient;
 use crate::error::{ClientError, NodeFault};
 use crate::failover::first_answer;
@@ -59,14 +59,15 @@ impl KmsClient {
         claim.evidence = self.evidence(claim.report_data(&pin.cluster_id)).await?;
         let digest = claim.object().identity_digest().ok_or(ClientError::AppKey)?;
         let timeout = self.settings().request_timeout;
-        let question = Question { method: Method::POST, path: PATH_APP_KEY, body: claim.encode().into(), request_id: &request_id, timeout };
-        let question = &question;
+        let node_request =
+            NodeRequest { method: Method::POST, path: PATH_APP_KEY, body: claim.encode().into(), request_id: &request_id, timeout };
+        let node_request = &node_request;
         let order = self.nodes().order();
-        let outcome = first_answer(&order, self.settings().hedge_after, |place| async move {
-            let Answer(signature) = self.anonymous().ask(self.nodes(), place, question).await?;
+        let outcome = first_answer(&order, self.settings().hedge_after, |index| async move {
+            let Answer(signature) = self.anonymous().ask(self.nodes(), index, node_request).await?;
             let by = identity::recover(&digest, &signature).ok();
             let is_right = by.is_some_and(|by| pin.id_pub.is_none_or(|pinned| pinned == by));
-            if is_right { Ok(signature) } else { Err(self.disbelieved(place, NodeFault::Signature)) }
+            if is_right { Ok(signature) } else { Err(self.reject_answer(index, NodeFault::Signature)) }
         });
         outcome.await.map(|(_, signature)| signature).map_err(|faults| self.failed(faults))
     }

@@ -16,7 +16,7 @@ use tokio::sync::Mutex;
 
 use crate::error::NodeFault;
 use crate::metrics;
-use crate::nodes::{Nodes, PLACES_MAX};
+use crate::nodes::{ENTRIES_MAX, Nodes};
 use crate::route::Route;
 
 pub(crate) struct Channel {
@@ -28,7 +28,7 @@ pub(crate) struct Channel {
 
 /// An HTTP request to one node.
 #[derive(Debug, Clone)]
-pub(crate) struct Question<'a> {
+pub(crate) struct NodeRequest<'a> {
     pub(crate) method: Method,
     pub(crate) path: &'static str,
     pub(crate) body: Bytes,
@@ -38,7 +38,7 @@ pub(crate) struct Question<'a> {
 
 impl Channel {
     pub(crate) fn new(dialer: ClientDialer, connect_timeout: Duration, route: Route) -> Self {
-        Self { dialer, connections: (0..PLACES_MAX).map(|_| Mutex::new(None)).collect(), connect_timeout, route }
+        Self { dialer, connections: (0..ENTRIES_MAX).map(|_| Mutex::new(None)).collect(), connect_timeout, route }
     }
 
     /// A channel with the same certificate, another route and no connections yet.
@@ -47,50 +47,50 @@ impl Channel {
     }
 
     /// Sends a request to one node, decodes the answer and records the node's health.
-    pub(crate) async fn ask<T: Wire>(&self, nodes: &Nodes, place: usize, question: &Question<'_>) -> Result<T, NodeFault> {
+    pub(crate) async fn ask<T: Wire>(&self, nodes: &Nodes, index: usize, node_request: &NodeRequest<'_>) -> Result<T, NodeFault> {
         let began = Instant::now();
-        nodes.asked(place);
-        let outcome = self.probe(nodes, place, question).await;
+        nodes.asked(index);
+        let outcome = self.probe(nodes, index, node_request).await;
         match &outcome {
-            Ok(_) => nodes.answered(place, began.elapsed()),
-            Err(_) => nodes.faulted(place),
+            Ok(_) => nodes.answered(index, began.elapsed()),
+            Err(_) => nodes.faulted(index),
         }
         outcome
     }
 
     /// As [`Self::ask`], but the request is not counted, and an answer does not yet mark the node as healthy.
-    pub(crate) async fn probe<T: Wire>(&self, nodes: &Nodes, place: usize, question: &Question<'_>) -> Result<T, NodeFault> {
-        let outcome = self.try_ask(nodes, place, question).await.and_then(|bytes| T::decode(&bytes).map_err(NodeFault::Undecodable));
+    pub(crate) async fn probe<T: Wire>(&self, nodes: &Nodes, index: usize, node_request: &NodeRequest<'_>) -> Result<T, NodeFault> {
+        let outcome = self.try_ask(nodes, index, node_request).await.and_then(|bytes| T::decode(&bytes).map_err(NodeFault::Undecodable));
         if let Err(fault) = &outcome {
             metrics::node_fault(fault);
             if fault.is_unhealthy() {
-                nodes.failed(place);
+                nodes.failed(index);
             }
-            tracing::debug!(node = nodes.name(place), path = question.path, reason = %fault, "node did not serve the request");
+            tracing::debug!(node = nodes.name(index), path = node_request.path, reason = %fault, "node did not serve the request");
         }
         outcome
     }
 
-    async fn try_ask(&self, nodes: &Nodes, place: usize, question: &Question<'_>) -> Result<Bytes, NodeFault> {
-        let (connection, is_reused) = self.connection(nodes, place).await?;
-        match send(&connection, question).await {
+    async fn try_ask(&self, nodes: &Nodes, index: usize, node_request: &NodeRequest<'_>) -> Result<Bytes, NodeFault> {
+        let (connection, is_reused) = self.connection(nodes, index).await?;
+        match send(&connection, node_request).await {
             // Nodes close idle connections: reconnect, and count no fault. The bytes are the same, so nothing happens twice.
             Err(NodeFault::Connection(PeerError::Unreachable { .. })) if is_reused => {
-                self.forget(place, &connection).await;
-                let (connection, _) = self.connection(nodes, place).await?;
-                send(&connection, question).await
+                self.forget(index, &connection).await;
+                let (connection, _) = self.connection(nodes, index).await?;
+                send(&connection, node_request).await
             }
             Err(fault @ NodeFault::Connection(_)) => {
-                self.forget(place, &connection).await;
+                self.forget(index, &connection).await;
                 Err(fault)
             }
             outcome => outcome,
         }
     }
 
-    async fn connection(&self, nodes: &Nodes, place: usize) -> Result<(ClientConnection, bool), NodeFault> {
+    async fn connection(&self, nodes: &Nodes, index: usize) -> Result<(ClientConnection, bool), NodeFault> {
         let nowhere = || NodeFault::Resolve { reason: "no such node".to_owned() };
-        let (slot, url) = (self.connections.get(place).ok_or_else(nowhere)?, nodes.url(place).ok_or_else(nowhere)?);
+        let (slot, url) = (self.connections.get(index).ok_or_else(nowhere)?, nodes.url(index).ok_or_else(nowhere)?);
         // The lock is held while connecting, so that concurrent requests share one handshake.
         let mut slot = slot.lock().await;
         if let Some(connection) = slot.as_ref().filter(|connection| !connection.is_closed()) {
@@ -102,8 +102,8 @@ impl Channel {
         Ok((connection, false))
     }
 
-    async fn forget(&self, place: usize, broken: &ClientConnection) {
-        if let Some(slot) = self.connections.get(place) {
+    async fn forget(&self, index: usize, broken: &ClientConnection) {
+        if let Some(slot) = self.connections.get(index) {
             let mut slot = slot.lock().await;
             // Another request may have replaced it already.
             if slot.as_ref().is_some_and(|held| held.is_closed() || held.address() == broken.address()) {
@@ -113,8 +113,8 @@ impl Channel {
     }
 }
 
-async fn send(connection: &ClientConnection, question: &Question<'_>) -> Result<Bytes, NodeFault> {
-    let Question { method, path, body, request_id, timeout } = question.clone();
+async fn send(connection: &ClientConnection, node_request: &NodeRequest<'_>) -> Result<Bytes, NodeFault> {
+    let NodeRequest { method, path, body, request_id, timeout } = node_request.clone();
     let headers = [(REQUEST_ID_HEADER, request_id)];
     let content_type = if body.is_empty() { "" } else { MEDIA_TYPE };
     let request = ClientRequest { method, path, content_type, body, headers: &headers, answer_bytes_max: FRAME_BYTES_MAX, timeout };

@@ -24,18 +24,18 @@ use hyper::Method;
 use tokio::sync::Mutex;
 use tracing::Instrument as _;
 
-use crate::channel::{Channel, Question};
-use crate::discovery::{Discovery, Look};
+use crate::channel::{Channel, NodeRequest};
+use crate::discovery::{Discovery, Round};
 use crate::error::{ClientError, NodeFault};
 use crate::failover::first_answer;
 use crate::kcv::KcvStore;
 use crate::metrics;
 use crate::nodes::Nodes;
-use crate::partials::{Gather, Gathered};
+use crate::partials::{Collected, Collector};
 use crate::pin::Pin;
 use crate::release::ReleasedKeys;
 use crate::route::Route;
-use crate::session::{KeptBeacon, SESSION_LIFETIME, Session};
+use crate::session::{CachedBeacon, SESSION_LIFETIME, Session};
 use crate::url::NodeUrl;
 
 /// Produces evidence of this guest over 64 bytes of report data. The call may block; the error text is the device's reason.
@@ -149,26 +149,26 @@ impl KmsClient {
     /// Returns a new request id, and starts node discovery in the background if it is due.
     pub(crate) fn begin(&self) -> Result<String, ClientError> {
         let request_id = hex::encode(random::<16>()?);
-        self.look_if_due(&request_id);
+        self.discover_if_due(&request_id);
         Ok(request_id)
     }
 
-    fn look_if_due(&self, request_id: &str) {
-        let look = || Look {
+    fn discover_if_due(&self, request_id: &str) {
+        let round = || Round {
             cluster_id: self.pin.cluster_id,
             nodes: Arc::clone(&self.nodes),
             channel: Arc::clone(&self.anonymous),
             timeout: self.settings.request_timeout,
             request_id: request_id.to_owned(),
         };
-        self.discovery.look_if_due(look, self.nodes.faults());
+        self.discovery.discover_if_due(round, self.nodes.faults());
     }
 
     /// Records an answer that decodes but is wrong: it counts as a fault, and the node is asked after the others from now on.
-    pub(crate) fn disbelieved(&self, place: usize, fault: NodeFault) -> NodeFault {
+    pub(crate) fn reject_answer(&self, index: usize, fault: NodeFault) -> NodeFault {
         metrics::node_fault(&fault);
-        self.nodes.failed(place);
-        self.nodes.faulted(place);
+        self.nodes.failed(index);
+        self.nodes.faulted(index);
         fault
     }
 
@@ -192,7 +192,7 @@ impl KmsClient {
         let request_id = self.begin()?;
         let span = tracing::info_span!("release", %request_id, %app_id);
         let began = Instant::now();
-        let outcome = self.patiently(app_id, key_requests, &request_id).instrument(span).await;
+        let outcome = self.release_with_retries(app_id, key_requests, &request_id).instrument(span).await;
         metrics::released(outcome.as_ref().map(|_| began.elapsed()));
         outcome
     }
@@ -206,10 +206,15 @@ impl KmsClient {
         self.beacon_over(&self.anonymous, &request_id).await.map(|(_, beacon)| beacon)
     }
 
-    async fn patiently(&self, app_id: &AppId, key_requests: &[KeyRequest], request_id: &str) -> Result<ReleasedKeys, ClientError> {
-        let mut patience = Patience::new(self.settings.patience);
+    async fn release_with_retries(
+        &self,
+        app_id: &AppId,
+        key_requests: &[KeyRequest],
+        request_id: &str,
+    ) -> Result<ReleasedKeys, ClientError> {
+        let mut patience = Backoff::new(self.settings.patience);
         loop {
-            match self.released(app_id, key_requests, request_id, &mut patience).await {
+            match self.attempt_release(app_id, key_requests, request_id, &mut patience).await {
                 Ok(released) => {
                     tracing::info!(
                         pos = released.committed.pos(),
@@ -220,8 +225,8 @@ impl KmsClient {
                     return Ok(released);
                 }
                 Err(error) => {
-                    self.look_if_due(request_id);
-                    if !patience.bears(&error).await {
+                    self.discover_if_due(request_id);
+                    if !patience.wait_for_retry(&error).await {
                         tracing::warn!(code = error.code(), reason = %error, "no keys");
                         return Err(error);
                     }
@@ -231,12 +236,12 @@ impl KmsClient {
     }
 
     /// One attempt, which renews session or beacon where nodes require it.
-    async fn released(
+    async fn attempt_release(
         &self,
         app_id: &AppId,
         key_requests: &[KeyRequest],
         request_id: &str,
-        patience: &mut Patience,
+        patience: &mut Backoff,
     ) -> Result<ReleasedKeys, ClientError> {
         let mut renewals = 0;
         loop {
@@ -250,8 +255,8 @@ impl KmsClient {
                     renewals += 1;
                     tracing::info!(code = error.code(), ?renewal, "nodes ask for something newer");
                     // The node that gave the beacon may lag or lie, so the next beacon is requested from another node first.
-                    if let Some(place) = session.forget_beacon() {
-                        self.nodes.failed(place);
+                    if let Some(index) = session.forget_beacon() {
+                        self.nodes.failed(index);
                     }
                     if renewal == Renewal::Session {
                         self.forget(&session).await;
@@ -270,7 +275,7 @@ impl KmsClient {
             return Ok(Arc::clone(session));
         }
         let fetched = Instant::now();
-        let (place, beacon) = self.beacon_over(&self.anonymous, request_id).await?;
+        let (index, beacon) = self.beacon_over(&self.anonymous, request_id).await?;
         let binding = SessionBinding { cluster_id: self.pin.cluster_id, beacon_pos: beacon.beacon_pos, beacon: beacon.beacon };
         let (now, evidence_of) = ((self.now)(), Arc::clone(&self.evidence_of));
         // The device blocks.
@@ -284,7 +289,7 @@ impl KmsClient {
         let source = CertificateSource::new(identity);
         let dialer = ClientDialer::new(Some(Arc::clone(&source)), self.judge.clone(), self.now.clone()).map_err(ClientError::Session)?;
         let channel = Channel::new(dialer, self.settings.connect_timeout, self.route.clone());
-        let session = Arc::new(Session::new(source.current(), channel, KeptBeacon { beacon, fetched, from: place }, now));
+        let session = Arc::new(Session::new(source.current(), channel, CachedBeacon { beacon, fetched, from: index }, now));
         metrics::session();
         tracing::info!(beacon_pos = beacon.beacon_pos, "session begun");
         *slot = Some(Arc::clone(&session));
@@ -299,19 +304,19 @@ impl KmsClient {
     }
 
     async fn beacon_over(&self, channel: &Channel, request_id: &str) -> Result<(usize, BeaconAnswer), ClientError> {
-        let question = Question {
+        let node_request = NodeRequest {
             method: Method::GET,
             path: PATH_BEACON,
             body: Vec::new().into(),
             request_id,
             timeout: self.settings.request_timeout,
         };
-        let question = &question;
+        let node_request = &node_request;
         let order = self.nodes.order();
-        let outcome = first_answer(&order, self.settings.hedge_after, |place| async move {
-            let beacon: BeaconAnswer = channel.ask(&self.nodes, place, question).await?;
+        let outcome = first_answer(&order, self.settings.hedge_after, |index| async move {
+            let beacon: BeaconAnswer = channel.ask(&self.nodes, index, node_request).await?;
             let (pinned, got) = (self.pin.cluster_id, beacon.cluster_id);
-            if got == pinned { Ok(beacon) } else { Err(self.disbelieved(place, NodeFault::WrongCluster { pinned, got })) }
+            if got == pinned { Ok(beacon) } else { Err(self.reject_answer(index, NodeFault::WrongCluster { pinned, got })) }
         });
         outcome.await.map_err(|faults| self.failed(faults))
     }
@@ -322,14 +327,14 @@ impl KmsClient {
         app_id: &AppId,
         key_requests: &[KeyRequest],
         request_id: &str,
-        patience: &mut Patience,
+        patience: &mut Backoff,
     ) -> Result<ReleasedKeys, ClientError> {
         let beacon = match session.beacon() {
             Some(beacon) => beacon,
             None => {
                 let fetched = Instant::now();
                 let (from, beacon) = self.beacon_over(&session.channel, request_id).await?;
-                session.keep_beacon(KeptBeacon { beacon, fetched, from });
+                session.keep_beacon(CachedBeacon { beacon, fetched, from });
                 beacon
             }
         };
@@ -349,13 +354,14 @@ impl KmsClient {
         // Fails here for what every node would refuse: no key requests, too many, or duplicates.
         ReleaseRequest::decode(&request.encode()).map_err(ClientError::KeyRequests)?;
         let sig = session.identity.key().sign_fixed(&request.encode()).map_err(ClientError::Session)?;
-        let asking = Asking { client: self, session, request: &request, sig, own: request.intent(NodeIndex(0)), request_id };
-        let mut gather = Gather::new(&request, recipient, &self.pin)?;
+        let pending = PendingRelease { client: self, session, request: &request, sig, own: request.intent(NodeIndex(0)), request_id };
+        let mut collector = Collector::new(&request, recipient, &self.pin)?;
         let began = Instant::now();
         loop {
             // Retryable failures are retried with the same bytes while the beacon is fresh, so the log holds one record.
-            match asking.run(&mut gather).await {
-                Err(error) if Renewal::after(&error).is_none() && began.elapsed() < SAME_REQUEST_USE && patience.bears(&error).await => {}
+            match pending.run(&mut collector).await {
+                Err(error)
+                    if Renewal::after(&error).is_none() && began.elapsed() < SAME_REQUEST_USE && patience.wait_for_retry(&error).await => {}
                 outcome => return outcome,
             }
         }
@@ -363,24 +369,24 @@ impl KmsClient {
 
     /// The error to report: a final refusal, else a retryable one, else all faults.
     pub(crate) fn failed(&self, faults: Vec<(usize, NodeFault)>) -> ClientError {
-        match telling(&faults) {
-            Some((place, refusal)) => ClientError::Refused { node: self.nodes.name(place), refusal: Box::new(refusal.clone()) },
-            None => ClientError::NoNode { faults: faults.into_iter().map(|(place, fault)| (self.nodes.name(place), fault)).collect() },
+        match refusal_to_report(&faults) {
+            Some((index, refusal)) => ClientError::Refused { node: self.nodes.name(index), refusal: Box::new(refusal.clone()) },
+            None => ClientError::NoNode { faults: faults.into_iter().map(|(index, fault)| (self.nodes.name(index), fault)).collect() },
         }
     }
 }
 
 /// The refusal to report. A single final refusal does not count while other nodes reject the session's beacon: the refusing node may have
 /// invented that beacon.
-fn telling(faults: &[(usize, NodeFault)]) -> Option<(usize, &Refusal)> {
-    let refusals = || faults.iter().filter_map(|(place, fault)| Some((*place, fault.refusal()?)));
+fn refusal_to_report(faults: &[(usize, NodeFault)]) -> Option<(usize, &Refusal)> {
+    let refusals = || faults.iter().filter_map(|(index, fault)| Some((*index, fault.refusal()?)));
     let finals = || refusals().filter(|(_, refusal)| !refusal.code.retryable());
     let is_doubtful = finals().count() == 1 && faults.iter().any(|(_, fault)| fault.is_unknown_session());
     finals().next().filter(|_| !is_doubtful).or_else(|| refusals().find(|(_, refusal)| refusal.code.retryable()))
 }
 
 /// One signed release request, sent in several rounds with the same bytes.
-struct Asking<'a> {
+struct PendingRelease<'a> {
     client: &'a KmsClient,
     session: &'a Session,
     request: &'a ReleaseRequest,
@@ -389,8 +395,8 @@ struct Asking<'a> {
     request_id: &'a str,
 }
 
-impl Asking<'_> {
-    async fn run(&self, gather: &mut Gather<'_>) -> Result<ReleasedKeys, ClientError> {
+impl PendingRelease<'_> {
+    async fn run(&self, collector: &mut Collector<'_>) -> Result<ReleasedKeys, ClientError> {
         let client = self.client;
         let mut exclude: Vec<NodeIndex> = Vec::new();
         // Nodes whose answers led to no key: later rounds ask the others first.
@@ -400,8 +406,8 @@ impl Asking<'_> {
         let mut last = None;
         for _round in 0..ROUNDS_MAX {
             let mut order = client.nodes.order();
-            order.sort_by_key(|place| unlucky.iter().filter(|one| *one == place).count());
-            let (place, (answer, committed)) = match self.ask(&order, &exclude).await {
+            order.sort_by_key(|index| unlucky.iter().filter(|one| *one == index).count());
+            let (index, (answer, committed)) = match self.ask(&order, &exclude).await {
                 Ok(answered) => answered,
                 // Too many holders were excluded, perhaps because a relay corrupted their answers: include all again, through another node.
                 Err(refused) if !exclude.is_empty() && is_too_few(&refused) => {
@@ -413,29 +419,29 @@ impl Asking<'_> {
                     return Err(client.failed(faults));
                 }
             };
-            let bad_before = gather.bad().len();
-            match gather.take(&answer.outs, &committed)? {
-                Gathered::Keys(keys, holders) => return self.finish(keys, holders, answer, committed, gather),
-                Gathered::ReceiptContradicted(error) => {
-                    tracing::warn!(node = client.nodes.name(place), reason = %error, "receipt contradicted by the holders");
-                    faults.push((place, client.disbelieved(place, NodeFault::Receipt(error))));
-                    if unlucky.iter().filter(|one| **one == place).count() >= 1 {
+            let bad_before = collector.bad().len();
+            match collector.take(&answer.outs, &committed)? {
+                Collected::Keys(keys, holders) => return self.finish(keys, holders, answer, committed, collector),
+                Collected::ReceiptContradicted(error) => {
+                    tracing::warn!(node = client.nodes.name(index), reason = %error, "receipt contradicted by the holders");
+                    faults.push((index, client.reject_answer(index, NodeFault::Receipt(error))));
+                    if unlucky.iter().filter(|one| **one == index).count() >= 1 {
                         return Err(client.failed(faults));
                     }
                 }
-                Gathered::Short { pool, source } => {
-                    let bad: Vec<NodeIndex> = gather.bad().iter().map(|one| one.index).collect();
+                Collected::Short { pool, source } => {
+                    let bad: Vec<NodeIndex> = collector.bad().iter().map(|one| one.index).collect();
                     // No further partial is invalid by itself, yet they do not combine: exclude one more holder each time.
                     suspects = suspects.saturating_add(usize::from(bad.len() == bad_before));
-                    tracing::warn!(node = client.nodes.name(place), ?bad, ?pool, reason = %source, "partials do not combine, asking others");
+                    tracing::warn!(node = client.nodes.name(index), ?bad, ?pool, reason = %source, "partials do not combine, asking others");
                     exclude = bad.iter().chain(pool.iter().take(suspects)).copied().collect();
                     last = Some(source);
                 }
             }
-            unlucky.push(place);
+            unlucky.push(index);
         }
         let source = last.unwrap_or(CombineError::TooFew { have: 0, need: 2, culprits: Vec::new() });
-        Err(ClientError::Partials { bad: gather.bad(), source })
+        Err(ClientError::Partials { bad: collector.bad(), source })
     }
 
     /// The first answer whose receipt verifies.
@@ -446,19 +452,19 @@ impl Asking<'_> {
     ) -> Result<(usize, (ReleaseAnswer, CommittedIntent)), Vec<(usize, NodeFault)>> {
         let client = self.client;
         let ask = ReleaseAsk { request: self.request.clone(), sig: self.sig, exclude: exclude.to_vec() };
-        let question = Question {
+        let node_request = NodeRequest {
             method: Method::POST,
             path: PATH_RELEASE,
             body: ask.encode().into(),
             request_id: self.request_id,
             timeout: client.settings.request_timeout,
         };
-        let question = &question;
-        first_answer(order, client.settings.hedge_after, |place| async move {
-            let answer: ReleaseAnswer = self.session.channel.ask(&client.nodes, place, question).await?;
+        let node_request = &node_request;
+        first_answer(order, client.settings.hedge_after, |index| async move {
+            let answer: ReleaseAnswer = self.session.channel.ask(&client.nodes, index, node_request).await?;
             match verify_receipt(&answer.receipt, &self.own) {
                 Ok(committed) => Ok((answer, committed)),
-                Err(error) => Err(client.disbelieved(place, NodeFault::Receipt(error))),
+                Err(error) => Err(client.reject_answer(index, NodeFault::Receipt(error))),
             }
         })
         .await
@@ -470,10 +476,10 @@ impl Asking<'_> {
         holders: Vec<NodeIndex>,
         answer: ReleaseAnswer,
         committed: CommittedIntent,
-        gather: &Gather<'_>,
+        collector: &Collector<'_>,
     ) -> Result<ReleasedKeys, ClientError> {
         let generation = self.request.generation;
-        let bad = gather.bad();
+        let bad = collector.bad();
         if !bad.is_empty() {
             metrics::bad_partials(bad.len());
             for one in &bad {
@@ -490,18 +496,18 @@ impl Asking<'_> {
 }
 
 /// Exponential backoff between retries, up to a deadline.
-struct Patience {
+struct Backoff {
     give_up: Instant,
     pause: Duration,
 }
 
-impl Patience {
+impl Backoff {
     fn new(patience: Duration) -> Self {
         Self { give_up: Instant::now() + patience, pause: PAUSE.0 }
     }
 
     /// Waits for the next retry and returns true; returns false at once if the error is final or the deadline too near.
-    async fn bears(&mut self, error: &ClientError) -> bool {
+    async fn wait_for_retry(&mut self, error: &ClientError) -> bool {
         let (_, longest) = PAUSE;
         let hint = error.refusal().map_or(0, |refusal| refusal.retry_after_ms);
         let wait = self.pause.max(Duration::from_millis(u64::from(hint)).min(longest));
@@ -571,7 +577,7 @@ mod tests {
         };
         let code = |faults: Vec<NodeFault>| {
             let faults: Vec<_> = faults.into_iter().enumerate().collect();
-            telling(&faults).map(|(_, refusal)| refusal.code)
+            refusal_to_report(&faults).map(|(_, refusal)| refusal.code)
         };
         let (unknown_app, busy) = (RefusalCode::AppUnknown, RefusalCode::Overloaded);
         assert_eq!(code(vec![refused(unknown_app), unknown()]), None, "a new session tells");

@@ -18,7 +18,7 @@ use dstack_protocol::rpc::{NodesAnswer, PATH_NODES};
 use hyper::Method;
 use tokio::task::JoinSet;
 
-use crate::channel::{Channel, Question};
+use crate::channel::{Channel, NodeRequest};
 use crate::error::NodeFault;
 use crate::metrics;
 use crate::nodes::Nodes;
@@ -33,11 +33,11 @@ const AFTER_FAULTS: Duration = Duration::from_secs(5);
 /// Schedule of the discovery rounds of one client.
 pub(crate) struct Discovery {
     every: Option<Duration>,
-    looking: Mutex<Looking>,
+    schedule: Mutex<Schedule>,
 }
 
 #[derive(Default)]
-struct Looking {
+struct Schedule {
     began: Option<Instant>,
     /// Count of node faults when the last round began.
     faults: u64,
@@ -48,7 +48,7 @@ struct Looking {
 }
 
 /// One discovery round. It asks the preferred node first, then others in rotation, so that in time every node is tried.
-pub(crate) struct Look {
+pub(crate) struct Round {
     pub(crate) cluster_id: ClusterId,
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) channel: Arc<Channel>,
@@ -59,26 +59,26 @@ pub(crate) struct Look {
 impl Discovery {
     /// `every` is the interval between rounds; `None` disables discovery.
     pub(crate) fn new(every: Option<Duration>) -> Self {
-        Self { every, looking: Mutex::default() }
+        Self { every, schedule: Mutex::default() }
     }
 
     /// Starts a round in the background: at the first request, then at the interval, and sooner after nodes failed.
-    pub(crate) fn look_if_due(&self, look: impl FnOnce() -> Look, faults: u64) {
+    pub(crate) fn discover_if_due(&self, round: impl FnOnce() -> Round, faults: u64) {
         let Some(every) = self.every else { return };
         // Plain data, consistent even if a thread panicked while it held the lock.
-        let mut looking = self.looking.lock().unwrap_or_else(PoisonError::into_inner);
-        while looking.task.try_join_next().is_some() {}
-        let wait = if looking.faults == faults { every } else { every.min(AFTER_FAULTS) };
-        if !looking.task.is_empty() || looking.began.is_some_and(|began| began.elapsed() < wait) {
+        let mut schedule = self.schedule.lock().unwrap_or_else(PoisonError::into_inner);
+        while schedule.task.try_join_next().is_some() {}
+        let wait = if schedule.faults == faults { every } else { every.min(AFTER_FAULTS) };
+        if !schedule.task.is_empty() || schedule.began.is_some_and(|began| began.elapsed() < wait) {
             return;
         }
-        (looking.began, looking.faults, looking.turn) = (Some(Instant::now()), faults, looking.turn.wrapping_add(1));
-        let turn = looking.turn;
-        looking.task.spawn(look().run(turn));
+        (schedule.began, schedule.faults, schedule.turn) = (Some(Instant::now()), faults, schedule.turn.wrapping_add(1));
+        let turn = schedule.turn;
+        schedule.task.spawn(round().run(turn));
     }
 }
 
-impl Look {
+impl Round {
     async fn run(self, turn: usize) {
         let mut order = self.nodes.order();
         if let Some((_, others)) = order.split_first_mut()
@@ -87,17 +87,17 @@ impl Look {
             others.rotate_left(turn % others.len());
         }
         let (mut named, mut answers) = (BTreeSet::new(), 0_usize);
-        for place in order.into_iter().take(ASKED_MAX) {
-            let Some(answer) = self.ask(place).await else { continue };
+        for index in order.into_iter().take(ASKED_MAX) {
+            let Some(answer) = self.ask(index).await else { continue };
             named.extend(answer.seats);
-            self.nodes.serves(place, answer.own);
+            self.nodes.serves(index, answer.own);
             self.nodes.learn(&answer.genesis, &named);
             answers = answers.saturating_add(1);
             if answers == ANSWERS {
                 break;
             }
         }
-        metrics::looked(answers > 0, self.nodes.len());
+        metrics::discovery_round(answers > 0, self.nodes.len());
         // A single answer takes no node out of use.
         if answers == ANSWERS {
             self.nodes.keep(&named);
@@ -105,23 +105,23 @@ impl Look {
         tracing::debug!(nodes = self.nodes.len(), answers, "looked for nodes of the cluster");
     }
 
-    async fn ask(&self, place: usize) -> Option<NodesAnswer> {
-        let question = Question {
+    async fn ask(&self, index: usize) -> Option<NodesAnswer> {
+        let node_request = NodeRequest {
             method: Method::GET,
             path: PATH_NODES,
             body: Vec::new().into(),
             request_id: &self.request_id,
             timeout: self.timeout,
         };
-        let answer: NodesAnswer = self.channel.probe(&self.nodes, place, &question).await.ok()?;
+        let answer: NodesAnswer = self.channel.probe(&self.nodes, index, &node_request).await.ok()?;
         let got = answer.genesis.cluster_id();
         if got == self.cluster_id {
             return Some(answer);
         }
         let fault = NodeFault::WrongCluster { pinned: self.cluster_id, got };
         metrics::node_fault(&fault);
-        self.nodes.failed(place);
-        tracing::warn!(node = self.nodes.name(place), reason = %fault, "list of nodes refused");
+        self.nodes.failed(index);
+        tracing::warn!(node = self.nodes.name(index), reason = %fault, "list of nodes refused");
         None
     }
 }

@@ -13,7 +13,7 @@ use futures::stream::FuturesUnordered;
 use crate::error::NodeFault;
 
 /// Number of final refusals that end the request.
-const OPINIONS: usize = 2;
+const FINAL_REFUSALS_NEEDED: usize = 2;
 
 /// The first good answer with the index of its node, or all faults in order.
 pub(crate) async fn first_answer<T, F>(
@@ -28,9 +28,9 @@ where
     let mut under_way = FuturesUnordered::new();
     let mut faults = Vec::new();
     let mut opinions = 0_usize;
-    let start = |place: usize| {
-        let answer = ask(place);
-        async move { (place, answer.await) }
+    let start = |index: usize| {
+        let answer = ask(index);
+        async move { (index, answer.await) }
     };
     under_way.extend(waiting.next().map(&start));
     loop {
@@ -38,11 +38,11 @@ where
         tokio::select! {
             biased;
             answer = under_way.next() => match answer {
-                Some((place, Ok(value))) => return Ok((place, value)),
-                Some((place, Err(fault))) => {
+                Some((index, Ok(value))) => return Ok((index, value)),
+                Some((index, Err(fault))) => {
                     opinions = opinions.saturating_add(usize::from(fault.is_final()));
-                    faults.push((place, fault));
-                    if opinions >= OPINIONS {
+                    faults.push((index, fault));
+                    if opinions >= FINAL_REFUSALS_NEEDED {
                         return Err(faults);
                     }
                     under_way.extend(waiting.next().map(&start));
@@ -72,9 +72,9 @@ mod tests {
     #[tokio::test]
     async fn a_failing_node_costs_one_retry() {
         let asked = Mutex::new(Vec::new());
-        let answer = first_answer(&[2, 0, 1], NEVER, |place| {
-            asked.lock().unwrap().push(place);
-            async move { if place == 0 { Ok("key") } else { Err(NodeFault::Status { status: 500 }) } }
+        let answer = first_answer(&[2, 0, 1], NEVER, |index| {
+            asked.lock().unwrap().push(index);
+            async move { if index == 0 { Ok("key") } else { Err(NodeFault::Status { status: 500 }) } }
         });
         assert_eq!(answer.await, Ok((0, "key")));
         assert_eq!(*asked.lock().unwrap(), [2, 0]);
@@ -84,10 +84,10 @@ mod tests {
     async fn a_silent_node_is_hedged_and_may_still_win() {
         // The first answers only after the second was asked.
         let (tell, told) = tokio::sync::watch::channel(false);
-        let first = first_answer(&[0, 1], HEDGE, |place| {
+        let first = first_answer(&[0, 1], HEDGE, |index| {
             let (tell, mut told) = (tell.clone(), told.clone());
             async move {
-                if place == 1 {
+                if index == 1 {
                     tell.send_replace(true);
                     std::future::pending::<()>().await;
                 }
@@ -95,7 +95,7 @@ mod tests {
             }
         });
         assert_eq!(first.await, Ok((0, ())));
-        let second = first_answer(&[0, 1], HEDGE, |place| async move { if place == 0 { std::future::pending().await } else { Ok(place) } });
+        let second = first_answer(&[0, 1], HEDGE, |index| async move { if index == 0 { std::future::pending().await } else { Ok(index) } });
         assert_eq!(second.await, Ok((1, 1)));
     }
 
@@ -104,7 +104,7 @@ mod tests {
         let all = first_answer::<(), _>(&[0, 1, 2], NEVER, |_| async { Err(refused(RefusalCode::AppUnknown)) });
         assert_eq!(all.await.unwrap_err().len(), 2);
         let one =
-            first_answer(&[0, 1], NEVER, |place| async move { if place == 0 { Err(refused(RefusalCode::AppUnknown)) } else { Ok(()) } });
+            first_answer(&[0, 1], NEVER, |index| async move { if index == 0 { Err(refused(RefusalCode::AppUnknown)) } else { Ok(()) } });
         assert_eq!(one.await, Ok((1, ())));
         let busy = first_answer::<(), _>(&[0, 1, 2], NEVER, |_| async { Err(refused(RefusalCode::Overloaded)) });
         assert_eq!(busy.await.unwrap_err().len(), 3);

@@ -77,7 +77,7 @@ pub enum KcvError {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Kept {
+struct KcvFile {
     generation: u32,
     kcvs: BTreeMap<String, String>,
 }
@@ -109,7 +109,7 @@ impl KcvStore {
     pub fn admit(&self, generation: Generation, key_requests: &[KeyRequest], keys: &[TypedKey]) -> Result<(), KcvError> {
         let _turn = self.one_at_a_time.lock().unwrap_or_else(PoisonError::into_inner);
         let mut kept = match self.read()? {
-            None => Kept { generation: generation.0, kcvs: BTreeMap::new() },
+            None => KcvFile { generation: generation.0, kcvs: BTreeMap::new() },
             Some(kept) if kept.generation == generation.0 => kept,
             Some(kept) => {
                 return Err(KcvError::OtherGeneration { kept: Generation(kept.generation), got: generation, file: self.file.clone() });
@@ -151,7 +151,7 @@ impl KcvStore {
         KcvError::Damaged { file: self.file.clone(), reason }
     }
 
-    fn read(&self) -> Result<Option<Kept>, KcvError> {
+    fn read(&self) -> Result<Option<KcvFile>, KcvError> {
         let file = match File::open(&self.file) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -166,7 +166,7 @@ impl KcvStore {
     }
 
     /// Writes a new file beside the old one, syncs it and renames it: after a crash there is either the old or the new one.
-    fn write(&self, kept: &Kept) -> Result<(), KcvError> {
+    fn write(&self, kept: &KcvFile) -> Result<(), KcvError> {
         let text = serde_json::to_vec_pretty(kept).map_err(|error| self.damaged(error.to_string()))?;
         let mut beside = self.file.clone().into_os_string();
         beside.push(".new");

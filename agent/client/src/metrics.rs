@@ -27,7 +27,7 @@ pub(crate) fn node_fault(fault: &NodeFault) {
     metrics::counter!("kms_client_node_faults_total", "fault" => fault.label()).increment(1);
 }
 
-pub(crate) fn looked(is_answered: bool, nodes: usize) {
+pub(crate) fn discovery_round(is_answered: bool, nodes: usize) {
     metrics::counter!("kms_client_looks_total", "outcome" => if is_answered { "ok" } else { "no_answer" }).increment(1);
     metrics::gauge!("kms_client_nodes").set(u32::try_from(nodes).map_or(f64::MAX, f64::from));
 }

@@ -21,7 +21,7 @@ use crate::url::NodeUrl;
 /// Limit on the number of configured nodes, and separately on that of discovered ones.
 pub const NODES_MAX: usize = dstack_protocol::limits::NODES_MAX;
 /// Most entries of the list, configured and discovered together.
-pub(crate) const PLACES_MAX: usize = 2 * NODES_MAX;
+pub(crate) const ENTRIES_MAX: usize = 2 * NODES_MAX;
 
 /// Configured and discovered nodes, each with its health.
 #[derive(Debug)]
@@ -91,9 +91,9 @@ impl Nodes {
         self.configured.is_empty()
     }
 
-    fn node(&self, place: usize) -> Option<&Node> {
-        match place.checked_sub(self.configured.len()) {
-            None => self.configured.get(place),
+    fn node(&self, index: usize) -> Option<&Node> {
+        match index.checked_sub(self.configured.len()) {
+            None => self.configured.get(index),
             Some(beyond) => self.learnt.get()?.get(beyond),
         }
     }
@@ -101,39 +101,39 @@ impl Nodes {
     /// The configured nodes, and the discovered ones whose seat is reported as filled and is not that of a configured node.
     fn in_use(&self) -> Vec<(usize, &Node, Health)> {
         let mut used: Vec<(usize, &Node, Health)> =
-            self.configured.iter().enumerate().map(|(place, node)| (place, node, *node.health())).collect();
+            self.configured.iter().enumerate().map(|(index, node)| (index, node, *node.health())).collect();
         let taken: BTreeSet<Seat> = used.iter().filter_map(|(_, _, health)| health.seat).collect();
         let learnt = self.learnt.get().into_iter().flatten().zip(self.configured.len()..);
-        let learnt = learnt.map(|(node, place)| (place, node, *node.health()));
+        let learnt = learnt.map(|(node, index)| (index, node, *node.health()));
         used.extend(learnt.filter(|(_, _, health)| health.is_named && health.seat.is_none_or(|seat| !taken.contains(&seat))));
         used
     }
 
-    pub(crate) fn url(&self, place: usize) -> Option<&NodeUrl> {
-        self.node(place).map(|node| &node.url)
+    pub(crate) fn url(&self, index: usize) -> Option<&NodeUrl> {
+        self.node(index).map(|node| &node.url)
     }
 
-    pub(crate) fn name(&self, place: usize) -> String {
-        self.url(place).map_or_else(String::new, ToString::to_string)
+    pub(crate) fn name(&self, index: usize) -> String {
+        self.url(index).map_or_else(String::new, ToString::to_string)
     }
 
     /// Indices of the nodes in use, in order of preference.
     pub(crate) fn order(&self) -> Vec<usize> {
         let mut known = self.in_use();
         let latest = known.iter().map(|(_, _, health)| health.last_good).max().unwrap_or(0);
-        known.sort_by_key(|(place, _, health)| {
+        known.sort_by_key(|(index, _, health)| {
             let is_last_good = health.last_good != 0 && health.last_good == latest;
-            (health.failures, !is_last_good, health.latency.unwrap_or(Duration::MAX), *place)
+            (health.failures, !is_last_good, health.latency.unwrap_or(Duration::MAX), *index)
         });
-        known.into_iter().map(|(place, ..)| place).collect()
+        known.into_iter().map(|(index, ..)| index).collect()
     }
 
     /// Counters of the nodes in use: in the order of the configuration, then of the seats.
     #[must_use]
     pub fn tallies(&self) -> Vec<Tally> {
-        let tally = |(place, node, health): (usize, &Node, Health)| {
+        let tally = |(index, node, health): (usize, &Node, Health)| {
             let Health { asked, faults, .. } = health;
-            Tally { url: node.url.clone(), is_learnt: place >= self.configured.len(), asked, faults }
+            Tally { url: node.url.clone(), is_learnt: index >= self.configured.len(), asked, faults }
         };
         self.in_use().into_iter().map(tally).collect()
     }
@@ -144,20 +144,20 @@ impl Nodes {
     }
 
     /// Counts a request.
-    pub(crate) fn asked(&self, place: usize) {
-        self.note(place, |health| health.asked = health.asked.saturating_add(1));
+    pub(crate) fn asked(&self, index: usize) {
+        self.note(index, |health| health.asked = health.asked.saturating_add(1));
     }
 
     /// Counts a request that was not served, whether or not it affects the node's health.
-    pub(crate) fn faulted(&self, place: usize) {
+    pub(crate) fn faulted(&self, index: usize) {
         self.faults.fetch_add(1, Ordering::Relaxed);
-        self.note(place, |health| health.faults = health.faults.saturating_add(1));
+        self.note(index, |health| health.faults = health.faults.saturating_add(1));
     }
 
     /// Records an answer and its latency.
-    pub(crate) fn answered(&self, place: usize, took: Duration) {
+    pub(crate) fn answered(&self, index: usize, took: Duration) {
         let number = self.answers.fetch_add(1, Ordering::Relaxed).saturating_add(1);
-        self.note(place, |health| {
+        self.note(index, |health| {
             health.failures = 0;
             health.last_good = number;
             // Exponential mean over about four answers.
@@ -166,13 +166,13 @@ impl Nodes {
     }
 
     /// Records a failure, which moves the node back in the order.
-    pub(crate) fn failed(&self, place: usize) {
-        self.note(place, |health| health.failures = health.failures.saturating_add(1));
+    pub(crate) fn failed(&self, index: usize) {
+        self.note(index, |health| health.failures = health.failures.saturating_add(1));
     }
 
     /// Records the seat that a node reported and clears its failures. The preferred node does not change.
-    pub(crate) fn serves(&self, place: usize, seat: Seat) {
-        self.note(place, |health| {
+    pub(crate) fn serves(&self, index: usize, seat: Seat) {
+        self.note(index, |health| {
             health.failures = 0;
             health.seat.get_or_insert(seat);
         });
@@ -209,8 +209,8 @@ impl Nodes {
         learnt
     }
 
-    fn note(&self, place: usize, note: impl FnOnce(&mut Health)) {
-        if let Some(node) = self.node(place) {
+    fn note(&self, index: usize, note: impl FnOnce(&mut Health)) {
+        if let Some(node) = self.node(index) {
             note(&mut node.health());
         }
     }
@@ -245,7 +245,7 @@ mod tests {
         nodes.answered(2, ms(50));
         assert_eq!(nodes.order(), [2, 3, 1, 0]);
         nodes.failed(2);
-        assert_eq!(nodes.order(), [3, 1, 2, 0].map(|place| place), "3 is the fastest that does not fail");
+        assert_eq!(nodes.order(), [3, 1, 2, 0].map(|index| index), "3 is the fastest that does not fail");
         nodes.failed(0);
         nodes.answered(2, ms(50));
         assert_eq!(nodes.order(), [2, 3, 1, 0]);
@@ -298,10 +298,10 @@ mod tests {
         nodes.serves(1, Seat(4));
         assert_eq!(urls(&nodes), ["https://a:1", "https://kms:1", "https://b:1", "https://c:1"]);
         // Indices are stable when nodes leave.
-        let place = *nodes.order().last().unwrap();
-        assert_eq!(nodes.name(place), "https://c:1");
+        let index = *nodes.order().last().unwrap();
+        assert_eq!(nodes.name(index), "https://c:1");
         nodes.keep(&seats(&[3]));
-        assert_eq!((urls(&nodes).len(), nodes.name(place)), (3, "https://c:1".to_owned()));
+        assert_eq!((urls(&nodes).len(), nodes.name(index)), (3, "https://c:1".to_owned()));
         nodes.keep(&seats(&[]));
         assert_eq!(urls(&nodes), ["https://a:1", "https://kms:1"], "configured ones never leave");
         nodes.learn(&document, &seats(&[2]));
@@ -347,7 +347,7 @@ mod tests {
             prop_assert!(nodes.len() <= 3 + kept.len());
             prop_assert_eq!(&urls(&nodes)[..3], &before[..]);
             let order = nodes.order();
-            prop_assert!(order.len() == nodes.len() && order.iter().all(|place| *place < PLACES_MAX && nodes.url(*place).is_some()));
+            prop_assert!(order.len() == nodes.len() && order.iter().all(|index| *index < ENTRIES_MAX && nodes.url(*index).is_some()));
             prop_assert_eq!(order.iter().collect::<BTreeSet<_>>().len(), order.len());
         }
     }

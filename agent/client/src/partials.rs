@@ -21,7 +21,7 @@ use crate::pin::Pin;
 const SETS_TRIED_MAX: usize = 1500;
 
 /// Partials of one request collected so far.
-pub(crate) struct Gather<'a> {
+pub(crate) struct Collector<'a> {
     request: &'a ReleaseRequest,
     req_hash: [u8; 32],
     recipient: RecipientKey,
@@ -30,7 +30,7 @@ pub(crate) struct Gather<'a> {
 }
 
 /// Result of adding an answer.
-pub(crate) enum Gathered {
+pub(crate) enum Collected {
     /// The keys, in the order of the key requests, and the holders whose partials were combined.
     Keys(Vec<TypedKey>, Vec<NodeIndex>),
     /// The partials do not combine yet. `pool`: holders with well-formed partials, of which some do not fit.
@@ -39,7 +39,7 @@ pub(crate) enum Gathered {
     ReceiptContradicted(AuditError),
 }
 
-impl<'a> Gather<'a> {
+impl<'a> Collector<'a> {
     pub(crate) fn new(request: &'a ReleaseRequest, recipient: RecipientKey, pin: &Pin) -> Result<Self, ClientError> {
         let failed = |source| ClientError::Partials { bad: Vec::new(), source };
         // The request was encoded and decoded before, so it has 1 to 16 key requests.
@@ -54,9 +54,9 @@ impl<'a> Gather<'a> {
     }
 
     /// Adds the partials of one answer, then tries to combine all collected so far.
-    pub(crate) fn take(&mut self, outs: &[Out], committed: &CommittedIntent) -> Result<Gathered, ClientError> {
-        for (place, out) in outs.iter().enumerate() {
-            let is_first = outs.iter().take(place).all(|earlier| earlier.index != out.index);
+    pub(crate) fn take(&mut self, outs: &[Out], committed: &CommittedIntent) -> Result<Collected, ClientError> {
+        for (index, out) in outs.iter().enumerate() {
+            let is_first = outs.iter().take(index).all(|earlier| earlier.index != out.index);
             if is_first {
                 self.open(out);
             }
@@ -69,7 +69,7 @@ impl<'a> Gather<'a> {
         for (group, pool) in groups.iter().rev().filter(|(group, _)| vouched(group)) {
             match self.combine(group, pool) {
                 Ok(combined) => return self.keys(group, pool, combined, committed),
-                Err(source) => short = short.or_else(|| Some(Gathered::Short { pool: pool.clone(), source })),
+                Err(source) => short = short.or_else(|| Some(Collected::Short { pool: pool.clone(), source })),
             }
         }
         if let Some(short) = short {
@@ -77,9 +77,9 @@ impl<'a> Gather<'a> {
         }
         let heads: Vec<VouchedHead> = groups.iter().flat_map(|(group, pool)| heads(group, pool)).collect();
         match committed.agrees_with(&heads) {
-            Err(error @ AuditError::HolderDisagrees { .. }) => Ok(Gathered::ReceiptContradicted(error)),
+            Err(error @ AuditError::HolderDisagrees { .. }) => Ok(Collected::ReceiptContradicted(error)),
             // No partial was well formed.
-            _ => Ok(Gathered::Short { pool: Vec::new(), source: CombineError::TooFew { have: 0, need: 2, culprits: Vec::new() } }),
+            _ => Ok(Collected::Short { pool: Vec::new(), source: CombineError::TooFew { have: 0, need: 2, culprits: Vec::new() } }),
         }
     }
 
@@ -132,10 +132,10 @@ impl<'a> Gather<'a> {
         pool: &[NodeIndex],
         combined: Combined,
         committed: &CommittedIntent,
-    ) -> Result<Gathered, ClientError> {
+    ) -> Result<Collected, ClientError> {
         // threshold.md §2.7: `(pos, size, log_root)` equal those in all responses of Q. No key is used without a receipt.
         if let Err(error) = committed.agrees_with(&heads(group, &combined.used)) {
-            return Ok(Gathered::ReceiptContradicted(error));
+            return Ok(Collected::ReceiptContradicted(error));
         }
         for index in pool.iter().filter(|index| !combined.used.contains(index)) {
             self.bad.insert(*index, BadPartialFault::OffThePolynomial);
@@ -144,7 +144,7 @@ impl<'a> Gather<'a> {
         assert_eq!(combined.outputs.len(), key_requests.len(), "one output a wish, by the combiner's contract");
         let keys =
             key_requests.iter().zip(&combined.outputs).map(|(key_request, output)| derive(key_request, &self.request.app_id, output));
-        Ok(Gathered::Keys(keys.collect::<Result<_, _>>()?, combined.used))
+        Ok(Collected::Keys(keys.collect::<Result<_, _>>()?, combined.used))
     }
 }
 

@@ -32,8 +32,8 @@ pub struct ReleasedKeys {
 impl ReleasedKeys {
     /// Removes the first key of a class, with its key request, and returns it.
     pub fn take(&mut self, class: KeyClass) -> Option<TypedKey> {
-        let place = self.keys.iter().position(|key| key.class() == class)?;
-        self.key_requests.remove(place);
-        Some(self.keys.remove(place))
+        let index = self.keys.iter().position(|key| key.class() == class)?;
+        self.key_requests.remove(index);
+        Some(self.keys.remove(index))
     }
 }

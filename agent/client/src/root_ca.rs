@@ -10,7 +10,7 @@ use dstack_protocol::codec::{DecodeError, Reader, Writer};
 use dstack_protocol::rpc::{PATH_ROOT_CA, ROOT_CA_BYTES_MAX};
 use hyper::Method;
 
-use crate::channel::Question;
+use crate::channel::NodeRequest;
 use crate::client::KmsClient;
 use crate::error::{ClientError, NodeFault};
 use crate::failover::first_answer;
@@ -48,18 +48,19 @@ impl KmsClient {
         let Some(pinned) = self.pin().ca_pub else { return Ok(None) };
         let pinned = pinned.spki().ok_or(ClientError::CaPub)?;
         let (request_id, timeout) = (self.begin()?, self.settings().request_timeout);
-        let question = Question { method: Method::GET, path: PATH_ROOT_CA, body: Vec::new().into(), request_id: &request_id, timeout };
-        let (question, pinned) = (&question, &pinned);
+        let node_request =
+            NodeRequest { method: Method::GET, path: PATH_ROOT_CA, body: Vec::new().into(), request_id: &request_id, timeout };
+        let (node_request, pinned) = (&node_request, &pinned);
         let order = self.nodes().order();
-        let outcome = first_answer(&order, self.settings().hedge_after, |place| async move {
-            let Answer(der) = self.anonymous().ask(self.nodes(), place, question).await?;
-            judged(&der, pinned).map_err(|fault| self.disbelieved(place, fault))
+        let outcome = first_answer(&order, self.settings().hedge_after, |index| async move {
+            let Answer(der) = self.anonymous().ask(self.nodes(), index, node_request).await?;
+            verify_root(&der, pinned).map_err(|fault| self.reject_answer(index, fault))
         });
         outcome.await.map(|(_, root)| Some(root)).map_err(|faults| self.failed(faults))
     }
 }
 
-fn judged(der: &[u8], pinned: &[u8]) -> Result<RootCertificate, NodeFault> {
+fn verify_root(der: &[u8], pinned: &[u8]) -> Result<RootCertificate, NodeFault> {
     let wrong = |reason| NodeFault::RootCa { reason };
     let certificate = Certificate::read(der).map_err(|_| wrong("it is no certificate"))?;
     let spki = certificate.key().spki();

@@ -183,17 +183,17 @@ mod tests {
         let mut rest = Vec::new();
         ours.read_to_end(&mut rest).await.unwrap();
         drop(ours);
-        let mut question = Vec::new();
-        theirs.read_to_end(&mut question).await.unwrap();
-        (outcome, rest, question)
+        let mut node_request = Vec::new();
+        theirs.read_to_end(&mut node_request).await.unwrap();
+        (outcome, rest, node_request)
     }
 
     #[tokio::test]
     async fn a_tunnel_begins_right_after_the_head() {
-        let (outcome, rest, question) = asked(b"HTTP/1.1 200 Connection established\r\nvia: x\r\n\r\n\x16\x03").await;
+        let (outcome, rest, node_request) = asked(b"HTTP/1.1 200 Connection established\r\nvia: x\r\n\r\n\x16\x03").await;
         assert_eq!(outcome, Ok(()));
         assert_eq!(rest, b"\x16\x03");
-        assert_eq!(question, b"CONNECT kms-1:12001 HTTP/1.1\r\nhost: kms-1:12001\r\n\r\n");
+        assert_eq!(node_request, b"CONNECT kms-1:12001 HTTP/1.1\r\nhost: kms-1:12001\r\n\r\n");
     }
 
     #[tokio::test]

@@ -24,19 +24,19 @@ pub(crate) struct Session {
     pub(crate) identity: Arc<CertifiedIdentity>,
     pub(crate) channel: Channel,
     made_at: UnixMillis,
-    beacon: Mutex<Option<KeptBeacon>>,
+    beacon: Mutex<Option<CachedBeacon>>,
 }
 
 /// A beacon, when it was fetched, and the index of the node that sent it.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct KeptBeacon {
+pub(crate) struct CachedBeacon {
     pub(crate) beacon: BeaconAnswer,
     pub(crate) fetched: Instant,
     pub(crate) from: usize,
 }
 
 impl Session {
-    pub(crate) fn new(identity: Arc<CertifiedIdentity>, channel: Channel, beacon: KeptBeacon, now: UnixMillis) -> Self {
+    pub(crate) fn new(identity: Arc<CertifiedIdentity>, channel: Channel, beacon: CachedBeacon, now: UnixMillis) -> Self {
         Self { identity, channel, made_at: now, beacon: Mutex::new(Some(beacon)) }
     }
 
@@ -51,7 +51,7 @@ impl Session {
         kept.filter(|kept| kept.fetched.elapsed() < BEACON_USE).map(|kept| kept.beacon)
     }
 
-    pub(crate) fn keep_beacon(&self, beacon: KeptBeacon) {
+    pub(crate) fn keep_beacon(&self, beacon: CachedBeacon) {
         *self.kept() = Some(beacon);
     }
 
@@ -60,7 +60,7 @@ impl Session {
         self.kept().take().map(|kept| kept.from)
     }
 
-    fn kept(&self) -> MutexGuard<'_, Option<KeptBeacon>> {
+    fn kept(&self) -> MutexGuard<'_, Option<CachedBeacon>> {
         // Plain data, consistent even if a thread panicked while it held the lock.
         self.beacon.lock().unwrap_or_else(PoisonError::into_inner)
     }

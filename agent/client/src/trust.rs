@@ -191,16 +191,16 @@ mod tests {
         std::fs::write(&ark, ARK).unwrap();
         let pool = X509Pool::new(Vec::new(), vec![AMD_LIST.to_vec()]).unwrap();
         std::fs::write(&file, CollateralBundle::compose(&std::collections::BTreeMap::new(), &pool).unwrap().bytes()).unwrap();
-        let judged = |with_list: bool, accept_vlek, accept_missing_crl| -> Result<VerifiedIdentity, AttestError> {
+        let verify_root = |with_list: bool, accept_vlek, accept_missing_crl| -> Result<VerifiedIdentity, AttestError> {
             let collateral = with_list.then(|| file.clone());
             let trust = Trust { software_roots: vec![ark.clone()], collateral, accept_vlek, accept_missing_crl, ..Trust::default() };
             let TrustMaterial { roots, collateral, tcb } = trust.material().unwrap();
             verify(VLEK_EVIDENCE, &VerifyContext { now: NOW, roots: &roots, collateral: &collateral, tcb: &tcb })
         };
-        assert!(judged(true, true, false).unwrap().tcb().vlek);
-        assert!(judged(false, true, true).is_ok());
-        assert!(matches!(judged(true, false, false), Err(AttestError::GuestPolicy { .. })));
-        assert!(matches!(judged(false, false, true), Err(AttestError::GuestPolicy { .. })));
-        assert!(matches!(judged(false, true, false), Err(AttestError::CrlMissing { .. })));
+        assert!(verify_root(true, true, false).unwrap().tcb().vlek);
+        assert!(verify_root(false, true, true).is_ok());
+        assert!(matches!(verify_root(true, false, false), Err(AttestError::GuestPolicy { .. })));
+        assert!(matches!(verify_root(false, false, true), Err(AttestError::GuestPolicy { .. })));
+        assert!(matches!(verify_root(false, true, false), Err(AttestError::CrlMissing { .. })));
     }
 }
