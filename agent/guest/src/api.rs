@@ -52,16 +52,10 @@ pub enum ApiError {
     NoAppKey,
     /// Another argument is wrong. Caller's fault.
     #[error("{field}: expected {expected}")]
-    Argument {
-        field: &'static str,
-        expected: &'static str,
-    },
+    Argument { field: &'static str, expected: &'static str },
     /// The method is not available on this platform.
     #[error("{method} needs Intel TDX, this is {platform}: use Attest")]
-    Platform {
-        method: &'static str,
-        platform: &'static str,
-    },
+    Platform { method: &'static str, platform: &'static str },
     /// The method was removed from the API.
     #[error("{}", EMIT_EVENT_REMOVED)]
     EmitEvent,
@@ -73,10 +67,7 @@ pub enum ApiError {
     Evidence(#[from] AttestError),
     /// A facility of the machine cannot be queried.
     #[error("{what}: {reason}")]
-    Machine {
-        what: &'static str,
-        reason: String,
-    },
+    Machine { what: &'static str, reason: String },
 }
 
 impl From<ApiError> for RpcError {
@@ -171,9 +162,9 @@ pub(crate) async fn td_quote(guest: &Arc<Guest>, method: &'static str, report_da
 }
 
 /// As [`td_quote`], but cached, for external callers. They must not be able to choose `report_data`.
-pub(crate) async fn shared_td_quote(guest: &Arc<Guest>, method: &'static str, report_data: [u8; 64]) -> Result<(Quote, String), ApiError> {
+pub(crate) async fn cached_td_quote(guest: &Arc<Guest>, method: &'static str, report_data: [u8; 64]) -> Result<(Quote, String), ApiError> {
     require_td_quote(guest, method)?;
-    with_stripped_log(guest.shared_quote(report_data).await?)
+    with_stripped_log(guest.cached_quote(report_data).await?)
 }
 
 fn with_stripped_log(quote: Quote) -> Result<(Quote, String), ApiError> {

@@ -70,7 +70,7 @@ fn attest_gpus_of(devices: &Path, request: &AttestGpuRequest) -> Result<AttestGp
 
 /// `Health`: lists containers that are not running or that report themselves as unhealthy.
 pub(crate) async fn health(guest: &Guest) -> HealthResponse {
-    match docker::containers(&guest.surroundings.docker_socket).await {
+    match docker::containers(&guest.facilities.docker_socket).await {
         Err(error) => HealthResponse { healthy: false, unhealthy: Vec::new(), error: error.to_string() },
         Ok(containers) => {
             let is_well = |container: &docker::Container| {

@@ -30,10 +30,7 @@ pub enum AppKeyError {
     #[error("Unsupported algorithm")]
     Algorithm,
     #[error("{field} has {have_bytes} bytes, at most {TEXT_BYTES_MAX} are taken")]
-    TooLong {
-        field: &'static str,
-        have_bytes: usize,
-    },
+    TooLong { field: &'static str, have_bytes: usize },
     /// The bytes are not a scalar of the curve; happens with probability 2⁻¹²⁸. Use another path.
     #[error("the key of this path is no scalar of its curve")]
     NotAScalar,

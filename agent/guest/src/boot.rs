@@ -24,12 +24,12 @@ use serde::Deserialize;
 
 use crate::certify::{Authority, KmsAuthority, KnownRoot, LocalAuthority};
 use crate::config::{Config, KeySource};
-use crate::guest::{ComposeFacts, Guest, NowSource, Surroundings};
+use crate::guest::{ComposeFacts, Facilities, Guest, NowSource};
 use crate::identity::Identity;
 use crate::identity_signature;
 use crate::keys::AppKeys;
 use crate::keys_file::{KeysFile, Provider};
-use crate::shared_quotes::SharedQuotes;
+use crate::quote_cache::QuoteCache;
 
 /// File of check values in the state directory.
 pub const KCV_FILE: &str = "kcv.json";
@@ -183,7 +183,7 @@ fn assembled(
     let Booted { device, identity, compose, facts, provider, is_software } = booted;
     tracing::info!(app_id = %identity.app_id, keys = keys.names().join(","), provider = provider.0, "keys held");
     let vm_config = sys_config.vm_config.filter(|text| !text.is_empty()).unwrap_or_else(|| identity.vm_config.clone());
-    let surroundings = Surroundings { host_api_url: sys_config.host_api_url.unwrap_or_default(), ..config.surroundings.clone() };
+    let facilities = Facilities { host_api_url: sys_config.host_api_url.unwrap_or_default(), ..config.facilities.clone() };
     Guest {
         device,
         identity,
@@ -196,9 +196,9 @@ fn assembled(
         keys,
         authority,
         now: NowSource(now),
-        surroundings,
+        facilities,
         is_software,
-        shared_quotes: SharedQuotes::default(),
+        quote_cache: QuoteCache::default(),
         app_cert: Mutex::default(),
         app_cert_tried: AtomicU64::new(0),
     }

@@ -49,10 +49,7 @@ const NAME_BYTES_MAX: usize = 253;
 pub enum CertifyError {
     /// A requested value cannot be put into a certificate. Caller's fault.
     #[error("{field}: {why}")]
-    Argument {
-        field: &'static str,
-        why: &'static str,
-    },
+    Argument { field: &'static str, why: &'static str },
     /// The validity period is invalid; the message is dstack's. Caller's fault.
     #[error("not_before must be earlier than not_after")]
     Validity,
@@ -64,23 +61,16 @@ pub enum CertifyError {
     },
     /// The device failed. Not the caller's fault: retry.
     #[error("no evidence for the certificate: {reason}")]
-    Evidence {
-        reason: String,
-    },
+    Evidence { reason: String },
     /// No KMS server signed. Retry when the KMS is reachable.
     #[error("Failed to sign the CSR: {0}")]
     Kms(#[from] RpcCallError),
     /// The KMS's root is not the pinned one.
     #[error("the root CA of {host} is not the one that this guest pins")]
-    OtherRoot {
-        host: String,
-    },
+    OtherRoot { host: String },
     /// The KMS's answer is not a chain for our key.
     #[error("the certificate chain of {host} is not for this key: {why}")]
-    Chain {
-        host: String,
-        why: &'static str,
-    },
+    Chain { host: String, why: &'static str },
     #[error("cannot make the certificate: {0}")]
     Library(#[from] rcgen::Error),
     #[error(transparent)]
@@ -281,7 +271,7 @@ async fn signed(
     let root = match kms.known() {
         Some(root) => root,
         None => {
-            let root = Arc::new(learned(&guest.now.0, kms, url).await?);
+            let root = Arc::new(fetch_root(&guest.now.0, kms, url).await?);
             let mut known = kms.authority.lock().unwrap_or_else(PoisonError::into_inner);
             Arc::clone(known.get_or_insert(root))
         }
@@ -300,17 +290,17 @@ async fn signed(
 }
 
 /// Fetches a server's root CA. Only the pin authenticates the answer; without a pin it is trusted on first use.
-async fn learned(now: &Now, kms: &KmsAuthority, url: &NodeUrl) -> Result<KnownRoot, CertifyError> {
+async fn fetch_root(now: &Now, kms: &KmsAuthority, url: &NodeUrl) -> Result<KnownRoot, CertifyError> {
     let anybody = RpcClient::new(ServerTrust::AnyServer, None, now)?;
     let answer: GetTempCaCertResponse = dstack_rpc::ask(&kms.route, &anybody, url, "GetTempCaCert", &Empty {}, RPC_TIMEOUT).await?;
-    let ca_cert = judged_root(kms.root_spki.as_deref(), &answer.ca_cert, url)?;
+    let ca_cert = verify_root(kms.root_spki.as_deref(), &answer.ca_cert, url)?;
     let GetTempCaCertResponse { temp_ca_cert, temp_ca_key, .. } = answer;
     let temp_ca = (!temp_ca_cert.is_empty() && !temp_ca_key.is_empty()).then_some((temp_ca_cert, temp_ca_key));
     Ok(KnownRoot { ca_cert, temp_ca })
 }
 
 /// Checks a server's root CA against the pin and returns it as PEM. Any other text of the answer is dropped.
-fn judged_root(pinned: Option<&[u8]>, ca_cert: &str, url: &NodeUrl) -> Result<String, CertifyError> {
+fn verify_root(pinned: Option<&[u8]>, ca_cert: &str, url: &NodeUrl) -> Result<String, CertifyError> {
     let host = || url.host().to_owned();
     let none = || CertifyError::Chain { host: host(), why: "its root is not one certificate" };
     let der = certificate_of_pem(ca_cert).map_err(|_| none())?;

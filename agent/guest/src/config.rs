@@ -15,7 +15,7 @@ use dstack_runtime::config::{ConfigError, Loaded, Loader};
 use dstack_runtime::telemetry::LogFormat;
 use serde::Deserialize;
 
-use crate::guest::Surroundings;
+use crate::guest::Facilities;
 
 /// Prefix of environment variables: `DSTACK_AGENT__API__SOCKET` sets `api.socket`.
 pub const ENVIRONMENT_PREFIX: &str = "DSTACK_AGENT";
@@ -184,7 +184,7 @@ pub struct Config {
     pub host: Option<HostListener>,
     /// Connection limit of each listener.
     pub connections_max: usize,
-    pub surroundings: Surroundings,
+    pub facilities: Facilities,
     /// Health and metrics, where wanted.
     pub admin_listen: Option<SocketAddr>,
     /// Trust settings for the nodes' evidence.
@@ -317,7 +317,7 @@ impl TryFrom<RawConfig> for Config {
             external: raw.api.external,
             host,
             connections_max: raw.api.connections_max,
-            surroundings: Surroundings { data_disks, docker_socket, host_api_url: String::new(), poweroff },
+            facilities: Facilities { data_disks, docker_socket, host_api_url: String::new(), poweroff },
             admin_listen: raw.admin.listen,
             trust: raw.trust,
             app_id: app_id.transpose()?,

@@ -16,7 +16,7 @@ use serde_json::json;
 use crate::certify::Authority;
 use crate::identity::Identity;
 use crate::keys::AppKeys;
-use crate::shared_quotes::SharedQuotes;
+use crate::quote_cache::QuoteCache;
 
 /// Members of app-compose.json that the agent reads besides the pin.
 #[derive(Debug, Clone, Deserialize)]
@@ -43,7 +43,7 @@ fn yes() -> bool {
 
 /// Facilities of the machine that the agent uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Surroundings {
+pub struct Facilities {
     /// Mount points shown in `SysInfo`.
     pub data_disks: Vec<PathBuf>,
     /// Socket of the container runtime.
@@ -75,11 +75,11 @@ pub struct Guest {
     pub keys: AppKeys,
     pub authority: Authority,
     pub now: NowSource,
-    pub surroundings: Surroundings,
+    pub facilities: Facilities,
     /// Whether a software root is trusted, or the device is one.
     pub is_software: bool,
     /// Recent quotes for external callers.
-    pub shared_quotes: SharedQuotes,
+    pub quote_cache: QuoteCache,
     /// Certificate of the app for `Info`.
     pub app_cert: Mutex<String>,
     /// Time of the last attempt to obtain [`Guest::app_cert`], ms.
@@ -117,9 +117,9 @@ impl Guest {
     ///
     /// # Errors
     /// The device's.
-    pub async fn shared_quote(self: &Arc<Self>, report_data: [u8; 64]) -> Result<Quote, TeeError> {
+    pub async fn cached_quote(self: &Arc<Self>, report_data: [u8; 64]) -> Result<Quote, TeeError> {
         let guest = Arc::clone(self);
-        self.shared_quotes.get(report_data, async move { guest.quote(report_data).await }).await
+        self.quote_cache.get(report_data, async move { guest.quote(report_data).await }).await
     }
 
     /// Runs a device call on a blocking thread.

@@ -14,7 +14,7 @@ use crate::info::{Reader, app_info, version};
 use crate::{docker, machine, network, outgoing};
 
 pub(crate) async fn info(guest: &Arc<Guest>) -> Result<GuestInfo, ApiError> {
-    let info = app_info(guest, Reader::Stranger).await?;
+    let info = app_info(guest, Reader::External).await?;
     Ok(GuestInfo {
         version: version().version,
         app_id: info.app_id,
@@ -26,7 +26,7 @@ pub(crate) async fn info(guest: &Arc<Guest>) -> Result<GuestInfo, ApiError> {
 }
 
 pub(crate) fn sys_info(guest: &Guest) -> SystemInfo {
-    machine::system_info(&guest.surroundings.data_disks)
+    machine::system_info(&guest.facilities.data_disks)
 }
 
 pub(crate) fn network_info() -> NetworkInformation {
@@ -34,7 +34,7 @@ pub(crate) fn network_info() -> NetworkInformation {
 }
 
 pub(crate) async fn list_containers(guest: &Guest) -> Result<ListContainersResponse, ApiError> {
-    let containers = docker::containers(&guest.surroundings.docker_socket).await;
+    let containers = docker::containers(&guest.facilities.docker_socket).await;
     let containers = containers.map_err(|error| ApiError::Machine { what: "container runtime", reason: error.to_string() })?;
     let shown = |container: docker::Container| Container {
         id: container.id,
@@ -51,11 +51,11 @@ pub(crate) async fn list_containers(guest: &Guest) -> Result<ListContainersRespo
 /// `Shutdown`: tells the host, then powers off.
 pub(crate) async fn shutdown(guest: &Guest) -> Result<Empty, ApiError> {
     let notification = Notification { event: "shutdown.progress".into(), payload: "powering off".into() };
-    if let Err(error) = outgoing::notify(&guest.surroundings.host_api_url, &notification).await {
+    if let Err(error) = outgoing::notify(&guest.facilities.host_api_url, &notification).await {
         tracing::warn!(reason = %error, "the host was not told of the shutdown");
     }
     let wrong = |reason: String| ApiError::Machine { what: "shutdown", reason };
-    let Some((program, arguments)) = guest.surroundings.poweroff.split_first() else { return Err(wrong("no program is set".to_owned())) };
+    let Some((program, arguments)) = guest.facilities.poweroff.split_first() else { return Err(wrong("no program is set".to_owned())) };
     tracing::info!(program, "the host asks for a shutdown");
     let status =
         tokio::process::Command::new(program).args(arguments).status().await.map_err(|error| wrong(format!("{program}: {error}")))?;

@@ -76,11 +76,11 @@ async fn unknown(request: Request) -> Response<Body> {
     let error = DstackGuest::method(&format!("{name}/")).map_or_else(|error| error, |_| RpcError::HttpMethod);
     let codec = form(&request);
     // A request for a page gets a readable error.
-    refuse(if codec == Codec::Protobuf { Codec::Json } else { codec }, &shorn(error))
+    refuse(if codec == Codec::Protobuf { Codec::Json } else { codec }, &without_slash(error))
 }
 
 /// Without the slash that `unknown` put behind the name.
-fn shorn(error: RpcError) -> RpcError {
+fn without_slash(error: RpcError) -> RpcError {
     match error {
         RpcError::UnknownMethod { name } => RpcError::UnknownMethod { name: name.trim_end_matches('/').to_owned() },
         other => other,
@@ -172,7 +172,7 @@ async fn worker(State(guest): Shared, Path(segment): Path<String>, request: Requ
     use Worker as M;
     let guest = &guest;
     served("worker", M::method(&segment), M::name, request, EXTERNAL_BODY_BYTES_MAX, async |method, call: &Call| match method {
-        M::Info => call.serve(async |_: Empty| app_info(guest, Reader::Stranger).await.map_err(RpcError::refused)).await,
+        M::Info => call.serve(async |_: Empty| app_info(guest, Reader::External).await.map_err(RpcError::refused)).await,
         M::Version => call.serve(async |_: Empty| Ok(version())).await,
         M::GetAttestationForAppKey => call.serve(async |args| refused(tappd::attestation_for_app_key(guest, &args).await)).await,
     })
@@ -183,7 +183,7 @@ async fn worker_v1(State(guest): Shared, Path(segment): Path<String>, request: R
     use WorkerV1 as M;
     let guest = &guest;
     served("worker_v1", M::method(&segment), M::name, request, EXTERNAL_BODY_BYTES_MAX, async |method, call: &Call| match method {
-        M::Info => call.serve(async |_: Empty| Ok(info_v1(guest, Reader::Stranger).await)).await,
+        M::Info => call.serve(async |_: Empty| Ok(info_v1(guest, Reader::External).await)).await,
         M::Version => call.serve(async |_: Empty| Ok(version())).await,
         M::Health => call.serve(async |_: Empty| Ok(api_v1::health(guest).await)).await,
     })

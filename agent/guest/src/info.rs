@@ -34,7 +34,7 @@ pub enum Reader {
     /// The app itself.
     App,
     /// Anybody who reaches the external port: as much as the compose file makes public.
-    Stranger,
+    External,
 }
 
 impl Reader {
@@ -102,7 +102,7 @@ pub async fn info_v1(guest: &Arc<Guest>, reader: Reader) -> InfoResponse {
 pub async fn tcb_info(guest: &Arc<Guest>) -> Result<String, dstack_tee::TeeError> {
     let own = &guest.identity;
     // Only the event log is needed, and it does not change after boot.
-    let quote = guest.shared_quote([0; 64]).await?;
+    let quote = guest.cached_quote([0; 64]).await?;
     let event_log: Vec<Value> = serde_json::from_str(&quote.event_log).unwrap_or_default();
     // Strings also where there is no TD report: SDKs read these members strictly (dstack/guest-api.md §15 item 3).
     let register = |read: fn(&TdMeasurements) -> &[u8; 48]| own.td.as_ref().map_or_else(String::new, |td| hex::encode(read(td)));

@@ -49,7 +49,7 @@ impl Listeners {
     ///
     /// # Errors
     /// The path that is taken.
-    pub fn make_way(config: &Config, sockets: &Sockets) -> anyhow::Result<()> {
+    pub fn free_socket_paths(config: &Config, sockets: &Sockets) -> anyhow::Result<()> {
         let own = [sockets.dstack.is_none().then_some(&config.socket), config.tappd_socket.as_ref().filter(|_| sockets.tappd.is_none())];
         let host = match &config.host {
             Some(HostListener::Unix(path)) => Some(path),

@@ -82,7 +82,7 @@ async fn run(config: Config, wants_watchdog: bool) -> anyhow::Result<()> {
         .with("client", dstack_client::metrics::METRICS)?
         .with("guest", metrics::METRICS)?;
     let recorder = Metrics::install(&catalogue)?;
-    Listeners::make_way(&config, &sockets)?;
+    Listeners::free_socket_paths(&config, &sockets)?;
     let clock = SystemClock::new();
     let guest = tokio::select! {
         guest = boot::start(&config, Arc::new(move || clock.now())) => Arc::new(guest?),

@@ -58,14 +58,14 @@ pub(crate) async fn dashboard(State(guest): State<Arc<Guest>>) -> Response<Body>
         }
     }
     if guest.facts.public_sysinfo {
-        let info = machine::system_info(&guest.surroundings.data_disks);
+        let info = machine::system_info(&guest.facilities.data_disks);
         row("System", &format!("{} {} ({})", info.os_name, info.os_version, info.kernel_version));
         row("Processors", &format!("{} × {}", info.num_cpus, info.cpu_model));
         row("Memory", &format!("{} of {} MiB in use", info.used_memory >> 20, info.total_memory >> 20));
         row("Uptime", &format!("{} s", info.uptime));
     }
     let mut containers = String::new();
-    match docker::containers(&guest.surroundings.docker_socket).await {
+    match docker::containers(&guest.facilities.docker_socket).await {
         Ok(list) => {
             for container in &list {
                 let name = escaped(container.name());
@@ -99,14 +99,14 @@ pub(crate) async fn gauges(State(guest): State<Arc<Guest>>) -> Response<Body> {
     if !guest.facts.public_sysinfo {
         return failed(StatusCode::FORBIDDEN, "Sysinfo not public");
     }
-    let info = machine::system_info(&guest.surroundings.data_disks);
+    let info = machine::system_info(&guest.facilities.data_disks);
     text(StatusCode::OK, "text/plain; version=0.0.4", machine::gauges(&info))
 }
 
 /// Query parameters of `/logs`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Wanted {
+struct LogParameters {
     since: String,
     until: String,
     follow: bool,
@@ -125,7 +125,7 @@ pub(crate) async fn logs(State(guest): State<Arc<Guest>>, Path(container): Path<
     if !is_container_name(&container) {
         return failed(StatusCode::BAD_REQUEST, "no container's name");
     }
-    let wanted: Wanted = match dstack_prpc::query::read(query.as_deref().unwrap_or_default()) {
+    let wanted: LogParameters = match dstack_prpc::query::read(query.as_deref().unwrap_or_default()) {
         Ok(wanted) => wanted,
         Err(why) => return failed(StatusCode::BAD_REQUEST, &why),
     };
@@ -134,7 +134,7 @@ pub(crate) async fn logs(State(guest): State<Arc<Guest>>, Path(container): Path<
         Ok(query) => query,
         Err(why) => return failed(StatusCode::BAD_REQUEST, &why),
     };
-    let mut log = match docker::logs(&guest.surroundings.docker_socket, &container, &query).await {
+    let mut log = match docker::logs(&guest.facilities.docker_socket, &container, &query).await {
         Ok(log) => log,
         Err(OutgoingError::Status { status: 404, .. }) => return failed(StatusCode::NOT_FOUND, "no such container"),
         Err(error) => return failed(StatusCode::BAD_GATEWAY, &format!("container runtime: {error}")),
@@ -158,7 +158,7 @@ pub(crate) async fn logs(State(guest): State<Arc<Guest>>, Path(container): Path<
     response
 }
 
-fn log_query(wanted: &Wanted, now_s: i64) -> Result<LogQuery, String> {
+fn log_query(wanted: &LogParameters, now_s: i64) -> Result<LogQuery, String> {
     let ago = |name: &str, text: &str| match text {
         "" => Ok(0),
         text => {
@@ -192,7 +192,7 @@ fn seconds(text: &str) -> Option<i64> {
     digits.parse::<u32>().ok().map(|count| i64::from(count).saturating_mul(unit))
 }
 
-fn shown(wanted: &Wanted, channel: Channel, data: &[u8]) -> Vec<u8> {
+fn shown(wanted: &LogParameters, channel: Channel, data: &[u8]) -> Vec<u8> {
     if wanted.bare {
         return match (wanted.text, wanted.ansi) {
             // Only this form is for people; programs get the bytes unchanged.
@@ -279,7 +279,9 @@ mod tests {
         ] {
             assert_eq!(seconds(text), value, "{text}");
         }
-        let query = |since: &str, tail: &str| log_query(&Wanted { since: since.into(), tail: tail.into(), ..Wanted::default() }, 1000);
+        let query = |since: &str, tail: &str| {
+            log_query(&LogParameters { since: since.into(), tail: tail.into(), ..LogParameters::default() }, 1000)
+        };
         assert_eq!(query("10s", "").unwrap(), LogQuery { since: 990, tail: "1000".into(), ..LogQuery::default() });
         assert_eq!(query("", "all").unwrap().tail, "all");
         assert!(query("x", "").is_err() && query("", "1&follow=1").is_err());
@@ -287,7 +289,9 @@ mod tests {
 
     #[test]
     fn lines_of_every_form() {
-        let line = |text, bare, ansi| shown(&Wanted { text, bare, ansi, ..Wanted::default() }, Channel::Stderr, b"\x1b[31mred\x1b[0m\xff");
+        let line = |text, bare, ansi| {
+            shown(&LogParameters { text, bare, ansi, ..LogParameters::default() }, Channel::Stderr, b"\x1b[31mred\x1b[0m\xff")
+        };
         for ansi in [false, true] {
             assert_eq!(line(false, false, ansi), b"{\"channel\":\"stderr\",\"message\":\"G1szMW1yZWQbWzBt/w==\"}\n");
             assert_eq!(line(true, false, ansi), b"{\"channel\":\"stderr\",\"message\":\"\\u001b[31mred\\u001b[0m\\ufffd\"}\n");

@@ -19,9 +19,7 @@ pub enum ReportDataError {
     TooLong,
     /// Raw report data is not exactly 64 bytes.
     #[error("invalid report data length: expected 64 bytes, got {have_bytes}")]
-    NotWhole {
-        have_bytes: usize,
-    },
+    NotWhole { have_bytes: usize },
     /// No such hash.
     #[error(
         "invalid hash algorithm: expected sha256, sha384, sha512, sha3-256, sha3-384, sha3-512, keccak256, keccak384, keccak512 or raw"

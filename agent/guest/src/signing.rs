@@ -32,15 +32,10 @@ pub enum SigningError {
     Key(#[from] AppKeyError),
     /// A prehashed digest is not 32 bytes.
     #[error("Pre-hashed signing requires a 32-byte digest, but received {have_bytes} bytes")]
-    Digest {
-        have_bytes: usize,
-    },
+    Digest { have_bytes: usize },
     /// A signature or public key is malformed.
     #[error("{field} is not {expected}")]
-    Encoding {
-        field: &'static str,
-        expected: &'static str,
-    },
+    Encoding { field: &'static str, expected: &'static str },
 }
 
 /// A signature, with the link from its key to the app key.

@@ -44,15 +44,15 @@ impl Sockets {
 
 /// Notifies systemd that the agent listens.
 pub fn ready() {
-    told(&[NotifyState::Ready]);
+    notify_systemd(&[NotifyState::Ready]);
 }
 
 /// Notifies systemd that the agent shuts down.
 pub fn stopping() {
-    told(&[NotifyState::Stopping]);
+    notify_systemd(&[NotifyState::Stopping]);
 }
 
-fn told(states: &[NotifyState<'_>]) {
+fn notify_systemd(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
         tracing::warn!(reason = %error, "systemd was not told");
     }
@@ -81,10 +81,10 @@ pub async fn watchdog(external: SocketAddr, fullness: Fullness, shutdown: Cancel
         };
         // Half the pause, so that a notification after a timed-out ping is still in time.
         match tokio::time::timeout(limit / 4, ping).await {
-            Ok(Ok(_)) => told(&[NotifyState::Watchdog]),
+            Ok(Ok(_)) => notify_systemd(&[NotifyState::Watchdog]),
             _ if fullness.is_full() => {
                 tracing::warn!("watchdog: callers hold all connections of the external port");
-                told(&[NotifyState::Watchdog]);
+                notify_systemd(&[NotifyState::Watchdog]);
             }
             Ok(Err(error)) => tracing::warn!(reason = %error, "watchdog: the own port does not answer"),
             Err(_elapsed) => tracing::warn!("watchdog: the own port answers too late"),

@@ -11,7 +11,7 @@ use dstack_prpc::guest::{
     TdxQuoteArgs, TdxQuoteResponse,
 };
 
-use crate::api::{ApiError, app_key, shared_td_quote, td_quote, tls_key_response};
+use crate::api::{ApiError, app_key, cached_td_quote, td_quote, tls_key_response};
 use crate::app_key::{Algorithm, AppKeyError, TEXT_BYTES_MAX, derive, kdf};
 use crate::certify::{certify, fresh_scalar};
 use crate::guest::Guest;
@@ -71,7 +71,7 @@ pub(crate) async fn attestation_for_app_key(
     };
     let derived = derive(app_key(guest)?, signing::PATH, "signing", algorithm)?;
     let report_data = of_app_key(algorithm, &derived.public_key)?;
-    let (quote, event_log) = shared_td_quote(guest, "GetAttestationForAppKey", report_data).await?;
+    let (quote, event_log) = cached_td_quote(guest, "GetAttestationForAppKey", report_data).await?;
     let vm_config = if guest.facts.public_tcbinfo { guest.vm_config.clone() } else { String::new() };
     Ok(GetQuoteResponse { quote: quote.quote, event_log, report_data: report_data.to_vec(), vm_config, attestation: Vec::new() })
 }

@@ -109,7 +109,7 @@ mod tests {
         assert_eq!(config.keys, KeySource::File { file: "/dstack/.host-shared/.appkeys.json".into(), dstack_urls: Vec::new() });
         assert_eq!(config.app_compose, Path::new("/dstack/.host-shared/app-compose.json"));
         assert_eq!(config.sys_config, Some("/dstack/.host-shared/.sys-config.json".into()));
-        assert_eq!(config.surroundings.data_disks, [Path::new("/"), Path::new("/dstack/persistent")]);
+        assert_eq!(config.facilities.data_disks, [Path::new("/"), Path::new("/dstack/persistent")]);
         assert_eq!(config.socket, Path::new("/var/run/dstack/dstack.sock"));
         assert_eq!(config.tappd_socket, Some("/var/run/dstack/tappd.sock".into()));
         assert_eq!(config.external, Some("0.0.0.0:8090".parse().unwrap()));

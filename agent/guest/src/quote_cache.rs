@@ -14,27 +14,27 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 /// Lifetime of a cached quote.
-const KEPT_FOR: Duration = Duration::from_secs(30);
+const QUOTE_LIFETIME: Duration = Duration::from_secs(30);
 /// Lifetime of a cached failure; short, since the device may recover.
-const FAILURE_KEPT_FOR: Duration = Duration::from_secs(2);
+const FAILURE_LIFETIME: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
-pub struct SharedQuotes(Arc<Mutex<Vec<Kept>>>);
+pub struct QuoteCache(Arc<Mutex<Vec<Entry>>>);
 
 #[derive(Debug)]
-struct Kept {
+struct Entry {
     report_data: [u8; 64],
     made: Instant,
     outcome: Result<Quote, TeeError>,
 }
 
-impl Kept {
+impl Entry {
     fn is_fresh(&self) -> bool {
-        self.made.elapsed() < if self.outcome.is_ok() { KEPT_FOR } else { FAILURE_KEPT_FOR }
+        self.made.elapsed() < if self.outcome.is_ok() { QUOTE_LIFETIME } else { FAILURE_LIFETIME }
     }
 }
 
-impl SharedQuotes {
+impl QuoteCache {
     /// The cached quote over `report_data`, or a new one from `make`.
     ///
     /// # Errors
@@ -48,12 +48,12 @@ impl SharedQuotes {
         // A separate task: a caller that disconnects must not release the lock while the device still works for it.
         let asked = tokio::spawn(async move {
             let mut all = shared.lock().await;
-            all.retain(Kept::is_fresh);
+            all.retain(Entry::is_fresh);
             if let Some(kept) = all.iter().find(|kept| kept.report_data == report_data) {
                 return kept.outcome.clone();
             }
             let outcome = make.await;
-            all.push(Kept { report_data, made: Instant::now(), outcome: outcome.clone() });
+            all.push(Entry { report_data, made: Instant::now(), outcome: outcome.clone() });
             outcome
         });
         match asked.await {
@@ -94,13 +94,13 @@ mod tests {
         }
     }
 
-    async fn grow_old(shared: &SharedQuotes, by: Duration) {
+    async fn grow_old(shared: &QuoteCache, by: Duration) {
         shared.0.lock().await.iter_mut().for_each(|kept| kept.made = kept.made.checked_sub(by).unwrap());
     }
 
     #[tokio::test]
     async fn a_crowd_costs_one_quote() {
-        let (shared, device) = (Arc::new(SharedQuotes::default()), Slow::new());
+        let (shared, device) = (Arc::new(QuoteCache::default()), Slow::new());
         let mut crowd = JoinSet::new();
         for _ in 0..100 {
             let (shared, device) = (Arc::clone(&shared), Arc::clone(&device));
@@ -111,14 +111,14 @@ mod tests {
         // Other data is another quote; a later caller gets a new one.
         assert_eq!(shared.get([2; 64], device.quote(false)).await.unwrap().quote, [1]);
         assert_eq!(shared.get([1; 64], device.quote(false)).await.unwrap().quote, [0]);
-        grow_old(&shared, KEPT_FOR).await;
+        grow_old(&shared, QUOTE_LIFETIME).await;
         assert_eq!(shared.get([1; 64], device.quote(false)).await.unwrap().quote, [2]);
         assert_eq!(shared.0.lock().await.len(), 1, "old ones are forgotten");
     }
 
     #[tokio::test]
     async fn callers_that_hang_up_cost_no_more() {
-        let (shared, device) = (SharedQuotes::default(), Slow::new());
+        let (shared, device) = (QuoteCache::default(), Slow::new());
         for _ in 0..50 {
             let impatient = tokio::time::timeout(Duration::from_millis(1), shared.get([1; 64], device.quote(false)));
             assert!(impatient.await.is_err());
@@ -130,13 +130,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_failing_device_is_not_asked_by_each_caller_and_may_recover() {
-        let (shared, device) = (SharedQuotes::default(), Slow::new());
+        let (shared, device) = (QuoteCache::default(), Slow::new());
         device.may.add_permits(50);
         for _ in 0..3 {
             assert_eq!(shared.get([1; 64], device.quote(true)).await, Err(TeeError::NoGuests));
         }
         assert_eq!(device.begun.load(Ordering::SeqCst), 1);
-        grow_old(&shared, FAILURE_KEPT_FOR).await;
+        grow_old(&shared, FAILURE_LIFETIME).await;
         assert!(shared.get([1; 64], device.quote(false)).await.is_ok());
     }
 }
