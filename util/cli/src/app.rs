@@ -1,6 +1,7 @@
-//! `dstack app measure`: what an app is known by. Owns: writing app-compose.json by dstack's convention, hashing its bytes.
-//! Never: hashes anything but the bytes that are shipped.
-//! Source: reference on app-compose.json ("Compose hash": sorted keys, compact, UTF-8 as it is; hash the bytes, ship the bytes).
+//! `dstack app measure`: compose hash and app id.
+//!
+//! Owns: writing app-compose.json by dstack's convention (sorted keys, compact, unescaped UTF-8).
+//! Never: hashes anything but the exact bytes that are deployed.
 
 use std::path::{Path, PathBuf};
 
@@ -17,17 +18,18 @@ use crate::files;
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Compose hash and app id of an app.
+    /// Compute the compose hash and the app id of an app.
     #[command(after_help = HELP)]
     Measure(Measure),
 }
 
-const HELP: &str =
-    "Of a docker-compose YAML file it writes app-compose.json (next to it, or to --out): sorted keys, compact, manifest_version 2.
-Of an app-compose.json it hashes the bytes as they are. app_id is the first 20 bytes of the compose hash.
+const HELP: &str = "Given a docker-compose YAML file, this writes app-compose.json next to it or to --out (sorted keys, compact,
+manifest_version 2). Given an app-compose.json, it hashes the bytes unchanged. app_id is the first 20 bytes of
+the compose hash.
 
-The host of a guest names the KMS that the guest asks at boot, so the file has to pin it: --pin writes `dstack_kms` for guests of this
-project and `key_provider_id` for dstack's own. Without one the host may give the keys itself, and read and write the disk.
+The host chooses the KMS that a guest contacts at boot, so the file must pin the KMS: --pin writes
+`dstack_kms` for guests of this project and `key_provider_id` for dstack's own. Without a pin the host can
+supply the keys itself, and read and write the disk.
 
 The emulated Nitro of tests measures its own image: `dstack-testkit measure --platform nitro --compose app-compose.json`.
 
@@ -41,17 +43,17 @@ pub(crate) struct Measure {
     /// Where to write app-compose.json.
     #[arg(long)]
     out: Option<PathBuf>,
-    /// Replace the file to write if it is there.
+    /// Overwrite the output file if it exists.
     #[arg(long)]
     force: bool,
-    /// Pin from `cluster init`: becomes the measured member `dstack_kms`, the public keys of roots `ca` and `id` included, and, where no other
-    /// is given, `key_provider_id`.
+    /// Pin file from `cluster init`. It becomes the measured member `dstack_kms`, with the public keys of roots `ca` and `id`, and the
+    /// default of `key_provider_id`.
     #[arg(long)]
     pin: Option<PathBuf>,
-    /// Take keys from whatever KMS the guest's host names: it can read and write the app's disk.
+    /// Accept keys from any KMS that the guest's host names. The host can then read and write the app's disk.
     #[arg(long, conflicts_with_all = ["pin", "key_provider_id"])]
     unpinned: bool,
-    /// Name of the app; without it the name of the folder or file.
+    /// Name of the app [default: the name of the folder or file]
     #[arg(long)]
     name: Option<String>,
     /// Where the app's disk key comes from.
@@ -63,7 +65,7 @@ pub(crate) struct Measure {
     /// Environment variables that may be set after measuring; repeat or separate by commas.
     #[arg(long = "allowed-env", value_delimiter = ',')]
     allowed_envs: Vec<String>,
-    /// Start the app without its environment where the host leaves the file out.
+    /// Start the app even if the host supplies no environment file.
     #[arg(long, requires = "allowed_envs")]
     env_optional: bool,
     /// Serve the app's logs to anyone.
@@ -75,7 +77,7 @@ pub(crate) struct Measure {
     /// Reach the app through a gateway.
     #[arg(long)]
     gateway: bool,
-    /// One identity for all instances: no instance id, so no disk key of an instance.
+    /// Give all instances one identity: no instance id, and so no per-instance disk key.
     #[arg(long)]
     no_instance_id: bool,
     /// Print JSON.
@@ -102,13 +104,12 @@ impl KeyProvider {
     }
 }
 
-/// Largest file measured.
 const FILE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 pub(crate) fn run(command: Command) -> CommandResult {
     let Command::Measure(measure) = command;
     let bytes = files::read(&measure.file, FILE_BYTES_MAX)?;
-    // JSON is YAML too, so JSON is asked first, unless the name says YAML.
+    // JSON is valid YAML, so JSON is tried first unless the file has a YAML extension.
     let named_yaml = measure.file.extension().is_some_and(|extension| extension == "yml" || extension == "yaml");
     let document: Option<Value> = if named_yaml { None } else { serde_json::from_slice(&bytes).ok() };
     match document {
@@ -161,7 +162,7 @@ fn check_app_compose(document: &Value) -> Result<(), String> {
     if versioned { Ok(()) } else { Err("app-compose.json needs manifest_version".to_owned()) }
 }
 
-/// Refuses a document whose guest would take keys from anybody.
+/// Refuses a document that pins no key provider, unless that is explicitly allowed.
 fn require_pinned(document: &Value, unpinned: bool) -> Result<(), Failure> {
     let is = |name: &str| document.get(name).and_then(Value::as_bool) == Some(true);
     let provider = match document.get("key_provider").and_then(Value::as_str) {
@@ -185,7 +186,7 @@ fn require_pinned(document: &Value, unpinned: bool) -> Result<(), Failure> {
     }
 }
 
-/// Makes app-compose.json of a docker-compose file.
+/// Builds app-compose.json from a docker-compose file.
 fn compose(measure: &Measure, yaml: &[u8]) -> Result<Vec<u8>, Failure> {
     let wrong = |why: &str| not_a_compose(&measure.file, why);
     let text = std::str::from_utf8(yaml).map_err(|_| wrong("not UTF-8"))?;
@@ -223,7 +224,7 @@ fn compose(measure: &Measure, yaml: &[u8]) -> Result<Vec<u8>, Failure> {
         }
         insert(PIN_MEMBER, pin.measured());
     }
-    // What the boot of this project's guests refuses unless a measured member allows it.
+    // `dstack-util setup` refuses both cases unless a measured member allows them.
     for (allowed, name) in [(measure.unpinned, ALLOW_UNPINNED), (measure.env_optional, "allow_missing_env")] {
         if allowed {
             insert(name, true.into());
@@ -233,7 +234,7 @@ fn compose(measure: &Measure, yaml: &[u8]) -> Result<Vec<u8>, Failure> {
     Ok(sorted(members).to_string().into_bytes())
 }
 
-/// The folder's name, as docker compose has it, else the file's.
+/// The folder's name, as in docker compose, or else the file's name.
 fn default_name(file: &Path) -> Option<String> {
     let folder = file.canonicalize().ok()?.parent()?.file_name()?.to_str().map(str::to_owned);
     folder.or_else(|| file.file_stem()?.to_str().map(str::to_owned))
@@ -241,7 +242,7 @@ fn default_name(file: &Path) -> Option<String> {
 
 /// The measured member that pins a cluster.
 const PIN_MEMBER: &str = "dstack_kms";
-/// The measured member without which the boot of this project's guests refuses a KMS that is not pinned.
+/// The measured member that allows `dstack-util setup` to use an unpinned KMS.
 const ALLOW_UNPINNED: &str = "allow_unpinned_kms";
 
 /// A pin as `cluster init` prints it.
@@ -251,10 +252,10 @@ struct Pin {
     cluster_id: String,
     pk_prf: String,
     generation: u32,
-    /// Public key of root `ca`, where the pin has it: what a guest holds the root's certificate against.
+    /// Public key of root `ca`, against which a guest checks the root certificate.
     #[serde(default)]
     ca_pub: Option<String>,
-    /// Public key of root `id`: who signs app keys.
+    /// Public key of root `id`, which signs app keys.
     #[serde(default)]
     id_pub: Option<String>,
 }
@@ -277,7 +278,7 @@ impl Pin {
         Ok(pin)
     }
 
-    /// The root CA by dstack's name of a KMS, its SubjectPublicKeyInfo in hex; empty where the pin lacks the key.
+    /// dstack's id of a KMS: the SubjectPublicKeyInfo of its root CA, in hex. Empty if the pin lacks that key.
     fn provider_id(&self, path: &Path) -> Result<String, Failure> {
         let Some(key) = &self.ca_pub else { return Ok(String::new()) };
         let algorithm = if key.len() == 64 { CaAlgorithm::Ed25519 } else { CaAlgorithm::P256 };
@@ -287,7 +288,7 @@ impl Pin {
         key.map(|key| hex::encode(key.spki())).ok_or_else(wrong)
     }
 
-    /// What is measured: the cluster and the public keys of its roots, in lower case so that one pin has one hash.
+    /// The value of `dstack_kms`, in lower case so that a pin has only one hash.
     fn measured(&self) -> Value {
         let members = [
             ("cluster_id", Some(&self.cluster_id)),
@@ -300,7 +301,7 @@ impl Pin {
     }
 }
 
-/// Keys of every object in ascending order.
+/// Sorts the keys of every object.
 fn sorted(value: Value) -> Value {
     match value {
         Value::Object(members) => {

@@ -1,4 +1,6 @@
-//! Text forms of arguments: hex, times, durations, platforms. Owns: parsing; each error says the form that is wanted.
+//! Parsers of arguments: hex, times, durations and platforms.
+//!
+//! Each error message states the expected form.
 
 use std::time::Duration;
 
@@ -27,7 +29,7 @@ fn array<const N: usize>(text: &str) -> Result<[u8; N], String> {
     Ok(out)
 }
 
-/// Bytes in hex, any length but none.
+/// One or more bytes in hex.
 pub(crate) fn hex_bytes(text: &str) -> Result<Vec<u8>, String> {
     match hex::decode(text.strip_prefix("0x").unwrap_or(text)) {
         Ok(bytes) if !bytes.is_empty() => Ok(bytes),
@@ -36,7 +38,6 @@ pub(crate) fn hex_bytes(text: &str) -> Result<Vec<u8>, String> {
     }
 }
 
-/// A platform by name.
 pub(crate) fn platform(text: &str) -> Result<Platform, String> {
     Platform::from_name(text).ok_or_else(|| format!("want one of {}", Platform::ALL.map(Platform::name).join(", ")))
 }

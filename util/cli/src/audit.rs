@@ -1,7 +1,11 @@
-//! `dstack audit verify`: the whole log of a node, offline. Owns: reading the node's files. Never: changes one of them.
-//! All rules are those of the audit crate and of the segment reader. Layout: `<data>/audit/` holds one folder for each run of
-//! segments, named by its first position (a node that took a snapshot begins a new run); entries are `version(1)=1 ‖ record_len(2) ‖
-//! record ‖ body`. `<data>/certificates/` holds one file `<size>.cert` for each head certificate.
+//! `dstack audit verify`: offline verification of a node's audit log.
+//!
+//! Owns: reading the node's files. The rules belong to the audit crate and the segment reader.
+//! Never: modifies a file.
+//!
+//! `<data>/audit/` holds one folder for each run of segments, named by its first position; a node begins a new run when it installs a
+//! snapshot. Entries are `version(1)=1 ‖ record_len(2) ‖ record ‖ body`. `<data>/certificates/` holds one file `<size>.cert` for each
+//! cosigned tree head.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,9 +24,9 @@ use crate::files;
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Verify the whole log of a node: records, bodies, log time, admissions, certificates.
+    /// Verify a node's whole log: records, bodies, log time, admissions and cosigned tree heads.
     #[command(
-        after_help = "Reads only; the node may run (then its last batch may look torn).\n\nExample: dstack audit verify --data /var/lib/dstack-kms --genesis cluster"
+        after_help = "Changes no file. If the node is running, its last batch may look torn.\n\nExample: dstack audit verify --data /var/lib/dstack-kms --genesis cluster"
     )]
     Verify(Verify),
 }
@@ -32,7 +36,7 @@ pub(crate) struct Verify {
     /// The node's data folder.
     #[arg(long)]
     data: PathBuf,
-    /// Folder that `cluster plan` made.
+    /// Genesis folder written by `cluster plan`.
     #[arg(long)]
     genesis: PathBuf,
     /// Print JSON.
@@ -67,7 +71,7 @@ pub(crate) fn run(command: Command) -> CommandResult {
             }
             torn_bytes = reader.torn_tail_bytes();
         } else {
-            // Nothing is wrong with it, but a log without its beginning cannot be judged.
+            // Such a log is not faulty, but it cannot be verified without its beginning.
             return Err(Failure::unable(
                 format!("the log has a gap from {next} to {first}: this node took a snapshot there"),
                 "verify the log of a node that has every record",

@@ -1,6 +1,8 @@
-//! `dstack collateral`: brings collateral across an air gap, shows and checks it, fetches it on a machine that may.
-//! Owns: what is printed, the bundle beside the genesis folder that nodes are judged with. Never: decides what may be pinned (the log
-//! does), believes a file (vendors' signatures are checked first). Source: ADR 0010.
+//! `dstack collateral`: fetching, checking and importing collateral, also across an air gap.
+//!
+//! Owns: the current bundle in the genesis folder, with which nodes are verified.
+//! Never: decides what may be pinned (the log does); uses a file before the vendor's signatures are verified.
+//! Source: ADR 0010.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -25,20 +27,20 @@ use crate::operator::{OperatorKey, Yes, consent};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Read collateral from a folder, check it, and have the cluster pin it; sent to every node.
+    /// Read collateral from a folder, verify it, and send it to every node to be pinned.
     ///
-    /// Files: *.json (a bundle, or one TDX platform's collateral as Intel's service gives it), *.pem *.der *.crt *.cer *.crl
-    /// (certificates and revocation lists of other platforms). The bundle pinned is kept as current-collateral.json in the genesis
-    /// folder: nodes are judged with it from then on.
+    /// Files: *.json (a bundle, or one TDX platform's collateral as Intel's service returns it), *.pem *.der *.crt *.cer *.crl
+    /// (certificates and revocation lists of other platforms). The pinned bundle is saved as current-collateral.json in the genesis folder,
+    /// and is used to verify nodes from then on.
     Import {
-        /// The folder.
+        /// Folder with the collateral files.
         dir: PathBuf,
         #[command(flatten)]
         nodes: NodeArguments,
-        /// Key file of an operator in force.
+        /// Key file of a current operator.
         #[arg(long)]
         key: PathBuf,
-        /// How long to go on trying.
+        /// How long to keep retrying.
         #[arg(long, default_value = "60s", value_parser = args::duration)]
         timeout: Duration,
         #[command(flatten)]
@@ -49,35 +51,35 @@ pub(crate) enum Command {
         #[command(flatten)]
         nodes: NodeArguments,
     },
-    /// Check the collateral of a folder under a cluster's roots, now; sends nothing.
+    /// Verify the collateral in a folder against a cluster's roots, without sending anything.
     Check {
-        /// The folder.
+        /// Folder with the collateral files.
         dir: PathBuf,
-        /// Folder that `cluster plan` made.
+        /// Genesis folder written by `cluster plan`.
         #[arg(long)]
         genesis: PathBuf,
     },
-    /// Fetch collateral of the genesis folder's platforms from Intel's service or a cache, check it, write it for `import`.
+    /// Fetch and verify collateral for the cluster's platforms, and write it for `import`.
     Fetch {
-        /// Folder that `cluster plan` made.
+        /// Genesis folder written by `cluster plan`.
         #[arg(long)]
         genesis: PathBuf,
-        /// Folder to write bundle.json to; made if it is not there.
+        /// Folder to write bundle.json to; created if missing.
         #[arg(long)]
         out: PathBuf,
-        /// Base address, repeated in the order to try.
+        /// Base address of Intel's service or of a cache; several are tried in order.
         #[arg(long = "intel", default_value = "https://api.trustedservices.intel.com")]
         intel: Vec<String>,
         /// Base address of AMD's key distribution service.
         #[arg(long, default_value = "https://kdsintf.amd.com")]
         amd: String,
-        /// An AMD product whose chain and revocation list are wanted, such as Milan or Genoa; repeat it.
+        /// AMD product, such as Milan or Genoa, whose chain and revocation list to fetch; may be repeated.
         #[arg(long = "amd-product")]
         products: Vec<String>,
-        /// Folder with certificates whose issuers and revocation lists are wanted, as the certificates themselves name them.
+        /// Folder with certificates; the issuers and revocation lists that they point to are fetched.
         #[arg(long)]
         follow: Option<PathBuf>,
-        /// Another platform to ask for: FMSPC, 12 hex digits.
+        /// FMSPC of a further platform to fetch, 12 hex digits.
         #[arg(long = "fmspc", value_parser = fmspc)]
         more: Vec<[u8; 6]>,
     },
@@ -111,7 +113,7 @@ fn read(dir: &Path) -> Result<(BTreeMap<[u8; 6], TdxCollateral>, X509Pool), Fail
     read_folder(dir).map_err(|error| Failure::wrong(error.to_string(), "`dstack collateral import --help` lists the files"))
 }
 
-/// `base` with the folder's files, verified under the cluster's roots now.
+/// Merges the files of `dir` into `base` and verifies the result.
 fn checked(folder: &ClusterFolder, base: &CollateralBundle, dir: &Path) -> Result<CollateralBundle, Failure> {
     let (tdx, pool) = read(dir)?;
     let merged = merge(base, tdx, &pool, now()).map_err(|error| Failure::wrong(error.to_string(), FETCH_AGAIN))?;
@@ -119,7 +121,7 @@ fn checked(folder: &ClusterFolder, base: &CollateralBundle, dir: &Path) -> Resul
     Ok(merged)
 }
 
-/// Verifies a bundle and its pool under the cluster's roots now; all findings of the pool are told at once.
+/// Verifies a bundle and its pool against the cluster's roots at the current time. All faults of the pool are reported together.
 fn verify_bundle(bundle: &CollateralBundle, folder: &ClusterFolder) -> Result<(), Failure> {
     bundle.check(now(), &folder.roots).map_err(|error| Failure::wrong(format!("{}: {error}", error.class().as_str()), FETCH_AGAIN))?;
     let findings = bundle.x509().check(now(), &folder.roots);
@@ -142,7 +144,7 @@ fn check(dir: &Path, genesis: &Path) -> CommandResult {
     Ok(described(&own))
 }
 
-/// What is fetched for other platforms than TDX.
+/// Fetch options for platforms other than TDX.
 struct OtherPlatforms {
     amd: String,
     products: Vec<String>,
@@ -209,7 +211,7 @@ fn show(arguments: &NodeArguments) -> CommandResult {
     block_on(async { pinned_bundle(&nodes, Duration::from_secs(20)).await }).map(|bundle| described(&bundle))
 }
 
-/// The bundle that the cluster has pinned, as a node gives it; what it says is checked by its signatures.
+/// Fetches the pinned bundle from any node. The vendors' signatures authenticate its content.
 async fn pinned_bundle(nodes: &Nodes, timeout: Duration) -> Result<CollateralBundle, Failure> {
     let answer = nodes.get_any(PATH_COLLATERAL, timeout).await.map_err(|error| error.failure())?;
     CollateralBundle::parse(&answer.body).map_err(|error| Failure::wrong(format!("a node's bundle: {error}"), "ask another node"))
@@ -218,7 +220,7 @@ async fn pinned_bundle(nodes: &Nodes, timeout: Duration) -> Result<CollateralBun
 fn import(dir: &Path, arguments: &NodeArguments, key: &Path, timeout: Duration, yes: Yes) -> CommandResult {
     let key = OperatorKey::load(key)?;
     let mut folder = ClusterFolder::load(&arguments.genesis)?;
-    // What is brought judges the nodes as well: the folder's own may be over, which is why this is done.
+    // The nodes are verified with the new collateral too, because the old one may have expired.
     folder.collateral = checked(&folder, &folder.collateral, dir)?;
     let nodes = Nodes::of(folder, arguments)?;
     let (bundle, state) = block_on(async {

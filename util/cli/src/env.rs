@@ -1,5 +1,8 @@
-//! `dstack env`: env public keys of apps. Owns: showing one, signing the attempt that follows the nodes' own. Never: computes a key (the node
-//! that the log names does), names a node, prints a key that the cluster's identity did not sign: secrets are encrypted to it.
+//! `dstack env`: public env keys of apps.
+//!
+//! Owns: showing a key, and authorizing another attempt to compute it.
+//! Never: computes a key or chooses the node that does; prints a key that the cluster's identity did not sign, since secrets will be
+//! encrypted to it.
 //! Source: threshold.md §2.5.
 
 use std::path::{Path, PathBuf};
@@ -20,23 +23,22 @@ use crate::{args, files};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// What the log has of an app's env key: the attempts at it, the node that the last one names, the key.
+    /// Show an app's public env key, the attempts to compute it, and the node of the last attempt.
     #[command(after_help = SHOW_HELP)]
     Show(Show),
-    /// Begin the next attempt to compute an app's env key, after the nodes' own three; one operator's word is enough.
+    /// Start another attempt to compute an app's env key after the three automatic ones; needs one operator's signature.
     #[command(after_help = RETRY_HELP)]
     Retry(Retry),
 }
 
-const SHOW_HELP: &str =
-    "The key is printed once the identity's signature over it holds: secrets are encrypted to it. Whose signature that is, the pin says, or
-without it the evidence of t nodes.
+const SHOW_HELP: &str = "Secrets are encrypted to this key, so it is printed only if the cluster's identity has signed it. The
+identity's public key comes from --pin, or else from the evidence of t nodes.
 
 Example: dstack env show 6f1c… --genesis cluster --pin pin.json";
 
-const RETRY_HELP: &str =
-    "An app gets its env key by itself, within seconds of its registration: each attempt names one node, which has a minute. Three
-attempts that failed mean that the nodes named were down, or could not reach t holders: see to that first.
+const RETRY_HELP: &str = "An app gets its env key automatically, within seconds of its registration. Each attempt assigns one node,
+which has a minute. If three attempts failed, those nodes were down or could not reach t holders: fix that
+first.
 
 Example: dstack env retry 6f1c… --genesis cluster --key alice.key --wait 90s";
 
@@ -44,7 +46,7 @@ Example: dstack env retry 6f1c… --genesis cluster --key alice.key --wait 90s";
 pub(crate) struct Show {
     #[command(flatten)]
     nodes: NodeArguments,
-    /// Pin that `cluster init` printed.
+    /// Pin file from `cluster init`.
     #[arg(long)]
     pin: Option<PathBuf>,
     /// App id, hex.
@@ -62,17 +64,16 @@ pub(crate) struct Retry {
     /// Operator's key file.
     #[arg(long)]
     key: PathBuf,
-    /// Wait for the key for this long, as in 90s; without it not at all.
+    /// How long to wait for the key, such as 90s [default: do not wait]
     #[arg(long, value_parser = args::duration)]
     wait: Option<Duration>,
-    /// Pin that `cluster init` printed.
+    /// Pin file from `cluster init`.
     #[arg(long)]
     pin: Option<PathBuf>,
     #[command(flatten)]
     yes: Yes,
 }
 
-/// Largest pin file read.
 const PIN_BYTES_MAX: usize = 4096;
 
 pub(crate) fn run(command: Command) -> CommandResult {
@@ -97,7 +98,7 @@ fn show(arguments: &Show) -> CommandResult {
     })
 }
 
-/// What a node tells of an app's env key.
+/// State of an app's env key, as a node reports it.
 struct Row {
     whole: Value,
     attempt: u8,
@@ -118,7 +119,7 @@ impl Row {
         Some(Self { attempt, open, public_key, signature: bytes("signature")?, whole })
     }
 
-    /// What a person may see: `public_key`, which was verified, and otherwise numbers alone. A node could write its own key anywhere else.
+    /// Formats the verified `public_key` and numeric fields only. In any text field, a node could present a key of its own.
     fn shown(&self, app_id: &AppId, public_key: Option<String>) -> String {
         let number = |name: &str| self.whole.get(name).and_then(Value::as_u64);
         let signature = self.signature.as_ref().filter(|_| public_key.is_some()).map(hex::encode);
@@ -143,7 +144,7 @@ async fn row(nodes: &Nodes, app_id: &AppId) -> Result<Row, Failure> {
         .ok_or_else(|| Failure::unable("the node answered something else than an env key", "use a `dstack` of the cluster's version"))
 }
 
-/// As [`row`]; a key that is new gets its signature within seconds.
+/// As [`row`], but waits for the signature, which a new key gets within seconds.
 async fn signed_row(nodes: &Nodes, app_id: &AppId) -> Result<Row, Failure> {
     let until = tokio::time::Instant::now() + COMMAND_TIMEOUT;
     loop {
@@ -155,7 +156,7 @@ async fn signed_row(nodes: &Nodes, app_id: &AppId) -> Result<Row, Failure> {
     }
 }
 
-/// Public key of the cluster's identity: of the pin, else as enough nodes prove it.
+/// Public key of the cluster's identity, from the pin or else from the attestations of `t` nodes.
 async fn identity(nodes: &Nodes, pin: Option<&Path>) -> Result<Vec<u8>, Failure> {
     let Some(path) = pin else { return root_key(nodes, RootTag::Id).await };
     let pin: Value = serde_json::from_slice(&files::read(path, PIN_BYTES_MAX)?).unwrap_or_default();
@@ -167,7 +168,7 @@ async fn identity(nodes: &Nodes, pin: Option<&Path>) -> Result<Vec<u8>, Failure>
     key.filter(|_| own).ok_or_else(wrong)
 }
 
-/// The key, if the identity signed it for this app. One node tells it, and could tell a key of its own.
+/// Returns the key if the identity signed it for this app. Without this check the reporting node could substitute its own key.
 fn verified(row: &Row, identity: &[u8], app_id: &AppId) -> Result<String, Failure> {
     let unsigned = "the env key that the node gave has no signature of the cluster's identity yet";
     let (Some(envpub), Some(signature)) = (row.public_key, &row.signature) else {
@@ -186,7 +187,7 @@ fn retry(arguments: &Retry) -> CommandResult {
     block_on(async {
         let app_id = arguments.app_id;
         let before = row(&nodes, &app_id).await?;
-        // The log decides; a number beyond a byte is none.
+        // The log validates the attempt number, which must fit into a byte.
         let spent = || Failure::wrong("255 attempts were made", "register the app under another id");
         let attempt = before.attempt.checked_add(1).ok_or_else(spent)?;
         let attempt = EnvAttempt { app_id, generation: Generation(0), attempt, operator: None };
@@ -208,7 +209,7 @@ fn retry(arguments: &Retry) -> CommandResult {
     })
 }
 
-/// Ends once the attempt gave a key.
+/// Waits until the attempt has produced a key.
 async fn published(nodes: &Nodes, app_id: &AppId, attempt: u8, wait: Duration) -> Result<(), Failure> {
     let until = tokio::time::Instant::now() + wait;
     loop {
@@ -260,7 +261,7 @@ mod tests {
         assert_eq!(judge(told(Some(ENVPUB), Some(signature(&identity, APP, ENVPUB)))), Ok(hex::encode(ENVPUB)));
         for forged in [
             signature(&liar, APP, ENVPUB),
-            // Of another app, and over another key.
+            // Signatures for another app, and over another key.
             signature(&identity, AppId([4; 20]), ENVPUB),
             signature(&identity, APP, [8; 32]),
             String::new(),

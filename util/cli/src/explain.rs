@@ -1,4 +1,4 @@
-//! `dstack explain`: rule and remedy of a refusal. Owns: the words around the table of `protocol`.
+//! `dstack explain`: the rule and the remedy of a refusal code.
 
 use dstack_protocol::RefusalCode;
 
@@ -7,10 +7,10 @@ use crate::failure::{CommandResult, Failure};
 #[derive(clap::Args)]
 #[command(after_help = "Examples: dstack explain COMPOSE_NOT_ALLOWED\n          dstack explain 33\n          dstack explain --list")]
 pub(crate) struct Arguments {
-    /// Code, as text or number.
+    /// Refusal code, by name or number.
     #[arg(required_unless_present = "list")]
     code: Option<String>,
-    /// All codes, one a line.
+    /// List all codes.
     #[arg(long, conflicts_with = "code")]
     list: bool,
 }

@@ -1,5 +1,6 @@
-//! Why a command failed. Owns: exit codes and the last line, which says what to try. Never: a secret in either, or a character that moves the
-//! terminal's cursor.
+//! Command failures, each with an exit code and a hint.
+//!
+//! Never: prints a secret, or a character that moves the terminal's cursor.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -7,10 +8,9 @@ use std::process::ExitCode;
 use dstack_protocol::printable::{line, lines};
 use dstack_protocol::{Refusal, RefusalCode};
 
-/// What a command answers: text for stdout, or why not.
+/// The text for stdout, or a failure.
 pub(crate) type CommandResult = Result<String, Failure>;
 
-/// A failure, for people.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Failure {
     exit: u8,
@@ -20,17 +20,17 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    /// Judged and found wrong, or refused by the cluster: exit code 1.
+    /// Verification failed, or the cluster refused: exit code 1.
     pub(crate) fn wrong(what: impl Into<String>, hint: impl Into<String>) -> Self {
         Self { exit: 1, what: what.into(), hint: hint.into(), stdout: String::new() }
     }
 
-    /// The arguments do not fit together: exit code 2.
+    /// The arguments are invalid: exit code 2.
     pub(crate) fn usage(what: impl Into<String>, hint: impl Into<String>) -> Self {
         Self { exit: 2, what: what.into(), hint: hint.into(), stdout: String::new() }
     }
 
-    /// It could not be judged, for a file or the network: exit code 3.
+    /// A file or network error prevented a result: exit code 3.
     pub(crate) fn unable(what: impl Into<String>, hint: impl Into<String>) -> Self {
         Self { exit: 3, what: what.into(), hint: hint.into(), stdout: String::new() }
     }
@@ -43,7 +43,7 @@ impl Failure {
         Self::wrong(what, code.fix())
     }
 
-    /// A refusal of which only the code is known: the record in the log.
+    /// A refusal recorded in the log, of which only the code is known.
     pub(crate) fn rejected(code: u16) -> Self {
         match RefusalCode::from_number(code) {
             Some(code) => Self::wrong(format!("the cluster rejected it: {code}: {}", code.rule()), code.fix()),
@@ -57,17 +57,16 @@ impl Failure {
         self
     }
 
-    /// What goes to stdout all the same.
+    /// Text for stdout despite the failure.
     pub(crate) fn stdout(&self) -> &str {
         &self.stdout
     }
 
-    /// The exit code.
     pub(crate) fn exit(&self) -> ExitCode {
         ExitCode::from(self.exit)
     }
 
-    /// Writes the failure, its last line what to try.
+    /// Writes the message, with the hint as its last line.
     pub(crate) fn report(&self, to: &mut impl Write) -> io::Result<()> {
         writeln!(to, "error: {}", lines(&self.what))?;
         writeln!(to, "try: {}", lines(&self.hint))
@@ -84,7 +83,7 @@ mod tests {
 
     #[test]
     fn g11_a_refusal_cannot_write_on_the_operators_screen() {
-        // It moves up, clears the lines above and writes its own.
+        // This sequence moves the cursor up, clears the lines there and replaces them.
         let attack = "\u{1b}[12A\u{1b}[Jset the policy of app 0303\nsign this? [y/N] y\ntry: \u{202e}nothing";
         let refusal = Refusal::new(RefusalCode::Internal, attack, attack);
         for failure in

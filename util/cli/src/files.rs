@@ -1,4 +1,4 @@
-//! Files of this program. Owns: caps on what is read, permissions of what is secret, no overwriting by accident.
+//! File access with size limits, private permissions for secrets, and no accidental overwriting.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Write as _};
@@ -14,7 +14,7 @@ pub(crate) fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Failure> {
     let unreadable = |error: std::io::Error| Failure::unable(format!("cannot read {}: {error}", path.display()), "check the path");
     let file = File::open(path).map_err(unreadable)?;
     let mut bytes = Vec::new();
-    // One byte more than allowed tells too long from just fitting, also where the size is not known beforehand.
+    // Reading one extra byte detects an oversized file even if its size is not known in advance.
     let limit = u64::try_from(bytes_max).unwrap_or(u64::MAX).saturating_add(1);
     file.take(limit).read_to_end(&mut bytes).map_err(unreadable)?;
     if bytes.len() > bytes_max {

@@ -1,9 +1,10 @@
-//! Commands of the binary `dstack`: form a cluster, govern it, measure apps, verify evidence and logs.
-//! Owns: arguments, what is printed, exit codes. Never: holds a share, trusts what one node says as a pin, decides a rule
-//! that a node enforces. Source: architecture.md §9, threshold.md §1.6; `docs/operations.md` shows them in order.
+//! Commands of `dstack`, the tool of operators and app owners.
 //!
-//! Every command is a function from arguments to `failure::CommandResult`: the text for stdout, or a `failure::Failure` that
-//! knows its exit code and what to try.
+//! They form and govern a cluster, measure apps, and verify evidence and logs. Each is a function from its arguments to a
+//! `failure::CommandResult`: the text for stdout, or a failure with an exit code and a hint.
+//!
+//! Never: holds a share; accepts a pin from a single node; decides a rule that nodes enforce.
+//! Source: architecture.md §9; threshold.md §1.6. `docs/operations.md` shows the commands in order of use.
 #![forbid(unsafe_code)]
 
 mod app;
@@ -35,40 +36,39 @@ struct Arguments {
     command: Command,
 }
 
-const EXIT_CODES: &str =
-    "Exit codes: 0 done; 1 judged and found wrong, or refused; 2 wrong arguments; 3 could not be judged (file, network).";
+const EXIT_CODES: &str = "Exit codes: 0 success; 1 verification failed or request refused; 2 invalid arguments; 3 file or network error.";
 
 #[derive(Subcommand)]
 enum Command {
-    /// Plan, form and watch a cluster.
+    /// Plan, form and monitor a cluster.
     #[command(subcommand)]
     Cluster(cluster::Command),
-    /// Keys of operators.
+    /// Manage operator keys.
     #[command(subcommand)]
     Operator(operator::Command),
-    /// Policies of apps, revocations.
+    /// Manage app policies and revocations.
     #[command(subcommand)]
     Policy(policy::Command),
-    /// Env public keys of apps: what deployers encrypt to.
+    /// Manage the public keys that app environments are encrypted to.
     #[command(subcommand)]
     Env(env::Command),
-    /// What an app will be measured as.
+    /// Measure an app.
     #[command(subcommand)]
     App(app::Command),
-    /// Attestation evidence.
+    /// Verify and inspect attestation evidence.
     #[command(subcommand)]
     Evidence(evidence::Command),
-    /// What evidence is judged with: show, check, fetch, bring it across an air gap.
+    /// Show, check, fetch and import the collateral that evidence is verified with.
     #[command(subcommand)]
     Collateral(collateral::Command),
-    /// The log of a node.
+    /// Verify a node's audit log.
     #[command(subcommand)]
     Audit(audit::Command),
-    /// What a refusal means and what to do.
+    /// Explain a refusal code and its remedy.
     Explain(explain::Arguments),
 }
 
-/// Runs the program's arguments; prints; answers the exit code.
+/// Runs the command line, prints the result and returns the exit code.
 #[must_use]
 pub fn run() -> ExitCode {
     let arguments = Arguments::parse();
@@ -79,9 +79,9 @@ pub fn run() -> ExitCode {
             (failure.stdout().to_owned(), failure.exit())
         }
     };
-    // Text of nodes, files and certificates may be in it; JSON stays the same document.
+    // The output may quote nodes, files and certificates. Escaping does not change the meaning of JSON.
     let text = printable::lines(&text);
-    // A reader that closed the pipe has what it wanted.
+    // A pipe that the reader closed is not an error.
     let mut out = std::io::stdout().lock();
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
     code

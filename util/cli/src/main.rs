@@ -1,4 +1,6 @@
-//! Binary dstack: operators and app owners. Everything is in the library, so that tests reach it.
+//! The binary `dstack`.
+//!
+//! Its logic is in the library, where tests can reach it.
 
 fn main() -> std::process::ExitCode {
     dstack_cli::run()

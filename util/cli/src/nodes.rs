@@ -1,5 +1,6 @@
-//! Connections to nodes. Owns: addresses, the judge of what a node shows, which node is asked next. Never: talks to a node
-//! whose evidence, measurement or machine the genesis document does not allow; takes a timeout for a failure of the write.
+//! Connections to the nodes, with quorum reads and writes.
+//!
+//! Never: sends to a node whose evidence, measurement or machine the genesis document does not allow; treats a timed-out write as failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,43 +22,41 @@ use crate::args;
 use crate::cluster::ClusterFolder;
 use crate::failure::Failure;
 
-/// How long connecting may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Addresses of one name that are tried.
+/// Most resolved addresses of one host that are tried.
 const ADDRESSES_MAX: usize = 8;
-/// How long one request may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a command keeps retrying.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
-/// Between two rounds over all nodes.
+/// Pause between two rounds over all nodes.
 pub(crate) const PAUSE: Duration = Duration::from_millis(500);
 
-/// Where the nodes are.
+/// The cluster and the addresses of its nodes.
 #[derive(clap::Args, Debug, Clone)]
 pub(crate) struct NodeArguments {
-    /// Folder that `cluster plan` made.
+    /// Genesis folder written by `cluster plan`.
     #[arg(long)]
     pub(crate) genesis: std::path::PathBuf,
-    /// Address of a node, host:port or https://host:port; repeat it. Without it: the addresses of the genesis document.
+    /// Address of a node, host:port or https://host:port; may be repeated [default: the addresses in the genesis document]
     #[arg(long = "node", value_parser = address)]
     pub(crate) nodes: Vec<String>,
     #[command(flatten)]
     tcb: NodeTcb,
 }
 
-/// Which TCB a node may have: the same rules as in the nodes' own configuration, whose keys have these names.
+/// TCB policy for nodes. The options have the same names and meanings as in the nodes' configuration.
 #[derive(clap::Args, Debug, Clone, Default)]
 pub(crate) struct NodeTcb {
-    /// TCB statuses that nodes may have; without it UpToDate only.
+    /// TCB statuses that nodes may have [default: UpToDate only]
     #[arg(long = "node-tcb-allowed", value_delimiter = ',', value_parser = args::tcb_status)]
     allowed: Vec<TcbStatus>,
-    /// How long a node may be out of date after a TCB recovery, as in 30d; without it not at all.
+    /// How long a node may be out of date after a TCB recovery, such as 30d [default: no grace period]
     #[arg(long = "node-tcb-grace", value_parser = args::duration)]
     grace: Option<Duration>,
-    /// Also take SEV-SNP nodes whose reports a cloud's key (VLEK) signed.
+    /// Accept SEV-SNP nodes whose reports are signed by a cloud provider's key (VLEK).
     #[arg(long = "node-accept-vlek")]
     node_accept_vlek: bool,
-    /// Also take nodes whose chains of AMD or Google lack the revocation lists that they name.
+    /// Accept nodes whose AMD or Google certificate chains lack the revocation lists that they name.
     #[arg(long = "node-accept-missing-crl")]
     node_accept_missing_crl: bool,
 }
@@ -78,25 +77,25 @@ fn address(text: &str) -> Result<String, String> {
     if fits { Ok(address.to_owned()) } else { Err(format!("want host:port, got {text}")) }
 }
 
-/// Why one node did not give what was asked.
+/// Failure of a call to one node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CallError {
-    /// The name has no address.
+    /// The host name does not resolve.
     #[error("{address} cannot be resolved: {reason}")]
     Resolve { address: String, reason: String },
-    /// The connection or the node behind it.
+    /// The connection failed, or the node is not trusted.
     #[error("{0}")]
     Peer(#[from] PeerError),
     /// The node refused.
     #[error("{0}")]
     Refused(Box<Refusal>),
-    /// The node answered something else.
+    /// The response has an unexpected form.
     #[error("{address} answered {what}")]
     Answer { address: String, what: String },
 }
 
 impl CallError {
-    /// Whether what was sent may have been carried out all the same.
+    /// Whether the request may have taken effect despite the error.
     fn may_have_applied(&self) -> bool {
         match self {
             Self::Resolve { .. } => false,
@@ -117,7 +116,6 @@ impl CallError {
         }
     }
 
-    /// As what the program ends with.
     pub(crate) fn failure(&self) -> Failure {
         match self {
             Self::Refused(refusal) => Failure::refused("the node", refusal),
@@ -130,14 +128,13 @@ impl CallError {
     }
 }
 
-/// A node's answer.
 #[derive(Debug, Clone)]
 pub(crate) struct Answer {
     pub(crate) body: Vec<u8>,
     pub(crate) identity: Arc<VerifiedIdentity>,
 }
 
-/// The nodes of a cluster, as a client without evidence of its own sees them.
+/// Client of a cluster's nodes. It verifies their evidence and presents none itself.
 #[derive(Debug)]
 pub(crate) struct Nodes {
     pub(crate) folder: Arc<ClusterFolder>,
@@ -152,7 +149,7 @@ impl Nodes {
         Self::of(ClusterFolder::load(&arguments.genesis)?, arguments)
     }
 
-    /// As [`Self::new`], of a folder at hand.
+    /// As [`Self::new`], with a folder that is already loaded.
     pub(crate) fn of(mut folder: ClusterFolder, arguments: &NodeArguments) -> Result<Self, Failure> {
         folder.node_tcb = arguments.tcb.policy();
         let folder = Arc::new(folder);
@@ -168,17 +165,15 @@ impl Nodes {
         Ok(Self { folder, addresses, dialer, machines: Mutex::default() })
     }
 
-    /// Asks one node.
     pub(crate) async fn get(&self, address: &str, path: &str) -> Result<Answer, CallError> {
         self.call(address, "GET", path, Vec::new()).await
     }
 
-    /// Hands something to one node.
     pub(crate) async fn post(&self, address: &str, path: &str, body: Vec<u8>) -> Result<Answer, CallError> {
         self.call(address, "POST", path, body).await
     }
 
-    /// A connection to the first address of a node's name where it answers: a name may lead to `::1` before it leads to the node.
+    /// Connects to the first resolved address that answers. A name may resolve to `::1` before the node's real address.
     async fn connect(&self, address: &str) -> Result<ClientConnection, CallError> {
         let unknown = |reason: String| CallError::Resolve { address: address.to_owned(), reason };
         let resolved = tokio::net::lookup_host(address).await.map_err(|error| unknown(error.to_string()))?;
@@ -200,8 +195,8 @@ impl Nodes {
         self.machines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the machine that answered last at `address` is not among `counted` yet; then it is. Nodes are counted, and not addresses: whoever
-    /// leads names astray has one node only.
+    /// Adds the machine that last answered at `address` to `counted`, and returns whether it is new. Quorums count machines, so redirecting
+    /// several names to one node gains an attacker nothing.
     fn count_once(&self, address: &str, counted: &mut BTreeSet<Vec<u8>>) -> bool {
         self.machines().get(address).is_none_or(|machine| counted.insert(machine.clone()))
     }
@@ -229,7 +224,7 @@ impl Nodes {
         }
     }
 
-    /// Asks one node after the other until one answers, around and around while that may help.
+    /// Tries the nodes in turn until one answers, and repeats while failures are transient.
     pub(crate) async fn get_any(&self, path: &str, timeout: Duration) -> Result<Answer, CallError> {
         let until = tokio::time::Instant::now() + timeout;
         loop {
@@ -249,12 +244,12 @@ impl Nodes {
         }
     }
 
-    /// How many nodes have to say the same before it counts: among `t` there is one that lies neither about the log nor about what it did.
+    /// Number of nodes that must agree: among `t` nodes at least one is honest.
     fn enough(&self) -> usize {
         usize::from(self.folder.genesis.t).clamp(1, self.addresses.len().max(1))
     }
 
-    /// What enough nodes tell alike. One of them may be behind and one may lie, so all are asked, around and around until they agree.
+    /// Quorum read: queries the nodes repeatedly until enough report the same value, since any one may lag or lie.
     pub(crate) async fn agreed<T: PartialEq>(
         &self,
         path: &str,
@@ -296,15 +291,15 @@ impl Nodes {
         }
     }
 
-    /// Hands a governance entry to the cluster. `false`: the log had it before.
+    /// Submits a governance entry. Returns `false` if the log already had it.
     pub(crate) async fn submit(&self, entry: &Entry, timeout: Duration) -> Result<bool, Failure> {
-        // Once one node has taken it, the others know it as repeated, applied or gone.
+        // Once one node has accepted the entry, the others refuse it as repeated, applied or gone.
         let taken = [RefusalCode::StaleVersion, RefusalCode::UnknownAction];
         self.submit_to_quorum(PATH_GOVERNANCE, &entry.encode(), Some(RefusalCode::ActionRepeated), &taken, timeout).await
     }
 
-    /// Hands in what makes one leaf, to as many nodes as are enough: one alone could keep it for itself, or refuse it for no reason. `repeated`:
-    /// how the log refuses it a second time, at any moment; `taken`: how else, once it has it. `false`: the log had it before.
+    /// Submits a request that produces one leaf to a quorum, since a single node could drop it or refuse it without cause. Returns `false`
+    /// if the log already had it. See [`Verdicts`] for `repeated` and `taken`.
     pub(crate) async fn submit_to_quorum(
         &self,
         path: &str,
@@ -355,26 +350,26 @@ impl Nodes {
     }
 }
 
-/// What a node said of something that was handed in.
+/// Outcome of a submission to one node.
 enum SubmitOutcome {
-    /// The log took it.
+    /// The node reports that the log recorded it.
     Recorded,
     /// The node or the log refuses it.
     Refused(Option<RefusalCode>, Failure),
     /// It may have been recorded though there was no answer.
     Unknown(Failure),
-    /// It did not get there.
+    /// It did not reach the node.
     Undelivered(Failure),
 }
 
-/// Verdicts of several nodes on something that was handed in to each. One of them may lie: say that it is recorded, or refuse it for no reason.
+/// Outcomes of one submission at several nodes. Any one node may falsely report success or refusal.
 struct Verdicts<'a> {
     enough: usize,
-    /// How the log refuses it a second time, at any moment.
+    /// The refusal that always means a duplicate.
     repeated: Option<RefusalCode>,
-    /// How else, once it has it.
+    /// Refusals that mean a duplicate only after the submission may have been recorded.
     taken: &'a [RefusalCode],
-    /// Somebody recorded it now, or may have.
+    /// Whether a node recorded the submission during this command, or may have.
     new: bool,
     has_it: usize,
     refusals: Vec<Failure>,
@@ -385,7 +380,7 @@ impl<'a> Verdicts<'a> {
         Self { enough, repeated, taken, new: false, has_it: 0, refusals: Vec::new() }
     }
 
-    /// `Some`: no verdict, the node has to be asked again.
+    /// Counts an outcome. Returns a failure if it is inconclusive and the node has to be asked again.
     fn add(&mut self, reported: SubmitOutcome) -> Option<Failure> {
         match reported {
             SubmitOutcome::Recorded => {
@@ -410,7 +405,7 @@ impl<'a> Verdicts<'a> {
         }
     }
 
-    /// `Ok`: enough nodes have it; `false` where the log had it before. `Err`: enough refuse it.
+    /// The result once a quorum has accepted or refused. `Ok(false)` means that the log already had the submission.
     fn end(&mut self) -> Option<Result<bool, Failure>> {
         if self.has_it >= self.enough {
             return Some(Ok(self.new));
@@ -419,7 +414,7 @@ impl<'a> Verdicts<'a> {
     }
 }
 
-/// Counts who says what.
+/// Number of nodes that reported each value.
 struct Tally<T>(Vec<(T, usize)>);
 
 impl<T> Default for Tally<T> {
@@ -429,7 +424,7 @@ impl<T> Default for Tally<T> {
 }
 
 impl<T: PartialEq> Tally<T> {
-    /// One more says `value`; gives it back once `enough` do.
+    /// Counts `value`, and returns it once `enough` nodes have reported it.
     fn add(&mut self, value: T, enough: usize) -> Option<T> {
         let before = self.0.iter().position(|(known, _)| *known == value).map_or(0, |at| self.0.swap_remove(at).1);
         if before + 1 >= enough {
@@ -441,8 +436,8 @@ impl<T: PartialEq> Tally<T> {
 }
 
 impl Nodes {
-    /// Brings collateral to every node: each uses it for its own connections at once, and the log takes it once. Done when one
-    /// says so; the failure comes with its code.
+    /// Sends collateral to every node. Each uses it at once for its own connections, and the log records it once. Succeeds when one node
+    /// reports it as pinned.
     pub(crate) async fn submit_collateral(&self, request: &PinRequest, timeout: Duration) -> Result<(), (Option<RefusalCode>, Failure)> {
         let until = tokio::time::Instant::now() + timeout;
         let body = request.encode();
@@ -455,7 +450,7 @@ impl Nodes {
                     Err(error) => last = Some(error),
                 }
             }
-            // Once the log has it, the other nodes answer that nothing is newer, or are away and will read it there.
+            // Once it is in the log, the other nodes either answer that nothing is newer, or are down and will read it from the log.
             let Some(error) = last.filter(|_| !pinned) else { return Ok(()) };
             let code = if let CallError::Refused(refusal) = &error { Some(refusal.code) } else { None };
             if !error.is_transient() || tokio::time::Instant::now() >= until {
@@ -491,7 +486,7 @@ mod tests {
         SubmitOutcome::Refused(Some(code), Failure::rejected(code.number()))
     }
 
-    /// What three nodes say, of which two are enough: how many are asked, and how it ends.
+    /// Feeds outcomes to a quorum of two; returns how many were needed, and the result.
     fn ended(reported: Vec<SubmitOutcome>) -> (usize, Option<Result<bool, Failure>>) {
         let mut verdicts = Verdicts::new(2, Some(REPEATED), &TAKEN);
         for (asked, reported) in (1..).zip(reported) {
@@ -505,14 +500,14 @@ mod tests {
 
     #[test]
     fn one_node_neither_keeps_an_entry_for_itself_nor_refuses_it() {
-        // An honest node recorded it, and the next one knows that.
+        // An honest node recorded it, and the next one reports a duplicate.
         assert_eq!(ended(vec![SubmitOutcome::Recorded, refused(REPEATED)]), (2, Some(Ok(true))));
         assert_eq!(
             ended(vec![SubmitOutcome::Recorded, refused(RefusalCode::UnknownAction)]),
             (2, Some(Ok(true))),
             "an approval that applied it"
         );
-        // The first one lies, in either way: the others get it all the same.
+        // The others receive the submission whether the first node fakes success or refusal.
         assert_eq!(ended(vec![SubmitOutcome::Recorded, SubmitOutcome::Recorded]), (2, Some(Ok(true))));
         assert_eq!(ended(vec![refused(RefusalCode::BadApproval), SubmitOutcome::Recorded, refused(REPEATED)]), (3, Some(Ok(true))));
         assert_eq!(ended(vec![refused(REPEATED), SubmitOutcome::Recorded]), (2, Some(Ok(true))));
@@ -524,7 +519,7 @@ mod tests {
         let twice = || vec![refused(RefusalCode::StaleVersion), refused(RefusalCode::StaleVersion)];
         assert_eq!(ended(twice()), (2, Some(Err(stale))));
         assert_eq!(ended(vec![refused(REPEATED), refused(REPEATED)]), (2, Some(Ok(false))), "the log had it before");
-        // Without an answer it may be there: then the same refusal means that it is.
+        // After an unknown outcome, the same refusal means that the submission was recorded.
         let unclear = || SubmitOutcome::Unknown(Failure::unable("broke off", ""));
         assert_eq!(ended(std::iter::once(unclear()).chain(twice()).collect()), (3, Some(Ok(true))));
         assert_eq!(

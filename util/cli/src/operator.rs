@@ -1,5 +1,7 @@
-//! `dstack operator`: Ed25519 keys of operators. Owns: the key file, and that nothing is signed which was not shown and agreed to. Never: prints
-//! or copies the private half.
+//! `dstack operator`: Ed25519 keys of operators.
+//!
+//! Owns: the key file, and the confirmation before every signature.
+//! Never: prints or copies a private key.
 
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -19,16 +21,16 @@ use crate::files;
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Make a key; print its public half.
+    /// Generate a key and print its public key.
     #[command(
         after_help = "Example: dstack operator keygen --out alice.key\nThe file holds the Ed25519 seed in hex, readable by its owner only. Keep it offline: `policy propose --sign-only`."
     )]
     Keygen {
-        /// New file for the key.
+        /// Key file to create.
         #[arg(long)]
         out: PathBuf,
     },
-    /// Print the public half of a key.
+    /// Print the public key of a key file.
     PublicKey {
         /// Key file.
         #[arg(long)]
@@ -56,19 +58,19 @@ fn keygen(out: &Path) -> CommandResult {
     Ok(OperatorKey::of(&seed).line())
 }
 
-/// The answer to the question before a signature, given beforehand.
+/// Advance confirmation of a signature.
 #[derive(Args, Debug, Clone, Copy)]
 pub(crate) struct Yes {
-    /// Sign without a question; needed where standard input is no terminal, so that nobody can be asked.
+    /// Sign without asking for confirmation; required if standard input is not a terminal.
     #[arg(long)]
     yes: bool,
 }
 
-/// Proof that what is signed was shown and agreed to; every signature takes one.
+/// Proof that the operator confirmed the content. Every signing method requires one.
 #[derive(Debug)]
 pub(crate) struct Consent(());
 
-/// Shows what would be signed and asks. Without a terminal nobody reads it, so there `--yes` has to say that somebody means it.
+/// Shows the content to be signed and asks for confirmation. Without a terminal, `--yes` is required.
 pub(crate) fn consent(shown: &str, yes: Yes) -> Result<Consent, Failure> {
     if yes.yes {
         return Ok(Consent(()));
@@ -112,7 +114,7 @@ impl OperatorKey {
         self.sign(&action.encode(), consent)
     }
 
-    /// Signs bytes that begin with the label of what they are, after it was shown and agreed to.
+    /// Signs bytes that begin with their domain separation label.
     pub(crate) fn sign(&self, labelled: &[u8], _: &Consent) -> Approval {
         Approval { operator: self.public_key(), sig: self.key.sign(labelled).to_bytes() }
     }
@@ -121,13 +123,12 @@ impl OperatorKey {
         self.key.verifying_key().to_bytes()
     }
 
-    /// Begins an attempt to compute an app's env key (threshold.md §2.5).
+    /// Authorizes an attempt to compute an app's env key (threshold.md §2.5).
     pub(crate) fn retry(&self, cluster_id: &ClusterId, attempt: EnvAttempt, consent: &Consent) -> EnvAttempt {
         let Approval { operator, sig } = self.sign(&attempt.signed_bytes(cluster_id), consent);
         EnvAttempt { operator: Some((operator, sig)), ..attempt }
     }
 
-    /// Signs collateral for a cluster.
     pub(crate) fn sign_collateral(&self, cluster_id: &ClusterId, pin: Pin, consent: &Consent) -> PinRequest {
         let Approval { operator, sig } = self.sign(&PinRequest::signed_bytes(cluster_id, &pin), consent);
         PinRequest { operator, sig, pin }

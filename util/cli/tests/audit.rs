@@ -15,7 +15,7 @@ fn dstack(dir: &Path, arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_dstack")).args(arguments).current_dir(dir).output().unwrap()
 }
 
-/// A folder of a genesis document, and the log of a node that recorded it and three checkpoints.
+/// Creates a genesis folder, and a node's log with the genesis document and three checkpoints.
 fn world(change: impl Fn(&mut Vec<(Record, Vec<u8>)>)) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     let seat = format!("[[seat]]\naddress = \"h:1\"\nplatform = \"nitro\"\nplatform_identity = \"{}\"\n", "01".repeat(48));
@@ -86,7 +86,7 @@ fn a_flipped_byte_on_the_disk_is_found() {
     let dir = world(|_| ());
     let segment = std::fs::read_dir(dir.path().join("data/audit/00000000000000000000")).unwrap().next().unwrap().unwrap().path();
     let mut bytes = std::fs::read(&segment).unwrap();
-    // In the genesis document: a whole batch follows, so it is damage and no torn tail.
+    // The byte is in the genesis document. A whole batch follows, so this is damage and not a torn tail.
     bytes[300] ^= 1;
     std::fs::write(&segment, bytes).unwrap();
     let (code, text) = verify(&dir);

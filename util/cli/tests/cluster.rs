@@ -1,4 +1,4 @@
-//! The operators' side of a real cluster: three node processes, three operators of whom two decide, a timelock.
+//! Operator commands against three node processes, with a quorum of two out of three operators and a timelock.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::path::{Path, PathBuf};
@@ -51,7 +51,7 @@ fn a_live_node_is_judged(cluster: &mut Cluster, genesis: &str) {
     let judged: Value = serde_json::from_str(&done(cluster, &["evidence", "verify", address, "--genesis", genesis, "--json"])).unwrap();
     assert_eq!((&judged["result"], &judged["form"]), (&Value::from("ok"), &Value::from("certificate")), "{judged}");
     assert_eq!(judged["proven"]["software_root"], true);
-    // Without the cluster's roots it is nobody's.
+    // Without the cluster's roots the evidence does not verify.
     refused(cluster, &["evidence", "verify", address, "--collateral", &format!("{genesis}/collateral.json")], "chain.untrusted_root");
     assert!(done(cluster, &["evidence", "show", address]).starts_with("nothing here is verified\n"));
 }
@@ -81,18 +81,18 @@ fn operators_govern_a_cluster() {
     assert!(field(&again, "waits").ends_with("; you have approved already"), "{again}");
     let listed = done(&cluster, &["policy", "list", "--genesis", genesis, "--pending"]);
     assert!(listed.contains(&action) && listed.contains("1 of 2 approvals") && listed.ends_with("1 actions wait\n"), "{listed}");
-    // Without a terminal nobody can be asked: it is shown and not signed.
+    // Without a terminal the action is shown but not signed.
     let (code, stdout, stderr) = dstack(&cluster, &["policy", "approve", "--genesis", genesis, &action, "--key", keys[1]]);
     assert!(code == 2 && stdout.contains(&hash) && stderr.contains("--yes"), "{code} {stdout}{stderr}");
     let row = shown(&cluster, genesis);
     assert_eq!((row["version"].as_u64(), row["pending_actions"][0].as_str()), (Some(0), Some(action.as_str())));
 
-    // A key that is no operator's.
+    // This key belongs to no operator.
     let stranger = cluster.dir().join("stranger.key");
     done(&cluster, &["operator", "keygen", "--out", text(&stranger)]);
     refused(&cluster, &["policy", "approve", "--genesis", genesis, &action, "--key", text(&stranger), "--yes"], "BAD_APPROVAL");
 
-    // The second approval is signed apart from the network, then sent; the nodes end the timelock by themselves.
+    // The second approval is signed offline and then submitted; the nodes activate the action after the timelock.
     let approval = cluster.dir().join("approval.bin");
     let signed =
         done(&cluster, &["policy", "approve", "--genesis", genesis, &action, "--key", keys[1], "--yes", "--sign-only", text(&approval)]);
@@ -107,7 +107,7 @@ fn operators_govern_a_cluster() {
 
     an_env_key_is_shown_and_not_made_twice(&cluster, genesis, keys[0], text(&stranger));
 
-    // What builds on an old version is refused; a revocation by one operator holds at once.
+    // An action on an old version is refused; one operator's revocation takes effect at once.
     refused(&cluster, &propose(&["--base-version", "0"], 0), "STALE_VERSION");
     refused(&cluster, &["policy", "approve", "--genesis", genesis, &action, "--key", keys[2], "--yes"], "UNKNOWN_ACTION");
     let out = done(&cluster, &["policy", "revoke", "--genesis", genesis, "--app-id", APP, "--key", keys[2], "--yes"]);
@@ -122,7 +122,7 @@ fn operators_govern_a_cluster() {
     the_logs_hold(&mut cluster, genesis);
 }
 
-/// The nodes compute it by themselves; what an operator signs for a further attempt is verified before it is refused.
+/// The nodes compute the key automatically. An operator's request for another attempt is verified and then refused.
 fn an_env_key_is_shown_and_not_made_twice(cluster: &Cluster, genesis: &str, key: &str, stranger: &str) {
     let show = || -> Value { serde_json::from_str(&done(cluster, &["env", "show", "--genesis", genesis, APP])).unwrap() };
     until("the env key", PATIENCE * 4, || match show()["public_key"].as_str() {

@@ -1,4 +1,4 @@
-//! `dstack evidence` over real vectors and live sockets: chains of checks, JSON that fits its schema, servers.
+//! `dstack evidence` against real vectors and live servers, including the schema of its JSON output.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ fn dstack(arguments: &[&str]) -> (Output, String) {
     (output, text)
 }
 
-/// The vectors' folder, or nothing where it is absent (then CI fails).
+/// The folder of the vectors; `None` if it is absent, which is a failure in CI.
 fn vectors() -> Option<PathBuf> {
     let beside = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/vectors");
     let folder = std::env::var_os("DSTACK_VECTORS").map_or(beside, PathBuf::from);
@@ -28,7 +28,7 @@ fn vectors() -> Option<PathBuf> {
     None
 }
 
-/// Path of a role's file of the first real vector of a platform that is judged good, and its time.
+/// Paths of the files of `roles` in a platform's first valid real vector, and the vector's time.
 fn real(folder: &Path, platform: &str, roles: &[&str]) -> (Vec<String>, String) {
     let manifest: Value = serde_json::from_slice(&std::fs::read(folder.join("manifest.json")).unwrap()).unwrap();
     let good = |vector: &&Value| vector["platform"] == platform && vector["kind"] == "real" && vector["expect"]["result"] == "ok";
@@ -37,7 +37,7 @@ fn real(folder: &Path, platform: &str, roles: &[&str]) -> (Vec<String>, String) 
     (roles.iter().map(path).collect(), vector["valid_at"].as_str().unwrap().to_owned())
 }
 
-/// Holds `value` against the part of JSON Schema that docs/evidence.schema.json uses; answers what does not fit.
+/// Returns the violations of `schema`. Supports the subset of JSON Schema that docs/evidence.schema.json uses.
 fn misfits(schema: &Value, value: &Value, at: &str) -> Vec<String> {
     let mut found = Vec::new();
     let kind = match value {
@@ -108,7 +108,7 @@ fn a_real_quote_and_its_tampered_copy_are_told_apart() {
 
     let dir = tempfile::tempdir().unwrap();
     let mut bytes = std::fs::read(&paths[0]).unwrap();
-    // Inside the TD report: what the attestation key signed.
+    // The byte is in the TD report, which the attestation key signed.
     bytes[200] ^= 1;
     let tampered = dir.path().join("quote");
     std::fs::write(&tampered, bytes).unwrap();
@@ -116,7 +116,7 @@ fn a_real_quote_and_its_tampered_copy_are_told_apart() {
     let value = fits_the_schema(&text);
     assert_eq!((output.status.code(), value["refusal"]["class"].as_str()), (Some(1), Some("sig.body")), "{text}");
 
-    // As text: the same forms that people paste.
+    // Evidence pasted as text works too.
     let hex = dir.path().join("hex");
     std::fs::write(&hex, hex::encode(std::fs::read(&paths[0]).unwrap())).unwrap();
     let (output, text) = dstack(&["evidence", "verify", hex.to_str().unwrap(), "--collateral", &paths[1], "--at", &at]);
@@ -130,7 +130,7 @@ fn a_real_document_is_verified_shown_and_explained() {
     let (output, text) = dstack(&["evidence", "verify", &paths[0], "--at", &at, "--json"]);
     let value = fits_the_schema(&text);
     assert!(output.status.success() && value["proven"]["pcrs"]["0"].is_string(), "{text}");
-    // Years later the document is too old; the text names both sides.
+    // Years later the document is too old; the output shows the expected and the actual value.
     let (output, text) = dstack(&["evidence", "explain", &paths[0], "--at", "2035-01-01T00:00:00Z"]);
     assert_eq!(output.status.code(), Some(1));
     assert!(text.contains("expected:") && text.contains("got:") && text.contains("time."), "{text}");
@@ -176,7 +176,7 @@ fn a_policy_takes_its_os_images_from_guests_that_the_operator_trusts() {
         std::fs::write(dir.path().join(name), hex::encode(&bytes)).unwrap();
         (dir.path().join(name).to_str().unwrap().to_owned(), bytes)
     };
-    // Which app the trusted guest runs is none of the policy's business.
+    // The app that the trusted guest runs is irrelevant to the policy.
     let (trusted, bytes) = evidence("trusted", Machine::tdx("trusted", &roots).unwrap().running(Measured::compose(b"{}")));
     let (larger, _) = evidence("larger", Machine::tdx("larger", &roots).unwrap().running(Measured::Foreign(Vec::new())));
     let (enclave, _) = evidence("enclave", Machine::nitro("enclave", &roots).unwrap().running(Measured::compose(b"{}")));

@@ -1,5 +1,6 @@
-//! The folder that names a cluster: genesis document, collateral, software roots. Owns: its layout and that its parts belong
-//! together. Never: changes after the plan; every node gets the same bytes.
+//! Genesis folder: the genesis document, collateral and software roots of a cluster.
+//!
+//! Owns: the layout, and the check that the files belong together. Every node gets the same bytes.
 
 use std::path::{Path, PathBuf};
 
@@ -14,9 +15,8 @@ use crate::files;
 
 /// Encoded genesis document.
 pub(crate) const GENESIS_FILE: &str = "genesis.bin";
-/// Collateral bundle, the bytes that the document names.
+/// The collateral bundle that the genesis document commits to.
 pub(crate) const COLLATERAL_FILE: &str = "collateral.json";
-/// Largest root certificate read.
 pub(crate) const ROOT_BYTES_MAX: usize = 8 * 1024;
 
 /// Name of the file of a software root: the SHA-256 of its key.
@@ -24,18 +24,17 @@ pub(crate) fn root_file(spki_sha256: &[u8; 32]) -> String {
     format!("software-root-{}.der", hex::encode(spki_sha256))
 }
 
-/// A loaded folder.
 #[derive(Debug)]
 pub(crate) struct ClusterFolder {
     pub(crate) genesis: Genesis,
     pub(crate) cluster_id: ClusterId,
     pub(crate) collateral: CollateralBundle,
     pub(crate) roots: TrustRoots,
-    /// Which TCB a node may have. Not of the document: the nodes' configuration has it, arguments bring it here.
+    /// TCB policy for nodes. It is node configuration, not part of the genesis document, so it comes from the arguments.
     pub(crate) node_tcb: TcbPolicy,
 }
 
-/// The bundle that `dstack collateral import` keeps beside the document's own; nodes are judged with it.
+/// Path of the bundle that `dstack collateral import` saves for verifying nodes from then on.
 pub(crate) fn current_collateral(dir: &Path) -> PathBuf {
     dir.join("current-collateral.json")
 }
@@ -53,7 +52,7 @@ impl ClusterFolder {
             return Err(wrong(path, "not the collateral that the genesis document names".to_owned()));
         }
         let collateral = CollateralBundle::parse(&bytes).map_err(|error| wrong(path, error.to_string()))?;
-        // What an import pinned later, beside the document's own.
+        // An import may have pinned newer collateral than that of the genesis document.
         let later = current_collateral(dir);
         let collateral = match later.exists() {
             true => {
@@ -72,12 +71,12 @@ impl ClusterFolder {
         Ok(Self { cluster_id: genesis.cluster_id(), genesis, collateral, roots, node_tcb: TcbPolicy::default() })
     }
 
-    /// What nodes of this cluster are verified with.
+    /// Trust material for verifying the nodes of this cluster.
     pub(crate) fn trust(&self) -> TrustMaterial {
         TrustMaterial { roots: self.roots.clone(), collateral: self.collateral.clone(), tcb: self.node_tcb.clone() }
     }
 
-    /// Whether a verified identity may be a node: its measurement is allowed, its machine has a seat.
+    /// Accepts an identity as a node if its measurement is allowed and its machine has a seat.
     pub(crate) fn accepts(&self, identity: &VerifiedIdentity) -> Result<(), String> {
         let allowed = self.genesis.allowed_nodes.iter();
         if !allowed.into_iter().any(|node| node.platform == identity.platform() && node.measurement == identity.measurement()) {

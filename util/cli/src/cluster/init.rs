@@ -1,5 +1,7 @@
-//! `dstack cluster init`: all nodes prove the new root, then the pin. Owns: what all n must agree on.
-//! Never: prints a pin that fewer than all n nodes proved. Source: threshold.md §1.6 "Genesis certificate".
+//! `dstack cluster init`: verification of the genesis attestations, which yields the pin.
+//!
+//! Never: prints a pin unless all `n` nodes attest to it.
+//! Source: threshold.md §1.6.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -23,7 +25,7 @@ use crate::nodes::{CallError, NodeArguments, Nodes, PAUSE, block_on};
 pub(crate) const HELP: &str =
     "Prints the pin as JSON: {\"cluster_id\":…,\"pk_prf\":…,\"generation\":0,\"ca_pub\":…,\"id_pub\":…}. Publish it, and put it into
 the measured configuration of every workload (`dstack app measure --pin`). `ca_pub` is the public key of the cluster's root CA,
-`id_pub` that of its identity, which signs app keys. What one node answers is never a pin.
+`id_pub` that of its identity, which signs app keys. Never take a pin from a single node.
 
 Example: dstack cluster init --genesis cluster --pin-out pin.json";
 
@@ -44,21 +46,21 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     if !nodes.folder.genesis.has_roots() {
         return Err(Failure::usage("a cluster of fewer than 3 nodes has no root", "plan 3 or more seats"));
     }
-    let certificates = block_on(collect(&nodes, arguments.timeout))?;
-    let pin = agree(&nodes.folder, &certificates, SystemClock::new().now())?;
+    let attestations = block_on(collect(&nodes, arguments.timeout))?;
+    let pin = agree(&nodes.folder, &attestations, SystemClock::new().now())?;
     if let Some(path) = &arguments.pin_out {
         files::write_new(path, pin.as_bytes())?;
     }
     Ok(pin)
 }
 
-/// Of each root one certificate for each seat.
-type Certificates = BTreeMap<(RootTag, Seat), GenesisAttestation>;
+/// One genesis attestation for each root and seat.
+type Attestations = BTreeMap<(RootTag, Seat), GenesisAttestation>;
 
-/// Each certificate is verified as soon as it comes, so that a wrong node ends the wait at once.
-async fn collect(nodes: &Nodes, timeout: Duration) -> Result<Certificates, Failure> {
+/// Collects all attestations. Each is verified on arrival, so that a faulty node ends the wait at once.
+async fn collect(nodes: &Nodes, timeout: Duration) -> Result<Attestations, Failure> {
     let until = tokio::time::Instant::now() + timeout;
-    let mut certificates = Certificates::new();
+    let mut attestations = Attestations::new();
     let mut answered = BTreeSet::new();
     let seats = usize::from(nodes.folder.genesis.n);
     if nodes.addresses.len() < seats {
@@ -74,11 +76,11 @@ async fn collect(nodes: &Nodes, timeout: Duration) -> Result<Certificates, Failu
             match nodes.get(address, &format!("{PATH_GENESIS_ATTESTATION}/{}", root.name())).await {
                 Ok(answer) => {
                     let wrong = |why: String| Failure::wrong(format!("{address}: {}", line(&why)), NOT_A_PIN);
-                    let certificate =
+                    let attestation =
                         GenesisAttestation::decode(&answer.body).map_err(|error| wrong(format!("genesis certificate: {error}")))?;
-                    check(&nodes.folder, root, &certificate, SystemClock::new().now()).map_err(wrong)?;
+                    check(&nodes.folder, root, &attestation, SystemClock::new().now()).map_err(wrong)?;
                     answered.insert((address, root));
-                    certificates.insert((root, certificate.seat), certificate);
+                    attestations.insert((root, attestation.seat), attestation);
                 }
                 Err(error) if error.is_transient() || matches!(error, CallError::Resolve { .. }) => {
                     waiting_for.push(format!("root {}: {error}", root.name()));
@@ -86,11 +88,11 @@ async fn collect(nodes: &Nodes, timeout: Duration) -> Result<Certificates, Failu
                 Err(error) => return Err(error.failure()),
             }
         }
-        if certificates.len() == seats * RootTag::ALL.len() {
-            return Ok(certificates);
+        if attestations.len() == seats * RootTag::ALL.len() {
+            return Ok(attestations);
         }
         if waiting_for.is_empty() {
-            let proved = |seat: &Seat| RootTag::ALL.into_iter().all(|root| certificates.contains_key(&(root, *seat)));
+            let proved = |seat: &Seat| RootTag::ALL.into_iter().all(|root| attestations.contains_key(&(root, *seat)));
             let missing: Vec<String> =
                 nodes.folder.genesis.seats.iter().filter(|grant| !proved(&grant.seat)).map(|grant| grant.seat.to_string()).collect();
             let what = format!("no node answered for seat {}: two addresses lead to one node", missing.join(", "));
@@ -98,14 +100,14 @@ async fn collect(nodes: &Nodes, timeout: Duration) -> Result<Certificates, Failu
         }
         if tokio::time::Instant::now() >= until {
             let wanted = seats * RootTag::ALL.len();
-            let what = format!("{} of {wanted} proofs of a root; {}", certificates.len(), waiting_for.join("; "));
+            let what = format!("{} of {wanted} proofs of a root; {}", attestations.len(), waiting_for.join("; "));
             return Err(Failure::unable(what, "see the nodes' logs and `dstack cluster status`; all nodes must run at genesis"));
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// Public key of a root, as `t` seats prove it by their evidence: among them is one that does not lie.
+/// Public key of a root, attested by `t` seats, of which at least one is honest.
 pub(crate) async fn root_key(nodes: &Nodes, root: RootTag) -> Result<Vec<u8>, Failure> {
     let mut proofs: BTreeMap<Vec<u8>, BTreeSet<Seat>> = BTreeMap::new();
     let mut last = None;
@@ -114,16 +116,16 @@ pub(crate) async fn root_key(nodes: &Nodes, root: RootTag) -> Result<Vec<u8>, Fa
             Err(error) => Err(error.failure()),
             Ok(answer) => GenesisAttestation::decode(&answer.body)
                 .map_err(|error| error.to_string())
-                .and_then(|certificate| check(&nodes.folder, root, &certificate, SystemClock::new().now()).map(|()| certificate))
+                .and_then(|attestation| check(&nodes.folder, root, &attestation, SystemClock::new().now()).map(|()| attestation))
                 .map_err(|why| Failure::wrong(format!("{address}: {}", line(&why)), NOT_A_PIN)),
         };
         match checked {
             Err(failure) => last = Some(failure),
-            Ok(certificate) => {
-                let seats = proofs.entry(certificate.public_key.clone()).or_default();
-                seats.insert(certificate.seat);
+            Ok(attestation) => {
+                let seats = proofs.entry(attestation.public_key.clone()).or_default();
+                seats.insert(attestation.seat);
                 if seats.len() >= usize::from(nodes.folder.genesis.t) {
-                    return Ok(certificate.public_key);
+                    return Ok(attestation.public_key);
                 }
             }
         }
@@ -134,19 +136,19 @@ pub(crate) async fn root_key(nodes: &Nodes, root: RootTag) -> Result<Vec<u8>, Fa
 
 const NOT_A_PIN: &str = "do not use this cluster; find out which binary and machine that node runs";
 
-/// Whether one node's certificate holds by itself.
-fn check(folder: &ClusterFolder, root: RootTag, certificate: &GenesisAttestation, now: UnixMillis) -> Result<(), String> {
-    if certificate.root != root || certificate.generation != Generation(0) {
-        return Err(format!("certificate is for root {} of generation {}", certificate.root.name(), certificate.generation));
+/// Verifies one node's attestation.
+fn check(folder: &ClusterFolder, root: RootTag, attestation: &GenesisAttestation, now: UnixMillis) -> Result<(), String> {
+    if attestation.root != root || attestation.generation != Generation(0) {
+        return Err(format!("certificate is for root {} of generation {}", attestation.root.name(), attestation.generation));
     }
     let ca = folder.genesis.ca_algorithm;
-    if !is_public_key(root, ca, &certificate.public_key) {
+    if !is_public_key(root, ca, &attestation.public_key) {
         return Err(format!("public key of root {} is not an element of {}", root.name(), group_name(root, ca)));
     }
-    let seat = folder.genesis.seats.iter().find(|seat| seat.seat == certificate.seat);
-    let seat = seat.ok_or_else(|| format!("seat {} is not of this cluster", certificate.seat))?;
+    let seat = folder.genesis.seats.iter().find(|seat| seat.seat == attestation.seat);
+    let seat = seat.ok_or_else(|| format!("seat {} is not of this cluster", attestation.seat))?;
     let context = VerifyContext { now, roots: &folder.roots, collateral: &folder.collateral, tcb: &folder.node_tcb };
-    let identity = verify(&certificate.evidence, &context).map_err(|error| format!("evidence: {}: {error}", error.class()))?;
+    let identity = verify(&attestation.evidence, &context).map_err(|error| format!("evidence: {}: {error}", error.class()))?;
     folder.accepts(&identity)?;
     // threshold.md §1.6: a seat belongs to one platform identity.
     if identity.platform_identity() != seat.platform_identity {
@@ -154,17 +156,17 @@ fn check(folder: &ClusterFolder, root: RootTag, certificate: &GenesisAttestation
     }
     let expected = binding::genesis_attestation(
         &folder.cluster_id,
-        certificate.generation,
-        certificate.root,
-        &certificate.public_key,
-        &certificate.transcript,
+        attestation.generation,
+        attestation.root,
+        &attestation.public_key,
+        &attestation.transcript,
     );
     identity.require_report_data(&expected).map_err(|error| format!("evidence is not about this root: {error}"))
 }
 
-/// All n certificates of all roots: the pin.
-fn agree(folder: &ClusterFolder, certificates: &Certificates, now: UnixMillis) -> CommandResult {
-    let public_key = |root| agreed(folder, certificates, root, now).map(|certificate| hex::encode(&certificate.public_key));
+/// Builds the pin from the `n` attestations of every root.
+fn agree(folder: &ClusterFolder, attestations: &Attestations, now: UnixMillis) -> CommandResult {
+    let public_key = |root| agreed(folder, attestations, root, now).map(|attestation| hex::encode(&attestation.public_key));
     let (pk_prf, ca_pub, id_pub) = (public_key(RootTag::Prf)?, public_key(RootTag::Ca)?, public_key(RootTag::Id)?);
     Ok(format!(
         "{{\"cluster_id\":\"{}\",\"pk_prf\":\"{pk_prf}\",\"generation\":0,\"ca_pub\":\"{ca_pub}\",\"id_pub\":\"{id_pub}\"}}\n",
@@ -172,10 +174,10 @@ fn agree(folder: &ClusterFolder, certificates: &Certificates, now: UnixMillis) -
     ))
 }
 
-/// All n certificates of one root prove the same one.
+/// Checks that all `n` attestations of one root agree.
 fn agreed<'c>(
     folder: &ClusterFolder,
-    certificates: &'c Certificates,
+    attestations: &'c Attestations,
     root: RootTag,
     now: UnixMillis,
 ) -> Result<&'c GenesisAttestation, Failure> {
@@ -183,13 +185,13 @@ fn agreed<'c>(
     for grant in &folder.genesis.seats {
         let wrong = |what: String| Failure::wrong(line(&what), NOT_A_PIN);
         let missing = || wrong(format!("no certificate for seat {} of root {}", grant.seat, root.name()));
-        let certificate = certificates.get(&(root, grant.seat)).ok_or_else(missing)?;
-        check(folder, root, certificate, now).map_err(|why| wrong(format!("seat {}: {why}", grant.seat)))?;
-        let same = first.is_none_or(|f| f.public_key == certificate.public_key && f.transcript == certificate.transcript);
+        let attestation = attestations.get(&(root, grant.seat)).ok_or_else(missing)?;
+        check(folder, root, attestation, now).map_err(|why| wrong(format!("seat {}: {why}", grant.seat)))?;
+        let same = first.is_none_or(|f| f.public_key == attestation.public_key && f.transcript == attestation.transcript);
         if !same {
             return Err(wrong(format!("seat {} proves another root than the seats before it", grant.seat)));
         }
-        first = first.or(Some(certificate));
+        first = first.or(Some(attestation));
     }
     first.ok_or_else(|| Failure::wrong("the cluster has no seats", NOT_A_PIN))
 }
@@ -272,7 +274,7 @@ mod tests {
             Self { folder, machines, roots, now }
         }
 
-        fn certificate(&self, root: RootTag, seat: u16, by: &Machine) -> GenesisAttestation {
+        fn attestation(&self, root: RootTag, seat: u16, by: &Machine) -> GenesisAttestation {
             let public_key = public_key(root);
             let report_data = binding::genesis_attestation(&self.folder.cluster_id, Generation(0), root, &public_key, &TRANSCRIPT);
             GenesisAttestation {
@@ -285,15 +287,15 @@ mod tests {
             }
         }
 
-        fn all(&self) -> Certificates {
+        fn all(&self) -> Attestations {
             let of =
-                |root| (1..).zip(&self.machines).map(move |(seat, machine)| ((root, Seat(seat)), self.certificate(root, seat, machine)));
+                |root| (1..).zip(&self.machines).map(move |(seat, machine)| ((root, Seat(seat)), self.attestation(root, seat, machine)));
             RootTag::ALL.into_iter().flat_map(of).collect()
         }
 
-        fn refusal(&self, certificates: &Certificates) -> String {
+        fn refusal(&self, attestations: &Attestations) -> String {
             let mut report = Vec::new();
-            agree(&self.folder, certificates, self.now).unwrap_err().report(&mut report).unwrap();
+            agree(&self.folder, attestations, self.now).unwrap_err().report(&mut report).unwrap();
             String::from_utf8(report).unwrap()
         }
     }
@@ -314,9 +316,9 @@ mod tests {
     fn fewer_than_all_nodes_give_no_pin() {
         let world = World::new();
         for root in RootTag::ALL {
-            let mut certificates = world.all();
-            certificates.remove(&(root, Seat(2)));
-            assert!(world.refusal(&certificates).contains(&format!("no certificate for seat 2 of root {}", root.name())));
+            let mut attestations = world.all();
+            attestations.remove(&(root, Seat(2)));
+            assert!(world.refusal(&attestations).contains(&format!("no certificate for seat 2 of root {}", root.name())));
         }
     }
 
@@ -329,14 +331,14 @@ mod tests {
 
     fn lies_are_found(root: RootTag) {
         let world = World::new();
-        let replaced = |certificate: GenesisAttestation| {
-            let mut certificates = world.all();
-            certificates.insert((root, certificate.seat), certificate);
-            world.refusal(&certificates)
+        let replaced = |attestation: GenesisAttestation| {
+            let mut attestations = world.all();
+            attestations.insert((root, attestation.seat), attestation);
+            world.refusal(&attestations)
         };
-        let good = |seat: u16| world.certificate(root, seat, &world.machines[usize::from(seat) - 1]);
+        let good = |seat: u16| world.attestation(root, seat, &world.machines[usize::from(seat) - 1]);
 
-        // Evidence speaks of the root it was made for and of no other.
+        // Evidence is bound to the root key that it was made for.
         let mut other_key = good(2);
         other_key.public_key = match root {
             RootTag::Prf => element::<Ristretto255>(6),
@@ -351,7 +353,7 @@ mod tests {
         no_point.public_key.fill(0xff);
         assert!(replaced(no_point).contains("not an element"));
 
-        // A consistent certificate of another root does not agree with the others.
+        // A valid attestation of another root key disagrees with the others.
         let mut own_root = good(2);
         own_root.transcript = [8; 32];
         let report_data =
@@ -359,14 +361,14 @@ mod tests {
         own_root.evidence = world.machines[1].evidence(report_data).unwrap();
         assert!(replaced(own_root).contains("another root"));
 
-        // One machine cannot speak for two seats, nor a foreign one for any.
-        assert!(replaced(world.certificate(root, 2, &world.machines[0])).contains("another machine"));
+        // A machine cannot attest for two seats, and an unknown machine for none.
+        assert!(replaced(world.attestation(root, 2, &world.machines[0])).contains("another machine"));
         let foreign = Machine::tdx("foreign", &world.roots).unwrap();
-        assert!(replaced(world.certificate(root, 2, &foreign)).contains("has no seat"));
+        assert!(replaced(world.attestation(root, 2, &foreign)).contains("has no seat"));
 
         // Another binary on the right machine.
         let other_binary = Machine::tdx("two", &world.roots).unwrap().running(Measured::executable(b"another"));
-        assert!(replaced(world.certificate(root, 2, &other_binary)).contains("not allowed by the genesis document"));
+        assert!(replaced(world.attestation(root, 2, &other_binary)).contains("not allowed by the genesis document"));
 
         // Bytes of evidence that no root signed.
         let mut broken = good(2);
@@ -374,7 +376,7 @@ mod tests {
         broken.evidence[middle] ^= 1;
         assert!(replaced(broken).contains("evidence"));
 
-        // A proof of another root stands for nothing here.
+        // An attestation of one root does not count for another.
         let mut another = good(1);
         another.root = if root == RootTag::Ca { RootTag::Id } else { RootTag::Ca };
         assert!(replaced(another).contains("certificate is for root"));

@@ -1,4 +1,4 @@
-//! `dstack cluster`: from a plan to a pin. Owns: which step comes when. Never: takes a pin from fewer than all nodes.
+//! `dstack cluster`: formation, status and recovery of a cluster.
 
 mod folder;
 mod init;
@@ -15,16 +15,16 @@ pub(crate) use init::root_key;
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Make the genesis document of a new cluster from a plan.
+    /// Create the genesis document of a new cluster from a plan.
     #[command(after_help = plan::HELP)]
     Plan(plan::Arguments),
-    /// Wait until all nodes prove the new root, verify all of them, print the pin.
+    /// Wait until all nodes attest to the new root keys, verify them, and print the pin.
     #[command(after_help = init::HELP)]
     Init(init::Arguments),
     /// Bring back a node that stopped on a fork.
     #[command(after_help = rejoin::HELP)]
     Rejoin(rejoin::Arguments),
-    /// What each node says of itself.
+    /// Show the status that each node reports.
     #[command(after_help = status::HELP)]
     Status(status::Arguments),
 }

@@ -1,5 +1,7 @@
-//! `dstack cluster plan`: a TOML plan becomes the genesis document. Owns: the plan's form and the order of lists.
-//! Source: threshold.md §1.6; the consistency rules are those of the document's decoder, which is asked.
+//! `dstack cluster plan`: the genesis document, built from a TOML plan.
+//!
+//! Owns: the plan's format and the order of lists. The document's decoder checks consistency.
+//! Source: threshold.md §1.6.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -17,24 +19,24 @@ use crate::args;
 use crate::failure::{CommandResult, Failure};
 use crate::files;
 
-pub(crate) const HELP: &str = r#"A plan (paths are relative to it; hex in lower or upper case):
+pub(crate) const HELP: &str = r#"Plan format (paths are relative to the plan; hex in lower or upper case):
 
   timelock_s = 86400                 # 0: changes apply with their last needed approval
   collateral = "collateral.json"     # bundle for TDX; leave it out without TDX
   software_roots = []                # DER files; only for tests and demos
-  # faulty = 0                       # lying signers that a head certificate tolerates
+  # faulty = 0                       # malicious signers that a cosigned tree head tolerates
   # ca_algorithm = "ed25519"         # or "p256"; permanent
 
   [operators]
-  k = 2                              # approvals of a change
-  r = 1                              # approvals of a revocation
+  k = 2                              # approvals needed for a change
+  r = 1                              # approvals needed for a revocation
   keys = ["<32 bytes>", "<32 bytes>", "<32 bytes>"]
 
   [[seat]]                           # one for each node: 1, or 3 to 64
   address = "node-1.example:7000"
   platform = "tdx"
   platform_identity = "<PPID, 16 bytes>"
-  hosts = ["kms-1.example"]          # further names by which dstack's guests reach the node: its server certificate has no other
+  hosts = ["kms-1.example"]          # further names for the server certificate that dstack's guests see
 
   [[allowed_node]]
   platform = "tdx"
@@ -45,13 +47,13 @@ Writes genesis.bin, collateral.json and software-root-*.der; give all of them to
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// The plan, TOML.
+    /// Plan file, TOML.
     #[arg(long)]
     plan: PathBuf,
-    /// Folder to make.
+    /// Genesis folder to create.
     #[arg(long)]
     out: PathBuf,
-    /// The document's 32 random bytes, to make the same document again and compare; random without it.
+    /// The document's 32 random bytes, to reproduce an existing document [default: random]
     #[arg(long, value_parser = args::hash)]
     random: Option<[u8; 32]>,
 }
@@ -102,16 +104,15 @@ struct RawAllowedNode {
     measurement: String,
 }
 
-/// Everything that goes into the folder.
+/// Contents of the genesis folder.
 #[derive(Debug, PartialEq, Eq)]
 struct Planned {
     genesis: Genesis,
     collateral: Vec<u8>,
-    /// Name and bytes.
+    /// File name and certificate of each software root.
     roots: Vec<(String, Vec<u8>)>,
 }
 
-/// Largest plan read.
 const PLAN_BYTES_MAX: usize = 1024 * 1024;
 
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
@@ -186,7 +187,7 @@ fn plan(text: &str, folder: &Path, random: [u8; 32], now: UnixMillis) -> Result<
         seats: (1..=n).map(Seat).zip(&raw.seat).map(|(number, raw)| seat(number, raw)).collect::<Result<_, _>>()?,
         collateral_id: collateral_id(&collateral),
     };
-    // The rules of a genesis document are those of its decoder.
+    // Decoding validates the document.
     let genesis = Genesis::decode(&genesis.encode()).map_err(|error| bad(error.to_string()))?;
     let roots = roots.into_iter().map(|(spki_sha256, der)| (root_file(&spki_sha256), der)).collect();
     Ok(Planned { genesis, collateral, roots })
@@ -196,10 +197,10 @@ fn bad(why: impl Into<String>) -> Failure {
     Failure::wrong(format!("plan: {}", why.into()), "mend the plan; `dstack cluster plan --help` shows its form")
 }
 
-/// A root's name, the SHA-256 of its key, and its certificate.
+/// The SHA-256 of a root's key, and its certificate.
 type NamedRoot = ([u8; 32], Vec<u8>);
 
-/// All roots that count, and the software roots by name, ascending.
+/// Returns all trusted roots, and the software roots sorted by key hash.
 fn software_roots(paths: &[PathBuf], folder: &Path) -> Result<(TrustRoots, Vec<NamedRoot>), Failure> {
     if paths.len() > usize::from(u8::MAX) {
         return Err(bad("at most 255 software roots"));

@@ -1,5 +1,6 @@
-//! `dstack cluster rejoin`: brings back a node that stopped on a fork. Owns: showing the fork before anything is signed. Never: touches a node
-//! that runs.
+//! `dstack cluster rejoin`: recovery of a node that stopped on a fork.
+//!
+//! The operator sees the fork before signing. A node that has not stopped is not affected.
 
 use std::path::PathBuf;
 
@@ -14,9 +15,13 @@ use crate::nodes::{NodeArguments, Nodes, block_on};
 use crate::operator::{OperatorKey, Yes, consent};
 
 pub(crate) const HELP: &str =
-    "A node stops with FORK when a certificate contradicts its log: it, or those who signed both, were part of two histories. Its process goes
-on and keeps its share. Where only leaders contradict it (`contradicted` in its status), compare the sizes of all nodes first: the fewer are wrong. First read what it states (FORK.txt in its data folder names who signed both sides) and revoke the seat of whoever lied.
-Then this command has the node set its log aside, fetch the cluster's, and serve again once the other nodes confirmed it.
+    "A node stops with FORK when a cosigned tree head contradicts its log. Its process keeps running and keeps its
+share. First read FORK.txt in its data folder, which names the nodes that signed both histories, and revoke
+the seats of those at fault. If only leaders contradict the node (`contradicted` in its status), compare the
+log sizes of all nodes first: the minority is wrong.
+
+This command then makes the node set its log aside and fetch the cluster's. It serves again once the other
+nodes have confirmed it.
 
 Example: dstack cluster rejoin 2 --genesis cluster --key alice.key";
 

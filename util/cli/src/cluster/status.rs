@@ -1,5 +1,6 @@
-//! `dstack cluster status`: what each node says of itself, beside what its evidence proves. Owns: the table.
-//! Never: takes a node's word for more than its word.
+//! `dstack cluster status`: the status of each node.
+//!
+//! Seat, platform and TCB status come from verified evidence. Everything else is self-reported and unverified.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +13,8 @@ use crate::failure::{CommandResult, Failure};
 use crate::nodes::{Answer, CallError, NodeArguments, Nodes, block_on};
 
 pub(crate) const HELP: &str =
-    "A node is `ready` where it gives keys now: it has a share, enough others have theirs, and a majority answers it.
-Exit code 1 if no node is, or if fewer than a majority of the nodes answered.
+    "A node is `ready` if it can release keys now: it has a share, enough other nodes have theirs, and it reaches a
+majority. The exit code is 1 if no node is ready, or if fewer than a majority of the nodes answered.
 
 Example: dstack cluster status --genesis cluster --json";
 
@@ -21,7 +22,7 @@ Example: dstack cluster status --genesis cluster --json";
 pub(crate) struct Arguments {
     #[command(flatten)]
     nodes: NodeArguments,
-    /// One JSON array instead of text.
+    /// Print a JSON array instead of text.
     #[arg(long)]
     json: bool,
 }
@@ -55,12 +56,12 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     Err(Failure::wrong(what, "bring nodes back; their logs say why they do not serve").with_stdout(text))
 }
 
-/// How many nodes say that they give keys now.
+/// Number of nodes that report being ready to release keys.
 fn ready(rows: &[Map<String, Value>]) -> usize {
     rows.iter().filter(|row| row.get("status").and_then(|status| status.get("ready")) == Some(&Value::Bool(true))).count()
 }
 
-/// How many nodes give keys, and why the others do not.
+/// Summarizes how many nodes are ready, and why the others are not.
 fn verdict(rows: &[Map<String, Value>]) -> String {
     let mut text = format!("{} of {} nodes give keys\n", ready(rows), rows.len());
     for row in rows {
@@ -109,8 +110,7 @@ fn lines(row: &Map<String, Value>) -> String {
     out
 }
 
-/// A warning where the nodes' rules on each other's TCB differ: they are configuration of each node, and with different ones some
-/// take a node that others refuse.
+/// Warns if the nodes are configured with different TCB policies, since some would then accept a peer that others refuse.
 fn tcb_mismatch_warning(rows: &[Map<String, Value>]) -> String {
     let policies: BTreeMap<String, Vec<String>> = rows.iter().fold(BTreeMap::new(), |mut policies, row| {
         if let Some(policy) = row.get("status").and_then(|status| status.get("node_policy")) {
@@ -125,7 +125,7 @@ fn tcb_mismatch_warning(rows: &[Map<String, Value>]) -> String {
     format!("warning: nodes judge each other by different TCB rules; make `node_tcb_*` of their configurations equal\n{groups}")
 }
 
-/// Members of an object, a line each; those of objects inside it under `outer.inner`.
+/// Prints one line for each member of an object; nested members appear as `outer.inner`.
 fn members(prefix: &str, value: &Value, out: &mut String) {
     let Value::Object(object) = value else { return };
     for (name, value) in object {
@@ -137,7 +137,7 @@ fn members(prefix: &str, value: &Value, out: &mut String) {
     }
 }
 
-/// A value as people read it: control characters of a node's texts are escaped.
+/// Formats a value for display, with control characters escaped.
 fn plain(value: &Value) -> String {
     match value {
         Value::String(text) => text.escape_debug().to_string(),

@@ -1,4 +1,4 @@
-//! `dstack evidence explain`: what a class, a check or a judgement means. Owns: the long form. Never: judges.
+//! `dstack evidence explain`: descriptions of refusal classes, checks and verification results.
 
 use dstack_attest::{Check, Class, checks};
 use dstack_protocol::printable::line;

@@ -1,5 +1,4 @@
-//! `dstack evidence check-manifest`: runs a manifest of attestation vectors. Owns: how its report is printed.
-//! Never: judges; all rules are those of the attestation crate.
+//! `dstack evidence check-manifest`: the report on a manifest of attestation vectors.
 
 use std::path::Path;
 
@@ -22,7 +21,7 @@ pub(super) fn check(path: &Path, platforms: &[String]) -> CommandResult {
     Err(failure.with_stdout(text))
 }
 
-/// A line a failure; what was not run; last the count.
+/// Lists the failures, then the skipped vectors, then the totals.
 fn manifest_text(report: &Report) -> String {
     let mut out: String = report.failures.iter().map(|line| format!("{line}\n")).collect();
     for (platform, count) in &report.not_run {

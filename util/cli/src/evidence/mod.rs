@@ -1,5 +1,6 @@
-//! `dstack evidence`: verifies, shows and explains evidence, runs vector manifests. Owns: which trust material is used. Never: fetches
-//! collateral, decides a rule; all rules are those of the attestation crate.
+//! `dstack evidence`: inspection and verification of attestation evidence.
+//!
+//! Never: fetches collateral; defines a rule (the attestation crate does).
 
 mod explain;
 mod manifest;
@@ -18,7 +19,7 @@ use crate::failure::CommandResult;
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Verify one piece of evidence; print the chain of checks and what it proves.
+    /// Verify evidence, and print the checks and the verified claims.
     #[command(after_help = VERIFY_HELP)]
     Verify {
         #[command(flatten)]
@@ -36,27 +37,27 @@ pub(crate) enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Explain a refusal class, a check, or the judgement on one piece of evidence.
+    /// Explain a refusal class, a check, or the result of verifying evidence.
     #[command(after_help = EXPLAIN_HELP)]
     Explain {
         #[command(flatten)]
         arguments: VerifyArguments,
     },
-    /// Run a manifest of attestation vectors; exit code 1 if one is wrong or none was judged.
-    #[command(after_help = "Example: dstack evidence check-manifest ../shared/vectors/manifest.json --platform tdx,nitro")]
+    /// Run a manifest of attestation vectors; exit code 1 if one fails or none was run.
+    #[command(after_help = "Example: dstack evidence check-manifest vectors/manifest.json --platform tdx,nitro")]
     CheckManifest {
-        /// The manifest, JSON.
+        /// Manifest file, JSON.
         path: PathBuf,
-        /// Only vectors of these platforms.
+        /// Run only the vectors of these platforms.
         #[arg(long, value_delimiter = ',')]
         platform: Vec<String>,
     },
 }
 
-const VERIFY_HELP: &str =
-    "EVIDENCE is a file, hex, base64 or the host:port of a TLS server that shows it in its certificate. Forms: a versioned
-attestation, a certificate that carries one (PEM or DER), the legacy pair, a bare TDX quote, a bare NSM document. Of a certificate the
-binding to its key is checked too, in dstack's form; of a server also that it holds that key. A bare quote proves nothing of an app.
+const VERIFY_HELP: &str = "EVIDENCE is a file, hex, base64, or the host:port of a TLS server whose certificate carries evidence. Accepted
+forms: a versioned attestation, a certificate that carries one (PEM or DER), a legacy quote with its event
+log, a bare TDX quote, a bare NSM document. A certificate's evidence must be bound to its key as in dstack,
+and a server must hold that key. A bare quote proves nothing about an app.
 
 Examples: dstack evidence verify evidence.bin --collateral collateral.json --at 2026-01-31T12:00:00Z
           dstack evidence verify kms.example.com:8000 --collateral collateral.json --json";

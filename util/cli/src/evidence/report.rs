@@ -1,4 +1,4 @@
-//! How a judgement is printed. Owns: the lines and the JSON form (docs/evidence.schema.json). Never: judges.
+//! Verification report, as text or as JSON (docs/evidence.schema.json).
 
 use dstack_attest::nitro::VerifiedDocument;
 use dstack_attest::tdx::VerifiedTd;
@@ -12,21 +12,21 @@ use super::source::Form;
 use super::verify::Verified;
 use crate::failure::{CommandResult, Failure};
 
-/// Format of the JSON form; a change of meaning gets another number.
+/// Version of the JSON format. It changes whenever a meaning does.
 const FORMAT: u32 = 1;
 
-/// What became of one piece of evidence.
+/// Result of verifying one piece of evidence.
 #[derive(Debug)]
 pub(super) struct Verification {
     pub(super) form: Form,
     pub(super) at: UnixMillis,
-    /// Checks that were begun; the last one refused, if there was a refusal.
+    /// The checks that ran. If the evidence was rejected, the last one failed.
     pub(super) checks: Vec<&'static Check>,
     pub(super) outcome: Result<Verified, AttestError>,
 }
 
 impl Verification {
-    /// As the program's answer.
+    /// Converts the result into the command's output and exit code.
     pub(super) fn done(&self, as_json: bool) -> CommandResult {
         let text = if as_json { format!("{}\n", self.json()) } else { self.text() };
         match &self.outcome {
@@ -41,7 +41,7 @@ impl Verification {
         self.outcome.as_ref().err().and(self.checks.last().copied())
     }
 
-    /// Each check that was begun, and whether it passed.
+    /// Each check that ran, and whether it passed.
     pub(super) fn steps(&self) -> impl Iterator<Item = (&'static Check, bool)> {
         let passed = if self.outcome.is_ok() { self.checks.len() } else { self.checks.len().saturating_sub(1) };
         self.checks.iter().enumerate().map(move |(at, check)| (*check, at < passed))

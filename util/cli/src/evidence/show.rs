@@ -1,4 +1,4 @@
-//! `dstack evidence show`: what evidence claims. Owns: the list of claims by form. Never: verifies; the first line says so.
+//! `dstack evidence show`: the unverified claims of evidence.
 
 use dstack_attest::tdx::{self, Quote};
 use dstack_attest::wire::{Attestation, PlatformEvidence, TdxEvent};

@@ -1,5 +1,6 @@
-//! Where evidence comes from. Owns: telling a file, hex, base64 and a server apart, and the forms of evidence from each other.
-//! Never: judges; a form is a guess by the first bytes, which the parser then holds to.
+//! Sources of evidence (file, hex, base64, TLS server) and detection of its form.
+//!
+//! The form is only a guess from the first bytes; the parser of that form then validates the input.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,12 +15,11 @@ use crate::{files, nodes};
 
 /// Largest file read: evidence or a certificate around it, in PEM, hex or base64.
 const FILE_BYTES_MAX: usize = 4 * EVIDENCE_BYTES_MAX;
-/// Shortest text that is taken for base64: no evidence is shorter, and a mistyped path seldom is as long.
+/// Shortest text that is treated as base64. No evidence is shorter, and a mistyped path is seldom as long.
 const BASE64_CHARACTERS_MIN: usize = 64;
-/// How long a server may take to show its certificate.
+/// Time limit for a server to present its certificate.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The forms of evidence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
     /// Versioned attestation, SCALE V0 or msgpack V1.
@@ -47,7 +47,6 @@ impl Form {
         }
     }
 
-    /// For people.
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Versioned => "versioned attestation",
@@ -59,7 +58,7 @@ impl Form {
     }
 }
 
-/// Evidence as it came.
+/// Unverified evidence.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Evidence {
     pub(super) bytes: Vec<u8>,
@@ -71,7 +70,7 @@ impl Evidence {
         Self { form: Form::of(&bytes), bytes }
     }
 
-    /// Reads it from wherever `text` says.
+    /// Reads evidence from the file, encoded text or server that `text` denotes.
     pub(super) fn read(text: &str) -> Result<Self, Failure> {
         if let Some(given) = Self::given(text)? {
             return Ok(given);
@@ -83,7 +82,7 @@ impl Evidence {
         }
     }
 
-    /// Reads it from a file or from the text itself; `None`: it is neither.
+    /// Reads evidence from a file or from the text itself; `None` if `text` is neither.
     pub(super) fn given(text: &str) -> Result<Option<Self>, Failure> {
         let path = Path::new(text);
         if path.exists() {
@@ -94,7 +93,7 @@ impl Evidence {
     }
 }
 
-/// The certificate that a server shows.
+/// Fetches the certificate of a TLS server.
 async fn live(address: &str) -> Result<Evidence, Failure> {
     let unable = |why: String| Failure::unable(why, "is it a TLS server, and reachable from here?");
     let mut resolved = tokio::net::lookup_host(address).await.map_err(|error| unable(format!("{address} cannot be resolved: {error}")))?;

@@ -1,4 +1,7 @@
-//! One judgement. Owns: trust material from arguments, which verifier a form goes to. Never: fetches collateral.
+//! Verification of one piece of evidence.
+//!
+//! Owns: trust material from the arguments, the choice of verifier for each form.
+//! Never: fetches collateral.
 
 use std::path::{Path, PathBuf};
 
@@ -24,35 +27,35 @@ use crate::cluster::{ClusterFolder, with_root};
 use crate::failure::Failure;
 use crate::files;
 
-/// What to judge, and against what.
+/// The evidence and the trust settings to verify it with.
 #[derive(Args)]
 pub(crate) struct VerifyArguments {
     /// File, hex, base64, or host:port of a TLS server.
     pub(super) evidence: String,
-    /// Judge as of this time: 2026-01-31T12:00:00Z or seconds since 1970; without it now.
+    /// Verify as of this time: 2026-01-31T12:00:00Z or seconds since 1970 [default: now]
     #[arg(long, value_parser = args::time)]
     at: Option<UnixMillis>,
-    /// Collateral: a bundle, or one platform's object.
+    /// Collateral file: a bundle, or the collateral of one platform.
     #[arg(long)]
     collateral: Option<PathBuf>,
-    /// Folder of a cluster (`dstack cluster plan`): its collateral and the software roots it trusts.
+    /// Use the collateral and software roots of this genesis folder (`dstack cluster plan`).
     #[arg(long)]
     genesis: Option<PathBuf>,
-    /// Also trust this software root, DER; repeat it.
+    /// Also trust this software root, DER; may be repeated.
     #[arg(long = "software-root")]
     software_roots: Vec<PathBuf>,
-    /// TCB statuses accepted; without it UpToDate only.
+    /// TCB statuses to accept [default: UpToDate only]
     #[arg(long, value_delimiter = ',', value_parser = args::tcb_status)]
     tcb: Vec<TcbStatus>,
-    /// Also take SEV-SNP reports that a cloud's key (VLEK) signed.
+    /// Accept SEV-SNP reports signed by a cloud provider's key (VLEK).
     #[arg(long)]
     accept_vlek: bool,
-    /// Also take chains of AMD and Google without the revocation lists that they name.
+    /// Accept AMD and Google certificate chains without the revocation lists that they name.
     #[arg(long)]
     accept_missing_crl: bool,
 }
 
-/// What verified evidence is, by its form.
+/// Verified content of evidence, which depends on its form.
 #[derive(Debug)]
 pub(super) enum Verified {
     Identity(Box<VerifiedIdentity>),
@@ -61,7 +64,7 @@ pub(super) enum Verified {
 }
 
 impl VerifyArguments {
-    /// Judges; a refusal is a result, an error says why there is none.
+    /// Verifies the evidence. Rejected evidence is an `Ok` result; an error means that verification could not run.
     pub(super) fn run(&self) -> Result<Verification, Failure> {
         let evidence = Evidence::read(&self.evidence)?;
         let folder = self.genesis.as_deref().map(ClusterFolder::load).transpose()?;
@@ -84,10 +87,10 @@ impl VerifyArguments {
     }
 }
 
-/// The OS image that evidence proves, as policies list it, judged now under a cluster's roots and collateral. A bare quote or document is
-/// enough: boot registers are in it.
+/// Verifies evidence with a cluster's roots and collateral, and returns its OS image as policies list it. A bare quote or document
+/// suffices, since it contains the boot registers.
 pub(crate) fn os_image(text: &str, folder: &ClusterFolder, tcb: &TcbPolicy) -> Result<(Platform, [u8; 32]), Failure> {
-    // Whoever answers at an address would name the OS of this policy.
+    // Addresses are refused: whoever answered there would choose the policy's OS image.
     let hint = "save the evidence of a guest that you started yourself, and give that file";
     let evidence = Evidence::given(text)?.ok_or_else(|| Failure::usage(format!("{text} is neither a file nor hex or base64"), hint))?;
     let context = VerifyContext { now: SystemClock::new().now(), roots: &folder.roots, collateral: &folder.collateral, tcb };
@@ -143,7 +146,7 @@ pub(super) fn legacy(bytes: &[u8]) -> Result<(&[u8], &[u8]), AttestError> {
     Ok((quote, event_log))
 }
 
-/// A bundle, or one platform's object as publishers keep it, which becomes a bundle of one.
+/// Reads a bundle, or wraps the collateral of a single platform in one.
 fn collateral(path: &Path) -> Result<CollateralBundle, Failure> {
     let bytes = files::read(path, BUNDLE_BYTES_MAX)?;
     let wrong = |error| Failure::wrong(format!("{}: {error}", path.display()), "give a collateral bundle, or one platform's collateral");

@@ -1,4 +1,6 @@
-//! `dstack policy allow-node`. Owns: naming the measurement. Never: judges whether that code is any good; operators do.
+//! `dstack policy allow-node`: approval of a node measurement.
+//!
+//! Reviewing the measured code is up to the operators.
 
 use clap::Args;
 use dstack_protocol::Platform;
@@ -10,9 +12,8 @@ use crate::args;
 use crate::failure::{CommandResult, Failure};
 use crate::nodes::{NodeArguments, Nodes};
 
-pub(crate) const HELP: &str =
-    "Needs k approvals and waits for the timelock. A node that is refused tells the measurement: call Onboard on it, or
-`dstack evidence show` with its evidence.
+pub(crate) const HELP: &str = "Needs k approvals and waits for the timelock. To find the measurement of a refused node, call Onboard on it,
+or run `dstack evidence show` on its evidence.
 
 Example: dstack policy allow-node --genesis cluster --platform tdx --measurement $MEASUREMENT --key alice.key";
 
@@ -22,10 +23,10 @@ pub(crate) struct Arguments {
     nodes: NodeArguments,
     #[command(flatten)]
     signing: Signing,
-    /// Platform of these nodes.
+    /// Platform of the nodes.
     #[arg(long, value_parser = args::platform)]
     platform: Platform,
-    /// Their measurement, hex.
+    /// Measurement of the nodes, hex.
     #[arg(long)]
     measurement: String,
 }

@@ -16,8 +16,9 @@ use crate::failure::{CommandResult, Failure};
 use crate::nodes::{NodeArguments, Nodes, block_on};
 use crate::operator::{OperatorKey, Yes, consent};
 
-pub(crate) const HELP: &str = "An action's id is the hash of its content: whoever tells you the id tells you what you sign, and no node can show something else under it.
-It asks before it signs; where standard input is no terminal, --yes is needed. Offline: take the proposal's entry file there.
+pub(crate) const HELP: &str = "An action's id is the hash of its content, so the id determines what you sign, and no node can substitute
+another action. The command asks for confirmation; if standard input is not a terminal, --yes is required. To
+sign offline, pass the proposal's entry file with --entry.
 
 Examples: dstack policy approve --genesis cluster 6f1c… --key bob.key
           dstack policy approve --genesis cluster 6f1c… --entry proposal.bin --key bob.key --sign-only approval.bin";

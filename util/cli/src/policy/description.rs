@@ -1,16 +1,17 @@
-//! What an action does, in words, so that an operator signs what is read. Owns: a line for every field of every kind.
-//! Never: leaves a field out: what is not shown must not be signed.
+//! Human-readable description of an action, shown before an operator signs it.
+//!
+//! Never: omits a field, since operators must see everything that they sign.
 
 use dstack_protocol::governance::{Action, ActionKind, HostsBody, Object, OperatorsBody, policy_hash, resumed_until};
 use dstack_protocol::policy::{AppPolicy, PathRule};
 use dstack_protocol::{Platform, UnixMillis, Wire};
 
-/// What is done to what, a line.
+/// One-line summary of an action.
 pub(crate) fn headline(action: &Action) -> String {
     format!("{} {}", verb(action.kind), object(&action.object))
 }
 
-/// The action, a field a line.
+/// Full description, one field per line.
 pub(crate) fn describe(action: &Action) -> String {
     let mut lines = vec![
         headline(action),
@@ -124,7 +125,7 @@ fn policy(policy: &AppPolicy, bytes: &[u8]) -> Vec<String> {
     lines
 }
 
-/// Which classes are refused to guests that have booted, and on which platforms that cannot be seen.
+/// Lists the boot-only classes, and the platforms on which that restriction cannot be enforced.
 fn boot_only(policy: &AppPolicy) -> String {
     if policy.boot_only.is_empty() {
         return "none: running guests get every class, by any container that reaches the agent's socket".to_owned();
@@ -135,7 +136,7 @@ fn boot_only(policy: &AppPolicy) -> String {
     format!("{}: refused once a guest has booted{but}", names(policy.boot_only.iter().map(|class| class.name()).collect()))
 }
 
-/// How long out of date.
+/// Describes the TCB grace period.
 fn grace(seconds: u32) -> String {
     match (seconds, seconds % 86_400) {
         (0, _) => "none: out of date is refused at once".to_owned(),

@@ -1,4 +1,7 @@
-//! An app's policy from flags or a TOML file. Owns: names of its fields and their defaults. Never: a default for what may run.
+//! Draft of an app policy, from flags or a TOML file.
+//!
+//! Owns: field names and defaults.
+//! Never: has a default for the code that may run.
 
 use dstack_protocol::governance::Object;
 use dstack_protocol::limits::{
@@ -12,13 +15,13 @@ use serde::Deserialize;
 use crate::args;
 use crate::failure::Failure;
 
-/// A policy as people write it: the form of the file, and what the flags fill.
+/// An unvalidated policy, as the file or the flags give it.
 #[derive(Deserialize, Debug, Clone, Default)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Draft {
     #[serde(default)]
     pub(crate) app_id: String,
-    /// Instead of an app: every app that nobody registered.
+    /// Whether the policy applies to all unregistered apps instead of one app.
     #[serde(default)]
     pub(crate) delegation: bool,
     pub(crate) name: String,
@@ -32,7 +35,7 @@ pub(crate) struct Draft {
     /// Empty: `UpToDate` only.
     #[serde(default)]
     pub(crate) tcb: Vec<String>,
-    /// `30d`; without it what is out of date is refused at once.
+    /// A duration such as `30d`. By default an out-of-date platform is refused at once.
     pub(crate) tcb_grace: Option<String>,
     #[serde(default)]
     pub(crate) min_evaluation: u32,
@@ -50,7 +53,7 @@ pub(crate) struct Draft {
     pub(crate) allow_legacy: bool,
     #[serde(default)]
     pub(crate) ask_authority: bool,
-    /// Classes for guests that boot; without it disk and env, where the policy allows them. `none` or an empty list: no class.
+    /// Classes released only during boot. The default is disk and env, if the policy allows them; `none` or an empty list means no class.
     pub(crate) boot_only: Option<Vec<String>>,
 }
 
@@ -60,7 +63,7 @@ impl Draft {
         toml::from_str(text).map_err(|error| bad(error.to_string()))
     }
 
-    /// For what the policy is, and the policy: lists in order, checked by the rules of the policy's own decoder.
+    /// Builds the policy and its object. Lists are sorted, and the policy's decoder validates the result.
     pub(crate) fn policy(&self) -> Result<(Object, AppPolicy), Failure> {
         let object = match (self.delegation, self.app_id.is_empty()) {
             (true, true) => Object::Delegation,
@@ -106,13 +109,13 @@ impl Draft {
         let boot_only = match &self.boot_only {
             Some(names) if *names == [NONE] => Vec::new(),
             Some(names) => list("boot-only class", names, class)?,
-            // What a boot leaves in a keys file is not given a second time.
+            // Keys that the boot stores in the keys file are not released a second time.
             None if platforms.iter().any(|platform| platform.shows_boot()) => {
                 classes.iter().copied().filter(|class| matches!(class, KeyClass::Disk | KeyClass::Env)).collect()
             }
             None => Vec::new(),
         };
-        // There the image is the compose hash.
+        // On Nitro Enclaves the compose hash is the hash of the image.
         let any_os_image = self.any_os_image || (self.os_images.is_empty() && platforms.iter().all(|platform| platform.measures_app()));
         if !any_os_image && self.os_images.is_empty() {
             return Err(unlisted(&platforms));
@@ -146,10 +149,10 @@ impl Draft {
     }
 }
 
-/// `--boot-only` of a policy without such classes.
+/// Value of `--boot-only` for an empty list.
 const NONE: &str = "none";
 
-/// A policy that names no OS image where nothing else vouches for it.
+/// The failure for a policy that leaves the OS image unrestricted.
 pub(crate) fn unlisted(platforms: &[Platform]) -> Failure {
     let open: Vec<&str> = platforms.iter().filter(|platform| !platform.measures_app()).map(|platform| platform.name()).collect();
     let what = format!("policy: no OS image is named for {}: anybody's own system could name this app and get its keys", open.join(", "));
@@ -160,7 +163,7 @@ fn bad(why: impl Into<String>) -> Failure {
     Failure::usage(format!("policy: {}", why.into()), "`dstack policy propose --help` shows flags and file")
 }
 
-/// Parses, sorts, and refuses what stands twice.
+/// Parses and sorts a list, and refuses duplicates.
 fn list<T: Ord>(what: &str, texts: &[String], parse: impl Fn(&str) -> Result<T, String>) -> Result<Vec<T>, Failure> {
     let parsed: Result<Vec<T>, Failure> =
         texts.iter().map(|text| parse(text).map_err(|why| bad(format!("{what} {text}: {why}")))).collect();

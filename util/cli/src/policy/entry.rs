@@ -1,5 +1,6 @@
-//! Governance entries: from an action and a key to bytes, to a file, to the cluster. Owns: the file form (the entry's own
-//! encoding) and the word for what became of it.
+//! Signing, storage and submission of governance entries.
+//!
+//! An entry file holds the entry's wire encoding.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,16 +18,16 @@ use crate::files;
 use crate::nodes::{COMMAND_TIMEOUT, Nodes, PAUSE, block_on};
 use crate::operator::{OperatorKey, Yes, consent};
 
-/// What every new action needs.
+/// Signing options of every new action.
 #[derive(Args)]
 pub(crate) struct Signing {
     /// Operator's key file.
     #[arg(long)]
     pub(crate) key: PathBuf,
-    /// Version that the action builds on; without it the object's current version is asked for.
+    /// Version of the object that the action builds on [default: the current version]
     #[arg(long)]
     pub(crate) base_version: Option<u64>,
-    /// The action is void after this long; at most 90 days.
+    /// How long the action stays valid; at most 90 days.
     #[arg(long, default_value = "7d", value_parser = args::duration)]
     pub(crate) valid_for: Duration,
     /// Sign and write the entry to this file; send it later with `policy submit`. With --base-version no node is needed.
@@ -36,26 +37,26 @@ pub(crate) struct Signing {
     pub(crate) yes: Yes,
 }
 
-/// How long an action that needs no answer of the nodes waits for one.
+/// Timeout of queries that only inform the operator.
 const ADVICE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Makes an action, shows it, has it agreed to, signs it, and sends it or writes it.
+/// Builds an action, asks for confirmation, signs it, and submits it or writes it to a file.
 pub(crate) fn propose(nodes: &Nodes, signing: &Signing, kind: ActionKind, object: Object, body: Vec<u8>) -> CommandResult {
     let key = OperatorKey::load(&signing.key)?;
     let ask = |timeout| block_on(async { Progress::of(nodes, &object, timeout).await.map_err(|error| error.failure()) });
     let progress = match (signing.base_version, &signing.sign_only) {
         (None, _) => Some(ask(COMMAND_TIMEOUT)?),
-        // What a revocation leaves is worth asking for, and no reason to wait.
+        // The impact of a revocation is useful to know, but must not hold the revocation up.
         (Some(_), None) if kind == ActionKind::Revoke => ask(ADVICE_TIMEOUT).ok(),
         (Some(_), _) => None,
     };
     let base_version = signing.base_version.or(progress.as_ref().map(|progress| progress.version)).unwrap_or_default();
-    // The log judges by its own time, which stands still while the cluster is off.
+    // Expiry is checked against log time, which stands still while the cluster is down.
     let now = progress.as_ref().filter(|_| signing.base_version.is_none()).map_or_else(|| SystemClock::new().now(), |p| p.log_time);
     let valid_ms = u64::try_from(signing.valid_for.as_millis()).unwrap_or(u64::MAX);
     let not_after = now.plus_ms(valid_ms);
     let action = Action { cluster_id: nodes.folder.cluster_id, kind, object, base_version, body, not_after };
-    // What a node would not decode is not signed.
+    // Never sign an action that nodes cannot decode.
     let action = Action::decode(&action.encode()).map_err(|error| Failure::usage(error.to_string(), "mend the arguments"))?;
     let mut shown = description::describe(&action);
     if let Some(progress) = progress.filter(|_| kind == ActionKind::Revoke) {
@@ -81,7 +82,6 @@ pub(crate) fn finish(nodes: &Nodes, entry: &Entry, sign_only: Option<&Path>, sho
     }
 }
 
-/// The action that an entry is about.
 pub(crate) fn action_id(entry: &Entry) -> [u8; 16] {
     match entry {
         Entry::Propose { action, .. } => action.id(),
@@ -95,7 +95,7 @@ pub(crate) fn load(path: &Path) -> Result<Entry, Failure> {
     Entry::decode(&bytes).map_err(|error| Failure::wrong(format!("{}: {error}", path.display()), "give a file that --sign-only wrote"))
 }
 
-/// Sends an entry and tells how far its action is: `applied`, `pending` with what it waits for, or `recorded` where that cannot be told.
+/// Submits an entry and reports the state of its action: `applied`, `pending` with the reason, or `recorded` if the state is unknown.
 pub(crate) async fn send(nodes: &Nodes, entry: &Entry) -> Result<String, Failure> {
     let (action, signers) = match entry {
         Entry::Approve { action_id, approvals } => (proposal::fetch(nodes, action_id).await.ok().map(|found| found.action), approvals),
@@ -108,7 +108,7 @@ pub(crate) async fn send(nodes: &Nodes, entry: &Entry) -> Result<String, Failure
     let recorded = || Ok("state=recorded\n".to_owned());
     let Some(action) = action else { return recorded() };
     let id = action.id();
-    // An applied action raises the version of its object; one that waits stands in the list.
+    // An applied action raises the version of its object; a pending one is listed.
     for _ in 0..4 {
         match Progress::of(nodes, &action.object, ADVICE_TIMEOUT).await {
             Ok(progress) if progress.pending.contains(&hex::encode(id)) => {
@@ -122,7 +122,7 @@ pub(crate) async fn send(nodes: &Nodes, entry: &Entry) -> Result<String, Failure
     recorded()
 }
 
-/// What is left to do by hand.
+/// A note on the manual steps that remain.
 fn follow_up_note(action: &Action) -> &'static str {
     match (action.kind, &action.object) {
         (ActionKind::Revoke, Object::Seat(_)) => "note: the others answer this node no more; end its process\n",
@@ -131,7 +131,7 @@ fn follow_up_note(action: &Action) -> &'static str {
     }
 }
 
-/// Whether an action's time is over by this machine's clock. What lets log time leap is void by log time, which is far behind.
+/// Whether an action has expired by this machine's clock. `Resume` is exempt: it expires by log time, which is then far behind.
 pub(crate) fn is_expired(action: &Action, now: UnixMillis) -> bool {
     action.kind != ActionKind::Resume && action.not_after < now
 }

@@ -1,4 +1,6 @@
-//! `dstack policy forget-keys`. Owns: naming the app. Never: changes a key: those of an app follow from the root, and nodes combine them anew.
+//! `dstack policy forget-keys`: reset of the signatures over an app's public keys.
+//!
+//! The keys themselves do not change: they derive from the root, and nodes combine them again.
 
 use clap::Args;
 use dstack_protocol::AppId;
@@ -9,12 +11,13 @@ use crate::args;
 use crate::failure::CommandResult;
 use crate::nodes::{NodeArguments, Nodes};
 
-pub(crate) const HELP: &str =
-    "Where a lying node had the root sign a wrong key for an app, its certificates and its GetAppKey fail with SIGN_PINNED.
-This forgets the certificate of the app's CA and the signature of its secp256k1 key; the next guest that asks has them signed anew.
-It forgets the app's env public key too, and another node computes it (after the third attempt: `dstack env retry`). Secrets that were
-encrypted to a wrong one are known to the node that published it: replace them.
-Needs k approvals and no timelock. Certificates that were issued under the wrong CA stay valid: revoke the app if they were misused.
+pub(crate) const HELP: &str = "If a malicious node had the root sign a wrong key for an app, the app's certificate requests and GetAppKey
+fail with SIGN_PINNED. This action discards the certificate of the app's CA and the signature over its
+secp256k1 key; both are signed again at the next request. It needs k approvals and has no timelock.
+
+It also discards the app's public env key, which another node then computes (after the third attempt, run
+`dstack env retry`). Replace all secrets that were encrypted to a wrong key: the node that published it can
+read them. Certificates issued under the wrong CA stay valid; revoke the app if they were misused.
 
 Example: dstack policy forget-keys --genesis cluster --app-id $APP --key alice.key";
 
@@ -24,7 +27,7 @@ pub(crate) struct Arguments {
     nodes: NodeArguments,
     #[command(flatten)]
     signing: Signing,
-    /// The app.
+    /// App id, hex.
     #[arg(long, value_parser = args::app_id)]
     app_id: AppId,
 }

@@ -1,5 +1,6 @@
-//! Actions that wait for approvals or their timelock, and `dstack policy list`. Owns: who approved, what is missing, in words.
-//! Never: takes an action's content from a node's words: it is fetched by its id, which is the hash of its bytes.
+//! `dstack policy list`: registered apps, and pending actions with their approvals.
+//!
+//! Never: trusts a node's description of an action. The action is fetched and checked against its id.
 
 use clap::Args;
 use dstack_protocol::printable::line;
@@ -12,9 +13,8 @@ use crate::args;
 use crate::failure::{CommandResult, Failure};
 use crate::nodes::{COMMAND_TIMEOUT, CallError, NodeArguments, Nodes, block_on};
 
-pub(crate) const HELP: &str =
-    "With --pending: what waits, who approved it, and what is missing. Look at it now and then: a timelock is the time in which a
-proposal that nobody meant can still be stopped, by a revocation of its object or by replacing the operators.
+pub(crate) const HELP: &str = "--pending shows each pending action, its approvals, and what it still waits for. Check it regularly: during
+the timelock an unwanted proposal can still be stopped, by revoking its object or by replacing the operators.
 
 Examples: dstack policy list --genesis cluster
           dstack policy list --genesis cluster --pending";
@@ -23,7 +23,7 @@ Examples: dstack policy list --genesis cluster
 pub(crate) struct Arguments {
     #[command(flatten)]
     nodes: NodeArguments,
-    /// Actions that wait, instead of apps.
+    /// List pending actions instead of apps.
     #[arg(long)]
     pending: bool,
     /// Print JSON.
@@ -35,7 +35,7 @@ pub(crate) struct Arguments {
 #[derive(Deserialize, Debug, Clone, PartialEq, Eq)]
 struct Row {
     id: String,
-    /// By operators in force.
+    /// Counts current operators only.
     approvals: usize,
     needed: usize,
     ready_since_ms: Option<u64>,
@@ -48,7 +48,7 @@ struct PendingActions {
     log_time_ms: u64,
 }
 
-/// Log time goes on between two answers.
+/// Ignores log time, which advances between two answers.
 impl PartialEq for PendingActions {
     fn eq(&self, other: &Self) -> bool {
         self.actions == other.actions && self.timelock_s == other.timelock_s
@@ -60,7 +60,7 @@ impl PendingActions {
         nodes.agreed(PATH_ACTION, COMMAND_TIMEOUT, |body| serde_json::from_slice(body).ok()).await
     }
 
-    /// `1 of 2 approvals: bc93f0aa…`, and how long the timelock takes once all are there.
+    /// Formats `1 of 2 approvals: bc93f0aa…`, and the remaining timelock once the approvals are complete.
     fn approval_status(&self, row: &Row, operators: &[[u8; 32]]) -> String {
         let names: Vec<String> =
             operators.iter().map(|key| format!("{}…", hex::encode(key.first_chunk::<4>().unwrap_or(&[0; 4])))).collect();
@@ -70,7 +70,7 @@ impl PendingActions {
     }
 }
 
-/// What a pending action waits for, a line. `already`: the operator whose approval the log had before. Empty where no node tells.
+/// The `waits=` line of a pending action; empty if the nodes do not report it. `already` is an operator whose approval was a duplicate.
 pub(super) async fn approval_status(nodes: &Nodes, id: &[u8; 16], already: Option<[u8; 32]>) -> String {
     let (Ok(listed), Ok(found)) = (PendingActions::of(nodes).await, proposal::fetch(nodes, id).await) else { return String::new() };
     let Some(row) = listed.actions.iter().find(|row| row.id == hex::encode(id)) else { return String::new() };
@@ -88,7 +88,7 @@ async fn actions(nodes: &Nodes, as_json: bool) -> CommandResult {
     let (mut text, mut rows) = (String::new(), Vec::new());
     for row in &listed.actions {
         let id = args::action_id(&row.id).map_err(|why| Failure::wrong(format!("a node lists an action id: {why}"), "ask another node"))?;
-        // One that was applied or voided in between is left out.
+        // Skip an action that was applied or voided in the meantime.
         let Ok(found) = proposal::fetch(nodes, &id).await else { continue };
         let (what, approval_status) = (description::headline(&found.action), listed.approval_status(row, &found.approved_by));
         let ends = description::utc(found.action.not_after);
@@ -111,7 +111,7 @@ async fn apps(nodes: &Nodes, as_json: bool) -> CommandResult {
             page.get("apps")?.as_array().cloned()
         };
         let page = nodes.agreed(&format!("{PATH_POLICY}{after}"), COMMAND_TIMEOUT, read).await.map_err(|error| error.failure())?;
-        // Ascending, or a node could list for ever.
+        // Pages must ascend, or the listing might never end.
         let id = |app: Option<&Value>| app.and_then(|app| app.get("app_id")?.as_str()).and_then(|text| args::app_id(text).ok());
         let Some(first) = page.first() else { break };
         if id(Some(first)).is_none() || id(apps.last()) >= id(Some(first)) {

@@ -1,5 +1,7 @@
-//! `dstack policy`: propose, approve, revoke, show. Owns: making and signing actions of the operator quorum.
-//! Never: decides whether an action is valid; nodes do, each by itself. Source: architecture.md §9.
+//! `dstack policy`: actions of the operator quorum.
+//!
+//! Never: decides whether an action is valid; every node does that itself.
+//! Source: architecture.md §9.
 
 mod allow_node;
 mod approve;
@@ -28,35 +30,35 @@ use crate::nodes::{COMMAND_TIMEOUT, NodeArguments, Nodes, block_on};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Propose an app's policy; the first registers the app. Or the policy of apps that only the authority knows.
+    /// Propose an app's policy (the first one registers the app), or the policy for apps delegated to the authority.
     #[command(after_help = propose::HELP)]
     Propose(Box<propose::Arguments>),
     /// Show what a pending action does, and approve it.
     #[command(after_help = approve::HELP)]
     Approve(approve::Arguments),
-    /// Let nodes with this measurement be admitted: a new version of the node, before it is started.
+    /// Allow a node measurement, before nodes of a new version are started.
     #[command(after_help = allow_node::HELP)]
     AllowNode(allow_node::Arguments),
     /// Set the hosts that a seat's server certificate may name.
     #[command(after_help = seat_hosts::HELP)]
     SeatHosts(seat_hosts::Arguments),
-    /// Have an app's keys signed anew, where the root signed a wrong one.
+    /// Have an app's keys signed again after the root signed a wrong one.
     #[command(after_help = forget_keys::HELP)]
     ForgetKeys(forget_keys::Arguments),
-    /// Revoke at once: an app, a measurement, a platform, a seat, a generation, the delegation.
+    /// Revoke an app, measurement, platform, seat, generation or the delegation, with immediate effect.
     #[command(after_help = revoke::HELP)]
     Revoke(revoke::Arguments),
     /// Undo a revocation; needs k approvals and waits for the timelock.
     Unrevoke(revoke::Arguments),
-    /// Let log time leap over a stop of more than a day; `cluster status` says when that is needed.
+    /// Let log time catch up after an outage of more than a day; `cluster status` shows when this is needed.
     #[command(after_help = resume::HELP)]
     Resume(resume::Arguments),
     /// Send entries that were signed offline.
     Submit(Submit),
-    /// Registered apps; with --pending the actions that wait for approvals or their timelock.
+    /// List registered apps, or with --pending the actions that wait for approvals or their timelock.
     #[command(after_help = list::HELP)]
     List(list::Arguments),
-    /// An app's policy and version, as a node tells them.
+    /// Show an app's policy and version, as one node reports them.
     Show(Show),
 }
 
@@ -78,7 +80,7 @@ pub(crate) struct Show {
     app_id: String,
 }
 
-/// Name of the delegation where an app id may stand.
+/// Keyword that selects the delegation in place of an app id.
 pub(crate) const DELEGATION: &str = "delegation";
 
 fn app_or_delegation(text: &str) -> Result<String, String> {

@@ -1,5 +1,6 @@
-//! How far an object is, as enough nodes tell it. Owns: reading that, and the words for what a revocation leaves. Never: decides by it; how many
-//! approvals an action needs, each node works out itself.
+//! Governance state of an object, as a quorum of nodes reports it.
+//!
+//! Never: decides how many approvals an action needs; every node computes that itself.
 
 use std::time::Duration;
 
@@ -11,23 +12,22 @@ use serde_json::Value;
 
 use crate::nodes::{CallError, Nodes};
 
-/// Between the log times of two answers that agree.
+/// Largest difference between the log times of two answers that count as equal.
 const APART_MS_MAX: u64 = 300_000;
 
-/// See the module text.
 #[derive(Debug)]
 pub(super) struct Progress {
-    /// By which the log judges an action's end.
+    /// The time against which the expiry of actions is checked.
     pub(super) log_time: UnixMillis,
-    /// 0 where it was never touched.
+    /// 0 if no action has changed the object yet.
     pub(super) version: u64,
-    /// Ids of actions that wait, hex.
+    /// Ids of pending actions, hex.
     pub(super) pending: Vec<String>,
-    /// What its revocation would leave.
+    /// The nodes and holders that would remain if the object were revoked.
     pub(super) revoking: Value,
 }
 
-/// Log time goes on between two answers.
+/// Tolerates the advance of log time between two answers.
 impl PartialEq for Progress {
     fn eq(&self, other: &Self) -> bool {
         let same = self.version == other.version && self.pending == other.pending && self.revoking == other.revoking;
@@ -36,7 +36,6 @@ impl PartialEq for Progress {
 }
 
 impl Progress {
-    /// Asks the nodes.
     pub(super) async fn of(nodes: &Nodes, object: &Object, timeout: Duration) -> Result<Self, CallError> {
         nodes.agreed(&format!("{PATH_POLICY}/{}", object.path_name()), timeout, Self::read).await
     }
@@ -53,7 +52,7 @@ impl Progress {
     }
 }
 
-/// What the nodes say that the revocation of an object would leave: a line for each number that falls.
+/// Describes the reported impact of a revocation, with one line for each count that would fall.
 pub(super) fn revocation_impact(revoking: &Value) -> String {
     let rows = revoking.get("leaves").and_then(Value::as_array).into_iter().flatten();
     let mut text: String = rows

@@ -1,4 +1,4 @@
-//! `dstack policy propose`. Owns: the flags of a policy.
+//! `dstack policy propose`: proposal of an app policy.
 
 use std::path::PathBuf;
 
@@ -15,7 +15,7 @@ use crate::failure::{CommandResult, Failure};
 use crate::files;
 use crate::nodes::{NodeArguments, Nodes};
 
-pub(crate) const HELP: &str = r#"Prints the policy in words, then action=ID and state=applied, pending (approvals or timelock missing) or signed.
+pub(crate) const HELP: &str = r#"Prints the policy, then action=ID and state=applied, pending (approvals or timelock missing) or signed.
 
 Example:
   dstack policy propose --genesis cluster --app-id $APP --name web --platform tdx --compose-hash $HASH \
@@ -26,10 +26,11 @@ that the app will have (processors and memory change the registers: give one pie
 `dstack-util attest --output guest.evidence`, or ask its agent:
   curl --unix-socket /run/dstack/dstack.sock -H 'Content-Type: application/json' -d '{"report_data":"00"}' http://agent/Attest |
     jq -r .attestation > guest.evidence
-It is verified under the cluster's roots and collateral, by the policy's own rules on the TCB. Which app that guest runs does not matter.
+The evidence is verified with the cluster's roots and collateral and the policy's TCB rules. The guest may run any app.
 
---boot-only: guests of `dstack-util setup` get disk and env keys while they boot, which leaves a keys file; the same request of a
-running guest comes from somebody else. Where agents ask the cluster themselves (`kms_urls`), say --boot-only none.
+--boot-only: a guest that runs `dstack-util setup` gets its disk and env keys during boot and stores them in a
+file, so a later request for them is not legitimate. If agents request keys from the cluster themselves
+(`kms_urls`), pass --boot-only none.
 
 The same as a file (--file policy.toml):
   app_id = "<20 bytes>"
@@ -42,9 +43,9 @@ The same as a file (--file policy.toml):
   # tcb = ["UpToDate"]  tcb_grace = "30d"  min_evaluation = 17  refuse_advisories = ["INTEL-SA-00828"]  accept_vlek = false
   # rate = 100  burst = 3000  session_s = 3600  allow_legacy = false
   # boot_only = ["disk", "env"]     # [] where agents ask the cluster themselves
-  # ask_authority = true            # beside all this each node asks its own webhook authority; compose_hashes may be empty then
+  # ask_authority = true            # each node also consults its webhook authority; compose_hashes may then be empty
 
-Leave apps to the authority (`auth-simple`, `auth-eth`) instead of registering each: one policy for every app that is not registered.
+To delegate all unregistered apps to the authority (`auth-simple`, `auth-eth`) under one policy:
   dstack policy propose --genesis cluster --delegation --ask-authority --name by-authority --platform tdx \
     --any-os-image --class disk,env,k256,p256 --allow-legacy --key alice.key
 In a file: delegation = true in place of app_id. Undone at once by `dstack policy revoke --delegation`."#;
@@ -55,46 +56,46 @@ pub(crate) struct Arguments {
     nodes: NodeArguments,
     #[command(flatten)]
     signing: Signing,
-    /// The whole policy as TOML.
+    /// TOML file with the whole policy.
     #[arg(long, conflicts_with_all = ["app_id", "delegation", "ask_authority", "name", "platforms", "compose_hashes", "any_os_image", "os_images", "tcb", "tcb_grace", "min_evaluation", "refuse_advisories", "accept_vlek", "classes", "paths", "rate", "burst", "session_s", "allow_legacy", "boot_only"])]
     file: Option<PathBuf>,
     /// App id, hex.
     #[arg(long, required_unless_present_any = ["file", "delegation"])]
     app_id: Option<String>,
-    /// Instead of an app: the policy of every app that is not registered and that the authority allows.
+    /// Set the policy of all unregistered apps that the authority allows, instead of one app's.
     #[arg(long, conflicts_with = "app_id", requires = "ask_authority")]
     delegation: bool,
-    /// Beside the policy's own rules each node asks its webhook authority.
+    /// Have each node consult its webhook authority in addition to the policy's rules.
     #[arg(long)]
     ask_authority: bool,
-    /// Name for people.
+    /// Display name.
     #[arg(long, required_unless_present = "file")]
     name: Option<String>,
     /// Platforms that may run the app.
     #[arg(long = "platform", value_delimiter = ',', required_unless_present = "file")]
     platforms: Vec<String>,
-    /// Compose hashes that may run; on Nitro the image hash. With --ask-authority without it any that the authority allows.
+    /// Allowed compose hashes; on Nitro, image hashes. May be omitted with --ask-authority, which then decides.
     #[arg(long = "compose-hash", num_args = 1.., value_delimiter = ',', required_unless_present_any = ["file", "ask_authority"])]
     compose_hashes: Vec<String>,
-    /// Any OS image that the authority allows may run it. For Nitro Enclaves neither this nor an image is needed: the compose hash is of it.
+    /// Allow any OS image that the authority allows. Nitro Enclaves need no OS image option, since the compose hash covers the image.
     #[arg(long, conflicts_with_all = ["os_images", "os_evidence"])]
     any_os_image: bool,
-    /// OS images that may run it: SHA-256 of the boot registers.
+    /// Allowed OS images, each the SHA-256 of the boot registers.
     #[arg(long = "os-image", num_args = 1.., value_delimiter = ',')]
     os_images: Vec<String>,
-    /// The OS image of a guest that you trust may run it: its evidence as a file, hex or base64; repeat it.
+    /// Allow the OS image of a guest that you trust, given its evidence as a file, hex or base64; may be repeated.
     #[arg(long)]
     os_evidence: Vec<String>,
-    /// TCB statuses allowed; without it UpToDate only.
+    /// Allowed TCB statuses [default: UpToDate only]
     #[arg(long, value_delimiter = ',')]
     tcb: Vec<String>,
-    /// How long a platform may be out of date after a TCB recovery, like 30d; without it not at all.
+    /// How long a platform may be out of date after a TCB recovery, such as 30d [default: no grace period]
     #[arg(long)]
     tcb_grace: Option<String>,
-    /// Least TCB evaluation number of the collateral.
+    /// Minimum TCB evaluation number of the collateral.
     #[arg(long, default_value_t = 0)]
     min_evaluation: u32,
-    /// Advisories that may not apply to the platform, like INTEL-SA-00828.
+    /// Refuse platforms affected by these advisories, such as INTEL-SA-00828.
     #[arg(long = "refuse-advisory", num_args = 1.., value_delimiter = ',')]
     refuse_advisories: Vec<String>,
     /// Accept SEV-SNP reports signed by a VLEK.
@@ -103,27 +104,26 @@ pub(crate) struct Arguments {
     /// Key classes: disk, env, k256, custom, p256.
     #[arg(long = "class", value_delimiter = ',', required_unless_present = "file")]
     classes: Vec<String>,
-    /// Paths of class custom: exact:PATH or prefix:PATH; repeat it.
+    /// Allowed paths of class custom, exact:PATH or prefix:PATH; may be repeated.
     #[arg(long = "path")]
     paths: Vec<String>,
-    /// Releases a second, at each node.
+    /// Rate limit at each node, releases per second.
     #[arg(long)]
     rate: Option<u32>,
-    /// Releases at once; without it 30 s of the rate.
+    /// Largest burst of releases [default: 30 seconds of the rate]
     #[arg(long)]
     burst: Option<u32>,
-    /// Longest session, seconds, at most 3600.
+    /// Maximum session length in seconds, at most 3600.
     #[arg(long)]
     session_s: Option<u64>,
-    /// Allow mode L.
+    /// Allow legacy mode, in which the answering node learns the app's keys.
     #[arg(long)]
     allow_legacy: bool,
-    /// Key classes that only booting guests get, or `none`; without it disk and env, where the policy allows them.
+    /// Key classes released only during boot, or `none` [default: disk and env, if the policy allows them]
     #[arg(long, value_delimiter = ',')]
     boot_only: Option<Vec<String>>,
 }
 
-/// Largest policy file read.
 const FILE_BYTES_MAX: usize = 256 * 1024;
 
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
@@ -143,9 +143,9 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     entry::propose(&nodes, &arguments.signing, kind, object, policy.encode())
 }
 
-/// The policy with the OS images of guests that the operator trusts, beside those that the draft lists.
+/// Builds the policy and adds the OS images proven by `evidence` to those of the draft.
 fn with_images_of(draft: &Draft, evidence: &[String], folder: &ClusterFolder) -> Result<(Object, AppPolicy), Failure> {
-    // Without a list at first, for what the evidence is judged by: the policy's own rules on the TCB.
+    // The policy is built first, because its TCB rules are needed to verify the evidence.
     let (object, mut policy) = Draft { any_os_image: draft.os_images.is_empty(), ..draft.clone() }.policy()?;
     let tcb = dstack_policy::tcb_policy(&policy);
     for text in evidence {

@@ -1,4 +1,6 @@
-//! `dstack policy resume`. Owns: the moment up to which log time may leap. Never: judges whether the nodes' clocks are right; operators do.
+//! `dstack policy resume`: permission for log time to catch up after an outage.
+//!
+//! Checking the nodes' clocks is up to the operators.
 
 use clap::Args;
 use dstack_protocol::UnixMillis;
@@ -10,13 +12,13 @@ use crate::args;
 use crate::failure::CommandResult;
 use crate::nodes::{NodeArguments, Nodes};
 
-pub(crate) const HELP: &str =
-    "Log time goes ahead by a day at once and by three seconds for each second that passes, not more: wrong clocks could else throw it
-years ahead, and nothing takes it back. After a longer stop k operators allow the step. First make sure that the nodes' clocks are right.
+pub(crate) const HELP: &str = "Log time advances by at most a day at once, plus three seconds for each second that passes. Otherwise wrong
+clocks could move it years ahead, which cannot be undone. After a longer outage, k operators must allow the
+jump. First make sure that the nodes' clocks are right.
 
 Example: dstack policy resume --genesis cluster --key alice.key";
 
-/// How far ahead of this machine's clock log time may leap, where nothing is said: time for the others to approve.
+/// Default limit ahead of this machine's clock. It leaves the other operators time to approve.
 const AHEAD_MS: u64 = 24 * 3_600_000;
 
 #[derive(Args)]
@@ -25,7 +27,7 @@ pub(crate) struct Arguments {
     nodes: NodeArguments,
     #[command(flatten)]
     signing: Signing,
-    /// Up to this moment, like 2026-01-31T12:00:00Z; without it a day after this machine's clock.
+    /// Time up to which log time may jump, such as 2026-01-31T12:00:00Z [default: a day from now]
     #[arg(long, value_parser = args::time)]
     until: Option<UnixMillis>,
 }

@@ -1,4 +1,4 @@
-//! `dstack policy revoke` and `unrevoke`. Owns: naming what is revoked.
+//! `dstack policy revoke` and `unrevoke`: revocations and their reversal.
 
 use clap::Args;
 use dstack_protocol::governance::{ActionKind, Object};
@@ -10,8 +10,9 @@ use crate::args;
 use crate::failure::{CommandResult, Failure};
 use crate::nodes::{NodeArguments, Nodes};
 
-pub(crate) const HELP: &str = "A revocation needs r signatures, waits for nothing, and voids what is pending on the object. A node is taken out at once by its
-seat, its measurement or its platform. One that leaves too few nodes or holders needs k signatures; what is left is said before the question.
+pub(crate) const HELP: &str = "A revocation needs r signatures, has no timelock, and voids the pending actions on its object. Revoking a
+node's seat, measurement or platform excludes the node at once. A revocation that would leave too few nodes or
+holders needs k signatures; the remaining numbers are shown before you confirm.
 
 Examples: dstack policy revoke --genesis cluster --app-id $APP --key alice.key
           dstack policy revoke --genesis cluster --measurement $COMPOSE_HASH --key alice.key";
@@ -29,27 +30,26 @@ pub(crate) struct Arguments {
 #[derive(Args)]
 #[group(required = true, multiple = false)]
 struct Target {
-    /// An app.
+    /// App id, hex.
     #[arg(long, value_parser = args::app_id)]
     app_id: Option<AppId>,
     /// A measurement of nodes, a compose hash or an image hash, hex.
     #[arg(long)]
     measurement: Option<String>,
-    /// A platform.
+    /// Platform name.
     #[arg(long, value_parser = args::platform)]
     platform: Option<Platform>,
-    /// A seat.
+    /// Seat number.
     #[arg(long)]
     seat: Option<u16>,
-    /// A generation.
+    /// Generation number.
     #[arg(long)]
     generation: Option<u32>,
-    /// The delegation: what was adopted under it is served no more.
+    /// The delegation, including all apps adopted under it.
     #[arg(long)]
     delegation: bool,
 }
 
-/// Which way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Direction {
     Revoke,

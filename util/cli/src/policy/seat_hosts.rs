@@ -1,4 +1,6 @@
-//! `dstack policy seat-hosts`. Owns: the list of hosts. Never: checks that a name leads to the seat's node; operators do.
+//! `dstack policy seat-hosts`: the host names of a seat.
+//!
+//! Checking that a name leads to the seat's node is up to the operators.
 
 use std::collections::BTreeSet;
 
@@ -12,9 +14,9 @@ use super::entry::{self, Signing};
 use crate::failure::{CommandResult, Failure};
 use crate::nodes::{NodeArguments, Nodes};
 
-pub(crate) const HELP: &str =
-    "A node's server certificate for dstack's guests names no other host than those of its seat: the plan's, until this action
-replaces them all. In a certificate a name stands for all names below it too. Needs k approvals and waits for the timelock.
+pub(crate) const HELP: &str = "The server certificate that a node presents to dstack's guests may name only the hosts of its seat. This
+action replaces the whole list, which first comes from the plan. A name also covers its subdomains. Needs k
+approvals and waits for the timelock.
 
 Example: dstack policy seat-hosts --genesis cluster --seat 3 --host kms-3.example --host kms.example --key alice.key";
 
@@ -24,10 +26,10 @@ pub(crate) struct Arguments {
     nodes: NodeArguments,
     #[command(flatten)]
     signing: Signing,
-    /// The seat.
+    /// Seat number.
     #[arg(long)]
     seat: u16,
-    /// A name in lower case or an IP address; up to 8.
+    /// Lower-case host name or IP address; up to 8.
     #[arg(long = "host", required = true)]
     hosts: Vec<String>,
 }
