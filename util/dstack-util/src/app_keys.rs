@@ -1,9 +1,10 @@
-//! dstack's `AppKeys` document, `.appkeys.json`. Owns: its form, writing and reading it. Never: leaves a copy of a key behind when writing;
-//! a file that others may read.
+//! dstack's `AppKeys` document, `.appkeys.json`.
+//!
+//! Never: leaves a copy of a key in memory when writing; writes a file that other users can read.
 //! Source: dstack/util-and-deploy.md §2 step 5.
 //!
-//! Empty where a provider has none: `k256_signature`, `gateway_app_id`, `env_crypt_key`; in mode C, whose release says nothing of a gateway
-//! and needs no temp CA, `gateway_app_id`, `tmp_ca_key` and `tmp_ca_cert`. A key that was not asked for is empty, too.
+//! Members are empty if the provider has no such value (`k256_signature`, `gateway_app_id`, `env_crypt_key`) or the key was not requested.
+//! Client mode names no gateway and needs no temp CA, so it leaves `gateway_app_id`, `tmp_ca_key` and `tmp_ca_cert` empty.
 
 use std::fmt;
 use std::path::Path;
@@ -17,51 +18,47 @@ use serde::de::{Deserializer, Visitor};
 use crate::files::{self, FileError};
 use crate::published::Published;
 
-/// Largest document that is read.
 pub const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
 
-/// The document.
 #[derive(Debug)]
 pub struct AppKeys {
-    /// Passphrase of the data disk, before its hex form.
+    /// Key of the data disk; its hex form is the passphrase.
     pub disk_crypt_key: SecretBytes,
     /// X25519 key of the encrypted environment.
     pub env_crypt_key: SecretBytes,
     /// secp256k1 app key.
     pub k256_key: SecretBytes,
-    /// The KMS's signature of it.
+    /// The KMS identity's signature over the public half of `k256_key`.
     pub k256_signature: Vec<u8>,
-    /// Which gateway the app may use.
+    /// The apps that may act as this app's gateway.
     pub gateway_app_id: String,
     /// PEM.
     pub ca_cert: String,
-    /// Who gave the keys.
     pub key_provider: ProviderKeys,
 }
 
-/// Member `key_provider`. PEM text where nothing else is said.
+/// Member `key_provider`. Keys and certificates are PEM unless noted otherwise.
 #[derive(Debug)]
 pub enum ProviderKeys {
-    /// Made for one boot.
+    /// Random keys that last for one boot.
     None {
         /// App CA key.
         key: SecretBytes,
     },
-    /// Of a provider beside this machine.
+    /// Keys from a local SGX key provider.
     Local {
         /// App CA key.
         key: SecretBytes,
         /// MRENCLAVE of the provider.
         mr: Vec<u8>,
     },
-    /// Of this machine's TPM.
+    /// Keys from a seed sealed in the TPM.
     Tpm {
         /// App CA key.
         key: SecretBytes,
         /// Its SPKI, DER.
         pubkey: Vec<u8>,
     },
-    /// Of a KMS.
     Kms {
         /// Its address, with `/prpc`.
         url: String,
@@ -69,13 +66,12 @@ pub enum ProviderKeys {
         pubkey: Vec<u8>,
         /// Key of the temp CA: public by design.
         tmp_ca_key: String,
-        /// Its certificate.
         tmp_ca_cert: String,
     },
 }
 
 impl AppKeys {
-    /// Keys of mode C. `url`: the node that `key_provider` names.
+    /// Builds the document from keys released in client mode. `url` is the node to name in `key_provider`.
     #[must_use]
     pub fn released(keys: &[TypedKey], url: &str, published: Published) -> Self {
         let of = |class: KeyClass| {
@@ -94,10 +90,7 @@ impl AppKeys {
         }
     }
 
-    /// The document as bytes, wiped when dropped.
-    ///
-    /// # Panics
-    /// Never: the buffer is as large as all members can get.
+    /// Serializes the document into a buffer that is wiped on drop.
     #[must_use]
     pub fn document(&self) -> SecretBytes {
         let keys = [&self.disk_crypt_key, &self.env_crypt_key, &self.k256_key].map(SecretBytes::len).iter().sum::<usize>();
@@ -134,18 +127,12 @@ impl AppKeys {
         out.finish()
     }
 
-    /// Writes the document to a file of mode 0600, whole or not at all; replaces what was there.
-    ///
-    /// # Errors
-    /// [`FileError::System`].
+    /// Atomically creates or replaces a file of mode 0600.
     pub fn write(&self, file: &Path) -> Result<(), FileError> {
         self.document().expose(|bytes| files::write(file, bytes, 0o600))
     }
 
-    /// Reads a document of any of dstack's versions. The words of an error name no content.
-    ///
-    /// # Errors
-    /// Text that says what is wrong with it.
+    /// Parses a document of any dstack version. Error messages never quote its content.
     pub fn parse(document: &SecretBytes) -> Result<Self, String> {
         let raw: Raw = document
             .expose(|bytes| serde_json::from_slice(bytes))
@@ -178,7 +165,7 @@ impl AppKeys {
 }
 
 impl ProviderKeys {
-    /// Bytes of text, and bytes that become hex.
+    /// Sizes in bytes of the text members, and of the members that are written as hex.
     fn sizes(&self) -> (usize, usize) {
         match self {
             Self::None { key } => (key.len(), 0),
@@ -195,7 +182,7 @@ fn copy(bytes: &[u8]) -> SecretBytes {
     SecretBytes::from_fn(bytes.len(), |out| out.copy_from_slice(bytes))
 }
 
-/// Appends without ever growing.
+/// JSON writer that never reallocates its buffer.
 struct Writer {
     out: Vec<u8>,
     capacity: usize,
@@ -223,7 +210,7 @@ impl Writer {
         self.raw("\"");
     }
 
-    /// JSON text. What is not UTF-8 never comes here: all of it was text before.
+    /// Writes a JSON string. `text` is always UTF-8, since it comes from strings.
     fn text(&mut self, name: &str, text: &[u8]) {
         self.raw(name);
         self.raw("\"");
@@ -275,7 +262,7 @@ enum RawProvider {
     Kms { url: String, pubkey: String, tmp_ca_key: String, tmp_ca_cert: String },
 }
 
-/// Text that is wiped. The parser's own buffer for text with escapes (PEM) is not ours to wipe.
+/// A string that is wiped on drop. This does not cover the parser's own buffer for strings with escapes, such as PEM.
 struct SecretText(SecretBytes);
 
 impl Default for SecretText {

@@ -1,4 +1,6 @@
-//! Arguments of the subcommands. Owns: names, defaults and help texts; dstack's own wherever dstack has them. Never: does anything.
+//! Command-line arguments.
+//!
+//! Names and defaults are dstack's wherever dstack has them.
 //! Source: dstack/util-and-deploy.md §1.
 
 use std::path::PathBuf;
@@ -7,140 +9,138 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::forward::{Listen, Target};
 
-/// Everything.
+/// The command line.
 #[derive(Debug, Parser)]
-#[command(name = "dstack-util", version, about = "The helper inside a confidential VM or an enclave")]
+#[command(name = "dstack-util", version, about = "Boot, key and attestation tool for confidential VMs and enclaves")]
 pub struct Arguments {
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// The TEE of this machine.
+/// Selection of the TEE device.
 #[derive(Debug, Args)]
 pub struct Tee {
-    /// Device that makes the evidence: tdx, gcp, nsm or software:/path/to/socket [default: the one that is here]
+    /// TEE device: tdx, gcp, nsm or software:/path/to/socket [default: detected]
     #[arg(long = "tee", alias = "tee-device", env = "DSTACK_TEE")]
     pub tee: Option<String>,
-    /// Event log of an emulated guest, as setup keeps it; hardware has dstack's own
+    /// Event log that setup wrote for an emulated guest; not needed on hardware
     #[arg(long, env = "DSTACK_TEE_EVENTS")]
     pub events: Option<PathBuf>,
 }
 
-/// What to do.
+/// The subcommand.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Make a raw quote: report data (at most 64 bytes) from standard input, the quote to standard output
+    /// Read report data (at most 64 bytes) from standard input and write a raw quote to standard output
     Quote(Tee),
     /// Show this machine's event log as JSON
     Eventlog(Tee),
     /// Measure an event into the runtime register
     Extend {
-        /// The device
+        /// Selection of the TEE device.
         #[command(flatten)]
         tee: Tee,
         /// Name of the event
         #[arg(short, long)]
         event: String,
-        /// Its payload, hex
+        /// Payload of the event, hex
         #[arg(short, long)]
         payload: String,
     },
-    /// Show what this machine is: its device, its measurement, dstack's AppInfo, what a policy has to list
-    #[command(
-        after_help = "Prints one line of JSON. Nothing of it is proven: verify evidence before you list it in a policy; device_id is \
-                            the hash of nothing, because only a verifier learns which machine this is.\n\n\
-                            Example: dstack-util show --device nsm"
-    )]
+    /// Show this machine's device, measurement and dstack AppInfo, as needed for a policy
+    #[command(after_help = "Prints one line of JSON. It is unverified: verify evidence before you list a value in a policy. device_id is \
+                            the hash of the empty string, because only a verifier learns which machine this is.\n\n\
+                            Example: dstack-util show --device nsm")]
     Show {
-        /// Device that makes the evidence [default: the one that is here]
+        /// TEE device [default: detected]
         #[arg(long, alias = "tee", env = "DSTACK_TEE")]
         device: Option<String>,
         /// Event log of an emulated guest
         #[arg(long, env = "DSTACK_TEE_EVENTS")]
         events: Option<PathBuf>,
     },
-    /// Show what the event log leads to, register by register
+    /// Replay the event log and show the resulting value of each register
     ReplayImr(Tee),
     /// Print a file, or standard input, as hex
     Hex {
-        /// The file
+        /// Input file [default: standard input]
         filename: Option<PathBuf>,
     },
-    /// Make a client certificate with this machine's evidence, signed by a CA
+    /// Generate a client certificate with this machine's evidence, signed by a CA
     GenRaCert {
-        /// The device
+        /// Selection of the TEE device.
         #[command(flatten)]
         tee: Tee,
         /// Certificate of the CA, PEM
         #[arg(long)]
         ca_cert: PathBuf,
-        /// Its key, PKCS#8 PEM
+        /// Private key of the CA, PKCS#8 PEM
         #[arg(long)]
         ca_key: PathBuf,
-        /// Where the certificate goes
+        /// Output file for the certificate
         #[arg(short, long)]
         cert_path: PathBuf,
-        /// Where its key goes, mode 0600
+        /// Output file for the private key, mode 0600
         #[arg(short, long)]
         key_path: PathBuf,
     },
-    /// Make a self-signed CA with this machine's evidence
+    /// Generate a self-signed CA certificate with this machine's evidence
     GenCaCert {
-        /// The device
+        /// Selection of the TEE device.
         #[command(flatten)]
         tee: Tee,
-        /// Where the certificate goes
+        /// Output file for the certificate
         #[arg(long)]
         cert: PathBuf,
-        /// Where its key goes, mode 0600
+        /// Output file for the private key, mode 0600
         #[arg(long)]
         key: PathBuf,
-        /// How many CAs may be below it
+        /// Maximum number of CA levels below this CA
         #[arg(long, default_value_t = 1)]
         ca_level: u8,
     },
-    /// Make fresh keys of an app, of no provider
+    /// Generate random app keys, without a key provider
     GenAppKeys {
-        /// The device
+        /// Selection of the TEE device.
         #[command(flatten)]
         tee: Tee,
-        /// How many CAs may be below the app's
+        /// Maximum number of CA levels below this CA
         #[arg(long, default_value_t = 1)]
         ca_level: u8,
-        /// Where the keys go, mode 0600
+        /// Output file for the keys, mode 0600
         #[arg(short, long)]
         output: PathBuf,
     },
-    /// Random bytes
+    /// Generate random bytes
     Rand {
-        /// How many
+        /// Number of bytes
         #[arg(short = 'n', long, default_value_t = 20)]
         bytes: usize,
-        /// Where they go, mode 0600; else standard output
+        /// Output file, mode 0600 [default: standard output]
         #[arg(short = 'o', long)]
         output: Option<PathBuf>,
-        /// As hex
+        /// Write hex instead of raw bytes
         #[arg(short = 'x', long)]
         hex: bool,
     },
-    /// Boot a dstack guest: the host's files, measured events, keys, data disk, environment
-    #[command(after_help = "Exit status: 0 done; 1 failed, with the step's number and name and what to do; 2 usage.\n\
-                            A second run in one boot measures nothing twice and takes the keys of the first.\n\
+    /// Boot a dstack guest: copy the host's files, measure the app, fetch its keys, open its disk and decrypt its environment
+    #[command(after_help = "Exit status: 0 success; 1 a step failed (the message names it and a remedy); 2 usage.\n\
+                            A second run in one boot measures nothing twice and reuses the keys of the first.\n\
                             Reference: docs/agent.md\n\n\
                             Example: dstack-util setup --work-dir /dstack --device /dev/vdb --mount-point /dstack/persistent")]
     Setup(Box<Setup>),
     /// Mount or unmount the host's share
     HostShared {
-        /// Which
+        /// The subcommand.
         #[command(subcommand)]
         command: HostShared,
     },
-    /// Register with a gateway and write the configuration of WireGuard's interface; bringing it up is the system's
+    /// Register with a gateway and write the WireGuard configuration; does not bring the interface up
     #[command(after_help = "Prints `written FILE`, `same` or `disabled`. After `written`: systemctl restart wg-quick@dstack-wg0\n\n\
                             Example: dstack-util gateway-refresh --work-dir /dstack")]
     GatewayRefresh(Box<GatewayRefresh>),
-    /// Tell the host something
+    /// Send an event to the host
     NotifyHost {
         /// Address of the host's API [default: that of .sys-config.json, else vsock://2:12000/api]
         #[arg(short, long)]
@@ -148,7 +148,7 @@ pub enum Command {
         /// Name of the event
         #[arg(short, long)]
         event: String,
-        /// Its payload
+        /// Payload of the event
         #[arg(short = 'd', long)]
         payload: String,
         /// The host's configuration
@@ -160,137 +160,137 @@ pub enum Command {
         /// The compose file
         #[arg(short = 'f', long)]
         compose: PathBuf,
-        /// Only say which
+        /// List the containers without removing them
         #[arg(short = 'n', long)]
         dry_run: bool,
-        /// Before the engine runs: take them out of its folder
+        /// Work on Docker's data folder directly, before the daemon starts
         #[arg(long)]
         no_dockerd: bool,
-        /// The engine's folder, with --no-dockerd
+        /// Docker's data folder, for --no-dockerd
         #[arg(short = 'd', long, default_value = "/var/lib/docker")]
         docker_root: PathBuf,
     },
-    /// Make a quote of the TPM and judge it at once
+    /// Generate a TPM quote and verify it
     VtpmAttest {
         /// CA certificates, PEM; the root last
         #[arg(long)]
         root_ca: PathBuf,
-        /// Text that the quote is made over
+        /// Nonce to bind the quote to, as text
         #[arg(long)]
         nonce: String,
-        /// text or json
+        /// Output format: text or json
         #[arg(long, default_value = "text")]
         format: String,
-        /// The TPM
+        /// TCTI of the TPM
         #[arg(long, default_value = dstack_tee::options::TPM)]
         tpm: String,
     },
-    /// Make a quote of the TPM, as JSON
+    /// Generate a TPM quote, as JSON
     TpmQuote {
         /// Qualifying data, hex [default: 32 zero bytes]
         #[arg(short, long)]
         data: Option<String>,
-        /// Where it goes; else standard output
+        /// Output file [default: standard output]
         #[arg(short, long)]
         output: Option<PathBuf>,
-        /// What brings the data down to 32 bytes: none or sha256
+        /// Hash that reduces the data to 32 bytes: none or sha256
         #[arg(short = 'H', long, default_value = "none")]
         hash_algo: String,
-        /// The TPM
+        /// TCTI of the TPM
         #[arg(long, default_value = dstack_tee::options::TPM)]
         tpm: String,
     },
-    /// Judge a quote that tpm-quote made
+    /// Verify a quote from tpm-quote
     TpmVerify {
         /// CA certificates, PEM; the root last
         #[arg(long)]
         root_ca: PathBuf,
-        /// File of the quote
+        /// Quote file
         #[arg(short, long)]
         quote: PathBuf,
     },
-    /// Make the question of dstack's verifier
+    /// Generate a request for dstack's verifier
     QuoteReport {
-        /// The device
+        /// Selection of the TEE device.
         #[command(flatten)]
         tee: Tee,
         /// Report data, hex, at most 64 bytes
         #[arg(long)]
         report_data: Option<String>,
-        /// The host's configuration, whose VmConfig goes along where the device has none
+        /// The host's configuration; its VmConfig is included if the device has none
         #[arg(long, default_value = "/dstack/.host-shared/.sys-config.json")]
         sys_config: PathBuf,
-        /// Where it goes; else standard output
+        /// Output file [default: standard output]
         #[arg(short, long)]
         output: Option<PathBuf>,
-        /// Changes nothing; dstack's scripts may give it
+        /// Ignored; accepted for compatibility with dstack's scripts
         #[arg(long, hide = true)]
         debug: bool,
     },
-    /// Make versioned evidence, whole: with its event log and VmConfig
+    /// Generate versioned evidence with the full event log and VmConfig
     Attest {
-        /// The device
+        /// Selection of the TEE device.
         #[command(flatten)]
         tee: Tee,
         /// Report data, hex, at most 64 bytes
         #[arg(long)]
         report_data: Option<String>,
-        /// The app that an enclave claims, 40 hex digits
+        /// App id that an enclave claims, 40 hex digits
         #[arg(long)]
         app_id: Option<String>,
-        /// The host's configuration, whose VmConfig goes along where the device has none
+        /// The host's configuration; its VmConfig is included if the device has none
         #[arg(long, default_value = "/dstack/.host-shared/.sys-config.json")]
         sys_config: PathBuf,
-        /// Where it goes [default: attestation.bin; with --hex standard output]
+        /// Output file [default: attestation.bin, or standard output with --hex]
         #[arg(short, long)]
         output: Option<PathBuf>,
-        /// As hex
+        /// Write hex instead of raw bytes
         #[arg(long)]
         hex: bool,
     },
-    /// Show what a file of evidence is made of, by size
+    /// Show the parts of an evidence file and their sizes
     AttestInfo {
-        /// The file [default: attestation.bin]
+        /// Evidence file [default: attestation.bin]
         #[arg(short, long)]
         input: Option<PathBuf>,
     },
-    /// Show a file of evidence as JSON
+    /// Show an evidence file as JSON
     AttestJson {
-        /// The file [default: attestation.bin]
+        /// Evidence file [default: attestation.bin]
         #[arg(short, long)]
         input: Option<PathBuf>,
-        /// Where it goes; else standard output
+        /// Output file [default: standard output]
         #[arg(short, long)]
         output: Option<PathBuf>,
     },
-    /// Strip a file of evidence for a certificate
+    /// Strip an evidence file for use in a certificate
     AttestStrip {
-        /// The file [default: attestation.bin]
+        /// Evidence file [default: attestation.bin]
         #[arg(short, long)]
         input: Option<PathBuf>,
-        /// Where it goes [default: attestation.strip.bin]
+        /// Output file [default: attestation.strip.bin]
         #[arg(short, long)]
         output: Option<PathBuf>,
     },
     /// Fetch this machine's keys from a dstack KMS cluster and write them as dstack's AppKeys JSON
     #[command(
-        after_help = "Exit status: 0 keys written; 1 settings, files or device; 2 usage; 3 refused by the cluster; 4 no node served \
+        after_help = "Exit status: 0 keys written; 1 bad settings, files or device; 2 usage; 3 refused by the cluster; 4 no node served \
                             the request, try later; 5 a key differs from the one used before.\n\
-                            Each setting can also stand in the file of --config, or in the environment as DSTACK_UTIL__NAME.\n\
-                            Mode native leaves these empty: gateway_app_id and the temp CA; ca_cert too where the pin has no ca_pub; \
+                            Each setting can also be given in the file of --config, or in the environment as DSTACK_UTIL__NAME.\n\
+                            Mode native leaves these empty: gateway_app_id and the temp CA; ca_cert too if the pin has no ca_pub; \
                             mode dstack fills them, and the node that answers learns the keys. Reference: docs/agent.md\n\n\
                             Example: dstack-util get-keys -k https://kms-1:12001 -k https://kms-2:12001 --device software:/run/tee.sock \
                             --compose app-compose.json -o .appkeys.json"
     )]
     GetKeys(Box<GetKeys>),
-    /// On the parent of an enclave: carry its connections to the nodes, and nowhere else
-    #[command(after_help = "A CONNECT proxy. Inside the enclave: get-keys --proxy vsock:3:3128. Ends at SIGINT and SIGTERM.\n\n\
+    /// Forward an enclave's connections to the allowed nodes; runs on the enclave's parent
+    #[command(after_help = "A CONNECT proxy. Inside the enclave: get-keys --proxy vsock:3:3128. Exits on SIGINT or SIGTERM.\n\n\
                             Example: dstack-util forward --listen vsock:3128 --allow kms-1:12001 --allow kms-2:12001")]
     Forward {
-        /// Where: vsock:PORT, unix:/path/to/socket or tcp:ADDRESS:PORT
+        /// Listen address: vsock:PORT, unix:/path/to/socket or tcp:ADDRESS:PORT
         #[arg(long)]
         listen: Listen,
-        /// A node, host:port or https://host:port, that may be connected to
+        /// Node that the enclave may connect to, host:port or https://host:port
         #[arg(long, required = true, value_delimiter = ',')]
         allow: Vec<Target>,
         /// Log filter on standard error
@@ -299,45 +299,45 @@ pub enum Command {
     },
 }
 
-/// Of the host's share.
+/// Subcommands of `host-shared`.
 #[derive(Debug, Subcommand)]
 pub enum HostShared {
-    /// Mount it read-only
+    /// Mount the share read-only
     Mount {
-        /// Where
+        /// Mount point of the share
         #[arg(long)]
         mount_point: PathBuf,
     },
-    /// Undo that
+    /// Unmount the share
     Unmount {
-        /// Where it is
+        /// Mount point of the share
         #[arg(long)]
         mount_point: PathBuf,
     },
 }
 
-/// Of `gateway-refresh`.
+/// Arguments of `gateway-refresh`.
 #[derive(Debug, Args)]
 pub struct GatewayRefresh {
-    /// Where setup worked
+    /// Work directory of setup
     #[arg(long, default_value = "/dstack")]
     pub work_dir: PathBuf,
-    /// Write the configuration also where nothing changed
+    /// Write the configuration even if it is unchanged
     #[arg(long)]
     pub force: bool,
-    /// Device that makes the evidence [default: the one that is here]
+    /// TEE device [default: detected]
     #[arg(long, env = "DSTACK_TEE")]
     pub tee: Option<String>,
-    /// dstack listener of the KMS, https://host:port, instead of the one of .appkeys.json
+    /// dstack listener of the KMS, https://host:port [default: the one in .appkeys.json]
     #[arg(long = "dstack-url", value_delimiter = ',')]
     pub dstack_urls: Vec<String>,
-    /// Way to KMS and gateways: direct, vsock:CID:PORT or http://host:port
+    /// Route to the KMS and the gateways: direct, vsock:CID:PORT or http://host:port
     #[arg(long, default_value = "direct")]
     pub proxy: String,
-    /// The interface's configuration, mode 0600
+    /// WireGuard configuration file, mode 0600
     #[arg(long, default_value = crate::gateway::CONFIG)]
     pub wireguard_config: PathBuf,
-    /// The interface's key, mode 0600; made once a boot
+    /// WireGuard key file, mode 0600; generated once per boot
     #[arg(long, default_value = crate::gateway::KEY)]
     pub wireguard_key: PathBuf,
     /// Log filter on standard error
@@ -345,22 +345,22 @@ pub struct GatewayRefresh {
     pub log: String,
 }
 
-/// Of `setup`.
+/// Arguments of `setup`.
 #[derive(Debug, Args)]
 pub struct Setup {
-    /// Where the guest's files go
+    /// Directory for the guest's files
     #[arg(long, default_value = "/dstack")]
     pub work_dir: PathBuf,
-    /// Disk of the app's data [default: none]
+    /// The app's data disk [default: none]
     #[arg(long)]
     pub device: Option<PathBuf>,
-    /// Where the disk goes
+    /// Mount point of the data disk
     #[arg(long, default_value = "/dstack/persistent")]
     pub mount_point: PathBuf,
     /// Folder with the host's files [default: the disk labelled DSTACKSHR or 9p host-shared, mounted]
     #[arg(long)]
     pub host_shared: Option<PathBuf>,
-    /// Device that makes the evidence: tdx, gcp or software:/path/to/socket [default: the one that is here]
+    /// TEE device: tdx, gcp or software:/path/to/socket [default: detected]
     #[arg(long, env = "DSTACK_TEE")]
     pub tee: Option<String>,
     /// TPM of key provider tpm [default: device:/dev/tpmrm0]
@@ -369,32 +369,32 @@ pub struct Setup {
     /// Address of a local key provider, host:port [default: the host's API]
     #[arg(long)]
     pub local_key_provider: Option<String>,
-    /// SGX collateral that a local key provider's quote is verified with: TCB info `SGX`, QE identity `QE`, lists, chains
+    /// SGX collateral for verifying a local key provider's quote: TCB info `SGX`, QE identity `QE`, revocation lists and chains
     #[arg(long)]
     pub provider_collateral: Option<PathBuf>,
-    /// Take keys of any KMS for an app-compose.json that pins none: the host is then trusted with them. For images that run documents of
-    /// dstack's own tools; the document itself can say it, too ("allow_unpinned_kms": true)
+    /// Accept keys from any KMS if app-compose.json pins none, which trusts the host with the keys. Meant for images that run compose files
+    /// from dstack's own tools; a file can also allow this itself ("allow_unpinned_kms": true)
     #[arg(long)]
     pub insecure_unpinned_kms: bool,
-    /// Take keys of a local key provider without verifying its quote, and without a pin: the host is then trusted with them
+    /// Accept keys from an unpinned local key provider without verifying its quote, which trusts the host with the keys
     #[arg(long)]
     pub insecure_unverified_provider: bool,
-    /// Way to KMS nodes: direct, vsock:CID:PORT or http://host:port
+    /// Route to the KMS nodes: direct, vsock:CID:PORT or http://host:port
     #[arg(long, default_value = "direct")]
     pub proxy: String,
-    /// DER file of a software root to trust in nodes; never in production
+    /// DER file of a software root to trust for the nodes' evidence; never use in production
     #[arg(long = "software-root")]
     pub software_roots: Vec<PathBuf>,
-    /// Collateral bundle that TDX nodes are judged with
+    /// Collateral bundle for verifying TDX nodes
     #[arg(long)]
     pub collateral: Option<PathBuf>,
-    /// Measurement that a node may have, hex; without any, the pin alone decides
+    /// Allowed node measurement, hex; if none is given, only the pin authenticates the cluster
     #[arg(long = "node-measurement")]
     pub node_measurements: Vec<String>,
-    /// For how long to try again what may succeed later, seconds
+    /// How long to retry transient failures, in seconds
     #[arg(long, default_value_t = 60)]
     pub patience_s: u64,
-    /// Ask no other nodes than those named; else nodes tell of the others that the pinned cluster has
+    /// Use only the given nodes, and do not discover the other nodes of the pinned cluster
     #[arg(long)]
     pub no_discovery: bool,
     /// os-release of the image
@@ -403,16 +403,16 @@ pub struct Setup {
     /// The kernel's command line
     #[arg(long, default_value = "/proc/cmdline")]
     pub kernel_command_line: PathBuf,
-    /// The container engine's configuration, which gets the host's mirror
+    /// Configuration file of the container engine, to which the host's registry mirror is added
     #[arg(long, default_value = "/etc/docker/daemon.json")]
     pub engine_config: PathBuf,
-    /// dstack listener of the KMS that certifies this guest for a gateway, https://host:port, instead of the one that gave the keys
+    /// dstack listener that issues the certificate for the gateway, https://host:port [default: the one that released the keys]
     #[arg(long = "dstack-url", value_delimiter = ',')]
     pub dstack_urls: Vec<String>,
-    /// Configuration of the interface to the gateway, mode 0600, where app-compose.json enables one
+    /// WireGuard configuration file, mode 0600; written if app-compose.json enables a gateway
     #[arg(long, default_value = crate::gateway::CONFIG)]
     pub wireguard_config: PathBuf,
-    /// Key of that interface, mode 0600; made once a boot
+    /// WireGuard key file, mode 0600; generated once per boot
     #[arg(long, default_value = crate::gateway::KEY)]
     pub wireguard_key: PathBuf,
     /// Log filter on standard error
@@ -420,64 +420,64 @@ pub struct Setup {
     pub log: String,
 }
 
-/// Of `get-keys`.
+/// Arguments of `get-keys`.
 #[derive(Debug, Args)]
 pub struct GetKeys {
     /// A node, https://host:port; several are tried in order
     #[arg(short, long = "kms-url", value_delimiter = ',')]
     pub kms_url: Vec<String>,
-    /// The app, 40 hex digits; else the one of the compose file
+    /// App id, 40 hex digits [default: from the compose file]
     #[arg(long)]
     pub app_id: Option<String>,
-    /// Device that makes the evidence [default: the one that is here]
+    /// TEE device [default: detected]
     #[arg(long)]
     pub device: Option<String>,
-    /// The cluster's own release (native) or dstack's protocol (dstack) [default: native where the compose file pins the cluster]
+    /// Protocol: native (client mode) or dstack (legacy mode) [default: native if the compose file pins the cluster]
     #[arg(long)]
     pub mode: Option<String>,
-    /// Root CA certificate of the KMS, PEM: what the first connection of mode dstack is checked by
+    /// Root CA certificate of the KMS, PEM; authenticates the first connection in mode dstack
     #[arg(long)]
     pub root_ca: Option<PathBuf>,
     /// Event log of an emulated guest
     #[arg(long)]
     pub events: Option<PathBuf>,
-    /// Take keys of any KMS for a --compose that pins none: whoever controls the way to the KMS is then trusted with them
+    /// Accept keys from any KMS if --compose pins none, which trusts the network with the keys
     #[arg(long)]
     pub insecure_unpinned_kms: bool,
     /// The measured app-compose.json: its member dstack_kms pins the cluster, key_provider_id the root CA of mode dstack
     #[arg(long)]
     pub compose: Option<PathBuf>,
-    /// File to write, mode 0600; else standard output
+    /// Output file, mode 0600 [default: standard output]
     #[arg(short, long)]
     pub output: Option<PathBuf>,
-    /// File of check values [default: the output's name and .kcv.json]
+    /// File of key check values [default: the output's name with .kcv.json]
     #[arg(long)]
     pub kcv_file: Option<PathBuf>,
     /// Keys to fetch [default: disk,env,k256]
     #[arg(long = "key-class", value_delimiter = ',')]
     pub key_classes: Vec<String>,
-    /// Way to the nodes: direct, vsock:3:3128 out of an enclave, or http://host:port [default: HTTPS_PROXY but for NO_PROXY, else direct]
+    /// Route to the nodes: direct, vsock:3:3128 from an enclave, or http://host:port [default: HTTPS_PROXY and NO_PROXY, else direct]
     #[arg(long)]
     pub proxy: Option<String>,
-    /// DER file of a software root to trust in nodes; never in production
+    /// DER file of a software root to trust for the nodes' evidence; never use in production
     #[arg(long = "software-root")]
     pub software_roots: Vec<PathBuf>,
-    /// Collateral bundle that TDX nodes are judged with
+    /// Collateral bundle for verifying TDX nodes
     #[arg(long)]
     pub collateral: Option<PathBuf>,
-    /// Measurement that a node may have, hex; without any, the pin alone decides
+    /// Allowed node measurement, hex; if none is given, only the pin authenticates the cluster
     #[arg(long = "node-measurement")]
     pub node_measurements: Vec<String>,
-    /// For how long to try again what may succeed later, seconds [default: 60]
+    /// How long to retry transient failures, in seconds [default: 60]
     #[arg(long)]
     pub patience_s: Option<u64>,
-    /// Ask no other nodes than those named; else nodes tell of the others that the pinned cluster has
+    /// Use only the given nodes, and do not discover the other nodes of the pinned cluster
     #[arg(long)]
     pub no_discovery: bool,
     /// TOML file with the same settings
     #[arg(long)]
     pub config: Option<PathBuf>,
-    /// Check the settings, print what is in force, and end
+    /// Check the settings, print the effective values, and exit
     #[arg(long)]
     pub check_config: bool,
     /// Log filter on standard error

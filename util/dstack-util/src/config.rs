@@ -1,5 +1,7 @@
-//! Settings of `get-keys`. Owns: their keys and checks. Never: a default for whom to trust.
-//! Sources, later ones win: TOML file, environment (`DSTACK_UTIL__KMS_URLS`), flags.
+//! Settings of `get-keys`.
+//!
+//! Flags override the environment (`DSTACK_UTIL__KMS_URLS`), which overrides the TOML file.
+//! Never: has a default for trust anchors.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,10 +15,9 @@ use serde::Deserialize;
 use crate::dstack_kms::base_of;
 use crate::system_proxy;
 
-/// Prefix of environment variables.
 pub const ENVIRONMENT_PREFIX: &str = "DSTACK_UTIL";
 
-/// As written.
+/// Settings before validation.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RawConfig {
@@ -47,7 +48,7 @@ pub struct RawConfig {
     discover: bool,
     #[serde(default)]
     proxy: Option<String>,
-    /// Of the environment: see [`crate::system_proxy`].
+    /// From the environment; see [`crate::system_proxy`].
     #[serde(default)]
     system_proxy: String,
     #[serde(default)]
@@ -68,49 +69,46 @@ fn default_discover() -> bool {
     true
 }
 
-/// Which way to a KMS.
+/// Protocol for requesting keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// The cluster's own release: no node learns a key.
+    /// Client mode: no node learns a key.
     Native,
-    /// dstack's protocol: the node that answers learns the keys.
+    /// Legacy mode, dstack's protocol: the answering node learns the keys.
     Dstack,
 }
 
-/// Checked.
+/// Validated settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// The way; chosen by the compose file where it is not named.
+    /// If absent, the compose file determines the mode.
     pub mode: Option<Mode>,
     /// Nodes, in order of preference.
     pub kms_urls: Vec<NodeUrl>,
-    /// As `dstack_tee::open` reads it; the one that is here without it.
+    /// In the syntax of `dstack_tee::open`; detected if absent.
     pub device: Option<String>,
     /// Event log of an emulated guest.
     pub events: Option<PathBuf>,
-    /// The measured file, with the pin of mode native.
+    /// The measured compose file, which holds the pin.
     pub compose: Option<PathBuf>,
-    /// Root CA of mode dstack, PEM.
+    /// Root CA for legacy mode, PEM.
     pub root_ca: Option<PathBuf>,
-    /// Whether mode dstack takes keys of any KMS for a compose file that pins none.
+    /// Whether legacy mode accepts any KMS if the compose file pins none.
     pub accept_unpinned_kms: bool,
-    /// The app that the evidence shall name.
+    /// The app that the evidence must name.
     pub app_id: Option<AppId>,
-    /// Where the keys go; standard output without it.
+    /// Keys file; standard output if absent.
     pub output: Option<PathBuf>,
-    /// Where check values are kept.
+    /// File of key check values.
     pub kcv_file: Option<PathBuf>,
     /// Keys to fetch.
     pub key_classes: Vec<KeyClass>,
-    /// The way to the nodes.
     pub route: Route,
-    /// What nodes are judged by.
     pub trust: Trust,
-    /// Of the client.
     pub settings: Settings,
 }
 
-/// Of the client: how long it tries, and whether it learns the cluster's other nodes.
+/// Client settings with this retry period, with or without node discovery.
 #[must_use]
 pub fn settings(patience_s: u64, discover: bool) -> Settings {
     let defaults = Settings::default();
@@ -118,10 +116,7 @@ pub fn settings(patience_s: u64, discover: bool) -> Settings {
     Settings { patience: Duration::from_secs(patience_s), discover_every, ..defaults }
 }
 
-/// Merges file, environment and flags. `flags`: keys with their values as TOML.
-///
-/// # Errors
-/// [`ConfigError`] names the key.
+/// Merges file, environment and flags. `flags` are keys with TOML values.
 pub fn load(file: Option<PathBuf>, flags: &[(&str, String)]) -> Result<Loaded<RawConfig>, ConfigError> {
     // A proxy's address may hold a password.
     let loader = Loader::new().environment(ENVIRONMENT_PREFIX).secret("system_proxy");
@@ -151,7 +146,7 @@ impl TryFrom<RawConfig> for Config {
         let app_id = raw.app_id.map(|text| AppId::from_hex(&text).ok_or_else(|| wrong("app_id", "40 hex digits", &text)));
         let mut key_classes: Vec<KeyClass> = Vec::new();
         for name in &raw.key_classes {
-            // The document has places for these three.
+            // `AppKeys` has members for only three classes.
             match KeyClass::from_name(name) {
                 Some(class @ (KeyClass::Disk | KeyClass::Env | KeyClass::K256)) if !key_classes.contains(&class) => key_classes.push(class),
                 _ => return Err(wrong("key_classes", "disk, env and k256, each once", name)),

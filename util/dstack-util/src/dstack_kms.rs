@@ -1,6 +1,8 @@
-//! Keys by dstack's own protocol (mode L): the temp CA, a certificate with evidence, `GetAppKey`. Owns: the order of both calls, several
-//! nodes, retries. Never: asks another node after one has answered: the guest measures what the answer says; trusts a root that a node
-//! claims, beyond this: it is measured, pinned or given.
+//! Key retrieval in legacy mode, by dstack's own protocol.
+//!
+//! The client fetches the temp CA, makes a certificate with evidence, and calls `GetAppKey`.
+//! Never: asks another node after one has released keys, since the guest measures the answer; trusts a root CA unless it is measured,
+//! pinned or configured.
 //! Source: dstack/util-and-deploy.md §2, §4 (kms); dstack/kms-api.md §4, §14.
 
 use std::time::{Duration, Instant};
@@ -19,49 +21,35 @@ use dstack_secret::SecretBytes;
 use crate::app_keys::{AppKeys, ProviderKeys};
 use crate::pinned::{Pinned, PinnedError};
 
-/// Until when a client's certificate is good: each run makes its own.
+/// Validity of the client certificate. Each run makes its own.
 const LIFETIME: Duration = Duration::from_secs(3600);
 /// First and longest pause between rounds over all nodes.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
 
-/// Why there are no keys.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DstackKmsError {
-    /// No address.
     #[error("there is no KMS address")]
     NoNodes,
-    /// Our own side: no evidence, no certificate. Ours to fix.
+    /// This machine cannot produce evidence or a certificate.
     #[error("no certificate to ask with: {0}")]
     Own(RatlsError),
-    /// The temp CA could not be had.
+    /// Fetching the temp CA failed.
     #[error("Failed to get temp CA cert: {0}")]
     TempCa(RpcCallError),
-    /// The key could not be had.
+    /// `GetAppKey` failed.
     #[error("Failed to get app key: {0}")]
     AppKey(RpcCallError),
-    /// The node belongs to another KMS than the measured document pins. Refuse; it was told nothing of this machine.
+    /// The node belongs to another KMS than the pinned one. It has received no evidence.
     #[error("{url}: {error}")]
-    Pinned {
-        /// The node.
-        url: String,
-        /// Who it is, and who it must be.
-        error: PinnedError,
-    },
+    Pinned { url: String, error: PinnedError },
     /// An answer is not of the documented form. The node's fault.
     #[error("{url}: {member} {why}")]
-    Answer {
-        /// The node.
-        url: String,
-        /// Member of the answer.
-        member: &'static str,
-        /// What is wrong.
-        why: &'static str,
-    },
+    Answer { url: String, member: &'static str, why: &'static str },
 }
 
 impl DstackKmsError {
-    /// Whether the same question may succeed later.
+    /// Whether the same request may succeed later.
     #[must_use]
     pub fn retryable(&self) -> bool {
         match self {
@@ -74,48 +62,44 @@ impl DstackKmsError {
         }
     }
 
-    /// Whether a node understood the question and said no.
+    /// Whether a node refused the request.
     #[must_use]
     pub const fn is_refusal(&self) -> bool {
         matches!(self, Self::TempCa(RpcCallError::Refused { .. }) | Self::AppKey(RpcCallError::Refused { .. }))
     }
 }
 
-/// What is asked.
+/// Parameters of [`fetch`].
 pub struct AppKeyQuery<'a> {
     /// Nodes in order.
     pub urls: &'a [NodeUrl],
-    /// The way to them.
     pub route: &'a Route,
-    /// How long things may take.
     pub settings: Settings,
-    /// The clock.
     pub now: &'a Now,
     /// The KMS that keys may come from.
     pub pinned: &'a Pinned,
-    /// The cluster's root CA, PEM: what the first connection is checked by. Without it that connection is checked by nothing.
+    /// Root CA, PEM. Without it the first connection is unauthenticated.
     pub root_ca: Option<&'a str>,
     /// VmConfig as the host claims it; may be empty.
     pub vm_config: &'a str,
-    /// Asks the device; called once a node, on the way to its key.
+    /// Produces evidence; called once for each node that is asked for keys.
     pub evidence_of: &'a EvidenceOf,
 }
 
-/// Keys and who gave them.
+/// The keys, and the KMS that released them.
 #[derive(Debug)]
 pub struct FetchedKeys {
-    /// The keys.
     pub keys: AppKeys,
     /// SubjectPublicKeyInfo of the KMS's root CA, DER: its id.
     pub root_spki: Vec<u8>,
-    /// Hash of this machine's image, as the KMS judged it; may be empty.
+    /// Hash of this machine's image, as the KMS verified it; may be empty.
     pub os_image_hash: Vec<u8>,
 }
 
-/// Asks each node in order, and again with growing pauses while patience lasts and a failure may pass.
+/// Tries the nodes in order, and retries transient failures with backoff.
 ///
 /// # Errors
-/// The first node's error of the last round, as dstack reports it.
+/// The first node's error of the last round, as in dstack.
 pub async fn fetch(query: &AppKeyQuery<'_>) -> Result<FetchedKeys, DstackKmsError> {
     let begun = Instant::now();
     let mut pause = PAUSE.0;
@@ -154,7 +138,7 @@ async fn fetch_from(query: &AppKeyQuery<'_>, url: &NodeUrl) -> Result<FetchedKey
     let mut temp: GetTempCaCertResponse =
         ask(route, &anybody, url, "GetTempCaCert", &Empty {}, settings.request_timeout).await.map_err(DstackKmsError::TempCa)?;
     let root = root_of(url, "ca_cert", &temp.ca_cert)?;
-    // From here on nothing of the answer's text counts but the certificate that is judged.
+    // Only the certificate that is checked below is kept; any other text of the answer is dropped.
     temp.ca_cert = pem::certificate(&root.der);
     let root_spki = root.spki;
     if let Some(root_ca) = query.root_ca
@@ -162,11 +146,11 @@ async fn fetch_from(query: &AppKeyQuery<'_>, url: &NodeUrl) -> Result<FetchedKey
     {
         return Err(wrong(url, "ca_cert", "is another root than the given one"));
     }
-    // dstack/util-and-deploy.md §4: trust in a KMS comes from the pin. The next connection has to end at this very key.
+    // dstack/util-and-deploy.md §4: trust in a KMS comes from the pin. The next connection must chain to this key.
     query.pinned.require(&root_spki).map_err(|error| DstackKmsError::Pinned { url: url.to_string(), error })?;
     let evidence_of = std::sync::Arc::clone(query.evidence_of);
     let (ca, at) = ((temp.temp_ca_cert.clone(), temp.temp_ca_key.clone()), now());
-    // the device blocks
+    // The device call blocks.
     let made = tokio::task::spawn_blocking(move || {
         CertifiedIdentity::for_dstack_client(at, LIFETIME, Some((&ca.0, &ca.1)), |report_data| evidence_of(report_data))
     });
@@ -234,7 +218,7 @@ fn wrong(url: &NodeUrl, member: &'static str, why: &'static str) -> DstackKmsErr
     DstackKmsError::Answer { url: url.to_string(), member, why }
 }
 
-/// A URL without dstack's `/prpc`: people write both.
+/// Removes dstack's optional `/prpc` suffix from a URL.
 #[must_use]
 pub fn base_of(url: &str) -> &str {
     let url = url.trim_end_matches('/');

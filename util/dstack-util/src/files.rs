@@ -1,5 +1,4 @@
-//! Small files of this program. Owns: bounded reads that follow no link, writes that are whole or not at all. Never: an unbounded read,
-//! a secret in a file that others may read.
+//! Bounded file reads that follow no link, and atomic writes.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
@@ -10,40 +9,20 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use serde::de::{DeserializeOwned, Error as _};
 
-/// Why a file cannot be used.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FileError {
-    /// It is not there. By caller: whoever should have written it.
     #[error("{} is missing", .path.display())]
-    Missing {
-        /// The file.
-        path: PathBuf,
-    },
-    /// A link, folder, pipe or device where a file has to be. Whoever wrote it is at fault: refuse.
+    Missing { path: PathBuf },
+    /// The path is a link, folder, pipe or device. Its creator is at fault.
     #[error("{} is no regular file", .path.display())]
-    NotAFile {
-        /// The file.
-        path: PathBuf,
-    },
-    /// Larger than allowed. Whoever wrote it is at fault: refuse.
+    NotAFile { path: PathBuf },
+    /// The file exceeds its limit. Its creator is at fault.
     #[error("{} has more than the {limit_bytes} bytes allowed", .path.display())]
-    TooLarge {
-        /// The file.
-        path: PathBuf,
-        /// The most there may be.
-        limit_bytes: u64,
-    },
-    /// The system refuses. Operator's to fix: rights, space.
+    TooLarge { path: PathBuf, limit_bytes: u64 },
+    /// An I/O error. The operator has to fix permissions or free space.
     #[error("cannot {action} {}: {kind}", .path.display())]
-    System {
-        /// What was tried.
-        action: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// The system's words.
-        kind: io::ErrorKind,
-    },
+    System { action: &'static str, path: PathBuf, kind: io::ErrorKind },
 }
 
 impl FileError {
@@ -52,10 +31,8 @@ impl FileError {
     }
 }
 
-/// Reads all of a regular file of at most `limit_bytes`. A link in the last place is refused: the host writes some of these folders.
-///
-/// # Errors
-/// [`FileError`].
+/// Reads a regular file of at most `limit_bytes`. The last path component must not be a link, since the host controls some of these
+/// folders.
 pub fn read(path: &Path, limit_bytes: u64) -> Result<Vec<u8>, FileError> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = match rustix::fs::open(path, flags, Mode::empty()) {
@@ -76,10 +53,7 @@ pub fn read(path: &Path, limit_bytes: u64) -> Result<Vec<u8>, FileError> {
     Ok(bytes)
 }
 
-/// As [`read`]; `None` for a file that is not there.
-///
-/// # Errors
-/// [`FileError`] for anything else.
+/// As [`read`], but returns `None` for a missing file.
 pub fn read_if_there(path: &Path, limit_bytes: u64) -> Result<Option<Vec<u8>>, FileError> {
     match read(path, limit_bytes) {
         Ok(bytes) => Ok(Some(bytes)),
@@ -88,10 +62,7 @@ pub fn read_if_there(path: &Path, limit_bytes: u64) -> Result<Option<Vec<u8>>, F
     }
 }
 
-/// Reads a JSON object. A list is none, though the library would take one for a struct.
-///
-/// # Errors
-/// The parser's.
+/// Parses a JSON object. Arrays are refused, although serde would accept one for a struct.
 pub fn json_object<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, serde_json::Error> {
     match bytes.trim_ascii_start().first() {
         Some(b'[') => Err(serde_json::Error::custom("a list where an object has to be")),
@@ -99,10 +70,7 @@ pub fn json_object<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, serde_json::E
     }
 }
 
-/// Makes the folder of a file that will be written.
-///
-/// # Errors
-/// [`FileError::System`].
+/// Creates the parent folder of `path`.
 pub fn make_folder_of(path: &Path) -> Result<(), FileError> {
     match path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
         Some(folder) => fs::create_dir_all(folder).map_err(|error| FileError::system("make", folder, &error)),
@@ -110,10 +78,7 @@ pub fn make_folder_of(path: &Path) -> Result<(), FileError> {
     }
 }
 
-/// Writes `bytes` to a file of mode `mode`, whole or not at all; replaces what was there.
-///
-/// # Errors
-/// [`FileError::System`].
+/// Atomically creates or replaces a file with the permissions `mode`.
 pub fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
     let mut beside = path.as_os_str().to_owned();
     beside.push(".new");

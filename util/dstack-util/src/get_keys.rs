@@ -1,5 +1,6 @@
-//! `get-keys`: boots or measures this machine, asks for its keys. Owns: the order of the steps, the choice between the cluster's own release
-//! (mode C) and dstack's protocol (mode L). Never: asks in the name of an app that the evidence does not name.
+//! `get-keys`: one key release for this machine, in client mode or legacy mode.
+//!
+//! Never: requests keys of an app that the evidence does not name.
 //! Source: dstack/util-and-deploy.md §2; architecture.md §4.
 
 use std::fs;
@@ -53,10 +54,7 @@ pub fn status(error: &anyhow::Error) -> u8 {
     }
 }
 
-/// Fetches the keys.
-///
-/// # Errors
-/// What failed; [`status`] tells kinds apart.
+/// Fetches the keys. [`status`] maps an error to its exit status.
 pub async fn run(config: &Config, now: Now) -> anyhow::Result<AppKeys> {
     let read = |file: &std::path::PathBuf| fs::read(file).with_context(|| format!("cannot read {}", file.display()));
     let compose = config.compose.as_ref().map(read).transpose()?;
@@ -66,7 +64,7 @@ pub async fn run(config: &Config, now: Now) -> anyhow::Result<AppKeys> {
     }
 }
 
-/// The mode that is named; else native where the compose file pins our cluster.
+/// The configured mode; by default client mode if the compose file pins a cluster.
 fn mode_of(config: &Config, compose: Option<&[u8]>) -> anyhow::Result<(Mode, Option<Pin>)> {
     let shown = || config.compose.as_ref().map(|file| file.display().to_string()).unwrap_or_default();
     match (config.mode, compose) {
@@ -102,9 +100,9 @@ async fn native(config: &Config, now: Now, compose: Vec<u8>, pin: Pin) -> anyhow
     Ok(AppKeys::released(&released.keys, &url, published))
 }
 
-/// dstack's way. The id of an enclave's app is its claim; elsewhere the measured one counts and `--app-id` is not looked at, as in dstack.
+/// Fetches keys in legacy mode. As in dstack, only an enclave uses `--app-id`; other platforms use the measured id.
 async fn dstack(config: &Config, now: Now, compose: Option<Vec<u8>>) -> anyhow::Result<AppKeys> {
-    // Without a document the arguments are all that was measured: `--root-ca` is the pin, where it is given.
+    // Without a compose file only the arguments are measured, so `--root-ca` serves as the pin.
     let accepts_any = config.accept_unpinned_kms || config.root_ca.is_some();
     let pinned = compose.as_ref().map_or(Ok(Pinned::Any), |document| Pinned::kms_of(document, accepts_any))?;
     let (text, events, app_id) = (config.device.clone(), config.events.clone(), config.app_id);
@@ -135,7 +133,7 @@ fn evidence_of(device: &SharedDevice) -> EvidenceOf {
     Arc::new(move |report_data| device.evidence(report_data).map_err(|error| error.to_string()))
 }
 
-/// Opens the device; boots an emulated guest from its compose file, tells an enclave's which app it claims.
+/// Opens the device. An emulated guest is booted from its compose file, and an enclave's device is given the app id to claim.
 fn open(
     device: Option<&str>,
     events: Option<std::path::PathBuf>,
@@ -158,7 +156,7 @@ fn open(
     Ok(device)
 }
 
-/// What this machine's evidence says.
+/// This machine's identity, read from its own evidence.
 struct OwnIdentity {
     device: SharedDevice,
     app_id: AppId,

@@ -1,26 +1,21 @@
-//! The minimal in-enclave helper.
+//! Boot, key and attestation tool for confidential VMs and enclaves.
 //!
-//! Owns: `get-keys`: one release from this machine's evidence, written as dstack's `AppKeys` JSON; `show`: what this machine is;
-//! `forward`: the parent's end of an enclave's way to the nodes. Never: keeps a key anywhere but in the file that was asked for.
-//! Source: dstack/util-and-deploy.md §2, §10; issue 2 item 13.
+//! Never: stores a key anywhere but in the requested file.
+//! Source: dstack/util-and-deploy.md §2, §10.
 //!
-//! | module | what |
+//! | module | contents |
 //! | --- | --- |
-//! | [`cli`] | arguments |
-//! | [`config`] | file, environment and flags, checked |
-//! | [`dstack_kms`] | keys by dstack's protocol |
-//! | [`pinned`] | which key provider the measured document takes keys from |
-//! | [`system_proxy`] | the proxy that the environment names |
-//! | [`get_keys`] | evidence → keys |
-//! | [`app_keys`], [`published`] | the JSON document, and what of it a cluster publishes |
-//! | [`show`] | device and measurement, for policies |
-//! | [`commands`] | dstack's small subcommands |
-//! | [`setup`] | the boot of a dstack guest, step by step |
-//! | [`gateway`] | registration with a gateway, WireGuard's configuration |
-//! | [`machine`] | this machine's device, and measuring into it |
-//! | [`host_api`] | the host, as the guest calls it |
-//! | [`files`], [`program`] | bounded reads, whole writes; programs of the system |
-//! | [`forward`] | CONNECT proxy on vsock, allowed targets only |
+//! | [`cli`] | command-line arguments |
+//! | [`setup`] | boot sequence of a dstack guest |
+//! | [`get_keys`], [`config`], [`system_proxy`] | `get-keys` and its settings |
+//! | [`dstack_kms`] | key retrieval in legacy mode |
+//! | [`pinned`] | the key provider that the compose file pins |
+//! | [`app_keys`], [`published`] | the keys file, and its public members in client mode |
+//! | [`gateway`] | gateway registration and WireGuard configuration |
+//! | [`forward`] | CONNECT proxy on an enclave's parent |
+//! | [`show`], [`commands`] | the small subcommands |
+//! | [`machine`], [`host_api`] | the TEE device; the client of the host's API |
+//! | [`files`], [`program`] | file access; external programs |
 
 #![forbid(unsafe_code)]
 

@@ -1,8 +1,9 @@
-//! The machine this program runs in. Owns: finding its device, measuring into every register it has, the event log of an emulated guest.
-//! Never: chooses an emulated device by itself.
+//! The TEE device of this machine and its measurement registers.
 //!
-//! An emulated guest lives as long as its connection, so its events are kept in a file and measured again when a later program opens the
-//! device with the same file: to everyone else it is one guest, as on hardware, where the log is dstack's own.
+//! Never: selects an emulated device unless it is named.
+//!
+//! An emulated guest lives only as long as its connection. Its events are therefore stored in a file, and replayed when a later process
+//! opens the device with the same file. All processes then see one guest, as on hardware.
 
 use std::path::{Path, PathBuf};
 
@@ -12,36 +13,31 @@ use dstack_tee::runtime_log::{Register, RuntimeLog};
 use dstack_tee::tpm::{Pcr14, Tpm};
 use dstack_tee::{Device, SharedDevice, TeeError};
 
-/// Why there is no machine.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MachineError {
-    /// No device of a confidential machine. Operator's to fix: another machine, or name one.
+    /// No TEE device was found. The operator has to name one or use another machine.
     #[error(
         "no TEE here (no /dev/nsm, no /sys/kernel/config/tsm/report): name a device, `tdx`, `gcp`, `nsm` or `software:/path/to/socket`"
     )]
     None,
-    /// The device's.
     #[error("{0}")]
     Device(#[from] TeeError),
 }
 
-/// An opened device with what belongs to it.
+/// An open device with its event log and optional TPM.
 #[derive(Debug)]
 pub struct Machine {
     device: SharedDevice,
-    /// Of an emulated guest; on hardware the device keeps its own.
+    /// Only for an emulated guest; a hardware device keeps its own log.
     log: Option<RuntimeLog>,
     #[cfg(feature = "tpm")]
     tpm: Option<Tpm>,
 }
 
 impl Machine {
-    /// Opens the named device, or the one that is here. `events`: the log of an emulated guest; without it an emulated device measures this
+    /// Opens the named device, or the detected one. `events` is the log of an emulated guest; without it an emulated device measures this
     /// program as a node.
-    ///
-    /// # Errors
-    /// [`MachineError`].
     pub fn open(device: Option<&str>, events: Option<&Path>) -> Result<Self, MachineError> {
         let found = match device {
             Some(device) => device.to_owned(),
@@ -71,23 +67,18 @@ impl Machine {
         self
     }
 
-    /// The TPM that was given.
     #[cfg(feature = "tpm")]
     #[must_use]
     pub const fn tpm(&self) -> Option<&Tpm> {
         self.tpm.as_ref()
     }
 
-    /// The device.
     #[must_use]
     pub const fn device(&self) -> &SharedDevice {
         &self.device
     }
 
-    /// Measures `event` into every register, then notes it.
-    ///
-    /// # Errors
-    /// The device's.
+    /// Measures `event` into every register, then logs it.
     pub fn measure(&self, event: &RuntimeEvent) -> Result<(), TeeError> {
         let Some(log) = &self.log else { return self.device.measure(event) };
         let emulated = Emulated(self.device.as_ref());
@@ -99,9 +90,6 @@ impl Machine {
     }
 
     /// The events measured so far.
-    ///
-    /// # Errors
-    /// The device's.
     pub fn events(&self) -> Result<Vec<RuntimeEvent>, TeeError> {
         match &self.log {
             Some(log) => log.read(),
@@ -123,7 +111,7 @@ impl Register for Emulated<'_> {
     }
 }
 
-/// The device's name by what the kernel shows below `root`.
+/// Detects the device from the kernel's files below `root`.
 fn detect(root: &Path) -> Option<&'static str> {
     let is_there = |path: &str| root.join(path).exists();
     if is_there("dev/nsm") {
@@ -138,7 +126,7 @@ fn detect(root: &Path) -> Option<&'static str> {
     }
 }
 
-/// Where an emulated guest's events are kept below a work directory.
+/// Path of an emulated guest's event log.
 #[must_use]
 pub fn events_below(work_dir: &Path) -> PathBuf {
     work_dir.join("runtime_events.log")

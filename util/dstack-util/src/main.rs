@@ -1,4 +1,6 @@
-//! `dstack-util`: the helper inside a confidential VM or an enclave. Owns: dispatch, exit status, what goes to standard output.
+//! The binary `dstack-util`.
+//!
+//! Owns: dispatch, exit status and standard output.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -23,7 +25,7 @@ use dstack_util::machine::{Machine, events_below};
 use dstack_util::setup::host_shared::{self, SYS_CONFIG, SysConfig};
 use dstack_util::{files, get_keys, setup, show};
 
-/// Overwrites what is freed: buffers of answers and documents that held keys.
+/// Wipes freed memory, including the buffers of responses and documents that held keys.
 #[global_allocator]
 static ALLOCATOR: dstack_secret::Wiping = dstack_secret::Wiping::system();
 
@@ -184,7 +186,7 @@ fn gateway_refresh(arguments: &GatewayRefresh) -> anyhow::Result<()> {
     // The software device measures its caller by looking at the process.
     harden(Hardening { lock_memory: false, inspectable: arguments.tee.as_deref().is_some_and(|device| device.starts_with("software:")) });
     let (tee, events) = (arguments.tee.clone(), events_below(&arguments.work_dir));
-    // opened where it is needed: a guest without a gateway needs none
+    // The device is opened on demand, since a guest without a gateway does not need it.
     let evidence_of: dstack_client::EvidenceOf = Arc::new(move |report_data| {
         let machine = Machine::open(tee.as_deref(), Some(&events)).map_err(|error| error.to_string())?;
         machine.device().evidence(report_data).map_err(|error| error.to_string())

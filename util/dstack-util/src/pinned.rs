@@ -1,23 +1,22 @@
-//! The key provider that the measured document pins. Owns: the one rule for all ways to keys. Never: an answer that the host could give: it
-//! reads the measured document, and arguments that are part of the measured image.
-//! Source: dstack/util-and-deploy.md §3 step 7, §7 (`key_provider_id`).
+//! The key provider that the measured compose file pins.
 //!
-//! A guest that takes keys from whoever answers has a disk that its host can read and write. So each way to keys takes a [`Pinned`] and asks
-//! it before the keys are used.
+//! If a guest accepted keys from any provider, its host could read and write its disk. Every key source therefore checks a [`Pinned`]
+//! before the keys are used.
+//!
+//! Never: depends on input from the host. It reads only the measured file, and arguments that are part of the measured image.
+//! Source: dstack/util-and-deploy.md §3 step 7, §7 (`key_provider_id`).
 
 use dstack_client::{Pin, PinError, key_provider_id};
 use serde::Deserialize;
 
-/// Which key provider keys may come from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Pinned {
-    /// The one with this id: of a KMS the SubjectPublicKeyInfo of its root CA, of a local provider its MRENCLAVE, of others empty.
+    /// The provider with this id: the SubjectPublicKeyInfo of a KMS's root CA, the MRENCLAVE of a local provider, or empty for others.
     Id(Vec<u8>),
-    /// Any: whoever measured the document or the image accepted that the host chooses.
+    /// Any provider: the measured file or image explicitly lets the host choose.
     Any,
 }
 
-/// Why keys are not taken.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PinnedError {
@@ -30,18 +29,13 @@ pub enum PinnedError {
     Unpinned,
     /// Another key provider answered. Refuse.
     #[error("the keys come from provider {got}, app-compose.json pins key_provider_id {pinned}: another KMS or provider answered")]
-    Other {
-        /// Who it was.
-        got: String,
-        /// Who it must be.
-        pinned: String,
-    },
+    Other { got: String, pinned: String },
     /// The document's pins cannot be read, or contradict each other.
     #[error(transparent)]
     Document(#[from] PinError),
 }
 
-/// What the document says beside its pins.
+/// The member of the compose file that allows an unpinned KMS.
 #[derive(Deserialize)]
 struct Consent {
     #[serde(default)]
@@ -49,11 +43,7 @@ struct Consent {
 }
 
 impl Pinned {
-    /// The KMS whose keys by dstack's protocol the measured document takes. `accepts_any`: the measured image's own consent to a document
-    /// without a pin.
-    ///
-    /// # Errors
-    /// [`PinnedError::Unpinned`], [`PinnedError::Document`].
+    /// The KMS that the compose file pins for legacy mode. `accepts_any` is whether the measured image allows a file without a pin.
     pub fn kms_of(document: &[u8], accepts_any: bool) -> Result<Self, PinnedError> {
         let root = match Pin::of_compose(document) {
             Ok(pin) => pin.ca_pub.and_then(|key| key.spki()),
@@ -71,10 +61,7 @@ impl Pinned {
         }
     }
 
-    /// Refuses the keys of another provider than the pinned one.
-    ///
-    /// # Errors
-    /// [`PinnedError::Other`].
+    /// Refuses any provider but the pinned one.
     pub fn require(&self, got: &[u8]) -> Result<(), PinnedError> {
         match self {
             Self::Id(pinned) if pinned != got => {
@@ -110,14 +97,14 @@ mod tests {
             "{}",
             r#"{"key_provider_id":""}"#,
             r#"{"key_provider_id":null,"allow_unpinned_kms":false}"#,
-            // a name of dstack's own protocol that the cluster's pin cannot speak for
+            // A cluster pin without `ca_pub` does not identify a KMS in legacy mode.
             &format!(r#"{{"dstack_kms":{{"cluster_id":"{}","pk_prf":"{PRF}"}}}}"#, "11".repeat(32)),
         ] {
             assert_eq!(of(unpinned), Err(PinnedError::Unpinned), "{unpinned}");
             assert_eq!(Pinned::kms_of(unpinned.as_bytes(), true), Ok(Pinned::Any));
         }
         assert_eq!(of(r#"{"allow_unpinned_kms":true}"#), Ok(Pinned::Any));
-        // a consent takes no pin away
+        // Allowing an unpinned KMS does not override a pin.
         let both = r#"{"key_provider_id":"0xAA","allow_unpinned_kms":true}"#;
         assert_eq!(Pinned::kms_of(both.as_bytes(), true), Ok(Pinned::Id(vec![0xaa])));
         for bad in ["[", r#"{"key_provider_id":"xy"}"#, r#"{"allow_unpinned_kms":"yes"}"#, r#"{"dstack_kms":{}}"#] {

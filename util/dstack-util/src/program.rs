@@ -1,5 +1,6 @@
-//! Programs of the system that a step needs. Owns: running one with given arguments and standard input, its last words as an error.
-//! Never: a shell, a secret in an argument.
+//! Execution of external programs.
+//!
+//! Never: uses a shell; passes a secret as an argument.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write as _};
@@ -7,49 +8,40 @@ use std::process::{Command, Stdio};
 
 use dstack_secret::SecretBytes;
 
-/// Why a program did not do its work.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProgramError {
-    /// It is not installed. Operator's to fix.
+    /// The program is not installed. Operator's to fix.
     #[error("the program `{program}` is not installed: {package}")]
     Missing {
-        /// Its name.
         program: String,
-        /// Where it comes from.
+        /// The package that provides it.
         package: &'static str,
     },
-    /// It ended with an error. By its words: the operator's, or the disk's.
+    /// The program exited with an error.
     #[error("`{program} {first}` ended with {status}: {stderr}")]
     Failed {
-        /// Its name.
         program: String,
-        /// Its first argument, for telling calls apart.
+        /// The first argument, which identifies the call.
         first: String,
         /// Exit status, as text.
         status: String,
-        /// End of what it wrote to standard error.
+        /// The end of its error output.
         stderr: String,
     },
-    /// It could not be started or fed.
+    /// Starting the program or communicating with it failed.
     #[error("cannot run `{program}`: {kind}")]
-    System {
-        /// Its name.
-        program: String,
-        /// The system's words.
-        kind: io::ErrorKind,
-    },
+    System { program: String, kind: io::ErrorKind },
 }
 
 impl ProgramError {
-    /// Its exit status, where it ended by itself.
+    /// Whether the program exited with status `code`.
     #[must_use]
     pub fn ended_with(&self, code: i32) -> bool {
         matches!(self, Self::Failed { status, .. } if *status == format!("status {code}"))
     }
 }
 
-/// A call of a program.
 #[derive(Debug)]
 pub struct Program {
     name: &'static str,
@@ -58,31 +50,25 @@ pub struct Program {
 }
 
 impl Program {
-    /// `package`: what to install where it is missing.
+    /// `package` is suggested for installation if the program is missing.
     #[must_use]
     pub fn new(name: &'static str, package: &'static str) -> Self {
         Self { name, package, arguments: Vec::new() }
     }
 
-    /// With these arguments as well.
+    /// Appends arguments.
     #[must_use]
     pub fn with<S: AsRef<OsStr>>(mut self, arguments: impl IntoIterator<Item = S>) -> Self {
         self.arguments.extend(arguments.into_iter().map(|argument| argument.as_ref().to_owned()));
         self
     }
 
-    /// Runs it to its end; what it wrote to standard output.
-    ///
-    /// # Errors
-    /// [`ProgramError`].
+    /// Runs the program to completion and returns its standard output.
     pub fn run(&self) -> Result<Vec<u8>, ProgramError> {
         self.fed(None)
     }
 
-    /// As [`Self::run`], with `secret` on its standard input.
-    ///
-    /// # Errors
-    /// [`ProgramError`].
+    /// As [`Self::run`], with `secret` on standard input.
     pub fn run_with_secret(&self, secret: &SecretBytes) -> Result<Vec<u8>, ProgramError> {
         self.fed(Some(secret))
     }
@@ -100,7 +86,7 @@ impl Program {
             .spawn()
             .map_err(|error| system(&error))?;
         if let (Some(secret), Some(mut stdin)) = (secret, child.stdin.take()) {
-            // shorter than a pipe's buffer: never waits. A program that does not read tells why by its status.
+            // The secret fits into the pipe's buffer, so this never blocks. If the program does not read it, its exit status shows why.
             let _ = secret.expose(|bytes| stdin.write_all(bytes));
         }
         let output = child.wait_with_output().map_err(|error| system(&error))?;

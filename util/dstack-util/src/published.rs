@@ -1,5 +1,6 @@
-//! What a cluster publishes beside an app's keys, in mode C: its identity's signature over the app key, its root certificate. Owns: asking
-//! for both, not for long. Never: fails a boot: both are public, and whoever needs one can ask later; takes one that the pin contradicts.
+//! Public members of the keys file in client mode: the app key's signature and the root certificate.
+//!
+//! Never: fails a boot, since both can be fetched later; accepts a value that contradicts the pin.
 //! Source: dstack/util-and-deploy.md §2 step 5; threshold.md §5.1.
 
 use std::time::Duration;
@@ -10,15 +11,15 @@ use dstack_protocol::release::KeyClass;
 use dstack_secret::{Locked, Secret};
 use tokio::time::Instant;
 
-/// For both: a cluster signs within seconds where it can.
+/// Limit for both requests together. A healthy cluster signs within seconds.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Between two tries.
+/// Pause between attempts.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Each empty where the cluster has none, or did not answer in time.
+/// A field is empty if the cluster has no such value or did not answer in time.
 #[derive(Debug, Default)]
 pub struct Published {
-    /// Of the secp256k1 app key, 65 bytes.
+    /// The identity's signature over the secp256k1 app key, 65 bytes.
     pub k256_signature: Vec<u8>,
     /// The root CA, PEM; only with `ca_pub` in the pin.
     pub ca_cert: String,
@@ -55,7 +56,7 @@ impl Published {
     }
 }
 
-/// Asks until there is an answer, a final refusal, or no time.
+/// Retries until success, a final refusal, or the deadline.
 async fn with_retries<T>(what: &'static str, by: Instant, request: impl AsyncFn() -> Result<T, ClientError>) -> Option<T> {
     loop {
         let error = match tokio::time::timeout_at(by, request()).await {

@@ -1,5 +1,6 @@
-//! `show`: what this machine is. Owns: one line of JSON: the device's description and dstack's `AppInfo`. Never: a proof; the device's own
-//! words are not evidence.
+//! `show`: the device's description and dstack's `AppInfo`, as one line of JSON.
+//!
+//! The output is unverified.
 
 use dstack_protocol::Platform;
 use dstack_protocol::codec::sha256;
@@ -8,10 +9,6 @@ use serde_json::json;
 use crate::commands::app_info;
 use crate::machine::Machine;
 
-/// Asks the device.
-///
-/// # Errors
-/// The device's.
 pub fn run(machine: &Machine) -> anyhow::Result<String> {
     let device = machine.device();
     let description = device.describe()?;
@@ -24,7 +21,7 @@ pub fn run(machine: &Machine) -> anyhow::Result<String> {
     });
     if let Some(members) = shown.as_object_mut() {
         if device.platform() == Platform::Nitro {
-            // What a policy lists of an enclave, twice: as OS image and as compose hash.
+            // For an enclave, a policy lists this hash both as OS image and as compose hash.
             members.insert("image_hash".to_owned(), hex::encode(sha256(&[measurement])).into());
         }
         members.extend(app_info::of_evidence(&device.evidence([0; 64])?)?);

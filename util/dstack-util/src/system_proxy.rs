@@ -1,5 +1,6 @@
-//! The proxy that the environment names, where no setting names one: `HTTPS_PROXY` and `NO_PROXY`, as dstack's `get-keys` reads them. Owns:
-//! what they mean here. Never: shows an address, which may hold a password; leads nodes of this machine through a proxy.
+//! Default proxy from `HTTPS_PROXY` and `NO_PROXY`, as in dstack's `get-keys`.
+//!
+//! Never: prints the proxy's address, which may contain a password; uses a proxy for nodes on this machine.
 //! Source: dstack/util-and-deploy.md §2 step 2, §10 (scripts in enclaves).
 
 use dstack_client::{NodeUrl, Route};
@@ -9,21 +10,18 @@ pub const VARIABLES: [&str; 4] = ["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "al
 /// Variables with exempt hosts.
 pub const EXEMPT: [&str; 2] = ["NO_PROXY", "no_proxy"];
 
-/// Why the environment gives no way to the nodes. Whoever set it is at fault; `--proxy` says it anyhow.
+/// Unusable proxy variables. Correct them, or override them with `--proxy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SystemProxyError {
-    /// No CONNECT proxy by plain HTTP, or one that wants a password.
+    /// The address is not that of a plain HTTP proxy without credentials.
     #[error("http://host:port in HTTPS_PROXY, without user and password; or --proxy, which overrides it")]
     Address,
-    /// There is one way to all nodes.
+    /// Only some nodes are exempt, but all must share one route.
     #[error("NO_PROXY with all nodes or none of them; or --proxy, which overrides it")]
     SomeExempt,
 }
 
-/// The way to these nodes. `proxy` and `exempt`: texts of the variables, empty where there are none.
-///
-/// # Errors
-/// [`SystemProxyError`].
+/// The route to `nodes`. `proxy` and `exempt` are the values of the variables, empty if unset.
 pub fn route(proxy: &str, exempt: &str, nodes: &[NodeUrl]) -> Result<Route, SystemProxyError> {
     let is_direct = |node: &&NodeUrl| node.is_local() || is_exempt(exempt, node.host());
     match nodes.iter().filter(is_direct).count() {
@@ -43,7 +41,7 @@ pub fn route(proxy: &str, exempt: &str, nodes: &[NodeUrl]) -> Result<Route, Syst
     }
 }
 
-/// `*`, a host, or a domain with all below it, with or without a dot before it.
+/// Matches `*`, a host, or a domain with its subdomains; a leading dot is optional.
 fn is_exempt(exempt: &str, host: &str) -> bool {
     let host = host.to_ascii_lowercase();
     exempt.split(',').map(|entry| entry.trim().trim_start_matches("*.").trim_start_matches('.').to_ascii_lowercase()).any(|entry| {

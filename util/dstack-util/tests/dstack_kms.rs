@@ -1,5 +1,4 @@
-//! `get-keys --mode dstack` and `setup` with provider `kms` against the listener of dstack's protocol: the order of calls, who is trusted,
-//! several nodes, what is measured.
+//! `get-keys` and `setup` in legacy mode: order of calls, trust, failover and measurements.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, unreachable_pub, dead_code, reason = "tests")]
 
 mod kms;
@@ -38,7 +37,7 @@ async fn get_keys_asks_dstacks_way() {
         };
         let [one, two, no_kms] = [&nodes[0].url, &nodes[1].url, &nodes[2].url].map(String::as_str);
 
-        // an enclave without a compose file asks dstack's way; with the root, both connections are checked
+        // An enclave without a compose file uses legacy mode. With the root, both connections are authenticated.
         let file = path("keys.json");
         let output = run(&[&format!("{one}/prpc")], &["--root-ca", root.to_str().unwrap(), "-o", file.to_str().unwrap()]);
         assert!(output.status.success(), "{}", said(&output));
@@ -51,18 +50,18 @@ async fn get_keys_asks_dstacks_way() {
         let identity = nodes[0].seen.identities.lock().unwrap().pop().unwrap();
         assert_eq!(identity.app_id().unwrap().0, [0x22; 20], "the app that the enclave claims");
 
-        // without a root the first connection is checked by nothing, which is said
+        // Without a root the first connection is unauthenticated, and a warning is printed.
         let output = run(&[one], &[]);
         assert!(output.status.success() && said(&output).contains("checked by nothing"), "{}", said(&output));
-        // another root: nothing is asked for
+        // With another root, no request is sent.
         let output = run(&[one], &["--root-ca", path("other.pem").to_str().unwrap()]);
         assert_eq!((output.status.code(), said(&output).contains("Failed to get temp CA cert")), (Some(4), true), "{}", said(&output));
-        // a server that is no KMS gives no key
+        // Keys from a server that is not a KMS are not accepted.
         let output = run(&[no_kms], &[]);
         assert!(!output.status.success() && said(&output).contains("Invalid server cert usage"), "{}", said(&output));
         assert!(nodes[2].seen.identities.lock().unwrap().is_empty() || output.stdout.is_empty());
 
-        // the first node refuses or fails: the next one answers; all refuse: its words and status 3
+        // If the first node refuses or fails, the next one answers. If all refuse, the exit status is 3.
         for status in [400, 503] {
             nodes[0].seen.status.store(status, Ordering::SeqCst);
             assert!(run(&["https://127.0.0.1:1", one, two], &[]).status.success());
@@ -79,7 +78,7 @@ async fn get_keys_asks_dstacks_way() {
     .unwrap();
 }
 
-/// The document's pin counts for `get-keys` as for `setup`: whoever controls the KMS's name or address gives no known keys.
+/// `get-keys` enforces the pin as `setup` does, so control of the KMS's name or address does not allow planting keys.
 #[tokio::test(flavor = "multi_thread")]
 async fn get_keys_takes_keys_of_the_pinned_kms_alone() {
     let mut world = World::new().unwrap();
@@ -108,16 +107,16 @@ async fn get_keys_takes_keys_of_the_pinned_kms_alone() {
         for pin in ["aa", &ours[..ours.len() - 2], &hex::encode(&other.spki)] {
             refused(&[right], &pinned(pin), &[], 5, "app-compose.json pins key_provider_id");
         }
-        // the cluster's own pin speaks for its root in dstack's protocol as well
+        // The cluster's pin identifies its root in legacy mode too.
         let Some(dstack_client::CaPub::P256(ca_pub)) = dstack_client::CaPub::of_spki(&kms.spki) else { panic!("a P-256 root") };
         let pin = json!({ "cluster_id": "11".repeat(32), "pk_prf": PK_PRF, "ca_pub": hex::encode(ca_pub) });
         let own_pin = json!({ "name": "signer", "dstack_kms": pin });
         refused(&[foreign], &own_pin, &["--mode", "dstack"], 5, "another KMS");
-        // no consent takes a pin away
+        // The flag does not override a pin.
         refused(&[foreign], &pinned(&ours), &["--insecure-unpinned-kms"], 5, "another KMS");
         assert_eq!((told(right), told(foreign)), (0, 0), "a KMS that is not the pinned one sees no evidence");
 
-        // the pinned one is found behind another
+        // The pinned KMS is found after a foreign one.
         for (compose, more) in [(pinned(&ours), &[][..]), (pinned(&format!("0x{ours}")), &[]), (own_pin, &["--mode", "dstack"])] {
             let output = run(&[foreign, right], &compose, more);
             assert!(output.status.success(), "{}", said(&output));
@@ -126,7 +125,7 @@ async fn get_keys_takes_keys_of_the_pinned_kms_alone() {
             assert_eq!((told(right), told(foreign)), (1, 0));
         }
 
-        // a document that pins nothing: refused, unless somebody measured says that it may
+        // A compose file without a pin is refused, unless a measured setting allows it.
         let open = json!({ "name": "signer" });
         refused(&[right], &open, &[], 1, "pins no KMS");
         fs::write(path("root-ca.pem"), &kms.ca_pem).unwrap();
@@ -169,7 +168,7 @@ fn the_proxy_of_the_environment_carries_get_keys() {
     let output = run(&variables, "https://kms.invalid:12001");
     assert_eq!((output.status.code(), said(&output).contains("403")), (Some(4), true), "{}", said(&output));
     assert!(asked.join().unwrap().starts_with("CONNECT kms.invalid:12001 HTTP/1.1\r\n"), "the proxy resolves the name");
-    // Nobody listens there any more: a node of this machine is not asked for through it.
+    // The proxy has stopped, but a node on this machine bypasses it.
     let output = run(&variables, "https://127.0.0.1:1");
     assert!(output.status.code() == Some(4) && !said(&output).contains("proxy"), "{}", said(&output));
     let output = run(&[("HTTPS_PROXY", "http://user:secret@proxy:1")], "https://kms.invalid:12001");
@@ -207,11 +206,11 @@ async fn a_guest_without_our_pin_boots_by_dstacks_protocol() {
         let of = |name: &str| events.iter().filter(|(event, _)| event == name).map(|(_, payload)| payload.clone()).collect::<Vec<_>>();
         assert_eq!(of("os-image-hash"), [vec![5; 32]]);
         assert_eq!(of("key-provider"), [format!(r#"{{"name":"kms","id":"{id}"}}"#).into_bytes()]);
-        // the KMS saw the guest as it was after boot-mr-done
+        // The KMS saw the guest as it was after boot-mr-done.
         let asked = nodes[1].seen.identities.lock().unwrap().pop().unwrap();
         assert_eq!((asked.instance_id().len(), asked.key_provider()), (20, &b""[..]));
 
-        // a pin of another KMS: its keys are not taken
+        // A pin of another KMS: its keys are not taken.
         let compose = json!({ "manifest_version": 2, "name": "a", "secure_time": false, "key_provider": "kms", "key_provider_id": "00" });
         fs::write(path("share/app-compose.json"), compose.to_string()).unwrap();
         let output = boot("two");
@@ -223,7 +222,7 @@ async fn a_guest_without_our_pin_boots_by_dstacks_protocol() {
     .unwrap();
 }
 
-/// Whoever names the KMS knows the disk key: that must not be the host, unless something measured says so.
+/// Whoever chooses the KMS knows the disk key, so the host may choose only if a measured setting allows it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_does_not_name_the_kms_of_a_document_that_pins_none() {
     let mut world = World::new().unwrap();
@@ -233,12 +232,12 @@ async fn a_host_does_not_name_the_kms_of_a_document_that_pins_none() {
     tokio::task::spawn_blocking(move || {
         let path = |name: &str| -> PathBuf { world.dir().join(name) };
         fs::create_dir(path("share")).unwrap();
-        // what the host writes is no consent
+        // The host's configuration cannot allow it.
         let config = json!({ "kms_urls": [node.url], "allow_unpinned_kms": true, "insecure_unpinned_kms": true });
         fs::write(path("share/.sys-config.json"), config.to_string()).unwrap();
         fs::write(path("share/.user-config"), config.to_string()).unwrap();
         let boot = |work: &str, more: &Value, flags: &[&str]| {
-            // as dstack's own tools write it
+            // This is the form that dstack's own tools write.
             let mut compose = json!({ "manifest_version": 2, "name": "a", "runner": "docker-compose", "docker_compose_file": "services: {}",
                 "kms_enabled": true, "key_provider_id": "", "allowed_envs": [], "secure_time": false });
             compose.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
@@ -259,7 +258,7 @@ async fn a_host_does_not_name_the_kms_of_a_document_that_pins_none() {
             assert!(!path(work).join(".host-shared/.appkeys.json").exists());
         }
         assert_eq!(node.seen.temp_cas.load(Ordering::SeqCst), 0, "nobody is asked");
-        // the document says it, or the image, whose scripts are measured
+        // The compose file can allow it, and so can the image, whose scripts are measured.
         for (work, more, flags) in
             [("four", json!({ "allow_unpinned_kms": true }), &[][..]), ("five", json!({}), &["--insecure-unpinned-kms"][..])]
         {

@@ -58,7 +58,7 @@ impl Setting {
     }
 }
 
-/// Who signed the app's key (dstack/kms-api.md §6.1).
+/// Recovers the signer of the app key (dstack/kms-api.md §6.1).
 fn signer_of(keys: &Value) -> VerifyingKey {
     let signature = hex::decode(keys["k256_signature"].as_str().unwrap()).unwrap();
     let app_key = SigningKey::from_slice(&hex::decode(K256).unwrap()).unwrap();

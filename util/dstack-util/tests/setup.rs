@@ -1,5 +1,4 @@
-//! The binary `dstack-util setup` on emulated machines: files, events, keys, what a second run and a second boot find, what a hostile host
-//! is told.
+//! `dstack-util setup` on emulated machines, including repeated runs, reboots and hostile hosts.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::expect_used, unreachable_pub, dead_code, reason = "tests")]
 
 use std::fs;
@@ -77,7 +76,7 @@ impl Guest {
         words.iter().for_each(|words| assert!(said(&output).contains(words), "{words:?} in {}", said(&output)));
     }
 
-    /// Names and payloads of a boot's events, and what our own judge says of its evidence.
+    /// Names and payloads of a boot's events, and the identity that its evidence proves.
     fn judged(&self, boot: &str) -> (Vec<(String, Vec<u8>)>, VerifiedIdentity) {
         let machine = Machine::open(Some(&self.device), Some(&events_below(&self.path(boot)))).unwrap();
         let events = machine.events().unwrap().into_iter().map(|event| (event.event, event.payload)).collect();
@@ -131,14 +130,14 @@ fn a_guest_without_a_provider_boots_once_and_again() {
     assert_eq!(fs::read_to_string(guest.path("one/agent.json")).unwrap(), r#"{"default":{"core":{"data_disks":["/"]}}}"#);
     assert_eq!(fs::read(guest.path("one/.host-shared/.decrypted-env")).unwrap(), b"");
 
-    // again in the same boot: the same instance and keys, nothing measured twice
+    // Again in the same boot: the same instance and keys, nothing measured twice.
     assert_eq!(guest.succeeds("one", &[]), keys);
     let (again, same) = guest.judged("one");
     assert_eq!((again, same.instance_id()), (events, identity.instance_id()));
-    // the host changed its file in between: the registers cannot follow
+    // The host changed its file in between, and the registers cannot be reset.
     guest.compose(json!({ "key_provider": "none", "name": "another" }));
     guest.fails("one", &[], &["setup step 4 (measured events)", "boot anew"]);
-    // the next boot is another instance: provider none
+    // The next boot is another instance: provider none.
     guest.compose(json!({ "key_provider": "none", "init_script": ["echo 1", "echo 2"], "requirements": { "os_version": ">=0.6" } }));
     assert_ne!(guest.succeeds("two", &[])["disk_crypt_key"], keys["disk_crypt_key"]);
 }
@@ -151,13 +150,13 @@ fn a_local_provider_gives_the_same_keys_to_the_same_measurements() {
     guest.compose(json!({ "key_provider": "local" }));
     guest.share(".instance_info", &json!({ "instance_id_seed": "01".repeat(20), "app_id": "11".repeat(20) }).to_string());
     guest.fails("no", &["--local-key-provider", &address], &["setup step 5 (keys)", &hex::encode(mr_enclave("provider")), unverified]);
-    // verified under the software root with SGX collateral; neither without the root, nor with the collateral of TDs
+    // Verified under the software root with SGX collateral; neither without the root, nor with the collateral of TDs.
     let [tdx_root, _, _, _] = guest.world.public_files();
     let (root, collateral) = (tdx_root.display().to_string(), guest.path("sgx.json").display().to_string());
     fs::write(&collateral, guest.world.roots().sgx_collateral().unwrap().json().to_string()).unwrap();
     let more = ["--local-key-provider", &address, "--provider-collateral", &collateral, "--software-root", &root];
     guest.fails("zero", &more[..4], &["setup step 5 (keys)", "the key provider's quote"]);
-    // a quote that verifies proves some enclave, and the host may have written it: the document has to say which
+    // A valid quote could come from the host's own enclave, so the compose file has to pin one.
     let id = hex::encode(mr_enclave("provider"));
     guest.fails("any", &more, &["setup step 5 (keys)", "pins no local key provider", &id]);
     guest.succeeds("trusted", &["--local-key-provider", &address, unverified]);
@@ -168,7 +167,7 @@ fn a_local_provider_gives_the_same_keys_to_the_same_measurements() {
     assert_eq!(keys["key_provider"]["Local"]["mr"], id);
     let again = guest.succeeds("two", &["--local-key-provider", &address, unverified]);
     assert_eq!((&again["disk_crypt_key"], &again["k256_key"]), (&keys["disk_crypt_key"], &keys["k256_key"]));
-    // a pin of another provider, and another app
+    // A pin of another provider, and another app.
     for (boot, pin) in [("three", "00".repeat(32)), ("short", id[..62].to_owned())] {
         guest.compose(json!({ "key_provider": "local", "key_provider_id": pin }));
         guest.fails(boot, &more, &["setup step 7 (verify app)", "key_provider_id"]);
@@ -202,7 +201,7 @@ async fn a_cluster_gives_keys_environment_and_disk() {
         let more = ["--software-root", &root, "--collateral", &collateral];
         let keys = guest.succeeds("one", &more);
         assert_eq!(keys["env_crypt_key"], hex::encode(&env_key));
-        // what the cluster publishes of it, as dstack's tools expect to find it
+        // The public members are where dstack's tools expect them.
         let (root, spki) = (scripted::root_ca(), dstack_client::CaPub::P256(scripted::ca_pub()).spki().unwrap());
         assert_eq!(keys["ca_cert"], dstack_certificates::pem::certificate(&root));
         assert_eq!(keys["key_provider"]["Kms"]["pubkey"], hex::encode(spki));
@@ -214,7 +213,7 @@ async fn a_cluster_gives_keys_environment_and_disk() {
         let (_, identity) = guest.judged("one");
         let provider = format!(r#"{{"name":"kms","id":"{}"}}"#, hex::encode(CLUSTER.0));
         assert_eq!((identity.app_id(), identity.key_provider()), (Some(APP), provider.as_bytes()));
-        // the cluster is not asked again in this boot
+        // The cluster is not asked again in this boot.
         let asked = cluster.asked.load(std::sync::atomic::Ordering::SeqCst);
         assert_eq!(guest.succeeds("one", &more), keys);
         assert_eq!(cluster.asked.load(std::sync::atomic::Ordering::SeqCst), asked);
@@ -234,7 +233,7 @@ async fn a_cluster_gives_keys_environment_and_disk() {
         both(&"aa".repeat(91), json!(hex::encode(scripted::ca_pub())));
         guest.fails("two-clusters", &more, &["setup step 5 (keys)", "names another key provider than dstack_kms"]);
 
-        // a host that takes the environment away does not get the app started without it
+        // The host cannot start the app without its environment by removing the file.
         let sealed_env = fs::read(guest.path("share/.encrypted-env")).unwrap();
         let with_env = |more: Value| {
             let mut compose = json!({ "key_provider": "kms", "allowed_envs": ["TOKEN"], "dstack_kms": pin });
@@ -252,7 +251,7 @@ async fn a_cluster_gives_keys_environment_and_disk() {
         fs::write(guest.path("share/.encrypted-env"), sealed_env).unwrap();
         with_env(json!({}));
 
-        // the next boot finds instance, keys and disk; a kernel without device-mapper stops at opening it
+        // The next boot finds instance, keys and disk; a kernel without device-mapper stops at opening it.
         let disk = guest.path("disk");
         fs::File::create(&disk).unwrap().set_len(32 << 20).unwrap();
         let disk = disk.display().to_string();
@@ -262,12 +261,12 @@ async fn a_cluster_gives_keys_environment_and_disk() {
             let (events, _) = guest.judged("two");
             assert_eq!(names(&events).last(), Some(&"storage-fs"), "system-ready is not measured");
             guest.fails("two", &with_disk, &["setup step 9 (data disk)", "device-mapper"]);
-            // another instance's key does not open it
+            // Another instance's key does not open it.
             guest.share(".instance_info", &json!({ "instance_id_seed": "02".repeat(20), "app_id": hex::encode(APP.0) }).to_string());
             guest.fails("three", &with_disk, &["setup step 9 (data disk)", "does not open"]);
         }
 
-        // nobody there; an environment to another key
+        // No node answers; then the environment is encrypted to another key.
         nodes.iter().for_each(scripted::Node::stop);
         guest.fails("four", &more, &["setup step 5 (keys)"]);
     })
@@ -349,7 +348,7 @@ fn a_host_says_where_images_come_from_only_where_they_are_named_by_digest() {
     app(&[&format!("nginx@{digest}"), &format!("postgres:16@{digest}")]);
     guest.succeeds("three", &[]);
     assert_eq!(engine(), r#"{"registry-mirrors":["http://mirror"]}"#);
-    // without a mirror TLS to the registry protects a tag
+    // Without a mirror TLS to the registry protects a tag.
     fs::remove_file(guest.path("daemon.json")).unwrap();
     guest.share(".sys-config.json", "{}");
     app(&["postgres:16"]);
@@ -479,7 +478,7 @@ mod tpm {
         assert_eq!(guest.succeeds("one", &["--tpm", &tpm.tcti]), keys, "a second run in this boot");
         assert_eq!(guest.judged("one").1.key_provider(), br#"{"name":"tpm","id":""}"#);
         assert!(keys["key_provider"]["Tpm"]["pubkey"].as_str().unwrap().starts_with("3059"));
-        // a new boot on the same TPM: it does not start from zero, so nothing may be measured on top
+        // A new boot on the same TPM: it does not start from zero, so nothing may be measured on top.
         guest.fails("two", &["--tpm", &tpm.tcti], &["PCR14"]);
         drop(tpm);
         let tpm = Powered::on(&state).unwrap();

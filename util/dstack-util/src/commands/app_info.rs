@@ -1,5 +1,7 @@
-//! What this machine's own evidence says, unverified: dstack's `AppInfo`. Owns: its values. Never: a value that a policy may trust; its
-//! `device_id` is the hash of nothing, because only a verifier learns which machine this is.
+//! dstack's `AppInfo`, read from this machine's evidence without verification.
+//!
+//! A policy must not rely on these values. `device_id` is the hash of the empty string, because only a verifier learns which machine this
+//! is.
 //! Source: dstack/attestation.md §2.4, §7; dstack/util-and-deploy.md §1 (`show`).
 
 use anyhow::Context as _;
@@ -9,10 +11,7 @@ use dstack_attest::wire::{Attestation, PlatformEvidence, RuntimeEvent, TdxEviden
 use dstack_protocol::codec::sha256;
 use serde_json::{Map, Value};
 
-/// The members of `AppInfo`, hex.
-///
-/// # Errors
-/// Evidence that does not decode.
+/// The members of `AppInfo`, in hex. Fails if the evidence does not decode.
 pub fn of_evidence(evidence: &[u8]) -> anyhow::Result<Map<String, Value>> {
     let attestation = Attestation::decode(evidence).context("own evidence does not decode")?;
     let payload = |name: &str| event(&attestation.runtime_events, name);
@@ -31,7 +30,7 @@ pub fn of_evidence(evidence: &[u8]) -> anyhow::Result<Map<String, Value>> {
             let aggregated = sha256(&[pcr(0), pcr(2), pcr(14)]);
             (system.to_vec(), aggregated.to_vec(), payload("compose-hash").unwrap_or_default().to_vec())
         }
-        // the image is all that is measured there
+        // These platforms measure only the image.
         _ => (image.clone(), image.clone(), image.clone()),
     };
     let members = [

@@ -1,6 +1,7 @@
-//! `attest`, `quote-report`, `attest-info`, `attest-json`, `attest-strip`. Owns: files of versioned evidence. Never: verifies one (`dstack
-//! evidence verify` does). Evidence is made whole, with its event log and the host's VmConfig; `attest-strip` makes of it what certificates
-//! carry.
+//! Evidence commands: `attest`, `quote-report`, `attest-info`, `attest-json` and `attest-strip`.
+//!
+//! Evidence is generated with its full event log and the host's VmConfig; `attest-strip` reduces it to the form that certificates carry.
+//! Never: verifies evidence (`dstack evidence verify` does).
 
 use std::path::{Path, PathBuf};
 
@@ -16,16 +17,13 @@ use crate::files;
 use crate::machine::Machine;
 use crate::setup::host_shared::{SYS_CONFIG, SysConfig};
 
-/// Where evidence is, if nothing else is said.
 pub const DEFAULT_FILE: &str = "attestation.bin";
-/// Where stripped evidence goes, if nothing else is said.
 pub const DEFAULT_STRIPPED: &str = "attestation.strip.bin";
 
-/// Evidence over `data`. `app_id`: what an enclave claims; elsewhere the id is measured and this is ignored. `sys_config`: the host's file,
-/// whose VmConfig goes along where the device has none.
+/// Generates evidence over `data`.
 ///
-/// # Errors
-/// The device's, the file's, or an id that is not of 20 bytes.
+/// `app_id` is the 20-byte id that an enclave claims; other platforms measure the id and ignore it. The VmConfig of `sys_config` is
+/// included if the device has none.
 pub fn evidence(machine: &Machine, data: Option<&str>, app_id: Option<&str>, sys_config: &Path) -> anyhow::Result<Vec<u8>> {
     let report_data = report_data(data)?;
     let vm_config = match files::read_if_there(sys_config, SYS_CONFIG.limit_bytes)? {
@@ -42,10 +40,7 @@ pub fn evidence(machine: &Machine, data: Option<&str>, app_id: Option<&str>, sys
     Ok(dstack_tee::with_vm_config(machine.device().whole_evidence(report_data)?, &vm_config)?)
 }
 
-/// `attest`: a file, or hex.
-///
-/// # Errors
-/// The system's.
+/// `attest`: writes evidence as bytes or hex.
 pub fn attest(evidence: &[u8], output: Option<PathBuf>, as_hex: bool) -> anyhow::Result<()> {
     if as_hex {
         return put(output.as_deref(), hex::encode(evidence).as_bytes(), "\n", 0o644);
@@ -53,10 +48,7 @@ pub fn attest(evidence: &[u8], output: Option<PathBuf>, as_hex: bool) -> anyhow:
     put(Some(&output.unwrap_or_else(|| DEFAULT_FILE.into())), evidence, "", 0o644)
 }
 
-/// `quote-report`: the question of dstack's verifier.
-///
-/// # Errors
-/// The system's.
+/// `quote-report`: writes a request for dstack's verifier.
 pub fn quote_report(evidence: &[u8], output: Option<&Path>) -> anyhow::Result<()> {
     let question = json!({ "attestation": hex::encode(evidence) });
     put(output, serde_json::to_string_pretty(&question)?.as_bytes(), "\n", 0o644)
@@ -69,10 +61,7 @@ fn read(input: Option<PathBuf>) -> anyhow::Result<(PathBuf, Vec<u8>, Attestation
     Ok((input, bytes, attestation))
 }
 
-/// `attest-info`: what it is made of, by size.
-///
-/// # Errors
-/// The file's.
+/// `attest-info`: prints the parts of evidence and their sizes.
 pub fn info(input: Option<PathBuf>) -> anyhow::Result<()> {
     let (input, bytes, attestation) = read(input)?;
     put(None, described(&input, &bytes, &attestation)?.as_bytes(), "", 0o644)
@@ -103,10 +92,7 @@ fn described(input: &Path, bytes: &[u8], attestation: &Attestation) -> anyhow::R
     ))
 }
 
-/// `attest-json`: all of it as JSON.
-///
-/// # Errors
-/// The file's, and the system's.
+/// `attest-json`: writes evidence as JSON.
 pub fn to_json(input: Option<PathBuf>, output: Option<&Path>) -> anyhow::Result<()> {
     let (_, bytes, attestation) = read(input)?;
     put(output, serde_json::to_string_pretty(&json_of(&bytes, &attestation)?)?.as_bytes(), "\n", 0o644)
@@ -158,10 +144,7 @@ pub fn tpm_json(tpm: &dstack_attest::wire::TpmQuote) -> Value {
     })
 }
 
-/// `attest-strip`: for a certificate.
-///
-/// # Errors
-/// The file's, and the system's.
+/// `attest-strip`: strips evidence for use in a certificate.
 pub fn strip(input: Option<PathBuf>, output: Option<PathBuf>) -> anyhow::Result<()> {
     let (_, _, attestation) = read(input)?;
     put(Some(&output.unwrap_or_else(|| DEFAULT_STRIPPED.into())), &attestation.stripped().encode(), "", 0o644)

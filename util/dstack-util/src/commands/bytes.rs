@@ -1,4 +1,4 @@
-//! `rand` and `hex`. Owns: bytes out of the system, bytes into text. Never: random bytes in a file that others may read.
+//! Byte commands: `rand` and `hex`.
 
 use std::fs::File;
 use std::io::{self, Read, Write as _};
@@ -9,13 +9,9 @@ use zeroize::Zeroizing;
 
 use super::put;
 
-/// Most random bytes at once.
 const RANDOM_BYTES_MAX: usize = 64 << 20;
 
-/// Random bytes, as they are or as hex, to standard output or a file of mode 0600.
-///
-/// # Errors
-/// Too many, or the system's.
+/// Writes random bytes, raw or as hex, to standard output or a file of mode 0600.
 pub fn rand(count: usize, output: Option<&Path>, as_hex: bool) -> anyhow::Result<()> {
     if count > RANDOM_BYTES_MAX {
         bail!("{count} random bytes were asked for, at most {RANDOM_BYTES_MAX} are given");
@@ -30,10 +26,7 @@ pub fn rand(count: usize, output: Option<&Path>, as_hex: bool) -> anyhow::Result
     put(output, &bytes, "", 0o600)
 }
 
-/// Standard input or a file, as lowercase hex.
-///
-/// # Errors
-/// The system's.
+/// Prints a file or standard input as lowercase hex.
 pub fn hex(file: Option<&Path>) -> anyhow::Result<()> {
     let mut input: Box<dyn Read> = match file {
         Some(file) => Box::new(File::open(file).with_context(|| format!("cannot open {}", file.display()))?),

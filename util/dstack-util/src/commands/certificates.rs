@@ -1,5 +1,6 @@
-//! `gen-ra-cert`, `gen-ca-cert`, `gen-app-keys`. Owns: certificates with this machine's evidence, and their keys in files of mode 0600.
-//! Never: a key without evidence of the machine that made it.
+//! Certificate commands: `gen-ra-cert`, `gen-ca-cert` and `gen-app-keys`.
+//!
+//! Every certificate carries this machine's evidence. Key files have mode 0600.
 //! Source: dstack/util-and-deploy.md §1; dstack/attestation.md §1, §3.
 
 use std::path::Path;
@@ -17,30 +18,24 @@ use crate::files;
 use crate::machine::Machine;
 use crate::setup::provider::seed;
 
-/// Name of a client's certificate. Carries no meaning.
+/// Subject of a client certificate. It carries no meaning.
 pub const RA_CLIENT: &str = "RA-TLS TEMP Cert";
-/// Name of a certificate of `gen-ca-cert`.
+/// Subject of the certificate of `gen-ca-cert`.
 pub const APP_ROOT_CA: &str = "App Root CA";
-/// Largest PEM file.
 const PEM_BYTES_MAX: u64 = 1 << 20;
-/// Extension with evidence.
 const EVIDENCE_OID: &[u64] = &[1, 3, 6, 1, 4, 1, 62397, 1, 8];
 
-/// A certificate signed by a CA, and its key; both PEM.
+/// A CA-signed certificate and its private key.
 #[derive(Debug)]
 pub struct RaCertificate {
     /// PEM.
     pub certificate: String,
-    /// DER.
     pub certificate_der: Vec<u8>,
     /// PKCS#8, DER.
     pub key: SecretBytes,
 }
 
-/// A fresh P-256 key with a client certificate by the CA, bound to evidence.
-///
-/// # Errors
-/// The CA's files, the device's, the library's.
+/// Generates a P-256 key and a CA-signed client certificate with evidence bound to that key.
 pub fn ra_certificate(
     ca_certificate: &str,
     ca_key: &str,
@@ -66,7 +61,7 @@ pub fn ra_certificate(
 fn fresh_key() -> anyhow::Result<(SecretBytes, [u8; 65])> {
     for _ in 0..4 {
         let scalar = Secret::try_from_fn(|out: &mut [u8; 32]| getrandom::fill(out)).ok().context("the system gives no randomness")?;
-        // one number in 2^32 is no key
+        // About one in 2^32 values is not a valid scalar.
         if let Some(made) = seed::pk8(&scalar) {
             return Ok(made);
         }
@@ -82,20 +77,13 @@ fn text(file: &Path) -> anyhow::Result<String> {
     String::from_utf8(files::read(file, PEM_BYTES_MAX)?).with_context(|| format!("{} is no PEM", file.display()))
 }
 
-/// `gen-ra-cert`.
-///
-/// # Errors
-/// As [`ra_certificate`], and the system's.
 pub fn gen_ra_cert(machine: &Machine, ca_cert: &Path, ca_key: &Path, cert: &Path, key: &Path) -> anyhow::Result<()> {
     let made = ra_certificate(&text(ca_cert)?, &text(ca_key)?, evidence(machine))?;
     seed::pem(&made.key).expose(|pem| put(Some(key), pem, "", 0o600))?;
     put(Some(cert), made.certificate.as_bytes(), "", 0o644)
 }
 
-/// `gen-ca-cert`: a self-signed CA; its evidence is bound with tag `kms-root-ca`.
-///
-/// # Errors
-/// The device's, the library's, the system's.
+/// `gen-ca-cert`: writes a self-signed CA, whose evidence is bound with the tag `kms-root-ca`.
 pub fn gen_ca_cert(machine: &Machine, cert: &Path, key: &Path, ca_level: u8) -> anyhow::Result<()> {
     let (der, point) = fresh_key()?;
     let report_data: [u8; 64] = Sha512::new().chain_update(b"kms-root-ca:").chain_update(seed::spki(&point)).finalize().into();
@@ -105,10 +93,7 @@ pub fn gen_ca_cert(machine: &Machine, cert: &Path, key: &Path, ca_level: u8) -> 
     put(Some(cert), certificate.as_bytes(), "", 0o644)
 }
 
-/// `gen-app-keys`: fresh keys of an app, of no provider.
-///
-/// # Errors
-/// The device's, the library's, the system's.
+/// `gen-app-keys`: writes random app keys, without a key provider.
 pub fn gen_app_keys(machine: &Machine, ca_level: u8, output: &Path) -> anyhow::Result<()> {
     let (app, point) = fresh_key()?;
     let (disk, _) = fresh_key()?;

@@ -1,5 +1,6 @@
-//! `quote`, `eventlog`, `extend`, `replay-imr`: this machine's raw quote and its log. Owns: their output. Never: proves anything to the one who
-//! runs them; the log is this machine's own word.
+//! Quote and event log commands: `quote`, `eventlog`, `extend` and `replay-imr`.
+//!
+//! Their output is not verified.
 
 use std::fmt::Write as _;
 use std::io::Read as _;
@@ -13,10 +14,7 @@ use sha2::{Digest as _, Sha384};
 use super::{filled, hex_bytes, put};
 use crate::machine::{Machine, event};
 
-/// Report data from standard input, the raw quote to standard output.
-///
-/// # Errors
-/// The device's; an enclave has no raw quote.
+/// Reads report data from standard input and writes the raw quote. Fails in an enclave, which has none.
 pub fn quote(machine: &Machine) -> anyhow::Result<()> {
     let mut input = Vec::new();
     std::io::stdin().take(65).read_to_end(&mut input).context("cannot read report data")?;
@@ -27,10 +25,7 @@ pub fn quote(machine: &Machine) -> anyhow::Result<()> {
     put(None, &machine.device().quote(report_data)?.quote, "", 0o600)
 }
 
-/// The whole event log, a JSON array.
-///
-/// # Errors
-/// The device's.
+/// Prints the event log as a JSON array.
 pub fn eventlog(machine: &Machine) -> anyhow::Result<()> {
     let log: serde_json::Value =
         serde_json::from_str(&machine.device().quote([0; 64])?.event_log).context("the device's log is no JSON")?;
@@ -38,17 +33,11 @@ pub fn eventlog(machine: &Machine) -> anyhow::Result<()> {
 }
 
 /// Measures one event.
-///
-/// # Errors
-/// The device's.
 pub fn extend(machine: &Machine, name: &str, payload: &str) -> anyhow::Result<()> {
     Ok(machine.measure(&event(name, &hex_bytes("the payload", payload)?))?)
 }
 
-/// What the log leads to, by register.
-///
-/// # Errors
-/// The device's; an event of a register that does not exist.
+/// Replays the event log and prints each register. Fails for an event of an unknown register.
 pub fn replay_imr(machine: &Machine) -> anyhow::Result<()> {
     let quote = machine.device().quote([0; 64])?;
     let log = TdxEvent::parse_log(quote.event_log.as_bytes()).context("the device's log")?;
@@ -61,7 +50,7 @@ fn replayed(log: &[TdxEvent]) -> anyhow::Result<String> {
         let at = usize::try_from(event.imr)?;
         let (register, count) = registers.get_mut(at).zip(counts.get_mut(at)).with_context(|| format!("an event of register {at}"))?;
         let digest = match event.digest.is_empty() && event.is_runtime() {
-            // stripped: the digest is that of name and payload
+            // A stripped event has no digest, so it is computed from name and payload.
             true => {
                 runtime_digest(&RuntimeEvent { event: event.event.clone(), payload: event.event_payload.clone(), version: event.version })
                     .to_vec()

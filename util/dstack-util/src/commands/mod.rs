@@ -1,5 +1,6 @@
-//! dstack's small subcommands. Owns: one module a family, from parsed arguments to output. Never: exit codes other than 0 and 1; parses
-//! arguments (`main` does).
+//! dstack's small subcommands.
+//!
+//! They take parsed arguments, and exit with status 0 or 1.
 //! Source: dstack/util-and-deploy.md §1.
 
 pub mod app_info;
@@ -18,10 +19,7 @@ use anyhow::Context as _;
 
 use crate::files;
 
-/// Writes to the file, or to standard output with `end` after it.
-///
-/// # Errors
-/// The system's.
+/// Writes `bytes` to the file, or to standard output followed by `end`.
 pub fn put(output: Option<&Path>, bytes: &[u8], end: &str, mode: u32) -> anyhow::Result<()> {
     match output {
         Some(file) => Ok(files::write(file, bytes, mode)?),
@@ -32,19 +30,13 @@ pub fn put(output: Option<&Path>, bytes: &[u8], end: &str, mode: u32) -> anyhow:
     }
 }
 
-/// Report data: hex of at most 64 bytes, filled up with zeros.
-///
-/// # Errors
-/// For anything else.
+/// Parses at most 64 bytes of hex and pads them with zeros.
 pub fn report_data(hex_text: Option<&str>) -> anyhow::Result<[u8; 64]> {
     let bytes = hex_bytes("report data", hex_text.unwrap_or_default())?;
     filled(&bytes)
 }
 
-/// At most 64 bytes, filled up with zeros.
-///
-/// # Errors
-/// For more.
+/// Pads `bytes` with zeros; fails for more than 64.
 pub fn filled(bytes: &[u8]) -> anyhow::Result<[u8; 64]> {
     let mut out = [0; 64];
     let place = out.get_mut(..bytes.len()).with_context(|| format!("report data has {} bytes, at most 64 are taken", bytes.len()))?;
@@ -52,10 +44,7 @@ pub fn filled(bytes: &[u8]) -> anyhow::Result<[u8; 64]> {
     Ok(out)
 }
 
-/// Hex in either case, with any number of leading `0x`.
-///
-/// # Errors
-/// For anything else.
+/// Parses hex in either case, with any number of leading `0x`.
 pub fn hex_bytes(what: &str, text: &str) -> anyhow::Result<Vec<u8>> {
     hex::decode(text.trim_start_matches("0x")).with_context(|| format!("{what} is not hex"))
 }

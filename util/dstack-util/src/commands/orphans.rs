@@ -1,6 +1,8 @@
-//! `remove-orphans`: containers of a compose project whose service is no longer in its file. Owns: finding them by the engine's labels, of the
-//! engine or, before it runs, of its folder: else it would start them first. Never: touches a container of another project, or one without
-//! labels; follows a link out of that folder.
+//! `remove-orphans`: removal of containers whose service is no longer in the compose file.
+//!
+//! Containers are found by their labels, through the engine or in its data folder. The latter works before the engine starts, which would
+//! otherwise run them first.
+//! Never: touches a container of another project or one without labels; follows a link out of the data folder.
 //! Source: dstack/util-and-deploy.md §1.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +14,6 @@ use serde::Deserialize;
 use crate::files;
 use crate::program::Program;
 
-/// Largest compose file.
 const COMPOSE_BYTES_MAX: u64 = 50 << 20;
 const PACKAGE: &str = "a container engine with the docker command line";
 
@@ -24,19 +25,13 @@ struct Container {
     labels: String,
 }
 
-/// A container that nothing wants any more.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Orphan {
-    /// The engine's id.
     pub id: String,
-    /// The service it was of.
     pub service: String,
 }
 
-/// Removes them, or says which it would.
-///
-/// # Errors
-/// The file's, the engine's.
+/// Removes orphans through the running engine; with `dry_run` only lists them.
 pub fn remove(compose: &Path, dry_run: bool) -> anyhow::Result<()> {
     let services = services_of(compose)?;
     let folder = std::fs::canonicalize(compose).with_context(|| format!("cannot find {}", compose.display()))?;
@@ -57,7 +52,7 @@ pub fn remove(compose: &Path, dry_run: bool) -> anyhow::Result<()> {
 /// Largest description of a container.
 const CONTAINER_BYTES_MAX: u64 = 16 << 20;
 
-/// What the engine keeps of a container, `config.v2.json`.
+/// The engine's `config.v2.json` of a container.
 #[derive(Deserialize)]
 struct StoredContainer {
     #[serde(rename = "Config")]
@@ -70,10 +65,7 @@ struct StoredConfig {
     labels: Option<BTreeMap<String, String>>,
 }
 
-/// As [`remove`], of the folder of an engine that does not run: dstack's images call it so before they start one.
-///
-/// # Errors
-/// The compose file's, the folder's.
+/// As [`remove`], but in the data folder of a stopped engine. dstack's images do this before they start it.
 pub fn remove_below(docker_root: &Path, compose: &Path, dry_run: bool) -> anyhow::Result<()> {
     let services = services_of(compose)?;
     for (folder, service) in orphans_below(docker_root, compose, &services)? {
@@ -86,7 +78,7 @@ pub fn remove_below(docker_root: &Path, compose: &Path, dry_run: bool) -> anyhow
     Ok(())
 }
 
-/// Folders of containers of this file's project whose service is not in it. A container that cannot be read is left, and said.
+/// Finds the folders of orphans. An unreadable container is reported and left in place.
 fn orphans_below(docker_root: &Path, compose: &Path, services: &BTreeSet<String>) -> anyhow::Result<Vec<(PathBuf, String)>> {
     let compose = std::fs::canonicalize(compose).with_context(|| format!("cannot find {}", compose.display()))?;
     let containers = docker_root.join("containers");
@@ -121,7 +113,7 @@ fn orphans_below(docker_root: &Path, compose: &Path, services: &BTreeSet<String>
     Ok(found)
 }
 
-/// Names below `services:` by the engine's own reader, so that includes and profiles count as it counts them.
+/// Service names as the engine parses them, so that includes and profiles are handled the same way.
 fn services_of(compose: &Path) -> anyhow::Result<BTreeSet<String>> {
     files::read(compose, COMPOSE_BYTES_MAX)?;
     let out = Program::new("docker", PACKAGE).with(["compose", "--file"]).with([compose]).with(["config", "--services"]).run()?;

@@ -1,5 +1,7 @@
-//! `tpm-quote`, `tpm-verify`, `vtpm-attest`: a quote of this machine's TPM by the cloud's attestation key. Owns: making one, judging one by a
-//! root that is named. Never: fetches a certificate or list; trusts a certificate that came with a quote.
+//! TPM commands: `tpm-quote`, `tpm-verify` and `vtpm-attest`.
+//!
+//! Quotes are signed by the cloud's attestation key, and verified against a root that the caller names.
+//! Never: fetches certificates or revocation lists; trusts a certificate because it came with a quote.
 //! Source: dstack/util-and-deploy.md §1; dstack/attestation.md §5.2.
 
 use std::path::Path;
@@ -23,10 +25,6 @@ use crate::files;
 /// Largest file of a quote, and of a root.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// A quote over 32 bytes.
-///
-/// # Errors
-/// The TPM's.
 pub fn quote(tpm: &Tpm, qualifying: [u8; 32]) -> anyhow::Result<TpmQuote> {
     let quoted = tpm.quote(&QUOTED_PCRS, qualifying, AkKind::Cloud)?;
     let value = |(index, value): (u32, [u8; 32])| PcrValue { index, algorithm: "sha256".to_owned(), value: value.to_vec() };
@@ -40,10 +38,7 @@ pub fn quote(tpm: &Tpm, qualifying: [u8; 32]) -> anyhow::Result<TpmQuote> {
     })
 }
 
-/// `tpm-quote`: hex of 32 bytes, or of up to 64 that `hash` brings down to 32.
-///
-/// # Errors
-/// The arguments', the TPM's, the system's.
+/// `tpm-quote`: `data` is hex of 32 bytes, or of up to 64 that `hash` reduces to 32.
 pub fn tpm_quote(tpm: &Tpm, data: Option<&str>, hash: &str, output: Option<&Path>) -> anyhow::Result<()> {
     let data = data.map_or_else(|| Ok(vec![0; 32]), |text| hex_bytes("the qualifying data", text))?;
     if data.len() > 64 {
@@ -72,10 +67,7 @@ struct PcrFile {
     value: String,
 }
 
-/// `tpm-verify`: a file of `tpm-quote`, by the CA certificates in a PEM file: the root last, those between before it. What was proven.
-///
-/// # Errors
-/// The first check that fails.
+/// `tpm-verify`: verifies a file of `tpm-quote` and returns its claims. `root_ca` is a PEM chain with the root last.
 pub fn tpm_verify(root_ca: &Path, file: &Path, now: UnixMillis) -> anyhow::Result<()> {
     let raw: QuoteFile = serde_json::from_slice(&files::read(file, FILE_BYTES_MAX)?).context("not a file of tpm-quote")?;
     let pcr_values = raw
@@ -94,7 +86,7 @@ pub fn tpm_verify(root_ca: &Path, file: &Path, now: UnixMillis) -> anyhow::Resul
     put(None, serde_json::to_string_pretty(&shown)?.as_bytes(), "\n", 0o644)
 }
 
-/// Chain, signature, PCR values. Revocation lists are not asked for: there is no network here.
+/// Verifies chain, signature and PCR values. Revocation is not checked, since there is no network.
 fn verify(evidence: &TpmQuote, authorities: &[u8], now: UnixMillis) -> anyhow::Result<Value> {
     let authorities = chain_of_pem(authorities).context("the CA file is no PEM")?;
     let (root, between) = authorities.split_last().context("the CA file holds no certificate")?;
@@ -121,10 +113,7 @@ fn verify(evidence: &TpmQuote, authorities: &[u8], now: UnixMillis) -> anyhow::R
     }))
 }
 
-/// `vtpm-attest`: a quote over SHA-256 of the nonce, judged at once.
-///
-/// # Errors
-/// The TPM's, or the first check that fails.
+/// `vtpm-attest`: generates and verifies a quote over the SHA-256 of the nonce.
 pub fn vtpm_attest(tpm: &Tpm, root_ca: &Path, nonce: &str, format: &str, now: UnixMillis) -> anyhow::Result<()> {
     let evidence = quote(tpm, sha256(&[nonce.as_bytes()]))?;
     let mut shown = verify(&evidence, &files::read(root_ca, FILE_BYTES_MAX)?, now)?;

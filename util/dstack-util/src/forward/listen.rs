@@ -1,5 +1,6 @@
-//! Where the forwarder listens: vsock on a parent, a unix socket under an emulated one, TCP. Owns: binding and accepting.
-//! Never: takes a socket file that is there over: another forwarder may live at it.
+//! Listener of the forwarder: vsock, a unix socket (for emulated enclaves) or TCP.
+//!
+//! Never: replaces an existing socket file, which another forwarder may be using.
 
 use std::fmt;
 use std::io;
@@ -12,22 +13,20 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
 use tokio_vsock::{VMADDR_CID_ANY, VsockAddr, VsockListener};
 
-/// As written.
+/// A listen address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Listen {
-    /// A vsock port, for every machine below this one.
+    /// A vsock port, open to all guests of this machine.
     Vsock(u32),
     /// A unix socket; the vsock device of an emulated machine connects to `<its socket>_<port>`.
     Unix(PathBuf),
-    /// A TCP address.
     Tcp(SocketAddr),
 }
 
-/// Why a text is no place to listen at. The settings are at fault.
+/// The text is not a listen address. The configuration is at fault.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("not a place to listen at: {text:?}; expected vsock:PORT, unix:/path/to/socket or tcp:ADDRESS:PORT")]
 pub struct ListenError {
-    /// The text.
     pub text: String,
 }
 
@@ -58,11 +57,8 @@ impl fmt::Display for Listen {
 /// A bound socket.
 #[derive(Debug)]
 pub enum Listener {
-    /// Of [`Listen::Vsock`].
     Vsock(VsockListener),
-    /// Of [`Listen::Unix`].
     Unix(UnixListener),
-    /// Of [`Listen::Tcp`].
     Tcp(TcpListener),
 }
 
@@ -71,10 +67,6 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Send {}
 impl<T: AsyncRead + AsyncWrite + Send> Stream for T {}
 
 impl Listen {
-    /// Binds.
-    ///
-    /// # Errors
-    /// The system's.
     pub async fn bind(&self) -> io::Result<Listener> {
         Ok(match self {
             Self::Vsock(port) => Listener::Vsock(VsockListener::bind(VsockAddr::new(VMADDR_CID_ANY, *port))?),
@@ -85,7 +77,7 @@ impl Listen {
 }
 
 impl Listener {
-    /// Where it listens; of TCP port 0 the port that it got.
+    /// The bound address of a TCP listener, with the assigned port if 0 was requested.
     #[must_use]
     pub fn tcp_address(&self) -> Option<SocketAddr> {
         match self {
@@ -103,7 +95,7 @@ impl Listener {
     }
 }
 
-/// Whether an error of accepting is about one connection alone.
+/// Whether an `accept` error affects only one connection.
 pub(crate) fn is_transient(error: &io::Error) -> bool {
     use io::ErrorKind as Kind;
     matches!(error.kind(), Kind::ConnectionAborted | Kind::ConnectionReset | Kind::Interrupted | Kind::WouldBlock)

@@ -1,6 +1,7 @@
-//! `forward`: the parent's end of an enclave's way out, a CONNECT proxy with a list of allowed targets. Owns: listening, how many
-//! tunnels there are, their end. Never: reads what a tunnel carries; that is RA-TLS between enclave and node.
-//! Source: dstack/util-and-deploy.md §10; the client's end is `dstack_client::route`.
+//! `forward`: a CONNECT proxy with an allow-list, run on an enclave's parent.
+//!
+//! Never: reads the tunnelled bytes, which are RA-TLS between enclave and node.
+//! Source: dstack/util-and-deploy.md §10. The client side is `dstack_client::route`.
 
 pub(crate) mod listen;
 mod target;
@@ -13,19 +14,16 @@ use tokio::sync::Semaphore;
 pub use listen::{Listen, ListenError, Listener};
 pub use target::{Target, TargetError};
 
-/// Tunnels at one time; more are refused, not queued.
+/// Limit on concurrent tunnels. Further ones are refused, not queued.
 pub const TUNNELS_MAX: usize = 256;
 
 /// Serves until the listener fails.
-///
-/// # Errors
-/// The listener's.
 pub async fn serve(listener: Listener, allowed: Vec<Target>) -> std::io::Result<()> {
     let (allowed, places) = (Arc::new(allowed), Arc::new(Semaphore::new(TUNNELS_MAX)));
     loop {
         let stream = match listener.accept().await {
             Ok(stream) => stream,
-            // One peer that hung up too early is not the listener's end.
+            // A peer that disconnects early must not stop the listener.
             Err(error) if listen::is_transient(&error) => {
                 tracing::debug!(reason = %error, "a connection ended before it began");
                 continue;

@@ -1,19 +1,19 @@
-//! Where a tunnel may lead. Owns: `host:port` as text, compared without regard to case. Never: a pattern; each node is named.
+//! Allowed target of a tunnel.
+//!
+//! A target is an exact `host:port`, compared case-insensitively. There are no patterns.
 
 use std::fmt;
 use std::str::FromStr;
 
 use dstack_client::NodeUrl;
 
-/// An allowed target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target(String);
 
-/// Why a text is no target. The settings are at fault, or the asking peer.
+/// The text is not a target. The configuration or the peer is at fault.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("not a target: {text:?}; expected host:port")]
 pub struct TargetError {
-    /// The text.
     pub text: String,
 }
 
@@ -24,7 +24,7 @@ impl FromStr for Target {
         let wrong = || TargetError { text: text.chars().take(200).collect() };
         let bare = text.strip_prefix("https://").unwrap_or(text).trim_end_matches('/');
         let authority = format!("https://{bare}").parse::<NodeUrl>().map_err(|_| wrong())?.authority();
-        // A port is not left to guesses.
+        // The port must be explicit.
         if bare.eq_ignore_ascii_case(&authority) { Ok(Self(authority.to_ascii_lowercase())) } else { Err(wrong()) }
     }
 }
@@ -36,7 +36,7 @@ impl fmt::Display for Target {
 }
 
 impl Target {
-    /// As the system's resolver takes it.
+    /// `host:port`, for the resolver.
     pub(crate) fn authority(&self) -> &str {
         &self.0
     }

@@ -1,4 +1,4 @@
-//! One tunnel: CONNECT, the allow-list, bytes both ways. Owns: its limits in bytes and time. Never: connects to what is not allowed.
+//! One CONNECT tunnel, with its allow-list check and its size and time limits.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -10,14 +10,13 @@ use tokio::time::timeout;
 use super::listen::Stream;
 use super::target::Target;
 
-/// Largest question, bytes.
 const REQUEST_BYTES_MAX: usize = 1024;
-/// For the question, and for connecting to the target.
+/// Limit for reading the request, and for connecting to the target.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// A tunnel ends after this long; sessions of clients last less.
+/// Maximum age of a tunnel; longer than a client's session.
 const TUNNEL_LIFE: Duration = Duration::from_secs(2 * 3600);
 
-/// What a tunnel carried.
+/// Target and byte counts of a finished tunnel.
 #[derive(Debug)]
 pub(super) struct Transferred {
     pub(super) target: Target,
@@ -25,7 +24,6 @@ pub(super) struct Transferred {
     pub(super) down_bytes: u64,
 }
 
-/// Why there was none.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum TunnelError {
     /// Peer's fault.
@@ -37,13 +35,13 @@ pub(super) enum TunnelError {
     /// Peer's fault, or ours when a node is missing in the list.
     #[error("{target} is not allowed")]
     NotAllowed { target: String },
-    /// Ours: raise the limit, or look who connects.
+    /// Too many tunnels are open. Check who is connecting.
     #[error("too many tunnels")]
     Full,
     /// The target's fault.
     #[error("{target} unreachable: {reason}")]
     Unreachable { target: String, reason: String },
-    /// The network's.
+    /// The network's fault.
     #[error("the connection broke: {0}")]
     Broken(String),
 }
@@ -87,7 +85,7 @@ async fn open(stream: &mut Pin<Box<dyn Stream>>, allowed: &[Target]) -> Result<(
     Ok((target, node))
 }
 
-/// The head of the request, without a byte of what follows.
+/// Reads the request head, and no byte beyond it.
 async fn read_request(stream: &mut Pin<Box<dyn Stream>>) -> Result<Vec<u8>, TunnelError> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
@@ -167,7 +165,7 @@ mod tests {
         let (answer, error) = answer_to(b"CONNECT 127.0.0.1:22 HTTP/1.1\r\n\r\n", &allowed, true).await;
         assert!(answer.starts_with("HTTP/1.1 403 "), "{answer}");
         assert_eq!(error, Some(TunnelError::NotAllowed { target: "127.0.0.1:22".into() }));
-        // Nobody listens there any more.
+        // The target has stopped listening.
         let (answer, error) = answer_to(ask.as_bytes(), &allowed, true).await;
         assert!(answer.starts_with("HTTP/1.1 502 ") && matches!(error, Some(TunnelError::Unreachable { .. })), "{answer}");
         let (answer, error) = answer_to(ask.as_bytes(), &allowed, false).await;

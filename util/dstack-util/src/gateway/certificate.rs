@@ -1,5 +1,6 @@
-//! The app's client certificate for a gateway. Owns: a fresh key, the request with evidence, what the chain must be. Never: sends the key;
-//! puts evidence into the certificate: the app's measured facts are enough for a gateway.
+//! The app's client certificate for a gateway, issued by the KMS.
+//!
+//! Never: sends the private key; requests evidence in the certificate, since a gateway needs only the app's measured identity.
 //! Source: dstack/kms-api.md §7 (CSR V2), §8; dstack/util-and-deploy.md §9.
 
 use std::sync::Arc;
@@ -19,11 +20,11 @@ use rcgen::{KeyPair, PublicKeyData as _, SigningKey as _};
 use super::{GatewayError, Refresh, TIMEOUT};
 use crate::app_keys::{AppKeys, ProviderKeys};
 
-/// Name in the certificate, as dstack's guests write it. Carries no meaning.
+/// The subject that dstack's guests use. It carries no meaning.
 const SUBJECT: &str = "dstack-guest-agent";
-/// Until when the certificate holds: dstack's ten days.
+/// Validity of the issued certificate: ten days, as in dstack.
 const LIFETIME_S: u64 = 10 * 24 * 3600;
-/// Of the certificate that the KMS is asked with.
+/// Validity of the certificate that authenticates the request to the KMS.
 const CLIENT_CERTIFICATE_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// A key and its chain.
@@ -35,10 +36,7 @@ pub struct Certified {
     pub chain: Vec<String>,
 }
 
-/// Has a fresh key certified by the first KMS that does.
-///
-/// # Errors
-/// [`GatewayError`].
+/// Generates a key and has it certified by the first of `signers` that succeeds.
 pub async fn certified(refresh: &Refresh<'_>, keys: &AppKeys, signers: &[NodeUrl], vm_config: &str) -> Result<Certified, GatewayError> {
     let own = |reason: String| GatewayError::Own(RatlsError::Certificate { reason });
     let pair = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(|error| own(error.to_string()))?;
@@ -62,7 +60,7 @@ pub async fn certified(refresh: &Refresh<'_>, keys: &AppKeys, signers: &[NodeUrl
         _ => None,
     };
     let (evidence_of, spki) = (Arc::clone(refresh.evidence_of), public_key.clone());
-    // the device blocks
+    // The device call blocks.
     let made = tokio::task::spawn_blocking(move || {
         let evidence = evidence_of(ratls_certificate(&spki)).map_err(|reason| RatlsError::Evidence { reason })?;
         let decoded = Attestation::decode(&evidence).map_err(|error| RatlsError::Evidence { reason: error.to_string() })?;

@@ -1,12 +1,9 @@
-//! Registering with a gateway, as a guest does at boot and `gateway-refresh` later. Owns: the order of the steps, which gateway is believed.
-//! Never: brings an interface up, changes the firewall: those are the system's (`wg-quick@dstack-wg0`); takes an answer of a server that is
-//! not the app which the KMS names as gateway.
-//! Source: dstack/util-and-deploy.md §9; the public definition of dstack's gateway RPC.
+//! Registration with a gateway, at boot and by `gateway-refresh`.
 //!
-//! | module | what |
-//! | --- | --- |
-//! | [`certificate`] | a client certificate of the app, by the KMS |
-//! | [`wireguard`] | the interface's key and configuration |
+//! The guest obtains a client [`certificate`], registers its [`wireguard`] key, and writes the interface's configuration.
+//! Never: brings the interface up or changes the firewall (`wg-quick@dstack-wg0` does); accepts a server that is not an app which the KMS
+//! names as gateway.
+//! Source: dstack/util-and-deploy.md §9; the public definition of dstack's gateway RPC.
 
 pub mod certificate;
 pub mod wireguard;
@@ -30,97 +27,79 @@ use wireguard::{AnswerError, Key};
 
 /// The interface's configuration, where `wg-quick` looks for it.
 pub const CONFIG: &str = "/etc/wireguard/dstack-wg0.conf";
-/// The interface's key: of one boot.
+/// The interface's private key, which lasts for one boot.
 pub const KEY: &str = "/run/dstack/wireguard.key";
-/// For one call.
+/// Timeout of each RPC.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Why there is no registration.
 #[non_exhaustive]
 #[derive(Debug, thiserror::Error)]
 pub enum GatewayError {
     /// A file of the boot is missing or too large. Run setup first.
     #[error("{0}")]
     File(#[from] FileError),
-    /// A file of the boot is not of its form.
+    /// A file of the boot is malformed.
     #[error("{name}: {reason}")]
-    Document {
-        /// The file.
-        name: &'static str,
-        /// What is wrong.
-        reason: String,
-    },
+    Document { name: &'static str, reason: String },
     /// The host names no gateway. The operator's to fix.
     #[error("a gateway is enabled, but .sys-config.json names none (gateway_urls)")]
     NoUrls,
-    /// An address is none.
+    /// An address is invalid.
     #[error("gateway_urls in .sys-config.json: {0}")]
     Url(#[from] UrlError),
     /// The KMS names no app that may be the gateway. The cluster's operator sets it: `gateway_app_id` of its dstack listener.
     #[error("the KMS names no gateway's app (gateway_app_id is empty): no gateway would be believed")]
     NoAppId,
-    /// Keys of another provider: nobody signs the certificate that a gateway asks for.
+    /// The keys are not from a KMS, so there is no issuer for the client certificate.
     #[error("a gateway needs a certificate by a KMS; the keys are of another provider")]
     Provider,
-    /// The keys came in mode C: their address is not that of a dstack listener.
+    /// The keys were released in client mode, so the keys file names no dstack listener.
     #[error("the keys came by the cluster's own protocol: name its dstack listeners (--dstack-url), which sign certificates")]
     NoListener,
-    /// Our own side.
+    /// This machine cannot produce evidence or a certificate.
     #[error("no certificate to register with: {0}")]
     Own(#[from] RatlsError),
-    /// No KMS signs.
+    /// No KMS node issued the certificate.
     #[error("no certificate to register with: {0}")]
     Certificate(#[source] RpcCallError),
     /// The KMS's chain is not for our key.
     #[error("the certificate chain of {url} is not for this key")]
-    Chain {
-        /// The KMS.
-        url: String,
-    },
-    /// No gateway registered this guest; the first one's words.
+    Chain { url: String },
+    /// No gateway registered this guest. The error is the first gateway's.
     #[error("no gateway registers this guest: {0}")]
     Refused(#[source] RpcCallError),
-    /// A gateway's answer cannot become a configuration.
+    /// A gateway's response is invalid.
     #[error("{url}: {error}")]
-    Answer {
-        /// The gateway.
-        url: String,
-        /// What is wrong.
-        error: AnswerError,
-    },
-    /// The system gives no randomness.
+    Answer { url: String, error: AnswerError },
     #[error("the system gives no randomness")]
     Randomness,
 }
 
-/// What is to be refreshed, and where.
+/// Parameters of [`refresh`].
 pub struct Refresh<'a> {
-    /// Where setup worked.
+    /// Work directory of setup.
     pub work_dir: &'a Path,
     /// The interface's configuration.
     pub config: &'a Path,
     /// The interface's key.
     pub key: &'a Path,
-    /// Write the configuration also where it is the same.
+    /// Whether to write the configuration even if it is unchanged.
     pub force: bool,
     /// dstack listeners of the KMS, instead of the one that the keys file names.
     pub dstack_urls: &'a [NodeUrl],
-    /// The way to all servers.
     pub route: &'a Route,
-    /// The clock.
     pub now: &'a Now,
-    /// Asks the device.
     pub evidence_of: &'a EvidenceOf,
 }
 
-/// What came of it.
+/// Outcome of [`refresh`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refreshed {
     /// The document enables no gateway.
     Disabled,
     /// Registered; the configuration is the same as before and was not written.
     Same,
-    /// Registered, and the configuration was written: the interface is to be brought up anew.
+    /// Registered, and the configuration was written. The interface has to be restarted.
     Written(PathBuf),
 }
 
@@ -133,10 +112,7 @@ struct Enabled {
     tproxy_enabled: Option<bool>,
 }
 
-/// Registers with the first gateway that takes this guest.
-///
-/// # Errors
-/// [`GatewayError`].
+/// Registers with the first gateway that accepts this guest.
 pub async fn refresh(refresh: &Refresh<'_>) -> Result<Refreshed, GatewayError> {
     let folder = refresh.work_dir.join(FOLDER);
     let document = |name, reason: String| GatewayError::Document { name, reason };
@@ -178,7 +154,7 @@ pub async fn refresh(refresh: &Refresh<'_>) -> Result<Refreshed, GatewayError> {
     Ok(Refreshed::Written(refresh.config.to_owned()))
 }
 
-/// Who signs the app's certificate.
+/// The KMS listeners to request the certificate from.
 fn signers(refresh: &Refresh<'_>, keys: &AppKeys) -> Result<Vec<NodeUrl>, GatewayError> {
     let ProviderKeys::Kms { url, tmp_ca_key, .. } = &keys.key_provider else { return Err(GatewayError::Provider) };
     match refresh.dstack_urls {
@@ -188,7 +164,7 @@ fn signers(refresh: &Refresh<'_>, keys: &AppKeys) -> Result<Vec<NodeUrl>, Gatewa
     }
 }
 
-/// The first gateway's answer; else the first one's refusal, as dstack reports it.
+/// Returns the first successful response, or else the first error, as dstack does.
 async fn register<'a>(
     refresh: &Refresh<'_>,
     client: &RpcClient,

@@ -1,6 +1,7 @@
-//! The interface's key and configuration. Owns: making the key once a boot, a text that `wg-quick` reads and that depends on what was
-//! answered alone, not on its order. Never: writes a word of a gateway into it that is not of its form: the file is read by a program that
-//! runs hooks (`PostUp`) with all rights.
+//! WireGuard key and `wg-quick` configuration.
+//!
+//! The configuration does not depend on the order of the gateway's response.
+//! Never: writes an unvalidated value, because `wg-quick` runs hooks (`PostUp`) from this file as root.
 //! Source: dstack/util-and-deploy.md §9 (port 9182); wg(8), wg-quick(8).
 
 use std::fmt::Write as _;
@@ -15,39 +16,30 @@ use dstack_secret::{Secret, SecretBytes};
 use super::GatewayError;
 use crate::files;
 
-/// Port of the interface.
 const PORT: u16 = 9182;
-/// Seconds between two signs of life: gateways are reached through address translation.
+/// Keepalives are needed because gateways are reached through NAT.
 const KEEPALIVE_S: u16 = 25;
-/// Most gateways of a configuration.
 const PEERS_MAX: usize = 64;
-/// Largest configuration that is read.
 pub const CONFIG_BYTES_MAX: u64 = 64 << 10;
-/// Largest file with a key.
 const KEY_BYTES_MAX: u64 = 64;
 /// Longest host name.
 const NAME_BYTES_MAX: usize = 253;
 
-/// Why an answer becomes no configuration. The gateway's fault.
+/// An invalid registration response. The gateway's fault.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AnswerError {
-    /// There is no network.
+    /// The response has no WireGuard settings.
     #[error("the answer has no member `wg`")]
     NoNetwork,
     /// No gateway, or too many.
     #[error("{got} gateways, expected 1 to {PEERS_MAX}")]
-    Peers {
-        /// How many.
-        got: usize,
-    },
-    /// A member is not of its form.
+    Peers { got: usize },
+    /// A member is malformed.
     #[error("{member} is {got:?}, expected {expected}")]
     Member {
-        /// Which.
         member: &'static str,
-        /// What it must be.
         expected: &'static str,
-        /// What came, shortened.
+        /// The rejected value, truncated.
         got: String,
     },
 }
@@ -57,10 +49,7 @@ pub enum AnswerError {
 pub struct Key(Secret<32>);
 
 impl Key {
-    /// The key of this boot: what the file holds, else a new one.
-    ///
-    /// # Errors
-    /// [`GatewayError::File`], [`GatewayError::Document`] of a file that holds something else, [`GatewayError::Randomness`].
+    /// Loads this boot's key from `file`, or generates and stores one if the file is missing.
     pub fn load_or_create(file: &Path) -> Result<Self, GatewayError> {
         if let Some(text) = files::read_if_there(file, KEY_BYTES_MAX)? {
             let wrong =
@@ -73,7 +62,7 @@ impl Key {
         }
         let key = Secret::try_from_fn(|out: &mut [u8; 32]| {
             getrandom::fill(out)?;
-            // as WireGuard's own tool makes them
+            // Clamp the scalar, as `wg genkey` does.
             let [first, .., last] = out;
             *first &= 248;
             *last = *last & 127 | 64;
@@ -95,10 +84,7 @@ impl Key {
     }
 }
 
-/// The configuration of the interface.
-///
-/// # Errors
-/// [`AnswerError`].
+/// Validates the response and renders the interface's configuration.
 pub fn configuration(key: &Key, answer: RegisterCvmResponse) -> Result<SecretBytes, AnswerError> {
     let network = answer.wg.ok_or(AnswerError::NoNetwork)?;
     let own = address("wg.client_ip", &network.client_ip)?;
@@ -113,7 +99,7 @@ pub fn configuration(key: &Key, answer: RegisterCvmResponse) -> Result<SecretByt
     }
     let head = b"[Interface]\nPrivateKey = ";
     let text = key.text();
-    // as large as it gets: growing would leave a copy of the key behind
+    // Allocate the full size at once: growing would leave a copy of the key behind.
     let mut all = Vec::with_capacity(head.len() + text.len() + 1 + rest.len());
     all.extend_from_slice(head);
     text.expose(|text| all.extend_from_slice(text));
@@ -133,7 +119,7 @@ fn section(peer: &WireGuardPeer) -> Result<String, AnswerError> {
     }
     let mut text = String::new();
     let allowed = bits(ip);
-    // writing into a string does not fail
+    // Writing to a string cannot fail.
     let _ = write!(
         text,
         "\n[Peer]\nPublicKey = {}\nAllowedIPs = {ip}/{allowed}\nEndpoint = {}\nPersistentKeepalive = {KEEPALIVE_S}\n",

@@ -1,4 +1,6 @@
-//! What later services read: the agent's configuration, the container engine's mirror. Owns: their JSON. Never: a secret in them.
+//! Configuration files for the guest agent and the container engine.
+//!
+//! They contain no secrets.
 //! Source: dstack/util-and-deploy.md §8 (agent.json), §3 step 11.
 
 use std::path::Path;
@@ -12,22 +14,16 @@ use crate::setup::images::Mirror;
 /// Largest configuration of a container engine that is read.
 const ENGINE_BYTES_MAX: u64 = 1 << 20;
 
-/// Why a configuration cannot be written.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AgentError {
-    /// A file.
     #[error("{0}")]
     File(#[from] FileError),
-    /// The engine's configuration is no JSON object. Operator's to fix.
+    /// The engine's configuration is not a JSON object. Operator's to fix.
     #[error("{file} is no JSON object")]
-    Engine {
-        /// The file.
-        file: String,
-    },
+    Engine { file: String },
 }
 
-/// `agent.json`.
 #[must_use]
 pub fn agent_json(config: &SysConfig, mount_point: Option<&Path>) -> String {
     let mut disks = vec!["/".to_owned()];
@@ -38,18 +34,12 @@ pub fn agent_json(config: &SysConfig, mount_point: Option<&Path>) -> String {
     json!({ "default": { "core": core } }).to_string()
 }
 
-/// Writes it.
-///
-/// # Errors
-/// [`AgentError::File`].
+/// Writes `agent.json` into the work directory.
 pub fn write(work_dir: &Path, config: &SysConfig, mount_point: Option<&Path>) -> Result<(), AgentError> {
     Ok(files::write(&work_dir.join("agent.json"), agent_json(config, mount_point).as_bytes(), 0o644)?)
 }
 
-/// Adds a mirror to the engine's configuration; nothing where there is none.
-///
-/// # Errors
-/// [`AgentError`].
+/// Adds the mirror, if there is one, to the engine's configuration.
 pub fn registry_mirror(file: &Path, mirror: Option<&Mirror>) -> Result<(), AgentError> {
     let Some(mirror) = mirror else { return Ok(()) };
     let not_json = || AgentError::Engine { file: file.display().to_string() };

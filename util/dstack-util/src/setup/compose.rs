@@ -1,55 +1,42 @@
-//! app-compose.json as the boot reads it. Owns: its members, the rules between them. Never: its hash over anything but the bytes.
+//! Parser and validation of app-compose.json.
+//!
+//! The compose hash is always over the file's bytes, never over this parsed form.
 //! Source: dstack/util-and-deploy.md §7.
 
 use serde::Deserialize;
 use serde::de::{Deserializer, Error as _};
 
-/// Largest manifest version that is known.
 pub const MANIFEST_VERSION_MAX: u32 = 3;
-/// Init scripts at most.
 pub const INIT_SCRIPTS_MAX: usize = 5;
 
-/// Why app-compose.json is refused. Whoever wrote it is at fault: mend it (its hash changes) and register the new hash.
+/// An invalid app-compose.json. Its author has to correct it and register the new hash.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ComposeError {
-    /// No object of the documented form.
+    /// The file is not a JSON object of the documented form.
     #[error("app-compose.json: {reason}")]
-    Form {
-        /// The parser's words.
-        reason: String,
-    },
+    Form { reason: String },
     /// A member is out of its range.
     #[error("app-compose.json: {member} is {got}, expected {expected}")]
-    Member {
-        /// Its name.
-        member: &'static str,
-        /// What it may be.
-        expected: &'static str,
-        /// What it is.
-        got: String,
-    },
+    Member { member: &'static str, expected: &'static str, got: String },
     /// A member that this version does not have.
     #[error("app-compose.json: {member} needs manifest_version \"3\", this file has {version}")]
     Version {
-        /// Its name.
         member: &'static str,
         /// The file's version.
         version: u32,
     },
 }
 
-/// Where keys come from.
+/// Kind of key provider.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ProviderKind {
-    /// New ones each boot.
+    /// Random keys at each boot.
     None,
-    /// A KMS.
     Kms,
-    /// A key provider beside this machine.
+    /// An SGX enclave on the same host.
     Local,
-    /// This machine's TPM.
     Tpm,
 }
 
@@ -79,9 +66,7 @@ impl ProviderKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StorageFs {
-    /// ZFS.
     Zfs,
-    /// ext4.
     Ext4,
 }
 
@@ -100,7 +85,7 @@ impl StorageFs {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Requirements {
-    /// Comparison with the image's version.
+    /// Constraint on the image's version.
     pub os_version: Option<String>,
     /// Platforms that it may run on.
     pub platforms: Option<Vec<String>>,
@@ -108,38 +93,36 @@ pub struct Requirements {
     pub tdx_measure_acpi_tables: Option<bool>,
     /// Hash of a token that the deployer must know.
     pub launch_token_hash: Option<String>,
-    /// What GPUs have to prove.
+    /// Requirements for GPU attestation.
     pub gpu_policy: Option<serde_json::Value>,
-    /// Whether the agent shall answer for the health of containers: it always does, so nothing is judged by it.
+    /// Accepted but unused: the agent always reports the health of containers.
     pub health_check: Option<serde_json::Value>,
-    /// File in which the app notes its own health; the agent asks the container engine.
+    /// Accepted but unused: the agent gets health from the container engine.
     pub health_status_file: Option<serde_json::Value>,
 }
 
-/// The document.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Compose {
     /// 1 to 3.
     pub manifest_version: u32,
-    /// Of the app, for people.
+    /// Display name of the app.
     pub name: String,
-    /// Where keys come from.
     pub key_provider: ProviderKind,
-    /// The provider it must be, if pinned.
+    /// Id of the pinned provider; empty if there is none.
     pub key_provider_id: Vec<u8>,
     /// Whether it pins a cluster by our member `dstack_kms`.
     pub pins_cluster: bool,
-    /// What runs the containers: `docker-compose`, `nerdctl-compose`, `bash` or nothing.
+    /// `docker-compose`, `nerdctl-compose`, `bash` or empty.
     pub runner: String,
     /// The containers, YAML.
     pub docker_compose_file: String,
     /// Environment variables that may come from outside.
     pub allowed_envs: Vec<String>,
-    /// Whether the app starts without them where the host gives no environment.
+    /// Whether the app starts even if the host supplies no environment.
     pub allow_missing_env: bool,
-    /// Whether all instances are one.
+    /// Whether all instances share one identity.
     pub no_instance_id: bool,
-    /// Whether the clock is set right before anything is measured.
+    /// Whether the clock is synchronized before anything is measured.
     pub secure_time: bool,
     /// File system of the data disk; the default is the machine's.
     pub storage_fs: Option<StorageFs>,
@@ -149,7 +132,6 @@ pub struct Compose {
     pub event_log_version: u8,
     /// Scripts that are measured one by one.
     pub init_scripts: Vec<String>,
-    /// Conditions.
     pub requirements: Requirements,
     /// Canonical text of `requirements.gpu_policy`, `{}` without one.
     pub gpu_policy: Vec<u8>,
@@ -194,7 +176,7 @@ struct Raw {
     requirements: Option<Requirements>,
 }
 
-/// `null` is as good as missing: some tools write every member.
+/// Treats `null` as absent, since some tools write every member.
 fn or_default<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
     Ok(Option::<T>::deserialize(deserializer)?.unwrap_or_default())
 }
@@ -243,10 +225,7 @@ fn size_of(text: &str) -> Option<u64> {
 }
 
 impl Compose {
-    /// Reads the document. Unknown members at the top are allowed, as in dstack.
-    ///
-    /// # Errors
-    /// [`ComposeError`].
+    /// Parses and validates the file. Unknown top-level members are allowed, as in dstack.
     pub fn parse(bytes: &[u8]) -> Result<Self, ComposeError> {
         let raw: Raw = crate::files::json_object(bytes).map_err(|error| ComposeError::Form { reason: error.to_string() })?;
         let version = version_of(&raw.manifest_version)?;
@@ -281,7 +260,7 @@ impl Compose {
         }
         let allowed_envs = raw.allowed_envs.unwrap_or_default();
         if let Some(rule) = allowed_envs.iter().find(|name| name.contains(':')) {
-            // Taken for a name it would only keep the variable from the app.
+            // Treating this as a name would silently withhold the variable from the app.
             return Err(wrong(
                 "allowed_envs",
                 "names alone: rules for values are not known here",
@@ -323,7 +302,7 @@ impl Compose {
     }
 }
 
-/// Integers up to 2, or canonical text; from 3 on text alone, so that older guests refuse the file.
+/// Versions up to 2 are integers or canonical strings. Later ones must be strings, so that older guests refuse the file.
 fn version_of(version: &ManifestVersion) -> Result<u32, ComposeError> {
     let expected = "1 or 2 as a number, or \"1\" to \"3\" as text";
     let (number, got) = match version {

@@ -1,5 +1,6 @@
-//! The encrypted environment. Owns: opening it, what may be in it, the two files the app gets. Never: a name or value in a message that
-//! was not allowed by the measured document.
+//! Decryption and validation of the app's environment.
+//!
+//! Never: quotes a value in a message, or a name that the measured compose file does not allow.
 //! Source: dstack/util-and-deploy.md §6.
 
 use std::collections::BTreeMap;
@@ -11,11 +12,8 @@ use serde::Deserialize;
 use x25519_dalek::x25519;
 use zeroize::{Zeroize as _, Zeroizing};
 
-/// Variables at most.
 pub const ITEMS_MAX: usize = 1024;
-/// Longest name, bytes.
 pub const NAME_BYTES_MAX: usize = 255;
-/// Longest value, bytes.
 pub const VALUE_BYTES_MAX: usize = 128 << 10;
 /// Names and values together, bytes.
 pub const TOTAL_BYTES_MAX: usize = 1 << 20;
@@ -24,56 +22,40 @@ const PUBLIC_BYTES: usize = 32;
 const NONCE_BYTES: usize = 12;
 const TAG_BYTES: usize = 16;
 
-/// Why the environment is refused. Whoever encrypted it is at fault, or the host that swapped it.
+/// A rejected environment. The deployer is at fault, or the host replaced the file.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EnvironmentError {
     /// There is an environment but no key: this key provider gives none.
     #[error("there is an encrypted environment, but the key provider gives no key for it: use `kms`, or remove .encrypted-env")]
     NoKey,
-    /// The host gives no environment to an app that has one. The host's fault, or the document's.
+    /// The app expects an environment, but the host supplies none.
     #[error(
         "app-compose.json has variables (allowed_envs), but the host gives no .encrypted-env: the app would start without them; give the \
          file, or write \"allow_missing_env\": true into app-compose.json if the app may do without"
     )]
     Missing,
-    /// The key is not of 32 bytes.
+    /// The key is not 32 bytes long.
     #[error("the environment's key has {have_bytes} bytes, not 32")]
-    Key {
-        /// Its length.
-        have_bytes: usize,
-    },
-    /// Shorter than its frame.
+    Key { have_bytes: usize },
+    /// The file is too short for public key, IV and tag.
     #[error("the encrypted environment has {have_bytes} bytes, at least 60 are needed")]
-    Short {
-        /// Its length.
-        have_bytes: usize,
-    },
-    /// The sender's key gives no secret (RFC 7748 §6.1).
+    Short { have_bytes: usize },
+    /// The sender's public key has low order (RFC 7748 §6.1).
     #[error("the encrypted environment's public key is of low order")]
     LowOrder,
-    /// The tag does not fit: another key, or changed bytes.
+    /// Authentication failed: the key is wrong, or the file was modified.
     #[error("the encrypted environment does not open: it is encrypted to another app or key, or was changed")]
     Tag,
-    /// Not of the documented form.
+    /// The plaintext is malformed.
     #[error("the decrypted environment is not {{\"env\":[{{\"key\":…,\"value\":…}}]}}")]
     Form,
     /// A limit is exceeded.
     #[error("the environment has {what} of {have}, at most {limit}")]
-    Limit {
-        /// Of what.
-        what: &'static str,
-        /// How much there is.
-        have: usize,
-        /// The most there may be.
-        limit: usize,
-    },
-    /// An allowed name that no shell takes.
+    Limit { what: &'static str, have: usize, limit: usize },
+    /// An allowed name is not a valid shell variable name.
     #[error("environment variable {name:?}: a name is letters, digits and underscores, and begins with no digit")]
-    Name {
-        /// The name.
-        name: String,
-    },
+    Name { name: String },
 }
 
 #[derive(Deserialize)]
@@ -97,9 +79,6 @@ impl<'de> Deserialize<'de> for WipedText {
 }
 
 /// Opens `eph_pk(32) ‖ iv(12) ‖ AES-256-GCM ‖ tag(16)`; the key is the X25519 secret itself.
-///
-/// # Errors
-/// [`EnvironmentError`].
 pub fn open(secret: &SecretBytes, sealed: &[u8]) -> Result<SecretBytes, EnvironmentError> {
     let short = || EnvironmentError::Short { have_bytes: sealed.len() };
     let (public, rest) = sealed.split_first_chunk::<PUBLIC_BYTES>().ok_or_else(short)?;
@@ -135,9 +114,6 @@ pub struct Environment(BTreeMap<String, Zeroizing<String>>);
 
 impl Environment {
     /// Reads the decrypted text. Variables that the measured document does not allow are left out.
-    ///
-    /// # Errors
-    /// [`EnvironmentError`].
     pub fn parse(text: &SecretBytes, allowed: &[String]) -> Result<Self, EnvironmentError> {
         let document: Document = text.expose(|text| serde_json::from_slice(text)).map_err(|_| EnvironmentError::Form)?;
         limit("variables", document.env.len(), ITEMS_MAX)?;
@@ -165,13 +141,11 @@ impl Environment {
         Ok(Self(variables))
     }
 
-    /// How many there are.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -240,7 +214,7 @@ mod tests {
         for at in 0..sealed.len() {
             let mut changed = sealed.clone();
             changed[at] ^= 1;
-            // the highest bit of the public key is not part of it; ours is the lowest
+            // X25519 ignores the highest bit of a public key, so the test flips the lowest bit.
             assert_eq!(open(&secret(), &changed), Err(EnvironmentError::Tag), "byte {at}");
         }
         assert_eq!(open(&secret(), &sealed[..59]), Err(EnvironmentError::Short { have_bytes: 59 }));

@@ -1,4 +1,6 @@
-//! Why a boot ended. Owns: the step that failed, its number and name, what to do. Never: a secret.
+//! Errors of the boot sequence, each with the step that failed.
+//!
+//! Never: contains a secret.
 
 use super::agent::AgentError;
 use super::compose::ComposeError;
@@ -20,7 +22,7 @@ use crate::machine::MachineError;
 use crate::pinned::PinnedError;
 use crate::program::ProgramError;
 
-/// What failed in a step.
+/// Cause of a failed step.
 #[non_exhaustive]
 #[derive(Debug, thiserror::Error)]
 pub enum Fault {
@@ -63,8 +65,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Whether keys were refused because another provider than the pinned one gave them: dstack's step 7, though it is judged while they are
-    /// fetched.
+    /// Whether the provider is not the pinned one. dstack reports this as step 7, although it is detected while keys are fetched.
     pub(super) fn is_foreign_provider(&self) -> bool {
         matches!(
             self,
@@ -113,17 +114,15 @@ impl Step {
     }
 }
 
-/// A boot that ended.
 #[derive(Debug, thiserror::Error)]
 #[error("setup step {} ({}): {fault}", *step as u8, step.name())]
 pub struct SetupError {
-    /// Where.
     pub step: Step,
-    /// Why. Its words are in ours.
+    /// Its message is included in this error's message.
     pub fault: Box<Fault>,
 }
 
-/// Names the step of a fault.
+/// Attaches the failed step to an error.
 pub(crate) trait InStep<T> {
     fn step(self, step: Step) -> Result<T, SetupError>;
 }

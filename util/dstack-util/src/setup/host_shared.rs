@@ -1,5 +1,7 @@
-//! The host's files. Owns: which there are, how large each may be, copying them to where the guest works; mounting the host's share.
-//! Never: follows a link, reads a file twice (the host could change it in between: what was copied is what is used).
+//! Files that the host shares with the guest.
+//!
+//! Owns: mounting the share, and copying its files to the work directory within size limits.
+//! Never: follows a link; reads a file from the share twice, since the host could change it in between.
 //! Source: dstack/util-and-deploy.md §3 step 1, §8.
 
 use std::fs::{self, DirBuilder};
@@ -17,7 +19,7 @@ pub const FOLDER: &str = ".host-shared";
 pub const APP_KEYS: &str = ".appkeys.json";
 /// Label of the disk with the host's files.
 pub const DISK_LABEL: &str = "DSTACKSHR";
-/// Its file system. It is named, else the kernel would try every driver it has on an image that the host made.
+/// File system of that disk. Without an explicit type the kernel would try every driver on an image that the host made.
 const DISK_FILE_SYSTEM: &str = "vfat";
 /// Largest app-compose.json and user config.
 pub const LARGE_BYTES_MAX: u64 = 50 << 20;
@@ -25,11 +27,9 @@ pub const LARGE_BYTES_MAX: u64 = 50 << 20;
 /// One of the host's files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SharedFile {
-    /// Its name.
     pub name: &'static str,
-    /// Its name in dstack 0.4, if another.
+    /// The name in dstack 0.4, if it differs.
     legacy: Option<&'static str>,
-    /// Largest size.
     pub limit_bytes: u64,
     required: bool,
 }
@@ -39,47 +39,40 @@ pub const APP_COMPOSE: SharedFile = SharedFile { name: "app-compose.json", legac
 /// Addresses and claims of the host.
 pub const SYS_CONFIG: SharedFile =
     SharedFile { name: ".sys-config.json", legacy: Some("config.json"), limit_bytes: 32 << 10, required: true };
-/// Which instance this is.
+/// Seed and ids of the instance.
 pub const INSTANCE_INFO: SharedFile = SharedFile { name: ".instance_info", legacy: None, limit_bytes: 10 << 10, required: false };
 /// The app's environment, encrypted.
 pub const ENCRYPTED_ENV: SharedFile =
     SharedFile { name: ".encrypted-env", legacy: Some("encrypted-env"), limit_bytes: 256 << 10, required: false };
-/// The app's own, not measured.
+/// App-specific configuration, not measured.
 pub const USER_CONFIG: SharedFile = SharedFile { name: ".user-config", legacy: None, limit_bytes: LARGE_BYTES_MAX, required: false };
 
 /// All of them, in the order they are copied.
 pub const FILES: [SharedFile; 5] = [APP_COMPOSE, SYS_CONFIG, INSTANCE_INFO, ENCRYPTED_ENV, USER_CONFIG];
 
-/// Why the host's files cannot be used.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HostSharedError {
     /// A file is missing, a link, or too large. The host's fault.
     #[error("{0}")]
     File(#[from] FileError),
-    /// The share cannot be mounted. The host's, or the kernel's.
+    /// The share cannot be mounted. The host or the kernel is at fault.
     #[error("no host share: neither a disk labelled DSTACKSHR ({disk}) nor 9p `host-shared` ({p9}); or name a folder by --host-shared")]
     Mount {
-        /// Why the disk was not.
+        /// Error of mounting the labelled disk.
         disk: String,
-        /// Why 9p was not.
+        /// Error of mounting by 9p.
         p9: String,
     },
     /// `.sys-config.json` is not of the documented form. The host's fault.
     #[error(".sys-config.json: {reason}")]
-    SysConfig {
-        /// The parser's words.
-        reason: String,
-    },
+    SysConfig { reason: String },
     /// The share cannot be unmounted.
     #[error("{0}")]
     Program(#[from] ProgramError),
 }
 
-/// Copies the host's files below `work_dir`, files of mode 0600 in a folder of mode 0700. The folder.
-///
-/// # Errors
-/// [`HostSharedError::File`].
+/// Copies the host's files (mode 0600) into a folder (mode 0700) below `work_dir`, and returns that folder.
 pub fn copy(source: &Path, work_dir: &Path) -> Result<PathBuf, HostSharedError> {
     let folder = work_dir.join(FOLDER);
     DirBuilder::new().recursive(true).mode(0o700).create(&folder).map_err(|error| FileError::system("make", &folder, &error))?;
@@ -92,7 +85,7 @@ pub fn copy(source: &Path, work_dir: &Path) -> Result<PathBuf, HostSharedError> 
         match found {
             Some(bytes) => files::write(&folder.join(file.name), &bytes, 0o600)?,
             None if file.required => return Err(FileError::Missing { path: source.join(file.name) }.into()),
-            // what an earlier boot left is not the host's word; the instance's own notes stay
+            // Remove stale copies of files that the host no longer supplies, but keep the instance's own record.
             None if !is_in_place && file != INSTANCE_INFO => match fs::remove_file(folder.join(file.name)) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                     return Err(FileError::system("remove", &folder.join(file.name), &error).into());
@@ -106,9 +99,6 @@ pub fn copy(source: &Path, work_dir: &Path) -> Result<PathBuf, HostSharedError> 
 }
 
 /// Mounts the share read-only, without devices, programs or set-user-ID bits: the disk with the label, else 9p.
-///
-/// # Errors
-/// [`HostSharedError::Mount`].
 pub fn mount(mount_point: &Path) -> Result<(), HostSharedError> {
     fs::create_dir_all(mount_point).map_err(|error| FileError::system("make", mount_point, &error))?;
     let by_label = Path::new("/dev/disk/by-label").join(DISK_LABEL);
@@ -127,32 +117,26 @@ pub fn mount(mount_point: &Path) -> Result<(), HostSharedError> {
 }
 
 /// Undoes [`mount`].
-///
-/// # Errors
-/// [`HostSharedError::Program`].
 pub fn unmount(mount_point: &Path) -> Result<(), HostSharedError> {
     Ok(Program::new("umount", "package mount").with([mount_point]).run().map(drop)?)
 }
 
-/// `.sys-config.json`: addresses and claims, all of them of the untrusted host.
+/// `.sys-config.json`: addresses and claims from the untrusted host.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
 pub struct SysConfig {
-    /// KMS nodes.
     #[serde(default, deserialize_with = "or_empty")]
     pub kms_urls: Vec<String>,
-    /// Gateways.
     #[serde(default, alias = "tproxy_urls", deserialize_with = "or_empty")]
     pub gateway_urls: Vec<String>,
-    /// Intel's collateral.
+    /// Source of Intel's collateral.
     #[serde(default, deserialize_with = "or_empty")]
     pub pccs_url: String,
     /// Collateral, newer form.
     #[serde(default, deserialize_with = "or_empty")]
     pub collateral_urls: CollateralUrls,
-    /// Mirror of images.
+    /// Registry mirror for container images.
     #[serde(default, deserialize_with = "or_empty")]
     pub docker_registry: String,
-    /// The host's API.
     #[serde(default, deserialize_with = "or_empty")]
     pub host_api_url: String,
     /// MrConfig document.
@@ -163,29 +147,24 @@ pub struct SysConfig {
     pub vm_config: String,
 }
 
-/// Where collateral is fetched.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
 pub struct CollateralUrls {
-    /// Intel's.
+    /// Source of Intel's collateral.
     #[serde(default, deserialize_with = "or_empty")]
     pub pccs: String,
 }
 
-/// `null` is the default, too.
+/// Treats `null` as absent.
 fn or_empty<'de, T: Deserialize<'de> + Default, D: serde::Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
     Ok(Option::<T>::deserialize(deserializer)?.unwrap_or_default())
 }
 
 impl SysConfig {
-    /// Reads the file.
-    ///
-    /// # Errors
-    /// [`HostSharedError::SysConfig`].
     pub fn parse(bytes: &[u8]) -> Result<Self, HostSharedError> {
         files::json_object(bytes).map_err(|error| HostSharedError::SysConfig { reason: error.to_string() })
     }
 
-    /// Where Intel's collateral comes from, if the host says.
+    /// The source of Intel's collateral, if the host names one.
     #[must_use]
     pub fn pccs(&self) -> Option<&str> {
         [&self.collateral_urls.pccs, &self.pccs_url].into_iter().find(|url| !url.is_empty()).map(String::as_str)

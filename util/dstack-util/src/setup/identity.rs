@@ -1,40 +1,30 @@
-//! Who this instance is. Owns: app id, instance id, `.instance_info`. Never: measures them.
+//! App id and instance id of the guest, and their file `.instance_info`.
+//!
 //! Source: dstack/util-and-deploy.md §3 (identity values), §8 (`.instance_info`).
 
 use dstack_protocol::codec::sha256;
 use serde::{Deserialize, Serialize};
 
-/// Bytes of a seed that we make.
+/// Length of a generated seed.
 pub const SEED_BYTES: usize = 20;
 /// Longest seed that is taken from a file.
 const SEED_BYTES_MAX: usize = 64;
 
-/// Why there is no identity. Whoever wrote `.instance_info` is at fault.
+/// An invalid `.instance_info`. Its writer is at fault.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
     /// Not of the documented form.
     #[error(".instance_info: {reason}; expected {{\"instance_id_seed\": hex, \"instance_id\": hex, \"app_id\": hex}}")]
-    Form {
-        /// The parser's words.
-        reason: String,
-    },
+    Form { reason: String },
     /// A member is not hex, or of another length.
     #[error(".instance_info: {member} is {got}, expected {expected}")]
-    Member {
-        /// Its name.
-        member: &'static str,
-        /// What it may be.
-        expected: &'static str,
-        /// What it is.
-        got: String,
-    },
+    Member { member: &'static str, expected: &'static str, got: String },
 }
 
-/// `.instance_info`: what makes this instance the one it was before. Public.
+/// `.instance_info`: the public values that preserve an instance's identity across boots.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct InstanceInfo {
-    /// From which the instance id comes.
     #[serde(with = "hex::serde")]
     pub instance_id_seed: Vec<u8>,
     /// 20 bytes or none.
@@ -57,9 +47,6 @@ struct Raw {
 
 impl InstanceInfo {
     /// Reads the file. Absent and empty members are empty.
-    ///
-    /// # Errors
-    /// [`IdentityError`].
     pub fn parse(bytes: &[u8]) -> Result<Self, IdentityError> {
         let raw: Raw = crate::files::json_object(bytes).map_err(|error| IdentityError::Form { reason: error.to_string() })?;
         let member = |member: &'static str, text: Option<String>, expected: &'static str, fits: &dyn Fn(usize) -> bool| {
@@ -78,23 +65,22 @@ impl InstanceInfo {
     }
 }
 
-/// What is measured of an instance.
+/// The measured ids of an instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
     /// 20 bytes.
     pub app_id: [u8; 20],
     /// 20 bytes, or none.
     pub instance_id: Vec<u8>,
-    /// From which the instance id came.
+    /// The seed that the instance id derives from.
     pub seed: Vec<u8>,
 }
 
-/// What the identity is made of.
 #[derive(Debug, Clone, Copy)]
 pub struct IdentityInputs<'a> {
     /// SHA-256 of app-compose.json.
     pub compose_hash: &'a [u8; 32],
-    /// What was known before.
+    /// Values stored by an earlier boot.
     pub known: &'a InstanceInfo,
     /// A fresh seed, used where none is known.
     pub fresh_seed: [u8; SEED_BYTES],
@@ -102,7 +88,7 @@ pub struct IdentityInputs<'a> {
     pub always_fresh: bool,
     /// `no_instance_id` of app-compose.json.
     pub without_instance_id: bool,
-    /// What binds the id to a machine (GCP: hash of the attestation key), if anything does.
+    /// Binds the id to a machine; on GCP, the hash of the attestation key.
     pub binding: Option<&'a [u8; 32]>,
 }
 
@@ -145,7 +131,7 @@ mod tests {
         let nothing = InstanceInfo::default();
         let fresh = Identity::of(origin(&nothing, &hash));
         assert_eq!((fresh.app_id, fresh.seed.as_slice()), ([0x44; 20], &[7; 20][..]));
-        // sha256sum of 20×07 ‖ 20×44, and of the same with 32×55, by another implementation
+        // Computed independently with sha256sum: 20×07 ‖ 20×44, and the same followed by 32×55.
         assert_eq!(hex::encode(&fresh.instance_id), "ff586d2df6385dda5aa622bd383b416ab06e6a7b");
         let bound = Identity::of(IdentityInputs { binding: Some(&[0x55; 32]), ..origin(&nothing, &hash) });
         assert_eq!(hex::encode(&bound.instance_id), "06c5bd70917864c40ce553a7262649a91a0226e7");

@@ -1,22 +1,23 @@
-//! The images that an app's containers are made of. Owns: whether the host may say where they come from. Never: a guess: an image that this
-//! cannot see counts as one without digest.
-//! Source: Compose Specification (`image`, `build`, `extends`, `include`, volumes of type `image`); OCI image references.
+//! Validation of the host's registry mirror against the app's image references.
 //!
-//! The host's `.sys-config.json` may name a mirror for the container engine. Under a tag the mirror can serve what it likes, and the compose
-//! hash stays the same; under a digest it can only serve that very image, or nothing.
+//! The host's `.sys-config.json` may name a mirror. For a tag, the mirror could serve any image without changing the compose hash; for a
+//! digest, only the right one. So a mirror is accepted only if every image has a digest. An image that cannot be determined counts as
+//! having none.
+//!
+//! Source: Compose Specification (`image`, `build`, `extends`, `include`, volumes of type `image`); OCI image references.
 
 use serde_yaml_ng::{Mapping, Value};
 
 use super::compose::Compose;
 
-/// Images that an error names.
+/// Most images listed in an error.
 const SHOWN_MAX: usize = 10;
 
-/// Why the host's mirror is refused. Whoever wrote the compose file can mend it, or whoever runs the host.
+/// A rejected mirror. Either the compose file or the host's configuration has to change.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ImagesError {
-    /// Images whose content the document leaves open.
+    /// Some images are not pinned by digest.
     #[error(
         "the host names a mirror for images (docker_registry), which could serve others than the app's author means: name each image by its \
          digest (name@sha256:…) in docker_compose_file, or take the mirror out of .sys-config.json; not by digest: {}",
@@ -28,10 +29,7 @@ pub enum ImagesError {
     },
     /// The compose file cannot be read.
     #[error("the host names a mirror for images (docker_registry), and docker_compose_file does not say which are used: {reason}")]
-    Unreadable {
-        /// What is wrong.
-        reason: String,
-    },
+    Unreadable { reason: String },
 }
 
 /// A mirror that the container engine may use.
@@ -39,10 +37,7 @@ pub enum ImagesError {
 pub struct Mirror(String);
 
 impl Mirror {
-    /// Judges the host's mirror; `None` where it names none.
-    ///
-    /// # Errors
-    /// [`ImagesError`].
+    /// Validates the host's mirror; `None` if `url` is empty.
     pub fn of_host(url: &str, compose: &Compose) -> Result<Option<Self>, ImagesError> {
         if url.is_empty() {
             return Ok(None);
@@ -55,14 +50,13 @@ impl Mirror {
         if images.is_empty() { Ok(Some(Self(url.to_owned()))) } else { Err(ImagesError::NotByDigest { images }) }
     }
 
-    /// Its address.
     #[must_use]
     pub fn url(&self) -> &str {
         &self.0
     }
 }
 
-/// What a compose file uses without naming its content.
+/// Lists the images that a compose file does not pin by digest.
 fn not_by_digest(yaml: &str) -> Result<Vec<String>, String> {
     let mut document: Value = serde_yaml_ng::from_str(yaml).map_err(|error| error.to_string())?;
     document.apply_merge().map_err(|error| error.to_string())?;
@@ -90,7 +84,7 @@ fn of_service(service: &Mapping) -> Vec<String> {
     match service.get("image").map(Value::as_str) {
         Some(Some(image)) if is_by_digest(image) => {}
         Some(image) => found.push(image.unwrap_or("image is no text").to_owned()),
-        // The service that it extends stands in the same file, and is judged there.
+        // The extended service is in the same file and is checked on its own.
         None if service.contains_key("extends") || service.contains_key("build") => {}
         None => found.push("no image".to_owned()),
     }
@@ -101,7 +95,7 @@ fn of_service(service: &Mapping) -> Vec<String> {
     found
 }
 
-/// `name@sha256:…`. Variables before the digest change nothing: the reference ends with it.
+/// Matches `name@sha256:…`. Variables in the name are harmless, since the digest ends the reference.
 fn is_by_digest(image: &str) -> bool {
     let digits = [("@sha256:", 64), ("@sha512:", 128)].into_iter().find_map(|(mark, length)| Some((image.rsplit_once(mark)?.1, length)));
     digits.is_some_and(|(digits, length)| digits.len() == length && digits.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')))

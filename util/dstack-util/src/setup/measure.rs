@@ -1,5 +1,7 @@
-//! The measured events of a boot, each exactly once. Owns: comparing what shall be measured with what was measured already in this boot.
-//! Never: measures an event twice (a register cannot go back), or goes on where this boot measured something else.
+//! Idempotent measurement of the boot events.
+//!
+//! A register cannot be reset, so a second run in one boot compares its events with those already measured. It skips equal ones and fails
+//! at the first difference.
 //! Source: dstack/attestation.md §4 (names, payloads, order).
 
 use dstack_attest::wire::{EventVersion, RuntimeEvent};
@@ -7,48 +9,35 @@ use dstack_tee::TeeError;
 
 use crate::machine::Machine;
 
-/// Why nothing was measured.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MeasureError {
-    /// The device's.
     #[error("{0}")]
     Device(#[from] TeeError),
-    /// This boot measured something else before: its files changed after it began. Boot anew.
+    /// The host's files changed after this boot measured them. Reboot.
     #[error("this boot measured {measured:?} where {wanted:?} comes now, or with another payload: the host's files changed; boot anew")]
-    Diverged {
-        /// What is in the register.
-        measured: String,
-        /// What should come.
-        wanted: String,
-    },
+    Diverged { measured: String, wanted: String },
 }
 
-/// Measures in order.
+/// Cursor over the events of this boot.
 #[derive(Debug)]
 pub struct Recorder<'a> {
     machine: &'a Machine,
     version: EventVersion,
-    /// Of this boot, before this program and by it.
+    /// Events measured by earlier runs and by this one.
     events: Vec<RuntimeEvent>,
-    /// How many of them this program has passed.
+    /// Number of events that this run has measured or skipped.
     at: usize,
 }
 
 impl<'a> Recorder<'a> {
-    /// `version`: 2 writes events in their canonical JSON form.
-    ///
-    /// # Errors
-    /// The device's.
+    /// With `version` 2, events are measured in their canonical JSON form.
     pub fn new(machine: &'a Machine, version: u8) -> Result<Self, MeasureError> {
         let version = if version == 2 { EventVersion::V2 } else { EventVersion::V1 };
         Ok(Self { machine, version, events: machine.events()?, at: 0 })
     }
 
     /// Measures the next event, unless this boot did before.
-    ///
-    /// # Errors
-    /// [`MeasureError`].
     pub fn event(&mut self, name: &str, payload: &[u8]) -> Result<(), MeasureError> {
         let event = RuntimeEvent { event: name.to_owned(), payload: payload.to_vec(), version: self.version };
         match self.events.get(self.at) {

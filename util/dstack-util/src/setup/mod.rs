@@ -1,20 +1,20 @@
-//! `setup`: from the host's files to a guest with keys, disk and environment. Owns: the order of the steps. Never: measures an event twice,
-//! asks for keys twice in one boot, goes on after a step that failed.
+//! `setup`: the boot sequence, from the host's files to a guest with keys, disk and environment.
+//!
+//! Never: measures an event twice; requests keys twice in one boot; continues after a failed step.
 //! Source: dstack/util-and-deploy.md §3; dstack/attestation.md §4 for the events.
 //!
-//! | module | step |
-//! | --- | --- |
-//! | [`host_shared`], [`compose`] | 1, 2: the host's files, the measured document |
-//! | [`requirements`] | 2: conditions on the machine |
-//! | [`identity`], [`measure`] | 4: who this is, and measuring it |
-//! | [`provider`] | 5: keys |
-//! | [`verify_app`] | 7: ConfigId, pinned provider |
-//! | [`disk`] | 9: LUKS2, file system, swap |
-//! | [`images`] | 2: whether the host may say where images come from |
-//! | [`environment`], [`agent`], [`crate::gateway`] | 11: what the app and its services read, the way in to the app |
+//! | step | module | purpose |
+//! | --- | --- | --- |
+//! | 1 | [`host_shared`] | copy the host's files |
+//! | 2 | [`compose`], [`requirements`], [`images`] | validate the compose file, the machine and the registry mirror |
+//! | 4 | [`identity`], [`measure`] | derive and measure the identity |
+//! | 5 | [`provider`] | fetch the keys |
+//! | 7 | [`verify_app`] | check the ConfigId and the pinned provider |
+//! | 9 | [`disk`] | unlock and mount the data disk |
+//! | 11 | [`environment`], [`agent`], [`crate::gateway`] | write the environment and configuration, register with a gateway |
 //!
-//! A second run in one boot passes over what the first one measured, takes the keys it wrote and finds the disk it opened. Where the host's
-//! files changed in between, it ends: the registers cannot follow.
+//! A second run in one boot reuses the measurements, keys and disk of the first. It fails if the host's files changed in between, because
+//! the registers cannot be reset.
 
 pub mod agent;
 pub mod compose;
@@ -58,39 +58,35 @@ use images::Mirror;
 use measure::Recorder;
 use provider::{Provided, ProviderError, local, seed};
 
-/// Event that tells a disk that was made in this boot from one that was there: `new` or `known`.
+/// Event that records whether this boot created the disk: `new` or `known`.
 pub const DATA_DISK: &str = "data-disk";
 /// Check values, below the work directory.
 pub const KCV_FILE: &str = "kcv.json";
 
-/// What a boot is told.
 #[derive(Debug)]
 pub struct Options {
-    /// Where the guest's files go.
     pub work_dir: PathBuf,
     /// Folder with the host's files; without it the host's share is mounted.
     pub host_shared: Option<PathBuf>,
-    /// The TEE; found by the kernel's files where it is not named.
+    /// The TEE device; detected if absent.
     pub tee: Option<String>,
-    /// Disk of the app's data; none without it.
+    /// The app's data disk, if it has one.
     pub data_disk: Option<PathBuf>,
-    /// Where the disk goes.
     pub mount_point: PathBuf,
     /// Address of a local key provider; else the host's API is asked.
     pub local_provider: Option<String>,
     /// SGX collateral that a local provider's quote is verified with.
     pub provider_collateral: Option<PathBuf>,
-    /// Whether keys of any KMS are taken for a document that pins none: an argument, so the image's choice and measured with it.
+    /// Whether any KMS is accepted if the compose file pins none. As an argument, this is measured with the image.
     pub accept_unpinned_kms: bool,
-    /// Whether a local provider's unverified quote is taken, and any provider.
+    /// Whether any local provider is accepted, without verifying its quote.
     pub accept_unverified_provider: bool,
     /// TCTI of the TPM that key provider `tpm` uses.
     pub tpm: Option<String>,
-    /// What KMS nodes are judged by.
+    /// Trust settings for the evidence of KMS nodes.
     pub trust: Trust,
-    /// The way to KMS nodes.
     pub route: Route,
-    /// How long a KMS may take.
+    /// Timeouts of the KMS client.
     pub settings: Settings,
     /// `os-release` of the image.
     pub os_release: PathBuf,
@@ -106,16 +102,13 @@ pub struct Options {
     pub wireguard_key: PathBuf,
 }
 
-/// What a boot came to.
+/// Result of a successful boot.
 #[derive(Debug)]
 pub struct Booted {
-    /// The instance.
     pub identity: Identity,
-    /// Where its keys came from.
     pub provider: ProviderKind,
     /// Whether the keys are those that an earlier run of this boot wrote.
     pub resumed: bool,
-    /// What became of the registration with a gateway.
     pub gateway: Refreshed,
 }
 
@@ -127,14 +120,11 @@ struct HostFiles {
     host: Option<HostUrl>,
 }
 
-/// Boots.
-///
-/// # Errors
-/// The step that failed, and why.
+/// Runs all steps in order.
 pub fn run(options: &Options, now: &Now, runtime: &tokio::runtime::Runtime) -> Result<Booted, SetupError> {
     let shared = read_shared(options)?;
     let progress = |step: Step| notify(&shared, runtime, "boot.progress", step.name());
-    // From here on the host can be told, of a document that is none as of everything else.
+    // From here on failures can be reported to the host, including an invalid compose file.
     let compose = Compose::parse(&shared.compose_bytes).step(Step::Requirements);
     let outcome = compose.and_then(|compose| boot(options, now, runtime, &shared, &compose, &progress));
     if let Err(error) = &outcome {
@@ -240,7 +230,7 @@ fn boot(
         app_id: &identity.app_id,
         instance_id: &identity.instance_id,
         provider: provided.kind,
-        // Who made the machine knows the pin alone.
+        // The creator of the machine knew only the pinned id.
         provider_id: if compose.key_provider_id.is_empty() { &provided.id } else { &compose.key_provider_id },
         gpu_policy_hash: &gpu_policy_hash,
         init_script_hashes: &script_hashes,
@@ -248,7 +238,8 @@ fn boot(
     let config_id = config_id_of(&machine).step(Step::VerifyApp)?;
     verify_app::require_config_id(&config_id, app, &config.mr_config).step(Step::VerifyApp)?;
     progress(Step::WriteKeys);
-    // before the event that says whose they are: a run that ends in between asks again, and never lacks what it measured
+    // Write the keys before measuring their provider. A run that stops in between then fetches them again, and a measured provider always
+    // has its keys file.
     if !resumed {
         provided.keys.write(&keys_file).step(Step::WriteKeys)?;
     }
@@ -272,8 +263,8 @@ fn boot(
         };
         let disk = disk::open(&wanted).step(Step::Disk)?;
         if compose.pins_cluster {
-            // dstack's tools compare whole logs and know no such event: it is for documents that they did not make. A second run in one boot
-            // finds what the first one made.
+            // dstack's tools compare whole event logs and do not know this event, so it is measured only for compose files that they did
+            // not make. A second run in one boot repeats the first run's value.
             let measured = recorder.payload(DATA_DISK).map(<[u8]>::to_vec);
             recorder.event(DATA_DISK, &measured.unwrap_or_else(|| disk.name().into())).step(Step::Disk)?;
         }
@@ -292,8 +283,8 @@ fn boot(
     Ok(Booted { identity, provider: provided.kind, resumed, gateway })
 }
 
-/// Refuses to start an app without the environment that its document speaks of: the host would only have to remove a file. Key providers
-/// other than a KMS have no key for one.
+/// Refuses to start an app without the environment that it declares; otherwise the host could drop it by removing a file. This applies only
+/// to a KMS, since other providers have no env key.
 fn require_environment(shared: &HostFiles, compose: &Compose) -> Result<(), Fault> {
     if compose.key_provider != ProviderKind::Kms || compose.allowed_envs.is_empty() || compose.allow_missing_env {
         return Ok(());
@@ -303,7 +294,7 @@ fn require_environment(shared: &HostFiles, compose: &Compose) -> Result<(), Faul
     if sealed.is_none_or(|sealed| sealed.is_empty()) { Err(EnvironmentError::Missing.into()) } else { Ok(()) }
 }
 
-/// Registers with a gateway where the document enables one: a guest that was to be reached and cannot be has not booted.
+/// Registers with a gateway if the compose file enables one. A failure fails the boot, since the app would be unreachable.
 async fn register(options: &Options, now: &Now, machine: &Machine) -> Result<Refreshed, GatewayError> {
     let device = Arc::clone(machine.device());
     let refresh = Refresh {
@@ -342,7 +333,7 @@ fn open_tpm(tcti: &str) -> Result<dstack_tee::tpm::Tpm, ProviderError> {
     dstack_tee::tpm::Tpm::open(tcti).map_err(|error| provider::tpm::TpmSeedError::from(error).into())
 }
 
-/// Step 2, its conditions on the machine.
+/// Step 2: checks the compose file's requirements on the machine.
 fn require(options: &Options, machine: &Machine, shared: &HostFiles, requirements: &Requirements) -> Result<(), SetupError> {
     let os_release = std::fs::read_to_string(&options.os_release).unwrap_or_default();
     let version = os_release.lines().find_map(|line| line.strip_prefix("VERSION_ID=")).unwrap_or_default().trim_matches('"').to_owned();
@@ -386,7 +377,7 @@ fn identify(
     resumes: bool,
 ) -> Result<Identity, SetupError> {
     let file = shared.folder.join(host_shared::INSTANCE_INFO.name);
-    // within one boot what this boot noted counts, not what the host says now
+    // Within one boot, the first run's record takes precedence over the host's current file.
     let noted = options.work_dir.join(".instance_info.boot");
     let of_boot = if resumes { files::read_if_there(&noted, host_shared::INSTANCE_INFO.limit_bytes).step(Step::Measure)? } else { None };
     let of_host = files::read_if_there(&file, host_shared::INSTANCE_INFO.limit_bytes).step(Step::Measure)?;
@@ -411,7 +402,7 @@ fn identify(
     Ok(identity)
 }
 
-/// Keys that an earlier run of this boot wrote, after it measured whose they are.
+/// The keys that an earlier run of this boot wrote, if it also measured their provider.
 fn kept_keys(recorder: &Recorder<'_>, compose: &Compose, file: &Path) -> Result<Option<Provided>, Fault> {
     let Some(payload) = recorder.payload("key-provider") else { return Ok(None) };
     let os_image_hash = recorder.payload("os-image-hash").map(<[u8]>::to_vec);
@@ -437,7 +428,7 @@ fn provide(
         let keys = seed::app_keys(secret, seeded, 1, evidence_of).map_err(ProviderError::from)?;
         Ok::<_, Fault>(Provided { keys, kind, id, os_image_hash: None })
     };
-    // These have no id that could be the pinned one.
+    // These providers have no id that could match a pin.
     if let (ProviderKind::None | ProviderKind::Tpm, Some(pinned)) = (kind, &pinned) {
         pinned.require(&[])?;
     }
@@ -501,7 +492,7 @@ fn provide(
     }
 }
 
-/// How a local provider's quote is judged.
+/// Chooses how a local provider's quote is verified.
 fn quote_verification(options: &Options, now: &Now) -> Result<local::QuoteVerification, Fault> {
     let Some(file) = &options.provider_collateral else {
         return Ok(if options.accept_unverified_provider {

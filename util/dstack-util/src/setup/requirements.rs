@@ -1,5 +1,7 @@
-//! Conditions that app-compose.json puts on the machine. Owns: judging each. Never: passes over one it cannot judge.
-//! Source: dstack/util-and-deploy.md §3 step 2, §7; the grammar of `os_version` is ours (ADR 0021).
+//! Requirements of app-compose.json on the machine.
+//!
+//! A requirement that cannot be checked fails.
+//! Source: dstack/util-and-deploy.md §3 step 2, §7; ADR 0021 for the grammar of `os_version`.
 
 use std::cmp::Ordering;
 
@@ -8,51 +10,35 @@ use dstack_protocol::codec::sha256;
 
 use super::compose::Requirements;
 
-/// Shortest launch token, bytes.
 pub const LAUNCH_TOKEN_BYTES_MIN: usize = 32;
 /// Type of the firmware's ACPI events.
 const ACPI_EVENT_TYPE: u32 = 10;
 
-/// Why the app must not run on this machine. Its author decides: another machine, or another document.
+/// An unmet requirement. Use another machine, or change the compose file.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RequirementError {
     /// The image is of another version.
     #[error("requirements.os_version is {wanted:?}, this image is {got:?}")]
-    OsVersion {
-        /// The comparison.
-        wanted: String,
-        /// The image's.
-        got: String,
-    },
-    /// Another platform.
+    OsVersion { wanted: String, got: String },
     #[error("requirements.platforms has {wanted:?}, this is {got}")]
-    Platform {
-        /// The list.
-        wanted: Vec<String>,
-        /// This one.
-        got: &'static str,
-    },
+    Platform { wanted: Vec<String>, got: &'static str },
     /// ACPI tables are to be measured and are not, or the other way round.
     #[error("requirements.tdx_measure_acpi_tables is {wanted}, the firmware's log has {got} ACPI events")]
     Acpi {
-        /// Whether they must be.
         wanted: bool,
-        /// How many there are.
+        /// Number of ACPI events.
         got: usize,
     },
     /// The deployer does not know the token.
     #[error("requirements.launch_token_hash: {why}")]
-    LaunchToken {
-        /// What is wrong.
-        why: &'static str,
-    },
-    /// A GPU has to prove itself and nothing here can ask it.
+    LaunchToken { why: &'static str },
+    /// GPU attestation is required but not supported here.
     #[error("requirements.gpu_policy.attest_gpu: this build has no GPU attester")]
     Gpu,
 }
 
-/// What is known of the machine.
+/// Properties of the machine.
 #[derive(Debug, Clone, Copy)]
 pub struct Facts<'a> {
     /// `VERSION_ID` of the image.
@@ -65,10 +51,7 @@ pub struct Facts<'a> {
     pub user_config: Option<&'a [u8]>,
 }
 
-/// Judges all.
-///
-/// # Errors
-/// The first that fails.
+/// Checks all requirements and returns the first failure.
 pub fn check(requirements: &Requirements, facts: Facts<'_>) -> Result<(), RequirementError> {
     if let Some(wanted) = requirements.os_version.as_ref().filter(|wanted| !version_fits(wanted, facts.os_version)) {
         return Err(RequirementError::OsVersion { wanted: wanted.clone(), got: facts.os_version.to_owned() });

@@ -1,5 +1,6 @@
-//! What hardware says of this app, against what it is. Owns: ConfigId, MrConfig.
-//! Never: takes an unset ConfigId for a wrong one (dstack accepts it).
+//! Check of the app against the ConfigId that the machine was launched with.
+//!
+//! An unset ConfigId is accepted, as in dstack.
 //! Source: dstack/attestation.md §9; dstack/util-and-deploy.md §3 step 7.
 
 use dstack_protocol::Platform;
@@ -12,7 +13,6 @@ use super::compose::ProviderKind;
 /// ConfigId's bytes in a TD report.
 pub const CONFIG_ID_BYTES: usize = 48;
 
-/// Why this app must not run here.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VerifyAppError {
@@ -21,17 +21,14 @@ pub enum VerifyAppError {
     ConfigId {
         /// 1 to 3.
         form: u8,
-        /// Of the hardware.
+        /// The value in the TD report.
         got: String,
-        /// Of the app.
+        /// The value computed for the app.
         expected: String,
     },
-    /// This platform has no ConfigId, and its own way to name an app is not read here. Another machine.
+    /// The platform binds the app by other means than a ConfigId, which are not supported. Use another machine.
     #[error("setup cannot hold app-compose.json against what {platform} measures: it boots guests on Intel TDX alone")]
-    Platform {
-        /// Its name.
-        platform: &'static str,
-    },
+    Platform { platform: &'static str },
     /// A form that is not known.
     #[error("the machine's ConfigId begins with {form}: forms 1 to 3 are known, and none at all")]
     Form {
@@ -40,36 +37,26 @@ pub enum VerifyAppError {
     },
     /// The document behind a ConfigId of form 3 is not of the documented form, or names something else.
     #[error("mr_config: {reason}")]
-    Document {
-        /// What is wrong.
-        reason: String,
-    },
+    Document { reason: String },
 }
 
-/// What this app is.
+/// The values that a ConfigId commits to.
 #[derive(Debug, Clone, Copy)]
 pub struct App<'a> {
     /// SHA-256 of app-compose.json.
     pub compose_hash: &'a [u8; 32],
-    /// Its id.
     pub app_id: &'a [u8; 20],
     /// The instance's id, 20 bytes or none.
     pub instance_id: &'a [u8],
-    /// Where its keys come from.
     pub provider: ProviderKind,
-    /// Who that is: as the document pins it, else as it answered.
+    /// The pinned id, or else that of the provider that answered.
     pub provider_id: &'a [u8],
-    /// Hash of the GPU policy.
     pub gpu_policy_hash: &'a [u8; 32],
-    /// Hashes of the init scripts.
     pub init_script_hashes: &'a [[u8; 32]],
 }
 
-/// Refuses platforms whose hardware says by other means than a ConfigId which app the machine was made for: HOST_DATA of SEV-SNP, PCR 8 of a
-/// NitroTPM. To pass over them would be to take any document.
-///
-/// # Errors
-/// [`VerifyAppError::Platform`].
+/// Refuses platforms that bind the app by other means than a ConfigId: HOST_DATA on SEV-SNP, PCR 8 on a NitroTPM. Ignoring that binding
+/// would accept any compose file.
 pub fn require_platform(platform: Platform) -> Result<(), VerifyAppError> {
     match platform {
         Platform::Tdx | Platform::GcpTdx => Ok(()),
@@ -78,9 +65,6 @@ pub fn require_platform(platform: Platform) -> Result<(), VerifyAppError> {
 }
 
 /// Refuses a machine whose ConfigId is another app's. `mr_config`: the document of form 3, from the host; its hash is in the ConfigId.
-///
-/// # Errors
-/// [`VerifyAppError`].
 pub fn require_config_id(id: &[u8; CONFIG_ID_BYTES], app: App<'_>, mr_config: &str) -> Result<(), VerifyAppError> {
     let [form, value @ ..] = id;
     let (hash, filler) = value.split_at_checked(32).unwrap_or_default();

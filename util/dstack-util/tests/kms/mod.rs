@@ -1,4 +1,4 @@
-//! A KMS that speaks dstack's protocol: its root, its nodes with real TLS listeners, what they were asked.
+//! Mock KMS that serves dstack's protocol over TLS and records its requests.
 
 use std::process::Output;
 use std::sync::atomic::{AtomicU16, AtomicUsize, Ordering};
@@ -33,14 +33,14 @@ pub struct Kms {
     pub issuer: Arc<Issuer<'static, KeyPair>>,
 }
 
-/// What one node does and saw.
+/// Behaviour and recorded requests of one node.
 #[derive(Default)]
 pub struct Seen {
     /// Answers this to GetAppKey instead of keys.
     pub status: AtomicU16,
     pub temp_cas: AtomicUsize,
     pub identities: Mutex<Vec<Arc<VerifiedIdentity>>>,
-    /// Questions for a certificate that it signed.
+    /// Certificate requests that it signed.
     pub signed: Mutex<Vec<CertificateRequest>>,
 }
 
@@ -113,7 +113,7 @@ impl Kms {
         });
         let (issuer, root, seen) = (Arc::clone(&self.issuer), self.ca_pem.clone(), Arc::clone(asked_for_certificates));
         let sign = post(move |body: Bytes| async move {
-            // dstack's clients name no type of content
+            // dstack's clients send no content type.
             let asked: SignCertRequest = serde_json::from_slice(&body).unwrap();
             let request = CertificateRequest::decode(asked.api_version, &asked.csr).unwrap();
             let leaf = leaf_of(&request, &issuer);

@@ -1,5 +1,6 @@
-//! The file system of the data disk, and swap in it. Owns: making it once, mounting it, a swap file. Never: makes one where there is one;
-//! keeps a disk with data shut because of its swap.
+//! File system and swap file of the data disk.
+//!
+//! Never: overwrites an existing file system; fails a boot because of swap.
 //! Source: dstack/util-and-deploy.md §5, §3 step 9.
 
 use std::fs::{self, OpenOptions};
@@ -13,19 +14,16 @@ use crate::setup::compose::StorageFs;
 
 /// Name of the ZFS pool.
 const POOL: &str = "dstack";
-/// Magic number of ext2 to ext4, at 1024 + 56.
+/// Offset of the magic number of ext2 to ext4: 1024 + 56.
 const EXT_MAGIC_AT: usize = 1080;
-/// Name of the swap file.
 const SWAP_FILE: &str = ".swap";
 /// Last bytes of a swap file's first page.
 const SWAP_MARK: &[u8; 10] = b"SWAPSPACE2";
-/// Pages of the processors that Linux runs on.
+/// Range of the page sizes that Linux uses.
 const PAGE_BYTES_MIN: usize = 4 << 10;
 const PAGE_BYTES_MAX: usize = 64 << 10;
-/// Least swap that is made.
 const SWAP_BYTES_MIN: u64 = 1 << 20;
 
-/// Why there is no file system.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FilesystemError {
@@ -34,18 +32,12 @@ pub enum FilesystemError {
         "storage_fs is zfs, but this kernel has none (no /dev/zfs): take an image with ZFS, or write \"storage_fs\": \"ext4\" into app-compose.json"
     )]
     NoZfs,
-    /// Neither blank nor of the wished kind. Operator's to decide.
+    /// The device is neither blank nor of the requested file system. The operator has to decide.
     #[error("{} holds another file system than {wanted}: attach the right disk, or wipe it if its data is given up", .device.display())]
-    Foreign {
-        /// The device.
-        device: PathBuf,
-        /// What was wished.
-        wanted: &'static str,
-    },
+    Foreign { device: PathBuf, wanted: &'static str },
     /// Something else is mounted there.
     #[error("{} is mounted already, and not from {}", .mount_point.display(), .device.display())]
     Mounted {
-        /// Where.
         mount_point: PathBuf,
         /// The device that should be there.
         device: PathBuf,
@@ -53,7 +45,6 @@ pub enum FilesystemError {
     /// A program is missing or failed.
     #[error("{0}")]
     Program(#[from] ProgramError),
-    /// A file cannot be made.
     #[error("{0}")]
     File(#[from] FileError),
 }
@@ -61,9 +52,9 @@ pub enum FilesystemError {
 /// Whether the file system was made just now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Disk {
-    /// It was blank and has one now.
+    /// The disk was blank and has been formatted.
     New,
-    /// It was there.
+    /// The file system existed before.
     Known,
 }
 
@@ -78,21 +69,18 @@ impl Disk {
     }
 }
 
-/// What is known of the device before it is looked at.
+/// Prior knowledge about the contents of the device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Contents {
-    /// Nothing was ever written to it; what is read is no data, though it need not be zeros.
+    /// It was never written to. Reads return no data, though not necessarily zeros.
     None,
-    /// Making its file system was begun and never ended: what is found counts only if it is one.
+    /// Formatting was interrupted. The contents are kept only if they are a complete file system.
     Unfinished,
-    /// What is found counts.
+    /// The contents must be preserved.
     AsFound,
 }
 
-/// Whether this kernel has the file system.
-///
-/// # Errors
-/// [`FilesystemError::NoZfs`].
+/// Fails if the kernel does not support the file system.
 pub fn require(kind: StorageFs) -> Result<(), FilesystemError> {
     match kind {
         StorageFs::Zfs if !Path::new("/dev/zfs").exists() => Err(FilesystemError::NoZfs),
@@ -100,10 +88,7 @@ pub fn require(kind: StorageFs) -> Result<(), FilesystemError> {
     }
 }
 
-/// Mounts `device`, making its file system first where it is blank. Twice is once. Whether it was made just now.
-///
-/// # Errors
-/// [`FilesystemError`].
+/// Mounts `device`, and formats it first if it is blank. Idempotent.
 pub fn mount(device: &Path, contents: Contents, kind: StorageFs, mount_point: &Path) -> Result<Disk, FilesystemError> {
     fs::create_dir_all(mount_point).map_err(|error| FileError::system("make", mount_point, &error))?;
     if let Some(source) = source_of(mount_point)? {
@@ -127,7 +112,7 @@ fn ext4(device: &Path, contents: Contents, mount_point: &Path) -> Result<Disk, F
         Beginning::Other => return Err(FilesystemError::Foreign { device: device.to_owned(), wanted: "ext4" }),
     };
     Program::new("mount", "Debian package mount").with(["-t", "ext4", "-o", "nosuid,nodev"]).with([device, mount_point]).run()?;
-    // A disk that was made larger since; one that was not is left as it is.
+    // Grow the file system if the disk was enlarged.
     if disk == Disk::Known
         && let Err(error) = Program::new("resize2fs", "Debian package e2fsprogs").with([device]).run()
     {
@@ -140,7 +125,7 @@ fn zfs(device: &Path, contents: Contents, mount_point: &Path) -> Result<Disk, Fi
     let zpool = || Program::new("zpool", "package zfsutils-linux");
     let at = format!("mountpoint={}", mount_point.display());
     let import = || zpool().with(["import", "-d"]).with([device]).with([POOL]);
-    // A pool's labels are noise to us: where making it was cut off, the import alone tells whether it is whole.
+    // ZFS labels are not parsed here, so only an import shows whether an interrupted pool is complete.
     if contents == Contents::Unfinished && import().run().is_ok() {
         return Ok(Disk::Known);
     }
@@ -159,7 +144,7 @@ enum Beginning {
     Other,
 }
 
-/// By the first 64 KiB: file systems have their marks there.
+/// Classifies the device by its first 64 KiB, where file systems have their signatures.
 fn beginning(device: &Path, contents: Contents) -> Result<Beginning, FilesystemError> {
     use std::io::Read as _;
     if contents == Contents::None {
@@ -175,7 +160,7 @@ fn beginning(device: &Path, contents: Contents) -> Result<Beginning, FilesystemE
     })
 }
 
-/// What is mounted at `mount_point`, by the kernel's table.
+/// The device mounted at `mount_point`, from the kernel's mount table.
 fn source_of(mount_point: &Path) -> Result<Option<String>, FilesystemError> {
     let table = Path::new("/proc/self/mounts");
     let text = fs::read_to_string(table).map_err(|error| FileError::system("read", table, &error))?;
@@ -185,8 +170,9 @@ fn source_of(mount_point: &Path) -> Result<Option<String>, FilesystemError> {
     Ok(found.map(|(source, _)| source.to_owned()))
 }
 
-/// Turns on a swap file of `bytes` below `mount_point`, made first where there is none of that size. Twice is once. A failure is a warning:
-/// the data on the disk is worth more than its swap, and nobody else can open it.
+/// Enables a swap file of `bytes` below `mount_point`, and creates it if necessary. Idempotent.
+///
+/// A failure is only a warning: nothing else can open the disk, and its data matters more than swap.
 pub fn swap(mount_point: &Path, bytes: u64) {
     let file = mount_point.join(SWAP_FILE);
     let table = fs::read_to_string("/proc/swaps").unwrap_or_default();
@@ -200,11 +186,11 @@ pub fn swap(mount_point: &Path, bytes: u64) {
     }
 }
 
-/// Beside its place, and there only when it is whole: a power cut leaves no file that looks like swap and is none.
+/// Creates the file under a temporary name and renames it, so that a power cut leaves no incomplete swap file.
 fn make_swap(file: &Path, bytes: u64) -> Result<(), FilesystemError> {
     let beside = file.with_extension("new");
     let failed = |error: io::Error| FileError::system("make", &beside, &error);
-    // An old one goes first: there may be no space for both, and nothing in it is worth keeping.
+    // Remove old files first: there may be no space for both.
     for old in [file, &beside] {
         match fs::remove_file(old) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(FileError::system("remove", old, &error).into()),
@@ -213,17 +199,17 @@ fn make_swap(file: &Path, bytes: u64) -> Result<(), FilesystemError> {
     }
     let make = || -> Result<(), FilesystemError> {
         let made = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside).map_err(failed)?;
-        // a swap file has no holes
+        // A swap file must not have holes.
         rustix::fs::fallocate(&made, rustix::fs::FallocateFlags::empty(), 0, bytes).map_err(|errno| failed(errno.into()))?;
         Program::new("mkswap", "Debian package util-linux").with([&beside]).run()?;
         made.sync_all().map_err(failed)?;
         Ok(fs::rename(&beside, file).map_err(failed)?)
     };
-    // What is left of a failure would only take the app's space.
+    // A leftover file would waste the app's space.
     make().inspect_err(|_| drop(fs::remove_file(&beside)))
 }
 
-/// Whether the file has that size and what `mkswap` writes: earlier versions could leave one without.
+/// Whether the file has that size and a swap signature. Earlier versions could leave a file without one.
 fn is_swap(file: &Path, bytes: u64) -> bool {
     use std::io::Read as _;
     if !fs::symlink_metadata(file).is_ok_and(|metadata| metadata.is_file() && metadata.size() == bytes) {
@@ -231,7 +217,7 @@ fn is_swap(file: &Path, bytes: u64) -> bool {
     }
     let mut beginning = vec![0; PAGE_BYTES_MAX];
     let read = fs::File::open(file).and_then(|mut file| file.read_exact(&mut beginning));
-    // The mark ends the first page, whose size is the machine's.
+    // The signature is at the end of the first page, whose size depends on the machine.
     let mut pages = std::iter::successors(Some(PAGE_BYTES_MIN), |bytes| bytes.checked_mul(2)).take_while(|bytes| *bytes <= PAGE_BYTES_MAX);
     read.is_ok() && pages.any(|bytes| beginning.get(..bytes).is_some_and(|page| page.ends_with(SWAP_MARK)))
 }
@@ -249,7 +235,7 @@ mod tests {
         fs::write(file.path(), &bytes).unwrap();
         assert!(matches!(beginning(file.path(), Contents::AsFound), Ok(Beginning::Other)));
         assert!(matches!(beginning(file.path(), Contents::Unfinished), Ok(Beginning::Blank)));
-        // `mkfs` writes this last: the file system is whole
+        // `mkfs` writes this last, so the file system is complete.
         bytes[EXT_MAGIC_AT..EXT_MAGIC_AT + 2].copy_from_slice(&[0x53, 0xef]);
         fs::write(file.path(), &bytes).unwrap();
         assert!(matches!(beginning(file.path(), Contents::Unfinished), Ok(Beginning::Ext)));
@@ -269,7 +255,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (file, beside) = (dir.path().join(SWAP_FILE), dir.path().join(".swap.new"));
         let zeros = |path: &Path, bytes: u64| fs::File::create(path).unwrap().set_len(bytes).unwrap();
-        // what a power cut left: of an earlier version in its place, of this one beside it; then a file of another size
+        // Leftovers of a power cut under the final name (earlier versions) and under the temporary one; then a file of another size.
         for (old, half) in [(Some(BYTES), None), (None, Some(BYTES / 2)), (Some(BYTES / 2), Some(BYTES))] {
             let _ = fs::remove_file(&file);
             old.iter().for_each(|bytes| zeros(&file, *bytes));

@@ -1,10 +1,10 @@
-//! A LUKS2 header in memory. Owns: reading it once from the disk, writing a new one so that a power cut at any moment leaves a disk that can
-//! be made again, and the one layout that is taken. Never: repairs one; lets the disk's own header be used after the copy was judged (the host
-//! could change it in between).
-//! Source: LUKS2 On-Disk Format Specification 1.1.1, §2 (binary header), §3 (JSON area); dstack/util-and-deploy.md §5.
+//! Validation and crash-safe writing of the LUKS2 header.
 //!
-//! What the host could write into a header decides which cipher protects the disk, which key slot is tried and how much work that is.
-//! So nothing of it is free: one key slot, one digest, one segment to the end of the disk at 16 MiB, AES-XTS with 512 bits, PBKDF2.
+//! The host can write the header, which determines the cipher, the key slot and the cost of unlocking. So only one layout is accepted: one
+//! key slot, one digest, one segment from 16 MiB to the end of the disk, AES-XTS with 512 bits, and PBKDF2.
+//!
+//! Never: repairs a header; uses the header on the disk after validating its copy in memory, since the host could change it in between.
+//! Source: LUKS2 On-Disk Format Specification 1.1.1, §2 (binary header), §3 (JSON area); dstack/util-and-deploy.md §5.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -22,14 +22,14 @@ const ONE_BYTES: usize = 16 << 10;
 const BINARY_BYTES: usize = 4096;
 /// Both headers; the key slots follow.
 const BOTH_BYTES: usize = 2 * ONE_BYTES;
-/// Stands at the end of the key slots' area, which no slot reaches, from the first write until the disk has its file system.
+/// Marks an unfinished disk, from the first write until it has a file system. It is at the unused end of the key slot area.
 const MARK: &[u8; 32] = b"dstack: no file system here yet\n";
 const MARK_AT: usize = HEADER_BYTES - MARK.len();
-/// Stands before it on a disk whose key was made for one boot (key provider `none`): nobody can ever open it after that boot.
+/// Precedes [`MARK`] if the key lasts for one boot only (key provider `none`). No later boot can open such a disk.
 const EPHEMERAL_MARK: &[u8; 32] = b"dstack: the key of one boot only";
 const PASSING_AT: usize = MARK_AT - EPHEMERAL_MARK.len();
-/// How much behind an unfinished header has to be untouched, and at the disk's end: file systems that leave a disk's beginning alone have
-/// something there.
+/// Bytes that must be zero after an unfinished header, and at the end of the disk. File systems that skip the start of a disk have data
+/// there.
 const BEHIND_BYTES: usize = 65 << 20;
 const END_BYTES: usize = 1 << 20;
 const CHECKSUM_AT: usize = 448;
@@ -37,71 +37,49 @@ const CHECKSUM_BYTES: usize = 64;
 
 /// Cipher of data and key slot.
 pub const CIPHER: &str = "aes-xts-plain64";
-/// Fewest and most rounds of PBKDF2: few are no protection of a short passphrase (ours has 256 bits), many make a boot that never ends.
+/// Accepted PBKDF2 iterations. Few suffice for a 256-bit passphrase; too many would stall the boot.
 const ITERATIONS: std::ops::RangeInclusive<u64> = 1000..=100_000_000;
 
-/// Why a header is refused. The host's fault, or a disk of another system: it is not used.
+/// A rejected header. The host is at fault, or the disk belongs to another system.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderError {
     /// The disk is too small for a header, or cannot be read.
     #[error("cannot read the header: {kind}")]
-    Unreadable {
-        /// The system's words.
-        kind: std::io::ErrorKind,
-    },
-    /// A part of the binary header is not what it must be.
+    Unreadable { kind: std::io::ErrorKind },
+    /// A field of the binary header has an unexpected value.
     #[error("LUKS2 header {which}: {field} is not {expected}")]
     Binary {
         /// `primary` or `secondary`.
         which: &'static str,
-        /// The field.
         field: &'static str,
-        /// What it must be.
         expected: &'static str,
     },
-    /// The JSON area is none of the known form.
+    /// The JSON area does not have the accepted structure.
     #[error("LUKS2 header: {reason}")]
-    Json {
-        /// The parser's words.
-        reason: String,
-    },
-    /// A member of the JSON area is not what it must be.
+    Json { reason: String },
+    /// A member of the JSON area has an unexpected value.
     #[error("LUKS2 header: {member} is {got}, expected {expected}")]
-    Member {
-        /// Its path.
-        member: &'static str,
-        /// What it must be.
-        expected: String,
-        /// What it is.
-        got: String,
-    },
+    Member { member: &'static str, expected: String, got: String },
     /// The two headers differ.
     #[error("LUKS2 header: primary and secondary differ; `cryptsetup repair` on a machine you trust mends an interrupted write")]
     Differ,
-    /// No memory file for the copy.
+    /// The in-memory copy cannot be created.
     #[error("cannot hold the header in memory: {kind}")]
-    MemoryFile {
-        /// The system's words.
-        kind: std::io::ErrorKind,
-    },
+    MemoryFile { kind: std::io::ErrorKind },
 }
 
-/// What a disk begins with.
+/// Contents of a disk's header area.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Beginning {
-    /// Never used: zeros as far as a header reaches, or key slots that a power cut kept from getting their header, and nothing behind.
+    /// Unused: all zeros, or the key slots of an interrupted format with no data after them.
     Blank,
     /// A LUKS header of any version.
     Luks(Vec<u8>),
-    /// Something else.
     Foreign,
 }
 
-/// Reads as much of the disk as a header takes.
-///
-/// # Errors
-/// [`HeaderError::Unreadable`].
+/// Reads and classifies the header area.
 pub fn read(disk: &Path) -> Result<Beginning, HeaderError> {
     let unreadable = |error: std::io::Error| HeaderError::Unreadable { kind: error.kind() };
     let mut bytes = vec![0; HEADER_BYTES];
@@ -136,11 +114,8 @@ fn is_untouched_behind(disk: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Writes a new header: the key slots first, the headers last, so that what is cut off is no header at all. The disk is marked until
-/// [`unmark`].
-///
-/// # Errors
-/// The system's.
+/// Writes the key slots first and the headers last, so that a power cut leaves a disk that counts as blank. The disk stays marked as
+/// unfinished until [`unmark`].
 pub fn write(disk: &Path, bytes: &[u8]) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(disk)?;
     let (headers, slots) = bytes.split_at_checked(BOTH_BYTES).ok_or(io::ErrorKind::UnexpectedEof)?;
@@ -151,29 +126,26 @@ pub fn write(disk: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Notes in a header that is not written yet that its key is of this boot alone.
+/// Marks a header, before it is written, as having a key for this boot only.
 pub fn mark_ephemeral(bytes: &mut [u8]) {
     if let Some(place) = bytes.get_mut(PASSING_AT..MARK_AT) {
         place.copy_from_slice(EPHEMERAL_MARK);
     }
 }
 
-/// Whether the key of a disk with these first bytes was of one boot.
+/// Whether the header's key lasted for one boot only.
 #[must_use]
 pub fn is_ephemeral(bytes: &[u8]) -> bool {
     bytes.get(PASSING_AT..MARK_AT) == Some(EPHEMERAL_MARK)
 }
 
-/// Whether a disk with these first bytes was made, but not to the end.
+/// Whether the header marks the disk as unfinished.
 #[must_use]
 pub fn is_marked(bytes: &[u8]) -> bool {
     bytes.get(MARK_AT..) == Some(MARK)
 }
 
-/// Notes that the disk has its file system.
-///
-/// # Errors
-/// The system's.
+/// Records that the disk has its file system.
 pub fn unmark(disk: &Path) -> io::Result<()> {
     let file = OpenOptions::new().read(true).write(true).open(disk)?;
     let mut mark = [0; MARK.len()];
@@ -185,13 +157,10 @@ pub fn unmark(disk: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// How much of the data area is looked at: a file system has its marks there.
+/// Length of the inspected part of the data area, where file systems have their signatures.
 const DATA_BYTES: usize = 64 << 10;
 
-/// Whether nothing was ever written behind the header: an enciphered block is not all zeros.
-///
-/// # Errors
-/// [`HeaderError::Unreadable`].
+/// Whether the data area was never written to. Ciphertext is never all zeros.
 pub fn has_no_data(disk: &Path) -> Result<bool, HeaderError> {
     let unreadable = |error: std::io::Error| HeaderError::Unreadable { kind: error.kind() };
     let mut bytes = vec![0; DATA_BYTES];
@@ -203,31 +172,24 @@ pub fn has_no_data(disk: &Path) -> Result<bool, HeaderError> {
 const MAGIC_PRIMARY: &[u8] = b"LUKS\xba\xbe";
 const MAGIC_SECONDARY: &[u8] = b"SKUL\xba\xbe";
 
-/// A file in memory of this process, which a program that it starts can open.
+/// An in-memory file that child processes can open.
 #[derive(Debug)]
 pub struct MemoryFile(File);
 
 impl MemoryFile {
-    /// An empty one of [`HEADER_BYTES`].
-    ///
-    /// # Errors
-    /// The system's.
+    /// Creates a zeroed file of [`HEADER_BYTES`].
     pub fn new() -> io::Result<Self> {
         let file = File::from(rustix::fs::memfd_create("luks-header", rustix::fs::MemfdFlags::CLOEXEC)?);
         file.set_len(HEADER_BYTES as u64)?;
         Ok(Self(file))
     }
 
-    /// Where that program finds it.
+    /// The path by which a child process opens it.
     #[must_use]
     pub fn path(&self) -> PathBuf {
         PathBuf::from(format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd()))
     }
 
-    /// What is in it.
-    ///
-    /// # Errors
-    /// The system's.
     pub fn bytes(&self) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; HEADER_BYTES];
         self.0.read_exact_at(&mut bytes, 0)?;
@@ -235,17 +197,14 @@ impl MemoryFile {
     }
 }
 
-/// A header that was judged, in memory of this process.
+/// In-memory copy of a validated header.
 #[derive(Debug)]
 pub struct Header {
     memory: MemoryFile,
 }
 
 impl Header {
-    /// Judges the first [`HEADER_BYTES`] of a disk and keeps them.
-    ///
-    /// # Errors
-    /// [`HeaderError`].
+    /// Validates and copies the first [`HEADER_BYTES`] of a disk.
     pub fn validate(bytes: &[u8]) -> Result<Self, HeaderError> {
         let primary = binary(bytes, 0, "primary", MAGIC_PRIMARY)?;
         let secondary = binary(bytes, ONE_BYTES, "secondary", MAGIC_SECONDARY)?;
@@ -258,14 +217,14 @@ impl Header {
         Ok(Self { memory: held.map_err(|error| HeaderError::MemoryFile { kind: error.kind() })? })
     }
 
-    /// A path that a program we start finds the copy at.
+    /// The path by which a child process opens it.
     #[must_use]
     pub fn path(&self) -> PathBuf {
         self.memory.path()
     }
 }
 
-/// The JSON text of the header at `at`, up to its first zero byte.
+/// Validates the binary header at `at`, and returns its JSON text up to the first zero byte.
 fn binary<'a>(bytes: &'a [u8], at: usize, which: &'static str, magic: &[u8]) -> Result<&'a [u8], HeaderError> {
     let wrong = |field, expected| HeaderError::Binary { which, field, expected };
     let whole = bytes
@@ -446,7 +405,7 @@ fn iterations(name: &'static str, got: u64) -> Result<(), HeaderError> {
     if ITERATIONS.contains(&got) { Ok(()) } else { Err(member(name, format!("{} to {}", ITERATIONS.start(), ITERATIONS.end()), got)) }
 }
 
-/// 32 bytes.
+/// Requires the base64 encoding of 32 bytes.
 fn base64(name: &'static str, got: &str) -> Result<(), HeaderError> {
     use base64::Engine as _;
     let bytes = base64::engine::general_purpose::STANDARD.decode(got).unwrap_or_default();

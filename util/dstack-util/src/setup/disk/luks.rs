@@ -1,6 +1,8 @@
-//! LUKS2 by the real `cryptsetup`. Owns: format, the passphrase tried on a judged header, opening with that header. Never: a passphrase in
-//! an argument or a file; a header on the disk that is not ours to overwrite.
-//! Source: dstack/util-and-deploy.md §5. Passphrase: lowercase hex text of the disk key.
+//! LUKS2 formatting and unlocking with `cryptsetup`.
+//!
+//! The passphrase is the disk key in lowercase hex.
+//! Never: puts the passphrase into an argument or a file; overwrites a foreign header.
+//! Source: dstack/util-and-deploy.md §5.
 
 use std::path::{Path, PathBuf};
 
@@ -12,30 +14,22 @@ use crate::files::FileError;
 use crate::program::{Program, ProgramError};
 
 const PACKAGE: &str = "Debian package cryptsetup-bin";
-/// Where the kernel has device-mapper.
+/// Control device of device-mapper.
 const CONTROL: &str = "/dev/mapper/control";
-/// `cryptsetup`'s status where no key slot opens.
+/// Exit status of `cryptsetup` if no key slot opens.
 const NO_KEY: i32 = 2;
 
-/// Why the disk cannot be unlocked.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LuksError {
-    /// The header is refused.
     #[error("{0}")]
     Header(#[from] HeaderError),
-    /// The disk holds something that is no LUKS header. Operator's to decide: wipe it (`wipefs -a`), or attach the right disk.
+    /// The disk holds data but no LUKS header. The operator has to wipe it (`wipefs -a`) or attach the right disk.
     #[error("{} is neither blank nor a LUKS2 disk: attach the right one, or wipe it if its data is given up", .disk.display())]
-    Foreign {
-        /// The disk.
-        disk: PathBuf,
-    },
-    /// Another key than the disk was made with. The instance's seed, the app or the root of its keys is another than before.
+    Foreign { disk: PathBuf },
+    /// The disk was formatted with another key: the instance seed, the app or the root of its keys has changed.
     #[error("the disk key does not open {}: it was made for another instance, app or key provider", .disk.display())]
-    OtherKey {
-        /// The disk.
-        disk: PathBuf,
-    },
+    OtherKey { disk: PathBuf },
     /// No device-mapper in this kernel: format, header and passphrase are right, but nothing can be opened. Operator's to fix.
     #[error("step open: this kernel has no device-mapper ({CONTROL} is missing; module dm_crypt): the disk cannot be opened")]
     NoDeviceMapper,
@@ -52,17 +46,16 @@ pub enum LuksError {
 pub fn passphrase(key: &SecretBytes) -> SecretBytes {
     key.expose(|key| {
         SecretBytes::from_fn(key.len().saturating_mul(2), |out| {
-            // as long as it must be
+            // The buffer has exactly the required length.
             let _ = hex::encode_to_slice(key, out);
         })
     })
 }
 
-/// Makes the disk a LUKS2 disk of the one layout that [`Header::validate`] takes; its header. `cryptsetup` works in memory: on the disk it would
-/// leave a header without key slots for as long as it measures this machine's speed, and after a power cut nobody could tell why.
+/// Formats the disk with the layout that [`Header::validate`] accepts, and returns the header.
 ///
-/// # Errors
-/// [`LuksError::Program`], [`LuksError::Write`].
+/// `cryptsetup` works on a file in memory. On the disk it would leave a header without key slots while it benchmarks PBKDF2, and a power
+/// cut at that moment would make the disk unusable.
 pub fn format(disk: &Path, passphrase: &SecretBytes, key_lasts: bool) -> Result<Vec<u8>, LuksError> {
     let failed = |error: std::io::Error| FileError::system("write a header to", disk, &error);
     let memory = MemoryFile::new().map_err(failed)?;
@@ -92,11 +85,9 @@ pub fn format(disk: &Path, passphrase: &SecretBytes, key_lasts: bool) -> Result<
     Ok(bytes)
 }
 
-/// The disk's header, judged, with the passphrase tried on it; a blank disk is formatted first. Beside it what is known of the contents.
-/// `key_lasts`: the next boot has the same key. A disk that was made with another boot's own key is made anew, since nobody can open it.
+/// Validates the header and tests the passphrase. A blank disk is formatted first, and so is one with an earlier boot's ephemeral key.
 ///
-/// # Errors
-/// [`LuksError`].
+/// `key_lasts` is whether the next boot has the same key.
 pub fn prepare(disk: &Path, passphrase: &SecretBytes, key_lasts: bool) -> Result<(Header, Contents), LuksError> {
     let (bytes, contents) = match header::read(disk)? {
         Beginning::Luks(bytes) if header::is_marked(&bytes) => (bytes, Contents::Unfinished),
@@ -117,16 +108,13 @@ pub fn prepare(disk: &Path, passphrase: &SecretBytes, key_lasts: bool) -> Result
     }
 }
 
-/// Opens the disk by the judged header; the device with its plain contents.
-///
-/// # Errors
-/// [`LuksError::NoDeviceMapper`], [`LuksError::Program`].
+/// Unlocks the disk with the validated header, and returns the path of the plaintext device.
 pub fn open(disk: &Path, header: &Header, name: &str, passphrase: &SecretBytes) -> Result<PathBuf, LuksError> {
     let mapped = Path::new("/dev/mapper").join(name);
     if !Path::new(CONTROL).exists() {
         return Err(LuksError::NoDeviceMapper);
     }
-    // a second run in one boot
+    // A second run in one boot finds the disk unlocked.
     if !mapped.exists() {
         call(disk, header).with([name]).run_with_secret(passphrase)?;
     }
@@ -143,7 +131,7 @@ mod tests {
     use std::fs::{File, OpenOptions};
     use std::os::unix::fs::FileExt as _;
 
-    /// `None` where it is not installed: said, and a failure under CI.
+    /// `None` if `cryptsetup` is not installed, which is a failure in CI.
     fn disk() -> Option<(tempfile::TempDir, PathBuf)> {
         if std::process::Command::new("cryptsetup").arg("--version").output().is_err() {
             #[allow(clippy::disallowed_methods, reason = "whether tests may be left out is CI's to say")]
@@ -208,24 +196,24 @@ mod tests {
             file.set_len(32 << 20).unwrap();
             file.write_all_at(&made[from..to], from as u64).unwrap();
         };
-        // in the middle of the key slots, at their end, before the headers: another instance may have the disk now
+        // Power cuts within the key slots, at their end, and before the headers. Another instance may use the disk afterwards.
         for end in [(32 << 10) + 1, 1 << 20, 16 << 20] {
             cut(32 << 10, end);
             assert_eq!(prepare(&path, &key(2), true).unwrap().1, Contents::None, "{end}");
         }
-        // with data behind, the same beginning is somebody's
+        // The same header area followed by data is a foreign disk.
         for at in [16 << 20, (32 << 20) - 1] {
             cut(32 << 10, 1 << 20);
             file.write_all_at(&[1], at).unwrap();
             assert_eq!(prepare(&path, &key(1), true).unwrap_err(), LuksError::Foreign { disk: path.clone() }, "{at}");
         }
-        // a partition table or a file system of its own in front
+        // So is a disk that starts with a partition table or a file system.
         cut(0, 0);
         file.write_all_at(&[0x55, 0xaa], 510).unwrap();
         assert_eq!(prepare(&path, &key(1), true).unwrap_err(), LuksError::Foreign { disk: path.clone() });
     }
 
-    /// The JSON area of both headers, replaced, with right checksums.
+    /// Rewrites the JSON area of both headers, with valid checksums.
     fn rewrite(path: &Path, change: impl Fn(&str) -> String) {
         let file = OpenOptions::new().read(true).write(true).open(path).unwrap();
         for at in [0u64, 16 << 10] {

@@ -1,5 +1,7 @@
-//! The data disk. Owns: the order format, header, passphrase, open, file system, swap. Never: an unencrypted disk where the kernel's
-//! command line is not measured.
+//! The encrypted data disk.
+//!
+//! Owns: the sequence of formatting, header validation, unlocking, mounting and swap.
+//! Never: uses an unencrypted disk unless the kernel's command line is measured.
 //! Source: dstack/util-and-deploy.md §5.
 
 pub mod filesystem;
@@ -19,22 +21,19 @@ use luks::LuksError;
 /// Name of the opened disk below /dev/mapper.
 pub const MAPPED_NAME: &str = "dstack_data_disk";
 
-/// Why there is no data disk.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DiskError {
-    /// LUKS.
     #[error("{0}")]
     Luks(#[from] LuksError),
-    /// File system.
     #[error("{0}")]
     Filesystem(#[from] FilesystemError),
-    /// The kernel's command line turns encryption off where nobody measures it.
+    /// An unmeasured kernel command line disables encryption.
     #[error("dstack.storage_encrypted=0 on a platform whose kernel command line is not measured: a host could write it; refused")]
     Unencrypted,
 }
 
-/// What the kernel's command line says of the disk.
+/// Disk options on the kernel's command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KernelOptions {
     /// `dstack.storage_encrypted`, on unless it is 0.
@@ -44,7 +43,7 @@ pub struct KernelOptions {
 }
 
 impl KernelOptions {
-    /// Reads a command line; the last of two counts, as in the kernel.
+    /// Parses a command line. The last occurrence of an option wins, as in the kernel.
     #[must_use]
     pub fn parse(command_line: &str) -> Self {
         let mut kernel_options = Self { encrypted: true, storage_fs: None };
@@ -59,16 +58,13 @@ impl KernelOptions {
         kernel_options
     }
 
-    /// The file system: the measured document's, the kernel's, zfs.
+    /// The compose file's choice, else the command line's, else ZFS.
     #[must_use]
     pub fn file_system(&self, of_compose: Option<StorageFs>) -> StorageFs {
         of_compose.or(self.storage_fs).unwrap_or(StorageFs::Zfs)
     }
 
-    /// Refuses a plain disk where the command line is not measured.
-    ///
-    /// # Errors
-    /// [`DiskError::Unencrypted`].
+    /// Refuses an unencrypted disk on platforms that do not measure the command line.
     pub const fn require_measured(&self, platform: Platform) -> Result<(), DiskError> {
         match (self.encrypted, platform) {
             (true, _) | (false, Platform::Tdx) => Ok(()),
@@ -77,38 +73,32 @@ impl KernelOptions {
     }
 }
 
-/// What the disk shall be.
 #[derive(Debug)]
 pub struct DiskOptions<'a> {
     /// Block device, or an image file.
     pub disk: &'a Path,
-    /// Where its file system goes.
     pub mount_point: &'a Path,
     /// `disk_crypt_key`.
     pub key: &'a SecretBytes,
     /// Whether the next boot has the same key.
     pub key_lasts: bool,
-    /// Kind of file system.
     pub file_system: StorageFs,
-    /// Off only by a measured command line.
+    /// Only a measured command line can turn this off.
     pub encrypted: bool,
-    /// Swap, bytes.
     pub swap_bytes: u64,
 }
 
-/// Opens the disk, or makes it where it is blank, and mounts it. Twice is once. New is one whose file system was made just now: whatever the
-/// host did to an old disk, the app begins anew on it.
+/// Unlocks and mounts the disk, and formats it first if it is blank. Idempotent.
 ///
-/// # Errors
-/// [`DiskError`], whose words name the step.
+/// Returns [`Disk::New`] whenever the file system was just created, also if the host wiped an old disk.
 pub fn open(wanted: &DiskOptions<'_>) -> Result<Disk, DiskError> {
-    // before the disk is touched: one that is formatted for nothing is not blank any more
+    // Check this first, so that a failure leaves the disk blank.
     filesystem::require(wanted.file_system)?;
     let (device, contents) = if wanted.encrypted {
         let passphrase = luks::passphrase(wanted.key);
         let (header, contents) = luks::prepare(wanted.disk, &passphrase, wanted.key_lasts)?;
         tracing::info!(disk = %wanted.disk.display(), new = contents == Contents::None, "data disk has a header we take, and its key fits");
-        // zeros deciphered are noise: whether anything was ever written tells the disk, not what is seen through the cipher
+        // Zeros decrypt to noise, so only the raw disk shows whether data was ever written.
         let contents = if header::has_no_data(wanted.disk).map_err(LuksError::from)? { Contents::None } else { contents };
         (luks::open(wanted.disk, &header, MAPPED_NAME, &passphrase)?, contents)
     } else {
@@ -142,7 +132,7 @@ mod tests {
         );
     }
 
-    /// Detached with its value.
+    /// A loop device that is detached on drop.
     struct Loop(std::path::PathBuf);
 
     impl Drop for Loop {
@@ -197,7 +187,7 @@ mod tests {
         std::fs::write(mount_point.join("kept"), "data").unwrap();
         assert_eq!(open(&wanted(false, StorageFs::Ext4)), Ok(Disk::Known));
         assert_eq!(std::fs::read(mount_point.join("kept")).unwrap(), b"data");
-        // the next boot finds a larger disk
+        // The next boot finds a larger disk.
         Program::new("umount", "mount").with([&mount_point]).run().unwrap();
         std::fs::OpenOptions::new().write(true).open(&image).unwrap().set_len(128 << 20).unwrap();
         Program::new("losetup", "mount").with(["-c"]).with([&device.0]).run().unwrap();

@@ -1,5 +1,6 @@
-//! Keys of a KMS. Owns: the choice between this cluster's own release (mode C, by the measured pin) and dstack's protocol (mode L).
-//! Never: asks a second node once one has answered: what follows is measured.
+//! Key provider `kms`, in client mode or legacy mode.
+//!
+//! Never: asks a second node after one has released keys, since the answer is measured.
 //! Source: dstack/util-and-deploy.md §4 (kms); architecture.md §4.
 
 use std::sync::Arc;
@@ -18,59 +19,43 @@ use crate::pinned::Pinned;
 use crate::published::Published;
 use crate::setup::compose::ProviderKind;
 
-/// Why the KMS gives no keys.
 #[non_exhaustive]
 #[derive(Debug, thiserror::Error)]
 pub enum KmsError {
-    /// The host names no node, or one that is no address.
+    /// The host names no node, or an invalid address.
     #[error("kms_urls in .sys-config.json: {reason}")]
-    Urls {
-        /// What is wrong.
-        reason: String,
-    },
-    /// Settings of whom to trust.
+    Urls { reason: String },
+    /// The trust settings are invalid.
     #[error("{0}")]
     Trust(#[from] TrustError),
-    /// The cluster refuses, or nobody answers.
+    /// The release failed in client mode.
     #[error("{0}")]
     Client(#[from] ClientError),
-    /// By dstack's protocol.
+    /// The release failed in legacy mode.
     #[error("{0}")]
     Dstack(#[from] DstackKmsError),
-    /// A wish that no cluster takes.
+    /// A key request is invalid.
     #[error("this instance cannot ask for its keys: {reason}")]
-    KeyRequest {
-        /// What is wrong.
-        reason: String,
-    },
+    KeyRequest { reason: String },
 }
 
-/// Who asks, and whom.
+/// Parameters common to both modes.
 pub struct KmsRequest<'a> {
-    /// Makes evidence.
     pub device: &'a SharedDevice,
     /// Nodes, as the host names them.
     pub urls: &'a [String],
-    /// The way to them.
     pub route: &'a Route,
-    /// What nodes are judged by.
     pub trust: &'a Trust,
-    /// How long things may take.
     pub settings: Settings,
-    /// Where check values are kept.
+    /// File of key check values.
     pub kcv_file: std::path::PathBuf,
-    /// The clock.
     pub now: Now,
-    /// This app.
     pub app_id: [u8; 20],
     /// This instance, 20 bytes or none.
     pub instance_id: &'a [u8],
 }
 
-/// By the cluster's own release: no node learns a key. The provider's id is the cluster's.
-///
-/// # Errors
-/// [`KmsError`].
+/// Fetches keys in client mode, in which no node learns them. The provider id is the cluster id.
 pub async fn native(request: &KmsRequest<'_>, pin: Pin) -> Result<Provided, KmsError> {
     let urls = nodes(request.urls)?;
     let first = urls.first().map(ToString::to_string).unwrap_or_default();
@@ -95,10 +80,8 @@ pub async fn native(request: &KmsRequest<'_>, pin: Pin) -> Result<Provided, KmsE
     })
 }
 
-/// By dstack's protocol: the node that answers learns the keys. The provider's id is its root CA's public key, held against `pinned`.
-///
-/// # Errors
-/// [`KmsError`].
+/// Fetches keys in legacy mode, in which the answering node learns them. The provider id is the root CA's public key and must match
+/// `pinned`.
 pub async fn dstack(request: &KmsRequest<'_>, pinned: &Pinned, vm_config: &str) -> Result<Provided, KmsError> {
     let urls = nodes(request.urls)?;
     let device = Arc::clone(request.device);
@@ -118,10 +101,7 @@ pub async fn dstack(request: &KmsRequest<'_>, pinned: &Pinned, vm_config: &str) 
     Ok(Provided { keys, kind: ProviderKind::Kms, id: root_spki, os_image_hash })
 }
 
-/// Addresses, with or without dstack's `/prpc`.
-///
-/// # Errors
-/// [`KmsError::Urls`].
+/// Parses node addresses, with or without dstack's `/prpc`.
 pub fn nodes(urls: &[String]) -> Result<Vec<NodeUrl>, KmsError> {
     let wrong = |reason: String| KmsError::Urls { reason };
     let nodes = urls.iter().map(|url| base_of(url).parse::<NodeUrl>().map_err(|error| wrong(error.to_string())));

@@ -1,10 +1,11 @@
-//! The key provider beside this machine: an SGX enclave that gives a TD the key of its measurements. Owns: both ways to ask it, what its
-//! answer must prove, opening the sealed box. Never: takes a key from a quote that is not bound to it.
-//! Source: dstack/util-and-deploy.md §4 (local).
+//! Key provider `local`: an SGX enclave on the host that derives a key from a TD's measurements.
 //!
-//! The provider's quote proves which enclave sealed the box. It is verified with the SGX collateral that the operator names; without any, the
-//! quote's binding to the box is checked but not its signature, so a host could make both: refused, unless the operator wishes it. A host can
-//! also write an enclave of its own that seals a key it knows, and that one's quote verifies: so the measured document has to pin MRENCLAVE.
+//! The provider's quote proves which enclave sealed the key, and is verified with SGX collateral from the operator. Without collateral a
+//! host could forge both quote and key, so this is refused unless the operator allows it. A host could also run its own enclave, whose
+//! quote verifies, so the measured compose file has to pin MRENCLAVE.
+//!
+//! Never: accepts a key that the quote is not bound to.
+//! Source: dstack/util-and-deploy.md §4 (local).
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
@@ -24,7 +25,6 @@ use zeroize::Zeroize as _;
 use crate::host_api::{HostError, HostUrl, SealingKey};
 use crate::pinned::{Pinned, PinnedError};
 
-/// Largest answer of a provider.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// For connecting, and for each read.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,34 +37,23 @@ const MR_ENCLAVE_AT: usize = 64;
 const REPORT_DATA_AT: usize = 320;
 const BODY_BYTES: usize = 384;
 
-/// Why the local provider gives no key.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LocalError {
-    /// The device makes no quote.
     #[error("no quote to show the key provider: {0}")]
     Device(#[from] TeeError),
-    /// The host's API.
     #[error("{0}")]
     Host(#[from] HostError),
     /// The provider cannot be reached or broke off.
     #[error("the key provider at {address} {what}")]
-    Unreachable {
-        /// Where.
-        address: String,
-        /// What it did.
-        what: String,
-    },
+    Unreachable { address: String, what: String },
     /// Its answer is not of the documented form.
     #[error("the key provider's answer {why}")]
-    Answer {
-        /// What is wrong.
-        why: &'static str,
-    },
-    /// Its quote is not over the key that it sent. Somebody between changed one of them: refuse.
+    Answer { why: &'static str },
+    /// The quote is not bound to the sealed key: one of them was replaced in transit.
     #[error("the key provider's quote is not bound to the key it sent")]
     NotBound,
-    /// The box does not open: sealed for another request.
+    /// The sealed box does not open; it belongs to another request.
     #[error("the key provider's box does not open with this request's key")]
     Box,
     /// The quote is not verified. Operator's to decide.
@@ -79,7 +68,7 @@ pub enum LocalError {
     /// The quote does not verify, or its platform's TCB is not accepted. Refuse.
     #[error("the key provider's quote: {0}")]
     Quote(AttestError),
-    /// The quote verifies, and the document does not say whose it must be. Whoever wrote the document is at fault.
+    /// The quote verifies, but the compose file pins no MRENCLAVE. Its author is at fault.
     #[error(
         "app-compose.json pins no local key provider, and any SGX enclave could have made the key, also one that the host wrote: pin the \
          provider that you trust by its MRENCLAVE (\"key_provider_id\"; {mr_enclave} answered), or say --insecure-unverified-provider if the \
@@ -92,29 +81,26 @@ pub enum LocalError {
     /// Another enclave than the pinned one. Refuse.
     #[error("{0}")]
     Pinned(#[from] PinnedError),
-    /// No randomness.
     #[error("the system gives no randomness")]
     Randomness,
 }
 
-/// What the provider's quote is judged by.
+/// Treatment of the provider's quote.
 pub enum QuoteVerification {
-    /// SGX collateral of its platform, whose roots are trusted at what time, and which TCB statuses are accepted.
+    /// Verify it with the SGX collateral of its platform.
     By {
         /// TCB info `SGX`, QE identity `QE`.
         collateral: Box<TdxCollateral>,
         /// Roots and accepted TCB.
         material: Box<TrustMaterial>,
-        /// Now.
         now: UnixMillis,
     },
-    /// By nothing, because the operator trusts the host.
+    /// Accept it unverified, because the operator trusts the host.
     Unverified,
-    /// Not at all: refuse.
+    /// Refuse it, for lack of collateral.
     Refuse,
 }
 
-/// Where the provider is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Endpoint {
     /// Through the host's API.
@@ -132,10 +118,7 @@ pub struct LocalSeed {
     pub mr_enclave: Vec<u8>,
 }
 
-/// Asks for the seed of this machine's measurements. `verification`, `pinned`: see the module text; `None` where the document pins nothing.
-///
-/// # Errors
-/// [`LocalError`].
+/// Requests the seed for this machine's measurements. `pinned` is `None` if the compose file pins no provider.
 pub fn seed(
     device: &dyn Device,
     place: &Endpoint,
@@ -198,7 +181,7 @@ fn read_quote(quote: &[u8]) -> Result<(&[u8], &[u8]), LocalError> {
     Ok((part(MR_ENCLAVE_AT, 32), part(REPORT_DATA_AT, 64)))
 }
 
-/// Lists of numbers, as the provider's protocol has bytes.
+/// The provider's protocol encodes bytes as arrays of numbers.
 #[derive(Serialize)]
 struct Request<'a> {
     quote: &'a [u8],

@@ -1,5 +1,6 @@
-//! Where an app's keys come from. Owns: one module a provider, and what each of them gives. Never: a provider that the measured document
-//! does not name.
+//! Key providers, one per module.
+//!
+//! Only the provider that the measured compose file names is used.
 //! Source: dstack/util-and-deploy.md §4.
 
 pub mod kms;
@@ -11,16 +12,14 @@ pub mod tpm;
 use crate::app_keys::AppKeys;
 use crate::setup::compose::ProviderKind;
 
-/// Keys, and who gave them.
+/// Keys and their provider.
 #[derive(Debug)]
 pub struct Provided {
-    /// The keys.
     pub keys: AppKeys,
-    /// Which provider.
     pub kind: ProviderKind,
-    /// Its id, as event `key-provider` carries it in hex; may be empty.
+    /// The provider's id, which event `key-provider` carries in hex; may be empty.
     pub id: Vec<u8>,
-    /// What a KMS says of this machine's image.
+    /// The hash of this machine's image, as a KMS reported it.
     pub os_image_hash: Option<Vec<u8>>,
 }
 
@@ -38,27 +37,22 @@ pub fn event_payload(kind: ProviderKind, id: &[u8]) -> String {
     format!("{{\"name\":\"{}\",\"id\":\"{}\"}}", kind.event_name(), hex::encode(id))
 }
 
-/// Reads [`event_payload`] back: the id.
+/// Extracts the id from the output of [`event_payload`].
 #[must_use]
 pub fn id_of_event(payload: &[u8]) -> Option<Vec<u8>> {
     let payload: serde_json::Value = serde_json::from_slice(payload).ok()?;
     hex::decode(payload.get("id")?.as_str()?).ok()
 }
 
-/// Why there are no keys.
 #[non_exhaustive]
 #[derive(Debug, thiserror::Error)]
 pub enum ProviderError {
-    /// From a seed.
     #[error("{0}")]
     Seed(#[from] seed::SeedError),
-    /// Local provider.
     #[error("{0}")]
     Local(#[from] local::LocalError),
-    /// KMS.
     #[error("{0:#}")]
     Kms(#[from] kms::KmsError),
-    /// TPM.
     #[cfg(feature = "tpm")]
     #[error("{0}")]
     Tpm(#[from] tpm::TpmSeedError),
@@ -66,7 +60,6 @@ pub enum ProviderError {
     #[cfg(not(feature = "tpm"))]
     #[error("key provider tpm needs a build with feature `tpm`; this one has it not")]
     NoTpm,
-    /// No randomness.
     #[error("the system gives no randomness")]
     Randomness,
 }

@@ -1,6 +1,7 @@
-//! From a 32-byte seed to an app's keys, for the providers without a KMS. Owns: dstack's derivation and the self-signed app root.
-//! Never: keeps the seed.
-//! Source: dstack/util-and-deploy.md §4 (labels), dstack/kms-api.md §5 (KDF, PK8).
+//! Derivation of app keys from a 32-byte seed, for providers other than a KMS.
+//!
+//! Owns: dstack's derivation and the self-signed app root.
+//! Source: dstack/util-and-deploy.md §4 (labels); dstack/kms-api.md §5 (KDF, PK8).
 
 use dstack_attest::x509ext::wrap;
 use dstack_protocol::binding;
@@ -16,39 +17,28 @@ use crate::app_keys::{AppKeys, ProviderKeys};
 
 /// Name of the self-signed certificate.
 pub const APP_ROOT: &str = "App Root Cert";
-/// Extension with evidence.
 const EVIDENCE_OID: &[u64] = &[1, 3, 6, 1, 4, 1, 62397, 1, 8];
 /// Bytes of a P-256 key in PKCS#8 with its public half.
 const PK8_BYTES: usize = 138;
 
-/// Why a seed gives no keys.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SeedError {
-    /// The derived number is no private key: one seed in 2^32. Ours to fix: another seed.
+    /// The derived value is not a valid scalar, which happens for one seed in 2^32. Use another seed.
     #[error("the seed gives no valid {label} key: remove the seed and make another")]
-    Scalar {
-        /// Of which key.
-        label: &'static str,
-    },
+    Scalar { label: &'static str },
     /// The device makes no evidence.
     #[error("no evidence for the app root certificate: {reason}")]
-    Evidence {
-        /// The device's words.
-        reason: String,
-    },
+    Evidence { reason: String },
     /// The certificate cannot be made.
     #[error("the app root certificate cannot be made: {reason}")]
-    Certificate {
-        /// The library's words.
-        reason: String,
-    },
+    Certificate { reason: String },
 }
 
 /// `HKDF-SHA256(salt "RATLS", IKM = seed, info = parts joined, 32)`.
 #[must_use]
 pub fn kdf(seed: &[u8], parts: &[&[u8]]) -> Secret<32> {
-    // 32 bytes are far below HKDF's limit
+    // This cannot fail: 32 bytes are far below HKDF's limit.
     Secret::from_fn(|out| _ = Hkdf::<Sha256>::new(Some(b"RATLS"), seed).expand(&parts.concat(), out))
 }
 
@@ -87,21 +77,17 @@ pub fn spki(point: &[u8; 65]) -> Vec<u8> {
     [&head[..], point].concat()
 }
 
-/// Which provider a seed came from.
+/// The provider of a seed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Seeded {
     /// Made for this boot.
     None,
     /// Local; MRENCLAVE of the provider.
     Local(Vec<u8>),
-    /// TPM.
     Tpm,
 }
 
 /// All keys of a seed, with the app root certificate over the app key: `CN=App Root Cert`, a CA of path length `ca_level`, with evidence.
-///
-/// # Errors
-/// [`SeedError`].
 pub fn app_keys(
     seed: &Secret<32>,
     provider: Seeded,
@@ -131,12 +117,9 @@ pub fn app_keys(
 }
 
 /// A self-signed CA certificate over the PKCS#8 key `der`, PEM.
-///
-/// # Errors
-/// [`SeedError::Certificate`].
 pub fn root_certificate(der: &SecretBytes, name: &str, ca_level: u8, evidence: &[u8]) -> Result<String, SeedError> {
     let wrong = |error: rcgen::Error| SeedError::Certificate { reason: error.to_string() };
-    // the library's own copy of the key is wiped by the library
+    // rcgen wipes its own copy of the key.
     let key = der.expose(|der| KeyPair::try_from(der)).map_err(wrong)?;
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
@@ -153,7 +136,7 @@ pub fn pem(der: &SecretBytes) -> SecretBytes {
     use base64::Engine as _;
     let engine = base64::engine::general_purpose::STANDARD;
     der.expose(|der| {
-        // four digits for three bytes
+        // Base64 needs four characters for three bytes.
         let mut text = Zeroizing::new(vec![0; der.len().div_ceil(3).saturating_mul(4)]);
         let length = engine.encode_slice(der, &mut text).unwrap_or_default();
         let mut out = Vec::with_capacity(text.len().saturating_add(text.len() / 64).saturating_add(80));
@@ -174,7 +157,7 @@ mod tests {
     #[test]
     fn derivation_is_the_references() {
         let root = hex::decode("f57527cea4ab7ffb49af99b158cdc0e3ec06398f528349ea236b7d2afe19cec1").unwrap();
-        // upstream's regression vector, then the reference's own
+        // Upstream's regression vector, then that of the reference.
         let hash = |parts: &[&[u8]]| derived_hash(&root, parts).unwrap().expose(|bytes| hex::encode(bytes));
         assert_eq!(hash(&[b"context one", b"context two"]), "663afd58820be8ad645f9c035e93199d114ab16f738db62393bc1d7d623e8813");
         let (app, instance) = ([0x11; 20], [0x22; 20]);
