@@ -521,7 +521,7 @@ impl Backoff {
     }
 }
 
-/// What nodes require to be renewed before the same key requests can succeed.
+/// The state that must be renewed before the same key requests can succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Renewal {
     Session,

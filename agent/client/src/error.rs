@@ -144,7 +144,7 @@ pub enum NodeFault {
     Proxy {
         /// The route, in the form of the configuration.
         route: String,
-        /// What went wrong.
+        /// Description of the failure.
         reason: String,
     },
     /// The node refused the request.
@@ -246,7 +246,7 @@ pub struct BadPartial {
     pub fault: BadPartialFault,
 }
 
-/// What is wrong with a partial.
+/// Defect of a partial.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadPartialFault {

@@ -56,7 +56,7 @@ pub enum KcvError {
     Damaged {
         /// Path of the file.
         file: PathBuf,
-        /// What is wrong with its content.
+        /// Description of the defect.
         reason: String,
     },
     /// The file cannot be read or written. The operator has to fix permissions or free space.

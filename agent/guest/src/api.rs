@@ -77,9 +77,6 @@ impl From<ApiError> for RpcError {
 }
 
 /// The app key, which everything is derived from.
-///
-/// # Errors
-/// [`ApiError::NoAppKey`].
 pub(crate) fn app_key(guest: &Guest) -> Result<&Locked<32>, ApiError> {
     guest.keys.k256.as_ref().ok_or(ApiError::NoAppKey)
 }
@@ -107,7 +104,6 @@ pub(crate) fn tls_key_response(certified: Certified) -> GetTlsKeyResponse {
     response
 }
 
-/// `GetKey`.
 pub(crate) fn key(guest: &Guest, args: &GetKeyArgs) -> Result<GetKeyResponse, ApiError> {
     let derived = derive(app_key(guest)?, &args.path, &args.purpose, Algorithm::from_name(&args.algorithm)?)?;
     let mut response = GetKeyResponse::default();

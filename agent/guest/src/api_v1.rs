@@ -18,10 +18,9 @@ use crate::docker;
 use crate::guest::Guest;
 use crate::report_data::padded;
 
-/// Where drivers of NVIDIA show their devices.
+/// Folder in which the NVIDIA driver lists its devices.
 const NVIDIA_DEVICES: &str = "/proc/driver/nvidia/gpus";
 
-/// `GetKey`.
 pub(crate) fn key(guest: &Guest, request: &GetKeyRequest) -> Result<GetKeyResponse, ApiError> {
     let derived = derive(app_key(guest)?, &request.domain, &request.algorithm)?;
     let mut response = GetKeyResponse::default();

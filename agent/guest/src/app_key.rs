@@ -14,7 +14,7 @@ use sha3::{Digest as _, Keccak256};
 /// Longest path or purpose, bytes; a path is one HKDF info.
 pub const TEXT_BYTES_MAX: usize = 64 * 1024;
 
-/// Which curve the caller uses the 32 bytes on.
+/// The curve on which the caller uses the derived bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Algorithm {
     /// secp256k1; the bytes are the scalar.
@@ -38,9 +38,6 @@ pub enum AppKeyError {
 
 impl Algorithm {
     /// Parses dstack's algorithm names; the empty name means secp256k1.
-    ///
-    /// # Errors
-    /// [`AppKeyError::Algorithm`].
     pub fn from_name(name: &str) -> Result<Self, AppKeyError> {
         match name {
             "" | "secp256k1" | "k256" => Ok(Self::Secp256k1),
@@ -61,9 +58,6 @@ pub struct DerivedKey {
 }
 
 /// Derives the key of `path` from the app key: `HKDF-SHA256(salt "RATLS", IKM = app key, info = path, 32)`.
-///
-/// # Errors
-/// [`AppKeyError`].
 pub fn derive(app_key: &Locked<32>, path: &str, purpose: &str, algorithm: Algorithm) -> Result<DerivedKey, AppKeyError> {
     for (field, text) in [("path", path), ("purpose", purpose)] {
         if text.len() > TEXT_BYTES_MAX {

@@ -22,9 +22,6 @@ pub struct DerivedKey {
 }
 
 /// Parses the algorithm names of v1, which has no aliases and no default.
-///
-/// # Errors
-/// [`AppKeyError::Algorithm`].
 pub fn algorithm(name: &str) -> Result<Algorithm, AppKeyError> {
     match name {
         "secp256k1" => Ok(Algorithm::Secp256k1),
@@ -34,9 +31,6 @@ pub fn algorithm(name: &str) -> Result<Algorithm, AppKeyError> {
 }
 
 /// `HKDF-SHA256(salt "dstack-guest-v1", IKM = app key, info = LP("dstack-guest-v1-key") ‖ LP(algorithm) ‖ LP(domain), 32)`.
-///
-/// # Errors
-/// [`AppKeyError`].
 pub fn derive(app_key: &Locked<32>, domain: &str, name: &str) -> Result<DerivedKey, AppKeyError> {
     let algorithm = algorithm(name)?;
     if domain.len() > TEXT_BYTES_MAX {

@@ -209,7 +209,7 @@ fn sys_config(config: &Config) -> anyhow::Result<SysConfig> {
     let shown = path.display();
     let file = match fs::File::open(path) {
         Ok(file) => file,
-        // An enclave has none.
+        // An enclave has no sys-config.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(SysConfig::default()),
         Err(error) => return Err(error).with_context(|| format!("cannot read {shown}")),
     };

@@ -56,7 +56,7 @@ pub enum CertifyError {
     /// No issuer is configured.
     #[error("no certificate authority: {reason}")]
     NoAuthority {
-        /// What to set.
+        /// The setting that is missing.
         reason: &'static str,
     },
     /// The device failed. Not the caller's fault: retry.
@@ -186,9 +186,6 @@ pub fn fresh_scalar() -> Result<Secret<32>, CertifyError> {
 }
 
 /// Certifies a P-256 key of that scalar.
-///
-/// # Errors
-/// [`CertifyError`].
 pub async fn certify(guest: &Arc<Guest>, scalar: &Secret<32>, mut config: CertificateConfig) -> Result<Certified, CertifyError> {
     check(&config)?;
     config.org_name = None;

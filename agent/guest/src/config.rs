@@ -20,7 +20,7 @@ use crate::guest::Facilities;
 /// Prefix of environment variables: `DSTACK_AGENT__API__SOCKET` sets `api.socket`.
 pub const ENVIRONMENT_PREFIX: &str = "DSTACK_AGENT";
 
-/// The file as it is written.
+/// The configuration before validation.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RawConfig {
@@ -168,24 +168,22 @@ pub struct Config {
     pub keys: KeySource,
     /// The host's `.sys-config.json`, where there is one.
     pub sys_config: Option<PathBuf>,
-    /// How nodes are reached.
     pub route: Route,
     /// Keys to fetch at start.
     pub key_classes: Vec<KeyClass>,
     /// Guest socket.
     pub socket: PathBuf,
-    /// Its permissions.
     pub socket_mode: u32,
-    /// Socket of the legacy API, where it is served.
+    /// Socket of the legacy API, if enabled.
     pub tappd_socket: Option<PathBuf>,
-    /// External listener, where it is served.
+    /// External listener, if enabled.
     pub external: Option<SocketAddr>,
-    /// Listener for the host, where it is served.
+    /// Listener for the host, if enabled.
     pub host: Option<HostListener>,
     /// Connection limit of each listener.
     pub connections_max: usize,
     pub facilities: Facilities,
-    /// Health and metrics, where wanted.
+    /// Listener for health and metrics, if enabled.
     pub admin_listen: Option<SocketAddr>,
     /// Trust settings for the nodes' evidence.
     pub trust: Trust,
@@ -200,7 +198,6 @@ pub struct Config {
     pub lock_memory: bool,
 }
 
-/// Where keys come from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeySource {
     /// The cluster that the compose file pins, in client mode.
@@ -209,7 +206,7 @@ pub enum KeySource {
         kms_urls: Vec<NodeUrl>,
         /// Their dstack listeners, which certify keys.
         dstack_urls: Vec<NodeUrl>,
-        /// Where check values and the instance seed are kept.
+        /// Folder of the key check values and the instance seed.
         state_dir: PathBuf,
     },
     /// The file that the boot left.
@@ -220,7 +217,7 @@ pub enum KeySource {
     },
 }
 
-/// Where the host reaches the guest.
+/// Address at which the host reaches the guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostListener {
     /// A port of this machine's vsock.

@@ -46,9 +46,6 @@ impl Container {
 }
 
 /// All containers.
-///
-/// # Errors
-/// [`OutgoingError`].
 pub async fn containers(socket: &Path) -> Result<Vec<Container>, OutgoingError> {
     let place = socket.display().to_string();
     let response = get_unix(socket, "/containers/json?all=1").await?;
@@ -118,9 +115,6 @@ pub struct Log {
 
 impl Log {
     /// The next piece; `None` at the end.
-    ///
-    /// # Errors
-    /// The connection's.
     pub async fn next(&mut self) -> Result<Option<(Channel, Vec<u8>)>, hyper::Error> {
         loop {
             if let Some(piece) = self.demux.piece(self.is_over) {

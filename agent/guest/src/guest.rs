@@ -48,7 +48,7 @@ pub struct Facilities {
     pub data_disks: Vec<PathBuf>,
     /// Socket of the container runtime.
     pub docker_socket: PathBuf,
-    /// Where the host listens, as sys-config names it; may be empty.
+    /// Address of the host's API, from sys-config; may be empty.
     pub host_api_url: String,
     /// Command that powers the machine off.
     pub poweroff: Vec<String>,
@@ -96,27 +96,18 @@ impl std::fmt::Debug for NowSource {
 }
 
 impl Guest {
-    /// Versioned attestation over `report_data`, nothing stripped. Where the device knows no VmConfig the host's goes into it: a claim,
-    /// which verifiers tie to the registers.
-    ///
-    /// # Errors
-    /// The device's.
+    /// Unstripped versioned attestation over `report_data`. If the device has no VmConfig, the host's is included as a claim, which
+    /// verifiers check against the registers.
     pub async fn evidence(self: &Arc<Self>, report_data: [u8; 64]) -> Result<Vec<u8>, TeeError> {
         self.on_device(move |guest| dstack_tee::with_vm_config(guest.device.whole_evidence(report_data)?, &guest.vm_config)).await
     }
 
     /// Raw quote over `report_data`.
-    ///
-    /// # Errors
-    /// The device's.
     pub async fn quote(self: &Arc<Self>, report_data: [u8; 64]) -> Result<Quote, TeeError> {
         self.on_device(move |guest| guest.device.quote(report_data)).await
     }
 
     /// Cached raw quote over `report_data`, which callers must not be able to choose.
-    ///
-    /// # Errors
-    /// The device's.
     pub async fn cached_quote(self: &Arc<Self>, report_data: [u8; 64]) -> Result<Quote, TeeError> {
         let guest = Arc::clone(self);
         self.quote_cache.get(report_data, async move { guest.quote(report_data).await }).await

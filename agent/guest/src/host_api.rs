@@ -48,7 +48,7 @@ pub(crate) async fn list_containers(guest: &Guest) -> Result<ListContainersRespo
     Ok(ListContainersResponse { containers: containers.into_iter().map(shown).collect() })
 }
 
-/// `Shutdown`: tells the host, then powers off.
+/// `Shutdown`: notifies the host, then powers off.
 pub(crate) async fn shutdown(guest: &Guest) -> Result<Empty, ApiError> {
     let notification = Notification { event: "shutdown.progress".into(), payload: "powering off".into() };
     if let Err(error) = outgoing::notify(&guest.facilities.host_api_url, &notification).await {

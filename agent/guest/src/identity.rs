@@ -63,9 +63,6 @@ pub enum IdentityError {
 
 impl Identity {
     /// Reads the guest's own evidence and checks it against `compose`. `vm_config` is the host's claim, used if the evidence carries none.
-    ///
-    /// # Errors
-    /// [`IdentityError`].
     pub fn of_evidence(evidence: &[u8], compose: &[u8], vm_config: &str) -> Result<Self, IdentityError> {
         let attestation = Attestation::decode(evidence)?;
         let Attestation { platform: evidence, runtime_events, mut config, .. } = attestation;

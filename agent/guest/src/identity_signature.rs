@@ -32,7 +32,7 @@ pub async fn first(client: &KmsClient, app_id: &AppId, keys: &AppKeys) {
     }
 }
 
-/// Asks until there is an answer or the agent ends. Nothing is asked where the boot left a signature, or there is no app key.
+/// Retries until the signature arrives or the agent stops. Does nothing if the boot left a signature or there is no app key.
 pub async fn fetch(guest: Arc<Guest>, shutdown: CancellationToken) {
     let (Some(client), Some(app_key)) = (&guest.client, &guest.keys.k256) else { return };
     if guest.keys.k256_signature.get().is_some() {

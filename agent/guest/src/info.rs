@@ -49,9 +49,6 @@ pub fn version() -> WorkerVersion {
 }
 
 /// `Info` of v0.
-///
-/// # Errors
-/// The device's.
 pub async fn app_info(guest: &Arc<Guest>, reader: Reader) -> Result<AppInfo, dstack_tee::TeeError> {
     let own = &guest.identity;
     let shows = reader.may_read_tcb(guest);
@@ -96,9 +93,6 @@ pub async fn info_v1(guest: &Arc<Guest>, reader: Reader) -> InfoResponse {
 }
 
 /// Registers, hashes, log and compose file, as pretty JSON text.
-///
-/// # Errors
-/// The device's.
 pub async fn tcb_info(guest: &Arc<Guest>) -> Result<String, dstack_tee::TeeError> {
     let own = &guest.identity;
     // Only the event log is needed, and it does not change after boot.

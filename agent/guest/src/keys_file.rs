@@ -30,7 +30,6 @@ pub struct KeysFile {
     /// Certificate of the CA, PEM; may be empty.
     #[serde(default)]
     pub ca_cert: String,
-    /// Where the keys came from.
     pub key_provider: Provider,
 }
 

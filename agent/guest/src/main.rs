@@ -19,7 +19,7 @@ use dstack_runtime::hardening::{Hardening, harden};
 use dstack_runtime::shutdown::Shutdown;
 use dstack_runtime::telemetry::{Catalogue, Metrics, eprint_line, flush_log, init_service_logging};
 
-/// Overwrites what is freed: the buffers of HTTP hold answers with keys, and requests with data to sign.
+/// Wipes freed memory, since HTTP buffers hold keys and data to sign.
 #[global_allocator]
 static ALLOCATOR: dstack_secret::Wiping = dstack_secret::Wiping::system();
 

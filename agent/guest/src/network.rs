@@ -124,8 +124,8 @@ mod tests {
 
     #[test]
     fn loopback_is_everywhere() {
-        let notify_systemd = information();
-        let lo = notify_systemd.interfaces.iter().find(|interface| interface.name == "lo").unwrap();
+        let network = information();
+        let lo = network.interfaces.iter().find(|interface| interface.name == "lo").unwrap();
         assert!(lo.addresses.iter().any(|own| own.address == "127.0.0.1" && own.prefix == 8), "{lo:?}");
     }
 }

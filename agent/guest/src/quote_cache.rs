@@ -36,9 +36,6 @@ impl Entry {
 
 impl QuoteCache {
     /// The cached quote over `report_data`, or a new one from `make`.
-    ///
-    /// # Errors
-    /// The device's.
     pub async fn get(
         &self,
         report_data: [u8; 64],

@@ -28,9 +28,6 @@ pub enum ReportDataError {
 }
 
 /// Pads with trailing zeros.
-///
-/// # Errors
-/// [`ReportDataError::TooLong`].
 pub fn padded(bytes: &[u8]) -> Result<[u8; 64], ReportDataError> {
     let mut report_data = [0; 64];
     report_data.get_mut(..bytes.len()).ok_or(ReportDataError::TooLong)?.copy_from_slice(bytes);
@@ -38,9 +35,6 @@ pub fn padded(bytes: &[u8]) -> Result<[u8; 64], ReportDataError> {
 }
 
 /// Exactly 64 bytes.
-///
-/// # Errors
-/// [`ReportDataError::NotWhole`].
 pub fn whole(bytes: &[u8]) -> Result<[u8; 64], ReportDataError> {
     bytes.try_into().map_err(|_| ReportDataError::NotWhole { have_bytes: bytes.len() })
 }
@@ -55,9 +49,6 @@ pub struct Tagged {
 }
 
 /// `hash(tag ‖ ":" ‖ data)`, left-aligned.
-///
-/// # Errors
-/// [`ReportDataError`].
 pub fn tagged(data: &[u8], hash_algorithm: &str, prefix: &str) -> Result<Tagged, ReportDataError> {
     let tag = if prefix.is_empty() { "app-data" } else { prefix };
     let message = [tag.as_bytes(), b":", data].concat();

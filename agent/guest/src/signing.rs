@@ -58,9 +58,6 @@ fn mode(name: &str) -> Result<Mode, AppKeyError> {
 }
 
 /// Signs with the key of path `vms`.
-///
-/// # Errors
-/// [`SigningError`].
 pub fn sign(app_key: &Locked<32>, algorithm: &str, data: &[u8]) -> Result<Signed, SigningError> {
     let mode = mode(algorithm)?;
     let curve = if mode == Mode::Ed25519 { Algorithm::Ed25519 } else { Algorithm::Secp256k1 };

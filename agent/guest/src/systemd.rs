@@ -92,7 +92,7 @@ pub async fn watchdog(external: SocketAddr, fullness: Fullness, shutdown: Cancel
     }
 }
 
-/// Where the own port is reached from here.
+/// The address at which the agent reaches its own external port.
 fn own_address(external: SocketAddr) -> SocketAddr {
     let ip = match external.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),

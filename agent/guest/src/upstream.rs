@@ -15,7 +15,7 @@ use dstack_runtime::config::ConfigError;
 use serde::Deserialize;
 use serde_json::json;
 
-/// Where the boot leaves its files.
+/// Folder in which the boot leaves its files.
 const HOST_SHARED: &str = "/dstack/.host-shared";
 /// Largest file, bytes.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
@@ -81,7 +81,7 @@ fn keys(core: Core) -> Vec<(String, String)> {
     keys.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
-/// The machine's device: an enclave by its module, Google's by its name, else a TD (dstack/attestation.md §10).
+/// Detects the device: an enclave by its NSM, Google Cloud by its name, or else plain TDX (dstack/attestation.md §10).
 fn device() -> &'static str {
     if Path::new("/dev/nsm").exists() {
         return "nsm";

@@ -20,7 +20,7 @@ use crate::local::{Local, Stream};
 /// How much the agent may grow: buffers, and what the allocator keeps.
 const GROWTH_BYTES_MAX: u64 = 64 << 20;
 
-/// A socket, the path before a method's name, and what is asked there.
+/// A socket, its path prefix, and the requests to send there.
 struct Place {
     socket: Option<PathBuf>,
     before: &'static str,
@@ -36,7 +36,7 @@ fn places(local: &Local) -> Vec<Place> {
         unix("dstack.sock", "/v1/", bad_requests(DstackGuestV1::SERVICE, &[])),
         unix("tappd.sock", "/prpc/", bad_requests(Tappd::SERVICE, &[])),
         unix("tappd.sock", "/prpc/Tappd.", bad_requests(Tappd::SERVICE, &[])),
-        // Its request is empty, and any of them powers the machine off.
+        // `Shutdown` is skipped: its request is empty, so any call would power the machine off.
         unix("host.sock", "/api/", bad_requests(GuestApi::SERVICE, &["Shutdown"])),
         external("/prpc/", bad_requests(Worker::SERVICE, &[])),
         external("/prpc/v0/Worker.", bad_requests(Worker::SERVICE, &[])),

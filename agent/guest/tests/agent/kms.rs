@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use crate::Running;
 use crate::local::{Local, write};
 
-/// What is wrong with the server, if anything.
+/// Misbehaviour of the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Flaw {
     None,

@@ -133,7 +133,6 @@ impl Local {
     }
 }
 
-/// What a test's server needs of a stream.
 pub trait Stream: std::io::Read + std::io::Write {}
 impl<T: std::io::Read + std::io::Write> Stream for T {}
 

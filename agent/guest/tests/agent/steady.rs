@@ -103,14 +103,14 @@ fn a_reader_of_the_log_that_is_gone_ends_nothing() {
 #[test]
 fn an_empty_folder_in_the_sockets_place_goes_and_a_full_one_is_named_before_keys_are_asked_for() {
     let local = Local::new(true);
-    // What a container engine leaves where a volume names a socket that is not there yet.
+    // A container engine creates a folder if a volume names a socket that does not exist yet.
     std::fs::create_dir(local.socket("dstack.sock")).unwrap();
     let agent = local.start(&Local::compose(&json!({})));
     assert_eq!(local.guest("GetKey", &json!({ "path": "p" })).0, 200);
     drop(agent);
     std::fs::remove_file(local.socket("dstack.sock")).unwrap();
     std::fs::create_dir_all(local.socket("dstack.sock").join("somebody's")).unwrap();
-    // Keys that cannot be read would be the reason if they came first.
+    // The broken keys file would be reported instead if it were read first.
     std::fs::write(local.path(".appkeys.json"), "{").unwrap();
     let output = local.command(&Local::compose(&json!({}))).output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
