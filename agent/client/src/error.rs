@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_says_moves_no_cursor() {
+    fn text_from_a_node_moves_no_cursor() {
         let refusal = Refusal::new(RefusalCode::NoQuorum, "\u{1b}[2J", "a\nforged line");
         let refused = ClientError::Refused { node: "https://kms-1:1".to_owned(), refusal: Box::new(refusal.clone()) };
         for error in [refused, failed(vec![NodeFault::Refused(Box::new(refusal))])] {

@@ -185,7 +185,7 @@ mod tests {
     const NOW: UnixMillis = UnixMillis(1_780_272_000_000);
 
     #[test]
-    fn nodes_under_a_clouds_key_and_chains_without_lists_only_where_told() {
+    fn vlek_and_missing_crls_are_accepted_only_if_configured() {
         let dir = tempfile::tempdir().unwrap();
         let (ark, file) = (dir.path().join("ark.der"), dir.path().join("collateral.json"));
         std::fs::write(&ark, ARK).unwrap();

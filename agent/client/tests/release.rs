@@ -239,7 +239,7 @@ async fn a_list_of_nodes_that_the_pin_does_not_prove_leads_nowhere() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_whose_answer_is_disbelieved_is_asked_last_from_then_on() {
+async fn a_node_whose_answer_is_rejected_is_asked_last_from_then_on() {
     let cluster = Cluster::new();
     let nodes = [cluster.node().await, cluster.node().await];
     let client = cluster.client(pin(), &[&nodes[0], &nodes[1]], Vec::new(), None);
