@@ -9,7 +9,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::{Bytes, Incoming};
 use serde::Deserialize;
 
-use crate::outgoing::{OutgoingError, get_unix, whole};
+use crate::outgoing::{OutgoingError, collect_body, get_unix};
 
 /// Largest list of containers, bytes.
 const LIST_BYTES_MAX: usize = 4 << 20;
@@ -49,7 +49,7 @@ impl Container {
 pub async fn containers(socket: &Path) -> Result<Vec<Container>, OutgoingError> {
     let place = socket.display().to_string();
     let response = get_unix(socket, "/containers/json?all=1").await?;
-    let body = whole(response, &place, LIST_BYTES_MAX).await?;
+    let body = collect_body(response, &place, LIST_BYTES_MAX).await?;
     serde_json::from_slice(&body).map_err(|error| OutgoingError::Answer { place, reason: error.to_string() })
 }
 

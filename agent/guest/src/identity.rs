@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn says_what_verification_proves() {
+    fn matches_the_verified_identity() {
         let roots = SoftwareRoots::generate(dstack_runtime::clock::Clock::now(&dstack_runtime::clock::SystemClock::new())).unwrap();
         let (machine, evidence) = booted(Machine::tdx("a", &roots).unwrap());
         let own = Identity::of_evidence(&evidence, COMPOSE, "").unwrap();

@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn says_what_the_kernel_says() {
+    fn reports_the_kernels_values() {
         let info = system_info(&["/".into(), "/nonexistent".into()]);
         assert!(!info.kernel_version.is_empty() && !info.os_name.is_empty());
         assert!(info.num_cpus >= 1 && info.total_memory >= info.available_memory && info.available_memory > 0);

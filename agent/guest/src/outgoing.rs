@@ -1,5 +1,7 @@
-//! Small HTTP/1.1 questions to what is near: the container runtime, the host, the agent's own port. Owns: time and size limits.
-//! Never: TLS, a key.
+//! Plain HTTP/1.1 requests to the container runtime, the host and the agent's own port.
+//!
+//! Owns: time and size limits.
+//! Never: sends a key, since there is no TLS.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,57 +15,29 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_vsock::{VsockAddr, VsockStream};
 
-/// For one answer's head.
+/// Limit for receiving the response head.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why there is no answer. Try later.
+/// Failure of an outgoing request.
 #[non_exhaustive]
 #[derive(Debug, thiserror::Error)]
 pub enum OutgoingError {
-    /// Nothing answers there.
     #[error("{place} not reachable: {reason}")]
-    Unreachable {
-        /// Where.
-        place: String,
-        /// The system's words.
-        reason: String,
-    },
-    /// No answer in time.
+    Unreachable { place: String, reason: String },
     #[error("{place} did not answer within {ANSWER_TIMEOUT:?}")]
-    Timeout {
-        /// Where.
-        place: String,
-    },
-    /// Another status than success.
+    Timeout { place: String },
+    /// The status is not a success.
     #[error("{place} answers {path} with status {status}")]
-    Status {
-        /// Where.
-        place: String,
-        /// What was asked.
-        path: String,
-        /// HTTP status.
-        status: u16,
-    },
-    /// The address is none.
+    Status { place: String, path: String, status: u16 },
+    /// The address is invalid.
     #[error("no address of the host: expected vsock://CID:PORT/path or http://host:port/path, got {url:?}")]
-    Address {
-        /// The text.
-        url: String,
-    },
-    /// The answer is none.
+    Address { url: String },
+    /// The response is malformed or too large.
     #[error("answer of {place}: {reason}")]
-    Answer {
-        /// Where.
-        place: String,
-        /// What is wrong.
-        reason: String,
-    },
+    Answer { place: String, reason: String },
 }
 
 /// GET over a unix socket.
-///
-/// # Errors
-/// [`OutgoingError`].
 pub async fn get_unix(socket: &Path, path: &str) -> Result<Response<Incoming>, OutgoingError> {
     let place = socket.display().to_string();
     let stream = UnixStream::connect(socket).await.map_err(|error| unreachable(&place, &error))?;
@@ -71,20 +45,14 @@ pub async fn get_unix(socket: &Path, path: &str) -> Result<Response<Incoming>, O
 }
 
 /// GET over TCP.
-///
-/// # Errors
-/// [`OutgoingError`].
 pub async fn get_tcp(address: std::net::SocketAddr, path: &str) -> Result<Response<Incoming>, OutgoingError> {
     let place = address.to_string();
     let stream = TcpStream::connect(address).await.map_err(|error| unreachable(&place, &error))?;
     ask(stream, &place, Method::GET, &place, path, Bytes::new()).await
 }
 
-/// The whole body, at most `bytes_max`.
-///
-/// # Errors
-/// [`OutgoingError::Answer`].
-pub async fn whole(response: Response<Incoming>, place: &str, bytes_max: usize) -> Result<Bytes, OutgoingError> {
+/// Reads a body of at most `bytes_max`.
+pub async fn collect_body(response: Response<Incoming>, place: &str, bytes_max: usize) -> Result<Bytes, OutgoingError> {
     let collect = read_body(response.into_body(), bytes_max);
     match tokio::time::timeout(ANSWER_TIMEOUT, collect).await {
         Ok(Ok(body)) => Ok(body),
@@ -93,10 +61,7 @@ pub async fn whole(response: Response<Incoming>, place: &str, bytes_max: usize) 
     }
 }
 
-/// `HostApi.Notify`. Without an address nobody is told.
-///
-/// # Errors
-/// [`OutgoingError`].
+/// Calls `HostApi.Notify`; does nothing if the address is empty.
 pub async fn notify(host_api_url: &str, notification: &Notification) -> Result<(), OutgoingError> {
     if host_api_url.is_empty() {
         return Ok(());

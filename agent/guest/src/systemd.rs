@@ -14,7 +14,7 @@ use listenfd::ListenFd;
 use sd_notify::NotifyState;
 use tokio_util::sync::CancellationToken;
 
-use crate::outgoing::{get_tcp, whole};
+use crate::outgoing::{collect_body, get_tcp};
 
 /// Path of the self-check.
 const PING: &str = "/prpc/Worker.Version";
@@ -77,7 +77,7 @@ pub async fn watchdog(external: SocketAddr, fullness: Fullness, shutdown: Cancel
         }
         let ping = async {
             let response = get_tcp(address, PING).await?;
-            whole(response, "own port", 4096).await
+            collect_body(response, "own port", 4096).await
         };
         // Half the pause, so that a notification after a timed-out ping is still in time.
         match tokio::time::timeout(limit / 4, ping).await {

@@ -5,10 +5,10 @@ mod fields;
 mod hostile;
 mod kms;
 mod local;
+mod robustness;
 mod services;
-mod steady;
-mod supervised;
-mod wiped;
+mod systemd;
+mod wiping;
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;

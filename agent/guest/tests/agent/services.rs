@@ -163,7 +163,7 @@ fn a_local_ca_certifies_what_openssl_verifies() {
 }
 
 #[test]
-fn strangers_read_what_the_compose_file_makes_public() {
+fn external_callers_read_what_the_compose_file_makes_public() {
     let local = Local::new(true);
     {
         let _agent = local.start(&Local::compose(&json!({ "public_tcbinfo": false })));

@@ -13,7 +13,7 @@ use crate::local::{Local, rpc};
 use crate::{ANY_ANSWER, Running};
 
 #[test]
-fn takes_over_sockets_says_ready_and_earns_the_watchdog() {
+fn inherits_sockets_reports_ready_and_notifies_the_watchdog() {
     let local = Local::new(true);
     let agent = local.command(&Local::compose(&json!({})));
     let (dstack, tappd) = (local.path("handed-dstack.sock"), local.path("handed-tappd.sock"));
