@@ -247,10 +247,10 @@ mod tests {
         hex::encode([signature.to_bytes().as_slice(), &[recid.to_byte()]].concat())
     }
 
-    fn told(public_key: Option<[u8; 32]>, signature: Option<String>) -> Row {
+    fn reported(public_key: Option<[u8; 32]>, signature: Option<String>) -> Row {
         let public_key = public_key.map(hex::encode);
-        let told = serde_json::json!({ "attempt": 1, "open": false, "public_key": public_key, "signature": signature });
-        Row::read(told.to_string().as_bytes()).unwrap()
+        let reported = serde_json::json!({ "attempt": 1, "open": false, "public_key": public_key, "signature": signature });
+        Row::read(reported.to_string().as_bytes()).unwrap()
     }
 
     #[test]
@@ -258,7 +258,7 @@ mod tests {
         let identity = SigningKey::from_slice(&[0x33; 32]).unwrap();
         let liar = SigningKey::from_slice(&[0x34; 32]).unwrap();
         let judge = |row: Row| verified(&row, &public(&identity), &APP);
-        assert_eq!(judge(told(Some(ENVPUB), Some(signature(&identity, APP, ENVPUB)))), Ok(hex::encode(ENVPUB)));
+        assert_eq!(judge(reported(Some(ENVPUB), Some(signature(&identity, APP, ENVPUB)))), Ok(hex::encode(ENVPUB)));
         for forged in [
             signature(&liar, APP, ENVPUB),
             // Signatures for another app, and over another key.
@@ -268,10 +268,10 @@ mod tests {
             "00".repeat(65),
         ] {
             let mut report = Vec::new();
-            judge(told(Some(ENVPUB), Some(forged))).unwrap_err().report(&mut report).unwrap();
+            judge(reported(Some(ENVPUB), Some(forged))).unwrap_err().report(&mut report).unwrap();
             assert!(String::from_utf8(report).unwrap().contains("not signed by the cluster's identity"));
         }
-        assert!(judge(told(Some(ENVPUB), None)).is_err() && judge(told(None, Some(signature(&identity, APP, ENVPUB)))).is_err());
+        assert!(judge(reported(Some(ENVPUB), None)).is_err() && judge(reported(None, Some(signature(&identity, APP, ENVPUB)))).is_err());
     }
 
     #[test]
@@ -285,6 +285,6 @@ mod tests {
         let liars = hex::encode(ENVPUB);
         let beside = format!(r#"{{"attempt":1,"open":false,"public_kecy":"{liars}","combiner":"{liars}"}}"#);
         assert!(!Row::read(beside.as_bytes()).unwrap().shown(&APP, None).contains(&liars));
-        assert_eq!(told(None, None).public_key, None);
+        assert_eq!(reported(None, None).public_key, None);
     }
 }

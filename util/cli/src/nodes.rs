@@ -258,7 +258,7 @@ impl Nodes {
     ) -> Result<T, CallError> {
         let until = tokio::time::Instant::now() + timeout;
         loop {
-            let (mut told, mut refused, mut last) = (Tally::default(), Tally::default(), None);
+            let (mut reports, mut refused, mut last) = (Tally::default(), Tally::default(), None);
             let mut counted = BTreeSet::new();
             for address in &self.addresses {
                 let other = |what: &str| CallError::Answer { address: address.clone(), what: what.to_owned() };
@@ -268,7 +268,7 @@ impl Nodes {
                     }
                     Ok(answer) => match read(&answer.body) {
                         Some(value) => {
-                            if let Some(value) = told.add(value, self.enough()) {
+                            if let Some(value) = reports.add(value, self.enough()) {
                                 return Ok(value);
                             }
                             last.get_or_insert_with(|| other("something else than other nodes"));
@@ -310,13 +310,13 @@ impl Nodes {
     ) -> Result<bool, Failure> {
         let until = tokio::time::Instant::now() + timeout;
         let mut verdicts = Verdicts::new(self.enough(), repeated, taken);
-        let mut judged = BTreeSet::new();
+        let mut counted = BTreeSet::new();
         loop {
             let mut last = None;
             for address in &self.addresses {
                 let called = self.call(address, "POST", path, body.to_vec()).await;
                 let answered = matches!(&called, Ok(_) | Err(CallError::Refused(_)));
-                if answered && self.machines().get(address).is_some_and(|machine| judged.contains(machine)) {
+                if answered && self.machines().get(address).is_some_and(|machine| counted.contains(machine)) {
                     continue;
                 }
                 let reported = match called {
@@ -333,7 +333,7 @@ impl Nodes {
                 };
                 match verdicts.add(reported) {
                     None => {
-                        self.count_once(address, &mut judged);
+                        self.count_once(address, &mut counted);
                     }
                     Some(failure) => last = Some(failure),
                 }
@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_counts_once_enough_tell_it() {
+    fn a_value_counts_once_enough_nodes_report_it() {
         let mut tally = Tally::default();
         assert_eq!([3, 9, 9].map(|value| tally.add(value, 2)), [None, None, Some(9)]);
         assert_eq!(Tally::default().add(3, 1), Some(3));

@@ -123,7 +123,7 @@ fn another_cluster_is_not_this_one() {
 }
 
 #[test]
-fn a_log_with_a_gap_is_not_judged() {
+fn a_log_with_a_gap_cannot_be_verified() {
     let dir = world(|_| ());
     let config =
         SegmentConfig { first_position: 10, reserve_bytes: 0, ..SegmentConfig::new(dir.path().join("data/audit/00000000000000000010")) };

@@ -45,7 +45,7 @@ fn shown(cluster: &Cluster, genesis: &str) -> Value {
     serde_json::from_str(&stdout).unwrap_or_else(|error| panic!("{error}: {stdout}{stderr}"))
 }
 
-fn a_live_node_is_judged(cluster: &mut Cluster, genesis: &str) {
+fn a_live_node_is_verified(cluster: &mut Cluster, genesis: &str) {
     let url = cluster.node(1).url();
     let address = url.trim_start_matches("https://");
     let judged: Value = serde_json::from_str(&done(cluster, &["evidence", "verify", address, "--genesis", genesis, "--json"])).unwrap();
@@ -62,7 +62,7 @@ fn operators_govern_a_cluster() {
     let mut cluster = Cluster::start(&spec).unwrap();
     let genesis = cluster.genesis().to_owned();
     let genesis = text(&genesis);
-    a_live_node_is_judged(&mut cluster, genesis);
+    a_live_node_is_verified(&mut cluster, genesis);
     let keys: Vec<PathBuf> = cluster.operators.iter().map(|operator| operator.key.clone()).collect();
     let keys: Vec<&str> = keys.iter().map(|key| text(key)).collect();
     let hash = "aa".repeat(32);

@@ -186,7 +186,10 @@ mod tests {
         };
         let same = [row("a:1", Some("aa")), row("b:1", Some("aa")), row("c:1", None)];
         assert_eq!(tcb_mismatch_warning(&same), "");
-        let told = tcb_mismatch_warning(&[row("a:1", Some("aa")), row("b:1", Some("bb")), row("c:1", Some("aa"))]);
-        assert!(told.starts_with("warning: ") && told.contains("  aa: a:1 c:1\n") && told.contains("  bb: b:1\n"), "{told}");
+        let reported = tcb_mismatch_warning(&[row("a:1", Some("aa")), row("b:1", Some("bb")), row("c:1", Some("aa"))]);
+        assert!(
+            reported.starts_with("warning: ") && reported.contains("  aa: a:1 c:1\n") && reported.contains("  bb: b:1\n"),
+            "{reported}"
+        );
     }
 }

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn forms_are_told_by_the_first_bytes() {
+    fn forms_are_detected_by_the_first_bytes() {
         for (bytes, form) in [
             (&[0x00, 0x02][..], Form::Versioned),
             (&[0x83, 0xa7], Form::Versioned),

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_is_said() {
+    fn shows_missing_approvals_and_the_timelock() {
         let body = br#"{"actions":[{"id":"aa","approvals":1,"needed":2,"ready_since_ms":null},
             {"id":"bb","approvals":2,"needed":2,"ready_since_ms":1000000}],"timelock_s":3600,"log_time_ms":1600000}"#;
         let listed: PendingActions = serde_json::from_slice(body).unwrap();

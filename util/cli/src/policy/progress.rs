@@ -41,13 +41,13 @@ impl Progress {
     }
 
     fn read(body: &[u8]) -> Option<Self> {
-        let told: Value = serde_json::from_slice(body).ok()?;
-        let pending = told.get("pending_actions")?.as_array()?.iter();
+        let reported: Value = serde_json::from_slice(body).ok()?;
+        let pending = reported.get("pending_actions")?.as_array()?.iter();
         Some(Self {
-            log_time: UnixMillis(told.get("log_time_ms")?.as_u64()?),
-            version: told.get("version")?.as_u64()?,
+            log_time: UnixMillis(reported.get("log_time_ms")?.as_u64()?),
+            version: reported.get("version")?.as_u64()?,
             pending: pending.filter_map(Value::as_str).map(str::to_owned).collect(),
-            revoking: told.get("revoking").cloned().unwrap_or_default(),
+            revoking: reported.get("revoking").cloned().unwrap_or_default(),
         })
     }
 }
@@ -103,13 +103,13 @@ mod tests {
 
     #[test]
     fn answers_agree_though_log_time_goes_on() {
-        let told = |version: u64, log_time_ms: u64| {
-            let told = json!({ "version": version, "log_time_ms": log_time_ms, "pending_actions": ["aa"], "revoking": null });
-            Progress::read(told.to_string().as_bytes()).unwrap()
+        let reported = |version: u64, log_time_ms: u64| {
+            let reported = json!({ "version": version, "log_time_ms": log_time_ms, "pending_actions": ["aa"], "revoking": null });
+            Progress::read(reported.to_string().as_bytes()).unwrap()
         };
-        assert_eq!(told(3, 1_000_000), told(3, 1_030_000));
-        assert_ne!(told(3, 1_000_000), told(4, 1_000_000));
-        assert_ne!(told(3, 1_000_000), told(3, 90_000_000), "a liar's time is not taken");
+        assert_eq!(reported(3, 1_000_000), reported(3, 1_030_000));
+        assert_ne!(reported(3, 1_000_000), reported(4, 1_000_000));
+        assert_ne!(reported(3, 1_000_000), reported(3, 90_000_000), "a liar's time is not taken");
         assert!(Progress::read(b"{}").is_none() && Progress::read(b"\x1b").is_none());
     }
 }

@@ -98,8 +98,8 @@ mod tests {
             (later, "app 0303"),
             (elsewhere, "app 0303"),
         ] {
-            let told = refused(&meant.id(), &proposal(&other));
-            assert!(told.contains("node-1:7000 gave another action than") && told.contains(named), "{told}");
+            let reported = refused(&meant.id(), &proposal(&other));
+            assert!(reported.contains("node-1:7000 gave another action than") && reported.contains(named), "{reported}");
         }
         assert!(refused(&meant.id(), &Entry::Approve { action_id: meant.id(), approvals: vec![] }).contains("no proposal"));
     }
