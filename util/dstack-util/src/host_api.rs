@@ -1,6 +1,7 @@
-//! The host's API as the guest calls it: HTTP over vsock, TCP or a Unix socket. Owns: addresses, one request a connection, its limits.
-//! Never: trusts an answer; the host is the adversary.
-//! Source: dstack/guest-api.md §6 (`HostApi`), dstack/kms-api.md §1 (JSON rules).
+//! Client of the host's API: HTTP over vsock, TCP or a Unix socket.
+//!
+//! Never: trusts a response; the host is the adversary.
+//! Source: dstack/guest-api.md §6 (`HostApi`); dstack/kms-api.md §1 (JSON rules).
 
 use std::fmt;
 use std::pin::Pin;
@@ -15,63 +16,42 @@ use tokio_vsock::{VsockAddr, VsockStream};
 
 use crate::forward::listen::Stream;
 
-/// Largest answer.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
-/// For connecting, and for everything after it.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// A key provider makes a quote first.
-const PATIENCE_FOR_KEYS: Duration = Duration::from_secs(60);
-/// Default address, as dstack's host has it.
+/// Limit for connecting, and for the exchange after it.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Longer, because the key provider has to generate a quote first.
+const SEALING_KEY_TIMEOUT: Duration = Duration::from_secs(60);
+/// dstack's default address.
 pub const DEFAULT_URL: &str = "vsock://2:12000/api";
 
-/// Why the host did not do it. The host's fault, or no host.
+/// Failure of a call to the host.
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HostError {
-    /// The address is not understood.
+    /// The address is invalid.
     #[error("not a host address: {text:?}; expected vsock://CID:PORT/api, http://host:port/api or unix:/path/to/socket")]
-    Address {
-        /// The text.
-        text: String,
-    },
-    /// Nobody there, or silent.
+    Address { text: String },
+    /// The connection failed or timed out.
     #[error("the host at {url} {what}")]
-    Unreachable {
-        /// The address.
-        url: String,
-        /// What it did.
-        what: String,
-    },
-    /// It refused.
-    #[error("the host at {url} answers {status}: {words}")]
-    Refused {
-        /// The address.
-        url: String,
-        /// HTTP status.
-        status: u16,
-        /// Its words.
-        words: String,
-    },
-    /// Its answer is not of the documented form.
+    Unreachable { url: String, what: String },
+    /// The host returned an error status.
+    #[error("the host at {url} answers {status}: {message}")]
+    Refused { url: String, status: u16, message: String },
+    /// The response is malformed.
     #[error("the host at {url}: {why}")]
-    Answer {
-        /// The address.
-        url: String,
-        /// What is wrong.
-        why: &'static str,
-    },
+    Answer { url: String, why: &'static str },
 }
 
-/// Where the host listens.
+/// Address of the host's API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostUrl {
-    place: Place,
-    /// Before the method, without a slash at its end.
+    endpoint: Endpoint,
+    /// Prefix of the method paths, without a trailing slash.
     path: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Place {
+enum Endpoint {
     Vsock(u32, u32),
     Tcp(String),
     Unix(String),
@@ -87,7 +67,7 @@ impl FromStr for HostUrl {
             (authority.to_owned(), path.trim_end_matches('/').to_owned())
         };
         if let Some(path) = text.strip_prefix("unix:").filter(|path| !path.is_empty()) {
-            return Ok(Self { place: Place::Unix(path.trim_start_matches("//").to_owned()), path: "/api".to_owned() });
+            return Ok(Self { endpoint: Endpoint::Unix(path.trim_start_matches("//").to_owned()), path: "/api".to_owned() });
         }
         let printable = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
         if let Some(rest) = text.strip_prefix("vsock://") {
@@ -95,7 +75,7 @@ impl FromStr for HostUrl {
             let (cid, port) = authority.split_once(':').ok_or_else(wrong)?;
             let (cid, port) = (cid.parse().map_err(|_| wrong())?, port.parse().map_err(|_| wrong())?);
             let path = if path.is_empty() { "/api".to_owned() } else { format!("/{path}") };
-            return if printable(&path) { Ok(Self { place: Place::Vsock(cid, port), path }) } else { Err(wrong()) };
+            return if printable(&path) { Ok(Self { endpoint: Endpoint::Vsock(cid, port), path }) } else { Err(wrong()) };
         }
         let (authority, path) = text.strip_prefix("http://").map(split).ok_or_else(wrong)?;
         if authority.is_empty() || authority.starts_with(':') {
@@ -103,16 +83,16 @@ impl FromStr for HostUrl {
         }
         let authority = if authority.contains(':') { authority } else { format!("{authority}:80") };
         let path = if path.is_empty() { "/api".to_owned() } else { format!("/{path}") };
-        if printable(&authority) && printable(&path) { Ok(Self { place: Place::Tcp(authority), path }) } else { Err(wrong()) }
+        if printable(&authority) && printable(&path) { Ok(Self { endpoint: Endpoint::Tcp(authority), path }) } else { Err(wrong()) }
     }
 }
 
 impl fmt::Display for HostUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.place {
-            Place::Vsock(cid, port) => write!(f, "vsock://{cid}:{port}{}", self.path),
-            Place::Tcp(authority) => write!(f, "http://{authority}{}", self.path),
-            Place::Unix(path) => write!(f, "unix:{path}"),
+        match &self.endpoint {
+            Endpoint::Vsock(cid, port) => write!(f, "vsock://{cid}:{port}{}", self.path),
+            Endpoint::Tcp(authority) => write!(f, "http://{authority}{}", self.path),
+            Endpoint::Unix(path) => write!(f, "unix:{path}"),
         }
     }
 }
@@ -127,20 +107,14 @@ pub struct SealingKey {
 }
 
 impl HostUrl {
-    /// Tells the host something: `boot.progress`, `boot.error`, `instance.info`, `shutdown.progress`.
-    ///
-    /// # Errors
-    /// [`HostError`].
+    /// Reports an event to the host: `boot.progress`, `boot.error`, `instance.info` or `shutdown.progress`.
     pub async fn notify(&self, event: &str, payload: &str) -> Result<(), HostError> {
-        self.call("Notify", json!({ "event": event, "payload": payload }), PATIENCE).await.map(drop)
+        self.call("Notify", json!({ "event": event, "payload": payload }), TIMEOUT).await.map(drop)
     }
 
-    /// Asks the host's key provider for the key of who made `quote`.
-    ///
-    /// # Errors
-    /// [`HostError`].
+    /// Requests the key for the measurements in `quote` from the host's key provider.
     pub async fn sealing_key(&self, quote: &[u8]) -> Result<SealingKey, HostError> {
-        let answer = self.call("GetSealingKey", json!({ "quote": hex::encode(quote) }), PATIENCE_FOR_KEYS).await?;
+        let answer = self.call("GetSealingKey", json!({ "quote": hex::encode(quote) }), SEALING_KEY_TIMEOUT).await?;
         let bytes = |name: &str| {
             let text = answer.get(name).and_then(Value::as_str).unwrap_or_default();
             hex::decode(text.trim_start_matches("0x")).ok().filter(|bytes| !bytes.is_empty())
@@ -180,8 +154,8 @@ impl HostUrl {
         let body = read_body(response.into_body(), ANSWER_BYTES_MAX).await.map_err(|_| wrong("a broken or oversized body"))?;
         if !(200..300).contains(&status) {
             let error = serde_json::from_slice::<Value>(&body).ok();
-            let words = error.as_ref().and_then(|error| error.get("error")?.as_str()).unwrap_or("no reason").chars().take(300).collect();
-            return Err(HostError::Refused { url: self.to_string(), status, words });
+            let message = error.as_ref().and_then(|error| error.get("error")?.as_str()).unwrap_or("no reason").chars().take(300).collect();
+            return Err(HostError::Refused { url: self.to_string(), status, message });
         }
         if body.is_empty() {
             return Ok(Value::Null);
@@ -190,10 +164,10 @@ impl HostUrl {
     }
 
     async fn connect(&self) -> std::io::Result<Pin<Box<dyn Stream>>> {
-        Ok(match &self.place {
-            Place::Vsock(cid, port) => Box::pin(VsockStream::connect(VsockAddr::new(*cid, *port)).await?),
-            Place::Tcp(authority) => Box::pin(TcpStream::connect(authority).await?),
-            Place::Unix(path) => Box::pin(UnixStream::connect(path).await?),
+        Ok(match &self.endpoint {
+            Endpoint::Vsock(cid, port) => Box::pin(VsockStream::connect(VsockAddr::new(*cid, *port)).await?),
+            Endpoint::Tcp(authority) => Box::pin(TcpStream::connect(authority).await?),
+            Endpoint::Unix(path) => Box::pin(UnixStream::connect(path).await?),
         })
     }
 }

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_environments_words() {
+    fn reads_the_proxy_variables() {
         let nodes = |urls: &[&str]| urls.iter().map(|url| url.parse().unwrap()).collect::<Vec<NodeUrl>>();
         let kms = nodes(&["https://kms-1.example:12001", "https://kms-2.example:12001"]);
         for (proxy, exempt, expected) in [

@@ -12,7 +12,7 @@ use dstack_testkit::World;
 use dstack_util::machine::{Machine, events_below};
 use serde_json::{Value, json};
 
-use crate::kms::{Kms, said};
+use crate::kms::{Kms, stderr_of};
 
 /// Public key of a root `prf` (threshold.md §1.5).
 const PK_PRF: &str = "c803e2cc6b05fc15064549b5920659ca4a77b2cca6f04f6b357009335476ad4e";
@@ -40,7 +40,7 @@ async fn get_keys_asks_dstacks_way() {
         // An enclave without a compose file uses legacy mode. With the root, both connections are authenticated.
         let file = path("keys.json");
         let output = run(&[&format!("{one}/prpc")], &["--root-ca", root.to_str().unwrap(), "-o", file.to_str().unwrap()]);
-        assert!(output.status.success(), "{}", said(&output));
+        assert!(output.status.success(), "{}", stderr_of(&output));
         let keys: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
         assert_eq!((&keys["disk_crypt_key"], &keys["env_crypt_key"]), (&json!("d1".repeat(32)), &json!("e2".repeat(32))));
         assert_eq!((&keys["k256_signature"], &keys["gateway_app_id"]), (&json!("51".repeat(65)), &json!("any")));
@@ -52,13 +52,18 @@ async fn get_keys_asks_dstacks_way() {
 
         // Without a root the first connection is unauthenticated, and a warning is printed.
         let output = run(&[one], &[]);
-        assert!(output.status.success() && said(&output).contains("checked by nothing"), "{}", said(&output));
+        assert!(output.status.success() && stderr_of(&output).contains("checked by nothing"), "{}", stderr_of(&output));
         // With another root, no request is sent.
         let output = run(&[one], &["--root-ca", path("other.pem").to_str().unwrap()]);
-        assert_eq!((output.status.code(), said(&output).contains("Failed to get temp CA cert")), (Some(4), true), "{}", said(&output));
+        assert_eq!(
+            (output.status.code(), stderr_of(&output).contains("Failed to get temp CA cert")),
+            (Some(4), true),
+            "{}",
+            stderr_of(&output)
+        );
         // Keys from a server that is not a KMS are not accepted.
         let output = run(&[no_kms], &[]);
-        assert!(!output.status.success() && said(&output).contains("Invalid server cert usage"), "{}", said(&output));
+        assert!(!output.status.success() && stderr_of(&output).contains("Invalid server cert usage"), "{}", stderr_of(&output));
         assert!(nodes[2].seen.identities.lock().unwrap().is_empty() || output.stdout.is_empty());
 
         // If the first node refuses or fails, the next one answers. If all refuse, the exit status is 3.
@@ -68,8 +73,12 @@ async fn get_keys_asks_dstacks_way() {
         }
         nodes.iter().for_each(|node| node.seen.status.store(400, Ordering::SeqCst));
         let output = run(&[one, two], &[]);
-        assert_eq!(output.status.code(), Some(3), "{}", said(&output));
-        assert!(said(&output).contains("Failed to get app key") && said(&output).contains("Boot denied: test"), "{}", said(&output));
+        assert_eq!(output.status.code(), Some(3), "{}", stderr_of(&output));
+        assert!(
+            stderr_of(&output).contains("Failed to get app key") && stderr_of(&output).contains("Boot denied: test"),
+            "{}",
+            stderr_of(&output)
+        );
         nodes.iter().for_each(|node| node.seen.status.store(503, Ordering::SeqCst));
         assert_eq!(run(&[one, two], &[]).status.code(), Some(4));
         assert_eq!(run(&[one], &["--mode", "native"]).status.code(), Some(1), "native needs a pin");
@@ -97,8 +106,8 @@ async fn get_keys_takes_keys_of_the_pinned_kms_alone() {
         };
         let refused = |urls: &[&kms::Node], compose: &Value, more: &[&str], status: i32, words: &str| {
             let output = run(urls, compose, more);
-            assert_eq!(output.status.code(), Some(status), "{}", said(&output));
-            assert!(said(&output).contains(words) && !path("keys.json").exists(), "{}", said(&output));
+            assert_eq!(output.status.code(), Some(status), "{}", stderr_of(&output));
+            assert!(stderr_of(&output).contains(words) && !path("keys.json").exists(), "{}", stderr_of(&output));
         };
         let told = |node: &kms::Node| std::mem::take(&mut *node.seen.identities.lock().unwrap()).len();
         let pinned = |id: &str| json!({ "name": "signer", "key_provider_id": id });
@@ -119,8 +128,8 @@ async fn get_keys_takes_keys_of_the_pinned_kms_alone() {
         // The pinned KMS is found after a foreign one.
         for (compose, more) in [(pinned(&ours), &[][..]), (pinned(&format!("0x{ours}")), &[]), (own_pin, &["--mode", "dstack"])] {
             let output = run(&[foreign, right], &compose, more);
-            assert!(output.status.success(), "{}", said(&output));
-            assert!(!said(&output).contains("checked by nothing"), "{}", said(&output));
+            assert!(output.status.success(), "{}", stderr_of(&output));
+            assert!(!stderr_of(&output).contains("checked by nothing"), "{}", stderr_of(&output));
             fs::remove_file(path("keys.json")).unwrap();
             assert_eq!((told(right), told(foreign)), (1, 0));
         }
@@ -133,7 +142,7 @@ async fn get_keys_takes_keys_of_the_pinned_kms_alone() {
         let consents = json!({ "name": "signer", "allow_unpinned_kms": true });
         for (compose, more) in [(&open, &["--insecure-unpinned-kms"][..]), (&open, &["--root-ca", &root]), (&consents, &[])] {
             let output = run(&[right], compose, more);
-            assert!(output.status.success(), "{}", said(&output));
+            assert!(output.status.success(), "{}", stderr_of(&output));
             fs::remove_file(path("keys.json")).unwrap();
         }
     })
@@ -166,14 +175,14 @@ fn the_proxy_of_the_environment_carries_get_keys() {
     };
     let variables = [("HTTPS_PROXY", &*format!("http://{address}")), ("NO_PROXY", "127.0.0.1,localhost")];
     let output = run(&variables, "https://kms.invalid:12001");
-    assert_eq!((output.status.code(), said(&output).contains("403")), (Some(4), true), "{}", said(&output));
+    assert_eq!((output.status.code(), stderr_of(&output).contains("403")), (Some(4), true), "{}", stderr_of(&output));
     assert!(asked.join().unwrap().starts_with("CONNECT kms.invalid:12001 HTTP/1.1\r\n"), "the proxy resolves the name");
     // The proxy has stopped, but a node on this machine bypasses it.
     let output = run(&variables, "https://127.0.0.1:1");
-    assert!(output.status.code() == Some(4) && !said(&output).contains("proxy"), "{}", said(&output));
+    assert!(output.status.code() == Some(4) && !stderr_of(&output).contains("proxy"), "{}", stderr_of(&output));
     let output = run(&[("HTTPS_PROXY", "http://user:secret@proxy:1")], "https://kms.invalid:12001");
     assert_eq!(output.status.code(), Some(1));
-    assert!(said(&output).contains("HTTPS_PROXY") && !said(&output).contains("secret"), "{}", said(&output));
+    assert!(stderr_of(&output).contains("HTTPS_PROXY") && !stderr_of(&output).contains("secret"), "{}", stderr_of(&output));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -198,7 +207,7 @@ async fn a_guest_without_our_pin_boots_by_dstacks_protocol() {
         };
         nodes[0].seen.status.store(503, Ordering::SeqCst);
         let output = boot("one");
-        assert!(output.status.success(), "{}", said(&output));
+        assert!(output.status.success(), "{}", stderr_of(&output));
         assert!(boot("one").status.success(), "again in the same boot");
         assert_eq!(nodes[1].seen.temp_cas.load(Ordering::SeqCst), 1, "keys are asked for once a boot");
         let machine = Machine::open(Some(&device), Some(&events_below(&path("one")))).unwrap();
@@ -214,7 +223,12 @@ async fn a_guest_without_our_pin_boots_by_dstacks_protocol() {
         let compose = json!({ "manifest_version": 2, "name": "a", "secure_time": false, "key_provider": "kms", "key_provider_id": "00" });
         fs::write(path("share/app-compose.json"), compose.to_string()).unwrap();
         let output = boot("two");
-        assert_eq!((output.status.code(), said(&output).contains("setup step 7 (verify app)")), (Some(1), true), "{}", said(&output));
+        assert_eq!(
+            (output.status.code(), stderr_of(&output).contains("setup step 7 (verify app)")),
+            (Some(1), true),
+            "{}",
+            stderr_of(&output)
+        );
         assert!(!path("two/.host-shared/.appkeys.json").exists());
         assert!(nodes.iter().all(|node| node.seen.identities.lock().unwrap().is_empty()), "it sees no evidence of this guest either");
     })
@@ -251,9 +265,9 @@ async fn a_host_does_not_name_the_kms_of_a_document_that_pins_none() {
             [("one", json!({})), ("two", json!({ "allow_unpinned_kms": false })), ("three", json!({ "key_provider": "kms" }))]
         {
             let output = boot(work, &more, &[]);
-            assert_eq!(output.status.code(), Some(1), "{}", said(&output));
+            assert_eq!(output.status.code(), Some(1), "{}", stderr_of(&output));
             for words in ["setup step 5 (keys)", "pins no KMS", "allow_unpinned_kms", "--insecure-unpinned-kms"] {
-                assert!(said(&output).contains(words), "{words:?} in {}", said(&output));
+                assert!(stderr_of(&output).contains(words), "{words:?} in {}", stderr_of(&output));
             }
             assert!(!path(work).join(".host-shared/.appkeys.json").exists());
         }
@@ -263,7 +277,7 @@ async fn a_host_does_not_name_the_kms_of_a_document_that_pins_none() {
             [("four", json!({ "allow_unpinned_kms": true }), &[][..]), ("five", json!({}), &["--insecure-unpinned-kms"][..])]
         {
             let output = boot(work, &more, flags);
-            assert!(output.status.success() && said(&output).contains("no KMS is pinned"), "{}", said(&output));
+            assert!(output.status.success() && stderr_of(&output).contains("no KMS is pinned"), "{}", stderr_of(&output));
         }
     })
     .await

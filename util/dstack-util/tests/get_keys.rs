@@ -68,7 +68,7 @@ fn signer_of(keys: &Value) -> VerifyingKey {
     VerifyingKey::recover_from_prehash(&claim, &Signature::from_slice(&signature[..64]).unwrap(), recovery).unwrap()
 }
 
-fn said(output: &Output) -> String {
+fn stderr_of(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
@@ -78,7 +78,7 @@ async fn writes_the_known_keys_as_dstacks_document() {
     tokio::task::spawn_blocking(move || {
         let file = setting.file("appkeys.json");
         let output = setting.run(&["-o", &file.display().to_string()]);
-        assert!(output.status.success(), "{}", said(&output));
+        assert!(output.status.success(), "{}", stderr_of(&output));
         assert!(output.stdout.is_empty());
         assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
         let keys: Value = serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
@@ -91,7 +91,7 @@ async fn writes_the_known_keys_as_dstacks_document() {
         // The first node fails: the second serves. Standard output without a file.
         setting.nodes[0].conducts(Conduct::Status(500));
         let output = setting.run(&["--key-class", "k256"]);
-        assert!(output.status.success(), "{}", said(&output));
+        assert!(output.status.success(), "{}", stderr_of(&output));
         let keys: Value = serde_json::from_slice(&output.stdout).unwrap();
         assert_eq!((&keys["disk_crypt_key"], &keys["k256_key"]), (&json!(""), &json!(K256)));
     })
@@ -106,8 +106,8 @@ async fn exit_status_tells_why_there_are_no_keys() {
         let file = setting.file("keys.json");
         let ends = |more: &[&str], status: i32, part: &str| {
             let output = setting.run(more);
-            assert_eq!(output.status.code(), Some(status), "{}", said(&output));
-            assert!(said(&output).contains(part), "{}", said(&output));
+            assert_eq!(output.status.code(), Some(status), "{}", stderr_of(&output));
+            assert!(stderr_of(&output).contains(part), "{}", stderr_of(&output));
             assert!(output.stdout.is_empty() && !file.exists());
         };
         setting.nodes.iter().for_each(|node| node.conducts(Conduct::Refuses(RefusalCode::OsImageNotAllowed)));
@@ -131,7 +131,7 @@ async fn exit_status_tells_why_there_are_no_keys() {
             .output()
             .unwrap();
         assert_eq!(output.status.code(), Some(1));
-        assert!(said(&output).contains("no member `dstack_kms`"), "{}", said(&output));
+        assert!(stderr_of(&output).contains("no member `dstack_kms`"), "{}", stderr_of(&output));
     })
     .await
     .unwrap();
@@ -147,12 +147,12 @@ async fn settings_come_from_file_environment_and_flags() {
         let output =
             setting.command(&["--check-config", "--config", config]).env("DSTACK_UTIL__KCV_FILE", "/from/environment").output().unwrap();
         let shown = String::from_utf8(output.stdout.clone()).unwrap();
-        assert!(output.status.success(), "{}", said(&output));
+        assert!(output.status.success(), "{}", stderr_of(&output));
         assert!(shown.contains("/from/environment") && !shown.contains("from-file") && shown.contains("patience_s = 0"), "{shown}");
         std::fs::write(setting.file("util.toml"), "unknown = 1\n").unwrap();
         let output = setting.run(&["--config", config]);
         assert_eq!(output.status.code(), Some(1));
-        assert!(said(&output).contains("unknown"), "{}", said(&output));
+        assert!(stderr_of(&output).contains("unknown"), "{}", stderr_of(&output));
     })
     .await
     .unwrap();

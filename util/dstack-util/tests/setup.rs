@@ -64,7 +64,7 @@ impl Guest {
 
     fn succeeds(&self, boot: &str, more: &[&str]) -> Value {
         let output = self.run(boot, more);
-        assert!(output.status.success(), "{}", said(&output));
+        assert!(output.status.success(), "{}", stderr_of(&output));
         let file = self.path(boot).join(".host-shared/.appkeys.json");
         assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
         serde_json::from_slice(&fs::read(file).unwrap()).unwrap()
@@ -72,19 +72,19 @@ impl Guest {
 
     fn fails(&self, boot: &str, more: &[&str], words: &[&str]) {
         let output = self.run(boot, more);
-        assert_eq!(output.status.code(), Some(1), "{}", said(&output));
-        words.iter().for_each(|words| assert!(said(&output).contains(words), "{words:?} in {}", said(&output)));
+        assert_eq!(output.status.code(), Some(1), "{}", stderr_of(&output));
+        words.iter().for_each(|words| assert!(stderr_of(&output).contains(words), "{words:?} in {}", stderr_of(&output)));
     }
 
     /// Names and payloads of a boot's events, and the identity that its evidence proves.
-    fn judged(&self, boot: &str) -> (Vec<(String, Vec<u8>)>, VerifiedIdentity) {
+    fn verified(&self, boot: &str) -> (Vec<(String, Vec<u8>)>, VerifiedIdentity) {
         let machine = Machine::open(Some(&self.device), Some(&events_below(&self.path(boot)))).unwrap();
         let events = machine.events().unwrap().into_iter().map(|event| (event.event, event.payload)).collect();
         (events, self.world.verify(&machine.device().evidence([7; 64]).unwrap()).unwrap())
     }
 }
 
-fn said(output: &Output) -> String {
+fn stderr_of(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
@@ -98,7 +98,7 @@ fn a_guest_without_a_provider_boots_once_and_again() {
     let compose =
         guest.compose(json!({ "key_provider": "none", "init_script": ["echo 1", "echo 2"], "requirements": { "os_version": ">=0.6" } }));
     let keys = guest.succeeds("one", &[]);
-    let (events, identity) = guest.judged("one");
+    let (events, identity) = guest.verified("one");
     let expected = [
         "system-preparing",
         "app-id",
@@ -132,7 +132,7 @@ fn a_guest_without_a_provider_boots_once_and_again() {
 
     // Again in the same boot: the same instance and keys, nothing measured twice.
     assert_eq!(guest.succeeds("one", &[]), keys);
-    let (again, same) = guest.judged("one");
+    let (again, same) = guest.verified("one");
     assert_eq!((again, same.instance_id()), (events, identity.instance_id()));
     // The host changed its file in between, and the registers cannot be reset.
     guest.compose(json!({ "key_provider": "none", "name": "another" }));
@@ -162,7 +162,7 @@ fn a_local_provider_gives_the_same_keys_to_the_same_measurements() {
     guest.succeeds("trusted", &["--local-key-provider", &address, unverified]);
     guest.compose(json!({ "key_provider": "local", "key_provider_id": id }));
     let keys = guest.succeeds("one", &more);
-    let (_, identity) = guest.judged("one");
+    let (_, identity) = guest.verified("one");
     assert_eq!(identity.key_provider(), format!(r#"{{"name":"local-sgx","id":"{id}"}}"#).as_bytes());
     assert_eq!(keys["key_provider"]["Local"]["mr"], id);
     let again = guest.succeeds("two", &["--local-key-provider", &address, unverified]);
@@ -210,7 +210,7 @@ async fn a_cluster_gives_keys_environment_and_disk() {
         let json = guest.path("one/.host-shared/.decrypted-env.json");
         assert_eq!(fs::read(&json).unwrap(), br#"{"TOKEN":"a b"}"#);
         assert_eq!(fs::metadata(json).unwrap().permissions().mode() & 0o777, 0o600);
-        let (_, identity) = guest.judged("one");
+        let (_, identity) = guest.verified("one");
         let provider = format!(r#"{{"name":"kms","id":"{}"}}"#, hex::encode(CLUSTER.0));
         assert_eq!((identity.app_id(), identity.key_provider()), (Some(APP), provider.as_bytes()));
         // The cluster is not asked again in this boot.
@@ -228,7 +228,7 @@ async fn a_cluster_gives_keys_environment_and_disk() {
             both(&root, ca_pub);
             let again = guest.succeeds(boot, &more);
             assert_eq!((&again["disk_crypt_key"], &again["ca_cert"]), (&keys["disk_crypt_key"], &keys["ca_cert"]));
-            assert_eq!(guest.judged(boot).1.key_provider(), provider.as_bytes());
+            assert_eq!(guest.verified(boot).1.key_provider(), provider.as_bytes());
         }
         both(&"aa".repeat(91), json!(hex::encode(scripted::ca_pub())));
         guest.fails("two-clusters", &more, &["setup step 5 (keys)", "names another key provider than dstack_kms"]);
@@ -258,7 +258,7 @@ async fn a_cluster_gives_keys_environment_and_disk() {
         let with_disk: Vec<&str> = more.iter().copied().chain(["--device", &disk, "--mount-point", "/nonexistent/never"]).collect();
         if !Path::new("/dev/mapper/control").exists() {
             guest.fails("two", &with_disk, &["setup step 9 (data disk)", "device-mapper"]);
-            let (events, _) = guest.judged("two");
+            let (events, _) = guest.verified("two");
             assert_eq!(names(&events).last(), Some(&"storage-fs"), "system-ready is not measured");
             guest.fails("two", &with_disk, &["setup step 9 (data disk)", "device-mapper"]);
             // Another instance's key does not open it.
@@ -297,7 +297,7 @@ fn sealed(secret: &[u8], text: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_hostile_host_is_told_which_step_refuses() {
+fn hostile_host_files_fail_in_a_named_step() {
     let guest = Guest::new();
     guest.compose(json!({ "key_provider": "none" }));
     let step_1 = "setup step 1 (host-shared files)";
@@ -357,7 +357,7 @@ fn a_host_says_where_images_come_from_only_where_they_are_named_by_digest() {
 }
 
 #[test]
-fn the_host_is_told_of_progress_and_errors() {
+fn the_host_is_notified_of_progress_and_errors() {
     use std::io::{Read as _, Write as _};
     let guest = Guest::new();
     guest.compose(json!({ "key_provider": "none" }));
@@ -394,8 +394,12 @@ fn the_host_is_told_of_progress_and_errors() {
     guest.share("app-compose.json", r#"{"manifest_version":9}"#);
     guest.fails("three", &[], &["step 2", "manifest_version"]);
     let told = told.lock().unwrap();
-    let of =
-        |event: &str| told.iter().filter(|said| said["event"] == event).map(|said| said["payload"].as_str().unwrap()).collect::<Vec<_>>();
+    let of = |event: &str| {
+        told.iter()
+            .filter(|stderr_of| stderr_of["event"] == event)
+            .map(|stderr_of| stderr_of["payload"].as_str().unwrap())
+            .collect::<Vec<_>>()
+    };
     assert!(of("boot.progress").contains(&"measured events") && of("boot.progress").contains(&"done"));
     let info: Value = serde_json::from_str(of("instance.info")[0]).unwrap();
     assert_eq!(info["instance_id"].as_str().unwrap().len(), 40);
@@ -476,7 +480,7 @@ mod tpm {
         let Some(tpm) = Powered::on(&state) else { return };
         let keys = guest.succeeds("one", &["--tpm", &tpm.tcti]);
         assert_eq!(guest.succeeds("one", &["--tpm", &tpm.tcti]), keys, "a second run in this boot");
-        assert_eq!(guest.judged("one").1.key_provider(), br#"{"name":"tpm","id":""}"#);
+        assert_eq!(guest.verified("one").1.key_provider(), br#"{"name":"tpm","id":""}"#);
         assert!(keys["key_provider"]["Tpm"]["pubkey"].as_str().unwrap().starts_with("3059"));
         // A new boot on the same TPM: it does not start from zero, so nothing may be measured on top.
         guest.fails("two", &["--tpm", &tpm.tcti], &["PCR14"]);

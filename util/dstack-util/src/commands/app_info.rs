@@ -65,7 +65,7 @@ mod tests {
     use crate::machine::{Machine, event};
 
     #[test]
-    fn says_what_verification_proves_but_the_device() {
+    fn matches_the_verified_identity_except_the_device_id() {
         let mut world = dstack_testkit::World::new().unwrap();
         let device = world.tdx("m").unwrap();
         let machine = Machine::open(Some(&device), Some(&world.dir().join("events"))).unwrap();

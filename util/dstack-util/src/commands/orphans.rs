@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn before_the_engine_runs_its_folder_tells() {
+    fn finds_orphans_in_the_folder_of_a_stopped_engine() {
         let dir = tempfile::tempdir().unwrap();
         let (root, compose) = (dir.path().join("docker"), dir.path().canonicalize().unwrap().join("docker-compose.yaml"));
         std::fs::write(&compose, "services: {}\n").unwrap();
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_without_an_engine_is_told_so() {
+    fn reports_a_missing_engine() {
         if Program::new("docker", PACKAGE).with(["--version"]).run().is_ok() {
             return;
         }

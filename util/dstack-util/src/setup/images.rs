@@ -111,13 +111,13 @@ mod tests {
 
     const MIRROR: &str = "http://mirror.of.the.host";
 
-    fn judged(runner: &str, yaml: &str) -> Result<Option<Mirror>, ImagesError> {
+    fn checked(runner: &str, yaml: &str) -> Result<Option<Mirror>, ImagesError> {
         let document = serde_json::json!({ "manifest_version": 2, "runner": runner, "docker_compose_file": yaml });
         Mirror::of_host(MIRROR, &Compose::parse(document.to_string().as_bytes()).unwrap())
     }
 
     fn named(yaml: &str) -> Vec<String> {
-        match judged("docker-compose", yaml) {
+        match checked("docker-compose", yaml) {
             Err(ImagesError::NotByDigest { images }) => images,
             other => panic!("{yaml}: {other:?}"),
         }
@@ -131,8 +131,8 @@ mod tests {
              web:\n    image: ${{REGISTRY}}/web@{digest}\n    volumes: [\"data:/data\", {{ type: image, source: \"files@{digest}\", target: /f }}]\n  \
              more: {{ extends: {{ service: web }} }}\n"
         );
-        assert_eq!(judged("docker-compose", &yaml).unwrap().unwrap().url(), MIRROR);
-        assert!(judged("docker-compose", "services: {}").unwrap().is_some());
+        assert_eq!(checked("docker-compose", &yaml).unwrap().unwrap().url(), MIRROR);
+        assert!(checked("docker-compose", "services: {}").unwrap().is_some());
     }
 
     #[test]
@@ -164,9 +164,9 @@ mod tests {
     #[test]
     fn what_cannot_be_read_is_refused_only_where_there_is_a_mirror() {
         for yaml in ["", "services: [", "[]", "services: { a: b }", "services: {}\n---\nservices: { a: { image: b } }"] {
-            assert!(matches!(judged("docker-compose", yaml), Err(ImagesError::Unreadable { .. })), "{yaml}");
+            assert!(matches!(checked("docker-compose", yaml), Err(ImagesError::Unreadable { .. })), "{yaml}");
         }
-        assert!(matches!(judged("bash", "services: {}"), Err(ImagesError::Unreadable { .. })));
+        assert!(matches!(checked("bash", "services: {}"), Err(ImagesError::Unreadable { .. })));
         let compose = Compose::parse(br#"{"manifest_version":2,"docker_compose_file":"["}"#).unwrap();
         assert_eq!(Mirror::of_host("", &compose), Ok(None));
     }

@@ -314,8 +314,8 @@ fn open_machine(options: &Options, compose: &Compose) -> Result<Machine, SetupEr
     let events = events_below(&options.work_dir);
     let machine = Machine::open(options.tee.as_deref(), Some(&events)).step(Step::Requirements)?;
     if machine.device().platform() == Platform::Nitro {
-        let words = "an enclave is measured whole before it starts: there is nothing to set up in it; use get-keys";
-        return Err(Fault::Other(words.to_owned())).step(Step::Requirements);
+        let message = "an enclave is measured whole before it starts: there is nothing to set up in it; use get-keys";
+        return Err(Fault::Other(message.to_owned())).step(Step::Requirements);
     }
     verify_app::require_platform(machine.device().platform()).step(Step::Requirements)?;
     #[cfg(feature = "tpm")]
@@ -502,7 +502,7 @@ fn quote_verification(options: &Options, now: &Now) -> Result<local::QuoteVerifi
         });
     };
     let bytes = files::read(file, COLLATERAL_BYTES_MAX as u64)?;
-    let wrong = |words: String| Fault::Other(format!("{}: {words}", file.display()));
+    let wrong = |message: String| Fault::Other(format!("{}: {message}", file.display()));
     let collateral = TdxCollateral::parse(&bytes).map_err(|error| wrong(error.to_string()))?;
     let material = options.trust.material().map_err(|error| Fault::Other(error.to_string()))?;
     Ok(local::QuoteVerification::By { collateral: Box::new(collateral), material: Box::new(material), now: now() })

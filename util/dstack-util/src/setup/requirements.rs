@@ -138,19 +138,19 @@ mod tests {
     }
 
     #[test]
-    fn each_condition_is_judged() {
+    fn each_requirement_is_checked() {
         let token = "t".repeat(32);
         let config = serde_json::json!({ "dstack": { "launch_token": token } }).to_string();
         let facts = Facts { os_version: "0.6.0", platform: "dstack-tdx", event_log: &[], user_config: Some(config.as_bytes()) };
-        let judged = |requirements: serde_json::Value| check(&serde_json::from_value(requirements).unwrap(), facts);
-        assert_eq!(judged(serde_json::json!({})), Ok(()));
-        assert_eq!(judged(serde_json::json!({ "platforms": ["dstack-tdx"], "tdx_measure_acpi_tables": false })), Ok(()));
-        assert!(matches!(judged(serde_json::json!({ "platforms": [] })), Err(RequirementError::Platform { .. })));
-        assert_eq!(judged(serde_json::json!({ "tdx_measure_acpi_tables": true })), Err(RequirementError::Acpi { wanted: true, got: 0 }));
+        let checked = |requirements: serde_json::Value| check(&serde_json::from_value(requirements).unwrap(), facts);
+        assert_eq!(checked(serde_json::json!({})), Ok(()));
+        assert_eq!(checked(serde_json::json!({ "platforms": ["dstack-tdx"], "tdx_measure_acpi_tables": false })), Ok(()));
+        assert!(matches!(checked(serde_json::json!({ "platforms": [] })), Err(RequirementError::Platform { .. })));
+        assert_eq!(checked(serde_json::json!({ "tdx_measure_acpi_tables": true })), Err(RequirementError::Acpi { wanted: true, got: 0 }));
         let hash = hex::encode(sha256(&[format!("dstack-launch-token/v1:{token}").as_bytes()]));
-        assert_eq!(judged(serde_json::json!({ "launch_token_hash": hash })), Ok(()));
-        let other = judged(serde_json::json!({ "launch_token_hash": "00" })).unwrap_err();
+        assert_eq!(checked(serde_json::json!({ "launch_token_hash": hash })), Ok(()));
+        let other = checked(serde_json::json!({ "launch_token_hash": "00" })).unwrap_err();
         assert!(other.to_string().contains("another"));
-        assert_eq!(judged(serde_json::json!({ "gpu_policy": { "attest_gpu": true } })), Err(RequirementError::Gpu));
+        assert_eq!(checked(serde_json::json!({ "gpu_policy": { "attest_gpu": true } })), Err(RequirementError::Gpu));
     }
 }

@@ -75,7 +75,7 @@ impl Kms {
         let bundle = Arc::new(CollateralBundle::parse(world.roots().bundle()).unwrap());
         let verify: Verify = Arc::new(move |evidence| {
             let (roots, bundle) = (Arc::clone(&roots), Arc::clone(&bundle));
-            Box::pin(async move { judged(&evidence, &roots, &bundle) })
+            Box::pin(async move { verified(&evidence, &roots, &bundle) })
         });
         let seen = Arc::new(Seen::default());
         let now = || SystemClock::new().now();
@@ -124,12 +124,12 @@ impl Kms {
     }
 }
 
-fn judged(evidence: &[u8], roots: &TrustRoots, collateral: &CollateralBundle) -> Option<Arc<VerifiedIdentity>> {
+fn verified(evidence: &[u8], roots: &TrustRoots, collateral: &CollateralBundle) -> Option<Arc<VerifiedIdentity>> {
     let now: UnixMillis = SystemClock::new().now();
     verify(evidence, &VerifyContext { now, roots, collateral, tcb: &TcbPolicy::default() }).ok().map(Arc::new)
 }
 
-pub fn said(output: &Output) -> String {
+pub fn stderr_of(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 

@@ -234,7 +234,7 @@ mod tests {
     const SEALED: &str = "53f7675fa872da0dea15ed6d194f7b77a6d9da95186a1262f87211915e1d20011f32b6909da5849532fe1dc6db152c8da3158e7d597b3bc1fdf8d2b90500301866a01af3279f7771523d870d9af8d69e";
 
     #[test]
-    fn an_answer_is_bound_and_opened_only_where_it_is_wished() {
+    fn an_answer_must_be_bound_and_is_opened_only_if_allowed() {
         let own = SecretKey::from_bytes([7; 32]);
         let sealed = hex::decode(SEALED).unwrap();
         let answer = SealingKey { provider_quote: quote(&sealed), encrypted_key: sealed };
