@@ -1,6 +1,6 @@
-//! Client session: a TLS key with evidence over a recent beacon, its connections, and the beacon for the next request.
+//! Client session: a TLS key with evidence over a recent beacon.
 //!
-//! Owns: when session and beacon are too old for a new request.
+//! Owns: the session's connections, the beacon for the next request, and the expiry of session and beacon.
 //! Source: threshold.md §2.2. Nodes refuse a session after 3600 s of log time.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
