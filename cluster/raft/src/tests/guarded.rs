@@ -321,7 +321,7 @@ async fn refuses_snapshots_that_the_machine_does_not_accept() {
     // Longer than announced as allowed, and bytes that are no state.
     assert!(matches!(send(meta(900, &members), &good, u64::MAX).await, Err(Refused::Snapshot { .. })));
     assert!(matches!(send(meta(900, &members), b"\xff\xff\xff", 3).await, Err(Refused::Snapshot { .. })));
-    // A state that admits three seats, with a stranger among the voters.
+    // A state that admits three seats, with a voter that has none.
     let mut seated = Toy::default();
     seated.enter(EntryId { term: leader.term, leader: leader.node_id, index: 900 });
     seated.apply(b"seats 1,2,3");
