@@ -1,5 +1,6 @@
-//! VerdictCache on evidence that was judged before. Owns: how many are kept, and until when. Never: keeps a refusal: it is cheap to repeat
-//! for us and must not outlive new collateral. What a verdict was judged with is part of its key (`attest_verifier`).
+//! Bounded cache of successful evidence verifications.
+//!
+//! The trust material is part of the key. Refusals are not cached, because they must not outlive new collateral.
 //! Source: threshold.md §2.2 (verdicts cached until earliest expiry or a change of collateral).
 
 use std::sync::Arc;
@@ -7,13 +8,12 @@ use std::sync::Arc;
 use dstack_protocol::UnixMillis;
 use dstack_protocol::bounded::LruMap;
 
-/// VerdictCache kept at most. An identity takes a few KiB.
+/// Capacity of the cache. An identity takes a few KiB.
 pub const VERDICTS_MAX: usize = 1024;
 
 type Key = [u8; 32];
 
-/// Two generations: what was used since the last change of generation, and what was used in the one before. What was used in neither
-/// is forgotten.
+/// Verdicts in two generations. One that was used in neither is evicted.
 pub(crate) struct VerdictCache<V> {
     entries: LruMap<Key, Kept<V>, VERDICTS_MAX>,
 }
@@ -30,7 +30,7 @@ impl<V> Default for VerdictCache<V> {
 }
 
 impl<V> VerdictCache<V> {
-    /// The verdict of `key`, if it still holds. The end of a TCB's grace is one of the expiries.
+    /// The verdict of `key`, unless it has expired. The end of a TCB grace period counts as an expiry.
     pub(crate) fn find(&mut self, key: &Key, now: UnixMillis) -> Option<Arc<V>> {
         let kept = self.entries.get(key)?;
         if kept.expiry > now {
@@ -40,7 +40,7 @@ impl<V> VerdictCache<V> {
         None
     }
 
-    /// Keeps a verdict until `expiry`; the least lately used give way. Answers how many are kept.
+    /// Caches a verdict until `expiry`, and returns the number of cached verdicts.
     pub(crate) fn keep(&mut self, key: Key, verdict: &Arc<V>, expiry: UnixMillis) -> usize {
         self.entries.insert(key, Kept { verdict: Arc::clone(verdict), expiry });
         self.entries.count()
