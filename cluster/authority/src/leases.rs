@@ -1,21 +1,23 @@
-//! Yeses that are still believed. Owns: their bound and their end. Never: keeps a no for longer than a moment.
+//! Bounded cache of approvals.
+//!
+//! Denials are not cached.
 
 use dstack_protocol::UnixMillis;
 use dstack_protocol::bounded::FifoMap;
 
 use crate::Allowed;
 
-/// Yeses kept at once; the oldest goes first.
+/// Capacity of the cache. The oldest approval is evicted first.
 const LEASES_MAX: usize = 8192;
 
-/// Yeses by the digest of the question.
+/// Approvals by the digest of their request.
 #[derive(Default)]
 pub(crate) struct Leases {
     by_question: FifoMap<[u8; 32], Allowed, LEASES_MAX>,
 }
 
 impl Leases {
-    /// A yes in its lease. A clock that was set back ends leases too: one that ends too far in the future is not believed.
+    /// The approval, if its lease is valid. A lease that ends too far in the future is invalid too, because the clock was set back.
     pub(crate) fn get(&self, request_digest: &[u8; 32], now: UnixMillis, lease_ms: u64) -> Option<Allowed> {
         let allowed = self.by_question.get(request_digest)?;
         (now < allowed.until && allowed.until.0 <= now.0.saturating_add(lease_ms)).then(|| allowed.clone())
@@ -25,7 +27,7 @@ impl Leases {
         self.by_question.insert(request_digest, allowed);
     }
 
-    /// A no ends what was believed before.
+    /// Ends a lease after a denial.
     pub(crate) fn end(&mut self, request_digest: &[u8; 32]) {
         self.by_question.remove(request_digest);
     }
