@@ -72,9 +72,9 @@ impl Workload {
         let mut urls = self.urls.clone();
         let len = urls.len();
         urls.rotate_left(place % len);
-        let judge = self.trust.judge().unwrap();
+        let verifier = self.trust.verifier().unwrap();
         let settings = Settings { discover_every: None, ..Settings::default() };
-        KmsClient::new(self.pin, urls, settings, judge, self.now.clone(), self.evidence_of.clone(), None).unwrap()
+        KmsClient::new(self.pin, urls, settings, verifier, self.now.clone(), self.evidence_of.clone(), None).unwrap()
     }
 
     /// Retries until the policy has reached every node.

@@ -83,7 +83,7 @@ pub struct KmsClient {
     nodes: Arc<Nodes>,
     discovery: Discovery,
     settings: Settings,
-    judge: Arc<AttestVerifier>,
+    verifier: Arc<AttestVerifier>,
     now: Now,
     evidence_of: EvidenceOf,
     kcvs: Option<KcvStore>,
@@ -93,7 +93,7 @@ pub struct KmsClient {
 }
 
 impl KmsClient {
-    /// `judge` verifies the evidence of nodes, see [`crate::trust`]. `kcvs` stores key check values; without it a changed key goes
+    /// `verifier` verifies the evidence of nodes, see [`crate::trust`]. `kcvs` stores key check values; without it a changed key goes
     /// unnoticed.
     ///
     /// # Errors
@@ -102,7 +102,7 @@ impl KmsClient {
         pin: Pin,
         urls: Vec<NodeUrl>,
         settings: Settings,
-        judge: Arc<AttestVerifier>,
+        verifier: Arc<AttestVerifier>,
         now: Now,
         evidence_of: EvidenceOf,
         kcvs: Option<KcvStore>,
@@ -111,11 +111,11 @@ impl KmsClient {
         if nodes.is_empty() {
             return Err(ClientError::NoNodes);
         }
-        let dialer = ClientDialer::new(None, judge.clone(), now.clone()).map_err(ClientError::Session)?;
+        let dialer = ClientDialer::new(None, verifier.clone(), now.clone()).map_err(ClientError::Session)?;
         let route = Route::Direct;
         let anonymous = Arc::new(Channel::new(dialer, settings.connect_timeout, route.clone()));
         let (nodes, discovery) = (Arc::new(nodes), Discovery::new(settings.discover_every));
-        Ok(Self { pin, nodes, discovery, settings, judge, now, evidence_of, kcvs, route, anonymous, session: Mutex::new(None) })
+        Ok(Self { pin, nodes, discovery, settings, verifier, now, evidence_of, kcvs, route, anonymous, session: Mutex::new(None) })
     }
 
     /// Sets the route to the nodes; the default is [`Route::Direct`].
@@ -287,7 +287,7 @@ impl KmsClient {
             .map_err(|error| ClientError::Session(RatlsError::Evidence { reason: error.to_string() }))?
             .map_err(ClientError::Session)?;
         let source = CertificateSource::new(identity);
-        let dialer = ClientDialer::new(Some(Arc::clone(&source)), self.judge.clone(), self.now.clone()).map_err(ClientError::Session)?;
+        let dialer = ClientDialer::new(Some(Arc::clone(&source)), self.verifier.clone(), self.now.clone()).map_err(ClientError::Session)?;
         let channel = Channel::new(dialer, self.settings.connect_timeout, self.route.clone());
         let session = Arc::new(Session::new(source.current(), channel, CachedBeacon { beacon, fetched, from: index }, now));
         metrics::session();

@@ -125,8 +125,8 @@ impl Trust {
     ///
     /// # Errors
     /// [`TrustError`].
-    pub fn judge(&self) -> Result<Arc<AttestVerifier>, TrustError> {
-        Ok(judge_of(self.material()?, self.measurements()?))
+    pub fn verifier(&self) -> Result<Arc<AttestVerifier>, TrustError> {
+        Ok(verifier_of(self.material()?, self.measurements()?))
     }
 
     fn measurements(&self) -> Result<Vec<Vec<u8>>, TrustError> {
@@ -144,7 +144,7 @@ impl Trust {
 }
 
 /// A verifier that accepts nodes with one of these measurements, or any node if the list is empty.
-pub fn judge_of(material: TrustMaterial, measurements: Vec<Vec<u8>>) -> Arc<AttestVerifier> {
+pub fn verifier_of(material: TrustMaterial, measurements: Vec<Vec<u8>>) -> Arc<AttestVerifier> {
     if measurements.is_empty() {
         return Arc::new(AttestVerifier::new(material));
     }

@@ -113,10 +113,10 @@ async fn from_cluster(config: &Config, now: Now, pin: Pin, booted: Booted, sys_c
         let device = Arc::clone(&booted.device);
         Arc::new(move |report_data| device.evidence(report_data).map_err(|error| error.to_string()))
     };
-    let judge = config.trust.judge().context("cannot judge the evidence of nodes")?;
+    let verifier = config.trust.verifier().context("cannot judge the evidence of nodes")?;
     let kcvs = KcvStore::new(state_dir.join(KCV_FILE));
-    let client =
-        KmsClient::new(pin, kms_urls.clone(), config.settings, judge, Arc::clone(&now), evidence_of, Some(kcvs))?.by(config.route.clone());
+    let client = KmsClient::new(pin, kms_urls.clone(), config.settings, verifier, Arc::clone(&now), evidence_of, Some(kcvs))?
+        .by(config.route.clone());
     let key_requests = key_requests(&config.key_classes, &booted.identity)?;
     let released = client.release(&booted.identity.app_id, &key_requests).await.context("the cluster releases no keys to this guest")?;
     let keys = AppKeys::of(released);

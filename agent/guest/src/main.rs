@@ -61,7 +61,7 @@ fn start(arguments: Arguments) -> anyhow::Result<()> {
     let effective = loaded.effective();
     let config = Config::try_from(loaded.raw)?;
     if arguments.check_config {
-        config.trust.judge().context("section [trust]")?;
+        config.trust.verifier().context("section [trust]")?;
         print!("{effective}");
         return Ok(());
     }

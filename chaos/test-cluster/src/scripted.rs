@@ -273,7 +273,7 @@ impl Cluster {
         machine.boot_app(boot).unwrap();
         let evidence_of: EvidenceOf = Arc::new(move |report_data| machine.evidence(report_data).map_err(|error| error.to_string()));
         let urls = nodes.iter().map(|node| node.url.clone()).collect();
-        KmsClient::new(pin, urls, settings, trust::judge_of(self.material(), measurements), self.now(), evidence_of, kcvs).unwrap()
+        KmsClient::new(pin, urls, settings, trust::verifier_of(self.material(), measurements), self.now(), evidence_of, kcvs).unwrap()
     }
 
     /// Records the intent. A retry gets the same receipt.

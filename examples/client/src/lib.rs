@@ -48,7 +48,7 @@ impl Guest {
             pin,
             self.kms.clone(),
             Settings::default(),
-            trust.judge()?,
+            trust.verifier()?,
             Arc::new(move || clock.now()),
             evidence,
             check_values,

@@ -153,10 +153,10 @@ impl Nodes {
     pub(crate) fn of(mut folder: ClusterFolder, arguments: &NodeArguments) -> Result<Self, Failure> {
         folder.node_tcb = arguments.tcb.policy();
         let folder = Arc::new(folder);
-        let judged_by = Arc::clone(&folder);
-        let judge = AttestVerifier::new(folder.trust()).with_acceptance(Box::new(move |_role, identity| judged_by.accepts(identity)));
+        let accepted_by = Arc::clone(&folder);
+        let verifier = AttestVerifier::new(folder.trust()).with_acceptance(Box::new(move |_role, identity| accepted_by.accepts(identity)));
         let clock = SystemClock::new();
-        let dialer = ClientDialer::new(None, Arc::new(judge), Arc::new(move || clock.now()))
+        let dialer = ClientDialer::new(None, Arc::new(verifier), Arc::new(move || clock.now()))
             .map_err(|error| Failure::unable(error.to_string(), "report this"))?;
         let addresses = match arguments.nodes.is_empty() {
             true => folder.genesis.seats.iter().map(|seat| seat.address.clone()).collect(),

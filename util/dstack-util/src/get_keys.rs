@@ -89,8 +89,8 @@ async fn native(config: &Config, now: Now, compose: Vec<u8>, pin: Pin) -> anyhow
     }
     let evidence_of = evidence_of(&own.device);
     let kcvs = config.kcv_file.as_ref().map(KcvStore::new);
-    let judge = config.trust.judge().context("cannot judge the evidence of nodes")?;
-    let client = KmsClient::new(pin, config.kms_urls.clone(), config.settings, judge, now, evidence_of, kcvs)?.by(config.route.clone());
+    let verifier = config.trust.verifier().context("cannot judge the evidence of nodes")?;
+    let client = KmsClient::new(pin, config.kms_urls.clone(), config.settings, verifier, now, evidence_of, kcvs)?.by(config.route.clone());
     let key_request =
         |class: &KeyClass| KeyRequest::new(*class, if *class == KeyClass::Disk { own.instance_id.clone() } else { Vec::new() });
     let key_requests: Vec<KeyRequest> = config.key_classes.iter().map(key_request).collect::<Result<_, _>>()?;

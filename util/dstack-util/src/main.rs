@@ -245,7 +245,7 @@ fn get_keys(arguments: &GetKeys) -> anyhow::Result<()> {
     let effective = loaded.effective();
     let config = Config::try_from(loaded.raw)?;
     if arguments.check_config {
-        config.trust.judge().context("trust settings")?;
+        config.trust.verifier().context("trust settings")?;
         print!("{effective}");
         return Ok(());
     }

@@ -28,7 +28,7 @@ pub(crate) struct Workload {
     pub(crate) pin: Pin,
     device: Arc<dyn Device>,
     trust: Trust,
-    judge: Arc<AttestVerifier>,
+    verifier: Arc<AttestVerifier>,
     pub(crate) now: Now,
 }
 
@@ -89,8 +89,8 @@ impl Workload {
         let trust =
             Trust { software_roots: cluster.device.roots().to_vec(), collateral: Some(cluster.device.collateral()), ..Trust::default() };
         let clock = SystemClock::new();
-        let judge = trust.judge().unwrap();
-        Self { app_id: AppId(id), pin: Pin::of_compose(compose).unwrap(), device, trust, judge, now: Arc::new(move || clock.now()) }
+        let verifier = trust.verifier().unwrap();
+        Self { app_id: AppId(id), pin: Pin::of_compose(compose).unwrap(), device, trust, verifier, now: Arc::new(move || clock.now()) }
     }
 
     /// Evidence of the guest.
@@ -116,8 +116,8 @@ impl Workload {
     /// A client that asks nodes of these measurements only, or of any where there is none.
     pub(crate) fn client_of_measurements(&self, urls: &str, measurements: &[String], settings: Settings) -> KmsClient {
         let urls = urls.split(',').map(|url| url.parse().unwrap()).collect();
-        let judge = Trust { node_measurements: measurements.to_vec(), ..self.trust.clone() }.judge().unwrap();
-        KmsClient::new(self.pin, urls, settings, judge, self.now.clone(), self.evidence_of(), None).unwrap()
+        let verifier = Trust { node_measurements: measurements.to_vec(), ..self.trust.clone() }.verifier().unwrap();
+        KmsClient::new(self.pin, urls, settings, verifier, self.now.clone(), self.evidence_of(), None).unwrap()
     }
 
     /// Keys of the usual key requests through a new client of these nodes.
@@ -133,7 +133,7 @@ impl Workload {
 
     /// A connection without a certificate.
     pub(crate) async fn anonymous(&self, address: SocketAddr) -> ClientConnection {
-        let dialer = ClientDialer::new(None, self.judge.clone(), self.now.clone()).unwrap();
+        let dialer = ClientDialer::new(None, self.verifier.clone(), self.now.clone()).unwrap();
         dialer.connect(address, Duration::from_secs(10)).await.unwrap()
     }
 
@@ -184,7 +184,7 @@ impl Workload {
     }
 
     async fn connect_again(&self, address: SocketAddr, beacon: BeaconAnswer, source: Arc<CertificateSource>) -> Result<Session, PeerError> {
-        let dialer = ClientDialer::new(Some(Arc::clone(&source)), self.judge.clone(), self.now.clone()).unwrap();
+        let dialer = ClientDialer::new(Some(Arc::clone(&source)), self.verifier.clone(), self.now.clone()).unwrap();
         let connection = dialer.connect(address, Duration::from_secs(10)).await?;
         Ok(Session { app_id: self.app_id, pin: self.pin, identity: source.current(), source, connection, beacon })
     }

@@ -63,8 +63,8 @@ pub async fn native(request: &KmsRequest<'_>, pin: Pin) -> Result<Provided, KmsE
     let evidence_of: EvidenceOf = Arc::new(move |report_data| device.evidence(report_data).map_err(|error| error.to_string()));
     let kcvs = KcvStore::new(request.kcv_file.clone());
     let cluster_id = pin.cluster_id;
-    let judge = request.trust.judge()?;
-    let client = KmsClient::new(pin, urls, request.settings, judge, Arc::clone(&request.now), evidence_of, Some(kcvs))?;
+    let verifier = request.trust.verifier()?;
+    let client = KmsClient::new(pin, urls, request.settings, verifier, Arc::clone(&request.now), evidence_of, Some(kcvs))?;
     let client = client.by(request.route.clone());
     let key_request =
         |class: KeyClass| KeyRequest::new(class, if class == KeyClass::Disk { request.instance_id.to_vec() } else { Vec::new() });
