@@ -21,7 +21,7 @@ use dstack_protocol::{Generation, Platform, Refusal, RefusalCode, Wire as _};
 use dstack_test_cluster::client::{AppKey, Client};
 use dstack_test_cluster::cluster::{APP, Cluster, copy};
 use dstack_test_cluster::holders::Node;
-use dstack_test_cluster::peers::{InProcess, Manner};
+use dstack_test_cluster::peers::{InProcess, PeerBehaviour};
 use dstack_test_cluster::run;
 use dstack_testkit::auth_simple::{AuthSimple, Lists};
 use dstack_testkit::guest_image;
@@ -47,7 +47,7 @@ fn client_of(server: &AuthSimple) -> Authority {
 
 fn identity(cluster: &Cluster, evidence: &[u8]) -> Arc<VerifiedIdentity> {
     let collateral_id = cluster.log.read(|state| state.collateral_id);
-    (cluster.judge())(evidence, &collateral_id, cluster.log_time()).unwrap()
+    (cluster.verifier())(evidence, &collateral_id, cluster.log_time()).unwrap()
 }
 
 /// Maps the boot registers of the emulated guests to their image.
@@ -88,7 +88,7 @@ impl World {
         let nodes = (1..).zip(shares.iter().zip(&authorities)).map(|(seat, (share, server))| {
             let pool = ShareHolderPool::start(1, 64, cluster.id);
             pool.install(copy(share));
-            Node::asking(&cluster, seat, pool, cluster.judge(), 64, Some((client_of(server), images.clone())))
+            Node::asking(&cluster, seat, pool, cluster.verifier(), 64, Some((client_of(server), images.clone())))
         });
         let nodes = nodes.collect();
         Self { cluster, authorities, nodes, guest, info }
@@ -114,7 +114,7 @@ impl World {
     }
 
     async fn served(&self, key_requests: Vec<KeyRequest>) -> Result<Served, Refusal> {
-        let peers = self.nodes.iter().map(|node| (node.seat.0, Manner::Honest(Arc::clone(&node.holder))));
+        let peers = self.nodes.iter().map(|node| (node.seat.0, PeerBehaviour::Honest(Arc::clone(&node.holder))));
         let combine = self.nodes[0].combine(&self.cluster, InProcess::new(peers));
         let for_ca = key_requests.iter().any(|key_request| key_request.class == KeyClass::P256);
         let signature = if for_ca { self.guest.certificate_request() } else { self.guest.handshake() };
@@ -185,10 +185,10 @@ fn a_node_without_an_authority_refuses_and_others_take_its_place() {
     run(async {
         let mut w = World::registered();
         let shares = |w: &World, seat: usize| w.nodes[seat].shares.clone();
-        w.nodes[1] = Node::with(&w.cluster, 2, shares(&w, 1), w.cluster.judge(), 64);
+        w.nodes[1] = Node::with(&w.cluster, 2, shares(&w, 1), w.cluster.verifier(), 64);
         assert_eq!(w.code().await, None);
         assert_eq!(w.asked(), [1, 0, 1]);
-        w.nodes[0] = Node::with(&w.cluster, 1, shares(&w, 0), w.cluster.judge(), 64);
+        w.nodes[0] = Node::with(&w.cluster, 1, shares(&w, 0), w.cluster.verifier(), 64);
         assert_eq!(w.code().await, Some(RefusalCode::AuthorityMissing));
     });
 }
@@ -336,7 +336,7 @@ fn requests_about_a_guest_that_come_while_it_is_asked_about_share_the_answer() {
         let (request, _) = w.guest.request(&w.cluster, w.disk());
         let (of_certificates, _) = w.guest.request(&w.cluster, vec![KeyRequest::new(KeyClass::P256, vec![]).unwrap()]);
         let of_certificates = ReleaseRequest { mode: Mode::Legacy, ..of_certificates };
-        let came = |wanted: usize| dstack_test_cluster::until("the question", move || (server.came() == wanted).then_some(()));
+        let received = |wanted: usize| dstack_test_cluster::until("the question", move || (server.received() == wanted).then_some(()));
 
         // Twenty concurrent requests share a query, although the first gives up. The guest's boot state needs a second query.
         server.hold(true);
@@ -346,18 +346,18 @@ fn requests_about_a_guest_that_come_while_it_is_asked_about_share_the_answer() {
             assert!(futures::poll!(waiting).is_pending());
         }
         drop(all.remove(0));
-        came(2).await;
+        received(2).await;
         server.hold(false);
         assert!(join_all(all).await.iter().all(Result::is_ok));
         other.await.unwrap();
-        assert_eq!((server.came(), server.asked().len()), (2, 2));
+        assert_eq!((server.received(), server.asked().len()), (2, 2));
         own.permit(&request, &identity).await.unwrap();
-        assert_eq!(server.came(), 2, "a lease");
+        assert_eq!(server.received(), 2, "a lease");
 
         // Errors and denials are shared too, but are not cached for later requests.
         w.past_the_lease();
         for (status, code) in [(Some(500), RefusalCode::AuthorityUnavailable), (None, RefusalCode::AuthorityDenied)] {
-            let before = server.came();
+            let before = server.received();
             server.fail(status);
             w.forget_app(&[1]);
             server.hold(true);
@@ -365,12 +365,12 @@ fn requests_about_a_guest_that_come_while_it_is_asked_about_share_the_answer() {
             for waiting in &mut all {
                 assert!(futures::poll!(waiting).is_pending());
             }
-            came(before + 1).await;
+            received(before + 1).await;
             server.hold(false);
             let answers: Vec<_> = join_all(all).await.into_iter().map(|answer| answer.unwrap_err().code).collect();
-            assert_eq!((answers, server.came()), (vec![code; 5], before + 1));
+            assert_eq!((answers, server.received()), (vec![code; 5], before + 1));
             assert_eq!(own.permit(&request, &identity).await.unwrap_err().code, code);
-            assert_eq!(server.came(), before + 2, "asked anew");
+            assert_eq!(server.received(), before + 2, "asked anew");
         }
     });
 }

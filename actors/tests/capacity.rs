@@ -53,7 +53,7 @@ fn a_full_verifier_refuses_early_and_recovers() {
         let cluster = Cluster::new(3, 0);
         let client = Client::new(&cluster, "guest");
         let latch = Arc::new(Latch::default());
-        let (verify, before) = (cluster.judge(), Arc::clone(&latch));
+        let (verify, before) = (cluster.verifier(), Arc::clone(&latch));
         let blocking: VerifyEvidence = Arc::new(move |evidence, collateral_id, now| {
             before.pass();
             verify(evidence, collateral_id, now)
@@ -93,7 +93,7 @@ fn cleared(
     let (request, recipient) = client.request(cluster, client.key_requests());
     let intent = request.intent(NodeIndex(0));
     let pos = cluster.log.apply(&cluster.recorded(&intent, None)).outcomes[0].pos;
-    let identity = cluster.judge()(&client.evidence, &collateral_id(cluster.roots.bundle()), cluster.born).unwrap();
+    let identity = cluster.verifier()(&client.evidence, &collateral_id(cluster.roots.bundle()), cluster.born).unwrap();
     let certified = |_| true;
     let clearance = cluster.log.read(|state| {
         let view = HolderView { cluster_id: &cluster.id, state, now: cluster.born, beacon_certified: &certified, permit: None };

@@ -13,7 +13,7 @@ use dstack_test_cluster::client::{Client, combine};
 use dstack_test_cluster::cluster::Cluster;
 use dstack_test_cluster::holders::Node;
 use dstack_test_cluster::members::{Member, Net, Sealed, holds, holds_nothing, roots_in_force};
-use dstack_test_cluster::peers::{InProcess, Manner};
+use dstack_test_cluster::peers::{InProcess, PeerBehaviour};
 use dstack_test_cluster::{run, until};
 use dstack_testkit::Machine;
 use dstack_threshold::dkg::Stage;
@@ -38,8 +38,8 @@ async fn release_agrees(cluster: &Cluster, members: &[Member]) {
     assert_eq!(cluster.set_policy(dstack_test_cluster::cluster::APP), None);
     let client = Client::new(cluster, "guest");
     let nodes: Vec<Node> =
-        (1..).zip(members).map(|(seat, member)| Node::with(cluster, seat, member.shares.clone(), cluster.judge(), 8)).collect();
-    let peers = || InProcess::new(nodes.iter().skip(1).map(|node| (node.seat.0, Manner::Honest(Arc::clone(&node.holder)))));
+        (1..).zip(members).map(|(seat, member)| Node::with(cluster, seat, member.shares.clone(), cluster.verifier(), 8)).collect();
+    let peers = || InProcess::new(nodes.iter().skip(1).map(|node| (node.seat.0, PeerBehaviour::Honest(Arc::clone(&node.holder)))));
     let (request, recipient) = client.request(cluster, client.key_requests());
     let mut keys = Vec::new();
     for excluded in 1..=3 {

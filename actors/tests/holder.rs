@@ -336,12 +336,12 @@ fn a_beacon_counts_only_with_a_cosigned_tree_head() {
         let w = World::new();
         let go = w.asked().await;
         let (pos, _) = w.cluster.latest_beacon();
-        w.node.certs.take(pos);
+        w.node.heads.withhold(pos);
         let refusal = w.refused_go(go).await;
         assert_eq!(refusal.code, RefusalCode::NoCert);
         assert!(refusal.retry_after_ms > 0);
         assert_eq!(w.refused_ask(w.client.ask(&w.request().0)).await, RefusalCode::NoCert);
-        w.node.certs.give(pos);
+        w.node.heads.restore(pos);
         assert!(w.holder().go(go).await.is_ok());
     });
 }
@@ -351,7 +351,7 @@ fn a_node_without_a_share_reports_it() {
     run(async {
         let (cluster, _) = Cluster::with_root(3);
         let client = Client::new(&cluster, "guest");
-        let node = Node::with(&cluster, 1, ShareHolderPool::start(1, 4, cluster.id), cluster.judge(), 4);
+        let node = Node::with(&cluster, 1, ShareHolderPool::start(1, 4, cluster.id), cluster.verifier(), 4);
         let (request, _) = client.request(&cluster, client.key_requests());
         node.holder.ask(client.ask(&request), NodeIndex(0)).await.unwrap();
         let intent = request.intent(NodeIndex(0));

@@ -16,9 +16,9 @@ use dstack_protocol::rpc::PATH_PEER_GO;
 use dstack_protocol::{AppId, Epoch, Generation, NodeIndex, Platform, Refusal, RefusalCode, Seat, Wire as _, binding};
 use dstack_release::hedging_delay::HEDGE_AFTER_FIRST;
 use dstack_test_cluster::client::{Client, open, statement};
-use dstack_test_cluster::cluster::{APP, Cluster, copy, renamed};
+use dstack_test_cluster::cluster::{APP, Cluster, copy, with_index};
 use dstack_test_cluster::holders::Node;
-use dstack_test_cluster::peers::{InProcess, Manner};
+use dstack_test_cluster::peers::{InProcess, PeerBehaviour};
 use dstack_test_cluster::run;
 use dstack_threshold::combine::Combiner;
 use dstack_threshold::keys::derive;
@@ -46,10 +46,10 @@ impl World {
         assert_eq!(self.cluster.govern(ActionKind::SetAppPolicy, Object::App(APP), policy.encode()), None);
     }
 
-    fn peers(&self, others: &[(u16, Manner)]) -> Vec<(u16, Manner)> {
-        let honest = self.nodes.iter().map(|node| (node.seat.0, Manner::Honest(Arc::clone(&node.holder))));
-        let changed = |seat: u16| others.iter().find(|(other, _)| *other == seat).map(|(_, manner)| manner.clone());
-        honest.map(|(seat, manner)| (seat, changed(seat).unwrap_or(manner))).collect()
+    fn peers(&self, others: &[(u16, PeerBehaviour)]) -> Vec<(u16, PeerBehaviour)> {
+        let honest = self.nodes.iter().map(|node| (node.seat.0, PeerBehaviour::Honest(Arc::clone(&node.holder))));
+        let changed = |seat: u16| others.iter().find(|(other, _)| *other == seat).map(|(_, behaviour)| behaviour.clone());
+        honest.map(|(seat, behaviour)| (seat, changed(seat).unwrap_or(behaviour))).collect()
     }
 
     fn key_requests(&self) -> Vec<KeyRequest> {
@@ -126,7 +126,7 @@ fn every_node_serves_the_keys_that_a_native_client_derives() {
     run(async {
         let w = World::new(3);
         let first = w.served(1, InProcess::new(w.peers(&[]))).await.unwrap();
-        let second = w.served(2, InProcess::asked_by(2, w.peers(&[(1, Manner::Silent)]))).await.unwrap();
+        let second = w.served(2, InProcess::asked_by(2, w.peers(&[(1, PeerBehaviour::Silent)]))).await.unwrap();
         assert_eq!(bytes(&first), bytes(&second), "another node, another set of holders, the same keys");
         assert_eq!(first.iter().map(|key| key.public.as_ref().map(Vec::len)).collect::<Vec<_>>(), [None, Some(32), Some(33)]);
 
@@ -151,24 +151,24 @@ fn a_silent_peer_costs_one_delay_and_a_liar_is_replaced() {
         let honest = bytes(&w.served(1, InProcess::new(w.peers(&[]))).await.unwrap());
         let size = w.cluster.log.size();
         let began = Instant::now();
-        let peers = InProcess::measured(w.peers(&[(2, Manner::Silent)]), &[(2, 1), (3, 5)]);
+        let peers = InProcess::measured(w.peers(&[(2, PeerBehaviour::Silent)]), &[(2, 1), (3, 5)]);
         assert_eq!(bytes(&w.served(1, peers).await.unwrap()), honest);
         assert!(began.elapsed() < HEDGE_AFTER_FIRST + Duration::from_secs(2));
         assert_eq!(w.cluster.log.size(), size + 2);
 
         // One partial has a valid proof for a wrong key; another does not decrypt.
-        let liar = Node::start(&w.cluster, 2, renamed(&w.shares[2], NodeIndex(2)));
+        let liar = Node::start(&w.cluster, 2, with_index(&w.shares[2], NodeIndex(2)));
         let noise = Out { index: NodeIndex(2), epoch: Epoch(1), kem: [1; 32], ct: vec![2; 64] };
-        for manner in [Manner::Honest(Arc::clone(&liar.holder)), Manner::Says(noise.encode())] {
+        for behaviour in [PeerBehaviour::Honest(Arc::clone(&liar.holder)), PeerBehaviour::Replies(noise.encode())] {
             let size = w.cluster.log.size();
-            let peers = InProcess::measured(w.peers(&[(2, manner)]), &[(2, 1), (3, 5)]);
+            let peers = InProcess::measured(w.peers(&[(2, behaviour)]), &[(2, 1), (3, 5)]);
             assert_eq!(bytes(&w.served(1, peers.clone()).await.unwrap()), honest);
             assert_eq!(w.cluster.log.size(), size + 2, "the same request again: recorded once");
             let sent_go = peers.reached(PATH_PEER_GO);
             assert!(sent_go.contains(&Seat(2)) && sent_go.contains(&Seat(3)), "{sent_go:?}");
         }
         // Nobody is left to take its place.
-        let manners = [(2, Manner::Honest(Arc::clone(&liar.holder))), (3, Manner::Refuses(RefusalCode::ShuttingDown))];
+        let manners = [(2, PeerBehaviour::Honest(Arc::clone(&liar.holder))), (3, PeerBehaviour::Refuses(RefusalCode::ShuttingDown))];
         let refusal = w.served(1, InProcess::measured(w.peers(&manners), &[(2, 1), (3, 5)])).await.unwrap_err();
         assert!(refusal.code.retryable(), "{refusal}");
     });
@@ -184,7 +184,7 @@ fn known_outputs_are_compared_and_a_liar_is_named_one_round_later() {
         // The outputs are cached now. Each request has its own intent, and another holder answers.
         for near in [2, 3] {
             let size = w.cluster.log.size();
-            let far = Manner::Behind(Arc::clone(&w.nodes[usize::from(4 - near)].holder), Seat(near));
+            let far = PeerBehaviour::Behind(Arc::clone(&w.nodes[usize::from(4 - near)].holder), Seat(near));
             let peers = InProcess::measured(w.peers(&[(5 - near, far)]), &[(near, 1), (5 - near, 5)]);
             combine.coordinator = w.nodes[0].coordinator(peers.clone(), 8);
             assert_eq!(bytes(&served(&combine).await), first);
@@ -192,12 +192,12 @@ fn known_outputs_are_compared_and_a_liar_is_named_one_round_later() {
             assert!(peers.reached(PATH_PEER_GO).contains(&Seat(near)));
         }
         // A faulty holder is asked once without and once with proofs, and is then replaced.
-        let liar = Node::start(&w.cluster, 2, renamed(&w.shares[2], NodeIndex(2)));
+        let liar = Node::start(&w.cluster, 2, with_index(&w.shares[2], NodeIndex(2)));
         let noise = Out { index: NodeIndex(2), epoch: Epoch(1), kem: [1; 32], ct: vec![2; 64] };
-        for manner in [Manner::Honest(Arc::clone(&liar.holder)), Manner::Says(noise.encode())] {
+        for behaviour in [PeerBehaviour::Honest(Arc::clone(&liar.holder)), PeerBehaviour::Replies(noise.encode())] {
             let size = w.cluster.log.size();
-            let other = Manner::Behind(Arc::clone(&w.nodes[2].holder), Seat(2));
-            let peers = InProcess::measured(w.peers(&[(2, manner), (3, other)]), &[(2, 1), (3, 500)]);
+            let other = PeerBehaviour::Behind(Arc::clone(&w.nodes[2].holder), Seat(2));
+            let peers = InProcess::measured(w.peers(&[(2, behaviour), (3, other)]), &[(2, 1), (3, 500)]);
             combine.coordinator = w.nodes[0].coordinator(peers.clone(), 8);
             assert_eq!(bytes(&served(&combine).await), first);
             assert_eq!(w.cluster.log.size(), size + 2, "the same request: recorded once");

@@ -13,9 +13,9 @@ use dstack_protocol::rpc::{PATH_PEER_ASK, PATH_PEER_GO, ReleaseAnswer};
 use dstack_protocol::{Epoch, Generation, NodeIndex, RefusalCode, Seat, Wire as _};
 use dstack_release::hedging_delay::HEDGE_AFTER_FIRST;
 use dstack_test_cluster::client::{Client, combine, combine_certified};
-use dstack_test_cluster::cluster::{Cluster, copy, direct, renamed};
+use dstack_test_cluster::cluster::{Cluster, copy, expected_outputs, with_index};
 use dstack_test_cluster::holders::Node;
-use dstack_test_cluster::peers::{InProcess, Manner};
+use dstack_test_cluster::peers::{InProcess, PeerBehaviour};
 use dstack_test_cluster::run;
 use dstack_threshold::combine::CombineError;
 use dstack_threshold::prf::PrfShare;
@@ -36,10 +36,10 @@ impl World {
     }
 
     /// The peers of node 1. `others` overrides the behaviour of the given seats.
-    fn peers(&self, others: &[(u16, Manner)]) -> Vec<(u16, Manner)> {
-        let honest = self.nodes.iter().skip(1).map(|node| (node.seat.0, Manner::Honest(Arc::clone(&node.holder))));
-        let changed = |seat: u16| others.iter().find(|(other, _)| *other == seat).map(|(_, manner)| manner.clone());
-        honest.map(|(seat, manner)| (seat, changed(seat).unwrap_or(manner))).collect()
+    fn peers(&self, others: &[(u16, PeerBehaviour)]) -> Vec<(u16, PeerBehaviour)> {
+        let honest = self.nodes.iter().skip(1).map(|node| (node.seat.0, PeerBehaviour::Honest(Arc::clone(&node.holder))));
+        let changed = |seat: u16| others.iter().find(|(other, _)| *other == seat).map(|(_, behaviour)| behaviour.clone());
+        honest.map(|(seat, behaviour)| (seat, changed(seat).unwrap_or(behaviour))).collect()
     }
 
     async fn release(&self, peers: Arc<dyn Peers>, exclude: &[u16]) -> Result<Vec<[u8; 64]>, dstack_protocol::Refusal> {
@@ -49,7 +49,7 @@ impl World {
         let answer = coordinator.release(self.client.ask(&request), &exclude).await?;
         assert_eq!(answer.outs.len(), usize::from(self.cluster.log.read(|state| state.genesis.t)));
         let keys = combine(&self.cluster, &request, &recipient, &answer).unwrap();
-        assert_eq!(keys, direct(&self.cluster, &self.shares, &request));
+        assert_eq!(keys, expected_outputs(&self.cluster, &self.shares, &request));
         Ok(keys)
     }
 }
@@ -74,8 +74,11 @@ fn an_honest_cluster_gives_the_same_key_to_each_request() {
 fn one_silent_one_refusing_and_one_garbled_holder_do_not_stop_a_release() {
     run(async {
         let w = World::new(7);
-        let faulty =
-            [(2, Manner::Silent), (3, Manner::Refuses(RefusalCode::NotReady)), (4, Manner::Says(b"DKMS-V1-OUT and then noise".to_vec()))];
+        let faulty = [
+            (2, PeerBehaviour::Silent),
+            (3, PeerBehaviour::Refuses(RefusalCode::NotReady)),
+            (4, PeerBehaviour::Replies(b"DKMS-V1-OUT and then noise".to_vec())),
+        ];
         let peers = InProcess::new(w.peers(&faulty));
         let began = Instant::now();
         w.release(peers.clone(), &[]).await.unwrap();
@@ -91,7 +94,7 @@ fn an_answer_in_anothers_name_is_dropped() {
     run(async {
         let w = World::new(3);
         let forged = Out { index: NodeIndex(1), epoch: Epoch(1), kem: [1; 32], ct: vec![2; 64] };
-        w.release(InProcess::new(w.peers(&[(2, Manner::Says(forged.encode()))])), &[]).await.unwrap();
+        w.release(InProcess::new(w.peers(&[(2, PeerBehaviour::Replies(forged.encode()))])), &[]).await.unwrap();
     });
 }
 
@@ -100,7 +103,7 @@ fn the_client_finds_a_liar_and_excludes_it() {
     run(async {
         let w = World::new(3);
         let lie = Out { index: NodeIndex(2), epoch: Epoch(1), kem: [1; 32], ct: vec![2; 64] };
-        let manners = [(2, Manner::Says(lie.encode())), (3, Manner::Refuses(RefusalCode::ShuttingDown))];
+        let manners = [(2, PeerBehaviour::Replies(lie.encode())), (3, PeerBehaviour::Refuses(RefusalCode::ShuttingDown))];
         let (request, recipient) = w.client.request(&w.cluster, w.client.key_requests());
         let coordinator = w.nodes[0].coordinator(InProcess::new(w.peers(&manners)), 8);
         let answer: ReleaseAnswer = coordinator.release(w.client.ask(&request), &[]).await.unwrap();
@@ -142,7 +145,7 @@ fn evidence_is_sent_only_to_holders_that_do_not_know_it() {
         assert_eq!((long(&second), second.reached(PATH_PEER_ASK).len()), (0, 2), "the hash is enough");
         // One holder was restarted and reports that it lost the request.
         let restarted = Node::start(&w.cluster, 2, copy(&w.shares[1]));
-        let third = InProcess::new(w.peers(&[(2, Manner::Honest(Arc::clone(&restarted.holder)))]));
+        let third = InProcess::new(w.peers(&[(2, PeerBehaviour::Honest(Arc::clone(&restarted.holder)))]));
         w.release(third.clone(), &[1]).await.unwrap();
         assert_eq!((long(&third), third.reached(PATH_PEER_ASK).len()), (1, 3), "asked with the hash, then with the evidence");
     });
@@ -166,7 +169,7 @@ fn the_nearest_holders_are_asked_first() {
 fn a_silent_holder_costs_one_delay() {
     run(async {
         let w = World::new(3);
-        let silent = [(2, Manner::Silent)];
+        let silent = [(2, PeerBehaviour::Silent)];
         // Seat 2 has the lowest measured latency, but never answers.
         let peers = InProcess::measured(w.peers(&silent), &[(2, 1), (3, 5)]);
         let began = Instant::now();
@@ -183,7 +186,7 @@ fn holders_that_take_the_ask_and_never_answer_cost_one_delay_together() {
     run(async {
         let w = World::new(7);
         // 4 of 7: the node itself, and of the three nearest others two that never answer.
-        let stalled = Manner::Dawdles(Duration::from_secs(60));
+        let stalled = PeerBehaviour::RefusesAfter(Duration::from_secs(60));
         let near: Vec<(u16, u64)> = (2..=7).map(|seat| (seat, u64::from(seat))).collect();
         let peers = InProcess::measured(w.peers(&[(2, stalled.clone()), (3, stalled)]), &near);
         let began = Instant::now();
@@ -200,7 +203,7 @@ fn holders_that_take_the_ask_and_never_answer_cost_one_delay_together() {
 fn a_node_without_a_share_coordinates_by_others() {
     run(async {
         let w = World::new(3);
-        let bare = Node::with(&w.cluster, 1, ShareHolderPool::start(1, 4, w.cluster.id), w.cluster.judge(), 4);
+        let bare = Node::with(&w.cluster, 1, ShareHolderPool::start(1, 4, w.cluster.id), w.cluster.verifier(), 4);
         let (request, recipient) = w.client.request(&w.cluster, w.client.key_requests());
         let began = Instant::now();
         let peers = InProcess::new(w.peers(&[]));
@@ -217,8 +220,8 @@ fn a_wrong_partial_is_named_and_dropped_and_the_keys_are_served() {
         let w = World::new(3);
         let (request, recipient) = w.client.request(&w.cluster, w.client.key_requests());
         // Seat 2 evaluates with a wrong share, so its proof is valid for the wrong key.
-        let liar = Node::start(&w.cluster, 2, renamed(&w.shares[2], NodeIndex(2)));
-        let manners = [(2, Manner::Honest(Arc::clone(&liar.holder)))];
+        let liar = Node::start(&w.cluster, 2, with_index(&w.shares[2], NodeIndex(2)));
+        let manners = [(2, PeerBehaviour::Honest(Arc::clone(&liar.holder)))];
         let coordinator = w.nodes[0].coordinator(InProcess::measured(w.peers(&manners), &[(2, 1), (3, 5)]), 8);
         let answer = coordinator.release(w.client.ask(&request), &[]).await.unwrap();
         assert_eq!(answer.outs.iter().map(|out| out.index.0).collect::<Vec<_>>(), vec![1, 2]);
@@ -230,7 +233,7 @@ fn a_wrong_partial_is_named_and_dropped_and_the_keys_are_served() {
         assert_eq!(named.culprits(), [NodeIndex(2)]);
         let again = coordinator.release(w.client.ask(&request), &[NodeIndex(2)]).await.unwrap();
         let keys = combine(&w.cluster, &request, &recipient, &again).unwrap();
-        assert_eq!(keys, direct(&w.cluster, &w.shares, &request));
+        assert_eq!(keys, expected_outputs(&w.cluster, &w.shares, &request));
     });
 }
 
@@ -260,7 +263,7 @@ fn a_release_that_fails_the_precheck_records_nothing() {
 fn fewer_than_t_holders_explain_why() {
     run(async {
         let w = World::new(3);
-        let manners = [(2, Manner::Refuses(RefusalCode::NotReady)), (3, Manner::Refuses(RefusalCode::MeasurementRevoked))];
+        let manners = [(2, PeerBehaviour::Refuses(RefusalCode::NotReady)), (3, PeerBehaviour::Refuses(RefusalCode::MeasurementRevoked))];
         let refusal = w.release(InProcess::new(w.peers(&manners)), &[]).await.unwrap_err();
         assert_eq!(refusal.code, RefusalCode::MeasurementRevoked, "the final reason before the passing one");
     });
@@ -271,7 +274,7 @@ fn the_deadline_ends_a_release_even_when_the_wall_clock_stands_still() {
     run(async {
         // The wall clocks stand still for the whole test, so the deadline must use monotonic time.
         let w = World::new(3);
-        let slow = Manner::Dawdles(Duration::from_millis(2_500));
+        let slow = PeerBehaviour::RefusesAfter(Duration::from_millis(2_500));
         let peers = InProcess::new(w.peers(&[(2, slow.clone()), (3, slow)]));
         let began = Instant::now();
         let refusal = w.release(peers, &[]).await.unwrap_err();

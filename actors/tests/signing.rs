@@ -65,18 +65,18 @@ fn with_one_node_gone_and_one_that_hangs_up_in_the_middle_signatures_still_come(
         let client = Client::new(&cluster, "guest");
 
         // Node 2 commits and then falls silent.
-        net.wire(|(_, to, path, _)| !(*to == Seat(2) && *path == PATH_PEER_SIGN_SHARE));
+        net.on_request(|(_, to, path, _)| !(*to == Seat(2) && *path == PATH_PEER_SIGN_SHARE));
         certifies_root(&cluster, &members[0].signing.sign(ROOT_CA).await.unwrap(), CaAlgorithm::Ed25519);
 
         // In an ECDSA run it receives the first message and sends none.
         let key = AppKey::generate();
         let claim = client.claim(&cluster, &key);
-        net.wire(|(from, _, path, _)| !(*from == Seat(2) && *path == PATH_PEER_SIGN_ROUND));
+        net.on_request(|(from, _, path, _)| !(*from == Seat(2) && *path == PATH_PEER_SIGN_ROUND));
         let row = claimed(&members[0], &claim).await.unwrap();
         identity::verify(&root_key(&cluster, RootTag::Id), &claim.object().identity_digest().unwrap(), &row.bytes.0).unwrap();
 
         // It becomes unreachable without warning.
-        net.straight();
+        net.clear_hooks();
         net.cut(2);
         let other = Client::new(&cluster, "another");
         assert_eq!(claimed(&members[2], &other.claim(&cluster, &AppKey::generate())).await.unwrap_err().code, RefusalCode::SignPinned);
@@ -93,7 +93,7 @@ fn a_wrong_share_is_noticed_and_others_sign() {
         let members = Member::formed(&cluster, &net).await;
         let spoiled = Arc::new(AtomicUsize::new(0));
         let count = Arc::clone(&spoiled);
-        net.answers(move |seat, path, answer| {
+        net.on_answer(move |seat, path, answer| {
             if seat == Seat(2) && path == PATH_PEER_SIGN_SHARE {
                 // Changing the lowest byte of the scalar gives a wrong but well-formed share.
                 let at = answer.len() - 32;

@@ -18,7 +18,7 @@ use dstack_protocol::state::SignedRow;
 use dstack_protocol::{Epoch, Generation, NodeIndex, Refusal, RefusalCode, RootTag, Seat, Wire as _};
 use dstack_test_cluster::client::{AppKey, Client};
 use dstack_test_cluster::cluster::{APP, Cluster};
-use dstack_test_cluster::members::{Letter, Member, Net};
+use dstack_test_cluster::members::{Member, Net, Request};
 use dstack_test_cluster::{run, until};
 
 const GENERATION: Generation = Generation(0);
@@ -98,14 +98,14 @@ fn with_a_node_dead_every_kind_of_signature_is_made_and_a_dead_coordinators_run_
         publish_env_key(&cluster);
 
         // Node 1 leads, has asked for the root's certificate, and dies before any run of it is over.
-        net.wire(|(from, ..)| *from != Seat(1));
+        net.on_request(|(from, ..)| *from != Seat(1));
         let asking = members[0].signing.clone();
         let asked = tokio::spawn(async move { asking.sign(ROOT_CA).await });
         let pos = until("the ask in the log", || cluster.log.read(|state| state.asked(&ROOT_CA).map(|ask| ask.pos))).await;
         asked.abort();
         drop(members.remove(0).kill());
         net.cut(1);
-        net.straight();
+        net.clear_hooks();
         let row = members[0].signing.sign(ROOT_CA).await.unwrap();
         assert_eq!((row.ask.pos, row.ask.author), (pos, NodeIndex(1)), "the ask of the dead node, finished by another");
 
@@ -163,7 +163,7 @@ fn g6_secrets_of_pairs_are_made_anew_at_each_start() {
         };
 
         // While renewal is blocked, the other nodes sign without it.
-        net.wire(|(_, _, path, _)| *path != PATH_PEER_SIGN_PAIR);
+        net.on_request(|(_, _, path, _)| *path != PATH_PEER_SIGN_PAIR);
         restart(&mut members, 2);
         until("node 3 to hold its share without pairs", || {
             (members[2].signing.pairs_missing(RootTag::Id) == [NodeIndex(1), NodeIndex(2)]).then_some(())
@@ -174,7 +174,7 @@ fn g6_secrets_of_pairs_are_made_anew_at_each_start() {
         dated(&cluster, &members[2]).await;
 
         // Once renewal is unblocked, both pairs are renewed and installed.
-        net.straight();
+        net.clear_hooks();
         signs(&members, 1).await;
         signs(&members, 0).await;
 
@@ -197,14 +197,14 @@ fn a_cheat_is_left_out_and_the_others_sign() {
         // Flip one bit of the OT extension matrix in each first message of node 2, after the run, envelope, pair and header.
         let spoiled = Arc::new(AtomicU32::new(0));
         let count = Arc::clone(&spoiled);
-        net.wire(move |letter: &mut Letter| {
-            if letter.0 == Seat(2)
-                && letter.2 == PATH_PEER_SIGN_ROUND
-                && let Ok(mut round) = RoundMessage::decode(&letter.3)
+        net.on_request(move |request: &mut Request| {
+            if request.0 == Seat(2)
+                && request.2 == PATH_PEER_SIGN_ROUND
+                && let Ok(mut round) = RoundMessage::decode(&request.3)
                 && round.message[47] == 1
             {
                 round.message[56 + 32 + 2 + 96 + 100] ^= 1;
-                letter.3 = round.encode();
+                request.3 = round.encode();
                 count.fetch_add(1, Ordering::SeqCst);
             }
             true
@@ -213,7 +213,7 @@ fn a_cheat_is_left_out_and_the_others_sign() {
         dated(&cluster, &members[0]).await;
         assert!(spoiled.load(Ordering::SeqCst) >= 1);
         assert_eq!(members[0].signing.expelled(RootTag::Id), [NodeIndex(2)]);
-        net.straight();
+        net.clear_hooks();
 
         // From then on node 1 refuses it, for this root only. A pair renewal does not readmit it.
         let (beacon_pos, _) = cluster.latest_beacon();

@@ -77,8 +77,8 @@ fn software(criterion: &mut Criterion<CpuTime>) {
     let evidence = td.evidence(&app, &REPORT_DATA, NOW).unwrap();
     let unused = trust.collateral.clone();
     measure(criterion, "attest/verify_tdx_cold/testkit", |bencher| {
-        let judge = |collateral: &mut CollateralBundle| verify(&evidence, &VerifyContext { collateral, ..context }).unwrap();
-        bencher.iter_batched_ref(|| unused.clone(), judge, BatchSize::SmallInput);
+        let verifier = |collateral: &mut CollateralBundle| verify(&evidence, &VerifyContext { collateral, ..context }).unwrap();
+        bencher.iter_batched_ref(|| unused.clone(), verifier, BatchSize::SmallInput);
     });
     measure(criterion, "attest/verify_tdx/testkit", |bencher| bencher.iter(|| verify(&evidence, &context).unwrap()));
 
@@ -90,9 +90,9 @@ fn software(criterion: &mut Criterion<CpuTime>) {
         bencher.iter(|| verifier.verify(&quote, &collateral, NOW.0 / 1000).unwrap());
     });
 
-    let judge = AttestVerifier::new(material(&roots));
-    judge.identity(&evidence, NOW).unwrap();
-    measure(criterion, "attest/verdict_cached/testkit", |bencher| bencher.iter(|| judge.identity(&evidence, NOW).unwrap()));
+    let verifier = AttestVerifier::new(material(&roots));
+    verifier.identity(&evidence, NOW).unwrap();
+    measure(criterion, "attest/verdict_cached/testkit", |bencher| bencher.iter(|| verifier.identity(&evidence, NOW).unwrap()));
 
     let enclave = Host::nitro("enclave", &roots).unwrap().evidence(&app, &REPORT_DATA, NOW).unwrap();
     measure(criterion, "attest/verify_nsm/testkit", |bencher| bencher.iter(|| verify(&enclave, &context).unwrap()));
@@ -104,10 +104,10 @@ fn real(criterion: &mut Criterion<CpuTime>) {
         let context = VerifyContext { now: td.now, roots: &trust, collateral: &td.bundle, tcb: &tcb };
         let unused = td.bundle.clone();
         measure(criterion, "attest/verify_tdx_cold/real", |bencher| {
-            let judge = |collateral: &mut CollateralBundle| {
+            let verifier = |collateral: &mut CollateralBundle| {
                 verify_legacy(&td.quote, &td.event_log, &VerifyContext { collateral, ..context }).unwrap()
             };
-            bencher.iter_batched_ref(|| unused.clone(), judge, BatchSize::SmallInput);
+            bencher.iter_batched_ref(|| unused.clone(), verifier, BatchSize::SmallInput);
         });
         measure(criterion, "attest/verify_tdx/real", |bencher| {
             bencher.iter(|| verify_legacy(&td.quote, &td.event_log, &context).unwrap());

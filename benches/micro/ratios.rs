@@ -39,11 +39,11 @@ pub(crate) fn table() -> String {
     let trust = material(&software_roots);
     let td = Host::tdx("machine", &software_roots).unwrap();
     let evidence = td.evidence(&Measured::compose(br#"{"manifest_version":2,"name":"app"}"#), &REPORT_DATA, NOW).unwrap();
-    let judge = |collateral: &CollateralBundle| {
+    let verify_with = |collateral: &CollateralBundle| {
         drop(black_box(verify(&evidence, &VerifyContext { now: NOW, roots: &trust.roots, collateral, tcb: &trust.tcb }).unwrap()));
     };
     let names = ["quote and dstack's log, testkit", "the same, first of its machine", "the same, and its collateral"];
-    let mut routines = with_log(names, trust.collateral.bytes(), judge, &trust.roots);
+    let mut routines = with_log(names, trust.collateral.bytes(), verify_with, &trust.roots);
     if let Some(td) = &real {
         routines.extend(of_real(td, &production, &tcb));
     }
@@ -64,11 +64,11 @@ pub(crate) fn table() -> String {
 }
 
 fn of_real<'r>(td: &'r RealTd, roots: &'r TrustRoots, tcb: &'r TcbPolicy) -> Vec<Routine<'r>> {
-    let judge = move |collateral: &CollateralBundle| {
+    let verify_with = move |collateral: &CollateralBundle| {
         drop(black_box(verify_legacy(&td.quote, &td.event_log, &VerifyContext { now: td.now, roots, collateral, tcb }).unwrap()));
     };
     let names = ["quote and dstack's log, real", "the same, first of its machine", "the same, and its collateral"];
-    let mut routines = with_log(names, td.bundle.bytes(), judge, roots);
+    let mut routines = with_log(names, td.bundle.bytes(), verify_with, roots);
     let checked = CheckedCollateral::new(Arc::new(td.collateral.clone()), roots);
     let first = move |_: &CollateralBundle| drop(black_box(verify_quote_checked(&td.quote, &checked, td.now.0, roots).unwrap()));
     let cold = move |_: &CollateralBundle| drop(black_box(verify_quote(&td.quote, &td.collateral, td.now.0, roots).unwrap()));
@@ -82,7 +82,7 @@ fn of_real<'r>(td: &'r RealTd, roots: &'r TrustRoots, tcb: &'r TcbPolicy) -> Vec
 fn with_log<'r>(
     names: [&'static str; 3],
     bundle: &'r [u8],
-    judge: impl Fn(&CollateralBundle) + Copy + 'r,
+    verify_with: impl Fn(&CollateralBundle) + Copy + 'r,
     roots: &'r TrustRoots,
 ) -> Vec<Routine<'r>> {
     let unseen = move || CollateralBundle::parse(bundle).unwrap();
@@ -93,12 +93,12 @@ fn with_log<'r>(
         bundle
     };
     let seen = unseen();
-    judge(&seen);
+    verify_with(&seen);
     let [seen_name, first_name, cold_name] = names;
     vec![
-        Routine { name: seen_name, ecdsa: 3, run: Box::new(judge), bundle: Box::new(move || seen.clone()) },
-        Routine { name: first_name, ecdsa: 3, run: Box::new(judge), bundle: Box::new(checked) },
-        Routine { name: cold_name, ecdsa: 10, run: Box::new(judge), bundle: Box::new(unseen) },
+        Routine { name: seen_name, ecdsa: 3, run: Box::new(verify_with), bundle: Box::new(move || seen.clone()) },
+        Routine { name: first_name, ecdsa: 3, run: Box::new(verify_with), bundle: Box::new(checked) },
+        Routine { name: cold_name, ecdsa: 10, run: Box::new(verify_with), bundle: Box::new(unseen) },
     ]
 }
 

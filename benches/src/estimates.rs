@@ -118,7 +118,7 @@ pub const ESTIMATES: &[Estimate] = &[
     cpu("audit/append_batch/128", 60, "128 inner nodes and as many entries of a map"),
     cpu_ns("audit/inclusion_proof/100k", 1000, "17 look-ups, right edge folded from 5 peaks"),
     cpu_ns("audit/verify_inclusion/100k", 2000, "17 hashes of 65 bytes"),
-    cpu("raft/apply_intents/1", 12, "decode, judge against policy, one leaf, receipt; state is moved, not copied"),
+    cpu("raft/apply_intents/1", 12, "decode, check against policy, one leaf, receipt; state is moved, not copied"),
     cpu("raft/apply_intents/16", 150, "16 times, the command decoded once"),
     cpu("raft/apply_intents/128", 1200, "128 times"),
 ];

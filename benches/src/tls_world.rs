@@ -54,7 +54,7 @@ impl TlsWorld {
     #[must_use]
     pub fn new() -> Self {
         let roots = roots();
-        let judge = Arc::new(AttestVerifier::new(material(&roots)));
+        let verifier = Arc::new(AttestVerifier::new(material(&roots)));
         let now: Now = Arc::new(|| NOW);
         let host = Host::tdx("machine", &roots).unwrap();
         let certified = |measured: Measured| {
@@ -64,8 +64,8 @@ impl TlsWorld {
         let runtime = Runtime::new().unwrap();
         let setup = Setup {
             source: certified(Measured::executable(b"node")),
-            node_verifier: judge.clone(),
-            client_verifier: judge.clone(),
+            node_verifier: verifier.clone(),
+            client_verifier: verifier.clone(),
             now: now.clone(),
             limits: Limits { handshakes_per_second_max: u32::MAX, per_source_max: usize::MAX, ..Limits::default() },
             verifier_threads: 1,
@@ -77,7 +77,7 @@ impl TlsWorld {
         let (address, shutdown) = (server.local_address().unwrap(), CancellationToken::new());
         runtime.spawn(server.run(shutdown.clone()));
         let client = certified(Measured::compose(br#"{"manifest_version":2,"name":"app"}"#));
-        let dialer = ClientDialer::new(Some(client), judge, now).unwrap();
+        let dialer = ClientDialer::new(Some(client), verifier, now).unwrap();
         Self { runtime, address, dialer, shutdown }
     }
 

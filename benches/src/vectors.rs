@@ -1,5 +1,6 @@
-//! Published evidence of real machines. Owns: finding the files, which lie outside the repository. Never: needed; without them
-//! the benchmarks of real evidence are left out, and that is said.
+//! Published evidence of real machines.
+//!
+//! The files are outside the repository. Without them, the benchmarks of real evidence are skipped with a notice.
 
 use std::path::{Path, PathBuf};
 
@@ -7,37 +8,30 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use dstack_attest::{CollateralBundle, TdxCollateral};
 use dstack_protocol::UnixMillis;
 
-/// Evidence of a real TD, with the collateral and time at which it holds.
+/// Evidence of a real TD, with collateral and a time at which it is valid.
 pub struct RealTd {
-    /// The quote.
     pub quote: Vec<u8>,
     /// dstack's event log, JSON.
     pub event_log: Vec<u8>,
-    /// Its platform's collateral.
     pub collateral: TdxCollateral,
-    /// The same as a bundle.
+    /// The same collateral as a bundle.
     pub bundle: CollateralBundle,
-    /// When it is judged.
     pub now: UnixMillis,
 }
 
-/// A real NSM document and the time at which it holds.
+/// A real NSM document, and a time at which it is valid.
 pub struct RealDocument {
-    /// The document.
     pub document: Vec<u8>,
-    /// When it is judged.
     pub now: UnixMillis,
 }
 
-/// A real SEV-SNP report with its certificates and the time at which they hold.
+/// A real SEV-SNP report with its certificates, and a time at which they are valid.
 pub struct RealReport {
-    /// The report.
     pub report: Vec<u8>,
-    /// Certificate of the key that signed it.
+    /// The certificate of the key that signed the report.
     pub vek: Vec<u8>,
-    /// Its issuer and the root.
+    /// The issuer of `vek`, and the root.
     pub issuers: Vec<Vec<u8>>,
-    /// When it is judged.
     pub now: UnixMillis,
 }
 

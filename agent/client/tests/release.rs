@@ -12,7 +12,7 @@ use dstack_client::{CaPub, ClientError, KcvError, KcvStore, KmsClient, NodeFault
 use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, RefusalCode};
 use dstack_ratls::{PeerError, PeerVerifyError};
-use dstack_test_cluster::scripted::{APP, CLUSTER, Cluster, Conduct, Holding, IDENTITY, PK_PRF, ca_pub, root_ca};
+use dstack_test_cluster::scripted::{APP, CLUSTER, Cluster, HolderBehaviour, IDENTITY, NodeBehaviour, PK_PRF, ca_pub, root_ca};
 use dstack_threshold::combine::PartialFault;
 
 const ENV: &str = "a89faa62b8e2acb479a6c6404b78350fe3fd37ef8877091c425dbdd542c125e3";
@@ -84,12 +84,12 @@ async fn a_holder_with_a_wrong_element_is_named_and_the_keys_come_all_the_same()
     let cluster = Cluster::new();
     let nodes = [cluster.node().await, cluster.node().await];
     for liar in 1..=2 {
-        cluster.holds(liar, Holding::WrongElement);
+        cluster.set_holder(liar, HolderBehaviour::WrongElement);
         let released = release(&cluster.client(pin(), &[&nodes[0], &nodes[1]], Vec::new(), None)).await.unwrap();
         assert_eq!(hex_of(&released), known_answers());
         assert_eq!(bad(&released), [(NodeIndex(liar), BadPartialFault::Evaluation(PartialFault::Proof))]);
         assert!(!released.holders.contains(&NodeIndex(liar)));
-        cluster.holds(liar, Holding::Honest);
+        cluster.set_holder(liar, HolderBehaviour::Honest);
     }
     assert_eq!(cluster.recorded(), 2, "asking again is the same request");
     assert_eq!(cluster.asked.load(Ordering::SeqCst), 4);
@@ -100,11 +100,11 @@ async fn a_holder_of_another_share_is_found_by_the_sum() {
     let cluster = Cluster::new();
     let nodes = [cluster.node().await, cluster.node().await];
     for liar in 1..=2 {
-        cluster.holds(liar, Holding::WrongShare);
+        cluster.set_holder(liar, HolderBehaviour::WrongShare);
         let released = release(&cluster.client(pin(), &[&nodes[0], &nodes[1]], Vec::new(), None)).await.unwrap();
         assert_eq!(hex_of(&released), known_answers());
         assert_eq!(bad(&released), [(NodeIndex(liar), BadPartialFault::OffThePolynomial)]);
-        cluster.holds(liar, Holding::Honest);
+        cluster.set_holder(liar, HolderBehaviour::Honest);
     }
     assert_eq!(cluster.recorded(), 2);
 }
@@ -114,11 +114,11 @@ async fn too_many_lying_holders_give_no_key() {
     let cluster = Cluster::new();
     let node = cluster.node().await;
     let client = cluster.client(pin(), &[&node], Vec::new(), None);
-    cluster.holds(1, Holding::WrongShare);
-    cluster.holds(2, Holding::WrongShare);
+    cluster.set_holder(1, HolderBehaviour::WrongShare);
+    cluster.set_holder(2, HolderBehaviour::WrongShare);
     assert!(matches!(release(&client).await.unwrap_err(), ClientError::Partials { .. }));
-    cluster.holds(1, Holding::WrongElement);
-    cluster.holds(2, Holding::WrongElement);
+    cluster.set_holder(1, HolderBehaviour::WrongElement);
+    cluster.set_holder(2, HolderBehaviour::WrongElement);
     let error = release(&client).await.unwrap_err();
     assert_eq!(error.culprits(), [NodeIndex(1), NodeIndex(2)], "{error}");
 }
@@ -142,15 +142,15 @@ async fn a_wrong_pin_gives_no_key() {
 async fn wrong_receipts_are_refused_and_the_next_node_serves() {
     let cluster = Cluster::new();
     let nodes = [cluster.node().await, cluster.node().await];
-    for conduct in [Conduct::ReceiptOfAnother, Conduct::ReceiptOfItsOwnLog] {
-        nodes[0].conducts(conduct);
+    for behaviour in [NodeBehaviour::ReceiptOfAnother, NodeBehaviour::ReceiptOfItsOwnLog] {
+        nodes[0].set_behaviour(behaviour);
         let released = release(&cluster.client(pin(), &[&nodes[0], &nodes[1]], Vec::new(), None)).await.unwrap();
         assert_eq!(hex_of(&released), known_answers());
         let ClientError::NoNode { faults } = release(&cluster.client(pin(), &[&nodes[0]], Vec::new(), None)).await.unwrap_err() else {
-            panic!("keys or another error for {conduct:?}");
+            panic!("keys or another error for {behaviour:?}");
         };
-        let expected = |fault: &NodeFault| match conduct {
-            Conduct::ReceiptOfAnother => matches!(fault, NodeFault::Receipt(AuditError::OtherIntent)),
+        let expected = |fault: &NodeFault| match behaviour {
+            NodeBehaviour::ReceiptOfAnother => matches!(fault, NodeFault::Receipt(AuditError::OtherIntent)),
             _ => matches!(fault, NodeFault::Receipt(AuditError::HolderDisagrees { .. })),
         };
         assert!(
@@ -164,7 +164,7 @@ async fn wrong_receipts_are_refused_and_the_next_node_serves() {
 async fn a_relay_that_spoils_partials_is_passed_by() {
     let cluster = Cluster::new();
     let nodes = [cluster.node().await, cluster.node().await];
-    nodes[0].conducts(Conduct::SpoilsOthers);
+    nodes[0].set_behaviour(NodeBehaviour::SpoilsOthers);
     let released = release(&cluster.client(pin(), &[&nodes[0], &nodes[1]], Vec::new(), None)).await.unwrap();
     assert_eq!(hex_of(&released), known_answers());
     assert_eq!(cluster.recorded(), 1);
@@ -176,19 +176,19 @@ async fn a_failing_node_costs_one_retry_and_is_asked_last_from_then_on() {
     let nodes = [cluster.node().await, cluster.node().await];
     let client = cluster.client(pin(), &[&nodes[0], &nodes[1]], Vec::new(), None);
     release(&client).await.unwrap();
-    for conduct in [Conduct::Status(500), Conduct::Refuses(RefusalCode::NoLeader), Conduct::Silent] {
+    for behaviour in [NodeBehaviour::Status(500), NodeBehaviour::Refuses(RefusalCode::NoLeader), NodeBehaviour::Silent] {
         cluster.asked.store(0, Ordering::SeqCst);
         let before = cluster.recorded();
         // Both were asked well before; make the first the last good one again.
         let client = cluster.client(pin(), &[&nodes[0], &nodes[1]], Vec::new(), None);
         release(&client).await.unwrap();
-        nodes[0].conducts(conduct);
+        nodes[0].set_behaviour(behaviour);
         assert_eq!(hex_of(&release(&client).await.unwrap()), known_answers());
-        assert_eq!(cluster.asked.load(Ordering::SeqCst), 3, "{conduct:?}: one request well, then one try lost");
+        assert_eq!(cluster.asked.load(Ordering::SeqCst), 3, "{behaviour:?}: one request well, then one try lost");
         release(&client).await.unwrap();
-        assert_eq!(cluster.asked.load(Ordering::SeqCst), 4, "{conduct:?}: the failing node is asked last");
+        assert_eq!(cluster.asked.load(Ordering::SeqCst), 4, "{behaviour:?}: the failing node is asked last");
         assert_eq!(cluster.recorded(), before + 3);
-        nodes[0].conducts(Conduct::Honest);
+        nodes[0].set_behaviour(NodeBehaviour::Honest);
     }
     // A node that is gone altogether.
     let client = cluster.client(pin(), &[&nodes[0], &nodes[1]], Vec::new(), None);
@@ -229,10 +229,10 @@ async fn a_list_of_nodes_that_the_pin_does_not_prove_leads_nowhere() {
     }
     // Keys are released even if one node, or both, serve no node list.
     for node in &nodes {
-        node.conducts(Conduct::Refuses(RefusalCode::UnknownMethod));
+        node.set_behaviour(NodeBehaviour::Refuses(RefusalCode::UnknownMethod));
     }
     client.beacon().await.unwrap();
-    nodes.iter().for_each(|node| node.conducts(Conduct::Honest));
+    nodes.iter().for_each(|node| node.set_behaviour(NodeBehaviour::Honest));
     assert_eq!(hex_of(&release(&client).await.unwrap()), known_answers());
     assert_eq!(known(), configured);
     assert_eq!(bait.accept().unwrap_err().kind(), std::io::ErrorKind::WouldBlock, "nobody came");
@@ -243,7 +243,7 @@ async fn a_node_whose_answer_is_rejected_is_asked_last_from_then_on() {
     let cluster = Cluster::new();
     let nodes = [cluster.node().await, cluster.node().await];
     let client = cluster.client(pin(), &[&nodes[0], &nodes[1]], Vec::new(), None);
-    nodes[0].conducts(Conduct::OtherCluster);
+    nodes[0].set_behaviour(NodeBehaviour::OtherCluster);
     client.beacon().await.unwrap();
     client.beacon().await.unwrap();
     let tallies: Vec<(u64, u64)> = client.nodes().tallies().iter().map(|tally| (tally.asked, tally.faults)).collect();
@@ -255,15 +255,15 @@ async fn refusals_surface_whole() {
     let cluster = Cluster::new();
     let nodes = [cluster.node().await, cluster.node().await];
     let client = cluster.client(pin(), &[&nodes[0], &nodes[1]], Vec::new(), None);
-    nodes[0].conducts(Conduct::Refuses(RefusalCode::ComposeNotAllowed));
+    nodes[0].set_behaviour(NodeBehaviour::Refuses(RefusalCode::ComposeNotAllowed));
     assert_eq!(hex_of(&release(&client).await.unwrap()), known_answers(), "one node alone is not believed");
-    nodes[1].conducts(Conduct::Refuses(RefusalCode::ComposeNotAllowed));
+    nodes[1].set_behaviour(NodeBehaviour::Refuses(RefusalCode::ComposeNotAllowed));
     let error = release(&client).await.unwrap_err();
     assert_eq!(error.code(), "COMPOSE_NOT_ALLOWED");
     let refusal = error.refusal().unwrap();
     assert_eq!((refusal.expected.as_str(), refusal.got.as_str()), ("something else", "this"));
     assert!(error.to_string().contains(RefusalCode::ComposeNotAllowed.fix()), "{error}");
-    nodes.iter().for_each(|node| node.conducts(Conduct::Honest));
+    nodes.iter().for_each(|node| node.set_behaviour(NodeBehaviour::Honest));
     let error = client.release(&AppId([3; 20]), &key_requests()).await.unwrap_err();
     assert_eq!(error.code(), "APP_ID_MISMATCH");
 }
@@ -286,10 +286,10 @@ async fn an_expired_session_is_replaced() {
     let node = cluster.node().await;
     let client = cluster.client(pin(), &[&node], Vec::new(), None);
     release(&client).await.unwrap();
-    node.conducts(Conduct::Refuses(RefusalCode::SessionExpired));
+    node.set_behaviour(NodeBehaviour::Refuses(RefusalCode::SessionExpired));
     let error = release(&client).await.unwrap_err();
     assert_eq!(error.code(), "SESSION_EXPIRED", "new sessions were tried and refused as well");
-    node.conducts(Conduct::Honest);
+    node.set_behaviour(NodeBehaviour::Honest);
     release(&client).await.unwrap();
     assert_eq!(cluster.session_keys.lock().unwrap().len(), 2, "a new key, not the old one again");
 }
@@ -347,12 +347,12 @@ async fn what_may_succeed_later_is_asked_again_with_the_same_bytes() {
     let cluster = Cluster::new();
     let node = cluster.node().await;
     let client = cluster.patient_client(pin(), &[&node], Vec::new(), None, std::time::Duration::from_secs(30));
-    node.conducts(Conduct::RecordsOnly);
+    node.set_behaviour(NodeBehaviour::RecordsOnly);
     let later = async {
         while cluster.asked.load(Ordering::SeqCst) < 2 {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
-        node.conducts(Conduct::Honest);
+        node.set_behaviour(NodeBehaviour::Honest);
     };
     let (released, ()) = tokio::join!(release(&client), later);
     assert_eq!(hex_of(&released.unwrap()), known_answers());
@@ -364,7 +364,7 @@ async fn what_may_succeed_later_is_asked_again_with_the_same_bytes() {
 async fn a_node_with_a_false_beacon_keeps_nobody_from_the_keys() {
     let cluster = Cluster::new();
     let nodes = [cluster.node().await, cluster.node().await];
-    nodes[0].conducts(Conduct::FalseBeacon);
+    nodes[0].set_behaviour(NodeBehaviour::FalseBeacon);
     let client = cluster.client(pin(), &[&nodes[0], &nodes[1]], Vec::new(), None);
     assert_eq!(hex_of(&release(&client).await.unwrap()), known_answers());
     let alone = cluster.client(pin(), &[&nodes[0]], Vec::new(), None);
@@ -383,7 +383,7 @@ async fn the_identity_signs_the_apps_key_and_no_other_does() {
     assert_eq!(signed(Some(identity)).await.unwrap(), signature);
     let refused = signed(Some([2; 33])).await.unwrap_err();
     assert!(refused.to_string().contains("id_pub"), "{refused}");
-    node.conducts(Conduct::Status(404));
+    node.set_behaviour(NodeBehaviour::Status(404));
     assert!(signed(Some(identity)).await.is_err());
 }
 
@@ -402,6 +402,6 @@ async fn a_root_certificate_is_the_pinned_ones_or_none() {
     let refused = root(Some(CaPub::P256(other))).await.unwrap_err();
     assert!(refused.to_string().contains("it is of another key"), "{refused}");
     assert_eq!(root(Some(CaPub::P256([9; 33]))).await.unwrap_err().code(), "client.ca_pub");
-    node.conducts(Conduct::Status(404));
+    node.set_behaviour(NodeBehaviour::Status(404));
     assert!(root(Some(pinned)).await.is_err());
 }

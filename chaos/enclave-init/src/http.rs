@@ -18,9 +18,9 @@ const ANSWER_BYTES_MAX: u64 = 4 << 20;
 /// JSON members that are safe to print.
 const SHOWN: &[&str] = &["app_id", "instance_id", "quote", "attestation", "version", "error", "report_data"];
 
-/// `words`: socket, path, body.
-pub(crate) fn post(words: &[&str]) -> anyhow::Result<()> {
-    let [socket, path, body] = words else { bail!("ask: a socket, a path and a body, not {words:?}") };
+/// `arguments`: socket, path, body.
+pub(crate) fn post(arguments: &[&str]) -> anyhow::Result<()> {
+    let [socket, path, body] = arguments else { bail!("ask: a socket, a path and a body, not {arguments:?}") };
     let begun = Instant::now();
     let mut stream = loop {
         match UnixStream::connect(Path::new(socket)) {

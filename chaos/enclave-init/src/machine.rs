@@ -58,8 +58,8 @@ fn clock_s() -> u64 {
 fn load(file: &Path) -> anyhow::Result<()> {
     let is_command_line = file.file_stem().is_some_and(|name| name.to_string_lossy().ends_with(COMMAND_LINE_MODULE));
     let parameters = if is_command_line {
-        let words = fs::read_to_string("/proc/cmdline")?;
-        words.split_whitespace().filter_map(|word| word.strip_prefix(DEVICE_PREFIX)).collect::<Vec<_>>().join(" ")
+        let arguments = fs::read_to_string("/proc/cmdline")?;
+        arguments.split_whitespace().filter_map(|word| word.strip_prefix(DEVICE_PREFIX)).collect::<Vec<_>>().join(" ")
     } else {
         String::new()
     };

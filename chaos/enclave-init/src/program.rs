@@ -32,8 +32,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
 
 fn run_all(text: &str) -> anyhow::Result<()> {
     for block in text.split("\n\n") {
-        let words: Vec<&str> = block.lines().collect();
-        match words.split_first() {
+        let arguments: Vec<&str> = block.lines().collect();
+        match arguments.split_first() {
             Some((&"ask", rest)) => post(rest)?,
             Some((&"start", rest)) => start(rest)?,
             Some((&"wait", rest)) => wait(rest)?,
@@ -46,15 +46,15 @@ fn run_all(text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn command(program: &str, words: &[&str]) -> Command {
+fn command(program: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
-    command.args(words).env("PATH", PATH);
+    command.args(arguments).env("PATH", PATH);
     command
 }
 
 /// Starts a program that runs until the machine shuts down.
-fn start(words: &[&str]) -> anyhow::Result<()> {
-    let (program, rest) = words.split_first().context("nothing to start")?;
+fn start(arguments: &[&str]) -> anyhow::Result<()> {
+    let (program, rest) = arguments.split_first().context("nothing to start")?;
     let log = File::options().create(true).append(true).open(STARTED)?;
     command(program, rest).stdout(log.try_clone()?).stderr(log).spawn().with_context(|| format!("cannot start {program}"))?;
     Ok(())

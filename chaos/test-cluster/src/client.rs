@@ -62,7 +62,7 @@ impl Client {
     }
 
     /// A guest that replays the events of guest `name` under an OS image that no policy allows.
-    pub fn under_a_strangers_os(cluster: &Cluster, name: &str) -> Self {
+    pub fn under_foreign_os(cluster: &Cluster, name: &str) -> Self {
         let guest = Self::new(cluster, name);
         let events = Measured::guest(&boot(name, APP)).td_registers().events;
         let machine = Machine::tdx("rented", &cluster.roots).unwrap().running(Measured::Foreign(events));

@@ -175,7 +175,7 @@ impl Cluster {
     }
 
     /// The production verifier, with the cluster's roots and collateral.
-    pub fn judge(&self) -> VerifyEvidence {
+    pub fn verifier(&self) -> VerifyEvidence {
         let trusted = TrustRoots::none().with_software_root(self.roots.tdx_root_der()).unwrap();
         let collateral = CollateralBundle::parse(self.roots.bundle()).unwrap();
         Arc::new(move |evidence, collateral_id, now| {
@@ -202,18 +202,18 @@ fn legacy_pair(evidence: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// Copies a share, so that a test can evaluate it independently of the share holder.
 pub fn copy(share: &PrfShare) -> PrfShare {
-    renamed(share, share.index())
+    with_index(share, share.index())
 }
 
 /// A share under a false index. Its partials have valid proofs, but for the wrong verification key.
-pub fn renamed(share: &PrfShare, index: NodeIndex) -> PrfShare {
+pub fn with_index(share: &PrfShare, index: NodeIndex) -> PrfShare {
     let scalar = share.scalar().expose(|bytes| Secret::from_fn(|out| out.copy_from_slice(bytes)));
     PrfShare::new(index, share.generation(), share.epoch(), scalar, &share.vk()).unwrap()
 }
 
 /// The expected PRF outputs of `request`. They are computed from the reconstructed secret, so they do not depend on the combiner under
 /// test.
-pub fn direct(cluster: &Cluster, shares: &[PrfShare], request: &ReleaseRequest) -> Vec<[u8; 64]> {
+pub fn expected_outputs(cluster: &Cluster, shares: &[PrfShare], request: &ReleaseRequest) -> Vec<[u8; 64]> {
     let t = usize::from(Genesis::threshold_for(cluster.n()));
     let set: Vec<NodeIndex> = shares.iter().take(t).map(PrfShare::index).collect();
     let weights = lagrange_at_zero::<Ristretto255>(&set).unwrap();

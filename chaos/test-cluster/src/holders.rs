@@ -25,20 +25,20 @@ use super::log::{NodeLog, SharedLog};
 
 /// Stub of the cosigned tree heads: every beacon has one, unless the test withholds it.
 #[derive(Default)]
-pub struct Certs {
+pub struct StubHeads {
     missing: Mutex<BTreeSet<u64>>,
 }
 
-impl Certs {
-    pub fn take(&self, pos: u64) {
+impl StubHeads {
+    pub fn withhold(&self, pos: u64) {
         self.missing.lock().unwrap().insert(pos);
     }
-    pub fn give(&self, pos: u64) {
+    pub fn restore(&self, pos: u64) {
         self.missing.lock().unwrap().remove(&pos);
     }
 }
 
-impl CertifiedHeads for Certs {
+impl CertifiedHeads for StubHeads {
     fn certifies_beacon(&self, pos: u64) -> bool {
         !self.missing.lock().unwrap().contains(&pos)
     }
@@ -53,7 +53,7 @@ pub struct Node {
     pub recorder: Recorder,
     pub verifier: VerifierPool,
     pub shares: ShareHolderPool,
-    pub certs: Arc<Certs>,
+    pub heads: Arc<StubHeads>,
     pub now: TestNow,
     pub tcb_warnings: Arc<TcbWarnings>,
 }
@@ -63,12 +63,12 @@ impl Node {
     pub fn start(cluster: &Cluster, seat: u16, share: PrfShare) -> Self {
         let shares = ShareHolderPool::start(1, 64, cluster.id);
         shares.install(share);
-        Self::with(cluster, seat, shares, cluster.judge(), 64)
+        Self::with(cluster, seat, shares, cluster.verifier(), 64)
     }
 
     /// A node with the given shares and verifier.
-    pub fn with(cluster: &Cluster, seat: u16, shares: ShareHolderPool, judge: VerifyEvidence, verifiers: usize) -> Self {
-        Self::asking(cluster, seat, shares, judge, verifiers, None)
+    pub fn with(cluster: &Cluster, seat: u16, shares: ShareHolderPool, verify: VerifyEvidence, verifiers: usize) -> Self {
+        Self::asking(cluster, seat, shares, verify, verifiers, None)
     }
 
     /// Like [`Self::with`], optionally with an authority and the OS images that the operator configured.
@@ -76,16 +76,16 @@ impl Node {
         cluster: &Cluster,
         seat: u16,
         shares: ShareHolderPool,
-        judge: VerifyEvidence,
+        verify: VerifyEvidence,
         verifiers: usize,
         authority: Option<(Authority, OsImages)>,
     ) -> Self {
         let log = cluster.log.node(seat == 1);
         let port: Arc<dyn Log> = log.clone();
         let now = TestNow::at(cluster.log_time());
-        let certs = Arc::new(Certs::default());
-        let verifier = VerifierPool::start(1, verifiers, judge, now.port());
-        let certified_heads: Arc<dyn CertifiedHeads> = certs.clone();
+        let heads = Arc::new(StubHeads::default());
+        let verifier = VerifierPool::start(1, verifiers, verify, now.port());
+        let certified_heads: Arc<dyn CertifiedHeads> = heads.clone();
         let tcb_warnings = Arc::<TcbWarnings>::default();
         let noted = Arc::clone(&tcb_warnings);
         let authority = authority.map(|(authority, images)| OwnAuthority::new(authority, images, now.port()));
@@ -102,12 +102,12 @@ impl Node {
             log: log.clone(),
         };
         let adoption = Arc::new(adoption);
-        Self { seat: Seat(seat), adoption, log, holder, policy, recorder, verifier, shares, certs, now, tcb_warnings }
+        Self { seat: Seat(seat), adoption, log, holder, policy, recorder, verifier, shares, heads, now, tcb_warnings }
     }
 
     /// The combiner of this node, for legacy mode and env-key mode.
     pub fn combine(&self, cluster: &Cluster, peers: Arc<dyn Peers>) -> Combine {
-        let certified_heads: Arc<dyn CertifiedHeads> = self.certs.clone();
+        let certified_heads: Arc<dyn CertifiedHeads> = self.heads.clone();
         Combine::new(cluster.id, self.coordinator(peers, 8), certified_heads)
     }
 

@@ -42,9 +42,9 @@ pub fn run<T>(test: impl Future<Output = T>) -> T {
 }
 
 /// Polls until the closure returns a value. Panics after about 40 s.
-pub async fn until<T>(what: &str, mut there: impl FnMut() -> Option<T>) -> T {
+pub async fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     for _ in 0..4_000 {
-        if let Some(found) = there() {
+        if let Some(found) = poll() {
             return found;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;

@@ -22,7 +22,7 @@ use dstack_threshold::share_file::{SealingKey, ShareName, open, seal};
 use tokio::runtime::Handle;
 
 use super::cluster::{Cluster, DeviceEvidence};
-use super::holders::Certs;
+use super::holders::StubHeads;
 use super::{random, until};
 
 /// Sealed shares of one machine, in memory.
@@ -63,8 +63,8 @@ impl ShareFiles for Sealed {
 }
 
 /// Verifies a node's evidence, and checks its report data, its measurement and the platform identity of its seat.
-pub fn judge(cluster: &Cluster) -> VerifyNodeEvidence {
-    let (verify, definition, now) = (cluster.judge(), Arc::clone(&cluster.definition), cluster.born);
+pub fn node_verifier(cluster: &Cluster) -> VerifyNodeEvidence {
+    let (verify, definition, now) = (cluster.verifier(), Arc::clone(&cluster.definition), cluster.born);
     Arc::new(move |seat, evidence, report_data| {
         let identity = verify(evidence, &definition.genesis().collateral_id, now)?;
         let refuse = |code, what: &str| Err(Refusal::new(code, what, "another"));
@@ -83,21 +83,21 @@ pub fn judge(cluster: &Cluster) -> VerifyNodeEvidence {
 }
 
 /// Sender, recipient, path and body of a request.
-pub type Letter = (Seat, Seat, &'static str, Vec<u8>);
+pub type Request = (Seat, Seat, &'static str, Vec<u8>);
 /// A hook that may alter a request, or drop it by returning `false`.
-pub type Wire = Box<dyn FnMut(&mut Letter) -> bool + Send>;
+pub type RequestHook = Box<dyn FnMut(&mut Request) -> bool + Send>;
 
 /// A hook that may alter an answer.
-pub type Back = Box<dyn FnMut(Seat, &'static str, &mut Vec<u8>) + Send>;
+pub type AnswerHook = Box<dyn FnMut(Seat, &'static str, &mut Vec<u8>) + Send>;
 
 /// An in-memory network with fault injection.
 #[derive(Default)]
 pub struct Net {
     nodes: Mutex<BTreeMap<Seat, Signing>>,
     dead: Mutex<BTreeSet<Seat>>,
-    wire: Mutex<Option<Wire>>,
-    back: Mutex<Option<Back>>,
-    sent: Mutex<Vec<Letter>>,
+    on_request: Mutex<Option<RequestHook>>,
+    on_answer: Mutex<Option<AnswerHook>>,
+    sent: Mutex<Vec<Request>>,
 }
 
 impl Net {
@@ -112,19 +112,19 @@ impl Net {
     pub fn heal(&self, seat: u16) {
         self.dead.lock().unwrap().remove(&Seat(seat));
     }
-    pub fn wire(&self, wire: impl FnMut(&mut Letter) -> bool + Send + 'static) {
-        *self.wire.lock().unwrap() = Some(Box::new(wire));
+    pub fn on_request(&self, on_request: impl FnMut(&mut Request) -> bool + Send + 'static) {
+        *self.on_request.lock().unwrap() = Some(Box::new(on_request));
     }
-    pub fn answers(&self, back: impl FnMut(Seat, &'static str, &mut Vec<u8>) + Send + 'static) {
-        *self.back.lock().unwrap() = Some(Box::new(back));
+    pub fn on_answer(&self, on_answer: impl FnMut(Seat, &'static str, &mut Vec<u8>) + Send + 'static) {
+        *self.on_answer.lock().unwrap() = Some(Box::new(on_answer));
     }
-    pub fn straight(&self) {
-        *self.wire.lock().unwrap() = None;
-        *self.back.lock().unwrap() = None;
+    pub fn clear_hooks(&self) {
+        *self.on_request.lock().unwrap() = None;
+        *self.on_answer.lock().unwrap() = None;
     }
     /// All requests sent to `path` so far.
-    pub fn sent(&self, path: &str) -> Vec<Letter> {
-        self.sent.lock().unwrap().iter().filter(|letter| letter.2 == path).cloned().collect()
+    pub fn sent(&self, path: &str) -> Vec<Request> {
+        self.sent.lock().unwrap().iter().filter(|request| request.2 == path).cloned().collect()
     }
     pub fn forget(&self) {
         self.sent.lock().unwrap().clear();
@@ -132,22 +132,22 @@ impl Net {
 }
 
 /// One node's [`Peers`] port. The recipient learns the true sender, as it does over RA-TLS.
-pub struct Post {
+pub struct Endpoint {
     net: Arc<Net>,
     own: Seat,
 }
 
-impl Peers for Post {
+impl Peers for Endpoint {
     fn post(&self, seat: Seat, path: &'static str, body: Vec<u8>, timeout: Duration) -> Later<Result<Vec<u8>, Refusal>> {
         let gone = move || Refusal::new(RefusalCode::NotReady, format!("an answer from seat {seat}"), "none").retry_after(50);
-        let mut letter = (self.own, seat, path, body);
-        let delivered = self.net.wire.lock().unwrap().as_mut().is_none_or(|wire| wire(&mut letter));
+        let mut request = (self.own, seat, path, body);
+        let delivered = self.net.on_request.lock().unwrap().as_mut().is_none_or(|on_request| on_request(&mut request));
         let dead = self.net.dead.lock().unwrap();
         let cut = dead.contains(&self.own) || dead.contains(&seat);
         drop(dead);
         let net = Arc::clone(&self.net);
         let target = self.net.nodes.lock().unwrap().get(&seat).cloned();
-        self.net.sent.lock().unwrap().push(letter.clone());
+        self.net.sent.lock().unwrap().push(request.clone());
         Box::pin(async move {
             if cut {
                 return Err(gone());
@@ -156,11 +156,11 @@ impl Peers for Post {
                 tokio::time::sleep(timeout.min(Duration::from_secs(2))).await;
                 return Err(gone());
             };
-            let (from, _, path, body) = letter;
+            let (from, _, path, body) = request;
             let mut answer =
                 tokio::time::timeout(timeout, target.answer(NodeIndex(from.0), path, &body)).await.unwrap_or_else(|_| Err(gone()))?;
-            if let Some(back) = net.back.lock().unwrap().as_mut() {
-                back(seat, path, &mut answer);
+            if let Some(on_answer) = net.on_answer.lock().unwrap().as_mut() {
+                on_answer(seat, path, &mut answer);
             }
             Ok(answer)
         })
@@ -187,16 +187,16 @@ impl Member {
         let shares = ShareHolderPool::start(1, 16, cluster.id);
         let log = cluster.log.node(seat == 1);
         let node_key = Arc::clone(&cluster.keys[usize::from(seat) - 1]);
-        let peers: Arc<dyn Peers> = Arc::new(Post { net: Arc::clone(net), own: Seat(seat) });
+        let peers: Arc<dyn Peers> = Arc::new(Endpoint { net: Arc::clone(net), own: Seat(seat) });
         let setups = Setups::new(Arc::clone(&peers), Handle::current());
         // Every clock follows log time, which the test controls.
         let shared = Arc::clone(&cluster.log);
         let now: Now = Arc::new(move || shared.read(|state| state.log_time));
-        let verifier = VerifierPool::start(1, 64, cluster.judge(), Arc::clone(&now));
+        let verifier = VerifierPool::start(1, 64, cluster.verifier(), Arc::clone(&now));
         let policy = Policy {
             cluster_id: cluster.id,
             log: log.clone(),
-            certified_heads: Arc::new(Certs::default()),
+            certified_heads: Arc::new(StubHeads::default()),
             now: Arc::clone(&now),
             tcb_warnings: Arc::default(),
         };
@@ -222,7 +222,7 @@ impl Member {
             node_key,
             log,
             evidence: Arc::new(DeviceEvidence(device)),
-            verify_node: judge(cluster),
+            verify_node: node_verifier(cluster),
             shares: shares.clone(),
             files: Arc::clone(&files) as Arc<dyn ShareFiles>,
             setups,

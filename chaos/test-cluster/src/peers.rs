@@ -11,16 +11,16 @@ use dstack_protocol::rpc::{PATH_PEER_ASK, PATH_PEER_GO};
 use dstack_protocol::{NodeIndex, Refusal, RefusalCode, Seat, Wire};
 
 #[derive(Clone)]
-pub enum Manner {
+pub enum PeerBehaviour {
     Honest(Arc<Holder>),
     /// Answers a `go` only after the given seat was sent one. This fixes the order even on a busy machine.
     Behind(Arc<Holder>, Seat),
     Silent,
     Refuses(RefusalCode),
     /// Accepts every `ask`, and answers each `go` with these bytes.
-    Says(Vec<u8>),
+    Replies(Vec<u8>),
     /// Accepts every `ask`, and refuses each `go` as unknown after this delay.
-    Dawdles(Duration),
+    RefusesAfter(Duration),
 }
 
 /// Recipient, path and body length of a request.
@@ -28,7 +28,7 @@ pub type Sent = (Seat, &'static str, usize);
 
 #[derive(Default)]
 pub struct InProcess {
-    by_seat: BTreeMap<Seat, Manner>,
+    by_seat: BTreeMap<Seat, PeerBehaviour>,
     latencies: BTreeMap<Seat, Duration>,
     sent: Arc<Mutex<Vec<Sent>>>,
     /// The coordinator; node 1 by default.
@@ -36,21 +36,21 @@ pub struct InProcess {
 }
 
 impl InProcess {
-    pub fn new(peers: impl IntoIterator<Item = (u16, Manner)>) -> Arc<Self> {
-        let by_seat = peers.into_iter().map(|(seat, manner)| (Seat(seat), manner)).collect();
+    pub fn new(peers: impl IntoIterator<Item = (u16, PeerBehaviour)>) -> Arc<Self> {
+        let by_seat = peers.into_iter().map(|(seat, behaviour)| (Seat(seat), behaviour)).collect();
         Arc::new(Self { by_seat, ..Self::default() })
     }
 
     /// Peers with known latencies, as `(seat, ms)`.
-    pub fn measured(peers: impl IntoIterator<Item = (u16, Manner)>, latencies: &[(u16, u64)]) -> Arc<Self> {
-        let by_seat = peers.into_iter().map(|(seat, manner)| (Seat(seat), manner)).collect();
+    pub fn measured(peers: impl IntoIterator<Item = (u16, PeerBehaviour)>, latencies: &[(u16, u64)]) -> Arc<Self> {
+        let by_seat = peers.into_iter().map(|(seat, behaviour)| (Seat(seat), behaviour)).collect();
         let latencies = latencies.iter().map(|(seat, ms)| (Seat(*seat), Duration::from_millis(*ms))).collect();
         Arc::new(Self { by_seat, latencies, ..Self::default() })
     }
 
     /// The peers of coordinator `asker`.
-    pub fn asked_by(asker: u16, peers: impl IntoIterator<Item = (u16, Manner)>) -> Arc<Self> {
-        let by_seat = peers.into_iter().map(|(seat, manner)| (Seat(seat), manner)).collect();
+    pub fn asked_by(asker: u16, peers: impl IntoIterator<Item = (u16, PeerBehaviour)>) -> Arc<Self> {
+        let by_seat = peers.into_iter().map(|(seat, behaviour)| (Seat(seat), behaviour)).collect();
         Arc::new(Self { by_seat, asker: Some(NodeIndex(asker)), ..Self::default() })
     }
 
@@ -64,21 +64,25 @@ impl InProcess {
     }
 }
 
-async fn answer(from: NodeIndex, manner: Manner, path: &'static str, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
-    match (manner, path) {
-        (Manner::Honest(holder) | Manner::Behind(holder, _), PATH_PEER_ASK) => {
+async fn answer(from: NodeIndex, behaviour: PeerBehaviour, path: &'static str, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    match (behaviour, path) {
+        (PeerBehaviour::Honest(holder) | PeerBehaviour::Behind(holder, _), PATH_PEER_ASK) => {
             holder.ask(Ask::decode(&body)?, from).await.map(|()| Vec::new())
         }
-        (Manner::Honest(holder) | Manner::Behind(holder, _), PATH_PEER_GO) => holder.go(Go::decode(&body)?).await.map(|out| out.encode()),
-        (Manner::Silent, _) => std::future::pending().await,
-        (Manner::Refuses(code), _) => Err(Refusal::new(code, "nothing", "something")),
-        (Manner::Says(_) | Manner::Dawdles(_), PATH_PEER_ASK) => Ok(Vec::new()),
-        (Manner::Says(bytes), _) => Ok(bytes),
-        (Manner::Dawdles(pause), _) => {
+        (PeerBehaviour::Honest(holder) | PeerBehaviour::Behind(holder, _), PATH_PEER_GO) => {
+            holder.go(Go::decode(&body)?).await.map(|out| out.encode())
+        }
+        (PeerBehaviour::Silent, _) => std::future::pending().await,
+        (PeerBehaviour::Refuses(code), _) => Err(Refusal::new(code, "nothing", "something")),
+        (PeerBehaviour::Replies(_) | PeerBehaviour::RefusesAfter(_), PATH_PEER_ASK) => Ok(Vec::new()),
+        (PeerBehaviour::Replies(bytes), _) => Ok(bytes),
+        (PeerBehaviour::RefusesAfter(pause), _) => {
             tokio::time::sleep(pause).await;
             Err(Refusal::new(RefusalCode::IntentUnknown, "an ask before its go", "none"))
         }
-        (Manner::Honest(_) | Manner::Behind(..), other) => Err(Refusal::new(RefusalCode::UnknownMethod, "a path of holders", other)),
+        (PeerBehaviour::Honest(_) | PeerBehaviour::Behind(..), other) => {
+            Err(Refusal::new(RefusalCode::UnknownMethod, "a path of holders", other))
+        }
     }
 }
 
@@ -86,17 +90,17 @@ impl Peers for InProcess {
     fn post(&self, seat: Seat, path: &'static str, body: Vec<u8>, timeout: Duration) -> Later<Result<Vec<u8>, Refusal>> {
         self.sent.lock().unwrap().push((seat, path, body.len()));
         let sent = Arc::clone(&self.sent);
-        let (manner, from) = (self.by_seat.get(&seat).cloned(), self.asker.unwrap_or(NodeIndex(1)));
+        let (behaviour, from) = (self.by_seat.get(&seat).cloned(), self.asker.unwrap_or(NodeIndex(1)));
         Box::pin(async move {
             let gone = || Refusal::new(RefusalCode::NotReady, format!("an answer from seat {seat}"), "none").retry_after(300);
-            let Some(manner) = manner else { return Err(gone()) };
+            let Some(behaviour) = behaviour else { return Err(gone()) };
             let answered = async {
-                if let (Manner::Behind(_, first), PATH_PEER_GO) = (&manner, path) {
+                if let (PeerBehaviour::Behind(_, first), PATH_PEER_GO) = (&behaviour, path) {
                     while !sent.lock().unwrap().iter().any(|(seat, to, _)| (seat, *to) == (first, PATH_PEER_GO)) {
                         tokio::time::sleep(Duration::from_millis(1)).await;
                     }
                 }
-                answer(from, manner, path, body).await
+                answer(from, behaviour, path, body).await
             };
             tokio::time::timeout(timeout, answered).await.unwrap_or_else(|_| Err(gone()))
         })

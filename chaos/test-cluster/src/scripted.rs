@@ -58,7 +58,7 @@ const BEACON_POS: u64 = 4;
 
 /// The behaviour of a node as coordinator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Conduct {
+pub enum NodeBehaviour {
     Honest,
     /// Answers with this HTTP status and a meaningless body.
     Status(u16),
@@ -81,7 +81,7 @@ pub enum Conduct {
 
 /// The behaviour of a share holder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Holding {
+pub enum HolderBehaviour {
     Honest,
     /// Replaces one element after proving it.
     WrongElement,
@@ -91,7 +91,7 @@ pub enum Holding {
 
 pub struct Cluster {
     roots: SoftwareRoots,
-    holdings: Mutex<Vec<Holding>>,
+    holders: Mutex<Vec<HolderBehaviour>>,
     log: Mutex<Log>,
     /// Offset of the nodes' and clients' clocks from the system clock.
     ahead_ms: Arc<AtomicU64>,
@@ -112,13 +112,13 @@ struct Log {
 
 pub struct Node {
     pub url: NodeUrl,
-    conduct: Arc<Mutex<Conduct>>,
+    behaviour: Arc<Mutex<NodeBehaviour>>,
     shutdown: CancellationToken,
 }
 
 impl Node {
-    pub fn conducts(&self, conduct: Conduct) {
-        *self.conduct.lock().unwrap() = conduct;
+    pub fn set_behaviour(&self, behaviour: NodeBehaviour) {
+        *self.behaviour.lock().unwrap() = behaviour;
     }
 
     pub fn stop(&self) {
@@ -160,10 +160,10 @@ impl Cluster {
             frontier.append(leaf_hash(&[leaf])).unwrap();
         }
         let log = Mutex::new(Log { frontier, receipts: BTreeMap::new() });
-        let holdings = Mutex::new(vec![Holding::Honest; usize::from(HOLDERS)]);
+        let holders = Mutex::new(vec![HolderBehaviour::Honest; usize::from(HOLDERS)]);
         Arc::new(Self {
             roots,
-            holdings,
+            holders,
             log,
             ahead_ms: Arc::default(),
             asked: AtomicUsize::new(0),
@@ -174,8 +174,8 @@ impl Cluster {
         })
     }
 
-    pub fn holds(&self, index: u16, holding: Holding) {
-        self.holdings.lock().unwrap()[usize::from(index) - 1] = holding;
+    pub fn set_holder(&self, index: u16, behaviour: HolderBehaviour) {
+        self.holders.lock().unwrap()[usize::from(index) - 1] = behaviour;
     }
 
     fn now(&self) -> Now {
@@ -208,20 +208,20 @@ impl Cluster {
         let certified = CertifiedIdentity::for_node((self.now())(), Duration::from_secs(3600), |report_data| {
             machine.evidence(report_data).map_err(|error| error.to_string())
         });
-        let judge = || Arc::new(AttestVerifier::new(self.material()).with_beacons(Arc::new(FixedBeacon)));
-        let conduct = Arc::new(Mutex::new(Conduct::Honest));
+        let verifier = || Arc::new(AttestVerifier::new(self.material()).with_beacons(Arc::new(FixedBeacon)));
+        let behaviour = Arc::new(Mutex::new(NodeBehaviour::Honest));
         let router = Router::new()
             .route(PATH_BEACON, get(serve_beacon))
             .route(PATH_NODES, get(serve_nodes))
             .route(PATH_RELEASE, post(serve_release))
             .route(PATH_APP_KEY, post(serve_app_key))
             .route(PATH_ROOT_CA, get(serve_root_ca))
-            .layer(Extension(Arc::clone(&conduct)))
+            .layer(Extension(Arc::clone(&behaviour)))
             .layer(Extension(Arc::clone(self)));
         let setup = Setup {
             source: CertificateSource::new(certified.unwrap()),
-            node_verifier: judge(),
-            client_verifier: judge(),
+            node_verifier: verifier(),
+            client_verifier: verifier(),
             now: self.now(),
             limits: Limits::default(),
             verifier_threads: 1,
@@ -233,7 +233,7 @@ impl Cluster {
         let url = format!("https://{}", server.local_address().unwrap()).parse().unwrap();
         let shutdown = CancellationToken::new();
         tokio::spawn(server.run(shutdown.clone()));
-        Node { url, conduct, shutdown }
+        Node { url, behaviour, shutdown }
     }
 
     /// A client in a new TDX guest.
@@ -298,10 +298,10 @@ impl Cluster {
     }
 
     fn partial(&self, index: u16, ask: &ReleaseAsk, receipt: &Receipt) -> Out {
-        let holding = self.holdings.lock().unwrap()[usize::from(index) - 1];
+        let behaviour = self.holders.lock().unwrap()[usize::from(index) - 1];
         let scalar = |text: &str| Scalar::from_canonical_bytes(hex::decode(text).unwrap().try_into().unwrap()).unwrap();
         let mut share = scalar(SECRET) + scalar(SLOPE) * Scalar::from(index);
-        if holding == Holding::WrongShare {
+        if behaviour == HolderBehaviour::WrongShare {
             // The error is not linear in the index, so that the errors of two share holders cannot cancel out.
             share += Scalar::from(1 + index * index);
         }
@@ -309,7 +309,7 @@ impl Cluster {
         let share = PrfShare::new(NodeIndex(index), Generation(0), EPOCH, Secret::take(&mut share.to_bytes()), vk.as_bytes()).unwrap();
         let batch = Batch::of_request(&ask.request).unwrap();
         let mut plain = evaluate(&share, &batch, &random()).into_plain(receipt.record.pos, receipt.size, receipt.log_root);
-        if holding == Holding::WrongElement {
+        if behaviour == HolderBehaviour::WrongElement {
             plain.elements[0] = RistrettoPoint::mul_base(&Scalar::from(7_u8)).compress().to_bytes();
         }
         let req_hash = ask.request.req_hash();
@@ -324,34 +324,34 @@ fn refuse(code: RefusalCode, expected: &str, got: &str) -> Answer {
     (StatusCode::from_u16(code.http_status()).unwrap(), Refusal::new(code, expected, got).encode())
 }
 
-async fn misconduct(conduct: Conduct) -> Option<Answer> {
-    match conduct {
-        Conduct::Status(status) => Some((StatusCode::from_u16(status).unwrap(), b"nonsense".to_vec())),
-        Conduct::Refuses(code) => Some(refuse(code, "something else", "this")),
-        Conduct::Silent => std::future::pending().await,
+async fn scripted_failure(behaviour: NodeBehaviour) -> Option<Answer> {
+    match behaviour {
+        NodeBehaviour::Status(status) => Some((StatusCode::from_u16(status).unwrap(), b"nonsense".to_vec())),
+        NodeBehaviour::Refuses(code) => Some(refuse(code, "something else", "this")),
+        NodeBehaviour::Silent => std::future::pending().await,
         _ => None,
     }
 }
 
-async fn serve_beacon(Extension(conduct): Extension<Arc<Mutex<Conduct>>>) -> Answer {
-    let conduct = *conduct.lock().unwrap();
+async fn serve_beacon(Extension(behaviour): Extension<Arc<Mutex<NodeBehaviour>>>) -> Answer {
+    let behaviour = *behaviour.lock().unwrap();
     // `Refuses` applies to releases only. A silent or broken node fails on every path.
-    if !matches!(conduct, Conduct::Refuses(_))
-        && let Some(answer) = misconduct(conduct).await
+    if !matches!(behaviour, NodeBehaviour::Refuses(_))
+        && let Some(answer) = scripted_failure(behaviour).await
     {
         return answer;
     }
-    let cluster_id = if conduct == Conduct::OtherCluster { ClusterId([9; 32]) } else { CLUSTER };
-    let beacon_pos = if conduct == Conduct::FalseBeacon { BEACON_POS + 1 } else { BEACON_POS };
+    let cluster_id = if behaviour == NodeBehaviour::OtherCluster { ClusterId([9; 32]) } else { CLUSTER };
+    let beacon_pos = if behaviour == NodeBehaviour::FalseBeacon { BEACON_POS + 1 } else { BEACON_POS };
     let answer = BeaconAnswer { cluster_id, generation: Generation(0), beacon_pos, beacon: beacon(), log_time: UnixMillis(1) };
     (StatusCode::OK, answer.encode())
 }
 
 /// Serves a well-formed node list whose genesis document does not match the cluster id.
-async fn serve_nodes(Extension(cluster): Extension<Arc<Cluster>>, Extension(conduct): Extension<Arc<Mutex<Conduct>>>) -> Answer {
-    let conduct = *conduct.lock().unwrap();
+async fn serve_nodes(Extension(cluster): Extension<Arc<Cluster>>, Extension(behaviour): Extension<Arc<Mutex<NodeBehaviour>>>) -> Answer {
+    let behaviour = *behaviour.lock().unwrap();
     cluster.lists.fetch_add(1, Ordering::SeqCst);
-    if let Some(answer) = misconduct(conduct).await {
+    if let Some(answer) = scripted_failure(behaviour).await {
         return answer;
     }
     let advertised = cluster.advertised.lock().unwrap().clone();
@@ -372,9 +372,9 @@ pub fn ca_pub() -> [u8; 33] {
     dstack_certificates::read::Certificate::read(&root_ca()).unwrap().key().p256_compressed().unwrap()
 }
 
-async fn serve_root_ca(Extension(conduct): Extension<Arc<Mutex<Conduct>>>) -> Answer {
-    let conduct = *conduct.lock().unwrap();
-    match misconduct(conduct).await {
+async fn serve_root_ca(Extension(behaviour): Extension<Arc<Mutex<NodeBehaviour>>>) -> Answer {
+    let behaviour = *behaviour.lock().unwrap();
+    match scripted_failure(behaviour).await {
         Some(answer) => answer,
         None => (StatusCode::OK, root_ca()),
     }
@@ -383,12 +383,12 @@ async fn serve_root_ca(Extension(conduct): Extension<Arc<Mutex<Conduct>>>) -> An
 /// Verifies a claim as nodes do (threshold.md §5.1), and signs the app key.
 async fn serve_app_key(
     Extension(cluster): Extension<Arc<Cluster>>,
-    Extension(conduct): Extension<Arc<Mutex<Conduct>>>,
+    Extension(behaviour): Extension<Arc<Mutex<NodeBehaviour>>>,
     body: Bytes,
 ) -> Answer {
-    let conduct = *conduct.lock().unwrap();
-    if !matches!(conduct, Conduct::Refuses(_))
-        && let Some(answer) = misconduct(conduct).await
+    let behaviour = *behaviour.lock().unwrap();
+    if !matches!(behaviour, NodeBehaviour::Refuses(_))
+        && let Some(answer) = scripted_failure(behaviour).await
     {
         return answer;
     }
@@ -409,15 +409,15 @@ async fn serve_app_key(
 
 async fn serve_release(
     Extension(cluster): Extension<Arc<Cluster>>,
-    Extension(conduct): Extension<Arc<Mutex<Conduct>>>,
+    Extension(behaviour): Extension<Arc<Mutex<NodeBehaviour>>>,
     Extension(peer): Extension<ClientPeer>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Answer {
-    let conduct = *conduct.lock().unwrap();
+    let behaviour = *behaviour.lock().unwrap();
     cluster.asked.fetch_add(1, Ordering::SeqCst);
     cluster.request_ids.lock().unwrap().push(headers[REQUEST_ID_HEADER].to_str().unwrap().to_owned());
-    if let Some(answer) = misconduct(conduct).await {
+    if let Some(answer) = scripted_failure(behaviour).await {
         return answer;
     }
     let ask = ReleaseAsk::decode(&body).unwrap();
@@ -438,16 +438,16 @@ async fn serve_release(
     }
     let mut receipt = cluster.record(&ask);
     let mut outs: Vec<Out> = holders.iter().take(THRESHOLD).map(|index| cluster.partial(*index, &ask, &receipt)).collect();
-    match conduct {
-        Conduct::RecordsOnly => return refuse(RefusalCode::NotEnoughPartials, "2 holders", "1"),
-        Conduct::ReceiptOfAnother => receipt.intent.beacon_pos += 1,
-        Conduct::ReceiptOfItsOwnLog => {
+    match behaviour {
+        NodeBehaviour::RecordsOnly => return refuse(RefusalCode::NotEnoughPartials, "2 holders", "1"),
+        NodeBehaviour::ReceiptOfAnother => receipt.intent.beacon_pos += 1,
+        NodeBehaviour::ReceiptOfItsOwnLog => {
             let mut frontier = Frontier::new();
             let record = Record { pos: 0, ..receipt.record };
             let nodes = frontier.append_batch(&[record.leaf()]).unwrap();
             receipt = make_receipt(receipt.intent, record, &nodes, nodes.size()).unwrap();
         }
-        Conduct::SpoilsOthers => outs.iter_mut().filter(|out| out.index != NodeIndex(1)).for_each(|out| out.ct[0] ^= 1),
+        NodeBehaviour::SpoilsOthers => outs.iter_mut().filter(|out| out.index != NodeIndex(1)).for_each(|out| out.ct[0] ^= 1),
         _ => {}
     }
     (StatusCode::OK, ReleaseAnswer { receipt, outs }.encode())

@@ -70,7 +70,7 @@ struct Content {
     status: Option<u16>,
     asked: Vec<Value>,
     /// Requests received, answered or not.
-    came: usize,
+    received: usize,
     /// Answers nothing while this is set.
     held: bool,
 }
@@ -120,8 +120,8 @@ impl AuthSimple {
 
     /// The number of requests received, including unanswered ones.
     #[must_use]
-    pub fn came(&self) -> usize {
-        lock(&self.shared.0).came
+    pub fn received(&self) -> usize {
+        lock(&self.shared.0).received
     }
 
     /// The bodies of the authorization requests answered so far.
@@ -146,7 +146,7 @@ impl Drop for AuthSimple {
 fn answer(mut stream: TcpStream, (content, released): &Shared) {
     let Some((line, body)) = request(&mut stream) else { return };
     let mut content = lock(content);
-    content.came += 1;
+    content.received += 1;
     let mut content = released.wait_while(content, |content| content.held).unwrap_or_else(PoisonError::into_inner);
     let (status, reply) = reply(&mut content, &line, &body);
     drop(content);

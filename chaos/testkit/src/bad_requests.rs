@@ -61,7 +61,7 @@ impl BadRequest {
     }
 
     /// Checks the answer against the expectation. The error describes the difference.
-    pub fn judge(&self, answer: &Answer) -> Result<(), String> {
+    pub fn check(&self, answer: &Answer) -> Result<(), String> {
         let wrong = |why: &str| {
             let body: String = String::from_utf8_lossy(&answer.body).chars().take(300).collect();
             Err(format!("{} ({:?}), {}: {why}: {} {body}", self.method, self.form, self.what, answer.status))
@@ -70,7 +70,7 @@ impl BadRequest {
         if answer.field("content-type") != Some(kind) {
             return wrong("another content type");
         }
-        let said = match (answer.status, self.form) {
+        let message = match (answer.status, self.form) {
             (200, Form::Protobuf) => String::new(),
             (200, _) => match serde_json::from_slice::<Value>(&answer.body) {
                 Ok(_) if answer.body.is_ascii() => String::new(),
@@ -86,11 +86,11 @@ impl BadRequest {
             },
         };
         match (self.expect, answer.status) {
-            (Expect::Malformed, 400) if said.starts_with("request is not well formed: ") && said.len() < 1200 => Ok(()),
+            (Expect::Malformed, 400) if message.starts_with("request is not well formed: ") && message.len() < 1200 => Ok(()),
             (Expect::Malformed, _) => wrong("expected 400, request is not well formed"),
             (Expect::Answered, 404 | 405 | 500) => wrong("no answer of the method"),
-            (Expect::Answered, _) if answer.status != 200 && said.is_empty() => wrong("an error without a text"),
-            (Expect::Answered, _) if said.starts_with("request is not well formed") => wrong("the request decodes"),
+            (Expect::Answered, _) if answer.status != 200 && message.is_empty() => wrong("an error without a text"),
+            (Expect::Answered, _) if message.starts_with("request is not well formed") => wrong("the request decodes"),
             (Expect::Answered, _) => Ok(()),
         }
     }

@@ -17,11 +17,11 @@ pub(crate) fn run(examples: &Path, keep: bool) -> anyhow::Result<()> {
         Shutdown::on_signals_of_terminal().context("signal handlers")?
     };
     // Child processes die with the thread that started them, so one thread runs the whole demo and also cleans up.
-    let (told, mut end) = tokio::sync::oneshot::channel::<anyhow::Result<()>>();
-    let (leave, left) = std::sync::mpsc::channel::<()>();
+    let (finished, mut end) = tokio::sync::oneshot::channel::<anyhow::Result<()>>();
+    let (interrupt, interrupted) = std::sync::mpsc::channel::<()>();
     let examples = examples.to_owned();
-    let teller = std::thread::Builder::new().name("story".to_owned()).spawn(move || {
-        let _answered = told.send(tell(&examples, keep, &left));
+    let worker = std::thread::Builder::new().name("story".to_owned()).spawn(move || {
+        let _answered = finished.send(run_steps(&examples, keep, &interrupted));
     })?;
     let outcome = runtime.block_on(async {
         tokio::select! {
@@ -33,7 +33,7 @@ pub(crate) fn run(examples: &Path, keep: bool) -> anyhow::Result<()> {
         Some(outcome) => outcome.unwrap_or_else(|_| Err(anyhow::anyhow!("the story broke off"))),
         None => {
             println!("\ninterrupted: ending what runs");
-            drop(leave);
+            drop(interrupt);
             match end.blocking_recv() {
                 Ok(_) if keep => Ok(()),
                 Ok(outcome) => outcome,
@@ -41,42 +41,42 @@ pub(crate) fn run(examples: &Path, keep: bool) -> anyhow::Result<()> {
             }
         }
     };
-    let _ = teller.join();
+    let _ = worker.join();
     outcome
 }
 
 /// Prints each step with the elapsed time, and fails once the user has interrupted.
-struct Teller<'a> {
+struct Progress<'a> {
     begun: Instant,
-    left: &'a std::sync::mpsc::Receiver<()>,
+    interrupted: &'a std::sync::mpsc::Receiver<()>,
 }
 
-impl Teller<'_> {
-    fn say(&self, text: &str) -> anyhow::Result<()> {
+impl Progress<'_> {
+    fn step(&self, text: &str) -> anyhow::Result<()> {
         println!("{:>6.1} s  {text}", self.begun.elapsed().as_secs_f64());
-        match self.left.try_recv() {
+        match self.interrupted.try_recv() {
             Err(std::sync::mpsc::TryRecvError::Disconnected) => bail!("interrupted"),
             _ => Ok(()),
         }
     }
 
-    fn more(&self, text: &str) {
+    fn detail(&self, text: &str) {
         for line in text.lines() {
             println!("          {}", dstack_protocol::printable::line(line));
         }
     }
 }
 
-fn tell(examples: &Path, keep: bool, left: &std::sync::mpsc::Receiver<()>) -> anyhow::Result<()> {
-    let story = Teller { begun: Instant::now(), left };
-    story.say("three machines, each with an emulated TEE; the genesis document names them, and the one program that may run there")?;
+fn run_steps(examples: &Path, keep: bool, interrupted: &std::sync::mpsc::Receiver<()>) -> anyhow::Result<()> {
+    let progress = Progress { begun: Instant::now(), interrupted };
+    progress.step("three machines, each with an emulated TEE; the genesis document names them, and the one program that may run there")?;
     let mut cluster = Cluster::plan(&ClusterSpec { dstack: true, ..ClusterSpec::default() })?;
-    story.more(&format!("cluster {}", short(&cluster.cluster_id)));
+    progress.detail(&format!("cluster {}", short(&cluster.cluster_id)));
     cluster.start_all()?;
-    story.say("three node processes are up: they verify each other, and make a root key that none of them ever holds")?;
+    progress.step("three node processes are up: they verify each other, and make a root key that none of them ever holds")?;
     let pin = cluster.init()?;
-    story.say("`dstack cluster init` verified all three proofs and printed the pin, by which workloads know this cluster")?;
-    story.more(std::fs::read_to_string(&pin)?.trim());
+    progress.step("`dstack cluster init` verified all three proofs and printed the pin, by which workloads know this cluster")?;
+    progress.detail(std::fs::read_to_string(&pin)?.trim());
     cluster.wait_ready(dstack_testkit::cluster::FORMING)?;
 
     let web = cluster.measure("web-db", &examples.join("web-db/docker-compose.yml"), MachineKind::Tdx)?;
@@ -85,74 +85,80 @@ fn tell(examples: &Path, keep: bool, left: &std::sync::mpsc::Receiver<()>) -> an
         let state = cluster.register(app, &[&app.compose_hash])?;
         ensure!(state == "applied", "registering {} ended as {state}", app.name);
     }
-    story.say("an operator registered two apps, each by the hash of its compose file and the image that it may run on")?;
+    progress.step("an operator registered two apps, each by the hash of its compose file and the image that it may run on")?;
     for app in [&web, &signer] {
-        story.more(&format!("{:<7} on {:<5}  app {}  compose {}", app.name, app.kind.name(), short(&app.app_id), short(&app.compose_hash)));
+        progress.detail(&format!(
+            "{:<7} on {:<5}  app {}  compose {}",
+            app.name,
+            app.kind.name(),
+            short(&app.app_id),
+            short(&app.compose_hash)
+        ));
     }
 
     let before = Keys::fetch(&cluster, &web, &signer, "first")?;
-    story.say(&format!("both got their keys: two of three nodes answered each, the agent combined ({})", before.timings()))?;
-    story.more(&before.text());
+    progress.step(&format!("both got their keys: two of three nodes answered each, the agent combined ({})", before.timings()))?;
+    progress.detail(&before.text());
 
     let leader = cluster.leader()?;
     cluster.node(leader).kill();
     let killed = Instant::now();
-    story.say(&format!("node {leader}, the leader, is killed (SIGKILL)"))?;
+    progress.step(&format!("node {leader}, the leader, is killed (SIGKILL)"))?;
     let next = cluster.leader()?;
-    story.say(&format!("node {next} leads, {:.1} s later", killed.elapsed().as_secs_f64()))?;
+    progress.step(&format!("node {next} leads, {:.1} s later", killed.elapsed().as_secs_f64()))?;
     let after = Keys::fetch(&cluster, &web, &signer, "second")?;
-    story.say(&format!("both started anew and asked again ({})", after.timings()))?;
-    story.more(&after.text());
+    progress.step(&format!("both started anew and asked again ({})", after.timings()))?;
+    progress.detail(&after.text());
     ensure!(before.same(&after), "the keys differ: {} before, {} after", before.text(), after.text());
-    story.more("the same keys as before");
+    progress.detail("the same keys as before");
 
-    refused(&story, &cluster, examples, &web)?;
+    refused(&progress, &cluster, examples, &web)?;
 
     cluster.node(leader).start()?;
     cluster.wait_ready(dstack_testkit::cluster::FORMING)?;
-    story.say(&format!("node {leader} is back, with its sealed share"))?;
+    progress.step(&format!("node {leader} is back, with its sealed share"))?;
     if keep {
-        return stay(&story, &mut cluster, &web, left);
+        return stay(&progress, &mut cluster, &web, interrupted);
     }
     for (seat, status) in cluster.terminate_all()? {
         ensure!(status.success(), "node {seat} ended with {status}");
     }
     drop(cluster);
-    story.say("all processes ended in order; nothing is left behind")
+    progress.step("all processes ended in order; nothing is left behind")
 }
 
 /// Shows that an agent is refused after one byte of its compose file changed.
-fn refused(story: &Teller<'_>, cluster: &Cluster, examples: &Path, web: &App) -> anyhow::Result<()> {
+fn refused(progress: &Progress<'_>, cluster: &Cluster, examples: &Path, web: &App) -> anyhow::Result<()> {
     let original = std::fs::read_to_string(examples.join("web-db/docker-compose.yml"))?;
     let modified = original.replacen("nginx:", "ngimx:", 1);
     ensure!(modified != original, "the example names no nginx image to change");
     let file = cluster.dir().join("modified-docker-compose.yml");
     std::fs::write(&file, modified)?;
     let changed = cluster.measure("modified", &file, MachineKind::Tdx)?;
-    story.say("someone changes one letter of web-db's compose file, and starts it as web-db")?;
+    progress.step("someone changes one letter of web-db's compose file, and starts it as web-db")?;
     let spec = AgentSpec { machine: "web", device: None, app: &changed, app_id: Some(&web.app_id), instance_seed: None, name: "modified" };
     match Agent::start(cluster, &spec) {
         Err(ClusterError::Ended { log, .. }) => {
             let reason = log.lines().rev().find_map(|line| line.find("COMPOSE_NOT_ALLOWED").and_then(|at| line.get(at..)));
             let reason = reason.with_context(|| format!("the agent ended, but not for its compose file:\n{log}"))?;
-            story.say("refused:")?;
-            story.more(&reason.replace(": expected", "\n  expected").replace("; got", "\n  got").replace("; to do:", "\n  to do:"));
+            progress.step("refused:")?;
+            progress.detail(&reason.replace(": expected", "\n  expected").replace("; got", "\n  got").replace("; to do:", "\n  to do:"));
         }
         Err(other) => return Err(other.into()),
         Ok(_) => bail!("a modified compose file got keys"),
     }
     let mut explain = cluster.dstack()?;
-    story.more("$ dstack explain COMPOSE_NOT_ALLOWED");
-    story.more(process::run(explain.args(["explain", "COMPOSE_NOT_ALLOWED"]))?.trim_end());
+    progress.detail("$ dstack explain COMPOSE_NOT_ALLOWED");
+    progress.detail(process::run(explain.args(["explain", "COMPOSE_NOT_ALLOWED"]))?.trim_end());
     Ok(())
 }
 
 /// Keeps the cluster running until the user interrupts.
-fn stay(story: &Teller<'_>, cluster: &mut Cluster, web: &App, left: &std::sync::mpsc::Receiver<()>) -> anyhow::Result<()> {
+fn stay(progress: &Progress<'_>, cluster: &mut Cluster, web: &App, interrupted: &std::sync::mpsc::Receiver<()>) -> anyhow::Result<()> {
     let agent = Agent::start(cluster, &the_web_app(web, "web-db"))?;
-    story.say("the cluster stays up; end it with Ctrl-C")?;
+    progress.step("the cluster stays up; end it with Ctrl-C")?;
     let (dir, dstack) = (cluster.dir().display().to_string(), cluster.binaries.path("dstack")?.display().to_string());
-    story.more(&format!(
+    progress.detail(&format!(
         "guest API:  curl --unix-socket $AGENT_SOCK http://dstack/Info\n\
          \x20           curl --unix-socket $AGENT_SOCK -d '{{\"path\":\"db/password\"}}' http://dstack/GetKey?json\n\
          operators:  {dstack} cluster status --genesis {dir}/cluster\n\
@@ -173,12 +179,12 @@ fn stay(story: &Teller<'_>, cluster: &mut Cluster, web: &App, left: &std::sync::
     println!("DSTACK_URLS={}", dstack_urls.join(","));
     println!("KMS_URLS={}", cluster.kms_urls());
     // Nothing is ever sent: the sender is dropped on an interrupt.
-    while let Err(std::sync::mpsc::RecvTimeoutError::Timeout) = left.recv_timeout(Duration::from_millis(500)) {
+    while let Err(std::sync::mpsc::RecvTimeoutError::Timeout) = interrupted.recv_timeout(Duration::from_millis(500)) {
         cluster.check_running()?;
     }
     agent.stop()?;
     cluster.terminate_all()?;
-    story.say("all processes ended; nothing is left behind").or(Ok(()))
+    progress.step("all processes ended; nothing is left behind").or(Ok(()))
 }
 
 /// The key check values of both apps.

@@ -24,7 +24,7 @@ use crate::key::derive_secret;
 use crate::roots::SoftwareRoots;
 use crate::tdx::QuotingEnclave;
 
-const QUESTION_BYTES_MAX: usize = 1 << 20;
+const REQUEST_BYTES_MAX: usize = 1 << 20;
 /// Read and write timeout.
 const PATIENCE: Duration = Duration::from_secs(10);
 
@@ -44,7 +44,7 @@ struct Enclave {
 }
 
 #[derive(Deserialize)]
-struct Question {
+struct Request {
     quote: Vec<u8>,
 }
 
@@ -116,13 +116,13 @@ impl Enclave {
         let mut length = [0; 4];
         stream.read_exact(&mut length)?;
         let length = usize::try_from(u32::from_be_bytes(length)).map_err(io::Error::other)?;
-        if length > QUESTION_BYTES_MAX {
+        if length > REQUEST_BYTES_MAX {
             return Err(io::Error::other("a question of more than 1 MiB"));
         }
-        let mut question = vec![0; length];
-        stream.read_exact(&mut question)?;
-        let question: Question = serde_json::from_slice(&question)?;
-        let answer = serde_json::to_vec(&self.answer(&question.quote).map_err(io::Error::other)?)?;
+        let mut request = vec![0; length];
+        stream.read_exact(&mut request)?;
+        let request: Request = serde_json::from_slice(&request)?;
+        let answer = serde_json::to_vec(&self.answer(&request.quote).map_err(io::Error::other)?)?;
         let length = u32::try_from(answer.len()).map_err(io::Error::other)?;
         stream.write_all(&length.to_be_bytes())?;
         stream.write_all(&answer)

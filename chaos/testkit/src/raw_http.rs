@@ -69,12 +69,12 @@ fn read_some(stream: &mut impl Read, bytes: &mut Vec<u8>) -> Result<usize> {
 
 /// A client that reuses its connection, and reconnects after the peer has closed it.
 #[derive(Debug)]
-pub struct Asking<C, S> {
+pub struct RawClient<C, S> {
     connect: C,
     stream: Option<S>,
 }
 
-impl<C: FnMut() -> Result<S>, S: Read + Write> Asking<C, S> {
+impl<C: FnMut() -> Result<S>, S: Read + Write> RawClient<C, S> {
     /// `connect` makes the streams; their read timeout bounds every wait.
     pub const fn new(connect: C) -> Self {
         Self { connect, stream: None }

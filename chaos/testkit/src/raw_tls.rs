@@ -19,14 +19,14 @@ pub type Stream = StreamOwned<ClientConnection, TcpStream>;
 
 /// The certificate chain and key that a client presents.
 #[derive(Debug, Clone)]
-pub struct Shown {
+pub struct ClientIdentity {
     /// Leaf first.
     pub chain: Vec<CertificateDer<'static>>,
     /// The signing key, which need not match the leaf.
     pub key: Arc<dyn SigningKey>,
 }
 
-impl Shown {
+impl ClientIdentity {
     /// Fails if the crypto provider does not support the key.
     pub fn new(chain: Vec<CertificateDer<'static>>, key: &PrivateKeyDer<'_>) -> Result<Self> {
         Ok(Self { chain, key: aws_lc_rs::sign::any_supported_type(key).map_err(Error::other)? })
@@ -46,14 +46,16 @@ pub fn socket(address: SocketAddr) -> Result<TcpStream> {
 pub fn config(
     provider: CryptoProvider,
     versions: &[&'static SupportedProtocolVersion],
-    shown: Option<Shown>,
+    identity: Option<ClientIdentity>,
     alpn: &[&[u8]],
 ) -> Result<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(Arc::new(provider)).with_protocol_versions(versions).map_err(Error::other)?;
-    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(Believes));
-    let mut config = match shown {
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAny));
+    let mut config = match identity {
         None => builder.with_no_client_auth(),
-        Some(shown) => builder.with_client_cert_resolver(Arc::new(Always(Arc::new(CertifiedKey::new(shown.chain, shown.key))))),
+        Some(identity) => {
+            builder.with_client_cert_resolver(Arc::new(FixedCertificate(Arc::new(CertifiedKey::new(identity.chain, identity.key)))))
+        }
     };
     config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
     config.resumption = Resumption::disabled();
@@ -61,21 +63,25 @@ pub fn config(
 }
 
 /// A client before its handshake. It omits the hybrid group to keep the ClientHello short, because tests alter every byte of it.
-pub fn client(versions: &[&'static SupportedProtocolVersion], shown: Option<Shown>, alpn: &[&[u8]]) -> Result<ClientConnection> {
+pub fn client(
+    versions: &[&'static SupportedProtocolVersion],
+    identity: Option<ClientIdentity>,
+    alpn: &[&[u8]],
+) -> Result<ClientConnection> {
     let mut provider = aws_lc_rs::default_provider();
     provider.kx_groups = vec![aws_lc_rs::kx_group::X25519, aws_lc_rs::kx_group::SECP256R1];
     let name = ServerName::try_from("kms.test").map_err(Error::other)?;
-    ClientConnection::new(Arc::new(config(provider, versions, shown, alpn)?), name).map_err(Error::other)
+    ClientConnection::new(Arc::new(config(provider, versions, identity, alpn)?), name).map_err(Error::other)
 }
 
 /// Connects and completes the client's side of the handshake. In TLS 1.3 the server may still reject the certificate afterwards.
 pub fn connect(
     address: SocketAddr,
     versions: &[&'static SupportedProtocolVersion],
-    shown: Option<Shown>,
+    identity: Option<ClientIdentity>,
     alpn: &[&[u8]],
 ) -> Result<Stream> {
-    let mut stream = StreamOwned::new(client(versions, shown, alpn)?, socket(address)?);
+    let mut stream = StreamOwned::new(client(versions, identity, alpn)?, socket(address)?);
     while stream.conn.is_handshaking() {
         if stream.conn.complete_io(&mut stream.sock)? == (0, 0) {
             return Err(Error::from(ErrorKind::UnexpectedEof));
@@ -86,15 +92,15 @@ pub fn connect(
 
 /// Whether the error is the timeout after [`PATIENCE`].
 #[must_use]
-pub fn is_silence(error: &Error) -> bool {
+pub fn is_timeout(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut)
 }
 
 /// Presents its certificate whatever the server requested.
 #[derive(Debug)]
-struct Always(Arc<CertifiedKey>);
+struct FixedCertificate(Arc<CertifiedKey>);
 
-impl ResolvesClientCert for Always {
+impl ResolvesClientCert for FixedCertificate {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(&self.0))
     }
@@ -106,9 +112,9 @@ impl ResolvesClientCert for Always {
 
 /// Accepts every certificate and every signature.
 #[derive(Debug)]
-struct Believes;
+struct AcceptAny;
 
-impl ServerCertVerifier for Believes {
+impl ServerCertVerifier for AcceptAny {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

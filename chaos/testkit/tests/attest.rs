@@ -22,14 +22,14 @@ fn trust(roots: &SoftwareRoots) -> TrustRoots {
     trust.with_software_root(roots.nitro_root_der()).unwrap()
 }
 
-struct Judge {
+struct Verifier {
     roots: TrustRoots,
     collateral: CollateralBundle,
     now: UnixMillis,
     tcb: TcbPolicy,
 }
 
-impl Judge {
+impl Verifier {
     fn of(roots: &SoftwareRoots) -> Self {
         let collateral = CollateralBundle::parse(roots.bundle()).unwrap();
         Self { roots: trust(roots), collateral, now: NOW, tcb: TcbPolicy::default() }
@@ -74,7 +74,7 @@ fn a_tdx_node_is_its_executable() {
     for format in [QuoteFormat::V4, QuoteFormat::V5Td10, QuoteFormat::V5Td15] {
         let host = Host::tdx_with("m", &roots, roots.platform("m"), format).unwrap();
         let measured = Measured::executable(b"node");
-        let identity = Judge::of(&roots).verify(&host.evidence(&measured, &REPORT_DATA, NOW).unwrap()).unwrap();
+        let identity = Verifier::of(&roots).verify(&host.evidence(&measured, &REPORT_DATA, NOW).unwrap()).unwrap();
         assert_eq!(identity.platform(), Platform::Tdx);
         assert_eq!(identity.measurement(), measured.tdx_measurement());
         assert_eq!(identity.platform_identity(), host.identity());
@@ -90,7 +90,7 @@ fn a_tdx_node_is_its_executable() {
 fn a_tdx_guest_is_its_compose_document() {
     let roots = roots(1);
     let host = Host::tdx("m", &roots).unwrap();
-    let identity = Judge::of(&roots).verify(&host.evidence(&guest(), &REPORT_DATA, NOW).unwrap()).unwrap();
+    let identity = Verifier::of(&roots).verify(&host.evidence(&guest(), &REPORT_DATA, NOW).unwrap()).unwrap();
     let booted = host.booted(&guest()).unwrap();
     assert_eq!(identity.measurement(), host.measurement(&guest()));
     assert_eq!(identity.app_id().unwrap().0, booted.app_id.0);
@@ -104,7 +104,7 @@ fn nitro_nodes_and_guests_are_what_was_measured() {
     let roots = roots(1);
     let host = Host::nitro("m", &roots).unwrap();
     for measured in [Measured::executable(b"node"), guest()] {
-        let identity = Judge::of(&roots).verify(&host.evidence(&measured, &REPORT_DATA, NOW).unwrap()).unwrap();
+        let identity = Verifier::of(&roots).verify(&host.evidence(&measured, &REPORT_DATA, NOW).unwrap()).unwrap();
         assert_eq!(identity.platform(), Platform::Nitro);
         assert_eq!(identity.measurement(), measured.nitro_measurement());
         assert_eq!(identity.platform_identity(), host.identity());
@@ -122,47 +122,47 @@ fn software_roots_are_trusted_only_when_named() {
     let tdx = Host::tdx("m", &ours).unwrap().evidence(&guest(), &REPORT_DATA, NOW).unwrap();
     let nitro = Host::nitro("m", &ours).unwrap().evidence(&guest(), &REPORT_DATA, NOW).unwrap();
     for trust in [TrustRoots::production(), trust(&other)] {
-        let judge = Judge { roots: trust, ..Judge::of(&ours) };
-        judge.refuses(&tdx, "chain.untrusted_root");
-        assert!(judge.verify(&nitro).unwrap_err().class().as_str().starts_with("chain."));
+        let verifier = Verifier { roots: trust, ..Verifier::of(&ours) };
+        verifier.refuses(&tdx, "chain.untrusted_root");
+        assert!(verifier.verify(&nitro).unwrap_err().class().as_str().starts_with("chain."));
     }
 }
 
 #[test]
 fn refuses_tds_that_may_not_have_keys() {
     let roots = roots(1);
-    let judge = Judge::of(&roots);
+    let verifier = Verifier::of(&roots);
     let platform = || roots.platform("m");
-    assert!(judge.verify(&td(&roots, platform(), |report| report)).is_ok());
-    judge.refuses(&td(&roots, platform(), TdReport::debug), "policy.debug");
+    assert!(verifier.verify(&td(&roots, platform(), |report| report)).is_ok());
+    verifier.refuses(&td(&roots, platform(), TdReport::debug), "policy.debug");
     let no_sept = |mut report: TdReport| {
         report.td_attributes = [0; 8];
         report
     };
-    judge.refuses(&td(&roots, platform(), no_sept), "policy.td_attributes");
+    verifier.refuses(&td(&roots, platform(), no_sept), "policy.td_attributes");
     let service = |mut report: TdReport| {
         report.mr_service_td = [1; 48];
         report
     };
-    judge.refuses(&td(&roots, platform(), service), "policy.service_td");
+    verifier.refuses(&td(&roots, platform(), service), "policy.service_td");
     let module = |mut report: TdReport| {
         report.mr_signer_seam = [1; 48];
         report
     };
-    judge.refuses(&td(&roots, platform(), module), "policy.measurement");
+    verifier.refuses(&td(&roots, platform(), module), "policy.measurement");
     let other_log = |mut report: TdReport| {
         report.rtmr[3] = [1; 48];
         report
     };
-    judge.refuses(&td(&roots, platform(), other_log), "eventlog.replay_mismatch");
+    verifier.refuses(&td(&roots, platform(), other_log), "eventlog.replay_mismatch");
     let other_data = |mut report: TdReport| {
         report.report_data = [0; 64];
         report
     };
-    judge.refuses(&td(&roots, platform(), other_data), "binding.report_data");
-    judge.refuses(&td(&roots, platform().out_of_date(), |report| report), "policy.tcb_status");
-    judge.refuses(&td(&roots, platform().revoked_tcb(), |report| report), "policy.tcb_status");
-    let lenient = Judge { tcb: TcbPolicy::allowing(&[TcbStatus::UpToDate, TcbStatus::OutOfDate]), ..Judge::of(&roots) };
+    verifier.refuses(&td(&roots, platform(), other_data), "binding.report_data");
+    verifier.refuses(&td(&roots, platform().out_of_date(), |report| report), "policy.tcb_status");
+    verifier.refuses(&td(&roots, platform().revoked_tcb(), |report| report), "policy.tcb_status");
+    let lenient = Verifier { tcb: TcbPolicy::allowing(&[TcbStatus::UpToDate, TcbStatus::OutOfDate]), ..Verifier::of(&roots) };
     let old = lenient.verify(&td(&roots, platform().out_of_date(), |report| report)).unwrap();
     assert_eq!((old.tcb_status(), old.advisory_ids()), (TcbStatus::OutOfDate, &["SOFTWARE-SA-00001".to_owned()][..]));
 }
@@ -170,21 +170,21 @@ fn refuses_tds_that_may_not_have_keys() {
 #[test]
 fn refuses_changed_bytes() {
     let roots = roots(1);
-    let judge = Judge::of(&roots);
+    let verifier = Verifier::of(&roots);
     let evidence = td(&roots, roots.platform("m"), |report| report);
     // Variant, platform, compact length of the quote (4 bytes), header, then the body after its descriptor.
     let body = 2 + 4 + 48 + 6;
     for (offset, class) in [(body + 200, "sig.body"), (body + 648 + 4 + 128 + 6 + 100, "sig.qe_report")] {
         let mut altered = evidence.clone();
         altered[offset] ^= 1;
-        judge.refuses(&altered, class);
+        verifier.refuses(&altered, class);
     }
     let nitro = Host::nitro("m", &roots).unwrap().evidence(&guest(), &REPORT_DATA, NOW).unwrap();
     let pcr0 = guest().pcrs()[0];
     let at = nitro.windows(48).position(|window| window == pcr0).unwrap();
     let mut altered = nitro.clone();
     altered[at] ^= 1;
-    judge.refuses(&altered, "sig.body");
+    verifier.refuses(&altered, "sig.body");
 }
 
 #[test]
@@ -192,7 +192,7 @@ fn refuses_outside_every_time() {
     let roots = roots(1);
     let tdx = Host::tdx("m", &roots).unwrap().evidence(&guest(), &REPORT_DATA, NOW).unwrap();
     let nitro = Host::nitro("m", &roots).unwrap().evidence(&guest(), &REPORT_DATA, NOW).unwrap();
-    let at = |now| Judge { now, ..Judge::of(&roots) };
+    let at = |now| Verifier { now, ..Verifier::of(&roots) };
     for now in [UnixMillis(0), NOW.plus_ms(366 * 86_400_000)] {
         assert!(at(now).verify(&tdx).unwrap_err().class().as_str().starts_with("time."));
         assert!(at(now).verify(&nitro).unwrap_err().class().as_str().starts_with("time."));
@@ -208,15 +208,15 @@ fn refuses_outside_every_time() {
         CollateralSpec { crl_validity: past, ..CollateralSpec::new(roots.validity()) },
     ] {
         let bundle = bundle_json(&[roots.collateral(&spec).unwrap()]);
-        let judge = Judge { collateral: CollateralBundle::parse(&bundle).unwrap(), ..Judge::of(&roots) };
-        judge.refuses(&tdx, "time.collateral_expired");
+        let verifier = Verifier { collateral: CollateralBundle::parse(&bundle).unwrap(), ..Verifier::of(&roots) };
+        verifier.refuses(&tdx, "time.collateral_expired");
     }
 }
 
 #[test]
 fn refuses_debug_enclaves_and_bindings_of_others() {
     let roots = roots(1);
-    let judge = Judge::of(&roots);
+    let verifier = Verifier::of(&roots);
     let host = roots.enclave_host("m").unwrap();
     let sign = |change: &dyn Fn(&mut dstack_testkit::nitro::NsmDocument)| {
         let mut document = host.blank(NOW.0).measured(guest().pcrs());
@@ -224,12 +224,12 @@ fn refuses_debug_enclaves_and_bindings_of_others() {
         change(&mut document);
         evidence::nitro(&host.sign(&document, NOW.0).unwrap(), &guest().nitro_events(), &REPORT_DATA, "")
     };
-    assert!(judge.verify(&sign(&|_| {})).is_ok());
-    judge.refuses(&sign(&|document| *document = document.clone().measured([[0; 48]; 3])), "policy.debug");
-    judge.refuses(&sign(&|document| document.user_data = Some(vec![0; 64])), "binding.report_data");
-    assert!(judge.verify(&sign(&|document| document.user_data = None)).is_err());
-    assert!(judge.verify(&sign(&|document| document.digest = "SHA512".to_owned())).is_err());
-    assert!(judge.verify(&sign(&|document| drop(document.pcrs.insert(4, vec![0; 47])))).is_err());
+    assert!(verifier.verify(&sign(&|_| {})).is_ok());
+    verifier.refuses(&sign(&|document| *document = document.clone().measured([[0; 48]; 3])), "policy.debug");
+    verifier.refuses(&sign(&|document| document.user_data = Some(vec![0; 64])), "binding.report_data");
+    assert!(verifier.verify(&sign(&|document| document.user_data = None)).is_err());
+    assert!(verifier.verify(&sign(&|document| document.digest = "SHA512".to_owned())).is_err());
+    assert!(verifier.verify(&sign(&|document| drop(document.pcrs.insert(4, vec![0; 47])))).is_err());
 }
 
 #[test]
@@ -242,12 +242,12 @@ fn refuses_revoked_platforms() {
         CollateralSpec { pck_ca_revoked: true, ..CollateralSpec::new(roots.validity()) },
     ] {
         let bundle = bundle_json(&[roots.collateral(&spec).unwrap()]);
-        let judge = Judge { collateral: CollateralBundle::parse(&bundle).unwrap(), ..Judge::of(&roots) };
-        judge.refuses(&evidence, "chain.revoked");
+        let verifier = Verifier { collateral: CollateralBundle::parse(&bundle).unwrap(), ..Verifier::of(&roots) };
+        verifier.refuses(&evidence, "chain.revoked");
         // A chain that verified before is refused once a CRL lists it.
-        let one = judge.collateral.tdx(&roots.platform("m").fmspc).unwrap();
+        let one = verifier.collateral.tdx(&roots.platform("m").fmspc).unwrap();
         let quote = enclave.quote(&enclave.report(), QuoteFormat::V4);
-        let remembered = dstack_attest::tdx::verify_quote_cached(&quote, one, NOW.0, &judge.roots).unwrap();
+        let remembered = dstack_attest::tdx::verify_quote_cached(&quote, one, NOW.0, &verifier.roots).unwrap();
         assert_eq!(remembered.unwrap_err().class().as_str(), "chain.revoked");
     }
 }
@@ -257,8 +257,8 @@ fn refuses_a_quoting_enclave_of_another_signer() {
     let roots = roots(1);
     let spec = CollateralSpec { qe_mrsigner: [7; 32], ..CollateralSpec::new(roots.validity()) };
     let collateral = CollateralBundle::parse(&bundle_json(&[roots.collateral(&spec).unwrap()])).unwrap();
-    let judge = Judge { collateral, ..Judge::of(&roots) };
-    judge.refuses(&td(&roots, roots.platform("m"), |report| report), "collateral.mismatch");
+    let verifier = Verifier { collateral, ..Verifier::of(&roots) };
+    verifier.refuses(&td(&roots, roots.platform("m"), |report| report), "collateral.mismatch");
 }
 
 #[test]
@@ -269,29 +269,29 @@ fn a_tcb_recovery_warns_graces_and_refuses() {
     let recovery = UnixMillis(NOW.0 / 1000 * 1000 - 10 * DAY_MS);
     let spec = CollateralSpec::new(roots.validity()).recovered(recovery.0 / 1000, "SOFTWARE-SA-00009");
     let after = CollateralBundle::parse(&bundle_json(&[roots.collateral(&spec).unwrap()])).unwrap();
-    let judge = |tcb: TcbPolicy, now| Judge { collateral: after.clone(), tcb, now, ..Judge::of(&roots) };
+    let verifier = |tcb: TcbPolicy, now| Verifier { collateral: after.clone(), tcb, now, ..Verifier::of(&roots) };
     let graced = || TcbPolicy::default().with_grace_ms(30 * DAY_MS);
 
     // The collateral from before the recovery gives no warning.
-    let before = Judge { tcb: graced(), ..Judge::of(&roots) }.verify(&evidence).unwrap();
+    let before = Verifier { tcb: graced(), ..Verifier::of(&roots) }.verify(&evidence).unwrap();
     assert_eq!((before.tcb_acceptance(), before.tcb().evaluation), (TcbAcceptance::Current, Some(19)));
 
     let until = recovery.plus_ms(30 * DAY_MS);
-    let marked = judge(graced(), NOW).verify(&evidence).unwrap();
+    let marked = verifier(graced(), NOW).verify(&evidence).unwrap();
     assert_eq!((marked.tcb_status(), marked.tcb_acceptance()), (TcbStatus::OutOfDate, TcbAcceptance::Grace { until }));
     assert_eq!((marked.tcb().outdated_since, marked.tcb().evaluation), (Some(recovery), Some(20)));
     assert_eq!(marked.advisory_ids(), ["SOFTWARE-SA-00009"]);
     assert_eq!(marked.earliest_expiry(), until.plus_ms(1));
-    assert!(judge(graced(), until).verify(&evidence).is_ok());
+    assert!(verifier(graced(), until).verify(&evidence).is_ok());
 
-    let over = judge(graced(), until.plus_ms(1)).verify(&evidence).unwrap_err();
+    let over = verifier(graced(), until.plus_ms(1)).verify(&evidence).unwrap_err();
     assert!(matches!(over, AttestError::TcbGraceOver { .. }), "{over}");
     assert!(over.to_string().contains("SOFTWARE-SA-00009"));
-    judge(TcbPolicy::default(), NOW).refuses(&evidence, "policy.tcb_status");
-    judge(graced().refusing_advisories(&["SOFTWARE-SA-00009".to_owned()]), NOW).refuses(&evidence, "policy.tcb_status");
-    judge(graced().with_min_evaluation(21), NOW).refuses(&evidence, "policy.tcb_status");
+    verifier(TcbPolicy::default(), NOW).refuses(&evidence, "policy.tcb_status");
+    verifier(graced().refusing_advisories(&["SOFTWARE-SA-00009".to_owned()]), NOW).refuses(&evidence, "policy.tcb_status");
+    verifier(graced().with_min_evaluation(21), NOW).refuses(&evidence, "policy.tcb_status");
     let allowing = TcbPolicy::allowing(&[TcbStatus::UpToDate, TcbStatus::OutOfDate]);
-    assert_eq!(judge(allowing, until.plus_ms(DAY_MS)).verify(&evidence).unwrap().tcb_acceptance(), TcbAcceptance::Warn);
+    assert_eq!(verifier(allowing, until.plus_ms(DAY_MS)).verify(&evidence).unwrap().tcb_acceptance(), TcbAcceptance::Warn);
 }
 
 #[test]
@@ -307,12 +307,12 @@ fn dates_of_tdx_evidence() {
     };
     let spec = || CollateralSpec::new(roots.validity());
     // One bundle serves all times, which shows that cached results are checked against the time again.
-    let judge = |spec: &CollateralSpec, validity| {
+    let verifier = |spec: &CollateralSpec, validity| {
         let collateral = bundle_json(&[roots.collateral(spec).unwrap()]);
-        let (judge, evidence) =
-            (Judge { collateral: CollateralBundle::parse(&collateral).unwrap(), ..Judge::of(&roots) }, evidence(validity));
+        let (verifier, evidence) =
+            (Verifier { collateral: CollateralBundle::parse(&collateral).unwrap(), ..Verifier::of(&roots) }, evidence(validity));
         move |now| {
-            let context = VerifyContext { now, roots: &judge.roots, collateral: &judge.collateral, tcb: &judge.tcb };
+            let context = VerifyContext { now, roots: &verifier.roots, collateral: &verifier.collateral, tcb: &verifier.tcb };
             verify(&evidence, &context).map(drop)
         }
     };
@@ -320,16 +320,16 @@ fn dates_of_tdx_evidence() {
     dates::assert_validity(
         "tdx",
         &[
-            Dated { part: "certificate", moments_ms, verify: Box::new(judge(&spec(), short)) },
+            Dated { part: "certificate", moments_ms, verify: Box::new(verifier(&spec(), short)) },
             Dated {
                 part: "revocation list",
                 moments_ms,
-                verify: Box::new(judge(&CollateralSpec { crl_validity: short, ..spec() }, roots.validity())),
+                verify: Box::new(verifier(&CollateralSpec { crl_validity: short, ..spec() }, roots.validity())),
             },
             Dated {
                 part: "TCB info, QE identity",
                 moments_ms,
-                verify: Box::new(judge(&CollateralSpec { validity: short, ..spec() }, roots.validity())),
+                verify: Box::new(verifier(&CollateralSpec { validity: short, ..spec() }, roots.validity())),
             },
         ],
     );

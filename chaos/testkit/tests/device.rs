@@ -128,7 +128,7 @@ fn refusal(response: Response) -> RefusedCode {
 }
 
 #[test]
-fn measures_who_asks() {
+fn measures_the_calling_executable() {
     let device = Device::start(&[]);
     let own = Measured::executable(&std::fs::read(std::env::current_exe().unwrap()).unwrap());
     let (tdx, nitro) = (describe(&mut device.connect("a")), describe(&mut device.connect("n")));
@@ -314,18 +314,18 @@ fn the_products_client_gets_evidence_that_the_products_verifier_accepts() {
         let collateral = software.collateral.as_ref().map(|json| CollateralBundle::parse(json.as_bytes()).unwrap());
         let collateral = collateral.unwrap_or_else(CollateralBundle::empty);
         let roots = TrustRoots::production().with_software_root(&software.root_der).unwrap();
-        let judge = |evidence: &[u8]| {
+        let check = |evidence: &[u8]| {
             let now = SystemClock::new().now();
             verify(evidence, &VerifyContext { now, roots: &roots, collateral: &collateral, tcb: &TcbPolicy::default() }).unwrap()
         };
-        let node = judge(&tee.evidence([1; 64]).unwrap());
+        let node = check(&tee.evidence([1; 64]).unwrap());
         assert_eq!(node.measurement(), description.measurement);
         assert_eq!(node.platform_identity(), description.platform_identity);
         assert_eq!((node.report_data(), node.app_id()), (&[1; 64], None));
 
         let Request::Boot(boot) = boot(COMPOSE) else { panic!() };
         let booted = tee.boot_app(boot).unwrap();
-        let guest = judge(&tee.evidence([2; 64]).unwrap());
+        let guest = check(&tee.evidence([2; 64]).unwrap());
         assert_eq!(guest.app_id().unwrap().0, booted.app_id.0);
         assert_eq!(guest.compose_hash().unwrap(), booted.compose_hash.0);
         assert_eq!(guest.measurement(), tee.describe().unwrap().measurement);
@@ -335,7 +335,7 @@ fn the_products_client_gets_evidence_that_the_products_verifier_accepts() {
 }
 
 #[test]
-fn ends_with_its_parent_when_told_so() {
+fn ends_with_its_parent_if_configured() {
     let dir = tempfile::tempdir().unwrap();
     let (roots, socket) = (dir.path().join("roots"), dir.path().join("a"));
     assert!(Command::new(PROGRAM).args(["init", "--dir"]).arg(&roots).output().unwrap().status.success());

@@ -11,7 +11,7 @@ use dstack_testkit::SoftwareRoots;
 use dstack_testkit::cluster::{App, Cluster, ClusterError, ClusterSpec, MachineKind};
 use dstack_testkit::eif::Image;
 use dstack_testkit::nitro::EnclaveHost;
-use dstack_testkit::qemu::{Enclave, Kit, Report, run_and_meet};
+use dstack_testkit::qemu::{Enclave, Kit, Report, run_observed};
 
 /// A file of the image that nothing reads.
 const NOTE: &[u8] = b"build 1\n";
@@ -87,21 +87,27 @@ impl Setting {
     }
 
     fn run(&self, name: &str, image: &Image, host: &EnclaveHost) -> Report {
-        self.met(name, image, host, &mut |_, _| Ok(()))
+        self.observed(name, image, host, &mut |_, _| Ok(()))
     }
 
-    fn run_and_meet(&self, name: &str, image: &Image, meet: &mut dyn FnMut(&Path, &str)) -> Report {
-        self.met(name, image, &self.host, &mut |vsock, console| {
-            meet(vsock, console);
+    fn run_observed(&self, name: &str, image: &Image, observe: &mut dyn FnMut(&Path, &str)) -> Report {
+        self.observed(name, image, &self.host, &mut |vsock, console| {
+            observe(vsock, console);
             Ok(())
         })
     }
 
-    fn met(&self, name: &str, image: &Image, host: &EnclaveHost, meet: &mut dyn FnMut(&Path, &str) -> Result<(), ClusterError>) -> Report {
+    fn observed(
+        &self,
+        name: &str,
+        image: &Image,
+        host: &EnclaveHost,
+        observe: &mut dyn FnMut(&Path, &str) -> Result<(), ClusterError>,
+    ) -> Report {
         let allowed: Vec<String> = self.cluster.kms_urls().split(',').map(|url| url.trim_start_matches("https://").to_owned()).collect();
         let dir: PathBuf = self.cluster.dir().join(name);
         let forwarder = self.cluster.binaries.path("dstack-util").unwrap();
-        let report = run_and_meet(&self.kit, &forwarder, &Enclave { image, host, allowed: &allowed, dir }, meet).unwrap();
+        let report = run_observed(&self.kit, &forwarder, &Enclave { image, host, allowed: &allowed, dir }, observe).unwrap();
         assert!(!report.has("failed"), "{}", report.console);
         report
     }
@@ -221,7 +227,7 @@ fn the_agent_serves_inside(setting: &Setting) {
 
     // Once the agent has answered inside, the host calls it over vsock and shuts it down.
     let mut told = None;
-    let report = setting.run_and_meet("e5", &image, &mut |vsock, console| {
+    let report = setting.run_observed("e5", &image, &mut |vsock, console| {
         if told.is_none() && console.contains("enclave answered /Info") {
             let info = host_asks(vsock, "Info");
             // The machine may power off before the answer is sent.

@@ -75,7 +75,7 @@ async fn start(cluster: &Cluster, running: &Running, seat: u8, key_seed: u8, fir
         transport: Arc::clone(&link),
         network: link,
         evidence: Arc::new(DeviceEvidence(Arc::clone(&cluster.machines[usize::from(seat) - 1]))),
-        verifier: Arc::new(Verifier { any: cluster.judge(), of_seat: members::judge(cluster), collateral_id }),
+        verifier: Arc::new(Verifier { any: cluster.verifier(), of_seat: members::node_verifier(cluster), collateral_id }),
         now: Arc::new(system_now),
         runtime: Handle::current(),
     };

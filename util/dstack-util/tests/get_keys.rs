@@ -7,7 +7,7 @@ use std::process::{Command, Output};
 use std::sync::Arc;
 
 use dstack_protocol::RefusalCode;
-use dstack_test_cluster::scripted::{APP, Cluster, Conduct, IDENTITY, Node, PK_PRF};
+use dstack_test_cluster::scripted::{APP, Cluster, IDENTITY, Node, NodeBehaviour, PK_PRF};
 use dstack_testkit::{SoftwareRoots, World};
 use k256::ecdsa::{RecoveryId, Signature, SigningKey, VerifyingKey};
 use serde_json::{Value, json};
@@ -89,7 +89,7 @@ async fn writes_the_known_keys_as_dstacks_document() {
         assert!(kcvs.contains("3b5a013555e489b8db89cd34ad46c5bc"), "{kcvs}");
 
         // The first node fails: the second serves. Standard output without a file.
-        setting.nodes[0].conducts(Conduct::Status(500));
+        setting.nodes[0].set_behaviour(NodeBehaviour::Status(500));
         let output = setting.run(&["--key-class", "k256"]);
         assert!(output.status.success(), "{}", stderr_of(&output));
         let keys: Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -110,13 +110,13 @@ async fn exit_status_tells_why_there_are_no_keys() {
             assert!(stderr_of(&output).contains(part), "{}", stderr_of(&output));
             assert!(output.stdout.is_empty() && !file.exists());
         };
-        setting.nodes.iter().for_each(|node| node.conducts(Conduct::Refuses(RefusalCode::OsImageNotAllowed)));
+        setting.nodes.iter().for_each(|node| node.set_behaviour(NodeBehaviour::Refuses(RefusalCode::OsImageNotAllowed)));
         ends(&["-o", file.to_str().unwrap()], 3, RefusalCode::OsImageNotAllowed.fix());
-        setting.nodes.iter().for_each(|node| node.conducts(Conduct::Refuses(RefusalCode::NoQuorum)));
+        setting.nodes.iter().for_each(|node| node.set_behaviour(NodeBehaviour::Refuses(RefusalCode::NoQuorum)));
         ends(&[], 4, "NO_QUORUM");
-        setting.nodes.iter().for_each(|node| node.conducts(Conduct::Status(500)));
+        setting.nodes.iter().for_each(|node| node.set_behaviour(NodeBehaviour::Status(500)));
         ends(&[], 4, "no node served");
-        setting.nodes.iter().for_each(|node| node.conducts(Conduct::Honest));
+        setting.nodes.iter().for_each(|node| node.set_behaviour(NodeBehaviour::Honest));
         let kcv = setting.file("kcv.json");
         std::fs::write(&kcv, json!({ "generation": 0, "kcvs": { "k256": "00".repeat(16) } }).to_string()).unwrap();
         ends(&["--kcv-file", kcv.to_str().unwrap()], 5, "differs from the one used before");

@@ -11,7 +11,7 @@ use dstack_prpc::guest_v1::{DstackGuestV1, WorkerV1};
 use dstack_prpc::host::GuestApi;
 use dstack_testkit::bad_requests::{BadRequest, bad_requests};
 use dstack_testkit::cluster::process::resident_bytes;
-use dstack_testkit::raw_http::Asking;
+use dstack_testkit::raw_http::RawClient;
 use serde_json::json;
 
 use crate::ANY_ANSWER;
@@ -54,7 +54,7 @@ fn every_field_of_every_method_may_be_wrong_at_every_socket() {
     let places = places(&local);
     let mut pass = || {
         for Place { socket, before, cases } in &places {
-            let mut asking = Asking::new(|| -> std::io::Result<Box<dyn Stream>> {
+            let mut asking = RawClient::new(|| -> std::io::Result<Box<dyn Stream>> {
                 Ok(match socket {
                     Some(path) => {
                         let stream = UnixStream::connect(path)?;
@@ -71,7 +71,7 @@ fn every_field_of_every_method_may_be_wrong_at_every_socket() {
             for case in cases {
                 count += 1;
                 match asking.ask(&case.bytes(before)) {
-                    Ok(answer) => wrong.extend(case.judge(&answer).err().map(|why| format!("{before}{why}"))),
+                    Ok(answer) => wrong.extend(case.check(&answer).err().map(|why| format!("{before}{why}"))),
                     Err(error) => wrong.push(format!("{before}{} ({:?}), {}: {error}", case.method, case.form, case.what)),
                 }
             }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dstack_protocol::RefusalCode;
-use dstack_test_cluster::scripted::{self, Cluster, Conduct, Node, PK_PRF};
+use dstack_test_cluster::scripted::{self, Cluster, Node, NodeBehaviour, PK_PRF};
 use dstack_testkit::{SoftwareRoots, World};
 use serde_json::{Value, json};
 use sha3::Digest as _;
@@ -267,12 +267,12 @@ async fn ends_with_the_reason_when_there_are_no_keys() {
             assert_eq!(output.status.code(), Some(1));
             String::from_utf8(output.stderr).unwrap()
         };
-        setting.node.conducts(Conduct::Refuses(RefusalCode::ComposeNotAllowed));
+        setting.node.set_behaviour(NodeBehaviour::Refuses(RefusalCode::ComposeNotAllowed));
         let said = ended(&setting.compose().to_string(), "");
         for part in ["COMPOSE_NOT_ALLOWED", "something else", RefusalCode::ComposeNotAllowed.fix()] {
             assert!(said.contains(part), "{said}");
         }
-        setting.node.conducts(Conduct::Honest);
+        setting.node.set_behaviour(NodeBehaviour::Honest);
         assert!(ended("{}", "").contains("no member `dstack_kms`"));
         assert!(ended(&setting.compose().to_string(), "nonsense = 1\n").contains("nonsense"));
         assert!(!setting.socket().exists());

@@ -141,7 +141,7 @@ impl Cluster {
     /// # Errors
     /// [`ClusterError::TimedOut`] if one does not exit. The rest are killed when the cluster is dropped.
     pub fn terminate_all(&mut self) -> Result<Vec<(u16, ExitStatus)>, ClusterError> {
-        self.nodes.iter_mut().try_for_each(Node::ask_to_end)?;
+        self.nodes.iter_mut().try_for_each(Node::send_sigterm)?;
         let mut ends = Vec::new();
         for node in &mut self.nodes {
             ends.extend(node.terminate(ENDING)?.map(|status| (node.seat, status)));

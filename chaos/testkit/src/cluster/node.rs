@@ -138,8 +138,8 @@ impl Node {
     }
 
     /// SIGTERM, without waiting.
-    pub(crate) fn ask_to_end(&mut self) -> Result<(), ClusterError> {
-        self.process.as_mut().map_or(Ok(()), Process::ask_to_end)
+    pub(crate) fn send_sigterm(&mut self) -> Result<(), ClusterError> {
+        self.process.as_mut().map_or(Ok(()), Process::send_sigterm)
     }
 
     /// Sends SIGTERM and waits for the exit. After `patience` it kills the process and fails.

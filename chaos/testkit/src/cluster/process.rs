@@ -82,7 +82,7 @@ impl Process {
     }
 
     /// Sends SIGTERM at most once, without waiting.
-    pub fn ask_to_end(&mut self) -> Result<(), ClusterError> {
+    pub fn send_sigterm(&mut self) -> Result<(), ClusterError> {
         if self.asked || self.ended().is_some() {
             return Ok(());
         }
@@ -99,7 +99,7 @@ impl Process {
 
     /// Sends SIGTERM and waits for the exit. After a timeout the process keeps running.
     pub fn terminate(&mut self, patience: Duration) -> Result<ExitStatus, ClusterError> {
-        self.ask_to_end()?;
+        self.send_sigterm()?;
         self.wait(patience)
     }
 

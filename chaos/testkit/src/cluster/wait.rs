@@ -6,14 +6,14 @@ use super::error::ClusterError;
 
 const PAUSE: Duration = Duration::from_millis(25);
 
-/// Calls `look` until it succeeds. `what` names the condition in the error.
+/// Calls `poll` until it succeeds. `what` names the condition in the error.
 ///
 /// # Errors
 /// [`ClusterError::TimedOut`] with the last error. [`ClusterError::Ended`] is returned at once, because waiting cannot cure it.
-pub fn until<T>(what: &str, patience: Duration, mut look: impl FnMut() -> Result<T, ClusterError>) -> Result<T, ClusterError> {
+pub fn until<T>(what: &str, patience: Duration, mut poll: impl FnMut() -> Result<T, ClusterError>) -> Result<T, ClusterError> {
     let begun = Instant::now();
     loop {
-        match look() {
+        match poll() {
             Ok(value) => return Ok(value),
             Err(ended @ ClusterError::Ended { .. }) => return Err(ended),
             Err(not_yet) if begun.elapsed() >= patience => {

@@ -38,7 +38,7 @@ impl<'a> Connection<'a> {
     pub(crate) fn run(mut self, stream: &UnixStream) -> Result<()> {
         stream.set_write_timeout(Some(FRAME_TIME))?;
         loop {
-            let frame = match read_frame(&mut Patient::new(stream)) {
+            let frame = match read_frame(&mut FrameReader::new(stream)) {
                 Ok(Some(frame)) => frame,
                 Ok(None) => return Ok(()),
                 Err(error) if error.kind() == ErrorKind::InvalidData => {
@@ -153,18 +153,18 @@ fn send(mut stream: &UnixStream, response: &Response) -> Result<()> {
 }
 
 /// A reader for one frame, with a long timeout for the first byte and a short deadline for the rest.
-struct Patient<'a> {
+struct FrameReader<'a> {
     stream: &'a UnixStream,
     deadline: Option<Instant>,
 }
 
-impl<'a> Patient<'a> {
+impl<'a> FrameReader<'a> {
     fn new(stream: &'a UnixStream) -> Self {
         Self { stream, deadline: None }
     }
 }
 
-impl Read for Patient<'_> {
+impl Read for FrameReader<'_> {
     fn read(&mut self, out: &mut [u8]) -> Result<usize> {
         let left = match self.deadline {
             None => IDLE_TIME,

@@ -3,7 +3,7 @@
 //! The enclave image, the kernel's NSM driver and the vsock are real. A patched QEMU signs the NSM documents under a software root.
 //!
 //! - [`Kit`] holds the parts that `cargo xtask test --tee` builds, and [`Kit::image`] makes an enclave image of them.
-//! - [`run`], [`run_and_meet`] and [`run_with_disk`] boot a guest and return its [`Report`].
+//! - [`run`], [`run_observed`] and [`run_with_disk`] boot a guest and return its [`Report`].
 
 mod disk;
 mod kit;
@@ -16,4 +16,4 @@ mod tree;
 pub use disk::{DiskMachine, run_with_disk};
 pub use kit::Kit;
 pub use report::Report;
-pub use run::{Enclave, run, run_and_meet};
+pub use run::{Enclave, run, run_observed};

@@ -12,23 +12,23 @@ impl Report {
     pub(crate) fn of(console: String) -> Self {
         // Lines end in CRLF, and kernel messages may come between them.
         let lines = console.lines().filter_map(|line| {
-            let said = line.trim_end().strip_prefix("enclave ")?;
-            let (word, value) = said.split_once(' ').unwrap_or((said, ""));
-            Some((word.to_owned(), value.to_owned()))
+            let rest = line.trim_end().strip_prefix("enclave ")?;
+            let (tag, value) = rest.split_once(' ').unwrap_or((rest, ""));
+            Some((tag.to_owned(), value.to_owned()))
         });
         Self { lines: lines.collect(), console }
     }
 
     /// All values of a tag, one per line.
     #[must_use]
-    pub fn all(&self, word: &str) -> String {
-        let found: Vec<&str> = self.lines.iter().filter(|(name, _)| name == word).map(|(_, value)| value.as_str()).collect();
+    pub fn all(&self, tag: &str) -> String {
+        let found: Vec<&str> = self.lines.iter().filter(|(name, _)| name == tag).map(|(_, value)| value.as_str()).collect();
         found.join("\n")
     }
 
     #[must_use]
-    pub fn has(&self, word: &str) -> bool {
-        self.lines.iter().any(|(name, _)| name == word)
+    pub fn has(&self, tag: &str) -> bool {
+        self.lines.iter().any(|(name, _)| name == tag)
     }
 }
 

@@ -32,16 +32,16 @@ pub struct Enclave<'a> {
 
 /// Runs the enclave until it powers off. Fails if its report is incomplete.
 pub fn run(kit: &Kit, forwarder: &Path, enclave: &Enclave<'_>) -> Result<Report, ClusterError> {
-    run_and_meet(kit, forwarder, enclave, &mut |_, _| Ok(()))
+    run_observed(kit, forwarder, enclave, &mut |_, _| Ok(()))
 }
 
-/// Like [`run`], but calls `meet` repeatedly with the vsock path and the console so far. To reach a port of the enclave, connect to that
-/// path and send the line `CONNECT PORT`. The first error of `meet` is returned after the run.
-pub fn run_and_meet(
+/// Like [`run`], but calls `observe` repeatedly with the vsock path and the console so far. To reach a port of the enclave, connect to that
+/// path and send the line `CONNECT PORT`. The first error of `observe` is returned after the run.
+pub fn run_observed(
     kit: &Kit,
     forwarder: &Path,
     enclave: &Enclave<'_>,
-    meet: &mut dyn FnMut(&Path, &str) -> Result<(), ClusterError>,
+    observe: &mut dyn FnMut(&Path, &str) -> Result<(), ClusterError>,
 ) -> Result<Report, ClusterError> {
     let dir = &enclave.dir;
     fs::create_dir(dir).map_err(|error| ClusterError::file(dir, error))?;
@@ -60,14 +60,14 @@ pub fn run_and_meet(
     command.arg("-L").arg(kit.firmware()).arg("-chardev").arg(parent.channel());
     command.envs(signing);
     let mut machine = Process::spawn("enclave", &command, &dir.join("console.log"))?;
-    let mut met = Ok(());
+    let mut observed = Ok(());
     let status = until("the end of the enclave", RUNNING, || {
-        if met.is_ok() {
-            met = meet(&vsock(dir), &machine.log_text());
+        if observed.is_ok() {
+            observed = observe(&vsock(dir), &machine.log_text());
         }
         machine.ended().ok_or_else(|| ClusterError::unexpected("enclave", format!("it runs; its console:\n{}", machine.tail())))
     })?;
-    met?;
+    observed?;
     let report = Report::of(machine.log_text());
     if !status.success() || !report.has("end") {
         return Err(ClusterError::unexpected("enclave", format!("{status}; its console:\n{}", report.console)));

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use dstack_testkit::cluster::{Cluster, FORMING};
-use dstack_testkit::raw_http::{Answer, Asking};
+use dstack_testkit::raw_http::{Answer, RawClient};
 use dstack_testkit::raw_tls::socket;
 use serde_json::{Value, json};
 
@@ -38,7 +38,7 @@ fn refused(base: &str, method: &str, fields: &[(&str, &str)]) -> (u16, String) {
 
 fn asked(base: &str, request: &[u8]) -> Answer {
     let address: SocketAddr = base.trim_start_matches("http://").parse().unwrap();
-    Asking::new(|| socket(address)).ask(request).unwrap()
+    RawClient::new(|| socket(address)).ask(request).unwrap()
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dstack_testkit::raw_tls::{Shown, config};
+use dstack_testkit::raw_tls::{ClientIdentity, config};
 use rcgen::{CertificateParams, CustomExtension, KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -57,7 +57,7 @@ pub async fn connect(
     certificate: Option<RawCertificate>,
     alpn: &[u8],
 ) -> std::io::Result<TlsStream<TcpStream>> {
-    let shown = certificate.map(|RawCertificate { chain, key }| Shown::new(chain, &key).unwrap());
+    let shown = certificate.map(|RawCertificate { chain, key }| ClientIdentity::new(chain, &key).unwrap());
     let config = config(aws_lc_rs::default_provider(), &[version], shown, &[alpn])?;
     let stream = TcpStream::connect(address).await?;
     TlsConnector::from(Arc::new(config)).connect(ServerName::try_from("node").unwrap(), stream).await

@@ -13,19 +13,21 @@ use dstack_test_cluster::{TestNow, until};
 const TEN_YEARS_MS: u64 = 315_360_000_000;
 
 /// How another node answers the leader.
-enum Manner {
+enum PeerBehaviour {
     Honest(Box<Beacons>),
-    Says(Vec<u8>),
+    Replies(Vec<u8>),
 }
 
 #[derive(Default)]
-struct Others(Mutex<BTreeMap<Seat, Manner>>);
+struct Others(Mutex<BTreeMap<Seat, PeerBehaviour>>);
 
 impl Peers for Others {
     fn post(&self, seat: Seat, _path: &'static str, body: Vec<u8>, _timeout: Duration) -> Later<Result<Vec<u8>, Refusal>> {
         let answer = match self.0.lock().unwrap().get(&seat) {
-            Some(Manner::Honest(node)) => node.reading(ClockAsk::decode(&body).unwrap()).map(|reading| reading.encode(&node.cluster_id)),
-            Some(Manner::Says(bytes)) => Ok(bytes.clone()),
+            Some(PeerBehaviour::Honest(node)) => {
+                node.reading(ClockAsk::decode(&body).unwrap()).map(|reading| reading.encode(&node.cluster_id))
+            }
+            Some(PeerBehaviour::Replies(bytes)) => Ok(bytes.clone()),
             None => Err(Refusal::new(RefusalCode::NotReady, "a running node", "none")),
         };
         Box::pin(std::future::ready(answer))
@@ -112,7 +114,7 @@ async fn log_time_is_the_earliest_of_the_latest_t_clocks_that_agree() {
     let peers = Arc::new(Others::default());
     for (seat, offset) in (1..).zip(offsets).skip(1) {
         let clock = TestNow::at(cluster.born.plus_ms(offset));
-        peers.0.lock().unwrap().insert(Seat(seat), Manner::Honest(node(&cluster, seat, &clock, Arc::default())));
+        peers.0.lock().unwrap().insert(Seat(seat), PeerBehaviour::Honest(node(&cluster, seat, &clock, Arc::default())));
     }
     let leader = node(&cluster, 1, &TestNow::at(cluster.born.plus_ms(offsets[0])), peers);
     propose(&leader, &cluster).await.unwrap();
@@ -123,7 +125,7 @@ async fn log_time_is_the_earliest_of_the_latest_t_clocks_that_agree() {
 async fn one_bad_answer_does_not_stop_a_beacon() {
     let cluster = Cluster::new(3, 0);
     let now = TestNow::at(cluster.born.plus_ms(5_000));
-    let honest = || Manner::Honest(node(&cluster, 2, &now, Arc::default()));
+    let honest = || PeerBehaviour::Honest(node(&cluster, 2, &now, Arc::default()));
     let stale = {
         // Genuine, but over the beacon before.
         let reading = node(&cluster, 3, &now, Arc::default()).reading(ask(&cluster)).unwrap().encode(&cluster.id);
@@ -146,7 +148,7 @@ async fn one_bad_answer_does_not_stop_a_beacon() {
     ];
     for bad in bad {
         let before = cluster.latest_beacon();
-        let peers = Arc::new(Others(Mutex::new(BTreeMap::from([(Seat(2), honest()), (Seat(3), Manner::Says(bad()))]))));
+        let peers = Arc::new(Others(Mutex::new(BTreeMap::from([(Seat(2), honest()), (Seat(3), PeerBehaviour::Replies(bad()))]))));
         propose(&node(&cluster, 1, &now, peers), &cluster).await.unwrap();
         assert_ne!(cluster.latest_beacon(), before);
         assert!(cluster.log_time() <= now.get());
@@ -158,7 +160,7 @@ async fn too_few_readings_make_no_beacon() {
     let cluster = Cluster::new(3, 0);
     let now = TestNow::at(cluster.born.plus_ms(5_000));
     let before = cluster.log.size();
-    let peers = Arc::new(Others(Mutex::new(BTreeMap::from([(Seat(3), Manner::Says(forged(&cluster, 2)))]))));
+    let peers = Arc::new(Others(Mutex::new(BTreeMap::from([(Seat(3), PeerBehaviour::Replies(forged(&cluster, 2)))]))));
     let refusal = propose(&node(&cluster, 1, &now, peers), &cluster).await.unwrap_err();
     assert_eq!(refusal.code, RefusalCode::TooFewReadings);
     assert!(refusal.retry_after_ms > 0);
@@ -172,7 +174,7 @@ async fn a_new_leader_makes_a_beacon_at_once_and_a_follower_none() {
     let follower = tokio::spawn(Arc::new(*node(&cluster, 2, &now, Arc::default())).run());
     tokio::time::sleep(Duration::from_millis(600)).await;
     assert_eq!(cluster.log_time(), cluster.born);
-    let peers = Arc::new(Others(Mutex::new(BTreeMap::from([(Seat(3), Manner::Honest(node(&cluster, 3, &now, Arc::default())))]))));
+    let peers = Arc::new(Others(Mutex::new(BTreeMap::from([(Seat(3), PeerBehaviour::Honest(node(&cluster, 3, &now, Arc::default())))]))));
     let leader = tokio::spawn(Arc::new(*node(&cluster, 1, &now, peers)).run());
     let wanted: UnixMillis = now.get();
     let made = until("a beacon", || (cluster.log_time() == wanted).then_some(()));
@@ -189,7 +191,7 @@ async fn s7_wrong_clocks_that_are_set_right_leave_a_cluster_that_serves() {
     for ahead_ms in [TEN_YEARS_MS, 0, 0] {
         let peers = Arc::new(Others::default());
         for (seat, now) in [(2, clock(ahead_ms)), (3, clock(0))] {
-            peers.0.lock().unwrap().insert(Seat(seat), Manner::Honest(node(&cluster, seat, &now, Arc::default())));
+            peers.0.lock().unwrap().insert(Seat(seat), PeerBehaviour::Honest(node(&cluster, seat, &now, Arc::default())));
         }
         let _refused_or_not = propose(&node(&cluster, 1, &clock(ahead_ms), peers), &cluster).await;
     }
@@ -206,7 +208,7 @@ async fn s7_a_clock_that_leaves_log_time_is_not_signed_and_stops_no_beacon() {
     for seat in [2u16, 3] {
         let other = node(&cluster, seat, &clocks[usize::from(seat) - 1], Arc::default());
         assert!(other.reading(ask(&cluster)).is_ok());
-        peers.0.lock().unwrap().insert(Seat(seat), Manner::Honest(other));
+        peers.0.lock().unwrap().insert(Seat(seat), PeerBehaviour::Honest(other));
     }
     let leader = node(&cluster, 1, &clocks[0], peers);
     assert!(leader.reading(ask(&cluster)).is_ok());
@@ -236,7 +238,7 @@ async fn s7_a_cluster_that_was_off_for_a_week_waits_for_its_operators_and_makes_
     let leader = |after_ms: u64| {
         let now = TestNow::at(cluster.born.plus_ms(after_ms));
         let peers = Arc::new(Others::default());
-        peers.0.lock().unwrap().insert(Seat(2), Manner::Honest(node(&cluster, 2, &now, Arc::default())));
+        peers.0.lock().unwrap().insert(Seat(2), PeerBehaviour::Honest(node(&cluster, 2, &now, Arc::default())));
         node(&cluster, 1, &now, peers)
     };
     let size = cluster.log.size();

@@ -15,9 +15,9 @@ use tokio::task::JoinHandle;
 use super::*;
 use crate::tasks::env_attempts;
 use dstack_test_cluster::client::Client;
-use dstack_test_cluster::cluster::{Cluster, copy, direct, renamed};
+use dstack_test_cluster::cluster::{Cluster, copy, expected_outputs, with_index};
 use dstack_test_cluster::holders::Node;
-use dstack_test_cluster::peers::{InProcess, Manner};
+use dstack_test_cluster::peers::{InProcess, PeerBehaviour};
 use dstack_test_cluster::{run, until};
 
 const GENERATION: Generation = Generation(0);
@@ -65,7 +65,7 @@ impl World {
 
     fn honest(&self, asker: u16) -> Arc<dyn Peers> {
         let others = self.nodes.iter().filter(|node| node.seat.0 != asker);
-        InProcess::asked_by(asker, others.map(|node| (node.seat.0, Manner::Honest(Arc::clone(&node.holder)))))
+        InProcess::asked_by(asker, others.map(|node| (node.seat.0, PeerBehaviour::Honest(Arc::clone(&node.holder)))))
     }
 
     /// Runs the task of a node that considers itself the leader.
@@ -94,7 +94,7 @@ impl World {
     fn expected(&self, app_id: AppId) -> Vec<u8> {
         let key_request = KeyRequest::new(KeyClass::Env, Vec::new()).unwrap();
         let (request, _) = Client::new(&self.cluster, "guest").request(&self.cluster, vec![key_request]);
-        let output = direct(&self.cluster, &self.shares, &ReleaseRequest { app_id, ..request })[0];
+        let output = expected_outputs(&self.cluster, &self.shares, &ReleaseRequest { app_id, ..request })[0];
         // threshold.md §1.4, written out.
         let prk = Salt::new(HKDF_SHA256, b"DKMS-V1-EXTRACT").extract(&output);
         let info: [&[u8]; 4] = [b"DKMS-V1-EXPAND", &[2, 0, 20], &app_id.0, &[0, 0]];
@@ -113,7 +113,8 @@ fn another_node_is_named_when_the_first_is_down_and_another_leader_goes_on() {
         assert_eq!(w.begun(app, 1).await.combiner, NodeIndex(2));
         // Node 2 is down, and so is the leader by then; the others look on and publish nothing that they are not named for.
         for seat in [1, 3] {
-            let peers = InProcess::asked_by(seat, [(4 - seat, Manner::Honest(Arc::clone(&w.nodes[usize::from(4 - seat) - 1].holder)))]);
+            let peers =
+                InProcess::asked_by(seat, [(4 - seat, PeerBehaviour::Honest(Arc::clone(&w.nodes[usize::from(4 - seat) - 1].holder)))]);
             w.works(seat, peers);
         }
         first.abort();
@@ -136,8 +137,8 @@ fn a_lying_holder_does_not_change_the_key_and_a_lying_combiner_is_not_believed_a
         let w = World::new();
         let app = w.app(&[1]);
         // Sealed well, proven well, for another share: node 2, the nearest.
-        let liar = Node::start(&w.cluster, 2, renamed(&w.shares[2], NodeIndex(2)));
-        let manners = [(2, Manner::Honest(Arc::clone(&liar.holder))), (3, Manner::Honest(Arc::clone(&w.nodes[2].holder)))];
+        let liar = Node::start(&w.cluster, 2, with_index(&w.shares[2], NodeIndex(2)));
+        let manners = [(2, PeerBehaviour::Honest(Arc::clone(&liar.holder))), (3, PeerBehaviour::Honest(Arc::clone(&w.nodes[2].holder)))];
         w.works(1, InProcess::measured(manners, &[(2, 1), (3, 5)]));
         let leader = w.leader();
         assert_eq!(w.published(app).await.to_vec(), w.expected(app));

@@ -7,18 +7,18 @@ use dstack_test_cluster::cluster::{APP, Cluster};
 use dstack_test_cluster::until;
 
 #[derive(Default)]
-struct Others(Mutex<BTreeMap<Seat, Manner>>);
+struct Others(Mutex<BTreeMap<Seat, PeerBehaviour>>);
 
-enum Manner {
+enum PeerBehaviour {
     Honest(Arc<Timelocks>),
-    Says(Vec<u8>),
+    Replies(Vec<u8>),
 }
 
 impl Peers for Others {
     fn post(&self, seat: Seat, _path: &'static str, body: Vec<u8>, _timeout: Duration) -> Later<Result<Vec<u8>, Refusal>> {
         let answer = match self.0.lock().unwrap().get(&seat) {
-            Some(Manner::Honest(node)) => node.mono(&body.try_into().unwrap()).map(|mono| encode_mono(&mono)),
-            Some(Manner::Says(bytes)) => Ok(bytes.clone()),
+            Some(PeerBehaviour::Honest(node)) => node.mono(&body.try_into().unwrap()).map(|mono| encode_mono(&mono)),
+            Some(PeerBehaviour::Replies(bytes)) => Ok(bytes.clone()),
             None => Err(Refusal::new(RefusalCode::NotReady, "a running node", "none")),
         };
         Box::pin(std::future::ready(answer))
@@ -28,8 +28,8 @@ impl Peers for Others {
     }
 }
 
-fn node(cluster: &Cluster, seat: u16, peers: Vec<(u16, Manner)>) -> Arc<Timelocks> {
-    let peers = peers.into_iter().map(|(seat, manner)| (Seat(seat), manner)).collect();
+fn node(cluster: &Cluster, seat: u16, peers: Vec<(u16, PeerBehaviour)>) -> Arc<Timelocks> {
+    let peers = peers.into_iter().map(|(seat, behaviour)| (Seat(seat), behaviour)).collect();
     Arc::new(Timelocks {
         cluster_id: cluster.id,
         seat: Seat(seat),
@@ -102,7 +102,7 @@ fn a_mono_has_one_encoding() {
 async fn an_action_takes_effect_when_t_clocks_say_so() {
     let (cluster, action_id) = waiting();
     let second = node(&cluster, 2, vec![]);
-    let leader = node(&cluster, 1, vec![(2, Manner::Honest(Arc::clone(&second)))]);
+    let leader = node(&cluster, 1, vec![(2, PeerBehaviour::Honest(Arc::clone(&second)))]);
     assert_eq!(leader.activate(action_id).await.unwrap_err().code, RefusalCode::UnknownAction);
     leader.started(action_id);
     assert_eq!(leader.activate(action_id).await.unwrap_err().code, RefusalCode::TimelockRunning);
@@ -124,7 +124,7 @@ async fn one_bad_answer_does_not_hold_an_action_back() {
         let (cluster, action_id) = waiting();
         let second = node(&cluster, 2, vec![]);
         second.started(action_id);
-        let peers = vec![(2, Manner::Honest(second)), (3, Manner::Says(bad))];
+        let peers = vec![(2, PeerBehaviour::Honest(second)), (3, PeerBehaviour::Replies(bad))];
         let leader = node(&cluster, 1, peers);
         leader.started(action_id);
         a_second_passes(&cluster).await;
@@ -137,7 +137,7 @@ async fn one_bad_answer_does_not_hold_an_action_back() {
 async fn the_leader_activates_by_itself_and_counts_what_a_snapshot_brought() {
     let (cluster, action_id) = waiting();
     let second = node(&cluster, 2, vec![]);
-    let leader = node(&cluster, 1, vec![(2, Manner::Honest(Arc::clone(&second)))]);
+    let leader = node(&cluster, 1, vec![(2, PeerBehaviour::Honest(Arc::clone(&second)))]);
     // Neither was told that the timelock began: they find it in the state.
     let tasks = [tokio::spawn(Arc::clone(&second).run()), tokio::spawn(Arc::clone(&leader).run())];
     until("both to count", || (second.mono(&action_id).is_ok() && leader.mono(&action_id).is_ok()).then_some(())).await;

@@ -36,7 +36,7 @@ use super::super::signatures::Signatures;
 use crate::config::DstackConfig;
 use dstack_test_cluster::cluster::{APP, Cluster, copy};
 use dstack_test_cluster::holders::Node;
-use dstack_test_cluster::peers::{InProcess, Manner};
+use dstack_test_cluster::peers::{InProcess, PeerBehaviour};
 use dstack_test_cluster::{client::boot, signing_roots, system_now};
 
 /// The app's env public key, as the log would hold it.
@@ -183,8 +183,10 @@ impl World {
     pub(super) async fn listen(&self, seat: u16, dead: &[u16]) -> SocketAddr {
         let node = &self.nodes[usize::from(seat) - 1];
         let others = self.nodes.iter().filter(|other| other.seat.0 != seat);
-        let manner = |other: &Node| if dead.contains(&other.seat.0) { Manner::Silent } else { Manner::Honest(Arc::clone(&other.holder)) };
-        let peers = InProcess::asked_by(seat, others.map(|other| (other.seat.0, manner(other))));
+        let behaviour = |other: &Node| {
+            if dead.contains(&other.seat.0) { PeerBehaviour::Silent } else { PeerBehaviour::Honest(Arc::clone(&other.holder)) }
+        };
+        let peers = InProcess::asked_by(seat, others.map(|other| (other.seat.0, behaviour(other))));
         let log = Arc::new(ExtendedLog { log: node.log.clone(), roots: Arc::clone(&self.roots) });
         let parts = Parts {
             definition: Arc::clone(&self.cluster.definition),
@@ -193,7 +195,7 @@ impl World {
             log,
             holder: Arc::clone(&node.holder),
             coordinator: node.coordinator(peers, 8),
-            certified_heads: node.certs.clone(),
+            certified_heads: node.heads.clone(),
             now: node.now.port(),
             software: true,
             serving: Arc::new(|| Ok(())),

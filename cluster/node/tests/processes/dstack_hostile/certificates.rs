@@ -15,8 +15,8 @@ use dstack_certificates::read::{AppCa, AppLeafCertificate};
 use dstack_certificates::temp_ca::{TempCa, temp_ca};
 use dstack_protocol::{AppId, ClusterId, binding};
 use dstack_testkit::cluster::MachineKind;
-use dstack_testkit::raw_http::Asking;
-use dstack_testkit::raw_tls::{Shown, is_silence};
+use dstack_testkit::raw_http::RawClient;
+use dstack_testkit::raw_tls::{ClientIdentity, is_timeout};
 use rcgen::{CertificateParams, CustomExtension, KeyPair, PublicKeyData as _, SigningKey as _};
 use rustls::SupportedProtocolVersion;
 use rustls::pki_types::CertificateDer;
@@ -32,16 +32,16 @@ const YEAR_S: u64 = 365 * 86_400;
 fn ask(
     address: SocketAddr,
     versions: &[&'static SupportedProtocolVersion],
-    shown: Option<&Shown>,
+    shown: Option<&ClientIdentity>,
     method: &str,
     body: &Value,
 ) -> Option<(u16, Value)> {
     let body = body.to_string();
     let head = format!("POST /prpc/{method}?json HTTP/1.1\r\nHost: kms.test\r\nContent-Length: {}\r\n\r\n", body.len());
-    match Asking::new(|| connect(address, versions, shown.cloned())).ask(format!("{head}{body}").as_bytes()) {
+    match RawClient::new(|| connect(address, versions, shown.cloned())).ask(format!("{head}{body}").as_bytes()) {
         Ok(answer) => Some((answer.status, serde_json::from_slice(&answer.body).unwrap())),
         Err(error) => {
-            assert!(!is_silence(&error) && error.kind() != ErrorKind::ConnectionRefused, "{method}: {error}");
+            assert!(!is_timeout(&error) && error.kind() != ErrorKind::ConnectionRefused, "{method}: {error}");
             None
         }
     }
@@ -223,7 +223,7 @@ fn client_certificates_whose_time_or_key_is_another() {
     let now_s = (target.guest.now)().0 / 1000;
     let [key, thief] = [(); 2].map(|()| KeyPair::generate().unwrap());
     let evidence = target.evidence(&key.subject_public_key_info());
-    let get_key = |versions: &[&'static SupportedProtocolVersion], shown: &Shown| {
+    let get_key = |versions: &[&'static SupportedProtocolVersion], shown: &ClientIdentity| {
         ask(address, versions, Some(shown), "GetAppKey", &json!({"api_version": 1}))
     };
 

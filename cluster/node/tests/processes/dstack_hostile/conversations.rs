@@ -9,7 +9,7 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 
 use dstack_attest::x509ext::wrap;
-use dstack_testkit::raw_tls::{Shown, is_silence, socket};
+use dstack_testkit::raw_tls::{ClientIdentity, is_timeout, socket};
 use rustls::pki_types::CertificateDer;
 use rustls::sign::{Signer, SigningKey};
 use rustls::version::{TLS12, TLS13};
@@ -22,7 +22,7 @@ use super::{BOTH, Extensions, Target, connect, get, signing};
 fn until_closed(socket: &mut TcpStream, what: &str) -> Vec<u8> {
     let mut said = Vec::new();
     match socket.read_to_end(&mut said) {
-        Err(error) if is_silence(&error) => {
+        Err(error) if is_timeout(&error) => {
             panic!("{what}: the node hangs, after {said:02x?}")
         }
         _ => said,
@@ -235,11 +235,11 @@ fn long_form(content: &[u8]) -> Vec<u8> {
 }
 
 /// The response to what a client shows: the status of an answer, or nothing where the handshake or the connection ended.
-fn status(target: &Target, version: &'static SupportedProtocolVersion, shown: Option<Shown>) -> Option<u16> {
+fn status(target: &Target, version: &'static SupportedProtocolVersion, shown: Option<ClientIdentity>) -> Option<u16> {
     let mut stream = match connect(target.address, &[version], shown) {
         Ok(stream) => stream,
         Err(error) => {
-            assert!(!is_silence(&error), "the node hangs");
+            assert!(!is_timeout(&error), "the node hangs");
             return None;
         }
     };
@@ -248,7 +248,7 @@ fn status(target: &Target, version: &'static SupportedProtocolVersion, shown: Op
     match dstack_testkit::raw_http::Answer::read(&mut stream) {
         Ok(answer) => answer.map(|answer| answer.status),
         Err(error) => {
-            assert!(!is_silence(&error), "the node hangs");
+            assert!(!is_timeout(&error), "the node hangs");
             None
         }
     }
@@ -265,16 +265,16 @@ fn certificates_and_signatures_that_are_none() {
         let (chain, key) = target.certificate(extensions);
         signing(chain, &key)
     };
-    let chain = |ders: Vec<Vec<u8>>| Shown { chain: ders.into_iter().map(CertificateDer::from).collect(), ..honest_one.clone() };
+    let chain = |ders: Vec<Vec<u8>>| ClientIdentity { chain: ders.into_iter().map(CertificateDer::from).collect(), ..honest_one.clone() };
     let leaf = honest_one.chain[0].to_vec();
-    let forged = |scheme: SignatureScheme, forge: fn(Vec<u8>) -> Vec<u8>| Shown {
+    let forged = |scheme: SignatureScheme, forge: fn(Vec<u8>) -> Vec<u8>| ClientIdentity {
         key: Arc::new(Forger { key: Arc::clone(&honest_one.key), scheme, forge }),
         ..honest_one.clone()
     };
     let right = SignatureScheme::ECDSA_NISTP256_SHA256;
     let evidence = |spki: &[u8]| wrap(&target.evidence(spki));
     let cut = |bytes: &[u8], count: usize| bytes[..count.min(bytes.len())].to_vec();
-    let cases: Vec<(&str, Shown)> = vec![
+    let cases: Vec<(&str, ClientIdentity)> = vec![
         ("no DER", chain(vec![vec![0xff; 300]])),
         ("a certificate of no bytes", chain(vec![Vec::new()])),
         ("half a certificate", chain(vec![cut(&leaf, leaf.len() / 2)])),
@@ -291,7 +291,7 @@ fn certificates_and_signatures_that_are_none() {
         ("a length that is not the shortest", with(&|spki| vec![(8, long_form(&target.evidence(spki)))])),
         ("evidence twice", with(&|spki| vec![(8, evidence(spki)), (8, evidence(spki))])),
         ("half the legacy pair", with(&|_| vec![(1, wrap(&[1, 2, 3]))])),
-        ("a signature of another key", Shown { key: Arc::clone(&other.key), ..honest_one.clone() }),
+        ("a signature of another key", ClientIdentity { key: Arc::clone(&other.key), ..honest_one.clone() }),
         (
             "a signature with a bit changed",
             forged(right, |mut signature| {
@@ -364,7 +364,7 @@ fn after_the_handshake(target: &Target) {
     }
     let _ = stream.write_all(&get("/health")).and_then(|()| stream.flush());
     let answer = dstack_testkit::raw_http::Answer::read(&mut stream);
-    let hangs = matches!(&answer, Err(error) if is_silence(error));
+    let hangs = matches!(&answer, Err(error) if is_timeout(error));
     assert!(!hangs, "new keys: the node hangs");
     honest(target, "new keys");
 }

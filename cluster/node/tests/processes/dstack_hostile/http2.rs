@@ -13,7 +13,7 @@ use dstack_testkit::http2::{
     PRIORITY, PUSH_PROMISE, REFUSED_STREAM, RST_STREAM, SETTINGS, WINDOW_UPDATE, field, frame, get, head, integer, kept_field,
     request_block, settings,
 };
-use dstack_testkit::raw_tls::{self, Stream, is_silence};
+use dstack_testkit::raw_tls::{self, Stream, is_timeout};
 use rustls::version::TLS13;
 
 use super::{Target, resident, unharmed};
@@ -103,7 +103,7 @@ fn heard(stream: &mut Stream, streams: usize, what: &str) -> Heard {
                 _ => {}
             },
             Ok(None) => return heard,
-            Err(error) if is_silence(&error) => panic!("{what}: the node neither answers nor ends: {heard:?}"),
+            Err(error) if is_timeout(&error) => panic!("{what}: the node neither answers nor ends: {heard:?}"),
             Err(_) => return heard,
         }
     }
@@ -366,7 +366,7 @@ fn frames_that_no_library_sends() {
     for (what, stream) in &mut left {
         stream.sock.set_read_timeout(Some(UNTIL_IDLE)).unwrap();
         while let Some(_frame) =
-            Frame::read(stream).unwrap_or_else(|error| if is_silence(&error) { panic!("{what}: still open: {error}") } else { None })
+            Frame::read(stream).unwrap_or_else(|error| if is_timeout(&error) { panic!("{what}: still open: {error}") } else { None })
         {
         }
     }

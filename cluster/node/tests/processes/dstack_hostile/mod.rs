@@ -16,8 +16,8 @@ use dstack_attest::x509ext::wrap;
 use dstack_protocol::binding;
 use dstack_testkit::cluster::process::resident_bytes;
 use dstack_testkit::cluster::{Cluster, ClusterSpec, MachineKind, until};
-use dstack_testkit::raw_http::{Answer, Asking};
-use dstack_testkit::raw_tls::{self, Shown, Stream};
+use dstack_testkit::raw_http::{Answer, RawClient};
+use dstack_testkit::raw_tls::{self, ClientIdentity, Stream};
 use rcgen::{CustomExtension, KeyPair, PublicKeyData as _};
 use rustls::SupportedProtocolVersion;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -42,7 +42,7 @@ impl Target {
         let address = cluster.dstack_urls()[0].trim_start_matches("https://").parse().unwrap();
         // Its chain is issued by the roots, which were born a moment ago.
         let served = until("the dstack listener", dstack_testkit::cluster::FORMING, || {
-            let answer = Asking::new(|| connect(address, BOTH, None)).ask(&get("/prpc/GetMeta"));
+            let answer = RawClient::new(|| connect(address, BOTH, None)).ask(&get("/prpc/GetMeta"));
             match answer {
                 Ok(Answer { status: 200, .. }) => Ok(()),
                 other => Err(dstack_testkit::cluster::ClusterError::Unexpected { from: "GetMeta".to_owned(), got: format!("{other:?}") }),
@@ -53,9 +53,9 @@ impl Target {
         Self { cluster, guest, address }
     }
 
-    fn anonymous(&self) -> Asking<impl FnMut() -> Result<Stream> + use<>, Stream> {
+    fn anonymous(&self) -> RawClient<impl FnMut() -> Result<Stream> + use<>, Stream> {
         let address = self.address;
-        Asking::new(move || connect(address, BOTH, None))
+        RawClient::new(move || connect(address, BOTH, None))
     }
 
     /// A self-signed certificate with these extensions of dstack's, made for its key.
@@ -73,7 +73,7 @@ impl Target {
     }
 
     /// What an honest guest shows.
-    fn shown(&self) -> Shown {
+    fn shown(&self) -> ClientIdentity {
         let (chain, key) = self.certificate(|spki| vec![(8, wrap(&self.evidence(spki)))]);
         signing(chain, &key)
     }
@@ -81,7 +81,7 @@ impl Target {
     /// The keys of the app, as the honest guest gets them now.
     fn keys(&self) -> serde_json::Value {
         let shown = self.shown();
-        let mut asking = Asking::new(|| connect(self.address, BOTH, Some(shown.clone())));
+        let mut asking = RawClient::new(|| connect(self.address, BOTH, Some(shown.clone())));
         let body = br#"{"api_version":1}"#;
         let head = format!("POST /prpc/GetAppKey?json HTTP/1.1\r\nHost: kms.test\r\nContent-Length: {}\r\n\r\n", body.len());
         let answer = asking.ask(&[head.as_bytes(), body].concat()).unwrap();
@@ -121,13 +121,13 @@ fn unharmed(cluster: &mut Cluster, resident_before: u64) {
 /// What the listener speaks.
 const BOTH: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13, &rustls::version::TLS12];
 
-fn connect(address: SocketAddr, versions: &[&'static SupportedProtocolVersion], shown: Option<Shown>) -> Result<Stream> {
+fn connect(address: SocketAddr, versions: &[&'static SupportedProtocolVersion], shown: Option<ClientIdentity>) -> Result<Stream> {
     raw_tls::connect(address, versions, shown, &[b"http/1.1"])
 }
 
 /// Shows this chain and signs with this key.
-fn signing(chain: Vec<CertificateDer<'static>>, key: &KeyPair) -> Shown {
-    Shown::new(chain, &PrivateKeyDer::try_from(key.serialize_der()).unwrap()).unwrap()
+fn signing(chain: Vec<CertificateDer<'static>>, key: &KeyPair) -> ClientIdentity {
+    ClientIdentity::new(chain, &PrivateKeyDer::try_from(key.serialize_der()).unwrap()).unwrap()
 }
 
 /// Numbers of dstack's extensions, and what each holds.

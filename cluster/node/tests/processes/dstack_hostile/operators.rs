@@ -10,8 +10,8 @@ use base64::engine::general_purpose::STANDARD;
 use dstack_prpc::kms::{Admin, Onboard};
 use dstack_testkit::bad_requests::{BadRequest, bad_requests};
 use dstack_testkit::cluster::{Cluster, ClusterSpec};
-use dstack_testkit::raw_http::{Answer, Asking};
-use dstack_testkit::raw_tls::{is_silence, socket};
+use dstack_testkit::raw_http::{Answer, RawClient};
+use dstack_testkit::raw_tls::{is_timeout, socket};
 use serde_json::{Value, json};
 
 use super::{resident, unharmed};
@@ -29,7 +29,7 @@ fn matrix(
     fields: &str,
     judge: impl Fn(&BadRequest, &Answer) -> std::result::Result<(), String>,
 ) {
-    let mut asking = Asking::new(|| socket(address));
+    let mut asking = RawClient::new(|| socket(address));
     let mut wrong = Vec::new();
     for case in cases {
         let outcome = asking.ask(&case.bytes_with("/prpc/", fields));
@@ -60,7 +60,7 @@ fn said(address: SocketAddr, bytes: &[u8]) -> String {
     let _ = stream.write_all(bytes);
     let mut answer = Vec::new();
     match stream.read_to_end(&mut answer) {
-        Err(error) if is_silence(&error) => panic!("the node neither answers nor closes: {}", String::from_utf8_lossy(&answer)),
+        Err(error) if is_timeout(&error) => panic!("the node neither answers nor closes: {}", String::from_utf8_lossy(&answer)),
         _ => String::from_utf8_lossy(&answer).into_owned(),
     }
 }
@@ -146,7 +146,7 @@ fn wrong_passwords() -> Vec<Vec<u8>> {
 
 fn asked(address: SocketAddr, credentials: &[u8]) -> Result<Answer> {
     let head = b"POST /prpc/ClearImageCache?json HTTP/1.1\r\nHost: k\r\nContent-Length: 0\r\n";
-    Asking::new(|| socket(address)).ask(&[head.as_slice(), credentials, b"\r\n\r\n"].concat())
+    RawClient::new(|| socket(address)).ask(&[head.as_slice(), credentials, b"\r\n\r\n"].concat())
 }
 
 fn admin(cluster: &mut Cluster) {
@@ -161,7 +161,7 @@ fn admin(cluster: &mut Cluster) {
         basic(format!("whoever:{TOKEN}")),
     ];
     for fields in &right {
-        matrix(address, &cases, fields, BadRequest::judge);
+        matrix(address, &cases, fields, BadRequest::check);
     }
     let before = resident(cluster);
     for fields in ["", &format!("Authorization: Bearer {GUESS}\r\n"), &format!("X-Admin-Token: {GUESS}\r\n"), &basic(format!("{GUESS}:"))] {
@@ -172,7 +172,7 @@ fn admin(cluster: &mut Cluster) {
             // As HTTP: obsolete folding, bytes that no field may have, too large a head.
             Ok(answer) if [400, 431].contains(&answer.status) => silent_on_secrets(&answer).unwrap_or_else(|why| panic!("{what}: {why}")),
             Ok(answer) => stopped(&answer).and_then(|()| silent_on_secrets(&answer)).unwrap_or_else(|why| panic!("{what}: {why}")),
-            Err(error) => assert!(!is_silence(&error), "{what}: {error}"),
+            Err(error) => assert!(!is_timeout(&error), "{what}: {error}"),
         }
     }
     let in_the_query = format!("GET /prpc/ClearImageCache?token={TOKEN}&json HTTP/1.1\r\nHost: k\r\nConnection: close\r\n\r\n");
@@ -196,7 +196,7 @@ fn admin(cluster: &mut Cluster) {
     for fields in ["", &right[0]] {
         oversized(address, "/prpc/Admin.ClearImageCache", fields);
     }
-    matrix(address, &cases, &right[0], BadRequest::judge);
+    matrix(address, &cases, &right[0], BadRequest::check);
     unharmed(cluster, before);
 }
 
@@ -213,10 +213,10 @@ fn every_field_of_onboard_and_admin_may_be_wrong_and_every_credential() {
 
     let cases = bad_requests(Onboard::SERVICE, &[]);
     assert!(cases.len() > 200, "{}", cases.len());
-    matrix(address, &cases, "", BadRequest::judge);
+    matrix(address, &cases, "", BadRequest::check);
     let before = resident(&mut cluster);
     for _ in 0..2 {
-        matrix(address, &cases, "", BadRequest::judge);
+        matrix(address, &cases, "", BadRequest::check);
         oversized(address, "/prpc/Onboard.Bootstrap", "");
     }
     // Sources that are none: nothing is dialled but https, and no answer of theirs is shown.

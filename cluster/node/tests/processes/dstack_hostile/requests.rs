@@ -4,8 +4,8 @@ use std::io::{Read as _, Write as _};
 
 use dstack_prpc::kms::Kms;
 use dstack_testkit::bad_requests::bad_requests;
-use dstack_testkit::raw_http::{Answer, Asking};
-use dstack_testkit::raw_tls::is_silence;
+use dstack_testkit::raw_http::{Answer, RawClient};
+use dstack_testkit::raw_tls::is_timeout;
 
 use super::{BOTH, Target, connect, get};
 
@@ -19,7 +19,7 @@ fn every_field_of_every_method_may_be_wrong() {
     let mut pass = |asking: &mut dyn FnMut(&[u8]) -> std::io::Result<Answer>| {
         for case in &cases {
             match asking(&case.bytes("/prpc/")) {
-                Ok(answer) => wrong.extend(case.judge(&answer).err()),
+                Ok(answer) => wrong.extend(case.check(&answer).err()),
                 Err(error) => wrong.push(format!("{} ({:?}), {}: {error}", case.method, case.form, case.what)),
             }
         }
@@ -29,7 +29,7 @@ fn every_field_of_every_method_may_be_wrong() {
     let resident = target.resident();
     // With evidence: the methods that need some go further.
     let (shown, address) = (target.shown(), target.address);
-    let mut attested = Asking::new(|| connect(address, BOTH, Some(shown.clone())));
+    let mut attested = RawClient::new(|| connect(address, BOTH, Some(shown.clone())));
     pass(&mut |bytes| attested.ask(bytes));
     for _ in 0..2 {
         pass(&mut |bytes| anonymous.ask(bytes));
@@ -45,7 +45,7 @@ fn said(target: &Target, bytes: &[u8]) -> String {
     let _ = stream.write_all(bytes).and_then(|()| stream.flush());
     let mut answer = Vec::new();
     match stream.read_to_end(&mut answer) {
-        Err(error) if is_silence(&error) => {
+        Err(error) if is_timeout(&error) => {
             panic!("the node neither answers nor closes: {}", String::from_utf8_lossy(bytes).chars().take(200).collect::<String>())
         }
         _ => String::from_utf8_lossy(&answer).into_owned(),
