@@ -21,7 +21,7 @@ const CLASSES: &str = "core/attest/src/class.rs";
 pub(crate) const PAGE: &str = "docs/attestation.md";
 const BEGIN: &str = "<!-- checks: made by `cargo xtask docs`; edit the source, not this table -->\n";
 const END: &str = "<!-- end of checks -->\n";
-/// Tests of evidence that take the testkit, which the attestation crate cannot.
+/// Tests of evidence from emulated machines.
 const TESTKIT_TESTS: &str = "chaos/testkit/tests";
 /// Where the dated parts are.
 const DATES: &str = "core/attest/src/dated_parts.rs";
