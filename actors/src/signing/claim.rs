@@ -6,15 +6,12 @@
 
 use std::sync::Arc;
 
-use dstack_certificates::identity;
 use dstack_policy::{Permit, Rules, decide};
-use dstack_protocol::codec::sha256;
-use dstack_protocol::limits::BEACON_FRESH_MS_MAX;
 use dstack_protocol::policy::AppPolicy;
-use dstack_protocol::release::{KeyClass, KeyRequest, Mode, ReleaseRequest};
 use dstack_protocol::sign::AppPkClaim;
 use dstack_protocol::state::State;
 use dstack_protocol::{ClusterId, Refusal, RefusalCode, RootTag, Wire};
+use dstack_release::claim::{as_request, check_beacon, check_binding, check_signature};
 
 use super::signer::VerifyClaim;
 use crate::authority::OwnAuthority;
@@ -31,10 +28,6 @@ pub fn verifier(cluster_id: ClusterId, log: Arc<dyn Log>, evidence: VerifierPool
     })
 }
 
-fn invalid(expected: &str, got: impl ToString) -> Refusal {
-    Refusal::new(RefusalCode::ClaimInvalid, expected, got.to_string())
-}
-
 /// Checks that the claim is signed by its key, names a fresh beacon, is bound to evidence of the app, and is allowed by its policy.
 ///
 /// # Errors
@@ -46,27 +39,13 @@ async fn check(
     authority: Option<&OwnAuthority>,
     claim: AppPkClaim,
 ) -> Result<(), Refusal> {
-    identity::verify_plain(&claim.app_pk, &claim.digest(cluster_id), &claim.sig)
-        .map_err(|error| invalid("a signature by the key", error))?;
+    check_signature(&claim, cluster_id)?;
+    let fresh = |state: &State| check_beacon(&claim, state.beacons.get(&claim.beacon_pos), state.log_time);
     // The cheap checks, for an unknown app or an old beacon, come before the evidence.
-    let collateral_id = read(log, |state| policy(state, &claim).and_then(|_| fresh(state, &claim)).map(|()| state.collateral_id))??;
+    let collateral_id = read(log, |state| policy(state, &claim).and_then(|_| fresh(state)).map(|()| state.collateral_id))??;
     let identity = evidence.verify(Arc::from(claim.evidence.as_slice()), collateral_id).await?;
-    if identity.report_data() != &claim.report_data(cluster_id) {
-        return Err(invalid("evidence that binds this claim", "evidence of something else"));
-    }
-    // The policy decides as it would for a release of the claimed key.
-    let request = ReleaseRequest {
-        cluster_id: *cluster_id,
-        generation: claim.generation,
-        beacon_pos: claim.beacon_pos,
-        beacon: claim.beacon,
-        mode: Mode::Client,
-        evidence_hash: sha256(&[b"DKMS-V1-EVIDENCE", &claim.evidence]),
-        epk: [0; 32],
-        nonce: [0; 32],
-        app_id: claim.app_id,
-        key_requests: vec![KeyRequest::new(KeyClass::K256, Vec::new())?],
-    };
+    check_binding(&claim, cluster_id, identity.report_data())?;
+    let request = as_request(&claim, cluster_id)?;
     let decided = |permit: Option<&Permit>| {
         read(log, |state| {
             let (policy, policy_hash) = policy(state, &claim)?;
@@ -88,16 +67,6 @@ async fn check(
         }
         (decision, _) => decision,
     }
-}
-
-fn fresh(state: &State, claim: &AppPkClaim) -> Result<(), Refusal> {
-    let beacon = state.beacons.get(&claim.beacon_pos).filter(|row| row.value == claim.beacon);
-    let beacon = beacon.ok_or_else(|| invalid("a beacon of this log", format!("position {}", claim.beacon_pos)))?;
-    let age_ms = state.log_time.since(beacon.log_time);
-    if age_ms > BEACON_FRESH_MS_MAX {
-        return Err(invalid("a beacon at most 120 s old", format!("{age_ms} ms")));
-    }
-    Ok(())
 }
 
 fn policy(state: &State, claim: &AppPkClaim) -> Result<(AppPolicy, [u8; 32]), Refusal> {

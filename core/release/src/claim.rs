@@ -1,73 +1,41 @@
-//! Verification of an app's claim to its secp256k1 key (client mode).
+//! Checks of an app's claim to its secp256k1 key (client mode).
 //!
-//! Owns: the checks of signature, freshness, binding and policy that precede a signature over the claimed key.
-//! Never: verifies evidence (the caller passes the verified identity), reads a clock.
-//! Source: threshold.md §5.1.
+//! A signer makes all of them, verifies the evidence and asks the policy before the KMS identity signs the key. Each check refuses with
+//! [`RefusalCode::ClaimInvalid`]. Source: threshold.md §5.1.
 
-use dstack_attest::VerifiedIdentity;
-use dstack_policy::{Rules, decide};
+use dstack_certificates::identity;
 use dstack_protocol::limits::BEACON_FRESH_MS_MAX;
 use dstack_protocol::release::{KeyClass, KeyRequest, Mode, ReleaseRequest};
 use dstack_protocol::sign::AppPkClaim;
 use dstack_protocol::state::BeaconRow;
 use dstack_protocol::{ClusterId, Refusal, RefusalCode, UnixMillis, binding};
-use k256::ecdsa::signature::hazmat::PrehashVerifier as _;
-use k256::ecdsa::{Signature, VerifyingKey};
 
-/// The log state that a claim's freshness is checked against. A signer uses the log time of the signature request's row.
-#[derive(Debug, Clone, Copy)]
-pub struct BeaconContext<'a> {
-    /// The beacon at the claim's position.
-    pub beacon: Option<&'a BeaconRow>,
-    pub log_time: UnixMillis,
+/// Checks that the claimed key signed the claim.
+pub fn check_signature(claim: &AppPkClaim, cluster_id: &ClusterId) -> Result<(), Refusal> {
+    identity::verify_plain(&claim.app_pk, &claim.digest(cluster_id), &claim.sig).map_err(|error| invalid("a signature by the key", error))
 }
 
-/// Authorizes a claim whose evidence verified as `identity`, by the same rules as a key request for class 0x03 of that app.
-///
-/// # Errors
-/// [`RefusalCode::ClaimInvalid`], [`RefusalCode::UnknownBeacon`], [`RefusalCode::BeaconStale`], or what the policy refuses.
-pub fn authorize(
-    claim: &AppPkClaim,
-    cluster_id: &ClusterId,
-    at: BeaconContext<'_>,
-    identity: &VerifiedIdentity,
-    rules: Rules<'_>,
-) -> Result<(), Refusal> {
-    check(claim, cluster_id, at, identity.report_data())?;
-    decide(identity, &as_request(claim, cluster_id)?, rules).map(|_grant| ())
+/// Checks that the claim names a fresh beacon. `beacon` is the row at the claim's position in the signer's own state.
+pub fn check_beacon(claim: &AppPkClaim, beacon: Option<&BeaconRow>, log_time: UnixMillis) -> Result<(), Refusal> {
+    let beacon = beacon.filter(|row| row.value == claim.beacon);
+    let beacon = beacon.ok_or_else(|| invalid("a beacon of this log", format!("position {}", claim.beacon_pos)))?;
+    let age_ms = log_time.since(beacon.log_time);
+    if age_ms > BEACON_FRESH_MS_MAX {
+        return Err(invalid("a beacon at most 120 s old", format!("{age_ms} ms")));
+    }
+    Ok(())
 }
 
-/// Checks the signature by the claimed key, the beacon and the report data, but neither evidence nor policy. The receiving node calls this
-/// before it verifies the evidence, and each signer calls it again.
-///
-/// # Errors
-/// As [`authorize`].
-pub fn check(claim: &AppPkClaim, cluster_id: &ClusterId, at: BeaconContext<'_>, report_data: &[u8; 64]) -> Result<(), Refusal> {
-    match at.beacon {
-        Some(row) if row.value != claim.beacon => {
-            return Err(Refusal::new(RefusalCode::UnknownBeacon, hex(&row.value), hex(&claim.beacon)));
-        }
-        Some(row) if at.log_time.since(row.log_time) > BEACON_FRESH_MS_MAX => {
-            let age_ms = at.log_time.since(row.log_time);
-            return Err(Refusal::new(RefusalCode::BeaconStale, format!("at most {BEACON_FRESH_MS_MAX} ms"), format!("{age_ms} ms")));
-        }
-        Some(_) => {}
-        None => return Err(Refusal::new(RefusalCode::UnknownBeacon, "a beacon of this log", format!("position {}", claim.beacon_pos))),
+/// Checks that the `report_data` of the verified evidence commits to this claim.
+pub fn check_binding(claim: &AppPkClaim, cluster_id: &ClusterId, report_data: &[u8; 64]) -> Result<(), Refusal> {
+    if *report_data != claim.report_data(cluster_id) {
+        return Err(invalid("evidence that binds this claim", "evidence of something else"));
     }
-    let expected = claim.report_data(cluster_id);
-    if expected != *report_data {
-        return Err(invalid(format!("report data {}", hex(&expected)), hex(report_data)));
-    }
-    let key = VerifyingKey::from_sec1_bytes(&claim.app_pk).map_err(|_| invalid("a point of secp256k1", hex(&claim.app_pk)))?;
-    let signature = Signature::from_slice(&claim.sig).map_err(|_| invalid("r and s of the group", hex(&claim.sig)))?;
-    if signature.normalize_s() != signature {
-        return Err(invalid("a low s", hex(&claim.sig)));
-    }
-    key.verify_prehash(&claim.digest(cluster_id), &signature).map_err(|_| invalid("a signature by the key claimed", hex(&claim.sig)))
+    Ok(())
 }
 
-/// The equivalent request in client mode. It serves only as input to the policy decision.
-fn as_request(claim: &AppPkClaim, cluster_id: &ClusterId) -> Result<ReleaseRequest, Refusal> {
+/// The request for the claimed key. The policy decides on a claim as it would on this request.
+pub fn as_request(claim: &AppPkClaim, cluster_id: &ClusterId) -> Result<ReleaseRequest, Refusal> {
     Ok(ReleaseRequest {
         cluster_id: *cluster_id,
         generation: claim.generation,
@@ -75,25 +43,22 @@ fn as_request(claim: &AppPkClaim, cluster_id: &ClusterId) -> Result<ReleaseReque
         beacon: claim.beacon,
         mode: Mode::Client,
         evidence_hash: binding::evidence_hash(&claim.evidence),
-        epk: [9; 32],
-        nonce: claim.hash(),
+        epk: [0; 32],
+        nonce: [0; 32],
         app_id: claim.app_id,
         key_requests: vec![KeyRequest::new(KeyClass::K256, Vec::new())?],
     })
 }
 
-fn invalid(expected: impl Into<String>, got: impl Into<String>) -> Refusal {
-    Refusal::new(RefusalCode::ClaimInvalid, expected, got)
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+fn invalid(expected: &str, got: impl ToString) -> Refusal {
+    Refusal::new(RefusalCode::ClaimInvalid, expected, got.to_string())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use dstack_protocol::{AppId, Generation};
+    use k256::ecdsa::Signature;
 
     const CLUSTER: ClusterId = ClusterId([7; 32]);
     const NOW: UnixMillis = UnixMillis(1_800_000_000_000);
@@ -115,7 +80,9 @@ mod tests {
     }
 
     fn code(claim: &AppPkClaim, row: Option<&BeaconRow>, log_time: UnixMillis, report_data: &[u8; 64]) -> Option<RefusalCode> {
-        check(claim, &CLUSTER, BeaconContext { beacon: row, log_time }, report_data).err().map(|refusal| refusal.code)
+        let checked =
+            check_signature(claim, &CLUSTER).and(check_beacon(claim, row, log_time)).and(check_binding(claim, &CLUSTER, report_data));
+        checked.err().map(|refusal| refusal.code)
     }
 
     #[test]
@@ -125,10 +92,10 @@ mod tests {
         let data = good.report_data(&CLUSTER);
         assert_eq!(code(&good, Some(&row), NOW, &data), None);
         assert_eq!(code(&good, Some(&row), NOW.plus_ms(120_000), &data), None);
-        assert_eq!(code(&good, Some(&row), NOW.plus_ms(120_001), &data), Some(RefusalCode::BeaconStale));
-        assert_eq!(code(&good, None, NOW, &data), Some(RefusalCode::UnknownBeacon));
+        assert_eq!(code(&good, Some(&row), NOW.plus_ms(120_001), &data), Some(RefusalCode::ClaimInvalid));
+        assert_eq!(code(&good, None, NOW, &data), Some(RefusalCode::ClaimInvalid));
         let other = BeaconRow { value: [4; 32], log_time: NOW };
-        assert_eq!(code(&good, Some(&other), NOW, &data), Some(RefusalCode::UnknownBeacon));
+        assert_eq!(code(&good, Some(&other), NOW, &data), Some(RefusalCode::ClaimInvalid));
         assert_eq!(code(&good, Some(&row), NOW, &[0; 64]), Some(RefusalCode::ClaimInvalid), "evidence of something else");
         // The evidence is not bound to another app, key or generation.
         for changed in [

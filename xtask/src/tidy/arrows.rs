@@ -19,7 +19,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("prpc", &[]),
     ("certificates", &[]),
     ("policy", &["attest"]),
-    ("release", &["attest", "policy", "threshold", "audit"]),
+    ("release", &["certificates", "attest", "policy", "threshold", "audit"]),
     ("storage", &["attest"]),
     ("ratls", &["attest", "certificates", "prpc"]),
     ("tee", &["attest"]),
