@@ -103,6 +103,7 @@ impl<T: Transport> Member<T> {
             sink: parts.sink,
             observer: Arc::new(observer),
             transport: parts.transport,
+            now: Arc::clone(&now),
             votes: parts.votes,
             vouched: snapshot_check(Arc::clone(&late_heads)),
             voters: Some(grants().map(|grant| grant.seat).collect()),
@@ -194,7 +195,13 @@ impl<T: Transport> Member<T> {
 
     /// Whether this node trusts the state that it has. While a cluster forms there is nothing yet that a liar could have taken away.
     pub fn confirmed(&self) -> bool {
-        self.confirmed.get() || read(&*self.log, |state| state.members.is_empty()).unwrap_or(true)
+        // A forged state can lack members and still name the roots whose shares a rejoining node holds.
+        self.confirmed.get() || read(&*self.log, |state| state.members.is_empty() && state.roots.is_empty()).unwrap_or(true)
+    }
+
+    /// Waits until the state is this node's own, or other seats confirmed it. No share may be loaded or replaced before.
+    pub async fn wait_confirmed(&self) {
+        self.confirmed.wait().await;
     }
 
     /// Checks a governance entry against the applied state, so that an entry without valid signatures never reaches the log.

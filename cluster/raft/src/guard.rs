@@ -14,9 +14,6 @@ use crate::{
     types::{LogId, Membership, Payload, SnapshotMeta, Vote, node_id, seat_of},
 };
 
-/// Largest lead of a peer's term over ours. It is far beyond any real gap, and keeps one message from exhausting the terms.
-pub(crate) const TERM_STEP_MAX: u64 = 1 << 32;
-
 /// Reason for refusing a peer's RPC, which then has no effect. The peer is at fault unless a variant states otherwise.
 #[non_exhaustive]
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
@@ -36,8 +33,11 @@ pub enum Refused {
     #[error(transparent)]
     Malformed(#[from] RpcFormatError),
     /// The term is so far ahead that it can only serve to exhaust the terms.
-    #[error("term {got} is too far above ours, {ours}")]
-    TermTooFar { got: u64, ours: u64 },
+    #[error("term {got} is above {max}, the highest that this node accepts now")]
+    TermTooFar { got: u64, max: u64 },
+    /// The peer has raised this node's term too often while nothing was applied. It may stand again after a pause.
+    #[error("seat {peer} stood for election too often without a result")]
+    TooManyElections { peer: u16 },
     /// Fields that contradict each other; no correct node sends them.
     #[error("impossible {kind}: {detail}")]
     Impossible { kind: RpcKind, detail: &'static str },
@@ -79,6 +79,7 @@ impl Refused {
             Self::TooLarge { .. } => "raft.too-large",
             Self::Malformed(_) => "raft.malformed",
             Self::TermTooFar { .. } => "raft.term-too-far",
+            Self::TooManyElections { .. } => "raft.too-many-elections",
             Self::Impossible { .. } => "raft.impossible",
             Self::Contradicted(_) => "raft.contradicted",
             Self::CutOff { .. } => "raft.cut-off",
@@ -106,18 +107,18 @@ pub struct Contradiction {
 }
 
 /// The sender named in an RPC must be the authenticated peer, and its term within reach.
-pub(crate) fn check_sender(kind: RpcKind, vote: &Vote, peer: Seat, our_term: u64) -> Result<(), Refused> {
+pub(crate) fn check_sender(kind: RpcKind, vote: &Vote, peer: Seat, term_max: u64) -> Result<(), Refused> {
     // architecture.md §2: every Raft RPC is refused unless the node id in its leader or candidate field is the authenticated peer.
     if vote.leader_id.node_id != node_id(peer) {
         return Err(Refused::NotThePeer { kind, claimed: vote.leader_id.node_id, peer: peer.0 });
     }
-    check_term(vote, our_term)
+    check_term(vote, term_max)
 }
 
-/// A term that a peer names must be within reach of ours.
-pub(crate) fn check_term(vote: &Vote, our_term: u64) -> Result<(), Refused> {
+/// A term that a peer names must not exceed [`crate::term_limits::TermLimits::max`].
+pub(crate) fn check_term(vote: &Vote, term_max: u64) -> Result<(), Refused> {
     let got = vote.leader_id.term;
-    if got > our_term.saturating_add(TERM_STEP_MAX) { Err(Refused::TermTooFar { got, ours: our_term }) } else { Ok(()) }
+    if got > term_max { Err(Refused::TermTooFar { got, max: term_max }) } else { Ok(()) }
 }
 
 /// Checks that a vote request is consistent; in particular, a candidate's vote is not committed yet.
@@ -198,7 +199,7 @@ pub(crate) fn check_append_response(
     request: &[LogId],
     prev: Option<LogId>,
     response: &AppendResponse,
-    our_term: u64,
+    term_max: u64,
 ) -> Result<(), Refused> {
     let impossible = |detail| Err(Refused::Impossible { kind: RpcKind::Append, detail });
     match response {
@@ -207,7 +208,7 @@ pub(crate) fn check_append_response(
         AppendResponse::PartialSuccess(_) => impossible("part of the entries is acknowledged up to one that was not sent"),
         AppendResponse::Conflict if prev.is_some() => Ok(()),
         AppendResponse::Conflict => impossible("a conflict before the first entry"),
-        AppendResponse::HigherVote(vote) => check_term(vote, our_term),
+        AppendResponse::HigherVote(vote) => check_term(vote, term_max),
     }
 }
 
@@ -335,9 +336,9 @@ mod tests {
     #[test]
     fn refuses_a_member_that_impersonates_another() {
         let vote = Vote { leader_id: LeaderId { term: 5, node_id: 2 }, committed: true };
-        assert_eq!(check_sender(RpcKind::Append, &vote, Seat(2), 4), Ok(()));
+        assert_eq!(check_sender(RpcKind::Append, &vote, Seat(2), 5), Ok(()));
         assert_eq!(
-            check_sender(RpcKind::Append, &vote, Seat(3), 4),
+            check_sender(RpcKind::Append, &vote, Seat(3), 5),
             Err(Refused::NotThePeer { kind: RpcKind::Append, claimed: 2, peer: 3 })
         );
     }
@@ -345,7 +346,7 @@ mod tests {
     #[test]
     fn refuses_a_term_that_would_exhaust_the_terms() {
         let vote = Vote { leader_id: LeaderId { term: u64::MAX, node_id: 2 }, committed: false };
-        assert_eq!(check_term(&vote, 7), Err(Refused::TermTooFar { got: u64::MAX, ours: 7 }));
+        assert_eq!(check_term(&vote, 7), Err(Refused::TermTooFar { got: u64::MAX, max: 7 }));
     }
 
     #[test]

@@ -13,6 +13,7 @@ use std::{
 
 use dstack_ledger::Machine;
 use dstack_protocol::{Seat, limits::COMMAND_BYTES_MAX};
+use dstack_ratls::Now;
 use dstack_storage::LogWriter;
 use openraft::{
     ChangeMembers, Raft,
@@ -38,6 +39,7 @@ use crate::{
     rpc,
     server::{Server, SnapshotCheck},
     status::{self, Halt, Leadership, RaftStatus},
+    term_limits::TermLimits,
     transport::{RpcKind, Transport, TransportError},
     types::{LogId, TypeConfig, node_id, seat_of},
 };
@@ -59,6 +61,8 @@ pub struct Parts<M: Machine, O, T> {
     pub sink: Box<dyn LeafSink>,
     pub observer: Arc<O>,
     pub transport: Arc<T>,
+    /// The wall clock, which only bounds the terms that peers may name.
+    pub now: Now,
     /// Whether this node votes from the start. A node that lost its log and votes must not, until the others confirmed its position:
     /// see [`RaftHandle::confirm`] and [`RaftHandle::vote_again`].
     pub votes: bool,
@@ -120,14 +124,22 @@ fn wire_ms(patience: Duration) -> u32 {
 impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     /// Rebuilds the state from snapshot and log, then starts Raft. After an error the node must not continue.
     pub async fn start(parts: Parts<M, O, T>) -> Result<Self, StartError> {
-        let Parts { seat, config, writer, machine, sink, observer, transport, votes, vouched, voters } = parts;
-        let leader_support = Arc::new(LeaderSupport::new(&transport, Duration::from_millis(config.election_max_ms)));
+        let Parts { seat, config, writer, machine, sink, observer, transport, now, votes, vouched, voters } = parts;
+        let election_max = Duration::from_millis(config.election_max_ms);
+        let leader_support = Arc::new(LeaderSupport::new(&transport, election_max));
         let unusable = |detail: String| StartError::Store { detail };
         let config = Arc::new(config.checked()?);
         let state = Arc::new(State::new(machine));
         let disk = Disk::open(writer).map_err(|cause| unusable(cause.to_string()))?;
         let (term_is, term) = watch::channel(0);
-        let network = Network { seat, transport: Arc::clone(&transport), term, step_down_limiter: Arc::default() };
+        let term_limits = Arc::new(TermLimits::new(now, state.watch_applied(), election_max));
+        let network = Network {
+            seat,
+            transport: Arc::clone(&transport),
+            term,
+            term_limits: Arc::clone(&term_limits),
+            step_down_limiter: Arc::default(),
+        };
         let log = LogStorage::new(disk.clone(), state.watch_applied());
         let machine = StateMachine::new(Arc::clone(&state), disk.clone(), Arc::new(Mutex::new(SinkBox(sink))), observer);
         let raft = Raft::build(node_id(seat), config, network, log, machine).await.map_err(|fatal| unusable(fatal.to_string()))?;
@@ -145,7 +157,8 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
             tokio::spawn(monitor::notice_halt(raft.clone(), disk.clone(), halt_is)),
             tokio::spawn(monitor::store_checkpoints(raft.clone(), state.watch_checkpoint())),
         ];
-        let server = Server { seat, raft, state, gate, disk, incoming: tokio::sync::Mutex::new(None), leader_support, vouched, voters };
+        let (incoming, appending) = Default::default();
+        let server = Server { seat, raft, state, gate, disk, incoming, appending, term_limits, leader_support, vouched, voters };
         Ok(Self { shared: Arc::new(Shared { server, transport, leadership, halt, tasks: Mutex::new(tasks) }) })
     }
 
@@ -154,10 +167,11 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     /// # Errors
     /// [`Refused`]: the RPC had no effect; send its code to the peer.
     pub async fn handle(&self, kind: RpcKind, peer: Seat, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
-        if kind != RpcKind::Snapshot {
+        if !matches!(kind, RpcKind::Snapshot | RpcKind::Vote) {
             return self.shared.server.handle(kind, peer, bytes).await;
         }
         // A separate task finishes the work if the leader times out on a large state. Its retry then finds the snapshot installed.
+        // Likewise, a candidate that hangs up must not keep its vote from being counted against its limit.
         let (this, bytes) = (self.clone(), bytes.to_vec());
         let handled = tokio::spawn(async move { this.shared.server.handle(kind, peer, &bytes).await });
         handled.await.unwrap_or_else(|ended| Err(Refused::Stopped { detail: ended.to_string() }))

@@ -40,6 +40,7 @@ pub mod rpc;
 mod server;
 mod snapshot_receiver;
 pub mod status;
+mod term_limits;
 #[cfg(test)]
 mod tests;
 pub mod transport;

@@ -28,8 +28,9 @@ use crate::{
         self, AppendRequest, AppendResponse, AppendResponseWire, SnapshotChunk, SnapshotResponseWire, TransferResponseWire, VoteRequest,
         VoteResponse, VoteWire,
     },
+    term_limits::TermLimits,
     transport::{RpcKind, SNAPSHOT_CHUNK_BYTES, Transport, TransportError},
-    types::{LogId, TypeConfig, Vote, node_id, seat_of},
+    types::{LeaderId, LogId, TypeConfig, Vote, node_id, seat_of},
 };
 
 /// Chunks that may be answered with an earlier offset before a transfer is given up.
@@ -41,6 +42,7 @@ pub(crate) struct Network<T> {
     pub(crate) transport: Arc<T>,
     /// Our current term, as far as it is known here; only bounds what peers may claim.
     pub(crate) term: watch::Receiver<u64>,
+    pub(crate) term_limits: Arc<TermLimits>,
     pub(crate) step_down_limiter: Arc<StepDownLimiter>,
 }
 
@@ -96,6 +98,7 @@ impl<T: Transport> RaftNetworkFactory<TypeConfig> for Network<T> {
             target,
             transport: Arc::clone(&self.transport),
             term: self.term.clone(),
+            term_limits: Arc::clone(&self.term_limits),
             step_down_limiter: Arc::clone(&self.step_down_limiter),
         }
     }
@@ -107,12 +110,13 @@ pub(crate) struct Peer<T> {
     target: u64,
     transport: Arc<T>,
     term: watch::Receiver<u64>,
+    term_limits: Arc<TermLimits>,
     step_down_limiter: Arc<StepDownLimiter>,
 }
 
-/// Marks a vote that a peer merely reports as uncommitted. It deposes this node, but the new leader must still prove itself.
-fn uncommitted(vote: Vote) -> Vote {
-    Vote { committed: false, ..vote }
+/// The vote of a node that only heard of `term`. Adopting the node that a peer names would be a vote that no election rule has checked.
+fn vote_for_nobody(term: u64) -> Vote {
+    Vote { leader_id: LeaderId { term, node_id: 0 }, committed: false }
 }
 
 fn broken(cause: &dyn std::error::Error) -> RPCError<TypeConfig> {
@@ -150,15 +154,40 @@ impl<T: Transport> Peer<T> {
         })
     }
 
-    fn our_term(&self, own: &Vote) -> u64 {
-        (*self.term.borrow()).max(own.leader_id.term)
+    fn term_max(&self, own: &Vote) -> u64 {
+        self.term_limits.max((*self.term.borrow()).max(own.leader_id.term))
+    }
+
+    /// The vote with which this leader steps down, because its peer reports a `newer` one than `own`.
+    fn step_down(&self, own: &Vote, newer: &Vote) -> Result<Vote, RPCError<TypeConfig>> {
+        if newer.leader_id <= own.leader_id {
+            return Err(broken(&io::Error::other("a vote that is not newer")));
+        }
+        let term = newer.leader_id.term;
+        if !self.step_down_limiter.counts(self.target, Instant::now()) {
+            warn!(peer_id = self.target, term, "a peer names a newer vote again, and no other does: it is passed over");
+            return Err(broken(&io::Error::other("a newer vote that no other peer knows of")));
+        }
+        // Within one term only a higher node id is newer. The server does not count it as a vote that this node gave.
+        Ok(if term > own.leader_id.term { vote_for_nobody(term) } else { Vote { committed: false, ..*newer } })
     }
 
     async fn ask_vote(&self, kind: RpcKind, request: &VoteRequest, option: &RPCOption) -> Result<VoteResponse, RPCError<TypeConfig>> {
         let body = rpc::encode_vote_request(request).map_err(|error| broken(&error))?;
         let bytes = self.call(kind, body, option.soft_ttl()).await?;
-        let response = rpc::decode_vote_response(&bytes).map_err(|error| broken(&error))?;
-        guard::check_term(&response.vote, self.our_term(&request.vote)).map_err(|error| broken(&error))?;
+        let mut response = rpc::decode_vote_response(&bytes).map_err(|error| broken(&error))?;
+        guard::check_term(&response.vote, self.term_max(&request.vote)).map_err(|error| broken(&error))?;
+        response.vote_granted &= kind == RpcKind::PreVote || response.vote == request.vote;
+        if !response.vote_granted {
+            // openraft adopts the vote in a refusal and abandons the election. Term 0 has no such effect.
+            let term = response.vote.leader_id.term;
+            let our_term = request.vote.leader_id.term.saturating_sub(u64::from(kind == RpcKind::PreVote));
+            let raises = term > our_term && self.term_limits.may_raise(self.target);
+            if raises {
+                self.term_limits.note_raise(self.target);
+            }
+            response.vote = vote_for_nobody(if raises { term } else { 0 });
+        }
         Ok(response)
     }
 
@@ -205,18 +234,10 @@ impl<T: Transport> RaftNetworkV2<TypeConfig> for Peer<T> {
         let wire: AppendResponseWire = rpc::decode(&bytes).map_err(|error| broken(&error))?;
         let response = AppendResponse::from(wire);
         let sent: Vec<LogId> = request.entries.iter().map(|entry| entry.log_id).collect();
-        guard::check_append_response(&sent, request.prev_log_id, &response, self.our_term(&request.vote))
+        guard::check_append_response(&sent, request.prev_log_id, &response, self.term_max(&request.vote))
             .map_err(|error| broken(&error))?;
         let AppendResponse::HigherVote(newer) = response else { return Ok(response) };
-        if !self.step_down_limiter.counts(self.target, Instant::now()) {
-            warn!(
-                peer_id = self.target,
-                term = newer.leader_id.term,
-                "a peer names a newer vote again, and no other does: it is passed over"
-            );
-            return Err(broken(&io::Error::other("a newer vote that no other peer knows of")));
-        }
-        Ok(AppendResponse::HigherVote(uncommitted(newer)))
+        self.step_down(&request.vote, &newer).map(AppendResponse::HigherVote)
     }
 
     async fn vote(&mut self, request: VoteRequest, option: RPCOption) -> Result<VoteResponse, RPCError<TypeConfig>> {
@@ -240,8 +261,8 @@ impl<T: Transport> RaftNetworkV2<TypeConfig> for Peer<T> {
             closed = cancel => return Err(StreamingError::Closed(closed)),
             answered = self.send_snapshot(&vote, &meta, &snapshot.snapshot, &option) => answered?,
         };
-        guard::check_term(&answered, self.our_term(&vote)).map_err(|error| StreamingError::Network(NetworkError::from_string(error)))?;
-        Ok(SnapshotResponse::new(if answered > vote { uncommitted(answered) } else { answered }))
+        guard::check_term(&answered, self.term_max(&vote)).map_err(|error| StreamingError::Network(NetworkError::from_string(error)))?;
+        Ok(SnapshotResponse::new(if answered > vote { self.step_down(&vote, &answered)? } else { answered }))
     }
 
     async fn transfer_leader(

@@ -247,6 +247,7 @@ fn status(refused: &Refused) -> StatusCode {
         Refused::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
         Refused::Malformed(_) | Refused::TermTooFar { .. } | Refused::Impossible { .. } => StatusCode::BAD_REQUEST,
         Refused::Contradicted(_) | Refused::Voters { .. } | Refused::Snapshot { .. } => StatusCode::CONFLICT,
+        Refused::TooManyElections { .. } => StatusCode::TOO_MANY_REQUESTS,
         Refused::CutOff { .. } => StatusCode::FORBIDDEN,
         Refused::Unelected { .. } | Refused::Abstaining { .. } | Refused::Stopped { .. } => StatusCode::SERVICE_UNAVAILABLE,
     }
@@ -254,6 +255,13 @@ fn status(refused: &Refused) -> StatusCode {
 
 #[cfg(test)]
 mod tests {
+    use dstack_ledger::KmsMachine;
+    use dstack_protocol::{
+        ClusterId, NodeIndex, UnixMillis, Wire as _,
+        command::Command,
+        log::{BeaconBody, Reading},
+    };
+
     use super::*;
 
     #[test]
@@ -272,5 +280,16 @@ mod tests {
         let small =
             (0..1000u64).filter(|step| proposed.take(Seat(3), 4194, start + Duration::from_micros(3_600_000_000 + step * 1000))).count();
         assert!((990..=1000).contains(&small), "{small}");
+    }
+
+    #[test]
+    fn m11_a_follower_cannot_flood_the_log_with_beacons() {
+        let (index, unix_ms) = (NodeIndex(3), UnixMillis(0));
+        let reading = Reading { prev_beacon_pos: 0, prev_beacon: [0; 32], index, unix_ms, rand: [0; 32], sig: [0; 64] };
+        let command = Command::Beacon(BeaconBody { cluster_id: ClusterId([1; 32]), readings: vec![reading] }).encode();
+        let cost = weight::<KmsMachine>(&rpc::encode(&rpc::ProposeRequest { patience_ms: 0, command: &command }).unwrap());
+        let (budgets, start) = (ProposalBudgets::default(), Instant::now());
+        let in_an_hour = (0..3600).filter(|second| budgets.take(Seat(3), cost, start + Duration::from_secs(*second))).count();
+        assert_eq!(in_an_hour, 903, "a burst of four, then one in four seconds");
     }
 }

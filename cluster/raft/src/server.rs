@@ -17,7 +17,7 @@ use openraft::{
     errors::{Fatal, RaftError},
     raft::TransferLeaderError,
 };
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, RwLock};
 use tracing::{error, info, warn};
 
 use crate::{
@@ -32,6 +32,7 @@ use crate::{
     metrics,
     rpc::{self, AppendRequest, AppendResponse, AppendResponseWire, SnapshotResponseWire, TransferResponseWire, VoteWire},
     snapshot_receiver::{self, Incoming, Received},
+    term_limits::TermLimits,
     transport::RpcKind,
     types::{LeaderId, LogId, TypeConfig, Vote, node_id},
     vote_recovery::Position,
@@ -47,6 +48,9 @@ pub(crate) struct Server<M: Machine, O: AppliedObserver<M>> {
     pub(crate) gate: Arc<Gate>,
     pub(crate) disk: Disk,
     pub(crate) incoming: Mutex<Option<Incoming>>,
+    /// Shared by appends, and exclusive while a snapshot is installed.
+    pub(crate) appending: RwLock<()>,
+    pub(crate) term_limits: Arc<TermLimits>,
     pub(crate) leader_support: Arc<LeaderSupport>,
     pub(crate) vouched: SnapshotCheck<M>,
     /// The voters of every configuration, where they never change.
@@ -112,7 +116,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
     }
 
     fn check_sender(&self, kind: RpcKind, vote: &Vote, peer: Seat) -> Result<(), Refused> {
-        guard::check_sender(kind, vote, peer, self.our_vote().leader_id.term)
+        guard::check_sender(kind, vote, peer, self.term_limits.max(self.our_vote().leader_id.term))
     }
 
     fn applied_index(&self) -> u64 {
@@ -138,6 +142,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         if let Some(asked_to_stand_again) = self.check_backed(&request.vote).await? {
             return higher_vote(asked_to_stand_again);
         }
+        let _no_install = self.appending.read().await;
         if let Some(contradiction) = self.contradiction(&request).await? {
             // Check the vote again, because a successor's entry may have been applied since the first check.
             if let Some(newer) = self.newer_vote(&request.vote) {
@@ -198,7 +203,8 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
             _ => return Ok(None),
         };
         let mut behind = BTreeSet::from([leader.node_id]);
-        if self.gate.has_granted(&leader) || ours.leader_id == leader {
+        // The stored vote does not count here, because openraft also stores votes that a peer merely reported.
+        if self.gate.has_granted(&leader) {
             behind.insert(node_id(self.seat));
         }
         if !needed.are_met_by(&behind) {
@@ -259,6 +265,9 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
             return Err(Refused::Abstaining { term });
         }
         let candidate = request.vote.leader_id;
+        if !self.term_limits.may_raise(candidate.node_id) {
+            return Err(Refused::TooManyElections { peer: peer.0 });
+        }
         // Only a leader can end its own lease. A candidate that merely claims a transfer waits like any other.
         request.leadership_transfer = request.leadership_transfer && self.gate.is_successor(candidate.node_id).await;
         let response = match kind {
@@ -268,6 +277,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         let response = response.map_err(stopped_raft)?;
         if kind == RpcKind::Vote && response.vote_granted {
             self.gate.note_granted(candidate);
+            self.term_limits.note_raise(candidate.node_id);
         }
         Ok(rpc::encode_vote_response(&response)?)
     }
@@ -301,7 +311,15 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
             Received::Next(offset) => return Ok(rpc::encode(&SnapshotResponseWire::Next(offset))?),
             Received::Whole(data) => Arc::new(data),
         };
+        let checked_against = self.state.applied();
         self.check_snapshot_content(&meta, Arc::clone(&data)).await?;
+        // The checks hold only for the state that they saw, and a snapshot that fails during its installation stops Raft.
+        let _no_append = self.appending.write().await;
+        let committed = self.raft.with_raft_state(|state| state.local_committed().copied()).await.map_err(|fatal| stopped(&fatal))?;
+        if committed > checked_against {
+            return Err(Refused::Snapshot { detail: "entries were committed while it was checked".to_owned() });
+        }
+        guard::check_snapshot(&vote, &meta, committed)?;
         let response = self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot: data }).await;
         let vote = response.map_err(|fatal| stopped(&fatal))?.vote;
         let vote = VoteWire::try_from(&vote).map_err(rpc::RpcFormatError::from)?;
@@ -387,12 +405,13 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
             let metrics = metrics.borrow_watched();
             (metrics.vote.leader_id.term.max(metrics.current_term), metrics.last_log_index)
         };
-        let followed = self.our_vote().leader_id;
+        let Vote { leader_id: followed, committed } = self.our_vote();
+        let supports = committed || self.gate.has_granted(&followed);
         let position = Position {
             record_state: self.gate.record_state(self.applied_index()),
             highest_term: term.max(self.gate.terms_to()),
             last_index,
-            followed: (followed.term, followed.node_id),
+            followed: (followed.term, if supports { followed.node_id } else { 0 }),
         };
         Ok(rpc::encode(&position)?)
     }

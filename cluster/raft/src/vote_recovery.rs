@@ -12,7 +12,7 @@ use std::time::Duration;
 use dstack_protocol::Seat;
 use serde::{Deserialize, Serialize};
 
-use crate::guard::{Abstention, TERM_STEP_MAX};
+use crate::guard::Abstention;
 
 /// Interval between polls of the other nodes.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -22,6 +22,9 @@ pub(crate) const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long reads through one leader must have had a majority before a position that a peer claimed, and that is still not reached, is
 /// dropped. Longer than any election that this node's lost vote could still decide.
 pub(crate) const CLAIM_PATIENCE: Duration = Duration::from_secs(5);
+
+/// No two honest nodes differ by more, in term or index: terms are bounded by the Unix time in milliseconds.
+const PLAUSIBLE_GAP: u64 = 1 << 44;
 
 /// Completeness of a node's records, which determines whether its reported position counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,7 +45,7 @@ pub(crate) struct Position {
     pub(crate) highest_term: u64,
     /// Last entry of its log.
     pub(crate) last_index: Option<u64>,
-    /// Term and seat of the leader that it follows or the candidate that it voted for last.
+    /// Term and seat of the leader that it follows or the candidate that it voted for last. The seat is 0 if it only heard of the term.
     pub(crate) followed: (u64, u64),
 }
 
@@ -90,14 +93,14 @@ pub(crate) fn conclude(first_run: bool, voters: usize, answers: &[Position]) -> 
 /// [`crate::RaftHandle::vote_again`].
 fn highest_plausible(claims: impl Iterator<Item = u64> + Clone) -> u64 {
     let lowest = claims.clone().min().unwrap_or(0);
-    claims.filter(|claim| *claim <= lowest.saturating_add(TERM_STEP_MAX)).max().unwrap_or(0)
+    claims.filter(|claim| *claim <= lowest.saturating_add(PLAUSIBLE_GAP)).max().unwrap_or(0)
 }
 
 /// Log message for the time in which the reports do not suffice.
 pub(crate) fn waiting(voters: usize, answers: &[(Seat, Position)]) -> String {
     let need = voters.saturating_sub(voters / 2);
-    let tcb_warnings: Vec<String> = answers.iter().map(|(seat, answer)| format!("seat {seat}: {:?}", answer.record_state)).collect();
-    format!("needs {need} confirmed nodes, has [{}]", tcb_warnings.join(", "))
+    let states: Vec<String> = answers.iter().map(|(seat, answer)| format!("seat {seat}: {:?}", answer.record_state)).collect();
+    format!("needs {need} confirmed nodes, has [{}]", states.join(", "))
 }
 
 #[cfg(test)]

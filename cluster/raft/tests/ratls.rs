@@ -143,6 +143,7 @@ impl World {
             observer: Arc::new(NoObserver),
             transport: Arc::clone(&peers),
             votes: true,
+            now: Arc::new(dstack_protocol::UnixMillis::default),
             vouched: Arc::new(|_| Box::pin(async { Ok(()) })),
             voters: None,
         })

@@ -191,6 +191,8 @@ fn named(command: &Command) -> (RecordKind, Vec<u8>) {
 
 /// A checkpoint is expensive, because every node encodes and hashes its state. One serves all nodes that wait for it.
 const CHECKPOINT_WEIGHT: usize = 1024 * 1024;
+/// A beacon costs every node a signature, a state row and a file. An honest follower proposes at most one a minute.
+const BEACON_WEIGHT: usize = 16 * 1024 * 1024;
 
 impl Machine for KmsMachine {
     type Effect = Effect;
@@ -200,7 +202,11 @@ impl Machine for KmsMachine {
     }
 
     fn weight(command: &[u8]) -> usize {
-        if command == Command::Checkpoint.encode() { CHECKPOINT_WEIGHT } else { command.len() }
+        match Command::decode(command) {
+            Ok(Command::Checkpoint) => CHECKPOINT_WEIGHT,
+            Ok(Command::Beacon(_)) => BEACON_WEIGHT,
+            _ => command.len(),
+        }
     }
 
     /// Only the node that an Admit is about may propose it, over its attested connection. Otherwise a member could evict a newcomer's Admit

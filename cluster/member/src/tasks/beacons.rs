@@ -182,21 +182,21 @@ impl Beacons {
     ///
     /// # Errors
     /// As for the leader: too few readings, clocks that do not agree.
-    pub(crate) async fn make(&self) -> Result<Command, Refusal> {
+    pub(crate) async fn make(&self) -> Result<BeaconBody, Refusal> {
         let due = read(&*self.log, |state| self.due(state))?;
         let unformed = || Refusal::new(RefusalCode::NotReady, "a cluster that is formed", "one that is not");
         self.collect(&due.ok_or_else(unformed)?).await
     }
 
     async fn propose(&self, due: &Due) -> Result<(), Refusal> {
-        let answer = self.log.propose(self.collect(due).await?, PATIENCE).await?;
+        let answer = self.log.propose(Command::Beacon(self.collect(due).await?), PATIENCE).await?;
         match answer.outcomes.first().and_then(|outcome| RefusalCode::from_number(outcome.code)) {
             None => Ok(()),
             Some(code) => Err(Refusal::new(code, "a beacon that the log accepts", "rejected")),
         }
     }
 
-    async fn collect(&self, due: &Due) -> Result<Command, Refusal> {
+    async fn collect(&self, due: &Due) -> Result<BeaconBody, Refusal> {
         // Others' clocks suffice where this node's own is wrong.
         let own = self.reading(due.ask);
         let mut by_index: BTreeMap<NodeIndex, Reading> = own.iter().map(|own| (own.index, *own)).collect();
@@ -216,7 +216,7 @@ impl Beacons {
             return Err(Refusal::new(RefusalCode::TooFewReadings, due.t.to_string(), by_index.len().to_string()).retry_after(500));
         }
         let readings = self.pick(by_index.into_values().collect(), due.t)?;
-        Ok(Command::Beacon(BeaconBody { cluster_id: self.cluster_id, readings }))
+        Ok(BeaconBody { cluster_id: self.cluster_id, readings })
     }
 }
 

@@ -1,7 +1,8 @@
 //! Watchdog against a leader that censors beacons or governance entries.
 //!
 //! A follower proposes an overdue entry itself. If the leader still omits it, the follower ignores that leader for a while, which leads to
-//! an election. Never: blames a leader for an entry that this node cannot produce either.
+//! an election. The leader controls what a follower sees, so neither lagging behind nor a series of empty beacons excuses it.
+//! Source: ADR 0035, ADR 0039.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use std::time::{Duration, Instant};
 use dstack_actors::ports::read;
 use dstack_ledger::view;
 use dstack_protocol::command::{Command, CommandAnswer};
+use dstack_protocol::limits::BEACON_EVERY_MS;
 use dstack_protocol::{Refusal, RefusalCode, Seat};
 use dstack_raft::Transport;
 use tracing::{debug, warn};
@@ -20,11 +22,15 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(8);
 /// How long an answered proposal may take until this node has applied it.
 const APPLIED_AFTER: Duration = Duration::from_secs(3);
-/// Time to catch up with the peers. A node that merely lags must not accuse the leader.
-const CATCH_UP: Duration = Duration::from_secs(3);
+/// Time to catch up with the peers. With the two waits before it, it ends within the 20 s that an operator's request waits.
+const CATCH_UP: Duration = Duration::from_secs(6);
 /// How long a leader that leaves something out is not followed.
 const WITHHELD: Duration = Duration::from_secs(120);
-/// Log time stands still for so long before followers move it. Releases end after 120 s without a beacon.
+/// The same if this node has not caught up. That may be its own fault, and then the ban only hurts itself.
+const WITHHELD_IF_BEHIND: Duration = Duration::from_secs(30);
+/// A beacon of the leader that overtakes this node's may have readings that are earlier by this much.
+const BEACON_TOLERANCE_MS: u64 = 5_000;
+/// Lag of log time at which followers move it. Releases end after 120 s without a beacon.
 const BEACON_LATE: Duration = Duration::from_secs(70);
 /// The same for actions whose timelock is over.
 const ACTIVATION_LATE: Duration = Duration::from_secs(20);
@@ -38,48 +44,53 @@ impl<T: Transport> Member<T> {
     /// # Errors
     /// [`RefusalCode::DeadlineExceeded`] if the leader omitted it; else the refusal of the proposal.
     pub async fn insist(&self, command: Command, is_done: impl Fn() -> bool + Send + Sync) -> Result<CommandAnswer, Refusal> {
-        let leader = self.raft.leader().filter(|leader| *leader != self.seat);
+        let leader = self.raft.leader();
         let answer = self.log.propose(command, PATIENCE).await;
+        self.ban_unless(leader, is_done).await?;
+        answer
+    }
+
+    /// Bans `leader` unless `is_done` holds soon.
+    async fn ban_unless(&self, leader: Option<Seat>, is_done: impl Fn() -> bool + Send + Sync) -> Result<(), Refusal> {
         let mut applied = self.log.applied();
         let taken = async { while !is_done() && applied.changed().await.is_ok() {} };
-        // Without a majority nobody can record anything, and from a leader that is cut off already this node applies nothing.
-        if let Some(leader) = leader.filter(|leader| !self.raft.is_leader_banned(*leader))
+        // Without a majority nobody can record anything, and from a leader that is banned already this node applies nothing.
+        if let Some(leader) = leader.filter(|leader| *leader != self.seat && !self.raft.is_leader_banned(*leader))
             && tokio::time::timeout(APPLIED_AFTER, taken).await.is_err()
-            && self.is_where_others_are(leader).await
+            && let Some(caught_up) = self.catch_up(leader).await
             && !is_done()
             && self.raft.leader() == Some(leader)
             && self.reachability.is_majority()
         {
-            warn!(peer_id = leader.0, "the leader keeps an entry that is due out of the log; this node asks for another leader");
-            self.raft.ban_leader(leader, WITHHELD);
+            warn!(peer_id = leader.0, caught_up, "the leader keeps an entry that is due out of the log; this node asks for another leader");
+            self.raft.ban_leader(leader, if caught_up { WITHHELD } else { WITHHELD_IF_BEHIND });
             let got = format!("seat {leader} leads and does not record it; another leader is asked for");
             return Err(Refusal::new(RefusalCode::DeadlineExceeded, "an entry that the log accepts", got).retry_after(2000));
         }
-        answer
+        Ok(())
     }
 
-    /// Whether this node has applied what the other followers have in their logs. The median counts, since one of them may lag or lie.
-    /// False if none answers, because then no other leader could be elected.
-    async fn is_where_others_are(&self, leader: Seat) -> bool {
+    /// Waits to apply what the other followers have in their logs, and returns whether it did. The median counts, since one of them may lag
+    /// or lie. `None` if none answers, because then no other leader could be elected.
+    async fn catch_up(&self, leader: Seat) -> Option<bool> {
         let mut indices = self.raft.last_indices(self.others.iter().copied().filter(|seat| *seat != leader)).await;
         indices.sort_unstable();
-        let Some(index) = indices.get(indices.len() / 2) else { return false };
-        matches!(self.raft.wait_applied(*index, CATCH_UP).await, Ok(true))
+        self.raft.wait_applied(*indices.get(indices.len() / 2)?, CATCH_UP).await.ok()
     }
 }
 
 /// The entries that a follower expects from its leader.
 struct Duties {
     leader: Option<Seat>,
-    /// Position of the latest beacon, and since when it is.
-    beacon: (Option<u64>, Instant),
+    /// When this leader took office, or this node last demanded a beacon of it.
+    beacon: Instant,
     /// Actions that are due, and since when.
     actions: BTreeMap<[u8; 16], Instant>,
 }
 
 impl Duties {
     fn of(leader: Option<Seat>) -> Self {
-        Self { leader, beacon: (None, Instant::now()), actions: BTreeMap::new() }
+        Self { leader, beacon: Instant::now(), actions: BTreeMap::new() }
     }
 }
 
@@ -90,37 +101,47 @@ pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>) {
     let mut duties = Duties::of(None);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let leader = member.raft.leader().filter(|leader| *leader != member.seat);
-        if leader != duties.leader {
+        let leader = member.raft.leader();
+        // A leader that resigns and is elected again gets no new deadlines.
+        if leader.is_some() && leader != duties.leader {
             duties = Duties::of(leader);
-        }
-        let latest = || read(&*member.log, |state| view::latest_beacon(state).map(|(pos, _)| pos)).ok().flatten();
-        let seen = latest();
-        if duties.beacon.0 != seen {
-            duties.beacon = (seen, Instant::now());
         }
         let due = member.timelocks.due();
         duties.actions.retain(|action_id, _| due.contains(action_id));
         for action_id in due {
             duties.actions.entry(action_id).or_insert_with(Instant::now);
         }
-        if leader.is_none() {
+        if leader.is_none_or(|leader| leader == member.seat) || !member.confirmed() {
             continue;
         }
 
-        if seen.is_some() && duties.beacon.1.elapsed() > BEACON_LATE + turn {
-            duties.beacon.1 = Instant::now();
-            let moved = match member.beacons.make().await {
-                Ok(command) => member.insist(command, || latest() != seen).await.map(drop),
-                Err(refusal) => Err(refusal),
-            };
-            log_changes("beacon", moved);
+        let latest = read(&*member.log, |state| view::latest_beacon(state).map(|(_, row)| row.log_time)).ok().flatten();
+        let lag = Duration::from_millis(latest.map_or(0, |log_time| (member.now)().since(log_time)));
+        if lag.min(duties.beacon.elapsed()) > BEACON_LATE + turn {
+            duties.beacon = Instant::now();
+            log_outcome("beacon", advance_log_time(&member).await);
         }
         let late = duties.actions.iter_mut().find(|(_, since)| since.elapsed() > ACTIVATION_LATE + turn);
         if let Some((action_id, since)) = late {
             *since = Instant::now();
-            log_changes("activation", activate(&member, *action_id).await);
+            log_outcome("activation", activate(&member, *action_id).await);
         }
+    }
+}
+
+async fn advance_log_time<T: Transport>(member: &Member<T>) -> Result<(), Refusal> {
+    let (leader, before) = (member.raft.leader(), read(&*member.log, |state| state.log_time)?);
+    let has_reached = |time| read(&*member.log, |state| state.log_time.plus_ms(BEACON_TOLERANCE_MS) >= time).unwrap_or(true);
+    match member.beacons.make().await {
+        Ok(beacon) => {
+            let time = beacon.readings.iter().map(|reading| reading.unix_ms).min().unwrap_or(before);
+            member.insist(Command::Beacon(beacon), || has_reached(time)).await.map(drop)
+        }
+        // Nodes sign readings only over their own latest beacon, and a leader can keep them at different ones.
+        Err(refusal) if refusal.code == RefusalCode::TooFewReadings => {
+            member.ban_unless(leader, || has_reached(before.plus_ms(BEACON_EVERY_MS))).await.and(Err(refusal))
+        }
+        Err(refusal) => Err(refusal),
     }
 }
 
@@ -129,7 +150,7 @@ async fn activate<T: Transport>(member: &Member<T>, action_id: [u8; 16]) -> Resu
     member.insist(Command::Governance(entry.clone()), || member.check_entry(&entry).is_err()).await.map(drop)
 }
 
-fn log_changes(what: &str, outcome: Result<(), Refusal>) {
+fn log_outcome(what: &str, outcome: Result<(), Refusal>) {
     match outcome {
         Ok(()) => warn!(what, "the leader left out what was due, and took it from this node"),
         Err(refusal) => debug!(what, code = %refusal.code, got = refusal.got, "due, and not made here either"),

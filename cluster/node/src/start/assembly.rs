@@ -97,7 +97,12 @@ pub(super) fn assemble(
         export: Arc::new(crate::insecure::export::append),
     };
     let ceremonies = Arbiter::new();
-    let _ceremony = Supervisor::start_in_arbiter(&ceremonies.handle(), move |_| Ceremony::new(parts));
+    // A forged key generation in an unconfirmed state would replace the real shares.
+    let waiting = Arc::clone(member);
+    ceremonies.spawn(async move {
+        waiting.wait_confirmed().await;
+        let _ceremony = Supervisor::start(move |_| Ceremony::new(parts));
+    });
     let coordinator = Coordinator {
         seat: config.seat,
         log: Arc::clone(log),

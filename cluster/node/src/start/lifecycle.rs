@@ -243,6 +243,12 @@ async fn live(
     if let Some(ending) = &ending {
         tracing::error!(reason = format!("{ending:#}"), "this node cannot go on");
     }
+    // An exit would destroy a share that exists only in memory, and a malicious leader can provoke errors of the log.
+    if let Some(error) = ending.take_if(|_| identity.sealing.is_none() && kept.shares.in_use().is_some()) {
+        warn!("the process stays to keep its share; remove the cause, then run `dstack cluster rejoin`");
+        member.heads.abandon(format!("this node's log is unusable: {error:#}"));
+        ended = stopped_by_fork(&services, shutdown).await;
+    }
     // In order: no new connections and running requests finish; the leader hands over; the store closes; the admin listener last.
     stop.cancel();
     if serving.await.is_err() {

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use dstack_client::KmsClient;
 use dstack_protocol::{AppId, RefusalCode};
+use dstack_testkit::cluster::process::run;
 use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, ENDING, FORMING, MachineKind, SmallDisk, until};
 
 use crate::releases::audit_verifies;
@@ -77,5 +78,40 @@ fn a_full_disk_ends_the_node_and_space_brings_it_back() {
     }
     audit_verifies(&mut cluster);
     // Before the mounts go.
+    cluster.terminate_all().unwrap();
+}
+
+/// A full disk stands for every error that stops Raft.
+#[test]
+fn a_node_that_cannot_seal_keeps_its_share_when_its_log_fails() {
+    if !SmallDisk::possible() {
+        println!("skipped: only root may mount a small file system");
+        return;
+    }
+    let mut cluster = Cluster::plan(&ClusterSpec { platform_key: false, ..ClusterSpec::default() }).unwrap();
+    let disk = SmallDisk::mount(&cluster.node(3).data_dir(), 128).unwrap();
+    cluster.start_all().unwrap();
+    cluster.init().unwrap();
+    cluster.wait_ready(FORMING).unwrap();
+    let (runtime, urls) = (runtime(), cluster.kms_urls());
+    let web = Workload::boot(&cluster, "web", &registered(&cluster, "web", MachineKind::Tdx));
+    let keys = check_values(&runtime.block_on(web.keys(&urls)));
+
+    disk.fill().unwrap();
+    until("the log of node 3 to stop", FORMING, || {
+        runtime.block_on(web.keys(&urls));
+        let fork = cluster.node(3).status()?["fork"].to_string();
+        if fork.contains(RefusalCode::StorageFull.text()) { Ok(()) } else { Err(crate::rogue::unexpected(fork)) }
+    })
+    .unwrap();
+    disk.free().unwrap();
+    let mut rejoin = cluster.dstack().unwrap();
+    run(rejoin.args(["cluster", "rejoin", "3", "--yes", "--genesis"]).arg(cluster.genesis()).arg("--key").arg(&cluster.operators[0].key))
+        .unwrap();
+    cluster.wait_ready(FORMING).unwrap();
+
+    // Without node 1, the keys need the share of node 3.
+    cluster.node(1).terminate(ENDING).unwrap();
+    assert_eq!(check_values(&runtime.block_on(web.keys(&urls))), keys);
     cluster.terminate_all().unwrap();
 }

@@ -14,7 +14,7 @@ fn unexpected(got: impl ToString) -> ClusterError {
 }
 
 #[test]
-fn a_node_without_a_platform_key_starts_empty_and_votes_only_by_the_others_word() {
+fn a_node_without_a_platform_key_starts_empty_and_votes_only_after_its_peers_confirmed_it() {
     let mut cluster = Cluster::start(&ClusterSpec { platform_key: false, ..ClusterSpec::default() }).unwrap();
     let runtime = runtime();
     let app = registered(&cluster, "web", MachineKind::Tdx);

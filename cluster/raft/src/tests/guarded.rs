@@ -1,6 +1,6 @@
 //! Refusal of RPCs from Byzantine members.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use dstack_ledger::Machine as _;
 use dstack_protocol::Seat;
@@ -8,12 +8,12 @@ use dstack_storage::EngineKind;
 use openraft::entry::RaftEntry as _;
 use sha2::{Digest as _, Sha256};
 
-use super::{Cluster, Fault, PATIENCE, eventually, eventually_async};
+use super::{Cluster, Fault, PATIENCE, START, eventually, eventually_async};
 use dstack_ledger::EntryId;
 
 use crate::{
     Abstention, Refused, RpcKind, Voting, format,
-    rpc::{self, AppendRequest, SnapshotChunk, VoteRequest, VoteWire},
+    rpc::{self, AppendRequest, SnapshotChunk, VoteRequest, VoteResponse, VoteWire},
     tests::toy::Toy,
     types::{Command, Entry, LeaderId, LogId, Membership, Payload, SnapshotMeta, StoredMembership, Vote},
 };
@@ -77,6 +77,14 @@ impl Scene {
         })
         .await;
         leader
+    }
+
+    /// The liar requests the vote of `seat` in `term`, with a log that it claims to be the longest.
+    async fn stand(&self, seat: u16, term: u64) -> Result<bool, Refused> {
+        let vote = vote(term, self.liar.into(), false);
+        let body = rpc::encode_vote_request(&VoteRequest::new(vote, Some(LogId::new(vote.leader_id, 1_000)))).unwrap();
+        let answer = self.cluster.node(seat).handle(RpcKind::Vote, Seat(self.liar), &body).await?;
+        Ok(rpc::decode_vote_response(&answer).unwrap().vote_granted)
     }
 
     /// Asserts that the leader was not disturbed.
@@ -331,4 +339,97 @@ async fn refuses_snapshots_that_the_machine_does_not_accept() {
     let victim = scene.cluster.node(scene.victim);
     assert_eq!(victim.status().snapshot_index, None);
     eventually("the victim to go on", || victim.status().running.is_ok().then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn k3_a_snapshot_that_appends_overtake_is_refused_and_stops_nobody() {
+    let scene = Scene::set().await;
+    let (leader, victim) = (scene.elected().await, scene.cluster.node(scene.victim));
+    let mut state = victim.with_state(Toy::clone).unwrap();
+    state.enter(EntryId { term: leader.term, leader: leader.node_id, index: 900 });
+    let last = Some(LogId::new(leader, 900));
+    let members = Membership::new_with_defaults(vec![BTreeSet::from([1, 2, 3])], []);
+    let meta = SnapshotMeta { last_log_id: last, last_membership: StoredMembership::new(last, members) };
+    let body = snapshot(leader, &meta, &state.snapshot(), None);
+
+    let hold = &scene.cluster.network.snapshot_hold;
+    let held = hold.lock.lock().await;
+    let overtake = async {
+        hold.reached.notified().await;
+        let prev = LogId::new(LeaderId { term: scene.term, node_id: scene.leader.into() }, victim.status().last_index.unwrap());
+        let next = LogId::new(leader, prev.index + 1);
+        let entries = vec![Entry::new(next, Payload::Normal(Command(b"set b 2".to_vec())))];
+        let vote = Vote { leader_id: leader, committed: true };
+        let request = AppendRequest { vote, prev_log_id: Some(prev), entries, leader_commit: Some(next) };
+        scene.send(RpcKind::Append, &rpc::encode_append(&request).unwrap()).await.unwrap();
+        assert_eq!(victim.wait_applied(next.index, PATIENCE).await, Ok(true));
+        drop(held);
+    };
+    let (answer, ()) = tokio::join!(scene.send(RpcKind::Snapshot, &body), overtake);
+    assert_eq!(answer, Err(Refused::Snapshot { detail: "entries were committed while it was checked".to_owned() }));
+    assert_eq!(victim.status().running, Ok(()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn m10_no_series_of_terms_puts_a_node_out_of_the_reach_of_the_others() {
+    let mut scene = Scene::set().await;
+    scene.elected().await;
+    for term in [1 << 32, 2 << 32, START.0] {
+        assert_eq!(scene.stand(scene.victim, term).await, Ok(true));
+    }
+    assert!(matches!(scene.stand(scene.victim, START.0 + 3_600_000).await, Err(Refused::TermTooFar { .. })));
+    scene.cluster.kill(scene.liar).await;
+    scene.goes_on().await;
+    // A node that starts at term 0 follows too.
+    scene.cluster.nodes.get_mut(&scene.liar).unwrap().wipe();
+    scene.cluster.restart_abstaining(scene.liar).await;
+    scene.goes_on().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn m10_a_member_cannot_restart_every_election() {
+    let mut scene = Scene::set().await;
+    scene.cluster.kill(scene.liar).await;
+    let (honest, liar) = ([scene.leader, scene.victim], u64::from(scene.liar));
+    // It refuses each candidate with a higher term, sooner than the other node can answer.
+    let lie = move |_: RpcKind, body: &[u8]| {
+        let Ok(request) = rpc::decode_vote_request(body) else { return Vec::new() };
+        rpc::encode_vote_response(&VoteResponse::new(vote(request.vote.leader_id.term + 1, liar, false), None, false)).unwrap()
+    };
+    assert!(scene.cluster.network.liar.set((Seat(scene.liar), Box::new(lie))).is_ok());
+    let stand = async |seat| scene.stand(seat, scene.cluster.node(seat).status().voted_term + 1).await;
+    scene.cluster.network.cut(&[scene.leader], &[scene.victim], Some(Fault::Down));
+    for seat in honest {
+        eventually_async("a vote for the liar", async || (stand(seat).await == Ok(true)).then_some(())).await;
+    }
+    scene.cluster.network.cut(&[scene.leader], &[scene.victim], Some(Fault::Slow(20)));
+    // It also stands for election without end, and never leads.
+    let disrupt = async {
+        for seat in honest.into_iter().cycle() {
+            let _granted_or_not = stand(seat).await;
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::select! {
+        () = disrupt => unreachable!(),
+        _ = scene.cluster.leader(&honest) => {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn k3_a_vote_that_a_peer_only_reports_elects_nobody() {
+    for terms_ahead in [0, 5] {
+        let mut scene = Scene::set().await;
+        scene.cluster.kill(scene.liar).await;
+        // In the leader's own term, only a higher seat can name a newer vote.
+        let claimed = vote(scene.term + terms_ahead + u64::from(scene.liar < scene.leader), scene.liar.into(), true);
+        let answer = rpc::encode(&rpc::AppendResponseWire::try_from(&rpc::AppendResponse::HigherVote(claimed)).unwrap()).unwrap();
+        let lie = move |kind, _: &[u8]| if kind == RpcKind::Append { answer.clone() } else { Vec::new() };
+        scene.cluster.network.cut(&[scene.leader], &[scene.victim], Some(Fault::Down));
+        assert!(scene.cluster.network.liar.set((Seat(scene.liar), Box::new(lie))).is_ok());
+        let deposed = scene.cluster.node(scene.leader);
+        eventually("the leader to step down", || (!deposed.status().leadership.is_leader).then_some(())).await;
+        let refused = deposed.handle(RpcKind::Append, Seat(scene.liar), &append(claimed, None, vec![])).await;
+        assert_eq!(refused, Err(Refused::Unelected { leader: scene.liar.into(), term: claimed.leader_id.term, behind: 1 }));
+    }
 }

@@ -63,6 +63,9 @@ impl Machine for Toy {
     fn restored(&self, snapshot: &[u8]) -> Result<Self, String> {
         type Stored = (BTreeMap<String, String>, u64, Option<Vec<u16>>, (u64, u64, u64));
         let (map, size, seats, entry): Stored = postcard::from_bytes(snapshot).map_err(|error| error.to_string())?;
+        if size < self.size {
+            return Err("older than the applied state".to_owned());
+        }
         let seats = seats.map(|seats| seats.into_iter().collect());
         Ok(Self { map, size, seats, entry, at_checkpoint: true, checkpoint_everywhere: self.checkpoint_everywhere })
     }

@@ -17,7 +17,10 @@ use crate::operator::{OperatorKey, Yes, consent};
 pub(crate) const HELP: &str =
     "A node stops with FORK when a cosigned tree head contradicts its log. Its process keeps running and keeps its
 share. First read FORK.txt in its data folder, which names the nodes that signed both histories, and revoke
-the seats of those at fault. If only leaders contradict the node (`contradicted` in its status), compare the
+the seats of those at fault. With three seats, revoke after the rejoin: it needs both other nodes. A node
+that cannot seal also stops this way when its log fails; remove the cause first.
+
+If only leaders contradict the node (`contradicted` in its status), compare the
 log sizes of all nodes first: the minority is wrong.
 
 This command then makes the node set its log aside and fetch the cluster's. It serves again once the other
