@@ -7,7 +7,7 @@ use crate::error::{ClientError, NodeFault};
 /// `(name, kind, labels, meaning)` of every metric here.
 pub const METRICS: &[(&str, &str, &str, &str)] = &[
     ("kms_client_releases_total", "counter", "outcome", "Releases asked for; outcome is ok or the error's code."),
-    ("kms_client_release_seconds", "histogram", "", "Releases that gave keys, from the wish to the keys."),
+    ("kms_client_release_seconds", "histogram", "", "Releases that gave keys, from the key request to the keys."),
     ("kms_client_node_faults_total", "counter", "fault", "Requests that a node did not serve, by what was wrong."),
     ("kms_client_bad_partials_total", "counter", "", "Partials dropped because they were wrong. Alarm on any: a holder or a relay lies."),
     ("kms_client_looks_total", "counter", "outcome", "Rounds of node discovery; outcome is ok, or no_answer where no node answered."),

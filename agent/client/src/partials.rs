@@ -141,7 +141,7 @@ impl<'a> Collector<'a> {
             self.bad.insert(*index, BadPartialFault::OffThePolynomial);
         }
         let key_requests = &self.request.key_requests;
-        assert_eq!(combined.outputs.len(), key_requests.len(), "one output a wish, by the combiner's contract");
+        assert_eq!(combined.outputs.len(), key_requests.len(), "one output a key request, by the combiner's contract");
         let keys =
             key_requests.iter().zip(&combined.outputs).map(|(key_request, output)| derive(key_request, &self.request.app_id, output));
         Ok(Collected::Keys(keys.collect::<Result<_, _>>()?, combined.used))

@@ -298,7 +298,10 @@ impl LogVerifier {
             Batch::SignedBy(index, ids) => *index == intent.coordinator && ids.contains(id),
         };
         if !is_covered {
-            return Err(AuditError::LogRule { pos, rule: "an applied intent of modes L and E stands behind its coordinator's signature" });
+            return Err(AuditError::LogRule {
+                pos,
+                rule: "an applied intent of legacy and env-key mode stands behind its coordinator's signature",
+            });
         }
         *self.combined.entry(intent.coordinator).or_default() += 1;
         Ok(())

@@ -197,7 +197,11 @@ pub fn decide_env(request: &ReleaseRequest, rules: Rules<'_>) -> Result<Grant, R
     }
     // threshold.md §2.5: the named node evaluates class 0x02 and nothing else.
     if request.key_requests.iter().any(|key_request| key_request.class != KeyClass::Env) || request.key_requests.len() != 1 {
-        return Err(Refusal::new(RefusalCode::ClassNotAllowed, KeyClass::Env.name(), format!("{} wishes", request.key_requests.len())));
+        return Err(Refusal::new(
+            RefusalCode::ClassNotAllowed,
+            KeyClass::Env.name(),
+            format!("{} key requests", request.key_requests.len()),
+        ));
     }
     not_revoked(request, rules.revoked)?;
     Ok(granted(request, &rules, TcbAcceptance::Current))

@@ -61,12 +61,12 @@ codes! {
     10 UnknownBeacon "UNKNOWN_BEACON" false "the beacon is one of this log, with its value" "fetch the latest beacon and ask again with it";
     11 BeaconStale "BEACON_STALE" false "the beacon of a request is at most 120 s old" "fetch the latest beacon and make a new request";
     12 SessionExpired "SESSION_EXPIRED" false "a session ends 3600 s of log time after its beacon, or earlier by policy" "make a new session key and new evidence over a recent beacon";
-    13 SessionMismatch "SESSION_MISMATCH" false "evidence of mode C commits to cluster, beacon and session key" "make evidence whose report data is the session's";
+    13 SessionMismatch "SESSION_MISMATCH" false "evidence of client mode commits to cluster, beacon and session key" "make evidence whose report data is the session's";
     14 BadSignature "BAD_SIGNATURE" false "each request is signed by the session's key" "sign req_hash with the key of the client certificate";
     15 NoCert "NO_CERT" true "a beacon counts only with a head certificate" "retry; if it lasts, fewer than a quorum of nodes sign heads";
-    16 NotASession "NOT_A_SESSION" false "mode C is asked with a session certificate" "connect with a certificate of CN DKMS-V1-SESSION that carries evidence";
-    17 NotTheCoordinator "NOT_THE_COORDINATOR" false "a release is recorded under the signature of a node in force; in modes L and E it is the one that combines, and asks over its connection" "nothing: a node spoke in the name of another, or a client asked in a mode of nodes";
-    18 BindingMismatch "BINDING_MISMATCH" false "evidence of mode L commits to the guest's TLS key as dstack's does" "make evidence over SHA-512(\"ratls-cert:\" ‖ SPKI)";
+    16 NotASession "NOT_A_SESSION" false "client mode is asked with a session certificate" "connect with a certificate of CN DKMS-V1-SESSION that carries evidence";
+    17 NotTheCoordinator "NOT_THE_COORDINATOR" false "a release is recorded under the signature of a node in force; in legacy and env-key mode it is the one that combines, and asks over its connection" "nothing: a node spoke in the name of another, or a client asked in a mode of nodes";
+    18 BindingMismatch "BINDING_MISMATCH" false "evidence of legacy mode commits to the guest's TLS key as dstack's does" "make evidence over SHA-512(\"ratls-cert:\" ‖ SPKI)";
     19 PossessionUnproven "POSSESSION_UNPROVEN" false "in legacy mode the node that asks proves to each holder that it has the guest's own signature by the P-256 key that its evidence is bound to: of the TLS handshake for its keys, of the certificate request for the key of its CA" "nothing: the guest signs by connecting, or by asking for a certificate; a node that cannot prove it was never called by the guest";
     20 EvidenceInvalid "EVIDENCE_INVALID" false "evidence verifies under the collateral of the log" "see the class in `got` and `dstack evidence verify`";
     21 NeedEvidence "NEED_EVIDENCE" true "a holder judges evidence itself" "send the evidence with the ask";
@@ -76,7 +76,7 @@ codes! {
     25 InternalParser "INTERNAL_PARSER" false "a parser's fault refuses one request, never the process" "report the input; it is counted and alarmed";
     26 CollateralTooOld "COLLATERAL_TOO_OLD" false "no release rests on collateral beyond its hard maximum age" "pin fresh collateral: `dstack collateral import`, or let the nodes reach its publishers";
     27 CollateralChanged "COLLATERAL_CHANGED" true "evidence is judged with the collateral that the intent's row names" "retry: the holder judges again with that bundle";
-    28 EvidenceSeen "EVIDENCE_SEEN" false "mode L takes evidence for 24 h after the log first saw it" "attest anew: a guest makes new evidence at each boot and for each CSR";
+    28 EvidenceSeen "EVIDENCE_SEEN" false "legacy mode takes evidence for 24 h after the log first saw it" "attest anew: a guest makes new evidence at each boot and for each CSR";
     30 AppUnknown "APP_UNKNOWN" false "an app is registered by its first policy" "operators propose a policy: `dstack policy propose`";
     31 AppRevoked "APP_REVOKED" false "a revoked app gets no key" "operators undo the revocation";
     32 AppIdMismatch "APP_ID_MISMATCH" false "the app asked for is the attested one" "ask for the app that the evidence proves";
@@ -91,8 +91,8 @@ codes! {
     41 MeasurementRevoked "MEASUREMENT_REVOKED" false "a revoked measurement gets no key" "run a measurement that is not revoked";
     42 PlatformRevoked "PLATFORM_REVOKED" false "a revoked platform gets no key" "run on a platform that is not revoked";
     43 GenerationRevoked "GENERATION_REVOKED" false "a revoked generation is not used" "ask for another generation";
-    44 LegacyNotAllowed "LEGACY_NOT_ALLOWED" false "mode L is a flag of the app's policy" "use a native client, or set allow_legacy";
-    45 ModeUnsupported "MODE_UNSUPPORTED" false "clients ask in mode C; modes L and E are asked by nodes" "send mode C";
+    44 LegacyNotAllowed "LEGACY_NOT_ALLOWED" false "legacy mode is a flag of the app's policy" "use a native client, or set allow_legacy";
+    45 ModeUnsupported "MODE_UNSUPPORTED" false "clients ask in client mode; legacy and env-key mode are asked by nodes" "send client mode";
     46 DebugEnclave "DEBUG_ENCLAVE" false "debug TEEs get no key" "run without debug";
     47 TcbGraceOver "TCB_GRACE_OVER" false "a platform may be out of date for the grace of the policy, counted from the day on which its TCB level was no longer enough" "update firmware and microcode of the machine and attest anew, or propose a policy with a longer grace";
     48 TcbAdvisoryRefused "TCB_ADVISORY_REFUSED" false "the policy names advisories that may not apply to the platform" "update firmware and microcode of the machine and attest anew";
@@ -155,7 +155,7 @@ codes! {
     114 CollateralTooMany "COLLATERAL_TOO_MANY" true "the state keeps eight bundles at most" "retry when open intents have ended, within 240 s";
     120 RootMissing "ROOT_MISSING" true "a signature is made by a root in force" "wait until the ceremony of that root has switched; see status";
     121 SignPinned "SIGN_PINNED" false "a key of an app is signed for good once two nodes combined it, or once the app claimed it; before that another node's release or the app's claim replaces it" "use the key that is pinned; if it is wrong, operators have it forgotten: `dstack policy forget-keys`";
-    122 SignBasis "SIGN_BASIS" false "an app's key rests on a release of that class in legacy mode to the asking node, at most 240 s old, whose guest each signer judges, or on the app's own claim; other objects on the state alone" "release the key in mode L through this node and ask again, or bring a claim";
+    122 SignBasis "SIGN_BASIS" false "an app's key rests on a release of that class in legacy mode to the asking node, at most 240 s old, whose guest each signer verifies, or on the app's own claim; other objects on the state alone" "release the key in legacy mode through this node and ask again, or bring a claim";
     123 SignTooSoon "SIGN_TOO_SOON" true "an app's env key is signed with a date once in 60 s, a node has six issuing CAs an hour" "use the signature that is stored, or wait";
     124 SignTimestamp "SIGN_TIMESTAMP" true "the date of an env key is the log time of its ask in seconds" "ask again with the present log time";
     125 SignUnsupported "SIGN_UNSUPPORTED" false "a statement names a generation after the first" "nothing: this cluster has generation 0 alone";

@@ -210,28 +210,28 @@ impl Wire for ReleaseRequest {
             return Err(DecodeError::Field { field: "epk", reason: "zero or low order" });
         }
         let nonce = r.array("nonce")?;
-        let count = usize::from(r.u8("wishes")?);
+        let count = usize::from(r.u8("key requests")?);
         if count == 0 || count > KEY_REQUESTS_MAX {
-            return Err(DecodeError::Field { field: "wishes", reason: "1 to 16 wishes" });
+            return Err(DecodeError::Field { field: "key requests", reason: "1 to 16 key requests" });
         }
-        let rows = r.list("wishes", count, 25, |r| {
+        let rows = r.list("key requests", count, 25, |r| {
             let class = KeyClass::read(r)?;
             let app: [u8; 20] = r.lp("app_id", 20)?.try_into().map_err(|_| DecodeError::Field { field: "app_id", reason: "20 bytes" })?;
             let ctx = r.lp("ctx", PATH_BYTES_MAX)?.to_vec();
             Ok((AppId(app), KeyRequest::new(class, ctx)?))
         })?;
         let Some((app_id, _)) = rows.first() else {
-            return Err(DecodeError::Field { field: "wishes", reason: "1 to 16 wishes" });
+            return Err(DecodeError::Field { field: "key requests", reason: "1 to 16 key requests" });
         };
         let app_id = *app_id;
         if rows.iter().any(|(app, _)| *app != app_id) {
-            return Err(DecodeError::Field { field: "app_id", reason: "one app for all wishes" });
+            return Err(DecodeError::Field { field: "app_id", reason: "one app for all key requests" });
         }
         let key_requests: Vec<KeyRequest> = rows.into_iter().map(|(_, key_request)| key_request).collect();
         let mut sorted: Vec<&KeyRequest> = key_requests.iter().collect();
         sorted.sort_unstable();
         if sorted.windows(2).any(|pair| pair.first() == pair.last()) {
-            return Err(DecodeError::Field { field: "wishes", reason: "duplicate wish" });
+            return Err(DecodeError::Field { field: "key requests", reason: "duplicate key request" });
         }
         Ok(Self { cluster_id, generation, beacon_pos, beacon, mode, evidence_hash, epk, nonce, app_id, key_requests })
     }
@@ -295,15 +295,15 @@ impl Wire for Intent {
             beacon_pos: r.u64("beacon_pos")?,
             app_id: AppId::read("app_id", r)?,
             key_requests: {
-                let count = usize::from(r.u8("wishes")?);
+                let count = usize::from(r.u8("key requests")?);
                 if count == 0 || count > KEY_REQUESTS_MAX {
-                    return Err(DecodeError::Field { field: "wishes", reason: "1 to 16 wishes" });
+                    return Err(DecodeError::Field { field: "key requests", reason: "1 to 16 key requests" });
                 }
-                r.list("wishes", count, 33, |r| Ok((KeyClass::read(r)?, r.array("ctx_hash")?)))?
+                r.list("key requests", count, 33, |r| Ok((KeyClass::read(r)?, r.array("ctx_hash")?)))?
             },
         };
         if (intent.mode == Mode::Client) != (intent.coordinator.0 == 0) {
-            return Err(DecodeError::Field { field: "coordinator", reason: "0 in mode C, a node otherwise" });
+            return Err(DecodeError::Field { field: "coordinator", reason: "0 in client mode, a node otherwise" });
         }
         Ok(intent)
     }

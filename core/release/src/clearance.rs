@@ -203,7 +203,7 @@ fn check_bound(ask: &Ask, identity: Option<&VerifiedIdentity>, view: HolderView<
         (Mode::Legacy, Some(identity)) => check_binding(ask, identity.report_data()),
         (Mode::Env, None) => Ok(()),
         (Mode::Client | Mode::Legacy, None) => Err(Refusal::new(RefusalCode::NeedEvidence, "evidence", "none")),
-        (Mode::Env, Some(_)) => Err(Refusal::new(RefusalCode::EvidenceHash, "no evidence in mode E", "some")),
+        (Mode::Env, Some(_)) => Err(Refusal::new(RefusalCode::EvidenceHash, "no evidence in env-key mode", "some")),
     }
 }
 

@@ -96,10 +96,10 @@ fn check_signature(ask: &Ask) -> Result<(), Refusal> {
 fn check_unsigned(ask: &Ask, from: NodeIndex) -> Result<(), Refusal> {
     // threshold.md §2.4, §2.5: `sig` is 64 zero bytes and `session_pos` is 0; env-key mode has neither key nor evidence.
     if ask.sig != [0; 64] || ask.session_pos != 0 {
-        return Err(Refusal::new(RefusalCode::BadSignature, "zeros: no session in modes L and E", "a signature or a session"));
+        return Err(Refusal::new(RefusalCode::BadSignature, "zeros: no session in legacy and env-key mode", "a signature or a session"));
     }
     if ask.request.mode == Mode::Env && !(ask.spki.is_empty() && ask.evidence.is_empty()) {
-        return Err(Refusal::new(RefusalCode::EvidenceHash, "no key and no evidence in mode E", "some"));
+        return Err(Refusal::new(RefusalCode::EvidenceHash, "no key and no evidence in env-key mode", "some"));
     }
     if from.0 == 0 {
         return Err(Refusal::new(RefusalCode::NotTheCoordinator, "the node that combines", "a client"));

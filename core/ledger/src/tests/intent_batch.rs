@@ -135,7 +135,7 @@ fn a_log_that_names_a_node_without_its_signature_is_found_offline() {
         Err(AuditError::LogRule { pos, rule }) => (pos as usize, rule),
         other => panic!("{other:?}"),
     };
-    let stands = "an applied intent of modes L and E stands behind its coordinator's signature";
+    let stands = "an applied intent of legacy and env-key mode stands behind its coordinator's signature";
     let honest = w.leaves.clone();
     w.leaves[from + 1] = entry(&w, from + 1, RecordKind::Intent, legacy(&w, 2, NAMED, 7).encode());
     assert_eq!(rule(verified(&w)), (from + 1, stands));

@@ -37,7 +37,7 @@ fn a_serving_node_spends_thirty_seconds_worth_and_waits_for_log_time() {
     let other = legacy(&w, burst, 2, 7);
     assert_eq!(outcome(&mut w, other).0, None, "another node has its own");
     let native = w.intent(5);
-    assert_eq!(outcome(&mut w, native).0, None, "mode C has no such quota");
+    assert_eq!(outcome(&mut w, native).0, None, "client mode has no such quota");
     assert_eq!(w.beacon(&[T0 + 10, T0 + 10]), None);
     let later = legacy(&w, burst + 1, 1, 7);
     assert_eq!(outcome(&mut w, later).0, None);

@@ -237,9 +237,9 @@ fn a_policy_keeps_its_rules() {
 fn a_request_keeps_its_rules() {
     let key_request = |path: &str| KeyRequest::new(KeyClass::Custom, path.as_bytes().to_vec()).unwrap();
     let request = ReleaseRequest { key_requests: vec![key_request("b"), key_request("a")], ..rich() };
-    refuses_field(&request, "wishes", |r| r.key_requests.clear());
-    refuses_field(&request, "wishes", |r| r.key_requests[1] = key_request("b"));
-    refuses_field(&request, "wishes", |r| r.key_requests = (0..17).map(|i| key_request(&i.to_string())).collect());
+    refuses_field(&request, "key requests", |r| r.key_requests.clear());
+    refuses_field(&request, "key requests", |r| r.key_requests[1] = key_request("b"));
+    refuses_field(&request, "key requests", |r| r.key_requests = (0..17).map(|i| key_request(&i.to_string())).collect());
     refuses_field(&request, "epk", |r| r.epk = [0; 32]);
     refuses_field(&request, "ctx", |r| r.key_requests[0].ctx.clear());
     refuses_field(&request, "ctx", |r| r.key_requests[0].ctx = vec![b'x'; 1025]);
