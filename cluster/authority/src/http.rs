@@ -34,7 +34,9 @@ impl Http {
         roots: &[Vec<u8>],
         plain: bool,
     ) -> Result<Self, AuthorityError> {
-        let wrong = |why| AuthorityError::Address { url: printable(url, SHOWN_CHARS), why };
+        // Anything before an `@` may be a password.
+        let shown = url.rsplit_once('@').map_or(url, |(_, rest)| rest);
+        let wrong = |why| AuthorityError::Address { url: printable(shown, SHOWN_CHARS), why };
         let uri: Uri = url.parse().map_err(|_| wrong("not a url"))?;
         let authority = uri.authority().ok_or_else(|| wrong("no host"))?;
         if authority.as_str().contains('@') {
@@ -127,6 +129,7 @@ mod tests {
         ] {
             assert!(matches!(new(bad), Err(AuthorityError::Address { .. })), "{bad}");
         }
+        assert!(new("https://user:secret@auth.example").is_err_and(|error| !error.to_string().contains("secret")));
         assert!(Http::new("http://auth-api:8000", Duration::from_secs(1), None, &[], true).is_ok());
     }
 }

@@ -20,7 +20,9 @@ impl Endpoint {
     /// # Errors
     /// [`FetchError::Endpoint`].
     pub fn parse(url: &str) -> Result<Self, FetchError> {
-        let wrong = |why| FetchError::Endpoint { url: crate::error::printable(url), why };
+        // Anything before an `@` may be a password.
+        let shown = url.rsplit_once('@').map_or(url, |(_, rest)| rest);
+        let wrong = |why| FetchError::Endpoint { url: crate::error::printable(shown), why };
         let uri: Uri = url.parse().map_err(|_| wrong("not a url"))?;
         let authority = uri.authority().ok_or_else(|| wrong("no host"))?;
         if authority.as_str().contains('@') {
@@ -74,6 +76,7 @@ mod tests {
         {
             assert!(matches!(Endpoint::parse(bad), Err(FetchError::Endpoint { .. })), "{bad}");
         }
+        assert!(Endpoint::parse("https://user:secret@pccs.example").is_err_and(|error| !error.to_string().contains("secret")));
         assert_eq!(Endpoint::parse("http://127.0.0.1:9/").unwrap().join("/x"), "http://127.0.0.1:9/x");
     }
 }

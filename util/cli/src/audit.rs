@@ -166,6 +166,10 @@ fn print(report: &LogReport, certificates: usize, torn_bytes: u64, as_json: bool
     if alone > 0 {
         out += &format!("note: the last {alone} records rest on this node alone\n");
     }
+    if report.bodies_missing > 0 {
+        let missing = report.bodies_missing;
+        out += &format!("note: {missing} records lack their body; after an admission without one, no signature of a node is verified\n");
+    }
     if torn_bytes > 0 {
         out += &format!("note: an unfinished batch of {torn_bytes} bytes at the end was not read\n");
     }
