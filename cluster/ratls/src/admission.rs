@@ -3,7 +3,7 @@
 //! Each stage of a connection has a bounded table. Unauthenticated connections are evicted oldest first, so a flood of half-open ones
 //! displaces only itself, and a peer that completes each stage promptly gets through. A connection advances with its ClientHello and then
 //! with verified evidence. Addresses of known peers have early stages of their own, which others cannot fill. The slots of authenticated
-//! connections are shared fairly among machines and apps.
+//! connections are shared fairly among machines and apps, and those of anonymous clients, such as operators, among sources.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
@@ -119,13 +119,18 @@ pub(crate) struct Admission {
 #[derive(Default)]
 struct Tables {
     next_id: u64,
-    stages: BTreeMap<Stage, BTreeMap<u64, CancellationToken>>,
+    stages: BTreeMap<Stage, BTreeMap<u64, Connection>>,
     per_source: HashMap<IpAddr, usize>,
     /// Authenticated connections, oldest first.
     parties: BTreeMap<(Stage, Party), Vec<u64>>,
     known: HashSet<IpAddr>,
     balancers: Balancers,
     rate: Rate,
+}
+
+struct Connection {
+    network: IpAddr,
+    evicted: CancellationToken,
 }
 
 /// Per-second limit on handshakes from unknown addresses, which would otherwise use the processor time that peers need.
@@ -206,16 +211,11 @@ impl Tables {
         if stage.is_authenticated() || table.len() < stage.capacity(limits) {
             return Ok(());
         }
-        match table.first_key_value() {
-            Some((_, oldest)) => {
-                // The entry is removed here at once. The connection stays open until its task notices the cancellation.
-                oldest.cancel();
-                table.pop_first();
-                metrics::evicted(stage);
-                Ok(())
-            }
-            None => Err(Full::Stage(stage)),
-        }
+        let victim = if stage == Stage::Anonymous { oldest_of_largest_source(table) } else { table.keys().next().copied() };
+        // The entry is removed here at once. The connection stays open until its task notices the cancellation.
+        victim.and_then(|id| table.remove(&id)).ok_or(Full::Stage(stage))?.evicted.cancel();
+        metrics::evicted(stage);
+        Ok(())
     }
 
     /// Makes room for one more connection of `party`. In a full stage, the machine with the most connections loses one, taken from its app
@@ -242,8 +242,8 @@ impl Tables {
         let of_machine = self.parties.iter_mut().filter(|(key, _)| key.0 == stage && key.1.machine == machine);
         let most = of_machine.map(|(_, ids)| ids).max_by_key(|ids| (ids.len(), std::cmp::Reverse(ids.first().copied())));
         let oldest = most.filter(|ids| !ids.is_empty()).map(|ids| ids.remove(0));
-        if let Some(token) = oldest.and_then(|oldest| self.stages.get_mut(&stage)?.remove(&oldest)) {
-            token.cancel();
+        if let Some(connection) = oldest.and_then(|oldest| self.stages.get_mut(&stage)?.remove(&oldest)) {
+            connection.evicted.cancel();
             metrics::evicted(stage);
         }
         Ok(())
@@ -251,7 +251,7 @@ impl Tables {
 
     fn enter(&mut self, stage: Stage, id: u64, source: IpAddr, evicted: CancellationToken) {
         let table = self.stages.entry(stage).or_default();
-        table.insert(id, evicted);
+        table.insert(id, Connection { network: network(source), evicted });
         metrics::connections(stage, table.len());
         if stage.counts_for_source() {
             let count = self.per_source.entry(network(source)).or_insert(0);
@@ -273,6 +273,16 @@ impl Tables {
             }
         }
     }
+}
+
+/// The oldest connection of the source that has the most. By age alone, a flood would evict a client that waits for its answer.
+fn oldest_of_largest_source(table: &BTreeMap<u64, Connection>) -> Option<u64> {
+    let mut sources: HashMap<IpAddr, (usize, u64)> = HashMap::new();
+    for (id, connection) in table {
+        let (count, _) = sources.entry(connection.network).or_insert((0, *id));
+        *count = count.saturating_add(1);
+    }
+    sources.into_values().max_by_key(|(count, oldest)| (*count, std::cmp::Reverse(*oldest))).map(|(_, oldest)| oldest)
 }
 
 /// The unit that counts as one source: an IPv4 address, or an IPv6 /64.
@@ -342,8 +352,8 @@ impl Slot {
         // The connection itself is left out while room is made for it.
         let own = tables.stages.get_mut(&to).and_then(|table| table.remove(&self.id));
         let room = tables.make_room_for(to, party, &self.admission.limits);
-        if let Some(token) = own {
-            tables.stages.entry(to).or_default().insert(self.id, token);
+        if let Some(connection) = own {
+            tables.stages.entry(to).or_default().insert(self.id, connection);
         }
         tables.parties.entry((to, party)).or_default().push(self.id);
         self.party = Some(party);
@@ -401,6 +411,22 @@ mod tests {
         drop(flood);
         assert_eq!(admission.count(Stage::Greeting), 0);
         assert!(admission.tables().per_source.is_empty());
+    }
+
+    #[test]
+    fn anonymous_connections_of_a_few_sources_do_not_evict_an_operator() {
+        for sources in [3, 16] {
+            let admission = Admission::new(Limits { anonymous_max: 32, ..Limits::default() });
+            let connect = |source| {
+                let mut slot = admission.admit(ip(source)).unwrap();
+                slot.advance(Stage::Anonymous).unwrap();
+                slot
+            };
+            let operator = connect(200);
+            let flood: Vec<_> = (0..sources).cycle().take(200).map(connect).collect();
+            assert!(!operator.evicted().is_cancelled());
+            assert_eq!(flood.iter().filter(|slot| !slot.evicted().is_cancelled()).count(), 31);
+        }
     }
 
     #[test]

@@ -23,7 +23,7 @@ pub struct Limits {
     pub connections_per_node_max: usize,
     /// Open connections of attested clients. The machine with the most loses one, taken from its app with the most.
     pub attested_max: usize,
-    /// Open connections of anonymous clients. The oldest is evicted.
+    /// Open connections of anonymous clients. The source with the most loses its oldest.
     pub anonymous_max: usize,
     /// Connections of one source (an address, an IPv6 network of 64 bits) in all stages but the node's. More are refused. Known peers are exempt.
     pub per_source_max: usize,
