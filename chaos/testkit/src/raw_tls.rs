@@ -1,7 +1,7 @@
 //! A TLS client that accepts any server and presents any certificate, for tests of hostile clients.
 
-use std::io::{Error, ErrorKind, Result};
-use std::net::{SocketAddr, TcpStream};
+use std::io::{Error, ErrorKind, Result, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,7 +35,10 @@ impl ClientIdentity {
 
 /// A TCP connection with read and write timeouts.
 pub fn socket(address: SocketAddr) -> Result<TcpStream> {
-    let socket = TcpStream::connect(address)?;
+    with_timeouts(TcpStream::connect(address)?)
+}
+
+fn with_timeouts(socket: TcpStream) -> Result<TcpStream> {
     socket.set_read_timeout(Some(PATIENCE))?;
     socket.set_write_timeout(Some(PATIENCE))?;
     socket.set_nodelay(true)?;
@@ -88,6 +91,24 @@ pub fn connect(
         }
     }
     Ok(stream)
+}
+
+/// Opens as many connections as a node has permits for anonymous requests, from `sources` loopback addresses. Each announces a POST body of
+/// `bytes` and never sends it. Must be called outside an async runtime.
+pub fn stalled_posts(address: SocketAddr, path: &str, sources: u8, bytes: usize) -> Result<Vec<Stream>> {
+    // The standard library cannot bind a socket before it connects.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let stall = |source| {
+        let socket = tokio::net::TcpSocket::new_v4()?;
+        socket.bind((Ipv4Addr::new(127, 0, 1, source), 0).into())?;
+        let socket = runtime.block_on(socket.connect(address))?.into_std()?;
+        socket.set_nonblocking(false)?;
+        let mut stream = StreamOwned::new(client(&[&rustls::version::TLS13], None, &[b"http/1.1"])?, with_timeouts(socket)?);
+        stream.write_all(format!("POST {path} HTTP/1.1\r\nHost: kms.test\r\nContent-Length: {bytes}\r\n\r\n").as_bytes())?;
+        stream.flush()?;
+        Ok(stream)
+    };
+    (1..=sources).cycle().take(96).map(stall).collect()
 }
 
 /// Whether the error is the timeout after [`PATIENCE`].
