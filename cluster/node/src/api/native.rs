@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use axum::Json;
 use axum::Router;
-use axum::body::{Body, Bytes, HttpBody as _};
+use axum::body::{Bytes, HttpBody as _};
 use axum::extract::{Extension, Path, RawQuery, Request, State};
 use axum::http::HeaderMap;
 use axum::middleware::{self, Next};
@@ -43,7 +43,7 @@ use tracing::{Instrument as _, info};
 
 use crate::api::responses::{Answer, Encoded, Refused, Shared};
 use crate::api::{env_keys, rejoin, status};
-use crate::limits::concurrency::{BODY_WITHIN, ConcurrencyLimits};
+use crate::limits::concurrency::{BODY_WITHIN, BodyError, BodyLength, ConcurrencyLimits, buffer_body};
 use crate::services::Services;
 
 const PATIENCE: Duration = Duration::from_secs(8);
@@ -57,6 +57,9 @@ const ACTIONS_LISTED_MAX: usize = 2000;
 const APPS_LISTED_MAX: usize = 100;
 /// Longest request id kept from a client, characters.
 const REQUEST_ID_CHARS_MAX: usize = 64;
+/// Routes whose short requests need no shared permit, so that slow requests of others cannot block a revocation. Their handlers must verify
+/// an operator's signature before they wait for anything.
+const OPERATOR_PATHS: [&str; 3] = [PATH_GOVERNANCE, PATH_ENV_ATTEMPT, PATH_REJOIN];
 
 /// Routes of client connections.
 pub(crate) fn router(services: Arc<Services>) -> Router {
@@ -83,7 +86,7 @@ pub(crate) fn router(services: Arc<Services>) -> Router {
         .with_state(services)
 }
 
-/// Reads the body under a concurrency permit. Anonymous callers hold theirs until they are answered, attested ones only while they send.
+/// Reads the body within the concurrency limits. Anonymous callers count until they are answered, attested ones only while they send.
 async fn read_body_with_permit(
     State(concurrency): State<Arc<ConcurrencyLimits>>,
     Extension(peer): Extension<ClientPeer>,
@@ -100,13 +103,20 @@ async fn read_body_with_permit(
     };
     let is_attested = peer.attested.is_some();
     let turn = concurrency.turn(peer.address.ip(), is_attested).await;
-    let place = concurrency.enter(is_attested)?;
-    let (parts, body) = request.into_parts();
-    let late = |_| Refusal::new(RefusalCode::DeadlineExceeded, format!("a body within {} s", BODY_WITHIN.as_secs()), "a part of it");
-    let too_large = |_| Refusal::new(RefusalCode::TooLarge, format!("a body of up to {bytes_max} bytes"), "a longer or broken one");
-    let body = tokio::time::timeout(BODY_WITHIN, axum::body::to_bytes(body, bytes_max)).await.map_err(late)?.map_err(too_large)?;
-    let _until_answered = (!is_attested).then_some((turn, place));
-    Ok(next.run(Request::from_parts(parts, Body::from(body))).await)
+    let is_long = BodyLength::of(request.body()) == BodyLength::Long;
+    let reading = is_long.then(|| concurrency.enter(is_attested, BodyLength::Long)).transpose()?;
+    let request = buffer_body(request, bytes_max).await.map_err(|error| match error {
+        BodyError::Late => {
+            Refusal::new(RefusalCode::DeadlineExceeded, format!("a body within {} s", BODY_WITHIN.as_secs()), "a part of it")
+        }
+        BodyError::TooLargeOrBroken => {
+            Refusal::new(RefusalCode::TooLarge, format!("a body of up to {bytes_max} bytes"), "a longer or broken one")
+        }
+    })?;
+    let needs_permit = !is_attested && !is_long && !OPERATOR_PATHS.contains(&request.uri().path());
+    let answering = needs_permit.then(|| concurrency.enter(is_attested, BodyLength::Short)).transpose()?;
+    let _until_answered = (!is_attested).then_some((turn, reading, answering));
+    Ok(next.run(request).await)
 }
 
 async fn unknown() -> Refused {

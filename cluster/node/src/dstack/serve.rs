@@ -21,7 +21,7 @@ use dstack_ratls::prpc::{Call, form, refuse};
 use super::caller::Caller;
 use super::errors::error_of;
 use super::{BODY_BYTES_MAX, Dstack, public};
-use crate::limits::concurrency::BODY_WITHIN;
+use crate::limits::concurrency::{BODY_WITHIN, BodyError, BodyLength, SHORT_BODY_BYTES_MAX, buffer_body};
 
 const VERSION_HEADER: HeaderName = HeaderName::from_static("x-app-version");
 const VERSION: HeaderValue = HeaderValue::from_static(concat!("v", env!("CARGO_PKG_VERSION")));
@@ -73,7 +73,16 @@ async fn answer(dstack: &Arc<Dstack>, peer: &DstackPeer, method: Result<Kms, Rpc
         Err(error) => return refuse(early, &error),
     };
     let turn = dstack.concurrency.turn(peer.address.ip(), caller.attested.is_some()).await;
-    let _place = match dstack.concurrency.enter(caller.attested.is_some()) {
+    let length = BodyLength::of(request.body());
+    let request = match length {
+        BodyLength::Long => request,
+        BodyLength::Short => match buffer_body(request, SHORT_BODY_BYTES_MAX).await {
+            Ok(request) => request,
+            Err(BodyError::Late) => return refuse(early, &late(BODY_WITHIN)),
+            Err(BodyError::TooLargeOrBroken) => return refuse(early, &RpcError::TooLarge),
+        },
+    };
+    let _place = match dstack.concurrency.enter(caller.attested.is_some(), length) {
         Ok(place) => place,
         Err(refusal) => return refuse(early, &error_of(&refusal)),
     };

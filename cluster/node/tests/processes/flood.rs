@@ -1,13 +1,15 @@
-//! Test of a connection flood: memory stays bounded, and peers and operators are still served.
+//! Tests of connection floods: memory stays bounded, and peers and operators are still served.
 //!
 //! The flood comes from several processes, each this executable started again with one ignored test.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use dstack_protocol::rpc::PATH_GOVERNANCE;
 use dstack_testkit::cluster::process::resident_bytes;
 use dstack_testkit::cluster::{Cluster, ClusterSpec, FORMING, MachineKind, until};
+use dstack_testkit::raw_tls::stalled_posts;
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::workload::{Workload, check_values, key_requests, registered, runtime};
@@ -95,4 +97,17 @@ fn a_flood_of_connections_is_bounded_and_peers_are_served() {
     until("the flooded node to serve clients", FORMING, || cluster.node(leader).check_ready()).unwrap();
     let url = cluster.node(leader).url();
     assert_eq!(check_values(&runtime.block_on(web.keys(&url))), keys);
+}
+
+#[test]
+fn stalled_bodies_of_many_sources_do_not_block_a_revocation() {
+    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+    for (measurement, sources, bytes) in [("01", 3, 99), ("02", 16, 99), ("03", 16, 500_000)] {
+        let began = Instant::now();
+        let _stalled = [1, 2, 3].map(|seat| stalled_posts(cluster.node(seat).address, PATH_GOVERNANCE, sources, bytes).unwrap());
+        let revoked = cluster.policy("revoke").unwrap().args(["--measurement", &measurement.repeat(32)]).output().unwrap();
+        let output = format!("{}{}", String::from_utf8_lossy(&revoked.stdout), String::from_utf8_lossy(&revoked.stderr));
+        assert!(revoked.status.success() && output.contains("state=applied"), "{sources} sources, {bytes} bytes: {output}");
+        assert!(began.elapsed() < Duration::from_secs(20), "the stalled bodies timed out first");
+    }
 }

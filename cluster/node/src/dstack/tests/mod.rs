@@ -271,6 +271,20 @@ fn the_env_key_is_signed_as_sdks_verify_it() {
 }
 
 #[test]
+fn stalled_bodies_of_many_sources_do_not_block_short_calls() {
+    run(async {
+        let w = World::new().await;
+        let address = w.address(1);
+        for (sources, bytes) in [(3, 99), (16, 100_000)] {
+            let stall = move || raw_tls::stalled_posts(address, "/prpc/GetMeta?json", sources, bytes).unwrap();
+            let _stalled = tokio::task::spawn_blocking(stall).await.unwrap();
+            assert_eq!(w.get(1, "GetMeta", &[]).await.0, 200, "{sources} sources");
+            assert_eq!(w.post(1, "GetMeta", &json!({}), &[]).await.0, 200, "{sources} sources");
+        }
+    });
+}
+
+#[test]
 fn bodies_that_never_end_hold_up_their_senders_alone() {
     run(async {
         let w = World::new().await;
