@@ -110,6 +110,40 @@ fn without_timelock_the_last_needed_approval_applies() {
 }
 
 #[test]
+fn g4_every_field_of_an_action_changes_its_id() {
+    let meant = action(ActionKind::Revoke, Object::Seat(Seat(3)), 0, vec![]);
+    for other in [
+        Action { cluster_id: ClusterId([9; 32]), ..meant.clone() },
+        Action { kind: ActionKind::Unrevoke, ..meant.clone() },
+        Action { object: Object::Seat(Seat(1)), ..meant.clone() },
+        Action { base_version: 1, ..meant.clone() },
+        Action { body: vec![0], ..meant.clone() },
+        Action { not_after: meant.not_after.plus_ms(1), ..meant.clone() },
+    ] {
+        assert_ne!(other.id(), meant.id(), "{other:?}");
+    }
+}
+
+#[test]
+fn g4_a_node_cannot_move_an_approval_to_another_action() {
+    let mut w = World::new(0);
+    let (meant, other) = (policy_action(1, 0), policy_action(2, 0));
+    w.propose(&meant, &[0]).unwrap();
+    w.propose(&other, &[0]).unwrap();
+    let (approvals, before) = (w.approvals(&meant, &[1]), w.state.clone());
+    let revocation = action(ActionKind::Revoke, Object::Seat(Seat(1)), 0, vec![]);
+    for entry in [
+        Entry::Approve { action_id: other.id(), approvals: approvals.clone() },
+        Entry::Propose { action: other, approvals: approvals.clone() },
+        Entry::Propose { action: revocation, approvals: approvals.clone() },
+    ] {
+        assert_eq!(w.at(NOW, &entry), Err(RefusalCode::BadApproval));
+    }
+    assert_eq!(w.state, before);
+    assert_eq!(w.at(NOW, &Entry::Approve { action_id: meant.id(), approvals }), Ok(Effect::Applied(meant)));
+}
+
+#[test]
 fn approvals_that_the_first_sender_of_a_proposal_left_out_still_count() {
     let mut w = World::new(0);
     w.state.operators.r = 2;
