@@ -12,7 +12,7 @@ use dstack_protocol::env::{EnvAttempt, EnvPubBody};
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::limits::SIGN_RUNS_OF_ONE_MAX;
 use dstack_protocol::release::KeyClass;
-use dstack_protocol::rpc::{PATH_PEER_SIGN_PAIR, PATH_PEER_SIGN_ROUND, PATH_PEER_SIGN_RUN};
+use dstack_protocol::rpc::{PATH_PEER_SIGN_COMMIT, PATH_PEER_SIGN_PAIR, PATH_PEER_SIGN_ROUND, PATH_PEER_SIGN_RUN};
 use dstack_protocol::sign::{AppPkClaim, Basis, SignAsk, SignObject};
 use dstack_protocol::state::SignedRow;
 use dstack_protocol::{Epoch, Generation, NodeIndex, Refusal, RefusalCode, RootTag, Seat, Wire as _};
@@ -266,6 +266,36 @@ fn g5_one_node_takes_its_own_places_whomever_it_names() {
             assert_eq!(signing.running(), SIGN_RUNS_OF_ONE_MAX, "node {victim}");
         }
         dated(&cluster, &members[0]).await;
+        members.into_iter().for_each(|member| drop(member.kill()));
+    });
+}
+
+#[test]
+fn g5_abandoned_frost_commitments_use_only_their_senders_slots() {
+    run(async {
+        let cluster = Cluster::new(3, 0);
+        let net = Net::new();
+        let members = Member::formed(&cluster, &net).await;
+        let (beacon_pos, _) = cluster.latest_beacon();
+        let mut ask = SignAsk { author: NodeIndex(3), beacon_pos, object: ROOT_CA, basis: Basis::State, sig: [0; 64] };
+        ask.sig = cluster.keys[2].sign(&ask.signed_bytes(&cluster.id));
+        assert_eq!(cluster.log.code(&Command::Sign(ask)), None);
+        let ask_pos = cluster.log.read(|state| state.asked(&ROOT_CA).unwrap().pos);
+        for victim in [1u16, 2] {
+            let signing = &members[usize::from(victim) - 1].signing;
+            let commit = async |attempt: u32| {
+                let signers = vec![NodeIndex(victim), NodeIndex(3)];
+                let run = RunAsk { key: ROOT_CA.key(), ask_pos, epoch: Epoch(1), attempt, signers, claim: Vec::new() };
+                signing.answer(NodeIndex(3), PATH_PEER_SIGN_COMMIT, &run.encode()).await.err().map(|refusal| refusal.code)
+            };
+            for count in (0..u32::MAX).take(SIGN_RUNS_OF_ONE_MAX) {
+                assert_eq!(commit(3 << 16 | count).await, None);
+            }
+            assert_eq!(commit(3 << 16 | 0x8000).await, Some(RefusalCode::Overloaded));
+            assert_eq!(commit(1 << 16 | 0x8000).await, Some(RefusalCode::SignRun), "in the name of node 1");
+            assert_eq!(signing.running(), SIGN_RUNS_OF_ONE_MAX, "node {victim}");
+        }
+        members[0].signing.sign(ROOT_CA).await.unwrap();
         members.into_iter().for_each(|member| drop(member.kill()));
     });
 }
