@@ -2,6 +2,10 @@
 //!
 //! Owns: the data that `state_root` hashes and snapshots carry, including the signatures that justify it. Never: changes it (crates
 //! `ledger` and `policy` do), or contains a secret or a cosigned tree head. Source: threshold.md §2.6.
+//!
+//! Nothing in a snapshot can vouch for the snapshot, so each list names who does. The *cosigners* are the quorum that signed the tree head
+//! over `state_root`. They vouch for every field, and only they vouch that no row is missing which the receiver has not seen. A receiver
+//! without state knows no signers, and waits until enough attested seats confirm its head (architecture.md §7, "Snapshots").
 
 mod apps;
 mod canonical;
@@ -49,7 +53,7 @@ state_struct!(
     Members {
         /// Log size from which the version holds.
         from_size: u64,
-        /// Node key of each signer.
+        /// Node key of each signer. Vouched for by the signers of the version before, through [`State::admissions`].
         signers: BTreeMap<NodeIndex, [u8; 32]>,
     }
 );
@@ -71,7 +75,7 @@ state_struct!(
         admit: Message,
         /// Log time at which it was applied.
         since: UnixMillis,
-        /// Vouches by their author.
+        /// Vouches by their author. Vouched for by those authors in an admission after genesis, else by the cosigners alone.
         vouches: BTreeMap<NodeIndex, Message>,
     }
 );
@@ -82,13 +86,14 @@ state_struct!(
         open: Open,
         /// Log time at which the present round began.
         round_since: UnixMillis,
-        /// Joins by author.
+        /// Joins by author. Vouched for by their authors in [`State::ceremonies`], else by the cosigners alone.
         joins: BTreeMap<NodeIndex, Message>,
-        /// Messages after the joins, in log order; replayed, they give the ceremony's state.
+        /// Messages after the joins, in log order; replayed, they give the ceremony's state. Vouched for by their authors in
+        /// [`State::ceremonies`], else by the cosigners alone.
         messages: Vec<Message>,
         /// The attempt ended without a result: it can only be aborted.
         ended: bool,
-        /// Nodes proven to have misbehaved.
+        /// Nodes proven to have misbehaved. Vouched for by the cosigners alone.
         convicted: BTreeSet<NodeIndex>,
     }
 );
@@ -101,7 +106,7 @@ state_struct!(
         t: u16,
         /// Public key, in the encoding of the root's group.
         public_key: Blob,
-        /// Verification key of each holder.
+        /// Verification key of each holder. Vouched for by the participants of the ceremony.
         vks: BTreeMap<NodeIndex, Blob>,
         /// Transcript hash of the ceremony.
         transcript: [u8; 32],
@@ -154,7 +159,7 @@ state_struct!(
         mode: Mode,
         /// 0 in client mode, else the combining node.
         coordinator: NodeIndex,
-        /// Key classes asked for.
+        /// Key classes asked for. Vouched for by the cosigners alone.
         classes: BTreeSet<KeyClass>,
     }
 );
@@ -172,7 +177,7 @@ state_struct!(
     PendingRow {
         /// The proposed action.
         action: Action,
-        /// Approvals by operator.
+        /// Approvals by operator. Vouched for by their signers; only the cosigners vouch that these are operators.
         approvals: Vec<Approval>,
         /// Log time when it had all approvals.
         ready_since: Option<UnixMillis>,
@@ -185,9 +190,9 @@ state_struct!(
         action: Action,
         /// Selects the operators in force at that time: the number of earlier changes of the operators.
         operators: u32,
-        /// Approvals at activation.
+        /// Approvals at activation. Vouched for by the operators of that time.
         approvals: Vec<Approval>,
-        /// Monotonic readings that ended its timelock.
+        /// Monotonic readings that ended its timelock. Vouched for by the admitted nodes that signed them.
         monos: Vec<Mono>,
     }
 );
@@ -198,7 +203,7 @@ state_struct!(
         k: u8,
         /// Approvals that a revocation needs.
         r: u8,
-        /// Ed25519 public keys.
+        /// Ed25519 public keys. Vouched for by the genesis document, through [`Governance::operator_changes`].
         keys: BTreeSet<[u8; 32]>,
     }
 );
@@ -209,40 +214,45 @@ state_struct!(
         operators: Operators,
         /// Timelock, seconds.
         timelock_s: u64,
-        /// Version of each object that an action has changed.
+        /// Version of each object that an action has changed. Vouched for by the cosigners; none may be lower than the receiver's own, or
+        /// than a stored action implies.
         versions: BTreeMap<Object, u64>,
-        /// Revoked objects.
+        /// Revoked objects. Vouched for by the operators: it must equal the keys of `revocations`.
         revoked: BTreeSet<Object>,
-        /// Pending actions by id.
+        /// Pending actions by id. Vouched for by the cosigners; ids and signatures are verified, but not that the signers are operators.
         pending: BTreeMap<[u8; 16], PendingRow>,
-        /// Every applied change of the operators, oldest first. Each was approved by the operators before it, which forms a chain of trust
-        /// from the genesis document.
+        /// Every applied change of the operators, oldest first. Vouched for by the operators before each change, back to the genesis
+        /// document; it must extend the receiver's own list.
         operator_changes: Vec<ProofRow>,
-        /// The action that set the present state of each object.
+        /// The action that set the present state of each object. Vouched for by `k` operators of its time; at an unchanged version it must
+        /// equal the receiver's own.
         proofs: BTreeMap<Object, ProofRow>,
-        /// The action behind each revocation in force.
+        /// The action behind each revocation in force. Vouched for by `r` operators of its time; at an unchanged version it must equal the
+        /// receiver's own.
         revocations: BTreeMap<Object, ProofRow>,
-        /// Node measurements allowed: platform byte and measurement.
+        /// Node measurements allowed: platform byte and measurement. Vouched for by the genesis document, or by the operators through
+        /// `proofs`.
         allowed_nodes: BTreeSet<(u8, Vec<u8>)>,
     }
 );
 state_struct!(
     /// The replicated state after genesis.
     State {
-        /// The genesis document.
+        /// The genesis document. Vouched for by the receiver's own copy, which it must equal.
         genesis: Genesis,
-        /// Collateral bundles by id; one in force and those that open intents name.
+        /// Collateral bundles by id; one in force and those that open intents name. Vouched for by the cosigners; each bundle must hash to
+        /// its id.
         collaterals: BTreeMap<[u8; 32], Blob>,
         /// Collateral in force.
         collateral_id: [u8; 32],
         /// Log time at which each `tcbDate` was first pinned; 0 for the dates of the genesis bundle. Only the latest
-        /// [`TCB_DATES_MAX`](crate::limits::TCB_DATES_MAX) dates are kept.
+        /// [`TCB_DATES_MAX`](crate::limits::TCB_DATES_MAX) dates are kept. Vouched for by the cosigners alone.
         tcb_known: BTreeMap<UnixMillis, UnixMillis>,
         /// The last applied Raft entry.
         entry: EntryRow,
         /// Number of leaves in the audit log.
         size: u64,
-        /// Merkle frontier: peaks, largest first.
+        /// Merkle frontier: peaks, largest first. Vouched for by the cosigners, who sign the log root.
         peaks: Vec<[u8; 32]>,
         /// Log time, 0 before the first beacon.
         log_time: UnixMillis,
@@ -250,53 +260,64 @@ state_struct!(
         leaps: BucketRow,
         /// Epoch of the newest generation, 0 before its `Switched`.
         epoch: Epoch,
-        /// Beacons of the last 4000 s by position.
+        /// Beacons of the last 4000 s by position. Vouched for by the cosigners alone.
         beacons: BTreeMap<u64, BeaconRow>,
         /// Position of the latest beacon.
         latest_beacon: Option<u64>,
-        /// Signers of every members version.
+        /// Signers of every members version. Vouched for by earlier signers: the keys are recomputed from `admissions`.
         members: BTreeMap<u64, Members>,
         /// Members version in force; meaningless before the first.
         members_version: u64,
-        /// Seats that are filled.
+        /// Seats that are filled. Vouched for by earlier signers: they are recomputed from `admissions`.
         seats: BTreeMap<Seat, SeatRow>,
-        /// Admits that wait for vouches. They are keyed by seat and node key, because anybody may propose one for any seat.
+        /// Admits that wait for vouches. They are keyed by seat and node key, because anybody may propose one for any seat. Vouched for by
+        /// the cosigners alone.
         admits: BTreeMap<(Seat, [u8; 32]), AdmitRow>,
-        /// Every admission with its vouches, by index. Each was vouched for by earlier signers, so seats and signers can be derived from
-        /// them.
+        /// Every admission with its vouches, by index. Vouched for by a quorum of the members version before each; they must include the
+        /// receiver's own. The first `n` have no earlier signers, and rest on the receiver's own state or on the seats that confirm its
+        /// head.
         admissions: BTreeMap<NodeIndex, AdmitRow>,
         /// Next unused index.
         next_index: NodeIndex,
-        /// The open attempt.
+        /// The open attempt. Vouched for by the cosigners alone.
         attempt: Option<AttemptRow>,
         /// Attempts opened so far.
         attempts: u32,
-        /// Roots in force.
+        /// Roots in force. Vouched for by the participants: they are recomputed from `ceremonies`, and must keep the public keys that the
+        /// receiver knows.
         roots: BTreeMap<(Generation, RootTag), RootRow>,
         /// Attempts that roots in force came from, by their number, with every signed message; one attempt may have made several roots.
+        /// Vouched for by the admitted nodes that signed the messages.
         ceremonies: BTreeMap<u32, AttemptRow>,
         /// Operators, pending actions and revocations.
         governance: Governance,
-        /// Registered and adopted apps.
+        /// Registered and adopted apps. Vouched for by the operators, who signed the app's policy or the delegation; an adoption also by
+        /// the admitted node that signed it.
         apps: BTreeMap<AppId, AppRow>,
-        /// Policies by hash: those in force and those that open intents name.
+        /// Policies by hash: those in force and those that open intents name. Vouched for by the operators if in force, else by the
+        /// cosigners; each must match its hash.
         policies: BTreeMap<[u8; 32], Blob>,
-        /// Open intents by id.
+        /// Open intents by id. Vouched for by the cosigners alone.
         intents: BTreeMap<[u8; 32], IntentRow>,
-        /// Requested and stored signatures of the roots `ca` and `id`.
+        /// Requested and stored signatures of the roots `ca` and `id`. Vouched for by the root that made each signature; open requests by
+        /// the cosigners alone.
         signatures: BTreeMap<SignKey, SignRow>,
-        /// Env public keys, and the attempts to compute them.
+        /// Env public keys, and the attempts to compute them. Vouched for by the cosigners, and a published key by the node that its
+        /// attempt names. A registered app keeps the key that the receiver knows, unless operators acted on the app.
         env_keys: BTreeMap<(Generation, AppId), EnvRow>,
-        /// Log time at which evidence first appeared in legacy mode, by app and statement id (ADR 0033).
+        /// Log time at which evidence first appeared in legacy mode, by app and statement id (ADR 0033). Vouched for by the cosigners
+        /// alone.
         sightings: BTreeMap<AppId, BTreeMap<[u8; 32], UnixMillis>>,
         /// Release rate limits by app and node, so that a node that fabricates intents drains only its own bucket. Full buckets are
-        /// omitted.
+        /// omitted. Vouched for by the cosigners alone.
         release_rates: BTreeMap<(AppId, NodeIndex), BucketRow>,
-        /// Release rate limits over all apps, by node and mode, which bound the open intents. Full buckets are omitted.
+        /// Release rate limits over all apps, by node and mode, which bound the open intents. Full buckets are omitted. Vouched for by the
+        /// cosigners alone.
         node_rates: BTreeMap<(NodeIndex, Mode), BucketRow>,
-        /// Hash of the policy for apps that only the webhook authority knows; `None` without a delegation.
+        /// Hash of the policy for apps that only the webhook authority knows; `None` without a delegation. Vouched for by the operators,
+        /// through [`Governance::proofs`].
         delegation: Option<[u8; 32]>,
-        /// Adoption rate limits by node and basis. Full buckets are omitted.
+        /// Adoption rate limits by node and basis. Full buckets are omitted. Vouched for by the cosigners alone.
         adopt_rates: BTreeMap<(NodeIndex, AdoptBasis), BucketRow>,
     }
 );

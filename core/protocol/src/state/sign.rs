@@ -41,7 +41,7 @@ state_struct!(
     }
 );
 state_struct!(
-    /// Open requests and the latest signature under one [`SignKey`].
+    /// Open requests and the latest signature under one [`SignKey`]. In a snapshot, only the cosigners vouch for its lists.
     SignRow {
         /// Open requests by author, so that no node's request can block that of another.
         open: BTreeMap<NodeIndex, AskRow>,
