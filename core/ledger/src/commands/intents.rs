@@ -198,6 +198,8 @@ type Sightings = BTreeMap<AppId, BTreeMap<[u8; 32], UnixMillis>>;
 /// Makes room for one more first sighting of `app`. If the app is at its limit, its oldest rows are evicted; if the table is, those of the
 /// app with the most. An app that floods the table thus evicts only its own entries. A sixteenth is evicted at once, so that a full table
 /// is not scanned for each row.
+///
+/// A malicious node can evict any app's rows with invented ids (docs/security.md). Refusing new rows would let it lock the app out instead.
 fn make_room(sightings: &mut Sightings, app: &AppId, of_app_max: usize, all_max: usize) {
     let victim = if sightings.get(app).is_some_and(|seen| seen.len() >= of_app_max) {
         *app
