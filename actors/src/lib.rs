@@ -1,4 +1,4 @@
-//! Actors and tasks that run the pure cores.
+//! Actors and tasks that run the I/O-free logic of key release, key generation and signing.
 //!
 //! Work that computes for long or guards a secret runs in actix actors, and everything else in tasks (ADR 0031). Every mailbox and queue is
 //! bounded, and a full one refuses early with a retry hint.

@@ -1,4 +1,4 @@
-//! Ports from the actors to the rest of a node.
+//! Ports: the interfaces through which the actors reach the rest of a node.
 //!
 //! The node implements them over Raft, RA-TLS and the TEE device.
 

@@ -84,7 +84,7 @@ pub enum ConfigError {
     Value { key: &'static str, expected: String, got: String },
 }
 
-/// Collects the sources of one configuration. See the module text for their order.
+/// Collects the sources of one configuration. [The module](self) lists their precedence.
 #[derive(Debug, Default)]
 pub struct Loader {
     file: Option<PathBuf>,

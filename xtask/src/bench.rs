@@ -1,10 +1,10 @@
 //! `cargo xtask bench`.
 //!
-//! Owns: how they are called. Never: judges a figure; `docs/performance.md` holds them with their conditions.
+//! No figure makes a run fail. `docs/performance.md` records the figures with their conditions.
 
 use crate::shell::{Shell, seconds};
 
-/// What a cluster of processes is made of.
+/// Programs that a cluster of processes needs.
 const PROGRAMS: [&str; 5] = ["dstack-kms", "dstack-agent", "dstack-util", "dstack", "dstack-testkit"];
 
 /// Benchmarks on three local nodes.
@@ -28,7 +28,7 @@ pub(crate) fn run(shell: &Shell, filter: Option<&str>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Builds them in the dev profile and runs each once: whether they work, not how fast.
+/// Builds the benchmarks in the dev profile and runs each once, to check that they work.
 pub(crate) fn once(shell: &Shell) -> anyhow::Result<String> {
     let mut elapsed = shell.run(programs(shell, &[]))?;
     // The whole workspace, so that features and with them artifacts are those of the tests.

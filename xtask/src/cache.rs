@@ -1,7 +1,7 @@
 //! Cache of built tools in `$XDG_CACHE_HOME/dstack-kms`, else `~/.cache/dstack-kms`.
 //!
-//! Owns: that an entry is there whole or not at all. Never: removes an entry; a new version or hash is a new one. Workshops of ended
-//! processes go.
+//! An entry is built in a temporary folder (a workshop) and appears atomically. Entries are never removed; a new version or hash makes a
+//! new one.
 
 use std::env;
 use std::fs;

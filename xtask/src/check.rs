@@ -1,6 +1,6 @@
 //! `cargo xtask check` and `cargo xtask fix`.
 //!
-//! Owns: their order. Never: stops at the first failure; all are run, then all that failed are named.
+//! A failure does not stop the run: all checks run, and then the failed ones are listed.
 
 use std::time::Instant;
 
@@ -9,7 +9,7 @@ use anyhow::bail;
 use crate::shell::{Shell, seconds};
 use crate::{deny, tidy};
 
-/// Runs every check; the lines say how each ended.
+/// Runs every check and returns a summary line for each.
 pub(crate) fn run(shell: &Shell) -> anyhow::Result<Vec<String>> {
     type Check = (&'static str, fn(&Shell) -> anyhow::Result<String>);
     let checks: [Check; 5] =

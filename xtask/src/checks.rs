@@ -13,9 +13,9 @@ use anyhow::{Context, bail};
 use crate::docs::{Token, cell, tokens};
 use crate::tidy::files;
 
-/// The crate that judges evidence.
+/// The crate that declares the checks.
 const ATTEST: &str = "core/attest";
-/// Where the class texts are.
+/// The file that defines the names of the refusal classes.
 const CLASSES: &str = "core/attest/src/class.rs";
 /// The document that holds the table.
 pub(crate) const PAGE: &str = "docs/attestation.md";
@@ -23,7 +23,7 @@ const BEGIN: &str = "<!-- checks: made by `cargo xtask docs`; edit the source, n
 const END: &str = "<!-- end of checks -->\n";
 /// Tests of evidence from emulated machines.
 const TESTKIT_TESTS: &str = "chaos/testkit/tests";
-/// Where the dated parts are.
+/// The file that defines the dated parts.
 const DATES: &str = "core/attest/src/dated_parts.rs";
 const DATES_BEGIN: &str = "<!-- dates: made by `cargo xtask docs`; edit the source, not this table -->\n";
 const DATES_END: &str = "<!-- end of dates -->\n";
@@ -50,7 +50,7 @@ pub(crate) fn rows(root: &Path) -> anyhow::Result<Vec<Row>> {
     if let Some(twice) = rows.iter().find(|row| !seen.insert(row.id.clone())) {
         bail!("check {} is declared twice", twice.id);
     }
-    // One block a platform, in the order of judgement within it.
+    // Group by platform, and keep the order of the checks within each.
     rows.sort_by(|one, other| platform(&one.id).cmp(platform(&other.id)));
     Ok(rows)
 }

@@ -1,13 +1,11 @@
 //! `cargo xtask ci`: checks, tests, and one run of each benchmark.
-//!
-//! Owns: the summary. Never: does anything that a person cannot run as `cargo xtask ci`.
 
 use std::time::Instant;
 
 use crate::shell::{Shell, seconds};
 use crate::{bench, check, test};
 
-/// All parts; none is begun when the one before failed.
+/// Runs the parts in order and stops at the first failure.
 pub(crate) fn run(shell: &Shell) -> anyhow::Result<()> {
     let begun = Instant::now();
     let mut lines = check::run(shell)?;

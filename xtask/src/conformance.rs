@@ -19,9 +19,8 @@ use crate::setup;
 use crate::shell::{Shell, find_program, is_ci, seconds};
 use crate::step::Step;
 
-/// Where the checks lie.
 const FOLDER: &str = "conformance";
-/// Says by which version of its list a folder was filled.
+/// Marker file that identifies the dependency lists from which a folder was filled.
 const MARK: &str = ".filled-by";
 
 /// Sets up, builds the programs, runs.
@@ -31,7 +30,7 @@ pub(crate) fn alone(shell: &Shell) -> anyhow::Result<Duration> {
     run(shell)
 }
 
-/// As part of all tests, whose programs are built. Where an SDK cannot be had it is skipped aloud, which CI does not accept.
+/// Runs as part of `cargo xtask test`, which has built the programs. An unavailable SDK is reported as skipped, and is an error in CI.
 pub(crate) fn within_tests(shell: &Shell) -> anyhow::Result<String> {
     match run(shell) {
         Ok(elapsed) => Ok(format!("conformance of the published SDKs: passed, {}", seconds(elapsed))),

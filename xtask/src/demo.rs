@@ -1,6 +1,6 @@
 //! `cargo xtask demo`.
 //!
-//! Owns: installing and building what the story runs; `dstack-testkit demo` tells it. Never: links a crate of the product.
+//! Builds the programs and starts `dstack-testkit demo`, so that xtask links no crate of the product.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use anyhow::{Context as _, ensure};
 use crate::setup;
 use crate::shell::Shell;
 
-/// Sets up, builds, and becomes the story: an interrupt or SIGTERM to us is one to it, and it leaves nothing running.
+/// Sets up, builds, and replaces this process with the demo, so that signals reach the demo and it can clean up.
 pub(crate) fn run(shell: &Shell, keep: bool) -> anyhow::Result<()> {
     eprintln!("demo, step 1 of 3: installing the C compiler and the TPM library where they are missing");
     setup::for_demo(shell)?;
@@ -29,7 +29,7 @@ pub(crate) fn run(shell: &Shell, keep: bool) -> anyhow::Result<()> {
     Err(cause).context("cannot start dstack-testkit")
 }
 
-/// The programs that the story runs, built in the dev profile.
+/// The programs that the demo runs, built in the dev profile.
 pub(crate) struct Binaries {
     folder: PathBuf,
 }
@@ -51,7 +51,6 @@ impl Binaries {
         Ok(binaries)
     }
 
-    /// Where a program is.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.folder.join(name)
     }

@@ -1,6 +1,4 @@
-//! Dependency rules of deny.toml: allowed users, licences, sources and advisories.
-//!
-//! Owns: how cargo-deny is called offline. Never: says "checked" of what was not.
+//! Offline check of deny.toml by cargo-deny: allowed dependents, licences, sources and advisories.
 
 use std::env;
 use std::path::PathBuf;
@@ -11,7 +9,7 @@ use crate::tools;
 /// Folder name that cargo-deny gives a clone of the default database.
 const ADVISORY_FOLDER: &str = "advisory-db-3157b0e258782691";
 
-/// Runs what can be run; the answer says what was left out.
+/// Runs the checks that are possible here. The returned summary names those that were skipped.
 pub(crate) fn run(shell: &Shell) -> anyhow::Result<String> {
     let Some(tool) = tools::deny(shell)? else {
         return Ok("SKIPPED: cargo-deny is not here".to_owned());

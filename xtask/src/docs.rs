@@ -14,7 +14,7 @@ use crate::methods;
 use crate::shell::Shell;
 use crate::tidy::files;
 
-/// Where the refusal codes are defined.
+/// The file that defines the refusal codes.
 const REFUSALS: &str = "core/protocol/src/refusal.rs";
 
 /// Writes all generated documents.

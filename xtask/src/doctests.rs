@@ -1,7 +1,7 @@
 //! Detection of documentation tests in the sources.
 //!
-//! Owns: seeing in the sources that rustdoc could find one, in doubt that it could. Never: runs a test. Where there are none, asking
-//! rustdoc crate by crate takes minutes. Source: the rustdoc book, "Documentation tests".
+//! Running rustdoc on each crate takes minutes even if there is no test. This scan avoids that, and reports a test when in doubt. Source:
+//! the rustdoc book, "Documentation tests".
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use crate::tidy::files;
 use crate::workspace::packages;
 
 const FENCE: &str = "```";
-/// Words behind a fence that make a block no test.
+/// Language tags of fenced blocks that rustdoc does not run.
 const NO_TESTS: &[&str] = &["text", "json", "toml", "sh"];
 
 /// The first file of a library whose documentation may hold a test.

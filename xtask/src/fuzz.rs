@@ -1,7 +1,6 @@
-//! `cargo xtask fuzz`.
+//! `cargo xtask fuzz`: cargo-fuzz on a stable toolchain.
 //!
-//! Owns: which targets there are, what they begin with and how cargo-fuzz is called on a stable toolchain. Never: part of CI; there the
-//! same targets run over seeds and mutations without the fuzzer (`chaos/fuzz-targets/tests/smoke.rs`).
+//! CI does not run it. There the same targets run over seeds and mutations without the fuzzer (`chaos/fuzz-targets/tests/smoke.rs`).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -30,7 +29,7 @@ pub(crate) fn run(shell: &Shell, seconds: u64, only: Option<&str>) -> anyhow::Re
     for target in targets {
         let mut command = shell.command(&tool, &["fuzz", "run", target]);
         command.args(inputs(&folder, target)?).args(["--", "-rss_limit_mb=2048"]).arg(format!("-max_total_time={seconds}"));
-        // cargo-fuzz passes unstable flags; the stable compiler accepts them when told so.
+        // cargo-fuzz passes unstable flags, which this variable makes the stable compiler accept.
         command.env("RUSTC_BOOTSTRAP", "1");
         shell.run(command)?;
     }

@@ -100,7 +100,7 @@ fn main() -> ExitCode {
     match Shell::at_workspace_root().and_then(|shell| run(&shell, Arguments::parse().command)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(cause) => {
-            // Not the backtrace: what failed is a step, and it has said why above.
+            // No backtrace: the failed step has already printed its reason.
             eprintln!("xtask: {cause:#}");
             ExitCode::FAILURE
         }

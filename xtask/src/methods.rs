@@ -10,7 +10,6 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail};
 
-/// The page.
 pub(crate) const PAGE: &str = "docs/dstack-compat.md";
 /// Where the services are declared, and where a message is looked for that a file does not declare itself.
 const SOURCES: &[&str] = &["core/prpc/src/kms.rs", "core/prpc/src/guest.rs", "core/prpc/src/guest_v1.rs", "core/prpc/src/host.rs"];
@@ -27,12 +26,12 @@ const SERVICES: &[(&str, &str)] = &[
     ("GuestApi", "GuestApi"),
     ("HostApi", "HostApi"),
 ];
-/// What the status of a method begins with.
+/// Allowed prefixes of a method's status.
 const STATUSES: &[&str] = &["served", "refused", "not served", "asked", "not asked"];
 const BEGIN: &str =
     "<!-- Rows by `cargo xtask docs` from core/prpc; the last column is written here, and `cargo xtask check` wants it in every row. -->\n";
 const END: &str = "<!-- End of the methods. -->\n";
-/// Messages within messages.
+/// Deepest nesting of messages.
 const DEPTH_MAX: usize = 4;
 
 /// The page with the rows that the source demands; statuses are kept.
@@ -63,7 +62,7 @@ struct Method {
     fields: Vec<(String, String)>,
 }
 
-/// What a source file declares.
+/// The declarations of one source file.
 #[derive(Debug, Default)]
 struct Declared {
     services: Vec<(String, Vec<[String; 3]>)>,
@@ -129,7 +128,7 @@ fn flat<'a>(
     Ok(())
 }
 
-/// A kind in the words of a proto file, and the message that it holds.
+/// The protobuf type of a field kind, and the message that it contains.
 fn proto_type(kind: &str) -> anyhow::Result<(String, Option<&str>)> {
     let plain = match kind {
         "text" => "string",

@@ -8,12 +8,10 @@ use anyhow::{Context, bail};
 use crate::shell::{Shell, find_program};
 use crate::tools;
 
-/// One Debian package.
 struct Debian {
     package: &'static str,
     /// Program, or file by its whole path, whose presence shows that the package is not needed.
     probe: &'static str,
-    /// Why we want it.
     reason: &'static str,
     /// Whether the build itself needs it; the others serve single tests or checks.
     required: bool,
@@ -59,7 +57,7 @@ const DEBIAN: &[Debian] = &[
     Debian { package: "faketime", probe: "faketime", reason: "a node with a wrong clock, in a test", required: false },
 ];
 
-/// Installs everything and says what was missing.
+/// Installs all missing packages and tools, and reports them.
 pub(crate) fn run(shell: &Shell) -> anyhow::Result<()> {
     debian(shell, |_| true)?;
     tools::nextest(shell)?;
@@ -70,12 +68,12 @@ pub(crate) fn run(shell: &Shell) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Only what building needs; `demo` calls it.
+/// Installs only the build's prerequisites.
 pub(crate) fn for_demo(shell: &Shell) -> anyhow::Result<()> {
     debian(shell, |row| row.required)
 }
 
-/// Only what building and testing need; `test` calls it.
+/// Installs only the prerequisites of the build and the tests.
 pub(crate) fn for_tests(shell: &Shell) -> anyhow::Result<()> {
     debian(shell, |_| true)?;
     tools::nextest(shell)
@@ -115,7 +113,7 @@ fn debian(shell: &Shell, is_wanted: fn(&Debian) -> bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How apt-get is called here: as root, or through sudo.
+/// Runner of apt-get, as root or through sudo.
 pub(crate) struct Apt {
     prefix: &'static [&'static str],
 }

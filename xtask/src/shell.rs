@@ -1,6 +1,6 @@
 //! Execution of commands in the workspace root.
 //!
-//! Owns: echo, time, the error that names the command. Never: hides a program's output unless the caller reads it.
+//! Commands are echoed and timed. Their output is visible unless the caller captures it.
 
 use std::env;
 use std::ffi::OsStr;
@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 
-/// Where commands run.
 pub(crate) struct Shell {
     root: PathBuf,
 }
@@ -23,7 +22,6 @@ impl Shell {
         Ok(Self { root })
     }
 
-    /// The workspace root.
     pub(crate) fn root(&self) -> &Path {
         &self.root
     }
@@ -33,7 +31,6 @@ impl Shell {
         self.target().join("tools")
     }
 
-    /// The target directory.
     pub(crate) fn target(&self) -> PathBuf {
         env::var_os("CARGO_TARGET_DIR").map_or_else(|| self.root.join("target"), PathBuf::from)
     }
@@ -51,7 +48,7 @@ impl Shell {
         command
     }
 
-    /// Prints and runs a command; its failure is ours.
+    /// Prints and runs a command, and fails if it fails.
     pub(crate) fn run(&self, mut command: Command) -> anyhow::Result<Duration> {
         let text = text(&command);
         eprintln!("\n── {text}");
@@ -91,7 +88,7 @@ pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
     env::split_paths(&path).chain(system).map(|folder| folder.join(name)).find(|file| file.is_file())
 }
 
-/// `90.5 s`.
+/// Formats a duration like `90.5 s`.
 pub(crate) fn seconds(elapsed: Duration) -> String {
     format!("{:.1} s", elapsed.as_secs_f64())
 }

@@ -1,6 +1,4 @@
 //! A long build step with a log file and a report of its processor time.
-//!
-//! Owns: what is shown of it. Never: hides why it failed.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -13,7 +11,7 @@ use crate::shell::seconds;
 
 /// Lines of the log that a failure shows.
 const TAIL_LINES: usize = 40;
-/// Of the times in the kernel's process files.
+/// Unit of the processor times in `/proc`.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 pub(crate) struct Step {
@@ -24,7 +22,7 @@ pub(crate) struct Step {
 }
 
 impl Step {
-    /// `price`: what it takes, in words.
+    /// `price` describes the expected cost to the user.
     pub(crate) fn begin(name: &'static str, price: &str, log: PathBuf) -> Self {
         eprintln!("\n── {name}, once for this machine: {price}; log: {}", log.display());
         Self { name, log, begun: Instant::now(), processor_s: processor_s() }
@@ -48,7 +46,7 @@ impl Step {
         bail!("{}: `{program}` failed ({status})", self.name)
     }
 
-    /// The text reports what it took.
+    /// Prints the time that the step took.
     pub(crate) fn end(self) {
         let processor_s = processor_s() - self.processor_s;
         eprintln!("{}: done, {}, {processor_s:.0} s of processor time", self.name, seconds(self.begun.elapsed()));

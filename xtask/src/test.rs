@@ -1,6 +1,6 @@
 //! `cargo xtask test`: nextest, documentation tests and conformance.
 //!
-//! Owns: how they are called, and that the programs which tests run as processes are built before. Never: retries a failure.
+//! The programs that tests start are built first. Never: retries a failure.
 
 use std::fs;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use crate::shell::{Shell, seconds};
 use crate::{conformance, doctests, setup, tee};
 
-/// Runs them; the lines say how long each part took. The counts are in the runner's own summary above.
+/// Runs the tests and returns summary lines with the duration of each part.
 pub(crate) fn run(shell: &Shell, packages: &[String], filters: &[String]) -> anyhow::Result<Vec<String>> {
     setup::for_tests(shell)?;
     // The kit first: its programs have names of others, which are built after it.
@@ -84,9 +84,8 @@ fn threads() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from).saturating_add(1)
 }
 
-/// How the runner of tests is told so, unless an argument says otherwise.
+/// The variable that passes the number of threads to nextest. An argument overrides it.
 const THREADS_VARIABLE: &str = "NEXTEST_TEST_THREADS";
 /// The package of the test with the enclave.
 const TESTKIT: &str = "dstack-testkit";
-/// The node's package.
 const NODE: &str = "dstack-node";

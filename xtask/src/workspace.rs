@@ -1,6 +1,6 @@
 //! Parsed manifests of the workspace.
 //!
-//! Owns: reading them and telling whose dependency is whose. Never: asks cargo, so it works offline.
+//! They are read without cargo, so that this works offline.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,13 +9,11 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use toml::{Table, Value};
 
-/// One crate of ours.
 pub(crate) struct Package {
-    /// Name in its manifest.
     pub(crate) name: String,
     /// Its folder, relative to the root.
     pub(crate) folder: PathBuf,
-    /// What it links: dependencies and build dependencies, of all targets. Not what only its tests link.
+    /// Dependencies and build dependencies of all targets, without dev-dependencies.
     pub(crate) uses: BTreeSet<String>,
 }
 
@@ -27,7 +25,6 @@ pub(crate) fn packages(root: &Path) -> anyhow::Result<Vec<Package>> {
     members.iter().filter_map(Value::as_str).map(|member| package(root, Path::new(member))).collect()
 }
 
-/// Reads a TOML file.
 pub(crate) fn read_toml(path: &Path) -> anyhow::Result<Table> {
     let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     text.parse().with_context(|| format!("{} is no TOML", path.display()))

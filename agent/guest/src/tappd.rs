@@ -1,4 +1,4 @@
-//! Methods of `Tappd`, the legacy API, and those of `Worker` beyond `Info` and `Version`.
+//! Methods of the legacy API `Tappd`, and of `Worker` except `Info` and `Version`.
 //!
 //! Owns: their rules, independent of HTTP.
 //! Source: dstack/guest-api.md §4, §5.

@@ -1,4 +1,4 @@
-//! A member of the cluster: its Raft node and the duties that keep the log alive and verifiable.
+//! A member of the cluster: its Raft node and its background tasks (duties), such as admission, beacons and cosigning.
 //!
 //! Everything outside is reached through ports, so the same code runs in `dstack-kms` and, without a socket or a file, in one test process
 //! (`tests/in_process.rs`). Never: a rule of the replicated state; those are in `dstack-ledger`. Source: architecture.md §2, §7; ADR 0038.

@@ -1,4 +1,4 @@
-//! The port [`Log`] over Raft, with Raft's errors as refusals.
+//! Implementation of [`Log`] over Raft, with Raft's errors as refusals.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -259,7 +259,7 @@ impl TreeHeads {
         true
     }
 
-    /// Compares with the own log and what was certified before, then keeps.
+    /// Compares a cosigned tree head with this node's log and with earlier ones, then keeps it.
     fn keep(&self, certified: CertifiedHead, store: bool) {
         let size = certified.head().size;
         let fork = {
@@ -376,7 +376,7 @@ impl TreeHeads {
         self.book().early.by_signer.values().flat_map(BTreeMap::values).copied().collect()
     }
 
-    /// Highest certified size.
+    /// Size of the largest cosigned tree head.
     pub fn certified_size(&self) -> u64 {
         self.book().certified.keys().next_back().copied().unwrap_or(0)
     }

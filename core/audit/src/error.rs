@@ -85,7 +85,7 @@ pub enum AuditError {
         /// Size of the head.
         have: u64,
     },
-    /// A head has too few valid signatures to be certified. Sender's fault: refuse it and ask another node.
+    /// A head has too few valid signatures for a quorum. Sender's fault: refuse it and ask another node.
     #[error("certificate has {have} valid signatures, needs {need}")]
     BelowQuorum {
         need: usize,

@@ -141,7 +141,7 @@ impl CertifiedHead {
 /// Result of adding one head signature to a [`HeadTally`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HeadVote {
-    /// The signature is valid. The head has no quorum yet, or was certified before.
+    /// The signature is valid. The head has no quorum yet, or had one before.
     Counted,
     /// The signature completed the quorum.
     Certified(CertifiedHead),

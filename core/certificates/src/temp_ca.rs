@@ -1,4 +1,4 @@
-//! The temp CA: a P-256 CA with a public private key, under which guests of dstack issue their RA-TLS client certificates.
+//! The temp CA: a P-256 CA with a published private key, under which guests of dstack issue their RA-TLS client certificates.
 //!
 //! Every node computes the same key and certificate from the cluster id. No party may trust the CA: servers decide by the evidence in the
 //! client certificate. Source: threshold.md §5.2; ADR 0016.

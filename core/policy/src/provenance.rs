@@ -4,7 +4,7 @@
 //! approved. Never: trusts a key because the state contains it. Source: architecture.md §9.
 //!
 //! Signatures cannot prove completeness: a state from which a revocation was removed still verifies. Therefore the hash of the whole state
-//! must be certified by signers that the receiver already trusts, and the receiver compares the state with its own.
+//! must be cosigned by nodes that the receiver already trusts, and the receiver compares the state with its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -25,7 +25,7 @@ pub enum Command {
     },
     /// Moves log time.
     Beacon(BeaconBody),
-    /// Release intents, signed by the node that records them, one leaf each.
+    /// Release intents, signed by the node that records them. Each makes one leaf, unless it is a duplicate or rate-limited.
     Intents(IntentBatch),
     /// Admission or ceremony message.
     Ceremony(Message),

@@ -1,4 +1,4 @@
-//! Wire formats as tables.
+//! Macro for declaring wire formats.
 //!
 //! [`wire_layout!`](crate::wire_layout) derives the encoder and the decoder from one list of fields, so that they cannot disagree. Formats
 //! with lists, variants or several versions implement [`Wire`] by hand.

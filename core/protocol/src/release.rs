@@ -133,7 +133,7 @@ const fn near_p(first: u8) -> [u8; 32] {
 /// Request for keys of one app.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReleaseRequest {
-    /// Binds the value to one cluster.
+    /// The cluster that the request is for.
     pub cluster_id: ClusterId,
     /// Generation of the root.
     pub generation: Generation,
@@ -252,7 +252,7 @@ pub struct Intent {
     pub coordinator: NodeIndex,
     /// Position of the request's beacon.
     pub beacon_pos: u64,
-    /// The app that owns the key.
+    /// The app that all requested keys belong to.
     pub app_id: AppId,
     /// Class and context hash of each key request, in the request's order.
     pub key_requests: Vec<(KeyClass, [u8; 32])>,

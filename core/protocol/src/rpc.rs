@@ -16,7 +16,7 @@ pub const MEDIA_TYPE: &str = "application/x-dkms";
 /// Request id header, from the agent to the audit record.
 pub const REQUEST_ID_HEADER: &str = "x-dkms-request-id";
 
-/// Client: latest certified beacon. GET, anonymous. Answer [`BeaconAnswer`].
+/// Client: latest beacon with a cosigned tree head. GET, anonymous. Answer [`BeaconAnswer`].
 pub const PATH_BEACON: &str = "/v1/beacon";
 /// Client: the cluster's nodes. GET, anonymous. Answer [`NodesAnswer`].
 pub const PATH_NODES: &str = "/v1/nodes";

@@ -153,7 +153,7 @@ state_struct!(
         members_version: u64,
         /// Generation of the root.
         generation: Generation,
-        /// The app that owns the key.
+        /// The app that all requested keys belong to.
         app_id: AppId,
         /// Determines the party that combines the partials.
         mode: Mode,

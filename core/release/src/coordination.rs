@@ -21,7 +21,7 @@ pub struct Plan {
     pub threshold: usize,
     /// Holders, nearest first, without those the client excluded.
     pub holders: Vec<NodeIndex>,
-    /// How long partials may be outstanding before as many further holders are asked.
+    /// Delay after which one further holder is asked for each missing partial.
     pub hedge_after: Duration,
     pub deadline: UnixMillis,
 }
@@ -96,7 +96,7 @@ pub struct Coordination {
     again: BTreeMap<NodeIndex, u8>,
 }
 
-/// Limit on the tries at a holder that keeps answering with a retryable refusal.
+/// Most retries at a holder that answers `go` with `NotYet`, `NoCert` or `IntentUnknown`.
 pub const GO_TRIES_MAX: u8 = 4;
 
 impl Coordination {

@@ -1,6 +1,6 @@
 //! Kernel and modules of the emulated machines.
 //!
-//! Owns: which, and the order of loading. Never: installs a kernel; packages are unpacked in a folder of ours.
+//! Never: installs a kernel. Its packages are only unpacked.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -167,7 +167,7 @@ impl Tree {
     }
 }
 
-/// What a module says it depends on: `depends=a,b` in its information section, between zero bytes.
+/// A module's dependencies: `depends=a,b` in its information section, between zero bytes.
 fn needs(module: &[u8]) -> Vec<String> {
     let said = module.split(|byte| *byte == 0).find_map(|text| text.strip_prefix(b"depends="));
     let names = String::from_utf8_lossy(said.unwrap_or_default()).into_owned();

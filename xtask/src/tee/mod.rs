@@ -23,7 +23,7 @@ pub(crate) const KIT_VARIABLE: &str = "DSTACK_ENCLAVE_KIT";
 /// Tests of devices against something real, as nextest names them: FUSE, swtpm, QEMU.
 pub(crate) const TESTS: &str = "binary(fuse_tdx) | binary(swtpm) | binary(enclave) | binary(data_disk) | binary(setup_devices)";
 
-/// The kit's folder. `None` where it cannot be had, which CI does not accept: the test of the enclave says that it is skipped.
+/// Returns the kit's folder, or `None` if it is unavailable. The enclave test is then skipped, which CI does not accept.
 pub(crate) fn kit(shell: &Shell, is_wanted: bool) -> anyhow::Result<Option<PathBuf>> {
     match make(shell) {
         Ok(kit) => Ok(Some(kit)),

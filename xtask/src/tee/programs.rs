@@ -1,6 +1,4 @@
 //! Static builds of our programs, for an enclave image without libraries.
-//!
-//! Owns: how they are built.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,13 +9,13 @@ use crate::shell::Shell;
 
 /// The programs, which the kit names alike.
 pub(super) const NAMES: [&str; 3] = ["dstack-util", "dstack-enclave-init", "dstack-agent"];
-/// What an agent in an enclave needs beside the least.
+/// Features that the agent needs in an enclave.
 const FEATURES: &str = "dstack-guest/nsm";
 /// Calls the compiler for our own crates with one flag more; those of others are linked as they were built for everything else.
 const STATICALLY: &str = "xtask/src/tee/assets/static-rustc";
 
-/// Builds them; the folder with them, without symbols: every byte is measured and unpacked. Cargo's own folder keeps none, for the
-/// programs of the same names that everybody else runs are not static.
+/// Builds the programs and returns their folder. They are stripped, because every byte is measured and unpacked. No copy stays in Cargo's
+/// folder, where other tests expect dynamically linked programs of the same names.
 pub(super) fn build(shell: &Shell) -> anyhow::Result<PathBuf> {
     // Without the TPM library, which is not there as a static one (ADR 0013). The whole workspace, so that the crates of others have the
     // features that they have everywhere.

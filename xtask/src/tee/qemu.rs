@@ -15,7 +15,6 @@ use crate::setup::Apt;
 use crate::shell::Shell;
 use crate::step::Step;
 
-/// The program.
 pub(super) const PROGRAM: &str = "qemu-system-x86_64";
 /// Folder of its firmware.
 pub(super) const FIRMWARE: &str = "firmware";

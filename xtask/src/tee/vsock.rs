@@ -1,6 +1,4 @@
 //! Build of vhost-device-vsock, the vsock device of the emulated machine.
-//!
-//! Owns: its version.
 
 use std::path::PathBuf;
 
@@ -8,7 +6,6 @@ use crate::cache::{Cache, key};
 use crate::shell::Shell;
 use crate::step::Step;
 
-/// Its program.
 pub(super) const PROGRAM: &str = "vhost-device-vsock";
 const VERSION: &str = "0.3.0";
 

@@ -1,7 +1,7 @@
 //! Allowed dependencies between our crates.
 //!
-//! Owns: the table of arrows between our crates, and the fences of deny.toml held against our manifests. Never: judges dev-dependencies;
-//! tests may use anything. Source: style.md §1, architecture.md §5; a new arrow needs an ADR.
+//! Manifests are checked against the table of dependencies (arrows) and the bans of deny.toml (fences). Dev-dependencies are exempt.
+//! Source: style.md §1, architecture.md §5; a new arrow needs an ADR.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,7 +11,7 @@ use toml::Value;
 
 use crate::workspace::{Package, packages, read_toml};
 
-/// What each crate may use beside `protocol` and `secret`.
+/// The allowed dependencies of each crate, besides `protocol` and `secret`.
 const ARROWS: &[(&str, &[&str])] = &[
     ("attest", &[]),
     ("threshold", &[]),
@@ -83,7 +83,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("deploy", &["client", "attest", "audit", "ratls", "runtime"]),
 ];
 
-/// Crates that lean on nothing of ours.
+/// Crates that depend on no other crate of the workspace.
 const GROUND: &[&str] = &["protocol", "secret"];
 
 /// Crates that may use anything, and that nothing may use except as dev-dependency.

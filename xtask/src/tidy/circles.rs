@@ -1,7 +1,6 @@
-//! Import circles: files of a crate that need each other to be understood.
+//! Detection of import cycles between the files of a crate.
 //!
-//! Owns: the graph of files by the names that each takes from another, re-exports followed to where a name is defined. Never: counts tests,
-//! or code inside macros.
+//! Re-exports are followed to the file that defines a name. Tests and code inside macros do not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -23,10 +22,10 @@ struct Module {
     file: PathBuf,
     /// Paths that the file names, as written.
     named: BTreeSet<Vec<String>>,
-    /// Names that it hands on from elsewhere: name to the path as written. `*` lists paths that are handed on whole.
+    /// Re-exports, from name to the path as written. `*` lists the glob re-exports.
     handed_on: BTreeMap<String, Vec<String>>,
     globs: Vec<Vec<String>>,
-    /// What it defines itself, modules included.
+    /// Names that the file defines, modules included.
     defined: BTreeSet<String>,
 }
 

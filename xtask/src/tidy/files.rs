@@ -1,13 +1,13 @@
 //! Listing of the files that the rules apply to.
 //!
-//! Owns: the walk. Never: follows links or enters build output.
+//! Never: follows links or enters build output.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 
-/// Folders that are not ours to judge.
+/// Folders that are exempt from the rules.
 const SKIPPED: &[&str] = &["target", ".git", "node_modules", "corpus", "artifacts", "__pycache__"];
 
 /// All files below `root`, relative to it, in order.

@@ -1,6 +1,4 @@
-//! Freshness of the generated documents.
-//!
-//! Owns: the comparison. Never: writes; `cargo xtask docs` does.
+//! Check that the generated documents match the output of `cargo xtask docs`.
 
 use std::fs;
 use std::path::Path;

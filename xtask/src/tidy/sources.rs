@@ -1,6 +1,6 @@
-//! Rules for each Rust file.
+//! Rules for each Rust file: a module doc first, at most 600 lines, no markers of unfinished work.
 //!
-//! Owns: module doc first, at most 600 lines, no stray markers. Never: judges prose. Source: style.md §2 and §14.
+//! Source: style.md §2 and §14.
 
 use std::fs;
 use std::path::Path;

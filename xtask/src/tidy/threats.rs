@@ -1,6 +1,4 @@
 //! Existence of the tests that docs/security.md names.
-//!
-//! Owns: reading the table. Never: runs a test.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -27,7 +25,7 @@ pub(crate) fn check(root: &Path) -> anyhow::Result<Vec<String>> {
     Ok(missing.into_iter().map(|test| format!("{PAGE}: no test is called `{test}`")).collect())
 }
 
-/// What stands as code in the last column of each row.
+/// The code spans in the last column of each row.
 fn named(page: &str) -> Vec<&str> {
     let cells = page.lines().filter_map(|line| line.strip_prefix("| ")?.strip_suffix(" |")?.rsplit_once(" | "));
     cells.flat_map(|(_, last)| last.split('`').skip(1).step_by(2)).collect()

@@ -1,4 +1,4 @@
-//! Verification and proposal of a new collateral bundle, fetched or imported by an operator.
+//! Verification and proposal of a new collateral bundle, which this node fetched or an operator imported.
 //!
 //! Never: decides what may be pinned; `apply` does. Source: ADR 0010.
 

@@ -79,7 +79,7 @@ impl Dstack {
             }
             Ok(())
         };
-        // Past this the caller is told that the key is missing, with a retry hint.
+        // After the timeout the caller gets the refusal for a missing key, with a retry hint.
         tokio::time::timeout(COMPUTED_WITHIN, computed).await.unwrap_or(Ok(()))
     }
 }

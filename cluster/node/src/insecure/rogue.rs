@@ -1,10 +1,10 @@
-//! A node that lies on command, for tests over real processes: it is attested, admitted and holds a share, as a compromised one would.
+//! Byzantine node for tests over real processes.
 //!
-//! Owns: the commands that a test gives over a unix socket. Never: part of a build without the feature `insecure-rogue`, which implies
-//! `insecure-test-export` and is refused by release builds; never listens unless `DSTACK_ROGUE_SOCKET` names a socket.
-//! Source: threshold.md §10, 5; architecture.md §2.
+//! It is attested, admitted and holds a share, as a compromised node would. A test controls it over a unix socket: each command is one
+//! line, and each answer is a line `ok HEX` or `refused TEXT`.
 //!
-//! One line a command, one line an answer: `ok HEX` or `refused TEXT`.
+//! Never: part of a build without the feature `insecure-rogue`, which implies `insecure-test-export` and is refused by release builds;
+//! never listens unless `DSTACK_ROGUE_SOCKET` names a socket. Source: threshold.md §10, 5; architecture.md §2.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -28,7 +28,7 @@ impl Default for Reads {
 }
 
 impl Reads {
-    /// Takes one question of `source`, which needs no round.
+    /// Charges `source` for one request, without running a round.
     ///
     /// # Errors
     /// `RATE_LIMITED` with a wait.
@@ -36,10 +36,10 @@ impl Reads {
         self.budget.take(source, now)
     }
 
-    /// Ends when everything that was committed at the call is applied here. `round`: one linearizable read.
+    /// Waits until everything that was committed at the call is applied here. `round` makes one linearizable read.
     ///
     /// # Errors
-    /// `RATE_LIMITED` with a wait, or what the round said.
+    /// `RATE_LIMITED` with a wait, or the round's refusal.
     pub(crate) async fn committed<F>(&self, source: IpAddr, now: UnixMillis, round: impl FnOnce() -> F) -> Result<(), Refusal>
     where
         F: Future<Output = Result<(), Refusal>>,

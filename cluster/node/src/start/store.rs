@@ -44,10 +44,10 @@ pub(super) async fn open(config: &Config, key: Option<Arc<RecordKey>>) -> anyhow
     .context("storage thread")?
 }
 
-/// Moves what belongs to one history of the log into a folder of its own, and says where; `None` where there was nothing.
+/// Moves the files of one history of the log into a folder of their own. Returns that folder, or `None` if there were no files.
 ///
 /// # Errors
-/// Something cannot be moved: the node must not start on it.
+/// A file cannot be moved: the node must not start on it.
 pub(crate) fn set_aside(data_dir: &Path) -> anyhow::Result<Option<PathBuf>> {
     let there: Vec<&str> = OF_THE_LOG.into_iter().filter(|name| data_dir.join(name).exists()).collect();
     if there.is_empty() {

@@ -111,7 +111,7 @@ fn an_existing_authority_decides_about_apps_that_nobody_registered() {
     let env = w.guests.asked(&mut w.cluster, 2, "GetAppEnvEncryptPubKey", Some(&by_id), &[]);
     assert_eq!(authority.asked().len(), 0, "no guest, no question");
 
-    // The operator of the authority registers what the guest shows, as its reasons tell.
+    // The authority's operator registers each value that the refusals name.
     w.refused(1, "App not allowed: Boot denied: OS image is not allowed");
     let shown = authority.asked().pop().unwrap();
     assert_eq!(shown["appId"], w.app.app_id.as_str());
@@ -135,7 +135,7 @@ fn an_existing_authority_decides_about_apps_that_nobody_registered() {
     let agent = Agent::start(&w.cluster, &agent).unwrap();
     agent.stop().unwrap();
 
-    // What the authority takes back ends with the leases.
+    // A withdrawn approval ends when its leases expire.
     authority.change(|lists| lists.apps.clear());
     w.refused(1, "App not allowed: Boot denied: app not registered");
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
@@ -143,7 +143,7 @@ fn an_existing_authority_decides_about_apps_that_nobody_registered() {
     authority.change(&allow);
     assert_eq!(w.served(1)["disk_crypt_key"], keys["disk_crypt_key"]);
 
-    // Silence is a no, told by its code; and over when the authority is back.
+    // An unreachable authority causes a refusal with its own code, until it is back.
     let (port, lists) = (authority.port(), authority.lists());
     drop(authority);
     w.refused(1, "AUTHORITY_UNAVAILABLE");
@@ -159,7 +159,7 @@ fn an_existing_authority_decides_about_apps_that_nobody_registered() {
     w.cluster.wait_ready(Duration::from_secs(60)).unwrap();
     assert_eq!(w.served(2)["disk_crypt_key"], keys["disk_crypt_key"]);
 
-    // A revocation ends it at once, while the authority still says yes.
+    // A revocation takes effect at once, although the authority still approves.
     assert_eq!(value(&run(w.cluster.policy("revoke").unwrap().arg("--delegation")).unwrap(), "state").unwrap(), "applied");
     w.refused(1, "DELEGATION_REVOKED");
     assert!(!authority.asked().is_empty());

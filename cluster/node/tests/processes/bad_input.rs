@@ -130,7 +130,7 @@ async fn certificates_that_lie(web: &Workload, address: SocketAddr) {
     assert_eq!((status, self::refusal(&body).code), (403, RefusalCode::NotASession));
 }
 
-/// TLS 1.3 tells a client of a refused certificate with its first request.
+/// In TLS 1.3 a client sees the refusal of its certificate only at its first request.
 async fn refused_session(session: Result<Session, dstack_ratls::PeerError>, code: RefusalCode) {
     let Ok(session) = session else { return };
     match post(&session.connection, PATH_RELEASE, session.signed(session.request()).encode()).await {

@@ -1,10 +1,8 @@
 //! Runner of the shell commands in a documentation page.
 //!
-//! Owns: finding its blocks, one shell for all of them, comparing what they print with what the page says they print. Never: a command of
-//! its own.
-//!
-//! A block ```` ```sh ```` is run; a block ```` ```json ```` or ```` ```text ```` right behind it is its answer. `…` in an answer stands for
-//! at least one character; alone in a JSON string for hex digits; a number for any number.
+//! All blocks run in one shell. A block ```` ```sh ```` is run;
+//! a block ```` ```json ```` or ```` ```text ```` right behind it is its expected output. There `…` stands for at least one character, or
+//! alone in a JSON string for hex digits. A number matches any number.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -12,7 +10,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-/// The shell's patience, seconds.
+/// Timeout of the shell, seconds.
 const PATIENCE_S: &str = "240";
 
 struct Block {

@@ -20,7 +20,7 @@ use crate::workload::{Workload, check_values, key_requests, registered, runtime}
 
 const NEVER: Duration = Duration::from_secs(3600);
 
-/// Once, at the first request: what a look finds out about a node is not in the way of counts.
+/// Discovery runs once, at the first request, so that it does not disturb the counts.
 const AT_FIRST: Option<Duration> = Some(NEVER);
 
 /// Asked and faults, by node.
@@ -28,7 +28,7 @@ fn tallies(client: &KmsClient) -> Vec<(u64, u64)> {
     client.nodes().tallies().iter().map(|tally| (tally.asked, tally.faults)).collect()
 }
 
-/// Of a client that asks the nodes it is given and no other.
+/// Settings of a client that uses only the configured nodes.
 fn settings(hedge_after: Duration) -> Settings {
     let waits = Duration::from_secs(40);
     Settings { hedge_after, request_timeout: waits, patience: waits, discover_every: None, ..Settings::default() }
@@ -228,7 +228,7 @@ fn a_client_of_one_node_learns_the_others_and_outlives_it() {
     // A seat that operators revoke is learnt no longer; the configured node is asked whatever becomes of its seat.
     let looks = Settings { discover_every: Some(Duration::ZERO), ..settings(NEVER) };
     let (client, second) = (web.client_with(&all[1], looks), web.client_with(&all[0], looks));
-    // A look begins beside each request, whatever becomes of that.
+    // Each request starts a discovery, whether it succeeds or not.
     let ask = |client: &KmsClient| {
         let _one_that_only_begins_a_look = runtime.block_on(client.beacon());
     };
@@ -259,7 +259,7 @@ fn a_node_that_refuses_costs_one_retry_and_what_two_refuse_for_good_is_passed_on
     let released = |client: &KmsClient| check_values(&runtime.block_on(client.release(&web.app_id, &key_requests())).unwrap());
     let keys = released(&web.client_with(&cluster.kms_urls(), settings(NEVER)));
 
-    // A node of code that the cluster does not allow, on an empty disk: nobody lets it in, so it has no log and says so.
+    // A node with a disallowed measurement and an empty disk is never admitted, so it reports that it has no log.
     let program = modified_binary(cluster.dir());
     let node = cluster.node(3);
     node.kill();

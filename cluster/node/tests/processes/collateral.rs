@@ -48,7 +48,7 @@ impl World {
         CollateralBundle::parse(&bundle_json(&[self.roots.collateral(&spec).unwrap()])).unwrap()
     }
 
-    /// A cluster on the short-lived bundle; its clients judge nodes with a long-lived one.
+    /// A cluster on the short-lived bundle; its clients verify nodes with a long-lived one.
     fn cluster(&self, collateral: String) -> Cluster {
         let spec = ClusterSpec { dir: Some(self.dir.path().to_owned()), collateral, ..ClusterSpec::default() };
         let cluster = Cluster::start(&spec).unwrap();
@@ -82,7 +82,7 @@ fn the_leader_renews_collateral_before_it_ends() {
     let web = Workload::boot(&cluster, "web", &app);
     let keys = check_values(&runtime.block_on(web.keys(&cluster.kms_urls())));
 
-    // Older collateral and a lie are not taken, however often they are served.
+    // Older and forged collateral is refused, however often it is served.
     let leader = cluster.leader().unwrap();
     for (bundle, fault) in [(world.bundle(18, 60, 86_400), Fault::None), (world.bundle(30, 60, 86_400), Fault::Altered)] {
         server.serve(&bundle);
@@ -96,7 +96,7 @@ fn the_leader_renews_collateral_before_it_ends() {
         assert_eq!(evaluation(&mut cluster, leader), Some(19));
     }
 
-    // Newer collateral is, also by a node that was away.
+    // Newer collateral is accepted, also by a node that was down.
     let away = (1..=3).find(|seat| *seat != leader).unwrap();
     cluster.node(away).kill();
     server.serve(&world.bundle(20, 60, 86_400));

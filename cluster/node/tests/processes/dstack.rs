@@ -31,7 +31,7 @@ pub(crate) struct Guests {
 }
 
 impl Guests {
-    /// Of a cluster whose root nobody has yet: the first look is not verified, every further one is. Also what it answered.
+    /// Fetches the cluster's root without verification, and also returns that answer. All later requests are verified against it.
     pub(crate) fn new(cluster: &mut Cluster) -> (Self, Value) {
         let dir = cluster.dir().to_owned();
         let guests = Self { root: dir.join("root.pem"), dir };
@@ -82,7 +82,7 @@ impl Guests {
     }
 }
 
-/// Where a node listens for something, as it logged it last.
+/// The port that a node last logged for a listener.
 pub(crate) fn logged_port(cluster: &mut Cluster, seat: u16, what: &str) -> u16 {
     let node = cluster.node(seat);
     soon(what, || {
@@ -97,7 +97,7 @@ pub(crate) fn logged_port(cluster: &mut Cluster, seat: u16, what: &str) -> u16 {
     })
 }
 
-/// Looks until there is something, for as long as a cluster takes to form.
+/// Polls until there is a value, for as long as a cluster takes to form.
 pub(crate) fn soon<T>(what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
     let begun = std::time::Instant::now();
     loop {

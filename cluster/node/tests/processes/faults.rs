@@ -73,7 +73,7 @@ fn without_a_majority_nothing_is_released_and_it_says_so() {
     // NOT_READY names the dead leader, until node 1 has noticed that there is none.
     let unavailable = [RefusalCode::NoLeader, RefusalCode::NoQuorum, RefusalCode::DeadlineExceeded, RefusalCode::NotReady];
     assert!(unavailable.contains(&refusal.code) && refusal.code.retryable(), "{refusal}");
-    // Alive, not ready, and it says why.
+    // The node is alive but not ready, and reports the reason.
     until("node 1 not to be ready", FORMING, || match cluster.node(1).check_ready() {
         Err(ClusterError::Unexpected { got, .. }) if got.starts_with("503") => Ok(()),
         other => Err(ClusterError::Unexpected { from: "node 1".to_owned(), got: format!("{other:?}") }),
@@ -98,7 +98,7 @@ fn a_node_with_an_empty_disk_rejoins_without_a_share() {
     std::fs::remove_dir_all(&data).unwrap();
     cluster.node(3).arguments = vec!["--accept-share-loss".to_owned()];
     cluster.node(3).start().unwrap();
-    // Its new key is admitted under a new index, it has the whole log, and it says what it lacks.
+    // Its new key is admitted under a new index, it has the whole log, and it reports the missing share.
     until("node 3 to be admitted anew", FORMING, || {
         let (own, other) = (cluster.node(3).status()?, cluster.node(1).status()?);
         let seat =

@@ -20,7 +20,7 @@ const FLOODERS: u8 = 4;
 const ATTEMPTS: usize = 2_500;
 /// Attempts of one process that wait at once.
 const ABREAST: usize = 64;
-/// What a node may grow by, KiB.
+/// Allowed memory growth of a node, KiB.
 const GROWTH_KIB_MAX: u64 = 200 * 1024;
 const ORDER: &str = "DSTACK_TEST_FLOOD";
 

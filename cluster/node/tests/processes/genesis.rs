@@ -118,7 +118,7 @@ fn a_node_with_another_binary_is_not_admitted() {
     cluster.node(3).program.clone_from(&modified);
     cluster.start_all().unwrap();
 
-    // The one of the others that leads refuses it and says so, and the cluster does not form without its third node.
+    // The leader refuses it and reports that, and the cluster does not form without its third node.
     until("the leader to refuse it", FORMING, || {
         cluster.check_running()?;
         let refusals = [1, 2].map(|seat| cluster.node(seat).log_text().matches(RefusalCode::MeasurementNotAllowed.text()).count());

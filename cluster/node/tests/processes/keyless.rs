@@ -65,12 +65,12 @@ fn a_node_without_a_platform_key_starts_empty_and_votes_only_after_its_peers_con
     })
     .unwrap();
 
-    // What is lost, it says: in status, in readiness.
+    // Status and readiness report the loss.
     let status = cluster.node(lost).status().unwrap();
     assert!(status["share"].is_null() && status["share_lost"].as_str().unwrap().contains("no key to seal it"), "{status}");
     let lacking = cluster.node(lost).check_ready().unwrap_err().to_string();
     assert!(lacking.contains("no share") && lacking.contains("no way to give it back"), "{lacking}");
-    // It cannot know how a root was made that it has no part of, so it certifies none to operators.
+    // It cannot know how a root was made of which it holds no share, so it gives no genesis attestation.
     let (address, path) = (cluster.node(lost).address, format!("{PATH_GENESIS_ATTESTATION}/prf"));
     let (_, body) = runtime.block_on(async { get(&web.anonymous(address).await, &path).await });
     assert_eq!(refusal(&body).code, RefusalCode::ShareLost);

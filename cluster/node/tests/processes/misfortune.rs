@@ -24,7 +24,7 @@ fn index_of(cluster: &mut Cluster, seat: u16) -> u64 {
     seats.iter().find(|row| row["seat"] == seat).and_then(|row| row["index"].as_u64()).unwrap_or_else(|| panic!("{status}"))
 }
 
-/// Waits for the end of node 3, which a start asks for; its last sentences.
+/// Starts node 3, expects exit status 1, and returns the log of that run.
 fn refuses_to_run(cluster: &mut Cluster) -> String {
     let before = cluster.node(3).log_text().len();
     cluster.node(3).start().unwrap();
@@ -66,7 +66,7 @@ fn one_start_on_an_empty_folder_costs_no_share() {
     cluster.start_all().unwrap();
     cluster.wait_ready(FORMING).unwrap();
 
-    // It is lost for good, and an operator says so, once.
+    // The volume is lost for good, and an operator accepts the loss once.
     cluster.node(3).terminate(ENDING).unwrap();
     std::fs::rename(&data, &kept).unwrap();
     cluster.node(3).arguments = vec!["--accept-share-loss".to_owned()];
@@ -99,7 +99,7 @@ fn one_start_on_an_empty_folder_costs_no_share() {
     assert!(refused.contains("earlier life of seat 3"), "{refused}");
     let size = |cluster: &mut Cluster| cluster.node(1).status().unwrap()["state"]["size"].as_u64().unwrap();
     let before = size(&mut cluster);
-    // Twenty looks long.
+    // Wait for twenty polls.
     std::thread::sleep(Duration::from_secs(5));
     let grown = size(&mut cluster) - before;
     assert!(grown <= 2, "{grown} records in 5 s: more than beacons");
@@ -194,7 +194,7 @@ fn a_leader_that_nobody_reaches_hands_over_and_says_why() {
     .unwrap();
     let urls = format!("{},{}", cluster.node(1).url(), cluster.node(2).url());
     assert_eq!(check_values(&runtime.block_on(web.keys(&urls))), keys);
-    // It does not take leadership back, and says what is wrong where people look.
+    // It does not take leadership back, and reports the fault in its status.
     let status = until("node 3 to follow", FORMING, || {
         let status = cluster.node(3).status()?;
         if status["raft"]["is_leader"] == false { Ok(status) } else { Err(unexpected(status)) }
@@ -286,7 +286,7 @@ fn a_node_that_came_back_by_a_snapshot_survives_being_killed_twice() {
     assert!(audited(&mut cluster, 2)["intents"]["client"]["applied"].as_u64() > Some(2));
 }
 
-/// A request to dstack's listener of node 1 through a load balancer that says where it came from; `body`: as much of 2 bytes as is sent.
+/// A request to the dstack listener of node 1 through a load balancer that reports the source. `body` is the sent part of 2 bytes.
 fn through_balancer(address: SocketAddr, client: &str, body: &str) -> raw_tls::Stream {
     let mut socket = raw_tls::socket(address).unwrap();
     write!(socket, "PROXY TCP4 {client} 10.0.0.1 40000 443\r\n").unwrap();

@@ -50,7 +50,7 @@ fn keys(value: &Value) -> Vec<&str> {
     value.as_object().unwrap().keys().map(String::as_str).collect()
 }
 
-/// What `Bootstrap` answers on each of these, called at once.
+/// Calls `Bootstrap` on all these nodes concurrently and returns the answers.
 pub(crate) fn bootstrapped(bases: &[String]) -> Vec<Value> {
     let calls: Vec<_> = bases
         .iter()
@@ -60,7 +60,7 @@ pub(crate) fn bootstrapped(bases: &[String]) -> Vec<Value> {
                 let ask = json!({"domain": "kms.test"});
                 soon("Bootstrap", || match call(&base, "Bootstrap", &ask) {
                     (200, made) => Ok(made),
-                    // Slow machines: the call says what it waits for, and is made again.
+                    // On a slow machine the call times out and is repeated.
                     (503, other) => Err(other.to_string()),
                     other => panic!("{other:?}"),
                 })
@@ -159,7 +159,7 @@ fn operators_of_dstack_form_a_cluster_and_add_an_upgraded_node() {
     cluster.node(2).start().unwrap();
     cluster.wait_ready(FORMING).unwrap();
 
-    // Node 3 with another binary and an empty disk: its operator is told what to allow.
+    // Node 3 with another binary and an empty disk: the refusal names the measurement to allow.
     cluster.node(3).kill();
     let data = cluster.node(3).data_dir();
     std::fs::remove_dir_all(&data).unwrap();
@@ -198,7 +198,7 @@ fn operators_of_dstack_form_a_cluster_and_add_an_upgraded_node() {
     crate::releases::audit_verifies(&mut cluster);
 }
 
-/// Who may call service `Admin`, in the forms of upstream's scripts.
+/// Checks the authentication of service `Admin`, in the forms that upstream's scripts use.
 fn check_admin(cluster: &mut Cluster) {
     let base = format!("http://127.0.0.1:{}", logged_port(cluster, 1, "listening for dstack's admin service"));
     let url = format!("{base}/prpc/Admin.ClearImageCache?json");

@@ -59,7 +59,7 @@ fn keys_survive_a_restart_of_all_nodes() {
     cluster.wait_ready(FORMING).unwrap();
     assert_eq!(check_values(&runtime.block_on(web.keys(&cluster.kms_urls()))), keys);
 
-    // Killed, not asked: what was acknowledged is there.
+    // Acknowledged writes survive a kill.
     for seat in 1..=3 {
         cluster.node(seat).kill();
     }
@@ -154,7 +154,7 @@ pub(crate) fn intents(cluster: &mut Cluster, seat: u16) -> (u64, u64) {
     (count("applied"), count("rejected"))
 }
 
-/// What `dstack audit verify` says of a node's log, which it accepts.
+/// The output of a successful `dstack audit verify` on a node's log.
 pub(crate) fn audited(cluster: &mut Cluster, seat: u16) -> serde_json::Value {
     let data = cluster.node(seat).data_dir();
     // While a batch is being written its end may look torn.

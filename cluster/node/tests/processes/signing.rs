@@ -71,7 +71,7 @@ fn secrets_of_pairs_are_made_anew_at_each_start_and_the_node_signs_again() {
     let names: Vec<String> = shares.map(|file| file.unwrap().file_name().into_string().unwrap()).collect();
     assert!(names.len() == 3 && names.iter().all(|name| name.ends_with("epoch-1.sealed")), "shares alone: {names:?}");
     cluster.node(3).start().unwrap();
-    // Said with each of the others.
+    // A node logs one pairwise setup for each peer.
     let made = |cluster: &mut Cluster| cluster.node(3).log_text().matches("secrets of a pair made anew").count();
     until("node 3 to make both pairs anew", FORMING, || match made(&mut cluster) {
         2 => Ok(()),
@@ -95,7 +95,7 @@ fn secrets_of_pairs_are_made_anew_at_each_start_and_the_node_signs_again() {
     audit_verifies(&mut cluster);
 }
 
-/// What a node says to a claim.
+/// Sends a claim and returns the node's answer.
 async fn say(connection: &ClientConnection, body: Vec<u8>) -> Result<Vec<u8>, (RefusalCode, u32)> {
     let (status, answer) = post(connection, PATH_APP_KEY, body).await.unwrap();
     if status == 200 {
@@ -167,7 +167,7 @@ fn a_claim_to_an_apps_key_is_judged_before_anything_is_recorded_and_has_a_rate()
         let second = claim_over(&cluster_id, &beacon, &other, guest.app_id);
         assert_eq!(say(&connection, second.encode()).await.unwrap_err().0, RefusalCode::SignPinned);
 
-        // One source sends more than its share: told when to come again. What is stored is answered all the same.
+        // A source that exceeds its rate gets a retry hint. Stored signatures are still served.
         let bad = AppPkClaim { sig: [1; 64], ..second }.encode();
         let mut limited = None;
         for _ in 0..40 {

@@ -16,7 +16,7 @@ struct Td {
     events: PathBuf,
 }
 
-/// Whether this machine can mount: said where not, and a failure under CI.
+/// Whether this machine can mount. If not, the test is reported as skipped, or fails in CI.
 fn can_mount() -> bool {
     let Err(error) = std::fs::OpenOptions::new().read(true).write(true).open("/dev/fuse") else { return true };
     #[allow(clippy::disallowed_methods, reason = "whether tests may be left out is CI's to say")]

@@ -108,7 +108,7 @@ impl Workload {
         self.client_with(urls, Settings { patience: PATIENCE, ..Settings::default() })
     }
 
-    /// The same, with other patience.
+    /// The same, with other timeouts.
     pub(crate) fn client_with(&self, urls: &str, settings: Settings) -> KmsClient {
         self.client_of_measurements(urls, &[], settings)
     }
@@ -137,7 +137,7 @@ impl Workload {
         dialer.connect(address, Duration::from_secs(10)).await.unwrap()
     }
 
-    /// The latest certified beacon, as soon as there is one.
+    /// Waits for a beacon with a cosigned tree head, and returns the latest.
     pub(crate) async fn beacon(&self, address: SocketAddr) -> BeaconAnswer {
         let connection = self.anonymous(address).await;
         for _ in 0..100 {
@@ -206,7 +206,7 @@ impl Session {
         workload.connect_again(address, self.beacon, Arc::clone(&self.source)).await.unwrap()
     }
 
-    /// A right request.
+    /// A valid request.
     pub(crate) fn request(&self) -> ReleaseRequest {
         let mut nonce = [0; 32];
         getrandom::fill(&mut nonce).unwrap();

@@ -224,8 +224,8 @@ fn is_over(first: UnixMillis, log_time: UnixMillis) -> bool {
     log_time.since(first) > SIGHTING_KEEP_MS
 }
 
-/// Removes expired sightings in one 256th of the hash space, because a beacon must not scan a million rows. Log time selects the part, so
-/// all nodes agree and every part is visited within a day.
+/// Removes expired sightings in one 256th of the hash space, because a beacon must not scan a million rows. A hash of log time selects the
+/// part, so all nodes agree, and every part is very likely visited within a day.
 fn sweep(sightings: &mut Sightings, log_time: UnixMillis) {
     let [part, ..] = sha256(&[b"DKMS-V1-SWEEP", &log_time.0.to_be_bytes()]);
     let (mut from, mut to) = ([0; 32], [0xff; 32]);

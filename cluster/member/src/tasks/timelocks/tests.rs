@@ -67,7 +67,7 @@ async fn a_node_speaks_only_of_what_it_saw_begin() {
     assert_eq!(node.mono(&action_id).unwrap_err().code, RefusalCode::UnknownAction);
     node.started(action_id);
     tokio::time::sleep(Duration::from_millis(120)).await;
-    // Told again (a replay, a look at the state), it does not begin anew.
+    // A repeated notification (a replay, or a poll of the state) does not restart the timelock.
     node.started(action_id);
     let mono = node.mono(&action_id).unwrap();
     assert_eq!(mono.index, NodeIndex(2));
@@ -138,7 +138,7 @@ async fn the_leader_activates_by_itself_and_counts_what_a_snapshot_brought() {
     let (cluster, action_id) = waiting();
     let second = node(&cluster, 2, vec![]);
     let leader = node(&cluster, 1, vec![(2, PeerBehaviour::Honest(Arc::clone(&second)))]);
-    // Neither was told that the timelock began: they find it in the state.
+    // Neither node was notified of the timelock: they find it in the state.
     let tasks = [tokio::spawn(Arc::clone(&second).run()), tokio::spawn(Arc::clone(&leader).run())];
     until("both to count", || (second.mono(&action_id).is_ok() && leader.mono(&action_id).is_ok()).then_some(())).await;
     assert_eq!(cluster.beacon(cluster.log_time().plus_ms(1000)), None);

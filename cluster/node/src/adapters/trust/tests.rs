@@ -104,7 +104,7 @@ fn the_log_decides_which_measurements_are_allowed() {
     assert_eq!(w.judged(1, &w.cluster.machines[0]), Ok(()));
 }
 
-/// The gate of connections: each request of a peer passes it, and each to one.
+/// Every request from or to a peer passes this check.
 #[test]
 fn s6_a_connected_node_is_judged_anew_for_each_request() {
     let w = World::new();
@@ -125,7 +125,7 @@ fn s6_a_connected_node_is_judged_anew_for_each_request() {
     ] {
         assert_eq!(w.cluster.govern(ActionKind::Revoke, object.clone(), vec![]), None);
         assert_eq!(passing(), expected, "{object:?}");
-        // A new connection is judged by the same rule.
+        // The same rule applies to a new connection.
         let refused = w.judged(3, &w.cluster.machines[2]);
         assert_eq!(refused, if expected[2] { Ok(()) } else { Err(RefusalCode::NodeRevoked) }, "{object:?}");
         assert_eq!(w.cluster.govern(ActionKind::Unrevoke, object, vec![]), None);
@@ -331,16 +331,16 @@ fn a_guest_under_a_clouds_key_passes_the_gate_and_its_policy_decides() {
         };
         decide(&identity, &request, rules).map(|_| ()).map_err(|refusal| refusal.code)
     };
-    // Of the TCB nothing is wrong then; the launch document says that the guest has its keys of another KMS.
+    // The TCB is then accepted, but the launch document names another KMS as the key provider.
     assert_eq!(decided(true), Err(RefusalCode::KeyProviderForeign));
     assert_eq!(decided(false), Err(RefusalCode::TcbNotAllowed));
-    // Nodes: their own configuration decides, and says no unless told.
+    // For nodes the local configuration decides, and refuses by default.
     let known = BTreeMap::new();
     let as_node = |policy: &TcbPolicy| dstack_policy::check_tcb(policy, identity.tcb(), &known, AMD_NOW).map_err(|refusal| refusal.code);
     assert_eq!(as_node(&strict.node_tcb), Err(RefusalCode::TcbNotAllowed));
     assert!(as_node(&strict.node_tcb.clone().accepting_vlek()).is_ok());
 
-    // Without the list that its issuer names it is refused, unless the configuration says otherwise.
+    // Without the CRL that its issuer names it is refused, unless the configuration allows that.
     w.trust.clients.replace(material(&strict, Vec::new()));
     assert_eq!(judged().unwrap_err().code, RefusalCode::EvidenceInvalid);
     let wanted = w.trust.clients.wants();

@@ -24,7 +24,7 @@ use super::source::Source;
 const BOOTSTRAPPED: &str = "KMS has already been bootstrapped";
 const ONBOARDED: &str = "KMS has already been onboarded";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a node that would refuse itself waits to be let in all the same, at most.
+/// Longest wait for admission if this node fails its own self-check.
 const PATIENCE_REFUSED: Duration = Duration::from_secs(10);
 /// The answer of `GetAttestationInfo` is cached for this long, since each new one costs a quote.
 const ATTESTED_FOR: Duration = Duration::from_secs(30);
@@ -121,7 +121,7 @@ impl Onboarding {
         Progress::of(&*self.services.member.log, self.services.member.seat, &self.services.member.node_key.public())
     }
 
-    /// The cluster's keys as soon as this node is in its seat and its state is certified.
+    /// Waits until this node has joined the cluster, and returns the cluster's public keys.
     async fn joined(&self) -> Result<Keys, RpcError> {
         let began = Instant::now();
         let mut own: Option<SelfCheck> = None;

@@ -63,7 +63,7 @@ fn the_chain_is_leaf_app_ca_root_and_verifies() {
         assert_eq!((leaf.dns_names(), leaf.addresses()), (&["web.example.com".to_owned()][..], &["10.1.2.3".parse().unwrap()][..]));
         assert_eq!((leaf.usages(), leaf.app_id(), leaf.usage()), ((true, true), Some(APP), Some("app:custom")));
         assert_eq!(leaf.key().spki(), guest.spki());
-        // What is said of the app is what was verified; the evidence inside still verifies the key.
+        // The leaf's AppInfo is the verified identity, and its evidence still binds the key.
         let info = AppInfo::decode(leaf.extension(9).unwrap()).unwrap();
         assert_eq!((info.app_id, info.instance_id), (APP.0.to_vec(), guest.instance.clone()));
         assert_eq!(info.compose_hash, dstack_protocol::codec::sha256(&[dstack_test_cluster::cluster::COMPOSE]));
@@ -133,7 +133,7 @@ fn whatever_is_wrong_with_a_csr_is_refused_in_upstreams_words() {
             let answer = w.post(1, "SignCert", &request(version, good()), &[]).await;
             assert_eq!(error(&answer), (400, format!("Unsupported API version: {version}").as_str()));
         }
-        // Signed by another key; a confirm word for something else.
+        // A signature by another key, and a wrong `confirm` string.
         let (csr, _) = good();
         let foreign = (csr.clone(), other.key.sign(&csr).unwrap());
         let answer = w.post(1, "SignCert", &request(2, foreign), &[]).await;

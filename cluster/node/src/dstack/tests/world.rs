@@ -1,4 +1,6 @@
-//! Three nodes with their listeners in one process, one root that signs as the cluster's would, guests with emulated machines, and curl.
+//! Test fixture of three nodes with dstack listeners in one process.
+//!
+//! A single signer replaces threshold signing. Guests run on emulated machines, and curl is their client.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -72,7 +74,7 @@ impl Roots {
 
 impl Signatures for Roots {
     fn sign(&self, object: SignObject, release: Option<OwnRequest>) -> Later<Result<SignedRow, Refusal>> {
-        // What the log and the signers ask of it: the intent, and the proofs of the guest.
+        // The log and the signers require the intent and the guest's proofs.
         let basis = release.as_ref().map_or(Some(Basis::State), |release| {
             assert!(!release.ask.evidence.is_empty() && release.signature.is_some());
             let mut ids = (1..=3).map(|node| release.ask.request.intent(NodeIndex(node)).id());
@@ -96,7 +98,7 @@ impl Signatures for Roots {
     }
 }
 
-/// The log with rows of the two roots and of the env key, which the support's cluster does not make.
+/// The log, extended by rows for the two roots and the env key, which the test cluster lacks.
 struct ExtendedLog {
     log: Arc<dyn Log>,
     roots: Arc<Roots>,
@@ -137,7 +139,6 @@ impl Log for ExtendedLog {
     }
 }
 
-/// See the module text.
 pub(super) struct World {
     pub(super) cluster: Cluster,
     pub(super) nodes: Vec<Node>,
@@ -219,7 +220,6 @@ impl World {
         assert_eq!(self.cluster.govern(ActionKind::SetAppPolicy, Object::App(APP), policy.encode()), None);
     }
 
-    /// Where a node listens.
     pub(super) fn address(&self, seat: u16) -> SocketAddr {
         self.addresses[usize::from(seat) - 1]
     }

@@ -1,4 +1,4 @@
-//! The configured collateral services, fetched together into one bundle.
+//! Retrieval of one collateral bundle from all configured services.
 //!
 //! Never: trusts an answer. Each part is verified before it enters the bundle, and again by `apply`.
 

@@ -176,7 +176,7 @@ fn requests_for_certificates_that_lie() {
             let config = CertificateConfig { alt_names: vec![name.into()], ..right().config };
             refused(name, &Request { config, ..right() }.body(), "");
         }
-        // A name with another app's id is only a name: the leaf and its CA say whose it is.
+        // A name that contains another app's id has no effect: the leaf and its CA identify the app.
         let config = CertificateConfig { alt_names: vec![format!("{}.apps.example", other_app.app_id)], ..right().config };
         let (status, answer) = sign(&Request { config, ..right() }.body());
         let certificates = chain(&answer);
@@ -193,7 +193,7 @@ fn requests_for_certificates_that_lie() {
     let not_after = CertificateConfig { not_before: Some(0), not_after: Some(1), ..Request::right(2, &key, &target).config };
     refused("a life that is over", &Request { config: not_after, ..Request::right(2, &key, &target) }.body(), "not_after");
 
-    // A machine that runs this app's document and says to be the other app: measured, so it holds; its policy says no.
+    // A machine runs this app's document under the other app's id. Its evidence is valid, but that app's policy refuses it.
     let compose = std::fs::read(target.cluster.dir().join("web-app-compose.json")).unwrap();
     let impostor = Workload::boot_document(&target.cluster, "other", &compose, &other_app.app_id);
     assert_eq!(impostor.app_id, AppId(other_id));
@@ -285,7 +285,7 @@ fn client_certificates_whose_time_or_key_is_another() {
             assert_eq!(get_key(&[version], shown), None, "{what}");
             assert_eq!(ask(address, &[version], Some(shown), "GetMeta", &json!({})), None, "{what}: not even what everybody may ask");
         }
-        // Who issued it does not matter, so neither does the time of that: nothing above the leaf is looked at.
+        // Nothing above the leaf is checked, so neither the issuer nor its validity period matters.
         for (what, above) in [
             ("alone", vec![]),
             ("its CA", vec![ca.der().to_vec().into()]),

@@ -12,7 +12,7 @@ pub(super) const CCS: &[u8] = &[20, 3, 3, 0, 1, 1];
 /// A warning: close_notify is 0, user_canceled 90.
 pub(super) const WARNING: &[u8] = &[21, 3, 3, 0, 2, 1, 90];
 
-/// Its parts.
+/// The fields of a ClientHello.
 #[derive(Debug, Clone)]
 pub(super) struct Hello {
     pub(super) version: [u8; 2],
@@ -23,7 +23,7 @@ pub(super) struct Hello {
 }
 
 impl Hello {
-    /// The library's own.
+    /// A valid ClientHello, as the TLS library makes it.
     pub(super) fn right(versions: &[&'static SupportedProtocolVersion]) -> Self {
         let mut record = Vec::new();
         client(versions, None, &[b"http/1.1"]).unwrap().write_tls(&mut record).unwrap();

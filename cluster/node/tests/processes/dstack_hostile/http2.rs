@@ -53,7 +53,6 @@ impl Place {
     }
 }
 
-/// How a conversation ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum End {
     /// The node sent that it ends the connection, and why; then it did.
@@ -64,7 +63,7 @@ enum End {
     Alive,
 }
 
-/// What the node sent.
+/// Summary of the frames that the node sent.
 #[derive(Debug)]
 struct Heard {
     end: End,
@@ -81,7 +80,7 @@ fn send(stream: &mut Stream, bytes: &[u8]) {
     let _ = stream.write_all(bytes).and_then(|()| stream.flush());
 }
 
-/// Everything the node says until it has answered a ping that is sent now and so many streams, or ended the connection.
+/// Sends a ping, and reads until the node has answered it and the given number of streams, or closed the connection.
 fn heard(stream: &mut Stream, streams: usize, what: &str) -> Heard {
     send(stream, &frame(PING, 0, 0, MARK));
     let mut heard = Heard { end: End::Closed, ok: 0, heads: 0, resets: Vec::new() };
@@ -130,7 +129,7 @@ fn opens(flags: u8, stream: u32, fields: &[Pair<'_>]) -> Vec<u8> {
     frame(HEADERS, flags, stream, &block)
 }
 
-/// What the protocol forbids: the node has to end the connection.
+/// Protocol violations, on which the node must close the connection.
 fn forbidden(path: &str) -> Vec<(&'static str, Vec<u8>)> {
     let whole = END_STREAM | END_HEADERS;
     let block = request_block("GET", path);
@@ -185,7 +184,7 @@ fn forbidden(path: &str) -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-/// What the node may answer or end, and never does at any cost.
+/// Floods that the node may answer or cut off, at a bounded cost.
 fn floods(path: &str) -> Vec<(&'static str, Vec<u8>)> {
     let resets = |count: usize| ids().take(count).flat_map(|id| [get(id, path), reset(id)].concat()).collect::<Vec<u8>>();
     let priorities: Vec<u8> = (0..20_000_u32)

@@ -24,7 +24,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::workload::{Workload, registered};
 
-/// How much a node may grow while it is treated badly: buffers of its connections, and what the allocator keeps.
+/// Allowed memory growth under attack: connection buffers, and memory that the allocator retains.
 const GROWTH_BYTES_MAX: u64 = 48 << 20;
 
 struct Target {
@@ -72,7 +72,7 @@ impl Target {
         self.guest.evidence(binding::ratls_certificate(spki)).unwrap()
     }
 
-    /// What an honest guest shows.
+    /// The client identity of an honest guest.
     fn shown(&self) -> ClientIdentity {
         let (chain, key) = self.certificate(|spki| vec![(8, wrap(&self.evidence(spki)))]);
         signing(chain, &key)
@@ -118,7 +118,7 @@ fn unharmed(cluster: &mut Cluster, resident_before: u64) {
     assert!(resident < resident_before + GROWTH_BYTES_MAX, "grew from {resident_before} to {resident} bytes");
 }
 
-/// What the listener speaks.
+/// The TLS versions that the listener supports.
 const BOTH: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13, &rustls::version::TLS12];
 
 fn connect(address: SocketAddr, versions: &[&'static SupportedProtocolVersion], shown: Option<ClientIdentity>) -> Result<Stream> {

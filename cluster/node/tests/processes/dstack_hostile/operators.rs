@@ -1,6 +1,6 @@
 //! Tests of invalid fields, credentials and bodies at the `Onboard` and `Admin` listeners.
 //!
-//! Owns: what is shown there. Never: finds a secret in an answer or in the log.
+//! No secret may appear in an answer or in the log.
 
 use std::io::{Read as _, Result, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -19,10 +19,10 @@ use crate::dstack::logged_port;
 use crate::onboard::{TOKEN, bootstrapped, call, curl, error, meta, onboarding, spec};
 
 const PASSWORD: &str = "correct-horse";
-/// A part of every wrong secret that is shown: people mistype right ones, so those are no log's business either.
+/// A part of every wrong secret. A wrong secret may be a mistyped right one, so it must not be logged either.
 const GUESS: &str = "guessed-wrongly";
 
-/// Sends all of them with these fields in the head, and gives the answers to `judge`: what is wrong with each.
+/// Sends every request with these header fields, and asserts that `judge` accepts each answer.
 fn matrix(
     address: SocketAddr,
     cases: &[BadRequest],
@@ -53,7 +53,7 @@ fn stopped(answer: &Answer) -> std::result::Result<(), String> {
     if answer.status == 401 && answer.body.is_empty() && challenge { Ok(()) } else { Err(format!("expected 401, got {answer:?}")) }
 }
 
-/// Everything that is said to these bytes until the connection ends; nothing where it is reset.
+/// Sends the bytes and returns all that arrives until the connection ends; nothing if it is reset.
 fn said(address: SocketAddr, bytes: &[u8]) -> String {
     let mut stream: TcpStream = socket(address).unwrap();
     // It may hang up before it has read all.
@@ -90,7 +90,7 @@ fn oversized(address: SocketAddr, path: &str, fields: &str) {
     ends("TLS", "\u{16}\u{3}\u{1}\u{2}\0\u{1}\0".repeat(100));
 }
 
-/// Heads that show nothing right. What cannot stand in a head at all is refused as HTTP.
+/// Headers with invalid credentials. Those that are not valid HTTP are refused by the HTTP layer.
 fn wrong_credentials() -> Vec<(&'static str, Vec<u8>)> {
     let basic = |text: &[u8]| [b"Authorization: Basic ".as_slice(), STANDARD.encode(text).as_bytes()].concat();
     let bearer = |text: &str| format!("Authorization: Bearer {text}").into_bytes();
@@ -187,7 +187,7 @@ fn admin(cluster: &mut Cluster) {
         } else {
             stopped(&answer).unwrap();
         }
-        // Who knows something right is not held up.
+        // A caller with valid credentials is not delayed.
         for fields in &right {
             assert_eq!(asked(address, fields.trim_end().as_bytes()).unwrap().status, 200);
         }

@@ -84,7 +84,7 @@ fn http_that_no_library_writes() {
     let post = |method: &str, fields: &str, body: &str| {
         format!("POST /prpc/{method} HTTP/1.1\r\nHost: k\r\n{last}{fields}Content-Length: {}\r\n\r\n{body}", body.len())
     };
-    // Bytes, and the statuses that are right; 0 is a closed connection silently.
+    // Requests with their acceptable statuses; 0 means that the connection closes without an answer.
     let cases: Vec<(String, &[u16])> = vec![
         (format!("{head}{last}{}\r\n", fields(1000, 1)), &[0, 400, 431]),
         (format!("{head}{last}{}\r\n", fields(1, 100_000)), &[0, 400, 431]),
@@ -114,7 +114,7 @@ fn http_that_no_library_writes() {
         (format!("OPTIONS * HTTP/1.1\r\nHost: k\r\n{last}\r\n"), &[400, 404, 405]),
         (format!("CONNECT kms.test:443 HTTP/1.1\r\nHost: k\r\n{last}\r\n"), &[0, 400, 404, 405]),
         (format!("POST /health HTTP/1.1\r\nHost: k\r\n{last}Content-Length: 0\r\n\r\n"), &[405]),
-        // Two lengths, two ways to say one (chunks win: RFC 9112 §6.3), and chunks that are none.
+        // Two lengths, both a length and chunks (chunks win: RFC 9112 §6.3), and malformed chunks.
         (format!("{head}{last}Content-Length: 2\r\nContent-Length: 40\r\n\r\n{{}}"), &[0, 400]),
         (format!("{head}{last}Content-Length: -1\r\n\r\n"), &[0, 400]),
         (format!("{head}{last}Content-Length: 99999999999999999999\r\n\r\n"), &[0, 400, 413]),
@@ -147,7 +147,7 @@ fn http_that_no_library_writes() {
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 
-    // Bodies that never come, from as many connections as one address may have by far not: the others are served meanwhile.
+    // Bodies that never arrive, on far fewer connections than one address may open. Other requests are served meanwhile.
     let silent: Vec<_> = (0..60)
         .map(|_| {
             let mut stream = connect(target.address, BOTH, None).unwrap();
