@@ -371,7 +371,7 @@ impl TreeHeads {
         Err(format!("no certificate of its head at size {} by signers that this node knows ({} offered)", head.size, found.len()))
     }
 
-    /// Heads signed by others that this node has not come to.
+    /// Tree heads that peers signed for sizes that this node has not applied yet.
     pub fn early(&self) -> Vec<SignedTreeHead> {
         self.book().early.by_signer.values().flat_map(BTreeMap::values).copied().collect()
     }

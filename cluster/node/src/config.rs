@@ -227,7 +227,6 @@ pub(crate) struct Config {
     pub(crate) accept_share_loss: bool,
     pub(crate) engine: EngineKind,
     pub(crate) log_format: LogFormat,
-    /// Log filter.
     pub(crate) log_level: String,
     /// TCB policy for nodes. It must be equal on all nodes, or they disagree about a peer.
     pub(crate) node_tcb: TcbPolicy,
@@ -249,7 +248,7 @@ pub(crate) struct Config {
 #[derive(Debug)]
 pub(crate) struct Loaded {
     pub(crate) config: Config,
-    /// In force, as TOML.
+    /// The effective configuration, as TOML.
     pub(crate) effective: String,
 }
 

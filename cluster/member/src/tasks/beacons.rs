@@ -140,7 +140,7 @@ impl Beacons {
         let (prev_beacon_pos, prev_beacon) = view::latest_beacon(state).map_or((0, self.cluster_id.0), |(pos, row)| (pos, row.value));
         let timelock_ms = state.governance.timelock_s.saturating_mul(1000);
         let now = (self.now)();
-        // Once log time has passed it as well, more beacons bring nothing nearer.
+        // Once log time has passed the end of the timelock too, further beacons do not speed up the activation.
         let ended = |since| now.since(since) >= timelock_ms && state.log_time.since(since) < timelock_ms;
         let hurry = state.governance.pending.values().filter_map(|row| row.ready_since).any(ended) || state.attempt.is_some();
         Some(Due { ask: ClockAsk { prev_beacon_pos, prev_beacon }, voters, t: view::clocks_needed(state), hurry })

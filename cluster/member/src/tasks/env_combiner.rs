@@ -23,7 +23,7 @@ use crate::member::Member;
 
 /// Poll interval; every change of the log also wakes the task.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// After a failure: an attempt is open for a minute.
+/// Retry delay after a failure. An attempt stays open for a minute.
 const RETRY_AFTER: Duration = Duration::from_secs(3);
 const PATIENCE: Duration = Duration::from_secs(8);
 

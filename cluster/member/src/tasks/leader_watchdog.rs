@@ -24,7 +24,7 @@ const PATIENCE: Duration = Duration::from_secs(8);
 const APPLIED_AFTER: Duration = Duration::from_secs(3);
 /// Time to catch up with the peers. With the two waits before it, it ends within the 20 s that an operator's request waits.
 const CATCH_UP: Duration = Duration::from_secs(6);
-/// How long a leader that leaves something out is not followed.
+/// Duration of the ban on a leader that omits an entry.
 const WITHHELD: Duration = Duration::from_secs(120);
 /// The same if this node has not caught up. That may be its own fault, and then the ban only hurts itself.
 const WITHHELD_IF_BEHIND: Duration = Duration::from_secs(30);
@@ -94,8 +94,8 @@ impl Duties {
     }
 }
 
-/// Does what the leader leaves undone, for the life of the node: without beacons no holder releases anything, and without activations no action
-/// of the operators that waits for its timelock takes effect.
+/// Proposes the overdue beacons and activations that the leader omits. Without beacons no holder releases a key, and without activations no
+/// timelocked action takes effect.
 pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>) {
     let turn = TURN * u32::from(member.seat.0);
     let mut duties = Duties::of(None);

@@ -27,9 +27,9 @@ const ANSWER: Duration = Duration::from_secs(3);
 const DIAL: Duration = Duration::from_secs(2);
 /// An answer older than this counts no more.
 const KEPT: Duration = Duration::from_secs(10);
-/// How long nobody must reach this node before it is a warning.
+/// Time for which this node may be unreachable before it logs a warning.
 const WARN_AFTER: Duration = Duration::from_secs(2);
-/// How long too few must reach a leader before it hands over.
+/// Time after which a leader that too few peers can reach resigns.
 const HANDOVER_AFTER: Duration = Duration::from_secs(1);
 /// Time for the others to elect a new leader; it covers many elections.
 const HANDOVER: Duration = Duration::from_secs(30);
@@ -198,14 +198,14 @@ impl<T: Transport> Reachability<T> {
         self.peers.connect(seat, DIAL).await
     }
 
-    /// Why no other node reaches this one, where some answer and none does.
+    /// The reason why this node is unreachable, if some peers answer and none can dial it.
     pub fn unreached(&self) -> Option<String> {
         let reach = self.reach();
         let (seat, reason) = reach.not_by.first().filter(|_| reach.by == 0)?;
         Some(format!("seat {seat} says: {reason}; check node.listen, the address {} and this node's clock", self.address))
     }
 
-    /// Why this node gets no answer from `seat`, where it is so now.
+    /// The reason why `seat` does not answer, or `None` if it does.
     pub fn silent(&self, seat: Seat) -> Option<String> {
         self.seen().get(&seat).filter(|seen| seen.at.elapsed() < KEPT)?.answer.as_ref().err().cloned()
     }
@@ -274,7 +274,7 @@ mod tests {
         assert!(reach(0, 2).too_few(3) && reach(1, 3).too_few(5));
         // With the third one gone the complaint decides: nothing is recorded without that node anyway.
         assert!(reach(0, 1).too_few(3));
-        // Nobody answers: that is no reason to give anything away.
+        // A leader does not resign merely because no peer answers.
         assert!(!reach(0, 0).too_few(3) && !reach(0, 0).too_few(1));
     }
 }

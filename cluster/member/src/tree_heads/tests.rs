@@ -14,7 +14,7 @@ use dstack_test_cluster::log::SharedLog;
 #[derive(Default)]
 struct Others {
     nodes: Mutex<BTreeMap<Seat, Weak<TreeHeads>>>,
-    /// What these seats answer whatever they are asked.
+    /// Fixed answers of these seats to every request.
     lies: Mutex<BTreeMap<Seat, Vec<u8>>>,
     asked: Mutex<Vec<Seat>>,
 }

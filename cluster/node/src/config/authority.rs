@@ -84,10 +84,10 @@ impl AuthorityConfig {
         &self.os_images
     }
 
-    /// The client.
+    /// Reads the configured files and builds the client.
     ///
     /// # Errors
-    /// A file that cannot be read, or holds something else.
+    /// A file is unreadable or invalid.
     pub(crate) fn open(&self) -> anyhow::Result<Authority> {
         let token = self.token_file.as_deref().map(token).transpose().context("authority.token_file")?;
         let roots = self.ca_file.as_deref().map(roots).transpose().context("authority.ca_file")?;

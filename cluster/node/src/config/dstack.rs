@@ -106,7 +106,7 @@ pub(crate) struct DstackConfig {
 pub(crate) struct AdminConfig {
     /// Plain HTTP.
     pub(crate) listen: SocketAddr,
-    /// Who may call; `None` with `insecure_no_auth`.
+    /// The accepted credentials; `None` with `insecure_no_auth`.
     pub(crate) credentials: Option<Arc<Credentials>>,
 }
 

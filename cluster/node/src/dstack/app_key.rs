@@ -24,7 +24,7 @@ use super::{Dstack, GENERATION, guest};
 
 /// Upstream's text before every refusal of an app.
 const NOT_ALLOWED: &str = "App not allowed";
-/// And before those of the authority.
+/// Upstream's text before a refusal by the authority.
 const DENIED: &str = "Boot denied";
 
 impl Dstack {

@@ -12,7 +12,7 @@ pub(super) struct Counters {
 }
 
 impl Counters {
-    /// One call was answered.
+    /// Counts one answered call.
     pub(super) fn attestation(&self, failed: bool) {
         self.requests.fetch_add(1, Ordering::Relaxed);
         self.failures.fetch_add(u64::from(failed), Ordering::Relaxed);

@@ -20,7 +20,7 @@ use super::{Dstack, GENERATION};
 /// A dated signature is served for this long after its date, s of log time. For apps asked for lately [`super::refresh`] makes a newer
 /// one before that, so that no request waits for it.
 const FRESH_S: u64 = 120;
-/// And this long when no newer one can be made: verifiers accept 300 s.
+/// The longer limit that applies if no newer signature can be made. Verifiers accept 300 s.
 const STALE_S: u64 = 240;
 /// How long a caller waits for the key of an app that nobody knew before.
 const COMPUTED_WITHIN: Duration = Duration::from_secs(20);

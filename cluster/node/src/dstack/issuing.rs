@@ -25,9 +25,9 @@ use super::{Dstack, GENERATION};
 
 /// Poll interval for the roots and the renewal time.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// After a failure. The log gives a node six CAs an hour.
+/// Retry delay after a failure. The log allows a node six CAs an hour.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// Between two certificates at least.
+/// Shortest interval between two certificates.
 const RENEWED_EVERY: Duration = Duration::from_secs(600);
 
 /// Keeps the listener's chain: made when the roots are in force, renewed at half its life.

@@ -19,12 +19,12 @@ enum Status {
 pub(crate) struct ListenerStatus(Mutex<Status>);
 
 impl ListenerStatus {
-    /// It has a certificate under the root.
+    /// Records that the listener has a certificate under the root.
     pub(super) fn serves(&self) {
         self.set(Status::Serves);
     }
 
-    /// It has none yet, or is not bound.
+    /// Records that the listener has no certificate yet, or is not bound.
     pub(super) fn waits(&self, what: &str) {
         self.set(Status::Waits(what.chars().take(TEXT_CHARS_MAX).collect()));
     }

@@ -29,12 +29,11 @@ use crate::services::Services;
 const PER_SOURCE: Rate = Rate { per_second: 5, burst: 50 };
 const IN_TOTAL: Rate = Rate { per_second: 200, burst: 1000 };
 
-/// Between two tries to bind an address that somebody else has.
+/// Retry delay for binding an address that is in use.
 const BIND_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
 /// The TLS listener, running.
 pub(super) struct Running {
-    /// Where it listens.
     #[cfg(test)]
     pub(super) address: std::net::SocketAddr,
     serving: JoinHandle<()>,
@@ -69,7 +68,7 @@ impl Listeners {
     }
 }
 
-/// Starts the listeners that the configuration has. `unconfirmed`: whether this node ever took part in its cluster.
+/// Starts the configured listeners. `Onboard` starts only if `unconfirmed` shows that this node never took part in its cluster.
 ///
 /// # Errors
 /// An address cannot be bound, or a file in the data directory is none of ours.

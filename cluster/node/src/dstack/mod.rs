@@ -38,5 +38,5 @@ pub(crate) use onboard::consent::{By, Consent};
 
 /// The generation whose keys and signatures dstack's protocol names: it has no field for another.
 const GENERATION: Generation = Generation(0);
-/// Body of a request, bytes: evidence in hex, a VmConfig, and room.
+/// Largest request body, bytes. It fits evidence in hex and a VmConfig.
 const BODY_BYTES_MAX: usize = 1024 * 1024;

@@ -27,10 +27,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const RENEW_S: u64 = 60;
 /// Nodes that were asked for the same app do not all renew at once: each waits this much longer than the one before it.
 const STAGGER_S: u64 = 5;
-/// Signatures of one round, and of them at once.
+/// Most signatures in one round, and most in progress at once.
 const OF_ROUND: usize = 16;
 const AT_ONCE: usize = 4;
-/// Between two tries for one app.
+/// Delay between two tries for one app.
 const AGAIN_MS: u64 = 30_000;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -45,7 +45,7 @@ struct Row {
 pub(super) struct RecentApps(Mutex<HashMap<AppId, Row>>);
 
 impl RecentApps {
-    /// Somebody asked for this registered app.
+    /// Records a request for this registered app.
     pub(super) fn note(&self, app_id: AppId, now: UnixMillis) {
         let mut rows = lock(&self.0);
         if rows.len() >= APPS_MAX {

@@ -26,7 +26,6 @@ use crate::limits::concurrency::{BODY_WITHIN, BodyError, BodyLength, SHORT_BODY_
 const VERSION_HEADER: HeaderName = HeaderName::from_static("x-app-version");
 const VERSION: HeaderValue = HeaderValue::from_static(concat!("v", env!("CARGO_PKG_VERSION")));
 
-/// Routes of the listener.
 pub(super) fn router(dstack: Arc<Dstack>) -> Router {
     Router::new()
         .route("/prpc/{method}", any(call))

@@ -187,7 +187,7 @@ mod tests {
         }
         assert_eq!(budget.take(app(77_777), AT).unwrap_err().code, RefusalCode::RateLimited);
         assert!(budget.take(app(5), AT).is_ok(), "known, and something is left");
-        // Who has not asked for a while makes room.
+        // Idle entries are evicted to make room.
         assert!(budget.take(app(77_777), AT.plus_ms(1000)).is_ok());
         assert!(lock(&budget.0).buckets.len() < 10);
     }

@@ -20,7 +20,6 @@ use dstack_threshold::share_file::{SealingKey, ShareName, open, seal};
 const PURPOSE_SHARES: &[u8] = b"DKMS-V1-SHARES";
 /// Purpose of the platform key that records are authenticated with.
 const PURPOSE_RECORDS: &[u8] = b"DKMS-V1-RECORDS";
-/// Where the node key lies, sealed.
 pub(crate) const NODE_KEY_FILE: &str = "node-key.sealed";
 
 pub(crate) struct Identity {

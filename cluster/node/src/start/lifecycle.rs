@@ -43,7 +43,7 @@ const WRITER_QUEUE: usize = 1024;
 const CERTIFICATE_AHEAD: Duration = Duration::from_secs(600);
 const HANDOVER: Duration = Duration::from_secs(3);
 
-/// How a node's time with one log ended.
+/// The reason why a node stopped using its current log.
 enum Ended {
     /// The process is to end.
     Stopped,
@@ -54,7 +54,7 @@ enum Ended {
 /// Runs a node until a signal, or until its log cannot go on.
 ///
 /// # Errors
-/// What keeps it from starting; [`FatalError`] when it stopped by itself.
+/// The node cannot start, or it stopped by itself ([`FatalError`]).
 pub(crate) async fn run(config: Config, metrics: Metrics, runtime: Handle) -> anyhow::Result<()> {
     let shutdown = Shutdown::on_signals().context("signals")?;
     let definition = definition(&config)?;

@@ -38,7 +38,7 @@ pub(crate) type Missing = Arc<dyn Fn() -> MissingCollateral + Send + Sync>;
 pub(crate) struct MissingReports(Mutex<MissingCollateral>);
 
 impl MissingReports {
-    /// Adds what there is room for.
+    /// Adds reports up to the bound.
     pub(crate) fn add(&self, wants: MissingCollateral) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).add(wants.0);
     }
@@ -56,9 +56,9 @@ pub(crate) type Leader = Arc<dyn Fn() -> Option<Seat> + Send + Sync>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Round {
-    /// Everything in force anew, and what is missing.
+    /// Renew the bundle in force, and fetch the missing parts.
     All,
-    /// What is missing.
+    /// Fetch only the missing parts.
     Missing,
 }
 
@@ -79,7 +79,7 @@ impl Service {
         let mut backoff = Backoff::new(Duration::from_secs(2), self.config.refresh_every.max(Duration::from_secs(2)));
         let missing_every = MISSING_EVERY.min(self.config.refresh_every);
         let mut missing_backoff = Backoff::new(missing_every, self.config.refresh_every.max(missing_every));
-        // A node that begins to lead asks soon: the one before may have gone without.
+        // A new leader fetches soon, because its predecessor may not have.
         let mut next = Instant::now();
         let mut next_missing = Instant::now();
         let mut proposed: Option<Instant> = None;
@@ -140,7 +140,7 @@ impl Service {
         }
     }
 
-    /// Whether some part has ended by this node's clock.
+    /// Whether some part has expired by this node's clock.
     fn is_over(&self, bundle: &CollateralBundle) -> bool {
         dates(bundle).is_some_and(|dates| dates.next_update < (self.gate.now)())
     }
@@ -157,7 +157,7 @@ impl Service {
         }
     }
 
-    /// Asks, and proposes or stages what is newer. `Err`: ask again sooner.
+    /// Fetches collateral, and proposes or stages the newer parts. After an error the caller retries sooner.
     async fn fetch(&self, sources: &Sources, current: Arc<CollateralBundle>, round: Round) -> Result<(), ()> {
         let (sources, definition, now, wants) = (sources.clone(), Arc::clone(&self.gate.definition), (self.gate.now)(), self.noted.take());
         let asked = tokio::task::spawn_blocking(move || {

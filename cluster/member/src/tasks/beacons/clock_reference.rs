@@ -35,7 +35,7 @@ struct Mark {
 #[derive(Debug, Default)]
 pub(crate) struct ClockReference {
     latest: Option<Mark>,
-    /// Where log time began to go steadily.
+    /// The beacon from which log time has advanced steadily.
     run: Option<Mark>,
     /// A beacon on the line.
     line: Option<Mark>,

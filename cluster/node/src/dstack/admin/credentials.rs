@@ -10,7 +10,7 @@ use dstack_secret::{Secret, SecretBytes};
 
 /// Largest htpasswd file, bytes.
 const HTPASSWD_BYTES_MAX: usize = 64 * 1024;
-/// Most users of one.
+/// Most users in an htpasswd file.
 const USERS_MAX: usize = 256;
 /// Longest token, bytes: what fits into a header.
 const TOKEN_BYTES_MAX: usize = 1024;
@@ -25,7 +25,7 @@ const HASH_BYTES: usize = 60;
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CredentialsError {
-    /// Nobody could call.
+    /// Neither a token nor a user is configured.
     #[error("the listener is on and nobody may call it: set auth_token or htpasswd_file, or insecure_no_auth = true")]
     Nobody,
     /// The token could never arrive in a header.
@@ -37,22 +37,22 @@ pub(crate) enum CredentialsError {
     /// A line is no user with a bcrypt hash.
     #[error("htpasswd_file line {line}: expected user:hash with a bcrypt hash ($2a$, $2b$ or $2y$), got {got}; make it with htpasswd -B")]
     Line {
-        /// From 1.
+        /// Line number, from 1.
         line: usize,
-        /// What stands there instead, without the hash.
+        /// A description of the line, without its hash.
         got: String,
     },
     /// A hash costs this node too much, or a guesser too little.
     #[error("htpasswd_file line {line}: expected a bcrypt cost of {} to {}, got {got}", COSTS.start(), COSTS.end())]
     Cost {
-        /// From 1.
+        /// Line number, from 1.
         line: usize,
         got: u32,
     },
-    /// A user stands there twice.
+    /// A user is listed twice.
     #[error("htpasswd_file line {line}: this user stands there already")]
     Twice {
-        /// From 1.
+        /// Line number, from 1.
         line: usize,
     },
 }
@@ -66,7 +66,6 @@ pub(crate) enum Presented {
     Basic {
         /// Before the colon; may be a token.
         user: SecretBytes,
-        /// After it.
         password: SecretBytes,
     },
 }
@@ -74,9 +73,9 @@ pub(crate) enum Presented {
 /// Result of the checks that need no password hash.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Shows the token.
+    /// The caller presented the token.
     Allowed,
-    /// Shows nothing that could be right.
+    /// The credentials cannot be valid.
     Denied,
     /// Allowed if this password belongs to this hash.
     Hashing(PasswordCheck),
@@ -214,7 +213,7 @@ fn user_of(line: &[u8], line_number: usize) -> Result<Option<(Vec<u8>, String, u
     Ok(Some((user.to_vec(), hash.to_owned(), cost)))
 }
 
-/// What a hash of another kind is, by how it begins; never the hash itself.
+/// Names the scheme of an unsupported hash by its prefix, without revealing the hash.
 fn kind_of(hash: &str) -> &'static str {
     match hash {
         hash if hash.starts_with("$2x$") => "$2x$, which is of a broken bcrypt",

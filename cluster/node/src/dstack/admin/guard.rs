@@ -23,9 +23,9 @@ use super::headers::presented;
 use crate::limits::rates::Budget;
 use crate::metrics;
 
-/// Passwords hashed for one source.
+/// Rate of password hashes for one source.
 const PER_SOURCE: Rate = Rate { per_second: 1, burst: 5 };
-/// And for all: with the costliest hash that is taken, about one processor.
+/// Rate of password hashes for all sources: about one processor at the highest accepted cost.
 const IN_TOTAL: Rate = Rate { per_second: 1, burst: 10 };
 /// How long a request waits for its turn: one password is hashed at a time.
 const TURN_PATIENCE: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ pub(super) struct Guard {
     now: Now,
     /// Makes digests of right passwords worthless elsewhere.
     salt: Secret<32>,
-    /// Digest of the user and password that were right last: a client that shows them with each request is not hashed each time.
+    /// Digest of the last valid user and password, so that repeated requests need no bcrypt hash.
     right: Mutex<Option<Secret<32>>>,
 }
 

@@ -29,7 +29,7 @@ use tracing::{info, warn};
 use crate::config::AdminConfig;
 use guard::Guard;
 
-/// Body of a request, bytes.
+/// Largest request body, bytes.
 const BODY_BYTES_MAX: usize = 64 * 1024;
 
 /// Binds and serves until `stop`.

@@ -53,7 +53,7 @@ impl BootstrapInfo {
         Ok(Arc::new(Self { path, made: watch::Sender::new(made) }))
     }
 
-    /// One that nothing was made for, for tests of other parts.
+    /// An instance without an answer, for tests of other parts.
     #[cfg(test)]
     pub(crate) fn none() -> Arc<Self> {
         Arc::new(Self { path: PathBuf::new(), made: watch::Sender::new(None) })
@@ -82,7 +82,7 @@ impl BootstrapInfo {
                         tokio::time::sleep(RETRY_AFTER).await;
                     }
                 },
-                // Made before this node came.
+                // The roots were generated before this node joined.
                 Progress::Joined { at_genesis: false, .. } => return,
                 _ => {}
             }

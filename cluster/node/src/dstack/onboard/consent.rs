@@ -14,7 +14,7 @@ use crate::adapters::files::write_durably;
 
 const FILE: &str = "onboarding";
 
-/// By which method an operator let this node take part.
+/// The method by which an operator consented.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum By {
     /// `Bootstrap`: it forms the cluster with the others.

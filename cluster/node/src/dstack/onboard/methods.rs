@@ -29,7 +29,7 @@ const PATIENCE_REFUSED: Duration = Duration::from_secs(10);
 /// The answer of `GetAttestationInfo` is cached for this long, since each new one costs a quote.
 const ATTESTED_FOR: Duration = Duration::from_secs(30);
 
-/// Which methods have answered since the start.
+/// The methods that have answered since the start.
 #[derive(Debug, Default)]
 pub(super) struct Answered {
     bootstrap: bool,

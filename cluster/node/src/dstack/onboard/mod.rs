@@ -36,7 +36,7 @@ use bootstrap::BootstrapInfo;
 use consent::Consent;
 use methods::Answered;
 
-/// Body of a request, bytes.
+/// Largest request body, bytes.
 const BODY_BYTES_MAX: usize = 64 * 1024;
 const PAGE: &str = include_str!("page.html");
 /// The page's own script and style, and requests to this listener.

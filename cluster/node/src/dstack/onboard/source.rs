@@ -82,7 +82,7 @@ impl Source {
         }
     }
 
-    /// Whether it proves to be one: its chain ends at the root that this node knows from the log, and it names the same identity.
+    /// Verifies that the source belongs to this cluster: its chain ends at the root in this node's log, and it reports the same identity.
     pub(super) async fn proves_cluster(&self, root_pem: &str, k256: &[u8], now: &Now) -> Result<(), SourceError> {
         let meta: GetMetaResponse = self.ask(ServerTrust::Root(root_pem), Kms::GetMeta, now).await?;
         if meta.k256_pubkey == k256 { Ok(()) } else { Err(self.foreign("the identity")) }
