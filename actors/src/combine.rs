@@ -108,7 +108,7 @@ pub fn certified_beacon(log: &dyn Log, certified_heads: &dyn CertifiedHeads) -> 
         let mut beacons = state.beacons.iter().rev();
         beacons.find(|(pos, _)| certified_heads.certifies_beacon(**pos)).map(|(pos, row)| (*pos, row.clone()))
     };
-    read(log, latest)?.ok_or_else(|| Refusal::new(RefusalCode::NoCert, "a beacon with a head certificate", "none yet").retry_after(300))
+    read(log, latest)?.ok_or_else(|| Refusal::new(RefusalCode::NoCert, "a beacon with a cosigned tree head", "none yet").retry_after(300))
 }
 
 /// The public data of root `prf` that a combination is checked against.

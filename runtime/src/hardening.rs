@@ -51,7 +51,7 @@ pub fn raise_descriptor_limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Makes every panic fatal, except on guarded threads (see [`crate::guard`]).
+/// Makes every panic fatal, except on guarded threads (see [`crate::guard`]) and in openraft.
 ///
 /// The log line has the location and the thread but not the message, which may quote untrusted or secret bytes. Standard error gets the
 /// message only in builds with debug assertions.
@@ -66,6 +66,8 @@ pub fn install_panic_hook() {
         if guarded {
             metrics::counter!("kms_runtime_guarded_panics_total").increment(1);
             tracing::error!(location, thread = thread.name(), "parser panicked, request refused");
+        } else if is_in_openraft(&location) {
+            tracing::error!(location, thread = thread.name(), "a task of raft panicked");
         } else {
             tracing::error!(location, thread = thread.name(), "panic, process ends");
             telemetry::eprint_line(&format!("panic at {location}, process ends"));
@@ -73,6 +75,12 @@ pub fn install_panic_hook() {
             std::process::abort();
         }
     }));
+}
+
+/// openraft asserts that its peers are honest, and an abort would destroy a share that exists only in memory. Its panic ends only its task,
+/// and the node handles a stopped Raft like a failed disk (ADR 0039).
+fn is_in_openraft(location: &str) -> bool {
+    location.rsplit_once("/src/").and_then(|(package, _)| package.rsplit('/').next()).is_some_and(|name| name.starts_with("openraft"))
 }
 
 fn granted(measure: &'static str, outcome: Result<(), rustix::io::Errno>) -> bool {
@@ -139,5 +147,12 @@ mod tests {
         assert_eq!(rustix::process::dumpable_behavior().unwrap(), DumpableBehavior::NotDumpable);
         assert_eq!(getrlimit(Resource::Nofile).current, getrlimit(Resource::Nofile).maximum);
         assert_eq!(hardened.descriptors_max, getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX));
+    }
+
+    #[test]
+    fn recognizes_openraft_by_its_package_folder() {
+        assert!(is_in_openraft("/cargo/registry/src/x/openraft-0.10.0-alpha.37/src/core/raft_core.rs:2522:80"));
+        assert!(is_in_openraft("vendor/openraft/src/lib.rs:1:1"));
+        assert!(!is_in_openraft("/openraft/registry/src/x/redb-4.6.0/src/db.rs:1:1") && !is_in_openraft("cluster/raft/src/server.rs:1:1"));
     }
 }

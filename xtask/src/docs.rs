@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 
-use crate::checks;
+use crate::attestation_tables;
 use crate::methods;
 use crate::shell::Shell;
 use crate::tidy::files;
@@ -40,7 +40,7 @@ pub(crate) fn generated(root: &Path) -> anyhow::Result<Vec<(PathBuf, String)>> {
     Ok(vec![
         (PathBuf::from("docs/errors.md"), errors_page(&refusal_rows(&refusals)?)),
         (PathBuf::from("docs/metrics.md"), metrics_page(&metrics)),
-        (PathBuf::from(checks::PAGE), checks::page(root)?),
+        (PathBuf::from(attestation_tables::PAGE), attestation_tables::page(root)?),
         (PathBuf::from(methods::PAGE), methods::page(root)?),
     ])
 }

@@ -3,10 +3,10 @@
 //! Owns: the order of the steps and their options. Never: holds logic of the product; needs nothing but a Rust toolchain to start.
 #![forbid(unsafe_code)]
 
+mod attestation_tables;
 mod bench;
 mod cache;
 mod check;
-mod checks;
 mod ci;
 mod conformance;
 mod demo;
@@ -72,9 +72,9 @@ enum Command {
     },
     /// dstack's published SDKs, unmodified, against an agent and three nodes: part of `test`
     Conformance,
-    /// The only command that rewrites files: format, and lints that fix themselves
+    /// Format the sources, and apply the lints that fix themselves
     Fix,
-    /// Exactly what CI runs: check, then test
+    /// Exactly what CI runs: check, test, and each benchmark once
     Ci,
     /// Benchmarks; without options all of them, for figures
     Bench {

@@ -89,5 +89,8 @@ pub(crate) fn run(data: &[u8]) {
         env::EnvPubBody,
         rpc::NodesAnswer,
         intent_batch::BatchSignature,
+        dstack_protocol::rejoin::Rejoin,
+        dstack_protocol::collateral::PinRequest,
+        dstack_protocol::collateral::MissingCollateral,
     );
 }

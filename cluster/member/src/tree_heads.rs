@@ -296,11 +296,6 @@ impl TreeHeads {
         self.fork.send_replace(Some(fork.to_string()));
     }
 
-    /// Stops serving as after a fork, because this node's log is unusable for another `reason`.
-    pub fn abandon(&self, reason: String) {
-        self.fork.send_replace(Some(reason));
-    }
-
     /// Fetches cosigned tree heads for the sizes that this node signed, newest first. True once one differs and identifies who signed both.
     pub async fn attribute(&self) -> bool {
         let sizes: Vec<u64> = self.book().own.keys().rev().copied().take(ATTRIBUTED_MAX).collect();

@@ -32,7 +32,7 @@ static ALLOCATOR: dstack_secret::Wiping = dstack_secret::Wiping::system();
 /// One node of a threshold KMS cluster.
 ///
 /// It holds a share of the root, never the root; it answers a key request only after the request is recorded by a majority, and only
-/// after it has judged evidence and policy itself.
+/// after it has checked evidence and policy itself.
 #[derive(Debug, Parser)]
 #[command(
     name = "dstack-kms",

@@ -237,12 +237,6 @@ impl Disk {
         read.await.map_err(io::Error::other)?
     }
 
-    /// Our log ids from `first` to `last`, both included, as far as they are still kept.
-    pub(crate) async fn log_ids(&self, first: u64, last: u64) -> Result<BTreeMap<u64, LogId>, io::Error> {
-        let ids = self.pages(first, last.saturating_add(1)).map_ok(|entry| (entry.log_id.index, entry.log_id));
-        ids.try_collect().await
-    }
-
     /// Streams the same entries as [`Disk::read`], with at most [`APPEND_BYTES_TARGET`] and one entry in memory, because a leader controls
     /// how many entries wait to be applied.
     fn pages(&self, from: u64, to: u64) -> impl Stream<Item = Result<Entry, io::Error>> + Send + use<> {

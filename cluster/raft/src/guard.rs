@@ -11,7 +11,7 @@ use dstack_protocol::Seat;
 use crate::{
     rpc::{AppendRequest, AppendResponse, RpcFormatError, TransferRequest, VoteRequest},
     transport::RpcKind,
-    types::{LogId, Membership, Payload, SnapshotMeta, Vote, node_id, seat_of},
+    types::{LeaderId, LogId, Membership, Payload, SnapshotMeta, Vote, node_id, seat_of},
 };
 
 /// Reason for refusing a peer's RPC, which then has no effect. The peer is at fault unless a variant states otherwise.
@@ -165,6 +165,25 @@ pub(crate) fn check_append(request: &AppendRequest) -> Result<(), Refused> {
     Ok(())
 }
 
+/// The previous entry and the entries of an append.
+pub(crate) fn log_ids(request: &AppendRequest) -> impl Iterator<Item = LogId> {
+    request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id))
+}
+
+/// Checks that a leader does not replace entries that already `matched` its log. openraft relies on that, and would commit entries that
+/// it has removed.
+pub(crate) fn check_no_rewrite(
+    request: &AppendRequest,
+    matched: Option<(LeaderId, u64)>,
+    known: &BTreeMap<u64, LogId>,
+) -> Result<(), Refused> {
+    let Some((_, index)) = matched.filter(|(leader, _)| *leader == request.vote.leader_id) else { return Ok(()) };
+    if log_ids(request).any(|sent| sent.index <= index && known.get(&sent.index).is_some_and(|ours| *ours != sent)) {
+        return Err(Refused::Impossible { kind: RpcKind::Append, detail: "a leader replaces entries of its own log" });
+    }
+    Ok(())
+}
+
 /// Checks a snapshot's metadata against its sender's vote and this node's committed position.
 ///
 /// openraft panics on two of these violations; see `Raft::install_full_snapshot`.
@@ -179,6 +198,9 @@ pub(crate) fn check_snapshot(vote: &Vote, meta: &SnapshotMeta, committed: Option
     }
     if committed.is_some_and(|committed| last > committed && last.index <= committed.index) {
         return impossible("the snapshot contradicts what is committed here");
+    }
+    if meta.last_membership.log_id().is_some_and(|at| at > last || at.index > last.index) {
+        return impossible("the snapshot's configuration is from a later entry than the snapshot");
     }
     if meta.last_membership.membership().get_joint_config().is_empty() {
         return impossible("the snapshot has no voters");
@@ -226,11 +248,10 @@ pub(crate) enum Commit {
 /// The last entry that a request can prove to be committed. A later position, or another entry at the same index, does not count: openraft
 /// would adopt it unchecked as this node's commit position.
 pub(crate) fn commit_within(request: &AppendRequest) -> Commit {
-    let sent = || request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
     match (request.leader_commit, request.prev_log_id) {
         (None, _) => Commit::None,
         (Some(commit), Some(prev)) if commit.index < prev.index => Commit::Before(commit.index),
-        (Some(commit), _) => sent().take_while(|log_id| log_id.index <= commit.index).last().map_or(Commit::None, Commit::At),
+        (Some(commit), _) => log_ids(request).take_while(|log_id| log_id.index <= commit.index).last().map_or(Commit::None, Commit::At),
     }
 }
 
@@ -276,8 +297,7 @@ impl Eligible {
 /// The first position at which `request` contradicts what is applied here. `known`: our log ids, as far as they are still kept.
 pub(crate) fn contradiction(request: &AppendRequest, applied: Option<LogId>, known: &BTreeMap<u64, LogId>) -> Option<Contradiction> {
     let applied = applied?;
-    let ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
-    ids.take_while(|theirs| theirs.index <= applied.index).find_map(|theirs| {
+    log_ids(request).take_while(|theirs| theirs.index <= applied.index).find_map(|theirs| {
         let ours = if theirs.index == applied.index { Some(&applied) } else { known.get(&theirs.index) };
         let contradicts = match ours {
             Some(ours) => *ours != theirs,

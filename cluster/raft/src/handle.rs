@@ -485,7 +485,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         }
     }
 
-    fn raft(&self) -> &Raft<TypeConfig, StateMachine<M, O>> {
+    pub(crate) fn raft(&self) -> &Raft<TypeConfig, StateMachine<M, O>> {
         &self.shared.server.raft
     }
 

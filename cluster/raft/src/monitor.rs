@@ -56,6 +56,10 @@ pub(crate) async fn notice_halt<M: Machine, O: AppliedObserver<M>>(
             return;
         }
         if watched.changed().await.is_err() {
+            // A core that panics publishes no last state.
+            if matches!(raft.with_raft_state(|_| ()).await, Err(openraft::errors::Fatal::Panicked)) {
+                halt.send_replace(Some(Halt::Panicked));
+            }
             return;
         }
     }

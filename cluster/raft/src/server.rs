@@ -17,7 +17,7 @@ use openraft::{
     errors::{Fatal, RaftError},
     raft::TransferLeaderError,
 };
-use tokio::sync::{Mutex, RwLock};
+use tokio::sync::Mutex;
 use tracing::{error, info, warn};
 
 use crate::{
@@ -30,7 +30,7 @@ use crate::{
     leader::{self, Proposal, ReadIndex},
     leader_support::{LeaderSupport, RequiredSupport},
     metrics,
-    rpc::{self, AppendRequest, AppendResponse, AppendResponseWire, SnapshotResponseWire, TransferResponseWire, VoteWire},
+    rpc::{self, AppendResponse, AppendResponseWire, SnapshotResponseWire, TransferResponseWire, VoteWire},
     snapshot_receiver::{self, Incoming, Received},
     term_limits::TermLimits,
     transport::RpcKind,
@@ -48,8 +48,9 @@ pub(crate) struct Server<M: Machine, O: AppliedObserver<M>> {
     pub(crate) gate: Arc<Gate>,
     pub(crate) disk: Disk,
     pub(crate) incoming: Mutex<Option<Incoming>>,
-    /// Shared by appends, and exclusive while a snapshot is installed.
-    pub(crate) appending: RwLock<()>,
+    /// The last index at which this node's log matched that of its leader. It is locked from the check of an append or a snapshot until
+    /// openraft has taken it, so that the check holds for the log that is changed.
+    pub(crate) appending: Mutex<Option<(LeaderId, u64)>>,
     pub(crate) term_limits: Arc<TermLimits>,
     pub(crate) leader_support: Arc<LeaderSupport>,
     pub(crate) vouched: SnapshotCheck<M>,
@@ -142,8 +143,11 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         if let Some(asked_to_stand_again) = self.check_backed(&request.vote).await? {
             return higher_vote(asked_to_stand_again);
         }
-        let _no_install = self.appending.read().await;
-        if let Some(contradiction) = self.contradiction(&request).await? {
+        let mut matched = self.appending.lock().await;
+        let own = self.raft.with_raft_state(|state| (state.local_committed().copied(), state.log_ids.clone())).await;
+        let (committed, log) = own.map_err(|fatal| stopped(&fatal))?;
+        let known: BTreeMap<u64, LogId> = guard::log_ids(&request).filter_map(|sent| Some((sent.index, log.get(sent.index)?))).collect();
+        if let Some(contradiction) = guard::contradiction(&request, committed.max(self.state.applied()), &known) {
             // Check the vote again, because a successor's entry may have been applied since the first check.
             if let Some(newer) = self.newer_vote(&request.vote) {
                 return higher_vote(newer);
@@ -152,6 +156,8 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
             return Err(Refused::Contradicted(contradiction));
         }
 
+        guard::check_no_rewrite(&request, *matched, &known)?;
+
         // Entries before a configuration that cannot be accepted yet still count: they may admit its voters.
         let bad = self.eligible()?.first_bad_membership(&request);
         if let Some((at, _)) = &bad {
@@ -159,9 +165,16 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         }
         let kept = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         let kept_none = request.entries.is_empty();
+        let is_purged = |prev: LogId| log.purged().is_some_and(|purged| prev.index < purged.index);
+        let connects = request.prev_log_id.is_none_or(|prev| known.get(&prev.index) == Some(&prev) || is_purged(prev));
+        if connects {
+            *matched = (*matched).max(kept.map(|kept| (request.vote.leader_id, kept.index)));
+        }
         request.leader_commit = match guard::commit_within(&request) {
+            // openraft adopts the commit position even from an append that it rejects.
+            _ if !connects => None,
             Commit::At(log_id) => Some(log_id),
-            Commit::Before(index) => self.own_entry(index).await?,
+            Commit::Before(index) => log.get(index),
             Commit::None => None,
         };
         let response = self.raft.append_entries(request).await.map_err(stopped_raft)?;
@@ -232,30 +245,6 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         Ok(None)
     }
 
-    /// The log id of our own entry at `index`, if it is still kept.
-    async fn own_entry(&self, index: u64) -> Result<Option<LogId>, Refused> {
-        if let Some(applied) = self.state.applied().filter(|applied| applied.index == index) {
-            return Ok(Some(applied));
-        }
-        let ids = self.disk.log_ids(index, index).await;
-        ids.map(|ids| ids.get(&index).copied()).map_err(|cause| Refused::Stopped { detail: cause.to_string() })
-    }
-
-    /// Finds a contradiction between the leader's log and the applied entries, which are never undone (architecture.md §2).
-    async fn contradiction(&self, request: &AppendRequest) -> Result<Option<guard::Contradiction>, Refused> {
-        let applied = self.state.applied();
-        let first = request.prev_log_id.map_or(0, |prev| prev.index);
-        let end = request.entries.last().map_or(first, |entry| entry.log_id.index);
-        let known: BTreeMap<u64, LogId> = match applied {
-            Some(applied) if first < applied.index => {
-                let ids = self.disk.log_ids(first, end.min(applied.index)).await;
-                ids.map_err(|cause| Refused::Stopped { detail: cause.to_string() })?
-            }
-            _ => BTreeMap::new(),
-        };
-        Ok(guard::contradiction(request, applied, &known))
-    }
-
     async fn vote(&self, kind: RpcKind, peer: Seat, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
         let mut request = rpc::decode_vote_request(bytes)?;
         self.check_sender(kind, &request.vote, peer)?;
@@ -314,7 +303,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         let checked_against = self.state.applied();
         self.check_snapshot_content(&meta, Arc::clone(&data)).await?;
         // The checks hold only for the state that they saw, and a snapshot that fails during its installation stops Raft.
-        let _no_append = self.appending.write().await;
+        let _no_append = self.appending.lock().await;
         let committed = self.raft.with_raft_state(|state| state.local_committed().copied()).await.map_err(|fatal| stopped(&fatal))?;
         if committed > checked_against {
             return Err(Refused::Snapshot { detail: "entries were committed while it was checked".to_owned() });

@@ -47,7 +47,8 @@ pub(crate) fn receive(slot: &mut Option<Incoming>, vote: Vote, chunk: &SnapshotC
     let same = slot.as_ref().is_some_and(|incoming| {
         incoming.vote == vote && incoming.digest == chunk.digest && incoming.total_bytes == chunk.total_bytes && incoming.meta == chunk.meta
     });
-    if chunk.offset == 0 {
+    // An interrupted transfer of the same snapshot resumes where it stopped.
+    if chunk.offset == 0 && !same {
         let meta = chunk.meta.to_vec();
         *slot = Some(Incoming { vote, meta, digest: chunk.digest, total_bytes: chunk.total_bytes, data: Vec::new() });
     } else if !same {
@@ -102,6 +103,7 @@ mod tests {
         // A later leader's transfer begins anew; the old one's chunks no longer fit.
         assert_eq!(receive(&mut slot, vote(2), &chunk(&data, 40, 60)).unwrap(), Received::Next(0));
         assert_eq!(receive(&mut slot, vote(1), &chunk(&data, 40, 60)).unwrap(), Received::Next(60));
+        assert_eq!(receive(&mut slot, vote(1), &chunk(&data, 0, 40)).unwrap(), Received::Next(60), "a retry resumes");
         assert_eq!(receive(&mut slot, vote(1), &chunk(&data, 60, 100)).unwrap(), Received::Whole(data));
         assert!(slot.is_none());
     }

@@ -63,7 +63,7 @@ codes! {
     12 SessionExpired "SESSION_EXPIRED" false "a session ends 3600 s of log time after its beacon, or earlier by policy" "make a new session key and new evidence over a recent beacon";
     13 SessionMismatch "SESSION_MISMATCH" false "evidence of client mode commits to cluster, beacon and session key" "make evidence whose report data is the session's";
     14 BadSignature "BAD_SIGNATURE" false "each request is signed by the session's key" "sign req_hash with the key of the client certificate";
-    15 NoCert "NO_CERT" true "a beacon counts only with a head certificate" "retry; if it lasts, fewer than a quorum of nodes sign heads";
+    15 NoCert "NO_CERT" true "a beacon counts only with a cosigned tree head" "retry; if it lasts, fewer than a quorum of nodes sign heads";
     16 NotASession "NOT_A_SESSION" false "client mode is asked with a session certificate" "connect with a certificate of CN DKMS-V1-SESSION that carries evidence";
     17 NotTheCoordinator "NOT_THE_COORDINATOR" false "a release is recorded under the signature of a node in force; in legacy and env-key mode it is the one that combines, and asks over its connection" "nothing: a node spoke in the name of another, or a client asked in a mode of nodes";
     18 BindingMismatch "BINDING_MISMATCH" false "evidence of legacy mode commits to the guest's TLS key as dstack's does" "make evidence over SHA-512(\"ratls-cert:\" ‖ SPKI)";

@@ -268,7 +268,7 @@ fn check_beacons(ask: &Ask, view: HolderView<'_>) -> Result<(), Refusal> {
     }
     for pos in [request.beacon_pos].into_iter().chain(session) {
         if !(view.beacon_certified)(pos) {
-            return Err(Refusal::new(RefusalCode::NoCert, "a head certificate of the beacon", format!("position {pos}")).retry_after(200));
+            return Err(Refusal::new(RefusalCode::NoCert, "a cosigned tree head of the beacon", format!("position {pos}")).retry_after(200));
         }
     }
     Ok(())

@@ -16,7 +16,7 @@ mod words;
 use anyhow::bail;
 
 use crate::shell::Shell;
-use crate::{checks, methods};
+use crate::{attestation_tables, methods};
 
 /// Runs all rules; findings are printed, one a line.
 pub(crate) fn run(shell: &Shell) -> anyhow::Result<String> {
@@ -29,7 +29,7 @@ pub(crate) fn run(shell: &Shell) -> anyhow::Result<String> {
     findings.extend(words::check(root)?);
     findings.extend(generated::check(root)?);
     findings.extend(threats::check(root)?);
-    findings.extend(checks::findings(root)?);
+    findings.extend(attestation_tables::findings(root)?);
     findings.extend(methods::findings(root)?);
     for finding in &findings {
         eprintln!("tidy: {finding}");

@@ -201,7 +201,9 @@ impl Beacons {
         let own = self.reading(due.ask);
         let mut by_index: BTreeMap<NodeIndex, Reading> = own.iter().map(|own| (own.index, *own)).collect();
         let asked = self.others.iter().map(|seat| self.peers.post(*seat, PATH_PEER_CLOCK, due.ask.encode(), READ_TIMEOUT));
-        for answer in futures::future::join_all(asked).await.into_iter().flatten() {
+        let answers = futures::future::join_all(asked).await;
+        let elsewhere = answers.iter().filter(|answer| answer.as_ref().is_err_and(|refusal| refusal.code == RefusalCode::NotYet)).count();
+        for answer in answers.into_iter().flatten() {
             let mut reader = Reader::new(&answer);
             if let Ok((cluster_id, reading)) = Reading::read(&mut reader)
                 && reader.finish().is_ok()
@@ -213,6 +215,10 @@ impl Beacons {
         }
         if by_index.len() < due.t {
             own?;
+            if by_index.len() + elsewhere >= due.t {
+                let got = format!("{elsewhere} with another latest beacon");
+                return Err(Refusal::new(RefusalCode::NotYet, format!("readings of {} nodes", due.t), got).retry_after(500));
+            }
             return Err(Refusal::new(RefusalCode::TooFewReadings, due.t.to_string(), by_index.len().to_string()).retry_after(500));
         }
         let readings = self.pick(by_index.into_values().collect(), due.t)?;

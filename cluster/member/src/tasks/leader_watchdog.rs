@@ -138,7 +138,7 @@ async fn advance_log_time<T: Transport>(member: &Member<T>) -> Result<(), Refusa
             member.insist(Command::Beacon(beacon), || has_reached(time)).await.map(drop)
         }
         // Nodes sign readings only over their own latest beacon, and a leader can keep them at different ones.
-        Err(refusal) if refusal.code == RefusalCode::TooFewReadings => {
+        Err(refusal) if refusal.code == RefusalCode::NotYet => {
             member.ban_unless(leader, || has_reached(before.plus_ms(BEACON_EVERY_MS))).await.and(Err(refusal))
         }
         Err(refusal) => Err(refusal),

@@ -41,6 +41,7 @@ use crate::{api, dstack};
 /// Requests that may wait for the storage writer.
 const WRITER_QUEUE: usize = 1024;
 const CERTIFICATE_AHEAD: Duration = Duration::from_secs(600);
+const RESTART_PAUSE: Duration = Duration::from_secs(5);
 const HANDOVER: Duration = Duration::from_secs(3);
 
 /// The reason why a node stopped using its current log.
@@ -63,11 +64,29 @@ pub(crate) async fn run(config: Config, metrics: Metrics, runtime: Handle) -> an
         tokio::task::spawn_blocking(move || Identity::open(&device, &dir, &cluster_id, seat)).await.context("device thread")??
     };
     let kept = Kept { identity, shares: ShareHolderPool::start(threads(), 1024, *definition.cluster_id()) };
-    while let Ended::Rejoins = live(&config, &definition, &kept, metrics.clone(), runtime.clone(), &shutdown).await? {
-        let aside = store::set_aside(&config.data_dir)?;
-        info!(path = ?aside, "the log is set aside; this node joins anew with its keys and shares");
+    let mut last_store = None;
+    loop {
+        let error = match live(&config, &definition, &kept, &mut last_store, metrics.clone(), runtime.clone(), &shutdown).await {
+            Ok(Ended::Stopped) => return Ok(()),
+            Ok(Ended::Rejoins) => match store::set_aside(&config.data_dir) {
+                Ok(aside) => {
+                    info!(path = ?aside, "the log is set aside; this node joins anew with its keys and shares");
+                    last_store = None;
+                    continue;
+                }
+                Err(error) => error,
+            },
+            Err(error) => error,
+        };
+        // An exit would destroy a share that exists only in memory, so such a node is its own process manager (ADR 0039).
+        if kept.identity.sealing.is_some() || kept.shares.in_use().is_none() {
+            return Err(error);
+        }
+        tracing::error!(reason = format!("{error:#}"), "the process stays to keep its share and starts again; do not restart it");
+        if tokio::time::timeout(RESTART_PAUSE, shutdown.requested()).await.is_ok() {
+            return Err(error);
+        }
     }
-    Ok(())
 }
 
 /// Runs a node for as long as it has one log.
@@ -75,6 +94,7 @@ async fn live(
     config: &Config,
     definition: &Arc<ClusterDefinition>,
     kept: &Kept,
+    last_store: &mut Option<store::LastStore>,
     metrics: Metrics,
     runtime: Handle,
     shutdown: &Shutdown,
@@ -128,7 +148,7 @@ async fn live(
     }
     let peers = Arc::new(PeerNodes::new(clients, runtime.clone()));
 
-    let (store, audit, disk) = store::open(config, identity.record_key.clone()).await?;
+    let (store, audit, disk) = store::open(config, identity.record_key.clone(), last_store).await?;
     let unconfirmed = disk.begin(boot_record::is_confirmed(&store)?)?;
     let data_dir = config.data_dir.clone();
     let parts = Parts {
@@ -157,6 +177,8 @@ async fn live(
     let services = assemble(config, &member, &trust, kept, &audit, authority);
 
     let stop = shutdown.token().child_token();
+    let _stop_listeners = stop.clone().drop_guard();
+    let _stop_member = StopOnDrop(Arc::clone(&services));
     let limits = Limits::default();
     let setup = Setup {
         source: Arc::clone(&source),
@@ -234,20 +256,15 @@ async fn live(
     tokio::select! {
         biased;
         () = shutdown.requested() => info!("stopping"),
-        _ = fork.wait_for(Option::is_some) => ended = stopped_by_fork(&services, shutdown).await,
+        // The block releases the lock of the watch before the handler waits.
+        () = async { drop(fork.wait_for(Option::is_some).await) } => ended = stopped_by_fork(&services, shutdown).await,
         () = services.rejoining.requested() => ended = Ended::Rejoins,
-        // Raft must not skip an entry that it could not write, so the process exits and a restart recovers.
+        // Raft must not skip an entry that it could not write, so only a new start recovers.
         Ok(halt) = halt.wait_for(Option::is_some) => ending = halt.clone().map(|halt| FatalError::of(halt).into()),
         Ok(error) = joined => ending = Some(error),
     }
     if let Some(ending) = &ending {
         tracing::error!(reason = format!("{ending:#}"), "this node cannot go on");
-    }
-    // An exit would destroy a share that exists only in memory, and a malicious leader can provoke errors of the log.
-    if let Some(error) = ending.take_if(|_| identity.sealing.is_none() && kept.shares.in_use().is_some()) {
-        warn!("the process stays to keep its share; remove the cause, then run `dstack cluster rejoin`");
-        member.heads.abandon(format!("this node's log is unusable: {error:#}"));
-        ended = stopped_by_fork(&services, shutdown).await;
     }
     // In order: no new connections and running requests finish; the leader hands over; the store closes; the admin listener last.
     stop.cancel();
@@ -262,6 +279,17 @@ async fn live(
     let _ = admin_serving.await;
     info!("stopped");
     ending.map_or(Ok(ended), Err)
+}
+
+/// Releases the store and the ceremony thread when a start fails halfway, because the process may start again.
+struct StopOnDrop(Arc<Services>);
+
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        self.0.ceremonies.stop();
+        let raft = self.0.member.raft.clone();
+        self.0.member.runtime.spawn(async move { raft.stop().await });
+    }
 }
 
 /// Waits after a proven fork. The log is stopped and the listeners report why, but the process keeps its share until an operator ends it or

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use dstack_raft::audit_log::AuditLog;
-use dstack_storage::{LogStore, RecordKey, StoreConfig};
+use dstack_storage::{EngineKind, LogStore, RecordKey, StoreConfig};
 use tracing::info;
 
 use super::boot_record::{self, BootRecord};
@@ -16,32 +16,82 @@ use crate::config::Config;
 /// Files and folders that belong to one history of the log.
 const OF_THE_LOG: [&str; 4] = ["raft", "audit", "certificates", "FORK.txt"];
 
-pub(super) async fn open(config: &Config, key: Option<Arc<RecordKey>>) -> anyhow::Result<(Arc<LogStore>, AuditLog, BootRecord)> {
-    let (dir, engine) = (config.data_dir.clone(), config.engine);
-    tokio::task::spawn_blocking(move || {
-        let disk = BootRecord::read(&dir, key.is_none())?;
-        // threshold.md §6: without a key to seal with, what this node writes is unreadable after its restart.
-        let key = match key {
-            Some(key) => key,
-            None => Arc::new(disk.key_in_memory(&dir)?),
-        };
-        let config = StoreConfig::new(engine, dir.join("raft"));
-        config.check_room().context("store")?;
-        let mut store = LogStore::open(&config, &key).context("store")?;
-        // Records that no peer confirmed may be forged.
-        let doubtful = !store.is_blank().context("store")? && !boot_record::is_confirmed(&store)?;
-        if doubtful || disk.left_unconfirmed() {
-            drop(store);
-            let aside = set_aside(&dir)?;
-            info!(path = ?aside, "the last run ended before the other nodes confirmed what it received: set aside");
-            store = LogStore::open(&config, &key).context("store")?;
+/// The store that a node without a sealing key last had open, for a new start within the same process.
+pub(super) struct LastStore {
+    key: Arc<RecordKey>,
+    open: Option<Arc<LogStore>>,
+    /// Sequence number of its last commit. Unlike a new process, this one can tell whether the host restored an older disk.
+    sequence: u64,
+}
+
+impl LastStore {
+    /// Opens it again. `None` if the disk lacks something that was written, or holds records that nobody confirmed.
+    fn reopen(&mut self, config: &StoreConfig, disk: &BootRecord) -> anyhow::Result<Option<Arc<LogStore>>> {
+        if let Some(store) = self.open.take() {
+            self.sequence = store.sequence();
         }
-        // Unkeyed checksums: `dstack audit verify` reads these files on any machine.
-        let audit = AuditLog::open(dir.join("audit"), None).context("audit log")?;
-        Ok((Arc::new(store), audit, disk))
-    })
-    .await
-    .context("storage thread")?
+        config.check_room().context("store")?;
+        let store = LogStore::open(config, &self.key).context("store")?;
+        if store.sequence() < self.sequence || !boot_record::is_confirmed(&store)? {
+            return Ok(None);
+        }
+        let store = self.open.insert(Arc::new(store));
+        // This uses up the sequence number of a write that failed, of which the host may have a copy.
+        disk.note_confirmed(store)?;
+        Ok(Some(Arc::clone(store)))
+    }
+}
+
+pub(super) async fn open(
+    config: &Config,
+    key: Option<Arc<RecordKey>>,
+    last: &mut Option<LastStore>,
+) -> anyhow::Result<(Arc<LogStore>, AuditLog, BootRecord)> {
+    let (dir, engine, mut taken) = (config.data_dir.clone(), config.engine, last.take());
+    let opening = tokio::task::spawn_blocking(move || {
+        let opened = open_store(&dir, engine, key, &mut taken).and_then(|(store, disk)| {
+            // Unkeyed checksums: `dstack audit verify` reads these files on any machine.
+            Ok((store, AuditLog::open(dir.join("audit"), None).context("audit log")?, disk))
+        });
+        (opened, taken)
+    });
+    let (opened, taken) = opening.await.context("storage thread")?;
+    *last = taken;
+    opened
+}
+
+fn open_store(
+    dir: &Path,
+    engine: EngineKind,
+    key: Option<Arc<RecordKey>>,
+    last: &mut Option<LastStore>,
+) -> anyhow::Result<(Arc<LogStore>, BootRecord)> {
+    let keyless = key.is_none();
+    let (disk, config) = (BootRecord::read(dir, keyless)?, StoreConfig::new(engine, dir.join("raft")));
+    if let Some(last) = last
+        && let Some(store) = last.reopen(&config, &disk)?
+    {
+        return Ok((store, disk));
+    }
+    *last = None;
+    // threshold.md §6: without a key to seal with, what this node writes is unreadable after its restart.
+    let key = match key {
+        Some(key) => key,
+        None => Arc::new(disk.key_in_memory(dir)?),
+    };
+    config.check_room().context("store")?;
+    let mut store = LogStore::open(&config, &key).context("store")?;
+    // Records that no peer confirmed may be forged.
+    let doubtful = !store.is_blank().context("store")? && !boot_record::is_confirmed(&store)?;
+    if doubtful || disk.left_unconfirmed() {
+        drop(store);
+        let aside = set_aside(dir)?;
+        info!(path = ?aside, "the last run ended before the other nodes confirmed what it received: set aside");
+        store = LogStore::open(&config, &key).context("store")?;
+    }
+    let store = Arc::new(store);
+    *last = keyless.then(|| LastStore { key, open: Some(Arc::clone(&store)), sequence: 0 });
+    Ok((store, disk))
 }
 
 /// Moves the files of one history of the log into a folder of their own. Returns that folder, or `None` if there were no files.
@@ -84,5 +134,26 @@ mod tests {
         assert_eq!(set_aside(dir.path()).unwrap(), None);
         std::fs::write(dir.path().join("FORK.txt"), "again").unwrap();
         assert_ne!(set_aside(dir.path()).unwrap().unwrap(), first, "a second fork does not write over the first");
+    }
+
+    #[test]
+    fn a_node_that_cannot_seal_resumes_its_own_store_but_no_older_copy() {
+        let (dir, mut last) = (tempfile::tempdir().unwrap(), None);
+        let (raft, copy) = (dir.path().join("raft"), dir.path().join("copy"));
+        let mut start = || open_store(dir.path(), EngineKind::Redb, None, &mut last).unwrap();
+        let (store, disk) = start();
+        disk.note_confirmed(&store).unwrap();
+        store.save_vote(b"first").unwrap();
+        assert!(std::process::Command::new("cp").arg("-r").args([&raft, &copy]).status().unwrap().success());
+        store.save_vote(b"second").unwrap();
+        drop(store);
+        assert_eq!(start().0.read_vote().unwrap().as_deref(), Some(&b"second"[..]));
+
+        let last_store = last.as_mut().unwrap();
+        last_store.sequence = last_store.open.take().unwrap().sequence();
+        std::fs::remove_dir_all(&raft).unwrap();
+        std::fs::rename(&copy, &raft).unwrap();
+        let (store, _) = open_store(dir.path(), EngineKind::Redb, None, &mut last).unwrap();
+        assert!(store.is_blank().unwrap() && !boot_record::is_confirmed(&store).unwrap());
     }
 }

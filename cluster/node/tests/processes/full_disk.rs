@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use dstack_client::KmsClient;
 use dstack_protocol::{AppId, RefusalCode};
-use dstack_testkit::cluster::process::run;
 use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, ENDING, FORMING, MachineKind, SmallDisk, until};
 
 use crate::releases::audit_verifies;
@@ -98,20 +97,16 @@ fn a_node_that_cannot_seal_keeps_its_share_when_its_log_fails() {
     let keys = check_values(&runtime.block_on(web.keys(&urls)));
 
     disk.fill().unwrap();
-    until("the log of node 3 to stop", FORMING, || {
+    until("node 3 to fail, and to fail again at its start", FORMING, || {
         runtime.block_on(web.keys(&urls));
-        let fork = cluster.node(3).status()?["fork"].to_string();
-        if fork.contains(RefusalCode::StorageFull.text()) { Ok(()) } else { Err(crate::rogue::unexpected(fork)) }
+        let log = cluster.node(3).log_text();
+        if log.matches("stays to keep its share").count() >= 2 { Ok(()) } else { Err(crate::rogue::unexpected(log)) }
     })
     .unwrap();
-    disk.free().unwrap();
-    let mut rejoin = cluster.dstack().unwrap();
-    run(rejoin.args(["cluster", "rejoin", "3", "--yes", "--genesis"]).arg(cluster.genesis()).arg("--key").arg(&cluster.operators[0].key))
-        .unwrap();
-    cluster.wait_ready(FORMING).unwrap();
-
-    // Without node 1, the keys need the share of node 3.
+    // Without node 1, the cluster needs the votes and the share of node 3.
     cluster.node(1).terminate(ENDING).unwrap();
+    disk.free().unwrap();
+    until("node 3 to serve again", FORMING, || cluster.node(3).check_ready()).unwrap();
     assert_eq!(check_values(&runtime.block_on(web.keys(&urls))), keys);
     cluster.terminate_all().unwrap();
 }

@@ -12,7 +12,7 @@ use super::{Cluster, Fault, PATIENCE, START, eventually, eventually_async};
 use dstack_ledger::EntryId;
 
 use crate::{
-    Abstention, Refused, RpcKind, Voting, format,
+    Abstention, Halt, Refused, RpcKind, Voting, format,
     rpc::{self, AppendRequest, SnapshotChunk, VoteRequest, VoteResponse, VoteWire},
     tests::toy::Toy,
     types::{Command, Entry, LeaderId, LogId, Membership, Payload, SnapshotMeta, StoredMembership, Vote},
@@ -432,4 +432,60 @@ async fn k3_a_vote_that_a_peer_only_reports_elects_nobody() {
         let refused = deposed.handle(RpcKind::Append, Seat(scene.liar), &append(claimed, None, vec![])).await;
         assert_eq!(refused, Err(Refused::Unelected { leader: scene.liar.into(), term: claimed.leader_id.term, behind: 1 }));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn k3_an_append_that_is_rejected_commits_nothing() {
+    let scene = Scene::set().await;
+    let (leader, victim) = (scene.elected().await, scene.cluster.node(scene.victim));
+    let (vote, last) = (Vote { leader_id: leader, committed: true }, victim.status().last_index.unwrap());
+    let honest = |index| Some(LogId::new(LeaderId { term: scene.term, node_id: scene.leader.into() }, index));
+    scene.send(RpcKind::Append, &append(vote, honest(last), vec![Entry::new(LogId::new(leader, last + 1), Payload::Blank)])).await.unwrap();
+    for invented in [honest(last + 1), honest(last + 5)] {
+        let request = AppendRequest { vote, prev_log_id: invented, entries: vec![], leader_commit: invented };
+        let _conflict_or_refused = scene.send(RpcKind::Append, &rpc::encode_append(&request).unwrap()).await;
+        assert_eq!(victim.raft().with_raft_state(|state| state.local_committed().copied()).await, Ok(honest(last)));
+    }
+}
+
+/// Well-formed appends with arbitrary positions near the end of the log. This build has openraft's own assertions on.
+#[tokio::test(flavor = "multi_thread")]
+async fn k3_no_series_of_appends_stops_a_follower() {
+    let scene = Scene::set().await;
+    let victim = scene.cluster.node(scene.victim);
+    let mut leaders = vec![LeaderId { term: scene.term, node_id: scene.leader.into() }, scene.elected().await];
+    let mut draws = (0u32..).flat_map(|block| Sha256::digest(block.to_be_bytes()));
+    let mut draw = |below: u64| u64::from(draws.next().unwrap()) % below;
+    let committed = async || victim.raft().with_raft_state(|state| state.local_committed().unwrap().index).await;
+    for step in 1..=4_000 {
+        if step % 500 == 0 {
+            let term = victim.status().voted_term + 1;
+            eventually_async("another vote", async || (scene.stand(scene.victim, term).await == Ok(true)).then_some(())).await;
+            leaders.push(LeaderId { term, node_id: scene.liar.into() });
+        }
+        let (base, count) = (committed().await.unwrap(), draw(4));
+        let mut authors: Vec<LeaderId> = (0..count + 2).map(|_| leaders[leaders.len().saturating_sub(1 + draw(3) as usize)]).collect();
+        let commit = LogId::new(authors.pop().unwrap(), base + draw(6));
+        authors.sort();
+        let mut ids = authors.into_iter().zip(base - 1 + draw(5)..).map(|(leader, index)| LogId::new(leader, index));
+        let request = AppendRequest {
+            vote: Vote { leader_id: *leaders.last().unwrap(), committed: true },
+            prev_log_id: ids.next(),
+            entries: ids.map(|id| Entry::new(id, Payload::Blank)).collect(),
+            leader_commit: (draw(8) == 0).then_some(commit),
+        };
+        let answer = scene.send(RpcKind::Append, &rpc::encode_append(&request).unwrap()).await;
+        assert!(committed().await.is_ok(), "step {step}: {request:?} was answered with {answer:?}");
+        victim.ban_leader(Seat(scene.liar), Duration::ZERO);
+    }
+    let index = committed().await.unwrap();
+    assert!(index > 20, "too few appends were accepted to show anything: {index}");
+    assert_eq!(victim.wait_applied(index, PATIENCE).await, Ok(true));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_panic_of_the_raft_core_is_reported_as_a_halt() {
+    let cluster = Cluster::formed(1, EngineKind::Memory).await;
+    let _failed = cluster.node(1).raft().with_raft_state::<_, ()>(|_| panic!("planted")).await;
+    assert_eq!(eventually("the halt", || cluster.node(1).watch_halt().borrow().clone()).await, Halt::Panicked);
 }

@@ -17,8 +17,7 @@ use crate::operator::{OperatorKey, Yes, consent};
 pub(crate) const HELP: &str =
     "A node stops with FORK when a cosigned tree head contradicts its log. Its process keeps running and keeps its
 share. First read FORK.txt in its data folder, which names the nodes that signed both histories, and revoke
-the seats of those at fault. With three seats, revoke after the rejoin: it needs both other nodes. A node
-that cannot seal also stops this way when its log fails; remove the cause first.
+the seats of those at fault. With three seats, revoke after the rejoin: it needs both other nodes.
 
 If only leaders contradict the node (`contradicted` in its status), compare the
 log sizes of all nodes first: the minority is wrong.
