@@ -7,6 +7,8 @@ use anyhow::Context as _;
 use dstack_client::{EvidenceOf, KcvStore, KmsClient, NodeUrl, Pin, Settings, Trust};
 use dstack_protocol::AppId;
 use dstack_runtime::clock::{Clock as _, SystemClock};
+use dstack_tee::Boot;
+use dstack_tee::software::protocol::{HexArray, HexBytes};
 
 #[derive(clap::Args)]
 pub struct Guest {
@@ -41,6 +43,15 @@ impl Guest {
         let pin = Pin::of_compose(&compose)?;
 
         let device = dstack_tee::open(&self.device)?;
+        if device.is_software() {
+            // An emulated guest boots here. On hardware, the boot has measured the document before this program runs.
+            device.boot_app(Boot {
+                compose: HexBytes(compose),
+                app_id: Some(HexArray(self.app_id.0)),
+                instance_seed: None,
+                key_provider: None,
+            })?;
+        }
         let evidence: EvidenceOf = Arc::new(move |report_data| device.evidence(report_data).map_err(|error| error.to_string()));
         let trust = Trust { software_roots: self.software_root.clone(), collateral: self.collateral.clone(), ..Trust::default() };
         let clock = SystemClock::new();
