@@ -33,7 +33,7 @@ fn members_form_a_cluster_and_admit_a_node_that_lost_everything() {
             nodes.push(start(&cluster, &running, seat, seat, FirstRun(true)).await);
         }
         for (member, _) in &nodes {
-            let has_beacon = || read(&*member.log, |state| state.seats.len() == 3 && state.log_time > UnixMillis(0)).unwrap();
+            let has_beacon = || read(&*member.log, |state| state.seats.len() == 3 && state.log_time > UnixMillis(0)).unwrap_or(false);
             until("a beacon and a cosigned tree head", || (has_beacon() && member.heads.certified_size() > 0).then_some(())).await;
         }
 
@@ -45,7 +45,7 @@ fn members_form_a_cluster_and_admit_a_node_that_lost_everything() {
         let first = &nodes[0].0;
         until("the admission of the new key", || first.is_admitted(new.seat, &new.node_key.public()).then_some(())).await;
         assert!(!first.is_admitted(old.seat, &old.node_key.public()));
-        let has_members = || read(&*new.log, |state| !state.members.is_empty()).unwrap();
+        let has_members = || read(&*new.log, |state| !state.members.is_empty()).unwrap_or(false);
         until("a confirmed state", || (has_members() && new.serving().is_ok()).then_some(())).await;
     });
 }

@@ -51,8 +51,6 @@ pub const PATH_REJOIN: &str = "/v1/rejoin";
 /// Client: status. GET. Answer JSON.
 pub const PATH_STATUS: &str = "/v1/status";
 
-/// Node: Raft RPC, kind in the last segment.
-pub const PATH_PEER_RAFT: &str = "/peer/raft";
 /// Node: hand a request to a holder. POST [`crate::release::Ask`]. Answer: empty.
 pub const PATH_PEER_ASK: &str = "/peer/ask";
 /// Node: the intent is committed. POST [`crate::release::Go`]. Answer [`crate::release::Out`].

@@ -2,13 +2,13 @@
 //!
 //! They lie below the ephemeral range, so that no outgoing connection takes the port of a node while it restarts.
 
-use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::sync::{Mutex, PoisonError};
 
 use super::error::ClusterError;
 
-static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+/// A UDP socket on each port that was given out. It reserves the number against other tests while no node listens on it.
+static GIVEN: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
 
 const LOWEST: u16 = 11_000;
 const TRIES: usize = 2000;
@@ -20,8 +20,10 @@ pub fn free_port() -> Result<u16, ClusterError> {
         let mut bytes = [0; 2];
         getrandom::fill(&mut bytes).map_err(|error| failure(&error))?;
         let port = LOWEST + u16::from_be_bytes(bytes) % (highest - LOWEST);
-        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
-        if free && GIVEN.lock().unwrap_or_else(PoisonError::into_inner).insert(port) {
+        if let Ok(reservation) = UdpSocket::bind((Ipv4Addr::LOCALHOST, port))
+            && TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
+        {
+            GIVEN.lock().unwrap_or_else(PoisonError::into_inner).push(reservation);
             return Ok(port);
         }
     }
