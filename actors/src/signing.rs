@@ -151,8 +151,24 @@ impl Signing {
             Err(refusal) if !refusal.code.retryable() => return Err(refusal),
             Ok(true) | Err(_) => {}
         }
-        let bytes = self.sign_now(&subject, claim).await?;
+        let bytes = tokio::select! {
+            bytes = self.sign_now(&subject, claim) => bytes?,
+            // Another coordinator's signature closes this request, and the signers then refuse every attempt.
+            Some(row) = self.wait_signed(object) => return Ok(row),
+        };
         self.store(object, Signed { ask_pos: pos, key, bytes }).await
+    }
+
+    /// Waits until the state has a signature of `object`; `None` if the log stops first.
+    async fn wait_signed(&self, object: &SignObject) -> Option<SignedRow> {
+        let log = &*self.signer.parts().log;
+        let mut changes = log.applied();
+        loop {
+            if let Some(row) = read(log, |state| state.signed(object).cloned()).ok()? {
+                return Some(row);
+            }
+            changes.changed().await.ok()?;
+        }
     }
 
     /// Proposes the signature request and returns its position.

@@ -16,7 +16,7 @@ use dstack_protocol::{Epoch, Generation, NodeIndex, Refusal, RefusalCode, RootTa
 use dstack_test_cluster::client::{AppKey, Client};
 use dstack_test_cluster::cluster::{APP, Cluster};
 use dstack_test_cluster::members::{Member, Net};
-use dstack_test_cluster::run;
+use dstack_test_cluster::{run, until};
 
 const ROOT_CA: SignObject = SignObject::RootCa { generation: Generation(0) };
 
@@ -51,6 +51,23 @@ fn the_root_certificate_is_signed_once_whoever_asks() {
         net.forget();
         assert_eq!(members[1].signing.sign(ROOT_CA).await.unwrap(), row);
         assert!(net.sent(PATH_PEER_SIGN_COMMIT).is_empty());
+        members.into_iter().for_each(|member| drop(member.kill()));
+    });
+}
+
+#[test]
+fn a_coordinator_that_is_overtaken_returns_the_stored_signature() {
+    run(async {
+        let cluster = Cluster::new(3, 0);
+        let net = Net::new();
+        let members = Member::formed(&cluster, &net).await;
+        net.on_request(|(from, ..)| *from != Seat(3));
+        let overtake = async {
+            until("an attempt of node 3", || net.sent(PATH_PEER_SIGN_COMMIT).pop()).await;
+            members[0].signing.sign(ROOT_CA).await
+        };
+        let (slow, fast) = tokio::join!(members[2].signing.sign(ROOT_CA), overtake);
+        assert_eq!(slow.unwrap(), fast.unwrap());
         members.into_iter().for_each(|member| drop(member.kill()));
     });
 }
