@@ -92,6 +92,7 @@ const PROOF: &[&str] = &[
     "dstack-test-cluster",
     "dstack-enclave-init",
     "dstack-storage-torment",
+    "dstack-rules",
     "dstack-sim",
     "dstack-harness",
     "dstack-fuzz-targets",
