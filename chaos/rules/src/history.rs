@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use dstack_protocol::log::{CosignedTreeHead, Record};
 use dstack_protocol::release::Mode;
-use dstack_protocol::{AppId, Epoch, NodeIndex, RootTag, Seat, UnixMillis};
+use dstack_protocol::{AppId, Epoch, NodeIndex, RefusalCode, RootTag, Seat, UnixMillis};
 
 /// SHA-256 of something that is only compared.
 pub type Digest = [u8; 32];
@@ -36,48 +36,122 @@ pub struct Timed {
 #[derive(Debug, Clone)]
 pub enum Event {
     /// A fault or an attack begins. `id` is unique within the run.
-    Fault { id: u64, name: &'static str, nodes: Vec<Seat>, detail: String },
+    Fault {
+        id: u64,
+        name: &'static str,
+        nodes: Vec<Seat>,
+        detail: String,
+    },
     /// The fault had an effect: it dropped a message, failed a write, or ended a running process. It counts once.
-    Hit { id: u64 },
-    Healed { id: u64 },
+    Hit {
+        id: u64,
+    },
+    Healed {
+        id: u64,
+    },
     /// The last fault has ended, and `t` shares survive. Calls that begin `grace_ms` later must be served.
-    Calm { grace_ms: u64 },
+    Calm {
+        grace_ms: u64,
+    },
     /// The liar was elected and sends different logs to its followers from here on. Raft does not tolerate that (architecture.md §2).
     Equivocation,
     /// An attack achieved what it must not.
-    Breach { attack: &'static str, detail: String },
+    Breach {
+        attack: &'static str,
+        detail: String,
+    },
 
     /// A process starts. Without `kept_records` its disk is empty, unreadable or an older copy.
-    Started { node: Seat, kept_records: bool },
-    Stopped { node: Seat, cause: StopCause },
+    Started {
+        node: Seat,
+        kept_records: bool,
+    },
+    Stopped {
+        node: Seat,
+        cause: StopCause,
+    },
     /// From here on the node's wall clock differs from the true time by this much. It starts at 0.
-    Clock { node: Seat, offset_ms: i64 },
+    Clock {
+        node: Seat,
+        offset_ms: i64,
+    },
     /// A sample of Raft's state in memory; the positions are Raft indices.
-    Status { node: Seat, term: u64, is_leader: bool, committed: u64, applied: u64 },
+    Status {
+        node: Seat,
+        term: u64,
+        is_leader: bool,
+        committed: u64,
+        applied: u64,
+    },
     /// The node told `leader` that it has its vote, or that it follows it. This must survive a restart.
-    Voted { node: Seat, term: u64, leader: Seat },
+    Voted {
+        node: Seat,
+        term: u64,
+        leader: Seat,
+    },
     /// The node started with this vote on its disk; term 0 if there is none.
-    VoteLoaded { node: Seat, term: u64, leader: Seat },
+    VoteLoaded {
+        node: Seat,
+        term: u64,
+        leader: Seat,
+    },
     /// A leaf of the node's audit log. It may be observed repeatedly, and long after it was applied. Snapshots leave gaps.
-    Leaf { node: Seat, record: Record, body: Vec<u8> },
+    Leaf {
+        node: Seat,
+        record: Record,
+        body: Vec<u8>,
+    },
     /// The node's replicated state after the Raft entry `index`.
-    State { node: Seat, index: u64, digest: Digest },
+    State {
+        node: Seat,
+        index: u64,
+        digest: Digest,
+    },
     /// The node accepts this tree head as cosigned by a quorum.
-    Cosigned { node: Seat, head: CosignedTreeHead },
+    Cosigned {
+        node: Seat,
+        head: CosignedTreeHead,
+    },
     /// A root is in force at the node.
-    Root { node: Seat, root: RootTag, epoch: Epoch, threshold: u16, public_key: Vec<u8>, holders: BTreeSet<NodeIndex> },
+    Root {
+        node: Seat,
+        root: RootTag,
+        epoch: Epoch,
+        threshold: u16,
+        public_key: Vec<u8>,
+        holders: BTreeSet<NodeIndex>,
+    },
     /// At the end of the run, a holder of `root` that never lost its disk or its sealing key has no share of it.
-    ShareMissing { node: Seat, root: RootTag },
+    ShareMissing {
+        node: Seat,
+        root: RootTag,
+    },
     /// The node gave out a partial for the intent.
-    Partial { node: Seat, intent_id: Digest },
+    Partial {
+        node: Seat,
+        intent_id: Digest,
+    },
     /// A line of the node's log, for the reader. No rule depends on it.
-    Logged { node: Seat, text: String },
+    Logged {
+        node: Seat,
+        text: String,
+    },
 
     /// A client begins an operation. `op` is unique within the run; `node` is `None` if the client chooses among the nodes.
-    Called { op: u64, node: Option<Seat>, call: Call },
+    Called {
+        op: u64,
+        node: Option<Seat>,
+        call: Call,
+    },
     /// One attempt of the operation failed, and the client tries again.
-    Retried { op: u64, code: String },
-    Returned { op: u64, answer: Answer },
+    Retried {
+        op: u64,
+        code: String,
+    },
+    Returned {
+        op: u64,
+        answer: Answer,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -102,6 +176,18 @@ pub enum Call {
     Release { app: AppId, mode: Mode, intent_id: Option<Digest> },
 }
 
+impl Call {
+    pub(crate) fn kind(&self) -> &'static str {
+        match self {
+            Self::Write { what, .. } => what,
+            Self::Read => "read",
+            Self::Release { mode: Mode::Client, .. } => "client-mode release",
+            Self::Release { mode: Mode::Legacy, .. } => "legacy-mode release",
+            Self::Release { mode: Mode::Env, .. } => "env-key release",
+        }
+    }
+}
+
 #[derive(Debug, Clone)]
 pub enum Answer {
     /// The leaf of the command, and the outcome of `apply`: 0 or the number of a refusal code.
@@ -114,6 +200,12 @@ pub enum Answer {
     Keys { keys: Vec<Key>, receipt: Option<Receipt> },
     /// A refusal, or no answer. `code` is the name of a `RefusalCode`, or another upper-case word. A write may still take effect.
     Failed { code: String, detail: String },
+}
+
+impl Answer {
+    pub(crate) fn is_refusal_as_revoked(&self) -> bool {
+        matches!(self, Self::Failed { code, .. } if code == RefusalCode::AppRevoked.text())
+    }
 }
 
 #[derive(Debug, Clone)]

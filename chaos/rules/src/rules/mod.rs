@@ -1,0 +1,48 @@
+//! Table of the rules and their clauses.
+
+mod agreement;
+mod attacks;
+mod keys;
+mod leaders;
+mod liveness;
+mod log_time;
+mod records;
+mod replay;
+mod revocation;
+mod stops;
+mod threshold;
+
+use crate::history::History;
+use crate::index::Index;
+use crate::violation::{Verdict, Violation};
+
+/// Returns the rules that a finished run breaks: at most one violation for each rule, the earliest first.
+///
+/// Unless the observed leaves have a gap, they are taken as the whole log, so they must be read after the last answer.
+#[must_use]
+pub fn check(history: &History) -> Vec<Violation> {
+    let index = Index::of(history);
+    let broken = RULES.iter().filter_map(|&(rule, name, clauses)| {
+        let (event, detail) = clauses.iter().filter_map(|clause| clause(&index).err()).min()?;
+        Some(Violation { rule, name: name.to_owned(), event, detail })
+    });
+    let mut violations: Vec<_> = broken.collect();
+    violations.sort_by_key(|violation| violation.event);
+    violations
+}
+
+type Clause = fn(&Index<'_>) -> Verdict;
+
+const RULES: [(u8, &str, &[Clause]); 11] = [
+    (1, "honest nodes agree", &[agreement::leaves, agreement::states, agreement::acknowledged, agreement::once, agreement::heads]),
+    (2, "one leader a term, and nothing goes back", &[leaders::unique, leaders::progress, leaders::votes]),
+    (3, "no node stops by itself", &[stops::none]),
+    (4, "no key without a record", &[records::partials, records::receipts]),
+    (5, "a revocation stops releases", &[revocation::keys, revocation::partials, revocation::intents]),
+    (6, "keys never change", &[keys::derived, keys::roots]),
+    (7, "a root takes t holders of one epoch", &[threshold::roots, threshold::partials, threshold::deals]),
+    (8, "answers are those of a replay", &[replay::writes, replay::reads, replay::releases, replay::governance, replay::admissions]),
+    (9, "log time follows honest clocks", &[log_time::steps, log_time::clocks]),
+    (10, "service resumes after the faults", &[liveness::served]),
+    (11, "attacks stay refused", &[attacks::refused]),
+];
