@@ -11,12 +11,18 @@ use crate::history::Event;
 use crate::index::Index;
 use crate::violation::{Verdict, require};
 
+/// Only one leader of a term commits. More may be elected, because openraft orders votes by term and then by node (`leader_id_adv`).
 pub(super) fn unique(index: &Index<'_>) -> Verdict {
-    let mut leaders = BTreeMap::new();
+    let (mut latest, mut leaders) = (BTreeMap::new(), BTreeMap::new());
     for (at, event) in index.trusted_events() {
-        let Event::Status { node, term, is_leader: true, .. } = *event else { continue };
-        let first = *leaders.entry(term).or_insert(node);
-        require!(first == node, at, "nodes {first} and {node} both lead in term {term}");
+        if let Event::Started { node, .. } = event {
+            latest.remove(node);
+        } else if let Event::Status { node, term, is_leader: true, committed, .. } = *event
+            && latest.insert(node, (term, committed)).is_some_and(|before| before.0 == term && before.1 < committed)
+        {
+            let first = *leaders.entry(term).or_insert(node);
+            require!(first == node, at, "nodes {first} and {node} both commit as leaders of term {term}");
+        }
     }
     Ok(())
 }
