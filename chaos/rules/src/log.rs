@@ -62,7 +62,7 @@ impl<'a> Log<'a> {
         let agreed: Vec<_> = (0..).map_while(|pos| observed.get(&pos)?.first().copied().filter(|leaf| leaf.event < trusted)).collect();
         let hashes: Vec<Digest> = agreed.iter().map(|leaf| leaf.record.leaf()).collect();
         let subtrees = std::iter::successors(Some(hashes), |level| {
-            (level.len() > 1).then(|| level.chunks_exact(2).map(|pair| sha256(&[&[1], pair.as_flattened()])).collect())
+            (level.len() > 1).then(|| level.as_chunks::<2>().0.iter().map(|pair| sha256(&[&[1], pair.as_flattened()])).collect())
         });
         Self {
             has_gap: observed.keys().next_back().is_some_and(|last| *last >= observed.len() as u64),

@@ -1,0 +1,8 @@
+//! Tests of the rules. Each clause has a history that keeps it, and a nearly equal one that breaks it.
+
+mod consensus;
+mod governance;
+mod output;
+mod releases;
+mod run;
+mod time;
