@@ -17,6 +17,7 @@ use dstack_authority::{About, Allowed, Authority, AuthorityError, BootInfo, Subj
 use dstack_policy::{Facts, Permit, uses_boot_measurements};
 use dstack_protocol::release::ReleaseRequest;
 use dstack_protocol::{Refusal, RefusalCode, UnixMillis};
+use dstack_runtime::blocking;
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -160,7 +161,7 @@ impl OwnAuthority {
             return Ok(about);
         }
         let this = self.clone();
-        let asked = tokio::task::spawn_blocking(move || this.0.authority.about()).await.map_err(|error| internal(&error))?;
+        let asked = blocking::spawn(move || this.0.authority.about()).await.map_err(|error| internal(&error))?;
         self.note(&asked);
         let about = asked.map_err(refusal_of)?;
         *lock(&self.0.about) = Some((now, about.clone()));
@@ -210,7 +211,7 @@ impl OwnAuthority {
         all.insert(info.clone(), asking.clone());
         drop(all);
         let guard = InFlightGuard { authority: self.clone(), info };
-        tokio::task::spawn_blocking(move || {
+        blocking::spawn(move || {
             let this = &guard.authority;
             let asked = ask(&this.0.authority, Subject::App, &guard.info, (this.0.now)());
             this.count(&asked);

@@ -1,4 +1,4 @@
-//! Actor for distributed key generation.
+//! Task for distributed key generation.
 //!
 //! Every node takes part in an attempt, and the Raft leader also opens and closes it. Outside the log, only the finished share is
 //! persisted: it is sealed before `Ready`. A restart before `Ready` therefore fails the attempt, and a later one does not.
@@ -15,10 +15,10 @@ mod shares;
 
 use std::time::Duration;
 
-use actix::{Actor, ActorFutureExt, AsyncContext, Context, Handler, Message, WrapFuture};
 use dstack_protocol::ceremony::{CeremonyKind, Open};
 use dstack_protocol::command::Command;
 use dstack_protocol::{Epoch, Generation, Refusal, RefusalCode};
+use tokio::time::MissedTickBehavior;
 use tracing::{info, warn};
 
 use self::observation::{Observation, observe};
@@ -29,76 +29,24 @@ use self::parts::propose;
 pub use self::parts::{Parts, ShareFiles, VerifyNodeEvidence};
 use crate::ports::read;
 
-/// The state is polled at this interval and after every change.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Limit on the attempts that the leader opens without the operators. Each abort lets the last dealer bias the key by one bit (threshold.md
 /// §3).
 pub const ATTEMPTS_UNATTENDED_MAX: u32 = 8;
 
-/// The key generation actor of one node.
-pub struct Ceremony {
-    parts: Parts,
-    participation: Option<Participation>,
-    busy: bool,
-}
-
-impl Ceremony {
-    #[must_use]
-    pub fn new(parts: Parts) -> Self {
-        Self { parts, participation: None, busy: false }
-    }
-
-    fn poll(&mut self, context: &mut Context<Self>) {
-        if self.busy {
-            return;
+/// Runs for the life of the node. Steps compute for milliseconds, so the task should have a thread of its own.
+pub async fn run(parts: Parts) {
+    let mut participation = None;
+    let mut polls = tokio::time::interval(POLL_INTERVAL);
+    polls.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    loop {
+        polls.tick().await;
+        if let Err(refusal) = advance(&parts, &mut participation).await
+            && !refusal.code.retryable()
+            && !matches!(refusal.code, RefusalCode::Duplicate | RefusalCode::OutOfOrder)
+        {
+            warn!(code = %refusal.code, expected = refusal.expected, got = refusal.got, "ceremony step refused");
         }
-        self.busy = true;
-        let (parts, participation) = (self.parts.clone(), self.participation.take());
-        let step = async move {
-            let mut participation = participation;
-            let outcome = advance(&parts, &mut participation).await;
-            (participation, outcome)
-        };
-        context.spawn(step.into_actor(self).map(|(participation, outcome), this, _context| {
-            this.participation = participation;
-            this.busy = false;
-            if let Err(refusal) = outcome
-                && !refusal.code.retryable()
-                && refusal.code != RefusalCode::Duplicate
-                && refusal.code != RefusalCode::OutOfOrder
-            {
-                warn!(code = %refusal.code, expected = refusal.expected, got = refusal.got, "ceremony step refused");
-            }
-        }));
-    }
-}
-
-impl Actor for Ceremony {
-    type Context = Context<Self>;
-
-    fn started(&mut self, context: &mut Self::Context) {
-        context.set_mailbox_capacity(64);
-        context.run_interval(POLL_INTERVAL, |this, context| this.poll(context));
-    }
-}
-
-impl actix::Supervised for Ceremony {
-    fn restarting(&mut self, _context: &mut Self::Context) {
-        // This node's secrets of the attempt are dropped, so the attempt will time out.
-        self.participation = None;
-        self.busy = false;
-    }
-}
-
-/// Makes the actor poll the state at once.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct StateChanged;
-
-impl Handler<StateChanged> for Ceremony {
-    type Result = ();
-    fn handle(&mut self, _message: StateChanged, context: &mut Self::Context) {
-        self.poll(context);
     }
 }
 

@@ -16,6 +16,7 @@ use dstack_protocol::release::{Ask, KeyClass, KeyRequest, Mode, PartialPlain, Re
 use dstack_protocol::state::{BeaconRow, State};
 use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, Refusal, RefusalCode, RootTag, binding, env};
 use dstack_release::possession::show;
+use dstack_runtime::blocking;
 use dstack_secret::Locked;
 use dstack_threshold::answer::{AnswerContext, RecipientKey, open_partial};
 use dstack_threshold::combine::{AnswerGroup, CombineError, Combiner, PrfOutput};
@@ -169,7 +170,7 @@ impl Combine {
                 (own.ask.request.clone(), Arc::clone(&recipient), Arc::clone(&root), Arc::clone(&self.known));
             let began = Instant::now();
             let expected_now = expected.take();
-            let combined = tokio::task::spawn_blocking(move || match expected_now {
+            let combined = blocking::spawn(move || match expected_now {
                 Some(expected) => recombine(&request, &recipient, &root, &expected, gathered),
                 None => combine(&request, &recipient, &root, gathered, &known),
             });

@@ -4,6 +4,7 @@
 //! step itself must destroy the state that a panic leaves behind.
 
 use dstack_protocol::{Refusal, RefusalCode};
+use dstack_runtime::blocking;
 use tokio::sync::oneshot;
 
 /// The node's panic hook recognizes guarded threads by this prefix.
@@ -15,6 +16,9 @@ const THREAD_NAME: &str = "guarded-sign";
 /// [`RefusalCode::Internal`] when there is no thread, or the step panicked outside of the engine.
 pub(crate) async fn guarded<T: Send + 'static>(step: impl FnOnce() -> T + Send + 'static) -> Result<T, Refusal> {
     let failed = |what: String| Refusal::new(RefusalCode::Internal, "a step of an engine", what);
+    if blocking::is_inline() {
+        return blocking::spawn(step).await.map_err(|error| failed(error.to_string()));
+    }
     let (reply, answer) = oneshot::channel();
     let thread = std::thread::Builder::new().name(THREAD_NAME.to_owned());
     thread

@@ -15,7 +15,7 @@
 //! | [`recorder`] | audit | the node's runtime; one task proposes batch after batch |
 //! | [`release`] | release | the node's runtime, one task per request with its own inputs |
 //! | [`combine`] | threshold, audit | the node's runtime; serves legacy and env-key mode |
-//! | [`ceremony`] | threshold | an arbiter |
+//! | [`ceremony`] | threshold | a task on a thread of its own |
 //! | [`signing`] | threshold, certificates | the node's runtime; shares stay with the share holder |
 //! | [`authority`], [`adoption`] | | threads that may wait: this node's webhook authority, and apps that only it knows |
 //! | [`holder`] | | joins verifier, policy and share holder for a peer's ask and go |
@@ -30,6 +30,7 @@ pub mod holder;
 pub mod mailbox;
 pub mod metrics;
 pub mod policy;
+mod pool;
 pub mod ports;
 pub mod receipt_cache;
 pub mod recorder;

@@ -12,7 +12,7 @@ mod sign;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Instant;
 
-use actix::{Actor, Addr, Handler, Message, SyncArbiter, SyncContext};
+use actix::Message;
 use dstack_protocol::release::{Out, PartialPlain};
 use dstack_protocol::{ClusterId, Refusal, RefusalCode, RootTag};
 use dstack_release::clearance::Clearance;
@@ -25,6 +25,7 @@ use self::pairs::PairsInUse;
 pub use self::sign::{EcdsaRun, SharingId};
 use crate::mailbox::{Gate, of_mailbox};
 use crate::metrics;
+use crate::pool::{Pool, Serve};
 use crate::ports::{random, random_secret};
 
 const NAME: &str = "share_holder";
@@ -44,10 +45,6 @@ struct ShareHolder {
     cluster_id: ClusterId,
     shares: Slot,
     inputs: HashedInputCache,
-}
-
-impl Actor for ShareHolder {
-    type Context = SyncContext<Self>;
 }
 
 /// Evaluates a cleared request and seals the partial to its one-time key.
@@ -72,10 +69,8 @@ pub enum OwnPartial {
     Unproven(Evaluation),
 }
 
-impl Handler<Evaluate> for ShareHolder {
-    type Result = Result<Out, Refusal>;
-
-    fn handle(&mut self, message: Evaluate, _context: &mut Self::Context) -> Self::Result {
+impl Serve<Evaluate> for ShareHolder {
+    fn serve(&mut self, message: Evaluate) -> Result<Out, Refusal> {
         let began = Instant::now();
         let share = reading(&self.shares).prf.clone().ok_or_else(no_share)?;
         let out = self.batch(&share, &message.clearance).and_then(|batch| partial(&self.cluster_id, &share, &message.clearance, &batch));
@@ -84,10 +79,8 @@ impl Handler<Evaluate> for ShareHolder {
     }
 }
 
-impl Handler<EvaluateOwn> for ShareHolder {
-    type Result = Result<OwnPartial, Refusal>;
-
-    fn handle(&mut self, message: EvaluateOwn, _context: &mut Self::Context) -> Self::Result {
+impl Serve<EvaluateOwn> for ShareHolder {
+    fn serve(&mut self, message: EvaluateOwn) -> Result<OwnPartial, Refusal> {
         let began = Instant::now();
         let share = reading(&self.shares).prf.clone().ok_or_else(no_share)?;
         let batch = self.batch(&share, &message.clearance)?;
@@ -144,7 +137,7 @@ fn no_share() -> Refusal {
 /// Handle to the share holder's threads.
 #[derive(Clone)]
 pub struct ShareHolderPool {
-    address: Addr<ShareHolder>,
+    pool: Pool<ShareHolder>,
     gate: Gate,
     shares: Slot,
 }
@@ -155,12 +148,8 @@ impl ShareHolderPool {
     pub fn start(threads: usize, capacity: usize, cluster_id: ClusterId) -> Self {
         let shares: Slot = Arc::default();
         let slot = Arc::clone(&shares);
-        let address = SyncArbiter::start(threads.max(1), move || ShareHolder {
-            cluster_id,
-            shares: Arc::clone(&slot),
-            inputs: HashedInputCache::default(),
-        });
-        Self { address, gate: Gate::new(NAME, capacity), shares }
+        let pool = Pool::start(threads, move || ShareHolder { cluster_id, shares: Arc::clone(&slot), inputs: HashedInputCache::default() });
+        Self { pool, gate: Gate::new(NAME, capacity), shares }
     }
 
     /// Installs a share. The previous share of that root is wiped after its last use.
@@ -197,7 +186,7 @@ impl ShareHolderPool {
     /// [`RefusalCode::NotReady`] without a share, [`RefusalCode::Overloaded`] at once when full.
     pub async fn evaluate(&self, clearance: Clearance) -> Result<Out, Refusal> {
         let _place = self.gate.enter()?;
-        self.address.send(Evaluate { clearance }).await.map_err(|error| of_mailbox(NAME, error))?
+        self.pool.send(Evaluate { clearance }).await.map_err(|error| of_mailbox(NAME, error))?
     }
 
     /// Evaluates a cleared request that this node combines itself. If `is_known`, all outputs are cached and the proof is omitted.
@@ -206,6 +195,6 @@ impl ShareHolderPool {
     /// As [`Self::evaluate`].
     pub(crate) async fn evaluate_own(&self, clearance: Clearance, is_known: bool) -> Result<OwnPartial, Refusal> {
         let _place = self.gate.enter()?;
-        self.address.send(EvaluateOwn { clearance, is_known }).await.map_err(|error| of_mailbox(NAME, error))?
+        self.pool.send(EvaluateOwn { clearance, is_known }).await.map_err(|error| of_mailbox(NAME, error))?
     }
 }

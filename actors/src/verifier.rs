@@ -8,12 +8,13 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use actix::{Actor, Addr, Handler, Message, SyncArbiter, SyncContext};
+use actix::Message;
 use dstack_attest::VerifiedIdentity;
 use dstack_protocol::Refusal;
 
 use crate::mailbox::{Gate, of_mailbox};
 use crate::metrics;
+use crate::pool::{Pool, Serve};
 use crate::ports::{Now, VerifyEvidence};
 
 const NAME: &str = "verifier";
@@ -24,10 +25,6 @@ struct Verifier {
     now: Now,
 }
 
-impl Actor for Verifier {
-    type Context = SyncContext<Self>;
-}
-
 #[derive(Message)]
 #[rtype(result = "Result<Arc<VerifiedIdentity>, Refusal>")]
 struct Verify {
@@ -35,10 +32,8 @@ struct Verify {
     collateral_id: [u8; 32],
 }
 
-impl Handler<Verify> for Verifier {
-    type Result = Result<Arc<VerifiedIdentity>, Refusal>;
-
-    fn handle(&mut self, message: Verify, _context: &mut Self::Context) -> Self::Result {
+impl Serve<Verify> for Verifier {
+    fn serve(&mut self, message: Verify) -> Result<Arc<VerifiedIdentity>, Refusal> {
         let began = Instant::now();
         let verdict = (self.verify_evidence)(&message.evidence, &message.collateral_id, (self.now)());
         metrics::stage("verify", began.elapsed());
@@ -49,7 +44,7 @@ impl Handler<Verify> for Verifier {
 /// Handle to the pool.
 #[derive(Clone)]
 pub struct VerifierPool {
-    address: Addr<Verifier>,
+    pool: Pool<Verifier>,
     gate: Gate,
 }
 
@@ -57,9 +52,8 @@ impl VerifierPool {
     /// Starts `threads` threads with room for `capacity` jobs, including queued ones. Must be called inside an actix system.
     #[must_use]
     pub fn start(threads: usize, capacity: usize, verify_evidence: VerifyEvidence, now: Now) -> Self {
-        let address =
-            SyncArbiter::start(threads.max(1), move || Verifier { verify_evidence: Arc::clone(&verify_evidence), now: Arc::clone(&now) });
-        Self { address, gate: Gate::new(NAME, capacity) }
+        let pool = Pool::start(threads, move || Verifier { verify_evidence: Arc::clone(&verify_evidence), now: Arc::clone(&now) });
+        Self { pool, gate: Gate::new(NAME, capacity) }
     }
 
     /// Verifies evidence with the collateral bundle of that id.
@@ -68,7 +62,7 @@ impl VerifierPool {
     /// The reason why verification failed, or [`dstack_protocol::RefusalCode::Overloaded`] at once if the pool is full.
     pub async fn verify(&self, evidence: Arc<[u8]>, collateral_id: [u8; 32]) -> Result<Arc<VerifiedIdentity>, Refusal> {
         let _place = self.gate.enter()?;
-        self.address.send(Verify { evidence, collateral_id }).await.map_err(|error| of_mailbox(NAME, error))?
+        self.pool.send(Verify { evidence, collateral_id }).await.map_err(|error| of_mailbox(NAME, error))?
     }
 
     /// The remaining capacity.

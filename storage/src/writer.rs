@@ -48,14 +48,21 @@ impl LogWriter {
     /// # Errors
     /// [`EngineError::Io`] if the thread cannot be started.
     pub fn start(store: Arc<LogStore>, queue_capacity: usize) -> Result<Self, StoreError> {
-        let (queue, requests) = sync_channel(queue_capacity);
-        let shared = Arc::new(Mutex::new(LogView::new(store.bounds())));
-        let worker = Worker { store: Arc::clone(&store), shared: Arc::clone(&shared), requests };
+        let (mut writer, worker) = Self::stepped(store, queue_capacity);
         let thread = std::thread::Builder::new()
             .name("storage-writer".to_owned())
             .spawn(move || worker.run())
             .map_err(|error| EngineError::from_io("spawn thread", &error))?;
-        Ok(Self { store, shared, queue: Some(queue), capacity: queue_capacity, thread: Some(thread) })
+        writer.thread = Some(thread);
+        Ok(writer)
+    }
+
+    /// A writer without a thread: the caller writes by [`Worker::turn`]. Dropping the worker loses what is not flushed, as a power cut does.
+    pub fn stepped(store: Arc<LogStore>, queue_capacity: usize) -> (Self, Worker) {
+        let (queue, requests) = sync_channel(queue_capacity);
+        let shared = Arc::new(Mutex::new(LogView::new(store.bounds())));
+        let worker = Worker { store: Arc::clone(&store), shared: Arc::clone(&shared), requests };
+        (Self { store, shared, queue: Some(queue), capacity: queue_capacity, thread: None }, worker)
     }
 
     /// Queues `change` without waiting. `done` runs when the change is durable or has failed.
@@ -151,26 +158,23 @@ impl Drop for LogWriter {
     }
 }
 
-struct Worker {
+/// The writing end of a [`LogWriter`].
+pub struct Worker {
     store: Arc<LogStore>,
     shared: Arc<Mutex<LogView>>,
     requests: Receiver<Request>,
 }
 
 impl Worker {
+    /// Writes one group of waiting changes and runs their callbacks. Returns false if none waited.
+    pub fn turn(&self) -> bool {
+        self.requests.try_recv().map(|first| self.flush(first)).is_ok()
+    }
+
     fn run(self) {
         let mut next = None;
         while let Some(first) = next.take().or_else(|| self.requests.recv().ok()) {
-            let mut group = Group::default();
-            group.push(first);
-            while group.has_room() {
-                match self.requests.try_recv() {
-                    Ok(request) => group.push(request),
-                    Err(_) => break,
-                }
-            }
-            let answers = self.write(&group.changes);
-            self.answer(group, answers);
+            self.flush(first);
             match self.requests.recv_timeout(ANCHOR_PAUSE) {
                 Ok(request) => next = Some(request),
                 // Idle: sync the anchor (see `sealed`). A failure is reported by the next write.
@@ -181,6 +185,19 @@ impl Worker {
                 }
             }
         }
+    }
+
+    fn flush(&self, first: Request) {
+        let mut group = Group::default();
+        group.push(first);
+        while group.has_room() {
+            match self.requests.try_recv() {
+                Ok(request) => group.push(request),
+                Err(_) => break,
+            }
+        }
+        let answers = self.write(&group.changes);
+        self.answer(group, answers);
     }
 
     fn write(&self, changes: &[Change]) -> Vec<Result<(), StoreError>> {

@@ -16,6 +16,7 @@ use dstack_protocol::ceremony::{JoinBody, MessageKind, Step, StepKind};
 use dstack_protocol::command::Command;
 use dstack_protocol::state::AttemptRow;
 use dstack_protocol::{NodeIndex, Refusal, RefusalCode, RootTag, Wire};
+use dstack_runtime::blocking;
 use dstack_threshold::dkg::{Checked, EncryptionKey, RootParticipant, RootRun, Stage};
 use dstack_threshold::share::ShareId;
 use futures::future::join_all;
@@ -243,7 +244,7 @@ fn report_data(
 
 async fn evidence(parts: &Parts, report_data: [u8; 64]) -> Result<Vec<u8>, Refusal> {
     let device = Arc::clone(&parts.evidence);
-    let answer = tokio::task::spawn_blocking(move || device.evidence(report_data)).await;
+    let answer = blocking::spawn(move || device.evidence(report_data)).await;
     let failed = |what: String| Refusal::new(RefusalCode::Internal, "evidence from this node's device", what).retry_after(1000);
     answer.map_err(|error| failed(error.to_string()))?.map_err(failed)
 }
@@ -266,8 +267,7 @@ async fn verify_joins(parts: &Parts, attempt: &AttemptRow) -> Result<(), Refusal
         return Err(Refusal::new(RefusalCode::NotAdmitted, "a Join of every holder's seat", bindings.len().to_string()));
     }
     let verify_node = Arc::clone(&parts.verify_node);
-    let verified = tokio::task::spawn_blocking(move || {
-        bindings.iter().try_for_each(|(seat, evidence, report_data)| verify_node(*seat, evidence, report_data))
-    });
+    let verified =
+        blocking::spawn(move || bindings.iter().try_for_each(|(seat, evidence, report_data)| verify_node(*seat, evidence, report_data)));
     verified.await.map_err(|error| Refusal::new(RefusalCode::Internal, "a judgement", error.to_string()))?
 }

@@ -1,4 +1,4 @@
-//! Consistent copy of the state that the ceremony actor needs.
+//! Consistent copy of the state that the ceremony task needs.
 //!
 //! Never: replays a run while the state is locked; a [`Replay`] is copied out and run later.
 
@@ -95,7 +95,7 @@ pub(super) fn observe(parts: &Parts, state: &State) -> Observation {
         attempts: state.attempts,
         attempts_failed: state.attempts.saturating_sub(state.ceremonies.keys().copied().max().unwrap_or(0)),
         roots: state.roots.iter().filter_map(lacking).collect(),
-        missing_roots: missing_roots(state),
+        missing_roots: missing_roots(state).into_iter().filter(|root| parts.roots.contains(root)).collect(),
         new_epoch: epoch_of_new_roots(state),
         beacon: view::latest_beacon(state).map(|(pos, row)| (pos, row.value)),
         signers: view::signers(state).map(|signers| signers.keys.into_keys().collect()).unwrap_or_default(),

@@ -1,12 +1,10 @@
-//! Ports and keys of the ceremony actor.
+//! Ports and keys of the ceremony task.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-#[cfg(feature = "insecure-test-export")]
-use dstack_protocol::RootTag;
 use dstack_protocol::command::Command;
-use dstack_protocol::{ClusterId, Refusal, RefusalCode, Seat};
+use dstack_protocol::{ClusterId, Refusal, RefusalCode, RootTag, Seat};
 use dstack_secret::{Locked, Secret};
 use dstack_threshold::node_key::NodeKey;
 use dstack_threshold::share_file::ShareName;
@@ -35,7 +33,7 @@ pub trait ShareFiles: Send + Sync {
     fn save(&self, name: &ShareName, share: &Locked<32>) -> Result<(), String>;
 }
 
-/// Dependencies of the ceremony actor.
+/// Dependencies of the ceremony task.
 #[derive(Clone)]
 pub struct Parts {
     pub cluster_id: ClusterId,
@@ -48,6 +46,8 @@ pub struct Parts {
     /// Receives the finished shares.
     pub shares: ShareHolderPool,
     pub files: Arc<dyn ShareFiles>,
+    /// The roots that this node opens an attempt for. Only the simulator leaves some out, because their pairwise setups are slow.
+    pub roots: &'static [RootTag],
     /// Pairwise setups of the ECDSA roots.
     pub setups: Arc<Setups>,
     /// Receives this node's dealer constants, for the memory-search test.

@@ -4,7 +4,7 @@
 //! Never: decides what may be signed (the signer does, from its own state), keeps a run.
 //! Source: threshold.md §5.
 
-use actix::{Handler, Message};
+use actix::Message;
 use dstack_protocol::{Epoch, Generation, Refusal, RefusalCode, RootTag};
 use dstack_threshold::share::CaShare;
 use dstack_threshold::sign::dkls::{Dkls23, Pairwise};
@@ -15,6 +15,7 @@ use dstack_threshold::sign::{RootShare, Run};
 use super::pairs::Pairs;
 use super::{NAME, ShareHolder, ShareHolderPool, no_share, reading};
 use crate::mailbox::of_mailbox;
+use crate::pool::Serve;
 use crate::ports::random_secret;
 
 /// A signing run in progress, of either group.
@@ -49,10 +50,8 @@ struct FrostCommit {
     run: Run,
 }
 
-impl Handler<FrostCommit> for ShareHolder {
-    type Result = Result<(Nonces, Vec<u8>), Refusal>;
-
-    fn handle(&mut self, message: FrostCommit, _context: &mut Self::Context) -> Self::Result {
+impl Serve<FrostCommit> for ShareHolder {
+    fn serve(&mut self, message: FrostCommit) -> Result<(Nonces, Vec<u8>), Refusal> {
         let share = self.ca_share(message.sharing)?;
         let CaShare::Ed25519(share) = &*share else { return Err(other_algorithm()) };
         frost::commit(share.engine(), &message.run, random_secret()?).map_err(|error| of_frost(&error))
@@ -70,10 +69,8 @@ struct FrostShare {
     package: Vec<u8>,
 }
 
-impl Handler<FrostShare> for ShareHolder {
-    type Result = Result<Vec<u8>, Refusal>;
-
-    fn handle(&mut self, message: FrostShare, _context: &mut Self::Context) -> Self::Result {
+impl Serve<FrostShare> for ShareHolder {
+    fn serve(&mut self, message: FrostShare) -> Result<Vec<u8>, Refusal> {
         let share = self.ca_share(message.sharing)?;
         let CaShare::Ed25519(share) = &*share else { return Err(other_algorithm()) };
         frost::sign_share(share.engine(), message.nonces, &message.run, &message.message, &message.package)
@@ -90,10 +87,8 @@ struct EcdsaBegin {
     digest: [u8; 32],
 }
 
-impl Handler<EcdsaBegin> for ShareHolder {
-    type Result = Result<(EcdsaRun, Vec<Outgoing>), Refusal>;
-
-    fn handle(&mut self, message: EcdsaBegin, _context: &mut Self::Context) -> Self::Result {
+impl Serve<EcdsaBegin> for ShareHolder {
+    fn serve(&mut self, message: EcdsaBegin) -> Result<(EcdsaRun, Vec<Outgoing>), Refusal> {
         let EcdsaBegin { sharing, run, digest } = message;
         match sharing.root {
             RootTag::Prf => Err(other_algorithm()),
@@ -151,7 +146,7 @@ impl ShareHolder {
 impl ShareHolderPool {
     pub(crate) async fn frost_commit(&self, sharing: SharingId, run: Run) -> Result<(Nonces, Vec<u8>), Refusal> {
         let _place = self.gate.enter()?;
-        self.address.send(FrostCommit { sharing, run }).await.map_err(|error| of_mailbox(NAME, error))?
+        self.pool.send(FrostCommit { sharing, run }).await.map_err(|error| of_mailbox(NAME, error))?
     }
 
     pub(crate) async fn frost_share(
@@ -163,11 +158,11 @@ impl ShareHolderPool {
         package: Vec<u8>,
     ) -> Result<Vec<u8>, Refusal> {
         let _place = self.gate.enter()?;
-        self.address.send(FrostShare { sharing, nonces, run, message, package }).await.map_err(|error| of_mailbox(NAME, error))?
+        self.pool.send(FrostShare { sharing, nonces, run, message, package }).await.map_err(|error| of_mailbox(NAME, error))?
     }
 
     pub(crate) async fn ecdsa_begin(&self, sharing: SharingId, run: Run, digest: [u8; 32]) -> Result<(EcdsaRun, Vec<Outgoing>), Refusal> {
         let _place = self.gate.enter()?;
-        self.address.send(EcdsaBegin { sharing, run, digest }).await.map_err(|error| of_mailbox(NAME, error))?
+        self.pool.send(EcdsaBegin { sharing, run, digest }).await.map_err(|error| of_mailbox(NAME, error))?
     }
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use dstack_protocol::limits::SIGN_RUN_MS_MAX;
 use dstack_protocol::rpc::{PATH_PEER_SIGN_COMMIT, PATH_PEER_SIGN_RUN, PATH_PEER_SIGN_SHARE};
 use dstack_protocol::{NodeIndex, Refusal, RefusalCode, Seat, Wire};
+use dstack_runtime::blocking;
 use dstack_threshold::group::Edwards25519;
 use dstack_threshold::sign::Holders;
 use dstack_threshold::sign::frost::{self, FrostError};
@@ -161,7 +162,7 @@ impl Signing {
         let share = ShareAsk { sign_id: run.id(), package: package.clone() };
         let shares = self.call_all(subject, &ask.signers, PATH_PEER_SIGN_SHARE, share.encode()).await?;
         let message = subject.message();
-        let signature = tokio::task::spawn_blocking(move || frost::aggregate(&holders, &run, &message, &package, &shares)).await;
+        let signature = blocking::spawn(move || frost::aggregate(&holders, &run, &message, &package, &shares)).await;
         let internal = |what: String| (Vec::new(), Refusal::new(RefusalCode::Internal, "a combined signature", what));
         signature.map_err(|error| internal(error.to_string()))?.map(|bytes| bytes.to_vec()).map_err(|error| of_frost(&error))
     }

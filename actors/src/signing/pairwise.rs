@@ -14,6 +14,7 @@ use std::time::Duration;
 use dstack_protocol::genesis::CaAlgorithm;
 use dstack_protocol::rpc::PATH_PEER_SIGN_SETUP;
 use dstack_protocol::{NodeIndex, Refusal, RefusalCode, RootTag, Seat};
+use dstack_runtime::blocking;
 use dstack_secret::SecretBytes;
 use dstack_threshold::group::{NistP256, Secp256k1};
 use dstack_threshold::sign::dkls::{Pairwise, Setup};
@@ -84,7 +85,8 @@ impl Setups {
             entry
         };
         let this = Arc::clone(self);
-        self.runtime.spawn_blocking(move || {
+        let _runtime = self.runtime.enter();
+        blocking::spawn(move || {
             let members: Vec<NodeIndex> = entry.members.keys().copied().collect();
             let begun = match (root, ca) {
                 (RootTag::Id, _) => Setup::begin(inst, index, &members).map(|(setup, send)| (Machine::Id(setup), send)),

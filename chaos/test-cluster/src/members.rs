@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use actix::{Actor as _, Arbiter};
-use dstack_actors::ceremony::{self, Ceremony, ShareFiles, StateChanged, VerifyNodeEvidence};
+use actix::Arbiter;
+use dstack_actors::ceremony::{self, ShareFiles, VerifyNodeEvidence};
 use dstack_actors::holder::Holder;
 use dstack_actors::policy::Policy;
 use dstack_actors::ports::{Later, Now, Peers};
@@ -225,13 +225,13 @@ impl Member {
             verify_node: node_verifier(cluster),
             shares: shares.clone(),
             files: Arc::clone(&files) as Arc<dyn ShareFiles>,
+            roots: &RootTag::ALL,
             setups,
             #[cfg(feature = "insecure-test-export")]
             export: Arc::new(|_, _| {}),
         };
         let arbiter = Arbiter::new();
-        let address = Ceremony::start_in_arbiter(&arbiter.handle(), move |_| Ceremony::new(parts));
-        address.try_send(StateChanged).unwrap();
+        arbiter.spawn(ceremony::run(parts));
         Self { arbiter, seat: Seat(seat), net: Arc::clone(net), shares, signing, files, pairs }
     }
 

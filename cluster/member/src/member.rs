@@ -199,11 +199,6 @@ impl<T: Transport> Member<T> {
         self.confirmed.get() || read(&*self.log, |state| state.members.is_empty() && state.roots.is_empty()).unwrap_or(true)
     }
 
-    /// Waits until the state is this node's own, or other seats confirmed it. No share may be loaded or replaced before.
-    pub async fn wait_confirmed(&self) {
-        self.confirmed.wait().await;
-    }
-
     /// Checks a governance entry against the applied state, so that an entry without valid signatures never reaches the log.
     ///
     /// # Errors

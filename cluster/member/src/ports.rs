@@ -4,9 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use dstack_actors::ports::{Later, Peers};
+use dstack_ledger::Leaf;
 use dstack_protocol::ceremony::AdmitBody;
 use dstack_protocol::genesis::AllowedNode;
 use dstack_protocol::{Refusal, Seat, UnixMillis};
+
+/// Reads the leaf at a position of the audit log, if this node has it.
+pub type ReadLeaf = Box<dyn Fn(u64) -> Option<Leaf> + Send + Sync>;
 
 /// Connections to the other seats.
 pub trait Network: Peers {

@@ -14,6 +14,7 @@ use std::{
 };
 
 use dstack_ledger::{EntryId, Leaf, Machine};
+use dstack_runtime::blocking;
 use futures::{Stream, StreamExt as _};
 use openraft::{
     RaftSnapshotBuilder, Snapshot,
@@ -165,7 +166,7 @@ async fn with_sink(
     call: impl FnOnce(&mut dyn LeafSink) -> io::Result<()> + Send + 'static,
 ) -> io::Result<()> {
     let sink = Arc::clone(sink);
-    let done = tokio::task::spawn_blocking(move || call(&mut *sink.lock().unwrap_or_else(PoisonError::into_inner))).await;
+    let done = blocking::spawn(move || call(&mut *sink.lock().unwrap_or_else(PoisonError::into_inner))).await;
     done.map_err(io::Error::other)?.map_err(|cause| disk.noted(cause))
 }
 

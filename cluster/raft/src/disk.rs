@@ -15,6 +15,7 @@ use std::{
     time::Duration,
 };
 
+use dstack_runtime::blocking;
 use dstack_storage::{LogEntry, LogPosition, LogWriter, StoreError, engine::Page, log_store::Change};
 use futures::{Stream, TryStreamExt as _};
 use openraft::{
@@ -233,7 +234,7 @@ impl Disk {
             (from, to)
         };
         let writer = self.writer()?;
-        let read = tokio::task::spawn_blocking(move || read_blocking(&writer, from, to, bytes_max));
+        let read = blocking::spawn(move || read_blocking(&writer, from, to, bytes_max));
         read.await.map_err(io::Error::other)?
     }
 
@@ -251,7 +252,7 @@ impl Disk {
     pub(crate) async fn save_snapshot(&self, meta: &SnapshotMeta, data: Arc<Vec<u8>>) -> Result<(), io::Error> {
         let meta = format::encode_snapshot_meta(meta).map_err(damaged)?;
         let store = Arc::clone(self.writer()?.store());
-        let saved = tokio::task::spawn_blocking(move || store.save_snapshot(&meta, &data));
+        let saved = blocking::spawn(move || store.save_snapshot(&meta, &data));
         saved.await.map_err(io::Error::other)?.map_err(|cause| self.failed(cause))?;
         Ok(())
     }
@@ -259,7 +260,7 @@ impl Disk {
     /// The stored snapshot.
     pub(crate) async fn load_snapshot(&self) -> Result<Option<(SnapshotMeta, Vec<u8>)>, io::Error> {
         let store = Arc::clone(self.writer()?.store());
-        let loaded = tokio::task::spawn_blocking(move || store.load_snapshot(SNAPSHOT_BYTES_MAX as u64));
+        let loaded = blocking::spawn(move || store.load_snapshot(SNAPSHOT_BYTES_MAX as u64));
         let Some((record, data)) = loaded.await.map_err(io::Error::other)?.map_err(failed)? else { return Ok(None) };
         Ok(Some((format::decode_snapshot_meta(&record.meta).map_err(damaged)?, data)))
     }
@@ -267,7 +268,7 @@ impl Disk {
     /// The last entry that the stored snapshot covers.
     pub(crate) async fn snapshot_last(&self) -> Result<Option<LogId>, io::Error> {
         let store = Arc::clone(self.writer()?.store());
-        let record = tokio::task::spawn_blocking(move || store.snapshot()).await.map_err(io::Error::other)?.map_err(failed)?;
+        let record = blocking::spawn(move || store.snapshot()).await.map_err(io::Error::other)?.map_err(failed)?;
         let Some(record) = record else { return Ok(None) };
         Ok(format::decode_snapshot_meta(&record.meta).map_err(damaged)?.last_log_id)
     }

@@ -151,13 +151,12 @@ impl Transport for Peers {
 /// from its configured peers.
 pub type IsAdmitted = Arc<dyn Fn(&NodePeer) -> bool + Send + Sync>;
 
-/// Routes of the Raft RPCs, to be merged into the router of node connections. Peers that fail `is_admitted` may only request this node's
-/// position and propose commands, which the machine validates.
+/// Routes of the Raft RPCs, to be merged into the router of node connections.
 pub fn router<M: Machine, O: AppliedObserver<M>, T: Transport>(handle: RaftHandle<M, O, T>, is_admitted: IsAdmitted) -> Router {
     Router::new()
         .route(&format!("{PATH}/{{kind}}"), post(answer::<M, O, T>))
         .layer(DefaultBodyLimit::max(FRAME_BYTES_MAX))
-        .with_state(Served { handle, is_admitted, proposed: Arc::default() })
+        .with_state((Arc::new(Endpoint::new(handle)), is_admitted))
 }
 
 /// Rate and burst of the bytes that one seat may propose. Every node keeps them for ever, so a malicious member could fill all disks.
@@ -186,20 +185,55 @@ impl ProposalBudgets {
     }
 }
 
-struct Served<M: Machine, O: AppliedObserver<M>, T: Transport> {
+/// The receiving end of the Raft RPCs, with the access rules that do not depend on the kind of connection.
+pub struct Endpoint<M: Machine, O: AppliedObserver<M>, T: Transport> {
     handle: RaftHandle<M, O, T>,
-    is_admitted: IsAdmitted,
-    proposed: Arc<ProposalBudgets>,
+    proposed: ProposalBudgets,
 }
 
-impl<M: Machine, O: AppliedObserver<M>, T: Transport> Clone for Served<M, O, T> {
-    fn clone(&self) -> Self {
-        Self { handle: self.handle.clone(), is_admitted: Arc::clone(&self.is_admitted), proposed: Arc::clone(&self.proposed) }
+/// A refusal as it is sent to the peer.
+#[derive(Debug)]
+pub struct Denied {
+    status: StatusCode,
+    pub code: &'static str,
+    pub detail: String,
+}
+
+impl<M: Machine, O: AppliedObserver<M>, T: Transport> Endpoint<M, O, T> {
+    pub fn new(handle: RaftHandle<M, O, T>) -> Self {
+        Self { handle, proposed: ProposalBudgets::default() }
+    }
+
+    /// Answers one RPC of the authenticated `peer`. A peer that is not admitted may only request this node's position and propose commands,
+    /// which the machine validates.
+    pub async fn answer(&self, peer: Seat, is_admitted: bool, kind: RpcKind, body: &[u8]) -> Result<Vec<u8>, Denied> {
+        let denied = |status, code, detail| Err(Denied { status, code, detail });
+        // A node that lost its key must be able to poll for the leader before it accepts a log.
+        if !matches!(kind, RpcKind::Propose | RpcKind::Position) && !is_admitted {
+            return denied(StatusCode::FORBIDDEN, "raft.not-admitted", "this node key is not admitted for its seat".to_owned());
+        }
+        if kind == RpcKind::Propose && !self.proposed.take(peer, weight::<M>(body), Instant::now()) {
+            let why = format!("at most {PROPOSED_BYTES_EACH_S} bytes a second are taken from one seat");
+            return denied(StatusCode::TOO_MANY_REQUESTS, RATE_LIMITED, why);
+        }
+        if kind == RpcKind::Propose
+            && let Some(seat) = rpc::decode::<rpc::ProposeRequest<'_>>(body).ok().and_then(|request| M::proposer(request.command))
+            && seat != peer
+        {
+            return denied(StatusCode::FORBIDDEN, "raft.not-yours", format!("the node of seat {seat} proposes this itself"));
+        }
+        #[cfg(feature = "insecure-rogue")]
+        if kind == RpcKind::Propose && crate::rogue::withholds() {
+            tokio::time::sleep(Duration::from_secs(30)).await;
+        }
+        self.handle.handle(kind, peer, body).await.or_else(|refused| denied(status(&refused), refused.code(), refused.to_string()))
     }
 }
 
+type Served<M, O, T> = (Arc<Endpoint<M, O, T>>, IsAdmitted);
+
 async fn answer<M: Machine, O: AppliedObserver<M>, T: Transport>(
-    State(Served { handle, is_admitted, proposed }): State<Served<M, O, T>>,
+    State((endpoint, is_admitted)): State<Served<M, O, T>>,
     Extension(peer): Extension<NodePeer>,
     Path(kind): Path<String>,
     body: Bytes,
@@ -211,27 +245,9 @@ async fn answer<M: Machine, O: AppliedObserver<M>, T: Transport>(
     let Some(kind) = RpcKind::from_name(&kind) else {
         return (StatusCode::NOT_FOUND, "raft.unknown\nno such rpc").into_response();
     };
-    // A node that lost its key must be able to poll for the leader before it accepts a log.
-    if !matches!(kind, RpcKind::Propose | RpcKind::Position) && !is_admitted(&peer) {
-        return (StatusCode::FORBIDDEN, "raft.not-admitted\nthis node key is not admitted for its seat").into_response();
-    }
-    if kind == RpcKind::Propose && !proposed.take(peer.hello.seat, weight::<M>(&body), Instant::now()) {
-        let why = format!("{RATE_LIMITED}\nat most {PROPOSED_BYTES_EACH_S} bytes a second are taken from one seat");
-        return (StatusCode::TOO_MANY_REQUESTS, why).into_response();
-    }
-    if kind == RpcKind::Propose
-        && let Some(seat) = rpc::decode::<rpc::ProposeRequest<'_>>(&body).ok().and_then(|request| M::proposer(request.command))
-        && seat != peer.hello.seat
-    {
-        return (StatusCode::FORBIDDEN, format!("raft.not-yours\nthe node of seat {seat} proposes this itself")).into_response();
-    }
-    #[cfg(feature = "insecure-rogue")]
-    if kind == RpcKind::Propose && crate::rogue::withholds() {
-        tokio::time::sleep(Duration::from_secs(30)).await;
-    }
-    match handle.handle(kind, peer.hello.seat, &body).await {
+    match endpoint.answer(peer.hello.seat, is_admitted(&peer), kind, &body).await {
         Ok(bytes) => bytes.into_response(),
-        Err(refused) => (status(&refused), format!("{}\n{refused}", refused.code())).into_response(),
+        Err(Denied { status, code, detail }) => (status, format!("{code}\n{detail}")).into_response(),
     }
 }
 

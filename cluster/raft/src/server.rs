@@ -11,6 +11,7 @@ use std::{
 
 use dstack_ledger::{EntryId, Machine};
 use dstack_protocol::{Seat, limits::COMMAND_BYTES_MAX};
+use dstack_runtime::blocking;
 use openraft::{
     Raft, Snapshot,
     async_runtime::watch::WatchReceiver as _,
@@ -318,7 +319,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
     /// Lets the machine check everything in the snapshot before openraft may act on it.
     async fn check_snapshot_content(&self, meta: &crate::types::SnapshotMeta, data: Arc<Vec<u8>>) -> Result<(), Refused> {
         let state = Arc::clone(&self.state);
-        let checked = tokio::task::spawn_blocking(move || {
+        let checked = blocking::spawn(move || {
             let machine = state.read().map_err(|broken| broken.to_string())?;
             machine.restored(&data)
         });

@@ -16,6 +16,7 @@ use dstack_protocol::limits::CEREMONY_ROUND_MS_MAX;
 use dstack_protocol::state::{AdmitRow, State};
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, Seat, Wire, binding};
 use dstack_raft::Transport;
+use dstack_runtime::blocking;
 use tracing::{debug, error, info, warn};
 
 use crate::member::Member;
@@ -165,7 +166,7 @@ impl<T: Transport> Admission<T> {
             (self.member.claimant.seat, self.member.node_key.public(), seen.incarnation, seen.beacon);
         let report_data = binding::admit(self.cluster_id(), seat, &node_key, incarnation, beacon_pos, &beacon);
         let device = Arc::clone(&self.member.evidence);
-        let evidence = match tokio::task::spawn_blocking(move || device.evidence(report_data)).await {
+        let evidence = match blocking::spawn(move || device.evidence(report_data)).await {
             Ok(Ok(evidence)) => evidence,
             Ok(Err(reason)) => return error!(reason, "no evidence from this node's device"),
             Err(_) => return,
@@ -192,7 +193,7 @@ impl<T: Transport> Admission<T> {
         let body = &candidate.body;
         let report_data = binding::admit(self.cluster_id(), body.seat, &body.node_key, body.incarnation, body.beacon_pos, &body.beacon);
         let (verifier, now, body) = (Arc::clone(&self.member.verifier), (self.member.now)(), body.clone());
-        let judged = tokio::task::spawn_blocking(move || verifier.verify_admit(&body, &report_data, now)).await;
+        let judged = blocking::spawn(move || verifier.verify_admit(&body, &report_data, now)).await;
         judged.map_err(|error| Refusal::new(RefusalCode::Internal, "a judgement", error.to_string()))?
     }
 

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use dstack_actors::ports::read;
 use dstack_ledger::view;
 use dstack_protocol::command::{Command, CommandAnswer};
+use dstack_protocol::governance::Entry;
 use dstack_protocol::limits::BEACON_EVERY_MS;
 use dstack_protocol::{Refusal, RefusalCode, Seat};
 use dstack_raft::Transport;
@@ -38,12 +39,30 @@ const ACTIVATION_LATE: Duration = Duration::from_secs(20);
 const TURN: Duration = Duration::from_secs(3);
 
 impl<T: Transport> Member<T> {
+    /// Records an entry of the operators.
+    ///
+    /// # Errors
+    /// The code with which `apply` rejects it, or the refusal of the proposal.
+    pub async fn govern(&self, entry: Entry) -> Result<CommandAnswer, Refusal> {
+        self.serving()?;
+        if matches!(entry, Entry::Activate { .. }) {
+            return Err(Refusal::new(RefusalCode::TimelockRunning, "an entry of operators", "activation: nodes do that by themselves"));
+        }
+        // Anybody may bring an entry, but what no operator signed costs no log entry.
+        self.check_entry(&entry)?;
+        let answer = self.insist(Command::Governance(entry.clone()), || self.check_entry(&entry).is_err()).await?;
+        if let Some(code) = answer.outcomes.first().and_then(|outcome| RefusalCode::from_number(outcome.code)) {
+            return Err(Refusal::new(code, "an entry that the log accepts", "rejected; it is recorded"));
+        }
+        Ok(answer)
+    }
+
     /// Proposes a valid entry and waits until `is_done` finds it in the applied state. The leader's acknowledgement is not trusted: a
     /// leader that omits the entry is ignored for a while.
     ///
     /// # Errors
     /// [`RefusalCode::DeadlineExceeded`] if the leader omitted it; else the refusal of the proposal.
-    pub async fn insist(&self, command: Command, is_done: impl Fn() -> bool + Send + Sync) -> Result<CommandAnswer, Refusal> {
+    async fn insist(&self, command: Command, is_done: impl Fn() -> bool + Send + Sync) -> Result<CommandAnswer, Refusal> {
         let leader = self.raft.leader();
         let answer = self.log.propose(command, PATIENCE).await;
         self.ban_unless(leader, is_done).await?;

@@ -2,8 +2,6 @@
 
 pub(crate) mod collateral_proposer;
 pub(crate) mod files;
-mod latency;
 pub(crate) mod peers;
 pub(crate) mod pinned_collateral;
-pub(crate) mod receipts;
 pub(crate) mod trust;

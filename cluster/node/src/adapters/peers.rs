@@ -5,14 +5,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dstack_actors::ports::{Later, Peers};
+use dstack_member::latency::Latencies;
 use dstack_member::ports::Network;
 use dstack_protocol::limits::FRAME_BYTES_MAX;
 use dstack_protocol::{Refusal, RefusalCode, Seat, Wire};
 use dstack_ratls::PeerError;
 use dstack_ratls::peer_client::PeerClient;
 use tokio::runtime::Handle;
-
-use crate::adapters::latency::Latencies;
 
 pub(crate) struct PeerNodes {
     clients: BTreeMap<Seat, PeerClient>,

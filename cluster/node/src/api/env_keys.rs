@@ -55,7 +55,7 @@ async fn signature(services: &Services, peer: &ClientPeer, app_id: AppId) -> Opt
         Some(row) => row,
         None => {
             services.claim_budget.take(peer.address.ip(), (services.member.now)()).ok()?;
-            tokio::time::timeout(PATIENCE, services.signing.sign(object)).await.ok()?.ok()?
+            tokio::time::timeout(PATIENCE, services.actors.signing.sign(object)).await.ok()?.ok()?
         }
     };
     Some(row.bytes.0)

@@ -23,7 +23,6 @@ use dstack_ledger::view;
 use dstack_policy::governance as quorum;
 use dstack_protocol::adopt::AdoptBasis;
 use dstack_protocol::collateral::PinRequest;
-use dstack_protocol::command::Command;
 use dstack_protocol::genesis::GenesisAttestation;
 use dstack_protocol::governance::{Entry, Object};
 use dstack_protocol::limits::CLIENT_BODY_BYTES_MAX;
@@ -156,7 +155,7 @@ async fn release(State(services): State<Arc<Services>>, Extension(peer): Extensi
     let request_id = request_id(&headers);
     let (app_id, req_hash) = (ask.request.app_id, hex::encode(ask.request.req_hash()));
     let span = tracing::info_span!("release", %app_id, request_id, req_hash);
-    let coordinator = services.coordinator.clone();
+    let coordinator = services.actors.coordinator.clone();
     let answer = async move { coordinator.release(ask, &request.exclude).await }.instrument(span.clone()).await;
     span.in_scope(|| match &answer {
         Ok(answer) => info!(outcome = "released", pos = answer.receipt.record.pos, partials = answer.outs.len(), "release"),
@@ -175,9 +174,9 @@ async fn app_key(State(services): State<Arc<Services>>, Extension(peer): Extensi
         return Ok(Encoded(row.bytes.0));
     }
     services.claim_budget.take(peer.address.ip(), (services.member.now)())?;
-    (services.claims)(body.to_vec()).await?;
+    (services.actors.claims)(body.to_vec()).await?;
     services.claims_of_apps.take(claim.app_id, (services.member.now)())?;
-    let row = services.signing.sign_on(object, Basis::Claim { claim_hash: claim.hash() }, &body).await?;
+    let row = services.actors.signing.sign_on(object, Basis::Claim { claim_hash: claim.hash() }, &body).await?;
     Ok(Encoded(row.bytes.0))
 }
 
@@ -219,7 +218,7 @@ async fn certify(services: &Services, root: RootTag) -> Answer {
     let (public_key, transcript) = found.ok_or_else(not_ready)?;
     // The log shows only that somebody made a root. A holder verified the evidence of all dealers and dealt a part itself, so only a holder
     // can attest that no single node knows the root.
-    if services.holder.shares().in_use_of(root).is_none() {
+    if services.actors.holder.shares().in_use_of(root).is_none() {
         let expected = format!("a node that took part in making root `{}`", root.name());
         return Err(Refusal::new(RefusalCode::ShareLost, expected, "one without a share of it").retry_after(500).into());
     }
@@ -240,18 +239,7 @@ async fn certify(services: &Services, root: RootTag) -> Answer {
 }
 
 async fn governance(State(services): State<Arc<Services>>, body: Bytes) -> Answer {
-    services.member.serving()?;
-    let entry = Entry::decode(&body)?;
-    if matches!(entry, Entry::Activate { .. }) {
-        return Err(Refusal::new(RefusalCode::TimelockRunning, "an entry of operators", "activation: nodes do that by themselves").into());
-    }
-    // Anybody may bring an entry, but what no operator signed costs no log entry.
-    services.member.check_entry(&entry)?;
-    let answer = services.member.insist(Command::Governance(entry.clone()), || services.member.check_entry(&entry).is_err()).await?;
-    if let Some(code) = answer.outcomes.first().and_then(|outcome| RefusalCode::from_number(outcome.code)) {
-        return Err(Refusal::new(code, "an entry that the log accepts", "rejected; it is recorded").into());
-    }
-    Ok(Encoded(answer.encode()))
+    Ok(Encoded(services.member.govern(Entry::decode(&body)?).await?.encode()))
 }
 
 /// The bundle in force: public, vouched for by its vendors.

@@ -12,10 +12,8 @@ use axum::http::Uri;
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
-use dstack_actors::ports::read;
 use dstack_protocol::collateral::MissingCollateral;
 use dstack_protocol::limits::FRAME_BYTES_MAX;
-use dstack_protocol::release::{Ask, Go};
 use dstack_protocol::rpc::{
     PATH_PEER_ASK, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_COSIGNED_HEAD, PATH_PEER_GO, PATH_PEER_HEAD, PATH_PEER_MONO,
     PATH_PEER_REACH, PATH_PEER_SIGN_COMMIT, PATH_PEER_SIGN_PAIR, PATH_PEER_SIGN_PAIR_DONE, PATH_PEER_SIGN_ROUND, PATH_PEER_SIGN_RUN,
@@ -34,21 +32,21 @@ pub(crate) fn router(services: Arc<Services>) -> Router {
     let member = Arc::clone(&services.member);
     let raft = peers::router(services.member.raft.clone(), Arc::new(move |peer| member.is_admitted(peer.hello.seat, &peer.hello.node_key)));
     Router::new()
-        .route(PATH_PEER_ASK, post(ask))
-        .route(PATH_PEER_GO, post(go))
-        .route(PATH_PEER_HEAD, post(duty))
-        .route(PATH_PEER_COSIGNED_HEAD, post(duty))
-        .route(PATH_PEER_CHECKPOINT, post(duty))
-        .route(PATH_PEER_CLOCK, post(duty))
-        .route(PATH_PEER_MONO, post(duty))
+        .route(PATH_PEER_ASK, post(member))
+        .route(PATH_PEER_GO, post(member))
+        .route(PATH_PEER_HEAD, post(member))
+        .route(PATH_PEER_COSIGNED_HEAD, post(member))
+        .route(PATH_PEER_CHECKPOINT, post(member))
+        .route(PATH_PEER_CLOCK, post(member))
+        .route(PATH_PEER_MONO, post(member))
         .route(PATH_PEER_WANTS, post(wants))
-        .route(PATH_PEER_SIGN_SETUP, post(signing))
-        .route(PATH_PEER_SIGN_PAIR, post(signing))
-        .route(PATH_PEER_SIGN_PAIR_DONE, post(signing))
-        .route(PATH_PEER_SIGN_COMMIT, post(signing))
-        .route(PATH_PEER_SIGN_SHARE, post(signing))
-        .route(PATH_PEER_SIGN_RUN, post(signing))
-        .route(PATH_PEER_SIGN_ROUND, post(signing))
+        .route(PATH_PEER_SIGN_SETUP, post(member))
+        .route(PATH_PEER_SIGN_PAIR, post(member))
+        .route(PATH_PEER_SIGN_PAIR_DONE, post(member))
+        .route(PATH_PEER_SIGN_COMMIT, post(member))
+        .route(PATH_PEER_SIGN_SHARE, post(member))
+        .route(PATH_PEER_SIGN_RUN, post(member))
+        .route(PATH_PEER_SIGN_ROUND, post(member))
         .layer(DefaultBodyLimit::max(FRAME_BYTES_MAX))
         .layer(middleware::from_fn_with_state(Arc::clone(&services), admitted))
         .with_state(Arc::clone(&services))
@@ -90,37 +88,11 @@ async fn admitted(State(services): State<Arc<Services>>, Extension(peer): Extens
 
 /// Whether this node reaches the asking one, at the address of its seat and nowhere else.
 async fn reach(State(services): State<Arc<Services>>, Extension(peer): Extension<NodePeer>) -> Answer {
-    Ok(Encoded(services.member.answer_probe(peer.hello.seat, || services.holder.shares().in_use().is_some()).await))
+    Ok(Encoded(services.member.answer_probe(peer.hello.seat, || services.actors.holder.shares().in_use().is_some()).await))
 }
 
-async fn ask(State(services): State<Arc<Services>>, Extension(peer): Extension<NodePeer>, body: Bytes) -> Answer {
-    services.member.serving()?;
-    services.holding()?;
-    // In legacy and env-key mode the requesting node is the coordinator that the intent names (threshold.md §2.4).
-    let seat = peer.hello.seat;
-    let index = read(&*services.member.log, |state| state.seats.get(&seat).map(|row| row.index))?;
-    let unknown = || Refusal::new(RefusalCode::NotAdmitted, "a seat that the log has filled", format!("seat {seat}"));
-    services.holder.ask(Ask::decode(&body)?, index.ok_or_else(unknown)?).await?;
-    Ok(Encoded(Vec::new()))
-}
-
-async fn go(State(services): State<Arc<Services>>, body: Bytes) -> Answer {
-    services.member.serving()?;
-    services.holding()?;
-    Ok(Encoded(services.holder.go(Go::decode(&body)?).await?.encode()))
-}
-
-async fn duty(State(services): State<Arc<Services>>, uri: Uri, body: Bytes) -> Answer {
-    Ok(Encoded(services.member.answer(uri.path(), &body)?))
-}
-
-/// Handles a message of a signing run or a pairwise setup. The attested connection identifies the sender; the content does not.
-async fn signing(State(services): State<Arc<Services>>, Extension(peer): Extension<NodePeer>, uri: Uri, body: Bytes) -> Answer {
-    services.member.serving()?;
-    let (seat, key) = (peer.hello.seat, peer.hello.node_key);
-    let index = read(&*services.member.log, |state| state.seats.get(&seat).filter(|row| row.node_key == key).map(|row| row.index))?;
-    let not_admitted = || Refusal::new(RefusalCode::NotAdmitted, "a key that the log admitted for its seat", format!("seat {seat}"));
-    Ok(Encoded(services.signing.answer(index.ok_or_else(not_admitted)?, uri.path(), &body).await?))
+async fn member(State(services): State<Arc<Services>>, Extension(peer): Extension<NodePeer>, uri: Uri, body: Bytes) -> Answer {
+    Ok(Encoded(services.actors.answer(peer.hello.seat, &peer.hello.node_key, uri.path(), &body).await?))
 }
 
 /// Records the missing collateral that another node reports, to be fetched while this node leads.

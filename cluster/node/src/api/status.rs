@@ -77,7 +77,7 @@ pub(crate) fn not_ready(services: &Services) -> Option<String> {
     if !services.member.confirmed() {
         return Some("this node started without its own state; enough other seats must confirm the one that it received".to_owned());
     }
-    if services.member.definition.genesis().has_roots() && services.holder.shares().in_use().is_none() {
+    if services.member.definition.genesis().has_roots() && services.actors.holder.shares().in_use().is_none() {
         let lost = services
             .share_lost()
             .map(|why| format!(": {why}; this build has no way to give it back, so take care of the shares of the other nodes"));
@@ -123,7 +123,7 @@ pub(crate) async fn gives_no_keys(services: &Services) -> Option<String> {
 pub(crate) async fn json(services: &Services) -> Value {
     let not_ready = gives_no_keys(services).await;
     let raft = services.member.raft.status();
-    let share = services.holder.shares().in_use();
+    let share = services.actors.holder.shares().in_use();
     let applied =
         read(&*services.member.log, |state| state_json(state, services)).unwrap_or_else(|_| json!({ "formation": "awaiting-genesis" }));
     json!({
@@ -148,10 +148,10 @@ pub(crate) async fn json(services: &Services) -> Value {
         "unreached": services.member.reachability.unreached(),
         "peers": services.member.reachability.json(),
         "share": share.map(|share| json!({ "index": share.index.0, "generation": share.generation.0, "epoch": share.epoch.0 })),
-        "share_lost": services.share_lost(),
+        "share_lost": services.actors.share_lost(),
         "shares": shares_json(services),
         "dstack": services.dstack_listener.json(),
-        "signing_runs": services.signing.running(),
+        "signing_runs": services.actors.signing.running(),
         "seals": services.member.claimant.seals,
         "certified_size": services.member.heads.certified_size(),
         "fork": services.member.heads.watch_fork().borrow().clone(),
@@ -167,16 +167,16 @@ pub(crate) async fn json(services: &Services) -> Value {
 /// Of each root: whether this node's share is in use, and why not where it is gone.
 fn shares_json(services: &Services) -> Value {
     let of = |root: RootTag| {
-        let share = services.holder.shares().in_use_of(root);
+        let share = services.actors.holder.shares().in_use_of(root);
         let row = json!({
             "index": share.map(|share| share.index.0),
             "epoch": share.map(|share| share.epoch.0),
-            "lost": services.share_lost_of(root),
-            "signs": services.signing.can_sign(root),
+            "lost": services.actors.share_lost_of(root),
+            "signs": services.actors.signing.can_sign(root),
             // Holders with whom the secrets for ECDSA runs were lost: a setup with each of them makes new ones.
-            "pairs_missing": services.signing.pairs_missing(root).iter().map(|index| index.0).collect::<Vec<_>>(),
+            "pairs_missing": services.actors.signing.pairs_missing(root).iter().map(|index| index.0).collect::<Vec<_>>(),
             // Named by this node as cheating in the oblivious transfer: it makes no more runs with them until it is started again.
-            "expelled": services.signing.expelled(root).iter().map(|index| index.0).collect::<Vec<_>>(),
+            "expelled": services.actors.signing.expelled(root).iter().map(|index| index.0).collect::<Vec<_>>(),
         });
         (root.name().to_owned(), row)
     };
@@ -199,7 +199,7 @@ fn usable_until(services: &Services, dates: &Dates) -> f64 {
 
 /// This node's webhook authority; `null` where it has none, and refuses what would ask it.
 fn authority_json(services: &Services) -> Value {
-    let Some(authority) = services.holder.authority() else { return Value::Null };
+    let Some(authority) = services.actors.holder.authority() else { return Value::Null };
     let health = authority.health();
     json!({
         "answers": health.failed.is_none() && health.answered.is_some(),
@@ -282,7 +282,7 @@ fn state_json(state: &State, services: &Services) -> Value {
 /// Refreshes the gauges; called before each scrape.
 #[expect(clippy::cast_precision_loss, reason = "gauges are read by people; counts stay far below 2^52")]
 pub(crate) fn gauges(services: &Services) {
-    let share = services.holder.shares().in_use();
+    let share = services.actors.holder.shares().in_use();
     metrics::gauge!("kms_node_share_epoch").set(share.map_or(0.0, |share| share.epoch.0 as f64));
     metrics::gauge!("kms_node_certified_leaves").set(services.member.heads.certified_size() as f64);
     metrics::gauge!("kms_node_ready").set(if not_ready(services).is_none() { 1.0 } else { 0.0 });

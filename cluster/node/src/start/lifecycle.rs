@@ -8,7 +8,6 @@ use anyhow::{Context as _, bail};
 use dstack_actors::ports::{Now, read};
 use dstack_actors::share_holder::ShareHolderPool;
 use dstack_ledger::ClusterDefinition;
-use dstack_member::tasks::env_combiner;
 use dstack_member::{Parts, joining};
 use dstack_raft::peers::Peers as RaftPeers;
 use dstack_ratls::hello::ExpectedPeer;
@@ -237,16 +236,14 @@ async fn live(
     };
     #[cfg(feature = "insecure-rogue")]
     runtime.spawn(crate::insecure::rogue::run(Arc::clone(&services), Arc::clone(&raft_peers), Arc::clone(&identity.node_key)));
-    if let Some(authority) = services.holder.authority() {
+    if let Some(authority) = services.actors.holder.authority() {
         runtime.spawn(authority.clone().watch());
     }
     let mut tasks = dstack_member::tasks::spawn(&member, effects, dstack_listener.permit.clone().given());
     tasks.spawn_on(joining, &runtime);
     tasks.spawn_on(peer_addresses, &runtime);
-    tasks.spawn_on(services.signing.clone().keep_root_certificate(), &runtime);
-    tasks.spawn_on(services.signing.clone().keep_pairs(), &runtime);
+    services.actors.spawn_duties(&mut tasks);
     tasks.spawn_on(collateral.run(), &runtime);
-    tasks.spawn_on(env_combiner::run(Arc::clone(&member), services.combine()), &runtime);
     tasks.spawn_on(Arc::clone(&source).keep_fresh(issue, Arc::clone(&now), ahead, stop.clone()), &runtime);
 
     let mut fork = services.member.heads.watch_fork();

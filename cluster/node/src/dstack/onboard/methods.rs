@@ -82,7 +82,7 @@ impl Onboarding {
         self.consent.give(By::Onboard).await.map_err(unwritten)?;
         let Keys { k256, .. } = self.joined().await.map_err(|error| prefixed("Failed to onboard", error))?;
         let object = SignObject::RootCa { generation: GENERATION };
-        let root = self.services.signing.sign(object).await.map_err(|refusal| error_of(&refusal))?;
+        let root = self.services.actors.signing.sign(object).await.map_err(|refusal| error_of(&refusal))?;
         let proven = source.proves_cluster(&pem::certificate(&root.bytes.0), &k256, &self.services.member.now).await;
         proven.map_err(|error| failed(error.to_string()))?;
         answered.onboard = true;

@@ -12,7 +12,7 @@ use dstack_protocol::Seat;
 const SMOOTHING: u32 = 8;
 
 #[derive(Debug, Default)]
-pub(crate) struct Latencies {
+pub struct Latencies {
     by_seat: BTreeMap<Seat, Peer>,
     next: u64,
 }
@@ -26,21 +26,21 @@ struct Peer {
 
 /// Token of a request in flight.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Sent {
+pub struct Sent {
     seat: Seat,
     at: Instant,
     number: u64,
 }
 
 impl Latencies {
-    pub(crate) fn sent(&mut self, seat: Seat, at: Instant) -> Sent {
+    pub fn sent(&mut self, seat: Seat, at: Instant) -> Sent {
         let number = self.next;
         self.next = self.next.wrapping_add(1);
         self.by_seat.entry(seat).or_default().waiting.insert((at, number));
         Sent { seat, at, number }
     }
 
-    pub(crate) fn ended(&mut self, sent: Sent, now: Instant, answered: bool) {
+    pub fn ended(&mut self, sent: Sent, now: Instant, answered: bool) {
         let peer = self.by_seat.entry(sent.seat).or_default();
         peer.waiting.remove(&(sent.at, sent.number));
         let took = now.saturating_duration_since(sent.at);
@@ -52,7 +52,7 @@ impl Latencies {
     }
 
     /// The latency of `seat`, or `None` if it was not reached lately.
-    pub(crate) fn of(&self, seat: Seat, now: Instant) -> Option<Duration> {
+    pub fn of(&self, seat: Seat, now: Instant) -> Option<Duration> {
         let peer = self.by_seat.get(&seat)?;
         let waited = peer.waiting.first().map(|(at, _)| now.saturating_duration_since(*at));
         peer.smoothed.map(|smoothed| smoothed.max(waited.unwrap_or_default()))

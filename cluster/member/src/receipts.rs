@@ -8,21 +8,19 @@ use dstack_protocol::Wire;
 use dstack_protocol::log::Record;
 use dstack_protocol::receipt::Receipt;
 use dstack_protocol::release::Intent;
-use dstack_raft::audit_log::AuditLog;
+
+use crate::ports::ReadLeaf;
 
 /// Leaves that a receipt is rebuilt from at most, after a restart.
 const REBUILD_LEAVES_MAX: u64 = 100_000;
 
-pub(crate) fn rebuild(log: Arc<dyn Log>, audit: AuditLog) -> dstack_actors::recorder::Rebuild {
+pub(crate) fn rebuild(log: Arc<dyn Log>, read_leaf: ReadLeaf) -> dstack_actors::recorder::Rebuild {
     Arc::new(move |intent: &Intent| -> Option<Receipt> {
         let row = read(&*log, |state| state.intents.get(&intent.id()).cloned()).ok().flatten()?;
         if row.size > REBUILD_LEAVES_MAX {
             return None;
         }
-        let record_at = |pos: u64| {
-            let leaf = audit.read_range(pos, 1, 1 << 20).ok()?.into_iter().next().filter(|leaf| leaf.pos == pos)?;
-            Record::decode(&leaf.record).ok()
-        };
+        let record_at = |pos: u64| Record::decode(&read_leaf(pos)?.record).ok();
         let nodes = LeafNodes::new(|pos| record_at(pos).map(|record| record.leaf()));
         make_receipt(intent.clone(), record_at(row.pos)?, &nodes, row.size).ok()
     })

@@ -1,0 +1,194 @@
+//! [`Actors`]: the parts of a member that generate roots, release keys and sign, and their answers to other members.
+
+use std::sync::Arc;
+
+use dstack_actors::adoption::Adoption;
+use dstack_actors::authority::OwnAuthority;
+use dstack_actors::ceremony::{self, ShareFiles, VerifyNodeEvidence};
+use dstack_actors::combine::Combine;
+use dstack_actors::holder::Holder;
+use dstack_actors::mailbox::Gate;
+use dstack_actors::policy::Policy;
+use dstack_actors::ports::read;
+use dstack_actors::recorder::{Author, Recorder};
+use dstack_actors::release::{self, Coordinator};
+use dstack_actors::share_holder::ShareHolderPool;
+use dstack_actors::signing::pairwise::Setups;
+use dstack_actors::signing::{Signing, claim, signer};
+use dstack_actors::tcb_warnings::TcbWarnings;
+use dstack_actors::verifier::VerifierPool;
+use dstack_protocol::release::{Ask, Go};
+use dstack_protocol::rpc::{
+    PATH_PEER_ASK, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_COSIGNED_HEAD, PATH_PEER_GO, PATH_PEER_HEAD, PATH_PEER_MONO,
+};
+use dstack_protocol::{Generation, Refusal, RefusalCode, RootTag, Seat, Wire as _};
+use dstack_raft::Transport;
+use tokio::task::JoinSet;
+
+use crate::member::Member;
+use crate::ports::ReadLeaf;
+use crate::receipts;
+use crate::tasks::env_combiner;
+
+/// The pools, settings and ports that the actors need beside those of their member.
+pub struct ActorParts {
+    /// Verifies the evidence of guests.
+    pub verifier: VerifierPool,
+    pub verify_node: VerifyNodeEvidence,
+    pub tcb_warnings: Arc<TcbWarnings>,
+    pub authority: Option<OwnAuthority>,
+    pub shares: ShareHolderPool,
+    pub share_files: Arc<dyn ShareFiles>,
+    pub read_leaf: ReadLeaf,
+    /// Limit on concurrent releases.
+    pub releases_max: usize,
+}
+
+pub struct Actors<T: Transport> {
+    member: Arc<Member<T>>,
+    pub holder: Arc<Holder>,
+    pub signing: Signing,
+    pub claims: signer::VerifyClaim,
+    pub coordinator: Coordinator,
+    pub ceremony: ceremony::Parts,
+}
+
+impl<T: Transport> Actors<T> {
+    pub fn new(member: &Arc<Member<T>>, parts: ActorParts) -> Self {
+        let ActorParts { verifier, verify_node, tcb_warnings, authority, shares, share_files, read_leaf, releases_max } = parts;
+        let Member { definition, node_key, log, peers, now, heads, receipt_cache, runtime, .. } = &**member;
+        let (cluster_id, seat) = (*definition.cluster_id(), member.seat);
+        let policy =
+            Policy { cluster_id, log: Arc::clone(log), certified_heads: Arc::clone(heads) as _, now: Arc::clone(now), tcb_warnings };
+        let claims = claim::verifier(cluster_id, Arc::clone(log), verifier.clone(), authority.clone());
+        let holder = Holder::new(Arc::clone(log), Arc::clone(now), verifier, Arc::new(policy), shares.clone());
+        let holder = Arc::new(holder.with_authority(authority));
+        let setups = Setups::new(Arc::clone(peers), runtime.clone());
+        let signer = signer::Parts {
+            cluster_id,
+            seat,
+            node_key: Arc::clone(node_key),
+            log: Arc::clone(log),
+            peers: Arc::clone(peers),
+            shares: shares.clone(),
+            claims: Arc::clone(&claims),
+            holder: Arc::clone(&holder),
+            now: Arc::clone(now),
+            runtime: runtime.clone(),
+        };
+        let signing = Signing::new(signer, Arc::clone(&setups));
+        let ceremony = ceremony::Parts {
+            cluster_id,
+            seat,
+            node_key: Arc::clone(node_key),
+            log: Arc::clone(log),
+            evidence: Arc::clone(&member.evidence),
+            verify_node,
+            shares,
+            files: share_files,
+            roots: &RootTag::ALL,
+            setups,
+            #[cfg(feature = "insecure-test-export")]
+            export: Arc::new(|_, _| {}),
+        };
+        let author = Author { cluster_id, node_key: Arc::clone(node_key) };
+        let coordinator = Coordinator {
+            seat,
+            log: Arc::clone(log),
+            peers: Arc::clone(peers),
+            holder: Arc::clone(&holder),
+            recorder: Recorder::new(author, Arc::clone(log), Arc::clone(receipt_cache), receipts::rebuild(Arc::clone(log), read_leaf)),
+            now: Arc::clone(now),
+            gate: Gate::new(release::NAME, releases_max),
+            hedging_delay: Arc::default(),
+            adoption: Arc::new(Adoption { cluster_id, seat, node_key: Arc::clone(node_key), log: Arc::clone(log) }),
+        };
+        Self { member: Arc::clone(member), holder, signing, claims, coordinator, ceremony }
+    }
+
+    /// The task that takes part in key generation and loads sealed shares; see [`ceremony::run`].
+    pub fn key_generation(&self) -> impl Future<Output = ()> + Send + use<T> {
+        let (member, parts) = (Arc::clone(&self.member), self.ceremony.clone());
+        async move {
+            // A forged key generation in an unconfirmed state would replace the real shares.
+            member.confirmed.wait().await;
+            ceremony::run(parts).await;
+        }
+    }
+
+    /// Adds the other duties that need a share to `tasks`.
+    pub fn spawn_duties(&self, tasks: &mut JoinSet<()>) {
+        let _runtime = self.member.runtime.enter();
+        tasks.spawn(self.signing.clone().keep_root_certificate());
+        tasks.spawn(self.signing.clone().keep_pairs());
+        tasks.spawn(env_combiner::run(Arc::clone(&self.member), self.combine()));
+    }
+
+    /// Answers a request of the admitted peer on `seat`. The attested connection identifies the sender; the content does not.
+    ///
+    /// # Errors
+    /// The refusal of the duty, the holder or the signer.
+    pub async fn answer(&self, seat: Seat, node_key: &[u8; 32], path: &str, body: &[u8]) -> Result<Vec<u8>, Refusal> {
+        if matches!(path, PATH_PEER_HEAD | PATH_PEER_COSIGNED_HEAD | PATH_PEER_CHECKPOINT | PATH_PEER_CLOCK | PATH_PEER_MONO) {
+            return self.member.answer(path, body);
+        }
+        self.member.serving()?;
+        let index = || {
+            let index =
+                read(&*self.member.log, |state| state.seats.get(&seat).filter(|row| row.node_key == *node_key).map(|row| row.index))?;
+            index.ok_or_else(|| Refusal::new(RefusalCode::NotAdmitted, "a key that the log admitted for its seat", format!("seat {seat}")))
+        };
+        match path {
+            PATH_PEER_ASK => {
+                self.holding()?;
+                // In legacy and env-key mode the requesting node is the coordinator that the intent names (threshold.md §2.4).
+                self.holder.ask(Ask::decode(body)?, index()?).await.map(|()| Vec::new())
+            }
+            PATH_PEER_GO => {
+                self.holding()?;
+                Ok(self.holder.go(Go::decode(body)?).await?.encode())
+            }
+            _ => self.signing.answer(index()?, path, body).await,
+        }
+    }
+
+    /// This node as the combiner of partials, in legacy and env-key mode.
+    pub fn combine(&self) -> Combine {
+        let certified_heads = Arc::clone(&self.member.heads) as _;
+        Combine::new(*self.member.definition.cluster_id(), self.coordinator.clone(), certified_heads)
+    }
+
+    /// Why this node holds no share of root `prf` and will not find one by itself; `None` where it does or the root is not in force.
+    pub fn share_lost(&self) -> Option<&'static str> {
+        self.share_lost_of(RootTag::Prf)
+    }
+
+    /// As [`Services::share_lost`], of any root.
+    pub fn share_lost_of(&self, root: RootTag) -> Option<&'static str> {
+        let (seat, key) = (self.member.seat, self.member.node_key.public());
+        let holds = read(&*self.member.log, |state| {
+            let root = state.roots.get(&(Generation(0), root))?;
+            let own = state.seats.get(&seat).filter(|row| row.node_key == key)?;
+            Some(root.vks.contains_key(&own.index))
+        });
+        if self.holder.shares().in_use_of(root).is_some() || holds.ok().flatten() != Some(false) {
+            return None;
+        }
+        Some(if self.member.claimant.seals {
+            "its disk was empty at a start"
+        } else {
+            "this device has no key to seal it with, so it was lost with the last process"
+        })
+    }
+
+    /// Refuses what needs a share for good, where this node's is lost.
+    ///
+    /// # Errors
+    /// [`RefusalCode::ShareLost`].
+    fn holding(&self) -> Result<(), Refusal> {
+        match self.share_lost() {
+            None => Ok(()),
+            Some(why) => Err(Refusal::new(RefusalCode::ShareLost, "a share of the active epoch", why).retry_after(5000)),
+        }
+    }
+}
