@@ -1,0 +1,192 @@
+//! Simulated disk of a node: its Raft store, audit leaves, small files and shares.
+//!
+//! A write is atomic and durable once it is made. What waits in the storage writer's queue is lost with the process.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use dstack_actors::ceremony::ShareFiles;
+use dstack_ledger::Leaf;
+use dstack_member::ports::Files;
+use dstack_protocol::{Seat, Wire as _, log};
+use dstack_raft::LeafSink;
+use dstack_rules::Event;
+use dstack_secret::{Locked, Secret};
+use dstack_storage::engine::{MemoryEngine, Op, Record};
+use dstack_storage::{Batch, Engine, EngineError, EngineKind, Page, Tree};
+use dstack_threshold::share_file::ShareName;
+
+use crate::cell::SyncCell;
+use crate::executor::Process;
+use crate::injection::{self, Effect, Port, strikes, survives};
+use crate::random::{self, between, chance};
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Disk {
+    engine: MemoryEngine,
+    leaves: BTreeMap<u64, Leaf>,
+    next_leaf: u64,
+    files: BTreeMap<String, Vec<u8>>,
+    shares: BTreeMap<String, [u8; 32]>,
+    pub(crate) node_key: [u8; 32],
+    /// Whether this node ever took part, and whether the present store is one that its peers confirmed.
+    pub(crate) took_part: bool,
+    pub(crate) confirmed: bool,
+}
+
+impl Disk {
+    pub(crate) fn empty() -> Self {
+        Self { node_key: random::bytes(), ..Self::default() }
+    }
+
+    /// What a restart leaves on a platform that cannot seal: only the public files.
+    pub(crate) fn unsealed(&self) -> Self {
+        Self { engine: MemoryEngine::new(), shares: BTreeMap::new(), node_key: random::bytes(), confirmed: false, ..self.clone() }
+    }
+
+    /// The keys and shares, without the log.
+    pub(crate) fn without_log(&self) -> Self {
+        Self { shares: self.shares.clone(), node_key: self.node_key, took_part: self.took_part, ..Self::default() }
+    }
+
+    pub(crate) fn has_records(&self) -> bool {
+        self.engine.last(Tree::Meta).unwrap().is_some()
+    }
+
+    pub(crate) fn backup(&self) -> Self {
+        let (engine, mut batch) = (MemoryEngine::new(), Batch::new());
+        for tree in Tree::ALL {
+            for (key, value) in self.engine.range(tree, &[], None, Page { entries_max: usize::MAX, bytes_max: usize::MAX }).unwrap() {
+                batch.put(tree, key, value);
+            }
+        }
+        engine.write(&batch).unwrap();
+        Self { engine, ..self.clone() }
+    }
+}
+
+/// The time that a slow disk adds to one operation.
+pub(crate) fn delay_ms(node: Seat) -> u64 {
+    injection::find(node, |effect| if let Effect::SlowDisk(ms) = effect { Some(between(0, *ms)) } else { None }).unwrap_or(0)
+}
+
+/// A disk as one process uses it.
+#[derive(Debug, Clone)]
+pub(crate) struct Mounted {
+    pub(crate) disk: Arc<SyncCell<Disk>>,
+    pub(crate) process: Arc<Process>,
+    /// Whether the process got an injected error.
+    pub(crate) has_failed: Arc<AtomicBool>,
+}
+
+impl Mounted {
+    pub(crate) fn leaf(&self, pos: u64) -> Option<Leaf> {
+        self.disk.borrow().leaves.get(&pos).cloned()
+    }
+
+    pub(crate) fn change(&self, port: Port, change: impl FnOnce(&mut Disk) -> io::Result<()>) -> io::Result<()> {
+        if !survives(&self.process, port) {
+            return Err(io::Error::other("the process has ended"));
+        }
+        let is_full = strikes(self.process.seat, |effect| matches!(effect, Effect::FullDisk));
+        let fails = is_full || strikes(self.process.seat, |effect| matches!(effect, Effect::FailingDisk));
+        if !fails || (!is_full && chance(50)) {
+            change(&mut self.disk.borrow())?;
+        }
+        survives(&self.process, port);
+        self.has_failed.fetch_or(fails, Relaxed);
+        if fails { Err(if is_full { io::ErrorKind::StorageFull } else { io::ErrorKind::Other }.into()) } else { Ok(()) }
+    }
+}
+
+impl Engine for Mounted {
+    fn kind(&self) -> EngineKind {
+        EngineKind::Memory
+    }
+
+    fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
+        self.disk.borrow().engine.get(tree, key)
+    }
+
+    fn range(&self, tree: Tree, start: &[u8], end: Option<&[u8]>, page: Page) -> Result<Vec<Record>, EngineError> {
+        self.disk.borrow().engine.range(tree, start, end, page)
+    }
+
+    fn last(&self, tree: Tree) -> Result<Option<Record>, EngineError> {
+        self.disk.borrow().engine.last(tree)
+    }
+
+    fn write(&self, batch: &Batch) -> Result<(), EngineError> {
+        let port = batch.ops().iter().find_map(|op| match op {
+            Op::Put { tree: Tree::Vote, .. } => Some(Port::FlushVote),
+            Op::Put { tree: Tree::Snapshot, .. } => Some(Port::FlushSnapshot),
+            _ => None,
+        });
+        let written = self.change(port.unwrap_or(Port::Flush), |disk| disk.engine.write(batch).map_err(io::Error::other));
+        written.map_err(|error| EngineError::from_io("flush", &error))
+    }
+
+    fn reopen(&self) -> Result<(), EngineError> {
+        Ok(())
+    }
+}
+
+impl LeafSink for Mounted {
+    fn append(&mut self, leaves: &[Leaf]) -> io::Result<()> {
+        self.change(Port::Leaves, |disk| {
+            for leaf in leaves {
+                if disk.leaves.get(&leaf.pos) == Some(leaf) {
+                    continue;
+                }
+                let record = log::Record::decode(&leaf.record).unwrap();
+                self.process.record(Event::Leaf { node: self.process.seat, record, body: leaf.body.clone() });
+                if leaf.pos > disk.next_leaf || disk.leaves.insert(leaf.pos, leaf.clone()).is_some() {
+                    return Err(io::Error::other(format!("leaf {} leaves a gap or differs from the stored one", leaf.pos)));
+                }
+                disk.next_leaf = disk.next_leaf.max(leaf.pos + 1);
+            }
+            Ok(())
+        })
+    }
+
+    fn skip_to(&mut self, size: u64) -> io::Result<()> {
+        self.change(Port::Leaves, |disk| {
+            disk.next_leaf = disk.next_leaf.max(size);
+            Ok(())
+        })
+    }
+}
+
+impl Files for Mounted {
+    fn read(&self, name: &str) -> Option<Vec<u8>> {
+        self.disk.borrow().files.get(name).cloned()
+    }
+
+    fn write(&self, name: &str, bytes: &[u8]) -> anyhow::Result<()> {
+        Ok(self.change(Port::File, |disk| {
+            disk.files.insert(name.to_owned(), bytes.to_vec());
+            Ok(())
+        })?)
+    }
+
+    fn location(&self) -> &Path {
+        Path::new("disk")
+    }
+}
+
+impl ShareFiles for Mounted {
+    fn load(&self, name: &ShareName) -> Option<Secret<32>> {
+        self.disk.borrow().shares.get(&format!("{name:?}")).copied().map(|mut share| Secret::take(&mut share))
+    }
+
+    fn save(&self, name: &ShareName, share: &Locked<32>) -> Result<(), String> {
+        let saved = self.change(Port::Share, |disk| {
+            disk.shares.insert(format!("{name:?}"), share.expose(|bytes| *bytes));
+            Ok(())
+        });
+        saved.map_err(|error| error.to_string())
+    }
+}

@@ -1,0 +1,155 @@
+//! The kinds of fault that a seed draws from. Each chooses its nodes, lasts for a while and ends.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use dstack_protocol::Seat;
+use futures::future::LocalBoxFuture;
+
+use crate::disk::Disk;
+use crate::executor::{sleep, until};
+use crate::injection::{self, Effect, Impairment, Injected, Port, inject};
+use crate::random::{between, chance, pick, shuffled};
+use crate::system;
+use crate::world::World;
+
+/// A fault, an attack or a story. It may be dropped at any wait.
+pub(crate) type Script = fn(World) -> LocalBoxFuture<'static, ()>;
+
+pub(crate) const ALL: &[Script] = &[
+    |world| lasting(inject("kill", &[victim(world)], Effect::Down)),
+    |world| lasting(inject("power cut", &world.seats(), Effect::Down)),
+    |world| Box::pin(fuse("kill at a port", vec![victim(world)])),
+    |world| Box::pin(fuse("power cut at a port", shuffled(world.seats()))),
+    |world| Box::pin(shut_down(world)),
+    |world| lasting(inject("pause", &[victim(world)], Effect::Paused)),
+    |world| lasting(cut(world, &group(world), severed())),
+    |world| lasting(cut(world, &[victim(world)], severed())),
+    |world| lasting(one_way_cut(world)),
+    |world| lasting(bridge(world)),
+    |world| Box::pin(flap(world)),
+    |world| lasting(impair("loss", &group(world), world.seats(), Impairment::Lose(pick(&[5, 20, 50])))),
+    |world| lasting(impair("reset", &group(world), world.seats(), Impairment::Reset(pick(&[5, 20, 50])))),
+    |world| lasting(impair("delay", &group(world), world.seats(), Impairment::Delay(pick(&[50, 200, 1500])))),
+    |world| lasting(inject("slow disk", &pick(&[group(world), world.seats()]), Effect::SlowDisk(pick(&[50, 200, 1000])))),
+    |world| lasting(inject("full disk", &group(world), Effect::FullDisk)),
+    |world| lasting(inject("failing disk", &group(world), Effect::FailingDisk)),
+    |world| Box::pin(lose_disk(world, victim(world), chance(50))),
+    |world| Box::pin(restore_disk(world)),
+    |world| lasting(inject("clock skew", &group(world), Effect::ClockOffset(between(0, 40_000).cast_signed() - 20_000))),
+    |world| lasting(inject("stopped clock", &group(world), Effect::ClockStopped(system::elapsed_ms()))),
+    |world| Box::pin(jump_clock(world)),
+];
+
+pub(crate) fn duration_ms() -> u64 {
+    between(50, pick(&[500, 3000, 6000]))
+}
+
+fn lasting(fault: Injected) -> LocalBoxFuture<'static, ()> {
+    Box::pin(fault.lasting(duration_ms()))
+}
+
+/// Any node, and most often the leader.
+fn victim(world: World) -> Seat {
+    world.leader().filter(|_| chance(40)).unwrap_or_else(|| pick(&world.seats()))
+}
+
+/// Some nodes, but not all.
+fn group(world: World) -> Vec<Seat> {
+    shuffled(world.seats())[..between(1, u64::from(world.plan.nodes) - 1) as usize].to_vec()
+}
+
+fn severed() -> Impairment {
+    pick(&[Impairment::Lose(100), Impairment::Hold, Impairment::Refuse])
+}
+
+pub(crate) fn impair(name: &'static str, nodes: &[Seat], peers: Vec<Seat>, how: Impairment) -> Injected {
+    inject(name, nodes, Effect::Link { peers, both_ways: true, how })
+}
+
+pub(crate) fn cut(world: World, nodes: &[Seat], how: Impairment) -> Injected {
+    impair("cut", nodes, world.others(nodes), how)
+}
+
+fn one_way_cut(world: World) -> Injected {
+    let nodes = group(world);
+    inject("one-way cut", &nodes, Effect::Link { peers: world.others(&nodes), both_ways: false, how: severed() })
+}
+
+/// Two halves that only one node connects.
+fn bridge(world: World) -> Injected {
+    let seats = shuffled(world.seats());
+    let (left, right) = seats[1..].split_at(seats.len() / 2);
+    impair("bridge", left, right.to_vec(), severed())
+}
+
+async fn flap(world: World) {
+    let (node, period_ms) = (victim(world), between(100, 1800));
+    for _ in 0..3 {
+        impair("flapping", &[node], world.seats(), severed()).lasting(period_ms).await;
+        sleep(between(10, period_ms)).await;
+    }
+}
+
+async fn fuse(name: &'static str, nodes: Vec<Seat>) {
+    let frequent = [Port::Send, Port::Receive, Port::Respond, Port::Flush, Port::FlushVote, Port::Leaves].map(|port| (port, 20));
+    let rare = [(Port::Granted, 0), (Port::FlushSnapshot, 3), (Port::File, 1), (Port::Share, 1)];
+    let (port, passes_max) = if chance(50) { pick(&frequent) } else { pick(&rare) };
+    let fault = inject(name, &nodes, Effect::Fuse { port, passes: between(0, passes_max).into() });
+    until(8000, || fault.0.has_hit().then_some(())).await;
+    fault.lasting(between(1, 1000)).await;
+}
+
+/// An orderly stop, in which a leader hands over first.
+async fn shut_down(world: World) {
+    let Some(node) = world.node(victim(world)) else { return };
+    let fault = inject("shutdown", &[node.process.seat], Effect::None);
+    let stopping = node.process.runtime.clone().spawn(async move {
+        node.member.raft.shutdown(Duration::from_secs(3)).await;
+        node.process.stop(dstack_rules::StopCause::Killed);
+    });
+    if stopping.await.is_ok() {
+        fault.0.hit();
+    }
+}
+
+/// A start with a new key and without a share. Nothing replaces shares yet, so at most `n − t` seats lose theirs or lie.
+pub(crate) async fn lose_disk(world: World, seat: Seat, keeps_public_files: bool) {
+    let is_spent = |other: &Seat| *other == seat || world.plan.liar == Some(*other) || world.lost.borrow().contains(other);
+    if !world.is_formed() || world.seats().into_iter().filter(is_spent).count() > usize::from(world.plan.nodes - world.plan.threshold()) {
+        return;
+    }
+    world.lost.borrow().insert(seat);
+    let fault = inject(if keeps_public_files { "lost sealing key" } else { "lost disk" }, &[seat], Effect::Down);
+    world.replace_disk(seat, |disk| if keeps_public_files { disk.unsealed() } else { Disk::empty() });
+    fault.lasting(between(1, 1000)).await;
+}
+
+/// Nodes do not notice an older copy of their disk yet, so it is put back only when all others have everything that this node promised.
+async fn restore_disk(world: World) {
+    let seat = pick(&world.seats());
+    let backup = world.backup(seat);
+    sleep(duration_ms()).await;
+    let is_harmless = || {
+        let own = world.node(seat).filter(|_| world.lost.borrow().is_empty() && world.plan.liar.is_none())?.member.raft.status();
+        let is_level = |other: Seat| {
+            let Some(node) = world.node(other).filter(|node| world.takes_part(other) && !node.process.paused.load(Relaxed)) else {
+                return false;
+            };
+            let status = node.member.raft.status();
+            status.applied_index == own.last_index && status.voted_term == own.voted_term && status.leadership.leader.is_some()
+        };
+        (injection::active().is_empty() && world.seats().into_iter().all(is_level)).then_some(())
+    };
+    if backup.confirmed && until(3000, is_harmless).await.is_some() {
+        world.lost.borrow().insert(seat);
+        let _down = inject("restored disk", &[seat], Effect::Down);
+        world.replace_disk(seat, |_| backup);
+    }
+}
+
+/// Only one seat of a run has a clock that is far off, because `t` wrong clocks may move log time for good.
+async fn jump_clock(world: World) {
+    let offset_ms = pick(&[-1, 1]) * pick(&[80_000, 3_600_000, 315_360_000_000]);
+    inject("clock jump", &[world.plan.liar.unwrap_or(Seat(2))], Effect::ClockOffset(offset_ms)).lasting(duration_ms()).await;
+}

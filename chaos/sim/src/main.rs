@@ -1,0 +1,148 @@
+//! Deterministic simulation of a cluster under faults and attacks.
+//!
+//! The shipped Raft, state machine, duties, actors and storage of 3 to 7 nodes run on one thread. One seed determines everything, and
+//! `dstack-rules` checks the history. Source: docs/simulation.md, ADR 0040.
+//!
+//! - `system`, `random`, `executor`: time, randomness and processes.
+//! - `net`, `disk`, `platform`, `injection`: the ports, and the faults in force at them.
+//! - `plan`, `node`, `world`: the cluster.
+//! - `guest`, `clients`, `workload`: its users.
+//! - `faults`, `liars`, `stories`: what happens to it.
+//! - `run`, `batch`: one run, and many.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a defect of the simulator fails its run")]
+
+mod batch;
+mod cell;
+mod clients;
+mod disk;
+mod executor;
+mod faults;
+mod guest;
+mod injection;
+mod liars;
+mod logs;
+mod net;
+mod node;
+mod plan;
+mod platform;
+mod random;
+mod run;
+mod stories;
+mod system;
+mod timeline;
+mod wire;
+mod workload;
+mod world;
+
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Instant;
+
+use anyhow::Context as _;
+use clap::{ArgGroup, Parser};
+use dstack_rules::Counts;
+
+use crate::batch::Outcome;
+use crate::plan::WorldKind;
+
+/// Seeds of each story, which vary its timing.
+const STORY_SEEDS: u64 = 3;
+
+/// Simulates a cluster under faults and attacks. Exits with 1 if a rule broke.
+#[derive(Parser)]
+#[command(bin_name = "cargo xtask sim", args_override_self = true, group = ArgGroup::new("what").required(true))]
+#[command(after_help = "`cargo xtask sim --planted [NUMBER]...` plants known bugs and prints which rule catches each.")]
+struct Arguments {
+    /// Run this seed
+    #[arg(group = "what")]
+    seed: Option<u64>,
+    /// Run seeds for this long
+    #[arg(long, group = "what")]
+    minutes: Option<f64>,
+    /// Run this many seeds
+    #[arg(long, group = "what", value_name = "COUNT")]
+    seeds: Option<usize>,
+    /// Run the scripted cases
+    #[arg(long, group = "what")]
+    stories: bool,
+    /// The first of many seeds; by default a number from the hash of the commit
+    #[arg(long, value_name = "SEED")]
+    from: Option<u64>,
+    /// Only the seeds of this world; multiples of 4 belong to `cluster`
+    #[arg(long, conflicts_with_all = ["seed", "stories"])]
+    world: Option<WorldKind>,
+    /// Run this story instead of drawn faults
+    #[arg(long, value_name = "NAME")]
+    story: Option<String>,
+    /// Stop after this many failed runs
+    #[arg(long, default_value_t = 10, value_name = "COUNT")]
+    failures: usize,
+    /// Print the timeline of the seed
+    #[arg(long, conflicts_with_all = MANY)]
+    trace: bool,
+    /// Add the log of openraft and debug lines to the timeline
+    #[arg(long, conflicts_with_all = MANY)]
+    verbose: bool,
+    /// Write the seed's report as one HTML file
+    #[arg(long, conflicts_with_all = MANY, value_name = "FILE")]
+    report: Option<PathBuf>,
+    #[arg(long, hide = true)]
+    json: bool,
+}
+
+const MANY: [&str; 3] = ["minutes", "seeds", "stories"];
+
+fn main() -> ExitCode {
+    match start(&Arguments::parse()) {
+        Ok(passed) => ExitCode::from(u8::from(!passed)),
+        Err(error) => {
+            eprintln!("sim: {error:#}");
+            ExitCode::from(2)
+        }
+    }
+}
+
+fn start(arguments: &Arguments) -> anyhow::Result<bool> {
+    let stories = stories::all();
+    let names: Vec<&str> = stories.iter().map(|story| story.name).collect();
+    let named = |name| stories.iter().find(|story| story.name == name).with_context(|| format!("the stories are: {}", names.join(", ")));
+    let story = arguments.story.as_deref().map(named).transpose()?;
+    if let Some(seed) = arguments.seed {
+        return one(arguments, seed, story);
+    }
+    if arguments.stories {
+        let names = names.into_iter().filter(|name| story.is_none_or(|story| story.name == *name));
+        return Ok(batch::run(names.flat_map(|name| (1..=STORY_SEEDS).map(move |seed| (seed, Some(name)))), usize::MAX));
+    }
+    let (began, from) = (Instant::now(), arguments.from.unwrap_or(1));
+    println!("seeds from {from}");
+    let seeds = (from..u64::MAX).filter(|seed| arguments.world.is_none_or(|world| WorldKind::of(*seed) == world));
+    let in_time = |_: &u64| arguments.minutes.is_none_or(|minutes| began.elapsed().as_secs_f64() < minutes * 60.0);
+    let jobs = seeds.take(arguments.seeds.unwrap_or(usize::MAX)).take_while(in_time).map(|seed| (seed, story.map(|story| story.name)));
+    Ok(batch::run(jobs, arguments.failures))
+}
+
+fn one(arguments: &Arguments, seed: u64, story: Option<&stories::Story>) -> anyhow::Result<bool> {
+    if arguments.trace || !arguments.json {
+        logs::capture_lines(arguments.verbose);
+    }
+    let history = run::simulate(seed, story);
+    let (violations, counts) = (dstack_rules::check(&history), Counts::of(&history));
+    let (passed, fingerprint) = (violations.is_empty(), timeline::fingerprint(&history.events));
+    let (simulated_ms, processor_ms) = (system::elapsed_ms(), system::processor_ms());
+    let mut out = std::io::stdout().lock();
+    if arguments.json {
+        let outcome = Outcome { violations, counts, fingerprint, nodes: history.nodes, simulated_ms, processor_ms };
+        writeln!(out, "{}", serde_json::to_string(&outcome)?)?;
+        return Ok(passed);
+    }
+    writeln!(out, "{}", history.title)?;
+    history.events.iter().filter(|_| arguments.trace).try_for_each(|timed| writeln!(out, "{timed}"))?;
+    violations.iter().try_for_each(|violation| writeln!(out, "\n{}", dstack_rules::excerpt(&history, violation)))?;
+    writeln!(out, "\n{counts}\n1 seed, {simulated_ms} ms simulated, fingerprint {fingerprint:016x}, {} rules broken", violations.len())?;
+    if let Some(path) = &arguments.report {
+        std::fs::write(path, dstack_rules::report(&history, &violations)).with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    Ok(passed)
+}

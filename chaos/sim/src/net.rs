@@ -1,0 +1,215 @@
+//! Simulated network between the nodes, in place of HTTP/2 over RA-TLS.
+//!
+//! Each request travels on its own, so requests overtake each other. A caller that gives up cancels the handler once that news arrives.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use dstack_actors::ports::{Later, Peers};
+use dstack_member::latency::Latencies;
+use dstack_member::ports::Network;
+use dstack_protocol::{Refusal, RefusalCode, Seat};
+use dstack_raft::{RpcKind, Transport, TransportError};
+use dstack_rules::Event;
+use tokio::sync::oneshot;
+
+use crate::cell::SyncCell;
+use crate::executor::{Process, sleep};
+use crate::injection::{self, Effect, Impairment, Port, survives};
+use crate::random::{between, chance};
+use crate::timeline;
+use crate::wire::{self, AppendResponse, Failure, Request, Response, Route, Vote, VoteResponse};
+
+type Handler = Arc<dyn Fn(Arc<Request>) -> Later<Response> + Send + Sync>;
+
+static LISTENERS: SyncCell<BTreeMap<Seat, (Link, Handler)>> = SyncCell::new(BTreeMap::new());
+
+/// One process's end of the network.
+#[derive(Clone)]
+pub(crate) struct Link {
+    process: Arc<Process>,
+    node_key: [u8; 32],
+    latency_ms_max: u64,
+    latencies: Arc<SyncCell<Latencies>>,
+    last_vote: Arc<SyncCell<(u64, u16)>>,
+}
+
+impl Link {
+    pub(crate) fn new(process: Arc<Process>, node_key: [u8; 32], latency_ms_max: u64) -> Self {
+        Self { process, node_key, latency_ms_max, latencies: Arc::default(), last_vote: Arc::default() }
+    }
+
+    pub(crate) fn listen(&self, handler: Handler) {
+        let _earlier = LISTENERS.borrow().insert(self.process.seat, (self.clone(), handler));
+    }
+
+    pub(crate) async fn send(&self, to: Seat, route: Route, body: Vec<u8>, timeout: Duration) -> Response {
+        let request = Request { from: self.process.seat, node_key: self.node_key, to, route, body };
+        tokio::time::timeout(timeout, self.exchange(request)).await.unwrap_or(Err(Failure::Timeout))
+    }
+
+    async fn exchange(&self, mut request: Request) -> Response {
+        if !survives(&self.process, Port::Send) || !alter_request(&mut request) {
+            return std::future::pending().await;
+        }
+        let (from, to) = (request.from, request.to);
+        let listener = LISTENERS.borrow().get(&to).cloned().filter(|(peer, _)| peer.process.is_alive());
+        let Some((peer, handler)) = listener.filter(|_| impaired(from, to, |how| matches!(how, Impairment::Refuse)).is_none()) else {
+            sleep(1 + self.latency_ms_max).await;
+            return Err(Failure::Unreachable);
+        };
+        let (reply, answer) = oneshot::channel();
+        peer.process.runtime.clone().spawn(async move { peer.serve(handler, Arc::new(request), reply).await });
+        let response = match answer.await.unwrap_or(Err(Failure::Broken)) {
+            Err(Failure::Timeout) => Err(Failure::Timeout),
+            response => self.travel(to, from).await.and(response),
+        };
+        if matches!(response, Err(Failure::Timeout)) { std::future::pending().await } else { response }
+    }
+
+    async fn serve(&self, handler: Handler, request: Arc<Request>, mut reply: oneshot::Sender<Response>) {
+        if let Err(failure) = self.travel(request.from, request.to).await {
+            return drop(reply.send(Err(failure)));
+        }
+        if !survives(&self.process, Port::Receive) {
+            return;
+        }
+        let cancelled = async {
+            reply.closed().await;
+            sleep(between(0, 20)).await;
+            self.travel(request.from, request.to).await
+        };
+        let mut response = tokio::select! {
+            biased;
+            response = handler(Arc::clone(&request)) => response,
+            Ok(()) = cancelled => return,
+        };
+        if survives(&self.process, Port::Respond) {
+            self.observe(&request, &response);
+            alter_response(&request, &mut response);
+            timeline::note_message((request.from.0, request.to.0, request.route, &request.body, response.as_ref().ok()));
+            let _caller_may_be_gone = reply.send(response);
+        }
+    }
+
+    /// Carries one message. A lost one is a [`Failure::Timeout`].
+    async fn travel(&self, from: Seat, to: Seat) -> Result<(), Failure> {
+        sleep(between(0, self.latency_ms_max)).await;
+        if let Some(Impairment::Delay(ms)) = impaired(from, to, |how| matches!(how, Impairment::Delay(_))) {
+            sleep(between(0, ms)).await;
+        }
+        while impaired(from, to, |how| matches!(how, Impairment::Hold)).is_some() {
+            sleep(between(20, 400)).await;
+        }
+        match impaired(from, to, |how| matches!(how, Impairment::Lose(percent) | Impairment::Reset(percent) if chance(percent))) {
+            Some(Impairment::Lose(_)) => Err(Failure::Timeout),
+            Some(_) => Err(Failure::Broken),
+            None => Ok(()),
+        }
+    }
+
+    /// Records the vote that a response promises.
+    fn observe(&self, request: &Request, response: &Response) {
+        let promises = match (request.route, response) {
+            (Route::Raft(RpcKind::Vote), Ok(bytes)) => wire::decode::<VoteResponse>(bytes).granted,
+            (Route::Raft(RpcKind::Append), Ok(bytes)) => wire::decode::<AppendResponse>(bytes) == AppendResponse::Success,
+            _ => false,
+        };
+        let Some(Vote { term, seat, .. }) = promises.then(|| wire::decode(&request.body)) else { return };
+        if std::mem::replace(&mut *self.last_vote.borrow(), (term, seat)) != (term, seat) {
+            self.process.record(Event::Voted { node: request.to, term, leader: Seat(seat) });
+            survives(&self.process, Port::Granted);
+        }
+    }
+
+    /// As in a real node, the request is sent at once and outlives its caller.
+    fn post_now(&self, seat: Seat, route: Route, body: Vec<u8>, timeout: Duration, measured: bool) -> Later<Result<Vec<u8>, Refusal>> {
+        let this = self.clone();
+        let sent = self.process.runtime.spawn(async move {
+            let sent = measured.then(|| this.latencies.borrow().sent(seat, Instant::now()));
+            let response = this.send(seat, route, body, timeout).await;
+            if let Some(sent) = sent {
+                this.latencies.borrow().ended(sent, Instant::now(), matches!(response, Ok(_) | Err(Failure::Refused(_))));
+            }
+            response
+        });
+        Box::pin(async move {
+            sent.await.unwrap_or(Err(Failure::Broken)).map_err(|failure| match failure {
+                Failure::Refused(refusal) => refusal,
+                other => Refusal::new(RefusalCode::NotReady, format!("an answer from seat {seat}"), format!("{other:?}")).retry_after(300),
+            })
+        })
+    }
+}
+
+impl Transport for Link {
+    async fn call(&self, seat: Seat, kind: RpcKind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, TransportError> {
+        let to = seat.0;
+        self.send(seat, Route::Raft(kind), body, timeout).await.map_err(|failure| match failure {
+            Failure::Unreachable => TransportError::Unreachable { to, detail: "connection refused".to_owned() },
+            Failure::Broken => TransportError::Broken { to, detail: "connection reset".to_owned() },
+            Failure::Timeout => TransportError::Timeout { to, timeout_ms: timeout.as_millis() as u64 },
+            Failure::Denied { code, detail } => TransportError::Refused { to, code: code.to_owned(), detail },
+            Failure::Refused(refusal) => TransportError::Refused { to, code: refusal.code.text().to_owned(), detail: refusal.got },
+        })
+    }
+}
+
+impl Peers for Link {
+    fn post(&self, seat: Seat, path: &'static str, body: Vec<u8>, timeout: Duration) -> Later<Result<Vec<u8>, Refusal>> {
+        self.post_now(seat, Route::Peer(path), body, timeout, true)
+    }
+
+    fn latency(&self, seat: Seat) -> Option<Duration> {
+        self.latencies.borrow().of(seat, Instant::now())
+    }
+}
+
+impl Network for Link {
+    fn probe(&self, seat: Seat, path: &'static str, timeout: Duration) -> Later<Result<Vec<u8>, Refusal>> {
+        self.post_now(seat, Route::Peer(path), Vec::new(), timeout, false)
+    }
+
+    fn connect(&self, seat: Seat, timeout: Duration) -> Later<Result<(), String>> {
+        let connected = self.post_now(seat, Route::Connect, Vec::new(), timeout, false);
+        Box::pin(async move { connected.await.map(drop).map_err(|refusal| refusal.got) })
+    }
+}
+
+/// The first impairment of packets from `from` to `to` that `select` matches.
+fn impaired(from: Seat, to: Seat, select: impl Fn(Impairment) -> bool) -> Option<Impairment> {
+    let between = |node, peer, is_back: bool| {
+        injection::find(node, |effect| match effect {
+            Effect::Link { peers, both_ways, how } if peers.contains(&peer) && (*both_ways || !is_back) && select(*how) => Some(*how),
+            _ => None,
+        })
+    };
+    between(from, to, false).or_else(|| between(to, from, true))
+}
+
+fn alter_request(request: &mut Request) -> bool {
+    injection::active().iter().all(|fault| match &fault.effect {
+        Effect::Requests(alter) if fault.nodes.contains(&request.from) || fault.nodes.contains(&request.to) => {
+            let before = request.body.clone();
+            let delivers = alter(request);
+            if !delivers || request.body != before {
+                fault.hit();
+            }
+            delivers
+        }
+        _ => true,
+    })
+}
+
+fn alter_response(request: &Request, response: &mut Response) {
+    for fault in injection::active().iter().filter(|fault| fault.nodes.contains(&request.to)) {
+        if let Effect::Responses(alter) = &fault.effect {
+            let before = response.clone().ok();
+            alter(request, response);
+            if response.as_ref().ok() != before.as_ref() {
+                fault.hit();
+            }
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! One process of a node: the shipped member and actors over simulated ports.
+//!
+//! This file takes the place of `cluster/node/src/start` and of the peer routes.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use dstack_actors::combine::Combine;
+use dstack_actors::ports::{Now, read};
+use dstack_actors::share_holder::ShareHolderPool;
+use dstack_actors::verifier::VerifierPool;
+use dstack_member::joining::{FirstRun, join};
+use dstack_member::{ActorParts, Actors, Member, Parts, tasks};
+use dstack_protocol::governance::Object;
+use dstack_protocol::release::Go;
+use dstack_protocol::rpc::{PATH_PEER_GO, PATH_PEER_REACH};
+use dstack_protocol::state::State;
+use dstack_protocol::{Refusal, RefusalCode, Seat, UnixMillis, Wire as _};
+use dstack_raft::RaftConfig;
+use dstack_raft::peers::Endpoint;
+use dstack_rules::{Event, StopCause};
+use dstack_secret::Secret;
+use dstack_storage::{LogStore, LogWriter, RecordKey};
+use dstack_test_cluster::cluster::DeviceEvidence;
+use dstack_threshold::node_key::NodeKey;
+
+use crate::disk::{self, Mounted};
+use crate::executor::{Process, sleep};
+use crate::injection::{self, Effect, Port};
+use crate::net::Link;
+use crate::plan::Plan;
+use crate::platform::Platform;
+use crate::random::between;
+use crate::system;
+use crate::wire::{Failure, Request, Response, Route, Vote};
+
+/// The state is hashed at every Raft index that is a multiple of this.
+const STATE_EVERY: u64 = 8;
+
+pub(crate) struct Node {
+    pub(crate) process: Arc<Process>,
+    pub(crate) member: Arc<Member<Link>>,
+    pub(crate) actors: Actors<Link>,
+    pub(crate) combine: Combine,
+    pub(crate) link: Link,
+    endpoint: Endpoint<dstack_ledger::KmsMachine, dstack_member::Observer, Link>,
+}
+
+/// Runs a node until it stops by itself. `started` gets it once it listens.
+pub(crate) async fn run(plan: &Plan, platform: &Arc<Platform>, mounted: &Mounted, started: impl FnOnce(Arc<Node>)) -> StopCause {
+    match live(plan, platform, mounted, started).await {
+        Ok(fork) => StopCause::Fork(fork),
+        Err(_) if mounted.has_failed.load(Relaxed) => StopCause::BadDisk,
+        Err(error) => StopCause::Itself(format!("{error:#}")),
+    }
+}
+
+async fn live(plan: &Plan, platform: &Arc<Platform>, mounted: &Mounted, started: impl FnOnce(Arc<Node>)) -> anyhow::Result<String> {
+    let (process, seat) = (&mounted.process, mounted.process.seat);
+    let (mut key, unconfirmed) = {
+        let mut disk = mounted.disk.borrow();
+        if !disk.confirmed && disk.has_records() {
+            *disk = disk.without_log();
+        }
+        (disk.node_key, (!disk.confirmed).then_some(FirstRun(!disk.took_part)))
+    };
+    let store = LogStore::on_engine(Box::new(mounted.clone()), &RecordKey::new(Secret::take(&mut [1; 32])), None)?;
+    let (term, leader) = store.read_vote()?.map(|bytes| Vote::from_stored(&bytes)).map_or((0, 0), |vote| (vote.term, vote.seat));
+    process.record(Event::VoteLoaded { node: seat, term, leader: Seat(leader) });
+    let (writer, worker) = LogWriter::stepped(Arc::new(store), 1024);
+    let flush_ms_max = plan.flush_ms_max;
+    tokio::spawn(async move {
+        loop {
+            sleep(between(1, flush_ms_max) + disk::delay_ms(seat)).await;
+            worker.turn();
+        }
+    });
+
+    let node_key = Arc::new(NodeKey::new(Secret::take(&mut key)));
+    let link = Link::new(Arc::clone(process), node_key.public(), plan.latency_ms_max);
+    let now: Now = Arc::new(move || wall_clock(seat));
+    let parts = Parts {
+        definition: Arc::clone(&platform.definition),
+        seat,
+        node_key,
+        raft: RaftConfig { log_kept_entries: plan.log_kept_entries, ..RaftConfig::default() },
+        checkpoint_every_entries: 200,
+        votes: unconfirmed.is_none(),
+        seals: true,
+        accept_share_loss: true,
+        is_onboarded: Box::new(|| false),
+        writer: Arc::new(writer),
+        sink: Box::new(mounted.clone()),
+        files: Arc::new(mounted.clone()),
+        transport: Arc::new(link.clone()),
+        network: Arc::new(link.clone()),
+        evidence: Arc::new(DeviceEvidence(Arc::clone(&platform.machines[&seat]))),
+        verifier: Arc::clone(platform) as _,
+        now: Arc::clone(&now),
+        runtime: process.runtime.clone(),
+    };
+    let (member, effects) = Member::start(parts).await?;
+    let (guests, nodes, leaves) = (Arc::clone(platform), Arc::clone(platform), mounted.clone());
+    let parts = ActorParts {
+        verifier: VerifierPool::start(1, 256, Arc::new(move |evidence, _, now| guests.verify(evidence, now)), Arc::clone(&now)),
+        verify_node: Arc::new(move |seat, evidence, report_data| nodes.verify_node(seat, evidence, report_data, now())),
+        tcb_warnings: Arc::default(),
+        authority: None,
+        shares: ShareHolderPool::start(1, 1024, *platform.definition.cluster_id()),
+        share_files: Arc::new(mounted.clone()),
+        read_leaf: Box::new(move |pos| leaves.leaf(pos)),
+        releases_max: 1024,
+    };
+    let mut actors = Actors::new(&member, parts);
+    actors.ceremony.roots = plan.roots;
+    let mut duties = tasks::spawn(&member, effects, async {});
+    if !plan.roots.is_empty() {
+        duties.spawn(actors.key_generation());
+        actors.spawn_duties(&mut duties);
+    }
+    let (endpoint, combine) = (Endpoint::new(member.raft.clone()), actors.combine());
+    let node = Arc::new(Node { process: Arc::clone(process), member: Arc::clone(&member), actors, combine, link, endpoint });
+    let serving = Arc::clone(&node);
+    node.link.listen(Arc::new(move |request| Box::pin(Arc::clone(&serving).answer(request))));
+    duties.spawn(Arc::clone(&node).observe());
+    started(node);
+
+    let record_confirmed = || {
+        Ok(mounted.change(Port::File, |disk| {
+            (disk.confirmed, disk.took_part) = (true, true);
+            Ok(())
+        })?)
+    };
+    let (mut fork, mut halt) = (member.heads.watch_fork(), member.raft.watch_halt());
+    tokio::select! {
+        biased;
+        Ok(fork) = fork.wait_for(Option::is_some) => Ok(fork.clone().unwrap()),
+        Ok(halt) = halt.wait_for(Option::is_some) => Err(halt.clone().unwrap().into()),
+        Err(error) = join(&member, unconfirmed, record_confirmed) => Err(error),
+    }
+}
+
+fn wall_clock(seat: Seat) -> UnixMillis {
+    let stopped =
+        injection::find(seat, |effect| if let Effect::ClockStopped(ms) = effect { Some(system::BEGAN.plus_ms(*ms)) } else { None });
+    UnixMillis(stopped.unwrap_or_else(system::now).0.saturating_add_signed(injection::clock_offset_ms(seat)))
+}
+
+impl Node {
+    pub(crate) fn read<T>(&self, view: impl FnOnce(&State) -> T) -> Result<T, Refusal> {
+        read(&*self.member.log, view)
+    }
+
+    async fn answer(self: Arc<Self>, request: Arc<Request>) -> Response {
+        let Request { from, node_key, to, route, body } = &*request;
+        let refused = |code| Err(Failure::Refused(Refusal::new(code, "a node in force", format!("seat {from}"))));
+        if self.read(|state| state.governance.revoked.contains(&Object::Seat(*from))) == Ok(true) {
+            return refused(RefusalCode::NodeRevoked);
+        }
+        let is_admitted = self.member.is_admitted(*from, node_key);
+        match *route {
+            Route::Connect => Ok(Vec::new()),
+            Route::Raft(kind) => {
+                let answer = self.endpoint.answer(*from, is_admitted, kind, body).await;
+                answer.map_err(|denied| Failure::Denied { code: denied.code, detail: denied.detail })
+            }
+            Route::Peer(PATH_PEER_REACH) => Ok(self.member.answer_probe(*from, || self.actors.holder.shares().in_use().is_some()).await),
+            Route::Peer(_) if !is_admitted => refused(RefusalCode::NotAdmitted),
+            Route::Peer(path) => {
+                let answer = self.actors.answer(*from, node_key, path, body).await.map_err(Failure::Refused)?;
+                if path == PATH_PEER_GO {
+                    self.process.record(Event::Partial { node: *to, intent_id: Go::decode(body).unwrap().intent_id });
+                }
+                Ok(answer)
+            }
+        }
+    }
+
+    /// Records Raft's status and the state whenever they change.
+    async fn observe(self: Arc<Self>) {
+        let (node, raft, heads) = (self.process.seat, &self.member.raft, &self.member.heads);
+        let (mut leadership, mut applied) = (raft.watch_leadership(), raft.watch_applied());
+        let (mut cosigned, mut roots) = (0, 0);
+        loop {
+            let status = raft.status();
+            self.process.record(Event::Status {
+                node,
+                term: status.leadership.term,
+                is_leader: status.leadership.is_leader,
+                committed: status.committed_index.unwrap_or(0),
+                applied: applied.index().unwrap_or(0),
+            });
+            if std::mem::replace(&mut cosigned, heads.certified_size()) != cosigned {
+                self.process.record(Event::Cosigned { node, head: heads.cosigned_at(cosigned).unwrap() });
+            }
+            let _none_before_genesis = self.read(|state| {
+                if state.entry.index.is_multiple_of(STATE_EVERY) {
+                    self.record_state(state);
+                }
+                if std::mem::replace(&mut roots, state.roots.len()) != roots {
+                    for (&(_, root), row) in &state.roots {
+                        let (public_key, holders) = (row.public_key.0.clone(), row.vks.keys().copied().collect());
+                        self.process.record(Event::Root { node, root, epoch: row.epoch, threshold: row.t, public_key, holders });
+                    }
+                }
+            });
+            tokio::select! {
+                biased;
+                Ok(()) = leadership.changed() => {}
+                true = applied.changed() => {}
+                else => return,
+            }
+        }
+    }
+
+    pub(crate) fn record_state(&self, state: &State) {
+        self.process.record(Event::State { node: self.process.seat, index: state.entry.index, digest: state.root() });
+    }
+}

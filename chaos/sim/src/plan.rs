@@ -1,0 +1,82 @@
+//! Sizes and rates of a run.
+//!
+//! Each seed draws its own, because a bug that needs a slow disk stays hidden while disks are always faster than the network.
+//! Source: Groce et al., "Swarm Testing", ISSTA 2012.
+
+use dstack_protocol::{RootTag, Seat};
+
+use crate::random::{between, chance, pick};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum WorldKind {
+    /// Members without roots: Raft, the state machine, storage, admission, beacons and governance
+    Raft,
+    /// Also key generation and releases in all modes
+    Cluster,
+}
+
+impl WorldKind {
+    pub(crate) fn of(seed: u64) -> Self {
+        if seed.is_multiple_of(4) { Self::Cluster } else { Self::Raft }
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Plan {
+    pub(crate) nodes: u16,
+    /// Empty in world `raft`.
+    pub(crate) roots: &'static [RootTag],
+    pub(crate) liar: Option<Seat>,
+    pub(crate) timelock_s: u64,
+    pub(crate) log_kept_entries: u64,
+    pub(crate) latency_ms_max: u64,
+    pub(crate) flush_ms_max: u64,
+    /// Percentage of blocking work that lets other tasks overtake it.
+    pub(crate) late_work_percent: u64,
+    /// Longest pause of a client between two operations.
+    pub(crate) think_ms_max: u64,
+    pub(crate) checkpoint_percent: u64,
+}
+
+impl Plan {
+    /// The starting points of stories.
+    pub(crate) const RAFT: Self = Self {
+        nodes: 3,
+        roots: &[],
+        liar: None,
+        timelock_s: 0,
+        log_kept_entries: 1000,
+        latency_ms_max: 0,
+        flush_ms_max: 1,
+        late_work_percent: 0,
+        think_ms_max: 300,
+        checkpoint_percent: 0,
+    };
+    pub(crate) const CLUSTER: Self = Self { roots: &[RootTag::Prf], ..Self::RAFT };
+
+    pub(crate) fn draw(kind: WorldKind) -> Self {
+        let nodes = pick(&[3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7]);
+        Self {
+            nodes,
+            roots: match kind {
+                WorldKind::Raft => &[],
+                // The pairwise setups of threshold ECDSA take as long as several whole runs.
+                WorldKind::Cluster if nodes == 3 && chance(3) => &RootTag::ALL,
+                WorldKind::Cluster if chance(25) => &[RootTag::Prf, RootTag::Ca],
+                WorldKind::Cluster => &[RootTag::Prf],
+            },
+            liar: chance(30).then(|| Seat(between(1, nodes.into()) as u16)),
+            timelock_s: pick(&[0, 0, 1, 2]),
+            log_kept_entries: pick(&[0, 0, 3, 20, 1000]),
+            latency_ms_max: pick(&[0, 0, 5, 25]),
+            flush_ms_max: pick(&[1, 1, 10, 30]),
+            late_work_percent: pick(&[0, 20, 100]),
+            think_ms_max: pick(&[100, 300, 1000]),
+            checkpoint_percent: pick(&[0, 3, 15]),
+        }
+    }
+
+    pub(crate) fn threshold(&self) -> u16 {
+        self.nodes / 2 + 1
+    }
+}

@@ -1,0 +1,81 @@
+//! One run in this process: a story, or the faults and attacks that a seed draws.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use dstack_rules::History;
+use dstack_runtime::blocking;
+use tokio::task::{JoinSet, spawn_local};
+
+use crate::executor::{self, Process, sleep};
+use crate::faults::{self, Script};
+use crate::plan::{Plan, WorldKind};
+use crate::random::{between, chance, pick, shuffled};
+use crate::stories::Story;
+use crate::world::{Machines, World};
+use crate::{disk, liars, logs, system, timeline, workload};
+
+static WORLD: OnceLock<World> = OnceLock::new();
+
+/// Simulates a run. The process cannot return to real time afterwards.
+pub(crate) fn simulate(seed: u64, story: Option<&Story>) -> History {
+    system::start(seed);
+    logs::capture_panics();
+    blocking::run_inline(blocking_delay);
+    let world = *WORLD.get_or_init(|| Machines::new(story.map_or_else(|| Plan::draw(WorldKind::of(seed)), |story| story.plan.clone())));
+    let script = story.map(|story| story.script);
+    executor::run(async move {
+        for seat in world.seats() {
+            spawn_local(world.supervise(seat));
+        }
+        spawn_local(workload::prepare(world));
+        match script {
+            Some(script) => script(world).await,
+            None => swarm(world).await,
+        }
+        workload::finish(world).await;
+    });
+    let plan = &world.plan;
+    History {
+        title: format!("seed {seed}: {plan:?}"),
+        command: command(seed, story.map(|story| story.name)),
+        nodes: plan.nodes,
+        threshold: plan.threshold(),
+        liar: plan.liar,
+        began: system::BEGAN,
+        events: timeline::take(),
+    }
+}
+
+pub(crate) fn command(seed: u64, story: Option<&str>) -> String {
+    format!("cargo xtask sim {seed}{} --trace", story.map(|name| format!(" --story {name}")).unwrap_or_default())
+}
+
+/// Injects a few kinds of fault again and again. With all kinds at once, the cluster would rarely get far enough to show a bug.
+async fn swarm(world: World) {
+    let mut kinds: Vec<Script> = shuffled(faults::ALL.to_vec());
+    kinds.truncate(pick(&[2, 4, 8, 16]));
+    if world.plan.liar.is_some() {
+        kinds.truncate(between(1, 4) as usize);
+        kinds.extend(shuffled(liars::ALL.iter().map(|attack| attack.script).collect()).into_iter().take(4));
+    }
+    // Some runs are long enough for the timers of beacons, bans and ceremonies.
+    let (duration_ms, pause_ms_max) = (if chance(2) { 100_000 } else { 10_000 }, pick(&[600, 1500, 4000]));
+    let mut running = JoinSet::new();
+    running.spawn_local(workload::run(world));
+    if chance(85) {
+        workload::ready().await;
+    }
+    let end_ms = system::elapsed_ms() + duration_ms;
+    while system::elapsed_ms() < end_ms {
+        running.spawn_local(pick(&kinds)(world));
+        sleep(between(1, pause_ms_max)).await;
+    }
+    running.shutdown().await;
+}
+
+fn blocking_delay() -> Duration {
+    let is_late = WORLD.get().is_some_and(|world| chance(world.plan.late_work_percent));
+    let slow_ms = Process::current().map_or(0, |process| disk::delay_ms(process.seat));
+    Duration::from_millis(slow_ms + if is_late { between(1, 15) } else { 0 })
+}

@@ -1,0 +1,122 @@
+//! The clients of a run, and the requests that must be served after its last fault.
+
+use std::sync::OnceLock;
+
+use dstack_protocol::command::Command;
+use dstack_protocol::governance::{ActionKind, Object};
+use dstack_protocol::{Generation, RootTag, Seat};
+use dstack_rules::{Answer, Event};
+use futures::future::join_all;
+use tokio::task::spawn_local;
+
+use crate::clients::{self, APPS};
+use crate::executor::{self, Process, sleep, until};
+use crate::guest::Guest;
+use crate::random::{between, chance, pick, shuffled};
+use crate::timeline;
+use crate::world::World;
+
+/// The time that a cluster has to recover from its last fault.
+const GRACE_MS: u64 = 10_000;
+/// A cluster without shares may take longer: a key generation that lost a participant ends only when its round times out.
+const FORMING_MS_MAX: u64 = 200_000;
+
+static GUESTS: OnceLock<Vec<Guest>> = OnceLock::new();
+
+/// Waits for the cluster to form, registers the apps and, if there are keys to release, boots a guest of each.
+pub(crate) async fn prepare(world: World) {
+    while !world.is_formed() {
+        sleep(20).await;
+    }
+    let register = async |app| loop {
+        let seat = pick(&world.honest());
+        let answer = clients::govern(world, seat, ActionKind::SetAppPolicy, Object::App(app)).await;
+        let patience_ms = if matches!(answer, Answer::Written { .. }) { 5000 } else { 200 };
+        if until(patience_ms, || world.node(seat)?.read(|state| state.apps.get(&app).map(drop)).ok()?).await.is_some() {
+            break;
+        }
+    };
+    join_all(APPS.map(register)).await;
+    if let Some(beacon) = until(FORMING_MS_MAX, || clients::beacon(world, pick(&world.honest()))).await {
+        let apps = APPS.into_iter().filter(|_| world.has_root(RootTag::Prf));
+        GUESTS.get_or_init(|| apps.map(|app| Guest::new(&world.platform, app, beacon)).collect());
+    }
+}
+
+/// Waits for [`prepare`], and returns the guests of [`APPS`]. There are none in world `raft`, or if the cluster does not form.
+pub(crate) async fn ready() -> &'static [Guest] {
+    until(FORMING_MS_MAX, || GUESTS.get()).await.map_or(&[], Vec::as_slice)
+}
+
+/// Starts operations at drawn nodes for ever, without waiting for their answers.
+pub(crate) async fn run(world: World) {
+    let guests = ready().await;
+    loop {
+        sleep(between(1, world.plan.think_ms_max)).await;
+        // Bursts make entries share a flush and policy changes compete.
+        let kind = between(0, 9);
+        for _ in 0..pick(&[1, 1, 1, 3]) {
+            spawn_local(operate(world, guests, kind));
+        }
+    }
+}
+
+async fn operate(world: World, guests: &[Guest], kind: u64) {
+    let seats = shuffled(world.honest());
+    let (seat, app) = (seats[0], between(0, 1) as usize);
+    let request = |app: usize| Some(guests.get(app)?.request(clients::beacon(world, seat)?));
+    match kind {
+        _ if chance(world.plan.checkpoint_percent) => drop(clients::propose(world, seat, Command::Checkpoint).await),
+        0 => drop(clients::govern(world, seat, ActionKind::SetAppPolicy, Object::App(APPS[app])).await),
+        1 if chance(50) => drop(clients::govern(world, seat, ActionKind::Unrevoke, Object::App(APPS[1])).await),
+        1 => {
+            // The same request is sent before and after the revocation, so the second time its intent is already in the log.
+            let request = request(1);
+            join_all(request.iter().map(|request| clients::release(world, &seats[..1], request))).await;
+            clients::govern(world, seat, ActionKind::Revoke, Object::App(APPS[1])).await;
+            join_all(request.iter().map(|request| clients::release(world, &seats[1..2], request))).await;
+        }
+        2 => drop(clients::read(world, seat, chance(50).then_some(APPS[app])).await),
+        3..=5 if let Some(request) = request(app) => drop(clients::release(world, &seats[..2], &request).await),
+        6..=7 if let Some(guest) = guests.get(app) => drop(clients::release_legacy(world, seat, guest).await),
+        _ => {
+            clients::write(world, seat).await;
+            if chance(40) {
+                clients::read(world, seats[1], None).await;
+            }
+        }
+    }
+}
+
+/// Ends a run whose faults have ended: after the grace period, every honest node must serve every kind of request.
+pub(crate) async fn finish(world: World) {
+    executor::set_step_ms_max(12);
+    until(FORMING_MS_MAX, || world.is_formed().then_some(())).await;
+    until(2000, || world.honest().into_iter().try_for_each(|seat| Process::of(seat).map(drop))).await;
+    timeline::record(Event::Calm { grace_ms: GRACE_MS });
+    sleep(GRACE_MS).await;
+    let guests = ready().await;
+    if GUESTS.get().is_some() {
+        join_all(world.honest().into_iter().map(|seat| probe(world, seat, guests.first()))).await;
+    }
+    for node in world.honest().into_iter().filter_map(|seat| world.node(seat)) {
+        let _none_before_genesis = node.read(|state| {
+            node.record_state(state);
+            let seat = node.process.seat;
+            for &root in world.plan.roots.iter().filter(|root| state.roots.contains_key(&(Generation(0), **root))) {
+                if node.actors.holder.shares().in_use_of(root).is_none() && !world.lost.borrow().contains(&seat) {
+                    timeline::record(Event::ShareMissing { node: seat, root });
+                }
+            }
+        });
+    }
+}
+
+async fn probe(world: World, seat: Seat, guest: Option<&Guest>) {
+    clients::write(world, seat).await;
+    clients::read(world, seat, None).await;
+    if let Some(guest) = guest {
+        clients::release_legacy(world, seat, guest).await;
+        clients::release(world, &[seat], &guest.request(clients::beacon(world, seat).unwrap_or_default())).await;
+    }
+}

@@ -1,0 +1,134 @@
+//! The machines of a simulated cluster, and the process manager that restarts their nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use dstack_protocol::{RootTag, Seat};
+use dstack_raft::Voting;
+use dstack_rules::{Event, StopCause};
+
+use crate::cell::SyncCell;
+use crate::disk::{Disk, Mounted};
+use crate::executor::{Process, sleep, until};
+use crate::injection;
+use crate::node::{self, Node};
+use crate::plan::Plan;
+use crate::platform::Platform;
+use crate::random::between;
+
+/// A run has one world, which lives until the process ends.
+pub(crate) type World = &'static Machines;
+
+pub(crate) struct Machines {
+    pub(crate) plan: Plan,
+    pub(crate) platform: Arc<Platform>,
+    /// Seats that have lost their disk or their sealing key.
+    pub(crate) lost: SyncCell<BTreeSet<Seat>>,
+    machines: BTreeMap<Seat, Machine>,
+}
+
+struct Machine {
+    disk: Arc<SyncCell<Disk>>,
+    node: SyncCell<Option<Arc<Node>>>,
+    disk_replaced: AtomicBool,
+}
+
+impl Machines {
+    pub(crate) fn new(plan: Plan) -> World {
+        let machine = || Machine { disk: Arc::new(SyncCell::new(Disk::empty())), node: SyncCell::default(), disk_replaced: false.into() };
+        let machines = (1..=plan.nodes).map(|seat| (Seat(seat), machine())).collect();
+        Box::leak(Box::new(Self { platform: Arc::new(Platform::new(&plan)), plan, lost: SyncCell::default(), machines }))
+    }
+
+    /// Starts the node of `seat` whenever it does not run and no fault keeps it down. A node that stopped on a fork waits for an operator.
+    pub(crate) async fn supervise(&'static self, seat: Seat) {
+        let machine = &self.machines[&seat];
+        loop {
+            sleep(between(1, 200)).await;
+            if injection::keeps_down(seat) {
+                continue;
+            }
+            let process = Process::start(seat, self.plan.liar != Some(seat));
+            let kept_records = !machine.disk_replaced.swap(false, Relaxed) && machine.disk.borrow().confirmed;
+            process.record(Event::Started { node: seat, kept_records });
+            let mounted = Mounted { disk: Arc::clone(&machine.disk), process: Arc::clone(&process), has_failed: Arc::default() };
+            let running = process.runtime.spawn(async move {
+                let cause = node::run(&self.plan, &self.platform, &mounted, |node| *machine.node.borrow() = Some(node)).await;
+                mounted.process.stop(cause.clone());
+                cause
+            });
+            match running.await {
+                Ok(StopCause::Fork(_)) => return,
+                Ok(StopCause::Itself(_)) => sleep(1000).await,
+                _ => {}
+            }
+        }
+    }
+
+    /// Replaces the disk of a node that is down.
+    pub(crate) fn replace_disk(&self, seat: Seat, replace: impl FnOnce(&Disk) -> Disk) {
+        let machine = &self.machines[&seat];
+        let mut disk = machine.disk.borrow();
+        *disk = replace(&disk);
+        machine.disk_replaced.store(true, Relaxed);
+    }
+
+    pub(crate) fn backup(&self, seat: Seat) -> Disk {
+        self.machines[&seat].disk.borrow().backup()
+    }
+
+    pub(crate) fn node(&self, seat: Seat) -> Option<Arc<Node>> {
+        self.machines[&seat].node.borrow().clone().filter(|node| node.process.is_alive())
+    }
+
+    pub(crate) fn seats(&self) -> Vec<Seat> {
+        self.machines.keys().copied().collect()
+    }
+
+    pub(crate) fn others(&self, seats: &[Seat]) -> Vec<Seat> {
+        self.machines.keys().copied().filter(|seat| !seats.contains(seat)).collect()
+    }
+
+    pub(crate) fn honest(&self) -> Vec<Seat> {
+        self.others(self.plan.liar.as_slice())
+    }
+
+    /// The running leader with the highest term.
+    pub(crate) fn leader(&self) -> Option<Seat> {
+        let known = self.machines.keys().filter_map(|seat| Some((*seat, *self.node(*seat)?.member.raft.watch_leadership().borrow())));
+        known.filter(|(_, known)| known.is_leader).max_by_key(|(_, known)| known.term).map(|(seat, _)| seat)
+    }
+
+    /// Has the leader hand over to `seat`, and returns whether that seat then leads.
+    pub(crate) async fn elect(&self, seat: Seat) -> bool {
+        for _ in 0..3 {
+            if let Some(leader) = until(5000, || self.node(self.leader()?)).await.filter(|leader| leader.process.seat != seat) {
+                let raft = leader.member.raft.clone();
+                leader.process.runtime.spawn(async move { raft.transfer_leader(Some(seat), std::time::Duration::from_secs(1)).await });
+            }
+            if until(1500, || self.leader().filter(|leader| *leader == seat)).await.is_some() {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Whether the node runs, is admitted and votes.
+    pub(crate) fn takes_part(&self, seat: Seat) -> bool {
+        self.node(seat).is_some_and(|node| {
+            let is_seated = node.read(|state| state.seats.get(&seat).is_some_and(|row| row.node_key == node.member.node_key.public()));
+            is_seated == Ok(true) && node.member.raft.status().voting == Voting::Votes
+        })
+    }
+
+    /// Whether an honest node has a beacon and all roots.
+    pub(crate) fn is_formed(&self) -> bool {
+        let mut nodes = self.honest().into_iter().filter_map(|seat| self.node(seat));
+        nodes.any(|node| node.read(|state| state.latest_beacon.is_some() && state.roots.len() >= self.plan.roots.len()) == Ok(true))
+    }
+
+    pub(crate) fn has_root(&self, root: RootTag) -> bool {
+        self.plan.roots.contains(&root)
+    }
+}
