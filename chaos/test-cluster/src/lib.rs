@@ -10,7 +10,7 @@
 //! - [`members`]: the actors that generate roots and sign.
 //! - [`scripted`]: RA-TLS listeners with scripted answers and no ledger, for tests of clients.
 //!
-//! For a cluster of real processes, see [`dstack_testkit::cluster`].
+//! For a cluster of real processes, see [`dstack_testkit::cluster`]; [`workload`] has its guests.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a failed step fails the test")]
 
 pub mod client;
@@ -24,6 +24,7 @@ pub mod messages;
 pub mod peers;
 pub mod scripted;
 pub mod signing_roots;
+pub mod workload;
 
 use std::future::Future;
 use std::sync::Arc;

@@ -23,62 +23,56 @@ use dstack_threshold::answer::RecipientKey;
 const PATIENCE: Duration = Duration::from_secs(25);
 
 /// A booted guest and what it knows.
-pub(crate) struct Workload {
-    pub(crate) app_id: AppId,
-    pub(crate) pin: Pin,
+pub struct Workload {
+    pub app_id: AppId,
+    pub pin: Pin,
     device: Arc<dyn Device>,
     trust: Trust,
     verifier: Arc<AttestVerifier>,
-    pub(crate) now: Now,
+    pub now: Now,
 }
 
 /// A docker-compose file of a test.
-pub(crate) fn compose_file(dir: &Path, name: &str, image: &str) -> std::path::PathBuf {
+pub fn compose_file(dir: &Path, name: &str, image: &str) -> std::path::PathBuf {
     let path = dir.join(format!("{name}.yml"));
     std::fs::write(&path, format!("services:\n  {name}:\n    image: {image}\n")).unwrap();
     path
 }
 
 /// Measures and registers an app.
-pub(crate) fn registered(cluster: &Cluster, name: &str, kind: MachineKind) -> App {
+pub fn registered(cluster: &Cluster, name: &str, kind: MachineKind) -> App {
     let app = cluster.measure(name, &compose_file(cluster.dir(), name, "alpine:3"), kind).unwrap();
     assert_eq!(cluster.register(&app, &[&app.compose_hash]).unwrap(), "applied");
     app
 }
 
 /// The key requests of most tests.
-pub(crate) fn key_requests() -> Vec<KeyRequest> {
+pub fn key_requests() -> Vec<KeyRequest> {
     vec![key_request(KeyClass::Env, ""), key_request(KeyClass::K256, ""), key_request(KeyClass::Custom, "db/password")]
 }
 
-pub(crate) fn key_request(class: KeyClass, ctx: &str) -> KeyRequest {
+pub fn key_request(class: KeyClass, ctx: &str) -> KeyRequest {
     KeyRequest::new(class, ctx.as_bytes().to_vec()).unwrap()
 }
 
 /// Check values of released keys, in hex: equal ones mean equal keys.
-pub(crate) fn check_values(released: &ReleasedKeys) -> Vec<String> {
+pub fn check_values(released: &ReleasedKeys) -> Vec<String> {
     released.keys.iter().map(|key| hex::encode(key.kcv().0)).collect()
 }
 
 impl Workload {
     /// Boots `app` on `machine`.
-    pub(crate) fn boot(cluster: &Cluster, machine: &str, app: &App) -> Self {
+    pub fn boot(cluster: &Cluster, machine: &str, app: &App) -> Self {
         Self::boot_document(cluster, machine, &std::fs::read(&app.compose).unwrap(), &app.app_id)
     }
 
     /// Boots any document under any app id.
-    pub(crate) fn boot_document(cluster: &Cluster, machine: &str, compose: &[u8], app_id: &str) -> Self {
+    pub fn boot_document(cluster: &Cluster, machine: &str, compose: &[u8], app_id: &str) -> Self {
         Self::boot_with_keys_of(cluster, machine, compose, app_id, &serde_json::Value::Null)
     }
 
     /// The same of a guest whose boot measures that its keys came from this provider.
-    pub(crate) fn boot_with_keys_of(
-        cluster: &Cluster,
-        machine: &str,
-        compose: &[u8],
-        app_id: &str,
-        key_provider: &serde_json::Value,
-    ) -> Self {
+    pub fn boot_with_keys_of(cluster: &Cluster, machine: &str, compose: &[u8], app_id: &str, key_provider: &serde_json::Value) -> Self {
         let device = dstack_tee::open(&cluster.device.text(machine)).unwrap();
         let mut id = [0; 20];
         hex::decode_to_slice(app_id, &mut id).unwrap();
@@ -94,7 +88,7 @@ impl Workload {
     }
 
     /// Evidence of the guest.
-    pub(crate) fn evidence(&self, report_data: [u8; 64]) -> Result<Vec<u8>, String> {
+    pub fn evidence(&self, report_data: [u8; 64]) -> Result<Vec<u8>, String> {
         self.device.evidence(report_data).map_err(|error| error.to_string())
     }
 
@@ -104,41 +98,46 @@ impl Workload {
     }
 
     /// A client that asks these nodes, in this order.
-    pub(crate) fn client(&self, urls: &str) -> KmsClient {
+    pub fn client(&self, urls: &str) -> KmsClient {
         self.client_with(urls, Settings { patience: PATIENCE, ..Settings::default() })
     }
 
     /// The same, with other timeouts.
-    pub(crate) fn client_with(&self, urls: &str, settings: Settings) -> KmsClient {
+    pub fn client_with(&self, urls: &str, settings: Settings) -> KmsClient {
         self.client_of_measurements(urls, &[], settings)
     }
 
     /// A client that asks nodes of these measurements only, or of any where there is none.
-    pub(crate) fn client_of_measurements(&self, urls: &str, measurements: &[String], settings: Settings) -> KmsClient {
+    pub fn client_of_measurements(&self, urls: &str, measurements: &[String], settings: Settings) -> KmsClient {
         let urls = urls.split(',').map(|url| url.parse().unwrap()).collect();
         let verifier = Trust { node_measurements: measurements.to_vec(), ..self.trust.clone() }.verifier().unwrap();
         KmsClient::new(self.pin, urls, settings, verifier, self.now.clone(), self.evidence_of(), None).unwrap()
     }
 
     /// Keys of the usual key requests through a new client of these nodes.
-    pub(crate) async fn keys(&self, urls: &str) -> ReleasedKeys {
+    pub async fn keys(&self, urls: &str) -> ReleasedKeys {
         self.client(urls).release(&self.app_id, &key_requests()).await.unwrap()
     }
 
     /// The refusal that a new client of these nodes gets for the usual key requests.
-    pub(crate) async fn refusal(&self, urls: &str) -> Refusal {
+    pub async fn refusal(&self, urls: &str) -> Refusal {
         let error = self.client(urls).release(&self.app_id, &key_requests()).await.unwrap_err();
         error.refusal().unwrap_or_else(|| panic!("no refusal, but {error}")).clone()
     }
 
     /// A connection without a certificate.
-    pub(crate) async fn anonymous(&self, address: SocketAddr) -> ClientConnection {
+    pub async fn anonymous(&self, address: SocketAddr) -> ClientConnection {
+        self.try_anonymous(address).await.unwrap()
+    }
+
+    /// The same, to a node that may be unreachable.
+    pub async fn try_anonymous(&self, address: SocketAddr) -> Result<ClientConnection, PeerError> {
         let dialer = ClientDialer::new(None, self.verifier.clone(), self.now.clone()).unwrap();
-        dialer.connect(address, Duration::from_secs(10)).await.unwrap()
+        dialer.connect(address, Duration::from_secs(10)).await
     }
 
     /// Waits for a beacon with a cosigned tree head, and returns the latest.
-    pub(crate) async fn beacon(&self, address: SocketAddr) -> BeaconAnswer {
+    pub async fn beacon(&self, address: SocketAddr) -> BeaconAnswer {
         let connection = self.anonymous(address).await;
         for _ in 0..100 {
             let (status, body) = get(&connection, PATH_BEACON).await;
@@ -151,35 +150,25 @@ impl Workload {
     }
 
     /// A session with a node, in the binding that its latest beacon asks for.
-    pub(crate) async fn session(&self, address: SocketAddr) -> Session {
+    pub async fn session(&self, address: SocketAddr) -> Session {
         let beacon = self.beacon(address).await;
         self.session_over(address, beacon, |report_data| report_data).await
     }
 
     /// A session certificate for `beacon` whose evidence is over what `twist` makes of the right report data.
-    pub(crate) fn certificate(&self, beacon: &BeaconAnswer, twist: impl FnOnce([u8; 64]) -> [u8; 64]) -> CertifiedIdentity {
+    pub fn certificate(&self, beacon: &BeaconAnswer, twist: impl FnOnce([u8; 64]) -> [u8; 64]) -> CertifiedIdentity {
         let binding = SessionBinding { cluster_id: beacon.cluster_id, beacon_pos: beacon.beacon_pos, beacon: beacon.beacon };
         let evidence_of = self.evidence_of();
         CertifiedIdentity::for_session((self.now)(), Duration::from_secs(3600), &binding, |data| evidence_of(twist(data))).unwrap()
     }
 
     /// A session whose certificate may lie.
-    pub(crate) async fn session_over(
-        &self,
-        address: SocketAddr,
-        beacon: BeaconAnswer,
-        twist: impl FnOnce([u8; 64]) -> [u8; 64],
-    ) -> Session {
+    pub async fn session_over(&self, address: SocketAddr, beacon: BeaconAnswer, twist: impl FnOnce([u8; 64]) -> [u8; 64]) -> Session {
         self.connect(address, beacon, self.certificate(&beacon, twist)).await.unwrap()
     }
 
     /// Connects with this certificate.
-    pub(crate) async fn connect(
-        &self,
-        address: SocketAddr,
-        beacon: BeaconAnswer,
-        identity: CertifiedIdentity,
-    ) -> Result<Session, PeerError> {
+    pub async fn connect(&self, address: SocketAddr, beacon: BeaconAnswer, identity: CertifiedIdentity) -> Result<Session, PeerError> {
         self.connect_again(address, beacon, CertificateSource::new(identity)).await
     }
 
@@ -191,23 +180,23 @@ impl Workload {
 }
 
 /// A connection with a session certificate.
-pub(crate) struct Session {
+pub struct Session {
     app_id: AppId,
     pin: Pin,
-    pub(crate) identity: Arc<CertifiedIdentity>,
+    pub identity: Arc<CertifiedIdentity>,
     source: Arc<CertificateSource>,
-    pub(crate) connection: ClientConnection,
-    pub(crate) beacon: BeaconAnswer,
+    pub connection: ClientConnection,
+    pub beacon: BeaconAnswer,
 }
 
 impl Session {
     /// The same session at another node.
-    pub(crate) async fn elsewhere(&self, workload: &Workload, address: SocketAddr) -> Self {
+    pub async fn elsewhere(&self, workload: &Workload, address: SocketAddr) -> Self {
         workload.connect_again(address, self.beacon, Arc::clone(&self.source)).await.unwrap()
     }
 
     /// A valid request.
-    pub(crate) fn request(&self) -> ReleaseRequest {
+    pub fn request(&self) -> ReleaseRequest {
         let mut nonce = [0; 32];
         getrandom::fill(&mut nonce).unwrap();
         let recipient = RecipientKey::new(Secret::try_from_fn(|seed: &mut [u8; 32]| getrandom::fill(seed)).unwrap());
@@ -226,32 +215,32 @@ impl Session {
     }
 
     /// Signed by this session.
-    pub(crate) fn signed(&self, request: ReleaseRequest) -> ReleaseAsk {
+    pub fn signed(&self, request: ReleaseRequest) -> ReleaseAsk {
         let sig = self.identity.key().sign_fixed(&request.encode()).unwrap();
         ReleaseAsk { request, sig, exclude: Vec::new() }
     }
 
     /// Sends it: the answer, or the refusal.
-    pub(crate) async fn ask(&self, ask: &ReleaseAsk) -> Result<ReleaseAnswer, Refusal> {
+    pub async fn ask(&self, ask: &ReleaseAsk) -> Result<ReleaseAnswer, Refusal> {
         let (status, body) = post(&self.connection, PATH_RELEASE, ask.encode()).await.unwrap();
         if status == 200 { Ok(ReleaseAnswer::decode(&body).unwrap()) } else { Err(refusal(&body)) }
     }
 }
 
 /// A refusal in a body.
-pub(crate) fn refusal(body: &[u8]) -> Refusal {
+pub fn refusal(body: &[u8]) -> Refusal {
     Refusal::decode(body).unwrap_or_else(|error| panic!("{error}: {}", String::from_utf8_lossy(body)))
 }
 
-pub(crate) async fn get(connection: &ClientConnection, path: &str) -> (u16, Vec<u8>) {
+pub async fn get(connection: &ClientConnection, path: &str) -> (u16, Vec<u8>) {
     request(connection, "GET", path, Vec::new()).await.unwrap()
 }
 
-pub(crate) async fn post(connection: &ClientConnection, path: &str, body: Vec<u8>) -> Result<(u16, Vec<u8>), PeerError> {
+pub async fn post(connection: &ClientConnection, path: &str, body: Vec<u8>) -> Result<(u16, Vec<u8>), PeerError> {
     request(connection, "POST", path, body).await
 }
 
-async fn request(connection: &ClientConnection, method: &str, path: &str, body: Vec<u8>) -> Result<(u16, Vec<u8>), PeerError> {
+pub async fn request(connection: &ClientConnection, method: &str, path: &str, body: Vec<u8>) -> Result<(u16, Vec<u8>), PeerError> {
     let request = ClientRequest {
         method: method.parse().unwrap(),
         path,
@@ -265,6 +254,6 @@ async fn request(connection: &ClientConnection, method: &str, path: &str, body: 
 }
 
 /// A runtime for the asynchronous half of a test; processes are started from the test's own thread.
-pub(crate) fn runtime() -> tokio::runtime::Runtime {
+pub fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
 }
