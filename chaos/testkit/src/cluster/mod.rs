@@ -91,6 +91,9 @@ impl Cluster {
             let program = spec.seat_programs.get(&seat).unwrap_or(&program);
             let mut node = Node::new(seat, ports, program.clone(), spec.environment.clone(), dir.clone());
             node.hosts.clone_from(&hosts);
+            if let Some((namespace, ip)) = spec.namespaces.get(&seat) {
+                node.move_to(namespace, *ip);
+            }
             nodes.push(if spec.dstack { node.serving_dstack(free_port()?) } else { node });
         }
         let of_node = |node: &Node| Machine { name: node.name(), kind: spec.kind, platform_key: spec.platform_key };

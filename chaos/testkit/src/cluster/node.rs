@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::ExitStatus;
+use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -30,6 +30,8 @@ pub struct Node {
     pub arguments: Vec<String>,
     /// The cluster's hosts file, if it has one.
     pub(crate) hosts: Option<Hosts>,
+    /// The file of its network namespace.
+    namespace: Option<PathBuf>,
     dir: PathBuf,
     process: Option<Process>,
 }
@@ -37,12 +39,30 @@ pub struct Node {
 impl Node {
     pub(crate) fn new(seat: u16, ports: [u16; 2], program: PathBuf, environment: Vec<(String, String)>, dir: PathBuf) -> Self {
         let [port, admin] = ports.map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
-        Self { seat, address: port, admin, dstack: None, program, environment, arguments: Vec::new(), hosts: None, dir, process: None }
+        Self {
+            seat,
+            address: port,
+            admin,
+            dstack: None,
+            program,
+            environment,
+            arguments: Vec::new(),
+            hosts: None,
+            namespace: None,
+            dir,
+            process: None,
+        }
+    }
+
+    pub(crate) fn move_to(&mut self, namespace: &Path, ip: Ipv4Addr) {
+        self.namespace = Some(namespace.to_owned());
+        self.address.set_ip(ip.into());
+        self.admin.set_ip(ip.into());
     }
 
     /// Adds a listener for legacy-mode guests.
     pub(crate) fn serving_dstack(mut self, port: u16) -> Self {
-        self.dstack = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+        self.dstack = Some(SocketAddr::new(self.address.ip(), port));
         self
     }
 
@@ -98,6 +118,11 @@ impl Node {
 
     pub fn start(&mut self) -> Result<(), ClusterError> {
         let mut command = Hosts::command(self.hosts.as_ref(), &self.program);
+        if let Some(namespace) = &self.namespace {
+            // `ip netns exec` would also copy the mounts, and so keep the disks of other nodes mounted.
+            let inner = std::mem::replace(&mut command, Command::new("nsenter"));
+            command.arg(format!("--net={}", namespace.display())).arg(inner.get_program()).args(inner.get_args());
+        }
         command.arg("--config").arg(self.config()).args(&self.arguments).envs(self.environment.iter().map(|(key, value)| (key, value)));
         self.process = Some(Process::spawn(&self.name(), &command, &self.log())?);
         Ok(())

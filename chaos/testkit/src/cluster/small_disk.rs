@@ -1,4 +1,4 @@
-//! A small ext4 file system on a loop device, for tests of a full disk.
+//! A small ext4 file system on a loop device, for tests of a full disk and of power cuts.
 //!
 //! It needs root, and is unmounted and detached when dropped.
 //! Source: ADR 0001.
@@ -16,7 +16,6 @@ const BLOCK: [u8; 4096] = [0x5a; 4096];
 /// A mounted ext4 image.
 #[derive(Debug)]
 pub struct SmallDisk {
-    device: String,
     mount: PathBuf,
     image: PathBuf,
 }
@@ -35,11 +34,22 @@ impl SmallDisk {
         File::create(&image).and_then(|made| made.set_len(mib << 20)).map_err(file)?;
         run(Command::new("mkfs.ext4").args(["-q", "-F", "-m", "0"]).arg(&image))?;
         std::fs::create_dir_all(mount).map_err(|error| ClusterError::file(mount, error))?;
-        let device = run(Command::new("losetup").args(["-f", "--show"]).arg(&image))?.trim().to_owned();
-        // From here on, `Drop` detaches the device.
-        let disk = Self { device, mount: mount.to_owned(), image };
-        run(Command::new("mount").arg(&disk.device).arg(mount))?;
+        let disk = Self { mount: mount.to_owned(), image };
+        disk.attach()?;
         Ok(disk)
+    }
+
+    /// The kernel frees the loop device together with the mount.
+    fn attach(&self) -> Result<(), ClusterError> {
+        run(Command::new("mount").args(["-o", "loop"]).args([&self.image, &self.mount])).map(drop)
+    }
+
+    /// Shuts the file system down without flushing data or journal, and mounts it again. No file may be open.
+    pub fn cut_power(&self) -> Result<(), ClusterError> {
+        // ext4 has the same shutdown ioctl as XFS.
+        run(Command::new("xfs_io").args(["-x", "-c", "shutdown"]).arg(&self.mount))?;
+        run(Command::new("umount").arg(&self.mount))?;
+        self.attach()
     }
 
     fn filler(&self) -> PathBuf {
@@ -68,10 +78,8 @@ impl SmallDisk {
 impl Drop for SmallDisk {
     fn drop(&mut self) {
         // The unmount is lazy, because an exiting process may still hold files. The device is freed with the last of them.
-        for command in [Command::new("umount").arg("-l").arg(&self.mount), Command::new("losetup").arg("-d").arg(&self.device)] {
-            if let Err(error) = run(command) {
-                eprintln!("small disk: {error}");
-            }
+        if let Err(error) = run(Command::new("umount").arg("-l").arg(&self.mount)) {
+            eprintln!("small disk: {error}");
         }
         let _left_to_the_temporary_directory = std::fs::remove_file(&self.image);
     }

@@ -1,6 +1,7 @@
 //! Parameters of a cluster of processes.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use super::device::Device;
@@ -62,6 +63,8 @@ pub struct ClusterSpec {
     pub dstack: bool,
     /// Whether the genesis document has host names instead of IP addresses; see [`Hosts::possible`].
     pub host_names: bool,
+    /// The file of a network namespace and an address in it, for each seat that does not run on loopback.
+    pub namespaces: BTreeMap<u16, (PathBuf, Ipv4Addr)>,
     /// Environment of every node.
     pub environment: Vec<(String, String)>,
     /// The directory for all files; a temporary one by default.
@@ -94,6 +97,7 @@ impl Default for ClusterSpec {
             more_roots: Vec::new(),
             dstack: false,
             host_names: false,
+            namespaces: BTreeMap::new(),
             environment: Vec::new(),
             dir: None,
         }
