@@ -1,15 +1,16 @@
-//! `cargo xtask ci`: checks, tests, and one run of each benchmark.
+//! `cargo xtask ci`: checks, tests, runs under faults, and one run of each benchmark.
 
 use std::time::Instant;
 
 use crate::shell::{Shell, seconds};
-use crate::{bench, check, test};
+use crate::{bench, chaos, check, test};
 
 /// Runs the parts in order and stops at the first failure.
 pub(crate) fn run(shell: &Shell) -> anyhow::Result<()> {
     let begun = Instant::now();
     let mut lines = check::run(shell)?;
     lines.extend(test::run(shell, &[], &[])?);
+    lines.push(chaos::run(shell, &["--minutes", "2"].map(String::from))?);
     lines.push(bench::once(shell)?);
     println!("\nci summary");
     for line in lines {

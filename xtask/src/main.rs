@@ -6,6 +6,7 @@
 mod attestation_tables;
 mod bench;
 mod cache;
+mod chaos;
 mod check;
 mod ci;
 mod conformance;
@@ -72,9 +73,17 @@ enum Command {
     },
     /// dstack's published SDKs, unmodified, against an agent and three nodes: part of `test`
     Conformance,
+    /// Real nodes in network namespaces under faults, checked against the rules; needs root or sudo (docs/chaos.md)
+    Chaos {
+        #[arg(
+            allow_hyphen_values = true,
+            help = "[--nodes N] [--seed S] [--minutes M] [--report FILE] [--faults A,B] [--rate R] [--liar]"
+        )]
+        options: Vec<String>,
+    },
     /// Format the sources, and apply the lints that fix themselves
     Fix,
-    /// Exactly what CI runs: check, test, and each benchmark once
+    /// Exactly what CI runs: check, test, chaos, and each benchmark once
     Ci,
     /// Benchmarks; without options all of them, for figures
     Bench {
@@ -116,6 +125,7 @@ fn run(shell: &Shell, command: Command) -> anyhow::Result<()> {
         Command::Test { tee: true, .. } => test::devices(shell).map(drop),
         Command::Test { packages, filters, .. } => test::run(shell, &packages, &filters).map(drop),
         Command::Conformance => conformance::alone(shell).map(drop),
+        Command::Chaos { options } => chaos::run(shell, &options).map(drop),
         Command::Fix => check::fix(shell),
         Command::Ci => ci::run(shell),
         Command::Bench { once: true, .. } => bench::once(shell).map(drop),

@@ -1,6 +1,6 @@
 //! Installation of missing Debian packages and cargo tools.
 //!
-//! Owns: the one table of both, with reasons. Never: touches what is already there; a program found on the path counts, wherever it came
+//! Owns: the tables of both, with reasons. Never: touches what is already there; a program found on the path counts, wherever it came
 //! from.
 
 use anyhow::{Context, bail};
@@ -57,9 +57,19 @@ const DEBIAN: &[Debian] = &[
     Debian { package: "faketime", probe: "faketime", reason: "a node with a wrong clock, in a test", required: false },
 ];
 
+/// The packages that only `cargo xtask chaos` needs.
+const CHAOS: &[Debian] = &[
+    Debian { package: "iproute2", probe: "ip", reason: "network namespaces and their bridge", required: false },
+    Debian { package: "nftables", probe: "nft", reason: "partitions and packet loss", required: false },
+    Debian { package: "vde-wirefilter", probe: "wirefilter", reason: "delays packets", required: false },
+    Debian { package: "vdeplug", probe: "vde_plug", reason: "connects wirefilter to the bridge", required: false },
+    Debian { package: "strace", probe: "strace", reason: "makes fsync fail", required: false },
+    Debian { package: "xfsprogs", probe: "xfs_io", reason: "cuts the power of a file system", required: false },
+];
+
 /// Installs all missing packages and tools, and reports them.
 pub(crate) fn run(shell: &Shell) -> anyhow::Result<()> {
-    debian(shell, |_| true)?;
+    debian(shell, DEBIAN.iter().chain(CHAOS))?;
     tools::nextest(shell)?;
     tools::deny(shell)?;
     // Everything that is built later is fetched once, so that checks can run offline.
@@ -70,17 +80,22 @@ pub(crate) fn run(shell: &Shell) -> anyhow::Result<()> {
 
 /// Installs only the build's prerequisites.
 pub(crate) fn for_demo(shell: &Shell) -> anyhow::Result<()> {
-    debian(shell, |row| row.required)
+    debian(shell, DEBIAN.iter().filter(|row| row.required))
 }
 
 /// Installs only the prerequisites of the build and the tests.
 pub(crate) fn for_tests(shell: &Shell) -> anyhow::Result<()> {
-    debian(shell, |_| true)?;
+    debian(shell, DEBIAN.iter())?;
     tools::nextest(shell)
 }
 
-fn debian(shell: &Shell, is_wanted: fn(&Debian) -> bool) -> anyhow::Result<()> {
-    let missing: Vec<&Debian> = DEBIAN.iter().filter(|row| is_wanted(row) && find_program(row.probe).is_none()).collect();
+/// Installs only the prerequisites of the build and the harness.
+pub(crate) fn for_chaos(shell: &Shell) -> anyhow::Result<()> {
+    debian(shell, DEBIAN.iter().filter(|row| row.required || ["e2fsprogs", "faketime"].contains(&row.package)).chain(CHAOS))
+}
+
+fn debian(shell: &Shell, wanted: impl Iterator<Item = &'static Debian>) -> anyhow::Result<()> {
+    let missing: Vec<&Debian> = wanted.filter(|row| find_program(row.probe).is_none()).collect();
     if missing.is_empty() {
         eprintln!("setup: all Debian packages are there");
         return Ok(());
@@ -140,8 +155,7 @@ impl Apt {
         if find_program("apt-get").is_none() {
             bail!("there is no apt-get here; install the packages above by your system's means");
         }
-        let root = shell.read(shell.command("id", &["-u"])).is_ok_and(|id| id.trim() == "0");
-        match (root, find_program("sudo")) {
+        match (shell.is_root(), find_program("sudo")) {
             (true, _) => Ok(Self { prefix: &["env"] }),
             (false, Some(_)) => Ok(Self { prefix: &["sudo", "--non-interactive", "env"] }),
             (false, None) => bail!("not root, and no sudo: install the packages above as root"),

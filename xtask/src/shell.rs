@@ -70,6 +70,10 @@ impl Shell {
         String::from_utf8(output.stdout).with_context(|| format!("`{text}` prints no text"))
     }
 
+    pub(crate) fn is_root(&self) -> bool {
+        self.read(self.command("id", &["-u"])).is_ok_and(|id| id.trim() == "0")
+    }
+
     /// Whether a command can be started and succeeds.
     pub(crate) fn works(&self, command: Command) -> bool {
         self.read(command).is_ok()

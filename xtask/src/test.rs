@@ -16,7 +16,7 @@ pub(crate) fn run(shell: &Shell, packages: &[String], filters: &[String]) -> any
     // The kit first: its programs have names of others, which are built after it.
     let with_enclave = packages.is_empty() || packages.iter().any(|package| package == TESTKIT);
     let kit = if with_enclave { tee::kit(shell, false)? } else { None };
-    let programs = programs(shell, packages)?;
+    let programs = programs(shell, packages.is_empty() || packages.iter().any(|package| package == NODE))?;
     let mut scope = Vec::new();
     for package in packages {
         scope.extend(["--package", package.as_str()]);
@@ -53,7 +53,7 @@ pub(crate) fn run(shell: &Shell, packages: &[String], filters: &[String]) -> any
 pub(crate) fn devices(shell: &Shell) -> anyhow::Result<Duration> {
     setup::for_tests(shell)?;
     let kit = tee::kit(shell, true)?;
-    programs(shell, &[])?;
+    programs(shell, true)?;
     let mut nextest = shell.cargo(&["nextest", "run", "--locked", "--workspace", "-E", tee::TESTS]);
     nextest.envs(kit.map(|kit| (tee::KIT_VARIABLE, kit)));
     shell.run(nextest)
@@ -61,9 +61,9 @@ pub(crate) fn devices(shell: &Shell) -> anyhow::Result<Duration> {
 
 /// Builds what tests start as processes. The node that exports dealers' constants to the memory search, and lies on command, is built
 /// first and moved aside, so that the folder of the others never keeps it.
-fn programs(shell: &Shell, packages: &[String]) -> anyhow::Result<Duration> {
+pub(crate) fn programs(shell: &Shell, with_rogue: bool) -> anyhow::Result<Duration> {
     let mut elapsed = Duration::ZERO;
-    if packages.is_empty() || packages.iter().any(|package| package == NODE) {
+    if with_rogue {
         let feature = format!("{NODE}/insecure-rogue");
         // The whole workspace, so that crates of others have the features that they have in the next build, and are compiled once.
         let build = ["build", "--locked", "--workspace", "--bin", "dstack-kms", "--features", &feature];
