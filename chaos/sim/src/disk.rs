@@ -91,7 +91,8 @@ impl Mounted {
         if !survives(&self.process, port) {
             return Err(io::Error::other("the process has ended"));
         }
-        let is_full = strikes(self.process.seat, |effect| matches!(effect, Effect::FullDisk));
+        let is_full =
+            strikes(self.process.seat, |effect| matches!((effect, port), (Effect::FullDisk, _) | (Effect::FailingShares, Port::Share)));
         let fails = is_full || strikes(self.process.seat, |effect| matches!(effect, Effect::FailingDisk));
         if !fails || (!is_full && chance(50)) {
             change(&mut self.disk.borrow())?;

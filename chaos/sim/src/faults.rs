@@ -11,6 +11,7 @@ use crate::executor::{sleep, until};
 use crate::injection::{self, Effect, Impairment, Injected, Port, inject};
 use crate::random::{between, chance, pick, shuffled};
 use crate::system;
+use crate::wire::Request;
 use crate::world::World;
 
 /// A fault, an attack or a story. It may be dropped at any wait.
@@ -32,6 +33,7 @@ pub(crate) const ALL: &[Script] = &[
     |world| lasting(impair("reset", &group(world), world.seats(), Impairment::Reset(pick(&[5, 20, 50])))),
     |world| lasting(impair("delay", &group(world), world.seats(), Impairment::Delay(pick(&[50, 200, 1500])))),
     |world| lasting(inject("slow disk", &pick(&[group(world), world.seats()]), Effect::SlowDisk(pick(&[50, 200, 1000])))),
+    |world| lasting(inject("starved threads", &[victim(world)], Effect::StarvedThreads(between(100, 2000)))),
     |world| lasting(inject("full disk", &group(world), Effect::FullDisk)),
     |world| lasting(inject("failing disk", &group(world), Effect::FailingDisk)),
     |world| Box::pin(lose_disk(world, victim(world), chance(50))),
@@ -76,6 +78,11 @@ fn one_way_cut(world: World) -> Injected {
     inject("one-way cut", &nodes, Effect::Link { peers: world.others(&nodes), both_ways: false, how: severed() })
 }
 
+/// Loses the requests between any nodes that `select` matches.
+pub(crate) fn lose(world: World, select: impl Fn(&Request) -> bool + Send + Sync + 'static) -> Injected {
+    inject("selective loss", &world.seats(), Effect::Requests(Box::new(move |request| !select(request))))
+}
+
 /// Two halves that only one node connects.
 fn bridge(world: World) -> Injected {
     let seats = shuffled(world.seats());
@@ -115,7 +122,9 @@ async fn shut_down(world: World) {
 
 /// A start with a new key and without a share. Nothing replaces shares yet, so at most `n − t` seats lose theirs or lie.
 pub(crate) async fn lose_disk(world: World, seat: Seat, keeps_public_files: bool) {
-    let is_spent = |other: &Seat| *other == seat || world.plan.liar == Some(*other) || world.lost.borrow().contains(other);
+    let is_spent = |other: &Seat| {
+        *other == seat || world.plan.liar == Some(*other) || world.lost.borrow().contains(other) || !world.is_confirmed(*other)
+    };
     if !world.is_formed() || world.seats().into_iter().filter(is_spent).count() > usize::from(world.plan.nodes - world.plan.threshold()) {
         return;
     }

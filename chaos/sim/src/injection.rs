@@ -30,9 +30,13 @@ pub(crate) enum Effect {
     Paused,
     /// Each flush, and other blocking work, takes up to this many milliseconds.
     SlowDisk(u64),
+    /// Blocking work that begins now waits this many milliseconds for its thread.
+    StarvedThreads(u64),
     FullDisk,
     /// Flushes report an error, whether or not they wrote.
     FailingDisk,
+    /// Only the files of shares cannot be written.
+    FailingShares,
     ClockOffset(i64),
     /// The wall clock stays at this many milliseconds after the start.
     ClockStopped(u64),
@@ -112,7 +116,7 @@ pub(crate) fn inject(name: &'static str, nodes: &[Seat], effect: Effect) -> Inje
             format!("{how:?} {} {:?}", if *both_ways { "to and from" } else { "to" }, peers.iter().map(|seat| seat.0).collect::<Vec<_>>())
         }
         Effect::Fuse { port, passes } => format!("at {port:?}, after {passes:?} passes"),
-        Effect::SlowDisk(ms) => format!("up to {ms} ms"),
+        Effect::SlowDisk(ms) | Effect::StarvedThreads(ms) => format!("up to {ms} ms"),
         Effect::ClockOffset(ms) => format!("by {ms} ms"),
         _ => String::new(),
     };

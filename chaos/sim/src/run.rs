@@ -9,6 +9,7 @@ use tokio::task::{JoinSet, spawn_local};
 
 use crate::executor::{self, Process, sleep};
 use crate::faults::{self, Script};
+use crate::injection::{self, Effect};
 use crate::plan::{Plan, WorldKind};
 use crate::random::{between, chance, pick, shuffled};
 use crate::stories::Story;
@@ -76,6 +77,8 @@ async fn swarm(world: World) {
 
 fn blocking_delay() -> Duration {
     let is_late = WORLD.get().is_some_and(|world| chance(world.plan.late_work_percent));
-    let slow_ms = Process::current().map_or(0, |process| disk::delay_ms(process.seat));
+    let starved = |effect: &Effect| if let Effect::StarvedThreads(ms) = effect { Some(*ms) } else { None };
+    let slow_ms =
+        Process::current().map_or(0, |process| disk::delay_ms(process.seat) + injection::find(process.seat, starved).unwrap_or(0));
     Duration::from_millis(slow_ms + if is_late { between(1, 15) } else { 0 })
 }

@@ -78,6 +78,11 @@ impl Machines {
         self.machines[&seat].disk.borrow().backup()
     }
 
+    /// Whether the disk holds records that count after a restart.
+    pub(crate) fn is_confirmed(&self, seat: Seat) -> bool {
+        self.machines[&seat].disk.borrow().confirmed
+    }
+
     pub(crate) fn node(&self, seat: Seat) -> Option<Arc<Node>> {
         self.machines[&seat].node.borrow().clone().filter(|node| node.process.is_alive())
     }

@@ -1,20 +1,119 @@
 //! Stories of elections, replication and snapshots.
 
-use dstack_protocol::Seat;
+use dstack_protocol::command::Command;
+use dstack_protocol::governance::{ActionKind, Object};
+use dstack_protocol::rpc::PATH_PEER_HEAD;
+use dstack_raft::RpcKind;
+use tokio::task::spawn_local;
 
-use crate::clients::write;
-use crate::faults::cut;
-use crate::injection::Impairment;
-use crate::workload::ready;
+use super::opening::{A, B, C, led_by_a};
+use crate::clients::{APPS, govern, propose, write};
+use crate::executor::sleep;
+use crate::faults::{cut, lose, lose_disk};
+use crate::injection::{Effect, Impairment, inject};
+use crate::wire::{self, Append, Failure, Route};
 use crate::world::World;
 
 /// A leader is cut off during a write. Its entry arrives after the others have applied their own at that index, which they once took for a
 /// fork.
 pub(super) async fn stale_leader_returns(world: World) {
-    ready().await;
-    assert!(world.elect(Seat(1)).await);
-    write(world, Seat(1)).await;
-    let _cut = cut(world, &[Seat(1)], Impairment::Hold);
-    write(world, Seat(1)).await;
-    write(world, Seat(2)).await;
+    led_by_a(world).await;
+    let _cut = cut(world, &[A], Impairment::Hold);
+    write(world, A).await;
+    write(world, B).await;
+}
+
+/// The leader's Raft stops after it has replicated a forwarded command. The follower took the refusal for "not appended", and proposed the
+/// command again.
+pub(super) async fn leader_stops_during_a_proposal(world: World) {
+    led_by_a(world).await;
+    let _no_answer = inject(
+        "lost answers",
+        &[B, C],
+        Effect::Responses(Box::new(|request, response| {
+            if request.from == A {
+                *response = Err(Failure::Timeout);
+            }
+        })),
+    );
+    let writing = spawn_local(write(world, B));
+    sleep(100).await;
+    world.node(A).unwrap().member.raft.stop().await;
+    sleep(50).await;
+    let _down = inject("kill", &[A], Effect::Down);
+    writing.await.unwrap();
+}
+
+/// The network loses an operator's entry. The follower banned its honest leader as a censor, and served nothing for two minutes.
+pub(super) async fn governance_entry_is_lost(world: World) {
+    led_by_a(world).await;
+    let _loss = lose(world, |request| request.route == Route::Raft(RpcKind::Propose));
+    govern(world, B, ActionKind::Revoke, Object::App(APPS[1])).await;
+    sleep(8000).await;
+}
+
+/// A follower twice gets a term ahead of its leader. The second time the leader took it for a liar, and left it behind for 30 s.
+pub(super) async fn follower_runs_ahead_twice(world: World) {
+    for _ in 0..2 {
+        led_by_a(world).await;
+        let loss = lose(world, |request| matches!(request.route, Route::Raft(kind) if (kind, request.from) != (RpcKind::PreVote, C)));
+        sleep(4000).await;
+        let _only_c_stands = lose(world, |request| request.route == Route::Raft(RpcKind::PreVote));
+        drop(loss);
+        sleep(1000).await;
+    }
+}
+
+/// The signatures over a checkpoint are lost. The leader purged its log anyway, and the lagging follower refused the snapshot for ever.
+pub(super) async fn checkpoint_is_not_cosigned(world: World) {
+    led_by_a(world).await;
+    let _down = inject("kill", &[C], Effect::Down);
+    let _loss = lose(world, |request| request.route == Route::Peer(PATH_PEER_HEAD));
+    propose(world, A, Command::Checkpoint).await.unwrap();
+    sleep(9000).await;
+}
+
+/// A node without its records helps to commit a checkpoint, but signs nothing. The third node then needed a snapshot that only it could have
+/// cosigned, and the first needed its vouch: neither ever came back.
+pub(super) async fn checkpoint_with_an_unconfirmed_node(world: World) {
+    led_by_a(world).await;
+    let _behind = lose(world, |request| request.to == C && matches!(request.route, Route::Raft(RpcKind::Append | RpcKind::Snapshot)));
+    lose_disk(world, B, false).await;
+    sleep(2000).await;
+    propose(world, A, Command::Checkpoint).await.unwrap();
+    sleep(2000).await;
+}
+
+/// A follower gets a snapshot of entries that it has. Installing it set openraft's record of the log back, which ends a debug build.
+pub(super) async fn snapshot_of_entries_in_the_log(world: World) {
+    led_by_a(world).await;
+    let _no_commit = inject(
+        "lost commit",
+        &[C],
+        Effect::Requests(Box::new(|request| {
+            if request.route == Route::Raft(RpcKind::Append) {
+                request.body = wire::encode(&Append { commit: None, ..wire::decode(&request.body) });
+            }
+            true
+        })),
+    );
+    let _no_answer = inject("lost answers", &[C], Effect::Responses(Box::new(|_, response| *response = Err(Failure::Timeout))));
+    propose(world, A, Command::Checkpoint).await.unwrap();
+    sleep(3000).await;
+    assert_eq!(world.node(C).unwrap().member.raft.with_state(|machine| machine.received().is_some()), Ok(false));
+}
+
+/// A follower is still storing its own snapshot when it installs a newer one. The older one was written last, after the log behind it had
+/// been purged, and the node could not start again.
+pub(super) async fn older_snapshot_is_stored_last(world: World) {
+    led_by_a(world).await;
+    let not_cosigned = lose(world, |request| matches!(request.route, Route::Peer(_)));
+    propose(world, A, Command::Checkpoint).await.unwrap();
+    sleep(300).await;
+    drop(not_cosigned);
+    inject("starved threads", &[C], Effect::StarvedThreads(6000)).lasting(3500).await;
+    let _behind = lose(world, |request| request.to == C && request.route == Route::Raft(RpcKind::Append));
+    propose(world, A, Command::Checkpoint).await.unwrap();
+    sleep(7000).await;
+    inject("kill", &[C], Effect::Down).lasting(100).await;
 }

@@ -3,9 +3,13 @@
 //! A story begins with the start of the nodes, and ends like every run: its faults end, and the rules are checked.
 
 mod consensus;
+mod keys;
+mod opening;
 
 use crate::faults::Script;
 use crate::plan::Plan;
+
+const PURGING: Plan = Plan { log_kept_entries: 0, ..Plan::RAFT };
 
 #[derive(Clone)]
 pub(crate) struct Story {
@@ -24,6 +28,18 @@ macro_rules! stories {
 pub(crate) fn all() -> Vec<Story> {
     let bugs = stories![
         consensus::stale_leader_returns: Plan::RAFT,
+        consensus::leader_stops_during_a_proposal: Plan::RAFT,
+        consensus::governance_entry_is_lost: Plan::RAFT,
+        consensus::follower_runs_ahead_twice: Plan::RAFT,
+        consensus::checkpoint_is_not_cosigned: PURGING,
+        consensus::checkpoint_with_an_unconfirmed_node: PURGING,
+        consensus::snapshot_of_entries_in_the_log: PURGING,
+        consensus::older_snapshot_is_stored_last: PURGING,
+        keys::request_is_repeated_after_a_revocation: Plan::CLUSTER,
+        keys::share_cannot_be_sealed: Plan::CLUSTER,
+        keys::answer_to_a_join_is_lost: Plan::CLUSTER,
+        keys::beacon_is_not_cosigned: Plan::CLUSTER,
+        keys::clock_is_wrong_during_an_admission: Plan::RAFT,
     ];
     bugs.into()
 }

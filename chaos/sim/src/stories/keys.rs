@@ -1,0 +1,78 @@
+//! Stories of admission, key generation and releases.
+
+use dstack_protocol::governance::{ActionKind, Object};
+use dstack_protocol::rpc::PATH_PEER_HEAD;
+use dstack_protocol::state::State;
+use dstack_raft::RpcKind;
+
+use super::opening::{A, B, C, led_by_a};
+use crate::clients::{APPS, beacon, govern, release};
+use crate::executor::{sleep, until};
+use crate::faults::{lose, lose_disk};
+use crate::injection::{Effect, inject};
+use crate::wire::{self, Append, Route};
+use crate::workload::ready;
+use crate::world::World;
+
+async fn until_state(world: World, holds: impl Fn(&State) -> bool) {
+    until(30_000, || world.node(world.leader()?)?.read(&holds).ok()?.then_some(())).await.unwrap();
+}
+
+/// A request is sent again after its app was revoked. Its intent was in the log already, so followers that had not applied the revocation
+/// yet released the key.
+pub(super) async fn request_is_repeated_after_a_revocation(world: World) {
+    let request = led_by_a(world).await[1].request(beacon(world, B).unwrap());
+    release(world, &[B], &request).await;
+    sleep(500).await;
+    let _lagging = inject(
+        "lost commit",
+        &[A],
+        Effect::Requests(Box::new(|request| {
+            if request.route == Route::Raft(RpcKind::Append) {
+                request.body = wire::encode(&Append { commit: None, ..wire::decode(&request.body) });
+            }
+            true
+        })),
+    );
+    let _no_partial_of_a = lose(world, |request| request.to == A && matches!(request.route, Route::Peer(_)));
+    govern(world, A, ActionKind::Revoke, Object::App(APPS[1])).await;
+    release(world, &[B], &request).await;
+}
+
+/// A share cannot be written during key generation. The node reported Ready anyway, and its next restart lost the share for good.
+pub(super) async fn share_cannot_be_sealed(world: World) {
+    let failing = inject("failing share file", &[C], Effect::FailingShares);
+    until(30_000, || failing.0.has_hit().then_some(())).await.unwrap();
+    failing.lasting(2000).await;
+    ready().await;
+    inject("kill", &[C], Effect::Down).lasting(100).await;
+}
+
+/// The answer to a Join is lost. The node joined again with new keys while the log kept the old ones, and the attempt timed out.
+pub(super) async fn answer_to_a_join_is_lost(world: World) {
+    until_state(world, |state| state.latest_beacon.is_some()).await;
+    let (leader, joins) = (world.leader().unwrap(), |state: &State| state.attempt.is_some());
+    let follower = world.others(&[leader])[0];
+    until(30_000, || world.node(follower)?.read(joins).ok()?.then_some(())).await.unwrap();
+    let lagging = lose(world, move |request| request.to == follower && request.route == Route::Raft(RpcKind::Append));
+    let reset = inject("reset", &[leader], Effect::Responses(Box::new(|_, response| *response = Err(wire::Failure::Broken))));
+    reset.lasting(600).await;
+    drop(lagging);
+    assert!(until(10_000, || world.is_formed().then_some(())).await.is_some(), "the attempt does not end");
+}
+
+/// The signatures over the first beacon are lost. Nobody sent them again, so no key was released until the next beacon.
+pub(super) async fn beacon_is_not_cosigned(world: World) {
+    let loss = lose(world, |request| request.route == Route::Peer(PATH_PEER_HEAD));
+    until_state(world, |state| !state.roots.is_empty()).await;
+    loss.lasting(8000).await;
+    assert!(until(10_000, || beacon(world, A)).await.is_some(), "no beacon is cosigned");
+}
+
+/// A node's clock is wrong while it verifies an Admit. It never verified that Admit again, so the newcomer had to wait until it expired.
+pub(super) async fn clock_is_wrong_during_an_admission(world: World) {
+    led_by_a(world).await;
+    let _clock = inject("clock jump", &[B], Effect::ClockOffset(-315_360_000_000));
+    lose_disk(world, C, true).await;
+    sleep(5000).await;
+}

@@ -1,0 +1,23 @@
+//! The common opening of stories.
+
+use dstack_protocol::Seat;
+
+use crate::clients::write;
+use crate::executor::{sleep, until};
+use crate::guest::Guest;
+use crate::workload::ready;
+use crate::world::World;
+
+pub(super) const A: Seat = Seat(1);
+pub(super) const B: Seat = Seat(2);
+pub(super) const C: Seat = Seat(3);
+
+/// Waits for a formed, idle cluster that [`A`] leads.
+pub(super) async fn led_by_a(world: World) -> &'static [Guest] {
+    let guests = ready().await;
+    until(10_000, || world.seats().into_iter().all(|seat| world.takes_part(seat)).then_some(())).await.unwrap();
+    assert!(world.elect(A).await);
+    write(world, A).await;
+    sleep(1500).await;
+    guests
+}
