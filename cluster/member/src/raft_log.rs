@@ -69,7 +69,7 @@ impl<T: Transport> Log for RaftLog<T> {
                 .await
                 .map_err(|_| Refusal::new(RefusalCode::ShuttingDown, "a running node", "proposal dropped").retry_after(500))?
                 .map_err(|error| match (&error, &*halt.borrow()) {
-                    (ProposeError::Stopped(_), Some(Halt::DiskFull { detail })) => {
+                    (ProposeError::Stopped(_) | ProposeError::Unknown { .. }, Some(Halt::DiskFull { detail })) => {
                         Refusal::new(RefusalCode::StorageFull, "space on this node's disk", detail.clone()).retry_after(500)
                     }
                     // "No leader" would mislead if there is a leader that this node cannot reach.

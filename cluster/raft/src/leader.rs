@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use openraft::{
     Raft, ReadPolicy,
+    async_runtime::watch::WatchReceiver as _,
     errors::{ClientWriteError, LinearizableReadError, RaftError},
     storage::RaftStateMachine,
 };
@@ -25,6 +26,7 @@ pub(crate) enum Proposal {
     NotLeader(Option<Seat>),
     /// The entry may have been appended, and may still be committed.
     Unknown,
+    /// Raft had stopped before, so nothing was appended.
     Stopped(String),
 }
 
@@ -33,6 +35,9 @@ pub(crate) async fn propose<SM: RaftStateMachine<TypeConfig>>(
     command: Vec<u8>,
     patience: Duration,
 ) -> Proposal {
+    if let Err(fatal) = &raft.metrics().borrow_watched().running_state {
+        return Proposal::Stopped(fatal.to_string());
+    }
     let Ok(result) = tokio::time::timeout(patience, raft.client_write(Command(command))).await else {
         return Proposal::Unknown;
     };
@@ -44,7 +49,8 @@ pub(crate) async fn propose<SM: RaftStateMachine<TypeConfig>>(
         Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_))) => {
             Proposal::NotLeader(None)
         }
-        Err(RaftError::Fatal(fatal)) => Proposal::Stopped(fatal.to_string()),
+        // Raft may have replicated the entry before it stopped.
+        Err(RaftError::Fatal(_)) => Proposal::Unknown,
     }
 }
 
