@@ -63,8 +63,11 @@ struct NewerVoteHistory {
     pause: Duration,
 }
 
-/// First and longest pause. It doubles with each response that counts, and is reset after a longer quiet period.
-const STEP_DOWN_PAUSE: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));
+/// First and longest pause. It doubles with each response that counts alone. It starts short, because an honest follower on a bad link also
+/// runs ahead a few times.
+const STEP_DOWN_PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(600));
+/// The pause halves in each such time without a newer vote from that peer.
+const STEP_DOWN_HALF_LIFE: Duration = Duration::from_secs(30);
 /// Responses of two peers within this time are attributed to the same election.
 const SAME_ELECTION_WINDOW: Duration = Duration::from_secs(3);
 
@@ -78,12 +81,15 @@ impl StepDownLimiter {
             told.insert(peer, NewerVoteHistory { last: now, counted: now, pause: first });
             return true;
         };
-        before.last = now;
-        let since = now.duration_since(before.counted);
-        if !others && since < before.pause {
+        let quiet = now.duration_since(std::mem::replace(&mut before.last, now));
+        before.pause = before.pause.mul_f64(0.5f64.powf(quiet.div_duration_f64(STEP_DOWN_HALF_LIFE).floor())).max(first);
+        if others {
+            return true;
+        }
+        if now.duration_since(before.counted) < before.pause {
             return false;
         }
-        before.pause = if since < before.pause * 2 { (before.pause * 2).min(longest) } else { first };
+        before.pause = (before.pause * 2).min(longest);
         before.counted = now;
         true
     }
@@ -295,7 +301,7 @@ mod tests {
         let counted: Vec<u64> =
             (0..18_000u64).filter(|beat| step_down_limiter.counts(2, start + Duration::from_millis(beat * 200))).collect();
         let at_s: Vec<u64> = counted.iter().map(|beat| beat / 5).collect();
-        assert_eq!(at_s, [0, 30, 90, 210, 450, 930, 1530, 2130, 2730, 3330]);
+        assert_eq!(at_s, [0, 0, 1, 3, 7, 15, 31, 63, 127, 255, 511, 1023, 1623, 2223, 2823, 3423]);
         // Together with another peer's response it counts at once.
         let now = start + Duration::from_secs(3601);
         assert!(!step_down_limiter.counts(2, now) && step_down_limiter.counts(3, now) && step_down_limiter.counts(2, now));
