@@ -292,8 +292,19 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         let Ok(mut incoming) = self.incoming.try_lock() else {
             return Err(Refused::Snapshot { detail: "the one before is still being checked".to_owned() });
         };
-        let committed = self.raft.metrics().borrow_watched().local_committed;
-        if committed >= meta.last_log_id {
+        // If this log has the snapshot's last entry, the snapshot only tells that it is committed. Installing it would set openraft's record
+        // of the accepted entries back.
+        let last = meta.last_log_id;
+        let own =
+            self.raft.with_raft_state(move |state| (state.local_committed().copied(), last.and_then(|last| state.log_ids.get(last.index))));
+        let (committed, in_log) = own.await.map_err(|fatal| stopped(&fatal))?;
+        if committed < last && in_log == last {
+            let commit = rpc::AppendRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
+            if rpc::decode::<AppendResponseWire>(&self.append(peer, &rpc::encode_append(&commit)?).await?)? != AppendResponseWire::Success {
+                return Err(Refused::Snapshot { detail: "the log or the leader changed while it arrived".to_owned() });
+            }
+        }
+        if committed >= last || in_log == last {
             let ours = VoteWire::try_from(&self.our_vote()).map_err(rpc::RpcFormatError::from)?;
             return Ok(rpc::encode(&SnapshotResponseWire::Done(ours))?);
         }
