@@ -1,7 +1,7 @@
 //! [`Member`]: the state that the duties of a node share, and its construction from ports.
 
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use anyhow::Context as _;
 use dstack_actors::ports::{Evidence, Log, Now, Peers, read};
@@ -16,7 +16,7 @@ use dstack_threshold::node_key::NodeKey;
 use tokio::runtime::Handle;
 
 use crate::confirmed::Confirmed;
-use crate::observer::{Effects, Observer, Raft};
+use crate::observer::{Effects, LateHeads, Observer, Raft};
 use crate::ports::{Files, Network, NodeVerifier};
 use crate::raft_log::RaftLog;
 use crate::seat_claim::Claimant;
@@ -93,8 +93,8 @@ impl<T: Transport> Member<T> {
         let others: Vec<Seat> = grants().map(|grant| grant.seat).filter(|other| *other != seat).collect();
 
         let receipt_cache = Arc::new(ReceiptCache::default());
-        let (observer, effects, applied) = Observer::new(Arc::clone(&receipt_cache));
         let late_heads = Arc::default();
+        let (observer, effects, applied) = Observer::new(Arc::clone(&receipt_cache), Arc::clone(&late_heads));
         let raft = dstack_raft::Parts {
             seat,
             config: parts.raft,
@@ -212,8 +212,8 @@ impl<T: Transport> Member<T> {
     }
 }
 
-/// The check that Raft makes before it installs a snapshot. The tree heads need the log, so they are filled in after Raft has started.
-fn snapshot_check(heads: Arc<OnceLock<Weak<TreeHeads>>>) -> SnapshotCheck<KmsMachine> {
+/// The check that Raft makes before it installs a snapshot.
+fn snapshot_check(heads: LateHeads) -> SnapshotCheck<KmsMachine> {
     Arc::new(move |received| {
         let heads = heads.get().and_then(Weak::upgrade);
         Box::pin(async move { heads.ok_or_else(|| "this node still starts".to_owned())?.vouch_for(&received).await })

@@ -2,12 +2,17 @@
 //!
 //! Never: blocks the apply task.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 use dstack_actors::receipt_cache::ReceiptCache;
 use dstack_ledger::{Effect, KmsMachine};
 use dstack_raft::{AppliedAt, AppliedObserver, RaftHandle};
 use tokio::sync::{mpsc, watch};
+
+use crate::tree_heads::TreeHeads;
+
+/// The tree heads need the log, so they are filled in after Raft has started.
+pub(crate) type LateHeads = Arc<OnceLock<Weak<TreeHeads>>>;
 
 /// The Raft node of a member, over transport `T`.
 pub type Raft<T> = RaftHandle<KmsMachine, Observer, T>;
@@ -24,16 +29,17 @@ pub(crate) struct AppliedEffect {
 
 pub struct Observer {
     receipt_cache: Arc<ReceiptCache>,
+    heads: LateHeads,
     effects: mpsc::UnboundedSender<AppliedEffect>,
     applied: watch::Sender<u64>,
 }
 
 impl Observer {
-    pub(crate) fn new(receipt_cache: Arc<ReceiptCache>) -> (Self, Effects, watch::Receiver<u64>) {
+    pub(crate) fn new(receipt_cache: Arc<ReceiptCache>, heads: LateHeads) -> (Self, Effects, watch::Receiver<u64>) {
         // The consumer never waits for the log, so the queue holds only what is applied between two of its turns.
         let (effects, noted) = mpsc::unbounded_channel();
         let (applied, watched) = watch::channel(0);
-        (Self { receipt_cache, effects, applied }, Effects(noted), watched)
+        (Self { receipt_cache, heads, effects, applied }, Effects(noted), watched)
     }
 }
 
@@ -49,6 +55,10 @@ impl AppliedObserver<KmsMachine> for Observer {
             }
         }
         self.applied.send_replace(at.index);
+    }
+
+    fn is_transferable(&self, size: u64) -> bool {
+        self.heads.get().and_then(Weak::upgrade).is_some_and(|heads| heads.is_stored(size))
     }
 
     fn restored(&self, index: u64) {

@@ -142,8 +142,8 @@ impl TreeHeads {
     }
 
     async fn push(&self, seat: Seat, signed: SignedTreeHead) {
-        // A node that was away fetches the cosigned tree head itself.
-        for pause_ms in [0u64, 200, 1000] {
+        // A lost signature is sent again by `sign_again`, and a node that was away fetches the cosigned tree head itself.
+        for pause_ms in [0u64, 200] {
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
             match self.peers.post(seat, PATH_PEER_HEAD, signed.encode(), PUSH_TIMEOUT).await {
                 Ok(_) => return,
@@ -321,6 +321,12 @@ impl TreeHeads {
         kept.or_else(|| CosignedTreeHead::decode(&self.files.read(&file_name(size))?).ok())
     }
 
+    /// Whether the cosigned tree head of `size` is on the disk. One that is only in memory is written now.
+    pub(crate) fn is_stored(&self, size: u64) -> bool {
+        let Some(bytes) = self.book().certified.get(&size).map(|certified| certified.cosigned().encode()) else { return false };
+        self.files.read(&file_name(size)).as_ref() == Some(&bytes) || self.files.write(&file_name(size), &bytes).is_ok()
+    }
+
     /// This node's heads at checkpoints, newest first.
     pub fn checkpoints(&self) -> Vec<Head> {
         self.book().own.values().rev().filter(|head| head.state_root != [0; 32]).copied().collect()
@@ -359,9 +365,10 @@ impl TreeHeads {
         let mut found: Vec<CosignedTreeHead> =
             futures::future::join_all(asked).await.into_iter().flatten().filter_map(|b| CosignedTreeHead::decode(&b).ok()).collect();
         found.extend(self.cosigned_at(head.size));
-        let certified = found.iter().any(|cosigned| cosigned.head == *head && signers.certify(&self.cluster_id, cosigned).is_ok());
-        if certified {
-            return Ok(());
+        if let Some(cosigned) = found.iter().find(|cosigned| cosigned.head == *head && signers.certify(&self.cluster_id, cosigned).is_ok())
+        {
+            // As a leader this node passes the snapshot on, and may then be the only one that has the signatures.
+            return self.files.write(&file_name(head.size), &cosigned.encode()).map_err(|error| format!("{error:#}"));
         }
         Err(format!("no certificate of its head at size {} by signers that this node knows ({} offered)", head.size, found.len()))
     }
@@ -393,23 +400,37 @@ impl TreeHeads {
         info!(loaded, "certificates loaded");
     }
 
-    /// Fetches from peers the cosigned tree heads that are missing for beacons of the state.
-    pub async fn fetch_missing(&self) {
-        for size in self.wanted().into_iter().rev().take(16) {
-            if self.book().certified.contains_key(&size) {
-                continue;
+    /// Signs and sends again this node's latest checkpoint and beacon, unless they are cosigned. The first signatures may have been lost, and
+    /// a node that was not confirmed then made none. Heads up to `received`, the size of an installed snapshot, were never confirmed.
+    pub(crate) async fn sign_again(&self, received: u64) {
+        let latest: Vec<Head> = {
+            let book = self.book();
+            let own = || book.own.values().rev().take_while(|head| head.size > received);
+            let latest = [true, false].map(|is_checkpoint| own().find(|head| (head.state_root != [0; 32]) == is_checkpoint));
+            latest.into_iter().flatten().filter(|head| !book.certified.contains_key(&head.size)).copied().collect()
+        };
+        futures::future::join_all(latest.into_iter().map(|head| self.due(head))).await;
+    }
+
+    /// Fetches from peers the cosigned tree heads that are missing for beacons of the state, the latest checkpoint and a `received` snapshot.
+    pub async fn fetch_missing(&self, received: Option<u64>) {
+        let checkpoint = self.checkpoints().first().map(|head| head.size);
+        let sizes = self.wanted().into_iter().rev().take(16).chain(checkpoint.max(received));
+        let missing: Vec<u64> = sizes.filter(|size| !self.book().certified.contains_key(size)).collect();
+        let fetch = async |size: u64, seat: Seat| {
+            if let Ok(bytes) = self.peers.post(seat, PATH_PEER_COSIGNED_HEAD, size.to_be_bytes().to_vec(), PUSH_TIMEOUT).await
+                && let Ok(cosigned) = CosignedTreeHead::decode(&bytes)
+                && cosigned.head.size == size
+                && !self.book().certified.contains_key(&size)
+            {
+                self.accept(&cosigned);
             }
-            for seat in &self.others {
-                let answer = self.peers.post(*seat, PATH_PEER_COSIGNED_HEAD, size.to_be_bytes().to_vec(), PUSH_TIMEOUT).await;
-                if let Ok(bytes) = answer
-                    && let Ok(cosigned) = CosignedTreeHead::decode(&bytes)
-                    && cosigned.head.size == size
-                    && self.accept(&cosigned)
-                {
-                    break;
-                }
-            }
+        };
+        let mut fetches = Vec::new();
+        for size in missing {
+            fetches.extend(self.others.iter().map(|seat| fetch(size, *seat)));
         }
+        futures::future::join_all(fetches).await;
     }
 
     fn wanted(&self) -> Vec<u64> {

@@ -92,6 +92,7 @@ impl<M: Machine> State<M> {
 /// A snapshot taken at a checkpoint position and not stored yet.
 struct Pending {
     meta: SnapshotMeta,
+    size: u64,
     data: Arc<Vec<u8>>,
 }
 
@@ -139,7 +140,7 @@ impl<M: Machine, O: AppliedObserver<M>> StateMachine<M, O> {
                     done.told.push((AppliedAt { index: log_id.index, term: log_id.leader_id.term, replayed }, applied.effects));
                     // A snapshot is the state at a checkpoint position and nothing else (threshold.md §2.6).
                     if machine.at_checkpoint() {
-                        self.pending = Some(Pending { meta: self.meta(), data: machine.snapshot() });
+                        self.pending = Some(Pending { meta: self.meta(), size: machine.size(), data: machine.snapshot() });
                         done.checkpoint = Some(log_id.index);
                     }
                     applied.response
@@ -205,7 +206,7 @@ impl<M: Machine, O: AppliedObserver<M>> RaftStateMachine<TypeConfig> for StateMa
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
-        let pending = self.pending.take();
+        let pending = self.pending.take_if(|pending| force || self.observer.is_transferable(pending.size));
         if pending.is_none() && !force {
             return None;
         }
@@ -252,7 +253,7 @@ impl<M: Machine, O: AppliedObserver<M>> StateMachine<M, O> {
     fn builder_now(&self) -> Builder {
         let taken = self.state.read().map_err(io::Error::from).and_then(|machine| {
             if machine.at_checkpoint() {
-                Ok(Pending { meta: self.meta(), data: machine.snapshot() })
+                Ok(Pending { meta: self.meta(), size: machine.size(), data: machine.snapshot() })
             } else {
                 Err(io::Error::other("the state is not at a checkpoint position"))
             }
@@ -271,7 +272,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = Arc<Vec<u8>>;
 
     async fn build_snapshot(&mut self) -> Result<openraft::type_config::alias::SnapshotOf<TypeConfig, Arc<Vec<u8>>>, io::Error> {
-        let Pending { meta, data } = match &self.pending {
+        let Pending { meta, data, .. } = match &self.pending {
             Ok(pending) => pending,
             Err(cause) => return Err(io::Error::other(cause.to_string())),
         };

@@ -26,6 +26,11 @@ pub trait AppliedObserver<M: Machine>: Send + Sync + 'static {
 
     /// The state was replaced by a snapshot whose last entry is `index`.
     fn restored(&self, index: u64);
+
+    /// Whether other nodes would accept a snapshot of `size` leaves. Until then it is not stored, so that the log behind it stays.
+    fn is_transferable(&self, _size: u64) -> bool {
+        true
+    }
 }
 
 /// An observer for nodes that need none (tests, read-only tools).

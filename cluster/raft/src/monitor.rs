@@ -72,7 +72,7 @@ pub(crate) async fn store_checkpoints<M: Machine, O: AppliedObserver<M>>(
 ) {
     while checkpoint.changed().await.is_ok() {
         let index = *checkpoint.borrow_and_update();
-        // openraft ignores a trigger while it builds a snapshot, so the trigger is repeated until this one is stored.
+        // openraft ignores a trigger while it builds a snapshot or this one is not cosigned, so the trigger is repeated.
         while raft.metrics().borrow_watched().snapshot.is_none_or(|stored| stored.index < index) {
             if raft.trigger().snapshot().await.is_err() {
                 return;

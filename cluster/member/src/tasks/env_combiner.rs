@@ -38,7 +38,7 @@ struct EnvCombiner {
 }
 
 /// Runs for the life of the node.
-pub async fn run<T: Transport>(member: Arc<Member<T>>, combine: Combine) {
+pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>, combine: Combine) {
     let combiner = EnvCombiner { seat: member.seat, node_key: Arc::clone(&member.node_key), log: Arc::clone(&member.log), combine };
     combiner.run().await;
 }

@@ -1,15 +1,20 @@
-//! Periodic fetch of the cosigned tree heads that this node lacks for its beacons.
+//! Periodic exchange of the signatures and cosigned tree heads that were lost on their way.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::tree_heads::TreeHeads;
+use dstack_raft::Transport;
 
-const FETCH_EVERY: Duration = Duration::from_secs(1);
+use crate::member::Member;
 
-pub(crate) async fn run(heads: Arc<TreeHeads>) {
+const SYNC_EVERY: Duration = Duration::from_secs(1);
+
+pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>) {
     loop {
-        heads.fetch_missing().await;
-        tokio::time::sleep(FETCH_EVERY).await;
+        // The flag is read first: once it is set, no unconfirmed snapshot can replace the state.
+        let is_confirmed = member.confirmed.get();
+        let Ok(received) = member.raft.with_state(|machine| machine.received().map(|head| head.size)) else { return };
+        let confirmed_above = if is_confirmed { received.unwrap_or(0) } else { u64::MAX };
+        tokio::join!(member.heads.fetch_missing(received), member.heads.sign_again(confirmed_above), tokio::time::sleep(SYNC_EVERY));
     }
 }

@@ -5,7 +5,7 @@ pub(crate) mod beacons;
 mod checkpoints;
 mod effects;
 mod env_attempts;
-pub mod env_combiner;
+pub(crate) mod env_combiner;
 mod fork_detection;
 mod head_sync;
 mod leader_watchdog;
@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use crate::member::Member;
 use crate::observer::Effects;
 
-/// Starts every duty but [`env_combiner`], which needs the actors. They end when the set is dropped.
+/// Starts every duty but those of [`crate::Actors`]. They end when the set is dropped.
 ///
 /// The member asks for its seat only after `permit` has completed.
 #[must_use]
@@ -35,7 +35,7 @@ pub fn spawn<T: Transport>(member: &Arc<Member<T>>, effects: Effects, permit: im
     tasks.spawn(checkpoints::run(member.raft.clone(), Arc::clone(&member.log), member.checkpoint_every_entries));
     tasks.spawn(env_attempts::run(Arc::clone(&member.log)));
     tasks.spawn(effects::run(Arc::clone(member), effects));
-    tasks.spawn(head_sync::run(Arc::clone(&member.heads)));
+    tasks.spawn(head_sync::run(Arc::clone(member)));
     tasks.spawn(fork_detection::run(Arc::clone(member)));
     tasks
 }

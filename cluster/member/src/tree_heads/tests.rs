@@ -358,10 +358,10 @@ async fn a_node_that_was_away_asks_for_what_it_lacks() {
     let (away, third) = (w.node(1), w.node(3));
     assert!(third.accept(&w.cosigned(head, &[2, 3])));
     w.wire.lies.lock().unwrap().insert(Seat(2), w.cosigned(other(head), &[2]).encode());
-    away.fetch_missing().await;
+    away.fetch_missing(None).await;
     assert!(away.certifies_beacon(head.size - 1), "the first answer is no certificate, the second is");
     assert_eq!(*w.wire.asked.lock().unwrap(), vec![Seat(2), Seat(3)]);
-    away.fetch_missing().await;
+    away.fetch_missing(None).await;
     assert_eq!(w.wire.asked.lock().unwrap().len(), 2, "nothing is missing");
 }
 
