@@ -30,6 +30,12 @@ const HANDOVER: Duration = Duration::from_secs(5);
 /// How long a successor's request waits for the leader's announcement.
 const ANNOUNCEMENT: Duration = Duration::from_millis(300);
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Offence {
+    Contradiction,
+    Censorship,
+}
+
 #[derive(Debug)]
 pub(crate) struct Gate {
     closed: AtomicBool,
@@ -44,7 +50,7 @@ pub(crate) struct Gate {
     /// The newest candidate that this node gave its vote.
     granted: Mutex<Option<LeaderId>>,
     /// Seats that are banned as leaders, with the end of each ban.
-    cut_off: Mutex<BTreeMap<Seat, Instant>>,
+    cut_off: Mutex<BTreeMap<(Seat, Offence), Instant>>,
     /// The seat that our leader hands over to.
     successor: Mutex<Option<(u64, Instant)>>,
     contradicted: watch::Sender<Option<Contradiction>>,
@@ -168,13 +174,13 @@ impl Gate {
 
     /// Bans `peer` as a leader because its log contradicted an applied entry.
     pub(crate) fn cut_off(&self, peer: Seat, contradiction: Contradiction) {
-        self.ban_leader(peer, BAN_DURATION);
+        locked(&self.cut_off).insert((peer, Offence::Contradiction), Instant::now() + BAN_DURATION);
         self.contradicted.send_replace(Some(contradiction));
     }
 
-    /// Bans `peer` as a leader for `time`.
+    /// Bans `peer` as a censoring leader for `time` from now.
     pub(crate) fn ban_leader(&self, peer: Seat, time: Duration) {
-        locked(&self.cut_off).insert(peer, Instant::now() + time);
+        locked(&self.cut_off).insert((peer, Offence::Censorship), Instant::now() + time);
     }
 
     /// Refuses a peer that is banned.
@@ -182,7 +188,7 @@ impl Gate {
         let mut cut_off = locked(&self.cut_off);
         let now = Instant::now();
         cut_off.retain(|_, until| *until > now);
-        match cut_off.get(&peer) {
+        match cut_off.iter().filter(|((seat, _), _)| *seat == peer).map(|(_, until)| until).max() {
             None => Ok(()),
             Some(until) => Err(Refused::CutOff { peer: peer.0, left_s: until.duration_since(now).as_secs() }),
         }

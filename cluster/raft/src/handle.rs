@@ -235,6 +235,11 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         }
     }
 
+    /// Offers `command` once to `seat`, whether or not this node follows it. Returns whether that seat claims to have applied it.
+    pub async fn offer(&self, seat: Seat, command: &[u8], patience: Duration) -> bool {
+        matches!(self.forward(seat, command, patience).await, Ok(Proposal::Applied { .. }))
+    }
+
     async fn forward(&self, leader: Seat, command: &[u8], patience: Duration) -> Result<Proposal, TransportError> {
         let broken = |detail: String| TransportError::Broken { to: leader.0, detail };
         let request = rpc::ProposeRequest { patience_ms: wire_ms(patience), command };
@@ -332,6 +337,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     }
 
     /// Bans `leader` as a leader and candidate for `time`, because it censors entries. Once a majority does so, another node is elected.
+    /// This replaces an earlier such ban, so a `time` of zero lifts it.
     pub fn ban_leader(&self, leader: Seat, time: Duration) {
         self.shared.server.gate.ban_leader(leader, time);
     }

@@ -2,7 +2,8 @@
 //!
 //! A follower proposes an overdue entry itself. If the leader still omits it, the follower ignores that leader for a while, which leads to
 //! an election. The leader controls what a follower sees, so neither lagging behind nor a series of empty beacons excuses it.
-//! Source: ADR 0035, ADR 0039.
+//! The network may have lost the entry, so the follower keeps offering it, and the ban ends once it is recorded.
+//! Source: ADR 0035, ADR 0039, ADR 0041.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,9 +14,9 @@ use dstack_ledger::view;
 use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::governance::Entry;
 use dstack_protocol::limits::BEACON_EVERY_MS;
-use dstack_protocol::{Refusal, RefusalCode, Seat};
+use dstack_protocol::{Refusal, RefusalCode, Seat, Wire as _};
 use dstack_raft::Transport;
-use tracing::{debug, warn};
+use tracing::{debug, info, warn};
 
 use crate::member::Member;
 
@@ -29,6 +30,8 @@ const CATCH_UP: Duration = Duration::from_secs(6);
 const WITHHELD: Duration = Duration::from_secs(120);
 /// The same if this node has not caught up. That may be its own fault, and then the ban only hurts itself.
 const WITHHELD_IF_BEHIND: Duration = Duration::from_secs(30);
+/// Time limit of one offer to a banned leader, and the first pause between two.
+const OFFER: Duration = Duration::from_secs(1);
 /// A beacon of the leader that overtakes this node's may have readings that are earlier by this much.
 const BEACON_TOLERANCE_MS: u64 = 5_000;
 /// Lag of log time at which followers move it. Releases end after 120 s without a beacon.
@@ -38,19 +41,23 @@ const ACTIVATION_LATE: Duration = Duration::from_secs(20);
 /// Followers take turns by their seats: one of them is enough.
 const TURN: Duration = Duration::from_secs(3);
 
+/// A test of whether an entry has taken effect in a member's state.
+trait IsDone<T: Transport>: Fn(&Member<T>) -> bool + Send + Sync + 'static {}
+impl<T: Transport, F: Fn(&Member<T>) -> bool + Send + Sync + 'static> IsDone<T> for F {}
+
 impl<T: Transport> Member<T> {
     /// Records an entry of the operators.
     ///
     /// # Errors
     /// The code with which `apply` rejects it, or the refusal of the proposal.
-    pub async fn govern(&self, entry: Entry) -> Result<CommandAnswer, Refusal> {
+    pub async fn govern(self: &Arc<Self>, entry: Entry) -> Result<CommandAnswer, Refusal> {
         self.serving()?;
         if matches!(entry, Entry::Activate { .. }) {
             return Err(Refusal::new(RefusalCode::TimelockRunning, "an entry of operators", "activation: nodes do that by themselves"));
         }
         // Anybody may bring an entry, but what no operator signed costs no log entry.
         self.check_entry(&entry)?;
-        let answer = self.insist(Command::Governance(entry.clone()), || self.check_entry(&entry).is_err()).await?;
+        let answer = self.insist(Command::Governance(entry.clone()), move |member| member.check_entry(&entry).is_err()).await?;
         if let Some(code) = answer.outcomes.first().and_then(|outcome| RefusalCode::from_number(outcome.code)) {
             return Err(Refusal::new(code, "an entry that the log accepts", "rejected; it is recorded"));
         }
@@ -62,31 +69,57 @@ impl<T: Transport> Member<T> {
     ///
     /// # Errors
     /// [`RefusalCode::DeadlineExceeded`] if the leader omitted it; else the refusal of the proposal.
-    async fn insist(&self, command: Command, is_done: impl Fn() -> bool + Send + Sync) -> Result<CommandAnswer, Refusal> {
+    async fn insist(self: &Arc<Self>, command: Command, is_done: impl IsDone<T>) -> Result<CommandAnswer, Refusal> {
         let leader = self.raft.leader();
-        let answer = self.log.propose(command, PATIENCE).await;
-        self.ban_unless(leader, is_done).await?;
+        let answer = self.log.propose(command.clone(), PATIENCE).await;
+        self.ban_unless(leader, command, is_done).await?;
         answer
     }
 
     /// Bans `leader` unless `is_done` holds soon.
-    async fn ban_unless(&self, leader: Option<Seat>, is_done: impl Fn() -> bool + Send + Sync) -> Result<(), Refusal> {
-        let mut applied = self.log.applied();
-        let taken = async { while !is_done() && applied.changed().await.is_ok() {} };
+    async fn ban_unless(self: &Arc<Self>, leader: Option<Seat>, command: Command, is_done: impl IsDone<T>) -> Result<(), Refusal> {
         // Without a majority nobody can record anything, and from a leader that is banned already this node applies nothing.
         if let Some(leader) = leader.filter(|leader| *leader != self.seat && !self.raft.is_leader_banned(*leader))
-            && tokio::time::timeout(APPLIED_AFTER, taken).await.is_err()
+            && !self.is_done_soon(&is_done).await
             && let Some(caught_up) = self.catch_up(leader).await
-            && !is_done()
+            && !is_done(self)
             && self.raft.leader() == Some(leader)
             && self.reachability.is_majority()
         {
             warn!(peer_id = leader.0, caught_up, "the leader keeps an entry that is due out of the log; this node asks for another leader");
-            self.raft.ban_leader(leader, if caught_up { WITHHELD } else { WITHHELD_IF_BEHIND });
+            if !self.raft.is_leader_banned(leader) {
+                let time = if caught_up { WITHHELD } else { WITHHELD_IF_BEHIND };
+                self.raft.ban_leader(leader, time);
+                self.runtime.spawn(Arc::clone(self).review_ban(leader, Instant::now() + time, command.encode(), is_done));
+            }
             let got = format!("seat {leader} leads and does not record it; another leader is asked for");
             return Err(Refusal::new(RefusalCode::DeadlineExceeded, "an entry that the log accepts", got).retry_after(2000));
         }
         Ok(())
+    }
+
+    async fn is_done_soon(&self, is_done: &impl IsDone<T>) -> bool {
+        let mut applied = self.log.applied();
+        tokio::time::timeout(APPLIED_AFTER, async { while !is_done(self) && applied.changed().await.is_ok() {} }).await.is_ok()
+    }
+
+    /// Offers `command` to the banned `leader`. If it claims to have recorded it, the ban is suspended so that it can show the entry. Each
+    /// false claim doubles the pause before the next offer, so that a censor cannot use them to prevent an election.
+    async fn review_ban(self: Arc<Self>, leader: Seat, until: Instant, command: Vec<u8>, is_done: impl IsDone<T>) {
+        let mut pause = OFFER;
+        while Instant::now() < until {
+            if self.raft.offer(leader, &command, OFFER).await {
+                self.raft.ban_leader(leader, Duration::ZERO);
+                if self.is_done_soon(&is_done).await {
+                    return info!(peer_id = leader.0, "the leader has recorded the entry; this node follows it again");
+                }
+                self.raft.ban_leader(leader, until.saturating_duration_since(Instant::now()));
+                pause *= 2;
+                tokio::time::sleep(pause).await;
+            } else {
+                tokio::time::sleep(OFFER).await;
+            }
+        }
     }
 
     /// Waits to apply what the other followers have in their logs, and returns whether it did. The median counts, since one of them may lag
@@ -148,25 +181,26 @@ pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>) {
     }
 }
 
-async fn advance_log_time<T: Transport>(member: &Member<T>) -> Result<(), Refusal> {
+async fn advance_log_time<T: Transport>(member: &Arc<Member<T>>) -> Result<(), Refusal> {
     let (leader, before) = (member.raft.leader(), read(&*member.log, |state| state.log_time)?);
-    let has_reached = |time| read(&*member.log, |state| state.log_time.plus_ms(BEACON_TOLERANCE_MS) >= time).unwrap_or(true);
+    let has_reached =
+        |time| move |member: &Member<T>| read(&*member.log, |state| state.log_time.plus_ms(BEACON_TOLERANCE_MS) >= time).unwrap_or(true);
     match member.beacons.make().await {
         Ok(beacon) => {
             let time = beacon.readings.iter().map(|reading| reading.unix_ms).min().unwrap_or(before);
-            member.insist(Command::Beacon(beacon), || has_reached(time)).await.map(drop)
+            member.insist(Command::Beacon(beacon), has_reached(time)).await.map(drop)
         }
         // Nodes sign readings only over their own latest beacon, and a leader can keep them at different ones.
         Err(refusal) if refusal.code == RefusalCode::NotYet => {
-            member.ban_unless(leader, || has_reached(before.plus_ms(BEACON_EVERY_MS))).await.and(Err(refusal))
+            member.ban_unless(leader, Command::Checkpoint, has_reached(before.plus_ms(BEACON_EVERY_MS))).await.and(Err(refusal))
         }
         Err(refusal) => Err(refusal),
     }
 }
 
-async fn activate<T: Transport>(member: &Member<T>, action_id: [u8; 16]) -> Result<(), Refusal> {
+async fn activate<T: Transport>(member: &Arc<Member<T>>, action_id: [u8; 16]) -> Result<(), Refusal> {
     let entry = member.timelocks.activation(action_id).await?;
-    member.insist(Command::Governance(entry.clone()), || member.check_entry(&entry).is_err()).await.map(drop)
+    member.insist(Command::Governance(entry.clone()), move |member| member.check_entry(&entry).is_err()).await.map(drop)
 }
 
 fn log_outcome(what: &str, outcome: Result<(), Refusal>) {
