@@ -3,7 +3,7 @@
 //! Never: proposes a command that the log is known to reject, since each rejection is a record in every node's log. Source: threshold.md §3
 //! "Admit".
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -26,6 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const PATIENCE: Duration = Duration::from_secs(5);
 /// First and longest backoff after an Admit that was rejected or got too few vouches.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(600));
+/// Pause after evidence did not verify. The cause may be this node's clock or collateral.
+const VERIFY_AGAIN: Duration = Duration::from_secs(3);
 
 pub(crate) struct Admission<T: Transport> {
     pub(crate) member: Arc<Member<T>>,
@@ -86,7 +88,8 @@ impl<T: Transport> Admission<T> {
     /// Runs from the permit until the node stops, because any seat may be filled again later.
     pub(crate) async fn run(self, permit: impl Future<Output = ()>) {
         permit.await;
-        let mut done: BTreeSet<[u8; 32]> = BTreeSet::new();
+        // Admits that are passed over, and until when.
+        let mut done: BTreeMap<[u8; 32], Instant> = BTreeMap::new();
         let (mut tries, mut was_admitted) = (Backoff::default(), false);
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -114,26 +117,26 @@ impl<T: Transport> Admission<T> {
                 // If a share is at stake, `seat_claim` ends the process.
                 Claim::Open | Claim::Earlier | Claim::Held | Claim::ShareAtStake => {}
             }
-            done.retain(|hash| seen.waiting.contains(hash));
+            done.retain(|hash, until| seen.waiting.contains(hash) && *until > Instant::now());
             for candidate in seen.candidates {
                 match (seen.voucher, self.verify(&candidate).await) {
                     (Some(index), Ok(())) => {
                         // A retry would be rejected too: the Admit has enough vouches or has expired.
                         if let Posted::Refused(_) = self.vouch(index, &candidate).await {
-                            done.insert(candidate.hash);
+                            done.insert(candidate.hash, Instant::now() + PAUSE.1);
                         }
                     }
                     (None, Ok(())) => {}
                     (_, Err(refusal)) => {
                         error!(peer_id = candidate.seat.0, code = %refusal.code, expected = refusal.expected, got = refusal.got, "no vouch for this node");
-                        done.insert(candidate.hash);
+                        done.insert(candidate.hash, Instant::now() + VERIFY_AGAIN);
                     }
                 }
             }
         }
     }
 
-    fn see(&self, state: &State, done: &BTreeSet<[u8; 32]>) -> Seen {
+    fn see(&self, state: &State, done: &BTreeMap<[u8; 32], Instant>) -> Seen {
         let (key, seat) = (self.member.node_key.public(), self.member.claimant.seat);
         let claim = self.member.claimant.claim(state);
         // Vouches for an expired Admit are rejected, so it is ignored.
@@ -150,7 +153,7 @@ impl<T: Transport> Admission<T> {
         let candidates = admits()
             .filter(|row| voucher.is_some_and(|index| !row.vouches.contains_key(&index)))
             .map(|row| (AdmitBody::digest(&row.admit.body), row))
-            .filter(|(hash, _)| !done.contains(hash))
+            .filter(|(hash, _)| !done.contains_key(hash))
             .filter_map(|(hash, row)| {
                 let body = AdmitBody::decode(&row.admit.body).ok()?;
                 Some(Candidate { seat: body.seat, hash, body })
