@@ -156,10 +156,10 @@ fn seal(parts: &Parts, run: &RootRun, participant: &RootParticipant) -> Result<(
     let checked = participant.checked_share();
     let (id, share) = checked.map_err(|error| Refusal::new(RefusalCode::Internal, "a checked share", error.to_string()))?;
     let name = shares::name(parts.cluster_id, root, id);
-    if let Err(reason) = parts.files.save(&name, &share) {
-        warn!(reason, root = root.name(), "share is in memory only: it is lost with this process");
-    }
-    Ok(())
+    parts.files.save(&name, &share).map_err(|reason| {
+        error!(reason, root = root.name(), "the share cannot be sealed; key generation waits for this node's disk");
+        Refusal::new(RefusalCode::Internal, "a sealed share", reason)
+    })
 }
 
 /// Handles an attempt that an earlier process of this node joined. If the sealed share of a run that it declared Ready is gone, it reports
@@ -193,8 +193,8 @@ async fn join(
     index: NodeIndex,
 ) -> Result<(), Refusal> {
     let Some((beacon_pos, beacon)) = observation.beacon else { return Ok(()) };
-    if participation.as_ref().is_some_and(|own| own.attempt == attempt.open.attempt && own.joined) {
-        return Ok(());
+    if let Some(own) = participation.as_mut().filter(|own| own.attempt == attempt.open.attempt) {
+        return post_join(parts, own).await;
     }
     let secrets: BTreeMap<RootTag, EncryptionKey> =
         attempt.open.roots.iter().map(|root| Ok((*root, EncryptionKey::new(random_secret::<64>()?)))).collect::<Result<_, Refusal>>()?;
@@ -204,18 +204,23 @@ async fn join(
     let body = JoinBody { beacon_pos, beacon, keys, evidence }.encode();
     let join_id = attempt.open.join_id(&parts.cluster_id);
     let message = parts.node_key.sign_message(&parts.cluster_id, MessageKind::Join, index, join_id, body);
-    *participation = Some(Participation {
+    let own = participation.insert(Participation {
         attempt: attempt.open.attempt,
         keys: secrets,
         participants: BTreeMap::new(),
         checked: BTreeMap::new(),
         joins_verified: None,
-        joined: false,
+        unposted_join: Some(message),
         posted: std::collections::BTreeSet::new(),
     });
-    propose(parts, Command::Ceremony(message)).await?;
-    if let Some(own) = participation {
-        own.joined = true;
+    post_join(parts, own).await
+}
+
+/// A proposal without an answer may still be recorded, so a retry must carry the same keys.
+async fn post_join(parts: &Parts, own: &mut Participation) -> Result<(), Refusal> {
+    if let Some(message) = own.unposted_join.clone() {
+        propose(parts, Command::Ceremony(message)).await?;
+        own.unposted_join = None;
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dstack_protocol::ceremony::{MessageKind, ReadyBody};
+use dstack_protocol::ceremony::{Message, MessageKind, ReadyBody};
 use dstack_protocol::{Refusal, RootTag};
 use dstack_threshold::dkg::{EncryptionKey, RootParticipant};
 
@@ -16,7 +16,8 @@ pub(super) struct Participation {
     pub(super) checked: BTreeMap<RootTag, ReadyBody>,
     /// The result of verifying all Joins. After a failure this node posts no Ready.
     pub(super) joins_verified: Option<Result<(), Refusal>>,
-    pub(super) joined: bool,
+    /// This node's Join, until the log has acknowledged it.
+    pub(super) unposted_join: Option<Message>,
     /// Prevents a second post of a message that the state does not show yet.
     pub(super) posted: BTreeSet<(RootTag, MessageKind)>,
 }

@@ -26,10 +26,10 @@ pub type Export = Arc<dyn Fn(RootTag, &[u8; 32]) + Send + Sync>;
 pub trait ShareFiles: Send + Sync {
     /// The share of that name, if its file exists and can be unsealed.
     fn load(&self, name: &ShareName) -> Option<Secret<32>>;
-    /// Seals a share.
+    /// Seals a share durably. Does nothing where the platform cannot seal.
     ///
     /// # Errors
-    /// A description of the failure. The share then stays in memory only.
+    /// A description of the failure. The node reports Ready only after a later call succeeds.
     fn save(&self, name: &ShareName, share: &Locked<32>) -> Result<(), String>;
 }
 

@@ -112,7 +112,10 @@ impl ShareFiles for SealedShares {
     }
 
     fn save(&self, name: &ShareName, share: &Locked<32>) -> Result<(), String> {
-        let key = self.key.as_deref().ok_or("this platform has no sealing key")?;
+        let Some(key) = self.key.as_deref() else {
+            tracing::warn!("this platform has no sealing key, so the share is in memory only: it is lost with this process");
+            return Ok(());
+        };
         let mut nonce = [0u8; 24];
         getrandom::fill(&mut nonce).map_err(|error| error.to_string())?;
         write_durably(&self.path(name), &seal(key, name, share, nonce)).map_err(|error| format!("{error:#}"))
