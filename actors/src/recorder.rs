@@ -31,7 +31,7 @@ pub const NAME: &str = "recorder";
 pub const QUEUE_MAX: usize = 4096;
 pub const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long this node may lag behind the leader before the request is refused.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+const APPLY_TIMEOUT: Duration = Duration::from_millis(2500);
 /// How long a receipt may lag behind the state: one flush, on a busy disk.
 const RECEIPT_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -179,12 +179,12 @@ impl Shared {
             }
             Err(refusal) => return batch.into_iter().for_each(|waiting| reply(waiting, Err(refusal.clone()))),
         };
-        let mut lagging = Vec::new();
+        let (mut lagging, size) = (Vec::new(), answer.size);
         for (waiting, outcome) in batch.into_iter().zip(answer.outcomes) {
             match RefusalCode::from_number(outcome.code) {
                 None if outcome.code == 0 => match self.receipt_cache.receipt(&waiting.intent.id()) {
-                    Some(receipt) => reply(waiting, Ok(receipt)),
-                    None => lagging.push((waiting, outcome.pos)),
+                    Some(receipt) if receipt.size >= size => reply(waiting, Ok(receipt)),
+                    _ => lagging.push((waiting, outcome.pos)),
                 },
                 code => {
                     let code = code.unwrap_or(RefusalCode::Internal);
@@ -202,6 +202,12 @@ impl Shared {
         }
         let shared = Arc::clone(self);
         tokio::spawn(async move {
+            // The receipt of a repeated intent is old. This node must still see every revocation that came before the repetition.
+            let mut applied = shared.log.applied();
+            let is_behind = || read(&*shared.log, |state| state.size < size).unwrap_or(false);
+            if tokio::time::timeout(APPLY_TIMEOUT, async { while is_behind() && applied.changed().await.is_ok() {} }).await.is_err() {
+                return lagging.into_iter().for_each(|(waiting, pos)| reply(waiting, Err(behind(pos))));
+            }
             for (waiting, pos) in lagging {
                 let receipt = receipt_of(&*shared.log, &shared.receipt_cache, &shared.rebuild, &waiting.intent, pos).await;
                 reply(waiting, receipt);
@@ -215,11 +221,14 @@ fn reply(waiting: Waiting, answer: Result<Receipt, Refusal>) {
     let _ = waiting.reply.send(answer);
 }
 
-/// Waits until this node has applied the intent, then gives its receipt.
+fn behind(pos: u64) -> Refusal {
+    Refusal::new(RefusalCode::NotYet, format!("position {pos} applied"), "this node is behind").retry_after(200)
+}
+
+/// The receipt of an intent that this node has applied.
 async fn receipt_of(log: &dyn Log, receipt_cache: &ReceiptCache, rebuild: &Rebuild, intent: &Intent, pos: u64) -> Result<Receipt, Refusal> {
     let id = intent.id();
     let mut applied = log.applied();
-    let lagging = || Refusal::new(RefusalCode::NotYet, format!("position {pos} applied"), "this node is behind").retry_after(200);
     let posted = async {
         loop {
             if let Some(receipt) = receipt_cache.receipt(&id) {
@@ -228,14 +237,7 @@ async fn receipt_of(log: &dyn Log, receipt_cache: &ReceiptCache, rebuild: &Rebui
             applied.changed().await.map_err(|_| crate::mailbox::gone("raft"))?;
         }
     };
-    tokio::pin!(posted);
     // The state shows an entry shortly before its leaves are durable and its receipts are cached. Waiting is cheaper than rebuilding, which
     // reads the log from its start and is needed only for receipts from before a restart.
-    if let Ok(receipt) = tokio::time::timeout(RECEIPT_TIMEOUT, &mut posted).await {
-        return receipt;
-    }
-    if read(log, |state| state.size > pos)? {
-        return rebuild(intent).ok_or_else(lagging);
-    }
-    tokio::time::timeout(APPLY_TIMEOUT, posted).await.unwrap_or_else(|_| Err(lagging()))
+    tokio::time::timeout(RECEIPT_TIMEOUT, posted).await.unwrap_or_else(|_| rebuild(intent).ok_or_else(|| behind(pos)))
 }

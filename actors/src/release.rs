@@ -18,6 +18,7 @@ use dstack_protocol::release::{Ask, Go, Intent, Mode, Out};
 use dstack_protocol::rpc::{PATH_PEER_ASK, PATH_PEER_GO, ReleaseAnswer};
 use dstack_protocol::state::State;
 use dstack_protocol::{NodeIndex, Refusal, RefusalCode, RootTag, Seat, UnixMillis, Wire};
+use dstack_release::clearance::check_revocations;
 use dstack_release::coordination::{Coordination, Effect, Input, Plan};
 use dstack_release::possession::show;
 use dstack_release::{AuthenticatedAsk, HedgingDelay};
@@ -336,8 +337,11 @@ impl Release {
 
     fn record(&self) {
         let recorded = self.shared.recorder.record(self.request.intent.clone(), self.request.statement_id());
+        let (log, request) = (Arc::clone(&self.shared.log), Arc::clone(&self.request));
         self.under_way.push(Box::pin(async move {
-            match recorded.await {
+            // Holders wait only for the position of the intent, which is old if the request is a repetition.
+            let check = |state: &State| check_revocations(&request.authenticated.ask().request, request.identity.as_deref(), state);
+            match recorded.await.and_then(|receipt| read(&*log, check)?.map(|()| receipt)) {
                 Ok(receipt) => Input::Recorded(receipt).into(),
                 Err(refusal) => Input::RecordRefused(refusal).into(),
             }

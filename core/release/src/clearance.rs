@@ -177,13 +177,20 @@ pub fn clear(
         root_ca: state.root_key(request.generation, RootTag::Ca),
     };
     let grant = decide_by_mode(authenticated, identity, rules, view)?;
-    // Check again at the latest applied position: a revocation since the intent, also of the delegation, stops the partial.
+    check_revocations(request, identity, state)?;
+    Ok(Clearance { grant, row: row.clone(), req_hash: request.req_hash(), epk: request.epk })
+}
+
+/// Checks a recorded request again at the latest applied position: a revocation since its intent, also of the delegation, stops it.
+///
+/// # Errors
+/// The revocation that applies.
+pub fn check_revocations(request: &ReleaseRequest, identity: Option<&VerifiedIdentity>, state: &State) -> Result<(), Refusal> {
     state.app(&request.app_id).map_err(|code| Refusal::new(code, "an app that may be served", request.app_id.to_string()))?;
     match identity {
-        Some(identity) => still_allowed(&Facts::from(identity), request, &state.governance.revoked)?,
-        None => not_revoked(request, &state.governance.revoked)?,
+        Some(identity) => still_allowed(&Facts::from(identity), request, &state.governance.revoked),
+        None => not_revoked(request, &state.governance.revoked),
     }
-    Ok(Clearance { grant, row: row.clone(), req_hash: request.req_hash(), epk: request.epk })
 }
 
 fn check_cluster(request: &ReleaseRequest, view: HolderView<'_>) -> Result<(), Refusal> {
