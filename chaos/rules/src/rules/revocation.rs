@@ -21,12 +21,12 @@ pub(super) fn keys(index: &Index<'_>) -> Verdict {
     Ok(())
 }
 
-/// A partial belongs to the latest request with its intent, even if an earlier one has recorded that intent.
+/// A partial belongs to the first request with its intent, whose messages may arrive at any later time. [`keys`] covers repetitions.
 pub(super) fn partials(index: &Index<'_>) -> Verdict {
     let mut requests = HashMap::new();
     for (at, event) in index.trusted_events() {
         if let Event::Called { op, call: Call::Release { app, intent_id: Some(id), .. }, .. } = event {
-            requests.insert(id, (*op, *app, at));
+            requests.entry(id).or_insert((*op, *app, at));
         } else if let Event::Partial { node, intent_id } = event
             && let Some(&(op, app, called)) = requests.get(intent_id)
         {
