@@ -223,10 +223,7 @@ impl<M: Machine, O: AppliedObserver<M>> RaftStateMachine<TypeConfig> for StateMa
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Arc<Vec<u8>>) -> Result<(), io::Error> {
         // The server checked it on receipt (crate::server); this check also covers what was read from our own disk.
         let restored = self.state.read()?.restored(&snapshot).map_err(io::Error::other)?;
-        let stored = self.disk.snapshot_last().await?;
-        if stored != meta.last_log_id || stored.is_none() {
-            self.disk.save_snapshot(meta, Arc::clone(&snapshot)).await?;
-        }
+        self.disk.save_snapshot(meta, Arc::clone(&snapshot)).await?;
         let size = restored.size();
         with_sink(&self.sink, &self.disk, move |sink| sink.skip_to(size)).await?;
         *self.state.write()? = restored;

@@ -16,7 +16,7 @@ use std::{
 };
 
 use dstack_runtime::blocking;
-use dstack_storage::{LogEntry, LogPosition, LogWriter, StoreError, engine::Page, log_store::Change};
+use dstack_storage::{LogEntry, LogPosition, LogStore, LogWriter, StoreError, engine::Page, log_store::Change};
 use futures::{Stream, TryStreamExt as _};
 use openraft::{
     LogState, RaftLogReader,
@@ -59,6 +59,7 @@ pub(crate) struct Disk {
     tail: Arc<Mutex<Tail>>,
     /// Whether a write failed on a full disk. It is recorded here because openraft keeps only the text of an error.
     full: Arc<AtomicBool>,
+    snapshot_lock: Arc<Mutex<()>>,
 }
 
 /// In-memory copy of the end of the log.
@@ -145,7 +146,12 @@ impl Disk {
             entries: BTreeMap::new(),
             bytes: 0,
         };
-        Ok(Self { writer: Arc::new(Mutex::new(Some(writer))), tail: Arc::new(Mutex::new(tail)), full: Arc::default() })
+        Ok(Self {
+            writer: Arc::new(Mutex::new(Some(writer))),
+            tail: Arc::new(Mutex::new(tail)),
+            full: Arc::default(),
+            snapshot_lock: Arc::default(),
+        })
     }
 
     /// Saves the committed position and releases the store; every later call fails.
@@ -248,30 +254,48 @@ impl Disk {
         pages.map_ok(|page| futures::stream::iter(page.into_iter().map(Ok))).try_flatten()
     }
 
-    /// Replaces the stored snapshot.
+    /// Replaces the stored snapshot, unless that is newer: a received one may overtake this node's own, and the log before it is purged.
     pub(crate) async fn save_snapshot(&self, meta: &SnapshotMeta, data: Arc<Vec<u8>>) -> Result<(), io::Error> {
-        let meta = format::encode_snapshot_meta(meta).map_err(damaged)?;
-        let store = Arc::clone(self.writer()?.store());
-        let saved = blocking::spawn(move || store.save_snapshot(&meta, &data));
-        saved.await.map_err(io::Error::other)?.map_err(|cause| self.failed(cause))?;
-        Ok(())
+        let (last, meta) = (meta.last_log_id, format::encode_snapshot_meta(meta).map_err(damaged)?);
+        let saved = self.with_snapshot(move |store| {
+            if last.is_none() || snapshot_last(store)? < last {
+                store.save_snapshot(&meta, &data).map_err(failed)?;
+            }
+            Ok(())
+        });
+        saved.await.map_err(|cause| self.noted(cause))
     }
 
     /// The stored snapshot.
     pub(crate) async fn load_snapshot(&self) -> Result<Option<(SnapshotMeta, Vec<u8>)>, io::Error> {
-        let store = Arc::clone(self.writer()?.store());
-        let loaded = blocking::spawn(move || store.load_snapshot(SNAPSHOT_BYTES_MAX as u64));
-        let Some((record, data)) = loaded.await.map_err(io::Error::other)?.map_err(failed)? else { return Ok(None) };
+        let loaded = self.with_snapshot(|store| store.load_snapshot(SNAPSHOT_BYTES_MAX as u64).map_err(failed)).await?;
+        let Some((record, data)) = loaded else { return Ok(None) };
         Ok(Some((format::decode_snapshot_meta(&record.meta).map_err(damaged)?, data)))
     }
 
-    /// The last entry that the stored snapshot covers.
-    pub(crate) async fn snapshot_last(&self) -> Result<Option<LogId>, io::Error> {
-        let store = Arc::clone(self.writer()?.store());
-        let record = blocking::spawn(move || store.snapshot()).await.map_err(io::Error::other)?.map_err(failed)?;
-        let Some(record) = record else { return Ok(None) };
-        Ok(format::decode_snapshot_meta(&record.meta).map_err(damaged)?.last_log_id)
+    /// Checks that the log continues the snapshot. openraft would apply it across a gap, which gives a state that no other node has.
+    pub(crate) async fn check_no_gap(&self) -> Result<(), io::Error> {
+        let stored = self.with_snapshot(snapshot_last).await?;
+        let Some(purged) = self.tail().purged.filter(|purged| Some(*purged) > stored) else { return Ok(()) };
+        let what = "no snapshot covers them; move the folders raft and audit away, and the node fetches the state from its peers";
+        Err(io::Error::other(format!("the log entries up to index {} are purged, and {what}", purged.index)))
     }
+
+    /// Runs one operation on the stored snapshot at a time. The store fails a read or a write that overlaps a later write.
+    async fn with_snapshot<T: Send + 'static>(&self, work: impl FnOnce(&LogStore) -> io::Result<T> + Send + 'static) -> io::Result<T> {
+        let (store, lock) = (Arc::clone(self.writer()?.store()), Arc::clone(&self.snapshot_lock));
+        let done = blocking::spawn(move || {
+            let _alone = lock.lock().unwrap_or_else(PoisonError::into_inner);
+            work(&store)
+        });
+        done.await.map_err(io::Error::other)?
+    }
+}
+
+/// The last entry that the stored snapshot covers.
+fn snapshot_last(store: &LogStore) -> Result<Option<LogId>, io::Error> {
+    let Some(record) = store.snapshot().map_err(failed)? else { return Ok(None) };
+    Ok(format::decode_snapshot_meta(&record.meta).map_err(damaged)?.last_log_id)
 }
 
 /// Bytes of one id in the blob [`PURGED`].

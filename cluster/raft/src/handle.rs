@@ -131,6 +131,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         let config = Arc::new(config.checked()?);
         let state = Arc::new(State::new(machine));
         let disk = Disk::open(writer).map_err(|cause| unusable(cause.to_string()))?;
+        disk.check_no_gap().await.map_err(|cause| unusable(cause.to_string()))?;
         let (term_is, term) = watch::channel(0);
         let term_limits = Arc::new(TermLimits::new(now, state.watch_applied(), election_max));
         let network = Network {

@@ -104,7 +104,7 @@ pub(super) async fn snapshot_of_entries_in_the_log(world: World) {
 }
 
 /// A follower is still storing its own snapshot when it installs a newer one. The older one was written last, after the log behind it had
-/// been purged, and the node could not start again.
+/// been purged, and after a restart the node applied the log across the gap.
 pub(super) async fn older_snapshot_is_stored_last(world: World) {
     led_by_a(world).await;
     let not_cosigned = lose(world, |request| matches!(request.route, Route::Peer(_)));
