@@ -16,8 +16,10 @@ mod docs;
 mod doctests;
 mod fuzz;
 mod methods;
+mod planted;
 mod setup;
 mod shell;
+mod sim;
 mod step;
 mod tee;
 mod test;
@@ -32,7 +34,7 @@ use clap::{Parser, Subcommand};
 use crate::shell::Shell;
 
 #[derive(Parser)]
-#[command(name = "cargo xtask", about = "Setup, check, test, bench and documentation of the KMS cluster")]
+#[command(name = "cargo xtask", about = "Setup, check, test, chaos, sim, bench and documentation of the KMS cluster")]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -81,9 +83,15 @@ enum Command {
         )]
         options: Vec<String>,
     },
+    /// Simulate a cluster under faults and attacks; see `sim --help`
+    #[command(disable_help_flag = true)]
+    Sim {
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
+    },
     /// Format the sources, and apply the lints that fix themselves
     Fix,
-    /// Exactly what CI runs: check, test, chaos, and each benchmark once
+    /// Exactly what CI runs: check, test, chaos, sim, and each benchmark once
     Ci,
     /// Benchmarks; without options all of them, for figures
     Bench {
@@ -126,6 +134,10 @@ fn run(shell: &Shell, command: Command) -> anyhow::Result<()> {
         Command::Test { packages, filters, .. } => test::run(shell, &packages, &filters).map(drop),
         Command::Conformance => conformance::alone(shell).map(drop),
         Command::Chaos { options } => chaos::run(shell, &options).map(drop),
+        Command::Sim { arguments } => match arguments.split_first() {
+            Some((first, numbers)) if first == "--planted" => planted::run(shell, numbers),
+            _ => sim::run(shell, &arguments).map(drop),
+        },
         Command::Fix => check::fix(shell),
         Command::Ci => ci::run(shell),
         Command::Bench { once: true, .. } => bench::once(shell).map(drop),

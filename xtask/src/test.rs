@@ -1,4 +1,4 @@
-//! `cargo xtask test`: nextest, documentation tests and conformance.
+//! `cargo xtask test`: nextest, documentation tests, conformance and the stories of the simulator.
 //!
 //! The programs that tests start are built first. Never: retries a failure.
 
@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 
 use crate::shell::{Shell, seconds};
-use crate::{conformance, doctests, setup, tee};
+use crate::{conformance, doctests, setup, sim, tee};
 
 /// Runs the tests and returns summary lines with the duration of each part.
 pub(crate) fn run(shell: &Shell, packages: &[String], filters: &[String]) -> anyhow::Result<Vec<String>> {
@@ -42,6 +42,7 @@ pub(crate) fn run(shell: &Shell, packages: &[String], filters: &[String]) -> any
             }
         });
         lines.push(conformance::within_tests(shell)?);
+        lines.push(format!("stories of the simulator: passed, {}", seconds(sim::run(shell, &["--stories"])?)));
     }
     for line in &lines {
         eprintln!("{line}");

@@ -57,8 +57,7 @@ async fn swarm(world: World) {
     let mut kinds: Vec<Script> = shuffled(faults::ALL.to_vec());
     kinds.truncate(pick(&[2, 4, 8, 16]));
     if world.plan.liar.is_some() {
-        kinds.truncate(between(1, 4) as usize);
-        kinds.extend(shuffled(liars::ALL.iter().map(|attack| attack.script).collect()).into_iter().take(4));
+        liars::draw(world, &mut kinds);
     }
     // Some runs are long enough for the timers of beacons, bans and ceremonies.
     let (duration_ms, pause_ms_max) = (if chance(2) { 100_000 } else { 10_000 }, pick(&[600, 1500, 4000]));
@@ -73,6 +72,7 @@ async fn swarm(world: World) {
         sleep(between(1, pause_ms_max)).await;
     }
     running.shutdown().await;
+    liars::dismiss(world).await;
 }
 
 fn blocking_delay() -> Duration {

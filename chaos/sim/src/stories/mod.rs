@@ -7,6 +7,7 @@ mod keys;
 mod opening;
 
 use crate::faults::Script;
+use crate::liars;
 use crate::plan::Plan;
 
 const PURGING: Plan = Plan { log_kept_entries: 0, ..Plan::RAFT };
@@ -41,5 +42,6 @@ pub(crate) fn all() -> Vec<Story> {
         keys::beacon_is_not_cosigned: Plan::CLUSTER,
         keys::clock_is_wrong_during_an_admission: Plan::RAFT,
     ];
-    bugs.into()
+    let attacks = liars::ALL.iter().map(|attack| Story { name: attack.name, plan: attack.plan.clone(), script: attack.story });
+    bugs.into_iter().chain(attacks).collect()
 }
