@@ -29,6 +29,7 @@ pub(crate) const ALL: &[Script] = &[
     |world| lasting(one_way_cut(world)),
     |world| lasting(bridge(world)),
     |world| Box::pin(flap(world)),
+    |world| Box::pin(shift_cut(world)),
     |world| lasting(impair("loss", &group(world), world.seats(), Impairment::Lose(pick(&[5, 20, 50])))),
     |world| lasting(impair("reset", &group(world), world.seats(), Impairment::Reset(pick(&[5, 20, 50])))),
     |world| lasting(impair("delay", &group(world), world.seats(), Impairment::Delay(pick(&[50, 200, 1500])))),
@@ -98,11 +99,35 @@ async fn flap(world: World) {
     }
 }
 
+/// A cut moves from a minority to the leader's side. Only one node then has the latest entries, and it may crash or lose them.
+async fn shift_cut(world: World) {
+    let Some(leader) = world.leader() else { return };
+    let followers = shuffled(world.others(&[leader]));
+    let (pivot, lagging) = (followers[0], followers.len() / 2);
+    cut(world, &followers[1..=lagging], Impairment::Lose(100)).lasting(between(200, 1500)).await;
+    let moved = cut(world, &followers[..=lagging], severed());
+    match between(0, 2) {
+        0 => lose_disk(world, pivot, chance(50)).await,
+        1 => drop(inject("kill", &[pivot], Effect::Down)),
+        _ => {}
+    }
+    moved.lasting(between(2000, 5000)).await;
+}
+
+/// Kills a node while it seals its share. That happens once in a run, and before most faults begin.
+pub(crate) async fn interrupt_sealing(world: World) {
+    fuse_at("kill at a port", &[pick(&world.seats())], Port::Share, 1).await;
+}
+
 async fn fuse(name: &'static str, nodes: Vec<Seat>) {
     let frequent = [Port::Send, Port::Receive, Port::Respond, Port::Flush, Port::FlushVote, Port::Leaves].map(|port| (port, 20));
     let rare = [(Port::Granted, 0), (Port::FlushSnapshot, 3), (Port::File, 1), (Port::Share, 1)];
     let (port, passes_max) = if chance(50) { pick(&frequent) } else { pick(&rare) };
-    let fault = inject(name, &nodes, Effect::Fuse { port, passes: between(0, passes_max).into() });
+    fuse_at(name, &nodes, port, passes_max).await;
+}
+
+async fn fuse_at(name: &'static str, nodes: &[Seat], port: Port, passes_max: u64) {
+    let fault = inject(name, nodes, Effect::Fuse { port, passes: between(0, passes_max).into() });
     until(8000, || fault.0.has_hit().then_some(())).await;
     fault.lasting(between(1, 1000)).await;
 }

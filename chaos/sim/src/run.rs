@@ -63,6 +63,9 @@ async fn swarm(world: World) {
     let (duration_ms, pause_ms_max) = (if chance(2) { 100_000 } else { 10_000 }, pick(&[600, 1500, 4000]));
     let mut running = JoinSet::new();
     running.spawn_local(workload::run(world));
+    if !world.plan.roots.is_empty() && chance(6) {
+        running.spawn_local(faults::interrupt_sealing(world));
+    }
     if chance(85) {
         workload::ready().await;
     }
