@@ -9,6 +9,7 @@ use dstack_actors::release::Coordinator;
 use dstack_certificates::temp_ca::TempCa;
 use dstack_ledger::ClusterDefinition;
 use dstack_protocol::{Refusal, Seat};
+use dstack_threshold::node_key::NodeKey;
 
 use super::listener_status::ListenerStatus;
 use super::onboard::bootstrap::BootstrapInfo;
@@ -27,7 +28,7 @@ pub(crate) type Serving = Arc<dyn Fn() -> Result<(), Refusal> + Send + Sync>;
 pub(crate) struct Parts {
     pub(crate) definition: Arc<ClusterDefinition>,
     pub(crate) seat: Seat,
-    pub(crate) node_key: [u8; 32],
+    pub(crate) node_key: Arc<NodeKey>,
     pub(crate) log: Arc<dyn Log>,
     pub(crate) holder: Arc<Holder>,
     pub(crate) coordinator: Coordinator,
@@ -47,7 +48,7 @@ impl Parts {
         Self {
             definition: Arc::clone(&services.member.definition),
             seat: services.member.seat,
-            node_key: services.member.node_key.public(),
+            node_key: Arc::clone(&services.member.node_key),
             log: Arc::clone(&services.member.log),
             holder: Arc::clone(&services.actors.holder),
             coordinator: services.actors.coordinator.clone(),

@@ -8,6 +8,7 @@ use dstack_attest::x509ext::CertificateEvidence;
 use dstack_certificates::identity::recover;
 use dstack_certificates::{PublicKey, pem, temp_ca::temp_ca};
 use dstack_protocol::env::combiner;
+use dstack_protocol::limits::ISSUING_ASKS_MAX;
 use dstack_protocol::sign::SignObject;
 use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, UnixMillis, binding};
 use dstack_testkit::cluster::process::run;
@@ -186,9 +187,13 @@ fn guests_get_the_same_keys_from_every_node_and_after_the_death_of_the_leader() 
     cluster.node(leader).kill();
     let other = leader % 3 + 1;
     assert_eq!(guests.asked(&mut cluster, other, "GetAppKey", Some(&ask), &certificate), keys);
-    cluster.node(leader).start().unwrap();
-    cluster.wait_ready(FORMING).unwrap();
-    assert_eq!(guests.asked(&mut cluster, leader, "GetMeta", None, &[]), meta);
+    // The node starts more often than the log grants issuing CAs.
+    for _ in 0..ISSUING_ASKS_MAX {
+        cluster.node(leader).kill();
+        cluster.node(leader).start().unwrap();
+        cluster.wait_ready(FORMING).unwrap();
+        assert_eq!(guests.asked(&mut cluster, leader, "GetMeta", None, &[]), meta);
+    }
     assert_eq!(guests.asked(&mut cluster, leader, "GetAppKey", Some(&ask), &certificate), keys);
     crate::releases::audit_verifies(&mut cluster);
 }

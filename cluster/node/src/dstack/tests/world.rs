@@ -192,7 +192,7 @@ impl World {
         let parts = Parts {
             definition: Arc::clone(&self.cluster.definition),
             seat: node.seat,
-            node_key: self.cluster.keys[usize::from(seat) - 1].public(),
+            node_key: Arc::clone(&self.cluster.keys[usize::from(seat) - 1]),
             log,
             holder: Arc::clone(&node.holder),
             coordinator: node.coordinator(peers, 8),
