@@ -29,8 +29,8 @@ use crate::services::Services;
 
 /// Routes of node connections, Raft's among them.
 pub(crate) fn router(services: Arc<Services>) -> Router {
-    let member = Arc::clone(&services.member);
-    let raft = peers::router(services.member.raft.clone(), Arc::new(move |peer| member.is_admitted(peer.hello.seat, &peer.hello.node_key)));
+    let own = Arc::clone(&services.member);
+    let raft = peers::router(services.member.raft.clone(), Arc::new(move |peer| own.is_admitted(peer.hello.seat, &peer.hello.node_key)));
     Router::new()
         .route(PATH_PEER_ASK, post(member))
         .route(PATH_PEER_GO, post(member))

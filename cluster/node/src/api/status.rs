@@ -79,6 +79,7 @@ pub(crate) fn not_ready(services: &Services) -> Option<String> {
     }
     if services.member.definition.genesis().has_roots() && services.actors.holder.shares().in_use().is_none() {
         let lost = services
+            .actors
             .share_lost()
             .map(|why| format!(": {why}; this build has no way to give it back, so take care of the shares of the other nodes"));
         return Some(format!("no share of the active epoch{}", lost.unwrap_or_default()));
