@@ -150,7 +150,7 @@ pub(crate) async fn lose_disk(world: World, seat: Seat, keeps_public_files: bool
     let is_spent = |other: &Seat| {
         *other == seat || world.plan.liar == Some(*other) || world.lost.borrow().contains(other) || !world.is_confirmed(*other)
     };
-    if !world.is_formed() || world.seats().into_iter().filter(is_spent).count() > usize::from(world.plan.nodes - world.plan.threshold()) {
+    if world.seats().into_iter().filter(is_spent).count() > usize::from(world.plan.nodes - world.plan.threshold()) {
         return;
     }
     world.lost.borrow().insert(seat);

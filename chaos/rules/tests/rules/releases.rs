@@ -66,26 +66,29 @@ fn each_release_without_a_receipt_has_a_legacy_intent() {
     }
 }
 
-/// Records an intent, revokes its app and sends the intent again. Returns the two ways to serve that request.
-fn resend(run: &mut Run, has_returned: bool) -> [Event; 2] {
-    run.call(release(Client));
+/// Records an intent, revokes its app and sends the intent. Returns keys for a repeated request, or a partial for a first one.
+fn serve(run: &mut Run, is_repeated: bool, has_returned: bool) -> [Event; 1] {
+    if is_repeated {
+        run.call(release(Client));
+    }
     let receipt = run.record(&intent(Client));
     let returned = run.begin(RecordKind::Governance, propose(Revoke, 0, &[1]).encode());
     run.push(has_returned.then_some(returned));
-    // This partial belongs to the first request.
-    run.push([partial()]);
-    [Event::Returned { op: run.call(release(Client)), answer: keys(Some(receipt)) }, partial()]
+    let op = run.call(release(Client));
+    // This partial may belong to the first request.
+    run.push(is_repeated.then(partial));
+    [if is_repeated { Event::Returned { op, answer: keys(Some(receipt)) } } else { partial() }]
 }
 
 #[test]
 fn a_revocation_binds_from_its_answer_until_the_call_that_undoes_it() {
-    for (way, detail) in ["got keys", "gave a partial"].into_iter().enumerate() {
+    for (is_repeated, detail) in [(true, "got keys"), (false, "gave a partial")] {
         contrast(5, detail, [false, true], |run, has_returned| {
-            let served = resend(run, has_returned).into_iter().nth(way);
+            let served = serve(run, is_repeated, has_returned);
             run.push(served);
         });
         contrast(5, detail, [Unrevoke, SetAppPolicy], |run, kind| {
-            let served = resend(run, true).into_iter().nth(way);
+            let served = serve(run, is_repeated, true);
             run.begin(RecordKind::Governance, propose(kind, 1, &[1, 2]).encode());
             run.push(served);
             run.govern(&propose(Unrevoke, 2, &[1, 2]));

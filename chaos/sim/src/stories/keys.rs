@@ -1,16 +1,19 @@
 //! Stories of admission, key generation and releases.
 
+use std::sync::OnceLock;
+
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::rpc::PATH_PEER_HEAD;
 use dstack_protocol::state::State;
 use dstack_raft::RpcKind;
 
 use super::opening::{A, B, C, led_by_a};
-use crate::clients::{APPS, beacon, govern, release};
+use crate::clients::{APPS, PATIENCE, beacon, govern, release};
 use crate::executor::{sleep, until};
 use crate::faults::{lose, lose_disk};
 use crate::injection::{Effect, inject};
-use crate::wire::{self, Append, Route};
+use crate::random::between;
+use crate::wire::{self, Append, Request, Route};
 use crate::workload::ready;
 use crate::world::World;
 
@@ -75,4 +78,26 @@ pub(super) async fn clock_is_wrong_during_an_admission(world: World) {
     let _clock = inject("clock jump", &[B], Effect::ClockOffset(-315_360_000_000));
     lose_disk(world, C, true).await;
     sleep(5000).await;
+}
+
+/// The Admit of a process that has ended arrives after its successor was admitted. The dead key took the seat, and the running node could
+/// never get it back.
+pub(super) async fn admit_of_a_dead_process_arrives_late(world: World) {
+    static DELAYED: OnceLock<Request> = OnceLock::new();
+    led_by_a(world).await;
+    let is_admit = |request: &Request| (request.from, request.route) == (C, Route::Raft(RpcKind::Propose));
+    let delay = lose(world, move |request| is_admit(request) && DELAYED.set(request.clone()).is_ok());
+    lose_disk(world, C, true).await;
+    let admit = until(10_000, || DELAYED.get()).await.unwrap();
+    lose_disk(world, C, true).await;
+    drop(delay);
+    until(10_000, || world.takes_part(C).then_some(())).await.unwrap();
+    world.node(C).unwrap().link.send(admit.to, admit.route, admit.body.clone(), PATIENCE).await.unwrap();
+}
+
+/// A node that cannot seal restarts at some moment while the cluster forms.
+pub(super) async fn key_is_lost_while_the_cluster_forms(world: World) {
+    until(10_000, || (world.is_confirmed(A) && world.is_confirmed(B)).then_some(())).await.unwrap();
+    sleep(between(0, 2500)).await;
+    lose_disk(world, C, true).await;
 }

@@ -25,8 +25,8 @@ pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, message: &Message
     }
 }
 
-/// The incarnation number for the next node of a seat. It is informational: no rule compares incarnations, because an attacker would claim
-/// the highest. Replay of an Admit fails anyway, because no key is admitted twice and its beacon must be recent.
+/// The lowest incarnation number that the next node of a seat may state. Only an admitted node raises it, and it saturates, so that claiming
+/// the highest locks nobody out.
 #[must_use]
 pub fn next_incarnation(state: &State, seat: Seat) -> u64 {
     state.seats.get(&seat).map_or(0, |row| row.incarnation).saturating_add(1)
@@ -59,6 +59,10 @@ fn admit(state: &mut State, cluster_id: &ClusterId, message: &Message) -> Result
                 return Err(RefusalCode::UnknownBeacon);
             }
         }
+    }
+    // An Admit from before the seat's last admission may be that of a process that has ended. It would evict the running node for good.
+    if body.incarnation < next_incarnation(state, body.seat) {
+        return Err(RefusalCode::OutOfOrder);
     }
     let log_time = state.log_time;
     // Admissions are kept forever, so a node that restarts endlessly would fill the state.

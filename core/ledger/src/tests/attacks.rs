@@ -288,7 +288,7 @@ fn m10_a_node_that_comes_back_without_end_does_not_fill_the_state() {
     let vouchers = [(1, w.nodes[0].clone()), (2, w.nodes[1].clone())];
     let mut admitted = 0;
     for number in 0..60u8 {
-        let (admit, hash) = w.admit(&stranger(100 + number), 3, 0);
+        let (admit, hash) = w.admit(&stranger(100 + number), 3, u64::MAX);
         if w.code(&Command::Ceremony(admit)).is_some() {
             continue;
         }
@@ -303,6 +303,6 @@ fn m10_a_node_that_comes_back_without_end_does_not_fill_the_state() {
     for beat in 1..=130 {
         assert_eq!(w.beacon(&[T0 + beat * 30_000, T0 + beat * 30_000]), None);
     }
-    let honest = w.admit(&stranger(99), 3, 0).0;
+    let honest = w.admit(&stranger(99), 3, u64::MAX).0;
     assert_eq!(w.code(&Command::Ceremony(honest)), None);
 }
