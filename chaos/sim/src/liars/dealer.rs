@@ -19,6 +19,7 @@ use sha2::Sha256;
 
 use super::liar::Liar;
 use crate::executor::until;
+use crate::faults::lose;
 use crate::injection::Effect;
 use crate::random;
 use crate::wire::{self, Request, Route};
@@ -26,9 +27,12 @@ use crate::wire::{self, Request, Route};
 /// The liar replaces the Commit and the Deal that it forwards to the leader. Rule 7 requires that nobody becomes Ready.
 pub(super) async fn higher_threshold(liar: &Liar) -> Option<()> {
     let (world, node, cluster_id) = (liar.world, Arc::clone(&liar.node), liar.cluster_id);
-    if world.leader() == Some(liar.seat) {
-        world.elect(world.honest()[0]).await;
-    }
+    // A leader forwards nothing, so the liar gives up that role as soon as the others can elect one.
+    let (seat, honest) = (liar.seat, world.honest());
+    let _follows = lose(world, move |request| {
+        let is_of_leader = matches!(request.route, Route::Raft(RpcKind::Append | RpcKind::Vote | RpcKind::PreVote));
+        request.from == seat && is_of_leader && honest.iter().all(|other| world.takes_part(*other))
+    });
     let dealt = OnceLock::new();
     let forged = move |request: &Request| {
         let (patience_ms, command): (u32, Vec<u8>) = wire::decode(&request.body);
@@ -55,7 +59,7 @@ pub(super) async fn higher_threshold(liar: &Liar) -> Option<()> {
         }
         true
     }));
-    liar.altering(effect, until(15_000, || world.is_formed().then_some(()))).await
+    liar.altering(effect, until(30_000, || world.is_formed().then_some(()))).await
 }
 
 /// A Deal that is valid but for its degree. The shipped code cannot make one.

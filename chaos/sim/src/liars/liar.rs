@@ -26,7 +26,7 @@ use crate::{system, timeline, workload};
 /// The longest pause that a node imposes on a peer that it suspects, which may be an honest one, and time for an election.
 const RECOVERY_MS_MAX: u64 = 630_000;
 /// A story repeats an attack that lost a race at most this often.
-const TRIES_MAX: usize = 12;
+const TRIES_MAX: usize = 30;
 
 static IS_ESTABLISHED: AtomicBool = AtomicBool::new(false);
 static HAS_DISRUPTED: AtomicBool = AtomicBool::new(false);

@@ -13,7 +13,7 @@ use super::liar::{Liar, is_refusal};
 use super::releases::{record, replayed};
 use crate::clients::APPS;
 use crate::executor::until;
-use crate::injection::{Effect, inject};
+use crate::faults::lose;
 use crate::node::Node;
 use crate::random::{self, between, pick};
 use crate::wire::Route;
@@ -46,8 +46,7 @@ pub(super) async fn g5_runs_in_other_names(liar: &Liar) -> Option<()> {
     let run = open_run(liar, &victim, SignObject::EnvKeyAt { generation: GENERATION, app_id: APPS[0], envpub, timestamp_s }, Basis::State)
         .await?;
     let seat = liar.seat;
-    let is_heard = Effect::Requests(Box::new(move |request| (request.to, request.route) != (seat, Route::Peer(PATH_PEER_SIGN_ROUND))));
-    let _deaf = inject("altered messages", &[seat], is_heard);
+    let _deaf = lose(liar.world, move |request| request.to == seat && request.route == Route::Peer(PATH_PEER_SIGN_ROUND));
     for count in 0..3 * SIGN_RUNS_OF_ONE_MAX as u32 {
         let round = RoundMessage { run: RunAsk { attempt: (1 + count % 3) << 16 | count, ..run.clone() }, message: vec![0; 40] };
         liar.hit_if(is_refusal(&liar.post(&victim, PATH_PEER_SIGN_ROUND, round.encode()).await, RefusalCode::Overloaded.text()));
