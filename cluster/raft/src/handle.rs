@@ -236,9 +236,14 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         }
     }
 
-    /// Offers `command` once to `seat`, whether or not this node follows it. Returns whether that seat claims to have applied it.
-    pub async fn offer(&self, seat: Seat, command: &[u8], patience: Duration) -> bool {
-        matches!(self.forward(seat, command, patience).await, Ok(Proposal::Applied { .. }))
+    /// Offers `command` once to `seat`, whether or not this node follows it. Returns true if that seat claims to have applied it, false if
+    /// it does not lead a quorum, and `None` if the outcome is unknown.
+    pub async fn offer(&self, seat: Seat, command: &[u8], patience: Duration) -> Option<bool> {
+        match self.forward(seat, command, patience).await.ok()? {
+            Proposal::Applied { .. } => Some(true),
+            Proposal::NotLeader(_) => Some(false),
+            Proposal::Unknown | Proposal::Stopped(_) => None,
+        }
     }
 
     async fn forward(&self, leader: Seat, command: &[u8], patience: Duration) -> Result<Proposal, TransportError> {

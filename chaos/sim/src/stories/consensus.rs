@@ -52,6 +52,14 @@ pub(super) async fn governance_entry_is_lost(world: World) {
     sleep(8000).await;
 }
 
+/// As before, but the third node is then switched off. The banned leader had no quorum to record the entry with, and its longer log kept the
+/// follower from being elected. The plan names a liar only because a liar need not serve at the end.
+pub(super) async fn banned_leader_is_needed(world: World) {
+    governance_entry_is_lost(world).await;
+    std::mem::forget(inject("kill", &[C], Effect::Down));
+    write(world, A).await;
+}
+
 /// A follower twice gets a term ahead of its leader. The second time the leader took it for a liar, and left it behind for 30 s.
 pub(super) async fn follower_runs_ahead_twice(world: World) {
     for _ in 0..2 {

@@ -16,6 +16,7 @@ use dstack_protocol::governance::Entry;
 use dstack_protocol::limits::BEACON_EVERY_MS;
 use dstack_protocol::{Refusal, RefusalCode, Seat, Wire as _};
 use dstack_raft::Transport;
+use futures::future::OptionFuture;
 use tracing::{debug, info, warn};
 
 use crate::member::Member;
@@ -32,6 +33,8 @@ const WITHHELD: Duration = Duration::from_secs(120);
 const WITHHELD_IF_BEHIND: Duration = Duration::from_secs(30);
 /// Time limit of one offer to a banned leader, and the first pause between two.
 const OFFER: Duration = Duration::from_secs(1);
+/// Offers in a row that find no leader before the ban is suspended. They leave time for an election.
+const LEADERLESS_OFFERS_MAX: u32 = 3;
 /// A beacon of the leader that overtakes this node's may have readings that are earlier by this much.
 const BEACON_TOLERANCE_MS: u64 = 5_000;
 /// Lag of log time at which followers move it. Releases end after 120 s without a beacon.
@@ -105,12 +108,17 @@ impl<T: Transport> Member<T> {
 
     /// Offers `command` to the banned `leader`. If it claims to have recorded it, the ban is suspended so that it can show the entry. Each
     /// false claim doubles the pause before the next offer, so that a censor cannot use them to prevent an election.
+    /// The same holds if it has lost its quorum and gets no successor: with another node down, it may be the only one that can be elected.
     async fn review_ban(self: Arc<Self>, leader: Seat, until: Instant, command: Vec<u8>, is_done: impl IsDone<T>) {
-        let mut pause = OFFER;
+        let (mut pause, mut leaderless) = (OFFER, 0);
         while Instant::now() < until {
-            if self.raft.offer(leader, &command, OFFER).await {
+            let is_applied = self.raft.offer(leader, &command, OFFER).await;
+            let has_no_leader = is_applied == Some(false) && self.raft.leader().is_none_or(|known| known == leader);
+            leaderless = if has_no_leader { leaderless + 1 } else { 0 };
+            if is_applied == Some(true) || leaderless > LEADERLESS_OFFERS_MAX {
                 self.raft.ban_leader(leader, Duration::ZERO);
-                if self.is_done_soon(&is_done).await {
+                let proposal = OptionFuture::from(has_no_leader.then(|| self.raft.propose(command.clone(), APPLIED_AFTER)));
+                if tokio::join!(proposal, self.is_done_soon(&is_done)).1 {
                     return info!(peer_id = leader.0, "the leader has recorded the entry; this node follows it again");
                 }
                 self.raft.ban_leader(leader, until.saturating_duration_since(Instant::now()));
