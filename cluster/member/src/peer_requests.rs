@@ -56,6 +56,6 @@ impl<T: Transport> Member<T> {
         let reached = self.reachability.dial_back(from).await;
         let holds = self.serving().is_ok() && has_share();
         let leader = self.raft.status().leadership.leader.unwrap_or(Seat(0));
-        Answer { reached, holds, leader }.encode()
+        Answer { reached, holds, leader, suspect: self.reachability.suspected().unwrap_or(Seat(0)) }.encode()
     }
 }

@@ -30,12 +30,6 @@ const HANDOVER: Duration = Duration::from_secs(5);
 /// How long a successor's request waits for the leader's announcement.
 const ANNOUNCEMENT: Duration = Duration::from_millis(300);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Offence {
-    Contradiction,
-    Censorship,
-}
-
 #[derive(Debug)]
 pub(crate) struct Gate {
     closed: AtomicBool,
@@ -50,7 +44,9 @@ pub(crate) struct Gate {
     /// The newest candidate that this node gave its vote.
     granted: Mutex<Option<LeaderId>>,
     /// Seats that are banned as leaders, with the end of each ban.
-    cut_off: Mutex<BTreeMap<(Seat, Offence), Instant>>,
+    cut_off: Mutex<BTreeMap<Seat, Instant>>,
+    /// The seat that is banned because it censors entries.
+    censor: Mutex<Option<Seat>>,
     /// The seat that our leader hands over to.
     successor: Mutex<Option<(u64, Instant)>>,
     contradicted: watch::Sender<Option<Contradiction>>,
@@ -68,6 +64,7 @@ impl Gate {
             backed: Mutex::default(),
             granted: Mutex::default(),
             cut_off: Mutex::default(),
+            censor: Mutex::default(),
             successor: Mutex::default(),
             contradicted: watch::Sender::new(None),
             fork: OnceLock::new(),
@@ -174,13 +171,12 @@ impl Gate {
 
     /// Bans `peer` as a leader because its log contradicted an applied entry.
     pub(crate) fn cut_off(&self, peer: Seat, contradiction: Contradiction) {
-        locked(&self.cut_off).insert((peer, Offence::Contradiction), Instant::now() + BAN_DURATION);
+        locked(&self.cut_off).insert(peer, Instant::now() + BAN_DURATION);
         self.contradicted.send_replace(Some(contradiction));
     }
 
-    /// Bans `peer` as a censoring leader for `time` from now.
-    pub(crate) fn ban_leader(&self, peer: Seat, time: Duration) {
-        locked(&self.cut_off).insert((peer, Offence::Censorship), Instant::now() + time);
+    pub(crate) fn ban_leader(&self, censor: Option<Seat>) {
+        *locked(&self.censor) = censor;
     }
 
     /// Refuses a peer that is banned.
@@ -188,7 +184,8 @@ impl Gate {
         let mut cut_off = locked(&self.cut_off);
         let now = Instant::now();
         cut_off.retain(|_, until| *until > now);
-        match cut_off.iter().filter(|((seat, _), _)| *seat == peer).map(|(_, until)| until).max() {
+        match cut_off.get(&peer) {
+            None if *locked(&self.censor) == Some(peer) => Err(Refused::Censors { peer: peer.0 }),
             None => Ok(()),
             Some(until) => Err(Refused::CutOff { peer: peer.0, left_s: until.duration_since(now).as_secs() }),
         }

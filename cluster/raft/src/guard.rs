@@ -45,10 +45,12 @@ pub enum Refused {
     /// Only a cosigned tree head decides which (`FORK`).
     #[error("{}", .0)]
     Contradicted(Contradiction),
-    /// The peer is banned as a leader and candidate: its log recently contradicted an applied entry, or it kept an operators' action out of
-    /// the log.
+    /// The peer is banned as a leader and candidate: its log recently contradicted an applied entry.
     #[error("seat {peer} lied as a leader: nothing is taken from it as one for {left_s} s more")]
     CutOff { peer: u16, left_s: u64 },
+    /// The peer is banned as a leader and candidate while a majority suspects that it keeps entries out of the log.
+    #[error("a majority suspects that seat {peer} censors entries as a leader")]
+    Censors { peer: u16 },
     /// The sender claims to be a new leader, but is not known to have a majority.
     #[error("seat {leader} claims to lead in term {term}, with {behind} voters known behind it")]
     Unelected {
@@ -82,7 +84,7 @@ impl Refused {
             Self::TooManyElections { .. } => "raft.too-many-elections",
             Self::Impossible { .. } => "raft.impossible",
             Self::Contradicted(_) => "raft.contradicted",
-            Self::CutOff { .. } => "raft.cut-off",
+            Self::CutOff { .. } | Self::Censors { .. } => "raft.cut-off",
             Self::Unelected { .. } => "raft.unelected",
             Self::Voters { .. } => "raft.voters",
             Self::Snapshot { .. } => "raft.snapshot",

@@ -236,16 +236,6 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         }
     }
 
-    /// Offers `command` once to `seat`, whether or not this node follows it. Returns true if that seat claims to have applied it, false if
-    /// it does not lead a quorum, and `None` if the outcome is unknown.
-    pub async fn offer(&self, seat: Seat, command: &[u8], patience: Duration) -> Option<bool> {
-        match self.forward(seat, command, patience).await.ok()? {
-            Proposal::Applied { .. } => Some(true),
-            Proposal::NotLeader(_) => Some(false),
-            Proposal::Unknown | Proposal::Stopped(_) => None,
-        }
-    }
-
     async fn forward(&self, leader: Seat, command: &[u8], patience: Duration) -> Result<Proposal, TransportError> {
         let broken = |detail: String| TransportError::Broken { to: leader.0, detail };
         let request = rpc::ProposeRequest { patience_ms: wire_ms(patience), command };
@@ -342,10 +332,9 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         self.shared.server.gate.watch_contradicted()
     }
 
-    /// Bans `leader` as a leader and candidate for `time`, because it censors entries. Once a majority does so, another node is elected.
-    /// This replaces an earlier such ban, so a `time` of zero lifts it.
-    pub fn ban_leader(&self, leader: Seat, time: Duration) {
-        self.shared.server.gate.ban_leader(leader, time);
+    /// Bans `censor` as a leader and candidate until the next call. Once a majority does so, another node is elected.
+    pub fn ban_leader(&self, censor: Option<Seat>) {
+        self.shared.server.gate.ban_leader(censor);
     }
 
     /// Whether `leader` is banned at present.

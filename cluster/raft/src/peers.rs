@@ -264,7 +264,7 @@ fn status(refused: &Refused) -> StatusCode {
         Refused::Malformed(_) | Refused::TermTooFar { .. } | Refused::Impossible { .. } => StatusCode::BAD_REQUEST,
         Refused::Contradicted(_) | Refused::Voters { .. } | Refused::Snapshot { .. } => StatusCode::CONFLICT,
         Refused::TooManyElections { .. } => StatusCode::TOO_MANY_REQUESTS,
-        Refused::CutOff { .. } => StatusCode::FORBIDDEN,
+        Refused::CutOff { .. } | Refused::Censors { .. } => StatusCode::FORBIDDEN,
         Refused::Unelected { .. } | Refused::Abstaining { .. } | Refused::Stopped { .. } => StatusCode::SERVICE_UNAVAILABLE,
     }
 }

@@ -85,7 +85,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
             metrics::rpc_refused(kind, refused.code());
             match refused {
                 Refused::Contradicted(contradiction) => error!(peer_id = %peer, %contradiction, "leader contradicts an applied entry"),
-                Refused::Abstaining { .. } | Refused::Stopped { .. } | Refused::CutOff { .. } => {}
+                Refused::Abstaining { .. } | Refused::Stopped { .. } | Refused::CutOff { .. } | Refused::Censors { .. } => {}
                 _ => warn!(peer_id = %peer, rpc = %kind, reason = %refused, "raft rpc refused"),
             }
         }

@@ -4,6 +4,7 @@ use dstack_protocol::command::Command;
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::rpc::PATH_PEER_HEAD;
 use dstack_raft::RpcKind;
+use dstack_rules::Answer;
 use tokio::task::spawn_local;
 
 use super::opening::{A, B, C, led_by_a};
@@ -124,4 +125,28 @@ pub(super) async fn older_snapshot_is_stored_last(world: World) {
     propose(world, A, Command::Checkpoint).await.unwrap();
     sleep(7000).await;
     inject("kill", &[C], Effect::Down).lasting(100).await;
+}
+
+/// A leader that ignores an operators' entry is still replaced, once a majority has asked it in vain.
+pub(super) async fn censoring_leader_is_replaced(world: World) {
+    led_by_a(world).await;
+    let _censor = lose(world, |request| (request.to, request.route) == (A, Route::Raft(RpcKind::Propose)));
+    for seat in [B, C] {
+        assert_eq!(world.leader(), Some(A));
+        govern(world, seat, ActionKind::Revoke, Object::App(APPS[1])).await;
+        sleep(12_000).await;
+    }
+    assert!(matches!(govern(world, B, ActionKind::Revoke, Object::App(APPS[1])).await, Answer::Written { outcome: 0, .. }));
+}
+
+/// Checkpoints that come faster than they are cosigned must not keep the log from being purged.
+pub(super) async fn checkpoints_outrun_their_signatures(world: World) {
+    led_by_a(world).await;
+    let before = world.node(A).unwrap().member.raft.status().applied_index;
+    let _late = inject("starved threads", &[B, C], Effect::StarvedThreads(400));
+    for _ in 0..30 {
+        propose(world, A, Command::Checkpoint).await.unwrap();
+        sleep(100).await;
+    }
+    assert!(world.node(A).unwrap().member.raft.status().snapshot_index > before);
 }

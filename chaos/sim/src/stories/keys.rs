@@ -43,7 +43,7 @@ pub(super) async fn request_is_repeated_after_a_revocation(world: World) {
 }
 
 /// A share cannot be written during key generation. The node reported Ready anyway, and its next restart lost the share for good.
-pub(super) async fn share_cannot_be_sealed(world: World) {
+pub(super) async fn share_cannot_be_sealed(_: World) {
     let failing = inject("failing share file", &[C], Effect::FailingShares);
     until(30_000, || failing.0.has_hit().then_some(())).await.unwrap();
     failing.lasting(2000).await;

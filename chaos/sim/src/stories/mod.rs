@@ -37,6 +37,8 @@ pub(crate) fn all() -> Vec<Story> {
         consensus::checkpoint_with_an_unconfirmed_node: PURGING,
         consensus::snapshot_of_entries_in_the_log: PURGING,
         consensus::older_snapshot_is_stored_last: PURGING,
+        consensus::censoring_leader_is_replaced: Plan::RAFT,
+        consensus::checkpoints_outrun_their_signatures: PURGING,
         keys::admit_of_a_dead_process_arrives_late: Plan::RAFT,
         keys::key_is_lost_while_the_cluster_forms: Plan::CLUSTER,
         keys::request_is_repeated_after_a_revocation: Plan::CLUSTER,

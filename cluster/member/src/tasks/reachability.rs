@@ -4,6 +4,8 @@
 //! A leader that reaches the others but cannot be reached would keep their votes for ever and receive no proposal. A leader resigns only if
 //! fewer than a majority reach it, so one lying peer among enough honest ones changes nothing.
 //!
+//! The answers also tell which leader a node suspects of censorship (see `leader_watchdog`).
+//!
 //! Never: dials an address that a peer names; only the address of its seat in the genesis document.
 
 use std::collections::BTreeMap;
@@ -33,6 +35,8 @@ const WARN_AFTER: Duration = Duration::from_secs(2);
 const HANDOVER_AFTER: Duration = Duration::from_secs(1);
 /// Time for the others to elect a new leader; it covers many elections.
 const HANDOVER: Duration = Duration::from_secs(30);
+/// Duration of a suspicion. It covers the time in which an operator tries one node after the other.
+const SUSPECTED: Duration = Duration::from_secs(120);
 /// Longest reason taken from a peer, characters.
 const REASON_CHARS_MAX: usize = 300;
 
@@ -45,13 +49,15 @@ pub struct Answer {
     pub holds: bool,
     /// The leader that it follows, possibly itself; seat 0 if it knows none.
     pub leader: Seat,
+    /// The seat that it suspects of censorship; seat 0 if none.
+    pub suspect: Seat,
 }
 
 impl Wire for Answer {
-    const BYTES_MAX: usize = 2 + 2 + 2 + 4 * REASON_CHARS_MAX;
+    const BYTES_MAX: usize = 2 + 2 + 2 + 2 + 4 * REASON_CHARS_MAX;
     fn write(&self, w: &mut Writer) {
         let reason: String = self.reached.as_ref().err().into_iter().flat_map(|reason| reason.chars()).take(REASON_CHARS_MAX).collect();
-        w.u8(self.reached.is_ok().into()).u8(self.holds.into()).u16(self.leader.0).lp(reason.as_bytes());
+        w.u8(self.reached.is_ok().into()).u8(self.holds.into()).u16(self.leader.0).u16(self.suspect.0).lp(reason.as_bytes());
     }
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let mut flag = |field| match r.u8(field)? {
@@ -60,11 +66,11 @@ impl Wire for Answer {
             _ => Err(DecodeError::Field { field, reason: "neither 0 nor 1" }),
         };
         let (reached, holds) = (flag("reached")?, flag("holds")?);
-        let leader = Seat(r.u16("leader")?);
+        let (leader, suspect) = (Seat(r.u16("leader")?), Seat(r.u16("suspect")?));
         let reason = String::from_utf8_lossy(r.lp("reason", 4 * REASON_CHARS_MAX)?).into_owned();
         // It goes to logs and terminals.
         let reason = reason.chars().filter(|char| !char.is_control()).take(REASON_CHARS_MAX).collect();
-        Ok(Self { reached: if reached { Ok(()) } else { Err(reason) }, holds, leader })
+        Ok(Self { reached: if reached { Ok(()) } else { Err(reason) }, holds, leader, suspect })
     }
 }
 
@@ -82,6 +88,8 @@ pub struct Reachability<T: Transport> {
     peers: Arc<dyn Network>,
     raft: Raft<T>,
     seen: Mutex<BTreeMap<Seat, Seen>>,
+    /// Only the latest suspicion is kept, so that at most one seat is banned.
+    suspicion: Mutex<Option<(Seat, Instant)>>,
 }
 
 /// Whether the others reach a node, as far as they answer.
@@ -100,7 +108,7 @@ impl Reach {
 
 impl<T: Transport> Reachability<T> {
     pub fn new(address: String, others: Vec<Seat>, peers: Arc<dyn Network>, raft: Raft<T>) -> Arc<Self> {
-        Arc::new(Self { address, others, peers, raft, seen: Mutex::default() })
+        Arc::new(Self { address, others, peers, raft, seen: Mutex::default(), suspicion: Mutex::default() })
     }
 
     fn seen(&self) -> MutexGuard<'_, BTreeMap<Seat, Seen>> {
@@ -130,6 +138,27 @@ impl<T: Transport> Reachability<T> {
         let asked = join_all(self.others.iter().map(|seat| async move { (*seat, self.ask(*seat).await) })).await;
         let at = Instant::now();
         self.seen().extend(asked.into_iter().map(|(seat, answer)| (seat, Seen { at, answer })));
+        self.update_ban();
+    }
+
+    pub(crate) fn suspect(&self, leader: Seat) {
+        *self.suspicion.lock().unwrap_or_else(PoisonError::into_inner) = Some((leader, Instant::now()));
+        self.update_ban();
+    }
+
+    pub(crate) fn suspected(&self) -> Option<Seat> {
+        let suspicion = *self.suspicion.lock().unwrap_or_else(PoisonError::into_inner);
+        suspicion.filter(|(_, since)| since.elapsed() < SUSPECTED).map(|(seat, _)| seat)
+    }
+
+    /// Bans the seat that this node suspects while a majority does. The suspect has no say, or it could turn the ban on and off.
+    fn update_ban(&self) {
+        let has_majority = |suspect: &Seat| {
+            let agrees =
+                |(seat, seen): &(&Seat, &Seen)| *seat != suspect && seen.answer.as_ref().is_ok_and(|answer| answer.suspect == *suspect);
+            self.seen().iter().filter(agrees).count() >= self.others.len().div_ceil(2)
+        };
+        self.raft.ban_leader(self.suspected().filter(has_majority));
     }
 
     async fn ask(&self, seat: Seat) -> Result<Answer, String> {
@@ -253,13 +282,13 @@ mod tests {
     fn answers_are_strict_and_their_reasons_harmless() {
         for reached in [Ok(()), Err("connection refused".to_owned())] {
             for holds in [false, true] {
-                let answer = Answer { reached: reached.clone(), holds, leader: Seat(3) };
+                let answer = Answer { reached: reached.clone(), holds, leader: Seat(3), suspect: Seat(2) };
                 assert_eq!(Answer::decode(&answer.encode()), Ok(answer));
             }
         }
-        let long = Answer { reached: Err("ä".repeat(5000)), holds: false, leader: Seat(0) }.encode();
+        let long = Answer { reached: Err("ä".repeat(5000)), holds: false, leader: Seat(0), suspect: Seat(2) }.encode();
         assert_eq!(Answer::decode(&long).unwrap().reached.unwrap_err().chars().count(), REASON_CHARS_MAX);
-        let hostile = Answer { reached: Err("\x1b[2Jgone\r\n".to_owned()), holds: false, leader: Seat(0) }.encode();
+        let hostile = Answer { reached: Err("\x1b[2Jgone\r\n".to_owned()), holds: false, leader: Seat(0), suspect: Seat(2) }.encode();
         assert_eq!(Answer::decode(&hostile).unwrap().reached, Err("[2Jgone".to_owned()));
         for bytes in [&[][..], &[1, 1, 0, 1], &[2, 0, 0, 1, 0, 0], &[1, 3, 0, 1, 0, 0], &[1, 1, 0, 1, 0, 1], &[1, 1, 0, 1, 0, 0, 0]] {
             assert!(Answer::decode(bytes).is_err(), "{bytes:?}");
