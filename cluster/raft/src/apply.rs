@@ -11,6 +11,7 @@
 use std::{
     io,
     sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
+    time::{Duration, Instant},
 };
 
 use dstack_ledger::{EntryId, Leaf, Machine};
@@ -31,6 +32,8 @@ use crate::{
 
 /// Entries applied before their leaves are written out together.
 const APPLY_BATCH_MAX: usize = 64;
+/// Time for which a checkpoint waits to be cosigned although later ones exist.
+const COSIGNING_PATIENCE: Duration = Duration::from_secs(10);
 
 /// The machine and its applied position, shared with the rest of this crate.
 pub(crate) struct State<M> {
@@ -105,11 +108,13 @@ pub(crate) struct StateMachine<M, O> {
     applied: Option<LogId>,
     membership: StoredMembership,
     pending: Option<Pending>,
+    /// An earlier one, and since when it is kept. Without it, checkpoints that come faster than their signatures would never be stored.
+    overtaken: Option<(Pending, Instant)>,
 }
 
 impl<M: Machine, O: AppliedObserver<M>> StateMachine<M, O> {
     pub(crate) fn new(state: Arc<State<M>>, disk: Disk, sink: Arc<Mutex<dyn LeafSink>>, observer: Arc<O>) -> Self {
-        Self { state, disk, sink, observer, applied: None, membership: StoredMembership::default(), pending: None }
+        Self { state, disk, sink, observer, applied: None, membership: StoredMembership::default(), pending: None, overtaken: None }
     }
 
     fn meta(&self) -> SnapshotMeta {
@@ -140,6 +145,9 @@ impl<M: Machine, O: AppliedObserver<M>> StateMachine<M, O> {
                     done.told.push((AppliedAt { index: log_id.index, term: log_id.leader_id.term, replayed }, applied.effects));
                     // A snapshot is the state at a checkpoint position and nothing else (threshold.md §2.6).
                     if machine.at_checkpoint() {
+                        if self.overtaken.as_ref().is_none_or(|(_, since)| since.elapsed() > COSIGNING_PATIENCE) {
+                            self.overtaken = self.pending.take().map(|pending| (pending, Instant::now()));
+                        }
                         self.pending = Some(Pending { meta: self.meta(), size: machine.size(), data: machine.snapshot() });
                         done.checkpoint = Some(log_id.index);
                     }
@@ -207,6 +215,8 @@ impl<M: Machine, O: AppliedObserver<M>> RaftStateMachine<TypeConfig> for StateMa
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
         let pending = self.pending.take_if(|pending| force || self.observer.is_transferable(pending.size));
+        let overtaken = self.overtaken.take_if(|(earlier, _)| pending.is_some() || self.observer.is_transferable(earlier.size));
+        let pending = pending.or(overtaken.map(|(earlier, _)| earlier));
         if pending.is_none() && !force {
             return None;
         }
@@ -230,6 +240,7 @@ impl<M: Machine, O: AppliedObserver<M>> RaftStateMachine<TypeConfig> for StateMa
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.pending = None;
+        self.overtaken = None;
         let index = meta.last_log_id.map_or(0, |last| last.index);
         self.observer.restored(index);
         self.state.applied.send_replace(self.applied);

@@ -295,9 +295,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         // If this log has the snapshot's last entry, the snapshot only tells that it is committed. Installing it would set openraft's record
         // of the accepted entries back.
         let last = meta.last_log_id;
-        let own =
-            self.raft.with_raft_state(move |state| (state.local_committed().copied(), last.and_then(|last| state.log_ids.get(last.index))));
-        let (committed, in_log) = own.await.map_err(|fatal| stopped(&fatal))?;
+        let (committed, in_log) = self.committed_and_entry(last.map(|last| last.index)).await?;
         if committed < last && in_log == last {
             let commit = rpc::AppendRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
             if rpc::decode::<AppendResponseWire>(&self.append(peer, &rpc::encode_append(&commit)?).await?)? != AppendResponseWire::Success {
@@ -315,16 +313,27 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         let checked_against = self.state.applied();
         self.check_snapshot_content(&meta, Arc::clone(&data)).await?;
         // The checks hold only for the state that they saw, and a snapshot that fails during its installation stops Raft.
-        let _no_append = self.appending.lock().await;
-        let committed = self.raft.with_raft_state(|state| state.local_committed().copied()).await.map_err(|fatal| stopped(&fatal))?;
+        let matched = self.appending.lock().await;
+        let index = matched.filter(|(leader, _)| *leader == vote.leader_id).map(|(_, index)| index);
+        let (committed, accepted) = self.committed_and_entry(index).await?;
         if committed > checked_against {
             return Err(Refused::Snapshot { detail: "entries were committed while it was checked".to_owned() });
+        }
+        if accepted >= last {
+            return Err(Refused::Snapshot { detail: "its leader has already sent later entries".to_owned() });
         }
         guard::check_snapshot(&vote, &meta, committed)?;
         let response = self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot: data }).await;
         let vote = response.map_err(|fatal| stopped(&fatal))?.vote;
         let vote = VoteWire::try_from(&vote).map_err(rpc::RpcFormatError::from)?;
         Ok(rpc::encode(&SnapshotResponseWire::Done(vote))?)
+    }
+
+    /// The committed position and the id of the entry at `index`, as openraft has them now.
+    async fn committed_and_entry(&self, index: Option<u64>) -> Result<(Option<LogId>, Option<LogId>), Refused> {
+        let own =
+            self.raft.with_raft_state(move |state| (state.local_committed().copied(), index.and_then(|index| state.log_ids.get(index))));
+        own.await.map_err(|fatal| stopped(&fatal))
     }
 
     /// Lets the machine check everything in the snapshot before openraft may act on it.
