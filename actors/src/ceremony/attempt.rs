@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use dstack_ledger::commands::ceremony::Replay;
 use dstack_protocol::binding::{self, JoinBinding};
@@ -27,6 +28,9 @@ use super::participation::Participation;
 use super::parts::{Parts, propose};
 use super::shares;
 use crate::ports::{random_secret, read};
+
+/// Pause after a Join did not verify. The cause may be this node's clock or collateral.
+const VERIFY_AGAIN: Duration = Duration::from_secs(3);
 
 pub(super) async fn take_part(
     parts: &Parts,
@@ -56,12 +60,12 @@ pub(super) async fn take_part(
     let Some(own) = participation.as_mut().filter(|own| own.attempt == attempt.open.attempt) else {
         return resume_after_restart(parts, observation, attempt, &runs, index).await;
     };
-    if own.joins_verified.is_none() {
+    if own.joins_verified.is_none_or(|verified| verified.is_err_and(|failed| failed.elapsed() >= VERIFY_AGAIN)) {
         let verified = verify_joins(parts, attempt).await;
         if let Err(refusal) = &verified {
             error!(code = %refusal.code, expected = refusal.expected, got = refusal.got, "a Join is rejected: no Ready from this node");
         }
-        own.joins_verified = Some(verified);
+        own.joins_verified = Some(verified.map_err(|_| Instant::now()));
     }
     for run in runs.iter().filter(|run| run.has_pairwise_setup()) {
         // The pairwise setup runs in the background during commits and deals.

@@ -1,9 +1,10 @@
 //! Private state of this node in one key generation attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
 
+use dstack_protocol::RootTag;
 use dstack_protocol::ceremony::{Message, MessageKind, ReadyBody};
-use dstack_protocol::{Refusal, RootTag};
 use dstack_threshold::dkg::{EncryptionKey, RootParticipant};
 
 /// Kept in memory only. Dropping it wipes the secrets.
@@ -14,8 +15,8 @@ pub(super) struct Participation {
     pub(super) participants: BTreeMap<RootTag, RootParticipant>,
     /// Ready bodies that wait for their pairwise setup to finish.
     pub(super) checked: BTreeMap<RootTag, ReadyBody>,
-    /// The result of verifying all Joins. After a failure this node posts no Ready.
-    pub(super) joins_verified: Option<Result<(), Refusal>>,
+    /// Whether all Joins verified, or when that last failed. Until they do, this node posts no Ready.
+    pub(super) joins_verified: Option<Result<(), Instant>>,
     /// This node's Join, until the log has acknowledged it.
     pub(super) unposted_join: Option<Message>,
     /// Prevents a second post of a message that the state does not show yet.
