@@ -179,6 +179,11 @@ impl Gate {
         *locked(&self.censor) = censor;
     }
 
+    #[cfg(test)]
+    pub(crate) fn lift_bans(&self) {
+        locked(&self.cut_off).clear();
+    }
+
     /// Refuses a peer that is banned.
     pub(crate) fn check_not_banned(&self, peer: Seat) -> Result<(), Refused> {
         let mut cut_off = locked(&self.cut_off);

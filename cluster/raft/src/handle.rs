@@ -337,6 +337,11 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         self.shared.server.gate.ban_leader(censor);
     }
 
+    #[cfg(test)]
+    pub(crate) fn lift_bans(&self) {
+        self.shared.server.gate.lift_bans();
+    }
+
     /// Whether `leader` is banned at present.
     #[must_use]
     pub fn is_leader_banned(&self, leader: Seat) -> bool {

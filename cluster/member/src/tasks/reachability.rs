@@ -290,7 +290,14 @@ mod tests {
         assert_eq!(Answer::decode(&long).unwrap().reached.unwrap_err().chars().count(), REASON_CHARS_MAX);
         let hostile = Answer { reached: Err("\x1b[2Jgone\r\n".to_owned()), holds: false, leader: Seat(0), suspect: Seat(2) }.encode();
         assert_eq!(Answer::decode(&hostile).unwrap().reached, Err("[2Jgone".to_owned()));
-        for bytes in [&[][..], &[1, 1, 0, 1], &[2, 0, 0, 1, 0, 0], &[1, 3, 0, 1, 0, 0], &[1, 1, 0, 1, 0, 1], &[1, 1, 0, 1, 0, 0, 0]] {
+        for bytes in [
+            &[][..],
+            &[1, 1, 0, 1],
+            &[2, 0, 0, 1, 0, 0, 0, 0],
+            &[1, 3, 0, 1, 0, 0, 0, 0],
+            &[1, 1, 0, 1, 0, 0, 0, 1],
+            &[1, 1, 0, 1, 0, 0, 0, 0, 0],
+        ] {
             assert!(Answer::decode(bytes).is_err(), "{bytes:?}");
         }
     }

@@ -476,7 +476,7 @@ async fn k3_no_series_of_appends_stops_a_follower() {
         };
         let answer = scene.send(RpcKind::Append, &rpc::encode_append(&request).unwrap()).await;
         assert!(committed().await.is_ok(), "step {step}: {request:?} was answered with {answer:?}");
-        victim.ban_leader(Seat(scene.liar), Duration::ZERO);
+        victim.lift_bans();
     }
     let index = committed().await.unwrap();
     assert!(index > 20, "too few appends were accepted to show anything: {index}");
