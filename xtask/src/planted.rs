@@ -15,6 +15,8 @@ use crate::{setup, sim, tidy};
 
 const SEEDS_MAX: usize = 500;
 const CAUGHT_MIN: usize = 20;
+/// The simulator's own crate instantiates openraft. Optimizing it again for each patch takes longer than the seeds that it would speed up.
+const BUILD_FLAGS: [&str; 3] = ["--quiet", "--config", "profile.dev.package.dstack-sim.opt-level=0"];
 
 struct Bug {
     number: u32,
@@ -44,7 +46,7 @@ pub(crate) fn run(shell: &Shell, numbers: &[String]) -> anyhow::Result<()> {
     let (tree, sound, faulty) = (folder.join("tree"), folder.join("sound"), folder.join("faulty"));
     copy_tree(shell.root(), &tree)?;
     // The program is moved away, so that nobody takes it for that of the working tree.
-    let build = |to: &Path| anyhow::Ok(fs::rename(sim::build(shell, &tree, &["--quiet"])?, to)?);
+    let build = |to: &Path| anyhow::Ok(fs::rename(sim::build(shell, &tree, &BUILD_FLAGS)?, to)?);
     build(&sound)?;
     let (mut rows, mut caught) = (BTreeMap::new(), 0);
     for Bug { number, title, source, world, story, files } in &bugs {
