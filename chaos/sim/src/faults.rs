@@ -159,6 +159,14 @@ pub(crate) async fn lose_disk(world: World, seat: Seat, keeps_public_files: bool
     fault.lasting(between(1, 1000)).await;
 }
 
+/// Keeps a node down for good, if all others have their records and shares.
+pub(crate) fn switch_off(world: World, seat: Seat) {
+    let is_whole = world.lost.borrow().is_empty() && world.seats().into_iter().all(|seat| world.is_confirmed(seat));
+    if is_whole && world.plan.liar.is_none() && world.is_formed() {
+        std::mem::forget(inject("switched off", &[seat], Effect::Down));
+    }
+}
+
 /// Nodes do not notice an older copy of their disk yet, so it is put back only when all others have everything that this node promised.
 async fn restore_disk(world: World) {
     let seat = pick(&world.seats());

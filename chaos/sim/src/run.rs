@@ -75,6 +75,9 @@ async fn swarm(world: World) {
         sleep(between(1, pause_ms_max)).await;
     }
     running.shutdown().await;
+    if chance(20) {
+        faults::switch_off(world, pick(&world.seats()));
+    }
     liars::dismiss(world).await;
 }
 

@@ -12,6 +12,7 @@ use tokio::task::spawn_local;
 use crate::clients::{self, APPS};
 use crate::executor::{self, Process, sleep, until};
 use crate::guest::Guest;
+use crate::injection::keeps_down;
 use crate::random::{between, chance, pick, shuffled};
 use crate::timeline;
 use crate::world::World;
@@ -92,12 +93,13 @@ async fn operate(world: World, guests: &[Guest], kind: u64) {
 pub(crate) async fn finish(world: World) {
     executor::set_step_ms_max(12);
     until(FORMING_MS_MAX, || world.is_formed().then_some(())).await;
-    until(2000, || world.honest().into_iter().try_for_each(|seat| Process::of(seat).map(drop))).await;
+    let seats = || world.honest().into_iter().filter(|seat| !keeps_down(*seat));
+    until(2000, || seats().try_for_each(|seat| Process::of(seat).map(drop))).await;
     timeline::record(Event::Calm { grace_ms: GRACE_MS });
     sleep(GRACE_MS).await;
     let guests = ready().await;
     if GUESTS.get().is_some() {
-        join_all(world.honest().into_iter().map(|seat| probe(world, seat, guests.first()))).await;
+        join_all(seats().map(|seat| probe(world, seat, guests.first()))).await;
     }
     for node in world.honest().into_iter().filter_map(|seat| world.node(seat)) {
         let _none_before_genesis = node.read(|state| {

@@ -10,7 +10,7 @@ use tokio::task::spawn_local;
 use super::opening::{A, B, C, led_by_a};
 use crate::clients::{APPS, govern, propose, write};
 use crate::executor::sleep;
-use crate::faults::{cut, lose, lose_disk};
+use crate::faults::{cut, lose, lose_disk, switch_off};
 use crate::injection::{Effect, Impairment, inject};
 use crate::wire::{self, Append, Failure, Route};
 use crate::world::World;
@@ -54,10 +54,10 @@ pub(super) async fn governance_entry_is_lost(world: World) {
 }
 
 /// As before, but the third node is then switched off. The banned leader had no quorum to record the entry with, and its longer log kept the
-/// follower from being elected. The plan names a liar only because a liar need not serve at the end.
+/// follower from being elected.
 pub(super) async fn banned_leader_is_needed(world: World) {
     governance_entry_is_lost(world).await;
-    std::mem::forget(inject("kill", &[C], Effect::Down));
+    switch_off(world, C);
     write(world, A).await;
 }
 
