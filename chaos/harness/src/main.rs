@@ -29,7 +29,7 @@ use crate::testbed::Testbed;
 
 /// Runs real nodes in network namespaces under faults, and checks what they did against the rules. Needs root.
 #[derive(Parser)]
-#[command(after_help = "Exit status: 0 no rule broke, 1 a rule broke, 2 the run could not be completed")]
+#[command(after_help = "The exit status is not zero if a rule broke or the run could not be completed.")]
 struct Options {
     /// Size of the cluster.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u16).range(3..=7))]
@@ -93,6 +93,10 @@ fn run(options: &Options) -> anyhow::Result<ExitCode> {
 
     // A run that is cut short is checked too, because a broken rule is often the reason.
     let exercised = exercise(&mut testbed, &rounds, options.rate);
+    let bad_partials = recorder.bad_partials.load(std::sync::atomic::Ordering::Relaxed);
+    if bad_partials > 0 && !options.liar {
+        recorder.record(Event::Breach { attack: "by honest nodes", detail: format!("{bad_partials} partials did not verify") });
+    }
     let finished = testbed.finish(&options.logs);
     let history = History {
         title: format!("Harness: {} processes, seed {}, {} minutes", options.nodes, options.seed, options.minutes),
@@ -130,10 +134,13 @@ fn judge(options: &Options, history: &History) -> anyhow::Result<ExitCode> {
     let report = options.report.clone().unwrap_or_else(|| options.logs.join("report.html"));
     let timeline = history.events.iter().map(|event| format!("{event}\n")).collect();
     println!("\nrepeat: {}\nreport: {}\nlogs: {}", history.command, report.display(), options.logs.display());
-    println!("minutes: {}, broken rules: {}\n{}", options.minutes, violations.len(), Counts::of(history));
+    let counts = Counts::of(history);
+    println!("minutes: {}, broken rules: {}\n{}", options.minutes, violations.len(), counts);
     for (path, text) in [(options.logs.join("timeline.txt"), timeline), (report, dstack_rules::report(history, &violations))] {
         std::fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
     }
+    let (hit, injected): (u64, u64) = (counts.faults_hit.values().sum(), counts.faults_injected.values().sum());
+    ensure!(2 * hit >= injected, "only {hit} of {injected} faults had an effect, so the run shows little");
     Ok(if violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 

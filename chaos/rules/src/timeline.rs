@@ -9,8 +9,8 @@ use dstack_protocol::{RefusalCode, Seat};
 use crate::history::{Answer, Call, Digest, Event, History, StopCause, Timed};
 use crate::violation::{Violation, short};
 
-/// The violation with the events that lead to it: the latest faults, restarts and elections, the latest events on the same subject, and
-/// those just before it. Each line begins with the index of its event.
+/// The violation with the events that lead to it: the latest faults, restarts, elections and warnings, the latest events on the same
+/// subject, and those just before it. Each line begins with the index of its event.
 #[must_use]
 pub fn excerpt(history: &History, violation: &Violation) -> String {
     let before = history.events.iter().map(|timed| &timed.event).enumerate().take(violation.event.saturating_add(1));
@@ -26,6 +26,19 @@ pub fn excerpt(history: &History, violation: &Violation) -> String {
     }
     let mut shown: BTreeSet<_> = turns.into_iter().rev().take(TURNS_MAX).collect();
     shown.extend(before.clone().rev().take(RELATED_MAX).map(|(at, _)| at));
+    let healed: BTreeSet<u64> = before
+        .clone()
+        .filter_map(|(at, event)| match event {
+            Event::Healed { id } if !shown.contains(&at) => Some(*id),
+            _ => None,
+        })
+        .collect();
+    shown.extend(before.clone().filter(|(_, event)| matches!(event, Event::Fault { id, .. } if !healed.contains(id))).map(|(at, _)| at));
+    let mut texts = BTreeSet::new();
+    let warnings = before.clone().rev().filter(
+        |(_, event)| matches!(event, Event::Logged { text, .. } if (text.contains("WARN") || text.contains("ERROR")) && texts.insert(text)),
+    );
+    shown.extend(warnings.take(RELATED_MAX).map(|(at, _)| at));
     for subject in history.events.get(violation.event).map(|timed| subjects(&timed.event)).unwrap_or_default() {
         shown.extend(before.clone().rev().filter(|(_, event)| subjects(event).contains(&subject)).take(RELATED_MAX).map(|(at, _)| at));
     }

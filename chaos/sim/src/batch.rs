@@ -103,7 +103,7 @@ impl Totals {
 /// The second run records log lines, as a person's would, so that this too is shown to change nothing.
 fn twice(job: Job) -> Result<Outcome, String> {
     let (first, second) = (once(job, &[])?, once(job, &["--trace"])?);
-    if first.fingerprint == second.fingerprint { Ok(first) } else { Err("two runs of the same seed differ".to_owned()) }
+    if first.fingerprint == second.fingerprint { Ok(first) } else { Err("two runs differ; run it twice and compare".to_owned()) }
 }
 
 fn once((seed, story): Job, flags: &[&str]) -> Result<Outcome, String> {

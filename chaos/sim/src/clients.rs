@@ -139,6 +139,10 @@ pub(crate) async fn release(world: World, seats: &[Seat], request: &ClientReques
             let failed = match at(world, seat, serve).await.map(|(answer, root)| request.combine(&answer, &root)) {
                 Ok(Ok(keys)) => return Ok(keys),
                 Ok(Err(culprits)) => {
+                    if world.plan.liar.is_none() {
+                        let detail = format!("node {seat} answered with a receipt or partials that do not verify: {culprits:?}");
+                        timeline::record(Event::Breach { attack: "by honest nodes", detail });
+                    }
                     exclude.extend(&culprits);
                     Some(Refusal::new(RefusalCode::Malformed, "a receipt and partials that verify", format!("wrong ones of {culprits:?}")))
                 }

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use dstack_actors::ceremony::ShareFiles;
 use dstack_ledger::Leaf;
@@ -23,6 +22,9 @@ use crate::cell::SyncCell;
 use crate::executor::Process;
 use crate::injection::{self, Effect, Port, strikes, survives};
 use crate::random::{self, between, chance};
+
+/// The text of an injected error. A node may stop only with a reason that contains it.
+pub(crate) const INJECTED: &str = "injected disk error";
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Disk {
@@ -78,8 +80,6 @@ pub(crate) fn delay_ms(node: Seat) -> u64 {
 pub(crate) struct Mounted {
     pub(crate) disk: Arc<SyncCell<Disk>>,
     pub(crate) process: Arc<Process>,
-    /// Whether the process got an injected error.
-    pub(crate) has_failed: Arc<AtomicBool>,
 }
 
 impl Mounted {
@@ -98,8 +98,8 @@ impl Mounted {
             change(&mut self.disk.borrow())?;
         }
         survives(&self.process, port);
-        self.has_failed.fetch_or(fails, Relaxed);
-        if fails { Err(if is_full { io::ErrorKind::StorageFull } else { io::ErrorKind::Other }.into()) } else { Ok(()) }
+        let kind = if is_full { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
+        if fails { Err(io::Error::new(kind, INJECTED)) } else { Ok(()) }
     }
 }
 

@@ -9,7 +9,8 @@ use tracing::{Level, Metadata, Subscriber, span};
 use crate::executor::Process;
 use crate::timeline;
 
-/// Makes a panic in a node end that node. Any other panic is a defect of the simulator and ends the run.
+/// Makes a panic in a node end that node. Any other panic is a failed story or a defect of the simulator, and ends the run
+/// with its timeline.
 pub(crate) fn capture_panics() {
     std::panic::set_hook(Box::new(|panic| match Process::current() {
         Some(process) if panic.location().is_none_or(|at| !at.file().starts_with("chaos/")) => {
@@ -17,6 +18,7 @@ pub(crate) fn capture_panics() {
         }
         _ => {
             eprintln!("the simulator {panic}");
+            timeline::take().iter().for_each(|timed| println!("{timed}"));
             std::process::exit(2);
         }
     }));

@@ -3,7 +3,6 @@
 //! This file takes the place of `cluster/node/src/start` and of the peer routes.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use dstack_actors::combine::Combine;
 use dstack_actors::ports::{Now, read};
@@ -50,7 +49,7 @@ pub(crate) struct Node {
 pub(crate) async fn run(plan: &Plan, platform: &Arc<Platform>, mounted: &Mounted, started: impl FnOnce(Arc<Node>)) -> StopCause {
     match live(plan, platform, mounted, started).await {
         Ok(fork) => StopCause::Fork(fork),
-        Err(_) if mounted.has_failed.load(Relaxed) => StopCause::BadDisk,
+        Err(error) if format!("{error:#}").contains(disk::INJECTED) => StopCause::BadDisk,
         Err(error) => StopCause::Itself(format!("{error:#}")),
     }
 }

@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 
 use dstack_protocol::command::Command;
 use dstack_protocol::governance::{ActionKind, Object};
-use dstack_protocol::{Generation, RootTag, Seat};
+use dstack_protocol::{AppId, Generation, RootTag, Seat};
 use dstack_rules::{Answer, Event};
 use futures::future::join_all;
 use tokio::task::spawn_local;
@@ -13,7 +13,7 @@ use crate::clients::{self, APPS};
 use crate::executor::{self, Process, sleep, until};
 use crate::guest::Guest;
 use crate::injection::keeps_down;
-use crate::random::{between, chance, pick, shuffled};
+use crate::random::{self, between, chance, pick, shuffled};
 use crate::timeline;
 use crate::world::World;
 
@@ -97,8 +97,8 @@ pub(crate) async fn finish(world: World) {
     until(2000, || seats().try_for_each(|seat| Process::of(seat).map(drop))).await;
     timeline::record(Event::Calm { grace_ms: GRACE_MS });
     sleep(GRACE_MS).await;
-    let guests = ready().await;
-    if GUESTS.get().is_some() {
+    // Apps that are still being registered may need their timelock. Without them there is no probe, which breaks the rule too.
+    if let Some(guests) = until(GRACE_MS, || GUESTS.get()).await {
         join_all(seats().map(|seat| probe(world, seat, guests.first()))).await;
     }
     for node in world.honest().into_iter().filter_map(|seat| world.node(seat)) {
@@ -117,6 +117,7 @@ pub(crate) async fn finish(world: World) {
 async fn probe(world: World, seat: Seat, guest: Option<&Guest>) {
     clients::write(world, seat).await;
     clients::read(world, seat, None).await;
+    clients::govern(world, seat, ActionKind::SetAppPolicy, Object::App(AppId(random::bytes()))).await;
     if let Some(guest) = guest {
         clients::release_legacy(world, seat, guest).await;
         clients::release(world, &[seat], &guest.request(clients::beacon(world, seat).unwrap_or_default())).await;

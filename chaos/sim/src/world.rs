@@ -52,7 +52,7 @@ impl Machines {
             let process = Process::start(seat, self.plan.liar != Some(seat));
             let kept_records = !machine.disk_replaced.swap(false, Relaxed) && machine.disk.borrow().confirmed;
             process.record(Event::Started { node: seat, kept_records });
-            let mounted = Mounted { disk: Arc::clone(&machine.disk), process: Arc::clone(&process), has_failed: Arc::default() };
+            let mounted = Mounted { disk: Arc::clone(&machine.disk), process: Arc::clone(&process) };
             let running = process.runtime.spawn(async move {
                 let cause = node::run(&self.plan, &self.platform, &mounted, |node| *machine.node.borrow() = Some(node)).await;
                 mounted.process.stop(cause.clone());

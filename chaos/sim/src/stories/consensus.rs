@@ -9,9 +9,10 @@ use tokio::task::spawn_local;
 
 use super::opening::{A, B, C, led_by_a};
 use crate::clients::{APPS, govern, propose, write};
-use crate::executor::sleep;
-use crate::faults::{cut, lose, lose_disk, switch_off};
+use crate::executor::{sleep, until};
+use crate::faults::{cut, impair, lose, lose_disk, switch_off};
 use crate::injection::{Effect, Impairment, inject};
+use crate::liars;
 use crate::wire::{self, Append, Failure, Route};
 use crate::world::World;
 
@@ -58,6 +59,7 @@ pub(super) async fn governance_entry_is_lost(world: World) {
 pub(super) async fn banned_leader_is_needed(world: World) {
     governance_entry_is_lost(world).await;
     switch_off(world, C);
+    assert!(world.node(C).is_none());
     write(world, A).await;
 }
 
@@ -149,4 +151,36 @@ pub(super) async fn checkpoints_outrun_their_signatures(world: World) {
         sleep(100).await;
     }
     assert!(world.node(A).unwrap().member.raft.status().snapshot_index > before);
+}
+
+/// A node with an empty disk meets only a deposed leader. It took itself for a founding member and followed, so that the old leader had a
+/// quorum again: it served stale reads and committed a second history.
+pub(super) async fn empty_node_meets_a_deposed_leader(world: World) {
+    led_by_a(world).await;
+    let _apart = impair("cut", &[A], vec![B], Impairment::Refuse);
+    let alone = cut(world, &[A], Impairment::Refuse);
+    sleep(4000).await;
+    write(world, B).await;
+    let _gone = cut(world, &[B], Impairment::Refuse);
+    lose_disk(world, C, false).await;
+    drop(alone);
+    sleep(1500).await;
+    write(world, A).await;
+}
+
+/// A node misses the admission of a key whose node then becomes the leader. It refused the only appends that could have told it.
+pub(super) async fn leader_was_admitted_unseen(world: World) {
+    led_by_a(world).await;
+    let _down = inject("kill", &[B], Effect::Down);
+    lose_disk(world, C, true).await;
+    until(20_000, || world.takes_part(C).then_some(())).await.unwrap();
+    assert!(world.elect(C).await);
+}
+
+/// A fork cannot be prevented, but the node on the other branch must get the proof and stop.
+pub(super) async fn fork_is_proven(world: World) {
+    led_by_a(world).await;
+    (liars::ALL.iter().find(|attack| attack.name == "equivocation").unwrap().story)(world).await;
+    sleep(5000).await;
+    assert_eq!(world.honest().into_iter().filter_map(|seat| world.node(seat)).count(), 1);
 }

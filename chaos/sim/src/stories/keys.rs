@@ -2,13 +2,14 @@
 
 use std::sync::OnceLock;
 
+use dstack_protocol::Generation;
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::rpc::PATH_PEER_HEAD;
 use dstack_protocol::state::State;
 use dstack_raft::RpcKind;
 
 use super::opening::{A, B, C, led_by_a};
-use crate::clients::{APPS, PATIENCE, beacon, govern, release};
+use crate::clients::{APPS, PATIENCE, beacon, govern, release, release_legacy};
 use crate::executor::{sleep, until};
 use crate::faults::{lose, lose_disk};
 use crate::injection::{Effect, inject};
@@ -100,4 +101,13 @@ pub(super) async fn key_is_lost_while_the_cluster_forms(world: World) {
     until(10_000, || (world.is_confirmed(A) && world.is_confirmed(B)).then_some(())).await.unwrap();
     sleep(between(0, 2500)).await;
     lose_disk(world, C, true).await;
+}
+
+/// Env-key mode publishes the key that guests get. No rule demands this under faults, because an app has only a few free attempts.
+pub(super) async fn env_key_is_published(world: World) {
+    let guests = led_by_a(world).await;
+    until_state(world, |state| state.env_key(Generation(0), &APPS[0]).is_ok()).await;
+    for _ in 0..8 {
+        release_legacy(world, A, &guests[0]).await;
+    }
 }
