@@ -89,9 +89,10 @@ impl Gate {
         self.first_run.store(true, Ordering::SeqCst);
     }
 
-    /// Whether this node took part before and lost its records.
+    /// Whether this node may have taken part before and lost its records. An empty disk looks like a first run, so that counts only once the
+    /// peers have confirmed it.
     pub(crate) fn lost_its_state(&self) -> bool {
-        self.began_closed && !self.first_run.load(Ordering::SeqCst)
+        self.began_closed && !(self.first_run.load(Ordering::SeqCst) && self.is_open())
     }
 
     /// Completeness of this node's records once it has applied `applied`.
