@@ -11,6 +11,7 @@ use dstack_protocol::{Refusal, RefusalCode, Seat, Wire as _};
 use dstack_raft::Transport;
 
 use crate::member::Member;
+use crate::seat_claim::Claim;
 use crate::tasks::reachability::Answer;
 use crate::tasks::timelocks::encode_mono;
 
@@ -20,7 +21,11 @@ impl<T: Transport> Member<T> {
     pub fn is_admitted(&self, seat: Seat, node_key: &[u8; 32]) -> bool {
         let known = read(&*self.log, |state| {
             let in_force = |row: &SeatRow| row.node_key == *node_key && view::node_in_force(state, row.index);
-            state.members.is_empty() || state.seats.get(&seat).is_some_and(in_force)
+            // A node that missed the admission of its leader can learn of it only from that leader.
+            let is_news = || {
+                self.reachability.is_followed(seat, node_key) && !matches!(Claim::of(state, seat, node_key), Claim::Held | Claim::Earlier)
+            };
+            state.members.is_empty() || state.seats.get(&seat).is_some_and(in_force) || is_news()
         });
         known.unwrap_or(true)
     }
@@ -56,6 +61,7 @@ impl<T: Transport> Member<T> {
         let reached = self.reachability.dial_back(from).await;
         let holds = self.serving().is_ok() && has_share();
         let leader = self.raft.status().leadership.leader.unwrap_or(Seat(0));
-        Answer { reached, holds, leader, suspect: self.reachability.suspected().unwrap_or(Seat(0)) }.encode()
+        let leader_key = read(&*self.log, |state| state.seats.get(&leader).map(|row| row.node_key)).ok().flatten().unwrap_or_default();
+        Answer { reached, holds, leader, leader_key, suspect: self.reachability.suspected().unwrap_or(Seat(0)) }.encode()
     }
 }

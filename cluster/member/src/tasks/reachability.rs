@@ -49,17 +49,21 @@ pub struct Answer {
     pub holds: bool,
     /// The leader that it follows, possibly itself; seat 0 if it knows none.
     pub leader: Seat,
+    /// The node key that its state has for that leader; zeros if none.
+    pub leader_key: [u8; 32],
     /// The seat that it suspects of censorship; seat 0 if none.
     pub suspect: Seat,
 }
 
 impl Wire for Answer {
-    const BYTES_MAX: usize = 2 + 2 + 2 + 2 + 4 * REASON_CHARS_MAX;
+    const BYTES_MAX: usize = 32 + 2 + 2 + 2 + 2 + 4 * REASON_CHARS_MAX;
     fn write(&self, w: &mut Writer) {
         let reason: String = self.reached.as_ref().err().into_iter().flat_map(|reason| reason.chars()).take(REASON_CHARS_MAX).collect();
+        w.raw(&self.leader_key);
         w.u8(self.reached.is_ok().into()).u8(self.holds.into()).u16(self.leader.0).u16(self.suspect.0).lp(reason.as_bytes());
     }
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let leader_key = r.array("leader_key")?;
         let mut flag = |field| match r.u8(field)? {
             0 => Ok(false),
             1 => Ok(true),
@@ -70,7 +74,7 @@ impl Wire for Answer {
         let reason = String::from_utf8_lossy(r.lp("reason", 4 * REASON_CHARS_MAX)?).into_owned();
         // It goes to logs and terminals.
         let reason = reason.chars().filter(|char| !char.is_control()).take(REASON_CHARS_MAX).collect();
-        Ok(Self { reached: if reached { Ok(()) } else { Err(reason) }, holds, leader, suspect })
+        Ok(Self { reached: if reached { Ok(()) } else { Err(reason) }, holds, leader, leader_key, suspect })
     }
 }
 
@@ -153,12 +157,18 @@ impl<T: Transport> Reachability<T> {
 
     /// Bans the seat that this node suspects while a majority does. The suspect has no say, or it could turn the ban on and off.
     fn update_ban(&self) {
-        let has_majority = |suspect: &Seat| {
-            let agrees =
-                |(seat, seen): &(&Seat, &Seen)| *seat != suspect && seen.answer.as_ref().is_ok_and(|answer| answer.suspect == *suspect);
-            self.seen().iter().filter(agrees).count() >= self.others.len().div_ceil(2)
-        };
-        self.raft.ban_leader(self.suspected().filter(has_majority));
+        self.raft.ban_leader(self.suspected().filter(|suspect| self.half_agree(*suspect, |answer| answer.suspect == *suspect)));
+    }
+
+    /// Whether a majority follows this key on `seat`, its own node included.
+    pub(crate) fn is_followed(&self, seat: Seat, node_key: &[u8; 32]) -> bool {
+        self.half_agree(seat, |answer| answer.leader == seat && answer.leader_key == *node_key)
+    }
+
+    /// Whether the peers but `except` whose last answer `agrees` are a majority together with one more node.
+    fn half_agree(&self, except: Seat, agrees: impl Fn(&Answer) -> bool) -> bool {
+        let count = self.seen().iter().filter(|(seat, seen)| **seat != except && seen.answer.as_ref().is_ok_and(&agrees)).count();
+        count >= self.others.len().div_ceil(2).max(1)
     }
 
     async fn ask(&self, seat: Seat) -> Result<Answer, String> {
@@ -282,13 +292,15 @@ mod tests {
     fn answers_are_strict_and_their_reasons_harmless() {
         for reached in [Ok(()), Err("connection refused".to_owned())] {
             for holds in [false, true] {
-                let answer = Answer { reached: reached.clone(), holds, leader: Seat(3), suspect: Seat(2) };
+                let answer = Answer { reached: reached.clone(), holds, leader: Seat(3), leader_key: [7; 32], suspect: Seat(2) };
                 assert_eq!(Answer::decode(&answer.encode()), Ok(answer));
             }
         }
-        let long = Answer { reached: Err("ä".repeat(5000)), holds: false, leader: Seat(0), suspect: Seat(2) }.encode();
+        let long = Answer { reached: Err("ä".repeat(5000)), holds: false, leader: Seat(0), leader_key: [7; 32], suspect: Seat(2) }.encode();
         assert_eq!(Answer::decode(&long).unwrap().reached.unwrap_err().chars().count(), REASON_CHARS_MAX);
-        let hostile = Answer { reached: Err("\x1b[2Jgone\r\n".to_owned()), holds: false, leader: Seat(0), suspect: Seat(2) }.encode();
+        let hostile =
+            Answer { reached: Err("\x1b[2Jgone\r\n".to_owned()), holds: false, leader: Seat(0), leader_key: [7; 32], suspect: Seat(2) }
+                .encode();
         assert_eq!(Answer::decode(&hostile).unwrap().reached, Err("[2Jgone".to_owned()));
         for bytes in [
             &[][..],
@@ -298,7 +310,7 @@ mod tests {
             &[1, 1, 0, 1, 0, 0, 0, 1],
             &[1, 1, 0, 1, 0, 0, 0, 0, 0],
         ] {
-            assert!(Answer::decode(bytes).is_err(), "{bytes:?}");
+            assert!(Answer::decode(&[&[7; 32], bytes].concat()).is_err(), "{bytes:?}");
         }
     }
 
