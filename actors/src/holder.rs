@@ -32,6 +32,8 @@ use crate::verifier::VerifierPool;
 pub const PENDING_MAX: usize = 8192;
 /// Limit on cached sessions, whose later requests may omit the evidence.
 pub const SESSIONS_MAX: usize = 4096;
+/// Waits for a beacon that the coordinator already has, while its entry or its signatures are still on their way to this node.
+const BEACON_PAUSES_MS: [u64; 3] = [25, 125, 350];
 
 #[derive(Clone)]
 struct Pending {
@@ -163,7 +165,15 @@ impl Holder {
         let identity = self.identify(&ask, from).await?;
         let possessed = self.possessed(&ask, from, None)?;
         (ask.evidence, ask.possession) = (Vec::new(), None);
-        let authenticated = self.precheck(Arc::new(ask), from, &identity, possessed).await?;
+        let (ask, mut pauses) = (Arc::new(ask), BEACON_PAUSES_MS.into_iter());
+        let authenticated = loop {
+            match (self.precheck(Arc::clone(&ask), from, &identity, possessed).await, pauses.next()) {
+                (Err(refusal), Some(pause_ms)) if matches!(refusal.code, RefusalCode::NotYet | RefusalCode::NoCert) => {
+                    tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+                }
+                (checked, _) => break checked?,
+            }
+        };
         self.keep(authenticated, identity);
         Ok(())
     }

@@ -40,7 +40,16 @@ pub(crate) fn run(shell: &Shell) -> anyhow::Result<Vec<String>> {
 
 /// Formats, and lets clippy repair what it can.
 pub(crate) fn fix(shell: &Shell) -> anyhow::Result<()> {
-    shell.run(shell.cargo(&["clippy", "--workspace", "--all-targets", "--features", "dstack-sim/optimized", "--fix", "--allow-dirty", "--allow-staged"]))?;
+    shell.run(shell.cargo(&[
+        "clippy",
+        "--workspace",
+        "--all-targets",
+        "--features",
+        "dstack-sim/optimized",
+        "--fix",
+        "--allow-dirty",
+        "--allow-staged",
+    ]))?;
     shell.run(shell.cargo(&["fmt", "--all"])).map(drop)
 }
 
@@ -49,7 +58,19 @@ fn format(shell: &Shell) -> anyhow::Result<String> {
 }
 
 fn lints(shell: &Shell) -> anyhow::Result<String> {
-    shell.run(shell.cargo(&["clippy", "--locked", "--workspace", "--all-targets", "--features", "dstack-sim/optimized", "--", "-D", "warnings"])).map(|_| String::new())
+    shell
+        .run(shell.cargo(&[
+            "clippy",
+            "--locked",
+            "--workspace",
+            "--all-targets",
+            "--features",
+            "dstack-sim/optimized",
+            "--",
+            "-D",
+            "warnings",
+        ]))
+        .map(|_| String::new())
 }
 
 fn documentation(shell: &Shell) -> anyhow::Result<String> {

@@ -49,7 +49,8 @@ pub(crate) struct Node {
 pub(crate) async fn run(plan: &Plan, platform: &Arc<Platform>, mounted: &Mounted, started: impl FnOnce(Arc<Node>)) -> StopCause {
     match live(plan, platform, mounted, started).await {
         Ok(fork) => StopCause::Fork(fork),
-        Err(error) if format!("{error:#}").contains(disk::INJECTED) => StopCause::BadDisk,
+        // After a failed flush, the store refuses other writes without repeating the cause.
+        Err(error) if [disk::INJECTED, "store is down"].iter().any(|cause| format!("{error:#}").contains(cause)) => StopCause::BadDisk,
         Err(error) => StopCause::Itself(format!("{error:#}")),
     }
 }

@@ -101,6 +101,8 @@ pub(crate) async fn finish(world: World) {
     if let Some(guests) = until(GRACE_MS, || GUESTS.get()).await {
         join_all(seats().map(|seat| probe(world, seat, guests.first()))).await;
     }
+    // The followers apply the last writes.
+    sleep(500).await;
     for node in world.honest().into_iter().filter_map(|seat| world.node(seat)) {
         let _none_before_genesis = node.read(|state| {
             node.record_state(state);

@@ -7,6 +7,7 @@ use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::rpc::PATH_PEER_HEAD;
 use dstack_protocol::state::State;
 use dstack_raft::RpcKind;
+use dstack_rules::Answer;
 
 use super::opening::{A, B, C, led_by_a};
 use crate::clients::{APPS, PATIENCE, beacon, govern, release, release_legacy};
@@ -110,4 +111,15 @@ pub(super) async fn env_key_is_published(world: World) {
     for _ in 0..8 {
         release_legacy(world, A, &guests[0]).await;
     }
+}
+
+/// A request names a beacon whose signatures reach the only other holder a moment later. That holder refused at once, so the guest got no key.
+pub(super) async fn holder_is_just_behind_a_beacon(world: World) {
+    let guests = led_by_a(world).await;
+    let _down = inject("kill", &[C], Effect::Down);
+    let before = beacon(world, A);
+    let late = lose(world, |request| (request.to, request.route) == (B, Route::Peer(PATH_PEER_HEAD)));
+    until(40_000, || beacon(world, A).filter(|now| Some(*now) != before)).await.unwrap();
+    drop(late);
+    assert!(matches!(release_legacy(world, A, &guests[0]).await, Answer::Keys { .. }));
 }
