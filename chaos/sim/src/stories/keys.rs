@@ -118,7 +118,14 @@ pub(super) async fn holder_is_just_behind_a_beacon(world: World) {
     let guests = led_by_a(world).await;
     let _down = inject("kill", &[C], Effect::Down);
     let before = beacon(world, A);
-    let late = lose(world, |request| (request.to, request.route) == (B, Route::Peer(PATH_PEER_HEAD)));
+    // A signature that is refused comes again after 200 ms.
+    let refused = |request: &mut Request| {
+        if (request.to, request.route) == (B, Route::Peer(PATH_PEER_HEAD)) {
+            request.body.clear();
+        }
+        true
+    };
+    let late = inject("late signature", &[B], Effect::Requests(Box::new(refused)));
     until(40_000, || beacon(world, A).filter(|now| Some(*now) != before)).await.unwrap();
     drop(late);
     assert!(matches!(release_legacy(world, A, &guests[0]).await, Answer::Keys { .. }));
