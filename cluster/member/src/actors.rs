@@ -163,7 +163,7 @@ impl<T: Transport> Actors<T> {
         self.share_lost_of(RootTag::Prf)
     }
 
-    /// As [`Services::share_lost`], of any root.
+    /// As [`Self::share_lost`], of any root.
     pub fn share_lost_of(&self, root: RootTag) -> Option<&'static str> {
         let (seat, key) = (self.member.seat, self.member.node_key.public());
         let holds = read(&*self.member.log, |state| {
