@@ -51,7 +51,8 @@ pub(super) fn once(index: &Index<'_>) -> Verdict {
         let Record { pos, log_time, kind, outcome, body_hash, .. } = *leaf.record;
         let calls = index.calls(&body_hash).len();
         // All checkpoints have the same body, and nodes propose them too.
-        if calls > 0 && kind != RecordKind::Checkpoint {
+        // A node offers an operators' entry again before it suspects censorship, so the log may hold a rejected copy.
+        if calls > 0 && kind != RecordKind::Checkpoint && (kind != RecordKind::Governance || outcome == 0) {
             let (first, count) = writes.entry(body_hash).or_insert((pos, 0));
             *count += 1;
             require!(*count <= calls, leaf.event, "leaf {pos} repeats the write of leaf {first} more often than it was called");

@@ -184,3 +184,15 @@ pub(super) async fn fork_is_proven(world: World) {
     sleep(5000).await;
     assert_eq!(world.honest().into_iter().filter_map(|seat| world.node(seat)).count(), 1);
 }
+
+/// One short fault loses an operators' entry at each follower. They deposed their honest leader, eleven seconds after the fault had ended.
+pub(super) async fn governance_entries_are_lost_everywhere(world: World) {
+    led_by_a(world).await;
+    let loss = lose(world, |request| request.route == Route::Raft(RpcKind::Propose));
+    for seat in [B, C] {
+        spawn_local(govern(world, seat, ActionKind::Revoke, Object::App(APPS[1])));
+    }
+    loss.lasting(100).await;
+    sleep(20_000).await;
+    assert_eq!(world.leader(), Some(A));
+}

@@ -31,6 +31,7 @@ pub(crate) fn all() -> Vec<Story> {
         consensus::stale_leader_returns: Plan::RAFT,
         consensus::leader_stops_during_a_proposal: Plan::RAFT,
         consensus::governance_entry_is_lost: Plan::RAFT,
+        consensus::governance_entries_are_lost_everywhere: Plan::RAFT,
         consensus::banned_leader_is_needed: Plan::RAFT,
         consensus::follower_runs_ahead_twice: Plan::RAFT,
         consensus::checkpoint_is_not_cosigned: PURGING,

@@ -21,10 +21,12 @@ use tracing::{debug, warn};
 use crate::member::Member;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const PATIENCE: Duration = Duration::from_secs(8);
+const PATIENCE: Duration = Duration::from_secs(6);
+/// Time for a last offer of an entry whose first proposal got no answer.
+const LAST_OFFER: Duration = Duration::from_secs(2);
 /// How long an answered proposal may take until this node has applied it.
 const APPLIED_AFTER: Duration = Duration::from_secs(3);
-/// Time to catch up with the peers. With the two waits before it, it ends within the 20 s that an operator's request waits.
+/// Time to catch up with the peers. With the three waits above, it ends within the 20 s that an operator's request waits.
 const CATCH_UP: Duration = Duration::from_secs(6);
 /// A beacon of the leader that overtakes this node's may have readings that are earlier by this much.
 const BEACON_TOLERANCE_MS: u64 = 5_000;
@@ -61,20 +63,37 @@ impl<T: Transport> Member<T> {
     /// [`RefusalCode::DeadlineExceeded`] if the leader omitted it; else the refusal of the proposal.
     async fn insist(&self, command: Command, is_done: impl Fn() -> bool + Send + Sync) -> Result<CommandAnswer, Refusal> {
         let leader = self.raft.leader();
-        let answer = self.log.propose(command, PATIENCE).await;
-        self.suspect_unless(leader, is_done).await?;
+        let mut answer = self.log.propose(command.clone(), PATIENCE).await;
+        // The network may have lost the proposal and healed since. If both arrive, the log rejects the second.
+        let offer_again = async {
+            if answer.is_err() {
+                let again = self.log.propose(command, LAST_OFFER).await;
+                if again.as_ref().is_ok_and(|again| again.outcomes.iter().all(|outcome| outcome.code == 0)) {
+                    answer = again;
+                }
+            }
+        };
+        self.suspect_unless(leader, is_done, offer_again).await?;
         answer
     }
 
     /// Suspects `leader` unless `is_done` holds soon.
-    async fn suspect_unless(&self, leader: Option<Seat>, is_done: impl Fn() -> bool + Send + Sync) -> Result<(), Refusal> {
-        let mut applied = self.log.applied();
-        let taken = async { while !is_done() && applied.changed().await.is_ok() {} };
+    async fn suspect_unless(
+        &self,
+        leader: Option<Seat>,
+        is_done: impl Fn() -> bool + Send + Sync,
+        last_offer: impl Future<Output = ()>,
+    ) -> Result<(), Refusal> {
+        let taken = || async {
+            let mut applied = self.log.applied();
+            while !is_done() && applied.changed().await.is_ok() {}
+        };
         // Without a majority nobody can record anything, and from a leader that is banned already this node applies nothing.
         if let Some(leader) = leader.filter(|leader| *leader != self.seat && !self.raft.is_leader_banned(*leader))
-            && tokio::time::timeout(APPLIED_AFTER, taken).await.is_err()
+            && tokio::time::timeout(APPLIED_AFTER, taken()).await.is_err()
             && let Some(caught_up) = self.catch_up(leader).await
             && !is_done()
+            && tokio::join!(last_offer, tokio::time::timeout(LAST_OFFER, taken())).1.is_err()
             && self.raft.leader() == Some(leader)
             && self.reachability.is_majority()
         {
@@ -155,7 +174,7 @@ async fn advance_log_time<T: Transport>(member: &Member<T>) -> Result<(), Refusa
         }
         // Nodes sign readings only over their own latest beacon, and a leader can keep them at different ones.
         Err(refusal) if refusal.code == RefusalCode::NotYet => {
-            member.suspect_unless(leader, || has_reached(before.plus_ms(BEACON_EVERY_MS))).await.and(Err(refusal))
+            member.suspect_unless(leader, || has_reached(before.plus_ms(BEACON_EVERY_MS)), async {}).await.and(Err(refusal))
         }
         Err(refusal) => Err(refusal),
     }
