@@ -160,7 +160,10 @@ async fn acknowledged_writes_survive_crashes_of_changing_leaders() {
                 })
             })
             .collect();
-        tokio::time::sleep(Duration::from_millis(3 * round)).await;
+        // The leader stops as soon as a few writes are answered, with the others under way.
+        while writers.iter().filter(|writer| writer.is_finished()).count() < round {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
         cluster.kill(leader).await;
         for writer in writers {
             acknowledged.extend(writer.await.unwrap());
