@@ -135,26 +135,27 @@ impl Engine for SledEngine {
 
     fn reopen(&self) -> Result<(), EngineError> {
         let mut open = self.open.write().unwrap_or_else(PoisonError::into_inner);
-        guarded(|| {
-            drop(open.take());
-            *open = Some(open_when_released(&self.config)?);
-            Ok(())
-        })
+        close(open.take())?;
+        *open = Some(guarded(|| open_when_released(&self.config))?);
+        Ok(())
     }
 }
 
 impl Drop for SledEngine {
     fn drop(&mut self) {
-        // After an input/output error sled panics when it is dropped (it syncs and unwraps). Everything acknowledged is synced already.
-        let open = self.open.get_mut().unwrap_or_else(PoisonError::into_inner).take();
-        let dropped = guarded(|| {
-            drop(open);
-            Ok(())
-        });
-        if let Err(error) = dropped {
+        // Everything acknowledged is synced already.
+        if let Err(error) = close(self.open.get_mut().unwrap_or_else(PoisonError::into_inner).take()) {
             tracing::warn!(%error, "sled did not close cleanly");
         }
     }
+}
+
+/// Drops the database. sled then syncs, and panics if that fails. A node aborts on a panic before it can be caught, except on a thread whose
+/// name marks it as guarded (architecture.md §6), and an abort would lose a share that exists only in memory.
+fn close(open: impl Send + 'static) -> Result<(), EngineError> {
+    let thread = std::thread::Builder::new().name("guarded-storage-close".to_owned()).spawn(move || drop(open));
+    let closed = thread.map_err(|error| EngineError::from_io("spawn thread", &error))?.join();
+    closed.map_err(|_| EngineError::from_io("close", &std::io::Error::other("sled could not sync its file")))
 }
 
 /// The final effect of a batch on one tree: a stored value, or none for a removal.
@@ -384,3 +385,21 @@ const REOPEN_TRIES: u32 = 50;
 const REOPEN_PAUSE: Duration = Duration::from_millis(100);
 /// Largest value stored in one sled record; see the module documentation.
 const INLINE_BYTES_MAX: usize = 4096;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct PanicsIfGuarded;
+
+    impl Drop for PanicsIfGuarded {
+        fn drop(&mut self) {
+            assert!(!std::thread::current().name().unwrap().starts_with("guarded-"));
+        }
+    }
+
+    #[test]
+    fn a_panic_while_closing_happens_on_a_guarded_thread_and_becomes_an_error() {
+        assert!(matches!(close(PanicsIfGuarded), Err(EngineError::Io { during: "close", .. })));
+    }
+}
