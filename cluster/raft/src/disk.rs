@@ -141,7 +141,8 @@ impl Disk {
             purged,
             last,
             vote: vote.map(|bytes| format::decode_vote(&bytes)).transpose().map_err(damaged)?,
-            committed: committed.map(|bytes| format::decode_log_id(&bytes)).transpose().map_err(damaged)?,
+            // The small write of this position can succeed after the append of its entries has failed, as on a full disk.
+            committed: committed.map(|bytes| format::decode_log_id(&bytes)).transpose().map_err(damaged)?.min(last),
             committed_waits: false,
             entries: BTreeMap::new(),
             bytes: 0,
@@ -494,5 +495,27 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
             tail.last = tail.last.max(Some(upto));
         }
         durable.await.map_err(|_| io::Error::other("the writer ended"))?.map_err(|cause| self.disk.failed(cause))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dstack_storage::{RecordKey, engine::MemoryEngine};
+    use openraft::entry::RaftEntry as _;
+
+    use super::*;
+    use crate::types::LeaderId;
+
+    #[test]
+    fn a_committed_position_beyond_the_stored_log_ends_at_its_last_entry() {
+        let id = |index| LogId::new(LeaderId { term: 1, node_id: 1 }, index);
+        let key = RecordKey::new(dstack_secret::Secret::take(&mut [1; 32]));
+        let store = LogStore::on_engine(Box::new(MemoryEngine::new()), &key, None).unwrap();
+        store
+            .append(&[LogEntry { index: 0, term: 1, payload: format::encode_entry(&Entry::new(id(0), Payload::Blank)).unwrap() }])
+            .unwrap();
+        store.save_committed(Some(&format::encode_log_id(&id(1)).unwrap())).unwrap();
+        let disk = Disk::open(Arc::new(LogWriter::stepped(Arc::new(store), 1).0)).unwrap();
+        assert_eq!(disk.tail().committed, Some(id(0)));
     }
 }
