@@ -157,15 +157,14 @@ impl Node {
         if self.read(|state| state.governance.revoked.contains(&Object::Seat(*from))) == Ok(true) {
             return refused(RefusalCode::NodeRevoked);
         }
-        let is_admitted = self.member.is_admitted(*from, node_key);
         match *route {
             Route::Connect => Ok(Vec::new()),
             Route::Raft(kind) => {
-                let answer = self.endpoint.answer(*from, is_admitted, kind, body).await;
+                let answer = self.endpoint.answer(*from, self.member.is_admitted_to(kind, *from, node_key), kind, body).await;
                 answer.map_err(|denied| Failure::Denied { code: denied.code, detail: denied.detail })
             }
             Route::Peer(PATH_PEER_REACH) => Ok(self.member.answer_probe(*from, || self.actors.holder.shares().in_use().is_some()).await),
-            Route::Peer(_) if !is_admitted => refused(RefusalCode::NotAdmitted),
+            Route::Peer(_) if !self.member.is_admitted(*from, node_key) => refused(RefusalCode::NotAdmitted),
             Route::Peer(path) => {
                 let answer = self.actors.answer(*from, node_key, path, body).await.map_err(Failure::Refused)?;
                 if path == PATH_PEER_GO {

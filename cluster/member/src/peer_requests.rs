@@ -8,7 +8,7 @@ use dstack_protocol::log::SignedTreeHead;
 use dstack_protocol::rpc::{ClockAsk, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_COSIGNED_HEAD, PATH_PEER_HEAD, PATH_PEER_MONO};
 use dstack_protocol::state::SeatRow;
 use dstack_protocol::{Refusal, RefusalCode, Seat, Wire as _};
-use dstack_raft::Transport;
+use dstack_raft::{RpcKind, Transport};
 
 use crate::member::Member;
 use crate::seat_claim::Claim;
@@ -21,13 +21,17 @@ impl<T: Transport> Member<T> {
     pub fn is_admitted(&self, seat: Seat, node_key: &[u8; 32]) -> bool {
         let known = read(&*self.log, |state| {
             let in_force = |row: &SeatRow| row.node_key == *node_key && view::node_in_force(state, row.index);
-            // A node that missed the admission of its leader can learn of it only from that leader.
-            let is_news = || {
-                self.reachability.is_followed(seat, node_key) && !matches!(Claim::of(state, seat, node_key), Claim::Held | Claim::Earlier)
-            };
-            state.members.is_empty() || state.seats.get(&seat).is_some_and(in_force) || is_news()
+            state.members.is_empty() || state.seats.get(&seat).is_some_and(in_force)
         });
         known.unwrap_or(true)
+    }
+
+    /// As [`Self::is_admitted`], for a Raft RPC. A node that missed the admission of its leader can learn of it only from that leader, so it
+    /// also takes the log from an unknown key that a majority follows.
+    pub fn is_admitted_to(&self, kind: RpcKind, seat: Seat, node_key: &[u8; 32]) -> bool {
+        let is_unknown = || read(&*self.log, |state| !matches!(Claim::of(state, seat, node_key), Claim::Held | Claim::Earlier));
+        let sends_log = matches!(kind, RpcKind::Append | RpcKind::Snapshot);
+        self.is_admitted(seat, node_key) || (sends_log && self.reachability.is_followed(seat, node_key) && is_unknown() == Ok(true))
     }
 
     /// Answers an admitted peer's request about tree heads, checkpoints, clocks or timelocks.

@@ -149,7 +149,7 @@ impl Transport for Peers {
 /// A key that the log has not admitted may only send its Admit and receive the log (architecture.md §2). The check therefore fails for a
 /// seat that belongs to another key, and for unknown keys. The exception is a node without state, which knows no keys and accepts the log
 /// from its configured peers.
-pub type IsAdmitted = Arc<dyn Fn(&NodePeer) -> bool + Send + Sync>;
+pub type IsAdmitted = Arc<dyn Fn(RpcKind, &NodePeer) -> bool + Send + Sync>;
 
 /// Routes of the Raft RPCs, to be merged into the router of node connections.
 pub fn router<M: Machine, O: AppliedObserver<M>, T: Transport>(handle: RaftHandle<M, O, T>, is_admitted: IsAdmitted) -> Router {
@@ -245,7 +245,7 @@ async fn answer<M: Machine, O: AppliedObserver<M>, T: Transport>(
     let Some(kind) = RpcKind::from_name(&kind) else {
         return (StatusCode::NOT_FOUND, "raft.unknown\nno such rpc").into_response();
     };
-    match endpoint.answer(peer.hello.seat, is_admitted(&peer), kind, &body).await {
+    match endpoint.answer(peer.hello.seat, is_admitted(kind, &peer), kind, &body).await {
         Ok(bytes) => bytes.into_response(),
         Err(Denied { status, code, detail }) => (status, format!("{code}\n{detail}")).into_response(),
     }

@@ -157,7 +157,7 @@ impl World {
             limits: Limits::default(),
             verifier_threads: 1,
             hello: hello(seat),
-            node_router: peers::router(raft.clone(), Arc::new(|peer| peer.hello.node_key == node_key(peer.hello.seat.0).node_key())),
+            node_router: peers::router(raft.clone(), Arc::new(|_, peer| peer.hello.node_key == node_key(peer.hello.seat.0).node_key())),
             client_router: axum::Router::new(),
         };
         let server = Server::bind("127.0.0.1:0".parse().unwrap(), setup).await.unwrap();

@@ -30,7 +30,10 @@ use crate::services::Services;
 /// Routes of node connections, Raft's among them.
 pub(crate) fn router(services: Arc<Services>) -> Router {
     let own = Arc::clone(&services.member);
-    let raft = peers::router(services.member.raft.clone(), Arc::new(move |peer| own.is_admitted(peer.hello.seat, &peer.hello.node_key)));
+    let raft = peers::router(
+        services.member.raft.clone(),
+        Arc::new(move |kind, peer| own.is_admitted_to(kind, peer.hello.seat, &peer.hello.node_key)),
+    );
     Router::new()
         .route(PATH_PEER_ASK, post(member))
         .route(PATH_PEER_GO, post(member))
