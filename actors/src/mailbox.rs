@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use actix::MailboxError;
-use actix::dev::SendError;
 use dstack_protocol::{Refusal, RefusalCode};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -19,19 +18,10 @@ pub fn full(actor: &'static str) -> Refusal {
     Refusal::new(RefusalCode::Overloaded, "room in a mailbox", format!("{actor} is full")).retry_after(FULL_RETRY_MS)
 }
 
-/// The refusal for a stopped actor, which its supervisor will restart.
+/// The refusal for a stopped actor.
 #[must_use]
 pub fn gone(actor: &'static str) -> Refusal {
     Refusal::new(RefusalCode::Internal, "a running actor", format!("{actor} is not running")).retry_after(FULL_RETRY_MS)
-}
-
-/// Converts an error of [`actix::Addr::try_send`].
-#[must_use]
-pub fn of_send<M>(actor: &'static str, error: &SendError<M>) -> Refusal {
-    match error {
-        SendError::Full(_) => full(actor),
-        SendError::Closed(_) => gone(actor),
-    }
 }
 
 /// Converts an error of [`actix::Addr::send`].

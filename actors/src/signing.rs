@@ -67,7 +67,7 @@ pub struct Signing {
 }
 
 impl Signing {
-    /// `setups` must be shared with the ceremony actor, which starts them.
+    /// `setups` must be shared with the ceremony task, which starts them.
     #[must_use]
     pub fn new(parts: Parts, setups: Arc<Setups>) -> Self {
         // Starting from the clock keeps a restarted node from reusing run ids that its peers still remember.

@@ -1,4 +1,4 @@
-//! Tests of key generation by three ceremony actors over one log.
+//! Tests of key generation by three ceremony tasks over one log.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::sync::Arc;
