@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use dstack_protocol::Seat;
+use dstack_raft::RpcKind;
 use futures::future::LocalBoxFuture;
 
 use crate::disk::Disk;
@@ -11,7 +12,7 @@ use crate::executor::{sleep, until};
 use crate::injection::{self, Effect, Impairment, Injected, Port, inject};
 use crate::random::{between, chance, pick, shuffled};
 use crate::system;
-use crate::wire::Request;
+use crate::wire::{self, Append, Request, Route};
 use crate::world::World;
 
 /// A fault, an attack or a story. It may be dropped at any wait.
@@ -37,7 +38,7 @@ pub(crate) const ALL: &[Script] = &[
     |world| lasting(inject("starved threads", &[victim(world)], Effect::StarvedThreads(between(100, 2000)))),
     |world| lasting(inject("full disk", &group(world), Effect::FullDisk)),
     |world| lasting(inject("failing disk", &group(world), Effect::FailingDisk)),
-    |world| Box::pin(lose_disk_once_formed(world, victim(world), chance(50))),
+    |world| Box::pin(lose_disk(world, victim(world), chance(50))),
     |world| Box::pin(restore_disk(world)),
     |world| lasting(inject("clock skew", &group(world), Effect::ClockOffset(between(0, 40_000).cast_signed() - 20_000))),
     |world| lasting(inject("stopped clock", &group(world), Effect::ClockStopped(system::elapsed_ms()))),
@@ -82,6 +83,17 @@ fn one_way_cut(world: World) -> Injected {
 /// Loses the requests between any nodes that `select` matches.
 pub(crate) fn lose(world: World, select: impl Fn(&Request) -> bool + Send + Sync + 'static) -> Injected {
     inject("selective loss", &world.seats(), Effect::Requests(Box::new(move |request| !select(request))))
+}
+
+/// Removes the commit position from the appends from or to `seat`, so that followers have entries that they do not apply.
+pub(crate) fn hide_commits(seat: Seat) -> Injected {
+    let hide = |request: &mut Request| {
+        if request.route == Route::Raft(RpcKind::Append) {
+            request.body = wire::encode(&Append { commit: None, ..wire::decode(&request.body) });
+        }
+        true
+    };
+    inject("lost commit", &[seat], Effect::Requests(Box::new(hide)))
 }
 
 /// Two halves that only one node connects.
@@ -142,13 +154,6 @@ async fn shut_down(world: World) {
     });
     if stopping.await.is_ok() {
         fault.0.hit();
-    }
-}
-
-/// An earlier loss can keep the cluster from forming. That bug is open: see docs/simulation.md.
-async fn lose_disk_once_formed(world: World, seat: Seat, keeps_public_files: bool) {
-    if world.is_formed() {
-        lose_disk(world, seat, keeps_public_files).await;
     }
 }
 

@@ -10,10 +10,10 @@ use tokio::task::spawn_local;
 use super::opening::{A, B, C, led_by_a};
 use crate::clients::{APPS, govern, propose, write};
 use crate::executor::{sleep, until};
-use crate::faults::{cut, impair, lose, lose_disk, switch_off};
+use crate::faults::{cut, hide_commits, impair, lose, lose_disk, switch_off};
 use crate::injection::{Effect, Impairment, inject};
 use crate::liars;
-use crate::wire::{self, Append, Failure, Route};
+use crate::wire::{Failure, Route};
 use crate::world::World;
 
 /// A leader is cut off during a write. Its entry arrives after the others have applied their own at that index, which they once took for a
@@ -98,16 +98,7 @@ pub(super) async fn checkpoint_with_an_unconfirmed_node(world: World) {
 /// A follower gets a snapshot of entries that it has. Installing it set openraft's record of the log back, which ends a debug build.
 pub(super) async fn snapshot_of_entries_in_the_log(world: World) {
     led_by_a(world).await;
-    let _no_commit = inject(
-        "lost commit",
-        &[C],
-        Effect::Requests(Box::new(|request| {
-            if request.route == Route::Raft(RpcKind::Append) {
-                request.body = wire::encode(&Append { commit: None, ..wire::decode(&request.body) });
-            }
-            true
-        })),
-    );
+    let _no_commit = hide_commits(C);
     let _no_answer = inject("lost answers", &[C], Effect::Responses(Box::new(|_, response| *response = Err(Failure::Timeout))));
     propose(world, A, Command::Checkpoint).await.unwrap();
     sleep(3000).await;

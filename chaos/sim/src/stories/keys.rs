@@ -12,10 +12,10 @@ use dstack_rules::Answer;
 use super::opening::{A, B, C, led_by_a};
 use crate::clients::{APPS, PATIENCE, beacon, govern, release, release_legacy};
 use crate::executor::{sleep, until};
-use crate::faults::{lose, lose_disk};
+use crate::faults::{hide_commits, lose, lose_disk};
 use crate::injection::{Effect, inject};
 use crate::random::between;
-use crate::wire::{self, Append, Request, Route};
+use crate::wire::{self, Request, Route};
 use crate::workload::ready;
 use crate::world::World;
 
@@ -29,16 +29,7 @@ pub(super) async fn request_is_repeated_after_a_revocation(world: World) {
     let request = led_by_a(world).await[1].request(beacon(world, B).unwrap());
     release(world, &[B], &request).await;
     sleep(500).await;
-    let _lagging = inject(
-        "lost commit",
-        &[A],
-        Effect::Requests(Box::new(|request| {
-            if request.route == Route::Raft(RpcKind::Append) {
-                request.body = wire::encode(&Append { commit: None, ..wire::decode(&request.body) });
-            }
-            true
-        })),
-    );
+    let _lagging = hide_commits(A);
     let _no_partial_of_a = lose(world, |request| request.to == A && matches!(request.route, Route::Peer(_)));
     govern(world, A, ActionKind::Revoke, Object::App(APPS[1])).await;
     release(world, &[B], &request).await;
@@ -102,6 +93,25 @@ pub(super) async fn key_is_lost_while_the_cluster_forms(world: World) {
     until(10_000, || (world.is_confirmed(A) && world.is_confirmed(B)).then_some(())).await.unwrap();
     sleep(between(0, 2500)).await;
     lose_disk(world, C, true).await;
+}
+
+/// Admits of a running node and of its ended predecessors wait together. Each node moved its vouch back and forth between them, and the
+/// running node, whose vouches were rejected once a predecessor had the seat, did not repeat them for ten minutes.
+pub(super) async fn admits_of_one_seat_compete(world: World) {
+    let leader = until(10_000, || world.leader()).await.unwrap();
+    let followers = world.others(&[leader]);
+    let (restarting, late) = (followers[0], followers[1]);
+    let held_back = lose(world, move |request| (request.from, request.route) == (late, Route::Raft(RpcKind::Propose)));
+    let waiting = |state: &State| state.admits.keys().filter(|(seat, _)| *seat == restarting).count();
+    for admits in 1..3 {
+        until_state(world, |state| waiting(state) == admits).await;
+        sleep(1000).await;
+        lose_disk(world, restarting, true).await;
+    }
+    until_state(world, |state| waiting(state) == 3).await;
+    held_back.lasting(5000).await;
+    until_state(world, |state| state.latest_beacon.is_some()).await;
+    assert!(world.node(leader).unwrap().read(|state| state.size).unwrap() < 50, "vouches go back and forth");
 }
 
 /// Env-key mode publishes the key that guests get. No rule demands this under faults, because an app has only a few free attempts.

@@ -3,6 +3,7 @@
 //! Never: proposes a command that the log is known to reject, since each rejection is a record in every node's log. Source: threshold.md §3
 //! "Admit".
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,8 +27,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const PATIENCE: Duration = Duration::from_secs(5);
 /// First and longest backoff after an Admit that was rejected or got too few vouches.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(600));
-/// Pause after evidence did not verify. The cause may be this node's clock or collateral.
-const VERIFY_AGAIN: Duration = Duration::from_secs(3);
+/// Pause after evidence did not verify or a vouch was rejected. The cause may pass: this node's clock, its collateral or its own admission.
+const TRY_AGAIN: Duration = Duration::from_secs(3);
 
 pub(crate) struct Admission<T: Transport> {
     pub(crate) member: Arc<Member<T>>,
@@ -118,20 +119,21 @@ impl<T: Transport> Admission<T> {
                 Claim::Open | Claim::Earlier | Claim::Held | Claim::ShareAtStake => {}
             }
             done.retain(|hash, until| seen.waiting.contains(hash) && *until > Instant::now());
-            for candidate in seen.candidates {
-                match (seen.voucher, self.verify(&candidate).await) {
-                    (Some(index), Ok(())) => {
-                        // A retry would be rejected too: the Admit has enough vouches or has expired.
-                        if let Posted::Refused(_) = self.vouch(index, &candidate).await {
-                            done.insert(candidate.hash, Instant::now() + PAUSE.1);
-                        }
-                    }
-                    (None, Ok(())) => {}
-                    (_, Err(refusal)) => {
-                        error!(peer_id = candidate.seat.0, code = %refusal.code, expected = refusal.expected, got = refusal.got, "no vouch for this node");
-                        done.insert(candidate.hash, Instant::now() + VERIFY_AGAIN);
+            let Some(index) = seen.voucher else { continue };
+            let mut vouched = BTreeSet::new();
+            for candidate in &seen.candidates {
+                if vouched.contains(&candidate.seat) {
+                    continue;
+                }
+                if let Err(refusal) = self.verify(candidate).await {
+                    error!(peer_id = candidate.seat.0, code = %refusal.code, expected = refusal.expected, got = refusal.got, "no vouch for this node");
+                } else {
+                    vouched.insert(candidate.seat);
+                    if !matches!(self.vouch(index, candidate).await, Posted::Refused(_)) {
+                        continue;
                     }
                 }
+                done.insert(candidate.hash, Instant::now() + TRY_AGAIN);
             }
         }
     }
@@ -150,15 +152,18 @@ impl<T: Transport> Admission<T> {
             false => state.seats.get(&seat).filter(|row| row.node_key == key && self.member.confirmed.get()).map(|row| row.index),
         };
         let waiting = admits().map(|row| AdmitBody::digest(&row.admit.body)).collect();
-        let candidates = admits()
-            .filter(|row| voucher.is_some_and(|index| !row.vouches.contains_key(&index)))
-            .map(|row| (AdmitBody::digest(&row.admit.body), row))
-            .filter(|(hash, _)| !done.contains_key(hash))
-            .filter_map(|(hash, row)| {
-                let body = AdmitBody::decode(&row.admit.body).ok()?;
-                Some(Candidate { seat: body.seat, hash, body })
-            })
-            .collect();
+        // A vouch replaces the signer's last one for that seat, so all nodes must prefer the same Admit: the newest that verifies.
+        let mut by_preference: Vec<_> = state.admits.iter().filter(|(_, row)| young(row)).collect();
+        by_preference.sort_by_key(|(_, row)| Reverse(row.since));
+        let (mut candidates, mut settled) = (Vec::new(), BTreeSet::new());
+        for ((seat, _), row) in by_preference {
+            let hash = AdmitBody::digest(&row.admit.body);
+            if voucher.is_none_or(|index| row.vouches.contains_key(&index)) {
+                settled.insert(*seat);
+            } else if !settled.contains(seat) && !done.contains_key(&hash) {
+                candidates.extend(AdmitBody::decode(&row.admit.body).map(|body| Candidate { seat: *seat, hash, body }));
+            }
+        }
         let beacon = view::latest_beacon(state).map_or((0, self.cluster_id().0), |(pos, row)| (pos, row.value));
         let incarnation = next_incarnation(state, seat);
         Seen { claim, posted, incarnation, voucher, beacon, candidates, waiting }
