@@ -31,6 +31,8 @@ const EARLY_EACH_MAX: usize = 64;
 const SIGNER_SETS_MAX: usize = 16;
 /// Own heads that are compared with the peers' cosigned tree heads after a fork.
 const ATTRIBUTED_MAX: usize = 64;
+/// Cosigned tree heads of beacons that are fetched in one turn.
+const FETCHED_MAX: usize = 32;
 const PUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The identity under which a node signs tree heads.
@@ -65,6 +67,8 @@ struct Book {
     ahead: BTreeMap<u64, CosignedTreeHead>,
     /// Signers by members version, for when the state is closed by a fork.
     signers: BTreeMap<u64, SignerSet>,
+    /// The size below which the next turn of fetching continues.
+    fetched_to: Option<u64>,
     /// Signers that deviated; an alarm each, once.
     deviated: BTreeSet<(u64, NodeIndex)>,
 }
@@ -415,8 +419,16 @@ impl TreeHeads {
     /// Fetches from peers the cosigned tree heads that are missing for beacons of the state, the latest checkpoint and a `received` snapshot.
     pub async fn fetch_missing(&self, received: Option<u64>) {
         let checkpoint = self.checkpoints().first().map(|head| head.size);
-        let sizes = self.wanted().into_iter().rev().take(16).chain(checkpoint.max(received));
-        let missing: Vec<u64> = sizes.filter(|size| !self.book().certified.contains_key(size)).collect();
+        let wanted = self.wanted();
+        let missing: BTreeSet<u64> = {
+            let book = &mut *self.book();
+            let is_missing = |size: &u64| !book.certified.contains_key(size);
+            // Sessions name beacons of the last hour. Some were never cosigned, so the missing ones take turns.
+            let beacons = || wanted.iter().rev().copied().filter(is_missing);
+            let turn: Vec<u64> = beacons().filter(|size| book.fetched_to.is_none_or(|last| *size < last)).take(FETCHED_MAX).collect();
+            book.fetched_to = turn.get(FETCHED_MAX - 1).copied();
+            turn.into_iter().chain(beacons().take(1)).chain(checkpoint.max(received).filter(is_missing)).collect()
+        };
         let fetch = async |size: u64, seat: Seat| {
             if let Ok(bytes) = self.peers.post(seat, PATH_PEER_COSIGNED_HEAD, size.to_be_bytes().to_vec(), PUSH_TIMEOUT).await
                 && let Ok(cosigned) = CosignedTreeHead::decode(&bytes)

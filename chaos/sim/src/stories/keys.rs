@@ -114,6 +114,14 @@ pub(super) async fn admits_of_one_seat_compete(world: World) {
     assert!(world.node(leader).unwrap().read(|state| state.size).unwrap() < 50, "vouches go back and forth");
 }
 
+/// A node starts empty ten minutes after a guest began its session. It fetched the signatures of the last 16 beacons only, and refused that
+/// guest for the rest of the session.
+pub(super) async fn session_is_older_than_a_node(world: World) {
+    led_by_a(world).await;
+    sleep(600_000).await;
+    lose_disk(world, C, false).await;
+}
+
 /// Env-key mode publishes the key that guests get. No rule demands this under faults, because an app has only a few free attempts.
 pub(super) async fn env_key_is_published(world: World) {
     let guests = led_by_a(world).await;

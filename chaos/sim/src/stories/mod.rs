@@ -48,6 +48,7 @@ pub(crate) fn all() -> Vec<Story> {
         keys::admit_of_a_dead_process_arrives_late: Plan::RAFT,
         keys::key_is_lost_while_the_cluster_forms: Plan::CLUSTER,
         keys::admits_of_one_seat_compete: Plan::RAFT,
+        keys::session_is_older_than_a_node: Plan::CLUSTER,
         keys::request_is_repeated_after_a_revocation: Plan::CLUSTER,
         keys::share_cannot_be_sealed: Plan::CLUSTER,
         keys::answer_to_a_join_is_lost: Plan::CLUSTER,
