@@ -1,88 +1,87 @@
-//! Task for distributed key generation.
+//! Task for the ceremonies: key generation, resharing, backup and recovery.
 //!
-//! Every node takes part in an attempt, and the Raft leader also opens and closes it. Outside the log, only the finished share is
-//! persisted: it is sealed before `Ready`. A restart before `Ready` therefore fails the attempt, and a later one does not.
+//! Every node takes part in the open attempt, and the Raft leader also does what `dstack_ledger::planner` says. Outside the log, only
+//! finished shares are persisted: they are sealed before `Ready`. A restart before `Ready` therefore fails the attempt, and a later one does not.
 //!
 //! Owns: this node's secrets of the open attempt, the polling of the state.
 //! Never: decides what is valid (`apply` and the threshold core do).
-//! Source: threshold.md §3, §6.
+//! Source: threshold.md §3, §4, §6.
 
 mod attempt;
+mod joins;
+mod leader;
 mod observation;
-mod participation;
+mod outbox;
 mod parts;
 mod shares;
 
 use std::time::Duration;
 
-use dstack_protocol::ceremony::{CeremonyKind, Open};
-use dstack_protocol::command::Command;
-use dstack_protocol::{Epoch, Generation, Refusal, RefusalCode};
-use tokio::time::MissedTickBehavior;
-use tracing::{info, warn};
+pub use dstack_ledger::planner::ATTEMPTS_UNATTENDED_MAX;
+use dstack_protocol::{Refusal, RefusalCode};
+use tracing::warn;
 
-use self::observation::{Observation, observe};
-use self::participation::Participation;
+use self::attempt::Participation;
+use self::leader::Leader;
+use self::observation::{Progress, observe};
+use self::outbox::Outbox;
 #[cfg(feature = "insecure-test-export")]
 pub use self::parts::Export;
-use self::parts::propose;
-pub use self::parts::{Parts, ShareFiles, VerifyNodeEvidence};
+pub use self::parts::{Parts, ShareFiles, SilentSeats, VerifyNodeEvidence};
+use self::shares::Shares;
 use crate::ports::read;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Limit on the attempts that the leader opens without the operators. Each abort lets the last dealer bias the key by one bit (threshold.md
-/// §3).
-pub const ATTEMPTS_UNATTENDED_MAX: u32 = 8;
+
+#[derive(Default)]
+struct Task {
+    progress: Progress,
+    participation: Option<Participation>,
+    shares: Shares,
+    leader: Leader,
+    outbox: Outbox,
+}
 
 /// Runs for the life of the node. Steps compute for milliseconds, so the task should have a thread of its own.
 pub async fn run(parts: Parts) {
-    let mut participation = None;
-    let mut polls = tokio::time::interval(POLL_INTERVAL);
-    polls.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let (mut task, mut applied) = (Task::default(), parts.log.applied());
     loop {
-        polls.tick().await;
-        if let Err(refusal) = advance(&parts, &mut participation).await
-            && !refusal.code.retryable()
-            && !matches!(refusal.code, RefusalCode::Duplicate | RefusalCode::OutOfOrder)
-        {
-            warn!(code = %refusal.code, expected = refusal.expected, got = refusal.got, "ceremony step refused");
+        task.advance(&parts).await;
+        let mut next_poll = std::pin::pin!(tokio::time::sleep(POLL_INTERVAL));
+        // Releases wait for the new share at a switch, so during a ceremony every command wakes this task.
+        while read(&*parts.log, Progress::of).map_or(true, |progress| progress == task.progress) {
+            tokio::select! {
+                biased;
+                () = &mut next_poll => break,
+                refusal = task.outbox.next_refusal() => report(Err(refusal)),
+                Ok(()) = applied.changed(), if task.progress.is_busy() => {}
+            }
         }
     }
 }
 
-async fn advance(parts: &Parts, participation: &mut Option<Participation>) -> Result<(), Refusal> {
-    let observation = read(&*parts.log, |state| observe(parts, state))?;
-    for root in &observation.roots {
-        shares::take(parts, participation, &observation, root)?;
-    }
-    match &observation.attempt {
-        Some(open) => attempt::take_part(parts, participation, &observation, open).await,
-        None => {
-            // The attempt has completed or was aborted, so its secrets are wiped.
-            *participation = None;
-            open_next(parts, &observation).await
+impl Task {
+    async fn advance(&mut self, parts: &Parts) {
+        let Ok((progress, observation)) = read(&*parts.log, |state| (Progress::of(state), observe(parts, state))) else { return };
+        self.progress = progress;
+        report(self.shares.follow(parts, &observation, &mut self.outbox));
+        // The secrets of an attempt that has closed are wiped.
+        self.participation.take_if(|own| observation.attempt.as_ref().is_none_or(|open| open.row.open != own.open));
+        if let Some(open) = &observation.attempt {
+            let own = self.participation.get_or_insert_with(|| Participation::new(open.row.open.clone()));
+            report(own.take_part(parts, &observation, open, &mut self.outbox).await);
         }
+        let rejected = self.participation.as_ref().map(Participation::rejected).unwrap_or_default();
+        self.leader.act(parts, progress, &rejected, &mut self.outbox);
     }
 }
 
-/// Opens one attempt for all missing roots: every root at genesis, and later those that a newer release introduced.
-async fn open_next(parts: &Parts, observation: &Observation) -> Result<(), Refusal> {
-    let ready = parts.log.leads() && observation.beacon.is_some() && !observation.signers.is_empty();
-    if observation.missing_roots.is_empty() || !ready || observation.attempts_failed >= ATTEMPTS_UNATTENDED_MAX {
-        return Ok(());
+/// Logs a refusal, unless it only says that the log has moved on.
+fn report(outcome: Result<(), Refusal>) {
+    if let Err(refusal) = outcome
+        && !refusal.code.retryable()
+        && !matches!(refusal.code, RefusalCode::Duplicate | RefusalCode::OutOfOrder | RefusalCode::UnknownInstance)
+    {
+        warn!(code = %refusal.code, expected = refusal.expected, got = refusal.got, "ceremony step refused");
     }
-    let open = Open {
-        generation: Generation(0),
-        what: CeremonyKind::Dkg,
-        old_epoch: Epoch(0),
-        new_epoch: observation.new_epoch,
-        attempt: observation.attempts.saturating_add(1),
-        t: observation.t,
-        roots: observation.missing_roots.clone(),
-        dealers: observation.signers.clone(),
-        holders: observation.signers.clone(),
-    };
-    let roots: Vec<&str> = open.roots.iter().map(|root| root.name()).collect();
-    info!(attempt = open.attempt, ?roots, "opening key generation");
-    propose(parts, Command::Open(open)).await
 }

@@ -14,12 +14,12 @@ use dstack_audit::{CommittedIntent, VouchedHead, verify_receipt};
 use dstack_protocol::possession::GuestSignature;
 use dstack_protocol::release::{Ask, KeyClass, KeyRequest, Mode, PartialPlain, ReleaseRequest};
 use dstack_protocol::state::{BeaconRow, State};
-use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, Refusal, RefusalCode, RootTag, binding, env};
+use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex, Refusal, RefusalCode, RootTag, binding, env};
 use dstack_release::possession::show;
 use dstack_runtime::blocking;
 use dstack_secret::Locked;
 use dstack_threshold::answer::{AnswerContext, RecipientKey, open_partial};
-use dstack_threshold::combine::{AnswerGroup, CombineError, Combiner, PrfOutput};
+use dstack_threshold::combine::{AnswerGroup, Combiner, PrfOutput};
 use dstack_threshold::keys::derive;
 use dstack_threshold::output_cache::{ExpectedOutputs, OutputCache, UnprovenPartial};
 use dstack_threshold::prf::Batch;
@@ -117,6 +117,8 @@ struct Root {
     own: NodeIndex,
     public_key: [u8; 32],
     t: u16,
+    /// The epoch of the verification keys in `certified`.
+    epoch: Epoch,
     certified: BTreeMap<NodeIndex, [u8; 32]>,
 }
 
@@ -159,13 +161,16 @@ impl Combine {
             app_id,
             key_requests,
         };
-        let (intent_id, root) = (request.intent(root.own).id(), Arc::new(root));
+        let (intent_id, mut root) = (request.intent(root.own).id(), Arc::new(root));
         let mut bad = BTreeSet::new();
         let mut expected = lock(&self.known).expected(&request);
         let own = OwnRequest { ask: Ask { request, sig: [0; 64], session_pos: 0, spki, evidence, possession: None }, signature };
         loop {
             let exclude: Vec<NodeIndex> = bad.iter().copied().collect();
             let gathered = self.coordinator.gather(&own, root.own, expected.is_some(), &exclude).await?;
+            if gathered.answer.outs.iter().any(|out| out.epoch != root.epoch) {
+                root = Arc::new(Root { own: root.own, ..self.root(generation)? });
+            }
             let (request, recipient, root, known) =
                 (own.ask.request.clone(), Arc::clone(&recipient), Arc::clone(&root), Arc::clone(&self.known));
             let began = Instant::now();
@@ -201,7 +206,13 @@ impl Combine {
             let row = state.roots.get(&(generation, RootTag::Prf))?;
             let own = state.seats.get(&seat)?.index;
             let certified = row.vks.iter().filter_map(|(index, vk)| Some((*index, vk.0.as_slice().try_into().ok()?)));
-            Some(Root { own, public_key: row.public_key.0.as_slice().try_into().ok()?, t: row.t, certified: certified.collect() })
+            Some(Root {
+                own,
+                public_key: row.public_key.0.as_slice().try_into().ok()?,
+                t: row.t,
+                epoch: row.epoch,
+                certified: certified.collect(),
+            })
         })?;
         found.ok_or_else(|| {
             Refusal::new(RefusalCode::UnknownGeneration, "a generation with a root, and a seat of this node", generation.to_string())
@@ -242,7 +253,7 @@ fn combine(
         answer.outs.iter().map(|out| (out.index, open_partial(out, &context, recipient).map_err(drop))).collect();
     match own {
         Some(OwnPartial::Proven(plain)) => partials.push((plain.index, Ok(plain))),
-        Some(OwnPartial::Unproven(_)) => return Err(refused("this node's own partial has no proof".to_owned())),
+        Some(OwnPartial::Unproven(..)) => return Err(refused("this node's own partial has no proof".to_owned())),
         None => {}
     }
     for (index, plain) in partials {
@@ -255,13 +266,15 @@ fn combine(
     if !culprits.is_empty() {
         return Err(Failed::Culprits(culprits));
     }
-    // Prefer the newest epoch. Partials of an older one are honest but unusable.
+    // The coordinator gathers partials of one epoch. At a switch it may differ from this node's, whose verification keys would then accuse
+    // honest holders. The public key alone still proves the result.
     let groups = combiner.groups();
-    let Some((group, _)) = groups.iter().next_back() else { return Err(refused("no partials".to_owned())) };
-    let combined = match combiner.combine(group, root.t, Some(&root.certified)) {
-        Ok(combined) => combined,
-        Err(error) => return Err(blamed(&error, groups.keys().next_back(), &groups)),
-    };
+    let Some(group) = groups.keys().next() else { return Err(refused("no partials".to_owned())) };
+    let certified = (group.epoch == root.epoch).then_some(&root.certified);
+    let combined = combiner.combine(group, root.t, certified).map_err(|error| match error.culprits() {
+        [] => Failed::Refused(Refusal::new(RefusalCode::NotEnoughPartials, "partials that combine", error.to_string()).retry_after(100)),
+        culprits => Failed::Culprits(culprits.to_vec()),
+    })?;
     let heads: Vec<VouchedHead> = combined.used.iter().map(|holder| head(group, *holder)).collect();
     committed.agrees_with(&heads).map_err(|error| refused(error.to_string()))?;
     lock(known).insert(request, &combined.outputs);
@@ -285,7 +298,7 @@ fn recombine(
     let mut partials = Vec::new();
     match own {
         // This node's partial was cleared against the row of this receipt.
-        Some(OwnPartial::Unproven(evaluation)) => partials.push(UnprovenPartial::own(evaluation)),
+        Some(OwnPartial::Unproven(evaluation, _)) => partials.push(UnprovenPartial::own(evaluation)),
         Some(OwnPartial::Proven(plain)) => partials.extend(UnprovenPartial::of(&plain)),
         None => {}
     }
@@ -322,11 +335,4 @@ fn head(group: &AnswerGroup, holder: NodeIndex) -> VouchedHead {
 
 fn confirms_receipt(committed: &CommittedIntent, group: &AnswerGroup, holder: NodeIndex) -> bool {
     committed.agrees_with(&[head(group, holder)]).is_ok()
-}
-
-/// The holders to exclude from the retry: those with a wrong verification key or an older epoch.
-fn blamed(error: &CombineError, newest: Option<&AnswerGroup>, groups: &BTreeMap<AnswerGroup, Vec<NodeIndex>>) -> Failed {
-    let older = groups.iter().filter(|(group, _)| Some(*group) != newest).flat_map(|(_, holders)| holders);
-    let culprits: Vec<NodeIndex> = error.culprits().iter().chain(older).copied().collect();
-    if culprits.is_empty() { Failed::Refused(internal(error.to_string())) } else { Failed::Culprits(culprits) }
 }

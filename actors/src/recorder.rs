@@ -152,9 +152,19 @@ async fn propose(shared: Arc<Shared>) {
         }
         metrics::batch(batch.len());
         let began = Instant::now();
-        let intents = batch.iter().map(|waiting| (waiting.intent.clone(), waiting.statement_id)).collect();
+        let intents = || batch.iter().map(|waiting| (waiting.intent.clone(), waiting.statement_id)).collect();
         let answer = match shared.author.index(&*shared.log) {
-            Ok(index) => shared.log.propose(shared.author.command(index, intents), PROPOSAL_TIMEOUT).await,
+            Ok(index) => {
+                let propose =
+                    || shared.log.propose(shared.author.command(index, intents()), PROPOSAL_TIMEOUT.saturating_sub(began.elapsed()));
+                match propose().await {
+                    // The leader died with the batch. The log records an intent once, so the next leader can be asked without the clients.
+                    Err(unknown) if unknown.code == RefusalCode::DeadlineExceeded && began.elapsed() < PROPOSAL_TIMEOUT / 2 => {
+                        propose().await.or(Err(unknown))
+                    }
+                    answer => answer,
+                }
+            }
             Err(refusal) => Err(refusal),
         };
         metrics::stage("record", began.elapsed());

@@ -78,7 +78,7 @@ impl Opener {
 pub(crate) struct Gathered {
     /// The receipt and the peers' partials.
     pub(crate) answer: ReleaseAnswer,
-    /// This node's partial, if it was among the first `t`.
+    /// This node's partial, if it was among the first `t` of one epoch.
     pub(crate) own: Option<OwnPartial>,
 }
 
@@ -324,7 +324,10 @@ impl Release {
             Effect::WakeAt(at) => {
                 self.wake_at.insert(at);
             }
-            Effect::Answer(answer) => return Some(Ok(Gathered { answer: *answer, own: self.own.take() })),
+            Effect::Answer(answer) => {
+                let own = self.own.take().filter(|own| answer.outs.iter().all(|out| out.epoch == own.epoch()));
+                return Some(Ok(Gathered { answer: *answer, own }));
+            }
             Effect::Refuse(refusal) => return Some(Err(refusal)),
         }
         None
@@ -393,7 +396,7 @@ impl Release {
         };
         self.under_way.push(Box::pin(async move {
             match evaluated.await {
-                Ok(own) => Event { input: Input::OwnEvaluated(index), own: Some(own) },
+                Ok(own) => Event { input: Input::OwnEvaluated(index, own.epoch()), own: Some(own) },
                 Err(refusal) => Input::PartialRefused(index, refusal).into(),
             }
         }));

@@ -1,21 +1,23 @@
 //! The actor that holds this node's shares.
 //!
-//! It evaluates cleared requests and seals the partials. No other actor uses a share.
+//! It evaluates cleared requests and seals the partials. Only the ceremony task also sees a share, in order to deal it.
 //!
-//! Owns: one share of each root for the active epoch, in locked memory, and the threads that use them.
+//! Owns: the shares of all epochs that are kept, in locked memory, and the threads that use those of the active epoch.
 //! Never: evaluates without a [`Clearance`], evaluates a point from outside, uses a share for another root (each has its own type).
 //! Source: threshold.md §0 "Roots", §1.2, §2.3.
 
 mod pairs;
 mod sign;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Instant;
 
 use actix::Message;
 use dstack_protocol::release::{Out, PartialPlain};
-use dstack_protocol::{ClusterId, Refusal, RefusalCode, RootTag};
+use dstack_protocol::{ClusterId, Epoch, Refusal, RefusalCode, RootTag};
 use dstack_release::clearance::Clearance;
+use dstack_secret::{Locked, Secret};
 use dstack_threshold::answer::{AnswerContext, seal_partial};
 use dstack_threshold::prf::{Batch, Evaluation, HashedInputCache, PrfShare, evaluate, evaluate_unproven};
 use dstack_threshold::share::{CaShare, IdShare, RootShare, ShareId};
@@ -37,6 +39,8 @@ struct Shares {
     ca: Option<Arc<CaShare>>,
     id: Option<Arc<IdShare>>,
     pairs: PairsInUse,
+    /// All shares that are not erased yet. They outlive the log, so that a node that rejoins after a fork finds the right one.
+    kept: BTreeMap<(Epoch, RootTag), (ShareId, Locked<32>)>,
 }
 
 type Slot = Arc<RwLock<Shares>>;
@@ -66,7 +70,16 @@ struct EvaluateOwn {
 pub enum OwnPartial {
     Proven(PartialPlain),
     /// No proof is needed, because the combination is compared with cached outputs.
-    Unproven(Evaluation),
+    Unproven(Evaluation, Epoch),
+}
+
+impl OwnPartial {
+    pub(crate) fn epoch(&self) -> Epoch {
+        match self {
+            Self::Proven(plain) => plain.epoch,
+            Self::Unproven(_, epoch) => *epoch,
+        }
+    }
 }
 
 impl Serve<Evaluate> for ShareHolder {
@@ -85,7 +98,7 @@ impl Serve<EvaluateOwn> for ShareHolder {
         let share = reading(&self.shares).prf.clone().ok_or_else(no_share)?;
         let batch = self.batch(&share, &message.clearance)?;
         let own = if message.is_known {
-            OwnPartial::Unproven(evaluate_unproven(&share, &batch))
+            OwnPartial::Unproven(evaluate_unproven(&share, &batch), share.epoch())
         } else {
             OwnPartial::Proven(proven(&share, &message.clearance, &batch)?)
         };
@@ -130,6 +143,10 @@ fn reading(slot: &Slot) -> RwLockReadGuard<'_, Shares> {
     slot.read().unwrap_or_else(PoisonError::into_inner)
 }
 
+fn copy(share: &Locked<32>) -> Secret<32> {
+    Secret::from_fn(|to| share.expose(|from| to.copy_from_slice(from)))
+}
+
 fn no_share() -> Refusal {
     Refusal::new(RefusalCode::NotReady, "a share of the active epoch", "none").retry_after(1000)
 }
@@ -152,15 +169,46 @@ impl ShareHolderPool {
         Self { pool, gate: Gate::new(NAME, capacity), shares }
     }
 
-    /// Installs a share. The previous share of that root is wiped after its last use.
+    /// Puts a share into use, in place of the previous share of that root.
     pub fn install(&self, share: impl Into<RootShare>) {
         let share = share.into();
+        self.keep(share.root(), share.id(), share.scalar());
         let mut shares = writing(&self.shares);
         match share {
             RootShare::Prf(share) => shares.prf = Some(Arc::new(share)),
             RootShare::Ca(share) => shares.ca = Some(Arc::new(share)),
             RootShare::Id(share) => shares.id = Some(Arc::new(share)),
         }
+    }
+
+    /// Stops the use of the share of `root`, but keeps it.
+    pub(crate) fn retire(&self, root: RootTag) {
+        let mut shares = writing(&self.shares);
+        match root {
+            RootTag::Prf => shares.prf = None,
+            RootTag::Ca => shares.ca = None,
+            RootTag::Id => shares.id = None,
+        }
+    }
+
+    pub(crate) fn keep(&self, root: RootTag, id: ShareId, share: &Locked<32>) {
+        writing(&self.shares).kept.insert((id.epoch, root), (id, Locked::new(copy(share))));
+    }
+
+    pub(crate) fn kept(&self, root: RootTag, id: ShareId) -> Option<Secret<32>> {
+        reading(&self.shares).kept.get(&(id.epoch, root)).filter(|(kept, _)| *kept == id).map(|(_, share)| copy(share))
+    }
+
+    /// The epochs of which a share of `root` is in memory, ascending.
+    #[must_use]
+    pub fn epochs_kept(&self, root: RootTag) -> Vec<Epoch> {
+        reading(&self.shares).kept.keys().filter(|(_, of)| *of == root).map(|(epoch, _)| *epoch).collect()
+    }
+
+    /// Wipes the shares of all epochs before `epoch`. One that is being used is wiped after that use.
+    pub(crate) fn erase_before(&self, epoch: Epoch) {
+        writing(&self.shares).kept.retain(|(of, _), _| *of >= epoch);
+        RootTag::ALL.into_iter().filter(|root| self.in_use_of(*root).is_some_and(|id| id.epoch < epoch)).for_each(|root| self.retire(root));
     }
 
     /// The share of root `prf` in use.

@@ -152,7 +152,7 @@ impl Signing {
             Ok(true) | Err(_) => {}
         }
         let bytes = tokio::select! {
-            bytes = self.sign_now(&subject, claim) => bytes?,
+            bytes = self.sign_now(subject, claim) => bytes?,
             // Another coordinator's signature closes this request, and the signers then refuse every attempt.
             Some(row) = self.wait_signed(object) => return Ok(row),
         };
@@ -244,7 +244,7 @@ impl Signing {
         root != RootTag::Prf && parts.shares.in_use_of(root).is_some() && pairs
     }
 
-    /// Renews missing pairs. Runs for the life of the node.
+    /// Renews missing and old pairs. Runs for the life of the node.
     pub async fn keep_pairs(self) {
         self.pair_renewal.keep().await;
     }

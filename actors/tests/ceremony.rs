@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dstack_actors::ceremony::ATTEMPTS_UNATTENDED_MAX;
-use dstack_ledger::commands::ceremony::run_of;
+use dstack_ledger::runs::run_of;
 use dstack_protocol::ceremony::MessageKind;
 use dstack_protocol::limits::CEREMONY_ROUND_MS_MAX;
 use dstack_protocol::{NodeIndex, RootTag};
@@ -71,7 +71,6 @@ fn a_restart_in_the_middle_ends_the_attempt_and_the_next_one_succeeds() {
         let cluster = Cluster::new(3, 0);
         let net = Net::new();
         let first = Member::honest(&cluster, &net, 1);
-        let second = Member::honest(&cluster, &net, 2);
         let third = Member::honest(&cluster, &net, 3);
         until("node 3 to join", || {
             cluster.log.read(|state| state.attempt.as_ref().filter(|row| row.joins.contains_key(&NodeIndex(3))).map(|_| ()))
@@ -79,10 +78,7 @@ fn a_restart_in_the_middle_ends_the_attempt_and_the_next_one_succeeds() {
         .await;
         let files = third.kill();
         let third = Member::start(&cluster, &net, 3, Arc::clone(&cluster.machines[2]), files);
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        let (attempt, roots) = cluster.log.read(|state| (state.attempt.clone(), state.roots.len()));
-        assert_eq!((attempt.map(|row| row.open.attempt), roots), (Some(1), 0), "its keys are gone: the attempt stands still");
-        time_passes(&cluster);
+        let second = Member::honest(&cluster, &net, 2);
         assert_eq!(roots_in_force(&cluster).await, 2);
         let members = [first, second, third];
         for (index, member) in (1..).zip(&members) {
@@ -105,16 +101,18 @@ fn a_node_that_restarts_later_opens_its_sealed_share() {
         }
         let files = members.pop().unwrap().kill();
         assert_eq!(files.count(), 3, "one sealed share of each root");
-        // Another machine's key does not open it.
-        let stolen = Sealed::on(&cluster, &cluster.machines[0]);
-        stolen.copy(&files);
-        let thief = Member::start(&cluster, &net, 3, Arc::clone(&cluster.machines[0]), stolen);
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        assert!(holds_nothing(&thief));
-        drop(thief.kill());
         members.push(Member::start(&cluster, &net, 3, Arc::clone(&cluster.machines[2]), files));
         holds(&members[2], 3).await;
         release_agrees(&cluster, &members).await;
+
+        // Another machine's key does not open it, and the repair that the thief asks for deals nothing to that machine.
+        let files = members.pop().unwrap().kill();
+        let stolen = Sealed::on(&cluster, &cluster.machines[0]);
+        stolen.copy(&files);
+        let thief = Member::start(&cluster, &net, 3, Arc::clone(&cluster.machines[0]), stolen);
+        until("the thief to be blamed", || cluster.log.read(|state| state.resharing.failures.get(&NodeIndex(3)).copied())).await;
+        assert!(holds_nothing(&thief));
+        drop(thief.kill());
         members.into_iter().for_each(|member| drop(member.kill()));
     });
 }

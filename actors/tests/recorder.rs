@@ -125,13 +125,13 @@ fn a_full_queue_refuses_early_and_recovers() {
 }
 
 #[test]
-fn an_unknown_outcome_is_reported_and_a_retry_is_recorded_once() {
+fn a_second_unknown_outcome_is_reported_and_all_retries_are_recorded_once() {
     run(async {
         let (cluster, _) = Cluster::with_root(3);
         let recorder = start(&cluster);
         for (nonce, fault, leaves) in [(1, Fault::Unanswered, 1), (2, Fault::Lost, 0)] {
             let size = cluster.log.size();
-            cluster.log.fault(fault);
+            (0..3).for_each(|_| cluster.log.fault(fault));
             let refusal = recorder.record(intent(&cluster, nonce), None).await.unwrap_err();
             assert_eq!(refusal.code, RefusalCode::DeadlineExceeded);
             assert!(refusal.code.retryable());

@@ -7,10 +7,10 @@ use crate::shell::{Shell, seconds};
 /// Programs that a cluster of processes needs.
 const PROGRAMS: [&str; 5] = ["dstack-kms", "dstack-agent", "dstack-util", "dstack", "dstack-testkit"];
 
-/// Benchmarks on three local nodes.
-const CLUSTERS: [&str; 2] = ["load", "dstack"];
+/// Benchmarks on local nodes.
+const CLUSTERS: [&str; 3] = ["load", "dstack", "resharing"];
 
-/// Measures everything in the release profile: single parts, then, unless one of them is named, releases on three local nodes.
+/// Measures everything in the release profile: single parts, then, unless one of them is named, releases on local nodes.
 pub(crate) fn run(shell: &Shell, filter: Option<&str>) -> anyhow::Result<()> {
     let bench = |name| shell.cargo(&["bench", "--locked", "--package", "dstack-benches", "--bench", name, "--"]);
     let clusters: Vec<&str> = CLUSTERS.into_iter().filter(|name| filter.is_none_or(|filter| filter == *name)).collect();

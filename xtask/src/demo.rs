@@ -1,6 +1,6 @@
 //! `cargo xtask demo`.
 //!
-//! Builds the programs and starts `dstack-testkit demo`, so that xtask links no crate of the product.
+//! Builds the programs and starts `dstack-testkit demo` or `life`, so that xtask links no crate of the product.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
@@ -10,8 +10,14 @@ use anyhow::{Context as _, ensure};
 use crate::setup;
 use crate::shell::Shell;
 
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+pub(crate) enum Story {
+    /// A month in a minute: restarts, a refresh, a total loss and the recovery
+    Life,
+}
+
 /// Sets up, builds, and replaces this process with the demo, so that signals reach the demo and it can clean up.
-pub(crate) fn run(shell: &Shell, keep: bool) -> anyhow::Result<()> {
+pub(crate) fn run(shell: &Shell, story: Option<Story>, keep: bool) -> anyhow::Result<()> {
     eprintln!("demo, step 1 of 3: installing the C compiler and the TPM library where they are missing");
     setup::for_demo(shell)?;
     eprintln!("demo, step 2 of 3: building {}", Binaries::NAMES.join(", "));
@@ -20,7 +26,8 @@ pub(crate) fn run(shell: &Shell, keep: bool) -> anyhow::Result<()> {
     );
     let binaries = Binaries::build(shell)?;
     eprintln!("demo, step 3 of 3: forming a cluster of three nodes on emulated TEEs");
-    let mut story = shell.command(binaries.path("dstack-testkit"), &["demo", "--examples"]);
+    let verb = story.map_or("demo", |Story::Life| "life");
+    let mut story = shell.command(binaries.path("dstack-testkit"), &[verb, "--examples"]);
     story.arg(shell.root().join("examples"));
     if keep {
         story.arg("--keep");

@@ -50,6 +50,9 @@ enum Command {
     },
     /// The story of the README on this machine: three nodes, two apps, a killed leader, a refused change
     Demo {
+        /// Another story
+        #[arg(conflicts_with = "keep")]
+        story: Option<demo::Story>,
         /// Leave the cluster up until interrupted
         #[arg(long)]
         keep: bool,
@@ -127,7 +130,7 @@ fn main() -> ExitCode {
 fn run(shell: &Shell, command: Command) -> anyhow::Result<()> {
     match command {
         Command::Setup { tee } => setup::run(shell).and_then(|()| if tee { tee::kit(shell, true).map(drop) } else { Ok(()) }),
-        Command::Demo { keep } => demo::run(shell, keep),
+        Command::Demo { story, keep } => demo::run(shell, story, keep),
         Command::Check => check::run(shell).map(drop),
         Command::Tidy => tidy::run(shell).map(drop),
         Command::Test { tee: true, .. } => test::devices(shell).map(drop),

@@ -43,6 +43,7 @@ pub(crate) fn run(shell: &Shell, packages: &[String], filters: &[String]) -> any
         });
         lines.push(conformance::within_tests(shell)?);
         lines.push(format!("stories of the simulator: passed, {}", seconds(sim::run(shell, &["--stories"])?)));
+        lines.push(format!("slice of the kill table: passed, {}", seconds(sim::run(shell, &["--kill-table", "--slice"])?)));
     }
     for line in &lines {
         eprintln!("{line}");

@@ -4,103 +4,85 @@
 
 use std::collections::BTreeMap;
 
-use dstack_ledger::commands::ceremony::{Replay, epoch_of_new_roots, missing_roots};
+use dstack_ledger::commands::{ceremony, epochs};
+use dstack_ledger::runs::Replay;
 use dstack_ledger::view;
 use dstack_protocol::genesis::CaAlgorithm;
-use dstack_protocol::limits::CEREMONY_ROUND_MS_MAX;
-use dstack_protocol::state::{AttemptRow, State};
-use dstack_protocol::{Epoch, Generation, NodeIndex, RootTag, Seat};
-use dstack_threshold::dkg::PublicSharing;
-use dstack_threshold::share::ShareId;
+use dstack_protocol::state::{AttemptRow, RootRow, State};
+use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, RootTag, Seat};
 
 use super::parts::Parts;
 
-pub(super) struct Observation {
-    /// This node's index, once admitted with its key.
-    pub(super) index: Option<NodeIndex>,
-    pub(super) attempt: Option<OpenAttempt>,
-    /// Attempts opened so far.
-    pub(super) attempts: u32,
-    /// Attempts opened since the last one that made roots.
-    pub(super) attempts_failed: u32,
-    /// Roots in force whose share this node has not installed.
-    pub(super) roots: Vec<PendingShare>,
-    /// Roots that have yet to be generated.
-    pub(super) missing_roots: Vec<RootTag>,
-    /// Epoch of roots made now.
-    pub(super) new_epoch: Epoch,
-    /// Position and value of the latest beacon.
-    pub(super) beacon: Option<(u64, [u8; 32])>,
-    /// Indices of all signers in force.
-    pub(super) signers: Vec<NodeIndex>,
-    /// Threshold of new roots.
-    pub(super) t: u16,
-    /// Algorithm of root `ca`.
-    pub(super) ca: CaAlgorithm,
-    seats: BTreeMap<NodeIndex, Seat>,
+/// A cheap summary of the state, which changes whenever a ceremony advances.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Progress {
+    attempts: u32,
+    /// The number of messages of the open attempt, and whether it has ended.
+    open: Option<(usize, bool)>,
+    live: usize,
+    epochs_kept: u64,
 }
 
-impl Observation {
-    /// The seats of `members`. A node without a seat is omitted.
-    pub(super) fn seats_of(&self, members: &[NodeIndex]) -> BTreeMap<NodeIndex, Seat> {
-        members.iter().filter_map(|index| Some((*index, *self.seats.get(index)?))).collect()
+impl Progress {
+    pub(super) fn of(state: &State) -> Self {
+        let open = state.attempt.as_ref().map(|row| (row.joins.len() + row.messages.len(), row.ended));
+        Self { attempts: state.attempts, open, live: state.resharing.live.len(), epochs_kept: epochs::kept(state) }
     }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.open.is_some() || self.epochs_kept > 1
+    }
+}
+
+pub(super) struct Observation {
+    /// This node's index, while its key is in force.
+    pub(super) index: Option<NodeIndex>,
+    pub(super) lineage_id: ClusterId,
+    pub(super) attempt: Option<OpenAttempt>,
+    pub(super) roots: BTreeMap<(Generation, RootTag), RootRow>,
+    pub(super) oldest_kept: Epoch,
+    /// The body of this node's Live, if the log lacks it.
+    pub(super) live_due: Option<Vec<u8>>,
+    /// The epoch of the last old share whose erasure this node has not reported.
+    pub(super) unerased: Option<Epoch>,
+    pub(super) may_report_loss: bool,
+    /// Position and value of the latest beacon.
+    pub(super) beacon: Option<(u64, [u8; 32])>,
+    /// Algorithm of root `ca`.
+    pub(super) ca: CaAlgorithm,
+    /// The seat and the key of each node.
+    pub(super) nodes: BTreeMap<NodeIndex, (Seat, [u8; 32])>,
 }
 
 pub(super) struct OpenAttempt {
     pub(super) row: AttemptRow,
-    /// Whether the current round has timed out.
-    pub(super) overdue: bool,
-    /// The replay of each root's run, in the order of the roots; `None` while Joins are missing.
-    pub(super) runs: Option<Vec<Replay>>,
-}
-
-/// This node's share of a root in force, not yet installed.
-pub(super) struct PendingShare {
-    pub(super) root: RootTag,
-    pub(super) id: ShareId,
-    pub(super) sharing: PublicSharing,
-    /// The instance id of the run that generated the root.
-    pub(super) inst: [u8; 32],
-    pub(super) attempt: u32,
-    pub(super) run: Option<Replay>,
+    /// Whether its holders are entitled to shares, their evidence aside.
+    pub(super) may_receive: bool,
+    /// `None` while Joins are missing.
+    pub(super) replay: Option<Replay>,
 }
 
 pub(super) fn observe(parts: &Parts, state: &State) -> Observation {
     let own = state.seats.get(&parts.seat).filter(|row| row.node_key == parts.node_key.public());
-    let index = own.map(|row| row.index);
-    let lacking = |((generation, root), row): (&(Generation, RootTag), &dstack_protocol::state::RootRow)| {
-        let id = ShareId { index: index?, generation: *generation, epoch: row.epoch };
-        row.vks.get(&id.index)?;
-        if parts.shares.in_use_of(*root) == Some(id) {
-            return None;
-        }
-        let run = state.ceremonies.get(&row.attempt).and_then(|attempt| Replay::of(state, &parts.cluster_id, attempt, *root));
-        let sharing = PublicSharing {
-            threshold: row.t,
-            transcript: row.transcript,
-            public_key: row.public_key.0.clone(),
-            verification_keys: row.vks.iter().map(|(index, vk)| (*index, vk.0.clone())).collect(),
-        };
-        Some(PendingShare { root: *root, id, sharing, inst: row.inst, attempt: row.attempt, run })
-    };
-    let open = state.attempt.as_ref().map(|row| OpenAttempt {
+    let index = own.map(|row| row.index).filter(|index| view::node_in_force(state, *index));
+    let owes_live =
+        |index: &NodeIndex| state.epoch > Epoch(1) && epochs::is_holder(state, *index) && !state.resharing.live.contains_key(index);
+    let open = |row: &AttemptRow| OpenAttempt {
         row: row.clone(),
-        overdue: state.log_time.since(row.round_since) > CEREMONY_ROUND_MS_MAX,
-        runs: row.open.roots.iter().map(|root| Replay::of(state, &parts.cluster_id, row, *root)).collect(),
-    });
+        may_receive: ceremony::may_receive(state, row),
+        replay: Replay::of(state, &parts.cluster_id, row),
+    };
     Observation {
         index,
-        attempt: open,
-        attempts: state.attempts,
-        attempts_failed: state.attempts.saturating_sub(state.ceremonies.keys().copied().max().unwrap_or(0)),
-        roots: state.roots.iter().filter_map(lacking).collect(),
-        missing_roots: missing_roots(state).into_iter().filter(|root| parts.roots.contains(root)).collect(),
-        new_epoch: epoch_of_new_roots(state),
+        lineage_id: state.lineage_id(&parts.cluster_id),
+        attempt: state.attempt.as_ref().map(open),
+        roots: state.roots.clone(),
+        oldest_kept: epochs::oldest_kept(state),
+        live_due: index.filter(owes_live).map(|_| epochs::live_body(state)),
+        unerased: index.and_then(|index| state.resharing.unerased.get(&index).copied()),
+        may_report_loss: index.is_some_and(|index| epochs::may_report_loss(state, index)),
         beacon: view::latest_beacon(state).map(|(pos, row)| (pos, row.value)),
-        signers: view::signers(state).map(|signers| signers.keys.into_keys().collect()).unwrap_or_default(),
-        t: state.genesis.t,
         ca: state.genesis.ca_algorithm,
-        seats: state.seats.iter().map(|(seat, row)| (row.index, *seat)).collect(),
+        nodes: state.seats.iter().map(|(seat, row)| (row.index, (*seat, row.node_key))).collect(),
     }
 }

@@ -1,10 +1,9 @@
 //! Ports and keys of the ceremony task.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
-use dstack_protocol::command::Command;
-use dstack_protocol::{ClusterId, Refusal, RefusalCode, RootTag, Seat};
+use dstack_protocol::{ClusterId, Epoch, Refusal, RootTag, Seat};
 use dstack_secret::{Locked, Secret};
 use dstack_threshold::node_key::NodeKey;
 use dstack_threshold::share_file::ShareName;
@@ -13,7 +12,8 @@ use crate::ports::{Evidence, Log};
 use crate::share_holder::ShareHolderPool;
 use crate::signing::pairwise::Setups;
 
-const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The seats that do not answer this node at present.
+pub type SilentSeats = Arc<dyn Fn() -> BTreeSet<Seat> + Send + Sync>;
 
 /// Verifies the evidence in a peer's Join: its platform identity for the seat, its measurement, and its binding to `report_data`.
 pub type VerifyNodeEvidence = Arc<dyn Fn(Seat, &[u8], &[u8; 64]) -> Result<(), Refusal> + Send + Sync>;
@@ -31,6 +31,11 @@ pub trait ShareFiles: Send + Sync {
     /// # Errors
     /// A description of the failure. The node reports Ready only after a later call succeeds.
     fn save(&self, name: &ShareName, share: &Locked<32>) -> Result<(), String>;
+    /// Durably removes the shares of all epochs before `epoch`.
+    ///
+    /// # Errors
+    /// A description of the failure. The node reports the erasure only after a later call succeeds.
+    fn erase_before(&self, epoch: Epoch) -> Result<(), String>;
 }
 
 /// Dependencies of the ceremony task.
@@ -43,6 +48,7 @@ pub struct Parts {
     /// This node's TEE device.
     pub evidence: Arc<dyn Evidence>,
     pub verify_node: VerifyNodeEvidence,
+    pub silent: SilentSeats,
     /// Receives the finished shares.
     pub shares: ShareHolderPool,
     pub files: Arc<dyn ShareFiles>,
@@ -53,14 +59,4 @@ pub struct Parts {
     /// Receives this node's dealer constants, for the memory-search test.
     #[cfg(feature = "insecure-test-export")]
     pub export: Export,
-}
-
-/// Proposes `command` and turns a rejection by `apply` into a refusal.
-pub(super) async fn propose(parts: &Parts, command: Command) -> Result<(), Refusal> {
-    let answer = parts.log.propose(command, PROPOSAL_TIMEOUT).await?;
-    let code = answer.outcomes.first().map_or(0, |outcome| outcome.code);
-    match RefusalCode::from_number(code) {
-        None => Ok(()),
-        Some(code) => Err(Refusal::new(code, "a step that the log accepts", "rejected")),
-    }
 }

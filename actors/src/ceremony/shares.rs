@@ -1,72 +1,99 @@
-//! Installation of this node's share of a root in force.
+//! Storage, installation and erasure of this node's shares, as the state demands.
 //!
-//! The share comes from this node's finished run or from a sealed file. Pairwise secrets are never sealed: a host could restore old ones
-//! and so let an expelled peer continue its attack (ADR 0029).
+//! Pairwise secrets are never sealed: a host could restore old ones and so let an expelled peer continue its attack (ADR 0029).
 //!
-//! Never: installs a share that does not match the verification key in the log.
-//! Source: threshold.md §3 step 5, §5.1, §6.
+//! Never: installs a share that does not match the verification key in the log; erases one before a later epoch is finalized.
+//! Source: threshold.md §3 step 5, §4, §5.1, §6.
 
-use dstack_ledger::commands::ceremony::Replay;
+use std::collections::BTreeMap;
+
+use dstack_protocol::ceremony::MessageKind;
 use dstack_protocol::genesis::CaAlgorithm;
-use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, RootTag};
+use dstack_protocol::state::RootRow;
+use dstack_protocol::{Epoch, NodeIndex, Refusal, RefusalCode, RootTag};
+use dstack_secret::{Locked, Secret};
 use dstack_threshold::dkg::PublicSharing;
-use dstack_threshold::share::{RootShare, ShareId, has_pairwise_setup};
+use dstack_threshold::share::{RootShare, ShareId};
 use dstack_threshold::share_file::ShareName;
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
-use super::observation::{Observation, PendingShare};
-use super::participation::Participation;
+use super::observation::Observation;
+use super::outbox::Outbox;
 use super::parts::Parts;
-use crate::share_holder::Pairs;
 
-/// The name of a share's sealed file.
-pub(super) fn name(cluster_id: ClusterId, root: RootTag, id: ShareId) -> ShareName {
-    ShareName::share(cluster_id, root, id.generation, id.epoch, id.index)
+#[derive(Default)]
+pub(super) struct Shares {
+    /// The transcript of each root's installed sharing.
+    installed: BTreeMap<RootTag, [u8; 32]>,
+    /// This task has erased all shares before this epoch.
+    erased_before: Epoch,
 }
 
-/// Loads the sealed share, if it belongs to `sharing`.
-pub(super) fn sealed(parts: &Parts, ca: CaAlgorithm, root: RootTag, id: ShareId, sharing: &PublicSharing) -> Option<RootShare> {
-    let secret = parts.files.load(&name(parts.cluster_id, root, id))?;
-    match RootShare::new(root, ca, id, sharing, secret) {
-        Ok(share) => Some(share),
-        Err(error) => {
-            // The file is left from an attempt that was aborted after this node's Ready.
-            warn!(%error, root = root.name(), "sealed share is not the one of the log");
-            None
-        }
-    }
-}
-
-/// Installs a pending share by finishing this node's run or by unsealing the share.
-pub(super) fn take(
-    parts: &Parts,
-    participation: &mut Option<Participation>,
-    observation: &Observation,
-    root: &PendingShare,
-) -> Result<(), Refusal> {
-    let own = participation.as_mut().filter(|own| own.attempt == root.attempt);
-    let share = if let Some(participant) = own.and_then(|own| own.participants.remove(&root.root)) {
-        let internal = |what: String| Refusal::new(RefusalCode::Internal, "a share of the root in force", what);
-        let run = root.run.as_ref().and_then(Replay::run).ok_or_else(|| internal("no run".to_owned()))?;
-        info!(root = root.root.name(), epoch = root.id.epoch.0, index = root.id.index.0, "share in use");
-        participant.finish(&run).map_err(|error| internal(error.to_string()))?
-    } else {
-        let Some(share) = sealed(parts, observation.ca, root.root, root.id, &root.sharing) else { return Ok(()) };
-        info!(root = root.root.name(), epoch = root.id.epoch.0, index = root.id.index.0, "sealed share in use");
-        share
-    };
-    if has_pairwise_setup(root.root, observation.ca) {
-        match parts.setups.take(&root.inst) {
-            Some(pairs) => parts.shares.install_pairs(pairs),
-            None => {
-                info!(root = root.root.name(), "this node signs with this root once its pairs with other holders are made anew");
-                let members: Vec<NodeIndex> = root.sharing.verification_keys.iter().map(|(index, _)| *index).collect();
-                let lost = Pairs::lost(root.root, observation.ca, root.inst, root.id.index, &members);
-                let internal = |what: String| Refusal::new(RefusalCode::Internal, "holders of the root in force", what);
-                lost.map_err(|error| internal(error.to_string()))?.into_iter().for_each(|pairs| parts.shares.install_pairs(pairs));
+impl Shares {
+    /// Installs the shares of the active epoch, erases those that are no longer needed, and reports both.
+    pub(super) fn follow(&mut self, parts: &Parts, seen: &Observation, outbox: &mut Outbox) -> Result<(), Refusal> {
+        if let Some((index, first)) = seen.index.zip(seen.roots.values().next()) {
+            let mut has_all = true;
+            for ((generation, root), row) in &seen.roots {
+                has_all &= self.install(parts, seen.ca, *root, ShareId { index, generation: *generation, epoch: row.epoch }, row)?;
+            }
+            if let Some(body) = seen.live_due.clone().filter(|_| has_all) {
+                outbox.post(parts, MessageKind::Live, index, first.inst, body);
+            }
+            if !has_all && seen.may_report_loss && outbox.post(parts, MessageKind::Unready, index, first.inst, Vec::new()) {
+                warn!(epoch = first.epoch.0, "this node has no valid share of the active epoch, and asks for a repair");
             }
         }
+        if seen.oldest_kept > self.erased_before.max(Epoch(1)) {
+            parts.shares.erase_before(seen.oldest_kept);
+            parts.files.erase_before(seen.oldest_kept).map_err(|reason| Refusal::new(RefusalCode::Internal, "erased shares", reason))?;
+            self.erased_before = seen.oldest_kept;
+            info!(before_epoch = seen.oldest_kept.0, "old shares erased");
+        }
+        if let Some((index, epoch)) = seen.index.zip(seen.unerased.filter(|epoch| *epoch < self.erased_before)) {
+            outbox.post(parts, MessageKind::Erased, index, [0; 32], epoch.0.to_be_bytes().to_vec());
+        }
+        Ok(())
     }
-    parts.shares.install(share);
+
+    /// Returns whether the share of `row` is in use afterwards. If it is not, no older one is either.
+    fn install(&mut self, parts: &Parts, ca: CaAlgorithm, root: RootTag, id: ShareId, row: &RootRow) -> Result<bool, Refusal> {
+        if self.installed.get(&root) == Some(&row.transcript) {
+            return Ok(true);
+        }
+        let was_in_memory = parts.shares.kept(root, id).is_some();
+        let Some(share) = row.vks.get(&id.index).and_then(|_| load(parts, ca, root, id, &row.into())) else {
+            parts.shares.retire(root);
+            return Ok(false);
+        };
+        match parts.setups.take(&row.inst) {
+            Some(pairs) => parts.shares.install_pairs(pairs),
+            None => parts.shares.carry_pairs(root, ca, row.inst, id.index, &row.vks.keys().copied().collect::<Vec<NodeIndex>>())?,
+        }
+        parts.shares.install(share);
+        self.installed.insert(root, row.transcript);
+        info!(root = root.name(), epoch = id.epoch.0, index = id.index.0, "{}share in use", if was_in_memory { "" } else { "sealed " });
+        Ok(true)
+    }
+}
+
+fn name(parts: &Parts, root: RootTag, id: ShareId) -> ShareName {
+    ShareName::share(parts.cluster_id, root, id.generation, id.epoch, id.index)
+}
+
+/// Keeps a new share, and seals it where the platform can. Ready is posted only after this has succeeded (threshold.md §4).
+pub(super) fn store(parts: &Parts, root: RootTag, id: ShareId, share: Secret<32>) -> Result<(), Refusal> {
+    let share = Locked::new(share);
+    parts.files.save(&name(parts, root, id), &share).map_err(|reason| {
+        error!(reason, root = root.name(), "the share cannot be sealed; the ceremony waits for this node's disk");
+        Refusal::new(RefusalCode::Internal, "a sealed share", reason)
+    })?;
+    parts.shares.keep(root, id, &share);
     Ok(())
+}
+
+/// The kept or sealed share, if it belongs to `sharing`. One of the same name may be left from an attempt that was aborted.
+pub(super) fn load(parts: &Parts, ca: CaAlgorithm, root: RootTag, id: ShareId, sharing: &PublicSharing) -> Option<RootShare> {
+    let matching = |secret| RootShare::new(root, ca, id, sharing, secret).ok();
+    parts.shares.kept(root, id).and_then(matching).or_else(|| parts.files.load(&name(parts, root, id)).and_then(matching))
 }

@@ -1,17 +1,25 @@
 //! Pairwise secrets of the threshold ECDSA roots.
 //!
-//! Owns: one type over both curves.
+//! Owns: one type over both curves, the age of each pair.
 //! Never: stores or sends the secrets; they end with the process.
 //! Source: threshold.md §5.1; ADR 0029.
 
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 use dstack_protocol::genesis::CaAlgorithm;
-use dstack_protocol::{NodeIndex, Refusal, RefusalCode, RootTag};
+use dstack_protocol::{NodeIndex, Refusal, RefusalCode, RootTag, UnixMillis};
 use dstack_threshold::group::{NistP256, Secp256k1};
 use dstack_threshold::share::has_pairwise_setup;
 use dstack_threshold::sign::dkls::Pairwise;
 use dstack_threshold::sign::ecdsa::EcdsaError;
 
 use super::{ShareHolderPool, reading, writing};
+
+/// From this age a pair is renewed. It stays in use meanwhile.
+const RENEW_AFTER_MS: u64 = 6 * 86_400_000;
+/// At this age it is destroyed, so that a peer cannot keep stolen secrets valid by refusing the renewal.
+const AGE_MS_MAX: u64 = 7 * 86_400_000;
 
 /// The secrets that this node shares with every other holder of one root.
 #[derive(Debug)]
@@ -35,13 +43,7 @@ impl Pairs {
     ///
     /// # Errors
     /// The engine's error if `members` is invalid or does not include this node.
-    pub fn lost(
-        root: RootTag,
-        ca: CaAlgorithm,
-        inst: [u8; 32],
-        index: NodeIndex,
-        members: &[NodeIndex],
-    ) -> Result<Option<Self>, EcdsaError> {
+    fn lost(root: RootTag, ca: CaAlgorithm, inst: [u8; 32], index: NodeIndex, members: &[NodeIndex]) -> Result<Option<Self>, EcdsaError> {
         if !has_pairwise_setup(root, ca) {
             return Ok(None);
         }
@@ -60,7 +62,7 @@ impl Pairs {
         }
     }
 
-    /// The instance id of the root's key generation.
+    /// The instance id of the ceremony whose shares these pairs are used with.
     #[must_use]
     pub fn inst(&self) -> [u8; 32] {
         each!(self, pairs => pairs.inst())
@@ -94,6 +96,12 @@ impl Pairs {
         each!(self, pairs => pairs.expelled())
     }
 
+    /// Holders with whom this node shares secrets.
+    fn paired(&self) -> Vec<NodeIndex> {
+        let without = [self.missing(), self.expelled(), vec![self.index()]].concat();
+        self.members().iter().copied().filter(|member| !without.contains(member)).collect()
+    }
+
     fn expel(&mut self, peer: NodeIndex) -> bool {
         each!(self, pairs => pairs.expel(peer))
     }
@@ -115,9 +123,23 @@ impl Pairs {
 pub(super) struct PairsInUse {
     pub(super) ca: Option<Pairs>,
     pub(super) id: Option<Pairs>,
+    /// The log time at which each pair was first seen. It has its own lock, so that the periodic check delays no release.
+    since: Mutex<BTreeMap<(RootTag, NodeIndex), UnixMillis>>,
 }
 
 impl PairsInUse {
+    fn since(&self) -> MutexGuard<'_, BTreeMap<(RootTag, NodeIndex), UnixMillis>> {
+        self.since.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The age of each existing pair of `root`, in milliseconds.
+    fn ages(&self, root: RootTag, log_time: UnixMillis) -> Vec<(NodeIndex, u64)> {
+        let (peers, mut since) = (self.of(root).map(Pairs::paired).unwrap_or_default(), self.since());
+        since.retain(|(of, peer), _| *of != root || peers.contains(peer));
+        let age = |peer| (peer, log_time.since(*since.entry((root, peer)).or_insert(log_time)));
+        peers.into_iter().map(age).collect()
+    }
+
     fn of(&self, root: RootTag) -> Option<&Pairs> {
         match root {
             RootTag::Prf => None,
@@ -144,14 +166,45 @@ impl ShareHolderPool {
         }
     }
 
+    /// Moves the pairs of `root` to the sharing `inst` among `members`. Pairs with holders that stay are kept, and the others are missing.
+    ///
+    /// # Errors
+    /// [`RefusalCode::Internal`] if `members` is invalid or lacks `index`.
+    pub(crate) fn carry_pairs(
+        &self,
+        root: RootTag,
+        ca: CaAlgorithm,
+        inst: [u8; 32],
+        index: NodeIndex,
+        members: &[NodeIndex],
+    ) -> Result<(), Refusal> {
+        let invalid = |error: EcdsaError| Refusal::new(RefusalCode::Internal, "holders that include this node", error.to_string());
+        if let Some(pairs) = writing(&self.shares).pairs.of_mut(root).filter(|pairs| pairs.index() == index) {
+            return each!(pairs, pairs => pairs.carry(inst, members)).map_err(invalid);
+        }
+        if let Some(pairs) = Pairs::lost(root, ca, inst, index, members).map_err(invalid)? {
+            self.install_pairs(pairs);
+        }
+        Ok(())
+    }
+
+    /// Destroys the pairs of `root` that are too old, and returns the peers whose pairs are missing or due for renewal.
+    pub fn expire_pairs(&self, root: RootTag, log_time: UnixMillis) -> Vec<NodeIndex> {
+        let mut due = self.pairs_missing(root).unwrap_or_default();
+        let ages = reading(&self.shares).pairs.ages(root, log_time);
+        for (peer, age_ms) in ages.into_iter().filter(|(_, age_ms)| *age_ms >= RENEW_AFTER_MS) {
+            if age_ms >= AGE_MS_MAX {
+                self.lose_pair(root, peer);
+            }
+            due.push(peer);
+        }
+        due
+    }
+
     /// Number of peers with which this node shares secrets for `root`.
     #[must_use]
     pub fn pairs_count(&self, root: RootTag) -> usize {
-        let shares = reading(&self.shares);
-        shares.pairs.of(root).map_or(0, |pairs| {
-            let without = pairs.missing().len().saturating_add(pairs.expelled().len()).saturating_add(1);
-            pairs.members().len().saturating_sub(without)
-        })
+        reading(&self.shares).pairs.of(root).map_or(0, |pairs| pairs.paired().len())
     }
 
     /// Peers whose pairs need renewal; `None` if the root has no pairs or none are installed yet.
@@ -181,8 +234,11 @@ impl ShareHolderPool {
     /// # Errors
     /// [`RefusalCode::SignerExpelled`]; [`RefusalCode::SignRun`] if the setup was not between this node and another holder.
     pub fn adopt_pair(&self, redone: Pairs) -> Result<NodeIndex, Refusal> {
-        let mut shares = writing(&self.shares);
-        let outcome = shares.pairs.of_mut(redone.root()).map_or(Err(EcdsaError::OtherHolders), |pairs| pairs.adopt(redone));
+        let (mut shares, root) = (writing(&self.shares), redone.root());
+        let outcome = shares.pairs.of_mut(root).map_or(Err(EcdsaError::OtherHolders), |pairs| pairs.adopt(redone));
+        if let Ok(peer) = outcome {
+            shares.pairs.since().remove(&(root, peer));
+        }
         outcome.map_err(|error| {
             let code = if matches!(error, EcdsaError::Expelled(_)) { RefusalCode::SignerExpelled } else { RefusalCode::SignRun };
             Refusal::new(code, "secrets of a pair of this root's holders", error.to_string())

@@ -27,6 +27,8 @@ pub struct SharingId {
     pub root: RootTag,
     pub generation: Generation,
     pub epoch: Epoch,
+    /// The instance id of the ceremony that made it.
+    pub inst: [u8; 32],
 }
 
 fn of_frost(error: &FrostError) -> Refusal {
@@ -90,20 +92,22 @@ struct EcdsaBegin {
 impl Serve<EcdsaBegin> for ShareHolder {
     fn serve(&mut self, message: EcdsaBegin) -> Result<(EcdsaRun, Vec<Outgoing>), Refusal> {
         let EcdsaBegin { sharing, run, digest } = message;
+        // Pairs move to a new epoch a moment before the share. A run in between would make both ends discard their pair.
+        let is_current = |pairs: &&Pairs| pairs.inst() == sharing.inst;
         match sharing.root {
             RootTag::Prf => Err(other_algorithm()),
             RootTag::Ca => {
                 let share = self.ca_share(sharing)?;
                 let CaShare::P256(share) = &*share else { return Err(other_algorithm()) };
                 let shares = reading(&self.shares);
-                let Some(Pairs::Ca(pairs)) = &shares.pairs.ca else { return Err(no_pairs()) };
+                let Some(Pairs::Ca(pairs)) = shares.pairs.ca.as_ref().filter(is_current) else { return Err(no_pairs()) };
                 begin(share.engine(), pairs, &run, digest)
             }
             RootTag::Id => {
                 let share = reading(&self.shares).id.clone().ok_or_else(no_share)?;
                 check(sharing, share.id())?;
                 let shares = reading(&self.shares);
-                let Some(Pairs::Id(pairs)) = &shares.pairs.id else { return Err(no_pairs()) };
+                let Some(Pairs::Id(pairs)) = shares.pairs.id.as_ref().filter(is_current) else { return Err(no_pairs()) };
                 begin(share.engine(), pairs, &run, digest)
             }
         }

@@ -26,6 +26,7 @@ use super::signer::Signer;
 use super::subject::{Algorithm, Subject};
 use super::wire::{RunAsk, ShareAsk};
 use crate::metrics;
+use crate::ports::read;
 
 /// Time limit for all attempts at one signature.
 const SIGN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -49,7 +50,8 @@ type Penalties = BTreeMap<NodeIndex, u32>;
 
 impl Signing {
     /// Runs attempts until one succeeds, and returns the bytes to store in the log.
-    pub(super) async fn sign_now(&self, subject: &Subject, claim: &[u8]) -> Result<Vec<u8>, Refusal> {
+    pub(super) async fn sign_now(&self, subject: Subject, claim: &[u8]) -> Result<Vec<u8>, Refusal> {
+        let mut subject = Arc::new(subject);
         let hedge = if subject.algorithm() == Algorithm::Frost { HEDGE_FROST } else { HEDGE_ECDSA };
         let until = tokio::time::Instant::now() + SIGN_TIMEOUT;
         let mut penalties = Penalties::new();
@@ -59,9 +61,14 @@ impl Signing {
         let mut begin = true;
         loop {
             if begin && running.len() < CONCURRENT_ATTEMPTS_MAX {
-                let signers = self.choose(subject, &penalties)?;
+                if let Some(newer) = self.of_newer_epoch(&subject) {
+                    subject = Arc::new(newer);
+                    penalties.clear();
+                }
+                let signers = self.choose(&subject, &penalties)?;
                 sets.push(signers.clone());
-                running.push(self.attempt(subject, claim, signers));
+                let subject = Arc::clone(&subject);
+                running.push(async move { self.attempt(&subject, claim, signers).await });
             }
             tokio::select! {
                 biased;
@@ -92,6 +99,15 @@ impl Signing {
                 return Err(last.retry_after(500));
             }
         }
+    }
+
+    /// The same request after a resharing, if there was one. Signers refuse to begin runs of an earlier epoch.
+    fn of_newer_epoch(&self, subject: &Subject) -> Option<Subject> {
+        let newer = read(&*self.signer.parts().log, |state| {
+            (state.epoch > subject.sharing.epoch)
+                .then(|| Subject::of(state, &subject.cluster_id, &subject.ask.object.key(), subject.ask.pos))
+        });
+        newer.ok()??.ok()
     }
 
     /// Picks `t` holders: by fewest penalties, then this node first, then by latency.

@@ -1,6 +1,6 @@
 //! Renewal of the pairwise secrets between two holders.
 //!
-//! A pair is renewed whenever one of its ends starts, or when the two ends hold secrets of different setups.
+//! A pair is renewed whenever one of its ends starts or becomes a holder, when the two ends hold secrets of different setups, and weekly.
 //!
 //! Owns: the name of the setup, the choice of initiator, rate limits, and the moment at which each end installs the result.
 //! Never: touches other pairs, readmits an expelled node, needs a third node.
@@ -11,7 +11,7 @@
 //! name = SHA-256("DKMS-V1-PAIRNAME" ‖ inst(32) ‖ i(2) ‖ j(2) ‖ nonce_i(32) ‖ nonce_j(32))
 //! i sends `PairDone`; j answers once it has installed the result
 //! ```
-//! `inst` identifies the root's key generation. The two nodes run the setup of [`super::pairwise`] under `name`, which both nonces make
+//! `inst` identifies the root's active sharing. The two nodes run the setup of [`super::pairwise`] under `name`, which both nonces make
 //! fresh. The initiator installs the result only after the responder has. A node that stops in between has no secrets and asks again.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -123,13 +123,15 @@ impl PairRenewal {
         Arc::new(Self { parts, setups, peers: Mutex::default() })
     }
 
-    /// Renews missing pairs. Runs for the life of the node.
+    /// Renews missing and old pairs. Runs for the life of the node.
     pub(super) async fn keep(self: Arc<Self>) {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             for tag in ROOTS {
-                let Ok(root) = self.root(tag) else { continue };
-                for peer in self.due(&root) {
+                // Each setup takes a while, in which a peer may have renewed its pair or the epoch may have changed.
+                let mut last = NodeIndex(0);
+                while let Some((root, peer)) = self.next_due(tag, last) {
+                    last = peer;
                     let outcome = self.ask(&root, peer).await;
                     self.note(&root, peer, &outcome);
                 }
@@ -137,15 +139,18 @@ impl PairRenewal {
         }
     }
 
-    /// Peers with a missing pair whose next try is due.
-    fn due(&self, root: &Root) -> Vec<NodeIndex> {
-        let missing = self.parts.shares.pairs_missing(root.tag).unwrap_or_default();
-        let (peers, now) = (lock(&self.peers), Instant::now());
-        let waits = |peer: &NodeIndex| {
-            let known = peers.get(&(root.tag, *peer));
-            known.is_some_and(|known| known.current.is_some() || known.again.is_some_and(|(at, _)| now < at))
-        };
-        missing.into_iter().filter(|peer| !waits(peer)).collect()
+    /// The first peer after `last` whose pair is missing or old, and whose next try is due.
+    fn next_due(&self, tag: RootTag, last: NodeIndex) -> Option<(Root, NodeIndex)> {
+        let due = self.parts.shares.expire_pairs(tag, read(&*self.parts.log, |state| state.log_time).ok()?);
+        let root = self.root(tag).ok()?;
+        let (mut peers, now) = (lock(&self.peers), Instant::now());
+        peers.retain(|(of, peer), known| *of != tag || root.seats.contains_key(peer) || known.current.is_some());
+        let waits = |known: &Peer| known.current.is_some() || known.again.is_some_and(|(at, _)| now < at);
+        let peer = due
+            .into_iter()
+            .filter(|peer| *peer > last && root.seats.contains_key(peer) && !peers.get(&(tag, *peer)).is_some_and(waits))
+            .min()?;
+        Some((root, peer))
     }
 
     fn note(&self, root: &Root, peer: NodeIndex, outcome: &Result<(), Refusal>) {
@@ -208,7 +213,7 @@ impl PairRenewal {
             self.finished(&name).await?;
             self.await_confirmation(root.tag, seat, &name).await
         };
-        let outcome = outcome.await;
+        let outcome = self.while_holder(root.tag, peer, outcome).await;
         let pairs = self.setups.take(&name).filter(|_| outcome.is_ok());
         self.setups.forget(&name);
         outcome?;
@@ -218,6 +223,17 @@ impl PairRenewal {
         self.parts.shares.adopt_pair(pairs)?;
         info!(root = root.tag.name(), peer_id = peer.0, "secrets of a pair made anew");
         Ok(())
+    }
+
+    /// Abandons `step` when `peer` loses its seat. Otherwise a restart in mid-setup would block the setup with its successor.
+    async fn while_holder(&self, tag: RootTag, peer: NodeIndex, step: impl Future<Output = Result<(), Refusal>>) -> Result<(), Refusal> {
+        let mut step = std::pin::pin!(step);
+        loop {
+            if let Ok(outcome) = tokio::time::timeout(CHECK_INTERVAL, &mut step).await {
+                return outcome;
+            }
+            self.root(tag)?.pair(peer)?;
+        }
     }
 
     /// Waits until the responder has installed the new secrets.
@@ -241,7 +257,7 @@ impl PairRenewal {
         let root = self.root(ask.root)?;
         let (members, _) = root.pair(from)?;
         if ask.inst != root.inst {
-            return Err(Refusal::new(RefusalCode::SignRun, "the key generation of the root in force", "another"));
+            return Err(Refusal::new(RefusalCode::SignRun, "the root's sharing of the active epoch", "another"));
         }
         if self.parts.shares.expelled(root.tag).contains(&from) {
             return Err(Refusal::new(RefusalCode::SignerExpelled, "a signer that did not cheat", from.to_string()));
@@ -277,7 +293,7 @@ impl PairRenewal {
     }
 
     async fn finish(&self, root: &Root, from: NodeIndex, name: [u8; 32]) {
-        let outcome = match self.finished(&name).await {
+        let outcome = match self.while_holder(root.tag, from, self.finished(&name)).await {
             Ok(()) => self.taken_over(root, from, &name).await,
             Err(refusal) => Err(refusal),
         };
@@ -347,7 +363,7 @@ impl PairRenewal {
     }
 }
 
-/// Reads the algorithm of root `ca`, the instance id of the key generation, and the holders that have a seat.
+/// Reads the algorithm of root `ca`, the instance id of the active sharing, and the holders that have a seat.
 fn seen(state: &State, tag: RootTag, generation: Generation) -> Option<(CaAlgorithm, [u8; 32], Members)> {
     let ca = state.genesis.ca_algorithm;
     let row = state.roots.get(&(generation, tag)).filter(|_| has_pairwise_setup(tag, ca))?;

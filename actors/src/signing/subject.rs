@@ -70,7 +70,7 @@ impl Subject {
         };
         Ok(Self {
             cluster_id: *cluster_id,
-            sharing: SharingId { root, generation, epoch: row.epoch },
+            sharing: SharingId { root, generation, epoch: row.epoch, inst: row.inst },
             threshold: row.t,
             ca,
             public_key: row.public_key.0.clone(),
@@ -118,7 +118,7 @@ impl Subject {
             let got = format!("{} signers, {holders} of them holders with a seat", signers.len());
             return Err(refuse(format!("exactly {} holders", self.threshold), got));
         }
-        let SharingId { root, generation, epoch } = self.sharing;
+        let SharingId { root, generation, epoch, .. } = self.sharing;
         let scope = Scope { cluster_id: self.cluster_id, generation, root, epoch, attempt };
         let bound = match &self.content {
             Content::Bytes(bytes) => tbs_digest(bytes),

@@ -32,8 +32,8 @@ fn round_trip_others(selected: u8, bytes: &[u8]) {
             }
         }
         0xfc..=0xfe => {
-            let (point_bytes, with_possession) = if selected == 0xfc { (33, false) } else { (32, selected == 0xfe) };
-            if let Ok(deal) = ceremony::DealBody::decode(bytes, point_bytes, with_possession) {
+            let point_bytes = if selected == 0xfc { 33 } else { 32 };
+            if let Ok(deal) = ceremony::DealBody::decode(bytes, point_bytes) {
                 assert_eq!(deal.encode(), bytes, "one encoding for each deal");
             }
         }

@@ -56,6 +56,14 @@ impl Clients {
         Ok(Self { steady, tasks })
     }
 
+    /// Requests the refresh of `epoch` through the node whose turn it is.
+    pub(crate) async fn refresh(&self, turn: usize, epoch: u64) {
+        let (app, path) = (&self.steady, format!("{PATH_POLICY}/{}", Object::Shares.path_name()));
+        let Ok(body) = app.send(app.node(turn), "GET", &path, Vec::new()).await else { return };
+        let Ok(Policy { version, .. }) = serde_json::from_slice(&body) else { return };
+        app.act(app.node(turn), "refresh", ActionKind::Refresh, (Object::Shares, version), epoch.to_be_bytes().into()).await;
+    }
+
     /// Waits for the open calls, and then makes a call of each kind at each node.
     pub(crate) async fn finish(self) {
         self.tasks.close();
@@ -125,6 +133,13 @@ struct Node {
     legacy: SocketAddr,
     /// A client that asks only this node.
     client: KmsClient,
+}
+
+/// A node's answer about an object of governance.
+#[derive(Deserialize)]
+struct Policy {
+    version: u64,
+    revoked: bool,
 }
 
 impl App {
@@ -200,11 +215,6 @@ impl App {
     }
 
     async fn read(&self, node: &Node) -> Answer {
-        #[derive(Deserialize)]
-        struct Policy {
-            version: u64,
-            revoked: bool,
-        }
         let app = self.guest.app_id;
         let attempt = |_| async move {
             let body = self.send(node, "GET", &format!("{PATH_POLICY}/{app}"), Vec::new()).await?;
@@ -222,9 +232,14 @@ impl App {
             ActionKind::Revoke => ("revocation", kind, Vec::new()),
             _ => ("policy", kind, AppPolicy { name: format!("after-{base_version}"), ..self.policy.clone() }.encode()),
         };
+        self.act(node, what, kind, (Object::App(app), base_version), body).await.then_some(kind)
+    }
+
+    /// Proposes an action, and returns whether it was applied.
+    async fn act(&self, node: &Node, what: &'static str, kind: ActionKind, (object, base_version): (Object, u64), body: Vec<u8>) -> bool {
         // The expiry also distinguishes this entry from an earlier one on the same version.
         let not_after = system_now().plus_ms(VALIDITY.as_secs() * 1000);
-        let action = Action { cluster_id: self.guest.pin.cluster_id, kind, object: Object::App(app), base_version, body, not_after };
+        let action = Action { cluster_id: self.guest.pin.cluster_id, kind, object, base_version, body, not_after };
         let entry = &Entry::Propose { approvals: messages::approvals(&action, std::slice::from_ref(&self.operator)), action }.encode();
         let attempt = |_| async move {
             let answer =
@@ -233,7 +248,7 @@ impl App {
             Ok(Answer::Written { pos: outcome.pos, outcome: outcome.code })
         };
         let answer = self.call(Some(node), Call::Write { what, body_hash: body_hash(RecordKind::Governance, entry) }, attempt).await;
-        matches!(answer, Answer::Written { outcome: 0, .. }).then_some(kind)
+        matches!(answer, Answer::Written { outcome: 0, .. })
     }
 
     async fn send(&self, node: &Node, method: &str, path: &str, body: Vec<u8>) -> Result<Vec<u8>, Failure> {

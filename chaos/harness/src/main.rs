@@ -116,13 +116,19 @@ fn exercise(testbed: &mut Testbed, rounds: &[Round], rate: u32) -> anyhow::Resul
     let runtime = dstack_test_cluster::workload::runtime();
     let clients = runtime.block_on(Clients::start(&mut testbed.cluster, testbed.recorder.clone(), rate))?;
     testbed.recorder.say("the cluster has formed, and the workload runs");
-    rounds.iter().try_for_each(|round| round.play(testbed))?;
+    for (turn, round) in rounds.iter().enumerate() {
+        round.play(testbed, |epoch| {
+            if turn.is_multiple_of(2) {
+                runtime.block_on(clients.refresh(turn / 2, epoch));
+            }
+        })?;
+    }
 
     testbed.recorder.say("all faults have ended");
     testbed.recorder.record(Event::Calm { grace_ms: GRACE_MS });
     testbed.wait(Duration::from_millis(GRACE_MS + CALM_WORKLOAD_MS))?;
     runtime.block_on(clients.finish());
-    Ok(())
+    testbed.await_repair()
 }
 
 /// Checks the history, prints the result, and writes the timeline and the report.

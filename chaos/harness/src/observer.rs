@@ -26,6 +26,7 @@ pub(crate) struct Status {
     pub(crate) raft: Raft,
     state: State,
     shares: BTreeMap<String, Share>,
+    resharing: Option<Resharing>,
     fork: Option<String>,
     dstack: Option<Listener>,
 }
@@ -51,6 +52,12 @@ struct State {
     pk_prf: Option<String>,
     ca_pub: Option<String>,
     id_pub: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Resharing {
+    refresh_requested: bool,
+    unerased: BTreeMap<String, u64>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -82,6 +89,15 @@ impl Status {
     /// The distance of the node's wall clock from the true time, in whole seconds, if the document has just arrived.
     pub(crate) fn clock_offset_s(&self) -> u64 {
         self.state.log_time_ms.saturating_add_signed(self.state.clock_skew_ms).abs_diff(dstack_test_cluster::system_now().0) / 1000
+    }
+
+    pub(crate) fn epoch(&self) -> u64 {
+        self.state.epoch
+    }
+
+    /// Whether the node has its shares, no refresh is outstanding, and all nodes have reported their old shares erased.
+    pub(crate) fn is_repaired(&self) -> bool {
+        self.is_complete() && self.resharing.as_ref().is_some_and(|state| !state.refresh_requested && state.unerased.is_empty())
     }
 
     /// An event for each root in force.

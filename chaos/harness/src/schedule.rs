@@ -57,15 +57,19 @@ pub(crate) fn deal(deck: &[Fault], nodes: u16, seed: u64, length: Duration) -> V
 
 impl Round {
     /// Rests, injects the faults, and heals them. Afterwards every node has been started again.
-    pub(crate) fn play(&self, testbed: &mut Testbed) -> anyhow::Result<()> {
+    /// `before_faults` gets the newest epoch, just before the faults begin.
+    pub(crate) fn play(&self, testbed: &mut Testbed, before_faults: impl FnOnce(u64)) -> anyhow::Result<()> {
         testbed.wait(self.rest)?;
         let (recorder, seats) = (testbed.recorder.clone(), testbed.seats());
         // Every node has opened its store by now, but it need not have caught up, and there may be no leader.
-        let mut leader = (0, 0);
+        let (mut leader, mut epoch) = ((0, 0), 0);
         for (position, seat) in seats.iter().enumerate() {
-            let raft = testbed.until(*seat, "answer", |_| true)?.raft;
+            let status = testbed.until(*seat, "answer", |_| true)?;
+            let raft = status.raft;
+            epoch = status.epoch().max(epoch);
             leader = if raft.is_leader { leader.max((raft.term, position)) } else { leader };
         }
+        before_faults(epoch);
         let mut active = Vec::new();
         for &Card { fault: Fault { name, inject, .. }, after_leader, variant } in &self.cards {
             let mut others = seats.clone();

@@ -174,6 +174,11 @@ impl Testbed {
         Ok(())
     }
 
+    /// Waits until the last resharing has ended at every node.
+    pub(crate) fn await_repair(&mut self) -> anyhow::Result<()> {
+        self.seats().into_iter().try_for_each(|seat| self.until(seat, "replace its shares", Status::is_repaired).map(drop))
+    }
+
     /// Makes the last observations, stops the nodes, and copies their logs into `logs`.
     pub(crate) fn finish(mut self, logs: &Path) -> anyhow::Result<()> {
         let observed = self.observe_roots();

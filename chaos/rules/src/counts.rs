@@ -19,6 +19,8 @@ pub struct Counts {
     pub releases_revoked: u64,
     /// Observed leaderships after the first of each run.
     pub leader_changes: u64,
+    /// Epochs after the first of each run.
+    pub resharings: u64,
     /// Positions of the log that were observed.
     pub leaves: u64,
     /// Positions below the last that were not observed. The replay of a run ends at the first of them.
@@ -43,7 +45,10 @@ impl Counts {
                 }
                 Event::Hit { id } => faults.remove(id).into_iter().for_each(|name| raise(&mut counts.faults_hit, name, 1)),
                 Event::Status { node, term, is_leader: true, .. } => leaders.extend([(term, node)]),
-                Event::Leaf { record, .. } => leaves.extend([record.pos]),
+                Event::Leaf { record, .. } => {
+                    leaves.insert(record.pos);
+                    counts.resharings = counts.resharings.max(record.epoch.0.saturating_sub(1));
+                }
                 Event::Called { op, call, .. } => {
                     raise(&mut counts.operations, call.kind(), 1);
                     releases.extend(matches!(call, Call::Release { .. }).then_some(op));
@@ -78,6 +83,7 @@ impl Counts {
         self.releases_failed += other.releases_failed;
         self.releases_revoked += other.releases_revoked;
         self.leader_changes += other.leader_changes;
+        self.resharings += other.resharings;
         self.leaves += other.leaves;
         self.leaves_missed += other.leaves_missed;
         for (own, other) in [
@@ -100,6 +106,7 @@ impl fmt::Display for Counts {
         writeln!(f, "operations: {}{}", total(&self.operations), list(self.operations.iter().map(plain)))?;
         writeln!(f, "releases: {tried} tried, {retried} retried, {failed} failed, {revoked} refused as revoked")?;
         writeln!(f, "leader changes: {}", self.leader_changes)?;
+        writeln!(f, "resharings: {}", self.resharings)?;
         writeln!(f, "leaves: {} observed, {} missed", self.leaves, self.leaves_missed)?;
         let faults = list(self.faults_injected.iter().map(hit));
         writeln!(f, "faults that hit: {} of {}{faults}", total(&self.faults_hit), total(&self.faults_injected))?;

@@ -71,6 +71,8 @@ impl Governance {
     fn apply(&mut self, leaf: &Leaf<'_>) -> Verdict {
         if let Some(Entry::Propose { action, .. }) = leaf.decode(RecordKind::Governance, RefusalCode::StaleVersion.number()) {
             let is_stale = action.base_version != self.latest(&action.object).number || self.undecided.contains(&action.object);
+            // A refresh also names an epoch.
+            let is_stale = is_stale || (action.kind == ActionKind::Refresh && action.body != leaf.record.epoch.0.to_be_bytes());
             require!(is_stale, leaf.event, "leaf {} refuses an action on the current version as stale", leaf.record.pos);
         }
         match leaf.accepted(RecordKind::Governance) {
@@ -97,7 +99,7 @@ impl Governance {
 
         proposal.approvers.extend(approvals.iter().map(|approval| approval.operator));
         let given = self.operators.operators.iter().filter(|key| proposal.approvers.contains(*key)).count();
-        let mut is_approved = given >= self.operators.k.into();
+        let mut is_approved = given >= usize::from(if kind == ActionKind::Refresh { self.operators.r } else { self.operators.k });
         if !is_approved && kind == ActionKind::Revoke && given >= self.operators.r.into() {
             is_approved = matches!(object, Object::App(_));
             self.undecided.extend((!is_approved).then(|| object.clone()));

@@ -55,6 +55,8 @@ pub enum Event {
     },
     /// The liar was elected and sends different logs to its followers from here on. Raft does not tolerate that (architecture.md §2).
     Equivocation,
+    /// All nodes are gone. New ones continue from an export, with a Raft log of their own.
+    Recovery,
     /// An attack achieved what it must not.
     Breach {
         attack: &'static str,
@@ -121,7 +123,22 @@ pub enum Event {
         public_key: Vec<u8>,
         holders: BTreeSet<NodeIndex>,
     },
-    /// At the end of the run, a holder of `root` that never lost its disk or its sealing key has no share of it.
+    /// The node has put its share of root `prf` into use. An observer that records erasures records all of these.
+    ShareInUse {
+        node: Seat,
+        epoch: Epoch,
+    },
+    /// The node itself has removed a share from its memory or its disk.
+    ShareErased {
+        node: Seat,
+        epoch: Epoch,
+    },
+    /// More than `t` honest nodes have run since the last fault, but the shares of this one are not in order.
+    Unrepaired {
+        node: Seat,
+        detail: String,
+    },
+    /// A holder of `root` that has lost neither its disk nor its sealing key has no share of it.
     ShareMissing {
         node: Seat,
         root: RootTag,

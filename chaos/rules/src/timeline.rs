@@ -18,7 +18,7 @@ pub fn excerpt(history: &History, violation: &Violation) -> String {
     for (at, event) in before.clone() {
         let is_turn = match event {
             Event::Status { node, term, is_leader: true, .. } => leaders.insert((term, node)),
-            Event::Fault { .. } | Event::Healed { .. } | Event::Calm { .. } | Event::Equivocation => true,
+            Event::Fault { .. } | Event::Healed { .. } | Event::Calm { .. } | Event::Equivocation | Event::Recovery => true,
             Event::Started { .. } | Event::Stopped { .. } | Event::Clock { .. } => true,
             _ => false,
         };
@@ -77,8 +77,8 @@ fn subjects(event: &Event) -> Vec<Subject> {
         Event::Status { node, .. } => vec![Status(node)],
         Event::Voted { node, .. } | Event::VoteLoaded { node, .. } => vec![Vote(node)],
         Event::Started { node, .. } | Event::Stopped { node, .. } | Event::Logged { node, .. } => vec![Process(node)],
-        Event::ShareMissing { node, .. } => vec![Process(node), Roots],
-        Event::Root { .. } => vec![Roots],
+        Event::ShareMissing { node, .. } | Event::Unrepaired { node, .. } => vec![Process(node), Roots],
+        Event::Root { .. } | Event::ShareInUse { .. } | Event::ShareErased { .. } => vec![Roots],
         _ => Vec::new(),
     }
 }
@@ -96,6 +96,7 @@ fn describe(event: &Event) -> String {
         Event::Healed { id } => format!("fault {id} ends"),
         Event::Calm { grace_ms } => format!("all faults have ended; service is due in {grace_ms} ms"),
         Event::Equivocation => "the liar leads and sends different logs".to_owned(),
+        Event::Recovery => "new nodes continue from an export".to_owned(),
         Event::Breach { attack, detail } => format!("attack {attack} succeeds: {detail}"),
         Event::Started { node, kept_records: true } => format!("node {node} starts"),
         Event::Started { node, kept_records: false } => format!("node {node} starts without its records"),
@@ -120,6 +121,9 @@ fn describe(event: &Event) -> String {
         Event::Root { node, root, epoch, threshold, public_key, holders } => {
             format!("node {node} has root {} {} in epoch {epoch}, {threshold} of [{}]", root.name(), short(public_key), list(holders))
         }
+        Event::ShareInUse { node, epoch } => format!("node {node} uses its share of epoch {epoch}"),
+        Event::ShareErased { node, epoch } => format!("node {node} erases a share of epoch {epoch}"),
+        Event::Unrepaired { node, detail } => format!("node {node} {detail}"),
         Event::ShareMissing { node, root } => format!("node {node} has no share of root {}", root.name()),
         Event::Partial { node, intent_id } => format!("node {node} gives a partial for intent {}", short(intent_id)),
         Event::Logged { node, text } => format!("node {node} logs: {text}"),

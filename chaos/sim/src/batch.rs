@@ -8,14 +8,15 @@ use std::time::Instant;
 use dstack_rules::{Counts, Violation};
 use serde::{Deserialize, Serialize};
 
+use crate::census::Phase;
 use crate::plan::WorldKind;
-use crate::run;
+use crate::{random, run};
 
 /// Every run with such a number is repeated, and both must agree in every event and message.
 const REPEAT_EVERY: usize = 10;
 
-/// A seed, and the name of a story if it is one.
-pub(crate) type Job = (u64, Option<&'static str>);
+/// A seed, the name of a story if it is one, and the fatal port call if that story is a row of the kill table.
+pub(crate) type Job = (u64, Option<&'static str>, Option<u64>);
 
 /// The result of a run, as its process prints it.
 #[derive(Serialize, Deserialize)]
@@ -26,6 +27,8 @@ pub(crate) struct Outcome {
     pub(crate) nodes: u16,
     pub(crate) simulated_ms: u64,
     pub(crate) processor_ms: u64,
+    /// See [`crate::stories::kill_table::boundaries`].
+    pub(crate) boundaries: Vec<u64>,
 }
 
 #[derive(Default)]
@@ -39,7 +42,7 @@ struct Totals {
 #[derive(Default)]
 struct Runs {
     count: usize,
-    /// Of the runs with three nodes.
+    /// Of the seeds with three nodes.
     simulated_ms: u64,
     processor_ms: u64,
 }
@@ -66,18 +69,41 @@ pub(crate) fn run(jobs: impl Iterator<Item = Job> + Send, failures_max: usize) -
     let Totals { counts, runs, repeated, failed } = totals.into_inner().unwrap();
     println!("{counts}");
     for (kind, Runs { count, simulated_ms, processor_ms }) in &runs {
-        println!(
-            "{count} {kind}; 20 simulated seconds of 3 nodes take {} ms of processor time",
-            processor_ms * 20_000 / simulated_ms.max(&1)
-        );
+        if *simulated_ms == 0 {
+            println!("{count} {kind}");
+            continue;
+        }
+        println!("{count} {kind}; 20 simulated seconds of 3 nodes take {} ms of processor time", processor_ms * 20_000 / simulated_ms);
     }
     println!("{repeated} ran twice, {failed} failed, in {} s", began.elapsed().as_secs());
     failed == 0 && !runs.is_empty()
 }
 
+/// Runs the kill table of `seed`: every port call, or as a `slice` one drawn call of each cell. A first run of each row counts the calls.
+pub(crate) fn run_kill_table(seed: u64, rows: &[&'static str], slice: bool, failures_max: usize) -> anyhow::Result<bool> {
+    random::SIMULATOR.seed(seed);
+    let mut jobs = Vec::new();
+    println!("{:<34}{}", "port calls while the log awaits", Phase::ALL.map(|phase| format!("{:>9}", format!("{phase:?}"))).concat());
+    for &row in rows {
+        let counted = once((seed, Some(row), None), &[]);
+        let counted = counted.map_err(|error| anyhow::anyhow!("`{}`: {error}", run::command(seed, Some(row), None)))?;
+        print!("{row:<34}");
+        for cell in counted.boundaries.windows(2) {
+            // A victim that was idle during a state dies at its next call.
+            let (first, last) = (cell[0], cell[0].max(cell[1].saturating_sub(1)));
+            let drawn = random::between(first, last);
+            jobs.extend((first..=last).filter(|call| !slice || *call == drawn).map(|call| (seed, Some(row), Some(call))));
+            print!("{:>9}", cell[1] - cell[0]);
+        }
+        println!();
+    }
+    Ok(run(jobs.into_iter(), failures_max))
+}
+
 impl Totals {
-    fn add(&mut self, (seed, story): Job, repeated: bool, outcome: Result<Outcome, String>) {
+    fn add(&mut self, (seed, story, call): Job, repeated: bool, outcome: Result<Outcome, String>) {
         let kind = match (story, WorldKind::of(seed)) {
+            _ if call.is_some() => "kills",
             (Some(_), _) => "runs of stories",
             (None, WorldKind::Raft) => "seeds of world raft",
             (None, WorldKind::Cluster) => "seeds of world cluster",
@@ -87,7 +113,7 @@ impl Totals {
         self.repeated += usize::from(repeated);
         let failure = outcome.map_or_else(Some, |outcome| {
             self.counts.add(&outcome.counts);
-            if outcome.nodes == 3 {
+            if outcome.nodes == 3 && story.is_none() {
                 runs.simulated_ms += outcome.simulated_ms;
                 runs.processor_ms += outcome.processor_ms;
             }
@@ -95,7 +121,7 @@ impl Totals {
         });
         if let Some(failure) = failure {
             self.failed += 1;
-            println!("FAILED `{}`: {}", run::command(seed, story), failure.replace('\n', " "));
+            println!("FAILED `{}`: {}", run::command(seed, story, call), failure.replace('\n', " "));
         }
     }
 }
@@ -106,10 +132,10 @@ fn twice(job: Job) -> Result<Outcome, String> {
     if first.fingerprint == second.fingerprint { Ok(first) } else { Err("two runs differ; run it twice and compare".to_owned()) }
 }
 
-fn once((seed, story): Job, flags: &[&str]) -> Result<Outcome, String> {
+fn once((seed, story, call): Job, flags: &[&str]) -> Result<Outcome, String> {
     // This path names the running program even after a build has replaced its file.
     let mut command = Command::new("/proc/self/exe");
-    command.args([&seed.to_string(), "--json"]).args(story.iter().flat_map(|name| ["--story", name])).args(flags);
+    command.args(run::arguments(seed, story, call)).arg("--json").args(flags);
     let output = command.output().map_err(|error| format!("the run did not start: {error}"))?;
     serde_json::from_slice(&output.stdout)
         .map_err(|_| format!("the run ended with {}: {}", output.status, String::from_utf8_lossy(&output.stderr)))

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dstack_actors::combine::certified_beacon;
-use dstack_protocol::ceremony::{Step, StepKind};
+use dstack_protocol::ceremony::{Message, MessageKind};
 use dstack_protocol::codec::sha256;
 use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::governance::{Action, ActionKind, Entry, Object};
 use dstack_protocol::log::{RecordKind, body_hash};
 use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::release::{KeyClass, KeyRequest, Mode};
-use dstack_protocol::{AppId, Generation, Refusal, RefusalCode, RootTag, Seat, Wire as _};
+use dstack_protocol::{AppId, Generation, NodeIndex, Refusal, RefusalCode, Seat, Wire as _};
 use dstack_rules::{Answer, Call, Event, Key, Receipt};
 use dstack_test_cluster::cluster::Cluster;
 use dstack_test_cluster::genesis::operators;
@@ -21,7 +21,7 @@ use crate::guest::{self, ClientRequest, Guest};
 use crate::node::Node;
 use crate::random::{self, between, pick};
 use crate::world::World;
-use crate::{system, timeline};
+use crate::{shares, system, timeline};
 
 /// An app that is never revoked, and one that is.
 pub(crate) const APPS: [AppId; 2] = [AppId([1; 20]), AppId([2; 20])];
@@ -65,15 +65,16 @@ fn written(answer: CommandAnswer) -> Answer {
     Answer::Written { pos: answer.outcomes[0].pos, outcome: answer.outcomes[0].code }
 }
 
-/// A unique command that costs no signature: it ends an attempt that does not exist, and the log records its rejection.
-pub(crate) fn marker() -> Step {
-    Step { kind: StepKind::Aborted, join_id: random::bytes() }
+/// A unique command that costs no signature: it is a message of a node that does not exist, and the log records its rejection.
+pub(crate) fn marker() -> Command {
+    Command::Ceremony(Message { kind: MessageKind::Live, index: NodeIndex(0x7fff), inst: random::bytes(), body: Vec::new(), sig: [0; 64] })
 }
 
 pub(crate) async fn write(world: World, seat: Seat) -> Answer {
-    let step = marker();
-    let call = Call::Write { what: "marker", body_hash: body_hash(RecordKind::Ceremony, &step.encode()) };
-    operation(seat, call, async |_| propose(world, seat, Command::Step(step)).await.map(written)).await
+    let marker = marker();
+    let Command::Ceremony(message) = &marker else { unreachable!() };
+    let call = Call::Write { what: "marker", body_hash: body_hash(RecordKind::Ceremony, &message.encode()) };
+    operation(seat, call, async |_| propose(world, seat, marker).await.map(written)).await
 }
 
 /// Proposes without a record in the history.
@@ -99,9 +100,8 @@ pub(crate) async fn read(world: World, seat: Seat, app: Option<AppId>) -> Answer
     operation(seat, Call::Read, async |_| at(world, seat, read).await).await
 }
 
-/// Has two operators act on the version of `object` that this node has, which may be stale.
+/// Changes the policy of `object`, revokes it or reinstates it.
 pub(crate) async fn govern(world: World, seat: Seat, kind: ActionKind, object: Object) -> Answer {
-    let version = world.node(seat).and_then(|node| node.read(|state| state.governance.versions.get(&object).copied()).ok()?);
     let classes = vec![KeyClass::Disk, KeyClass::Env, KeyClass::K256, KeyClass::Custom, KeyClass::P256];
     let policy = || AppPolicy { name: format!("web-{}", between(0, 999)), classes, allow_legacy: true, ..Cluster::policy() };
     let (what, body) = match kind {
@@ -109,7 +109,19 @@ pub(crate) async fn govern(world: World, seat: Seat, kind: ActionKind, object: O
         ActionKind::Revoke => ("revocation", Vec::new()),
         _ => ("reinstatement", Vec::new()),
     };
-    let (cluster_id, not_after) = (*world.platform.definition.cluster_id(), system::BEGAN.plus_ms(86_400_000 + timeline::next_id()));
+    act(world, seat, what, kind, object, body).await
+}
+
+/// Requests the refresh of the newest epoch.
+pub(crate) async fn refresh(world: World, seat: Seat) -> Answer {
+    let epoch = world.census.borrow().epoch;
+    act(world, seat, "refresh", ActionKind::Refresh, Object::Shares, epoch.0.to_be_bytes().into()).await
+}
+
+/// Has two operators act on the version of `object` that this node has, which may be stale.
+pub(crate) async fn act(world: World, seat: Seat, what: &'static str, kind: ActionKind, object: Object, body: Vec<u8>) -> Answer {
+    let version = world.node(seat).and_then(|node| node.read(|state| state.governance.versions.get(&object).copied()).ok()?);
+    let (cluster_id, not_after) = (*world.platform.definition.cluster_id(), system::BEGAN.plus_ms(2 * 86_400_000 + timeline::next_id()));
     let action = Action { cluster_id, kind, object, base_version: version.unwrap_or(0), body, not_after };
     let entry = Entry::Propose { approvals: approvals(&action, &operators()[..2]), action };
     let call = Call::Write { what, body_hash: body_hash(RecordKind::Governance, &entry.encode()) };
@@ -134,9 +146,12 @@ pub(crate) async fn release(world: World, seats: &[Seat], request: &ClientReques
                 if node.actors.holder.shares().in_use().is_some_and(|own| answer.outs.iter().any(|out| out.index == own.index)) {
                     node.process.record(Event::Partial { node: seat, intent_id });
                 }
-                Ok((answer, node.read(|state| state.roots[&(Generation(0), RootTag::Prf)].clone())?))
+                Ok(answer)
             };
-            let failed = match at(world, seat, serve).await.map(|(answer, root)| request.combine(&answer, &root)) {
+            let answer = at(world, seat, serve).await;
+            shares::take_census(world);
+            let combined = answer.map(|answer| request.combine(&answer, &world.census.borrow().sharings));
+            let failed = match combined {
                 Ok(Ok(keys)) => return Ok(keys),
                 Ok(Err(culprits)) => {
                     if world.plan.liar.is_none() {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use dstack_actors::ceremony::ShareFiles;
 use dstack_ledger::Leaf;
 use dstack_member::ports::Files;
-use dstack_protocol::{Seat, Wire as _, log};
+use dstack_protocol::{Epoch, NodeIndex, RootTag, Seat, Wire as _, log};
 use dstack_raft::LeafSink;
 use dstack_rules::Event;
 use dstack_secret::{Locked, Secret};
@@ -31,8 +31,8 @@ pub(crate) struct Disk {
     engine: MemoryEngine,
     leaves: BTreeMap<u64, Leaf>,
     next_leaf: u64,
-    files: BTreeMap<String, Vec<u8>>,
-    shares: BTreeMap<String, [u8; 32]>,
+    pub(crate) files: BTreeMap<String, Vec<u8>>,
+    shares: BTreeMap<(Epoch, Option<RootTag>, NodeIndex), [u8; 32]>,
     pub(crate) node_key: [u8; 32],
     /// Whether this node ever took part, and whether the present store is one that its peers confirmed.
     pub(crate) took_part: bool,
@@ -52,6 +52,11 @@ impl Disk {
     /// The keys and shares, without the log.
     pub(crate) fn without_log(&self) -> Self {
         Self { shares: self.shares.clone(), node_key: self.node_key, took_part: self.took_part, ..Self::default() }
+    }
+
+    /// The epochs of the sealed shares of `root`, ascending.
+    pub(crate) fn epochs(&self, root: RootTag) -> Vec<Epoch> {
+        self.shares.keys().filter(|(_, of, _)| *of == Some(root)).map(|(epoch, ..)| *epoch).collect()
     }
 
     pub(crate) fn has_records(&self) -> bool {
@@ -80,6 +85,7 @@ pub(crate) fn delay_ms(node: Seat) -> u64 {
 pub(crate) struct Mounted {
     pub(crate) disk: Arc<SyncCell<Disk>>,
     pub(crate) process: Arc<Process>,
+    pub(crate) seals: bool,
 }
 
 impl Mounted {
@@ -91,9 +97,10 @@ impl Mounted {
         if !survives(&self.process, port) {
             return Err(io::Error::other("the process has ended"));
         }
-        let is_full =
-            strikes(self.process.seat, |effect| matches!((effect, port), (Effect::FullDisk, _) | (Effect::FailingShares, Port::Share)));
-        let fails = is_full || strikes(self.process.seat, |effect| matches!(effect, Effect::FailingDisk));
+        // An error ends the process at a moment that nobody controls. Without a sealing key, that could be one lost share too many.
+        let is_full = self.seals
+            && strikes(self.process.seat, |effect| matches!((effect, port), (Effect::FullDisk, _) | (Effect::FailingShares, Port::Share)));
+        let fails = is_full || (self.seals && strikes(self.process.seat, |effect| matches!(effect, Effect::FailingDisk)));
         if !fails || (!is_full && chance(50)) {
             change(&mut self.disk.borrow())?;
         }
@@ -180,14 +187,26 @@ impl Files for Mounted {
 
 impl ShareFiles for Mounted {
     fn load(&self, name: &ShareName) -> Option<Secret<32>> {
-        self.disk.borrow().shares.get(&format!("{name:?}")).copied().map(|mut share| Secret::take(&mut share))
+        self.disk.borrow().shares.get(&(name.epoch, name.root, name.index)).copied().map(|mut share| Secret::take(&mut share))
     }
 
     fn save(&self, name: &ShareName, share: &Locked<32>) -> Result<(), String> {
         let saved = self.change(Port::Share, |disk| {
-            disk.shares.insert(format!("{name:?}"), share.expose(|bytes| *bytes));
+            disk.shares.extend(self.seals.then(|| ((name.epoch, name.root, name.index), share.expose(|bytes| *bytes))));
             Ok(())
         });
         saved.map_err(|error| error.to_string())
+    }
+
+    fn erase_before(&self, epoch: Epoch) -> Result<(), String> {
+        let old: Vec<_> = self.disk.borrow().shares.keys().copied().filter(|(of, ..)| *of < epoch).collect();
+        let erased = old.into_iter().try_for_each(|name| {
+            self.change(Port::Share, |disk| {
+                self.process.record(Event::ShareErased { node: self.process.seat, epoch: name.0 });
+                disk.shares.remove(&name);
+                Ok(())
+            })
+        });
+        erased.map_err(|error| error.to_string())
     }
 }

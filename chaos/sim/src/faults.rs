@@ -6,14 +6,16 @@ use std::time::Duration;
 use dstack_protocol::Seat;
 use dstack_raft::RpcKind;
 use futures::future::LocalBoxFuture;
+use tokio::task::spawn_local;
 
+use crate::census::Phase;
 use crate::disk::Disk;
 use crate::executor::{sleep, until};
 use crate::injection::{self, Effect, Impairment, Injected, Port, inject};
 use crate::random::{between, chance, pick, shuffled};
-use crate::system;
 use crate::wire::{self, Append, Request, Route};
 use crate::world::World;
+use crate::{clients, system};
 
 /// A fault, an attack or a story. It may be dropped at any wait.
 pub(crate) type Script = fn(World) -> LocalBoxFuture<'static, ()>;
@@ -126,7 +128,7 @@ async fn shift_cut(world: World) {
     moved.lasting(between(2000, 5000)).await;
 }
 
-/// Kills a node while it seals its share. That happens once in a run, and before most faults begin.
+/// Kills a node while it seals its first share. That happens before most faults begin.
 pub(crate) async fn interrupt_sealing(world: World) {
     fuse_at("kill at a port", &[pick(&world.seats())], Port::Share, 1).await;
 }
@@ -146,7 +148,7 @@ async fn fuse_at(name: &'static str, nodes: &[Seat], port: Port, passes_max: u64
 
 /// An orderly stop, in which a leader hands over first.
 async fn shut_down(world: World) {
-    let Some(node) = world.node(victim(world)) else { return };
+    let Some(node) = world.node(victim(world)).filter(|node| world.plan.seals(node.process.seat)) else { return };
     let fault = inject("shutdown", &[node.process.seat], Effect::None);
     let stopping = node.process.runtime.clone().spawn(async move {
         node.member.raft.shutdown(Duration::from_secs(3)).await;
@@ -157,24 +159,36 @@ async fn shut_down(world: World) {
     }
 }
 
-/// A start with a new key and without a share. Nothing replaces shares yet, so at most `n − t` seats lose theirs or lie.
+/// Begins a resharing, and strikes a node in one of its states. They last only milliseconds, so other faults rarely begin in them.
+pub(crate) async fn interrupt_resharing(world: World) {
+    let (seat, phase) = (pick(&world.honest()), pick(&Phase::ALL[1..]));
+    if chance(70) {
+        spawn_local(clients::refresh(world, seat));
+    } else {
+        lose_disk(world, seat, true).await;
+    }
+    until(5000, || (world.census.borrow().phase >= phase).then_some(())).await;
+    match between(0, 4) {
+        0 => lasting(inject("kill", &[victim(world)], Effect::Down)).await,
+        1 => lasting(inject("power cut", &world.seats(), Effect::Down)).await,
+        2 => lasting(cut(world, &group(world), severed())).await,
+        _ => lose_disk(world, victim(world), chance(50)).await,
+    }
+}
+
+/// A start with a new key and without a share, unless the log or the roots would not survive it.
 pub(crate) async fn lose_disk(world: World, seat: Seat, keeps_public_files: bool) {
-    let is_spent = |other: &Seat| {
-        *other == seat || world.plan.liar == Some(*other) || world.lost.borrow().contains(other) || !world.is_confirmed(*other)
-    };
-    if world.seats().into_iter().filter(is_spent).count() > usize::from(world.plan.nodes - world.plan.threshold()) {
+    if !world.write_off(seat) {
         return;
     }
-    world.lost.borrow().insert(seat);
     let fault = inject(if keeps_public_files { "lost sealing key" } else { "lost disk" }, &[seat], Effect::Down);
     world.replace_disk(seat, |disk| if keeps_public_files { disk.unsealed() } else { Disk::empty() });
     fault.lasting(between(1, 1000)).await;
 }
 
-/// Keeps a node down for good, if all others have their records and shares.
+/// Keeps a node down for good, if `t` others have their records and shares.
 pub(crate) fn switch_off(world: World, seat: Seat) {
-    let is_whole = world.lost.borrow().is_empty() && world.seats().into_iter().all(|seat| world.is_confirmed(seat));
-    if is_whole && world.plan.liar.is_none() && world.is_formed() {
+    if world.plan.liar.is_none() && world.is_formed() && world.write_off(seat) {
         std::mem::forget(inject("switched off", &[seat], Effect::Down));
     }
 }
@@ -182,10 +196,10 @@ pub(crate) fn switch_off(world: World, seat: Seat) {
 /// Nodes do not notice an older copy of their disk yet, so it is put back only when all others have everything that this node promised.
 async fn restore_disk(world: World) {
     let seat = pick(&world.seats());
-    let backup = world.backup(seat);
+    let backup = world.disk(seat, Disk::backup);
     sleep(duration_ms()).await;
     let is_harmless = || {
-        let own = world.node(seat).filter(|_| world.lost.borrow().is_empty() && world.plan.liar.is_none())?.member.raft.status();
+        let own = world.node(seat).filter(|_| world.census.borrow().lost.is_empty() && world.plan.liar.is_none())?.member.raft.status();
         let is_level = |other: Seat| {
             let Some(node) = world.node(other).filter(|node| world.takes_part(other) && !node.process.paused.load(Relaxed)) else {
                 return false;
@@ -195,8 +209,8 @@ async fn restore_disk(world: World) {
         };
         (injection::active().is_empty() && world.seats().into_iter().all(is_level)).then_some(())
     };
-    if backup.confirmed && until(3000, is_harmless).await.is_some() {
-        world.lost.borrow().insert(seat);
+    let has_same_key = || world.plan.seals(seat) && world.disk(seat, |disk| disk.node_key) == backup.node_key;
+    if backup.confirmed && until(3000, is_harmless).await.is_some() && has_same_key() && world.write_off(seat) {
         let _down = inject("restored disk", &[seat], Effect::Down);
         world.replace_disk(seat, |_| backup);
     }

@@ -2,6 +2,7 @@
 //!
 //! Its signatures follow RFC 6979, because the random generator of the TLS library cannot be seeded.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dstack_actors::combine::Wanted;
@@ -11,7 +12,7 @@ use dstack_protocol::possession::{GuestSignature, Occasion};
 use dstack_protocol::release::{Ask, KeyClass, KeyRequest, Mode, ReleaseRequest};
 use dstack_protocol::rpc::ReleaseAnswer;
 use dstack_protocol::state::RootRow;
-use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, Wire as _, binding};
+use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex, Wire as _, binding};
 use dstack_rules::{Answer, Key, Receipt};
 use dstack_secret::Secret;
 use dstack_tee::Device as _;
@@ -93,7 +94,8 @@ impl ClientRequest {
     }
 
     /// Verifies the receipt and the partials, and derives the key. The error names the holders to exclude.
-    pub(crate) fn combine(&self, answer: &ReleaseAnswer, root: &RootRow) -> Result<Answer, Vec<NodeIndex>> {
+    pub(crate) fn combine(&self, answer: &ReleaseAnswer, sharings: &BTreeMap<Epoch, RootRow>) -> Result<Answer, Vec<NodeIndex>> {
+        let root = answer.outs.last().and_then(|out| sharings.get(&out.epoch)).ok_or(Vec::new())?;
         let request = &self.ask.request;
         let committed = verify_receipt(&answer.receipt, &request.intent(NodeIndex(0))).map_err(|_| Vec::new())?;
         let public_key = root.public_key.0.as_slice().try_into().unwrap();

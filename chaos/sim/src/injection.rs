@@ -1,9 +1,10 @@
 //! The faults in force, which the network, the disks and the clocks look up.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 
 use dstack_protocol::Seat;
+use dstack_protocol::command::Command;
 use dstack_rules::{Event, StopCause};
 
 use crate::cell::SyncCell;
@@ -12,6 +13,8 @@ use crate::timeline;
 use crate::wire::{Request, Response};
 
 static ACTIVE: SyncCell<Vec<Arc<Fault>>> = SyncCell::new(Vec::new());
+/// Is asked before each kill, and spares a node whose end the cluster could not survive.
+pub(crate) static MAY_KILL: OnceLock<fn(Seat) -> bool> = OnceLock::new();
 
 pub(crate) enum Effect {
     /// Affects packets from the fault's nodes to `peers`, and with `both_ways` also back.
@@ -44,6 +47,8 @@ pub(crate) enum Effect {
     Requests(Box<dyn Fn(&mut Request) -> bool + Send + Sync>),
     /// May alter a response of the nodes.
     Responses(AlterResponse),
+    /// May alter a proposal of the nodes' ceremony task, and returns whether to make it.
+    Proposals(Box<dyn Fn(&mut Command) -> bool + Send + Sync>),
     /// The fault's own code acts.
     None,
 }
@@ -78,6 +83,8 @@ pub(crate) enum Port {
     Leaves,
     File,
     Share,
+    /// In a fuse, each of the others.
+    Any,
 }
 
 pub(crate) struct Fault {
@@ -99,7 +106,7 @@ impl Fault {
     }
 
     fn kill(&self) {
-        for process in self.nodes.iter().copied().filter_map(Process::of) {
+        for process in self.nodes.iter().copied().filter_map(Process::of).filter(|process| MAY_KILL.get().unwrap()(process.seat)) {
             self.hit();
             process.stop(StopCause::Killed);
         }
@@ -179,7 +186,7 @@ pub(crate) fn keeps_down(node: Seat) -> bool {
 /// Passes a port, and returns whether the process is still alive.
 pub(crate) fn survives(process: &Process, at: Port) -> bool {
     for fault in ACTIVE.borrow().iter().filter(|fault| process.is_alive() && fault.nodes.first() == Some(&process.seat)) {
-        if matches!(&fault.effect, Effect::Fuse { port, passes } if *port == at && passes.fetch_sub(1, Relaxed) == 0) {
+        if matches!(&fault.effect, Effect::Fuse { port, passes } if [at, Port::Any].contains(port) && passes.fetch_sub(1, Relaxed) == 0) {
             fault.kill();
         }
     }

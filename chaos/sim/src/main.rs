@@ -4,8 +4,9 @@
 //! `dstack-rules` checks the history. Source: docs/simulation.md, ADR 0040.
 //!
 //! - `system`, `random`, `executor`: time, randomness and processes.
-//! - `net`, `disk`, `platform`, `injection`: the ports, and the faults in force at them.
+//! - `net`, `disk`, `platform`, `proposals`, `injection`: the ports, and the faults in force at them.
 //! - `plan`, `node`, `world`: the cluster.
+//! - `census`, `shares`: who holds which share.
 //! - `guest`, `clients`, `workload`: its users.
 //! - `faults`, `liars`, `stories`: what happens to it.
 //! - `run`, `batch`: one run, and many.
@@ -13,6 +14,7 @@
 
 mod batch;
 mod cell;
+mod census;
 mod clients;
 mod disk;
 mod executor;
@@ -25,8 +27,10 @@ mod net;
 mod node;
 mod plan;
 mod platform;
+mod proposals;
 mod random;
 mod run;
+mod shares;
 mod stories;
 mod system;
 mod timeline;
@@ -66,11 +70,20 @@ struct Arguments {
     /// Run the scripted cases
     #[arg(long, group = "what")]
     stories: bool,
+    /// Kill each role of a repair at each of its port calls, with and without a sealing key
+    #[arg(long, group = "what")]
+    kill_table: bool,
+    /// Only one drawn port call for each role and state of the kill table
+    #[arg(long, conflicts_with_all = ["seed", "minutes", "seeds", "stories"])]
+    slice: bool,
+    /// The fatal port call, if the story is a row of the kill table
+    #[arg(long, requires = "story", conflicts_with_all = MANY, value_name = "NUMBER")]
+    call: Option<u64>,
     /// The first of many seeds; by default a number from the hash of the commit
     #[arg(long, value_name = "SEED")]
     from: Option<u64>,
     /// Only the seeds of this world; multiples of 4 belong to `cluster`
-    #[arg(long, conflicts_with_all = ["seed", "stories"])]
+    #[arg(long, conflicts_with_all = ["seed", "stories", "kill_table"])]
     world: Option<WorldKind>,
     /// Run this story instead of drawn faults
     #[arg(long, value_name = "NAME")]
@@ -91,7 +104,7 @@ struct Arguments {
     json: bool,
 }
 
-const MANY: [&str; 3] = ["minutes", "seeds", "stories"];
+const MANY: [&str; 4] = ["minutes", "seeds", "stories", "kill_table"];
 
 fn main() -> ExitCode {
     match start(&Arguments::parse()) {
@@ -104,22 +117,29 @@ fn main() -> ExitCode {
 }
 
 fn start(arguments: &Arguments) -> anyhow::Result<bool> {
-    let stories = stories::all();
+    let stories = [stories::all(), stories::rows(arguments.call)].concat();
     let names: Vec<&str> = stories.iter().map(|story| story.name).collect();
     let named = |name| stories.iter().find(|story| story.name == name).with_context(|| format!("the stories are: {}", names.join(", ")));
     let story = arguments.story.as_deref().map(named).transpose()?;
     if let Some(seed) = arguments.seed {
         return one(arguments, seed, story);
     }
+    let chosen =
+        |all: Vec<stories::Story>| all.into_iter().map(|one| one.name).filter(|name| story.is_none_or(|story| story.name == *name));
+    if arguments.kill_table {
+        let rows: Vec<_> = chosen(stories::rows(None)).collect();
+        return batch::run_kill_table(arguments.from.unwrap_or(1), &rows, arguments.slice, arguments.failures);
+    }
     if arguments.stories {
-        let names = names.into_iter().filter(|name| story.is_none_or(|story| story.name == *name));
-        return Ok(batch::run(names.flat_map(|name| (1..=STORY_SEEDS).map(move |seed| (seed, Some(name)))), usize::MAX));
+        let names = chosen(stories::all());
+        return Ok(batch::run(names.flat_map(|name| (1..=STORY_SEEDS).map(move |seed| (seed, Some(name), None))), usize::MAX));
     }
     let (began, from) = (Instant::now(), arguments.from.unwrap_or(1));
     println!("seeds from {from}");
     let seeds = (from..u64::MAX).filter(|seed| arguments.world.is_none_or(|world| WorldKind::of(*seed) == world));
     let in_time = |_: &u64| arguments.minutes.is_none_or(|minutes| began.elapsed().as_secs_f64() < minutes * 60.0);
-    let jobs = seeds.take(arguments.seeds.unwrap_or(usize::MAX)).take_while(in_time).map(|seed| (seed, story.map(|story| story.name)));
+    let jobs =
+        seeds.take(arguments.seeds.unwrap_or(usize::MAX)).take_while(in_time).map(|seed| (seed, story.map(|story| story.name), None));
     Ok(batch::run(jobs, arguments.failures))
 }
 
@@ -133,7 +153,8 @@ fn one(arguments: &Arguments, seed: u64, story: Option<&stories::Story>) -> anyh
     let (simulated_ms, processor_ms) = (system::elapsed_ms(), system::processor_ms());
     let mut out = std::io::stdout().lock();
     if arguments.json {
-        let outcome = Outcome { violations, counts, fingerprint, nodes: history.nodes, simulated_ms, processor_ms };
+        let boundaries = stories::kill_table::boundaries();
+        let outcome = Outcome { violations, counts, fingerprint, nodes: history.nodes, simulated_ms, processor_ms, boundaries };
         writeln!(out, "{}", serde_json::to_string(&outcome)?)?;
         return Ok(passed);
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use dstack_actors::ports::{Later, Peers};
 use dstack_member::latency::Latencies;
-use dstack_member::ports::Network;
+use dstack_member::ports::{HostAnswer, Network};
 use dstack_protocol::{Refusal, RefusalCode, Seat};
 use dstack_raft::{RpcKind, Transport, TransportError};
 use dstack_rules::Event;
@@ -167,6 +167,11 @@ impl Peers for Link {
 }
 
 impl Network for Link {
+    fn ask_host(&self, seat: Seat, path: &'static str, timeout: Duration) -> Later<Option<HostAnswer>> {
+        let answer = Peers::post(self, seat, path, Vec::new(), timeout);
+        Box::pin(async move { Some(HostAnswer { host: [seat.0 as u8; 32], body: answer.await.ok()? }) })
+    }
+
     fn probe(&self, seat: Seat, path: &'static str, timeout: Duration) -> Later<Result<Vec<u8>, Refusal>> {
         self.post_now(seat, Route::Peer(path), Vec::new(), timeout, false)
     }

@@ -29,6 +29,7 @@ use crate::injection::{self, Effect, Port};
 use crate::net::Link;
 use crate::plan::Plan;
 use crate::platform::Platform;
+use crate::proposals::Intercepted;
 use crate::random::between;
 use crate::system;
 use crate::wire::{Failure, Request, Response, Route, Vote};
@@ -80,13 +81,13 @@ async fn live(plan: &Plan, platform: &Arc<Platform>, mounted: &Mounted, started:
     let link = Link::new(Arc::clone(process), node_key.public(), plan.latency_ms_max);
     let now: Now = Arc::new(move || wall_clock(seat));
     let parts = Parts {
-        definition: Arc::clone(&platform.definition),
+        definition: platform.recovered.get().unwrap_or(&platform.definition).clone(),
         seat,
         node_key,
         raft: RaftConfig { log_kept_entries: plan.log_kept_entries, ..RaftConfig::default() },
         checkpoint_every_entries: 200,
         votes: unconfirmed.is_none(),
-        seals: true,
+        seals: mounted.seals,
         accept_share_loss: true,
         is_onboarded: Box::new(|| false),
         writer: Arc::new(writer),
@@ -113,9 +114,10 @@ async fn live(plan: &Plan, platform: &Arc<Platform>, mounted: &Mounted, started:
     };
     let mut actors = Actors::new(&member, parts);
     actors.ceremony.roots = plan.roots;
+    actors.ceremony.log = Arc::new(Intercepted { seat, log: Arc::clone(&member.log) });
     let mut duties = tasks::spawn(&member, effects, async {});
     if !plan.roots.is_empty() {
-        duties.spawn(actors.key_generation());
+        duties.spawn(actors.ceremonies());
         actors.spawn_duties(&mut duties);
     }
     let (endpoint, combine) = (Endpoint::new(member.raft.clone()), actors.combine());
@@ -179,7 +181,7 @@ impl Node {
     async fn observe(self: Arc<Self>) {
         let (node, raft, heads) = (self.process.seat, &self.member.raft, &self.member.heads);
         let (mut leadership, mut applied) = (raft.watch_leadership(), raft.watch_applied());
-        let (mut cosigned, mut roots) = (0, 0);
+        let (mut cosigned, mut roots) = (0, None);
         loop {
             let status = raft.status();
             self.process.record(Event::Status {
@@ -196,7 +198,7 @@ impl Node {
                 if state.entry.index.is_multiple_of(STATE_EVERY) {
                     self.record_state(state);
                 }
-                if std::mem::replace(&mut roots, state.roots.len()) != roots {
+                if roots.replace((state.epoch, state.roots.len())) != roots {
                     for (&(_, root), row) in &state.roots {
                         let (public_key, holders) = (row.public_key.0.clone(), row.vks.keys().copied().collect());
                         self.process.record(Event::Root { node, root, epoch: row.epoch, threshold: row.t, public_key, holders });

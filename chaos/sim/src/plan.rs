@@ -11,7 +11,7 @@ use crate::random::{between, chance, pick};
 pub(crate) enum WorldKind {
     /// Members without roots: Raft, the state machine, storage, admission, beacons and governance
     Raft,
-    /// Also key generation and releases in all modes
+    /// Also key generation, resharing and releases in all modes
     Cluster,
 }
 
@@ -27,6 +27,8 @@ pub(crate) struct Plan {
     /// Empty in world `raft`.
     pub(crate) roots: &'static [RootTag],
     pub(crate) liar: Option<Seat>,
+    /// The seats up to this number have no sealing key, so each restart costs them their key, log and shares. The liar always has one.
+    pub(crate) keyless: u16,
     pub(crate) timelock_s: u64,
     pub(crate) log_kept_entries: u64,
     pub(crate) latency_ms_max: u64,
@@ -36,6 +38,9 @@ pub(crate) struct Plan {
     /// Longest pause of a client between two operations.
     pub(crate) think_ms_max: u64,
     pub(crate) checkpoint_percent: u64,
+    pub(crate) refresh_percent: u64,
+    /// In the kill table, the number of port calls that the victim survives.
+    pub(crate) fatal_call: Option<u64>,
 }
 
 impl Plan {
@@ -44,6 +49,7 @@ impl Plan {
         nodes: 3,
         roots: &[],
         liar: None,
+        keyless: 0,
         timelock_s: 0,
         log_kept_entries: 1000,
         latency_ms_max: 0,
@@ -51,6 +57,8 @@ impl Plan {
         late_work_percent: 0,
         think_ms_max: 300,
         checkpoint_percent: 0,
+        refresh_percent: 0,
+        fatal_call: None,
     };
     pub(crate) const CLUSTER: Self = Self { roots: &[RootTag::Prf], ..Self::RAFT };
 
@@ -66,6 +74,7 @@ impl Plan {
                 WorldKind::Cluster => &[RootTag::Prf],
             },
             liar: chance(30).then(|| Seat(between(1, nodes.into()) as u16)),
+            keyless: pick(&[0, 0, 0, 0, 1, nodes]),
             timelock_s: pick(&[0, 0, 1, 2]),
             log_kept_entries: pick(&[0, 0, 3, 20, 1000]),
             latency_ms_max: pick(&[0, 0, 5, 25]),
@@ -73,7 +82,13 @@ impl Plan {
             late_work_percent: pick(&[0, 20, 100]),
             think_ms_max: pick(&[100, 300, 1000]),
             checkpoint_percent: pick(&[0, 3, 15]),
+            refresh_percent: if kind == WorldKind::Cluster { pick(&[0, 5, 15]) } else { 0 },
+            fatal_call: None,
         }
+    }
+
+    pub(crate) fn seals(&self, seat: Seat) -> bool {
+        seat.0 > self.keyless || self.liar == Some(seat)
     }
 
     pub(crate) fn threshold(&self) -> u16 {

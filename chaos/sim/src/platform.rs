@@ -1,7 +1,7 @@
 //! Genesis document and software TEEs of a simulated cluster. Evidence is real and is verified by `dstack-attest`.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots, VerifiedIdentity, VerifyContext, verify};
 use dstack_ledger::ClusterDefinition;
@@ -21,6 +21,8 @@ type Verdict = Result<Arc<VerifiedIdentity>, Refusal>;
 
 pub(crate) struct Platform {
     pub(crate) definition: Arc<ClusterDefinition>,
+    /// The definition with which nodes start after a recovery.
+    pub(crate) recovered: OnceLock<Arc<ClusterDefinition>>,
     pub(crate) roots: SoftwareRoots,
     pub(crate) machines: BTreeMap<Seat, Arc<Machine>>,
     collateral: CollateralBundle,
@@ -46,7 +48,14 @@ impl Platform {
             grant.hosts = vec![format!("kms-{}.test", grant.seat)];
         }
         let definition = Arc::new(ClusterDefinition::new(&genesis.encode(), roots.bundle()).unwrap().with_roots(trusted).unwrap());
-        Self { definition, collateral: CollateralBundle::parse(roots.bundle()).unwrap(), roots, machines, verdicts: SyncCell::default() }
+        Self {
+            definition,
+            recovered: OnceLock::new(),
+            collateral: CollateralBundle::parse(roots.bundle()).unwrap(),
+            roots,
+            machines,
+            verdicts: SyncCell::default(),
+        }
     }
 
     pub(crate) fn verify(&self, evidence: &[u8], now: UnixMillis) -> Verdict {
@@ -71,8 +80,13 @@ impl NodeVerifier for Platform {
             .map(|identity| AllowedNode { platform: identity.platform(), measurement: identity.measurement().to_vec() })
     }
 
+    fn host(&self, evidence: &[u8], now: UnixMillis) -> Result<[u8; 32], Refusal> {
+        Ok(self.verify(evidence, now)?.device_id())
+    }
+
     fn verify_admit(&self, body: &AdmitBody, report_data: &[u8; 64], now: UnixMillis) -> Result<(), Refusal> {
-        self.verify_node(body.seat, &body.evidence, report_data, now)
+        self.verify_node(body.seat, &body.evidence, report_data, now)?;
+        if self.host(&body.evidence, now)? == body.host { Ok(()) } else { Err(invalid("that of another host")) }
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use dstack_ledger::planner::ATTEMPTS_UNATTENDED_MAX;
 use dstack_rules::History;
 use dstack_runtime::blocking;
 use tokio::task::{JoinSet, spawn_local};
@@ -14,7 +15,7 @@ use crate::plan::{Plan, WorldKind};
 use crate::random::{between, chance, pick, shuffled};
 use crate::stories::Story;
 use crate::world::{Machines, World};
-use crate::{disk, liars, logs, system, timeline, workload};
+use crate::{disk, liars, logs, shares, system, timeline, workload};
 
 static WORLD: OnceLock<World> = OnceLock::new();
 
@@ -24,11 +25,13 @@ pub(crate) fn simulate(seed: u64, story: Option<&Story>) -> History {
     logs::capture_panics();
     blocking::run_inline(blocking_delay);
     let world = *WORLD.get_or_init(|| Machines::new(story.map_or_else(|| Plan::draw(WorldKind::of(seed)), |story| story.plan.clone())));
+    injection::MAY_KILL.get_or_init(|| |seat| WORLD.get().is_some_and(|world| world.plan.seals(seat) || world.write_off(seat)));
     let script = story.map(|story| story.script);
     executor::run(async move {
         for seat in world.seats() {
             spawn_local(world.supervise(seat));
         }
+        spawn_local(shares::watch(world));
         spawn_local(workload::prepare(world));
         match script {
             Some(script) => script(world).await,
@@ -39,7 +42,7 @@ pub(crate) fn simulate(seed: u64, story: Option<&Story>) -> History {
     let plan = &world.plan;
     History {
         title: format!("seed {seed}: {plan:?}"),
-        command: command(seed, story.map(|story| story.name)),
+        command: command(seed, story.map(|story| story.name), plan.fatal_call),
         nodes: plan.nodes,
         threshold: plan.threshold(),
         liar: plan.liar,
@@ -48,14 +51,23 @@ pub(crate) fn simulate(seed: u64, story: Option<&Story>) -> History {
     }
 }
 
-pub(crate) fn command(seed: u64, story: Option<&str>) -> String {
-    format!("cargo xtask sim {seed}{} --trace", story.map(|name| format!(" --story {name}")).unwrap_or_default())
+pub(crate) fn command(seed: u64, story: Option<&str>, call: Option<u64>) -> String {
+    format!("cargo xtask sim {} --trace", arguments(seed, story, call).join(" "))
+}
+
+pub(crate) fn arguments(seed: u64, story: Option<&str>, call: Option<u64>) -> Vec<String> {
+    let story = story.map(|name| ["--story".to_owned(), name.to_owned()]);
+    let call = call.map(|call| ["--call".to_owned(), call.to_string()]);
+    std::iter::once(seed.to_string()).chain(story.into_iter().chain(call).flatten()).collect()
 }
 
 /// Injects a few kinds of fault again and again. With all kinds at once, the cluster would rarely get far enough to show a bug.
 async fn swarm(world: World) {
     let mut kinds: Vec<Script> = shuffled(faults::ALL.to_vec());
     kinds.truncate(pick(&[2, 4, 8, 16]));
+    if !world.plan.roots.is_empty() && chance(40) {
+        kinds.insert(0, |world| Box::pin(faults::interrupt_resharing(world)));
+    }
     if world.plan.liar.is_some() {
         liars::draw(world, &mut kinds);
     }
@@ -70,7 +82,12 @@ async fn swarm(world: World) {
         workload::ready().await;
     }
     let end_ms = system::elapsed_ms() + duration_ms;
-    while system::elapsed_ms() < end_ms {
+    // A key generation that has failed too often waits for an operator.
+    let may_fail_again = || {
+        let census = world.census.borrow();
+        !census.sharings.is_empty() || census.attempts < ATTEMPTS_UNATTENDED_MAX / 2
+    };
+    while system::elapsed_ms() < end_ms && may_fail_again() {
         running.spawn_local(pick(&kinds)(world));
         sleep(between(1, pause_ms_max)).await;
     }

@@ -1,28 +1,27 @@
 //! The clients of a run, and the requests that must be served after its last fault.
 
-use std::sync::OnceLock;
-
 use dstack_protocol::command::Command;
 use dstack_protocol::governance::{ActionKind, Object};
-use dstack_protocol::{AppId, Generation, RootTag, Seat};
+use dstack_protocol::{AppId, RootTag, Seat};
 use dstack_rules::{Answer, Event};
 use futures::future::join_all;
 use tokio::task::spawn_local;
 
+use crate::cell::SyncCell;
 use crate::clients::{self, APPS};
 use crate::executor::{self, Process, sleep, until};
 use crate::guest::Guest;
 use crate::injection::keeps_down;
 use crate::random::{self, between, chance, pick, shuffled};
-use crate::timeline;
 use crate::world::World;
+use crate::{shares, timeline};
 
 /// The time that a cluster has to recover from its last fault.
 const GRACE_MS: u64 = 10_000;
 /// A cluster without shares may take longer: a key generation that lost a participant ends only when its round times out.
 const FORMING_MS_MAX: u64 = 200_000;
 
-static GUESTS: OnceLock<Vec<Guest>> = OnceLock::new();
+static GUESTS: SyncCell<Option<&[Guest]>> = SyncCell::new(None);
 
 /// Waits for the cluster to form, registers the apps and, if there are keys to release, boots a guest of each.
 pub(crate) async fn prepare(world: World) {
@@ -38,15 +37,20 @@ pub(crate) async fn prepare(world: World) {
         }
     };
     join_all(APPS.map(register)).await;
+    boot_guests(world).await;
+}
+
+/// Replaces the guests with ones whose sessions are new.
+pub(crate) async fn boot_guests(world: World) {
     if let Some(beacon) = until(FORMING_MS_MAX, || clients::beacon(world, pick(&world.honest()))).await {
         let apps = APPS.into_iter().filter(|_| world.has_root(RootTag::Prf));
-        GUESTS.get_or_init(|| apps.map(|app| Guest::new(&world.platform, app, beacon)).collect());
+        *GUESTS.borrow() = Some(Vec::leak(apps.map(|app| Guest::new(&world.platform, app, beacon)).collect()));
     }
 }
 
 /// Waits for [`prepare`], and returns the guests of [`APPS`]. There are none in world `raft`, or if the cluster does not form.
 pub(crate) async fn ready() -> &'static [Guest] {
-    until(FORMING_MS_MAX, || GUESTS.get()).await.map_or(&[], Vec::as_slice)
+    until(FORMING_MS_MAX, || *GUESTS.borrow()).await.unwrap_or_default()
 }
 
 /// Starts operations at drawn nodes for ever, without waiting for their answers.
@@ -68,6 +72,7 @@ async fn operate(world: World, guests: &[Guest], kind: u64) {
     let request = |app: usize| Some(guests.get(app)?.request(clients::beacon(world, seat)?));
     match kind {
         _ if chance(world.plan.checkpoint_percent) => drop(clients::propose(world, seat, Command::Checkpoint).await),
+        _ if chance(world.plan.refresh_percent) => drop(clients::refresh(world, seat).await),
         0 => drop(clients::govern(world, seat, ActionKind::SetAppPolicy, Object::App(APPS[app])).await),
         1 if chance(50) => drop(clients::govern(world, seat, ActionKind::Unrevoke, Object::App(APPS[1])).await),
         1 => {
@@ -98,21 +103,14 @@ pub(crate) async fn finish(world: World) {
     timeline::record(Event::Calm { grace_ms: GRACE_MS });
     sleep(GRACE_MS).await;
     // Apps that are still being registered may need their timelock. Without them there is no probe, which breaks the rule too.
-    if let Some(guests) = until(GRACE_MS, || GUESTS.get()).await {
+    if let Some(guests) = until(GRACE_MS, || *GUESTS.borrow()).await {
         join_all(seats().map(|seat| probe(world, seat, guests.first()))).await;
     }
+    shares::finish(world).await;
     // The followers apply the last writes.
     sleep(500).await;
     for node in world.honest().into_iter().filter_map(|seat| world.node(seat)) {
-        let _none_before_genesis = node.read(|state| {
-            node.record_state(state);
-            let seat = node.process.seat;
-            for &root in world.plan.roots.iter().filter(|root| state.roots.contains_key(&(Generation(0), **root))) {
-                if node.actors.holder.shares().in_use_of(root).is_none() && !world.lost.borrow().contains(&seat) {
-                    timeline::record(Event::ShareMissing { node: seat, root });
-                }
-            }
-        });
+        let _none_before_genesis = node.read(|state| node.record_state(state));
     }
 }
 

@@ -1,14 +1,17 @@
 //! The machines of a simulated cluster, and the process manager that restarts their nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use dstack_protocol::{RootTag, Seat};
 use dstack_raft::Voting;
 use dstack_rules::{Event, StopCause};
+use dstack_secret::Secret;
+use dstack_threshold::node_key::NodeKey;
 
 use crate::cell::SyncCell;
+use crate::census::Census;
 use crate::disk::{Disk, Mounted};
 use crate::executor::{Process, sleep, until};
 use crate::injection;
@@ -23,8 +26,7 @@ pub(crate) type World = &'static Machines;
 pub(crate) struct Machines {
     pub(crate) plan: Plan,
     pub(crate) platform: Arc<Platform>,
-    /// Seats that have lost their disk or their sealing key.
-    pub(crate) lost: SyncCell<BTreeSet<Seat>>,
+    pub(crate) census: SyncCell<Census>,
     machines: BTreeMap<Seat, Machine>,
 }
 
@@ -38,7 +40,7 @@ impl Machines {
     pub(crate) fn new(plan: Plan) -> World {
         let machine = || Machine { disk: Arc::new(SyncCell::new(Disk::empty())), node: SyncCell::default(), disk_replaced: false.into() };
         let machines = (1..=plan.nodes).map(|seat| (Seat(seat), machine())).collect();
-        Box::leak(Box::new(Self { platform: Arc::new(Platform::new(&plan)), plan, lost: SyncCell::default(), machines }))
+        Box::leak(Box::new(Self { platform: Arc::new(Platform::new(&plan)), plan, census: SyncCell::default(), machines }))
     }
 
     /// Starts the node of `seat` whenever it does not run and no fault keeps it down. A node that stopped on a fork waits for an operator.
@@ -49,10 +51,14 @@ impl Machines {
             if injection::keeps_down(seat) {
                 continue;
             }
+            let seals = self.plan.seals(seat);
+            if !seals {
+                self.replace_disk(seat, Disk::unsealed);
+            }
             let process = Process::start(seat, self.plan.liar != Some(seat));
             let kept_records = !machine.disk_replaced.swap(false, Relaxed) && machine.disk.borrow().confirmed;
             process.record(Event::Started { node: seat, kept_records });
-            let mounted = Mounted { disk: Arc::clone(&machine.disk), process: Arc::clone(&process) };
+            let mounted = Mounted { disk: Arc::clone(&machine.disk), process: Arc::clone(&process), seals };
             let running = process.runtime.spawn(async move {
                 let cause = node::run(&self.plan, &self.platform, &mounted, |node| *machine.node.borrow() = Some(node)).await;
                 mounted.process.stop(cause.clone());
@@ -74,8 +80,20 @@ impl Machines {
         machine.disk_replaced.store(true, Relaxed);
     }
 
-    pub(crate) fn backup(&self, seat: Seat) -> Disk {
-        self.machines[&seat].disk.borrow().backup()
+    pub(crate) fn disk<T>(&self, seat: Seat, view: impl FnOnce(&Disk) -> T) -> T {
+        view(&self.machines[&seat].disk.borrow())
+    }
+
+    /// Writes off the records and shares of `seat` if `t` other honest nodes keep theirs, and returns whether it did.
+    pub(crate) fn write_off(&self, seat: Seat) -> bool {
+        let others = self.honest().into_iter().filter(|other| *other != seat && self.is_confirmed(*other)).collect();
+        let mut census = self.census.borrow();
+        let is_dispensable = census.suffice(others, self.plan.threshold().into());
+        if is_dispensable {
+            census.lost.insert(seat);
+            census.spent.insert(NodeKey::new(Secret::take(&mut self.disk(seat, |disk| disk.node_key))).public());
+        }
+        is_dispensable
     }
 
     /// Whether the disk holds records that count after a restart.
@@ -84,7 +102,12 @@ impl Machines {
     }
 
     pub(crate) fn node(&self, seat: Seat) -> Option<Arc<Node>> {
-        self.machines[&seat].node.borrow().clone().filter(|node| node.process.is_alive())
+        self.last_node(seat).filter(|node| node.process.is_alive())
+    }
+
+    /// The node of `seat`, even if its process has ended.
+    pub(crate) fn last_node(&self, seat: Seat) -> Option<Arc<Node>> {
+        self.machines[&seat].node.borrow().clone()
     }
 
     pub(crate) fn seats(&self) -> Vec<Seat> {

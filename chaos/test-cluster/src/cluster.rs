@@ -87,7 +87,7 @@ impl Cluster {
             let machine = &cluster.machines[usize::from(body.seat.0) - 1];
             let report_data = binding::admit(&cluster.id, body.seat, &body.node_key, body.incarnation, body.beacon_pos, &body.beacon);
             let node = AllowedNode { platform: Platform::Tdx, measurement: machine.measurement() };
-            AdmitBody { node, evidence: machine.evidence(report_data).unwrap(), ..body }
+            AdmitBody { node, host: machine.host().device_id(), evidence: machine.evidence(report_data).unwrap(), ..body }
         });
         assert_eq!(cluster.beacon(born), None);
         cluster

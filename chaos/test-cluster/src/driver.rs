@@ -1,6 +1,6 @@
 //! Steps of honest nodes and operators against a ledger: admission, beacons, key generation and governance.
 
-use dstack_ledger::commands::ceremony::instance;
+use dstack_ledger::runs::run_of;
 use dstack_ledger::view;
 use dstack_protocol::ceremony::{AdmitBody, JoinBody, MessageKind, Step, StepKind};
 use dstack_protocol::command::{Command, CommandAnswer};
@@ -8,7 +8,7 @@ use dstack_protocol::governance::{Action, ActionKind, Entry, Object};
 use dstack_protocol::state::State;
 use dstack_protocol::{ClusterId, NodeIndex, RefusalCode, RootTag, Wire as _};
 use dstack_secret::Secret;
-use dstack_threshold::dkg::{Ceremony, Checked, EncryptionKey, Participant};
+use dstack_threshold::dkg::{Ceremony, Checked, EncryptionKey, Participant, RootRun};
 use dstack_threshold::group::Ristretto255;
 use dstack_threshold::prf::PrfShare;
 
@@ -80,7 +80,9 @@ pub trait Driver {
     /// The transcript of the open key generation so far.
     fn ceremony(&self) -> Ceremony<Ristretto255> {
         let cluster_id = self.cluster_id();
-        self.read(|state| instance(state, &cluster_id, state.attempt.as_ref().unwrap()).unwrap())
+        let run = self.read(|state| run_of(state, &cluster_id, state.attempt.as_ref().unwrap(), RootTag::Prf));
+        let Some(RootRun::Prf(run)) = run else { panic!("Joins are missing") };
+        run
     }
 
     /// Opens an attempt of key generation, which all nodes join.
@@ -114,7 +116,7 @@ pub trait Driver {
     /// Ends an attempt of key generation, as the leader does.
     fn end_attempt(&mut self, attempt: u32, kind: StepKind) -> Option<RefusalCode> {
         let join_id = messages::open(self.read(|state| state.genesis.n), attempt).join_id(&self.cluster_id());
-        self.code(&Command::Step(Step { kind, join_id }))
+        self.code(&Command::Step(Step { kind, join_id, blamed: Vec::new() }))
     }
 
     /// Generates root `prf` and returns the shares in node order.

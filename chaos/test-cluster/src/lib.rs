@@ -4,20 +4,22 @@
 //! the lowest layer that suffices:
 //!
 //! - [`genesis`], [`messages`] and [`signing_roots`]: fixed keys and signed messages.
-//! - [`driver`]: the steps that form a cluster on any ledger.
+//! - [`driver`] and [`custodians`]: the steps that form a cluster, and give it a backup, on any ledger.
 //! - [`cluster`], [`log`] and [`client`]: a formed cluster on software TEEs, and its guests.
 //! - [`holders`] and [`peers`]: the actors that release keys.
 //! - [`members`]: the actors that generate roots and sign.
 //! - [`scripted`]: RA-TLS listeners with scripted answers and no ledger, for tests of clients.
 //!
-//! For a cluster of real processes, see [`dstack_testkit::cluster`]; [`workload`] has its guests.
+//! For a cluster of real processes, see [`dstack_testkit::cluster`]; [`workload`] has its guests, and [`load`] keeps it busy.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a failed step fails the test")]
 
 pub mod client;
 pub mod cluster;
+pub mod custodians;
 pub mod driver;
 pub mod genesis;
 pub mod holders;
+pub mod load;
 pub mod log;
 pub mod members;
 pub mod messages;

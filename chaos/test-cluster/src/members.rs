@@ -28,7 +28,7 @@ use super::{random, until};
 /// Sealed shares of one machine, in memory.
 pub struct Sealed {
     key: SealingKey,
-    files: Mutex<BTreeMap<String, Vec<u8>>>,
+    files: Mutex<BTreeMap<(Epoch, String), Vec<u8>>>,
 }
 
 impl Sealed {
@@ -54,10 +54,14 @@ impl Sealed {
 
 impl ShareFiles for Sealed {
     fn load(&self, name: &ShareName) -> Option<Secret<32>> {
-        open(&self.key, name, self.files.lock().unwrap().get(&format!("{name:?}"))?).ok()
+        open(&self.key, name, self.files.lock().unwrap().get(&(name.epoch, format!("{name:?}")))?).ok()
     }
     fn save(&self, name: &ShareName, share: &Locked<32>) -> Result<(), String> {
-        self.files.lock().unwrap().insert(format!("{name:?}"), seal(&self.key, name, share, random()));
+        self.files.lock().unwrap().insert((name.epoch, format!("{name:?}")), seal(&self.key, name, share, random()));
+        Ok(())
+    }
+    fn erase_before(&self, epoch: Epoch) -> Result<(), String> {
+        self.files.lock().unwrap().retain(|(of, _), _| *of >= epoch);
         Ok(())
     }
 }
@@ -223,6 +227,7 @@ impl Member {
             log,
             evidence: Arc::new(DeviceEvidence(device)),
             verify_node: node_verifier(cluster),
+            silent: Arc::new(BTreeSet::new),
             shares: shares.clone(),
             files: Arc::clone(&files) as Arc<dyn ShareFiles>,
             roots: &RootTag::ALL,

@@ -25,7 +25,8 @@ pub fn ceremony(cluster_id: &ClusterId, key: &SigningKey, kind: MessageKind, ind
 /// The body of a first Admit of `key`. Its evidence is a placeholder: vouching nodes verify evidence, the ledger does not.
 pub fn admit_body(key: &SigningKey, seat: u16, (beacon_pos, beacon): Beacon) -> AdmitBody {
     let node_key = key.verifying_key().to_bytes();
-    AdmitBody { seat: Seat(seat), node_key, incarnation: 1, node: node_kind(), beacon_pos, beacon, evidence: vec![1, 2, 3] }
+    let host = [seat as u8; 32];
+    AdmitBody { seat: Seat(seat), node_key, incarnation: 1, node: node_kind(), host, beacon_pos, beacon, evidence: vec![1, 2, 3] }
 }
 
 /// An Admit, and the digest by which a Vouch names it.

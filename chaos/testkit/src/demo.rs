@@ -1,16 +1,23 @@
-//! The demo that the README describes.
+//! The demo that the README describes, and what it shares with [`life`].
 //!
 //! Never: prints a key (it shows key check values), or leaves a process or a file behind.
 
-use std::path::Path;
+pub(crate) mod life;
+
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use dstack_runtime::shutdown::Shutdown;
 use dstack_testkit::cluster::{Agent, AgentSpec, App, Cluster, ClusterError, ClusterSpec, MachineKind, process};
 
-/// Runs the demo to its end, or until SIGINT or SIGTERM.
-pub(crate) fn run(examples: &Path, keep: bool) -> anyhow::Result<()> {
+pub(crate) fn run(examples: PathBuf, keep: bool) -> anyhow::Result<()> {
+    interruptible(keep, move |interrupted| run_steps(&examples, keep, interrupted))
+}
+
+/// Runs `steps` to their end, or until SIGINT or SIGTERM. With `keep`, the signal is the regular end.
+fn interruptible(keep: bool, steps: impl FnOnce(&Receiver<()>) -> anyhow::Result<()> + Send + 'static) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let shutdown = {
         let _inside = runtime.enter();
@@ -19,9 +26,8 @@ pub(crate) fn run(examples: &Path, keep: bool) -> anyhow::Result<()> {
     // Child processes die with the thread that started them, so one thread runs the whole demo and also cleans up.
     let (finished, mut end) = tokio::sync::oneshot::channel::<anyhow::Result<()>>();
     let (interrupt, interrupted) = std::sync::mpsc::channel::<()>();
-    let examples = examples.to_owned();
     let worker = std::thread::Builder::new().name("story".to_owned()).spawn(move || {
-        let _answered = finished.send(run_steps(&examples, keep, &interrupted));
+        let _answered = finished.send(steps(&interrupted));
     })?;
     let outcome = runtime.block_on(async {
         tokio::select! {
@@ -48,7 +54,7 @@ pub(crate) fn run(examples: &Path, keep: bool) -> anyhow::Result<()> {
 /// Prints each step with the elapsed time, and fails once the user has interrupted.
 struct Progress<'a> {
     begun: Instant,
-    interrupted: &'a std::sync::mpsc::Receiver<()>,
+    interrupted: &'a Receiver<()>,
 }
 
 impl Progress<'_> {
@@ -67,7 +73,7 @@ impl Progress<'_> {
     }
 }
 
-fn run_steps(examples: &Path, keep: bool, interrupted: &std::sync::mpsc::Receiver<()>) -> anyhow::Result<()> {
+fn run_steps(examples: &Path, keep: bool, interrupted: &Receiver<()>) -> anyhow::Result<()> {
     let progress = Progress { begun: Instant::now(), interrupted };
     progress.step("three machines, each with an emulated TEE; the genesis document names them, and the one program that may run there")?;
     let mut cluster = Cluster::plan(&ClusterSpec { dstack: true, ..ClusterSpec::default() })?;
@@ -154,7 +160,7 @@ fn refused(progress: &Progress<'_>, cluster: &Cluster, examples: &Path, web: &Ap
 }
 
 /// Keeps the cluster running until the user interrupts.
-fn stay(progress: &Progress<'_>, cluster: &mut Cluster, web: &App, interrupted: &std::sync::mpsc::Receiver<()>) -> anyhow::Result<()> {
+fn stay(progress: &Progress<'_>, cluster: &mut Cluster, web: &App, interrupted: &Receiver<()>) -> anyhow::Result<()> {
     let agent = Agent::start(cluster, &the_web_app(web, "web-db"))?;
     progress.step("the cluster stays up; end it with Ctrl-C")?;
     let (dir, dstack) = (cluster.dir().display().to_string(), cluster.binaries.path("dstack")?.display().to_string());

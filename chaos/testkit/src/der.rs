@@ -1,4 +1,4 @@
-//! A minimal DER encoder for the SGX extension of PCK certificates.
+//! A minimal DER encoder for the extensions of PCK and attestation key certificates.
 //!
 //! Source: ITU-T X.690 §8 and §10 (definite, shortest length).
 
@@ -57,7 +57,7 @@ fn base128(mut value: u64) -> Vec<u8> {
     bytes
 }
 
-fn tagged(tag: u8, value: &[u8]) -> Vec<u8> {
+pub(crate) fn tagged(tag: u8, value: &[u8]) -> Vec<u8> {
     let mut out = vec![tag];
     let length = value.len().to_be_bytes();
     match value.len() {

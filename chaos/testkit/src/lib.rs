@@ -31,6 +31,7 @@ mod roots;
 pub mod tdx;
 pub mod tsm;
 mod validity;
+pub mod vtpm;
 mod world;
 mod x509;
 

@@ -19,6 +19,7 @@ use crate::key::{Key, P256Key, derive_public, derive_secret, fresh_secret};
 use crate::nitro::{EnclaveHost, NitroPki};
 use crate::tdx::{Collateral, CollateralSpec, PlatformSpec, QuotingEnclave, TdxPki, bundle_json};
 use crate::validity::Validity;
+use crate::vtpm::Vtpm;
 
 /// Both software roots, from which the keys of all machines are derived.
 pub struct SoftwareRoots {
@@ -125,6 +126,11 @@ impl SoftwareRoots {
     /// Nitro host `name`: its PCR4 depends on the roots and the name alone.
     pub fn enclave_host(&self, name: &str) -> Result<EnclaveHost, TestkitError> {
         self.nitro.host(&self.device_secret, name, self.validity)
+    }
+
+    /// The vTPM of the Google Cloud instance `name`, certified by the TDX root.
+    pub(crate) fn vtpm(&self, name: &str) -> Result<Vtpm, TestkitError> {
+        Vtpm::new(name, &self.tdx.root, &self.device_secret, self.validity)
     }
 
     /// Secret behind the platform keys of the machine `name`.

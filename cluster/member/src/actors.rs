@@ -1,6 +1,7 @@
 //! [`Actors`]: the parts of a member that generate roots, release keys and sign, and their answers to other members.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use dstack_actors::adoption::Adoption;
 use dstack_actors::authority::OwnAuthority;
@@ -17,6 +18,7 @@ use dstack_actors::signing::pairwise::Setups;
 use dstack_actors::signing::{Signing, claim, signer};
 use dstack_actors::tcb_warnings::TcbWarnings;
 use dstack_actors::verifier::VerifierPool;
+use dstack_ledger::health::Attendance;
 use dstack_protocol::release::{Ask, Go};
 use dstack_protocol::rpc::{
     PATH_PEER_ASK, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_COSIGNED_HEAD, PATH_PEER_GO, PATH_PEER_HEAD, PATH_PEER_MONO,
@@ -51,6 +53,8 @@ pub struct Actors<T: Transport> {
     pub claims: signer::VerifyClaim,
     pub coordinator: Coordinator,
     pub ceremony: ceremony::Parts,
+    /// Whether the process is about to end, so that nobody should count on its share.
+    pub is_leaving: AtomicBool,
 }
 
 impl<T: Transport> Actors<T> {
@@ -77,6 +81,7 @@ impl<T: Transport> Actors<T> {
             runtime: runtime.clone(),
         };
         let signing = Signing::new(signer, Arc::clone(&setups));
+        let (reachability, others) = (Arc::clone(&member.reachability), member.others.clone());
         let ceremony = ceremony::Parts {
             cluster_id,
             seat,
@@ -84,6 +89,7 @@ impl<T: Transport> Actors<T> {
             log: Arc::clone(log),
             evidence: Arc::clone(&member.evidence),
             verify_node,
+            silent: Arc::new(move || others.iter().copied().filter(|seat| reachability.silent(*seat).is_some()).collect()),
             shares,
             files: share_files,
             roots: &RootTag::ALL,
@@ -103,11 +109,11 @@ impl<T: Transport> Actors<T> {
             hedging_delay: Arc::default(),
             adoption: Arc::new(Adoption { cluster_id, seat, node_key: Arc::clone(node_key), log: Arc::clone(log) }),
         };
-        Self { member: Arc::clone(member), holder, signing, claims, coordinator, ceremony }
+        Self { member: Arc::clone(member), holder, signing, claims, coordinator, ceremony, is_leaving: AtomicBool::default() }
     }
 
-    /// The task that takes part in key generation and loads sealed shares; see [`ceremony::run`].
-    pub fn key_generation(&self) -> impl Future<Output = ()> + Send + use<T> {
+    /// The task that takes part in ceremonies and loads sealed shares; see [`ceremony::run`].
+    pub fn ceremonies(&self) -> impl Future<Output = ()> + Send + use<T> {
         let (member, parts) = (Arc::clone(&self.member), self.ceremony.clone());
         async move {
             // A forged key generation in an unconfirmed state would replace the real shares.
@@ -158,7 +164,20 @@ impl<T: Transport> Actors<T> {
         Combine::new(*self.member.definition.cluster_id(), self.coordinator.clone(), certified_heads)
     }
 
-    /// Why this node holds no share of root `prf` and will not find one by itself; `None` where it does or the root is not in force.
+    /// This node, and the others that answered its last probe.
+    pub fn attendance(&self) -> Attendance {
+        let member = &self.member;
+        let mut holding = member.reachability.answering(|answer| answer.holds);
+        let mut awaiting_share = member.reachability.answering(|answer| answer.awaits_share);
+        if member.serving().is_ok() && self.holder.shares().in_use().is_some() {
+            holding.insert(member.seat);
+        } else if member.may_get_share() {
+            awaiting_share.insert(member.seat);
+        }
+        Attendance { holding, awaiting_share }
+    }
+
+    /// Why this node needs a resharing to get a share of root `prf`; `None` where it does or the root is not in force.
     pub fn share_lost(&self) -> Option<&'static str> {
         self.share_lost_of(RootTag::Prf)
     }
@@ -175,13 +194,13 @@ impl<T: Transport> Actors<T> {
             return None;
         }
         Some(if self.member.claimant.seals {
-            "its disk was empty at a start"
+            "its disk was empty at a start, or it missed a resharing"
         } else {
             "this device has no key to seal it with, so it was lost with the last process"
         })
     }
 
-    /// Refuses what needs a share for good, where this node's is lost.
+    /// Refuses what needs a share while this node waits for a new one.
     ///
     /// # Errors
     /// [`RefusalCode::ShareLost`].

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use anyhow::bail;
 use dstack_actors::ports::read;
+use dstack_protocol::Wire as _;
 use dstack_protocol::command::Command;
 use dstack_protocol::log::Head;
 use dstack_protocol::rpc::PATH_PEER_CHECKPOINT;
 use dstack_protocol::state::State;
-use dstack_protocol::{Seat, Wire as _};
 use dstack_raft::Transport;
 use tracing::{error, info};
 
@@ -27,6 +27,9 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Polls without a common checkpoint after which this node proposes one.
 const POLLS_PER_CHECKPOINT: u32 = 8;
+
+/// The latest checkpoints by host identity. A host that answers for several seats counts once (ADR 0045).
+type Latest = BTreeMap<[u8; 32], Head>;
 
 /// Result of comparing the peers' latest checkpoints with this node's history.
 #[derive(Debug, PartialEq, Eq)]
@@ -42,7 +45,7 @@ enum Verdict {
 /// Compares `own`, this node's heads at checkpoints, with the `latest` checkpoint of each seat. `need` is `n − majority + 1`.
 ///
 /// Only the latest checkpoints count: an old state is authentic too, but lacks the revocations since.
-fn compare(own: &[Head], latest: &BTreeMap<Seat, Head>, need: usize) -> Verdict {
+fn compare(own: &[Head], latest: &Latest, need: usize) -> Verdict {
     if latest.values().filter(|head| own.contains(head)).count() >= need {
         return Verdict::Same;
     }
@@ -65,15 +68,16 @@ fn of_this_state(checkpoints: Vec<Head>, received: Option<Head>) -> Vec<Head> {
 pub(crate) async fn confirm<T: Transport>(member: &Member<T>) -> anyhow::Result<()> {
     let seats = member.others.len() + 1;
     let need = seats - seats / 2;
-    for look in 1u32.. {
+    let mut polls_with_seat = 0u32;
+    loop {
         let received = || member.raft.with_state(|machine| machine.received().copied()).ok().flatten();
         let judged = received();
         let own = of_this_state(member.heads.checkpoints(), judged);
         let asked = member.others.iter().map(|seat| async move {
-            let answer = member.peers.post(*seat, PATH_PEER_CHECKPOINT, Vec::new(), ASK_TIMEOUT).await;
-            answer.ok().and_then(|bytes| Head::decode(&bytes).ok()).map(|head| (*seat, head))
+            let answer = member.network.ask_host(*seat, PATH_PEER_CHECKPOINT, ASK_TIMEOUT).await?;
+            Some((answer.host, Head::decode(&answer.body).ok()?))
         });
-        let latest: BTreeMap<Seat, Head> = futures::future::join_all(asked).await.into_iter().flatten().collect();
+        let latest: Latest = futures::future::join_all(asked).await.into_iter().flatten().collect();
         match compare(&own, &latest, need) {
             Verdict::Same => {
                 // A snapshot that arrived in the meantime was not compared, and any later one needs a cosigned tree head.
@@ -101,12 +105,12 @@ pub(crate) async fn confirm<T: Transport>(member: &Member<T>) -> anyhow::Result<
         // Peers keep only the heads of their current run and report them only to admitted nodes, so a new checkpoint may be needed.
         let holds = |state: &State| state.seats.get(&member.seat).is_some_and(|row| row.node_key == member.node_key.public());
         let holds = read(&*member.log, |state| !state.members.is_empty() && holds(state)).unwrap_or(false);
-        if holds && look % POLLS_PER_CHECKPOINT == 2 {
+        polls_with_seat = polls_with_seat.wrapping_add(holds.into());
+        if holds && polls_with_seat % POLLS_PER_CHECKPOINT == 2 {
             let _proposed_or_again = member.log.propose(Command::Checkpoint, PATIENCE).await;
         }
         tokio::time::sleep(ASK_EVERY).await;
     }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -117,8 +121,8 @@ mod tests {
         Head { members_version: 0, size: 9, log_root: [1; 32], state_root: [mark; 32] }
     }
 
-    fn latest(answers: impl IntoIterator<Item = Head>) -> BTreeMap<Seat, Head> {
-        (1..).map(Seat).zip(answers).collect()
+    fn latest(answers: impl IntoIterator<Item = Head>) -> Latest {
+        (1..).map(|host| [host; 32]).zip(answers).collect()
     }
 
     fn check(n: usize, answers: &[u8]) -> Verdict {

@@ -14,6 +14,7 @@ mod confirmation;
 mod confirmed;
 pub mod joining;
 pub mod latency;
+pub mod leaving;
 mod member;
 pub mod metrics;
 mod observer;

@@ -19,7 +19,7 @@ use crate::confirmed::Confirmed;
 use crate::observer::{Effects, LateHeads, Observer, Raft};
 use crate::ports::{Files, Network, NodeVerifier};
 use crate::raft_log::RaftLog;
-use crate::seat_claim::Claimant;
+use crate::seat_claim::{Claim, Claimant};
 use crate::tasks::beacons::Beacons;
 use crate::tasks::reachability::Reachability;
 use crate::tasks::timelocks::Timelocks;
@@ -64,6 +64,7 @@ pub struct Member<T: Transport> {
     pub raft: Raft<T>,
     pub log: Arc<dyn Log>,
     pub peers: Arc<dyn Peers>,
+    pub(crate) network: Arc<dyn Network>,
     pub evidence: Arc<dyn Evidence>,
     pub now: Now,
     pub runtime: Handle,
@@ -74,6 +75,7 @@ pub struct Member<T: Transport> {
     /// All seats but this one.
     pub(crate) others: Vec<Seat>,
     pub(crate) verifier: Arc<dyn NodeVerifier>,
+    pub(crate) files: Arc<dyn Files>,
     pub(crate) confirmed: Arc<Confirmed>,
     pub(crate) beacons: Arc<Beacons>,
     pub(crate) timelocks: Arc<Timelocks>,
@@ -88,19 +90,23 @@ impl<T: Transport> Member<T> {
     pub async fn start(parts: Parts<T>) -> anyhow::Result<(Arc<Self>, Effects)> {
         let Parts { definition, seat, node_key, files, network, evidence, verifier, now, runtime, checkpoint_every_entries, .. } = parts;
         let cluster_id = *definition.cluster_id();
-        let grants = || definition.genesis().seats.iter();
+        let grants = || definition.seats().iter();
         let own = grants().find(|grant| grant.seat == seat).with_context(|| format!("the genesis document has no seat {seat}"))?;
         let others: Vec<Seat> = grants().map(|grant| grant.seat).filter(|other| *other != seat).collect();
 
         let receipt_cache = Arc::new(ReceiptCache::default());
         let late_heads = Arc::default();
         let (observer, effects, applied) = Observer::new(Arc::clone(&receipt_cache), Arc::clone(&late_heads));
+        let mut sink = parts.sink;
+        if let Some(base) = definition.base() {
+            sink.skip_to(base.size).context("audit log")?;
+        }
         let raft = dstack_raft::Parts {
             seat,
             config: parts.raft,
             writer: parts.writer,
             machine: KmsMachine::new(Arc::clone(&definition)),
-            sink: parts.sink,
+            sink,
             observer: Arc::new(observer),
             transport: parts.transport,
             now: Arc::clone(&now),
@@ -111,7 +117,7 @@ impl<T: Transport> Member<T> {
         let raft = RaftHandle::start(raft).await.context("raft")?;
         let reachability = Reachability::new(own.address.clone(), others.clone(), Arc::clone(&network), raft.clone());
         let log: Arc<dyn Log> = Arc::new(RaftLog::new(raft.clone(), applied, Arc::clone(&reachability), runtime.clone()));
-        let peers: Arc<dyn Peers> = network;
+        let peers: Arc<dyn Peers> = network.clone();
 
         let confirmed = Arc::new(Confirmed::default());
         let signatory = Signatory { cluster_id, seat, node_key: Arc::clone(&node_key) };
@@ -144,7 +150,7 @@ impl<T: Transport> Member<T> {
             seals: parts.seals,
             accepts_loss: parts.accept_share_loss,
             is_onboarded: parts.is_onboarded,
-            files,
+            files: Arc::clone(&files),
             accepted: AtomicBool::default(),
         };
         let member = Self {
@@ -154,6 +160,7 @@ impl<T: Transport> Member<T> {
             raft,
             log,
             peers,
+            network,
             evidence,
             now,
             runtime,
@@ -163,6 +170,7 @@ impl<T: Transport> Member<T> {
             claimant,
             others,
             verifier,
+            files,
             confirmed,
             beacons,
             timelocks,
@@ -191,6 +199,12 @@ impl<T: Transport> Member<T> {
         }
         let expected = "a state that enough other seats confirmed since this node started without its own";
         Err(Refusal::new(RefusalCode::NotReady, expected, "not yet").retry_after(500))
+    }
+
+    /// Whether this node can become a holder without an operator's help.
+    pub(crate) fn may_get_share(&self) -> bool {
+        let is_shut_out = read(&*self.log, |state| matches!(self.claimant.claim(state), Claim::Earlier | Claim::ShareAtStake));
+        is_shut_out != Ok(true) && self.serving().err().is_none_or(|refusal| refusal.code == RefusalCode::NotReady)
     }
 
     /// Whether this node trusts the state that it has. While a cluster forms there is nothing yet that a liar could have taken away.

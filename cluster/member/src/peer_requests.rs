@@ -66,6 +66,7 @@ impl<T: Transport> Member<T> {
         let holds = self.serving().is_ok() && has_share();
         let leader = self.raft.status().leadership.leader.unwrap_or(Seat(0));
         let leader_key = read(&*self.log, |state| state.seats.get(&leader).map(|row| row.node_key)).ok().flatten().unwrap_or_default();
-        Answer { reached, holds, leader, leader_key, suspect: self.reachability.suspected().unwrap_or(Seat(0)) }.encode()
+        let awaits_share = !holds && self.may_get_share();
+        Answer { reached, holds, awaits_share, leader, leader_key, suspect: self.reachability.suspected().unwrap_or(Seat(0)) }.encode()
     }
 }

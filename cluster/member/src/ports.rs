@@ -12,16 +12,25 @@ use dstack_protocol::{Refusal, Seat, UnixMillis};
 /// Reads the leaf at a position of the audit log, if this node has it.
 pub type ReadLeaf = Box<dyn Fn(u64) -> Option<Leaf> + Send + Sync>;
 
+/// A peer's answer, with the host identity that the evidence of its connection proves.
+pub struct HostAnswer {
+    pub host: [u8; 32],
+    pub body: Vec<u8>,
+}
+
 /// Connections to the other seats.
 pub trait Network: Peers {
     /// Like [`Peers::post`], but the time of the answer does not count towards the peer's latency.
     fn probe(&self, seat: Seat, path: &'static str, timeout: Duration) -> Later<Result<Vec<u8>, Refusal>>;
 
+    /// Like [`Peers::post`] with an empty body, for a caller that counts hosts. `None` if the peer is silent or refuses.
+    fn ask_host(&self, seat: Seat, path: &'static str, timeout: Duration) -> Later<Option<HostAnswer>>;
+
     /// Waits for a connection to the address of `seat`, an open one or a new one. The error is a text for operators.
     fn connect(&self, seat: Seat, timeout: Duration) -> Later<Result<(), String>>;
 }
 
-/// Small public files in the data folder, by their relative paths. The host can read and alter them.
+/// Public files in the data folder, by their relative paths. The host can read and alter them.
 pub trait Files: Send + Sync {
     /// The content, or `None` if the file is absent or unreadable.
     fn read(&self, name: &str) -> Option<Vec<u8>>;
@@ -44,8 +53,14 @@ pub trait NodeVerifier: Send + Sync {
     /// The evidence does not verify.
     fn measurement(&self, evidence: &[u8], now: UnixMillis) -> Result<AllowedNode, Refusal>;
 
+    /// The host identity that `evidence` proves.
+    ///
+    /// # Errors
+    /// The evidence does not verify.
+    fn host(&self, evidence: &[u8], now: UnixMillis) -> Result<[u8; 32], Refusal>;
+
     /// Verifies that the evidence of an Admit covers `report_data`, comes from the machine of its seat, and proves the allowed measurement
-    /// that the Admit states.
+    /// and the host that the Admit states.
     ///
     /// # Errors
     /// The first of these checks that fails.

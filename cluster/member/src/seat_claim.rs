@@ -1,7 +1,7 @@
 //! A node's claim to its seat, and the operator's consent to the loss of a share.
 //!
 //! A node that can seal makes a new key in an empty folder. If the log admitted that key, the key and the share on the real disk would be
-//! useless for ever, and the usual reason for an empty folder is a volume that is not mounted. Such a node therefore exits without
+//! useless, and the usual reason for an empty folder is a volume that is not mounted. Such a node therefore exits without
 //! requesting its seat or voting, unless an operator accepts the loss. A node that cannot seal has lost its share in any case and joins by
 //! itself.
 
@@ -107,7 +107,7 @@ impl Claimant {
             Claim::ShareAtStake => bail!(
                 "{dir} was empty, and the cluster knows seat {seat} by the key and the share of another data folder. Is its volume mounted? Put \
                  the true folder in place of this one, which holds nothing but this try, and start again. Only if that folder is lost for good, start once \
-                 with --accept-share-loss: the node then joins with a new key and without a share"
+                 with --accept-share-loss: the node then joins with a new key, and gets a new share if t other holders run"
             ),
             Claim::Held | Claim::Open | Claim::Earlier => return Ok(()),
         }

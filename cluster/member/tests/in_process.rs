@@ -10,7 +10,7 @@ use dstack_actors::ceremony::VerifyNodeEvidence;
 use dstack_actors::ports::{Later, Peers, VerifyEvidence, read};
 use dstack_ledger::Leaf;
 use dstack_member::joining::{FirstRun, join};
-use dstack_member::ports::{Files, Network, NodeVerifier};
+use dstack_member::ports::{Files, HostAnswer, Network, NodeVerifier};
 use dstack_member::{Member, Parts, tasks};
 use dstack_protocol::ceremony::AdmitBody;
 use dstack_protocol::genesis::AllowedNode;
@@ -127,6 +127,11 @@ impl Peers for Link {
 }
 
 impl Network for Link {
+    fn ask_host(&self, seat: Seat, path: &'static str, timeout: Duration) -> Later<Option<HostAnswer>> {
+        let answer = Peers::post(self, seat, path, Vec::new(), timeout);
+        Box::pin(async move { Some(HostAnswer { host: [seat.0 as u8; 32], body: answer.await.ok()? }) })
+    }
+
     fn probe(&self, seat: Seat, _: &'static str, _: Duration) -> Later<Result<Vec<u8>, Refusal>> {
         let (peer, from) = (self.peer(seat, false), self.from);
         Box::pin(async move { Ok(peer?.answer_probe(from, || false).await) })
@@ -147,6 +152,10 @@ impl NodeVerifier for Verifier {
     fn measurement(&self, evidence: &[u8], now: UnixMillis) -> Result<AllowedNode, Refusal> {
         let identity = (self.any)(evidence, &self.collateral_id, now)?;
         Ok(AllowedNode { platform: identity.platform(), measurement: identity.measurement().to_vec() })
+    }
+
+    fn host(&self, evidence: &[u8], now: UnixMillis) -> Result<[u8; 32], Refusal> {
+        Ok((self.any)(evidence, &self.collateral_id, now)?.device_id())
     }
 
     fn verify_admit(&self, body: &AdmitBody, report_data: &[u8; 64], _: UnixMillis) -> Result<(), Refusal> {

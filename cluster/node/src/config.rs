@@ -40,6 +40,8 @@ struct Raw {
 struct RawCluster {
     genesis: PathBuf,
     collateral: PathBuf,
+    #[serde(default)]
+    recovery: Option<PathBuf>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -213,6 +215,8 @@ pub(crate) struct Config {
     pub(crate) genesis: PathBuf,
     /// Collateral bundle file of the genesis document.
     pub(crate) first_collateral: PathBuf,
+    /// The file of `dstack recover plan`, for every start after a recovery.
+    pub(crate) recovery: Option<PathBuf>,
     pub(crate) seat: Seat,
     pub(crate) data_dir: PathBuf,
     /// RA-TLS listener.
@@ -306,6 +310,7 @@ impl Config {
         Ok(Self {
             genesis: cluster.genesis,
             first_collateral: cluster.collateral,
+            recovery: cluster.recovery,
             seat: Seat(node.seat),
             data_dir: node.data_dir,
             listen: node.listen,

@@ -37,7 +37,7 @@ static ALLOCATOR: dstack_secret::Wiping = dstack_secret::Wiping::system();
 #[command(
     name = "dstack-kms",
     version,
-    after_help = "Example:\n  dstack-kms --config node-1.toml --check-config\n  dstack-kms --config node-1.toml\n\nEvery key of the file can be set by environment: DSTACK_KMS__NODE__LISTEN=127.0.0.1:7001\nDSTACK_KMS_ADMIN_TOKEN or ADMIN_API_TOKEN sets dstack.admin.auth_token where nothing else does.\n\nExit status: 0 ended in order, 1 a human must look, 74 the store failed (start again), 75 the disk is full (free space, start again)"
+    after_help = "Example:\n  dstack-kms --config node-1.toml --check-config\n  dstack-kms --config node-1.toml\n\nEvery key of the file can be set by environment: DSTACK_KMS__NODE__LISTEN=127.0.0.1:7001\nDSTACK_KMS_ADMIN_TOKEN or ADMIN_API_TOKEN sets dstack.admin.auth_token where nothing else does.\n\nSIGTERM waits up to 60 s for the repair of another node; a second signal ends the node at once, with status 130.\n\nExit status: 0 ended in order, 1 a human must look, 74 the store failed (start again), 75 the disk is full (free space, start again)"
 )]
 struct Arguments {
     /// TOML file with sections [cluster] and [node].
@@ -46,8 +46,8 @@ struct Arguments {
     /// Check the configuration, print what is in force, and end.
     #[arg(long)]
     check_config: bool,
-    /// Join with a new key although this seat has a share in another data folder, which is then worth nothing. A node that finds its folder
-    /// empty asks for this once; mount the true folder instead if there is one.
+    /// Join with a new key although this seat has a share in another data folder, which a resharing then replaces. A node that finds its
+    /// folder empty asks for this once; mount the true folder instead if there is one.
     #[arg(long)]
     accept_share_loss: bool,
 }

@@ -7,6 +7,8 @@ use dstack_runtime::telemetry::Catalogue;
 pub(crate) const METRICS: &[(&str, &str, &str, &str)] = &[
     ("kms_node_refused_total", "counter", "code", "Requests refused, by code."),
     ("kms_node_threshold_margin", "gauge", "", "Holders reachable now beyond the threshold; below 0 nothing is released."),
+    ("kms_node_alarm", "gauge", "alarm", "1 while the alarm is raised: NO_MARGIN, OLD_SHARES_KEPT, REFRESH_OVERDUE or BACKUP_UNPROVED."),
+    ("kms_node_epoch_age_seconds", "gauge", "", "Log time since the shares were last replaced."),
     ("kms_node_share_epoch", "gauge", "", "Epoch of the share in use; 0 without one."),
     ("kms_node_log_clock_skew_ms", "gauge", "", "Own clock minus log time, ms. Beyond 90 s this node does not serve."),
     ("kms_node_collateral_age_seconds", "gauge", "", "Age of the collateral in force: since its oldest issue date."),
@@ -22,6 +24,9 @@ pub(crate) const METRICS: &[(&str, &str, &str, &str)] = &[
         "outcome",
         "Rounds of asking for collateral: renewed, unchanged, staged (good, not pinned yet) or failed.",
     ),
+    ("kms_node_backup_counts", "gauge", "", "1 when enough custodians have proved a backup package; at 0 no recovery is possible."),
+    ("kms_node_backup_proofs", "gauge", "", "Custodians in force that have proved their package."),
+    ("kms_node_backup_proof_age_seconds", "gauge", "", "Time since enough custodians proved the package that counts; absent without one."),
     ("kms_node_log_leaves", "gauge", "", "Leaves of the log applied here."),
     ("kms_node_certified_leaves", "gauge", "", "Highest certified size."),
     (

@@ -34,6 +34,8 @@ pub(crate) struct Services {
     pub(crate) claim_budget: Budget,
     pub(crate) claims_of_apps: AppBudget,
     pub(crate) reads: Reads,
+    /// Held while a custodian's message is proposed, so that concurrent copies of it do not reach the log.
+    pub(crate) custodian_turn: tokio::sync::Mutex<()>,
     /// An operator's request to join anew after a fork.
     pub(crate) rejoining: Rejoining,
     /// Thread of the ceremonies, which ends with the log.

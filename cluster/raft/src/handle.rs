@@ -470,13 +470,18 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
 
     /// Stops for good: hands over leadership if this node has it, then ends Raft. What is committed stays on disk.
     pub async fn shutdown(&self, patience: Duration) {
+        self.hand_over(patience).await;
+        self.stop().await;
+    }
+
+    /// The first half of [`Self::shutdown`]. The successor must be able to reach this node until it returns.
+    pub async fn hand_over(&self, patience: Duration) {
         if self.shared.leadership.borrow().is_leader && self.status().voters.len() > 1 {
             match self.transfer_leader(None, patience).await {
                 Ok(true) => info!("leadership handed over before shutdown"),
                 Ok(false) | Err(_) => warn!("leadership not handed over before shutdown"),
             }
         }
-        self.stop().await;
     }
 
     /// Stops Raft at once, without a handover. To the other nodes this looks like a crash.

@@ -220,7 +220,8 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> Endpoint<M, O, T> {
             && let Some(seat) = rpc::decode::<rpc::ProposeRequest<'_>>(body).ok().and_then(|request| M::proposer(request.command))
             && seat != peer
         {
-            return denied(StatusCode::FORBIDDEN, "raft.not-yours", format!("the node of seat {seat} proposes this itself"));
+            let proposer = if seat.0 == 0 { "the leader".to_owned() } else { format!("the node of seat {seat}") };
+            return denied(StatusCode::FORBIDDEN, "raft.not-yours", format!("{proposer} proposes this itself"));
         }
         #[cfg(feature = "insecure-rogue")]
         if kind == RpcKind::Propose && crate::rogue::withholds() {

@@ -106,7 +106,7 @@ pub(crate) struct Party {
 impl Party {
     /// The machine, and the app on it where there is one.
     pub(crate) fn of(identity: &VerifiedIdentity) -> Self {
-        Self { machine: sha256(&[identity.platform().name().as_bytes(), identity.platform_identity()]), app: identity.app_id() }
+        Self { machine: sha256(&[identity.platform().name().as_bytes(), identity.device()]), app: identity.app_id() }
     }
 }
 

@@ -63,8 +63,8 @@ pub enum HelloError {
     Timeout { waited: Duration },
     #[error("malformed hello: {reason}")]
     Malformed { reason: String },
-    /// The HELLO names another cluster.
-    #[error("hello of cluster {got}, expected {expected}")]
+    /// The HELLO names another cluster, or another lineage of this one (ADR 0044).
+    #[error("hello of cluster or lineage {got}, expected {expected}")]
     Cluster { expected: ClusterId, got: ClusterId },
     /// The HELLO names an invalid or unexpected seat.
     #[error("hello of seat {got}, expected {expected}")]

@@ -45,6 +45,9 @@ pub struct PeerDialer {
 /// Check, repeated for each request, that a connected node is still acceptable.
 pub type PeerCheck = Arc<dyn Fn(Option<Seat>, &VerifiedIdentity) -> Result<(), String> + Send + Sync>;
 
+/// HTTP status, body and sender of an answer.
+pub type Answer = (u16, Bytes, Arc<VerifiedIdentity>);
+
 /// Finds the addresses of `host:port`.
 pub type Lookup = Arc<dyn Fn(String) -> Pin<Box<dyn Future<Output = std::io::Result<Vec<SocketAddr>>> + Send>> + Send + Sync>;
 
@@ -187,7 +190,11 @@ impl PeerClient {
     /// [`PeerError`]. After [`PeerError::Timeout`] and [`PeerError::Unreachable`] it is unknown whether the request took
     /// effect.
     pub async fn post(&self, path: &str, body: impl Into<Bytes>, timeout: Duration) -> Result<(u16, Bytes), PeerError> {
-        let body = body.into();
+        self.post_attested(path, body.into(), timeout).await.map(|(status, body, _)| (status, body))
+    }
+
+    /// As [`Self::post`], with the identity of the peer that gave this answer.
+    pub async fn post_attested(&self, path: &str, body: Bytes, timeout: Duration) -> Result<Answer, PeerError> {
         let outcome = match tokio::time::timeout(timeout, self.send(path, body)).await {
             Ok(outcome) => outcome,
             Err(_elapsed) => Err(match self.last_address() {
@@ -205,7 +212,7 @@ impl PeerClient {
         Ok((connection.hello, connection.identity))
     }
 
-    async fn send(&self, path: &str, body: Bytes) -> Result<(u16, Bytes), PeerError> {
+    async fn send(&self, path: &str, body: Bytes) -> Result<Answer, PeerError> {
         let mut connection = self.connection().await?;
         let mut may_reopen = true;
         loop {
@@ -219,7 +226,7 @@ impl PeerClient {
                     Ok(response) => {
                         let status = response.status().as_u16();
                         let body = collect(response.into_body(), &connection.fault, self.dialer.limits.answer_bytes_max).await?;
-                        return Ok((status, body));
+                        return Ok((status, body, connection.identity));
                     }
                     Err(mut failure) => {
                         let unsent = failure.take_message().is_some();

@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256};
 use crate::{
     AttestError, TcbAcceptance, TcbFacts,
     eventlog::{ProvenEvents, replay_runtime, tpm as tpm_log},
-    gcp::VerifiedVtpm,
+    gcp::{Instance, VerifiedVtpm},
     nitro::VerifiedDocument,
     snp,
     tdx::VerifiedTd,
@@ -28,6 +28,7 @@ pub struct VerifiedIdentity {
     report_data: [u8; 64],
     measurement: Vec<u8>,
     platform_identity: Vec<u8>,
+    device: Vec<u8>,
     app_id: Option<AppId>,
     compose_hash: Option<[u8; 32]>,
     instance_id: Vec<u8>,
@@ -87,7 +88,8 @@ impl VerifiedIdentity {
     }
 
     /// Machine identifier: PPID (16 bytes) on TDX, PCR4 (48 bytes) on Nitro, module id (padded to 48 bytes) on NitroTPM, chip id (64 bytes)
-    /// on SEV-SNP. The chip id of a VLEK-signed report may be zero.
+    /// on SEV-SNP. The chip id of a VLEK-signed report may be zero. On Google Cloud it is the [`Instance`] (20 bytes), or the PPID if the
+    /// attestation key names none.
     #[must_use]
     pub fn platform_identity(&self) -> &[u8] {
         &self.platform_identity
@@ -160,18 +162,13 @@ impl VerifiedIdentity {
         self.at_boot.mr_system
     }
 
-    /// [`Self::platform_identity`] without the padding added on NitroTPM.
+    /// dstack's raw device id: the PPID on Google Cloud, the unpadded module id on NitroTPM, and otherwise [`Self::platform_identity`].
     #[must_use]
     pub fn device(&self) -> &[u8] {
-        let fill = match self.platform {
-            Platform::NitroTpm => self.platform_identity.iter().rev().take_while(|byte| **byte == 0).count(),
-            _ => 0,
-        };
-        let raw = self.platform_identity.len().checked_sub(fill).and_then(|end| self.platform_identity.get(..end));
-        raw.unwrap_or(&self.platform_identity)
+        &self.device
     }
 
-    /// SHA-256 of [`Self::device`].
+    /// SHA-256 of [`Self::device`]. For a node this is the *host identity*, of which no two seats share one (ADR 0045).
     #[must_use]
     pub fn device_id(&self) -> [u8; 32] {
         Sha256::digest(self.device()).into()
@@ -274,6 +271,7 @@ impl VerifiedIdentity {
             at_boot,
             measurement,
             platform_identity: report.chip_id.to_vec(),
+            device: report.chip_id.to_vec(),
             app_id: config.app_id,
             compose_hash: config.compose_hash,
             instance_id: config.instance_id.clone(),
@@ -312,6 +310,7 @@ impl VerifiedIdentity {
             report_data: body.report_data,
             measurement: [&boot[..], &compose_hash.unwrap_or_default()].concat(),
             platform_identity: td.pck().ppid.to_vec(),
+            device: td.pck().ppid.to_vec(),
             app_id: events.exact("app-id", "app-id event")?.map(AppId),
             compose_hash,
             instance_id: instance_id(events)?,
@@ -349,6 +348,7 @@ impl VerifiedIdentity {
         let system = |provider: &[u8]| Sha256::new().chain_update(&image).chain_update(key_provider_hash(provider)).finalize().into();
         Ok(Self {
             measurement: [&own.measurement[..], &pcrs].concat(),
+            platform_identity: vtpm.instance().map_or(own.platform_identity, Instance::platform_identity),
             mr_system: system(&own.key_provider),
             mr_aggregated: aggregated(vtpm.runtime()),
             at_boot: AtBoot {
@@ -378,6 +378,7 @@ impl VerifiedIdentity {
             report_data: *document.report_data()?,
             measurement: [&boot[..], &compose_hash.unwrap_or_default()].concat(),
             platform_identity: instance_name(document.module_id())?,
+            device: document.module_id().into(),
             app_id: events.exact("app-id", "app-id event")?.map(AppId),
             compose_hash,
             instance_id: instance_id(events)?,
@@ -408,6 +409,7 @@ impl VerifiedIdentity {
             report_data: *document.report_data()?,
             measurement: document.image().to_vec(),
             platform_identity: document.parent()?.to_vec(),
+            device: document.parent()?.to_vec(),
             app_id: app_id.map(AppId),
             compose_hash: Some(image_hash),
             instance_id: Vec::new(),

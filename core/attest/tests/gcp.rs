@@ -13,13 +13,15 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use dstack_attest::{
     AttestError, CollateralBundle, TcbPolicy, Trace, TrustRoots, VerifyContext, X509Pool,
     eventlog::tpm::replay_runtime,
-    gcp::{self, VerifiedVtpm},
+    gcp::{self, Instance, VerifiedVtpm},
     tpm::Bank,
     verify,
     wire::{Attestation, EventVersion, PcrValue, PlatformEvidence, RuntimeEvent, TdxEvidence, TpmEvent, TpmPlatform, TpmQuote},
+    x509::{Revocation, Untrusted},
 };
 use dstack_protocol::{Platform, UnixMillis};
 use dstack_testkit::dates::{self, Dated};
+use dstack_testkit::{Host, Measured, SoftwareRoots};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, SerialNumber, date_time_ymd,
@@ -326,6 +328,47 @@ fn both_halves_make_an_identity_and_neither_alone() {
     assert_eq!(verify(&evidence(TpmQuote::default()).encode(), &context).unwrap_err().class().as_str(), "parse.field");
     let other = Half { extra_data: vec![1; 32], ..half };
     assert_eq!(verify(&evidence(other.quote()).encode(), &context), Err(AttestError::TpmQuote));
+}
+
+#[test]
+fn real_attestation_keys_name_their_instance() {
+    let Some(vectors) = common::vectors() else { return };
+    let files = std::fs::read_dir(common::manifest_path().unwrap().with_file_name("roots")).unwrap();
+    let certificates = |bytes: Vec<u8>| gcp::chain_of_pem(&bytes).unwrap_or_else(|_| vec![bytes]);
+    let pool = files.flat_map(|file| std::fs::read(file.unwrap().path())).flat_map(certificates);
+    let pool: Vec<_> = pool.filter(|der| x509_parser::parse_x509_certificate(der).is_ok()).collect();
+    // As `openssl asn1parse` shows them. The newer certificates repeat the instance id in their subject.
+    for (platform, id, role, project_number, instance_id) in [
+        ("gce-ak-cert", "pca_tpm_ecc_sign_cert", "cert", 0x1b_5a47_5c69, 218_557_372_616_137_117),
+        ("gce-ak-cert", "pca_tpm_rsa_sign_cert", "cert", 0x1b_5a47_5c69, 218_557_372_616_137_117),
+        ("gce-ak-cert", "uca_tpm_ecc_sign_cert", "cert", 0x1b_5a47_5c69, 0x5037_3d81_bded_33f0),
+        ("gce-ak-cert", "uca_tpm_rsa_sign_cert", "cert", 0x1b_5a47_5c69, 0x5037_3d81_bded_33f0),
+        ("gcp-tpm", "tdx-host", "ak_chain", 0x36_3b54_378c, 2_141_209_421_113_254_303),
+    ] {
+        let vector = vectors.of(platform).find(|vector| vector["id"] == format!("{platform}-{id}")).unwrap();
+        let chain = gcp::chain_of_pem(&vectors.file(vector, role)).unwrap();
+        let (roots, now) = (TrustRoots::production(), UnixMillis(common::millis(vector["valid_at"].as_str().unwrap())));
+        let untrusted = Untrusted { presented: &chain[1..], pinned: &pool, crls: &[] };
+        let path = gcp::verify_ak(&chain[0], &untrusted, &roots, now, Revocation::WhereGiven).unwrap();
+        assert_eq!(Instance::of(&path), Some(Instance { project_number, instance_id }), "{id}");
+    }
+}
+
+#[test]
+fn the_platform_identity_follows_the_instance_and_the_device_id_its_host() {
+    let software = SoftwareRoots::generate(NOW).unwrap();
+    let roots = TrustRoots::none().with_software_root(software.tdx_root_der()).unwrap();
+    let collateral = CollateralBundle::parse(software.bundle()).unwrap();
+    let context = VerifyContext { now: NOW, roots: &roots, collateral: &collateral, tcb: &TcbPolicy::default() };
+    let [first, moved, neighbour] = [("a", "one"), ("b", "one"), ("a", "two")].map(|(host, instance)| {
+        let host = Host::tdx(host, &software).unwrap().with_instance(instance, &software).unwrap();
+        verify(&host.evidence(&Measured::executable(b"node"), &[0; 64], NOW).unwrap(), &context).unwrap()
+    });
+    assert_eq!(first.platform_identity(), moved.platform_identity());
+    assert_ne!(first.platform_identity(), neighbour.platform_identity());
+    assert_eq!([first.device(), moved.device(), neighbour.device()], ["a", "b", "a"].map(|host| software.platform(host).ppid));
+    let of_its_length = Platform::ALL.into_iter().filter(|platform| platform.identity_bytes() == first.platform_identity().len());
+    assert_eq!(of_its_length.collect::<Vec<_>>(), [Platform::GcpTdx]);
 }
 
 /// Evidence of both halves: a real TD's, and ours.

@@ -10,6 +10,7 @@ use dstack_protocol::intent_batch::BatchSignature;
 use dstack_protocol::limits::{BEACON_FRESH_MS_MAX, INTENT_ROW_MS_MAX};
 use dstack_protocol::log::{BeaconBody, CosignedTreeHead, Head, Record, RecordKind, body_hash};
 use dstack_protocol::release::{Intent, Mode};
+use dstack_protocol::state::State;
 use dstack_protocol::{ClusterId, Epoch, NodeIndex, UnixMillis, Wire};
 
 use crate::error::AuditError;
@@ -51,6 +52,8 @@ pub struct LogVerifier {
     cluster_id: ClusterId,
     heads: BTreeMap<u64, Vec<CosignedTreeHead>>,
     frontier: Frontier,
+    /// Position of the record that begins a recovered lineage.
+    recovered_at: Option<u64>,
     log_time: UnixMillis,
     epoch: Epoch,
     genesis: Option<(u16, SignerHistory)>,
@@ -111,6 +114,7 @@ impl LogVerifier {
             cluster_id,
             heads: by_size,
             frontier: Frontier::new(),
+            recovered_at: None,
             log_time: UnixMillis(0),
             epoch: Epoch(0),
             genesis: None,
@@ -126,6 +130,21 @@ impl LogVerifier {
             heads_verified: 0,
             certified_size: 0,
         }
+    }
+
+    /// A verifier for the log of a recovered lineage. It begins at the size of `base`, the state that the operators signed for.
+    ///
+    /// # Errors
+    /// As [`Frontier::from_parts`].
+    pub fn after_recovery(base: &State, heads: impl IntoIterator<Item = CosignedTreeHead>) -> Result<Self, AuditError> {
+        Ok(Self {
+            frontier: Frontier::from_parts(base.size, base.peaks.clone())?,
+            recovered_at: Some(base.size),
+            log_time: base.log_time,
+            epoch: base.epoch,
+            genesis: Some((base.genesis.t, SignerHistory::of_lineage(&base.genesis, base.indices_used()))),
+            ..Self::new(base.genesis.cluster_id(), heads)
+        })
     }
 
     /// Verifies the next record, and its body if available.
@@ -146,6 +165,9 @@ impl LogVerifier {
             return Err(rule("the body is not the one that was recorded"));
         }
         let applied = record.outcome == 0;
+        if (record.kind == RecordKind::Recover && applied) != (self.recovered_at == Some(pos)) {
+            return Err(rule("a recovery is the first record of its lineage and no other"));
+        }
         let log_time = match (record.kind, body) {
             (RecordKind::Beacon, Some(body)) if applied => self.beacon_time(pos, body)?,
             (RecordKind::Beacon, None) if applied => self.log_time.max(record.log_time),

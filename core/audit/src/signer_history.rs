@@ -17,6 +17,7 @@ use crate::signers::SignerSet;
 struct Pending {
     seat: Seat,
     node_key: [u8; 32],
+    host: [u8; 32],
     vouched: BTreeSet<NodeIndex>,
 }
 
@@ -29,8 +30,12 @@ pub struct SignerHistory {
     /// Keyed by the hash of the Admit, because a seat can have several pending ones.
     pending: BTreeMap<[u8; 32], Pending>,
     admitted: BTreeMap<Seat, (NodeIndex, [u8; 32])>,
+    /// Host identity of the node that each seat admitted last.
+    hosts: BTreeMap<Seat, [u8; 32]>,
     /// Signer sets by `members_version`, each with the log size from which it is in force.
     versions: Vec<(u64, SignerSet)>,
+    /// Number of indices that earlier lineages used.
+    indices_used: u16,
     next_index: u16,
 }
 
@@ -38,14 +43,22 @@ impl SignerHistory {
     /// The empty history, before the first admission.
     #[must_use]
     pub fn new(genesis: &Genesis) -> Self {
+        Self::of_lineage(genesis, 0)
+    }
+
+    /// The empty history of a lineage whose indices begin after `indices_used`.
+    #[must_use]
+    pub fn of_lineage(genesis: &Genesis, indices_used: u16) -> Self {
         Self {
             cluster_id: genesis.cluster_id(),
             seats: genesis.n,
             faulty: genesis.f,
             pending: BTreeMap::new(),
             admitted: BTreeMap::new(),
+            hosts: BTreeMap::new(),
             versions: Vec::new(),
-            next_index: genesis.n.saturating_add(1),
+            indices_used,
+            next_index: indices_used.saturating_add(genesis.n).saturating_add(1),
         }
     }
 
@@ -74,7 +87,7 @@ impl SignerHistory {
             return signers.verify(index, message, signature);
         }
         let mut last = AuditError::UnknownSigner { index, members_version: 0 };
-        for key in self.genesis_keys(Seat(index.0)) {
+        for key in self.genesis_keys(Seat(index.0.saturating_sub(self.indices_used))) {
             match SignerSet::new(0, 0, [(index, key)])?.verify(index, message, signature) {
                 Ok(()) => return Ok(()),
                 Err(error) => last = error,
@@ -104,7 +117,10 @@ impl SignerHistory {
                 // threshold.md §3: an Admit is signed with the node key that it contains.
                 let own = NodeIndex(admit.seat.0);
                 SignerSet::new(0, 0, [(own, admit.node_key)])?.verify(own, &signed, &message.sig)?;
-                let pending = Pending { seat: admit.seat, node_key: admit.node_key, vouched: BTreeSet::new() };
+                if self.admitted.keys().any(|seat| *seat != admit.seat && self.hosts.get(seat) == Some(&admit.host)) {
+                    return Err(rule("one host fills one seat"));
+                }
+                let pending = Pending { seat: admit.seat, node_key: admit.node_key, host: admit.host, vouched: BTreeSet::new() };
                 self.pending.insert(AdmitBody::digest(&message.body), pending);
                 Ok(())
             }
@@ -124,23 +140,24 @@ impl SignerHistory {
                 // Vouches of nodes that are no longer signers do not count.
                 let counted =
                     pending.vouched.iter().filter(|index| in_force.as_ref().is_none_or(|signers| signers.contains(index))).count();
-                let key = pending.node_key;
-                if counted < need { Ok(()) } else { self.admit(pos, seat, key) }
+                let (key, host) = (pending.node_key, pending.host);
+                if counted < need { Ok(()) } else { self.admit(pos, seat, key, host) }
             }
             _ => Err(rule("an admission record holds an Admit or a Vouch")),
         }
     }
 
-    /// Puts a seat's new key in force. Its index is the seat's number at genesis, later the next unused index.
-    fn admit(&mut self, pos: u64, seat: Seat, key: [u8; 32]) -> Result<(), AuditError> {
-        self.pending.retain(|_, pending| pending.seat != seat);
+    /// Puts a seat's new key in force. The first indices follow the order of the seats, later ones that of the admissions.
+    fn admit(&mut self, pos: u64, seat: Seat, key: [u8; 32], host: [u8; 32]) -> Result<(), AuditError> {
+        self.pending.retain(|_, pending| pending.seat != seat && pending.host != host);
+        self.hosts.insert(seat, host);
         let formed = self.admitted.len() == usize::from(self.seats);
         let index = if formed {
             let index = NodeIndex(self.next_index);
             self.next_index = self.next_index.saturating_add(1);
             index
         } else {
-            NodeIndex(seat.0)
+            NodeIndex(self.indices_used.saturating_add(seat.0))
         };
         self.admitted.insert(seat, (index, key));
         if self.admitted.len() == usize::from(self.seats) {

@@ -21,7 +21,8 @@ use crate::definition::ClusterDefinition;
 use crate::effect::Effect;
 use crate::leaves::{Draft, answer, append, frontier, head, refused};
 use crate::machine::{Applied, EntryId, Machine};
-use crate::snapshot;
+use crate::runs::Runs;
+use crate::{recovery, snapshot};
 
 /// The state, with what a node needs to advance it.
 #[derive(Debug, Clone)]
@@ -36,13 +37,30 @@ pub struct KmsMachine {
     received: Option<Head>,
     /// Entry of the command that is applied next.
     entry: EntryId,
+    /// The replay of the open attempt so far.
+    runs: Runs,
+    /// The latest checkpoint from which the cluster could be recovered.
+    exportable: Option<(Head, Arc<Vec<u8>>)>,
+    /// Whether a record since then would be missed after a recovery.
+    has_unexported: bool,
 }
 
 impl KmsMachine {
     /// A machine before genesis.
     #[must_use]
     pub fn new(definition: Arc<ClusterDefinition>) -> Self {
-        Self { definition, state: None, at_checkpoint: false, encoded: None, encoded_bytes: 0, received: None, entry: EntryId::default() }
+        Self {
+            definition,
+            state: None,
+            at_checkpoint: false,
+            encoded: None,
+            encoded_bytes: 0,
+            received: None,
+            entry: EntryId::default(),
+            runs: Runs::default(),
+            exportable: None,
+            has_unexported: false,
+        }
     }
 
     /// The state, once the genesis was applied.
@@ -57,6 +75,18 @@ impl KmsMachine {
         self.received.as_ref()
     }
 
+    /// Head and state of the latest checkpoint from which the cluster could be recovered.
+    #[must_use]
+    pub fn exportable(&self) -> Option<&(Head, Arc<Vec<u8>>)> {
+        self.exportable.as_ref()
+    }
+
+    /// Whether the export needs a new checkpoint.
+    #[must_use]
+    pub fn is_export_due(&self) -> bool {
+        self.has_unexported && self.state.as_ref().is_some_and(recovery::is_exportable)
+    }
+
     #[must_use]
     pub fn definition(&self) -> &Arc<ClusterDefinition> {
         &self.definition
@@ -64,7 +94,7 @@ impl KmsMachine {
 
     fn run(&mut self, command: Command) -> Applied<Effect> {
         match (command, self.state.take()) {
-            (Command::Genesis { genesis, collateral }, None) => self.open_log(&genesis, &collateral),
+            (first @ (Command::Genesis { .. } | Command::Recover(_)), None) => self.open_log(&first),
             (_, None) => refused(RefusalCode::NoGenesis),
             (command, Some(mut state)) => {
                 state.entry = self.entry_row();
@@ -76,16 +106,19 @@ impl KmsMachine {
         }
     }
 
-    fn open_log(&mut self, document: &[u8], collateral: &[u8]) -> Applied<Effect> {
-        if document != self.definition.document() || collateral != self.definition.collateral() {
+    fn open_log(&mut self, command: &Command) -> Applied<Effect> {
+        if *command != self.definition.command() {
             return refused(RefusalCode::GenesisMismatch);
         }
-        let mut state = genesis::state(&self.definition, self.entry_row());
-        let draft = Draft { kind: RecordKind::Genesis, outcome: Ok(()), body: document.to_vec() };
+        let (kind, mut state) = match self.definition.base() {
+            None => (RecordKind::Genesis, genesis::state(&self.definition, self.entry_row())),
+            Some(base) => (RecordKind::Recover, State { entry: self.entry_row(), ..base.clone() }),
+        };
+        let draft = Draft { kind, outcome: Ok(()), body: self.definition.document().to_vec() };
         let (leaves, outcomes, _) = append(&mut state, vec![draft]);
         let response = answer(&state, outcomes);
         self.state = Some(state);
-        Applied { response, leaves, effects: vec![Effect::Changed(RecordKind::Genesis)] }
+        Applied { response, leaves, effects: vec![Effect::Changed(kind)] }
     }
 
     fn entry_row(&self) -> EntryRow {
@@ -107,17 +140,17 @@ impl KmsMachine {
                 let (kind, body) = named(&other);
                 // The position of the first request, if a signature is requested again.
                 let mut first = None;
-                let mut retry_after_ms = 0;
+                let (mut retry_after_ms, next_index) = (0, state.next_index);
                 let outcome = match &other {
-                    Command::Genesis { .. } => Err(RefusalCode::GenesisRepeated),
+                    Command::Genesis { .. } | Command::Recover(_) => Err(RefusalCode::GenesisRepeated),
                     Command::Beacon(readings) => beacon::apply(state, &cluster_id, readings),
                     Command::Ceremony(message) => match kind {
                         RecordKind::Admission => admission::apply(state, &cluster_id, message),
                         RecordKind::Env => env_key::publish(state, &cluster_id, message),
-                        _ => ceremony::message(state, &cluster_id, message),
+                        _ => ceremony::message(state, &cluster_id, &mut self.runs, message),
                     },
-                    Command::Open(open) => ceremony::open(state, open),
-                    Command::Step(step) => ceremony::step(state, &cluster_id, step),
+                    Command::Open(open) => ceremony::open(state, &cluster_id, open),
+                    Command::Step(step) => ceremony::step(state, &cluster_id, &mut self.runs, step),
                     Command::Governance(entry) => governance::apply(state, &cluster_id, entry, &mut effects),
                     Command::Collateral(pin) => collateral::apply(state, self.definition.roots(), pin),
                     Command::Sign(ask) => signature::ask(state, &cluster_id, ask, size_before).map(|pos| first = Some(pos)),
@@ -139,6 +172,11 @@ impl KmsMachine {
                     Ok(()) => effects.push(Effect::Changed(kind)),
                     Err(code) => effects.push(Effect::Rejected { kind, code }),
                 }
+                // Adoptions, env keys and signatures are made again on demand, and strangers can cause them. A node can post Admits
+                // without end, so only one that fills a seat counts.
+                let matters = matches!(kind, RecordKind::Governance | RecordKind::Ceremony | RecordKind::Collateral)
+                    || state.next_index != next_index;
+                self.has_unexported |= matters && outcome.is_ok();
                 if is_beacon && outcome.is_ok() {
                     let pos = state.size - 1;
                     beacon::settle(state, pos, frontier(state).root());
@@ -157,7 +195,11 @@ impl KmsMachine {
         let beacon_applied = effects.iter().any(|effect| matches!(effect, Effect::BeaconApplied { .. }));
         // threshold.md §2.6: a node signs the end of each entry that holds a beacon or is a checkpoint position.
         if (beacon_applied || self.at_checkpoint) && state.members.contains_key(&state.members_version) {
-            effects.push(Effect::HeadDue(head(state, self.encoded.as_ref().map(|bytes| bytes.as_slice()))));
+            let head = head(state, self.encoded.as_ref().map(|bytes| bytes.as_slice()));
+            if let Some(encoded) = self.encoded.clone().filter(|_| recovery::is_exportable(state)) {
+                (self.exportable, self.has_unexported) = (Some((head, encoded)), false);
+            }
+            effects.push(Effect::HeadDue(head));
         }
         Applied { response: answer(state, outcomes), leaves, effects }
     }
@@ -167,6 +209,7 @@ impl KmsMachine {
 fn named(command: &Command) -> (RecordKind, Vec<u8>) {
     match command {
         Command::Genesis { genesis, .. } => (RecordKind::Genesis, genesis.clone()),
+        Command::Recover(lineage_id) => (RecordKind::Recover, lineage_id.to_vec()),
         Command::Beacon(body) => (RecordKind::Beacon, body.encode()),
         Command::Intents(_) => (RecordKind::Intent, Vec::new()),
         Command::Ceremony(message) => {
@@ -211,8 +254,11 @@ impl Machine for KmsMachine {
 
     /// Only the node that an Admit is about may propose it, over its attested connection. Otherwise a member could evict a newcomer's Admit
     /// with forged ones faster than its evidence can be verified.
+    ///
+    /// Only the leader opens and closes attempts. Otherwise a follower could keep every repair from starting.
     fn proposer(command: &[u8]) -> Option<Seat> {
         match Command::decode(command) {
+            Ok(Command::Open(_) | Command::Step(_)) => Some(Seat(0)),
             Ok(Command::Ceremony(message)) if message.kind == MessageKind::Admit => {
                 AdmitBody::decode(&message.body).ok().map(|body| body.seat)
             }
@@ -244,9 +290,15 @@ impl Machine for KmsMachine {
         let state = if bytes.is_empty() { None } else { Some(snapshot::checked(&self.definition, bytes)?) };
         // Only the canonical encoding is accepted, so these are the bytes that its head signs.
         let received = state.as_ref().map(|state| head(state, Some(bytes)));
-        if let (Some(own), Some(next)) = (&self.state, &state) {
-            snapshot::continues(own, next)?;
+        if let Some(next) = &state {
+            let base = self.definition.base();
+            if next.lineage.as_ref() != base.and_then(|base| base.lineage.as_ref()) {
+                return Err("snapshot is of another lineage".to_owned());
+            }
+            self.state.as_ref().or(base).map_or(Ok(()), |own| snapshot::continues(own, next))?;
         }
+        let exportable =
+            received.filter(|_| state.as_ref().is_some_and(recovery::is_exportable)).map(|head| (head, Arc::new(bytes.to_vec())));
         let at_checkpoint = state.is_some();
         Ok(Self {
             definition: Arc::clone(&self.definition),
@@ -256,6 +308,9 @@ impl Machine for KmsMachine {
             encoded_bytes: bytes.len(),
             received,
             entry: self.entry,
+            runs: Runs::default(),
+            exportable,
+            has_unexported: false,
         })
     }
 

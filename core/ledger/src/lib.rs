@@ -6,16 +6,25 @@
 //! - [`KmsMachine`]: `apply(command)` → leaves of the audit log, outcomes for the proposer, effects on this node.
 //! - [`commands`]: one module for each kind of command, with its rules.
 //! - [`view`]: derived facts that others read from the state, above all which nodes are in force.
+//! - [`planner`]: the leader's next act towards a share at every node; [`runs`]: the replay of a ceremony.
+//! - [`custodian`]: the rows that a custodian reads, and the messages that it makes of them.
+//! - [`health`]: the margin and the alarms that operators see.
+//! - [`recovery`]: state exports, and the start of a new lineage from one.
 //! - [`Machine`]: the contract that consensus drives.
 
 #![forbid(unsafe_code)]
 
 pub mod commands;
+pub mod custodian;
 mod definition;
 mod effect;
+pub mod health;
 mod kms_machine;
 mod leaves;
 mod machine;
+pub mod planner;
+pub mod recovery;
+pub mod runs;
 mod snapshot;
 #[cfg(test)]
 mod tests;

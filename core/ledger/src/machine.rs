@@ -60,7 +60,7 @@ pub trait Machine: Send + Sync + Sized + 'static {
         command.len()
     }
 
-    /// The only seat that may propose this command, if it is restricted.
+    /// The only seat that may propose this command, if it is restricted. Seat 0 stands for the leader, which forwards nothing.
     fn proposer(_command: &[u8]) -> Option<Seat> {
         None
     }

@@ -3,11 +3,14 @@
 mod adopt;
 mod adopt_property;
 mod attacks;
+mod backup;
 mod clocks;
 mod env;
+mod hosts;
 mod intent_batch;
 mod legacy;
 mod members;
+mod resharing;
 mod sign;
 
 use std::collections::BTreeMap;

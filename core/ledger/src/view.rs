@@ -6,10 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dstack_policy::{governance, node_revocation};
 use dstack_protocol::ceremony::Admitted;
+use dstack_protocol::custodians::Custodians;
 use dstack_protocol::genesis::Genesis;
 use dstack_protocol::governance::{ActionKind, Entry, Object};
 use dstack_protocol::state::{BeaconRow, SeatRow, State};
-use dstack_protocol::{ClusterId, Generation, NodeIndex, RootTag, Seat};
+use dstack_protocol::{ClusterId, Generation, NodeIndex, RootTag, Seat, Wire as _};
 
 /// The signers in force.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,6 +32,8 @@ pub enum Formation {
     AwaitingBeacon,
     /// Root `prf` is not in force.
     AwaitingRoot,
+    /// A recovery has begun, and the custodians have not restored the shares yet.
+    AwaitingCustodians,
     /// The cluster can serve. A single node without roots is formed with its first beacon.
     Formed,
 }
@@ -99,7 +102,13 @@ pub fn governance<'a>(
     };
     let revoked = action.filter(|action| action.kind == ActionKind::Revoke).map(|action| &action.object);
     let stops = revoked.is_some_and(|object| remaining_without(state, object).iter().any(Remaining::stops));
-    governance::Context { cluster_id, log_time: state.log_time, clocks, threshold: clocks_needed(state), stops }
+    governance::Context { cluster_id, log_time: state.log_time, epoch: state.epoch, clocks, threshold: clocks_needed(state), stops }
+}
+
+/// Whether operators have asked to replace the shares of the active epoch.
+#[must_use]
+pub fn refresh_requested(state: &State) -> bool {
+    governance::refresh_requested(&state.governance, state.epoch)
 }
 
 /// The effect of a revocation on one quorum.
@@ -135,6 +144,12 @@ pub fn remaining_without(state: &State, object: &Object) -> Vec<Remaining> {
         Remaining { root: Some(*root), before: count(&before), after: count(&after), needed: usize::from(row.t) }
     });
     std::iter::once(voters).chain(holders).collect()
+}
+
+/// The custodians that the operators named last.
+#[must_use]
+pub fn custodians(state: &State) -> Option<Custodians> {
+    Custodians::decode(&state.governance.proofs.get(&Object::Custodians)?.action.body).ok()
 }
 
 /// The latest beacon, with its position.
@@ -175,5 +190,5 @@ pub fn formation(state: Option<&State>) -> Formation {
     if state.genesis.has_roots() && !state.roots.contains_key(&(Generation(0), RootTag::Prf)) {
         return Formation::AwaitingRoot;
     }
-    Formation::Formed
+    if state.resharing.recovering.is_some() { Formation::AwaitingCustodians } else { Formation::Formed }
 }

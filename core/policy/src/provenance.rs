@@ -86,7 +86,7 @@ fn approved(proof: &ProofRow, operators: &[Operators], timelock_s: u64, context:
     let approving: BTreeSet<&[u8; 32]> =
         proof.approvals.iter().map(|approval| &approval.operator).filter(|key| in_force.keys.contains(*key)).collect();
     // A revocation needed `r` or `k` approvals, depending on the nodes of its time, which are unknown here: `r` is the lower bound.
-    let needed = if action.kind == ActionKind::Revoke { in_force.r } else { in_force.k };
+    let needed = if matches!(action.kind, ActionKind::Revoke | ActionKind::Refresh) { in_force.r } else { in_force.k };
     if approving.len() < usize::from(needed) {
         return Err(RefusalCode::NotEnoughApprovals);
     }

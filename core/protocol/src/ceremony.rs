@@ -25,7 +25,7 @@ pub enum MessageKind {
     Ready = 0x05,
     /// The author proves that a dealer's sub-share is invalid.
     Complain = 0x06,
-    /// The share was lost after Ready.
+    /// The author has lost its share, or its secrets of the open attempt.
     Unready = 0x07,
     /// The author serves requests with its new share.
     Live = 0x08,
@@ -33,13 +33,15 @@ pub enum MessageKind {
     Erased = 0x09,
     /// A signer confirms that it verified the evidence of an Admit.
     Vouch = 0x0a,
+    /// A custodian states that it can open its shares of a backup package.
+    Prove = 0x0b,
     /// Public key of an app's env key (threshold.md §2.5).
     EnvPub = 0x20,
 }
 
 enum_bytes! {
     MessageKind as "kind", else "unknown message kind";
-    Admit, Join, Commit, Deal, Ready, Complain, Unready, Live, Erased, Vouch, EnvPub,
+    Admit, Join, Commit, Deal, Ready, Complain, Unready, Live, Erased, Vouch, Prove, EnvPub,
 }
 
 /// `bd(b) = SHA-256("DKMS-V1-CBODY" ‖ b)`.
@@ -89,7 +91,7 @@ wire_layout! {
     sig,
 }
 
-/// Body of an Admit: `seat(2) ‖ node_key(32) ‖ incarnation(8) ‖ platform(1) ‖ lp(measurement) ‖ beacon_pos(8) ‖ beacon(32) ‖
+/// Body of an Admit: `seat(2) ‖ node_key(32) ‖ incarnation(8) ‖ platform(1) ‖ lp(measurement) ‖ host(32) ‖ beacon_pos(8) ‖ beacon(32) ‖
 /// SHA-256(evidence)(32) ‖ lp4(evidence)`. The state keeps the bodies of admitted nodes permanently, without the evidence.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AdmitBody {
@@ -101,6 +103,8 @@ pub struct AdmitBody {
     pub incarnation: u64,
     /// Platform and measurement, which revocations are matched against. Each vouching node compares them with the evidence.
     pub node: AllowedNode,
+    /// Host identity, which fills at most one seat. Each vouching node compares it with the device id of the evidence.
+    pub host: [u8; 32],
     /// Position of a recent beacon; 0 at genesis.
     pub beacon_pos: u64,
     /// Value of that beacon; `cluster_id` at genesis.
@@ -113,16 +117,16 @@ impl Wire for AdmitBody {
     const BYTES_MAX: usize = CEREMONY_BODY_BYTES_MAX;
     fn write(&self, w: &mut Writer) {
         w.u16(self.seat.0).raw(&self.node_key).u64(self.incarnation).u8(self.node.platform.byte()).lp(&self.node.measurement);
-        w.u64(self.beacon_pos).raw(&self.beacon).raw(&sha256(&[&self.evidence])).lp4(&self.evidence);
+        w.raw(&self.host).u64(self.beacon_pos).raw(&self.beacon).raw(&sha256(&[&self.evidence])).lp4(&self.evidence);
     }
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let Admitted { seat, node_key, incarnation, node } = Admitted::read(r)?;
+        let Admitted { seat, node_key, incarnation, node, host } = Admitted::read(r)?;
         let (beacon_pos, beacon, hash) = (r.u64("beacon_pos")?, r.array("beacon")?, r.array::<32>("evidence_hash")?);
         let evidence = r.lp4("evidence", EVIDENCE_BYTES_MAX)?.to_vec();
         if sha256(&[&evidence]) != hash {
             return Err(DecodeError::Field { field: "evidence", reason: "not that of its hash" });
         }
-        Ok(Self { seat, node_key, incarnation, node, beacon_pos, beacon, evidence })
+        Ok(Self { seat, node_key, incarnation, node, host, beacon_pos, beacon, evidence })
     }
 }
 
@@ -141,6 +145,8 @@ pub struct Admitted {
     pub incarnation: u64,
     /// Platform and measurement, which revocations are matched against.
     pub node: AllowedNode,
+    /// Host identity, which fills at most one seat.
+    pub host: [u8; 32],
 }
 
 impl Admitted {
@@ -153,7 +159,8 @@ impl Admitted {
     }
 
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Ok(Self { seat: Seat::read("seat", r)?, node_key: r.array("node_key")?, incarnation: r.u64("incarnation")?, node: read_node(r)? })
+        let (seat, node_key, incarnation) = (Seat::read("seat", r)?, r.array("node_key")?, r.u64("incarnation")?);
+        Ok(Self { seat, node_key, incarnation, node: read_node(r)?, host: r.array("host")? })
     }
 }
 
@@ -227,8 +234,8 @@ pub struct DealtShare {
 pub struct DealBody {
     /// The `t` commitments `C_ik` to the dealer's polynomial.
     pub commitments: Vec<Vec<u8>>,
-    /// Proof of possession `c ‖ z`; absent in a resharing.
-    pub possession: Option<([u8; 32], [u8; 32])>,
+    /// Proof of possession `c ‖ z`: of the constant term in a key generation, else of the ephemeral keys.
+    pub possession: ([u8; 32], [u8; 32]),
     /// Sub-shares, ascending by recipient.
     pub shares: Vec<DealtShare>,
 }
@@ -242,10 +249,7 @@ impl DealBody {
         for point in &self.commitments {
             w.raw(point);
         }
-        if let Some((c, z)) = &self.possession {
-            w.raw(c).raw(z);
-        }
-        w.count2(self.shares.len());
+        w.raw(&self.possession.0).raw(&self.possession.1).count2(self.shares.len());
         for share in &self.shares {
             w.u16(share.to.0).raw(&share.ephemeral).raw(&share.ct);
         }
@@ -256,14 +260,14 @@ impl DealBody {
     ///
     /// # Errors
     /// [`DecodeError`] names the field. Trailing bytes are refused.
-    pub fn decode(bytes: &[u8], point_bytes: usize, with_possession: bool) -> Result<Self, DecodeError> {
+    pub fn decode(bytes: &[u8], point_bytes: usize) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
         let count = usize::from(r.u16("commitments")?);
         if count == 0 || count > NODES_MAX {
             return Err(DecodeError::Field { field: "commitments", reason: "1 to 64 commitments" });
         }
         let commitments = r.list("commitments", count, point_bytes, |r| r.take("commitment", point_bytes).map(<[u8]>::to_vec))?;
-        let possession = if with_possession { Some((r.array("c")?, r.array("z")?)) } else { None };
+        let possession = (r.array("c")?, r.array("z")?);
         let count = usize::from(r.u16("shares")?);
         let shares = r.list("shares", count, 82, |r| {
             Ok(DealtShare { to: NodeIndex::read("j", r)?, ephemeral: r.array("ephemeral")?, ct: r.array("ct")? })
@@ -321,13 +325,26 @@ pub enum CeremonyKind {
     Dkg = b'D',
     /// Resharing.
     Reshare = b'R',
-    /// Backup to operators.
+    /// Backup to the custodians.
     Backup = b'B',
-    /// Recovery from operators.
+    /// Recovery from the custodians.
     Recovery = b'V',
 }
 
 enum_bytes!(CeremonyKind as "what", else "unknown ceremony"; Dkg, Reshare, Backup, Recovery);
+
+impl CeremonyKind {
+    /// The name in logs and in the status document.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Dkg => "key generation",
+            Self::Reshare => "resharing",
+            Self::Backup => "backup",
+            Self::Recovery => "recovery",
+        }
+    }
+}
 
 /// Command that opens an attempt of a ceremony.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -366,8 +383,8 @@ fn indices(field: &'static str, r: &mut Reader<'_>) -> Result<Vec<NodeIndex>, De
         return Err(DecodeError::Field { field, reason: "1 to 64 nodes" });
     }
     let list = r.list(field, count, 2, |r| NodeIndex::read("i", r))?;
-    if list.iter().any(|i| i.0 == 0 || i.0 >= 0x8000) {
-        return Err(DecodeError::Field { field, reason: "node index is 1..0x8000" });
+    if list.iter().any(|i| i.0 == 0) {
+        return Err(DecodeError::Field { field, reason: "index 0 is the place of the secret" });
     }
     ascending(field, list.iter())?;
     Ok(list)
@@ -426,35 +443,62 @@ impl Wire for Open {
     }
 }
 
-/// A step after `Open`.
+/// A step after `Open`. The byte 0x05 is reserved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum StepKind {
-    /// The new sharing is in force.
+    /// The new sharing is in force, or the backup package is complete.
     Switched = 0x02,
-    /// The old sharing is to be erased.
+    /// The shares of all earlier epochs are to be erased.
     Finalized = 0x03,
     /// The attempt ended without effect.
     Aborted = 0x04,
-    /// The switch was undone.
-    Reverted = 0x05,
 }
 
-enum_bytes!(StepKind as "step", else "unknown step"; Switched, Finalized, Aborted, Reverted);
+enum_bytes!(StepKind as "step", else "unknown step"; Switched, Finalized, Aborted);
 
 /// Command that advances or ends an attempt.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
     /// The transition to make.
     pub kind: StepKind,
     /// [`Open::join_id`] of the attempt.
     pub join_id: [u8; 32],
+    /// In an abort, the participants that were silent or whose evidence the leader rejects, ascending. This proves nothing; it only delays
+    /// their next attempt.
+    pub blamed: Vec<NodeIndex>,
+}
+
+impl Wire for Step {
+    const BYTES_MAX: usize = 64 + 2 * NODES_MAX;
+    fn write(&self, w: &mut Writer) {
+        w.label_v1("DKMS-V1-STEP").u8(self.kind as u8).raw(&self.join_id).count2(self.blamed.len());
+        for i in &self.blamed {
+            w.u16(i.0);
+        }
+    }
+    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        r.label_v1("DKMS-V1-STEP")?;
+        let (kind, join_id, count) = (StepKind::read(r)?, r.array("join_id")?, r.count2("blamed", NODES_MAX)?);
+        let blamed = r.list("blamed", count, 2, |r| NodeIndex::read("i", r))?;
+        ascending("blamed", blamed.iter())?;
+        Ok(Self { kind, join_id, blamed })
+    }
+}
+
+/// Body of a Live. One message covers all roots; its `inst` is that of root `prf`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LiveBody {
+    /// The epoch whose shares the author uses.
+    pub epoch: Epoch,
+    /// SHA-256 over the transcripts of its roots, in their order.
+    pub transcripts: [u8; 32],
 }
 
 wire_layout! {
-    Step, label "DKMS-V1-STEP", max 64;
-    kind,
-    join_id,
+    LiveBody, max 40;
+    epoch,
+    transcripts,
 }
 
 /// A holder in [`inst`].

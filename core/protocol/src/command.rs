@@ -47,6 +47,8 @@ pub enum Command {
     Env(EnvAttempt),
     /// Adds an app that only the webhook authority knows.
     Adopt(Adopt),
+    /// Continues the log in the lineage with this id. The record's body is the [`crate::recovery::Recover`] document, which every node has.
+    Recover([u8; 32]),
 }
 
 impl Wire for Command {
@@ -68,6 +70,7 @@ impl Wire for Command {
             Self::Signed(signed) => w.u8(11).value(signed),
             Self::Env(attempt) => w.u8(12).value(attempt),
             Self::Adopt(adopt) => w.u8(13).value(adopt),
+            Self::Recover(lineage_id) => w.u8(14).raw(lineage_id),
         };
     }
 
@@ -90,6 +93,7 @@ impl Wire for Command {
             11 => Signed::read(r).map(Self::Signed),
             12 => EnvAttempt::read(r).map(Self::Env),
             13 => Adopt::read(r).map(Self::Adopt),
+            14 => r.array("lineage_id").map(Self::Recover),
             _ => Err(DecodeError::Field { field: "command", reason: "unknown command" }),
         }
     }

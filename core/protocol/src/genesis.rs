@@ -67,6 +67,20 @@ impl SeatGrant {
         let host = self.address.rsplit_once(':').map_or(self.address.as_str(), |(host, _)| host);
         host.trim_matches(['[', ']']).to_ascii_lowercase()
     }
+
+    pub(crate) fn write(&self, w: &mut Writer) {
+        w.u16(self.seat.0).lp(self.address.as_bytes()).lp(&self.platform_identity);
+        write_hosts(w, &self.hosts);
+    }
+
+    pub(crate) fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok(Self {
+            seat: Seat::read("seat", r)?,
+            address: text("address", r.lp("address", ADDRESS_BYTES_MAX)?)?,
+            platform_identity: r.lp("platform_identity", PLATFORM_IDENTITY_BYTES_MAX)?.to_vec(),
+            hosts: read_hosts(r, 0)?,
+        })
+    }
 }
 
 /// The genesis document. Its bytes never change; its hash names the cluster.
@@ -135,7 +149,11 @@ impl Genesis {
         (signers + usize::from(f)) / 2 + 1
     }
 
-    fn check(&self) -> Result<(), DecodeError> {
+    /// Checks the consistency rules, as the decoder does.
+    ///
+    /// # Errors
+    /// [`DecodeError`] names the field.
+    pub fn check(&self) -> Result<(), DecodeError> {
         let field = |field, reason| Err(DecodeError::Field { field, reason });
         if self.n == 0 || usize::from(self.n) > NODES_MAX || self.n == 2 {
             return field("n", "a cluster has 1 node, or 3 to 64");
@@ -211,8 +229,7 @@ impl Wire for Genesis {
         }
         w.count2(self.seats.len());
         for grant in &self.seats {
-            w.u16(grant.seat.0).lp(grant.address.as_bytes()).lp(&grant.platform_identity);
-            write_hosts(w, &grant.hosts);
+            grant.write(w);
         }
         w.raw(&self.collateral_id);
     }
@@ -233,14 +250,7 @@ impl Wire for Genesis {
         let count = usize::from(r.u8("software_roots")?);
         let software_roots = r.list("software_roots", count, 32, |r| r.array("software_root"))?;
         let count = usize::from(r.u16("seats")?);
-        let seats = r.list("seats", count, 7, |r| {
-            Ok(SeatGrant {
-                seat: Seat::read("seat", r)?,
-                address: text("address", r.lp("address", ADDRESS_BYTES_MAX)?)?,
-                platform_identity: r.lp("platform_identity", PLATFORM_IDENTITY_BYTES_MAX)?.to_vec(),
-                hosts: read_hosts(r, 0)?,
-            })
-        })?;
+        let seats = r.list("seats", count, 7, SeatGrant::read)?;
         let genesis = Self {
             random,
             n,

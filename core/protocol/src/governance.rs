@@ -5,7 +5,7 @@
 use crate::codec::{DecodeError, Reader, Wire, Writer, sha256};
 use crate::enums::enum_bytes;
 use crate::hosts::{read_hosts, write_hosts};
-use crate::ids::{AppId, ClusterId, Generation, NodeIndex, Platform, Seat, UnixMillis};
+use crate::ids::{AppId, ClusterId, Epoch, Generation, NodeIndex, Platform, Seat, UnixMillis};
 use crate::layout::impl_field;
 use crate::limits::{
     ACTION_BYTES_MAX, APPROVALS_MAX, HOST_BYTES_MAX, ISSUING_HOSTS_MAX, MEASUREMENT_BYTES_MAX, NODES_MAX, POLICY_BYTES_MAX,
@@ -42,19 +42,23 @@ pub enum ActionKind {
     ForgetAppKeys = 0x0c,
     /// Set the hosts that a seat's server certificate may name, in place of the genesis document's.
     SetSeatHosts = 0x0d,
+    /// Name the custodians of the backup and their threshold, in place of the present ones.
+    SetCustodians = 0x0e,
+    /// Replace the shares of an epoch now, instead of when they are a day old.
+    Refresh = 0x0f,
 }
 
 enum_bytes! {
     ActionKind as "kind", else "unknown action";
     SetAppPolicy, Revoke, Unrevoke, SetOperators, GrantSeat, SetSettings, AllowNodeMeasurement, NewGeneration, DestroyGeneration,
-    Resume, SetDelegation, ForgetAppKeys, SetSeatHosts,
+    Resume, SetDelegation, ForgetAppKeys, SetSeatHosts, SetCustodians, Refresh,
 }
 
 impl ActionKind {
     /// Whether the action waits for the timelock.
     #[must_use]
     pub fn has_timelock(self) -> bool {
-        !matches!(self, Self::Revoke | Self::Resume | Self::ForgetAppKeys)
+        !matches!(self, Self::Revoke | Self::Resume | Self::ForgetAppKeys | Self::Refresh)
     }
 }
 
@@ -77,6 +81,10 @@ pub enum Object {
     Generation(Generation),
     /// The delegation of apps to the authority.
     Delegation,
+    /// The custodians of the backup. They are replaced as a whole, and cannot be revoked.
+    Custodians,
+    /// The nodes' shares of the roots.
+    Shares,
 }
 
 impl Object {
@@ -90,6 +98,8 @@ impl Object {
             Self::Settings => 6,
             Self::Generation(_) => 7,
             Self::Delegation => 8,
+            Self::Custodians => 9,
+            Self::Shares => 10,
         }
     }
 
@@ -101,7 +111,7 @@ impl Object {
             Self::Measurement(bytes) => bytes.clone(),
             Self::Platform(platform) => vec![platform.byte()],
             Self::Seat(seat) => seat.0.to_be_bytes().to_vec(),
-            Self::Operators | Self::Settings | Self::Delegation => Vec::new(),
+            Self::Operators | Self::Settings | Self::Delegation | Self::Custodians | Self::Shares => Vec::new(),
             Self::Generation(generation) => generation.0.to_be_bytes().to_vec(),
         }
     }
@@ -158,6 +168,8 @@ impl Object {
             6 if id.is_empty() => Ok(Self::Settings),
             7 => id.try_into().map(|b| Self::Generation(Generation(u32::from_be_bytes(b)))).map_err(|_| bad),
             8 if id.is_empty() => Ok(Self::Delegation),
+            9 if id.is_empty() => Ok(Self::Custodians),
+            10 if id.is_empty() => Ok(Self::Shares),
             _ => Err(bad),
         }
     }
@@ -194,7 +206,7 @@ impl Action {
         let fits = match self.kind {
             ActionKind::SetAppPolicy => matches!(self.object, Object::App(_)),
             ActionKind::Revoke | ActionKind::Unrevoke => {
-                !matches!(self.object, Object::Operators | Object::Settings) && self.body.is_empty()
+                !matches!(self.object, Object::Operators | Object::Settings | Object::Custodians | Object::Shares) && self.body.is_empty()
             }
             ActionKind::SetOperators => matches!(self.object, Object::Operators),
             ActionKind::GrantSeat => matches!(self.object, Object::Seat(_)),
@@ -208,6 +220,8 @@ impl Action {
             ActionKind::SetDelegation => matches!(self.object, Object::Delegation),
             ActionKind::ForgetAppKeys => matches!(self.object, Object::App(_)) && self.body.is_empty(),
             ActionKind::SetSeatHosts => matches!(self.object, Object::Seat(_)),
+            ActionKind::SetCustodians => matches!(self.object, Object::Custodians),
+            ActionKind::Refresh => matches!(self.object, Object::Shares),
         };
         if fits { Ok(()) } else { Err(DecodeError::Field { field: "object", reason: "does not fit the action" }) }
     }
@@ -366,6 +380,12 @@ pub fn resumed_until(body: &[u8]) -> Option<UnixMillis> {
     body.try_into().ok().map(|bytes| UnixMillis(u64::from_be_bytes(bytes)))
 }
 
+/// Body of [`ActionKind::Refresh`]: the epoch whose shares are to be replaced (8).
+#[must_use]
+pub fn refreshed_epoch(body: &[u8]) -> Option<Epoch> {
+    body.try_into().ok().map(|bytes| Epoch(u64::from_be_bytes(bytes)))
+}
+
 /// Body of [`ActionKind::SetSeatHosts`]: `count(1) ‖ { lp(host) }* ascending`, 1 to 8.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostsBody(pub Vec<String>);
@@ -401,6 +421,8 @@ mod tests {
             Object::Settings,
             Object::Generation(Generation(0)),
             Object::Delegation,
+            Object::Custodians,
+            Object::Shares,
         ];
         for object in objects {
             let name = object.path_name();

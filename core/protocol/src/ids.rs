@@ -96,7 +96,7 @@ id_number!(
     UnixMillis(u64), u64
 );
 id_number!(
-    /// Share index and evaluation point of a node, `1 ≤ i < 0x8000`; never reused for another node key.
+    /// Share index and evaluation point of a node, `1 ≤ i < 0x8000`, or of a custodian; never reused for another key.
     NodeIndex(u16), u16
 );
 id_number!(
@@ -119,6 +119,17 @@ id_bytes!(
     /// dstack application id.
     AppId(20)
 );
+
+impl NodeIndex {
+    /// The lowest index of a custodian. Nodes have the indices below it.
+    pub const FIRST_CUSTODIAN: Self = Self(0x8000);
+
+    /// Whether this is the index of a custodian instead of a node.
+    #[must_use]
+    pub fn is_custodian(self) -> bool {
+        self >= Self::FIRST_CUSTODIAN
+    }
+}
 
 impl UnixMillis {
     /// Milliseconds from `earlier` to `self`, 0 when `earlier` is later.
@@ -177,11 +188,12 @@ impl Platform {
         }
     }
 
-    /// Length of `platform_identity` in bytes: PPID, PCR4, chip id or EK digest.
+    /// Length of `platform_identity` in bytes: PPID, Google Cloud instance, PCR4, module id or chip id.
     #[must_use]
     pub fn identity_bytes(self) -> usize {
         match self {
-            Self::Tdx | Self::GcpTdx | Self::AzureTdx => 16,
+            Self::Tdx | Self::AzureTdx => 16,
+            Self::GcpTdx => 20,
             Self::Nitro | Self::NitroTpm => 48,
             Self::SevSnp => 64,
         }

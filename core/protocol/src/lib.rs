@@ -7,8 +7,9 @@
 //! | --- | --- |
 //! | [`release`], [`possession`], [`intent_batch`], [`receipt`] | key release |
 //! | [`command`], [`log`], [`state`] | replicated commands, audit log, replicated state |
-//! | [`genesis`], [`ceremony`], [`hello`], [`rejoin`] | cluster formation and membership |
+//! | [`genesis`], [`ceremony`], [`hello`], [`rejoin`], [`recovery`] | cluster formation and membership |
 //! | [`governance`], [`policy`], [`adopt`], [`collateral`] | operators' actions, apps, pinned collateral |
+//! | [`custodians`] | holders of the backup |
 //! | [`sign`], [`env`](mod@env) | signatures of the roots, env public keys |
 //! | [`rpc`], [`refusal`], [`binding`] | native API, refusal codes, report data |
 //! | [`codec`], [`layout`], [`ids`], [`limits`], [`bounded`], [`printable`] | building blocks |
@@ -22,6 +23,7 @@ pub mod ceremony;
 pub mod codec;
 pub mod collateral;
 pub mod command;
+pub mod custodians;
 mod enums;
 pub mod env;
 pub mod genesis;
@@ -37,6 +39,7 @@ pub mod policy;
 pub mod possession;
 pub mod printable;
 pub mod receipt;
+pub mod recovery;
 pub mod refusal;
 pub mod rejoin;
 pub mod release;

@@ -16,6 +16,8 @@ pub const RELEASE_REQUEST_BYTES_MAX: usize = 32 * 1024;
 pub const NODES_MAX: usize = 64;
 /// Operators of a cluster.
 pub const OPERATORS_MAX: usize = 64;
+/// Custodians of a cluster.
+pub const CUSTODIANS_MAX: usize = 7;
 /// Allowed node measurements.
 pub const MEASUREMENTS_MAX: usize = 256;
 /// One measurement, bytes.
@@ -103,6 +105,14 @@ pub const ISSUING_ASKS_MAX: usize = 6;
 pub const ISSUING_CA_S: u64 = 7 * 86_400;
 /// Timeout of one round of a ceremony, ms of log time.
 pub const CEREMONY_ROUND_MS_MAX: u64 = 60_000;
+/// Age of an epoch, in log time, at which the leader refreshes the shares.
+pub const REFRESH_EVERY_MS: u64 = 86_400_000;
+/// Number of epochs with unerased shares at which refreshes stop and an alarm begins. A new node still gets its share.
+pub const EPOCHS_KEPT_MAX: u64 = 4;
+/// Least log time between two reports of one node that it has lost its share.
+pub const LOSS_REPORT_EVERY_MS: u64 = 60_000;
+/// Least log time between two proofs of one custodian for one package.
+pub const PROOF_EVERY_MS: u64 = 3_600_000;
 /// Admissions to one seat in an hour of log time.
 pub const ADMISSIONS_PER_HOUR_MAX: usize = 20;
 /// Admits that may wait for vouches at one time, for each seat.

@@ -40,6 +40,8 @@ pub enum RecordKind {
     Adoption = 12,
     /// A coordinator's signature over the intents that follow.
     Coordinator = 13,
+    /// The document that begins a new lineage.
+    Recover = 14,
 }
 
 enum_names! {
@@ -57,6 +59,7 @@ enum_names! {
     Checkpoint => "checkpoint",
     Adoption => "adoption",
     Coordinator => "coordinator",
+    Recover => "recover",
 }
 enum_bytes!(RecordKind as "kind", else "reserved record kind");
 

@@ -122,8 +122,9 @@ codes! {
     73 PlatformIdentity "PLATFORM_IDENTITY" false "a seat belongs to one platform identity" "run the seat on its machine, or operators grant the seat";
     74 NotThePeer "NOT_THE_PEER" false "a Raft RPC's leader or candidate is the authenticated peer" "nothing: a node spoke for another seat";
     75 TooManyConnections "TOO_MANY_CONNECTIONS" true "connections are capped, peers and admin have their own" "close connections and retry";
-    76 ShareLost "SHARE_LOST" true "a holder that lost its share answers nothing until a resharing gives it one" "ask another node; where shares are not sealed, restart one node at a time";
+    76 ShareLost "SHARE_LOST" true "a holder that lost its share answers nothing until a resharing gives it one" "ask another node; the repair is automatic while t holders run, and `dstack cluster status` shows it";
     77 NodeRevoked "NODE_REVOKED" true "a node takes no part once its seat, its platform or its measurement is revoked" "run an allowed build on a machine that is not revoked, or operators undo the revocation: `dstack policy unrevoke`";
+    78 HostTaken "HOST_TAKEN" false "one host fills one seat, until a node of that seat is admitted on another host" "stop and start the instance so that it gets another host; give each seat its own zone or a spread placement policy";
     80 BadApproval "BAD_APPROVAL" false "an approval is a valid signature by an operator in force" "sign the action's exact bytes with an operator's key";
     81 NotEnoughApprovals "NOT_ENOUGH_APPROVALS" false "an action needs k approvals, a revocation r" "collect more approvals";
     82 StaleVersion "STALE_VERSION" false "an action builds on the object's current version" "propose again on the current version";
@@ -146,7 +147,7 @@ codes! {
     101 TooFewReadings "TOO_FEW_READINGS" true "a beacon carries readings of t voters" "bring voters back";
     102 GenesisRepeated "GENESIS_REPEATED" false "one genesis opens the log" "nothing: the log has its genesis";
     103 NoGenesis "NO_GENESIS" true "nothing precedes the genesis" "wait until the cluster is formed";
-    104 GenesisMismatch "GENESIS_MISMATCH" false "every node holds the same genesis document and collateral" "give all nodes the same genesis document";
+    104 GenesisMismatch "GENESIS_MISMATCH" false "every node holds the same genesis document, collateral and recovery file" "give all nodes the same files";
     105 ClockStep "CLOCK_STEP" true "log time steps ahead by a day at most, unless operators allow more" "set the clocks of the nodes right; if they are right and the cluster was off for longer, operators run `dstack policy resume`";
     110 CollateralInvalid "COLLATERAL_INVALID" false "pinned collateral verifies at log time under the genesis document's roots, in its one text" "fetch it again; the detail names the part";
     111 CollateralOlder "COLLATERAL_OLDER" false "evaluation numbers and issue dates of pinned collateral never go back" "fetch newer collateral; the detail names the part";

@@ -48,6 +48,14 @@ pub const PATH_ENV_KEY: &str = "/v1/env-key";
 pub const PATH_ENV_ATTEMPT: &str = "/v1/env-attempt";
 /// Client: an operator's request that a node which stopped on a fork joins anew. POST [`crate::rejoin::Rejoin`]. Answer: empty.
 pub const PATH_REJOIN: &str = "/v1/rejoin";
+/// Client: a custodian's Prove, Complain or Deal. POST [`crate::ceremony::Message`]. Answer [`crate::command::CommandAnswer`]. GET returns a
+/// [`crate::state::State`] that is reduced to the rows about backup and recovery.
+pub const PATH_CUSTODIAN: &str = "/v1/custodian";
+/// Client: summary of the state. GET. Answer [`crate::recovery::Landmark`].
+pub const PATH_LANDMARK: &str = "/v1/landmark";
+/// Client: the newest state export. GET. Answer [`crate::log::CosignedTreeHead`]. `/v1/export/{size}/{part}` returns the state with that
+/// head, in parts of [`crate::recovery::EXPORT_PART_BYTES`].
+pub const PATH_EXPORT: &str = "/v1/export";
 /// Client: status. GET. Answer JSON.
 pub const PATH_STATUS: &str = "/v1/status";
 

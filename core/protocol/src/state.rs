@@ -9,22 +9,24 @@
 
 mod apps;
 mod canonical;
+mod shares;
 mod sign;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::adopt::{Adopt, AdoptBasis};
-use crate::ceremony::{Message, Open};
+use crate::ceremony::Message;
 use crate::codec::{DecodeError, Reader, Writer};
-use crate::genesis::Genesis;
+use crate::genesis::{Genesis, SeatGrant};
 use crate::governance::{Action, Approval, Mono, Object};
-use crate::ids::{AppId, Epoch, Generation, NodeIndex, RootTag, Seat, UnixMillis};
+use crate::ids::{AppId, ClusterId, Epoch, Generation, NodeIndex, RootTag, Seat, UnixMillis};
 use crate::limits::{APPROVALS_MAX, COLLATERAL_BYTES_MAX, COMMAND_BYTES_MAX, NODES_MAX, POLICY_BYTES_MAX};
 use crate::release::{KeyClass, Mode};
 use crate::sign::SignKey;
 
 use canonical::state_struct;
 pub use canonical::{Blob, Canonical};
+pub use shares::{AttemptRow, PackageRow, Resharing, RootRow};
 pub use sign::{AskRow, EnvRow, SignRow, SignedRow};
 
 state_struct!(
@@ -77,43 +79,6 @@ state_struct!(
         since: UnixMillis,
         /// Vouches by their author. Vouched for by those authors in an admission after genesis, else by the cosigners alone.
         vouches: BTreeMap<NodeIndex, Message>,
-    }
-);
-state_struct!(
-    /// An attempt of a ceremony, with every accepted message.
-    AttemptRow {
-        /// The entry that opened it.
-        open: Open,
-        /// Log time at which the present round began.
-        round_since: UnixMillis,
-        /// Joins by author. Vouched for by their authors in [`State::ceremonies`], else by the cosigners alone.
-        joins: BTreeMap<NodeIndex, Message>,
-        /// Messages after the joins, in log order; replayed, they give the ceremony's state. Vouched for by their authors in
-        /// [`State::ceremonies`], else by the cosigners alone.
-        messages: Vec<Message>,
-        /// The attempt ended without a result: it can only be aborted.
-        ended: bool,
-        /// Nodes proven to have misbehaved. Vouched for by the cosigners alone.
-        convicted: BTreeSet<NodeIndex>,
-    }
-);
-state_struct!(
-    /// A root in force.
-    RootRow {
-        /// Epoch of the sharing.
-        epoch: Epoch,
-        /// Number of shares needed to use the root.
-        t: u16,
-        /// Public key, in the encoding of the root's group.
-        public_key: Blob,
-        /// Verification key of each holder. Vouched for by the participants of the ceremony.
-        vks: BTreeMap<NodeIndex, Blob>,
-        /// Transcript hash of the ceremony.
-        transcript: [u8; 32],
-        /// Ceremony instance ([`crate::ceremony::inst`]).
-        inst: [u8; 32],
-        /// The attempt it came from, one of [`State::ceremonies`].
-        attempt: u32,
     }
 );
 state_struct!(
@@ -236,10 +201,27 @@ state_struct!(
     }
 );
 state_struct!(
+    /// The recovery that began the present lineage.
+    LineageRow {
+        /// Number of recoveries so far.
+        number: u32,
+        /// [`crate::recovery::RecoveryFile::lineage_id`].
+        id: [u8; 32],
+        /// Number of indices that earlier lineages used.
+        indices_used: u16,
+        /// Latest time of the first beacon.
+        not_after: UnixMillis,
+        /// Replaces the seats of the genesis document. Vouched for by the operators who signed the recovery.
+        seats: Vec<SeatGrant>,
+    }
+);
+state_struct!(
     /// The replicated state after genesis.
     State {
         /// The genesis document. Vouched for by the receiver's own copy, which it must equal.
         genesis: Genesis,
+        /// `None` before the first recovery. Vouched for by the receiver's own recovery file, which it must match.
+        lineage: Option<LineageRow>,
         /// Collateral bundles by id; one in force and those that open intents name. Vouched for by the cosigners; each bundle must hash to
         /// its id.
         collaterals: BTreeMap<[u8; 32], Blob>,
@@ -264,7 +246,7 @@ state_struct!(
         beacons: BTreeMap<u64, BeaconRow>,
         /// Position of the latest beacon.
         latest_beacon: Option<u64>,
-        /// Signers of every members version. Vouched for by earlier signers: the keys are recomputed from `admissions`.
+        /// Signers of every members version of this lineage. Vouched for by earlier signers: the keys are recomputed from `admissions`.
         members: BTreeMap<u64, Members>,
         /// Members version in force; meaningless before the first.
         members_version: u64,
@@ -289,6 +271,11 @@ state_struct!(
         /// Attempts that roots in force came from, by their number, with every signed message; one attempt may have made several roots.
         /// Vouched for by the admitted nodes that signed the messages.
         ceremonies: BTreeMap<u32, AttemptRow>,
+        /// Renewal and erasure of shares.
+        resharing: Resharing,
+        /// Backup packages by the number of their attempt: the newest, and the newest that counts. Vouched for by the dealers that signed
+        /// them; their commitments must give the public keys of `roots`.
+        packages: BTreeMap<u32, PackageRow>,
         /// Operators, pending actions and revocations.
         governance: Governance,
         /// Registered and adopted apps. Vouched for by the operators, who signed the app's policy or the delegation; an adoption also by
@@ -358,6 +345,30 @@ impl State {
         let state = Self::take(&mut r)?;
         r.finish()?;
         Ok(state)
+    }
+
+    /// Machine and address of each seat.
+    #[must_use]
+    pub fn grants(&self) -> &[SeatGrant] {
+        self.lineage.as_ref().map_or(&self.genesis.seats, |lineage| &lineage.seats)
+    }
+
+    /// Identifier of the lineage, which is the cluster id before the first recovery.
+    #[must_use]
+    pub fn lineage_id(&self, cluster_id: &ClusterId) -> ClusterId {
+        self.lineage.as_ref().map_or(*cluster_id, |lineage| ClusterId(lineage.id))
+    }
+
+    /// Number of indices that earlier lineages used.
+    #[must_use]
+    pub fn indices_used(&self) -> u16 {
+        self.lineage.as_ref().map_or(0, |lineage| lineage.indices_used)
+    }
+
+    /// Index of the first node on `seat` in this lineage.
+    #[must_use]
+    pub fn founder_index(&self, seat: Seat) -> NodeIndex {
+        NodeIndex(self.indices_used().saturating_add(seat.0))
     }
 
     /// Public key of a root in force.

@@ -2,6 +2,9 @@
 //!
 //! The coordinator sends the request to holders while it records the intent, and sends `go` only after the intent is committed.
 //!
+//! Holders switch to a new epoch at slightly different times, and only partials of one epoch combine. Those that answered under an older
+//! epoch than another holder are asked again. Nobody vouches for the epoch that a holder states, so their partials keep counting meanwhile.
+//!
 //! Owns: the choice of holders, hedging, and the decision to answer or give up.
 //! Never: opens a partial (they are sealed to the client), waits.
 //! Source: architecture.md §4; ADR 0015; style.md §5.
@@ -12,7 +15,7 @@ use std::time::Duration;
 use dstack_protocol::receipt::Receipt;
 use dstack_protocol::release::Out;
 use dstack_protocol::rpc::ReleaseAnswer;
-use dstack_protocol::{NodeIndex, Refusal, RefusalCode, UnixMillis};
+use dstack_protocol::{Epoch, NodeIndex, Refusal, RefusalCode, UnixMillis};
 
 /// Parameters of one coordination.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,7 +41,7 @@ pub enum Input {
     AskRefused(NodeIndex, Refusal),
     PartialArrived(Out),
     /// The coordinator evaluated its own share and keeps the partial, because it combines the key (legacy and env-key mode).
-    OwnEvaluated(NodeIndex),
+    OwnEvaluated(NodeIndex, Epoch),
     /// A holder refused, or could not be reached.
     PartialRefused(NodeIndex, Refusal),
     Tick,
@@ -55,7 +58,7 @@ pub enum Effect {
     Go(NodeIndex, u64),
     /// Step with [`Input::Tick`] at that time.
     WakeAt(UnixMillis),
-    /// Finish with this answer. It omits a partial that the coordinator keeps for itself.
+    /// Finish with this answer, whose partials are of one epoch. It omits a partial that the coordinator keeps for itself.
     Answer(Box<ReleaseAnswer>),
     /// Finish without a key.
     Refuse(Refusal),
@@ -72,16 +75,35 @@ enum Stage {
 struct AwaitingPartials {
     receipt: Receipt,
     outs: BTreeMap<NodeIndex, Out>,
-    /// The coordinator's index, once it has evaluated the partial that it keeps.
-    own: Option<NodeIndex>,
+    /// The epoch of each holder's latest partial, including one that the coordinator keeps.
+    epochs: BTreeMap<NodeIndex, Epoch>,
+    /// Holders that were asked again for a newer epoch, and have not answered yet.
+    repeated: BTreeSet<NodeIndex>,
+    /// The time to ask the holders of older epochs again.
+    repeat_at: Option<UnixMillis>,
+    repeat_pause_ms: u64,
     /// The time to ask further holders; `None` once all were asked.
     hedge_at: Option<UnixMillis>,
 }
 
 impl AwaitingPartials {
-    /// Number of partials so far.
+    /// The largest number of partials of one epoch.
     fn count(&self) -> usize {
-        self.outs.len().saturating_add(usize::from(self.own.is_some()))
+        self.epochs.values().map(|epoch| self.count_of(*epoch)).max().unwrap_or(0)
+    }
+
+    fn count_of(&self, epoch: Epoch) -> usize {
+        self.epochs.values().filter(|other| **other == epoch).count()
+    }
+
+    /// The holders to ask again.
+    fn behind(&self) -> Vec<NodeIndex> {
+        let newest = self.epochs.values().max();
+        self.epochs
+            .iter()
+            .filter(|(index, epoch)| Some(*epoch) < newest && !self.repeated.contains(index))
+            .map(|(index, _)| *index)
+            .collect()
     }
 }
 
@@ -98,6 +120,8 @@ pub struct Coordination {
 
 /// Most retries at a holder that answers `go` with `NotYet`, `NoCert` or `IntentUnknown`.
 pub const GO_TRIES_MAX: u8 = 4;
+/// The pause before holders of an older epoch are asked again starts at 1 ms and doubles up to this.
+const REPEAT_PAUSE_MS_MAX: u64 = 200;
 
 impl Coordination {
     /// Asks as many holders as partials are needed, and records the intent at the same time.
@@ -140,9 +164,12 @@ impl Coordination {
             Input::AskTaken(from) => self.taken(from, out),
             Input::AskRefused(from, refusal) => self.lost(from, refusal, out),
             Input::PartialRefused(from, refusal) => self.retry_or_lose(from, refusal, out),
-            Input::PartialArrived(partial) => self.arrived(partial, out),
-            Input::OwnEvaluated(index) => self.own_evaluated(index, out),
-            Input::Tick => self.hedge(now, out),
+            Input::PartialArrived(partial) => self.arrived(now, partial.index, partial.epoch, Some(partial), out),
+            Input::OwnEvaluated(index, epoch) => self.arrived(now, index, epoch, None, out),
+            Input::Tick => {
+                self.repeat(now, out);
+                self.hedge(now, out);
+            }
         }
         if !self.is_done() && now >= self.plan.deadline {
             let refusal = self.worst().unwrap_or_else(|| {
@@ -171,7 +198,15 @@ impl Coordination {
         for index in self.taken.iter().filter(|index| !self.failed.contains_key(index)) {
             out.push(Effect::Go(*index, pos));
         }
-        self.stage = Stage::AwaitingPartials(Box::new(AwaitingPartials { receipt, outs: BTreeMap::new(), own: None, hedge_at: None }));
+        self.stage = Stage::AwaitingPartials(Box::new(AwaitingPartials {
+            receipt,
+            outs: BTreeMap::new(),
+            epochs: BTreeMap::new(),
+            repeated: BTreeSet::new(),
+            repeat_at: None,
+            repeat_pause_ms: 1,
+            hedge_at: None,
+        }));
         self.wait_for_partials(now, out);
         self.give_up_if_hopeless(out);
     }
@@ -207,29 +242,32 @@ impl Coordination {
         }
     }
 
-    fn arrived(&mut self, partial: Out, out: &mut Vec<Effect>) {
+    /// Counts a partial. `sealed` is `None` if the coordinator keeps it.
+    fn arrived(&mut self, now: UnixMillis, from: NodeIndex, epoch: Epoch, sealed: Option<Out>, out: &mut Vec<Effect>) {
         let Stage::AwaitingPartials(awaiting) = &mut self.stage else { return };
-        if !self.asked.contains(&partial.index) {
+        if !self.asked.contains(&from) {
             return;
         }
-        awaiting.outs.insert(partial.index, partial);
-        self.answer_if_enough(out);
-    }
-
-    fn own_evaluated(&mut self, index: NodeIndex, out: &mut Vec<Effect>) {
-        let Stage::AwaitingPartials(awaiting) = &mut self.stage else { return };
-        if !self.asked.contains(&index) {
-            return;
-        }
-        awaiting.own = Some(index);
-        self.answer_if_enough(out);
-    }
-
-    fn answer_if_enough(&mut self, out: &mut Vec<Effect>) {
-        let Stage::AwaitingPartials(awaiting) = &self.stage else { return };
-        if awaiting.count() >= self.plan.threshold {
-            let answer = ReleaseAnswer { receipt: awaiting.receipt.clone(), outs: awaiting.outs.values().cloned().collect() };
+        awaiting.outs.extend(sealed.map(|partial| (from, partial)));
+        awaiting.epochs.insert(from, epoch);
+        awaiting.repeated.remove(&from);
+        if awaiting.count_of(epoch) >= self.plan.threshold {
+            let outs = std::mem::take(&mut awaiting.outs).into_values().filter(|partial| partial.epoch == epoch).collect();
+            let answer = ReleaseAnswer { receipt: awaiting.receipt.clone(), outs };
             self.finish(Effect::Answer(Box::new(answer)), out);
+        } else if awaiting.repeat_at.is_none() && !awaiting.behind().is_empty() {
+            out.push(Effect::WakeAt(*awaiting.repeat_at.insert(now.plus_ms(awaiting.repeat_pause_ms))));
+            awaiting.repeat_pause_ms = awaiting.repeat_pause_ms.saturating_mul(2).min(REPEAT_PAUSE_MS_MAX);
+        }
+    }
+
+    fn repeat(&mut self, now: UnixMillis, out: &mut Vec<Effect>) {
+        let Stage::AwaitingPartials(awaiting) = &mut self.stage else { return };
+        if awaiting.repeat_at.take_if(|at| now >= *at).is_some() {
+            for index in awaiting.behind() {
+                awaiting.repeated.insert(index);
+                out.push(Effect::Go(index, awaiting.receipt.record.pos));
+            }
         }
     }
 
@@ -296,275 +334,4 @@ impl Coordination {
 }
 
 #[cfg(test)]
-mod tests {
-    use dstack_protocol::log::{Record, RecordKind};
-    use dstack_protocol::release::{Intent, KeyClass, Mode};
-    use dstack_protocol::{AppId, Epoch, Generation};
-    use proptest::prelude::*;
-
-    use super::*;
-
-    const HEDGE_MS: u64 = 20;
-
-    fn plan(holders: u16, threshold: usize) -> Plan {
-        Plan {
-            threshold,
-            holders: (1..=holders).map(NodeIndex).collect(),
-            hedge_after: Duration::from_millis(HEDGE_MS),
-            deadline: UnixMillis(100),
-        }
-    }
-
-    fn receipt() -> Receipt {
-        let intent = Intent {
-            req_hash: [1; 32],
-            evidence_hash: [2; 32],
-            generation: Generation(0),
-            mode: Mode::Client,
-            coordinator: NodeIndex(0),
-            beacon_pos: 0,
-            app_id: AppId([3; 20]),
-            key_requests: vec![(KeyClass::K256, [0; 32])],
-        };
-        let record = Record { pos: 7, log_time: UnixMillis(1), epoch: Epoch(1), kind: RecordKind::Intent, outcome: 0, body_hash: [0; 32] };
-        Receipt { generation: Generation(0), intent, record, size: 8, log_root: [0; 32], path: vec![] }
-    }
-
-    fn partial(index: u16) -> Out {
-        Out { index: NodeIndex(index), epoch: Epoch(1), kem: [0; 32], ct: vec![] }
-    }
-
-    fn refusal(code: RefusalCode) -> Refusal {
-        Refusal::new(code, "a", "b")
-    }
-
-    fn run(plan: Plan, inputs: Vec<Input>) -> (Coordination, Vec<Effect>) {
-        timed(plan, inputs.into_iter().map(|input| (1, input)))
-    }
-
-    /// Steps through `inputs`, each at its time.
-    fn timed(plan: Plan, inputs: impl IntoIterator<Item = (u64, Input)>) -> (Coordination, Vec<Effect>) {
-        let mut out = Vec::new();
-        let mut c = Coordination::begin(plan, &mut out);
-        for (at, input) in inputs {
-            c = c.step(UnixMillis(at), input, &mut out);
-        }
-        (c, out)
-    }
-
-    fn asks(out: &[Effect]) -> Vec<u16> {
-        out.iter().filter_map(|effect| if let Effect::Ask(index) = effect { Some(index.0) } else { None }).collect()
-    }
-
-    fn goes(out: &[Effect]) -> Vec<u16> {
-        out.iter().filter_map(|effect| if let Effect::Go(index, 7) = effect { Some(index.0) } else { None }).collect()
-    }
-
-    fn taken(index: u16) -> Input {
-        Input::AskTaken(NodeIndex(index))
-    }
-
-    #[test]
-    fn asks_no_more_than_the_threshold_and_answers_with_it() {
-        let (c, out) = timed(
-            plan(5, 3),
-            vec![
-                (1, taken(2)),
-                (1, taken(3)),
-                (2, Input::Recorded(receipt())),
-                (3, taken(1)),
-                (4, Input::PartialArrived(partial(2))),
-                (9, Input::Tick),
-                (20, Input::PartialArrived(partial(1))),
-                (21, Input::PartialArrived(partial(3))),
-            ],
-        );
-        assert!(c.is_done());
-        assert_eq!((asks(&out), goes(&out)), (vec![1, 2, 3], vec![2, 3, 1]), "who took the ask late is told to go late");
-        assert!(matches!(out.last(), Some(Effect::Answer(answer)) if answer.outs.len() == 3));
-    }
-
-    #[test]
-    fn a_partial_that_stays_here_counts_and_is_not_in_the_answer() {
-        let asked = vec![(1, taken(1)), (1, taken(2)), (2, Input::Recorded(receipt()))];
-        for (first, second) in [
-            (Input::OwnEvaluated(NodeIndex(1)), Input::PartialArrived(partial(2))),
-            (Input::PartialArrived(partial(2)), Input::OwnEvaluated(NodeIndex(1))),
-        ] {
-            let inputs = asked.clone().into_iter().chain([(3, first), (4, second)]);
-            let (c, out) = timed(plan(3, 2), inputs);
-            assert!(c.is_done());
-            assert!(matches!(out.last(), Some(Effect::Answer(answer)) if answer.outs == [partial(2)]));
-        }
-        // Inputs from a holder that was not asked are ignored, and so are duplicates.
-        let strange = asked.into_iter().chain([
-            (3, Input::OwnEvaluated(NodeIndex(3))),
-            (4, Input::OwnEvaluated(NodeIndex(1))),
-            (4, Input::OwnEvaluated(NodeIndex(1))),
-        ]);
-        assert!(!timed(plan(3, 2), strange).0.is_done());
-    }
-
-    #[test]
-    fn late_partials_are_hedged_once_the_delay_is_over_by_as_many_holders_as_are_missing() {
-        let recorded =
-            vec![(1, taken(1)), (1, taken(2)), (1, taken(3)), (10, Input::Recorded(receipt())), (12, Input::PartialArrived(partial(1)))];
-        let (c, out) = timed(plan(7, 3), recorded);
-        assert!(out.contains(&Effect::WakeAt(UnixMillis(10 + HEDGE_MS))));
-        let mut out = Vec::new();
-        let c = c.step(UnixMillis(10 + HEDGE_MS - 1), Input::Tick, &mut out);
-        assert_eq!(out, vec![], "not yet");
-        let c = c.step(UnixMillis(10 + HEDGE_MS), Input::Tick, &mut out);
-        // Two partials are missing, so two more holders are asked at once: two silent holders cost one delay.
-        let again = Effect::WakeAt(UnixMillis(10 + 2 * HEDGE_MS));
-        assert_eq!(out, vec![Effect::Ask(NodeIndex(4)), Effect::Ask(NodeIndex(5)), again]);
-        out.clear();
-        let c = c.step(UnixMillis(31), taken(4), &mut out);
-        let c = c.step(UnixMillis(31), taken(5), &mut out);
-        assert_eq!(out, vec![Effect::Go(NodeIndex(4), 7), Effect::Go(NodeIndex(5), 7)]);
-        // A slow holder's partial still counts. After each further delay more holders are asked, until none is left.
-        let c = c.step(UnixMillis(32), Input::PartialArrived(partial(2)), &mut out);
-        out.clear();
-        let c = c.step(UnixMillis(50), Input::Tick, &mut out);
-        assert_eq!(out, vec![Effect::Ask(NodeIndex(6)), Effect::WakeAt(UnixMillis(70))]);
-        out.clear();
-        let c = c.step(UnixMillis(70), Input::Tick, &mut out);
-        assert_eq!(out, vec![Effect::Ask(NodeIndex(7))], "the last one: no further hedge");
-        let c = c.step(UnixMillis(71), Input::PartialArrived(partial(5)), &mut out);
-        assert!(c.is_done());
-    }
-
-    #[test]
-    fn a_holder_silent_since_the_ask_is_hedged_too() {
-        let mut inputs = vec![(1, taken(1)), (1, Input::Recorded(receipt())), (2, Input::PartialArrived(partial(1)))];
-        inputs.extend([(1 + HEDGE_MS, Input::Tick), (22, taken(3)), (23, Input::PartialArrived(partial(3)))]);
-        let (c, out) = timed(plan(3, 2), inputs);
-        assert!(c.is_done());
-        assert_eq!((asks(&out), goes(&out)), (vec![1, 2, 3], vec![1, 3]));
-    }
-
-    #[test]
-    fn time_before_the_record_is_no_reason_to_hedge() {
-        let (_, out) = timed(plan(5, 3), vec![(1, taken(1)), (90, Input::Tick)]);
-        assert_eq!(asks(&out), vec![1, 2, 3]);
-    }
-
-    #[test]
-    fn no_go_before_the_intent_is_recorded() {
-        let (_, out) = run(
-            plan(5, 3),
-            vec![taken(2), Input::AskRefused(NodeIndex(1), refusal(RefusalCode::Overloaded)), taken(4), Input::PartialArrived(partial(2))],
-        );
-        assert!(!out.iter().any(|e| matches!(e, Effect::Go(..) | Effect::Answer(_))));
-        assert_eq!(asks(&out), vec![1, 2, 3, 4], "the next one takes the place of who refused, at once");
-    }
-
-    #[test]
-    fn a_holder_that_forgot_the_ask_is_asked_again() {
-        let forgot = || Input::PartialRefused(NodeIndex(1), refusal(RefusalCode::IntentUnknown));
-        let (c, out) = run(plan(3, 2), vec![taken(1), Input::Recorded(receipt()), forgot(), taken(1), taken(1)]);
-        assert_eq!((asks(&out), goes(&out)), (vec![1, 2, 1], vec![1, 1]));
-        let mut out = Vec::new();
-        let _ = (0..GO_TRIES_MAX).fold(c, |c, _| c.step(UnixMillis(2), forgot(), &mut out).step(UnixMillis(2), taken(1), &mut out));
-        assert_eq!(asks(&out).last(), Some(&3), "but not for ever");
-    }
-
-    #[test]
-    fn a_lost_holder_is_replaced_and_too_many_lost_explain_why() {
-        let gone = |i| Input::PartialRefused(NodeIndex(i), refusal(RefusalCode::NotReady));
-        let (_, out) = run(
-            plan(3, 2),
-            vec![Input::Recorded(receipt()), gone(1), Input::PartialRefused(NodeIndex(2), refusal(RefusalCode::AppRevoked))],
-        );
-        assert_eq!(out.last(), Some(&Effect::Refuse(refusal(RefusalCode::AppRevoked))), "the final reason before the passing one");
-    }
-
-    #[test]
-    fn a_holder_that_is_behind_is_asked_again_but_not_for_ever() {
-        let behind = || Input::PartialRefused(NodeIndex(1), refusal(RefusalCode::NotYet));
-        let inputs = [vec![taken(1), Input::Recorded(receipt())], (0..=GO_TRIES_MAX).map(|_| behind()).collect()].concat();
-        let (_, out) = run(plan(3, 2), inputs);
-        assert_eq!(out.iter().filter(|e| **e == Effect::Go(NodeIndex(1), 7)).count(), 1 + usize::from(GO_TRIES_MAX));
-    }
-
-    #[test]
-    fn the_deadline_ends_it_and_unknown_senders_do_not_count() {
-        let mut out = Vec::new();
-        let c = Coordination::begin(plan(3, 2), &mut out);
-        let c = c.step(UnixMillis(1), Input::Recorded(receipt()), &mut out);
-        let c = c.step(UnixMillis(1), Input::PartialArrived(partial(9)), &mut out);
-        let c = c.step(UnixMillis(100), Input::Tick, &mut out);
-        assert!(c.is_done());
-        assert!(matches!(out.last(), Some(Effect::Refuse(r)) if r.code == RefusalCode::DeadlineExceeded));
-    }
-
-    #[test]
-    fn too_few_holders_are_refused_before_anything_is_recorded() {
-        let (c, out) = run(plan(1, 2), vec![]);
-        assert!(c.is_done());
-        assert!(!out.contains(&Effect::Record));
-    }
-
-    proptest! {
-        /// For any inputs in any order there is at most one end, no effect after it, and no `go` before the record.
-        #[test]
-        fn ends_at_most_once(script in proptest::collection::vec((0u8..7, 1u16..6, 0u64..9), 0..40)) {
-            let mut out = Vec::new();
-            let mut c = Coordination::begin(plan(5, 3), &mut out);
-            let mut recorded = false;
-            let mut now = UnixMillis(1);
-            for (what, who, passed) in script {
-                now = now.plus_ms(passed);
-                let before = out.len();
-                let input = match what {
-                    0 => { recorded = true; Input::Recorded(receipt()) }
-                    1 => Input::AskRefused(NodeIndex(who), refusal(RefusalCode::Overloaded)),
-                    2 => Input::PartialArrived(partial(who)),
-                    3 => Input::PartialRefused(NodeIndex(who), refusal(RefusalCode::NotYet)),
-                    4 => Input::PartialRefused(NodeIndex(who), refusal(RefusalCode::AppRevoked)),
-                    5 => taken(who),
-                    _ => Input::Tick,
-                };
-                let was_done = c.is_done();
-                c = c.step(now, input, &mut out);
-                if was_done { prop_assert_eq!(out.len(), before); }
-                if !recorded { prop_assert!(!out.iter().any(|e| matches!(e, Effect::Go(..)))); }
-            }
-            let ends = out.iter().filter(|e| matches!(e, Effect::Answer(_) | Effect::Refuse(_))).count();
-            prop_assert!(ends <= 1);
-            prop_assert_eq!(ends == 1, c.is_done());
-        }
-
-        /// If any `t` holders answer, the release is served after at most one hedging delay.
-        #[test]
-        fn enough_honest_holders_serve_after_at_most_one_delay(n in 2u16..8, t in 1usize..6, silent in proptest::collection::vec(any::<bool>(), 8)) {
-            let honest = |index: &NodeIndex| !silent[usize::from(index.0)];
-            let plan = Plan { deadline: UnixMillis(10_000), ..plan(n, t) };
-            let answering = plan.holders.iter().filter(|index| honest(index)).count();
-            // All holders of the first round may be silent, because the missing partials are requested together.
-            let first_enough = plan.holders.iter().take(t).filter(|index| !honest(index)).count();
-            let spare_honest = plan.holders.iter().skip(t).take(first_enough).all(honest);
-            prop_assume!(answering >= t && spare_honest);
-            let mut queue = Vec::new();
-            let mut c = Coordination::begin(plan, &mut queue).step(UnixMillis(1), Input::Recorded(receipt()), &mut queue);
-            let mut now = UnixMillis(1);
-            while !c.is_done() {
-                let effects = std::mem::take(&mut queue);
-                let idle = !effects.iter().any(|effect| matches!(effect, Effect::Ask(who) | Effect::Go(who, _) if honest(who)));
-                for effect in effects {
-                    c = match effect {
-                        Effect::Ask(who) if honest(&who) => c.step(now, Input::AskTaken(who), &mut queue),
-                        Effect::Go(who, _) if honest(&who) => c.step(now, Input::PartialArrived(partial(who.0)), &mut queue),
-                        _ => c,
-                    };
-                }
-                if idle && !c.is_done() {
-                    now = now.plus_ms(HEDGE_MS);
-                    prop_assert!(now <= UnixMillis(1 + HEDGE_MS), "a second delay");
-                    c = c.step(now, Input::Tick, &mut queue);
-                }
-            }
-            prop_assert!(matches!(queue.last(), Some(Effect::Answer(_))));
-        }
-    }
-}
+mod tests;

@@ -1,10 +1,13 @@
-//! Distributed key generation over a broadcast channel.
+//! Distributed key generation and resharing over a broadcast channel.
+//!
+//! In a resharing, `t` holders deal their shares instead of fresh secrets, and there is no Commit round. A backup is a resharing from nodes to
+//! custodians, and a recovery is one from custodians to nodes.
 //!
 //! Owns: the public state that every node computes in log order ([`Ceremony`]) and the private state of one node ([`Participant`]). Both
 //! are generic over the group and deterministic: each participant gets one 64-byte seed, and time is an argument.
 //! Never: verifies signatures or evidence (the caller does, before [`Ceremony::apply`]), persists anything, excludes a node (a verdict ends
 //! the attempt and names the culprit).
-//! Source: threshold.md §3.
+//! Source: threshold.md §3, §4.
 //!
 //! ```text
 //!   Commit (h_i) from all ─▶ Deal from all ─▶ Ready from all ─▶ complete: `Switched` is valid
@@ -18,6 +21,7 @@ mod deal;
 mod encryption;
 mod instance;
 mod participant;
+mod public_sharing;
 mod root;
 mod sharing;
 #[cfg(test)]
@@ -29,5 +33,6 @@ pub use deal::{CheckedDeal, DealFault, DealPackage, check_deal, commit_hash};
 pub use encryption::{EncryptionKey, SubshareFault};
 pub use instance::{Instance, InstanceError};
 pub use participant::{Checked, Outcome, Participant, ParticipantError};
-pub use root::{RootParticipant, RootRun};
-pub use sharing::{PublicSharing, ReadyFault, Sharing};
+pub use public_sharing::PublicSharing;
+pub use root::RootRun;
+pub use sharing::{ReadyFault, Sharing};

@@ -118,6 +118,11 @@ impl<G: Group> SecretScalar<G> {
         use_it(&self.value)
     }
 
+    /// The product with a public factor.
+    pub(crate) fn times(&self, factor: G::Scalar) -> Self {
+        Self::new(*self.value * factor)
+    }
+
     /// Adds another secret in place.
     pub(crate) fn accumulate(&mut self, other: &Self) {
         *self.value = *self.value + *other.value;

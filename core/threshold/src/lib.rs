@@ -16,6 +16,7 @@
 //! | [`dkg`] | distributed key generation: dealer, recipient, verdict, ceremony |
 //! | [`share`] | typed shares of the roots |
 //! | [`node_key`] | signatures of ceremony messages |
+//! | [`custodian_key`] | private keys of a custodian |
 //! | [`sign`] | threshold signatures: FROST, ECDSA |
 //! | [`share_file`] | shares and node keys at rest |
 //!
@@ -28,6 +29,7 @@ compile_error!("feature insecure-test-export leaks dealer constants: it is refus
 
 pub mod answer;
 pub mod combine;
+pub mod custodian_key;
 pub mod dkg;
 mod dleq;
 pub mod group;

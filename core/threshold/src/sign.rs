@@ -20,7 +20,7 @@
 //!
 //! The coordinator need not be a signer. None of these messages is secret, but each must be authenticated (node-to-node TLS).
 //!
-//! ## ECDSA: a setup for each epoch, then three rounds between the signers
+//! ## ECDSA: a setup for each pair of holders, then three rounds between the signers
 //! Both machines implement [`ecdsa::Rounds::receive`], which returns the messages to send next. `from` is the authenticated peer. A message
 //! goes directly to its recipient over an encrypted connection, never through a third node: setup messages hold pairwise secrets, and round
 //! messages are meant for one reader.

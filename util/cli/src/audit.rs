@@ -36,7 +36,7 @@ pub(crate) struct Verify {
     /// The node's data folder.
     #[arg(long)]
     data: PathBuf,
-    /// Genesis folder written by `cluster plan`.
+    /// Genesis folder written by `cluster plan`, or by `recover plan` for the log after a recovery.
     #[arg(long)]
     genesis: PathBuf,
     /// Print JSON.
@@ -56,9 +56,19 @@ pub(crate) fn run(command: Command) -> CommandResult {
     if !segments.is_dir() {
         return Err(Failure::unable(format!("{} is no folder", segments.display()), "give the data folder of a node"));
     }
-    let mut verifier = LogVerifier::new(folder.cluster_id, certificates);
-    let (mut torn_bytes, mut next) = (0, 0u64);
-    for (first, run) in runs(&segments)? {
+    let (mut verifier, start) = match folder.recovery.as_ref().and_then(|(_, definition)| definition.base()) {
+        None => (LogVerifier::new(folder.cluster_id, certificates), 0),
+        Some(base) => (LogVerifier::after_recovery(base, certificates).map_err(|error| broken(&error))?, base.size),
+    };
+    let (mut torn_bytes, mut next) = (0, start);
+    let runs = runs(&segments)?.split_off(&start);
+    if start > 0 && !runs.contains_key(&start) {
+        return Err(Failure::unable(
+            format!("the log does not begin at the recovery, record {start}"),
+            "give the genesis folder of its lineage",
+        ));
+    }
+    for (first, run) in runs {
         if first == next {
             let mut reader = SegmentReader::open(&run, None).map_err(unreadable)?;
             for entry in reader.by_ref() {
@@ -73,13 +83,17 @@ pub(crate) fn run(command: Command) -> CommandResult {
         } else {
             // Such a log is not faulty, but it cannot be verified without its beginning.
             return Err(Failure::unable(
-                format!("the log has a gap from {next} to {first}: this node took a snapshot there"),
-                "verify the log of a node that has every record",
+                format!("the log has a gap from {next} to {first}: this node took a snapshot there, or a recovery began"),
+                "verify the log of a node that has every record, with the genesis folder of its lineage",
             ));
         }
     }
     let report = verifier.finish().map_err(|error| broken(&error))?;
-    Ok(print(&report, found, torn_bytes, arguments.json))
+    let mut text = print(&report, found, torn_bytes, arguments.json);
+    if start > 0 && !arguments.json {
+        text += &format!("note: the first {start} records precede the recovery; verify them on an old disk, with the old genesis folder\n");
+    }
+    Ok(text)
 }
 
 /// Folders of runs by their first position.

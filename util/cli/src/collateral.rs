@@ -114,7 +114,7 @@ fn read(dir: &Path) -> Result<(BTreeMap<[u8; 6], TdxCollateral>, X509Pool), Fail
 }
 
 /// Merges the files of `dir` into `base` and verifies the result.
-fn checked(folder: &ClusterFolder, base: &CollateralBundle, dir: &Path) -> Result<CollateralBundle, Failure> {
+pub(crate) fn checked(folder: &ClusterFolder, base: &CollateralBundle, dir: &Path) -> Result<CollateralBundle, Failure> {
     let (tdx, pool) = read(dir)?;
     let merged = merge(base, tdx, &pool, now()).map_err(|error| Failure::wrong(error.to_string(), FETCH_AGAIN))?;
     verify_bundle(&merged, folder)?;

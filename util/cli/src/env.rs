@@ -19,6 +19,7 @@ use crate::cluster::root_key;
 use crate::failure::{CommandResult, Failure};
 use crate::nodes::{COMMAND_TIMEOUT, NodeArguments, Nodes, PAUSE, block_on};
 use crate::operator::{OperatorKey, Yes, consent};
+use crate::waiting::Waiting;
 use crate::{args, files};
 
 #[derive(Subcommand)]
@@ -147,11 +148,13 @@ async fn row(nodes: &Nodes, app_id: &AppId) -> Result<Row, Failure> {
 /// As [`row`], but waits for the signature, which a new key gets within seconds.
 async fn signed_row(nodes: &Nodes, app_id: &AppId) -> Result<Row, Failure> {
     let until = tokio::time::Instant::now() + COMMAND_TIMEOUT;
+    let mut waiting = Waiting::new();
     loop {
         let row = row(nodes, app_id).await?;
         if row.public_key.is_none() || row.signature.is_some() || tokio::time::Instant::now() >= until {
             return Ok(row);
         }
+        waiting.on("the signature of the env key");
         tokio::time::sleep(PAUSE).await;
     }
 }
@@ -212,6 +215,7 @@ fn retry(arguments: &Retry) -> CommandResult {
 /// Waits until the attempt has produced a key.
 async fn published(nodes: &Nodes, app_id: &AppId, attempt: u8, wait: Duration) -> Result<(), Failure> {
     let until = tokio::time::Instant::now() + wait;
+    let mut waiting = Waiting::new();
     loop {
         let row = row(nodes, app_id).await?;
         if row.public_key.is_some() {
@@ -224,6 +228,7 @@ async fn published(nodes: &Nodes, app_id: &AppId, attempt: u8, wait: Duration) -
         if tokio::time::Instant::now() >= until {
             return Err(Failure::unable(format!("no key after {} s; attempt {} is open", wait.as_secs(), row.attempt), hint));
         }
+        waiting.on(format!("the env key of attempt {attempt}"));
         tokio::time::sleep(PAUSE).await;
     }
 }

@@ -57,6 +57,21 @@ pub(crate) fn replace(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
         .map_err(|error| Failure::unable(format!("cannot write {}: {error}", path.display()), "check the folder and its permissions"))
 }
 
+/// As [`replace`], but a crash leaves the old content or the new one.
+pub(crate) fn replace_atomically(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
+    let temporary = path.with_added_extension(format!("{}.new", std::process::id()));
+    let written = File::create(&temporary).and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()));
+    written.and_then(|()| std::fs::rename(&temporary, path)).map_err(|error| {
+        let _may_not_exist = std::fs::remove_file(&temporary);
+        Failure::unable(format!("cannot write {}: {error}", path.display()), "check the folder and its permissions")
+    })
+}
+
+/// Creates a folder, unless it exists.
+pub(crate) fn make_folder(path: &Path) -> Result<(), Failure> {
+    std::fs::create_dir_all(path).map_err(|error| Failure::unable(format!("cannot make {}: {error}", path.display()), "check the path"))
+}
+
 fn write_with_mode(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Failure> {
     let made = OpenOptions::new().write(true).create_new(true).mode(mode).open(path).and_then(|mut file| {
         file.write_all(bytes)?;

@@ -3,23 +3,29 @@
 //! They form and govern a cluster, measure apps, and verify evidence and logs. Each is a function from its arguments to a
 //! `failure::CommandResult`: the text for stdout, or a failure with an exit code and a hint.
 //!
-//! Never: holds a share; accepts a pin from a single node; decides a rule that nodes enforce.
+//! Never: holds a node's share; accepts a pin from a single node; decides a rule that nodes enforce.
 //! Source: architecture.md §9; threshold.md §1.6. `docs/operations.md` shows the commands in order of use.
 #![forbid(unsafe_code)]
 
 mod app;
 mod args;
 mod audit;
+mod backup;
 mod cluster;
 mod collateral;
+mod custodian;
 mod env;
 mod evidence;
 mod explain;
 mod failure;
 mod files;
+mod landmark;
 mod nodes;
 mod operator;
 mod policy;
+mod recover;
+mod rehearsal;
+mod waiting;
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -46,6 +52,9 @@ enum Command {
     /// Manage operator keys.
     #[command(subcommand)]
     Operator(operator::Command),
+    /// Hold a share of the backup of the roots.
+    #[command(subcommand)]
+    Custodian(custodian::Command),
     /// Manage app policies and revocations.
     #[command(subcommand)]
     Policy(policy::Command),
@@ -61,6 +70,12 @@ enum Command {
     /// Show, check, fetch and import the collateral that evidence is verified with.
     #[command(subcommand)]
     Collateral(collateral::Command),
+    /// Copy and verify the state export that a recovery starts from.
+    #[command(subcommand)]
+    Backup(backup::Command),
+    /// Bring back a cluster that has lost too many nodes.
+    #[command(subcommand)]
+    Recover(recover::Command),
     /// Verify a node's audit log.
     #[command(subcommand)]
     Audit(audit::Command),
@@ -91,11 +106,14 @@ fn dispatch(arguments: Arguments) -> CommandResult {
     match arguments.command {
         Command::Cluster(command) => cluster::run(command),
         Command::Operator(command) => operator::run(command),
+        Command::Custodian(command) => custodian::run(command),
         Command::Policy(command) => policy::run(command),
         Command::Env(command) => env::run(command),
         Command::App(command) => app::run(command),
         Command::Evidence(command) => evidence::run(command),
         Command::Collateral(command) => collateral::run(command),
+        Command::Backup(command) => backup::run(command),
+        Command::Recover(command) => recover::run(command),
         Command::Audit(command) => audit::run(command),
         Command::Explain(arguments) => explain::run(&arguments),
     }

@@ -21,6 +21,7 @@ use dstack_runtime::clock::{Clock as _, SystemClock};
 use crate::args;
 use crate::cluster::ClusterFolder;
 use crate::failure::Failure;
+use crate::waiting::Waiting;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most resolved addresses of one host that are tried.
@@ -34,7 +35,7 @@ pub(crate) const PAUSE: Duration = Duration::from_millis(500);
 /// The cluster and the addresses of its nodes.
 #[derive(clap::Args, Debug, Clone)]
 pub(crate) struct NodeArguments {
-    /// Genesis folder written by `cluster plan`.
+    /// Genesis folder written by `cluster plan` or `recover plan`.
     #[arg(long)]
     pub(crate) genesis: std::path::PathBuf,
     /// Address of a node, host:port or https://host:port; may be repeated [default: the addresses in the genesis document]
@@ -62,7 +63,7 @@ pub(crate) struct NodeTcb {
 }
 
 impl NodeTcb {
-    fn policy(&self) -> TcbPolicy {
+    pub(crate) fn policy(&self) -> TcbPolicy {
         let policy = if self.allowed.is_empty() { TcbPolicy::default() } else { TcbPolicy::allowing(&self.allowed) };
         let grace_ms = self.grace.map_or(0, |grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
         let policy = policy.with_grace_ms(grace_ms);
@@ -140,7 +141,7 @@ pub(crate) struct Nodes {
     pub(crate) folder: Arc<ClusterFolder>,
     pub(crate) addresses: Vec<String>,
     dialer: ClientDialer,
-    /// Platform identity of the machine that answered last at each address.
+    /// Device id of the host that answered last at each address.
     machines: Mutex<BTreeMap<String, Vec<u8>>>,
 }
 
@@ -159,7 +160,7 @@ impl Nodes {
         let dialer = ClientDialer::new(None, Arc::new(verifier), Arc::new(move || clock.now()))
             .map_err(|error| Failure::unable(error.to_string(), "report this"))?;
         let addresses = match arguments.nodes.is_empty() {
-            true => folder.genesis.seats.iter().map(|seat| seat.address.clone()).collect(),
+            true => folder.seats().iter().map(|seat| seat.address.clone()).collect(),
             false => arguments.nodes.clone(),
         };
         Ok(Self { folder, addresses, dialer, machines: Mutex::default() })
@@ -181,7 +182,7 @@ impl Nodes {
         for socket in resolved.take(ADDRESSES_MAX) {
             match self.dialer.connect(socket, CONNECT_TIMEOUT).await {
                 Ok(connection) => {
-                    let machine = connection.identity().platform_identity().to_vec();
+                    let machine = connection.identity().device().to_vec();
                     self.machines().insert(address.to_owned(), machine);
                     return Ok(connection);
                 }
@@ -245,7 +246,7 @@ impl Nodes {
     }
 
     /// Number of nodes that must agree: among `t` nodes at least one is honest.
-    fn enough(&self) -> usize {
+    pub(crate) fn enough(&self) -> usize {
         usize::from(self.folder.genesis.t).clamp(1, self.addresses.len().max(1))
     }
 
@@ -257,6 +258,7 @@ impl Nodes {
         read: impl Fn(&[u8]) -> Option<T>,
     ) -> Result<T, CallError> {
         let until = tokio::time::Instant::now() + timeout;
+        let mut waiting = Waiting::new();
         loop {
             let (mut reports, mut refused, mut last) = (Tally::default(), Tally::default(), None);
             let mut counted = BTreeSet::new();
@@ -287,6 +289,7 @@ impl Nodes {
             if tokio::time::Instant::now() >= until {
                 return Err(last.unwrap_or(CallError::Resolve { address: "-".to_owned(), reason: "no node is named".to_owned() }));
             }
+            waiting.on(format!("{} nodes to agree", self.enough()));
             tokio::time::sleep(PAUSE).await;
         }
     }
@@ -310,7 +313,7 @@ impl Nodes {
     ) -> Result<bool, Failure> {
         let until = tokio::time::Instant::now() + timeout;
         let mut verdicts = Verdicts::new(self.enough(), repeated, taken);
-        let mut counted = BTreeSet::new();
+        let (mut counted, mut waiting) = (BTreeSet::new(), Waiting::new());
         loop {
             let mut last = None;
             for address in &self.addresses {
@@ -345,6 +348,7 @@ impl Nodes {
                 let refusal = verdicts.refusals.into_iter().next();
                 return Err(refusal.or(last).unwrap_or_else(|| Failure::usage("no node is named", "name nodes with --node")));
             }
+            waiting.on(format!("{} nodes to record the request", self.enough()));
             tokio::time::sleep(PAUSE).await;
         }
     }

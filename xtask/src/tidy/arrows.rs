@@ -88,6 +88,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "runtime",
             "policy",
             "threshold",
+            "ledger",
             "storage",
             "vectors",
         ],

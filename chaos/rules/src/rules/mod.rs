@@ -8,11 +8,12 @@ mod liveness;
 mod log_time;
 mod records;
 mod replay;
+mod resharing;
 mod revocation;
 mod stops;
 mod threshold;
 
-use crate::history::History;
+use crate::history::{Event, History};
 use crate::index::Index;
 use crate::violation::{Verdict, Violation};
 
@@ -21,9 +22,17 @@ use crate::violation::{Verdict, Violation};
 /// Unless the observed leaves have a gap, they are taken as the whole log, so they must be read after the last answer.
 #[must_use]
 pub fn check(history: &History) -> Vec<Violation> {
-    let index = Index::of(history);
+    let lineages: Vec<History> = lineages(history);
+    let (whole, parts) = ([Index::of(history)], lineages.iter().map(Index::of).collect::<Vec<_>>());
     let broken = RULES.iter().filter_map(|&(rule, name, clauses)| {
-        let (event, detail) = clauses.iter().filter_map(|clause| clause(&index).err()).min()?;
+        let mut offset = 0;
+        let first_broken = |index: &Index<'_>| {
+            let broken = clauses.iter().filter_map(|clause| clause(index).err()).min().map(|(event, detail)| (offset + event, detail));
+            offset += index.history.events.len();
+            broken
+        };
+        let indices = if parts.is_empty() || rule == ACROSS_RECOVERIES { whole.as_slice() } else { &parts };
+        let (event, detail) = indices.iter().find_map(first_broken)?;
         Some(Violation { rule, name: name.to_owned(), event, detail })
     });
     let mut violations: Vec<_> = broken.collect();
@@ -31,9 +40,18 @@ pub fn check(history: &History) -> Vec<Violation> {
     violations
 }
 
+/// The parts of a history between its recoveries; none if it has no recovery.
+fn lineages(history: &History) -> Vec<History> {
+    let parts = history.events.split_inclusive(|timed| matches!(timed.event, Event::Recovery));
+    parts.filter(|part| part.len() < history.events.len()).map(|part| History { events: part.to_vec(), ..history.clone() }).collect()
+}
+
+/// Keys outlast a recovery. Terms, entries and the leaves after the export do not, so the other rules begin anew.
+const ACROSS_RECOVERIES: u8 = 6;
+
 type Clause = fn(&Index<'_>) -> Verdict;
 
-const RULES: [(u8, &str, &[Clause]); 11] = [
+const RULES: [(u8, &str, &[Clause]); 12] = [
     (1, "honest nodes agree", &[agreement::leaves, agreement::states, agreement::acknowledged, agreement::once, agreement::heads]),
     (2, "one leader a term, and nothing goes back", &[leaders::unique, leaders::progress, leaders::votes]),
     (3, "no node stops by itself", &[stops::none]),
@@ -45,4 +63,5 @@ const RULES: [(u8, &str, &[Clause]); 11] = [
     (9, "log time follows honest clocks", &[log_time::steps, log_time::clocks]),
     (10, "service resumes after the faults", &[liveness::served]),
     (11, "attacks stay refused", &[attacks::refused]),
+    (12, "shares are replaced before they are erased", &[resharing::erasures, resharing::records, resharing::repairs]),
 ];

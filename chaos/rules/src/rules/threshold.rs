@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dstack_protocol::RootTag;
-use dstack_protocol::ceremony::{Message, MessageKind};
+use dstack_protocol::ceremony::{CeremonyKind, Message, MessageKind, Open};
 use dstack_protocol::log::RecordKind;
 
 use crate::history::{Answer, Event};
@@ -46,12 +46,16 @@ pub(super) fn partials(index: &Index<'_>) -> Verdict {
 
 /// The log accepts a liar's Deal of a wrong degree as the proof that convicts it. That instance must never get to a Ready.
 pub(super) fn deals(index: &Index<'_>) -> Verdict {
-    let mut wrong = BTreeMap::new();
+    let (mut wrong, mut threshold) = (BTreeMap::new(), index.history.threshold);
     for leaf in &index.log.agreed {
+        if let Some(Open { what, t, .. }) = leaf.accepted(RecordKind::Ceremony) {
+            // Custodians have a threshold of their own.
+            threshold = if what == CeremonyKind::Backup { t } else { index.history.threshold };
+        }
         let Some(Message { kind, inst, body, .. }) = leaf.accepted(RecordKind::Ceremony) else { continue };
         let pos = leaf.record.pos;
         // A Deal begins with the number of its commitments.
-        if kind == MessageKind::Deal && !body.starts_with(&index.history.threshold.to_be_bytes()) {
+        if kind == MessageKind::Deal && !body.starts_with(&threshold.to_be_bytes()) {
             require!(index.history.liar.is_some(), leaf.event, "the Deal of leaf {pos} does not commit to t coefficients");
             wrong.insert(inst, pos);
         } else if let (MessageKind::Ready, Some(deal)) = (kind, wrong.get(&inst)) {

@@ -92,7 +92,16 @@ fn a_timelock_takes_log_time_and_t_monotonic_clocks() {
 
 fn admit(run: &mut Run, key: u8) -> [u8; 32] {
     let node = AllowedNode { platform: Platform::Tdx, measurement: vec![1] };
-    let body = AdmitBody { seat: NODE, node_key: [key; 32], incarnation: 1, node, beacon_pos: 0, beacon: [0; 32], evidence: vec![] };
+    let body = AdmitBody {
+        seat: NODE,
+        node_key: [key; 32],
+        incarnation: 1,
+        node,
+        host: [1; 32],
+        beacon_pos: 0,
+        beacon: [0; 32],
+        evidence: vec![],
+    };
     run.leaf(Admission, 0, message(MessageKind::Admit, 0, &body.encode()));
     AdmitBody::digest(&body.encode())
 }

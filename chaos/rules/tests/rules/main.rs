@@ -4,5 +4,6 @@ mod consensus;
 mod governance;
 mod output;
 mod releases;
+mod resharing;
 mod run;
 mod time;

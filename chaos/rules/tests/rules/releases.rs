@@ -14,7 +14,7 @@ fn partial() -> Event {
     Event::Partial { node: NODE, intent_id: intent(Client).id() }
 }
 
-fn root(key: u8, threshold: u16, holders: u16) -> Event {
+pub(crate) fn root(key: u8, threshold: u16, holders: u16) -> Event {
     let holders = (1..=holders).map(NodeIndex).collect();
     Event::Root { node: NODE, root: RootTag::Prf, epoch: Epoch(1), threshold, public_key: vec![key], holders }
 }

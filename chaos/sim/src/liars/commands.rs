@@ -98,7 +98,7 @@ async fn claim_seat(liar: &Liar, seat: Seat, vouches: u16) -> Option<()> {
     let (key, (beacon_pos, beacon), member) = (NodeKey::new(Secret::take(&mut random::bytes())), latest_beacon(liar)?, &liar.node.member);
     let (node_key, incarnation, node) = (key.public(), u64::MAX, member.definition.genesis().allowed_nodes[0].clone());
     let evidence = member.evidence.evidence(binding::admit(&liar.cluster_id, seat, &node_key, incarnation, beacon_pos, &beacon)).unwrap();
-    let body = AdmitBody { seat, node_key, incarnation, node, beacon_pos, beacon, evidence }.encode();
+    let body = AdmitBody { seat, node_key, incarnation, node, host: [0; 32], beacon_pos, beacon, evidence }.encode();
     let vouch = member.node_key.sign_message(&liar.cluster_id, MessageKind::Vouch, liar.index, [0; 32], AdmitBody::digest(&body).into());
     liar.propose(Command::Ceremony(key.sign_message(&liar.cluster_id, MessageKind::Admit, NodeIndex(0), [0; 32], body))).await?;
     for _ in 0..vouches {

@@ -1,6 +1,5 @@
 //! Lies in Raft's messages that must neither fork nor shorten an honest log.
 
-use dstack_protocol::command::Command;
 use dstack_protocol::{Seat, Wire as _};
 use dstack_raft::RpcKind;
 
@@ -126,5 +125,5 @@ fn last_applied(node: &Node) -> Option<LogId> {
 fn next_entry(victim: &Node, vote: Vote) -> Option<Append> {
     let prev = last_applied(victim)?;
     let next = LogId { term: vote.term, seat: vote.seat, index: prev.index + 1 };
-    Some(Append { vote, prev: Some(prev), commit: Some(next), entries: vec![next.entry(&Command::Step(clients::marker()).encode())] })
+    Some(Append { vote, prev: Some(prev), commit: Some(next), entries: vec![next.entry(&clients::marker().encode())] })
 }

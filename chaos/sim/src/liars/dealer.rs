@@ -1,17 +1,15 @@
-//! A dealer that raises the threshold of root `prf`, so that `t` holders could not use it.
+//! Deals of root `prf` that the shipped code cannot make.
 //!
-//! Source: Trail of Bits, "Breaking the shared key in threshold signature schemes" (2024); threshold.md §3.
+//! Source: Trail of Bits, "Breaking the shared key in threshold signature schemes" (2024); threshold.md §3, §4.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 
 use chacha20poly1305::aead::AeadInOut as _;
 use chacha20poly1305::{ChaCha20Poly1305, KeyInit as _};
-use dstack_ledger::commands::ceremony::joined_holders;
-use dstack_protocol::ceremony::{self, DealBody, DealtShare, InstHolder, Message, MessageKind};
-use dstack_protocol::command::Command;
+use dstack_ledger::runs::joined_holders;
+use dstack_protocol::ceremony::{self, CeremonyKind, DealBody, DealtShare, Message, MessageKind};
 use dstack_protocol::state::State;
-use dstack_protocol::{NodeIndex, RootTag, Wire as _};
-use dstack_raft::RpcKind;
+use dstack_protocol::{ClusterId, RootTag};
 use dstack_threshold::dkg::commit_hash;
 use dstack_threshold::group::{Group as _, Ristretto255 as G};
 use hkdf::Hkdf;
@@ -19,64 +17,45 @@ use sha2::Sha256;
 
 use super::liar::Liar;
 use crate::executor::until;
-use crate::faults::lose;
-use crate::injection::Effect;
 use crate::random;
-use crate::wire::{self, Request, Route};
 
-/// The liar replaces the Commit and the Deal that it forwards to the leader. Rule 7 requires that nobody becomes Ready.
+/// The liar raises the threshold in the first key generation, so that `t` holders could not use the root. Rule 7 requires that nobody
+/// becomes Ready.
 pub(super) async fn higher_threshold(liar: &Liar) -> Option<()> {
-    let (world, node, cluster_id) = (liar.world, Arc::clone(&liar.node), liar.cluster_id);
-    // A leader forwards nothing, so the liar gives up that role as soon as the others can elect one.
-    let (seat, honest) = (liar.seat, world.honest());
-    let _follows = lose(world, move |request| {
-        let is_of_leader = matches!(request.route, Route::Raft(RpcKind::Append | RpcKind::Vote | RpcKind::PreVote));
-        request.from == seat && is_of_leader && honest.iter().all(|other| world.takes_part(*other))
-    });
-    let dealt = OnceLock::new();
-    let forged = move |request: &Request| {
-        let (patience_ms, command): (u32, Vec<u8>) = wire::decode(&request.body);
-        let Ok(Command::Ceremony(Message { kind, index, inst, .. })) = Command::decode(&command) else { return None };
-        let first = |state: &State| {
-            let attempt = state.attempt.as_ref().filter(|attempt| attempt.open.attempt == 1 && request.from == node.process.seat)?;
-            joined_holders(state, attempt, RootTag::Prf).filter(|all| ceremony::inst(&cluster_id, &attempt.open, RootTag::Prf, all) == inst)
-        };
-        let holders = node.read(first).ok()??;
-        let body = dealt.get_or_init(|| deal(&inst, index, &holders, world.plan.threshold() + 1));
-        let body = match kind {
-            MessageKind::Commit => commit_hash(&inst, index, body).to_vec(),
-            MessageKind::Deal => body.clone(),
-            _ => return None,
-        };
-        let message = node.member.node_key.sign_message(&cluster_id, kind, index, inst, body);
-        Some(wire::encode(&(patience_ms, Command::Ceremony(message).encode())))
-    };
-    let effect = Effect::Requests(Box::new(move |request| {
-        if request.route == Route::Raft(RpcKind::Propose)
-            && let Some(body) = forged(request)
-        {
-            request.body = body;
+    let (world, cluster_id, dealt) = (liar.world, liar.cluster_id, OnceLock::new());
+    let effect = liar.forging(move |state, message| {
+        if let Some(deal) = deal(state, &cluster_id, message, state.genesis.t + 1).filter(|_| state.attempts == 1) {
+            let body = dealt.get_or_init(|| deal.encode());
+            message.body =
+                if message.kind == MessageKind::Commit { commit_hash(&message.inst, message.index, body).into() } else { body.clone() };
         }
         true
-    }));
+    });
     liar.altering(effect, until(30_000, || world.is_formed().then_some(()))).await
 }
 
-/// A Deal that is valid but for its degree. The shipped code cannot make one.
-fn deal(inst: &[u8; 32], dealer: NodeIndex, holders: &[InstHolder], threshold: u16) -> Vec<u8> {
+/// A Deal of a random polynomial, with right sub-shares and a valid proof. `None` unless `message` is a Commit or a Deal of root `prf`.
+pub(super) fn deal(state: &State, cluster_id: &ClusterId, message: &Message, threshold: u16) -> Option<DealBody> {
+    let attempt = state.attempt.as_ref().filter(|_| matches!(message.kind, MessageKind::Commit | MessageKind::Deal))?;
+    let (inst, dealer, holders) = (&message.inst, message.index.0.to_be_bytes(), joined_holders(state, attempt, RootTag::Prf)?);
+    (ceremony::inst(cluster_id, &attempt.open, RootTag::Prf, &holders) == *inst).then_some(())?;
     let (scalar, public) = (|| G::scalar_from_uniform(&random::bytes()), |scalar| G::encode(&G::mul_base(&scalar)));
-    let (coefficients, nonce, dealer): (Vec<_>, _, _) = ((0..threshold).map(|_| scalar()).collect(), scalar(), dealer.0.to_be_bytes());
-    let challenge = G::hash_to_scalar(&[b"DKMS-V1-POP", inst, &dealer, &public(coefficients[0]), &public(nonce)]);
-    let shares = holders.iter().map(|holder| {
-        let (at, secret) = (G::scalar_from_u64(holder.index.0.into()), scalar());
+    let (coefficients, secrets): (Vec<_>, Vec<_>) =
+        ((0..threshold).map(|_| scalar()).collect(), holders.iter().map(|_| scalar()).collect());
+    let shares = holders.iter().zip(&secrets).map(|(holder, secret)| {
+        let at = G::scalar_from_u64(holder.index.0.into());
         let mut share = G::encode_scalar(&coefficients.iter().rfold(G::scalar_from_u64(0), |sum, coefficient| sum * at + coefficient));
-        let (ephemeral, aad, mut key) = (public(secret), [&inst[..], &dealer, &holder.index.0.to_be_bytes()].concat(), [0; 32]);
-        let shared = G::encode(&G::mul(&G::decode(&holder.ek).unwrap(), &secret));
+        let (ephemeral, aad, mut key) = (public(*secret), [&inst[..], &dealer, &holder.index.0.to_be_bytes()].concat(), [0; 32]);
+        let shared = G::encode(&G::mul(&G::decode(&holder.ek).unwrap(), secret));
         Hkdf::<Sha256>::new(Some(b"DKMS-V1-DEAL"), &shared).expand_multi_info(&[&aad, &ephemeral, &holder.ek], &mut key).unwrap();
         let tag = ChaCha20Poly1305::new(&key.into()).encrypt_inout_detached(&[0; 12].into(), &aad, share.as_mut_slice().into()).unwrap();
         DealtShare { to: holder.index, ephemeral, ct: [&share[..], &tag[..]].concat().try_into().unwrap() }
     });
+    let (label, proven) =
+        if attempt.open.what == CeremonyKind::Dkg { ("DKMS-V1-POP", &coefficients[..1]) } else { ("DKMS-V1-EPHEMERALS", &secrets[..]) };
+    let (nonce, points): (_, Vec<u8>) = (scalar(), proven.iter().flat_map(|secret| public(*secret)).collect());
+    let challenge = G::hash_to_scalar(&[label.as_bytes(), inst, &dealer, &points, &public(nonce)]);
+    let response = nonce + proven.iter().rfold(G::scalar_from_u64(0), |sum, secret| (sum + secret) * challenge);
     let commitments = coefficients.iter().map(|coefficient| public(*coefficient).to_vec()).collect();
-    let possession = Some((G::encode_scalar(&challenge), G::encode_scalar(&(nonce + challenge * coefficients[0]))));
-    DealBody { commitments, possession, shares: shares.collect() }.encode()
+    Some(DealBody { commitments, possession: (G::encode_scalar(&challenge), G::encode_scalar(&response)), shares: shares.collect() })
 }

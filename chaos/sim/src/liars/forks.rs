@@ -1,32 +1,63 @@
 //! Lies that Raft does not tolerate. Logs may diverge, but no node may panic, and no key may change or leave without a record.
 
-use dstack_protocol::Wire as _;
+use dstack_ledger::commands::epochs;
+use dstack_protocol::ceremony::{MessageKind, Step, StepKind};
 use dstack_protocol::command::Command;
+use dstack_protocol::state::State;
+use dstack_protocol::{Seat, Wire as _};
 use dstack_raft::RpcKind;
 
 use super::liar::Liar;
 use crate::clients;
-use crate::executor::sleep;
+use crate::executor::{sleep, until};
 use crate::faults::duration_ms;
-use crate::injection::Effect;
+use crate::injection::{Effect, inject};
 use crate::random::{between, chance, pick};
 use crate::wire::{self, Append, AppendResponse, LogId, Route, Vote, VoteRequest, VoteResponse};
 
 /// The leader sends one follower another command under the same log id.
 pub(super) async fn equivocation(liar: &Liar) -> Option<()> {
     liar.lead().await?;
-    let (victim, told) = (liar.victim()?.process.seat, Command::Step(clients::marker()));
-    let (real, forged) = (told.encode(), Command::Step(clients::marker()).encode());
-    let effect = Effect::Requests(Box::new(move |request| {
+    let (victim, told) = (liar.victim()?.process.seat, clients::marker());
+    liar.altering(substitute(victim, &told, &clients::marker()), futures::future::join(liar.propose(told), sleep(1000))).await;
+    liar.propose(Command::Checkpoint).await.map(drop)
+}
+
+/// The leader aborts a complete resharing, but shows one follower `Switched`, a Live of its own and `Finalized`. Rule 12 requires that this
+/// follower keeps its old share.
+pub(super) async fn false_switch(liar: &Liar) -> Option<()> {
+    liar.lead().await?;
+    let victim = liar.victim()?;
+    let is_no_switch = |command: &mut Command| !matches!(command, Command::Step(step) if step.kind == StepKind::Switched);
+    let _held = inject("altered messages", &[liar.seat], Effect::Proposals(Box::new(is_no_switch)));
+    clients::refresh(liar.world, victim.process.seat).await;
+    let open = until(5000, || liar.read(|state| Some(state.attempt.as_ref().filter(|row| row.awaited.is_empty())?.open.clone()))).await?;
+    let step = |kind| Command::Step(Step { kind, join_id: open.join_id(&liar.cluster_id), blamed: Vec::new() });
+    let shown = substitute(victim.process.seat, &step(StepKind::Aborted), &step(StepKind::Switched));
+    let _shown = inject("altered messages", &[liar.seat], shown);
+    liar.propose(step(StepKind::Aborted)).await?;
+    let live = |state: &State| {
+        let row = epochs::active(state).filter(|row| row.attempt == open.attempt && !state.resharing.live.is_empty())?;
+        Some(liar.node.member.node_key.sign_message(&liar.cluster_id, MessageKind::Live, liar.index, row.inst, epochs::live_body(state)))
+    };
+    liar.propose(Command::Ceremony(until(2000, || victim.read(live).ok()?).await?)).await?;
+    liar.propose(step(StepKind::Finalized)).await?;
+    liar.hit_if(true);
+    sleep(500).await;
+    Some(())
+}
+
+/// Replaces a command with another of the same length in all requests to `victim`.
+fn substitute(victim: Seat, real: &Command, forged: &Command) -> Effect {
+    let (real, forged) = (real.encode(), forged.encode());
+    Effect::Requests(Box::new(move |request| {
         if request.to == victim
             && let Some(at) = request.body.windows(real.len()).position(|bytes| bytes == real)
         {
             request.body[at..at + real.len()].copy_from_slice(&forged);
         }
         true
-    }));
-    liar.altering(effect, futures::future::join(liar.propose(told), sleep(1000))).await;
-    liar.propose(Command::Checkpoint).await.map(drop)
+    }))
 }
 
 pub(super) async fn mutated_requests(liar: &Liar) -> Option<()> {

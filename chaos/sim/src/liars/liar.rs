@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use dstack_actors::recorder::Author;
+use dstack_protocol::ceremony::Message;
 use dstack_protocol::command::{Command, Outcome};
 use dstack_protocol::release::Intent;
 use dstack_protocol::state::State;
@@ -30,7 +31,6 @@ const TRIES_MAX: usize = 30;
 
 static IS_ESTABLISHED: AtomicBool = AtomicBool::new(false);
 static HAS_DISRUPTED: AtomicBool = AtomicBool::new(false);
-static HAS_FORKED: AtomicBool = AtomicBool::new(false);
 
 /// The harm that the design accepts from an attack.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -68,7 +68,7 @@ pub(super) async fn attempt(world: World, name: &'static str, class: Class, scri
     };
     let Some((index, node)) = until(10_000, able).await else { return false };
     HAS_DISRUPTED.fetch_or(class == Class::Disruptive, Relaxed);
-    if class == Class::Forking && !HAS_FORKED.swap(true, Relaxed) {
+    if class == Class::Forking && !std::mem::replace(&mut world.census.borrow().may_be_forked, true) {
         timeline::record(Event::Equivocation);
     }
     let cluster_id = *world.platform.definition.cluster_id();
@@ -148,6 +148,19 @@ impl Liar {
         let result = work.await;
         self.hit_if(altered.0.has_hit());
         result
+    }
+
+    /// Lets `alter` change each ceremony message of this process before it is signed, and say whether to post it.
+    pub(super) fn forging(&self, alter: impl Fn(&State, &mut Message) -> bool + Send + Sync + 'static) -> Effect {
+        let (node, cluster_id, index) = (Arc::clone(&self.node), self.cluster_id, self.index);
+        Effect::Proposals(Box::new(move |command| match command {
+            Command::Ceremony(message) if message.index == index && node.process.is_alive() => {
+                let posts = node.read(|state| alter(state, message)) == Ok(true);
+                message.sig = node.member.node_key.sign(&message.signed_bytes(&cluster_id));
+                posts
+            }
+            _ => true,
+        }))
     }
 
     /// An honest node that trusts its state. A message that is sent without a further wait reaches this process or none.

@@ -9,6 +9,7 @@ mod dealer;
 mod forks;
 mod liar;
 mod releases;
+mod resharing;
 mod signatures;
 mod snapshots;
 
@@ -47,6 +48,7 @@ macro_rules! attacks {
 
 /// With fewer nodes, no honest one may lose its disk beside a liar.
 const FIVE: Plan = Plan { nodes: 5, ..Plan::RAFT };
+const FIVE_HOLDERS: Plan = Plan { nodes: 5, ..Plan::CLUSTER };
 const WITH_CA: Plan = Plan { roots: &[RootTag::Prf, RootTag::Ca], ..Plan::RAFT };
 
 pub(crate) const ALL: &[Attack] = attacks![
@@ -61,6 +63,7 @@ pub(crate) const ALL: &[Attack] = attacks![
     consensus::m10_high_terms_in_responses: Disruptive, Plan::RAFT;
     consensus::selective_silence: Disruptive, Plan::RAFT;
     forks::equivocation: Forking, Plan::RAFT;
+    forks::false_switch: Forking, Plan::CLUSTER;
     forks::mutated_requests: Forking, Plan::RAFT;
     forks::mutated_responses: Forking, Plan::RAFT;
     commands::s6_revoked_seat: Disruptive, Plan::CLUSTER;
@@ -80,6 +83,13 @@ pub(crate) const ALL: &[Attack] = attacks![
     signatures::s8_hosts_of_another_seat: Futile, WITH_CA;
     signatures::g5_runs_in_other_names: Disruptive, Plan { roots: &RootTag::ALL, ..Plan::RAFT };
     dealer::higher_threshold: Forming, Plan::CLUSTER;
+    resharing::wrong_constant: Futile, FIVE_HOLDERS;
+    resharing::wrong_sub_shares: Futile, FIVE_HOLDERS;
+    resharing::false_complaint: Futile, FIVE_HOLDERS;
+    resharing::silent_dealer: Futile, FIVE_HOLDERS;
+    resharing::join_with_bad_evidence: Futile, FIVE_HOLDERS;
+    resharing::withheld_live: Futile, FIVE_HOLDERS;
+    resharing::follower_opens_and_aborts: Futile, Plan::CLUSTER;
 ];
 
 /// Replaces most of a run's kinds of fault with attacks.

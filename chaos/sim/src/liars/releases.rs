@@ -64,7 +64,7 @@ fn wrong_partial(state: &State, intent_id: &[u8; 32], request: &ReleaseRequest, 
     let share = PrfShare::new(real.index, generation, real.epoch, scalar.to_secret(), &Ristretto255::encode(&scalar.public())).unwrap();
     let mut plain = evaluate(&share, &Batch::of_request(request).unwrap(), &random::bytes()).into_plain(row.pos, row.size, row.log_root);
     if chance(50) {
-        plain.vk.copy_from_slice(&state.roots[&(generation, RootTag::Prf)].vks[&real.index].0);
+        plain.vk.copy_from_slice(&state.roots[&(generation, RootTag::Prf)].vks.get(&real.index)?.0);
     }
     let context = AnswerContext { cluster_id: &request.cluster_id, generation, req_hash: &request.req_hash() };
     seal_partial(plain, &context, &request.epk, Secret::take(&mut random::bytes())).ok()

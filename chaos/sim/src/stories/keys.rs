@@ -9,7 +9,7 @@ use dstack_protocol::state::State;
 use dstack_raft::RpcKind;
 use dstack_rules::Answer;
 
-use super::opening::{A, B, C, led_by_a};
+use super::opening::{A, B, C, led_by_a, until_state};
 use crate::clients::{APPS, PATIENCE, beacon, govern, release, release_legacy};
 use crate::executor::{sleep, until};
 use crate::faults::{hide_commits, lose, lose_disk};
@@ -18,10 +18,6 @@ use crate::random::between;
 use crate::wire::{self, Request, Route};
 use crate::workload::ready;
 use crate::world::World;
-
-async fn until_state(world: World, holds: impl Fn(&State) -> bool) {
-    until(30_000, || world.node(world.leader()?)?.read(&holds).ok()?.then_some(())).await.unwrap();
-}
 
 /// A request is sent again after its app was revoked. Its intent was in the log already, so followers that had not applied the revocation
 /// yet released the key.

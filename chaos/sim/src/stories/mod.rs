@@ -4,13 +4,20 @@
 
 mod consensus;
 mod keys;
+pub(crate) mod kill_table;
 mod opening;
+mod recovery;
+mod resharing;
+
+use dstack_protocol::RootTag;
 
 use crate::faults::Script;
 use crate::liars;
 use crate::plan::Plan;
 
 const PURGING: Plan = Plan { log_kept_entries: 0, ..Plan::RAFT };
+const KEYLESS: Plan = Plan { keyless: 3, ..Plan::CLUSTER };
+const FIVE: Plan = Plan { nodes: 5, ..Plan::CLUSTER };
 
 #[derive(Clone)]
 pub(crate) struct Story {
@@ -54,7 +61,35 @@ pub(crate) fn all() -> Vec<Story> {
         keys::answer_to_a_join_is_lost: Plan::CLUSTER,
         keys::beacon_is_not_cosigned: Plan::CLUSTER,
         keys::clock_is_wrong_during_an_admission: Plan::RAFT,
+        resharing::keyless_nodes_restart_in_turn: Plan { log_kept_entries: 0, ..KEYLESS },
+        resharing::holder_restarts_before_its_live: KEYLESS,
+        resharing::shares_are_refreshed_after_a_day: Plan::CLUSTER,
+        resharing::no_client_sees_a_switch: Plan { latency_ms_max: 25, flush_ms_max: 10, ..Plan::CLUSTER },
+        resharing::all_roots_are_repaired: Plan { roots: &RootTag::ALL, ..KEYLESS },
+        resharing::holder_misses_a_refresh: FIVE,
+        resharing::old_share_cannot_be_erased: Plan::CLUSTER,
+        resharing::disk_of_an_older_epoch_is_restored: Plan::CLUSTER,
+        resharing::share_is_lost_while_four_epochs_are_kept: Plan::CLUSTER,
+        resharing::holder_returns_among_strangers: Plan { keyless: 4, ..FIVE },
+        resharing::holder_returns_to_a_snapshot_of_strangers: Plan { keyless: 4, log_kept_entries: 0, ..FIVE },
+        recovery::total_loss_is_recovered: Plan { roots: &[RootTag::Prf, RootTag::Ca], ..KEYLESS },
+        recovery::total_loss_of_sealed_disks_is_recovered: FIVE,
     ];
     let attacks = liars::ALL.iter().map(|attack| Story { name: attack.name, plan: attack.plan.clone(), script: attack.story });
     bugs.into_iter().chain(attacks).collect()
+}
+
+/// The rows of the kill table.
+pub(crate) fn rows(fatal_call: Option<u64>) -> Vec<Story> {
+    use kill_table::{DEALER, LEADER, NEW_HOLDER, STAYING_HOLDER, row};
+    let role = |sealing, keyless, script: Script| {
+        [(sealing, 0), (keyless, FIVE.nodes)].map(|(name, keyless)| Story { name, plan: Plan { keyless, fatal_call, ..FIVE }, script })
+    };
+    let roles = [
+        role("kill_dealer", "kill_keyless_dealer", |world| Box::pin(row(world, DEALER))),
+        role("kill_staying_holder", "kill_keyless_staying_holder", |world| Box::pin(row(world, STAYING_HOLDER))),
+        role("kill_new_holder", "kill_keyless_new_holder", |world| Box::pin(row(world, NEW_HOLDER))),
+        role("kill_leader", "kill_keyless_leader", |world| Box::pin(row(world, LEADER))),
+    ];
+    roles.concat()
 }

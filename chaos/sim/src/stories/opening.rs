@@ -1,6 +1,7 @@
 //! The common opening of stories.
 
 use dstack_protocol::Seat;
+use dstack_protocol::state::State;
 
 use crate::clients::write;
 use crate::executor::{sleep, until};
@@ -11,6 +12,8 @@ use crate::world::World;
 pub(super) const A: Seat = Seat(1);
 pub(super) const B: Seat = Seat(2);
 pub(super) const C: Seat = Seat(3);
+pub(super) const D: Seat = Seat(4);
+pub(super) const E: Seat = Seat(5);
 
 /// Waits for a formed, idle cluster that [`A`] leads.
 pub(super) async fn led_by_a(world: World) -> &'static [Guest] {
@@ -20,4 +23,9 @@ pub(super) async fn led_by_a(world: World) -> &'static [Guest] {
     write(world, A).await;
     sleep(1500).await;
     guests
+}
+
+/// Waits until `holds` is true of the leader's state.
+pub(super) async fn until_state(world: World, holds: impl Fn(&State) -> bool) {
+    until(30_000, || world.node(world.leader()?)?.read(&holds).ok()?.then_some(())).await.unwrap();
 }

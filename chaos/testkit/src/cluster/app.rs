@@ -27,7 +27,7 @@ pub struct App {
 /// because emulated agents request their keys only then.
 pub fn emulated_guests(kind: MachineKind) -> Vec<String> {
     let image = match kind {
-        MachineKind::Tdx => vec!["--os-image".to_owned(), hex::encode(guest_image())],
+        MachineKind::Tdx | MachineKind::GcpTdx => vec!["--os-image".to_owned(), hex::encode(guest_image())],
         // An enclave's image is its compose hash.
         MachineKind::Nitro => Vec::new(),
     };
@@ -66,7 +66,19 @@ impl Cluster {
             // The app CA's key is derived where `SignCert` is served.
             command.args(["--class", "disk,env,k256,custom,p256", "--allow-legacy"]);
         }
-        value(&run(&mut command)?, "state")
+        self.approved(&mut command)
+    }
+
+    /// Runs a proposal, and has further operators approve it while it is pending. Returns the state of the action.
+    pub(super) fn approved(&self, proposal: &mut Command) -> Result<String, ClusterError> {
+        let mut out = run(proposal)?;
+        for operator in self.operators.iter().skip(1) {
+            if value(&out, "state")? == "pending" {
+                let approve = ["policy", "approve", &value(&out, "action")?, "--yes", "--genesis"];
+                out = run(self.dstack()?.args(approve).arg(self.genesis()).arg("--key").arg(&operator.key))?;
+            }
+        }
+        value(&out, "state")
     }
 
     /// Revokes an app. Returns the state of the action.

@@ -17,9 +17,35 @@ pub struct KeyFile {
     pub check_values: Vec<(String, String)>,
 }
 
+/// A `dstack-util get-keys` command that can run repeatedly, and on another thread than the cluster's.
+#[derive(Debug)]
+pub struct KeyFetcher {
+    command: Command,
+    path: PathBuf,
+    kcv: PathBuf,
+}
+
+impl KeyFetcher {
+    /// Fetches the keys as a new guest would, without the files of an earlier run.
+    pub fn fetch_anew(&mut self) -> Result<KeyFile, ClusterError> {
+        let _may_not_exist = [&self.path, &self.kcv].map(std::fs::remove_file);
+        self.fetch()
+    }
+
+    fn fetch(&mut self) -> Result<KeyFile, ClusterError> {
+        run(&mut self.command)?;
+        Ok(KeyFile { path: self.path.clone(), check_values: check_values(&self.kcv)? })
+    }
+}
+
 impl Cluster {
     /// Fetches the app's keys on `machine` into a new file `<name>.keys.json`.
     pub fn fetch_keys(&self, machine: &str, app: &App, name: &str) -> Result<KeyFile, ClusterError> {
+        self.key_fetcher(machine, app, name)?.fetch()
+    }
+
+    /// Prepares the command of [`Self::fetch_keys`].
+    pub fn key_fetcher(&self, machine: &str, app: &App, name: &str) -> Result<KeyFetcher, ClusterError> {
         let (path, kcv) = (self.dir().join(format!("{name}.keys.json")), self.dir().join(format!("{name}.kcv.json")));
         let mut command = Command::new(self.binaries.path("dstack-util")?);
         command.args(["get-keys", "--kms-url", &self.kms_urls(), "--device", &self.device.text(machine), "--compose"]).arg(&app.compose);
@@ -27,7 +53,6 @@ impl Cluster {
             command.arg("--software-root").arg(root);
         }
         command.arg("--collateral").arg(self.device.collateral()).arg("--output").arg(&path).arg("--kcv-file").arg(&kcv);
-        run(&mut command)?;
-        Ok(KeyFile { path, check_values: check_values(&kcv)? })
+        Ok(KeyFetcher { command, path, kcv })
     }
 }

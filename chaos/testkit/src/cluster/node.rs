@@ -163,7 +163,7 @@ impl Node {
     }
 
     /// SIGTERM, without waiting.
-    pub(crate) fn send_sigterm(&mut self) -> Result<(), ClusterError> {
+    pub fn send_sigterm(&mut self) -> Result<(), ClusterError> {
         self.process.as_mut().map_or(Ok(()), Process::send_sigterm)
     }
 

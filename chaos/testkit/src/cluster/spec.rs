@@ -13,6 +13,8 @@ use super::hosts::Hosts;
 pub enum MachineKind {
     /// Intel TDX.
     Tdx,
+    /// Intel TDX on Google Cloud, for nodes only.
+    GcpTdx,
     /// AWS Nitro Enclave.
     Nitro,
 }
@@ -23,6 +25,7 @@ impl MachineKind {
     pub fn name(self) -> &'static str {
         match self {
             Self::Tdx => "tdx",
+            Self::GcpTdx => "gcp-tdx",
             Self::Nitro => "nitro",
         }
     }

@@ -1,6 +1,6 @@
 //! The command-line syntax of an emulated machine.
 //!
-//! `NAME=SOCKET[,platform=tdx|nitro][,quote=4|5|5.td15][,tcb=up-to-date|out-of-date|revoked][,platform-key=none]`
+//! `NAME=SOCKET[,platform=tdx|gcp-tdx|nitro][,instance=NAME][,quote=4|5|5.td15][,tcb=up-to-date|out-of-date|revoked][,platform-key=none]`
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -17,6 +17,8 @@ pub struct MachineSpec {
     pub name: String,
     pub socket: PathBuf,
     pub kind: MachineKind,
+    /// The Google Cloud instance that runs on this machine. `platform=gcp-tdx` alone gives it the machine's name.
+    pub instance: Option<String>,
     /// Whether it has a key bound to the measurement; plain TDX, GCP and AWS have none.
     pub platform_key: bool,
 }
@@ -51,7 +53,10 @@ impl MachineSpec {
                 Host::tdx_with(&self.name, roots, platform, format)
             }
         };
-        host.map(|host| if self.platform_key { host } else { host.without_platform_key() })
+        match &self.instance {
+            Some(instance) => host?.with_instance(instance, roots),
+            None => host.map(|host| if self.platform_key { host } else { host.without_platform_key() }),
+        }
     }
 }
 
@@ -68,9 +73,12 @@ impl FromStr for MachineSpec {
         let mut parts = rest.split(',');
         let socket = parts.next().filter(|path| !path.is_empty()).ok_or_else(|| wrong("the socket is missing"))?;
         let (mut nitro, mut format, mut tcb, mut platform_key) = (false, None, None, true);
+        let mut instance = None;
         for part in parts {
             match part {
                 "platform=tdx" => nitro = false,
+                "platform=gcp-tdx" => instance = instance.or(Some(name)),
+                _ if part.starts_with("instance=") => instance = part.strip_prefix("instance="),
                 "platform=nitro" => nitro = true,
                 "quote=4" => format = Some(QuoteFormat::V4),
                 "quote=5" => format = Some(QuoteFormat::V5Td10),
@@ -80,17 +88,18 @@ impl FromStr for MachineSpec {
                 "tcb=revoked" => tcb = Some(Tcb::Revoked),
                 "platform-key=none" => platform_key = false,
                 _ => {
-                    let options = "options: platform=tdx|nitro, quote=4|5|5.td15, tcb=up-to-date|out-of-date|revoked, platform-key=none";
+                    let options = "options: platform=tdx|gcp-tdx|nitro, instance=NAME, quote=4|5|5.td15, \
+                                   tcb=up-to-date|out-of-date|revoked, platform-key=none";
                     return Err(wrong(options));
                 }
             }
         }
         let kind = match (nitro, format, tcb) {
-            (true, None, None) => MachineKind::Nitro,
-            (true, ..) => return Err(wrong("quote and tcb are options of TDX")),
+            (true, None, None) if instance.is_none() => MachineKind::Nitro,
+            (true, ..) => return Err(wrong("instance, quote and tcb are options of TDX")),
             (false, format, tcb) => MachineKind::Tdx(format.unwrap_or(QuoteFormat::V4), tcb.unwrap_or(Tcb::UpToDate)),
         };
-        Ok(Self { name: name.to_owned(), socket: PathBuf::from(socket), kind, platform_key })
+        Ok(Self { name: name.to_owned(), socket: PathBuf::from(socket), kind, instance: instance.map(str::to_owned), platform_key })
     }
 }
 

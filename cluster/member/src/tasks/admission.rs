@@ -42,6 +42,7 @@ struct Candidate {
 }
 
 struct Seen {
+    size: u64,
     claim: Claim,
     /// Whether an Admit of this node's key waits for vouches.
     posted: bool,
@@ -58,11 +59,18 @@ struct Seen {
 #[derive(Debug, Default)]
 struct Backoff {
     next: Option<(Instant, Duration)>,
+    /// The log size at which the last Admit was rejected, and its beacon position and incarnation.
+    rejected: Option<(u64, (u64, u64))>,
 }
 
 impl Backoff {
     fn due(&self) -> bool {
         self.next.is_none_or(|(at, _)| Instant::now() >= at)
+    }
+
+    /// Whether the last Admit was made during the replay of the log, and the state has since reached its rejection. That ends the pause.
+    fn has_caught_up(&mut self, size: u64, basis: (u64, u64)) -> bool {
+        self.rejected.take_if(|(at, _)| size >= *at).is_some_and(|(_, rejected)| rejected != basis)
     }
 
     /// Doubles the pause and returns it.
@@ -76,7 +84,8 @@ impl Backoff {
 /// Outcome of a proposal.
 enum Posted {
     Applied,
-    Refused(RefusalCode),
+    /// With the size of the log at that moment.
+    Refused(RefusalCode, u64),
     /// It may be in the log or not: the state will show.
     Unknown,
 }
@@ -110,8 +119,9 @@ impl<T: Transport> Admission<T> {
                 tries = Backoff::default();
             }
             was_admitted = admitted;
+            let has_caught_up = tries.has_caught_up(seen.size, (seen.beacon.0, seen.incarnation));
             match seen.claim {
-                Claim::Open if !seen.posted && tries.due() => self.admit(&seen, &mut tries).await,
+                Claim::Open if !seen.posted && (tries.due() || has_caught_up) => self.admit(&seen, &mut tries).await,
                 Claim::Earlier if tries.due() => {
                     warn!(reason = self.member.claimant.earlier(), again_s = tries.back_off().as_secs(), "this node is not admitted");
                 }
@@ -129,7 +139,7 @@ impl<T: Transport> Admission<T> {
                     error!(peer_id = candidate.seat.0, code = %refusal.code, expected = refusal.expected, got = refusal.got, "no vouch for this node");
                 } else {
                     vouched.insert(candidate.seat);
-                    if !matches!(self.vouch(index, candidate).await, Posted::Refused(_)) {
+                    if !matches!(self.vouch(index, candidate).await, Posted::Refused(..)) {
                         continue;
                     }
                 }
@@ -145,9 +155,9 @@ impl<T: Transport> Admission<T> {
         let young = |row: &AdmitRow| state.log_time.since(row.since) <= CEREMONY_ROUND_MS_MAX;
         let admits = || state.admits.values().filter(|row| young(row));
         let posted = admits().any(|row| AdmitBody::decode(&row.admit.body).is_ok_and(|body| body.node_key == key));
-        // At genesis with the key of its own Admit under the seat's number; later as a signer in force.
+        // In a new lineage with the key of its own Admit under the seat's first index; later as a signer in force.
         let voucher = match state.members.is_empty() {
-            true => (claim == Claim::Held || posted).then_some(NodeIndex(seat.0)),
+            true => (claim == Claim::Held || posted).then_some(state.founder_index(seat)),
             // A node vouches only on a state that it trusts.
             false => state.seats.get(&seat).filter(|row| row.node_key == key && self.member.confirmed.get()).map(|row| row.index),
         };
@@ -166,7 +176,7 @@ impl<T: Transport> Admission<T> {
         }
         let beacon = view::latest_beacon(state).map_or((0, self.cluster_id().0), |(pos, row)| (pos, row.value));
         let incarnation = next_incarnation(state, seat);
-        Seen { claim, posted, incarnation, voucher, beacon, candidates, waiting }
+        Seen { size: state.size, claim, posted, incarnation, voucher, beacon, candidates, waiting }
     }
 
     async fn admit(&self, seen: &Seen, tries: &mut Backoff) {
@@ -179,16 +189,18 @@ impl<T: Transport> Admission<T> {
             Ok(Err(reason)) => return error!(reason, "no evidence from this node's device"),
             Err(_) => return,
         };
-        let node = match self.member.verifier.measurement(&evidence, (self.member.now)()) {
-            Ok(node) => node,
+        let (verifier, now) = (&self.member.verifier, (self.member.now)());
+        let (node, host) = match verifier.measurement(&evidence, now).and_then(|node| Ok((node, verifier.host(&evidence, now)?))) {
+            Ok(proved) => proved,
             Err(refusal) => return error!(code = %refusal.code, got = refusal.got, "this node's own evidence does not verify"),
         };
-        let body = AdmitBody { seat, node_key, incarnation, node, beacon_pos, beacon, evidence }.encode();
+        let body = AdmitBody { seat, node_key, incarnation, node, host, beacon_pos, beacon, evidence }.encode();
         let message = self.member.node_key.sign_message(self.cluster_id(), MessageKind::Admit, NodeIndex(0), [0; 32], body);
         match self.post(Command::Ceremony(message), "admit").await {
             // It waits for vouches now; if they do not come in time, the next one waits longer.
             Posted::Applied => drop(tries.back_off()),
-            Posted::Refused(code) => {
+            Posted::Refused(code, size) => {
+                tries.rejected = Some((size, (beacon_pos, incarnation)));
                 let (reason, again_s) = (format!("{}; {}", code.rule(), code.fix()), tries.back_off().as_secs());
                 warn!(%code, reason, again_s, "the log does not admit this node");
             }
@@ -196,7 +208,7 @@ impl<T: Transport> Admission<T> {
         }
     }
 
-    /// Verifies evidence, measurement and that seat's platform identity.
+    /// Verifies evidence, measurement, host and that seat's platform identity.
     async fn verify(&self, candidate: &Candidate) -> Result<(), Refusal> {
         let body = &candidate.body;
         let report_data = binding::admit(self.cluster_id(), body.seat, &body.node_key, body.incarnation, body.beacon_pos, &body.beacon);
@@ -215,7 +227,7 @@ impl<T: Transport> Admission<T> {
             Ok(answer) => match answer.outcomes.first().and_then(|outcome| RefusalCode::from_number(outcome.code)) {
                 Some(code) => {
                     debug!(what, %code, "not applied");
-                    Posted::Refused(code)
+                    Posted::Refused(code, answer.size)
                 }
                 None => Posted::Applied,
             },
@@ -230,6 +242,14 @@ impl<T: Transport> Admission<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_admit_from_a_stale_state_is_repeated_early_and_only_once() {
+        let rejected = || Backoff { next: None, rejected: Some((90, (7, 1))) };
+        let mut stale = rejected();
+        assert_eq!([89, 90, 91].map(|size| stale.has_caught_up(size, (7, 2))), [false, true, false]);
+        assert!(!rejected().has_caught_up(90, (7, 1)));
+    }
 
     #[test]
     fn pauses_double_up_to_ten_minutes() {

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use dstack_actors::ports::{Log, Now, Peers, read};
 use dstack_ledger::commands::beacon::leap;
 use dstack_ledger::view;
+use dstack_protocol::ceremony::CeremonyKind;
 use dstack_protocol::codec::Reader;
 use dstack_protocol::command::Command;
 use dstack_protocol::limits::{BEACON_EVERY_MS, CLOCK_SKEW_MS_MAX};
@@ -142,7 +143,8 @@ impl Beacons {
         let now = (self.now)();
         // Once log time has passed the end of the timelock too, further beacons do not speed up the activation.
         let ended = |since| now.since(since) >= timelock_ms && state.log_time.since(since) < timelock_ms;
-        let hurry = state.governance.pending.values().filter_map(|row| row.ready_since).any(ended) || state.attempt.is_some();
+        let generates_keys = state.attempt.as_ref().is_some_and(|attempt| attempt.open.what == CeremonyKind::Dkg);
+        let hurry = state.governance.pending.values().filter_map(|row| row.ready_since).any(ended) || generates_keys;
         Some(Due { ask: ClockAsk { prev_beacon_pos, prev_beacon }, voters, t: view::clocks_needed(state), hurry })
     }
 

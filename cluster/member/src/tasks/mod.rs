@@ -6,6 +6,7 @@ mod checkpoints;
 mod effects;
 mod env_attempts;
 pub(crate) mod env_combiner;
+mod exports;
 mod fork_detection;
 mod head_sync;
 mod leader_watchdog;
@@ -35,6 +36,7 @@ pub fn spawn<T: Transport>(member: &Arc<Member<T>>, effects: Effects, permit: im
     tasks.spawn(checkpoints::run(member.raft.clone(), Arc::clone(&member.log), member.checkpoint_every_entries));
     tasks.spawn(env_attempts::run(Arc::clone(&member.log)));
     tasks.spawn(effects::run(Arc::clone(member), effects));
+    tasks.spawn(exports::run(Arc::clone(member)));
     tasks.spawn(head_sync::run(Arc::clone(member)));
     tasks.spawn(fork_detection::run(Arc::clone(member)));
     tasks

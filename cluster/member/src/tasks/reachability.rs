@@ -8,7 +8,7 @@
 //!
 //! Never: dials an address that a peer names; only the address of its seat in the genesis document.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -47,6 +47,8 @@ pub struct Answer {
     pub reached: Result<(), String>,
     /// Whether it holds a share and answers with it.
     pub holds: bool,
+    /// Whether it has no share in use, and knows of nothing that keeps it from getting one.
+    pub awaits_share: bool,
     /// The leader that it follows, possibly itself; seat 0 if it knows none.
     pub leader: Seat,
     /// The node key that its state has for that leader; zeros if none.
@@ -56,11 +58,12 @@ pub struct Answer {
 }
 
 impl Wire for Answer {
-    const BYTES_MAX: usize = 32 + 2 + 2 + 2 + 2 + 4 * REASON_CHARS_MAX;
+    const BYTES_MAX: usize = 32 + 3 + 2 + 2 + 2 + 4 * REASON_CHARS_MAX;
     fn write(&self, w: &mut Writer) {
         let reason: String = self.reached.as_ref().err().into_iter().flat_map(|reason| reason.chars()).take(REASON_CHARS_MAX).collect();
         w.raw(&self.leader_key);
-        w.u8(self.reached.is_ok().into()).u8(self.holds.into()).u16(self.leader.0).u16(self.suspect.0).lp(reason.as_bytes());
+        w.u8(self.reached.is_ok().into()).u8(self.holds.into()).u8(self.awaits_share.into());
+        w.u16(self.leader.0).u16(self.suspect.0).lp(reason.as_bytes());
     }
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let leader_key = r.array("leader_key")?;
@@ -69,12 +72,12 @@ impl Wire for Answer {
             1 => Ok(true),
             _ => Err(DecodeError::Field { field, reason: "neither 0 nor 1" }),
         };
-        let (reached, holds) = (flag("reached")?, flag("holds")?);
+        let (reached, holds, awaits_share) = (flag("reached")?, flag("holds")?, flag("awaits_share")?);
         let (leader, suspect) = (Seat(r.u16("leader")?), Seat(r.u16("suspect")?));
         let reason = String::from_utf8_lossy(r.lp("reason", 4 * REASON_CHARS_MAX)?).into_owned();
         // It goes to logs and terminals.
         let reason = reason.chars().filter(|char| !char.is_control()).take(REASON_CHARS_MAX).collect();
-        Ok(Self { reached: if reached { Ok(()) } else { Err(reason) }, holds, leader, leader_key, suspect })
+        Ok(Self { reached: if reached { Ok(()) } else { Err(reason) }, holds, awaits_share, leader, leader_key, suspect })
     }
 }
 
@@ -138,7 +141,7 @@ impl<T: Transport> Reachability<T> {
         }
     }
 
-    async fn ask_all(&self) {
+    pub(crate) async fn ask_all(&self) {
         let asked = join_all(self.others.iter().map(|seat| async move { (*seat, self.ask(*seat).await) })).await;
         let at = Instant::now();
         self.seen().extend(asked.into_iter().map(|(seat, answer)| (seat, Seen { at, answer })));
@@ -261,10 +264,10 @@ impl<T: Transport> Reachability<T> {
         answer >= self.others.len().div_ceil(2)
     }
 
-    /// How many others hold a share and answer now.
-    pub fn holders(&self) -> usize {
-        let holds = |seen: &&Seen| seen.at.elapsed() < KEPT && seen.answer.as_ref().is_ok_and(|answer| answer.holds);
-        self.seen().values().filter(holds).count()
+    /// The others that answer now, and whose answer `fits`.
+    pub(crate) fn answering(&self, fits: impl Fn(&Answer) -> bool) -> BTreeSet<Seat> {
+        let counts = |seen: &Seen| seen.at.elapsed() < KEPT && seen.answer.as_ref().is_ok_and(&fits);
+        self.seen().iter().filter(|(_, seen)| counts(seen)).map(|(seat, _)| *seat).collect()
     }
 
     /// Each of the others, for the status document.
@@ -292,23 +295,44 @@ mod tests {
     fn answers_are_strict_and_their_reasons_harmless() {
         for reached in [Ok(()), Err("connection refused".to_owned())] {
             for holds in [false, true] {
-                let answer = Answer { reached: reached.clone(), holds, leader: Seat(3), leader_key: [7; 32], suspect: Seat(2) };
+                let answer = Answer {
+                    reached: reached.clone(),
+                    holds,
+                    awaits_share: !holds,
+                    leader: Seat(3),
+                    leader_key: [7; 32],
+                    suspect: Seat(2),
+                };
                 assert_eq!(Answer::decode(&answer.encode()), Ok(answer));
             }
         }
-        let long = Answer { reached: Err("ä".repeat(5000)), holds: false, leader: Seat(0), leader_key: [7; 32], suspect: Seat(2) }.encode();
+        let long = Answer {
+            reached: Err("ä".repeat(5000)),
+            holds: false,
+            awaits_share: false,
+            leader: Seat(0),
+            leader_key: [7; 32],
+            suspect: Seat(2),
+        }
+        .encode();
         assert_eq!(Answer::decode(&long).unwrap().reached.unwrap_err().chars().count(), REASON_CHARS_MAX);
-        let hostile =
-            Answer { reached: Err("\x1b[2Jgone\r\n".to_owned()), holds: false, leader: Seat(0), leader_key: [7; 32], suspect: Seat(2) }
-                .encode();
+        let hostile = Answer {
+            reached: Err("\x1b[2Jgone\r\n".to_owned()),
+            holds: false,
+            awaits_share: false,
+            leader: Seat(0),
+            leader_key: [7; 32],
+            suspect: Seat(2),
+        }
+        .encode();
         assert_eq!(Answer::decode(&hostile).unwrap().reached, Err("[2Jgone".to_owned()));
         for bytes in [
             &[][..],
-            &[1, 1, 0, 1],
-            &[2, 0, 0, 1, 0, 0, 0, 0],
-            &[1, 3, 0, 1, 0, 0, 0, 0],
-            &[1, 1, 0, 1, 0, 0, 0, 1],
-            &[1, 1, 0, 1, 0, 0, 0, 0, 0],
+            &[1, 1, 0, 0, 1],
+            &[2, 0, 0, 0, 1, 0, 0, 0, 0],
+            &[1, 3, 0, 0, 1, 0, 0, 0, 0],
+            &[1, 1, 0, 0, 1, 0, 0, 0, 1],
+            &[1, 1, 0, 0, 1, 0, 0, 0, 0, 0],
         ] {
             assert!(Answer::decode(&[&[7; 32], bytes].concat()).is_err(), "{bytes:?}");
         }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use dstack_actors::ceremony::ShareFiles;
 use dstack_member::ports::Files;
+use dstack_protocol::Epoch;
 use dstack_secret::{Locked, Secret};
 use dstack_threshold::share_file::{SealingKey, ShareFileError, ShareName, open, seal};
 
@@ -113,18 +114,36 @@ impl ShareFiles for SealedShares {
 
     fn save(&self, name: &ShareName, share: &Locked<32>) -> Result<(), String> {
         let Some(key) = self.key.as_deref() else {
-            tracing::warn!("this platform has no sealing key, so the share is in memory only: it is lost with this process");
+            tracing::info!("this platform has no sealing key, so the share is in memory only; after a restart the other nodes replace it");
             return Ok(());
         };
         let mut nonce = [0u8; 24];
         getrandom::fill(&mut nonce).map_err(|error| error.to_string())?;
         write_durably(&self.path(name), &seal(key, name, share, nonce)).map_err(|error| format!("{error:#}"))
     }
+
+    /// Files that were set aside or half written go too. A host can always keep a copy, so nothing is gained by overwriting them.
+    fn erase_before(&self, epoch: Epoch) -> Result<(), String> {
+        let epoch_of = |name: &str| name.strip_prefix("root-")?.split_once("-epoch-")?.1.split_once(".sealed")?.0.parse().ok().map(Epoch);
+        let erase = || {
+            for file in fs::read_dir(&self.dir)? {
+                let file = file?;
+                if file.file_name().to_str().and_then(epoch_of).is_some_and(|of| (Epoch(1)..epoch).contains(&of)) {
+                    fs::remove_file(file.path())?;
+                }
+            }
+            File::open(&self.dir)?.sync_all()
+        };
+        match erase() {
+            Err(error) if self.key.is_some() && self.dir.exists() => Err(format!("cannot erase shares in {}: {error}", self.dir.display())),
+            _ => Ok(()),
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, RootTag};
+    use dstack_protocol::{ClusterId, Generation, NodeIndex, RootTag};
 
     use super::*;
 
@@ -164,5 +183,10 @@ mod tests {
         shares(1).save(&name, &secret()).unwrap();
         assert!(shares(1).load(&name).is_some());
         assert_eq!(names(dir.path()).len(), 3);
+
+        let newer = ShareName { epoch: Epoch(10), ..name };
+        shares(1).save(&newer, &secret()).unwrap();
+        shares(1).erase_before(Epoch(10)).unwrap();
+        assert_eq!(names(dir.path()), [file.replace("epoch-1", "epoch-10")]);
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use dstack_actors::ports::{Later, Peers};
 use dstack_member::latency::Latencies;
-use dstack_member::ports::Network;
+use dstack_member::ports::{HostAnswer, Network};
 use dstack_protocol::limits::FRAME_BYTES_MAX;
 use dstack_protocol::{Refusal, RefusalCode, Seat, Wire};
 use dstack_ratls::PeerError;
@@ -69,6 +69,15 @@ impl Peers for PeerNodes {
 impl Network for PeerNodes {
     fn probe(&self, seat: Seat, path: &'static str, timeout: Duration) -> Later<Result<Vec<u8>, Refusal>> {
         self.send(seat, path, Vec::new(), timeout, false)
+    }
+
+    fn ask_host(&self, seat: Seat, path: &'static str, timeout: Duration) -> Later<Option<HostAnswer>> {
+        let client = self.clients.get(&seat).cloned();
+        let sent = self.runtime.spawn(async move { client?.post_attested(path, Vec::new().into(), timeout).await.ok() });
+        Box::pin(async move {
+            let (status, body, identity) = sent.await.ok()??;
+            (status == 200).then(|| HostAnswer { host: identity.device_id(), body: body.to_vec() })
+        })
     }
 
     fn connect(&self, seat: Seat, timeout: Duration) -> Later<Result<(), String>> {

@@ -10,6 +10,9 @@ use dstack_protocol::UnixMillis;
 use dstack_protocol::state::State;
 use dstack_ratls::attest_verifier::PinnedCollateral;
 
+/// Copy of the bundle in force in the data folder. A node without state verifies its peers with it once the first bundle has expired.
+pub(crate) const SAVED_FILE: &str = "pinned-collateral.json";
+
 /// Empty until it is connected to the running log.
 #[derive(Default)]
 pub(crate) struct Pinned {

@@ -12,6 +12,7 @@ use dstack_actors::ports::{Log, Now};
 use dstack_actors::tcb_warnings::{Subject, TcbWarnings};
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots, VerifiedIdentity};
 use dstack_ledger::ClusterDefinition;
+use dstack_ledger::commands::admission;
 use dstack_member::ports::NodeVerifier;
 use dstack_policy::node_revocation;
 use dstack_protocol::ceremony::AdmitBody;
@@ -23,8 +24,7 @@ use dstack_ratls::attest_verifier::{Beacons, TrustMaterial};
 use dstack_ratls::{AttestVerifier, PeerRole, PeerVerifyError};
 use dstack_runtime::guard;
 
-use crate::adapters::pinned_collateral::ForNodes;
-use crate::adapters::pinned_collateral::Pinned;
+use crate::adapters::pinned_collateral::{ForNodes, Pinned, SAVED_FILE};
 use crate::config::Config;
 
 /// Statuses that evidence may have at all; policies and the node's configuration choose among them.
@@ -103,10 +103,11 @@ impl Trust {
         }
         let applied = Arc::new(Applied::default());
         let examined = examined(config);
+        let collateral = first_collateral(config, definition, now())?;
         let material = || -> anyhow::Result<TrustMaterial> {
             Ok(TrustMaterial {
                 roots: roots(&config.software_roots, &genesis.software_roots)?,
-                collateral: CollateralBundle::parse(definition.collateral()).context("collateral bundle")?,
+                collateral: collateral.clone(),
                 tcb: examined.clone(),
             })
         };
@@ -165,6 +166,23 @@ impl Trust {
         self.admissible(seat, &identity)
     }
 
+    /// Verifies the evidence of a Join, which must also prove the host that the seat was admitted on. While a cluster forms, a leader can
+    /// vouch for a false host with keys of its own.
+    pub(crate) fn join_evidence(&self, seat: Seat, evidence: &[u8], report_data: &[u8; 64], now: UnixMillis) -> Result<(), Refusal> {
+        self.node_evidence(seat, evidence, report_data, now)?;
+        let admitted = self.applied.state(|state| admission::hosts(state).find(|(of, _)| *of == seat)).flatten();
+        let (_, host) = admitted.ok_or_else(|| Refusal::new(RefusalCode::NotAdmitted, "a filled seat", seat.to_string()))?;
+        self.on_host(&host, evidence, now)
+    }
+
+    fn on_host(&self, stated: &[u8; 32], evidence: &[u8], now: UnixMillis) -> Result<(), Refusal> {
+        let proved = self.host(evidence, now)?;
+        if proved == *stated {
+            return Ok(());
+        }
+        Err(Refusal::new(RefusalCode::EvidenceInvalid, format!("host {} of the Admit", hex::encode(stated)), hex::encode(proved)))
+    }
+
     /// Verifies evidence of this node's own device by the rules for nodes.
     pub(crate) fn own(&self, evidence: &[u8], now: UnixMillis) -> Result<Arc<VerifiedIdentity>, Refusal> {
         identity(&self.nodes, evidence, &self.nodes.collateral_id(), now)
@@ -180,10 +198,10 @@ impl Trust {
     fn measured(&self, identity: &VerifiedIdentity) -> Result<(), Refusal> {
         let platform = identity.platform();
         let key = (platform.byte(), identity.measurement().to_vec());
-        let allowed = self.applied.state(|state| state.governance.allowed_nodes.contains(&key)).unwrap_or_else(|| {
-            let mut nodes = self.definition.genesis().allowed_nodes.iter();
-            nodes.any(|node| node.platform == platform && node.measurement == key.1)
-        });
+        let allowed = self
+            .applied
+            .state(|state| state.governance.allowed_nodes.contains(&key))
+            .unwrap_or_else(|| self.definition.allows(&AllowedNode { platform, measurement: key.1.clone() }));
         if !allowed {
             let got = hex::encode(sha256(&[identity.measurement()]));
             let expected = format!("a node measurement that the log allows on {}", platform.name());
@@ -194,7 +212,7 @@ impl Trust {
         let applied = self.applied.state(|state| (state.log_time, state.tcb_known.clone()));
         let (at, known) = applied.unwrap_or_else(|| ((self.now)(), BTreeMap::new()));
         let standing = dstack_policy::check_tcb(&self.node_tcb, identity.tcb(), &known, at)?;
-        let mut grants = self.definition.genesis().seats.iter();
+        let mut grants = self.definition.seats().iter();
         if let Some(grant) = grants.find(|grant| grant.platform_identity == identity.platform_identity()) {
             self.tcb_warnings.note(Subject::Node(grant.seat), standing, at);
         }
@@ -203,7 +221,7 @@ impl Trust {
 
     /// Whether a connected node may still take part: asked for each request, since a revocation ends no connection by itself.
     pub(crate) fn not_revoked(&self, identity: &VerifiedIdentity) -> Result<(), Refusal> {
-        let mut grants = self.definition.genesis().seats.iter();
+        let mut grants = self.definition.seats().iter();
         let grant = grants.find(|grant| grant.platform_identity == identity.platform_identity());
         let seat = grant.map_or(Seat(0), |grant| grant.seat);
         let node = AllowedNode { platform: identity.platform(), measurement: identity.measurement().to_vec() };
@@ -212,7 +230,7 @@ impl Trust {
 
     /// Whether the platform is the one that the seat is granted to.
     pub(crate) fn of_seat(&self, seat: Seat, identity: &VerifiedIdentity) -> Result<(), Refusal> {
-        let grant = self.definition.genesis().seats.iter().find(|grant| grant.seat == seat);
+        let grant = self.definition.seats().iter().find(|grant| grant.seat == seat);
         let Some(grant) = grant else {
             return Err(Refusal::new(RefusalCode::PlatformIdentity, "a seat of the genesis document", seat.to_string()));
         };
@@ -230,8 +248,13 @@ impl NodeVerifier for Trust {
         Ok(AllowedNode { platform: identity.platform(), measurement: identity.measurement().to_vec() })
     }
 
+    fn host(&self, evidence: &[u8], now: UnixMillis) -> Result<[u8; 32], Refusal> {
+        Ok(self.own(evidence, now)?.device_id())
+    }
+
     fn verify_admit(&self, body: &AdmitBody, report_data: &[u8; 64], now: UnixMillis) -> Result<(), Refusal> {
         self.node_evidence(body.seat, &body.evidence, report_data, now)?;
+        self.on_host(&body.host, &body.evidence, now)?;
         let proved = self.measurement(&body.evidence, now)?;
         if proved == body.node {
             return Ok(());
@@ -240,6 +263,20 @@ impl NodeVerifier for Trust {
         let told = |node: &AllowedNode| format!("{} {}", node.platform.name(), hex::encode(sha256(&[&node.measurement])));
         Err(Refusal::new(RefusalCode::EvidenceInvalid, told(&proved), told(&body.node)))
     }
+}
+
+/// The collateral for peers until this node has a state. The host can choose the saved bundle, but only among those that are valid now.
+fn first_collateral(config: &Config, definition: &ClusterDefinition, now: UnixMillis) -> anyhow::Result<CollateralBundle> {
+    let first = CollateralBundle::parse(definition.collateral()).context("collateral bundle")?;
+    let Ok(saved) = std::fs::read(config.data_dir.join(SAVED_FILE)) else { return Ok(first) };
+    let is_valid = |bundle: &CollateralBundle| {
+        let (before, roots) = (first.facts(), definition.roots());
+        let is_older = bundle.facts().iter().any(|(fmspc, facts)| before.get(fmspc).is_some_and(|old| facts.older_part(old).is_some()));
+        let has_all_lists = first.x509().unexpired_missing_from(bundle.x509(), now).is_none();
+        !is_older && has_all_lists && bundle.check(now, roots).is_ok() && bundle.x509().check(now, roots).is_empty()
+    };
+    let saved = guard::run(|| CollateralBundle::parse(&saved).ok().filter(is_valid));
+    Ok(saved.ok().flatten().unwrap_or(first))
 }
 
 fn identity(judge: &AttestVerifier, evidence: &[u8], collateral_id: &[u8; 32], now: UnixMillis) -> Result<Arc<VerifiedIdentity>, Refusal> {

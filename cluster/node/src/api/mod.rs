@@ -1,9 +1,12 @@
 //! HTTP routes of the native listener and of the admin listener.
 
 pub(crate) mod admin;
+mod custodians;
 mod env_keys;
+mod exports;
 pub(crate) mod native;
 pub(crate) mod peer;
 mod rejoin;
 mod responses;
+mod share_health;
 mod status;

@@ -22,6 +22,7 @@ use dstack_attest::CollateralBundle;
 use dstack_ledger::view;
 use dstack_policy::governance as quorum;
 use dstack_protocol::adopt::AdoptBasis;
+use dstack_protocol::ceremony::CeremonyKind;
 use dstack_protocol::collateral::PinRequest;
 use dstack_protocol::genesis::GenesisAttestation;
 use dstack_protocol::governance::{Entry, Object};
@@ -29,9 +30,9 @@ use dstack_protocol::limits::CLIENT_BODY_BYTES_MAX;
 use dstack_protocol::policy::{AppPolicy, PathRule};
 use dstack_protocol::release::Ask;
 use dstack_protocol::rpc::{
-    BeaconAnswer, MEDIA_TYPE, NodesAnswer, PATH_ACTION, PATH_APP_KEY, PATH_BEACON, PATH_COLLATERAL, PATH_ENV_ATTEMPT, PATH_ENV_KEY,
-    PATH_GENESIS_ATTESTATION, PATH_GOVERNANCE, PATH_NODES, PATH_POLICY, PATH_REJOIN, PATH_RELEASE, PATH_ROOT_CA, PATH_STATUS,
-    REQUEST_ID_HEADER, ReleaseAsk,
+    BeaconAnswer, MEDIA_TYPE, NodesAnswer, PATH_ACTION, PATH_APP_KEY, PATH_BEACON, PATH_COLLATERAL, PATH_CUSTODIAN, PATH_ENV_ATTEMPT,
+    PATH_ENV_KEY, PATH_EXPORT, PATH_GENESIS_ATTESTATION, PATH_GOVERNANCE, PATH_LANDMARK, PATH_NODES, PATH_POLICY, PATH_REJOIN,
+    PATH_RELEASE, PATH_ROOT_CA, PATH_STATUS, REQUEST_ID_HEADER, ReleaseAsk,
 };
 use dstack_protocol::sign::{AppPkClaim, Basis, SignObject};
 use dstack_protocol::state::State as ReplicatedState;
@@ -41,7 +42,7 @@ use serde_json::{Value, json};
 use tracing::{Instrument as _, info};
 
 use crate::api::responses::{Answer, Encoded, Refused, Shared};
-use crate::api::{env_keys, rejoin, status};
+use crate::api::{custodians, env_keys, exports, rejoin, status};
 use crate::limits::concurrency::{BODY_WITHIN, BodyError, BodyLength, ConcurrencyLimits, buffer_body};
 use crate::services::Services;
 
@@ -77,6 +78,10 @@ pub(crate) fn router(services: Arc<Services>) -> Router {
         .route(&format!("{PATH_POLICY}/{{app_id}}"), get(policy))
         .route(&format!("{PATH_ENV_KEY}/{{app_id}}"), get(env_keys::shown))
         .route(PATH_ENV_ATTEMPT, post(env_keys::begin))
+        .route(PATH_LANDMARK, get(exports::landmark))
+        .route(PATH_EXPORT, get(exports::head))
+        .route(&format!("{PATH_EXPORT}/{{size}}/{{part}}"), get(exports::part))
+        .route(PATH_CUSTODIAN, get(custodians::extract).post(custodians::submit))
         .route(PATH_STATUS, get(status_json))
         .route(PATH_REJOIN, post(rejoin::request))
         .route(PATH_COLLATERAL, get(collateral_in_force).post(collateral))
@@ -130,10 +135,14 @@ async fn beacon(State(services): State<Arc<Services>>) -> Answer {
     Ok(Encoded(answer.encode()))
 }
 
-/// Addresses are those of the genesis document, which the cluster id proves; seats that are empty or revoked are left out.
+/// Addresses are those of the genesis document, which the cluster id proves; seats that are empty, revoked or moved are left out.
 async fn nodes(State(services): State<Arc<Services>>) -> Answer {
     services.member.serving()?;
-    let seats = read(&*services.member.log, |state| view::seats_in_force(state).map(|(seat, _)| seat).collect())?;
+    let seats = read(&*services.member.log, |state| {
+        let is_unmoved =
+            |seat| state.grants().iter().zip(&state.genesis.seats).any(|(now, then)| now.seat == seat && now.address == then.address);
+        view::seats_in_force(state).map(|(seat, _)| seat).filter(|seat| is_unmoved(*seat)).collect()
+    })?;
     let answer = NodesAnswer { genesis: services.member.definition.genesis().clone(), own: services.member.seat, seats };
     Ok(Encoded(answer.encode()))
 }
@@ -209,22 +218,24 @@ async fn genesis_attestation_of(State(services): State<Arc<Services>>, Path(root
 async fn certify(services: &Services, root: RootTag) -> Answer {
     let found = read(&*services.member.log, |state| {
         let root = state.roots.get(&(Generation(0), root))?;
-        Some((root.public_key.0.clone(), root.transcript))
+        let is_generated = state.ceremonies.get(&root.attempt).is_some_and(|attempt| attempt.open.what == CeremonyKind::Dkg);
+        Some((root.public_key.0.clone(), if is_generated { root.transcript } else { [0; 32] }))
     })?;
     let not_ready = || {
         let expected = format!("root `{}` in force", root.name());
         Refusal::new(RefusalCode::NotReady, expected, "the key generation is not complete").retry_after(500)
     };
     let (public_key, transcript) = found.ok_or_else(not_ready)?;
-    // The log shows only that somebody made a root. A holder verified the evidence of all dealers and dealt a part itself, so only a holder
-    // can attest that no single node knows the root.
+    // The log shows only that somebody made a root. A holder of epoch 1 verified the evidence of all dealers and dealt a part itself, so it
+    // can attest that no single node knows the root. A later holder cannot, and says so by a transcript of zeros.
     if services.actors.holder.shares().in_use_of(root).is_none() {
         let expected = format!("a node that took part in making root `{}`", root.name());
         return Err(Refusal::new(RefusalCode::ShareLost, expected, "one without a share of it").retry_after(500).into());
     }
     // Cached and made one at a time, because the device is slow and anybody may ask.
     let mut kept = services.genesis_attestations.lock().await;
-    if let Some((_, bytes)) = kept.get(&root).filter(|(made, _)| made.elapsed() < ATTESTATION_KEPT) {
+    let is_of_epoch = |bytes: &[u8]| GenesisAttestation::decode(bytes).is_ok_and(|kept| kept.transcript == transcript);
+    if let Some((_, bytes)) = kept.get(&root).filter(|(made, bytes)| made.elapsed() < ATTESTATION_KEPT && is_of_epoch(bytes)) {
         return Ok(Encoded(bytes.clone()));
     }
     let report_data = binding::genesis_attestation(services.member.definition.cluster_id(), Generation(0), root, &public_key, &transcript);

@@ -19,6 +19,7 @@ use dstack_raft::Voting;
 use serde_json::{Value, json};
 
 use crate::adapters::pinned_collateral::Dates;
+use crate::api::share_health;
 use crate::services::Services;
 use dstack_member::seat_claim::Claim;
 
@@ -40,6 +41,7 @@ fn formation_name(formation: Formation) -> &'static str {
         Formation::AwaitingAdmissions => "awaiting-admissions",
         Formation::AwaitingBeacon => "awaiting-beacon",
         Formation::AwaitingRoot => "awaiting-root",
+        Formation::AwaitingCustodians => "awaiting-custodians",
         Formation::Formed => "formed",
     }
 }
@@ -81,10 +83,10 @@ pub(crate) fn not_ready(services: &Services) -> Option<String> {
         let lost = services
             .actors
             .share_lost()
-            .map(|why| format!(": {why}; this build has no way to give it back, so take care of the shares of the other nodes"));
+            .map(|why| format!(": {why}; a resharing gives it a new one while t holders run, and otherwise a recovery"));
         return Some(format!("no share of the active epoch{}", lost.unwrap_or_default()));
     }
-    let (holders, threshold) = (services.member.reachability.holders() + 1, usize::from(services.member.definition.genesis().t));
+    let (holders, threshold) = (services.actors.attendance().holding.len(), usize::from(services.member.definition.genesis().t));
     if services.member.definition.genesis().has_roots() && holders < threshold {
         return Some(format!("{holders} nodes with a share answer, {threshold} are needed"));
     }
@@ -150,6 +152,10 @@ pub(crate) async fn json(services: &Services) -> Value {
         "peers": services.member.reachability.json(),
         "share": share.map(|share| json!({ "index": share.index.0, "generation": share.generation.0, "epoch": share.epoch.0 })),
         "share_lost": services.actors.share_lost(),
+        "role": share_health::role(services),
+        "margin": share_health::margin(services),
+        "alarms": share_health::alarms(services),
+        "resharing": read(&*services.member.log, share_health::resharing).ok(),
         "shares": shares_json(services),
         "dstack": services.dstack_listener.json(),
         "signing_runs": services.actors.signing.running(),
@@ -246,6 +252,7 @@ fn state_json(state: &State, services: &Services) -> Value {
     let now = (services.member.now)();
     json!({
         "formation": formation_name(view::formation(Some(state))),
+        "lineage": state.lineage.as_ref().map_or(0, |lineage| lineage.number),
         "size": state.size,
         "log_time_ms": state.log_time.0,
         "clock_skew_ms": i64::try_from(now.0).unwrap_or(i64::MAX).saturating_sub(i64::try_from(state.log_time.0).unwrap_or(i64::MAX)),
@@ -264,6 +271,7 @@ fn state_json(state: &State, services: &Services) -> Value {
         "signatures_asked": state.signatures.values().map(|row| row.open.len()).sum::<usize>(),
         "ceremony_attempts": state.attempts,
         "ceremony_open": state.attempt.as_ref().map(|attempt| attempt.open.attempt),
+        "backup": super::custodians::status(state),
         "apps": state.apps.len(),
         "env_keys": state.env_keys.values().filter(|row| row.published.is_some()).count(),
         "delegation": state.delegation.map(|hash| json!({
@@ -283,6 +291,7 @@ fn state_json(state: &State, services: &Services) -> Value {
 /// Refreshes the gauges; called before each scrape.
 #[expect(clippy::cast_precision_loss, reason = "gauges are read by people; counts stay far below 2^52")]
 pub(crate) fn gauges(services: &Services) {
+    share_health::gauges(services);
     let share = services.actors.holder.shares().in_use();
     metrics::gauge!("kms_node_share_epoch").set(share.map_or(0.0, |share| share.epoch.0 as f64));
     metrics::gauge!("kms_node_certified_leaves").set(services.member.heads.certified_size() as f64);
@@ -300,8 +309,7 @@ pub(crate) fn gauges(services: &Services) {
     let _before_genesis = read(&*services.member.log, |state| {
         let skew = now.0 as f64 - state.log_time.0 as f64;
         metrics::gauge!("kms_node_log_clock_skew_ms").set(skew);
+        super::custodians::gauges(state);
         metrics::gauge!("kms_node_log_leaves").set(state.size as f64);
-        let holders = services.member.reachability.holders() + usize::from(share.is_some());
-        metrics::gauge!("kms_node_threshold_margin").set(holders as f64 - f64::from(state.genesis.t));
     });
 }

@@ -63,7 +63,8 @@ fn period(dstack: &Dstack) -> Option<u64> {
     let services = &dstack.parts;
     read(&*services.log, |state| {
         let own = state.seats.get(&services.seat).is_some_and(|row| row.node_key == services.node_key.public());
-        (own && state.roots.contains_key(&(GENERATION, RootTag::Ca))).then_some(state.log_time.0 / PERIOD_MS)
+        (own && state.resharing.recovering.is_none() && state.roots.contains_key(&(GENERATION, RootTag::Ca)))
+            .then_some(state.log_time.0 / PERIOD_MS)
     })
     .ok()?
 }

@@ -107,7 +107,7 @@ impl Dstack {
             issued.flatten().chain(state.kms_hosts()).collect::<BTreeSet<String>>()
         });
         let mut hosts = known.map_err(|refusal| error_of(&refusal))?;
-        hosts.extend(self.parts.definition.genesis().seats.iter().map(SeatGrant::host));
+        hosts.extend(self.parts.definition.genesis().seats.iter().chain(self.parts.definition.seats()).map(SeatGrant::host));
         hosts.extend(self.config.hosts.iter().cloned());
         Ok(hosts.into_iter().collect())
     }

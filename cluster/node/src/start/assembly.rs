@@ -42,7 +42,7 @@ pub(super) fn assemble(
         verifier: VerifierPool::start(threads(), 256, trust.client_evidence(), Arc::clone(now)),
         verify_node: {
             let (trust, now) = (trust.clone(), Arc::clone(now));
-            Arc::new(move |seat, evidence, report_data| trust.node_evidence(seat, evidence, report_data, now()))
+            Arc::new(move |seat, evidence, report_data| trust.join_evidence(seat, evidence, report_data, now()))
         },
         tcb_warnings: Arc::clone(&trust.tcb_warnings),
         authority: authority.map(|authority| OwnAuthority::new(authority, images, Arc::clone(now))),
@@ -59,12 +59,13 @@ pub(super) fn assemble(
         actors
     };
     let ceremonies = Arbiter::new();
-    ceremonies.spawn(actors.key_generation());
+    ceremonies.spawn(actors.ceremonies());
     Arc::new(Services {
         member: Arc::clone(member),
         quorum: tokio::sync::Mutex::default(),
         trust: trust.clone(),
         genesis_attestations: tokio::sync::Mutex::default(),
+        custodian_turn: tokio::sync::Mutex::default(),
         status_cache: tokio::sync::Mutex::default(),
         actors,
         claim_budget: Budget::of_claims(),

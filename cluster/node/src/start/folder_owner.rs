@@ -1,7 +1,7 @@
 //! Ownership marker of the data folder: the file `owner`, with cluster and seat.
 //!
-//! The folder of another cluster or seat is refused before anything in it is read or written. This guards against a wrong path, not against
-//! a hostile host.
+//! The folder of another cluster, lineage or seat is refused before anything in it is read or written. This guards against a wrong path, not
+//! against a hostile host.
 
 use std::path::Path;
 
@@ -28,7 +28,8 @@ pub(crate) fn claim(data_dir: &Path, cluster_id: &ClusterId, seat: Seat) -> anyh
     };
     match owner {
         Some(owner) if owner != own => bail!(
-            "{} holds the data of {owner}, and this node is {own}; name this node's own folder in node.data_dir, or move that one away",
+            "{} holds the data of {owner}, and this node is {own}; name this node's own folder in node.data_dir, or move that one away. \
+             A recovery changes this id: its nodes begin with empty folders, and need cluster.recovery at every start",
             data_dir.display()
         ),
         _ if path.exists() => Ok(()),

@@ -8,7 +8,9 @@ use anyhow::{Context as _, bail};
 use dstack_actors::ports::{Now, read};
 use dstack_actors::share_holder::ShareHolderPool;
 use dstack_ledger::ClusterDefinition;
-use dstack_member::{Parts, joining};
+use dstack_member::{Parts, joining, leaving};
+use dstack_protocol::Wire as _;
+use dstack_protocol::recovery::RecoveryFile;
 use dstack_raft::peers::Peers as RaftPeers;
 use dstack_ratls::hello::ExpectedPeer;
 use dstack_ratls::peer_client::{PeerDialer, PeerLimits, system_lookup};
@@ -59,8 +61,8 @@ pub(crate) async fn run(config: Config, metrics: Metrics, runtime: Handle) -> an
     let shutdown = Shutdown::on_signals().context("signals")?;
     let definition = definition(&config)?;
     let identity = {
-        let (device, dir, cluster_id, seat) = (config.device.clone(), config.data_dir.clone(), *definition.cluster_id(), config.seat);
-        tokio::task::spawn_blocking(move || Identity::open(&device, &dir, &cluster_id, seat)).await.context("device thread")??
+        let (device, dir, lineage_id, seat) = (config.device.clone(), config.data_dir.clone(), definition.lineage_id(), config.seat);
+        tokio::task::spawn_blocking(move || Identity::open(&device, &dir, &lineage_id, seat)).await.context("device thread")??
     };
     let kept = Kept { identity, shares: ShareHolderPool::start(threads(), 1024, *definition.cluster_id()) };
     let mut last_store = None;
@@ -99,8 +101,7 @@ async fn live(
     shutdown: &Shutdown,
 ) -> anyhow::Result<Ended> {
     let identity = &kept.identity;
-    let genesis = definition.genesis();
-    let Some(grant) = genesis.seats.iter().find(|grant| grant.seat == config.seat) else {
+    let Some(grant) = definition.seats().iter().find(|grant| grant.seat == config.seat) else {
         bail!("node.seat: the genesis document has no seat {}", config.seat);
     };
     info!(cluster_id = %definition.cluster_id(), node_id = config.seat.0, address = grant.address, "node starts");
@@ -123,7 +124,7 @@ async fn live(
     };
     let source = CertificateSource::new(first);
     let hello =
-        HelloIdentity { cluster_id: *definition.cluster_id(), seat: config.seat, signer: Arc::new(Signer(Arc::clone(&identity.node_key))) };
+        HelloIdentity { cluster_id: definition.lineage_id(), seat: config.seat, signer: Arc::new(Signer(Arc::clone(&identity.node_key))) };
 
     // A short backoff, so that a restarted peer is reconnected at once.
     let peer_limits = PeerLimits { backoff_max: Duration::from_millis(250), ..PeerLimits::default() };
@@ -139,7 +140,7 @@ async fn live(
         });
     let raft_peers = Arc::new(RaftPeers::new());
     let mut clients = BTreeMap::new();
-    for grant in genesis.seats.iter().filter(|grant| grant.seat != config.seat) {
+    for grant in definition.seats().iter().filter(|grant| grant.seat != config.seat) {
         let expected = ExpectedPeer { seat: Some(grant.seat), node_key: None };
         // Raft has a connection of its own: heartbeats never wait behind a batch of partials.
         raft_peers.set(grant.seat, dialer.peer(&grant.address, expected));
@@ -175,7 +176,8 @@ async fn live(
     trust.connect(Arc::clone(&member.log));
     let services = assemble(config, &member, &trust, kept, &audit, authority);
 
-    let stop = shutdown.token().child_token();
+    // A signal does not close the listeners at once, because a repair may need them.
+    let stop = tokio_util::sync::CancellationToken::new();
     let _stop_listeners = stop.clone().drop_guard();
     let _stop_member = StopOnDrop(Arc::clone(&services));
     let limits = Limits::default();
@@ -191,7 +193,8 @@ async fn live(
         client_router: api::native::router(Arc::clone(&services)),
     };
     let server = Server::bind(config.listen, setup).await.context("listener")?;
-    let names = genesis.seats.iter().filter(|grant| grant.seat != config.seat).map(|grant| (grant.seat, grant.address.clone())).collect();
+    let names =
+        definition.seats().iter().filter(|grant| grant.seat != config.seat).map(|grant| (grant.seat, grant.address.clone())).collect();
     let peer_addresses = PeerAddresses::new(names, system_lookup()).follow(server.handle());
     let admin_server = PlainServer::bind(config.admin_listen, PlainLimits::default()).await.context("admin listener")?;
     info!(listen = %config.listen, admin_listen = %config.admin_listen, "listening");
@@ -207,6 +210,7 @@ async fn live(
     let collateral = crate::tasks::collateral::Service {
         gate: services.collateral_proposer(),
         config: config.collateral.clone(),
+        data_dir: config.data_dir.clone(),
         missing: {
             let (clients, nodes) = (Arc::clone(&trust.clients), Arc::clone(&trust.nodes));
             Arc::new(move || {
@@ -252,7 +256,10 @@ async fn live(
     let mut ended = Ended::Stopped;
     tokio::select! {
         biased;
-        () = shutdown.requested() => info!("stopping"),
+        () = shutdown.requested() => {
+            leaving::await_repair(&member, &services.actors).await;
+            info!("stopping");
+        }
         // The block releases the lock of the watch before the handler waits.
         () = async { drop(fork.wait_for(Option::is_some).await) } => ended = stopped_by_fork(&services, shutdown).await,
         () = services.rejoining.requested() => ended = Ended::Rejoins,
@@ -263,7 +270,8 @@ async fn live(
     if let Some(ending) = &ending {
         tracing::error!(reason = format!("{ending:#}"), "this node cannot go on");
     }
-    // In order: no new connections and running requests finish; the leader hands over; the store closes; the admin listener last.
+    // In order: the leader hands over while peers can reach it; running requests finish; the store closes; the admin listener last.
+    raft.hand_over(HANDOVER).await;
     stop.cancel();
     if serving.await.is_err() {
         warn!("listener task failed");
@@ -271,7 +279,7 @@ async fn live(
     dstack_listener.stopped().await;
     tasks.abort_all();
     services.ceremonies.stop();
-    raft.shutdown(HANDOVER).await;
+    raft.stop().await;
     admin_stop.cancel();
     let _ = admin_serving.await;
     info!("stopped");
@@ -302,10 +310,13 @@ async fn stopped_by_fork(services: &Services, shutdown: &Shutdown) -> Ended {
     }
 }
 
-/// Loads the genesis document, its collateral bundle and the trust roots.
+/// Loads the genesis document, its collateral bundle, the trust roots and the recovery file.
 fn definition(config: &Config) -> anyhow::Result<Arc<ClusterDefinition>> {
     let definition = ClusterDefinition::new(&Config::read(&config.genesis)?, &Config::read(&config.first_collateral)?);
     let definition = definition.map_err(anyhow::Error::msg).context("genesis")?;
     let roots = crate::adapters::trust::roots(&config.software_roots, &definition.genesis().software_roots)?;
-    definition.with_roots(roots).map(Arc::new).map_err(anyhow::Error::msg).context("node.software_roots")
+    let definition = definition.with_roots(roots).map_err(anyhow::Error::msg).context("node.software_roots")?;
+    let Some(path) = &config.recovery else { return Ok(Arc::new(definition)) };
+    let file = RecoveryFile::decode(&Config::read(path)?).context("cluster.recovery")?;
+    definition.recovered(&file).map(Arc::new).map_err(anyhow::Error::msg).context("cluster.recovery")
 }

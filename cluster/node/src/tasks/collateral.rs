@@ -5,6 +5,7 @@
 
 mod sources;
 
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -12,12 +13,14 @@ use dstack_actors::ports::Peers;
 use dstack_attest::CollateralBundle;
 use dstack_collateral::{Backoff, Refreshed};
 use dstack_protocol::collateral::{MissingCollateral, Pin};
+use dstack_protocol::genesis::collateral_id;
 use dstack_protocol::rpc::PATH_PEER_WANTS;
 use dstack_protocol::{Refusal, RefusalCode, Seat, Wire as _};
 use tracing::{debug, info, warn};
 
 use crate::adapters::collateral_proposer::CollateralProposer;
-use crate::adapters::pinned_collateral::dates;
+use crate::adapters::files::write_durably;
+use crate::adapters::pinned_collateral::{SAVED_FILE, dates};
 use crate::config::CollateralConfig;
 use sources::Sources;
 
@@ -65,6 +68,7 @@ pub(super) enum Round {
 pub(crate) struct Service {
     pub(crate) gate: CollateralProposer,
     pub(crate) config: CollateralConfig,
+    pub(crate) data_dir: PathBuf,
     pub(crate) missing: Missing,
     /// The reports of all nodes, while this one leads.
     pub(crate) noted: Arc<MissingReports>,
@@ -84,6 +88,7 @@ impl Service {
         let mut next_missing = Instant::now();
         let mut proposed: Option<Instant> = None;
         let mut led = false;
+        let mut saved = collateral_id(self.gate.definition.collateral());
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             if self.gate.pinned.staged().is_some() && proposed.is_none_or(|at| at.elapsed() >= PROPOSE_EVERY) {
@@ -100,6 +105,9 @@ impl Service {
                 self.report().await;
             }
             let Some(current) = self.gate.pinned.current() else { continue };
+            if saved != *current.id() && !self.is_over(&current) && self.save(Arc::clone(&current)).await {
+                saved = *current.id();
+            }
             if !self.config.fetch || !(leads || self.is_over(&current)) {
                 continue;
             }
@@ -125,6 +133,13 @@ impl Service {
                 next_missing = Instant::now() + pause;
             }
         }
+    }
+
+    /// Keeps `bundle` for the next start, and returns whether that succeeded.
+    async fn save(&self, bundle: Arc<CollateralBundle>) -> bool {
+        let path = self.data_dir.join(SAVED_FILE);
+        let Ok(written) = tokio::task::spawn_blocking(move || write_durably(&path, bundle.bytes())).await else { return false };
+        written.inspect_err(|error| warn!(reason = format!("{error:#}"), "collateral not saved for the next start")).is_ok()
     }
 
     /// Reports missing collateral to the leader, and keeps it if that fails.

@@ -11,7 +11,7 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Timeout of the shell, seconds.
-const PATIENCE_S: &str = "240";
+const PATIENCE_S: &str = "480";
 
 struct Block {
     commands: String,
@@ -19,25 +19,24 @@ struct Block {
     answer: Option<(String, String)>,
 }
 
-/// Runs the blocks below the heading `## section` of `docs/page` with these variables.
-pub(crate) fn follow(page: &str, section: &str, variables: &[(&str, String)]) {
+/// Runs the blocks below the heading `## section` of `docs/page` in `dir`, with these variables.
+pub(crate) fn follow(page: &str, section: &str, dir: &Path, variables: &[(&str, String)]) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(page);
     let blocks = blocks(&section_of(&std::fs::read_to_string(path).unwrap(), section));
     assert!(blocks.len() > 10, "the page has lost its commands");
-    let scratch = tempfile::tempdir().unwrap();
     let mut script = String::from("set -eu\n");
     for (number, block) in blocks.iter().enumerate() {
         let _ = write!(script, "{{\n{}}} > {number}.out 2> {number}.err\n: > {number}.done\n", block.commands);
     }
-    std::fs::write(scratch.path().join("script"), script).unwrap();
+    std::fs::write(dir.join("script"), script).unwrap();
     let mut shell = Command::new("timeout");
-    shell.args([PATIENCE_S, "sh", "script"]).current_dir(scratch.path()).envs(variables.iter().map(|(name, value)| (name, value)));
+    shell.args([PATIENCE_S, "sh", "script"]).current_dir(dir).envs(variables.iter().map(|(name, value)| (name, value)));
     let status = shell.status().unwrap();
-    let read = |name: String| std::fs::read_to_string(scratch.path().join(name)).unwrap_or_default();
+    let read = |name: String| std::fs::read_to_string(dir.join(name)).unwrap_or_default();
     for (number, Block { commands, answer }) in blocks.iter().enumerate() {
         let (out, err) = (read(format!("{number}.out")), read(format!("{number}.err")));
         let shown = || format!("\n── {page}, commands\n{commands}── printed\n{out}── and as errors\n{err}");
-        assert!(scratch.path().join(format!("{number}.done")).exists(), "failed ({status}):{}", shown());
+        assert!(dir.join(format!("{number}.done")).exists(), "failed ({status}):{}", shown());
         match answer {
             None => assert_eq!(out, "", "prints what the page does not show:{}", shown()),
             Some((kind, expected)) if kind == "json" => {

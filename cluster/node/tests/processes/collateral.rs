@@ -109,9 +109,10 @@ fn the_leader_renews_collateral_before_it_ends() {
     world.wait_for_the_end();
     assert_eq!(check_values(&runtime.block_on(web.keys(&cluster.kms_urls()))), keys, "released after the first bundle ended");
 
-    // A restart keeps it, though the server now has only older collateral.
+    // A restart keeps it, though the server now has only older collateral. One node has no state then, as if it could not seal.
     server.serve(&world.bundle(19, 30, 86_400));
     cluster.terminate_all().unwrap();
+    std::fs::remove_dir_all(cluster.node(leader).data_dir().join("raft")).unwrap();
     cluster.start_all().unwrap();
     cluster.wait_ready(FORMING).unwrap();
     for seat in 1..=3 {

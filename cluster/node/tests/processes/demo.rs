@@ -1,11 +1,11 @@
-//! Test of the demo with `--keep`, and of the documented commands against its cluster.
+//! Tests of the demos, and of the documented commands against the cluster of `--keep`.
 
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use dstack_testkit::cluster::{Binaries, ClusterError, ENDING, Process, until, value};
+use dstack_testkit::cluster::{Binaries, ClusterError, ENDING, Process, process, until, value};
 
 #[test]
 fn the_demo_ends_clean_when_interrupted() {
@@ -39,12 +39,28 @@ fn the_demo_ends_clean_when_interrupted() {
 
     // What a person types next.
     let printed = ["KMS", "APP_ID", "AGENT_SOCK"].map(|name| (name, value(&told, name).unwrap()));
-    crate::by_hand::follow("dstack-compat.md", "By hand", &printed);
+    crate::by_hand::follow("dstack-compat.md", "By hand", tempfile::tempdir().unwrap().path(), &printed);
 
     let status = demo.terminate(ENDING).unwrap();
     assert!(status.success(), "{status}: {}", demo.log_text());
     assert_eq!(processes_naming(&dir), 0);
     assert!(!dir.exists(), "files are left in {}", dir.display());
+}
+
+#[test]
+fn the_life_demo_ends_with_the_disk_key_of_its_first_day() {
+    let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples");
+    let scratch = tempfile::tempdir().unwrap();
+    let mut command = Command::new(Binaries::find().unwrap().path("dstack-testkit").unwrap());
+    let told = process::run(command.args(["life", "--day-ms", "0", "--examples"]).arg(&examples).env("TMPDIR", scratch.path())).unwrap();
+    let after = |part: &str| told.lines().filter_map(|line| Some(line.split_once(part)?.1)).collect::<Vec<_>>();
+    assert!(matches!(after("its disk key: ")[..], [first, last] if first == last), "{told}");
+    assert_eq!(after("a new share").len(), 3, "{told}");
+    for period in ["  restarts and refresh", "  afterwards"] {
+        let counts: Vec<u32> = after(period)[0].split_whitespace().map(|count| count.parse().unwrap()).collect();
+        assert!(matches!(counts[..], [(1..), _, 0]), "{told}");
+    }
+    assert_eq!((processes_naming(scratch.path()), scratch.path().read_dir().unwrap().count()), (0, 0));
 }
 
 /// Processes whose command line names a directory.

@@ -86,7 +86,7 @@ fn without_a_majority_nothing_is_released_and_it_says_so() {
 }
 
 #[test]
-fn a_node_with_an_empty_disk_rejoins_without_a_share() {
+fn a_node_with_an_empty_disk_rejoins_and_gets_a_new_share() {
     let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
     let runtime = runtime();
     let app = registered(&cluster, "web", MachineKind::Tdx);
@@ -98,7 +98,7 @@ fn a_node_with_an_empty_disk_rejoins_without_a_share() {
     std::fs::remove_dir_all(&data).unwrap();
     cluster.node(3).arguments = vec!["--accept-share-loss".to_owned()];
     cluster.node(3).start().unwrap();
-    // Its new key is admitted under a new index, it has the whole log, and it reports the missing share.
+    // Its new key is admitted under a new index, and it has the whole log.
     until("node 3 to be admitted anew", FORMING, || {
         let (own, other) = (cluster.node(3).status()?, cluster.node(1).status()?);
         let seat =
@@ -107,13 +107,10 @@ fn a_node_with_an_empty_disk_rejoins_without_a_share() {
         if caught_up { Ok(()) } else { Err(ClusterError::Unexpected { from: "node 3".to_owned(), got: own.to_string() }) }
     })
     .unwrap();
-    until("node 3 to trust its state and say what it lacks", FORMING, || match cluster.node(3).check_ready() {
-        Err(lacking) if lacking.to_string().contains("no share") => Ok(()),
-        other => Err(ClusterError::Unexpected { from: "node 3".to_owned(), got: format!("{other:?}") }),
-    })
-    .unwrap();
+    cluster.wait_ready(FORMING).unwrap();
 
-    // The two others hold enough, whoever coordinates.
+    // Its new share counts: without node 2 there are just enough.
+    cluster.node(2).kill();
     let url = cluster.node(1).url();
     assert_eq!(check_values(&runtime.block_on(web.keys(&url))), keys);
     assert_eq!(check_values(&runtime.block_on(web.keys(&cluster.kms_urls()))), keys);

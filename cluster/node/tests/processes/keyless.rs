@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use dstack_protocol::RefusalCode;
 use dstack_protocol::rpc::PATH_GENESIS_ATTESTATION;
-use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, until};
+use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, Device, FORMING, Machine, MachineKind, until};
 
 use crate::releases::audit_verifies;
 use crate::workload::{Workload, check_values, get, refusal, registered, runtime};
@@ -54,6 +54,17 @@ fn a_node_without_a_platform_key_starts_empty_and_votes_only_after_its_peers_con
     let log = cluster.node(lost).log_text();
     assert!(log.contains("key was in memory only, so this node starts empty") && log.contains("does not vote yet"), "{log}");
 
+    // The repair needs fresh evidence of all three nodes, so it waits while one cannot reconnect to its device.
+    cluster.device.process().kill();
+    let machines = ["node-1", "node-2", "node-3", "web"].map(|name| Machine {
+        name: name.to_owned(),
+        kind: MachineKind::Tdx,
+        platform_key: name == "web",
+    });
+    cluster.device = Device::start(&cluster.binaries, cluster.dir(), &machines).unwrap();
+    let (device, away) = (cluster.device.socket(&format!("node-{other}")), cluster.dir().join("away"));
+    std::fs::rename(&device, &away).unwrap();
+
     // The others are there again: it is admitted with its new key, has the whole log, and votes.
     cluster.node(leader).resume().unwrap();
     until("it to be admitted, caught up and confirmed", FORMING, || {
@@ -69,7 +80,7 @@ fn a_node_without_a_platform_key_starts_empty_and_votes_only_after_its_peers_con
     let status = cluster.node(lost).status().unwrap();
     assert!(status["share"].is_null() && status["share_lost"].as_str().unwrap().contains("no key to seal it"), "{status}");
     let lacking = cluster.node(lost).check_ready().unwrap_err().to_string();
-    assert!(lacking.contains("no share") && lacking.contains("no way to give it back"), "{lacking}");
+    assert!(lacking.contains("no share") && lacking.contains("a resharing gives it a new one"), "{lacking}");
     // It cannot know how a root was made of which it holds no share, so it gives no genesis attestation.
     let (address, path) = (cluster.node(lost).address, format!("{PATH_GENESIS_ATTESTATION}/prf"));
     let (_, body) = runtime.block_on(async { get(&web.anonymous(address).await, &path).await });
@@ -80,6 +91,9 @@ fn a_node_without_a_platform_key_starts_empty_and_votes_only_after_its_peers_con
         let url = cluster.node(seat).url();
         assert_eq!(check_values(&runtime.block_on(web.keys(&url))), keys);
     }
+
+    std::fs::rename(&away, &device).unwrap();
+    cluster.wait_ready(FORMING).unwrap();
 
     // Its vote counts now: without the leader, it and the other one elect.
     let leader = cluster.leader().unwrap();

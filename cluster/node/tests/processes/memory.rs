@@ -1,21 +1,28 @@
 //! Search of the nodes' memory for a root secret (threshold.md §10, 7).
 //!
 //! A special build exports each dealer's constants to this test; their sums are the three roots. Every node's memory is searched for them
-//! in all encodings while the cluster forms, releases keys and signs. As a control, the same search must find values known to be there.
+//! in all encodings while the cluster forms, releases keys, signs, reshares, and is backed up and recovered. As a control, the same
+//! search must find values known to be there.
 
 use std::collections::BTreeMap;
-use std::io::{Read as _, Seek as _, SeekFrom};
+use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::process::Stdio;
+use std::sync::mpsc::{TryRecvError, channel};
 
 use base64::Engine as _;
 use dstack_protocol::{ClusterId, RootTag};
-use dstack_testkit::cluster::{Binaries, Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, until};
+use dstack_test_cluster::load::{await_epoch_after, refresh};
+use dstack_testkit::cluster::process::run;
+use dstack_testkit::cluster::{Binaries, Cluster, ClusterError, ClusterSpec, Custodian, FORMING, MachineKind, until};
 use dstack_threshold::group::{Edwards25519, Group, Ristretto255, Secp256k1};
 use memchr::memmem::Finder;
 use serde_json::json;
 
-use crate::dstack::{Guests, csr, permitted};
+use crate::dstack::{Guests, csr, permitted, soon};
+use crate::resharing::lose_share;
 use crate::workload::{Workload, check_values, compose_file, key_requests, registered, runtime};
 
 const RELEASES: usize = 100;
@@ -46,7 +53,7 @@ fn no_memory_holds_a_root() {
     .unwrap();
     let needles = Needles::of(&roots);
     needles.find_themselves();
-    let pids: Vec<u32> = (1..=3).map(|seat| cluster.node(seat).pid().unwrap()).collect();
+    let pids = pids_of(&mut cluster);
     let mut searches = 0;
     until("the roots to be in force", FORMING, || {
         assert_eq!(needles.search(&pids), [], "during genesis");
@@ -70,34 +77,18 @@ fn no_memory_holds_a_root() {
 
     cluster.init().unwrap();
     cluster.wait_ready(FORMING).unwrap();
-    let app = registered(&cluster, "web", MachineKind::Tdx);
+    let app = registered(&cluster, "first", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
     let client = web.client(&cluster.kms_urls());
-    let done = AtomicBool::new(false);
-    let searches = std::thread::scope(|scope| {
-        let searching = scope.spawn(|| {
-            let mut searches = 0;
-            while !done.load(Ordering::Relaxed) || searches == 0 {
-                assert_eq!(needles.search(&pids), [], "during releases");
-                searches += 1;
-            }
-            searches
-        });
-        let released = runtime().block_on(async {
-            let mut all = Vec::new();
-            for _ in 0..RELEASES {
-                all.push(check_values(&client.release(&web.app_id, &key_requests()).await.unwrap()));
-            }
-            all
-        });
-        done.store(true, Ordering::Relaxed);
-        assert_eq!(released.len(), RELEASES);
-        assert!(released.iter().all(|keys| keys == &released[0]));
-        searching.join().unwrap()
-    });
-    assert!(searches > 0);
-    assert_eq!(needles.search(&pids), [], "after the releases");
+    let runtime = runtime();
+    let release = || check_values(&runtime.block_on(client.release(&web.app_id, &key_requests())).unwrap());
+    let keys = release();
+    needles.absent_during("releases", &pids, || (0..RELEASES).for_each(|_| assert_eq!(release(), keys)));
     searched_while_roots_sign(&mut cluster, &needles, &pids);
+    searched_while_shares_move(&mut cluster, &needles);
+    let web = Workload::boot(&cluster, "web", &app);
+    assert_eq!(check_values(&runtime.block_on(web.keys(&cluster.kms_urls()))), keys);
+    let pids = pids_of(&mut cluster);
 
     // The same search finds what is there: a text from the environment, the cluster's id and the public key as raw bytes.
     for (what, bytes) in [
@@ -114,16 +105,7 @@ fn no_memory_holds_a_root() {
 fn searched_while_roots_sign(cluster: &mut Cluster, needles: &Needles, pids: &[u32]) {
     let (guests, _) = Guests::new(cluster);
     let id: [u8; 32] = hex::decode(&cluster.cluster_id).unwrap().try_into().unwrap();
-    let done = AtomicBool::new(false);
-    let searches = std::thread::scope(|scope| {
-        let searching = scope.spawn(|| {
-            let mut searches = 0;
-            while !done.load(Ordering::Relaxed) || searches == 0 {
-                assert_eq!(needles.search(pids), [], "while roots sign");
-                searches += 1;
-            }
-            searches
-        });
+    needles.absent_during("signatures", pids, || {
         for number in 0..APPS {
             let compose = compose_file(cluster.dir(), "web", &format!("alpine:memory-{number}"));
             let app = permitted(cluster, cluster.measure("web", &compose, MachineKind::Tdx).unwrap());
@@ -137,11 +119,53 @@ fn searched_while_roots_sign(cluster: &mut Cluster, needles: &Needles, pids: &[u
             let env = guests.asked(cluster, seat, "GetAppEnvEncryptPubKey", Some(&json!({"app_id": app.app_id})), &[]);
             assert_eq!(env["signature_v1"].as_str().map(str::len), Some(130));
         }
-        done.store(true, Ordering::Relaxed);
-        searching.join().unwrap()
     });
-    assert!(searches > 0);
-    assert_eq!(needles.search(pids), [], "after the signatures");
+}
+
+fn searched_while_shares_move(cluster: &mut Cluster, needles: &Needles) {
+    needles.absent_during("a refresh", &pids_of(cluster), || run(&mut refresh(cluster)).unwrap());
+    let epoch = await_epoch_after(cluster, 1);
+    lose_share(cluster, 3);
+    needles.absent_during("a repair", &pids_of(cluster), || await_epoch_after(cluster, epoch));
+    let custodians = needles.absent_during("a backup", &pids_of(cluster), || cluster.proven_custodians(2, 2).unwrap());
+
+    let disk = cluster.destroy(1).unwrap();
+    cluster.use_recovery(&cluster.plan_recovery(&disk, &[]).unwrap());
+    cluster.start_all().unwrap();
+    let request = cluster.dir().join("request");
+    run(cluster.recover_submit().unwrap().arg("--request-out").arg(&request)).unwrap();
+    let deals: Vec<PathBuf> = custodians.iter().map(|custodian| searched_after_dealing(cluster, custodian, &request, needles)).collect();
+    needles.absent_during("a recovery", &pids_of(cluster), || {
+        run(cluster.recover_submit().unwrap().args(deals)).unwrap();
+        cluster.wait_ready(FORMING).unwrap();
+    });
+}
+
+/// Searches a custodian's process while a full standard output keeps it from ending. Returns the file with its Deals.
+fn searched_after_dealing(cluster: &Cluster, custodian: &Custodian, request: &Path, needles: &Needles) -> PathBuf {
+    let (mut full, _unread) = UnixStream::pair().unwrap();
+    full.set_nonblocking(true).unwrap();
+    while full.write(&[0]).is_ok() {}
+    full.set_nonblocking(false).unwrap();
+    let (deals, mut command) = (custodian.key.with_extension("deal"), cluster.custodian_command(custodian, "deal").unwrap());
+    command.arg(request).args(["--cluster-id", &cluster.cluster_id, "--yes", "--out"]).arg(&deals);
+    let mut process = command.stdin(Stdio::null()).stdout(OwnedFd::from(full)).spawn().unwrap();
+    soon("the Deals", || deals.metadata().ok().filter(|file| file.len() > 0).ok_or_else(|| "no file".to_owned()));
+    if std::fs::File::open(format!("/proc/{}/mem", process.id())).is_ok() {
+        let mut with_control = Needles { named: needles.named.clone() };
+        with_control.named.insert("cluster id".to_owned(), hex::decode(&cluster.cluster_id).unwrap());
+        assert_eq!(with_control.search(&[process.id()]), [(process.id(), "cluster id")], "in a custodian's process");
+    } else {
+        println!("skipped: only root may read the memory of a custodian's process");
+    }
+    process.kill().unwrap();
+    process.wait().unwrap();
+    deals
+}
+
+/// The process ids of all nodes, once they have started.
+fn pids_of(cluster: &mut Cluster) -> Vec<u32> {
+    cluster.nodes().iter().map(|node| until("the node to listen", FORMING, || node.metrics()).ok().and(node.pid()).unwrap()).collect()
 }
 
 /// Byte patterns to look for, by name.
@@ -190,6 +214,22 @@ impl Needles {
     fn find_themselves(&self) {
         let found = self.search(&[std::process::id()]);
         assert_eq!(found.len(), self.named.len(), "only {found:?} were found where all are");
+    }
+
+    /// Searches again and again while `work` runs, and once after it.
+    fn absent_during<T>(&self, what: &str, pids: &[u32], work: impl FnOnce() -> T) -> T {
+        let result = std::thread::scope(|scope| {
+            // A panic of `work` drops the sender too.
+            let (_working, ended) = channel::<()>();
+            scope.spawn(move || {
+                while ended.try_recv() == Err(TryRecvError::Empty) {
+                    assert_eq!(self.search(pids), [], "during {what}");
+                }
+            });
+            work()
+        });
+        assert_eq!(self.search(pids), [], "after {what}");
+        result
     }
 
     /// Names of what was found, with the process.

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use dstack_test_cluster::load::await_epoch_after;
 use dstack_testkit::cluster::process::outcome;
 use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, ENDING, FORMING, Hosts, MachineKind, until};
 use dstack_testkit::raw_tls;
@@ -78,6 +79,7 @@ fn one_start_on_an_empty_folder_costs_no_share() {
             if votes && index_of(cluster, 3) == 4 { Ok(()) } else { Err(unexpected("not yet")) }
         })
         .unwrap();
+        await_epoch_after(cluster, 1);
     };
     admitted(&mut cluster);
     cluster.node(3).terminate(ENDING).unwrap();

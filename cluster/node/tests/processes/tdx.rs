@@ -151,7 +151,8 @@ fn a_node_in_a_td_is_one_of_the_cluster() {
         if admitted { Ok(()) } else { Err(ClusterError::Unexpected { from: name.clone(), got: status.to_string() }) }
     })
     .unwrap();
-    assert!(cluster.node(SEAT).status().unwrap()["share"].is_null(), "its share was in memory");
-    assert_eq!(check_values(&runtime.block_on(web.keys(&cluster.node(SEAT).url()))), keys, "it coordinates without one");
+    cluster.wait_ready(FORMING).unwrap();
+    assert_eq!(cluster.node(SEAT).status().unwrap()["share"]["index"], 4, "its first share was in memory");
+    assert_eq!(check_values(&runtime.block_on(web.keys(&cluster.node(SEAT).url()))), keys);
     audit_verifies(&mut cluster);
 }

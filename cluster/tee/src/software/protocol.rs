@@ -143,6 +143,8 @@ pub struct Description {
 pub enum EmulatedPlatform {
     /// Intel TDX.
     Tdx,
+    /// Intel TDX with the vTPM of Google Cloud.
+    GcpTdx,
     /// AWS Nitro Enclave.
     Nitro,
 }
@@ -152,6 +154,7 @@ impl EmulatedPlatform {
     pub const fn platform(self) -> Platform {
         match self {
             Self::Tdx => Platform::Tdx,
+            Self::GcpTdx => Platform::GcpTdx,
             Self::Nitro => Platform::Nitro,
         }
     }

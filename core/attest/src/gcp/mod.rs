@@ -7,12 +7,14 @@
 
 mod chain;
 mod checks;
+mod instance;
 
 use dstack_protocol::UnixMillis;
 use sha2::{Digest, Sha256};
 
 pub use chain::{chain_of_pem, verify_ak, walk_ak};
 pub use checks::CHECKS;
+pub use instance::Instance;
 
 use crate::{
     AttestError, Trace, VerifyContext,
@@ -34,6 +36,7 @@ const KERNEL_EVENT: usize = 2;
 /// Verified vTPM measurements. Only [`verify`] constructs them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VerifiedVtpm {
+    instance: Option<Instance>,
     firmware: [u8; 32],
     kernel: [u8; 32],
     runtime: [u8; 32],
@@ -43,6 +46,12 @@ pub struct VerifiedVtpm {
 }
 
 impl VerifiedVtpm {
+    /// The instance that Google certified the attestation key for.
+    #[must_use]
+    pub const fn instance(&self) -> Option<Instance> {
+        self.instance
+    }
+
     /// PCR0: the firmware.
     #[must_use]
     pub const fn firmware(&self) -> &[u8; 32] {
@@ -145,6 +154,7 @@ pub fn verify(
     }
     trace.enter(&checks::IMAGE);
     Ok(VerifiedVtpm {
+        instance: Instance::of(&path),
         firmware,
         kernel,
         runtime,

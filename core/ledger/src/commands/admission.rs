@@ -19,6 +19,10 @@ pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, message: &Message
     if message.inst != [0; 32] {
         return Err(RefusalCode::UnknownInstance);
     }
+    // The indices of nodes are used up. A further node would be taken for a custodian.
+    if state.next_index.is_custodian() {
+        return Err(RefusalCode::NotAdmitted);
+    }
     match message.kind {
         MessageKind::Admit => admit(state, cluster_id, message),
         _ => vouch(state, cluster_id, message),
@@ -30,6 +34,15 @@ pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, message: &Message
 #[must_use]
 pub fn next_incarnation(state: &State, seat: Seat) -> u64 {
     state.seats.get(&seat).map_or(0, |row| row.incarnation).saturating_add(1)
+}
+
+/// The host identity of each filled seat. A node that is down or revoked keeps its host, because its key and its share may still exist.
+pub fn hosts(state: &State) -> impl Iterator<Item = (Seat, [u8; 32])> {
+    state.seats.iter().filter_map(|(seat, row)| Some((*seat, host_of(state.admissions.get(&row.index)?)?)))
+}
+
+fn host_of(row: &AdmitRow) -> Option<[u8; 32]> {
+    Admitted::of(&row.admit.body).ok().map(|body| body.host)
 }
 
 fn admit(state: &mut State, cluster_id: &ClusterId, message: &Message) -> Result<(), RefusalCode> {
@@ -64,12 +77,29 @@ fn admit(state: &mut State, cluster_id: &ClusterId, message: &Message) -> Result
     if body.incarnation < next_incarnation(state, body.seat) {
         return Err(RefusalCode::OutOfOrder);
     }
+    // ADR 0045: one extracted platform key is one seat, whichever instances the cloud certifies.
+    if hosts(state).any(|(seat, host)| host == body.host && seat != body.seat) {
+        return Err(RefusalCode::HostTaken);
+    }
     let log_time = state.log_time;
     // Admissions are kept forever, so a node that restarts endlessly would fill the state.
-    let lately = state.admissions.values().rev().take_while(|row| log_time.since(row.since) < 3_600_000);
+    let lately = state
+        .admissions
+        .range(state.founder_index(Seat(1))..)
+        .map(|(_, row)| row)
+        .rev()
+        .take_while(|row| log_time.since(row.since) < 3_600_000);
     let same_seat = lately.filter(|row| Admitted::of(&row.admit.body).is_ok_and(|other| other.seat == body.seat));
     if same_seat.count() >= ADMISSIONS_PER_HOUR_MAX {
         return Err(RefusalCode::RateLimited);
+    }
+    // Indices are never reused. The seats share half of those that their lineage began with, so that one of them cannot use up the indices
+    // of the others or of a recovery.
+    let first = state.founder_index(Seat(1));
+    let of_seat =
+        state.admissions.range(first..).filter(|(_, row)| Admitted::of(&row.admit.body).is_ok_and(|other| other.seat == body.seat));
+    if of_seat.count() > usize::from(0x8000u16.saturating_sub(first.0) / 2 / state.genesis.n) {
+        return Err(RefusalCode::NotAdmitted);
     }
     let place = (body.seat, body.node_key);
     if state.admits.get(&place).is_some_and(|row| !is_over(row, log_time)) {
@@ -139,7 +169,7 @@ fn voucher_keys(state: &State, index: NodeIndex) -> Vec<[u8; 32]> {
     if let Some(signers) = view::signers(state) {
         return signers.keys.get(&index).copied().into_iter().collect();
     }
-    let seat = Seat(index.0);
+    let seat = Seat(index.0.saturating_sub(state.indices_used()));
     let waiting = state.admits.keys().filter(|(of, _)| *of == seat).map(|(_, key)| *key);
     state.seats.get(&seat).map(|row| row.node_key).into_iter().chain(waiting).collect()
 }
@@ -150,14 +180,15 @@ fn seat_filled(state: &mut State, place: (Seat, [u8; 32])) {
     // The vouching nodes have verified the evidence and the log keeps it, so the state need not.
     row.admit.body = AdmitBody::without_evidence(&row.admit.body);
     let (seat, node_key) = place;
-    state.admits.retain(|(other, _), _| *other != seat);
+    // Of the Admits that wait for one seat or on one host, the first with a quorum wins.
+    state.admits.retain(|(other, _), waiting| *other != seat && host_of(waiting) != Some(body.host));
     let formed = !state.members.is_empty();
     let index = if formed {
         let index = state.next_index;
         state.next_index = NodeIndex(index.0.saturating_add(1));
         index
     } else {
-        NodeIndex(seat.0)
+        state.founder_index(seat)
     };
     state.seats.insert(seat, SeatRow { index, node_key, incarnation: body.incarnation });
     state.admissions.insert(index, row);
@@ -178,6 +209,7 @@ fn seat_filled(state: &mut State, place: (Seat, [u8; 32])) {
 /// Returns every node key that an index ever had.
 pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<BTreeMap<NodeIndex, BTreeSet<[u8; 32]>>, String> {
     let genesis = &state.genesis;
+    let last_founder = state.founder_index(Seat(genesis.n)).0;
     let (mut keys, mut seats) = (BTreeMap::new(), BTreeMap::new());
     let mut versions: Vec<BTreeMap<NodeIndex, [u8; 32]>> = Vec::new();
     for (index, row) in &state.admissions {
@@ -186,9 +218,14 @@ pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<BT
         if row.admit.kind != MessageKind::Admit || !verifies(&body.node_key, &row.admit.signed_bytes(cluster_id), &row.admit.sig) {
             return wrong("is not signed by the key it brings");
         }
+        keys.entry(*index).or_insert_with(BTreeSet::new).insert(body.node_key);
+        // The operators who signed the recovery vouch for the nodes of earlier lineages.
+        if (1..=state.indices_used()).contains(&index.0) {
+            continue;
+        }
         let expected = match versions.len() {
-            0 => body.seat.0,
-            made => genesis.n.saturating_add(u16::try_from(made).unwrap_or(u16::MAX)),
+            0 => state.founder_index(body.seat).0,
+            made => last_founder.saturating_add(u16::try_from(made).unwrap_or(u16::MAX)),
         };
         if body.seat.0 == 0 || body.seat.0 > genesis.n || index.0 != expected {
             return wrong("has an index that no admission gave it");
@@ -205,7 +242,6 @@ pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<BT
                 return wrong(&format!("has {vouched} vouches of signers of its time, {need} needed"));
             }
         }
-        keys.entry(*index).or_insert_with(BTreeSet::new).insert(body.node_key);
         seats.insert(body.seat, SeatRow { index: *index, node_key: body.node_key, incarnation: body.incarnation });
         if seats.len() == usize::from(genesis.n) {
             versions.push(seats.values().map(|row| (row.index, row.node_key)).collect());
@@ -214,9 +250,12 @@ pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<BT
     if seats != state.seats {
         return Err("snapshot: the seats are not those of its admissions".to_owned());
     }
+    if hosts(state).map(|(_, host)| host).collect::<BTreeSet<_>>().len() != state.seats.len() {
+        return Err("snapshot: one host fills two seats".to_owned());
+    }
     let last = u64::try_from(versions.len()).unwrap_or(u64::MAX).saturating_sub(1);
     let same = (0..).zip(&versions).eq(state.members.iter().map(|(version, members)| (*version, &members.signers)));
-    let next = genesis.n.saturating_add(u16::try_from(versions.len().max(1)).unwrap_or(u16::MAX));
+    let next = last_founder.saturating_add(u16::try_from(versions.len().max(1)).unwrap_or(u16::MAX));
     if !same || state.members_version != last || state.next_index.0 != next {
         return Err("snapshot: the signers are not those of its admissions".to_owned());
     }

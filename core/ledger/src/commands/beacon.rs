@@ -57,7 +57,9 @@ pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, body: &BeaconBody
 /// [`RefusalCode::ClockStep`].
 pub fn leap(state: &State, to: UnixMillis) -> Result<BucketRow, RefusalCode> {
     let step_ms = to.since(state.log_time);
-    if state.latest_beacon.is_none() || step_ms <= LOG_STEP_FREE_MS_MAX || to <= approved_until(state) {
+    // The operators who signed a recovery approved the outage before it.
+    let is_first = state.latest_beacon.is_none() && state.lineage.as_ref().is_none_or(|lineage| to <= lineage.not_after);
+    if is_first || step_ms <= LOG_STEP_FREE_MS_MAX || to <= approved_until(state) {
         return Ok(state.leaps.clone());
     }
     let seconds = u32::try_from(step_ms.div_ceil(1000)).map_err(|_| RefusalCode::ClockStep)?;

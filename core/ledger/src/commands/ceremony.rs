@@ -1,86 +1,24 @@
-//! Key generation commands: attempts, messages and steps.
+//! Ceremony commands: attempts, their messages and their steps.
 //!
-//! An attempt generates one or more roots, each in its own run, which a message names by `inst`. `dstack_threshold::dkg` computes results
-//! and verdicts by replaying the messages that the state keeps.
+//! Key generation, resharing, backup and recovery share one course: `Open`, messages, and `Switched` or `Aborted`. One attempt is open at a
+//! time.
 //!
-//! Owns: the open attempt, its participants, rounds and timeouts.
-//! Never: verifies the evidence in a Join. Each node does so outside `apply`, and posts no Ready if it fails.
-//! Source: threshold.md §3.
+//! Owns: the open attempt, and who may take part in it.
+//! Never: verifies the evidence in a Join. Each node does so outside `apply`, before it deals its share or posts Ready.
+//! Source: threshold.md §3, §4; ADR 0042.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dstack_protocol::ceremony::{CeremonyKind, InstHolder, JoinBody, Message, MessageKind, Open, Step, StepKind, inst, key_hash};
-use dstack_protocol::genesis::CaAlgorithm;
-use dstack_protocol::limits::{BEACON_FRESH_MS_MAX, CEREMONY_ROUND_MS_MAX};
-use dstack_protocol::state::{AttemptRow, Blob, RootRow, State};
+use dstack_protocol::ceremony::{CeremonyKind, JoinBody, Message, MessageKind, Open, Step, StepKind};
+use dstack_protocol::limits::{BEACON_FRESH_MS_MAX, CEREMONY_ROUND_MS_MAX, EPOCHS_KEPT_MAX};
+use dstack_protocol::state::{AttemptRow, State};
 use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, RefusalCode, RootTag, Wire};
-use dstack_threshold::dkg::{Ceremony, CeremonyError, End, Progress, RootRun, Stage};
+use dstack_threshold::dkg::{CeremonyError, End, Progress, RootRun, Stage};
 use dstack_threshold::group::{Group, Ristretto255};
 
-use crate::view::{self, verifies};
-
-/// Holders of `root` as its instance names them, once all have joined. Ascending.
-#[must_use]
-pub fn joined_holders(state: &State, attempt: &AttemptRow, root: RootTag) -> Option<Vec<InstHolder>> {
-    attempt
-        .open
-        .holders
-        .iter()
-        .map(|index| {
-            let join = JoinBody::decode(&attempt.joins.get(index)?.body).ok()?;
-            let ek = join.keys.iter().find(|(tag, _)| *tag == root).map(|(_, key)| *key)?;
-            Some(InstHolder { index: *index, key_hash: key_hash(&node_key(state, *index)?), ek })
-        })
-        .collect()
-}
-
-/// A copy of the inputs of one root's run, so that the slow replay does not block the state.
-#[derive(Debug, Clone)]
-pub struct Replay {
-    cluster_id: ClusterId,
-    open: Open,
-    root: RootTag,
-    ca: CaAlgorithm,
-    holders: Vec<InstHolder>,
-    messages: Vec<Message>,
-}
-
-impl Replay {
-    /// Copies the run of `root` from `attempt`; `None` while Joins are missing, or if the attempt does not generate that root.
-    #[must_use]
-    pub fn of(state: &State, cluster_id: &ClusterId, attempt: &AttemptRow, root: RootTag) -> Option<Self> {
-        let holders = joined_holders(state, attempt, root)?;
-        let name = inst(cluster_id, &attempt.open, root, &holders);
-        let messages = attempt.messages.iter().filter(|message| message.inst == name).cloned().collect();
-        let (open, ca) = (attempt.open.clone(), state.genesis.ca_algorithm);
-        Some(Self { cluster_id: *cluster_id, open, root, ca, holders, messages })
-    }
-
-    /// Replays the messages that were logged so far.
-    #[must_use]
-    pub fn run(&self) -> Option<RootRun> {
-        let mut run = RootRun::new(&self.cluster_id, &self.open, self.root, self.ca, &self.holders).ok()?;
-        for message in &self.messages {
-            run.apply(message.kind, message.index, &message.body).ok()?;
-        }
-        Some(run)
-    }
-}
-
-/// The run of `root` as far as the log has it; `None` while joins are missing.
-#[must_use]
-pub fn run_of(state: &State, cluster_id: &ClusterId, attempt: &AttemptRow, root: RootTag) -> Option<RootRun> {
-    Replay::of(state, cluster_id, attempt, root)?.run()
-}
-
-/// The run of root `prf`, typed.
-#[must_use]
-pub fn instance(state: &State, cluster_id: &ClusterId, attempt: &AttemptRow) -> Option<Ceremony<Ristretto255>> {
-    match run_of(state, cluster_id, attempt, RootTag::Prf)? {
-        RootRun::Prf(run) => Some(run),
-        RootRun::CaEd25519(_) | RootRun::CaP256(_) | RootRun::Id(_) => None,
-    }
-}
+use super::{backup, epochs};
+use crate::runs::{Replay, Runs, check_signature, verified_rows};
+use crate::view;
 
 /// Roots that have yet to be generated. A cluster that was created before roots `ca` and `id` existed lacks these two.
 #[must_use]
@@ -89,78 +27,168 @@ pub fn missing_roots(state: &State) -> Vec<RootTag> {
     if state.genesis.has_roots() { RootTag::ALL.into_iter().filter(|root| !has(root)).collect() } else { Vec::new() }
 }
 
-/// Epoch of a root made now: 1 for the first ones, the generation's active epoch for those added later (threshold.md §3).
+/// The `Open` of the next attempt with these parties. The state determines all other fields.
 #[must_use]
-pub fn epoch_of_new_roots(state: &State) -> Epoch {
-    state.roots.range((Generation(0), RootTag::Prf)..=(Generation(0), RootTag::Id)).map(|(_, root)| root.epoch).max().unwrap_or(Epoch(1))
-}
-
-/// The node key that an index was admitted with.
-fn node_key(state: &State, index: NodeIndex) -> Option<[u8; 32]> {
-    let admit = &state.admissions.get(&index)?.admit;
-    dstack_protocol::ceremony::Admitted::of(&admit.body).ok().map(|body| body.node_key)
-}
-
-pub(crate) fn open(state: &mut State, open: &Open) -> Result<(), RefusalCode> {
-    let signers = view::signers(state).ok_or(RefusalCode::OutOfOrder)?;
-    if state.latest_beacon.is_none() || state.attempt.is_some() || !state.genesis.has_roots() {
-        return Err(RefusalCode::OutOfOrder);
-    }
-    if open.roots.iter().any(|root| state.roots.contains_key(&(open.generation, *root))) {
-        return Err(RefusalCode::Duplicate);
-    }
-    // Any missing roots may be opened, but none before `prf`, without which nothing is served. Older releases opened `prf` alone.
-    let prf_first = open.roots.contains(&RootTag::Prf) || state.roots.contains_key(&(open.generation, RootTag::Prf));
-    let everyone: Vec<NodeIndex> = signers.keys.keys().copied().collect();
-    let expected = Open {
+pub fn opening(state: &State, what: CeremonyKind, dealers: Vec<NodeIndex>, holders: Vec<NodeIndex>) -> Open {
+    let resharing = Open {
         generation: Generation(0),
-        what: CeremonyKind::Dkg,
-        old_epoch: Epoch(0),
-        new_epoch: epoch_of_new_roots(state),
+        what,
+        old_epoch: state.epoch,
+        new_epoch: Epoch(state.epoch.0.saturating_add(1)),
         attempt: state.attempts.saturating_add(1),
         t: state.genesis.t,
-        roots: open.roots.clone(),
-        dealers: everyone.clone(),
-        holders: everyone,
+        roots: state.roots.keys().map(|(_, root)| *root).collect(),
+        dealers,
+        holders,
     };
-    if *open != expected || !prf_first {
+    match what {
+        CeremonyKind::Reshare | CeremonyKind::Recovery => resharing,
+        // A root that is added later joins the active epoch (threshold.md §3).
+        CeremonyKind::Dkg => Open { old_epoch: Epoch(0), new_epoch: state.epoch.max(Epoch(1)), roots: missing_roots(state), ..resharing },
+        CeremonyKind::Backup => {
+            let t = view::custodians(state).map_or(0, |custodians| custodians.threshold.into());
+            Open { new_epoch: state.epoch, t, ..resharing }
+        }
+    }
+}
+
+/// The custodians that may deal in the pending recovery, if there are enough of them.
+pub(crate) fn recovery_dealers(state: &State) -> Option<Vec<NodeIndex>> {
+    let open = &state.packages.get(&state.resharing.recovering?)?.attempt.open;
+    let dealers: Vec<NodeIndex> = open.holders.iter().copied().filter(|index| !epochs::is_convicted(state, *index)).collect();
+    (dealers.len() >= usize::from(open.t)).then_some(dealers)
+}
+
+/// Whether shares may be dealt to the holders of `attempt`, at its threshold. A dealer checks this again, because the attempt may have come in
+/// a snapshot, and because operators may have revoked a node or replaced the custodians since `Open`.
+#[must_use]
+pub fn may_receive(state: &State, attempt: &AttemptRow) -> bool {
+    let Open { what, t, holders, .. } = &attempt.open;
+    if *what == CeremonyKind::Backup {
+        let custodians = view::custodians(state).filter(|custodians| attempt.custodians.as_ref() == Some(custodians));
+        return custodians.is_some_and(|custodians| custodians.members.keys().eq(holders) && *t == u16::from(custodians.threshold));
+    }
+    *t == state.genesis.t && holders.iter().all(|holder| view::node_in_force(state, *holder))
+}
+
+/// Whether the parties of `open` fit its kind.
+pub(crate) fn has_valid_parties(state: &State, open: &Open) -> bool {
+    let nodes_deal = || {
+        let may_deal = open.dealers.iter().all(|dealer| epochs::may_deal(state, *dealer));
+        may_deal
+            && state.resharing.recovering.is_none()
+            && epochs::active(state).is_some_and(|row| open.dealers.len() == usize::from(row.t))
+    };
+    // `Finalized` needs more than `t` holders.
+    let has_spare_holder = open.holders.len() > usize::from(open.t);
+    match open.what {
+        CeremonyKind::Dkg => open.dealers == open.holders && view::clock_keys(state).keys().eq(&open.holders),
+        CeremonyKind::Reshare => {
+            let is_repair = open.holders.iter().any(|holder| !epochs::is_holder(state, *holder) || epochs::has_lost(state, *holder));
+            nodes_deal() && has_spare_holder && (is_repair || epochs::kept(state) < EPOCHS_KEPT_MAX)
+        }
+        CeremonyKind::Backup => {
+            // A spoiled package costs the custodians a round, and a backup can wait for the next epoch.
+            nodes_deal() && backup::is_due(state) && !open.dealers.iter().any(|dealer| epochs::is_convicted(state, *dealer))
+        }
+        CeremonyKind::Recovery => has_spare_holder && recovery_dealers(state).as_ref() == Some(&open.dealers),
+    }
+}
+
+pub(crate) fn open(state: &mut State, cluster_id: &ClusterId, open: &Open) -> Result<(), RefusalCode> {
+    if view::signers(state).is_none() || state.latest_beacon.is_none() || state.attempt.is_some() || !state.genesis.has_roots() {
         return Err(RefusalCode::OutOfOrder);
     }
-    state.attempts = expected.attempt;
-    state.attempt = Some(AttemptRow {
+    let mut expected = opening(state, open.what, open.dealers.clone(), open.holders.clone());
+    if open.what == CeremonyKind::Dkg {
+        if open.roots.iter().any(|root| !expected.roots.contains(root)) {
+            return Err(RefusalCode::Duplicate);
+        }
+        // Any missing roots may be opened, but none before `prf`, without which nothing is served.
+        expected.roots.retain(|root| *root == RootTag::Prf || open.roots.contains(root));
+    }
+    if *open != expected || !has_valid_parties(state, open) {
+        return Err(RefusalCode::OutOfOrder);
+    }
+    let in_force = || state.roots.iter().map(|((_, root), row)| (*root, row.clone())).collect();
+    let (sources, custodians, awaited) = match open.what {
+        CeremonyKind::Dkg => (BTreeMap::new(), None, &open.holders),
+        CeremonyKind::Reshare => (in_force(), None, &open.holders),
+        CeremonyKind::Backup => (in_force(), view::custodians(state), &open.dealers),
+        CeremonyKind::Recovery => {
+            let package = state.resharing.recovering.and_then(|number| state.packages.get(&number)).ok_or(RefusalCode::OutOfOrder)?;
+            (verified_rows(state, cluster_id, &package.attempt)?, package.attempt.custodians.clone(), &open.holders)
+        }
+    };
+    let attempt = AttemptRow {
         open: expected,
+        sources,
+        custodians,
         round_since: state.log_time,
         joins: BTreeMap::new(),
         messages: Vec::new(),
+        awaited: awaited.iter().copied().collect(),
         ended: false,
         convicted: BTreeSet::new(),
-    });
+    };
+    if !may_receive(state, &attempt) {
+        return Err(RefusalCode::OutOfOrder);
+    }
+    (state.attempts, state.attempt) = (open.attempt, Some(attempt));
     Ok(())
 }
 
-pub(crate) fn message(state: &mut State, cluster_id: &ClusterId, message: &Message) -> Result<(), RefusalCode> {
-    let Some(mut attempt) = state.attempt.clone() else { return Err(RefusalCode::UnknownInstance) };
-    if !attempt.open.holders.contains(&message.index) {
+/// Applies a message of a node or a custodian. `runs` only saves work.
+pub(crate) fn message(state: &mut State, cluster_id: &ClusterId, runs: &mut Runs, message: &Message) -> Result<(), RefusalCode> {
+    match message.kind {
+        MessageKind::Live => epochs::live(state, cluster_id, message),
+        MessageKind::Erased => epochs::erased(state, cluster_id, message),
+        MessageKind::Unready if epochs::active(state).is_some_and(|row| row.inst == message.inst) => {
+            epochs::lost(state, cluster_id, message)
+        }
+        kind if message.index.is_custodian() && kind != MessageKind::Deal => backup::message(state, cluster_id, message),
+        _ => {
+            let mut attempt = state.attempt.take().ok_or(RefusalCode::UnknownInstance)?;
+            let outcome = message_of_attempt(state, cluster_id, runs, &mut attempt, message);
+            state.attempt = Some(attempt);
+            outcome
+        }
+    }
+}
+
+fn message_of_attempt(
+    state: &mut State,
+    cluster_id: &ClusterId,
+    runs: &mut Runs,
+    attempt: &mut AttemptRow,
+    message: &Message,
+) -> Result<(), RefusalCode> {
+    let parties = if message.kind == MessageKind::Deal { &attempt.open.dealers } else { &attempt.open.holders };
+    if !parties.contains(&message.index) {
         return Err(RefusalCode::NotAHolder);
     }
-    let key = node_key(state, message.index).ok_or(RefusalCode::NotAdmitted)?;
-    if !verifies(&key, &message.signed_bytes(cluster_id), &message.sig) {
-        return Err(RefusalCode::BadMessageSignature);
-    }
+    check_signature(state, cluster_id, attempt, message)?;
     match message.kind {
-        MessageKind::Join => join(state, cluster_id, &mut attempt, message)?,
-        MessageKind::Commit | MessageKind::Deal | MessageKind::Ready | MessageKind::Complain | MessageKind::Unready => {
-            run(state, cluster_id, &mut attempt, message)?;
+        MessageKind::Join => {
+            check_join(state, cluster_id, attempt, message)?;
+            attempt.joins.insert(message.index, message.clone());
+            attempt.awaited.remove(&message.index);
+            if attempt.awaited.is_empty() {
+                attempt.awaited = attempt.open.dealers.iter().copied().collect();
+                attempt.round_since = state.log_time;
+            }
+            Ok(())
         }
-        MessageKind::Admit | MessageKind::Vouch | MessageKind::Live | MessageKind::Erased | MessageKind::EnvPub => {
-            return Err(RefusalCode::OutOfOrder);
+        // The node has restarted since its Join, so it can decrypt nothing.
+        MessageKind::Unready if message.inst == attempt.open.join_id(cluster_id) && !attempt.ended => {
+            end(state, attempt, message.index);
+            Ok(())
         }
+        _ => run(state, cluster_id, runs, attempt, message),
     }
-    state.attempt = Some(attempt);
-    Ok(())
 }
 
-fn join(state: &State, cluster_id: &ClusterId, attempt: &mut AttemptRow, message: &Message) -> Result<(), RefusalCode> {
+fn check_join(state: &State, cluster_id: &ClusterId, attempt: &AttemptRow, message: &Message) -> Result<(), RefusalCode> {
     if message.inst != attempt.open.join_id(cluster_id) {
         return Err(RefusalCode::UnknownInstance);
     }
@@ -181,107 +209,84 @@ fn join(state: &State, cluster_id: &ClusterId, attempt: &mut AttemptRow, message
     if body.keys.iter().any(|(_, key)| Ristretto255::decode(key).is_none()) {
         return Err(RefusalCode::BadProof);
     }
-    attempt.joins.insert(message.index, message.clone());
-    if attempt.joins.len() == attempt.open.holders.len() {
-        attempt.round_since = state.log_time;
-    }
     Ok(())
 }
 
 /// Applies a message to the run that its `inst` names.
-fn run(state: &State, cluster_id: &ClusterId, attempt: &mut AttemptRow, message: &Message) -> Result<(), RefusalCode> {
-    let replays: Option<Vec<Replay>> = attempt.open.roots.iter().map(|root| Replay::of(state, cluster_id, attempt, *root)).collect();
-    let named = |replay: &&Replay| inst(cluster_id, &replay.open, replay.root, &replay.holders) == message.inst;
-    let replays = replays.ok_or(RefusalCode::OutOfOrder)?;
-    let replay = replays.iter().find(named).ok_or(RefusalCode::UnknownInstance)?;
-    let mut run = replay.run().ok_or(RefusalCode::OutOfOrder)?;
-    let progress = run.apply(message.kind, message.index, &message.body).map_err(|error| match error {
+fn run(state: &mut State, cluster_id: &ClusterId, runs: &mut Runs, attempt: &mut AttemptRow, message: &Message) -> Result<(), RefusalCode> {
+    Replay::of(state, cluster_id, attempt).and_then(|replay| runs.catch_up(&replay)).ok_or(RefusalCode::OutOfOrder)?;
+    let progress = runs.apply(message).ok_or(RefusalCode::UnknownInstance)?.map_err(|error| match error {
         CeremonyError::NotAMember(_) => RefusalCode::NotAHolder,
         CeremonyError::Repeated { .. } => RefusalCode::Duplicate,
         CeremonyError::Ended(End::Convicted { .. }) => RefusalCode::ConvictedDealer,
         _ => RefusalCode::OutOfOrder,
     })?;
     attempt.messages.push(message.clone());
-    if let Progress::Moved(stage) = progress {
-        attempt.round_since = state.log_time;
-        if let Stage::Ended(end) = stage {
-            attempt.ended = true;
-            if let End::Convicted { culprit, .. } = end {
-                attempt.convicted.insert(culprit);
-            }
+    attempt.awaited = runs.all().iter().flat_map(RootRun::missing).collect();
+    let Progress::Moved(stage) = progress else { return Ok(()) };
+    attempt.round_since = state.log_time;
+    match stage {
+        Stage::Ended(End::Convicted { culprit, .. }) => {
+            attempt.convicted.insert(culprit);
+            epochs::convict(state, culprit);
+            end(state, attempt, culprit);
         }
+        Stage::Ended(_) => end(state, attempt, message.index),
+        _ => {}
     }
     Ok(())
 }
 
-pub(crate) fn step(state: &mut State, cluster_id: &ClusterId, step: &Step) -> Result<(), RefusalCode> {
-    let Some(attempt) = state.attempt.clone() else { return Err(RefusalCode::UnknownInstance) };
-    if step.join_id != attempt.open.join_id(cluster_id) {
-        return Err(RefusalCode::UnknownInstance);
+fn end(state: &mut State, attempt: &mut AttemptRow, cause: NodeIndex) {
+    if !std::mem::replace(&mut attempt.ended, true) {
+        epochs::count_failure(state, cause);
     }
+}
+
+pub(crate) fn step(state: &mut State, cluster_id: &ClusterId, runs: &mut Runs, step: &Step) -> Result<(), RefusalCode> {
+    let named = if step.kind == StepKind::Finalized { epochs::origin(state) } else { state.attempt.as_ref() };
+    let attempt = named.filter(|attempt| attempt.open.join_id(cluster_id) == step.join_id).ok_or(RefusalCode::UnknownInstance)?;
     match step.kind {
+        StepKind::Finalized => return epochs::finalize(state),
         StepKind::Switched => {
             // Valid only with Ready signatures of all holders over equal transcripts; every node checks them itself.
-            let rows = root_rows(state, cluster_id, &attempt).ok_or(RefusalCode::OutOfOrder)?;
-            state.epoch = attempt.open.new_epoch;
-            state.roots.extend(rows.into_iter().map(|(root, row)| ((attempt.open.generation, root), row)));
-            state.ceremonies.insert(attempt.open.attempt, attempt);
-            state.attempt = None;
-            Ok(())
-        }
-        StepKind::Aborted => {
-            if !attempt.ended && !overdue(state, &attempt) {
-                return Err(RefusalCode::OutOfOrder);
+            Replay::of(state, cluster_id, attempt).and_then(|replay| runs.catch_up(&replay)).ok_or(RefusalCode::OutOfOrder)?;
+            let rows = runs.rows(&attempt.open).filter(|_| !attempt.ended).ok_or(RefusalCode::OutOfOrder)?;
+            match attempt.clone() {
+                attempt if attempt.open.what == CeremonyKind::Backup => backup::store(state, attempt),
+                attempt => epochs::switch(state, attempt, rows),
             }
-            state.attempt = None;
-            Ok(())
         }
-        StepKind::Finalized | StepKind::Reverted => Err(RefusalCode::OutOfOrder),
+        // Each abort of a key generation gives the last dealer a choice of the key, so it needs a reason that all nodes see.
+        StepKind::Aborted if attempt.open.what == CeremonyKind::Dkg && !has_failed(state, attempt) => return Err(RefusalCode::OutOfOrder),
+        StepKind::Aborted => step.blamed.iter().for_each(|index| epochs::count_failure(state, *index)),
     }
+    state.attempt = None;
+    state.resharing.aborted = step.kind == StepKind::Aborted;
+    Ok(())
 }
 
-/// Whether the current round has exceeded its 60 s of log time.
-pub(crate) fn overdue(state: &State, attempt: &AttemptRow) -> bool {
-    state.log_time.since(attempt.round_since) > CEREMONY_ROUND_MS_MAX
-}
-
-/// The rows of all roots of an attempt; `None` unless every run of it is complete.
-fn root_rows(state: &State, cluster_id: &ClusterId, attempt: &AttemptRow) -> Option<BTreeMap<RootTag, RootRow>> {
-    let row = |root: &RootTag| {
-        let run = run_of(state, cluster_id, attempt, *root)?;
-        let sharing = run.switched().ok()?;
-        let row = RootRow {
-            epoch: attempt.open.new_epoch,
-            t: sharing.threshold,
-            public_key: Blob(sharing.public_key),
-            vks: sharing.verification_keys.into_iter().map(|(index, vk)| (index, Blob(vk))).collect(),
-            transcript: sharing.transcript,
-            inst: run.inst(),
-            attempt: attempt.open.attempt,
-        };
-        Some((*root, row))
-    };
-    if attempt.ended { None } else { attempt.open.roots.iter().map(row).collect() }
+/// Whether a key generation has ended, has lost a holder, or has exceeded 60 s of log time in its current round.
+pub(crate) fn has_failed(state: &State, attempt: &AttemptRow) -> bool {
+    attempt.ended || !may_receive(state, attempt) || state.log_time.since(attempt.round_since) > CEREMONY_ROUND_MS_MAX
 }
 
 /// Checks the roots of a snapshot: every message is signed, a replay gives exactly these rows, and every stored attempt made a root.
 pub(crate) fn check_roots(state: &State, cluster_id: &ClusterId) -> Result<(), RefusalCode> {
     let mut replayed = BTreeMap::new();
     for (number, attempt) in &state.ceremonies {
-        for message in attempt.joins.values().chain(&attempt.messages) {
-            let key = node_key(state, message.index).ok_or(RefusalCode::NotAdmitted)?;
-            if !verifies(&key, &message.signed_bytes(cluster_id), &message.sig) {
-                return Err(RefusalCode::BadMessageSignature);
-            }
-        }
-        if attempt.open.attempt != *number {
+        if attempt.open.attempt != *number || attempt.open.what == CeremonyKind::Backup || attempt.open.new_epoch != state.epoch {
             return Err(RefusalCode::BadTranscript);
         }
-        for (root, row) in root_rows(state, cluster_id, attempt).ok_or(RefusalCode::BadTranscript)? {
+        for (root, row) in verified_rows(state, cluster_id, attempt)? {
             if replayed.insert((attempt.open.generation, root), row).is_some() {
                 return Err(RefusalCode::BadTranscript);
             }
         }
     }
-    if replayed == state.roots { Ok(()) } else { Err(RefusalCode::BadTranscript) }
+    if replayed != state.roots {
+        return Err(RefusalCode::BadTranscript);
+    }
+    epochs::check_snapshot(state, cluster_id)?;
+    backup::check_snapshot(state, cluster_id)
 }

@@ -43,6 +43,19 @@ impl PinContext {
         self
     }
 
+    /// Leaves out the bundles that only open intents name, as a recovery does.
+    pub(crate) fn without_intents(self) -> Self {
+        Self { kept_count: 1, ..self }
+    }
+
+    /// The pin of `bundle` that drops every platform which it lacks. [`check_pin`] allows that only for expired ones.
+    #[must_use]
+    pub fn pin_of(&self, bundle: &[u8]) -> Pin {
+        let next = CollateralBundle::parse(bundle).unwrap_or_else(|_| CollateralBundle::empty());
+        let dropped = self.in_force().fmspcs().filter(|fmspc| !next.tdx_platforms().contains_key(*fmspc)).copied().collect();
+        Pin { dropped, bundle: bundle.to_vec() }
+    }
+
     /// The bundle in force. It was verified when it was pinned, or when the genesis document was made.
     #[must_use]
     pub fn in_force(&self) -> CollateralBundle {

@@ -92,7 +92,7 @@ pub(crate) fn publish(state: &mut State, cluster_id: &ClusterId, message: &Messa
 #[must_use]
 pub fn due(state: &State) -> Option<EnvAttempt> {
     let generation = Generation(0);
-    if !state.roots.contains_key(&(generation, RootTag::Prf)) {
+    if !state.roots.contains_key(&(generation, RootTag::Prf)) || state.resharing.recovering.is_some() {
         return None;
     }
     state.apps.keys().find_map(|app_id| {

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use dstack_policy::governance;
-use dstack_protocol::state::{Blob, EntryRow, State};
+use dstack_protocol::state::{Blob, EntryRow, Resharing, State};
 use dstack_protocol::{Epoch, NodeIndex, UnixMillis};
 
 use super::beacon;
@@ -16,6 +16,7 @@ pub(crate) fn state(definition: &ClusterDefinition, entry: EntryRow) -> State {
     let document = definition.genesis();
     State {
         genesis: document.clone(),
+        lineage: None,
         collaterals: BTreeMap::from([(document.collateral_id, Blob(definition.collateral().to_vec()))]),
         collateral_id: document.collateral_id,
         tcb_known: BTreeMap::new(),
@@ -37,6 +38,8 @@ pub(crate) fn state(definition: &ClusterDefinition, entry: EntryRow) -> State {
         attempts: 0,
         roots: BTreeMap::new(),
         ceremonies: BTreeMap::new(),
+        resharing: Resharing::default(),
+        packages: BTreeMap::new(),
         governance: governance::at_genesis(document),
         apps: BTreeMap::new(),
         policies: BTreeMap::new(),

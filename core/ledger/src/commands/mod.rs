@@ -4,10 +4,12 @@
 
 pub mod admission;
 pub mod adoption;
+pub mod backup;
 pub mod beacon;
 pub mod ceremony;
 pub mod collateral;
 pub mod env_key;
+pub mod epochs;
 pub(crate) mod genesis;
 pub(crate) mod governance;
 pub mod intents;

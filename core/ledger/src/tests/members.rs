@@ -26,7 +26,7 @@ fn takes_third_out(object: &Object) -> bool {
         Object::Platform(platform) => *platform == third().platform,
         Object::Measurement(measurement) => *measurement == third().measurement,
         Object::App(_) | Object::Generation(_) | Object::Delegation => false,
-        Object::Operators | Object::Settings => panic!("{object:?} cannot be revoked"),
+        Object::Operators | Object::Settings | Object::Custodians | Object::Shares => panic!("{object:?} cannot be revoked"),
     }
 }
 
@@ -127,7 +127,7 @@ fn s6_each_revocation_reaches_each_gate() {
 
 #[test]
 fn what_nothing_enforces_cannot_be_revoked() {
-    for object in [Object::Operators, Object::Settings] {
+    for object in [Object::Operators, Object::Settings, Object::Shares] {
         let action = Action {
             cluster_id: ClusterId([1; 32]),
             kind: ActionKind::Revoke,

@@ -49,7 +49,11 @@ impl World {
 
     fn at(&mut self, log_time: UnixMillis, entry: &Entry) -> Result<Effect, RefusalCode> {
         let clocks = self.clocks.clone();
-        apply(&mut self.state, entry, Context { cluster_id: &CLUSTER, log_time, clocks: &clocks, threshold: 2, stops: false })
+        apply(
+            &mut self.state,
+            entry,
+            Context { cluster_id: &CLUSTER, log_time, epoch: Epoch(7), clocks: &clocks, threshold: 2, stops: false },
+        )
     }
 
     fn propose(&mut self, action: &Action, who: &[usize]) -> Result<Effect, RefusalCode> {
@@ -373,7 +377,7 @@ fn m12_what_no_operator_signed_copies_nothing_of_the_state() {
     let stranger = SigningKey::from_bytes(&[77; 32]);
     let foreign = Approval { operator: stranger.verifying_key().to_bytes(), sig: stranger.sign(&a.encode()).to_bytes() };
     let forged = Approval { sig: foreign.sig, ..w.approvals(&a, &[0])[0] };
-    let context = Context { cluster_id: &CLUSTER, log_time: NOW, clocks: &w.clocks, threshold: 2, stops: false };
+    let context = Context { cluster_id: &CLUSTER, log_time: NOW, epoch: Epoch(7), clocks: &w.clocks, threshold: 2, stops: false };
     // The least of many tries is what the work takes; a copy of this state takes a hundred times as long.
     let least = |work: &dyn Fn()| {
         let times = (0..50).map(|_| {
@@ -408,11 +412,24 @@ fn an_entry_is_checked_as_it_is_applied() {
         (later, Entry::Approve { action_id: a.id(), approvals: w.approvals(&a, &[2]) }),
     ];
     for (log_time, entry) in entries {
-        let context = Context { cluster_id: &CLUSTER, log_time, clocks: &w.clocks.clone(), threshold: 2, stops: false };
+        let context = Context { cluster_id: &CLUSTER, log_time, epoch: Epoch(7), clocks: &w.clocks.clone(), threshold: 2, stops: false };
         let before = w.state.clone();
         let checked = check(&w.state, &entry, context);
         let applied = apply(&mut w.state, &entry, context).map(drop);
         assert_eq!(checked, applied, "{entry:?}");
         assert_eq!(applied.is_err(), w.state == before);
     }
+}
+
+#[test]
+fn one_operator_asks_once_for_the_refresh_of_the_active_epoch_and_cannot_cancel_it() {
+    let mut w = World::new(3600);
+    let refresh = |version, epoch: u64| action(ActionKind::Refresh, Object::Shares, version, epoch.to_be_bytes().to_vec());
+    assert_eq!(w.propose(&action(ActionKind::Refresh, Object::Shares, 0, vec![7]), &[0]), Err(RefusalCode::BadActionBody));
+    assert!(!refresh_requested(&w.state, Epoch(7)));
+    assert_eq!(w.propose(&refresh(0, 7), &[0]), Ok(Effect::Applied(refresh(0, 7))));
+    for (epoch, code) in [(6, RefusalCode::StaleVersion), (7, RefusalCode::ActionRepeated), (8, RefusalCode::StaleVersion)] {
+        assert_eq!(w.propose(&refresh(1, epoch), &[1]), Err(code));
+    }
+    assert!(refresh_requested(&w.state, Epoch(7)) && !refresh_requested(&w.state, Epoch(8)));
 }

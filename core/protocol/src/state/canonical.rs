@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::adopt::{Adopt, AdoptBasis};
 use crate::ceremony::{Message, Open};
 use crate::codec::{DecodeError, Reader, Wire, Writer};
-use crate::genesis::Genesis;
+use crate::custodians::Custodians;
+use crate::genesis::{Genesis, SeatGrant};
 use crate::governance::{Action, Approval, Mono, Object};
 use crate::ids::{AppId, Epoch, Generation, NodeIndex, RootTag, Seat, UnixMillis};
 use crate::limits::{COMMAND_BYTES_MAX, GENESIS_BYTES_MAX};
@@ -71,7 +72,7 @@ macro_rules! canonical_enum {
         }
     )*};
 }
-canonical_enum!(RootTag, Mode, KeyClass, AdoptBasis, Object, SignKey, Basis);
+canonical_enum!(RootTag, Mode, KeyClass, AdoptBasis, Object, SignKey, SeatGrant, Basis, Custodians);
 
 impl<A: Canonical, B: Canonical> Canonical for (A, B) {
     fn put(&self, w: &mut Writer) {

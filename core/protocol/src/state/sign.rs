@@ -124,7 +124,7 @@ impl State {
         row.is_some_and(|row| row.signed.is_some())
     }
 
-    /// Hosts that the server certificate of a seat's node may name: those that operators set, else those of the genesis document with the
+    /// Hosts that the server certificate of a seat's node may name: those that operators set, else those of the seat's grant with the
     /// host of the seat's address.
     #[must_use]
     pub fn hosts_of(&self, seat: Seat) -> BTreeSet<String> {
@@ -132,14 +132,14 @@ impl State {
         if let Some(Ok(HostsBody(hosts))) = set.map(|proof| HostsBody::decode(&proof.action.body)) {
             return hosts.into_iter().collect();
         }
-        let Some(grant) = self.genesis.seats.iter().find(|grant| grant.seat == seat) else { return BTreeSet::new() };
+        let Some(grant) = self.grants().iter().find(|grant| grant.seat == seat) else { return BTreeSet::new() };
         std::iter::once(grant.host()).filter(|host| host_is_well_formed(host)).chain(grant.hosts.iter().cloned()).collect()
     }
 
     /// Hosts of all seats. No app may get a certificate for one of them.
     #[must_use]
     pub fn kms_hosts(&self) -> BTreeSet<String> {
-        self.genesis.seats.iter().flat_map(|grant| self.hosts_of(grant.seat)).collect()
+        self.grants().iter().flat_map(|grant| self.hosts_of(grant.seat)).collect()
     }
 
     /// An app's env public key.

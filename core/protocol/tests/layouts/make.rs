@@ -5,6 +5,7 @@
 mod collateral;
 mod intent_batch;
 mod policy;
+mod recovery;
 mod sign;
 mod state;
 
@@ -12,9 +13,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dstack_protocol::adopt::{Adopt, AdoptBasis};
 use dstack_protocol::ceremony::{
-    AdmitBody, CeremonyKind, ComplainBody, DealBody, DealtShare, JoinBody, Message, MessageKind, Open, ReadyBody, Step, StepKind,
+    AdmitBody, CeremonyKind, ComplainBody, DealBody, DealtShare, JoinBody, Message, MessageKind, Open, ReadyBody, StepKind,
 };
-use dstack_protocol::command::{Command, CommandAnswer, Outcome};
+use dstack_protocol::command::{Command, Outcome};
 use dstack_protocol::genesis::{AllowedNode, Authority, CaAlgorithm, Genesis, GenesisAttestation, SeatGrant};
 use dstack_protocol::governance::{Action, ActionKind, Approval, Entry, Mono, Object, OperatorsBody};
 use dstack_protocol::hello::Hello;
@@ -149,17 +150,17 @@ one_of! {
     Platform => [Platform::Tdx, Platform::GcpTdx, Platform::Nitro, Platform::NitroTpm, Platform::SevSnp, Platform::AzureTdx]
     RootTag => [RootTag::Prf, RootTag::Ca, RootTag::Id]
     CeremonyKind => [CeremonyKind::Dkg, CeremonyKind::Reshare, CeremonyKind::Backup, CeremonyKind::Recovery]
-    StepKind => [StepKind::Switched, StepKind::Finalized, StepKind::Aborted, StepKind::Reverted]
+    StepKind => [StepKind::Switched, StepKind::Finalized, StepKind::Aborted]
     KeyClass => [KeyClass::Disk, KeyClass::Env, KeyClass::K256, KeyClass::Custom, KeyClass::P256]
     CaAlgorithm => [CaAlgorithm::Ed25519, CaAlgorithm::P256]
     MessageKind => [
         MessageKind::Admit, MessageKind::Join, MessageKind::Commit, MessageKind::Deal, MessageKind::Ready, MessageKind::Complain,
-        MessageKind::Unready, MessageKind::Live, MessageKind::Erased, MessageKind::Vouch, MessageKind::EnvPub,
+        MessageKind::Unready, MessageKind::Live, MessageKind::Erased, MessageKind::Vouch, MessageKind::Prove, MessageKind::EnvPub,
     ]
     ActionKind => [
         ActionKind::SetAppPolicy, ActionKind::Revoke, ActionKind::Unrevoke, ActionKind::SetOperators, ActionKind::GrantSeat,
         ActionKind::SetSettings, ActionKind::AllowNodeMeasurement, ActionKind::NewGeneration, ActionKind::DestroyGeneration, ActionKind::Resume,
-        ActionKind::SetDelegation, ActionKind::ForgetAppKeys, ActionKind::SetSeatHosts,
+        ActionKind::SetDelegation, ActionKind::ForgetAppKeys, ActionKind::SetSeatHosts, ActionKind::SetCustodians, ActionKind::Refresh,
     ]
     AdoptBasis => [AdoptBasis::Booted, AdoptBasis::Asked]
     Mode => [Mode::Client, Mode::Legacy, Mode::Env]
@@ -184,7 +185,6 @@ impl Make for RefusalCode {
 plain! {
     DealtShare { to, ephemeral, ct }
     ComplainBody { dealer, shared, c, s }
-    Step { kind, join_id }
     Outcome { pos, code, retry_after_ms }
     Approval { operator, sig }
     Mono { index, elapsed_ms, sig }
@@ -218,6 +218,7 @@ impl Make for AdmitBody {
             node_key: Make::make(s),
             incarnation: Make::make(s),
             node: Make::make(s),
+            host: Make::make(s),
             beacon_pos: Make::make(s),
             beacon: Make::make(s),
             evidence: s.bytes(0, 60),
@@ -233,14 +234,10 @@ impl Make for JoinBody {
 }
 
 impl DealBodyOf {
-    fn body(s: &mut Source<'_>, point_bytes: usize, with_possession: bool) -> DealBody {
+    fn body(s: &mut Source<'_>, point_bytes: usize) -> DealBody {
         let commitments = (0..=s.below(4)).map(|_| s.bytes(point_bytes, point_bytes)).collect();
         let shares: BTreeMap<NodeIndex, DealtShare> = s.list::<DealtShare>(0, 4).into_iter().map(|share| (share.to, share)).collect();
-        DealBody {
-            commitments,
-            possession: with_possession.then(|| (Make::make(s), Make::make(s))),
-            shares: shares.into_values().collect(),
-        }
+        DealBody { commitments, possession: (Make::make(s), Make::make(s)), shares: shares.into_values().collect() }
     }
 }
 
@@ -250,7 +247,7 @@ pub(crate) struct DealBodyOf(pub(crate) DealBody);
 
 impl Make for DealBodyOf {
     fn make(s: &mut Source<'_>) -> Self {
-        Self(Self::body(s, 32, true))
+        Self(Self::body(s, 32))
     }
 }
 
@@ -260,7 +257,7 @@ pub(crate) struct ReshareDeal(pub(crate) DealBody);
 
 impl Make for ReshareDeal {
     fn make(s: &mut Source<'_>) -> Self {
-        Self(DealBodyOf::body(s, 33, false))
+        Self(DealBodyOf::body(s, 33))
     }
 }
 
@@ -317,14 +314,9 @@ impl Variants for Command {
             9 => Self::Sign(Make::make(s)),
             10 => Self::Signed(Make::make(s)),
             11 => Self::Env(Make::make(s)),
+            13 => Self::Recover(Make::make(s)),
             _ => Self::Adopt(Make::make(s)),
         }
-    }
-}
-
-impl Make for CommandAnswer {
-    fn make(s: &mut Source<'_>) -> Self {
-        Self { outcomes: s.list(0, 5), size: Make::make(s), log_root: Make::make(s) }
     }
 }
 
@@ -413,6 +405,8 @@ impl Make for Action {
                 Object::Operators | Object::Settings => Object::Platform(Make::make(s)),
                 object => object,
             },
+            ActionKind::SetCustodians => Object::Custodians,
+            ActionKind::Refresh => Object::Shares,
             ActionKind::SetOperators => Object::Operators,
             ActionKind::GrantSeat => Object::Seat(Make::make(s)),
             ActionKind::SetSettings | ActionKind::Resume => Object::Settings,

@@ -140,9 +140,9 @@ fn lists_that_ascend_must_do_so_strictly() {
     let DealBodyOf(mut deal) = rich();
     let share = |to| dstack_protocol::ceremony::DealtShare { to: NodeIndex(to), ..rich() };
     deal.shares = vec![share(1), share(2)];
-    assert!(DealBody::decode(&deal.encode(), 32, true).is_ok());
+    assert!(DealBody::decode(&deal.encode(), 32).is_ok());
     deal.shares.reverse();
-    assert!(matches!(DealBody::decode(&deal.encode(), 32, true), Err(DecodeError::Order { .. })));
+    assert!(matches!(DealBody::decode(&deal.encode(), 32), Err(DecodeError::Order { .. })));
 }
 
 /// Asserts that the changed value is refused for this field.

@@ -1,8 +1,9 @@
 //! Table of all layouts, over which the tests iterate.
 
-use dstack_protocol::ceremony::{AdmitBody, ComplainBody, DealBody, JoinBody, Message, Open, ReadyBody, Step};
+use dstack_protocol::ceremony::{AdmitBody, ComplainBody, DealBody, JoinBody, LiveBody, Message, Open, ReadyBody, Step};
 use dstack_protocol::collateral::{Pin, PinRequest};
 use dstack_protocol::command::{Command, CommandAnswer};
+use dstack_protocol::custodians::{Custodians, ProveBody};
 use dstack_protocol::env::{EnvAttempt, EnvPubBody};
 use dstack_protocol::genesis::{Genesis, GenesisAttestation};
 use dstack_protocol::governance::{Action, Entry, OperatorsBody};
@@ -11,6 +12,7 @@ use dstack_protocol::intent_batch::BatchSignature;
 use dstack_protocol::log::{BeaconBody, CosignedTreeHead, Head, Record, SignedTreeHead};
 use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::receipt::Receipt;
+use dstack_protocol::recovery::{Export, Landmark, Recover, RecoveryFile};
 use dstack_protocol::release::{Ask, Go, Intent, Out, PartialPlain, ReleaseRequest};
 use dstack_protocol::rpc::{BeaconAnswer, ClockAsk, NodesAnswer, ReleaseAnswer, ReleaseAsk};
 use dstack_protocol::sign::{AppPkClaim, SignAsk, SignObject, Signed};
@@ -39,6 +41,9 @@ macro_rules! wire {
 wire!(
     AdmitBody,
     ComplainBody,
+    Custodians,
+    ProveBody,
+    LiveBody,
     JoinBody,
     Message,
     Open,
@@ -79,6 +84,10 @@ wire!(
     AppPkClaim,
     EnvAttempt,
     EnvPubBody,
+    Export,
+    Landmark,
+    Recover,
+    RecoveryFile,
 );
 
 impl Format for PartialPlain {
@@ -100,7 +109,7 @@ impl Format for DealBodyOf {
         self.0.encode()
     }
     fn from_wire(bytes: &[u8]) -> Result<Self, DecodeError> {
-        DealBody::decode(bytes, 32, true).map(Self)
+        DealBody::decode(bytes, 32).map(Self)
     }
     fn show(&self) -> String {
         format!("{:?}", self.0)
@@ -112,7 +121,7 @@ impl Format for ReshareDeal {
         self.0.encode()
     }
     fn from_wire(bytes: &[u8]) -> Result<Self, DecodeError> {
-        DealBody::decode(bytes, 33, false).map(Self)
+        DealBody::decode(bytes, 33).map(Self)
     }
     fn show(&self) -> String {
         format!("{:?}", self.0)
@@ -180,6 +189,9 @@ pub(crate) fn layouts() -> Vec<Layout> {
         layout::<ReshareDeal>("deal-body-reshare"),
         layout::<ReadyBody>("ready-body"),
         layout::<ComplainBody>("complain-body"),
+        layout::<LiveBody>("live-body"),
+        layout::<Custodians>("custodians"),
+        layout::<ProveBody>("prove-body"),
         layout::<Open>("open"),
         layout::<Step>("step"),
         layout::<CommandAnswer>("command-answer"),
@@ -217,12 +229,16 @@ pub(crate) fn layouts() -> Vec<Layout> {
         layout::<AppPkClaim>("app-pk-claim"),
         layout::<EnvAttempt>("env-attempt"),
         layout::<EnvPubBody>("env-pub-body"),
+        layout::<Export>("export"),
+        layout::<Landmark>("landmark"),
+        layout::<Recover>("recover"),
+        layout::<RecoveryFile>("recovery-file"),
     ];
     all.extend(variants!(AppPolicy: 0 "app-policy-authority", 1 "app-policy-boot-only"));
     all.extend(variants!(Command:
         0 "command-genesis", 1 "command-beacon", 2 "command-intents", 3 "command-ceremony", 4 "command-open", 5 "command-step",
         6 "command-governance", 7 "command-checkpoint", 8 "command-collateral",
-        9 "command-sign", 10 "command-signed", 11 "command-env", 12 "command-adopt"));
+        9 "command-sign", 10 "command-signed", 11 "command-env", 12 "command-adopt", 13 "command-recover"));
     all.extend(variants!(SignObject:
         0 "sign-object-root-ca", 1 "sign-object-app-ca", 2 "sign-object-issuing-ca", 3 "sign-object-generation",
         4 "sign-object-app-key", 5 "sign-object-env-key", 6 "sign-object-env-key-at"));

@@ -1,10 +1,10 @@
-//! Public state machine of one key generation run.
+//! Public state machine of one run of a ceremony.
 //!
 //! The same messages in the same order give the same state, so every node can rebuild it from the log.
 //!
 //! Owns: the order of messages, verdicts, the validity of `Switched`.
 //! Never: reads a clock.
-//! Source: threshold.md §3 steps 1 to 5.
+//! Source: threshold.md §3 steps 1 to 5, §4.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use dstack_protocol::limits::CEREMONY_ROUND_MS_MAX;
 use dstack_protocol::{DecodeError, NodeIndex, UnixMillis, Wire as _};
 
 use crate::dkg::complaint::{Verdict, resolve_complaint};
-use crate::dkg::deal::{CheckedDeal, DealFault, check_deal};
+use crate::dkg::deal::{CheckedDeal, DealFault, check_deal, check_public};
 use crate::dkg::encryption::SubshareFault;
 use crate::dkg::instance::Instance;
 use crate::dkg::sharing::{ReadyFault, Sharing};
@@ -40,7 +40,7 @@ pub enum CeremonyError {
     Ended(End),
 }
 
-/// The stage of a run. Each round needs a message from every member.
+/// The stage of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Stage {
     AwaitingCommits,
@@ -100,7 +100,7 @@ pub enum Progress {
 /// Deals with a valid public part, by dealer.
 type Deals<G> = BTreeMap<NodeIndex, CheckedDeal<G>>;
 
-/// State of one root's key generation.
+/// State of one root's run.
 #[derive(Debug, Clone)]
 pub struct Ceremony<G: Group> {
     instance: Instance<G>,
@@ -128,11 +128,11 @@ impl<G: Group> Ceremony<G> {
         let members = self.instance.members_count();
         if let Some(end) = &self.end {
             Stage::Ended(end.clone())
-        } else if self.commits.len() < members {
+        } else if self.commits.len() < members && self.instance.source().is_none() {
             Stage::AwaitingCommits
-        } else if self.deals.len() < members {
+        } else if self.deals.len() < self.instance.deals_needed() {
             Stage::AwaitingDeals
-        } else if self.ready.len() < members {
+        } else if self.ready.len() < members && !self.instance.is_backup() {
             Stage::AwaitingReady
         } else {
             Stage::Complete
@@ -148,7 +148,8 @@ impl<G: Group> Ceremony<G> {
             Stage::AwaitingReady => !self.ready.contains_key(i),
             Stage::Complete | Stage::Ended(_) => false,
         };
-        self.instance.members().filter(waits).collect()
+        let parties = if self.stage() == Stage::AwaitingDeals { self.instance.dealers() } else { self.instance.members().collect() };
+        parties.into_iter().filter(waits).collect()
     }
 
     /// Members whose message is still missing 60 s of log time after the round started. A timeout does not prove misbehaviour.
@@ -162,7 +163,8 @@ impl<G: Group> Ceremony<G> {
     /// # Errors
     /// [`CeremonyError`]: the message has no effect. A message that convicts its author is an effect, not an error.
     pub fn apply(&mut self, kind: MessageKind, from: NodeIndex, body: &[u8]) -> Result<Progress, CeremonyError> {
-        if !self.instance.is_member(from) {
+        let takes_part = if kind == MessageKind::Deal { self.instance.dealers().contains(&from) } else { self.instance.is_member(from) };
+        if !takes_part {
             return Err(CeremonyError::NotAMember(from));
         }
         let before = self.stage();
@@ -187,6 +189,7 @@ impl<G: Group> Ceremony<G> {
                 self.ready(from, body)
             }
             (MessageKind::Complain, Stage::AwaitingReady) => self.complaint(from, body),
+            (MessageKind::Complain, Stage::Complete) if self.instance.is_backup() => self.complaint(from, body),
             (MessageKind::Unready, Stage::AwaitingReady | Stage::Complete) if self.ready.contains_key(&from) => Err(End::ShareLost(from)),
             _ => return Err(CeremonyError::WrongStage { kind, stage: before }),
         };
@@ -208,10 +211,13 @@ impl<G: Group> Ceremony<G> {
 
     fn deal(&mut self, from: NodeIndex, body: &[u8]) -> Result<(), End> {
         let convicted = |fault| End::Convicted { culprit: from, guilt: Misbehaviour::Deal(fault) };
-        let commit = self.commits.get(&from).ok_or_else(|| convicted(DealFault::NotCommitted))?;
-        let deal = check_deal(&self.instance, from, commit, body).map_err(convicted)?;
-        self.deals.insert(from, deal);
-        if self.deals.len() == self.instance.members_count() {
+        let deal = match self.commits.get(&from) {
+            Some(commit) => check_deal(&self.instance, from, commit, body),
+            None if self.instance.source().is_some() => check_public(&self.instance, from, body),
+            None => Err(DealFault::NotCommitted),
+        };
+        self.deals.insert(from, deal.map_err(convicted)?);
+        if self.deals.len() == self.instance.deals_needed() {
             self.sharing = Some(Sharing::compute(&self.instance, &self.deals).ok_or(End::Degenerate)?);
         }
         Ok(())

@@ -1,10 +1,11 @@
-//! A dealer's contribution to key generation.
+//! A dealer's contribution to a ceremony.
 //!
 //! A Deal holds commitments, a proof of possession and encrypted sub-shares. This module creates one and checks its public part.
-//! Source: threshold.md §3 steps 1 and 2.
+//! Source: threshold.md §3 steps 1 and 2, §4.
 
 use std::collections::BTreeMap;
 
+use curve25519_dalek::Scalar;
 use curve25519_dalek::ristretto::RistrettoPoint;
 use dstack_protocol::ceremony::{DealBody, DealtShare, body_digest};
 use dstack_protocol::codec::sha256;
@@ -12,7 +13,7 @@ use dstack_protocol::{DecodeError, NodeIndex};
 
 use crate::dkg::encryption::{Envelope, SharedPoint, Stream};
 use crate::dkg::instance::Instance;
-use crate::group::{Group, Ristretto255};
+use crate::group::{Group, Ristretto255, SecretScalar};
 use crate::shamir::{Commitment, Polynomial};
 
 /// The defect of an invalid Deal. The dealer signed it and is at fault.
@@ -31,9 +32,12 @@ pub enum DealFault {
     /// A commitment is not canonical, or is the identity.
     #[error("commitment {0} is not canonical")]
     Commitment(usize),
-    /// The proof that the dealer knows its constant fails.
+    /// The proof that the dealer knows its constant, or its ephemeral scalars, fails.
     #[error("proof of possession fails")]
     Possession,
+    /// The constant term is not the dealer's share.
+    #[error("the dealt value is not the dealer's share")]
+    NotItsShare,
     /// There is not exactly one sub-share for each holder.
     #[error("recipients are not the holders")]
     Recipients,
@@ -71,23 +75,8 @@ pub(super) fn deal<G: Group>(instance: &Instance<G>, dealer: NodeIndex, stream: 
     let c = possession_challenge::<G>(&inst, dealer, &commitment.constant(), &nonce.public());
     let z = polynomial.with_constant(|a| nonce.expose(|k| *k + c * *a)).expect("the threshold is at least 2");
 
-    let shares = instance
-        .keys()
-        .map(|(recipient, key)| {
-            let secret = stream.scalar::<Ristretto255>();
-            let ephemeral = secret.public();
-            let envelope = Envelope { inst: &inst, dealer, recipient, ephemeral: &ephemeral, key };
-            let shared = SharedPoint(secret.expose(|e| Ristretto255::mul(key, e)));
-            let ct = envelope.seal(&shared, &polynomial.eval(recipient));
-            DealtShare { to: recipient, ephemeral: Ristretto255::encode(&ephemeral), ct }
-        })
-        .collect();
-    let body = DealBody {
-        commitments: commitment.points.iter().map(|point| G::encode(point).as_ref().to_vec()).collect(),
-        possession: Some((G::encode_scalar(&c), G::encode_scalar(&z))),
-        shares,
-    }
-    .encode();
+    let (shares, _) = encrypt(instance, dealer, &polynomial, stream);
+    let body = encode(&commitment, (G::encode_scalar(&c), G::encode_scalar(&z)), shares);
     DealPackage {
         commit: commit_hash(&inst, dealer, &body),
         body,
@@ -96,6 +85,59 @@ pub(super) fn deal<G: Group>(instance: &Instance<G>, dealer: NodeIndex, stream: 
             *bytes = polynomial.with_constant(G::encode_scalar).unwrap_or_default();
         })),
     }
+}
+
+/// Deals `share` as the constant term of a fresh polynomial, and returns the body of the Deal.
+pub(super) fn reshare<G: Group>(instance: &Instance<G>, dealer: NodeIndex, share: SecretScalar<G>, stream: &mut Stream) -> Vec<u8> {
+    let mut constant = Some(share);
+    let polynomial = Polynomial::<G>::deal(instance.threshold(), || constant.take().unwrap_or_else(|| stream.scalar()));
+    let (shares, ephemeral_scalars) = encrypt(instance, dealer, &polynomial, stream);
+
+    // R = k·G, z = k + Σ_m c^m·e_m
+    let mut z = stream.scalar::<Ristretto255>();
+    let c = ephemerals_challenge(&instance.inst(), dealer, &shares, &z.public());
+    for (power, scalar) in powers(c).zip(&ephemeral_scalars) {
+        z.accumulate(&scalar.times(power));
+    }
+    encode(&polynomial.commit(), (c.to_bytes(), z.expose(Scalar::to_bytes)), shares)
+}
+
+/// Encrypts a sub-share to each holder. Also returns the ephemeral scalars.
+fn encrypt<G: Group>(
+    instance: &Instance<G>,
+    dealer: NodeIndex,
+    polynomial: &Polynomial<G>,
+    stream: &mut Stream,
+) -> (Vec<DealtShare>, Vec<SecretScalar<Ristretto255>>) {
+    let inst = instance.inst();
+    let encrypted = instance.keys().map(|(recipient, key)| {
+        let secret = stream.scalar::<Ristretto255>();
+        let ephemeral = secret.public();
+        let envelope = Envelope { inst: &inst, dealer, recipient, ephemeral: &ephemeral, key };
+        let shared = SharedPoint(secret.expose(|e| Ristretto255::mul(key, e)));
+        let ct = envelope.seal(&shared, &polynomial.eval(recipient));
+        (DealtShare { to: recipient, ephemeral: Ristretto255::encode(&ephemeral), ct }, secret)
+    });
+    encrypted.unzip()
+}
+
+fn encode<G: Group>(commitment: &Commitment<G>, possession: ([u8; 32], [u8; 32]), shares: Vec<DealtShare>) -> Vec<u8> {
+    DealBody { commitments: commitment.points.iter().map(|point| G::encode(point).as_ref().to_vec()).collect(), possession, shares }
+        .encode()
+}
+
+/// `H2S("DKMS-V1-EPHEMERALS" ‖ inst ‖ i(2) ‖ { E_ij }* ‖ R)`, the challenge of a batched Schnorr proof (Gennaro et al., Asiacrypt 2004).
+///
+/// Without this proof a dealer could copy an honest dealer's `E_ij`. The complaint of `j` would then open the honest sub-share, which in a
+/// resharing helps to compute a share in force.
+fn ephemerals_challenge(inst: &[u8; 32], dealer: NodeIndex, shares: &[DealtShare], r: &RistrettoPoint) -> Scalar {
+    let ephemerals: Vec<u8> = shares.iter().flat_map(|share| share.ephemeral).collect();
+    Ristretto255::hash_to_scalar(&[b"DKMS-V1-EPHEMERALS", inst, &dealer.0.to_be_bytes(), &ephemerals, &Ristretto255::encode(r)])
+}
+
+/// `c, c², c³, …`
+fn powers(c: Scalar) -> impl Iterator<Item = Scalar> {
+    std::iter::successors(Some(c), move |power| Some(power * c))
 }
 
 /// `H_s("DKMS-V1-POP" ‖ inst ‖ i(2) ‖ C_i0 ‖ R)`.
@@ -127,31 +169,25 @@ pub fn check_deal<G: Group>(
     commit: &[u8; 32],
     body: &[u8],
 ) -> Result<CheckedDeal<G>, DealFault> {
-    let inst = instance.inst();
-    if commit_hash(&inst, dealer, body) != *commit {
+    if commit_hash(&instance.inst(), dealer, body) != *commit {
         return Err(DealFault::NotCommitted);
     }
-    let deal = DealBody::decode(body, G::ELEMENT_BYTES, true)?;
+    check_public(instance, dealer, body)
+}
+
+/// As [`check_deal`], for a run without a Commit round.
+pub(super) fn check_public<G: Group>(instance: &Instance<G>, dealer: NodeIndex, body: &[u8]) -> Result<CheckedDeal<G>, DealFault> {
+    let deal = DealBody::decode(body, G::ELEMENT_BYTES)?;
     if deal.commitments.len() != usize::from(instance.threshold()) {
         return Err(DealFault::Degree { want: instance.threshold(), got: deal.commitments.len() });
     }
     let points =
         deal.commitments.iter().enumerate().map(|(k, bytes)| G::decode(bytes).ok_or(DealFault::Commitment(k))).collect::<Result<_, _>>()?;
     let commitment = Commitment::<G> { points };
-
-    let (c, z) = deal.possession.ok_or(DealFault::Possession)?;
-    let c = G::decode_scalar(&c).ok_or(DealFault::Possession)?;
-    let z = G::decode_scalar(&z).ok_or(DealFault::Possession)?;
-    // R = z·B − c·C_i0
-    let r = G::mul_base(&z) - G::sum_of_products_public(&[c], &[commitment.constant()]);
-    if possession_challenge::<G>(&inst, dealer, &commitment.constant(), &r) != c {
-        return Err(DealFault::Possession);
-    }
-
     if !deal.shares.iter().map(|share| share.to).eq(instance.members()) {
         return Err(DealFault::Recipients);
     }
-    let shares = deal
+    let shares: BTreeMap<NodeIndex, SealedSubshare> = deal
         .shares
         .iter()
         .map(|share| {
@@ -159,5 +195,25 @@ pub fn check_deal<G: Group>(
             Ok((share.to, SealedSubshare { ephemeral, ct: share.ct }))
         })
         .collect::<Result<_, DealFault>>()?;
-    Ok(CheckedDeal { digest: body_digest(body), commitment, shares })
+    let is_proven = match instance.source() {
+        None => proves_constant::<G>(&instance.inst(), dealer, &deal, &commitment.constant()),
+        Some(source) if source.dealers.get(&dealer) != Some(&commitment.constant()) => return Err(DealFault::NotItsShare),
+        Some(_) => proves_ephemerals(&instance.inst(), dealer, &deal, &shares.values().map(|share| share.ephemeral).collect::<Vec<_>>()),
+    };
+    if is_proven { Ok(CheckedDeal { digest: body_digest(body), commitment, shares }) } else { Err(DealFault::Possession) }
+}
+
+/// `R = z·B − c·C_i0`
+fn proves_constant<G: Group>(inst: &[u8; 32], dealer: NodeIndex, deal: &DealBody, constant: &G::Element) -> bool {
+    let (Some(c), Some(z)) = (G::decode_scalar(&deal.possession.0), G::decode_scalar(&deal.possession.1)) else { return false };
+    let r = G::mul_base(&z) - G::sum_of_products_public(&[c], &[*constant]);
+    possession_challenge::<G>(inst, dealer, constant, &r) == c
+}
+
+/// `R = z·G − Σ_m c^m·E_m`
+fn proves_ephemerals(inst: &[u8; 32], dealer: NodeIndex, deal: &DealBody, ephemerals: &[RistrettoPoint]) -> bool {
+    let [Some(c), Some(z)] = [&deal.possession.0, &deal.possession.1].map(Ristretto255::decode_scalar) else { return false };
+    let powers: Vec<Scalar> = powers(c).take(ephemerals.len()).collect();
+    let r = Ristretto255::mul_base(&z) - Ristretto255::sum_of_products_public(&powers, ephemerals);
+    ephemerals_challenge(inst, dealer, &deal.shares, &r) == c
 }

@@ -1,15 +1,14 @@
-//! Private state of one node in a key generation run.
+//! Private state of one node in a run.
 //!
 //! Owns: `dk_j`, the received sub-shares, the sum of them. The polynomial and the ephemeral scalars live only while dealing. Dropping
 //! the participant, on abort or after [`Participant::finish`], wipes everything; nothing is persisted before.
 //! Source: threshold.md §3 steps 2, 3 and 5.
 
 use std::fmt;
-use std::sync::Arc;
 
 use dstack_protocol::NodeIndex;
 use dstack_protocol::ceremony::{ComplainBody, ReadyBody};
-use dstack_secret::{Locked, Secret};
+use dstack_secret::Secret;
 
 use crate::dkg::ceremony::{Ceremony, CeremonyError};
 use crate::dkg::complaint::complain;
@@ -19,8 +18,6 @@ use crate::dkg::instance::Instance;
 use crate::dkg::sharing::Sharing;
 use crate::group::{Group, Ristretto255, SecretScalar};
 use crate::prf::{PrfError, PrfShare};
-use crate::share::{ShareId, SigningShare};
-use crate::sign::Holders;
 
 /// The reason why a participant cannot continue.
 #[non_exhaustive]
@@ -55,7 +52,40 @@ pub enum Checked {
     Complaints(Vec<ComplainBody>),
 }
 
-/// One node's secrets, from its Join until `Switched`.
+/// Opens and checks every sub-share for `index`. The share `Σ_i w_i·f_i(j)` comes with [`Checked::Ready`].
+pub(super) fn receive<G: Group>(
+    ceremony: &Ceremony<G>,
+    index: NodeIndex,
+    key: &EncryptionKey,
+    stream: &mut Stream,
+) -> Result<(Checked, Option<SecretScalar<G>>), ParticipantError> {
+    if ceremony.instance().key(index) != Some(key.element()) {
+        return Err(ParticipantError::NotAMember(index));
+    }
+    let (deals, sharing) = ceremony.deals().ok_or(ParticipantError::NotDealt)?;
+    let inst = ceremony.instance().inst();
+    let mut sum = SecretScalar::new(G::scalar_from_u64(0));
+    let mut complaints = Vec::new();
+    for ((dealer, deal), weight) in deals.iter().zip(&sharing.weights) {
+        let sealed = deal.shares.get(&index).ok_or(ParticipantError::NotDealt)?;
+        let envelope = Envelope { inst: &inst, dealer: *dealer, recipient: index, ephemeral: &sealed.ephemeral, key: key.element() };
+        match envelope.open(&key.shared(&sealed.ephemeral), &sealed.ct, &deal.commitment) {
+            Ok(subshare) => sum.accumulate(&subshare.times(*weight)),
+            Err(_) => complaints.push(complain(*dealer, key, &sealed.ephemeral, &stream.bytes())),
+        }
+    }
+    if !complaints.is_empty() {
+        return Ok((Checked::Complaints(complaints), None));
+    }
+    let ready = sharing.ready_body(index).ok_or(ParticipantError::NotAMember(index))?;
+    assert!(
+        Some(&sum.public()) == sharing.verification_key(index),
+        "sub-shares that match their commitments sum to the share of the summed commitment"
+    );
+    Ok((Checked::Ready(ready), Some(sum)))
+}
+
+/// One node's secrets in a key generation, from its Join until `Switched`.
 pub struct Participant<G: Group> {
     instance: Instance<G>,
     index: NodeIndex,
@@ -94,41 +124,9 @@ impl<G: Group> Participant<G> {
         if *ceremony.instance() != self.instance {
             return Err(ParticipantError::OtherRun);
         }
-        let (deals, sharing) = ceremony.deals().ok_or(ParticipantError::NotDealt)?;
-        let inst = self.instance.inst();
-        let mut sum = SecretScalar::new(G::scalar_from_u64(0));
-        let mut complaints = Vec::new();
-        for (dealer, deal) in deals {
-            let sealed = deal.shares.get(&self.index).ok_or(ParticipantError::NotDealt)?;
-            let envelope =
-                Envelope { inst: &inst, dealer: *dealer, recipient: self.index, ephemeral: &sealed.ephemeral, key: self.key.element() };
-            match envelope.open(&self.key.shared(&sealed.ephemeral), &sealed.ct, &deal.commitment) {
-                Ok(subshare) => sum.accumulate(&subshare),
-                Err(_) => {
-                    let rng = self.stream.bytes();
-                    complaints.push(complain(*dealer, &self.key, &sealed.ephemeral, &rng));
-                }
-            }
-        }
-        if !complaints.is_empty() {
-            return Ok(Checked::Complaints(complaints));
-        }
-        let ready = sharing.ready_body(self.index).ok_or(ParticipantError::NotAMember(self.index))?;
-        assert!(
-            Some(&sum.public()) == sharing.verification_key(self.index),
-            "sub-shares that match their commitments sum to the share of the summed commitment"
-        );
-        self.share = Some(sum);
-        Ok(Checked::Ready(ready))
-    }
-
-    /// This node's share from the checked deals, so that it can be sealed before `Switched`.
-    ///
-    /// # Errors
-    /// [`ParticipantError::NotChecked`].
-    pub fn checked_share(&self) -> Result<(ShareId, Locked<32>), ParticipantError> {
-        let share = self.share.as_ref().ok_or(ParticipantError::NotChecked)?;
-        Ok((self.instance.share_id(self.index), Locked::new(share.to_secret())))
+        let (checked, share) = receive(ceremony, self.index, &self.key, &mut self.stream)?;
+        self.share = share;
+        Ok(checked)
     }
 
     /// Returns the share once `Switched` is valid, and wipes the other secrets of the run.
@@ -173,17 +171,6 @@ impl<G: Group> Outcome<G> {
     #[must_use]
     pub fn share(&self) -> &Secret<32> {
         &self.share
-    }
-}
-
-impl<G: Group> Outcome<G> {
-    /// The share of a signing root, in locked memory.
-    ///
-    /// # Errors
-    /// [`ParticipantError::NotAShare`], which a checked run does not give.
-    pub(super) fn into_signing_share(self) -> Result<SigningShare<G>, ParticipantError> {
-        let not = ParticipantError::NotAShare(PrfError::NotAShare(self.index));
-        SigningShare::new(self.instance.share_id(self.index), Arc::new(Holders::of(&self.sharing)), self.share).ok_or(not)
     }
 }
 

@@ -1,8 +1,9 @@
-//! Public result of key generation: public key, verification keys and transcript.
+//! Public result of a run: public key, verification keys and transcript.
 //!
 //! Source: threshold.md §3 steps 3 (transcript) and 5.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use dstack_protocol::ceremony::ReadyBody;
 use dstack_protocol::codec::{Writer, sha256};
@@ -10,8 +11,9 @@ use dstack_protocol::{DecodeError, NodeIndex, Wire as _};
 
 use crate::dkg::deal::CheckedDeal;
 use crate::dkg::instance::Instance;
+use crate::dkg::public_sharing::PublicSharing;
 use crate::group::Group;
-use crate::shamir::Commitment;
+use crate::shamir::{Commitment, lagrange_at_zero};
 
 /// The defect of an invalid Ready. Its author signed it and is at fault.
 #[non_exhaustive]
@@ -34,19 +36,30 @@ pub enum ReadyFault {
 }
 
 /// The public result of a run, computed alike by every node.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Clone, PartialEq)]
 pub struct Sharing<G: Group> {
     threshold: u16,
     has_pairwise_setup: bool,
     transcript: [u8; 32],
     public_key: G::Element,
+    /// The factor `w_i` of each Deal, by ascending dealer: 1 in a key generation, else the Lagrange coefficient.
+    pub(super) weights: Vec<G::Scalar>,
     verification_keys: BTreeMap<NodeIndex, G::Element>,
 }
 
 impl<G: Group> Sharing<G> {
-    /// `PK = Σ_i C_i0`, `VK_j = Σ_k j^k·(Σ_i C_ik)`. `None` if one of them is the identity, which no honest run gives.
+    /// `PK = Σ_i w_i·C_i0`, `VK_j = Σ_k j^k·(Σ_i w_i·C_ik)`. `None` if one of them is the identity, which no honest run gives.
     pub(super) fn compute(instance: &Instance<G>, deals: &BTreeMap<NodeIndex, CheckedDeal<G>>) -> Option<Self> {
-        let total = Commitment::sum(deals.values().map(|deal| &deal.commitment));
+        let commitments = || deals.values().map(|deal| &deal.commitment);
+        let (weights, total) = match instance.source() {
+            None => (vec![G::scalar_from_u64(1); deals.len()], Commitment::sum(commitments())),
+            Some(source) => {
+                let weights = lagrange_at_zero::<G>(&deals.keys().copied().collect::<Vec<_>>()).ok()?;
+                let column = |k| commitments().filter_map(|commitment| commitment.points.get(k).copied()).collect::<Vec<_>>();
+                let points = (0..usize::from(instance.threshold())).map(|k| G::sum_of_products_public(&weights, &column(k))).collect();
+                (weights, Some(Commitment::<G> { points }).filter(|total| total.constant() == source.public_key)?)
+            }
+        };
         let verification_keys: BTreeMap<NodeIndex, G::Element> = instance.members().map(|j| (j, total.eval(j))).collect();
         let public_key = total.constant();
         if public_key == G::identity() || verification_keys.values().any(|vk| *vk == G::identity()) {
@@ -63,6 +76,7 @@ impl<G: Group> Sharing<G> {
             has_pairwise_setup: instance.has_pairwise_setup(),
             transcript: sha256(&[&w.into_bytes()]),
             public_key,
+            weights,
             verification_keys,
         })
     }
@@ -126,15 +140,10 @@ impl<G: Group> Sharing<G> {
     }
 }
 
-/// A [`Sharing`] in encoded form, with the same type for every group.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PublicSharing {
-    pub threshold: u16,
-    /// Digest over all deals.
-    pub transcript: [u8; 32],
-    pub public_key: Vec<u8>,
-    /// Verification key of every holder, ascending.
-    pub verification_keys: Vec<(NodeIndex, Vec<u8>)>,
+impl<G: Group> fmt::Debug for Sharing<G> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        PublicSharing::of(self).fmt(f)
+    }
 }
 
 impl PublicSharing {

@@ -1,6 +1,7 @@
 //! Tests of honest and faulty key generation runs.
 
 mod groups;
+mod resharing;
 
 use dstack_protocol::ceremony::{CeremonyKind, ComplainBody, DealBody, InstHolder, MessageKind, Open, ReadyBody, key_hash};
 use dstack_protocol::release::{KeyClass, KeyRequest};
@@ -76,7 +77,7 @@ fn dealt_with(change: impl FnOnce(&mut DealBody)) -> (Run<Ristretto255>, Result<
 /// Like `dealt_with`, for any root and group.
 fn dealt_in<G: Group>(root: RootTag, change: impl FnOnce(&mut DealBody)) -> (Run<G>, Result<Progress, CeremonyError>) {
     let (mut run, mut bodies) = committed::<G>(root, 2, 3);
-    let mut deal = DealBody::decode(&bodies[1], G::ELEMENT_BYTES, true).unwrap();
+    let mut deal = DealBody::decode(&bodies[1], G::ELEMENT_BYTES).unwrap();
     change(&mut deal);
     bodies[1] = deal.encode();
     let inst = run.ceremony.instance().inst();
@@ -343,8 +344,8 @@ fn a_bad_deal_convicts_its_dealer_at_once() {
     refused(DealFault::Commitment(1), &|d| d.commitments[1] = vec![0; 32]);
     refused(DealFault::Commitment(0), &|d| d.commitments[0] = vec![0xff; 32]);
     refused(DealFault::Possession, &|d| d.commitments[0] = other().to_vec());
-    refused(DealFault::Possession, &|d| d.possession.as_mut().unwrap().1[0] ^= 1);
-    refused(DealFault::Possession, &|d| d.possession.as_mut().unwrap().0 = [0xff; 32]);
+    refused(DealFault::Possession, &|d| d.possession.1[0] ^= 1);
+    refused(DealFault::Possession, &|d| d.possession.0 = [0xff; 32]);
     refused(DealFault::Recipients, &|d| d.shares.truncate(2));
     refused(DealFault::Recipients, &|d| d.shares[2].to = NodeIndex(4));
     refused(DealFault::Ephemeral(NodeIndex(1)), &|d| d.shares[0].ephemeral = [0; 32]);

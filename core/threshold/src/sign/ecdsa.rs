@@ -26,7 +26,7 @@ pub trait ThresholdEcdsa {
     type Group: Group;
     /// A setup in progress.
     type Setup: Rounds<Output = Self::Pairwise>;
-    /// The result of a setup: secrets with every other holder, for all runs of one epoch.
+    /// The result of a setup: secrets with every other holder, for all runs of one root.
     type Pairwise;
     /// A signing run in progress.
     type Signing: Rounds<Output = EcdsaSignature>;

@@ -1,12 +1,14 @@
-//! Genesis folder: the genesis document, collateral and software roots of a cluster.
+//! Genesis folder: the genesis document, collateral and software roots of a cluster, and the file of its latest recovery.
 //!
 //! Owns: the layout, and the check that the files belong together. Every node gets the same bytes.
 
 use std::path::{Path, PathBuf};
 
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots, VerifiedIdentity};
-use dstack_protocol::genesis::{Genesis, collateral_id};
+use dstack_ledger::ClusterDefinition;
+use dstack_protocol::genesis::{AllowedNode, Genesis, SeatGrant, collateral_id};
 use dstack_protocol::limits::{COLLATERAL_BYTES_MAX, GENESIS_BYTES_MAX};
+use dstack_protocol::recovery::RecoveryFile;
 use dstack_protocol::{ClusterId, Wire};
 use dstack_ratls::attest_verifier::TrustMaterial;
 
@@ -17,6 +19,8 @@ use crate::files;
 pub(crate) const GENESIS_FILE: &str = "genesis.bin";
 /// The collateral bundle that the genesis document commits to.
 pub(crate) const COLLATERAL_FILE: &str = "collateral.json";
+/// The signed recovery document with its export.
+pub(crate) const RECOVERY_FILE: &str = "recovery.bin";
 pub(crate) const ROOT_BYTES_MAX: usize = 8 * 1024;
 
 /// Name of the file of a software root: the SHA-256 of its key.
@@ -26,7 +30,10 @@ pub(crate) fn root_file(spki_sha256: &[u8; 32]) -> String {
 
 #[derive(Debug)]
 pub(crate) struct ClusterFolder {
+    pub(crate) dir: PathBuf,
     pub(crate) genesis: Genesis,
+    /// The latest recovery, and the lineage that it defines.
+    pub(crate) recovery: Option<(RecoveryFile, ClusterDefinition)>,
     pub(crate) cluster_id: ClusterId,
     pub(crate) collateral: CollateralBundle,
     pub(crate) roots: TrustRoots,
@@ -52,14 +59,6 @@ impl ClusterFolder {
             return Err(wrong(path, "not the collateral that the genesis document names".to_owned()));
         }
         let collateral = CollateralBundle::parse(&bytes).map_err(|error| wrong(path, error.to_string()))?;
-        // An import may have pinned newer collateral than that of the genesis document.
-        let later = current_collateral(dir);
-        let collateral = match later.exists() {
-            true => {
-                CollateralBundle::parse(&files::read(&later, COLLATERAL_BYTES_MAX)?).map_err(|error| wrong(later, error.to_string()))?
-            }
-            false => collateral,
-        };
         let mut roots = TrustRoots::production();
         for spki_sha256 in &genesis.software_roots {
             let path = dir.join(root_file(spki_sha256));
@@ -68,7 +67,39 @@ impl ClusterFolder {
                 return Err(wrong(path, "not the root that the genesis document names".to_owned()));
             }
         }
-        Ok(Self { cluster_id: genesis.cluster_id(), genesis, collateral, roots, node_tcb: TcbPolicy::default() })
+        let (cluster_id, node_tcb) = (genesis.cluster_id(), TcbPolicy::default());
+        let mut folder = Self { dir: dir.to_owned(), cluster_id, genesis, recovery: None, collateral, roots, node_tcb };
+        if let Some(file) = read_recovery(dir)? {
+            let wrong = |why: String| Failure::wrong(format!("{}: {why}", dir.join(RECOVERY_FILE).display()), RECOVERED_BY);
+            let definition = folder.first_definition()?.recovered(&file).map_err(wrong)?;
+            folder.collateral = CollateralBundle::parse(definition.collateral()).map_err(|error| wrong(error.to_string()))?;
+            folder.recovery = Some((file, definition));
+        }
+        // An import may have pinned newer collateral since.
+        let later = current_collateral(dir);
+        if later.exists() {
+            let bytes = files::read(&later, COLLATERAL_BYTES_MAX)?;
+            folder.collateral = CollateralBundle::parse(&bytes).map_err(|error| wrong(later, error.to_string()))?;
+        }
+        Ok(folder)
+    }
+
+    /// The definition of the cluster before any recovery.
+    pub(crate) fn first_definition(&self) -> Result<ClusterDefinition, Failure> {
+        ClusterDefinition::new(&self.genesis.encode(), &files::read(&self.dir.join(COLLATERAL_FILE), COLLATERAL_BYTES_MAX)?)
+            .and_then(|definition| definition.with_roots(self.roots.clone()))
+            .map_err(|why| Failure::wrong(format!("{}: {why}", self.dir.display()), "use the folder that `dstack cluster plan --out` made"))
+    }
+
+    /// Copies the files of `cluster plan` into `dir`.
+    pub(crate) fn copy_to(&self, dir: &Path) -> Result<(), Failure> {
+        let mut names = self.genesis.software_roots.iter().map(root_file).chain([COLLATERAL_FILE, GENESIS_FILE].map(str::to_owned));
+        names.try_for_each(|name| files::replace_atomically(&dir.join(&name), &files::read(&self.dir.join(&name), COLLATERAL_BYTES_MAX)?))
+    }
+
+    /// Machine and address of each seat in this folder's lineage.
+    pub(crate) fn seats(&self) -> &[SeatGrant] {
+        self.recovery.as_ref().map_or(&self.genesis.seats, |(_, definition)| definition.seats())
     }
 
     /// Trust material for verifying the nodes of this cluster.
@@ -78,16 +109,28 @@ impl ClusterFolder {
 
     /// Accepts an identity as a node if its measurement is allowed and its machine has a seat.
     pub(crate) fn accepts(&self, identity: &VerifiedIdentity) -> Result<(), String> {
-        let allowed = self.genesis.allowed_nodes.iter();
-        if !allowed.into_iter().any(|node| node.platform == identity.platform() && node.measurement == identity.measurement()) {
+        let node = AllowedNode { platform: identity.platform(), measurement: identity.measurement().to_vec() };
+        if !self.recovery.as_ref().map_or_else(|| self.genesis.allowed_nodes.contains(&node), |(_, definition)| definition.allows(&node)) {
             let got = hex::encode(identity.measurement());
             return Err(format!("measurement {got} of platform {} is not allowed by the genesis document", identity.platform().name()));
         }
-        if !self.genesis.seats.iter().any(|seat| seat.platform_identity == identity.platform_identity()) {
+        if !self.seats().iter().any(|seat| seat.platform_identity == identity.platform_identity()) {
             return Err(format!("machine {} has no seat in the genesis document", hex::encode(identity.platform_identity())));
         }
         Ok(())
     }
+}
+
+const RECOVERED_BY: &str = "use the folder that `dstack recover plan --out` made, once k operators have signed";
+
+/// The recovery file in `dir`, if there is one. It is not verified.
+pub(crate) fn read_recovery(dir: &Path) -> Result<Option<RecoveryFile>, Failure> {
+    let path = dir.join(RECOVERY_FILE);
+    if !path.exists() {
+        return Ok(None);
+    }
+    let file = RecoveryFile::decode(&files::read(&path, RecoveryFile::BYTES_MAX)?);
+    file.map(Some).map_err(|error| Failure::wrong(format!("{}: {error}", path.display()), RECOVERED_BY))
 }
 
 /// Adds a software root from a DER file.

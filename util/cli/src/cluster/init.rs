@@ -16,11 +16,12 @@ use dstack_protocol::{Generation, RootTag, Seat, UnixMillis, Wire, binding};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_threshold::share::{group_name, is_public_key};
 
-use super::ClusterFolder;
+use super::{ClusterFolder, backup_warning};
 use crate::args;
 use crate::failure::{CommandResult, Failure};
-use crate::files;
 use crate::nodes::{CallError, NodeArguments, Nodes, PAUSE, block_on};
+use crate::waiting::Waiting;
+use crate::{files, landmark};
 
 pub(crate) const HELP: &str =
     "Prints the pin as JSON: {\"cluster_id\":…,\"pk_prf\":…,\"generation\":0,\"ca_pub\":…,\"id_pub\":…}. Publish it, and put it into
@@ -39,6 +40,9 @@ pub(crate) struct Arguments {
     /// Also write the pin to this file.
     #[arg(long)]
     pin_out: Option<PathBuf>,
+    /// Print the pin although the roots were reshared. It then proves nothing about their origin: only compare it with the published one.
+    #[arg(long)]
+    reshared: bool,
 }
 
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
@@ -46,11 +50,24 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     if !nodes.folder.genesis.has_roots() {
         return Err(Failure::usage("a cluster of fewer than 3 nodes has no root", "plan 3 or more seats"));
     }
-    let attestations = block_on(collect(&nodes, arguments.timeout))?;
+    let attestations = block_on(async {
+        let attestations = collect(&nodes, arguments.timeout).await?;
+        landmark::remember(&nodes).await;
+        Ok(attestations)
+    })?;
     let pin = agree(&nodes.folder, &attestations, SystemClock::new().now())?;
+    // A malicious first leader could generate the roots alone, in a forged log, and then reshare them to the honest nodes.
+    if !arguments.reshared && attestations.values().any(|attestation| attestation.transcript == [0; 32]) {
+        let what = "the roots were reshared, so these nodes cannot attest that no single node ever knew them";
+        return Err(Failure::wrong(
+            what,
+            "use the pin of the first day, which --reshared lets you compare; if there is none, form the cluster anew",
+        ));
+    }
     if let Some(path) = &arguments.pin_out {
         files::write_new(path, pin.as_bytes())?;
     }
+    backup_warning::print(block_on(async { Ok(backup_warning::statuses(&nodes).await) })?.iter());
     Ok(pin)
 }
 
@@ -67,6 +84,7 @@ async fn collect(nodes: &Nodes, timeout: Duration) -> Result<Attestations, Failu
         let what = format!("{} nodes are named, the cluster has {seats}", nodes.addresses.len());
         return Err(Failure::usage(what, "name every node with --node, or none"));
     }
+    let mut waiting = Waiting::new();
     loop {
         let mut waiting_for = Vec::new();
         for (address, root) in nodes.addresses.iter().flat_map(|address| RootTag::ALL.map(|root| (address, root))) {
@@ -94,7 +112,7 @@ async fn collect(nodes: &Nodes, timeout: Duration) -> Result<Attestations, Failu
         if waiting_for.is_empty() {
             let proved = |seat: &Seat| RootTag::ALL.into_iter().all(|root| attestations.contains_key(&(root, *seat)));
             let missing: Vec<String> =
-                nodes.folder.genesis.seats.iter().filter(|grant| !proved(&grant.seat)).map(|grant| grant.seat.to_string()).collect();
+                nodes.folder.seats().iter().filter(|grant| !proved(&grant.seat)).map(|grant| grant.seat.to_string()).collect();
             let what = format!("no node answered for seat {}: two addresses lead to one node", missing.join(", "));
             return Err(Failure::usage(what, "name every node once with --node, or none"));
         }
@@ -103,28 +121,29 @@ async fn collect(nodes: &Nodes, timeout: Duration) -> Result<Attestations, Failu
             let what = format!("{} of {wanted} proofs of a root; {}", attestations.len(), waiting_for.join("; "));
             return Err(Failure::unable(what, "see the nodes' logs and `dstack cluster status`; all nodes must run at genesis"));
         }
+        waiting.on(format!("{} more attestations; {}", waiting_for.len(), waiting_for.first().map_or("", String::as_str)));
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// Public key of a root, attested by `t` seats, of which at least one is honest.
+/// Public key of a root, attested by `t` seats on as many hosts, of which at least one is honest.
 pub(crate) async fn root_key(nodes: &Nodes, root: RootTag) -> Result<Vec<u8>, Failure> {
-    let mut proofs: BTreeMap<Vec<u8>, BTreeSet<Seat>> = BTreeMap::new();
+    let mut proofs: BTreeMap<Vec<u8>, BTreeMap<Seat, [u8; 32]>> = BTreeMap::new();
     let mut last = None;
     for address in &nodes.addresses {
         let checked = match nodes.get(address, &format!("{PATH_GENESIS_ATTESTATION}/{}", root.name())).await {
             Err(error) => Err(error.failure()),
             Ok(answer) => GenesisAttestation::decode(&answer.body)
                 .map_err(|error| error.to_string())
-                .and_then(|attestation| check(&nodes.folder, root, &attestation, SystemClock::new().now()).map(|()| attestation))
+                .and_then(|attestation| check(&nodes.folder, root, &attestation, SystemClock::new().now()).map(|host| (attestation, host)))
                 .map_err(|why| Failure::wrong(format!("{address}: {}", line(&why)), NOT_A_PIN)),
         };
         match checked {
             Err(failure) => last = Some(failure),
-            Ok(attestation) => {
+            Ok((attestation, host)) => {
                 let seats = proofs.entry(attestation.public_key.clone()).or_default();
-                seats.insert(attestation.seat);
-                if seats.len() >= usize::from(nodes.folder.genesis.t) {
+                seats.insert(attestation.seat, host);
+                if seats.values().collect::<BTreeSet<_>>().len() >= usize::from(nodes.folder.genesis.t) {
                     return Ok(attestation.public_key);
                 }
             }
@@ -136,8 +155,8 @@ pub(crate) async fn root_key(nodes: &Nodes, root: RootTag) -> Result<Vec<u8>, Fa
 
 const NOT_A_PIN: &str = "do not use this cluster; find out which binary and machine that node runs";
 
-/// Verifies one node's attestation.
-fn check(folder: &ClusterFolder, root: RootTag, attestation: &GenesisAttestation, now: UnixMillis) -> Result<(), String> {
+/// Verifies one node's attestation, and returns its host identity.
+fn check(folder: &ClusterFolder, root: RootTag, attestation: &GenesisAttestation, now: UnixMillis) -> Result<[u8; 32], String> {
     if attestation.root != root || attestation.generation != Generation(0) {
         return Err(format!("certificate is for root {} of generation {}", attestation.root.name(), attestation.generation));
     }
@@ -145,7 +164,7 @@ fn check(folder: &ClusterFolder, root: RootTag, attestation: &GenesisAttestation
     if !is_public_key(root, ca, &attestation.public_key) {
         return Err(format!("public key of root {} is not an element of {}", root.name(), group_name(root, ca)));
     }
-    let seat = folder.genesis.seats.iter().find(|seat| seat.seat == attestation.seat);
+    let seat = folder.seats().iter().find(|seat| seat.seat == attestation.seat);
     let seat = seat.ok_or_else(|| format!("seat {} is not of this cluster", attestation.seat))?;
     let context = VerifyContext { now, roots: &folder.roots, collateral: &folder.collateral, tcb: &folder.node_tcb };
     let identity = verify(&attestation.evidence, &context).map_err(|error| format!("evidence: {}: {error}", error.class()))?;
@@ -161,7 +180,8 @@ fn check(folder: &ClusterFolder, root: RootTag, attestation: &GenesisAttestation
         &attestation.public_key,
         &attestation.transcript,
     );
-    identity.require_report_data(&expected).map_err(|error| format!("evidence is not about this root: {error}"))
+    identity.require_report_data(&expected).map_err(|error| format!("evidence is not about this root: {error}"))?;
+    Ok(identity.device_id())
 }
 
 /// Builds the pin from the `n` attestations of every root.
@@ -182,11 +202,15 @@ fn agreed<'c>(
     now: UnixMillis,
 ) -> Result<&'c GenesisAttestation, Failure> {
     let mut first: Option<&GenesisAttestation> = None;
-    for grant in &folder.genesis.seats {
+    let mut hosts = BTreeMap::new();
+    for grant in folder.seats() {
         let wrong = |what: String| Failure::wrong(line(&what), NOT_A_PIN);
         let missing = || wrong(format!("no certificate for seat {} of root {}", grant.seat, root.name()));
         let attestation = attestations.get(&(root, grant.seat)).ok_or_else(missing)?;
-        check(folder, root, attestation, now).map_err(|why| wrong(format!("seat {}: {why}", grant.seat)))?;
+        let host = check(folder, root, attestation, now).map_err(|why| wrong(format!("seat {}: {why}", grant.seat)))?;
+        if let Some(other) = hosts.insert(host, grant.seat) {
+            return Err(wrong(format!("seats {other} and {} run on one host", grant.seat)));
+        }
         let same = first.is_none_or(|f| f.public_key == attestation.public_key && f.transcript == attestation.transcript);
         if !same {
             return Err(wrong(format!("seat {} proves another root than the seats before it", grant.seat)));
@@ -201,7 +225,7 @@ mod tests {
     use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots};
     use dstack_protocol::genesis::{AllowedNode, Authority, CaAlgorithm, Genesis, SeatGrant, collateral_id};
     use dstack_tee::Device as _;
-    use dstack_testkit::{Machine, Measured, SoftwareRoots};
+    use dstack_testkit::{Host, Machine, Measured, SoftwareRoots};
 
     use dstack_threshold::group::{Edwards25519, Group, Ristretto255, Secp256k1};
 
@@ -265,6 +289,8 @@ mod tests {
             };
             let trusted = TrustRoots::none().with_software_root(roots.tdx_root_der()).unwrap();
             let folder = ClusterFolder {
+                dir: PathBuf::new(),
+                recovery: None,
                 cluster_id: genesis.cluster_id(),
                 genesis,
                 collateral: CollateralBundle::parse(roots.bundle()).unwrap(),
@@ -320,6 +346,19 @@ mod tests {
             attestations.remove(&(root, Seat(2)));
             assert!(world.refusal(&attestations).contains(&format!("no certificate for seat 2 of root {}", root.name())));
         }
+    }
+
+    #[test]
+    fn two_seats_on_one_host_give_no_pin() {
+        let mut world = World::new();
+        let on = |host| Machine::new(Host::tdx(host, &world.roots).unwrap().with_instance("kms-2", &world.roots).unwrap());
+        let (apart, together) = (on("two"), on("one"));
+        world.folder.genesis.seats[1].platform_identity = apart.host().identity();
+        world.folder.genesis.allowed_nodes.push(AllowedNode { platform: apart.platform(), measurement: apart.measurement() });
+        world.machines[1] = apart;
+        agree(&world.folder, &world.all(), world.now).unwrap();
+        world.machines[1] = together;
+        assert!(world.refusal(&world.all()).contains("seats 1 and 2 run on one host"));
     }
 
     #[test]

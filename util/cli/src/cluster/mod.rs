@@ -1,17 +1,22 @@
 //! `dstack cluster`: formation, status and recovery of a cluster.
 
-mod folder;
+mod backup_warning;
+pub(crate) mod folder;
 mod init;
+mod may_stop;
 mod plan;
+mod refresh;
 mod rejoin;
 mod status;
+mod survey;
 
 use clap::Subcommand;
 
 use crate::failure::CommandResult;
 
-pub(crate) use folder::{ClusterFolder, current_collateral, with_root};
+pub(crate) use folder::{ClusterFolder, RECOVERY_FILE, current_collateral, read_recovery, with_root};
 pub(crate) use init::root_key;
+pub(crate) use plan::read_seats;
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
@@ -21,6 +26,12 @@ pub(crate) enum Command {
     /// Wait until all nodes attest to the new root keys, verify them, and print the pin.
     #[command(after_help = init::HELP)]
     Init(init::Arguments),
+    /// Tell by the exit code whether the cluster can spare a node now.
+    #[command(after_help = may_stop::HELP)]
+    MayStop(may_stop::Arguments),
+    /// Replace all shares now; no key changes.
+    #[command(after_help = refresh::HELP)]
+    Refresh(refresh::Arguments),
     /// Bring back a node that stopped on a fork.
     #[command(after_help = rejoin::HELP)]
     Rejoin(rejoin::Arguments),
@@ -33,6 +44,8 @@ pub(crate) fn run(command: Command) -> CommandResult {
     match command {
         Command::Plan(arguments) => plan::run(&arguments),
         Command::Init(arguments) => init::run(&arguments),
+        Command::MayStop(arguments) => may_stop::run(&arguments),
+        Command::Refresh(arguments) => refresh::run(&arguments),
         Command::Rejoin(arguments) => rejoin::run(&arguments),
         Command::Status(arguments) => status::run(&arguments),
     }

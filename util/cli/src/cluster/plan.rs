@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use dstack_attest::gcp::Instance;
 use dstack_attest::{CollateralBundle, TrustRoots};
 use dstack_protocol::genesis::{AllowedNode, Authority, CaAlgorithm, Genesis, SeatGrant, collateral_id};
 use dstack_protocol::limits::{ADDRESS_BYTES_MAX, COLLATERAL_BYTES_MAX, MEASUREMENT_BYTES_MAX, MEASUREMENTS_MAX, NODES_MAX, OPERATORS_MAX};
@@ -35,7 +36,7 @@ pub(crate) const HELP: &str = r#"Plan format (paths are relative to the plan; he
   [[seat]]                           # one for each node: 1, or 3 to 64
   address = "node-1.example:7000"
   platform = "tdx"
-  platform_identity = "<PPID, 16 bytes>"
+  platform_identity = "<PPID, 16 bytes>"   # as `dstack evidence verify` prints it; on gcp-tdx also "gce:PROJECT_NUMBER/INSTANCE_ID"
   hosts = ["kms-1.example"]          # further names for the server certificate that dstack's guests see
 
   [[allowed_node]]
@@ -128,6 +129,12 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     };
     let folder = arguments.plan.parent().unwrap_or(Path::new("."));
     let planned = plan(&text, folder, random, SystemClock::new().now())?;
+    if crate::rehearsal::is_rehearsal(&planned.genesis) {
+        return Err(Failure::usage(
+            "--random begins with the mark of a rehearsal",
+            "leave it out, or use `dstack recover plan --rehearse`",
+        ));
+    }
     if arguments.out.join(GENESIS_FILE).exists() {
         let what = format!("{} holds a genesis document already", arguments.out.display());
         return Err(Failure::unable(what, "name a new folder; another document is another cluster"));
@@ -191,6 +198,17 @@ fn plan(text: &str, folder: &Path, random: [u8; 32], now: UnixMillis) -> Result<
     let genesis = Genesis::decode(&genesis.encode()).map_err(|error| bad(error.to_string()))?;
     let roots = roots.into_iter().map(|(spki_sha256, der)| (root_file(&spki_sha256), der)).collect();
     Ok(Planned { genesis, collateral, roots })
+}
+
+/// Reads a file that has only the seats of a plan.
+pub(crate) fn read_seats(path: &Path) -> Result<Vec<SeatGrant>, Failure> {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct RawSeats {
+        seat: Vec<RawSeat>,
+    }
+    let raw: RawSeats = toml::from_str(&files::read_text(path, PLAN_BYTES_MAX)?).map_err(|error| bad(error.to_string()))?;
+    (1..=u16::MAX).map(Seat).zip(&raw.seat).map(|(number, raw)| seat(number, raw)).collect()
 }
 
 fn bad(why: impl Into<String>) -> Failure {
@@ -263,7 +281,7 @@ fn allowed_nodes(raw: &[RawAllowedNode]) -> Result<Vec<AllowedNode>, Failure> {
 
 fn seat(seat: Seat, raw: &RawSeat) -> Result<SeatGrant, Failure> {
     let platform = args::platform(&raw.platform).map_err(|why| bad(format!("seat {seat}: platform {}: {why}", raw.platform)))?;
-    let platform_identity = args::hex_bytes(&raw.platform_identity).map_err(|why| bad(format!("seat {seat}: platform_identity: {why}")))?;
+    let platform_identity = identity(&raw.platform_identity).map_err(|why| bad(format!("seat {seat}: platform_identity: {why}")))?;
     if platform_identity.len() != platform.identity_bytes() {
         let (got, want) = (platform_identity.len(), platform.identity_bytes());
         return Err(bad(format!("seat {seat}: platform_identity of {} has {got} bytes, want {want}", platform.name())));
@@ -277,6 +295,28 @@ fn seat(seat: Seat, raw: &RawSeat) -> Result<SeatGrant, Failure> {
     Ok(SeatGrant { seat, address: raw.address.clone(), platform_identity, hosts: raw.hosts.iter().cloned().collect() })
 }
 
+/// Reads a platform identity in hex, or a Google Cloud instance by the numbers that `gcloud` prints.
+fn identity(text: &str) -> Result<Vec<u8>, String> {
+    let Some(numbers) = text.strip_prefix("gce:") else { return args::hex_bytes(text) };
+    match numbers.split_once('/').map(|(project, instance)| (project.parse(), instance.parse())) {
+        Some((Ok(project_number), Ok(instance_id))) => Ok(Instance { project_number, instance_id }.platform_identity()),
+        _ => Err(format!("want gce:PROJECT_NUMBER/INSTANCE_ID in decimal, got {text}")),
+    }
+}
+
 fn has_port(address: &str) -> bool {
     address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_instance_is_named_by_its_numbers_or_in_hex() {
+        assert_eq!(identity("gce:258/7").unwrap(), identity("6763653a00000000000001020000000000000007").unwrap());
+        for text in ["gce:", "gce:258", "gce:my-project/7", "gce:258/kms-1"] {
+            assert!(identity(text).unwrap_err().contains("PROJECT_NUMBER"), "{text}");
+        }
+    }
 }

@@ -9,12 +9,16 @@ use dstack_protocol::printable::line;
 use dstack_protocol::rpc::PATH_STATUS;
 use serde_json::{Map, Value};
 
+use super::survey::{self, Reports};
 use crate::failure::{CommandResult, Failure};
+use crate::landmark;
 use crate::nodes::{Answer, CallError, NodeArguments, Nodes, block_on};
 
 pub(crate) const HELP: &str =
     "A node is `ready` if it can release keys now: it has a share, enough other nodes have theirs, and it reaches a
 majority. The exit code is 1 if no node is ready, or if fewer than a majority of the nodes answered.
+
+The margin is the number of share holders that answer, minus t. Alarms do not change the exit code.
 
 Example: dstack cluster status --genesis cluster --json";
 
@@ -34,15 +38,20 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
         for address in &nodes.addresses {
             rows.push(row(&nodes, address, nodes.get(address, PATH_STATUS).await));
         }
+        if ready(&rows) >= usize::from(nodes.folder.genesis.t) {
+            landmark::remember(&nodes).await;
+        }
         Ok(rows)
     })?;
     let answered = rows.iter().filter(|row| row.contains_key("status")).count();
     let ready = ready(&rows);
+    super::backup_warning::print(rows.iter().filter_map(|row| row.get("status")));
     let text = if arguments.json {
         format!("{}\n", Value::Array(rows.into_iter().map(Value::Object).collect()))
     } else {
+        let shares = survey::summary(&reports(&rows), nodes.folder.genesis.t);
         let rows_text: String = rows.iter().map(lines).collect();
-        format!("cluster {}\n{}{rows_text}{}", nodes.folder.cluster_id, verdict(&rows), tcb_mismatch_warning(&rows))
+        format!("cluster {}\n{}{shares}{rows_text}{}", nodes.folder.cluster_id, verdict(&rows), tcb_mismatch_warning(&rows))
     };
     let majority = usize::from(nodes.folder.genesis.n) / 2 + 1;
     if answered >= majority.min(nodes.addresses.len()) {
@@ -54,6 +63,13 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     }
     let what = format!("{answered} of {} nodes answered, {majority} are a majority", nodes.addresses.len());
     Err(Failure::wrong(what, "bring nodes back; their logs say why they do not serve").with_stdout(text))
+}
+
+fn reports(rows: &[Map<String, Value>]) -> Reports {
+    let report = |row: &Map<String, Value>| {
+        Some((u16::try_from(row.get("seat")?.as_u64()?).ok()?, serde_json::from_value(row.get("status")?.clone()).ok()?))
+    };
+    rows.iter().filter_map(report).collect()
 }
 
 /// Number of nodes that report being ready to release keys.
@@ -83,7 +99,7 @@ fn row(nodes: &Nodes, address: &str, answer: Result<Answer, CallError>) -> Map<S
     });
     match status {
         Ok((identity, status)) => {
-            let seat = nodes.folder.genesis.seats.iter().find(|seat| seat.platform_identity == identity.platform_identity());
+            let seat = nodes.folder.seats().iter().find(|seat| seat.platform_identity == identity.platform_identity());
             row.insert("seat".to_owned(), seat.map(|seat| seat.seat.0).into());
             row.insert("platform".to_owned(), identity.platform().name().into());
             row.insert("tcb_status".to_owned(), identity.tcb_status().name().into());

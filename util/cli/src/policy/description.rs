@@ -2,7 +2,8 @@
 //!
 //! Never: omits a field, since operators must see everything that they sign.
 
-use dstack_protocol::governance::{Action, ActionKind, HostsBody, Object, OperatorsBody, policy_hash, resumed_until};
+use dstack_protocol::custodians::Custodians;
+use dstack_protocol::governance::{Action, ActionKind, HostsBody, Object, OperatorsBody, policy_hash, refreshed_epoch, resumed_until};
 use dstack_protocol::policy::{AppPolicy, PathRule};
 use dstack_protocol::{Platform, UnixMillis, Wire};
 
@@ -30,6 +31,8 @@ fn verb(kind: ActionKind) -> &'static str {
         ActionKind::Revoke => "REVOKE at once",
         ActionKind::Unrevoke => "undo the revocation of",
         ActionKind::SetOperators => "replace the",
+        ActionKind::SetCustodians => "GIVE A BACKUP OF THE ROOTS to these",
+        ActionKind::Refresh => "refresh the",
         ActionKind::GrantSeat => "grant",
         ActionKind::SetSettings => "change the",
         ActionKind::AllowNodeMeasurement => "allow nodes of",
@@ -42,13 +45,15 @@ fn verb(kind: ActionKind) -> &'static str {
     }
 }
 
-fn object(object: &Object) -> String {
+pub(crate) fn object(object: &Object) -> String {
     match object {
         Object::App(app) => format!("app {app}"),
         Object::Measurement(bytes) => format!("measurement {}", hex::encode(bytes)),
         Object::Platform(platform) => format!("platform {}", platform.name()),
         Object::Seat(seat) => format!("seat {seat}"),
         Object::Operators => "operators".to_owned(),
+        Object::Custodians => "custodians".to_owned(),
+        Object::Shares => "shares".to_owned(),
         Object::Settings => "settings".to_owned(),
         Object::Generation(generation) => format!("generation {generation}"),
         Object::Delegation => "delegation".to_owned(),
@@ -62,6 +67,7 @@ fn body(action: &Action) -> Vec<String> {
             AppPolicy::decode(&action.body).map_or_else(|_| raw(), |body| policy(&body, &action.body))
         }
         ActionKind::SetOperators => OperatorsBody::decode(&action.body).map_or_else(|_| raw(), |body| operators(&body)),
+        ActionKind::SetCustodians => Custodians::decode(&action.body).map_or_else(|_| raw(), |body| custodians(&body)),
         ActionKind::SetSeatHosts => {
             HostsBody::decode(&action.body).map_or_else(|_| raw(), |body| vec![list("may name", body.0.into_iter())])
         }
@@ -74,6 +80,7 @@ fn body(action: &Action) -> Vec<String> {
         ActionKind::Resume => {
             resumed_until(&action.body).map_or_else(raw, |until| vec![format!("  log time      may leap up to {}", utc(until))])
         }
+        ActionKind::Refresh => refreshed_epoch(&action.body).map_or_else(raw, |epoch| vec![format!("  replaces      epoch {epoch}")]),
         _ if action.body.is_empty() => Vec::new(),
         _ => raw(),
     }
@@ -148,6 +155,14 @@ fn grace(seconds: u32) -> String {
 fn operators(body: &OperatorsBody) -> Vec<String> {
     let keys = body.operators.iter().map(hex::encode);
     vec![format!("  approvals     {} for a change, {} for a revocation", body.k, body.r), list("keys", keys)]
+}
+
+fn custodians(body: &Custodians) -> Vec<String> {
+    let members = body.members.iter().map(|(index, member)| format!("{index}: {}", hex::encode(member.encode())));
+    vec![
+        format!("  threshold     any {} of them can compute every key of every app, for ever", body.threshold),
+        list("custodians", members),
+    ]
 }
 
 fn list(name: &str, items: impl IntoIterator<Item = String>) -> String {

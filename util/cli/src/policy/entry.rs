@@ -14,9 +14,9 @@ use super::progress::{Progress, revocation_impact};
 use super::{description, list, proposal};
 use crate::args;
 use crate::failure::{CommandResult, Failure};
-use crate::files;
 use crate::nodes::{COMMAND_TIMEOUT, Nodes, PAUSE, block_on};
 use crate::operator::{OperatorKey, Yes, consent};
+use crate::{files, landmark};
 
 /// Signing options of every new action.
 #[derive(Args)]
@@ -33,6 +33,9 @@ pub(crate) struct Signing {
     /// Sign and write the entry to this file; send it later with `policy submit`. With --base-version no node is needed.
     #[arg(long)]
     pub(crate) sign_only: Option<PathBuf>,
+    /// Show the action, and neither sign nor send it.
+    #[arg(long, conflicts_with = "sign_only")]
+    pub(crate) dry_run: bool,
     #[command(flatten)]
     pub(crate) yes: Yes,
 }
@@ -61,6 +64,9 @@ pub(crate) fn propose(nodes: &Nodes, signing: &Signing, kind: ActionKind, object
     let mut shown = description::describe(&action);
     if let Some(progress) = progress.filter(|_| kind == ActionKind::Revoke) {
         shown += &revocation_impact(&progress.revoking);
+    }
+    if signing.dry_run {
+        return Ok(format!("{shown}state=dry-run\n"));
     }
     let consent = consent(&shown, signing.yes)?;
     let approvals = vec![key.approve(&action, &consent)];
@@ -104,6 +110,8 @@ pub(crate) async fn send(nodes: &Nodes, entry: &Entry) -> Result<String, Failure
             return Err(Failure::wrong("an activation is no entry of operators", "nothing: nodes do that by themselves"));
         }
     };
+    // A revocation must not wait long for this.
+    let before = tokio::time::timeout(std::time::Duration::from_secs(1), landmark::observe(nodes)).await.ok().flatten();
     let new = nodes.submit(entry, COMMAND_TIMEOUT).await?;
     let recorded = || Ok("state=recorded\n".to_owned());
     let Some(action) = action else { return recorded() };
@@ -115,7 +123,10 @@ pub(crate) async fn send(nodes: &Nodes, entry: &Entry) -> Result<String, Failure
                 let already = if new { None } else { signers.first().map(|approval| approval.operator) };
                 return Ok(format!("state=pending\n{}", list::approval_status(nodes, &id, already).await));
             }
-            Ok(progress) if progress.version > action.base_version => return Ok(format!("state=applied\n{}", follow_up_note(&action))),
+            Ok(progress) if progress.version > action.base_version => {
+                landmark::remember_after(nodes, before.filter(|_| new)).await;
+                return Ok(format!("state=applied\n{}", follow_up_note(&action)));
+            }
             _ => tokio::time::sleep(PAUSE).await,
         }
     }

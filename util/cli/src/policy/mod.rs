@@ -5,9 +5,10 @@
 
 mod allow_node;
 mod approve;
-mod description;
+mod custodians;
+pub(crate) mod description;
 mod draft;
-mod entry;
+pub(crate) mod entry;
 mod forget_keys;
 mod list;
 mod progress;
@@ -39,6 +40,9 @@ pub(crate) enum Command {
     /// Allow a node measurement, before nodes of a new version are started.
     #[command(after_help = allow_node::HELP)]
     AllowNode(allow_node::Arguments),
+    /// Name the custodians of the backup, or replace them.
+    #[command(after_help = custodians::HELP)]
+    Custodians(custodians::Arguments),
     /// Set the hosts that a seat's server certificate may name.
     #[command(after_help = seat_hosts::HELP)]
     SeatHosts(seat_hosts::Arguments),
@@ -92,6 +96,7 @@ pub(crate) fn run(command: Command) -> CommandResult {
         Command::Propose(arguments) => propose::run(&arguments),
         Command::AllowNode(arguments) => allow_node::run(&arguments),
         Command::Approve(arguments) => approve::run(&arguments),
+        Command::Custodians(arguments) => custodians::run(arguments),
         Command::SeatHosts(arguments) => seat_hosts::run(&arguments),
         Command::ForgetKeys(arguments) => forget_keys::run(&arguments),
         Command::Revoke(arguments) => revoke::run(&arguments, revoke::Direction::Revoke),

@@ -2,10 +2,10 @@
 
 use dstack_attest::TcbAcceptance;
 use dstack_protocol::governance::{ActionKind, Object};
-use dstack_protocol::{Platform, binding};
+use dstack_protocol::{Platform, Wire as _, binding};
 use dstack_tee::Device as _;
 use dstack_testkit::tdx::{CollateralSpec, bundle_json};
-use dstack_testkit::{Machine, Measured, SoftwareRoots, Validity};
+use dstack_testkit::{Host, Machine, Measured, SoftwareRoots, Validity};
 use tempfile::TempDir;
 
 use super::*;
@@ -29,6 +29,7 @@ fn config(dir: &TempDir, roots: &[&[u8]]) -> Config {
         accept_share_loss: false,
         genesis: "genesis".into(),
         first_collateral: "collateral".into(),
+        recovery: None,
         seat: Seat(1),
         data_dir: dir.path().into(),
         listen: any,
@@ -140,13 +141,38 @@ fn s6_an_admit_that_states_another_build_gets_no_vouch() {
     let truth = AllowedNode { platform: Platform::Tdx, measurement: machine.measurement() };
     let judged = |node: AllowedNode| {
         let evidence = machine.evidence([7; 64]).unwrap();
-        let body = AdmitBody { seat: Seat(2), node_key: [9; 32], incarnation: 1, node, beacon_pos: 0, beacon: [0; 32], evidence };
+        let host = machine.host().device_id();
+        let body = AdmitBody { seat: Seat(2), node_key: [9; 32], incarnation: 1, node, host, beacon_pos: 0, beacon: [0; 32], evidence };
         w.trust.verify_admit(&body, &[7; 64], system_now()).map_err(|refusal| refusal.code)
     };
     assert_eq!(judged(truth.clone()), Ok(()));
     // Under a false name a revocation of the true one would pass it by.
     assert_eq!(judged(AllowedNode { measurement: vec![1; 224], ..truth.clone() }), Err(RefusalCode::EvidenceInvalid));
     assert_eq!(judged(AllowedNode { platform: Platform::Nitro, ..truth }), Err(RefusalCode::EvidenceInvalid));
+}
+
+#[test]
+fn a_false_host_gets_no_vouch_and_no_share() {
+    let mut w = World::new();
+    // The log has admitted seat 2 on host `node-2`.
+    let on = |host| Machine::new(Host::tdx(host, &w.cluster.roots).unwrap().with_instance("kms-2", &w.cluster.roots).unwrap());
+    let (home, shared) = (on("node-2"), on("node-1"));
+    let node = AllowedNode { platform: Platform::GcpTdx, measurement: home.measurement() };
+    let measurement = Object::Measurement(home.measurement());
+    assert_eq!(w.cluster.govern(ActionKind::AllowNodeMeasurement, measurement, vec![Platform::GcpTdx.byte()]), None);
+    let mut genesis = w.cluster.definition.genesis().clone();
+    genesis.seats[1].platform_identity = home.host().identity();
+    w.trust.definition = Arc::new(ClusterDefinition::new(&genesis.encode(), w.cluster.definition.collateral()).unwrap());
+    w.trust.connect(w.cluster.log.node(true));
+
+    for (machine, expected) in [(&home, Ok(())), (&shared, Err(RefusalCode::EvidenceInvalid))] {
+        assert_eq!(w.judged(2, machine), Ok(()), "the instance has its seat on any host");
+        let (node, host, evidence) = (node.clone(), home.host().device_id(), machine.evidence([7; 64]).unwrap());
+        assert_eq!(w.trust.join_evidence(Seat(2), &evidence, &[7; 64], system_now()).map_err(|refusal| refusal.code), expected);
+        let body = AdmitBody { seat: Seat(2), node_key: [9; 32], incarnation: 1, node, host, beacon_pos: 0, beacon: [0; 32], evidence };
+        assert_eq!(w.trust.verify_admit(&body, &[7; 64], system_now()).map_err(|refusal| refusal.code), expected);
+    }
+    assert_eq!(w.judged(1, &shared), Err(RefusalCode::PlatformIdentity), "an instance does not get the seat of its host");
 }
 
 #[test]

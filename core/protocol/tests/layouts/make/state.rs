@@ -1,7 +1,10 @@
 //! Generators of the replicated state.
 
+use dstack_protocol::ceremony::{LiveBody, Step};
+use dstack_protocol::command::CommandAnswer;
+use dstack_protocol::custodians::{Custodian, Custodians, ProveBody};
 use dstack_protocol::state::{
-    AdmitRow, AttemptRow, BucketRow, EntryRow, Governance, Members, Operators, PendingRow, ProofRow, RootRow, State,
+    AdmitRow, AttemptRow, BucketRow, EntryRow, Governance, Members, Operators, PackageRow, PendingRow, ProofRow, Resharing, RootRow, State,
 };
 
 use super::{Make, Source};
@@ -28,12 +31,71 @@ impl Make for AttemptRow {
     fn make(s: &mut Source<'_>) -> Self {
         Self {
             open: Make::make(s),
+            sources: s.map(1),
+            custodians: Make::make(s),
             round_since: Make::make(s),
             joins: s.map(2),
             messages: s.list(0, 2),
+            awaited: s.list(0, 2).into_iter().collect(),
             ended: Make::make(s),
             convicted: s.list(0, 2).into_iter().collect(),
         }
+    }
+}
+
+impl Make for CommandAnswer {
+    fn make(s: &mut Source<'_>) -> Self {
+        Self { outcomes: s.list(0, 5), size: Make::make(s), log_root: Make::make(s) }
+    }
+}
+
+impl Make for Step {
+    fn make(s: &mut Source<'_>) -> Self {
+        Self { kind: Make::make(s), join_id: Make::make(s), blamed: s.map::<_, u8>(3).into_keys().collect() }
+    }
+}
+
+impl Make for LiveBody {
+    fn make(s: &mut Source<'_>) -> Self {
+        Self { epoch: Make::make(s), transcripts: Make::make(s) }
+    }
+}
+
+impl Make for Resharing {
+    fn make(s: &mut Source<'_>) -> Self {
+        Self {
+            switched_at: Make::make(s),
+            live: s.map(1),
+            finalized: s.map(1),
+            unerased: s.map(2),
+            lost: s.map(2),
+            convicted: s.map(2),
+            failures: s.map(2),
+            aborted: Make::make(s),
+            recovering: Make::make(s),
+        }
+    }
+}
+
+impl Make for Custodians {
+    fn make(s: &mut Source<'_>) -> Self {
+        let (version, threshold, spare) = (s.below(4096) as u64, 2 + s.below(3) as u8, s.below(4) as u8);
+        // The first byte keeps the keys distinct.
+        let mut key = |first: u8| std::array::from_fn(|at| if at == 0 { first } else { s.byte() });
+        Self::numbered(version, threshold, (0..threshold + spare).map(|at| Custodian { ek: key(at), sign_key: key(at + 8) }))
+            .expect("at most 7")
+    }
+}
+
+impl Make for ProveBody {
+    fn make(s: &mut Source<'_>) -> Self {
+        Self { beacon_pos: Make::make(s), beacon: Make::make(s), log_time: Make::make(s) }
+    }
+}
+
+impl Make for PackageRow {
+    fn make(s: &mut Source<'_>) -> Self {
+        Self { attempt: Make::make(s), made: Make::make(s), proofs: s.map(1), spoiled: Make::make(s) }
     }
 }
 
@@ -83,6 +145,7 @@ impl Make for State {
     fn make(s: &mut Source<'_>) -> Self {
         Self {
             genesis: Make::make(s),
+            lineage: Make::make(s),
             collaterals: s.map(2),
             collateral_id: Make::make(s),
             tcb_known: s.map(2),
@@ -104,6 +167,8 @@ impl Make for State {
             attempts: Make::make(s),
             roots: s.map(1),
             ceremonies: s.map(1),
+            resharing: Make::make(s),
+            packages: s.map(1),
             governance: Make::make(s),
             apps: s.map(2),
             policies: s.map(2),

@@ -100,8 +100,8 @@ fn faults<G: Group>(root: RootTag) {
     refused(DealFault::Commitment(0), &|d| d.commitments[0] = vec![0xff; G::ELEMENT_BYTES]);
     refused(DealFault::Commitment(1), &|d| d.commitments[1] = identity());
     refused(DealFault::Possession, &|d| d.commitments[0] = other());
-    refused(DealFault::Possession, &|d| d.possession.as_mut().unwrap().1[7] ^= 1);
-    refused(DealFault::Possession, &|d| d.possession.as_mut().unwrap().1 = [0xff; 32]);
+    refused(DealFault::Possession, &|d| d.possession.1[7] ^= 1);
+    refused(DealFault::Possession, &|d| d.possession.1 = [0xff; 32]);
 
     // A deal of node 1 as node 2's own: the challenge binds the dealer.
     let (run, bodies) = committed::<G>(root, 2, 3);

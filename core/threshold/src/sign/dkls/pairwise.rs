@@ -46,7 +46,7 @@ impl<G: EcdsaGroup> PairState<G> {
     }
 }
 
-/// One holder's pairwise secrets for all runs of an epoch.
+/// One holder's pairwise secrets for all runs of a root.
 pub struct Pairwise<G: EcdsaGroup> {
     inst: [u8; 32],
     digest: [u8; 32],
@@ -77,6 +77,20 @@ impl<G: EcdsaGroup> Pairwise<G> {
         Ok(Self::new(inst, me, members.to_vec(), [0; 32], BTreeMap::new()))
     }
 
+    /// Moves to the sharing `inst` among `members`. The secrets do not depend on the shares, so those with holders that stay are kept.
+    /// Expulsions stay too, even of nodes that hold no share in this epoch.
+    ///
+    /// # Errors
+    /// [`EcdsaError::Members`], [`EcdsaError::NotAMember`]. Nothing has changed then.
+    pub fn carry(&mut self, inst: [u8; 32], members: &[NodeIndex]) -> Result<(), EcdsaError> {
+        check_members(members)?;
+        party(members, self.me)?;
+        // Ranks move when holders leave, but the order of the two ends of a pair does not.
+        self.pairs.retain(|peer, pair| party(members, *peer).map(|rank| pair.zero.index_counterparty = rank).is_ok());
+        (self.inst, self.digest, self.members) = (inst, [0; 32], members.to_vec());
+        Ok(())
+    }
+
     /// Replaces one pair with the result of a two-party setup, and returns the peer's index.
     ///
     /// # Errors
@@ -97,13 +111,13 @@ impl<G: EcdsaGroup> Pairwise<G> {
         Ok(peer)
     }
 
-    /// `setup` of `Ready`: the same at all holders of one setup. Zero after [`Pairwise::lost`].
+    /// `setup` of `Ready`: the same at all holders of one setup. Zero after [`Pairwise::lost`] and [`Pairwise::carry`].
     #[must_use]
     pub fn digest(&self) -> [u8; 32] {
         self.digest
     }
 
-    /// The instance id of the key generation that the setup belongs to.
+    /// The instance id of the ceremony whose shares these secrets are used with.
     #[must_use]
     pub fn inst(&self) -> [u8; 32] {
         self.inst
@@ -136,7 +150,7 @@ impl<G: EcdsaGroup> Pairwise<G> {
     /// Members that no run may include any more, ascending.
     #[must_use]
     pub fn expelled(&self) -> Vec<NodeIndex> {
-        self.expelled.iter().copied().collect()
+        self.members.iter().filter(|member| self.expelled.contains(member)).copied().collect()
     }
 
     /// Members whose pair needs renewal, ascending. Expelled members are omitted.

@@ -56,3 +56,27 @@ fn a_lost_pair_is_made_anew_between_its_two_ends() {
     assert_eq!(two.adopt(again.remove(&NodeIndex(2)).unwrap()).unwrap_err(), EcdsaError::Expelled(NodeIndex(300)));
     assert!(two.missing().is_empty());
 }
+
+#[test]
+fn holders_that_stay_sign_with_their_old_pair_under_new_ranks() {
+    let mut cluster = Cluster::<Secp256k1>::new(2, &indices(&[1, 2, 3]));
+    let (members, staying) = (indices(&[2, 3, 4]), indices(&[2, 3]));
+    cluster.shares = dealt(2, &members).into_iter().map(|share| (share.index(), share)).collect();
+    assert_eq!(cluster.pairwise.get_mut(&NodeIndex(1)).unwrap().carry([9; 32], &members), Err(EcdsaError::NotAMember(NodeIndex(1))));
+    cluster.pairwise.get_mut(&NodeIndex(2)).unwrap().expel(NodeIndex(1));
+    for index in &staying {
+        let pairs = cluster.pairwise.get_mut(index).unwrap();
+        pairs.carry([9; 32], &members).unwrap();
+        assert_eq!((pairs.missing(), pairs.expelled()), (indices(&[4]), vec![]));
+    }
+    let mut post = cluster.runs(&run(0, &staying));
+    post.settle(|_| 0);
+    cluster.assert_signed(&post);
+
+    // Node 1 returns an epoch later. Its secrets are gone, and its expulsion is not.
+    for (index, missing, expelled) in [(2, indices(&[]), indices(&[1])), (3, indices(&[1]), indices(&[]))] {
+        let pairs = cluster.pairwise.get_mut(&NodeIndex(index)).unwrap();
+        pairs.carry([10; 32], &indices(&[1, 2, 3])).unwrap();
+        assert_eq!((pairs.missing(), pairs.expelled()), (missing, expelled));
+    }
+}

@@ -1,0 +1,57 @@
+//! Routes for backups: the landmark that operators remember, and the state export that they copy.
+//!
+//! Both are public. Source: ADR 0044.
+
+use std::sync::Arc;
+
+use axum::body::Bytes;
+use axum::extract::{Extension, Path, State};
+use dstack_actors::ports::read;
+use dstack_ledger::recovery;
+use dstack_protocol::recovery::EXPORT_PART_BYTES;
+use dstack_protocol::rpc::MEDIA_TYPE;
+use dstack_protocol::{Refusal, RefusalCode, Wire as _};
+use dstack_ratls::ClientPeer;
+
+use crate::api::responses::{Answer, Encoded, Refused, Shared};
+use crate::services::Services;
+
+pub(super) async fn landmark(State(services): State<Arc<Services>>, Extension(peer): Extension<ClientPeer>) -> Answer {
+    services.member.serving()?;
+    services.reads.take(peer.address.ip(), (services.member.now)())?;
+    let unformed = || Refusal::new(RefusalCode::NotReady, "nodes that have the roots", "a cluster that is forming").retry_after(500);
+    Ok(Encoded(read(&*services.member.log, recovery::landmark)?.ok_or_else(unformed)?.encode()))
+}
+
+/// The head of the export, unless a newer export is about to be made.
+pub(super) async fn head(State(services): State<Arc<Services>>, Extension(peer): Extension<ClientPeer>) -> Answer {
+    services.reads.take(peer.address.ip(), (services.member.now)())?;
+    if services.member.is_export_due() {
+        return Err(Refusal::new(RefusalCode::NotYet, "a checkpoint after the latest change", "none yet").retry_after(500).into());
+    }
+    Ok(Encoded(services.member.export()?.0.encode()))
+}
+
+pub(super) async fn part(
+    State(services): State<Arc<Services>>,
+    Extension(peer): Extension<ClientPeer>,
+    Path((size, part)): Path<(String, String)>,
+) -> Result<Shared, Refused> {
+    services.reads.take(peer.address.ip(), (services.member.now)())?;
+    let malformed = || Refusal::new(RefusalCode::Malformed, "a log size and the number of a part", "another path");
+    let (size, part) = size.parse::<u64>().ok().zip(part.parse().ok()).ok_or_else(malformed)?;
+    let (cosigned, state) = services.member.export()?;
+    if cosigned.head.size != size {
+        return Err(Refusal::new(RefusalCode::NotYet, format!("the export of size {}", cosigned.head.size), size.to_string()).into());
+    }
+    Ok(Shared(MEDIA_TYPE, Bytes::from_owner(Part(state, part))))
+}
+
+/// A numbered part of the state, which all responses share without copying.
+struct Part(Arc<Vec<u8>>, usize);
+
+impl AsRef<[u8]> for Part {
+    fn as_ref(&self) -> &[u8] {
+        self.0.chunks(EXPORT_PART_BYTES).nth(self.1).unwrap_or_default()
+    }
+}

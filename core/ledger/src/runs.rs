@@ -1,0 +1,144 @@
+//! The runs of an attempt, replayed from the messages that the state keeps.
+//!
+//! An attempt has one run for each root, which a message names by `inst`. `dstack_threshold::dkg` computes results and verdicts.
+
+use std::collections::BTreeMap;
+
+use dstack_protocol::ceremony::{Admitted, CeremonyKind, InstHolder, JoinBody, Message, Open, inst, key_hash};
+use dstack_protocol::genesis::CaAlgorithm;
+use dstack_protocol::state::{AttemptRow, Blob, RootRow, State};
+use dstack_protocol::{ClusterId, NodeIndex, RefusalCode, RootTag, Wire as _};
+use dstack_threshold::dkg::{CeremonyError, Progress, PublicSharing, RootRun};
+
+use crate::view::verifies;
+
+/// The key with which a node, or a custodian of this attempt, signs its messages.
+fn signing_key(state: &State, attempt: &AttemptRow, index: NodeIndex) -> Option<[u8; 32]> {
+    if index.is_custodian() {
+        return Some(attempt.custodians.as_ref()?.members.get(&index)?.sign_key);
+    }
+    Admitted::of(&state.admissions.get(&index)?.admit.body).ok().map(|body| body.node_key)
+}
+
+/// Verifies the signature of a message of `attempt`.
+///
+/// # Errors
+/// [`RefusalCode::NotAdmitted`], [`RefusalCode::BadMessageSignature`].
+pub fn check_signature(state: &State, cluster_id: &ClusterId, attempt: &AttemptRow, message: &Message) -> Result<(), RefusalCode> {
+    let key = signing_key(state, attempt, message.index).ok_or(RefusalCode::NotAdmitted)?;
+    if verifies(&key, &message.signed_bytes(cluster_id), &message.sig) { Ok(()) } else { Err(RefusalCode::BadMessageSignature) }
+}
+
+/// Holders of `root` as its instance names them, once all have joined. Ascending. Custodians do not join; their keys are long-lived.
+#[must_use]
+pub fn joined_holders(state: &State, attempt: &AttemptRow, root: RootTag) -> Option<Vec<InstHolder>> {
+    let holder = |index: &NodeIndex| {
+        let ek = if attempt.open.what == CeremonyKind::Backup {
+            attempt.custodians.as_ref()?.members.get(index)?.ek
+        } else {
+            JoinBody::decode(&attempt.joins.get(index)?.body).ok()?.keys.iter().find(|(tag, _)| *tag == root)?.1
+        };
+        Some(InstHolder { index: *index, key_hash: key_hash(&signing_key(state, attempt, *index)?), ek })
+    };
+    attempt.open.holders.iter().map(holder).collect()
+}
+
+/// A copy of the inputs of an attempt's runs, so that the slow replay need not block the state.
+#[derive(Debug, Clone)]
+pub struct Replay {
+    cluster_id: ClusterId,
+    open: Open,
+    ca: CaAlgorithm,
+    roots: Vec<(RootTag, Vec<InstHolder>, Option<PublicSharing>)>,
+    messages: Vec<Message>,
+}
+
+impl Replay {
+    /// `None` while Joins are missing.
+    #[must_use]
+    pub fn of(state: &State, cluster_id: &ClusterId, attempt: &AttemptRow) -> Option<Self> {
+        let inputs = |root: &RootTag| Some((*root, joined_holders(state, attempt, *root)?, attempt.sources.get(root).map(Into::into)));
+        let roots = attempt.open.roots.iter().map(inputs).collect::<Option<_>>()?;
+        let (open, messages) = (attempt.open.clone(), attempt.messages.clone());
+        Some(Self { cluster_id: *cluster_id, open, ca: state.genesis.ca_algorithm, roots, messages })
+    }
+}
+
+/// The runs of one attempt. Kept between calls, it replays only the messages that are new.
+#[derive(Debug, Clone, Default)]
+pub struct Runs {
+    runs: Vec<RootRun>,
+    applied: Vec<Message>,
+}
+
+impl Runs {
+    /// Replays `attempt` from its start; `None` while Joins are missing, or if `apply` did not make it. Signatures are not verified.
+    #[must_use]
+    pub fn of(state: &State, cluster_id: &ClusterId, attempt: &AttemptRow) -> Option<Self> {
+        let mut runs = Self::default();
+        runs.catch_up(&Replay::of(state, cluster_id, attempt)?)?;
+        Some(runs)
+    }
+
+    /// Brings the runs to the end of `replay` and returns them. They start over if it does not continue what they have seen.
+    pub fn catch_up(&mut self, replay: &Replay) -> Option<&[RootRun]> {
+        let Replay { cluster_id, open, ca, roots, messages } = replay;
+        let insts = roots.iter().map(|(root, holders, _)| inst(cluster_id, open, *root, holders));
+        if !insts.eq(self.runs.iter().map(RootRun::inst)) || !messages.starts_with(&self.applied) {
+            let runs =
+                roots.iter().map(|(root, holders, source)| RootRun::new(cluster_id, open, *root, *ca, holders, source.as_ref()).ok());
+            *self = Self { runs: runs.collect::<Option<_>>()?, applied: Vec::new() };
+        }
+        for message in messages.iter().skip(self.applied.len()) {
+            self.apply(message)?.ok()?;
+        }
+        Some(&self.runs)
+    }
+
+    /// The runs, in the order of their roots.
+    #[must_use]
+    pub fn all(&self) -> &[RootRun] {
+        &self.runs
+    }
+
+    /// Applies a message whose signature is verified; `None` if its `inst` names no run.
+    pub fn apply(&mut self, message: &Message) -> Option<Result<Progress, CeremonyError>> {
+        let run = self.runs.iter_mut().find(|run| run.inst() == message.inst)?;
+        Some(run.apply(message.kind, message.index, &message.body).inspect(|_| self.applied.push(message.clone())))
+    }
+
+    /// The resulting sharings; `None` unless every run is complete.
+    #[must_use]
+    pub fn rows(&self, open: &Open) -> Option<BTreeMap<RootTag, RootRow>> {
+        let row = |run: &RootRun| {
+            let sharing = run.switched().ok()?;
+            let row = RootRow {
+                epoch: open.new_epoch,
+                t: sharing.threshold,
+                public_key: Blob(sharing.public_key),
+                vks: sharing.verification_keys.into_iter().map(|(index, vk)| (index, Blob(vk))).collect(),
+                transcript: sharing.transcript,
+                inst: run.inst(),
+                attempt: open.attempt,
+            };
+            Some((run.root(), row))
+        };
+        self.runs.iter().map(row).collect()
+    }
+}
+
+/// The run of `root` as far as the log has it; `None` while Joins are missing.
+#[must_use]
+pub fn run_of(state: &State, cluster_id: &ClusterId, attempt: &AttemptRow, root: RootTag) -> Option<RootRun> {
+    Runs::of(state, cluster_id, attempt)?.runs.into_iter().find(|run| run.root() == root)
+}
+
+/// Verifies every signature of a finished attempt from an untrusted source, replays it, and returns the sharings that it made.
+///
+/// # Errors
+/// As [`check_signature`]; [`RefusalCode::BadTranscript`] if a run is not complete.
+pub fn verified_rows(state: &State, cluster_id: &ClusterId, attempt: &AttemptRow) -> Result<BTreeMap<RootTag, RootRow>, RefusalCode> {
+    attempt.joins.values().chain(&attempt.messages).try_for_each(|message| check_signature(state, cluster_id, attempt, message))?;
+    let runs = Runs::of(state, cluster_id, attempt).filter(|_| !attempt.ended);
+    runs.and_then(|runs| runs.rows(&attempt.open)).ok_or(RefusalCode::BadTranscript)
+}

@@ -1,0 +1,131 @@
+//! `dstack cluster may-stop`: the check before a node is stopped.
+//!
+//! A node counts if it reports a share itself, and the state of every other ready node lists it as a possible dealer. One node can thus
+//! turn a yes into a no, but cannot vouch for another node. The report of the node to be stopped is ignored.
+//!
+//! `t` remaining holders suffice for all that follows. They are a Raft majority, they can admit and confirm the node when it returns, and
+//! with it they are the `t + 1` recipients of the repair.
+//!
+//! Never: reserves anything. Two callers that ask at the same time can both get a yes.
+
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use dstack_protocol::genesis::Genesis;
+
+use super::survey::{self, Report, Reports, Role, seat_list};
+use crate::args;
+use crate::failure::{CommandResult, Failure};
+use crate::nodes::{NodeArguments, Nodes, PAUSE, block_on};
+use crate::waiting::Waiting;
+
+pub(crate) const HELP: &str =
+    "Asks every node. The answer is yes if t other nodes vote, serve and hold a share of the active epoch, no other
+node waits for a share, and no ceremony is open. The command is no lock: stop nodes from one place, in turn.
+
+Exit codes: 0 yes; 1 no; 2 invalid arguments; 3 no node could be asked. Stop the node only after 0.
+
+Example: dstack cluster may-stop 2 --genesis cluster --wait 5m && systemctl restart dstack-kms";
+
+#[derive(Args)]
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    nodes: NodeArguments,
+    /// Seat of the node to be stopped.
+    seat: u16,
+    /// Wait this long for a yes, such as 5m [default: ask once]
+    #[arg(long, value_parser = args::duration)]
+    wait: Option<Duration>,
+}
+
+pub(crate) fn run(arguments: &Arguments) -> CommandResult {
+    let nodes = Nodes::new(&arguments.nodes)?;
+    let (seat, genesis) = (arguments.seat, &nodes.folder.genesis);
+    if !(1..=genesis.n).contains(&seat) {
+        return Err(Failure::usage(format!("the cluster has no seat {seat}"), "see `dstack cluster status`"));
+    }
+    let needed = Genesis::cosignature_quorum(genesis.n.into(), genesis.f).max(genesis.t.into());
+    let (began, mut waiting) = (Instant::now(), Waiting::new());
+    block_on(async {
+        loop {
+            let is_last = arguments.wait.is_none_or(|wait| began.elapsed() >= wait);
+            match survey::ask(&nodes).await.map(|reports| margin_without(reports, seat, needed)) {
+                Ok(Ok(0)) => return Ok(format!("may_stop=yes\nmargin_after=0\nnote: no other node may fail until seat {seat} is back\n")),
+                Ok(Ok(margin)) => return Ok(format!("may_stop=yes\nmargin_after={margin}\n")),
+                Ok(Err(awaited)) if is_last => {
+                    let hint = "leave it running, start the nodes that are down, and ask again with --wait";
+                    return Err(
+                        Failure::wrong(format!("seat {seat} must wait for {awaited}"), hint).with_stdout("may_stop=no\n".to_owned())
+                    );
+                }
+                Err(failure) if is_last => return Err(failure),
+                Ok(Err(awaited)) => waiting.on(awaited),
+                Err(_) => waiting.on("any node to answer"),
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    })
+}
+
+/// The margin after `stopped` has stopped, or what it has to wait for.
+fn margin_without(mut reports: Reports, stopped: u16, needed: usize) -> Result<usize, String> {
+    reports.remove(&stopped);
+    if let Some((seat, _)) = reports.iter().find(|(_, report)| report.role == Role::Joining) {
+        return Err(format!("the repair of seat {seat}"));
+    }
+    // A ready node has just heard from a majority, whereas the state of another may be old.
+    reports.retain(|_, report| report.ready);
+    let states = || reports.iter().filter_map(|(seat, report)| Some((seat, report.resharing.as_ref()?)));
+    if let Some((seat, open)) = states().find_map(|(seat, state)| Some((seat, state.ceremony.as_ref()?))) {
+        return Err(format!("{}, as seat {seat} reports", open.describe()));
+    }
+    let counts = |(seat, report): &(&u16, &Report)| {
+        let own = report.resharing.as_ref().filter(|_| report.role == Role::Holder);
+        own.is_some_and(|own| states().all(|(_, state)| state.epoch <= own.epoch && state.dealers.contains(seat)))
+    };
+    let holders: Vec<u16> = reports.iter().filter(counts).map(|(seat, _)| *seat).collect();
+    holders.len().checked_sub(needed).ok_or_else(|| format!("{needed} other holders; {} would remain", seat_list(&holders)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::survey::{Ceremony, Resharing};
+    use super::*;
+
+    /// The answer for seat 1 of `n` healthy nodes, after a change to the report of one.
+    fn check(n: u16, changed: u16, change: fn(&mut Report)) -> Result<usize, String> {
+        let resharing = Some(Resharing { epoch: 7, dealers: (1..=n).collect(), ..Resharing::default() });
+        let healthy = Report { ready: true, role: Role::Holder, alarms: Vec::new(), resharing };
+        let mut reports: Reports = (1..=n).map(|seat| (seat, healthy.clone())).collect();
+        change(reports.get_mut(&changed).unwrap());
+        margin_without(reports, 1, usize::from(n / 2 + 1))
+    }
+
+    fn state(report: &mut Report) -> &mut Resharing {
+        report.resharing.as_mut().unwrap()
+    }
+
+    #[test]
+    fn only_ready_holders_of_the_newest_epoch_that_the_others_list_count() {
+        assert_eq!((check(3, 1, |_| {}), check(5, 1, |_| {})), (Ok(0), Ok(1)));
+        for (seat, change) in [
+            (3, (|report| report.ready = false) as fn(&mut Report)),
+            (3, |report| report.role = Role::Stopping),
+            (3, |report| report.role = Role::Excluded),
+            (3, |report| state(report).epoch = 6),
+            (2, |report| state(report).dealers.retain(|seat| *seat != 3)),
+        ] {
+            assert_eq!(check(3, seat, change).unwrap_err(), "2 other holders; seat 2 would remain");
+            assert_eq!(check(5, seat, change), Ok(0));
+        }
+    }
+
+    #[test]
+    fn a_repair_forbids_a_stop_whatever_the_margin_but_no_node_forbids_its_own() {
+        assert_eq!(check(7, 3, |report| report.role = Role::Joining).unwrap_err(), "the repair of seat 3");
+        let open =
+            |report: &mut Report| state(report).ceremony = Some(Ceremony { what: "resharing".into(), awaits: vec!["seat 4".into()] });
+        assert_eq!(check(7, 3, open).unwrap_err(), "a resharing that awaits seat 4, as seat 3 reports");
+        assert_eq!(check(7, 1, open), Ok(2));
+    }
+}

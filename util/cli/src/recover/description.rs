@@ -1,0 +1,42 @@
+//! Human-readable description of a recovery document, shown before an operator signs it or a custodian deals.
+
+use dstack_protocol::governance::Object;
+use dstack_protocol::printable::line;
+use dstack_protocol::recovery::RecoveryFile;
+use dstack_protocol::state::State;
+
+use crate::policy::description::{headline, utc};
+
+/// Number of governance actions shown.
+const ACTIONS_SHOWN: usize = 10;
+
+/// Every field of the document, and the latest decisions in `state`, which is the exported or the recovered one.
+pub(crate) fn describe(file: &RecoveryFile, state: &State) -> String {
+    let (recover, governance) = (&file.recover, &state.governance);
+    let (head, last) = (&recover.head, &recover.last_head);
+    let banner = crate::rehearsal::banner(&state.genesis);
+    let mut text = format!("{banner}RECOVER cluster {} as lineage {}\n", recover.cluster_id, recover.lineage);
+    let mut row = |name: &str, value: String| text += &format!("  {name:<13} {}\n", line(&value));
+    row("document", hex::encode(recover.id()));
+    row("valid", format!("from {} to {}", utc(recover.made), utc(recover.not_after)));
+    row("state of", format!("{}, size {}, state root {}", utc(state.log_time), head.size, hex::encode(head.state_root)));
+    row("old log", format!("cosigned up to size {}, root {}", last.size, hex::encode(last.log_root)));
+    row("package", recover.package.to_string());
+    row("collateral", hex::encode(recover.collateral_id));
+    for grant in &recover.seats {
+        let lifted = if governance.revoked.contains(&Object::Seat(grant.seat)) { ", NO LONGER REVOKED" } else { "" };
+        let machine = hex::encode(&grant.platform_identity);
+        row(&format!("seat {}", grant.seat), format!("{}, machine {machine}, hosts [{}]{lifted}", grant.address, grant.hosts.join(" ")));
+    }
+    // The state does not record when an action was applied. Actions expire a week after they are signed, unless the operator chose otherwise.
+    let mut applied: Vec<_> = governance.proofs.values().chain(governance.revocations.values()).map(|proof| &proof.action).collect();
+    applied.retain(|action| !recover.revocations.contains(action));
+    applied.sort_by_key(|action| action.not_after);
+    for action in applied.iter().rev().take(ACTIONS_SHOWN).rev() {
+        row("keeps", format!("{} (signed as valid until {})", headline(action), utc(action.not_after)));
+    }
+    governance.pending.values().for_each(|pending| row("drops pending", headline(&pending.action)));
+    recover.revocations.iter().for_each(|action| row("applies", headline(action)));
+    file.signatures.keys().for_each(|operator| row("signed by", hex::encode(operator)));
+    text
+}
