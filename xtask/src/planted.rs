@@ -60,7 +60,9 @@ pub(crate) fn run(shell: &Shell, numbers: &[String]) -> anyhow::Result<()> {
             eprintln!("bug {number}, seed {}: {violation}", arguments.join(" "));
             Some(format!("{}: {}", violation.get("rule")?, violation.get("name")?.as_str()?))
         };
-        let fails_story = story.as_ref().is_none_or(|story| catches(&["1", "--story", story]).is_some());
+        // A story may also end at an assertion of its own, without a verdict.
+        let passes = |program, story| violations(shell, program, &["1", "--story", story]).is_some_and(|broken| broken.is_empty());
+        let fails_story = story.as_deref().is_none_or(|story| passes(&sound, story) && !passes(&faulty, story));
         let (rule, seeds) = match search(world, |seed| catches(&[&seed.to_string()])) {
             Some((rule, seeds)) if fails_story => {
                 caught += 1;
