@@ -69,6 +69,7 @@ pub(crate) fn run(shell: &Shell, numbers: &[String]) -> anyhow::Result<()> {
                 (rule, seeds)
             }
             Some((_, seeds)) => ("missed by its story".to_owned(), seeds),
+            None if fails_story && story.is_some() => ("only by its story".to_owned(), SEEDS_MAX),
             None => ("not caught".to_owned(), SEEDS_MAX),
         };
         let row = format!("| {number} | {title} | {source} | {world} | {rule} | {seeds} |");

@@ -27,11 +27,18 @@ impl<T: Transport> Member<T> {
     }
 
     /// As [`Self::is_admitted`], for a Raft RPC. A node that missed the admission of its leader can learn of it only from that leader, so it
-    /// also takes the log from an unknown key that a majority follows.
+    /// also takes the log from an unknown key that a majority follows. While nobody leads, such a key may also stand for a seat that is not
+    /// revoked, because its log may be the only one that can win (ADR 0041).
     pub fn is_admitted_to(&self, kind: RpcKind, seat: Seat, node_key: &[u8; 32]) -> bool {
-        let is_unknown = || read(&*self.log, |state| !matches!(Claim::of(state, seat, node_key), Claim::Held | Claim::Earlier));
-        let sends_log = matches!(kind, RpcKind::Append | RpcKind::Snapshot);
-        self.is_admitted(seat, node_key) || (sends_log && self.reachability.is_followed(seat, node_key) && is_unknown() == Ok(true))
+        if self.is_admitted(seat, node_key) {
+            return true;
+        }
+        if read(&*self.log, |state| matches!(Claim::of(state, seat, node_key), Claim::Held | Claim::Earlier)) != Ok(false) {
+            return false;
+        }
+        let is_in_force = read(&*self.log, |state| state.seats.get(&seat).is_some_and(|row| view::node_in_force(state, row.index)));
+        (matches!(kind, RpcKind::Append | RpcKind::Snapshot) && self.reachability.is_followed(seat, node_key))
+            || (is_in_force == Ok(true) && self.reachability.may_fill_vacancy(kind, seat, node_key))
     }
 
     /// Answers an admitted peer's request about tree heads, checkpoints, clocks or timelocks.

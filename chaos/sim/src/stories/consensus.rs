@@ -1,5 +1,6 @@
 //! Stories of elections, replication and snapshots.
 
+use dstack_protocol::Seat;
 use dstack_protocol::command::Command;
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::rpc::PATH_PEER_HEAD;
@@ -166,6 +167,23 @@ pub(super) async fn leader_was_admitted_unseen(world: World) {
     lose_disk(world, C, true).await;
     until(20_000, || world.takes_part(C).then_some(())).await.unwrap();
     assert!(world.elect(C).await);
+}
+
+/// As before, but the new node has the longest log of a bare majority. One voter refused its key, it refused the shorter logs, and nobody
+/// was ever elected.
+pub(super) async fn candidate_was_admitted_unseen(world: World) {
+    let (d, e) = (Seat(4), Seat(5));
+    led_by_a(world).await;
+    let down = inject("kill", &[B], Effect::Down);
+    lose_disk(world, C, true).await;
+    until(20_000, || world.takes_part(C).then_some(())).await.unwrap();
+    let behind = lose(world, move |request| request.to == d && request.route == Route::Raft(RpcKind::Append));
+    write(world, A).await;
+    let _gone = inject("kill", &[A, e], Effect::Down);
+    sleep(100).await;
+    drop((down, behind));
+    sleep(10_000).await;
+    assert!(matches!(write(world, B).await, Answer::Written { .. }));
 }
 
 /// A fork cannot be prevented, but the node on the other branch must get the proof and stop.

@@ -49,6 +49,7 @@ pub(crate) fn all() -> Vec<Story> {
         consensus::checkpoints_outrun_their_signatures: PURGING,
         consensus::empty_node_meets_a_deposed_leader: Plan::RAFT,
         consensus::leader_was_admitted_unseen: Plan { nodes: 5, ..Plan::RAFT },
+        consensus::candidate_was_admitted_unseen: Plan { nodes: 5, ..Plan::RAFT },
         consensus::fork_is_proven: Plan { liar: Some(opening::C), ..Plan::CLUSTER },
         keys::holder_is_just_behind_a_beacon: Plan::CLUSTER,
         keys::env_key_is_published: Plan::CLUSTER,

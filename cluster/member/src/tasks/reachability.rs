@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use dstack_protocol::Seat;
 use dstack_protocol::codec::{DecodeError, Reader, Wire, Writer};
 use dstack_protocol::rpc::PATH_PEER_REACH;
-use dstack_raft::Transport;
+use dstack_raft::{RpcKind, Transport};
 use futures::future::join_all;
 use tracing::{info, warn};
 
@@ -37,6 +37,10 @@ const HANDOVER_AFTER: Duration = Duration::from_secs(1);
 const HANDOVER: Duration = Duration::from_secs(30);
 /// Duration of a suspicion. It covers the time in which an operator tries one node after the other.
 const SUSPECTED: Duration = Duration::from_secs(120);
+/// Time without any leader after which a candidate with an unknown key is heard. An ordinary election is over sooner.
+const LEADERLESS: Duration = Duration::from_secs(2);
+/// Time in which such a candidate, once elected, must deliver the entry that admitted it.
+const PROBATION: Duration = Duration::from_secs(30);
 /// Longest reason taken from a peer, characters.
 const REASON_CHARS_MAX: usize = 300;
 
@@ -97,6 +101,34 @@ pub struct Reachability<T: Transport> {
     seen: Mutex<BTreeMap<Seat, Seen>>,
     /// Only the latest suspicion is kept, so that at most one seat is banned.
     suspicion: Mutex<Option<(Seat, Instant)>>,
+    vacancy: Mutex<Vacancy>,
+}
+
+/// The absence of a leader, and the candidates with unknown keys that were heard because of it (ADR 0041).
+#[derive(Default)]
+struct Vacancy {
+    /// The first and the latest of the consecutive probes that found no leader.
+    probes: Option<(Instant, Instant)>,
+    candidates: BTreeMap<Seat, ([u8; 32], Instant)>,
+}
+
+impl Vacancy {
+    fn note_probe(&mut self, has_leader: bool, now: Instant) {
+        self.probes = (!has_leader).then(|| (self.probes.map_or(now, |(first, _)| first), now));
+    }
+
+    fn allows(&mut self, kind: RpcKind, seat: Seat, node_key: &[u8; 32], now: Instant) -> bool {
+        match kind {
+            RpcKind::PreVote | RpcKind::Vote if self.probes.is_some_and(|(first, latest)| latest - first >= LEADERLESS) => {
+                self.candidates.insert(seat, (*node_key, now));
+                true
+            }
+            RpcKind::Append | RpcKind::Snapshot => {
+                self.candidates.get(&seat).is_some_and(|(key, heard)| key == node_key && now - *heard < PROBATION)
+            }
+            _ => false,
+        }
+    }
 }
 
 /// Whether the others reach a node, as far as they answer.
@@ -115,7 +147,7 @@ impl Reach {
 
 impl<T: Transport> Reachability<T> {
     pub fn new(address: String, others: Vec<Seat>, peers: Arc<dyn Network>, raft: Raft<T>) -> Arc<Self> {
-        Arc::new(Self { address, others, peers, raft, seen: Mutex::default(), suspicion: Mutex::default() })
+        Arc::new(Self { address, others, peers, raft, seen: Mutex::default(), suspicion: Mutex::default(), vacancy: Mutex::default() })
     }
 
     fn seen(&self) -> MutexGuard<'_, BTreeMap<Seat, Seen>> {
@@ -144,6 +176,9 @@ impl<T: Transport> Reachability<T> {
     pub(crate) async fn ask_all(&self) {
         let asked = join_all(self.others.iter().map(|seat| async move { (*seat, self.ask(*seat).await) })).await;
         let at = Instant::now();
+        let leads = |(seat, answer): &(Seat, Result<Answer, String>)| answer.as_ref().is_ok_and(|answer| answer.leader == *seat);
+        let has_leader = self.raft.status().leadership.is_leader || asked.iter().any(leads);
+        self.vacancy.lock().unwrap_or_else(PoisonError::into_inner).note_probe(has_leader, at);
         self.seen().extend(asked.into_iter().map(|(seat, answer)| (seat, Seen { at, answer })));
         self.update_ban();
     }
@@ -166,6 +201,11 @@ impl<T: Transport> Reachability<T> {
     /// Whether a majority follows this key on `seat`, its own node included.
     pub(crate) fn is_followed(&self, seat: Seat, node_key: &[u8; 32]) -> bool {
         self.half_agree(seat, |answer| answer.leader == seat && answer.leader_key == *node_key)
+    }
+
+    /// Whether an unknown key may stand for election because nobody leads, or may send the log because it just stood.
+    pub(crate) fn may_fill_vacancy(&self, kind: RpcKind, seat: Seat, node_key: &[u8; 32]) -> bool {
+        self.vacancy.lock().unwrap_or_else(PoisonError::into_inner).allows(kind, seat, node_key, Instant::now())
     }
 
     /// Whether the peers but `except` whose last answer `agrees` are a majority together with one more node.
@@ -336,6 +376,22 @@ mod tests {
         ] {
             assert!(Answer::decode(&[&[7; 32], bytes].concat()).is_err(), "{bytes:?}");
         }
+    }
+
+    #[test]
+    fn an_unknown_key_stands_only_while_nobody_leads_and_then_leads_on_probation() {
+        let (mut vacancy, start, seat, key) = (Vacancy::default(), Instant::now(), Seat(3), [3; 32]);
+        let now = start + LEADERLESS;
+        vacancy.note_probe(false, start);
+        assert!(!vacancy.allows(RpcKind::Vote, seat, &key, now), "one probe may have met an ordinary election");
+        vacancy.note_probe(false, now);
+        assert!(!vacancy.allows(RpcKind::Append, seat, &key, now));
+        assert!(vacancy.allows(RpcKind::Vote, seat, &key, now));
+        vacancy.note_probe(true, now);
+        assert!(vacancy.allows(RpcKind::Append, seat, &key, now));
+        assert!(!vacancy.allows(RpcKind::Append, seat, &[4; 32], now));
+        assert!(!vacancy.allows(RpcKind::Vote, seat, &key, now));
+        assert!(!vacancy.allows(RpcKind::Append, seat, &key, now + PROBATION));
     }
 
     #[test]
