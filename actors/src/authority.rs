@@ -1,33 +1,43 @@
 //! Queries to this node's own webhook authority.
 //!
 //! An approval is valid for its lease. A request in the last quarter of the lease renews it in the background, so an active guest never
-//! waits for the network. A denial ends the lease at once. Concurrent requests about one guest share one query and its result, including an
-//! error.
+//! waits for the network. A denial ends the lease at once. Concurrent requests with the same guest, operation and launch ticket share one
+//! query and its result, including an error.
+//!
+//! A guest's approval counts only while the authority also approves this node.
 //!
 //! Owns: the query threads, lease renewal, the health record.
-//! Never: accepts the answer of another node's authority, allows a guest without an answer.
-//! Source: ADR 0024; dstack/kms-api.md §4, §9.
+//! Never: accepts the answer of another node's authority, allows a guest without an answer, accepts a ticket's hash for the ticket.
+//! Source: ADR 0024; ADR 0048; dstack/kms-api.md §4, §9.
+
+mod slots;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use dstack_attest::VerifiedIdentity;
-use dstack_authority::{About, Allowed, Authority, AuthorityError, BootInfo, Subject};
+use dstack_authority::{About, Allowed, Authority, AuthorityError, BootInfo, Operation, Query};
+use dstack_certificates::PublicKey;
 use dstack_policy::{Facts, Permit, uses_boot_measurements};
+use dstack_protocol::authorization::{LaunchTicket, root_chain_hash};
+use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::release::ReleaseRequest;
-use dstack_protocol::{Refusal, RefusalCode, UnixMillis};
+use dstack_protocol::state::State;
+use dstack_protocol::{AppId, Generation, Refusal, RefusalCode, RootTag, UnixMillis, Wire as _};
 use dstack_runtime::blocking;
 use tokio::sync::watch;
 use tracing::warn;
 
+pub use self::slots::Origin;
+use self::slots::{Slot, Slots};
 use crate::metrics;
-use crate::ports::Now;
+use crate::ports::{Log, Now, read};
 
 /// How long the authority's self-description is cached.
 const ABOUT_KEPT_MS: u64 = 30_000;
-/// Limit on concurrent queries. A guest has one query, however many requests wait for it.
-const QUERIES_MAX: usize = 1024;
+/// How long this node's verified identity is reused. Its TCB status changes with the collateral.
+const IDENTITY_KEPT_MS: u64 = 600_000;
 /// Interval of health checks while there are no queries.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -44,6 +54,12 @@ pub struct Health {
 /// evidence proves no image hash: those on TDX, including Google Cloud.
 pub type OsImages = BTreeMap<[u8; 32], [u8; 32]>;
 
+/// Gives the chain hash of the cluster's root epoch 0, once roots `ca` and `id` exist.
+pub type RootHash = Box<dyn Fn() -> Option<[u8; 32]> + Send + Sync>;
+
+/// Makes evidence of this node and verifies it. The call blocks.
+pub type AttestNode = Arc<dyn Fn() -> Result<Arc<VerifiedIdentity>, Refusal> + Send + Sync>;
+
 /// Handle to this node's authority. Cheap to clone.
 #[derive(Clone)]
 pub struct OwnAuthority(Arc<Inner>);
@@ -51,8 +67,13 @@ pub struct OwnAuthority(Arc<Inner>);
 struct Inner {
     authority: Authority,
     images: OsImages,
+    root_hash: RootHash,
+    /// The lock lets one caller at a time use the device.
+    attest_node: Option<tokio::sync::Mutex<AttestNode>>,
+    node: Mutex<Option<(UnixMillis, BootInfo)>>,
     now: Now,
-    asking: Mutex<HashMap<BootInfo, PendingAnswer>>,
+    asking: Mutex<HashMap<Query, PendingAnswer>>,
+    slots: Slots,
     health: Mutex<Health>,
     about: Mutex<Option<(UnixMillis, About)>>,
 }
@@ -63,12 +84,12 @@ type PendingAnswer = watch::Receiver<Option<Result<Allowed, Refusal>>>;
 /// Removes a query from those in flight on drop, even if its thread panics.
 struct InFlightGuard {
     authority: OwnAuthority,
-    info: BootInfo,
+    query: Query,
 }
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        lock(&self.authority.0.asking).remove(&self.info);
+        lock(&self.authority.0.asking).remove(&self.query);
     }
 }
 
@@ -76,35 +97,66 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-#[derive(Clone)]
-struct Query {
-    info: BootInfo,
-    evidence_hash: [u8; 32],
-    at_boot: bool,
+/// The [`RootHash`] of this node's own state. Roots never change, so it is computed once.
+#[must_use]
+pub fn root_hash_of(log: Arc<dyn Log>) -> RootHash {
+    let of_state = |state: &State| {
+        let (ca, id) = (state.root_key(Generation(0), RootTag::Ca)?, state.root_key(Generation(0), RootTag::Id)?);
+        Some(root_chain_hash(&PublicKey::root(state.genesis.ca_algorithm, ca).ok()?.spki(), id))
+    };
+    let known = OnceLock::new();
+    Box::new(move || known.get().copied().or_else(|| read(&*log, of_state).ok()?.map(|hash| *known.get_or_init(|| hash))))
 }
 
-impl Query {
-    /// Returns `None` if the authority's protocol cannot describe this guest.
-    fn of(request: &ReleaseRequest, identity: &VerifiedIdentity, image: Option<[u8; 32]>) -> Option<Self> {
-        let at_boot = uses_boot_measurements(request);
-        let info = if at_boot { BootInfo::at_boot(identity, image) } else { BootInfo::of(identity, image) }?;
-        Some(Self { info, evidence_hash: request.evidence_hash, at_boot })
-    }
+/// Whether the policy of this app, or the delegation that covers it, asks the authority.
+#[must_use]
+pub fn governs(state: &State, app_id: &AppId) -> bool {
+    let policy = state.policy_of(app_id).ok().and_then(|hash| state.policies.get(&hash));
+    policy.and_then(|blob| AppPolicy::decode(&blob.0).ok()).is_some_and(|policy| policy.ask_authority)
+}
 
-    fn permit(&self) -> Permit {
-        Permit::of_authority(self.evidence_hash, self.at_boot, !self.info.os_image_hash.is_empty())
-    }
+/// Runs `decide` with the leased permit, if any. If only a permit is missing, queries the authority and decides again. So the authority is
+/// not queried about a guest that another rule refuses, and an active lease causes no wait.
+pub(crate) async fn permitted<T>(
+    authority: Option<&OwnAuthority>,
+    request: &ReleaseRequest,
+    identity: &VerifiedIdentity,
+    ticket: Option<&LaunchTicket>,
+    origin: Origin,
+    decide: impl Fn(Option<&Permit>) -> Result<T, Refusal>,
+) -> Result<T, Refusal> {
+    let leased = authority.and_then(|authority| authority.leased(request, identity, ticket));
+    let authority = match (decide(leased.as_ref()), authority) {
+        (Err(refusal), Some(authority)) if refusal.code == RefusalCode::AuthorityMissing => authority,
+        // Whoever issued the ticket believes that the app cannot start without one.
+        (Ok(_), _) if ticket.is_some() && leased.is_none() => {
+            return Err(Refusal::new(RefusalCode::TicketUnchecked, "a policy that asks an authority", "a ticket that nobody would check"));
+        }
+        (decision, _) => return decision,
+    };
+    let permit = authority.permit(request, identity, ticket, origin).await?;
+    decide(Some(&permit))
+}
+
+fn operation(request: &ReleaseRequest) -> Operation {
+    if uses_boot_measurements(request) { Operation::AppGetCert } else { Operation::AppGetKey }
+}
+
+fn permit_of(request: &ReleaseRequest, approved: &Query) -> Permit {
+    Permit::of_authority(request.evidence_hash, approved.operation == Operation::AppGetCert, !approved.info.os_image_hash.is_empty())
 }
 
 fn unsupported_guest() -> Refusal {
-    Refusal::new(RefusalCode::AuthorityDenied, "a platform and an app id that dstack's authorities know", "a guest without")
+    Refusal::new(RefusalCode::AuthorityDenied, "a platform, an app id and a compose hash that dstack's authorities know", "a guest without")
 }
 
 impl OwnAuthority {
+    /// Without `attest_node`, the authority is not asked about this node.
     #[must_use]
-    pub fn new(authority: Authority, images: OsImages, now: Now) -> Self {
+    pub fn new(authority: Authority, images: OsImages, root_hash: RootHash, attest_node: Option<AttestNode>, now: Now) -> Self {
         let (asking, health, about) = (Mutex::default(), Mutex::default(), Mutex::default());
-        Self(Arc::new(Inner { authority, images, now, asking, health, about }))
+        let (attest_node, node) = (attest_node.map(tokio::sync::Mutex::new), Mutex::default());
+        Self(Arc::new(Inner { authority, images, root_hash, attest_node, node, now, asking, slots: Slots::default(), health, about }))
     }
 
     /// The guest's OS image: the one that its evidence proves, or else the one that the operator configured for its boot registers. Claims
@@ -114,46 +166,121 @@ impl OwnAuthority {
         identity.os_image_hash().or_else(|| self.0.images.get(&Facts::from(identity).os_image()).copied())
     }
 
+    #[must_use]
+    pub fn root_hash(&self) -> Option<[u8; 32]> {
+        (self.0.root_hash)()
+    }
+
+    /// Returns `None` if the authority's protocol cannot describe this guest.
+    fn query(&self, operation: Operation, identity: &VerifiedIdentity, ticket: Option<&LaunchTicket>) -> Option<Query> {
+        let image = self.os_image_hash(identity);
+        let info = if operation == Operation::AppGetCert { BootInfo::at_boot(identity, image) } else { BootInfo::of(identity, image) }?;
+        Some(Query::new(info, operation, ticket, self.root_hash()))
+    }
+
     /// The permit of an unexpired lease. Does not wait.
     #[must_use]
-    pub fn leased(&self, request: &ReleaseRequest, identity: &VerifiedIdentity) -> Option<Permit> {
-        let query = Query::of(request, identity, self.os_image_hash(identity))?;
-        let now = (self.0.now)();
-        let allowed = self.0.authority.leased(Subject::App, &query.info, now)?;
+    pub fn leased(&self, request: &ReleaseRequest, identity: &VerifiedIdentity, ticket: Option<&LaunchTicket>) -> Option<Permit> {
+        let query = self.query(operation(request), identity, ticket)?;
+        self.lease(&query)?;
+        if self.0.attest_node.is_some() {
+            self.lease(&self.node_query(self.known_node()?))?;
+        }
         metrics::authority("lease");
+        Some(permit_of(request, &query))
+    }
+
+    fn lease(&self, query: &Query) -> Option<Allowed> {
+        let now = (self.0.now)();
+        let allowed = self.0.authority.leased(query, now)?;
         if allowed.until.since(now) < self.0.authority.lease_ms() / 4 {
             // Renew in the background; this request does not wait.
-            let _renewed = self.query(query.info.clone(), Authority::ask_now);
+            let slot = if query.operation == Operation::KmsServe { Some(Slot::new()) } else { self.0.slots.try_take_for_renewal() };
+            let _renewed = slot.map(|slot| self.join(query.clone(), slot));
         }
-        Some(query.permit())
+        Some(allowed)
+    }
+
+    fn known_node(&self) -> Option<BootInfo> {
+        let now = (self.0.now)();
+        lock(&self.0.node).clone().filter(|(at, _)| *at <= now && now.since(*at) < IDENTITY_KEPT_MS).map(|(_, info)| info)
+    }
+
+    fn node_query(&self, info: BootInfo) -> Query {
+        Query::new(info, Operation::KmsServe, None, self.root_hash())
+    }
+
+    /// Checks that the authority allows this node to serve. A denial names the values to register.
+    async fn check_node(&self) -> Result<(), Refusal> {
+        let Some(attest) = &self.0.attest_node else { return Ok(()) };
+        let turn = attest.lock().await;
+        let info = match self.known_node() {
+            Some(info) => info,
+            None => {
+                // This node's fault must not read as a refusal of the guest's evidence.
+                let unfit = |got: String| Refusal::new(RefusalCode::AuthorityNodeDenied, "valid evidence of this node", got);
+                let attest = Arc::clone(&*turn);
+                let attested = blocking::spawn(move || attest()).await.map_err(|error| internal(&error))?;
+                let identity = attested.map_err(|refusal| unfit(refusal.to_string()))?;
+                let info = BootInfo::of_node(&identity, self.os_image_hash(&identity));
+                let info = info.ok_or_else(|| unfit("a platform that dstack's authorities do not know".to_owned()))?;
+                *lock(&self.0.node) = Some(((self.0.now)(), info.clone()));
+                info
+            }
+        };
+        drop(turn);
+        match self.ask(self.node_query(info.clone()), None).await {
+            Err(refusal) if refusal.code == RefusalCode::AuthorityDenied => {
+                let BootInfo { mr_aggregated, device_id, os_image_hash, .. } = info;
+                let expected = format!("an approval of mrAggregated {mr_aggregated}, deviceId {device_id}, osImageHash `{os_image_hash}`");
+                Err(Refusal::new(RefusalCode::AuthorityNodeDenied, expected, refusal.got))
+            }
+            answer => answer.map(drop),
+        }
     }
 
     /// Obtains a permit from the authority.
     ///
     /// # Errors
-    /// [`RefusalCode::AuthorityDenied`], [`RefusalCode::AuthorityUnavailable`].
-    pub async fn permit(&self, request: &ReleaseRequest, identity: &VerifiedIdentity) -> Result<Permit, Refusal> {
-        let query = Query::of(request, identity, self.os_image_hash(identity)).ok_or_else(unsupported_guest)?;
-        self.ask(query.info.clone()).await?;
-        Ok(query.permit())
+    /// [`RefusalCode::AuthorityDenied`], [`RefusalCode::AuthorityUnavailable`], [`RefusalCode::AuthorityEpoch`],
+    /// [`RefusalCode::AuthorityRoot`], [`RefusalCode::AuthorityVersion`], [`RefusalCode::AuthorityNodeDenied`],
+    /// [`RefusalCode::Overloaded`].
+    pub async fn permit(
+        &self,
+        request: &ReleaseRequest,
+        identity: &VerifiedIdentity,
+        ticket: Option<&LaunchTicket>,
+        origin: Origin,
+    ) -> Result<Permit, Refusal> {
+        let query = self.query(operation(request), identity, ticket).ok_or_else(unsupported_guest)?;
+        let (node, guest) = futures::future::join(self.check_node(), self.ask(query.clone(), Some(origin))).await;
+        node.and(guest)?;
+        Ok(permit_of(request, &query))
     }
 
     /// The gateway that the authority names for a guest that it allows.
     ///
     /// # Errors
     /// As [`OwnAuthority::permit`].
-    pub async fn gateway(&self, identity: &VerifiedIdentity) -> Result<String, Refusal> {
-        let info = BootInfo::of(identity, self.os_image_hash(identity)).ok_or_else(unsupported_guest)?;
-        if let Some(allowed) = self.0.authority.leased(Subject::App, &info, (self.0.now)()) {
-            return Ok(allowed.gateway_app_id);
-        }
-        self.ask(info).await.map(|allowed| allowed.gateway_app_id)
+    pub async fn gateway(&self, identity: &VerifiedIdentity, ticket: Option<&LaunchTicket>) -> Result<String, Refusal> {
+        let query = self.query(Operation::AppGetKey, identity, ticket).ok_or_else(unsupported_guest)?;
+        self.ask(query, Some(Origin::Recheck)).await.map(|allowed| allowed.gateway_app_id)
+    }
+
+    /// Checks that the authority has retired neither this node, the cluster's roots nor the app's epoch 0. The last lookup does not count
+    /// for [`Health`], because anonymous callers choose the app id.
+    pub(crate) async fn check_epochs(&self, app_id: AppId) -> Result<(), Refusal> {
+        self.check_node().await?;
+        let (about, root_hash, this) = (self.about().await?, self.root_hash(), self.clone());
+        let refused = |error| refusal_of(error, root_hash);
+        self.0.authority.check_root(&about, root_hash).map_err(refused)?;
+        blocking::spawn(move || this.0.authority.check_app_epoch(&app_id)).await.map_err(|error| internal(&error))?.map_err(refused)
     }
 
     /// The authority's self-description, at most 30 s old.
     ///
     /// # Errors
-    /// [`RefusalCode::AuthorityUnavailable`].
+    /// [`RefusalCode::AuthorityUnavailable`], [`RefusalCode::Overloaded`].
     pub async fn about(&self) -> Result<About, Refusal> {
         let now = (self.0.now)();
         let kept = lock(&self.0.about).clone().filter(|(at, _)| *at <= now && now.since(*at) < ABOUT_KEPT_MS);
@@ -163,7 +290,7 @@ impl OwnAuthority {
         let this = self.clone();
         let asked = blocking::spawn(move || this.0.authority.about()).await.map_err(|error| internal(&error))?;
         self.note(&asked);
-        let about = asked.map_err(refusal_of)?;
+        let about = asked.map_err(|error| refusal_of(error, None))?;
         *lock(&self.0.about) = Some((now, about.clone()));
         Ok(about)
     }
@@ -179,53 +306,72 @@ impl OwnAuthority {
             let was = self.health().failed.is_some();
             if let Err(refusal) = self.about().await
                 && !was
+                && refusal.code != RefusalCode::Overloaded
             {
                 warn!(code = %refusal.code, got = refusal.got, "the authority does not answer: what asks it is refused once its leases end");
+            }
+            if let Err(Refusal { code, expected, got, .. }) = self.check_node().await
+                && !matches!(code, RefusalCode::AuthorityUnavailable | RefusalCode::RootMissing)
+            {
+                warn!(%code, expected, got, "the authority does not allow this node: it serves none of the authority's apps");
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
-    async fn ask(&self, info: BootInfo) -> Result<Allowed, Refusal> {
-        let mut asking = self.query(info, Authority::ask)?;
+    /// The query about this node has no origin and needs no slot, because all callers share it.
+    async fn ask(&self, query: Query, origin: Option<Origin>) -> Result<Allowed, Refusal> {
+        // A lease is no answer: it must not clear an outage from the health record.
+        if let Some(allowed) = self.lease(&query) {
+            return Ok(allowed);
+        }
+        let in_flight = lock(&self.0.asking).get(&query).cloned();
+        let mut asking = match (in_flight, origin) {
+            (Some(asking), _) => {
+                metrics::authority("shared");
+                asking
+            }
+            (None, None) => self.join(query, Slot::new()),
+            (None, Some(origin)) => {
+                let slot = self.0.slots.take(origin, &query.info.device_id).await;
+                // An equal query may have been approved during the wait.
+                if let Some(allowed) = self.lease(&query) {
+                    return Ok(allowed);
+                }
+                self.join(query, slot?)
+            }
+        };
         let answer = asking.wait_for(Option::is_some).await.map_err(|_| internal(&"its thread ended"))?;
         answer.clone().unwrap_or_else(|| Err(internal(&"no answer")))
     }
 
-    /// Joins the query in flight for a guest, or starts one on its own thread. The query continues if its caller stops waiting.
-    fn query(
-        &self,
-        info: BootInfo,
-        ask: fn(&Authority, Subject, &BootInfo, UnixMillis) -> Result<Allowed, AuthorityError>,
-    ) -> Result<PendingAnswer, Refusal> {
+    /// Joins an equal query in flight, or starts one on its own thread. The query continues if its caller stops waiting.
+    fn join(&self, query: Query, slot: Slot) -> PendingAnswer {
         let mut all = lock(&self.0.asking);
-        if let Some(asking) = all.get(&info) {
+        if let Some(asking) = all.get(&query) {
             metrics::authority("shared");
-            return Ok(asking.clone());
-        }
-        if all.len() >= QUERIES_MAX {
-            let expected = format!("questions about at most {QUERIES_MAX} guests at once");
-            return Err(Refusal::new(RefusalCode::AuthorityUnavailable, expected, "more").retry_after(1000));
+            return asking.clone();
         }
         let (answer, asking) = watch::channel(None);
-        all.insert(info.clone(), asking.clone());
+        all.insert(query.clone(), asking.clone());
         drop(all);
-        let guard = InFlightGuard { authority: self.clone(), info };
+        let guard = InFlightGuard { authority: self.clone(), query };
         blocking::spawn(move || {
             let this = &guard.authority;
-            let asked = ask(&this.0.authority, Subject::App, &guard.info, (this.0.now)());
+            let asked = this.0.authority.ask(&guard.query, (this.0.now)());
             this.count(&asked);
+            let asked = asked.map_err(|error| refusal_of(error, guard.query.root_hash));
             // Later requests start a new query or find the lease.
-            drop(guard);
-            answer.send_replace(Some(asked.map_err(refusal_of)));
+            drop((guard, slot));
+            answer.send_replace(Some(asked));
         });
-        Ok(asking)
+        asking
     }
 
     fn count(&self, asked: &Result<Allowed, AuthorityError>) {
         metrics::authority(match asked {
             Ok(_) => "yes",
-            Err(AuthorityError::Denied { .. }) => "no",
+            Err(AuthorityError::Denied { .. } | AuthorityError::Epoch { .. }) => "no",
             Err(_) => "error",
         });
         self.note(asked);
@@ -234,10 +380,10 @@ impl OwnAuthority {
     fn note<T>(&self, asked: &Result<T, AuthorityError>) {
         let (mut health, now) = (lock(&self.0.health), (self.0.now)());
         match asked {
-            Ok(_) | Err(AuthorityError::Denied { .. }) => *health = Health { answered: Some(now), failed: None },
             // A local limit was reached; the authority is not at fault.
             Err(AuthorityError::Busy { .. }) => {}
-            Err(error) => health.failed = Some((now, error.to_string())),
+            Err(error) if error.is_temporary() => health.failed = Some((now, error.to_string())),
+            Ok(_) | Err(_) => *health = Health { answered: Some(now), failed: None },
         }
     }
 }
@@ -246,9 +392,20 @@ fn internal(error: &dyn std::fmt::Display) -> Refusal {
     Refusal::new(RefusalCode::Internal, "a question to the authority", error.to_string())
 }
 
-fn refusal_of(error: AuthorityError) -> Refusal {
+fn refusal_of(error: AuthorityError, root_hash: Option<[u8; 32]>) -> Refusal {
     match error {
-        AuthorityError::Denied { reason } => Refusal::new(RefusalCode::AuthorityDenied, "isAllowed", reason),
+        AuthorityError::Denied { reason } => Refusal::new(RefusalCode::AuthorityDenied, "an approval", reason),
+        AuthorityError::Epoch { .. } => Refusal::new(RefusalCode::AuthorityEpoch, "epoch 0", error.to_string()),
+        AuthorityError::Root { .. } => match root_hash {
+            Some(own) => {
+                let own: String = own.iter().map(|byte| format!("{byte:02x}")).collect();
+                Refusal::new(RefusalCode::AuthorityRoot, format!("chain hash {own}"), error.to_string())
+            }
+            None => Refusal::new(RefusalCode::RootMissing, "roots `ca` and `id` in force", "the key generation is not complete")
+                .retry_after(2000),
+        },
+        AuthorityError::Version { needed, got } => Refusal::new(RefusalCode::AuthorityVersion, needed, got),
+        AuthorityError::Busy { .. } => Refusal::new(RefusalCode::Overloaded, "room for a lookup", error.to_string()).retry_after(1000),
         other => Refusal::new(RefusalCode::AuthorityUnavailable, "an answer of this node's authority", other.to_string()).retry_after(1000),
     }
 }

@@ -11,16 +11,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use dstack_audit::{CommittedIntent, VouchedHead, verify_receipt};
+use dstack_protocol::authorization::LaunchTicket;
 use dstack_protocol::possession::GuestSignature;
 use dstack_protocol::release::{Ask, KeyClass, KeyRequest, Mode, PartialPlain, ReleaseRequest};
 use dstack_protocol::state::{BeaconRow, State};
 use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex, Refusal, RefusalCode, RootTag, binding, env};
 use dstack_release::possession::show;
 use dstack_runtime::blocking;
-use dstack_secret::Locked;
+use dstack_secret::{Locked, Secret};
 use dstack_threshold::answer::{AnswerContext, RecipientKey, open_partial};
 use dstack_threshold::combine::{AnswerGroup, Combiner, PrfOutput};
-use dstack_threshold::keys::derive;
+use dstack_threshold::keys::{derive, sealed_env_key, x25519_public};
 use dstack_threshold::output_cache::{ExpectedOutputs, OutputCache, UnprovenPartial};
 use dstack_threshold::prf::Batch;
 use tracing::warn;
@@ -51,6 +52,8 @@ pub enum Wanted {
         spki: Vec<u8>,
         /// The guest's verified signature by that key. Each holder receives a proof of it.
         signature: Arc<GuestSignature>,
+        /// The guest's launch ticket, which each holder receives.
+        ticket: Option<LaunchTicket>,
     },
     /// Env-key mode: the open attempt at this position.
     Env {
@@ -100,6 +103,17 @@ pub struct ServedKey {
     pub bytes: Locked<32>,
 }
 
+impl ServedKey {
+    /// The sealed env key that derives from this key, if it is an env key (ADR 0047).
+    #[must_use]
+    pub fn sealed_env_key(&self, app_id: &AppId) -> Option<Self> {
+        (self.class == KeyClass::Env).then(|| {
+            let key = sealed_env_key(&Secret::from_fn(|copy| self.bytes.expose(|bytes| copy.copy_from_slice(bytes))), app_id);
+            Self { class: self.class, public: Some(x25519_public(&key).to_vec()), bytes: Locked::new(key) }
+        })
+    }
+}
+
 /// The latest beacon with a cosigned tree head. No other beacon counts (threshold.md §2.6).
 ///
 /// # Errors
@@ -143,11 +157,11 @@ impl Combine {
         let root = self.root(generation)?;
         let (beacon_pos, beacon) = certified_beacon(&*self.coordinator.log, &*self.certified_heads)?;
         let recipient = Arc::new(RecipientKey::new(random_secret()?));
-        let (mode, evidence_hash, evidence, spki, signature) = match wanted {
-            Wanted::Legacy { evidence, spki, signature } => {
-                (Mode::Legacy, binding::evidence_hash(&evidence), evidence, spki, Some(signature))
+        let (mode, evidence_hash, evidence, spki, signature, ticket) = match wanted {
+            Wanted::Legacy { evidence, spki, signature, ticket } => {
+                (Mode::Legacy, binding::evidence_hash(&evidence), evidence, spki, Some(signature), ticket)
             }
-            Wanted::Env { attempt_pos } => (Mode::Env, env::evidence_hash(attempt_pos), Vec::new(), Vec::new(), None),
+            Wanted::Env { attempt_pos } => (Mode::Env, env::evidence_hash(attempt_pos), Vec::new(), Vec::new(), None, None),
         };
         let request = ReleaseRequest {
             cluster_id: self.cluster_id,
@@ -164,7 +178,7 @@ impl Combine {
         let (intent_id, mut root) = (request.intent(root.own).id(), Arc::new(root));
         let mut bad = BTreeSet::new();
         let mut expected = lock(&self.known).expected(&request);
-        let own = OwnRequest { ask: Ask { request, sig: [0; 64], session_pos: 0, spki, evidence, possession: None }, signature };
+        let own = OwnRequest { ask: Ask { request, sig: [0; 64], session_pos: 0, spki, evidence, possession: None, ticket }, signature };
         loop {
             let exclude: Vec<NodeIndex> = bad.iter().copied().collect();
             let gathered = self.coordinator.gather(&own, root.own, expected.is_some(), &exclude).await?;

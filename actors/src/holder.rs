@@ -14,14 +14,14 @@ use dstack_policy::Permit;
 use dstack_protocol::bounded::FifoMap;
 use dstack_protocol::limits::HOLDER_WAIT_MS_MAX;
 use dstack_protocol::possession::GuestSignature;
-use dstack_protocol::release::{Ask, Go, Mode, Out, ReleaseRequest};
-use dstack_protocol::{NodeIndex, Refusal, RefusalCode};
+use dstack_protocol::release::{Ask, Go, Mode, Out};
+use dstack_protocol::{AppId, NodeIndex, Refusal, RefusalCode};
 use dstack_release::clearance::Clearance;
 use dstack_release::requester::expected_intent_id;
 use dstack_release::session::check_evidence_hash;
 use dstack_release::{AuthenticatedAsk, Possessed};
 
-use crate::authority::OwnAuthority;
+use crate::authority::{self, Origin, OwnAuthority};
 use crate::metrics;
 use crate::policy::Policy;
 use crate::ports::{Log, Now, read};
@@ -161,13 +161,19 @@ impl Holder {
     ///
     /// # Errors
     /// The first rule broken.
-    pub async fn ask(&self, mut ask: Ask, from: NodeIndex) -> Result<(), Refusal> {
+    pub async fn ask(&self, ask: Ask, from: NodeIndex) -> Result<(), Refusal> {
+        self.ask_via(ask, from, from).await
+    }
+
+    async fn ask_via(&self, mut ask: Ask, from: NodeIndex, sender: NodeIndex) -> Result<(), Refusal> {
         let identity = self.identify(&ask, from).await?;
         let possessed = self.possessed(&ask, from, None)?;
         (ask.evidence, ask.possession) = (Vec::new(), None);
         let (ask, mut pauses) = (Arc::new(ask), BEACON_PAUSES_MS.into_iter());
+        let precheck =
+            |permit: Option<&Permit>| self.policy.precheck(Arc::clone(&ask), from, identity.as_deref(), possessed.as_ref(), permit);
         let authenticated = loop {
-            match (self.precheck(Arc::clone(&ask), from, &identity, possessed).await, pauses.next()) {
+            match (self.permitted(&ask, &identity, Origin::Sender(sender), precheck).await, pauses.next()) {
                 (Err(refusal), Some(pause_ms)) if matches!(refusal.code, RefusalCode::NotYet | RefusalCode::NoCert) => {
                     tokio::time::sleep(Duration::from_millis(pause_ms)).await;
                 }
@@ -179,15 +185,15 @@ impl Holder {
     }
 
     /// Makes all checks of a release to node `from`, but evaluates nothing. This node does so before it signs a key that `from` claims to
-    /// have combined. The intent must be committed.
+    /// have combined. The intent must be committed. `sender` is the node that delivered the request.
     ///
     /// # Errors
     /// As [`Self::ask`] and [`Self::go`].
-    pub async fn confirm(&self, ask: Ask, from: NodeIndex) -> Result<(), Refusal> {
+    pub async fn confirm(&self, ask: Ask, from: NodeIndex, sender: NodeIndex) -> Result<(), Refusal> {
         let intent_id = expected_intent_id(&ask, from);
         let pos = read(&*self.log, |state| state.intents.get(&intent_id).map(|row| row.pos))?;
         let pos = pos.ok_or_else(|| Refusal::new(RefusalCode::IntentUnknown, "a committed intent", "none").retry_after(50))?;
-        self.ask(ask, from).await?;
+        self.ask_via(ask, from, sender).await?;
         self.cleared(Go { intent_id, pos }).await.map(drop)
     }
 
@@ -204,24 +210,30 @@ impl Holder {
     ) -> Result<AuthenticatedAsk, Refusal> {
         let precheck =
             |permit: Option<&Permit>| self.policy.precheck(Arc::clone(&ask), from, identity.as_deref(), possessed.as_ref(), permit);
-        self.permitted(&ask.request, identity, precheck).await
+        self.permitted(&ask, identity, Origin::Sender(from), precheck).await
     }
 
-    /// Runs `decide` with the leased permit, if any. If only a permit is missing, queries the authority and decides again. So the authority
-    /// is not queried about a guest that another rule refuses, and an active lease causes no wait.
     async fn permitted<T>(
         &self,
-        request: &ReleaseRequest,
+        ask: &Ask,
         identity: &Option<Arc<VerifiedIdentity>>,
+        origin: Origin,
         decide: impl Fn(Option<&Permit>) -> Result<T, Refusal>,
     ) -> Result<T, Refusal> {
-        let (Some(authority), Some(identity)) = (&self.authority, identity) else { return decide(None) };
-        match decide(authority.leased(request, identity).as_ref()) {
-            Err(refusal) if refusal.code == RefusalCode::AuthorityMissing => {}
-            decision => return decision,
+        let Some(identity) = identity else { return decide(None) };
+        authority::permitted(self.authority(), &ask.request, identity, ask.ticket.as_ref(), origin, decide).await
+    }
+
+    /// Checks that secrets may still be encrypted to the app's env keys: an authority that governs the app must not have retired them.
+    ///
+    /// # Errors
+    /// [`RefusalCode::AuthorityMissing`], or as [`OwnAuthority::permit`].
+    pub async fn check_env_key_is_current(&self, app_id: AppId) -> Result<(), Refusal> {
+        if !read(&*self.log, |state| authority::governs(state, &app_id))? {
+            return Ok(());
         }
-        let permit = authority.permit(request, identity).await?;
-        decide(Some(&permit))
+        let missing = || Refusal::new(RefusalCode::AuthorityMissing, "the app's current epoch", "this node has no [authority]");
+        self.authority().ok_or_else(missing)?.check_epochs(app_id).await
     }
 
     /// Keeps a prechecked request until its `go`.
@@ -258,7 +270,7 @@ impl Holder {
         };
         self.applied(go.pos).await?;
         let clear = |permit: Option<&Permit>| self.policy.clear(&authenticated, &go, identity.as_deref(), permit);
-        self.permitted(&authenticated.ask().request, &identity, clear).await
+        self.permitted(authenticated.ask(), &identity, Origin::Recheck, clear).await
     }
 
     async fn applied(&self, pos: u64) -> Result<(), Refusal> {

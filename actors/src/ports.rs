@@ -72,6 +72,9 @@ pub trait Evidence: Send + Sync {
 /// Verifies untrusted evidence with the collateral bundle of the given id. The implementation must contain panics of the parser.
 pub type VerifyEvidence = Arc<dyn Fn(&[u8], &[u8; 32], UnixMillis) -> Result<Arc<VerifiedIdentity>, Refusal> + Send + Sync>;
 
+/// Verifies the evidence of a node: its platform identity for the seat, its measurement, and its binding to `report_data`.
+pub type VerifyNodeEvidence = Arc<dyn Fn(Seat, &[u8], &[u8; 64]) -> Result<(), Refusal> + Send + Sync>;
+
 /// The node's clock.
 pub type Now = Arc<dyn Fn() -> UnixMillis + Send + Sync>;
 

@@ -146,7 +146,7 @@ impl Signing {
         }
         let subject = subject?;
         // If this node's refusal is final, no other node would sign either.
-        match self.signer.verify_basis(&subject, claim).await {
+        match self.signer.verify_basis(&subject, claim, NodeIndex(0)).await {
             Ok(false) => return Err(missing_basis()),
             Err(refusal) if !refusal.code.retryable() => return Err(refusal),
             Ok(true) | Err(_) => {}

@@ -7,26 +7,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dstack_actors::authority::{OsImages, OwnAuthority};
+use dstack_actors::authority::{Origin, OsImages, OwnAuthority};
 use dstack_actors::combine::{Served, Wanted};
 use dstack_actors::share_holder::ShareHolderPool;
 use dstack_actors::signing::claim;
 use dstack_attest::VerifiedIdentity;
-use dstack_authority::{Authority, BootInfo, Settings};
+use dstack_authority::{Api, Authority, BootInfo, Settings};
 use dstack_protocol::adopt::AdoptBasis;
+use dstack_protocol::authorization::LaunchTicket;
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::release::{KeyClass, KeyRequest, Mode, ReleaseRequest};
-use dstack_protocol::{Generation, Platform, Refusal, RefusalCode, Wire as _};
+use dstack_protocol::sign::AppPkClaim;
+use dstack_protocol::{Generation, NodeIndex, Platform, Refusal, RefusalCode, Wire as _};
 use dstack_test_cluster::client::{AppKey, Client};
 use dstack_test_cluster::cluster::{APP, Cluster, copy};
 use dstack_test_cluster::holders::Node;
 use dstack_test_cluster::peers::{InProcess, PeerBehaviour};
 use dstack_test_cluster::run;
-use dstack_testkit::auth_simple::{AuthSimple, Lists};
+use dstack_testkit::auth_simple::{AuthSimple, Epochs, Lists};
 use dstack_testkit::guest_image;
 use futures::future::join_all;
 
+const CLIENT: Origin = Origin::Sender(NodeIndex(0));
 const LEASE: Duration = Duration::from_secs(10);
 /// The OS image of the emulated guests, as their authority knows it.
 const IMAGE: [u8; 32] = [0x1a; 32];
@@ -38,11 +41,20 @@ struct World {
     nodes: Vec<Node>,
     guest: Client,
     info: BootInfo,
+    ticket: Option<LaunchTicket>,
 }
 
 fn client_of(server: &AuthSimple) -> Authority {
     let (timeout, roots) = (Duration::from_secs(5), Vec::new());
-    Authority::new(Settings { url: server.url(), timeout, lease: LEASE, token: None, roots, plain_http: false }).unwrap()
+    Authority::new(Settings { url: server.url(), api: Api::Auto, timeout, lease: LEASE, token: None, roots, plain_http: false }).unwrap()
+}
+
+fn hex(hash: [u8; 32]) -> String {
+    hash.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn ticket(number: u8) -> Option<LaunchTicket> {
+    LaunchTicket::parse(&format!("{number:032}")).unwrap()
 }
 
 fn identity(cluster: &Cluster, evidence: &[u8]) -> Arc<VerifiedIdentity> {
@@ -91,7 +103,7 @@ impl World {
             Node::asking(&cluster, seat, pool, cluster.verifier(), 64, Some((client_of(server), images.clone())))
         });
         let nodes = nodes.collect();
-        Self { cluster, authorities, nodes, guest, info }
+        Self { cluster, authorities, nodes, guest, info, ticket: None }
     }
 
     fn registered() -> Self {
@@ -118,8 +130,12 @@ impl World {
         let combine = self.nodes[0].combine(&self.cluster, InProcess::new(peers));
         let for_ca = key_requests.iter().any(|key_request| key_request.class == KeyClass::P256);
         let signature = if for_ca { self.guest.certificate_request() } else { self.guest.handshake() };
-        let wanted =
-            Wanted::Legacy { evidence: self.guest.evidence.clone(), spki: self.guest.spki.clone(), signature: Arc::new(signature) };
+        let wanted = Wanted::Legacy {
+            evidence: self.guest.evidence.clone(),
+            spki: self.guest.spki.clone(),
+            signature: Arc::new(signature),
+            ticket: self.ticket.clone(),
+        };
         combine.keys(wanted, Generation(0), APP, key_requests).await
     }
 
@@ -133,6 +149,13 @@ impl World {
 
     fn forget_app(&self, seats: &[u16]) {
         seats.iter().for_each(|seat| self.authorities[usize::from(*seat) - 1].change(|lists| lists.apps.clear()));
+    }
+
+    /// Gives all authorities the API of dstack 0.6.5, with this cluster's roots and optionally a required ticket.
+    fn upgrade(&self, ticket: Option<&LaunchTicket>) {
+        let root_hash = Some(hex(self.nodes[0].holder.authority().unwrap().root_hash().unwrap()));
+        let epochs = Epochs { root_hash, app_epoch: 0, ticket_hash: ticket.map(|ticket| hex(ticket.hash())) };
+        self.authorities.iter().for_each(|server| server.change(|lists| lists.epochs = Some(epochs.clone())));
     }
 
     /// Advances the clocks until every lease has expired.
@@ -202,6 +225,10 @@ fn within_its_lease_a_yes_needs_nobody_and_after_it_silence_is_a_no() {
         let ports: Vec<u16> = w.authorities.iter().map(AuthSimple::port).collect();
         w.authorities.clear();
         assert_eq!(w.code().await, None, "warm");
+        let own = w.nodes[0].holder.authority().unwrap();
+        own.about().await.unwrap_err();
+        own.permit(&w.guest.request(&w.cluster, w.disk()).0, &identity(&w.cluster, &w.guest.evidence), None, CLIENT).await.unwrap();
+        assert!(own.health().failed.is_some(), "a lease hides no outage");
         w.past_the_lease();
         let refusal = w.served(w.disk()).await.unwrap_err();
         assert_eq!(refusal.code, RefusalCode::AuthorityUnavailable);
@@ -243,7 +270,7 @@ fn a_lease_in_use_is_renewed_beside_the_request_that_finds_it_old() {
         dstack_test_cluster::until("the lease's end", || {
             let leased = w.nodes[0].holder.authority().unwrap();
             let (request, _) = w.guest.request(&w.cluster, w.disk());
-            leased.leased(&request, &identity(&w.cluster, &w.guest.evidence)).is_none().then_some(())
+            leased.leased(&request, &identity(&w.cluster, &w.guest.evidence), None).is_none().then_some(())
         })
         .await;
         assert_eq!(w.code().await, Some(RefusalCode::AuthorityDenied));
@@ -318,7 +345,7 @@ fn a_claim_to_a_key_is_checked_with_the_signers_own_authority() {
         let verdict = |authority: Option<OwnAuthority>| {
             let verify = claim::verifier(w.cluster.id, w.nodes[0].log.clone(), w.nodes[0].verifier.clone(), authority);
             let claim = claim.clone();
-            async move { verify(claim).await.map_err(|refusal| refusal.code) }
+            async move { verify(claim, NodeIndex(0)).await.map_err(|refusal| refusal.code) }
         };
         assert_eq!(verdict(None).await, Err(RefusalCode::AuthorityMissing));
         assert_eq!(verdict(w.nodes[0].holder.authority().cloned()).await, Ok(()));
@@ -331,6 +358,7 @@ fn a_claim_to_a_key_is_checked_with_the_signers_own_authority() {
 fn requests_about_a_guest_that_come_while_it_is_asked_about_share_the_answer() {
     run(async {
         let w = World::registered();
+        w.upgrade(None);
         let (own, server) = (w.nodes[0].holder.authority().unwrap(), &w.authorities[0]);
         let identity = identity(&w.cluster, &w.guest.evidence);
         let (request, _) = w.guest.request(&w.cluster, w.disk());
@@ -340,8 +368,8 @@ fn requests_about_a_guest_that_come_while_it_is_asked_about_share_the_answer() {
 
         // Twenty concurrent requests share a query, although the first gives up. The guest's boot state needs a second query.
         server.hold(true);
-        let mut all: Vec<_> = (0..20).map(|_| Box::pin(own.permit(&request, &identity))).collect();
-        let mut other = Box::pin(own.permit(&of_certificates, &identity));
+        let mut all: Vec<_> = (0..20).map(|_| Box::pin(own.permit(&request, &identity, None, CLIENT))).collect();
+        let mut other = Box::pin(own.permit(&of_certificates, &identity, None, CLIENT));
         for waiting in all.iter_mut().chain([&mut other]) {
             assert!(futures::poll!(waiting).is_pending());
         }
@@ -351,7 +379,7 @@ fn requests_about_a_guest_that_come_while_it_is_asked_about_share_the_answer() {
         assert!(join_all(all).await.iter().all(Result::is_ok));
         other.await.unwrap();
         assert_eq!((server.received(), server.asked().len()), (2, 2));
-        own.permit(&request, &identity).await.unwrap();
+        own.permit(&request, &identity, None, CLIENT).await.unwrap();
         assert_eq!(server.received(), 2, "a lease");
 
         // Errors and denials are shared too, but are not cached for later requests.
@@ -361,7 +389,7 @@ fn requests_about_a_guest_that_come_while_it_is_asked_about_share_the_answer() {
             server.fail(status);
             w.forget_app(&[1]);
             server.hold(true);
-            let mut all: Vec<_> = (0..5).map(|_| Box::pin(own.permit(&request, &identity))).collect();
+            let mut all: Vec<_> = (0..5).map(|_| Box::pin(own.permit(&request, &identity, None, CLIENT))).collect();
             for waiting in &mut all {
                 assert!(futures::poll!(waiting).is_pending());
             }
@@ -369,8 +397,102 @@ fn requests_about_a_guest_that_come_while_it_is_asked_about_share_the_answer() {
             server.hold(false);
             let answers: Vec<_> = join_all(all).await.into_iter().map(|answer| answer.unwrap_err().code).collect();
             assert_eq!((answers, server.received()), (vec![code; 5], before + 1));
-            assert_eq!(own.permit(&request, &identity).await.unwrap_err().code, code);
+            assert_eq!(own.permit(&request, &identity, None, CLIENT).await.unwrap_err().code, code);
             assert_eq!(server.received(), before + 2, "asked anew");
         }
+    });
+}
+
+#[test]
+fn each_holder_needs_the_launch_ticket_itself() {
+    run(async {
+        let mut w = World::registered();
+        w.upgrade(ticket(1).as_ref());
+        // The coordinator lets everybody pass.
+        w.authorities[0].change(|lists| lists.epochs.as_mut().unwrap().ticket_hash = None);
+        let public_hash = LaunchTicket::parse(&hex(ticket(1).unwrap().hash())).unwrap();
+        let verify =
+            claim::verifier(w.cluster.id, w.nodes[1].log.clone(), w.nodes[1].verifier.clone(), w.nodes[1].holder.authority().cloned());
+        let claim = w.guest.claim(&w.cluster, &AppKey::generate());
+        let denied = Some(RefusalCode::AuthorityDenied);
+        // The first request leaves leases for this guest.
+        for (ticket, code) in [(ticket(1), None), (None, denied), (ticket(2), denied), (public_hash, denied), (ticket(1), None)] {
+            w.ticket = ticket.clone();
+            assert_eq!(w.code().await, code);
+            assert_eq!(verify(AppPkClaim { ticket, ..claim.clone() }.encode(), NodeIndex(0)).await.err().map(|refusal| refusal.code), code);
+        }
+    });
+}
+
+#[test]
+fn a_ticket_that_nobody_would_check_is_refused() {
+    run(async {
+        let mut w = World { ticket: ticket(1), ..World::registered() };
+        assert_eq!(w.code().await, Some(RefusalCode::AuthorityVersion));
+        assert_eq!(w.cluster.govern(ActionKind::SetAppPolicy, Object::App(APP), Cluster::legacy_policy().encode()), None);
+        assert_eq!(w.code().await, Some(RefusalCode::TicketUnchecked));
+        w.nodes[0] = Node::with(&w.cluster, 1, w.nodes[0].shares.clone(), w.cluster.verifier(), 64);
+        assert_eq!(w.code().await, Some(RefusalCode::TicketUnchecked));
+        w.ticket = None;
+        assert_eq!((w.code().await, w.asked()), (None, vec![0, 0, 0]));
+    });
+}
+
+#[test]
+fn holders_give_no_partial_of_an_epoch_that_their_authority_retired() {
+    run(async {
+        let w = World::registered();
+        w.upgrade(None);
+        w.authorities[1..].iter().for_each(|server| server.change(|lists| lists.epochs.as_mut().unwrap().app_epoch = 1));
+        assert_eq!(w.code().await, Some(RefusalCode::AuthorityEpoch));
+        let without = Node::with(&w.cluster, 1, w.nodes[0].shares.clone(), w.cluster.verifier(), 64);
+        for (node, code) in
+            [(&w.nodes[0], None), (&w.nodes[1], Some(RefusalCode::AuthorityEpoch)), (&without, Some(RefusalCode::AuthorityMissing))]
+        {
+            assert_eq!(node.holder.check_env_key_is_current(APP).await.err().map(|refusal| refusal.code), code);
+        }
+    });
+}
+
+#[test]
+fn a_flood_of_queries_delays_only_its_own_device_and_sender() {
+    run(async {
+        let w = World::registered();
+        w.upgrade(ticket(0).as_ref());
+        let (own, server) = (w.nodes[0].holder.authority().unwrap(), &w.authorities[0]);
+        let (request, _) = w.guest.request(&w.cluster, w.disk());
+        let variant = |event: u8| identity(&w.cluster, &Client::legacy_after(&w.cluster, "guest", &[("event", &[event])]).evidence);
+        let guests: Vec<_> = (0..3).map(variant).collect();
+        let tickets: Vec<_> = (0..70).map(ticket).collect();
+        let permit = |guest: usize, ticket: usize, sender: u16| {
+            let asked = own.permit(&request, &guests[guest], tickets[ticket].as_ref(), Origin::Sender(NodeIndex(sender)));
+            Box::pin(tokio::task::unconstrained(asked))
+        };
+        let received = |wanted: usize| dstack_test_cluster::until("the queries", move || (server.received() == wanted).then_some(()));
+        permit(0, 0, 2).await.unwrap();
+
+        // Node 2 varies the measurements and tickets of one device. Eight queries start, and the others wait.
+        server.hold(true);
+        let mut flood: Vec<_> = (1..70).map(|number| permit(number % 3, number, 2)).collect();
+        for waiting in &mut flood {
+            assert!(futures::poll!(waiting).is_pending());
+        }
+        received(1 + 8).await;
+
+        // A renewal and a request through node 3 pass the queue.
+        w.nodes[0].now.set(w.nodes[0].now.get().plus_ms(8_000));
+        permit(0, 0, 2).await.unwrap();
+        let mut honest = permit(1, 0, 3);
+        assert!(futures::poll!(&mut honest).is_pending());
+        received(1 + 8 + 2).await;
+
+        // A queued request is served when its turn comes.
+        let mut queued = permit(2, 0, 2);
+        assert!(futures::poll!(&mut queued).is_pending());
+        flood.truncate(8);
+        server.hold(false);
+        assert!(join_all(flood).await.iter().all(Result::is_err));
+        honest.await.unwrap();
+        queued.await.unwrap();
     });
 }

@@ -1,14 +1,16 @@
-//! Tests of key generation by three ceremony tasks over one log.
+//! Tests of key generation and resharing by ceremony tasks over one log.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use dstack_actors::ceremony::ATTEMPTS_UNATTENDED_MAX;
+use dstack_actors::ceremony::{ATTEMPTS_UNATTENDED_MAX, ShareFiles as _};
+use dstack_ledger::commands::ceremony::opening;
 use dstack_ledger::runs::run_of;
-use dstack_protocol::ceremony::MessageKind;
+use dstack_protocol::ceremony::{CeremonyKind, MessageKind};
+use dstack_protocol::command::Command;
 use dstack_protocol::limits::CEREMONY_ROUND_MS_MAX;
-use dstack_protocol::{NodeIndex, RootTag};
+use dstack_protocol::{Epoch, Generation, NodeIndex, RootTag};
 use dstack_test_cluster::client::{Client, combine};
 use dstack_test_cluster::cluster::Cluster;
 use dstack_test_cluster::holders::Node;
@@ -17,6 +19,7 @@ use dstack_test_cluster::peers::{InProcess, PeerBehaviour};
 use dstack_test_cluster::{run, until};
 use dstack_testkit::Machine;
 use dstack_threshold::dkg::Stage;
+use dstack_threshold::share_file::ShareName;
 
 async fn stage(cluster: &Cluster, attempt: u32, wanted: Stage) {
     until("a stage of the run", || {
@@ -147,6 +150,39 @@ fn a_join_with_anothers_evidence_gets_no_ready() {
         let members = [first, second, third];
         for (index, member) in (1..).zip(&members) {
             holds(member, index).await;
+        }
+        members.into_iter().for_each(|member| drop(member.kill()));
+    });
+}
+
+#[test]
+fn a_dealer_verifies_and_deals_anew_when_a_fork_replaces_a_join() {
+    run(async {
+        let ((cluster, shares), net) = (Cluster::with_root(5), Net::new());
+        let (dealers, holders) = ([1, 2, 3].map(NodeIndex).to_vec(), [2, 3, 4, 5].map(NodeIndex).to_vec());
+        let open = cluster.log.read(|state| opening(state, CeremonyKind::Reshare, dealers, holders));
+        assert_eq!(cluster.log.code(&Command::Open(open)), None);
+        // No leader runs, and only node 2 has a share to deal.
+        let files = Sealed::on(&cluster, &cluster.machines[1]);
+        files.save(&ShareName::share(cluster.id, RootTag::Prf, Generation(0), Epoch(1), NodeIndex(2)), shares[1].scalar()).unwrap();
+        let dealer = Member::start(&cluster, &net, 2, Arc::clone(&cluster.machines[1]), files);
+        let members = [dealer, Member::honest(&cluster, &net, 3), Member::honest(&cluster, &net, 4)];
+        let attempt = || cluster.log.read(|state| state.attempt.clone().unwrap());
+        until("three Joins", || (attempt().joins.len() == 3).then_some(())).await;
+
+        let fork_point = cluster.log.machine();
+        for is_genuine in [true, false, true] {
+            cluster.log.install(fork_point.clone());
+            let machine = &cluster.machines[if is_genuine { 4 } else { 0 }];
+            let last = Member::start(&cluster, &net, 5, Arc::clone(machine), Sealed::on(&cluster, machine));
+            until("the last Join", || (attempt().joins.len() == 4).then_some(())).await;
+            if is_genuine {
+                until("a Deal", || attempt().messages.pop()).await;
+            } else {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            assert_eq!((attempt().messages.len(), attempt().ended), (usize::from(is_genuine), false));
+            drop(last.kill());
         }
         members.into_iter().for_each(|member| drop(member.kill()));
     });

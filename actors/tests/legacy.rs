@@ -58,12 +58,17 @@ impl World {
     }
 
     fn wanted(&self, guest: &Client) -> Wanted {
-        Wanted::Legacy { evidence: guest.evidence.clone(), spki: guest.spki.clone(), signature: Arc::new(guest.handshake()) }
+        Wanted::Legacy { evidence: guest.evidence.clone(), spki: guest.spki.clone(), signature: Arc::new(guest.handshake()), ticket: None }
     }
 
     /// The guest authenticates by a certificate request.
     fn wanted_by_request(&self, guest: &Client) -> Wanted {
-        Wanted::Legacy { evidence: guest.evidence.clone(), spki: guest.spki.clone(), signature: Arc::new(guest.certificate_request()) }
+        Wanted::Legacy {
+            evidence: guest.evidence.clone(),
+            spki: guest.spki.clone(),
+            signature: Arc::new(guest.certificate_request()),
+            ticket: None,
+        }
     }
 
     /// Combines the keys at the node of `seat`, which reaches the others through `peers`.
@@ -77,7 +82,7 @@ impl World {
         let (request, _) = self.guest.request(&self.cluster, self.key_requests());
         let request = ReleaseRequest { mode: Mode::Legacy, ..request };
         let (spki, evidence) = (self.guest.spki.clone(), self.guest.evidence.clone());
-        Ask { request, sig: [0; 64], session_pos: 0, spki, evidence, possession: None }
+        Ask { request, sig: [0; 64], session_pos: 0, spki, evidence, possession: None, ticket: None }
     }
 
     fn commit(&self, intent: &Intent) -> Result<Go, (RefusalCode, u32)> {

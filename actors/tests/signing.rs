@@ -4,17 +4,19 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use dstack_actors::ports::Evidence as _;
 use dstack_actors::signing::wire::{RoundMessage, RunAsk};
-use dstack_certificates::{PublicKey, identity, read::Certificate};
+use dstack_certificates::{P256Key, PublicKey, identity, read::Certificate};
 use dstack_protocol::command::Command;
 use dstack_protocol::genesis::CaAlgorithm;
-use dstack_protocol::governance::{ActionKind, Object};
+use dstack_protocol::governance::{ActionKind, HostsBody, Object};
 use dstack_protocol::rpc::{PATH_PEER_SIGN_COMMIT, PATH_PEER_SIGN_ROUND, PATH_PEER_SIGN_RUN, PATH_PEER_SIGN_SHARE};
-use dstack_protocol::sign::{AppPkClaim, Basis, SignAsk, SignObject};
+use dstack_protocol::sign::{AppPkClaim, Basis, ServerForm, ServerRequest, SignAsk, SignObject};
 use dstack_protocol::state::SignedRow;
-use dstack_protocol::{Epoch, Generation, NodeIndex, Refusal, RefusalCode, RootTag, Seat, Wire as _};
+use dstack_protocol::{Epoch, Generation, NodeIndex, Refusal, RefusalCode, RootTag, Seat, Wire as _, binding};
+use dstack_secret::Secret;
 use dstack_test_cluster::client::{AppKey, Client};
-use dstack_test_cluster::cluster::{APP, Cluster};
+use dstack_test_cluster::cluster::{APP, Cluster, DeviceEvidence};
 use dstack_test_cluster::members::{Member, Net};
 use dstack_test_cluster::{run, until};
 
@@ -215,6 +217,59 @@ fn a_p256_root_signs_by_threshold_ecdsa() {
         let net = Net::new();
         let members = Member::formed(&cluster, &net).await;
         certifies_root(&cluster, &members[1].signing.sign(ROOT_CA).await.unwrap(), CaAlgorithm::P256);
+        members.into_iter().for_each(|member| drop(member.kill()));
+    });
+}
+
+#[test]
+fn s8_signers_certify_a_server_key_only_on_evidence_of_that_node() {
+    run(async {
+        let cluster = Cluster::new(3, 0);
+        let net = Net::new();
+        let members = Member::formed(&cluster, &net).await;
+        let key = |byte| *P256Key::from_scalar(&Secret::from_fn(|bytes| bytes.fill(byte))).unwrap().public();
+        let quote =
+            |machine: &Arc<_>, byte| DeviceEvidence(Arc::clone(machine)).evidence(binding::ratls_certificate(&key(byte).spki())).unwrap();
+        let object = |form, byte, evidence| {
+            let (public_key, hosts) = (key(byte).p256_compressed().unwrap(), vec!["kms-3.test".to_owned()]);
+            SignObject::Server {
+                generation: Generation(0),
+                request: ServerRequest { index: NodeIndex(3), form, public_key, hosts, evidence },
+            }
+        };
+        // Node 3 lies: it records a request and asks a signer directly.
+        let recorded = |object: SignObject| {
+            let (key, (beacon_pos, _)) = (object.key(), cluster.latest_beacon());
+            let mut ask = SignAsk { author: NodeIndex(3), beacon_pos, object: object.clone(), basis: Basis::State, sig: [0; 64] };
+            ask.sig = cluster.keys[2].sign(&ask.signed_bytes(&cluster.id));
+            assert_eq!(cluster.log.code(&Command::Sign(ask)), None);
+            let (ask_pos, signers) = (cluster.log.read(|state| state.asked(&object).unwrap().pos), vec![NodeIndex(1), NodeIndex(3)]);
+            RunAsk { key, ask_pos, epoch: Epoch(1), attempt: 3 << 16, signers, claim: Vec::new() }.encode()
+        };
+        let refusal = async |run: &[u8]| members[0].signing.answer(NodeIndex(3), PATH_PEER_SIGN_COMMIT, run).await.unwrap_err().code;
+        let own = &cluster.machines[2];
+        let app = dstack_testkit::Measured::guest(&dstack_test_cluster::client::boot("guest", APP));
+        let app = Arc::new(dstack_testkit::Machine::tdx("node-3", &cluster.roots).unwrap().running(app));
+        net.cut(2);
+        for form in ServerForm::ALL {
+            for (evidence, expected) in [
+                (Vec::new(), RefusalCode::EvidenceInvalid),
+                (quote(own, 2), RefusalCode::EvidenceInvalid),
+                (quote(&cluster.machines[1], 1), RefusalCode::PlatformIdentity),
+                (quote(&app, 1), RefusalCode::MeasurementNotAllowed),
+            ] {
+                assert_eq!(refusal(&recorded(object(form, 1, evidence))).await, expected);
+            }
+            let row = members[2].signing.sign(object(form, 1, quote(own, 1))).await.unwrap();
+            assert_eq!(Certificate::read(&row.bytes.0).unwrap().key(), &key(1));
+        }
+
+        // A request that was valid when it was recorded is not signed after the operators withdrew its host or its seat.
+        let (pending, seat) = (recorded(object(ServerForm::Attested, 2, quote(own, 2))), Object::Seat(Seat(3)));
+        assert_eq!(cluster.govern(ActionKind::SetSeatHosts, seat.clone(), HostsBody(vec!["other.test".to_owned()]).encode()), None);
+        assert_eq!(refusal(&pending).await, RefusalCode::HostNotGranted);
+        assert_eq!(cluster.govern(ActionKind::Revoke, seat, Vec::new()), None);
+        assert_eq!(refusal(&pending).await, RefusalCode::SignUnknown);
         members.into_iter().for_each(|member| drop(member.kill()));
     });
 }

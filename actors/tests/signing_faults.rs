@@ -66,7 +66,7 @@ fn publish_env_key(cluster: &Cluster) {
     let attempt = EnvAttempt { app_id: APP, generation: GENERATION, attempt: 1, operator: None };
     assert_eq!(cluster.log.code(&Command::Env(attempt)), None);
     let named = cluster.log.read(|state| state.env_keys[&(GENERATION, APP)].combiner);
-    let body = EnvPubBody { app_id: APP, generation: GENERATION, attempt: 1, envpub: ENVPUB }.encode();
+    let body = EnvPubBody { app_id: APP, generation: GENERATION, attempt: 1, envpub: ENVPUB, sealed_envpub: [10; 32] }.encode();
     let message = cluster.keys[usize::from(named.0) - 1].sign_message(&cluster.id, MessageKind::EnvPub, named, [0; 32], body);
     assert_eq!(cluster.log.code(&Command::Ceremony(message)), None);
 }

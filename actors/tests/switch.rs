@@ -59,8 +59,12 @@ fn releases_give_the_same_keys_whichever_holders_have_switched() {
         let (guest, client) = (Client::legacy(&cluster, "guest"), Client::new(&cluster, "client"));
         let key_requests = || vec![KeyRequest::new(KeyClass::K256, vec![]).unwrap()];
         let legacy = async |combine: Combine| {
-            let wanted =
-                Wanted::Legacy { evidence: guest.evidence.clone(), spki: guest.spki.clone(), signature: Arc::new(guest.handshake()) };
+            let wanted = Wanted::Legacy {
+                evidence: guest.evidence.clone(),
+                spki: guest.spki.clone(),
+                signature: Arc::new(guest.handshake()),
+                ticket: None,
+            };
             combine.keys(wanted, Generation(0), APP, key_requests()).await.unwrap().keys[0].public.clone().unwrap()
         };
         let cached = nodes[0].combine(&cluster, holders(&[2, 2]));

@@ -144,7 +144,7 @@ impl Guest {
     }
 
     async fn answer(&mut self) -> Result<AppKeyResponse, RpcCallError> {
-        let (target, request) = (target(self.node, "GetAppKey"), GetAppKeyRequest { api_version: 1, vm_config: String::new() });
+        let (target, request) = (target(self.node, "GetAppKey"), GetAppKeyRequest { api_version: 1, ..GetAppKeyRequest::default() });
         if self.connecting != Connecting::Kept {
             return self.client.call(self.node, target, &request).await;
         }

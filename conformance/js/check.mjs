@@ -1,4 +1,4 @@
-// The published JavaScript SDK against a running agent and node. Environment and purpose: see ../python/check.py.
+// The published JavaScript SDK against a running agent and node. Environment and purpose: see ../README.md.
 
 import assert from 'node:assert/strict'
 import { createDecipheriv, createHash, createPrivateKey, createPublicKey, diffieHellman, X509Certificate } from 'node:crypto'
@@ -66,10 +66,10 @@ said('getKey on both curves; both chains end at the identity key')
 
 const quote = await client.getQuote('report data of js')
 assert.ok(quote.quote.includes(hex('report data of js')))
-assert.equal(quote.replayRtmrs()[3], info.tcb_info.rtmr3)
+for (const index of [0, 1, 2, 3]) assert.equal(quote.replayRtmrs()[index], info.tcb_info[`rtmr${index}`])
 assert.ok((await client.attest('report data of js')).attestation.length > 1000)
 await refuses('65 bytes of report data', () => client.getQuote('x'.repeat(65)))
-said('getQuote, attest; the log replays to RTMR3')
+said('getQuote, attest; the log replays to all four registers')
 
 for (const algorithm of ['ed25519', 'secp256k1']) {
   const signed = await client.sign(algorithm, 'a message')

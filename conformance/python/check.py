@@ -1,8 +1,6 @@
 """The published Python SDK against a running agent and node, nothing of ours in between.
 
-Reads from the environment (set by `dstack-testkit guest`): DSTACK_SIMULATOR_ENDPOINT, TAPPD_SIMULATOR_ENDPOINT (sockets),
-CONFORMANCE_KMS_URL, CONFORMANCE_ROOT_CA (PEM file), CONFORMANCE_APP_ID, CONFORMANCE_ID_PUB (33 bytes, hex), CONFORMANCE_APP_KEYS (AppKeys JSON
-of the same app, for its env key). Prints a line a check; ends with status 1 at the first that fails.
+../README.md lists the environment variables. Prints a line a check; ends with status 1 at the first that fails.
 """
 
 import asyncio
@@ -16,6 +14,7 @@ import tempfile
 import time
 import urllib.request
 import warnings
+from urllib.parse import urlsplit
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
@@ -63,7 +62,7 @@ def chain_to_identity(app_id: str, claim: bytes, chain: list[bytes]) -> None:
     assert recover(keccak(issued), chain[1]) == env("CONFORMANCE_ID_PUB"), "the chain ends at another identity"
 
 
-def info(client: DstackClient) -> str:
+def info(client: DstackClient) -> list[str]:
     info = client.info()
     assert info.app_id == env("CONFORMANCE_APP_ID"), info.app_id
     assert info.compose_hash == hashlib.sha256(info.tcb_info.app_compose.encode()).hexdigest()
@@ -71,7 +70,7 @@ def info(client: DstackClient) -> str:
     assert json.loads(info.key_provider_info)["name"] == "kms"
     assert client.is_reachable()
     said(f"Info app_id={info.app_id} version={client.version().version}")
-    return info.tcb_info.rtmr3
+    return [getattr(info.tcb_info, f"rtmr{index}") for index in range(4)]
 
 
 def keys(client: DstackClient, app_id: str) -> None:
@@ -119,18 +118,22 @@ def tls(client: DstackClient, app_id: str) -> None:
     timed = x509.load_pem_x509_certificate(client.get_tls_key("t.example", not_before=not_after - 7200, not_after=not_after).certificate_chain[0].encode())
     assert int(timed.not_valid_after_utc.timestamp()) == not_after
     refuses("GetTlsKey with dates the wrong way round", lambda: client.get_tls_key("t", not_before=not_after, not_after=not_after - 1))
-    refuses("GetTlsKey for the KMS's own address", lambda: client.get_tls_key("kms", ["127.0.0.1"]))
+    refuses("GetTlsKey for the KMS's own address", lambda: client.get_tls_key("kms", [urlsplit(env("CONFORMANCE_KMS_URL")).hostname]))
+    local = x509.load_pem_x509_certificate(client.get_tls_key("localhost", ["localhost", "127.0.0.1"]).certificate_chain[0].encode())
+    names = local.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    assert [str(name.value) for name in names] == ["localhost", "127.0.0.1"]
     said("GetTlsKey; openssl accepts the chain as server and as client")
 
 
-def quotes(client: DstackClient, rtmr3: str) -> None:
+def quotes(client: DstackClient, rtmrs: list[str]) -> None:
     data = b"0123456789" * 6
     quote = client.get_quote(data)
     assert data in quote.decode_quote() and bytes.fromhex(quote.report_data) == data.ljust(64, b"\0")
-    assert quote.replay_rtmrs()[3] == rtmr3, "the log does not replay to RTMR3"
+    assert list(quote.replay_rtmrs().values()) == rtmrs, "the log does not replay to the four registers"
+    assert quote.decode_quote()[376:568].hex() == "".join(rtmrs) and len(set(rtmrs)) == 4, "the quote has other registers"
     assert data in client.attest(data).decode_attestation()
     refuses("65 bytes of report data", lambda: client.get_quote(b"x" * 65))
-    said(f"GetQuote {len(quote.decode_quote())} bytes, {len(quote.decode_event_log())} events; Attest")
+    said(f"GetQuote {len(quote.decode_quote())} bytes, {len(quote.decode_event_log())} events that replay to all four registers; Attest")
 
 
 def signatures(client: DstackClient, app_id: str) -> None:
@@ -209,9 +212,9 @@ async def parallel() -> None:
 def main() -> int:
     client = DstackClient(timeout=30)
     app_id = env("CONFORMANCE_APP_ID")
-    rtmr3 = info(client)
+    rtmrs = info(client)
     keys(client, app_id)
-    quotes(client, rtmr3)
+    quotes(client, rtmrs)
     signatures(client, app_id)
     environment(app_id)
     tls(client, app_id)

@@ -1,6 +1,6 @@
-//! Conformance tests with dstack's published SDKs.
+//! Conformance tests: dstack's published SDKs, stand-ins for those of 0.6, and the guest examiner (`conformance/README.md`).
 //!
-//! Owns: fetching them by the versions written there, each from its own registry, and calling them with the addresses of a cluster that the
+//! Owns: fetching the pinned SDKs, each from its own registry, and running the checks with the addresses of a cluster that the
 //! testkit starts. Never: changes a line of an SDK.
 //!
 //! The Rust SDK is a program of its own with a tree of some three hundred crates, so it is built once and kept in the cache folder by
@@ -33,10 +33,10 @@ pub(crate) fn alone(shell: &Shell) -> anyhow::Result<Duration> {
 /// Runs as part of `cargo xtask test`, which has built the programs. An unavailable SDK is reported as skipped, and is an error in CI.
 pub(crate) fn within_tests(shell: &Shell) -> anyhow::Result<String> {
     match run(shell) {
-        Ok(elapsed) => Ok(format!("conformance of the published SDKs: passed, {}", seconds(elapsed))),
+        Ok(elapsed) => Ok(format!("conformance with dstack's SDKs and guests: passed, {}", seconds(elapsed))),
         Err(cause) if !is_ci() && cause.is::<Unavailable>() => {
             eprintln!("conformance: {cause:#}");
-            Ok(format!("conformance of the published SDKs: SKIPPED ({cause})"))
+            Ok(format!("conformance with dstack's SDKs and guests: SKIPPED ({cause})"))
         }
         Err(cause) => Err(cause),
     }
@@ -56,20 +56,32 @@ fn run(shell: &Shell) -> anyhow::Result<Duration> {
     let python = python(shell).context(Unavailable("Python"))?;
     let js = js(shell).context(Unavailable("JavaScript"))?;
     let rust = rust(shell).context(Unavailable("Rust"))?;
-    let mut guest = shell.command(shell.target().join("debug/dstack-testkit"), &["guest", "--examples"]);
-    guest.arg(shell.root().join("examples")).arg("--");
-    let by_hand = by_hand(shell)?;
-    guest.args(["sh", "-ec", CHECKS, "conformance"]);
-    guest.arg(python).arg(shell.root().join(FOLDER).join("python/check.py")).arg(js).arg(rust).args(by_hand);
-    shell.run(guest)
+    by_hand(shell)?;
+    let beside_cluster = |options: &[&str], script: &str| {
+        let mut guest = shell.command(shell.target().join("debug/dstack-testkit"), &["guest", "--examples"]);
+        guest.arg(shell.root().join("examples")).args(options).args(["--", "sh", "-ec", script]);
+        guest.env("PYTHON", &python).env("PY", shell.root().join(FOLDER).join("python")).env("JS", &js).env("RUST", &rust);
+        // With `PYTHONOPTIMIZE`, Python would skip every `assert`.
+        guest.env("PYTHONDONTWRITEBYTECODE", "1").env_remove("PYTHONOPTIMIZE");
+        shell.run(guest)
+    };
+    let all = beside_cluster(&[], CHECKS)?;
+    // The server certificate depends on the platform of the nodes and on the algorithm of the root.
+    Ok(all + beside_cluster(&["--nitro", "--p256"], r#""$PYTHON" "$PY/examiner""#)?)
 }
 
-/// Each SDK's check, then the README's lines: both print the same app and key.
-const CHECKS: &str = r#""$1" "$2"; node "$3"; "$4"
-python=$("$1" "$5"); js=$(node "$6"); echo "by hand $python"; test -n "$python"; test "$python" = "$js""#;
+/// The examiner, each SDK's check, then the README's lines, which print the same app and key with SDKs of both generations.
+const CHECKS: &str = r#""$PYTHON" "$PY/examiner" --faults
+"$PYTHON" "$PY/check.py"; node "$JS/check.mjs"; "$RUST"
+"$PYTHON" "$PY/sdk-0.6/check.py"; node "$JS/sdk-0.6/check.mjs"
+line=$("$PYTHON" "$JS/../by_hand.py"); test -n "$line"
+same() { other=$("$@"); echo "by hand $other"; test "$other" = "$line"; }
+same env PYTHONPATH="$PY/sdk-0.6" "$PYTHON" "$JS/../by_hand.py"
+same node "$JS/by_hand.mjs"
+same node "$JS/sdk-0.6/by_hand.mjs""#;
 
-/// The README's lines for Python and JavaScript as files; its lines for Rust have to stand in the check, which is built.
-fn by_hand(shell: &Shell) -> anyhow::Result<[PathBuf; 2]> {
+/// Writes the README's lines for Python and JavaScript to files. Its lines for Rust have to stand in the check, which is built.
+fn by_hand(shell: &Shell) -> anyhow::Result<()> {
     let read = |name: &str| fs::read_to_string(shell.root().join(name)).with_context(|| format!("cannot read {name}"));
     let (page, check) = (read("README.md")?, read("conformance/rust/src/main.rs")?);
     let missing: Vec<&str> = block(&page, "rust")?.lines().filter(|line| !line.starts_with("//") && !check.contains(line)).collect();
@@ -77,11 +89,10 @@ fn by_hand(shell: &Shell) -> anyhow::Result<[PathBuf; 2]> {
         bail!("README shows lines of Rust that conformance/rust/src/main.rs does not run: {}", missing.join("; "));
     }
     let folder = shell.target().join("conformance");
-    let files = [("python", folder.join("by_hand.py")), ("js", folder.join("js/by_hand.mjs"))];
-    for (kind, path) in &files {
-        fs::write(path, block(&page, kind)?).with_context(|| format!("cannot write {}", path.display()))?;
+    for (kind, name) in [("python", "by_hand.py"), ("js", "js/by_hand.mjs"), ("js", "js/sdk-0.6/by_hand.mjs")] {
+        fs::write(folder.join(name), block(&page, kind)?).with_context(|| format!("cannot write {name}"))?;
     }
-    Ok(files.map(|(_, path)| path))
+    Ok(())
 }
 
 /// The only block of a kind.
@@ -117,7 +128,7 @@ fn python(shell: &Shell) -> anyhow::Result<PathBuf> {
     Ok(interpreter)
 }
 
-/// The check, beside the modules that it imports.
+/// The folder with the checks and the modules that they import.
 fn js(shell: &Shell) -> anyhow::Result<PathBuf> {
     let from = shell.root().join(FOLDER).join("js");
     let folder = shell.target().join("conformance/js");
@@ -132,9 +143,11 @@ fn js(shell: &Shell) -> anyhow::Result<PathBuf> {
         install.current_dir(&folder);
         shell.run(install).map(drop)
     })?;
-    let check = folder.join("check.mjs");
-    fs::copy(from.join("check.mjs"), &check).context("cannot copy check.mjs")?;
-    Ok(check)
+    fs::create_dir_all(folder.join("sdk-0.6"))?;
+    for name in ["check.mjs", "sdk-0.6/package.json", "sdk-0.6/index.mjs", "sdk-0.6/check.mjs"] {
+        fs::copy(from.join(name), folder.join(name)).with_context(|| format!("cannot copy {name}"))?;
+    }
+    Ok(folder)
 }
 
 /// The built check.

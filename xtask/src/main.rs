@@ -76,7 +76,7 @@ enum Command {
         #[arg(trailing_var_arg = true)]
         filters: Vec<String>,
     },
-    /// dstack's published SDKs, unmodified, against an agent and three nodes: part of `test`
+    /// dstack's SDKs and an examiner that acts as its guests, against an agent and three nodes: part of `test`
     Conformance,
     /// Real nodes in network namespaces under faults, checked against the rules; needs root or sudo (docs/chaos.md)
     Chaos {

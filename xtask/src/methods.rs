@@ -16,6 +16,7 @@ const SOURCES: &[&str] = &["core/prpc/src/kms.rs", "core/prpc/src/guest.rs", "co
 /// Services as dstack calls them.
 const SERVICES: &[(&str, &str)] = &[
     ("Kms", "KMS"),
+    ("ReadOnly", "ReadOnly"),
     ("Admin", "Admin"),
     ("Onboard", "Onboard"),
     ("DstackGuest", "DstackGuest, v0"),

@@ -3,20 +3,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use dstack_protocol::{ClusterId, Epoch, Refusal, RootTag, Seat};
+use dstack_protocol::{ClusterId, Epoch, RootTag, Seat};
 use dstack_secret::{Locked, Secret};
 use dstack_threshold::node_key::NodeKey;
 use dstack_threshold::share_file::ShareName;
 
-use crate::ports::{Evidence, Log};
+use crate::ports::{Evidence, Log, VerifyNodeEvidence};
 use crate::share_holder::ShareHolderPool;
 use crate::signing::pairwise::Setups;
 
 /// The seats that do not answer this node at present.
 pub type SilentSeats = Arc<dyn Fn() -> BTreeSet<Seat> + Send + Sync>;
-
-/// Verifies the evidence in a peer's Join: its platform identity for the seat, its measurement, and its binding to `report_data`.
-pub type VerifyNodeEvidence = Arc<dyn Fn(Seat, &[u8], &[u8; 64]) -> Result<(), Refusal> + Send + Sync>;
 
 /// Receives a dealer constant of a root.
 #[cfg(feature = "insecure-test-export")]

@@ -14,7 +14,7 @@ use dstack_protocol::{ClusterId, Refusal, RefusalCode, RootTag, Wire};
 use dstack_release::claim::{as_request, check_beacon, check_binding, check_signature};
 
 use super::signer::VerifyClaim;
-use crate::authority::OwnAuthority;
+use crate::authority::{Origin, OwnAuthority, permitted};
 use crate::ports::{Log, read};
 use crate::verifier::VerifierPool;
 
@@ -22,9 +22,11 @@ use crate::verifier::VerifierPool;
 /// `authority` is this node's own, if it has one.
 #[must_use]
 pub fn verifier(cluster_id: ClusterId, log: Arc<dyn Log>, evidence: VerifierPool, authority: Option<OwnAuthority>) -> VerifyClaim {
-    Arc::new(move |bytes| {
+    Arc::new(move |bytes, sender| {
         let (log, evidence, authority) = (Arc::clone(&log), evidence.clone(), authority.clone());
-        Box::pin(async move { check(&cluster_id, &*log, &evidence, authority.as_ref(), AppPkClaim::decode(&bytes)?).await })
+        Box::pin(async move {
+            check(&cluster_id, &*log, &evidence, authority.as_ref(), AppPkClaim::decode(&bytes)?, Origin::Sender(sender)).await
+        })
     })
 }
 
@@ -38,6 +40,7 @@ async fn check(
     evidence: &VerifierPool,
     authority: Option<&OwnAuthority>,
     claim: AppPkClaim,
+    origin: Origin,
 ) -> Result<(), Refusal> {
     check_signature(&claim, cluster_id)?;
     let fresh = |state: &State| check_beacon(&claim, state.beacons.get(&claim.beacon_pos), state.log_time);
@@ -61,12 +64,7 @@ async fn check(
             decide(&identity, &request, rules).map(drop)
         })?
     };
-    match (decided(None), authority) {
-        (Err(refusal), Some(authority)) if refusal.code == RefusalCode::AuthorityMissing => {
-            decided(Some(&authority.permit(&request, &identity).await?))
-        }
-        (decision, _) => decision,
-    }
+    permitted(authority, &request, &identity, claim.ticket.as_ref(), origin, decided).await
 }
 
 fn policy(state: &State, claim: &AppPkClaim) -> Result<(AppPolicy, [u8; 32]), Refusal> {

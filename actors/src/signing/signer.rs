@@ -9,16 +9,19 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use dstack_certificates::PublicKey;
+use dstack_ledger::commands::signature::check_server;
 use dstack_ledger::view;
 use dstack_protocol::bounded::FifoMap;
 use dstack_protocol::codec::sha256;
 use dstack_protocol::limits::{HOLDER_WAIT_MS_MAX, SIGN_RUN_MS_MAX, SIGN_RUNS_MAX, SIGN_RUNS_OF_ONE_MAX, SIGN_RUNS_REMEMBERED};
 use dstack_protocol::release::Ask;
 use dstack_protocol::rpc::PATH_PEER_SIGN_ROUND;
-use dstack_protocol::sign::{AppPkClaim, Basis};
-use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, RootTag, Seat, Wire};
+use dstack_protocol::sign::{AppPkClaim, Basis, ServerRequest, SignObject};
+use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, RootTag, Seat, Wire, binding};
 use dstack_release::clearance::check_clock;
 use dstack_release::requester::expected_intent_id;
+use dstack_runtime::blocking;
 use dstack_secret::SecretBytes;
 use dstack_threshold::node_key::NodeKey;
 use dstack_threshold::sign::Run;
@@ -34,11 +37,12 @@ use super::wire::{RoundMessage, RunAsk, ShareAsk};
 use crate::guarded::guarded;
 use crate::holder::Holder;
 use crate::metrics;
-use crate::ports::{Later, Log, Now, Peers, read};
+use crate::ports::{Later, Log, Now, Peers, VerifyNodeEvidence, read};
 use crate::share_holder::{EcdsaRun, ShareHolderPool};
 
-/// Verifies the claim behind a signature request: signature by the app's key, evidence and beacon (threshold.md §5.1).
-pub type VerifyClaim = Arc<dyn Fn(Vec<u8>) -> Later<Result<(), Refusal>> + Send + Sync>;
+/// Verifies the claim behind a signature request: signature by the app's key, evidence and beacon (threshold.md §5.1). The index is that
+/// of the sending node, or 0 for a client.
+pub type VerifyClaim = Arc<dyn Fn(Vec<u8>, NodeIndex) -> Later<Result<(), Refusal>> + Send + Sync>;
 
 /// Dependencies of a signer.
 #[derive(Clone)]
@@ -50,6 +54,8 @@ pub struct Parts {
     pub peers: Arc<dyn Peers>,
     pub shares: ShareHolderPool,
     pub claims: VerifyClaim,
+    /// Verifies the evidence in a request for a server certificate.
+    pub verify_node: VerifyNodeEvidence,
     /// Checks the release behind a signature request, as it would before a partial.
     pub holder: Arc<Holder>,
     pub now: Now,
@@ -313,13 +319,16 @@ impl Signer {
         }
         check_clock(log_time, (self.parts.now)())?;
         let run = subject.run(ask.epoch, ask.attempt, &ask.signers)?;
-        let is_verified = self.verify_basis(&subject, &ask.claim).await?;
+        let is_verified = self.verify_basis(&subject, &ask.claim, coordinator).await?;
         Ok((subject, run, is_verified))
     }
 
     /// Verifies the basis of a signature request; returns false if it was not supplied. An intent does not prove that a release happened,
     /// so the guest and its request are checked as they are before a partial.
-    pub(super) async fn verify_basis(&self, subject: &Subject, claim: &[u8]) -> Result<bool, Refusal> {
+    pub(super) async fn verify_basis(&self, subject: &Subject, claim: &[u8], sender: NodeIndex) -> Result<bool, Refusal> {
+        if let SignObject::Server { request, .. } = &subject.ask.object {
+            self.verify_server(request).await?;
+        }
         match subject.ask.basis {
             Basis::State => {}
             Basis::Claim { .. } | Basis::Release { .. } if claim.is_empty() => return Ok(false),
@@ -332,17 +341,27 @@ impl Signer {
                 if claimed != subject.ask.object {
                     return Err(Refusal::new(RefusalCode::ClaimInvalid, "a claim to the key that is to be signed", "one to another key"));
                 }
-                (self.parts.claims)(claim.to_vec()).await?;
+                (self.parts.claims)(claim.to_vec(), sender).await?;
             }
             Basis::Release { intent_id } => {
                 let (request, author) = (Ask::decode(claim)?, subject.ask.author);
                 if expected_intent_id(&request, author) != intent_id {
                     return Err(Refusal::new(RefusalCode::SignBasis, "the request of the release that the ask names", "another"));
                 }
-                self.parts.holder.confirm(request, author).await?;
+                self.parts.holder.confirm(request, author, sender).await?;
             }
         }
         Ok(true)
+    }
+
+    /// Checks that the key of a server certificate belongs to an allowed build on the machine of the requester's seat.
+    async fn verify_server(&self, request: &ServerRequest) -> Result<(), Refusal> {
+        let seat = read(&*self.parts.log, |state| check_server(state, request))??;
+        let key = PublicKey::p256("server", &request.public_key);
+        let key = key.map_err(|error| Refusal::new(RefusalCode::Malformed, "a P-256 key", error.to_string()))?;
+        let (verify_node, evidence) = (Arc::clone(&self.parts.verify_node), request.evidence.clone());
+        let verified = blocking::spawn(move || verify_node(seat, &evidence, &binding::ratls_certificate(&key.spki()))).await;
+        verified.map_err(|error| Refusal::new(RefusalCode::Internal, "a verdict on the evidence", error.to_string()))?
     }
 
     /// Adds a run to the table, at most once for each id.

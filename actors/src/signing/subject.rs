@@ -155,10 +155,5 @@ fn allowed(state: &State, object: &SignObject) -> Result<(), Refusal> {
     if let Some(app_id) = object.app_id() {
         state.app(&app_id).map_err(|code| Refusal::new(code, "an app that may be served", app_id.to_string()))?;
     }
-    if let SignObject::IssuingCa { index, .. } = object
-        && !view::signers(state).is_some_and(|signers| signers.keys.contains_key(index))
-    {
-        return Err(Refusal::new(RefusalCode::SignAuthor, "a node in force", index.to_string()));
-    }
     Ok(())
 }

@@ -53,6 +53,7 @@ impl KmsClient {
             beacon: beacon.beacon,
             sig: [0; 64],
             evidence: Vec::new(),
+            ticket: self.ticket.clone(),
         };
         let signature: Signature = signer.sign_prehash(&claim.digest(&pin.cluster_id)).map_err(|_| ClientError::AppKey)?;
         claim.sig = signature.normalize_s().to_bytes().into();

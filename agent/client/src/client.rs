@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dstack_audit::{CommittedIntent, verify_receipt};
+use dstack_protocol::authorization::LaunchTicket;
 use dstack_protocol::binding::evidence_hash;
 use dstack_protocol::release::{Intent, KeyRequest, Mode, ReleaseRequest};
 use dstack_protocol::rpc::{BeaconAnswer, PATH_BEACON, PATH_RELEASE, ReleaseAnswer, ReleaseAsk};
@@ -88,6 +89,7 @@ pub struct KmsClient {
     evidence_of: EvidenceOf,
     kcvs: Option<KcvStore>,
     route: Route,
+    pub(crate) ticket: Option<LaunchTicket>,
     anonymous: Arc<Channel>,
     session: Mutex<Option<Arc<Session>>>,
 }
@@ -115,7 +117,8 @@ impl KmsClient {
         let route = Route::Direct;
         let anonymous = Arc::new(Channel::new(dialer, settings.connect_timeout, route.clone()));
         let (nodes, discovery) = (Arc::new(nodes), Discovery::new(settings.discover_every));
-        Ok(Self { pin, nodes, discovery, settings, verifier, now, evidence_of, kcvs, route, anonymous, session: Mutex::new(None) })
+        let session = Mutex::new(None);
+        Ok(Self { pin, nodes, discovery, settings, verifier, now, evidence_of, kcvs, route, ticket: None, anonymous, session })
     }
 
     /// Sets the route to the nodes; the default is [`Route::Direct`].
@@ -124,6 +127,12 @@ impl KmsClient {
         self.anonymous = Arc::new(self.anonymous.by(route.clone()));
         self.route = route;
         self
+    }
+
+    /// Sets the launch ticket for releases and claims. Every node that the verifier accepts may learn it.
+    #[must_use]
+    pub fn with_launch_ticket(self, ticket: Option<LaunchTicket>) -> Self {
+        Self { ticket, ..self }
     }
 
     /// The pin that answers are verified against.
@@ -451,7 +460,7 @@ impl PendingRelease<'_> {
         exclude: &[NodeIndex],
     ) -> Result<(usize, (ReleaseAnswer, CommittedIntent)), Vec<(usize, NodeFault)>> {
         let client = self.client;
-        let ask = ReleaseAsk { request: self.request.clone(), sig: self.sig, exclude: exclude.to_vec() };
+        let ask = ReleaseAsk { request: self.request.clone(), sig: self.sig, exclude: exclude.to_vec(), ticket: client.ticket.clone() };
         let node_request = NodeRequest {
             method: Method::POST,
             path: PATH_RELEASE,

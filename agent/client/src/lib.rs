@@ -18,6 +18,7 @@
 //! | [`trust`] | trust settings for the evidence of nodes |
 //! | [`route`] | direct connections, or a CONNECT proxy |
 //! | [`dstack_rpc`] | RPC calls to a node's dstack-compatible listener |
+//! | [`guest_key`], [`guest_token`] | key derivation and bearer tokens that the guest agent shares with the boot |
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -29,6 +30,8 @@ mod discovery;
 pub mod dstack_rpc;
 pub mod error;
 mod failover;
+pub mod guest_key;
+pub mod guest_token;
 pub mod kcv;
 pub mod metrics;
 pub mod nodes;
@@ -42,7 +45,7 @@ pub mod trust;
 pub mod url;
 
 pub use client::{EvidenceOf, KmsClient, Settings};
-pub use dstack_threshold::keys::{KeyCheckValue, TypedKey};
+pub use dstack_threshold::keys::{KeyCheckValue, TypedKey, sealed_env_key};
 pub use error::{BadPartial, ClientError, NodeFault};
 pub use kcv::{KcvError, KcvStore};
 pub use nodes::{Nodes, Tally};

@@ -18,8 +18,10 @@ use dstack_tee::{Quote, TeeError};
 
 use crate::app_key::{Algorithm, AppKeyError, derive};
 use crate::certify::{Certified, CertifyError, certify, fresh_scalar};
+use crate::epochs::{self, EpochError};
 use crate::guest::Guest;
 use crate::identity::stripped_log;
+use crate::keys::AppKeys;
 use crate::report_data::{ReportDataError, padded};
 use crate::signing::{self, SigningError};
 
@@ -41,6 +43,9 @@ pub enum ApiError {
     /// The key cannot be derived. Caller's fault.
     #[error(transparent)]
     Key(#[from] AppKeyError),
+    /// The key of the requested epochs is not available.
+    #[error(transparent)]
+    Epoch(#[from] EpochError),
     /// The arguments of `Sign` or `Verify` are invalid. Caller's fault.
     #[error(transparent)]
     Signing(#[from] SigningError),
@@ -77,8 +82,8 @@ impl From<ApiError> for RpcError {
 }
 
 /// The app key, which everything is derived from.
-pub(crate) fn app_key(guest: &Guest) -> Result<&Locked<32>, ApiError> {
-    guest.keys.k256.as_ref().ok_or(ApiError::NoAppKey)
+pub(crate) fn app_key(keys: &AppKeys) -> Result<&Locked<32>, ApiError> {
+    keys.k256.as_ref().ok_or(ApiError::NoAppKey)
 }
 
 /// `GetTlsKey`, also `IssueCert`.
@@ -104,16 +109,18 @@ pub(crate) fn tls_key_response(certified: Certified) -> GetTlsKeyResponse {
     response
 }
 
-pub(crate) fn key(guest: &Guest, args: &GetKeyArgs) -> Result<GetKeyResponse, ApiError> {
-    let derived = derive(app_key(guest)?, &args.path, &args.purpose, Algorithm::from_name(&args.algorithm)?)?;
+pub(crate) async fn key(guest: &Arc<Guest>, args: &GetKeyArgs) -> Result<GetKeyResponse, ApiError> {
+    let keys = epochs::select(guest, args.root_epoch, args.app_epoch).await?;
+    let derived = derive(app_key(&keys)?, &args.path, &args.purpose, Algorithm::from_name(&args.algorithm)?)?;
     let mut response = GetKeyResponse::default();
     response.key = derived.key.expose(|key| key.to_vec());
-    response.signature_chain = vec![derived.signature.to_vec(), guest.keys.identity_signature()];
+    response.signature_chain = vec![derived.signature.to_vec(), keys.identity_signature()];
+    (response.root_epoch, response.app_epoch) = (keys.epochs.root, keys.epochs.app);
     Ok(response)
 }
 
 pub(crate) fn sign(guest: &Guest, request: &SignRequest) -> Result<SignResponse, ApiError> {
-    let signed = signing::sign(app_key(guest)?, &request.algorithm, &request.data)?;
+    let signed = signing::sign(app_key(&guest.keys)?, &request.algorithm, &request.data)?;
     Ok(SignResponse {
         signature: signed.signature.to_vec(),
         signature_chain: vec![signed.signature.to_vec(), signed.key_signature.to_vec(), guest.keys.identity_signature()],

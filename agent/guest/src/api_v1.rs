@@ -8,25 +8,26 @@ use std::sync::Arc;
 
 use dstack_attest::wire::Attestation;
 use dstack_prpc::guest_v1::{
-    AttestGpuRequest, AttestGpuResponse, AttestRequest, AttestResponse, GetKeyRequest, GetKeyResponse, GpuEvidenceBundle, HealthResponse,
-    UnhealthyContainer,
+    AttestGpuRequest, AttestGpuResponse, AttestRequest, AttestResponse, GetKeyRequest, GetKeyResponse, GpuEvidenceBundle,
 };
 
 use crate::api::{ApiError, app_key, boot_gpu_evidence};
 use crate::app_key_v1::derive;
-use crate::docker;
+use crate::epochs;
 use crate::guest::Guest;
 use crate::report_data::padded;
 
 /// Folder in which the NVIDIA driver lists its devices.
 const NVIDIA_DEVICES: &str = "/proc/driver/nvidia/gpus";
 
-pub(crate) fn key(guest: &Guest, request: &GetKeyRequest) -> Result<GetKeyResponse, ApiError> {
-    let derived = derive(app_key(guest)?, &request.domain, &request.algorithm)?;
+pub(crate) async fn key(guest: &Arc<Guest>, request: &GetKeyRequest) -> Result<GetKeyResponse, ApiError> {
+    let keys = epochs::select(guest, request.root_epoch, request.app_epoch).await?;
+    let derived = derive(app_key(&keys)?, &request.domain, &request.algorithm)?;
     let mut response = GetKeyResponse::default();
     response.key = derived.key.expose(|key| key.to_vec());
     response.public_key = derived.public_key;
-    response.signature_chain = vec![derived.signature.to_vec(), guest.keys.identity_signature()];
+    response.signature_chain = vec![derived.signature.to_vec(), keys.identity_signature()];
+    (response.root_epoch, response.app_epoch) = (keys.epochs.root, keys.epochs.app);
     Ok(response)
 }
 
@@ -65,24 +66,6 @@ fn attest_gpus_of(devices: &Path, request: &AttestGpuRequest) -> Result<AttestGp
         });
     }
     Ok(AttestGpuResponse { bundles: Vec::new() })
-}
-
-/// `Health`: lists containers that are not running or that report themselves as unhealthy.
-pub(crate) async fn health(guest: &Guest) -> HealthResponse {
-    match docker::containers(&guest.facilities.docker_socket).await {
-        Err(error) => HealthResponse { healthy: false, unhealthy: Vec::new(), error: error.to_string() },
-        Ok(containers) => {
-            let is_well = |container: &docker::Container| {
-                container.state == "running" && !container.status.contains("(unhealthy)")
-                    || container.state == "exited" && container.status.starts_with("Exited (0)")
-            };
-            let unhealthy = containers.iter().filter(|container| !is_well(container));
-            let unhealthy: Vec<_> = unhealthy
-                .map(|container| UnhealthyContainer { name: container.name().to_owned(), status: container.status.clone() })
-                .collect();
-            HealthResponse { healthy: unhealthy.is_empty(), unhealthy, error: String::new() }
-        }
-    }
 }
 
 #[cfg(test)]

@@ -1,12 +1,11 @@
 //! Derivation of application keys by domain and algorithm (API v1).
 //!
-//! Owns: the derivation and the signed claim, with every input length-prefixed.
+//! Owns: the algorithm names and the signed claim, with every input length-prefixed.
 //! Never: derives the same key as v0.
 //! Source: dstack/guest-api.md §7.
 
+use dstack_client::guest_key;
 use dstack_secret::{Locked, Secret};
-use hkdf::Hkdf;
-use sha2::Sha256;
 use sha3::{Digest as _, Keccak256};
 
 use crate::app_key::{Algorithm, AppKeyError, TEXT_BYTES_MAX, public_key, sign_by_app_key};
@@ -30,29 +29,17 @@ pub fn algorithm(name: &str) -> Result<Algorithm, AppKeyError> {
     }
 }
 
-/// `HKDF-SHA256(salt "dstack-guest-v1", IKM = app key, info = LP("dstack-guest-v1-key") ‖ LP(algorithm) ‖ LP(domain), 32)`.
+/// Derives the key of `domain` for the algorithm `name`, and signs the claim.
 pub fn derive(app_key: &Locked<32>, domain: &str, name: &str) -> Result<DerivedKey, AppKeyError> {
     let algorithm = algorithm(name)?;
     if domain.len() > TEXT_BYTES_MAX {
         return Err(AppKeyError::TooLong { field: "domain", have_bytes: domain.len() });
     }
-    let info = prefixed(&[b"dstack-guest-v1-key", name.as_bytes(), domain.as_bytes()]);
-    let hkdf = app_key.expose(|ikm| Hkdf::<Sha256>::new(Some(b"dstack-guest-v1"), ikm));
-    let key = Secret::from_fn(|key: &mut [u8; 32]| hkdf.expand(&info, key).expect("32 bytes, far below 255 hash outputs"));
+    let key = app_key.expose(|app_key| guest_key::derive(app_key, name, domain));
     let public_key = public_key(&key, algorithm)?;
-    let claim = prefixed(&[b"dstack-guest-v1-key-claim", name.as_bytes(), domain.as_bytes(), &public_key]);
+    let claim = guest_key::length_prefixed(&[b"dstack-guest-v1-key-claim", name.as_bytes(), domain.as_bytes(), &public_key]);
     let signature = sign_by_app_key(app_key, &Keccak256::digest(claim).into())?;
     Ok(DerivedKey { key, public_key, signature })
-}
-
-/// `LP(x) = u32 big-endian length ‖ x`, of each part.
-fn prefixed(parts: &[&[u8]]) -> Vec<u8> {
-    let mut out = Vec::new();
-    for part in parts {
-        out.extend_from_slice(&u32::try_from(part.len()).unwrap_or(u32::MAX).to_be_bytes());
-        out.extend_from_slice(part);
-    }
-    out
 }
 
 #[cfg(test)]

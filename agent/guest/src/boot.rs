@@ -16,15 +16,18 @@ use anyhow::{Context as _, bail};
 use dstack_attest::certificate_of_pem;
 use dstack_attest::x509ext::CertificateClaims;
 use dstack_client::{EvidenceOf, KcvStore, KmsClient, NodeUrl, Pin};
+use dstack_protocol::authorization::LaunchTicket;
 use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_ratls::Now;
 use dstack_tee::software::protocol::{HexArray, HexBytes};
 use dstack_tee::{Boot, Device, KeyProvider, SharedDevice, TeeError};
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 
+use crate::access::{Access, AccessSettings};
 use crate::certify::{Authority, KmsAuthority, KnownRoot, LocalAuthority};
 use crate::config::{Config, KeySource};
 use crate::guest::{ComposeFacts, Facilities, Guest, NowSource};
+use crate::health::Health;
 use crate::identity::Identity;
 use crate::identity_signature;
 use crate::keys::AppKeys;
@@ -45,6 +48,14 @@ struct SysConfig {
     vm_config: Option<String>,
     #[serde(default)]
     host_api_url: Option<String>,
+    #[serde(default, deserialize_with = "launch_ticket")]
+    launch_ticket: Option<LaunchTicket>,
+    #[serde(default)]
+    guest_agent_api: Option<AccessSettings>,
+}
+
+fn launch_ticket<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<LaunchTicket>, D::Error> {
+    LaunchTicket::parse(&Option::<String>::deserialize(deserializer)?.unwrap_or_default()).map_err(serde::de::Error::custom)
 }
 
 /// Boots the guest and gets its keys.
@@ -79,6 +90,7 @@ struct Booted {
     identity: Identity,
     compose: String,
     facts: ComposeFacts,
+    health: Health,
     provider: (String, String),
     is_software: bool,
 }
@@ -86,6 +98,7 @@ struct Booted {
 async fn booted(config: &Config, compose: Vec<u8>, provider: &(String, String), sys_config: &SysConfig) -> anyhow::Result<Booted> {
     let compose = String::from_utf8(compose).context("the compose file is not UTF-8")?;
     let facts: ComposeFacts = serde_json::from_str(&compose).context("the compose file is no app-compose.json")?;
+    let health = Health::of_compose(&compose).context("the compose file is no app-compose.json")?;
     let boot = Boot {
         compose: HexBytes(compose.clone().into_bytes()),
         app_id: config.app_id.map(HexArray),
@@ -104,7 +117,7 @@ async fn booted(config: &Config, compose: Vec<u8>, provider: &(String, String), 
         software = is_software,
         "guest measured"
     );
-    Ok(Booted { device, identity, compose, facts, provider: provider.clone(), is_software })
+    Ok(Booted { device, identity, compose, facts, health, provider: provider.clone(), is_software })
 }
 
 async fn from_cluster(config: &Config, now: Now, pin: Pin, booted: Booted, sys_config: SysConfig) -> anyhow::Result<Guest> {
@@ -116,7 +129,8 @@ async fn from_cluster(config: &Config, now: Now, pin: Pin, booted: Booted, sys_c
     let verifier = config.trust.verifier().context("cannot judge the evidence of nodes")?;
     let kcvs = KcvStore::new(state_dir.join(KCV_FILE));
     let client = KmsClient::new(pin, kms_urls.clone(), config.settings, verifier, Arc::clone(&now), evidence_of, Some(kcvs))?
-        .by(config.route.clone());
+        .by(config.route.clone())
+        .with_launch_ticket(sys_config.launch_ticket.clone());
     let key_requests = key_requests(&config.key_classes, &booted.identity)?;
     let released = client.release(&booted.identity.app_id, &key_requests).await.context("the cluster releases no keys to this guest")?;
     let keys = AppKeys::of(released);
@@ -142,11 +156,13 @@ fn from_file(
     let ca_cert = std::mem::take(&mut file.ca_cert);
     let authority = match file.key_provider {
         Provider::Kms { .. } if ca_cert.is_empty() => Authority::None("the keys file holds no CA certificate of the KMS"),
-        // Client mode: the address is that of the cluster's own protocol, and its temp CA was not asked for.
-        Provider::Kms { tmp_ca_key, tmp_ca_cert, .. } if tmp_ca_key.is_empty() && tmp_ca_cert.is_empty() && named.is_empty() => {
+        // Client mode: the address is that of the cluster's own protocol. A file of dstack 0.6.4 also lacks the temp CA, but has no pin.
+        Provider::Kms { tmp_ca_key, .. }
+            if tmp_ca_key.is_empty() && named.is_empty() && Pin::of_compose(booted.compose.as_bytes()).is_ok() =>
+        {
             Authority::None("the keys came by the cluster's own protocol: set dstack_urls to its dstack listeners")
         }
-        Provider::Kms { url, pubkey, tmp_ca_key, tmp_ca_cert } => {
+        Provider::Kms { url, pubkey, tmp_ca_key, tmp_ca_cert, .. } => {
             let base = url.trim_end_matches('/');
             let base = base.strip_suffix("/prpc").unwrap_or(base);
             let urls = match named {
@@ -180,11 +196,20 @@ fn assembled(
     authority: Authority,
     cluster: Option<(Pin, KmsClient)>,
 ) -> Guest {
-    let Booted { device, identity, compose, facts, provider, is_software } = booted;
+    let Booted { device, identity, compose, facts, health, provider, is_software } = booted;
     tracing::info!(app_id = %identity.app_id, keys = keys.names().join(","), provider = provider.0, "keys held");
     let vm_config = sys_config.vm_config.filter(|text| !text.is_empty()).unwrap_or_else(|| identity.vm_config.clone());
     let facilities = Facilities { host_api_url: sys_config.host_api_url.unwrap_or_default(), ..config.facilities.clone() };
+    // A host of dstack 0.5 cannot be told from a later one that opens nothing, so the agent's own configuration decides.
+    let access = sys_config.guest_agent_api.unwrap_or_else(|| {
+        if config.external.is_some() && config.anonymous_scopes.is_empty() {
+            tracing::info!("external callers need tokens: neither the host's guest_agent_api nor api.anonymous_scopes is set");
+        }
+        AccessSettings { anonymous_scopes: config.anonymous_scopes.clone(), ..AccessSettings::default() }
+    });
     Guest {
+        access: Access::new(access, identity.app_id, keys.k256.as_ref()),
+        health,
         device,
         identity,
         compose,
@@ -193,7 +218,9 @@ fn assembled(
         provider,
         cluster: cluster.as_ref().map(|(pin, _)| (pin.cluster_id, pin.generation)),
         client: cluster.map(|(_, client)| client),
-        keys,
+        keys: Arc::new(keys),
+        earlier_keys: Mutex::default(),
+        launch_ticket: sys_config.launch_ticket,
         authority,
         now: NowSource(now),
         facilities,

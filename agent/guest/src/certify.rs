@@ -1,6 +1,6 @@
 //! Certificate issuance for keys of the guest, by the KMS that released its keys or by a local CA.
 //!
-//! Owns: the choice of issuer, the signing request with evidence, the checks of the answer.
+//! Owns: the choice of issuer, the signing request with evidence, the checks of the answer, the connection to the KMS.
 //! Never: sends the private key to a signer; accepts a chain for another key.
 //! Source: dstack/guest-api.md §3.1; dstack/kms-api.md §7, §8; dstack/util-and-deploy.md §4.
 
@@ -17,8 +17,8 @@ use dstack_certificates::pem;
 use dstack_client::{NodeUrl, Route, dstack_rpc};
 use dstack_protocol::UnixMillis;
 use dstack_protocol::binding::ratls_certificate;
-use dstack_prpc::Empty;
 use dstack_prpc::kms::{GetTempCaCertResponse, SignCertRequest, SignCertResponse};
+use dstack_prpc::{Empty, Rpc};
 use dstack_ratls::prpc_client::{RpcCallError, RpcClient, ServerTrust};
 use dstack_ratls::{CertifiedIdentity, Now, RatlsError};
 use dstack_secret::{Secret, SecretBytes};
@@ -241,30 +241,43 @@ async fn by_kms(guest: &Arc<Guest>, kms: &KmsAuthority, pair: &KeyPair, config: 
     };
     let csr = request.encode();
     let signature = pair.sign(&csr)?;
-    let request = SignCertRequest { api_version: request.api_version(), csr, signature, vm_config: guest.vm_config.clone() };
+    let (vm_config, launch_ticket) = (guest.vm_config.clone(), guest.launch_ticket_text());
+    let request = SignCertRequest { api_version: request.api_version(), csr, signature, vm_config, launch_ticket };
+    let answer = ask_kms(guest, kms, "SignCert", &request, |url, answer| check_chain(url, answer, &public_key)).await?;
+    Ok(answer.certificate_chain)
+}
+
+/// Calls `method` at one server after another, until one refuses or gives an answer that passes `check`.
+pub(crate) async fn ask_kms<Q: Rpc, A: Rpc>(
+    guest: &Arc<Guest>,
+    kms: &KmsAuthority,
+    method: &'static str,
+    request: &Q,
+    check: impl Fn(&NodeUrl, &A) -> Result<(), CertifyError>,
+) -> Result<A, CertifyError> {
     let mut outcome = Err(CertifyError::NoAuthority { reason: "no address of a KMS is set: dstack_urls" });
     let first = kms.last_good.load(Ordering::Relaxed);
     for (place, url) in kms.urls.iter().enumerate().cycle().skip(first).take(kms.urls.len()) {
-        outcome = signed(guest, kms, url, &request, &public_key).await;
+        outcome = ask_server(guest, kms, url, method, request).await.and_then(|answer| check(url, &answer).map(|()| answer));
         match &outcome {
             // A refusal is the same at every server.
             Ok(_) | Err(CertifyError::Kms(RpcCallError::Refused { status: 400..=499, .. })) => {
                 kms.last_good.store(place, Ordering::Relaxed);
                 break;
             }
-            Err(error) => tracing::warn!(node = %url, reason = %error, "no certificate from this node"),
+            Err(error) => tracing::warn!(node = %url, method, reason = %error, "no valid answer from this node"),
         }
     }
     outcome
 }
 
-async fn signed(
+async fn ask_server<Q: Rpc, A: Rpc>(
     guest: &Arc<Guest>,
     kms: &KmsAuthority,
     url: &NodeUrl,
-    request: &SignCertRequest,
-    public_key: &[u8],
-) -> Result<Vec<String>, CertifyError> {
+    method: &'static str,
+    request: &Q,
+) -> Result<A, CertifyError> {
     let root = match kms.known() {
         Some(root) => root,
         None => {
@@ -274,8 +287,11 @@ async fn signed(
         }
     };
     let identity = client_identity(guest, kms, &root).await?;
-    let client = RpcClient::new(ServerTrust::Root(&root.ca_cert), Some(&identity), &guest.now.0)?;
-    let answer: SignCertResponse = dstack_rpc::ask(&kms.route, &client, url, "SignCert", request, RPC_TIMEOUT).await?;
+    let client = RpcClient::new(ServerTrust::Kms(&root.ca_cert), Some(&identity), &guest.now.0)?;
+    Ok(dstack_rpc::ask(&kms.route, &client, url, method, request, RPC_TIMEOUT).await?)
+}
+
+fn check_chain(url: &NodeUrl, answer: &SignCertResponse, public_key: &[u8]) -> Result<(), CertifyError> {
     let wrong = |why| CertifyError::Chain { host: url.host().to_owned(), why };
     let leaf =
         answer.certificate_chain.first().and_then(|pem| certificate_of_pem(pem).ok()).ok_or_else(|| wrong("no certificate in PEM"))?;
@@ -283,7 +299,7 @@ async fn signed(
     if claims.spki != public_key {
         return Err(wrong("it is for another key"));
     }
-    Ok(answer.certificate_chain)
+    Ok(())
 }
 
 /// Fetches a server's root CA. Only the pin authenticates the answer; without a pin it is trusted on first use.
@@ -316,12 +332,14 @@ async fn client_identity(guest: &Arc<Guest>, kms: &KmsAuthority, root: &KnownRoo
         let _ = made;
         return Ok(Arc::clone(identity));
     }
-    let (device, temp_ca) = (Arc::clone(&guest.device), root.temp_ca.clone());
+    let (guest, temp_ca) = (Arc::clone(guest), root.temp_ca.clone());
     // The device blocks.
     let made = tokio::task::spawn_blocking(move || {
         let temp_ca = temp_ca.as_ref().map(|(certificate, key)| (certificate.as_str(), key.as_str()));
         CertifiedIdentity::for_dstack_client(now, CLIENT_CERTIFICATE_LIFETIME, temp_ca, |report_data| {
-            device.evidence(report_data).map_err(|error| error.to_string())
+            // dstack/0.6.7.md §5: the `vm_config` of a request must equal the one in the evidence.
+            let evidence = guest.device.evidence(report_data).and_then(|evidence| dstack_tee::with_vm_config(evidence, &guest.vm_config));
+            evidence.map_err(|error| error.to_string())
         })
     });
     let identity = Arc::new(made.await.map_err(|error| CertifyError::Evidence { reason: error.to_string() })??);

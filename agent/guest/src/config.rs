@@ -15,6 +15,7 @@ use dstack_runtime::config::{ConfigError, Loaded, Loader};
 use dstack_runtime::telemetry::LogFormat;
 use serde::Deserialize;
 
+use crate::access::Scopes;
 use crate::guest::Facilities;
 
 /// Prefix of environment variables: `DSTACK_AGENT__API__SOCKET` sets `api.socket`.
@@ -64,6 +65,7 @@ struct RawApi {
     socket_mode: String,
     tappd_socket: Option<PathBuf>,
     external: Option<SocketAddr>,
+    anonymous_scopes: Scopes,
     host: Option<String>,
     connections_max: usize,
 }
@@ -75,6 +77,7 @@ impl Default for RawApi {
             socket_mode: "0777".to_owned(),
             tappd_socket: None,
             external: None,
+            anonymous_scopes: Scopes::new(),
             host: None,
             connections_max: 256,
         }
@@ -178,6 +181,8 @@ pub struct Config {
     pub tappd_socket: Option<PathBuf>,
     /// External listener, if enabled.
     pub external: Option<SocketAddr>,
+    /// Scopes of external callers without a token, if the host's sys-config has no `guest_agent_api`.
+    pub anonymous_scopes: Scopes,
     /// Listener for the host, if enabled.
     pub host: Option<HostListener>,
     /// Connection limit of each listener.
@@ -312,6 +317,7 @@ impl TryFrom<RawConfig> for Config {
             socket_mode,
             tappd_socket: raw.api.tappd_socket,
             external: raw.api.external,
+            anonymous_scopes: raw.api.anonymous_scopes,
             host,
             connections_max: raw.api.connections_max,
             facilities: Facilities { data_disks, docker_socket, host_api_url: String::new(), poweroff },

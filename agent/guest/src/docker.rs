@@ -3,16 +3,18 @@
 //! Owns: listing containers, reading and demultiplexing their logs.
 //! Source: Docker Engine API, "List containers", "Get container logs" (stream format).
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use http_body_util::BodyExt as _;
 use hyper::body::{Bytes, Incoming};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 use crate::outgoing::{OutgoingError, collect_body, get_unix};
 
-/// Largest list of containers, bytes.
-const LIST_BYTES_MAX: usize = 4 << 20;
+/// Largest list or description of containers, bytes.
+pub(crate) const DOCUMENT_BYTES_MAX: usize = 4 << 20;
 /// Largest piece of a log passed on at once, bytes.
 const PIECE_BYTES_MAX: usize = 64 * 1024;
 
@@ -35,6 +37,7 @@ pub struct Container {
     pub state: String,
     /// Human-readable status.
     pub status: String,
+    pub labels: Option<BTreeMap<String, String>>,
 }
 
 impl Container {
@@ -47,9 +50,13 @@ impl Container {
 
 /// All containers.
 pub async fn containers(socket: &Path) -> Result<Vec<Container>, OutgoingError> {
+    get_json(socket, "/containers/json?all=1").await
+}
+
+/// Requests a document of the Engine API.
+pub async fn get_json<T: DeserializeOwned>(socket: &Path, path: &str) -> Result<T, OutgoingError> {
     let place = socket.display().to_string();
-    let response = get_unix(socket, "/containers/json?all=1").await?;
-    let body = collect_body(response, &place, LIST_BYTES_MAX).await?;
+    let body = collect_body(get_unix(socket, path).await?, &place, DOCUMENT_BYTES_MAX).await?;
     serde_json::from_slice(&body).map_err(|error| OutgoingError::Answer { place, reason: error.to_string() })
 }
 

@@ -2,38 +2,43 @@
 //!
 //! Owns: device, identity, keys and certificate issuer; device calls on blocking threads.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 
 use dstack_client::KmsClient;
+use dstack_protocol::authorization::LaunchTicket;
 use dstack_protocol::{ClusterId, Generation};
 use dstack_ratls::Now;
 use dstack_tee::{Quote, SharedDevice, TeeError};
 use serde::Deserialize;
 use serde_json::json;
 
+use crate::access::Access;
 use crate::certify::Authority;
+use crate::health::Health;
 use crate::identity::Identity;
-use crate::keys::AppKeys;
+use crate::keys::{AppKeys, Epochs};
+use crate::null::{or_default, or_true};
 use crate::quote_cache::QuoteCache;
 
 /// Members of app-compose.json that the agent reads besides the pin.
 #[derive(Debug, Clone, Deserialize)]
 pub struct ComposeFacts {
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_default")]
     pub name: String,
     /// Whether all instances share one identity.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_default")]
     pub no_instance_id: bool,
     /// Whether external callers may read logs.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_default")]
     pub public_logs: bool,
     /// Whether external callers may read load and disks.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_default")]
     pub public_sysinfo: bool,
     /// Whether external callers may read measurements and the compose file.
-    #[serde(default = "yes")]
+    #[serde(default = "yes", deserialize_with = "or_true")]
     pub public_tcbinfo: bool,
 }
 
@@ -72,7 +77,13 @@ pub struct Guest {
     pub cluster: Option<(ClusterId, Generation)>,
     /// Client of that cluster, kept to fetch the identity signature later.
     pub client: Option<KmsClient>,
-    pub keys: AppKeys,
+    pub keys: Arc<AppKeys>,
+    /// App keys of earlier epochs that callers have requested.
+    pub earlier_keys: Mutex<BTreeMap<Epochs, Arc<AppKeys>>>,
+    /// From sys-config; it accompanies every request for keys or certificates.
+    pub launch_ticket: Option<LaunchTicket>,
+    pub access: Access,
+    pub health: Health,
     pub authority: Authority,
     pub now: NowSource,
     pub facilities: Facilities,
@@ -125,6 +136,11 @@ impl Guest {
         }
     }
 
+    /// The launch ticket as dstack's requests carry it: empty if there is none.
+    pub(crate) fn launch_ticket_text(&self) -> String {
+        self.launch_ticket.as_ref().map(|ticket| ticket.expose(str::to_owned)).unwrap_or_default()
+    }
+
     /// JSON text of the key provider: the measured one where there is one.
     #[must_use]
     pub fn key_provider_info(&self) -> String {
@@ -133,5 +149,17 @@ impl Guest {
         }
         let (name, id) = &self.provider;
         json!({ "name": name, "id": id }).to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn null_counts_as_absent() {
+        let read = |text| format!("{:?}", serde_json::from_str::<ComposeFacts>(text).unwrap());
+        let nulls = r#"{"name":null,"no_instance_id":null,"public_logs":null,"public_sysinfo":null,"public_tcbinfo":null}"#;
+        assert_eq!(read(nulls), read("{}"));
     }
 }

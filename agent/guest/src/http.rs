@@ -1,8 +1,8 @@
 //! HTTP routers of all listeners.
 //!
-//! Owns: the table of paths, dispatch, request metrics.
+//! Owns: the table of paths and their scopes, dispatch, request metrics.
 //! Never: implements a method, or the encoding of requests and answers (`dstack_ratls::prpc`).
-//! Source: dstack/guest-api.md §1, §2, §15 item 1.
+//! Source: dstack/guest-api.md §1, §2, §15 item 1; dstack/0.6.7.md §10.3.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,8 +10,9 @@ use std::time::Instant;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Path, Request, State};
+use axum::http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, HeaderValue, Response};
-use axum::middleware::map_response;
+use axum::middleware::{Next, from_fn_with_state, map_response};
 use axum::routing::{any, get};
 use dstack_prpc::guest::{DstackGuest, Tappd, Worker};
 use dstack_prpc::guest_v1::{DstackGuestV1, WorkerV1};
@@ -19,6 +20,7 @@ use dstack_prpc::host::GuestApi;
 use dstack_prpc::{Codec, Empty, RpcError};
 use dstack_ratls::prpc::{Call, form, refuse};
 
+use crate::access::Scope;
 use crate::api::ApiError;
 use crate::guest::Guest;
 use crate::info::{Reader, app_info, info_v1, version};
@@ -61,8 +63,48 @@ pub fn external(guest: Arc<Guest>) -> Router {
         .route("/logs/{container}", get(pages::logs))
         .route("/metrics", get(pages::gauges))
         .fallback(unknown)
+        .layer(from_fn_with_state(Arc::clone(&guest), authorize))
         .with_state(guest)
         .layer(map_response(stamp))
+}
+
+/// Passes on an external request, with the caller's scopes, if they include the scope of its path.
+async fn authorize(State(guest): Shared, mut request: Request, next: Next) -> Response<Body> {
+    let authorization = request.headers().get(AUTHORIZATION).map(HeaderValue::as_bytes).unwrap_or_default();
+    let scopes = guest.access.scopes((guest.now.0)(), &String::from_utf8_lossy(authorization));
+    let reason = match (scopes, scope_of(request.uri().path())) {
+        (Ok(scopes), Some(scope)) if scopes.contains(&scope) => {
+            request.extensions_mut().insert(scopes);
+            return next.run(request).await;
+        }
+        (Ok(_), Some(scope)) => format!("scope {scope} is required: send a bearer token, or list it in anonymous_scopes"),
+        (Ok(_), None) => "no scope covers this path".to_owned(),
+        (Err(error), _) => error.to_string(),
+    };
+    metrics::unauthorized();
+    let mut response = refuse(form(&request), &RpcError::Refused { status: 401, reason });
+    response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+    response
+}
+
+/// The scope of an external path. Unknown and percent-encoded names have none, so they reach no handler.
+fn scope_of(path: &str) -> Option<Scope> {
+    Some(match path.strip_prefix('/')?.split('/').collect::<Vec<_>>().as_slice() {
+        [""] => Scope::Dashboard,
+        ["metrics"] => Scope::Metrics,
+        ["logs", _] => Scope::Logs,
+        ["prpc", method] | ["prpc", "v0", method] => match Worker::method(method).ok()? {
+            Worker::Info => Scope::Info,
+            Worker::Version => Scope::Version,
+            Worker::GetAttestationForAppKey => Scope::AttestAppKey,
+        },
+        ["prpc", "v1", method] => match WorkerV1::method(method).ok()? {
+            WorkerV1::Info => Scope::Info,
+            WorkerV1::Version => Scope::Version,
+            WorkerV1::Health => Scope::Health,
+        },
+        _ => return None,
+    })
 }
 
 /// The host's listener.
@@ -121,7 +163,7 @@ async fn v0(State(guest): Shared, Path(segment): Path<String>, request: Request)
     let guest = &guest;
     served("guest", M::method(&segment), M::name, request, BODY_BYTES_MAX, async |method, call: &Call| match method {
         M::GetTlsKey => call.serve(async |args| refused(api::tls_key(guest, args).await)).await,
-        M::GetKey => call.serve(async |args| refused(api::key(guest, &args))).await,
+        M::GetKey => call.serve(async |args| refused(api::key(guest, &args).await)).await,
         M::GetQuote => {
             let quote = async |args: dstack_prpc::guest::RawQuoteArgs| match report_data::padded(&args.report_data) {
                 Ok(report_data) => refused(api::quote(guest, report_data).await),
@@ -145,7 +187,7 @@ async fn v1(State(guest): Shared, Path(segment): Path<String>, request: Request)
     let guest = &guest;
     served("guest_v1", M::method(&segment), M::name, request, BODY_BYTES_MAX, async |method, call: &Call| match method {
         M::IssueCert => call.serve(async |args| refused(api::tls_key(guest, args).await)).await,
-        M::GetKey => call.serve(async |args| refused(api_v1::key(guest, &args))).await,
+        M::GetKey => call.serve(async |args| refused(api_v1::key(guest, &args).await)).await,
         M::Attest => call.serve(async |args| refused(api_v1::attest(guest, &args).await)).await,
         M::AttestGpu => call.serve(async |args| refused(api_v1::attest_gpu(&args))).await,
         M::Info => call.serve(async |_: Empty| Ok(info_v1(guest, Reader::App).await)).await,
@@ -159,7 +201,7 @@ async fn legacy_method(State(guest): Shared, Path(segment): Path<String>, reques
     let guest = &guest;
     served("tappd", M::method(&segment), M::name, request, BODY_BYTES_MAX, async |method, call: &Call| match method {
         M::DeriveKey => call.serve(async |args| refused(tappd::derive_key(guest, args).await)).await,
-        M::DeriveK256Key => call.serve(async |args| refused(tappd::derive_k256_key(guest, &args))).await,
+        M::DeriveK256Key => call.serve(async |args| refused(tappd::derive_k256_key(guest, &args).await)).await,
         M::TdxQuote => call.serve(async |args| refused(tappd::tdx_quote(guest, &args).await)).await,
         M::RawQuote => call.serve(async |args| refused(tappd::raw_quote(guest, &args).await)).await,
         M::Info => call.serve(async |_: Empty| app_info(guest, Reader::App).await.map_err(RpcError::refused)).await,
@@ -185,7 +227,7 @@ async fn worker_v1(State(guest): Shared, Path(segment): Path<String>, request: R
     served("worker_v1", M::method(&segment), M::name, request, EXTERNAL_BODY_BYTES_MAX, async |method, call: &Call| match method {
         M::Info => call.serve(async |_: Empty| Ok(info_v1(guest, Reader::External).await)).await,
         M::Version => call.serve(async |_: Empty| Ok(version())).await,
-        M::Health => call.serve(async |_: Empty| Ok(api_v1::health(guest).await)).await,
+        M::Health => call.serve(async |_: Empty| Ok(guest.health.report())).await,
     })
     .await
 }

@@ -2,14 +2,30 @@
 //!
 //! Never: exposes a key, except to the modules that derive and sign.
 
+use std::fmt;
+use std::sync::OnceLock;
+
 use dstack_client::ReleasedKeys;
 use dstack_protocol::release::KeyClass;
 use dstack_secret::{Locked, Secret};
-use std::sync::OnceLock;
+
+/// Counters of key rotations: of the KMS's roots, and of this app's keys. Both are 0 for a provider that does not rotate.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Epochs {
+    pub root: u32,
+    pub app: u32,
+}
+
+impl fmt::Display for Epochs {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "root epoch {} and app epoch {}", self.root, self.app)
+    }
+}
 
 /// The app's keys, in locked memory for as long as the agent runs.
 #[derive(Debug, Default)]
 pub struct AppKeys {
+    pub epochs: Epochs,
     /// Key of the instance's disk.
     pub disk: Option<Locked<32>>,
     /// X25519 key of the encrypted environment.

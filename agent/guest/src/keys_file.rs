@@ -14,7 +14,7 @@ use dstack_secret::{Secret, SecretBytes};
 use serde::Deserialize;
 use serde::de::{Deserializer, Error as _, Visitor};
 
-use crate::keys::{AppKeys, locked};
+use crate::keys::{AppKeys, Epochs, locked};
 
 /// Largest file that is read, bytes.
 const FILE_BYTES_MAX: u64 = 256 * 1024;
@@ -48,6 +48,10 @@ pub enum Provider {
         /// The temp CA, PEM; may be empty.
         #[serde(default)]
         tmp_ca_cert: String,
+        #[serde(default)]
+        root_epoch: u32,
+        #[serde(default)]
+        app_epoch: u32,
     },
     /// Random keys.
     None {
@@ -163,7 +167,12 @@ impl KeysFile {
     pub fn take_keys(&mut self) -> anyhow::Result<AppKeys> {
         let k256_signature = hex::decode(self.k256_signature.trim_start_matches("0x")).context("keys file: k256_signature is not hex")?;
         let take = |key: &mut HexKey| key.0.take().map(locked);
+        let epochs = match self.key_provider {
+            Provider::Kms { root_epoch, app_epoch, .. } => Epochs { root: root_epoch, app: app_epoch },
+            Provider::None { .. } | Provider::Local { .. } | Provider::Tpm { .. } => Epochs::default(),
+        };
         Ok(AppKeys {
+            epochs,
             disk: take(&mut self.disk_crypt_key),
             env: take(&mut self.env_crypt_key),
             k256: take(&mut self.k256_key),

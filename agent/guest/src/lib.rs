@@ -13,14 +13,17 @@
 //! | [`guest`], [`identity`], [`info`] | shared state, measured identity, `Info` |
 //! | [`quote_cache`] | cached quotes for external callers |
 //! | [`app_key`], [`app_key_v1`], [`signing`], [`report_data`], [`identity_signature`] | derivations, signatures, what quotes bind |
+//! | [`epochs`] | app keys of earlier epochs |
+//! | [`access`], [`health`] | scopes of external callers; health of the app |
 //! | [`certify`] | certificates by the cluster or a local CA |
 //! | [`api`], [`api_v1`], `tappd`, `host_api`, `pages` | methods and pages |
 //! | [`http`], [`listen`], [`systemd`] | paths, sockets, readiness |
 //! | [`docker`], [`machine`], [`network`], [`outgoing`] | the machine around the guest |
-//! | [`admin`] | health, status, metrics |
+//! | [`admin`] | the agent's own health, status, metrics |
 
 #![forbid(unsafe_code)]
 
+pub mod access;
 pub mod admin;
 pub mod api;
 pub mod api_v1;
@@ -30,7 +33,9 @@ pub mod boot;
 pub mod certify;
 pub mod config;
 pub mod docker;
+pub mod epochs;
 pub mod guest;
+pub mod health;
 mod host_api;
 pub mod http;
 pub mod identity;
@@ -42,6 +47,7 @@ pub mod listen;
 pub mod machine;
 pub mod metrics;
 pub mod network;
+mod null;
 pub mod outgoing;
 mod pages;
 pub mod quote_cache;

@@ -113,7 +113,12 @@ async fn run(config: Config, wants_watchdog: bool) -> anyhow::Result<()> {
     );
     systemd::ready();
     let signature = tokio::spawn(identity_signature::fetch(Arc::clone(&guest), shutdown.token()));
+    let health = tokio::spawn({
+        let guest = Arc::clone(&guest);
+        async move { guest.health.monitor(&guest.facilities.docker_socket, &guest.now.0).await }
+    });
     listeners.run(&guest, &shutdown.token()).await;
+    health.abort();
     systemd::stopping();
     let _ = signature.await;
     if let Some(watchdog) = watchdog {

@@ -8,7 +8,12 @@ use std::time::Duration;
 pub const METRICS: &[(&str, &str, &str, &str)] = &[
     ("kms_agent_requests_total", "counter", "service method outcome", "Requests of each service; outcome is ok or error."),
     ("kms_agent_request_seconds", "histogram", "service method", "Time to answer a request."),
+    ("kms_agent_unauthorized_total", "counter", "", "Requests to the external listener that were refused with status 401."),
 ];
+
+pub(crate) fn unauthorized() {
+    metrics::counter!("kms_agent_unauthorized_total").increment(1);
+}
 
 pub(crate) fn request(service: &'static str, method: &'static str, is_ok: bool, took: Duration) {
     let outcome = if is_ok { "ok" } else { "error" };

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use axum::body::{Body, Bytes, HttpBody};
-use axum::extract::{Path, RawQuery, State};
+use axum::extract::{Extension, Path, RawQuery, State};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, Response, StatusCode};
 use base64::Engine as _;
@@ -21,6 +21,7 @@ use hyper::body::Frame;
 use serde::Deserialize;
 use tokio::sync::mpsc;
 
+use crate::access::{Scope, Scopes};
 use crate::docker::{self, Channel, LogQuery, is_container_name};
 use crate::guest::Guest;
 use crate::info::version;
@@ -30,23 +31,26 @@ use crate::outgoing::OutgoingError;
 /// Pieces of a log that wait for a slow reader.
 const PIECES_MAX: usize = 16;
 
-/// `GET /`.
-pub(crate) async fn dashboard(State(guest): State<Arc<Guest>>) -> Response<Body> {
+/// `GET /`. Each part of the page needs a scope of its own.
+pub(crate) async fn dashboard(State(guest): State<Arc<Guest>>, Extension(scopes): Extension<Scopes>) -> Response<Body> {
     let own = &guest.identity;
     let mut rows = String::new();
     let mut row = |name: &str, value: &str| {
         let _ = writeln!(rows, "<tr><th>{name}</th><td><code>{}</code></td></tr>", escaped(value));
     };
-    row("App", &guest.facts.name);
-    row("App id", &own.app_id.to_string());
-    row("Instance id", &hex::encode(&own.instance_id));
-    row("Key provider", &guest.key_provider_info());
-    row("Platform", own.platform.name());
-    row("Agent", &version().version);
+    let shows_info = scopes.contains(&Scope::Info);
+    if shows_info {
+        row("App", &guest.facts.name);
+        row("App id", &own.app_id.to_string());
+        row("Instance id", &hex::encode(&own.instance_id));
+        row("Key provider", &guest.key_provider_info());
+        row("Platform", own.platform.name());
+        row("Agent", &version().version);
+    }
     if guest.is_software {
         row("Warning", "software TEE or software root: no hardware protects this guest");
     }
-    if guest.facts.public_tcbinfo {
+    if shows_info && guest.facts.public_tcbinfo {
         row("Compose hash", &hex::encode(&own.compose_hash));
         row("OS image hash", &hex::encode(&own.os_image_hash));
         row("Aggregated measurement", &hex::encode(&own.mr_aggregated));
@@ -57,20 +61,35 @@ pub(crate) async fn dashboard(State(guest): State<Arc<Guest>>) -> Response<Body>
             }
         }
     }
-    if guest.facts.public_sysinfo {
+    if scopes.contains(&Scope::Metrics) && guest.facts.public_sysinfo {
         let info = machine::system_info(&guest.facilities.data_disks);
         row("System", &format!("{} {} ({})", info.os_name, info.os_version, info.kernel_version));
         row("Processors", &format!("{} × {}", info.num_cpus, info.cpu_model));
         row("Memory", &format!("{} of {} MiB in use", info.used_memory >> 20, info.total_memory >> 20));
         row("Uptime", &format!("{} s", info.uptime));
     }
+    let links_logs = guest.facts.public_logs && scopes.contains(&Scope::Logs);
+    let containers = if scopes.contains(&Scope::Containers) { container_table(&guest, links_logs).await } else { String::new() };
+    let page = format!(
+        "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"><title>{title}</title>\n<style>body{{font-family:sans-serif;margin:2em}}th{{text-align:left;\
+         padding-right:1em}}td{{padding-right:1em}}code{{word-break:break-all}}</style></head>\n<body><h1>{title}</h1>\n<table>\n{rows}</table>\n\
+         {containers}</body></html>\n",
+        title = escaped(if !shows_info || guest.facts.name.is_empty() { "dstack app" } else { &guest.facts.name }),
+    );
+    let mut response = text(StatusCode::OK, "text/html; charset=utf-8", page);
+    let headers = response.headers_mut();
+    headers.insert("content-security-policy", HeaderValue::from_static("default-src 'none'; style-src 'unsafe-inline'"));
+    headers.insert("x-content-type-options", HeaderValue::from_static("nosniff"));
+    response
+}
+
+async fn container_table(guest: &Guest, links_logs: bool) -> String {
     let mut containers = String::new();
     match docker::containers(&guest.facilities.docker_socket).await {
         Ok(list) => {
             for container in &list {
                 let name = escaped(container.name());
-                let shown =
-                    if guest.facts.public_logs { format!("<a href=\"/logs/{name}?text=true&amp;bare=true\">{name}</a>") } else { name };
+                let shown = if links_logs { format!("<a href=\"/logs/{name}?text=true&amp;bare=true\">{name}</a>") } else { name };
                 let _ = writeln!(
                     containers,
                     "<tr><td>{shown}</td><td>{}</td><td>{}</td></tr>",
@@ -81,17 +100,7 @@ pub(crate) async fn dashboard(State(guest): State<Arc<Guest>>) -> Response<Body>
         }
         Err(_) => containers.push_str("<tr><td>no container runtime</td></tr>\n"),
     }
-    let page = format!(
-        "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"><title>{title}</title>\n<style>body{{font-family:sans-serif;margin:2em}}th{{text-align:left;\
-         padding-right:1em}}td{{padding-right:1em}}code{{word-break:break-all}}</style></head>\n<body><h1>{title}</h1>\n<table>\n{rows}</table>\n\
-         <h2>Containers</h2>\n<table>\n{containers}</table>\n</body></html>\n",
-        title = escaped(if guest.facts.name.is_empty() { "dstack app" } else { &guest.facts.name }),
-    );
-    let mut response = text(StatusCode::OK, "text/html; charset=utf-8", page);
-    let headers = response.headers_mut();
-    headers.insert("content-security-policy", HeaderValue::from_static("default-src 'none'; style-src 'unsafe-inline'"));
-    headers.insert("x-content-type-options", HeaderValue::from_static("nosniff"));
-    response
+    format!("<h2>Containers</h2>\n<table>\n{containers}</table>\n")
 }
 
 /// `GET /metrics`.

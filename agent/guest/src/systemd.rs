@@ -14,7 +14,7 @@ use listenfd::ListenFd;
 use sd_notify::NotifyState;
 use tokio_util::sync::CancellationToken;
 
-use crate::outgoing::{collect_body, get_tcp};
+use crate::outgoing::{OutgoingError, collect_body, get_tcp};
 
 /// Path of the self-check.
 const PING: &str = "/prpc/Worker.Version";
@@ -81,7 +81,8 @@ pub async fn watchdog(external: SocketAddr, fullness: Fullness, shutdown: Cancel
         };
         // Half the pause, so that a notification after a timed-out ping is still in time.
         match tokio::time::timeout(limit / 4, ping).await {
-            Ok(Ok(_)) => notify_systemd(&[NotifyState::Watchdog]),
+            // The ping carries no token. A refusal also shows that the port is served.
+            Ok(Ok(_) | Err(OutgoingError::Status { status: 401, .. })) => notify_systemd(&[NotifyState::Watchdog]),
             _ if fullness.is_full() => {
                 tracing::warn!("watchdog: callers hold all connections of the external port");
                 notify_systemd(&[NotifyState::Watchdog]);

@@ -11,7 +11,7 @@ use dstack_prpc::guest::{
     TdxQuoteArgs, TdxQuoteResponse,
 };
 
-use crate::api::{ApiError, app_key, cached_td_quote, td_quote, tls_key_response};
+use crate::api::{ApiError, app_key, cached_td_quote, key, td_quote, tls_key_response};
 use crate::app_key::{Algorithm, AppKeyError, TEXT_BYTES_MAX, derive, kdf};
 use crate::certify::{certify, fresh_scalar};
 use crate::guest::Guest;
@@ -26,7 +26,7 @@ pub(crate) async fn derive_key(guest: &Arc<Guest>, args: DeriveKeyArgs) -> Resul
     let scalar = if args.random_seed {
         fresh_scalar()?.expose(|seed| kdf(seed, args.path.as_bytes()))
     } else {
-        app_key(guest)?.expose(|ikm| kdf(ikm, args.path.as_bytes()))
+        app_key(&guest.keys)?.expose(|ikm| kdf(ikm, args.path.as_bytes()))
     };
     let config = CertificateConfig {
         subject: args.subject,
@@ -39,12 +39,12 @@ pub(crate) async fn derive_key(guest: &Arc<Guest>, args: DeriveKeyArgs) -> Resul
     Ok(tls_key_response(certify(guest, &scalar, config).await?))
 }
 
-/// `DeriveK256Key`: `GetKey` under other names, its `algorithm` included.
-pub(crate) fn derive_k256_key(guest: &Guest, args: &GetKeyArgs) -> Result<DeriveK256KeyResponse, ApiError> {
-    let derived = derive(app_key(guest)?, &args.path, &args.purpose, Algorithm::from_name(&args.algorithm)?)?;
+/// `DeriveK256Key`: `GetKey` under other names. It takes the same arguments, but does not report the epochs.
+pub(crate) async fn derive_k256_key(guest: &Arc<Guest>, args: &GetKeyArgs) -> Result<DeriveK256KeyResponse, ApiError> {
+    let mut derived = key(guest, args).await?;
     let mut response = DeriveK256KeyResponse::default();
-    response.k256_key = derived.key.expose(|key| key.to_vec());
-    response.k256_signature_chain = vec![derived.signature.to_vec(), guest.keys.identity_signature()];
+    response.k256_key = std::mem::take(&mut derived.key);
+    response.k256_signature_chain = std::mem::take(&mut derived.signature_chain);
     Ok(response)
 }
 
@@ -69,7 +69,7 @@ pub(crate) async fn attestation_for_app_key(
         "secp256k1" | "k256" | "secp256k1_prehashed" => Algorithm::Secp256k1,
         _ => return Err(AppKeyError::Algorithm.into()),
     };
-    let derived = derive(app_key(guest)?, signing::PATH, "signing", algorithm)?;
+    let derived = derive(app_key(&guest.keys)?, signing::PATH, "signing", algorithm)?;
     let report_data = of_app_key(algorithm, &derived.public_key)?;
     let (quote, event_log) = cached_td_quote(guest, "GetAttestationForAppKey", report_data).await?;
     let vm_config = if guest.facts.public_tcbinfo { guest.vm_config.clone() } else { String::new() };

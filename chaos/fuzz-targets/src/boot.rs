@@ -1,6 +1,7 @@
 //! Fuzz target for a guest's untrusted boot input: shared files, LUKS2 header, kernel command line and addresses.
 
 use dstack_client::{NodeUrl, Pin, Route};
+use dstack_env::{AllowedEnvs, Environment, SealedEnv, encrypted};
 use dstack_protocol::codec::sha256;
 use dstack_secret::SecretBytes;
 use dstack_util::app_keys::AppKeys;
@@ -8,7 +9,6 @@ use dstack_util::pinned::Pinned;
 use dstack_util::setup::compose::Compose;
 use dstack_util::setup::disk::KernelOptions;
 use dstack_util::setup::disk::header::Header;
-use dstack_util::setup::environment::{self, Environment};
 use dstack_util::setup::host_shared::SysConfig;
 use dstack_util::setup::identity::InstanceInfo;
 use dstack_util::setup::images::Mirror;
@@ -43,7 +43,8 @@ pub(crate) fn run(data: &[u8]) {
         4 => variables(&secret()),
         5 => {
             let key = SecretBytes::take(vec![7; 32]);
-            assert!(environment::open(&key, bytes).is_err(), "nobody sealed this");
+            assert!(encrypted::open(&key, bytes).is_err(), "nobody encrypted this");
+            assert!(SealedEnv::parse(bytes).and_then(|file| file.open(&key)).is_err(), "nobody sealed this");
         }
         6 => header(bytes),
         _ => {
@@ -60,8 +61,8 @@ pub(crate) fn run(data: &[u8]) {
 
 /// Each variable must take exactly one line, because a second line would inject a variable that is not allowed.
 fn variables(text: &SecretBytes) {
-    let names = ["A", "PATH", "B_1"].map(str::to_owned);
-    if let Ok(variables) = Environment::parse(text, &names) {
+    let names = ["A", "PATH", "B_1: float(..<0|1.5..)?"];
+    if let Ok(variables) = Environment::parse(text, &AllowedEnvs::parse(&names).expect("the rule is valid")) {
         assert!(variables.len() <= names.len(), "only what is allowed");
         let lines = variables.lines().expose(|lines| lines.iter().filter(|byte| **byte == b'\n').count());
         assert_eq!(lines, variables.len(), "one line each");

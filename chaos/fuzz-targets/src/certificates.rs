@@ -4,7 +4,7 @@
 
 use dstack_attest::wire::CertificateRequest;
 use dstack_attest::x509ext::CertificateEvidence;
-use dstack_certificates::read::{AppCa, AppLeafCertificate, Certificate, IssuingCa, KmsServer, RootCa};
+use dstack_certificates::read::{AppCa, AppLeafCertificate, Certificate, RootCa};
 use dstack_certificates::{PublicKey, identity, issue, path};
 
 /// The compressed base point of P-256. Its secret key is 1, but a fuzzer cannot sign with it.
@@ -56,7 +56,7 @@ fn certificate(der: &[u8], foreign: &PublicKey) {
     assert_eq!(read.der(), der);
     assert!(read.signed_by(foreign).is_err(), "the target's key signed nothing");
     let _ = (read.app_id(), read.usage(), read.key_ids(), read.validity_s());
-    drop((IssuingCa::read(der), KmsServer::read(der), AppCa::read(der), AppLeafCertificate::read(der)));
+    drop((AppCa::read(der), AppLeafCertificate::read(der)));
     if let Ok(root) = RootCa::read(der) {
         // The certificate is its own trust anchor here, so either outcome is acceptable.
         let _ = path::verify(&[&read], &root, NOW_S);

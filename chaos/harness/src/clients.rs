@@ -208,7 +208,7 @@ impl App {
         let client = identity.and_then(|identity| RpcClient::new(ServerTrust::Root(&self.root_ca), Some(&identity), &self.guest.now));
         let timeout = Settings::default().request_timeout;
         let target = RpcTarget { host: "localhost", port: node.legacy.port(), path: "/prpc", method: "GetAppKey", timeout };
-        let request = GetAppKeyRequest { api_version: 1, vm_config: String::new() };
+        let request = GetAppKeyRequest { api_version: 1, ..GetAppKeyRequest::default() };
         let answer: AppKeyResponse = client.map_err(Failure::invalid)?.call(node.legacy, target, &request).await?;
         let keys = [(KeyClass::Disk, &answer.disk_crypt_key), (KeyClass::Env, &answer.env_crypt_key), (KeyClass::K256, &answer.k256_key)];
         Ok(Answer::Keys { keys: keys.map(|(class, bytes)| key(class, &[], bytes)).into(), receipt: None })

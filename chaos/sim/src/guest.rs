@@ -58,8 +58,12 @@ impl Guest {
         let sig: Signature = key.sign(&message);
         let signature =
             Arc::new(GuestSignature { occasion: Occasion::Tls13, scheme: 0x0403, message, sig: sig.to_der().as_bytes().to_vec() });
-        let legacy =
-            Wanted::Legacy { evidence: machine.evidence(binding::ratls_certificate(&spki)).unwrap(), spki: spki.clone(), signature };
+        let legacy = Wanted::Legacy {
+            evidence: machine.evidence(binding::ratls_certificate(&spki)).unwrap(),
+            spki: spki.clone(),
+            signature,
+            ticket: None,
+        };
         let session_evidence = machine.evidence(binding::session(&cluster_id, session_pos, &beacon, &spki)).unwrap();
         Self { app, legacy, cluster_id, key, spki, session_pos, session_evidence }
     }
@@ -82,7 +86,7 @@ impl Guest {
         let sig: Signature = self.key.sign(&request.encode());
         let (spki, evidence) = (self.spki.clone(), self.session_evidence.clone());
         ClientRequest {
-            ask: Ask { request, sig: sig.to_bytes().into(), session_pos: self.session_pos, spki, evidence, possession: None },
+            ask: Ask { request, sig: sig.to_bytes().into(), session_pos: self.session_pos, spki, evidence, possession: None, ticket: None },
             recipient,
         }
     }

@@ -96,7 +96,7 @@ impl Client {
     pub fn claim(&self, cluster: &Cluster, key: &AppKey) -> AppPkClaim {
         let (beacon_pos, beacon) = cluster.latest_beacon();
         let (generation, app_id, app_pk) = (Generation(0), APP, key.public());
-        let mut claim = AppPkClaim { generation, app_id, app_pk, beacon_pos, beacon, sig: [0; 64], evidence: Vec::new() };
+        let mut claim = AppPkClaim { generation, app_id, app_pk, beacon_pos, beacon, sig: [0; 64], evidence: Vec::new(), ticket: None };
         let report_data = claim.report_data(&cluster.id);
         claim.sig = key.sign(&report_data);
         claim.evidence = self.machine.evidence(report_data).unwrap();
@@ -167,7 +167,7 @@ impl Client {
         let recorded = cluster.recorded(&request.intent(NodeIndex(node)), Some(statement(&self.evidence)));
         assert_eq!(cluster.log.apply(&recorded).outcomes[0].code, 0);
         let (spki, evidence) = (self.spki.clone(), self.evidence.clone());
-        let ask = Ask { request, sig: [0; 64], session_pos: 0, spki, evidence, possession: None };
+        let ask = Ask { request, sig: [0; 64], session_pos: 0, spki, evidence, possession: None, ticket: None };
         OwnRequest { ask, signature: Some(Arc::new(signature)) }
     }
 
@@ -189,6 +189,7 @@ impl Client {
             spki: self.spki.clone(),
             evidence: self.evidence.clone(),
             possession: None,
+            ticket: None,
         }
     }
 }

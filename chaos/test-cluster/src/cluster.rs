@@ -171,6 +171,7 @@ impl Cluster {
             tcb: dstack_protocol::policy::TcbRules::default(),
             ask_authority: false,
             boot_only: vec![],
+            gpu: dstack_protocol::policy::GpuRules::default(),
         }
     }
 

@@ -6,10 +6,9 @@ use dstack_protocol::ceremony::{AdmitBody, JoinBody, MessageKind, Step, StepKind
 use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::governance::{Action, ActionKind, Entry, Object};
 use dstack_protocol::state::State;
-use dstack_protocol::{ClusterId, NodeIndex, RefusalCode, RootTag, Wire as _};
+use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, RefusalCode, RootTag, Wire as _};
 use dstack_secret::Secret;
-use dstack_threshold::dkg::{Ceremony, Checked, EncryptionKey, Participant, RootRun};
-use dstack_threshold::group::Ristretto255;
+use dstack_threshold::dkg::{Checked, EncryptionKey, RootRun};
 use dstack_threshold::prf::PrfShare;
 
 use crate::genesis::{node_key, operators};
@@ -78,15 +77,14 @@ pub trait Driver {
     }
 
     /// The transcript of the open key generation so far.
-    fn ceremony(&self) -> Ceremony<Ristretto255> {
+    fn ceremony(&self) -> RootRun {
         let cluster_id = self.cluster_id();
         let run = self.read(|state| run_of(state, &cluster_id, state.attempt.as_ref().unwrap(), RootTag::Prf));
-        let Some(RootRun::Prf(run)) = run else { panic!("Joins are missing") };
-        run
+        run.expect("all nodes have joined")
     }
 
-    /// Opens an attempt of key generation, which all nodes join.
-    fn join_all(&mut self, attempt: u32) -> Vec<Participant<Ristretto255>> {
+    /// Opens an attempt of key generation, which all nodes join, and returns the keys of their Joins.
+    fn join_all(&mut self, attempt: u32) -> Vec<EncryptionKey> {
         let open = messages::open(self.read(|state| state.genesis.n), attempt);
         let (join_id, (beacon_pos, beacon)) = (open.join_id(&self.cluster_id()), self.latest_beacon());
         let keys: Vec<EncryptionKey> =
@@ -96,19 +94,17 @@ pub trait Driver {
             let body = JoinBody { beacon_pos, beacon, keys: vec![(RootTag::Prf, key.public())], evidence: vec![5] }.encode();
             assert_eq!(self.code(&self.message(index, MessageKind::Join, join_id, body)), None);
         }
-        let instance = self.ceremony().instance().clone();
-        let participant = |(index, key)| Participant::new(instance.clone(), NodeIndex(index), key, self.dealer_seed(index)).unwrap();
-        (1..).zip(keys).map(participant).collect()
+        keys
     }
 
-    /// Posts the Commit of every participant, then every Deal.
-    fn deal_all(&mut self, participants: &[Participant<Ristretto255>]) {
-        let inst = self.ceremony().instance().inst();
+    /// Posts the Commit of every node, then every Deal.
+    fn deal_all(&mut self) {
+        let run = self.ceremony();
+        let packages: Vec<_> = run.members().into_iter().map(|index| run.deal(index, self.dealer_seed(index.0))).collect();
         for kind in [MessageKind::Commit, MessageKind::Deal] {
-            for (index, participant) in (1..).zip(participants) {
-                let package = participant.package();
+            for (index, package) in (1..).zip(&packages) {
                 let body = if kind == MessageKind::Commit { package.commit.to_vec() } else { package.body.clone() };
-                assert_eq!(self.code(&self.message(index, kind, inst, body)), None);
+                assert_eq!(self.code(&self.message(index, kind, run.inst(), body)), None);
             }
         }
     }
@@ -121,16 +117,17 @@ pub trait Driver {
 
     /// Generates root `prf` and returns the shares in node order.
     fn dkg(&mut self) -> Vec<PrfShare> {
-        let mut participants = self.join_all(1);
-        self.deal_all(&participants);
-        let dealt = self.ceremony();
-        for (index, participant) in (1..).zip(&mut participants) {
-            let Checked::Ready(ready) = participant.check(&dealt).unwrap() else { panic!("honest deals are right") };
-            assert_eq!(self.code(&self.message(index, MessageKind::Ready, dealt.instance().inst(), ready.encode())), None);
+        let keys = self.join_all(1);
+        self.deal_all();
+        let (dealt, mut shares) = (self.ceremony(), Vec::new());
+        for (index, key) in (1..).zip(&keys) {
+            let received = dealt.receive(NodeIndex(index), key, self.dealer_seed(index)).unwrap();
+            let (Checked::Ready(ready), Some(share)) = received else { panic!("honest deals are right") };
+            assert_eq!(self.code(&self.message(index, MessageKind::Ready, dealt.inst(), ready.encode())), None);
+            shares.push(PrfShare::new(NodeIndex(index), Generation(0), Epoch(1), share, &ready.vk).unwrap());
         }
-        let complete = self.ceremony();
         assert_eq!(self.end_attempt(1, StepKind::Switched), None);
-        participants.into_iter().map(|participant| participant.finish(&complete).unwrap().into_prf_share().unwrap()).collect()
+        shares
     }
 
     /// An action on the current version of `object` that expires in 10,000 s of log time.

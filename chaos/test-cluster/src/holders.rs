@@ -88,7 +88,9 @@ impl Node {
         let certified_heads: Arc<dyn CertifiedHeads> = heads.clone();
         let tcb_warnings = Arc::<TcbWarnings>::default();
         let noted = Arc::clone(&tcb_warnings);
-        let authority = authority.map(|(authority, images)| OwnAuthority::new(authority, images, now.port()));
+        // These nodes have no roots `ca` and `id`, so their chain hash is invented.
+        let authority =
+            authority.map(|(authority, images)| OwnAuthority::new(authority, images, Box::new(|| Some([7; 32])), None, now.port()));
         let policy = Policy { cluster_id: cluster.id, log: Arc::clone(&port), certified_heads, now: now.port(), tcb_warnings: noted };
         let policy = Arc::new(policy);
         let holder =

@@ -147,6 +147,11 @@ impl SharedLog {
         commands.iter().for_each(|command| drop(self.apply(command)));
     }
 
+    /// Replaces the state, as the snapshot of another history does.
+    pub fn install(&self, machine: KmsMachine) {
+        *self.machine.lock().unwrap() = machine;
+    }
+
     /// The log as one node sees it.
     pub fn node(self: &Arc<Self>, leads: bool) -> Arc<NodeLog> {
         Arc::new(NodeLog { shared: Arc::clone(self), leads: AtomicBool::new(leads) })

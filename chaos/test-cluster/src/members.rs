@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use actix::Arbiter;
-use dstack_actors::ceremony::{self, ShareFiles, VerifyNodeEvidence};
+use dstack_actors::ceremony::{self, ShareFiles};
 use dstack_actors::holder::Holder;
 use dstack_actors::policy::Policy;
-use dstack_actors::ports::{Later, Now, Peers};
+use dstack_actors::ports::{Later, Now, Peers, VerifyNodeEvidence};
 use dstack_actors::share_holder::ShareHolderPool;
 use dstack_actors::signing::pairwise::Setups;
 use dstack_actors::signing::{Signing, claim, signer};
@@ -73,7 +73,7 @@ pub fn node_verifier(cluster: &Cluster) -> VerifyNodeEvidence {
         let identity = verify(evidence, &definition.genesis().collateral_id, now)?;
         let refuse = |code, what: &str| Err(Refusal::new(code, what, "another"));
         if identity.report_data() != report_data {
-            return refuse(RefusalCode::EvidenceInvalid, "the report data of a Join");
+            return refuse(RefusalCode::EvidenceInvalid, "the report data of this use");
         }
         if !definition.genesis().allowed_nodes.iter().any(|allowed| allowed.measurement == identity.measurement()) {
             return refuse(RefusalCode::MeasurementNotAllowed, "an allowed measurement");
@@ -213,6 +213,7 @@ impl Member {
             peers,
             shares: shares.clone(),
             claims: claim::verifier(cluster.id, log.clone(), verifier, None),
+            verify_node: node_verifier(cluster),
             holder: Arc::new(holder),
             now,
             runtime: Handle::current(),

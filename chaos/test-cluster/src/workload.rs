@@ -217,7 +217,7 @@ impl Session {
     /// Signed by this session.
     pub fn signed(&self, request: ReleaseRequest) -> ReleaseAsk {
         let sig = self.identity.key().sign_fixed(&request.encode()).unwrap();
-        ReleaseAsk { request, sig, exclude: Vec::new() }
+        ReleaseAsk { request, sig, exclude: Vec::new(), ticket: None }
     }
 
     /// Sends it: the answer, or the refusal.

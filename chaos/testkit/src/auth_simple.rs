@@ -1,7 +1,8 @@
 //! A webhook authority that behaves like upstream's `auth-simple`.
 //!
 //! It makes the same checks in the same order, and gives the same reasons. A test can change its lists, or make it fail or stall.
-//! Source: dstack/kms-api.md §9; dstack/on-chain.md §9 (`auth-simple`).
+//! With [`Epochs`] it also has the routes of dstack 0.6.5.
+//! Source: dstack/kms-api.md §9; dstack/0.6.7.md §9; dstack/on-chain.md §9 (`auth-simple`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read as _, Write as _};
@@ -33,6 +34,36 @@ pub struct Lists {
     pub apps: BTreeMap<String, BTreeSet<String>>,
     /// Aggregated measurements of KMS nodes.
     pub kms: BTreeSet<String>,
+    /// `None` for an authority before dstack 0.6.4.
+    pub epochs: Option<Epochs>,
+}
+
+/// The state that `authorizeApp` adds, the same for all apps.
+#[derive(Debug, Clone, Default)]
+pub struct Epochs {
+    /// Chain hash of root epoch 0, once it is registered.
+    pub root_hash: Option<String>,
+    pub app_epoch: u32,
+    /// Hash of the launch ticket, if one is required.
+    pub ticket_hash: Option<String>,
+}
+
+impl Epochs {
+    fn answer(&self, lists: &Lists, is_kms: bool, info: &Value) -> Value {
+        let refusal = match (&self.root_hash, self.ticket_hash.as_deref()) {
+            (None, _) => Some("Root epoch not registered"),
+            _ if is_kms != info.get("operation").is_some_and(|name| name == "kms_serve") => Some("Invalid authorization operation"),
+            _ if is_kms => lists.refusal(true, info),
+            (_, Some(hash)) if info.get("launchTicketHash").and_then(Value::as_str) != Some(hash) => Some("Invalid launch ticket"),
+            _ => lists.refusal(false, info),
+        };
+        let hash = self.root_hash.clone().unwrap_or_else(|| "00".repeat(32));
+        json!({
+            "authorized": refusal.is_none(), "rejectionReason": refusal.unwrap_or_default(), "gatewayAppId": lists.gateway_app_id,
+            "currentRootEpoch": 0, "currentRootEpochHash": hash, "currentAppEpoch": if is_kms { 0 } else { self.app_epoch },
+            "latestRootEpoch": 0, "latestRootEpochHash": hash,
+        })
+    }
 }
 
 impl Lists {
@@ -124,7 +155,7 @@ impl AuthSimple {
         lock(&self.shared.0).received
     }
 
-    /// The bodies of the authorization requests answered so far.
+    /// The bodies of the requests about apps answered so far.
     #[must_use]
     pub fn asked(&self) -> Vec<Value> {
         lock(&self.shared.0).asked.clone()
@@ -174,6 +205,11 @@ fn reply(content: &mut Content, line: &str, body: &[u8]) -> (u16, Value) {
             });
             return (200, about);
         }
+        ["GET", path] if path.starts_with("/app/0x") && lists.epochs.is_some() => {
+            return (200, json!({"currentAppEpoch": lists.epochs.as_ref().map(|epochs| epochs.app_epoch)}));
+        }
+        ["POST", "/authorizeApp"] if lists.epochs.is_some() => false,
+        ["POST", "/authorizeKms"] if lists.epochs.is_some() => true,
         ["POST", "/bootAuth/app"] => false,
         ["POST", "/bootAuth/kms"] => true,
         _ => return (404, json!({"message": "no such route"})),
@@ -184,8 +220,11 @@ fn reply(content: &mut Content, line: &str, body: &[u8]) -> (u16, Value) {
         return (400, json!({"isAllowed": false, "reason": "invalid authorization request", "gatewayAppId": ""}));
     }
     let refusal = lists.refusal(is_kms, &info);
-    let answer = json!({"isAllowed": refusal.is_none(), "reason": refusal.unwrap_or_default(), "gatewayAppId": lists.gateway_app_id});
-    content.asked.push(info);
+    let answer = match &lists.epochs {
+        Some(epochs) if line.starts_with("POST /authorize") => epochs.answer(lists, is_kms, &info),
+        _ => json!({"isAllowed": refusal.is_none(), "reason": refusal.unwrap_or_default(), "gatewayAppId": lists.gateway_app_id}),
+    };
+    content.asked.extend((!is_kms).then_some(info));
     (200, answer)
 }
 

@@ -76,7 +76,8 @@ impl Progress<'_> {
 fn run_steps(examples: &Path, keep: bool, interrupted: &Receiver<()>) -> anyhow::Result<()> {
     let progress = Progress { begun: Instant::now(), interrupted };
     progress.step("three machines, each with an emulated TEE; the genesis document names them, and the one program that may run there")?;
-    let mut cluster = Cluster::plan(&ClusterSpec { dstack: true, ..ClusterSpec::default() })?;
+    // No app gets a certificate for a node's host, and developers need 127.0.0.1 for theirs.
+    let mut cluster = Cluster::plan(&ClusterSpec { dstack: true, node_ip: [127, 0, 0, 2].into(), ..ClusterSpec::default() })?;
     progress.detail(&format!("cluster {}", short(&cluster.cluster_id)));
     cluster.start_all()?;
     progress.step("three node processes are up: they verify each other, and make a root key that none of them ever holds")?;

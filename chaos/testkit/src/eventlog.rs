@@ -1,4 +1,4 @@
-//! dstack's runtime events of version 1: digests, replay, boot order and the JSON log.
+//! The event log of an emulated TD: firmware events, and dstack's runtime events of version 1.
 //!
 //! Source: dstack/attestation.md §4.
 
@@ -30,6 +30,21 @@ impl RuntimeEvent {
     }
 }
 
+/// An event of the emulated firmware. As TCG specifies for `EV_EFI_ACTION`, its digest is the hash of its text.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FirmwareEvent(String);
+
+impl FirmwareEvent {
+    /// The event that measures one `part` of an emulated image.
+    pub(crate) fn new(part: &str) -> Self {
+        Self(format!("dstack software TEE 1: {part}"))
+    }
+
+    pub(crate) fn digest(&self) -> [u8; 48] {
+        Sha384::digest(&self.0).into()
+    }
+}
+
 /// The register after all `events`, from zero.
 pub fn replay(events: &[RuntimeEvent]) -> [u8; 48] {
     events.iter().fold([0; 48], |register, event| Sha384::new().chain_update(register).chain_update(event.digest()).finalize().into())
@@ -48,23 +63,24 @@ pub fn boot_events(app_id: &[u8], compose_hash: &[u8; 32], instance_id: &[u8], k
     ]
 }
 
-/// The log as the guest API returns it: a JSON array of TDX events on register 3.
-pub fn json_log(events: &[RuntimeEvent]) -> String {
-    let entries: Vec<Value> = events
-        .iter()
-        .map(|event| {
-            json!({
-                "imr": RUNTIME_REGISTER,
-                "event_type": RUNTIME_EVENT_TYPE,
-                "digest": hex::encode(event.digest()),
-                "event": event.name,
-                "event_payload": hex::encode(&event.payload),
-            })
-        })
-        .collect();
-    Value::Array(entries).to_string()
+/// The log as the guest API returns it: a JSON array with one firmware event for each of RTMR0 to RTMR2, then the events of RTMR3.
+pub fn json_log(firmware: &[FirmwareEvent; 3], events: &[RuntimeEvent]) -> String {
+    let firmware = (0..).zip(firmware).map(|(register, event)| entry(register, EV_EFI_ACTION, event.digest(), "", event.0.as_bytes()));
+    let runtime = events.iter().map(|event| entry(RUNTIME_REGISTER, RUNTIME_EVENT_TYPE, event.digest(), &event.name, &event.payload));
+    Value::Array(firmware.chain(runtime).collect()).to_string()
 }
 
+fn entry(register: u32, event_type: u32, digest: [u8; 48], name: &str, payload: &[u8]) -> Value {
+    json!({
+        "imr": register,
+        "event_type": event_type,
+        "digest": hex::encode(digest),
+        "event": name,
+        "event_payload": hex::encode(payload),
+    })
+}
+
+const EV_EFI_ACTION: u32 = 0x8000_0007;
 /// Type of every runtime event.
 pub const RUNTIME_EVENT_TYPE: u32 = 0x0800_0001;
 /// RTMR3.

@@ -1,19 +1,37 @@
 //! The `guest` subcommand: a cluster and an agent for an external test suite.
 //!
-//! The suite gets their addresses in environment variables, which `conformance/python/check.py` describes.
+//! The suite gets their addresses in environment variables, which `conformance/README.md` describes.
 
-use std::path::Path;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, bail, ensure};
-use dstack_testkit::cluster::{Agent, AgentSpec, Cluster, ClusterSpec, MachineKind, process};
+use dstack_testkit::cluster::{
+    Agent, AgentSpec, Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, PLAIN_HOST, free_port, http, until,
+};
 use serde_json::Value;
 
-/// Runs `command` against a new cluster, and fails if the command does.
-pub(crate) fn run(examples: &Path, command: &[String]) -> anyhow::Result<()> {
-    let guests = ["web", "beside"].map(|name| (name.to_owned(), MachineKind::Tdx)).to_vec();
-    let mut cluster = Cluster::start(&ClusterSpec { dstack: true, guests, ..ClusterSpec::default() })?;
-    let app = cluster.measure("web-db", &examples.join("web-db/docker-compose.yml"), MachineKind::Tdx)?;
+#[derive(clap::Args)]
+pub(crate) struct Suite {
+    /// Folder with the example apps.
+    #[arg(long)]
+    examples: PathBuf,
+    /// Run the nodes in emulated Nitro enclaves instead of TDs.
+    #[arg(long)]
+    nitro: bool,
+    /// Give the root CA a P-256 key instead of an Ed25519 key.
+    #[arg(long)]
+    p256: bool,
+    /// The command.
+    #[arg(required = true, trailing_var_arg = true)]
+    command: Vec<String>,
+}
+
+/// Runs the suite's command against a new cluster, and fails if the command does.
+pub(crate) fn run(suite: &Suite) -> anyhow::Result<()> {
+    let (mut cluster, readonly_urls) = start(suite)?;
+    let app = cluster.measure("web-db", &suite.examples.join("web-db/docker-compose.yml"), MachineKind::Tdx)?;
     let state = cluster.register(&app, &[&app.compose_hash])?;
     ensure!(state == "applied", "registering ended as {state}");
     let spec = AgentSpec { machine: "web", device: None, app: &app, app_id: None, instance_seed: Some("5eed"), name: "web-db" };
@@ -23,21 +41,28 @@ pub(crate) fn run(examples: &Path, command: &[String]) -> anyhow::Result<()> {
 
     let url = cluster.dstack_urls().into_iter().next().context("the nodes serve no guests of dstack")?;
     let root = cluster.dir().join("root-ca.pem");
-    std::fs::write(&root, root_certificate(&cluster, &url)?)?;
-    let pin: Value = serde_json::from_slice(&std::fs::read(cluster.pin()?)?)?;
-    let identity = pin.get("id_pub").and_then(Value::as_str).context("the pin names no id_pub")?;
+    // The native client has checked this certificate against the attested pin.
+    std::fs::write(&root, member(&keys.path, "ca_cert")?)?;
 
-    let (program, arguments) = command.split_first().context("no command")?;
+    let (program, arguments) = suite.command.split_first().context("no command")?;
     println!("guest ready: app {}, agent {}, KMS {url}", app.app_id, agent.socket().display());
     let status = Command::new(program)
         .args(arguments)
         .env("DSTACK_SIMULATOR_ENDPOINT", agent.socket())
         .env("TAPPD_SIMULATOR_ENDPOINT", agent.tappd_socket())
         .env("CONFORMANCE_KMS_URL", &url)
+        .env("CONFORMANCE_KMS_URLS", cluster.dstack_urls().join(","))
+        .env("CONFORMANCE_READONLY_URLS", readonly_urls.join(","))
+        .env("CONFORMANCE_HOST_WITHOUT_EVIDENCE", PLAIN_HOST)
         .env("CONFORMANCE_ROOT_CA", &root)
         .env("CONFORMANCE_APP_ID", &app.app_id)
-        .env("CONFORMANCE_ID_PUB", identity)
+        .env("CONFORMANCE_ID_PUB", member(cluster.pin()?, "id_pub")?)
         .env("CONFORMANCE_APP_KEYS", &keys.path)
+        .env("CONFORMANCE_APP_COMPOSE", &app.compose)
+        .env("CONFORMANCE_TDX_MACHINE", cluster.device.socket("beside"))
+        .env("CONFORMANCE_NITRO_MACHINE", cluster.device.socket("signer"))
+        .env("CONFORMANCE_DSTACK", cluster.binaries.path("dstack")?)
+        .env("CONFORMANCE_GENESIS", cluster.genesis())
         .status()
         .with_context(|| format!("cannot start {program}"))?;
     cluster.check_running()?;
@@ -56,21 +81,37 @@ pub(crate) fn run(examples: &Path, command: &[String]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Fetches the root certificate over unauthenticated TLS, then checks its key against the attested pin.
-fn root_certificate(cluster: &Cluster, url: &str) -> anyhow::Result<String> {
-    let meta = process::run(
-        Command::new("curl")
-            .args(["--silent", "--show-error", "--fail", "--insecure", "--max-time", "20"])
-            .arg(format!("{url}/prpc/GetMeta")),
-    )?;
-    let meta: Value = serde_json::from_str(&meta).context("GetMeta is not JSON")?;
-    let pem = meta.get("ca_cert").and_then(Value::as_str).context("GetMeta names no ca_cert")?;
-    let (_, block) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).context("ca_cert is not PEM")?;
-    let certificate = block.parse_x509().context("ca_cert is no certificate")?;
-    let pin: Value = serde_json::from_slice(&std::fs::read(cluster.pin()?)?)?;
-    let expected = pin.get("ca_pub").and_then(Value::as_str).context("the pin names no ca_pub")?;
-    let got = hex::encode(&certificate.public_key().subject_public_key.data);
-    // Ed25519: the key is the whole bit string.
-    ensure!(got == expected, "the root CA's key is {got}, the pin says {expected}");
-    Ok(pem.to_owned())
+/// Forms a cluster at the demo's address and waits for its server certificates. Also returns the URLs of the read-only listeners.
+fn start(suite: &Suite) -> anyhow::Result<(Cluster, Vec<String>)> {
+    let mut spec = ClusterSpec {
+        dstack: true,
+        node_ip: [127, 0, 0, 2].into(),
+        kind: if suite.nitro { MachineKind::Nitro } else { MachineKind::Tdx },
+        ca_algorithm: if suite.p256 { "p256" } else { "ed25519" },
+        ..ClusterSpec::default()
+    };
+    spec.guests.push(("beside".to_owned(), MachineKind::Tdx));
+    let mut cluster = Cluster::plan(&spec)?;
+    let mut readonly_urls = Vec::new();
+    for node in cluster.nodes() {
+        let address = SocketAddr::from((spec.node_ip, free_port()?));
+        node.reconfigure("[dstack]\n", &format!("[dstack]\nreadonly.listen = \"{address}\"\n"))?;
+        readonly_urls.push(format!("https://{address}"));
+    }
+    cluster.start_all()?;
+    cluster.init()?;
+    cluster.wait_ready(FORMING)?;
+    for node in cluster.nodes() {
+        until("the server certificates", FORMING, || match http::get(node.admin, "/readyz/dstack")? {
+            (200, _) => Ok(()),
+            (_, got) => Err(ClusterError::Unexpected { from: node.name(), got }),
+        })?;
+    }
+    Ok((cluster, readonly_urls))
+}
+
+/// A text member of a JSON file.
+fn member(file: &Path, name: &str) -> anyhow::Result<String> {
+    let document: Value = serde_json::from_slice(&std::fs::read(file)?)?;
+    Ok(document.get(name).and_then(Value::as_str).with_context(|| format!("{} has no {name}", file.display()))?.to_owned())
 }

@@ -1,7 +1,9 @@
 //! Disk encryption by `dstack-util setup` in a QEMU guest, with keys from a cluster of processes.
 //!
-//! The test formats a real LUKS2 disk, opens it again after a power cycle, and checks that another instance cannot. It needs the kit that
-//! `cargo xtask test` builds. Without the kit it is skipped, except in CI, where it fails.
+//! The test interrupts and resumes the format of a real LUKS2 disk, enlarges it, opens it again after a power cycle, checks that
+//! another instance cannot, and then uses it as an ephemeral disk.
+//!
+//! It needs the kit that `cargo xtask test` builds. Without the kit it is skipped, except in CI, where it fails.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::fs;
@@ -21,6 +23,9 @@ const SWAP_BYTES: u64 = 8 << 20;
 const EVENT_NEW: &str = "event=\"data-disk\" payload=\"6e6577\"";
 const EVENT_KNOWN: &str = "event=\"data-disk\" payload=\"6b6e6f776e\"";
 const NOTE: &str = "kept by the app on its data disk";
+/// Puts a `mkfs.ext4` on the path that writes some sectors to its device and then kills its caller.
+const INTERRUPTING_MKFS: &str = "printf '#!/usr/bin/sh\\nprintf %%8192s x > /dev/mapper/dstack_data_disk; sync; kill -9 $PPID' > /app/mkfs.ext4; \
+                                 chmod +x /app/mkfs.ext4; export PATH=/app:$PATH";
 
 struct Setting {
     kit: Kit,
@@ -109,7 +114,11 @@ fn a_disk_is_made_once_opened_again_and_kept_from_others() {
     let setting = Setting::new(kit);
     let more = |file_system: &str| json!({ "storage_fs": file_system, "swap_size": SWAP_BYTES, "secure_time": false });
     let (ext4, zfs) = (setting.document(more("ext4")), setting.document(more("zfs")));
-    let hashes = [&ext4, &zfs].map(|document| hex::encode(Sha256::digest(document)));
+    let ephemeral = setting.document(json!({
+        "manifest_version": "3", "storage_fs": "ext4", "secure_time": false, "storage_discard": false,
+        "requirements": { "ephemeral_data_disk": true },
+    }));
+    let hashes = [&ext4, &zfs, &ephemeral].map(|document| hex::encode(Sha256::digest(document)));
     assert_eq!(setting.cluster.register(&setting.app, &hashes.each_ref().map(String::as_str)).unwrap(), "applied");
     let own: Share<'_> = ("own", &ext4, 1);
     let run = |name: &str, shares: &[Share<'_>], programs: &[Vec<String>]| {
@@ -121,18 +130,30 @@ fn a_disk_is_made_once_opened_again_and_kept_from_others() {
 
     // The disk is blank, and stays so with zfs, which this kernel lacks.
     let refused: Share<'_> = ("zfs", &zfs, 1);
-    let look = format!("cat /sys/block/dm-0/dm/name /sys/block/dm-0/dm/uuid /proc/mounts /proc/swaps; echo '{NOTE}' > /data/note");
-    let first = run("m1", &[own, refused], &[setup("zfs"), setup("own"), setup("own"), shell(&look), close.clone()]);
-    assert_eq!(first.all("exit"), "1\n0\n0\n0\n0", "{}", first.console);
+    let look = format!(
+        "cryptsetup status dstack_data_disk; cat /sys/block/dm-0/dm/name /sys/block/dm-0/dm/uuid /proc/mounts /proc/swaps; echo '{NOTE}' > /data/note"
+    );
+    let interrupted = shell(&format!("{INTERRUPTING_MKFS}; {} || exit 9", setup("own").join(" ")));
+    let first = run("m1", &[own, refused], &[setup("zfs"), interrupted, setup("own"), setup("own"), shell(&look), close.clone()]);
+    assert_eq!(first.all("exit"), "1\n9\n0\n0\n0\n0", "{}", first.console);
     let said = first.all("said");
-    for words in
-        ["setup step 9 (data disk): storage_fs is zfs, but this kernel has none", "new=true", "this boot has its keys already", EVENT_NEW]
-    {
+    for words in [
+        "setup step 9 (data disk): storage_fs is zfs, but this kernel has none",
+        "contents=Unfinished",
+        "this boot has its keys already",
+        EVENT_NEW,
+    ] {
         assert!(said.contains(words), "no {words:?} in {said}");
     }
-    assert!(said.find("storage_fs is zfs") < said.find("new=true"), "the refusal came first and left the disk blank: {said}");
+    assert!(said.find("storage_fs is zfs") < said.find("contents=None"), "the refusal came first and left the disk blank: {said}");
     let printed = first.all("printed");
-    for words in ["dstack_data_disk", "CRYPT-LUKS2-", "/dev/mapper/dstack_data_disk /data ext4 rw,nosuid,nodev", "/data/.swap"] {
+    for words in [
+        "dstack_data_disk",
+        "CRYPT-LUKS2-",
+        "/dev/mapper/dstack_data_disk /data ext4 rw,nosuid,nodev,relatime,discard",
+        "discards",
+        "/data/.swap",
+    ] {
         assert!(printed.contains(words), "no {words:?} in {printed}");
     }
 
@@ -143,12 +164,15 @@ fn a_disk_is_made_once_opened_again_and_kept_from_others() {
 
     // On the next boot another instance's key is refused before anything is opened, and the right key finds the data.
     let other: Share<'_> = ("other", &ext4, 2);
-    let second = run("m2", &[own, other], &[setup("other"), setup("own"), shell("cat /data/note /proc/swaps"), close]);
-    assert_eq!(second.all("exit"), "1\n0\n0\n0", "{}", second.console);
+    fs::File::options().write(true).open(&setting.disk).unwrap().set_len(2 * DISK_BYTES).unwrap();
+    let grown = shell(&format!("cat /data/note /proc/swaps; test $(($(stat -f -c '%b*%S' /data))) -gt {DISK_BYTES}"));
+    let emptied = shell("test ! -e /data/note; cryptsetup status dstack_data_disk; cat /proc/mounts");
+    let programs = [setup("other"), setup("own"), grown, close, setup("ephemeral"), emptied];
+    let second = run("m2", &[own, other, ("ephemeral", &ephemeral, 1)], &programs);
+    assert_eq!(second.all("exit"), "1\n0\n0\n0\n0\n0", "{}", second.console);
     let said = second.all("said");
     assert!(said.contains("setup step 9 (data disk): the disk key does not open /dev/vda"), "{said}");
-    assert!(said.contains("new=false") && !said.contains("new=true"), "{said}");
-    assert!(said.contains(EVENT_KNOWN) && !said.contains(EVENT_NEW), "evidence tells an old disk from a new one: {said}");
+    assert!(said.contains(EVENT_KNOWN) && said.find(EVENT_KNOWN) < said.find(EVENT_NEW), "only the ephemeral disk is new: {said}");
     let printed = second.all("printed");
-    assert!(printed.contains(NOTE) && printed.contains("/data/.swap"), "{printed}");
+    assert!(printed.contains(NOTE) && printed.contains("/data/.swap") && !printed.contains("discard"), "{printed}");
 }

@@ -174,7 +174,10 @@ fn a_guest_belongs_to_its_connection() {
 
     let Response::Quote(quote) = ask(&mut stream, &Request::Quote { report_data: HexArray([5; 64]) }) else { panic!() };
     let log: serde_json::Value = serde_json::from_str(&quote.event_log).unwrap();
-    assert_eq!(log.as_array().unwrap().len(), 7);
+    let registers: Vec<_> = log.as_array().unwrap().iter().map(|event| event["imr"].as_u64().unwrap()).collect();
+    assert_eq!(registers, [0, 1, 2, 3, 3, 3, 3, 3, 3, 3]);
+    let signed = [376, 424, 472, 520].map(|at| <[u8; 48]>::try_from(&quote.quote.0[at..at + 48]).unwrap());
+    dstack_attest::eventlog::prove_json(quote.event_log.as_bytes(), &signed).unwrap();
     assert_eq!(quote.quote.0[568..632], [5; 64]);
 }
 

@@ -1,32 +1,34 @@
 //! Authorization requests to the webhook, with leases on approvals.
 //!
-//! Never: approves a guest without a valid lease while the authority is unreachable.
+//! Owns: the choice between the API of dstack 0.6.4 and the older one.
+//! Never: approves a guest without a valid lease while the authority is unreachable; falls back on another failure than status 404.
+//! Source: dstack/0.6.7.md §9; ADR 0048.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use dstack_protocol::UnixMillis;
+use dstack_protocol::{AppId, Platform, UnixMillis};
 use dstack_secret::SecretBytes;
-use serde::Deserialize;
-use sha2::{Digest as _, Sha256};
+use serde::{Deserialize, Serialize};
 
-use crate::BootInfo;
-use crate::error::{AuthorityError, printable};
+use crate::answer::{self, About, Allowed, FOR_TICKETS};
+use crate::error::AuthorityError;
 use crate::http::Http;
 use crate::leases::Leases;
+use crate::query::Query;
+use crate::snp_tcb;
 
 /// Longest lease, and therefore the longest time until a withdrawn approval stops counting.
 pub const LEASE_MAX: Duration = Duration::from_secs(300);
-/// Limit on concurrent requests.
-const REQUESTS_MAX: usize = 64;
-/// Longest gateway id and reason that are passed on, characters.
-const TEXT_CHARS_MAX: usize = 256;
+/// Limit on concurrent lookups. The caller limits authorization requests, because it knows who causes them.
+const LOOKUPS_MAX: usize = 64;
 
 /// Connection settings of an authority.
 pub struct Settings {
-    /// Base address; `bootAuth/app` is appended.
+    /// Base address; paths such as `authorizeApp` are appended.
     pub url: String,
+    pub api: Api,
     /// Time limit of one request.
     pub timeout: Duration,
     /// Time for which an approval is cached, at most [`LEASE_MAX`]. With zero, every check is a request, as upstream.
@@ -39,62 +41,30 @@ pub struct Settings {
     pub plain_http: bool,
 }
 
-/// Kind of machine to be authorized.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Subject {
-    /// An app's guest: `bootAuth/app`.
-    App,
-    /// A KMS node: `bootAuth/kms`.
-    Kms,
-}
-
-impl Subject {
-    const fn path(self) -> &'static str {
-        match self {
-            Self::App => "bootAuth/app",
-            Self::Kms => "bootAuth/kms",
-        }
-    }
-}
-
-/// An approval.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Allowed {
-    /// The gateway that the guest may register with; may be empty, or `any`.
-    pub gateway_app_id: String,
-    /// End of the lease.
-    pub until: UnixMillis,
-}
-
-/// The authority's description of itself.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct About {
-    /// `ok` if it is healthy.
-    pub status: String,
-    /// Address of the KMS contract.
-    pub kms_contract_addr: String,
-    /// Gateway of the deployment.
-    pub gateway_app_id: String,
-    pub chain_id: u64,
-    /// Implementation contract of apps.
-    pub app_implementation: String,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Answer {
-    is_allowed: bool,
-    gateway_app_id: String,
-    reason: String,
+/// The API by which an authority is asked.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Api {
+    /// Each route of the newer API, unless the authority answers it with 404 and has never served it to this client.
+    #[default]
+    Auto,
+    /// The newer API without any fallback.
+    Authorize,
+    /// Decisions by `bootAuth/*`, for a cluster whose roots the authority cannot register. Lookups are as with [`Api::Auto`].
+    BootAuth,
 }
 
 /// Client of an authority. Its requests block.
 pub struct Authority {
     http: Http,
+    api: Api,
+    authorize: NewerRoute,
+    app_epoch: NewerRoute,
+    snp_minimums: NewerRoute,
     lease: Duration,
     leases: Mutex<Leases>,
-    waiting: AtomicUsize,
+    /// Anonymous callers cause lookups, which therefore take no slots from guests.
+    lookups: AtomicUsize,
 }
 
 impl Authority {
@@ -103,23 +73,25 @@ impl Authority {
     /// # Errors
     /// [`AuthorityError::Address`].
     pub fn new(settings: Settings) -> Result<Self, AuthorityError> {
-        let http = Http::new(&settings.url, settings.timeout, settings.token, &settings.roots, settings.plain_http)?;
-        Ok(Self { http, lease: settings.lease.min(LEASE_MAX), leases: Mutex::default(), waiting: AtomicUsize::new(0) })
-    }
-
-    /// Authorizes `info` by a valid lease, or else by a request. Every error is a refusal.
-    pub fn ask(&self, subject: Subject, info: &BootInfo, now: UnixMillis) -> Result<Allowed, AuthorityError> {
-        match self.leased(subject, info, now) {
-            Some(allowed) => Ok(allowed),
-            None => self.ask_now(subject, info, now),
-        }
+        let api = settings.api;
+        let route = |needed| NewerRoute { needed, is_required: AtomicBool::new(api == Api::Authorize) };
+        Ok(Self {
+            http: Http::new(&settings.url, settings.timeout, settings.token, &settings.roots, settings.plain_http)?,
+            api,
+            authorize: route("authorizeApp of dstack 0.6.4 or later"),
+            app_epoch: route("app/<app id> of dstack 0.6.4 or later"),
+            snp_minimums: route("sevSnpTcbRequirements of dstack 0.6.6 or later"),
+            lease: settings.lease.min(LEASE_MAX),
+            leases: Mutex::default(),
+            lookups: AtomicUsize::new(0),
+        })
     }
 
     /// The approval of a valid lease, if there is one. Does not block.
     #[must_use]
-    pub fn leased(&self, subject: Subject, info: &BootInfo, now: UnixMillis) -> Option<Allowed> {
-        let found = |info: &BootInfo| self.leases().get(&request_digest(subject, &body(info)), now, self.lease_ms());
-        found(info).or_else(|| info.by_older_device_id().as_ref().and_then(found))
+    pub fn leased(&self, query: &Query, now: UnixMillis) -> Option<Allowed> {
+        let digest = query.digest();
+        self.leases().get(&digest, now, self.lease_ms())
     }
 
     #[must_use]
@@ -131,45 +103,65 @@ impl Authority {
     /// KMS versions reported for all enclaves, so that existing registrations stay valid.
     ///
     /// # Errors
-    /// As [`Authority::ask`]. Only a denial ends a valid lease.
-    pub fn ask_now(&self, subject: Subject, info: &BootInfo, now: UnixMillis) -> Result<Allowed, AuthorityError> {
-        match (self.ask_once(subject, info, now), info.by_older_device_id()) {
-            (Err(AuthorityError::Denied { reason }), Some(older)) => match self.ask_once(subject, &older, now) {
+    /// Every error is a refusal. It ends a valid lease unless it [is temporary](AuthorityError::is_temporary).
+    pub fn ask(&self, query: &Query, now: UnixMillis) -> Result<Allowed, AuthorityError> {
+        let gateway = match (self.decide(query.clone()), query.by_older_device_id()) {
+            (Err(AuthorityError::Denied { reason }), Some(older)) => match self.decide(older) {
                 // The reason given for the current device id is the more useful one.
                 Err(AuthorityError::Denied { .. }) => Err(AuthorityError::Denied { reason }),
                 other => other,
             },
             (answer, _) => answer,
+        };
+        // The lease starts at the time of the request, so a slow response does not extend it.
+        let allowed = gateway.map(|gateway_app_id| Allowed { gateway_app_id, until: now.plus_ms(self.lease_ms()) });
+        match &allowed {
+            Ok(allowed) => self.leases().put(query.digest(), allowed.clone()),
+            Err(error) if error.is_temporary() => {}
+            Err(_) => self.leases().end(&query.digest()),
         }
+        allowed
     }
 
-    fn ask_once(&self, subject: Subject, info: &BootInfo, now: UnixMillis) -> Result<Allowed, AuthorityError> {
-        let body = body(info);
-        let (request_digest, lease_ms) = (request_digest(subject, &body), self.lease_ms());
-        let _slot = RequestSlot::take(&self.waiting)?;
-        let answer = self.http.post(subject.path(), &body)?;
-        let answer: Answer = serde_json::from_slice(&answer)
-            .map_err(|_| AuthorityError::Answer { expected: "JSON with isAllowed (bool), gatewayAppId and reason (strings)" })?;
-        if !answer.is_allowed {
-            self.leases().end(&request_digest);
-            return Err(AuthorityError::Denied { reason: printable(&answer.reason, TEXT_CHARS_MAX) });
+    /// Returns the gateway of an approval.
+    fn decide(&self, mut query: Query) -> Result<String, AuthorityError> {
+        if Some(query.info.tee_variant) == Platform::SevSnp.tee_variant()
+            && let Some(minimums) = self.snp_minimums.found(self.http.get_at("sevSnpTcbRequirements"))?
+        {
+            query.info.tcb_status = snp_tcb::status(&minimums, query.info.snp_tcb)?.name();
         }
-        if answer.gateway_app_id.chars().count() > TEXT_CHARS_MAX || answer.gateway_app_id.chars().any(char::is_control) {
-            return Err(AuthorityError::Answer { expected: "a gatewayAppId of at most 256 printable characters" });
+        let (path, older_path) = query.operation.paths();
+        if self.api != Api::BootAuth
+            && let Some(body) = self.authorize.found(self.http.post(path, &json(&query)))?
+        {
+            return answer::of_authorize(&body, &query);
         }
-        // The lease starts at the time of the request, so a slow response does not extend it.
-        let allowed = Allowed { gateway_app_id: answer.gateway_app_id, until: now.plus_ms(lease_ms) };
-        if lease_ms > 0 {
-            self.leases().put(request_digest, allowed.clone());
+        if query.launch_ticket_hash.is_some() {
+            return Err(AuthorityError::Version { needed: FOR_TICKETS, got: format!("{older_path}, which would ignore the ticket") });
         }
-        Ok(allowed)
+        answer::of_boot_auth(&self.http.post(older_path, &json(&query.info))?)
     }
 
     /// Fetches the authority's description, for `GetMeta`.
     pub fn about(&self) -> Result<About, AuthorityError> {
-        let _slot = RequestSlot::take(&self.waiting)?;
-        let expected = "JSON with status, kmsContractAddr, gatewayAppId, appImplementation (strings) and chainId (number)";
-        serde_json::from_slice(&self.http.get()?).map_err(|_| AuthorityError::Answer { expected })
+        let _slot = RequestSlot::take(&self.lookups)?;
+        answer::parse(
+            &self.http.get()?,
+            "JSON with status, kmsContractAddr, gatewayAppId, appImplementation (strings) and chainId (number)",
+        )
+    }
+
+    /// Checks that the root epoch which `about` names, if any, is epoch 0 with this chain hash. Does not block.
+    pub fn check_root(&self, about: &About, root_hash: Option<[u8; 32]>) -> Result<(), AuthorityError> {
+        answer::check_epoch("root", about.root_epoch.unwrap_or(0))?;
+        about.root_epoch_hash.filter(|_| self.api != Api::BootAuth).map_or(Ok(()), |registered| registered.check(root_hash))
+    }
+
+    /// Checks that the app is at epoch 0. The answer is not cached, because an owner encrypts new secrets right after a rotation.
+    pub fn check_app_epoch(&self, app_id: &AppId) -> Result<(), AuthorityError> {
+        let _slot = RequestSlot::take(&self.lookups)?;
+        let found = self.app_epoch.found(self.http.get_at(&format!("app/0x{}", hex::encode(app_id.0))))?;
+        found.map_or(Ok(()), |body| answer::of_app(&body))
     }
 
     fn leases(&self) -> MutexGuard<'_, Leases> {
@@ -177,24 +169,43 @@ impl Authority {
     }
 }
 
-fn body(info: &BootInfo) -> Vec<u8> {
-    serde_json::to_vec(info).expect("a structure of texts is JSON")
+fn json(body: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(body).expect("a structure of texts is JSON")
 }
 
-fn request_digest(subject: Subject, body: &[u8]) -> [u8; 32] {
-    Sha256::new().chain_update(subject.path()).chain_update([0]).chain_update(body).finalize().into()
+/// A route that older authorities lack. It is required from its first answer on, so that a stray 404 cannot turn its checks off.
+struct NewerRoute {
+    needed: &'static str,
+    is_required: AtomicBool,
 }
 
-/// One of the [`REQUESTS_MAX`] concurrent requests, released on drop.
+impl NewerRoute {
+    /// The body of the response, or `None` if the authority may be taken for an older one.
+    fn found(&self, response: Result<Vec<u8>, AuthorityError>) -> Result<Option<Vec<u8>>, AuthorityError> {
+        match response {
+            Ok(body) => {
+                self.is_required.store(true, Ordering::Release);
+                Ok(Some(body))
+            }
+            Err(AuthorityError::Status { status: 404 }) if self.is_required.load(Ordering::Acquire) => {
+                Err(AuthorityError::Version { needed: self.needed, got: "status 404".to_owned() })
+            }
+            Err(AuthorityError::Status { status: 404 }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// One of the [`LOOKUPS_MAX`] concurrent requests, released on drop.
 struct RequestSlot<'a>(&'a AtomicUsize);
 
 impl<'a> RequestSlot<'a> {
     fn take(waiting: &'a AtomicUsize) -> Result<Self, AuthorityError> {
         // The guard is created first, so that its drop undoes the increment even when the limit is exceeded.
         let place = Self(waiting);
-        match waiting.fetch_add(1, Ordering::AcqRel) < REQUESTS_MAX {
+        match waiting.fetch_add(1, Ordering::AcqRel) < LOOKUPS_MAX {
             true => Ok(place),
-            false => Err(AuthorityError::Busy { limit: REQUESTS_MAX }),
+            false => Err(AuthorityError::Busy { limit: LOOKUPS_MAX }),
         }
     }
 }

@@ -4,6 +4,7 @@
 //! Source: dstack/kms-api.md §9.2; dstack/attestation.md §7.
 
 use dstack_attest::VerifiedIdentity;
+use dstack_attest::snp::ChipTcb;
 use dstack_protocol::Platform;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
@@ -11,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 /// dstack's name of an enclave's platform.
 const NITRO: &str = "dstack-nitro-enclave";
 
-/// The request body of `bootAuth/*`: camelCase, byte values in lower-case hex without a prefix.
+/// The members that all authorization requests share: camelCase, byte values in lower-case hex without a prefix.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BootInfo {
@@ -37,12 +38,22 @@ pub struct BootInfo {
     pub tcb_status: &'static str,
     /// Advisories behind the status.
     pub advisory_ids: Vec<String>,
+    /// On SEV-SNP, the facts by which the authority's minimum TCBs decide `tcb_status`.
+    #[serde(skip)]
+    pub snp_tcb: Option<ChipTcb>,
 }
 
 impl BootInfo {
-    /// Describes a verified guest that runs this OS image. `None` if it has no app id, or if dstack has no name for its platform.
+    /// Describes a verified guest that runs this OS image. `None` if it has no app id or compose hash, or if dstack has no name for its
+    /// platform.
     #[must_use]
     pub fn of(identity: &VerifiedIdentity, os_image_hash: Option<[u8; 32]>) -> Option<Self> {
+        Self::of_node(identity, os_image_hash).filter(|_| names_an_app(identity))
+    }
+
+    /// Describes a KMS node. Authorities judge it by its measurement, so zeros stand in for a missing app id or compose hash.
+    #[must_use]
+    pub fn of_node(identity: &VerifiedIdentity, os_image_hash: Option<[u8; 32]>) -> Option<Self> {
         Self::with(identity, os_image_hash, identity.mr_aggregated(), identity.mr_system(), identity.key_provider())
     }
 
@@ -51,6 +62,7 @@ impl BootInfo {
     #[must_use]
     pub fn at_boot(identity: &VerifiedIdentity, os_image_hash: Option<[u8; 32]>) -> Option<Self> {
         Self::with(identity, os_image_hash, identity.mr_aggregated_at_boot(), identity.mr_system_at_boot(), &[])
+            .filter(|_| names_an_app(identity))
     }
 
     /// The same guest under the device id of dstack KMS 0.5.x and 0.6.0, if that differs. Those versions derive an enclave's device id from
@@ -76,13 +88,18 @@ impl BootInfo {
             mr_aggregated: hex::encode(mr_aggregated),
             os_image_hash: os_image_hash.map(hex::encode).unwrap_or_default(),
             mr_system: hex::encode(mr_system),
-            app_id: hex::encode(identity.app_id()?.0),
-            compose_hash: identity.compose_hash().map(hex::encode).unwrap_or_default(),
+            app_id: hex::encode(identity.app_id().map_or([0; 20], |app_id| app_id.0)),
+            compose_hash: hex::encode(identity.compose_hash().unwrap_or_default()),
             instance_id: hex::encode(identity.instance_id()),
             device_id: hex::encode(identity.device_id()),
             key_provider_info: hex::encode(key_provider),
             tcb_status,
             advisory_ids: identity.advisory_ids().to_vec(),
+            snp_tcb: identity.snp_tcb(),
         })
     }
+}
+
+fn names_an_app(identity: &VerifiedIdentity) -> bool {
+    identity.app_id().is_some() && identity.compose_hash().is_some()
 }

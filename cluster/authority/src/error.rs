@@ -13,6 +13,15 @@ pub enum AuthorityError {
         /// Its reason, cut to 256 printable characters.
         reason: String,
     },
+    /// The authority has retired the keys of epoch 0, and a cluster has no others.
+    #[error("the current {kind} epoch is {current}")]
+    Epoch { kind: &'static str, current: u64 },
+    /// The authority's root epoch 0 is missing or belongs to another KMS. Its operator must register this cluster.
+    #[error("{}", registered.map_or_else(|| "Root epoch not registered".to_owned(), |hash| format!("chain hash {}", hex::encode(hash))))]
+    Root { registered: Option<[u8; 32]> },
+    /// The decision needs a newer API than the one in use. The operator must upgrade the authority or change the setting.
+    #[error("expected {needed}, got {got}")]
+    Version { needed: &'static str, got: String },
     /// The connection could not be opened, or it broke. Retry later.
     #[error("authority unreachable: {why}")]
     Unreachable { why: String },
@@ -34,7 +43,7 @@ impl AuthorityError {
     /// Whether a retry may succeed.
     #[must_use]
     pub const fn is_temporary(&self) -> bool {
-        !matches!(self, Self::Denied { .. } | Self::Address { .. })
+        !matches!(self, Self::Denied { .. } | Self::Epoch { .. } | Self::Root { .. } | Self::Version { .. } | Self::Address { .. })
     }
 }
 

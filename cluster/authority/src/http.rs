@@ -10,7 +10,7 @@ use dstack_secret::SecretBytes;
 
 use crate::error::{AuthorityError, printable};
 
-/// Largest answer, bytes. An answer holds a flag, a name and a reason.
+/// Largest answer, bytes.
 const ANSWER_BYTES_MAX: u64 = 64 * 1024;
 /// Longest part of a foreign text in an error.
 const SHOWN_CHARS: usize = 200;
@@ -72,6 +72,11 @@ impl Http {
     /// `POST base + path` with a JSON body.
     pub(crate) fn post(&self, path: &str, body: &[u8]) -> Result<Vec<u8>, AuthorityError> {
         self.read(self.client.post_json(&format!("{}{path}", self.base), self.authorization()?, body))
+    }
+
+    /// `GET base + path`.
+    pub(crate) fn get_at(&self, path: &str) -> Result<Vec<u8>, AuthorityError> {
+        self.read(self.client.get(&format!("{}{path}", self.base), self.authorization()?))
     }
 
     /// `GET` of exactly the configured URL, including any trailing slash.

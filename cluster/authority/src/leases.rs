@@ -5,7 +5,7 @@
 use dstack_protocol::UnixMillis;
 use dstack_protocol::bounded::FifoMap;
 
-use crate::Allowed;
+use crate::answer::Allowed;
 
 /// Capacity of the cache. The oldest approval is evicted first.
 const LEASES_MAX: usize = 8192;

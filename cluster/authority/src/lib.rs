@@ -1,20 +1,25 @@
 //! Client of dstack's webhook authority.
 //!
-//! It lets an existing `auth-simple` or `auth-eth` deployment decide which apps may boot. Each share holder sends its own request
-//! ([`BootInfo`]), so no node relies on another's result.
+//! It lets an existing `dstack-auth`, `auth-simple` or `auth-eth` deployment decide which apps may boot. Each share holder sends its own
+//! request ([`Query`]), so no node relies on another's result.
 //!
 //! Unlike upstream, requests have time and size limits and can carry a token, and an approval is cached for a lease.
 //! Never: approves without a valid lease, follows a redirect, uses a proxy, or hides an outage by retrying.
-//! Source: dstack/kms-api.md §9.
+//! Source: dstack/kms-api.md §9; dstack/0.6.7.md §9.
 
 #![forbid(unsafe_code)]
 
+mod answer;
 mod authority;
 mod boot_info;
 mod error;
 mod http;
 mod leases;
+mod query;
+mod snp_tcb;
 
-pub use authority::{About, Allowed, Authority, LEASE_MAX, Settings, Subject};
+pub use answer::{About, Allowed};
+pub use authority::{Api, Authority, LEASE_MAX, Settings};
 pub use boot_info::BootInfo;
 pub use error::AuthorityError;
+pub use query::{Operation, Query};

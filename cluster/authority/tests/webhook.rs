@@ -5,9 +5,12 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use dstack_authority::{Authority, AuthorityError, BootInfo, Settings, Subject};
-use dstack_protocol::UnixMillis;
+use dstack_attest::snp::{ChipTcb, Tcb};
+use dstack_authority::{Api, Authority, AuthorityError, BootInfo, Operation, Query, Settings};
+use dstack_protocol::authorization::LaunchTicket;
+use dstack_protocol::{AppId, UnixMillis};
 use dstack_secret::SecretBytes;
+use serde_json::{Value, json};
 
 /// A request as the server received it.
 struct Seen {
@@ -61,11 +64,40 @@ fn yes() -> Option<String> {
     ok(r#"{"isAllowed":true,"gatewayAppId":"any","reason":"","more":1}"#)
 }
 
+fn status(code: u16) -> Option<String> {
+    Some(format!("HTTP/1.1 {code} No\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"))
+}
+
+/// An approval by `authorizeApp`, with these members changed.
 #[expect(clippy::unwrap_used, reason = "helper of tests")]
+fn authorized(changes: Value) -> Option<String> {
+    let mut answer = json!({
+        "authorized": true, "rejectionReason": "", "gatewayAppId": "any", "currentRootEpoch": 0, "currentAppEpoch": 0,
+        "currentRootEpochHash": format!("0x{}", "AB".repeat(32)), "latestRootEpoch": 1, "latestRootEpochHash": "cd".repeat(32),
+    });
+    answer.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+    ok(&answer.to_string())
+}
+
 fn authority(address: SocketAddr, lease: Duration) -> Authority {
+    client(address, Api::BootAuth, lease, Duration::from_millis(700))
+}
+
+fn scripted(api: Api, answers: Vec<Option<String>>) -> (Authority, Receiver<Seen>) {
+    let (address, requests) = serve(answers);
+    (client(address, api, Duration::from_secs(10), Duration::from_secs(30)), requests)
+}
+
+/// The paths requested since the last call.
+fn paths(requests: &Receiver<Seen>) -> Vec<String> {
+    requests.try_iter().filter_map(|seen| Some(seen.line.split(' ').nth(1)?.strip_prefix("/auth/")?.to_owned())).collect()
+}
+
+#[expect(clippy::unwrap_used, reason = "helper of tests")]
+fn client(address: SocketAddr, api: Api, lease: Duration, timeout: Duration) -> Authority {
     let token = Some(SecretBytes::take(b"of-the-cluster".to_vec()));
-    let timeout = Duration::from_millis(700);
-    Authority::new(Settings { url: format!("http://{address}/auth"), timeout, lease, token, roots: Vec::new(), plain_http: false }).unwrap()
+    Authority::new(Settings { url: format!("http://{address}/auth"), api, timeout, lease, token, roots: Vec::new(), plain_http: false })
+        .unwrap()
 }
 
 fn info() -> BootInfo {
@@ -81,23 +113,34 @@ fn info() -> BootInfo {
         key_provider_info: String::new(),
         tcb_status: "UpToDate",
         advisory_ids: vec!["INTEL-SA-00001".to_owned()],
+        snp_tcb: None,
     }
 }
 
+fn query() -> Query {
+    Query::new(info(), Operation::AppGetKey, None, ROOT)
+}
+
+#[expect(clippy::unwrap_used, reason = "helper of tests")]
+fn with_ticket(letter: &str, operation: Operation) -> Query {
+    Query::new(info(), operation, LaunchTicket::parse(&letter.repeat(32)).unwrap().as_ref(), ROOT)
+}
+
+const ROOT: Option<[u8; 32]> = Some([0xab; 32]);
 const NOW: UnixMillis = UnixMillis(1_000_000);
 
 #[test]
 fn requests_match_upstream_and_an_approval_lasts_for_its_lease() {
     let (address, requests) = serve(vec![yes(), yes(), yes()]);
     let authority = authority(address, Duration::from_secs(10));
-    let allowed = authority.ask(Subject::App, &info(), NOW).unwrap();
+    let allowed = authority.ask(&query(), NOW).unwrap();
     assert_eq!((allowed.gateway_app_id.as_str(), allowed.until), ("any", NOW.plus_ms(10_000)));
     let seen = requests.recv().unwrap();
     assert_eq!(seen.line, "POST /auth/bootAuth/app HTTP/1.1");
     let has = |header: &str| seen.headers.iter().any(|line| line.eq_ignore_ascii_case(header));
     assert!(has("authorization: Bearer of-the-cluster") && has("content-type: application/json"), "{:?}", seen.headers);
     assert!(has(concat!("user-agent: dstack-kms/", env!("CARGO_PKG_VERSION"))), "{:?}", seen.headers);
-    let body: serde_json::Value = serde_json::from_str(&seen.body).unwrap();
+    let body: Value = serde_json::from_str(&seen.body).unwrap();
     let members: Vec<&str> = body.as_object().unwrap().keys().map(String::as_str).collect();
     let expected = [
         "teeVariant",
@@ -115,11 +158,11 @@ fn requests_match_upstream_and_an_approval_lasts_for_its_lease() {
     assert_eq!(members, expected);
 
     // A valid lease needs no request. Another guest, another subject or a later time does.
-    authority.ask(Subject::App, &info(), NOW.plus_ms(9_999)).unwrap();
+    assert_eq!([9_999, 10_000].map(|ms| authority.leased(&query(), NOW.plus_ms(ms))), [Some(allowed), None]);
     assert!(requests.try_recv().is_err());
-    authority.ask(Subject::Kms, &info(), NOW).unwrap();
+    authority.ask(&Query::new(info(), Operation::KmsServe, None, ROOT), NOW).unwrap();
     assert_eq!(requests.recv().unwrap().line, "POST /auth/bootAuth/kms HTTP/1.1");
-    authority.ask(Subject::App, &info(), NOW.plus_ms(10_000)).unwrap();
+    authority.ask(&query(), NOW.plus_ms(10_000)).unwrap();
     assert_eq!(requests.recv().unwrap().line, "POST /auth/bootAuth/app HTTP/1.1");
 }
 
@@ -128,20 +171,20 @@ fn an_enclave_that_is_refused_is_asked_about_under_the_device_id_of_older_kms() 
     let no = |reason: &str| ok(&format!(r#"{{"isAllowed":false,"gatewayAppId":"","reason":"{reason}"}}"#));
     let (address, requests) = serve(vec![no("first"), yes(), no("first"), no("second"), no("a TD")]);
     let authority = authority(address, Duration::from_secs(10));
-    let enclave = BootInfo { tee_variant: "dstack-nitro-enclave", ..info() };
-    authority.ask(Subject::App, &enclave, NOW).unwrap();
+    let enclave = Query::new(BootInfo { tee_variant: "dstack-nitro-enclave", ..info() }, Operation::AppGetKey, None, ROOT);
+    authority.ask(&enclave, NOW).unwrap();
     let device = |requests: &Receiver<Seen>| {
-        let body: serde_json::Value = serde_json::from_str(&requests.recv().unwrap().body).unwrap();
+        let body: Value = serde_json::from_str(&requests.recv().unwrap().body).unwrap();
         body["deviceId"].as_str().unwrap().to_owned()
     };
     let older = "de7d1b721a1e0632b7cf04edf5032c8ecffa9f9a08492152b926f1a5a7e765d7";
-    assert_eq!([device(&requests), device(&requests)], [enclave.device_id.clone(), older.to_owned()]);
+    assert_eq!([device(&requests), device(&requests)], [enclave.info.device_id.clone(), older.to_owned()]);
     // The lease is found under the current device id.
-    assert!(authority.leased(Subject::App, &enclave, NOW.plus_ms(1)).is_some());
-    assert_eq!(authority.ask_now(Subject::App, &enclave, NOW), Err(AuthorityError::Denied { reason: "first".to_owned() }));
-    assert!(authority.leased(Subject::App, &enclave, NOW.plus_ms(1)).is_none(), "both forms ended");
+    assert!(authority.leased(&enclave, NOW.plus_ms(1)).is_some());
+    assert_eq!(authority.ask(&enclave, NOW), Err(AuthorityError::Denied { reason: "first".to_owned() }));
+    assert!(authority.leased(&enclave, NOW.plus_ms(1)).is_none());
     // Other platforms have only one device id.
-    assert!(authority.ask(Subject::App, &info(), NOW).is_err());
+    assert!(authority.ask(&query(), NOW).is_err());
     assert_eq!(requests.iter().take(3).count(), 3);
     assert!(requests.try_recv().is_err());
 }
@@ -154,7 +197,8 @@ fn the_description_is_fetched_from_the_exact_url() {
     for path in ["/auth/", "/auth"] {
         let (timeout, lease) = (Duration::from_millis(700), Duration::ZERO);
         let url = format!("http://{address}{path}");
-        let authority = Authority::new(Settings { url, timeout, lease, token: None, roots: Vec::new(), plain_http: false }).unwrap();
+        let authority =
+            Authority::new(Settings { url, api: Api::Auto, timeout, lease, token: None, roots: Vec::new(), plain_http: false }).unwrap();
         assert_eq!(authority.about().unwrap().chain_id, 1);
         assert_eq!(requests.recv().unwrap().line, format!("GET {path} HTTP/1.1"));
     }
@@ -172,14 +216,14 @@ fn everything_but_an_approval_is_a_refusal() {
         ok(&long),
         ok(r#"{"isAllowed":true,"gatewayAppId":"a\u0000b","reason":""}"#),
         Some(redirect.to_owned()),
-        Some("HTTP/1.1 500 No\r\ncontent-length: 0\r\nconnection: close\r\n\r\n".to_owned()),
+        status(500),
         Some("garbage\r\n\r\n".to_owned()),
         Some("HTTP/1.1 200 OK\r\ncontent-length: 100\r\nconnection: close\r\n\r\n{".to_owned()),
         None,
     ];
     let (address, _requests) = serve(answers.clone());
     let authority = authority(address, Duration::from_secs(10));
-    let refusals: Vec<AuthorityError> = answers.iter().map(|_| authority.ask(Subject::App, &info(), NOW).unwrap_err()).collect();
+    let refusals: Vec<AuthorityError> = answers.iter().map(|_| authority.ask(&query(), NOW).unwrap_err()).collect();
     assert_eq!(refusals[0], AuthorityError::Denied { reason: "no such app".to_owned() });
     assert!(!refusals[0].is_temporary());
     for refusal in &refusals[1..6] {
@@ -192,17 +236,17 @@ fn everything_but_an_approval_is_a_refusal() {
     assert_eq!(refusals[10], AuthorityError::Timeout { limit_ms: 700 });
     assert!(refusals[1..].iter().all(AuthorityError::is_temporary));
     // None of these responses created a lease.
-    assert!(authority.ask(Subject::App, &info(), NOW).is_err(), "the server is gone");
+    assert!(authority.leased(&query(), NOW).is_none());
 }
 
 #[test]
 fn a_denial_ends_a_lease_and_an_outage_does_not() {
     let (address, _requests) = serve(vec![yes(), ok(r#"{"isAllowed":false,"gatewayAppId":"","reason":"taken back"}"#)]);
     let authority = authority(address, Duration::from_secs(10));
-    authority.ask(Subject::App, &info(), NOW).unwrap();
+    authority.ask(&query(), NOW).unwrap();
     let later = NOW.plus_ms(10_000);
-    assert!(matches!(authority.ask(Subject::App, &info(), later), Err(AuthorityError::Denied { .. })));
-    assert!(authority.ask(Subject::App, &info(), NOW).is_err(), "the old lease ended with the no");
+    assert!(matches!(authority.ask(&query(), later), Err(AuthorityError::Denied { .. })));
+    assert!(authority.leased(&query(), NOW).is_none(), "the old lease ended with the no");
 }
 
 #[test]
@@ -214,4 +258,130 @@ fn says_what_it_is() {
     assert_eq!((said.chain_id, said.kms_contract_addr.as_str()), (84532, "0x1"));
     assert_eq!(requests.recv().unwrap().line, "GET /auth HTTP/1.1");
     assert!(matches!(authority.about(), Err(AuthorityError::Answer { .. })));
+}
+
+#[test]
+fn a_lease_covers_one_operation_and_one_ticket() {
+    let (authority, requests) = scripted(Api::Auto, vec![authorized(json!({})); 2]);
+    authority.ask(&with_ticket("t", Operation::AppGetCert), NOW).unwrap();
+    let mut expected = serde_json::to_value(info()).unwrap();
+    expected["operation"] = json!("app_get_cert");
+    expected["launchTicketHash"] = json!("8185a84114cfd5c0fb70e2233dee133cfa6467b58537ece8b27137828baabecc");
+    let seen = requests.recv().unwrap();
+    assert_eq!((seen.line.as_str(), seen.body.parse::<Value>().unwrap()), ("POST /auth/authorizeApp HTTP/1.1", expected));
+    assert!(authority.leased(&with_ticket("t", Operation::AppGetCert), NOW).is_some());
+    let without = Query::new(info(), Operation::AppGetCert, None, ROOT);
+    for other in [with_ticket("u", Operation::AppGetCert), with_ticket("t", Operation::AppGetKey), without] {
+        assert_eq!(authority.leased(&other, NOW), None, "{other:?}");
+    }
+    authority.ask(&Query::new(info(), Operation::KmsServe, None, ROOT), NOW).unwrap();
+    let seen = requests.recv().unwrap();
+    assert!(seen.line.contains("/authorizeKms ") && seen.body.ends_with(r#""operation":"kms_serve"}"#), "{}", seen.body);
+}
+
+#[test]
+fn an_approval_for_other_keys_is_a_refusal_and_ends_the_lease() {
+    for (change, refusal) in [
+        (json!({"currentAppEpoch": 1}), AuthorityError::Epoch { kind: "app", current: 1 }),
+        (json!({"currentRootEpoch": 1_u64 << 32}), AuthorityError::Epoch { kind: "root", current: 1 << 32 }),
+        (json!({"currentRootEpochHash": "cd".repeat(32)}), AuthorityError::Root { registered: Some([0xcd; 32]) }),
+        (json!({"currentRootEpochHash": "00".repeat(32)}), AuthorityError::Root { registered: None }),
+        (json!({"authorized": false, "rejectionReason": "root epoch not registered"}), AuthorityError::Root { registered: None }),
+    ] {
+        let (authority, _requests) = scripted(Api::Auto, vec![authorized(json!({})), authorized(change)]);
+        authority.ask(&query(), NOW).unwrap();
+        assert_eq!((authority.ask(&query(), NOW), authority.leased(&query(), NOW)), (Err(refusal), None));
+    }
+}
+
+#[test]
+fn no_member_of_an_approval_has_a_default_or_another_type() {
+    for member in ["authorized", "currentRootEpoch", "currentAppEpoch", "currentRootEpochHash"] {
+        for value in [json!(null), json!(-1), json!(0.5), json!(""), json!("0"), json!("true"), json!("é".repeat(32)), json!([])] {
+            let (authority, _requests) = scripted(Api::Auto, vec![authorized(json!({member: value})), yes()]);
+            assert!(matches!(authority.ask(&query(), NOW), Err(AuthorityError::Answer { .. })), "{member}: {value}");
+        }
+    }
+}
+
+#[test]
+fn boot_auth_is_asked_only_without_a_ticket_and_where_the_newer_route_never_existed() {
+    let upgrade = |answer| match answer {
+        Err(AuthorityError::Version { needed, .. }) => needed,
+        other => panic!("{other:?}"),
+    };
+    let answers = vec![status(404), yes(), status(404), status(400), status(503), yes(), authorized(json!({})), status(404), yes()];
+    let (authority, requests) = scripted(Api::Auto, answers);
+    authority.ask(&query(), NOW).unwrap();
+    assert_eq!(paths(&requests), ["authorizeApp", "bootAuth/app"]);
+    assert!(upgrade(authority.ask(&with_ticket("t", Operation::AppGetKey), NOW)).contains("0.6.5"));
+    for _failure in 0..3 {
+        assert!(authority.ask(&query(), NOW).unwrap_err().is_temporary());
+    }
+    authority.ask(&query(), NOW).unwrap();
+    assert!(upgrade(authority.ask(&query(), NOW)).contains("0.6.4"));
+    assert_eq!(paths(&requests), ["authorizeApp"; 6]);
+
+    assert!(upgrade(scripted(Api::Authorize, vec![status(404), yes()]).0.ask(&query(), NOW)).contains("0.6.4"));
+    assert!(upgrade(scripted(Api::BootAuth, vec![yes()]).0.ask(&with_ticket("t", Operation::AppGetKey), NOW)).contains("0.6.5"));
+}
+
+#[test]
+fn env_keys_are_current_only_at_epoch_0_of_these_roots() {
+    let epoch = |current: u32| ok(&json!({"currentAppEpoch": current}).to_string());
+    let (authority, requests) = scripted(Api::Auto, vec![status(404), epoch(0), epoch(2), status(404), status(503), ok("{}")]);
+    let check = || authority.check_app_epoch(&AppId([0x44; 20]));
+    assert_eq!([check(), check(), check()], [Ok(()), Ok(()), Err(AuthorityError::Epoch { kind: "app", current: 2 })]);
+    assert!([check(), check(), check()].iter().all(Result::is_err));
+    assert_eq!(paths(&requests), vec![format!("app/0x{}", "44".repeat(20)); 6]);
+
+    let root = |api, epoch: u32, hash: &str| {
+        let about = json!({
+            "status": "ok", "kmsContractAddr": "", "gatewayAppId": "", "chainId": 1, "appImplementation": "",
+            "rootEpoch": epoch, "rootEpochHash": hash.repeat(32),
+        });
+        let (authority, _requests) = scripted(api, vec![ok(&about.to_string())]);
+        authority.check_root(&authority.about().unwrap(), ROOT)
+    };
+    assert_eq!([root(Api::Auto, 0, "ab"), root(Api::BootAuth, 0, "cd")], [Ok(()), Ok(())]);
+    assert_eq!(root(Api::Auto, 0, "cd"), Err(AuthorityError::Root { registered: Some([0xcd; 32]) }));
+    assert_eq!(root(Api::BootAuth, 1, "cd"), Err(AuthorityError::Epoch { kind: "root", current: 1 }));
+}
+
+#[test]
+fn an_snp_guest_is_judged_by_the_authoritys_minimum_tcb() {
+    const MILAN: &str = r#"[{"cpuid":"00a00f11","bootloader":3,"tee":1,"snp":27,"microcode":222}]"#;
+    let listing = |text: &str| ok(&json!({"requirements": text}).to_string());
+    let guest = |snp_tcb| Query::new(BootInfo { tee_variant: "dstack-amd-sev-snp", snp_tcb, ..info() }, Operation::AppGetKey, None, ROOT);
+    let told = |minimums, chip| {
+        let (authority, requests) = scripted(Api::Auto, vec![minimums, authorized(json!({}))]);
+        authority.ask(&guest(chip), NOW)?;
+        assert_eq!(authority.leased(&guest(None), NOW), None, "a lease belongs to one TCB");
+        assert_eq!(requests.recv().unwrap().line, "GET /auth/sevSnpTcbRequirements HTTP/1.1");
+        Ok::<_, AuthorityError>(requests.recv().unwrap().body.parse::<Value>().unwrap()["tcbStatus"].clone())
+    };
+    let tcb = Tcb { fmc: None, boot_loader: 3, tee: 1, snp: 27, microcode: 222 };
+    let chip = ChipTcb { cpuid: 0x00a0_0f11, versions: [tcb; 3] };
+    assert_eq!(told(listing(MILAN), Some(chip)), Ok(json!("UpToDate")));
+    for lower in
+        [Tcb { boot_loader: 2, ..tcb }, Tcb { tee: 0, ..tcb }, Tcb { snp: 26, microcode: 255, ..tcb }, Tcb { microcode: 221, ..tcb }]
+    {
+        for versions in [[lower, tcb, tcb], [tcb, lower, tcb], [tcb, tcb, lower]] {
+            assert_eq!(told(listing(MILAN), Some(ChipTcb { versions, ..chip })), Ok(json!("OutOfDate")), "{versions:?}");
+        }
+    }
+    assert_eq!(told(status(404), Some(chip)), Ok(json!("UpToDate")), "an authority before 0.6.6");
+    for (minimums, chip, names) in [
+        (listing(MILAN), Some(ChipTcb { cpuid: 0x00a0_0f12, ..chip }), "CPUID 00a00f12"),
+        (listing(""), Some(chip), "CPUID 00a00f11"),
+        (listing(MILAN), None, "version 2"),
+        (listing(&MILAN.replace("222", "478")), Some(chip), "expected JSON"),
+        (listing(&MILAN.replace('}', r#","more":1}"#)), Some(chip), "expected JSON"),
+        (status(503), Some(chip), "503"),
+    ] {
+        assert!(told(minimums, chip).unwrap_err().to_string().contains(names), "{names}");
+    }
+    for end in 0..MILAN.len() {
+        assert!(told(listing(&MILAN[..end]), Some(chip)).is_err(), "{end}");
+    }
 }

@@ -14,6 +14,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
+use dstack_attest::x509::unpadded;
 use dstack_attest::{BUNDLE_BYTES_MAX, CollateralBundle, TdxCollateral, X509Pool};
 
 /// Most files looked at.
@@ -88,7 +89,7 @@ impl Found {
                 Ok(())
             }
             _ => {
-                self.certificates.push(bytes.to_vec());
+                self.certificates.push(unpadded(bytes).to_vec());
                 Ok(())
             }
         }
@@ -109,7 +110,7 @@ impl Found {
         }
         for (label, der) in blocks {
             match label.as_str() {
-                "CERTIFICATE" => self.certificates.push(der),
+                "CERTIFICATE" => self.certificates.push(unpadded(&der).to_vec()),
                 "X509 CRL" => self.crls.push(der),
                 other => return Err(format!("a block `{}`", crate::error::printable(other))),
             }

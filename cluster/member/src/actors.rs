@@ -5,12 +5,12 @@ use std::sync::atomic::AtomicBool;
 
 use dstack_actors::adoption::Adoption;
 use dstack_actors::authority::OwnAuthority;
-use dstack_actors::ceremony::{self, ShareFiles, VerifyNodeEvidence};
+use dstack_actors::ceremony::{self, ShareFiles};
 use dstack_actors::combine::Combine;
 use dstack_actors::holder::Holder;
 use dstack_actors::mailbox::Gate;
 use dstack_actors::policy::Policy;
-use dstack_actors::ports::read;
+use dstack_actors::ports::{VerifyNodeEvidence, read};
 use dstack_actors::recorder::{Author, Recorder};
 use dstack_actors::release::{self, Coordinator};
 use dstack_actors::share_holder::ShareHolderPool;
@@ -76,6 +76,7 @@ impl<T: Transport> Actors<T> {
             peers: Arc::clone(peers),
             shares: shares.clone(),
             claims: Arc::clone(&claims),
+            verify_node: Arc::clone(&verify_node),
             holder: Arc::clone(&holder),
             now: Arc::clone(now),
             runtime: runtime.clone(),

@@ -6,8 +6,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use dstack_actors::ceremony::VerifyNodeEvidence;
-use dstack_actors::ports::{Later, Peers, VerifyEvidence, read};
+use dstack_actors::ports::{Later, Peers, VerifyEvidence, VerifyNodeEvidence, read};
 use dstack_ledger::Leaf;
 use dstack_member::joining::{FirstRun, join};
 use dstack_member::ports::{Files, HostAnswer, Network, NodeVerifier};

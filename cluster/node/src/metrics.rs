@@ -42,6 +42,13 @@ pub(crate) const METRICS: &[(&str, &str, &str, &str)] = &[
         "reason",
         "Requests to dstack's admin service that did not pass: unauthorized, or too_many where a password was not even looked at.",
     ),
+    ("kms_node_false_env_keys_total", "counter", "", "Releases that showed an app's published env key to be false. Alert on any."),
+    (
+        "kms_node_server_certificate_expires_seconds",
+        "gauge",
+        "form",
+        "Time until the dstack listener's certificate (attested or plain) or its evidence ends; 0 without one. Alarm below 600.",
+    ),
     ("kms_node_ready", "gauge", "", "1 when this node serves releases."),
 ];
 
@@ -53,6 +60,11 @@ pub(crate) fn refused(code: RefusalCode) {
 /// Counts a request to dstack's admin service that did not pass.
 pub(crate) fn admin_denied(reason: &'static str) {
     metrics::counter!("kms_node_admin_denied_total", "reason" => reason).increment(1);
+}
+
+/// Counts a release whose env key contradicts the published one.
+pub(crate) fn false_env_key() {
+    metrics::counter!("kms_node_false_env_keys_total").increment(1);
 }
 
 /// Every metric of this binary.

@@ -41,6 +41,8 @@ pub(crate) struct Gate {
     until_index: AtomicU64,
     /// The leader that is known to have a majority.
     backed: Mutex<Option<LeaderId>>,
+    /// When a leader with a majority last sent entries, a heartbeat or a part of a snapshot; at first, the start of this process.
+    heard: Mutex<Instant>,
     /// The newest candidate that this node gave its vote.
     granted: Mutex<Option<LeaderId>>,
     /// Seats that are banned as leaders, with the end of each ban.
@@ -62,6 +64,7 @@ impl Gate {
             terms_to: AtomicU64::new(0),
             until_index: AtomicU64::new(0),
             backed: Mutex::default(),
+            heard: Mutex::new(Instant::now()),
             granted: Mutex::default(),
             cut_off: Mutex::default(),
             censor: Mutex::default(),
@@ -141,6 +144,14 @@ impl Gate {
     /// Whether `leader` is known to have a majority.
     pub(crate) fn is_backed(&self, leader: &LeaderId) -> bool {
         locked(&self.backed).as_ref() == Some(leader)
+    }
+
+    pub(crate) fn note_heard(&self) {
+        *locked(&self.heard) = Instant::now();
+    }
+
+    pub(crate) fn leader_silence(&self) -> Duration {
+        locked(&self.heard).elapsed()
     }
 
     pub(crate) fn note_granted(&self, candidate: LeaderId) {

@@ -364,6 +364,11 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         self.raft().metrics().borrow_watched().current_leader.and_then(seat_of)
     }
 
+    /// Time since this node last heard from another leader that has a majority; zero while it leads itself.
+    pub fn leader_silence(&self) -> Duration {
+        if self.status().leadership.is_leader { Duration::ZERO } else { self.shared.server.gate.leader_silence() }
+    }
+
     pub fn status(&self) -> RaftStatus {
         status::status(self.seat(), &self.raft().metrics().borrow_watched(), &self.shared.server.gate)
     }

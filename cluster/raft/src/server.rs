@@ -144,6 +144,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         if let Some(asked_to_stand_again) = self.check_backed(&request.vote).await? {
             return higher_vote(asked_to_stand_again);
         }
+        self.gate.note_heard();
         let mut matched = self.appending.lock().await;
         let own = self.raft.with_raft_state(|state| (state.local_committed().copied(), state.log_ids.clone())).await;
         let (committed, log) = own.map_err(|fatal| stopped(&fatal))?;
@@ -288,6 +289,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
             let asked = VoteWire::try_from(&asked_to_stand_again).map_err(rpc::RpcFormatError::from)?;
             return Ok(rpc::encode(&SnapshotResponseWire::Done(asked))?);
         }
+        self.gate.note_heard();
         // The lock is held until the snapshot is installed. A leader that restarts the transfer has to wait, and then finds it installed.
         let Ok(mut incoming) = self.incoming.try_lock() else {
             return Err(Refused::Snapshot { detail: "the one before is still being checked".to_owned() });

@@ -165,6 +165,10 @@ impl AttestVerifier {
                 AttestError::CollateralExpired { part, expired_at_ms, now_ms } => {
                     PeerVerifyError::CollateralExpired { part, expired_at_ms, now_ms }
                 }
+                // The sender is not at fault here, so the refusal says who must act.
+                error if error.missing_collateral().is_some() => {
+                    PeerVerifyError::Evidence { class: error.class().as_str(), detail: format!("{error}; {}", error.explain().fix) }
+                }
                 error => PeerVerifyError::Evidence { class: error.class().as_str(), detail: error.to_string() },
             }
         })?;

@@ -6,13 +6,15 @@ use std::sync::Arc;
 
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair};
+use dstack_certificates::P256Key;
+use dstack_secret::Secret;
 use rcgen::PublicKeyData;
 use rustls::sign::{Signer, SigningKey};
 use rustls::{SignatureAlgorithm, SignatureScheme};
 
 use crate::error::RatlsError;
 
-/// A fresh P-256 key pair without a way to copy or print its private half.
+/// A P-256 key pair without a way to copy or print its private half.
 pub struct CertificateKey {
     pair: Arc<EcdsaKeyPair>,
 }
@@ -26,6 +28,18 @@ impl CertificateKey {
         let pair =
             EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING).map_err(|_unspecified| RatlsError::Key { operation: "generate" })?;
         Ok(Self { pair: Arc::new(pair) })
+    }
+
+    /// Imports a derived key.
+    ///
+    /// # Errors
+    /// [`RatlsError::Key`], if the scalar is 0 or not below the group order.
+    pub fn from_scalar(scalar: &Secret<32>) -> Result<Self, RatlsError> {
+        let pair = P256Key::from_scalar(scalar).ok().and_then(|key| {
+            scalar
+                .expose(|bytes| EcdsaKeyPair::from_private_key_and_public_key(&ECDSA_P256_SHA256_ASN1_SIGNING, bytes, key.der_bytes()).ok())
+        });
+        Ok(Self { pair: Arc::new(pair.ok_or(RatlsError::Key { operation: "import" })?) })
     }
 
     /// SubjectPublicKeyInfo, DER.

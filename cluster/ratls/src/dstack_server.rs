@@ -4,7 +4,7 @@
 //! decodes, or the handshake fails. The routes authorize each request afterwards.
 //! Source: dstack/kms-api.md §2 ("later").
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -43,31 +43,37 @@ pub struct DstackPeer {
 /// Verifies evidence in dstack's encoding; `None` if it is invalid or the verifier is busy.
 pub type Verify = Arc<dyn Fn(Arc<[u8]>) -> Pin<Box<dyn Future<Output = Option<Arc<VerifiedIdentity>>> + Send>> + Send + Sync>;
 
-/// The server's certificate chain: leaf and issuing CA. Handshakes fail until one is installed.
+/// The server's certificate chain. Handshakes fail until one is installed.
 #[derive(Debug, Default)]
-pub struct ServerChain(RwLock<Option<Arc<CertifiedKey>>>);
+pub struct ServerChain {
+    installed: RwLock<Option<Arc<CertifiedKey>>>,
+    /// Hosts whose clients get another chain.
+    exception: Option<(Vec<String>, Arc<Self>)>,
+}
 
 impl ServerChain {
+    /// A chain for all clients except those that call one of `hosts`, which get `other`. A client that calls an IP address sends no server
+    /// name (RFC 6066 §3), so any address among `hosts` selects all such clients.
+    #[must_use]
+    pub fn except_for(hosts: Vec<String>, other: Arc<Self>) -> Self {
+        Self { installed: RwLock::default(), exception: Some((hosts, other)) }
+    }
+
     /// Replaces the chain for new handshakes. `chain` is DER with the leaf first; `key` belongs to the leaf.
     pub fn install(&self, chain: Vec<Vec<u8>>, key: &CertificateKey) {
         let chain = chain.into_iter().map(CertificateDer::from).collect();
         let certified = Arc::new(CertifiedKey::new(chain, key.for_tls()));
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Some(certified);
-    }
-
-    #[must_use]
-    pub fn is_installed(&self) -> bool {
-        self.current().is_some()
-    }
-
-    fn current(&self) -> Option<Arc<CertifiedKey>> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+        *self.installed.write().unwrap_or_else(PoisonError::into_inner) = Some(certified);
     }
 }
 
 impl ResolvesServerCert for ServerChain {
-    fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.current()
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let is_called = |host: &String| hello.server_name().map_or_else(|| host.parse::<IpAddr>().is_ok(), |name| name == host);
+        match &self.exception {
+            Some((hosts, other)) if hosts.iter().any(is_called) => other.resolve(hello),
+            _ => self.installed.read().unwrap_or_else(PoisonError::into_inner).clone(),
+        }
     }
 }
 

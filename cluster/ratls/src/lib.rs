@@ -21,6 +21,7 @@ pub mod certificate_key;
 pub mod certificate_source;
 pub mod client;
 mod dial;
+mod direct_issuer;
 pub mod dstack_server;
 pub mod error;
 #[doc(hidden)]

@@ -29,7 +29,10 @@ use tokio::task::JoinHandle;
 use tokio_rustls::TlsConnector;
 
 use crate::certificate::CertifiedIdentity;
+use crate::direct_issuer::DirectIssuer;
 use crate::http_client::{Http1Connection, read_body};
+use crate::peer_certificate::{Binding, ParsedPeer, PeerCertificate, PeerRole};
+use crate::peer_verifier::{PeerVerifier, PeerVerifyError};
 use crate::probe::RecordingVerifier;
 use crate::tls::{InjectedTime, provider};
 use crate::{Now, RatlsError};
@@ -45,8 +48,11 @@ const USAGE: &str = "kms:rpc";
 pub enum ServerTrust<'a> {
     /// None. Used only to fetch the root that the server claims.
     AnyServer,
-    /// Its chain ends at this root (PEM), names the host, and its usage is `kms:rpc`.
+    /// Its certificate is signed by this root (PEM) itself, names the host, and has the usage `kms:rpc`.
     Root(&'a str),
+    /// As [`Self::Root`], under any host name: every node of the KMS will do, and a guest's host chooses the address anyway
+    /// (dstack/0.6.7.md §3).
+    Kms(&'a str),
     /// Its chain ends at this root and names the host, and its certificate is of one of these apps: a gateway.
     App {
         /// PEM.
@@ -93,6 +99,9 @@ pub enum RpcCallError {
         /// The id found, hex.
         got: Option<String>,
     },
+    /// The evidence that was demanded of the server is missing or unacceptable.
+    #[error("{host}: the server's attestation is refused: {reason}")]
+    Evidence { host: String, reason: String },
     /// The server returned an error status. `answer` is the start of its body.
     #[error("{host} refuses {method} with status {status}: {answer}")]
     Refused { host: String, method: &'static str, status: u16, answer: String },
@@ -120,6 +129,7 @@ pub struct RpcTarget<'a> {
 pub struct RpcClient {
     tls: Arc<ClientConfig>,
     check: Check,
+    evidence: Option<(Arc<dyn PeerVerifier>, Now)>,
 }
 
 impl RpcClient {
@@ -149,13 +159,15 @@ impl RpcClient {
         let provider = provider();
         let verifier: Arc<dyn ServerCertVerifier> = match trust {
             ServerTrust::AnyServer => RecordingVerifier::new(provider.signature_verification_algorithms),
-            ServerTrust::Root(pem) | ServerTrust::App { root: pem, .. } => {
+            ServerTrust::Root(pem) | ServerTrust::Kms(pem) | ServerTrust::App { root: pem, .. } => {
                 let mut roots = RootCertStore::empty();
                 let der = certificate_of_pem(pem).map_err(|error| refused(format!("root certificate: {error}")))?;
                 roots.add(der.into()).map_err(|error| refused(format!("root certificate: {error}")))?;
-                WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
+                let webpki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
                     .build()
-                    .map_err(|error| refused(error.to_string()))?
+                    .map_err(|error| refused(error.to_string()))?;
+                let checks_name = !matches!(trust, ServerTrust::Kms(_));
+                if matches!(trust, ServerTrust::App { .. }) { webpki } else { Arc::new(DirectIssuer { webpki, checks_name }) }
             }
         };
         let builder = ClientConfig::builder_with_details(provider, Arc::new(InjectedTime(Arc::clone(now))))
@@ -171,13 +183,19 @@ impl RpcClient {
         tls.resumption = Resumption::disabled();
         let check = match trust {
             ServerTrust::AnyServer => Check::Nothing,
-            ServerTrust::Root(_) => Check::Usage,
+            ServerTrust::Root(_) | ServerTrust::Kms(_) => Check::Usage,
             ServerTrust::App { app_ids, root } => {
                 let root = certificate_of_pem(root).map_err(|error| refused(format!("root certificate: {error}")))?;
                 Check::App { app_ids: app_ids.to_ascii_lowercase(), root }
             }
         };
-        Ok(Self { tls: Arc::new(tls), check })
+        Ok(Self { tls: Arc::new(tls), check, evidence: None })
+    }
+
+    /// Sends requests only to servers whose certificate carries evidence that `verifier` accepts.
+    #[must_use]
+    pub fn requiring_evidence(self, verifier: Arc<dyn PeerVerifier>, now: &Now) -> Self {
+        Self { evidence: Some((verifier, Arc::clone(now))), ..self }
     }
 
     /// Connects over TCP and makes one call.
@@ -208,7 +226,9 @@ impl RpcClient {
         let name = ServerName::try_from(host.to_owned())
             .map_err(|error| RpcCallError::Setup { host: host.to_owned(), reason: error.to_string() })?;
         let stream = TlsConnector::from(Arc::clone(&self.tls)).connect(name, stream).await.map_err(|error| unreachable(target, &error))?;
-        self.require(stream.get_ref().1.peer_certificates().unwrap_or_default(), target)?;
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        self.require(chain, target)?;
+        self.require_evidence(chain).map_err(|error| RpcCallError::Evidence { host: host.to_owned(), reason: error.to_string() })?;
         let (requests, connection) = Http1Connection::open(stream).await.map_err(|error| unreachable(target, &error))?;
         Ok(RpcConnection { requests, driver: tokio::spawn(async { drop(connection.await) }) })
     }
@@ -246,6 +266,20 @@ impl RpcConnection {
 }
 
 impl RpcClient {
+    fn require_evidence(&self, chain: &[CertificateDer<'_>]) -> Result<(), PeerVerifyError> {
+        let Some((verifier, now)) = &self.evidence else { return Ok(()) };
+        let leaf = ParsedPeer::parse_of_any_issuer(chain.first().ok_or(PeerVerifyError::NoEvidence)?)?;
+        let certificate = PeerCertificate {
+            role: PeerRole::Server,
+            evidence: leaf.evidence.as_deref().ok_or(PeerVerifyError::NoEvidence)?,
+            spki: &leaf.spki,
+            binding: Binding::Dstack,
+            not_after: leaf.not_after,
+            now: now(),
+        };
+        verifier.verify_peer(&certificate).map(drop)
+    }
+
     /// Checks usage or app id. The host name is not enough, because any app's certificate under the same root might carry it.
     fn require(&self, chain: &[CertificateDer<'_>], target: RpcTarget<'_>) -> Result<(), RpcCallError> {
         let claims = || chain.first().map(|leaf| CertificateClaims::read(leaf)).transpose().map_err(|error| unreachable(target, &error));
@@ -253,10 +287,7 @@ impl RpcClient {
         match &self.check {
             Check::Nothing => Ok(()),
             Check::Usage => match claims()?.and_then(|claims| claims.usage) {
-                Some(usage) if usage == USAGE && !is_below_an_app(chain) => Ok(()),
-                Some(usage) if usage == USAGE => {
-                    Err(RpcCallError::Usage { host: host(), got: Some(format!("{usage} by the CA of an app")) })
-                }
+                Some(usage) if usage == USAGE => Ok(()),
                 got => Err(RpcCallError::Usage { host: host(), got }),
             },
             // dstack/util-and-deploy.md §9: the text must contain the id. `any` disables this check, but not that of the chain.
@@ -269,14 +300,8 @@ impl RpcClient {
     }
 }
 
-/// Whether the chain includes an app's CA. The app's guests hold its key and can issue any usage. Its name constraints exclude only the KMS
-/// hosts that existed when it was issued.
-fn is_below_an_app(chain: &[CertificateDer<'_>]) -> bool {
-    chain.iter().skip(1).any(|ca| CertificateClaims::read(ca).map_or(true, |claims| claims.app_id.is_some()))
-}
-
 /// Whether the leaf's app id is authentic: the root signed the leaf, or a CA that the root issued for this app did. Other CAs under the
-/// root, such as those of KMS nodes, can write any id.
+/// root can write any id.
 fn names_app(chain: &[CertificateDer<'_>], root: &[u8]) -> bool {
     let Some((leaf, others)) = chain.split_first() else { return false };
     let (Ok(leaf), Ok(root)) = (Certificate::read(leaf), Certificate::read(root)) else { return false };
@@ -368,21 +393,5 @@ mod tests {
             assert!(!counts(&other, &[&other]), "{app:?} {usage:?}");
         }
         assert!(!counts(&right, &[]) && !names_app(&[], &root.der));
-    }
-
-    #[test]
-    fn s8_an_apps_ca_makes_no_kms_server() {
-        let root = made(None, &[]);
-        let node = made(Some(&root), &[]);
-        let app = made(Some(&root), &[(names::APP_ID, APP), (names::USAGE, b"app:ca")]);
-        let below = |cas: &[&Signer]| {
-            let leaf = made(Some(cas[0]), &[(names::USAGE, USAGE.as_bytes())]);
-            let chain: Vec<_> = [&leaf].into_iter().chain(cas.iter().copied()).map(|one| one.der.clone()).collect();
-            is_below_an_app(&chain)
-        };
-        assert!(!below(&[&node, &root]) && !below(&[&root]));
-        assert!(below(&[&app, &root]) && below(&[&node, &app]));
-        let broken = CertificateDer::from(vec![0x30, 0x00]);
-        assert!(is_below_an_app(&[node.der, broken]), "what cannot be read counts for nothing good");
     }
 }

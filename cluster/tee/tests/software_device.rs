@@ -74,7 +74,7 @@ fn whole_evidence_has_the_log_with_its_digests_and_verifies() {
         assert_ne!(statement(&device.whole_evidence([8; 64]).unwrap()), statement(&whole), "another statement");
         if let PlatformEvidence::Tdx(td) = Attestation::decode(&whole).unwrap().platform {
             assert_eq!(TdxEvent::log_to_json(&td.event_log), device.quote([9; 64]).unwrap().event_log);
-            assert!(td.event_log.len() == 7 && td.event_log.iter().all(|event| event.digest.len() == 48));
+            assert!(td.event_log.len() == 10 && td.event_log.iter().all(|event| event.digest.len() == 48));
         }
         let config = |evidence: &[u8]| Attestation::decode(evidence).unwrap().config;
         assert_eq!(config(&with_vm_config(whole.clone(), "{}").unwrap()), config(&whole), "its own stays");

@@ -1,4 +1,4 @@
-//! The published Rust SDK against a running agent. Environment and purpose: see `../../python/check.py`.
+//! The published Rust SDK against a running agent. Environment and purpose: see `../../README.md`.
 
 use anyhow::{Context as _, ensure};
 use dstack_sdk::dstack_client::DstackClient;
@@ -45,10 +45,11 @@ async fn main() -> anyhow::Result<()> {
 
     let quote = client.get_quote(b"report data of rust".to_vec()).await?;
     ensure!(quote.quote.contains(&hex::encode("report data of rust")), "report data");
-    ensure!(quote.replay_rtmrs()?[&3] == info.tcb_info.rtmr3, "the log does not replay");
+    let tcb = &info.tcb_info;
+    ensure!(quote.replay_rtmrs()?.values().eq([&tcb.rtmr0, &tcb.rtmr1, &tcb.rtmr2, &tcb.rtmr3]), "the log does not replay");
     ensure!(client.attest(b"report data of rust".to_vec()).await?.decode_attestation()?.len() > 500, "attestation");
     ensure!(client.get_quote(vec![0; 65]).await.is_err(), "65 bytes of report data were taken");
-    println!("rust    get_quote, attest; the log replays to RTMR3");
+    println!("rust    get_quote, attest; the log replays to all four registers");
 
     for algorithm in ["ed25519", "secp256k1"] {
         let signed = client.sign(algorithm, b"a message".to_vec()).await?;

@@ -11,7 +11,7 @@ pub enum Class {
     ParseTruncated,
     /// The encoding is invalid.
     ParseMalformed,
-    /// A length reaches beyond its buffer.
+    /// A length or count does not fit its buffer, its limit or its fixed size.
     ParseLength,
     /// Bytes are left over after the end.
     ParseTrailingBytes,

@@ -56,7 +56,7 @@ impl CollateralBundle {
     /// `"x509":{"certificates":["<hex DER>"…],"crls":[…]}`. Nothing in it is verified yet.
     ///
     /// # Errors
-    /// [`AttestError::Length`] above a cap, [`AttestError::UnsupportedVersion`] for another format, else [`AttestError::Malformed`].
+    /// Class `parse.length` above a cap, [`AttestError::UnsupportedVersion`] for another format, else [`AttestError::Malformed`].
     pub fn parse(json: &[u8]) -> Result<Self, AttestError> {
         let malformed = |why| AttestError::Malformed { part: "collateral bundle", why };
         capped(json, "collateral bundle", BUNDLE_BYTES_MAX)?;
@@ -83,7 +83,7 @@ impl CollateralBundle {
     /// Builds a bundle in canonical form: members in order, no white space.
     ///
     /// # Errors
-    /// [`AttestError::Length`] above a cap, else what [`Self::parse`] refuses.
+    /// Class `parse.length` above a cap, else what [`Self::parse`] refuses.
     pub fn compose(tdx: &BTreeMap<[u8; 6], TdxCollateral>, x509: &X509Pool) -> Result<Self, AttestError> {
         capped_count(tdx.len())?;
         let raw = RawBundle {
@@ -221,9 +221,7 @@ impl CollateralBundle {
 
 const fn capped_count(count: usize) -> Result<(), AttestError> {
     match count > BUNDLE_PLATFORMS_MAX {
-        true => {
-            Err(AttestError::Length { part: "platforms of the collateral bundle", length_bytes: count, limit_bytes: BUNDLE_PLATFORMS_MAX })
-        }
+        true => Err(AttestError::Count { part: "platforms of the collateral bundle", count, count_max: BUNDLE_PLATFORMS_MAX }),
         false => Ok(()),
     }
 }

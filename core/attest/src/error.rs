@@ -40,7 +40,35 @@ pub enum AttestError {
         /// The largest permitted length.
         limit_bytes: usize,
     },
-    /// Bytes other than zero padding follow the end.
+    /// A part of a fixed size has another one.
+    #[error("{part}: {length_bytes} bytes, must be exactly {expected_bytes}")]
+    Size {
+        /// Name of the part.
+        part: &'static str,
+        /// The claimed length.
+        length_bytes: usize,
+        /// The only permitted length.
+        expected_bytes: usize,
+    },
+    /// A list has more entries than its limit or its buffer allows.
+    #[error("{part}: {count} entries, limit {count_max}")]
+    Count {
+        /// Name of the list.
+        part: &'static str,
+        /// The entries claimed, or read before the refusal.
+        count: usize,
+        /// The largest permitted number.
+        count_max: usize,
+    },
+    /// A measured document has a member that this build does not know. The verifier must be updated.
+    #[error("{part}: unknown member {name:?}")]
+    UnknownMember {
+        /// Name of the document.
+        part: &'static str,
+        /// The beginning of the member's name.
+        name: String,
+    },
+    /// Bytes follow the end, and are not padding that the format allows.
     #[error("{part}: {count_bytes} bytes left over after the end")]
     TrailingBytes {
         /// Name of the part that they follow.
@@ -235,6 +263,20 @@ pub enum AttestError {
         /// The reported TCB, hex as in the report.
         reported_tcb: String,
     },
+    /// AMD issued the certificate, but for another key than the report names. Typically the host kept it across a firmware update.
+    #[error("the certificate is {why}; the report needs that of chip {chip_id} at reported tcb {reported_tcb}")]
+    VekMismatch {
+        /// [`Class::BindingChipId`] or [`Class::BindingTcb`].
+        class: Class,
+        /// Description of the mismatch.
+        why: &'static str,
+        /// The chip that the report names, hex.
+        chip_id: String,
+        /// The reported TCB, hex as in the report.
+        reported_tcb: String,
+        /// Whether the report names a VLEK, whose certificate only the cloud provider can obtain.
+        vlek: bool,
+    },
     /// No level of the collateral fits the platform.
     #[error("no tcb level of {part} fits the platform")]
     NoTcbLevel {
@@ -244,6 +286,9 @@ pub enum AttestError {
     /// The guest runs in debug mode: its memory is open to the host. Never accepted.
     #[error("the guest runs in debug mode")]
     Debug,
+    /// The host's quoting enclave runs in debug mode, so its key is not secret. Never accepted.
+    #[error("the quoting enclave runs in debug mode")]
+    QeDebug,
     /// The TCB status is not allowed. The platform's operator must update it.
     #[error("tcb status {status} is not allowed")]
     TcbStatus {
@@ -280,13 +325,13 @@ pub enum AttestError {
     /// The user data does not match the request.
     #[error("user data is not the expected one")]
     UserData,
-    /// The report and its certificate name different chips.
+    /// The host hides the chip's identity from the report.
     #[error("chip id: {why}")]
     ChipId {
         /// Description of the mismatch.
         why: &'static str,
     },
-    /// The firmware versions in a report contradict each other or the certificate.
+    /// The firmware versions in a report contradict each other.
     #[error("firmware versions: {why}")]
     FirmwareVersion {
         /// Description of the contradiction.
@@ -303,6 +348,9 @@ pub enum AttestError {
     /// The TPM half is not bound to the quote.
     #[error("tpm quote is not bound to the td quote")]
     TpmQuote,
+    /// The vendor issued the TPM's certificate, but for another key than the quote binds.
+    #[error("the attestation key's certificate is of another key")]
+    AkMismatch,
     /// The PCR selection is not the wanted one.
     #[error("pcr selection: {why}")]
     PcrSelection {
@@ -375,6 +423,9 @@ pub enum AttestError {
     },
 }
 
+/// Reason of the one [`AttestError::GuestPolicy`] that is not about the launch of the guest.
+pub(crate) const VLEK_REFUSED: &str = "signed by a VLEK, which the policy does not take";
+
 fn url_suffix(from: &Option<String>) -> String {
     from.as_ref().map(|url| format!(", published at {url}")).unwrap_or_default()
 }
@@ -385,7 +436,9 @@ impl AttestError {
     pub fn missing_collateral(&self) -> Option<MissingItem> {
         match self {
             Self::CollateralMissing { fmspc } => Some(MissingItem::Tdx(bytes_of(fmspc)?)),
-            Self::VekMissing { chip_id, reported_tcb } => Some(MissingItem::Chip { id: bytes_of(chip_id)?, tcb: bytes_of(reported_tcb)? }),
+            Self::VekMissing { chip_id, reported_tcb } | Self::VekMismatch { chip_id, reported_tcb, vlek: false, .. } => {
+                Some(MissingItem::Chip { id: bytes_of(chip_id)?, tcb: bytes_of(reported_tcb)? })
+            }
             Self::IssuerUnknown { from: Some(url), .. } | Self::CrlMissing { from: Some(url), .. } if !url.contains("kdsintf.amd.com") => {
                 Some(MissingItem::Link(url.clone()))
             }
@@ -415,11 +468,11 @@ impl AttestError {
         match self {
             Self::Truncated { .. } => Class::ParseTruncated,
             Self::Malformed { .. } => Class::ParseMalformed,
-            Self::Length { .. } => Class::ParseLength,
+            Self::Length { .. } | Self::Size { .. } | Self::Count { .. } => Class::ParseLength,
             Self::TrailingBytes { .. } => Class::ParseTrailingBytes,
             Self::Field { .. } => Class::ParseField,
             Self::WrongTee { .. } => Class::TypeWrongTee,
-            Self::UnsupportedVersion { .. } => Class::TypeUnsupportedVersion,
+            Self::UnsupportedVersion { .. } | Self::UnknownMember { .. } => Class::TypeUnsupportedVersion,
             Self::NotAQuote { .. } => Class::TypeNotAQuote,
             Self::BodySignature => Class::SigBody,
             Self::QeReportSignature => Class::SigQeReport,
@@ -441,7 +494,7 @@ impl AttestError {
                 Class::CollateralMismatch
             }
             Self::NoTcbLevel { .. } => Class::CollateralNoTcbLevel,
-            Self::Debug => Class::PolicyDebug,
+            Self::Debug | Self::QeDebug => Class::PolicyDebug,
             Self::TcbStatus { .. } | Self::TcbGraceOver { .. } | Self::TcbAdvisory { .. } | Self::TcbEvaluation { .. } => {
                 Class::PolicyTcbStatus
             }
@@ -453,7 +506,8 @@ impl AttestError {
             Self::UserData | Self::Document { .. } => Class::BindingUserData,
             Self::ChipId { .. } => Class::BindingChipId,
             Self::FirmwareVersion { .. } => Class::BindingTcb,
-            Self::TpmQuote => Class::BindingTpmQuote,
+            Self::VekMismatch { class, .. } => *class,
+            Self::TpmQuote | Self::AkMismatch => Class::BindingTpmQuote,
             Self::PcrSelection { .. } => Class::PcrSelection,
             Self::PcrDigest => Class::PcrDigestMismatch,
             Self::ReplayMismatch { .. } => Class::EventlogReplayMismatch,

@@ -4,7 +4,7 @@
 
 use x509_parser::time::ASN1Time;
 
-use crate::{AttestError, Class};
+use crate::{AttestError, Class, error::VLEK_REFUSED};
 
 /// A refusal as expectation, finding and remedy.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,7 +22,35 @@ impl AttestError {
     #[must_use]
     pub fn explain(&self) -> Explanation {
         let (expected, got) = self.sides();
-        Explanation { expected, got, fix: self.class().fix() }
+        Explanation { expected, got, fix: self.fix() }
+    }
+
+    /// The remedy. Errors of one class can be the fault of different parties: the guest, its host or the verifier.
+    fn fix(&self) -> &'static str {
+        match self {
+            Self::UnknownMember { .. } => "update the verifier: the guest is of a later version",
+            Self::Algorithm { .. } => "give evidence that uses the algorithms of docs/attestation.md",
+            Self::IssuerUnknown { .. } => "add the issuer's certificate to the verifier's collateral, or name a test root as trusted",
+            Self::CrlMissing { .. } => "add the issuer's revocation list to the verifier's collateral",
+            Self::CollateralMissing { .. } => "add this platform to the verifier's collateral",
+            Self::VekMissing { .. } | Self::VekMismatch { vlek: false, .. } => {
+                "bring the certificate of this chip at this TCB, with the evidence or in the verifier's collateral"
+            }
+            Self::VekMismatch { vlek: true, .. } => "have the cloud provider supply its VLEK certificate for this TCB",
+            Self::ChipId { .. } => "have the host's operator stop masking the chip's id and key",
+            Self::FirmwareVersion { .. } => "have the host's operator correct the platform's firmware configuration",
+            Self::AkMismatch => "read the certificate from the TPM again, together with the other parts",
+            Self::QeDebug => "have the host's operator install Intel's production quoting enclave",
+            Self::GuestPolicy { why: VLEK_REFUSED } => "accept VLEKs in the policy, or use a host that signs with its VCEK",
+            Self::Document { .. } => "give the document that the guest was launched with, byte for byte",
+            Self::CertExpired { .. } => "bring evidence or collateral with a current certificate, or compare the clocks",
+            Self::DocumentExpired { .. } => "make fresh evidence, or compare the clocks",
+            Self::CollateralExpired { .. } | Self::TcbEvaluation { .. } => "refresh the verifier's collateral",
+            Self::NotYetValid { .. } => "compare the clocks; for an earlier time, use the collateral of that time",
+            Self::TcbStatus { status } if status == "Revoked" => "update the platform's firmware: no policy accepts this status",
+            Self::TcbAdvisory { .. } => "update the platform's firmware, or stop refusing the advisory in the policy",
+            other => other.class().fix(),
+        }
     }
 
     fn sides(&self) -> (String, String) {
@@ -34,15 +62,27 @@ impl AttestError {
             Self::Length { part, length_bytes, limit_bytes } => {
                 (format!("at most {limit_bytes} bytes of {part}"), format!("{length_bytes} bytes"))
             }
-            Self::TrailingBytes { part, count_bytes } => (format!("nothing but zero padding after {part}"), format!("{count_bytes} bytes")),
-            Self::Field { field, why } => (format!("{field} of its stated type and size"), (*why).to_owned()),
+            Self::Size { part, length_bytes, expected_bytes } => {
+                (format!("exactly {expected_bytes} bytes of {part}"), format!("{length_bytes} bytes"))
+            }
+            Self::Count { part, count, count_max } => (format!("at most {count_max} entries of {part}"), format!("{count} entries")),
+            Self::UnknownMember { part, name } => (format!("only known members of the {part}"), format!("{name:?}")),
+            Self::VekMismatch { why, chip_id, reported_tcb, .. } => {
+                (format!("the certificate of chip {chip_id} at reported tcb {reported_tcb}"), format!("one {why}"))
+            }
+            Self::ChipId { why } => ("a report that identifies its chip".to_owned(), (*why).to_owned()),
+            Self::FirmwareVersion { why } => ("firmware versions that agree with each other".to_owned(), (*why).to_owned()),
+            Self::Document { document, field } => (format!("the {document} that {field} binds"), "another one".to_owned()),
+            Self::QeDebug => ("a production quoting enclave".to_owned(), "debug mode".to_owned()),
+            Self::TrailingBytes { part, count_bytes } => (format!("no data after the end of {part}"), format!("{count_bytes} bytes")),
+            Self::Field { field, why } => (format!("a permitted type, size and value of {field}"), (*why).to_owned()),
             Self::WrongTee { got } => ("a TD (type 0x81)".to_owned(), format!("TEE type {got:#x}")),
             Self::UnsupportedVersion { part, got } => (format!("a version of {part} that is read here"), got.to_string()),
             Self::BodySignature => ("a signature by the attested key over the evidence".to_owned(), "one that does not verify".to_owned()),
             Self::Algorithm { part, got } => (format!("an allowed signature algorithm of {part}"), got.clone()),
             Self::UntrustedRoot { chain } => (format!("a trusted root at the end of the {chain}"), "another one".to_owned()),
             Self::PathLength { chain, count } => {
-                (format!("a {chain} no longer than its certificates allow"), format!("{count} certificates"))
+                (format!("a {chain} no longer than the platform and its certificates allow"), format!("{count} certificates"))
             }
             Self::Revoked { chain, serial } => (format!("no revoked certificate in the {chain}"), format!("serial {serial}, revoked")),
             Self::CertExpired { part, expired_at_ms, now_ms }
@@ -88,8 +128,8 @@ impl Class {
         match self {
             Self::ParseTruncated => "the encoding is whole",
             Self::ParseMalformed => "the bytes are of the format",
-            Self::ParseLength => "every length stays inside its buffer and its cap",
-            Self::ParseTrailingBytes => "nothing but padding follows the end",
+            Self::ParseLength => "every length and count fits its buffer, its limit or its fixed size",
+            Self::ParseTrailingBytes => "nothing follows the end, except padding where the format allows it",
             Self::ParseField => "every field has its stated type and size",
             Self::TypeWrongTee => "the evidence is of a kind of TEE that is served",
             Self::TypeUnsupportedVersion => "the version is one that is read here",
@@ -148,9 +188,8 @@ impl Class {
             Self::ChainSignature | Self::ChainInvalid | Self::ChainNotCa | Self::ChainPathLength => {
                 "do not trust it; if the collateral is old, refresh it and try again"
             }
-            Self::ChainCrlMismatch | Self::CollateralSignature | Self::CollateralMismatch | Self::CollateralNoTcbLevel => {
-                "refresh the platform's collateral"
-            }
+            Self::CollateralNoTcbLevel => "update the platform's firmware; if it is newer than the collateral, refresh that",
+            Self::ChainCrlMismatch | Self::CollateralSignature | Self::CollateralMismatch => "refresh the platform's collateral",
             Self::ChainRevoked => "the vendor withdrew this platform's certificate: take the machine out of service",
             Self::TimeCertExpired | Self::TimeNotYetValid | Self::TimeCollateralExpired => {
                 "make fresh evidence, refresh the collateral, or compare the clocks"
@@ -159,8 +198,10 @@ impl Class {
             Self::PolicyTcbStatus => "update the platform's firmware, or accept the status in the policy if you mean it",
             Self::PolicyTdAttributes | Self::PolicyServiceTd => "start the guest with allowed attributes",
             Self::PolicyMeasurement => "run the measured code that the policy names, or have the policy changed",
-            Self::BindingReportData | Self::BindingNonce | Self::BindingUserData => "make evidence for this request; it may be a replay",
-            Self::BindingChipId | Self::BindingTcb => "give the certificate of this chip at this TCB",
+            Self::BindingReportData | Self::BindingNonce | Self::BindingUserData => {
+                "make all parts of the evidence for this request; it may be a replay"
+            }
+            Self::BindingChipId | Self::BindingTcb => "bring the certificate of this chip at this TCB",
             Self::BindingTpmQuote => "make both halves of the evidence together",
             Self::PcrSelection | Self::PcrDigestMismatch => "quote the PCRs that the reference lists and send their values",
             Self::EventlogReplayMismatch | Self::EventlogEventDigest | Self::EventlogBadIndex => {

@@ -8,7 +8,7 @@ use dstack_protocol::{AppId, Platform, TcbStatus, UnixMillis, binding};
 use sha2::{Digest, Sha256};
 
 use crate::{
-    AttestError, TcbAcceptance, TcbFacts,
+    AttestError, GpuFacts, TcbAcceptance, TcbFacts,
     eventlog::{ProvenEvents, replay_runtime, tpm as tpm_log},
     gcp::{Instance, VerifiedVtpm},
     nitro::VerifiedDocument,
@@ -35,10 +35,13 @@ pub struct VerifiedIdentity {
     os_image_hash: Option<[u8; 32]>,
     key_provider: Vec<u8>,
     has_booted: bool,
+    gpu: GpuFacts,
+    launch_app_epoch: Option<u32>,
     mr_aggregated: [u8; 32],
     mr_system: [u8; 32],
     at_boot: AtBoot,
     tcb: TcbFacts,
+    snp_tcb: Option<snp::ChipTcb>,
     tcb_acceptance: TcbAcceptance,
     earliest_expiry: UnixMillis,
     software_root: bool,
@@ -138,6 +141,19 @@ impl VerifiedIdentity {
         self.has_booted
     }
 
+    /// The measured GPU policy, and the result of the guest's own GPU attestation.
+    #[must_use]
+    pub const fn gpu(&self) -> &GpuFacts {
+        &self.gpu
+    }
+
+    /// The app epoch in the launch document of an SEV-SNP guest. The event `app-epoch` of other platforms is not read, because its encoding
+    /// is unknown (dstack/0.6.7.md §15).
+    #[must_use]
+    pub const fn launch_app_epoch(&self) -> Option<u32> {
+        self.launch_app_epoch
+    }
+
     /// dstack's hash over all registers.
     #[must_use]
     pub const fn mr_aggregated(&self) -> [u8; 32] {
@@ -184,6 +200,12 @@ impl VerifiedIdentity {
     #[must_use]
     pub const fn tcb(&self) -> &TcbFacts {
         &self.tcb
+    }
+
+    /// On SEV-SNP, [`snp::VerifiedReport::chip_tcb`].
+    #[must_use]
+    pub const fn snp_tcb(&self) -> Option<snp::ChipTcb> {
+        self.snp_tcb
     }
 
     /// Grounds on which the policy given to [`crate::verify`] accepted the TCB. A grace period also limits [`Self::earliest_expiry`].
@@ -277,8 +299,11 @@ impl VerifiedIdentity {
             instance_id: config.instance_id.clone(),
             os_image_hash: *os_image_hash,
             key_provider: config.key_provider.clone(),
+            gpu: GpuFacts { policy_hash: config.gpu_policy_hash, ..GpuFacts::default() },
+            launch_app_epoch: config.app_epoch,
             has_booted: false,
             tcb: tcb.clone(),
+            snp_tcb: verified.chip_tcb(),
             tcb_acceptance: *acceptance,
             earliest_expiry: earliest_expiry(verified.earliest_expiry().0, *acceptance),
             software_root: verified.software_root(),
@@ -322,7 +347,10 @@ impl VerifiedIdentity {
             at_boot: AtBoot { mr_system: system(&[]), mr_aggregated: aggregated(&events.boot_register()) },
             key_provider,
             has_booted: events.is_ready(),
+            gpu: GpuFacts::of(events),
+            launch_app_epoch: None,
             tcb: td.tcb().facts(),
+            snp_tcb: None,
             tcb_acceptance,
             earliest_expiry: earliest_expiry(td.earliest_expiry_ms(), tcb_acceptance),
             software_root: td.software_root(),
@@ -388,7 +416,10 @@ impl VerifiedIdentity {
             at_boot: AtBoot { mr_system: system(&[]), mr_aggregated: aggregated(events.boot_events()) },
             key_provider,
             has_booted: events.is_ready(),
+            gpu: GpuFacts::of(events),
+            launch_app_epoch: None,
             tcb: TcbFacts::none(),
+            snp_tcb: None,
             tcb_acceptance: TcbAcceptance::Current,
             earliest_expiry: document.earliest_expiry(),
             software_root: document.software_root(),
@@ -415,11 +446,14 @@ impl VerifiedIdentity {
             instance_id: Vec::new(),
             os_image_hash: Some(image_hash),
             key_provider: Vec::new(),
+            gpu: GpuFacts::default(),
+            launch_app_epoch: None,
             has_booted: false,
             mr_aggregated: image_hash,
             mr_system: image_hash,
             at_boot: AtBoot { mr_aggregated: image_hash, mr_system: image_hash },
             tcb: TcbFacts::none(),
+            snp_tcb: None,
             tcb_acceptance: TcbAcceptance::Current,
             earliest_expiry: document.earliest_expiry(),
             software_root: document.software_root(),

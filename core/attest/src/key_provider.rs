@@ -18,7 +18,7 @@ pub enum KeyProvider {
     Guest,
     /// A KMS by its id: the SubjectPublicKeyInfo of its root CA, or the id of a cluster. Empty where a launch document leaves it out.
     Kms(Vec<u8>),
-    /// Another one: a TPM, an SGX enclave beside the machine, or a text of another form.
+    /// Another one: a TPM, an SGX enclave beside the machine, the sealing key of the processor, or a text of another form.
     Other(String),
 }
 
@@ -73,6 +73,7 @@ mod tests {
             assert_eq!(KeyProvider::read(payload.as_bytes()), expected, "{payload}");
         }
         for payload in [
+            r#"{"name":"sev-snp","id":""}"#,
             r#"{"name":"tpm","id":""}"#,
             r#"{"name":"local-sgx","id":"ab"}"#,
             r#"{"name":"none","id":"ab"}"#,

@@ -19,6 +19,7 @@ mod error;
 pub mod eventlog;
 mod explain;
 pub mod gcp;
+mod gpu;
 mod identity;
 mod key_provider;
 pub mod nitro;
@@ -44,12 +45,15 @@ pub use context::VerifyContext;
 pub use dated_parts::{DATED_PARTS, DatedPart};
 pub use error::AttestError;
 pub use explain::Explanation;
+pub use gpu::{GpuAttestation, GpuFacts};
 pub use identity::VerifiedIdentity;
 pub use key_provider::KeyProvider;
 pub use pem::{certificate_of_pem, certificates as certificates_of_pem};
 pub use roots::{Root, TrustRoots, Vendor};
 pub use tcb::{TCB_LAG_MS_MAX, TcbAcceptance, TcbFacts, TcbPolicy};
 pub use tdx::collateral::{COLLATERAL_BYTES_MAX, TdxCollateral};
-pub use verify::{checks, verify, verify_legacy, verify_legacy_traced, verify_traced};
+pub use verify::{
+    checks, verify, verify_azure_parts, verify_bare_quote, verify_certificate, verify_legacy, verify_legacy_traced, verify_traced,
+};
 pub use x509::{PoolFinding, PoolPart};
 pub use x509pool::{POOL_CERTIFICATE_BYTES_MAX, POOL_CERTIFICATES_MAX, POOL_CRL_BYTES_MAX, POOL_CRLS_MAX, X509Pool};

@@ -1,6 +1,6 @@
 //! Strict decoder for PEM certificate chains.
 //!
-//! Source: RFC 7468, the strict form, with LF or CRLF line ends; quotes may end the text with one NUL.
+//! Source: RFC 7468, the strict form, with LF or CRLF line ends; quotes may pad the text with NULs.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 
@@ -44,8 +44,7 @@ fn read(text: &[u8], chain: &'static str, limit_bytes: usize) -> Result<Vec<Vec<
     if text.len() > limit_bytes {
         return Err(AttestError::Length { part: chain, length_bytes: text.len(), limit_bytes });
     }
-    let text = text.strip_suffix(&[0]).unwrap_or(text);
-    let mut rest = std::str::from_utf8(text).map_err(|_| malformed("not text"))?.trim_ascii();
+    let mut rest = std::str::from_utf8(text).map_err(|_| malformed("not text"))?.trim_end_matches('\0').trim_ascii();
     let mut certificates = Vec::new();
     while !rest.is_empty() {
         if certificates.len() == CERTIFICATES_MAX {
@@ -66,8 +65,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_two_certificates_and_a_nul() {
-        let text = "-----BEGIN CERTIFICATE-----\nAQI=\n-----END CERTIFICATE-----\n-----BEGIN CERTIFICATE-----\r\nAw==\r\n-----END CERTIFICATE-----\n\0";
+    fn reads_two_certificates_and_their_padding() {
+        let text = "-----BEGIN CERTIFICATE-----\nAQI=\n-----END CERTIFICATE-----\n-----BEGIN CERTIFICATE-----\r\nAw==\r\n-----END CERTIFICATE-----\n\0\0";
         assert_eq!(certificates(text.as_bytes(), "test"), Ok(vec![vec![1, 2], vec![3]]));
     }
 

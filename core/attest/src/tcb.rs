@@ -225,7 +225,7 @@ impl TcbPolicy {
     /// [`AttestError::TcbGraceOver`], [`AttestError::TcbStatus`].
     pub fn evaluate(&self, facts: &TcbFacts, now: UnixMillis) -> Result<TcbAcceptance, AttestError> {
         if facts.vlek && !self.accept_vlek {
-            return Err(AttestError::GuestPolicy { why: "signed by a VLEK, which the policy does not take" });
+            return Err(AttestError::GuestPolicy { why: crate::error::VLEK_REFUSED });
         }
         if let Some(got) = facts.evaluation.filter(|number| *number < self.min_evaluation) {
             return Err(AttestError::TcbEvaluation { got, least: self.min_evaluation });

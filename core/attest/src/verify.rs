@@ -12,10 +12,11 @@ use crate::{
     gcp, nitro, snp,
     tdx::{self, VerifiedTd},
     wire::{Attestation, PlatformEvidence, TdxEvidence},
+    x509ext::CertificateClaims,
 };
 
 /// The checks that are the same for every platform.
-static CHECKS: &[&Check] = &[&DECODED];
+static CHECKS: &[&Check] = &[&DECODED, &CERTIFICATE_KEY];
 
 static DECODED: Check = Check {
     id: "evidence.encoding",
@@ -23,6 +24,14 @@ static DECODED: Check = Check {
     source: "dstack/attestation.md §2",
     classes: &[Class::ParseMalformed],
     test: "any_bytes_are_refused",
+};
+
+static CERTIFICATE_KEY: Check = Check {
+    id: "evidence.certificate-key",
+    what: "evidence in a certificate is bound to that certificate's key; checked last",
+    source: "dstack/attestation.md §3",
+    classes: &[Class::BindingReportData],
+    test: "evidence_copied_into_another_certificate_fails_the_check_of_the_key",
 };
 
 /// All checks, by platform and in execution order.
@@ -70,6 +79,44 @@ pub fn verify_legacy_traced(
 ) -> Result<VerifiedIdentity, AttestError> {
     let attestation = Attestation::from_legacy_pair(quote, event_log_json)?;
     verify_decoded(&attestation, &binding::legacy_evidence(quote, event_log_json), context, trace)
+}
+
+/// Verifies the evidence in a certificate, and that it is bound to the certificate's key. The certificate's own signature is not checked.
+///
+/// # Errors
+/// As [`verify`].
+pub fn verify_certificate(der: &[u8], context: &VerifyContext<'_>, trace: &Trace) -> Result<VerifiedIdentity, AttestError> {
+    let claims = CertificateClaims::read(der)?;
+    let identity =
+        claims.evidence.ok_or(AttestError::NotAQuote { why: "the certificate carries no evidence" })?.verify_traced(context, trace)?;
+    trace.enter(&CERTIFICATE_KEY);
+    identity.require_report_data(&binding::ratls_certificate(&claims.spki))?;
+    Ok(identity)
+}
+
+/// Verifies a TD quote that comes without events, and its TCB.
+///
+/// # Errors
+/// As [`verify`].
+pub fn verify_bare_quote(quote: &[u8], context: &VerifyContext<'_>, trace: &Trace) -> Result<VerifiedTd, AttestError> {
+    let td = tdx::verify_bundled(quote, context.collateral, context.now.0, context.roots, trace)?;
+    accept_tcb(&td, context, trace)?;
+    Ok(td)
+}
+
+/// Verifies the parts of an Azure VM's evidence, and its TCB. The caller must check the nonce.
+///
+/// # Errors
+/// As [`verify`].
+pub fn verify_azure_parts(parts: &azure::Parts<'_>, context: &VerifyContext<'_>, trace: &Trace) -> Result<azure::VerifiedVm, AttestError> {
+    let vm = azure::verify(parts, context.collateral.tdx(&tdx::claimed_fmspc(parts.quote)?)?, context, trace)?;
+    accept_tcb(vm.td(), context, trace)?;
+    Ok(vm)
+}
+
+fn accept_tcb(td: &VerifiedTd, context: &VerifyContext<'_>, trace: &Trace) -> Result<TcbAcceptance, AttestError> {
+    trace.enter(&tdx::TCB_POLICY);
+    context.tcb.evaluate(&td.tcb().facts(), context.now)
 }
 
 fn verify_decoded(
@@ -142,8 +189,7 @@ fn verify_td(
             events
         }
     };
-    trace.enter(&tdx::TCB_POLICY);
-    let acceptance = context.tcb.evaluate(&verified.tcb().facts(), context.now)?;
+    let acceptance = accept_tcb(&verified, context, trace)?;
     Ok((verified, events, acceptance))
 }
 

@@ -38,7 +38,7 @@ impl X509Pool {
     /// Builds a pool, sorting the entries and removing duplicates.
     ///
     /// # Errors
-    /// [`AttestError::Length`] above a limit; [`AttestError::Malformed`] for an entry that is not a single DER sequence.
+    /// Class `parse.length` above a limit; [`AttestError::Malformed`] for an entry that is not a single DER sequence.
     pub fn new(mut certificates: Vec<Vec<u8>>, mut crls: Vec<Vec<u8>>) -> Result<Self, AttestError> {
         for ders in [&mut certificates, &mut crls] {
             ders.sort_unstable();
@@ -174,7 +174,7 @@ impl RawPool {
 
 fn require_all(ders: &[Vec<u8>], part: &'static str, count_max: usize, bytes_max: usize) -> Result<(), AttestError> {
     if ders.len() > count_max {
-        return Err(AttestError::Length { part, length_bytes: ders.len(), limit_bytes: count_max });
+        return Err(AttestError::Count { part, count: ders.len(), count_max });
     }
     for der in ders {
         if der.len() > bytes_max {
@@ -240,8 +240,8 @@ mod tests {
         let refused = X509Pool::new(Vec::new(), vec![large(POOL_CRL_BYTES_MAX - 4)]);
         assert_eq!(refused, Err(AttestError::Length { part: CRL, length_bytes, limit_bytes }));
         let many = (0..=POOL_CRLS_MAX).map(|index| der(&[u8::try_from(index).unwrap()])).collect();
-        let (length_bytes, limit_bytes) = (POOL_CRLS_MAX + 1, POOL_CRLS_MAX);
-        assert_eq!(X509Pool::new(Vec::new(), many), Err(AttestError::Length { part: CRL, length_bytes, limit_bytes }));
+        let (count, count_max) = (POOL_CRLS_MAX + 1, POOL_CRLS_MAX);
+        assert_eq!(X509Pool::new(Vec::new(), many), Err(AttestError::Count { part: CRL, count, count_max }));
     }
 
     #[test]

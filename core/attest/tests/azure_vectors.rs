@@ -144,6 +144,15 @@ fn no_byte_of_a_part_can_change_unnoticed() {
 }
 
 #[test]
+fn azure_certificates_may_be_padded_as_the_tpm_stores_them() {
+    let Some(mut evidence) = real() else { return };
+    evidence.ak_certificate.iter_mut().chain(&mut evidence.ak_intermediates).for_each(|der| der.resize(4096, 0));
+    assert!(evidence.verify().unwrap().is_certified());
+    evidence.ak_certificate.as_mut().unwrap()[4095] = 1;
+    assert_eq!(evidence.verify().unwrap_err().class().as_str(), "parse.malformed");
+}
+
+#[test]
 fn every_part_is_needed_whole() {
     let Some(evidence) = real() else { return };
     let class = |changed: Evidence| changed.verify().unwrap_err().class().as_str();
@@ -178,7 +187,7 @@ fn the_certificate_is_of_the_key_that_the_quote_binds() {
     let ak_certificate = Some(include_bytes!("azure/ak.der").to_vec());
     let other = Evidence { roots, ak_certificate, ..evidence };
     let error = other.verify().unwrap_err();
-    assert_eq!(error, AttestError::TpmQuote);
+    assert_eq!(error, AttestError::AkMismatch);
 }
 
 /// An RSA key as rcgen takes it.
@@ -229,7 +238,7 @@ fn dates_of_azure_evidence() {
         ..evidence.clone()
     };
     let at = |evidence: &Evidence, now| match (Evidence { now, ..evidence.clone() }).verify() {
-        Err(AttestError::TpmQuote) => Ok(()),
+        Err(AttestError::AkMismatch) => Ok(()),
         other => other.map(drop),
     };
     let (short, listed) = (certified(&short, Vec::new()), certified(&leaf, vec![list]));

@@ -177,6 +177,13 @@ fn a_good_half_passes_every_check_in_order() {
 }
 
 #[test]
+fn googles_certificate_may_be_padded_as_the_tpm_stores_it() {
+    let mut half = half();
+    half.ak_cert.resize(2048, 0);
+    half.verify().unwrap();
+}
+
+#[test]
 fn a_half_of_another_form_is_refused() {
     let mut other = half();
     other.platform = TpmPlatform::AwsEc2;

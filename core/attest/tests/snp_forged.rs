@@ -12,6 +12,7 @@ use dstack_attest::wire::{Attestation, PlatformEvidence};
 use dstack_attest::{
     AttestError, CollateralBundle, TcbPolicy, Trace, TrustRoots, VerifiedIdentity, VerifyContext, X509Pool, verify_traced,
 };
+use dstack_protocol::collateral::MissingItem;
 use dstack_protocol::{AppId, Platform, TcbStatus, UnixMillis};
 use dstack_testkit::dates::{self, Dated};
 use sha2::{Digest, Sha256};
@@ -201,7 +202,13 @@ fn certificates_travel_in_every_form() {
             guest.pool.0 = pool.iter().map(|der| der.to_vec()).collect();
         })
     };
+    let padded = |der: &[u8]| [der, &[0; 700]].concat();
     for guest in [
+        with(vec![padded(ASK), padded(VCEK)], &[]),
+        with(vec![padded(&table(&[(vcek, &padded(VCEK)), (ask, &padded(ASK)), (ark, &padded(ARK))]))], &[]),
+        with(vec![Vec::new()], &[ASK, VCEK]),
+        // The pinned certificate replaces one of another key.
+        with(vec![ASK.to_vec(), VLEK.to_vec()], &[VCEK]),
         with(vec![VCEK.to_vec()], &[ASK]),
         with(vec![], &[ASK, VCEK]),
         with(vec![], &[ASVK, VLEK, ASK, VCEK]),
@@ -273,13 +280,12 @@ fn a_vlek_is_taken_only_where_the_policy_says_so() {
 #[test]
 fn a_vlek_certificate_does_not_stand_for_a_vcek() {
     let mut guest = Guest::vlek();
-    guest.put(0x48, &[0]);
-    let refused = AttestError::ChainInvalid { chain: "amd certificate chain", why: "of another kind of key than the report names" };
-    assert_eq!(guest.refused("snp.product"), refused);
+    let refused = guest.put(0x48, &[0]).put(0x1a0, &[9; 64]).refused("snp.chip");
+    assert!(matches!(refused, AttestError::VekMismatch { why: "of another kind of key", .. }), "{refused}");
     let mut other_way = Guest::new();
     other_way.put(0x48, &[4]);
     other_way.tcb = TcbPolicy::default().accepting_vlek();
-    assert_eq!(other_way.refused("snp.product"), refused);
+    assert_eq!(other_way.refused("snp.chip").missing_collateral(), None, "AMD serves no VLEK by chip");
 }
 
 #[test]
@@ -289,15 +295,23 @@ fn refuses_a_report_that_another_key_signed() {
 }
 
 #[test]
-fn refuses_a_report_of_another_chip_or_product() {
-    let chip = changed(|guest| {
-        guest.put(0x1a0 + 63, &[8]);
-    });
-    assert_eq!(chip.refused("snp.chip"), AttestError::ChipId { why: "the certificate names another chip" });
-    let product = changed(|guest| {
-        guest.put(0x189, &[0x11]);
-    });
-    assert_eq!(product.refused("snp.chip"), AttestError::ChipId { why: "the processor is of another product than its root" });
+fn a_stale_or_foreign_certificate_is_not_called_a_forgery() {
+    let (chip, tcb) = ("binding.chip_id", "binding.tcb");
+    for (at, value, class) in
+        [(0x1df, 8, chip), (0x189, 0x11, chip), (0x180, 3, tcb), (0x181, 1, tcb), (0x186, 0x17, tcb), (0x187, 0xd4, tcb)]
+    {
+        // Real firmware signs with another key then; a stolen key would be the certified one.
+        for key in [VLEK_KEY, VCEK_KEY] {
+            let mut guest = changed(|guest| guest.key = key);
+            let error = guest.put(at, &[value]).refused("snp.chip");
+            assert_eq!(error.class().as_str(), class);
+            assert!(error.explain().fix.starts_with("bring the certificate of this chip at this TCB"));
+            let (id, tcb) = (guest.report[0x1a0..0x1e0].try_into().unwrap(), guest.report[0x180..0x188].try_into().unwrap());
+            assert_eq!(error.missing_collateral(), Some(MissingItem::Chip { id, tcb }), "nodes fetch the right one");
+        }
+    }
+    let masked = Guest::new().put(0x1a0, &[0; 64]).refused("snp.signing-key");
+    assert_eq!(masked, AttestError::ChipId { why: "the host masks the chip's id" });
     // A version 2 report has no CPUID, so the root determines the product.
     let unnamed = changed(|guest| {
         guest.put(0, &[2]).put(0x188, &[0; 3]);
@@ -306,20 +320,11 @@ fn refuses_a_report_of_another_chip_or_product() {
 }
 
 #[test]
-fn refuses_firmware_versions_that_contradict_the_certificate() {
+fn refuses_firmware_versions_that_contradict_each_other() {
     let why = |guest: Guest| match guest.refused("snp.reported-tcb") {
         AttestError::FirmwareVersion { why } => why,
         other => unreachable!("{other}"),
     };
-    let others = "the certificate stands for others than the reported ones";
-    for (at, value) in [(0, 3), (1, 1), (6, 0x17), (7, 0xd4)] {
-        assert_eq!(
-            why(changed(|guest| {
-                guest.put(0x180 + at, &[value]);
-            })),
-            others
-        );
-    }
     assert_eq!(
         why(changed(|guest| {
             guest.put(0x38 + 7, &[0xd4]);
@@ -353,7 +358,10 @@ fn firmware_that_is_not_committed_is_out_of_date() {
         });
         assert_eq!(guest.refused("snp.tcb-status"), AttestError::TcbStatus { status: "OutOfDate".to_owned() });
         guest.tcb = TcbPolicy::allowing(&[TcbStatus::UpToDate, TcbStatus::OutOfDate]);
-        assert_eq!(guest.verify().unwrap().tcb_status(), TcbStatus::OutOfDate);
+        let identity = guest.verify().unwrap();
+        assert_eq!(identity.tcb_status(), TcbStatus::OutOfDate);
+        let chip = identity.snp_tcb().unwrap();
+        assert_eq!((chip.cpuid, chip.versions.iter().filter(|tcb| tcb.microcode == 0xd4).count()), (0x00a0_0f11, 1));
     }
     let newer = changed(|guest| {
         guest.put(0x38 + 7, &[0xd6]);
@@ -412,6 +420,31 @@ fn refuses_a_document_that_host_data_does_not_bind() {
         guest.put(0xc0, &host_data(b"{}"));
     });
     assert_eq!(unreadable.refused("snp.host-data").class().as_str(), "parse.malformed");
+}
+
+#[test]
+fn the_launch_document_names_gpu_policy_and_app_epoch() {
+    let document = DOCUMENT.replace(r#""version""#, &format!(r#""app_epoch":2,"gpu_policy_hash":"{}","version""#, "55".repeat(32)));
+    let identity = changed(|guest| guest.mr_config.clone_from(&document)).put(0xc0, &host_data(document.as_bytes())).verify().unwrap();
+    assert_eq!((identity.gpu().policy_hash, identity.launch_app_epoch()), (Some([0x55; 32]), Some(2)));
+    assert_eq!(identity.gpu().attestation, dstack_attest::GpuAttestation::Absent);
+}
+
+#[test]
+fn evidence_copied_into_another_certificate_fails_the_check_of_the_key() {
+    let key = rcgen::KeyPair::generate().unwrap();
+    let bound = dstack_protocol::binding::ratls_certificate(&rcgen::PublicKeyData::subject_public_key_info(&key));
+    let evidence = changed(|guest| guest.report_data = bound).put(0x50, &bound).evidence();
+    let octets = [&[4, 0x82][..], &u16::try_from(evidence.len()).unwrap().to_be_bytes(), &evidence].concat();
+    let mut params = rcgen::CertificateParams::default();
+    params.custom_extensions = vec![rcgen::CustomExtension::from_oid_content(&[1, 3, 6, 1, 4, 1, 62397, 1, 8], octets)];
+    let (roots, tcb, trace) =
+        (TrustRoots::none().with_software_root(ARK).unwrap(), TcbPolicy::default().accepting_missing_crl(), Trace::new());
+    let context = VerifyContext { now: NOW, roots: &roots, collateral: &CollateralBundle::empty(), tcb: &tcb };
+    let verified = |key: &rcgen::KeyPair| dstack_attest::verify_certificate(params.self_signed(key).unwrap().der(), &context, &trace);
+    verified(&key).unwrap();
+    assert_eq!(verified(&rcgen::KeyPair::generate().unwrap()), Err(AttestError::ReportData));
+    assert_eq!(trace.entered().last().unwrap().id, "evidence.certificate-key");
 }
 
 #[test]

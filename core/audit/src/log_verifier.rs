@@ -158,13 +158,15 @@ impl LogVerifier {
         if record.pos != pos {
             return Err(rule("positions count up from 0 without a gap"));
         }
-        if (record.kind == RecordKind::Genesis) != (pos == 0) {
+        let applied = record.outcome == 0;
+        // A node that gets no answer proposes the genesis again, and the log records the refusal.
+        let is_genesis = record.kind == RecordKind::Genesis && (applied || pos == 0);
+        if is_genesis != (pos == 0) {
             return Err(rule("the genesis document is record 0 and no other"));
         }
         if body.is_some_and(|body| body_hash(record.kind, body) != record.body_hash) {
             return Err(rule("the body is not the one that was recorded"));
         }
-        let applied = record.outcome == 0;
         if (record.kind == RecordKind::Recover && applied) != (self.recovered_at == Some(pos)) {
             return Err(rule("a recovery is the first record of its lineage and no other"));
         }
@@ -185,7 +187,7 @@ impl LogVerifier {
             self.batch = Batch::Unsigned;
         }
         match (record.kind, body) {
-            (RecordKind::Genesis, body) => self.genesis(pos, applied, body)?,
+            (RecordKind::Genesis, body) if is_genesis => self.genesis(pos, applied, body)?,
             (RecordKind::Admission, Some(body)) if applied => self.history(pos)?.admission(pos, body)?,
             (RecordKind::Admission, None) => self.admissions_missing |= applied,
             (RecordKind::Intent, Some(body)) if applied => self.intent(pos, body)?,

@@ -26,7 +26,7 @@ pub(crate) struct Name {
 }
 
 impl Name {
-    pub(crate) fn ca(common_name: impl Into<String>) -> Self {
+    pub(crate) fn of_cluster(common_name: impl Into<String>) -> Self {
         Self { common_name: common_name.into(), organization: Some(names::ORGANIZATION.to_owned()) }
     }
 
@@ -50,9 +50,7 @@ pub(crate) struct Draft {
     pub(crate) not_after_s: u64,
     /// Path length constraint; `None` for a leaf.
     pub(crate) ca: Option<u8>,
-    /// Host names and addresses that the CA may certify; empty for no such restriction.
-    pub(crate) permitted: Vec<String>,
-    /// Host names and addresses that the CA may not certify. Ignored where `permitted` is not empty.
+    /// Host names and addresses that the CA may not certify.
     pub(crate) excluded: Vec<String>,
     /// Subject alternative names: DNS names and IP addresses.
     pub(crate) hosts: Vec<String>,
@@ -79,7 +77,6 @@ impl Draft {
             not_before_s,
             not_after_s,
             ca: None,
-            permitted: Vec::new(),
             excluded: Vec::new(),
             hosts: Vec::new(),
             server_auth: false,
@@ -126,9 +123,7 @@ impl Draft {
         if self.client_auth {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
         }
-        if !self.permitted.is_empty() {
-            params.name_constraints = Some(constraints(&self.permitted));
-        } else if !self.excluded.is_empty() {
+        if !self.excluded.is_empty() {
             let excluded_subtrees = self.excluded.iter().map(|host| subtree(host)).collect();
             params.name_constraints = Some(NameConstraints { permitted_subtrees: Vec::new(), excluded_subtrees });
         }
@@ -146,23 +141,6 @@ fn alternative(host: &str) -> Result<SanType, CertificateError> {
         Ok(address) => Ok(SanType::IpAddress(address)),
         Err(_) => host.try_into().map(SanType::DnsName).map_err(|error: rcgen::Error| CertificateError::Build(error.to_string())),
     }
-}
-
-/// Name constraints that permit `hosts` only. Permitted subtrees do not restrict a form of name that none of them has (RFC 5280
-/// §4.2.1.10), so that form is excluded as a whole.
-fn constraints(hosts: &[String]) -> NameConstraints {
-    let permitted_subtrees: Vec<GeneralSubtree> = hosts.iter().map(|host| subtree(host)).collect();
-    let any_address = permitted_subtrees.iter().any(|subtree| matches!(subtree, GeneralSubtree::IpAddress(_)));
-    let any_name = permitted_subtrees.iter().any(|subtree| matches!(subtree, GeneralSubtree::DnsName(_)));
-    let mut excluded_subtrees = Vec::new();
-    if !any_name {
-        excluded_subtrees.push(GeneralSubtree::DnsName(String::new()));
-    }
-    if !any_address {
-        excluded_subtrees.push(GeneralSubtree::IpAddress(CidrSubnet::V4([0; 4], [0; 4])));
-        excluded_subtrees.push(GeneralSubtree::IpAddress(CidrSubnet::V6([0; 16], [0; 16])));
-    }
-    NameConstraints { permitted_subtrees, excluded_subtrees }
 }
 
 /// Subtree of one IP address, or of a DNS name with all names below it.

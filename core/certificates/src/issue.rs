@@ -1,4 +1,4 @@
-//! Objects signed by root `ca`: the root, app and issuing CA certificates, and the statement of a new generation.
+//! Objects signed by root `ca`: the root and app CA certificates, server certificates, and the statement of a new generation.
 //!
 //! Each threshold signer rebuilds the bytes to be signed from the request's row in the replicated state; serial number and validity follow
 //! from that row. Owns: the fields of each certificate, and the check of a stored signature (for root `id` too). Never: signs.
@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 
 use dstack_protocol::codec::{Writer, sha256};
 use dstack_protocol::genesis::CaAlgorithm;
-use dstack_protocol::limits::ISSUING_CA_S;
-use dstack_protocol::sign::SignObject;
+use dstack_protocol::limits::SERVER_CERTIFICATE_S;
+use dstack_protocol::sign::{ServerForm, SignObject};
 use dstack_protocol::state::AskRow;
-use dstack_protocol::{ClusterId, Generation, RootTag};
+use dstack_protocol::{ClusterId, Generation, NodeIndex, RootTag};
 
 use crate::build::{Draft, IssuedBy, Name, assemble as certificate};
 use crate::key::PublicKey;
@@ -50,8 +50,8 @@ pub fn generation_statement(cluster_id: &ClusterId, generation: Generation, pk_p
 /// The bytes that root `ca` signs for a request: a DER TBSCertificate, or a generation statement.
 ///
 /// `root` is the public key of root `ca`. `kms_hosts` are the host names of all seats, which an app CA is forbidden to certify: a node that
-/// serves an app derives that app's CA key, and guests of dstack accept every server under the root whose certificate has the right host
-/// name and the usage `kms:rpc`.
+/// serves an app derives that app's CA key, and guests before dstack 0.6.4 accept every server under the root whose certificate has the
+/// right host name and the usage `kms:rpc`.
 ///
 /// # Errors
 /// [`CertificateError::WrongRoot`] for objects that root `id` signs, [`CertificateError::BadKey`] for a key that is not on its curve.
@@ -64,11 +64,11 @@ pub fn to_be_signed(
     let serial = serial(cluster_id, ask.pos);
     let log_time_s = ask.log_time.0 / 1000;
     let not_before_s = log_time_s.saturating_sub(BACKDATED_S);
-    let under_root = IssuedBy { name: Name::ca(names::ROOT_CA), key: *root };
+    let under_root = IssuedBy { name: Name::of_cluster(names::ROOT_CA), key: *root };
     match &ask.object {
         SignObject::RootCa { .. } => {
             let not_after_s = log_time_s.saturating_add(ROOT_CA_S);
-            let draft = Draft { ca: Some(1), ..Draft::new(Name::ca(names::ROOT_CA), *root, serial, not_before_s, not_after_s) };
+            let draft = Draft { ca: Some(1), ..Draft::new(Name::of_cluster(names::ROOT_CA), *root, serial, not_before_s, not_after_s) };
             draft.tbs(None)
         }
         SignObject::AppCa { app_id, public_key, .. } => {
@@ -76,33 +76,35 @@ pub fn to_be_signed(
             let not_after_s = log_time_s.saturating_add(APP_CA_S);
             let extensions = vec![(names::APP_ID, app_id.0.to_vec()), (names::USAGE, names::USAGE_APP_CA.as_bytes().to_vec())];
             let excluded = kms_hosts.iter().cloned().collect();
-            let subject = Name::ca(names::APP_CA);
+            let subject = Name::of_cluster(names::APP_CA);
             let draft = Draft { ca: Some(0), excluded, extensions, ..Draft::new(subject, key, serial, not_before_s, not_after_s) };
             draft.tbs(Some(&under_root))
         }
-        SignObject::IssuingCa { index, public_key, hosts, .. } => {
-            let key = PublicKey::p256("issuing ca", public_key)?;
-            // Seven days in all (threshold.md §5.2), including the hour before the request.
-            let not_after_s = not_before_s.saturating_add(ISSUING_CA_S);
-            let subject = node_ca_name(index.0);
-            // The CA issues server certificates only: an extended key usage in a CA certificate restricts the certificates below it.
+        SignObject::Server { request, .. } => {
+            let key = PublicKey::p256("server", &request.public_key)?;
+            let not_after_s = log_time_s.saturating_add(SERVER_CERTIFICATE_S);
+            let mut extensions = vec![(names::USAGE, names::USAGE_KMS_RPC.as_bytes().to_vec())];
+            if request.form == ServerForm::Attested {
+                extensions.push((names::ATTESTATION, request.evidence.clone()));
+            }
+            // Without CA flag, client usage and app id, the key can act as nothing but a KMS server.
             let draft = Draft {
-                ca: Some(0),
-                permitted: hosts.clone(),
+                hosts: request.hosts.clone(),
                 server_auth: true,
-                ..Draft::new(subject, key, serial, not_before_s, not_after_s)
+                extensions,
+                ..Draft::new(Name::of_cluster(node_name(request.index)), key, serial, not_before_s, not_after_s)
             };
             draft.tbs(Some(&under_root))
         }
         SignObject::Generation { generation, pk_prf } => Ok(generation_statement(cluster_id, *generation, pk_prf)),
-        SignObject::AppKey { .. } | SignObject::EnvKey { .. } | SignObject::EnvKeyAt { .. } => {
+        SignObject::AppKey { .. } | SignObject::EnvKey { .. } | SignObject::EnvKeyAt { .. } | SignObject::SealedEnvKeyAt { .. } => {
             Err(CertificateError::WrongRoot { object: "key", root: "ca" })
         }
     }
 }
 
-pub(crate) fn node_ca_name(index: u16) -> Name {
-    Name::ca(format!("{} {index}", names::NODE_CA))
+fn node_name(index: NodeIndex) -> String {
+    format!("{} {}", names::NODE, index.0)
 }
 
 /// Assembles a DER certificate from the output of [`to_be_signed`] and the root's 64-byte signature (Ed25519, or `r ‖ s` for P-256).
@@ -139,17 +141,15 @@ pub fn check_stored(
     }
     let root = PublicKey::root(algorithm, root_key)?;
     let (subject, ca, key) = match &ask.object {
-        SignObject::RootCa { .. } => (names::ROOT_CA.to_owned(), 1, root),
-        SignObject::AppCa { public_key, .. } => (names::APP_CA.to_owned(), 0, PublicKey::p256("app ca", public_key)?),
-        SignObject::IssuingCa { index, public_key, .. } => {
-            (node_ca_name(index.0).common_name, 0, PublicKey::p256("issuing ca", public_key)?)
-        }
+        SignObject::RootCa { .. } => (names::ROOT_CA.to_owned(), Some(1), root),
+        SignObject::AppCa { public_key, .. } => (names::APP_CA.to_owned(), Some(0), PublicKey::p256("app ca", public_key)?),
+        SignObject::Server { request, .. } => (node_name(request.index), None, PublicKey::p256("server", &request.public_key)?),
         SignObject::Generation { generation, pk_prf } => {
             let statement = generation_statement(cluster_id, *generation, pk_prf);
             let signature = <&[u8; 64]>::try_from(bytes).map_err(|_| CertificateError::BadSignature { what: "statement" })?;
             return assemble(&statement, &root, signature).map(|_| ());
         }
-        SignObject::AppKey { .. } | SignObject::EnvKey { .. } | SignObject::EnvKeyAt { .. } => {
+        SignObject::AppKey { .. } | SignObject::EnvKey { .. } | SignObject::EnvKeyAt { .. } | SignObject::SealedEnvKeyAt { .. } => {
             return Err(CertificateError::WrongRoot { object: "key", root: "ca" });
         }
     };
@@ -163,7 +163,7 @@ pub fn check_stored(
         return Err(CertificateError::field("serial", hex(&expected), hex(certificate.serial())));
     }
     certificate.expect_name(&subject, Some(names::ORGANIZATION))?;
-    certificate.expect_ca(ca)
+    ca.map_or_else(|| certificate.expect_leaf(), |path_length| certificate.expect_ca(path_length))
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {

@@ -119,19 +119,6 @@ impl P256Key {
         scalar.expose(Self::from_bytes)
     }
 
-    /// The key of a node's issuing CA in one period of log time, derived from the seed of its node key (threshold.md §5.2).
-    ///
-    /// # Errors
-    /// [`CertificateError::Build`] if none of 256 hashes is a scalar.
-    pub fn of_issuing_ca(seed: &[u8; 32], period: u64) -> Result<Self, CertificateError> {
-        let hkdf = hkdf::Hkdf::<sha2::Sha256>::new(Some(b"DKMS-V1-ISSUINGCA"), seed);
-        let candidate = |counter| {
-            let scalar = Secret::try_from_fn(|scalar: &mut [u8; 32]| hkdf.expand_multi_info(&[&period.to_be_bytes(), &[counter]], scalar));
-            Self::from_scalar(&scalar.ok()?).ok()
-        };
-        (0..=u8::MAX).find_map(candidate).ok_or_else(|| CertificateError::Build("no scalar in 256 hashes".to_owned()))
-    }
-
     pub(crate) fn from_bytes(bytes: &[u8; 32]) -> Result<Self, CertificateError> {
         let bad = CertificateError::BadKey { what: "scalar", algorithm: "P-256" };
         let key = p256::ecdsa::SigningKey::from_slice(bytes).map_err(|_| bad.clone())?;
@@ -168,16 +155,27 @@ impl rcgen::SigningKey for P256Key {
     }
 }
 
+/// The private key of a node's TLS server in one period of log time, derived from the seed of its node key (threshold.md §5.2).
+///
+/// # Errors
+/// [`CertificateError::Build`] if none of 256 hashes is a P-256 scalar.
+pub fn server_scalar(seed: &[u8; 32], period: u64) -> Result<Secret<32>, CertificateError> {
+    let hkdf = hkdf::Hkdf::<sha2::Sha256>::new(Some(b"DKMS-V1-SERVERKEY"), seed);
+    let candidate = |counter| {
+        let scalar = Secret::try_from_fn(|scalar: &mut [u8; 32]| hkdf.expand_multi_info(&[&period.to_be_bytes(), &[counter]], scalar));
+        scalar.ok().filter(|scalar| P256Key::from_scalar(scalar).is_ok())
+    };
+    (0..=u8::MAX).find_map(candidate).ok_or_else(|| CertificateError::Build("no scalar in 256 hashes".to_owned()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn an_issuing_key_follows_from_seed_and_period() {
+    fn a_server_key_follows_from_seed_and_period() {
         // Computed with Python's hmac.
-        let scalar = Secret::try_from_fn(|scalar: &mut [u8; 32]| {
-            hex::decode_to_slice("6efc6fa0317911d43c166d1e9a7e53ec1ad7f1750b6f007a7dca61f268f572a9", scalar)
-        });
-        assert_eq!(P256Key::of_issuing_ca(&[0x11; 32], 5).unwrap().public(), P256Key::from_scalar(&scalar.unwrap()).unwrap().public());
+        let scalar = server_scalar(&[0x11; 32], 5).unwrap().expose(|bytes| hex::encode(bytes));
+        assert_eq!(scalar, "5b96dd50ec19f4f01f623a935f298afdfb47c140b68370eab12d703cb357d763");
     }
 }

@@ -1,4 +1,4 @@
-//! Leaf certificates signed by a node: its own server certificate, and the certificates of app instances.
+//! Leaf certificates of app instances, which a node signs with the app's CA key.
 //!
 //! Never: verifies the evidence of a request; the caller has done so. Source: dstack/kms-api.md §7, §8.
 
@@ -8,7 +8,7 @@ use dstack_protocol::AppId;
 
 use crate::build::{Draft, IssuedBy, Name, signed};
 use crate::key::PublicKey;
-use crate::read::{AppCa, IssuingCa};
+use crate::read::AppCa;
 use crate::{CertificateError, names};
 
 /// Default lifetime of a leaf, seconds: 3650 days.
@@ -21,46 +21,6 @@ pub fn positive_serial(mut serial: [u8; 16]) -> [u8; 16] {
         *first = 0x40 | (*first & 0x3f);
     }
     serial
-}
-
-/// Fields of a node's server certificate, usage `kms:rpc`.
-#[derive(Debug, Clone)]
-pub struct ServerLeaf<'a> {
-    /// Public key of the TLS server.
-    pub key: &'a PublicKey,
-    /// DNS names and IP addresses of the server, all permitted by the issuing CA. The first is also the common name.
-    pub hosts: &'a [String],
-    /// Evidence of the node, for the dstack extension `.8`.
-    pub attestation: Option<&'a [u8]>,
-    /// 16 random bytes.
-    pub serial: [u8; 16],
-}
-
-impl ServerLeaf<'_> {
-    /// Issues the certificate, DER, with the issuing CA's private key `key`. Its validity is that of the CA.
-    ///
-    /// # Errors
-    /// [`CertificateError::Field`] for a host that the CA may not certify, [`CertificateError::BadSignature`] if `key` is not the CA's.
-    pub fn issue(&self, ca: &IssuingCa, key: &impl rcgen::SigningKey) -> Result<Vec<u8>, CertificateError> {
-        let Some(first) = self.hosts.first() else {
-            return Err(CertificateError::field("hosts", "at least one", "none"));
-        };
-        if let Some(other) = self.hosts.iter().find(|host| !ca.hosts().contains(host)) {
-            return Err(CertificateError::field("hosts", ca.hosts().join(" "), other.clone()));
-        }
-        let mut extensions = vec![(names::USAGE, names::USAGE_KMS_RPC.as_bytes().to_vec())];
-        extensions.extend(self.attestation.map(|attestation| (names::ATTESTATION, attestation.to_vec())));
-        let name = Name { common_name: first.clone(), organization: None };
-        let (not_before_s, not_after_s) = ca.certificate().validity_s();
-        let draft = Draft {
-            hosts: self.hosts.to_vec(),
-            server_auth: true,
-            extensions,
-            ..Draft::new(name, *self.key, positive_serial(self.serial), not_before_s, not_after_s)
-        };
-        let issuer = IssuedBy { name: crate::issue::node_ca_name(ca.index()), key: *ca.certificate().key() };
-        signed(&draft.tbs(Some(&issuer))?, ca.certificate().key(), key)
-    }
 }
 
 /// Whether a client could accept a certificate for `name` as one for `host` or for a name below `host`.
@@ -153,7 +113,7 @@ impl AppLeaf<'_> {
             extensions,
             ..Draft::new(name, *self.key, positive_serial(self.serial), not_before_s, not_after_s)
         };
-        let issuer = IssuedBy { name: Name::ca(names::APP_CA), key: *ca.certificate().key() };
+        let issuer = IssuedBy { name: Name::of_cluster(names::APP_CA), key: *ca.certificate().key() };
         signed(&draft.tbs(Some(&issuer))?, ca.certificate().key(), key)
     }
 }

@@ -6,7 +6,7 @@
 //! | module | contents |
 //! | --- | --- |
 //! | [`issue`] | certificates signed by root `ca`: the bytes to be signed, and the check of the stored result |
-//! | [`leaf`] | leaf certificates signed by a node: its own server certificate, and those of apps |
+//! | [`leaf`] | leaf certificates of apps, signed by a node with the app's CA key |
 //! | [`temp_ca`] | the temp CA, whose private key is public, and client certificates under it |
 //! | [`read`] | certificate parser with typed fields |
 //! | [`path`] | certification path validation |

@@ -2,7 +2,7 @@
 //!
 //! Source: dstack/kms-api.md §8, dstack/attestation.md §1.
 
-/// Organization of every CA.
+/// Organization of every CA and every node.
 pub const ORGANIZATION: &str = "Dstack";
 /// Common name of the root.
 pub const ROOT_CA: &str = "Dstack KMS CA";
@@ -10,8 +10,8 @@ pub const ROOT_CA: &str = "Dstack KMS CA";
 pub const TEMP_CA: &str = "Dstack Client Temp CA";
 /// Common name of an app's CA.
 pub const APP_CA: &str = "Dstack App CA";
-/// Common name of a node's issuing CA; a space and the node index follow.
-pub const NODE_CA: &str = "Dstack KMS Node CA";
+/// Common name of a node's server certificate; a space and the node index follow.
+pub const NODE: &str = "Dstack KMS Node";
 /// Common name of client certificates issued under the temp CA.
 pub const RA_CLIENT: &str = "RA-TLS TEMP Cert";
 

@@ -1,4 +1,4 @@
-//! X.509 certificate parser, with one type for each kind of certificate under the cluster CA.
+//! X.509 certificate parser, with types for the root, an app's CA and an app's leaf.
 //!
 //! Owns: the fields that each kind must have. Never: establishes trust; a certificate of any kind parses whoever signed it, and
 //! [`crate::path`] validates its chain. Source: dstack/kms-api.md §8; RFC 5280.
@@ -51,7 +51,6 @@ pub struct Certificate {
     client_auth: bool,
     names: Vec<String>,
     addresses: Vec<IpAddr>,
-    pub(crate) permitted: Vec<Subtree>,
     pub(crate) excluded: Vec<Subtree>,
     subject_key_id: Option<Vec<u8>>,
     authority_key_id: Option<Vec<u8>>,
@@ -106,7 +105,6 @@ impl Certificate {
             client_auth: false,
             names: Vec::new(),
             addresses: Vec::new(),
-            permitted: Vec::new(),
             excluded: Vec::new(),
             subject_key_id: None,
             authority_key_id: None,
@@ -142,7 +140,9 @@ impl Certificate {
                 }
             }
             ParsedExtension::NameConstraints(constraints) => {
-                self.permitted = subtrees(constraints.permitted_subtrees.as_deref())?;
+                if constraints.permitted_subtrees.is_some() {
+                    return Err(broken("name constraints with permitted subtrees are not supported"));
+                }
                 self.excluded = subtrees(constraints.excluded_subtrees.as_deref())?;
             }
             ParsedExtension::ParseError { error } => return Err(broken(format!("extension {oid}: {error}"))),
@@ -294,7 +294,7 @@ impl Certificate {
         Err(CertificateError::field("usage", usage, got))
     }
 
-    fn expect_leaf(&self) -> Result<(), CertificateError> {
+    pub(crate) fn expect_leaf(&self) -> Result<(), CertificateError> {
         if self.is_ca { Err(CertificateError::field("basic constraints", "no CA", "a CA")) } else { Ok(()) }
     }
 }
@@ -361,14 +361,6 @@ kind!(
     AppCa { app_id: AppId }
 );
 kind!(
-    /// CA certificate of a node, issued by the root. It is constrained to the node's own host names.
-    IssuingCa { index: u16, hosts: Vec<String> }
-);
-kind!(
-    /// Server certificate of a KMS node, issued by the node's issuing CA.
-    KmsServer { hosts: Vec<String> }
-);
-kind!(
     /// Leaf certificate of an app instance, issued by the app's CA.
     AppLeafCertificate { app_id: AppId }
 );
@@ -404,72 +396,6 @@ impl AppCa {
     #[must_use]
     pub fn app_id(&self) -> &AppId {
         &self.app_id
-    }
-}
-
-impl IssuingCa {
-    /// Parses the issuing CA certificate of a node.
-    ///
-    /// # Errors
-    /// Those of [`Certificate::read`]; [`CertificateError::Field`] if it is of another kind.
-    pub fn read(der: &[u8]) -> Result<Self, CertificateError> {
-        let certificate = Certificate::read(der)?;
-        let number = certificate.common_name.strip_prefix(names::NODE_CA).and_then(|rest| rest.strip_prefix(' '));
-        let index = number.and_then(|digits| digits.parse().ok());
-        let index: u16 = index
-            .ok_or_else(|| CertificateError::field("subject", format!("CN {} <index>", names::NODE_CA), certificate.common_name.clone()))?;
-        certificate.expect_name(&format!("{} {index}", names::NODE_CA), Some(names::ORGANIZATION))?;
-        certificate.expect_ca(0)?;
-        if certificate.app_id().is_some() || certificate.permitted.is_empty() {
-            return Err(CertificateError::field("extensions", "name constraints and no app id", "others"));
-        }
-        if certificate.usages() != (true, false) {
-            return Err(CertificateError::field("usages", "serverAuth alone", "others"));
-        }
-        let hosts = certificate
-            .permitted
-            .iter()
-            .map(|subtree| match subtree {
-                Subtree::Dns(name) => Ok(name.clone()),
-                Subtree::Ip(bytes) => {
-                    let (host, mask) = bytes.split_at(bytes.len() / 2);
-                    if mask.iter().all(|byte| *byte == 0xff) { address(host).map(|host| host.to_string()) } else { Err(broken("a net")) }
-                }
-            })
-            .collect::<Result<_, _>>()?;
-        Ok(Self { certificate, index, hosts })
-    }
-
-    /// Index of the node, from the common name.
-    #[must_use]
-    pub fn index(&self) -> u16 {
-        self.index
-    }
-
-    /// DNS names and IP addresses that this CA may certify.
-    #[must_use]
-    pub fn hosts(&self) -> &[String] {
-        &self.hosts
-    }
-}
-
-impl KmsServer {
-    /// Parses the server certificate of a KMS node; its usage must be `kms:rpc`.
-    ///
-    /// # Errors
-    /// Those of [`Certificate::read`]; [`CertificateError::Field`] if it is of another kind.
-    pub fn read(der: &[u8]) -> Result<Self, CertificateError> {
-        let certificate = Certificate::read(der)?;
-        certificate.expect_leaf()?;
-        certificate.expect_usage(names::USAGE_KMS_RPC)?;
-        let hosts = certificate.names.iter().cloned().chain(certificate.addresses.iter().map(ToString::to_string)).collect();
-        Ok(Self { certificate, hosts })
-    }
-
-    /// DNS names and IP addresses in the certificate.
-    #[must_use]
-    pub fn hosts(&self) -> &[String] {
-        &self.hosts
     }
 }
 

@@ -39,7 +39,8 @@ pub fn temp_ca(cluster_id: &ClusterId) -> Result<TempCa, CertificateError> {
             if let Some(last) = serial.last_mut() {
                 *last = counter;
             }
-            let draft = Draft { ca: Some(0), ..Draft::new(Name::ca(names::TEMP_CA), *key.public(), serial, NOT_BEFORE_S, NOT_AFTER_S) };
+            let draft =
+                Draft { ca: Some(0), ..Draft::new(Name::of_cluster(names::TEMP_CA), *key.public(), serial, NOT_BEFORE_S, NOT_AFTER_S) };
             let der = signed(&draft.tbs(None)?, key.public(), &key)?;
             return Ok(TempCa { key, scalar, der });
         }
@@ -96,7 +97,7 @@ impl TempCa {
                 now_s.saturating_add(crate::leaf::LEAF_S).min(NOT_AFTER_S),
             )
         };
-        let issuer = IssuedBy { name: Name::ca(names::TEMP_CA), key: *self.key.public() };
+        let issuer = IssuedBy { name: Name::of_cluster(names::TEMP_CA), key: *self.key.public() };
         signed(&draft.tbs(Some(&issuer))?, self.key.public(), &self.key)
     }
 }

@@ -34,7 +34,9 @@ impl Attendance {
     /// The seats that a repair among these nodes would give a share. It is empty without `t` dealers and `t + 1` recipients.
     #[must_use]
     pub fn repairable(&self, state: &State) -> BTreeSet<Seat> {
-        let (dealers, recipients) = (dealers(state).intersection(&self.holding).count(), self.holding.union(&self.awaiting_share).count());
+        // A convicted holder counts, because it may have been framed and deals as a last resort (ADR 0042).
+        let dealers = holders(state).filter(|(seat, _)| self.holding.contains(seat)).count();
+        let recipients = self.holding.union(&self.awaiting_share).count();
         let is_possible = epochs::active(state).is_some_and(|row| dealers >= row.t.into() && recipients > row.t.into());
         if is_possible { self.awaiting_share.clone() } else { BTreeSet::new() }
     }
@@ -45,7 +47,7 @@ fn holders(state: &State) -> impl Iterator<Item = (Seat, NodeIndex)> {
     nodes.filter(|(_, index)| !state.roots.is_empty() && !planner::lacks_share(state, *index))
 }
 
-/// The seats that can deal in a repair, as far as the state knows.
+/// The seats that can be relied on to deal in a repair, as far as the state knows.
 #[must_use]
 pub fn dealers(state: &State) -> BTreeSet<Seat> {
     holders(state)

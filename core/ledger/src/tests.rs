@@ -118,7 +118,7 @@ impl World {
     fn publish_env(&mut self, app_id: AppId) -> [u8; 32] {
         assert_eq!(self.code(&Command::Env(EnvAttempt { app_id, generation: GENERATION, attempt: 1, operator: None })), None);
         let combiner = self.state().env_keys[&(GENERATION, app_id)].combiner.0;
-        let body = EnvPubBody { app_id, generation: GENERATION, attempt: 1, envpub: [9; 32] };
+        let body = EnvPubBody { app_id, generation: GENERATION, attempt: 1, envpub: [9; 32], sealed_envpub: [10; 32] };
         assert_eq!(self.code(&self.message(combiner, MessageKind::EnvPub, [0; 32], body.encode())), None);
         body.envpub
     }
@@ -332,10 +332,10 @@ fn a_silent_dealer_times_out_and_a_false_complaint_convicts() {
     assert_eq!(w.beacon(&[T0 + 60_001, T0 + 60_001]), None);
     assert_eq!(w.end_attempt(1, StepKind::Aborted), None);
     assert_eq!(w.code(&Command::Open(messages::open(3, 1))), Some(RefusalCode::OutOfOrder), "attempts are numbered");
-    let participants = w.join_all(2);
-    w.deal_all(&participants);
+    w.join_all(2);
+    w.deal_all();
     let lie = dstack_protocol::ceremony::ComplainBody { dealer: NodeIndex(1), shared: [3; 32], c: [0; 32], s: [0; 32] };
-    let complain = w.message(3, MessageKind::Complain, w.ceremony().instance().inst(), lie.encode());
+    let complain = w.message(3, MessageKind::Complain, w.ceremony().inst(), lie.encode());
     assert_eq!(w.code(&complain), None, "it counts, against its author");
     let attempt = w.state().attempt.clone().unwrap();
     assert!(attempt.ended);

@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dstack_attest::{AttestError, KeyProvider, TcbAcceptance, TcbFacts, TcbPolicy, VerifiedIdentity};
+use dstack_attest::{AttestError, GpuAttestation, GpuFacts, KeyProvider, TcbAcceptance, TcbFacts, TcbPolicy, VerifiedIdentity};
 use dstack_protocol::codec::sha256;
 use dstack_protocol::governance::Object;
-use dstack_protocol::policy::AppPolicy;
+use dstack_protocol::policy::{AppPolicy, GpuRules};
 use dstack_protocol::release::{KeyClass, KeyRequest, Mode, ReleaseRequest};
 use dstack_protocol::{AppId, Generation, Platform, Refusal, RefusalCode, UnixMillis};
 
@@ -31,6 +31,9 @@ pub struct Facts {
     pub key_provider: KeyProvider,
     /// Whether the evidence contains the end of the guest's boot (event `system-ready`).
     pub has_booted: bool,
+    pub gpu: GpuFacts,
+    /// The app epoch that an SEV-SNP guest was launched for.
+    pub launch_app_epoch: Option<u32>,
 }
 
 impl From<&VerifiedIdentity> for Facts {
@@ -44,6 +47,8 @@ impl From<&VerifiedIdentity> for Facts {
             tcb: identity.tcb().clone(),
             key_provider: KeyProvider::read(identity.key_provider()),
             has_booted: identity.has_booted(),
+            gpu: identity.gpu().clone(),
+            launch_app_epoch: identity.launch_app_epoch(),
         }
     }
 }
@@ -270,6 +275,10 @@ fn check(facts: &Facts, request: &ReleaseRequest, rules: Rules<'_>) -> Result<Tc
     check_os_image(facts, policy)?;
     let standing = check_tcb(&tcb_policy(policy), &facts.tcb, rules.tcb_known, rules.log_time)?;
     key_provider::check(facts, &request.cluster_id, rules.root_ca)?;
+    if let Some(epoch @ 1..) = facts.launch_app_epoch {
+        return Err(Refusal::new(RefusalCode::LaunchEpoch, "app epoch 0", format!("a launch document with app epoch {epoch}")));
+    }
+    check_gpu(&facts.gpu, &policy.gpu, request)?;
     request.key_requests.iter().try_for_each(|key_request| check_key_request(facts, policy, key_request))?;
     // Last, so that the webhook is never asked about a guest that another rule refuses.
     if policy.ask_authority {
@@ -298,6 +307,27 @@ fn check_os_image(facts: &Facts, policy: &AppPolicy) -> Result<(), Refusal> {
         return Err(Refusal::new(RefusalCode::OsImageNotAllowed, listed(&policy.os_images), hex::encode(facts.os_image())));
     }
     Ok(())
+}
+
+/// Checks the GPU events (ADR 0050).
+fn check_gpu(facts: &GpuFacts, rules: &GpuRules, request: &ReleaseRequest) -> Result<(), Refusal> {
+    if !rules.policy_hashes.is_empty() && !facts.policy_hash.is_some_and(|hash| rules.policy_hashes.contains(&hash)) {
+        let got = facts.policy_hash.map_or_else(|| "no GPU policy enforced during the boot".to_owned(), hex::encode);
+        return Err(Refusal::new(RefusalCode::GpuPolicyNotAllowed, listed(&rules.policy_hashes), got));
+    }
+    let suffices = match facts.attestation {
+        GpuAttestation::Confidential(count) => count >= u32::from(rules.devices_min),
+        // dstack/0.6.7.md §11: a guest measures the event only after it has received these keys.
+        GpuAttestation::Pending => {
+            request.key_requests.iter().all(|key| matches!(key.class, KeyClass::Disk | KeyClass::Env | KeyClass::K256))
+        }
+        GpuAttestation::Absent | GpuAttestation::Unacceptable(_) => false,
+    };
+    if suffices || rules.devices_min == 0 {
+        return Ok(());
+    }
+    let expected = format!("a gpu-attestation event with at least {} in confidential mode", rules.devices_min);
+    Err(Refusal::new(RefusalCode::GpuNotAttested, expected, facts.attestation.to_string()))
 }
 
 /// The TCB rules of an app's policy, in the form that crate `attest` applies.

@@ -12,7 +12,7 @@
 //! | no provider after the boot, or in the launch document of SEV-SNP | refused: anybody may have provided the keys |
 //! | `kms` with this cluster's id, or with the public key of its root CA | accepted |
 //! | `none` | accepted: the guest generated its keys itself during this boot |
-//! | another KMS, a TPM, an SGX enclave | refused |
+//! | another KMS, a TPM, an SGX enclave, the processor's sealing key | refused |
 //!
 //! A Nitro Enclave has no persistent disk and measures no such event.
 

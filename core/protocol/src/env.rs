@@ -54,7 +54,16 @@ impl Wire for EnvAttempt {
     }
 }
 
-/// Body of an EnvPub message (kind 0x20, inst zero): `app_id(20) ‖ generation(4) ‖ attempt(1) ‖ envpub(32)`.
+/// Format of an app's environment file. Each format has its own key pair.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum EnvFormat {
+    /// `.encrypted-env`, which the env key opens.
+    Encrypted,
+    /// `.sealed-env`, whose key derives from the env key (ADR 0047).
+    Sealed,
+}
+
+/// Body of an EnvPub message (kind 0x20, inst zero): `app_id(20) ‖ generation(4) ‖ attempt(1) ‖ envpub(32) ‖ sealed_envpub(32)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EnvPubBody {
     /// The app that owns the key.
@@ -63,25 +72,30 @@ pub struct EnvPubBody {
     pub generation: Generation,
     /// Number of the attempt that this message completes.
     pub attempt: u8,
-    /// X25519 public key.
+    /// X25519 public key for [`EnvFormat::Encrypted`].
     pub envpub: [u8; 32],
+    /// X25519 public key for [`EnvFormat::Sealed`].
+    pub sealed_envpub: [u8; 32],
 }
 
 impl EnvPubBody {
     fn check(&self) -> Result<(), DecodeError> {
-        if crate::release::is_low_order(self.envpub) {
-            return Err(DecodeError::Field { field: "envpub", reason: "zero or low order" });
+        for (field, key) in [("envpub", self.envpub), ("sealed_envpub", self.sealed_envpub)] {
+            if crate::release::is_low_order(key) {
+                return Err(DecodeError::Field { field, reason: "zero or low order" });
+            }
         }
         Ok(())
     }
 }
 
 wire_layout! {
-    EnvPubBody, max 57, check Self::check;
+    EnvPubBody, max 89, check Self::check;
     app_id,
     generation,
     attempt,
     envpub,
+    sealed_envpub,
 }
 
 /// Selects the node that combines the key in an attempt; `None` if `holders` is empty.

@@ -7,9 +7,7 @@ use crate::enums::enum_bytes;
 use crate::hosts::{read_hosts, write_hosts};
 use crate::ids::{AppId, ClusterId, Epoch, Generation, NodeIndex, Platform, Seat, UnixMillis};
 use crate::layout::impl_field;
-use crate::limits::{
-    ACTION_BYTES_MAX, APPROVALS_MAX, HOST_BYTES_MAX, ISSUING_HOSTS_MAX, MEASUREMENT_BYTES_MAX, NODES_MAX, POLICY_BYTES_MAX,
-};
+use crate::limits::{ACTION_BYTES_MAX, APPROVALS_MAX, HOST_BYTES_MAX, MEASUREMENT_BYTES_MAX, NODES_MAX, POLICY_BYTES_MAX, SEAT_HOSTS_MAX};
 use crate::wire_layout;
 
 /// Kind of governance action.
@@ -391,7 +389,7 @@ pub fn refreshed_epoch(body: &[u8]) -> Option<Epoch> {
 pub struct HostsBody(pub Vec<String>);
 
 impl Wire for HostsBody {
-    const BYTES_MAX: usize = 1 + (2 + HOST_BYTES_MAX) * ISSUING_HOSTS_MAX;
+    const BYTES_MAX: usize = 1 + (2 + HOST_BYTES_MAX) * SEAT_HOSTS_MAX;
     fn write(&self, w: &mut Writer) {
         write_hosts(w, &self.0);
     }

@@ -1,7 +1,7 @@
 //! Canonical host names and IP addresses, as granted to seats and named in certificates.
 
 use crate::codec::{DecodeError, Reader, Writer, ascending, text};
-use crate::limits::{HOST_BYTES_MAX, ISSUING_HOSTS_MAX};
+use crate::limits::{HOST_BYTES_MAX, SEAT_HOSTS_MAX};
 
 /// Whether `host` is an IP address in canonical form, or a DNS name of at most 253 bytes. A label has 1 to 63 lower-case letters, digits
 /// and dashes, and neither begins nor ends with a dash.
@@ -32,7 +32,7 @@ pub(crate) fn write_hosts(w: &mut Writer, hosts: &[String]) {
 /// Reads `least` to 8 well-formed hosts in ascending order.
 pub(crate) fn read_hosts(r: &mut Reader<'_>, least: usize) -> Result<Vec<String>, DecodeError> {
     let count = usize::from(r.u8("hosts")?);
-    if count < least || count > ISSUING_HOSTS_MAX {
+    if count < least || count > SEAT_HOSTS_MAX {
         return Err(DecodeError::Field { field: "hosts", reason: "too few, or more than 8" });
     }
     let hosts = r.list("hosts", count, 3, |r| {

@@ -9,6 +9,7 @@
 //! | [`command`], [`log`], [`state`] | replicated commands, audit log, replicated state |
 //! | [`genesis`], [`ceremony`], [`hello`], [`rejoin`], [`recovery`] | cluster formation and membership |
 //! | [`governance`], [`policy`], [`adopt`], [`collateral`] | operators' actions, apps, pinned collateral |
+//! | [`authorization`] | launch tickets and root chain hash of dstack's authorities |
 //! | [`custodians`] | holders of the backup |
 //! | [`sign`], [`env`](mod@env) | signatures of the roots, env public keys |
 //! | [`rpc`], [`refusal`], [`binding`] | native API, refusal codes, report data |
@@ -17,6 +18,7 @@
 #![warn(missing_docs)]
 
 pub mod adopt;
+pub mod authorization;
 pub mod binding;
 pub mod bounded;
 pub mod ceremony;

@@ -62,8 +62,8 @@ pub const APPROVALS_MAX: usize = OPERATORS_MAX;
 pub const INTENT_BATCH_MAX: usize = 256;
 /// One Raft command, bytes.
 pub const COMMAND_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Host names of one node's issuing CA.
-pub const ISSUING_HOSTS_MAX: usize = 8;
+/// Host names of one seat, and of one server certificate.
+pub const SEAT_HOSTS_MAX: usize = 8;
 /// A host name, bytes of text.
 pub const HOST_BYTES_MAX: usize = 253;
 /// A stored signature: a certificate's DER or 65 bytes. That of an app's CA names the hosts of all seats.
@@ -97,12 +97,14 @@ pub const ENV_ATTEMPT_MS_MAX: u64 = 60_000;
 pub const ENV_ATTEMPTS_FREE: u8 = 3;
 /// Shortest interval between two timestamped signatures of an app's env key, ms of log time.
 pub const ENV_KEY_AT_EVERY_MS: u64 = 60_000;
-/// Window in which a node's issuing CAs are counted, ms of log time.
-pub const ISSUING_WINDOW_MS: u64 = 3_600_000;
-/// Issuing CAs of one node in [`ISSUING_WINDOW_MS`].
-pub const ISSUING_ASKS_MAX: usize = 6;
-/// Life of a node's issuing CA, seconds.
-pub const ISSUING_CA_S: u64 = 7 * 86_400;
+/// Window in which a node's requests for server certificates are counted, ms of log time.
+pub const SERVER_ASKS_WINDOW_MS: u64 = 3_600_000;
+/// Requests of one node for one form of server certificate in [`SERVER_ASKS_WINDOW_MS`].
+pub const SERVER_ASKS_MAX: usize = 6;
+/// Life of a server certificate from its request, seconds. dstack's guests accept a revoked node for at most this long.
+pub const SERVER_CERTIFICATE_S: u64 = 12 * 3600;
+/// Evidence for a server certificate, bytes. Common TLS clients refuse handshake messages above 64 KiB.
+pub const SERVER_EVIDENCE_BYTES_MAX: usize = 56 * 1024;
 /// Timeout of one round of a ceremony, ms of log time.
 pub const CEREMONY_ROUND_MS_MAX: u64 = 60_000;
 /// Age of an epoch, in log time, at which the leader refreshes the shares.
@@ -145,6 +147,7 @@ const _: () = assert!(CEREMONY_BODY_BYTES_MAX + 4096 <= COMMAND_BYTES_MAX);
 const _: () = assert!(COLLATERAL_BYTES_MAX + GENESIS_BYTES_MAX <= COMMAND_BYTES_MAX);
 const _: () = assert!(COLLATERAL_BYTES_MAX + 6 * COLLATERAL_PLATFORMS_MAX + 4096 <= COMMAND_BYTES_MAX);
 const _: () = assert!(COMMAND_BYTES_MAX + 65_536 <= FRAME_BYTES_MAX);
+const _: () = assert!(SERVER_EVIDENCE_BYTES_MAX + (HOST_BYTES_MAX + 3) * SEAT_HOSTS_MAX + 1024 <= SIGNED_BYTES_MAX);
 const _: () = assert!(SIGNED_BYTES_MAX + 4096 <= COMMAND_BYTES_MAX);
 const _: () = assert!(BEACON_KEEP_MS > SESSION_MS_MAX + INTENT_ROW_MS_MAX);
 const _: () = assert!(SIGHTING_KEEP_MS > SIGHTING_MS_MAX && SIGHTINGS_MAX >= SIGHTINGS_OF_APP_MAX);

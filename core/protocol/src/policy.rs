@@ -64,8 +64,10 @@ impl Rate {
 /// version 2 adds: ‖ tcb_grace_s(4) ‖ min_evaluation(4) ‖ count(1) ‖ { lp(advisory) }* ‖ accept_vlek(1)
 /// version 3: as version 2, whose additions may be at their defaults then; the authority is asked
 /// version 4: as version 2, whose additions may be at their defaults then: ‖ ask_authority(1) ‖ count(1) ‖ { boot_only class(1) }*
+/// version 5: as version 4, whose additions may be at their defaults then: ‖ count(2) ‖ { gpu_policy_hash(32) }* ‖ gpus_min(1)
 /// ```
-/// A policy is version 4 exactly when it has boot-only classes, else version 3 exactly when the authority is asked, else version 2 exactly
+/// A policy with GPU rules is version 5.
+/// Any other is version 4 exactly when it has boot-only classes, else version 3 exactly when the authority is asked, else version 2 exactly
 /// when one of its additions is not at its default, so that each policy has one encoding and those of older versions keep their hash. Lists
 /// ascend. `os_image` is SHA-256(MRTD ‖ RTMR0 ‖ RTMR1 ‖ RTMR2) on TDX and SHA-256(PCR0 ‖ PCR1 ‖ PCR2) on Nitro.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -98,6 +100,18 @@ pub struct AppPolicy {
     pub ask_authority: bool,
     /// Those of `classes` that are refused once evidence shows that the guest has booted ([`Platform::shows_boot`]).
     pub boot_only: Vec<KeyClass>,
+    /// Requirements on the guest's GPUs.
+    pub gpu: GpuRules,
+}
+
+/// Requirements on the GPU events of a guest's boot (ADR 0050). The default requires nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct GpuRules {
+    /// Allowed values of `gpu-policy-hash`, ascending; an empty list requires no such event.
+    pub policy_hashes: Vec<[u8; 32]>,
+    /// Least number of confidential GPUs in `gpu-attestation`; 0 requires no such event. The request for the boot keys precedes the event,
+    /// so only the GPU policy protects those.
+    pub devices_min: u8,
 }
 
 /// Requirements on the TCB in addition to its status.
@@ -202,6 +216,12 @@ impl AppPolicy {
         if !self.boot_only.is_empty() && !self.platforms.iter().any(|platform| platform.shows_boot()) {
             return field("boot_only", "needs a platform whose evidence shows the end of the boot: tdx, gcp-tdx, nitro-tpm, azure-tdx");
         }
+        if !self.gpu.policy_hashes.is_empty() && !self.platforms.iter().all(|platform| platform.binds_events()) {
+            return field("gpu_policy_hashes", "evidence of nitro shows no GPU policy");
+        }
+        if self.gpu.devices_min > 0 && !self.platforms.iter().all(|platform| platform.shows_boot()) {
+            return field("gpus", "evidence of sev-snp shows no gpu-attestation event: require the GPU policy hash alone");
+        }
         self.tcb.check()
     }
 
@@ -226,6 +246,7 @@ impl Wire for AppPolicy {
 
     fn write(&self, w: &mut Writer) {
         let version = match (self.boot_only.is_empty(), self.ask_authority, self.tcb == TcbRules::default()) {
+            _ if self.gpu != GpuRules::default() => 5,
             (false, _, _) => 4,
             (true, true, _) => 3,
             (true, false, false) => 2,
@@ -264,12 +285,15 @@ impl Wire for AppPolicy {
             w.u8(u8::from(self.ask_authority));
             write_classes(&self.boot_only, w);
         }
+        if version > 4 {
+            w.count2(self.gpu.policy_hashes.len()).raw(self.gpu.policy_hashes.as_flattened()).u8(self.gpu.devices_min);
+        }
     }
 
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         r.label("DKMS-V1-APPPOL")?;
         let version = match r.u8("version")? {
-            version @ 1..=4 => version,
+            version @ 1..=5 => version,
             got => return Err(DecodeError::Version { format: "DKMS-V1-APPPOL", got }),
         };
         let name = text("name", r.lp("name", 64)?)?;
@@ -305,12 +329,19 @@ impl Wire for AppPolicy {
             tcb: if version > 1 { TcbRules::read(r)? } else { TcbRules::default() },
             ask_authority: version == 3,
             boot_only: Vec::new(),
+            gpu: GpuRules::default(),
         };
         if version > 3 {
             policy.ask_authority = r.flag("ask_authority")?;
             policy.boot_only = read_classes("boot_only", r)?;
-            if policy.boot_only.is_empty() {
+            if version == 4 && policy.boot_only.is_empty() {
                 return Err(DecodeError::Field { field: "version", reason: "at most 3 without boot-only classes" });
+            }
+        }
+        if version > 4 {
+            policy.gpu = GpuRules { policy_hashes: hashes("gpu_policy_hashes", r)?, devices_min: r.u8("gpus")? };
+            if policy.gpu.policy_hashes.is_empty() {
+                return Err(DecodeError::Field { field: "gpu_policy_hashes", reason: "at least one where GPUs are required" });
             }
         }
         if version == 2 && policy.tcb == TcbRules::default() {

@@ -142,7 +142,7 @@ codes! {
     94 BadProof "BAD_PROOF" false "proofs and commitments verify" "nothing: the author is named";
     96 BadTranscript "BAD_TRANSCRIPT" false "all holders saw the same deals" "open the next attempt";
     97 NotAHolder "NOT_A_HOLDER" false "only members of an attempt speak in it" "nothing: the message does not count";
-    98 ConvictedDealer "CONVICTED_DEALER" false "a wrong deal aborts the attempt and names its dealer" "operators open the next attempt";
+    98 ConvictedDealer "CONVICTED_DEALER" false "a wrong deal aborts the attempt and names its dealer" "wait: the leader opens the next attempt; `dstack cluster status` names the culprit";
     100 BadReading "BAD_READING" false "a clock reading is signed and names the latest beacon" "read again against the latest beacon";
     101 TooFewReadings "TOO_FEW_READINGS" true "a beacon carries readings of t voters" "bring voters back";
     102 GenesisRepeated "GENESIS_REPEATED" false "one genesis opens the log" "nothing: the log has its genesis";
@@ -157,12 +157,12 @@ codes! {
     120 RootMissing "ROOT_MISSING" true "a signature is made by a root in force" "wait until the ceremony of that root has switched; see status";
     121 SignPinned "SIGN_PINNED" false "a key of an app is signed for good once two nodes combined it, or once the app claimed it; before that another node's release or the app's claim replaces it" "use the key that is pinned; if it is wrong, operators have it forgotten: `dstack policy forget-keys`";
     122 SignBasis "SIGN_BASIS" false "an app's key rests on a release of that class in legacy mode to the asking node, at most 240 s old, whose guest each signer verifies, or on the app's own claim; other objects on the state alone" "release the key in legacy mode through this node and ask again, or bring a claim";
-    123 SignTooSoon "SIGN_TOO_SOON" true "an app's env key is signed with a date once in 60 s, a node has six issuing CAs an hour" "use the signature that is stored, or wait";
+    123 SignTooSoon "SIGN_TOO_SOON" true "an app's env key is signed with a date once in 60 s, a node gets each form of server certificate six times an hour" "use the signature that is stored, or wait";
     124 SignTimestamp "SIGN_TIMESTAMP" true "the date of an env key is the log time of its ask in seconds" "ask again with the present log time";
     125 SignUnsupported "SIGN_UNSUPPORTED" false "a statement names a generation after the first" "nothing: this cluster has generation 0 alone";
     126 SignUnknown "SIGN_UNKNOWN" false "a signature answers an open ask" "nothing: the ask has its signature, or another ask replaced it";
     127 SignatureInvalid "SIGNATURE_INVALID" false "what is stored verifies under the root and is over what was asked for" "run the signing again; see the log for the signers named";
-    128 SignAuthor "SIGN_AUTHOR" false "a node in force asks in its own name, and for no other node's issuing CA" "ask from the node itself";
+    128 SignAuthor "SIGN_AUTHOR" false "a node in force asks in its own name, and for no other node's server certificate" "ask from the node itself";
     129 ClaimInvalid "CLAIM_INVALID" false "a claim is signed by the key it claims and bound to evidence of the app over a beacon at most 120 s old" "make a new claim over a recent beacon; the detail names the part";
     130 EnvKeyMissing "ENV_KEY_MISSING" true "an app's env public key is computed once, after its registration" "wait some seconds; if it lasts, an operator starts the next attempt";
     131 EnvKeyPinned "ENV_KEY_PINNED" false "an app's env public key is pinned in its generation" "nothing: the key is there";
@@ -178,6 +178,14 @@ codes! {
     143 DelegationRevoked "DELEGATION_REVOKED" false "an adopted app is served while the delegation is in force" "an operator registers the app itself, or operators undo the revocation of the delegation";
     144 AdoptedFull "ADOPTED_FULL" true "the number of adopted apps is bounded" "an operator registers the app itself";
     145 NotAdoptable "NOT_ADOPTABLE" false "an app is adopted under a delegation, by a node in force, while operators have not registered it" "nothing: see what is registered and delegated in `dstack cluster status`";
+    146 AuthorityEpoch "AUTHORITY_EPOCH" false "a cluster holds the keys of root epoch 0 and app epoch 0 only, and serves none that its authority has retired" "use a KMS that holds the current epochs, or deploy under a new app id; advance no epoch of an app that this cluster serves";
+    147 AuthorityRoot "AUTHORITY_ROOT" false "an authority of dstack 0.6.4 or later has this cluster's roots as its root epoch 0" "register the keys that `dstack cluster root-epoch` prints; if the authority cannot take them, set `api` to `boot-auth` in section [authority]";
+    148 AuthorityVersion "AUTHORITY_VERSION" false "the authority's API can express all that a decision depends on" "upgrade the authority and its contracts to the release in `expected`, and check `api` in section [authority]; after a deliberate downgrade restart the node";
+    149 TicketUnchecked "TICKET_UNCHECKED" false "a launch ticket is checked by an authority, never ignored" "propose the app's policy with --ask-authority and require the ticket there, or start the guest without a ticket";
+    150 AuthorityNodeDenied "AUTHORITY_NODE_DENIED" true "a node serves an authority's apps only while that authority allows the node itself" "register the values in `expected` as a KMS with the authority, update the node, or set `self_check` to false in section [authority]; ask another node";
+    160 GpuPolicyNotAllowed "GPU_POLICY_NOT_ALLOWED" false "the guest's boot enforced a GPU policy whose hash the app's policy lists" "boot dstack 0.6 or later with a listed `requirements.gpu_policy`, or operators add the `gpu_policy_hash` that `dstack app measure` prints";
+    161 GpuNotAttested "GPU_NOT_ATTESTED" false "the guest's boot measured as many GPUs in confidential mode as the app's policy requires" "attach enough GPUs with confidential computing on and development settings off, and boot again; events of the app do not count";
+    162 LaunchEpoch "LAUNCH_EPOCH" false "the launch document of an SEV-SNP guest names app epoch 0 or none" "launch the guest for app epoch 0, the only one that this cluster has";
 }
 
 impl RefusalCode {

@@ -5,6 +5,7 @@
 
 use zeroize::Zeroizing;
 
+use crate::authorization::{LaunchTicket, TICKET_BYTES_MAX};
 use crate::codec::{DecodeError, Reader, Wire, Writer, sha256};
 use crate::enum_names;
 use crate::enums::enum_bytes;
@@ -325,16 +326,19 @@ pub struct Ask {
     /// In legacy mode, proof that the sender knows the guest's signature under `spki`; omitted together with the evidence. Otherwise
     /// `None`.
     pub possession: Option<Possession>,
+    /// The guest's launch ticket. It is a bearer secret, so `sig` need not cover it.
+    pub ticket: Option<LaunchTicket>,
 }
 
 wire_layout! {
-    Ask, label "DKMS-V1-ASK", max EVIDENCE_BYTES_MAX + POSSESSION_BYTES_MAX + RELEASE_REQUEST_BYTES_MAX + SPKI_BYTES_MAX + 2048;
+    Ask, label "DKMS-V1-ASK", max EVIDENCE_BYTES_MAX + POSSESSION_BYTES_MAX + RELEASE_REQUEST_BYTES_MAX + SPKI_BYTES_MAX + TICKET_BYTES_MAX + 2048;
     request: lp(RELEASE_REQUEST_BYTES_MAX),
     sig,
     session_pos,
     spki: lp(SPKI_BYTES_MAX),
     evidence: lp4(EVIDENCE_BYTES_MAX),
     possession,
+    ticket,
 }
 
 /// Notice to a share holder that the intent is committed, which requests its partial.

@@ -3,9 +3,11 @@
 //! The API serves clients, and nodes among themselves. A refusal is sent as [`crate::Refusal`] with its HTTP status and the content type
 //! `application/x-dkms`.
 
+use crate::authorization::{LaunchTicket, TICKET_BYTES_MAX};
 use crate::codec::{DecodeError, Reader, Wire, Writer, ascending};
 use crate::genesis::Genesis;
 use crate::ids::{ClusterId, Generation, NodeIndex, Seat, UnixMillis};
+use crate::layout::Field;
 use crate::limits::{FRAME_BYTES_MAX, GENESIS_BYTES_MAX, NODES_MAX, RELEASE_REQUEST_BYTES_MAX};
 use crate::receipt::Receipt;
 use crate::release::{Out, ReleaseRequest};
@@ -168,15 +170,18 @@ pub struct ReleaseAsk {
     pub sig: [u8; 64],
     /// Share holders that the coordinator must skip, because the client found their partials invalid.
     pub exclude: Vec<NodeIndex>,
+    /// The guest's launch ticket. It is a bearer secret, so `sig` need not cover it.
+    pub ticket: Option<LaunchTicket>,
 }
 
 impl Wire for ReleaseAsk {
-    const BYTES_MAX: usize = RELEASE_REQUEST_BYTES_MAX + 256 + 2 * NODES_MAX;
+    const BYTES_MAX: usize = RELEASE_REQUEST_BYTES_MAX + TICKET_BYTES_MAX + 256 + 2 * NODES_MAX;
     fn write(&self, w: &mut Writer) {
         w.label_v1("DKMS-V1-RELASK").lp(&self.request.encode()).raw(&self.sig).count1(self.exclude.len());
         for i in &self.exclude {
             w.u16(i.0);
         }
+        self.ticket.write_field(w);
     }
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         r.label_v1("DKMS-V1-RELASK")?;
@@ -187,6 +192,7 @@ impl Wire for ReleaseAsk {
                 let count = r.count1("exclude", NODES_MAX)?;
                 r.list("exclude", count, 2, |r| NodeIndex::read("i", r))?
             },
+            ticket: Field::read_field("ticket", r)?,
         })
     }
 }

@@ -108,8 +108,17 @@ mod tests {
     }
 
     #[test]
+    fn epoch_0_is_a_value_and_null_is_none() {
+        let epochs = |codec: Codec, query, body: &[u8]| codec.decode(query, body).map(|r: GetAppKeyRequest| (r.root_epoch, r.app_epoch));
+        assert_eq!(epochs(Codec::Json, "", br#"{"root_epoch":null,"app_epoch":0,"launch_ticket":""}"#), Ok((None, Some(0))));
+        assert_eq!(epochs(Codec::JsonQuery, "root_epoch=7", b""), Ok((Some(7), None)));
+        assert_eq!(epochs(Codec::Protobuf, "", &[0x18, 0, 0x20, 7]), Ok((Some(0), Some(7))));
+        assert!(epochs(Codec::Json, "", br#"{"app_epoch":4294967296}"#).is_err());
+    }
+
+    #[test]
     fn decodes_every_encoding() {
-        let request = GetAppKeyRequest { api_version: 1, vm_config: "{}".into() };
+        let request = GetAppKeyRequest { api_version: 1, vm_config: "{}".into(), ..GetAppKeyRequest::default() };
         let encoded = Codec::Protobuf.encode(&request);
         assert_eq!(encoded.body, [8, 1, 0x12, 2, b'{', b'}']);
         assert_eq!(encoded.content_type, "application/octet-stream");

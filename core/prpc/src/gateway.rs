@@ -7,6 +7,24 @@ messages! {
     RegisterCvmRequest {
         /// WireGuard public key, base64.
         client_public_key: text = 1,
+        /// As in the compose file. Without it a gateway calls the agent's `Info`, for which it has no scope.
+        port_policy: one(PortPolicy) = 2,
+        /// Whether the gateway should poll the agent's `Health`.
+        health_check: bool = 3,
+        /// Bearer token for those polls. The field number is assumed; requests are sent as JSON.
+        agent_token: opt_text = 4,
+    }
+
+    PortPolicy {
+        ports: many(PortAttrs) = 1,
+        /// Whether the gateway forwards to the listed ports only.
+        restrict_mode: bool = 2,
+    }
+
+    PortAttrs {
+        port: u32 = 1,
+        /// Whether the gateway sends a PROXY protocol header.
+        pp: bool = 2,
     }
 
     RegisterCvmResponse {

@@ -96,6 +96,10 @@ messages! {
         purpose: text = 2,
         /// Empty, `secp256k1`, `k256` or `ed25519`.
         algorithm: text = 3,
+        /// Root epoch of the app key to derive from; by default that of this boot.
+        root_epoch: opt_u32 = 4,
+        /// App epoch of the app key to derive from; by default that of this boot.
+        app_epoch: opt_u32 = 5,
     }
 
     secret(key) GetKeyResponse {
@@ -103,6 +107,10 @@ messages! {
         key: bytes = 1,
         /// Signature by the app key, then the one by the identity key of the KMS.
         signature_chain: many_bytes = 2,
+        /// Root epoch of the app key that was used.
+        root_epoch: u32 = 3,
+        /// App epoch of the app key that was used.
+        app_epoch: u32 = 4,
     }
 
     /// Request of `GetQuote`, `Attest` and `RawQuote`.

@@ -1,6 +1,7 @@
 //! API v1 of the guest agent (package `dstack.guest.v1`): methods and messages.
 //!
 //! `Version` and `IssueCert` use the messages of v0. Source: dstack/guest-api.md §7.
+//! The field numbers of the epochs are assumed to be the next free ones (dstack/0.6.7.md §15).
 
 use crate::message::Empty;
 
@@ -29,7 +30,7 @@ service! {
         Info(Empty) -> InfoResponse,
         /// Returns the agent's version.
         Version(Empty) -> VersionResponse,
-        /// Reports whether the app's containers are healthy.
+        /// Reports whether the app is healthy.
         Health(Empty) -> HealthResponse,
     }
 }
@@ -42,6 +43,10 @@ messages! {
         domain: text = 1,
         /// `secp256k1` or `ed25519`.
         algorithm: text = 2,
+        /// Root epoch of the app key to derive from; by default that of this boot.
+        root_epoch: opt_u32 = 3,
+        /// App epoch of the app key to derive from; by default that of this boot.
+        app_epoch: opt_u32 = 4,
     }
 
     secret(key) GetKeyResponse {
@@ -51,6 +56,10 @@ messages! {
         public_key: bytes = 2,
         /// Signature by the app key, then the one by the identity key of the KMS.
         signature_chain: many_bytes = 3,
+        /// Root epoch of the app key that was used.
+        root_epoch: u32 = 4,
+        /// App epoch of the app key that was used.
+        app_epoch: u32 = 5,
     }
 
     AttestRequest {
@@ -118,7 +127,7 @@ messages! {
     }
 
     HealthResponse {
-        /// Whether all containers are healthy.
+        /// Whether the app is ready for traffic.
         healthy: bool = 1,
         unhealthy: many(UnhealthyContainer) = 2,
         /// Why the state is unknown, or empty.

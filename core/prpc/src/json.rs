@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn every_field_is_written_and_none_is_needed() {
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
-        assert_eq!(text(write(&GetKeyArgs::default())), r#"{"path":"","purpose":"","algorithm":""}"#);
+        assert_eq!(text(write(&GetKeyArgs::default())), r#"{"path":"","purpose":"","algorithm":"","root_epoch":null,"app_epoch":null}"#);
         let tls = r#"{"subject":"","alt_names":[],"usage_ra_tls":false,"usage_server_auth":false,"usage_client_auth":false,"not_before":null,"not_after":null,"with_app_info":false}"#;
         assert_eq!(text(write(&GetTlsKeyArgs::default())), tls);
         let meta: Value = serde_json::from_slice(&write(&GetMetaResponse::default())).unwrap();

@@ -1,6 +1,6 @@
-//! Services `KMS`, `Admin` and `Onboard`: methods and messages.
+//! Services `KMS`, `ReadOnly`, `Admin` and `Onboard`: methods and messages.
 //!
-//! Source: dstack/kms-api.md §3.
+//! Source: dstack/kms-api.md §3; dstack/0.6.7.md §4.
 
 use crate::message::Empty;
 
@@ -13,6 +13,8 @@ service! {
         GetKmsKey(GetKmsKeyRequest) -> KmsKeyResponse,
         /// Returns the public key that an app's environment is encrypted to.
         GetAppEnvEncryptPubKey(AppId) -> PublicKeyResponse,
+        /// Returns the public key that an app's `.sealed-env` is sealed to.
+        GetSealedEnvPubKey(SealedEnvPubKeyRequest) -> SealedEnvPubKeyResponse,
         /// Returns the root certificate and the identity key of this KMS.
         GetMeta(Empty) -> GetMetaResponse,
         /// Returns the temporary CA with its private key, which is public: guests issue their client certificates with it.
@@ -25,10 +27,21 @@ service! {
 }
 
 service! {
+    /// The methods of [`Kms`] that return no secret, for a listener of their own.
+    ReadOnly "ReadOnly." {
+        GetMeta(Empty) -> GetMetaResponse,
+        GetAppEnvEncryptPubKey(AppId) -> PublicKeyResponse,
+        GetSealedEnvPubKey(SealedEnvPubKeyRequest) -> SealedEnvPubKeyResponse,
+    }
+}
+
+service! {
     /// Service of the operators' listener.
     Admin "Admin." {
         /// Deletes downloaded images and computed measurements.
         ClearImageCache(ClearImageCacheRequest) -> Empty,
+        /// Returns the root keys to another KMS node. A threshold cluster always refuses it.
+        GetKmsKey(GetKmsKeyRequest) -> KmsKeyResponse,
     }
 }
 
@@ -41,6 +54,8 @@ service! {
         Onboard(OnboardRequest) -> OnboardResponse,
         /// Returns what an operator registers on chain.
         GetAttestationInfo(Empty) -> AttestationInfoResponse,
+        /// Returns the result of an earlier `Bootstrap` or `Onboard`.
+        GetSetupStatus(Empty) -> SetupStatusResponse,
         /// Ends onboarding.
         Finish(Empty) -> Empty,
     }
@@ -52,9 +67,15 @@ messages! {
         api_version: u32 = 1,
         /// JSON text of the guest's VmConfig, or empty.
         vm_config: text = 2,
+        /// Epoch of the root keys; the current one if unset.
+        root_epoch: opt_u32 = 3,
+        /// Epoch of the app's keys; the current one if unset.
+        app_epoch: opt_u32 = 4,
+        /// Ticket from the guest's host, or empty. It must not be logged.
+        launch_ticket: text = 5,
     }
 
-    secret(disk_crypt_key, env_crypt_key, k256_key) AppKeyResponse {
+    secret(disk_crypt_key, env_crypt_key, k256_key, sealed_env_key) AppKeyResponse {
         /// Certificate of the root CA, PEM.
         ca_cert: text = 1,
         /// 32 bytes.
@@ -71,6 +92,12 @@ messages! {
         gateway_app_id: text = 7,
         /// Hash of the OS image that the caller's evidence proves.
         os_image_hash: bytes = 8,
+        /// Root epoch that the keys belong to.
+        root_epoch: u32 = 9,
+        /// X25519 private key that opens `.sealed-env`, 32 bytes.
+        sealed_env_key: bytes = 10,
+        /// App epoch that the keys belong to.
+        app_epoch: u32 = 11,
     }
 
     /// Request of `GetAppEnvEncryptPubKey`.
@@ -91,6 +118,25 @@ messages! {
         signature_v1: bytes = 4,
     }
 
+    /// Request of `GetSealedEnvPubKey`. It extends [`AppId`], which was the request up to dstack 0.6.6.
+    SealedEnvPubKeyRequest {
+        /// 20 bytes.
+        app_id: bytes = 1,
+        /// The current one if unset. The field number is a guess (dstack/0.6.7.md §15).
+        app_epoch: opt_u32 = 2,
+    }
+
+    SealedEnvPubKeyResponse {
+        /// X25519, 32 bytes.
+        public_key: bytes = 1,
+        root_epoch: u32 = 2,
+        /// Unix seconds.
+        timestamp: u64 = 3,
+        /// Signature over the app id and all other fields by the identity key of the KMS, 65 bytes.
+        signature: bytes = 4,
+        app_epoch: u32 = 5,
+    }
+
     GetMetaResponse {
         /// Certificate of the root CA, PEM.
         ca_cert: text = 1,
@@ -109,11 +155,17 @@ messages! {
         chain_id: opt_u64 = 8,
         /// Address of the app contract's implementation.
         app_auth_implementation: opt_text = 9,
+        /// Whether `os_image_hash` is checked against the image that booted.
+        os_image_verification: opt_bool = 10,
+        /// JSON text by which the authority describes itself. The field number is a guess (dstack/0.6.7.md §15).
+        auth_api_info: opt_text = 11,
     }
 
     GetKmsKeyRequest {
         /// JSON text of the guest's VmConfig.
         vm_config: text = 1,
+        /// Ticket of the joining node, or empty.
+        launch_ticket: text = 2,
     }
 
     /// Root keys of a KMS.
@@ -127,7 +179,7 @@ messages! {
     secret(temp_ca_key) KmsKeyResponse {
         /// PKCS#8, PEM.
         temp_ca_key: text = 1,
-        /// Exactly one element.
+        /// One element for each root epoch, from epoch 0 on.
         keys: many(KmsKeys) = 2,
     }
 
@@ -149,6 +201,8 @@ messages! {
         signature: bytes = 3,
         /// JSON text of the guest's VmConfig.
         vm_config: text = 4,
+        /// As in [`GetAppKeyRequest`].
+        launch_ticket: text = 5,
     }
 
     SignCertResponse {
@@ -187,16 +241,39 @@ messages! {
         attestation: bytes = 3,
     }
 
-    OnboardRequest {
+    secret(source_token, launch_ticket) OnboardRequest {
         /// URL of an existing KMS node.
         source_url: text = 1,
         /// Host name of the KMS.
         domain: text = 2,
+        /// Token of the source's admin listener, or empty.
+        source_token: text = 3,
+        /// Whether to generate the root keys of a further epoch.
+        rotate: bool = 4,
+        /// Ticket of the joining node, or empty.
+        launch_ticket: text = 5,
     }
 
     OnboardResponse {
         /// Identity key of the KMS: secp256k1 public key, SEC1 compressed.
         k256_pubkey: bytes = 1,
+        /// SubjectPublicKeyInfo of the new root CA after a rotation; otherwise empty.
+        ca_pubkey: bytes = 2,
+        /// Evidence over the new keys after a rotation; otherwise empty.
+        attestation: bytes = 3,
+    }
+
+    SetupStatusResponse {
+        /// Whether the KMS has its root keys.
+        provisioned: bool = 1,
+        /// As in [`BootstrapResponse`], or empty.
+        k256_pubkey: bytes = 2,
+        /// As in [`BootstrapResponse`], or empty.
+        ca_pubkey: bytes = 3,
+        /// As in [`BootstrapResponse`], or empty.
+        attestation: bytes = 4,
+        /// Whether `Finish` would start the KMS. It implies `provisioned`.
+        ready: bool = 5,
     }
 
     AttestationInfoResponse {

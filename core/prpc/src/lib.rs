@@ -4,7 +4,7 @@
 //!
 //! | module | content |
 //! | --- | --- |
-//! | [`kms`] | services `KMS`, `Admin`, `Onboard` |
+//! | [`kms`] | services `KMS`, `ReadOnly`, `Admin`, `Onboard` |
 //! | [`guest`] | `DstackGuest` v0, `Tappd`, `Worker` |
 //! | [`guest_v1`] | `dstack.guest.v1` |
 //! | [`host`] | `GuestApi`, `ProxiedGuestApi`, `HostApi` |

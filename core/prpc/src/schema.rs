@@ -5,12 +5,13 @@
 use crate::guest::{DstackGuest, Tappd, Worker};
 use crate::guest_v1::{DstackGuestV1, WorkerV1};
 use crate::host::{GuestApi, HostApi};
-use crate::kms::{Admin, Kms, Onboard};
+use crate::kms::{Admin, Kms, Onboard, ReadOnly};
 use crate::message::Empty;
 
 /// Every service but `Gateway`, which guests only call.
 pub const SERVICES: &[&Service] = &[
     Kms::SERVICE,
+    ReadOnly::SERVICE,
     Admin::SERVICE,
     Onboard::SERVICE,
     DstackGuest::SERVICE,

@@ -74,6 +74,7 @@ mod tests {
             beacon: [3; 32],
             sig: [0; 64],
             evidence: vec![8; 20],
+            ticket: None,
         };
         let (signature, _) = key.sign_prehash_recoverable(&unsigned.digest(&CLUSTER));
         AppPkClaim { sig: signature.to_bytes().into(), ..unsigned }

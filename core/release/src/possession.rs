@@ -202,7 +202,7 @@ mod tests {
                 app_id: AppId([6; 20]),
                 key_requests: classes.iter().map(|class| KeyRequest::new(*class, vec![]).unwrap()).collect(),
             };
-            Ask { request, sig: [0; 64], session_pos: 0, spki: self.spki.clone(), evidence: vec![], possession: None }
+            Ask { request, sig: [0; 64], session_pos: 0, spki: self.spki.clone(), evidence: vec![], possession: None, ticket: None }
         }
 
         fn certificate_request(&self) -> Vec<u8> {

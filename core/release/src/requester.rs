@@ -127,7 +127,7 @@ mod tests {
             app_id: AppId([6; 20]),
             key_requests: vec![KeyRequest::new(KeyClass::Env, vec![]).unwrap()],
         };
-        Ask { request, sig: [0; 64], session_pos: 0, spki: vec![], evidence: vec![], possession: None }
+        Ask { request, sig: [0; 64], session_pos: 0, spki: vec![], evidence: vec![], possession: None, ticket: None }
     }
 
     fn code(ask: Ask, from: u16) -> Option<RefusalCode> {

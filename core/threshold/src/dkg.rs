@@ -3,8 +3,8 @@
 //! In a resharing, `t` holders deal their shares instead of fresh secrets, and there is no Commit round. A backup is a resharing from nodes to
 //! custodians, and a recovery is one from custodians to nodes.
 //!
-//! Owns: the public state that every node computes in log order ([`Ceremony`]) and the private state of one node ([`Participant`]). Both
-//! are generic over the group and deterministic: each participant gets one 64-byte seed, and time is an argument.
+//! Owns: the public state that every node computes in log order ([`Ceremony`]) and the private steps of one node ([`RootRun::deal`],
+//! [`RootRun::reshare`], [`RootRun::receive`]). All are deterministic: each step gets a 64-byte seed.
 //! Never: verifies signatures or evidence (the caller does, before [`Ceremony::apply`]), persists anything, excludes a node (a verdict ends
 //! the attempt and names the culprit).
 //! Source: threshold.md §3, §4.
@@ -20,8 +20,8 @@ mod complaint;
 mod deal;
 mod encryption;
 mod instance;
-mod participant;
 mod public_sharing;
+mod receive;
 mod root;
 mod sharing;
 #[cfg(test)]
@@ -32,7 +32,7 @@ pub use complaint::{Verdict, resolve_complaint};
 pub use deal::{CheckedDeal, DealFault, DealPackage, check_deal, commit_hash};
 pub use encryption::{EncryptionKey, SubshareFault};
 pub use instance::{Instance, InstanceError};
-pub use participant::{Checked, Outcome, Participant, ParticipantError};
 pub use public_sharing::PublicSharing;
+pub use receive::{Checked, ReceiveError};
 pub use root::RootRun;
 pub use sharing::{ReadyFault, Sharing};

@@ -9,7 +9,7 @@ use dstack_secret::Secret;
 use hkdf::Hkdf;
 use sha2::Sha256;
 use subtle::ConstantTimeEq as _;
-use x25519_dalek::x25519;
+use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::Zeroize as _;
 
 use crate::combine::PrfOutput;
@@ -86,11 +86,27 @@ impl TypedKey {
     pub fn public_key(&self) -> Option<Vec<u8>> {
         match self.class {
             KeyClass::Disk | KeyClass::Custom => None,
-            KeyClass::Env => Some(self.bytes.expose(|key| x25519(*key, x25519_dalek::X25519_BASEPOINT_BYTES).to_vec())),
+            KeyClass::Env => Some(x25519_public(&self.bytes).to_vec()),
             KeyClass::K256 => self.bytes.expose(curve_public::<Secp256k1>),
             KeyClass::P256 => self.bytes.expose(curve_public::<NistP256>),
         }
     }
+}
+
+/// Derives the X25519 key that opens an app's `.sealed-env` from its env key (ADR 0047).
+///
+/// The formula is dstack's for app epoch 0, with the env key in the place of the root key.
+#[must_use]
+pub fn sealed_env_key(env_key: &Secret<32>, app_id: &AppId) -> Secret<32> {
+    let (mut prk, hkdf) = env_key.expose(|key| Hkdf::<Sha256>::extract(Some(b"dstack-sealed-env-v1"), key));
+    prk.as_mut_slice().zeroize();
+    Secret::from_fn(|key| expand(&hkdf, &app_id.0, key))
+}
+
+/// Public key of an env key or a sealed env key.
+#[must_use]
+pub fn x25519_public(key: &Secret<32>) -> [u8; 32] {
+    key.expose(|key| PublicKey::from(&StaticSecret::from(*key)).to_bytes())
 }
 
 fn curve_public<G: Group>(bytes: &[u8; 32]) -> Option<Vec<u8>> {
@@ -173,6 +189,15 @@ mod tests {
         assert_ne!(one.bytes(), derive(KeyClass::Custom, b"b", 1).bytes());
         assert_ne!(one.bytes(), derive(KeyClass::Custom, b"a", 2).bytes());
         assert_ne!(derive(KeyClass::Disk, b"", 1).bytes(), derive(KeyClass::Env, b"", 1).bytes());
+    }
+
+    #[test]
+    fn the_sealed_env_key_follows_the_formula_of_the_reference() {
+        // dstack/0.6.7.md §13.
+        let seed = "f57527cea4ab7ffb49af99b158cdc0e3ec06398f528349ea236b7d2afe19cec1";
+        let key = sealed_env_key(&Secret::from_fn(|key| hex::decode_to_slice(seed, key).unwrap()), &AppId([0x11; 20]));
+        assert_eq!(key.expose(|key| hex::encode(key)), "533c86d264e22326e86440d57c5798cd642912731fd7ab7f8c2e21e66665b839");
+        assert_eq!(hex::encode(x25519_public(&key)), "f6d084e5b82eecc233b78e2dacb32773e6288840e180dcdfb290e1433992f875");
     }
 
     #[test]

@@ -10,7 +10,7 @@ use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex, RootTag, W
 use dstack_secret::Secret;
 use dstack_threshold::answer::{AnswerContext, RecipientKey, open_partial};
 use dstack_threshold::combine::Combiner;
-use dstack_threshold::dkg::{Ceremony, EncryptionKey, Instance, Participant, Stage, check_deal, commit_hash};
+use dstack_threshold::dkg::{Ceremony, EncryptionKey, Instance, RootRun, Stage, check_deal, commit_hash};
 use dstack_threshold::group::{Group, NistP256, Ristretto255};
 use dstack_threshold::node_key;
 use dstack_threshold::prf::Batch;
@@ -41,18 +41,19 @@ fn instance<G: Group>(root: RootTag) -> Instance<G> {
     Instance::new(&CLUSTER, &open, root, &holders).unwrap()
 }
 
+fn begun() -> RootRun {
+    RootRun::Prf(Ceremony::new(instance::<Ristretto255>(RootTag::Prf)))
+}
+
 /// A ceremony that waits for Ready.
-fn dealt() -> Ceremony<Ristretto255> {
-    let instance = instance::<Ristretto255>(RootTag::Prf);
-    let mut ceremony = Ceremony::new(instance.clone());
-    let nodes: Vec<_> = (1..=3)
-        .map(|i| Participant::new(instance.clone(), NodeIndex(i), key(i), Secret::from_fn(|s| s.fill(0x40 + i as u8))).unwrap())
-        .collect();
-    for (i, node) in (1..).map(NodeIndex).zip(&nodes) {
-        ceremony.apply(MessageKind::Commit, i, &node.package().commit).unwrap();
+fn dealt() -> RootRun {
+    let mut ceremony = begun();
+    let packages = [1, 2, 3].map(|i| ceremony.deal(NodeIndex(i), Secret::from_fn(|s| s.fill(0x40 + i as u8))));
+    for (i, package) in (1..).map(NodeIndex).zip(&packages) {
+        ceremony.apply(MessageKind::Commit, i, &package.commit).unwrap();
     }
-    for (i, node) in (1..).map(NodeIndex).zip(&nodes) {
-        ceremony.apply(MessageKind::Deal, i, &node.package().body).unwrap();
+    for (i, package) in (1..).map(NodeIndex).zip(&packages) {
+        ceremony.apply(MessageKind::Deal, i, &package.body).unwrap();
     }
     assert_eq!(ceremony.stage(), Stage::AwaitingReady);
     ceremony
@@ -72,7 +73,7 @@ proptest! {
         body in prop::collection::vec(any::<u8>(), 0..400),
         early in any::<bool>(),
     ) {
-        let mut ceremony = if early { Ceremony::new(instance::<Ristretto255>(RootTag::Prf)) } else { dealt() };
+        let mut ceremony = if early { begun() } else { dealt() };
         let outcome = ceremony.apply(kind, NodeIndex(from), &body);
         prop_assert!(from != 0 && from < 4 || outcome.is_err());
         prop_assert!(ceremony.switched().is_err());
@@ -95,7 +96,7 @@ proptest! {
     ) {
         let key_request = KeyRequest::new(KeyClass::Disk, vec![]).unwrap();
         let batch = Batch::new(&CLUSTER, &AppId([1; 20]), &[key_request]).unwrap();
-        let pk: [u8; 32] = dealt().instance().inst();
+        let pk: [u8; 32] = dealt().inst();
         // Any element serves as a public key here; a hash seldom is one.
         let pk = Combiner::new(batch.clone(), Generation(0), &pk).map_or(key(1).public(), |_| pk);
         let mut combiner = Combiner::new(batch, Generation(0), &pk).unwrap();

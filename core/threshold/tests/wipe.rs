@@ -11,15 +11,15 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use dstack_protocol::ceremony::{CeremonyKind, InstHolder, MessageKind, Open, key_hash};
+use dstack_protocol::genesis::CaAlgorithm;
 use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex, RootTag, Wire as _};
 use dstack_secret::Secret;
 use dstack_threshold::answer::{AnswerContext, RecipientKey, open_partial, seal_partial};
 use dstack_threshold::combine::Combiner;
-use dstack_threshold::dkg::{Ceremony, Checked, EncryptionKey, Instance, Participant};
-use dstack_threshold::group::Ristretto255;
+use dstack_threshold::dkg::{Checked, EncryptionKey, RootRun};
 use dstack_threshold::keys::derive;
-use dstack_threshold::prf::{Batch, evaluate};
+use dstack_threshold::prf::{Batch, PrfShare, evaluate};
 use dstack_threshold::share_file::{self, SealingKey, ShareName};
 
 /// The first 32 bytes of each secret to search for.
@@ -73,30 +73,24 @@ fn run(learn: &mut dyn FnMut(&[u8])) {
     };
     let holders: Vec<InstHolder> =
         members.iter().map(|i| InstHolder { index: *i, key_hash: key_hash(&[1; 32]), ek: key(*i).public() }).collect();
-    let instance = Instance::<Ristretto255>::new(&CLUSTER, &open, RootTag::Prf, &holders).unwrap();
-    let mut ceremony = Ceremony::new(instance.clone());
-    let mut nodes: Vec<_> = members.iter().map(|i| Participant::new(instance.clone(), *i, key(*i), seed(2, *i)).unwrap()).collect();
-    for (i, node) in members.iter().zip(&nodes) {
-        ceremony.apply(MessageKind::Commit, *i, &node.package().commit).unwrap();
+    let mut ceremony = RootRun::new(&CLUSTER, &open, RootTag::Prf, CaAlgorithm::Ed25519, &holders, None).unwrap();
+    let packages: Vec<_> = members.iter().map(|i| ceremony.deal(*i, seed(2, *i))).collect();
+    for (i, package) in members.iter().zip(&packages) {
+        ceremony.apply(MessageKind::Commit, *i, &package.commit).unwrap();
     }
-    for (i, node) in members.iter().zip(&nodes) {
-        ceremony.apply(MessageKind::Deal, *i, &node.package().body).unwrap();
+    for (i, package) in members.iter().zip(&packages) {
+        ceremony.apply(MessageKind::Deal, *i, &package.body).unwrap();
         #[cfg(feature = "insecure-test-export")]
-        node.package().dealer_constant.expose(|constant| learn(constant));
+        package.dealer_constant.expose(|constant| learn(constant));
     }
-    for (i, node) in members.iter().zip(&mut nodes) {
-        let Checked::Ready(ready) = node.check(&ceremony).unwrap() else { panic!("{i} complains") };
-        ceremony.apply(MessageKind::Ready, *i, &ready.encode()).unwrap();
+    let mut shares = Vec::new();
+    for i in members {
+        let (Checked::Ready(ready), Some(share)) = ceremony.receive(i, &key(i), seed(3, i)).unwrap() else { panic!("{i} complains") };
+        ceremony.apply(MessageKind::Ready, i, &ready.encode()).unwrap();
+        share.expose(|share| learn(share));
+        shares.push(PrfShare::new(i, Generation(0), Epoch(1), share, &ready.vk).unwrap());
     }
-    let pk: [u8; 32] = ceremony.switched().unwrap().public_key().try_into().unwrap();
-    let shares: Vec<_> = nodes
-        .into_iter()
-        .map(|node| {
-            let outcome = node.finish(&ceremony).unwrap();
-            outcome.share().expose(|share| learn(share));
-            outcome.into_prf_share().unwrap()
-        })
-        .collect();
+    let pk: [u8; 32] = ceremony.switched().unwrap().public_key.try_into().unwrap();
 
     // A share to disk and back.
     let sealing = SealingKey::derive(&CLUSTER, b"m", None, Some(&Secret::from_fn(|s| s.fill(0x66)))).unwrap();

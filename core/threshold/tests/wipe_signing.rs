@@ -13,9 +13,10 @@ use std::sync::{Arc, OnceLock};
 
 use dstack_protocol::ceremony::{CeremonyKind, InstHolder, MessageKind, Open, key_hash};
 use dstack_protocol::codec::sha512;
-use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, RootTag, Wire as _};
+use dstack_protocol::genesis::CaAlgorithm;
+use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, RootTag};
 use dstack_secret::{Locked, Secret, Wiping};
-use dstack_threshold::dkg::{Ceremony, Checked, EncryptionKey, Instance, Participant};
+use dstack_threshold::dkg::{Checked, EncryptionKey, RootRun};
 use dstack_threshold::group::{Edwards25519, Group, Secp256k1};
 use dstack_threshold::sign::dkls::{Dkls23, Pairwise};
 use dstack_threshold::sign::ecdsa::{EcdsaSignature, Outgoing, Rounds, ThresholdEcdsa};
@@ -83,37 +84,28 @@ fn generate<G: Group>(root: RootTag, learn: &mut dyn FnMut(&[u8])) -> Vec<RootSh
     };
     let holders: Vec<InstHolder> =
         members().iter().map(|i| InstHolder { index: *i, key_hash: key_hash(&[1; 32]), ek: key(*i).public() }).collect();
-    let instance = Instance::<G>::new(&CLUSTER, &open, root, &holders).unwrap();
-    let mut ceremony = Ceremony::new(instance.clone());
-    let mut nodes: Vec<_> = members().iter().map(|i| Participant::new(instance.clone(), *i, key(*i), seed(2, *i)).unwrap()).collect();
-    for (i, node) in members().iter().zip(&nodes) {
-        ceremony.apply(MessageKind::Commit, *i, &node.package().commit).unwrap();
+    let mut ceremony = RootRun::new(&CLUSTER, &open, root, CaAlgorithm::Ed25519, &holders, None).unwrap();
+    let packages: Vec<_> = members().iter().map(|i| ceremony.deal(*i, seed(2, *i))).collect();
+    for (i, package) in members().iter().zip(&packages) {
+        ceremony.apply(MessageKind::Commit, *i, &package.commit).unwrap();
     }
-    for (i, node) in members().iter().zip(&nodes) {
-        ceremony.apply(MessageKind::Deal, *i, &node.package().body).unwrap();
+    for (i, package) in members().iter().zip(&packages) {
+        ceremony.apply(MessageKind::Deal, *i, &package.body).unwrap();
     }
-    for (i, node) in members().iter().zip(&mut nodes) {
-        let Checked::Ready(mut ready) = node.check(&ceremony).unwrap() else { panic!("{i} complains") };
-        if root == RootTag::Id {
-            // This digest is a placeholder; the setup under test is made afterwards.
-            ready.setup = [1; 32];
-        }
-        ceremony.apply(MessageKind::Ready, *i, &ready.encode()).unwrap();
-    }
-    let holders = Arc::new(Holders::of(ceremony.switched().unwrap()));
-    let share = |(i, node): (&NodeIndex, Participant<G>)| {
-        let outcome = node.finish(&ceremony).unwrap();
-        let share = outcome.share().expose(|share| {
+    let sharing = ceremony.dealt().unwrap();
+    let holders = Arc::new(Holders::new(sharing.threshold, &sharing.public_key, &sharing.verification_keys).unwrap());
+    let share = |i: &NodeIndex| {
+        let (Checked::Ready(_), Some(share)) = ceremony.receive(*i, &key(*i), seed(3, *i)).unwrap() else { panic!("{i} complains") };
+        share.expose(|share| {
             learn(share);
             // The order in which the curve libraries keep a scalar.
             let mut reversed = *share;
             reversed.reverse();
             learn(&reversed);
-            Secret::from_fn(|to| *to = *share)
         });
         RootShare::new(*i, Arc::clone(&holders), Locked::new(share)).unwrap()
     };
-    members().iter().zip(nodes).map(share).collect()
+    members().iter().map(share).collect()
 }
 
 fn run_of(root: RootTag, digest: [u8; 32]) -> Run {

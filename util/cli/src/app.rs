@@ -13,8 +13,9 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::args;
+use crate::env_file;
 use crate::failure::{CommandResult, Failure};
-use crate::files;
+use crate::{files, gpu_policy};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
@@ -30,6 +31,9 @@ the compose hash.
 The host chooses the KMS that a guest contacts at boot, so the file must pin the KMS: --pin writes
 `dstack_kms` for guests of this project and `key_provider_id` for dstack's own. Without a pin the host can
 supply the keys itself, and read and write the disk.
+
+--gpus and --gpu-policy write `requirements.gpu_policy` and manifest_version 3, for GPU images of dstack 0.6.
+For a document with a GPU policy, gpu_policy_hash is the value for `dstack policy propose --gpu-policy-hash`.
 
 The emulated Nitro of tests measures its own image: `dstack-testkit measure --platform nitro --compose app-compose.json`.
 
@@ -62,8 +66,9 @@ pub(crate) struct Measure {
     /// Hex id that the key provider must have.
     #[arg(long, default_value = "")]
     key_provider_id: String,
-    /// Environment variables that may be set after measuring; repeat or separate by commas.
-    #[arg(long = "allowed-env", value_delimiter = ',')]
+    /// Environment variables that may be set after measuring; repeat or separate by commas. An entry with a rule for the value,
+    /// such as 'PORT: int(1..=65535)' or 'MODE: /dev|prod/?', needs a flag of its own.
+    #[arg(long = "allowed-env")]
     allowed_envs: Vec<String>,
     /// Start the app even if the host supplies no environment file.
     #[arg(long, requires = "allowed_envs")]
@@ -80,6 +85,12 @@ pub(crate) struct Measure {
     /// Give all instances one identity: no instance id, and so no per-instance disk key.
     #[arg(long)]
     no_instance_id: bool,
+    /// Stop the boot, before any key is requested, unless it attests at least this many GPUs.
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..), conflicts_with = "gpu_policy")]
+    gpus: Option<u8>,
+    /// JSON file with a GPU policy of your own, in dstack's form.
+    #[arg(long)]
+    gpu_policy: Option<PathBuf>,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -91,6 +102,7 @@ enum KeyProvider {
     Kms,
     Local,
     Tpm,
+    SevSnp,
 }
 
 impl KeyProvider {
@@ -100,6 +112,7 @@ impl KeyProvider {
             Self::Kms => "kms",
             Self::Local => "local",
             Self::Tpm => "tpm",
+            Self::SevSnp => "sev-snp",
         }
     }
 }
@@ -114,37 +127,45 @@ pub(crate) fn run(command: Command) -> CommandResult {
     let document: Option<Value> = if named_yaml { None } else { serde_json::from_slice(&bytes).ok() };
     match document {
         Some(document) => {
-            if measure.pin.is_some() || measure.out.is_some() {
-                let hint = "give --pin and --out with the docker-compose YAML, from which app-compose.json is made";
+            if measure.pin.is_some() || measure.out.is_some() || measure.gpus.is_some() || measure.gpu_policy.is_some() {
+                let hint = "give --pin, --out and GPU options with the docker-compose YAML, from which app-compose.json is made";
                 return Err(Failure::usage("an app-compose.json is measured as it is", hint));
             }
             check_app_compose(&document).map_err(|why| not_a_compose(&measure.file, &why))?;
+            env_file::allowed_envs(&document)?;
             require_pinned(&document, measure.unpinned)?;
-            Ok(report(&bytes, &measure.file, measure.json))
+            report(&bytes, &measure.file, measure.json)
         }
         None => {
             let composed = compose(&measure, &bytes)?;
             let out = measure.out.clone().unwrap_or_else(|| measure.file.with_file_name("app-compose.json"));
+            let report = report(&composed, &out, measure.json)?;
             let same = std::fs::read(&out).is_ok_and(|old| old == composed);
             if measure.force {
                 files::replace(&out, &composed)?;
             } else if !same {
                 files::write_new(&out, &composed)?;
             }
-            Ok(report(&composed, &out, measure.json))
+            Ok(report)
         }
     }
 }
 
-fn report(bytes: &[u8], path: &Path, as_json: bool) -> String {
+fn report(bytes: &[u8], path: &Path, as_json: bool) -> CommandResult {
     let hash = sha256(&[bytes]);
     let compose_hash = hex::encode(hash);
     // dstack: an app id is the first 20 bytes of the first compose hash.
     let app_id: String = compose_hash.chars().take(40).collect();
-    if as_json {
-        return format!("{}\n", json!({"app_compose": path.display().to_string(), "compose_hash": compose_hash, "app_id": app_id}));
+    let mut fields = vec![("app_compose", path.display().to_string()), ("compose_hash", compose_hash), ("app_id", app_id)];
+    let document: Value = serde_json::from_slice(bytes).map_err(|error| not_a_compose(path, &error.to_string()))?;
+    if let Some(policy) = document.pointer("/requirements/gpu_policy") {
+        let hash = gpu_policy::hash(policy)?;
+        fields.extend([("gpu_policy_hash", hex::encode(hash)), ("gpu_policy", gpu_policy::effect(&hash))]);
     }
-    format!("app_compose={}\ncompose_hash={compose_hash}\napp_id={app_id}\n", path.display())
+    if as_json {
+        return Ok(format!("{}\n", Value::from_iter(fields)));
+    }
+    Ok(fields.iter().map(|(name, value)| format!("{name}={value}\n")).collect())
 }
 
 fn not_a_compose(path: &Path, why: &str) -> Failure {
@@ -200,6 +221,9 @@ fn compose(measure: &Measure, yaml: &[u8]) -> Result<Vec<u8>, Failure> {
     if !measure.key_provider_id.is_empty() {
         args::hex_bytes(&measure.key_provider_id).map_err(|why| Failure::usage(format!("--key-provider-id: {why}"), "give hex digits"))?;
     }
+    // A comma in a rule, as in `/x{1,8}/`, separates nothing.
+    let allowed_envs: Vec<&str> =
+        measure.allowed_envs.iter().flat_map(|flag| flag.split(move |c| c == ',' && !flag.contains(':'))).collect();
     let mut members = json!({
         "manifest_version": 2,
         "name": name,
@@ -212,7 +236,7 @@ fn compose(measure: &Measure, yaml: &[u8]) -> Result<Vec<u8>, Failure> {
         "gateway_enabled": measure.gateway,
         "public_logs": measure.public_logs,
         "public_sysinfo": measure.public_sysinfo,
-        "allowed_envs": measure.allowed_envs,
+        "allowed_envs": allowed_envs,
         "no_instance_id": measure.no_instance_id,
         "secure_time": true,
     });
@@ -224,12 +248,24 @@ fn compose(measure: &Measure, yaml: &[u8]) -> Result<Vec<u8>, Failure> {
         }
         insert(PIN_MEMBER, pin.measured());
     }
+    let gpu_policy = match &measure.gpu_policy {
+        Some(path) => {
+            let wrong = |error| Failure::wrong(format!("{}: {error}", path.display()), "give the GPU policy as a JSON object");
+            Some(serde_json::from_slice(&files::read(path, FILE_BYTES_MAX)?).map_err(wrong)?)
+        }
+        None => measure.gpus.map(gpu_policy::requiring),
+    };
+    if let Some(policy) = gpu_policy {
+        insert("manifest_version", "3".into());
+        insert("requirements", json!({"gpu_policy": policy}));
+    }
     // `dstack-util setup` refuses both cases unless a measured member allows them.
     for (allowed, name) in [(measure.unpinned, ALLOW_UNPINNED), (measure.env_optional, "allow_missing_env")] {
         if allowed {
             insert(name, true.into());
         }
     }
+    env_file::allowed_envs(&members)?;
     require_pinned(&members, measure.unpinned)?;
     Ok(sorted(members).to_string().into_bytes())
 }

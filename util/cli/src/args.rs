@@ -67,7 +67,8 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
 /// `2026-01-31T12:00:00Z` or seconds since 1970.
 pub(crate) fn time(text: &str) -> Result<UnixMillis, String> {
     if let Ok(seconds) = text.parse::<u64>() {
-        return seconds.checked_mul(1000).map(UnixMillis).ok_or_else(|| "time is too far ahead".to_owned());
+        // Milliseconds of our century, taken as seconds, lie beyond the year 9999.
+        return (seconds < 253_402_300_800).then(|| UnixMillis(seconds * 1000)).ok_or_else(|| "want seconds, not milliseconds".to_owned());
     }
     rfc3339(text).ok_or_else(|| format!("want a time as 2026-01-31T12:00:00Z or seconds since 1970, got {text}"))
 }
@@ -125,6 +126,7 @@ mod tests {
         ] {
             assert_eq!(time(text), Ok(UnixMillis(millis)), "{text}");
         }
+        assert!(time("1767225600000").is_err());
         for text in ["", "2026", "2026-13-01T00:00:00Z", "2025-02-29T00:00:00Z", "2026-01-01 00:00:00Z", "2026-01-01T00:00:00+01:00"] {
             assert!(text == "2026" || time(text).is_err(), "{text}");
         }

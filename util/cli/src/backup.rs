@@ -2,8 +2,9 @@
 //!
 //! An export holds the policies, the revocations and the custodians' package, and no secret. Source: threshold.md §7; ADR 0044.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use dstack_ledger::commands::backup;
@@ -25,7 +26,7 @@ use crate::{args, files, landmark};
 pub(crate) enum Command {
     /// Copy the newest state export from the nodes. With the custodians, it is all that a recovery needs.
     #[command(
-        after_help = "Nodes export their state once custodians are named. The copy replaces an older one in that folder.\n\nExample: dstack backup pull --genesis cluster --out backup"
+        after_help = "Nodes export their state once custodians are named. The copy replaces only an older one of the same cluster.\n\nExample: dstack backup pull --genesis cluster --out backup"
     )]
     Pull(Pull),
     /// Verify that a copy, or a node's data folder, is genuine, current and enough for a recovery.
@@ -93,57 +94,99 @@ fn verify(arguments: &Verify) -> CommandResult {
 
 async fn pull(arguments: &Pull) -> CommandResult {
     let (nodes, mut waiting) = (Nodes::new(&arguments.nodes)?, Waiting::new());
-    let mut last = Failure::unable("too few nodes agree on the cluster's head", "see `dstack cluster status`");
-    // A node could offer a genuine export from before the latest package, whose custodians have destroyed their keys since.
-    let copied = load(&nodes.folder, &arguments.out).ok().and_then(|(_, state)| recovery::landmark(&state));
-    let fetching = async {
-        let seen = loop {
-            match landmark::observe(&nodes).await {
-                Some(seen) => break seen,
-                None => waiting.on(format!("{} nodes that agree on the cluster's head", nodes.folder.genesis.t)),
-            }
-            tokio::time::sleep(PAUSE).await;
-        };
-        loop {
-            for address in &nodes.addresses {
-                // One slow node must not use up the time of the others.
-                let turn = tokio::time::timeout(arguments.timeout / u32::from(nodes.folder.genesis.n), download(&nodes, address));
-                let slow = |_| Failure::unable(format!("{address} is too slow"), "give a longer --timeout");
-                let export = turn.await.map_err(slow).and_then(|export| export.map_err(|error| error.failure()));
-                let verified = export.and_then(|export| verified(&nodes.folder, export, address));
-                match verified.and_then(|found| compare(Some(&seen), &found.1, Waivers::default()).map(|_| found)) {
-                    Ok((_, state)) if copied.is_some_and(|copied| copied.founders == seen.founders && copied.size > state.size) => {
-                        last = Failure::wrong(format!("{address} offers an export that is older than the copy"), "keep the copy");
-                    }
-                    Ok((export, state)) => return (seen, export, state),
-                    Err(failure) => last = failure,
-                }
-            }
-            waiting.on("an export with the latest changes and a package for custodians");
-            tokio::time::sleep(PAUSE).await;
+    let (folder, path, until) = (&nodes.folder, arguments.out.join(EXPORT_FILE), Instant::now() + arguments.timeout);
+    // A file that does not verify may be the only copy of another cluster.
+    let foreign = |_| Failure::wrong(format!("{} is damaged, or of another cluster", path.display()), KEEP);
+    let copied = if path.exists() { recovery::landmark(&load(folder, &arguments.out).map_err(foreign)?.1) } else { None };
+    let seen = loop {
+        match landmark::observe(&nodes, None).await {
+            Some(seen) => break seen,
+            None if Instant::now() < until => waiting.on(format!("{} nodes that agree on the cluster's head", folder.genesis.t)),
+            None => return Err(Failure::unable("too few nodes agree on the cluster's head", "see `dstack cluster status`")),
         }
+        tokio::time::sleep(PAUSE).await;
     };
-    let Ok((seen, export, state)) = tokio::time::timeout(arguments.timeout, fetching).await else { return Err(last) };
-    // A cluster whose disks were all rolled back must not replace a good copy.
-    compare(landmark::recall(&nodes.folder)?.as_ref(), &state, Waivers { accept_unknown_signers: true, ..Waivers::default() })?;
+    // A cluster that its hosts have rolled back, or formed anew, must not replace a good copy.
+    landmark::is_news(folder, &seen)?;
+    let offer = async |address: &str| {
+        // One slow node must not use up the time of the others.
+        let turn = tokio::time::timeout(arguments.timeout / u32::from(folder.genesis.n), download(&nodes, address));
+        let slow = |_| Failure::unable(format!("{address} is too slow"), "give a longer --timeout");
+        let (host, export) = turn.await.map_err(slow)?.map_err(|error| error.failure())?;
+        let (export, state) = verified(folder, export, address)?;
+        compare(Some(&seen), &state, Waivers::default())?;
+        copied.zip(recovery::landmark(&state)).map_or(Ok(()), |(copied, found)| may_replace(&copied, &found))?;
+        Ok(Offer { host, size: state.size, content: (export, summary(&state)) })
+    };
+    let ((export, text), warning) = newest(&nodes.addresses, folder.genesis.t, until, &mut waiting, offer).await?;
     if arguments.dry_run {
-        return Ok(summary(&state) + "state=dry-run\n");
+        return Ok(text + warning + "state=dry-run\n");
     }
     files::make_folder(&arguments.out)?;
-    files::replace_atomically(&arguments.out.join(EXPORT_FILE), &export.encode())?;
-    landmark::keep(&nodes.folder, &seen)?;
-    Ok(summary(&state) + "state=pulled\n")
+    files::replace_atomically(&path, &export.encode())?;
+    landmark::keep(folder, &seen)?;
+    Ok(text + warning + "state=pulled\n")
 }
 
-async fn download(nodes: &Nodes, address: &str) -> Result<Export, CallError> {
+fn may_replace(copied: &Landmark, found: &Landmark) -> Result<(), Failure> {
+    let longer = (copied.lineage == found.lineage && copied.size > found.size).then_some("a longer log");
+    let refuse = |difference| Err(Failure::wrong(format!("the existing copy has {difference} than the export of the nodes"), KEEP));
+    landmark::contradiction(copied, found).or(longer).map_or(Ok(()), refuse)
+}
+
+/// A verified export, and the host that offered it.
+struct Offer<T> {
+    host: [u8; 32],
+    size: u64,
+    content: T,
+}
+
+/// The newest among the offers of `t` hosts. A single node could offer a genuine export from before the latest package, whose custodians
+/// then destroy their keys. After `until` fewer offers suffice, and a warning is returned too.
+async fn newest<T>(
+    addresses: &[String],
+    t: u16,
+    until: Instant,
+    waiting: &mut Waiting,
+    offer: impl AsyncFn(&str) -> Result<Offer<T>, Failure>,
+) -> Result<(T, &'static str), Failure> {
+    let (mut open, mut hosts, mut best) = (Vec::from_iter(addresses), BTreeSet::new(), None::<Offer<T>>);
+    let mut last = Failure::usage("no node is named", "name nodes with --node");
+    loop {
+        for address in std::mem::take(&mut open) {
+            match offer(address).await {
+                Ok(offered) => {
+                    hosts.insert(offered.host);
+                    best = best.filter(|best| best.size >= offered.size).or(Some(offered));
+                }
+                Err(failure) => {
+                    open.push(address);
+                    last = failure;
+                }
+            }
+            if let Some(best) = best.take_if(|_| hosts.len() >= usize::from(t)) {
+                return Ok((best.content, ""));
+            }
+        }
+        if Instant::now() >= until {
+            return best.map(|best| (best.content, "WARNING: too few nodes offered an export, so this one may be outdated\n")).ok_or(last);
+        }
+        waiting.on(format!("{t} nodes to export the latest changes and a package for custodians"));
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// Returns the export with the host that named its head.
+async fn download(nodes: &Nodes, address: &str) -> Result<([u8; 32], Export), CallError> {
     let wrong = |what: String| CallError::Answer { address: address.to_owned(), what };
-    let cosigned = CosignedTreeHead::decode(&nodes.get(address, PATH_EXPORT).await?.body).map_err(|error| wrong(error.to_string()))?;
+    let head = nodes.get(address, PATH_EXPORT).await?;
+    let cosigned = CosignedTreeHead::decode(&head.body).map_err(|error| wrong(error.to_string()))?;
     let mut state = Vec::new();
     for number in 0..=STATE_BYTES_MAX / EXPORT_PART_BYTES {
         let part = nodes.get(address, &format!("{PATH_EXPORT}/{}/{number}", cosigned.head.size)).await?.body;
         state.extend_from_slice(&part);
         if part.len() != EXPORT_PART_BYTES {
-            return Ok(Export { cosigned, state });
+            return Ok((head.identity.device_id(), Export { cosigned, state }));
         }
     }
     Err(wrong(format!("a state of more than {STATE_BYTES_MAX} bytes")))
@@ -218,6 +261,7 @@ pub(crate) fn summary(state: &State) -> String {
     text
 }
 
+const KEEP: &str = "keep that file, and name another folder with --out";
 const ANOTHER: &str = "use another node's disk or another copy";
 
 #[cfg(test)]
@@ -225,6 +269,31 @@ mod tests {
     use dstack_protocol::UnixMillis;
 
     use super::*;
+
+    #[test]
+    fn a_copy_is_replaced_only_by_its_continuation() {
+        let copy = Landmark { lineage: 1, founders: [1; 32], actions: 5, size: 90, log_root: [2; 32], log_time: UnixMillis(0) };
+        let replaces = |(lineage, founders, actions, size): (u32, u8, u64, u64)| {
+            may_replace(&copy, &Landmark { lineage, founders: [founders; 32], actions, size, ..copy }).is_ok()
+        };
+        assert_eq!([(1, 1, 5, 90), (1, 1, 6, 99), (2, 3, 4, 80)].map(replaces), [true; 3]);
+        assert_eq!([(1, 1, 5, 89), (1, 1, 4, 99), (1, 3, 6, 99), (0, 3, 6, 99)].map(replaces), [false; 4]);
+    }
+
+    #[test]
+    fn one_node_cannot_pass_off_an_old_export_as_the_newest() {
+        let pulled = |offers: [Option<(u8, u64)>; 3]| {
+            let offer = async |address: &str| {
+                let (host, size) = offers[address.parse::<usize>().unwrap()].ok_or(Failure::unable("down", ""))?;
+                Ok(Offer { host: [host; 32], size, content: size })
+            };
+            let chosen = block_on(newest(&["0", "1", "2"].map(String::from), 2, Instant::now(), &mut Waiting::new(), offer));
+            chosen.ok().map(|(size, warning)| (size, warning.is_empty()))
+        };
+        let (liar, honest) = (Some((1, 80)), Some((2, 90)));
+        assert_eq!([[liar, None, honest], [honest, liar, None], [liar, liar, honest]].map(pulled), [Some((90, true)); 3]);
+        assert_eq!([[liar, None, None], [None; 3]].map(pulled), [Some((80, false)), None]);
+    }
 
     #[test]
     fn each_doubt_about_an_export_needs_its_own_waiver() {

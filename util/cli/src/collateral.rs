@@ -43,6 +43,9 @@ pub(crate) enum Command {
         /// How long to keep retrying.
         #[arg(long, default_value = "60s", value_parser = args::duration)]
         timeout: Duration,
+        /// Verify and show the resulting bundle, and neither sign nor send it.
+        #[arg(long)]
+        dry_run: bool,
         #[command(flatten)]
         yes: Yes,
     },
@@ -93,7 +96,7 @@ fn fmspc(text: &str) -> Result<[u8; 6], String> {
 
 pub(crate) fn run(command: Command) -> CommandResult {
     match command {
-        Command::Import { dir, nodes, key, timeout, yes } => import(&dir, &nodes, &key, timeout, yes),
+        Command::Import { dir, nodes, key, timeout, dry_run, yes } => import(&dir, &nodes, &key, timeout, dry_run, yes),
         Command::Show { nodes } => show(&nodes),
         Command::Check { dir, genesis } => check(&dir, &genesis),
         Command::Fetch { genesis, out, intel, amd, products, follow, more } => {
@@ -109,7 +112,7 @@ fn now() -> UnixMillis {
     SystemClock::new().now()
 }
 
-fn read(dir: &Path) -> Result<(BTreeMap<[u8; 6], TdxCollateral>, X509Pool), Failure> {
+pub(crate) fn read(dir: &Path) -> Result<(BTreeMap<[u8; 6], TdxCollateral>, X509Pool), Failure> {
     read_folder(dir).map_err(|error| Failure::wrong(error.to_string(), "`dstack collateral import --help` lists the files"))
 }
 
@@ -217,7 +220,7 @@ async fn pinned_bundle(nodes: &Nodes, timeout: Duration) -> Result<CollateralBun
     CollateralBundle::parse(&answer.body).map_err(|error| Failure::wrong(format!("a node's bundle: {error}"), "ask another node"))
 }
 
-fn import(dir: &Path, arguments: &NodeArguments, key: &Path, timeout: Duration, yes: Yes) -> CommandResult {
+fn import(dir: &Path, arguments: &NodeArguments, key: &Path, timeout: Duration, dry_run: bool, yes: Yes) -> CommandResult {
     let key = OperatorKey::load(key)?;
     let mut folder = ClusterFolder::load(&arguments.genesis)?;
     // The nodes are verified with the new collateral too, because the old one may have expired.
@@ -230,6 +233,9 @@ fn import(dir: &Path, arguments: &NodeArguments, key: &Path, timeout: Duration, 
         if pin.bundle.len() > COLLATERAL_BYTES_MAX {
             return Err(Failure::wrong(format!("the bundle has {} bytes", pin.bundle.len()), "import fewer platforms"));
         }
+        if dry_run {
+            return Ok((bundle, "dry-run"));
+        }
         let cluster_id = &nodes.folder.cluster_id;
         let consent = consent(&format!("pin collateral\n  cluster       {cluster_id}\n{}", described(&bundle)), yes)?;
         let request = key.sign_collateral(cluster_id, pin, &consent);
@@ -240,7 +246,9 @@ fn import(dir: &Path, arguments: &NodeArguments, key: &Path, timeout: Duration, 
         };
         Ok((bundle, state))
     })?;
-    files::replace(&current_collateral(&arguments.genesis), bundle.bytes())?;
+    if !dry_run {
+        files::replace(&current_collateral(&arguments.genesis), bundle.bytes())?;
+    }
     Ok(format!("{}state={state}\n", described(&bundle)))
 }
 

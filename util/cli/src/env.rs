@@ -1,18 +1,20 @@
-//! `dstack env`: public env keys of apps.
+//! `dstack env`: public env keys of apps, and sealing to them.
 //!
-//! Owns: showing a key, and authorizing another attempt to compute it.
-//! Never: computes a key or chooses the node that does; prints a key that the cluster's identity did not sign, since secrets will be
-//! encrypted to it.
-//! Source: threshold.md §2.5.
+//! Owns: showing a key, writing `.sealed-env`, and authorizing another attempt to compute it.
+//! Never: computes a key or chooses the node that does; prints or uses a key that the cluster's identity did not sign, since secrets
+//! will be encrypted to it.
+//! Source: threshold.md §2.5; dstack/0.6.7.md §7.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use dstack_env::{Epochs, sealed};
 use dstack_protocol::env::EnvAttempt;
 use dstack_protocol::rpc::{PATH_ENV_ATTEMPT, PATH_ENV_KEY};
 use dstack_protocol::sign::SignObject;
 use dstack_protocol::{AppId, Generation, RefusalCode, RootTag, Wire as _};
+use dstack_secret::SecretBytes;
 use serde_json::{Value, json};
 
 use crate::cluster::root_key;
@@ -20,13 +22,16 @@ use crate::failure::{CommandResult, Failure};
 use crate::nodes::{COMMAND_TIMEOUT, NodeArguments, Nodes, PAUSE, block_on};
 use crate::operator::{OperatorKey, Yes, consent};
 use crate::waiting::Waiting;
-use crate::{args, files};
+use crate::{args, env_file, files};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
     /// Show an app's public env key, the attempts to compute it, and the node of the last attempt.
     #[command(after_help = SHOW_HELP)]
     Show(Show),
+    /// Encrypt variables to an app's key, as the file .sealed-env that its host passes to the guest.
+    #[command(after_help = SEAL_HELP)]
+    Seal(Seal),
     /// Start another attempt to compute an app's env key after the three automatic ones; needs one operator's signature.
     #[command(after_help = RETRY_HELP)]
     Retry(Retry),
@@ -36,6 +41,15 @@ const SHOW_HELP: &str = "Secrets are encrypted to this key, so it is printed onl
 identity's public key comes from --pin, or else from the evidence of t nodes.
 
 Example: dstack env show 6f1c… --genesis cluster --pin pin.json";
+
+const SEAL_HELP: &str = "The env file has lines of NAME=value. Values are literal, including any quotes, and lines that begin with #
+are comments. For values with line breaks give one JSON object of strings instead. The variables must satisfy
+allowed_envs of the compose file, and the app's key must be signed by the cluster's identity.
+
+Guests of this project and of dstack 0.5.14, 0.6.4 and later read the result. The host cannot read it, but can
+replace it with an older file or with one of its own.
+
+Example: dstack env seal 6f1c… --genesis cluster --pin pin.json --env-file prod.env";
 
 const RETRY_HELP: &str = "An app gets its env key automatically, within seconds of its registration. Each attempt assigns one node,
 which has a minute. If three attempts failed, those nodes were down or could not reach t holders: fix that
@@ -56,6 +70,24 @@ pub(crate) struct Show {
 }
 
 #[derive(Args)]
+pub(crate) struct Seal {
+    #[command(flatten)]
+    app: Show,
+    /// File with the variables.
+    #[arg(long)]
+    env_file: PathBuf,
+    /// The app's compose file, as `app measure` wrote it.
+    #[arg(long, default_value = "app-compose.json")]
+    compose: PathBuf,
+    /// Where to write the result.
+    #[arg(long, default_value = ".sealed-env")]
+    out: PathBuf,
+    /// Overwrite the output file if it exists.
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(Args)]
 pub(crate) struct Retry {
     #[command(flatten)]
     nodes: NodeArguments,
@@ -68,6 +100,9 @@ pub(crate) struct Retry {
     /// How long to wait for the key, such as 90s [default: do not wait]
     #[arg(long, value_parser = args::duration)]
     wait: Option<Duration>,
+    /// Show the attempt, and neither sign nor send it.
+    #[arg(long)]
+    dry_run: bool,
     /// Pin file from `cluster init`.
     #[arg(long)]
     pin: Option<PathBuf>,
@@ -76,10 +111,12 @@ pub(crate) struct Retry {
 }
 
 const PIN_BYTES_MAX: usize = 4096;
+const INPUT_BYTES_MAX: usize = 4 << 20;
 
 pub(crate) fn run(command: Command) -> CommandResult {
     match command {
         Command::Show(arguments) => show(&arguments),
+        Command::Seal(arguments) => seal(&arguments),
         Command::Retry(arguments) => retry(&arguments),
     }
 }
@@ -96,6 +133,25 @@ fn show(arguments: &Show) -> CommandResult {
             Ok(key) => Ok(row.shown(&arguments.app_id, key)),
             Err(failure) => Err(failure.with_stdout(row.shown(&arguments.app_id, None))),
         }
+    })
+}
+
+fn seal(arguments: &Seal) -> CommandResult {
+    let Seal { app: Show { nodes, pin, app_id }, env_file, compose, out, force } = arguments;
+    let document = serde_json::from_slice(&files::read(compose, INPUT_BYTES_MAX)?)
+        .map_err(|error| Failure::wrong(format!("{}: {error}", compose.display()), "give the app's app-compose.json"))?;
+    let allowed = env_file::allowed_envs(&document)?;
+    let (text, environment) = SecretBytes::take(files::read(env_file, INPUT_BYTES_MAX)?).expose(|file| env_file::parse(file, &allowed))?;
+    for name in environment.multiline() {
+        eprintln!("warning: line breaks in {name} reach the app as \\n; .decrypted-env.json in the guest keeps them");
+    }
+    let nodes = Nodes::new(nodes)?;
+    block_on(async {
+        let row = row_when(&nodes, app_id, |row| row.sealing_key().is_some()).await?;
+        let key = verified_sealing_key(&row, &identity(&nodes, pin.as_deref()).await?, app_id)?;
+        let file = sealed::seal(&key, Epochs::default(), &text).map_err(|error| Failure::wrong(error.to_string(), "seal fewer bytes"))?;
+        if *force { files::replace_atomically(out, &file) } else { files::write_new(out, &file) }?;
+        Ok(format!("sealed_env={}\nvariables={}\npublic_key={}\n", out.display(), environment.len(), hex::encode(key)))
     })
 }
 
@@ -118,6 +174,12 @@ impl Row {
         let public_key = bytes("public_key")?.map(<[u8; 32]>::try_from).transpose().ok()?;
         let (attempt, open) = (whole.get("attempt")?.as_u64()?.try_into().ok()?, whole.get("open")?.as_bool()?);
         Some(Self { attempt, open, public_key, signature: bytes("signature")?, whole })
+    }
+
+    /// The unverified key of `.sealed-env`, with the time and the bytes of its signature.
+    fn sealing_key(&self) -> Option<([u8; 32], u64, Vec<u8>)> {
+        let bytes = |name: &str| hex::decode(self.whole.get(name)?.as_str()?).ok();
+        Some((bytes("sealed_public_key")?.try_into().ok()?, self.whole.get("sealed_timestamp")?.as_u64()?, bytes("sealed_signature")?))
     }
 
     /// Formats the verified `public_key` and numeric fields only. In any text field, a node could present a key of its own.
@@ -147,11 +209,16 @@ async fn row(nodes: &Nodes, app_id: &AppId) -> Result<Row, Failure> {
 
 /// As [`row`], but waits for the signature, which a new key gets within seconds.
 async fn signed_row(nodes: &Nodes, app_id: &AppId) -> Result<Row, Failure> {
+    row_when(nodes, app_id, |row| row.public_key.is_none() || row.signature.is_some()).await
+}
+
+/// Returns the first row that is ready, or the last one before the timeout.
+async fn row_when(nodes: &Nodes, app_id: &AppId, is_ready: fn(&Row) -> bool) -> Result<Row, Failure> {
     let until = tokio::time::Instant::now() + COMMAND_TIMEOUT;
     let mut waiting = Waiting::new();
     loop {
         let row = row(nodes, app_id).await?;
-        if row.public_key.is_none() || row.signature.is_some() || tokio::time::Instant::now() >= until {
+        if is_ready(&row) || tokio::time::Instant::now() >= until {
             return Ok(row);
         }
         waiting.on("the signature of the env key");
@@ -173,15 +240,32 @@ async fn identity(nodes: &Nodes, pin: Option<&Path>) -> Result<Vec<u8>, Failure>
 
 /// Returns the key if the identity signed it for this app. Without this check the reporting node could substitute its own key.
 fn verified(row: &Row, identity: &[u8], app_id: &AppId) -> Result<String, Failure> {
-    let unsigned = "the env key that the node gave has no signature of the cluster's identity yet";
     let (Some(envpub), Some(signature)) = (row.public_key, &row.signature) else {
-        return Err(Failure::unable(unsigned, "try again when t holders are up: they sign it"));
+        return Err(unsigned());
     };
     let object = SignObject::EnvKey { generation: Generation(0), app_id: *app_id, envpub };
+    require_signed(&object, signature, identity).map(|()| hex::encode(envpub))
+}
+
+/// As [`verified`], for the key of `.sealed-env`. The age of the signature does not matter, since a cluster never replaces this key.
+fn verified_sealing_key(row: &Row, identity: &[u8], app_id: &AppId) -> Result<[u8; 32], Failure> {
+    let (envpub, timestamp_s, signature) = row.sealing_key().ok_or_else(unsigned)?;
+    let object = SignObject::SealedEnvKeyAt { generation: Generation(0), app_id: *app_id, envpub, timestamp_s };
+    require_signed(&object, &signature, identity).map(|()| envpub)
+}
+
+fn unsigned() -> Failure {
+    Failure::unable(
+        "the node has no env key with a signature of the cluster's identity yet",
+        "try again when t holders are up: they sign it",
+    )
+}
+
+fn require_signed(object: &SignObject, signature: &[u8], identity: &[u8]) -> Result<(), Failure> {
     let holds = object.identity_digest().is_some_and(|digest| dstack_certificates::identity::verify(identity, &digest, signature).is_ok());
     let forged = "the env key that the node gave is not signed by the cluster's identity";
     let hint = "encrypt nothing to it; ask another node with --node, and find out about this one";
-    if holds { Ok(hex::encode(envpub)) } else { Err(Failure::wrong(forged, hint)) }
+    if holds { Ok(()) } else { Err(Failure::wrong(forged, hint)) }
 }
 
 fn retry(arguments: &Retry) -> CommandResult {
@@ -196,6 +280,9 @@ fn retry(arguments: &Retry) -> CommandResult {
         let attempt = EnvAttempt { app_id, generation: Generation(0), attempt, operator: None };
         let cluster_id = &nodes.folder.cluster_id;
         let shown = format!("begin attempt {} to compute the env key of app {app_id}\n  cluster       {cluster_id}\n", attempt.attempt);
+        if arguments.dry_run {
+            return Ok(shown + "state=dry-run\n");
+        }
         let attempt = key.retry(cluster_id, attempt, &consent(&shown, arguments.yes)?);
         let taken = [RefusalCode::EnvAttemptOpen, RefusalCode::EnvKeyPinned];
         nodes.submit_to_quorum(PATH_ENV_ATTEMPT, &attempt.encode(), None, &taken, COMMAND_TIMEOUT).await?;
@@ -277,6 +364,21 @@ mod tests {
             assert!(String::from_utf8(report).unwrap().contains("not signed by the cluster's identity"));
         }
         assert!(judge(reported(Some(ENVPUB), None)).is_err() && judge(reported(None, Some(signature(&identity, APP, ENVPUB)))).is_err());
+    }
+
+    #[test]
+    fn variables_are_sealed_only_to_a_key_that_the_identity_signed() {
+        let identity = SigningKey::from_slice(&[0x33; 32]).unwrap();
+        let object = SignObject::SealedEnvKeyAt { generation: Generation(0), app_id: APP, envpub: ENVPUB, timestamp_s: 60 };
+        let (signed, recid) = identity.sign_prehash_recoverable(&object.identity_digest().unwrap());
+        let signed = hex::encode([signed.to_bytes().as_slice(), &[recid.to_byte()]].concat());
+        let judge = |key: [u8; 32], signature: &str, app_id: AppId| {
+            let whole = json!({ "sealed_public_key": hex::encode(key), "sealed_timestamp": 60, "sealed_signature": signature });
+            verified_sealing_key(&Row { whole, ..reported(None, None) }, &public(&identity), &app_id)
+        };
+        assert_eq!(judge(ENVPUB, &signed, APP), Ok(ENVPUB));
+        assert!(judge([8; 32], &signed, APP).is_err() && judge(ENVPUB, &signed, AppId([4; 20])).is_err());
+        assert!(judge(ENVPUB, &signature(&identity, APP, ENVPUB), APP).is_err(), "a signature for the other format");
     }
 
     #[test]

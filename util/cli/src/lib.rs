@@ -15,10 +15,12 @@ mod cluster;
 mod collateral;
 mod custodian;
 mod env;
+mod env_file;
 mod evidence;
 mod explain;
 mod failure;
 mod files;
+mod gpu_policy;
 mod landmark;
 mod nodes;
 mod operator;
@@ -58,7 +60,7 @@ enum Command {
     /// Manage app policies and revocations.
     #[command(subcommand)]
     Policy(policy::Command),
-    /// Manage the public keys that app environments are encrypted to.
+    /// Seal an app's environment, and manage the public key that it is encrypted to.
     #[command(subcommand)]
     Env(env::Command),
     /// Measure an app.

@@ -228,6 +228,7 @@ impl Nodes {
     /// Tries the nodes in turn until one answers, and repeats while failures are transient.
     pub(crate) async fn get_any(&self, path: &str, timeout: Duration) -> Result<Answer, CallError> {
         let until = tokio::time::Instant::now() + timeout;
+        let mut waiting = Waiting::new();
         loop {
             let mut last = None;
             for address in &self.addresses {
@@ -241,6 +242,7 @@ impl Nodes {
             if !error.is_transient() || tokio::time::Instant::now() >= until {
                 return Err(error);
             }
+            waiting.on("a node to answer");
             tokio::time::sleep(PAUSE).await;
         }
     }
@@ -445,7 +447,7 @@ impl Nodes {
     pub(crate) async fn submit_collateral(&self, request: &PinRequest, timeout: Duration) -> Result<(), (Option<RefusalCode>, Failure)> {
         let until = tokio::time::Instant::now() + timeout;
         let body = request.encode();
-        let mut pinned = false;
+        let (mut pinned, mut waiting) = (false, Waiting::new());
         loop {
             let mut last = None;
             for address in &self.addresses {
@@ -460,6 +462,7 @@ impl Nodes {
             if !error.is_transient() || tokio::time::Instant::now() >= until {
                 return Err((code, error.failure()));
             }
+            waiting.on("a node to pin the collateral");
             tokio::time::sleep(PAUSE).await;
         }
     }

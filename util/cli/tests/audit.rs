@@ -9,7 +9,8 @@ use dstack_protocol::log::{CosignedTreeHead, Head, Record, RecordKind, body_hash
 use dstack_protocol::{Epoch, UnixMillis, Wire};
 use dstack_storage::segments::{SegmentConfig, Segments};
 
-const PLAN: &str = "timelock_s = 0\n[operators]\nk = 1\nkeys = [\"d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a\"]\n";
+const PLAN: &str = "ca_algorithm = \"ed25519\"\n\
+         timelock_s = 0\n[operators]\nk = 1\nkeys = [\"d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a\"]\n";
 
 fn dstack(dir: &Path, arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_dstack")).args(arguments).current_dir(dir).output().unwrap()

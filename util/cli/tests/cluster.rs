@@ -97,6 +97,9 @@ fn operators_govern_a_cluster() {
     let signed =
         done(&cluster, &["policy", "approve", "--genesis", genesis, &action, "--key", keys[1], "--yes", "--sign-only", text(&approval)]);
     assert_eq!(field(&signed, "state"), "signed");
+    for words in [&["submit", text(&approval)][..], &["approve", &action, "--key", keys[1], "--yes"]] {
+        assert!(done(&cluster, &[&["policy"], words, &["--genesis", genesis, "--dry-run"]].concat()).ends_with("state=dry-run\n"));
+    }
     let sent = done(&cluster, &["policy", "submit", "--genesis", genesis, text(&approval)]);
     assert_eq!(field(&sent, "state"), "pending", "the timelock runs");
     until("the timelock", PATIENCE, || match shown(&cluster, genesis)["version"].as_u64() {
@@ -133,6 +136,7 @@ fn an_env_key_is_shown_and_not_made_twice(cluster: &Cluster, genesis: &str, key:
     let row = show();
     assert_eq!((row["open"].as_bool(), row["attempts_free"].as_u64()), (Some(false), Some(3)), "{row}");
     refused(cluster, &["env", "retry", APP, "--genesis", genesis, "--key", key, "--yes"], "ENV_KEY_PINNED");
+    assert!(done(cluster, &["env", "retry", APP, "--genesis", genesis, "--key", key, "--dry-run"]).ends_with("state=dry-run\n"));
     refused(cluster, &["env", "retry", APP, "--genesis", genesis, "--key", stranger, "--yes", "--wait", "5s"], "BAD_APPROVAL");
     refused(cluster, &["env", "show", "--genesis", genesis, &"09".repeat(20)], "APP_UNKNOWN");
 }

@@ -140,6 +140,33 @@ fn a_real_document_is_verified_shown_and_explained() {
     assert_eq!(shown["claims"]["module_id"], value["proven"]["module_id"]);
 }
 
+#[test]
+fn real_evidence_of_every_other_platform_is_verified_and_shown() {
+    let Some(folder) = vectors() else { return };
+    let verified = |evidence: &str, at: &str, more: &[&str]| {
+        assert!(dstack(&["evidence", "show", evidence]).0.status.success(), "{evidence}");
+        fits_the_schema(&dstack(&[&["evidence", "verify", evidence, "--at", at, "--json"], more].concat()).1)
+    };
+    let (paths, at) = real(&folder, "nitro-tpm", &["document"]);
+    let tpm = verified(&paths[0], &at, &[]);
+    assert!(tpm["form"] == "bare NitroTPM document" && tpm["proven"]["pcrs"]["14"].is_string(), "{tpm}");
+    assert_eq!(verified(&paths[0], "2035-01-01T00:00:00Z", &[])["refusal"]["check"], "nitro-tpm.chain");
+
+    let (paths, at) = real(&folder, "azure-tdx", &["quote", "collateral"]);
+    let azure = verified(paths[0].strip_suffix("quote.bin").unwrap(), &at, &["--collateral", &paths[1]]);
+    assert_eq!(azure["proven"]["ak_is_certified"], true, "{azure}");
+
+    let snp = |report: &str, certificates: &str, at: &str| {
+        let [report, certificates] = [report, certificates].map(|name| format!("{}/sev-snp/snp-{name}", folder.display()));
+        let lenient = ["--collateral", &certificates, "--accept-missing-crl", "--accept-vlek", "--tcb", "UpToDate,OutOfDate"];
+        verified(&format!("{report}/report.bin"), at, &lenient)
+    };
+    assert_eq!(snp("genoa-oak", "genoa-oak", "2026-01-15T00:00:00Z")["proven"]["product"], "Genoa");
+    assert_eq!(snp("milan-vlek", "milan-vlek", "2025-06-15T00:00:00Z")["proven"]["product"], "Milan");
+    let mixed = snp("milan-dstack", "milan-azure-style", "2026-07-01T00:00:00Z");
+    assert_eq!(mixed["refusal"]["got"], "one of another chip", "{mixed}");
+}
+
 /// A cluster's folder and an operator's key, for machines under `roots`.
 fn planned(dir: &Path, roots: &SoftwareRoots) -> [String; 2] {
     let file = |name: &str, content: &[u8]| {
@@ -156,7 +183,8 @@ fn planned(dir: &Path, roots: &SoftwareRoots) -> [String; 2] {
     assert!(output.status.success());
     let public = text.lines().find_map(|line| line.rsplit_once('=').map(|(_, value)| value.to_owned())).unwrap();
     let plan = format!(
-        "timelock_s = 0\ncollateral = \"collateral.json\"\nsoftware_roots = [\"tdx.der\", \"nitro.der\"]\n[operators]\nk = 1\nkeys = [\"{public}\"]\n\
+        "ca_algorithm = \"ed25519\"\n\
+         timelock_s = 0\ncollateral = \"collateral.json\"\nsoftware_roots = [\"tdx.der\", \"nitro.der\"]\n[operators]\nk = 1\nkeys = [\"{public}\"]\n\
          [[seat]]\naddress = \"127.0.0.1:1\"\nplatform = \"tdx\"\nplatform_identity = \"{machine}\"\n\
          [[allowed_node]]\nplatform = \"tdx\"\nmeasurement = \"{measurement}\"\n"
     );

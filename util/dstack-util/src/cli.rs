@@ -403,6 +403,9 @@ pub struct Setup {
     /// The kernel's command line
     #[arg(long, default_value = "/proc/cmdline")]
     pub kernel_command_line: PathBuf,
+    /// File that names the kernel's clock source, which must be tsc if app-compose.json demands secure_time
+    #[arg(long, default_value = crate::setup::time::CLOCK_SOURCE)]
+    pub clock_source: PathBuf,
     /// Configuration file of the container engine, to which the host's registry mirror is added
     #[arg(long, default_value = "/etc/docker/daemon.json")]
     pub engine_config: PathBuf,
@@ -444,6 +447,9 @@ pub struct GetKeys {
     /// Accept keys from any KMS if --compose pins none, which trusts the network with the keys
     #[arg(long)]
     pub insecure_unpinned_kms: bool,
+    /// File with the launch ticket, for apps that require one
+    #[arg(long)]
+    pub launch_ticket_file: Option<PathBuf>,
     /// The measured app-compose.json: its member dstack_kms pins the cluster, key_provider_id the root CA of mode dstack
     #[arg(long)]
     pub compose: Option<PathBuf>,
@@ -500,6 +506,7 @@ impl GetKeys {
         flags.extend(self.device.as_ref().map(|device| ("device", text(device))));
         flags.extend(self.mode.as_ref().map(|mode| ("mode", text(mode))));
         flags.extend(self.root_ca.as_ref().map(|file| ("root_ca", path(file))));
+        flags.extend(self.launch_ticket_file.as_ref().map(|file| ("launch_ticket_file", path(file))));
         flags.extend(self.events.as_ref().map(|file| ("events", path(file))));
         flags.extend(self.compose.as_ref().map(|file| ("compose", path(file))));
         flags.extend(self.output.as_ref().map(|file| ("output", path(file))));

@@ -35,6 +35,8 @@ pub struct RawConfig {
     #[serde(default)]
     insecure_unpinned_kms: bool,
     #[serde(default)]
+    launch_ticket_file: Option<PathBuf>,
+    #[serde(default)]
     app_id: Option<String>,
     #[serde(default)]
     output: Option<PathBuf>,
@@ -95,6 +97,8 @@ pub struct Config {
     pub root_ca: Option<PathBuf>,
     /// Whether legacy mode accepts any KMS if the compose file pins none.
     pub accept_unpinned_kms: bool,
+    /// File with the launch ticket, for apps that require one.
+    pub launch_ticket_file: Option<PathBuf>,
     /// The app that the evidence must name.
     pub app_id: Option<AppId>,
     /// Keys file; standard output if absent.
@@ -182,6 +186,7 @@ impl TryFrom<RawConfig> for Config {
             compose: raw.compose,
             root_ca: raw.root_ca,
             accept_unpinned_kms: raw.insecure_unpinned_kms,
+            launch_ticket_file: raw.launch_ticket_file,
             app_id: app_id.transpose()?,
             output: raw.output,
             kcv_file: raw.kcv_file.or(beside),

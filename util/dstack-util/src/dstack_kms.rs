@@ -1,9 +1,10 @@
 //! Key retrieval in legacy mode, by dstack's own protocol.
 //!
-//! The client fetches the temp CA, makes a certificate with evidence, and calls `GetAppKey`.
+//! The client fetches the temp CA, makes a certificate with evidence, and calls `GetAppKey`. Every version of dstack's KMS serves this
+//! sequence. Unlike the single call of 0.6.4, it authenticates the server before the launch ticket is sent (ADR 0049).
 //! Never: asks another node after one has released keys, since the guest measures the answer; trusts a root CA unless it is measured,
 //! pinned or configured.
-//! Source: dstack/util-and-deploy.md §2, §4 (kms); dstack/kms-api.md §4, §14.
+//! Source: dstack/util-and-deploy.md §2, §4 (kms); dstack/kms-api.md §4, §14; dstack/0.6.7.md §3, §4.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,9 @@ use dstack_attest::certificate_of_pem;
 use dstack_attest::x509ext::CertificateClaims;
 use dstack_certificates::pem;
 use dstack_client::dstack_rpc::ask;
-use dstack_client::{EvidenceOf, NodeUrl, Route, Settings};
+use dstack_client::{EvidenceOf, NodeUrl, Route, Settings, Trust, TrustError};
+use dstack_env::Epochs;
+use dstack_protocol::authorization::LaunchTicket;
 use dstack_prpc::Empty;
 use dstack_prpc::kms::{AppKeyResponse, GetAppKeyRequest, GetTempCaCertResponse};
 use dstack_ratls::prpc_client::{RpcCallError, RpcClient, ServerTrust};
@@ -34,6 +37,9 @@ pub enum DstackKmsError {
     /// This machine cannot produce evidence or a certificate.
     #[error("no certificate to ask with: {0}")]
     Own(RatlsError),
+    /// The trust settings are invalid.
+    #[error(transparent)]
+    Trust(#[from] TrustError),
     /// Fetching the temp CA failed.
     #[error("Failed to get temp CA cert: {0}")]
     TempCa(RpcCallError),
@@ -43,6 +49,9 @@ pub enum DstackKmsError {
     /// The node belongs to another KMS than the pinned one. It has received no evidence.
     #[error("{url}: {error}")]
     Pinned { url: String, error: PinnedError },
+    /// The node ignored the requested epochs, as a KMS before dstack 0.6.4 does.
+    #[error("{url} answers with the keys of {got}, expected {asked}: upgrade this node")]
+    Epochs { url: String, asked: Epochs, got: Epochs },
     /// An answer is not of the documented form. The node's fault.
     #[error("{url}: {member} {why}")]
     Answer { url: String, member: &'static str, why: &'static str },
@@ -58,7 +67,7 @@ impl DstackKmsError {
                 RpcCallError::Refused { status, .. } => *status == 429 || *status >= 500,
                 _ => false,
             },
-            Self::NoNodes | Self::Own(_) | Self::Pinned { .. } | Self::Answer { .. } => false,
+            Self::NoNodes | Self::Own(_) | Self::Trust(_) | Self::Epochs { .. } | Self::Pinned { .. } | Self::Answer { .. } => false,
         }
     }
 
@@ -80,6 +89,11 @@ pub struct AppKeyQuery<'a> {
     pub pinned: &'a Pinned,
     /// Root CA, PEM. Without it the first connection is unauthenticated.
     pub root_ca: Option<&'a str>,
+    /// If it lists node measurements, the server's certificate must carry evidence of one of them.
+    pub trust: &'a Trust,
+    /// Epochs of the keys; the current ones if absent.
+    pub epochs: Option<Epochs>,
+    pub launch_ticket: Option<&'a LaunchTicket>,
     /// VmConfig as the host claims it; may be empty.
     pub vm_config: &'a str,
     /// Produces evidence; called once for each node that is asked for keys.
@@ -133,7 +147,7 @@ async fn fetch_from(query: &AppKeyQuery<'_>, url: &NodeUrl) -> Result<FetchedKey
     if query.root_ca.is_none() && *query.pinned == Pinned::Any {
         tracing::warn!(%url, "no root CA given: the first connection is checked by nothing, the second by the CA that this node claims");
     }
-    let trust = query.root_ca.map_or(ServerTrust::AnyServer, ServerTrust::Root);
+    let trust = query.root_ca.map_or(ServerTrust::AnyServer, ServerTrust::Kms);
     let anybody = RpcClient::new(trust, None, now).map_err(DstackKmsError::Own)?;
     let mut temp: GetTempCaCertResponse =
         ask(route, &anybody, url, "GetTempCaCert", &Empty {}, settings.request_timeout).await.map_err(DstackKmsError::TempCa)?;
@@ -156,26 +170,48 @@ async fn fetch_from(query: &AppKeyQuery<'_>, url: &NodeUrl) -> Result<FetchedKey
     });
     let gone = |_| DstackKmsError::Own(RatlsError::Evidence { reason: "the device's thread ended".to_owned() });
     let identity = made.await.map_err(gone)?.map_err(DstackKmsError::Own)?;
-    let known = RpcClient::new(ServerTrust::Root(&temp.ca_cert), Some(&identity), now).map_err(DstackKmsError::Own)?;
-    let request = GetAppKeyRequest { api_version: 1, vm_config: query.vm_config.to_owned() };
+    let known = RpcClient::new(ServerTrust::Kms(&temp.ca_cert), Some(&identity), now).map_err(DstackKmsError::Own)?;
+    let known = if query.trust.node_measurements.is_empty() { known } else { known.requiring_evidence(query.trust.verifier()?, now) };
+    let request = GetAppKeyRequest {
+        api_version: 1,
+        vm_config: query.vm_config.to_owned(),
+        root_epoch: query.epochs.map(|epochs| epochs.root),
+        app_epoch: query.epochs.map(|epochs| epochs.app),
+        launch_ticket: query.launch_ticket.map(|ticket| ticket.expose(str::to_owned)).unwrap_or_default(),
+    };
     let answer: AppKeyResponse =
         ask(route, &known, url, "GetAppKey", &request, settings.request_timeout).await.map_err(DstackKmsError::AppKey)?;
-    keys_of(url, temp, answer, root_spki)
+    keys_of(url, query.epochs, temp, answer, root_spki)
 }
 
-fn keys_of(url: &NodeUrl, temp: GetTempCaCertResponse, answer: AppKeyResponse, root_spki: Vec<u8>) -> Result<FetchedKeys, DstackKmsError> {
-    if !answer.ca_cert.is_empty() && root_of(url, "ca_cert", &answer.ca_cert)?.spki != root_spki {
+fn keys_of(
+    url: &NodeUrl,
+    asked: Option<Epochs>,
+    temp: GetTempCaCertResponse,
+    answer: AppKeyResponse,
+    root_spki: Vec<u8>,
+) -> Result<FetchedKeys, DstackKmsError> {
+    let epochs = Epochs { root: answer.root_epoch, app: answer.app_epoch };
+    if let Some(asked) = asked.filter(|asked| *asked != epochs) {
+        return Err(DstackKmsError::Epochs { url: url.to_string(), asked, got: epochs });
+    }
+    // The answer for an older epoch may carry the root of that epoch, which is never used.
+    if asked.is_none() && !answer.ca_cert.is_empty() && root_of(url, "ca_cert", &answer.ca_cert)?.spki != root_spki {
         return Err(wrong(url, "ca_cert", "of GetAppKey is another root than that of GetTempCaCert"));
     }
     let mut answer = answer;
     let disk = SecretBytes::take(std::mem::take(&mut answer.disk_crypt_key));
     let env = SecretBytes::take(std::mem::take(&mut answer.env_crypt_key));
+    let sealed_env = SecretBytes::take(std::mem::take(&mut answer.sealed_env_key));
     let k256 = SecretBytes::take(std::mem::take(&mut answer.k256_key));
     if disk.is_empty() {
         return Err(wrong(url, "disk_crypt_key", "is empty"));
     }
     if !matches!(env.len(), 0 | 32) {
         return Err(wrong(url, "env_crypt_key", "is not of 32 bytes"));
+    }
+    if !matches!(sealed_env.len(), 0 | 32) {
+        return Err(wrong(url, "sealed_env_key", "is not of 32 bytes"));
     }
     if k256.len() != 32 {
         return Err(wrong(url, "k256_key", "is not of 32 bytes"));
@@ -189,6 +225,7 @@ fn keys_of(url: &NodeUrl, temp: GetTempCaCertResponse, answer: AppKeyResponse, r
     let keys = AppKeys {
         disk_crypt_key: disk,
         env_crypt_key: env,
+        sealed_env_key: sealed_env,
         k256_key: k256,
         k256_signature: std::mem::take(&mut answer.k256_signature),
         gateway_app_id: std::mem::take(&mut answer.gateway_app_id),
@@ -196,6 +233,7 @@ fn keys_of(url: &NodeUrl, temp: GetTempCaCertResponse, answer: AppKeyResponse, r
         key_provider: ProviderKeys::Kms {
             url: format!("{url}/prpc"),
             pubkey: root_spki.clone(),
+            epochs,
             tmp_ca_key: temp.temp_ca_key,
             tmp_ca_cert: temp.temp_ca_cert,
         },

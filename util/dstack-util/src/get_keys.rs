@@ -9,6 +9,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, bail};
 use dstack_attest::wire::{Attestation, PlatformEvidence};
 use dstack_client::{ClientError, EvidenceOf, KcvStore, KmsClient, Pin, PinError};
+use dstack_protocol::authorization::LaunchTicket;
 use dstack_protocol::codec::sha256;
 use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_protocol::{AppId, Platform};
@@ -91,13 +92,14 @@ async fn native(config: &Config, now: Now, compose: Vec<u8>, pin: Pin) -> anyhow
     let kcvs = config.kcv_file.as_ref().map(KcvStore::new);
     let verifier = config.trust.verifier().context("cannot judge the evidence of nodes")?;
     let client = KmsClient::new(pin, config.kms_urls.clone(), config.settings, verifier, now, evidence_of, kcvs)?.by(config.route.clone());
+    let client = client.with_launch_ticket(launch_ticket(config)?);
     let key_request =
         |class: &KeyClass| KeyRequest::new(*class, if *class == KeyClass::Disk { own.instance_id.clone() } else { Vec::new() });
     let key_requests: Vec<KeyRequest> = config.key_classes.iter().map(key_request).collect::<Result<_, _>>()?;
     let released = client.release(&own.app_id, &key_requests).await?;
     let url = config.kms_urls.first().map(ToString::to_string).unwrap_or_default();
     let published = Published::of(&client, &own.app_id, &released.keys).await;
-    Ok(AppKeys::released(&released.keys, &url, published))
+    Ok(AppKeys::released(&own.app_id, &released.keys, &url, published))
 }
 
 /// Fetches keys in legacy mode. As in dstack, only an enclave uses `--app-id`; other platforms use the measured id.
@@ -113,6 +115,7 @@ async fn dstack(config: &Config, now: Now, compose: Option<Vec<u8>>) -> anyhow::
         Some(file) => Some(fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?),
     };
     let evidence_of = evidence_of(&device);
+    let ticket = launch_ticket(config)?;
     let question = AppKeyQuery {
         urls: &config.kms_urls,
         route: &config.route,
@@ -120,12 +123,22 @@ async fn dstack(config: &Config, now: Now, compose: Option<Vec<u8>>) -> anyhow::
         now: &now,
         pinned: &pinned,
         root_ca: root_ca.as_deref(),
+        trust: &config.trust,
         vm_config: "",
+        launch_ticket: ticket.as_ref(),
+        epochs: None,
         evidence_of: &evidence_of,
     };
     let FetchedKeys { keys, root_spki, .. } = dstack_kms::fetch(&question).await?;
     tracing::info!(key_provider_id = hex::encode(root_spki), "this KMS's id, for key_provider_id in app-compose.json");
     Ok(keys)
+}
+
+/// Reads the ticket from its file, which may end with a line break.
+fn launch_ticket(config: &Config) -> anyhow::Result<Option<LaunchTicket>> {
+    let Some(file) = &config.launch_ticket_file else { return Ok(None) };
+    let text = fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+    LaunchTicket::parse(text.trim_end_matches('\n')).with_context(|| file.display().to_string())
 }
 
 fn evidence_of(device: &SharedDevice) -> EvidenceOf {

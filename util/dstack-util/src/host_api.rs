@@ -1,7 +1,7 @@
 //! Client of the host's API: HTTP over vsock, TCP or a Unix socket.
 //!
 //! Never: trusts a response; the host is the adversary.
-//! Source: dstack/guest-api.md §6 (`HostApi`); dstack/kms-api.md §1 (JSON rules).
+//! Source: dstack/guest-api.md §6 (`HostApi`); dstack/kms-api.md §1 (JSON rules); dstack/0.6.7.md §7.
 
 use std::fmt;
 use std::pin::Pin;
@@ -97,6 +97,16 @@ impl fmt::Display for HostUrl {
     }
 }
 
+/// Makes up to five attempts. Each pause is twice as long as the one before.
+pub async fn retry<F: Future<Output = Result<(), HostError>>>(first_pause: Duration, call: impl Fn() -> F) -> Result<(), HostError> {
+    for factor in [1, 2, 4, 8] {
+        let Err(error) = call().await else { return Ok(()) };
+        tracing::warn!(reason = %error, "a call to the host failed and is repeated");
+        tokio::time::sleep(first_pause * factor).await;
+    }
+    call().await
+}
+
 /// A sealed key of the host's key provider.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SealingKey {
@@ -110,6 +120,16 @@ impl HostUrl {
     /// Reports an event to the host: `boot.progress`, `boot.error`, `instance.info` or `shutdown.progress`.
     pub async fn notify(&self, event: &str, payload: &str) -> Result<(), HostError> {
         self.call("Notify", json!({ "event": event, "payload": payload }), TIMEOUT).await.map(drop)
+    }
+
+    /// Replaces the stored environment, or keeps it if `file` is empty. A host without this method accepts no update from the app either,
+    /// so its refusal counts as success.
+    pub async fn update_sealed_env(&self, file: &[u8]) -> Result<(), HostError> {
+        match self.call("UpdateSealedEnv", json!({ "sealed_env": hex::encode(file) }), TIMEOUT).await {
+            Ok(_) | Err(HostError::Refused { status: 404, .. }) => Ok(()),
+            Err(HostError::Refused { status: 400, message, .. }) if message.starts_with("Service not found: ") => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Requests the key for the measurements in `quote` from the host's key provider.

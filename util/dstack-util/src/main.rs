@@ -160,6 +160,7 @@ fn set_up(arguments: Setup) -> anyhow::Result<()> {
         settings: settings(arguments.patience_s, !arguments.no_discovery),
         os_release: arguments.os_release,
         kernel_command_line: arguments.kernel_command_line,
+        clock_source: arguments.clock_source,
         engine_config: arguments.engine_config,
         dstack_urls: nodes_of(&arguments.dstack_urls)?,
         wireguard_config: arguments.wireguard_config,

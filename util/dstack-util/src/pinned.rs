@@ -38,8 +38,7 @@ pub enum PinnedError {
 /// The member of the compose file that allows an unpinned KMS.
 #[derive(Deserialize)]
 struct Consent {
-    #[serde(default)]
-    allow_unpinned_kms: bool,
+    allow_unpinned_kms: Option<bool>,
 }
 
 impl Pinned {
@@ -51,7 +50,7 @@ impl Pinned {
             Err(error) => return Err(error.into()),
         };
         let consents = || {
-            let read = serde_json::from_slice(document).map(|Consent { allow_unpinned_kms }| allow_unpinned_kms);
+            let read = serde_json::from_slice(document).map(|Consent { allow_unpinned_kms }| allow_unpinned_kms == Some(true));
             read.map_err(|error| PinError::Json { reason: error.to_string() })
         };
         match root {
@@ -117,5 +116,10 @@ mod tests {
         let document = format!(r#"{{"dstack_kms":{{"cluster_id":"{}","pk_prf":"{PRF}","ca_pub":"{ED25519}"}}}}"#, "11".repeat(32));
         let spki = hex::decode(format!("302a300506032b6570032100{ED25519}")).unwrap();
         assert_eq!(Pinned::kms_of(document.as_bytes(), true), Ok(Pinned::Id(spki)));
+    }
+
+    #[test]
+    fn null_counts_as_absent() {
+        assert!(matches!(Pinned::kms_of(br#"{"allow_unpinned_kms":null}"#, false), Err(PinnedError::Unpinned)));
     }
 }

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, unreachable_pub, dead_code, reason = "tests")]
 
 mod kms;
+mod rotating_kms;
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,6 +1,8 @@
 //! `dstack-util setup` on emulated machines, including repeated runs, reboots and hostile hosts.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::expect_used, unreachable_pub, dead_code, reason = "tests")]
 
+mod kms;
+
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -110,6 +112,7 @@ fn a_guest_without_a_provider_boots_once_and_again() {
         "boot-mr-done",
         "key-provider",
         "storage-fs",
+        "storage-encrypted",
         "system-ready",
     ];
     assert_eq!(names(&events), expected);
@@ -117,7 +120,7 @@ fn a_guest_without_a_provider_boots_once_and_again() {
     assert_eq!((identity.app_id().unwrap().0.as_slice(), identity.compose_hash()), (&hash[..20], Some(hash)));
     assert_eq!(identity.key_provider(), br#"{"name":"none","id":""}"#);
     assert_eq!((events[3].1.as_slice(), events[5].1.as_slice()), (&sha256(&[b"echo 1"])[..], &sha256(&[b"{}"])[..]));
-    assert_eq!(events[9].1, b"ext4");
+    assert_eq!([&events[9].1[..], &events[10].1], [&b"ext4"[..], b"1"]);
     let info: Value = serde_json::from_slice(&fs::read(guest.path("one/.host-shared/.instance_info")).unwrap()).unwrap();
     let seed = hex::decode(info["instance_id_seed"].as_str().unwrap()).unwrap();
     assert_eq!(identity.instance_id(), &sha256(&[&seed, &hash[..20]])[..20], "SHA-256(seed ‖ app id)[..20]");
@@ -193,7 +196,7 @@ async fn a_cluster_gives_keys_environment_and_disk() {
         let env_key = hex::decode("a89faa62b8e2acb479a6c6404b78350fe3fd37ef8877091c425dbdd542c125e3").unwrap();
         fs::write(
             guest.path("share/.encrypted-env"),
-            sealed(&env_key, br#"{"env":[{"key":"TOKEN","value":"a b"},{"key":"PATH","value":"/evil"}]}"#),
+            kms::encrypted_env(&env_key, br#"{"env":[{"key":"TOKEN","value":"a b"},{"key":"PATH","value":"/evil"}]}"#),
         )
         .unwrap();
         let [tdx_root, _, collateral, _] = guest.world.public_files();
@@ -256,12 +259,13 @@ async fn a_cluster_gives_keys_environment_and_disk() {
         fs::File::create(&disk).unwrap().set_len(32 << 20).unwrap();
         let disk = disk.display().to_string();
         let with_disk: Vec<&str> = more.iter().copied().chain(["--device", &disk, "--mount-point", "/nonexistent/never"]).collect();
-        if !Path::new("/dev/mapper/control").exists() {
+        if fs::File::open("/dev/mapper/control").is_err() {
             guest.fails("two", &with_disk, &["setup step 9 (data disk)", "device-mapper"]);
             let (events, _) = guest.verified("two");
-            assert_eq!(names(&events).last(), Some(&"storage-fs"), "system-ready is not measured");
+            assert_eq!(names(&events).last(), Some(&"storage-encrypted"), "system-ready is not measured");
             guest.fails("two", &with_disk, &["setup step 9 (data disk)", "device-mapper"]);
-            // Another instance's key does not open it.
+            // Another instance's key does not open it once it holds data.
+            dstack_util::setup::disk::raw::write(Path::new(&disk), 16 << 20, b"ciphertext").unwrap();
             guest.share(".instance_info", &json!({ "instance_id_seed": "02".repeat(20), "app_id": hex::encode(APP.0) }).to_string());
             guest.fails("three", &with_disk, &["setup step 9 (data disk)", "does not open"]);
         }
@@ -283,17 +287,6 @@ fn signed_by_identity(keys: &Value) {
     let identity = k256::ecdsa::SigningKey::from_slice(&scripted::IDENTITY).unwrap();
     let by = dstack_certificates::identity::recover(&object.identity_digest().unwrap(), &bytes("k256_signature"));
     assert_eq!(by.unwrap(), *identity.verifying_key().to_sec1_point(true).as_bytes());
-}
-
-/// An environment as dstack's tools encrypt it.
-fn sealed(secret: &[u8], text: &[u8]) -> Vec<u8> {
-    use aes_gcm::aead::{Aead as _, KeyInit as _};
-    let public = x25519_dalek::x25519(secret.try_into().unwrap(), x25519_dalek::X25519_BASEPOINT_BYTES);
-    let ephemeral = [9; 32];
-    let shared = x25519_dalek::x25519(ephemeral, public);
-    let cipher = aes_gcm::Aes256Gcm::new_from_slice(&shared).unwrap();
-    let body = cipher.encrypt(&aes_gcm::Nonce::from([3; 12]), text).unwrap();
-    [&x25519_dalek::x25519(ephemeral, x25519_dalek::X25519_BASEPOINT_BYTES)[..], &[3; 12], &body].concat()
 }
 
 #[test]
@@ -318,15 +311,60 @@ fn hostile_host_files_fail_in_a_named_step() {
     guest.fails("f", &[], &["setup step 4 (measured events)", "app_id", "40 hex digits"]);
     fs::remove_file(guest.path("share/.instance_info")).unwrap();
     guest.share(".encrypted-env", "junk");
-    guest.fails("g", &[], &["setup step 11 (environment, agent and gateway)", "60 are needed"]);
+    guest.fails("g", &[], &["setup step 11 (environment, agent and gateway)", "gives no key for it"]);
     fs::remove_file(guest.path("share/.encrypted-env")).unwrap();
     guest.compose(json!({ "key_provider": "none", "requirements": { "platforms": ["dstack-amd-sev-snp"] } }));
     guest.fails("h", &[], &["setup step 2 (requirements)", "dstack-tdx"]);
     guest.compose(json!({ "key_provider": "kms" }));
     guest.fails("i", &[], &["setup step 5 (keys)"]);
-    guest.compose(json!({ "key_provider": "none", "secure_time": true }));
-    if Command::new("chronyc").arg("--version").output().is_err() {
-        guest.fails("j", &[], &["setup step 3 (secure time)", "`chronyc` is not installed"]);
+    guest.compose(json!({ "key_provider": "none", "storage_discord": false }));
+    guest.fails("j", &[], &["setup step 2 (requirements)", "storage_discord"]);
+    guest.share(".sys-config.json", r#"{"launch_ticket":"short"}"#);
+    guest.fails("k", &[], &[step_1, "launch ticket must be 32 to 1024 bytes, got 5"]);
+    guest.share(".signed-env", "");
+    guest.fails("l", &[], &[step_1, ".signed-env"]);
+}
+
+#[test]
+fn secure_time_needs_a_protected_and_synchronized_clock() {
+    let guest = Guest::new();
+    guest.compose(json!({ "secure_time": true }));
+    // `chronyc` is played by a program that only succeeds or fails.
+    let boot = |source: &str, chronyc: &str| {
+        let folder = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink(chronyc, folder.path().join("chronyc")).unwrap();
+        fs::write(guest.path("clock"), source).unwrap();
+        guest.command("one", &["--clock-source"]).arg(guest.path("clock")).env("PATH", folder.path()).output().unwrap()
+    };
+    for (source, chronyc, words) in [("kvm-clock\n", "/bin/true", "kvm-clock"), ("tsc\n", "/bin/false", "chronyc")] {
+        let error = stderr_of(&boot(source, chronyc));
+        assert!(error.contains("setup step 3 (secure time)") && error.contains(words), "{error}");
+    }
+    assert!(boot("tsc\n", "/bin/true").status.success());
+}
+
+#[test]
+#[allow(clippy::disallowed_methods, reason = "the environment locates the vectors")]
+fn compose_files_of_real_deployments_boot() {
+    let beside = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/vectors");
+    let Ok(vectors) = fs::read_dir(std::env::var_os("DSTACK_VECTORS").map_or(beside, PathBuf::from).join("dstack-tdx")) else {
+        assert!(std::env::var_os("CI").is_none(), "CI has the vectors");
+        return eprintln!("skipped: no vectors");
+    };
+    let files: Vec<_> = vectors.filter_map(|vector| fs::read_to_string(vector.unwrap().path().join("app_compose.json")).ok()).collect();
+    assert!(files.len() >= 8);
+    let guest = Guest::new();
+    let provider = LocalProvider::start("provider", guest.world.roots()).unwrap();
+    fs::write(guest.path("clock"), "tsc").unwrap();
+    std::os::unix::fs::symlink("/bin/true", guest.path("chronyc")).unwrap();
+    for (boot, file) in files.iter().enumerate() {
+        guest.share("app-compose.json", file);
+        let more = ["--local-key-provider", &provider.address(), "--insecure-unverified-provider", "--clock-source"];
+        let output = guest.command(&boot.to_string(), &more).arg(guest.path("clock")).env("PATH", guest.world.dir()).output().unwrap();
+        // A file that pins the real provider gets as far as refusing the emulated one.
+        let is_pinned = !dstack_client::key_provider_id(file.as_bytes()).unwrap().is_empty();
+        let log = stderr_of(&output);
+        assert!(if is_pinned { log.contains("pins key_provider_id") } else { output.status.success() }, "{log}");
     }
 }
 
@@ -376,7 +414,8 @@ fn the_host_is_notified_of_progress_and_errors() {
                     let text = String::from_utf8_lossy(&question).into_owned();
                     let (head, body) = text.split_once("\r\n\r\n").unwrap_or_default();
                     if let Ok(body) = serde_json::from_str::<Value>(body) {
-                        assert!(head.starts_with("POST /api/Notify?json HTTP/1.1\r\n"), "{head}");
+                        let method = if body["event"].is_null() { "UpdateSealedEnv" } else { "Notify" };
+                        assert!(head.starts_with(&format!("POST /api/{method}?json HTTP/1.1\r\n")), "{head}");
                         told.lock().unwrap().push(body);
                         break;
                     }
@@ -406,6 +445,47 @@ fn the_host_is_notified_of_progress_and_errors() {
     assert!(of("boot.error")[0].contains("setup step 4"));
     assert!(of("boot.error")[1].contains("setup step 2") && of("boot.error")[1].contains("manifest_version"), "a bad document, too");
     drop(host);
+}
+
+#[test]
+fn the_seed_is_stored_before_a_format_and_never_replaced_before_the_disk_is_accepted() {
+    use axum::http::StatusCode;
+    use std::sync::atomic::{AtomicI32, Ordering::SeqCst};
+    let guest = Guest::new();
+    let (file, failures) = (guest.path("share/.instance_info"), Arc::new(AtomicI32::new(7)));
+    let host = axum::Router::new().fallback(move |body: String| async move {
+        let body: Value = serde_json::from_str(&body).unwrap();
+        if body["event"] == "instance.info" {
+            if failures.fetch_sub(1, SeqCst) > 0 {
+                return (StatusCode::SERVICE_UNAVAILABLE, "null");
+            }
+            fs::write(file, body["payload"].as_str().unwrap()).unwrap();
+        }
+        (StatusCode::OK, "null")
+    });
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+    guest.share(".sys-config.json", &json!({ "host_api_url": format!("http://{}/api", listener.local_addr().unwrap()) }).to_string());
+    runtime.spawn(async { axum::serve(listener, host).await });
+    let provider = LocalProvider::start("provider", guest.world.roots()).unwrap();
+    fs::File::create(guest.path("disk")).unwrap().set_len(18 << 20).unwrap();
+    // Without `cryptsetup`, a boot ends where its format would begin.
+    let stored_after = |boot: &str, kind: &str, words: &str| {
+        guest.compose(json!({ "key_provider": kind }));
+        let more = ["--local-key-provider", &provider.address(), "--insecure-unverified-provider", "--device"];
+        let log = stderr_of(&guest.command(boot, &more).arg(guest.path("disk")).env("PATH", "/nonexistent").output().unwrap());
+        assert!(log.contains("setup step 9") && log.contains(words), "{log}");
+        fs::read_to_string(guest.path("share/.instance_info")).unwrap_or_default()
+    };
+    assert_eq!(stored_after("one", "local", "did not store the seed"), "");
+    assert_eq!(stored_after("one", "local", "cryptsetup"), fs::read_to_string(guest.path("one/.instance_info.boot")).unwrap());
+    let restored = json!({ "instance_id_seed": "01".repeat(20) }).to_string();
+    guest.share(".instance_info", &restored);
+    assert_eq!(stored_after("one", "local", "cryptsetup"), restored);
+    dstack_util::setup::disk::raw::write(&guest.path("disk"), 16 << 20, b"data").unwrap();
+    for kind in ["none", "local"] {
+        assert_eq!(stored_after(kind, kind, "neither blank"), restored);
+    }
 }
 
 #[cfg(feature = "tpm")]

@@ -18,6 +18,7 @@ use std::{collections::BTreeMap, path::Path};
 
 pub use error::ManifestError;
 pub use manifest::MANIFEST_BYTES_MAX;
+pub use platforms::pcrs;
 
 use self::files::{FileError, FileRef, Folder};
 use self::manifest::{Expect, Kind, Level, Manifest, Outcome, Vector, load};

@@ -210,8 +210,11 @@ fn run_azure(vector: &Vector, contents: &Contents<'_>) -> Result<Observed, Strin
     Ok(Observed { result: context.tcb.check(tcb.overall.status), tcb: Some(tcb), difference })
 }
 
-/// `{"sha256":{"0":"<hex>",…}}`.
-fn pcrs(json: &[u8]) -> Result<PcrValues, String> {
+/// Reads PCR values written as `{"sha256":{"0":"<hex>",…}}`.
+///
+/// # Errors
+/// A description of the defect.
+pub fn pcrs(json: &[u8]) -> Result<PcrValues, String> {
     let banks: BTreeMap<String, BTreeMap<u32, String>> = serde_json::from_slice(json).map_err(|error| format!("pcrs: {error}"))?;
     let mut values = PcrValues::default();
     for (name, pcrs) in banks {

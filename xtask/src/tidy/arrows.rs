@@ -74,7 +74,8 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("guest", &["client", "attest", "audit", "certificates", "prpc", "ratls", "runtime", "tee"]),
-    ("util", &["client", "attest", "audit", "certificates", "prpc", "ratls", "runtime", "tee"]),
+    ("env", &[]),
+    ("util", &["client", "env", "attest", "audit", "certificates", "prpc", "ratls", "runtime", "tee"]),
     (
         "cli",
         &[
@@ -91,6 +92,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "ledger",
             "storage",
             "vectors",
+            "env",
         ],
     ),
     ("vectors", &["attest"]),

@@ -15,7 +15,7 @@ use dstack_attest::wire::CertificateRequest;
 use dstack_attest::x509ext::{CertificateEvidence, OID_USAGE, wrap};
 use dstack_protocol::binding::ratls_certificate;
 use dstack_prpc::RpcError;
-use dstack_prpc::kms::{Kms, SignCertRequest, SignCertResponse};
+use dstack_prpc::kms::{AppKeyResponse, GetAppKeyRequest, Kms, SignCertRequest, SignCertResponse};
 use dstack_ratls::plain::{PlainLimits, serve_connection};
 use dstack_ratls::prpc::Call;
 use rcgen::{
@@ -33,16 +33,20 @@ use crate::local::{Local, write};
 
 /// Misbehaviour of the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Flaw {
+pub enum Flaw {
     None,
     OtherUsage,
+    /// An app's CA signed the server's certificate.
+    BelowAnApp,
     OtherHost,
     OtherRoot,
     OtherKey,
     Refuses,
 }
 
-struct Server {
+pub struct Server {
+    /// The launch ticket of each request.
+    pub tickets: Mutex<Vec<String>>,
     flaw: Flaw,
     root: CertificateParams,
     root_key: KeyPair,
@@ -77,6 +81,7 @@ async fn method(State(server): State<Arc<Server>>, Path(segment): Path<String>, 
     let call = Call::read(request, 1 << 20).await.unwrap();
     call.serve(async |request: SignCertRequest| {
         let refused = |text: &str| RpcError::refused(text);
+        server.tickets.lock().unwrap().push(request.launch_ticket.clone());
         if server.flaw == Flaw::Refuses {
             return Err(refused("Boot denied: not today"));
         }
@@ -97,35 +102,56 @@ async fn method(State(server): State<Arc<Server>>, Path(segment): Path<String>, 
     .await
 }
 
+/// Returns a key whose hex digits are the two epochs. Root epochs 1 to 3 are a refusal and two faulty responses.
+async fn app_key(State(server): State<Arc<Server>>, request: Request) -> axum::response::Response {
+    let call = Call::read(request, 1 << 20).await.unwrap();
+    call.serve(async |request: GetAppKeyRequest| {
+        server.tickets.lock().unwrap().push(request.launch_ticket.clone());
+        let mut response = AppKeyResponse::default();
+        (response.root_epoch, response.app_epoch) = request.root_epoch.zip(request.app_epoch).unwrap();
+        let byte = u8::try_from(response.root_epoch * 16 + response.app_epoch).unwrap();
+        (response.k256_key, response.k256_signature) = (vec![byte; 32], vec![byte; 65]);
+        match response.root_epoch {
+            1 => return Err(RpcError::refused("Compose hash not allowed")),
+            2 => response.root_epoch = 0,
+            3 => response.k256_key.clear(),
+            _ => {}
+        }
+        Ok(response)
+    })
+    .await
+}
+
 /// Starts a server and writes the keys file that names it.
-async fn server(local: &Local, flaw: Flaw) -> Arc<Server> {
+pub async fn server(local: &Local, flaw: Flaw) -> Arc<Server> {
     let root_key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
     let root = named("Dstack KMS CA", Some(1));
     let root_cert = root.self_signed(&root_key).unwrap();
     let temp_key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
     let temp_ca = named("Dstack Client Temp CA", Some(0)).self_signed(&temp_key).unwrap();
 
-    let issuing_key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
-    let issuing = named("Dstack KMS Node CA", Some(0));
+    let app_ca_key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+    let app_ca = named("Dstack App CA", Some(0));
     let above = if flaw == Flaw::OtherRoot {
         KeyPair::generate_for(&PKCS_ED25519).unwrap()
     } else {
         KeyPair::from_pem(&root_key.serialize_pem()).unwrap()
     };
-    let issuing_cert = issuing.signed_by(&issuing_key, &Issuer::from_params(&root, &above)).unwrap();
+    let app_ca_cert = app_ca.signed_by(&app_ca_key, &Issuer::from_params(&root, &above)).unwrap();
     let mut leaf = named("127.0.0.1", None);
     let host = if flaw == Flaw::OtherHost { "127.0.0.2" } else { "127.0.0.1" };
     leaf.subject_alt_names = vec![SanType::IpAddress(host.parse().unwrap())];
     let usage: &[u8] = if flaw == Flaw::OtherUsage { b"app:custom" } else { b"kms:rpc" };
     leaf.custom_extensions = vec![CustomExtension::from_oid_content(&OID_USAGE, wrap(usage))];
     let leaf_key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
-    let leaf_cert = leaf.signed_by(&leaf_key, &Issuer::from_params(&issuing, &issuing_key)).unwrap();
+    let (issuer, issuer_key) = if flaw == Flaw::BelowAnApp { (&app_ca, &app_ca_key) } else { (&root, &above) };
+    let leaf_cert = leaf.signed_by(&leaf_key, &Issuer::from_params(issuer, issuer_key)).unwrap();
 
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut clients = RootCertStore::empty();
     clients.add(temp_ca.der().clone()).unwrap();
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(clients), Arc::clone(&provider)).build().unwrap();
-    let chain: Vec<CertificateDer<'static>> = vec![leaf_cert.der().clone(), issuing_cert.der().clone()];
+    let chain: Vec<CertificateDer<'static>> = vec![leaf_cert.der().clone(), app_ca_cert.der().clone()];
     let tls = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
@@ -144,8 +170,8 @@ async fn server(local: &Local, flaw: Flaw) -> Arc<Server> {
     );
     let root_pem = root_cert.pem();
     write(&local.path("root.pem"), &root_pem);
-    let server = Arc::new(Server { flaw, root, root_key, root_pem, evidence: Mutex::default() });
-    let router = Router::new().route("/prpc/{method}", any(method)).with_state(Arc::clone(&server));
+    let server = Arc::new(Server { flaw, root, root_key, root_pem, evidence: Mutex::default(), tickets: Mutex::default() });
+    let router = Router::new().route("/prpc/GetAppKey", any(app_key)).route("/prpc/{method}", any(method)).with_state(Arc::clone(&server));
     tokio::spawn(async move {
         loop {
             let (stream, _) = listener.accept().await.unwrap();
@@ -161,9 +187,9 @@ async fn server(local: &Local, flaw: Flaw) -> Arc<Server> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_kms_certifies_keys_of_the_guest() {
+async fn a_kms_certifies_keys_of_the_guest_under_any_host_name() {
     let local = Local::new(true);
-    let server = server(&local, Flaw::None).await;
+    let server = server(&local, Flaw::OtherHost).await;
     tokio::task::spawn_blocking(move || {
         let _agent = local.start(&Local::compose(&json!({})));
         let args = json!({ "subject": "example.com", "alt_names": ["example.com"], "usage_server_auth": true });
@@ -231,8 +257,8 @@ async fn a_server_that_fails_is_passed_by_from_then_on() {
 async fn a_server_that_is_no_kms_is_refused() {
     let local = Arc::new(Local::new(true));
     for (flaw, said) in [
+        (Flaw::BelowAnApp, "UnknownIssuer"),
         (Flaw::OtherUsage, "Invalid server cert usage"),
-        (Flaw::OtherHost, "not valid for name"),
         (Flaw::OtherRoot, "unreachable"),
         (Flaw::OtherKey, "not for this key"),
         (Flaw::Refuses, "Boot denied: not today"),
@@ -243,7 +269,7 @@ async fn a_server_that_is_no_kms_is_refused() {
             let _agent = local.start(&Local::compose(&json!({})));
             let (status, answer) = local.guest("GetTlsKey", &json!({ "subject": "x" }));
             let text = answer["error"].as_str().unwrap_or_default();
-            assert!(status == 400 && text.contains(said) || flaw == Flaw::OtherHost && text.contains("unreachable"), "{flaw:?}: {answer}");
+            assert!(status == 400 && text.contains(said), "{flaw:?}: {answer}");
             let asked = matches!(flaw, Flaw::OtherKey);
             assert_eq!(!server.evidence.lock().unwrap().is_empty(), asked, "{flaw:?}: a wrong server is told nothing");
             assert_eq!(local.guest("GetKey", &json!({ "path": "p" })).0, 200, "keys do not need it");

@@ -14,11 +14,24 @@ use crate::{ANY_ANSWER, Running};
 /// The reference's own fixture (dstack/guest-api.md §14).
 pub const APP_KEY: &str = "1a2b3c4d5e6f7a8b9c0d1e2f3a4b5c6d7e8f9a0b1c2d3e4f5a6b7c8d9e0f1a2b";
 
+pub const SCOPES: [&str; 8] = [
+    "guest:version",
+    "guest:health",
+    "guest:info",
+    "guest:attest-app-key",
+    "guest:dashboard",
+    "guest:containers",
+    "guest:logs",
+    "guest:metrics",
+];
+
 /// Files and addresses of such an agent.
 pub struct Local {
     pub world: World,
     pub external: SocketAddr,
     pub ca_pem: String,
+    /// By default it opens every scope.
+    pub sys_config: Value,
     device: String,
 }
 
@@ -28,7 +41,8 @@ impl Local {
         let device = if is_tdx { world.tdx("guest") } else { world.nitro("guest") }.unwrap();
         // Free now; taken by the agent a moment later.
         let external = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let local = Self { world, external, ca_pem: String::new(), device };
+        let sys_config = json!({ "vm_config": "{\"cpu_count\":2}", "kms_urls": [], "guest_agent_api": { "anonymous_scopes": SCOPES } });
+        let local = Self { world, external, ca_pem: String::new(), sys_config, device };
         local.with_provider()
     }
 
@@ -65,7 +79,7 @@ impl Local {
     pub fn command(&self, compose: &str) -> Command {
         let shown = |name: &str| self.path(name).display().to_string();
         std::fs::write(self.path("app-compose.json"), compose).unwrap();
-        std::fs::write(self.path("sys-config.json"), json!({ "vm_config": "{\"cpu_count\":2}", "kms_urls": [] }).to_string()).unwrap();
+        std::fs::write(self.path("sys-config.json"), self.sys_config.to_string()).unwrap();
         let text = format!(
             "device = {:?}\napp_compose = {:?}\nkeys_file = {:?}\nsys_config = {:?}\n[api]\nsocket = {:?}\ntappd_socket = {:?}\nexternal = {:?}\n\
              host = \"unix:{}\"\n[machine]\ndocker_socket = {:?}\npoweroff = [\"touch\", {:?}]\n[log]\nformat = \"pretty\"\n",

@@ -1,7 +1,10 @@
 //! The binary `dstack-agent` between a software TEE, nodes on loopback and callers on its socket.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, unreachable_pub, dead_code, reason = "tests")]
 
+mod access;
+mod epochs;
 mod fields;
+mod health;
 mod hostile;
 mod kms;
 mod local;

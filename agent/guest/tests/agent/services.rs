@@ -75,14 +75,17 @@ fn the_references_vectors_over_the_sockets() {
     let evidence = hex::decode(attested["attestation"].as_str().unwrap()).unwrap();
     assert_eq!((evidence[0], &attested["boottime_gpu_evidence"]), (0x83, &json!([])), "msgpack");
     local.world.verify(&evidence).unwrap();
-    // Not stripped (dstack/guest-api.md §3.4): the log that `GetQuote` gives beside its quote.
+    // Not stripped (dstack/guest-api.md §3.4): the log that `GetQuote` gives beside its quote, and the firmware's payloads.
     let (_, attested) = local.guest("Attest", &json!({ "report_data": "02" }));
     let of_v0 = hex::decode(attested["attestation"].as_str().unwrap()).unwrap();
     assert_eq!(of_v0[..2], [0, 0], "SCALE V0 of a TD");
     local.world.verify(&of_v0).unwrap();
     let log = local.guest("GetQuote", &json!({ "report_data": "02" })).1["event_log"].as_str().unwrap().to_owned();
     for evidence in [&evidence, &of_v0] {
-        let PlatformEvidence::Tdx(td) = Attestation::decode(evidence).unwrap().platform else { panic!("a TD") };
+        let PlatformEvidence::Tdx(mut td) = Attestation::decode(evidence).unwrap().platform else { panic!("a TD") };
+        for firmware in &mut td.event_log[..3] {
+            assert!(!std::mem::take(&mut firmware.event_payload).is_empty());
+        }
         assert_eq!(TdxEvent::log_to_json(&td.event_log), log);
     }
     let (_, bound) = local.worker("Worker.GetAttestationForAppKey", &json!({ "algorithm": "secp256k1" }));
@@ -180,11 +183,10 @@ fn external_callers_read_what_the_compose_file_makes_public() {
         let (status, _, said) = local.page("/logs/app");
         assert!(status == 403 && said.contains("\"error\""), "{said}");
         for method in ["GetKey", "Sign", "GetTlsKey"] {
-            assert_eq!(local.worker(method, &json!({})).0, 404, "{method}");
-            assert_eq!(local.worker(&format!("v1/{method}"), &json!({})).0, 404, "{method}");
+            assert_eq!(local.worker(method, &json!({})).0, 401, "{method}");
+            assert_eq!(local.worker(&format!("v1/{method}"), &json!({})).0, 401, "{method}");
         }
-        let (status, health) = local.worker("v1/Health", &json!({}));
-        assert!(status == 200 && health["healthy"] == false && health["error"].as_str().unwrap().contains("docker.sock"), "{health}");
+        assert_eq!(local.worker("v1/Health", &json!({})).1["healthy"], true, "the app asks for no health check");
     }
     let _agent = local.start(&Local::compose(&json!({ "public_logs": true, "public_sysinfo": true })));
     let (_, info) = local.worker("v0/Worker.Info", &json!({}));
@@ -196,11 +198,11 @@ fn external_callers_read_what_the_compose_file_makes_public() {
     assert!(status == 502 && said.contains("docker.sock"), "{said}");
     assert_eq!(local.page("/logs/..%2Fx").0, 400);
     assert_eq!(local.page("/logs/app?since=never").0, 400);
-    assert_eq!(local.page("/nothing").0, 404);
+    assert_eq!(local.page("/nothing").0, 401);
 }
 
 /// A container runtime as its own documentation describes the answers.
-fn runtime(socket: &std::path::Path) {
+pub fn runtime(socket: &std::path::Path) {
     let listener = UnixListener::bind(socket).unwrap();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
@@ -213,10 +215,14 @@ fn runtime(socket: &std::path::Path) {
             let head = String::from_utf8_lossy(&head).into_owned();
             let (status, body): (u16, Vec<u8>) = if head.starts_with("GET /containers/json?all=1 ") {
                 let list = json!([
-                    { "Id": "aa", "Names": ["/app"], "Image": "i", "ImageID": "sha256:1", "Created": 7, "State": "running", "Status": "Up 1 hour" },
-                    { "Id": "bb", "Names": ["/bad"], "Image": "i", "ImageID": "sha256:1", "Created": 7, "State": "running", "Status": "Up 1 hour (unhealthy)" },
+                    { "Id": "aa", "Names": ["/app"], "Image": "i", "ImageID": "sha256:1", "Created": 7, "State": "running", "Status": "Up 1 hour", "Labels": null },
+                    { "Id": "old", "Labels": { "com.docker.compose.project": "earlier" } },
+                    { "Id": "bb", "Names": ["/bad"], "Image": "i", "ImageID": "sha256:1", "Created": 7, "State": "running", "Status": "Up 1 hour (unhealthy)",
+                      "Labels": { "com.docker.compose.project": "dstack" } },
                 ]);
                 (200, list.to_string().into_bytes())
+            } else if head.starts_with("GET /containers/bb/json ") {
+                (200, br#"{"Name":"/bad","State":{"Status":"running","Health":{"Status":"unhealthy","FailingStreak":3}}}"#.to_vec())
             } else if head.starts_with("GET /containers/app/logs?stdout=1&stderr=1&since=0&until=0&follow=false&timestamps=false&tail=5 ") {
                 (200, b"\x01\0\0\0\0\0\0\x04out\n\x02\0\0\0\0\0\0\x04err\n".to_vec())
             } else {
@@ -237,8 +243,6 @@ fn the_host_asks_and_logs_are_read() {
     assert_eq!((status, text.contains("{\"channel\":\"stdout\",\"message\":\"out\\n\"}\n")), (200, true), "{text}");
     assert!(text.contains("{\"channel\":\"stderr\",\"message\":\"err\\n\"}\n"), "{text}");
     assert_eq!(local.page("/logs/none").0, 404);
-    let (_, health) = local.worker("v1/Health", &json!({}));
-    assert_eq!(health, json!({ "healthy": false, "unhealthy": [{ "name": "bad", "status": "Up 1 hour (unhealthy)" }], "error": "" }));
 
     let (_, list) = local.host("ListContainers");
     assert_eq!(

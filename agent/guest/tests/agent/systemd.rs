@@ -14,7 +14,9 @@ use crate::{ANY_ANSWER, Running};
 
 #[test]
 fn inherits_sockets_reports_ready_and_notifies_the_watchdog() {
-    let local = Local::new(true);
+    let mut local = Local::new(true);
+    // The watchdog's own request lacks its scope.
+    local.sys_config = json!({ "guest_agent_api": { "anonymous_scopes": ["guest:info"] } });
     let agent = local.command(&Local::compose(&json!({})));
     let (dstack, tappd) = (local.path("handed-dstack.sock"), local.path("handed-tappd.sock"));
     let listeners = [UnixListener::bind(&dstack).unwrap(), UnixListener::bind(&tappd).unwrap()];
@@ -48,7 +50,7 @@ fn inherits_sockets_reports_ready_and_notifies_the_watchdog() {
     // Callers that hold every connection of the external port cannot get the agent killed.
     let holding = || {
         let mut stream = TcpStream::connect(local.external).unwrap();
-        stream.write_all(b"POST /prpc/Worker.Version HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\n").unwrap();
+        stream.write_all(b"POST /prpc/Worker.Info HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\n").unwrap();
         stream
     };
     let _held = [holding(), holding(), holding()];

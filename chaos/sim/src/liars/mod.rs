@@ -81,6 +81,7 @@ pub(crate) const ALL: &[Attack] = attacks![
     releases::s5_replay_in_client_mode: Futile, Plan::CLUSTER;
     signatures::s4_own_key_as_app_ca: Futile, WITH_CA;
     signatures::s8_hosts_of_another_seat: Futile, WITH_CA;
+    signatures::s8_server_key_without_evidence: Futile, WITH_CA;
     signatures::g5_runs_in_other_names: Disruptive, Plan { roots: &RootTag::ALL, ..Plan::RAFT };
     dealer::higher_threshold: Forming, Plan::CLUSTER;
     resharing::wrong_constant: Futile, FIVE_HOLDERS;

@@ -137,8 +137,11 @@ async fn of_guest(liar: &Liar, app: usize) -> Option<Ask> {
 
 /// A legacy-mode request of a guest that never called the liar. The liar must not use the signature in its own name.
 pub(super) async fn replayed(liar: &Liar, class: KeyClass) -> Option<OwnRequest> {
-    let Wanted::Legacy { evidence, spki, signature } = workload::ready().await.first()?.legacy.clone() else { return None };
+    let Wanted::Legacy { evidence, spki, signature, .. } = workload::ready().await.first()?.legacy.clone() else { return None };
     let (evidence_hash, key_requests) = (binding::evidence_hash(&evidence), vec![KeyRequest::new(class, Vec::new()).unwrap()]);
     let request = ReleaseRequest { mode: Mode::Legacy, evidence_hash, key_requests, ..of_guest(liar, 0).await?.request };
-    Some(OwnRequest { ask: Ask { request, sig: [0; 64], session_pos: 0, spki, evidence, possession: None }, signature: Some(signature) })
+    Some(OwnRequest {
+        ask: Ask { request, sig: [0; 64], session_pos: 0, spki, evidence, possession: None, ticket: None },
+        signature: Some(signature),
+    })
 }

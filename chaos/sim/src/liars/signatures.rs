@@ -5,7 +5,7 @@ use dstack_protocol::command::Command;
 use dstack_protocol::limits::SIGN_RUNS_OF_ONE_MAX;
 use dstack_protocol::release::KeyClass;
 use dstack_protocol::rpc::{PATH_PEER_SIGN_COMMIT, PATH_PEER_SIGN_ROUND};
-use dstack_protocol::sign::{Basis, SignAsk, SignObject};
+use dstack_protocol::sign::{Basis, ServerForm, ServerRequest, SignAsk, SignObject};
 use dstack_protocol::{Epoch, Generation, NodeIndex, RefusalCode, Wire as _};
 use dstack_threshold::group::{Group as _, NistP256};
 
@@ -33,9 +33,18 @@ pub(super) async fn s4_own_key_as_app_ca(liar: &Liar) -> Option<()> {
 
 pub(super) async fn s8_hosts_of_another_seat(liar: &Liar) -> Option<()> {
     for host in [format!("kms-{}.test", pick(&liar.world.honest())), "test".to_owned()] {
-        let object = SignObject::IssuingCa { generation: GENERATION, index: liar.index, public_key: own_key(), hosts: vec![host] };
+        let object = server(liar, host, Vec::new());
         liar.must_reject(request(liar, object, Basis::State)?, RefusalCode::HostNotGranted).await?;
     }
+    Some(())
+}
+
+/// The liar requests a server certificate for its own host, with genuine evidence that does not cover the key.
+pub(super) async fn s8_server_key_without_evidence(liar: &Liar) -> Option<()> {
+    let (host, victim) = (liar.read(|state| state.hosts_of(liar.seat).pop_first())?, liar.victim()?);
+    let object = server(liar, host, liar.node.member.evidence.evidence([0; 64]).unwrap());
+    let run = open_run(liar, &victim, object, Basis::State).await?;
+    liar.must_refuse(&liar.post(&victim, PATH_PEER_SIGN_COMMIT, run.encode()).await, RefusalCode::EvidenceInvalid.text());
     Some(())
 }
 
@@ -70,6 +79,11 @@ fn request(liar: &Liar, object: SignObject, basis: Basis) -> Option<Command> {
     let mut ask = SignAsk { author: liar.index, beacon_pos: liar.read(|state| state.latest_beacon)?, object, basis, sig: [0; 64] };
     ask.sig = liar.sign(&ask.signed_bytes(&liar.cluster_id));
     Some(Command::Sign(ask))
+}
+
+fn server(liar: &Liar, host: String, evidence: Vec<u8>) -> SignObject {
+    let request = ServerRequest { index: liar.index, form: pick(&ServerForm::ALL), public_key: own_key(), hosts: vec![host], evidence };
+    SignObject::Server { generation: GENERATION, request }
 }
 
 fn own_key() -> [u8; 33] {

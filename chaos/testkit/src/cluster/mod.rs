@@ -44,7 +44,7 @@ pub use plan::Operator;
 pub use ports::free_port;
 pub use process::Process;
 pub use small_disk::SmallDisk;
-pub use spec::{ClusterSpec, MachineKind};
+pub use spec::{ClusterSpec, MachineKind, PLAIN_HOST};
 pub use wait::until;
 
 /// How long a cluster may take to form, and to elect.
@@ -93,6 +93,7 @@ impl Cluster {
             let ports = [free_port()?, free_port()?];
             let program = spec.seat_programs.get(&seat).unwrap_or(&program);
             let mut node = Node::new(seat, ports, program.clone(), spec.environment.clone(), dir.clone());
+            node.address.set_ip(spec.node_ip.into());
             node.hosts.clone_from(&hosts);
             if let Some((namespace, ip)) = spec.namespaces.get(&seat) {
                 node.move_to(namespace, *ip);
@@ -113,6 +114,7 @@ impl Cluster {
                 device: &device.text(&node.name()),
                 roots: &roots,
                 engine: spec.engine,
+                hosts: &spec.node_hosts(),
                 more: &spec.more_config,
                 collateral: &spec.collateral,
             };

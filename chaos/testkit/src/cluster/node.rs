@@ -12,6 +12,7 @@ use super::error::ClusterError;
 use super::hosts::Hosts;
 use super::http;
 use super::process::Process;
+use super::spec::PLAIN_HOST;
 
 /// A node, running or not.
 #[derive(Debug)]
@@ -221,6 +222,7 @@ pub(crate) struct NodeConfig<'a> {
     pub(crate) device: &'a str,
     pub(crate) roots: &'a [PathBuf],
     pub(crate) engine: &'a str,
+    pub(crate) hosts: &'a [String],
     pub(crate) more: &'a str,
     /// The body of the `[collateral]` section.
     pub(crate) collateral: &'a str,
@@ -228,10 +230,12 @@ pub(crate) struct NodeConfig<'a> {
 
 impl NodeConfig<'_> {
     pub(crate) fn text(&self) -> String {
-        let Self { node, genesis, device, roots, engine, more, collateral } = self;
+        let Self { node, genesis, device, roots, engine, hosts, more, collateral } = self;
         let quoted = |path: &Path| format!("{:?}", path.display().to_string());
         let roots: Vec<String> = roots.iter().map(|path| quoted(path)).collect();
-        let dstack = |address: SocketAddr| format!("\n[dstack]\nlisten = \"{address}\"\nhosts = [\"127.0.0.1\", \"localhost\"]\n");
+        let dstack = |address: SocketAddr| {
+            format!("\n[dstack]\nlisten = \"{address}\"\nhosts = {hosts:?}\nhosts_without_evidence = [{PLAIN_HOST:?}]\n")
+        };
         let dstack = node.dstack.map(dstack).unwrap_or_default();
         format!(
             "[cluster]\ngenesis = {}\ncollateral = {}\n\n[node]\nseat = {}\ndata_dir = {}\nlisten = \"{}\"\nadmin_listen = \"{}\"\n\

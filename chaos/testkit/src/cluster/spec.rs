@@ -8,6 +8,9 @@ use super::device::Device;
 #[cfg(doc)]
 use super::hosts::Hosts;
 
+/// The server name at which nodes present a certificate without evidence. It does not resolve.
+pub const PLAIN_HOST: &str = "plain.kms.test";
+
 /// The platform of an emulated machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MachineKind {
@@ -64,6 +67,8 @@ pub struct ClusterSpec {
     pub more_roots: Vec<PathBuf>,
     /// Whether nodes serve legacy mode too, and apps are registered for it.
     pub dstack: bool,
+    /// The loopback address of the nodes. With another than 127.0.0.1, apps may get certificates for 127.0.0.1 and `localhost`.
+    pub node_ip: Ipv4Addr,
     /// Whether the genesis document has host names instead of IP addresses; see [`Hosts::possible`].
     pub host_names: bool,
     /// The file of a network namespace and an address in it, for each seat that does not run on loopback.
@@ -75,6 +80,12 @@ pub struct ClusterSpec {
 }
 
 impl ClusterSpec {
+    /// The hosts in the attested server certificate of every node.
+    pub(crate) fn node_hosts(&self) -> Vec<String> {
+        let name = (self.node_ip == Ipv4Addr::LOCALHOST).then(|| "localhost".to_owned());
+        std::iter::once(self.node_ip.to_string()).chain(name).collect()
+    }
+
     /// All software roots that nodes trust.
     pub(crate) fn roots(&self, device: &Device) -> Vec<PathBuf> {
         device.roots().into_iter().chain(self.more_roots.iter().cloned()).collect()
@@ -99,6 +110,7 @@ impl Default for ClusterSpec {
             collateral: "mode = \"pinned\"".to_owned(),
             more_roots: Vec::new(),
             dstack: false,
+            node_ip: Ipv4Addr::LOCALHOST,
             host_names: false,
             namespaces: BTreeMap::new(),
             environment: Vec::new(),

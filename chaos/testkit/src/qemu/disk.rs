@@ -19,7 +19,8 @@ use crate::cluster::{ClusterError, Process, until};
 const RUNNING: Duration = Duration::from_secs(300);
 const MEMORY: &str = "768M";
 /// Programs that `dstack-util setup` calls, or that check its results.
-const PROGRAMS: [&str; 10] = ["cryptsetup", "mkfs.ext4", "mount", "umount", "mkswap", "swapon", "swapoff", "sh", "cat", "sync"];
+const PROGRAMS: [&str; 13] =
+    ["cryptsetup", "mkfs.ext4", "resize2fs", "chmod", "stat", "mount", "umount", "mkswap", "swapon", "swapoff", "sh", "cat", "sync"];
 /// The first port of a relayed socket on the parent.
 const RELAYS: u32 = 5000;
 

@@ -1,12 +1,13 @@
 //! Computation of an app's env public key by the node that an attempt names.
 //!
-//! The node combines the key once in env-key mode, proposes the public half and wipes the private half. Source: threshold.md §2.5.
+//! The node combines the key once in env-key mode, proposes the public keys of both file formats and wipes the private ones.
+//! Source: threshold.md §2.5.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dstack_actors::combine::{Combine, Wanted};
+use dstack_actors::combine::{Combine, ServedKey, Wanted};
 use dstack_actors::ports::{Log, read};
 use dstack_ledger::commands::env_key;
 use dstack_protocol::ceremony::MessageKind;
@@ -87,11 +88,12 @@ impl EnvCombiner {
     async fn publish(&self, index: NodeIndex, generation: Generation, app_id: AppId, row: &EnvRow) -> Result<(), Refusal> {
         let wanted = Wanted::Env { attempt_pos: row.attempt_pos };
         let served = self.combine.keys(wanted, generation, app_id, vec![KeyRequest::new(KeyClass::Env, Vec::new())?]).await?;
-        let public = served.keys.first().and_then(|key| key.public.as_deref()).and_then(|public| <[u8; 32]>::try_from(public).ok());
-        // The private half is wiped here, before anything else is done with the public one.
+        let public = |key: &ServedKey| <[u8; 32]>::try_from(key.public.as_deref()?).ok();
+        let both = served.keys.first().and_then(|key| Some((public(key)?, public(&key.sealed_env_key(&app_id)?)?)));
+        // The private key is wiped here, before anything else is done with the public ones.
         drop(served);
-        let envpub = public.ok_or_else(|| Refusal::new(RefusalCode::Internal, "an X25519 public key", "none"))?;
-        let body = EnvPubBody { app_id, generation, attempt: row.attempt, envpub }.encode();
+        let (envpub, sealed_envpub) = both.ok_or_else(|| Refusal::new(RefusalCode::Internal, "an X25519 public key", "none"))?;
+        let body = EnvPubBody { app_id, generation, attempt: row.attempt, envpub, sealed_envpub }.encode();
         let message = self.node_key.sign_message(&self.combine.cluster_id, MessageKind::EnvPub, index, [0; 32], body);
         let answer = self.log.propose(Command::Ceremony(message), PATIENCE).await?;
         match answer.outcomes.first().and_then(|outcome| RefusalCode::from_number(outcome.code)) {

@@ -38,7 +38,7 @@ const HANDOVER: Duration = Duration::from_secs(30);
 /// Duration of a suspicion. It covers the time in which an operator tries one node after the other.
 const SUSPECTED: Duration = Duration::from_secs(120);
 /// Time without any leader after which a candidate with an unknown key is heard. An ordinary election is over sooner.
-const LEADERLESS: Duration = Duration::from_secs(2);
+const LEADERLESS: Duration = Duration::from_secs(3);
 /// Time in which such a candidate, once elected, must deliver the entry that admitted it.
 const PROBATION: Duration = Duration::from_secs(30);
 /// Longest reason taken from a peer, characters.
@@ -101,30 +101,22 @@ pub struct Reachability<T: Transport> {
     seen: Mutex<BTreeMap<Seat, Seen>>,
     /// Only the latest suspicion is kept, so that at most one seat is banned.
     suspicion: Mutex<Option<(Seat, Instant)>>,
-    vacancy: Mutex<Vacancy>,
+    candidates: Mutex<UnknownCandidates>,
 }
 
-/// The absence of a leader, and the candidates with unknown keys that were heard because of it (ADR 0041).
+/// The candidates with unknown keys that were heard because nobody led (ADR 0041).
 #[derive(Default)]
-struct Vacancy {
-    /// The first and the latest of the consecutive probes that found no leader.
-    probes: Option<(Instant, Instant)>,
-    candidates: BTreeMap<Seat, ([u8; 32], Instant)>,
-}
+struct UnknownCandidates(BTreeMap<Seat, ([u8; 32], Instant)>);
 
-impl Vacancy {
-    fn note_probe(&mut self, has_leader: bool, now: Instant) {
-        self.probes = (!has_leader).then(|| (self.probes.map_or(now, |(first, _)| first), now));
-    }
-
-    fn allows(&mut self, kind: RpcKind, seat: Seat, node_key: &[u8; 32], now: Instant) -> bool {
+impl UnknownCandidates {
+    fn allows(&mut self, kind: RpcKind, seat: Seat, node_key: &[u8; 32], leader_silence: Duration, now: Instant) -> bool {
         match kind {
-            RpcKind::PreVote | RpcKind::Vote if self.probes.is_some_and(|(first, latest)| latest - first >= LEADERLESS) => {
-                self.candidates.insert(seat, (*node_key, now));
+            RpcKind::PreVote | RpcKind::Vote if leader_silence >= LEADERLESS => {
+                self.0.insert(seat, (*node_key, now));
                 true
             }
             RpcKind::Append | RpcKind::Snapshot => {
-                self.candidates.get(&seat).is_some_and(|(key, heard)| key == node_key && now - *heard < PROBATION)
+                self.0.get(&seat).is_some_and(|(key, heard)| key == node_key && now - *heard < PROBATION)
             }
             _ => false,
         }
@@ -147,7 +139,7 @@ impl Reach {
 
 impl<T: Transport> Reachability<T> {
     pub fn new(address: String, others: Vec<Seat>, peers: Arc<dyn Network>, raft: Raft<T>) -> Arc<Self> {
-        Arc::new(Self { address, others, peers, raft, seen: Mutex::default(), suspicion: Mutex::default(), vacancy: Mutex::default() })
+        Arc::new(Self { address, others, peers, raft, seen: Mutex::default(), suspicion: Mutex::default(), candidates: Mutex::default() })
     }
 
     fn seen(&self) -> MutexGuard<'_, BTreeMap<Seat, Seen>> {
@@ -176,9 +168,6 @@ impl<T: Transport> Reachability<T> {
     pub(crate) async fn ask_all(&self) {
         let asked = join_all(self.others.iter().map(|seat| async move { (*seat, self.ask(*seat).await) })).await;
         let at = Instant::now();
-        let leads = |(seat, answer): &(Seat, Result<Answer, String>)| answer.as_ref().is_ok_and(|answer| answer.leader == *seat);
-        let has_leader = self.raft.status().leadership.is_leader || asked.iter().any(leads);
-        self.vacancy.lock().unwrap_or_else(PoisonError::into_inner).note_probe(has_leader, at);
         self.seen().extend(asked.into_iter().map(|(seat, answer)| (seat, Seen { at, answer })));
         self.update_ban();
     }
@@ -205,7 +194,8 @@ impl<T: Transport> Reachability<T> {
 
     /// Whether an unknown key may stand for election because nobody leads, or may send the log because it just stood.
     pub(crate) fn may_fill_vacancy(&self, kind: RpcKind, seat: Seat, node_key: &[u8; 32]) -> bool {
-        self.vacancy.lock().unwrap_or_else(PoisonError::into_inner).allows(kind, seat, node_key, Instant::now())
+        let silence = self.raft.leader_silence();
+        self.candidates.lock().unwrap_or_else(PoisonError::into_inner).allows(kind, seat, node_key, silence, Instant::now())
     }
 
     /// Whether the peers but `except` whose last answer `agrees` are a majority together with one more node.
@@ -380,18 +370,15 @@ mod tests {
 
     #[test]
     fn an_unknown_key_stands_only_while_nobody_leads_and_then_leads_on_probation() {
-        let (mut vacancy, start, seat, key) = (Vacancy::default(), Instant::now(), Seat(3), [3; 32]);
-        let now = start + LEADERLESS;
-        vacancy.note_probe(false, start);
-        assert!(!vacancy.allows(RpcKind::Vote, seat, &key, now), "one probe may have met an ordinary election");
-        vacancy.note_probe(false, now);
-        assert!(!vacancy.allows(RpcKind::Append, seat, &key, now));
-        assert!(vacancy.allows(RpcKind::Vote, seat, &key, now));
-        vacancy.note_probe(true, now);
-        assert!(vacancy.allows(RpcKind::Append, seat, &key, now));
-        assert!(!vacancy.allows(RpcKind::Append, seat, &[4; 32], now));
-        assert!(!vacancy.allows(RpcKind::Vote, seat, &key, now));
-        assert!(!vacancy.allows(RpcKind::Append, seat, &key, now + PROBATION));
+        let (mut candidates, start, zero) = (UnknownCandidates::default(), Instant::now(), Duration::ZERO);
+        let mut allows = |kind, key, silence, after| candidates.allows(kind, Seat(3), &[key; 32], silence, start + after);
+        assert!(!allows(RpcKind::Vote, 3, LEADERLESS / 2, zero));
+        assert!(!allows(RpcKind::Append, 3, LEADERLESS, zero));
+        assert!(allows(RpcKind::Vote, 3, LEADERLESS, zero));
+        assert!(allows(RpcKind::Append, 3, zero, zero));
+        assert!(!allows(RpcKind::Append, 4, zero, zero));
+        assert!(!allows(RpcKind::PreVote, 3, zero, PROBATION / 2), "a leader cannot renew its probation");
+        assert!(!allows(RpcKind::Append, 3, zero, PROBATION));
     }
 
     #[test]

@@ -20,6 +20,7 @@ pub(crate) fn router(services: Arc<Services>, metrics: Metrics) -> Router {
         .route("/metrics", get(scrape))
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
+        .route("/readyz/dstack", get(readyz_dstack))
         .route("/status", get(status_json))
         .with_state((services, metrics))
 }
@@ -41,7 +42,16 @@ async fn healthz(State((services, _)): Shared) -> Response {
 
 /// Ready: this node serves releases, and a majority answers now.
 async fn readyz(State((services, _)): Shared) -> Response {
-    match status::gives_no_keys(&services).await {
+    readiness(status::gives_no_keys(&services).await)
+}
+
+/// Ready for dstack's guests too, which need a server certificate that native clients do not.
+async fn readyz_dstack(State((services, _)): Shared) -> Response {
+    readiness(status::gives_no_keys(&services).await.or_else(|| services.dstack_listener.not_ready((services.member.now)())))
+}
+
+fn readiness(obstacle: Option<String>) -> Response {
+    match obstacle {
         None => (StatusCode::OK, "ready\n").into_response(),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
     }

@@ -12,7 +12,7 @@ use axum::extract::{Extension, Path, State};
 use dstack_actors::ports::{Log, read};
 use dstack_ledger::commands::env_key::check;
 use dstack_protocol::command::{Command, CommandAnswer};
-use dstack_protocol::env::EnvAttempt;
+use dstack_protocol::env::{EnvAttempt, EnvFormat};
 use dstack_protocol::limits::ENV_ATTEMPTS_FREE;
 use dstack_protocol::sign::SignObject;
 use dstack_protocol::{AppId, ClusterId, Generation, Refusal, RefusalCode, Wire};
@@ -34,23 +34,27 @@ pub(crate) async fn shown(
     // An operator signs the number after the one that is read here, so it reads what is committed.
     services.committed(&peer).await?;
     let mut row = row(&*services.member.log, app_id)?;
-    let signature = signature(&services, &peer, app_id).await;
+    services.actors.holder.check_env_key_is_current(app_id).await?;
+    let generation = Generation(0);
+    let (plain, sealed) = read(&*services.member.log, |state| {
+        let plain = state.env_key(generation, &app_id).map(|envpub| SignObject::EnvKey { generation, app_id, envpub });
+        (plain.ok(), state.dated_env_key(EnvFormat::Sealed, generation, app_id).ok())
+    })?;
+    let timestamp_s = sealed.as_ref().and_then(SignObject::timestamp_s);
+    let (plain, sealed) = tokio::join!(signature(&services, &peer, plain), signature(&services, &peer, sealed));
     if let Value::Object(members) = &mut row {
-        members.insert("signature".to_owned(), signature.map(hex::encode).into());
+        members.insert("signature".to_owned(), plain.map(hex::encode).into());
+        members.insert("sealed_timestamp".to_owned(), timestamp_s.filter(|_| sealed.is_some()).into());
+        members.insert("sealed_signature".to_owned(), sealed.map(hex::encode).into());
     }
     Ok(Json(row))
 }
 
-/// The identity's signature over the app's env key: whoever encrypts to the key verifies it, and so need not trust this node. Made once in an
-/// app's life; `None` while there is no key, or where too few holders can sign now.
-async fn signature(services: &Services, peer: &ClientPeer, app_id: AppId) -> Option<Vec<u8>> {
-    let generation = Generation(0);
-    let (object, stored) = read(&*services.member.log, |state| {
-        let object = SignObject::EnvKey { generation, app_id, envpub: state.env_key(generation, &app_id).ok()? };
-        let stored = state.signed(&object).cloned();
-        Some((object, stored))
-    })
-    .ok()??;
+/// The identity's signature over an env key: whoever encrypts to the key verifies it, and so need not trust this node. It is `None` while
+/// there is no key, or where too few holders can sign now.
+async fn signature(services: &Services, peer: &ClientPeer, object: Option<SignObject>) -> Option<Vec<u8>> {
+    let object = object?;
+    let stored = read(&*services.member.log, |state| state.signed(&object).cloned()).ok()?;
     let row = match stored {
         Some(row) => row,
         None => {
@@ -76,6 +80,7 @@ fn row(log: &dyn Log, app_id: AppId) -> Result<Value, Refusal> {
             "open": row.is_some_and(|row| row.published.is_none() && row.is_open(state.log_time)),
             "combiner": row.map(|row| row.combiner.0),
             "public_key": state.env_key(generation, &app_id).ok().map(hex::encode),
+            "sealed_public_key": state.env_key_for(EnvFormat::Sealed, generation, &app_id).ok().map(hex::encode),
             "log_time_ms": state.log_time.0,
         }))
     })?

@@ -36,7 +36,7 @@ use dstack_protocol::rpc::{
 };
 use dstack_protocol::sign::{AppPkClaim, Basis, SignObject};
 use dstack_protocol::state::State as ReplicatedState;
-use dstack_protocol::{AppId, Generation, Refusal, RefusalCode, RootTag, Wire, binding};
+use dstack_protocol::{AppId, Generation, NodeIndex, Refusal, RefusalCode, RootTag, Wire, binding};
 use dstack_ratls::ClientPeer;
 use serde_json::{Value, json};
 use tracing::{Instrument as _, info};
@@ -160,6 +160,7 @@ async fn release(State(services): State<Arc<Services>>, Extension(peer): Extensi
         spki: attested.spki.to_vec(),
         evidence: attested.evidence.to_vec(),
         possession: None,
+        ticket: request.ticket,
     };
     let request_id = request_id(&headers);
     let (app_id, req_hash) = (ask.request.app_id, hex::encode(ask.request.req_hash()));
@@ -183,7 +184,7 @@ async fn app_key(State(services): State<Arc<Services>>, Extension(peer): Extensi
         return Ok(Encoded(row.bytes.0));
     }
     services.claim_budget.take(peer.address.ip(), (services.member.now)())?;
-    (services.actors.claims)(body.to_vec()).await?;
+    (services.actors.claims)(body.to_vec(), NodeIndex(0)).await?;
     services.claims_of_apps.take(claim.app_id, (services.member.now)())?;
     let row = services.actors.signing.sign_on(object, Basis::Claim { claim_hash: claim.hash() }, &body).await?;
     Ok(Encoded(row.bytes.0))
@@ -430,6 +431,8 @@ fn policy_json(policy: &AppPolicy) -> Value {
         "session_ms": policy.session_ms,
         "allow_legacy": policy.allow_legacy,
         "ask_authority": policy.ask_authority,
+        "gpu_policy_hashes": hashes(&policy.gpu.policy_hashes),
+        "gpus": policy.gpu.devices_min,
         "boot_only": policy.boot_only.iter().map(|c| c.name()).collect::<Vec<_>>(),
     })
 }

@@ -157,7 +157,7 @@ pub(crate) async fn json(services: &Services) -> Value {
         "alarms": share_health::alarms(services),
         "resharing": read(&*services.member.log, share_health::resharing).ok(),
         "shares": shares_json(services),
-        "dstack": services.dstack_listener.json(),
+        "dstack": services.dstack_listener.json((services.member.now)()),
         "signing_runs": services.actors.signing.running(),
         "seals": services.member.claimant.seals,
         "certified_size": services.member.heads.certified_size(),
@@ -210,6 +210,7 @@ fn authority_json(services: &Services) -> Value {
     let health = authority.health();
     json!({
         "answers": health.failed.is_none() && health.answered.is_some(),
+        "root_epoch_hash": authority.root_hash().map(hex::encode),
         "answered_ms": health.answered.map(|at| at.0),
         "failed_ms": health.failed.as_ref().map(|(at, _)| at.0),
         "failure": health.failed.map(|(_, why)| why),
@@ -297,6 +298,7 @@ pub(crate) fn gauges(services: &Services) {
     metrics::gauge!("kms_node_certified_leaves").set(services.member.heads.certified_size() as f64);
     metrics::gauge!("kms_node_ready").set(if not_ready(services).is_none() { 1.0 } else { 0.0 });
     let now = (services.member.now)();
+    services.dstack_listener.gauges(now);
     for standing in ["warn", "grace"] {
         let counts = services.trust.tcb_warnings.count(standing, now);
         metrics::gauge!("kms_node_tcb_apps", "standing" => standing).set(f64::from(counts.apps));

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use dstack_actors::authority::OsImages;
-use dstack_authority::{Authority, LEASE_MAX, Settings};
+use dstack_authority::{Api, Authority, LEASE_MAX, Settings};
 use dstack_secret::SecretBytes;
 use serde::Deserialize;
 
@@ -23,6 +23,9 @@ const OS_IMAGES_MAX: usize = 4096;
 #[serde(deny_unknown_fields)]
 pub(crate) struct RawAuthority {
     url: String,
+    #[serde(default)]
+    api: Api,
+    self_check: Option<bool>,
     #[serde(default = "default_timeout_ms")]
     timeout_ms: u64,
     #[serde(default = "default_lease_s")]
@@ -49,6 +52,9 @@ const fn default_lease_s() -> u64 {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AuthorityConfig {
     url: String,
+    api: Api,
+    /// Whether the authority is asked about this node too.
+    pub(crate) self_check: bool,
     timeout: Duration,
     lease: Duration,
     token_file: Option<PathBuf>,
@@ -60,7 +66,7 @@ pub(crate) struct AuthorityConfig {
 impl AuthorityConfig {
     /// Checks ranges and address; the files are read by [`AuthorityConfig::open`].
     pub(crate) fn checked(raw: RawAuthority) -> anyhow::Result<Self> {
-        let RawAuthority { url, timeout_ms, lease_s, token_file, ca_file, plain_http, os_images } = raw;
+        let RawAuthority { url, api, self_check, timeout_ms, lease_s, token_file, ca_file, plain_http, os_images } = raw;
         let os_images = images(&os_images)?;
         if !(1..=TIMEOUT_MS_MAX).contains(&timeout_ms) {
             bail!("authority.timeout_ms: 1 to {TIMEOUT_MS_MAX}, got {timeout_ms}");
@@ -70,13 +76,21 @@ impl AuthorityConfig {
             bail!("authority.lease_s: 1 to {}, got {lease_s}", LEASE_MAX.as_secs());
         }
         let (timeout, lease) = (Duration::from_millis(timeout_ms), Duration::from_secs(lease_s));
-        let config = Self { url, timeout, lease, token_file, ca_file, plain_http, os_images };
+        let config = Self { url, api, self_check: self_check.unwrap_or(true), timeout, lease, token_file, ca_file, plain_http, os_images };
         Authority::new(config.settings(None, Vec::new())).map_err(|error| anyhow::anyhow!("authority.url: {error}"))?;
         Ok(config)
     }
 
     fn settings(&self, token: Option<SecretBytes>, roots: Vec<Vec<u8>>) -> Settings {
-        Settings { url: self.url.clone(), timeout: self.timeout, lease: self.lease, token, roots, plain_http: self.plain_http }
+        Settings {
+            url: self.url.clone(),
+            api: self.api,
+            timeout: self.timeout,
+            lease: self.lease,
+            token,
+            roots,
+            plain_http: self.plain_http,
+        }
     }
 
     /// The operator's mapping from boot registers to OS image hashes.
@@ -156,6 +170,8 @@ mod tests {
     fn config(token_file: Option<PathBuf>, ca_file: Option<PathBuf>) -> AuthorityConfig {
         let raw = RawAuthority {
             url: "http://127.0.0.1:1".into(),
+            api: Api::Auto,
+            self_check: None,
             timeout_ms: 2000,
             lease_s: 60,
             token_file,

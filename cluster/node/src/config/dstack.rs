@@ -1,13 +1,13 @@
-//! Section `[dstack]`: the listeners of dstack's KMS, `Admin` and `Onboard` services.
+//! Section `[dstack]`: the listeners of dstack's KMS, `ReadOnly`, `Admin` and `Onboard` services.
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use dstack_protocol::limits::ISSUING_HOSTS_MAX;
+use dstack_protocol::limits::SEAT_HOSTS_MAX;
 use dstack_protocol::sign::host_is_well_formed;
 use dstack_ratls::proxy_protocol::{Balancers, Network};
 use dstack_runtime::config::Loader;
@@ -27,13 +27,25 @@ pub(super) struct RawDstack {
     listen: SocketAddr,
     hosts: Vec<String>,
     #[serde(default)]
+    hosts_without_evidence: Vec<String>,
+    #[serde(default)]
     gateway_app_id: String,
     #[serde(default)]
     proxy_protocol_from: Vec<String>,
     #[serde(default)]
+    readonly: Option<RawReadOnly>,
+    #[serde(default)]
     admin: Option<RawAdmin>,
     #[serde(default)]
     onboard: Option<RawOnboard>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RawReadOnly {
+    listen: SocketAddr,
+    #[serde(default)]
+    proxy_protocol_from: Vec<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -91,14 +103,26 @@ pub(crate) struct DstackConfig {
     pub(crate) listen: SocketAddr,
     /// Host names and addresses that guests reach it by, ascending.
     pub(crate) hosts: Vec<String>,
+    /// Further hosts, at which guests get a certificate without evidence, ascending.
+    pub(crate) hosts_without_evidence: Vec<String>,
     /// The gateway's app id as reported to guests; it may be empty, and must be equal on all nodes.
     pub(crate) gateway_app_id: String,
     /// Load balancers that report client addresses by the PROXY protocol.
     pub(crate) balancers: Balancers,
+    /// The listener of service `ReadOnly`.
+    pub(crate) readonly: Option<ReadOnlyConfig>,
     /// The listener of service `Admin`.
     pub(crate) admin: Option<AdminConfig>,
     /// The listener of service `Onboard`.
     pub(crate) onboard: Option<OnboardConfig>,
+}
+
+/// The listener of service `ReadOnly`.
+#[derive(Debug, Clone)]
+pub(crate) struct ReadOnlyConfig {
+    /// TLS, with the certificates of the main listener.
+    pub(crate) listen: SocketAddr,
+    pub(crate) balancers: Balancers,
 }
 
 /// The listener of service `Admin`.
@@ -130,23 +154,27 @@ pub(super) fn sources(loader: Loader) -> Loader {
 impl DstackConfig {
     /// Checks the section; `taken`: addresses of the node's own listeners.
     pub(super) fn checked(raw: RawDstack, taken: &[SocketAddr]) -> anyhow::Result<Self> {
-        let RawDstack { listen, mut hosts, gateway_app_id, proxy_protocol_from, admin, onboard } = raw;
-        hosts.sort_unstable();
-        hosts.dedup();
-        if hosts.is_empty() || hosts.len() > ISSUING_HOSTS_MAX {
-            bail!("dstack.hosts: 1 to {ISSUING_HOSTS_MAX} host names or addresses that guests reach this node by, got {}", hosts.len());
+        let RawDstack { listen, hosts, hosts_without_evidence, gateway_app_id, proxy_protocol_from, readonly, admin, onboard } = raw;
+        let hosts = checked_hosts("dstack.hosts", hosts, 1)?;
+        let hosts_without_evidence = checked_hosts("dstack.hosts_without_evidence", hosts_without_evidence, 0)?;
+        if let Some(host) = hosts_without_evidence.iter().find(|host| hosts.contains(host)) {
+            bail!("dstack.hosts_without_evidence: `{host}` is in dstack.hosts too, but a host selects one certificate");
         }
-        if let Some(host) = hosts.iter().find(|host| !host_is_well_formed(host)) {
-            bail!("dstack.hosts: `{host}` is neither a host name in lower case nor an IP address (no port, no wildcard)");
+        if [&hosts, &hosts_without_evidence].iter().all(|list| list.iter().any(|host| host.parse::<IpAddr>().is_ok())) {
+            bail!("dstack.hosts_without_evidence: IP addresses may be here or in dstack.hosts, not in both: TLS clients send only names");
         }
         if gateway_app_id.len() > 256 {
             bail!("dstack.gateway_app_id: at most 256 bytes, got {}", gateway_app_id.len());
         }
-        let balancers = proxy_protocol_from.iter().map(|text| text.parse()).collect::<Result<Vec<Network>, _>>();
-        let balancers = Balancers(balancers.map_err(|error| anyhow::anyhow!("dstack.proxy_protocol_from: {error}"))?);
+        let balancers = balancers("dstack", &proxy_protocol_from)?;
+        let readonly = readonly.map(ReadOnlyConfig::checked).transpose()?;
         let (admin, onboard) = (admin.map(AdminConfig::checked).transpose()?, onboard.map(OnboardConfig::checked).transpose()?);
         let mut known: BTreeSet<SocketAddr> = taken.iter().copied().collect();
-        let listeners = [("dstack.listen", Some(listen)), ("dstack.admin.listen", admin.as_ref().map(|admin| admin.listen))];
+        let listeners = [
+            ("dstack.listen", Some(listen)),
+            ("dstack.readonly.listen", readonly.as_ref().map(|readonly| readonly.listen)),
+            ("dstack.admin.listen", admin.as_ref().map(|admin| admin.listen)),
+        ];
         for (key, address) in listeners.into_iter().filter_map(|(key, address)| Some((key, address?))) {
             if address.port() != 0 && !known.insert(address) {
                 bail!("{key}: {address} is the address of another listener of this node");
@@ -157,8 +185,31 @@ impl DstackConfig {
         if let Some(address) = onboard.as_ref().map(|onboard| onboard.listen).filter(|address| known.contains(address)) {
             bail!("dstack.onboard.listen: {address} is the address of another listener of this node; only dstack.listen may be the same");
         }
-        Ok(Self { listen, hosts, gateway_app_id, balancers, admin, onboard })
+        Ok(Self { listen, hosts, hosts_without_evidence, gateway_app_id, balancers, readonly, admin, onboard })
     }
+}
+
+fn balancers(section: &str, networks: &[String]) -> anyhow::Result<Balancers> {
+    let networks = networks.iter().map(|text| text.parse()).collect::<Result<Vec<Network>, _>>();
+    networks.map(Balancers).map_err(|error| anyhow::anyhow!("{section}.proxy_protocol_from: {error}"))
+}
+
+impl ReadOnlyConfig {
+    fn checked(raw: RawReadOnly) -> anyhow::Result<Self> {
+        Ok(Self { listen: raw.listen, balancers: balancers("dstack.readonly", &raw.proxy_protocol_from)? })
+    }
+}
+
+fn checked_hosts(key: &str, mut hosts: Vec<String>, least: usize) -> anyhow::Result<Vec<String>> {
+    hosts.sort_unstable();
+    hosts.dedup();
+    if !(least..=SEAT_HOSTS_MAX).contains(&hosts.len()) {
+        bail!("{key}: {least} to {SEAT_HOSTS_MAX} host names or addresses that guests reach this node by, got {}", hosts.len());
+    }
+    if let Some(host) = hosts.iter().find(|host| !host_is_well_formed(host)) {
+        bail!("{key}: `{host}` is neither a host name in lower case nor an IP address (no port, no wildcard)");
+    }
+    Ok(hosts)
 }
 
 impl AdminConfig {

@@ -1,18 +1,18 @@
 //! `GetAppKey`: release of an app's keys in legacy mode.
 //!
 //! Owns: order of checks, upstream's texts, the answer. Never: keeps a key, decides (holders do, and this node's own is one of them).
-//! Source: dstack/kms-api.md §4; threshold.md §2.4.
+//! Source: dstack/kms-api.md §4; dstack/0.6.7.md §5; threshold.md §2.4.
 
 use std::sync::Arc;
 
+use dstack_actors::authority::governs;
 use dstack_actors::combine::{Served, ServedKey, Wanted};
 use dstack_actors::ports::read;
-use dstack_protocol::policy::AppPolicy;
+use dstack_protocol::authorization::LaunchTicket;
 use dstack_protocol::possession::GuestSignature;
 use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_protocol::sign::SignObject;
-use dstack_protocol::state::State;
-use dstack_protocol::{AppId, RefusalCode, Wire as _};
+use dstack_protocol::{AppId, RefusalCode};
 use dstack_prpc::RpcError;
 use dstack_prpc::kms::{AppKeyResponse, GetAppKeyRequest};
 use dstack_ratls::PresentedEvidence;
@@ -20,12 +20,12 @@ use tracing::{info, warn};
 
 use super::caller::{Attested, Caller};
 use super::errors::{error_of, prefixed};
-use super::{Dstack, GENERATION, guest};
+use super::{Dstack, GENERATION, epochs, guest};
 
 /// Upstream's text before every refusal of an app.
 const NOT_ALLOWED: &str = "App not allowed";
 /// Upstream's text before a refusal by the authority.
-const DENIED: &str = "Boot denied";
+const DENIED: &str = "Authorization denied";
 
 impl Dstack {
     pub(super) async fn app_key(&self, caller: &Caller, request: GetAppKeyRequest) -> Result<AppKeyResponse, RpcError> {
@@ -33,11 +33,13 @@ impl Dstack {
             return Err(RpcError::refused(format!("Unsupported API version: {}", request.api_version)));
         }
         let Some(attested) = &caller.attested else {
-            return Err(RpcError::refused(format!("{NOT_ALLOWED}: No attestation provided")));
+            return Err(RpcError::refused("No attestation provided"));
         };
         let not_allowed = |error| prefixed(NOT_ALLOWED, error);
+        epochs::check(request.root_epoch, request.app_epoch).map_err(not_allowed)?;
         let app_id = guest::app_id(&attested.identity).map_err(not_allowed)?;
-        let served = self.released(attested, app_id).await;
+        let ticket = LaunchTicket::parse(&request.launch_ticket).map_err(RpcError::refused).map_err(not_allowed)?;
+        let served = self.released(attested, ticket.as_ref(), app_id).await;
         let outcome = served.as_ref().map_or_else(|_| "refused", |_| "released");
         info!(%app_id, outcome, mode = "L", "release");
         let Served { request, keys, .. } = served.map_err(not_allowed)?;
@@ -52,7 +54,10 @@ impl Dstack {
             }
             Err(refusal) => return Err(error_of(&refusal)),
         };
-        let gateway_app_id = self.gateway_of(attested, app_id).await?;
+        let gateway_app_id = self.gateway_of(attested, ticket.as_ref(), app_id).await?;
+        let env_key = of_class(&keys, KeyClass::Env)?;
+        let sealed_env_key = env_key.sealed_env_key(&app_id).ok_or_else(|| internal("a sealed env key"))?;
+        self.compare_with_published(app_id, env_key, &sealed_env_key);
         Ok(AppKeyResponse {
             ca_cert: self.root_ca_pem().await?,
             disk_crypt_key: secret(&keys, KeyClass::Disk)?,
@@ -62,24 +67,23 @@ impl Dstack {
             tproxy_app_id: gateway_app_id.clone(),
             gateway_app_id,
             os_image_hash: self.os_image_hash(&attested.identity),
+            root_epoch: epochs::ROOT_EPOCH,
+            sealed_env_key: sealed_env_key.bytes.expose(|bytes| bytes.to_vec()),
+            app_epoch: epochs::APP_EPOCH,
         })
     }
 
     /// The gateway that the authority names, where the app's policy asks it; else the configured one.
-    async fn gateway_of(&self, attested: &Attested, app_id: AppId) -> Result<String, RpcError> {
-        let asks = |state: &State| {
-            let policy = state.policy_of(&app_id).ok().and_then(|hash| state.policies.get(&hash));
-            policy.and_then(|blob| AppPolicy::decode(&blob.0).ok()).is_some_and(|policy| policy.ask_authority)
-        };
+    async fn gateway_of(&self, attested: &Attested, ticket: Option<&LaunchTicket>, app_id: AppId) -> Result<String, RpcError> {
         match self.parts.holder.authority() {
-            Some(authority) if read(&*self.parts.log, asks).map_err(|refusal| error_of(&refusal))? => {
-                authority.gateway(&attested.identity).await.map_err(|refusal| error_of(&refusal))
+            Some(authority) if read(&*self.parts.log, |state| governs(state, &app_id)).map_err(|refusal| error_of(&refusal))? => {
+                authority.gateway(&attested.identity, ticket).await.map_err(|refusal| error_of(&refusal))
             }
             _ => Ok(self.config.gateway_app_id.clone()),
         }
     }
 
-    async fn released(&self, attested: &Attested, app_id: AppId) -> Result<Served, RpcError> {
+    async fn released(&self, attested: &Attested, ticket: Option<&LaunchTicket>, app_id: AppId) -> Result<Served, RpcError> {
         // On Nitro nothing binds an instance id: there is none (threshold.md §2.2).
         let binds = attested.identity.platform().binds_events();
         let instance = if binds { attested.identity.instance_id().to_vec() } else { Vec::new() };
@@ -87,7 +91,7 @@ impl Dstack {
         let key_requests =
             vec![key_request(KeyClass::Disk, instance)?, key_request(KeyClass::Env, vec![])?, key_request(KeyClass::K256, vec![])?];
         let PresentedEvidence { evidence, spki, signature } = &attested.shown;
-        self.keys(evidence, spki, Arc::clone(signature), app_id, key_requests).await
+        self.keys(evidence, spki, Arc::clone(signature), ticket.cloned(), app_id, key_requests).await
     }
 
     /// Releases keys in legacy mode, with upstream's texts for policy refusals. The evidence and the guest's `signature` were verified
@@ -97,10 +101,11 @@ impl Dstack {
         evidence: &[u8],
         spki: &[u8],
         signature: Arc<GuestSignature>,
+        ticket: Option<LaunchTicket>,
         app_id: AppId,
         key_requests: Vec<KeyRequest>,
     ) -> Result<Served, RpcError> {
-        let wanted = Wanted::Legacy { evidence: evidence.to_vec(), spki: spki.to_vec(), signature };
+        let wanted = Wanted::Legacy { evidence: evidence.to_vec(), spki: spki.to_vec(), signature, ticket };
         self.combine.keys(wanted, GENERATION, app_id, key_requests).await.map_err(|refusal| match refusal.code {
             // A failure that a retry or another node may overcome must not read as a refusal of the app.
             code if code.retryable() || code == RefusalCode::Fork => error_of(&refusal),

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use dstack_actors::combine::Combine;
 use dstack_actors::holder::Holder;
-use dstack_actors::ports::{CertifiedHeads, Log, Now};
+use dstack_actors::ports::{CertifiedHeads, Evidence, Log, Now};
 use dstack_actors::release::Coordinator;
 use dstack_certificates::temp_ca::TempCa;
 use dstack_ledger::ClusterDefinition;
-use dstack_protocol::{Refusal, Seat};
+use dstack_protocol::{Refusal, Seat, UnixMillis};
 use dstack_threshold::node_key::NodeKey;
 
 use super::listener_status::ListenerStatus;
@@ -23,12 +23,17 @@ use crate::services::Services;
 /// Whether the node answers anything that rests on the log.
 pub(crate) type Serving = Arc<dyn Fn() -> Result<(), Refusal> + Send + Sync>;
 
+/// Verifies evidence of this node as its peers would, and returns the time at which it stops verifying. Blocking.
+pub(crate) type EvidenceExpiry = Arc<dyn Fn(&[u8]) -> Result<UnixMillis, Refusal> + Send + Sync>;
+
 /// The parts of a node that this protocol uses.
 #[derive(Clone)]
 pub(crate) struct Parts {
     pub(crate) definition: Arc<ClusterDefinition>,
     pub(crate) seat: Seat,
     pub(crate) node_key: Arc<NodeKey>,
+    pub(crate) device: Arc<dyn Evidence>,
+    pub(crate) evidence_expiry: EvidenceExpiry,
     pub(crate) log: Arc<dyn Log>,
     pub(crate) holder: Arc<Holder>,
     pub(crate) coordinator: Coordinator,
@@ -44,11 +49,16 @@ pub(crate) struct Parts {
 
 impl Parts {
     pub(super) fn of(services: &Arc<Services>, bootstrap: Arc<BootstrapInfo>) -> Self {
-        let serving = Arc::clone(services);
+        let (serving, own) = (Arc::clone(services), Arc::clone(services));
         Self {
             definition: Arc::clone(&services.member.definition),
             seat: services.member.seat,
             node_key: Arc::clone(&services.member.node_key),
+            device: Arc::clone(&services.member.evidence),
+            evidence_expiry: Arc::new(move |evidence| {
+                let identity = own.trust.own(evidence, (own.member.now)())?;
+                own.trust.admissible(own.member.seat, &identity).map(|()| identity.earliest_expiry())
+            }),
             log: Arc::clone(&services.member.log),
             holder: Arc::clone(&services.actors.holder),
             coordinator: services.actors.coordinator.clone(),

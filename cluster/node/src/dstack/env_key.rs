@@ -1,21 +1,24 @@
-//! `GetAppEnvEncryptPubKey`: an app's env public key with dstack's two signatures.
+//! `GetAppEnvEncryptPubKey` and `GetSealedEnvPubKey`: an app's env public keys with dstack's signatures.
 //!
 //! Owns: when a dated signature is still good, the rate of callers. Never: computes the key (threshold.md §2.5), checks who asks: it is
-//! public. Source: dstack/kms-api.md §4, §6.2; threshold.md §5.1.
+//! public. Source: dstack/kms-api.md §4, §6.2; dstack/0.6.7.md §6; threshold.md §5.1.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
+use dstack_actors::combine::ServedKey;
 use dstack_actors::ports::read;
 use dstack_protocol::adopt::AdoptBasis;
-use dstack_protocol::sign::{SignKey, SignObject};
+use dstack_protocol::env::EnvFormat;
+use dstack_protocol::sign::SignObject;
 use dstack_protocol::state::SignedRow;
 use dstack_protocol::{AppId, Refusal, RefusalCode};
 use dstack_prpc::RpcError;
-use dstack_prpc::kms::{AppId as AppIdMessage, PublicKeyResponse};
+use dstack_prpc::kms::{AppId as AppIdMessage, PublicKeyResponse, SealedEnvPubKeyRequest, SealedEnvPubKeyResponse};
+use tracing::error;
 
-use super::errors::error_of;
-use super::{Dstack, GENERATION};
+use super::errors::{error_of, prefixed};
+use super::{Dstack, GENERATION, epochs};
 
 /// A dated signature is served for this long after its date, s of log time. For apps asked for lately [`super::refresh`] makes a newer
 /// one before that, so that no request waits for it.
@@ -27,39 +30,66 @@ const COMPUTED_WITHIN: Duration = Duration::from_secs(20);
 
 impl Dstack {
     pub(super) async fn env_key(&self, source: IpAddr, request: AppIdMessage) -> Result<PublicKeyResponse, RpcError> {
-        let app_id: [u8; 20] = request.app_id.as_slice().try_into().map_err(|_| RpcError::refused("app_id must be 20 bytes"))?;
-        let app_id = AppId(app_id);
-        self.budget.take(source, (self.parts.now)()).map_err(|refusal| error_of(&refusal))?;
-        self.adopted_for_env_key(app_id).await.map_err(|refusal| error_of(&refusal))?;
-        let found = read(&*self.parts.log, |state| {
-            let envpub = state.env_key(GENERATION, &app_id)?;
-            Ok((envpub, state.log_time.0 / 1000, state.latest_signed(&SignKey::EnvKeyAt(GENERATION, app_id)).cloned()))
-        });
-        let (envpub, now_s, dated) = found.and_then(|found| found).map_err(|refusal| error_of(&refusal))?;
-        self.asked.note(app_id, (self.parts.now)());
+        let app_id = app_id(&request.app_id)?;
+        let (envpub, dated) = self.published_key(source, app_id, EnvFormat::Encrypted).await.map_err(|refusal| match refusal.code {
+            RefusalCode::AuthorityEpoch => prefixed("epoch-aware applications must use GetSealedEnvPubKey", error_of(&refusal)),
+            _ => error_of(&refusal),
+        })?;
         let plain = SignObject::EnvKey { generation: GENERATION, app_id, envpub };
         let plain = self.parts.signatures.sign(plain, None).await.map_err(|refusal| error_of(&refusal))?;
-        let dated = match dated.filter(|row| age_s(row, now_s) <= STALE_S) {
-            Some(row) if age_s(&row, now_s) < FRESH_S => row,
-            kept => {
-                let object = SignObject::EnvKeyAt { generation: GENERATION, app_id, envpub, timestamp_s: now_s };
-                match (self.parts.signatures.sign(object, None).await, kept) {
-                    (Ok(row), _) | (Err(_), Some(row)) => row,
-                    (Err(refusal), None) => return Err(error_of(&refusal)),
-                }
-            }
-        };
-        let timestamp = dated_at(&dated).unwrap_or_default();
+        let timestamp = dated.ask.object.timestamp_s().unwrap_or_default();
         Ok(PublicKeyResponse { public_key: envpub.to_vec(), signature: plain.bytes.0, timestamp, signature_v1: dated.bytes.0 })
     }
-}
 
-/// Age of a dated signature at `now_s` of log time.
-pub(super) fn age_s(row: &SignedRow, now_s: u64) -> u64 {
-    dated_at(row).map_or(u64::MAX, |at| now_s.saturating_sub(at))
-}
+    pub(super) async fn sealed_env_key(
+        &self,
+        source: IpAddr,
+        request: SealedEnvPubKeyRequest,
+    ) -> Result<SealedEnvPubKeyResponse, RpcError> {
+        let app_id = app_id(&request.app_id)?;
+        epochs::check(None, request.app_epoch)?;
+        let (envpub, dated) = self.published_key(source, app_id, EnvFormat::Sealed).await.map_err(|refusal| error_of(&refusal))?;
+        Ok(SealedEnvPubKeyResponse {
+            public_key: envpub.to_vec(),
+            root_epoch: epochs::ROOT_EPOCH,
+            timestamp: dated.ask.object.timestamp_s().unwrap_or_default(),
+            signature: dated.bytes.0,
+            app_epoch: epochs::APP_EPOCH,
+        })
+    }
 
-impl Dstack {
+    /// The app's public key for `format`, with a recent dated signature.
+    async fn published_key(&self, source: IpAddr, app_id: AppId, format: EnvFormat) -> Result<([u8; 32], SignedRow), Refusal> {
+        // The remedy of `RateLimited` is a change of policy, but this rate is a constant.
+        self.budget.take(source, (self.parts.now)()).map_err(|refusal| Refusal { code: RefusalCode::Overloaded, ..refusal })?;
+        self.parts.holder.check_env_key_is_current(app_id).await?;
+        self.adopted_for_env_key(app_id).await?;
+        let (envpub, now_s, latest, next) = read(&*self.parts.log, |state| {
+            let (envpub, next) = (state.env_key_for(format, GENERATION, &app_id)?, state.dated_env_key(format, GENERATION, app_id)?);
+            Ok::<_, Refusal>((envpub, state.log_time.0 / 1000, state.latest_signed(&next.key()).cloned(), next))
+        })??;
+        self.asked.note((app_id, format), (self.parts.now)());
+        let dated = match latest.filter(|row| age_s(row, now_s) <= STALE_S) {
+            Some(row) if age_s(&row, now_s) < FRESH_S => row,
+            kept => self.parts.signatures.sign(next, None).await.or_else(|refusal| kept.ok_or(refusal))?,
+        };
+        Ok((envpub, dated))
+    }
+
+    /// Reports it if the published keys are not those that this node has just combined for a guest. The guest is served regardless.
+    pub(super) fn compare_with_published(&self, app_id: AppId, env_key: &ServedKey, sealed_env_key: &ServedKey) {
+        let liar = read(&*self.parts.log, |state| {
+            let row = state.env_keys.get(&(GENERATION, app_id))?;
+            let differs =
+                |format, key: &ServedKey| row.envpub(format).is_some_and(|envpub| key.public.as_deref() != Some(envpub.as_slice()));
+            (differs(EnvFormat::Encrypted, env_key) || differs(EnvFormat::Sealed, sealed_env_key)).then_some(row.combiner)
+        });
+        if let Ok(Some(peer_id)) = liar {
+            crate::metrics::false_env_key();
+            error!(%app_id, %peer_id, "a node published a false env key of this app: revoke it and see `dstack policy forget-keys`");
+        }
+    }
+
     /// Upstream answers for any app id, and deploy tools ask before the first boot. Under a delegation so do we: the app is adopted for its
     /// env key alone, and the caller waits until a node has computed it.
     async fn adopted_for_env_key(&self, app_id: AppId) -> Result<(), Refusal> {
@@ -84,9 +114,11 @@ impl Dstack {
     }
 }
 
-fn dated_at(row: &SignedRow) -> Option<u64> {
-    match row.ask.object {
-        SignObject::EnvKeyAt { timestamp_s, .. } => Some(timestamp_s),
-        _ => None,
-    }
+fn app_id(bytes: &[u8]) -> Result<AppId, RpcError> {
+    bytes.try_into().map(AppId).map_err(|_| RpcError::refused("app_id must be 20 bytes"))
+}
+
+/// Age of a dated signature at `now_s` of log time.
+pub(super) fn age_s(row: &SignedRow, now_s: u64) -> u64 {
+    row.ask.object.timestamp_s().map_or(u64::MAX, |at| now_s.saturating_sub(at))
 }

@@ -1,44 +1,66 @@
-//! Status of the dstack listener, for operators: off, waiting or serving.
+//! Status of the dstack listener's certificates, for operators.
 
-use std::sync::{Mutex, PoisonError};
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use dstack_protocol::UnixMillis;
+use dstack_protocol::sign::ServerForm;
 use serde_json::{Value, json};
 
 /// Longest text, characters.
-const TEXT_CHARS_MAX: usize = 400;
+const TEXT_CHARS_MAX: usize = 600;
 
 #[derive(Debug, Default)]
-enum Status {
-    #[default]
-    Off,
-    Serves,
-    Waits(String),
+struct Status {
+    /// The end of the installed certificate or of its evidence; 0 without one.
+    usable_until: UnixMillis,
+    /// The obstacle to the first certificate, or to a renewal that is due.
+    waits_for: Option<String>,
 }
 
+/// Empty where the configuration has no such listener.
 #[derive(Debug, Default)]
-pub(crate) struct ListenerStatus(Mutex<Status>);
+pub(crate) struct ListenerStatus(Mutex<BTreeMap<ServerForm, Status>>);
 
 impl ListenerStatus {
-    /// Records that the listener has a certificate under the root.
-    pub(super) fn serves(&self) {
-        self.set(Status::Serves);
+    pub(super) fn installed(&self, form: ServerForm, usable_until: UnixMillis) {
+        self.lock().entry(form).or_default().usable_until = usable_until;
     }
 
-    /// Records that the listener has no certificate yet, or is not bound.
-    pub(super) fn waits(&self, what: &str) {
-        self.set(Status::Waits(what.chars().take(TEXT_CHARS_MAX).collect()));
+    pub(super) fn waits(&self, form: ServerForm, what: &str) {
+        self.lock().entry(form).or_default().waits_for = Some(what.chars().take(TEXT_CHARS_MAX).collect());
     }
 
-    fn set(&self, word: Status) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = word;
+    pub(super) fn up_to_date(&self, form: ServerForm) {
+        self.lock().entry(form).or_default().waits_for = None;
+    }
+
+    /// Why guests would refuse this listener at one of its hosts; `None` if every certificate is usable.
+    pub(crate) fn not_ready(&self, now: UnixMillis) -> Option<String> {
+        let forms = self.lock();
+        if forms.is_empty() {
+            return Some("the configuration has no section [dstack]".to_owned());
+        }
+        let (form, status) = forms.iter().find(|(_, status)| status.usable_until <= now)?;
+        Some(format!("no usable {} server certificate: waits for {}", form.name(), status.waits_for.as_deref().unwrap_or("its renewal")))
     }
 
     /// For the status document: `null` where the configuration has no such listener.
-    pub(crate) fn json(&self) -> Value {
-        match &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
-            Status::Off => Value::Null,
-            Status::Serves => json!({ "serves": true, "waits_for": null }),
-            Status::Waits(what) => json!({ "serves": false, "waits_for": what }),
+    pub(crate) fn json(&self, now: UnixMillis) -> Value {
+        let serves = self.not_ready(now).is_none();
+        let forms = self.lock();
+        let waits_for = forms.values().find_map(|status| status.waits_for.as_ref());
+        if forms.is_empty() { Value::Null } else { json!({ "serves": serves, "waits_for": waits_for }) }
+    }
+
+    pub(crate) fn gauges(&self, now: UnixMillis) {
+        for (form, status) in self.lock().iter() {
+            let left = std::time::Duration::from_millis(status.usable_until.since(now));
+            metrics::gauge!("kms_node_server_certificate_expires_seconds", "form" => form.name()).set(left.as_secs_f64());
         }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<ServerForm, Status>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

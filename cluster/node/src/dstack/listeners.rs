@@ -1,4 +1,4 @@
-//! Start and stop of the listeners of section `[dstack]`: KMS, `Admin` and `Onboard`.
+//! Start and stop of the listeners of section `[dstack]`: KMS, `ReadOnly`, `Admin` and `Onboard`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,9 +8,11 @@ use dstack_actors::combine::Combine;
 use dstack_certificates::temp_ca::temp_ca;
 use dstack_member::joining::FirstRun;
 use dstack_protocol::policy::Rate;
-use dstack_ratls::dstack_server::{DstackServer, DstackSetup, ServerChain, Verify};
+use dstack_protocol::sign::ServerForm;
+use dstack_ratls::dstack_server::{DstackServer, DstackSetup, Verify};
 use dstack_ratls::proxy_protocol::Balancers;
 use dstack_ratls::{Limits, limits::HttpLimits};
+use futures::future::OptionFuture;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -19,7 +21,7 @@ use tracing::{error, info};
 use super::context::{Dstack, Parts};
 use super::onboard::bootstrap::BootstrapInfo;
 use super::onboard::consent::{Consent, Permit};
-use super::{BODY_BYTES_MAX, admin, counters, issuing, onboard, refresh, serve};
+use super::{BODY_BYTES_MAX, admin, certificate, counters, onboard, refresh, serve};
 use crate::config::{Config, DstackConfig};
 use crate::limits::concurrency::ConcurrencyLimits;
 use crate::limits::rates::Budget;
@@ -32,19 +34,19 @@ const IN_TOTAL: Rate = Rate { per_second: 200, burst: 1000 };
 /// Retry delay for binding an address that is in use.
 const BIND_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
-/// The TLS listener, running.
+/// The TLS listeners, running.
 pub(super) struct Running {
     #[cfg(test)]
     pub(super) address: std::net::SocketAddr,
     serving: JoinHandle<()>,
-    issuing: JoinHandle<()>,
+    certifying: JoinHandle<()>,
     renewing: JoinHandle<()>,
 }
 
 impl Running {
     /// Waits until it has stopped; call it when `stop` was cancelled.
     pub(super) async fn stopped(self) {
-        self.issuing.abort();
+        self.certifying.abort();
         self.renewing.abort();
         let _ = self.serving.await;
     }
@@ -97,7 +99,7 @@ pub(crate) async fn start_configured(
         return Ok(listeners);
     };
     listeners.permit = consent.permit();
-    services.dstack_listener.waits("onboarding: call Bootstrap or Onboard, then /finish");
+    services.dstack_listener.waits(ServerForm::Attested, "onboarding: call Bootstrap or Onboard, then /finish");
     let attended = (consent, info);
     let onboarding = onboard::Listening::bind(Arc::clone(services), onboard.clone(), dstack.hosts.clone(), attended, stop).await?;
     let (config, runtime_of_it, stop) = (dstack.clone(), runtime.clone(), stop.clone());
@@ -136,25 +138,36 @@ pub(super) async fn start(parts: Parts, config: &DstackConfig, runtime: &Handle,
         concurrency: ConcurrencyLimits::new("dstack", "dstack without evidence"),
         counters: counters::Counters::default(),
     });
-    let chain = Arc::new(ServerChain::default());
-    let limits = Limits {
-        // Connections whose PROXY header has not arrived yet.
-        greetings_known_max: if config.balancers == Balancers::default() { 0 } else { 512 },
-        ..limits()
+    let (chain, keep_certificates) = certificate::keep(&dstack.parts, config);
+    let bind = |listen, balancers: Balancers, verify, router| {
+        // These places are for connections whose PROXY header has not arrived yet.
+        let limits = Limits { greetings_known_max: if balancers == Balancers::default() { 0 } else { 512 }, ..limits() };
+        let setup = DstackSetup { chain: Arc::clone(&chain), verify, now: Arc::clone(&now), limits, parser_threads: 2, router };
+        async move { DstackServer::bind(listen, setup).await.map(|server| server.behind(balancers)) }
     };
-    let setup =
-        DstackSetup { chain: Arc::clone(&chain), verify, now, limits, parser_threads: 2, router: serve::router(Arc::clone(&dstack)) };
-    let server = DstackServer::bind(config.listen, setup).await.context("dstack listener")?.behind(config.balancers.clone());
+    let server =
+        bind(config.listen, config.balancers.clone(), verify, serve::router(Arc::clone(&dstack))).await.context("dstack listener")?;
+    let mut read_only = None;
+    if let Some(config) = &config.readonly {
+        let ignores_evidence: Verify = Arc::new(|_| Box::pin(std::future::ready(None)));
+        let bound = bind(config.listen, config.balancers.clone(), ignores_evidence, serve::read_only_router(Arc::clone(&dstack))).await;
+        let server = bound.context("dstack read-only listener")?;
+        let address = server.local_address().context("dstack read-only listener")?;
+        info!(listen = %address, "listening for dstack's read-only service");
+        read_only = Some(server.run(stop.clone()));
+    }
     let address = server.local_address().context("dstack listener")?;
     info!(listen = %address, hosts = ?config.hosts, "listening for dstack's protocol");
     let renewing = runtime.spawn(refresh::keep(Arc::clone(&dstack)));
-    let issuing = runtime.spawn(issuing::keep(Arc::clone(&dstack), chain));
-    let serving = runtime.spawn(server.run(stop));
+    let certifying = runtime.spawn(keep_certificates);
+    let serving = runtime.spawn(async move {
+        tokio::join!(server.run(stop), OptionFuture::from(read_only));
+    });
     Ok(Running {
         #[cfg(test)]
         address,
         serving,
-        issuing,
+        certifying,
         renewing,
     })
 }

@@ -5,21 +5,22 @@
 //! | module | contents |
 //! | --- | --- |
 //! | [`listeners`], [`context`], [`listener_status`] | start and stop, shared state, status |
-//! | [`serve`], [`caller`], [`guest`] | dispatch, authentication, the guest's identity |
+//! | [`serve`], [`caller`], [`guest`], [`epochs`] | dispatch, authentication, the guest's identity, key epochs |
 //! | [`public`] | `GetMeta`, `GetTempCaCert`, `GetKmsKey` |
 //! | [`app_key`], [`env_key`], [`sign_cert`] | the methods that return a key or a signature |
-//! | [`signatures`], [`refresh`], [`issuing`] | root signatures, their renewal, this node's issuing CA |
+//! | [`signatures`], [`refresh`], [`certificate`] | root signatures, their renewal, this node's server certificates |
 //! | [`admin`], [`onboard`] | services for operators |
 
 pub(crate) mod admin;
 mod app_key;
 mod caller;
+mod certificate;
 mod context;
 mod counters;
 mod env_key;
+mod epochs;
 mod errors;
 mod guest;
-mod issuing;
 pub(crate) mod listener_status;
 pub(crate) mod listeners;
 mod onboard;
@@ -36,7 +37,7 @@ use dstack_protocol::Generation;
 pub(crate) use context::Dstack;
 pub(crate) use onboard::consent::{By, Consent};
 
-/// The generation whose keys and signatures dstack's protocol names: it has no field for another.
+/// The generation whose keys and signatures dstack's protocol serves, as its root epoch.
 const GENERATION: Generation = Generation(0);
 /// Largest request body, bytes. It fits evidence in hex and a VmConfig.
 const BODY_BYTES_MAX: usize = 1024 * 1024;

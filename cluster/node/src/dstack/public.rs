@@ -48,7 +48,10 @@ impl Dstack {
             gateway_app_id: Some(gateway_app_id),
             kms_contract_address: about.as_ref().map(|about| about.kms_contract_addr.clone()),
             chain_id: about.as_ref().map(|about| about.chain_id),
+            auth_api_info: about.as_ref().and_then(|about| about.auth_api_info.clone()),
             app_auth_implementation: about.map(|about| about.app_implementation),
+            // An image hash always rests on the boot registers, never on what a guest claims.
+            os_image_verification: Some(true),
         })
     }
 

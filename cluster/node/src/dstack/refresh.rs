@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dstack_actors::ports::read;
-use dstack_protocol::sign::{SignKey, SignObject};
+use dstack_protocol::env::EnvFormat;
+use dstack_protocol::sign::SignObject;
 use dstack_protocol::{AppId, UnixMillis};
 use futures::StreamExt as _;
 use futures::stream;
@@ -40,32 +41,35 @@ struct Row {
     tried: Option<UnixMillis>,
 }
 
+/// One of the two env keys of an app. Only the one that is asked for is renewed.
+type EnvKeyId = (AppId, EnvFormat);
+
 /// Apps whose env key was asked for lately.
 #[derive(Debug, Default)]
-pub(super) struct RecentApps(Mutex<HashMap<AppId, Row>>);
+pub(super) struct RecentApps(Mutex<HashMap<EnvKeyId, Row>>);
 
 impl RecentApps {
     /// Records a request for this registered app.
-    pub(super) fn note(&self, app_id: AppId, now: UnixMillis) {
+    pub(super) fn note(&self, key: EnvKeyId, now: UnixMillis) {
         let mut rows = lock(&self.0);
         if rows.len() >= APPS_MAX {
             rows.retain(|_, row| now.since(row.asked) < ASKED_FOR_MS);
         }
-        if rows.len() < APPS_MAX || rows.contains_key(&app_id) {
-            rows.entry(app_id).or_insert(Row { asked: now, tried: None }).asked = now;
+        if rows.len() < APPS_MAX || rows.contains_key(&key) {
+            rows.entry(key).or_insert(Row { asked: now, tried: None }).asked = now;
         }
     }
 
     /// Those that were asked for lately and not tried just now.
-    fn lately(&self, now: UnixMillis) -> Vec<AppId> {
+    fn lately(&self, now: UnixMillis) -> Vec<EnvKeyId> {
         let mut rows = lock(&self.0);
         rows.retain(|_, row| now.since(row.asked) < ASKED_FOR_MS);
         let due = rows.iter().filter(|(_, row)| row.tried.is_none_or(|at| now.since(at) >= AGAIN_MS));
-        due.map(|(app_id, _)| *app_id).collect()
+        due.map(|(key, _)| *key).collect()
     }
 
-    fn tried(&self, app_id: &AppId, now: UnixMillis) {
-        if let Some(row) = lock(&self.0).get_mut(app_id) {
+    fn tried(&self, key: &EnvKeyId, now: UnixMillis) {
+        if let Some(row) = lock(&self.0).get_mut(key) {
             row.tried = Some(now);
         }
     }
@@ -89,22 +93,19 @@ impl Dstack {
         let seat = u64::from(self.parts.seat.0.saturating_sub(1));
         let due = read(&*self.parts.log, |state| {
             let timestamp_s = state.log_time.0 / 1000;
-            let mut due: Vec<(u64, SignObject)> = apps
+            let mut due: Vec<(u64, EnvKeyId, SignObject)> = apps
                 .iter()
-                .filter_map(|app_id| {
-                    let envpub = state.env_key(GENERATION, app_id).ok()?;
-                    let signed = state.latest_signed(&SignKey::EnvKeyAt(GENERATION, *app_id));
-                    let age = signed.map_or(u64::MAX, |row| age_s(row, timestamp_s));
-                    let object = SignObject::EnvKeyAt { generation: GENERATION, app_id: *app_id, envpub, timestamp_s };
-                    (age >= RENEW_S + STAGGER_S * seat).then_some((age, object))
+                .filter_map(|&(app_id, format)| {
+                    let object = state.dated_env_key(format, GENERATION, app_id).ok()?;
+                    let age = state.latest_signed(&object.key()).map_or(u64::MAX, |row| age_s(row, timestamp_s));
+                    (age >= RENEW_S + STAGGER_S * seat).then_some((age, (app_id, format), object))
                 })
                 .collect();
-            due.sort_by_key(|(age, _)| std::cmp::Reverse(*age));
+            due.sort_by_key(|(age, ..)| std::cmp::Reverse(*age));
             due
         });
-        let work = due.unwrap_or_default().into_iter().take(OF_ROUND).map(|(_, object)| async move {
-            let Some(app_id) = object.app_id() else { return };
-            self.asked.tried(&app_id, now);
+        let work = due.unwrap_or_default().into_iter().take(OF_ROUND).map(|(_, (app_id, format), object)| async move {
+            self.asked.tried(&(app_id, format), now);
             let signed = tokio::time::timeout(TIMEOUT, self.parts.signatures.sign(object, None)).await;
             if !matches!(signed, Ok(Ok(_))) {
                 // Another node may have been first; a request makes one where nobody was.
@@ -127,7 +128,7 @@ mod tests {
 
     #[test]
     fn an_app_is_renewed_for_an_hour_after_it_was_asked_for() {
-        let (asked, app) = (RecentApps::default(), AppId([1; 20]));
+        let (asked, app) = (RecentApps::default(), (AppId([1; 20]), EnvFormat::Sealed));
         asked.note(app, AT);
         assert_eq!(asked.lately(AT), [app]);
         asked.tried(&app, AT);
@@ -145,7 +146,7 @@ mod tests {
         let app = |number: usize| {
             let mut id = [0; 20];
             id[..8].copy_from_slice(&number.to_be_bytes());
-            AppId(id)
+            (AppId(id), EnvFormat::Encrypted)
         };
         (0..APPS_MAX).for_each(|number| asked.note(app(number), AT));
         asked.note(app(APPS_MAX), AT);

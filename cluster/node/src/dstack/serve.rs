@@ -1,7 +1,7 @@
 //! Routes and dispatch of dstack's protocol.
 //!
 //! Owns: `/prpc/*`, `/health`, `/metrics`, the header with the version, the order: evidence first, then the method. Never: a method.
-//! Source: dstack/kms-api.md §1, §2.
+//! Source: dstack/kms-api.md §1, §2; dstack/0.6.7.md §4.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,14 +14,14 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get};
 use dstack_prpc::RpcError;
-use dstack_prpc::kms::Kms;
+use dstack_prpc::kms::{Kms, ReadOnly};
 use dstack_ratls::dstack_server::DstackPeer;
 use dstack_ratls::prpc::{Call, form, refuse};
 
 use super::caller::Caller;
 use super::errors::error_of;
 use super::{BODY_BYTES_MAX, Dstack, public};
-use crate::limits::concurrency::{BODY_WITHIN, BodyError, BodyLength, SHORT_BODY_BYTES_MAX, buffer_body};
+use crate::limits::concurrency::{BODY_WITHIN, BodyError, BodyLength, ConcurrencyLimits, SHORT_BODY_BYTES_MAX, buffer_body};
 
 const VERSION_HEADER: HeaderName = HeaderName::from_static("x-app-version");
 const VERSION: HeaderValue = HeaderValue::from_static(concat!("v", env!("CARGO_PKG_VERSION")));
@@ -33,6 +33,15 @@ pub(super) fn router(dstack: Arc<Dstack>) -> Router {
         .route("/metrics", get(scrape))
         .layer(middleware::from_fn(versioned))
         .with_state(dstack)
+}
+
+/// Routes of service `ReadOnly`. It has permits of its own, so that its callers take none from guests.
+pub(super) fn read_only_router(dstack: Arc<Dstack>) -> Router {
+    Router::new()
+        .route("/prpc/{method}", any(read_only_call))
+        .route("/health", get(async || "OK"))
+        .layer(middleware::from_fn(versioned))
+        .with_state((dstack, Arc::new(ConcurrencyLimits::new("dstack read-only", "dstack read-only"))))
 }
 
 async fn versioned(request: Request, next: Next) -> Response {
@@ -52,7 +61,7 @@ async fn call(
     request: Request,
 ) -> Response {
     let method = Kms::method(&segment);
-    let response = answer(&dstack, &peer, method.clone(), request).await;
+    let response = answer(&dstack, &dstack.concurrency, &peer, method.clone(), request).await;
     let is_attestation = matches!(method, Ok(Kms::GetAppKey | Kms::GetKmsKey | Kms::SignCert));
     if is_attestation {
         dstack.counters.attestation(response.status() >= StatusCode::BAD_REQUEST);
@@ -60,7 +69,28 @@ async fn call(
     response
 }
 
-async fn answer(dstack: &Arc<Dstack>, peer: &DstackPeer, method: Result<Kms, RpcError>, request: Request) -> Response<Body> {
+async fn read_only_call(
+    State((dstack, concurrency)): State<(Arc<Dstack>, Arc<ConcurrencyLimits>)>,
+    Extension(peer): Extension<DstackPeer>,
+    Path(segment): Path<String>,
+    request: Request,
+) -> Response {
+    let method = ReadOnly::method(&segment).map(|method| match method {
+        ReadOnly::GetMeta => Kms::GetMeta,
+        ReadOnly::GetAppEnvEncryptPubKey => Kms::GetAppEnvEncryptPubKey,
+        ReadOnly::GetSealedEnvPubKey => Kms::GetSealedEnvPubKey,
+    });
+    let anonymous = DstackPeer { shown: None, identity: None, ..peer };
+    answer(&dstack, &concurrency, &anonymous, method, request).await
+}
+
+async fn answer(
+    dstack: &Arc<Dstack>,
+    concurrency: &ConcurrencyLimits,
+    peer: &DstackPeer,
+    method: Result<Kms, RpcError>,
+    request: Request,
+) -> Response<Body> {
     let early = form(&request);
     // The client's certificate is verified first, for every method.
     let caller = match Caller::of(dstack, peer).await {
@@ -71,7 +101,7 @@ async fn answer(dstack: &Arc<Dstack>, peer: &DstackPeer, method: Result<Kms, Rpc
         Ok(method) => method,
         Err(error) => return refuse(early, &error),
     };
-    let turn = dstack.concurrency.turn(peer.address.ip(), caller.attested.is_some()).await;
+    let turn = concurrency.turn(peer.address.ip(), caller.attested.is_some()).await;
     let length = BodyLength::of(request.body());
     let request = match length {
         BodyLength::Long => request,
@@ -81,7 +111,7 @@ async fn answer(dstack: &Arc<Dstack>, peer: &DstackPeer, method: Result<Kms, Rpc
             Err(BodyError::TooLargeOrBroken) => return refuse(early, &RpcError::TooLarge),
         },
     };
-    let _place = match dstack.concurrency.enter(caller.attested.is_some(), length) {
+    let _place = match concurrency.enter(caller.attested.is_some(), length) {
         Ok(place) => place,
         Err(refusal) => return refuse(early, &error_of(&refusal)),
     };
@@ -98,6 +128,7 @@ async fn answer(dstack: &Arc<Dstack>, peer: &DstackPeer, method: Result<Kms, Rpc
     match method {
         Kms::GetAppKey => call.serve(|request| dstack.app_key(&caller, request)).await,
         Kms::GetAppEnvEncryptPubKey => call.serve(|request| dstack.env_key(peer.address.ip(), request)).await,
+        Kms::GetSealedEnvPubKey => call.serve(|request| dstack.sealed_env_key(peer.address.ip(), request)).await,
         Kms::GetMeta => call.serve(|_: dstack_prpc::Empty| dstack.meta()).await,
         Kms::GetTempCaCert => call.serve(|_: dstack_prpc::Empty| dstack.temp_ca_cert()).await,
         Kms::SignCert => call.serve(|request| dstack.sign_cert(request)).await,

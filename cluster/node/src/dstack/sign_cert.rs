@@ -13,12 +13,13 @@ use dstack_attest::x509ext::CertificateEvidence;
 use dstack_certificates::leaf::AppLeaf;
 use dstack_certificates::read::AppCa;
 use dstack_certificates::{P256Key, PublicKey, pem};
+use dstack_protocol::authorization::LaunchTicket;
 use dstack_protocol::binding;
 use dstack_protocol::genesis::SeatGrant;
 use dstack_protocol::limits::EVIDENCE_BYTES_MAX;
 use dstack_protocol::possession::{GuestSignature, Occasion};
 use dstack_protocol::release::{KeyClass, KeyRequest};
-use dstack_protocol::sign::{SignKey, SignObject};
+use dstack_protocol::sign::SignObject;
 use dstack_prpc::RpcError;
 use dstack_prpc::kms::{SignCertRequest, SignCertResponse};
 use dstack_secret::Secret;
@@ -32,6 +33,7 @@ const UNVERIFIED: &str = "Quote verification failed";
 
 impl Dstack {
     pub(super) async fn sign_cert(&self, request: SignCertRequest) -> Result<SignCertResponse, RpcError> {
+        let ticket = LaunchTicket::parse(&request.launch_ticket).map_err(RpcError::refused)?;
         let csr = CertificateRequest::decode(request.api_version, &request.csr).map_err(RpcError::refused)?;
         csr.check(&request.csr, &request.signature).map_err(RpcError::refused)?;
         let evidence: Arc<[u8]> = match &csr.evidence {
@@ -50,7 +52,8 @@ impl Dstack {
         // ECDSA P-256 with SHA-256, as `check` has verified it.
         let signature =
             GuestSignature { occasion: Occasion::CertificateRequest, scheme: 0x0403, message: request.csr, sig: request.signature };
-        let Served { request, keys, .. } = self.keys(&evidence, &csr.public_key, Arc::new(signature), app_id, vec![key_request]).await?;
+        let Served { request, keys, .. } =
+            self.keys(&evidence, &csr.public_key, Arc::new(signature), ticket, app_id, vec![key_request]).await?;
         let broken = |error: dstack_certificates::CertificateError| RpcError::Refused { status: 500, reason: error.to_string() };
         let missing = || RpcError::Refused { status: 500, reason: "the release gave no key of the app CA".to_owned() };
         let ca_key = keys.first().filter(|key| key.class == KeyClass::P256).ok_or_else(missing)?;
@@ -93,22 +96,19 @@ impl Dstack {
         Ok(SignCertResponse { certificate_chain: [leaf, signed.bytes.0, root].iter().map(|der| pem::certificate(der)).collect() })
     }
 
-    /// Hosts of every node, as far as the log and this node know: of issuing CAs, of seats and their addresses, of the configuration.
+    /// Hosts of every node, as far as the log and this node know: of certificates, of seats and their addresses, of the configuration.
     /// Without the log nothing is signed.
     fn reserved_hosts(&self) -> Result<Vec<String>, RpcError> {
         let known = read(&*self.parts.log, |state| {
-            let issued =
-                state.signatures.iter().filter(|(key, _)| matches!(key, SignKey::IssuingCa(..))).filter_map(|(_, row)| {
-                    match &row.signed.as_ref()?.ask.object {
-                        SignObject::IssuingCa { hosts, .. } => Some(hosts.clone()),
-                        _ => None,
-                    }
-                });
+            let issued = state.signatures.values().filter_map(|row| match &row.signed.as_ref()?.ask.object {
+                SignObject::Server { request, .. } => Some(request.hosts.clone()),
+                _ => None,
+            });
             issued.flatten().chain(state.kms_hosts()).collect::<BTreeSet<String>>()
         });
         let mut hosts = known.map_err(|refusal| error_of(&refusal))?;
         hosts.extend(self.parts.definition.genesis().seats.iter().chain(self.parts.definition.seats()).map(SeatGrant::host));
-        hosts.extend(self.config.hosts.iter().cloned());
+        hosts.extend(self.config.hosts.iter().chain(&self.config.hosts_without_evidence).cloned());
         Ok(hosts.into_iter().collect())
     }
 }

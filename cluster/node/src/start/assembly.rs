@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use actix::Arbiter;
-use dstack_actors::authority::OwnAuthority;
+use dstack_actors::authority::{AttestNode, OwnAuthority, root_hash_of};
 use dstack_actors::share_holder::ShareHolderPool;
 use dstack_actors::verifier::VerifierPool;
 use dstack_authority::Authority;
 use dstack_member::{ActorParts, Actors};
+use dstack_protocol::{Refusal, RefusalCode};
 use dstack_raft::audit_log::AuditLog;
 
 use super::identity::Identity;
@@ -38,6 +39,7 @@ pub(super) fn assemble(
 ) -> Arc<Services> {
     let (now, audit) = (&member.now, audit.clone());
     let images = config.authority.as_ref().map(|authority| authority.os_images().clone()).unwrap_or_default();
+    let attest_node = config.authority.as_ref().filter(|authority| authority.self_check).map(|_| attest_node(member, trust));
     let parts = ActorParts {
         verifier: VerifierPool::start(threads(), 256, trust.client_evidence(), Arc::clone(now)),
         verify_node: {
@@ -45,7 +47,8 @@ pub(super) fn assemble(
             Arc::new(move |seat, evidence, report_data| trust.join_evidence(seat, evidence, report_data, now()))
         },
         tcb_warnings: Arc::clone(&trust.tcb_warnings),
-        authority: authority.map(|authority| OwnAuthority::new(authority, images, Arc::clone(now))),
+        authority: authority
+            .map(|authority| OwnAuthority::new(authority, images, root_hash_of(Arc::clone(&member.log)), attest_node, Arc::clone(now))),
         shares: kept.shares.clone(),
         share_files: Arc::new(SealedShares::new(config.data_dir.join("shares"), kept.identity.sealing.clone())),
         read_leaf: Box::new(move |pos| audit.read_range(pos, 1, 1 << 20).ok()?.into_iter().find(|leaf| leaf.pos == pos)),
@@ -76,5 +79,14 @@ pub(super) fn assemble(
         collateral: config.collateral.clone(),
         noted: Arc::default(),
         dstack_listener: Arc::default(),
+    })
+}
+
+fn attest_node(member: &Member, trust: &Trust) -> AttestNode {
+    let (device, now, trust) = (Arc::clone(&member.evidence), Arc::clone(&member.now), trust.clone());
+    Arc::new(move || {
+        let evidence =
+            device.evidence([0; 64]).map_err(|why| Refusal::new(RefusalCode::Internal, "evidence of this node's device", why))?;
+        trust.own(&evidence, now())
     })
 }

@@ -3,18 +3,22 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use dstack_protocol::authorization::LaunchTicket;
 use dstack_protocol::{ClusterId, RefusalCode};
-use dstack_testkit::auth_simple::{AuthSimple, Lists};
+use dstack_testkit::auth_simple::{AuthSimple, Epochs, Lists};
 use dstack_testkit::cluster::process::run;
 use dstack_testkit::cluster::{Agent, AgentSpec, App, Cluster, ClusterSpec, MachineKind, value};
 use dstack_testkit::guest_image;
 use serde_json::{Value, json};
 
-use crate::dstack::{Guests, soon};
+use crate::dstack::{Guests, csr, soon};
 use crate::workload::{Workload, compose_file};
 
 /// The guests' OS image, as the authority knows it.
 const IMAGE: &str = "1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a";
+/// A launch ticket and its hash (docs/dstack/0.6.7.md §13).
+const TICKET: &str = "tttttttttttttttttttttttttttttttt";
+const TICKET_HASH: &str = "8185a84114cfd5c0fb70e2233dee133cfa6467b58537ece8b27137828baabecc";
 
 /// Three nodes that ask this authority and cache its answer for two seconds.
 fn spec(authority: &AuthSimple) -> ClusterSpec {
@@ -34,11 +38,12 @@ struct World {
     app: App,
     workload: Workload,
     certificate: Vec<String>,
+    ticket: &'static str,
 }
 
 impl World {
     fn app_key(&mut self, seat: u16) -> Value {
-        let ask = json!({"api_version": 1, "vm_config": ""});
+        let ask = json!({"api_version": 1, "vm_config": "", "launch_ticket": self.ticket});
         self.guests.ask(&mut self.cluster, seat, "GetAppKey", Some(&ask), &self.certificate).unwrap_or_default()
     }
 
@@ -94,7 +99,7 @@ fn an_existing_authority_decides_about_apps_that_nobody_registered() {
     let mut id = [0; 32];
     hex::decode_to_slice(&cluster.cluster_id, &mut id).unwrap();
     let certificate = guests.certificate(&ClusterId(id), &workload);
-    let mut w = World { cluster, guests, app, workload, certificate };
+    let mut w = World { cluster, guests, app, workload, certificate, ticket: "" };
     w.refused(1, "APP_UNKNOWN");
     assert_eq!(authority.asked().len(), 0, "nothing is delegated yet");
 
@@ -106,19 +111,26 @@ fn an_existing_authority_decides_about_apps_that_nobody_registered() {
     assert!(told.contains("LEAVE TO THE AUTHORITY"), "{told}");
     assert_eq!(value(&told, "state").unwrap(), "applied");
 
-    // A deploy tool encrypts before the first boot: the app's env key is there for the asking.
+    // The authority must allow the nodes first. They run one build, whose registers have no entry in `os_images`.
     let by_id = json!({"app_id": w.app.app_id});
+    let build = soon("the node's denial", || {
+        let answer = w.guests.ask(&mut w.cluster, 2, "GetAppEnvEncryptPubKey", Some(&by_id), &[]).unwrap_or_default().to_string();
+        answer.split_once("mrAggregated ").map(|(_, rest)| rest[..64].to_owned()).ok_or(answer)
+    });
+    authority.change(|lists| (lists.kms, lists.os_images) = ([build].into(), [String::new()].into()));
+
+    // A deploy tool encrypts before the first boot: the app's env key is there for the asking.
     let env = w.guests.asked(&mut w.cluster, 2, "GetAppEnvEncryptPubKey", Some(&by_id), &[]);
     assert_eq!(authority.asked().len(), 0, "no guest, no question");
 
     // The authority's operator registers each value that the refusals name.
-    w.refused(1, "App not allowed: Boot denied: OS image is not allowed");
+    w.refused(1, "App not allowed: Authorization denied: OS image is not allowed");
     let shown = authority.asked().pop().unwrap();
     assert_eq!(shown["appId"], w.app.app_id.as_str());
     assert_eq!((shown["composeHash"].as_str(), shown["teeVariant"].as_str()), (Some(w.app.compose_hash.as_str()), Some("dstack-tdx")));
     assert_eq!(shown["osImageHash"], IMAGE);
     authority.change(|lists| _ = lists.os_images.insert(IMAGE.to_owned()));
-    w.refused(1, "App not allowed: Boot denied: app not registered");
+    w.refused(1, "App not allowed: Authorization denied: app not registered");
     let (app_id, hash) = (w.app.app_id.clone(), w.app.compose_hash.clone());
     let allow = move |lists: &mut Lists| _ = lists.apps.insert(app_id.clone(), BTreeSet::from([hash.clone()]));
     authority.change(&allow);
@@ -137,7 +149,7 @@ fn an_existing_authority_decides_about_apps_that_nobody_registered() {
 
     // A withdrawn approval ends when its leases expire.
     authority.change(|lists| lists.apps.clear());
-    w.refused(1, "App not allowed: Boot denied: app not registered");
+    w.refused(1, "App not allowed: Authorization denied: app not registered");
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     w.native_refused(&runtime, RefusalCode::AuthorityDenied);
     authority.change(&allow);
@@ -146,9 +158,13 @@ fn an_existing_authority_decides_about_apps_that_nobody_registered() {
     // An unreachable authority causes a refusal with its own code, until it is back.
     let (port, lists) = (authority.port(), authority.lists());
     drop(authority);
-    w.refused(1, "AUTHORITY_UNAVAILABLE");
-    let status = w.cluster.node(1).status().unwrap();
-    assert_eq!((&status["authority"]["answers"], &status["state"]["delegation"]["adopted"]), (&json!(false), &json!(1)));
+    // The leases of other holders may end before those of node 1.
+    let status = soon("the outage in the status", || {
+        w.refused(1, "AUTHORITY_UNAVAILABLE");
+        let status = w.cluster.node(1).status().unwrap();
+        if status["authority"]["answers"] == false { Ok(status) } else { Err(status["authority"].to_string()) }
+    });
+    assert_eq!(status["state"]["delegation"]["adopted"], 1);
     authority = soon("the port", || AuthSimple::start(port, lists.clone()).map_err(|error| error.to_string()));
     assert_eq!(w.served(1)["disk_crypt_key"], keys["disk_crypt_key"]);
     assert!(w.cluster.node(1).metric("kms_actors_authority_total{outcome=\"yes\"}").unwrap() >= 1.0);
@@ -159,9 +175,63 @@ fn an_existing_authority_decides_about_apps_that_nobody_registered() {
     w.cluster.wait_ready(Duration::from_secs(60)).unwrap();
     assert_eq!(w.served(2)["disk_crypt_key"], keys["disk_crypt_key"]);
 
+    after_an_upgrade_roots_tickets_and_epochs_count(&mut w, &authority, &runtime);
+
     // A revocation takes effect at once, although the authority still approves.
     assert_eq!(value(&run(w.cluster.policy("revoke").unwrap().arg("--delegation")).unwrap(), "state").unwrap(), "applied");
     w.refused(1, "DELEGATION_REVOKED");
     assert!(!authority.asked().is_empty());
     crate::releases::audit_verifies(&mut w.cluster);
+}
+
+fn after_an_upgrade_roots_tickets_and_epochs_count(w: &mut World, authority: &AuthSimple, runtime: &tokio::runtime::Runtime) {
+    w.ticket = "short";
+    w.refused(1, "launch ticket must be 32 to 1024 bytes, got 5");
+    w.ticket = TICKET;
+    w.refused(1, "dstack 0.6.5 or later");
+    let set = |root_hash: Option<&str>, app_epoch| {
+        let epochs = Epochs { root_hash: root_hash.map(str::to_owned), app_epoch, ticket_hash: Some(TICKET_HASH.to_owned()) };
+        authority.change(|lists| lists.epochs = Some(epochs));
+    };
+    set(None, 0);
+    w.refused(1, "Root epoch not registered");
+    set(Some(&"cd".repeat(32)), 0);
+    w.refused(1, "dstack cluster root-epoch");
+    let told = run(w.cluster.with_genesis(["cluster", "root-epoch"]).unwrap().arg("--pin").arg(w.cluster.dir().join("pin.json"))).unwrap();
+    let root_hash = told.lines().find_map(|line| line.strip_prefix("chain_hash="));
+    set(root_hash, 0);
+    assert_eq!(w.served(1)["gateway_app_id"], "of-the-authority");
+
+    let mut request = csr(&w.workload);
+    let refused = w.guests.ask(&mut w.cluster, 1, "SignCert", Some(&request), &[]).unwrap();
+    assert!(refused.to_string().contains("Invalid launch ticket: no launch ticket was presented"), "{refused}");
+    request["launch_ticket"] = json!(TICKET);
+    w.guests.asked(&mut w.cluster, 1, "SignCert", Some(&request), &[]);
+    assert!(authority.asked().iter().any(|body| body["operation"] == "app_get_cert"));
+    w.native_refused(runtime, RefusalCode::AuthorityDenied);
+    runtime.block_on(async {
+        let client = w.workload.client(&w.cluster.kms_urls()).with_launch_ticket(LaunchTicket::parse(TICKET).unwrap());
+        client.release(&w.workload.app_id, &crate::workload::key_requests()).await.unwrap();
+    });
+    let search = std::process::Command::new("grep").args(["-rls", "-D", "skip", TICKET]).arg(w.cluster.dir()).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&search.stdout), "", "no log and no store contains the ticket");
+
+    // After a rotation, env public keys stop at once and releases at the end of their leases.
+    set(root_hash, 1);
+    for method in ["GetAppEnvEncryptPubKey", "GetSealedEnvPubKey"] {
+        let refused = w.guests.ask(&mut w.cluster, 1, method, Some(&json!({"app_id": w.app.app_id})), &[]).unwrap();
+        assert!(refused.to_string().contains("the current app epoch is 1"), "{refused}");
+    }
+    let refused = run(w.cluster.with_genesis(["env", "show"]).unwrap().arg(&w.app.app_id)).unwrap_err();
+    assert!(refused.to_string().contains("AUTHORITY_EPOCH"), "{refused}");
+    w.refused(1, "AUTHORITY_EPOCH");
+    set(root_hash, 0);
+
+    // The owner retires the nodes' build, while the guest stays approved.
+    w.served(1);
+    let builds = authority.lists().kms;
+    authority.change(|lists| lists.kms.clear());
+    w.refused(1, "AUTHORITY_NODE_DENIED");
+    assert!(w.app_key(1).to_string().contains("aggregated MR not allowed"), "the guest's lease does not suffice");
+    authority.change(|lists| lists.kms = builds);
 }

@@ -137,19 +137,21 @@ fn an_operator_brings_collateral_after_everything_has_expired() {
 
     let folder = world.dir.path().join("fresh");
     std::fs::create_dir(&folder).unwrap();
-    let import = |cluster: &Cluster| {
+    let import = |cluster: &Cluster, flag: &str| {
         let mut command = cluster.dstack().unwrap();
         command.args(["collateral", "import"]).arg(&folder).arg("--genesis").arg(cluster.genesis());
-        command.arg("--key").arg(&cluster.operators[0].key).args(["--timeout", "60s", "--yes"]);
+        command.arg("--key").arg(&cluster.operators[0].key).args(["--timeout", "60s", flag]);
         command.output().unwrap()
     };
     std::fs::write(folder.join("bundle.json"), world.bundle(18, 60, 86_400).bytes()).unwrap();
-    let older = import(&cluster);
+    let older = import(&cluster, "--yes");
     assert_eq!(older.status.code(), Some(1), "{}", String::from_utf8_lossy(&older.stderr));
     assert!(String::from_utf8_lossy(&older.stderr).contains("COLLATERAL_OLDER"), "{}", String::from_utf8_lossy(&older.stderr));
 
     std::fs::write(folder.join("bundle.json"), world.bundle(20, 60, 86_400).bytes()).unwrap();
-    let brought = import(&cluster);
+    assert!(import(&cluster, "--dry-run").stdout.ends_with(b"state=dry-run\n"));
+    assert!(!cluster.genesis().join("current-collateral.json").exists());
+    let brought = import(&cluster, "--yes");
     assert!(brought.status.success(), "{}", String::from_utf8_lossy(&brought.stderr));
     for seat in 1..=3 {
         until_evaluation(&mut cluster, seat, 20);

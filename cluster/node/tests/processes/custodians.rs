@@ -1,12 +1,16 @@
 //! Tests of naming, proving and replacing the custodians of a running cluster (threshold.md §7).
 
+use std::path::Path;
+
 use dstack_protocol::ceremony::Message;
+use dstack_protocol::recovery::{EXPORT_FILE, Landmark};
 use dstack_protocol::rpc::PATH_CUSTODIAN;
 use dstack_protocol::state::State;
 use dstack_protocol::{RefusalCode, Wire as _};
 use dstack_testkit::cluster::process::{outcome, run};
 use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, until, value};
 
+use crate::recovery::refuses;
 use crate::releases::audit_verifies;
 use crate::workload::{Workload, get, post, refusal, registered, runtime};
 
@@ -27,6 +31,7 @@ fn custodians_are_named_prove_and_are_replaced() {
     let mut cluster = Cluster::start(&ClusterSpec { platform_key: false, ..ClusterSpec::default() }).unwrap();
     assert!(std::fs::read_to_string(cluster.dir().join("init.log")).unwrap().contains("NO BACKUP"));
     status_shows(&cluster, &["NO BACKUP"]);
+    init_can_be_previewed_and_repeated(&cluster);
     let people = ["carol", "dave", "erin", "frank"].map(|name| cluster.custodian_keygen(name).unwrap());
     let [carol, dave, erin, frank] = &people;
     assert_eq!(cluster.name_custodians(2, &people[..3]).unwrap(), "applied");
@@ -64,7 +69,36 @@ fn custodians_are_named_prove_and_are_replaced() {
     let second = cluster.custodian_prove(dave).unwrap();
     assert!(second.contains("index=32776\n") && second.contains("counts=false"), "{second}");
     status_shows(&cluster, &["BACKUP_UNPROVED"]);
+    let copy = cluster.pull_backup().unwrap();
+    refuses(cluster.with_genesis(["backup", "verify"]).unwrap().arg("--data").arg(&copy), &["for the present set"]);
     assert!(cluster.custodian_prove(frank).unwrap().contains("counts=true"));
     status_shows(&cluster, &[]);
+    doubtful_pulls_change_nothing(&cluster, &copy);
     audit_verifies(&mut cluster);
+}
+
+fn doubtful_pulls_change_nothing(cluster: &Cluster, copy: &Path) {
+    let files = [cluster.genesis().join("head.bin"), copy.join(EXPORT_FILE)];
+    let contents = || files.each_ref().map(|file| std::fs::read(file).unwrap());
+    let known = Landmark::decode(&contents()[0]).unwrap();
+    for (file, planted, reason) in [
+        (&files[0], Landmark { founders: [7; 32], ..known }, "other first nodes"),
+        (&files[0], Landmark { lineage: 9, ..known }, "a later lineage"),
+        (&files[0], Landmark { actions: 99, ..known }, "more governance actions"),
+        (&files[1], known, "damaged, or of another cluster"),
+    ] {
+        std::fs::write(file, planted.encode()).unwrap();
+        let before = contents();
+        refuses(cluster.with_genesis(["backup", "pull"]).unwrap().arg("--out").arg(copy), &[reason]);
+        assert!(contents() == before, "{reason}");
+    }
+}
+
+fn init_can_be_previewed_and_repeated(cluster: &Cluster) {
+    let files = [cluster.genesis().join("head.bin"), cluster.dir().join("second-pin.json")];
+    std::fs::remove_file(&files[0]).ok();
+    for (flag, writes) in [(Some("--dry-run"), false), (None, true), (None, true)] {
+        run(cluster.with_genesis(["cluster", "init"]).unwrap().args(flag).arg("--pin-out").arg(&files[1])).unwrap();
+        assert_eq!(files.each_ref().map(|file| file.exists()), [writes; 2]);
+    }
 }

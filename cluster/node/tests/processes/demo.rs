@@ -27,7 +27,7 @@ fn the_demo_ends_clean_when_interrupted() {
     for part in ["the same keys as before", "COMPOSE_NOT_ALLOWED", "got", "to do:"] {
         assert!(told.contains(part), "{part} is missing in:\n{told}");
     }
-    assert_eq!(value(&told, "KMS_URLS").unwrap().split(',').filter(|url| url.starts_with("https://127.0.0.1:")).count(), 3);
+    assert_eq!(value(&told, "KMS_URLS").unwrap().split(',').filter(|url| url.starts_with("https://127.0.0.2:")).count(), 3);
     let socket = value(&told, "AGENT_SOCK").unwrap();
     assert!(std::fs::metadata(&socket).unwrap().file_type().is_socket());
     for (name, same_as) in [("DSTACK_SIMULATOR_ENDPOINT", "AGENT_SOCK"), ("TAPPD_SIMULATOR_ENDPOINT", "TAPPD_SOCK")] {
@@ -40,6 +40,20 @@ fn the_demo_ends_clean_when_interrupted() {
     // What a person types next.
     let printed = ["KMS", "APP_ID", "AGENT_SOCK"].map(|name| (name, value(&told, name).unwrap()));
     crate::by_hand::follow("dstack-compat.md", "By hand", tempfile::tempdir().unwrap().path(), &printed);
+
+    let certified = |names: &[&str]| {
+        let body = serde_json::json!({ "subject": "web", "alt_names": names, "usage_server_auth": true }).to_string();
+        process::run(Command::new("curl").args(["-sS", "--unix-socket", &socket, "-d", &body, "http://dstack/GetTlsKey?json"])).unwrap()
+    };
+    let answer: serde_json::Value = serde_json::from_str(&certified(&["127.0.0.1", "localhost"])).unwrap();
+    let files = [0, 1, 2].map(|at| {
+        let file = scratch.path().join(format!("{at}.pem"));
+        std::fs::write(&file, answer["certificate_chain"][at].as_str().unwrap()).unwrap();
+        file.display().to_string()
+    });
+    let names = ["verify", "-verify_ip", "127.0.0.1", "-verify_hostname", "localhost"];
+    process::run(Command::new("openssl").args(names).args(["-CAfile", &files[2], "-untrusted", &files[1], &files[0]])).unwrap();
+    assert!(certified(&["127.0.0.2"]).contains("is a node's"));
 
     let status = demo.terminate(ENDING).unwrap();
     assert!(status.success(), "{status}: {}", demo.log_text());

@@ -8,7 +8,7 @@ use dstack_attest::x509ext::CertificateEvidence;
 use dstack_certificates::identity::recover;
 use dstack_certificates::{PublicKey, pem, temp_ca::temp_ca};
 use dstack_protocol::env::combiner;
-use dstack_protocol::limits::ISSUING_ASKS_MAX;
+use dstack_protocol::limits::SERVER_ASKS_MAX;
 use dstack_protocol::sign::SignObject;
 use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, UnixMillis, binding};
 use dstack_testkit::cluster::process::run;
@@ -187,8 +187,8 @@ fn guests_get_the_same_keys_from_every_node_and_after_the_death_of_the_leader() 
     cluster.node(leader).kill();
     let other = leader % 3 + 1;
     assert_eq!(guests.asked(&mut cluster, other, "GetAppKey", Some(&ask), &certificate), keys);
-    // The node starts more often than the log grants issuing CAs.
-    for _ in 0..ISSUING_ASKS_MAX {
+    // The node starts more often than the log grants server certificates.
+    for _ in 0..SERVER_ASKS_MAX {
         cluster.node(leader).kill();
         cluster.node(leader).start().unwrap();
         cluster.wait_ready(FORMING).unwrap();
@@ -257,6 +257,14 @@ fn serves_a_new_app_without_its_leader(spec: &ClusterSpec, root_key: &str) {
     let timestamp_s = env["timestamp"].as_u64().unwrap();
     let dated = SignObject::EnvKeyAt { generation: GENERATION, app_id: app_id(&app), envpub, timestamp_s };
     assert_eq!(recover(&dated.identity_digest().unwrap(), &bytes(&env["signature_v1"])).unwrap().to_vec(), bytes(&meta["k256_pubkey"]));
+    let sealed = guests.asked(&mut cluster, first, "GetSealedEnvPubKey", Some(&json!({"app_id": app.app_id})), &[]);
+    let envpub = x25519_dalek::x25519(bytes(&keys["sealed_env_key"]).try_into().unwrap(), x25519_dalek::X25519_BASEPOINT_BYTES);
+    assert_eq!((bytes(&sealed["public_key"]), &sealed["root_epoch"], &sealed["app_epoch"]), (envpub.to_vec(), &json!(0), &json!(0)));
+    let timestamp_s = sealed["timestamp"].as_u64().unwrap();
+    let dated = SignObject::SealedEnvKeyAt { generation: GENERATION, app_id: app_id(&app), envpub, timestamp_s };
+    assert_eq!(recover(&dated.identity_digest().unwrap(), &bytes(&sealed["signature"])).unwrap().to_vec(), bytes(&meta["k256_pubkey"]));
+    assert_eq!(guests.asked(&mut cluster, first, "GetAppKey", Some(&ask), &certificate), keys);
+    assert!(!cluster.node(first).log_text().contains("false env key"));
 
     let signed = guests.asked(&mut cluster, first, "SignCert", Some(&csr(&workload)), &[]);
     let chain: Vec<&str> = signed["certificate_chain"].as_array().unwrap().iter().map(|pem| pem.as_str().unwrap()).collect();

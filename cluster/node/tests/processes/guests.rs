@@ -3,9 +3,11 @@
 use dstack_protocol::release::KeyClass;
 use dstack_protocol::{ClusterId, RefusalCode};
 use dstack_runtime::clock::{Clock as _, SystemClock};
+use dstack_tee::Device as _;
 use dstack_testkit::cluster::process::run;
 use dstack_testkit::cluster::{Agent, AgentSpec, App, Cluster, MachineKind, value};
-use dstack_testkit::guest_image;
+use dstack_testkit::eventlog::RuntimeEvent;
+use dstack_testkit::{Machine, Measured, SoftwareRoots, guest_image};
 use serde_json::{Value, json};
 
 use crate::dstack::{Guests, permitted, soon, spec};
@@ -19,6 +21,7 @@ fn g1_g3_neither_a_guests_host_nor_one_of_its_containers_gets_its_keys() {
     let app = permitted(&cluster, app);
     by_another_kms(&cluster, &app);
     by_the_agents_socket(&mut cluster, &guests, &app);
+    by_withholding_gpus(&mut cluster, &guests);
 }
 
 /// The host names its own KMS at boot, knows the disk key, and has its own containers ask the cluster.
@@ -72,4 +75,60 @@ fn by_the_agents_socket(cluster: &mut Cluster, guests: &Guests, app: &App) {
         });
     }
     agent.stop().unwrap();
+}
+
+/// The host attaches too few GPUs, and a container measures the missing event. The logs are in the order of dstack 0.6.7.
+fn by_withholding_gpus(cluster: &mut Cluster, guests: &Guests) {
+    let mut command = cluster.dstack().unwrap();
+    command.args(["app", "measure", "--gpus", "2", "--pin"]).arg(cluster.pin().unwrap()).arg("--out").arg(cluster.dir().join("model.json"));
+    let measured = run(command.arg(compose_file(cluster.dir(), "model", "alpine:3"))).unwrap();
+    let [app_id, compose_hash, gpu_policy] = ["app_id", "compose_hash", "gpu_policy_hash"].map(|name| value(&measured, name).unwrap());
+    let mut command = cluster.policy("propose").unwrap();
+    command.args(["--app-id", &app_id, "--name", "model", "--platform", "tdx", "--os-image", &hex::encode(guest_image()), "--gpus", "2"]);
+    let told =
+        run(command.args(["--allow-legacy", "--class", "disk,env,k256", "--boot-only", "none", "--compose-hash", &compose_hash])).unwrap();
+    assert!(told.contains("the boot stops unless it attests 2 or more GPUs") && told.contains("2 or more in gpu-attestation"), "{told}");
+    let shown = soon("the policy", || {
+        run(cluster.dstack().unwrap().args(["policy", "show", &app_id, "--genesis"]).arg(cluster.genesis()))
+            .map_err(|error| error.to_string())
+    });
+    assert!(shown.contains(&gpu_policy) && shown.contains(r#""gpus": 2"#), "{shown}");
+
+    let event = |name: &str, payload: &str| RuntimeEvent::new(name, hex::decode(payload).unwrap());
+    let booting = |gpu_policy: &str| {
+        let events = [
+            ("system-preparing", ""),
+            ("app-id", &app_id),
+            ("compose-hash", &compose_hash),
+            ("gpu-policy-hash", gpu_policy),
+            ("instance-id", ""),
+            ("boot-mr-done", ""),
+        ];
+        events.map(|(name, payload)| event(name, payload)).to_vec()
+    };
+    let attested = |devices: u32| {
+        let payload = json!({
+            "version": 3, "provider": "nvidia", "devices": devices, "cc_mode": "on", "devtools": false, "dbgstat": "disabled",
+            "secboot": true, "evidence_sha256": "00".repeat(32),
+        });
+        vec![RuntimeEvent::new("gpu-attestation", payload.to_string())]
+    };
+    let provider = RuntimeEvent::new("key-provider", json!({"name": "kms", "id": cluster.cluster_id}).to_string());
+    let ready = || vec![provider.clone(), event("app-epoch", "00000000"), event("storage-encrypted", "31"), event("system-ready", "")];
+    let roots = SoftwareRoots::load(cluster.device.roots()[0].parent().unwrap()).unwrap();
+    let id = ClusterId(hex::decode(&cluster.cluster_id).unwrap().try_into().unwrap());
+    for (events, expected) in [
+        (booting(&gpu_policy), "disk_crypt_key"),
+        ([booting(&gpu_policy), attested(2), ready()].concat(), "disk_crypt_key"),
+        (booting(&"00".repeat(32)), RefusalCode::GpuPolicyNotAllowed.text()),
+        ([booting(&gpu_policy), attested(1), ready()].concat(), RefusalCode::GpuNotAttested.text()),
+        ([booting(&gpu_policy), ready(), attested(2)].concat(), RefusalCode::GpuNotAttested.text()),
+    ] {
+        let machine = Machine::tdx("model", &roots).unwrap().running(Measured::Started(events));
+        let certificate = guests.certified(&id, SystemClock::new().now(), |report_data| machine.evidence(report_data).unwrap());
+        soon(expected, || {
+            let answer = guests.ask(cluster, 1, "GetAppKey", Some(&json!({"api_version": 1})), &certificate).unwrap_or_default();
+            if answer.to_string().contains(expected) { Ok(()) } else { Err(answer["error"].to_string()) }
+        });
+    }
 }

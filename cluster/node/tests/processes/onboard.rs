@@ -96,7 +96,7 @@ fn check_attestation(cluster: &mut Cluster, made: &Value) {
 
 #[test]
 fn operators_of_dstack_form_a_cluster_and_add_an_upgraded_node() {
-    let mut cluster = Cluster::plan(&spec("")).unwrap();
+    let mut cluster = Cluster::plan(&spec("[dstack.readonly]\nlisten = \"127.0.0.1:0\"")).unwrap();
     cluster.start_all().unwrap();
     let bases: Vec<String> = (1..=3).map(|seat| onboarding(&mut cluster, seat)).collect();
 
@@ -124,6 +124,12 @@ fn operators_of_dstack_form_a_cluster_and_add_an_upgraded_node() {
     }
     let nowhere = call(&bases[0], "Onboard", &json!({"domain": "kms.test", "source_url": "https://127.0.0.1:1"}));
     assert!(error(&nowhere).contains("Failed to onboard: source KMS") && error(&nowhere).contains("call Bootstrap"), "{nowhere:?}");
+    for (member, value) in [("rotate", json!(true)), ("source_token", json!(TOKEN)), ("launch_ticket", json!(TOKEN))] {
+        let refused = call(&bases[0], "Onboard", &json!({"domain": "kms.test", "source_url": "https://127.0.0.1:1", member: value}));
+        assert!(error(&refused).starts_with(&format!("Failed to onboard: {member}: ")) && !error(&refused).contains(TOKEN), "{refused:?}");
+    }
+    let setup_status = || call(&bases[0], "GetSetupStatus", &json!({})).1;
+    assert_eq!(setup_status(), json!({"provisioned": false, "k256_pubkey": "", "ca_pubkey": "", "attestation": "", "ready": false}));
 
     // Bootstrap on each node, at once: upstream's answer, the same keys from each.
     let made = bootstrapped(&bases);
@@ -133,6 +139,11 @@ fn operators_of_dstack_form_a_cluster_and_add_an_upgraded_node() {
         check_attestation(&mut cluster, one);
     }
     cluster.init().unwrap();
+    let setup = setup_status();
+    assert!(
+        setup["provisioned"] == true && setup["ready"] == true && keys(&made[0]).iter().all(|key| setup[key] == made[0][key]),
+        "{setup}"
+    );
     let again = call(&bases[0], "Bootstrap", &json!({"domain": "kms.test"}));
     assert_eq!((again.0, error(&again)), (400, "KMS has already been bootstrapped"));
     let other = call(&bases[0], "Onboard", &json!({"domain": "kms.test", "source_url": "https://127.0.0.1:1"}));
@@ -153,6 +164,7 @@ fn operators_of_dstack_form_a_cluster_and_add_an_upgraded_node() {
         assert_eq!(cluster.node(seat).status().unwrap()["dstack"], json!({"serves": true, "waits_for": null}));
     }
     check_admin(&mut cluster);
+    check_read_only(&mut cluster);
 
     // A restart needs no operator.
     cluster.node(2).kill();
@@ -186,7 +198,7 @@ fn operators_of_dstack_form_a_cluster_and_add_an_upgraded_node() {
         (400 | 503, other) => Err(other.to_string()),
         other => panic!("{other:?}"),
     });
-    assert_eq!(joined, json!({"k256_pubkey": before["k256_pubkey"]}));
+    assert_eq!(joined, json!({"k256_pubkey": before["k256_pubkey"], "ca_pubkey": "", "attestation": ""}));
     let again = call(&base, "Onboard", &ask);
     assert_eq!((again.0, error(&again)), (400, "KMS has already been onboarded"));
     let seats = cluster.node(1).status().unwrap()["state"]["seats"].clone();
@@ -196,6 +208,26 @@ fn operators_of_dstack_form_a_cluster_and_add_an_upgraded_node() {
     assert_eq!((&after["ca_cert"], &after["k256_pubkey"]), (&before["ca_cert"], &before["k256_pubkey"]), "the keys are unchanged");
     assert_eq!(after["bootstrap_info"], Value::Null, "onboarded, not bootstrapped");
     crate::releases::audit_verifies(&mut cluster);
+}
+
+/// Checks that the listener of service `ReadOnly` serves its three methods and no other.
+fn check_read_only(cluster: &mut Cluster) {
+    let base = format!("https://127.0.0.1:{}", logged_port(cluster, 1, "listening for dstack's read-only service"));
+    let (_, meta) = meta(cluster, 1);
+    let root = cluster.dir().join("read-only-root.pem");
+    std::fs::write(&root, meta["ca_cert"].as_str().unwrap()).unwrap();
+    let get = |path: &str| curl(&format!("{base}/{path}"), &["--cacert", root.to_str().unwrap()]);
+    assert_eq!(get("prpc/ReadOnly.GetMeta"), (200, meta.to_string()));
+    for method in dstack_prpc::kms::Kms::ALL.iter().map(|method| method.name()) {
+        let expected = match method {
+            "GetMeta" => "\"os_image_verification\":true",
+            "GetAppEnvEncryptPubKey" | "GetSealedEnvPubKey" => "APP_UNKNOWN",
+            _ => "Service not found",
+        };
+        let (_, text) = get(&format!("prpc/{method}?app_id={}", "11".repeat(20)));
+        assert!(text.contains(expected), "{method}: {text}");
+    }
+    assert_eq!(["health", "metrics", "prpc/KMS.GetAppKey"].map(|path| get(path).0), [200, 404, 404]);
 }
 
 /// Checks the authentication of service `Admin`, in the forms that upstream's scripts use.
@@ -212,6 +244,7 @@ fn check_admin(cluster: &mut Cluster) {
         assert_eq!(curl(&url, &wrong), (401, String::new()), "{wrong:?}");
         assert_eq!(curl(&format!("{base}/health"), &wrong), (401, String::new()), "{wrong:?}");
     }
+    assert_eq!(curl(&format!("{base}/prpc/Admin.GetKmsKey"), &["-H", &bearer]).0, 403);
     let log = cluster.node(1).log_text();
     assert!(!log.contains(TOKEN), "the token is in the log");
     let mut check = Command::new(cluster.binaries.path("dstack-kms").unwrap());

@@ -6,6 +6,7 @@ use std::process::Command;
 
 use dstack_protocol::ceremony::{DealBody, Message};
 use dstack_protocol::codec::Reader;
+use dstack_protocol::recovery::RecoveryFile;
 use dstack_protocol::{ClusterId, RefusalCode, UnixMillis, Wire as _};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_secret::Secret;
@@ -55,7 +56,7 @@ fn lie(cluster_id: &ClusterId, file: &Path, seed: u8, alter: fn(&mut Vec<u8>)) {
 }
 
 #[track_caller]
-fn refuses(command: &mut Command, reasons: &[&str]) {
+pub(crate) fn refuses(command: &mut Command, reasons: &[&str]) {
     let (status, stdout, stderr) = outcome(command).unwrap();
     assert!(status.code() == Some(1) && reasons.iter().all(|reason| stderr.contains(reason)), "{status}\n{stdout}{stderr}");
 }
@@ -107,7 +108,12 @@ fn one_disk_and_each_three_of_five_custodians_bring_everything_back() {
     let deals = cluster.recovery_deals(&custodians[..4]).unwrap();
     let submit = || cluster.recover_submit().unwrap();
     refuses(submit().args(&deals[..2]).arg(&deals[0]), &["2 valid deals, and 3 are needed"]);
-    assert_eq!(state(submit().args(&deals).arg("--dry-run")), "dry-run");
+    // A file in the name of another custodian does not displace the genuine one.
+    let forged = cluster.dir().join("forged.deal");
+    std::fs::copy(&deals[2], &forged).unwrap();
+    lie(&web.pin.cluster_id, &forged, 0, |_| {});
+    let shown = run(submit().arg(&forged).args(&deals[..3]).arg(&forged).arg("--dry-run")).unwrap();
+    assert!(shown.contains("did not sign this file") && shown.contains("state=dry-run"), "{shown}");
     // Anybody can see a wrong commitment, but only its recipient a wrong sub-share.
     lie(&web.pin.cluster_id, &deals[0], 0, |body| {
         let mut deal = DealBody::decode(body, 32).unwrap();
@@ -173,6 +179,13 @@ fn a_new_lineage_moves_a_seat_refuses_old_nodes_repairs_itself_and_is_recovered_
     std::fs::rename(&memory, path("head.bin")).unwrap();
     refuses(&mut approve, &["may be forged"]);
     std::fs::rename(path("head.bin"), &memory).unwrap();
+    let planned = std::fs::read(path("recovered/recovery.bin")).unwrap();
+    let mut postdated = RecoveryFile::decode(&planned).unwrap();
+    postdated.signatures.clear();
+    postdated.recover.made.0 += 7_200_000;
+    std::fs::write(path("recovered/recovery.bin"), postdated.encode()).unwrap();
+    refuses(&mut approve, &["dated in the future"]);
+    std::fs::write(path("recovered/recovery.bin"), planned).unwrap();
 
     cluster.use_recovery(&path("recovered"));
     let mut fails_to_start = |reason: &str| {

@@ -55,7 +55,7 @@ fn keyless_nodes_restarted_in_turn_keep_all_keys_and_serve_dstack_guests_again()
     }
     load.stop();
 
-    // No process of the key generation is left. A new app needs all three roots, and each listener a new issuing CA under the old root.
+    // No process of the key generation is left. A new app needs all three roots, and each listener a new certificate under the old root.
     await_pairs(&mut cluster);
     let app = permitted(&cluster, cluster.measure("web", &compose_file(cluster.dir(), "web", "alpine:3"), MachineKind::Tdx).unwrap());
     let web = Workload::boot(&cluster, "web", &app);

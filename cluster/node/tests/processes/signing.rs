@@ -122,7 +122,8 @@ fn a_claim_to_an_apps_key_is_judged_before_anything_is_recorded_and_has_a_rate()
     let claim_over = |cluster_id: &ClusterId, beacon: &dstack_protocol::rpc::BeaconAnswer, key: &SigningKey, app_id: AppId| {
         let app_pk = key.verifying_key().to_sec1_point(true).as_bytes().try_into().unwrap();
         let (beacon_pos, beacon) = (beacon.beacon_pos, beacon.beacon);
-        let mut claim = AppPkClaim { generation: Generation(0), app_id, app_pk, beacon_pos, beacon, sig: [0; 64], evidence: vec![] };
+        let mut claim =
+            AppPkClaim { generation: Generation(0), app_id, app_pk, beacon_pos, beacon, sig: [0; 64], evidence: vec![], ticket: None };
         let signature: Signature = key.sign_prehash(&claim.digest(cluster_id)).unwrap();
         claim.sig = signature.normalize_s().to_bytes().into();
         claim.evidence = guest.evidence(claim.report_data(cluster_id)).unwrap();

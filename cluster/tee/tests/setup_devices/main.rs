@@ -102,7 +102,7 @@ fn payload(events: &[RuntimeEvent], name: &str) -> Vec<u8> {
 
 /// Events of a boot up to its keys, and after them.
 const BEFORE: [&str; 7] = ["system-preparing", "app-id", "compose-hash", "gpu-policy-hash", "instance-id", "boot-mr-done", "key-provider"];
-const AFTER: [&str; 2] = ["storage-fs", "system-ready"];
+const AFTER: [&str; 3] = ["storage-fs", "storage-encrypted", "system-ready"];
 
 /// A cluster that serves guests of both kinds of machines, with two forms of one app.
 struct Setting {
@@ -138,6 +138,8 @@ impl Setting {
         let app = cluster.measure("web", &compose, MachineKind::Tdx).unwrap();
         let mut native = read_json(&app.compose);
         native["secure_time"] = json!(false);
+        native["allowed_envs"] = json!(["PORT: int(1024..)?"]);
+        native["allow_missing_env"] = json!(true);
         // Use the whole pin, so that the root certificate and the identity signature are checked against it.
         let pin = read_json(cluster.pin().unwrap());
         for name in ["ca_pub", "id_pub"] {
@@ -182,6 +184,18 @@ impl Setting {
             lacks.map_or(Ok(keys), |name| Err(ClusterError::Unexpected { from: "cluster".to_owned(), got: format!("no {name}") }))
         });
         assert_eq!(whole.unwrap()["k256_signature"].as_str().unwrap().len(), 130);
+    }
+
+    /// Gives the guest a `.sealed-env` from `dstack env seal`.
+    fn seal(&self, guest: &Guest, variables: &str) {
+        fs::write(guest.path("env"), variables).unwrap();
+        let mut seal = self.cluster.with_genesis(["env", "seal"]).unwrap();
+        seal.current_dir(guest.path("share")).args([&self.app.app_id, "--env-file", "../env"]);
+        let sealed = until("the signed env key", SIGNING, || match seal.output().unwrap() {
+            output if output.status.success() => Ok(()),
+            output => Err(ClusterError::Unexpected { from: "env seal".to_owned(), got: output_text(&output) }),
+        });
+        sealed.unwrap();
     }
 
     fn roots(&self) -> SoftwareRoots {
@@ -244,7 +258,10 @@ fn a_td_gets_its_keys_from_a_cluster_by_both_protocols() {
     let more = more.each_ref().map(String::as_str);
     let urls = setting.native_urls();
     let guest = setting.guest(&setting.native, &urls);
+    let environment = |guest: &Guest| fs::read_to_string(guest.path("work/.host-shared/.decrypted-env")).unwrap();
+    setting.seal(&guest, "PORT=8080");
     let (events, keys) = boot_twice(&machine(), &guest, &setting.native, &more);
+    assert_eq!(environment(&guest), "PORT=8080\n");
     assert_eq!(names(&events), [&BEFORE[..], &AFTER].concat());
     let provider = format!(r#"{{"name":"kms","id":"{}"}}"#, setting.cluster.cluster_id);
     assert_eq!(payload(&events, "key-provider"), provider.as_bytes());
@@ -260,7 +277,9 @@ fn a_td_gets_its_keys_from_a_cluster_by_both_protocols() {
 
     // Legacy mode uses another compose document but derives the same keys from the same roots.
     let guest = setting.guest(&setting.legacy, &setting.cluster.dstack_urls());
+    setting.seal(&guest, "PORT=8443");
     let (events, by_dstack) = boot_twice(&machine(), &guest, &setting.legacy, &[]);
+    assert_eq!(environment(&guest), "PORT=8443\n");
     let kept: Vec<&str> = names(&events).into_iter().filter(|name| *name != "os-image-hash").collect();
     assert_eq!(kept, [&BEFORE[..], &AFTER].concat());
     for name in ["disk_crypt_key", "k256_key", "k256_signature", "ca_cert"] {

@@ -53,7 +53,8 @@ pub struct Parts<'a> {
     pub tpm_signature: &'a [u8],
     /// All PCRs of the SHA-256 bank.
     pub pcrs: &'a PcrValues,
-    /// Certificate of the attestation key, DER. Without it, only the paravisor authenticates the key.
+    /// Certificate of the attestation key, DER, with or without the padding of its NV index. Without it, only the paravisor
+    /// authenticates the key.
     pub ak_certificate: Option<&'a [u8]>,
     /// Certificates of its issuers, DER.
     pub ak_intermediates: &'a [Vec<u8>],
@@ -205,7 +206,7 @@ fn certified(der: &[u8], key: &[u8], parts: &Parts<'_>, context: &VerifyContext<
     let untrusted = Untrusted { presented: parts.ak_intermediates, pinned: &pool.certificates, crls: &pool.crls };
     let path = x509::build(der, &untrusted, context.roots, context.now, &rules)?;
     if path.key()?.bytes() != key {
-        return Err(AttestError::TpmQuote);
+        return Err(AttestError::AkMismatch);
     }
     Ok(path.earliest_expiry())
 }

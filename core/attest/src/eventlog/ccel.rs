@@ -63,13 +63,13 @@ pub fn replay(area: &[u8]) -> Result<Replay, AttestError> {
 /// The events of a log area that extend a register, as dstack's logs carry boot events: without a name, the content as payload.
 ///
 /// # Errors
-/// As [`replay`], and [`AttestError::Length`] above [`EVENTS_MAX`].
+/// As [`replay`], and [`AttestError::Count`] above [`EVENTS_MAX`].
 pub fn events(area: &[u8]) -> Result<Vec<TdxEvent>, AttestError> {
     let mut log = tcg2::Log::begin(area, PART)?;
     let mut events = Vec::new();
     while let Some(event) = log.next()? {
         if event.index >= EVENTS_MAX {
-            return Err(AttestError::Length { part: PART, length_bytes: log.count(), limit_bytes: EVENTS_MAX });
+            return Err(AttestError::Count { part: PART, count: log.count(), count_max: EVENTS_MAX });
         }
         if let Some((_, digest)) = extension(&event)? {
             let (imr, event_type, event_payload) = (event.register.saturating_sub(1), event.event_type, event.content.to_vec());

@@ -67,13 +67,13 @@ pub fn replay(area: &[u8], bank: Bank) -> Result<Replay, AttestError> {
 /// The events of a firmware log that extend `bank`, as evidence carries them.
 ///
 /// # Errors
-/// As [`replay`], and [`AttestError::Length`] above [`EVENTS_MAX`].
+/// As [`replay`], and [`AttestError::Count`] above [`EVENTS_MAX`].
 pub fn events(area: &[u8], bank: Bank) -> Result<Vec<TpmEvent>, AttestError> {
     let mut log = Log::begin(area, PART)?;
     let mut events = Vec::new();
     while let Some(event) = log.next()? {
         if event.index >= EVENTS_MAX {
-            return Err(AttestError::Length { part: PART, length_bytes: log.count(), limit_bytes: EVENTS_MAX });
+            return Err(AttestError::Count { part: PART, count: log.count(), count_max: EVENTS_MAX });
         }
         if event.is_no_action() {
             continue;

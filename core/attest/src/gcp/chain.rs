@@ -56,8 +56,8 @@ pub fn chain_of_pem(text: &[u8]) -> Result<Vec<Vec<u8>>, AttestError> {
 pub fn walk_ak<'a, 'r>(chain: &'a [Vec<u8>], roots: &'r TrustRoots, now: UnixMillis) -> Result<Path<'a, 'r>, AttestError> {
     let untrusted = AttestError::UntrustedRoot { chain: RULES.chain };
     let (last, below) = chain.split_last().ok_or(untrusted.clone())?;
-    let root = roots.serving(RULES.vendor).find(|root| root.der() == *last).ok_or(untrusted)?;
+    let root = roots.serving(RULES.vendor).find(|root| root.der() == x509::unpadded(last)).ok_or(untrusted)?;
     let (leaf, issuers) = below.split_first().ok_or(AttestError::ChainInvalid { chain: RULES.chain, why: "holds nothing but a root" })?;
-    let downwards: Vec<&[u8]> = issuers.iter().rev().map(Vec::as_slice).collect();
-    x509::walk(root, &downwards, leaf, &[], now, &Rules { revocation: Revocation::WhereGiven, ..RULES })
+    let downwards: Vec<&[u8]> = issuers.iter().rev().map(|der| x509::unpadded(der)).collect();
+    x509::walk(root, &downwards, x509::unpadded(leaf), &[], now, &Rules { revocation: Revocation::WhereGiven, ..RULES })
 }

@@ -1,4 +1,4 @@
-//! Unverified contents of an NSM document, for display only.
+//! Unverified contents of an NSM or NitroTPM document, for display only.
 
 use super::cose::Sign1;
 use super::document::{Document, DocumentKind};
@@ -34,8 +34,7 @@ pub fn claims(document: &[u8]) -> Result<Claims, AttestError> {
         return Err(AttestError::Length { part: PART, length_bytes: document.len(), limit_bytes: DOCUMENT_BYTES_MAX });
     }
     let message = Sign1::decode(document)?;
-    let document =
-        Document::decode(message.payload, DocumentKind::Nsm).or_else(|_| Document::decode(message.payload, DocumentKind::NitroTpm))?;
+    let document = Document::decode(message.payload, kind_of(message.payload))?;
     Ok(Claims {
         module_id: document.module_id.to_owned(),
         timestamp: UnixMillis(document.timestamp_ms),
@@ -45,4 +44,16 @@ pub fn claims(document: &[u8]) -> Result<Claims, AttestError> {
         public_key: document.public_key.map(<[u8]>::to_vec),
         certificates: document.cabundle.len(),
     })
+}
+
+/// Whether an unverified document is a NitroTPM's and not an enclave's, by the name of its PCR map.
+#[must_use]
+pub fn is_of_tpm(document: &[u8]) -> bool {
+    Sign1::decode(document).is_ok_and(|message| kind_of(message.payload) == DocumentKind::NitroTpm)
+}
+
+fn kind_of(payload: &[u8]) -> DocumentKind {
+    let lacks_pcrs =
+        |kind: DocumentKind| Document::decode(payload, kind).err() == Some(AttestError::Field { field: kind.pcrs(), why: "missing" });
+    if lacks_pcrs(DocumentKind::Nsm) && !lacks_pcrs(DocumentKind::NitroTpm) { DocumentKind::NitroTpm } else { DocumentKind::Nsm }
 }

@@ -32,7 +32,7 @@ pub(super) enum DocumentKind {
 }
 
 impl DocumentKind {
-    const fn pcrs(self) -> &'static str {
+    pub(super) const fn pcrs(self) -> &'static str {
         match self {
             Self::Nsm => "pcrs",
             Self::NitroTpm => "nitrotpm_pcrs",

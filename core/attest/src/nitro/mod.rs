@@ -14,7 +14,7 @@ mod pcr;
 pub mod tpm;
 
 pub use checks::{CHECKS, TPM_CHECKS};
-pub use claims::{Claims, claims};
+pub use claims::{Claims, claims, is_of_tpm};
 pub use pcr::{PCR_BYTES, PcrMap};
 
 use crate::{AttestError, Trace, TrustRoots, validity::Validity};

@@ -41,7 +41,7 @@ pub(super) static SIGNATURE_RESERVED: Check = Check {
 };
 pub(super) static SIGNING_KEY: Check = Check {
     id: "snp.signing-key",
-    what: "the report names a VCEK as its key, or a VLEK where the policy takes one, and the chip's key is not masked",
+    what: "the report names a VCEK as its key, or a VLEK where the policy takes one, and the chip's key and id are not masked",
     source: "dstack/attestation.md §5.5; ADR 0008",
     classes: &[Class::PolicyTdAttributes, Class::BindingChipId, Class::ParseField],
     test: "a_vlek_is_taken_only_where_the_policy_says_so",
@@ -75,10 +75,17 @@ pub(super) static CHAIN: Check = Check {
 };
 pub(super) static PRODUCT: Check = Check {
     id: "snp.product",
-    what: "root, issuer and VEK are of one product and of the kind of key that the report names",
+    what: "root, issuer and VEK are of one product and one kind of key",
     source: "AMD KDS specification (57230), certificates",
     classes: &[Class::ChainInvalid, Class::ParseMalformed],
-    test: "a_vlek_certificate_does_not_stand_for_a_vcek",
+    test: "refuses_certificates_that_are_not_amds",
+};
+pub(super) static CHIP: Check = Check {
+    id: "snp.chip",
+    what: "the certificate is of the kind of key, the product, the chip and the firmware versions that the report names",
+    source: "AMD KDS specification (57230), certificates",
+    classes: &[Class::BindingChipId, Class::BindingTcb],
+    test: "a_stale_or_foreign_certificate_is_not_called_a_forgery",
 };
 pub(super) static SIGNATURE: Check = Check {
     id: "snp.signature",
@@ -87,19 +94,12 @@ pub(super) static SIGNATURE: Check = Check {
     classes: &[Class::SigBody],
     test: "vector:snp-milan-azure-style/measurement",
 };
-pub(super) static CHIP: Check = Check {
-    id: "snp.chip",
-    what: "the report's processor is of the root's product, its chip is the VCEK's",
-    source: "AMD KDS specification (57230), certificates",
-    classes: &[Class::BindingChipId],
-    test: "refuses_a_report_of_another_chip_or_product",
-};
 pub(super) static REPORTED_TCB: Check = Check {
     id: "snp.reported-tcb",
-    what: "the reported firmware versions are the VEK's; reported and committed ones are not above the running ones",
+    what: "reported and committed firmware versions are not above the running ones",
     source: "AMD SEV-SNP firmware ABI (56860), TCB_VERSION; KDS specification (57230)",
     classes: &[Class::BindingTcb, Class::ParseField],
-    test: "refuses_firmware_versions_that_contradict_the_certificate",
+    test: "refuses_firmware_versions_that_contradict_each_other",
 };
 pub(super) static RESERVED: Check = Check {
     id: "snp.reserved",

@@ -30,10 +30,11 @@ impl<'a> Endorsement<'a> {
     /// # Errors
     /// [`AttestError::UntrustedRoot`] for a chain that ends at no root of ours, [`AttestError::ChainInvalid`] for one of another length.
     pub fn with_chain(vek: &'a [u8], issuers: &'a [Vec<u8>], roots: &TrustRoots) -> Result<Self, AttestError> {
+        let vek = x509::unpadded(vek);
         match issuers {
             [root] if is_root(root, roots) => Err(AttestError::ChainInvalid { chain: CHAIN, why: "the issuer below the root is missing" }),
-            [issuer] => Ok(Self { vek, issuer: Some(issuer) }),
-            [issuer, root] if is_root(root, roots) => Ok(Self { vek, issuer: Some(issuer) }),
+            [issuer] => Ok(Self { vek, issuer: Some(x509::unpadded(issuer)) }),
+            [issuer, root] if is_root(root, roots) => Ok(Self { vek, issuer: Some(x509::unpadded(issuer)) }),
             [_, _] => Err(AttestError::UntrustedRoot { chain: CHAIN }),
             _ => Err(AttestError::ChainInvalid { chain: CHAIN, why: "neither one issuer nor issuer and root" }),
         }
@@ -48,7 +49,8 @@ pub(super) struct Presented {
 }
 
 impl Presented {
-    /// `chain` is empty, `[ASK, VEK]`, `[VEK]`, or the kernel's table alone.
+    /// `chain` is empty, `[ASK, VEK]`, `[VEK]`, or the kernel's table alone. A pinned VCEK of the report's chip and firmware replaces
+    /// a presented one that is not, because hosts keep certificates across firmware updates.
     ///
     /// # Errors
     /// [`AttestError::VekMissing`] where neither holds the key's certificate, `parse.*` for another form, [`AttestError::UntrustedRoot`]
@@ -62,6 +64,7 @@ impl Presented {
     ) -> Result<Self, AttestError> {
         let (vek, issuer) = match chain {
             [] => (None, None),
+            [blob] if blob.is_empty() => (None, None),
             [blob] if CertTable::looks_like(blob) => {
                 let table = CertTable::parse(blob)?;
                 if table.root.is_some_and(|root| !is_root(root, roots)) {
@@ -75,10 +78,14 @@ impl Presented {
             }
             [vek] => (Some(vek.as_slice()), None),
             [issuer, vek] => (Some(vek.as_slice()), Some(issuer.as_slice())),
-            _ => return Err(AttestError::Length { part: "cert_chain", length_bytes: chain.len(), limit_bytes: 2 }),
+            _ => return Err(AttestError::Count { part: "cert_chain", count: chain.len(), count_max: 2 }),
         };
+        let (vek, issuer) = (vek.map(x509::unpadded), issuer.map(x509::unpadded));
+        if key == SigningKey::Vlek && vek.is_none() {
+            return Err(AttestError::Malformed { part: "cert_chain", why: "lacks the VLEK's certificate, which only the host can supply" });
+        }
         let missing = || AttestError::VekMissing { chip_id: hex::encode(report.chip_id), reported_tcb: hex::encode(report.reported_tcb) };
-        let vek = vek.or_else(|| pinned(report, key, pool)).ok_or_else(missing)?;
+        let vek = vek.filter(|der| is_vcek_of(report, der)).or_else(|| pinned(report, key, pool)).or(vek).ok_or_else(missing)?;
         Ok(Self { vek: vek.to_vec(), issuer: issuer.map(<[u8]>::to_vec) })
     }
 
@@ -88,7 +95,7 @@ impl Presented {
 }
 
 fn is_root(der: &[u8], roots: &TrustRoots) -> bool {
-    roots.serving(Vendor::Amd).map(Root::der).any(|root| root == der)
+    roots.serving(Vendor::Amd).map(Root::der).any(|root| root == x509::unpadded(der))
 }
 
 /// Finds the pinned VCEK for the report's chip and firmware. A VLEK names no chip, so it must come with the evidence.
@@ -96,12 +103,17 @@ fn pinned<'p>(report: &Report, key: SigningKey, pool: &'p X509Pool) -> Option<&'
     if key == SigningKey::Vlek {
         return None;
     }
+    pool.certificates.iter().map(Vec::as_slice).find(|der| is_vcek_of(report, der))
+}
+
+/// Whether `der` claims to be the VCEK of the report's chip and firmware.
+fn is_vcek_of(report: &Report, der: &[u8]) -> bool {
     let products = match report.cpuid {
         Some(cpuid) => Product::of_cpuid(cpuid.family, cpuid.model).into_iter().collect(),
         // Only these products existed with report version 2.
         None => vec![Product::Milan, Product::Genoa],
     };
-    let fits = |der: &[u8], product: Product| {
+    let fits = |product: Product| {
         let (id, _) = report.chip_id.split_at_checked(product.hardware_id_bytes())?;
         // A cheap filter avoids parsing hundreds of certificates.
         der.windows(id.len()).any(|window| window == id).then_some(())?;
@@ -109,6 +121,14 @@ fn pinned<'p>(report: &Report, key: SigningKey, pool: &'p X509Pool) -> Option<&'
         let vek = Vek::read(&certificate, product).ok()?;
         (vek.is_of_chip(&report.chip_id) && Tcb::of(report.reported_tcb, product) == Some(vek.tcb)).then_some(())
     };
-    let found = pool.certificates.iter().find(|der| products.iter().any(|product| fits(der, *product).is_some()));
-    found.map(Vec::as_slice)
+    products.into_iter().any(|product| fits(product).is_some())
+}
+
+/// The pool's VCEK or VLEK certificate, if it has exactly one.
+pub(super) fn only_vek(pool: &X509Pool) -> Option<&Vec<u8>> {
+    let is_vek = |der: &[u8]| {
+        x509::parse(der, CHAIN).is_ok_and(|certificate| Product::ALL.into_iter().any(|product| Vek::read(&certificate, product).is_ok()))
+    };
+    let mut found = pool.certificates.iter().filter(|der| is_vek(der));
+    found.next().filter(|_| found.next().is_none())
 }

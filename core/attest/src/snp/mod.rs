@@ -22,18 +22,18 @@ use dstack_protocol::{TcbStatus, UnixMillis};
 pub use endorsement::Endorsement;
 pub use mr_config::{DOCUMENT_BYTES_MAX, host_data};
 pub use policy::SigningKey;
-pub use product::{Product, Tcb};
+pub use product::{ChipTcb, Product, Tcb};
 pub use report::{Cpuid, Firmware, REPORT_BYTES, Report, SignedReport};
 pub use vek::claimed_chip;
 
 pub(crate) use guest::{Guest, verify_guest};
 
 use self::{
-    endorsement::CHAIN,
+    endorsement::{CHAIN, Presented},
     vek::{Vek, common_name},
 };
 use crate::{
-    AttestError, Check, Trace, Vendor, VerifyContext,
+    AttestError, Check, Class, TcbFacts, Trace, Vendor, VerifyContext,
     x509::{self, KeyKind, Path, Revocation, Rules, SignatureAlgorithm, Untrusted},
 };
 
@@ -48,8 +48,8 @@ pub static CHECKS: &[&Check] = &[
     &checks::ENDORSEMENT,
     &checks::CHAIN,
     &checks::PRODUCT,
-    &checks::SIGNATURE,
     &checks::CHIP,
+    &checks::SIGNATURE,
     &checks::REPORTED_TCB,
     &checks::RESERVED,
     &checks::DEBUG,
@@ -112,6 +112,15 @@ impl VerifiedReport {
         }
     }
 
+    /// The processor and its TCB versions. `None` for a report of version 2, which names no processor.
+    #[must_use]
+    pub fn chip_tcb(&self) -> Option<ChipTcb> {
+        let Cpuid { family, model, stepping } = self.report.cpuid?;
+        let read = |raw| Tcb::of(raw, self.product);
+        let versions = [self.reported_tcb, read(self.report.committed_tcb)?, read(self.report.launch_tcb)?];
+        Some(ChipTcb { cpuid: product::signature(family.into(), model.into(), stepping.into()), versions })
+    }
+
     /// Id of the signed statement: [`dstack_protocol::binding::statement_id`].
     #[must_use]
     pub const fn statement_id(&self) -> [u8; 32] {
@@ -154,6 +163,23 @@ pub fn verify(
     verify_signed(signed, key, endorsement, context, trace)
 }
 
+/// Verifies a report that comes without certificates, and its TCB. The collateral must hold the report's VCEK, or its VLEK and no other
+/// VEK. The caller must check report data, measurement and privilege level.
+///
+/// # Errors
+/// As [`verify`], and [`AttestError::TcbStatus`].
+pub fn verify_bare(report: &[u8], context: &VerifyContext<'_>, trace: &Trace) -> Result<VerifiedReport, AttestError> {
+    let signed = SignedReport::parse_traced(report, trace)?;
+    let key = signing_key(&signed.report, context, trace)?;
+    trace.enter(&checks::ENDORSEMENT);
+    let pool = context.collateral.x509();
+    let presented = Presented::find(endorsement::only_vek(pool).cloned().as_slice(), &signed.report, key, pool, context.roots)?;
+    let verified = verify_signed(signed, key, &presented.as_endorsement(), context, trace)?;
+    trace.enter(&checks::TCB_STATUS);
+    context.tcb.evaluate(&TcbFacts { status: verified.tcb_status(), ..TcbFacts::none() }, context.now)?;
+    Ok(verified)
+}
+
 /// Returns the kind of signing key that an unverified report claims, if it is accepted.
 fn signing_key(report: &Report, context: &VerifyContext<'_>, trace: &Trace) -> Result<SigningKey, AttestError> {
     trace.enter(&checks::SIGNING_KEY);
@@ -163,9 +189,8 @@ fn signing_key(report: &Report, context: &VerifyContext<'_>, trace: &Trace) -> R
     }
     match SigningKey::of(report) {
         None => Err(AttestError::Field { field: "signing key", why: "neither a VCEK nor a VLEK" }),
-        Some(SigningKey::Vlek) if !context.tcb.accepts_vlek() => {
-            Err(AttestError::GuestPolicy { why: "signed by a VLEK, which the policy does not take" })
-        }
+        Some(SigningKey::Vlek) if !context.tcb.accepts_vlek() => Err(AttestError::GuestPolicy { why: crate::error::VLEK_REFUSED }),
+        Some(SigningKey::Vcek) if report.chip_id == [0; 64] => Err(AttestError::ChipId { why: "the host masks the chip's id" }),
         Some(key) => Ok(key),
     }
 }
@@ -184,20 +209,16 @@ fn verify_signed(
         other => other,
     })?;
     trace.enter(&checks::PRODUCT);
-    let (product, vek) = product_of(&path, key)?;
+    let (product, vek) = product_of(&path)?;
+    // This precedes the signature: under the certificate of another key, a genuine report would look forged.
+    trace.enter(&checks::CHIP);
+    require_certificate_of(&signed.report, key, &vek, product)?;
     trace.enter(&checks::SIGNATURE);
     let statement_id = signed.verify(path.key()?.bytes())?;
 
     let report = signed.report;
-    trace.enter(&checks::CHIP);
-    if report.cpuid.is_some_and(|cpuid| Product::of_cpuid(cpuid.family, cpuid.model) != Some(product)) {
-        return Err(AttestError::ChipId { why: "the processor is of another product than its root" });
-    }
-    if !vek.is_of_chip(&report.chip_id) {
-        return Err(AttestError::ChipId { why: "the certificate names another chip" });
-    }
     trace.enter(&checks::REPORTED_TCB);
-    let reported_tcb = check_versions(&report, &vek, product)?;
+    let reported_tcb = check_versions(&report, product)?;
     policy::check(&report, trace)?;
     Ok(VerifiedReport {
         report,
@@ -245,29 +266,43 @@ fn walk<'e, 'r: 'e>(endorsement: &Endorsement<'e>, context: &VerifyContext<'r>) 
 }
 
 /// Determines the product. The names on the path must agree on it and match the kind of signing key.
-fn product_of(path: &Path<'_, '_>, key: SigningKey) -> Result<(Product, Vek), AttestError> {
+fn product_of(path: &Path<'_, '_>) -> Result<(Product, Vek), AttestError> {
     let invalid = |why| AttestError::ChainInvalid { chain: CHAIN, why };
     let root = x509::parse(path.root().der(), CHAIN)?;
     let product = common_name(root.subject()).and_then(Product::of_root).ok_or(invalid("the root is of no product of AMD's"))?;
     let vek = Vek::read(path.leaf(), product)?;
-    let issuer = match key {
+    let issuer = match vek.kind {
         SigningKey::Vcek => format!("SEV-{}", product.name()),
         SigningKey::Vlek => format!("SEV-VLEK-{}", product.name()),
     };
-    if vek.kind != key || path.intermediates() != 1 || common_name(path.leaf().issuer()) != Some(&issuer) {
-        return Err(invalid("of another kind of key than the report names"));
+    if path.intermediates() != 1 || common_name(path.leaf().issuer()) != Some(&issuer) {
+        return Err(invalid("the issuer is not the one for this kind of key"));
     }
     Ok((product, vek))
 }
 
-fn check_versions(report: &Report, vek: &Vek, product: Product) -> Result<Tcb, AttestError> {
+/// Requires that `vek` certifies the key that the report names: of its kind, product, chip and reported TCB.
+fn require_certificate_of(report: &Report, key: SigningKey, vek: &Vek, product: Product) -> Result<(), AttestError> {
+    let (class, why) = if vek.kind != key {
+        (Class::BindingChipId, "of another kind of key")
+    } else if report.cpuid.is_some_and(|cpuid| Product::of_cpuid(cpuid.family, cpuid.model) != Some(product)) {
+        (Class::BindingChipId, "of another product")
+    } else if !vek.is_of_chip(&report.chip_id) {
+        (Class::BindingChipId, "of another chip")
+    } else if Tcb::of(report.reported_tcb, product) != Some(vek.tcb) {
+        (Class::BindingTcb, "of other firmware versions")
+    } else {
+        return Ok(());
+    };
+    let (chip_id, reported_tcb) = (hex::encode(report.chip_id), hex::encode(report.reported_tcb));
+    Err(AttestError::VekMismatch { class, why, chip_id, reported_tcb, vlek: key == SigningKey::Vlek })
+}
+
+fn check_versions(report: &Report, product: Product) -> Result<Tcb, AttestError> {
     let refused = |why| Err(AttestError::FirmwareVersion { why });
     let read = |raw| Tcb::of(raw, product).ok_or(AttestError::Field { field: "tcb version", why: "reserved bytes are set" });
     let (current, reported, committed) = (read(report.current_tcb)?, read(report.reported_tcb)?, read(report.committed_tcb)?);
     read(report.launch_tcb)?;
-    if reported != vek.tcb {
-        return refused("the certificate stands for others than the reported ones");
-    }
     if !reported.at_most(&current) {
         return refused("the reported ones are above the running ones");
     }

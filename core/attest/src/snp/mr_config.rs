@@ -1,6 +1,8 @@
 //! MrConfigV3: the guest identity document that HOST_DATA binds.
 //!
-//! Source: dstack/attestation.md §5.5 and 9 (MrConfigV3), 7 (`key_provider_info`).
+//! Source: dstack/attestation.md §5.5 and 9 (MrConfigV3), 7 (`key_provider_info`); dstack/0.6.7.md §11.
+
+use std::collections::BTreeMap;
 
 use dstack_protocol::AppId;
 use serde::{Deserialize, Serialize};
@@ -22,10 +24,11 @@ pub(crate) struct MrConfig {
     pub(crate) instance_id: Vec<u8>,
     /// `{"name":…,"id":…}`, or empty without a provider.
     pub(crate) key_provider: Vec<u8>,
+    pub(crate) gpu_policy_hash: Option<[u8; 32]>,
+    pub(crate) app_epoch: Option<u32>,
 }
 
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
 struct Raw {
     version: u32,
     app_id: Option<String>,
@@ -35,6 +38,10 @@ struct Raw {
     key_provider_id: Option<String>,
     instance_id: Option<String>,
     init_script_hashes: Option<Vec<String>>,
+    /// Name and type of this member are a guess (dstack/0.6.7.md §15).
+    app_epoch: Option<u32>,
+    #[serde(flatten)]
+    unknown: BTreeMap<String, serde::de::IgnoredAny>,
 }
 
 #[derive(Serialize)]
@@ -73,12 +80,16 @@ impl MrConfig {
         if raw.version != 3 {
             return Err(AttestError::UnsupportedVersion { part: PART, got: raw.version.into() });
         }
-        for digest in raw.gpu_policy_hash.iter().chain(raw.init_script_hashes.iter().flatten()) {
-            fixed::<32>(digest, "hashes of the mr-config document")?;
+        if let Some(name) = raw.unknown.keys().next() {
+            return Err(AttestError::UnknownMember { part: PART, name: name.chars().take(64).collect() });
+        }
+        for digest in raw.init_script_hashes.iter().flatten() {
+            fixed::<32>(digest, "init_script_hashes")?;
         }
         let id = raw.key_provider_id.as_deref().unwrap_or_default();
         hex::decode(id).map_err(|_| AttestError::Field { field: "key_provider_id", why: "not hex" })?;
-        let key_provider = match raw.key_provider.as_deref() {
+        // The provider that documents call `local` is `local-sgx` in `key_provider_info`.
+        let key_provider = match raw.key_provider.as_deref().map(|name| if name == "local" { "local-sgx" } else { name }) {
             None => Vec::new(),
             Some(name) => serde_json::to_vec(&KeyProvider { name, id })
                 .map_err(|_| AttestError::Field { field: "key_provider", why: "cannot be written as json" })?,
@@ -92,6 +103,8 @@ impl MrConfig {
             compose_hash: raw.compose_hash.map(|hash| fixed(&hash, "compose_hash")).transpose()?,
             instance_id,
             key_provider,
+            gpu_policy_hash: raw.gpu_policy_hash.map(|hash| fixed(&hash, "gpu_policy_hash")).transpose()?,
+            app_epoch: raw.app_epoch,
         })
     }
 }
@@ -128,7 +141,17 @@ mod tests {
         assert_eq!((read.compose_hash, read.instance_id), (Some([0x44; 32]), vec![0x22; 20]));
         assert_eq!(read.key_provider, br#"{"name":"kms","id":"aa01"}"#);
         let bare = MrConfig::parse(r#"{"version":3}"#).unwrap();
-        assert_eq!(bare, MrConfig { app_id: None, compose_hash: None, instance_id: vec![], key_provider: vec![] });
+        assert_eq!(
+            bare,
+            MrConfig {
+                app_id: None,
+                compose_hash: None,
+                instance_id: vec![],
+                key_provider: vec![],
+                gpu_policy_hash: None,
+                app_epoch: None
+            }
+        );
     }
 
     #[test]
@@ -143,10 +166,11 @@ mod tests {
     #[test]
     fn refuses_documents_of_another_shape() {
         let malformed = Err(AttestError::Malformed { part: PART, why: "not an object of its members" });
-        for text in ["", "[]", r#"{"version":3,"x":1}"#, r#"{"app_id":"11"}"#, r#"{"version":3,"version":3}"#, r#"{"version":3} "x""#] {
+        for text in ["", "[]", r#"{"app_id":"11"}"#, r#"{"version":3,"version":3}"#, r#"{"version":3} "x""#] {
             assert_eq!(MrConfig::parse(text), malformed, "{text}");
         }
         assert_eq!(MrConfig::parse(r#"{"version":2}"#), Err(AttestError::UnsupportedVersion { part: PART, got: 2 }));
+        assert_eq!(MrConfig::parse(r#"{"version":3,"x":1}"#), Err(AttestError::UnknownMember { part: PART, name: "x".to_owned() }));
         for (member, value) in [("app_id", "11"), ("compose_hash", APP), ("instance_id", COMPOSE)] {
             let refused = MrConfig::parse(&format!(r#"{{"version":3,"{member}":"{value}"}}"#));
             assert_eq!(refused, Err(AttestError::Field { field: member, why: "not hex of its size" }));

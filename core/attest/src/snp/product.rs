@@ -52,7 +52,7 @@ impl Product {
 }
 
 /// Security version numbers of the firmware, component by component.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Tcb {
     /// Firmware of the FMC; `None` before Turin.
     pub fmc: Option<u8>,
@@ -64,6 +64,20 @@ pub struct Tcb {
     pub snp: u8,
     /// Lowest microcode patch level of all cores.
     pub microcode: u8,
+}
+
+/// The facts of a report that a list of minimum TCBs judges (dstack/0.6.7.md §9).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct ChipTcb {
+    /// EAX of CPUID function 1.
+    pub cpuid: u32,
+    /// The reported, the committed and the launch TCB.
+    pub versions: [Tcb; 3],
+}
+
+/// AMD CPUID specification (25481), Fn0000_0001_EAX, for families above 0xf.
+pub(super) const fn signature(family: u32, model: u32, stepping: u32) -> u32 {
+    (family.saturating_sub(0xf) << 20) | ((model >> 4) << 16) | (0xf << 8) | ((model & 0xf) << 4) | stepping
 }
 
 impl Tcb {

@@ -15,6 +15,7 @@ const TEE_TYPE_TDX: u32 = 0x81;
 const KEY_TYPE_ECDSA_P256: u16 = 2;
 const CERTIFICATION_TYPE_PCK_CHAIN: u16 = 5;
 const CERTIFICATION_TYPE_QE_REPORT: u16 = 6;
+/// The format allows any length, but Intel's quoting library writes 32 bytes and dstack's verifier accepts no other.
 const QE_AUTHENTICATION_BYTES: usize = 32;
 const QE_VENDOR_INTEL: [u8; 16] = [0x93, 0x9a, 0x72, 0x33, 0xf7, 0x9c, 0x4c, 0xa9, 0x94, 0x0a, 0x0d, 0xb3, 0x95, 0x7f, 0x06, 0x07];
 
@@ -161,6 +162,7 @@ impl<'a> Quote<'a> {
 
 impl<'a> SignatureData<'a> {
     fn parse(data: &mut Reader<'a>) -> Result<Self, AttestError> {
+        let size = data.remaining();
         let signature = data.array()?;
         let attestation_key = data.array()?;
         if data.u16()? != CERTIFICATION_TYPE_QE_REPORT {
@@ -168,7 +170,7 @@ impl<'a> SignatureData<'a> {
         }
         let outer_size = data.u32()? as usize;
         let mut outer = Reader::new(data.claimed(outer_size, "outer certification data")?, "outer certification data");
-        finished(data, "quote signature data")?;
+        finished(data, "quote signature data", size)?;
 
         let qe_report_bytes = outer.take(384)?;
         let qe_report = parse_qe_report(&mut Reader::new(qe_report_bytes, "qe report"))?;
@@ -176,8 +178,8 @@ impl<'a> SignatureData<'a> {
         let authentication_size = usize::from(outer.u16()?);
         let qe_authentication = outer.claimed(authentication_size, "qe authentication data")?;
         if authentication_size != QE_AUTHENTICATION_BYTES {
-            let (length_bytes, limit_bytes) = (authentication_size, QE_AUTHENTICATION_BYTES);
-            return Err(AttestError::Length { part: "qe authentication data", length_bytes, limit_bytes });
+            let (length_bytes, expected_bytes) = (authentication_size, QE_AUTHENTICATION_BYTES);
+            return Err(AttestError::Size { part: "qe authentication data", length_bytes, expected_bytes });
         }
         let inner_type = outer.u16()?;
         if inner_type != CERTIFICATION_TYPE_PCK_CHAIN {
@@ -185,17 +187,17 @@ impl<'a> SignatureData<'a> {
         }
         let chain_size = outer.u32()? as usize;
         let pck_chain_pem = outer.claimed(chain_size, "certification data")?;
-        finished(&outer, "outer certification data")?;
+        finished(&outer, "outer certification data", outer_size)?;
 
         Ok(Self { signature, attestation_key, qe_report_bytes, qe_report, qe_report_signature, qe_authentication, pck_chain_pem })
     }
 }
 
 /// Refuses a length field that covers more than its content.
-const fn finished(reader: &Reader<'_>, part: &'static str) -> Result<(), AttestError> {
+const fn finished(reader: &Reader<'_>, part: &'static str, length_bytes: usize) -> Result<(), AttestError> {
     match reader.remaining() {
         0 => Ok(()),
-        left => Err(AttestError::Length { part, length_bytes: left, limit_bytes: 0 }),
+        left => Err(AttestError::Size { part, length_bytes, expected_bytes: length_bytes.saturating_sub(left) }),
     }
 }
 
@@ -234,7 +236,7 @@ fn parse_v5_descriptor(reader: &mut Reader<'_>) -> Result<(u16, usize), AttestEr
         other => return Err(AttestError::UnsupportedVersion { part: "quote body", got: u64::from(other) }),
     };
     if size != expected {
-        return Err(AttestError::Length { part: "quote body", length_bytes: size, limit_bytes: expected });
+        return Err(AttestError::Size { part: "quote body", length_bytes: size, expected_bytes: expected });
     }
     Ok((body_type, size))
 }
@@ -341,7 +343,16 @@ mod tests {
         let at = HEADER_BYTES + BODY_TD_1_0_BYTES;
         bytes[at] += 1;
         bytes.push(0);
-        assert_eq!(Quote::parse(&bytes), Err(AttestError::Length { part: "quote signature data", length_bytes: 1, limit_bytes: 0 }));
+        assert_eq!(Quote::parse(&bytes), Err(AttestError::Size { part: "quote signature data", length_bytes: 623, expected_bytes: 622 }));
+    }
+
+    #[test]
+    fn the_refusal_of_short_authentication_data_states_the_rule() {
+        let mut bytes = quote_v4();
+        let at = bytes.len() - 6 - 32 - 2;
+        bytes[at] = 0;
+        let told = Quote::parse(&bytes).unwrap_err().explain();
+        assert_eq!((told.expected.as_str(), told.got.as_str()), ("exactly 32 bytes of qe authentication data", "0 bytes"));
     }
 
     #[test]

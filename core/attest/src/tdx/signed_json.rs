@@ -119,7 +119,7 @@ impl VerifiedQeIdentity {
         self.check_kind()?;
         let [flags, ..] = report.attributes;
         if flags & SGX_ATTRIBUTE_DEBUG != 0 {
-            return Err(AttestError::Debug);
+            return Err(AttestError::QeDebug);
         }
         if report.mr_signer != identity.mrsigner {
             return Err(mismatch("another signer"));
@@ -196,7 +196,7 @@ mod tests {
         assert_eq!(refused(|_| {}), Ok(()));
         // Bits outside the mask may differ.
         assert_eq!(refused(|report| report.attributes[15] = 1), Ok(()));
-        assert_eq!(refused(|report| report.attributes[0] |= SGX_ATTRIBUTE_DEBUG), Err(AttestError::Debug));
+        assert_eq!(refused(|report| report.attributes[0] |= SGX_ATTRIBUTE_DEBUG), Err(AttestError::QeDebug));
         let mismatch = |why| Err(AttestError::CollateralMismatch { part: QE_IDENTITY, why });
         assert_eq!(refused(|report| report.mr_signer[0] ^= 1), mismatch("another signer"));
         assert_eq!(refused(|report| report.isv_prod_id = 1), mismatch("another product id"));

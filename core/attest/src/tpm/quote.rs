@@ -108,8 +108,8 @@ impl<'a> Quote<'a> {
 fn selections(reader: &mut Reader<'_>) -> Result<Vec<PcrSet>, AttestError> {
     let count = reader.u32_be()?;
     if count > SELECTIONS_MAX {
-        let (length_bytes, limit_bytes) = (count as usize, SELECTIONS_MAX as usize);
-        return Err(AttestError::Length { part: "pcr selections", length_bytes, limit_bytes });
+        let (count, count_max) = (count as usize, SELECTIONS_MAX as usize);
+        return Err(AttestError::Count { part: "pcr selections", count, count_max });
     }
     let mut sets: Vec<PcrSet> = Vec::new();
     for _ in 0..count {

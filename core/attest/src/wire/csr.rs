@@ -300,7 +300,7 @@ mod tests {
         }
         let mut many = request(CertificateEvidence::Versioned(attestation(&[])));
         many.config.alt_names = vec![String::new(); ALT_NAMES_MAX + 1];
-        assert!(matches!(CertificateRequest::decode(2, &many.encode()), Err(CsrError::Wire(AttestError::Length { .. }))));
+        assert!(matches!(CertificateRequest::decode(2, &many.encode()), Err(CsrError::Wire(AttestError::Count { .. }))));
     }
 
     #[test]

@@ -34,7 +34,7 @@ pub(super) fn parse(json: &[u8]) -> Result<Vec<TdxEvent>, AttestError> {
     let malformed = |_| AttestError::Malformed { part: PART, why: "not a JSON array of events" };
     let events: Vec<JsonEvent<'_>> = serde_json::from_slice(json).map_err(malformed)?;
     if events.len() > EVENTS_MAX {
-        return Err(AttestError::Length { part: PART, length_bytes: events.len(), limit_bytes: EVENTS_MAX });
+        return Err(AttestError::Count { part: PART, count: events.len(), count_max: EVENTS_MAX });
     }
     events.into_iter().map(event).collect()
 }

@@ -116,7 +116,7 @@ impl TdxEvent {
     /// Parses an event log in its JSON form: an array of objects with hex digests and payloads (extension `.2`).
     ///
     /// # Errors
-    /// [`AttestError::Length`] above [`ATTESTATION_BYTES_MAX`] or [`EVENTS_MAX`], [`AttestError::Malformed`] otherwise.
+    /// Class `parse.length` above [`ATTESTATION_BYTES_MAX`] or [`EVENTS_MAX`], [`AttestError::Malformed`] otherwise.
     pub fn parse_log(json: &[u8]) -> Result<Vec<Self>, AttestError> {
         event_json::parse(json)
     }

@@ -132,8 +132,8 @@ impl<'a> Reader<'a> {
     }
 
     fn check_count(&self, count: usize, part: &'static str) -> Result<(), AttestError> {
-        let limit_bytes = self.rest.len();
-        if count > limit_bytes { Err(AttestError::Length { part, length_bytes: count, limit_bytes }) } else { Ok(()) }
+        let count_max = self.rest.len();
+        if count > count_max { Err(AttestError::Count { part, count, count_max }) } else { Ok(()) }
     }
 
     /// An array of at most `count_max` items.
@@ -148,7 +148,7 @@ impl<'a> Reader<'a> {
         };
         self.check_count(count, part)?;
         if count > count_max {
-            return Err(AttestError::Length { part, length_bytes: count, limit_bytes: count_max });
+            return Err(AttestError::Count { part, count, count_max });
         }
         (0..count).map(|_| item(self)).collect()
     }
@@ -176,7 +176,7 @@ impl<'a> Reader<'a> {
             return Err(AttestError::Field { field: part, why: "not a map" });
         };
         if count > MEMBERS_MAX {
-            return Err(AttestError::Length { part, length_bytes: count, limit_bytes: MEMBERS_MAX });
+            return Err(AttestError::Count { part, count, count_max: MEMBERS_MAX });
         }
         let mut members: Vec<(&str, &[u8])> = Vec::with_capacity(count);
         for _ in 0..count {

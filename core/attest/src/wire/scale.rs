@@ -81,7 +81,7 @@ impl<'a> Reader<'a> {
         let count = self.compact(part)?;
         let limit = count_max.min(self.rest.len() / item_bytes_min.max(1));
         if count > limit {
-            return Err(AttestError::Length { part, length_bytes: count, limit_bytes: limit });
+            return Err(AttestError::Count { part, count, count_max: limit });
         }
         (0..count).map(|_| item(self)).collect()
     }
@@ -143,7 +143,7 @@ mod tests {
     #[test]
     fn a_count_beyond_the_input_is_refused_before_any_item() {
         let mut reader = Reader::new(&[0xfe, 0xff, 0x01, 0x00, 1, 2]);
-        let refused = AttestError::Length { part: "events", length_bytes: 0x7fff, limit_bytes: 2 };
+        let refused = AttestError::Count { part: "events", count: 0x7fff, count_max: 2 };
         assert_eq!(reader.vec("events", 100_000, 1, |r| r.u8("event")), Err(refused));
     }
 }

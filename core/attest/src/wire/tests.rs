@@ -212,9 +212,9 @@ fn names_what_is_wrong_with_bad_encodings() {
     version[9] = 2;
     check(&version, AttestError::UnsupportedVersion { part: "attestation", got: 2 });
     // A count of 2^30-1 events in 5 bytes of input.
-    check(&[0, 0, 0, 0xfe, 0xff, 0xff, 0xff], AttestError::Length { part: "event_log", length_bytes: 0x3fff_ffff, limit_bytes: 0 });
+    check(&[0, 0, 0, 0xfe, 0xff, 0xff, 0xff], AttestError::Count { part: "event_log", count: 0x3fff_ffff, count_max: 0 });
     // An array of 2^32-1 in a member that is skipped.
-    check(b"\x81\xa1x\xdd\xff\xff\xff\xff", AttestError::Length { part: "attestation", length_bytes: 0xffff_ffff, limit_bytes: 0 });
+    check(b"\x81\xa1x\xdd\xff\xff\xff\xff", AttestError::Count { part: "attestation", count: 0xffff_ffff, count_max: 0 });
     check(b"\x82\xa1x\x01\xa1x\x01", AttestError::Malformed { part: "attestation", why: "a member occurs twice" });
     let oversized = vec![0; ATTESTATION_BYTES_MAX + 1];
     let limit_bytes = ATTESTATION_BYTES_MAX;

@@ -16,6 +16,7 @@ mod rules;
 
 pub use crl::CRL_BYTES_MAX;
 pub use key::{Key, KeyKind, SignatureAlgorithm};
+pub use names::unpadded;
 pub use path::{Path, Untrusted, build, walk};
 pub(crate) use pool_check::findings;
 pub use pool_check::{PoolFinding, PoolPart};

@@ -1,4 +1,4 @@
-//! Fast extraction of issuer and subject names from DER.
+//! Fast extraction of a certificate's names and extent from DER.
 //!
 //! It selects candidates from a pool without parsing every entry. The candidates are then fully parsed and verified.
 //!
@@ -8,6 +8,16 @@ const SEQUENCE: u8 = 0x30;
 const INTEGER: u8 = 0x02;
 /// `version` of a certificate, explicit tag 0.
 const VERSION: u8 = 0xa0;
+
+/// Removes the padding of a certificate that was read from a buffer of fixed size, such as a TPM's NV index.
+///
+/// Padding is a run of 0x00, or of 0xff as in erased memory. Any other input is returned unchanged, for the parser to refuse.
+#[must_use]
+pub fn unpadded(stored: &[u8]) -> &[u8] {
+    let mut fields = Fields(stored);
+    let certificate = fields.whole(SEQUENCE);
+    certificate.filter(|_| [0x00, 0xff].iter().any(|fill| fields.0.iter().all(|byte| byte == fill))).unwrap_or(stored)
+}
 
 /// Issuer and subject of a certificate, DER each, or `None` where the bytes are no certificate.
 pub(super) fn of_certificate(der: &[u8]) -> Option<(&[u8], &[u8])> {
@@ -74,6 +84,17 @@ mod tests {
         for root in TrustRoots::production().iter() {
             let (_, parsed) = X509Certificate::from_der(root.der()).unwrap();
             assert_eq!(of_certificate(root.der()), Some((parsed.issuer().as_raw(), parsed.subject().as_raw())));
+        }
+    }
+
+    #[test]
+    fn padding_is_found_by_the_length_and_not_by_the_last_bytes() {
+        let ends_in_zero = [SEQUENCE, 2, 7, 0];
+        for padding in [&[][..], &[0], &[0; 900], &[0xff; 3]] {
+            assert_eq!(unpadded(&[&ends_in_zero, padding].concat()), ends_in_zero);
+        }
+        for other in [&[][..], &[0; 4], &[SEQUENCE, 3, 0], &[SEQUENCE, 0, 0, 1], &[SEQUENCE, 0, 0, 0xff]] {
+            assert_eq!(unpadded(other), other);
         }
     }
 

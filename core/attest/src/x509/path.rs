@@ -93,7 +93,8 @@ pub fn walk<'a, 'r>(
     Ok(Path { leaf, intermediates: issuers.len(), root, earliest_expiry })
 }
 
-/// Returns the first valid path from `leaf` to a root of the rules' vendor or to a software root.
+/// Returns the first valid path from `leaf` to a root of the rules' vendor or to a software root. The certificates may be padded
+/// ([`super::unpadded`]).
 ///
 /// # Errors
 /// Classes `chain.*`, `time.*`, `sig.algorithm`, `parse.*`: of the last path tried, or why none could be built.
@@ -106,7 +107,7 @@ pub fn build<'a, 'r>(
 ) -> Result<Path<'a, 'r>, AttestError> {
     let lists = Lists::of(untrusted.crls);
     let mut search = Search { untrusted, roots, now, rules, lists: &lists, attempts: 0, refusal: None };
-    let mut upwards = vec![parse(leaf, rules.chain)?];
+    let mut upwards = vec![parse(names::unpadded(leaf), rules.chain)?];
     match search.climb(&mut upwards) {
         Some((root, earliest_expiry)) => {
             let intermediates = upwards.len().saturating_sub(1);
@@ -155,7 +156,7 @@ impl<'a, 'r> Search<'_, 'a, 'r> {
             if names::of_certificate(der).is_none_or(|(_, subject)| subject != issuer_name) {
                 continue;
             }
-            let Ok(candidate) = parse(der, rules.chain) else { continue };
+            let Ok(candidate) = parse(names::unpadded(der), rules.chain) else { continue };
             let known = upwards.iter().any(|above| above.as_ref() == candidate.as_ref());
             let top = upwards.last()?;
             let (wanted, has) = (crl::authority_key(top), crl::subject_key(&candidate));

@@ -1,9 +1,10 @@
 //! Path validation tests: this crate, openssl and webpki must accept and refuse the same chains.
 
 use dstack_certificates::CertificateError;
-use dstack_certificates::leaf::{AppLeaf, ServerLeaf};
+use dstack_certificates::leaf::AppLeaf;
 use dstack_certificates::path;
-use dstack_certificates::read::{AppLeafCertificate, Certificate, KmsServer, RootCa};
+use dstack_certificates::read::{AppLeafCertificate, Certificate, RootCa};
+use dstack_protocol::sign::ServerForm;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyUsagePurpose, SanType};
 
 use crate::support::{APP, NOW_S, Purpose, Root, key, openssl, webpki};
@@ -29,13 +30,6 @@ fn all_accept(chain: &[&[u8]], root: &RootCa, purpose: Purpose<'_>, now_s: u64) 
 fn all_refuse(chain: &[&[u8]], root: &RootCa, purpose: Purpose<'_>, now_s: u64) {
     let results = validate_with_all(chain, root, purpose, now_s);
     assert!(results.iter().all(Result::is_err), "{results:?}");
-}
-
-fn server(root: &Root, ca_hosts: &[&str], hosts: &[&str]) -> Result<(Vec<u8>, Vec<u8>), CertificateError> {
-    let ca = root.issuing_ca(ca_hosts);
-    let hosts = strings(hosts);
-    let leaf = ServerLeaf { key: key(9).public(), hosts: &hosts, attestation: None, serial: [0xff; 16] }.issue(&ca, &key(3))?;
-    Ok((leaf, ca.certificate().der().to_vec()))
 }
 
 /// Issues an app's leaf from default fields altered by `change`. The default lists are leaked, so that a test can replace any of them by a
@@ -68,27 +62,20 @@ fn app_leaf<'a>(root: &Root, change: impl FnOnce(&mut AppLeaf<'a>)) -> Result<Ve
 fn servers_of_a_node_are_trusted_under_the_root() {
     for root in Root::both() {
         let anchor = root.root_ca();
-        let (leaf, ca) = server(&root, &["10.0.0.1", "::1", "kms.example"], &["kms.example", "10.0.0.1", "::1"]).unwrap();
-        for host in ["kms.example", "10.0.0.1", "::1"] {
-            all_accept(&[&leaf, &ca], &anchor, Purpose::Server(host), NOW_S);
+        let server = root.server(ServerForm::Attested);
+        let (leaf, purpose) = ([server.der()], Purpose::Server("kms.example"));
+        for host in ["kms.example", "10.0.0.1", "2001:db8::7"] {
+            all_accept(&leaf, &anchor, Purpose::Server(host), NOW_S);
         }
-        let read = KmsServer::read(&leaf).unwrap();
-        assert_eq!(read.hosts(), ["kms.example", "10.0.0.1", "::1"]);
-        assert_eq!(read.certificate().usages(), (true, false));
-        assert_eq!(read.certificate().extension(8), None);
-        // The certificate is valid for seven days, including the hour before the request.
-        let (begin, end) = read.certificate().validity_s();
-        assert_eq!((begin, end), (NOW_S - 3600, NOW_S - 3600 + 7 * 86_400));
-        all_accept(&[&leaf, &ca], &anchor, Purpose::Server("kms.example"), begin);
-        all_accept(&[&leaf, &ca], &anchor, Purpose::Server("kms.example"), end - 1);
-        all_refuse(&[&leaf, &ca], &anchor, Purpose::Server("kms.example"), end + 1);
-        all_refuse(&[&leaf, &ca], &anchor, Purpose::Server("kms.example"), begin - 1);
-        // Chains without the CA, under another root, and with the wrong CA are refused.
-        all_refuse(&[&leaf], &anchor, Purpose::Server("kms.example"), NOW_S);
+        all_accept(&[root.server(ServerForm::Plain).der()], &anchor, purpose, NOW_S);
+        let (begin, end) = (NOW_S - 3600, NOW_S + 12 * 3600);
+        all_accept(&leaf, &anchor, purpose, begin);
+        all_accept(&leaf, &anchor, purpose, end - 1);
+        all_refuse(&leaf, &anchor, purpose, end + 1);
+        all_refuse(&leaf, &anchor, purpose, begin - 1);
         let [ed25519, p256] = Root::both();
         let other = if matches!(root, Root::P256(_)) { ed25519 } else { p256 };
-        all_refuse(&[&leaf, &ca], &other.root_ca(), Purpose::Server("kms.example"), NOW_S);
-        all_refuse(&[&leaf, root.app_ca().certificate().der()], &anchor, Purpose::Server("kms.example"), NOW_S);
+        all_refuse(&leaf, &other.root_ca(), purpose, NOW_S);
     }
 }
 
@@ -111,47 +98,21 @@ fn rogue(ca: &Certificate, by: u8, change: impl FnOnce(&mut CertificateParams)) 
 }
 
 #[test]
-fn a_nodes_ca_names_its_own_hosts_and_no_others() {
+fn s8_a_server_key_is_no_ca_no_client_and_no_other_host() {
     for root in Root::both() {
-        let anchor = root.root_ca();
-        assert!(matches!(server(&root, &["kms.example"], &["other.example"]), Err(CertificateError::Field { field: "hosts", .. })));
-        assert!(matches!(server(&root, &["kms.example"], &[]), Err(CertificateError::Field { field: "hosts", .. })));
-        // An attacker with the node's CA key signs leaves for arbitrary names.
-        let dns = |name: &str| SanType::DnsName(name.try_into().unwrap());
-        let ip = |text: &str| SanType::IpAddress(text.parse().unwrap());
-        let names_only = root.issuing_ca(&["kms.example"]);
-        let addresses_only = root.issuing_ca(&["10.0.0.1"]);
-        let six_only = root.issuing_ca(&["::1"]);
-        for (ca, name, host, fine) in [
-            (&names_only, dns("kms.example"), "kms.example", true),
-            (&names_only, dns("a.kms.example"), "a.kms.example", true),
-            (&names_only, dns("other.example"), "other.example", false),
-            (&names_only, dns("badkms.example"), "badkms.example", false),
-            (&names_only, ip("10.0.0.1"), "10.0.0.1", false),
-            (&names_only, ip("::1"), "::1", false),
-            (&addresses_only, ip("10.0.0.1"), "10.0.0.1", true),
-            (&addresses_only, ip("10.0.0.2"), "10.0.0.2", false),
-            (&addresses_only, ip("::1"), "::1", false),
-            (&addresses_only, dns("kms.example"), "kms.example", false),
-            (&six_only, ip("::1"), "::1", true),
-            (&six_only, ip("::2"), "::2", false),
-            (&six_only, ip("10.0.0.1"), "10.0.0.1", false),
-            (&six_only, dns("kms.example"), "kms.example", false),
-        ] {
-            let leaf = rogue(ca.certificate(), 3, |params| params.subject_alt_names = vec![name]);
-            let chain = [leaf.as_slice(), ca.certificate().der()];
-            if fine {
-                all_accept(&chain, &anchor, Purpose::Server(host), NOW_S);
-            } else {
-                all_refuse(&chain, &anchor, Purpose::Server(host), NOW_S);
-            }
+        let (anchor, server) = (root.root_ca(), root.server(ServerForm::Attested));
+        for purpose in [Purpose::Client, Purpose::Server("a.kms.example"), Purpose::Server("10.0.0.2")] {
+            let [_, openssl, webpki] = validate_with_all(&[server.der()], &anchor, purpose, NOW_S);
+            assert!(openssl.is_err() && webpki.is_err());
         }
+        let below = rogue(&server, 3, |params| params.subject_alt_names = vec![SanType::DnsName("kms.example".try_into().unwrap())]);
+        all_refuse(&[&below, server.der()], &anchor, Purpose::Server("kms.example"), NOW_S);
     }
 }
 
 /// A node that serves an app holds the app's CA key for a moment; a compromised node may keep it.
 #[test]
-fn s8_an_apps_ca_names_no_node_and_a_nodes_ca_signs_no_client() {
+fn s8_an_apps_ca_names_no_node() {
     for root in Root::both() {
         let anchor = root.root_ca();
         let ca = root.app_ca();
@@ -173,40 +134,22 @@ fn s8_an_apps_ca_names_no_node_and_a_nodes_ca_signs_no_client() {
                 all_refuse(&chain, &anchor, Purpose::Server(name), NOW_S);
             }
         }
-        let ca = root.issuing_ca(&["kms.example"]);
-        let client = rogue(ca.certificate(), 3, |params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth]);
-        all_refuse(&[&client, ca.certificate().der()], &anchor, Purpose::Client, NOW_S);
     }
 }
 
 #[test]
-fn no_ca_grows_below_a_nodes_or_an_apps() {
+fn no_ca_grows_below_an_apps() {
     for root in Root::both() {
-        let anchor = root.root_ca();
-        for (ca, by) in [(root.issuing_ca(&["kms.example"]).certificate().clone(), 3), (root.app_ca().certificate().clone(), 2)] {
-            let below = rogue(&ca, by, |params| {
-                params.is_ca = IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-                params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-                params.extended_key_usages.clear();
-                params.distinguished_name.push(DnType::OrganizationName, "x");
-            });
-            let below_read = Certificate::read(&below).unwrap();
-            let leaf = rogue(&below_read, 9, |params| params.subject_alt_names = vec![SanType::DnsName("kms.example".try_into().unwrap())]);
-            all_refuse(&[&leaf, &below, ca.der()], &anchor, Purpose::Server("kms.example"), NOW_S);
-        }
-        // A leaf cannot act as a CA.
-        let (leaf, ca) = server(&root, &["kms.example"], &["kms.example"]).unwrap();
-        let leaf_read = Certificate::read(&leaf).unwrap();
-        assert_eq!(leaf_read.ca(), None);
-        let names = |params: &mut CertificateParams| params.subject_alt_names = vec![SanType::DnsName("kms.example".try_into().unwrap())];
-        let mut issuer = CertificateParams::default();
-        issuer.distinguished_name = rcgen::DistinguishedName::new();
-        issuer.distinguished_name.push(DnType::CommonName, "kms.example");
-        let mut params = CertificateParams::default();
-        names(&mut params);
-        params.use_authority_key_identifier_extension = true;
-        let below = params.signed_by(key(8).public(), &Issuer::from_params(&issuer, key(9))).unwrap();
-        all_refuse(&[below.der(), &leaf, &ca], &anchor, Purpose::Server("kms.example"), NOW_S);
+        let ca = root.app_ca();
+        let below = rogue(ca.certificate(), 2, |params| {
+            params.is_ca = IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+            params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+            params.extended_key_usages.clear();
+            params.distinguished_name.push(DnType::OrganizationName, "x");
+        });
+        let below_read = Certificate::read(&below).unwrap();
+        let leaf = rogue(&below_read, 9, |params| params.subject_alt_names = vec![SanType::DnsName("web.example".try_into().unwrap())]);
+        all_refuse(&[&leaf, &below, ca.certificate().der()], &root.root_ca(), Purpose::Server("web.example"), NOW_S);
     }
 }
 
@@ -233,7 +176,7 @@ fn leaves_of_an_app_hang_under_its_own_ca() {
         let serving = app_leaf(&root, |leaf| leaf.client_auth = false).unwrap();
         let results = validate_with_all(&[&serving, ca.certificate().der()], &anchor, Purpose::Client, NOW_S);
         assert!(results[1].is_err() && results[2].is_err(), "{results:?}");
-        assert!(KmsServer::read(&leaf).is_err() && AppLeafCertificate::read(&server(&root, &["a"], &["a"]).unwrap().0).is_err());
+        assert!(AppLeafCertificate::read(root.server(ServerForm::Plain).der()).is_err());
     }
 }
 
@@ -268,16 +211,4 @@ fn an_app_asks_for_what_it_may_have() {
     assert!(matches!(dates(NOW_S + 60, NOW_S), Err(CertificateError::Field { field: "not_after", .. })));
     let unicode = strings(&["bücher.example"]);
     assert!(matches!(app_leaf(root, |leaf| leaf.alt_names = &unicode), Err(CertificateError::Build(_))));
-}
-
-#[test]
-fn a_key_that_is_not_the_cas_signs_nothing() {
-    let root = &Root::both()[0];
-    let hosts = strings(&["kms.example"]);
-    let server = key(9);
-    let leaf = ServerLeaf { key: server.public(), hosts: &hosts, attestation: Some(b"evidence"), serial: [1; 16] };
-    let ca = root.issuing_ca(&["kms.example"]);
-    assert!(matches!(leaf.issue(&ca, &key(4)), Err(CertificateError::BadSignature { .. })));
-    let with_evidence = leaf.issue(&ca, &key(3)).unwrap();
-    assert_eq!(Certificate::read(&with_evidence).unwrap().extension(8), Some(&b"evidence"[..]));
 }

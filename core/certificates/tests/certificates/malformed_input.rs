@@ -1,18 +1,16 @@
 //! Robustness tests: malformed and altered certificates are refused without a panic.
 
 use dstack_certificates::issue::check_stored;
-use dstack_certificates::read::{AppCa, AppLeafCertificate, Certificate, IssuingCa, KmsServer, RootCa};
+use dstack_certificates::read::{AppCa, AppLeafCertificate, Certificate, RootCa};
 use dstack_certificates::{identity, path};
 use dstack_protocol::Generation;
-use dstack_protocol::sign::SignObject;
+use dstack_protocol::sign::{ServerForm, SignObject};
 use proptest::prelude::*;
 
-use crate::support::{CLUSTER, NOW_S, Root, app_ca_object, issuing_object, row};
+use crate::support::{CLUSTER, NOW_S, Root, app_ca_object, row, server_object};
 
 fn read_all(bytes: &[u8]) {
     let _ = AppCa::read(bytes);
-    let _ = IssuingCa::read(bytes);
-    let _ = KmsServer::read(bytes);
     let _ = AppLeafCertificate::read(bytes);
     if let (Ok(root), Ok(certificate)) = (RootCa::read(bytes), Certificate::read(bytes)) {
         let _ = path::verify(&[&certificate], &root, NOW_S);
@@ -22,11 +20,9 @@ fn read_all(bytes: &[u8]) {
 #[test]
 fn no_flipped_bit_passes() {
     for root in Root::both() {
-        for row in [
-            row(8, app_ca_object()),
-            row(9, issuing_object(&["10.0.0.1", "kms.example"])),
-            row(7, SignObject::RootCa { generation: Generation(0) }),
-        ] {
+        for row in
+            [row(8, app_ca_object()), row(9, server_object(ServerForm::Attested)), row(7, SignObject::RootCa { generation: Generation(0) })]
+        {
             let good = root.certify(&row);
             for at in 0..good.len() {
                 for bit in 0..8 {
@@ -57,7 +53,7 @@ proptest! {
     fn changed_certificates_end_in_an_error_or_a_value(
         changes in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
     ) {
-        let mut bytes = Root::both()[1].issuing_ca(&["10.0.0.1", "kms.example"]).certificate().der().to_vec();
+        let mut bytes = Root::both()[1].app_ca().certificate().der().to_vec();
         for (at, value) in &changes {
             let at = at.index(bytes.len());
             bytes[at] = *value;

@@ -1,24 +1,23 @@
 //! Tests of the objects signed by the roots: fields, golden bytes, and checks of stored signatures.
 
 use dstack_certificates::issue::{APP_CA_S, ROOT_CA_S, assemble, check_stored, generation_statement, serial, to_be_signed};
-use dstack_certificates::read::{AppCa, Certificate, IssuingCa, RootCa};
+use dstack_certificates::read::{AppCa, Certificate, RootCa};
 use dstack_certificates::{CertificateError, PublicKey, identity};
 use dstack_protocol::codec::sha256;
 use dstack_protocol::genesis::CaAlgorithm;
-use dstack_protocol::sign::SignObject;
+use dstack_protocol::sign::{ServerForm, SignObject};
 use dstack_protocol::state::AskRow;
 use dstack_protocol::{ClusterId, Generation, NodeIndex, UnixMillis};
 
-use crate::support::{APP, CLUSTER, NOW_S, Root, app_ca_object, compressed, issuing_object, kms_hosts, row};
+use crate::support::{APP, CLUSTER, NOW_S, Root, app_ca_object, compressed, kms_hosts, row, server_object};
 
 fn rows() -> [AskRow; 3] {
-    let hosts = ["10.0.0.1", "kms.example"];
-    [row(7, SignObject::RootCa { generation: Generation(0) }), row(8, app_ca_object()), row(9, issuing_object(&hosts))]
+    [row(7, SignObject::RootCa { generation: Generation(0) }), row(8, app_ca_object()), row(9, server_object(ServerForm::Attested))]
 }
 
 /// All signers must build the same bytes, also after an update of the encoder library. The hashes were recorded on 2026-11-23, when openssl
-/// and webpki first accepted chains of these certificates. Those of the app CA and the issuing CA were recorded again on 2026-12-18, when
-/// the app CA was forbidden to certify the nodes' hosts and the issuing CA was restricted to server certificates.
+/// and webpki first accepted chains of these certificates. Those of the app CA were recorded again on 2026-12-18, when it was forbidden
+/// to certify the nodes' hosts, and those of the server certificate on 2026-12-25.
 #[test]
 fn what_is_signed_never_changes() {
     let hashes: Vec<String> = Root::both()
@@ -31,10 +30,10 @@ fn what_is_signed_never_changes() {
 const GOLDEN: [&str; 6] = [
     "2d4d407f5e80444881c142d9ece5e99ac33b09874b003de8d81c1f01188d3a97",
     "aa8c26244a00e7ec0f1855e0b6fe522000e8c941fad816d83a9b4e296cf201a4",
-    "50ea6ad9731984e8cdd1ade565ecd0ac90fd25006a5374356e9b9d2abcaf5ddc",
+    "56e0238d71257436c9069553c803ba23ad03ea8f1486fcaad52bd2855003d590",
     "96ad17ea67adfa1cd579fb6e5294d852f1450666ba902cfedc594d4e85eb9626",
     "b8ab5be4a6bb2bfc5efdcc7487835a588bb0b2253c18404114cb8a631b64395d",
-    "288c760aa2a6a93de9b3881883dcec5a337d9cd37588a4678e1ea636fb3b0548",
+    "e11fb1c14c1b720ae08826248a5180c3573d72faa3fcac06319cd594913f7fb4",
 ];
 
 #[test]
@@ -57,11 +56,10 @@ fn fields_are_those_of_the_reference() {
         assert_eq!(certificate.validity_s(), (NOW_S - 3600, NOW_S + APP_CA_S));
         assert_eq!(certificate.key_ids().1, anchor.certificate().key_ids().0);
 
-        let node = IssuingCa::read(&root.certify(&of_node)).unwrap();
-        let certificate = node.certificate();
-        assert_eq!((certificate.common_name(), certificate.ca()), ("Dstack KMS Node CA 3", Some(Some(0))));
-        assert_eq!((node.index(), node.hosts()), (3, &["10.0.0.1".to_owned(), "kms.example".to_owned()][..]));
-        assert_eq!((certificate.app_id(), certificate.usage()), (None, None));
+        let certificate = Certificate::read(&root.certify(&of_node)).unwrap();
+        assert_eq!((certificate.common_name(), certificate.ca()), ("Dstack KMS Node 3", None));
+        assert_eq!((certificate.app_id(), certificate.usage(), certificate.usages()), (None, Some("kms:rpc"), (true, false)));
+        assert_eq!((certificate.extension(8), root.server(ServerForm::Plain).extension(8)), (Some(&b"evidence"[..]), None));
         assert_eq!(certificate.key_ids().1, anchor.certificate().key_ids().0);
     }
 }
@@ -104,9 +102,9 @@ fn what_comes_back_is_what_was_asked_for() {
         let SignObject::AppCa { generation, app_id, .. } = of_app.object else { unreachable!() };
         let other_key = AskRow { object: SignObject::AppCa { generation, app_id, public_key: compressed(5) }, ..of_app };
         assert!(matches!(check(&other_key, &good), Err(CertificateError::Field { field: "public key", .. })));
-        // An issuing CA certificate for the app's key is refused as app CA, although key and position match.
-        let SignObject::IssuingCa { public_key, .. } = &mut of_node.object else { unreachable!() };
-        *public_key = compressed(2);
+        // A server certificate for the app's key is refused as app CA, although key and position match.
+        let SignObject::Server { request, .. } = &mut of_node.object else { unreachable!() };
+        request.public_key = compressed(2);
         let [_, of_app, _] = rows();
         let confused = root.certify(&AskRow { pos: of_app.pos, ..of_node });
         assert!(matches!(check(&of_app, &confused), Err(CertificateError::Field { field: "subject", .. })));

@@ -5,10 +5,10 @@ use std::process::Command;
 
 use dstack_certificates::issue::{assemble, to_be_signed};
 use dstack_certificates::pem;
-use dstack_certificates::read::{AppCa, IssuingCa, RootCa};
+use dstack_certificates::read::{AppCa, Certificate, RootCa};
 use dstack_certificates::{P256Key, PublicKey};
 use dstack_protocol::genesis::CaAlgorithm;
-use dstack_protocol::sign::{Basis, SignObject};
+use dstack_protocol::sign::{Basis, ServerForm, ServerRequest, SignObject};
 use dstack_protocol::state::AskRow;
 use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, UnixMillis};
 use dstack_secret::Secret;
@@ -41,9 +41,12 @@ pub(crate) fn app_ca_object() -> SignObject {
     SignObject::AppCa { generation: Generation(0), app_id: APP, public_key: compressed(2) }
 }
 
-pub(crate) fn issuing_object(hosts: &[&str]) -> SignObject {
-    let hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
-    SignObject::IssuingCa { generation: Generation(0), index: NodeIndex(3), public_key: compressed(3), hosts }
+pub(crate) fn server_object(form: ServerForm) -> SignObject {
+    let (hosts, evidence) = (kms_hosts().into_iter().collect(), b"evidence".to_vec());
+    SignObject::Server {
+        generation: Generation(0),
+        request: ServerRequest { index: NodeIndex(3), form, public_key: compressed(3), hosts, evidence },
+    }
 }
 
 /// Private key of root `ca`, for either algorithm.
@@ -99,8 +102,8 @@ impl Root {
         AppCa::read(&self.certify(&row(8, app_ca_object()))).unwrap()
     }
 
-    pub(crate) fn issuing_ca(&self, hosts: &[&str]) -> IssuingCa {
-        IssuingCa::read(&self.certify(&row(9, issuing_object(hosts)))).unwrap()
+    pub(crate) fn server(&self, form: ServerForm) -> Certificate {
+        Certificate::read(&self.certify(&row(9, server_object(form)))).unwrap()
     }
 }
 

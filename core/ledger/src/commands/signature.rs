@@ -9,8 +9,8 @@
 //! | root CA, env key | the state | once per generation |
 //! | app CA, app key | a release of class 0x05 or 0x03 in legacy mode, which the author combined | replaced by another node's release, until two seats stated the same key |
 //! | app key | the app's claim | replaces a release's key, once |
-//! | env key with a date | the state; date = log time | once in 60 s |
-//! | issuing CA | the author itself, own index, hosts that its seat was given | six in an hour |
+//! | env key or sealed env key with a date | the state; date = log time | once in 60 s |
+//! | server certificate | the author itself, own index, hosts that its seat was given | six of each form in an hour |
 //!
 //! A request records an intention and pins nothing. A signature does: it shows that `t` signers verified the guest behind a release or a
 //! claim. But only the combining node knows which key a release produced, and no other node can check that without learning the key. One
@@ -20,12 +20,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dstack_certificates::issue::check_stored;
 use dstack_certificates::{PublicKey, identity};
+use dstack_protocol::env::EnvFormat;
 use dstack_protocol::governance::Object;
-use dstack_protocol::limits::{BEACON_FRESH_MS_MAX, ENV_KEY_AT_EVERY_MS, INTENT_ROW_MS_MAX, ISSUING_ASKS_MAX, ISSUING_WINDOW_MS};
+use dstack_protocol::limits::{BEACON_FRESH_MS_MAX, INTENT_ROW_MS_MAX, SERVER_ASKS_MAX, SERVER_ASKS_WINDOW_MS};
 use dstack_protocol::release::{KeyClass, Mode};
-use dstack_protocol::sign::{Basis, SignAsk, SignKey, SignObject, Signed};
+use dstack_protocol::sign::{Basis, ServerRequest, SignAsk, SignKey, SignObject, Signed};
 use dstack_protocol::state::{AskRow, Blob, SignRow, SignedRow, State};
-use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, RefusalCode, Seat, UnixMillis};
+use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, Refusal, RefusalCode, Seat, UnixMillis};
 
 use crate::view::{self, verifies};
 
@@ -66,18 +67,18 @@ pub(crate) fn ask(state: &mut State, cluster_id: &ClusterId, ask: &SignAsk, pos:
         recent: Vec::new(),
         stated: BTreeSet::new(),
     });
-    if matches!(ask.object, SignObject::IssuingCa { .. }) {
-        row.recent.retain(|at| now.since(*at) < ISSUING_WINDOW_MS);
+    if matches!(ask.object, SignObject::Server { .. }) {
+        row.recent.retain(|at| now.since(*at) < SERVER_ASKS_WINDOW_MS);
         row.recent.push(now);
     }
     // A new request supersedes the pending ones of the same kind.
-    if matches!(ask.object, SignObject::IssuingCa { .. } | SignObject::EnvKeyAt { .. }) {
+    if matches!(ask.object, SignObject::Server { .. } | SignObject::EnvKeyAt { .. } | SignObject::SealedEnvKeyAt { .. }) {
         row.open.clear();
     }
     let asked = AskRow { pos, log_time: now, author: ask.author, object: ask.object.clone(), basis: ask.basis, attempts: 1 };
     row.open.insert(ask.author, asked);
     // Remove the rows of former nodes, which nothing renews.
-    state.signatures.retain(|key, _| !matches!(key, SignKey::IssuingCa(_, index) if !signers.keys.contains_key(index)));
+    state.signatures.retain(|key, _| !matches!(key, SignKey::Server(_, index, _) if !signers.keys.contains_key(index)));
     Ok(pos)
 }
 
@@ -108,9 +109,7 @@ fn repeated(state: &mut State, ask: &SignAsk) -> Option<u64> {
         asked.attempts = asked.attempts.saturating_add(1);
         return Some(asked.pos);
     }
-    // A node renews its issuing CA, maybe with the same key.
-    let renewed = matches!(ask.object, SignObject::IssuingCa { .. });
-    let signed = row.signed.as_ref().filter(|signed| signed.ask.object == ask.object && !renewed)?;
+    let signed = row.signed.as_ref().filter(|signed| signed.ask.object == ask.object)?;
     if is_release(signed.ask.basis) && is_release(ask.basis) && row.stated.len() < STATEMENTS {
         row.stated.extend(seat);
     }
@@ -149,36 +148,52 @@ fn check_basis(state: &State, ask: &SignAsk) -> Result<(), RefusalCode> {
                 _ => Ok(()),
             }
         }
-        (SignObject::EnvKey { app_id, envpub, generation }, Basis::State) => published(state, *generation, app_id, envpub),
-        (SignObject::EnvKeyAt { app_id, envpub, generation, timestamp_s }, Basis::State) => {
-            published(state, *generation, app_id, envpub)?;
-            if *timestamp_s != state.log_time.0 / 1000 {
-                return Err(RefusalCode::SignTimestamp);
-            }
-            let row = state.signatures.get(&ask.object.key());
-            let asked = row.into_iter().flat_map(|row| row.open.values().chain(row.signed.as_ref().map(|signed| &signed.ask)));
-            let last = asked.map(|asked| asked.log_time).max();
-            if last.is_some_and(|last| state.log_time.since(last) < ENV_KEY_AT_EVERY_MS) {
-                return Err(RefusalCode::SignTooSoon);
-            }
-            Ok(())
+        (SignObject::EnvKey { app_id, envpub, generation }, Basis::State) => {
+            published(state, EnvFormat::Encrypted, *generation, app_id, envpub)
         }
-        (SignObject::IssuingCa { index, public_key, hosts, .. }, Basis::State) => {
-            if *index != ask.author {
+        (SignObject::EnvKeyAt { app_id, envpub, generation, .. }, Basis::State) => {
+            published(state, EnvFormat::Encrypted, *generation, app_id, envpub)?;
+            check_date(state, &ask.object)
+        }
+        (SignObject::SealedEnvKeyAt { app_id, envpub, generation, .. }, Basis::State) => {
+            published(state, EnvFormat::Sealed, *generation, app_id, envpub)?;
+            check_date(state, &ask.object)
+        }
+        (SignObject::Server { request, .. }, Basis::State) => {
+            if request.index != ask.author {
                 return Err(RefusalCode::SignAuthor);
             }
-            let granted = view::seat_of(state, ask.author).map(|seat| state.hosts_of(seat)).unwrap_or_default();
-            if hosts.iter().any(|host| !granted.contains(host)) {
-                return Err(RefusalCode::HostNotGranted);
-            }
-            PublicKey::p256("issuing ca", public_key).map_err(|_| RefusalCode::Malformed)?;
-            let recent = state.signatures.get(&ask.object.key()).map(|row| row.recent.as_slice()).unwrap_or_default();
-            let counted = recent.iter().filter(|at| state.log_time.since(**at) < ISSUING_WINDOW_MS).count();
-            if counted >= ISSUING_ASKS_MAX { Err(RefusalCode::SignTooSoon) } else { Ok(()) }
+            check_server(state, request).map_err(|refusal| refusal.code)?;
+            PublicKey::p256("server", &request.public_key).map_err(|_| RefusalCode::Malformed)?;
+            may_renew(state, &ask.object)
         }
         (SignObject::Generation { .. }, _) => Err(RefusalCode::SignUnsupported),
         _ => Err(RefusalCode::SignBasis),
     }
+}
+
+/// Checks that the request is for a node in force and for hosts of its seat, and returns the seat. Signers repeat this on their latest
+/// state, so that a pending request does not outlast a decision of the operators.
+///
+/// # Errors
+/// [`RefusalCode::SignAuthor`], [`RefusalCode::HostNotGranted`].
+pub fn check_server(state: &State, request: &ServerRequest) -> Result<Seat, Refusal> {
+    let seat = view::seat_of(state, request.index).filter(|_| view::node_in_force(state, request.index));
+    let seat = seat.ok_or_else(|| Refusal::new(RefusalCode::SignAuthor, "a node in force", request.index.to_string()))?;
+    let granted = state.hosts_of(seat);
+    let Some(host) = request.hosts.iter().find(|host| !granted.contains(*host)) else { return Ok(seat) };
+    Err(Refusal::new(RefusalCode::HostNotGranted, format!("a host of seat {seat} ({})", Vec::from_iter(granted).join(" ")), host.clone()))
+}
+
+/// Checks that the root may sign `object`, and that the hourly limit leaves room for a request.
+///
+/// # Errors
+/// The code with which the log would reject the request.
+pub fn may_renew(state: &State, object: &SignObject) -> Result<(), RefusalCode> {
+    may_be_signed(state, object)?;
+    let recent = state.signatures.get(&object.key()).map(|row| row.recent.as_slice()).unwrap_or_default();
+    let counted = recent.iter().filter(|at| state.log_time.since(**at) < SERVER_ASKS_WINDOW_MS).count();
+    if counted >= SERVER_ASKS_MAX { Err(RefusalCode::SignTooSoon) } else { Ok(()) }
 }
 
 /// Checks that a node may report this app key from a release that it combined: the app has no key yet, or one that only a single other node
@@ -198,8 +213,15 @@ fn released(state: &State, intent_id: &[u8; 32], author: NodeIndex, app_id: &App
     if fits && state.log_time.since(row.log_time) <= INTENT_ROW_MS_MAX { Ok(()) } else { Err(RefusalCode::SignBasis) }
 }
 
-fn published(state: &State, generation: Generation, app_id: &AppId, envpub: &[u8; 32]) -> Result<(), RefusalCode> {
-    let known = state.env_key(generation, app_id).map_err(|refusal| refusal.code)?;
+fn check_date(state: &State, object: &SignObject) -> Result<(), RefusalCode> {
+    if object.timestamp_s() != Some(state.log_time.0 / 1000) {
+        return Err(RefusalCode::SignTimestamp);
+    }
+    if state.recently_dated(&object.key()).is_some() { Err(RefusalCode::SignTooSoon) } else { Ok(()) }
+}
+
+fn published(state: &State, format: EnvFormat, generation: Generation, app_id: &AppId, envpub: &[u8; 32]) -> Result<(), RefusalCode> {
+    let known = state.env_key_for(format, generation, app_id).map_err(|refusal| refusal.code)?;
     if known == *envpub { Ok(()) } else { Err(RefusalCode::SignPinned) }
 }
 
@@ -270,8 +292,8 @@ pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<()
         if row.stated.len() > STATEMENTS || row.stated.iter().any(|seat| !(1..=seats).contains(&seat.0)) {
             return Err("snapshot: a key is stated by others than two seats".to_owned());
         }
-        if row.recent.len() > ISSUING_ASKS_MAX {
-            return Err(format!("snapshot: {} issuing CAs of one node in an hour", row.recent.len()));
+        if row.recent.len() > SERVER_ASKS_MAX {
+            return Err(format!("snapshot: {} server certificates of one node in an hour", row.recent.len()));
         }
         if let Some(signed) = &row.signed {
             check(state, cluster_id, &signed.ask, &signed.bytes.0)

@@ -176,24 +176,22 @@ fn s6_a_revoked_seat_records_no_release() {
 fn s6_a_revoked_seat_gets_no_certificate() {
     let mut r = sign::Roots::new();
     assert_eq!(r.w.govern(ActionKind::Revoke, Object::Seat(Seat(3)), 0, vec![], 2), None);
-    let ask = r.w.sign_ask(2, &sign::issuing(3, 3), Basis::State);
-    assert!(r.w.code(&ask).is_some(), "accepted: the revoked node still asks for an issuing CA");
+    let ask = r.w.sign_ask(2, &sign::server(3, 3), Basis::State);
+    assert!(r.w.code(&ask).is_some(), "accepted: the revoked node still asks for a server certificate");
 }
 
 #[test]
-fn s8_a_seat_gets_no_ca_over_hosts_that_nobody_granted_it() {
+fn s8_a_seat_gets_no_certificate_for_hosts_that_nobody_granted_it() {
     let mut r = sign::Roots::new();
     let mut permitted = Vec::new();
     // A host of the tests' seat 1, the apps' gateway, a whole top-level domain: the genesis document grants seat 3 none of them.
     for host in ["kms-1.example", "gateway.example", "com"] {
-        let SignObject::IssuingCa { generation, index, public_key, .. } = sign::issuing(3, 3) else { unreachable!() };
-        let object = SignObject::IssuingCa { generation, index, public_key, hosts: vec![host.to_owned()] };
-        let ask = r.w.sign_ask(2, &object, Basis::State);
+        let ask = r.w.sign_ask(2, &sign::naming(3, 3, &[host]), Basis::State);
         if r.w.code(&ask).is_none() {
             permitted.push(host);
         }
     }
-    assert!(permitted.is_empty(), "seat 3 may issue certificates for {permitted:?}");
+    assert!(permitted.is_empty(), "seat 3 gets certificates for {permitted:?}");
 }
 
 /// Two of three nodes restart on devices without a key: they come back under new indices, vouched for, and hold no share.

@@ -18,7 +18,7 @@ impl World {
     }
 
     fn publish(&self, node: u16, number: u8, envpub: [u8; 32]) -> Command {
-        let body = EnvPubBody { app_id: APP, generation: GENERATION, attempt: number, envpub }.encode();
+        let body = EnvPubBody { app_id: APP, generation: GENERATION, attempt: number, envpub, sealed_envpub: [10; 32] }.encode();
         self.message(node, MessageKind::EnvPub, [0; 32], body)
     }
 
@@ -73,6 +73,8 @@ fn only_the_named_node_publishes_and_the_key_is_pinned() {
     assert_eq!(w.code(&w.publish(other, 1, [9; 32])), Some(RefusalCode::EnvNotNamed));
     assert_eq!(w.code(&w.publish(named, 2, [9; 32])), Some(RefusalCode::EnvNotNamed));
     assert_eq!(w.code(&w.publish(named, 1, [0; 32])), Some(RefusalCode::Malformed), "low order");
+    let low = EnvPubBody { app_id: APP, generation: GENERATION, attempt: 1, envpub: [9; 32], sealed_envpub: [0; 32] };
+    assert_eq!(w.code(&w.message(named, MessageKind::EnvPub, [0; 32], low.encode())), Some(RefusalCode::Malformed));
     let Command::Ceremony(mut forged) = w.publish(other, 1, [9; 32]) else { unreachable!() };
     forged.index = NodeIndex(named);
     assert_eq!(w.code(&Command::Ceremony(forged)), Some(RefusalCode::BadMessageSignature));

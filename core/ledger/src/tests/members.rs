@@ -72,14 +72,14 @@ const GATES: [Gate; 11] = [
         let command = w.recorded(vec![intent]);
         w.code(&command).is_none()
     }),
-    ("asks for an issuing CA", |w, n| w.code(&w.sign_ask(n, &sign::issuing(n as u16 + 1, 3), Basis::State)).is_none()),
+    ("asks for a server certificate", |w, n| w.code(&w.sign_ask(n, &sign::server(n as u16 + 1, 3), Basis::State)).is_none()),
     ("computes an env key", |w, n| {
         let attempt = EnvAttempt { app_id: APP, generation: GENERATION, attempt: 1, operator: None };
         w.code(&Command::Env(attempt));
         let rows = &mut w.machine.state.as_mut().unwrap().env_keys;
         let Some(row) = rows.get_mut(&(GENERATION, APP)) else { return false };
         row.combiner = NodeIndex(n as u16 + 1);
-        let body = EnvPubBody { app_id: APP, generation: GENERATION, attempt: 1, envpub: [9; 32] }.encode();
+        let body = EnvPubBody { app_id: APP, generation: GENERATION, attempt: 1, envpub: [9; 32], sealed_envpub: [10; 32] }.encode();
         let published = w.message(n as u16 + 1, MessageKind::EnvPub, [0; 32], body);
         w.code(&published).is_none()
     }),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use dstack_policy::provenance;
 use dstack_protocol::RootTag;
 use dstack_protocol::ceremony::{CeremonyKind, ComplainBody, JoinBody, Step};
-use dstack_protocol::limits::{EPOCHS_KEPT_MAX, REFRESH_EVERY_MS};
+use dstack_protocol::limits::{EPOCHS_KEPT_MAX, LOSS_REPORT_EVERY_MS, REFRESH_EVERY_MS};
 use dstack_threshold::dkg::{Checked, EncryptionKey, Stage};
 
 use super::*;
@@ -65,8 +65,11 @@ impl Nodes {
     }
 
     fn plan(&self, waited: Duration) -> Option<Command> {
+        self.plan_after(waited, &self.w.state().resharing.failures.keys().map(|index| (*index, waited)).collect())
+    }
+
+    fn plan_after(&self, waited: Duration, since_failure: &BTreeMap<NodeIndex, Duration>) -> Option<Command> {
         let (state, cluster_id) = (self.w.state(), &self.w.cluster_id);
-        let since_failure = &state.resharing.failures.keys().map(|index| (*index, waited)).collect();
         planner::next(&View {
             since_failure,
             state,
@@ -312,6 +315,51 @@ fn a_reported_loss_is_repaired_but_not_endlessly() {
 }
 
 #[test]
+fn a_node_that_lets_old_shares_pile_up_waits_ever_longer_to_report_a_loss() {
+    let mut nodes = Nodes::formed(3);
+    let intervals = [(); 7].map(|()| {
+        let (w, mut waited) = (&mut nodes.w, 0);
+        let report = w.message(1, MessageKind::Unready, epochs::active(w.state()).unwrap().inst, vec![]);
+        while w.code(&report).is_some() && waited < 99 {
+            w.machine.state.as_mut().unwrap().resharing.lost.get_mut(&NodeIndex(1)).unwrap().1.0 -= LOSS_REPORT_EVERY_MS;
+            waited += 1;
+        }
+        nodes.settle(A_MOMENT, NO_LIVE_OF_1);
+        waited
+    });
+    assert_eq!(intervals, [0, 1, 1, 1, 2, 4, 8]);
+    assert!(epochs::may_report_loss(nodes.w.state(), NodeIndex(2)));
+}
+
+#[test]
+fn the_failures_of_one_node_do_not_prolong_the_pause_of_another() {
+    let mut nodes = Nodes::formed(5);
+    nodes.restart(Seat(5));
+    // Four failures mean a pause of 8 s. The attempts of node 1 keep the leader from ever being idle for that long.
+    nodes.w.machine.state.as_mut().unwrap().resharing.failures = [(NodeIndex(1), 4), (NodeIndex(6), 4)].into();
+    let plan = |seconds| nodes.plan_after(A_MOMENT, &[(NodeIndex(1), A_MOMENT), (NodeIndex(6), Duration::from_secs(seconds))].into());
+    assert_eq!(plan(7), None);
+    assert!(matches!(plan(8), Some(Command::Open(open)) if open.holders == [2, 3, 4, 6].map(NodeIndex)));
+}
+
+/// The threshold is that of the genesis document, so only the number of holders can change.
+#[test]
+fn the_root_survives_every_number_of_holders_that_a_cluster_can_have() {
+    for (t, n) in [(2, 3), (3, 4), (3, 5), (4, 7)] {
+        let mut nodes = Nodes::formed(n);
+        let public_key = epochs::active(nodes.w.state()).unwrap().public_key.clone();
+        for holders in (t + 1..=n).flat_map(|fewer| [fewer, n]) {
+            let next = Epoch(nodes.w.state().epoch.0 + 1);
+            nodes.down = (1..=n - holders).map(Seat).collect();
+            (0..2).for_each(|_| nodes.age_by_a_day());
+            nodes.settle(A_MOMENT, HONEST);
+            let (row, oldest) = (epochs::active(nodes.w.state()).unwrap(), epochs::oldest_kept(nodes.w.state()));
+            assert_eq!((row.t, row.vks.len(), &row.public_key, oldest), (t, holders.into(), &public_key, next));
+        }
+    }
+}
+
+#[test]
 fn a_leader_cannot_reshare_to_a_weaker_scheme() {
     let mut nodes = Nodes::formed(5);
     nodes.restart(Seat(5));
@@ -345,7 +393,7 @@ fn a_repair_is_expected_only_with_t_dealers_that_the_state_knows() {
     nodes.restart(Seat(3));
     assert_eq!(attendance(&[1, 2, 3], &[]).margin(nodes.w.state()), Some(0), "seat 3 only claims to have a share");
     epochs::convict(nodes.w.machine.state.as_mut().unwrap(), NodeIndex(2));
-    assert_eq!(attendance(&[1, 2], &[3]).repairable(nodes.w.state()), [].into());
+    assert_eq!(attendance(&[1, 2], &[3]).repairable(nodes.w.state()), [Seat(3)].into(), "the planner would let node 2 deal");
 }
 
 #[test]

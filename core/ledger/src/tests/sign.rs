@@ -1,7 +1,7 @@
 //! Tests of signature requests and stored signatures.
 
 use dstack_protocol::governance::HostsBody;
-use dstack_protocol::sign::Signed;
+use dstack_protocol::sign::{ServerForm, ServerRequest, Signed};
 use dstack_protocol::state::AskRow;
 
 use super::*;
@@ -84,8 +84,8 @@ fn app_ca(byte: u8) -> SignObject {
     SignObject::AppCa { generation: GENERATION, app_id: APP, public_key: p256(byte) }
 }
 
-pub(super) fn issuing(node: u16, byte: u8) -> SignObject {
-    SignObject::IssuingCa { generation: GENERATION, index: NodeIndex(node), public_key: p256(byte), hosts: vec!["kms.example".into()] }
+pub(super) fn server(node: u16, byte: u8) -> SignObject {
+    naming(node, byte, &["kms.example"])
 }
 
 fn claim(byte: u8) -> Basis {
@@ -126,7 +126,7 @@ fn an_ask_is_its_authors_and_fresh() {
     assert_eq!(change(&|ask| ask.author = NodeIndex(2)), Some(RefusalCode::BadMessageSignature));
     assert_eq!(change(&|ask| ask.author = NodeIndex(9)), Some(RefusalCode::SignAuthor));
     assert_eq!(change(&|ask| ask.beacon_pos += 1), Some(RefusalCode::BadMessageSignature));
-    assert_eq!(change(&|ask| ask.object = issuing(1, 3)), Some(RefusalCode::BadMessageSignature));
+    assert_eq!(change(&|ask| ask.object = server(1, 3)), Some(RefusalCode::BadMessageSignature));
     assert_eq!(change(&|ask| ask.basis = claim(1)), Some(RefusalCode::BadMessageSignature));
     r.wait(120_001);
     assert_eq!(r.w.code(&Command::Sign(good)), Some(RefusalCode::BeaconStale));
@@ -249,10 +249,10 @@ fn s4_operators_have_a_wrongly_pinned_key_forgotten() {
         let right = if object == app_ca(9) { app_ca(1) } else { app_key(1) };
         assert_eq!(r.ask(2, &right, third), Err(RefusalCode::SignPinned));
     }
-    r.signed(1, &issuing(2, 2), Basis::State);
+    r.signed(1, &server(2, 2), Basis::State);
     let policy = r.state().apps[&APP].policy_hash;
     assert_eq!(r.w.govern(ActionKind::ForgetAppKeys, Object::App(APP), 1, vec![], 9), None);
-    assert_eq!(r.state().signatures.keys().copied().collect::<Vec<_>>(), [issuing(2, 2).key()], "of that app alone");
+    assert_eq!(r.state().signatures.keys().copied().collect::<Vec<_>>(), [server(2, 2).key()], "of that app alone");
     assert_eq!(r.state().apps[&APP].policy_hash, policy);
     r.signed(2, &app_ca(1), third);
     r.signed(2, &app_key(1), third);
@@ -267,7 +267,7 @@ fn s4_a_wrong_env_key_is_forgotten_with_the_rest_and_another_node_computes_it() 
     let attempt = |attempt| Command::Env(EnvAttempt { app_id: APP, generation: GENERATION, attempt, operator: None });
     let publish = |r: &Roots, attempt: u8, envpub: [u8; 32]| {
         let named = r.state().env_keys[&(GENERATION, APP)].combiner.0;
-        let body = EnvPubBody { app_id: APP, generation: GENERATION, attempt, envpub }.encode();
+        let body = EnvPubBody { app_id: APP, generation: GENERATION, attempt, envpub, sealed_envpub: [10; 32] }.encode();
         r.w.message(named, MessageKind::EnvPub, [0; 32], body)
     };
     assert_eq!(r.w.code(&attempt(1)), None);
@@ -338,6 +338,27 @@ fn revoked_apps_and_generations_get_no_signature() {
 }
 
 #[test]
+fn a_node_can_neither_choose_nor_withhold_what_is_signed_of_a_published_sealed_env_key() {
+    let mut r = Roots::new();
+    let envpub = r.w.publish_env(APP);
+    let now_s = r.state().log_time.0 / 1000;
+    let sealed = |envpub, timestamp_s| SignObject::SealedEnvKeyAt { generation: GENERATION, app_id: APP, envpub, timestamp_s };
+    for other in [[8; 32], envpub] {
+        assert_eq!(r.ask(0, &sealed(other, now_s), Basis::State), Err(RefusalCode::SignPinned));
+    }
+    assert_eq!(r.ask(0, &sealed([10; 32], now_s + 1), Basis::State), Err(RefusalCode::SignTimestamp));
+    // The first node takes this minute's request and never completes it.
+    let pos = r.ask(0, &sealed([10; 32], now_s), Basis::State).unwrap();
+    r.wait(30_000);
+    assert_eq!(r.ask(1, &sealed([10; 32], now_s + 30), Basis::State), Err(RefusalCode::SignTooSoon));
+    let due = |r: &Roots| r.state().dated_env_key(dstack_protocol::env::EnvFormat::Sealed, GENERATION, APP).unwrap();
+    let object = due(&r);
+    assert_eq!(r.signed(1, &object, Basis::State), pos);
+    r.wait(30_000);
+    assert_eq!(due(&r), sealed([10; 32], now_s + 60));
+}
+
+#[test]
 fn env_keys_are_signed_as_published_and_dated_by_the_log() {
     let mut r = Roots::new();
     let undated = |envpub| SignObject::EnvKey { generation: GENERATION, app_id: APP, envpub };
@@ -375,31 +396,34 @@ fn env_keys_are_signed_as_published_and_dated_by_the_log() {
 }
 
 #[test]
-fn a_node_gets_issuing_cas_for_itself_and_few() {
+fn a_node_gets_server_certificates_for_itself_and_few() {
     let mut r = Roots::new();
-    assert_eq!(r.ask(0, &issuing(2, 1), Basis::State), Err(RefusalCode::SignAuthor));
+    assert_eq!(r.ask(0, &server(2, 1), Basis::State), Err(RefusalCode::SignAuthor));
     for byte in 1..=6 {
-        r.signed(0, &issuing(1, byte), Basis::State);
+        r.signed(0, &server(1, byte), Basis::State);
         r.wait(1000);
     }
-    let row = r.state().signed(&issuing(1, 6)).unwrap();
-    dstack_certificates::read::IssuingCa::read(&row.bytes.0).unwrap();
-    assert_eq!(r.ask(0, &issuing(1, 7), Basis::State), Err(RefusalCode::SignTooSoon));
-    r.signed(1, &issuing(2, 7), Basis::State);
+    let row = r.state().signed(&server(1, 6)).unwrap();
+    assert_eq!(dstack_certificates::read::Certificate::read(&row.bytes.0).unwrap().extension(8), Some(&[6][..]));
+    assert_eq!(r.ask(0, &server(1, 7), Basis::State), Err(RefusalCode::SignTooSoon));
+    r.signed(1, &server(2, 7), Basis::State);
     r.wait(3_600_000);
-    r.signed(0, &issuing(1, 7), Basis::State);
-    let old = r.ask(0, &issuing(1, 8), Basis::State).unwrap();
+    r.signed(0, &server(1, 7), Basis::State);
+    let old = r.ask(0, &server(1, 8), Basis::State).unwrap();
     // A new request replaces a pending one; the certificate in force stays.
-    r.signed(0, &issuing(1, 9), Basis::State);
-    assert_eq!(r.bring(&issuing(1, 8), old), Some(RefusalCode::SignUnknown));
-    // Renewed with the same key.
-    let again = r.ask(0, &issuing(1, 9), Basis::State).unwrap();
-    assert!(again > old);
+    r.signed(0, &server(1, 9), Basis::State);
+    assert_eq!(r.bring(&server(1, 8), old), Some(RefusalCode::SignUnknown));
+    // The other form has a row of its own, and renewals leave nothing behind in the state.
+    let SignObject::Server { generation, request } = server(1, 9) else { unreachable!() };
+    r.signed(0, &SignObject::Server { generation, request: ServerRequest { form: ServerForm::Plain, ..request } }, Basis::State);
+    assert!(r.state().signed(&server(1, 9)).is_some());
+    assert_eq!(r.state().signatures.values().map(|row| row.open.len()).collect::<Vec<_>>(), [0; 3]);
 }
 
-fn naming(node: u16, byte: u8, hosts: &[&str]) -> SignObject {
-    let SignObject::IssuingCa { generation, index, public_key, .. } = issuing(node, byte) else { unreachable!() };
-    SignObject::IssuingCa { generation, index, public_key, hosts: hosts.iter().map(|host| (*host).to_owned()).collect() }
+pub(super) fn naming(node: u16, byte: u8, hosts: &[&str]) -> SignObject {
+    let hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
+    let request = ServerRequest { index: NodeIndex(node), form: ServerForm::Attested, public_key: p256(byte), hosts, evidence: vec![byte] };
+    SignObject::Server { generation: GENERATION, request }
 }
 
 #[test]
@@ -426,7 +450,7 @@ fn s8_operators_set_the_hosts_of_a_seat_and_of_no_other() {
 #[test]
 fn a_signature_is_of_the_root_and_of_what_was_asked() {
     let mut r = Roots::new();
-    let (first, second) = (issuing(1, 1), issuing(2, 2));
+    let (first, second) = (server(1, 1), server(2, 2));
     let (one, two) = (r.ask(0, &first, Basis::State).unwrap(), r.ask(1, &second, Basis::State).unwrap());
     let of_first = r.make(r.state().asked(&first).unwrap());
     let of_second = r.make(r.state().asked(&second).unwrap());
@@ -480,8 +504,8 @@ fn a_snapshot_is_checked_signature_by_signature() {
     let mut r = Roots::new();
     let release = r.release(0, 1, &[KeyClass::K256]);
     r.signed(0, &app_key(1), release);
-    r.signed(1, &issuing(2, 2), Basis::State);
-    r.ask(0, &issuing(1, 1), Basis::State).unwrap();
+    r.signed(1, &server(2, 2), Basis::State);
+    r.ask(0, &server(1, 1), Basis::State).unwrap();
     let cluster_id = r.w.cluster_id;
     let good = r.state().clone();
     assert_eq!(signature::check_snapshot(&good, &cluster_id), Ok(()));
@@ -495,10 +519,10 @@ fn a_snapshot_is_checked_signature_by_signature() {
     assert!(changed(&|row| row.signed.as_mut().unwrap().ask.object = app_key(2)).is_err());
     assert!(changed(&|row| row.signed.as_mut().unwrap().ask.object = app_ca(1)).is_err());
     assert!(changed(&|row| row.signed.as_mut().unwrap().ask.pos = u64::MAX).is_err());
-    let asked = good.signatures[&issuing(1, 1).key()].open[&NodeIndex(1)].clone();
+    let asked = good.signatures[&server(1, 1).key()].open[&NodeIndex(1)].clone();
     assert!(changed(&|row| drop(row.open.insert(NodeIndex(1), asked.clone()))).is_err(), "filed under another key");
     let mut state = good.clone();
-    let row = state.signatures.get_mut(&issuing(1, 1).key()).unwrap();
+    let row = state.signatures.get_mut(&server(1, 1).key()).unwrap();
     let asked = row.open.remove(&NodeIndex(1)).unwrap();
     row.open.insert(NodeIndex(2), asked);
     assert!(signature::check_snapshot(&state, &cluster_id).is_err(), "filed under another author");

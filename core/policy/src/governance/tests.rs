@@ -84,6 +84,7 @@ fn policy_action(app: u8, base_version: u64) -> Action {
         tcb: dstack_protocol::policy::TcbRules::default(),
         ask_authority: false,
         boot_only: vec![],
+        gpu: dstack_protocol::policy::GpuRules::default(),
     };
     action(ActionKind::SetAppPolicy, Object::App(AppId([app; 20])), base_version, policy.encode())
 }

@@ -13,7 +13,7 @@ use super::object::{SignKey, SignObject};
 /// Justification of a signing request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Basis {
-    /// 0x00: none is needed, because the object follows from the state or is the author's own issuing CA.
+    /// 0x00: none is needed, because the object follows from the state or contains its own evidence.
     State,
     /// 0x01: a legacy-mode release of the app's key to the author (threshold.md §2.4).
     Release {

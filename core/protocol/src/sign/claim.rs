@@ -3,12 +3,15 @@
 //! In client mode no node learns the key, so the app attests its public half and proves possession. Never: verifies the signature or the
 //! evidence. Source: threshold.md §5.1.
 
+use crate::authorization::{LaunchTicket, TICKET_BYTES_MAX};
 use crate::binding::app_pk;
 use crate::codec::{DecodeError, Reader, Wire, Writer, sha256};
 use crate::ids::{AppId, ClusterId, Generation};
+use crate::layout::Field;
 use crate::limits::EVIDENCE_BYTES_MAX;
 
-/// `"DKMS-V1-APPPKC" ‖ version(1)=1 ‖ generation(4) ‖ app_id(20) ‖ app_pk(33) ‖ beacon_pos(8) ‖ beacon(32) ‖ sig(64) ‖ lp4(evidence)`.
+/// `"DKMS-V1-APPPKC" ‖ version(1)=1 ‖ generation(4) ‖ app_id(20) ‖ app_pk(33) ‖ beacon_pos(8) ‖ beacon(32) ‖ sig(64) ‖ lp4(evidence)
+/// ‖ lp(ticket)`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppPkClaim {
     /// Generation of the roots.
@@ -25,6 +28,8 @@ pub struct AppPkClaim {
     pub sig: [u8; 64],
     /// Evidence whose report data is [`crate::binding::app_pk`].
     pub evidence: Vec<u8>,
+    /// The guest's launch ticket. It is a bearer secret, so `sig` need not cover it.
+    pub ticket: Option<LaunchTicket>,
 }
 
 impl AppPkClaim {
@@ -54,7 +59,7 @@ impl AppPkClaim {
 }
 
 impl Wire for AppPkClaim {
-    const BYTES_MAX: usize = EVIDENCE_BYTES_MAX + 256;
+    const BYTES_MAX: usize = EVIDENCE_BYTES_MAX + TICKET_BYTES_MAX + 256;
     fn write(&self, w: &mut Writer) {
         w.label_v1("DKMS-V1-APPPKC")
             .u32(self.generation.0)
@@ -64,6 +69,7 @@ impl Wire for AppPkClaim {
             .raw(&self.beacon)
             .raw(&self.sig)
             .lp4(&self.evidence);
+        self.ticket.write_field(w);
     }
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         r.label_v1("DKMS-V1-APPPKC")?;
@@ -75,6 +81,7 @@ impl Wire for AppPkClaim {
             beacon: r.array("beacon")?,
             sig: r.array("sig")?,
             evidence: r.lp4("evidence", EVIDENCE_BYTES_MAX)?.to_vec(),
+            ticket: Field::read_field("ticket", r)?,
         })
     }
 }

@@ -9,7 +9,7 @@ mod object;
 
 pub use ask::{Basis, SignAsk, Signed};
 pub use claim::AppPkClaim;
-pub use object::{SignKey, SignObject};
+pub use object::{ServerForm, ServerRequest, SignKey, SignObject};
 
 pub use crate::hosts::host_is_well_formed;
 

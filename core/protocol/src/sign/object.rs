@@ -7,7 +7,7 @@ use crate::codec::{DecodeError, Reader, Wire, Writer, keccak256, sha256};
 use crate::hosts::{read_hosts, write_hosts};
 use crate::ids::{AppId, Generation, NodeIndex, RootTag};
 use crate::layout::impl_field;
-use crate::limits::{HOST_BYTES_MAX, ISSUING_HOSTS_MAX};
+use crate::limits::{HOST_BYTES_MAX, SEAT_HOSTS_MAX, SERVER_EVIDENCE_BYTES_MAX};
 
 /// Something that a root signs. Public keys of P-256 and secp256k1 are SEC1 compressed.
 ///
@@ -28,16 +28,12 @@ pub enum SignObject {
         /// Its CA key (class 0x05), P-256.
         public_key: [u8; 33],
     },
-    /// 0x03: a node's issuing CA.
-    IssuingCa {
+    /// 0x03: the server certificate of a node's listener for dstack's protocol.
+    Server {
         /// Generation of the root.
         generation: Generation,
-        /// The node that holds the CA's private key.
-        index: NodeIndex,
-        /// Key made in the node, P-256.
-        public_key: [u8; 33],
-        /// The node's host names and IP addresses, ascending, 1 to 8; see [`host_is_well_formed`](super::host_is_well_formed).
-        hosts: Vec<String>,
+        /// The fields that the node chooses.
+        request: ServerRequest,
     },
     /// 0x04: statement of a later generation's `PK_prf` (threshold.md §1.6).
     Generation {
@@ -75,7 +71,46 @@ pub enum SignObject {
         /// Log time of the request, Unix seconds.
         timestamp_s: u64,
     },
+    /// 0x08: an app's sealed env key with a date.
+    SealedEnvKeyAt {
+        /// Generation of the root, which dstack calls the root epoch.
+        generation: Generation,
+        /// The app that owns the key.
+        app_id: AppId,
+        /// Its public key for `.sealed-env`, X25519.
+        envpub: [u8; 32],
+        /// Log time of the request, Unix seconds.
+        timestamp_s: u64,
+    },
 }
+
+/// A node's request for its server certificate (ADR 0046): `i(2) ‖ form(1) ‖ public_key(33) ‖ hosts ‖ lp(evidence)`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServerRequest {
+    /// The node that holds the private key.
+    pub index: NodeIndex,
+    /// Whether the certificate contains the evidence.
+    pub form: ServerForm,
+    /// Key of the TLS server, P-256.
+    pub public_key: [u8; 33],
+    /// The node's host names and IP addresses, ascending, 1 to 8; see [`host_is_well_formed`](super::host_is_well_formed).
+    pub hosts: Vec<String>,
+    /// The node's evidence over [`crate::binding::ratls_certificate`] of the key. Each signer verifies it, for either form.
+    pub evidence: Vec<u8>,
+}
+
+/// The two server certificates that a node may have at a time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[repr(u8)]
+pub enum ServerForm {
+    /// With the node's evidence, which guests require since dstack 0.6.4.
+    Attested = 1,
+    /// Without evidence, for guests of dstack 0.5 that cannot decode it or must not measure it.
+    Plain = 2,
+}
+
+crate::enum_names!(ServerForm: Attested => "attested", Plain => "plain",);
+crate::enums::enum_bytes!(ServerForm as "form", else "unknown form of server certificate");
 
 /// Lookup key of a signature in the state. Each key has one signature in force; for renewable objects it is the latest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -84,8 +119,8 @@ pub enum SignKey {
     RootCa(Generation),
     /// An app's CA.
     AppCa(Generation, AppId),
-    /// A node's issuing CA.
-    IssuingCa(Generation, NodeIndex),
+    /// A node's server certificate.
+    Server(Generation, NodeIndex, ServerForm),
     /// A generation's statement.
     Generation(Generation),
     /// An app's key.
@@ -94,6 +129,8 @@ pub enum SignKey {
     EnvKey(Generation, AppId),
     /// An app's env key with a date.
     EnvKeyAt(Generation, AppId),
+    /// An app's sealed env key with a date.
+    SealedEnvKeyAt(Generation, AppId),
 }
 
 impl SignObject {
@@ -103,11 +140,12 @@ impl SignObject {
         match self {
             Self::RootCa { generation }
             | Self::AppCa { generation, .. }
-            | Self::IssuingCa { generation, .. }
+            | Self::Server { generation, .. }
             | Self::Generation { generation, .. }
             | Self::AppKey { generation, .. }
             | Self::EnvKey { generation, .. }
-            | Self::EnvKeyAt { generation, .. } => *generation,
+            | Self::EnvKeyAt { generation, .. }
+            | Self::SealedEnvKeyAt { generation, .. } => *generation,
         }
     }
 
@@ -115,8 +153,8 @@ impl SignObject {
     #[must_use]
     pub fn root(&self) -> RootTag {
         match self {
-            Self::RootCa { .. } | Self::AppCa { .. } | Self::IssuingCa { .. } | Self::Generation { .. } => RootTag::Ca,
-            Self::AppKey { .. } | Self::EnvKey { .. } | Self::EnvKeyAt { .. } => RootTag::Id,
+            Self::RootCa { .. } | Self::AppCa { .. } | Self::Server { .. } | Self::Generation { .. } => RootTag::Ca,
+            Self::AppKey { .. } | Self::EnvKey { .. } | Self::EnvKeyAt { .. } | Self::SealedEnvKeyAt { .. } => RootTag::Id,
         }
     }
 
@@ -126,11 +164,12 @@ impl SignObject {
         match self {
             Self::RootCa { generation } => SignKey::RootCa(*generation),
             Self::AppCa { generation, app_id, .. } => SignKey::AppCa(*generation, *app_id),
-            Self::IssuingCa { generation, index, .. } => SignKey::IssuingCa(*generation, *index),
+            Self::Server { generation, request } => SignKey::Server(*generation, request.index, request.form),
             Self::Generation { generation, .. } => SignKey::Generation(*generation),
             Self::AppKey { generation, app_id, .. } => SignKey::AppKey(*generation, *app_id),
             Self::EnvKey { generation, app_id, .. } => SignKey::EnvKey(*generation, *app_id),
             Self::EnvKeyAt { generation, app_id, .. } => SignKey::EnvKeyAt(*generation, *app_id),
+            Self::SealedEnvKeyAt { generation, app_id, .. } => SignKey::SealedEnvKeyAt(*generation, *app_id),
         }
     }
 
@@ -140,7 +179,16 @@ impl SignObject {
         self.key().app_id().copied()
     }
 
-    /// The Keccak-256 digest that root `id` signs (dstack/kms-api.md §6); `None` for objects of root `ca`.
+    /// The date of an env key, Unix seconds; `None` for objects without one.
+    #[must_use]
+    pub fn timestamp_s(&self) -> Option<u64> {
+        match self {
+            Self::EnvKeyAt { timestamp_s, .. } | Self::SealedEnvKeyAt { timestamp_s, .. } => Some(*timestamp_s),
+            _ => None,
+        }
+    }
+
+    /// The Keccak-256 digest that root `id` signs (dstack/kms-api.md §6; dstack/0.6.7.md §6); `None` for objects of root `ca`.
     #[must_use]
     pub fn identity_digest(&self) -> Option<[u8; 32]> {
         match self {
@@ -149,7 +197,11 @@ impl SignObject {
             Self::EnvKeyAt { app_id, envpub, timestamp_s, .. } => {
                 Some(keccak256(&[b"dstack-env-encrypt-pubkey", b":", &app_id.0, &timestamp_s.to_be_bytes(), envpub]))
             }
-            Self::RootCa { .. } | Self::AppCa { .. } | Self::IssuingCa { .. } | Self::Generation { .. } => None,
+            Self::SealedEnvKeyAt { generation, app_id, envpub, timestamp_s } => {
+                let (root_epoch, app_epoch) = (generation.0.to_be_bytes(), [0; 4]);
+                Some(keccak256(&[b"dstack-sealed-env-pubkey-v1:", &app_id.0, &root_epoch, &app_epoch, envpub, &timestamp_s.to_be_bytes()]))
+            }
+            Self::RootCa { .. } | Self::AppCa { .. } | Self::Server { .. } | Self::Generation { .. } => None,
         }
     }
 
@@ -173,23 +225,26 @@ fn read_node_index(r: &mut Reader<'_>) -> Result<NodeIndex, DecodeError> {
 }
 
 impl Wire for SignObject {
-    const BYTES_MAX: usize = 128 + (2 + HOST_BYTES_MAX) * ISSUING_HOSTS_MAX;
+    const BYTES_MAX: usize = 128 + (2 + HOST_BYTES_MAX) * SEAT_HOSTS_MAX + SERVER_EVIDENCE_BYTES_MAX;
 
     fn write(&self, w: &mut Writer) {
         w.label_v1("DKMS-V1-SIGNOBJ");
         match self {
             Self::RootCa { generation } => w.u8(1).u32(generation.0),
             Self::AppCa { generation, app_id, public_key } => w.u8(2).u32(generation.0).raw(&app_id.0).raw(public_key),
-            Self::IssuingCa { generation, index, public_key, hosts } => {
-                w.u8(3).u32(generation.0).u16(index.0).raw(public_key);
+            Self::Server { generation, request: ServerRequest { index, form, public_key, hosts, evidence } } => {
+                w.u8(3).u32(generation.0).u16(index.0).u8(form.byte()).raw(public_key);
                 write_hosts(w, hosts);
-                w
+                w.lp(evidence)
             }
             Self::Generation { generation, pk_prf } => w.u8(4).u32(generation.0).raw(pk_prf),
             Self::AppKey { generation, app_id, app_pk } => w.u8(5).u32(generation.0).raw(&app_id.0).raw(app_pk),
             Self::EnvKey { generation, app_id, envpub } => w.u8(6).u32(generation.0).raw(&app_id.0).raw(envpub),
             Self::EnvKeyAt { generation, app_id, envpub, timestamp_s } => {
                 w.u8(7).u32(generation.0).raw(&app_id.0).raw(envpub).u64(*timestamp_s)
+            }
+            Self::SealedEnvKeyAt { generation, app_id, envpub, timestamp_s } => {
+                w.u8(8).u32(generation.0).raw(&app_id.0).raw(envpub).u64(*timestamp_s)
             }
         };
     }
@@ -201,16 +256,26 @@ impl Wire for SignObject {
         match kind {
             1 => Ok(Self::RootCa { generation }),
             2 => Ok(Self::AppCa { generation, app_id: AppId::read("app_id", r)?, public_key: read_point("public_key", r)? }),
-            3 => Ok(Self::IssuingCa {
+            3 => Ok(Self::Server {
                 generation,
-                index: read_node_index(r)?,
-                public_key: read_point("public_key", r)?,
-                hosts: read_hosts(r, 1)?,
+                request: ServerRequest {
+                    index: read_node_index(r)?,
+                    form: ServerForm::read(r)?,
+                    public_key: read_point("public_key", r)?,
+                    hosts: read_hosts(r, 1)?,
+                    evidence: r.lp("evidence", SERVER_EVIDENCE_BYTES_MAX)?.to_vec(),
+                },
             }),
             4 => Ok(Self::Generation { generation, pk_prf: r.array("pk_prf")? }),
             5 => Ok(Self::AppKey { generation, app_id: AppId::read("app_id", r)?, app_pk: read_point("app_pk", r)? }),
             6 => Ok(Self::EnvKey { generation, app_id: AppId::read("app_id", r)?, envpub: r.array("envpub")? }),
             7 => Ok(Self::EnvKeyAt {
+                generation,
+                app_id: AppId::read("app_id", r)?,
+                envpub: r.array("envpub")?,
+                timestamp_s: r.u64("timestamp_s")?,
+            }),
+            8 => Ok(Self::SealedEnvKeyAt {
                 generation,
                 app_id: AppId::read("app_id", r)?,
                 envpub: r.array("envpub")?,
@@ -226,8 +291,8 @@ impl SignKey {
     #[must_use]
     pub fn root(&self) -> RootTag {
         match self {
-            Self::RootCa(_) | Self::AppCa(..) | Self::IssuingCa(..) | Self::Generation(_) => RootTag::Ca,
-            Self::AppKey(..) | Self::EnvKey(..) | Self::EnvKeyAt(..) => RootTag::Id,
+            Self::RootCa(_) | Self::AppCa(..) | Self::Server(..) | Self::Generation(_) => RootTag::Ca,
+            Self::AppKey(..) | Self::EnvKey(..) | Self::EnvKeyAt(..) | Self::SealedEnvKeyAt(..) => RootTag::Id,
         }
     }
 
@@ -235,21 +300,26 @@ impl SignKey {
     #[must_use]
     pub fn app_id(&self) -> Option<&AppId> {
         match self {
-            Self::AppCa(_, app_id) | Self::AppKey(_, app_id) | Self::EnvKey(_, app_id) | Self::EnvKeyAt(_, app_id) => Some(app_id),
-            Self::RootCa(_) | Self::IssuingCa(..) | Self::Generation(_) => None,
+            Self::AppCa(_, app_id)
+            | Self::AppKey(_, app_id)
+            | Self::EnvKey(_, app_id)
+            | Self::EnvKeyAt(_, app_id)
+            | Self::SealedEnvKeyAt(_, app_id) => Some(app_id),
+            Self::RootCa(_) | Self::Server(..) | Self::Generation(_) => None,
         }
     }
 
-    /// `kind(1) ‖ generation(4) ‖ app_id(20), i(2) or nothing`.
+    /// `kind(1) ‖ generation(4) ‖ app_id(20), i(2) ‖ form(1), or nothing`.
     pub fn write(&self, w: &mut Writer) {
         match self {
             Self::RootCa(generation) => w.u8(1).u32(generation.0),
             Self::AppCa(generation, app_id) => w.u8(2).u32(generation.0).raw(&app_id.0),
-            Self::IssuingCa(generation, index) => w.u8(3).u32(generation.0).u16(index.0),
+            Self::Server(generation, index, form) => w.u8(3).u32(generation.0).u16(index.0).u8(form.byte()),
             Self::Generation(generation) => w.u8(4).u32(generation.0),
             Self::AppKey(generation, app_id) => w.u8(5).u32(generation.0).raw(&app_id.0),
             Self::EnvKey(generation, app_id) => w.u8(6).u32(generation.0).raw(&app_id.0),
             Self::EnvKeyAt(generation, app_id) => w.u8(7).u32(generation.0).raw(&app_id.0),
+            Self::SealedEnvKeyAt(generation, app_id) => w.u8(8).u32(generation.0).raw(&app_id.0),
         };
     }
 
@@ -263,11 +333,12 @@ impl SignKey {
         match kind {
             1 => Ok(Self::RootCa(generation)),
             2 => AppId::read("app_id", r).map(|app_id| Self::AppCa(generation, app_id)),
-            3 => read_node_index(r).map(|index| Self::IssuingCa(generation, index)),
+            3 => Ok(Self::Server(generation, read_node_index(r)?, ServerForm::read(r)?)),
             4 => Ok(Self::Generation(generation)),
             5 => AppId::read("app_id", r).map(|app_id| Self::AppKey(generation, app_id)),
             6 => AppId::read("app_id", r).map(|app_id| Self::EnvKey(generation, app_id)),
             7 => AppId::read("app_id", r).map(|app_id| Self::EnvKeyAt(generation, app_id)),
+            8 => AppId::read("app_id", r).map(|app_id| Self::SealedEnvKeyAt(generation, app_id)),
             _ => Err(DecodeError::Field { field: "object", reason: "unknown object" }),
         }
     }

@@ -29,6 +29,12 @@ fn identity_digests_are_those_of_the_reference() {
         digest(SignObject::EnvKeyAt { generation, app_id, envpub, timestamp_s: 1_700_000_000 }),
         "fef922e851b993efbe61e5b95011d09421ed0ac5dec46f6731491da5b03a0383"
     );
+    // dstack/0.6.7.md §13.
+    let envpub = bytes("f6d084e5b82eecc233b78e2dacb32773e6288840e180dcdfb290e1433992f875");
+    assert_eq!(
+        digest(SignObject::SealedEnvKeyAt { generation, app_id, envpub, timestamp_s: 1_700_000_000 }),
+        "03acf9bc0c91ca3a278df5f366b661f8e0107b78f2b4b26a342eab5dadcd31c7"
+    );
     assert_eq!(SignObject::RootCa { generation }.identity_digest(), None);
 }
 
@@ -110,6 +116,7 @@ fn a_claim_binds_its_fields_to_the_evidence() {
         beacon: [4; 32],
         sig: [5; 64],
         evidence: vec![6; 9],
+        ticket: None,
     };
     let cluster_id = ClusterId([9; 32]);
     let data = claim.report_data(&cluster_id);
@@ -137,11 +144,12 @@ fn keys_keep_the_order_of_their_bytes() {
         SignKey::RootCa(Generation(0)),
         SignKey::RootCa(Generation(1)),
         SignKey::AppCa(Generation(0), app_id),
-        SignKey::IssuingCa(Generation(0), NodeIndex(2)),
+        SignKey::Server(Generation(0), NodeIndex(2), super::ServerForm::Plain),
         SignKey::Generation(Generation(1)),
         SignKey::AppKey(Generation(0), app_id),
         SignKey::EnvKey(Generation(0), app_id),
         SignKey::EnvKeyAt(Generation(0), app_id),
+        SignKey::SealedEnvKeyAt(Generation(0), app_id),
     ];
     let encodings: Vec<Vec<u8>> = keys
         .iter()

@@ -6,7 +6,7 @@ use super::State;
 use super::canonical::{Blob, Canonical, state_struct};
 use crate::ceremony::Message;
 use crate::codec::{DecodeError, Reader, Wire, Writer};
-use crate::env::EnvPubBody;
+use crate::env::{EnvFormat, EnvPubBody};
 use crate::governance::{ActionKind, HostsBody, Object};
 use crate::ids::{AppId, Generation, NodeIndex, Seat, UnixMillis};
 use crate::refusal::{Refusal, RefusalCode};
@@ -47,7 +47,7 @@ state_struct!(
         open: BTreeMap<NodeIndex, AskRow>,
         /// The signature in force. It remains while a newer one is requested.
         signed: Option<SignedRow>,
-        /// Log times of the requests that count against a limit (issuing CAs of the last hour).
+        /// Log times of the requests that count against a limit (server certificates of the last hour).
         recent: Vec<UnixMillis>,
         /// Seats whose nodes combined the key in force and requested its signature. Two of them pin the key. Their signed requests are in
         /// the log.
@@ -73,8 +73,11 @@ state_struct!(
 impl EnvRow {
     /// The key, once published.
     #[must_use]
-    pub fn envpub(&self) -> Option<[u8; 32]> {
-        EnvPubBody::decode(&self.published.as_ref()?.body).ok().map(|body| body.envpub)
+    pub fn envpub(&self, format: EnvFormat) -> Option<[u8; 32]> {
+        EnvPubBody::decode(&self.published.as_ref()?.body).ok().map(|body| match format {
+            EnvFormat::Encrypted => body.envpub,
+            EnvFormat::Sealed => body.sealed_envpub,
+        })
     }
 
     /// Whether the last attempt still runs at `log_time`: no key yet, and 60 s of log time are not over.
@@ -147,11 +150,41 @@ impl State {
     /// # Errors
     /// [`RefusalCode::AppUnknown`], or [`RefusalCode::EnvKeyMissing`] with the state of the last attempt.
     pub fn env_key(&self, generation: Generation, app_id: &AppId) -> Result<[u8; 32], Refusal> {
+        self.env_key_for(EnvFormat::Encrypted, generation, app_id)
+    }
+
+    /// The dated object to request a signature for now. The log admits one new date in 60 s, so within that time it is the object of
+    /// the last request, which any node may complete.
+    ///
+    /// # Errors
+    /// As [`State::env_key`].
+    pub fn dated_env_key(&self, format: EnvFormat, generation: Generation, app_id: AppId) -> Result<SignObject, Refusal> {
+        let (envpub, timestamp_s) = (self.env_key_for(format, generation, &app_id)?, self.log_time.0 / 1000);
+        let object = match format {
+            EnvFormat::Encrypted => SignObject::EnvKeyAt { generation, app_id, envpub, timestamp_s },
+            EnvFormat::Sealed => SignObject::SealedEnvKeyAt { generation, app_id, envpub, timestamp_s },
+        };
+        Ok(self.recently_dated(&object.key()).cloned().unwrap_or(object))
+    }
+
+    /// The object of a request under `key`, open or completed, that is too recent for another date to be requested.
+    #[must_use]
+    pub fn recently_dated(&self, key: &SignKey) -> Option<&SignObject> {
+        let row = self.signatures.get(key)?;
+        let mut asks = row.open.values().chain(row.signed.as_ref().map(|signed| &signed.ask));
+        asks.find(|ask| self.log_time.since(ask.log_time) < crate::limits::ENV_KEY_AT_EVERY_MS).map(|ask| &ask.object)
+    }
+
+    /// An app's public key for environment files of `format`.
+    ///
+    /// # Errors
+    /// As [`State::env_key`].
+    pub fn env_key_for(&self, format: EnvFormat, generation: Generation, app_id: &AppId) -> Result<[u8; 32], Refusal> {
         if !self.apps.contains_key(app_id) {
             return Err(Refusal::new(RefusalCode::AppUnknown, "a registered app", app_id.to_string()));
         }
         let row = self.env_keys.get(&(generation, *app_id));
-        if let Some(envpub) = row.and_then(EnvRow::envpub) {
+        if let Some(envpub) = row.and_then(|row| row.envpub(format)) {
             return Ok(envpub);
         }
         let got = match row {

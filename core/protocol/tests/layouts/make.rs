@@ -533,6 +533,7 @@ impl Make for Ask {
                 commitment: Make::make(s),
                 response: Make::make(s),
             }),
+            ticket: Make::make(s),
         }
     }
 }
@@ -581,7 +582,7 @@ impl Make for Refusal {
 
 impl Make for ReleaseAsk {
     fn make(s: &mut Source<'_>) -> Self {
-        Self { request: Make::make(s), sig: Make::make(s), exclude: s.list(0, 4) }
+        Self { request: Make::make(s), sig: Make::make(s), exclude: s.list(0, 4), ticket: Make::make(s) }
     }
 }
 

@@ -221,6 +221,13 @@ fn a_policy_keeps_its_rules() {
     bytes.truncate(bytes.len() - 2);
     bytes.push(0);
     assert!(matches!(AppPolicy::decode(&bytes), Err(DecodeError::Field { field: "version", .. })), "without one it is of an older version");
+    // Version 5 has GPU rules, which the evidence of every platform must be able to show.
+    let gpu = dstack_protocol::policy::GpuRules { policy_hashes: vec![[1; 32], [2; 32]], devices_min: 1 };
+    let gpus = AppPolicy { platforms: vec![Platform::Tdx], gpu, ..policy.clone() };
+    refuses_order(&gpus, |p| p.gpu.policy_hashes.reverse());
+    refuses_field(&gpus, "gpu_policy_hashes", |p| p.gpu.policy_hashes.clear());
+    refuses_field(&gpus, "gpu_policy_hashes", |p| p.platforms.push(Platform::Nitro));
+    refuses_field(&gpus, "gpus", |p| p.platforms.push(Platform::SevSnp));
     // A policy that asks the authority is version 3, whatever its TCB rules.
     for tcb in [TcbRules::default(), TcbRules { grace_s: 7, ..TcbRules::default() }] {
         let asks = AppPolicy { ask_authority: true, compose_hashes: Vec::new(), tcb, ..policy.clone() };

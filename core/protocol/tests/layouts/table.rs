@@ -234,14 +234,14 @@ pub(crate) fn layouts() -> Vec<Layout> {
         layout::<Recover>("recover"),
         layout::<RecoveryFile>("recovery-file"),
     ];
-    all.extend(variants!(AppPolicy: 0 "app-policy-authority", 1 "app-policy-boot-only"));
+    all.extend(variants!(AppPolicy: 0 "app-policy-authority", 1 "app-policy-boot-only", 2 "app-policy-gpu"));
     all.extend(variants!(Command:
         0 "command-genesis", 1 "command-beacon", 2 "command-intents", 3 "command-ceremony", 4 "command-open", 5 "command-step",
         6 "command-governance", 7 "command-checkpoint", 8 "command-collateral",
         9 "command-sign", 10 "command-signed", 11 "command-env", 12 "command-adopt", 13 "command-recover"));
     all.extend(variants!(SignObject:
-        0 "sign-object-root-ca", 1 "sign-object-app-ca", 2 "sign-object-issuing-ca", 3 "sign-object-generation",
-        4 "sign-object-app-key", 5 "sign-object-env-key", 6 "sign-object-env-key-at"));
+        0 "sign-object-root-ca", 1 "sign-object-app-ca", 2 "sign-object-server", 3 "sign-object-generation",
+        4 "sign-object-app-key", 5 "sign-object-env-key", 6 "sign-object-env-key-at", 7 "sign-object-sealed-env-key-at"));
     all.extend(variants!(SignAsk: 0 "sign-ask", 1 "sign-ask-release", 5 "sign-ask-claim"));
     all.extend(variants!(Entry: 0 "entry-propose", 1 "entry-approve", 1 "entry-approve-given", 2 "entry-activate"));
     all

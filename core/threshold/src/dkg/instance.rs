@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use curve25519_dalek::ristretto::RistrettoPoint;
 use dstack_protocol::ceremony::{CeremonyKind, InstHolder, Open, inst};
 use dstack_protocol::limits::NODES_MAX;
-use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, RootTag};
+use dstack_protocol::{ClusterId, Epoch, NodeIndex, RootTag};
 
 use crate::dkg::public_sharing::PublicSharing;
 use crate::group::{Group, NistP256, Ristretto255, Secp256k1};
@@ -42,8 +42,6 @@ pub enum InstanceError {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Instance<G: Group> {
     inst: [u8; 32],
-    generation: Generation,
-    epoch: Epoch,
     threshold: u16,
     keys: BTreeMap<NodeIndex, RistrettoPoint>,
     /// `None` in a key generation.
@@ -128,32 +126,13 @@ impl<G: Group> Instance<G> {
                 Ok((h.index, key))
             })
             .collect::<Result<_, _>>()?;
-        Ok(Self {
-            inst: inst(cluster_id, open, root, holders),
-            generation: open.generation,
-            epoch: open.new_epoch,
-            threshold: open.t,
-            keys,
-            source,
-            is_backup,
-        })
+        Ok(Self { inst: inst(cluster_id, open, root, holders), threshold: open.t, keys, source, is_backup })
     }
 
     /// The instance id, which every message of this run carries.
     #[must_use]
     pub fn inst(&self) -> [u8; 32] {
         self.inst
-    }
-
-    #[must_use]
-    pub fn generation(&self) -> Generation {
-        self.generation
-    }
-
-    /// Epoch that the run leads to.
-    #[must_use]
-    pub fn epoch(&self) -> Epoch {
-        self.epoch
     }
 
     #[must_use]

@@ -14,8 +14,8 @@ use crate::dkg::ceremony::{Ceremony, CeremonyError, Progress, Stage};
 use crate::dkg::deal::{DealPackage, deal, reshare};
 use crate::dkg::encryption::{EncryptionKey, Stream};
 use crate::dkg::instance::{Instance, InstanceError};
-use crate::dkg::participant::{Checked, ParticipantError, receive};
 use crate::dkg::public_sharing::PublicSharing;
+use crate::dkg::receive::{Checked, ReceiveError, receive};
 use crate::group::{Edwards25519, Group, NistP256, Ristretto255, Secp256k1, SecretScalar};
 
 /// The run of one root, as every node computes it from the log.
@@ -154,13 +154,8 @@ impl RootRun {
     /// Opens and checks the sub-shares of `holder`, once all Deals are in. Its share comes with [`Checked::Ready`].
     ///
     /// # Errors
-    /// [`ParticipantError::NotAMember`] for another key than the holder's; [`ParticipantError::NotDealt`].
-    pub fn receive(
-        &self,
-        holder: NodeIndex,
-        key: &EncryptionKey,
-        seed: Secret<64>,
-    ) -> Result<(Checked, Option<Secret<32>>), ParticipantError> {
+    /// [`ReceiveError::NotAMember`] for another key than the holder's; [`ReceiveError::NotDealt`].
+    pub fn receive(&self, holder: NodeIndex, key: &EncryptionKey, seed: Secret<64>) -> Result<(Checked, Option<Secret<32>>), ReceiveError> {
         let mut stream = Stream::new(seed, &self.inst());
         each!(self, run => receive(run, holder, key, &mut stream).map(|(checked, share)| (checked, share.map(|share| share.to_secret()))))
     }

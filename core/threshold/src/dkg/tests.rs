@@ -12,8 +12,8 @@ use super::complaint::complain;
 use super::encryption::{Envelope, SharedPoint, Stream, SubshareFault};
 use super::*;
 use crate::combine::Combiner;
-use crate::group::{Edwards25519, Group, NistP256, Ristretto255, Secp256k1};
-use crate::prf::{Batch, evaluate};
+use crate::group::{Edwards25519, Group, NistP256, Ristretto255, Secp256k1, SecretScalar};
+use crate::prf::{Batch, PrfShare, evaluate};
 use crate::shamir::lagrange_at_zero;
 use crate::testing::{scalar, subsets};
 
@@ -55,18 +55,31 @@ fn instance<G: Group>(root: RootTag, t: u16, n: u16) -> Instance<G> {
     Instance::new(&CLUSTER, &open(root, t, n), root, &holders(n)).unwrap()
 }
 
+fn package<G: Group>(instance: &Instance<G>, dealer: NodeIndex, label: &str) -> DealPackage {
+    deal::deal(instance, dealer, &mut Stream::new(seed(label, dealer), &instance.inst()))
+}
+
 struct Run<G: Group> {
-    nodes: Vec<Participant<G>>,
+    packages: Vec<DealPackage>,
     ceremony: Ceremony<G>,
+}
+
+impl<G: Group> Run<G> {
+    fn receive(&self, i: NodeIndex) -> Result<(Checked, Option<SecretScalar<G>>), ReceiveError> {
+        receive::receive(&self.ceremony, i, &key(i), &mut Stream::new(seed("check", i), &self.ceremony.instance().inst()))
+    }
+
+    fn check(&self, holder: u16) -> Result<Checked, ReceiveError> {
+        self.receive(NodeIndex(holder)).map(|(checked, _)| checked)
+    }
 }
 
 /// A run after all commits, with the bodies that will be dealt.
 fn committed<G: Group>(root: RootTag, t: u16, n: u16) -> (Run<G>, Vec<Vec<u8>>) {
     let instance = instance::<G>(root, t, n);
-    let nodes: Vec<Participant<G>> =
-        members(n).into_iter().map(|i| Participant::new(instance.clone(), i, key(i), seed("deal", i)).unwrap()).collect();
-    let bodies = nodes.iter().map(|node| node.package().body.clone()).collect();
-    (Run { nodes, ceremony: Ceremony::new(instance) }, bodies)
+    let packages: Vec<DealPackage> = members(n).into_iter().map(|i| package(&instance, i, "deal")).collect();
+    let bodies = packages.iter().map(|package| package.body.clone()).collect();
+    (Run { packages, ceremony: Ceremony::new(instance) }, bodies)
 }
 
 /// A prf run of 2 of 3 in which dealer 2 commits to and deals `change`d bytes.
@@ -98,27 +111,28 @@ fn ended(culprit: u16, guilt: Misbehaviour) -> Result<Progress, CeremonyError> {
     Ok(Progress::Moved(Stage::Ended(End::Convicted { culprit: NodeIndex(culprit), guilt })))
 }
 
-/// An honest run to its end.
-pub(crate) fn complete<G: Group>(root: RootTag, t: u16, n: u16) -> Vec<Outcome<G>> {
+/// The sharing and the shares of an honest run.
+pub(crate) fn complete<G: Group>(root: RootTag, t: u16, n: u16) -> (Sharing<G>, Vec<Secret<32>>) {
     let (mut run, bodies) = committed::<G>(root, t, n);
     assert_eq!(run.ceremony.stage(), Stage::AwaitingCommits);
-    for (i, node) in members(n).into_iter().zip(&run.nodes) {
-        run.ceremony.apply(MessageKind::Commit, i, &node.package().commit).unwrap();
+    for (i, package) in members(n).into_iter().zip(&run.packages) {
+        run.ceremony.apply(MessageKind::Commit, i, &package.commit).unwrap();
     }
     assert_eq!(run.ceremony.stage(), Stage::AwaitingDeals);
     for (i, body) in members(n).into_iter().zip(&bodies) {
         run.ceremony.apply(MessageKind::Deal, i, body).unwrap();
     }
     assert_eq!(run.ceremony.stage(), Stage::AwaitingReady);
-    for (i, node) in members(n).into_iter().zip(&mut run.nodes) {
-        let Checked::Ready(ready) = node.check(&run.ceremony).unwrap() else { panic!("{i} complains") };
+    let mut shares = Vec::new();
+    for i in members(n) {
+        let (Checked::Ready(ready), Some(share)) = run.receive(i).unwrap() else { panic!("{i} complains") };
+        shares.push(share.to_secret());
         assert_eq!(run.ceremony.switched(), Err(CeremonyError::Incomplete(run.ceremony.missing())));
         let ready = ReadyBody { setup: [if run.ceremony.instance().has_pairwise_setup() { 7 } else { 0 }; 32], ..ready };
         run.ceremony.apply(MessageKind::Ready, i, &ready.encode()).unwrap();
     }
     assert_eq!(run.ceremony.stage(), Stage::Complete);
-    let ceremony = run.ceremony;
-    run.nodes.into_iter().map(|node| node.finish(&ceremony).unwrap()).collect()
+    (run.ceremony.switched().unwrap().clone(), shares)
 }
 
 /// The root secret `Σ_i a_i0` of an honest run. Only tests compute it.
@@ -130,15 +144,13 @@ fn root_of<G: Group>(t: u16, n: u16, root: RootTag) -> G::Scalar {
 }
 
 fn honest_run<G: Group>(root: RootTag, t: u16, n: u16) {
-    let outcomes = complete::<G>(root, t, n);
+    let (sharing, secrets) = complete::<G>(root, t, n);
     let secret = root_of::<G>(t, n, root);
-    let first = outcomes[0].sharing().clone();
-    assert_eq!(first.public_key(), G::encode(&G::mul_base(&secret)).as_ref());
-    assert_eq!(first.threshold(), t);
+    assert_eq!(sharing.public_key(), G::encode(&G::mul_base(&secret)).as_ref());
+    assert_eq!(sharing.threshold(), t);
     let mut shares = Vec::new();
-    for (outcome, (index, vk)) in outcomes.iter().zip(first.verification_keys()) {
-        assert_eq!(*outcome.sharing(), first);
-        let share = crate::group::SecretScalar::<G>::from_secret(outcome.share()).unwrap();
+    for (share, (index, vk)) in secrets.iter().zip(sharing.verification_keys()) {
+        let share = SecretScalar::<G>::from_secret(share).unwrap();
         assert_eq!(G::encode(&share.public()).as_ref(), vk, "node {index}");
         shares.push(share);
     }
@@ -164,9 +176,10 @@ fn an_honest_run_shares_one_root_in_every_group() {
 
 #[test]
 fn shares_of_a_run_evaluate_the_prf() {
-    let outcomes = complete::<Ristretto255>(RootTag::Prf, 2, 3);
-    let pk: [u8; 32] = outcomes[0].sharing().public_key().try_into().unwrap();
-    let shares: Vec<_> = outcomes.into_iter().map(|o| o.into_prf_share().unwrap()).collect();
+    let (sharing, secrets) = complete::<Ristretto255>(RootTag::Prf, 2, 3);
+    let pk: [u8; 32] = sharing.public_key().try_into().unwrap();
+    let holders = sharing.verification_keys().into_iter().zip(secrets);
+    let shares: Vec<_> = holders.map(|((i, vk), share)| PrfShare::new(i, Generation(0), Epoch(1), share, &vk).unwrap()).collect();
     let key_request = KeyRequest::new(KeyClass::Disk, vec![]).unwrap();
     let batch = Batch::new(&CLUSTER, &AppId([1; 20]), &[key_request]).unwrap();
     let mut seen = None;
@@ -174,7 +187,6 @@ fn shares_of_a_run_evaluate_the_prf() {
         let mut combiner = Combiner::new(batch.clone(), Generation(0), &pk).unwrap();
         for i in &set {
             let share = &shares[usize::from(i.0) - 1];
-            assert_eq!(share.epoch(), Epoch(1));
             combiner.add(&evaluate(share, &batch, &[1; 64]).into_plain(0, 1, [0; 32])).unwrap();
         }
         let group = *combiner.groups().keys().next().unwrap();
@@ -188,8 +200,7 @@ fn a_run_is_deterministic_in_its_seeds_and_separate_per_attempt() {
     let package = |attempt| {
         let open = Open { attempt, ..open(RootTag::Prf, 2, 3) };
         let instance = Instance::<Ristretto255>::new(&CLUSTER, &open, RootTag::Prf, &holders(3)).unwrap();
-        let i = NodeIndex(1);
-        Participant::new(instance, i, key(i), seed("deal", i)).unwrap().package().clone()
+        package(&instance, NodeIndex(1), "deal")
     };
     assert_eq!(package(1), package(1));
     assert_ne!(package(1).body[..34], package(2).body[..34], "even a repeated seed gives another polynomial");
@@ -206,13 +217,13 @@ fn a_bad_sub_share_convicts_its_dealer() {
     for (fault, change) in cases {
         let (mut run, last) = dealt_with(change);
         assert_eq!(last, Ok(Progress::Moved(Stage::AwaitingReady)));
-        assert!(matches!(run.nodes[0].check(&run.ceremony), Ok(Checked::Ready(_))));
-        let Ok(Checked::Complaints(complaints)) = run.nodes[2].check(&run.ceremony) else { panic!("3 is content") };
+        assert!(matches!(run.check(1), Ok(Checked::Ready(_))));
+        let Ok(Checked::Complaints(complaints)) = run.check(3) else { panic!("3 is content") };
         assert_eq!(complaints.iter().map(|c| c.dealer).collect::<Vec<_>>(), [NodeIndex(2)]);
         let verdict = run.ceremony.apply(MessageKind::Complain, NodeIndex(3), &complaints[0].encode());
         assert_eq!(verdict, ended(2, Misbehaviour::Subshare { recipient: NodeIndex(3), fault }));
         assert!(matches!(run.ceremony.switched(), Err(CeremonyError::Ended(_))));
-        assert_eq!(run.nodes[0].check(&run.ceremony), Err(ParticipantError::NotDealt));
+        assert_eq!(run.check(1), Err(ReceiveError::NotDealt));
         let late = run.ceremony.apply(MessageKind::Complain, NodeIndex(3), &complaints[0].encode());
         assert!(matches!(late, Err(CeremonyError::WrongStage { .. })));
     }
@@ -253,8 +264,8 @@ fn the_encryption_is_the_one_of_the_specification() {
         crate::shamir::Polynomial::<Ristretto255>::deal(2, || stream.scalar()).eval(NodeIndex(3))
     };
     let bytes = right.expose(|s| s.to_bytes());
-    let (mut run, _) = dealt_with(|deal| reseal(deal, NodeIndex(2), NodeIndex(3), bytes));
-    assert!(matches!(run.nodes[2].check(&run.ceremony), Ok(Checked::Ready(_))));
+    let (run, _) = dealt_with(|deal| reseal(deal, NodeIndex(2), NodeIndex(3), bytes));
+    assert!(matches!(run.check(3), Ok(Checked::Ready(_))));
 }
 
 #[test]
@@ -273,7 +284,7 @@ fn names_and_challenges_are_those_of_the_specification() {
     // h_i and transcript.
     let digest = |body: &[u8]| Sha256::digest([&b"DKMS-V1-CBODY"[..], body].concat());
     let h = Sha256::digest([&b"DKMS-V1-DKG0"[..], &inst, &[0, 1], &digest(&bodies[0])].concat());
-    assert_eq!(run.nodes[0].package().commit[..], h[..]);
+    assert_eq!(run.packages[0].commit[..], h[..]);
     let mut text = [&b"DKMS-V1-TRANS"[..], &inst, &[0, 3]].concat();
     for (i, body) in members(3).into_iter().zip(&bodies) {
         text.extend_from_slice(&[&i.0.to_be_bytes()[..], &digest(body)].concat());
@@ -350,9 +361,9 @@ fn a_bad_deal_convicts_its_dealer_at_once() {
     refused(DealFault::Recipients, &|d| d.shares[2].to = NodeIndex(4));
     refused(DealFault::Ephemeral(NodeIndex(1)), &|d| d.shares[0].ephemeral = [0; 32]);
     // A commitment that differs from the polynomial of the sub-shares: every recipient complains, rightly.
-    let (mut run, _) = dealt_with(|d| d.commitments[1] = other().to_vec());
-    for node in &mut run.nodes {
-        assert!(matches!(node.check(&run.ceremony), Ok(Checked::Complaints(list)) if list[0].dealer == NodeIndex(2)));
+    let (run, _) = dealt_with(|d| d.commitments[1] = other().to_vec());
+    for holder in 1..=3 {
+        assert!(matches!(run.check(holder), Ok(Checked::Complaints(list)) if list[0].dealer == NodeIndex(2)));
     }
 }
 
@@ -369,15 +380,15 @@ fn a_copied_deal_has_no_proof_of_possession() {
 #[test]
 fn a_deal_other_than_the_committed_one_is_refused() {
     let (mut run, bodies) = committed::<Ristretto255>(RootTag::Prf, 2, 3);
-    for (i, node) in members(3).into_iter().zip(&run.nodes) {
-        run.ceremony.apply(MessageKind::Commit, i, &node.package().commit).unwrap();
+    for (i, package) in members(3).into_iter().zip(&run.packages) {
+        run.ceremony.apply(MessageKind::Commit, i, &package.commit).unwrap();
     }
     // Dealer 1 saw the others' commits and deals another polynomial.
     let instance = run.ceremony.instance().clone();
-    let again = Participant::new(instance, NodeIndex(1), key(NodeIndex(1)), seed("another", NodeIndex(1))).unwrap();
-    let verdict = run.ceremony.apply(MessageKind::Deal, NodeIndex(1), &again.package().body);
+    let again = package(&instance, NodeIndex(1), "another");
+    let verdict = run.ceremony.apply(MessageKind::Deal, NodeIndex(1), &again.body);
     assert_eq!(verdict, ended(1, Misbehaviour::Deal(DealFault::NotCommitted)));
-    assert_ne!(again.package().body, bodies[0]);
+    assert_ne!(again.body, bodies[0]);
 }
 
 #[test]
@@ -421,18 +432,18 @@ fn a_silent_node_is_named_but_not_convicted() {
     let (mut run, bodies) = committed::<Ristretto255>(RootTag::Prf, 2, 3);
     let (start, late) = (UnixMillis(1_000), UnixMillis(61_001));
     for i in [1, 2].map(NodeIndex) {
-        run.ceremony.apply(MessageKind::Commit, i, &run.nodes[usize::from(i.0) - 1].package().commit).unwrap();
+        run.ceremony.apply(MessageKind::Commit, i, &run.packages[usize::from(i.0) - 1].commit).unwrap();
     }
     assert_eq!(run.ceremony.overdue(start, UnixMillis(61_000)), []);
     assert_eq!(run.ceremony.overdue(start, late), [NodeIndex(3)]);
     assert_eq!(run.ceremony.stage(), Stage::AwaitingCommits);
-    run.ceremony.apply(MessageKind::Commit, NodeIndex(3), &run.nodes[2].package().commit).unwrap();
+    run.ceremony.apply(MessageKind::Commit, NodeIndex(3), &run.packages[2].commit).unwrap();
     run.ceremony.apply(MessageKind::Deal, NodeIndex(2), &bodies[1]).unwrap();
     assert_eq!(run.ceremony.overdue(start, late), [NodeIndex(1), NodeIndex(3)]);
     for i in [1, 3].map(NodeIndex) {
         run.ceremony.apply(MessageKind::Deal, i, &bodies[usize::from(i.0) - 1]).unwrap();
     }
-    let Checked::Ready(ready) = run.nodes[0].check(&run.ceremony).unwrap() else { panic!() };
+    let Checked::Ready(ready) = run.check(1).unwrap() else { panic!() };
     run.ceremony.apply(MessageKind::Ready, NodeIndex(1), &ready.encode()).unwrap();
     assert_eq!(run.ceremony.overdue(start, late), [NodeIndex(2), NodeIndex(3)]);
     assert!(matches!(run.ceremony.switched(), Err(CeremonyError::Incomplete(list)) if list.len() == 2));
@@ -445,9 +456,9 @@ fn an_equivocating_dealer_cannot_finish() {
     let (mut there, _) = committed::<Ristretto255>(RootTag::Prf, 2, 3);
     let instance = here.ceremony.instance().clone();
     let inst = instance.inst();
-    let other = Participant::new(instance, NodeIndex(1), key(NodeIndex(1)), seed("fork", NodeIndex(1))).unwrap();
+    let other = package(&instance, NodeIndex(1), "fork");
     let mut forked = bodies.clone();
-    forked[0] = other.package().body.clone();
+    forked[0] = other.body.clone();
     for (run, bodies) in [(&mut here, &bodies), (&mut there, &forked)] {
         for kind in [MessageKind::Commit, MessageKind::Deal] {
             for (i, body) in members(3).into_iter().zip(bodies) {
@@ -457,7 +468,7 @@ fn an_equivocating_dealer_cannot_finish() {
             }
         }
     }
-    let Checked::Ready(ready) = there.nodes[2].check(&there.ceremony).unwrap() else { panic!() };
+    let Checked::Ready(ready) = there.check(3).unwrap() else { panic!() };
     let verdict = here.ceremony.apply(MessageKind::Ready, NodeIndex(3), &ready.encode());
     assert_eq!(verdict, ended(3, Misbehaviour::Ready(ReadyFault::Transcript)));
     assert!(here.ceremony.switched().is_err());
@@ -482,7 +493,7 @@ fn ready_must_state_what_the_deals_give() {
 fn messages_out_of_place_have_no_effect() {
     let (mut run, bodies) = committed::<Ristretto255>(RootTag::Prf, 2, 3);
     let one = NodeIndex(1);
-    let commit = run.nodes[0].package().commit;
+    let commit = run.packages[0].commit;
     let wrong = |kind, stage| Err(CeremonyError::WrongStage { kind, stage });
     let ceremony = &mut run.ceremony;
     assert_eq!(ceremony.apply(MessageKind::Deal, one, &bodies[0]), wrong(MessageKind::Deal, Stage::AwaitingCommits));
@@ -492,12 +503,7 @@ fn messages_out_of_place_have_no_effect() {
     ceremony.apply(MessageKind::Commit, one, &commit).unwrap();
     let again = Err(CeremonyError::Repeated { index: one, kind: MessageKind::Commit });
     assert_eq!(ceremony.apply(MessageKind::Commit, one, &[0; 32]), again);
-    assert_eq!(run.nodes[0].check(&run.ceremony), Err(ParticipantError::NotDealt));
-    // A participant of another attempt is not confused by this one.
-    let other = Open { attempt: 2, ..open(RootTag::Prf, 2, 3) };
-    let other = Instance::<Ristretto255>::new(&CLUSTER, &other, RootTag::Prf, &holders(3)).unwrap();
-    let mut stray = Participant::new(other, one, key(one), seed("deal", one)).unwrap();
-    assert_eq!(stray.check(&run.ceremony), Err(ParticipantError::OtherRun));
+    assert_eq!(run.check(1), Err(ReceiveError::NotDealt));
 }
 
 #[test]
@@ -507,7 +513,7 @@ fn unready_ends_the_attempt_without_guilt() {
     let stage = Stage::AwaitingReady;
     let early = Err(CeremonyError::WrongStage { kind: MessageKind::Unready, stage });
     assert_eq!(run.ceremony.apply(MessageKind::Unready, two, &[]), early);
-    let Ok(Checked::Ready(ready)) = run.nodes[1].check(&run.ceremony) else { panic!() };
+    let Ok(Checked::Ready(ready)) = run.check(2) else { panic!() };
     run.ceremony.apply(MessageKind::Ready, two, &ready.encode()).unwrap();
     let ended = run.ceremony.apply(MessageKind::Unready, two, &[]);
     assert_eq!(ended, Ok(Progress::Moved(Stage::Ended(End::ShareLost(two)))));
@@ -515,18 +521,9 @@ fn unready_ends_the_attempt_without_guilt() {
 
 #[test]
 fn a_restarted_node_without_its_key_takes_no_part() {
-    let instance = instance::<Ristretto255>(RootTag::Prf, 2, 3);
-    let fresh = EncryptionKey::new(seed("after restart", NodeIndex(1)));
-    let error = Participant::new(instance.clone(), NodeIndex(1), fresh, seed("deal", NodeIndex(1))).unwrap_err();
-    assert_eq!(error, ParticipantError::NotAMember(NodeIndex(1)));
-    // A participant that never checked its sub-shares gets no share.
-    let unchecked = Participant::new(instance, NodeIndex(1), key(NodeIndex(1)), seed("deal", NodeIndex(1))).unwrap();
-    let (mut run, _) = dealt_with(|_| {});
-    for (i, node) in members(3).into_iter().zip(&mut run.nodes) {
-        let Ok(Checked::Ready(ready)) = node.check(&run.ceremony) else { panic!() };
-        run.ceremony.apply(MessageKind::Ready, i, &ready.encode()).unwrap();
-    }
-    assert_eq!(unchecked.finish(&run.ceremony).err(), Some(ParticipantError::NotChecked));
+    let ((run, _), one) = (dealt_with(|_| {}), NodeIndex(1));
+    let received = RootRun::Prf(run.ceremony).receive(one, &EncryptionKey::new(seed("after restart", one)), seed("check", one));
+    assert_eq!(received.err(), Some(ReceiveError::NotAMember(one)));
 }
 
 #[test]
@@ -559,9 +556,6 @@ fn instances_are_checked() {
 
 #[test]
 fn secrets_print_nothing() {
-    let node = Participant::new(instance::<Ristretto255>(RootTag::Prf, 2, 3), NodeIndex(1), key(NodeIndex(1)), seed("deal", NodeIndex(1)))
-        .unwrap();
-    assert_eq!(format!("{node:?}"), "Participant { index: NodeIndex(1), .. }");
     assert_eq!(format!("{:?}", key(NodeIndex(1))), "EncryptionKey(redacted)");
     drop(SharedPoint(scalar::<Ristretto255>(b"x", 0).public()));
 }
@@ -570,8 +564,8 @@ fn secrets_print_nothing() {
 #[test]
 fn exported_constants_sum_to_the_root() {
     let (run, _) = committed::<Ristretto255>(RootTag::Prf, 2, 3);
-    let sum = run.nodes.iter().fold(Ristretto255::scalar_from_u64(0), |sum, node| {
-        sum + node.package().dealer_constant.expose(|c| Ristretto255::decode_scalar(c).unwrap())
+    let sum = run.packages.iter().fold(Ristretto255::scalar_from_u64(0), |sum, package| {
+        sum + package.dealer_constant.expose(|c| Ristretto255::decode_scalar(c).unwrap())
     });
     assert!(sum == root_of::<Ristretto255>(2, 3, RootTag::Prf));
 }
@@ -579,12 +573,12 @@ fn exported_constants_sum_to_the_root() {
 /// A run of `id` whose first holder states setup 7 and whose second one `setup`.
 fn ready_with(setup: u8) -> Result<Progress, CeremonyError> {
     let (mut run, bodies) = committed::<Secp256k1>(RootTag::Id, 2, 3);
-    (1..).zip(&run.nodes).for_each(|(i, node)| drop(run.ceremony.apply(MessageKind::Commit, NodeIndex(i), &node.package().commit)));
+    (1..).zip(&run.packages).for_each(|(i, package)| drop(run.ceremony.apply(MessageKind::Commit, NodeIndex(i), &package.commit)));
     (1..).zip(&bodies).for_each(|(i, body)| drop(run.ceremony.apply(MessageKind::Deal, NodeIndex(i), body)));
     let mut last = Ok(Progress::Accepted);
     for (i, setup) in [(1, 7), (2, setup)] {
-        let Checked::Ready(ready) = run.nodes[i - 1].check(&run.ceremony).unwrap() else { panic!("honest deals are right") };
-        last = run.ceremony.apply(MessageKind::Ready, NodeIndex(i as u16), &ReadyBody { setup: [setup; 32], ..ready }.encode());
+        let Checked::Ready(ready) = run.check(i).unwrap() else { panic!("honest deals are right") };
+        last = run.ceremony.apply(MessageKind::Ready, NodeIndex(i), &ReadyBody { setup: [setup; 32], ..ready }.encode());
     }
     last
 }

@@ -11,7 +11,6 @@ use dstack_protocol::NodeIndex;
 use dstack_protocol::limits::NODES_MAX;
 use dstack_secret::{LockWarning, Locked};
 
-use crate::dkg::Sharing;
 use crate::group::{Group, SecretScalar};
 use crate::shamir::lagrange_at_zero;
 
@@ -71,13 +70,6 @@ impl<G: Group> Holders<G> {
         let holders = Self { threshold, public_key, verification_keys };
         holders.check_polynomial()?;
         Ok(holders)
-    }
-
-    /// The holders of a finished key generation.
-    #[must_use]
-    pub fn of(sharing: &Sharing<G>) -> Self {
-        let (public_key, verification_keys) = sharing.elements();
-        Self { threshold: sharing.threshold(), public_key: *public_key, verification_keys: verification_keys.clone() }
     }
 
     /// With the first `t − 1` holders, each other one must interpolate to the public key.

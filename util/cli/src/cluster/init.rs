@@ -43,6 +43,9 @@ pub(crate) struct Arguments {
     /// Print the pin although the roots were reshared. It then proves nothing about their origin: only compare it with the published one.
     #[arg(long)]
     reshared: bool,
+    /// Verify and print the pin, but write no file.
+    #[arg(long)]
+    dry_run: bool,
 }
 
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
@@ -50,11 +53,7 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     if !nodes.folder.genesis.has_roots() {
         return Err(Failure::usage("a cluster of fewer than 3 nodes has no root", "plan 3 or more seats"));
     }
-    let attestations = block_on(async {
-        let attestations = collect(&nodes, arguments.timeout).await?;
-        landmark::remember(&nodes).await;
-        Ok(attestations)
-    })?;
+    let attestations = block_on(collect(&nodes, arguments.timeout))?;
     let pin = agree(&nodes.folder, &attestations, SystemClock::new().now())?;
     // A malicious first leader could generate the roots alone, in a forged log, and then reshare them to the honest nodes.
     if !arguments.reshared && attestations.values().any(|attestation| attestation.transcript == [0; 32]) {
@@ -64,10 +63,18 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
             "use the pin of the first day, which --reshared lets you compare; if there is none, form the cluster anew",
         ));
     }
-    if let Some(path) = &arguments.pin_out {
+    // A second run finds its own pin. Any other file is not replaced.
+    let is_written = |path: &PathBuf| files::read(path, pin.len()).is_ok_and(|found| found == pin.as_bytes());
+    if let Some(path) = arguments.pin_out.as_ref().filter(|path| !arguments.dry_run && !is_written(path)) {
         files::write_new(path, pin.as_bytes())?;
     }
-    backup_warning::print(block_on(async { Ok(backup_warning::statuses(&nodes).await) })?.iter());
+    let statuses = block_on(async {
+        if !arguments.dry_run {
+            landmark::remember(&nodes).await;
+        }
+        Ok(backup_warning::statuses(&nodes).await)
+    })?;
+    backup_warning::print(statuses.iter());
     Ok(pin)
 }
 

@@ -7,6 +7,7 @@ mod may_stop;
 mod plan;
 mod refresh;
 mod rejoin;
+mod root_epoch;
 mod status;
 mod survey;
 
@@ -21,7 +22,7 @@ pub(crate) use plan::read_seats;
 #[derive(Subcommand)]
 pub(crate) enum Command {
     /// Create the genesis document of a new cluster from a plan.
-    #[command(after_help = plan::HELP)]
+    #[command(after_help = [plan::HELP, plan::CA_CHOICE].join("\n\n"))]
     Plan(plan::Arguments),
     /// Wait until all nodes attest to the new root keys, verify them, and print the pin.
     #[command(after_help = init::HELP)]
@@ -35,6 +36,9 @@ pub(crate) enum Command {
     /// Bring back a node that stopped on a fork.
     #[command(after_help = rejoin::HELP)]
     Rejoin(rejoin::Arguments),
+    /// Print the keys to register as root epoch 0 with a dstack authority.
+    #[command(after_help = root_epoch::HELP)]
+    RootEpoch(root_epoch::Arguments),
     /// Show the status that each node reports.
     #[command(after_help = status::HELP)]
     Status(status::Arguments),
@@ -47,6 +51,7 @@ pub(crate) fn run(command: Command) -> CommandResult {
         Command::MayStop(arguments) => may_stop::run(&arguments),
         Command::Refresh(arguments) => refresh::run(&arguments),
         Command::Rejoin(arguments) => rejoin::run(&arguments),
+        Command::RootEpoch(arguments) => root_epoch::run(&arguments),
         Command::Status(arguments) => status::run(&arguments),
     }
 }

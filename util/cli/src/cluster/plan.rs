@@ -22,11 +22,11 @@ use crate::files;
 
 pub(crate) const HELP: &str = r#"Plan format (paths are relative to the plan; hex in lower or upper case):
 
+  ca_algorithm = "p256"              # or "ed25519"; permanent, see below
   timelock_s = 86400                 # 0: changes apply with their last needed approval
   collateral = "collateral.json"     # bundle for TDX; leave it out without TDX
   software_roots = []                # DER files; only for tests and demos
   # faulty = 0                       # malicious signers that a cosigned tree head tolerates
-  # ca_algorithm = "ed25519"         # or "p256"; permanent
 
   [operators]
   k = 2                              # approvals needed for a change
@@ -45,6 +45,12 @@ pub(crate) const HELP: &str = r#"Plan format (paths are relative to the plan; he
 
 Example: dstack cluster plan --plan plan.toml --out cluster
 Writes genesis.bin, collateral.json and software-root-*.der; give all of them to every node."#;
+
+pub(crate) const CA_CHOICE: &str = r#"ca_algorithm is the key type of the root CA. Apps pin that key, so the choice is permanent.
+  "p256"     Contracts of dstack 0.6.4 and later register only such a root. `authorizeApp` needs that, and so do launch tickets.
+             It rests on threshold ECDSA (DKLs23), by a library without a known audit. The identity key uses it in every cluster.
+  "ed25519"  Serves operators' policies and `bootAuth/app`, but no launch tickets. Browsers refuse such a root.
+             It rests on FROST (RFC 9591), by a library of which an earlier version was audited. It needs no pairwise setup."#;
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
@@ -179,9 +185,10 @@ fn plan(text: &str, folder: &Path, random: [u8; 32], now: UnixMillis) -> Result<
         t: Genesis::threshold_for(n),
         f: raw.faulty,
         ca_algorithm: match raw.ca_algorithm.as_deref() {
-            None | Some("ed25519") => CaAlgorithm::Ed25519,
+            Some("ed25519") => CaAlgorithm::Ed25519,
             Some("p256") => CaAlgorithm::P256,
             Some(other) => return Err(bad(format!("ca_algorithm {other}: want ed25519 or p256"))),
+            None => return Err(bad(format!("ca_algorithm is missing, and has no default\n{CA_CHOICE}"))),
         },
         authority: Authority::OperatorQuorum,
         chain_settings: Vec::new(),

@@ -12,8 +12,8 @@ use dstack_protocol::rpc::PATH_STATUS;
 use super::survey::{self, Report, Resharing};
 use crate::args;
 use crate::failure::{CommandResult, Failure};
-use crate::nodes::{COMMAND_TIMEOUT, NodeArguments, Nodes, PAUSE, block_on};
-use crate::policy::entry::{self, Signing};
+use crate::nodes::{COMMAND_TIMEOUT, Nodes, PAUSE, block_on};
+use crate::policy::entry::{self, ActionArguments};
 use crate::waiting::Waiting;
 
 pub(crate) const HELP: &str =
@@ -26,9 +26,7 @@ Example: dstack cluster refresh --genesis cluster --key alice.key";
 #[derive(Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
-    nodes: NodeArguments,
-    #[command(flatten)]
-    signing: Signing,
+    action: ActionArguments,
     /// Epoch to replace; nothing is signed if that has happened. Needed to sign offline [default: the active one]
     #[arg(long)]
     epoch: Option<u64>,
@@ -38,8 +36,8 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
-    let (nodes, signing) = (Nodes::new(&arguments.nodes)?, &arguments.signing);
-    let (active, is_requested) = match arguments.epoch.filter(|_| signing.sign_only.is_some()) {
+    let (nodes, action) = (Nodes::new(&arguments.action.nodes)?, &arguments.action);
+    let (active, is_requested) = match arguments.epoch.filter(|_| action.sign_only.is_some()) {
         Some(epoch) => (epoch, false),
         None => block_on(active_epoch(&nodes))?,
     };
@@ -49,9 +47,9 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     }
     let out = match epoch < active || is_requested {
         true => "state=applied\n".to_owned(),
-        false => entry::propose(&nodes, signing, ActionKind::Refresh, Object::Shares, epoch.to_be_bytes().to_vec())?,
+        false => entry::propose(&nodes, action, ActionKind::Refresh, Object::Shares, epoch.to_be_bytes().to_vec())?,
     };
-    if signing.dry_run || signing.sign_only.is_some() || out.lines().any(|line| line == "state=pending") {
+    if action.dry_run || action.sign_only.is_some() || out.lines().any(|line| line == "state=pending") {
         return Ok(out);
     }
     match block_on(replaced(&nodes, epoch, arguments.timeout)) {

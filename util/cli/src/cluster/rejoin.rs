@@ -36,6 +36,9 @@ pub(crate) struct Arguments {
     /// Operator's key file.
     #[arg(long)]
     key: PathBuf,
+    /// Show the fork, and neither sign nor send the request.
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     yes: Yes,
 }
@@ -55,6 +58,9 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
         fork.map(str::to_owned).ok_or_else(sound)
     })?;
     let shown = format!("seat {seat} stopped: {}\n", printable::line(&fork));
+    if arguments.dry_run {
+        return Ok(shown + "state=dry-run\n");
+    }
     let consent = consent(&format!("{shown}have this node drop its log and join anew\n"), arguments.yes)?;
     let fork_hash = fork_hash(&fork);
     let signed = key.sign(&Rejoin::signed_bytes(&nodes.folder.cluster_id, seat, &fork_hash), &consent);

@@ -84,6 +84,8 @@ fn verdict(rows: &[Map<String, Value>]) -> String {
         let reason = row.get("error").or_else(|| row.get("status")?.get("not_ready")).filter(|reason| !reason.is_null());
         if let Some(reason) = reason {
             text += &format!("  {}: {}\n", row.get("address").map(plain).unwrap_or_default(), plain(reason));
+        } else if let Some(what) = row.get("status").and_then(|status| status.pointer("/dstack/waits_for")).filter(|what| !what.is_null()) {
+            text += &format!("  {}: the dstack listener waits for {}\n", row.get("address").map(plain).unwrap_or_default(), plain(what));
         }
     }
     text
@@ -180,6 +182,8 @@ mod tests {
         ];
         assert_eq!(ready(&rows), 1);
         assert_eq!(verdict(&rows), "1 of 4 nodes give keys\n  b:1: NO_QUORUM: \\u{1b}[2J\n  c:1: unreachable\n");
+        let uncertified = [row("a:1", serde_json::json!({ "status": { "ready": true, "dstack": { "waits_for": "signers" } } }))];
+        assert_eq!(verdict(&uncertified), "1 of 1 nodes give keys\n  a:1: the dstack listener waits for signers\n");
     }
 
     #[test]

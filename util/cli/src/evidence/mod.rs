@@ -2,6 +2,7 @@
 //!
 //! Never: fetches collateral; defines a rule (the attestation crate does).
 
+mod azure;
 mod explain;
 mod manifest;
 mod report;
@@ -56,8 +57,12 @@ pub(crate) enum Command {
 
 const VERIFY_HELP: &str = "EVIDENCE is a file, hex, base64, or the host:port of a TLS server whose certificate carries evidence. Accepted
 forms: a versioned attestation, a certificate that carries one (PEM or DER), a legacy quote with its event
-log, a bare TDX quote, a bare NSM document. A certificate's evidence must be bound to its key as in dstack,
-and a server must hold that key. A bare quote proves nothing about an app.
+log, a bare TDX quote, a bare SEV-SNP report, a bare NSM or NitroTPM document. A certificate's evidence must be
+bound to its key as in dstack, and a server must hold that key. Bare forms prove nothing about an app. For a
+bare SEV-SNP report, --collateral names a folder with the certificate of its key and AMD's chain.
+
+Evidence of an Azure VM is a folder with quote.bin, hcl_report.bin, tpm_message.bin, tpm_signature.bin and
+pcrs.json (hex values by bank and index), and optionally ak_cert.der or ak_cert.pem and ak_intermediates.pem.
 
 Examples: dstack evidence verify evidence.bin --collateral collateral.json --at 2026-01-31T12:00:00Z
           dstack evidence verify kms.example.com:8000 --collateral collateral.json --json";

@@ -1,7 +1,10 @@
 //! Verification report, as text or as JSON (docs/evidence.schema.json).
 
+use dstack_attest::azure::VerifiedVm;
 use dstack_attest::nitro::VerifiedDocument;
+use dstack_attest::snp::{Report, VerifiedReport};
 use dstack_attest::tdx::VerifiedTd;
+use dstack_attest::tpm::Bank;
 use dstack_attest::{AttestError, Check, VerifiedIdentity};
 use dstack_policy::Facts;
 use dstack_protocol::UnixMillis;
@@ -105,15 +108,18 @@ pub(super) fn plain(fields: &Map<String, Value>) -> String {
 }
 
 fn fields(proven: &Verified) -> Map<String, Value> {
-    let fields = match proven {
-        Verified::Identity(identity) => of_identity(identity),
-        Verified::Td(td) => of_td(td),
-        Verified::Document(document) => of_document(document),
-    };
-    match fields {
-        Value::Object(fields) => fields,
-        _ => Map::new(),
+    match proven {
+        Verified::Identity(identity) => members(&[of_identity(identity)]),
+        Verified::Td(td) => members(&[of_td(td)]),
+        Verified::Document(_, document) => members(&[of_document(document)]),
+        Verified::Report(verified) => members(&[of_report(verified.report()), of_endorsement(verified)]),
+        Verified::Azure(vm) => members(&[of_td(vm.td()), of_vtpm(vm)]),
     }
+}
+
+/// The members of all `objects`; a later one replaces an earlier one of its name.
+pub(super) fn members(objects: &[Value]) -> Map<String, Value> {
+    objects.iter().filter_map(Value::as_object).flat_map(Map::clone).collect()
 }
 
 fn of_identity(identity: &VerifiedIdentity) -> Value {
@@ -134,6 +140,9 @@ fn of_identity(identity: &VerifiedIdentity) -> Value {
         "mr_aggregated": hex::encode(identity.mr_aggregated()),
         "mr_system": hex::encode(identity.mr_system()),
         "key_provider": String::from_utf8_lossy(identity.key_provider()),
+        "has_booted": identity.has_booted(),
+        "gpu_policy_hash": identity.gpu().policy_hash.map(hex::encode),
+        "gpu_attestation": identity.gpu().attestation.to_string(),
         "report_data": hex::encode(identity.report_data()),
         "earliest_expiry_unix_ms": identity.earliest_expiry().0,
         "evidence_hash": hex::encode(identity.evidence_hash()),
@@ -168,5 +177,36 @@ fn of_document(document: &VerifiedDocument) -> Value {
         "nonce": document.nonce().map(hex::encode),
         "public_key": document.public_key().map(hex::encode),
         "earliest_expiry_unix_ms": document.earliest_expiry().0,
+    })
+}
+
+pub(super) fn of_report(report: &Report) -> Value {
+    json!({
+        "launch_measurement": hex::encode(report.measurement),
+        "host_data": hex::encode(report.host_data),
+        "chip_id": hex::encode(report.chip_id),
+        "reported_tcb": hex::encode(report.reported_tcb),
+        "vmpl": report.vmpl,
+        "report_data": hex::encode(report.report_data),
+    })
+}
+
+fn of_endorsement(verified: &VerifiedReport) -> Value {
+    json!({
+        "product": verified.product().name(),
+        "software_root": verified.software_root(),
+        "tcb_status": verified.tcb_status().name(),
+        "earliest_expiry_unix_ms": verified.earliest_expiry().0,
+    })
+}
+
+fn of_vtpm(vm: &VerifiedVm) -> Value {
+    let pcrs: Value = (0..24_u32).map(|index| (index.to_string(), vm.pcrs().get(Bank::Sha256, index).map(hex::encode))).collect();
+    json!({
+        "pcrs": pcrs,
+        "nonce": hex::encode(vm.nonce()),
+        "ak_is_certified": vm.is_certified(),
+        "vm_configuration": vm.vm_configuration(),
+        "earliest_expiry_unix_ms": vm.earliest_expiry().0,
     })
 }

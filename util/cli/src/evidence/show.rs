@@ -3,11 +3,11 @@
 use dstack_attest::tdx::{self, Quote};
 use dstack_attest::wire::{Attestation, PlatformEvidence, TdxEvent};
 use dstack_attest::x509ext::{CertificateClaims, CertificateEvidence};
-use dstack_attest::{AttestError, nitro};
+use dstack_attest::{AttestError, nitro, snp};
 use dstack_protocol::printable::line;
 use serde_json::{Map, Value, json};
 
-use super::report::plain;
+use super::report::{members, of_report, plain};
 use super::source::{Evidence, Form};
 use super::verify::legacy;
 use crate::failure::{CommandResult, Failure};
@@ -23,8 +23,9 @@ pub(super) fn run(evidence: &str, as_json: bool) -> CommandResult {
         Form::Versioned => versioned(&evidence.bytes, &mut claims),
         Form::Certificate => certificate(&evidence.bytes, &mut claims),
         Form::Legacy => legacy(&evidence.bytes).and_then(|(quote, log)| pair(quote, log, &mut claims)),
-        Form::Quote => quote(&evidence.bytes, &mut claims),
-        Form::Document => document(&evidence.bytes, &mut claims),
+        Form::Report => snp_report(&evidence.bytes, &mut claims),
+        Form::Quote | Form::Azure(_) => quote(&evidence.bytes, &mut claims),
+        Form::Document | Form::TpmDocument => document(&evidence.bytes, &mut claims),
     };
     let text = match as_json {
         true => format!("{}\n", json!({"format": 1, "verified": false, "claims": claims})),
@@ -48,8 +49,9 @@ fn versioned(bytes: &[u8], claims: &mut Claims) -> Result<(), AttestError> {
     put(claims, "platform", json!(attestation.platform.platform().name()));
     put(claims, "report_data", json!(hex::encode(attestation.report_data)));
     put(claims, "config", json!(attestation.config));
-    for event in &attestation.runtime_events {
-        put(claims, &format!("event {}", event.event.escape_debug()), json!(hex::encode(&event.payload)));
+    // Events are numbered, since an app can repeat the name of a boot event.
+    for (index, event) in attestation.runtime_events.iter().enumerate() {
+        put(claims, &format!("event {index} {}", event.event.escape_debug()), json!(hex::encode(&event.payload)));
     }
     match &attestation.platform {
         PlatformEvidence::Tdx(td) => td_evidence(&td.quote, &td.event_log, claims),
@@ -66,8 +68,7 @@ fn versioned(bytes: &[u8], claims: &mut Claims) -> Result<(), AttestError> {
         PlatformEvidence::SevSnp { report, cert_chain, mr_config } => {
             put(claims, "certificates", json!(cert_chain.len()));
             put(claims, "mr_config", json!(mr_config));
-            put(claims, "report", json!(hex::encode(report)));
-            Ok(())
+            snp_report(report, claims)
         }
     }
 }
@@ -114,6 +115,11 @@ fn quote(bytes: &[u8], claims: &mut Claims) -> Result<(), AttestError> {
     put(claims, "pck_issuer", json!(pck.issuer));
     put(claims, "pck_not_before_unix_ms", json!(pck.validity_ms.0));
     put(claims, "pck_not_after_unix_ms", json!(pck.validity_ms.1));
+    Ok(())
+}
+
+fn snp_report(bytes: &[u8], claims: &mut Claims) -> Result<(), AttestError> {
+    claims.extend(members(&[of_report(&snp::SignedReport::parse(bytes)?.report)]));
     Ok(())
 }
 

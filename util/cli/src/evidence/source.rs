@@ -10,6 +10,7 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use dstack_protocol::limits::EVIDENCE_BYTES_MAX;
 use dstack_ratls::probe::server_certificates;
 
+use super::azure::Vtpm;
 use crate::failure::Failure;
 use crate::{files, nodes};
 
@@ -20,7 +21,7 @@ const BASE64_CHARACTERS_MIN: usize = 64;
 /// Time limit for a server to present its certificate.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 pub(super) enum Form {
     /// Versioned attestation, SCALE V0 or msgpack V1.
     Versioned,
@@ -32,6 +33,12 @@ pub(super) enum Form {
     Quote,
     /// Bare NSM document.
     Document,
+    /// Bare NitroTPM document.
+    TpmDocument,
+    /// Bare SEV-SNP report.
+    Report,
+    /// TD quote of an Azure VM, with the other parts of its folder.
+    Azure(Box<Vtpm>),
 }
 
 impl Form {
@@ -39,21 +46,26 @@ impl Form {
         match bytes {
             [b'D', b'K', b'M', b'S', ..] => Self::Legacy,
             [0x30, ..] => Self::Certificate,
-            // Version 4 or 5, attestation key type 2.
-            [4 | 5, 0, 2, 0, ..] => Self::Quote,
+            // A version, then attestation key type 2. The parsers name the versions and TEEs that they refuse.
+            [3..=9, 0, 2, 0, ..] => Self::Quote,
+            [2..=9, 0, 0, 0, ..] => Self::Report,
+            _ if dstack_attest::nitro::is_of_tpm(bytes) => Self::TpmDocument,
             // COSE_Sign1: tag 18 around, or bare, an array of 4 whose first member is a short byte string.
             [0xd2, 0x84, ..] | [0x84, 0x40..=0x5b, ..] => Self::Document,
             _ => Self::Versioned,
         }
     }
 
-    pub(super) const fn name(self) -> &'static str {
+    pub(super) const fn name(&self) -> &'static str {
         match self {
             Self::Versioned => "versioned attestation",
             Self::Certificate => "certificate",
             Self::Legacy => "legacy pair",
             Self::Quote => "bare TDX quote",
             Self::Document => "bare NSM document",
+            Self::TpmDocument => "bare NitroTPM document",
+            Self::Report => "bare SEV-SNP report",
+            Self::Azure(_) => "folder of Azure evidence",
         }
     }
 }
@@ -85,6 +97,10 @@ impl Evidence {
     /// Reads evidence from a file or from the text itself; `None` if `text` is neither.
     pub(super) fn given(text: &str) -> Result<Option<Self>, Failure> {
         let path = Path::new(text);
+        if path.is_dir() {
+            let form = Form::Azure(Box::new(Vtpm::read(path)?));
+            return Ok(Some(Self { bytes: files::read(&path.join("quote.bin"), FILE_BYTES_MAX)?, form }));
+        }
         if path.exists() {
             let content = files::read(path, FILE_BYTES_MAX)?;
             return Ok(Some(Self::new(pem(&content).or(digits(&content)?).or_else(|| base64(&content)).unwrap_or(content))));

@@ -6,18 +6,19 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use dstack_attest::azure::VerifiedVm;
 use dstack_attest::nitro::{self, VerifiedDocument};
-use dstack_attest::tdx::{self, VerifiedTd};
-use dstack_attest::x509ext::CertificateClaims;
+use dstack_attest::snp::{self, VerifiedReport};
+use dstack_attest::tdx::VerifiedTd;
 use dstack_attest::{
-    AttestError, BUNDLE_BYTES_MAX, CollateralBundle, TcbPolicy, Trace, TrustRoots, VerifiedIdentity, VerifyContext, verify_legacy_traced,
-    verify_traced,
+    AttestError, BUNDLE_BYTES_MAX, CollateralBundle, TcbPolicy, Trace, TrustRoots, VerifiedIdentity, VerifyContext, verify_azure_parts,
+    verify_bare_quote, verify_certificate, verify_legacy_traced, verify_traced,
 };
 use dstack_policy::Facts;
 use dstack_protocol::codec::sha256;
 use dstack_protocol::limits::EVIDENCE_BYTES_MAX;
 use dstack_protocol::printable::line;
-use dstack_protocol::{Platform, TcbStatus, UnixMillis, binding};
+use dstack_protocol::{Platform, TcbStatus, UnixMillis};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 
 use super::report::Verification;
@@ -35,7 +36,7 @@ pub(crate) struct VerifyArguments {
     /// Verify as of this time: 2026-01-31T12:00:00Z or seconds since 1970 [default: now]
     #[arg(long, value_parser = args::time)]
     at: Option<UnixMillis>,
-    /// Collateral file: a bundle, or the collateral of one platform.
+    /// A bundle, the collateral of one platform, or a folder as for `dstack collateral import`.
     #[arg(long)]
     collateral: Option<PathBuf>,
     /// Use the collateral and software roots of this genesis folder (`dstack cluster plan`).
@@ -60,7 +61,9 @@ pub(crate) struct VerifyArguments {
 pub(super) enum Verified {
     Identity(Box<VerifiedIdentity>),
     Td(Box<VerifiedTd>),
-    Document(Box<VerifiedDocument>),
+    Document(Platform, Box<VerifiedDocument>),
+    Report(Box<VerifiedReport>),
+    Azure(Box<VerifiedVm>),
 }
 
 impl VerifyArguments {
@@ -87,7 +90,7 @@ impl VerifyArguments {
     }
 }
 
-/// Verifies evidence with a cluster's roots and collateral, and returns its OS image as policies list it. A bare quote or document
+/// Verifies evidence with a cluster's roots and collateral, and returns its OS image as policies list it. A bare form
 /// suffices, since it contains the boot registers.
 pub(crate) fn os_image(text: &str, folder: &ClusterFolder, tcb: &TcbPolicy) -> Result<(Platform, [u8; 32]), Failure> {
     // Addresses are refused: whoever answered there would choose the policy's OS image.
@@ -102,37 +105,30 @@ pub(crate) fn os_image(text: &str, folder: &ClusterFolder, tcb: &TcbPolicy) -> R
             let [rtmr0, rtmr1, rtmr2, _] = &td.body().rtmr;
             (Platform::Tdx, sha256(&[&td.body().mr_td, rtmr0, rtmr1, rtmr2]))
         }
-        Verified::Document(document) => (Platform::Nitro, document.image_hash()),
+        Verified::Document(platform, document) => (platform, document.image_hash()),
+        Verified::Report(verified) => (Platform::SevSnp, sha256(&[&verified.report().measurement])),
+        Verified::Azure(vm) => (Platform::AzureTdx, sha256(&[&vm.measurement()])),
     })
 }
 
 fn proven(evidence: &Evidence, context: &VerifyContext<'_>, trace: &Trace) -> Result<Verified, AttestError> {
     let bytes = &evidence.bytes;
     let identity = |identity| Verified::Identity(Box::new(identity));
-    match evidence.form {
+    match &evidence.form {
         Form::Versioned => verify_traced(bytes, context, trace).map(identity),
-        Form::Certificate => certificate(bytes, context, trace).map(identity),
+        Form::Certificate => verify_certificate(bytes, context, trace).map(identity),
         Form::Legacy => {
             let (quote, event_log) = legacy(bytes)?;
             verify_legacy_traced(quote, event_log, context, trace).map(identity)
         }
-        Form::Quote => {
-            let collateral = context.collateral.tdx(&tdx::claimed_fmspc(bytes)?)?;
-            let td = tdx::verify_quote(bytes, collateral, context.now.0, context.roots)?;
-            context.tcb.check(td.tcb().overall.status)?;
-            Ok(Verified::Td(Box::new(td)))
-        }
-        Form::Document => nitro::verify(bytes, context.roots, context.now).map(|document| Verified::Document(Box::new(document))),
+        Form::Quote => verify_bare_quote(bytes, context, trace).map(Box::new).map(Verified::Td),
+        Form::Document => nitro::verify_traced(bytes, context.roots, context.now, trace)
+            .map(|document| Verified::Document(Platform::Nitro, Box::new(document))),
+        Form::TpmDocument => nitro::tpm::verify_traced(bytes, context.roots, context.now, trace)
+            .map(|document| Verified::Document(Platform::NitroTpm, Box::new(document))),
+        Form::Report => snp::verify_bare(bytes, context, trace).map(Box::new).map(Verified::Report),
+        Form::Azure(vtpm) => verify_azure_parts(&vtpm.parts(bytes), context, trace).map(Box::new).map(Verified::Azure),
     }
-}
-
-/// Evidence from a certificate, bound to the certificate's key (dstack/attestation.md §3).
-fn certificate(der: &[u8], context: &VerifyContext<'_>, trace: &Trace) -> Result<VerifiedIdentity, AttestError> {
-    let claims = CertificateClaims::read(der)?;
-    let none = AttestError::Malformed { part: "certificate", why: "carries no evidence" };
-    let identity = claims.evidence.ok_or(none)?.verify_traced(context, trace)?;
-    identity.require_report_data(&binding::ratls_certificate(&claims.spki))?;
-    Ok(identity)
 }
 
 /// Quote and log of the legacy form.
@@ -146,9 +142,12 @@ pub(super) fn legacy(bytes: &[u8]) -> Result<(&[u8], &[u8]), AttestError> {
     Ok((quote, event_log))
 }
 
-/// Reads a bundle, or wraps the collateral of a single platform in one.
+/// Reads a bundle or a folder, or wraps the collateral of a single platform in one.
 fn collateral(path: &Path) -> Result<CollateralBundle, Failure> {
-    let bytes = files::read(path, BUNDLE_BYTES_MAX)?;
     let wrong = |error| Failure::wrong(format!("{}: {error}", path.display()), "give a collateral bundle, or one platform's collateral");
-    CollateralBundle::parse_any(&bytes).map_err(wrong)
+    if path.is_dir() {
+        let (tdx, pool) = crate::collateral::read(path)?;
+        return CollateralBundle::compose(&tdx, &pool).map_err(wrong);
+    }
+    CollateralBundle::parse_any(&files::read(path, BUNDLE_BYTES_MAX)?).map_err(wrong)
 }

@@ -7,10 +7,9 @@ use dstack_protocol::Platform;
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::limits::MEASUREMENT_BYTES_MAX;
 
-use super::entry::{self, Signing};
+use super::entry::ActionArguments;
 use crate::args;
 use crate::failure::{CommandResult, Failure};
-use crate::nodes::{NodeArguments, Nodes};
 
 pub(crate) const HELP: &str = "Needs k approvals and waits for the timelock. To find the measurement of a refused node, call Onboard on it,
 or run `dstack evidence show` on its evidence.
@@ -20,9 +19,7 @@ Example: dstack policy allow-node --genesis cluster --platform tdx --measurement
 #[derive(Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
-    nodes: NodeArguments,
-    #[command(flatten)]
-    signing: Signing,
+    action: ActionArguments,
     /// Platform of the nodes.
     #[arg(long, value_parser = args::platform)]
     platform: Platform,
@@ -38,7 +35,6 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
         let what = format!("--measurement has {} bytes, expected 1 to {MEASUREMENT_BYTES_MAX}", bytes.len());
         return Err(Failure::usage(what, "give the measurement as the refused node tells it"));
     }
-    let nodes = Nodes::new(&arguments.nodes)?;
     let (object, body) = (Object::Measurement(bytes), vec![arguments.platform.byte()]);
-    entry::propose(&nodes, &arguments.signing, ActionKind::AllowNodeMeasurement, object, body)
+    arguments.action.propose(ActionKind::AllowNodeMeasurement, object, body)
 }

@@ -39,6 +39,9 @@ pub(crate) struct Arguments {
     /// Sign and write the entry to this file; send it later with `policy submit`.
     #[arg(long)]
     sign_only: Option<PathBuf>,
+    /// Show the action, and neither sign nor send it.
+    #[arg(long, conflicts_with = "sign_only")]
+    dry_run: bool,
     #[command(flatten)]
     yes: Yes,
 }
@@ -67,6 +70,9 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
         return Err(Failure::refused("this machine's clock", &Refusal::new(RefusalCode::ActionExpired, "a time before not_after", "now")));
     }
     let shown = description::describe(action);
+    if arguments.dry_run {
+        return Ok(shown + "state=dry-run\n");
+    }
     let consent = consent(&shown, arguments.yes)?;
     let approve = Entry::Approve { action_id: action.id(), approvals: vec![key.approve(action, &consent)] };
     entry::finish(&nodes, &approve, arguments.sign_only.as_deref(), &shown)

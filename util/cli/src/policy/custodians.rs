@@ -10,11 +10,11 @@ use dstack_protocol::custodians::{Custodian, Custodians};
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::limits::CUSTODIANS_MAX;
 
-use super::entry::{self, Signing};
+use super::entry::{self, ActionArguments};
 use crate::args;
 use crate::custodian::online;
 use crate::failure::{CommandResult, Failure};
-use crate::nodes::{COMMAND_TIMEOUT, NodeArguments, Nodes, block_on};
+use crate::nodes::{COMMAND_TIMEOUT, Nodes, block_on};
 
 pub(crate) const HELP: &str =
     "Any THRESHOLD of the custodians can restore the roots after all nodes are lost, and so can also compute every
@@ -27,9 +27,7 @@ Example: dstack policy custodians --genesis cluster --threshold 2 --custodian HE
 #[derive(Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
-    nodes: NodeArguments,
-    #[command(flatten)]
-    signing: Signing,
+    action: ActionArguments,
     /// Number of custodians that a recovery needs; at least 2.
     #[arg(long)]
     threshold: u8,
@@ -43,7 +41,7 @@ fn custodian(text: &str) -> Result<Custodian, String> {
     custodian.ok_or_else(|| "want the 128 hex digits that `dstack custodian keygen` printed".to_owned())
 }
 
-pub(crate) fn run(Arguments { nodes, signing, threshold, custodians }: Arguments) -> CommandResult {
+pub(crate) fn run(Arguments { action, threshold, custodians }: Arguments) -> CommandResult {
     let body = |version| {
         let invalid =
             |what| Failure::usage(what, format!("name 2 to {CUSTODIANS_MAX} different custodians, and a threshold from 2 to their number"));
@@ -53,8 +51,8 @@ pub(crate) fn run(Arguments { nodes, signing, threshold, custodians }: Arguments
     };
     // A wrong list is reported before any node is asked.
     body(0)?;
-    let nodes = Nodes::new(&nodes)?;
-    let base_version = match signing.base_version {
+    let nodes = Nodes::new(&action.nodes)?;
+    let base_version = match action.base_version {
         Some(version) => version,
         None => {
             let state = block_on(async { online::extract(&nodes, COMMAND_TIMEOUT).await.map_err(|error| error.failure()) })?;
@@ -68,6 +66,6 @@ pub(crate) fn run(Arguments { nodes, signing, threshold, custodians }: Arguments
             version(&state.governance, &Object::Custodians)
         }
     };
-    let signing = Signing { base_version: Some(base_version), ..signing };
-    entry::propose(&nodes, &signing, ActionKind::SetCustodians, Object::Custodians, body(base_version)?)
+    let action = ActionArguments { base_version: Some(base_version), ..action };
+    entry::propose(&nodes, &action, ActionKind::SetCustodians, Object::Custodians, body(base_version)?)
 }

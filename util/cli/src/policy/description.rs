@@ -7,6 +7,8 @@ use dstack_protocol::governance::{Action, ActionKind, HostsBody, Object, Operato
 use dstack_protocol::policy::{AppPolicy, PathRule};
 use dstack_protocol::{Platform, UnixMillis, Wire};
 
+use crate::gpu_policy;
+
 /// One-line summary of an action.
 pub(crate) fn headline(action: &Action) -> String {
     format!("{} {}", verb(action.kind), object(&action.object))
@@ -116,6 +118,13 @@ fn policy(policy: &AppPolicy, bytes: &[u8]) -> Vec<String> {
         list("key classes", policy.classes.iter().map(|class| class.name().to_owned())),
     ];
     lines.push(format!("  boot only     {}", boot_only(policy)));
+    if !policy.gpu.policy_hashes.is_empty() {
+        lines.push(list("gpu policy", policy.gpu.policy_hashes.iter().flat_map(|hash| [hex::encode(hash), gpu_policy::effect(hash)])));
+    }
+    lines.push(match policy.gpu.devices_min {
+        0 => "  gpus          no gpu-attestation event is required".to_owned(),
+        count => format!("  gpus          {count} or more in gpu-attestation, except in the request for the boot keys"),
+    });
     if !policy.paths.is_empty() {
         let rule = |rule: &PathRule| match rule {
             PathRule::Exact(path) => format!("exactly \"{}\"", path.escape_debug()),
@@ -201,7 +210,7 @@ pub(crate) fn utc(time: UnixMillis) -> String {
 
 #[cfg(test)]
 mod tests {
-    use dstack_protocol::policy::{Rate, TcbRules};
+    use dstack_protocol::policy::{GpuRules, Rate, TcbRules};
     use dstack_protocol::release::KeyClass;
     use dstack_protocol::{AppId, ClusterId, TcbStatus};
 
@@ -241,6 +250,7 @@ mod tests {
             },
             ask_authority: false,
             boot_only: vec![KeyClass::Disk],
+            gpu: GpuRules::default(),
         };
         let action = Action {
             cluster_id: ClusterId([1; 32]),

@@ -7,13 +7,13 @@ use dstack_protocol::governance::Object;
 use dstack_protocol::limits::{
     ADVISORY_BYTES_MAX, PATH_BYTES_MAX, POLICY_ADVISORIES_MAX, POLICY_HASHES_MAX, POLICY_PATHS_MAX, SESSION_MS_MAX,
 };
-use dstack_protocol::policy::{AppPolicy, PathRule, Rate, TcbRules};
+use dstack_protocol::policy::{AppPolicy, GpuRules, PathRule, Rate, TcbRules};
 use dstack_protocol::release::KeyClass;
 use dstack_protocol::{Platform, TcbStatus, Wire};
 use serde::Deserialize;
 
-use crate::args;
 use crate::failure::Failure;
+use crate::{args, gpu_policy};
 
 /// An unvalidated policy, as the file or the flags give it.
 #[derive(Deserialize, Debug, Clone, Default)]
@@ -55,6 +55,12 @@ pub(crate) struct Draft {
     pub(crate) ask_authority: bool,
     /// Classes released only during boot. The default is disk and env, if the policy allows them; `none` or an empty list means no class.
     pub(crate) boot_only: Option<Vec<String>>,
+    /// Least number of attested GPUs.
+    #[serde(default)]
+    pub(crate) gpus: u8,
+    /// With `gpus`, the default is the GPU policy that requires as many.
+    #[serde(default)]
+    pub(crate) gpu_policy_hashes: Vec<String>,
 }
 
 impl Draft {
@@ -76,6 +82,7 @@ impl Draft {
         for (what, count, max) in [
             ("compose hashes", self.compose_hashes.len(), POLICY_HASHES_MAX),
             ("os images", self.os_images.len(), POLICY_HASHES_MAX),
+            ("GPU policy hashes", self.gpu_policy_hashes.len(), POLICY_HASHES_MAX),
             ("paths", self.paths.len(), POLICY_PATHS_MAX),
         ] {
             if count > max {
@@ -120,6 +127,10 @@ impl Draft {
         if !any_os_image && self.os_images.is_empty() {
             return Err(unlisted(&platforms));
         }
+        let mut policy_hashes = list("GPU policy hash", &self.gpu_policy_hashes, args::hash)?;
+        if policy_hashes.is_empty() && self.gpus > 0 {
+            policy_hashes.push(gpu_policy::hash(&gpu_policy::requiring(self.gpus))?);
+        }
         let policy = AppPolicy {
             name: self.name.clone(),
             platforms,
@@ -137,6 +148,7 @@ impl Draft {
             allow_legacy: self.allow_legacy,
             ask_authority: self.ask_authority,
             boot_only,
+            gpu: GpuRules { policy_hashes, devices_min: self.gpus },
             tcb: TcbRules {
                 grace_s,
                 min_evaluation: self.min_evaluation,
@@ -238,6 +250,22 @@ mod tests {
     fn an_enclaves_image_is_its_compose_hash() {
         let enclaves = Draft { platforms: vec!["nitro".to_owned()], os_images: vec![], ..draft() };
         assert!(enclaves.policy().unwrap().1.any_os_image);
+    }
+
+    #[test]
+    fn gpus_imply_the_gpu_policy_that_requires_them() {
+        let gpu = |lines: &str| {
+            let read = Draft::parse(&format!("name = \"web\"\nplatforms = [\"tdx\"]\nclasses = []\n{lines}")).unwrap();
+            Draft { gpus: read.gpus, gpu_policy_hashes: read.gpu_policy_hashes, platforms: read.platforms, ..draft() }
+                .policy()
+                .unwrap()
+                .1
+                .gpu
+        };
+        assert_eq!(gpu(""), GpuRules::default());
+        assert_eq!(gpu_policy::effect(&gpu("gpus = 8").policy_hashes[0]), "the boot stops unless it attests 8 or more GPUs");
+        let own = gpu(&format!("gpus = 1\ngpu_policy_hashes = [\"{}\"]", "55".repeat(32)));
+        assert_eq!(own, GpuRules { policy_hashes: vec![[0x55; 32]], devices_min: 1 });
     }
 
     #[test]

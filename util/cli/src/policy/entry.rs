@@ -14,13 +14,15 @@ use super::progress::{Progress, revocation_impact};
 use super::{description, list, proposal};
 use crate::args;
 use crate::failure::{CommandResult, Failure};
-use crate::nodes::{COMMAND_TIMEOUT, Nodes, PAUSE, block_on};
+use crate::nodes::{COMMAND_TIMEOUT, NodeArguments, Nodes, PAUSE, block_on};
 use crate::operator::{OperatorKey, Yes, consent};
 use crate::{files, landmark};
 
-/// Signing options of every new action.
+/// The arguments that every new action has.
 #[derive(Args)]
-pub(crate) struct Signing {
+pub(crate) struct ActionArguments {
+    #[command(flatten)]
+    pub(crate) nodes: NodeArguments,
     /// Operator's key file.
     #[arg(long)]
     pub(crate) key: PathBuf,
@@ -40,23 +42,30 @@ pub(crate) struct Signing {
     pub(crate) yes: Yes,
 }
 
+impl ActionArguments {
+    /// As [`propose`], for a command that needs the nodes for nothing else.
+    pub(crate) fn propose(&self, kind: ActionKind, object: Object, body: Vec<u8>) -> CommandResult {
+        propose(&Nodes::new(&self.nodes)?, self, kind, object, body)
+    }
+}
+
 /// Timeout of queries that only inform the operator.
 const ADVICE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Builds an action, asks for confirmation, signs it, and submits it or writes it to a file.
-pub(crate) fn propose(nodes: &Nodes, signing: &Signing, kind: ActionKind, object: Object, body: Vec<u8>) -> CommandResult {
-    let key = OperatorKey::load(&signing.key)?;
+pub(crate) fn propose(nodes: &Nodes, arguments: &ActionArguments, kind: ActionKind, object: Object, body: Vec<u8>) -> CommandResult {
+    let key = OperatorKey::load(&arguments.key)?;
     let ask = |timeout| block_on(async { Progress::of(nodes, &object, timeout).await.map_err(|error| error.failure()) });
-    let progress = match (signing.base_version, &signing.sign_only) {
+    let progress = match (arguments.base_version, &arguments.sign_only) {
         (None, _) => Some(ask(COMMAND_TIMEOUT)?),
         // The impact of a revocation is useful to know, but must not hold the revocation up.
         (Some(_), None) if kind == ActionKind::Revoke => ask(ADVICE_TIMEOUT).ok(),
         (Some(_), _) => None,
     };
-    let base_version = signing.base_version.or(progress.as_ref().map(|progress| progress.version)).unwrap_or_default();
+    let base_version = arguments.base_version.or(progress.as_ref().map(|progress| progress.version)).unwrap_or_default();
     // Expiry is checked against log time, which stands still while the cluster is down.
-    let now = progress.as_ref().filter(|_| signing.base_version.is_none()).map_or_else(|| SystemClock::new().now(), |p| p.log_time);
-    let valid_ms = u64::try_from(signing.valid_for.as_millis()).unwrap_or(u64::MAX);
+    let now = progress.as_ref().filter(|_| arguments.base_version.is_none()).map_or_else(|| SystemClock::new().now(), |p| p.log_time);
+    let valid_ms = u64::try_from(arguments.valid_for.as_millis()).unwrap_or(u64::MAX);
     let not_after = now.plus_ms(valid_ms);
     let action = Action { cluster_id: nodes.folder.cluster_id, kind, object, base_version, body, not_after };
     // Never sign an action that nodes cannot decode.
@@ -65,12 +74,12 @@ pub(crate) fn propose(nodes: &Nodes, signing: &Signing, kind: ActionKind, object
     if let Some(progress) = progress.filter(|_| kind == ActionKind::Revoke) {
         shown += &revocation_impact(&progress.revoking);
     }
-    if signing.dry_run {
+    if arguments.dry_run {
         return Ok(format!("{shown}state=dry-run\n"));
     }
-    let consent = consent(&shown, signing.yes)?;
+    let consent = consent(&shown, arguments.yes)?;
     let approvals = vec![key.approve(&action, &consent)];
-    finish(nodes, &Entry::Propose { action, approvals }, signing.sign_only.as_deref(), &shown)
+    finish(nodes, &Entry::Propose { action, approvals }, arguments.sign_only.as_deref(), &shown)
 }
 
 /// Writes or sends a signed entry.
@@ -110,8 +119,6 @@ pub(crate) async fn send(nodes: &Nodes, entry: &Entry) -> Result<String, Failure
             return Err(Failure::wrong("an activation is no entry of operators", "nothing: nodes do that by themselves"));
         }
     };
-    // A revocation must not wait long for this.
-    let before = tokio::time::timeout(std::time::Duration::from_secs(1), landmark::observe(nodes)).await.ok().flatten();
     let new = nodes.submit(entry, COMMAND_TIMEOUT).await?;
     let recorded = || Ok("state=recorded\n".to_owned());
     let Some(action) = action else { return recorded() };
@@ -124,7 +131,7 @@ pub(crate) async fn send(nodes: &Nodes, entry: &Entry) -> Result<String, Failure
                 return Ok(format!("state=pending\n{}", list::approval_status(nodes, &id, already).await));
             }
             Ok(progress) if progress.version > action.base_version => {
-                landmark::remember_after(nodes, before.filter(|_| new)).await;
+                landmark::remember_after(nodes, Some(&action)).await;
                 return Ok(format!("state=applied\n{}", follow_up_note(&action)));
             }
             _ => tokio::time::sleep(PAUSE).await,

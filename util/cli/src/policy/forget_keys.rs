@@ -6,10 +6,9 @@ use clap::Args;
 use dstack_protocol::AppId;
 use dstack_protocol::governance::{ActionKind, Object};
 
-use super::entry::{self, Signing};
+use super::entry::ActionArguments;
 use crate::args;
 use crate::failure::CommandResult;
-use crate::nodes::{NodeArguments, Nodes};
 
 pub(crate) const HELP: &str = "If a malicious node had the root sign a wrong key for an app, the app's certificate requests and GetAppKey
 fail with SIGN_PINNED. This action discards the certificate of the app's CA and the signature over its
@@ -24,15 +23,12 @@ Example: dstack policy forget-keys --genesis cluster --app-id $APP --key alice.k
 #[derive(Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
-    nodes: NodeArguments,
-    #[command(flatten)]
-    signing: Signing,
+    action: ActionArguments,
     /// App id, hex.
     #[arg(long, value_parser = args::app_id)]
     app_id: AppId,
 }
 
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
-    let nodes = Nodes::new(&arguments.nodes)?;
-    entry::propose(&nodes, &arguments.signing, ActionKind::ForgetAppKeys, Object::App(arguments.app_id), Vec::new())
+    arguments.action.propose(ActionKind::ForgetAppKeys, Object::App(arguments.app_id), Vec::new())
 }

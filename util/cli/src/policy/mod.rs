@@ -73,6 +73,9 @@ pub(crate) struct Submit {
     /// Entry files that `--sign-only` wrote, sent in this order.
     #[arg(required = true)]
     entries: Vec<PathBuf>,
+    /// Read the entries and print the ids of their actions, but send nothing.
+    #[arg(long)]
+    dry_run: bool,
 }
 
 #[derive(Args)]
@@ -113,7 +116,7 @@ fn submit(arguments: &Submit) -> CommandResult {
     let entries = arguments.entries.iter().map(|path| entry::load(path)).collect::<Result<Vec<_>, _>>()?;
     let mut out = String::new();
     for entry in &entries {
-        let state = block_on(entry::send(&nodes, entry))?;
+        let state = if arguments.dry_run { "state=dry-run\n".to_owned() } else { block_on(entry::send(&nodes, entry))? };
         out += &format!("action={}\n{state}", hex::encode(entry::action_id(entry)));
     }
     Ok(out)

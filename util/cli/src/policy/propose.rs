@@ -8,12 +8,12 @@ use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::policy::AppPolicy;
 
 use super::draft::{Draft, unlisted};
-use super::entry::{self, Signing};
+use super::entry::{self, ActionArguments};
 use crate::cluster::ClusterFolder;
 use crate::evidence::os_image;
 use crate::failure::{CommandResult, Failure};
 use crate::files;
-use crate::nodes::{NodeArguments, Nodes};
+use crate::nodes::Nodes;
 
 pub(crate) const HELP: &str = r#"Prints the policy, then action=ID and state=applied, pending (approvals or timelock missing) or signed.
 
@@ -32,6 +32,9 @@ The evidence is verified with the cluster's roots and collateral and the policy'
 file, so a later request for them is not legitimate. If agents request keys from the cluster themselves
 (`kms_urls`), pass --boot-only none.
 
+--gpus N belongs with `dstack app measure --gpus N`. A guest measures the result of its GPU attestation only
+after it has its boot keys (disk, env, k256), so those are protected by the GPU policy alone.
+
 The same as a file (--file policy.toml):
   app_id = "<20 bytes>"
   name = "web"
@@ -43,6 +46,7 @@ The same as a file (--file policy.toml):
   # tcb = ["UpToDate"]  tcb_grace = "30d"  min_evaluation = 17  refuse_advisories = ["INTEL-SA-00828"]  accept_vlek = false
   # rate = 100  burst = 3000  session_s = 3600  allow_legacy = false
   # boot_only = ["disk", "env"]     # [] where agents ask the cluster themselves
+  # gpus = 1  gpu_policy_hashes = ["<32 bytes>"]
   # ask_authority = true            # each node also consults its webhook authority; compose_hashes may then be empty
 
 To delegate all unregistered apps to the authority (`auth-simple`, `auth-eth`) under one policy:
@@ -53,11 +57,9 @@ In a file: delegation = true in place of app_id. Undone at once by `dstack polic
 #[derive(Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
-    nodes: NodeArguments,
-    #[command(flatten)]
-    signing: Signing,
+    action: ActionArguments,
     /// TOML file with the whole policy.
-    #[arg(long, conflicts_with_all = ["app_id", "delegation", "ask_authority", "name", "platforms", "compose_hashes", "any_os_image", "os_images", "tcb", "tcb_grace", "min_evaluation", "refuse_advisories", "accept_vlek", "classes", "paths", "rate", "burst", "session_s", "allow_legacy", "boot_only"])]
+    #[arg(long, conflicts_with_all = ["app_id", "delegation", "ask_authority", "name", "platforms", "compose_hashes", "any_os_image", "os_images", "tcb", "tcb_grace", "min_evaluation", "refuse_advisories", "accept_vlek", "classes", "paths", "rate", "burst", "session_s", "allow_legacy", "boot_only", "gpus", "gpu_policy_hashes"])]
     file: Option<PathBuf>,
     /// App id, hex.
     #[arg(long, required_unless_present_any = ["file", "delegation"])]
@@ -122,6 +124,12 @@ pub(crate) struct Arguments {
     /// Key classes released only during boot, or `none` [default: disk and env, if the policy allows them]
     #[arg(long, value_delimiter = ',')]
     boot_only: Option<Vec<String>>,
+    /// Least number of confidential GPUs that the guest's boot must have attested.
+    #[arg(long, default_value_t = 0)]
+    gpus: u8,
+    /// Allowed GPU policies, as `dstack app measure` prints them [default with --gpus: that of `app measure --gpus`]
+    #[arg(long = "gpu-policy-hash", num_args = 1.., value_delimiter = ',')]
+    gpu_policy_hashes: Vec<String>,
 }
 
 const FILE_BYTES_MAX: usize = 256 * 1024;
@@ -131,7 +139,7 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
         Some(path) => Draft::parse(&files::read_text(path, FILE_BYTES_MAX)?)?,
         None => arguments.draft(),
     };
-    let nodes = Nodes::new(&arguments.nodes)?;
+    let nodes = Nodes::new(&arguments.action.nodes)?;
     let (object, policy) = match arguments.os_evidence.as_slice() {
         [] => draft.policy()?,
         evidence => with_images_of(&draft, evidence, &nodes.folder)?,
@@ -140,7 +148,7 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
         return Err(unlisted(&policy.platforms));
     }
     let kind = if object == Object::Delegation { ActionKind::SetDelegation } else { ActionKind::SetAppPolicy };
-    entry::propose(&nodes, &arguments.signing, kind, object, policy.encode())
+    entry::propose(&nodes, &arguments.action, kind, object, policy.encode())
 }
 
 /// Builds the policy and adds the OS images proven by `evidence` to those of the draft.
@@ -187,6 +195,8 @@ impl Arguments {
             session_s: self.session_s,
             allow_legacy: self.allow_legacy,
             boot_only: self.boot_only.clone(),
+            gpus: self.gpus,
+            gpu_policy_hashes: self.gpu_policy_hashes.clone(),
         }
     }
 }

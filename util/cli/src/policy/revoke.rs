@@ -5,10 +5,9 @@ use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::limits::MEASUREMENT_BYTES_MAX;
 use dstack_protocol::{AppId, Generation, Platform, Seat};
 
-use super::entry::{self, Signing};
+use super::entry::ActionArguments;
 use crate::args;
 use crate::failure::{CommandResult, Failure};
-use crate::nodes::{NodeArguments, Nodes};
 
 pub(crate) const HELP: &str = "A revocation needs r signatures, has no timelock, and voids the pending actions on its object. Revoking a
 node's seat, measurement or platform excludes the node at once. A revocation that would leave too few nodes or
@@ -20,9 +19,7 @@ Examples: dstack policy revoke --genesis cluster --app-id $APP --key alice.key
 #[derive(Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
-    nodes: NodeArguments,
-    #[command(flatten)]
-    signing: Signing,
+    action: ActionArguments,
     #[command(flatten)]
     target: Target,
 }
@@ -58,12 +55,11 @@ pub(crate) enum Direction {
 
 pub(crate) fn run(arguments: &Arguments, way: Direction) -> CommandResult {
     let object = arguments.target.object()?;
-    let nodes = Nodes::new(&arguments.nodes)?;
     let kind = match way {
         Direction::Revoke => ActionKind::Revoke,
         Direction::Undo => ActionKind::Unrevoke,
     };
-    entry::propose(&nodes, &arguments.signing, kind, object, Vec::new())
+    arguments.action.propose(kind, object, Vec::new())
 }
 
 impl Target {

@@ -6,16 +6,15 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use dstack_protocol::governance::{ActionKind, HostsBody, Object};
-use dstack_protocol::limits::ISSUING_HOSTS_MAX;
+use dstack_protocol::limits::SEAT_HOSTS_MAX;
 use dstack_protocol::sign::host_is_well_formed;
 use dstack_protocol::{Seat, Wire};
 
-use super::entry::{self, Signing};
+use super::entry::ActionArguments;
 use crate::failure::{CommandResult, Failure};
-use crate::nodes::{NodeArguments, Nodes};
 
 pub(crate) const HELP: &str = "The server certificate that a node presents to dstack's guests may name only the hosts of its seat. This
-action replaces the whole list, which first comes from the plan. A name also covers its subdomains. Needs k
+action replaces the whole list, which first comes from the plan. No app gets these or their subdomains. Needs k
 approvals and waits for the timelock.
 
 Example: dstack policy seat-hosts --genesis cluster --seat 3 --host kms-3.example --host kms.example --key alice.key";
@@ -23,9 +22,7 @@ Example: dstack policy seat-hosts --genesis cluster --seat 3 --host kms-3.exampl
 #[derive(Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
-    nodes: NodeArguments,
-    #[command(flatten)]
-    signing: Signing,
+    action: ActionArguments,
     /// Seat number.
     #[arg(long)]
     seat: u16,
@@ -39,10 +36,9 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     if let Some(host) = hosts.iter().find(|host| !host_is_well_formed(host)) {
         return Err(Failure::usage(format!("--host {host:?} is no host"), "give a name in lower case or an IP address, without port"));
     }
-    if hosts.len() > ISSUING_HOSTS_MAX {
-        return Err(Failure::usage(format!("{} hosts, at most {ISSUING_HOSTS_MAX}", hosts.len()), "name fewer hosts"));
+    if hosts.len() > SEAT_HOSTS_MAX {
+        return Err(Failure::usage(format!("{} hosts, at most {SEAT_HOSTS_MAX}", hosts.len()), "name fewer hosts"));
     }
-    let nodes = Nodes::new(&arguments.nodes)?;
     let body = HostsBody(hosts.into_iter().collect()).encode();
-    entry::propose(&nodes, &arguments.signing, ActionKind::SetSeatHosts, Object::Seat(Seat(arguments.seat)), body)
+    arguments.action.propose(ActionKind::SetSeatHosts, Object::Seat(Seat(arguments.seat)), body)
 }

@@ -41,6 +41,9 @@ pub(crate) const APPROVE_HELP: &str =
 
 Example: dstack recover approve --genesis cluster --recovered recovered --key bob.key";
 
+/// How far the planner's clock may be ahead of a signer's.
+const AHEAD_MS_MAX: u64 = 600_000;
+
 #[derive(Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
@@ -200,7 +203,12 @@ fn last_head(data: &Path, state: &State) -> Option<Head> {
 fn sign(signer: &Signer, folder: &ClusterFolder, mut file: RecoveryFile, out: &Path) -> CommandResult {
     let state = recovery::verify_proposal(&folder.first_definition()?, &file)
         .map_err(|why| Failure::wrong(format!("recovery document: {why}"), "see `dstack recover plan --help`"))?;
-    if file.recover.not_after < SystemClock::new().now() {
+    let now = SystemClock::new().now();
+    // The date decides which collateral may be dropped as expired, and when grace periods begin. The planner alone chose it.
+    if file.recover.made > now.plus_ms(AHEAD_MS_MAX) {
+        return Err(Failure::wrong("the recovery document is dated in the future", "check this clock and the planner's, and plan again"));
+    }
+    if file.recover.not_after < now {
         return Err(Failure::wrong("the recovery document has expired", "plan again, into a new folder"));
     }
     let warnings = backup::compare(landmark::recall(folder)?.as_ref(), &state, signer.waivers)?;

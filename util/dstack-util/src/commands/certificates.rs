@@ -103,6 +103,7 @@ pub fn gen_app_keys(machine: &Machine, ca_level: u8, output: &Path) -> anyhow::R
     let keys = AppKeys {
         disk_crypt_key: SecretBytes::from_fn(32, |out| out.copy_from_slice(&hash[..])),
         env_crypt_key: SecretBytes::take(Vec::new()),
+        sealed_env_key: SecretBytes::take(Vec::new()),
         k256_key: k256,
         k256_signature: Vec::new(),
         gateway_app_id: String::new(),

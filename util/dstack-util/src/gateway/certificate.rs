@@ -19,6 +19,7 @@ use rcgen::{KeyPair, PublicKeyData as _, SigningKey as _};
 
 use super::{GatewayError, Refresh, TIMEOUT};
 use crate::app_keys::{AppKeys, ProviderKeys};
+use crate::setup::host_shared::SysConfig;
 
 /// The subject that dstack's guests use. It carries no meaning.
 const SUBJECT: &str = "dstack-guest-agent";
@@ -37,7 +38,7 @@ pub struct Certified {
 }
 
 /// Generates a key and has it certified by the first of `signers` that succeeds.
-pub async fn certified(refresh: &Refresh<'_>, keys: &AppKeys, signers: &[NodeUrl], vm_config: &str) -> Result<Certified, GatewayError> {
+pub async fn certified(refresh: &Refresh<'_>, keys: &AppKeys, signers: &[NodeUrl], host: &SysConfig) -> Result<Certified, GatewayError> {
     let own = |reason: String| GatewayError::Own(RatlsError::Certificate { reason });
     let pair = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(|error| own(error.to_string()))?;
     let public_key = pair.subject_public_key_info();
@@ -79,9 +80,10 @@ pub async fn certified(refresh: &Refresh<'_>, keys: &AppKeys, signers: &[NodeUrl
     };
     let csr = request.encode();
     let signature = pair.sign(&csr).map_err(|error| own(error.to_string()))?;
-    let request = SignCertRequest { api_version: request.api_version(), csr, signature, vm_config: vm_config.to_owned() };
+    let launch_ticket = host.launch_ticket.as_ref().map(|ticket| ticket.expose(str::to_owned)).unwrap_or_default();
+    let request = SignCertRequest { api_version: request.api_version(), csr, signature, vm_config: host.vm_config.clone(), launch_ticket };
 
-    let client = RpcClient::new(ServerTrust::Root(&keys.ca_cert), Some(&identity), refresh.now)?;
+    let client = RpcClient::new(ServerTrust::Kms(&keys.ca_cert), Some(&identity), refresh.now)?;
     let mut failed = None;
     for url in signers {
         let answer: Result<SignCertResponse, RpcCallError> = ask(refresh.route, &client, url, "SignCert", &request, TIMEOUT).await;

@@ -12,8 +12,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use dstack_client::dstack_rpc::ask;
-use dstack_client::{EvidenceOf, NodeUrl, Route, UrlError};
-use dstack_prpc::gateway::{RegisterCvmRequest, RegisterCvmResponse};
+use dstack_client::{EvidenceOf, NodeUrl, Route, UrlError, guest_token};
+use dstack_protocol::AppId;
+use dstack_prpc::gateway::{PortAttrs, PortPolicy, RegisterCvmRequest, RegisterCvmResponse};
 use dstack_ratls::prpc_client::{RpcCallError, RpcClient, ServerTrust};
 use dstack_ratls::{Now, RatlsError};
 use dstack_secret::SecretBytes;
@@ -22,7 +23,8 @@ use serde::Deserialize;
 use crate::app_keys::{AppKeys, DOCUMENT_BYTES_MAX, ProviderKeys};
 use crate::dstack_kms::base_of;
 use crate::files::{self, FileError};
-use crate::setup::host_shared::{APP_COMPOSE, APP_KEYS, FOLDER, SYS_CONFIG, SysConfig};
+use crate::setup::host_shared::{APP_COMPOSE, APP_KEYS, FOLDER, INSTANCE_INFO, SYS_CONFIG, SysConfig};
+use crate::setup::identity::InstanceInfo;
 use wireguard::{AnswerError, Key};
 
 /// The interface's configuration, where `wg-quick` looks for it.
@@ -105,11 +107,38 @@ pub enum Refreshed {
 
 /// Members of app-compose.json that matter here.
 #[derive(Default, Deserialize)]
-struct Enabled {
+struct GatewaySettings {
     #[serde(default)]
     gateway_enabled: Option<bool>,
     #[serde(default)]
     tproxy_enabled: Option<bool>,
+    port_policy: Option<Ports>,
+    requirements: Option<HealthRequirement>,
+}
+
+/// `port_policy`, whose members may be `null`, unlike those of the message.
+#[derive(Deserialize)]
+struct Ports {
+    ports: Option<Vec<Port>>,
+    restrict_mode: Option<bool>,
+}
+
+#[derive(Deserialize)]
+struct Port {
+    port: u32,
+    pp: Option<bool>,
+}
+
+impl Ports {
+    fn message(self) -> PortPolicy {
+        let ports = self.ports.into_iter().flatten().map(|Port { port, pp }| PortAttrs { port, pp: pp.unwrap_or_default() }).collect();
+        PortPolicy { ports, restrict_mode: self.restrict_mode.unwrap_or_default() }
+    }
+}
+
+#[derive(Deserialize)]
+struct HealthRequirement {
+    health_check: Option<bool>,
 }
 
 /// Registers with the first gateway that accepts this guest.
@@ -117,8 +146,8 @@ pub async fn refresh(refresh: &Refresh<'_>) -> Result<Refreshed, GatewayError> {
     let folder = refresh.work_dir.join(FOLDER);
     let document = |name, reason: String| GatewayError::Document { name, reason };
     let compose = files::read(&folder.join(APP_COMPOSE.name), APP_COMPOSE.limit_bytes)?;
-    let enabled: Enabled = files::json_object(&compose).map_err(|error| document(APP_COMPOSE.name, error.to_string()))?;
-    if enabled.gateway_enabled.or(enabled.tproxy_enabled) != Some(true) {
+    let settings: GatewaySettings = files::json_object(&compose).map_err(|error| document(APP_COMPOSE.name, error.to_string()))?;
+    if settings.gateway_enabled.or(settings.tproxy_enabled) != Some(true) {
         return Ok(Refreshed::Disabled);
     }
     let config = files::read(&folder.join(SYS_CONFIG.name), SYS_CONFIG.limit_bytes)?;
@@ -136,12 +165,19 @@ pub async fn refresh(refresh: &Refresh<'_>) -> Result<Refreshed, GatewayError> {
     for file in [refresh.key, refresh.config] {
         files::make_folder_of(file)?;
     }
-    let certified = certificate::certified(refresh, &keys, &signers, &config.vm_config).await?;
+    let certified = certificate::certified(refresh, &keys, &signers, &config).await?;
     let key = Key::load_or_create(refresh.key)?;
 
     let trust = ServerTrust::App { root: &keys.ca_cert, app_ids: &keys.gateway_app_id };
     let client = certified.key.expose(|key| RpcClient::with_chain(trust, &certified.chain, key, refresh.now))?;
-    let (url, answer) = register(refresh, &client, &gateways, &key).await?;
+    let app_id = app_id(&folder)?;
+    let request = RegisterCvmRequest {
+        client_public_key: key.public(),
+        port_policy: Some(settings.port_policy.map(Ports::message).unwrap_or_default()),
+        health_check: settings.requirements.is_some_and(|requirements| requirements.health_check == Some(true)),
+        agent_token: Some(keys.k256_key.expose(|app_key| guest_token::for_gateway(app_id, app_key, (refresh.now)()))),
+    };
+    let (url, answer) = register(refresh, &client, &gateways, &request).await?;
     let text = wireguard::configuration(&key, answer).map_err(|error| GatewayError::Answer { url: url.to_string(), error })?;
     let is_same = match files::read_if_there(refresh.config, wireguard::CONFIG_BYTES_MAX) {
         Ok(Some(there)) => text == SecretBytes::take(there),
@@ -154,11 +190,20 @@ pub async fn refresh(refresh: &Refresh<'_>) -> Result<Refreshed, GatewayError> {
     Ok(Refreshed::Written(refresh.config.to_owned()))
 }
 
+/// The app id that the boot measured and wrote to its copy of the host's files.
+fn app_id(folder: &Path) -> Result<AppId, GatewayError> {
+    let malformed = |reason: String| GatewayError::Document { name: INSTANCE_INFO.name, reason };
+    let bytes = files::read(&folder.join(INSTANCE_INFO.name), INSTANCE_INFO.limit_bytes)?;
+    let info = InstanceInfo::parse(&bytes).map_err(|error| malformed(error.to_string()))?;
+    info.app_id.try_into().map(AppId).map_err(|_| malformed("app_id is missing: run setup first".to_owned()))
+}
+
 /// The KMS listeners to request the certificate from.
 fn signers(refresh: &Refresh<'_>, keys: &AppKeys) -> Result<Vec<NodeUrl>, GatewayError> {
     let ProviderKeys::Kms { url, tmp_ca_key, .. } = &keys.key_provider else { return Err(GatewayError::Provider) };
     match refresh.dstack_urls {
-        [] if tmp_ca_key.is_empty() => Err(GatewayError::NoListener),
+        // Client mode leaves both empty, whereas dstack 0.6.4 omits only the temp CA.
+        [] if tmp_ca_key.is_empty() && keys.gateway_app_id.is_empty() => Err(GatewayError::NoListener),
         [] => Ok(vec![base_of(url).parse()?]),
         named => Ok(named.to_vec()),
     }
@@ -169,12 +214,11 @@ async fn register<'a>(
     refresh: &Refresh<'_>,
     client: &RpcClient,
     gateways: &'a [NodeUrl],
-    key: &Key,
+    request: &RegisterCvmRequest,
 ) -> Result<(&'a NodeUrl, RegisterCvmResponse), GatewayError> {
-    let request = RegisterCvmRequest { client_public_key: key.public() };
     let mut first = None;
     for url in gateways {
-        match ask(refresh.route, client, url, "RegisterCvm", &request, TIMEOUT).await {
+        match ask(refresh.route, client, url, "RegisterCvm", request, TIMEOUT).await {
             Ok(answer) => return Ok((url, answer)),
             Err(error) => {
                 tracing::warn!(gateway = %url, reason = %error, "this gateway did not register the guest");
@@ -183,4 +227,16 @@ async fn register<'a>(
         }
     }
     Err(first.map_or(GatewayError::NoUrls, GatewayError::Refused))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn null_counts_as_absent() {
+        let read = |text| serde_json::from_str::<GatewaySettings>(text).unwrap().port_policy.unwrap().message();
+        assert_eq!(read(r#"{"port_policy":{"ports":null,"restrict_mode":null}}"#), PortPolicy::default());
+        assert_eq!(read(r#"{"port_policy":{"ports":[{"port":1,"pp":null}]}}"#).ports, [PortAttrs { port: 1, pp: false }]);
+    }
 }

@@ -1,10 +1,14 @@
 //! Parser and validation of app-compose.json.
 //!
 //! The compose hash is always over the file's bytes, never over this parsed form.
-//! Source: dstack/util-and-deploy.md §7.
+//! Source: dstack/util-and-deploy.md §7; dstack/0.6.7.md §11.
 
+use dstack_env::{AllowedEnvs, EnvironmentError};
 use serde::Deserialize;
 use serde::de::{Deserializer, Error as _};
+
+use super::members::{self, MemberError};
+use crate::files::json_object;
 
 pub const MANIFEST_VERSION_MAX: u32 = 3;
 pub const INIT_SCRIPTS_MAX: usize = 5;
@@ -19,6 +23,11 @@ pub enum ComposeError {
     /// A member is out of its range.
     #[error("app-compose.json: {member} is {got}, expected {expected}")]
     Member { member: &'static str, expected: &'static str, got: String },
+    /// A member would be ignored.
+    #[error("app-compose.json: {0}")]
+    Ignored(#[from] MemberError),
+    #[error("app-compose.json: {0}")]
+    AllowedEnvs(#[from] EnvironmentError),
     /// A member that this version does not have.
     #[error("app-compose.json: {member} needs manifest_version \"3\", this file has {version}")]
     Version {
@@ -29,8 +38,7 @@ pub enum ComposeError {
 }
 
 /// Kind of key provider.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProviderKind {
     /// Random keys at each boot.
     None,
@@ -63,8 +71,7 @@ impl ProviderKind {
 }
 
 /// A file system of the data disk.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StorageFs {
     Zfs,
     Ext4,
@@ -83,7 +90,7 @@ impl StorageFs {
 
 /// Conditions on the machine (manifest version 3).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[serde(default)]
 pub struct Requirements {
     /// Constraint on the image's version.
     pub os_version: Option<String>,
@@ -95,10 +102,20 @@ pub struct Requirements {
     pub launch_token_hash: Option<String>,
     /// Requirements for GPU attestation.
     pub gpu_policy: Option<serde_json::Value>,
-    /// Accepted but unused: the agent always reports the health of containers.
-    pub health_check: Option<serde_json::Value>,
-    /// Accepted but unused: the agent gets health from the container engine.
-    pub health_status_file: Option<serde_json::Value>,
+    /// Whether a gateway routes only to healthy instances.
+    #[serde(deserialize_with = "or_default")]
+    pub health_check: bool,
+    /// File in which the app reports its health to the guest agent.
+    pub health_status_file: Option<String>,
+    /// Whether the data disk is formatted at each boot.
+    #[serde(deserialize_with = "or_default")]
+    pub ephemeral_data_disk: bool,
+    /// Whether a data disk that was left at older epochs may be re-keyed.
+    #[serde(deserialize_with = "or_default")]
+    pub unsafe_allow_disk_migration: bool,
+    /// All other members, which must be `null`.
+    #[serde(flatten)]
+    unknown: serde_json::Map<String, serde_json::Value>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -117,15 +134,17 @@ pub struct Compose {
     /// The containers, YAML.
     pub docker_compose_file: String,
     /// Environment variables that may come from outside.
-    pub allowed_envs: Vec<String>,
+    pub allowed_envs: AllowedEnvs,
     /// Whether the app starts even if the host supplies no environment.
     pub allow_missing_env: bool,
     /// Whether all instances share one identity.
     pub no_instance_id: bool,
-    /// Whether the clock is synchronized before anything is measured.
+    /// Whether the clock must be independent of the host, and synchronized before anything is measured.
     pub secure_time: bool,
     /// File system of the data disk; the default is the machine's.
     pub storage_fs: Option<StorageFs>,
+    /// Whether unused blocks of the data disk are trimmed, which shows the host which ones they are.
+    pub storage_discard: bool,
     /// Swap, bytes; 0 for none.
     pub swap_bytes: u64,
     /// 1 or 2.
@@ -151,21 +170,23 @@ struct Raw {
     #[serde(default, deserialize_with = "or_default")]
     local_key_provider_enabled: bool,
     #[serde(default)]
-    key_provider: Option<ProviderKind>,
+    key_provider: Option<String>,
     #[serde(default)]
     dstack_kms: Option<serde::de::IgnoredAny>,
     #[serde(default)]
     docker_compose_file: Option<String>,
     #[serde(default)]
     allowed_envs: Option<Vec<String>>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_default")]
     allow_missing_env: bool,
     #[serde(default, deserialize_with = "or_default")]
     no_instance_id: bool,
     #[serde(default)]
     secure_time: Option<bool>,
     #[serde(default)]
-    storage_fs: Option<StorageFs>,
+    storage_fs: Option<String>,
+    #[serde(default)]
+    storage_discard: Option<bool>,
     #[serde(default)]
     swap_size: Option<Size>,
     #[serde(default)]
@@ -225,15 +246,21 @@ fn size_of(text: &str) -> Option<u64> {
 }
 
 impl Compose {
-    /// Parses and validates the file. Unknown top-level members are allowed, as in dstack.
+    /// Parses and validates the file. Unlike dstack, it refuses members that it does not know.
     pub fn parse(bytes: &[u8]) -> Result<Self, ComposeError> {
-        let raw: Raw = crate::files::json_object(bytes).map_err(|error| ComposeError::Form { reason: error.to_string() })?;
+        let malformed = |error: serde_json::Error| ComposeError::Form { reason: error.to_string() };
+        let raw: Raw = json_object(bytes).map_err(malformed)?;
         let version = version_of(&raw.manifest_version)?;
+        members::require_known(&json_object(bytes).map_err(malformed)?)?;
         let needs_3 = |member: &'static str| if version >= 3 { Ok(()) } else { Err(ComposeError::Version { member, version }) };
         let requirements = match raw.requirements {
             None => Requirements::default(),
             Some(requirements) => {
                 needs_3("requirements")?;
+                members::require_absent("requirements", &requirements.unknown)?;
+                if requirements.health_status_file.is_some() && !requirements.health_check {
+                    return Err(wrong("requirements.health_check", "true, or health_status_file would have no effect", false));
+                }
                 requirements
             }
         };
@@ -241,7 +268,9 @@ impl Compose {
             None => Vec::new(),
             Some(Scripts::One(script)) => vec![script],
             Some(Scripts::Several(scripts)) => {
-                needs_3("a list of init_script")?;
+                if scripts.len() > 1 {
+                    needs_3("more than one init_script")?;
+                }
                 if scripts.len() > INIT_SCRIPTS_MAX {
                     return Err(wrong("init_script", "at most 5 scripts", scripts.len()));
                 }
@@ -258,19 +287,18 @@ impl Compose {
             Some(other) => return Err(wrong("snapshotter", "overlayfs or stargz, and with runner nerdctl-compose alone", other)),
             None => {}
         }
-        let allowed_envs = raw.allowed_envs.unwrap_or_default();
-        if let Some(rule) = allowed_envs.iter().find(|name| name.contains(':')) {
-            // Treating this as a name would silently withhold the variable from the app.
-            return Err(wrong(
-                "allowed_envs",
-                "names alone: rules for values are not known here",
-                rule.chars().take(80).collect::<String>(),
-            ));
-        }
+        let allowed_envs = AllowedEnvs::parse(&raw.allowed_envs.unwrap_or_default())?;
         let by_flags = match (raw.kms_enabled, raw.local_key_provider_enabled) {
             (true, _) => ProviderKind::Kms,
             (false, true) => ProviderKind::Local,
             (false, false) => ProviderKind::None,
+        };
+        let key_provider = raw.key_provider.as_deref().map_or(Ok(by_flags), provider_of)?;
+        let storage_fs = match raw.storage_fs.as_deref() {
+            None | Some("") => None,
+            Some("zfs") => Some(StorageFs::Zfs),
+            Some("ext4") => Some(StorageFs::Ext4),
+            Some(other) => return Err(wrong("storage_fs", "zfs or ext4", other)),
         };
         let key_provider_id = dstack_client::key_provider_id(bytes).map_err(|error| ComposeError::Form { reason: error.to_string() })?;
         let event_log_version = raw.event_log_version.unwrap_or(1);
@@ -278,12 +306,13 @@ impl Compose {
             return Err(wrong("event_log_version", "1 or 2", event_log_version));
         }
         let policy = requirements.gpu_policy.clone().unwrap_or_else(|| serde_json::Value::Object(serde_json::Map::default()));
+        members::require_known_gpu_policy(&policy)?;
         let gpu_policy =
             serde_jcs::to_vec(&policy).map_err(|error| wrong("requirements.gpu_policy", "JSON with a canonical form", error))?;
         Ok(Self {
             manifest_version: version,
             name: raw.name,
-            key_provider: raw.key_provider.unwrap_or(by_flags),
+            key_provider,
             key_provider_id,
             pins_cluster: raw.dstack_kms.is_some(),
             runner: raw.runner,
@@ -292,7 +321,8 @@ impl Compose {
             allow_missing_env: raw.allow_missing_env,
             no_instance_id: raw.no_instance_id,
             secure_time: raw.secure_time.unwrap_or(true),
-            storage_fs: raw.storage_fs,
+            storage_fs,
+            storage_discard: raw.storage_discard.unwrap_or(true),
             swap_bytes: raw.swap_size.map_or(0, |Size(bytes)| bytes),
             event_log_version,
             init_scripts,
@@ -300,6 +330,15 @@ impl Compose {
             gpu_policy,
         })
     }
+}
+
+fn provider_of(name: &str) -> Result<ProviderKind, ComposeError> {
+    let expected = match name {
+        "sev-snp" => "kms, local, tpm or none: this guest boots on Intel TDX alone, and derives no keys from an AMD processor",
+        _ => "kms, local, tpm or none",
+    };
+    let kinds = [ProviderKind::Kms, ProviderKind::Local, ProviderKind::Tpm, ProviderKind::None];
+    kinds.into_iter().find(|kind| kind.name() == name).ok_or_else(|| wrong("key_provider", expected, name))
 }
 
 /// Versions up to 2 are integers or canonical strings. Later ones must be strings, so that older guests refuse the file.
@@ -314,7 +353,7 @@ fn version_of(version: &ManifestVersion) -> Result<u32, ComposeError> {
 }
 
 fn wrong(member: &'static str, expected: &'static str, got: impl ToString) -> ComposeError {
-    ComposeError::Member { member, expected, got: got.to_string() }
+    ComposeError::Member { member, expected, got: got.to_string().chars().take(200).collect() }
 }
 
 #[cfg(test)]
@@ -327,7 +366,7 @@ mod tests {
 
     #[test]
     fn defaults_and_derived_members() {
-        let plain = Compose::parse(br#"{"manifest_version":2,"name":"a","an_unknown_member":[1],"dstack_kms":{}}"#).unwrap();
+        let plain = Compose::parse(br#"{"manifest_version":2,"name":"a","x-own":[1],"dstack_kms":{}}"#).unwrap();
         assert_eq!((plain.key_provider, plain.secure_time, plain.event_log_version), (ProviderKind::None, true, 1));
         assert_eq!(plain.gpu_policy, b"{}");
         let kms = Compose::parse(br#"{"manifest_version":1,"kms_enabled":true,"local_key_provider_enabled":true}"#).unwrap();
@@ -342,6 +381,7 @@ mod tests {
             "key_provider",
             "key_provider_id",
             "allowed_envs",
+            "allow_missing_env",
             "no_instance_id",
             "secure_time",
         ];
@@ -350,9 +390,41 @@ mod tests {
         assert_eq!(nulls, Compose::parse(br#"{"manifest_version":2}"#).unwrap(), "null is as good as missing");
         let health = br#"{"manifest_version":"3","name":"a","requirements":{"health_check":true,"health_status_file":"/run/h"}}"#;
         assert!(Compose::parse(health).is_ok());
-        let third = br#"{"manifest_version":"3","init_script":["a","b"],"requirements":{"gpu_policy":{"b":1,"a":2},"health_check":true}}"#;
+        let third = br#"{"manifest_version":"3","init_script":["a","b"],"requirements":{"gpu_policy":{"attest_gpu":false,"allow_debug":true},"health_check":true}}"#;
         let third = Compose::parse(third).unwrap();
-        assert_eq!((third.init_scripts.len(), third.gpu_policy.as_slice()), (2, &br#"{"a":2,"b":1}"#[..]));
+        assert_eq!((third.init_scripts.len(), third.gpu_policy.as_slice()), (2, &br#"{"allow_debug":true,"attest_gpu":false}"#[..]));
+    }
+
+    #[test]
+    fn members_that_would_be_ignored_are_refused_by_name() {
+        for (members, name) in [
+            (r#""secure_tmie":false"#, "secure_tmie"),
+            (r#""key_provider":"sev-snp""#, "key_provider is sev-snp"),
+            (r#""features":["kms"]"#, "features"),
+            (r#""features":["later"],"kms_enabled":true"#, "features"),
+            (r#""requirements":{"later":false}"#, "requirements.later"),
+            (r#""requirements":{"health_status_file":"/h"}"#, "health_status_file"),
+            (r#""verity_volumes":[{}]"#, "verity_volumes"),
+            (r#""port_policy":{"restricted":true}"#, "port_policy.restricted"),
+            (r#""port_policy":{"ports":[{"port":1,"tls":true}]}"#, "port_policy.ports.tls"),
+            (r#""requirements":{"gpu_policy":{"rego":"package p"}}"#, "gpu_policy.rego"),
+            (r#""requirements":{"gpu_policy":{"attest_gpus":true}}"#, "gpu_policy.attest_gpus"),
+            (r#""requirements":{"gpu_policy":{"attest_gpu":"true"}}"#, "gpu_policy"),
+        ] {
+            assert!(refused(&format!(r#"{{"manifest_version":"3",{members}}}"#)).contains(name), "{members}");
+        }
+    }
+
+    #[test]
+    fn members_of_hosted_platforms_and_of_0_6_7_are_known() {
+        let hosted = br#"{"manifest_version":2,"features":["kms","tproxy-net"],"kms_enabled":true,"tproxy_enabled":true,"salt":"5a",
+            "docker_config":{},"init_script":[],"storage_fs":"","later":null,"verity_volumes":[],"port_policy":{"ports":[]}}"#;
+        let hosted = Compose::parse(hosted).unwrap();
+        assert!(hosted.storage_discard && !hosted.requirements.ephemeral_data_disk);
+        let new = br#"{"manifest_version":"3","storage_discard":false,
+            "requirements":{"ephemeral_data_disk":true,"unsafe_allow_disk_migration":true,"health_check":null,"later":null}}"#;
+        let new = Compose::parse(new).unwrap();
+        assert!(!new.storage_discard && new.requirements.ephemeral_data_disk && new.requirements.unsafe_allow_disk_migration);
     }
 
     #[test]
@@ -367,7 +439,8 @@ mod tests {
         assert!(refused(r#"{"manifest_version":2,"snapshotter":"stargz"}"#).contains("snapshotter"));
         assert!(refused(r#"{"manifest_version":2,"key_provider":"sgx"}"#).contains("sgx"));
         assert!(refused(r#"{"manifest_version":2,"key_provider":"kms","key_provider":"none"}"#).contains("duplicate"));
-        assert!(refused(r#"{"manifest_version":2,"allowed_envs":["A","PORT: int(1..=65535)"]}"#).contains("PORT: int"));
+        assert!(refused(r#"{"manifest_version":2,"allowed_envs":["A","PORT: int(1..65535)"]}"#).contains("invalid rule for PORT"));
+        assert!(refused(r#"{"manifest_version":2,"allowed_envs":["PORT","PORT : int?"]}"#).contains("\"PORT \""));
         assert!(refused(r#"{"name":"a"}"#).contains("manifest_version"));
         assert!(refused("[2]").contains("object"));
         let deep = "[".repeat(1_000_000);

@@ -5,7 +5,7 @@
 use super::agent::AgentError;
 use super::compose::ComposeError;
 use super::disk::DiskError;
-use super::environment::EnvironmentError;
+use super::environment::ProvisionError;
 use super::host_shared::HostSharedError;
 use super::identity::IdentityError;
 use super::images::ImagesError;
@@ -14,13 +14,14 @@ use super::provider::ProviderError;
 use super::provider::kms::KmsError;
 use super::provider::local::LocalError;
 use super::requirements::RequirementError;
+use super::time::TimeError;
 use super::verify_app::VerifyAppError;
 use crate::dstack_kms::DstackKmsError;
 use crate::files::FileError;
 use crate::gateway::GatewayError;
+use crate::host_api::HostError;
 use crate::machine::MachineError;
 use crate::pinned::PinnedError;
-use crate::program::ProgramError;
 
 /// Cause of a failed step.
 #[non_exhaustive]
@@ -33,7 +34,7 @@ pub enum Fault {
     #[error(transparent)]
     Requirement(#[from] RequirementError),
     #[error(transparent)]
-    Program(#[from] ProgramError),
+    Time(#[from] TimeError),
     #[error(transparent)]
     Machine(#[from] MachineError),
     #[error(transparent)]
@@ -49,7 +50,7 @@ pub enum Fault {
     #[error(transparent)]
     Disk(#[from] DiskError),
     #[error(transparent)]
-    Environment(#[from] EnvironmentError),
+    Environment(#[from] ProvisionError),
     #[error(transparent)]
     Agent(#[from] AgentError),
     #[error(transparent)]
@@ -60,6 +61,8 @@ pub enum Fault {
     Pinned(#[from] PinnedError),
     #[error(transparent)]
     Images(#[from] ImagesError),
+    #[error("the disk is not formatted, because the host did not store the seed of its key (instance.info): {0}; check host_api_url")]
+    SeedNotStored(HostError),
     #[error("{0}")]
     Other(String),
 }

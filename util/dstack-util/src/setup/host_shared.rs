@@ -2,12 +2,13 @@
 //!
 //! Owns: mounting the share, and copying its files to the work directory within size limits.
 //! Never: follows a link; reads a file from the share twice, since the host could change it in between.
-//! Source: dstack/util-and-deploy.md §3 step 1, §8.
+//! Source: dstack/util-and-deploy.md §3 step 1, §8; dstack/0.6.7.md §7, §8.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
+use dstack_protocol::authorization::LaunchTicket;
 use serde::Deserialize;
 
 use crate::files::{self, FileError};
@@ -41,14 +42,17 @@ pub const SYS_CONFIG: SharedFile =
     SharedFile { name: ".sys-config.json", legacy: Some("config.json"), limit_bytes: 32 << 10, required: true };
 /// Seed and ids of the instance.
 pub const INSTANCE_INFO: SharedFile = SharedFile { name: ".instance_info", legacy: None, limit_bytes: 10 << 10, required: false };
-/// The app's environment, encrypted.
+/// The app's environment.
+pub const SEALED_ENV: SharedFile =
+    SharedFile { name: ".sealed-env", legacy: None, limit_bytes: dstack_env::sealed::FILE_BYTES_MAX as u64, required: false };
+/// The app's environment in the earlier format.
 pub const ENCRYPTED_ENV: SharedFile =
     SharedFile { name: ".encrypted-env", legacy: Some("encrypted-env"), limit_bytes: 256 << 10, required: false };
 /// App-specific configuration, not measured.
 pub const USER_CONFIG: SharedFile = SharedFile { name: ".user-config", legacy: None, limit_bytes: LARGE_BYTES_MAX, required: false };
 
 /// All of them, in the order they are copied.
-pub const FILES: [SharedFile; 5] = [APP_COMPOSE, SYS_CONFIG, INSTANCE_INFO, ENCRYPTED_ENV, USER_CONFIG];
+pub const FILES: [SharedFile; 6] = [APP_COMPOSE, SYS_CONFIG, INSTANCE_INFO, SEALED_ENV, ENCRYPTED_ENV, USER_CONFIG];
 
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -56,6 +60,9 @@ pub enum HostSharedError {
     /// A file is missing, a link, or too large. The host's fault.
     #[error("{0}")]
     File(#[from] FileError),
+    /// The host supplies an input that this guest would not read.
+    #[error("the host shares {name:?}, which this guest does not know: remove the file, or use a guest image that reads it")]
+    Unknown { name: String },
     /// The share cannot be mounted. The host or the kernel is at fault.
     #[error("no host share: neither a disk labelled DSTACKSHR ({disk}) nor 9p `host-shared` ({p9}); or name a folder by --host-shared")]
     Mount {
@@ -77,6 +84,9 @@ pub fn copy(source: &Path, work_dir: &Path) -> Result<PathBuf, HostSharedError> 
     let folder = work_dir.join(FOLDER);
     DirBuilder::new().recursive(true).mode(0o700).create(&folder).map_err(|error| FileError::system("make", &folder, &error))?;
     let is_in_place = fs::canonicalize(source).ok() == fs::canonicalize(&folder).ok();
+    if !is_in_place {
+        require_known(source)?;
+    }
     for file in FILES {
         let found = match (files::read_if_there(&source.join(file.name), file.limit_bytes)?, file.legacy) {
             (None, Some(legacy)) => files::read_if_there(&source.join(legacy), file.limit_bytes)?,
@@ -96,6 +106,19 @@ pub fn copy(source: &Path, work_dir: &Path) -> Result<PathBuf, HostSharedError> 
         }
     }
     Ok(folder)
+}
+
+/// Refuses unknown hidden files. dstack passes each new input to a guest as one, and the app must not start without it unnoticed.
+fn require_known(source: &Path) -> Result<(), HostSharedError> {
+    let failed = |error: std::io::Error| FileError::system("list", source, &error);
+    for entry in fs::read_dir(source).map_err(failed)? {
+        let name = entry.map_err(failed)?.file_name().to_string_lossy().into_owned();
+        // An interrupted write of the host may leave a temporary file behind.
+        if name.starts_with('.') && !name.contains(".tmp") && FILES.iter().all(|file| file.name != name) {
+            return Err(HostSharedError::Unknown { name });
+        }
+    }
+    Ok(())
 }
 
 /// Mounts the share read-only, without devices, programs or set-user-ID bits: the disk with the label, else 9p.
@@ -122,7 +145,7 @@ pub fn unmount(mount_point: &Path) -> Result<(), HostSharedError> {
 }
 
 /// `.sys-config.json`: addresses and claims from the untrusted host.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize)]
 pub struct SysConfig {
     #[serde(default, deserialize_with = "or_empty")]
     pub kms_urls: Vec<String>,
@@ -145,6 +168,9 @@ pub struct SysConfig {
     /// VmConfig, JSON text.
     #[serde(default, deserialize_with = "or_empty")]
     pub vm_config: String,
+    /// The app owner's permission to launch, which the KMS checks.
+    #[serde(default, deserialize_with = "ticket")]
+    pub launch_ticket: Option<LaunchTicket>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
@@ -157,6 +183,10 @@ pub struct CollateralUrls {
 /// Treats `null` as absent.
 fn or_empty<'de, T: Deserialize<'de> + Default, D: serde::Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
     Ok(Option::<T>::deserialize(deserializer)?.unwrap_or_default())
+}
+
+fn ticket<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<LaunchTicket>, D::Error> {
+    LaunchTicket::parse(&or_empty::<String, D>(deserializer)?).map_err(serde::de::Error::custom)
 }
 
 impl SysConfig {

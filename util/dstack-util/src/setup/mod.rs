@@ -1,12 +1,13 @@
 //! `setup`: the boot sequence, from the host's files to a guest with keys, disk and environment.
 //!
 //! Never: measures an event twice; requests keys twice in one boot; continues after a failed step.
-//! Source: dstack/util-and-deploy.md §3; dstack/attestation.md §4 for the events.
+//! Source: dstack/util-and-deploy.md §3; dstack/attestation.md §4 and dstack/0.6.7.md §11 for the events.
 //!
 //! | step | module | purpose |
 //! | --- | --- | --- |
 //! | 1 | [`host_shared`] | copy the host's files |
-//! | 2 | [`compose`], [`requirements`], [`images`] | validate the compose file, the machine and the registry mirror |
+//! | 2 | [`compose`], [`members`], [`requirements`], [`images`] | validate the compose file, the machine and the registry mirror |
+//! | 3 | [`time`] | check and synchronize the clock |
 //! | 4 | [`identity`], [`measure`] | derive and measure the identity |
 //! | 5 | [`provider`] | fetch the keys |
 //! | 7 | [`verify_app`] | check the ConfigId and the pinned provider |
@@ -25,12 +26,15 @@ pub mod host_shared;
 pub mod identity;
 pub mod images;
 pub mod measure;
+pub mod members;
 pub mod provider;
 pub mod requirements;
+pub mod time;
 pub mod verify_app;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use dstack_attest::tdx;
 use dstack_attest::wire::{Attestation, TdxEvent};
@@ -44,24 +48,28 @@ use dstack_secret::{Secret, SecretBytes};
 use crate::app_keys::{AppKeys, DOCUMENT_BYTES_MAX};
 use crate::files;
 use crate::gateway::{self, GatewayError, Refresh, Refreshed};
-use crate::host_api::HostUrl;
+use crate::host_api::{self, HostUrl};
 use crate::machine::{Machine, events_below};
 use crate::pinned::Pinned;
-use crate::program::Program;
 use compose::{Compose, ProviderKind, Requirements};
 use disk::KernelOptions;
-use environment::{Environment, EnvironmentError};
+use environment::Supplied;
 use error::{Fault, InStep as _, SetupError, Step};
 use host_shared::SysConfig;
 use identity::{Identity, IdentityInputs, InstanceInfo, SEED_BYTES};
 use images::Mirror;
 use measure::Recorder;
+use provider::kms::KmsRequest;
 use provider::{Provided, ProviderError, local, seed};
 
 /// Event that records whether this boot created the disk: `new` or `known`.
 pub const DATA_DISK: &str = "data-disk";
 /// Check values, below the work directory.
 pub const KCV_FILE: &str = "kcv.json";
+/// Record of whether this boot has called `UpdateSealedEnv`, below the work directory.
+const WINDOW_FILE: &str = ".env-window.boot";
+/// Pause after the first attempt to report the instance seed.
+const SEED_PAUSE: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 pub struct Options {
@@ -92,6 +100,8 @@ pub struct Options {
     pub os_release: PathBuf,
     /// The kernel's command line.
     pub kernel_command_line: PathBuf,
+    /// The file that names the kernel's clock source.
+    pub clock_source: PathBuf,
     /// The container engine's configuration.
     pub engine_config: PathBuf,
     /// dstack listeners that certify this guest for a gateway, instead of the one that the keys came from.
@@ -175,24 +185,24 @@ fn boot(
 ) -> Result<Booted, SetupError> {
     let HostFiles { folder, compose_bytes, config, .. } = shared;
     progress(Step::Requirements);
-    require_environment(shared, compose).step(Step::Requirements)?;
+    let environment = Supplied::read(folder, compose).step(Step::Requirements)?;
     let mirror = Mirror::of_host(&config.docker_registry, compose).step(Step::Requirements)?;
     let machine = open_machine(options, compose)?;
     require(options, &machine, shared, &compose.requirements)?;
 
     if compose.secure_time {
         progress(Step::Time);
-        Program::new("chronyc", "Debian package chrony; or \"secure_time\": false in app-compose.json")
-            .with(["waitsync", "30", "0.1", "0", "5"])
-            .run()
-            .step(Step::Time)?;
+        time::secure(&options.clock_source).step(Step::Time)?;
     }
 
     progress(Step::Measure);
     let compose_hash = sha256(&[compose_bytes]);
     let mut recorder = Recorder::new(&machine, compose.event_log_version).step(Step::Measure)?;
     let resumes = recorder.resumes();
-    let identity = identify(options, &machine, shared, compose, &compose_hash, resumes)?;
+    if !resumes {
+        files::write(&options.work_dir.join(WINDOW_FILE), b"open", 0o600).step(Step::Measure)?;
+    }
+    let (identity, replaces_seed) = identify(options, &machine, shared, compose, &compose_hash, resumes)?;
     let info_file = folder.join(host_shared::INSTANCE_INFO.name);
     let info = serde_json::to_vec(&identity.info()).map_err(|error| Fault::Other(error.to_string())).step(Step::Measure)?;
     files::write(&info_file, &info, 0o600).step(Step::Measure)?;
@@ -244,10 +254,16 @@ fn boot(
         provided.keys.write(&keys_file).step(Step::WriteKeys)?;
     }
     recorder.event("key-provider", provided.event_payload().as_bytes()).step(Step::VerifyApp)?;
+    // dstack's encoding of this payload is not known, so the guess is confined to apps that have rotated their keys (ADR 0049).
+    if let app_epoch @ 1.. = provided.keys.epochs().app {
+        tracing::warn!(app_epoch, "event app-epoch has four big-endian bytes, which may differ from dstack's encoding");
+        recorder.event("app-epoch", &app_epoch.to_be_bytes()).step(Step::VerifyApp)?;
+    }
     let command_line = std::fs::read_to_string(&options.kernel_command_line).unwrap_or_default();
     let kernel_options = KernelOptions::parse(&command_line);
     let file_system = kernel_options.file_system(compose.storage_fs);
     recorder.event("storage-fs", file_system.name().as_bytes()).step(Step::WriteKeys)?;
+    recorder.event("storage-encrypted", if kernel_options.encrypted { b"1" } else { b"0" }).step(Step::WriteKeys)?;
 
     if let Some(data_disk) = &options.data_disk {
         progress(Step::Disk);
@@ -255,12 +271,21 @@ fn boot(
         let wanted = disk::DiskOptions {
             disk: data_disk,
             mount_point: &options.mount_point,
-            key: &provided.keys.disk_crypt_key,
-            key_lasts: provided.kind != ProviderKind::None,
+            key: disk::luks::DiskKey {
+                secret: &provided.keys.disk_crypt_key,
+                epochs: provided.keys.epochs(),
+                lasts: provided.kind != ProviderKind::None,
+            },
+            ephemeral: compose.requirements.ephemeral_data_disk,
+            discard: compose.storage_discard,
             file_system,
             encrypted: kernel_options.encrypted,
             swap_bytes: compose.swap_bytes,
         };
+        // Until the disk is accepted, the host's seed may be the only way to its data.
+        if !replaces_seed && wanted.needs_stored_seed().step(Step::Disk)? {
+            runtime.block_on(store_seed(&machine, shared, &String::from_utf8_lossy(&info))).step(Step::Disk)?;
+        }
         let disk = disk::open(&wanted).step(Step::Disk)?;
         if compose.pins_cluster {
             // dstack's tools compare whole event logs and do not know this event, so it is measured only for compose files that they did
@@ -274,24 +299,18 @@ fn boot(
     recorder.event("system-ready", &[]).step(Step::Notify)?;
 
     progress(Step::Environment);
-    write_environment(shared, &compose.allowed_envs, &provided.keys).step(Step::Environment)?;
+    // Older keys must come from the KMS that this boot measured, even if the compose file pins none.
+    let (request, measured) = (kms_request(options, now, &machine, shared, &identity), Pinned::Id(provided.id.clone()));
+    let older_keys = |epochs| runtime.block_on(provider::kms::dstack(&request, &measured, Some(epochs))).map(|older| older.keys);
+    let environment = environment.open(&provided.keys, older_keys).step(Step::Environment)?;
+    environment.write(folder, &compose.allowed_envs).step(Step::Environment)?;
+    runtime.block_on(close_window(options, &machine, shared, &environment.resealed)).step(Step::Environment)?;
     let mount_point = options.data_disk.as_ref().map(|_| options.mount_point.as_path());
     agent::write(&options.work_dir, config, mount_point).step(Step::Environment)?;
     agent::registry_mirror(&options.engine_config, mirror.as_ref()).step(Step::Environment)?;
     let gateway = runtime.block_on(register(options, now, &machine)).step(Step::Environment)?;
     notify(shared, runtime, "boot.progress", "done");
     Ok(Booted { identity, provider: provided.kind, resumed, gateway })
-}
-
-/// Refuses to start an app without the environment that it declares; otherwise the host could drop it by removing a file. This applies only
-/// to a KMS, since other providers have no env key.
-fn require_environment(shared: &HostFiles, compose: &Compose) -> Result<(), Fault> {
-    if compose.key_provider != ProviderKind::Kms || compose.allowed_envs.is_empty() || compose.allow_missing_env {
-        return Ok(());
-    }
-    let file = shared.folder.join(host_shared::ENCRYPTED_ENV.name);
-    let sealed = files::read_if_there(&file, host_shared::ENCRYPTED_ENV.limit_bytes)?;
-    if sealed.is_none_or(|sealed| sealed.is_empty()) { Err(EnvironmentError::Missing.into()) } else { Ok(()) }
 }
 
 /// Registers with a gateway if the compose file enables one. A failure fails the boot, since the app would be unreachable.
@@ -353,6 +372,8 @@ fn require(options: &Options, machine: &Machine, shared: &HostFiles, requirement
         event_log: &log,
         user_config: user_config.as_deref(),
     };
+    let pci_devices = (!machine.device().is_software()).then_some(Path::new("/sys/bus/pci/devices"));
+    requirements::check_gpu(requirements.gpu_policy.as_ref(), pci_devices).step(Step::Requirements)?;
     requirements::check(requirements, facts).step(Step::Requirements)
 }
 
@@ -368,6 +389,7 @@ const fn platform_name(platform: Platform) -> &'static str {
     }
 }
 
+/// Returns the identity of this boot, and whether the host has another seed.
 fn identify(
     options: &Options,
     machine: &Machine,
@@ -375,17 +397,16 @@ fn identify(
     compose: &Compose,
     compose_hash: &[u8; 32],
     resumes: bool,
-) -> Result<Identity, SetupError> {
+) -> Result<(Identity, bool), SetupError> {
     let file = shared.folder.join(host_shared::INSTANCE_INFO.name);
     // Within one boot, the first run's record takes precedence over the host's current file.
     let noted = options.work_dir.join(".instance_info.boot");
     let of_boot = if resumes { files::read_if_there(&noted, host_shared::INSTANCE_INFO.limit_bytes).step(Step::Measure)? } else { None };
     let of_host = files::read_if_there(&file, host_shared::INSTANCE_INFO.limit_bytes).step(Step::Measure)?;
     let is_noted = of_boot.is_some();
-    let known = match of_boot.or(of_host) {
-        Some(bytes) => InstanceInfo::parse(&bytes).step(Step::Measure)?,
-        None => InstanceInfo::default(),
-    };
+    let parse = |file: Option<Vec<u8>>| file.as_deref().map(InstanceInfo::parse).transpose().step(Step::Measure);
+    let of_host = parse(of_host)?.unwrap_or_default();
+    let known = parse(of_boot)?.unwrap_or_else(|| of_host.clone());
     let mut fresh_seed = [0; SEED_BYTES];
     getrandom::fill(&mut fresh_seed).map_err(|_| ProviderError::Randomness).step(Step::Measure)?;
     let binding = machine.device().instance_binding().map_err(crate::machine::MachineError::from).step(Step::Measure)?;
@@ -399,7 +420,14 @@ fn identify(
     });
     let info = serde_json::to_vec(&identity.info()).map_err(|error| Fault::Other(error.to_string())).step(Step::Measure)?;
     files::write(&noted, &info, 0o600).step(Step::Measure)?;
-    Ok(identity)
+    let replaces_seed = !of_host.instance_id_seed.is_empty() && of_host.instance_id_seed != identity.seed;
+    Ok((identity, replaces_seed))
+}
+
+/// Has the host store the instance seed before a disk depends on it. On a cloud, the deployer supplies the seed instead.
+async fn store_seed(machine: &Machine, shared: &HostFiles, info: &str) -> Result<(), Fault> {
+    let (Platform::Tdx, Some(host)) = (machine.device().platform(), &shared.host) else { return Ok(()) };
+    host_api::retry(SEED_PAUSE, || host.notify("instance.info", info)).await.map_err(Fault::SeedNotStored)
 }
 
 /// The keys that an earlier run of this boot wrote, if it also measured their provider.
@@ -465,17 +493,7 @@ fn provide(
         #[cfg(not(feature = "tpm"))]
         ProviderKind::Tpm => Err(ProviderError::NoTpm.into()),
         ProviderKind::Kms => {
-            let request = provider::kms::KmsRequest {
-                device: machine.device(),
-                urls: &shared.config.kms_urls,
-                route: &options.route,
-                trust: &options.trust,
-                settings: options.settings,
-                kcv_file: options.work_dir.join(KCV_FILE),
-                now: Arc::clone(now),
-                app_id: identity.app_id,
-                instance_id: &identity.instance_id,
-            };
+            let request = kms_request(options, now, machine, shared, identity);
             match Pin::of_compose(&shared.compose_bytes) {
                 Ok(pin) => Ok(runtime.block_on(provider::kms::native(&request, pin)).map_err(ProviderError::from)?),
                 Err(PinError::Missing) => {
@@ -483,12 +501,25 @@ fn provide(
                     if pinned == Pinned::Any {
                         tracing::warn!("no KMS is pinned: the host chooses who knows this app's keys");
                     }
-                    let vm_config = &shared.config.vm_config;
-                    Ok(runtime.block_on(provider::kms::dstack(&request, &pinned, vm_config)).map_err(ProviderError::from)?)
+                    Ok(runtime.block_on(provider::kms::dstack(&request, &pinned, None)).map_err(ProviderError::from)?)
                 }
                 Err(error) => Err(error.into()),
             }
         }
+    }
+}
+
+fn kms_request<'a>(options: &'a Options, now: &Now, machine: &'a Machine, shared: &'a HostFiles, identity: &'a Identity) -> KmsRequest<'a> {
+    KmsRequest {
+        device: machine.device(),
+        config: &shared.config,
+        route: &options.route,
+        trust: &options.trust,
+        settings: options.settings,
+        kcv_file: options.work_dir.join(KCV_FILE),
+        now: Arc::clone(now),
+        app_id: identity.app_id,
+        instance_id: &identity.instance_id,
     }
 }
 
@@ -521,14 +552,13 @@ fn config_id_of(machine: &Machine) -> Result<[u8; verify_app::CONFIG_ID_BYTES], 
     }
 }
 
-fn write_environment(shared: &HostFiles, allowed_envs: &[String], keys: &AppKeys) -> Result<(), Fault> {
-    let sealed = files::read_if_there(&shared.folder.join(host_shared::ENCRYPTED_ENV.name), host_shared::ENCRYPTED_ENV.limit_bytes)?;
-    let environment = match sealed.filter(|sealed| !sealed.is_empty()) {
-        None => Environment::parse(&SecretBytes::take(br#"{"env":[]}"#.to_vec()), &[])?,
-        Some(sealed) => Environment::parse(&environment::open(&keys.env_crypt_key, &sealed)?, allowed_envs)?,
-    };
-    environment.lines().expose(|text| files::write(&shared.folder.join(".decrypted-env"), text, 0o600))?;
-    environment.json().expose(|text| files::write(&shared.folder.join(".decrypted-env.json"), text, 0o600))?;
-    tracing::info!(variables = environment.len(), "environment written");
+/// Closes the host's window for updates of the environment, once in a boot. Clouds have no such window.
+async fn close_window(options: &Options, machine: &Machine, shared: &HostFiles, resealed: &[u8]) -> Result<(), Fault> {
+    let (Platform::Tdx, Some(host)) = (machine.device().platform(), &shared.host) else { return Ok(()) };
+    let record = options.work_dir.join(WINDOW_FILE);
+    if files::read_if_there(&record, 16)?.is_none_or(|state| state != b"closed") {
+        environment::close_window(host, resealed, environment::WINDOW_PAUSE).await?;
+        files::write(&record, b"closed", 0o600)?;
+    }
     Ok(())
 }

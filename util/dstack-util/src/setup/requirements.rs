@@ -4,9 +4,12 @@
 //! Source: dstack/util-and-deploy.md §3 step 2, §7; ADR 0021 for the grammar of `os_version`.
 
 use std::cmp::Ordering;
+use std::path::Path;
+use std::{fs, io};
 
 use dstack_attest::wire::TdxEvent;
 use dstack_protocol::codec::sha256;
+use serde_json::Value;
 
 use super::compose::Requirements;
 
@@ -34,7 +37,7 @@ pub enum RequirementError {
     #[error("requirements.launch_token_hash: {why}")]
     LaunchToken { why: &'static str },
     /// GPU attestation is required but not supported here.
-    #[error("requirements.gpu_policy.attest_gpu: this build has no GPU attester")]
+    #[error("requirements.gpu_policy.attest_gpu: this build cannot attest the attached GPU; use dstack's GPU image, or set it to false")]
     Gpu,
 }
 
@@ -68,11 +71,24 @@ pub fn check(requirements: &Requirements, facts: Facts<'_>) -> Result<(), Requir
     if let Some(hash) = &requirements.launch_token_hash {
         launch_token(hash, facts.user_config)?;
     }
-    let attest_gpu = requirements.gpu_policy.as_ref().and_then(|policy| policy.get("attest_gpu"));
-    if attest_gpu.and_then(serde_json::Value::as_bool).unwrap_or(false) {
-        return Err(RequirementError::Gpu);
-    }
     Ok(())
+}
+
+/// Refuses a GPU that would have to be attested, since a KMS concludes from `gpu-policy-hash` that the policy was enforced (ADR 0050).
+///
+/// `pci_devices`: the folder of sysfs; `None` under a software TEE, which has no devices.
+pub fn check_gpu(policy: Option<&Value>, pci_devices: Option<&Path>) -> Result<(), RequirementError> {
+    let attests = policy.and_then(|policy| policy.get("attest_gpu")) != Some(&Value::Bool(false));
+    // A bus that cannot be read may hide a GPU.
+    if attests && pci_devices.is_some_and(|folder| has_nvidia_device(folder).unwrap_or(true)) { Err(RequirementError::Gpu) } else { Ok(()) }
+}
+
+fn has_nvidia_device(pci_devices: &Path) -> io::Result<bool> {
+    if !pci_devices.try_exists()? {
+        return Ok(false);
+    }
+    fs::read_dir(pci_devices)?
+        .try_fold(false, |found, device| Ok(found || fs::read_to_string(device?.path().join("vendor"))?.trim() == "0x10de"))
 }
 
 fn launch_token(hash: &str, user_config: Option<&[u8]>) -> Result<(), RequirementError> {
@@ -151,6 +167,19 @@ mod tests {
         assert_eq!(checked(serde_json::json!({ "launch_token_hash": hash })), Ok(()));
         let other = checked(serde_json::json!({ "launch_token_hash": "00" })).unwrap_err();
         assert!(other.to_string().contains("another"));
-        assert_eq!(checked(serde_json::json!({ "gpu_policy": { "attest_gpu": true } })), Err(RequirementError::Gpu));
+    }
+
+    #[test]
+    fn no_gpu_policy_is_measured_that_was_not_enforced() {
+        let bus = tempfile::tempdir().unwrap();
+        let attach = |name: &str, vendor: &str| {
+            fs::create_dir(bus.path().join(name)).unwrap();
+            fs::write(bus.path().join(name).join("vendor"), vendor).unwrap();
+        };
+        let checked = |policy: &str| check_gpu(serde_json::from_str::<Option<Value>>(policy).unwrap().as_ref(), Some(bus.path()));
+        attach("virtio", "0x1af4\n");
+        assert_eq!((checked("null"), checked(r#"{"attest_gpu":true,"allow_debug":false}"#)), (Ok(()), Ok(())));
+        attach("gpu", "0x10de\n");
+        assert_eq!((checked("null"), checked(r#"{"attest_gpu":false}"#)), (Err(RequirementError::Gpu), Ok(())));
     }
 }

@@ -301,6 +301,25 @@ const VLEK_EVIDENCE: &[u8] = include_bytes!("../../../../../core/attest/tests/sn
 const AMD_NOW: UnixMillis = UnixMillis(1_780_272_000_000);
 
 #[test]
+fn a_host_cannot_hide_a_revocation_list_in_the_saved_collateral() {
+    use dstack_protocol::genesis::{Genesis, collateral_id};
+
+    let (dir, roots) = (tempfile::tempdir().unwrap(), TrustRoots::none().with_software_root(ARK).unwrap());
+    let bundle = |lists| CollateralBundle::compose(&BTreeMap::new(), &dstack_attest::X509Pool::new(Vec::new(), lists).unwrap()).unwrap();
+    let is_used = |first: &CollateralBundle, saved: &CollateralBundle| {
+        let software_roots = roots.iter().map(|root| *root.spki_sha256()).collect();
+        let genesis = Genesis { software_roots, collateral_id: collateral_id(first.bytes()), ..dstack_test_cluster::genesis::document(3) };
+        let definition = ClusterDefinition::new(&genesis.encode(), first.bytes()).unwrap().with_roots(roots.clone()).unwrap();
+        std::fs::write(dir.path().join(SAVED_FILE), saved.bytes()).unwrap();
+        first_collateral(&config(&dir, &[]), &definition, AMD_NOW).unwrap().id() == saved.id()
+    };
+    let mut forged = AMD_LIST.to_vec();
+    *forged.last_mut().unwrap() ^= 1;
+    let [none, genuine, forged] = [vec![], vec![AMD_LIST.to_vec()], vec![forged]].map(bundle);
+    assert_eq!([is_used(&none, &genuine), is_used(&genuine, &none), is_used(&none, &forged)], [true, false, false]);
+}
+
+#[test]
 fn a_guest_under_a_clouds_key_passes_the_gate_and_its_policy_decides() {
     use dstack_policy::{Rules, decide};
     use dstack_protocol::policy::{AppPolicy, TcbRules};

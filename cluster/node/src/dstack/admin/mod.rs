@@ -17,7 +17,7 @@ use axum::extract::{Extension, Path, Request};
 use axum::response::Response;
 use axum::routing::any;
 use dstack_actors::ports::Now;
-use dstack_prpc::kms::{Admin, ClearImageCacheRequest};
+use dstack_prpc::kms::{Admin, ClearImageCacheRequest, GetKmsKeyRequest};
 use dstack_prpc::{Empty, RpcError};
 use dstack_ratls::plain::{PlainLimits, PlainPeer, PlainServer};
 use dstack_ratls::prpc::{Call, form, refuse};
@@ -69,6 +69,7 @@ async fn call(Extension(PlainPeer(address)): Extension<PlainPeer>, Path(segment)
     };
     match method {
         Admin::ClearImageCache => call.serve(async |request| clear_image_cache(address, &request)).await,
+        Admin::GetKmsKey => call.serve(async |_: GetKmsKeyRequest| super::public::no_root_key()).await,
     }
 }
 

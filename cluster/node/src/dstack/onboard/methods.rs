@@ -8,7 +8,9 @@ use std::time::Duration;
 use dstack_certificates::pem;
 use dstack_certificates::temp_ca::temp_ca;
 use dstack_protocol::sign::SignObject;
-use dstack_prpc::kms::{AttestationInfoResponse, BootstrapRequest, BootstrapResponse, OnboardRequest, OnboardResponse};
+use dstack_prpc::kms::{
+    AttestationInfoResponse, BootstrapRequest, BootstrapResponse, OnboardRequest, OnboardResponse, SetupStatusResponse,
+};
 use dstack_prpc::{Empty, RpcError};
 use tokio::time::Instant;
 use tracing::info;
@@ -76,6 +78,17 @@ impl Onboarding {
             Some(By::Onboard) | None => {}
         }
         let failed = |why: String| RpcError::refused(format!("Failed to onboard: {why}"));
+        if request.rotate {
+            return Err(failed("rotate: this cluster has root epoch 0 only; `dstack cluster refresh` replaces its shares".to_owned()));
+        }
+        // A credential that nothing checks would suggest a protection that does not exist.
+        for (name, value) in [("source_token", &request.source_token), ("launch_ticket", &request.launch_ticket)] {
+            if !value.is_empty() {
+                return Err(failed(format!(
+                    "{name}: leave it empty: no key is fetched, and the other nodes admit this one by its evidence"
+                )));
+            }
+        }
         let source = Source::parse(&request.source_url).map_err(|error| failed(error.to_string()))?;
         let temp_ca = temp_ca(self.services.member.definition.cluster_id()).map_err(|error| failed(error.to_string()))?;
         source.names_cluster(&temp_ca, &self.services.member.now).await.map_err(|error| failed(error.to_string()))?;
@@ -87,7 +100,21 @@ impl Onboarding {
         proven.map_err(|error| failed(error.to_string()))?;
         answered.onboard = true;
         info!("onboarded");
-        Ok(OnboardResponse { k256_pubkey: k256 })
+        Ok(OnboardResponse { k256_pubkey: k256, ..OnboardResponse::default() })
+    }
+
+    /// `GetSetupStatus`. It shows the keys only once the node serves, since its state is not certified before that.
+    pub(super) fn setup_status(&self) -> SetupStatusResponse {
+        match self.progress() {
+            Progress::Joined { keys, .. } if self.services.member.serving().is_ok() => SetupStatusResponse {
+                provisioned: true,
+                k256_pubkey: keys.k256,
+                ca_pubkey: keys.ca_spki,
+                attestation: self.info.current().map(|made| made.attestation).unwrap_or_default(),
+                ready: true,
+            },
+            _ => SetupStatusResponse::default(),
+        }
     }
 
     pub(super) async fn attestation_info(&self) -> Result<AttestationInfoResponse, RpcError> {

@@ -139,6 +139,7 @@ async fn call(State(onboarding): State<Arc<Onboarding>>, Path(segment): Path<Str
         Onboard::Bootstrap => call.serve(|request| onboarding.bootstrap(request)).await,
         Onboard::Onboard => call.serve(|request| onboarding.onboard(request)).await,
         Onboard::GetAttestationInfo => call.serve(|_: Empty| onboarding.attestation_info()).await,
+        Onboard::GetSetupStatus => call.serve(async |_: Empty| Ok::<_, RpcError>(onboarding.setup_status())).await,
         Onboard::Finish => call.serve(async |_: Empty| -> Result<Empty, RpcError> { onboarding.finish() }).await,
     }
 }

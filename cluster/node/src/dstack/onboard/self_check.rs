@@ -41,7 +41,7 @@ impl SelfCheck {
             os_image_hash: identity.os_image_hash().map(Vec::from).unwrap_or_default(),
             tee_variant: identity.platform().tee_variant().unwrap_or_default().to_owned(),
             site_name: site_name.to_owned(),
-            // No contract decides who may be a node.
+            // No contract admits a node to the cluster.
             eth_rpc_url: String::new(),
             kms_contract_address: String::new(),
             ppid: identity.device().to_vec(),

@@ -35,7 +35,9 @@ pub(super) enum SourceError {
     #[error("source KMS: {0}. While the cluster forms no node serves: call Bootstrap on each of its nodes instead")]
     Call(RpcCallError),
     /// It is a node of another cluster, or no cluster.
-    #[error("source KMS {host} is not a node of the cluster that this node's genesis document makes: {what} differs")]
+    #[error(
+        "source KMS {host} is not a node of the cluster that this node's genesis document makes: {what} differs; the roots of another KMS cannot be imported"
+    )]
     Foreign { host: String, what: &'static str },
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Certificates are made as upstream's tools make them, and answers are verified as upstream's clients verify them.
 
+mod certificate;
 mod sign_cert;
 mod world;
 
@@ -18,7 +19,7 @@ use serde_json::{Value, json};
 use super::GENERATION;
 use dstack_test_cluster::cluster::{APP, Cluster};
 use dstack_test_cluster::{run, until};
-use world::{ENVPUB, Guest, World, parsed};
+use world::{ENVPUB, Guest, SEALED_ENVPUB, World, parsed};
 
 fn bytes(value: &Value) -> Vec<u8> {
     hex::decode(value.as_str().unwrap()).unwrap()
@@ -97,6 +98,39 @@ fn every_node_answers_the_same() {
 }
 
 #[test]
+fn epoch_0_is_served_and_any_other_is_refused_before_a_release() {
+    run(async {
+        let w = World::new().await;
+        let certificate = Guest::new(&w, "guest").under_temp_ca(&w);
+        let ask = async |body: Value| w.post(1, "GetAppKey", &body, &strs(&certificate)).await;
+        for (body, text) in [
+            (json!({"root_epoch": 7}), "App not allowed: root epoch 7 is not active; the current one is 0"),
+            (json!({"root_epoch": 0, "app_epoch": 1}), "App not allowed: requested app epoch is not active: expected 0, got 1"),
+        ] {
+            assert_eq!(error(&ask(body).await), (400, text));
+        }
+        assert!(w.cluster.log.read(|state| state.intents.is_empty()));
+        let (_, keys) = ask(json!({"root_epoch": null, "app_epoch": null, "launch_ticket": ""})).await;
+        assert_eq!((&keys["root_epoch"], &keys["app_epoch"]), (&json!(0), &json!(0)), "{keys}");
+        assert_ne!(bytes(&keys["sealed_env_key"]), bytes(&keys["env_crypt_key"]));
+        assert_eq!(ask(json!({"root_epoch": 0, "app_epoch": 0})).await.1, keys);
+    });
+}
+
+#[test]
+fn a_release_exposes_a_false_published_env_key() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let _logging = tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(file.reopen().unwrap()).finish());
+    run(async {
+        // The published keys of the fixture are arbitrary.
+        let w = World::new().await;
+        let certificate = Guest::new(&w, "guest").under_temp_ca(&w);
+        assert_eq!(w.post(2, "GetAppKey", &json!({}), &strs(&certificate)).await.0, 200);
+    });
+    assert!(std::fs::read_to_string(file.path()).unwrap().contains("published a false env key"));
+}
+
+#[test]
 fn a_false_claim_to_an_apps_key_keeps_no_guest_from_its_disk() {
     run(async {
         let w = World::new().await;
@@ -155,7 +189,7 @@ fn who_shows_nothing_or_something_else_gets_nothing() {
         let w = World::new().await;
         let (guest, other) = (Guest::new(&w, "guest"), Guest::new(&w, "other"));
         let none = json!({});
-        assert_eq!(error(&w.post(1, "GetAppKey", &none, &[]).await), (400, "App not allowed: No attestation provided"));
+        assert_eq!(error(&w.post(1, "GetAppKey", &none, &[]).await), (400, "No attestation provided"));
         assert_eq!(error(&w.post(1, "GetAppKey", &json!({"api_version": 2}), &[]).await), (400, "Unsupported API version: 2"));
         // A handshake ends where a certificate is out of date, carries nothing, or nothing that decodes.
         let good = guest.evidence(&guest.spki());
@@ -188,11 +222,11 @@ fn who_shows_nothing_or_something_else_gets_nothing() {
         // An app that nobody registered, and one that does not allow it.
         let stranger = Guest::of_app(&w, "stranger", AppId([9; 20])).under_temp_ca(&w);
         let answer = w.post(1, "GetAppKey", &none, &strs(&stranger)).await;
-        assert!(error(&answer).1.starts_with("App not allowed: Boot denied: APP_UNKNOWN"), "{answer:?}");
+        assert!(error(&answer).1.starts_with("App not allowed: Authorization denied: APP_UNKNOWN"), "{answer:?}");
         w.set_policy(&AppPolicy { allow_legacy: false, ..Cluster::legacy_policy() });
         let answer = w.post(1, "GetAppKey", &none, &strs(&guest.under_temp_ca(&w))).await;
         let (status, text) = error(&answer);
-        assert!(status == 400 && text.starts_with("App not allowed: Boot denied: LEGACY_NOT_ALLOWED"), "{answer:?}");
+        assert!(status == 400 && text.starts_with("App not allowed: Authorization denied: LEGACY_NOT_ALLOWED"), "{answer:?}");
     });
 }
 
@@ -245,16 +279,23 @@ fn the_env_key_is_signed_as_sdks_verify_it() {
         assert_eq!(signer(plain, &answer["signature"]), w.roots.identity());
         let dated = SignObject::EnvKeyAt { generation: GENERATION, app_id: APP, envpub: ENVPUB, timestamp_s };
         assert_eq!(signer(dated, &answer["signature_v1"]), w.roots.identity());
+        let (_, sealed) = w.get(2, &format!("GetSealedEnvPubKey?app_id={app}&app_epoch=0"), &[]).await;
+        assert_eq!((bytes(&sealed["public_key"]), &sealed["timestamp"]), (SEALED_ENVPUB.to_vec(), &answer["timestamp"]));
+        let dated = SignObject::SealedEnvKeyAt { generation: GENERATION, app_id: APP, envpub: SEALED_ENVPUB, timestamp_s };
+        assert_eq!(signer(dated, &sealed["signature"]), w.roots.identity());
+        let next = w.get(2, &format!("GetSealedEnvPubKey?app_id={app}&app_epoch=1"), &[]).await;
+        assert_eq!(error(&next), (400, "requested app epoch is not active: expected 0, got 1"));
 
         // For a minute of log time the same one, at every node.
         let with_prefix = json!({"app_id": format!("0x{}", app.to_uppercase())});
         for seat in 1..=3 {
             assert_eq!(w.post(seat, "GetAppEnvEncryptPubKey", &with_prefix, &[]).await.1, answer);
+            assert_eq!(w.post(seat, "GetSealedEnvPubKey", &with_prefix, &[]).await.1, sealed);
         }
         // Then a newer one is there before anybody asks for it.
         let later = UnixMillis(w.cluster.log_time().0 + 61_000);
         assert_eq!(w.cluster.beacon(later), None);
-        until("the signature to be renewed", || (w.roots.dated() == Some(later.0 / 1000)).then_some(())).await;
+        until("the signature to be renewed", || (w.roots.dates() == [later.0 / 1000; 2]).then_some(())).await;
         let (_, renewed) = w.post(1, "GetAppEnvEncryptPubKey", &with_prefix, &[]).await;
         assert_eq!(renewed["timestamp"], later.0 / 1000);
         assert_eq!(renewed["signature"], answer["signature"]);

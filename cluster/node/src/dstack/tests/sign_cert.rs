@@ -83,7 +83,7 @@ fn the_chain_is_leaf_app_ca_root_and_verifies() {
         assert_eq!(again[1..], ders[1..]);
         w.set_policy(&AppPolicy { classes: vec![KeyClass::Disk], ..Cluster::legacy_policy() });
         let refused = w.post(2, "SignCert", &request(2, guest.csr(config(), versioned(&guest))), &[]).await;
-        assert!(error(&refused).1.starts_with("Boot denied: CLASS_NOT_ALLOWED"), "{refused:?}");
+        assert!(error(&refused).1.starts_with("Authorization denied: CLASS_NOT_ALLOWED"), "{refused:?}");
     });
 }
 

@@ -36,13 +36,14 @@ use super::super::listeners::start;
 use super::super::onboard::bootstrap::BootstrapInfo;
 use super::super::signatures::Signatures;
 use crate::config::DstackConfig;
-use dstack_test_cluster::cluster::{APP, Cluster, copy};
+use dstack_test_cluster::cluster::{APP, Cluster, DeviceEvidence, copy};
 use dstack_test_cluster::holders::Node;
 use dstack_test_cluster::peers::{InProcess, PeerBehaviour};
 use dstack_test_cluster::{client::boot, signing_roots, system_now};
 
 /// The app's env public key, as the log would hold it.
 pub(super) const ENVPUB: [u8; 32] = [0x42; 32];
+pub(super) const SEALED_ENVPUB: [u8; 32] = [0x43; 32];
 
 /// Roots `ca` and `id` with one holder, signing as a committee would: from the rows, with the roots' own rules.
 pub(super) struct Roots {
@@ -56,12 +57,9 @@ impl Roots {
     pub(super) fn identity(&self) -> Vec<u8> {
         signing_roots::identity()
     }
-    /// The date of the env key's latest signature with one, s.
-    pub(super) fn dated(&self) -> Option<u64> {
-        match self.rows.lock().unwrap().get(&SignKey::EnvKeyAt(GENERATION, APP))?.ask.object {
-            SignObject::EnvKeyAt { timestamp_s, .. } => Some(timestamp_s),
-            _ => None,
-        }
+    /// The dates of the latest signatures of env keys, s.
+    pub(super) fn dates(&self) -> Vec<u64> {
+        self.rows.lock().unwrap().values().filter_map(|row| row.ask.object.timestamp_s()).collect()
     }
     fn made(&self, object: SignObject, basis: Basis, pos: u64) -> SignedRow {
         let sign = |state: &State| {
@@ -112,7 +110,8 @@ impl Log for ExtendedLog {
         self.log.show(&mut |state| {
             let mut state = state.cloned().unwrap();
             signing_roots::insert(&mut state);
-            let body = EnvPubBody { app_id: APP, generation: GENERATION, attempt: 1, envpub: ENVPUB }.encode();
+            let body =
+                EnvPubBody { app_id: APP, generation: GENERATION, attempt: 1, envpub: ENVPUB, sealed_envpub: SEALED_ENVPUB }.encode();
             let kind = dstack_protocol::ceremony::MessageKind::EnvPub;
             let message = dstack_protocol::ceremony::Message { kind, index: NodeIndex(1), inst: [0; 32], body, sig: [0; 64] };
             let row = EnvRow { attempt: 1, attempt_pos: 9, since: UnixMillis(1), combiner: NodeIndex(1), published: Some(message) };
@@ -189,26 +188,14 @@ impl World {
         };
         let peers = InProcess::asked_by(seat, others.map(|other| (other.seat.0, behaviour(other))));
         let log = Arc::new(ExtendedLog { log: node.log.clone(), roots: Arc::clone(&self.roots) });
-        let parts = Parts {
-            definition: Arc::clone(&self.cluster.definition),
-            seat: node.seat,
-            node_key: Arc::clone(&self.cluster.keys[usize::from(seat) - 1]),
-            log,
-            holder: Arc::clone(&node.holder),
-            coordinator: node.coordinator(peers, 8),
-            certified_heads: node.heads.clone(),
-            now: node.now.port(),
-            software: true,
-            serving: Arc::new(|| Ok(())),
-            signatures: Arc::clone(&self.roots) as _,
-            bootstrap: BootstrapInfo::none(),
-            listener_status: Arc::default(),
-        };
+        let parts = Parts { log, coordinator: node.coordinator(peers, 8), ..parts(&self.cluster, node, Arc::clone(&self.roots) as _) };
         let config = DstackConfig {
             listen: "127.0.0.1:0".parse().unwrap(),
             hosts: vec![format!("kms-{seat}.test")],
+            hosts_without_evidence: Vec::new(),
             gateway_app_id: "the-gateway".to_owned(),
             balancers: dstack_ratls::proxy_protocol::Balancers::default(),
+            readonly: None,
             admin: None,
             onboard: None,
         };
@@ -256,6 +243,28 @@ impl World {
         let data = format!("@{}", file.display());
         let more = [&["-H", "Content-Type:", "--data-binary", &data], more].concat();
         parsed(&self.curl(seat, &format!("{method}?json"), &more).await)
+    }
+}
+
+/// The parts of a node without peers.
+pub(super) fn parts(cluster: &Cluster, node: &Node, signatures: Arc<dyn Signatures>) -> Parts {
+    let at = usize::from(node.seat.0) - 1;
+    Parts {
+        definition: Arc::clone(&cluster.definition),
+        seat: node.seat,
+        node_key: Arc::clone(&cluster.keys[at]),
+        device: Arc::new(DeviceEvidence(Arc::clone(&cluster.machines[at]))),
+        evidence_expiry: Arc::new(|_| Ok(UnixMillis(u64::MAX))),
+        log: node.log.clone(),
+        holder: Arc::clone(&node.holder),
+        coordinator: node.coordinator(InProcess::new([]), 8),
+        certified_heads: node.heads.clone(),
+        now: node.now.port(),
+        software: true,
+        serving: Arc::new(|| Ok(())),
+        signatures,
+        bootstrap: BootstrapInfo::none(),
+        listener_status: Arc::default(),
     }
 }
 

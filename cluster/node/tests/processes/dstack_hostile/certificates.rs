@@ -200,7 +200,7 @@ fn requests_for_certificates_that_lie() {
     let evidence = impostor.evidence(binding::ratls_certificate(&key.subject_public_key_info())).unwrap();
     for version in [1, 2] {
         let request = Request { evidence: evidence.clone(), version, ..Request::right(2, &key, &target) };
-        refused("the other app's id, measured", &request.body(), "Boot denied: ");
+        refused("the other app's id, measured", &request.body(), "Authorization denied: ");
     }
     target.still_serves(&keys, resident);
 }

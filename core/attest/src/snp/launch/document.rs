@@ -93,7 +93,7 @@ impl Document {
 
     fn of_values(raw: RawValues) -> Result<Self, AttestError> {
         if raw.ovmf_sections.len() > SECTIONS_MAX {
-            return Err(AttestError::Length { part: "ovmf_sections", length_bytes: raw.ovmf_sections.len(), limit_bytes: SECTIONS_MAX });
+            return Err(AttestError::Count { part: "ovmf_sections", count: raw.ovmf_sections.len(), count_max: SECTIONS_MAX });
         }
         let sections = raw.ovmf_sections.iter().map(|raw| section(raw.gpa, raw.size, raw.section_type));
         let launch = Launch {
@@ -193,11 +193,7 @@ fn sections(reader: &mut Reader<'_>) -> Result<Vec<Section>, AttestError> {
     let mut found = Vec::new();
     while reader.more(&mut items)? {
         if found.len() == SECTIONS_MAX {
-            return Err(AttestError::Length {
-                part: "ovmf_sections",
-                length_bytes: SECTIONS_MAX.saturating_add(1),
-                limit_bytes: SECTIONS_MAX,
-            });
+            return Err(AttestError::Count { part: "ovmf_sections", count: SECTIONS_MAX.saturating_add(1), count_max: SECTIONS_MAX });
         }
         let Head::Map(mut members) = reader.head()? else { return Err(malformed("a section is not a map")) };
         let (mut gpa, mut size, mut kind) = (None, None, None);

@@ -5,6 +5,7 @@
 //! Source: AMD64 Architecture Programmer's Manual volume 2, table B-4 (save area) and section 14.1.3 (state after reset).
 
 use crate::AttestError;
+use crate::snp::product::signature;
 
 /// Size in bytes of a page.
 pub(super) const PAGE_BYTES: usize = 4096;
@@ -90,11 +91,6 @@ pub(super) fn signature_of(model: &str) -> Result<u32, AttestError> {
         _ => return Err(AttestError::Field { field: "vcpu_type", why: "not a processor model whose signature is known" }),
     };
     Ok(signature(family, number, stepping))
-}
-
-/// AMD CPUID specification (25481), Fn0000_0001_EAX, for families above 0xf.
-const fn signature(family: u32, model: u32, stepping: u32) -> u32 {
-    (family.saturating_sub(0xf) << 20) | ((model >> 4) << 16) | (0xf << 8) | ((model & 0xf) << 4) | stepping
 }
 
 #[cfg(test)]

@@ -144,6 +144,7 @@ fn repairs_snapshots_and_the_audit_work_in_each_new_lineage() {
         nodes.restart(Seat(3));
         nodes.settle(A_MOMENT, HONEST);
         assert_eq!(nodes.w.code(&blank.definition().command()), Some(RefusalCode::GenesisRepeated));
+        assert_eq!(nodes.w.code(&definition().command()), Some(RefusalCode::GenesisRepeated));
         let (state, bytes) = (nodes.w.state(), nodes.w.state().to_bytes());
         assert_eq!((nodes.holders(), landmark(state).unwrap().lineage), (3, lineage.into()));
         assert_ne!(landmark(state).unwrap().founders, landmark(old.w.state()).unwrap().founders);
@@ -233,23 +234,29 @@ fn log_time_leaps_once_and_no_further_than_the_document_allows() {
 fn expired_collateral_is_replaced_by_newer_collateral_only() {
     let roots = SoftwareRoots::from_seed(&Secret::take(&mut [7; 32]), Validity::around(T0 / 1000)).unwrap();
     let trusted = TrustRoots::none().with_software_root(roots.tdx_root_der()).unwrap();
-    let bundle = |evaluation, at_ms: u64| {
-        let spec = CollateralSpec { evaluation, ..CollateralSpec::new(Validity { from_s: at_ms / 1000 - 60, until_s: at_ms / 1000 + 60 }) };
+    let bundle_of = |fmspc, evaluation, at_ms: u64| {
+        let spec =
+            CollateralSpec { fmspc, evaluation, ..CollateralSpec::new(Validity { from_s: at_ms / 1000 - 60, until_s: at_ms / 1000 + 60 }) };
         let loose = CollateralBundle::parse(&bundle_json(&[roots.collateral(&spec).unwrap()])).unwrap();
         CollateralBundle::compose(loose.tdx_platforms(), loose.x509()).unwrap().bytes().to_vec()
     };
+    let bundle = |evaluation, at_ms| bundle_of([1; 6], evaluation, at_ms);
     let (first, software_roots) = (bundle(17, T0), trusted.iter().map(|root| *root.spki_sha256()).collect());
     let document = Genesis { software_roots, collateral_id: collateral_id(&first), ..genesis::document(3) };
     let definition = ClusterDefinition::new(&document.encode(), &first).unwrap().with_roots(trusted).unwrap();
     let old = Nodes::of(definition.clone()).backed_up();
-    let with = |collateral: Vec<u8>| {
-        let file = old.recovery(|recover| recover.collateral_id = collateral_id(&collateral));
+    let with_at = |collateral: Vec<u8>, made| {
+        let file = old.recovery(|recover| (recover.collateral_id, recover.made) = (collateral_id(&collateral), UnixMillis(made)));
         definition.clone().recovered(&RecoveryFile { collateral, ..file })
     };
+    let with = |collateral| with_at(collateral, LATER);
     refused(with(bundle(16, LATER)), "COLLATERAL_OLDER");
     refused(with(bundle(18, LATER - DAY_MS)), "COLLATERAL_INVALID");
     let fresh = bundle(18, LATER);
     assert_eq!(with(fresh.clone()).unwrap().collateral(), fresh);
+    // A platform may be left out once its collateral has expired, and no sooner.
+    assert_eq!(with(bundle_of([2; 6], 18, LATER)).err(), None);
+    refused(with_at(bundle_of([2; 6], 18, T0), T0), "COLLATERAL_DROPS");
 }
 
 #[test]
@@ -263,4 +270,10 @@ fn an_export_is_due_only_with_a_package_and_after_a_change_that_matters() {
     assert_eq!((w.beacon(&[T0 + 9; 2]), w.code(&w.recorded(vec![w.intent(1)]))), (None, None));
     assert!(w.govern(ActionKind::Revoke, Object::App(APP), 7, vec![], 0).is_some() && !w.machine.is_export_due());
     assert!(w.govern(ActionKind::Revoke, Object::App(APP), 1, vec![], 0).is_none() && w.machine.is_export_due());
+
+    // One node can post Admits at will, but cannot fill a seat.
+    let (admit, hash) = w.admit(&node_key(5), 3, next_incarnation(w.state(), Seat(3)));
+    assert_eq!([w.code(&Command::Checkpoint), w.code(&Command::Ceremony(admit)), w.vouch(1, hash)], [None; 3]);
+    assert!(!w.machine.is_export_due());
+    assert!(w.vouch(2, hash).is_none() && w.machine.is_export_due());
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use dstack_protocol::Platform;
-use dstack_protocol::policy::{AppPolicy, PathRule, Rate, TcbRules};
+use dstack_protocol::policy::{AppPolicy, GpuRules, PathRule, Rate, TcbRules};
 use dstack_protocol::release::KeyClass;
 
 use super::{Make, Source, Variants};
@@ -34,6 +34,7 @@ impl Make for AppPolicy {
             tcb: if bool::make(s) { Make::make(s) } else { TcbRules::default() },
             ask_authority: Make::make(s),
             boot_only: Vec::new(),
+            gpu: GpuRules::default(),
         };
         if policy.platforms.iter().any(|platform| platform.shows_boot()) && bool::make(s) {
             policy.boot_only = policy.classes.iter().copied().take(2).collect();
@@ -46,11 +47,12 @@ impl Make for AppPolicy {
 }
 
 impl Variants for AppPolicy {
-    /// Variant 0 uses the webhook authority; variant 1 has a boot-only class.
+    /// Variant 0 uses the webhook authority; variant 1 has a boot-only class; variant 2 has GPU rules.
     fn variant(s: &mut Source<'_>, which: usize) -> Self {
         let made = Self::make(s);
         match which {
             0 => Self { ask_authority: true, boot_only: Vec::new(), ..made },
+            2 => Self { platforms: vec![Platform::Tdx], gpu: GpuRules { policy_hashes: s.set(3), devices_min: Make::make(s) }, ..made },
             _ => Self { platforms: vec![Platform::Tdx], boot_only: made.classes.iter().copied().take(1).collect(), ..made },
         }
     }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use dstack_protocol::authorization::LaunchTicket;
 use dstack_protocol::env::{EnvAttempt, EnvPubBody};
-use dstack_protocol::sign::{AppPkClaim, Basis, SignAsk, SignKey, SignObject, Signed};
+use dstack_protocol::sign::{AppPkClaim, Basis, ServerForm, ServerRequest, SignAsk, SignKey, SignObject, Signed};
 use dstack_protocol::state::{AskRow, EnvRow, SignRow, SignedRow};
 use dstack_protocol::{Generation, NodeIndex};
 
@@ -46,18 +47,28 @@ impl Variants for SignObject {
         match which {
             0 => Self::RootCa { generation },
             1 => Self::AppCa { generation, app_id: Make::make(s), public_key: point(s) },
-            2 => Self::IssuingCa { hosts: hosts(s, 1), generation, index: node(s), public_key: point(s) },
+            2 => Self::Server {
+                generation,
+                request: ServerRequest {
+                    hosts: hosts(s, 1),
+                    index: node(s),
+                    form: s.pick(&ServerForm::ALL),
+                    public_key: point(s),
+                    evidence: s.bytes(0, 40),
+                },
+            },
             3 => Self::Generation { generation, pk_prf: Make::make(s) },
             4 => Self::AppKey { generation, app_id: Make::make(s), app_pk: point(s) },
             5 => Self::EnvKey { generation, app_id: Make::make(s), envpub: Make::make(s) },
-            _ => Self::EnvKeyAt { generation, app_id: Make::make(s), envpub: Make::make(s), timestamp_s: Make::make(s) },
+            6 => Self::EnvKeyAt { generation, app_id: Make::make(s), envpub: Make::make(s), timestamp_s: Make::make(s) },
+            _ => Self::SealedEnvKeyAt { generation, app_id: Make::make(s), envpub: Make::make(s), timestamp_s: Make::make(s) },
         }
     }
 }
 
 impl Make for SignObject {
     fn make(s: &mut Source<'_>) -> Self {
-        let which = s.below(7);
+        let which = s.below(8);
         Self::variant(s, which)
     }
 }
@@ -99,7 +110,7 @@ impl Variants for SignAsk {
 
 impl Make for SignAsk {
     fn make(s: &mut Source<'_>) -> Self {
-        let which = s.below(7);
+        let which = s.below(8);
         Self::variant(s, which)
     }
 }
@@ -107,6 +118,12 @@ impl Make for SignAsk {
 impl Make for Signed {
     fn make(s: &mut Source<'_>) -> Self {
         Self { ask_pos: Make::make(s), key: Make::make(s), bytes: s.bytes(0, 65) }
+    }
+}
+
+impl Make for LaunchTicket {
+    fn make(s: &mut Source<'_>) -> Self {
+        Self::parse(&format!("{:032}", u64::make(s))).ok().flatten().expect("32 digits are a ticket")
     }
 }
 
@@ -120,6 +137,7 @@ impl Make for AppPkClaim {
             beacon: Make::make(s),
             sig: Make::make(s),
             evidence: s.bytes(0, 60),
+            ticket: Make::make(s),
         }
     }
 }
@@ -127,9 +145,9 @@ impl Make for AppPkClaim {
 impl Make for EnvPubBody {
     fn make(s: &mut Source<'_>) -> Self {
         // No low-order key has this first byte.
-        let mut envpub = <[u8; 32]>::make(s);
-        envpub[0] = 9;
-        Self { app_id: Make::make(s), generation: Make::make(s), attempt: Make::make(s), envpub }
+        let (mut envpub, mut sealed_envpub) = (<[u8; 32]>::make(s), <[u8; 32]>::make(s));
+        (envpub[0], sealed_envpub[0]) = (9, 9);
+        Self { app_id: Make::make(s), generation: Make::make(s), attempt: Make::make(s), envpub, sealed_envpub }
     }
 }
 

@@ -59,8 +59,7 @@ fn proofs_of_possession_are_those_of_the_specification() {
 
 /// Public key, verification key of holder 1 and transcript of the run of three with the seeds of these tests.
 fn answers<G: Group>(root: RootTag) -> [String; 3] {
-    let outcomes = complete::<G>(root, 2, 3);
-    let sharing = outcomes[0].sharing();
+    let (sharing, _) = complete::<G>(root, 2, 3);
     [hex::encode(sharing.public_key()), hex::encode(&sharing.verification_keys()[0].1), hex::encode(sharing.transcript())]
 }
 
@@ -121,8 +120,8 @@ fn faults<G: Group>(root: RootTag) {
     for (fault, change) in cases {
         let (mut run, last) = dealt_in::<G>(root, change);
         assert_eq!(last, Ok(Progress::Moved(Stage::AwaitingReady)));
-        assert!(matches!(run.nodes[0].check(&run.ceremony), Ok(Checked::Ready(_))));
-        let Ok(Checked::Complaints(complaints)) = run.nodes[2].check(&run.ceremony) else { panic!("3 is content") };
+        assert!(matches!(run.check(1), Ok(Checked::Ready(_))));
+        let Ok(Checked::Complaints(complaints)) = run.check(3) else { panic!("3 is content") };
         let verdict = run.ceremony.apply(MessageKind::Complain, NodeIndex(3), &complaints[0].encode());
         assert_eq!(verdict, ended(2, Misbehaviour::Subshare { recipient: NodeIndex(3), fault }), "{}", G::NAME);
     }

@@ -16,9 +16,8 @@ struct Shared {
 
 impl Shared {
     fn generated<G: Group>(root: RootTag, ca: CaAlgorithm, t: u16, n: u16) -> Self {
-        let outcomes = complete::<G>(root, t, n);
-        let shares = outcomes.iter().map(|outcome| Secret::take(&mut outcome.share().expose(|bytes| *bytes)));
-        Self { root: (root, ca), sharing: PublicSharing::of(outcomes[0].sharing()), shares: members(n).into_iter().zip(shares).collect() }
+        let (sharing, shares) = complete::<G>(root, t, n);
+        Self { root: (root, ca), sharing: PublicSharing::of(&sharing), shares: members(n).into_iter().zip(shares).collect() }
     }
 
     fn prf() -> Self {

@@ -183,18 +183,16 @@ fn indices_need_not_be_small_or_dense() {
 
 #[test]
 fn five_of_nine_of_our_own_key_generation_sign() {
-    let outcomes = dkg::tests::complete::<Secp256k1>(RootTag::Id, 5, 9);
-    let holders = Arc::new(Holders::of(outcomes[0].sharing()));
+    let (sharing, secrets) = dkg::tests::complete::<Secp256k1>(RootTag::Id, 5, 9);
+    let holders = Arc::new(Holders::new(5, &sharing.public_key(), &sharing.verification_keys()).unwrap());
     let members: Vec<NodeIndex> = holders.members().collect();
-    let share = |(i, outcome): (&NodeIndex, &dkg::Outcome<Secp256k1>)| {
-        let locked = Locked::new(outcome.share().expose(|s| dstack_secret::Secret::from_fn(|to| *to = *s)));
-        (*i, Dkls23::<Secp256k1>::import_share(*i, Arc::clone(&holders), locked).unwrap())
-    };
+    let share =
+        |(i, secret): (&NodeIndex, _)| (*i, Dkls23::<Secp256k1>::import_share(*i, Arc::clone(&holders), Locked::new(secret)).unwrap());
     // The test is about the sharing, so a setup among five of the holders suffices and saves making 36 pairs.
     let five = indices(&[1, 3, 4, 7, 9]);
-    let all: BTreeMap<NodeIndex, RootShare<Secp256k1>> = members.iter().zip(&outcomes).map(share).collect();
-    let vks = outcomes[0].sharing().verification_keys().into_iter().filter(|(i, _)| five.contains(i)).collect::<Vec<_>>();
-    let pk = outcomes[0].sharing().public_key();
+    let all: BTreeMap<NodeIndex, RootShare<Secp256k1>> = members.iter().zip(secrets).map(share).collect();
+    let vks = sharing.verification_keys().into_iter().filter(|(i, _)| five.contains(i)).collect::<Vec<_>>();
+    let pk = sharing.public_key();
     let narrowed = Arc::new(Holders::<Secp256k1>::new(5, &pk, &vks).unwrap());
     let narrow = |i: &NodeIndex| {
         let locked = Locked::new(all[i].scalar().expose(|s| dstack_secret::Secret::from_fn(|to| *to = *s)));

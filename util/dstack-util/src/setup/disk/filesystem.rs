@@ -1,6 +1,6 @@
 //! File system and swap file of the data disk.
 //!
-//! Never: overwrites an existing file system; fails a boot because of swap.
+//! Never: overwrites a file system that has been in use, unless the caller gives it up; fails a boot because of swap.
 //! Source: dstack/util-and-deploy.md §5, §3 step 9.
 
 use std::fs::{self, OpenOptions};
@@ -8,14 +8,14 @@ use std::io;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use super::raw::{self, Mark};
 use crate::files::FileError;
 use crate::program::{Program, ProgramError};
 use crate::setup::compose::StorageFs;
 
 /// Name of the ZFS pool.
 const POOL: &str = "dstack";
-/// Offset of the magic number of ext2 to ext4: 1024 + 56.
-const EXT_MAGIC_AT: usize = 1080;
+const E2FSPROGS: &str = "Debian package e2fsprogs";
 const SWAP_FILE: &str = ".swap";
 /// Last bytes of a swap file's first page.
 const SWAP_MARK: &[u8; 10] = b"SWAPSPACE2";
@@ -33,7 +33,7 @@ pub enum FilesystemError {
     )]
     NoZfs,
     /// The device is neither blank nor of the requested file system. The operator has to decide.
-    #[error("{} holds another file system than {wanted}: attach the right disk, or wipe it if its data is given up", .device.display())]
+    #[error("{} holds data but no {wanted} file system: check storage_fs, attach the right disk, or zero it if its data is given up", .device.display())]
     Foreign { device: PathBuf, wanted: &'static str },
     /// Something else is mounted there.
     #[error("{} is mounted already, and not from {}", .mount_point.display(), .device.display())]
@@ -49,16 +49,23 @@ pub enum FilesystemError {
     File(#[from] FileError),
 }
 
-/// Whether the file system was made just now.
+/// Whether the disk can hold data of an earlier boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Disk {
-    /// The disk was blank and has been formatted.
+    /// The file system is empty and, if it is encrypted, has a new volume key.
     New,
-    /// The file system existed before.
+    /// The volume is older. This includes a resumed format, into which the host can put old blocks.
     Known,
 }
 
 impl Disk {
+    const fn of(contents: Contents) -> Self {
+        match contents {
+            Contents::None => Self::New,
+            Contents::Unfinished | Contents::AsFound => Self::Known,
+        }
+    }
+
     /// As event `data-disk` names it.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -72,12 +79,34 @@ impl Disk {
 /// Prior knowledge about the contents of the device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Contents {
-    /// It was never written to. Reads return no data, though not necessarily zeros.
+    /// It holds no data. Reads do not necessarily return zeros.
     None,
-    /// Formatting was interrupted. The contents are kept only if they are a complete file system.
+    /// It has the mark of an interrupted format. A file system that has been in use is kept nevertheless.
     Unfinished,
     /// The contents must be preserved.
     AsFound,
+}
+
+impl Contents {
+    /// Examines the disk of `mark`, whose data area starts at `data_at`.
+    pub fn of(mark: Mark<'_>, data_at: u64) -> Result<Self, FileError> {
+        Ok(match (raw::is_blank(mark.disk, data_at)?, mark.is_set()?) {
+            (true, _) => Self::None,
+            (false, true) => Self::Unfinished,
+            (false, false) => Self::AsFound,
+        })
+    }
+}
+
+/// A device that holds, or will hold, the file system.
+#[derive(Debug, Clone, Copy)]
+pub struct Volume<'a> {
+    pub device: &'a Path,
+    pub contents: Contents,
+    /// In the LUKS header, or at the end of an unencrypted device.
+    pub unfinished: Mark<'a>,
+    /// Whether freed blocks are reported to the host.
+    pub discard: bool,
 }
 
 /// Fails if the kernel does not support the file system.
@@ -88,75 +117,93 @@ pub fn require(kind: StorageFs) -> Result<(), FilesystemError> {
     }
 }
 
-/// Mounts `device`, and formats it first if it is blank. Idempotent.
-pub fn mount(device: &Path, contents: Contents, kind: StorageFs, mount_point: &Path) -> Result<Disk, FilesystemError> {
+/// Whether `device` is mounted at `mount_point`. Anything else there is an error.
+pub fn is_mounted(device: &Path, kind: StorageFs, mount_point: &Path) -> Result<bool, FilesystemError> {
+    match source_of(mount_point)? {
+        None => Ok(false),
+        Some(source) if Path::new(&source) == device || kind == StorageFs::Zfs && source.starts_with(POOL) => Ok(true),
+        Some(_) => Err(FilesystemError::Mounted { mount_point: mount_point.to_owned(), device: device.to_owned() }),
+    }
+}
+
+/// Creates the file system if there is none, mounts it, and grows it to the size of the device.
+pub fn mount(volume: Volume<'_>, kind: StorageFs, mount_point: &Path) -> Result<Disk, FilesystemError> {
     fs::create_dir_all(mount_point).map_err(|error| FileError::system("make", mount_point, &error))?;
-    if let Some(source) = source_of(mount_point)? {
-        let is_ours = source == device.to_string_lossy() || kind == StorageFs::Zfs && source.starts_with(POOL);
-        let mounted = || FilesystemError::Mounted { mount_point: mount_point.to_owned(), device: device.to_owned() };
-        return is_ours.then_some(Disk::Known).ok_or_else(mounted);
-    }
-    match kind {
-        StorageFs::Ext4 => ext4(device, contents, mount_point),
-        StorageFs::Zfs => zfs(device, contents, mount_point),
-    }
-}
-
-fn ext4(device: &Path, contents: Contents, mount_point: &Path) -> Result<Disk, FilesystemError> {
-    let disk = match beginning(device, contents)? {
-        Beginning::Ext => Disk::Known,
-        Beginning::Blank => {
-            Program::new("mkfs.ext4", "Debian package e2fsprogs").with(["-q", "-F", "-L", "dstack-data"]).with([device]).run()?;
-            Disk::New
+    let (disk, grow) = match kind {
+        StorageFs::Ext4 => {
+            let disk = prepare_ext4(volume)?;
+            let options = if volume.discard { "nosuid,nodev,discard" } else { "nosuid,nodev,nodiscard" };
+            Program::new("mount", "Debian package mount").with(["-t", "ext4", "-o", options]).with([volume.device, mount_point]).run()?;
+            // Only a mounted file system grows through its journal, and so survives a power cut meanwhile.
+            (disk, Program::new("resize2fs", E2FSPROGS))
         }
-        Beginning::Other => return Err(FilesystemError::Foreign { device: device.to_owned(), wanted: "ext4" }),
+        StorageFs::Zfs => (mount_zfs(volume, mount_point)?, zpool().with(["online", "-e", POOL])),
     };
-    Program::new("mount", "Debian package mount").with(["-t", "ext4", "-o", "nosuid,nodev"]).with([device, mount_point]).run()?;
-    // Grow the file system if the disk was enlarged.
-    if disk == Disk::Known
-        && let Err(error) = Program::new("resize2fs", "Debian package e2fsprogs").with([device]).run()
-    {
-        tracing::warn!(device = %device.display(), reason = %error, "the file system does not grow with its disk");
+    if let Err(error) = grow.with([volume.device]).run() {
+        tracing::warn!(device = %volume.device.display(), reason = %error, "the file system does not grow with its disk");
     }
     Ok(disk)
 }
 
-fn zfs(device: &Path, contents: Contents, mount_point: &Path) -> Result<Disk, FilesystemError> {
-    let zpool = || Program::new("zpool", "package zfsutils-linux");
-    let at = format!("mountpoint={}", mount_point.display());
-    let import = || zpool().with(["import", "-d"]).with([device]).with([POOL]);
-    // ZFS labels are not parsed here, so only an import shows whether an interrupted pool is complete.
-    if contents == Contents::Unfinished && import().run().is_ok() {
-        return Ok(Disk::Known);
+/// Leaves a complete ext4 file system on the device, and no mark.
+fn prepare_ext4(Volume { device, contents, unfinished, .. }: Volume<'_>) -> Result<Disk, FilesystemError> {
+    match (contents, superblock(device)?) {
+        (Contents::Unfinished | Contents::AsFound, Superblock::Used) | (Contents::AsFound, Superblock::NeverMounted) => {}
+        (Contents::AsFound, Superblock::Missing) => return Err(FilesystemError::Foreign { device: device.to_owned(), wanted: "ext4" }),
+        (Contents::None, _) | (Contents::Unfinished, Superblock::NeverMounted | Superblock::Missing) => {
+            unfinished.set()?;
+            // `mkfs` clears the end of its area, so that area must end before a mark on the same device.
+            let size = (unfinished.disk == device).then(|| format!("{}k", unfinished.at / 1024));
+            Program::new("mkfs.ext4", E2FSPROGS)
+                .with(["-q", "-F", "-E", "nodiscard", "-L", "dstack-data"])
+                .with([device])
+                .with(size)
+                .run()?;
+        }
     }
-    let (disk, call) = match beginning(device, contents)? {
-        Beginning::Blank => (Disk::New, zpool().with(["create", "-f", "-O", &at, "-O", "compression=lz4", POOL]).with([device])),
-        Beginning::Ext => return Err(FilesystemError::Foreign { device: device.to_owned(), wanted: "zfs" }),
-        Beginning::Other => (Disk::Known, import()),
-    };
-    call.run()?;
-    Ok(disk)
+    unfinished.clear()?;
+    Ok(Disk::of(contents))
 }
 
-enum Beginning {
-    Blank,
-    Ext,
-    Other,
+fn mount_zfs(Volume { device, contents, unfinished, discard }: Volume<'_>, mount_point: &Path) -> Result<Disk, FilesystemError> {
+    if contents != Contents::None && superblock(device)? == Superblock::Used {
+        return Err(FilesystemError::Foreign { device: device.to_owned(), wanted: "zfs" });
+    }
+    let autotrim = if discard { "autotrim=on" } else { "autotrim=off" };
+    let import = || zpool().with(["import", "-o", autotrim, "-d"]).with([device]).with([POOL]).run();
+    match contents {
+        Contents::AsFound => import().map(drop)?,
+        // ZFS labels are not parsed here, so only an import shows whether an interrupted pool is complete.
+        Contents::Unfinished if import().is_ok() => {}
+        Contents::Unfinished | Contents::None => {
+            unfinished.set()?;
+            let at = format!("mountpoint={}", mount_point.display());
+            zpool().with(["create", "-f", "-o", autotrim, "-O", &at, "-O", "compression=lz4", POOL]).with([device]).run()?;
+        }
+    }
+    unfinished.clear()?;
+    Ok(Disk::of(contents))
 }
 
-/// Classifies the device by its first 64 KiB, where file systems have their signatures.
-fn beginning(device: &Path, contents: Contents) -> Result<Beginning, FilesystemError> {
-    use std::io::Read as _;
-    if contents == Contents::None {
-        return Ok(Beginning::Blank);
-    }
-    let mut bytes = vec![0; 64 << 10];
-    let read = fs::File::open(device).and_then(|mut file| file.read_exact(&mut bytes));
-    read.map_err(|error| FileError::system("read", device, &error))?;
-    Ok(match bytes.get(EXT_MAGIC_AT..) {
-        Some([0x53, 0xef, ..]) => Beginning::Ext,
-        _ if bytes.iter().all(|byte| *byte == 0) || contents == Contents::Unfinished => Beginning::Blank,
-        _ => Beginning::Other,
+fn zpool() -> Program {
+    Program::new("zpool", "package zfsutils-linux")
+}
+
+#[derive(PartialEq, Eq)]
+enum Superblock {
+    Missing,
+    NeverMounted,
+    Used,
+}
+
+/// Reads `s_mtime`, `s_mnt_count`, `s_magic` and `s_rev_level` of an ext4 superblock. Noise matches the last two with probability 2⁻⁴⁸.
+fn superblock(device: &Path) -> Result<Superblock, FileError> {
+    let bytes = raw::read(device, 1024, 80)?;
+    let is = |at: usize, value: &[u8]| bytes.get(at..).is_some_and(|field| field.starts_with(value));
+    Ok(match (is(56, &[0x53, 0xef]) && is(76, &[1, 0, 0, 0]), is(44, &[0; 4]) && is(52, &[0; 2])) {
+        (false, _) => Superblock::Missing,
+        (true, true) => Superblock::NeverMounted,
+        (true, false) => Superblock::Used,
     })
 }
 
@@ -229,16 +276,31 @@ mod tests {
     const BYTES: u64 = 2 << 20;
 
     #[test]
-    fn noise_is_a_blank_disk_only_where_making_it_was_cut_off() {
+    fn an_interrupted_mkfs_is_repeated_and_a_used_file_system_is_kept() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let mut bytes = vec![7; 64 << 10];
-        fs::write(file.path(), &bytes).unwrap();
-        assert!(matches!(beginning(file.path(), Contents::AsFound), Ok(Beginning::Other)));
-        assert!(matches!(beginning(file.path(), Contents::Unfinished), Ok(Beginning::Blank)));
-        // `mkfs` writes this last, so the file system is complete.
-        bytes[EXT_MAGIC_AT..EXT_MAGIC_AT + 2].copy_from_slice(&[0x53, 0xef]);
-        fs::write(file.path(), &bytes).unwrap();
-        assert!(matches!(beginning(file.path(), Contents::Unfinished), Ok(Beginning::Ext)));
+        file.as_file().set_len(BYTES).unwrap();
+        let (device, unfinished) = (file.path(), Mark::unfinished(file.path(), BYTES - 32));
+        let prepare = || prepare_ext4(Volume { device, contents: Contents::of(unfinished, 0).unwrap(), unfinished, discard: false });
+        let run = |name, arguments: &[&str]| Program::new(name, E2FSPROGS).with(arguments).with([device]).run();
+        assert_eq!(prepare(), Ok(Disk::New));
+        assert_eq!(prepare(), Ok(Disk::Known), "a power cut before the first mount");
+        // Unwritten sectors decrypt to noise: the superblock, its second half, or what follows it.
+        for (at, length) in [(1024, 1024), (1536, 512), (2048, 64 << 10)] {
+            raw::write(device, at, &vec![7; length]).unwrap();
+            assert!(run("e2fsck", &["-fn"]).is_err(), "{at}");
+            unfinished.set().unwrap();
+            assert_eq!(prepare(), Ok(Disk::Known), "the volume key is not new");
+            assert!(run("e2fsck", &["-fn"]).is_ok() && !unfinished.is_set().unwrap(), "{at}");
+        }
+        // The host restores the mark after a mount.
+        run("tune2fs", &["-C", "1"]).unwrap();
+        let used = fs::read(device).unwrap();
+        unfinished.set().unwrap();
+        assert_eq!(prepare(), Ok(Disk::Known));
+        assert!(fs::read(device).unwrap() == used);
+        // A damaged file system is left for repair.
+        raw::write(device, 0, &[0; 4096]).unwrap();
+        assert!(matches!(prepare(), Err(FilesystemError::Foreign { .. })));
     }
 
     /// Turns the file off again where this machine lets tests turn swap on.

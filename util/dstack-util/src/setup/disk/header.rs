@@ -1,19 +1,24 @@
-//! Validation and crash-safe writing of the LUKS2 header.
+//! Validation of the LUKS2 header.
 //!
 //! The host can write the header, which determines the cipher, the key slot and the cost of unlocking. So only one layout is accepted: one
-//! key slot, one digest, one segment from 16 MiB to the end of the disk, AES-XTS with 512 bits, and PBKDF2.
+//! key slot, one digest, one segment from 16 MiB to the end of the disk, AES-XTS with 512 bits, and PBKDF2. The only token is
+//! the one for epochs, because `cryptsetup` loads plugins by token type.
 //!
 //! Never: repairs a header; uses the header on the disk after validating its copy in memory, since the host could change it in between.
-//! Source: LUKS2 On-Disk Format Specification 1.1.1, §2 (binary header), §3 (JSON area); dstack/util-and-deploy.md §5.
+//! Source: LUKS2 On-Disk Format Specification 1.1.1, §2 (binary header), §3 (JSON area); dstack/util-and-deploy.md §5;
+//! dstack/0.6.7.md §11.
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::fs::File;
+use std::io;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::FileExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
+use dstack_env::sealed::Epochs;
 use dstack_protocol::codec::sha256;
 use serde::Deserialize;
+
+use super::raw::is_zero;
 
 /// Everything before the data: both headers and the key slots.
 pub const HEADER_BYTES: usize = 16 << 20;
@@ -22,16 +27,10 @@ const ONE_BYTES: usize = 16 << 10;
 const BINARY_BYTES: usize = 4096;
 /// Both headers; the key slots follow.
 const BOTH_BYTES: usize = 2 * ONE_BYTES;
-/// Marks an unfinished disk, from the first write until it has a file system. It is at the unused end of the key slot area.
-const MARK: &[u8; 32] = b"dstack: no file system here yet\n";
-const MARK_AT: usize = HEADER_BYTES - MARK.len();
-/// Precedes [`MARK`] if the key lasts for one boot only (key provider `none`). No later boot can open such a disk.
-const EPHEMERAL_MARK: &[u8; 32] = b"dstack: the key of one boot only";
-const PASSING_AT: usize = MARK_AT - EPHEMERAL_MARK.len();
-/// Bytes that must be zero after an unfinished header, and at the end of the disk. File systems that skip the start of a disk have data
-/// there.
-const BEHIND_BYTES: usize = 65 << 20;
-const END_BYTES: usize = 1 << 20;
+/// Offset of the label in the binary header.
+const LABEL_AT: usize = 24;
+/// Type of the token that records the epochs of the disk key.
+pub const TOKEN_TYPE: &str = "dstack-kms";
 const CHECKSUM_AT: usize = 448;
 const CHECKSUM_BYTES: usize = 64;
 
@@ -44,7 +43,7 @@ const ITERATIONS: std::ops::RangeInclusive<u64> = 1000..=100_000_000;
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderError {
-    /// The disk is too small for a header, or cannot be read.
+    /// The bytes end within the header.
     #[error("cannot read the header: {kind}")]
     Unreadable { kind: std::io::ErrorKind },
     /// A field of the binary header has an unexpected value.
@@ -69,104 +68,29 @@ pub enum HeaderError {
     MemoryFile { kind: std::io::ErrorKind },
 }
 
-/// Contents of a disk's header area.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Beginning {
-    /// Unused: all zeros, or the key slots of an interrupted format with no data after them.
-    Blank,
-    /// A LUKS header of any version.
-    Luks(Vec<u8>),
-    Foreign,
+/// Whether either copy of the header starts as LUKS2 does.
+#[must_use]
+pub fn is_luks2(bytes: &[u8]) -> bool {
+    let starts = |at: usize, magic| bytes.get(at..).and_then(|copy| copy.strip_prefix(magic)).is_some_and(|rest| rest.starts_with(&[0, 2]));
+    starts(0, MAGIC_PRIMARY) || starts(ONE_BYTES, MAGIC_SECONDARY)
 }
 
-/// Reads and classifies the header area.
-pub fn read(disk: &Path) -> Result<Beginning, HeaderError> {
-    let unreadable = |error: std::io::Error| HeaderError::Unreadable { kind: error.kind() };
-    let mut bytes = vec![0; HEADER_BYTES];
-    File::open(disk).and_then(|mut disk| disk.read_exact(&mut bytes)).map_err(unreadable)?;
-    if bytes.starts_with(MAGIC_PRIMARY) || bytes.get(ONE_BYTES..).is_some_and(|rest| rest.starts_with(MAGIC_SECONDARY)) {
-        return Ok(Beginning::Luks(bytes));
-    }
-    let is_blank = match bytes.split_at_checked(BOTH_BYTES) {
-        Some((headers, slots)) if is_zero(headers) => is_zero(slots) || is_untouched_behind(disk).map_err(unreadable)?,
-        _ => false,
+/// Whether the header has the label that dstack's own guests remove once the file system exists.
+#[must_use]
+pub fn is_initializing(bytes: &[u8]) -> bool {
+    is_luks2(bytes) && bytes.get(LABEL_AT..).is_some_and(|label| label.starts_with(b"dstack-initializing\0"))
+}
+
+/// Whether the header area holds nothing except the random bytes with which `cryptsetup` fills the key slots before it writes a header.
+#[must_use]
+pub fn is_unused(bytes: &[u8]) -> bool {
+    // A random sector has about 221 different byte values, and a superblock far fewer.
+    let is_random = |sector: &[u8]| {
+        let mut seen = [false; 256];
+        sector.iter().filter(|byte| seen.get_mut(usize::from(**byte)).is_some_and(|seen| !std::mem::replace(seen, true))).nth(127).is_some()
     };
-    Ok(if is_blank { Beginning::Blank } else { Beginning::Foreign })
-}
-
-fn is_zero(bytes: &[u8]) -> bool {
-    bytes.iter().all(|byte| *byte == 0)
-}
-
-fn is_untouched_behind(disk: &Path) -> io::Result<bool> {
-    let mut disk = File::open(disk)?;
-    let end = disk.seek(SeekFrom::End(0))?;
-    let first = (HEADER_BYTES as u64, BEHIND_BYTES as u64);
-    let last = (end.saturating_sub(END_BYTES as u64).max(HEADER_BYTES as u64), END_BYTES as u64);
-    for (at, length) in [first, last] {
-        disk.seek(SeekFrom::Start(at))?;
-        let mut bytes = Vec::new();
-        (&mut disk).take(length).read_to_end(&mut bytes)?;
-        if !is_zero(&bytes) {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
-/// Writes the key slots first and the headers last, so that a power cut leaves a disk that counts as blank. The disk stays marked as
-/// unfinished until [`unmark`].
-pub fn write(disk: &Path, bytes: &[u8]) -> io::Result<()> {
-    let file = OpenOptions::new().write(true).open(disk)?;
-    let (headers, slots) = bytes.split_at_checked(BOTH_BYTES).ok_or(io::ErrorKind::UnexpectedEof)?;
-    file.write_all_at(slots, BOTH_BYTES as u64)?;
-    file.write_all_at(MARK, MARK_AT as u64)?;
-    file.sync_all()?;
-    file.write_all_at(headers, 0)?;
-    file.sync_all()
-}
-
-/// Marks a header, before it is written, as having a key for this boot only.
-pub fn mark_ephemeral(bytes: &mut [u8]) {
-    if let Some(place) = bytes.get_mut(PASSING_AT..MARK_AT) {
-        place.copy_from_slice(EPHEMERAL_MARK);
-    }
-}
-
-/// Whether the header's key lasted for one boot only.
-#[must_use]
-pub fn is_ephemeral(bytes: &[u8]) -> bool {
-    bytes.get(PASSING_AT..MARK_AT) == Some(EPHEMERAL_MARK)
-}
-
-/// Whether the header marks the disk as unfinished.
-#[must_use]
-pub fn is_marked(bytes: &[u8]) -> bool {
-    bytes.get(MARK_AT..) == Some(MARK)
-}
-
-/// Records that the disk has its file system.
-pub fn unmark(disk: &Path) -> io::Result<()> {
-    let file = OpenOptions::new().read(true).write(true).open(disk)?;
-    let mut mark = [0; MARK.len()];
-    file.read_exact_at(&mut mark, MARK_AT as u64)?;
-    if mark == *MARK {
-        file.write_all_at(&[0; MARK.len()], MARK_AT as u64)?;
-        file.sync_all()?;
-    }
-    Ok(())
-}
-
-/// Length of the inspected part of the data area, where file systems have their signatures.
-const DATA_BYTES: usize = 64 << 10;
-
-/// Whether the data area was never written to. Ciphertext is never all zeros.
-pub fn has_no_data(disk: &Path) -> Result<bool, HeaderError> {
-    let unreadable = |error: std::io::Error| HeaderError::Unreadable { kind: error.kind() };
-    let mut bytes = vec![0; DATA_BYTES];
-    let mut disk = File::open(disk).map_err(unreadable)?;
-    disk.seek(SeekFrom::Start(HEADER_BYTES as u64)).and_then(|_| disk.read_exact(&mut bytes)).map_err(unreadable)?;
-    Ok(is_zero(&bytes))
+    let Some((headers, slots)) = bytes.split_at_checked(BOTH_BYTES) else { return false };
+    is_zero(headers) && slots.chunks(512).all(|sector| is_zero(sector) || is_random(sector))
 }
 
 const MAGIC_PRIMARY: &[u8] = b"LUKS\xba\xbe";
@@ -201,6 +125,8 @@ impl MemoryFile {
 #[derive(Debug)]
 pub struct Header {
     memory: MemoryFile,
+    /// Epochs of the disk key; zero without a token. They are not authenticated, and only explain why a key does not fit.
+    pub epochs: Epochs,
 }
 
 impl Header {
@@ -214,7 +140,8 @@ impl Header {
         let metadata: Metadata = serde_json::from_slice(primary).map_err(|error| HeaderError::Json { reason: error.to_string() })?;
         metadata.validate()?;
         let held = MemoryFile::new().and_then(|memory| memory.0.write_all_at(bytes, 0).map(|()| memory));
-        Ok(Self { memory: held.map_err(|error| HeaderError::MemoryFile { kind: error.kind() })? })
+        let (root, app) = metadata.tokens.zero.map_or((0, 0), |token| (token.root_epoch, token.app_epoch));
+        Ok(Self { epochs: Epochs { root, app }, memory: held.map_err(|error| HeaderError::MemoryFile { kind: error.kind() })? })
     }
 
     /// The path by which a child process opens it.
@@ -267,9 +194,8 @@ fn binary<'a>(bytes: &'a [u8], at: usize, which: &'static str, magic: &[u8]) -> 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Metadata {
-    keyslots: Only<Keyslot>,
-    #[serde(rename = "tokens")]
-    _tokens: Empty,
+    keyslots: Keyslots,
+    tokens: Only<Option<Token>>,
     segments: Only<Segment>,
     digests: Only<DigestOf>,
     config: Config,
@@ -283,9 +209,25 @@ struct Only<T> {
     zero: T,
 }
 
+/// dstack's guests alternate between two key slots when they change the key.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Empty {}
+struct Keyslots {
+    #[serde(rename = "0")]
+    zero: Option<Keyslot>,
+    #[serde(rename = "1")]
+    one: Option<Keyslot>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Token {
+    r#type: String,
+    keyslots: Vec<String>,
+    root_epoch: u32,
+    #[serde(default)]
+    app_epoch: u32,
+}
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -356,21 +298,30 @@ struct Config {
 
 impl Metadata {
     fn validate(&self) -> Result<(), HeaderError> {
-        let Only { zero: slot } = &self.keyslots;
-        same("keyslots.0.type", "luks2", &slot.r#type)?;
-        same_number("keyslots.0.key_size", 64, slot.key_size)?;
-        same("keyslots.0.af.type", "luks1", &slot.af.r#type)?;
-        same_number("keyslots.0.af.stripes", 4000, slot.af.stripes)?;
-        same("keyslots.0.af.hash", "sha256", &slot.af.hash)?;
-        same("keyslots.0.area.type", "raw", &slot.area.r#type)?;
-        same("keyslots.0.area.offset", "32768", &slot.area.offset)?;
-        same("keyslots.0.area.size", "258048", &slot.area.size)?;
-        same("keyslots.0.area.encryption", CIPHER, &slot.area.encryption)?;
-        same_number("keyslots.0.area.key_size", 64, slot.area.key_size)?;
-        same("keyslots.0.kdf.type", "pbkdf2", &slot.kdf.r#type)?;
-        same("keyslots.0.kdf.hash", "sha256", &slot.kdf.hash)?;
-        iterations("keyslots.0.kdf.iterations", slot.kdf.iterations)?;
-        base64("keyslots.0.kdf.salt", &slot.kdf.salt)?;
+        let (number, offset, slot) = match (&self.keyslots.zero, &self.keyslots.one) {
+            (Some(slot), None) => ("0", "32768", slot),
+            (None, Some(slot)) => ("1", "290816", slot),
+            (None, None) => return Err(member("keyslots", "one slot", "empty")),
+            (Some(_), Some(_)) => return Err(member("keyslots", "one slot: let the image that began the change of keys finish it", "0,1")),
+        };
+        if let Some(token) = &self.tokens.zero {
+            same("tokens.0.type", TOKEN_TYPE, &token.r#type)?;
+            same("tokens.0.keyslots", number, &token.keyslots.join(","))?;
+        }
+        same("keyslot.type", "luks2", &slot.r#type)?;
+        same_number("keyslot.key_size", 64, slot.key_size)?;
+        same("keyslot.af.type", "luks1", &slot.af.r#type)?;
+        same_number("keyslot.af.stripes", 4000, slot.af.stripes)?;
+        same("keyslot.af.hash", "sha256", &slot.af.hash)?;
+        same("keyslot.area.type", "raw", &slot.area.r#type)?;
+        same("keyslot.area.offset", offset, &slot.area.offset)?;
+        same("keyslot.area.size", "258048", &slot.area.size)?;
+        same("keyslot.area.encryption", CIPHER, &slot.area.encryption)?;
+        same_number("keyslot.area.key_size", 64, slot.area.key_size)?;
+        same("keyslot.kdf.type", "pbkdf2", &slot.kdf.r#type)?;
+        same("keyslot.kdf.hash", "sha256", &slot.kdf.hash)?;
+        iterations("keyslot.kdf.iterations", slot.kdf.iterations)?;
+        base64("keyslot.kdf.salt", &slot.kdf.salt)?;
         let Only { zero: segment } = &self.segments;
         same("segments.0.type", "crypt", &segment.r#type)?;
         same("segments.0.offset", "16777216", &segment.offset)?;
@@ -382,7 +333,7 @@ impl Metadata {
         }
         let Only { zero: digest } = &self.digests;
         same("digests.0.type", "pbkdf2", &digest.r#type)?;
-        same("digests.0.keyslots", "0", &digest.keyslots.join(","))?;
+        same("digests.0.keyslots", number, &digest.keyslots.join(","))?;
         same("digests.0.segments", "0", &digest.segments.join(","))?;
         same("digests.0.hash", "sha256", &digest.hash)?;
         iterations("digests.0.iterations", digest.iterations)?;

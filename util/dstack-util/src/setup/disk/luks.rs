@@ -1,18 +1,29 @@
 //! LUKS2 formatting and unlocking with `cryptsetup`.
 //!
 //! The passphrase is the disk key in lowercase hex.
-//! Never: puts the passphrase into an argument or a file; overwrites a foreign header.
-//! Source: dstack/util-and-deploy.md §5.
+//! Never: puts the passphrase into an argument or a file; changes a header that has data behind it, unless that data is
+//! ephemeral.
+//! Source: dstack/util-and-deploy.md §5; dstack/0.6.7.md §11.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use dstack_env::sealed::Epochs;
 use dstack_secret::SecretBytes;
+use serde_json::json;
 
 use super::filesystem::Contents;
-use super::header::{self, Beginning, CIPHER, Header, HeaderError, MemoryFile};
+use super::header::{self, CIPHER, HEADER_BYTES, Header, HeaderError, MemoryFile, TOKEN_TYPE};
+use super::raw::{self, Mark};
 use crate::files::FileError;
 use crate::program::{Program, ProgramError};
 
+/// The unlocked disk.
+pub const MAPPED: &str = "/dev/mapper/dstack_data_disk";
+const MAPPED_NAME: &str = "dstack_data_disk";
+const DATA_AT: u64 = HEADER_BYTES as u64;
+/// Offset of the two marks.
+const MARKS_AT: usize = HEADER_BYTES - 64;
 const PACKAGE: &str = "Debian package cryptsetup-bin";
 /// Control device of device-mapper.
 const CONTROL: &str = "/dev/mapper/control";
@@ -24,26 +35,39 @@ const NO_KEY: i32 = 2;
 pub enum LuksError {
     #[error("{0}")]
     Header(#[from] HeaderError),
-    /// The disk holds data but no LUKS header. The operator has to wipe it (`wipefs -a`) or attach the right disk.
-    #[error("{} is neither blank nor a LUKS2 disk: attach the right one, or wipe it if its data is given up", .disk.display())]
+    /// The disk holds data but no LUKS2 header. The operator has to decide.
+    #[error("{} is neither blank nor a LUKS2 disk: attach the right one, or zero it (`blkdiscard -z`) if its data is given up", .disk.display())]
     Foreign { disk: PathBuf },
+    /// One of dstack's own guests was interrupted while it created the file system.
+    #[error("{} has the label dstack-initializing and is not empty: let the image that began the format finish it, or zero it", .disk.display())]
+    Initializing { disk: PathBuf },
+    /// The KMS has rotated its keys, or is not the one that the disk was made with.
+    #[error(
+        "the data disk has a key of root epoch {} and app epoch {}, and this boot one of {} and {}: check the KMS; after a rotation, boot \
+         one of dstack's own images once, because this program changes no disk key, even with requirements.unsafe_allow_disk_migration",
+        .recorded.root, .recorded.app, .boot.root, .boot.app
+    )]
+    OtherEpochs { recorded: Epochs, boot: Epochs },
     /// The disk was formatted with another key: the instance seed, the app or the root of its keys has changed.
-    #[error("the disk key does not open {}: it was made for another instance, app or key provider", .disk.display())]
+    #[error(
+        "the disk key does not open {}: it was made for another instance, app or key provider; restore the .instance_info and the key \
+         provider that it was made with, or zero it (`blkdiscard -z`) if its data is given up",
+        .disk.display()
+    )]
     OtherKey { disk: PathBuf },
     /// No device-mapper in this kernel: format, header and passphrase are right, but nothing can be opened. Operator's to fix.
-    #[error("step open: this kernel has no device-mapper ({CONTROL} is missing; module dm_crypt): the disk cannot be opened")]
+    #[error("step open: this kernel has no device-mapper ({CONTROL} cannot be opened; module dm_crypt): the disk cannot be opened")]
     NoDeviceMapper,
-    /// The disk cannot be written.
+    /// The disk cannot be read or written.
     #[error("{0}")]
-    Write(#[from] FileError),
+    File(#[from] FileError),
     /// `cryptsetup` is missing or failed.
     #[error("{0}")]
     Program(#[from] ProgramError),
 }
 
 /// Lowercase hex text of the disk key.
-#[must_use]
-pub fn passphrase(key: &SecretBytes) -> SecretBytes {
+fn passphrase(key: &SecretBytes) -> SecretBytes {
     key.expose(|key| {
         SecretBytes::from_fn(key.len().saturating_mul(2), |out| {
             // The buffer has exactly the required length.
@@ -52,73 +76,126 @@ pub fn passphrase(key: &SecretBytes) -> SecretBytes {
     })
 }
 
-/// Formats the disk with the layout that [`Header::validate`] accepts, and returns the header.
-///
-/// `cryptsetup` works on a file in memory. On the disk it would leave a header without key slots while it benchmarks PBKDF2, and a power
-/// cut at that moment would make the disk unusable.
-pub fn format(disk: &Path, passphrase: &SecretBytes, key_lasts: bool) -> Result<Vec<u8>, LuksError> {
-    let failed = |error: std::io::Error| FileError::system("write a header to", disk, &error);
-    let memory = MemoryFile::new().map_err(failed)?;
-    let call = Program::new("cryptsetup", PACKAGE)
-        .with(["luksFormat", "--type", "luks2", "--batch-mode", "--cipher", CIPHER, "--key-size", "512", "--hash", "sha256"])
-        .with([
-            "--pbkdf",
-            "pbkdf2",
-            "--iter-time",
-            "200",
-            "--offset",
-            "32768",
-            "--luks2-metadata-size",
-            "16k",
-            "--luks2-keyslots-size",
-            "16352k",
-        ])
-        .with(["--key-file", "-", "--header"])
-        .with([&memory.path()])
-        .with([disk]);
-    call.run_with_secret(passphrase)?;
-    let mut bytes = memory.bytes().map_err(failed)?;
-    if !key_lasts {
-        header::mark_ephemeral(&mut bytes);
-    }
-    header::write(disk, &bytes).map_err(failed)?;
-    Ok(bytes)
+/// The key of a disk.
+#[derive(Debug, Clone, Copy)]
+pub struct DiskKey<'a> {
+    /// `disk_crypt_key`.
+    pub secret: &'a SecretBytes,
+    pub epochs: Epochs,
+    /// Whether the next boot has the same key.
+    pub lasts: bool,
 }
 
-/// Validates the header and tests the passphrase. A blank disk is formatted first, and so is one with an earlier boot's ephemeral key.
-///
-/// `key_lasts` is whether the next boot has the same key.
-pub fn prepare(disk: &Path, passphrase: &SecretBytes, key_lasts: bool) -> Result<(Header, Contents), LuksError> {
-    let (bytes, contents) = match header::read(disk)? {
-        Beginning::Luks(bytes) if header::is_marked(&bytes) => (bytes, Contents::Unfinished),
-        Beginning::Luks(bytes) => (bytes, Contents::AsFound),
-        Beginning::Foreign => return Err(LuksError::Foreign { disk: disk.to_owned() }),
-        Beginning::Blank => (format(disk, passphrase, key_lasts)?, Contents::None),
+/// The mark of an unfinished format, at the unused end of the key slot area.
+#[must_use]
+pub const fn unfinished(disk: &Path) -> Mark<'_> {
+    Mark::unfinished(disk, DATA_AT - 32)
+}
+
+/// The mark of a disk that no later boot can open (key provider `none`).
+const fn single_boot(disk: &Path) -> Mark<'_> {
+    Mark { disk, at: MARKS_AT as u64, text: b"dstack: the key of one boot only" }
+}
+
+/// Whether the disk holds no data that a later boot could read. [`prepare`] formats no other disk.
+pub fn may_format(disk: &Path) -> Result<bool, LuksError> {
+    Ok(raw::is_blank(disk, DATA_AT)? || single_boot(disk).is_set()?)
+}
+
+/// Returns a validated header that `key` opens. It writes a new one if the disk holds no data, or only data whose key no longer exists.
+pub fn prepare(disk: &Path, key: DiskKey<'_>) -> Result<(Header, Contents), LuksError> {
+    let bytes = raw::read(disk, 0, HEADER_BYTES)?;
+    // Zeros decrypt to noise, so only the raw disk shows whether data was ever written.
+    let contents = Contents::of(unfinished(disk), DATA_AT)?;
+    let error = match existing(disk, &bytes, key) {
+        // Under the old volume key, the host could put old blocks into the new file system.
+        Ok(_) if contents == Contents::None => return Ok((format(disk, key)?, contents)),
+        Ok(header) => return Ok((header, contents)),
+        Err(error) => error,
     };
+    // A power cut can leave any subset of the sectors of a header. The next boot may also be another instance, with another key.
+    let may_be_interrupted = match error {
+        LuksError::Header(HeaderError::Binary { .. } | HeaderError::Differ)
+        | LuksError::OtherKey { .. }
+        | LuksError::OtherEpochs { .. }
+        | LuksError::Initializing { .. } => true,
+        LuksError::Foreign { .. } => unfinished(disk).is_set()? || header::is_unused(&bytes),
+        LuksError::Header(_) | LuksError::NoDeviceMapper | LuksError::File(_) | LuksError::Program(_) => false,
+    };
+    if matches!(error, LuksError::OtherKey { .. } | LuksError::OtherEpochs { .. }) && single_boot(disk).is_set()? {
+        tracing::warn!(disk = %disk.display(), "the key of this data disk was of another boot (key provider none): it is made anew");
+        return Ok((overwrite(disk, key)?, Contents::None));
+    }
+    if may_be_interrupted && contents == Contents::None { Ok((format(disk, key)?, contents)) } else { Err(error) }
+}
+
+fn existing(disk: &Path, bytes: &[u8], key: DiskKey<'_>) -> Result<Header, LuksError> {
+    if !header::is_luks2(bytes) {
+        return Err(LuksError::Foreign { disk: disk.to_owned() });
+    }
+    // Data stored under this label would be lost to the next of dstack's own images that boots.
+    if header::is_initializing(bytes) {
+        return Err(LuksError::Initializing { disk: disk.to_owned() });
+    }
+    let header = Header::validate(bytes)?;
+    match call(disk, &header).with(["--test-passphrase"]).run_with_secret(&passphrase(key.secret)) {
+        Ok(_) => Ok(header),
+        Err(error) if !error.ended_with(NO_KEY) => Err(error.into()),
+        Err(_) if header.epochs == key.epochs => Err(LuksError::OtherKey { disk: disk.to_owned() }),
+        Err(_) => Err(LuksError::OtherEpochs { recorded: header.epochs, boot: key.epochs }),
+    }
+}
+
+/// Formats the disk whatever it holds. The new volume key makes earlier data unreadable, even if the host restores it.
+pub fn overwrite(disk: &Path, key: DiskKey<'_>) -> Result<Header, LuksError> {
+    // With the data area erased first, an interruption leaves the same state as that of a first format.
+    raw::erase(disk, DATA_AT)?;
+    format(disk, key)
+}
+
+/// Writes a header with the layout that [`Header::validate`] accepts. `cryptsetup` builds it in memory, where the host cannot change it.
+fn format(disk: &Path, key: DiskKey<'_>) -> Result<Header, LuksError> {
+    let failed = |error: std::io::Error| HeaderError::MemoryFile { kind: error.kind() };
+    let memory = MemoryFile::new().map_err(failed)?;
+    Program::new("cryptsetup", PACKAGE)
+        .with(["luksFormat", "--type", "luks2", "--batch-mode", "--cipher", CIPHER, "--key-size", "512", "--hash", "sha256"])
+        // The passphrase has 256 bits of entropy, so stretching it would only slow the boot.
+        .with(["--pbkdf", "pbkdf2", "--pbkdf-force-iterations", "1000"])
+        .with(["--offset", "32768", "--luks2-metadata-size", "16k", "--luks2-keyslots-size", "16352k", "--key-file", "-", "--header"])
+        .with([&memory.path(), disk])
+        .run_with_secret(&passphrase(key.secret))?;
+    // Images from before epochs refuse every token, so epochs of zero are not recorded.
+    if key.epochs != Epochs::default() {
+        let token = json!({ "type": TOKEN_TYPE, "keyslots": ["0"], "root_epoch": key.epochs.root, "app_epoch": key.epochs.app });
+        let import = Program::new("cryptsetup", PACKAGE).with(["token", "import", "--token-id", "0"]).with([memory.path()]);
+        import.run_with_secret(&SecretBytes::take(token.to_string().into_bytes()))?;
+    }
+    let mut bytes = memory.bytes().map_err(failed)?;
     let header = Header::validate(&bytes)?;
-    let tried = call(disk, &header).with(["--test-passphrase"]).run_with_secret(passphrase);
-    match tried {
-        Ok(_) => Ok((header, contents)),
-        Err(error) if error.ended_with(NO_KEY) && header::is_ephemeral(&bytes) => {
-            tracing::warn!(disk = %disk.display(), "the key of this data disk was of another boot (key provider none): it is made anew");
-            Ok((Header::validate(&format(disk, passphrase, key_lasts)?)?, Contents::None))
-        }
-        Err(error) if error.ended_with(NO_KEY) => Err(LuksError::OtherKey { disk: disk.to_owned() }),
+    unfinished(disk).set()?;
+    if key.lasts { single_boot(disk).clear() } else { single_boot(disk).set() }?;
+    bytes.truncate(MARKS_AT);
+    raw::write(disk, 0, &bytes)?;
+    Ok(header)
+}
+
+/// Unlocks the disk with the validated header, as [`MAPPED`].
+pub fn open(disk: &Path, header: &Header, key: DiskKey<'_>, discard: bool) -> Result<(), LuksError> {
+    let call = call(disk, header).with([MAPPED_NAME]).with(discard.then_some("--allow-discards"));
+    match call.run_with_secret(&passphrase(key.secret)) {
+        Ok(_) => Ok(()),
+        // The control device can exist without its driver.
+        Err(_) if File::open(CONTROL).is_err() => Err(LuksError::NoDeviceMapper),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Unlocks the disk with the validated header, and returns the path of the plaintext device.
-pub fn open(disk: &Path, header: &Header, name: &str, passphrase: &SecretBytes) -> Result<PathBuf, LuksError> {
-    let mapped = Path::new("/dev/mapper").join(name);
-    if !Path::new(CONTROL).exists() {
-        return Err(LuksError::NoDeviceMapper);
+/// Removes a mapping that an interrupted run of this boot has left. Its volume key need not be that of the next header.
+pub fn close() -> Result<(), LuksError> {
+    if Path::new(MAPPED).exists() {
+        Program::new("cryptsetup", PACKAGE).with(["close", MAPPED_NAME]).run()?;
     }
-    // A second run in one boot finds the disk unlocked.
-    if !mapped.exists() {
-        call(disk, header).with([name]).run_with_secret(passphrase)?;
-    }
-    Ok(mapped)
+    Ok(())
 }
 
 fn call(disk: &Path, header: &Header) -> Program {
@@ -127,9 +204,12 @@ fn call(disk: &Path, header: &Header) -> Program {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use std::fs::{File, OpenOptions};
+    use std::fs::OpenOptions;
     use std::os::unix::fs::FileExt as _;
+
+    use super::*;
+
+    const DISK_BYTES: u64 = 18 << 20;
 
     /// `None` if `cryptsetup` is not installed, which is a failure in CI.
     fn disk() -> Option<(tempfile::TempDir, PathBuf)> {
@@ -142,75 +222,125 @@ mod tests {
         }
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("disk");
-        File::create(&path).unwrap().set_len(32 << 20).unwrap();
+        blank(&path);
         Some((dir, path))
     }
 
-    fn key(byte: u8) -> SecretBytes {
-        passphrase(&SecretBytes::take(vec![byte; 32]))
+    fn blank(path: &Path) {
+        File::create(path).unwrap().set_len(DISK_BYTES).unwrap();
+    }
+
+    fn boot_with(path: &Path, byte: u8, epochs: Epochs, lasts: bool) -> Result<Contents, LuksError> {
+        prepare(path, DiskKey { secret: &SecretBytes::take(vec![byte; 32]), epochs, lasts }).map(|(_, contents)| contents)
+    }
+
+    fn boot(path: &Path, byte: u8) -> Result<Contents, LuksError> {
+        boot_with(path, byte, Epochs::default(), true)
+    }
+
+    fn store_data(path: &Path) {
+        raw::write(path, DATA_AT, b"ciphertext").unwrap();
+        unfinished(path).clear().unwrap();
+    }
+
+    /// The error of a boot that must leave the disk unchanged.
+    fn refusal(path: &Path, byte: u8) -> LuksError {
+        let before = std::fs::read(path).unwrap();
+        let error = boot(path, byte).unwrap_err();
+        assert!(std::fs::read(path).unwrap() == before, "{error}");
+        error
+    }
+
+    /// Runs `cryptsetup` on the disk with the passphrase of key 1.
+    fn cryptsetup(command: &str, path: &Path, more: &[&str]) {
+        let call = Program::new("cryptsetup", PACKAGE).with(command.split(' ')).with([path]).with(more);
+        call.run_with_secret(&SecretBytes::take("01".repeat(32).into_bytes())).unwrap();
     }
 
     #[test]
-    fn a_blank_disk_is_formatted_once_and_known_again() {
+    fn a_disk_with_data_is_never_formatted() {
         let Some((_dir, path)) = disk() else { return };
-        key(0xab).expose(|text| assert_eq!(text, "ab".repeat(32).as_bytes()));
-        let (header, contents) = prepare(&path, &key(1), true).unwrap();
-        assert_eq!(contents, Contents::None);
-        assert_eq!(prepare(&path, &key(1), true).unwrap().1, Contents::Unfinished, "it has no file system yet");
-        header::unmark(&path).unwrap();
-        header::unmark(&path).unwrap();
-        assert_eq!(prepare(&path, &key(1), true).unwrap().1, Contents::AsFound);
-        assert_eq!(prepare(&path, &key(2), true).unwrap_err(), LuksError::OtherKey { disk: path.clone() });
-        assert!(prepare(&path, &key(3), false).is_err(), "a document that names no key provider any more costs no data");
-        if !Path::new(CONTROL).exists() {
-            let refused = open(&path, &header, "dstack-test", &key(1)).unwrap_err();
-            assert_eq!(refused, LuksError::NoDeviceMapper);
+        assert_eq!(boot(&path, 1), Ok(Contents::None));
+        // Data that starts with zeros, and the mark of an unfinished format, are no reason to format.
+        raw::write(&path, DISK_BYTES - 1, &[1]).unwrap();
+        assert_eq!(boot(&path, 1), Ok(Contents::Unfinished));
+        assert_eq!(refusal(&path, 2), LuksError::OtherKey { disk: path.clone() });
+        unfinished(&path).clear().unwrap();
+        assert_eq!(boot(&path, 1), Ok(Contents::AsFound));
+        assert!(boot_with(&path, 3, Epochs::default(), false).is_err(), "a change to key provider none costs no data");
+        cryptsetup("config --label dstack-initializing", &path, &[]);
+        assert_eq!(refusal(&path, 1), LuksError::Initializing { disk: path.clone() });
+        // A backup of the header could still save this disk.
+        raw::write(&path, 0, &vec![0; HEADER_BYTES]).unwrap();
+        assert_eq!(refusal(&path, 1), LuksError::Foreign { disk: path.clone() });
+        // A partition table, LUKS1 and a small ISO 9660 image.
+        for (at, signature) in [(510, &b"\x55\xaa"[..]), (0, b"LUKS\xba\xbe\0\x01"), (32 << 10, b"\x01CD001")] {
+            blank(&path);
+            raw::write(&path, at, signature).unwrap();
+            assert_eq!(refusal(&path, 1), LuksError::Foreign { disk: path.clone() }, "{at}");
         }
-        let file = OpenOptions::new().write(true).open(&path).unwrap();
-        file.write_all_at(&[0; 6], 0).unwrap();
-        file.write_all_at(&[0; 6], 16 << 10).unwrap();
-        assert_eq!(prepare(&path, &key(1), true).unwrap_err(), LuksError::Foreign { disk: path.clone() }, "data is never formatted over");
         File::create(&path).unwrap().set_len(1 << 20).unwrap();
-        assert!(matches!(prepare(&path, &key(1), true), Err(LuksError::Header(HeaderError::Unreadable { .. }))));
+        assert!(matches!(refusal(&path, 1), LuksError::File(_)));
     }
 
     #[test]
     fn a_disk_under_the_key_of_one_boot_is_made_anew_by_the_next() {
         let Some((_dir, path)) = disk() else { return };
-        for (boot, lasts) in [(1, false), (2, false), (3, true)] {
-            assert_eq!(prepare(&path, &key(boot), lasts).unwrap().1, Contents::None, "boot {boot}");
-            header::unmark(&path).unwrap();
-            assert_eq!(prepare(&path, &key(boot), lasts).unwrap().1, Contents::AsFound, "a second run in one boot");
+        for (byte, lasts) in [(1, false), (2, false), (3, true)] {
+            assert_eq!(boot_with(&path, byte, Epochs::default(), lasts), Ok(Contents::None), "boot {byte}");
+            assert!(raw::is_blank(&path, DATA_AT).unwrap());
+            store_data(&path);
+            assert_eq!(boot_with(&path, byte, Epochs::default(), lasts), Ok(Contents::AsFound), "a second run in one boot");
         }
-        assert_eq!(prepare(&path, &key(4), false).unwrap_err(), LuksError::OtherKey { disk: path }, "this one had a key that lasts");
+        assert_eq!(refusal(&path, 4), LuksError::OtherKey { disk: path }, "this one had a key that lasts");
     }
 
     #[test]
-    fn a_power_cut_while_it_is_made_leaves_a_disk_that_can_be_made() {
+    fn every_part_of_a_header_may_be_lost_in_a_power_cut() {
         let Some((_dir, path)) = disk() else { return };
-        prepare(&path, &key(1), true).unwrap();
+        boot(&path, 1).unwrap();
         let made = std::fs::read(&path).unwrap();
-        let file = OpenOptions::new().write(true).open(&path).unwrap();
-        let cut = |from: usize, to: usize| {
-            file.set_len(0).unwrap();
-            file.set_len(32 << 20).unwrap();
-            file.write_all_at(&made[from..to], from as u64).unwrap();
-        };
-        // Power cuts within the key slots, at their end, and before the headers. Another instance may use the disk afterwards.
-        for end in [(32 << 10) + 1, 1 << 20, 16 << 20] {
-            cut(32 << 10, end);
-            assert_eq!(prepare(&path, &key(2), true).unwrap().1, Contents::None, "{end}");
+        // The binary part and the JSON area of the primary header, the secondary header, and the key slot.
+        let parts = [0..4096, 4096..16384, 16384..32768, 32768..290_816];
+        let marked = (0..16).map(|written| (written, true, 1));
+        // Then another instance after a complete header, and what `cryptsetup` itself leaves.
+        for (written, is_marked, byte) in marked.chain([(15, true, 2), (8, false, 1), (11, false, 1)]) {
+            blank(&path);
+            if is_marked {
+                unfinished(&path).set().unwrap();
+            }
+            for (_, part) in parts.iter().enumerate().filter(|(index, _)| written >> index & 1 == 1) {
+                raw::write(&path, part.start as u64, &made[part.clone()]).unwrap();
+            }
+            assert_eq!(boot(&path, byte), Ok(Contents::None), "{written:04b}");
+            store_data(&path);
+            assert_eq!(boot(&path, byte), Ok(Contents::AsFound), "{written:04b}");
         }
-        // The same header area followed by data is a foreign disk.
-        for at in [16 << 20, (32 << 20) - 1] {
-            cut(32 << 10, 1 << 20);
-            file.write_all_at(&[1], at).unwrap();
-            assert_eq!(prepare(&path, &key(1), true).unwrap_err(), LuksError::Foreign { disk: path.clone() }, "{at}");
-        }
-        // So is a disk that starts with a partition table or a file system.
-        cut(0, 0);
-        file.write_all_at(&[0x55, 0xaa], 510).unwrap();
-        assert_eq!(prepare(&path, &key(1), true).unwrap_err(), LuksError::Foreign { disk: path.clone() });
+    }
+
+    #[test]
+    fn epochs_are_recorded_and_explain_a_key_that_does_not_fit() {
+        let Some((dir, path)) = disk() else { return };
+        let (first, second) = (Epochs { root: 2, app: 1 }, Epochs { root: 3, app: 0 });
+        boot_with(&path, 1, first, true).unwrap();
+        store_data(&path);
+        let token = || Program::new("cryptsetup", PACKAGE).with(["token", "--token-id", "0"]);
+        let exported: serde_json::Value = serde_json::from_slice(&token().with(["export"]).with([&path]).run().unwrap()).unwrap();
+        assert_eq!(exported, json!({ "type": "dstack-kms", "keyslots": ["0"], "root_epoch": 2, "app_epoch": 1 }));
+        assert_eq!(boot_with(&path, 1, first, true), Ok(Contents::AsFound));
+        assert_eq!(refusal(&path, 2), LuksError::OtherEpochs { recorded: first, boot: Epochs::default() });
+
+        // One of dstack's own guests changes the key.
+        let next = dir.path().join("next");
+        std::fs::write(&next, "02".repeat(32)).unwrap();
+        cryptsetup("luksAddKey -q -d- --pbkdf pbkdf2 --pbkdf-force-iterations 1000", &path, &[next.to_str().unwrap()]);
+        assert!(matches!(refusal(&path, 2), LuksError::Header(HeaderError::Member { member: "keyslots", .. })));
+        let replacement = SecretBytes::take(br#"{"type":"dstack-kms","keyslots":["1"],"root_epoch":3}"#.to_vec());
+        token().with(["remove"]).with([&path]).run().unwrap();
+        token().with(["import"]).with([&path]).run_with_secret(&replacement).unwrap();
+        cryptsetup("luksRemoveKey -q -d-", &path, &[]);
+        assert_eq!(boot_with(&path, 2, second, true), Ok(Contents::AsFound));
+        assert_eq!(boot_with(&path, 1, first, true), Err(LuksError::OtherEpochs { recorded: second, boot: first }));
     }
 
     /// Rewrites the JSON area of both headers, with valid checksums.
@@ -233,10 +363,13 @@ mod tests {
     #[test]
     fn every_other_header_is_refused() {
         let Some((_dir, path)) = disk() else { return };
-        prepare(&path, &key(1), true).unwrap();
-        let made = std::fs::read(&path).unwrap();
-        let restore = || std::fs::write(&path, &made).unwrap();
+        boot(&path, 1).unwrap();
+        store_data(&path);
+        let made = raw::read(&path, 0, 32 << 10).unwrap();
+        let restore = || raw::write(&path, 0, &made).unwrap();
         for (from, to) in [
+            (r#""tokens":{}"#, r#""tokens":{"0":{"type":"systemd-tpm2","keyslots":["0"],"root_epoch":1}}"#),
+            (r#""tokens":{}"#, r#""tokens":{"0":{"type":"dstack-kms","keyslots":["1"],"root_epoch":1}}"#),
             ("\"encryption\":\"aes-xts-plain64\",\"sector_size\"", "\"encryption\":\"cipher_null-ecb\",\"sector_size\""),
             ("\"offset\":\"16777216\"", "\"offset\":\"33554432\""),
             ("\"size\":\"dynamic\"", "\"size\":\"1048576\""),
@@ -255,7 +388,7 @@ mod tests {
                 assert!(json.contains(from), "{from} in {json}");
                 json.replacen(from, to, 1)
             });
-            let refused = prepare(&path, &key(1), true).unwrap_err();
+            let refused = boot(&path, 1).unwrap_err();
             assert!(matches!(refused, LuksError::Header(HeaderError::Member { .. } | HeaderError::Json { .. })), "{to}: {refused}");
             restore();
         }
@@ -264,17 +397,27 @@ mod tests {
             let end = at + json[at..].find(',').unwrap();
             format!("{}4000000000{}", &json[..at], &json[end..])
         });
-        let refused = prepare(&path, &key(1), true).unwrap_err();
-        assert!(refused.to_string().contains("keyslots.0.kdf.iterations is 4000000000"), "{refused}");
+        let refused = boot(&path, 1).unwrap_err();
+        assert!(refused.to_string().contains("keyslot.kdf.iterations is 4000000000"), "{refused}");
         restore();
         for at in [0usize, 7, 15, 72, 256, 448, 4100, 16 << 10, (16 << 10) + 4100] {
             let mut bytes = made.clone();
             bytes[at] ^= 1;
-            std::fs::write(&path, &bytes).unwrap();
-            let refused = prepare(&path, &key(1), true).unwrap_err();
+            raw::write(&path, 0, &bytes).unwrap();
+            let refused = boot(&path, 1).unwrap_err();
             assert!(matches!(refused, LuksError::Header(_)), "byte {at}: {refused}");
         }
         restore();
-        assert!(prepare(&path, &key(1), true).is_ok());
+        assert!(boot(&path, 1).is_ok());
+    }
+
+    #[test]
+    fn a_wiped_disk_gets_a_new_volume_key() {
+        let Some((_dir, path)) = disk() else { return };
+        let key_slot = || {
+            assert_eq!(boot(&path, 1), Ok(Contents::None));
+            raw::read(&path, 32 << 10, 64).unwrap()
+        };
+        assert_ne!(key_slot(), key_slot());
     }
 }

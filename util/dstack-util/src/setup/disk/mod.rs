@@ -2,24 +2,31 @@
 //!
 //! Owns: the sequence of formatting, header validation, unlocking, mounting and swap.
 //! Never: uses an unencrypted disk unless the kernel's command line is measured.
-//! Source: dstack/util-and-deploy.md §5.
+//! Source: dstack/util-and-deploy.md §5; dstack/0.6.7.md §11.
+//!
+//! A first format has five steps, each durable before the next begins. After an interruption, the next run continues as follows.
+//!
+//! | step | state after an interruption | next run |
+//! | --- | --- | --- |
+//! | 1 set the mark | no header, blank data area | starts again |
+//! | 2 write the header | partial header, blank data area | starts again, with any key |
+//! | 3 create the file system | mark, no file system that was ever mounted | repeats step 3, with the same key only |
+//! | 4 clear the mark | empty file system | mounts it |
+//! | 5 mount | file system in use | mounts it, even if the mark has returned |
 
 pub mod filesystem;
 pub mod header;
 pub mod luks;
+pub mod raw;
 
 use std::path::Path;
 
 use dstack_protocol::Platform;
-use dstack_secret::SecretBytes;
 
 use super::compose::StorageFs;
-use crate::files::FileError;
-use filesystem::{Contents, Disk, FilesystemError};
-use luks::LuksError;
-
-/// Name of the opened disk below /dev/mapper.
-pub const MAPPED_NAME: &str = "dstack_data_disk";
+use filesystem::{Contents, Disk, FilesystemError, Volume};
+use luks::{DiskKey, LuksError};
+use raw::Mark;
 
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -78,43 +85,61 @@ pub struct DiskOptions<'a> {
     /// Block device, or an image file.
     pub disk: &'a Path,
     pub mount_point: &'a Path,
-    /// `disk_crypt_key`.
-    pub key: &'a SecretBytes,
-    /// Whether the next boot has the same key.
-    pub key_lasts: bool,
+    pub key: DiskKey<'a>,
     pub file_system: StorageFs,
     /// Only a measured command line can turn this off.
     pub encrypted: bool,
+    /// `requirements.ephemeral_data_disk`: every boot formats the disk, whatever it holds.
+    pub ephemeral: bool,
+    /// `storage_discard`: freed blocks are reported to the host.
+    pub discard: bool,
     pub swap_bytes: u64,
 }
 
-/// Unlocks and mounts the disk, and formats it first if it is blank. Idempotent.
+impl DiskOptions<'_> {
+    /// Whether [`open`] may format the disk under a key that later boots need, and that depends on the instance seed.
+    pub fn needs_stored_seed(&self) -> Result<bool, DiskError> {
+        Ok(self.encrypted && self.key.lasts && !self.ephemeral && luks::may_format(self.disk)?)
+    }
+}
+
+/// Unlocks and mounts the disk, and formats it first if it holds no data or is ephemeral. Idempotent.
 ///
-/// Returns [`Disk::New`] whenever the file system was just created, also if the host wiped an old disk.
+/// Returns [`Disk::New`] if the whole format was done in this boot, also if the host wiped an old disk.
 pub fn open(wanted: &DiskOptions<'_>) -> Result<Disk, DiskError> {
     // Check this first, so that a failure leaves the disk blank.
     filesystem::require(wanted.file_system)?;
-    let (device, contents) = if wanted.encrypted {
-        let passphrase = luks::passphrase(wanted.key);
-        let (header, contents) = luks::prepare(wanted.disk, &passphrase, wanted.key_lasts)?;
-        tracing::info!(disk = %wanted.disk.display(), new = contents == Contents::None, "data disk has a header we take, and its key fits");
-        // Zeros decrypt to noise, so only the raw disk shows whether data was ever written.
-        let contents = if header::has_no_data(wanted.disk).map_err(LuksError::from)? { Contents::None } else { contents };
-        (luks::open(wanted.disk, &header, MAPPED_NAME, &passphrase)?, contents)
+    let device = if wanted.encrypted { Path::new(luks::MAPPED) } else { wanted.disk };
+    let disk = if filesystem::is_mounted(device, wanted.file_system, wanted.mount_point)? {
+        // A second run in one boot leaves the disk as it is, even an ephemeral one.
+        if wanted.ephemeral { Disk::New } else { Disk::Known }
     } else {
-        tracing::warn!(disk = %wanted.disk.display(), "the data disk is not encrypted, by the kernel's command line");
-        (wanted.disk.to_owned(), Contents::AsFound)
+        let (contents, unfinished) = if wanted.encrypted { unlock(wanted)? } else { examine_unencrypted(wanted)? };
+        filesystem::mount(Volume { device, contents, unfinished, discard: wanted.discard }, wanted.file_system, wanted.mount_point)?
     };
-    let disk = filesystem::mount(&device, contents, wanted.file_system, wanted.mount_point)?;
-    if wanted.encrypted {
-        header::unmark(wanted.disk).map_err(|error| LuksError::from(FileError::system("write to", wanted.disk, &error)))?;
-    }
     filesystem::swap(wanted.mount_point, wanted.swap_bytes);
     Ok(disk)
 }
 
+fn unlock<'a>(&DiskOptions { disk, key, ephemeral, discard, .. }: &DiskOptions<'a>) -> Result<(Contents, Mark<'a>), LuksError> {
+    luks::close()?;
+    let (header, contents) = if ephemeral { (luks::overwrite(disk, key)?, Contents::None) } else { luks::prepare(disk, key)? };
+    tracing::info!(disk = %disk.display(), ?contents, "the data disk has a valid header, and its key fits");
+    luks::open(disk, &header, key, discard)?;
+    Ok((contents, luks::unfinished(disk)))
+}
+
+fn examine_unencrypted<'a>(&DiskOptions { disk, ephemeral, .. }: &DiskOptions<'a>) -> Result<(Contents, Mark<'a>), FilesystemError> {
+    tracing::warn!(disk = %disk.display(), "the data disk is not encrypted, by the kernel's command line");
+    let unfinished = Mark::unfinished(disk, raw::size_bytes(disk)?.saturating_sub(32));
+    Ok((if ephemeral { Contents::None } else { Contents::of(unfinished, 0)? }, unfinished))
+}
+
 #[cfg(test)]
 mod tests {
+    use dstack_env::sealed::Epochs;
+    use dstack_secret::SecretBytes;
+
     use super::*;
     use crate::program::Program;
 
@@ -173,8 +198,9 @@ mod tests {
         let wanted = |encrypted, file_system| DiskOptions {
             disk: &device.0,
             mount_point: &mount_point,
-            key: &key,
-            key_lasts: true,
+            key: DiskKey { secret: &key, epochs: Epochs::default(), lasts: true },
+            ephemeral: false,
+            discard: true,
             file_system,
             encrypted,
             swap_bytes: 0,
@@ -195,6 +221,20 @@ mod tests {
         let size = rustix::fs::statvfs(&mount_point).unwrap();
         assert_eq!(size.f_blocks * size.f_frsize > 100 << 20, may_resize(), "it grows with its disk");
         assert_eq!(std::fs::read(mount_point.join("kept")).unwrap(), b"data");
+        let discards = || {
+            let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap();
+            mounts.lines().find(|line| line.contains(mount_point.to_str().unwrap())).unwrap().contains(",discard")
+        };
+        assert!(discards());
+        // An ephemeral disk is formatted once per boot.
+        let ephemeral = DiskOptions { ephemeral: true, discard: false, ..wanted(false, StorageFs::Ext4) };
+        Program::new("umount", "mount").with([&mount_point]).run().unwrap();
+        assert_eq!(open(&ephemeral), Ok(Disk::New));
+        assert!(!mount_point.join("kept").exists() && !discards());
+        std::fs::write(mount_point.join("kept"), "data").unwrap();
+        assert_eq!(open(&ephemeral), Ok(Disk::New));
+        assert!(mount_point.join("kept").exists());
+        Program::new("umount", "mount").with([&mount_point]).run().unwrap();
         let refused = open(&wanted(true, StorageFs::Ext4)).unwrap_err();
         assert!(matches!(refused, DiskError::Luks(LuksError::Foreign { .. })), "a plain disk is not formatted over: {refused}");
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use dstack_client::trust::TrustError;
 use dstack_client::{ClientError, EvidenceOf, KcvStore, KmsClient, NodeUrl, Pin, Route, Settings, Trust};
+use dstack_env::Epochs;
 use dstack_protocol::AppId;
 use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_ratls::Now;
@@ -18,6 +19,7 @@ use crate::dstack_kms::{self, AppKeyQuery, DstackKmsError, FetchedKeys, base_of}
 use crate::pinned::Pinned;
 use crate::published::Published;
 use crate::setup::compose::ProviderKind;
+use crate::setup::host_shared::SysConfig;
 
 #[non_exhaustive]
 #[derive(Debug, thiserror::Error)]
@@ -42,8 +44,8 @@ pub enum KmsError {
 /// Parameters common to both modes.
 pub struct KmsRequest<'a> {
     pub device: &'a SharedDevice,
-    /// Nodes, as the host names them.
-    pub urls: &'a [String],
+    /// Source of the nodes' addresses, the VmConfig and the launch ticket.
+    pub config: &'a SysConfig,
     pub route: &'a Route,
     pub trust: &'a Trust,
     pub settings: Settings,
@@ -57,7 +59,7 @@ pub struct KmsRequest<'a> {
 
 /// Fetches keys in client mode, in which no node learns them. The provider id is the cluster id.
 pub async fn native(request: &KmsRequest<'_>, pin: Pin) -> Result<Provided, KmsError> {
-    let urls = nodes(request.urls)?;
+    let urls = nodes(&request.config.kms_urls)?;
     let first = urls.first().map(ToString::to_string).unwrap_or_default();
     let device = Arc::clone(request.device);
     let evidence_of: EvidenceOf = Arc::new(move |report_data| device.evidence(report_data).map_err(|error| error.to_string()));
@@ -65,7 +67,7 @@ pub async fn native(request: &KmsRequest<'_>, pin: Pin) -> Result<Provided, KmsE
     let cluster_id = pin.cluster_id;
     let verifier = request.trust.verifier()?;
     let client = KmsClient::new(pin, urls, request.settings, verifier, Arc::clone(&request.now), evidence_of, Some(kcvs))?;
-    let client = client.by(request.route.clone());
+    let client = client.by(request.route.clone()).with_launch_ticket(request.config.launch_ticket.clone());
     let key_request =
         |class: KeyClass| KeyRequest::new(class, if class == KeyClass::Disk { request.instance_id.to_vec() } else { Vec::new() });
     let key_requests = [KeyClass::Disk, KeyClass::Env, KeyClass::K256].map(key_request).into_iter().collect::<Result<Vec<_>, _>>();
@@ -73,7 +75,7 @@ pub async fn native(request: &KmsRequest<'_>, pin: Pin) -> Result<Provided, KmsE
     let released = client.release(&AppId(request.app_id), &key_requests).await?;
     let published = Published::of(&client, &AppId(request.app_id), &released.keys).await;
     Ok(Provided {
-        keys: AppKeys::released(&released.keys, &first, published),
+        keys: AppKeys::released(&AppId(request.app_id), &released.keys, &first, published),
         kind: ProviderKind::Kms,
         id: cluster_id.0.to_vec(),
         os_image_hash: None,
@@ -81,9 +83,9 @@ pub async fn native(request: &KmsRequest<'_>, pin: Pin) -> Result<Provided, KmsE
 }
 
 /// Fetches keys in legacy mode, in which the answering node learns them. The provider id is the root CA's public key and must match
-/// `pinned`.
-pub async fn dstack(request: &KmsRequest<'_>, pinned: &Pinned, vm_config: &str) -> Result<Provided, KmsError> {
-    let urls = nodes(request.urls)?;
+/// `pinned`. Without `epochs` the keys are the current ones.
+pub async fn dstack(request: &KmsRequest<'_>, pinned: &Pinned, epochs: Option<Epochs>) -> Result<Provided, KmsError> {
+    let urls = nodes(&request.config.kms_urls)?;
     let device = Arc::clone(request.device);
     let evidence_of: EvidenceOf = Arc::new(move |report_data| device.evidence(report_data).map_err(|error| error.to_string()));
     let question = AppKeyQuery {
@@ -93,7 +95,10 @@ pub async fn dstack(request: &KmsRequest<'_>, pinned: &Pinned, vm_config: &str) 
         now: &request.now,
         pinned,
         root_ca: None,
-        vm_config,
+        trust: request.trust,
+        vm_config: &request.config.vm_config,
+        launch_ticket: request.config.launch_ticket.as_ref(),
+        epochs,
         evidence_of: &evidence_of,
     };
     let FetchedKeys { keys, root_spki, os_image_hash } = dstack_kms::fetch(&question).await?;

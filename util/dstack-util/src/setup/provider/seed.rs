@@ -104,6 +104,7 @@ pub fn app_keys(
     Ok(AppKeys {
         disk_crypt_key: disk,
         env_crypt_key: SecretBytes::take(Vec::new()),
+        sealed_env_key: SecretBytes::take(Vec::new()),
         k256_key: k256.expose(|key| SecretBytes::from_fn(32, |out| out.copy_from_slice(key))),
         k256_signature: Vec::new(),
         gateway_app_id: String::new(),

@@ -1,0 +1,147 @@
+//! Answers of an authority, and the conditions under which one is an approval.
+//!
+//! Source: dstack/kms-api.md §9; dstack/0.6.7.md §9; ADR 0048.
+
+use dstack_protocol::UnixMillis;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use crate::error::{AuthorityError, printable};
+use crate::query::Query;
+
+/// Longest gateway id and reason that are passed on, characters.
+const TEXT_CHARS_MAX: usize = 256;
+/// Reasons that ask for another remedy than a registration of the guest. Authorities differ in their case.
+const NO_ROOT: &str = "Root epoch not registered";
+const BAD_TICKET: &str = "Invalid launch ticket";
+const ROTATED: &str = "App epoch requires epoch-aware authorization";
+/// The upgrade that a launch ticket needs.
+pub(crate) const FOR_TICKETS: &str = "authorizeApp of dstack 0.6.5 or later, which checks launch tickets";
+
+/// An approval.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Allowed {
+    /// The gateway that the guest may register with; may be empty, or `any`.
+    pub gateway_app_id: String,
+    /// End of the lease.
+    pub until: UnixMillis,
+}
+
+/// The authority's description of itself.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct About {
+    /// `ok` if it is healthy.
+    pub status: String,
+    /// Address of the KMS contract.
+    pub kms_contract_addr: String,
+    /// Gateway of the deployment.
+    pub gateway_app_id: String,
+    pub chain_id: u64,
+    /// Implementation contract of apps.
+    pub app_implementation: String,
+    /// Public JSON text about the authority, from dstack 0.6.7 on.
+    pub auth_api_info: Option<String>,
+    /// The current root epoch, if one is registered.
+    pub root_epoch: Option<u64>,
+    /// Its chain hash.
+    pub(crate) root_epoch_hash: Option<ChainHash>,
+}
+
+/// A root chain hash: 64 hex digits with an optional `0x`. Zeros stand for none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub(crate) struct ChainHash([u8; 32]);
+
+impl TryFrom<String> for ChainHash {
+    type Error = hex::FromHexError;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        hex::FromHex::from_hex(text.strip_prefix("0x").unwrap_or(&text)).map(Self)
+    }
+}
+
+impl ChainHash {
+    pub(crate) fn check(self, own: Option<[u8; 32]>) -> Result<(), AuthorityError> {
+        if own == Some(self.0) { Ok(()) } else { Err(AuthorityError::Root { registered: (self.0 != [0; 32]).then_some(self.0) }) }
+    }
+}
+
+/// Judges an answer of `authorizeApp` or `authorizeKms`, and returns the gateway of an approval. The latest root epoch is not read, because
+/// it counts only once it is the current one.
+pub(crate) fn of_authorize(body: &[u8], query: &Query) -> Result<String, AuthorityError> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Answer {
+        authorized: bool,
+        rejection_reason: String,
+        gateway_app_id: String,
+        current_root_epoch: u64,
+        current_app_epoch: u64,
+        current_root_epoch_hash: ChainHash,
+    }
+    let expected = "JSON with authorized, rejectionReason, gatewayAppId, currentRootEpoch, currentAppEpoch and currentRootEpochHash";
+    let answer: Answer = parse(body, expected)?;
+    check_epoch("root", answer.current_root_epoch)?;
+    check_epoch("app", answer.current_app_epoch)?;
+    if answer.authorized {
+        answer.current_root_epoch_hash.check(query.root_hash)?;
+        return gateway(answer.gateway_app_id);
+    }
+    let mut reason = printable(&answer.rejection_reason, TEXT_CHARS_MAX);
+    if reason.eq_ignore_ascii_case(NO_ROOT) {
+        return Err(AuthorityError::Root { registered: None });
+    }
+    if reason.eq_ignore_ascii_case(BAD_TICKET) && query.launch_ticket_hash.is_none() {
+        reason += ": no launch ticket was presented; give the VM one, on a guest OS of dstack 0.5.15, 0.6.5 or later";
+    }
+    Err(AuthorityError::Denied { reason })
+}
+
+/// Judges an answer of `bootAuth/*`, and returns the gateway of an approval.
+pub(crate) fn of_boot_auth(body: &[u8]) -> Result<String, AuthorityError> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Answer {
+        is_allowed: bool,
+        gateway_app_id: String,
+        reason: String,
+    }
+    let answer: Answer = parse(body, "JSON with isAllowed (bool), gatewayAppId and reason (strings)")?;
+    if answer.is_allowed {
+        return gateway(answer.gateway_app_id);
+    }
+    let mut reason = printable(&answer.reason, TEXT_CHARS_MAX);
+    if reason.eq_ignore_ascii_case(BAD_TICKET) {
+        return Err(AuthorityError::Version { needed: FOR_TICKETS, got: format!("bootAuth, which answers: {reason}") });
+    }
+    if reason.eq_ignore_ascii_case(ROTATED) {
+        reason += ": the app has left epoch 0, the only one that this cluster holds";
+    }
+    Err(AuthorityError::Denied { reason })
+}
+
+/// Judges an answer of `app/<app id>`.
+pub(crate) fn of_app(body: &[u8]) -> Result<(), AuthorityError> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Answer {
+        current_app_epoch: u64,
+    }
+    check_epoch("app", parse::<Answer>(body, "JSON with currentAppEpoch (number)")?.current_app_epoch)
+}
+
+pub(crate) fn parse<T: DeserializeOwned>(body: &[u8], expected: &'static str) -> Result<T, AuthorityError> {
+    serde_json::from_slice(body).map_err(|_| AuthorityError::Answer { expected })
+}
+
+pub(crate) fn check_epoch(kind: &'static str, current: u64) -> Result<(), AuthorityError> {
+    if current == 0 { Ok(()) } else { Err(AuthorityError::Epoch { kind, current }) }
+}
+
+fn gateway(app_id: String) -> Result<String, AuthorityError> {
+    if app_id.chars().count() > TEXT_CHARS_MAX || app_id.chars().any(char::is_control) {
+        return Err(AuthorityError::Answer { expected: "a gatewayAppId of at most 256 printable characters" });
+    }
+    Ok(app_id)
+}
