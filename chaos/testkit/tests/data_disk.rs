@@ -141,7 +141,8 @@ fn a_disk_is_made_once_opened_again_and_kept_from_others() {
         "setup step 9 (data disk): storage_fs is zfs, but this kernel has none",
         "contents=Unfinished",
         "this boot has its keys already",
-        EVENT_NEW,
+        // A resumed format keeps its volume key, so it does not count as new.
+        EVENT_KNOWN,
     ] {
         assert!(said.contains(words), "no {words:?} in {said}");
     }

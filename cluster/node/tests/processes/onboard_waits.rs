@@ -97,7 +97,7 @@ fn calls_say_what_they_wait_for_and_what_is_over() {
         (503, other) => Err(other.to_string()),
         other => panic!("{other:?}"),
     });
-    assert_eq!(joined, json!({"k256_pubkey": before["k256_pubkey"]}));
+    assert_eq!(joined, json!({"k256_pubkey": before["k256_pubkey"], "ca_pubkey": "", "attestation": ""}));
     assert_eq!(refused(&base, "Onboard", &ask), (400, "KMS has already been onboarded".to_owned()));
     assert_eq!(call(&base, "Finish", &json!({})), (200, Value::Null));
     logged_port(&mut cluster, 3, "listening for dstack's protocol");
