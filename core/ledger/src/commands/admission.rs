@@ -13,6 +13,7 @@ use dstack_protocol::limits::{ADMISSIONS_PER_HOUR_MAX, ADMITS_WAITING_MAX, CEREM
 use dstack_protocol::state::{AdmitRow, Members, SeatRow, State};
 use dstack_protocol::{ClusterId, NodeIndex, RefusalCode, Seat, Wire};
 
+use crate::commands::epochs;
 use crate::view::{self, verifies};
 
 pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, message: &Message) -> Result<(), RefusalCode> {
@@ -190,7 +191,9 @@ fn seat_filled(state: &mut State, place: (Seat, [u8; 32])) {
     } else {
         state.founder_index(seat)
     };
-    state.seats.insert(seat, SeatRow { index, node_key, incarnation: body.incarnation });
+    if let Some(former) = state.seats.insert(seat, SeatRow { index, node_key, incarnation: body.incarnation }) {
+        epochs::inherit(state, former.index, index);
+    }
     state.admissions.insert(index, row);
     if state.seats.len() == usize::from(state.genesis.n) {
         let version = if formed { state.members_version.saturating_add(1) } else { 0 };

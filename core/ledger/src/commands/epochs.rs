@@ -89,6 +89,22 @@ pub(crate) fn count_failure(state: &mut State, index: NodeIndex) {
     }
 }
 
+/// Passes the record of a seat on to its new node, so that a liar cannot shed it by a restart. A restart that spoils the open attempt is a
+/// failure too.
+pub(crate) fn inherit(state: &mut State, former: NodeIndex, index: NodeIndex) {
+    let Resharing { convicted, failures, .. } = &mut state.resharing;
+    if let Some(epoch) = convicted.remove(&former) {
+        convicted.insert(index, epoch);
+    }
+    if let Some(count) = failures.remove(&former) {
+        failures.insert(index, count);
+    }
+    if state.attempt.as_ref().is_some_and(|attempt| !attempt.ended && !attempt.awaited.is_empty() && attempt.open.holders.contains(&former))
+    {
+        count_failure(state, index);
+    }
+}
+
 /// Forgets the ceremonies of nodes that are gone, and waits for the custodians of `package` to deal.
 pub(crate) fn await_recovery(state: &mut State, package: u32) {
     state.attempt = None;

@@ -268,6 +268,24 @@ fn a_silent_dealer_is_named_and_passed_over() {
 }
 
 #[test]
+fn a_restart_does_not_clear_the_record_of_a_seat() {
+    let mut nodes = Nodes::formed(5);
+    epochs::convict(nodes.w.machine.state.as_mut().unwrap(), NodeIndex(1));
+    nodes.restart(Seat(5));
+    // Seat 1 spoils each attempt by a new admission, until its pause is longer than that of the others.
+    for failures in 1..=2 {
+        assert!(nodes.lead(Duration::from_secs(1)));
+        nodes.restart(Seat(1));
+        assert!(nodes.lead(A_MOMENT));
+        assert_eq!(nodes.w.state().resharing.failures, BTreeMap::from([(nodes.w.state().seats[&Seat(1)].index, failures)]));
+    }
+    nodes.settle(Duration::from_secs(1), HONEST);
+    let state = nodes.w.state();
+    assert!(epochs::is_holder(state, state.seats[&Seat(5)].index) && !epochs::is_holder(state, state.seats[&Seat(1)].index));
+    assert!(state.resharing.convicted.keys().eq([&state.seats[&Seat(1)].index]));
+}
+
+#[test]
 fn a_convicted_node_deals_only_where_no_other_can() {
     for (n, deals) in [(3, true), (5, false)] {
         let mut nodes = Nodes::formed(n);
