@@ -247,7 +247,7 @@ async fn by_kms(guest: &Arc<Guest>, kms: &KmsAuthority, pair: &KeyPair, config: 
     Ok(answer.certificate_chain)
 }
 
-/// Calls `method` at one server after another, until one refuses or gives an answer that passes `check`.
+/// Calls `method` at one server after another, until one gives an answer that passes `check`, or two refuse. One alone may lie.
 pub(crate) async fn ask_kms<Q: Rpc, A: Rpc>(
     guest: &Arc<Guest>,
     kms: &KmsAuthority,
@@ -255,20 +255,28 @@ pub(crate) async fn ask_kms<Q: Rpc, A: Rpc>(
     request: &Q,
     check: impl Fn(&NodeUrl, &A) -> Result<(), CertifyError>,
 ) -> Result<A, CertifyError> {
-    let mut outcome = Err(CertifyError::NoAuthority { reason: "no address of a KMS is set: dstack_urls" });
-    let first = kms.last_good.load(Ordering::Relaxed);
+    let mut failure = CertifyError::NoAuthority { reason: "no address of a KMS is set: dstack_urls" };
+    let (first, mut refusal) = (kms.last_good.load(Ordering::Relaxed), None);
     for (place, url) in kms.urls.iter().enumerate().cycle().skip(first).take(kms.urls.len()) {
-        outcome = ask_server(guest, kms, url, method, request).await.and_then(|answer| check(url, &answer).map(|()| answer));
-        match &outcome {
-            // A refusal is the same at every server.
-            Ok(_) | Err(CertifyError::Kms(RpcCallError::Refused { status: 400..=499, .. })) => {
+        let error = match ask_server(guest, kms, url, method, request).await.and_then(|answer| check(url, &answer).map(|()| answer)) {
+            Ok(answer) => {
                 kms.last_good.store(place, Ordering::Relaxed);
-                break;
+                return Ok(answer);
             }
-            Err(error) => tracing::warn!(node = %url, method, reason = %error, "no valid answer from this node"),
+            Err(error) => error,
+        };
+        tracing::warn!(node = %url, method, reason = %error, "no valid answer from this node");
+        match error {
+            CertifyError::Kms(RpcCallError::Refused { status: status @ 400..=499, .. }) if !matches!(status, 408 | 429) => {
+                if refusal.is_some() {
+                    return Err(error);
+                }
+                refusal = Some(error);
+            }
+            _ => failure = error,
         }
     }
-    outcome
+    Err(refusal.unwrap_or(failure))
 }
 
 async fn ask_server<Q: Rpc, A: Rpc>(

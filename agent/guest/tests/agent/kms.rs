@@ -42,6 +42,7 @@ pub enum Flaw {
     OtherRoot,
     OtherKey,
     Refuses,
+    RefusesOnce,
 }
 
 pub struct Server {
@@ -82,7 +83,7 @@ async fn method(State(server): State<Arc<Server>>, Path(segment): Path<String>, 
     call.serve(async |request: SignCertRequest| {
         let refused = |text: &str| RpcError::refused(text);
         server.tickets.lock().unwrap().push(request.launch_ticket.clone());
-        if server.flaw == Flaw::Refuses {
+        if server.flaw == Flaw::Refuses || (server.flaw == Flaw::RefusesOnce && server.tickets.lock().unwrap().len() == 1) {
             return Err(refused("Boot denied: not today"));
         }
         let csr = CertificateRequest::decode(request.api_version, &request.csr).map_err(|error| refused(&error.to_string()))?;
@@ -248,6 +249,23 @@ async fn a_server_that_fails_is_passed_by_from_then_on() {
             assert_eq!(server.evidence.lock().unwrap().len(), certified);
             assert_eq!(tried.load(Ordering::SeqCst), 1, "asked once, then passed by");
         }
+    })
+    .await
+    .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_refusal_of_one_server_is_not_final() {
+    let local = Local::new(true);
+    let server = server(&local, Flaw::RefusesOnce).await;
+    tokio::task::spawn_blocking(move || {
+        let keys: serde_json::Value = serde_json::from_slice(&std::fs::read(local.path(".appkeys.json")).unwrap()).unwrap();
+        let url = keys["key_provider"]["Kms"]["url"].as_str().unwrap().trim_end_matches("/prpc");
+        let mut command = local.command(&Local::compose(&json!({})));
+        command.env("DSTACK_AGENT__DSTACK_URLS", json!([url, url]).to_string());
+        let _agent = local.wait(Running(Some(command.spawn().unwrap())));
+        let (status, answer) = local.guest("GetTlsKey", &json!({ "subject": "x" }));
+        assert_eq!((status, server.tickets.lock().unwrap().len()), (200, 2), "{answer}");
     })
     .await
     .unwrap();
