@@ -248,6 +248,6 @@ async fn receipt_of(log: &dyn Log, receipt_cache: &ReceiptCache, rebuild: &Rebui
         }
     };
     // The state shows an entry shortly before its leaves are durable and its receipts are cached. Waiting is cheaper than rebuilding, which
-    // reads the log from its start and is needed only for receipts from before a restart.
+    // reads the log from a stored frontier and is needed only for receipts from before a restart.
     tokio::time::timeout(RECEIPT_TIMEOUT, posted).await.unwrap_or_else(|_| rebuild(intent).ok_or_else(|| behind(pos)))
 }

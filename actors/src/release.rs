@@ -24,6 +24,7 @@ use dstack_release::possession::show;
 use dstack_release::{AuthenticatedAsk, HedgingDelay};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use tracing::{Instrument as _, trace_span};
 
 use crate::adoption::Adoption;
 use crate::combine::OwnRequest;
@@ -139,7 +140,7 @@ impl Coordinator {
         let from = opener.from();
         // The precheck refuses early and cheaply. It also counts for this node's own holder; every other holder repeats it.
         let is_new = !self.holder.is_cached(&ask, from);
-        let identity = self.holder.identify(&ask, from).await?;
+        let identity = self.holder.identify(&ask, from).instrument(trace_span!("coordinator.verify")).await?;
         let possessed = self.holder.possessed(&ask, from, signature.as_deref())?;
         let evidence = std::mem::take(&mut ask.evidence);
         let authenticated = self.holder.precheck(Arc::new(ask), from, &identity, possessed).await?;
@@ -178,7 +179,7 @@ impl Coordinator {
             wake_at: BTreeSet::new(),
         };
         // A separate task finishes the request even if the client disconnects, because the log may have recorded it.
-        tokio::spawn(release.run(plan)).await.unwrap_or_else(|_| Err(gone(NAME)))
+        tokio::spawn(release.run(plan).instrument(trace_span!("coordinator.gather"))).await.unwrap_or_else(|_| Err(gone(NAME)))
     }
 
     /// Holders of the generation's root, nearest first: this node if it has a share, then by measured latency, then by index.
@@ -340,6 +341,7 @@ impl Release {
 
     fn record(&self) {
         let recorded = self.shared.recorder.record(self.request.intent.clone(), self.request.statement_id());
+        let recorded = recorded.instrument(trace_span!("coordinator.record"));
         let (log, request) = (Arc::clone(&self.shared.log), Arc::clone(&self.request));
         self.under_way.push(Box::pin(async move {
             // Holders wait only for the position of the intent, which is old if the request is a repetition.
@@ -395,7 +397,7 @@ impl Release {
             holder.go_own(go, is_known).await
         };
         self.under_way.push(Box::pin(async move {
-            match evaluated.await {
+            match evaluated.instrument(trace_span!("holder.answer", rpc = PATH_PEER_GO)).await {
                 Ok(own) => Event { input: Input::OwnEvaluated(index, own.epoch()), own: Some(own) },
                 Err(refusal) => Input::PartialRefused(index, refusal).into(),
             }
@@ -416,7 +418,7 @@ impl Release {
         let gone = async move {
             let once = async || {
                 if own {
-                    return holder.go(go).await;
+                    return holder.go(go).instrument(trace_span!("holder.answer", rpc = PATH_PEER_GO)).await;
                 }
                 let bytes = peers.post(seat, PATH_PEER_GO, go.encode(), PEER_TIMEOUT).await?;
                 Ok(Out::decode(&bytes)?)

@@ -41,8 +41,10 @@ fn restarts(rate: u32, rounds: u32) {
         await_pairs(&mut cluster);
         took
     }));
-    print_releases(&format!("{rounds} restarts"), &load.stop(), began, "at most 1");
+    let samples = load.stop();
+    print_releases(&format!("{rounds} restarts"), &samples, began, "at most 1");
     print_times("process start to holder", &repairs, "10 s");
+    assert!(samples.iter().all(|sample| sample.retries <= 1), "a client needed more than one retry");
 }
 
 /// Refreshes three roots on five nodes. A refresh lasts from the leader's Open until every node has erased its old shares.

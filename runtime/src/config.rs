@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
@@ -187,7 +188,8 @@ impl Loader {
             }
         }
         let raw = table.clone().try_into::<R>().map_err(|error| key_error(&error, origin_of, &self.secret_keys))?;
-        Ok(Loaded { raw, effective: table, secret_keys: self.secret_keys })
+        let secrets = self.secret_keys.into_iter().filter(|key| lookup(&table, key).is_some()).collect();
+        Ok(Loaded { raw, secrets })
     }
 
     fn overrides(&self) -> Vec<(String, String, Origin)> {
@@ -207,23 +209,21 @@ impl Loader {
     }
 }
 
-/// A raw configuration together with its merged sources.
+/// A raw configuration.
 #[derive(Debug)]
 pub struct Loaded<R> {
     /// To be checked by the binary.
     pub raw: R,
-    effective: Table,
-    secret_keys: BTreeSet<&'static str>,
+    /// The secret keys that a source has set.
+    secrets: Vec<&'static str>,
 }
 
-impl<R> Loaded<R> {
-    /// The configuration after all overrides, as TOML without secret values, for `--check-config`.
+impl<R: Serialize> Loaded<R> {
+    /// The configuration with all defaults and overrides, as TOML without secret values, for `--check-config`.
     pub fn effective(&self) -> String {
-        let mut shown = self.effective.clone();
-        for key in &self.secret_keys {
-            if let Some(value) = lookup_mut(&mut shown, key) {
-                *value = Value::String("<redacted>".to_owned());
-            }
+        let mut shown = Table::try_from(&self.raw).expect("values that came from TOML, and defaults, have a TOML form");
+        for key in &self.secrets {
+            overlay(&mut shown, key, "<redacted>", &Origin::Nowhere).expect("the key was found in a table of the same shape");
         }
         shown.to_string()
     }
@@ -319,13 +319,13 @@ mod tests {
 
     use super::*;
 
-    #[derive(Debug, Deserialize, PartialEq)]
+    #[derive(Debug, Deserialize, Serialize, PartialEq)]
     #[serde(deny_unknown_fields)]
     struct Raw {
         node: RawNode,
     }
 
-    #[derive(Debug, Deserialize, PartialEq)]
+    #[derive(Debug, Deserialize, Serialize, PartialEq)]
     #[serde(deny_unknown_fields)]
     struct RawNode {
         listen: String,
@@ -364,7 +364,7 @@ mod tests {
 
     #[test]
     fn another_programs_variable_sets_a_key_without_a_section() {
-        #[derive(Deserialize)]
+        #[derive(Deserialize, Serialize)]
         struct Flat {
             proxy: String,
         }

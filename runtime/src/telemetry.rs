@@ -12,7 +12,7 @@ use std::time::Duration;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 
 pub use catalogue::{Catalogue, CatalogueError, METRICS, MetricKind, MetricRow};
-pub use logging::{LogFormat, eprint_line, flush_log, init_logging, init_service_logging};
+pub use logging::{LogFormat, SpanLayer, eprint_line, flush_log, init_logging, init_service_logging};
 
 /// Why telemetry did not start. The operator's or our own mistake; nothing a peer can cause.
 #[non_exhaustive]

@@ -20,6 +20,7 @@ mod log_entry;
 pub mod log_store;
 pub mod sealed;
 pub mod segments;
+mod space;
 mod tree;
 pub mod writer;
 
@@ -29,5 +30,6 @@ pub use log_entry::{LogEntry, LogPosition};
 pub use log_store::{Change, LogStore, SnapshotRecord, SnapshotWriter, StoreConfig};
 pub use sealed::{LogBounds, RecordKey, Recovered};
 pub use segments::{SegmentConfig, SegmentReader, Segments};
+pub use space::FreeSpace;
 pub use tree::Tree;
 pub use writer::LogWriter;

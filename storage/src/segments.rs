@@ -1,7 +1,8 @@
 //! Append-only audit segment files: entries at consecutive positions, in batches whose checksums form a chain over all files.
 //!
 //! Owns: appending with one `fdatasync` per batch, rotation by size, a sparse index for reads, and the check at open. Of the full files,
-//! only the few that were read last are kept open with their index, so that descriptors and memory do not grow with the age of a node.
+//! only the few that were read last are kept open with their index, so that descriptors do not grow with the age of a node, and memory
+//! by only 48 bytes for each 512 KiB.
 //! Never: rewrites an acknowledged byte. A torn last batch is removed at open, because its append never returned. Damage anywhere else is
 //! reported as an error that names the place.
 //!
@@ -10,8 +11,10 @@
 //! Checksums cannot show that *whole* batches are missing at the end. The caller therefore stores the newest acknowledged position
 //! elsewhere (in the authenticated store) and passes it at open.
 
+mod excerpt;
 mod frame;
 mod frame_reader;
+mod pruning;
 mod reader;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -20,8 +23,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+pub use self::excerpt::Excerpt;
 use self::frame::{BODY_BYTES_MAX, Checksum, FRAME_HEADER_BYTES, FRAME_HEADER_LEN, FileHeader, FrameHeader, encode_frame};
-use self::frame_reader::{FrameReader, NextFrame, file_name, io, list};
+use self::frame_reader::{FrameReader, NextFrame, file_name, io};
+pub use self::pruning::sweep;
 pub use self::reader::SegmentReader;
 use crate::engine::{check_space, sync_dir};
 use crate::error::{EngineError, SegmentError};
@@ -69,12 +74,22 @@ pub struct Segments {
 }
 
 /// Metadata of one file, kept in memory for every file.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct Segment {
     /// Start of the first frame.
     first: Mark,
     /// Offset of the end of the last complete frame.
     bytes: u64,
+    /// Marks of later frames, [`COARSE_DISTANCE_BYTES`] apart, from which an [`Excerpt`] is read.
+    coarse: Vec<Mark>,
+}
+
+impl Segment {
+    fn note(&mut self, mark: Mark) {
+        if mark.offset.saturating_sub(self.coarse.last().unwrap_or(&self.first).offset) >= COARSE_DISTANCE_BYTES {
+            self.coarse.push(mark);
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -91,6 +106,9 @@ struct Mark {
     offset: u64,
     previous: [u8; 32],
 }
+
+/// Next position and last checksum after a file; `None` before the first file.
+type Link = Option<(u64, [u8; 32])>;
 
 impl Segments {
     /// Opens or creates the segments in `config.dir` and verifies every batch of every file. With a `key`, checksums are keyed (HMAC).
@@ -112,9 +130,10 @@ impl Segments {
             config,
         };
         let mut link = None;
-        let mut paths = list(&segments.config.dir)?.into_iter().peekable();
+        let (pruned, paths) = pruning::kept_files(&segments.config.dir)?;
+        let mut paths = paths.into_iter().peekable();
         while let Some(path) = paths.next() {
-            link = segments.load(&path, link, paths.peek().is_none())?;
+            link = segments.load(&path, link, pruned, paths.peek().is_none())?;
         }
         if let Some((next_position, previous)) = link {
             segments.next_position = next_position;
@@ -137,6 +156,11 @@ impl Segments {
     /// Position of the oldest entry, or of the next one if there is none.
     pub fn first_position(&self) -> u64 {
         self.files.first_key_value().map_or(self.next_position, |(position, _)| *position)
+    }
+
+    /// Total size of the files.
+    pub fn size_bytes(&self) -> u64 {
+        self.files.values().map(|segment| segment.bytes).sum()
     }
 
     /// Checksum of the last batch, which covers everything before it. Zeros if there is none.
@@ -284,8 +308,8 @@ impl Segments {
         Ok(open)
     }
 
-    /// Verifies one file and adds it. `link` and the result: next position and last checksum before and after the file.
-    fn load(&mut self, path: &Path, link: Option<(u64, [u8; 32])>, is_last: bool) -> Result<Option<(u64, [u8; 32])>, SegmentError> {
+    /// Verifies one file and adds it. `link` and the result are those before and after the file.
+    fn load(&mut self, path: &Path, link: Link, pruned: u64, is_last: bool) -> Result<Link, SegmentError> {
         let file = OpenOptions::new().read(true).write(true).open(path).map_err(|error| io("open", path, &error))?;
         let begun = match FrameReader::open(&file, path, &self.with) {
             // A new file is synced with its header before the first append, so a file whose header is truncated or zeroed has no
@@ -295,8 +319,8 @@ impl Segments {
             Ok(begun) => begun,
         };
         let Some((mut frames, header)) = begun else {
-            if !is_last {
-                let position = link.map_or(0, |(position, _)| position);
+            if !is_last || (link.is_none() && pruned > 0) {
+                let position = link.map_or(pruned, |(position, _)| position);
                 return Err(SegmentError::Damaged {
                     path: path.display().to_string(),
                     offset: 0,
@@ -309,13 +333,18 @@ impl Segments {
             sync_dir(&self.config.dir).map_err(|error| io("sync", &self.config.dir, &error))?;
             return Ok(link);
         };
-        check_link(link, &header, &frames)?;
+        check_link(link, pruned, &header, &frames)?;
         let first = Mark { position: frames.next_position, offset: frames.offset, previous: frames.previous };
         let mut open = OpenSegment { file, index: vec![first] };
+        let mut segment = Segment { first, bytes: first.offset, coarse: Vec::new() };
         loop {
             let previous = frames.previous;
             match frames.next(&open.file, &self.with)? {
-                NextFrame::Whole { offset, header, .. } => open.note(Mark { position: header.first_position, offset, previous }),
+                NextFrame::Whole { offset, header, .. } => {
+                    let mark = Mark { position: header.first_position, offset, previous };
+                    open.note(mark);
+                    segment.note(mark);
+                }
                 NextFrame::End => break,
                 NextFrame::TornTail if !is_last => return Err(frames.damaged("batch is cut, though a segment follows")),
                 NextFrame::TornTail => {
@@ -326,7 +355,7 @@ impl Segments {
                 }
             }
         }
-        self.files.insert(header.first_position, Segment { first, bytes: frames.offset });
+        self.files.insert(header.first_position, Segment { bytes: frames.offset, ..segment });
         self.last = is_last.then_some(open);
         Ok(Some((frames.next_position, frames.previous)))
     }
@@ -386,7 +415,7 @@ impl Segments {
         match made {
             Ok(file) => {
                 let first = Mark { position: self.next_position, offset: wide(bytes.len()), previous: header.checksum };
-                self.files.insert(self.next_position, Segment { first, bytes: first.offset });
+                self.files.insert(self.next_position, Segment { first, bytes: first.offset, coarse: Vec::new() });
                 self.last = Some(OpenSegment { file, index: vec![first] });
                 self.previous = header.checksum;
                 Ok(())
@@ -425,6 +454,7 @@ impl Segments {
             return Err(io("sync", &path, &error));
         }
         open.note(Mark { offset, ..mark });
+        segment.note(Mark { offset, ..mark });
         segment.bytes = offset.saturating_add(wide(frame.len()));
         Ok(())
     }
@@ -471,11 +501,12 @@ impl OpenSegment {
 }
 
 /// Checks that a segment begins at the next position and has the last checksum of the file before it, so that a missing file is detected.
-fn check_link(link: Option<(u64, [u8; 32])>, header: &FileHeader, frames: &FrameReader) -> Result<(), SegmentError> {
+/// The first file has no predecessor, or begins at `pruned`.
+fn check_link(link: Link, pruned: u64, header: &FileHeader, frames: &FrameReader) -> Result<(), SegmentError> {
     match link {
-        None if header.previous == [0; 32] => Ok(()),
+        None if header.previous == [0; 32] || (pruned > 0 && header.first_position == pruned) => Ok(()),
         // The header refers to an earlier file, which is missing.
-        None => Err(SegmentError::MissingSegment { position: 0 }),
+        None => Err(SegmentError::MissingSegment { position: pruned }),
         Some((position, _)) if header.first_position > position => Err(SegmentError::MissingSegment { position }),
         Some((position, previous)) if header.first_position == position && header.previous == previous => Ok(()),
         Some(_) => Err(frames.damaged("segment does not follow the one before it")),
@@ -511,5 +542,7 @@ const _: () = assert!(ENTRY_BYTES_MAX + 4 <= BODY_BYTES_MAX && FRAME_HEADER_LEN 
 const READ_FILES_MAX: usize = 4;
 /// Distance between marks of the sparse index: a read verifies at most about this much before the batch it needs.
 const INDEX_DISTANCE_BYTES: u64 = 64 << 10;
+/// Distance between the marks that are kept in memory for every file.
+const COARSE_DISTANCE_BYTES: u64 = 512 << 10;
 /// Lower bound of the rotation size, so that every file holds at least one batch.
 const SEGMENT_BYTES_MIN: u64 = 4096;

@@ -329,3 +329,50 @@ proptest! {
         prop_assert_eq!(segments.read_range(0, 1000, usize::MAX).unwrap(), batch(0, next));
     }
 }
+
+#[test]
+fn pruning_survives_a_crash_at_every_file_and_a_lost_file_is_still_noticed() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut segments = open(dir.path());
+    (0..40).for_each(|number| segments.append(&batch(number * 20, number * 20 + 20)).unwrap());
+    let all = files(dir.path());
+    segments.prune_before(500).unwrap();
+    let first = segments.first_position();
+    assert!((400..=500).contains(&first) && segments.read(first - 1).unwrap().is_none());
+    drop(segments);
+    let kept = all.iter().position(|path| path.ends_with(format!("audit-{first:020}.seg"))).unwrap();
+    for deleted in all[1..kept].iter().rev() {
+        assert_eq!(open(dir.path()).first_position(), first);
+        let read: Vec<_> = SegmentReader::open(dir.path(), Some(&key())).unwrap().map(Result::unwrap).collect();
+        assert_eq!(read, batch(first, 800));
+        std::fs::remove_file(deleted).unwrap();
+    }
+    dstack_storage::segments::sweep(dir.path()).unwrap();
+    assert_eq!(files(dir.path()), [&all[kept..], &[dir.path().join(format!("pruned-{first:020}"))]].concat());
+    open(dir.path()).append(&batch(800, 810)).unwrap();
+    for lost in &all[kept..] {
+        std::fs::remove_file(lost).unwrap();
+        assert_eq!(try_open(dir.path()).unwrap_err(), SegmentError::MissingSegment { position: first });
+    }
+}
+
+#[test]
+fn an_excerpt_begins_anywhere_in_a_large_file_and_ignores_later_appends() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = SegmentConfig { segment_bytes_max: 1 << 30, ..config(dir.path()) };
+    let mut segments = Segments::open(config.clone(), None).unwrap();
+    (0..30).for_each(|number| segments.append(&batch(number * 2000, number * 2000 + 2000)).unwrap());
+    let excerpts =
+        [&segments, &Segments::open(config, None).unwrap()].map(|open| [0, 31_001, 59_999].map(|from| (from, open.excerpt(from))));
+    assert!(segments.excerpt(60_000).is_none());
+    segments.append(&batch(60_000, 60_010)).unwrap();
+    for (from, excerpt) in excerpts.into_iter().flatten() {
+        let mut read = Vec::new();
+        let visit = |position, bytes| {
+            read.push((position, bytes));
+            true
+        };
+        assert!(excerpt.unwrap().visit(visit).unwrap());
+        assert!(read == batch(from, 60_000), "from {from}");
+    }
+}

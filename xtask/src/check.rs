@@ -7,13 +7,19 @@ use std::time::Instant;
 use anyhow::bail;
 
 use crate::shell::{Shell, seconds};
-use crate::{deny, tidy};
+use crate::{deny, site, tidy};
 
 /// Runs every check and returns a summary line for each.
 pub(crate) fn run(shell: &Shell) -> anyhow::Result<Vec<String>> {
     type Check = (&'static str, fn(&Shell) -> anyhow::Result<String>);
-    let checks: [Check; 5] =
-        [("format", format), ("tidy", tidy::run), ("dependencies", deny::run), ("lints", lints), ("documentation", documentation)];
+    let checks: [Check; 6] = [
+        ("format", format),
+        ("tidy", tidy::run),
+        ("site", site::build),
+        ("dependencies", deny::run),
+        ("lints", lints),
+        ("documentation", documentation),
+    ];
     let (mut lines, mut failed) = (Vec::new(), Vec::new());
     for (name, check) in checks {
         let begun = Instant::now();

@@ -70,7 +70,7 @@ fn run(shell: &Shell) -> anyhow::Result<Duration> {
     Ok(all + beside_cluster(&["--nitro", "--p256"], r#""$PYTHON" "$PY/examiner""#)?)
 }
 
-/// The examiner, each SDK's check, then the README's lines, which print the same app and key with SDKs of both generations.
+/// The examiner, each SDK's check, then the page's lines, which print the same app and key with SDKs of both generations.
 const CHECKS: &str = r#""$PYTHON" "$PY/examiner" --faults
 "$PYTHON" "$PY/check.py"; node "$JS/check.mjs"; "$RUST"
 "$PYTHON" "$PY/sdk-0.6/check.py"; node "$JS/sdk-0.6/check.mjs"
@@ -80,13 +80,16 @@ same env PYTHONPATH="$PY/sdk-0.6" "$PYTHON" "$JS/../by_hand.py"
 same node "$JS/by_hand.mjs"
 same node "$JS/sdk-0.6/by_hand.mjs""#;
 
-/// Writes the README's lines for Python and JavaScript to files. Its lines for Rust have to stand in the check, which is built.
+/// The page whose lines for each SDK are run.
+const PAGE: &str = "docs/sdks.md";
+
+/// Writes the page's lines for Python and JavaScript to files. Its lines for Rust have to stand in the check, which is built.
 fn by_hand(shell: &Shell) -> anyhow::Result<()> {
     let read = |name: &str| fs::read_to_string(shell.root().join(name)).with_context(|| format!("cannot read {name}"));
-    let (page, check) = (read("README.md")?, read("conformance/rust/src/main.rs")?);
+    let (page, check) = (read(PAGE)?, read("conformance/rust/src/main.rs")?);
     let missing: Vec<&str> = block(&page, "rust")?.lines().filter(|line| !line.starts_with("//") && !check.contains(line)).collect();
     if !missing.is_empty() {
-        bail!("README shows lines of Rust that conformance/rust/src/main.rs does not run: {}", missing.join("; "));
+        bail!("{PAGE} shows lines of Rust that conformance/rust/src/main.rs does not run: {}", missing.join("; "));
     }
     let folder = shell.target().join("conformance");
     for (kind, name) in [("python", "by_hand.py"), ("js", "js/by_hand.mjs"), ("js", "js/sdk-0.6/by_hand.mjs")] {
@@ -101,8 +104,8 @@ fn block<'a>(page: &'a str, kind: &str) -> anyhow::Result<&'a str> {
     let mut found = page.split(&begin).skip(1).filter_map(|rest| rest.split_once("```")).map(|(block, _)| block);
     match (found.next(), found.next()) {
         (Some(block), None) => Ok(block),
-        (None, _) => bail!("README has no block `{kind}`"),
-        _ => bail!("README has more than one block `{kind}`"),
+        (None, _) => bail!("{PAGE} has no block `{kind}`"),
+        _ => bail!("{PAGE} has more than one block `{kind}`"),
     }
 }
 

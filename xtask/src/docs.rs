@@ -1,4 +1,4 @@
-//! Generated documents: refusal codes, metrics, and the tables of other pages.
+//! Generated documents: refusal codes, metrics with their dashboard and alerts, and the tables of other pages.
 //!
 //! Owns: reading the two tables and writing Markdown. Never: invents a text; what is not in a table is not documented, and `tidy` refuses a
 //! document that is not fresh.
@@ -11,6 +11,8 @@ use anyhow::{Context, bail};
 
 use crate::attestation_tables;
 use crate::methods;
+use crate::metric::Metric;
+use crate::monitoring;
 use crate::shell::Shell;
 use crate::tidy::files;
 
@@ -29,6 +31,19 @@ pub(crate) fn write(shell: &Shell) -> anyhow::Result<()> {
 /// Path and text of each generated document.
 pub(crate) fn generated(root: &Path) -> anyhow::Result<Vec<(PathBuf, String)>> {
     let refusals = fs::read_to_string(root.join(REFUSALS)).with_context(|| format!("cannot read {REFUSALS}"))?;
+    let metrics = metrics(root)?;
+    let mut documents = vec![
+        (PathBuf::from("docs/errors.md"), errors_page(&refusal_rows(&refusals)?)),
+        (PathBuf::from("docs/metrics.md"), metrics_page(&metrics)),
+        (PathBuf::from(attestation_tables::PAGE), attestation_tables::page(root)?),
+        (PathBuf::from(methods::PAGE), methods::page(root)?),
+    ];
+    documents.extend(monitoring::generated(&metrics)?);
+    Ok(documents)
+}
+
+/// The metrics of all crates, by name.
+pub(crate) fn metrics(root: &Path) -> anyhow::Result<Vec<Metric>> {
     let mut metrics = Vec::new();
     for file in files::sources(root)? {
         let text = fs::read_to_string(root.join(&file))?;
@@ -37,12 +52,7 @@ pub(crate) fn generated(root: &Path) -> anyhow::Result<Vec<(PathBuf, String)>> {
         }
     }
     metrics.sort();
-    Ok(vec![
-        (PathBuf::from("docs/errors.md"), errors_page(&refusal_rows(&refusals)?)),
-        (PathBuf::from("docs/metrics.md"), metrics_page(&metrics)),
-        (PathBuf::from(attestation_tables::PAGE), attestation_tables::page(root)?),
-        (PathBuf::from(methods::PAGE), methods::page(root)?),
-    ])
+    Ok(metrics)
 }
 
 const MADE: &str = "<!-- Made by `cargo xtask docs`; edit the source, not this file. -->\n\n";
@@ -103,14 +113,6 @@ fn refusal_rows(source: &str) -> anyhow::Result<Vec<Refusal>> {
         bail!("the table `codes!` has no rows");
     }
     Ok(rows)
-}
-
-#[derive(Debug, PartialEq, PartialOrd, Eq, Ord)]
-struct Metric {
-    name: String,
-    kind: String,
-    labels: String,
-    meaning: String,
 }
 
 /// Reads the rows `(name, kind, labels, meaning)` or `(name, meaning)` of a table METRICS; a name may be a constant of the same file.

@@ -16,10 +16,14 @@ mod docs;
 mod doctests;
 mod fuzz;
 mod methods;
+mod metric;
+mod monitoring;
+mod package;
 mod planted;
 mod setup;
 mod shell;
 mod sim;
+mod site;
 mod step;
 mod tee;
 mod test;
@@ -27,6 +31,7 @@ mod tidy;
 mod tools;
 mod workspace;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
@@ -57,7 +62,7 @@ enum Command {
         #[arg(long)]
         keep: bool,
     },
-    /// Read-only: format, lints, tidy, dependency rules, documentation
+    /// Read-only: format, lints, tidy, dependency rules, documentation, the site
     Check,
     /// Only the rules of the tree itself: dependencies between crates, import circles, references, module docs, lengths, words, generated files
     Tidy,
@@ -69,6 +74,9 @@ enum Command {
         /// Only tests of devices against something real: configfs-tsm by FUSE, a TPM by swtpm, a Nitro enclave in QEMU
         #[arg(long, conflicts_with_all = ["packages", "filters"])]
         tee: bool,
+        /// Only the test that installs the Debian packages in a clean root and starts them under systemd; needs root
+        #[arg(long, conflicts_with_all = ["tee", "packages", "filters"])]
+        installed: bool,
         /// Only packages of this name (repeatable); all by default
         #[arg(short, long = "package", value_name = "NAME")]
         packages: Vec<String>,
@@ -92,6 +100,12 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
+    /// Debian packages, an archive and their checksums in target/package, from a release build (docs/install.md)
+    Package {
+        /// Build nothing, and package the programs in this folder, such as target/debug; the version gets the suffix ~local
+        #[arg(long, value_name = "DIR")]
+        from: Option<PathBuf>,
+    },
     /// Format the sources, and apply the lints that fix themselves
     Fix,
     /// Exactly what CI runs: check, test, chaos, sim, and each benchmark once
@@ -112,8 +126,14 @@ enum Command {
         /// Only this target
         target: Option<String>,
     },
-    /// Write the generated documents (docs/errors.md, docs/metrics.md)
+    /// Write the generated documents (docs/errors.md, docs/metrics.md, monitoring/)
     Docs,
+    /// Build docs/ as a site in target/site, and check its links and its table of contents
+    Site {
+        /// Then serve it on port 3000 of this machine, and build it again when a page changes
+        #[arg(long)]
+        serve: bool,
+    },
 }
 
 fn main() -> ExitCode {
@@ -134,6 +154,7 @@ fn run(shell: &Shell, command: Command) -> anyhow::Result<()> {
         Command::Check => check::run(shell).map(drop),
         Command::Tidy => tidy::run(shell).map(drop),
         Command::Test { tee: true, .. } => test::devices(shell).map(drop),
+        Command::Test { installed: true, .. } => test::installed(shell).map(drop),
         Command::Test { packages, filters, .. } => test::run(shell, &packages, &filters).map(drop),
         Command::Conformance => conformance::alone(shell).map(drop),
         Command::Chaos { options } => chaos::run(shell, &options).map(drop),
@@ -141,11 +162,16 @@ fn run(shell: &Shell, command: Command) -> anyhow::Result<()> {
             Some((first, numbers)) if first == "--planted" => planted::run(shell, numbers),
             _ => sim::run(shell, &arguments).map(drop),
         },
+        Command::Package { from } => package::run(shell, from.as_deref()).map(drop),
         Command::Fix => check::fix(shell),
         Command::Ci => ci::run(shell),
         Command::Bench { once: true, .. } => bench::once(shell).map(drop),
         Command::Bench { once: false, filter } => bench::run(shell, filter.as_deref()),
         Command::Fuzz { seconds, target } => fuzz::run(shell, seconds, target.as_deref()),
         Command::Docs => docs::write(shell),
+        Command::Site { serve } => {
+            eprintln!("site: {}", site::build(shell)?);
+            if serve { site::serve(shell) } else { Ok(()) }
+        }
     }
 }

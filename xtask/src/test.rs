@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 
 use crate::shell::{Shell, seconds};
-use crate::{conformance, doctests, setup, sim, tee};
+use crate::{conformance, doctests, package, setup, sim, tee};
 
 /// Runs the tests and returns summary lines with the duration of each part.
 pub(crate) fn run(shell: &Shell, packages: &[String], filters: &[String]) -> anyhow::Result<Vec<String>> {
@@ -28,6 +28,10 @@ pub(crate) fn run(shell: &Shell, packages: &[String], filters: &[String]) -> any
     let mut nextest = shell.cargo(&["nextest", "run", "--locked"]);
     nextest.args(&scope).args(filters);
     nextest.envs(kit.map(|kit| (tee::KIT_VARIABLE, kit)));
+    // Packaging takes a while, so a run of single tests leaves it out.
+    if with_enclave && filters.is_empty() {
+        nextest.envs(package::kit::variables(shell, packages.is_empty())?);
+    }
     nextest.env(THREADS_VARIABLE, threads().to_string());
     let units = shell.run(nextest)?;
 
@@ -58,6 +62,15 @@ pub(crate) fn devices(shell: &Shell) -> anyhow::Result<Duration> {
     programs(shell, true)?;
     let mut nextest = shell.cargo(&["nextest", "run", "--locked", "--workspace", "-E", tee::TESTS]);
     nextest.envs(kit.map(|kit| (tee::KIT_VARIABLE, kit)));
+    shell.run(nextest)
+}
+
+/// Runs only the test of the installed packages, and prepares what it needs.
+pub(crate) fn installed(shell: &Shell) -> anyhow::Result<Duration> {
+    setup::for_tests(shell)?;
+    programs(shell, false)?;
+    let mut nextest = shell.cargo(&["nextest", "run", "--locked", "--workspace", "--no-capture", "-E", "binary(installed)"]);
+    nextest.envs(package::kit::variables(shell, false)?);
     shell.run(nextest)
 }
 

@@ -8,11 +8,12 @@ use std::time::{Duration, Instant};
 use dstack_protocol::limits::FRAME_BYTES_MAX;
 use dstack_protocol::rpc::{MEDIA_TYPE, REQUEST_ID_HEADER};
 use dstack_protocol::{Refusal, Wire};
-use dstack_ratls::PeerError;
 use dstack_ratls::client::{ClientConnection, ClientDialer, ClientRequest};
+use dstack_ratls::{PeerError, trace_context};
 use hyper::Method;
 use hyper::body::Bytes;
 use tokio::sync::Mutex;
+use tracing::{Instrument as _, trace_span};
 
 use crate::error::NodeFault;
 use crate::metrics;
@@ -50,7 +51,8 @@ impl Channel {
     pub(crate) async fn ask<T: Wire>(&self, nodes: &Nodes, index: usize, node_request: &NodeRequest<'_>) -> Result<T, NodeFault> {
         let began = Instant::now();
         nodes.asked(index);
-        let outcome = self.probe(nodes, index, node_request).await;
+        let span = trace_span!("client.call", otel.kind = "client", node = nodes.name(index), rpc = node_request.path);
+        let outcome = self.probe(nodes, index, node_request).instrument(span).await;
         match &outcome {
             Ok(_) => nodes.answered(index, began.elapsed()),
             Err(_) => nodes.faulted(index),
@@ -115,7 +117,9 @@ impl Channel {
 
 async fn send(connection: &ClientConnection, node_request: &NodeRequest<'_>) -> Result<Bytes, NodeFault> {
     let NodeRequest { method, path, body, request_id, timeout } = node_request.clone();
-    let headers = [(REQUEST_ID_HEADER, request_id)];
+    let traceparent = trace_context::current();
+    let mut headers = vec![(REQUEST_ID_HEADER, request_id)];
+    headers.extend(traceparent.as_deref().map(|value| (trace_context::TRACEPARENT, value)));
     let content_type = if body.is_empty() { "" } else { MEDIA_TYPE };
     let request = ClientRequest { method, path, content_type, body, headers: &headers, answer_bytes_max: FRAME_BYTES_MAX, timeout };
     match connection.request(request).await? {

@@ -24,7 +24,9 @@ use dstack_threshold::combine::CombineError;
 use hyper::Method;
 use tokio::sync::Mutex;
 use tracing::Instrument as _;
+use tracing::field::Empty;
 
+use crate::backoff::Backoff;
 use crate::channel::{Channel, NodeRequest};
 use crate::discovery::{Discovery, Round};
 use crate::error::{ClientError, NodeFault};
@@ -69,14 +71,14 @@ impl Default for Settings {
     }
 }
 
+/// A release that takes longer than this says what it waits for.
+const SLOW: Duration = Duration::from_secs(1);
 /// Most answers evaluated for one release request: the first, and those after bad partials.
 const ROUNDS_MAX: usize = 8;
 /// Most new sessions or beacons within one release.
 const RENEWALS_MAX: usize = 2;
 /// How long one request is repeated. Its beacon is at most 75 s old at the start, and nodes accept 120 s.
 const SAME_REQUEST_USE: Duration = Duration::from_secs(40);
-/// First and longest pause between retries.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(3));
 
 /// Client of one cluster. Concurrent requests share one session.
 pub struct KmsClient {
@@ -200,8 +202,14 @@ impl KmsClient {
     pub async fn release(&self, app_id: &AppId, key_requests: &[KeyRequest]) -> Result<ReleasedKeys, ClientError> {
         let request_id = self.begin()?;
         let span = tracing::info_span!("release", %request_id, %app_id);
+        let traced = tracing::trace_span!("client.release", %request_id, %app_id, outcome = Empty, otel.status_code = Empty);
         let began = Instant::now();
-        let outcome = self.release_with_retries(app_id, key_requests, &request_id).instrument(span).await;
+        let outcome = self.reported_if_slow(self.release_with_retries(app_id, key_requests, &request_id));
+        let outcome = outcome.instrument(span).instrument(traced.clone()).await;
+        match &outcome {
+            Ok(_) => traced.record("outcome", "ok"),
+            Err(error) => traced.record("outcome", error.code()).record("otel.status_code", "error"),
+        };
         metrics::released(outcome.as_ref().map(|_| began.elapsed()));
         outcome
     }
@@ -213,6 +221,17 @@ impl KmsClient {
     pub async fn beacon(&self) -> Result<BeaconAnswer, ClientError> {
         let request_id = self.begin()?;
         self.beacon_over(&self.anonymous, &request_id).await.map(|(_, beacon)| beacon)
+    }
+
+    /// A silent node causes no fault until its timeout, so the wait itself is logged.
+    async fn reported_if_slow<T>(&self, release: impl Future<Output = T>) -> T {
+        let mut release = Box::pin(release);
+        if let Ok(outcome) = tokio::time::timeout(SLOW, &mut release).await {
+            return outcome;
+        }
+        let nodes: Vec<String> = self.nodes.order().into_iter().map(|index| self.nodes.name(index)).collect();
+        tracing::warn!(nodes = nodes.join(" "), patience_s = self.settings.patience.as_secs(), "waiting for keys");
+        release.await
     }
 
     async fn release_with_retries(
@@ -501,32 +520,6 @@ impl PendingRelease<'_> {
         }
         let (key_requests, request_id) = (self.request.key_requests.clone(), self.request_id.to_owned());
         Ok(ReleasedKeys { keys, key_requests, generation, receipt: answer.receipt, committed, holders, bad, request_id })
-    }
-}
-
-/// Exponential backoff between retries, up to a deadline.
-struct Backoff {
-    give_up: Instant,
-    pause: Duration,
-}
-
-impl Backoff {
-    fn new(patience: Duration) -> Self {
-        Self { give_up: Instant::now() + patience, pause: PAUSE.0 }
-    }
-
-    /// Waits for the next retry and returns true; returns false at once if the error is final or the deadline too near.
-    async fn wait_for_retry(&mut self, error: &ClientError) -> bool {
-        let (_, longest) = PAUSE;
-        let hint = error.refusal().map_or(0, |refusal| refusal.retry_after_ms);
-        let wait = self.pause.max(Duration::from_millis(u64::from(hint)).min(longest));
-        if !error.retryable() || Instant::now() + wait > self.give_up {
-            return false;
-        }
-        tracing::debug!(code = error.code(), reason = %error, wait_ms = wait.as_millis(), "no keys yet");
-        tokio::time::sleep(wait).await;
-        self.pause = self.pause.saturating_mul(2).min(longest);
-        true
     }
 }
 

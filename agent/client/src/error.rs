@@ -2,6 +2,7 @@
 //!
 //! Never: carries a secret.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use dstack_attest::Class;
@@ -221,6 +222,32 @@ impl NodeFault {
         }
     }
 
+    /// The setting to look at, where one can be the cause.
+    fn remedy(&self) -> Option<&'static str> {
+        let is_class = |expected: Class| matches!(self, Self::Connection(PeerError::Untrusted { error: PeerVerifyError::Evidence { class, .. }, .. }) if *class == expected.as_str());
+        Some(match self {
+            _ if self.lacks_collateral() => {
+                "name a collateral bundle that fits these nodes, setting trust.collateral (--collateral); the folder of the cluster's \
+                 genesis document has one, collateral.json"
+            }
+            _ if is_class(Class::ChainUntrustedRoot) => {
+                "only if this is a test cluster on software TEEs, name its root in trust.software_roots"
+            }
+            _ if is_class(Class::PolicyTcbStatus) => {
+                "have the nodes' firmware updated, or allow their TCB by trust.tcb_also or trust.tcb_grace_s"
+            }
+            Self::Connection(PeerError::Untrusted { error: PeerVerifyError::NotAccepted { .. }, .. }) => {
+                "compare trust.node_measurements with the build that the nodes should run"
+            }
+            Self::Resolve { .. } | Self::Connection(PeerError::Unresolved { .. } | PeerError::Unreachable { .. }) => {
+                "check that the nodes run, and that kms_urls names their native listeners"
+            }
+            Self::WrongCluster { .. } => "compare kms_urls with the pin in the compose file",
+            Self::Proxy { .. } => "check the setting proxy, and that the proxy allows these nodes",
+            _ => return None,
+        })
+    }
+
     /// Whether another node would most likely refuse as well. It takes a second node to confirm that: one may lie or lag.
     pub(crate) fn is_final(&self) -> bool {
         match self {
@@ -261,10 +288,6 @@ pub enum BadPartialFault {
     OffThePolynomial,
 }
 
-/// Advice for when the nodes' evidence cannot be verified for lack of collateral.
-const LACKS_COLLATERAL: &str = "to do: name a collateral bundle that fits these nodes, setting trust.collateral (--collateral); the folder of the \
-                                cluster's genesis document has one, collateral.json";
-
 fn list_faults(faults: &[(String, NodeFault)]) -> impl fmt::Display {
     let mut texts: Vec<String> = Vec::new();
     for text in faults.iter().map(|(node, fault)| format!("{node}: {fault}")) {
@@ -273,9 +296,8 @@ fn list_faults(faults: &[(String, NodeFault)]) -> impl fmt::Display {
             texts.push(text);
         }
     }
-    if faults.iter().any(|(_, fault)| fault.lacks_collateral()) {
-        texts.push(LACKS_COLLATERAL.to_owned());
-    }
+    let remedies: BTreeSet<&str> = faults.iter().filter_map(|(_, fault)| fault.remedy()).collect();
+    texts.extend(remedies.into_iter().map(|remedy| format!("to do: {remedy}")));
     texts.join("; ")
 }
 
@@ -302,6 +324,19 @@ mod tests {
         let refused = ClientError::Refused { node: "https://kms-1:1".to_owned(), refusal: Box::new(refusal.clone()) };
         for error in [refused, failed(vec![NodeFault::Refused(Box::new(refusal))])] {
             assert!(!error.to_string().contains(|c: char| c.is_control()), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_fault_that_a_setting_can_cause_names_it_once() {
+        let evidence = |class| untrusted(PeerVerifyError::Evidence { class, detail: String::new() });
+        for (fault, setting) in [
+            (evidence("chain.untrusted_root"), "trust.software_roots"),
+            (evidence("policy.tcb_status"), "trust.tcb_also"),
+            (untrusted(PeerVerifyError::NotAccepted { reason: String::new() }), "trust.node_measurements"),
+            (NodeFault::Resolve { reason: String::new() }, "kms_urls"),
+        ] {
+            assert_eq!(failed(vec![fault.clone(), fault]).to_string().matches(setting).count(), 1, "{setting}");
         }
     }
 

@@ -24,6 +24,7 @@
 #![warn(missing_docs)]
 
 mod app_key_signature;
+mod backoff;
 mod channel;
 pub mod client;
 mod discovery;

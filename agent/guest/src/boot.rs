@@ -84,6 +84,21 @@ pub async fn start(config: &Config, now: Now) -> anyhow::Result<Guest> {
     }
 }
 
+/// Opens every file that [`start`] reads, and changes nothing.
+///
+/// # Errors
+/// The key of the first file that cannot be used, and why.
+pub fn check_files(config: &Config) -> anyhow::Result<()> {
+    let compose = fs::read(&config.app_compose).with_context(|| format!("app_compose: cannot read {}", config.app_compose.display()))?;
+    serde_json::from_slice::<ComposeFacts>(&compose).context("app_compose: the file is no app-compose.json")?;
+    sys_config(config).context("sys_config")?;
+    config.trust.verifier().context("section [trust]")?;
+    match &config.keys {
+        KeySource::Cluster { .. } => Pin::of_compose(&compose).map(drop).context("app_compose: the file has no pin"),
+        KeySource::File { file, .. } => KeysFile::read(file).map(drop).context("keys_file"),
+    }
+}
+
 /// A guest without keys.
 struct Booted {
     device: SharedDevice,

@@ -13,7 +13,8 @@ use dstack_client::{NodeUrl, Route, Settings, Trust};
 use dstack_protocol::release::KeyClass;
 use dstack_runtime::config::{ConfigError, Loaded, Loader};
 use dstack_runtime::telemetry::LogFormat;
-use serde::Deserialize;
+use dstack_traces::TracesConfig;
+use serde::{Deserialize, Serialize};
 
 use crate::access::Scopes;
 use crate::guest::Facilities;
@@ -22,7 +23,7 @@ use crate::guest::Facilities;
 pub const ENVIRONMENT_PREFIX: &str = "DSTACK_AGENT";
 
 /// The configuration before validation.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct RawConfig {
     device: String,
@@ -54,11 +55,12 @@ pub struct RawConfig {
     timeouts: RawTimeouts,
     #[serde(default)]
     log: RawLog,
+    traces: Option<TracesConfig>,
     #[serde(default)]
     hardening: RawHardening,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 struct RawApi {
     socket: PathBuf,
@@ -84,7 +86,7 @@ impl Default for RawApi {
     }
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 struct RawMachine {
     data_disks: Vec<PathBuf>,
@@ -102,20 +104,21 @@ impl Default for RawMachine {
     }
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 struct RawAdmin {
     listen: Option<SocketAddr>,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 struct RawBoot {
     app_id: Option<String>,
+    #[serde(skip_serializing)]
     instance_seed: Option<String>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 struct RawTimeouts {
     connect_ms: u64,
@@ -130,7 +133,7 @@ impl Default for RawTimeouts {
     }
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 struct RawLog {
     format: LogFormat,
@@ -143,7 +146,7 @@ impl Default for RawLog {
     }
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 struct RawHardening {
     lock_memory: bool,
@@ -199,6 +202,8 @@ pub struct Config {
     pub settings: Settings,
     pub log_format: LogFormat,
     pub log_filter: String,
+    /// The collector of traces, if there is one.
+    pub traces: Option<TracesConfig>,
     /// Whether all memory is locked.
     pub lock_memory: bool,
 }
@@ -328,6 +333,7 @@ impl TryFrom<RawConfig> for Config {
             settings,
             log_format: raw.log.format,
             log_filter: raw.log.filter,
+            traces: raw.traces,
             lock_memory: raw.hardening.lock_memory,
         })
     }

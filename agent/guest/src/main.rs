@@ -18,6 +18,7 @@ use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_runtime::hardening::{Hardening, harden};
 use dstack_runtime::shutdown::Shutdown;
 use dstack_runtime::telemetry::{Catalogue, Metrics, eprint_line, flush_log, init_service_logging};
+use dstack_traces::Traces;
 
 /// Wipes freed memory, since HTTP buffers hold keys and data to sign.
 #[global_allocator]
@@ -34,7 +35,7 @@ struct Arguments {
     /// Configuration file: TOML, or the JSON file of dstack's own agent.
     #[arg(short, long, default_value = "/etc/dstack/agent.toml")]
     config: PathBuf,
-    /// Check the configuration, print the effective values, and exit.
+    /// Check the configuration and every file that it names, print it with all defaults, and exit.
     #[arg(long)]
     check_config: bool,
     /// Notify systemd's watchdog as long as the external port answers.
@@ -43,7 +44,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    let status = match start(Arguments::parse()) {
+    let status = match start(dstack_runtime::command_line::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!(reason = format!("{error:#}"), "agent ends");
@@ -61,11 +62,12 @@ fn start(arguments: Arguments) -> anyhow::Result<()> {
     let effective = loaded.effective();
     let config = Config::try_from(loaded.raw)?;
     if arguments.check_config {
-        config.trust.verifier().context("section [trust]")?;
+        boot::check_files(&config)?;
         print!("{effective}");
         return Ok(());
     }
-    init_service_logging(config.log_format, &config.log_filter)?;
+    let traces = config.traces.as_ref().map(|traces| Traces::start(traces, "dstack-agent", None)).transpose()?;
+    init_service_logging(config.log_format, &config.log_filter, traces.as_ref().map(Traces::layer))?;
     // The software device measures its caller by looking at the process.
     harden(Hardening { lock_memory: config.lock_memory, inspectable: config.device.starts_with("software:") });
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("cannot start the runtime")?;
@@ -80,6 +82,7 @@ async fn run(config: Config, wants_watchdog: bool) -> anyhow::Result<()> {
     let catalogue = Catalogue::new()
         .with("ratls", dstack_ratls::metrics::METRICS)?
         .with("client", dstack_client::metrics::METRICS)?
+        .with("traces", dstack_traces::METRICS)?
         .with("guest", metrics::METRICS)?;
     let recorder = Metrics::install(&catalogue)?;
     Listeners::free_socket_paths(&config, &sockets)?;

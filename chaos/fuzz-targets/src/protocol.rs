@@ -90,7 +90,10 @@ pub(crate) fn run(data: &[u8]) {
         rpc::NodesAnswer,
         intent_batch::BatchSignature,
         dstack_protocol::rejoin::Rejoin,
+        dstack_protocol::step_down::StepDown,
         dstack_protocol::collateral::PinRequest,
         dstack_protocol::collateral::MissingCollateral,
+        dstack_protocol::audit::AuditPage,
+        dstack_protocol::audit::AuditProof,
     );
 }

@@ -46,7 +46,7 @@ pub(crate) struct Raft {
 #[serde(default)]
 struct State {
     log_time_ms: u64,
-    clock_skew_ms: i64,
+    log_time_age_ms: i64,
     t: u16,
     epoch: u64,
     pk_prf: Option<String>,
@@ -88,7 +88,7 @@ impl Status {
 
     /// The distance of the node's wall clock from the true time, in whole seconds, if the document has just arrived.
     pub(crate) fn clock_offset_s(&self) -> u64 {
-        self.state.log_time_ms.saturating_add_signed(self.state.clock_skew_ms).abs_diff(dstack_test_cluster::system_now().0) / 1000
+        self.state.log_time_ms.saturating_add_signed(self.state.log_time_age_ms).abs_diff(dstack_test_cluster::system_now().0) / 1000
     }
 
     pub(crate) fn epoch(&self) -> u64 {

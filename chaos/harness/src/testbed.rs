@@ -243,6 +243,6 @@ pub(crate) fn set_clock(seat: u16, offset_s: i64) -> std::io::Result<()> {
 pub(crate) const LIBFAKETIME: &str = "faketime/libfaketimeMT.so.1";
 pub(crate) const TICK: Duration = Duration::from_millis(50);
 const DISK_MIB: u64 = 256;
-/// The exit statuses for a failed store and for a full disk (docs/operations.md).
+/// The exit statuses for a failed store and for a full disk (docs/nodes.md).
 const DISK_EXITS: [i32; 2] = [74, 75];
 const SIGTERM: i32 = 15;

@@ -110,6 +110,7 @@ async fn live(plan: &Plan, platform: &Arc<Platform>, mounted: &Mounted, started:
         shares: ShareHolderPool::start(1, 1024, *platform.definition.cluster_id()),
         share_files: Arc::new(mounted.clone()),
         read_leaf: Box::new(move |pos| leaves.leaf(pos)),
+        read_frontier: Box::new(|_| None),
         releases_max: 1024,
     };
     let mut actors = Actors::new(&member, parts);

@@ -9,46 +9,17 @@ use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-use dstack_runtime::shutdown::Shutdown;
-use dstack_testkit::cluster::{Agent, AgentSpec, App, Cluster, ClusterError, ClusterSpec, MachineKind, process};
+use dstack_testkit::cluster::{Agent, AgentSpec, App, Cluster, ClusterError, MachineKind, process};
 
+use crate::dev;
+use crate::interrupt::{interruptible, is_interrupted};
+
+/// With `keep`, an interrupt is the regular end.
 pub(crate) fn run(examples: PathBuf, keep: bool) -> anyhow::Result<()> {
-    interruptible(keep, move |interrupted| run_steps(&examples, keep, interrupted))
-}
-
-/// Runs `steps` to their end, or until SIGINT or SIGTERM. With `keep`, the signal is the regular end.
-fn interruptible(keep: bool, steps: impl FnOnce(&Receiver<()>) -> anyhow::Result<()> + Send + 'static) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let shutdown = {
-        let _inside = runtime.enter();
-        Shutdown::on_signals_of_terminal().context("signal handlers")?
-    };
-    // Child processes die with the thread that started them, so one thread runs the whole demo and also cleans up.
-    let (finished, mut end) = tokio::sync::oneshot::channel::<anyhow::Result<()>>();
-    let (interrupt, interrupted) = std::sync::mpsc::channel::<()>();
-    let worker = std::thread::Builder::new().name("story".to_owned()).spawn(move || {
-        let _answered = finished.send(steps(&interrupted));
-    })?;
-    let outcome = runtime.block_on(async {
-        tokio::select! {
-            outcome = &mut end => Some(outcome),
-            () = shutdown.requested() => None,
-        }
-    });
-    let outcome = match outcome {
-        Some(outcome) => outcome.unwrap_or_else(|_| Err(anyhow::anyhow!("the story broke off"))),
-        None => {
-            println!("\ninterrupted: ending what runs");
-            drop(interrupt);
-            match end.blocking_recv() {
-                Ok(_) if keep => Ok(()),
-                Ok(outcome) => outcome,
-                Err(_) => Err(anyhow::anyhow!("the story broke off")),
-            }
-        }
-    };
-    let _ = worker.join();
-    outcome
+    interruptible(move |interrupted| match run_steps(&examples, keep, interrupted) {
+        Err(_) if keep && is_interrupted(interrupted) => Ok(()),
+        outcome => outcome,
+    })
 }
 
 /// Prints each step with the elapsed time, and fails once the user has interrupted.
@@ -60,10 +31,8 @@ struct Progress<'a> {
 impl Progress<'_> {
     fn step(&self, text: &str) -> anyhow::Result<()> {
         println!("{:>6.1} s  {text}", self.begun.elapsed().as_secs_f64());
-        match self.interrupted.try_recv() {
-            Err(std::sync::mpsc::TryRecvError::Disconnected) => bail!("interrupted"),
-            _ => Ok(()),
-        }
+        ensure!(!is_interrupted(self.interrupted), "interrupted");
+        Ok(())
     }
 
     fn detail(&self, text: &str) {
@@ -76,8 +45,7 @@ impl Progress<'_> {
 fn run_steps(examples: &Path, keep: bool, interrupted: &Receiver<()>) -> anyhow::Result<()> {
     let progress = Progress { begun: Instant::now(), interrupted };
     progress.step("three machines, each with an emulated TEE; the genesis document names them, and the one program that may run there")?;
-    // No app gets a certificate for a node's host, and developers need 127.0.0.1 for theirs.
-    let mut cluster = Cluster::plan(&ClusterSpec { dstack: true, node_ip: [127, 0, 0, 2].into(), ..ClusterSpec::default() })?;
+    let mut cluster = Cluster::plan(&dev::spec())?;
     progress.detail(&format!("cluster {}", short(&cluster.cluster_id)));
     cluster.start_all()?;
     progress.step("three node processes are up: they verify each other, and make a root key that none of them ever holds")?;
@@ -162,7 +130,7 @@ fn refused(progress: &Progress<'_>, cluster: &Cluster, examples: &Path, web: &Ap
 
 /// Keeps the cluster running until the user interrupts.
 fn stay(progress: &Progress<'_>, cluster: &mut Cluster, web: &App, interrupted: &Receiver<()>) -> anyhow::Result<()> {
-    let agent = Agent::start(cluster, &the_web_app(web, "web-db"))?;
+    let agent = Agent::start(cluster, &dev::instance(web, "web-db"))?;
     progress.step("the cluster stays up; end it with Ctrl-C")?;
     let (dir, dstack) = (cluster.dir().display().to_string(), cluster.binaries.path("dstack")?.display().to_string());
     progress.detail(&format!(
@@ -175,16 +143,9 @@ fn stay(progress: &Progress<'_>, cluster: &mut Cluster, web: &App, interrupted: 
         web.app_id,
         cluster.node(1).admin,
     ));
-    let dstack_urls = cluster.dstack_urls();
-    println!("AGENT_SOCK={}", agent.socket().display());
-    println!("TAPPD_SOCK={}", agent.tappd_socket().display());
-    // The names that dstack's SDKs look for.
-    println!("DSTACK_SIMULATOR_ENDPOINT={}", agent.socket().display());
-    println!("TAPPD_SIMULATOR_ENDPOINT={}", agent.tappd_socket().display());
-    println!("APP_ID={}", web.app_id);
-    println!("KMS={}", dstack_urls.first().context("the nodes serve no guests of dstack")?);
-    println!("DSTACK_URLS={}", dstack_urls.join(","));
-    println!("KMS_URLS={}", cluster.kms_urls());
+    for (name, value) in dev::variables(cluster, web, &agent)? {
+        println!("{name}={value}");
+    }
     // Nothing is ever sent: the sender is dropped on an interrupt.
     while let Err(std::sync::mpsc::RecvTimeoutError::Timeout) = interrupted.recv_timeout(Duration::from_millis(500)) {
         cluster.check_running()?;
@@ -206,7 +167,7 @@ impl Keys {
     fn fetch(cluster: &Cluster, web: &App, signer: &App, round: &str) -> anyhow::Result<Self> {
         let begun = Instant::now();
         // Each round has a new state directory, so that the demo compares the keys and not the agent.
-        let agent = Agent::start(cluster, &the_web_app(web, &format!("web-{round}")))?;
+        let agent = Agent::start(cluster, &dev::instance(web, &format!("web-{round}")))?;
         let values = agent.check_values()?;
         agent.stop()?;
         let agent_took = begun.elapsed();
@@ -230,11 +191,6 @@ impl Keys {
     fn same(&self, other: &Self) -> bool {
         self.web == other.web && self.web.len() == 3 && self.signer == other.signer && self.signer.len() == 3
     }
-}
-
-/// The web app as one instance, whose disk key is the same at each start.
-fn the_web_app<'a>(app: &'a App, name: &'a str) -> AgentSpec<'a> {
-    AgentSpec { machine: "web", device: None, app, app_id: None, instance_seed: Some("5eed"), name }
 }
 
 /// The first digits of a long hex text.

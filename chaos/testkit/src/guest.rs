@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, bail, ensure};
-use dstack_testkit::cluster::{
-    Agent, AgentSpec, Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, PLAIN_HOST, free_port, http, until,
-};
+use dstack_testkit::cluster::{Agent, Cluster, ClusterSpec, MachineKind, PLAIN_HOST, free_port};
 use serde_json::Value;
+
+use crate::dev;
 
 #[derive(clap::Args)]
 pub(crate) struct Suite {
@@ -31,11 +31,8 @@ pub(crate) struct Suite {
 /// Runs the suite's command against a new cluster, and fails if the command does.
 pub(crate) fn run(suite: &Suite) -> anyhow::Result<()> {
     let (mut cluster, readonly_urls) = start(suite)?;
-    let app = cluster.measure("web-db", &suite.examples.join("web-db/docker-compose.yml"), MachineKind::Tdx)?;
-    let state = cluster.register(&app, &[&app.compose_hash])?;
-    ensure!(state == "applied", "registering ended as {state}");
-    let spec = AgentSpec { machine: "web", device: None, app: &app, app_id: None, instance_seed: Some("5eed"), name: "web-db" };
-    let agent = Agent::start(&cluster, &spec)?;
+    let app = dev::register(&cluster, "web-db", &suite.examples.join("web-db/docker-compose.yml"))?;
+    let agent = Agent::start(&cluster, &dev::instance(&app, "web-db"))?;
     // A second instance gets the same env key, which the suite needs to check decryption.
     let keys = cluster.fetch_keys("beside", &app, "beside")?;
 
@@ -48,8 +45,7 @@ pub(crate) fn run(suite: &Suite) -> anyhow::Result<()> {
     println!("guest ready: app {}, agent {}, KMS {url}", app.app_id, agent.socket().display());
     let status = Command::new(program)
         .args(arguments)
-        .env("DSTACK_SIMULATOR_ENDPOINT", agent.socket())
-        .env("TAPPD_SIMULATOR_ENDPOINT", agent.tappd_socket())
+        .envs(dev::variables(&mut cluster, &app, &agent)?)
         .env("CONFORMANCE_KMS_URL", &url)
         .env("CONFORMANCE_KMS_URLS", cluster.dstack_urls().join(","))
         .env("CONFORMANCE_READONLY_URLS", readonly_urls.join(","))
@@ -84,11 +80,9 @@ pub(crate) fn run(suite: &Suite) -> anyhow::Result<()> {
 /// Forms a cluster at the demo's address and waits for its server certificates. Also returns the URLs of the read-only listeners.
 fn start(suite: &Suite) -> anyhow::Result<(Cluster, Vec<String>)> {
     let mut spec = ClusterSpec {
-        dstack: true,
-        node_ip: [127, 0, 0, 2].into(),
         kind: if suite.nitro { MachineKind::Nitro } else { MachineKind::Tdx },
         ca_algorithm: if suite.p256 { "p256" } else { "ed25519" },
-        ..ClusterSpec::default()
+        ..dev::spec()
     };
     spec.guests.push(("beside".to_owned(), MachineKind::Tdx));
     let mut cluster = Cluster::plan(&spec)?;
@@ -98,15 +92,7 @@ fn start(suite: &Suite) -> anyhow::Result<(Cluster, Vec<String>)> {
         node.reconfigure("[dstack]\n", &format!("[dstack]\nreadonly.listen = \"{address}\"\n"))?;
         readonly_urls.push(format!("https://{address}"));
     }
-    cluster.start_all()?;
-    cluster.init()?;
-    cluster.wait_ready(FORMING)?;
-    for node in cluster.nodes() {
-        until("the server certificates", FORMING, || match http::get(node.admin, "/readyz/dstack")? {
-            (200, _) => Ok(()),
-            (_, got) => Err(ClusterError::Unexpected { from: node.name(), got }),
-        })?;
-    }
+    dev::form(&mut cluster)?;
     Ok((cluster, readonly_urls))
 }
 

@@ -24,6 +24,7 @@ pub mod local_provider;
 mod machine;
 mod measure;
 pub mod nitro;
+pub mod pages;
 pub mod qemu;
 pub mod raw_http;
 pub mod raw_tls;

@@ -42,7 +42,7 @@ pub struct Settings {
 }
 
 /// The API by which an authority is asked.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Api {
     /// Each route of the newer API, unless the authority answers it with 404 and has never served it to this client.

@@ -91,7 +91,11 @@ impl Client {
     }
 
     pub fn post_json(&self, url: &str, authorization: Option<HeaderValue>, body: &[u8]) -> Result<Response, HttpError> {
-        let request = self.agent.post(url).header(CONTENT_TYPE, "application/json");
+        self.post(url, "application/json", authorization, body)
+    }
+
+    pub fn post(&self, url: &str, content_type: &str, authorization: Option<HeaderValue>, body: &[u8]) -> Result<Response, HttpError> {
+        let request = self.agent.post(url).header(CONTENT_TYPE, content_type);
         authorize(request, authorization).send(body).map(Response).map_err(classify)
     }
 }

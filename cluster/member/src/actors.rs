@@ -28,7 +28,7 @@ use dstack_raft::Transport;
 use tokio::task::JoinSet;
 
 use crate::member::Member;
-use crate::ports::ReadLeaf;
+use crate::ports::{ReadFrontier, ReadLeaf};
 use crate::receipts;
 use crate::tasks::env_combiner;
 
@@ -42,6 +42,7 @@ pub struct ActorParts {
     pub shares: ShareHolderPool,
     pub share_files: Arc<dyn ShareFiles>,
     pub read_leaf: ReadLeaf,
+    pub read_frontier: ReadFrontier,
     /// Limit on concurrent releases.
     pub releases_max: usize,
 }
@@ -59,7 +60,8 @@ pub struct Actors<T: Transport> {
 
 impl<T: Transport> Actors<T> {
     pub fn new(member: &Arc<Member<T>>, parts: ActorParts) -> Self {
-        let ActorParts { verifier, verify_node, tcb_warnings, authority, shares, share_files, read_leaf, releases_max } = parts;
+        let ActorParts { verifier, verify_node, tcb_warnings, authority, shares, share_files, read_leaf, releases_max, .. } = parts;
+        let rebuild = receipts::rebuild(Arc::clone(&member.log), read_leaf, parts.read_frontier);
         let Member { definition, node_key, log, peers, now, heads, receipt_cache, runtime, .. } = &**member;
         let (cluster_id, seat) = (*definition.cluster_id(), member.seat);
         let policy =
@@ -104,7 +106,7 @@ impl<T: Transport> Actors<T> {
             log: Arc::clone(log),
             peers: Arc::clone(peers),
             holder: Arc::clone(&holder),
-            recorder: Recorder::new(author, Arc::clone(log), Arc::clone(receipt_cache), receipts::rebuild(Arc::clone(log), read_leaf)),
+            recorder: Recorder::new(author, Arc::clone(log), Arc::clone(receipt_cache), rebuild),
             now: Arc::clone(now),
             gate: Gate::new(release::NAME, releases_max),
             hedging_delay: Arc::default(),

@@ -213,6 +213,11 @@ impl<T: Transport> Member<T> {
         self.confirmed.get() || read(&*self.log, |state| state.members.is_empty() && state.roots.is_empty()).unwrap_or(true)
     }
 
+    /// This node's clock minus the cluster's time, ms. `None` without a leader, because the latest beacon may then be of any age.
+    pub fn clock_skew_ms(&self) -> Option<i64> {
+        self.raft.status().leadership.leader.and_then(|_| self.beacons.skew_ms())
+    }
+
     /// Checks a governance entry against the applied state, so that an entry without valid signatures never reaches the log.
     ///
     /// # Errors

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use dstack_actors::ports::{Later, Peers};
+use dstack_audit::Frontier;
 use dstack_ledger::Leaf;
 use dstack_protocol::ceremony::AdmitBody;
 use dstack_protocol::genesis::AllowedNode;
@@ -11,6 +12,9 @@ use dstack_protocol::{Refusal, Seat, UnixMillis};
 
 /// Reads the leaf at a position of the audit log, if this node has it.
 pub type ReadLeaf = Box<dyn Fn(u64) -> Option<Leaf> + Send + Sync>;
+
+/// A Merkle frontier of the audit log whose size is at most the given one, and as near to it as this node can tell.
+pub type ReadFrontier = Box<dyn Fn(u64) -> Option<Frontier> + Send + Sync>;
 
 /// A peer's answer, with the host identity that the evidence of its connection proves.
 pub struct HostAnswer {

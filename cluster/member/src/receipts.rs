@@ -3,25 +3,27 @@
 use std::sync::Arc;
 
 use dstack_actors::ports::{Log, read};
-use dstack_audit::{LeafNodes, make_receipt};
+use dstack_audit::make_receipt;
 use dstack_protocol::Wire;
 use dstack_protocol::log::Record;
 use dstack_protocol::receipt::Receipt;
 use dstack_protocol::release::Intent;
 
-use crate::ports::ReadLeaf;
+use crate::ports::{ReadFrontier, ReadLeaf};
 
 /// Leaves that a receipt is rebuilt from at most, after a restart.
 const REBUILD_LEAVES_MAX: u64 = 100_000;
 
-pub(crate) fn rebuild(log: Arc<dyn Log>, read_leaf: ReadLeaf) -> dstack_actors::recorder::Rebuild {
+pub(crate) fn rebuild(log: Arc<dyn Log>, read_leaf: ReadLeaf, read_frontier: ReadFrontier) -> dstack_actors::recorder::Rebuild {
     Arc::new(move |intent: &Intent| -> Option<Receipt> {
         let row = read(&*log, |state| state.intents.get(&intent.id()).cloned()).ok().flatten()?;
-        if row.size > REBUILD_LEAVES_MAX {
+        let mut frontier = read_frontier(row.pos).unwrap_or_default();
+        if row.size.saturating_sub(frontier.size()) > REBUILD_LEAVES_MAX {
             return None;
         }
         let record_at = |pos: u64| Record::decode(&read_leaf(pos)?.record).ok();
-        let nodes = LeafNodes::new(|pos| record_at(pos).map(|record| record.leaf()));
+        let leaves: Option<Vec<_>> = (frontier.size()..row.size).map(|pos| record_at(pos).map(|record| record.leaf())).collect();
+        let nodes = frontier.append_batch(&leaves?).ok()?;
         make_receipt(intent.clone(), record_at(row.pos)?, &nodes, row.size).ok()
     })
 }

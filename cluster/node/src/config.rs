@@ -11,18 +11,21 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use dstack_attest::TcbPolicy;
+use dstack_protocol::genesis::Genesis;
 use dstack_protocol::limits::TCB_GRACE_S_MAX;
-use dstack_protocol::{Seat, TcbStatus};
+use dstack_protocol::{Seat, TcbStatus, Wire as _};
+use dstack_raft::RaftConfig;
 use dstack_runtime::config::Loader;
 use dstack_runtime::telemetry::LogFormat;
 use dstack_storage::EngineKind;
-use serde::Deserialize;
+use dstack_traces::TracesConfig;
+use serde::{Deserialize, Serialize};
 
 use crate::config::authority::{AuthorityConfig, RawAuthority};
 use dstack::RawDstack;
 pub(crate) use dstack::{AdminConfig, DstackConfig, OnboardConfig};
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct Raw {
     cluster: RawCluster,
@@ -33,21 +36,22 @@ struct Raw {
     dstack: Option<RawDstack>,
     #[serde(default)]
     authority: Option<RawAuthority>,
+    traces: Option<TracesConfig>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct RawCluster {
     genesis: PathBuf,
-    collateral: PathBuf,
+    collateral: Option<PathBuf>,
     #[serde(default)]
     recovery: Option<PathBuf>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 struct RawCollateral {
-    mode: String,
+    mode: Option<String>,
     intel: Vec<String>,
     refresh_every_s: u64,
     renew_before_s: u64,
@@ -60,7 +64,7 @@ struct RawCollateral {
 impl Default for RawCollateral {
     fn default() -> Self {
         Self {
-            mode: "fetch".to_owned(),
+            mode: None,
             intel: vec!["https://api.trustedservices.intel.com".to_owned()],
             refresh_every_s: 6 * 3600,
             renew_before_s: 7 * 86_400,
@@ -115,7 +119,7 @@ impl CollateralConfig {
     }
 
     fn checked(raw: RawCollateral) -> anyhow::Result<Self> {
-        let fetch = match raw.mode.as_str() {
+        let fetch = match raw.mode.as_deref().unwrap_or_default() {
             "fetch" => true,
             "pinned" => false,
             other => bail!("collateral.mode: `fetch` or `pinned`, got `{other}`"),
@@ -139,7 +143,7 @@ impl CollateralConfig {
     }
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct RawNode {
     seat: u16,
@@ -147,8 +151,8 @@ struct RawNode {
     listen: SocketAddr,
     admin_listen: SocketAddr,
     device: String,
-    #[serde(default)]
-    software_roots: Vec<PathBuf>,
+    region: Option<String>,
+    software_roots: Option<Vec<PathBuf>>,
     #[serde(default = "default_engine")]
     engine: String,
     #[serde(default = "default_format")]
@@ -171,14 +175,16 @@ struct RawNode {
     releases_max: usize,
     #[serde(default = "default_checkpoint")]
     checkpoint_every_entries: u64,
-    #[serde(default)]
-    log_kept_entries: Option<u64>,
-    #[serde(default)]
-    heartbeat_ms: Option<u64>,
-    #[serde(default)]
-    election_min_ms: Option<u64>,
-    #[serde(default)]
-    election_max_ms: Option<u64>,
+    #[serde(default = "default_segment_bytes")]
+    audit_segment_bytes: u64,
+    #[serde(default = "default_log_kept_entries")]
+    log_kept_entries: u64,
+    #[serde(default = "default_heartbeat_ms")]
+    heartbeat_ms: u64,
+    #[serde(default = "default_election_min_ms")]
+    election_min_ms: u64,
+    #[serde(default = "default_election_max_ms")]
+    election_max_ms: u64,
 }
 
 fn default_engine() -> String {
@@ -204,8 +210,44 @@ fn default_certificate_s() -> u64 {
 fn default_releases() -> usize {
     512
 }
+fn default_segment_bytes() -> u64 {
+    64 << 20
+}
 fn default_checkpoint() -> u64 {
     5000
+}
+fn default_log_kept_entries() -> u64 {
+    RaftConfig::default().log_kept_entries
+}
+fn default_heartbeat_ms() -> u64 {
+    RaftConfig::default().heartbeat_ms
+}
+fn default_election_min_ms() -> u64 {
+    RaftConfig::default().election_min_ms
+}
+fn default_election_max_ms() -> u64 {
+    RaftConfig::default().election_max_ms
+}
+
+impl Raw {
+    /// Fills in the defaults that depend on other keys.
+    fn complete(&mut self) {
+        let genesis = &self.cluster.genesis;
+        self.cluster.collateral.get_or_insert_with(|| genesis.with_file_name("collateral.json"));
+        // The genesis document alone must not make a node on hardware trust a software root.
+        let is_emulated = self.node.device.starts_with("software:");
+        let roots = self.node.software_roots.get_or_insert_with(|| if is_emulated { software_roots_beside(genesis) } else { Vec::new() });
+        // Intel knows no emulated platform.
+        let has_source = roots.is_empty() || self.collateral.intel != RawCollateral::default().intel;
+        self.collateral.mode.get_or_insert_with(|| if has_source { "fetch" } else { "pinned" }.to_owned());
+    }
+}
+
+/// The files that `dstack cluster plan` wrote for the software roots of a genesis document. The start reports an unreadable document.
+fn software_roots_beside(genesis: &Path) -> Vec<PathBuf> {
+    let document = std::fs::read(genesis).ok().and_then(|bytes| Genesis::decode(&bytes).ok());
+    let roots = document.iter().flat_map(|document| &document.software_roots);
+    roots.map(|spki_sha256| genesis.with_file_name(format!("software-root-{}.der", hex::encode(spki_sha256)))).collect()
 }
 
 /// The checked configuration.
@@ -218,6 +260,8 @@ pub(crate) struct Config {
     /// The file of `dstack recover plan`, for every start after a recovery.
     pub(crate) recovery: Option<PathBuf>,
     pub(crate) seat: Seat,
+    /// A label for people. Nothing verifies it, and no decision uses it.
+    pub(crate) region: Option<String>,
     pub(crate) data_dir: PathBuf,
     /// RA-TLS listener.
     pub(crate) listen: SocketAddr,
@@ -240,12 +284,16 @@ pub(crate) struct Config {
     pub(crate) releases_max: usize,
     /// Log entries after which the leader asks for a checkpoint.
     pub(crate) checkpoint_every_entries: u64,
-    pub(crate) raft: dstack_raft::RaftConfig,
+    /// Size at which the audit log begins a new file. Pruning deletes whole files.
+    pub(crate) audit_segment_bytes: u64,
+    pub(crate) raft: RaftConfig,
     pub(crate) collateral: CollateralConfig,
     /// dstack's KMS protocol, where this node serves it.
     pub(crate) dstack: Option<DstackConfig>,
     /// The webhook authority that this node asks, where it has one.
     pub(crate) authority: Option<AuthorityConfig>,
+    /// The collector of traces, where there is one.
+    pub(crate) traces: Option<TracesConfig>,
 }
 
 /// A configuration with the text that `--check-config` prints.
@@ -259,13 +307,14 @@ pub(crate) struct Loaded {
 impl Config {
     pub(crate) fn load(path: &Path) -> anyhow::Result<Loaded> {
         let loader = Loader::new().file(path).environment("DSTACK_KMS");
-        let loaded = dstack::sources(loader).load::<Raw>()?;
+        let mut loaded = dstack::sources(loader).load::<Raw>()?;
+        loaded.raw.complete();
         let effective = loaded.effective();
         Ok(Loaded { config: Self::checked(loaded.raw)?, effective })
     }
 
     fn checked(raw: Raw) -> anyhow::Result<Self> {
-        let Raw { cluster, node, collateral, dstack, authority } = raw;
+        let Raw { cluster, node, collateral, dstack, authority, traces } = raw;
         let authority = authority.map(AuthorityConfig::checked).transpose()?;
         let dstack = dstack.map(|dstack| DstackConfig::checked(dstack, &[node.listen, node.admin_listen])).transpose()?;
         let collateral = CollateralConfig::checked(collateral)?;
@@ -277,6 +326,9 @@ impl Config {
         }
         if !(60..=3600).contains(&node.certificate_lifetime_s) {
             bail!("node.certificate_lifetime_s: 60 to 3600, Nitro evidence lives one hour; got {}", node.certificate_lifetime_s);
+        }
+        if !(4096..=1 << 30).contains(&node.audit_segment_bytes) {
+            bail!("node.audit_segment_bytes: 4096 to 1 GiB, got {}", node.audit_segment_bytes);
         }
         if node.releases_max == 0 || node.checkpoint_every_entries < 100 {
             bail!("node.releases_max must be at least 1 and node.checkpoint_every_entries at least 100");
@@ -299,24 +351,24 @@ impl Config {
             .refusing_advisories(&node.node_refused_advisories)
             .with_min_evaluation(node.node_min_evaluation);
         let node_tcb = if node.node_accept_vlek { node_tcb.accepting_vlek() } else { node_tcb };
-        let defaults = dstack_raft::RaftConfig::default();
-        let raft = dstack_raft::RaftConfig {
-            heartbeat_ms: node.heartbeat_ms.unwrap_or(defaults.heartbeat_ms),
-            election_min_ms: node.election_min_ms.unwrap_or(defaults.election_min_ms),
-            election_max_ms: node.election_max_ms.unwrap_or(defaults.election_max_ms),
-            log_kept_entries: node.log_kept_entries.unwrap_or(defaults.log_kept_entries),
-            ..defaults
+        let raft = RaftConfig {
+            heartbeat_ms: node.heartbeat_ms,
+            election_min_ms: node.election_min_ms,
+            election_max_ms: node.election_max_ms,
+            log_kept_entries: node.log_kept_entries,
+            ..RaftConfig::default()
         };
         Ok(Self {
             genesis: cluster.genesis,
-            first_collateral: cluster.collateral,
+            first_collateral: cluster.collateral.unwrap_or_default(),
             recovery: cluster.recovery,
             seat: Seat(node.seat),
+            region: node.region,
             data_dir: node.data_dir,
             listen: node.listen,
             admin_listen: node.admin_listen,
             device: node.device,
-            software_roots: node.software_roots,
+            software_roots: node.software_roots.unwrap_or_default(),
             accept_share_loss: false,
             engine,
             log_format: node.log_format,
@@ -325,10 +377,12 @@ impl Config {
             certificate_lifetime_s: node.certificate_lifetime_s,
             releases_max: node.releases_max,
             checkpoint_every_entries: node.checkpoint_every_entries,
+            audit_segment_bytes: node.audit_segment_bytes,
             raft,
             collateral,
             dstack,
             authority,
+            traces,
         })
     }
 
@@ -380,6 +434,7 @@ mod tests {
             ("node_tcb_grace_s=4000000000", "node_tcb_grace_s"),
             ("unknown=1", "unknown"),
             ("releases_max=0", "releases_max"),
+            ("audit_segment_bytes=100", "audit_segment_bytes"),
             ("[collateral]\nmode='sometimes'", "collateral.mode"),
             ("[collateral]\nintel=[]", "collateral.intel"),
             ("[collateral]\nintel=['http://pccs.example']", "collateral.intel"),

@@ -3,8 +3,10 @@
 //! Owns: arguments, the order of start and stop. Never: a rule. Source: architecture.md §5, style.md §8.
 #![forbid(unsafe_code)]
 
+mod activity;
 mod adapters;
 mod api;
+mod audit;
 mod config;
 mod dstack;
 #[cfg(feature = "insecure-test-export")]
@@ -22,6 +24,7 @@ use anyhow::Context as _;
 use clap::Parser;
 use dstack_runtime::hardening::{Hardening, harden};
 use dstack_runtime::telemetry::{Metrics, eprint_line, flush_log, init_service_logging};
+use dstack_traces::Traces;
 
 use crate::config::Config;
 
@@ -43,7 +46,7 @@ struct Arguments {
     /// TOML file with sections [cluster] and [node].
     #[arg(long)]
     config: PathBuf,
-    /// Check the configuration, print what is in force, and end.
+    /// Check the configuration and every file that it names, print it with all defaults, and end.
     #[arg(long)]
     check_config: bool,
     /// Join with a new key although this seat has a share in another data folder, which a resharing then replaces. A node that finds its
@@ -54,7 +57,7 @@ struct Arguments {
 
 fn main() -> ExitCode {
     dstack_secret::return_freed_memory();
-    let arguments = Arguments::parse();
+    let arguments: Arguments = dstack_runtime::command_line::parse();
     let status = match run(&arguments) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -71,11 +74,14 @@ fn main() -> ExitCode {
 fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let loaded = Config::load(&arguments.config)?;
     if arguments.check_config {
+        start::check::check(&loaded.config)?;
         print!("{}", loaded.effective);
         return Ok(());
     }
     let config = Config { accept_share_loss: arguments.accept_share_loss, ..loaded.config };
-    init_service_logging(config.log_format, &config.log_level).context("logging")?;
+    let socket = start::systemd::NativeSocket::take(config.listen).context("node.listen")?;
+    let traces = config.traces.as_ref().map(|traces| Traces::start(traces, "dstack-kms", Some(config.seat.0.to_string()))).transpose()?;
+    init_service_logging(config.log_format, &config.log_level, traces.as_ref().map(Traces::layer)).context("logging")?;
     let software = config.device.starts_with("software:");
     harden(Hardening { lock_memory: false, inspectable: software });
     let catalogue = metrics::catalogue().context("metrics")?;
@@ -84,7 +90,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let handle = runtime.handle().clone();
     // Actors need an actix system around them; everything else runs on the multi-thread runtime.
     let system = actix::System::with_tokio_rt(move || runtime);
-    system.block_on(start::lifecycle::run(config, metrics, handle))
+    system.block_on(start::lifecycle::run(config, socket, metrics, handle))
 }
 
 /// One for every two cores (ADR 0031): more only wake each other to look for work. What computes for long has pools of its own.

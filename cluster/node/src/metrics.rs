@@ -1,6 +1,6 @@
 //! Metrics of the node, and the catalogue of all metrics of this binary.
 
-use dstack_protocol::RefusalCode;
+use dstack_protocol::{Refusal, RefusalCode};
 use dstack_runtime::telemetry::Catalogue;
 
 /// `(name, kind, labels, meaning)` of every metric here.
@@ -10,7 +10,12 @@ pub(crate) const METRICS: &[(&str, &str, &str, &str)] = &[
     ("kms_node_alarm", "gauge", "alarm", "1 while the alarm is raised: NO_MARGIN, OLD_SHARES_KEPT, REFRESH_OVERDUE or BACKUP_UNPROVED."),
     ("kms_node_epoch_age_seconds", "gauge", "", "Log time since the shares were last replaced."),
     ("kms_node_share_epoch", "gauge", "", "Epoch of the share in use; 0 without one."),
-    ("kms_node_log_clock_skew_ms", "gauge", "", "Own clock minus log time, ms. Beyond 90 s this node does not serve."),
+    (
+        "kms_node_clock_skew_seconds",
+        "gauge",
+        "",
+        "Own clock minus the cluster's time, about 0 on right clocks. Alarm beyond 30 s; from 60 to 90 s on this node stops serving.",
+    ),
     ("kms_node_collateral_age_seconds", "gauge", "", "Age of the collateral in force: since its oldest issue date."),
     (
         "kms_node_collateral_expires_seconds",
@@ -27,6 +32,13 @@ pub(crate) const METRICS: &[(&str, &str, &str, &str)] = &[
     ("kms_node_backup_counts", "gauge", "", "1 when enough custodians have proved a backup package; at 0 no recovery is possible."),
     ("kms_node_backup_proofs", "gauge", "", "Custodians in force that have proved their package."),
     ("kms_node_backup_proof_age_seconds", "gauge", "", "Time since enough custodians proved the package that counts; absent without one."),
+    ("kms_node_disk_free_bytes", "gauge", "", "Space that the data folder can still use, above the node's reserve."),
+    (
+        "kms_node_disk_full_seconds",
+        "gauge",
+        "",
+        "Time until the disk is full if the audit log grows as in the last hour; infinite without growth. Archive and prune before.",
+    ),
     ("kms_node_log_leaves", "gauge", "", "Leaves of the log applied here."),
     ("kms_node_certified_leaves", "gauge", "", "Highest certified size."),
     (
@@ -57,6 +69,14 @@ pub(crate) fn refused(code: RefusalCode) {
     metrics::counter!("kms_node_refused_total", "code" => code.text()).increment(1);
 }
 
+/// Ends a span of a trace with `ok` or the refusal's code.
+pub(crate) fn conclude<T>(span: tracing::Span, answer: &Result<T, Refusal>) {
+    match answer {
+        Ok(_) => span.record("outcome", "ok"),
+        Err(refusal) => span.record("outcome", refusal.code.text()).record("otel.status_code", "error"),
+    };
+}
+
 /// Counts a request to dstack's admin service that did not pass.
 pub(crate) fn admin_denied(reason: &'static str) {
     metrics::counter!("kms_node_admin_denied_total", "reason" => reason).increment(1);
@@ -74,6 +94,7 @@ pub(crate) fn catalogue() -> anyhow::Result<Catalogue> {
         .with("raft", dstack_raft::metrics::METRICS)?
         .with("actors", dstack_actors::metrics::METRICS)?
         .with("member", dstack_member::metrics::METRICS)?
+        .with("traces", dstack_traces::METRICS)?
         .with("node", METRICS)?)
 }
 

@@ -9,12 +9,17 @@ use std::time::Instant;
 use actix::Arbiter;
 use dstack_member::Actors;
 use dstack_protocol::RootTag;
+use dstack_protocol::log::CosignedTreeHead;
 use tokio::sync::Notify;
 
+use crate::activity::Activity;
 use crate::adapters::collateral_proposer::CollateralProposer;
 use crate::adapters::trust::Trust;
+use crate::audit::files::AuditFiles;
+use crate::audit::forecast::Forecast;
 use crate::config::CollateralConfig;
 use crate::dstack::listener_status::ListenerStatus;
+use crate::limits::disk_reads::DiskReads;
 use crate::limits::rates::{AppBudget, Budget};
 use crate::limits::reads::Reads;
 
@@ -23,6 +28,7 @@ pub(crate) type Member = dstack_member::Member<dstack_raft::peers::Peers>;
 
 pub(crate) struct Services {
     pub(crate) member: Arc<Member>,
+    pub(crate) region: Option<String>,
     pub(crate) quorum: Quorum,
     pub(crate) trust: Trust,
     /// The last genesis attestation of each root, encoded.
@@ -34,6 +40,12 @@ pub(crate) struct Services {
     pub(crate) claim_budget: Budget,
     pub(crate) claims_of_apps: AppBudget,
     pub(crate) reads: Reads,
+    /// The export that downloads read.
+    pub(crate) offered_export: tokio::sync::Mutex<Option<OfferedExport>>,
+    pub(crate) disk_reads: DiskReads,
+    pub(crate) audit_files: Arc<AuditFiles>,
+    pub(crate) forecast: Arc<Forecast>,
+    pub(crate) activity: Arc<Activity>,
     /// Held while a custodian's message is proposed, so that concurrent copies of it do not reach the log.
     pub(crate) custodian_turn: tokio::sync::Mutex<()>,
     /// An operator's request to join anew after a fork.
@@ -55,6 +67,12 @@ impl Services {
             now: Arc::clone(&self.member.now),
         }
     }
+}
+
+pub(crate) struct OfferedExport {
+    pub(crate) since: Instant,
+    pub(crate) cosigned: CosignedTreeHead,
+    pub(crate) state: Arc<Vec<u8>>,
 }
 
 /// Cached result of the last quorum check. Anybody may trigger one, so a result serves all requests within a second.

@@ -6,7 +6,7 @@
 //!
 //! A node that installs a snapshot has no leaves for the entries it skipped. Segments hold no gaps, so each snapshot that leaves one
 //! begins a new run: a directory named by its first position. What lies between two runs is fetched from other nodes. Only the newest run
-//! is written; of the others at most one has open files.
+//! is written; of the others at most one has open files. Pruning removes whole runs, and whole files at the start of a run (ADR 0051).
 //! ```text
 //! entry = version(1)=1 ‖ record_len(2) ‖ record ‖ body
 //! ```
@@ -14,17 +14,20 @@
 use std::{
     collections::BTreeMap,
     io,
+    ops::Range,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use dstack_storage::{RecordKey, SegmentConfig, SegmentError, Segments};
+use dstack_storage::{RecordKey, SegmentConfig, SegmentError, Segments, segments};
 use tracing::warn;
 
 use crate::contract::LeafSink;
 use dstack_ledger::Leaf;
 
 const LEAF_VERSION: u8 = 1;
+/// Extension of the directory of a run that is being deleted.
+const PRUNED: &str = "pruned";
 /// Bytes of leaves written with one flush.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
@@ -66,6 +69,7 @@ pub struct AuditLog {
 struct Inner {
     dir: PathBuf,
     key: Option<RecordKey>,
+    segment_bytes_max: u64,
     /// By first position; the last one is written. Never empty.
     runs: BTreeMap<u64, Segments>,
     /// The older run that was read last: its files may be open.
@@ -74,6 +78,10 @@ struct Inner {
 
 fn directory(path: &Path, cause: &std::io::Error) -> AuditLogError {
     AuditLogError::Directory { path: path.display().to_string(), detail: cause.to_string() }
+}
+
+fn run_dir(dir: &Path, first: u64) -> PathBuf {
+    dir.join(format!("{first:020}"))
 }
 
 pub(crate) fn encode(leaf: &Leaf) -> Result<Vec<u8>, AuditLogError> {
@@ -99,7 +107,8 @@ pub(crate) fn decode(pos: u64, bytes: &[u8]) -> Result<Leaf, AuditLogError> {
 impl Inner {
     /// Opens or creates the run at `first`, which comes after all others.
     fn begin_run(&mut self, first: u64) -> Result<(), AuditLogError> {
-        let config = SegmentConfig { first_position: first, ..SegmentConfig::new(self.dir.join(format!("{first:020}"))) };
+        let defaults = SegmentConfig::new(run_dir(&self.dir, first));
+        let config = SegmentConfig { first_position: first, segment_bytes_max: self.segment_bytes_max, ..defaults };
         let run = Segments::open(config, self.key.as_ref())?;
         if let Some(before) = self.newest() {
             before.close_files();
@@ -128,7 +137,12 @@ impl Inner {
 impl AuditLog {
     /// Opens or creates the log in `dir`. With a `key`, the checksums of the files are keyed. After an error the node must not start.
     pub fn open(dir: impl Into<PathBuf>, key: Option<RecordKey>) -> Result<Self, AuditLogError> {
-        let dir = dir.into();
+        let SegmentConfig { dir, segment_bytes_max, .. } = SegmentConfig::new(dir);
+        Self::with_segment_size(dir, key, segment_bytes_max)
+    }
+
+    /// As [`AuditLog::open`], with the size at which a new file begins.
+    pub fn with_segment_size(dir: PathBuf, key: Option<RecordKey>, segment_bytes_max: u64) -> Result<Self, AuditLogError> {
         std::fs::create_dir_all(&dir).map_err(|cause| directory(&dir, &cause))?;
         let mut firsts = std::collections::BTreeSet::new();
         for entry in std::fs::read_dir(&dir).map_err(|cause| directory(&dir, &cause))? {
@@ -138,7 +152,7 @@ impl AuditLog {
         if firsts.is_empty() {
             firsts.insert(0);
         }
-        let mut inner = Inner { dir, key, runs: BTreeMap::new(), read: None };
+        let mut inner = Inner { dir, key, segment_bytes_max, runs: BTreeMap::new(), read: None };
         for first in firsts {
             inner.begin_run(first)?;
         }
@@ -163,6 +177,67 @@ impl AuditLog {
         entries.into_iter().map(|(pos, bytes)| decode(pos, &bytes)).collect()
     }
 
+    /// Calls `visit` for each leaf from `from` on, until it returns false or a leaf is missing. Appends go on meanwhile.
+    pub fn scan(&self, mut from: u64, mut visit: impl FnMut(Leaf) -> bool) -> Result<(), AuditLogError> {
+        loop {
+            let excerpt = self.lock().runs.range(..=from).next_back().and_then(|(_, run)| run.excerpt(from));
+            let Some(excerpt) = excerpt else { return Ok(()) };
+            let mut decoded = Ok(());
+            let goes_on = excerpt.visit(|pos, bytes| {
+                from = pos.saturating_add(1);
+                decode(pos, &bytes).map_err(|error| decoded = Err(error)).is_ok_and(&mut visit)
+            })?;
+            if !goes_on {
+                return decoded;
+            }
+        }
+    }
+
+    /// The positions that this node has: one range for each run, ascending. The last one may be empty.
+    pub fn kept(&self) -> Vec<Range<u64>> {
+        let inner = self.lock();
+        let is_newest = |first: &u64| inner.runs.last_key_value().is_some_and(|(newest, _)| newest == first);
+        let ranges = inner.runs.iter().map(|(first, run)| (first, run.first_position()..run.next_position()));
+        ranges.filter(|(first, range)| !range.is_empty() || is_newest(first)).map(|(_, range)| range).collect()
+    }
+
+    /// Total size of the segment files.
+    pub fn size_bytes(&self) -> u64 {
+        self.lock().runs.values().map(Segments::size_bytes).sum()
+    }
+
+    /// Deletes the files whose leaves all lie in `range`, except the newest file. Runs that begin before the range are not touched. After
+    /// a crash or an error the log is consistent, and the same call deletes the rest.
+    pub fn prune(&self, range: Range<u64>) -> Result<(), AuditLogError> {
+        let (dir, firsts) = {
+            let inner = self.lock();
+            (inner.dir.clone(), inner.runs.keys().copied().filter(|first| range.contains(first)).collect::<Vec<u64>>())
+        };
+        for first in firsts {
+            let (path, mut inner) = (run_dir(&dir, first), self.lock());
+            let is_newest = inner.runs.last_key_value().is_some_and(|(newest, _)| *newest == first);
+            let Some(run) = inner.runs.get_mut(&first) else { continue };
+            let is_whole = !is_newest && run.next_position() <= range.end;
+            if is_whole {
+                let renamed = std::fs::rename(&path, path.with_extension(PRUNED)).and_then(|()| std::fs::File::open(&dir)?.sync_all());
+                renamed.map_err(|cause| directory(&path, &cause))?;
+                inner.runs.remove(&first);
+            } else {
+                run.prune_before(range.end)?;
+                // Deleting takes long, so it does not hold up appends.
+                drop(inner);
+                segments::sweep(&path)?;
+            }
+        }
+        for entry in std::fs::read_dir(&dir).map_err(|cause| directory(&dir, &cause))? {
+            let path = entry.map_err(|cause| directory(&dir, &cause))?.path();
+            if path.extension().is_some_and(|extension| extension == PRUNED) {
+                std::fs::remove_dir_all(&path).map_err(|cause| directory(&path, &cause))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Stores `leaves`; see [`LeafSink::append`].
     ///
     /// # Errors
@@ -172,7 +247,9 @@ impl AuditLog {
         let Some(run) = inner.newest() else { return Ok(()) };
         let mut batch: Vec<(u64, Vec<u8>)> = Vec::new();
         let mut bytes = 0usize;
-        for leaf in leaves {
+        // A restart applies entries again whose leaves may have been pruned since.
+        let first = run.first_position();
+        for leaf in leaves.iter().filter(|leaf| leaf.pos >= first) {
             let entry = encode(leaf)?;
             bytes = bytes.saturating_add(entry.len());
             batch.push((leaf.pos, entry));
@@ -281,6 +358,39 @@ mod tests {
         read_all(&log);
         log.append(&leaves(495..497)).unwrap();
         assert_eq!(log.read_range(494, 100, 1 << 20).unwrap(), leaves(494..497));
+    }
+
+    fn scanned(log: &AuditLog, from: u64) -> Vec<u64> {
+        let mut found = Vec::new();
+        let visit = |read: Leaf| {
+            found.push(read.pos);
+            read == leaf(read.pos)
+        };
+        log.scan(from, visit).unwrap();
+        found
+    }
+
+    #[test]
+    fn pruning_takes_whole_files_of_its_range_and_a_replay_is_harmless() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || AuditLog::with_segment_size(dir.path().to_owned(), None, 4096).unwrap();
+        let log = open();
+        // Each batch fills a file. The first run belongs to an earlier lineage.
+        for batch in [0..200, 300..500, 600..800, 800..1000, 1000..1200] {
+            log.skip_to(batch.start).unwrap();
+            log.append(&leaves(batch)).unwrap();
+        }
+        assert_eq!(scanned(&log, 790), (790..1200).collect::<Vec<_>>());
+        log.prune(300..999).unwrap();
+        assert_eq!(log.kept(), [0..200, 800..1200]);
+        assert_eq!((scanned(&log, 300), scanned(&log, 799), scanned(&log, 198)), (vec![], vec![], vec![198, 199]));
+        drop(log);
+        let log = open();
+        log.append(&leaves(700..1201)).unwrap();
+        log.prune(300..5000).unwrap();
+        assert_eq!(log.kept(), [0..200, 1200..1201]);
+        let files = |path: PathBuf| std::fs::read_dir(path).unwrap().count();
+        assert_eq!((files(dir.path().to_owned()), files(run_dir(dir.path(), 600))), (2, 2), "two runs; a marker and a segment");
     }
 
     #[test]

@@ -76,7 +76,10 @@ impl HandshakeVerifier {
                 let _ = VERDICT.try_with(|slot| slot.replace(Some(verdict)));
                 Ok(())
             }
-            Err(error) => Err(Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(error))))),
+            Err(error) => {
+                self.peer_verifier.refused(&error);
+                Err(Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(error)))))
+            }
         }
     }
 

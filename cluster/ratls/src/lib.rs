@@ -43,6 +43,7 @@ pub mod prpc;
 pub mod prpc_client;
 pub mod server;
 mod tls;
+pub mod trace_context;
 mod verdict_cache;
 
 use std::sync::Arc;

@@ -30,7 +30,7 @@ use crate::hello::{ExpectedPeer, Exporters, HelloError, HelloIdentity, PeerHello
 use crate::http_client::{BodyError, read_body};
 use crate::peer_certificate::PeerRole;
 use crate::peer_verifier::{PeerVerifier, PeerVerifyError};
-use crate::{ALPN_NODE, Now, dial, metrics, tls};
+use crate::{ALPN_NODE, Now, dial, metrics, tls, trace_context};
 
 /// Configuration shared by all connections to nodes.
 #[derive(Clone)]
@@ -216,9 +216,11 @@ impl PeerClient {
         let mut connection = self.connection().await?;
         let mut may_reopen = true;
         loop {
-            let request = Request::builder()
-                .method(Method::POST)
-                .uri(format!("https://{}{path}", connection.address))
+            let mut request = Request::builder().method(Method::POST).uri(format!("https://{}{path}", connection.address));
+            if let Some(value) = trace_context::current() {
+                request = request.header(trace_context::TRACEPARENT, value);
+            }
+            let request = request
                 .body(Full::new(body.clone()))
                 .map_err(|error| PeerError::Protocol { address: connection.address, reason: error.to_string() })?;
             let failed = match connection.requests.ready().await {

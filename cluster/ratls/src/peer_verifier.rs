@@ -14,6 +14,9 @@ use crate::peer_certificate::{PeerCertificate, PeerRole};
 pub trait PeerVerifier: Send + Sync {
     /// The identity that the evidence proves, bound to the certificate's key.
     fn verify_peer(&self, certificate: &PeerCertificate<'_>) -> Result<Arc<VerifiedIdentity>, PeerVerifyError>;
+
+    /// Learns of each refused certificate, also of one that did not reach [`Self::verify_peer`]. It must not block.
+    fn refused(&self, _error: &PeerVerifyError) {}
 }
 
 /// Why a peer's certificate is refused.

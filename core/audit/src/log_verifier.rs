@@ -47,7 +47,7 @@ pub struct LogReport {
 }
 
 /// Checks a log record by record.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct LogVerifier {
     cluster_id: ClusterId,
     heads: BTreeMap<u64, Vec<CosignedTreeHead>>,
@@ -67,11 +67,12 @@ pub struct LogVerifier {
     bodies_missing: u64,
     admissions_missing: bool,
     heads_verified: u64,
-    certified_size: u64,
+    /// The largest head that was verified.
+    certified: Option<CertifiedHead>,
 }
 
 /// The batch signature that covers the following intents in legacy and env-key mode.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 enum Batch {
     Unsigned,
     /// There is a signature record, but its body was compacted.
@@ -128,7 +129,7 @@ impl LogVerifier {
             bodies_missing: 0,
             admissions_missing: false,
             heads_verified: 0,
-            certified_size: 0,
+            certified: None,
         }
     }
 
@@ -145,6 +146,36 @@ impl LogVerifier {
             genesis: Some((base.genesis.t, SignerHistory::of_lineage(&base.genesis, base.indices_used()))),
             ..Self::new(base.genesis.cluster_id(), heads)
         })
+    }
+
+    /// Adds a cosigned tree head, which is verified when the log reaches its size. It must be added before that record is pushed.
+    pub fn add_head(&mut self, cosigned: CosignedTreeHead) {
+        self.heads.entry(cosigned.head.size).or_default().push(cosigned);
+    }
+
+    /// Position of the next record.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        self.frontier.size()
+    }
+
+    /// The largest cosigned tree head that was verified so far.
+    #[must_use]
+    pub fn certified(&self) -> Option<&CertifiedHead> {
+        self.certified.as_ref()
+    }
+
+    /// Log time after the last record.
+    #[must_use]
+    pub fn log_time(&self) -> UnixMillis {
+        self.log_time
+    }
+
+    /// [`crate::founders_hash`] of the first signers. Anybody can write a log that is valid under signers of their own, so the caller must
+    /// compare it with a value from another source.
+    #[must_use]
+    pub fn founders(&self) -> Option<[u8; 32]> {
+        self.genesis.as_ref().and_then(|(_, history)| history.founders())
     }
 
     /// Verifies the next record, and its body if available.
@@ -231,7 +262,7 @@ impl LogVerifier {
             combined: self.combined,
             bodies_missing: self.bodies_missing,
             certificates: self.heads_verified,
-            certified_size: self.certified_size,
+            certified_size: self.certified.map_or(0, |certified| certified.head().size),
         })
     }
 
@@ -372,9 +403,9 @@ impl LogVerifier {
             if let Some(fork) = fork.or_else(|| Fork::with_own_log(&own, &[], &certified)) {
                 return Err(AuditError::Fork(Box::new(fork)));
             }
-            first = Some(certified);
+            first = Some(certified.clone());
             self.heads_verified += 1;
-            self.certified_size = size;
+            self.certified = Some(certified);
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Access to the inner nodes of the Merkle tree, with two implementations: in memory, and computed from leaf hashes.
 //!
-//! Never: reads a file. A store on disk implements [`MerkleNodes`], or passes its leaf hashes to [`LeafNodes`].
+//! Never: reads a file.
 
 use crate::error::AuditError;
 use crate::frontier::Frontier;
@@ -70,37 +70,5 @@ impl MerkleNodes for MemoryTree {
         let at = usize::try_from(index).ok();
         let row = self.levels.get(usize::from(level));
         row.zip(at).and_then(|(row, at)| row.get(at)).copied().ok_or(AuditError::MissingNode { level, index })
-    }
-}
-
-/// Computes every node from stored leaf hashes. It needs no node store, but a proof reads each leaf once: for rare proofs of old entries.
-pub struct LeafNodes<F> {
-    leaf: F,
-}
-
-impl<F: Fn(u64) -> Option<Hash>> LeafNodes<F> {
-    /// `leaf` returns the stored leaf hash at a position.
-    #[must_use]
-    pub fn new(leaf: F) -> Self {
-        Self { leaf }
-    }
-}
-
-impl<F: Fn(u64) -> Option<Hash>> MerkleNodes for LeafNodes<F> {
-    fn node(&self, level: u8, index: u64) -> Result<Hash, AuditError> {
-        let missing = AuditError::MissingNode { level, index };
-        let count = 1_u64.checked_shl(level.into()).ok_or_else(|| missing.clone())?;
-        let first = index.checked_mul(count).ok_or_else(|| missing.clone())?;
-        let end = first.checked_add(count).ok_or_else(|| missing.clone())?;
-        // Stack of complete subtrees. Two of equal height are joined as soon as both are there.
-        let mut stack: Vec<(u8, Hash)> = Vec::with_capacity(usize::from(level) + 1);
-        for pos in first..end {
-            let mut right = (0_u8, (self.leaf)(pos).ok_or(AuditError::MissingNode { level: 0, index: pos })?);
-            while let Some((_, left)) = stack.pop_if(|top| top.0 == right.0) {
-                right = (right.0 + 1, node_hash(&left, &right.1));
-            }
-            stack.push(right);
-        }
-        stack.pop().map(|(_, hash)| hash).ok_or(missing)
     }
 }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dstack_protocol::ceremony::{AdmitBody, Message, MessageKind};
+use dstack_protocol::codec::sha256;
 use dstack_protocol::genesis::Genesis;
 use dstack_protocol::{ClusterId, NodeIndex, Seat, Wire};
 
@@ -19,6 +20,12 @@ struct Pending {
     node_key: [u8; 32],
     host: [u8; 32],
     vouched: BTreeSet<NodeIndex>,
+}
+
+/// Identifies the first signers of a lineage by their node keys, ascending by index. All later signer sets follow from them.
+#[must_use]
+pub fn founders_hash<'a>(keys: impl IntoIterator<Item = &'a [u8; 32]>) -> [u8; 32] {
+    sha256(&[b"DKMS-V1-FOUNDERS", &keys.into_iter().flatten().copied().collect::<Vec<u8>>()])
 }
 
 /// The signer sets of a log, by `members_version`.
@@ -37,6 +44,7 @@ pub struct SignerHistory {
     /// Number of indices that earlier lineages used.
     indices_used: u16,
     next_index: u16,
+    founders: Option<[u8; 32]>,
 }
 
 impl SignerHistory {
@@ -59,6 +67,7 @@ impl SignerHistory {
             versions: Vec::new(),
             indices_used,
             next_index: indices_used.saturating_add(genesis.n).saturating_add(1),
+            founders: None,
         }
     }
 
@@ -66,6 +75,12 @@ impl SignerHistory {
     #[must_use]
     pub fn current(&self) -> Option<&SignerSet> {
         self.versions.last().map(|(_, signers)| signers)
+    }
+
+    /// [`founders_hash`] of the first signer set, once it exists.
+    #[must_use]
+    pub fn founders(&self) -> Option<[u8; 32]> {
+        self.founders
     }
 
     /// The signer set of `members_version`; `None` if that version was not in force at `size`.
@@ -164,6 +179,7 @@ impl SignerHistory {
             let version = self.versions.len() as u64;
             let signers = SignerSet::new(version, self.faulty, self.admitted.values().copied())?;
             self.versions.push((pos.saturating_add(1), signers));
+            self.founders.get_or_insert_with(|| founders_hash(self.admitted.values().map(|(_, key)| key)));
         }
         Ok(())
     }

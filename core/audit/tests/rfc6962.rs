@@ -5,7 +5,7 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use dstack_audit::{
-    AuditError, Frontier, Hash, LeafNodes, MemoryTree, consistency_proof, empty_root, inclusion_proof, leaf_hash, node_hash, root_at,
+    AuditError, Frontier, Hash, MemoryTree, consistency_proof, empty_root, inclusion_proof, leaf_hash, node_hash, root_at,
     verify_consistency, verify_inclusion,
 };
 use dstack_protocol::Wire;
@@ -145,8 +145,7 @@ fn proofs_outside_the_tree_are_refused() {
     assert_eq!(inclusion_proof(&tree, 0, 9), Err(AuditError::MissingNode { level: 0, index: 8 }));
     assert_eq!(consistency_proof(&tree, 9, 8), Err(AuditError::OutOfTree { pos: 9, size: 8 }));
     assert_eq!(verify_inclusion(&[0; 32], 0, 0, &[], &empty_root()), Err(AuditError::OutOfTree { pos: 0, size: 0 }));
-    let huge = LeafNodes::new(|_| None);
-    assert!(inclusion_proof(&huge, u64::MAX - 1, u64::MAX).is_err());
+    assert!(inclusion_proof(&tree, u64::MAX - 1, u64::MAX).is_err());
 }
 
 #[test]
@@ -229,8 +228,7 @@ proptest! {
         let root = naive_root(&all);
         prop_assert_eq!(frontier.root(), root);
         prop_assert_eq!(tree.root(), root);
-        let nodes = LeafNodes::new(|pos| all.get(pos as usize).copied());
-        prop_assert_eq!(root_at(&nodes, count as u64), Ok(root));
+        prop_assert_eq!(root_at(&tree, count as u64), Ok(root));
         let again = Frontier::from_parts(frontier.size(), frontier.peaks().to_vec()).unwrap();
         prop_assert_eq!(again, frontier);
     }
@@ -275,7 +273,10 @@ proptest! {
     ) {
         let all = leaves(new, seed);
         let old = at.index(new) + 1;
-        let nodes = LeafNodes::new(|pos| all.get(pos as usize).copied());
+        let mut nodes = MemoryTree::new();
+        for leaf in &all {
+            nodes.append(*leaf).unwrap();
+        }
         let proof = consistency_proof(&nodes, old as u64, new as u64).unwrap();
         prop_assert_eq!(&proof, &naive_subproof(old, &all, true));
         let (old_root, new_root) = (naive_root(&all[..old]), naive_root(&all));

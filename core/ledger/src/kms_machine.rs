@@ -43,6 +43,8 @@ pub struct KmsMachine {
     exportable: Option<(Head, Arc<Vec<u8>>)>,
     /// Whether a record since then would be missed after a recovery.
     has_unexported: bool,
+    /// Size of the log after the last record that a recovery would miss.
+    changed_size: u64,
 }
 
 impl KmsMachine {
@@ -60,6 +62,7 @@ impl KmsMachine {
             runs: Runs::default(),
             exportable: None,
             has_unexported: false,
+            changed_size: 0,
         }
     }
 
@@ -79,6 +82,12 @@ impl KmsMachine {
     #[must_use]
     pub fn exportable(&self) -> Option<&(Head, Arc<Vec<u8>>)> {
         self.exportable.as_ref()
+    }
+
+    /// Whether an export of this size has every change that a recovery would miss.
+    #[must_use]
+    pub fn is_export_current(&self, size: u64) -> bool {
+        size >= self.changed_size
     }
 
     /// Whether the export needs a new checkpoint.
@@ -176,7 +185,9 @@ impl KmsMachine {
                 // without end, so only one that fills a seat counts.
                 let matters = matches!(kind, RecordKind::Governance | RecordKind::Ceremony | RecordKind::Collateral)
                     || state.next_index != next_index;
-                self.has_unexported |= matters && outcome.is_ok();
+                if matters && outcome.is_ok() {
+                    (self.has_unexported, self.changed_size) = (true, state.size);
+                }
                 if is_beacon && outcome.is_ok() {
                     let pos = state.size - 1;
                     beacon::settle(state, pos, frontier(state).root());
@@ -297,6 +308,7 @@ impl Machine for KmsMachine {
             }
             self.state.as_ref().or(base).map_or(Ok(()), |own| snapshot::continues(own, next))?;
         }
+        let changed_size = state.as_ref().map_or(0, |state| state.size);
         let exportable =
             received.filter(|_| state.as_ref().is_some_and(recovery::is_exportable)).map(|head| (head, Arc::new(bytes.to_vec())));
         let at_checkpoint = state.is_some();
@@ -311,6 +323,7 @@ impl Machine for KmsMachine {
             runs: Runs::default(),
             exportable,
             has_unexported: false,
+            changed_size,
         })
     }
 

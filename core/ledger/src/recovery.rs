@@ -8,9 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dstack_audit::SignerSet;
+use dstack_audit::{SignerSet, founders_hash};
 use dstack_policy::governance as quorum;
-use dstack_protocol::codec::sha256;
 use dstack_protocol::collateral::Pin;
 use dstack_protocol::genesis::{Genesis, SeatGrant, collateral_id};
 use dstack_protocol::governance::{Action, ActionKind, Approval, Entry, Object};
@@ -25,7 +24,7 @@ use crate::leaves::{frontier, head};
 use crate::snapshot;
 use crate::view::verifies;
 
-/// Default validity of a document.
+/// Longest validity of a document.
 const VALID_MS: u64 = 7 * 86_400_000;
 
 /// Whether a cluster could be recovered from `state`. No other state is exported.
@@ -38,10 +37,9 @@ pub fn is_exportable(state: &State) -> bool {
 #[must_use]
 pub fn landmark(state: &State) -> Option<Landmark> {
     let founders = state.members.get(&0).filter(|_| !state.roots.is_empty() && state.resharing.recovering.is_none())?;
-    let keys: Vec<u8> = founders.signers.values().flatten().copied().collect();
     Some(Landmark {
         lineage: lineage(state),
-        founders: sha256(&[b"DKMS-V1-FOUNDERS", &keys]),
+        founders: founders_hash(founders.signers.values()),
         actions: state.governance.versions.values().fold(0, |sum, version| sum.saturating_add(*version)),
         size: state.size,
         log_root: frontier(state).root(),
@@ -111,6 +109,13 @@ pub fn verify_proposal(definition: &ClusterDefinition, file: &RecoveryFile) -> R
     let expected = draft(&state, &file.export, recover.made);
     if (recover.cluster_id, recover.lineage, recover.head) != (expected.cluster_id, expected.lineage, expected.head) {
         return Err("the document is not about this export".to_owned());
+    }
+    if file.last_cosigned.head != recover.last_head || recover.last_head.size < recover.head.size {
+        return Err("the last head of the old log is not the cosigned one, or precedes the export".to_owned());
+    }
+    verify_head(&state, &file.last_cosigned)?;
+    if recover.not_after > expected.not_after {
+        return Err("the document is valid for more than a week".to_owned());
     }
     if !state.packages.contains_key(&recover.package) {
         return Err(format!("the export has the packages {:?}, and the document names {}", state.packages.keys(), recover.package));

@@ -44,12 +44,14 @@ pub enum ActionKind {
     SetCustodians = 0x0e,
     /// Replace the shares of an epoch now, instead of when they are a day old.
     Refresh = 0x0f,
+    /// Let the nodes delete the audit records that the body, a [`crate::log::CosignedTreeHead`], covers (ADR 0051).
+    PruneAuditLog = 0x10,
 }
 
 enum_bytes! {
     ActionKind as "kind", else "unknown action";
     SetAppPolicy, Revoke, Unrevoke, SetOperators, GrantSeat, SetSettings, AllowNodeMeasurement, NewGeneration, DestroyGeneration,
-    Resume, SetDelegation, ForgetAppKeys, SetSeatHosts, SetCustodians, Refresh,
+    Resume, SetDelegation, ForgetAppKeys, SetSeatHosts, SetCustodians, Refresh, PruneAuditLog,
 }
 
 impl ActionKind {
@@ -83,6 +85,8 @@ pub enum Object {
     Custodians,
     /// The nodes' shares of the roots.
     Shares,
+    /// The records that the nodes keep of the audit log.
+    AuditLog,
 }
 
 impl Object {
@@ -98,6 +102,7 @@ impl Object {
             Self::Delegation => 8,
             Self::Custodians => 9,
             Self::Shares => 10,
+            Self::AuditLog => 11,
         }
     }
 
@@ -109,7 +114,7 @@ impl Object {
             Self::Measurement(bytes) => bytes.clone(),
             Self::Platform(platform) => vec![platform.byte()],
             Self::Seat(seat) => seat.0.to_be_bytes().to_vec(),
-            Self::Operators | Self::Settings | Self::Delegation | Self::Custodians | Self::Shares => Vec::new(),
+            Self::Operators | Self::Settings | Self::Delegation | Self::Custodians | Self::Shares | Self::AuditLog => Vec::new(),
             Self::Generation(generation) => generation.0.to_be_bytes().to_vec(),
         }
     }
@@ -168,6 +173,7 @@ impl Object {
             8 if id.is_empty() => Ok(Self::Delegation),
             9 if id.is_empty() => Ok(Self::Custodians),
             10 if id.is_empty() => Ok(Self::Shares),
+            11 if id.is_empty() => Ok(Self::AuditLog),
             _ => Err(bad),
         }
     }
@@ -204,7 +210,8 @@ impl Action {
         let fits = match self.kind {
             ActionKind::SetAppPolicy => matches!(self.object, Object::App(_)),
             ActionKind::Revoke | ActionKind::Unrevoke => {
-                !matches!(self.object, Object::Operators | Object::Settings | Object::Custodians | Object::Shares) && self.body.is_empty()
+                !matches!(self.object, Object::Operators | Object::Settings | Object::Custodians | Object::Shares | Object::AuditLog)
+                    && self.body.is_empty()
             }
             ActionKind::SetOperators => matches!(self.object, Object::Operators),
             ActionKind::GrantSeat => matches!(self.object, Object::Seat(_)),
@@ -220,6 +227,7 @@ impl Action {
             ActionKind::SetSeatHosts => matches!(self.object, Object::Seat(_)),
             ActionKind::SetCustodians => matches!(self.object, Object::Custodians),
             ActionKind::Refresh => matches!(self.object, Object::Shares),
+            ActionKind::PruneAuditLog => matches!(self.object, Object::AuditLog),
         };
         if fits { Ok(()) } else { Err(DecodeError::Field { field: "object", reason: "does not fit the action" }) }
     }
@@ -421,6 +429,7 @@ mod tests {
             Object::Delegation,
             Object::Custodians,
             Object::Shares,
+            Object::AuditLog,
         ];
         for object in objects {
             let name = object.path_name();

@@ -6,8 +6,8 @@
 //! | modules | contents |
 //! | --- | --- |
 //! | [`release`], [`possession`], [`intent_batch`], [`receipt`] | key release |
-//! | [`command`], [`log`], [`state`] | replicated commands, audit log, replicated state |
-//! | [`genesis`], [`ceremony`], [`hello`], [`rejoin`], [`recovery`] | cluster formation and membership |
+//! | [`command`], [`log`], [`audit`], [`state`] | replicated commands, audit log, replicated state |
+//! | [`genesis`], [`ceremony`], [`hello`], [`rejoin`], [`step_down`], [`recovery`] | cluster formation and membership |
 //! | [`governance`], [`policy`], [`adopt`], [`collateral`] | operators' actions, apps, pinned collateral |
 //! | [`authorization`] | launch tickets and root chain hash of dstack's authorities |
 //! | [`custodians`] | holders of the backup |
@@ -18,6 +18,7 @@
 #![warn(missing_docs)]
 
 pub mod adopt;
+pub mod audit;
 pub mod authorization;
 pub mod binding;
 pub mod bounded;
@@ -48,6 +49,7 @@ pub mod release;
 pub mod rpc;
 pub mod sign;
 pub mod state;
+pub mod step_down;
 
 pub use codec::{DecodeError, Wire};
 pub use ids::{AppId, ClusterId, Epoch, Generation, NodeIndex, Platform, RootTag, Seat, TcbStatus, UnixMillis};

@@ -234,6 +234,14 @@ impl AppPolicy {
         !self.any_os_image || self.ask_authority || self.platforms.iter().all(|platform| platform.measures_app())
     }
 
+    /// Reads only the name of an encoded policy, at a cost that does not grow with the policy's lists.
+    #[must_use]
+    pub fn name_in(encoded: &[u8]) -> Option<&str> {
+        let mut r = Reader::new(encoded);
+        r.label("DKMS-V1-APPPOL").and_then(|()| r.u8("version")).ok()?;
+        std::str::from_utf8(r.lp("name", 64).ok()?).ok()
+    }
+
     /// `policy_hash` of the canonical bytes.
     #[must_use]
     pub fn hash(&self) -> [u8; 32] {

@@ -96,6 +96,8 @@ pub struct RecoveryFile {
     pub signatures: BTreeMap<[u8; 32], Vec<[u8; 64]>>,
     /// The export that the document names.
     pub export: Export,
+    /// [`Recover::last_head`] with its signatures.
+    pub last_cosigned: CosignedTreeHead,
     /// The bundle that the document names; empty if it is the one in force in the export.
     pub collateral: Vec<u8>,
 }
@@ -105,6 +107,7 @@ wire_layout! {
     recover: lp4(Recover::BYTES_MAX),
     signatures,
     export: lp4(Export::BYTES_MAX),
+    last_cosigned: lp(CosignedTreeHead::BYTES_MAX),
     collateral: lp4(COLLATERAL_BYTES_MAX),
 }
 

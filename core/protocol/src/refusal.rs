@@ -186,6 +186,7 @@ codes! {
     160 GpuPolicyNotAllowed "GPU_POLICY_NOT_ALLOWED" false "the guest's boot enforced a GPU policy whose hash the app's policy lists" "boot dstack 0.6 or later with a listed `requirements.gpu_policy`, or operators add the `gpu_policy_hash` that `dstack app measure` prints";
     161 GpuNotAttested "GPU_NOT_ATTESTED" false "the guest's boot measured as many GPUs in confidential mode as the app's policy requires" "attach enough GPUs with confidential computing on and development settings off, and boot again; events of the app do not count";
     162 LaunchEpoch "LAUNCH_EPOCH" false "the launch document of an SEV-SNP guest names app epoch 0 or none" "launch the guest for app epoch 0, the only one that this cluster has";
+    170 RecordNotKept "RECORD_NOT_KEPT" false "a node proves the audit records that it has, which excludes those that were pruned or that a snapshot skipped" "ask another node, or check the archive with `dstack audit verify --archive`";
 }
 
 impl RefusalCode {

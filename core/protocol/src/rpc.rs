@@ -50,6 +50,8 @@ pub const PATH_ENV_KEY: &str = "/v1/env-key";
 pub const PATH_ENV_ATTEMPT: &str = "/v1/env-attempt";
 /// Client: an operator's request that a node which stopped on a fork joins anew. POST [`crate::rejoin::Rejoin`]. Answer: empty.
 pub const PATH_REJOIN: &str = "/v1/rejoin";
+/// Client: an operator's request that the leader hands over. POST [`crate::step_down::StepDown`]. Answer: empty, once another node leads.
+pub const PATH_STEP_DOWN: &str = "/v1/step-down";
 /// Client: a custodian's Prove, Complain or Deal. POST [`crate::ceremony::Message`]. Answer [`crate::command::CommandAnswer`]. GET returns a
 /// [`crate::state::State`] that is reduced to the rows about backup and recovery.
 pub const PATH_CUSTODIAN: &str = "/v1/custodian";
@@ -58,8 +60,16 @@ pub const PATH_LANDMARK: &str = "/v1/landmark";
 /// Client: the newest state export. GET. Answer [`crate::log::CosignedTreeHead`]. `/v1/export/{size}/{part}` returns the state with that
 /// head, in parts of [`crate::recovery::EXPORT_PART_BYTES`].
 pub const PATH_EXPORT: &str = "/v1/export";
+/// Client: `/v1/audit/records/{from}/{count}`, at most `count` records of the audit log. GET. Answer [`crate::audit::AuditPage`].
+pub const PATH_AUDIT_RECORDS: &str = "/v1/audit/records";
+/// Client: `/v1/audit/proof/{pos}`, the inclusion proof of a record. GET. Answer [`crate::audit::AuditProof`].
+pub const PATH_AUDIT_PROOF: &str = "/v1/audit/proof";
+/// Client: `/v1/audit/signers/{members_version}`, the node keys that cosign the heads of that version. GET. Answer JSON.
+pub const PATH_AUDIT_SIGNERS: &str = "/v1/audit/signers";
 /// Client: status. GET. Answer JSON.
 pub const PATH_STATUS: &str = "/v1/status";
+/// Client: the key requests that this node answered in the last hour, by app and outcome. GET, anonymous. Answer JSON.
+pub const PATH_ACTIVITY: &str = "/v1/activity";
 
 /// Node: hand a request to a holder. POST [`crate::release::Ask`]. Answer: empty.
 pub const PATH_PEER_ASK: &str = "/peer/ask";

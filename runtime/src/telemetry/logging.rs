@@ -30,21 +30,24 @@ pub enum LogFormat {
     Pretty,
 }
 
+/// A second consumer of spans, with a filter of its own.
+pub type SpanLayer = Box<dyn Layer<Registry> + Send + Sync>;
+
 /// Starts the log of a tool. `filter`: a default level and levels by target prefix, as in `info,dstack_raft=debug,openraft=warn`.
 ///
 /// # Errors
 /// [`TelemetryError::Filter`] or [`TelemetryError::AlreadyStarted`].
 pub fn init_logging(format: LogFormat, filter: &str) -> Result<(), TelemetryError> {
-    init(format, filter, std::io::stderr)
+    init(format, filter, std::io::stderr, None)
 }
 
 /// Starts the log of a service. A slow reader never blocks it: excess lines are dropped and counted
-/// (`kms_runtime_log_lines_dropped_total`). `filter` is as for [`init_logging`].
+/// (`kms_runtime_log_lines_dropped_total`). `filter` is as for [`init_logging`], and does not apply to `traces`.
 ///
 /// # Errors
 /// [`TelemetryError::Filter`], [`TelemetryError::AlreadyStarted`] or [`TelemetryError::Log`].
-pub fn init_service_logging(format: LogFormat, filter: &str) -> Result<(), TelemetryError> {
-    init(format, filter, || Line(&QUEUE))?;
+pub fn init_service_logging(format: LogFormat, filter: &str, traces: Option<SpanLayer>) -> Result<(), TelemetryError> {
+    init(format, filter, || Line(&QUEUE), traces)?;
     let failed = |error: std::io::Error| TelemetryError::Log { reason: error.to_string() };
     // The descriptor is duplicated, because a blocked write would otherwise hold the standard library's lock on standard error.
     let out = std::io::stderr().as_fd().try_clone_to_owned().map_err(failed)?;
@@ -67,7 +70,7 @@ pub fn eprint_line(line: &str) {
     }
 }
 
-fn init<W>(format: LogFormat, filter: &str, writer: W) -> Result<(), TelemetryError>
+fn init<W>(format: LogFormat, filter: &str, writer: W, traces: Option<SpanLayer>) -> Result<(), TelemetryError>
 where
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
 {
@@ -81,7 +84,8 @@ where
             fmt::layer().with_ansi(colours).with_writer(writer).boxed()
         }
     };
-    Registry::default().with(layer.with_filter(targets)).try_init().map_err(|_already| TelemetryError::AlreadyStarted { part: "logging" })
+    let layers: Vec<SpanLayer> = std::iter::once(layer.with_filter(targets).boxed()).chain(traces).collect();
+    Registry::default().with(layers).try_init().map_err(|_already| TelemetryError::AlreadyStarted { part: "logging" })
 }
 
 fn parse_filter(filter: &str) -> Result<Targets, TelemetryError> {

@@ -9,7 +9,8 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use super::frame::Checksum;
-use super::frame_reader::{FrameReader, NextFrame, io, list};
+use super::frame_reader::{FrameReader, NextFrame, io};
+use super::pruning::kept_files;
 use crate::error::SegmentError;
 use crate::sealed::RecordKey;
 
@@ -18,6 +19,8 @@ use crate::sealed::RecordKey;
 pub struct SegmentReader {
     with: Checksum,
     files: VecDeque<PathBuf>,
+    /// Position before which the directory was pruned.
+    pruned: u64,
     current: Option<(File, FrameReader)>,
     /// Next position and last checksum after the last complete file; `None` before the first.
     link: Option<(u64, [u8; 32])>,
@@ -30,11 +33,13 @@ impl SegmentReader {
     /// Opens `dir` for reading. `key` is needed if the files were written with one.
     ///
     /// # Errors
-    /// [`SegmentError::Io`]. Other errors are returned by the iterator.
+    /// [`SegmentError::Io`], [`SegmentError::MissingSegment`]. Other errors are returned by the iterator.
     pub fn open(dir: &Path, key: Option<&RecordKey>) -> Result<Self, SegmentError> {
+        let (pruned, files) = kept_files(dir)?;
         Ok(Self {
             with: Checksum::new(key),
-            files: list(dir)?.into(),
+            files: files.into(),
+            pruned,
             current: None,
             link: None,
             ready: VecDeque::new(),
@@ -88,7 +93,7 @@ impl SegmentReader {
                 detail: "file header is cut, though a segment follows",
             }),
             Some((frames, header)) => {
-                super::check_link(self.link, &header, &frames)?;
+                super::check_link(self.link, self.pruned, &header, &frames)?;
                 self.current = Some((file, frames));
                 Ok(())
             }

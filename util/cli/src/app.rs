@@ -1,7 +1,11 @@
-//! `dstack app measure`: compose hash and app id.
+//! `dstack app`, and its command `measure`: compose hash and app id.
 //!
 //! Owns: writing app-compose.json by dstack's convention (sorted keys, compact, unescaped UTF-8).
 //! Never: hashes anything but the exact bytes that are deployed.
+
+pub(crate) mod activity;
+mod list;
+mod show;
 
 use std::path::{Path, PathBuf};
 
@@ -22,9 +26,15 @@ pub(crate) enum Command {
     /// Compute the compose hash and the app id of an app.
     #[command(after_help = HELP)]
     Measure(Measure),
+    /// List the registered apps, with their releases and refusals of the last hour.
+    #[command(after_help = list::HELP)]
+    List(list::Arguments),
+    /// Show an app's policy, its pending changes, and why its guests were refused.
+    #[command(after_help = show::HELP)]
+    Show(show::Arguments),
 }
 
-const HELP: &str = "Given a docker-compose YAML file, this writes app-compose.json next to it or to --out (sorted keys, compact,
+const HELP: &str = "Given a docker-compose YAML file, this writes app-compose.json to the current folder or to --out (sorted keys, compact,
 manifest_version 2). Given an app-compose.json, it hashes the bytes unchanged. app_id is the first 20 bytes of
 the compose hash.
 
@@ -120,7 +130,11 @@ impl KeyProvider {
 const FILE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 pub(crate) fn run(command: Command) -> CommandResult {
-    let Command::Measure(measure) = command;
+    let measure = match command {
+        Command::Measure(measure) => measure,
+        Command::List(arguments) => return list::run(&arguments),
+        Command::Show(arguments) => return show::run(&arguments),
+    };
     let bytes = files::read(&measure.file, FILE_BYTES_MAX)?;
     // JSON is valid YAML, so JSON is tried first unless the file has a YAML extension.
     let named_yaml = measure.file.extension().is_some_and(|extension| extension == "yml" || extension == "yaml");
@@ -138,7 +152,7 @@ pub(crate) fn run(command: Command) -> CommandResult {
         }
         None => {
             let composed = compose(&measure, &bytes)?;
-            let out = measure.out.clone().unwrap_or_else(|| measure.file.with_file_name("app-compose.json"));
+            let out = measure.out.clone().unwrap_or_else(|| PathBuf::from("app-compose.json"));
             let report = report(&composed, &out, measure.json)?;
             let same = std::fs::read(&out).is_ok_and(|old| old == composed);
             if measure.force {
@@ -158,7 +172,11 @@ fn report(bytes: &[u8], path: &Path, as_json: bool) -> CommandResult {
     let app_id: String = compose_hash.chars().take(40).collect();
     let mut fields = vec![("app_compose", path.display().to_string()), ("compose_hash", compose_hash), ("app_id", app_id)];
     let document: Value = serde_json::from_slice(bytes).map_err(|error| not_a_compose(path, &error.to_string()))?;
-    if let Some(policy) = document.pointer("/requirements/gpu_policy") {
+    // Only a warning, because dstack's own guests know other members, and ignore unknown ones.
+    if let Some(Err(error)) = document.as_object().map(dstack_env::members::require_known) {
+        eprintln!("warning: `dstack-util setup` will refuse to boot this file: {error}");
+    }
+    if let Some(policy) = document.pointer("/requirements/gpu_policy").filter(|policy| !policy.is_null()) {
         let hash = gpu_policy::hash(policy)?;
         fields.extend([("gpu_policy_hash", hex::encode(hash)), ("gpu_policy", gpu_policy::effect(&hash))]);
     }

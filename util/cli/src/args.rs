@@ -38,6 +38,13 @@ pub(crate) fn hex_bytes(text: &str) -> Result<Vec<u8>, String> {
     }
 }
 
+/// `host:port` or `https://host:port`.
+pub(crate) fn address(text: &str) -> Result<String, String> {
+    let address = text.strip_prefix("https://").unwrap_or(text).trim_end_matches('/');
+    let fits = address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
+    if fits { Ok(address.to_owned()) } else { Err(format!("want host:port, got {text}")) }
+}
+
 pub(crate) fn platform(text: &str) -> Result<Platform, String> {
     Platform::from_name(text).ok_or_else(|| format!("want one of {}", Platform::ALL.map(Platform::name).join(", ")))
 }

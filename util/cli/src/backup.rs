@@ -16,6 +16,7 @@ use dstack_protocol::rpc::PATH_EXPORT;
 use dstack_protocol::state::{STATE_BYTES_MAX, State};
 
 use crate::cluster::ClusterFolder;
+use crate::context::GenesisArgument;
 use crate::failure::{CommandResult, Failure};
 use crate::nodes::{CallError, NodeArguments, Nodes, PAUSE, block_on};
 use crate::policy::description::utc;
@@ -53,9 +54,8 @@ pub(crate) struct Pull {
 
 #[derive(Args)]
 pub(crate) struct Verify {
-    /// Your genesis folder.
-    #[arg(long)]
-    genesis: PathBuf,
+    #[command(flatten)]
+    genesis: GenesisArgument,
     /// A node's data folder, or the folder of `backup pull`.
     #[arg(long)]
     data: PathBuf,

@@ -4,13 +4,13 @@
 //! Never: decides what may be pinned (the log does); uses a file before the vendor's signatures are verified.
 //! Source: ADR 0010.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Subcommand;
-use dstack_attest::{CollateralBundle, TdxCollateral, X509Pool};
+use dstack_attest::{CollateralBundle, TdxCollateral, TrustRoots, X509Pool};
 use dstack_collateral::{EndorsementKey, Endpoint, FetchError, Http, Intel, Kds, LinkHosts, follow, merge, read_folder, refresh};
 use dstack_protocol::collateral::Pin;
 use dstack_protocol::limits::COLLATERAL_BYTES_MAX;
@@ -19,11 +19,13 @@ use dstack_protocol::{RefusalCode, UnixMillis, rpc::PATH_COLLATERAL};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 
 use crate::args;
-use crate::cluster::{ClusterFolder, current_collateral};
+use crate::cluster::{ClusterFolder, current_collateral, with_root};
+use crate::context::GenesisArgument;
 use crate::failure::{CommandResult, Failure};
 use crate::files;
 use crate::nodes::{NodeArguments, Nodes, block_on};
 use crate::operator::{OperatorKey, Yes, consent};
+use crate::waiting::Waiting;
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
@@ -38,7 +40,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         nodes: NodeArguments,
         /// Key file of a current operator.
-        #[arg(long)]
+        #[arg(long, env = crate::context::KEY_VARIABLE, hide_env_values = true)]
         key: PathBuf,
         /// How long to keep retrying.
         #[arg(long, default_value = "60s", value_parser = args::duration)]
@@ -58,34 +60,50 @@ pub(crate) enum Command {
     Check {
         /// Folder with the collateral files.
         dir: PathBuf,
-        /// Genesis folder written by `cluster plan`.
-        #[arg(long)]
-        genesis: PathBuf,
+        #[command(flatten)]
+        genesis: GenesisArgument,
     },
     /// Fetch and verify collateral for the cluster's platforms, and write it for `import`.
     Fetch {
-        /// Genesis folder written by `cluster plan`.
-        #[arg(long)]
-        genesis: PathBuf,
-        /// Folder to write bundle.json to; created if missing.
-        #[arg(long)]
-        out: PathBuf,
-        /// Base address of Intel's service or of a cache; several are tried in order.
-        #[arg(long = "intel", default_value = "https://api.trustedservices.intel.com")]
-        intel: Vec<String>,
-        /// Base address of AMD's key distribution service.
-        #[arg(long, default_value = "https://kdsintf.amd.com")]
-        amd: String,
-        /// AMD product, such as Milan or Genoa, whose chain and revocation list to fetch; may be repeated.
-        #[arg(long = "amd-product")]
-        products: Vec<String>,
-        /// Folder with certificates; the issuers and revocation lists that they point to are fetched.
-        #[arg(long)]
-        follow: Option<PathBuf>,
-        /// FMSPC of a further platform to fetch, 12 hex digits.
-        #[arg(long = "fmspc", value_parser = fmspc)]
-        more: Vec<[u8; 6]>,
+        #[command(flatten)]
+        genesis: GenesisArgument,
+        #[command(flatten)]
+        sources: Sources,
     },
+    /// Fetch and verify the first collateral of a cluster that is not planned yet. The plan names the file.
+    ///
+    /// `dstack evidence show` prints the FMSPC of a TDX machine.
+    #[command(group = clap::ArgGroup::new("platforms").args(["more", "products", "follow"]).required(true).multiple(true))]
+    First {
+        #[command(flatten)]
+        sources: Sources,
+        /// Also trust this software root, DER; only for tests.
+        #[arg(long = "software-root")]
+        software_roots: Vec<PathBuf>,
+    },
+}
+
+/// What to fetch, from where, and where to write it.
+#[derive(clap::Args)]
+pub(crate) struct Sources {
+    /// Folder to write bundle.json to; created if missing.
+    #[arg(long)]
+    out: PathBuf,
+    /// Base address of Intel's service or of a cache; several are tried in order.
+    #[arg(long = "intel", default_value = "https://api.trustedservices.intel.com")]
+    intel: Vec<String>,
+    /// Base address of AMD's key distribution service.
+    #[arg(long, default_value = "https://kdsintf.amd.com")]
+    amd: String,
+    /// AMD product, such as Milan or Genoa, whose chain and revocation list to fetch; may be repeated.
+    #[arg(long = "amd-product")]
+    products: Vec<String>,
+    /// Folder with certificates; the issuers and revocation lists that they point to are fetched.
+    #[arg(long)]
+    follow: Option<PathBuf>,
+    /// FMSPC of a TDX platform to fetch beside those of the cluster, 12 hex digits.
+    #[arg(long = "fmspc", value_parser = fmspc)]
+    more: Vec<[u8; 6]>,
 }
 
 fn fmspc(text: &str) -> Result<[u8; 6], String> {
@@ -99,9 +117,10 @@ pub(crate) fn run(command: Command) -> CommandResult {
         Command::Import { dir, nodes, key, timeout, dry_run, yes } => import(&dir, &nodes, &key, timeout, dry_run, yes),
         Command::Show { nodes } => show(&nodes),
         Command::Check { dir, genesis } => check(&dir, &genesis),
-        Command::Fetch { genesis, out, intel, amd, products, follow, more } => {
-            let others = OtherPlatforms { amd, products, follow };
-            fetch(&genesis, &out, &intel, &others, more.into_iter().collect())
+        Command::Fetch { genesis, sources } => genesis.folder().and_then(|folder| fetch(&folder.collateral, &folder.roots, &sources)),
+        Command::First { sources, software_roots } => {
+            let roots = software_roots.iter().try_fold(TrustRoots::production(), |roots, path| with_root(roots, path))?;
+            fetch(&CollateralBundle::empty(), &roots, &sources)
         }
     }
 }
@@ -147,14 +166,8 @@ fn check(dir: &Path, genesis: &Path) -> CommandResult {
     Ok(described(&own))
 }
 
-/// Fetch options for platforms other than TDX.
-struct OtherPlatforms {
-    amd: String,
-    products: Vec<String>,
-    follow: Option<PathBuf>,
-}
-
-impl OtherPlatforms {
+impl Sources {
+    /// Fetches what platforms other than TDX need.
     fn pool(&self, failures: &mut Vec<FetchError>) -> Result<X509Pool, Failure> {
         let mut certificates = Vec::new();
         let mut crls = Vec::new();
@@ -179,16 +192,18 @@ impl OtherPlatforms {
     }
 }
 
-fn fetch(genesis: &Path, out: &Path, intel: &[String], others: &OtherPlatforms, more: BTreeSet<[u8; 6]>) -> CommandResult {
-    let folder = ClusterFolder::load(genesis)?;
+fn fetch(current: &CollateralBundle, roots: &TrustRoots, sources: &Sources) -> CommandResult {
+    let Sources { out, intel, more, .. } = sources;
     let wrong = |error: FetchError| Failure::usage(error.to_string(), "give https://host[:port]");
     let endpoints = intel.iter().map(|url| Endpoint::parse(url).map(|endpoint| Intel::new(Http::default(), endpoint)));
     let endpoints = endpoints.collect::<Result<Vec<_>, _>>().map_err(wrong)?;
-    let refreshed = refresh(&folder.collateral, &more, &endpoints, &folder.roots, now());
+    let mut waiting = Waiting::new();
+    waiting.on(format!("collateral from {}", intel.join(", ")));
+    let refreshed = refresh(current, &more.iter().copied().collect(), &endpoints, roots, now());
     let mut refreshed = refreshed.map_err(|error| Failure::unable(error.to_string(), "drop platforms that are not used"))?;
-    let pool = others.pool(&mut refreshed.failures)?;
+    let pool = sources.pool(&mut refreshed.failures)?;
     if !pool.is_empty() {
-        let base = refreshed.bundle.as_ref().unwrap_or(&folder.collateral);
+        let base = refreshed.bundle.as_ref().unwrap_or(current);
         let merged = merge(base, BTreeMap::new(), &pool, now()).map_err(|error| Failure::wrong(error.to_string(), FETCH_AGAIN))?;
         refreshed.bundle = Some(merged);
     }

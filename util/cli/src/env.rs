@@ -14,6 +14,7 @@ use dstack_protocol::env::EnvAttempt;
 use dstack_protocol::rpc::{PATH_ENV_ATTEMPT, PATH_ENV_KEY};
 use dstack_protocol::sign::SignObject;
 use dstack_protocol::{AppId, Generation, RefusalCode, RootTag, Wire as _};
+use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_secret::SecretBytes;
 use serde_json::{Value, json};
 
@@ -95,7 +96,7 @@ pub(crate) struct Retry {
     #[arg(value_parser = args::app_id)]
     app_id: AppId,
     /// Operator's key file.
-    #[arg(long)]
+    #[arg(long, env = crate::context::KEY_VARIABLE, hide_env_values = true)]
     key: PathBuf,
     /// How long to wait for the key, such as 90s [default: do not wait]
     #[arg(long, value_parser = args::duration)]
@@ -148,7 +149,7 @@ fn seal(arguments: &Seal) -> CommandResult {
     let nodes = Nodes::new(nodes)?;
     block_on(async {
         let row = row_when(&nodes, app_id, |row| row.sealing_key().is_some()).await?;
-        let key = verified_sealing_key(&row, &identity(&nodes, pin.as_deref()).await?, app_id)?;
+        let key = verified_sealing_key(&row, &identity(&nodes, pin.as_deref()).await?, app_id, SystemClock::new().now().0 / 1000)?;
         let file = sealed::seal(&key, Epochs::default(), &text).map_err(|error| Failure::wrong(error.to_string(), "seal fewer bytes"))?;
         if *force { files::replace_atomically(out, &file) } else { files::write_new(out, &file) }?;
         Ok(format!("sealed_env={}\nvariables={}\npublic_key={}\n", out.display(), environment.len(), hex::encode(key)))
@@ -162,6 +163,14 @@ struct Row {
     open: bool,
     public_key: Option<[u8; 32]>,
     signature: Option<Vec<u8>>,
+}
+
+/// Ignores the signatures, which each node obtains at another time.
+impl PartialEq for Row {
+    fn eq(&self, other: &Self) -> bool {
+        let is_same_sealing_key = self.whole.get("sealed_public_key") == other.whole.get("sealed_public_key");
+        (self.attempt, self.open, self.public_key) == (other.attempt, other.open, other.public_key) && is_same_sealing_key
+    }
 }
 
 impl Row {
@@ -201,10 +210,9 @@ impl Row {
     }
 }
 
+/// The row on which `t` nodes agree. One alone could replay the signature of a key that `policy forget-keys` has replaced.
 async fn row(nodes: &Nodes, app_id: &AppId) -> Result<Row, Failure> {
-    let answer = nodes.get_any(&format!("{PATH_ENV_KEY}/{app_id}"), COMMAND_TIMEOUT).await.map_err(|error| error.failure())?;
-    Row::read(&answer.body)
-        .ok_or_else(|| Failure::unable("the node answered something else than an env key", "use a `dstack` of the cluster's version"))
+    nodes.agreed(&format!("{PATH_ENV_KEY}/{app_id}"), COMMAND_TIMEOUT, Row::read).await.map_err(|error| error.failure())
 }
 
 /// As [`row`], but waits for the signature, which a new key gets within seconds.
@@ -247,9 +255,13 @@ fn verified(row: &Row, identity: &[u8], app_id: &AppId) -> Result<String, Failur
     require_signed(&object, signature, identity).map(|()| hex::encode(envpub))
 }
 
-/// As [`verified`], for the key of `.sealed-env`. The age of the signature does not matter, since a cluster never replaces this key.
-fn verified_sealing_key(row: &Row, identity: &[u8], app_id: &AppId) -> Result<[u8; 32], Failure> {
+/// As [`verified`], for the key of `.sealed-env`. The signature may be 300 s old, or 60 s ahead (dstack/0.6.7.md §7).
+fn verified_sealing_key(row: &Row, identity: &[u8], app_id: &AppId, now_s: u64) -> Result<[u8; 32], Failure> {
     let (envpub, timestamp_s, signature) = row.sealing_key().ok_or_else(unsigned)?;
+    if !(now_s.saturating_sub(300)..=now_s.saturating_add(60)).contains(&timestamp_s) {
+        let what = format!("the signature of the env key is dated {timestamp_s}, and this machine's clock shows {now_s} (unix seconds)");
+        return Err(Failure::wrong(what, "check this clock, and CLOCK in `dstack cluster status`"));
+    }
     let object = SignObject::SealedEnvKeyAt { generation: Generation(0), app_id: *app_id, envpub, timestamp_s };
     require_signed(&object, &signature, identity).map(|()| envpub)
 }
@@ -372,10 +384,12 @@ mod tests {
         let object = SignObject::SealedEnvKeyAt { generation: Generation(0), app_id: APP, envpub: ENVPUB, timestamp_s: 60 };
         let (signed, recid) = identity.sign_prehash_recoverable(&object.identity_digest().unwrap());
         let signed = hex::encode([signed.to_bytes().as_slice(), &[recid.to_byte()]].concat());
-        let judge = |key: [u8; 32], signature: &str, app_id: AppId| {
+        let judge_at = |key: [u8; 32], signature: &str, app_id: AppId, now_s| {
             let whole = json!({ "sealed_public_key": hex::encode(key), "sealed_timestamp": 60, "sealed_signature": signature });
-            verified_sealing_key(&Row { whole, ..reported(None, None) }, &public(&identity), &app_id)
+            verified_sealing_key(&Row { whole, ..reported(None, None) }, &public(&identity), &app_id, now_s)
         };
+        let judge = |key, signature: &str, app_id| judge_at(key, signature, app_id, 360);
+        assert!(judge_at(ENVPUB, &signed, APP, 361).is_err(), "a replay");
         assert_eq!(judge(ENVPUB, &signed, APP), Ok(ENVPUB));
         assert!(judge([8; 32], &signed, APP).is_err() && judge(ENVPUB, &signed, AppId([4; 20])).is_err());
         assert!(judge(ENVPUB, &signature(&identity, APP, ENVPUB), APP).is_err(), "a signature for the other format");

@@ -57,6 +57,14 @@ impl Failure {
         self
     }
 
+    pub(crate) fn what(&self) -> &str {
+        &self.what
+    }
+
+    pub(crate) fn hint(&self) -> &str {
+        &self.hint
+    }
+
     /// Text for stdout despite the failure.
     pub(crate) fn stdout(&self) -> &str {
         &self.stdout

@@ -23,7 +23,7 @@ pub(crate) fn hash(policy: &Value) -> Result<[u8; 32], Failure> {
     let members: BTreeMap<&String, &Value> = policy.as_object().ok_or_else(|| wrong("not a JSON object"))?.iter().collect();
     for (name, value) in &members {
         match (name.as_str(), value) {
-            ("attest_gpu" | "allow_devtools" | "allow_debug" | "allow_insecure_boot", Value::Bool(_))
+            ("attest_gpu" | "allow_devtools" | "allow_debug" | "allow_insecure_boot", Value::Bool(_) | Value::Null)
             | ("rego", Value::String(_) | Value::Null) => {}
             _ => return Err(wrong(&format!("member {name:?} is unknown or of another type"))),
         }

@@ -13,7 +13,10 @@ mod audit;
 mod backup;
 mod cluster;
 mod collateral;
+mod console;
+mod context;
 mod custodian;
+mod dev;
 mod env;
 mod env_file;
 mod evidence;
@@ -27,12 +30,14 @@ mod operator;
 mod policy;
 mod recover;
 mod rehearsal;
+mod table;
+mod version;
 mod waiting;
 
 use std::io::Write as _;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use dstack_protocol::printable;
 
 use crate::failure::CommandResult;
@@ -48,9 +53,14 @@ const EXIT_CODES: &str = "Exit codes: 0 success; 1 verification failed or reques
 
 #[derive(Subcommand)]
 enum Command {
+    /// Run a throw-away cluster with an app and its agent on software TEEs, for development and CI.
+    Dev(dev::Arguments),
     /// Plan, form and monitor a cluster.
     #[command(subcommand)]
     Cluster(cluster::Command),
+    /// Show the cluster, its apps, pending changes and the audit log in a browser.
+    #[command(after_help = console::HELP)]
+    Console(console::Arguments),
     /// Manage operator keys.
     #[command(subcommand)]
     Operator(operator::Command),
@@ -63,7 +73,7 @@ enum Command {
     /// Seal an app's environment, and manage the public key that it is encrypted to.
     #[command(subcommand)]
     Env(env::Command),
-    /// Measure an app.
+    /// Measure, list and inspect apps.
     #[command(subcommand)]
     App(app::Command),
     /// Verify and inspect attestation evidence.
@@ -78,18 +88,28 @@ enum Command {
     /// Bring back a cluster that has lost too many nodes.
     #[command(subcommand)]
     Recover(recover::Command),
-    /// Verify a node's audit log.
+    /// Archive, verify and prune the audit log.
     #[command(subcommand)]
     Audit(audit::Command),
     /// Explain a refusal code and its remedy.
     Explain(explain::Arguments),
+    /// Remember a cluster and your key, so that commands need no --genesis and --key.
+    #[command(subcommand, after_help = context::HELP)]
+    Context(context::Command),
+    /// Print the version of this tool and of every node.
+    Version(version::Arguments),
+    /// Print a shell's completion script.
+    #[command(after_help = "Example: source <(dstack completion bash)")]
+    Completion { shell: clap_complete::Shell },
 }
 
 /// Runs the command line, prints the result and returns the exit code.
 #[must_use]
 pub fn run() -> ExitCode {
-    let arguments = Arguments::parse();
-    let (text, code) = match dispatch(arguments) {
+    dstack_runtime::command_line::write_manual_if_asked(Arguments::command());
+    let arguments = context::matches(Arguments::command());
+    let arguments = arguments.map(|matches| Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()));
+    let (text, code) = match arguments.and_then(dispatch) {
         Ok(text) => (text, ExitCode::SUCCESS),
         Err(failure) => {
             let _ = failure.report(&mut std::io::stderr().lock());
@@ -107,6 +127,8 @@ pub fn run() -> ExitCode {
 fn dispatch(arguments: Arguments) -> CommandResult {
     match arguments.command {
         Command::Cluster(command) => cluster::run(command),
+        Command::Dev(arguments) => dev::run(&arguments),
+        Command::Console(arguments) => console::run(&arguments),
         Command::Operator(command) => operator::run(command),
         Command::Custodian(command) => custodian::run(command),
         Command::Policy(command) => policy::run(command),
@@ -118,6 +140,14 @@ fn dispatch(arguments: Arguments) -> CommandResult {
         Command::Recover(command) => recover::run(command),
         Command::Audit(command) => audit::run(command),
         Command::Explain(arguments) => explain::run(&arguments),
+        Command::Context(command) => context::run(command),
+        Command::Version(arguments) => version::run(arguments),
+        Command::Completion { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Arguments::command(), "dstack", &mut script);
+            // Output is escaped, and the script may be indented with tabs.
+            Ok(String::from_utf8_lossy(&script).replace('\t', "    "))
+        }
     }
 }
 

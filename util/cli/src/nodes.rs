@@ -17,11 +17,14 @@ use dstack_protocol::{Refusal, RefusalCode, TcbStatus, Wire};
 use dstack_ratls::client::{ClientConnection, ClientDialer, ClientRequest};
 use dstack_ratls::{AttestVerifier, PeerError};
 use dstack_runtime::clock::{Clock as _, SystemClock};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 
 use crate::args;
 use crate::cluster::ClusterFolder;
+use crate::context::GenesisArgument;
 use crate::failure::Failure;
-use crate::waiting::Waiting;
+use crate::waiting::{Waiting, if_slow};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most resolved addresses of one host that are tried.
@@ -32,33 +35,34 @@ pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause between two rounds over all nodes.
 pub(crate) const PAUSE: Duration = Duration::from_millis(500);
 
+const TCB_HEADING: &str = "Verification of nodes";
+
 /// The cluster and the addresses of its nodes.
 #[derive(clap::Args, Debug, Clone)]
 pub(crate) struct NodeArguments {
-    /// Genesis folder written by `cluster plan` or `recover plan`.
-    #[arg(long)]
-    pub(crate) genesis: std::path::PathBuf,
+    #[command(flatten)]
+    pub(crate) genesis: GenesisArgument,
     /// Address of a node, host:port or https://host:port; may be repeated [default: the addresses in the genesis document]
-    #[arg(long = "node", value_parser = address)]
+    #[arg(long = "node", value_parser = args::address)]
     pub(crate) nodes: Vec<String>,
     #[command(flatten)]
-    tcb: NodeTcb,
+    pub(crate) tcb: NodeTcb,
 }
 
 /// TCB policy for nodes. The options have the same names and meanings as in the nodes' configuration.
 #[derive(clap::Args, Debug, Clone, Default)]
 pub(crate) struct NodeTcb {
     /// TCB statuses that nodes may have [default: UpToDate only]
-    #[arg(long = "node-tcb-allowed", value_delimiter = ',', value_parser = args::tcb_status)]
+    #[arg(long = "node-tcb-allowed", value_delimiter = ',', value_parser = args::tcb_status, help_heading = TCB_HEADING)]
     allowed: Vec<TcbStatus>,
     /// How long a node may be out of date after a TCB recovery, such as 30d [default: no grace period]
-    #[arg(long = "node-tcb-grace", value_parser = args::duration)]
+    #[arg(long = "node-tcb-grace", value_parser = args::duration, help_heading = TCB_HEADING)]
     grace: Option<Duration>,
     /// Accept SEV-SNP nodes whose reports are signed by a cloud provider's key (VLEK).
-    #[arg(long = "node-accept-vlek")]
+    #[arg(long = "node-accept-vlek", help_heading = TCB_HEADING)]
     node_accept_vlek: bool,
     /// Accept nodes whose AMD or Google certificate chains lack the revocation lists that they name.
-    #[arg(long = "node-accept-missing-crl")]
+    #[arg(long = "node-accept-missing-crl", help_heading = TCB_HEADING)]
     node_accept_missing_crl: bool,
 }
 
@@ -70,12 +74,6 @@ impl NodeTcb {
         let policy = if self.node_accept_vlek { policy.accepting_vlek() } else { policy };
         if self.node_accept_missing_crl { policy.accepting_missing_crl() } else { policy }
     }
-}
-
-fn address(text: &str) -> Result<String, String> {
-    let address = text.strip_prefix("https://").unwrap_or(text).trim_end_matches('/');
-    let fits = address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
-    if fits { Ok(address.to_owned()) } else { Err(format!("want host:port, got {text}")) }
 }
 
 /// Failure of a call to one node.
@@ -147,7 +145,7 @@ pub(crate) struct Nodes {
 
 impl Nodes {
     pub(crate) fn new(arguments: &NodeArguments) -> Result<Self, Failure> {
-        Self::of(ClusterFolder::load(&arguments.genesis)?, arguments)
+        Self::of(arguments.genesis.folder()?, arguments)
     }
 
     /// As [`Self::new`], with a folder that is already loaded.
@@ -203,7 +201,7 @@ impl Nodes {
     }
 
     async fn call(&self, address: &str, method: &str, path: &str, body: Vec<u8>) -> Result<Answer, CallError> {
-        let connection = self.connect(address).await?;
+        let connection = if_slow(format!("a connection to {address}"), self.connect(address)).await?;
         let content_type = if body.is_empty() { "" } else { MEDIA_TYPE };
         let method = method.parse().map_err(|_| CallError::Answer { address: address.to_owned(), what: "no such method".to_owned() })?;
         let request = ClientRequest {
@@ -215,7 +213,7 @@ impl Nodes {
             answer_bytes_max: FRAME_BYTES_MAX,
             timeout: REQUEST_TIMEOUT,
         };
-        let (status, body) = connection.request(request).await?;
+        let (status, body) = if_slow(format!("{address} to answer"), connection.request(request)).await?;
         if status == 200 {
             return Ok(Answer { body: body.to_vec(), identity: Arc::clone(connection.identity()) });
         }
@@ -225,16 +223,29 @@ impl Nodes {
         }
     }
 
-    /// Tries the nodes in turn until one answers, and repeats while failures are transient.
+    /// Asks all nodes at once, so that a silent one delays nothing, and yields the answers as they come.
+    pub(crate) fn get_each(&self, path: &str) -> FuturesUnordered<impl Future<Output = (&String, Result<Answer, CallError>)>> {
+        self.addresses.iter().map(move |address| async move { (address, self.get(address, path).await) }).collect()
+    }
+
+    /// The addresses, those first that have answered this command.
+    fn responsive_first(&self) -> Vec<&String> {
+        let mut addresses: Vec<&String> = self.addresses.iter().collect();
+        addresses.sort_by_key(|address| !self.machines().contains_key(*address));
+        addresses
+    }
+
+    /// The first answer of any node; repeats while failures are transient.
     pub(crate) async fn get_any(&self, path: &str, timeout: Duration) -> Result<Answer, CallError> {
         let until = tokio::time::Instant::now() + timeout;
         let mut waiting = Waiting::new();
         loop {
-            let mut last = None;
-            for address in &self.addresses {
-                match self.get(address, path).await {
+            let (mut answers, mut last) = (self.get_each(path), None::<CallError>);
+            while let Some((_, answer)) = answers.next().await {
+                match answer {
                     Ok(answer) => return Ok(answer),
-                    Err(error) if !error.is_transient() && matches!(error, CallError::Refused(_)) => return Err(error),
+                    // A final refusal says more than a node that is down.
+                    Err(_) if matches!(&last, Some(error @ CallError::Refused(_)) if !error.is_transient()) => {}
                     Err(error) => last = Some(error),
                 }
             }
@@ -242,7 +253,7 @@ impl Nodes {
             if !error.is_transient() || tokio::time::Instant::now() >= until {
                 return Err(error);
             }
-            waiting.on("a node to answer");
+            waiting.on(format!("a node to answer; {error}"));
             tokio::time::sleep(PAUSE).await;
         }
     }
@@ -263,10 +274,10 @@ impl Nodes {
         let mut waiting = Waiting::new();
         loop {
             let (mut reports, mut refused, mut last) = (Tally::default(), Tally::default(), None);
-            let mut counted = BTreeSet::new();
-            for address in &self.addresses {
+            let (mut answers, mut counted) = (self.get_each(path), BTreeSet::new());
+            while let Some((address, answer)) = answers.next().await {
                 let other = |what: &str| CallError::Answer { address: address.clone(), what: what.to_owned() };
-                match self.get(address, path).await {
+                match answer {
                     Ok(_) | Err(CallError::Refused(_)) if !self.count_once(address, &mut counted) => {
                         last.get_or_insert_with(|| other("the node that answers at another address too"));
                     }
@@ -288,10 +299,11 @@ impl Nodes {
                     Err(error) => last = Some(error),
                 }
             }
+            let error = last.unwrap_or(CallError::Resolve { address: "-".to_owned(), reason: "no node is named".to_owned() });
             if tokio::time::Instant::now() >= until {
-                return Err(last.unwrap_or(CallError::Resolve { address: "-".to_owned(), reason: "no node is named".to_owned() }));
+                return Err(error);
             }
-            waiting.on(format!("{} nodes to agree", self.enough()));
+            waiting.on(format!("{} nodes to agree; {error}", self.enough()));
             tokio::time::sleep(PAUSE).await;
         }
     }
@@ -318,7 +330,7 @@ impl Nodes {
         let (mut counted, mut waiting) = (BTreeSet::new(), Waiting::new());
         loop {
             let mut last = None;
-            for address in &self.addresses {
+            for address in self.responsive_first() {
                 let called = self.call(address, "POST", path, body.to_vec()).await;
                 let answered = matches!(&called, Ok(_) | Err(CallError::Refused(_)));
                 if answered && self.machines().get(address).is_some_and(|machine| counted.contains(machine)) {
@@ -350,7 +362,7 @@ impl Nodes {
                 let refusal = verdicts.refusals.into_iter().next();
                 return Err(refusal.or(last).unwrap_or_else(|| Failure::usage("no node is named", "name nodes with --node")));
             }
-            waiting.on(format!("{} nodes to record the request", self.enough()));
+            waiting.on(format!("{} nodes to record the request; {}", self.enough(), last.as_ref().map_or("they disagree", Failure::what)));
             tokio::time::sleep(PAUSE).await;
         }
     }
@@ -462,7 +474,7 @@ impl Nodes {
             if !error.is_transient() || tokio::time::Instant::now() >= until {
                 return Err((code, error.failure()));
             }
-            waiting.on("a node to pin the collateral");
+            waiting.on(format!("a node to pin the collateral; {error}"));
             tokio::time::sleep(PAUSE).await;
         }
     }

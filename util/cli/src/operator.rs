@@ -33,7 +33,7 @@ pub(crate) enum Command {
     /// Print the public key of a key file.
     PublicKey {
         /// Key file.
-        #[arg(long)]
+        #[arg(long, env = crate::context::KEY_VARIABLE, hide_env_values = true)]
         key: PathBuf,
     },
 }

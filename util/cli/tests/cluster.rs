@@ -41,7 +41,7 @@ fn text(path: &Path) -> &str {
 }
 
 fn shown(cluster: &Cluster, genesis: &str) -> Value {
-    let (_, stdout, stderr) = dstack(cluster, &["policy", "show", "--genesis", genesis, APP]);
+    let (_, stdout, stderr) = dstack(cluster, &["policy", "show", "--json", "--genesis", genesis, APP]);
     serde_json::from_str(&stdout).unwrap_or_else(|error| panic!("{error}: {stdout}{stderr}"))
 }
 
@@ -156,12 +156,16 @@ fn another_genesis_trusts_none_of_these_nodes(cluster: &Cluster) {
 fn one_node_is_no_cluster(cluster: &mut Cluster, genesis: &str) {
     let status = |cluster: &Cluster| {
         let (code, stdout, _) = dstack(cluster, &["cluster", "status", "--genesis", genesis, "--json"]);
-        let rows: Vec<Value> = serde_json::from_str(&stdout).unwrap();
-        (code, rows.iter().filter(|row| row["status"]["ready"] == true && row["software_root"] == true).count())
+        let overview: Value = serde_json::from_str(&stdout).unwrap();
+        (code, overview["nodes"].as_array().unwrap().iter().filter(|row| row["ready"] == true && row["software_tee"] == true).count())
     };
     assert_eq!(status(cluster), (0, 3));
     cluster.node(1).kill();
-    assert_eq!(status(cluster).0, 0, "two of three are a majority");
+    until("two of three to serve", PATIENCE * 4, || match status(cluster) {
+        (0, 2) => Ok(()),
+        other => Err(ClusterError::Unexpected { from: "cluster status".to_owned(), got: format!("{other:?}") }),
+    })
+    .unwrap();
     cluster.node(2).kill();
     assert_eq!(status(cluster).0, 1);
 }

@@ -10,7 +10,7 @@ use dstack_client::{NodeUrl, Route, Settings, Trust};
 use dstack_protocol::AppId;
 use dstack_protocol::release::KeyClass;
 use dstack_runtime::config::{ConfigError, Loaded, Loader};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::dstack_kms::base_of;
 use crate::system_proxy;
@@ -18,7 +18,7 @@ use crate::system_proxy;
 pub const ENVIRONMENT_PREFIX: &str = "DSTACK_UTIL";
 
 /// Settings before validation.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct RawConfig {
     kms_urls: Vec<String>,
@@ -57,6 +57,15 @@ pub struct RawConfig {
     no_proxy: String,
     #[serde(default)]
     trust: Trust,
+}
+
+impl RawConfig {
+    /// The files outside `trust` that a run reads, each with its key.
+    #[must_use]
+    pub fn inputs(&self) -> Vec<(&'static str, PathBuf)> {
+        let named = [("compose", &self.compose), ("root_ca", &self.root_ca), ("launch_ticket_file", &self.launch_ticket_file)];
+        named.into_iter().filter_map(|(key, file)| Some((key, file.clone()?))).collect()
+    }
 }
 
 fn default_classes() -> Vec<String> {

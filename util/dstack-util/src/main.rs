@@ -8,7 +8,6 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use clap::Parser as _;
 use dstack_client::{NodeUrl, Trust};
 use dstack_protocol::printable;
 use dstack_runtime::clock::{Clock as _, SystemClock};
@@ -30,7 +29,7 @@ use dstack_util::{files, get_keys, setup, show};
 static ALLOCATOR: dstack_secret::Wiping = dstack_secret::Wiping::system();
 
 fn main() -> ExitCode {
-    let status = match run(Arguments::parse().command) {
+    let status = match run(dstack_runtime::command_line::parse::<Arguments>().command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprint_line(&printable::lines(&format!("error: {error:#}")));
@@ -227,7 +226,7 @@ fn notify_host(url: Option<String>, event: &str, payload: &str, sys_config: &Pat
 }
 
 fn forward(listen: &Listen, allow: Vec<Target>, log: &str) -> anyhow::Result<()> {
-    init_service_logging(LogFormat::Pretty, log)?;
+    init_service_logging(LogFormat::Pretty, log, None)?;
     let runtime = runtime()?;
     runtime.block_on(async {
         let shutdown = Shutdown::on_signals().context("signal handlers")?;
@@ -243,10 +242,13 @@ fn forward(listen: &Listen, allow: Vec<Target>, log: &str) -> anyhow::Result<()>
 
 fn get_keys(arguments: &GetKeys) -> anyhow::Result<()> {
     let loaded = load(arguments.config.clone(), &arguments.flags())?;
-    let effective = loaded.effective();
+    let (effective, inputs) = (loaded.effective(), loaded.raw.inputs());
     let config = Config::try_from(loaded.raw)?;
     if arguments.check_config {
         config.trust.verifier().context("trust settings")?;
+        for (key, file) in inputs {
+            std::fs::File::open(&file).with_context(|| format!("{key}: cannot read {}", file.display()))?;
+        }
         print!("{effective}");
         return Ok(());
     }

@@ -9,12 +9,14 @@
 //! | [`encrypted`] | `.encrypted-env`, the earlier format |
 //! | `variables` | [`Environment`]: the plaintext of both formats, and the files that an app reads |
 //! | `allowed`, `rule` | [`AllowedEnvs`]: the names and values that the measured compose file permits |
+//! | [`members`] | the other members of that file, which the guest and the owner's tool check alike |
 
 #![forbid(unsafe_code)]
 
 mod allowed;
 pub mod encrypted;
 mod error;
+pub mod members;
 mod rule;
 pub mod sealed;
 mod variables;

@@ -23,14 +23,11 @@ pub(super) struct View {
 impl View {
     /// Reads the lists of `suite`; `kind` is `deb` or `deb-src`.
     pub(super) fn of(step: &Step, folder: &Path, kind: &str, suite: &str) -> anyhow::Result<Self> {
-        let list = || fs::read_to_string(SOURCES_LIST).ok().as_deref().and_then(entry_of_list);
-        let own = fs::read_to_string(SOURCES).ok().or_else(list);
-        let own = own.with_context(|| format!("this needs Debian with {SOURCES} or a `deb` line in {SOURCES_LIST}"))?;
         let view = Self { folder: folder.join("apt") };
         for below in ["parts", "state/lists/partial", "cache/archives/partial"] {
             fs::create_dir_all(view.folder.join(below))?;
         }
-        fs::write(view.folder.join("parts/view.sources"), entry(&own, kind, suite)?)?;
+        fs::write(view.folder.join("parts/view.sources"), own_archive(kind, suite)?)?;
         step.run(&mut view.command("apt-get", &["--quiet", "update"]))?;
         Ok(view)
     }
@@ -55,8 +52,15 @@ impl View {
     }
 }
 
+/// The machine's own archive as an entry of apt's sources, for `kind` and `suite`.
+pub(crate) fn own_archive(kind: &str, suite: &str) -> anyhow::Result<String> {
+    let list = || fs::read_to_string(SOURCES_LIST).ok().as_deref().and_then(entry_of_list);
+    let own = fs::read_to_string(SOURCES).ok().or_else(list);
+    entry(&own.with_context(|| format!("this needs Debian with {SOURCES} or a `deb` line in {SOURCES_LIST}"))?, kind, suite)
+}
+
 /// This machine's release.
-pub(super) fn codename(shell: &Shell) -> anyhow::Result<String> {
+pub(crate) fn codename(shell: &Shell) -> anyhow::Result<String> {
     let release = shell.read(shell.command("sh", &["-c", ". /etc/os-release && echo \"$ID $VERSION_CODENAME\""]))?;
     match release.trim().split_once(' ') {
         Some(("debian", codename)) if !codename.is_empty() => Ok(codename.to_owned()),

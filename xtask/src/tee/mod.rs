@@ -3,7 +3,7 @@
 //! Owns: building each part once, keeping it in the user's cache folder by version and hash of what made it, putting them together as a
 //! kit. Never: writes to the system but by apt-get; uses KVM. About ten minutes of processor time on a machine without the cache.
 
-mod apt;
+pub(crate) mod apt;
 mod kernel;
 mod programs;
 mod qemu;

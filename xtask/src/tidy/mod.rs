@@ -5,6 +5,7 @@
 
 mod arrows;
 mod circles;
+mod commands;
 pub(crate) mod files;
 mod generated;
 mod paths;
@@ -25,6 +26,7 @@ pub(crate) fn run(shell: &Shell) -> anyhow::Result<String> {
     findings.extend(circles::check(root)?);
     findings.extend(references::check(root)?);
     findings.extend(paths::check(root)?);
+    findings.extend(commands::check(root)?);
     findings.extend(sources::check(root)?);
     findings.extend(words::check(root)?);
     findings.extend(generated::check(root)?);

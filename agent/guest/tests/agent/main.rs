@@ -275,6 +275,10 @@ async fn ends_with_the_reason_when_there_are_no_keys() {
         for part in ["COMPOSE_NOT_ALLOWED", "something else", RefusalCode::ComposeNotAllowed.fix()] {
             assert!(said.contains(part), "{said}");
         }
+        setting.node.set_behaviour(NodeBehaviour::Silent);
+        let silent = setting.agent(&setting.compose().to_string(), "").env("DSTACK_AGENT__TIMEOUTS__REQUEST_MS", "2000").output().unwrap();
+        let said = String::from_utf8(silent.stderr).unwrap();
+        assert!(said.contains("waiting for keys"), "{said}");
         setting.node.set_behaviour(NodeBehaviour::Honest);
         assert!(ended("{}", "").contains("no member `dstack_kms`"));
         assert!(ended(&setting.compose().to_string(), "nonsense = 1\n").contains("nonsense"));

@@ -96,7 +96,7 @@ async fn destroy(world: World) {
     let state = recovery::verify_export(&world.platform.definition, &export).unwrap();
     assert!(backup::newest_counting(&state).is_some(), "the export lacks the proofs");
     let recover = recovery::draft(&state, &export, system::now());
-    let mut file = RecoveryFile { recover, signatures: [].into(), export, collateral: Vec::new() };
+    let mut file = RecoveryFile { recover, signatures: [].into(), last_cosigned: export.cosigned.clone(), export, collateral: Vec::new() };
     for operator in operators()[..2].iter().map(|key| NodeKey::new(Secret::take(&mut key.to_bytes()))) {
         file.sign(operator.public(), |bytes| operator.sign(bytes));
     }

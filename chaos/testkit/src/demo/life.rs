@@ -1,6 +1,6 @@
 //! The demo of a month in the life of a cluster: restarts, a refresh, a total loss and the recovery.
 //!
-//! The days only pace the story; no clock is changed. Every step is a real process or a command of `docs/operations.md`.
+//! The days only pace the story; no clock is changed. Every step is a real process or a command of `docs/runbook.md`.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
@@ -11,7 +11,9 @@ use dstack_testkit::cluster::{
     Agent, App, Cluster, ClusterError, ClusterSpec, Custodian, ENDING, FORMING, KeyFetcher, MachineKind, process, value,
 };
 
-use super::{interruptible, short, the_web_app};
+use super::short;
+use crate::dev;
+use crate::interrupt::interruptible;
 
 /// Pause between two guests that ask for their keys.
 const GUEST_PAUSE: Duration = Duration::from_millis(100);
@@ -21,7 +23,7 @@ type CheckValues = Vec<(String, String)>;
 
 /// Tells the story. Each day lasts at least `day`.
 pub(crate) fn run(examples: PathBuf, day: Duration) -> anyhow::Result<()> {
-    interruptible(false, move |interrupted| month(&examples, &Calendar { begun: Instant::now(), day, interrupted }))
+    interruptible(move |interrupted| month(&examples, &Calendar { begun: Instant::now(), day, interrupted }))
 }
 
 fn month(examples: &Path, calendar: &Calendar<'_>) -> anyhow::Result<()> {
@@ -81,7 +83,7 @@ fn register(cluster: &Cluster, examples: &Path, name: &str, kind: MachineKind) -
 
 /// Boots the web app with a new state directory, so that its keys can only come from the cluster.
 fn boot(cluster: &Cluster, web: &App, name: &str) -> anyhow::Result<CheckValues> {
-    let agent = Agent::start(cluster, &the_web_app(web, name))?;
+    let agent = Agent::start(cluster, &dev::instance(web, name))?;
     let values = agent.check_values()?;
     agent.stop()?;
     let (_, disk) = values.iter().find(|(class, _)| class == "disk").context("the agent has no disk key")?;

@@ -91,6 +91,11 @@ impl Beacons {
         clock_reference.expected(at)
     }
 
+    /// This node's clock minus the cluster's time, ms; `None` before the first beacon.
+    pub(crate) fn skew_ms(&self) -> Option<i64> {
+        self.clock_reference().skew_ms((self.now)(), Instant::now())
+    }
+
     fn clock_reference(&self) -> MutexGuard<'_, ClockReference> {
         self.clock_reference.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -12,6 +12,7 @@ use dstack_protocol::{Refusal, RefusalCode, Seat, Wire};
 use dstack_ratls::PeerError;
 use dstack_ratls::peer_client::PeerClient;
 use tokio::runtime::Handle;
+use tracing::{Instrument as _, trace_span};
 
 pub(crate) struct PeerNodes {
     clients: BTreeMap<Seat, PeerClient>,
@@ -31,7 +32,7 @@ impl PeerNodes {
             return Box::pin(std::future::ready(Err(refusal)));
         };
         let latencies = Arc::clone(&self.latencies);
-        let sent = self.runtime.spawn(async move {
+        let sent = async move {
             if !measured {
                 return client.post(path, body, timeout).await;
             }
@@ -39,7 +40,9 @@ impl PeerNodes {
             let answer = client.post(path, body, timeout).await;
             lock(&latencies).ended(request, Instant::now(), answer.is_ok());
             answer
-        });
+        };
+        let sent =
+            self.runtime.spawn(sent.instrument(trace_span!("peer.call", otel.kind = "client", peer_id = i64::from(seat.0), rpc = path)));
         Box::pin(async move {
             let (status, bytes) = sent
                 .await

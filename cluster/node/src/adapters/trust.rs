@@ -281,23 +281,29 @@ fn first_collateral(config: &Config, definition: &ClusterDefinition, now: UnixMi
 
 fn identity(judge: &AttestVerifier, evidence: &[u8], collateral_id: &[u8; 32], now: UnixMillis) -> Result<Arc<VerifiedIdentity>, Refusal> {
     match guard::run(|| judge.identity_under(collateral_id, evidence, now)) {
-        Ok(Ok(identity)) => Ok(identity),
-        Ok(Err(PeerVerifyError::CollateralExpired { part, expired_at_ms, now_ms })) => {
-            let got = format!("{part} over since {expired_at_ms}, {} ms ago", now_ms.saturating_sub(expired_at_ms));
-            Err(Refusal::new(RefusalCode::CollateralExpired, "collateral inside its validity", got))
-        }
-        Ok(Err(PeerVerifyError::Evidence { class, detail })) => {
-            Err(Refusal::new(RefusalCode::EvidenceInvalid, "evidence that verifies", format!("{class}: {detail}")))
-        }
-        Ok(Err(PeerVerifyError::CollateralTooOld { issued_ms, age_ms_max, now_ms })) => {
-            let got = format!("issued at {issued_ms}, {} ms ago", now_ms.saturating_sub(issued_ms));
-            Err(Refusal::new(RefusalCode::CollateralTooOld, format!("collateral issued at most {age_ms_max} ms ago"), got))
-        }
-        Ok(Err(error @ PeerVerifyError::CollateralMissing { .. })) => {
-            Err(Refusal::new(RefusalCode::CollateralChanged, "a bundle of this node's state", error.to_string()).retry_after(100))
-        }
-        Ok(Err(error)) => Err(Refusal::new(RefusalCode::EvidenceInvalid, "evidence that verifies", error.to_string())),
+        Ok(verdict) => verdict.map_err(refusal_of),
         Err(guard::Panicked) => Err(Refusal::new(RefusalCode::InternalParser, "a verdict", "the parser failed on these bytes")),
+    }
+}
+
+/// The refusal for evidence that does not verify.
+pub(crate) fn refusal_of(error: PeerVerifyError) -> Refusal {
+    match error {
+        PeerVerifyError::CollateralExpired { part, expired_at_ms, now_ms } => {
+            let got = format!("{part} over since {expired_at_ms}, {} ms ago", now_ms.saturating_sub(expired_at_ms));
+            Refusal::new(RefusalCode::CollateralExpired, "collateral inside its validity", got)
+        }
+        PeerVerifyError::Evidence { class, detail } => {
+            Refusal::new(RefusalCode::EvidenceInvalid, "evidence that verifies", format!("{class}: {detail}"))
+        }
+        PeerVerifyError::CollateralTooOld { issued_ms, age_ms_max, now_ms } => {
+            let got = format!("issued at {issued_ms}, {} ms ago", now_ms.saturating_sub(issued_ms));
+            Refusal::new(RefusalCode::CollateralTooOld, format!("collateral issued at most {age_ms_max} ms ago"), got)
+        }
+        error @ PeerVerifyError::CollateralMissing { .. } => {
+            Refusal::new(RefusalCode::CollateralChanged, "a bundle of this node's state", error.to_string()).retry_after(100)
+        }
+        error => Refusal::new(RefusalCode::EvidenceInvalid, "evidence that verifies", error.to_string()),
     }
 }
 

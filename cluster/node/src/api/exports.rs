@@ -3,6 +3,7 @@
 //! Both are public. Source: ADR 0044.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
 use axum::extract::{Extension, Path, State};
@@ -14,7 +15,11 @@ use dstack_protocol::{Refusal, RefusalCode, Wire as _};
 use dstack_ratls::ClientPeer;
 
 use crate::api::responses::{Answer, Encoded, Refused, Shared};
-use crate::services::Services;
+use crate::services::{OfferedExport, Services};
+
+/// Time for which one export is offered while nothing changes that matters. Any member can cause checkpoints, and each of them would
+/// otherwise end all downloads.
+const OFFERED_FOR: Duration = Duration::from_secs(300);
 
 pub(super) async fn landmark(State(services): State<Arc<Services>>, Extension(peer): Extension<ClientPeer>) -> Answer {
     services.member.serving()?;
@@ -29,7 +34,14 @@ pub(super) async fn head(State(services): State<Arc<Services>>, Extension(peer):
     if services.member.is_export_due() {
         return Err(Refusal::new(RefusalCode::NotYet, "a checkpoint after the latest change", "none yet").retry_after(500).into());
     }
-    Ok(Encoded(services.member.export()?.0.encode()))
+    services.member.serving()?;
+    let is_current = |size| services.member.raft.with_state(|machine| machine.is_export_current(size)).unwrap_or(false);
+    let mut offered = services.offered_export.lock().await;
+    let export = match offered.take().filter(|export| export.since.elapsed() < OFFERED_FOR && is_current(export.cosigned.head.size)) {
+        Some(export) => export,
+        None => services.member.export().map(|(cosigned, state)| OfferedExport { since: Instant::now(), cosigned, state })?,
+    };
+    Ok(Encoded(offered.insert(export).cosigned.encode()))
 }
 
 pub(super) async fn part(
@@ -40,11 +52,10 @@ pub(super) async fn part(
     services.reads.take(peer.address.ip(), (services.member.now)())?;
     let malformed = || Refusal::new(RefusalCode::Malformed, "a log size and the number of a part", "another path");
     let (size, part) = size.parse::<u64>().ok().zip(part.parse().ok()).ok_or_else(malformed)?;
-    let (cosigned, state) = services.member.export()?;
-    if cosigned.head.size != size {
-        return Err(Refusal::new(RefusalCode::NotYet, format!("the export of size {}", cosigned.head.size), size.to_string()).into());
-    }
-    Ok(Shared(MEDIA_TYPE, Bytes::from_owner(Part(state, part))))
+    let offered = services.offered_export.lock().await;
+    let replaced = || Refusal::new(RefusalCode::NotYet, "the size of the export that is offered now", size.to_string());
+    let export = offered.as_ref().filter(|export| export.cosigned.head.size == size).ok_or_else(replaced)?;
+    Ok(Shared(MEDIA_TYPE, Bytes::from_owner(Part(Arc::clone(&export.state), part))))
 }
 
 /// A numbered part of the state, which all responses share without copying.

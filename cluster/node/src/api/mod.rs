@@ -1,6 +1,7 @@
 //! HTTP routes of the native listener and of the admin listener.
 
 pub(crate) mod admin;
+mod audit;
 mod custodians;
 mod env_keys;
 mod exports;
@@ -10,3 +11,4 @@ mod rejoin;
 mod responses;
 mod share_health;
 mod status;
+mod step_down;

@@ -30,19 +30,21 @@ use dstack_protocol::limits::CLIENT_BODY_BYTES_MAX;
 use dstack_protocol::policy::{AppPolicy, PathRule};
 use dstack_protocol::release::Ask;
 use dstack_protocol::rpc::{
-    BeaconAnswer, MEDIA_TYPE, NodesAnswer, PATH_ACTION, PATH_APP_KEY, PATH_BEACON, PATH_COLLATERAL, PATH_CUSTODIAN, PATH_ENV_ATTEMPT,
-    PATH_ENV_KEY, PATH_EXPORT, PATH_GENESIS_ATTESTATION, PATH_GOVERNANCE, PATH_LANDMARK, PATH_NODES, PATH_POLICY, PATH_REJOIN,
-    PATH_RELEASE, PATH_ROOT_CA, PATH_STATUS, REQUEST_ID_HEADER, ReleaseAsk,
+    BeaconAnswer, MEDIA_TYPE, NodesAnswer, PATH_ACTION, PATH_ACTIVITY, PATH_APP_KEY, PATH_AUDIT_PROOF, PATH_AUDIT_RECORDS,
+    PATH_AUDIT_SIGNERS, PATH_BEACON, PATH_COLLATERAL, PATH_CUSTODIAN, PATH_ENV_ATTEMPT, PATH_ENV_KEY, PATH_EXPORT,
+    PATH_GENESIS_ATTESTATION, PATH_GOVERNANCE, PATH_LANDMARK, PATH_NODES, PATH_POLICY, PATH_REJOIN, PATH_RELEASE, PATH_ROOT_CA,
+    PATH_STATUS, PATH_STEP_DOWN, REQUEST_ID_HEADER, ReleaseAnswer, ReleaseAsk,
 };
 use dstack_protocol::sign::{AppPkClaim, Basis, SignObject};
 use dstack_protocol::state::State as ReplicatedState;
 use dstack_protocol::{AppId, Generation, NodeIndex, Refusal, RefusalCode, RootTag, Wire, binding};
 use dstack_ratls::ClientPeer;
 use serde_json::{Value, json};
-use tracing::{Instrument as _, info};
+use tracing::field::Empty;
+use tracing::{Instrument as _, Span, info, trace_span};
 
 use crate::api::responses::{Answer, Encoded, Refused, Shared};
-use crate::api::{custodians, env_keys, exports, rejoin, status};
+use crate::api::{audit, custodians, env_keys, exports, rejoin, status, step_down};
 use crate::limits::concurrency::{BODY_WITHIN, BodyError, BodyLength, ConcurrencyLimits, buffer_body};
 use crate::services::Services;
 
@@ -54,12 +56,12 @@ const STATUS_KEPT: Duration = Duration::from_millis(100);
 /// Most pending actions in one answer. Those that lack approvals are bounded for each operator.
 const ACTIONS_LISTED_MAX: usize = 2000;
 /// Most apps in one answer.
-const APPS_LISTED_MAX: usize = 100;
+const APPS_LISTED_MAX: usize = 1000;
 /// Longest request id kept from a client, characters.
 const REQUEST_ID_CHARS_MAX: usize = 64;
 /// Routes whose short requests need no shared permit, so that slow requests of others cannot block a revocation. Their handlers must verify
 /// an operator's signature before they wait for anything.
-const OPERATOR_PATHS: [&str; 3] = [PATH_GOVERNANCE, PATH_ENV_ATTEMPT, PATH_REJOIN];
+const OPERATOR_PATHS: [&str; 4] = [PATH_GOVERNANCE, PATH_ENV_ATTEMPT, PATH_REJOIN, PATH_STEP_DOWN];
 
 /// Routes of client connections.
 pub(crate) fn router(services: Arc<Services>) -> Router {
@@ -82,8 +84,13 @@ pub(crate) fn router(services: Arc<Services>) -> Router {
         .route(PATH_EXPORT, get(exports::head))
         .route(&format!("{PATH_EXPORT}/{{size}}/{{part}}"), get(exports::part))
         .route(PATH_CUSTODIAN, get(custodians::extract).post(custodians::submit))
+        .route(&format!("{PATH_AUDIT_RECORDS}/{{from}}/{{count}}"), get(audit::records))
+        .route(&format!("{PATH_AUDIT_PROOF}/{{pos}}"), get(audit::proof))
+        .route(&format!("{PATH_AUDIT_SIGNERS}/{{members_version}}"), get(audit::signers))
         .route(PATH_STATUS, get(status_json))
+        .route(PATH_ACTIVITY, get(activity))
         .route(PATH_REJOIN, post(rejoin::request))
+        .route(PATH_STEP_DOWN, post(step_down::request))
         .route(PATH_COLLATERAL, get(collateral_in_force).post(collateral))
         .fallback(unknown)
         .layer(middleware::from_fn_with_state(Arc::new(ConcurrencyLimits::new("api", "api without evidence")), read_body_with_permit))
@@ -148,8 +155,22 @@ async fn nodes(State(services): State<Arc<Services>>) -> Answer {
 }
 
 async fn release(State(services): State<Arc<Services>>, Extension(peer): Extension<ClientPeer>, headers: HeaderMap, body: Bytes) -> Answer {
+    let (identity, request_id) = (peer.attested.as_ref().map(|attested| Arc::clone(&attested.identity)), request_id(&headers));
+    // A caller without evidence causes no trace.
+    let span = identity.as_ref().map_or_else(Span::none, |identity| {
+        let app_id = identity.app_id().map(tracing::field::display);
+        trace_span!("node.release", otel.kind = "server", app_id, request_id, outcome = Empty, otel.status_code = Empty)
+    });
+    dstack_traces::continue_trace(&span, &headers);
+    let answer = released(&services, peer, &request_id, &body).instrument(span.clone()).await;
+    crate::metrics::conclude(span, &answer);
+    services.activity.note(identity.as_deref(), answer.as_ref().err());
+    Ok(Encoded(answer?.encode()))
+}
+
+async fn released(services: &Services, peer: ClientPeer, request_id: &str, body: &[u8]) -> Result<ReleaseAnswer, Refusal> {
     services.member.serving()?;
-    let request = ReleaseAsk::decode(&body)?;
+    let request = ReleaseAsk::decode(body)?;
     let not_a_session = |got: &str| Refusal::new(RefusalCode::NotASession, "a session certificate with evidence", got);
     let attested = peer.attested.ok_or_else(|| not_a_session("no certificate"))?;
     let session_pos = attested.session.ok_or_else(|| not_a_session("a certificate in dstack's own binding"))?;
@@ -162,7 +183,6 @@ async fn release(State(services): State<Arc<Services>>, Extension(peer): Extensi
         possession: None,
         ticket: request.ticket,
     };
-    let request_id = request_id(&headers);
     let (app_id, req_hash) = (ask.request.app_id, hex::encode(ask.request.req_hash()));
     let span = tracing::info_span!("release", %app_id, request_id, req_hash);
     let coordinator = services.actors.coordinator.clone();
@@ -171,7 +191,12 @@ async fn release(State(services): State<Arc<Services>>, Extension(peer): Extensi
         Ok(answer) => info!(outcome = "released", pos = answer.receipt.record.pos, partials = answer.outs.len(), "release"),
         Err(refusal) => info!(outcome = "refused", code = %refusal.code, expected = refusal.expected, got = refusal.got, "release"),
     });
-    Ok(Encoded(answer?.encode()))
+    answer
+}
+
+async fn activity(State(services): State<Arc<Services>>, Extension(peer): Extension<ClientPeer>) -> Result<Shared, Refused> {
+    services.reads.take(peer.address.ip(), (services.member.now)())?;
+    Ok(Shared("application/json", services.activity.document().await))
 }
 
 /// Returns the KMS identity's signature over the key that an app claims. The claim is verified here before it costs a log entry, and again
@@ -306,7 +331,9 @@ async fn actions(State(services): State<Arc<Services>>, Extension(peer): Extensi
             let context = view::governance(state, services.member.definition.cluster_id(), &clocks, &entry);
             let (approvals, needed) = quorum::tally(governance, row.action.kind, &row.approvals, context);
             let since = row.ready_since.map(|since| since.0);
-            json!({ "id": hex::encode(id), "approvals": approvals, "needed": needed, "ready_since_ms": since })
+            let signers = row.approvals.iter().map(|approval| approval.operator);
+            let by: Vec<String> = signers.filter(|key| governance.operators.keys.contains(key)).map(hex::encode).collect();
+            json!({ "id": hex::encode(id), "approvals": approvals, "approved_by": by, "needed": needed, "ready_since_ms": since })
         });
         json!({ "actions": rows.collect::<Vec<_>>(), "timelock_s": governance.timelock_s, "log_time_ms": state.log_time.0 })
     })?;
@@ -318,7 +345,7 @@ async fn apps(
     State(services): State<Arc<Services>>,
     Extension(peer): Extension<ClientPeer>,
     RawQuery(query): RawQuery,
-) -> Result<Json<Value>, Refused> {
+) -> Result<Json<AppsPage>, Refused> {
     let after = match query.as_deref().map(|query| query.strip_prefix("after=").and_then(AppId::from_hex)) {
         None => Bound::Unbounded,
         Some(Some(app_id)) => Bound::Excluded(app_id),
@@ -327,19 +354,35 @@ async fn apps(
     services.reads.take(peer.address.ip(), (services.member.now)())?;
     let shown = read(&*services.member.log, |state| {
         let rows = state.apps.range((after, Bound::Unbounded)).take(APPS_LISTED_MAX).map(|(app_id, row)| {
-            let policy = state.policies.get(&row.policy_hash).and_then(|blob| AppPolicy::decode(&blob.0).ok());
             let object = Object::App(*app_id);
-            json!({
-                "app_id": app_id.to_string(),
-                "name": policy.map(|policy| policy.name),
-                "version": quorum::version(&state.governance, &object),
-                "adopted": row.adopted.is_some(),
-                "revoked": state.governance.revoked.contains(&object),
-            })
+            AppRow {
+                app_id: hex::encode(app_id.0),
+                name: state.policies.get(&row.policy_hash).and_then(|blob| AppPolicy::name_in(&blob.0)).map(str::to_owned),
+                version: quorum::version(&state.governance, &object),
+                adopted: row.adopted.is_some(),
+                revoked: state.governance.revoked.contains(&object),
+            }
         });
-        json!({ "apps": rows.collect::<Vec<_>>(), "registered": state.apps.len() })
+        let more = state.apps.range((after, Bound::Unbounded)).nth(APPS_LISTED_MAX).is_some();
+        AppsPage { apps: rows.collect(), more, registered: state.apps.len() }
     })?;
     Ok(Json(shown))
+}
+
+#[derive(serde::Serialize)]
+struct AppsPage {
+    apps: Vec<AppRow>,
+    more: bool,
+    registered: usize,
+}
+
+#[derive(serde::Serialize)]
+struct AppRow {
+    app_id: String,
+    name: Option<String>,
+    version: u64,
+    adopted: bool,
+    revoked: bool,
 }
 
 async fn action(State(services): State<Arc<Services>>, Path(id): Path<String>) -> Answer {
@@ -379,6 +422,7 @@ async fn policy(
             "revoked": state.governance.revoked.contains(&object),
             "policy_hash": hash.map(hex::encode),
             "policy": policy.as_ref().map(policy_json),
+            "policy_bytes": policy.as_ref().map(|policy| hex::encode(policy.encode())),
             "pending_actions": pending,
             "log_time_ms": state.log_time.0,
             "revoking": revoking_json(state, &object),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::{Bytes, HttpBody as _};
 use axum::extract::{DefaultBodyLimit, Extension, Request, State};
-use axum::http::Uri;
+use axum::http::{HeaderMap, Uri};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
@@ -22,6 +22,8 @@ use dstack_protocol::rpc::{
 use dstack_protocol::{Refusal, RefusalCode, Wire};
 use dstack_raft::peers;
 use dstack_ratls::NodePeer;
+use tracing::field::Empty;
+use tracing::{Instrument as _, trace_span};
 
 use crate::api::responses::{Answer, Encoded, Refused};
 use crate::limits::concurrency::SeatBodies;
@@ -94,8 +96,18 @@ async fn reach(State(services): State<Arc<Services>>, Extension(peer): Extension
     Ok(Encoded(services.member.answer_probe(peer.hello.seat, || services.actors.holder.shares().in_use().is_some()).await))
 }
 
-async fn member(State(services): State<Arc<Services>>, Extension(peer): Extension<NodePeer>, uri: Uri, body: Bytes) -> Answer {
-    Ok(Encoded(services.actors.answer(peer.hello.seat, &peer.hello.node_key, uri.path(), &body).await?))
+async fn member(
+    State(services): State<Arc<Services>>,
+    Extension(peer): Extension<NodePeer>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Answer {
+    let span = trace_span!("holder.answer", otel.kind = "server", rpc = uri.path(), outcome = Empty, otel.status_code = Empty);
+    dstack_traces::continue_trace(&span, &headers);
+    let answer = services.actors.answer(peer.hello.seat, &peer.hello.node_key, uri.path(), &body).instrument(span.clone()).await;
+    crate::metrics::conclude(span, &answer);
+    Ok(Encoded(answer?))
 }
 
 /// Records the missing collateral that another node reports, to be fetched while this node leads.

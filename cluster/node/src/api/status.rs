@@ -133,6 +133,8 @@ pub(crate) async fn json(services: &Services) -> Value {
         "version": env!("CARGO_PKG_VERSION"),
         "cluster_id": services.member.definition.cluster_id().to_string(),
         "seat": services.member.seat.0,
+        "region": services.region,
+        "clock_skew_ms": services.member.clock_skew_ms(),
         "software_tee": services.trust.software,
         "ready": not_ready.is_none(),
         "not_ready": not_ready,
@@ -161,6 +163,7 @@ pub(crate) async fn json(services: &Services) -> Value {
         "signing_runs": services.actors.signing.running(),
         "seals": services.member.claimant.seals,
         "certified_size": services.member.heads.certified_size(),
+        "disk": services.forecast.disk(),
         "fork": services.member.heads.watch_fork().borrow().clone(),
         "contradicted": raft.contradicted.map(|contradiction| contradiction.to_string()),
         "tcb": services.trust.tcb_warnings.listed((services.member.now)()).into_iter().map(standing_json).collect::<Vec<_>>(),
@@ -256,7 +259,7 @@ fn state_json(state: &State, services: &Services) -> Value {
         "lineage": state.lineage.as_ref().map_or(0, |lineage| lineage.number),
         "size": state.size,
         "log_time_ms": state.log_time.0,
-        "clock_skew_ms": i64::try_from(now.0).unwrap_or(i64::MAX).saturating_sub(i64::try_from(state.log_time.0).unwrap_or(i64::MAX)),
+        "log_time_age_ms": i64::try_from(now.0).unwrap_or(i64::MAX).saturating_sub(i64::try_from(state.log_time.0).unwrap_or(i64::MAX)),
         "n": state.genesis.n,
         "t": state.genesis.t,
         "f": state.genesis.f,
@@ -286,6 +289,12 @@ fn state_json(state: &State, services: &Services) -> Value {
         "revoked": state.governance.revoked.len(),
         "pending_actions": state.governance.pending.len(),
         "timelock_s": state.governance.timelock_s,
+        "operators": {
+            "keys": state.governance.operators.keys.iter().map(hex::encode).collect::<Vec<_>>(),
+            "k": state.governance.operators.k,
+            "r": state.governance.operators.r,
+            "timelock_s": state.governance.timelock_s,
+        },
     })
 }
 
@@ -293,6 +302,7 @@ fn state_json(state: &State, services: &Services) -> Value {
 #[expect(clippy::cast_precision_loss, reason = "gauges are read by people; counts stay far below 2^52")]
 pub(crate) fn gauges(services: &Services) {
     share_health::gauges(services);
+    services.forecast.gauges();
     let share = services.actors.holder.shares().in_use();
     metrics::gauge!("kms_node_share_epoch").set(share.map_or(0.0, |share| share.epoch.0 as f64));
     metrics::gauge!("kms_node_certified_leaves").set(services.member.heads.certified_size() as f64);
@@ -308,9 +318,10 @@ pub(crate) fn gauges(services: &Services) {
         metrics::gauge!("kms_node_collateral_age_seconds").set(now.since(dates.oldest_issue) as f64 / 1000.0);
         metrics::gauge!("kms_node_collateral_expires_seconds").set((usable_until(services, &dates) - now.0 as f64) / 1000.0);
     }
+    if let Some(skew_ms) = services.member.clock_skew_ms() {
+        metrics::gauge!("kms_node_clock_skew_seconds").set(skew_ms as f64 / 1000.0);
+    }
     let _before_genesis = read(&*services.member.log, |state| {
-        let skew = now.0 as f64 - state.log_time.0 as f64;
-        metrics::gauge!("kms_node_log_clock_skew_ms").set(skew);
         super::custodians::gauges(state);
         metrics::gauge!("kms_node_log_leaves").set(state.size as f64);
     });

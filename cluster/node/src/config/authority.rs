@@ -10,7 +10,7 @@ use anyhow::{Context as _, bail};
 use dstack_actors::authority::OsImages;
 use dstack_authority::{Api, Authority, LEASE_MAX, Settings};
 use dstack_secret::SecretBytes;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 /// Longest wait for an answer, ms: below what a coordinator waits for a holder (3 s).
 const TIMEOUT_MS_MAX: u64 = 2500;
@@ -19,13 +19,14 @@ const TOKEN_BYTES_MAX: usize = 4096;
 /// Most rows of `os_images`: an image has one for each size of machine that it boots on.
 const OS_IMAGES_MAX: usize = 4096;
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RawAuthority {
     url: String,
     #[serde(default)]
     api: Api,
-    self_check: Option<bool>,
+    #[serde(default = "default_self_check")]
+    self_check: bool,
     #[serde(default = "default_timeout_ms")]
     timeout_ms: u64,
     #[serde(default = "default_lease_s")]
@@ -38,6 +39,10 @@ pub(crate) struct RawAuthority {
     plain_http: bool,
     #[serde(default)]
     os_images: BTreeMap<String, String>,
+}
+
+const fn default_self_check() -> bool {
+    true
 }
 
 const fn default_timeout_ms() -> u64 {
@@ -76,7 +81,7 @@ impl AuthorityConfig {
             bail!("authority.lease_s: 1 to {}, got {lease_s}", LEASE_MAX.as_secs());
         }
         let (timeout, lease) = (Duration::from_millis(timeout_ms), Duration::from_secs(lease_s));
-        let config = Self { url, api, self_check: self_check.unwrap_or(true), timeout, lease, token_file, ca_file, plain_http, os_images };
+        let config = Self { url, api, self_check, timeout, lease, token_file, ca_file, plain_http, os_images };
         Authority::new(config.settings(None, Vec::new())).map_err(|error| anyhow::anyhow!("authority.url: {error}"))?;
         Ok(config)
     }
@@ -171,7 +176,7 @@ mod tests {
         let raw = RawAuthority {
             url: "http://127.0.0.1:1".into(),
             api: Api::Auto,
-            self_check: None,
+            self_check: true,
             timeout_ms: 2000,
             lease_s: 60,
             token_file,

@@ -12,7 +12,7 @@ use dstack_protocol::sign::host_is_well_formed;
 use dstack_ratls::proxy_protocol::{Balancers, Network};
 use dstack_runtime::config::Loader;
 use dstack_secret::SecretBytes;
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::dstack::admin::credentials::Credentials;
 
@@ -21,7 +21,7 @@ const SITE_NAME_BYTES_MAX: usize = 256;
 /// How long a call of onboarding may wait, seconds: less than its listener gives a request.
 const WAIT_S: std::ops::RangeInclusive<u64> = 1..=50;
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawDstack {
     listen: SocketAddr,
@@ -40,7 +40,7 @@ pub(super) struct RawDstack {
     onboard: Option<RawOnboard>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct RawReadOnly {
     listen: SocketAddr,
@@ -48,12 +48,12 @@ struct RawReadOnly {
     proxy_protocol_from: Vec<String>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct RawAdmin {
     #[serde(default = "default_admin_listen")]
     listen: SocketAddr,
-    #[serde(default)]
+    #[serde(default, skip_serializing)]
     auth_token: RawSecret,
     #[serde(default)]
     htpasswd_file: String,
@@ -65,7 +65,7 @@ fn default_admin_listen() -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, 8001))
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct RawOnboard {
     listen: SocketAddr,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use dstack_actors::authority::governs;
 use dstack_actors::combine::{Served, ServedKey, Wanted};
 use dstack_actors::ports::read;
+use dstack_attest::VerifiedIdentity;
 use dstack_protocol::authorization::LaunchTicket;
 use dstack_protocol::possession::GuestSignature;
 use dstack_protocol::release::{KeyClass, KeyRequest};
@@ -16,7 +17,8 @@ use dstack_protocol::{AppId, RefusalCode};
 use dstack_prpc::RpcError;
 use dstack_prpc::kms::{AppKeyResponse, GetAppKeyRequest};
 use dstack_ratls::PresentedEvidence;
-use tracing::{info, warn};
+use tracing::field::Empty;
+use tracing::{Instrument as _, info, trace_span, warn};
 
 use super::caller::{Attested, Caller};
 use super::errors::{error_of, prefixed};
@@ -29,6 +31,19 @@ const DENIED: &str = "Authorization denied";
 
 impl Dstack {
     pub(super) async fn app_key(&self, caller: &Caller, request: GetAppKeyRequest) -> Result<AppKeyResponse, RpcError> {
+        // A caller without evidence causes no trace.
+        let Some(attested) = &caller.attested else { return self.keys_of(caller, request).await };
+        let app_id = attested.identity.app_id().map(tracing::field::display);
+        let span = trace_span!("node.get_app_key", otel.kind = "server", app_id, outcome = Empty, otel.status_code = Empty);
+        let answer = self.keys_of(caller, request).instrument(span.clone()).await;
+        match &answer {
+            Ok(_) => span.record("outcome", "ok"),
+            Err(_) => span.record("outcome", "refused").record("otel.status_code", "error"),
+        };
+        answer
+    }
+
+    async fn keys_of(&self, caller: &Caller, request: GetAppKeyRequest) -> Result<AppKeyResponse, RpcError> {
         if request.api_version > 1 {
             return Err(RpcError::refused(format!("Unsupported API version: {}", request.api_version)));
         }
@@ -39,7 +54,7 @@ impl Dstack {
         epochs::check(request.root_epoch, request.app_epoch).map_err(not_allowed)?;
         let app_id = guest::app_id(&attested.identity).map_err(not_allowed)?;
         let ticket = LaunchTicket::parse(&request.launch_ticket).map_err(RpcError::refused).map_err(not_allowed)?;
-        let served = self.released(attested, ticket.as_ref(), app_id).await;
+        let served = self.released(attested, ticket.as_ref()).await;
         let outcome = served.as_ref().map_or_else(|_| "refused", |_| "released");
         info!(%app_id, outcome, mode = "L", "release");
         let Served { request, keys, .. } = served.map_err(not_allowed)?;
@@ -83,7 +98,7 @@ impl Dstack {
         }
     }
 
-    async fn released(&self, attested: &Attested, ticket: Option<&LaunchTicket>, app_id: AppId) -> Result<Served, RpcError> {
+    async fn released(&self, attested: &Attested, ticket: Option<&LaunchTicket>) -> Result<Served, RpcError> {
         // On Nitro nothing binds an instance id: there is none (threshold.md §2.2).
         let binds = attested.identity.platform().binds_events();
         let instance = if binds { attested.identity.instance_id().to_vec() } else { Vec::new() };
@@ -91,22 +106,24 @@ impl Dstack {
         let key_requests =
             vec![key_request(KeyClass::Disk, instance)?, key_request(KeyClass::Env, vec![])?, key_request(KeyClass::K256, vec![])?];
         let PresentedEvidence { evidence, spki, signature } = &attested.shown;
-        self.keys(evidence, spki, Arc::clone(signature), ticket.cloned(), app_id, key_requests).await
+        self.keys(&attested.identity, evidence, spki, Arc::clone(signature), ticket.cloned(), key_requests).await
     }
 
     /// Releases keys in legacy mode, with upstream's texts for policy refusals. The evidence and the guest's `signature` were verified
     /// here.
     pub(super) async fn keys(
         &self,
+        identity: &VerifiedIdentity,
         evidence: &[u8],
         spki: &[u8],
         signature: Arc<GuestSignature>,
         ticket: Option<LaunchTicket>,
-        app_id: AppId,
         key_requests: Vec<KeyRequest>,
     ) -> Result<Served, RpcError> {
         let wanted = Wanted::Legacy { evidence: evidence.to_vec(), spki: spki.to_vec(), signature, ticket };
-        self.combine.keys(wanted, GENERATION, app_id, key_requests).await.map_err(|refusal| match refusal.code {
+        let served = self.combine.keys(wanted, GENERATION, guest::app_id(identity)?, key_requests).await;
+        self.parts.activity.note(Some(identity), served.as_ref().err());
+        served.map_err(|refusal| match refusal.code {
             // A failure that a retry or another node may overcome must not read as a refusal of the app.
             code if code.retryable() || code == RefusalCode::Fork => error_of(&refusal),
             // The authority's own reason, as upstream passes it on.

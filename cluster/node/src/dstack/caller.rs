@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use dstack_attest::VerifiedIdentity;
-use dstack_protocol::binding;
+use dstack_protocol::{Refusal, RefusalCode, binding};
 use dstack_prpc::RpcError;
 use dstack_ratls::PresentedEvidence;
 use dstack_ratls::dstack_server::DstackPeer;
@@ -41,8 +41,10 @@ impl Caller {
 /// Verifies evidence that is bound to `spki`; `prefix`: upstream's text where it does not hold.
 pub(super) async fn verified(dstack: &Dstack, evidence: &Arc<[u8]>, spki: &[u8], prefix: &str) -> Result<Arc<VerifiedIdentity>, RpcError> {
     let verdict = dstack.parts.holder.verify(Arc::clone(evidence)).await;
+    let verdict = verdict.inspect_err(|refusal| dstack.parts.activity.note(None, Some(refusal)));
     let identity = verdict.map_err(|refusal| prefixed(prefix, error_of(&refusal)))?;
     if *identity.report_data() != binding::ratls_certificate(spki) {
+        dstack.parts.activity.note(None, Some(&Refusal::new(RefusalCode::BindingMismatch, "evidence of this key", "of another")));
         return Err(RpcError::refused(format!(
             "{prefix}: report data is not that of the public key: it must be SHA-512(\"ratls-cert:\" ‖ SPKI)"
         )));

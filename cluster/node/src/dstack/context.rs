@@ -15,6 +15,7 @@ use super::listener_status::ListenerStatus;
 use super::onboard::bootstrap::BootstrapInfo;
 use super::signatures::Signatures;
 use super::{counters, refresh};
+use crate::activity::Activity;
 use crate::config::DstackConfig;
 use crate::limits::concurrency::ConcurrencyLimits;
 use crate::limits::rates::Budget;
@@ -45,6 +46,7 @@ pub(crate) struct Parts {
     pub(crate) signatures: Arc<dyn Signatures>,
     pub(crate) bootstrap: Arc<BootstrapInfo>,
     pub(crate) listener_status: Arc<ListenerStatus>,
+    pub(crate) activity: Arc<Activity>,
 }
 
 impl Parts {
@@ -69,6 +71,7 @@ impl Parts {
             signatures: Arc::new(services.actors.signing.clone()),
             bootstrap,
             listener_status: Arc::clone(&services.dstack_listener),
+            activity: Arc::clone(&services.activity),
         }
     }
 }

@@ -123,6 +123,9 @@ async fn answer(
     // Guests that share an address have their answers made side by side.
     let _turn = turn.filter(|_| caller.attested.is_none());
     if let Err(refusal) = (dstack.parts.serving)() {
+        if matches!(method, Kms::GetAppKey | Kms::SignCert) {
+            dstack.parts.activity.note(caller.attested.as_ref().map(|attested| &*attested.identity), Some(&refusal));
+        }
         return refuse(call.codec(), &error_of(&refusal));
     }
     match method {

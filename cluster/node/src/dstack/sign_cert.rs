@@ -53,7 +53,7 @@ impl Dstack {
         let signature =
             GuestSignature { occasion: Occasion::CertificateRequest, scheme: 0x0403, message: request.csr, sig: request.signature };
         let Served { request, keys, .. } =
-            self.keys(&evidence, &csr.public_key, Arc::new(signature), ticket, app_id, vec![key_request]).await?;
+            self.keys(&identity, &evidence, &csr.public_key, Arc::new(signature), ticket, vec![key_request]).await?;
         let broken = |error: dstack_certificates::CertificateError| RpcError::Refused { status: 500, reason: error.to_string() };
         let missing = || RpcError::Refused { status: 500, reason: "the release gave no key of the app CA".to_owned() };
         let ca_key = keys.first().filter(|key| key.class == KeyClass::P256).ok_or_else(missing)?;

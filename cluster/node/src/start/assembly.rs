@@ -6,15 +6,19 @@ use actix::Arbiter;
 use dstack_actors::authority::{AttestNode, OwnAuthority, root_hash_of};
 use dstack_actors::share_holder::ShareHolderPool;
 use dstack_actors::verifier::VerifierPool;
+use dstack_audit::Frontier;
 use dstack_authority::Authority;
 use dstack_member::{ActorParts, Actors};
 use dstack_protocol::{Refusal, RefusalCode};
 use dstack_raft::audit_log::AuditLog;
 
 use super::identity::Identity;
+use crate::activity::Activity;
 use crate::adapters::files::SealedShares;
 use crate::adapters::trust::Trust;
+use crate::audit::files::AuditFiles;
 use crate::config::Config;
+use crate::limits::disk_reads::DiskReads;
 use crate::limits::rates::{AppBudget, Budget};
 use crate::limits::reads::Reads;
 use crate::services::{Member, Rejoining, Services};
@@ -37,7 +41,10 @@ pub(super) fn assemble(
     audit: &AuditLog,
     authority: Option<Authority>,
 ) -> Arc<Services> {
-    let (now, audit) = (&member.now, audit.clone());
+    let now = &member.now;
+    let start = member.definition.base().and_then(|base| Frontier::from_parts(base.size, base.peaks.clone()).ok()).unwrap_or_default();
+    let audit_files = Arc::new(AuditFiles::open(audit.clone(), &config.data_dir, start));
+    let (leaves, frontiers) = (Arc::clone(&audit_files), Arc::clone(&audit_files));
     let images = config.authority.as_ref().map(|authority| authority.os_images().clone()).unwrap_or_default();
     let attest_node = config.authority.as_ref().filter(|authority| authority.self_check).map(|_| attest_node(member, trust));
     let parts = ActorParts {
@@ -51,7 +58,8 @@ pub(super) fn assemble(
             .map(|authority| OwnAuthority::new(authority, images, root_hash_of(Arc::clone(&member.log)), attest_node, Arc::clone(now))),
         shares: kept.shares.clone(),
         share_files: Arc::new(SealedShares::new(config.data_dir.join("shares"), kept.identity.sealing.clone())),
-        read_leaf: Box::new(move |pos| audit.read_range(pos, 1, 1 << 20).ok()?.into_iter().find(|leaf| leaf.pos == pos)),
+        read_leaf: Box::new(move |pos| leaves.leaf(pos)),
+        read_frontier: Box::new(move |size| frontiers.frontier_at(size).ok()),
         releases_max: config.releases_max,
     };
     let actors = Actors::new(member, parts);
@@ -65,6 +73,7 @@ pub(super) fn assemble(
     ceremonies.spawn(actors.ceremonies());
     Arc::new(Services {
         member: Arc::clone(member),
+        region: config.region.clone(),
         quorum: tokio::sync::Mutex::default(),
         trust: trust.clone(),
         genesis_attestations: tokio::sync::Mutex::default(),
@@ -74,6 +83,11 @@ pub(super) fn assemble(
         claim_budget: Budget::of_claims(),
         claims_of_apps: AppBudget::of_claims(),
         reads: Reads::default(),
+        offered_export: tokio::sync::Mutex::default(),
+        disk_reads: DiskReads::default(),
+        audit_files,
+        forecast: Arc::default(),
+        activity: Activity::new(Arc::clone(&member.log), Arc::clone(now)),
         rejoining: Rejoining::default(),
         ceremonies,
         collateral: config.collateral.clone(),

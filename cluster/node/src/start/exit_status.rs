@@ -1,6 +1,6 @@
 //! Exit statuses of a node, for process managers.
 //!
-//! Source: docs/operations.md; the values are those of sysexits(3).
+//! Source: docs/nodes.md; the values are those of sysexits(3).
 
 use dstack_protocol::RefusalCode;
 use dstack_raft::Halt;

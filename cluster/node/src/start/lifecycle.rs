@@ -9,8 +9,6 @@ use dstack_actors::ports::{Now, read};
 use dstack_actors::share_holder::ShareHolderPool;
 use dstack_ledger::ClusterDefinition;
 use dstack_member::{Parts, joining, leaving};
-use dstack_protocol::Wire as _;
-use dstack_protocol::recovery::RecoveryFile;
 use dstack_raft::peers::Peers as RaftPeers;
 use dstack_ratls::hello::ExpectedPeer;
 use dstack_ratls::peer_client::{PeerDialer, PeerLimits, system_lookup};
@@ -26,12 +24,16 @@ use tokio::sync::oneshot;
 use tracing::{info, warn};
 
 use super::assembly::{Kept, assemble, threads};
+use super::check::definition;
 use super::exit_status::FatalError;
 use super::identity::{Identity, Signer};
+use super::systemd::{self, NativeSocket};
 use super::{boot_record, store};
+use crate::activity::CountingVerifier;
 use crate::adapters::files::DataFolder;
 use crate::adapters::peers::PeerNodes;
 use crate::adapters::trust::Trust;
+use crate::audit::upkeep::Upkeep;
 use crate::config::Config;
 use crate::config::authority::AuthorityConfig;
 use crate::dstack::{By, Consent};
@@ -57,7 +59,7 @@ enum Ended {
 ///
 /// # Errors
 /// The node cannot start, or it stopped by itself ([`FatalError`]).
-pub(crate) async fn run(config: Config, metrics: Metrics, runtime: Handle) -> anyhow::Result<()> {
+pub(crate) async fn run(config: Config, socket: NativeSocket, metrics: Metrics, runtime: Handle) -> anyhow::Result<()> {
     let shutdown = Shutdown::on_signals().context("signals")?;
     let definition = definition(&config)?;
     let identity = {
@@ -67,7 +69,7 @@ pub(crate) async fn run(config: Config, metrics: Metrics, runtime: Handle) -> an
     let kept = Kept { identity, shares: ShareHolderPool::start(threads(), 1024, *definition.cluster_id()) };
     let mut last_store = None;
     loop {
-        let error = match live(&config, &definition, &kept, &mut last_store, metrics.clone(), runtime.clone(), &shutdown).await {
+        let error = match live(&config, &socket, &definition, &kept, &mut last_store, metrics.clone(), runtime.clone(), &shutdown).await {
             Ok(Ended::Stopped) => return Ok(()),
             Ok(Ended::Rejoins) => match store::set_aside(&config.data_dir) {
                 Ok(aside) => {
@@ -84,15 +86,19 @@ pub(crate) async fn run(config: Config, metrics: Metrics, runtime: Handle) -> an
             return Err(error);
         }
         tracing::error!(reason = format!("{error:#}"), "the process stays to keep its share and starts again; do not restart it");
-        if tokio::time::timeout(RESTART_PAUSE, shutdown.requested()).await.is_ok() {
-            return Err(error);
+        systemd::starting_again();
+        tokio::select! {
+            () = shutdown.requested() => return Err(error),
+            _ = tokio::time::timeout(RESTART_PAUSE, socket.refuse()) => {}
         }
     }
 }
 
 /// Runs a node for as long as it has one log.
+#[expect(clippy::too_many_arguments, reason = "each is a different part of the process that outlives a log")]
 async fn live(
     config: &Config,
+    socket: &NativeSocket,
     definition: &Arc<ClusterDefinition>,
     kept: &Kept,
     last_store: &mut Option<store::LastStore>,
@@ -184,7 +190,7 @@ async fn live(
     let setup = Setup {
         source: Arc::clone(&source),
         node_verifier: Arc::clone(&trust.nodes) as _,
-        client_verifier: Arc::clone(&trust.clients) as _,
+        client_verifier: Arc::new(CountingVerifier { verifier: Arc::clone(&trust.clients) as _, activity: Arc::clone(&services.activity) }),
         now: Arc::clone(&now),
         limits,
         verifier_threads: 2,
@@ -192,7 +198,7 @@ async fn live(
         node_router: api::peer::router(Arc::clone(&services)),
         client_router: api::native::router(Arc::clone(&services)),
     };
-    let server = Server::bind(config.listen, setup).await.context("listener")?;
+    let server = Server::from_listener(socket.listen().await.context("listener")?, setup).context("listener")?;
     let names =
         definition.seats().iter().filter(|grant| grant.seat != config.seat).map(|grant| (grant.seat, grant.address.clone())).collect();
     let peer_addresses = PeerAddresses::new(names, system_lookup()).follow(server.handle());
@@ -248,8 +254,10 @@ async fn live(
     tasks.spawn_on(peer_addresses, &runtime);
     services.actors.spawn_duties(&mut tasks);
     tasks.spawn_on(collateral.run(), &runtime);
+    tasks.spawn_on(Upkeep::new(Arc::clone(&member), Arc::clone(&services.audit_files), Arc::clone(&services.forecast)).run(), &runtime);
     tasks.spawn_on(Arc::clone(&source).keep_fresh(issue, Arc::clone(&now), ahead, stop.clone()), &runtime);
 
+    systemd::listening();
     let mut fork = services.member.heads.watch_fork();
     let mut halt = raft.watch_halt();
     let mut ending: Option<anyhow::Error> = None;
@@ -257,6 +265,7 @@ async fn live(
     tokio::select! {
         biased;
         () = shutdown.requested() => {
+            systemd::stopping();
             leaving::await_repair(&member, &services.actors).await;
             info!("stopping");
         }
@@ -308,15 +317,4 @@ async fn stopped_by_fork(services: &Services, shutdown: &Shutdown) -> Ended {
         () = services.rejoining.requested() => Ended::Rejoins,
         () = shutdown.requested() => Ended::Stopped,
     }
-}
-
-/// Loads the genesis document, its collateral bundle, the trust roots and the recovery file.
-fn definition(config: &Config) -> anyhow::Result<Arc<ClusterDefinition>> {
-    let definition = ClusterDefinition::new(&Config::read(&config.genesis)?, &Config::read(&config.first_collateral)?);
-    let definition = definition.map_err(anyhow::Error::msg).context("genesis")?;
-    let roots = crate::adapters::trust::roots(&config.software_roots, &definition.genesis().software_roots)?;
-    let definition = definition.with_roots(roots).map_err(anyhow::Error::msg).context("node.software_roots")?;
-    let Some(path) = &config.recovery else { return Ok(Arc::new(definition)) };
-    let file = RecoveryFile::decode(&Config::read(path)?).context("cluster.recovery")?;
-    definition.recovered(&file).map(Arc::new).map_err(anyhow::Error::msg).context("cluster.recovery")
 }

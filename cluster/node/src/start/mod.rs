@@ -2,8 +2,10 @@
 
 mod assembly;
 mod boot_record;
+pub(crate) mod check;
 pub(crate) mod exit_status;
 mod folder_owner;
 mod identity;
 pub(crate) mod lifecycle;
 mod store;
+pub(crate) mod systemd;

@@ -11,10 +11,11 @@ use dstack_storage::{EngineKind, LogStore, RecordKey, StoreConfig};
 use tracing::info;
 
 use super::boot_record::{self, BootRecord};
+use crate::audit::files::FRONTIERS;
 use crate::config::Config;
 
 /// Files and folders that belong to one history of the log.
-const OF_THE_LOG: [&str; 4] = ["raft", "audit", "certificates", "FORK.txt"];
+const OF_THE_LOG: [&str; 5] = ["raft", "audit", "certificates", FRONTIERS, "FORK.txt"];
 
 /// The store that a node without a sealing key last had open, for a new start within the same process.
 pub(super) struct LastStore {
@@ -48,10 +49,11 @@ pub(super) async fn open(
     last: &mut Option<LastStore>,
 ) -> anyhow::Result<(Arc<LogStore>, AuditLog, BootRecord)> {
     let (dir, engine, mut taken) = (config.data_dir.clone(), config.engine, last.take());
+    let segment_bytes = config.audit_segment_bytes;
     let opening = tokio::task::spawn_blocking(move || {
         let opened = open_store(&dir, engine, key, &mut taken).and_then(|(store, disk)| {
             // Unkeyed checksums: `dstack audit verify` reads these files on any machine.
-            Ok((store, AuditLog::open(dir.join("audit"), None).context("audit log")?, disk))
+            Ok((store, AuditLog::with_segment_size(dir.join("audit"), None, segment_bytes).context("audit log")?, disk))
         });
         (opened, taken)
     });

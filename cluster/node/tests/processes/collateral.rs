@@ -3,15 +3,18 @@
 use std::time::Duration;
 
 use dstack_attest::CollateralBundle;
-use dstack_protocol::UnixMillis;
+use dstack_protocol::rpc::PATH_ACTIVITY;
+use dstack_protocol::{RefusalCode, UnixMillis};
+use dstack_ratls::CertifiedIdentity;
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, FORMING, MachineKind, until};
 use dstack_testkit::pccs::{Fault, Pccs};
 use dstack_testkit::tdx::{CollateralSpec, bundle_json};
 use dstack_testkit::{SoftwareRoots, Validity};
 
+use crate::dstack::soon;
 use crate::releases::audit_verifies;
-use crate::workload::{Workload, check_values, registered, runtime};
+use crate::workload::{Workload, check_values, get, registered, runtime};
 
 /// The first bundle ends so long after the start.
 const LIVES_S: u64 = 90;
@@ -130,10 +133,22 @@ fn an_operator_brings_collateral_after_everything_has_expired() {
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
     let keys = check_values(&runtime.block_on(web.keys(&cluster.kms_urls())));
+    let address = cluster.node(1).address;
+    let beacon = runtime.block_on(web.beacon(address));
     cluster.terminate_all().unwrap();
     world.wait_for_the_end();
     // Nodes come back and cannot prove themselves to each other: no quorum, and log time stands still.
     cluster.start_all().unwrap();
+    // A guest learns only that its handshake failed. The operator can read why.
+    soon("the reason", || {
+        runtime.block_on(async {
+            let anonymous = web.try_anonymous(address).await.map_err(|error| error.to_string())?;
+            let certificate = CertifiedIdentity::for_node((web.now)(), Duration::from_secs(600), |data| web.evidence(data)).unwrap();
+            drop(web.connect(address, beacon, certificate).await);
+            let shown = String::from_utf8(get(&anonymous, PATH_ACTIVITY).await.1).unwrap();
+            if shown.contains(RefusalCode::CollateralExpired.text()) && shown.contains("over since") { Ok(()) } else { Err(shown) }
+        })
+    });
 
     let folder = world.dir.path().join("fresh");
     std::fs::create_dir(&folder).unwrap();

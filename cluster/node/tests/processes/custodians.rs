@@ -20,7 +20,7 @@ fn status_shows(cluster: &Cluster, findings: &[&str]) {
         let (_, out, error) = outcome(cluster.dstack()?.args(["cluster", "status", "--genesis"]).arg(cluster.genesis()))?;
         let got = error + &out;
         let fits =
-            got.contains("3 of 3 nodes") && ["NO BACKUP", "BACKUP_UNPROVED"].iter().all(|it| got.contains(it) == findings.contains(it));
+            got.contains("3 of 3 ready") && ["NO BACKUP", "BACKUP_UNPROVED"].iter().all(|it| got.contains(it) == findings.contains(it));
         if fits { Ok(()) } else { Err(ClusterError::Unexpected { from: "cluster status".to_owned(), got }) }
     });
     shown.unwrap();

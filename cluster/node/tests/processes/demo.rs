@@ -39,7 +39,7 @@ fn the_demo_ends_clean_when_interrupted() {
 
     // What a person types next.
     let printed = ["KMS", "APP_ID", "AGENT_SOCK"].map(|name| (name, value(&told, name).unwrap()));
-    crate::by_hand::follow("dstack-compat.md", "By hand", tempfile::tempdir().unwrap().path(), &printed);
+    dstack_testkit::pages::follow("dstack-compat.md", "By hand", tempfile::tempdir().unwrap().path(), &printed);
 
     let certified = |names: &[&str]| {
         let body = serde_json::json!({ "subject": "web", "alt_names": names, "usage_server_auth": true }).to_string();

@@ -148,8 +148,8 @@ fn a_node_with_a_wrong_clock_refuses() {
         other => Err(ClusterError::Unexpected { from: "node 3".to_owned(), got: format!("{other:?}") }),
     })
     .unwrap();
-    let skew = until("its skew to be a metric", Duration::from_secs(10), || cluster.node(3).metric("kms_node_log_clock_skew_ms")).unwrap();
-    assert!(skew > 90_000.0, "{skew}");
+    let skew = until("its skew to be a metric", Duration::from_secs(10), || cluster.node(3).metric("kms_node_clock_skew_seconds")).unwrap();
+    assert!((160.0..=205.0).contains(&skew), "{skew}");
 
     // The others serve, and log time did not follow it.
     let urls = format!("{},{}", cluster.node(1).url(), cluster.node(2).url());
@@ -199,7 +199,7 @@ fn a_request_over_an_old_beacon_is_refused() {
         cluster.start_all().unwrap();
         until("log time to have moved", FORMING, || {
             let status = cluster.node(1).status()?;
-            let skew = status["state"]["clock_skew_ms"].as_i64().unwrap_or(i64::MAX);
+            let skew = status["state"]["log_time_age_ms"].as_i64().unwrap_or(i64::MAX);
             if skew.abs() < 40_000 {
                 Ok(())
             } else {

@@ -9,7 +9,7 @@ use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, ENDING, FORMIN
 use crate::releases::audit_verifies;
 use crate::workload::{Workload, check_values, key_requests, registered, runtime};
 
-/// sysexits(3) `EX_TEMPFAIL` (docs/operations.md).
+/// sysexits(3) `EX_TEMPFAIL` (docs/nodes.md).
 const TRY_AGAIN: i32 = 75;
 /// Releases that must succeed while a node is down.
 const RELEASES: usize = 10;

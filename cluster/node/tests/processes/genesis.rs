@@ -40,9 +40,9 @@ fn three_nodes_form_and_print_one_pin() {
 
     let mut status = cluster.dstack().unwrap();
     status.args(["cluster", "status", "--json", "--genesis"]).arg(cluster.genesis());
-    let rows: Value = serde_json::from_str(&run(&mut status).unwrap()).unwrap();
-    assert_eq!(rows.as_array().unwrap().len(), 3);
-    assert!(rows.as_array().unwrap().iter().all(|row| row["software_root"] == true && row["status"]["ready"] == true), "{rows}");
+    let overview: Value = serde_json::from_str(&run(&mut status).unwrap()).unwrap();
+    assert_eq!((&overview["verdict"], &overview["ready"], &overview["leader"]), (&"SERVES".into(), &3.into(), &leader.into()));
+    assert!(overview["nodes"].as_array().unwrap().iter().all(|row| row["software_tee"] == true && row["clock"] == "ok"), "{overview}");
 
     // Another question, the same pin: it is the root's, not a run's.
     let mut again = cluster.dstack().unwrap();

@@ -89,7 +89,7 @@ fn by_withholding_gpus(cluster: &mut Cluster, guests: &Guests) {
         run(command.args(["--allow-legacy", "--class", "disk,env,k256", "--boot-only", "none", "--compose-hash", &compose_hash])).unwrap();
     assert!(told.contains("the boot stops unless it attests 2 or more GPUs") && told.contains("2 or more in gpu-attestation"), "{told}");
     let shown = soon("the policy", || {
-        run(cluster.dstack().unwrap().args(["policy", "show", &app_id, "--genesis"]).arg(cluster.genesis()))
+        run(cluster.dstack().unwrap().args(["policy", "show", "--json", &app_id, "--genesis"]).arg(cluster.genesis()))
             .map_err(|error| error.to_string())
     });
     assert!(shown.contains(&gpu_policy) && shown.contains(r#""gpus": 2"#), "{shown}");

@@ -156,6 +156,7 @@ fn searched_after_dealing(cluster: &Cluster, custodian: &Custodian, request: &Pa
         with_control.named.insert("cluster id".to_owned(), hex::decode(&cluster.cluster_id).unwrap());
         assert_eq!(with_control.search(&[process.id()]), [(process.id(), "cluster id")], "in a custodian's process");
     } else {
+        assert!(std::env::var_os("CI").is_none(), "CI must run as root, to read the memory of a custodian's process");
         println!("skipped: only root may read the memory of a custodian's process");
     }
     process.kill().unwrap();

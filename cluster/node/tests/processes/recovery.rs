@@ -130,6 +130,8 @@ fn one_disk_and_each_three_of_five_custodians_bring_everything_back() {
         let triple: Vec<Custodian> = (0..5).filter(|place| (chosen >> place) & 1 == 1).map(|place| custodians[place].clone()).collect();
         if chosen != 0b11100 {
             cluster.wipe().unwrap();
+            // The lineage is formed anew, so its remembered first nodes are gone.
+            std::fs::remove_file(cluster.genesis().join("head.bin")).ok();
             cluster.start_all().unwrap();
         }
         cluster.complete_recovery(&triple).unwrap();

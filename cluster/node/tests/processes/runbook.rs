@@ -1,11 +1,11 @@
-//! The runbook of `docs/operations.md`, run from the file.
+//! The procedures of `docs/runbook.md`, run from the file.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use dstack_testkit::cluster::{AGE_RECIPIENT, Cluster, ClusterSpec, ENDING, FORMING, MachineKind};
+use dstack_testkit::pages;
 
-use crate::by_hand;
 use crate::workload::{Workload, check_values, registered, runtime};
 
 /// Stands in for `ssh` and `scp`: it leaves its arguments in a file, which the test removes when it has acted on them.
@@ -87,7 +87,7 @@ fn the_keys_of_the_first_day_survive_every_procedure_of_the_runbook() {
         ("IDENTITY", cluster.custodian_keygen("anybody").unwrap().identity.display().to_string()),
     ];
     let remote = dir.join("remote");
-    let shell = std::thread::spawn(move || by_hand::follow("operations.md", "Runbook", &dir, &variables));
+    let shell = std::thread::spawn(move || pages::follow_page("runbook.md", &dir, &variables));
     while !shell.is_finished() {
         if let Ok(arguments) = std::fs::read_to_string(&remote) {
             act_remotely(&mut cluster, &arguments);

@@ -26,7 +26,9 @@ fn takes_third_out(object: &Object) -> bool {
         Object::Platform(platform) => *platform == third().platform,
         Object::Measurement(measurement) => *measurement == third().measurement,
         Object::App(_) | Object::Generation(_) | Object::Delegation => false,
-        Object::Operators | Object::Settings | Object::Custodians | Object::Shares => panic!("{object:?} cannot be revoked"),
+        Object::Operators | Object::Settings | Object::Custodians | Object::Shares | Object::AuditLog => {
+            panic!("{object:?} cannot be revoked")
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! They turn a stream of bytes into a valid value, and reach every variant. Property tests use random streams, vectors fixed ones.
 
+mod audit;
 mod collateral;
 mod intent_batch;
 mod policy;
@@ -161,6 +162,7 @@ one_of! {
         ActionKind::SetAppPolicy, ActionKind::Revoke, ActionKind::Unrevoke, ActionKind::SetOperators, ActionKind::GrantSeat,
         ActionKind::SetSettings, ActionKind::AllowNodeMeasurement, ActionKind::NewGeneration, ActionKind::DestroyGeneration, ActionKind::Resume,
         ActionKind::SetDelegation, ActionKind::ForgetAppKeys, ActionKind::SetSeatHosts, ActionKind::SetCustodians, ActionKind::Refresh,
+        ActionKind::PruneAuditLog,
     ]
     AdoptBasis => [AdoptBasis::Booted, AdoptBasis::Asked]
     Mode => [Mode::Client, Mode::Legacy, Mode::Env]
@@ -407,6 +409,7 @@ impl Make for Action {
             },
             ActionKind::SetCustodians => Object::Custodians,
             ActionKind::Refresh => Object::Shares,
+            ActionKind::PruneAuditLog => Object::AuditLog,
             ActionKind::SetOperators => Object::Operators,
             ActionKind::GrantSeat => Object::Seat(Make::make(s)),
             ActionKind::SetSettings | ActionKind::Resume => Object::Settings,

@@ -1,5 +1,6 @@
 //! Table of all layouts, over which the tests iterate.
 
+use dstack_protocol::audit::{AuditPage, AuditProof};
 use dstack_protocol::ceremony::{AdmitBody, ComplainBody, DealBody, JoinBody, LiveBody, Message, Open, ReadyBody, Step};
 use dstack_protocol::collateral::{Pin, PinRequest};
 use dstack_protocol::command::{Command, CommandAnswer};
@@ -88,6 +89,8 @@ wire!(
     Landmark,
     Recover,
     RecoveryFile,
+    AuditPage,
+    AuditProof,
 );
 
 impl Format for PartialPlain {
@@ -233,6 +236,8 @@ pub(crate) fn layouts() -> Vec<Layout> {
         layout::<Landmark>("landmark"),
         layout::<Recover>("recover"),
         layout::<RecoveryFile>("recovery-file"),
+        layout::<AuditPage>("audit-page"),
+        layout::<AuditProof>("audit-proof"),
     ];
     all.extend(variants!(AppPolicy: 0 "app-policy-authority", 1 "app-policy-boot-only", 2 "app-policy-gpu"));
     all.extend(variants!(Command:

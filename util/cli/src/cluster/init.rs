@@ -35,7 +35,7 @@ pub(crate) struct Arguments {
     #[command(flatten)]
     nodes: NodeArguments,
     /// How long to wait for all nodes.
-    #[arg(long, default_value = "10m", value_parser = args::duration)]
+    #[arg(long, default_value = "2m", value_parser = args::duration)]
     timeout: Duration,
     /// Also write the pin to this file.
     #[arg(long)]
@@ -93,9 +93,9 @@ async fn collect(nodes: &Nodes, timeout: Duration) -> Result<Attestations, Failu
     }
     let mut waiting = Waiting::new();
     loop {
-        let mut waiting_for = Vec::new();
+        let mut waiting_for = BTreeMap::new();
         for (address, root) in nodes.addresses.iter().flat_map(|address| RootTag::ALL.map(|root| (address, root))) {
-            if answered.contains(&(address, root)) {
+            if answered.contains(&(address, root)) || waiting_for.contains_key(address) {
                 continue;
             }
             match nodes.get(address, &format!("{PATH_GENESIS_ATTESTATION}/{}", root.name())).await {
@@ -108,7 +108,7 @@ async fn collect(nodes: &Nodes, timeout: Duration) -> Result<Attestations, Failu
                     attestations.insert((root, attestation.seat), attestation);
                 }
                 Err(error) if error.is_transient() || matches!(error, CallError::Resolve { .. }) => {
-                    waiting_for.push(format!("root {}: {error}", root.name()));
+                    waiting_for.insert(address, error);
                 }
                 Err(error) => return Err(error.failure()),
             }
@@ -123,12 +123,15 @@ async fn collect(nodes: &Nodes, timeout: Duration) -> Result<Attestations, Failu
             let what = format!("no node answered for seat {}: two addresses lead to one node", missing.join(", "));
             return Err(Failure::usage(what, "name every node once with --node, or none"));
         }
+        let (runs, silent): (Vec<&CallError>, Vec<_>) = waiting_for.values().partition(|error| matches!(error, CallError::Refused(_)));
+        let running = format!("{} of {} nodes answer", nodes.addresses.len() - silent.len(), nodes.addresses.len());
+        let reasons = if silent.is_empty() { runs.iter().take(1).collect::<Vec<_>>() } else { silent.iter().collect() };
+        let reasons = reasons.iter().map(|error| line(&error.to_string())).collect::<Vec<_>>().join("; ");
         if tokio::time::Instant::now() >= until {
-            let wanted = seats * RootTag::ALL.len();
-            let what = format!("{} of {wanted} proofs of a root; {}", attestations.len(), waiting_for.join("; "));
+            let what = format!("the cluster has not formed; {running}: {reasons}");
             return Err(Failure::unable(what, "see the nodes' logs and `dstack cluster status`; all nodes must run at genesis"));
         }
-        waiting.on(format!("{} more attestations; {}", waiting_for.len(), waiting_for.first().map_or("", String::as_str)));
+        waiting.on(format!("the key generation; {running}: {reasons}"));
         tokio::time::sleep(PAUSE).await;
     }
 }

@@ -60,7 +60,7 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
                 }
                 Err(failure) if is_last => return Err(failure),
                 Ok(Err(awaited)) => waiting.on(awaited),
-                Err(_) => waiting.on("any node to answer"),
+                Err(failure) => waiting.on(format!("any node to answer; {}", failure.what())),
             }
             tokio::time::sleep(PAUSE).await;
         }

@@ -4,11 +4,14 @@ mod backup_warning;
 pub(crate) mod folder;
 mod init;
 mod may_stop;
+mod members;
+mod overview;
 mod plan;
 mod refresh;
 mod rejoin;
 mod root_epoch;
 mod status;
+mod step_down;
 mod survey;
 
 use clap::Subcommand;
@@ -17,6 +20,7 @@ use crate::failure::CommandResult;
 
 pub(crate) use folder::{ClusterFolder, RECOVERY_FILE, current_collateral, read_recovery, with_root};
 pub(crate) use init::root_key;
+pub(crate) use overview::Overview;
 pub(crate) use plan::read_seats;
 
 #[derive(Subcommand)]
@@ -39,9 +43,15 @@ pub(crate) enum Command {
     /// Print the keys to register as root epoch 0 with a dstack authority.
     #[command(after_help = root_epoch::HELP)]
     RootEpoch(root_epoch::Arguments),
-    /// Show the status that each node reports.
+    /// Show at a glance whether the cluster releases keys, and how each node does.
     #[command(after_help = status::HELP)]
     Status(status::Arguments),
+    /// List the seats with their machines, and the operators.
+    #[command(after_help = members::HELP)]
+    Members(members::Arguments),
+    /// Make the leader hand over to another node.
+    #[command(after_help = step_down::HELP)]
+    StepDown(step_down::Arguments),
 }
 
 pub(crate) fn run(command: Command) -> CommandResult {
@@ -53,5 +63,7 @@ pub(crate) fn run(command: Command) -> CommandResult {
         Command::Rejoin(arguments) => rejoin::run(&arguments),
         Command::RootEpoch(arguments) => root_epoch::run(&arguments),
         Command::Status(arguments) => status::run(&arguments),
+        Command::Members(arguments) => members::run(&arguments),
+        Command::StepDown(arguments) => step_down::run(&arguments),
     }
 }

@@ -34,7 +34,7 @@ pub(crate) struct Arguments {
     /// Seat of the stopped node.
     seat: u16,
     /// Operator's key file.
-    #[arg(long)]
+    #[arg(long, env = crate::context::KEY_VARIABLE, hide_env_values = true)]
     key: PathBuf,
     /// Show the fork, and neither sign nor send the request.
     #[arg(long)]

@@ -11,6 +11,7 @@ use dstack_protocol::genesis::CaAlgorithm;
 use serde_json::Value;
 
 use super::folder::ClusterFolder;
+use crate::context::GenesisArgument;
 use crate::failure::{CommandResult, Failure};
 use crate::{args, files};
 
@@ -22,9 +23,8 @@ Example: dstack cluster root-epoch --genesis cluster --pin pin.json";
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Genesis folder written by `cluster plan`.
-    #[arg(long)]
-    genesis: PathBuf,
+    #[command(flatten)]
+    genesis: GenesisArgument,
     /// Pin written by `cluster init`.
     #[arg(long)]
     pin: PathBuf,

@@ -1,215 +1,209 @@
-//! `dstack cluster status`: the status of each node.
+//! `dstack cluster status`: a verdict line and a table of the nodes.
 //!
-//! Seat, platform and TCB status come from verified evidence. Everything else is self-reported and unverified.
+//! [`Overview`] decides what is shown, and says what is verified.
 
-use std::collections::BTreeMap;
+use std::io::Write as _;
+use std::time::Duration;
 
 use clap::Args;
-use dstack_protocol::printable::line;
-use dstack_protocol::rpc::PATH_STATUS;
-use serde_json::{Map, Value};
+use console::{Style, Term};
+use dstack_protocol::printable::{line, lines};
+use dstack_runtime::clock::{Clock as _, SystemClock};
+use serde_json::Value;
 
-use super::survey::{self, Reports};
+use super::backup_warning;
+use super::overview::{NodeRow, Overview, Verdict};
 use crate::failure::{CommandResult, Failure};
-use crate::landmark;
-use crate::nodes::{Answer, CallError, NodeArguments, Nodes, block_on};
+use crate::nodes::{NodeArguments, Nodes, block_on};
+use crate::policy::description::utc;
+use crate::table::{or_dash, table};
+use crate::{landmark, waiting};
 
 pub(crate) const HELP: &str =
-    "A node is `ready` if it can release keys now: it has a share, enough other nodes have theirs, and it reaches a
-majority. The exit code is 1 if no node is ready, or if fewer than a majority of the nodes answered.
+    "A node is READY if it can release keys now, which is the question of its /readyz. The verdict is SERVES if t nodes
+are ready, DOWN if none of those that answer is, and otherwise UNKNOWN. The exit code is 0 only for SERVES;
+alarms do not change it.
 
-The margin is the number of share holders that answer, minus t. Alarms do not change the exit code.
+LOG counts a node's records and BEHIND those that it lacks. CLOCK is its distance from the cluster's time.
+Colours appear on a terminal, unless NO_COLOR is set.
 
-Example: dstack cluster status --genesis cluster --json";
+Example: dstack cluster status --watch";
+
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
     nodes: NodeArguments,
-    /// Print a JSON array instead of text.
+    /// Print one JSON object, which includes each node's whole status.
     #[arg(long)]
     json: bool,
+    /// Also print each node's whole status.
+    #[arg(long, short, conflicts_with = "json")]
+    verbose: bool,
+    /// Ask again every two seconds, until interrupted.
+    #[arg(long, short)]
+    watch: bool,
 }
 
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
-    let rows = block_on(async {
-        let mut rows = Vec::new();
-        for address in &nodes.addresses {
-            rows.push(row(&nodes, address, nodes.get(address, PATH_STATUS).await));
-        }
-        if ready(&rows) >= usize::from(nodes.folder.genesis.t) {
+    if arguments.watch {
+        return block_on(watch(arguments, &nodes));
+    }
+    let overview = block_on(async {
+        let overview = Overview::of(&nodes).await;
+        // A pipe that the reader closed is not an error.
+        let _ = print(arguments, &overview, "");
+        if overview.ready >= usize::from(overview.threshold) {
             landmark::remember(&nodes).await;
         }
-        Ok(rows)
+        Ok(overview)
     })?;
-    let answered = rows.iter().filter(|row| row.contains_key("status")).count();
-    let ready = ready(&rows);
-    super::backup_warning::print(rows.iter().filter_map(|row| row.get("status")));
-    let text = if arguments.json {
-        format!("{}\n", Value::Array(rows.into_iter().map(Value::Object).collect()))
-    } else {
-        let shares = survey::summary(&reports(&rows), nodes.folder.genesis.t);
-        let rows_text: String = rows.iter().map(lines).collect();
-        format!("cluster {}\n{}{shares}{rows_text}{}", nodes.folder.cluster_id, verdict(&rows), tcb_mismatch_warning(&rows))
-    };
-    let majority = usize::from(nodes.folder.genesis.n) / 2 + 1;
-    if answered >= majority.min(nodes.addresses.len()) {
-        if ready > 0 {
-            return Ok(text);
+    backup_warning::print(overview.nodes.iter().filter_map(|row| row.status.as_ref()));
+    let advice = "read each node's NOTE; `dstack explain CODE` gives the remedy for a code";
+    match overview.verdict {
+        Verdict::Serves => Ok(String::new()),
+        Verdict::Down => Err(Failure::wrong("no node releases keys", advice)),
+        Verdict::Unknown => {
+            Err(Failure::wrong(format!("{} nodes are known to release keys, {} are needed", overview.ready, nodes.enough()), advice))
         }
-        let what = "no node gives keys now";
-        return Err(Failure::wrong(what, "`not_ready` of each node says why, `dstack explain CODE` what to do").with_stdout(text));
     }
-    let what = format!("{answered} of {} nodes answered, {majority} are a majority", nodes.addresses.len());
-    Err(Failure::wrong(what, "bring nodes back; their logs say why they do not serve").with_stdout(text))
 }
 
-fn reports(rows: &[Map<String, Value>]) -> Reports {
-    let report = |row: &Map<String, Value>| {
-        Some((u16::try_from(row.get("seat")?.as_u64()?).ok()?, serde_json::from_value(row.get("status")?.clone()).ok()?))
-    };
-    rows.iter().filter_map(report).collect()
-}
-
-/// Number of nodes that report being ready to release keys.
-fn ready(rows: &[Map<String, Value>]) -> usize {
-    rows.iter().filter(|row| row.get("status").and_then(|status| status.get("ready")) == Some(&Value::Bool(true))).count()
-}
-
-/// Summarizes how many nodes are ready, and why the others are not.
-fn verdict(rows: &[Map<String, Value>]) -> String {
-    let mut text = format!("{} of {} nodes give keys\n", ready(rows), rows.len());
-    for row in rows {
-        let reason = row.get("error").or_else(|| row.get("status")?.get("not_ready")).filter(|reason| !reason.is_null());
-        if let Some(reason) = reason {
-            text += &format!("  {}: {}\n", row.get("address").map(plain).unwrap_or_default(), plain(reason));
-        } else if let Some(what) = row.get("status").and_then(|status| status.pointer("/dstack/waits_for")).filter(|what| !what.is_null()) {
-            text += &format!("  {}: the dstack listener waits for {}\n", row.get("address").map(plain).unwrap_or_default(), plain(what));
+/// Redraws the screen of a terminal. Any other reader gets one status after the other, until it closes the pipe.
+async fn watch(arguments: &Arguments, nodes: &Nodes) -> CommandResult {
+    let terminal = Term::stdout();
+    loop {
+        let overview = Overview::of(nodes).await;
+        waiting::silence();
+        let redrawn = if terminal.is_term() && !arguments.json { terminal.clear_screen() } else { Ok(()) };
+        let footer = format!("as of {}\n\n", utc(SystemClock::new().now()));
+        if redrawn.and_then(|()| print(arguments, &overview, &footer)).is_err() {
+            return Ok(String::new());
         }
+        tokio::time::sleep(WATCH_INTERVAL).await;
+    }
+}
+
+/// Writes to stdout directly, because the output of commands is escaped and could have no colours.
+fn print(arguments: &Arguments, overview: &Overview, footer: &str) -> std::io::Result<()> {
+    let text = match (arguments.json, arguments.verbose) {
+        (true, _) => lines(&format!("{}\n", serde_json::to_string(overview)?)),
+        (false, true) => render(overview) + &overview.nodes.iter().map(details).collect::<String>() + footer,
+        (false, false) => render(overview) + footer,
+    };
+    let mut out = std::io::stdout().lock();
+    out.write_all(text.as_bytes()).and_then(|()| out.flush())
+}
+
+fn render(overview: &Overview) -> String {
+    let (good, doubtful, bad) = (Style::new().green(), Style::new().yellow(), Style::new().red());
+    let verdict = match overview.verdict {
+        Verdict::Serves if overview.ready == overview.nodes.len() => good.clone().bold().apply_to("SERVES"),
+        Verdict::Serves => doubtful.clone().bold().apply_to("SERVES"),
+        Verdict::Down => bad.clone().bold().apply_to("DOWN"),
+        Verdict::Unknown => bad.clone().bold().apply_to("UNKNOWN"),
+    };
+    let mut text = format!("cluster {:.8}…  {verdict}  {}\n", overview.cluster_id, overview.summary);
+    let unless_ok = |cell: &str| if matches!(cell, "ok" | "-") { cell.to_owned() } else { doubtful.apply_to(cell).to_string() };
+    let rows = overview.nodes.iter().map(|row| {
+        [
+            or_dash(row.seat),
+            line(&row.address),
+            if row.ready { good.apply_to("yes") } else { bad.apply_to("no") }.to_string(),
+            row.role.to_owned(),
+            unless_ok(row.share),
+            or_dash(row.log),
+            or_dash(row.behind),
+            unless_ok(&row.clock),
+            or_dash(row.version.as_ref()),
+            row.note.clone(),
+        ]
+    });
+    text += &table(["SEAT", "ADDRESS", "READY", "ROLE", "SHARE", "LOG", "BEHIND", "CLOCK", "VERSION", "NOTE"], rows);
+    if let Some(((margin, epoch), age_s)) = overview.margin.zip(overview.epoch).zip(overview.epoch_age_s) {
+        let (needed, hours, minutes) = (overview.threshold, age_s / 3600, age_s / 60 % 60);
+        let holders = margin + i64::from(needed);
+        text += &format!("margin {margin}: {holders} holders answer, {needed} are needed; epoch {epoch} is {hours} h {minutes} min old\n");
+    }
+    for finding in &overview.findings {
+        text += &format!("{}\n", if finding.starts_with("ALARM") { &bad } else { &doubtful }.apply_to(finding));
+    }
+    if overview.nodes.iter().any(|row| row.software_tee) {
+        text += &format!("{}\n", doubtful.apply_to("SOFTWARE TEE: no hardware protects this cluster"));
     }
     text
 }
 
-fn row(nodes: &Nodes, address: &str, answer: Result<Answer, CallError>) -> Map<String, Value> {
-    let mut row = Map::new();
-    row.insert("address".to_owned(), address.into());
-    let status = answer.and_then(|answer| {
-        let status: Value = serde_json::from_slice(&answer.body)
-            .map_err(|error| CallError::Answer { address: address.to_owned(), what: format!("status that is not JSON: {error}") })?;
-        Ok((answer.identity, status))
-    });
-    match status {
-        Ok((identity, status)) => {
-            let seat = nodes.folder.seats().iter().find(|seat| seat.platform_identity == identity.platform_identity());
-            row.insert("seat".to_owned(), seat.map(|seat| seat.seat.0).into());
-            row.insert("platform".to_owned(), identity.platform().name().into());
-            row.insert("tcb_status".to_owned(), identity.tcb_status().name().into());
-            row.insert("software_root".to_owned(), identity.software_root().into());
-            row.insert("status".to_owned(), status);
-        }
-        Err(error) => {
-            row.insert("error".to_owned(), error.to_string().into());
-        }
-    }
-    row
-}
-
-fn lines(row: &Map<String, Value>) -> String {
-    let text = |name: &str| row.get(name).map(plain).unwrap_or_default();
-    if row.contains_key("error") {
-        return format!("{}: {}\n", text("address"), text("error"));
-    }
-    let software = if row.get("software_root") == Some(&Value::Bool(true)) { ", SOFTWARE ROOT: no hardware" } else { "" };
-    let mut out = format!("{}: seat {}, {}{software}\n", text("address"), text("seat"), text("platform"));
-    if let Some(status) = row.get("status") {
-        members("", status, &mut out);
-    }
+/// A node's whole status, one member a line.
+fn details(row: &NodeRow) -> String {
+    let Some(status) = &row.status else { return String::new() };
+    let mut out =
+        format!("\n{}: seat {}, {}, TCB {}\n", line(&row.address), or_dash(row.seat), or_dash(row.platform), or_dash(row.tcb_status));
+    members("", status, &mut out);
     out
 }
 
-/// Warns if the nodes are configured with different TCB policies, since some would then accept a peer that others refuse.
-fn tcb_mismatch_warning(rows: &[Map<String, Value>]) -> String {
-    let policies: BTreeMap<String, Vec<String>> = rows.iter().fold(BTreeMap::new(), |mut policies, row| {
-        if let Some(policy) = row.get("status").and_then(|status| status.get("node_policy")) {
-            policies.entry(plain(policy)).or_insert_with(Vec::new).push(row.get("address").map(plain).unwrap_or_default());
-        }
-        policies
-    });
-    if policies.len() < 2 {
-        return String::new();
-    }
-    let groups: String = policies.iter().map(|(policy, nodes)| format!("  {policy}: {}\n", nodes.join(" "))).collect();
-    format!("warning: nodes judge each other by different TCB rules; make `node_tcb_*` of their configurations equal\n{groups}")
-}
-
-/// Prints one line for each member of an object; nested members appear as `outer.inner`.
+/// Nested members appear as `outer.inner`.
 fn members(prefix: &str, value: &Value, out: &mut String) {
-    let Value::Object(object) = value else { return };
-    for (name, value) in object {
+    for (name, value) in value.as_object().into_iter().flatten() {
         match value {
             // serde_json bounds how deep a node's answer can be.
             Value::Object(_) => members(&format!("{prefix}{}.", line(name)), value, out),
-            _ => *out += &format!("  {prefix}{} = {}\n", line(name), plain(value)),
+            Value::String(text) => *out += &format!("  {prefix}{} = {}\n", line(name), line(text)),
+            _ => *out += &format!("  {prefix}{} = {}\n", line(name), line(&value.to_string())),
         }
-    }
-}
-
-/// Formats a value for display, with control characters escaped.
-fn plain(value: &Value) -> String {
-    match value {
-        Value::String(text) => text.escape_debug().to_string(),
-        other => other.to_string(),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
+    use super::super::overview::tests::three;
     use super::*;
 
+    fn plain(overview: &Overview) -> String {
+        console::strip_ansi_codes(&render(overview)).into_owned()
+    }
+
     #[test]
-    fn the_verdict_counts_who_gives_keys_and_names_the_others() {
-        let row = |address: &str, rest: Value| {
-            let Value::Object(mut row) = rest else { panic!() };
-            row.insert("address".to_owned(), address.into());
-            row
-        };
-        let rows = [
-            row("a:1", serde_json::json!({ "status": { "ready": true, "not_ready": null } })),
-            row("b:1", serde_json::json!({ "status": { "ready": false, "not_ready": "NO_QUORUM: \u{1b}[2J" } })),
-            row("c:1", serde_json::json!({ "error": "unreachable" })),
-            row("d:1", serde_json::json!({ "status": { "ready": "true" } })),
-        ];
-        assert_eq!(ready(&rows), 1);
-        assert_eq!(verdict(&rows), "1 of 4 nodes give keys\n  b:1: NO_QUORUM: \\u{1b}[2J\n  c:1: unreachable\n");
-        let uncertified = [row("a:1", serde_json::json!({ "status": { "ready": true, "dstack": { "waits_for": "signers" } } }))];
-        assert_eq!(verdict(&uncertified), "1 of 1 nodes give keys\n  a:1: the dstack listener waits for signers\n");
+    fn a_healthy_cluster_is_a_verdict_and_a_row_for_each_node() {
+        let expected = "\
+cluster 6d9fac13…  SERVES  3 of 3 ready, 1 may fail  leader 3  collateral 29 d  backup proved 3 d ago  apps 12  pending 1  disk full in 200 d
+SEAT  ADDRESS     READY  ROLE      SHARE  LOG    BEHIND  CLOCK  VERSION  NOTE
+1     kms-1:7001  yes    follower  ok     55012  0       ok     0.2.0
+2     kms-2:7001  yes    follower  ok     55012  0       ok     0.2.0
+3     kms-3:7001  yes    leader    ok     55012  0       ok     0.2.0
+margin 1: 3 holders answer, 2 are needed; epoch 4 is 1 h 2 min old
+";
+        assert_eq!(plain(&three(|_, _| {})), expected);
+    }
+
+    #[test]
+    fn an_outage_shows_each_nodes_reason() {
+        let text = plain(&three(|seat, status| {
+            status["ready"] = json!(false);
+            match seat {
+                1 => (status["not_ready"], status["clock_skew_ms"]) = (json!("CLOCK_SKEW"), json!(-200_000)),
+                2 => (status["not_ready"], status["state"]["size"]) = (json!("no leader"), json!(55000)),
+                _ => *status = Value::Null,
+            }
+        }));
+        assert!(text.starts_with("cluster 6d9fac13…  DOWN  0 of 3 ready, 2 are needed"), "{text}");
+        let rows = "\
+1     kms-1:7001  no     follower  ok     55012  0       -3 min  0.2.0    CLOCK_SKEW
+2     kms-2:7001  no     follower  ok     55000  12      ok      0.2.0    no leader
+3     kms-3:7001  no     -         -      -      -       -       -        unreachable: connection refused
+";
+        assert!(text.contains(rows), "{text}");
     }
 
     #[test]
     fn g11_names_of_members_stay_on_their_line() {
         let mut out = String::new();
-        members("", &serde_json::json!({ "a\nready = true": 1, "\u{1b}[2J": { "\u{202e}b": "\u{1b}c" } }), &mut out);
-        assert_eq!(out, "  a\\u000aready = true = 1\n  \\u001b[2J.\\u202eb = \\u{1b}c\n");
-    }
-
-    #[test]
-    fn nodes_with_different_rules_are_named() {
-        let row = |address: &str, policy: Option<&str>| {
-            let mut row = Map::new();
-            row.insert("address".to_owned(), address.into());
-            match policy {
-                Some(policy) => row.insert("status".to_owned(), serde_json::json!({ "node_policy": policy })),
-                None => row.insert("error".to_owned(), "unreachable".into()),
-            };
-            row
-        };
-        let same = [row("a:1", Some("aa")), row("b:1", Some("aa")), row("c:1", None)];
-        assert_eq!(tcb_mismatch_warning(&same), "");
-        let reported = tcb_mismatch_warning(&[row("a:1", Some("aa")), row("b:1", Some("bb")), row("c:1", Some("aa"))]);
-        assert!(
-            reported.starts_with("warning: ") && reported.contains("  aa: a:1 c:1\n") && reported.contains("  bb: b:1\n"),
-            "{reported}"
-        );
+        members("", &json!({ "a\nready = true": 1, "\u{1b}[2J": { "\u{202e}b": "\u{1b}c", "c": ["\u{202e}"] } }), &mut out);
+        assert_eq!(out, "  a\\u000aready = true = 1\n  \\u001b[2J.\\u202eb = \\u001bc\n  \\u001b[2J.c = [\"\\u202e\"]\n");
     }
 }

@@ -10,10 +10,14 @@ use dstack_protocol::rpc::PATH_STATUS;
 use serde::Deserialize;
 
 use crate::failure::Failure;
-use crate::nodes::Nodes;
+use crate::nodes::{Answer, CallError, Nodes};
 
 /// Time after which a node counts as silent. It also bounds the age of the other answers.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Bounds on the findings of one node, so that it cannot scroll the verdict off the screen.
+const FINDINGS_MAX: usize = 10;
+const FINDING_CHARS_MAX: usize = 200;
 
 pub(super) type Reports = BTreeMap<u16, Report>;
 
@@ -77,11 +81,16 @@ pub(super) async fn ask(nodes: &Nodes) -> Result<Reports, Failure> {
     answers.into_iter().find_map(Result::err).filter(|_| reports.is_empty()).map_or(Ok(reports), Err)
 }
 
+/// The status document of one node.
+pub(super) async fn status(nodes: &Nodes, address: &str) -> Result<Answer, CallError> {
+    let silent = |_| CallError::Answer { address: address.to_owned(), what: format!("nothing within {} s", ANSWER_TIMEOUT.as_secs()) };
+    tokio::time::timeout(ANSWER_TIMEOUT, nodes.get(address, PATH_STATUS)).await.map_err(silent)?
+}
+
 /// Returns the host, the seat and the report.
 async fn ask_one(nodes: &Nodes, address: &str) -> Result<([u8; 32], (u16, Report)), Failure> {
     let unable = |what: &str| Failure::unable(format!("{address}: {}", line(what)), "see `dstack cluster status`");
-    let answer = tokio::time::timeout(ANSWER_TIMEOUT, nodes.get(address, PATH_STATUS)).await;
-    let answer = answer.map_err(|elapsed| unable(&elapsed.to_string()))?.map_err(|error| error.failure())?;
+    let answer = status(nodes, address).await.map_err(|error| error.failure())?;
     let grant = nodes.folder.seats().iter().find(|seat| seat.platform_identity == answer.identity.platform_identity());
     let report = serde_json::from_slice(&answer.body).map_err(|error| unable(&format!("unknown form of status: {error}")))?;
     Ok((answer.identity.device_id(), (grant.ok_or_else(|| unable("its machine has no seat"))?.seat.0, report)))
@@ -96,25 +105,34 @@ pub(super) fn seat_list(seats: &[u16]) -> String {
     }
 }
 
-/// The margin, and each finding with the seats that report it.
-pub(super) fn summary(reports: &Reports, t: u16) -> String {
-    let (mut by_epoch, mut findings) = (BTreeMap::<u64, Vec<u64>>::new(), BTreeMap::<String, Vec<u16>>::new());
+/// The epoch that most holders use.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Shares {
+    pub(super) epoch: u64,
+    pub(super) holders: usize,
+    pub(super) age_s: u64,
+}
+
+pub(super) fn shares(reports: &Reports) -> Option<Shares> {
+    let mut ages = BTreeMap::<u64, Vec<u64>>::new();
+    for state in reports.values().filter(|report| report.role == Role::Holder).filter_map(|report| report.resharing.as_ref()) {
+        ages.entry(state.epoch).or_default().push(state.epoch_age_s.unwrap_or(0));
+    }
+    let (epoch, ages) = ages.into_iter().max_by_key(|(_, ages)| ages.len())?;
+    Some(Shares { epoch, holders: ages.len(), age_s: ages.into_iter().max()? })
+}
+
+/// Each finding, escaped, with the seats that report it.
+pub(super) fn findings(reports: &Reports) -> Vec<String> {
+    let mut findings = BTreeMap::<String, Vec<u16>>::new();
     for (seat, report) in reports {
         let Some(state) = &report.resharing else { continue };
-        if report.role == Role::Holder {
-            by_epoch.entry(state.epoch).or_default().push(state.epoch_age_s.unwrap_or(0));
-        }
         let mut found: BTreeSet<String> = report.alarms.iter().map(|alarm| format!("ALARM {}: {}", alarm.name, alarm.text)).collect();
         found.extend(state.ceremony.iter().map(|open| format!("under way: {}", open.describe())));
         found.extend(state.convicted.iter().map(|name| format!("convicted: {name} lied in a ceremony")));
         found.extend(state.failing.iter().map(|(name, count)| format!("failing: {name}, spoiled attempts: {count}")));
         found.extend(state.unerased.iter().map(|(name, epoch)| format!("unerased: {name} has not reported erasing epoch {epoch}")));
-        found.into_iter().for_each(|finding| findings.entry(finding).or_default().push(*seat));
+        found.into_iter().take(FINDINGS_MAX).for_each(|finding| findings.entry(finding).or_default().push(*seat));
     }
-    let head = by_epoch.into_iter().max_by_key(|(_, ages)| ages.len()).map(|(epoch, ages)| {
-        let (holders, minutes) = (ages.len(), ages.iter().max().map_or(0, |age| age / 60));
-        let margin = holders.cast_signed() - usize::from(t).cast_signed();
-        format!("margin {margin}: {holders} holders answer, {t} are needed; epoch {epoch} is {} h {} min old\n", minutes / 60, minutes % 60)
-    });
-    head.into_iter().chain(findings.iter().map(|(finding, seats)| format!("{} (from {})\n", line(finding), seat_list(seats)))).collect()
+    findings.iter().map(|(finding, seats)| format!("{:.FINDING_CHARS_MAX$} (from {})", line(finding), seat_list(seats))).collect()
 }

@@ -96,7 +96,8 @@ impl World {
         let export = Export { cosigned: CosignedTreeHead { head, signatures: signatures.collect() }, state: state.to_bytes() };
         let mut recover = recovery::draft(state, &export, state.log_time);
         adjust(&mut recover, state);
-        let mut file = RecoveryFile { recover, signatures: BTreeMap::new(), export, collateral: Vec::new() };
+        let mut file =
+            RecoveryFile { recover, signatures: BTreeMap::new(), last_cosigned: export.cosigned.clone(), export, collateral: Vec::new() };
         operators()[..2].iter().for_each(|key| file.sign(key.verifying_key().to_bytes(), |bytes| key.sign(bytes).to_bytes()));
         file
     }
@@ -170,7 +171,7 @@ fn a_courier_or_a_single_operator_cannot_alter_a_request() {
             JoinBody { keys: vec![(RootTag::Prf, custodians::key(66).public().ek)], ..JoinBody::decode(&join.body).unwrap() }.encode();
     });
     // The nodes are genuine, but run another document than the one that the custodian is shown.
-    forged("another recovery", &|request| request.recovery = world.recovery(|recover, _| recover.not_after.0 += 1));
+    forged("another recovery", &|request| request.recovery = world.recovery(|recover, _| recover.not_after.0 -= 1));
 }
 
 #[test]
@@ -203,8 +204,8 @@ fn a_request_lasts_as_long_as_its_document_and_its_collateral() {
     let after = |days: u64| Pinned { now: system_now().plus_ms(days * DAY_MS), ..world.pinned() };
     assert_eq!(Verified::new(&after(6), &world.request()).err(), None);
     refuses(&after(8), &world.request(), "document expired");
-    let lasting = world.request_of(world.recovery(|recover, _| recover.not_after.0 += 10_000 * DAY_MS), &world.machines[1]);
-    refuses(&after(9_999), &lasting, "node 4: evidence");
+    let late = world.recovery(|recover, _| (recover.made, recover.not_after) = (after(9_998).now, after(10_000).now));
+    refuses(&after(9_999), &world.request_of(late, &world.machines[1]), "node 4: evidence");
 }
 
 #[test]

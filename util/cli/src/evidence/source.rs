@@ -114,7 +114,8 @@ async fn live(address: &str) -> Result<Evidence, Failure> {
     let unable = |why: String| Failure::unable(why, "is it a TLS server, and reachable from here?");
     let mut resolved = tokio::net::lookup_host(address).await.map_err(|error| unable(format!("{address} cannot be resolved: {error}")))?;
     let socket = resolved.next().ok_or_else(|| unable(format!("{address} has no address")))?;
-    let certificates = server_certificates(socket, CONNECT_TIMEOUT).await.map_err(|error| unable(error.to_string()))?;
+    let certificates = crate::waiting::if_slow(format!("the certificate of {address}"), server_certificates(socket, CONNECT_TIMEOUT)).await;
+    let certificates = certificates.map_err(|error| unable(error.to_string()))?;
     let first = certificates.into_iter().next().ok_or_else(|| unable(format!("{address} showed no certificate")))?;
     Ok(Evidence { bytes: first, form: Form::Certificate })
 }

@@ -34,8 +34,11 @@ pub(crate) struct Arguments {
     #[arg(long)]
     entry: Option<PathBuf>,
     /// Operator's key file.
-    #[arg(long)]
+    #[arg(long, env = crate::context::KEY_VARIABLE, hide_env_values = true)]
     key: PathBuf,
+    /// Your archive of the audit log; required for an action that prunes the log.
+    #[arg(long)]
+    archive: Option<PathBuf>,
     /// Sign and write the entry to this file; send it later with `policy submit`.
     #[arg(long)]
     sign_only: Option<PathBuf>,
@@ -52,11 +55,11 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let found = match (&arguments.entry, &arguments.action_id) {
         (Some(path), id) => {
             let from = path.display().to_string();
-            let Entry::Propose { action, approvals } = entry::load(path)? else {
+            let Entry::Propose { action, .. } = entry::load(path)? else {
                 return Err(Failure::usage(format!("{from} holds no proposal"), "give the entry file of `policy propose`"));
             };
             let id = id.unwrap_or_else(|| action.id());
-            Proposal::new(&id, action, &approvals, &from)?
+            Proposal::new(&id, action, &from)?
         }
         (None, Some(id)) => block_on(proposal::fetch(&nodes, id))?,
         (None, None) => return Err(Failure::usage("no action is named", "give its id, or --entry")),
@@ -70,6 +73,7 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
         return Err(Failure::refused("this machine's clock", &Refusal::new(RefusalCode::ActionExpired, "a time before not_after", "now")));
     }
     let shown = description::describe(action);
+    crate::audit::prune::check_archive(&nodes.folder, action, arguments.archive.as_deref()).map_err(|it| it.with_stdout(shown.clone()))?;
     if arguments.dry_run {
         return Ok(shown + "state=dry-run\n");
     }

@@ -2,12 +2,39 @@
 //!
 //! Never: omits a field, since operators must see everything that they sign.
 
+use std::fmt;
+
 use dstack_protocol::custodians::Custodians;
-use dstack_protocol::governance::{Action, ActionKind, HostsBody, Object, OperatorsBody, policy_hash, refreshed_epoch, resumed_until};
+use dstack_protocol::governance::{Action, ActionKind, HostsBody, Object, OperatorsBody, refreshed_epoch, resumed_until};
+use dstack_protocol::log::CosignedTreeHead;
 use dstack_protocol::policy::{AppPolicy, PathRule};
 use dstack_protocol::{Platform, UnixMillis, Wire};
 
 use crate::gpu_policy;
+
+/// A named part of a description. Its values are escaped for a terminal.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
+pub(crate) struct Field {
+    pub(crate) name: &'static str,
+    pub(crate) values: Vec<String>,
+}
+
+impl Field {
+    pub(crate) fn new(name: &'static str, values: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        Self { name, values: values.into_iter().map(Into::into).collect() }
+    }
+
+    fn one(name: &'static str, value: impl Into<String>) -> Self {
+        Self::new(name, [value])
+    }
+}
+
+/// One line for each value, the first of them with the name.
+impl fmt::Display for Field {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "  {:<13} {}", self.name, self.values.join(&format!("\n{}", " ".repeat(16))))
+    }
+}
 
 /// One-line summary of an action.
 pub(crate) fn headline(action: &Action) -> String {
@@ -23,7 +50,7 @@ pub(crate) fn describe(action: &Action) -> String {
         format!("  builds on     version {}", action.base_version),
         format!("  void after    {} (unix ms {})", utc(action.not_after), action.not_after),
     ];
-    lines.extend(body(action));
+    lines.extend(body(action).iter().map(Field::to_string));
     lines.iter().map(|line| format!("{line}\n")).collect()
 }
 
@@ -35,6 +62,7 @@ fn verb(kind: ActionKind) -> &'static str {
         ActionKind::SetOperators => "replace the",
         ActionKind::SetCustodians => "GIVE A BACKUP OF THE ROOTS to these",
         ActionKind::Refresh => "refresh the",
+        ActionKind::PruneAuditLog => "DELETE at every node the old records of the",
         ActionKind::GrantSeat => "grant",
         ActionKind::SetSettings => "change the",
         ActionKind::AllowNodeMeasurement => "allow nodes of",
@@ -56,74 +84,76 @@ pub(crate) fn object(object: &Object) -> String {
         Object::Operators => "operators".to_owned(),
         Object::Custodians => "custodians".to_owned(),
         Object::Shares => "shares".to_owned(),
+        Object::AuditLog => "audit log".to_owned(),
         Object::Settings => "settings".to_owned(),
         Object::Generation(generation) => format!("generation {generation}"),
         Object::Delegation => "delegation".to_owned(),
     }
 }
 
-fn body(action: &Action) -> Vec<String> {
-    let raw = || vec![format!("  body          {} (not known to this build)", hex::encode(&action.body))];
+/// The fields of an action's body.
+pub(super) fn body(action: &Action) -> Vec<Field> {
+    let raw = || vec![Field::one("body", format!("{} (not known to this build)", hex::encode(&action.body)))];
     match action.kind {
         ActionKind::SetAppPolicy | ActionKind::SetDelegation => {
-            AppPolicy::decode(&action.body).map_or_else(|_| raw(), |body| policy(&body, &action.body))
+            AppPolicy::decode(&action.body).map_or_else(|_| raw(), |body| policy_fields(&body))
         }
         ActionKind::SetOperators => OperatorsBody::decode(&action.body).map_or_else(|_| raw(), |body| operators(&body)),
         ActionKind::SetCustodians => Custodians::decode(&action.body).map_or_else(|_| raw(), |body| custodians(&body)),
-        ActionKind::SetSeatHosts => {
-            HostsBody::decode(&action.body).map_or_else(|_| raw(), |body| vec![list("may name", body.0.into_iter())])
-        }
+        ActionKind::SetSeatHosts => HostsBody::decode(&action.body).map_or_else(|_| raw(), |body| vec![Field::new("may name", body.0)]),
         ActionKind::AllowNodeMeasurement => match action.body.as_slice() {
-            [byte] if Platform::from_byte(*byte).is_some() => {
-                vec![format!("  platform      {}", Platform::from_byte(*byte).map_or("", Platform::name))]
-            }
+            [byte] => Platform::from_byte(*byte).map_or_else(raw, |platform| vec![Field::one("platform", platform.name())]),
             _ => raw(),
         },
         ActionKind::Resume => {
-            resumed_until(&action.body).map_or_else(raw, |until| vec![format!("  log time      may leap up to {}", utc(until))])
+            resumed_until(&action.body).map_or_else(raw, |until| vec![Field::one("log time", format!("may leap up to {}", utc(until)))])
         }
-        ActionKind::Refresh => refreshed_epoch(&action.body).map_or_else(raw, |epoch| vec![format!("  replaces      epoch {epoch}")]),
+        ActionKind::Refresh => {
+            refreshed_epoch(&action.body).map_or_else(raw, |epoch| vec![Field::one("replaces", format!("epoch {epoch}"))])
+        }
+        ActionKind::PruneAuditLog => CosignedTreeHead::decode(&action.body).map_or_else(|_| raw(), |body| pruned(&body)),
         _ if action.body.is_empty() => Vec::new(),
         _ => raw(),
     }
 }
 
-fn policy(policy: &AppPolicy, bytes: &[u8]) -> Vec<String> {
-    let hashes = |hashes: &[[u8; 32]]| hashes.iter().map(hex::encode).collect::<Vec<_>>();
-    let mut lines = vec![
-        format!("  name          \"{}\"", policy.name.escape_debug()),
-        list("platforms", policy.platforms.iter().map(|platform| platform.name().to_owned())),
+/// Every rule of a policy, in words.
+pub(super) fn policy_fields(policy: &AppPolicy) -> Vec<Field> {
+    let mut fields = vec![
+        Field::one("name", format!("\"{}\"", policy.name.escape_debug())),
+        Field::new("platforms", policy.platforms.iter().map(|platform| platform.name())),
         if policy.compose_hashes.is_empty() {
-            "  compose hash  ANY that the authority allows".to_owned()
+            Field::one("compose hash", "ANY that the authority allows")
         } else {
-            list("compose hash", hashes(&policy.compose_hashes))
+            Field::new("compose hash", policy.compose_hashes.iter().map(hex::encode))
         },
         match (policy.any_os_image, policy.ask_authority) {
-            (false, _) => list("os image", hashes(&policy.os_images)),
-            (true, true) => "  os image      ANY that the authority allows".to_owned(),
-            (true, false) if policy.vouches_for_os() => "  os image      the enclave's, which the compose hash is of".to_owned(),
-            (true, false) => "  os image      ANY: no guest gets a key, propose it again with --os-evidence".to_owned(),
+            (false, _) => Field::new("os image", policy.os_images.iter().map(hex::encode)),
+            (true, true) => Field::one("os image", "ANY that the authority allows"),
+            (true, false) if policy.vouches_for_os() => Field::one("os image", "the enclave's, which the compose hash is of"),
+            (true, false) => Field::one("os image", "ANY: no guest gets a key, propose it again with --os-evidence"),
         },
-        list("tcb status", policy.tcb_allowed.iter().map(|status| status.name().to_owned())),
-        format!("  tcb grace     {}", grace(policy.tcb.grace_s)),
-        format!(
-            "  tcb evaluation {}",
-            if policy.tcb.min_evaluation == 0 { "any".to_owned() } else { format!("{} or later", policy.tcb.min_evaluation) }
-        ),
-        list(
-            "no advisory",
-            if policy.tcb.refused_advisories.is_empty() { vec!["any may apply".to_owned()] } else { policy.tcb.refused_advisories.clone() },
-        ),
-        format!("  VLEK          {}", if policy.tcb.accept_vlek { "ACCEPTED" } else { "no" }),
-        list("key classes", policy.classes.iter().map(|class| class.name().to_owned())),
+        Field::new("tcb status", policy.tcb_allowed.iter().map(|status| status.name())),
+        Field::one("tcb grace", grace(policy.tcb.grace_s)),
+        match policy.tcb.min_evaluation {
+            0 => Field::one("tcb evaluation", "any"),
+            least => Field::one("tcb evaluation", format!("{least} or later")),
+        },
+        match policy.tcb.refused_advisories.as_slice() {
+            [] => Field::one("no advisory", "any may apply"),
+            refused => Field::new("no advisory", refused),
+        },
+        Field::one("VLEK", if policy.tcb.accept_vlek { "ACCEPTED" } else { "no" }),
+        Field::new("key classes", policy.classes.iter().map(|class| class.name())),
+        Field::one("boot only", boot_only(policy)),
     ];
-    lines.push(format!("  boot only     {}", boot_only(policy)));
     if !policy.gpu.policy_hashes.is_empty() {
-        lines.push(list("gpu policy", policy.gpu.policy_hashes.iter().flat_map(|hash| [hex::encode(hash), gpu_policy::effect(hash)])));
+        let hashes = policy.gpu.policy_hashes.iter();
+        fields.push(Field::new("gpu policy", hashes.flat_map(|hash| [hex::encode(hash), gpu_policy::effect(hash)])));
     }
-    lines.push(match policy.gpu.devices_min {
-        0 => "  gpus          no gpu-attestation event is required".to_owned(),
-        count => format!("  gpus          {count} or more in gpu-attestation, except in the request for the boot keys"),
+    fields.push(match policy.gpu.devices_min {
+        0 => Field::one("gpus", "no gpu-attestation event is required"),
+        count => Field::one("gpus", format!("{count} or more in gpu-attestation, except in the request for the boot keys")),
     });
     if !policy.paths.is_empty() {
         let rule = |rule: &PathRule| match rule {
@@ -131,14 +161,16 @@ fn policy(policy: &AppPolicy, bytes: &[u8]) -> Vec<String> {
             PathRule::Prefix(prefix) if prefix.is_empty() => "ANY path".to_owned(),
             PathRule::Prefix(prefix) => format!("beginning with \"{}\"", prefix.escape_debug()),
         };
-        lines.push(list("paths", policy.paths.iter().map(rule)));
+        fields.push(Field::new("paths", policy.paths.iter().map(rule)));
     }
-    lines.push(format!("  rate          {} a second at each node, burst {}", policy.rate.per_second, policy.rate.burst));
-    lines.push(format!("  sessions      {} s at most", policy.session_ms / 1000));
-    lines.push(format!("  legacy mode   {}", if policy.allow_legacy { "ALLOWED" } else { "no" }));
-    lines.push(format!("  authority     {}", if policy.ask_authority { "each node asks its own" } else { "none is asked" }));
-    lines.push(format!("  policy hash   {}", hex::encode(policy_hash(bytes))));
-    lines
+    fields.extend([
+        Field::one("rate", format!("{} a second at each node, burst {}", policy.rate.per_second, policy.rate.burst)),
+        Field::one("sessions", format!("{} s at most", policy.session_ms / 1000)),
+        Field::one("legacy mode", if policy.allow_legacy { "ALLOWED" } else { "no" }),
+        Field::one("authority", if policy.ask_authority { "each node asks its own" } else { "none is asked" }),
+        Field::one("policy hash", hex::encode(policy.hash())),
+    ]);
+    fields
 }
 
 /// Lists the boot-only classes, and the platforms on which that restriction cannot be enforced.
@@ -161,22 +193,28 @@ fn grace(seconds: u32) -> String {
     }
 }
 
-fn operators(body: &OperatorsBody) -> Vec<String> {
-    let keys = body.operators.iter().map(hex::encode);
-    vec![format!("  approvals     {} for a change, {} for a revocation", body.k, body.r), list("keys", keys)]
-}
-
-fn custodians(body: &Custodians) -> Vec<String> {
-    let members = body.members.iter().map(|(index, member)| format!("{index}: {}", hex::encode(member.encode())));
+fn operators(body: &OperatorsBody) -> Vec<Field> {
     vec![
-        format!("  threshold     any {} of them can compute every key of every app, for ever", body.threshold),
-        list("custodians", members),
+        Field::one("approvals", format!("{} for a change, {} for a revocation", body.k, body.r)),
+        Field::new("keys", body.operators.iter().map(hex::encode)),
     ]
 }
 
-fn list(name: &str, items: impl IntoIterator<Item = String>) -> String {
-    let items: Vec<String> = items.into_iter().collect();
-    format!("  {name:<13} {}", items.join(&format!("\n{}", " ".repeat(16))))
+fn pruned(cosigned: &CosignedTreeHead) -> Vec<Field> {
+    let signers: Vec<String> = cosigned.signatures.iter().map(|(index, _)| index.to_string()).collect();
+    vec![
+        Field::one("records", format!("all before position {}; only archives will have them", cosigned.head.size)),
+        Field::one("log root", hex::encode(cosigned.head.log_root)),
+        Field::one("cosigned by", format!("nodes {} of members version {}", signers.join(", "), cosigned.head.members_version)),
+    ]
+}
+
+fn custodians(body: &Custodians) -> Vec<Field> {
+    let members = body.members.iter().map(|(index, member)| format!("{index}: {}", hex::encode(member.encode())));
+    vec![
+        Field::one("threshold", format!("any {} of them can compute every key of every app, for ever", body.threshold)),
+        Field::new("custodians", members),
+    ]
 }
 
 /// `2026-01-31 12:00:00 UTC`.

@@ -24,7 +24,7 @@ pub(crate) struct ActionArguments {
     #[command(flatten)]
     pub(crate) nodes: NodeArguments,
     /// Operator's key file.
-    #[arg(long)]
+    #[arg(long, env = crate::context::KEY_VARIABLE, hide_env_values = true)]
     pub(crate) key: PathBuf,
     /// Version of the object that the action builds on [default: the current version]
     #[arg(long)]

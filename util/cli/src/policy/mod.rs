@@ -11,9 +11,12 @@ mod draft;
 pub(crate) mod entry;
 mod forget_keys;
 mod list;
+mod operators;
+pub(crate) mod pending;
 mod progress;
 mod proposal;
 mod propose;
+pub(crate) mod registry;
 mod resume;
 mod revoke;
 mod seat_hosts;
@@ -22,9 +25,9 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use dstack_protocol::RefusalCode;
-use dstack_protocol::rpc::PATH_POLICY;
-use serde_json::Value;
+use dstack_protocol::governance::Object;
 
+use self::registry::Standing;
 use crate::args;
 use crate::failure::{CommandResult, Failure};
 use crate::nodes::{COMMAND_TIMEOUT, NodeArguments, Nodes, block_on};
@@ -40,6 +43,9 @@ pub(crate) enum Command {
     /// Allow a node measurement, before nodes of a new version are started.
     #[command(after_help = allow_node::HELP)]
     AllowNode(allow_node::Arguments),
+    /// Replace the operators, or their quorums.
+    #[command(after_help = operators::HELP)]
+    Operators(operators::Arguments),
     /// Name the custodians of the backup, or replace them.
     #[command(after_help = custodians::HELP)]
     Custodians(custodians::Arguments),
@@ -62,7 +68,7 @@ pub(crate) enum Command {
     /// List registered apps, or with --pending the actions that wait for approvals or their timelock.
     #[command(after_help = list::HELP)]
     List(list::Arguments),
-    /// Show an app's policy and version, as one node reports them.
+    /// Show an app's policy and version, as a quorum of nodes reports them.
     Show(Show),
 }
 
@@ -84,14 +90,17 @@ pub(crate) struct Show {
     nodes: NodeArguments,
     /// App id, hex, or `delegation`.
     #[arg(value_parser = app_or_delegation)]
-    app_id: String,
+    app_id: Object,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
 }
 
 /// Keyword that selects the delegation in place of an app id.
 pub(crate) const DELEGATION: &str = "delegation";
 
-fn app_or_delegation(text: &str) -> Result<String, String> {
-    if text == DELEGATION { Ok(text.to_owned()) } else { args::app_id(text).map(|app_id| app_id.to_string()) }
+fn app_or_delegation(text: &str) -> Result<Object, String> {
+    if text == DELEGATION { Ok(Object::Delegation) } else { args::app_id(text).map(Object::App) }
 }
 
 pub(crate) fn run(command: Command) -> CommandResult {
@@ -99,6 +108,7 @@ pub(crate) fn run(command: Command) -> CommandResult {
         Command::Propose(arguments) => propose::run(&arguments),
         Command::AllowNode(arguments) => allow_node::run(&arguments),
         Command::Approve(arguments) => approve::run(&arguments),
+        Command::Operators(arguments) => operators::run(&arguments),
         Command::Custodians(arguments) => custodians::run(arguments),
         Command::SeatHosts(arguments) => seat_hosts::run(&arguments),
         Command::ForgetKeys(arguments) => forget_keys::run(&arguments),
@@ -124,13 +134,10 @@ fn submit(arguments: &Submit) -> CommandResult {
 
 fn show(arguments: &Show) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
-    let path = format!("{PATH_POLICY}/{}", arguments.app_id);
-    let answer = block_on(async { nodes.get_any(&path, COMMAND_TIMEOUT).await.map_err(|error| error.failure()) })?;
-    let policy: Value = serde_json::from_slice(&answer.body)
-        .map_err(|error| Failure::unable(format!("the node's policy is no JSON: {error}"), "use a `dstack` of the cluster's version"))?;
-    let text = format!("{policy:#}\n");
-    if policy.get("registered") == Some(&Value::Bool(true)) {
+    let standing = block_on(Standing::of(&nodes, &arguments.app_id, COMMAND_TIMEOUT))?;
+    let text = if arguments.json { format!("{:#}\n", standing.json()) } else { standing.describe(&arguments.app_id) };
+    if standing.policy.is_some() {
         return Ok(text);
     }
-    Err(Failure::wrong(format!("{} is not registered", arguments.app_id), RefusalCode::AppUnknown.fix()).with_stdout(text))
+    Err(Failure::wrong(format!("{} is not registered", arguments.app_id.path_name()), RefusalCode::AppUnknown.fix()).with_stdout(text))
 }

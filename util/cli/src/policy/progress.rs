@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::nodes::{CallError, Nodes};
 
 /// Largest difference between the log times of two answers that count as equal.
-const APART_MS_MAX: u64 = 300_000;
+pub(super) const APART_MS_MAX: u64 = 300_000;
 
 #[derive(Debug)]
 pub(super) struct Progress {

@@ -3,9 +3,10 @@
 //! An action's id is the hash of its content, so one untrusted source suffices: a node cannot substitute another action.
 
 use dstack_protocol::Wire;
-use dstack_protocol::governance::{Action, Approval, Entry};
+use dstack_protocol::governance::{Action, Entry};
 use dstack_protocol::rpc::PATH_ACTION;
-use ed25519_dalek::{Signature, VerifyingKey};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 
 use super::description;
 use crate::failure::Failure;
@@ -15,29 +16,21 @@ use crate::nodes::{Nodes, PAUSE};
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Proposal {
     pub(super) action: Action,
-    /// Operators whose signatures over the action verify.
-    pub(super) approved_by: Vec<[u8; 32]>,
 }
 
 impl Proposal {
-    /// Checks the id and the approvals. `from` names the node or file for error messages.
-    pub(super) fn new(id: &[u8; 16], action: Action, approvals: &[Approval], from: &str) -> Result<Self, Failure> {
+    /// Checks the id. `from` names the node or file for error messages.
+    pub(super) fn new(id: &[u8; 16], action: Action, from: &str) -> Result<Self, Failure> {
         if action.id() != *id {
             let what = format!("{from} gave another action than {}: {}", hex::encode(id), description::headline(&action));
             return Err(Failure::wrong(what, "do not sign it; find out who put it there"));
         }
-        let bytes = action.encode();
-        let verifies = |approval: &&Approval| {
-            let key = VerifyingKey::from_bytes(&approval.operator);
-            key.is_ok_and(|key| key.verify_strict(&bytes, &Signature::from_bytes(&approval.sig)).is_ok())
-        };
-        let approved_by = approvals.iter().filter(verifies).map(|approval| approval.operator).collect();
-        Ok(Self { action, approved_by })
+        Ok(Self { action })
     }
 
     fn read(id: &[u8; 16], body: &[u8], from: &str) -> Result<Self, Failure> {
         match Entry::decode(body) {
-            Ok(Entry::Propose { action, approvals }) => Self::new(id, action, &approvals, from),
+            Ok(Entry::Propose { action, .. }) => Self::new(id, action, from),
             Ok(_) => Err(Failure::wrong(format!("{from} gave no proposal"), "ask another node with --node")),
             Err(error) => Err(Failure::wrong(format!("{from}: {error}"), "ask another node with --node")),
         }
@@ -47,14 +40,13 @@ impl Proposal {
 /// Number of rounds over all nodes. A follower may not have applied the proposal yet.
 const ROUNDS: usize = 10;
 
-/// Fetches a pending action from the first node that returns it.
+/// Asks all nodes at once for a pending action, and takes it from the first that returns it.
 pub(super) async fn fetch(nodes: &Nodes, id: &[u8; 16]) -> Result<Proposal, Failure> {
-    let path = format!("{PATH_ACTION}/{}", hex::encode(id));
     let mut last = None;
     for _ in 0..ROUNDS {
-        for address in &nodes.addresses {
-            let found = nodes.get(address, &path).await.map_err(|error| error.failure());
-            match found.and_then(|answer| Proposal::read(id, &answer.body, address)) {
+        let mut answers: FuturesUnordered<_> = nodes.addresses.iter().map(|address| ask(nodes, address, id)).collect();
+        while let Some(answer) = answers.next().await {
+            match answer {
                 Ok(found) => return Ok(found),
                 Err(failure) => last = Some(failure),
             }
@@ -64,11 +56,15 @@ pub(super) async fn fetch(nodes: &Nodes, id: &[u8; 16]) -> Result<Proposal, Fail
     Err(last.unwrap_or_else(|| Failure::usage("no node is named", "name nodes with --node")))
 }
 
+async fn ask(nodes: &Nodes, address: &str, id: &[u8; 16]) -> Result<Proposal, Failure> {
+    let answer = nodes.get(address, &format!("{PATH_ACTION}/{}", hex::encode(id))).await.map_err(|error| error.failure())?;
+    Proposal::read(id, &answer.body, address)
+}
+
 #[cfg(test)]
 mod tests {
     use dstack_protocol::governance::{ActionKind, Object, OperatorsBody};
     use dstack_protocol::{AppId, ClusterId, Seat, UnixMillis};
-    use ed25519_dalek::{Signer as _, SigningKey};
 
     use super::*;
 
@@ -102,17 +98,5 @@ mod tests {
             assert!(reported.contains("node-1:7000 gave another action than") && reported.contains(named), "{reported}");
         }
         assert!(refused(&meant.id(), &Entry::Approve { action_id: meant.id(), approvals: vec![] }).contains("no proposal"));
-    }
-
-    #[test]
-    fn only_signatures_over_the_action_count_as_approvals() {
-        let action = action(ActionKind::Revoke, Object::App(AppId([3; 20])), vec![]);
-        let by = |seed: u8, bytes: &[u8]| {
-            let key = SigningKey::from_bytes(&[seed; 32]);
-            Approval { operator: key.verifying_key().to_bytes(), sig: key.sign(bytes).to_bytes() }
-        };
-        let approvals = [by(1, &action.encode()), by(2, b"something else"), by(3, &action.encode())];
-        let found = Proposal::new(&action.id(), action, &approvals, "a").unwrap();
-        assert_eq!(found.approved_by, [approvals[0].operator, approvals[2].operator]);
     }
 }

@@ -59,7 +59,12 @@ pub(crate) fn run(arguments: &Arguments, way: Direction) -> CommandResult {
         Direction::Revoke => ActionKind::Revoke,
         Direction::Undo => ActionKind::Unrevoke,
     };
-    arguments.action.propose(kind, object, Vec::new())
+    let is_of_guests = kind == ActionKind::Revoke && !matches!(object, Object::Seat(_));
+    let out = arguments.action.propose(kind, object, Vec::new())?;
+    if is_of_guests && out.contains("\nstate=applied\n") {
+        eprintln!("note: running guests keep the keys that they hold; stop them");
+    }
+    Ok(out)
 }
 
 impl Target {

@@ -10,7 +10,7 @@ use dstack_attest::CollateralBundle;
 use dstack_ledger::commands::collateral::PinContext;
 use dstack_ledger::recovery;
 use dstack_protocol::governance::Object;
-use dstack_protocol::log::{CosignedTreeHead, Head};
+use dstack_protocol::log::CosignedTreeHead;
 use dstack_protocol::recovery::{Recover, RecoveryFile};
 use dstack_protocol::state::State;
 use dstack_protocol::{AppId, Platform, UnixMillis, Wire as _};
@@ -19,6 +19,7 @@ use dstack_runtime::clock::{Clock as _, SystemClock};
 use super::description::describe;
 use crate::backup::{self, Waivers};
 use crate::cluster::{ClusterFolder, RECOVERY_FILE, read_recovery, read_seats};
+use crate::context::GenesisArgument;
 use crate::failure::{CommandResult, Failure};
 use crate::operator::{OperatorKey, Yes, consent};
 use crate::rehearsal::Rehearsal;
@@ -91,11 +92,10 @@ pub(crate) struct Approve {
 
 #[derive(Args)]
 struct Signer {
-    /// Your genesis folder of the cluster as it last ran.
-    #[arg(long)]
-    genesis: PathBuf,
+    #[command(flatten)]
+    genesis: GenesisArgument,
     /// Operator's key file.
-    #[arg(long, required_unless_present = "dry_run")]
+    #[arg(long, env = crate::context::KEY_VARIABLE, hide_env_values = true, required_unless_present = "dry_run")]
     key: Option<PathBuf>,
     /// Verify and show the document, and neither sign nor write it.
     #[arg(long)]
@@ -150,7 +150,8 @@ fn rehearse(arguments: &Arguments, real: &ClusterFolder, file: &RecoveryFile) ->
 fn draft(arguments: &Arguments, folder: &ClusterFolder, now: UnixMillis) -> Result<RecoveryFile, Failure> {
     let (export, state) = backup::load(folder, &arguments.data)?;
     let mut recover = recovery::draft(&state, &export, now);
-    recover.last_head = last_head(&arguments.data, &state).unwrap_or(recover.head);
+    let last_cosigned = last_head(&arguments.data, &state).unwrap_or_else(|| export.cosigned.clone());
+    recover.last_head = last_cosigned.head;
     recover.package = arguments.package.unwrap_or(recover.package);
     if let Some(path) = &arguments.seats {
         recover.seats = read_seats(path)?;
@@ -181,7 +182,7 @@ fn draft(arguments: &Arguments, folder: &ClusterFolder, now: UnixMillis) -> Resu
     }
     // Never sign a document that nodes cannot decode.
     let recover = Recover::decode(&recover.encode()).map_err(|error| Failure::usage(error.to_string(), "mend the arguments"))?;
-    Ok(RecoveryFile { recover, signatures: BTreeMap::new(), export, collateral })
+    Ok(RecoveryFile { recover, signatures: BTreeMap::new(), export, last_cosigned, collateral })
 }
 
 fn defect(bundle: &CollateralBundle, folder: &ClusterFolder, now: UnixMillis) -> Option<String> {
@@ -190,13 +191,13 @@ fn defect(bundle: &CollateralBundle, folder: &ClusterFolder, now: UnixMillis) ->
 }
 
 /// The newest head on a node's disk that the signers of the export have cosigned.
-fn last_head(data: &Path, state: &State) -> Option<Head> {
+fn last_head(data: &Path, state: &State) -> Option<CosignedTreeHead> {
     let dir = data.join("certificates");
     let size_of = |file: std::fs::DirEntry| file.file_name().to_str()?.strip_suffix(".cert")?.parse().ok();
     let sizes: BTreeSet<u64> = std::fs::read_dir(&dir).ok()?.flatten().filter_map(size_of).collect();
     sizes.range(state.size..).rev().find_map(|size| {
         let cosigned = CosignedTreeHead::decode(&files::read(&dir.join(format!("{size}.cert")), CosignedTreeHead::BYTES_MAX).ok()?).ok()?;
-        (cosigned.head.size == *size && recovery::verify_head(state, &cosigned).is_ok()).then_some(cosigned.head)
+        (cosigned.head.size == *size && recovery::verify_head(state, &cosigned).is_ok()).then_some(cosigned)
     })
 }
 

@@ -7,8 +7,8 @@ use dstack_env::{AllowedEnvs, EnvironmentError};
 use serde::Deserialize;
 use serde::de::{Deserializer, Error as _};
 
-use super::members::{self, MemberError};
 use crate::files::json_object;
+use dstack_env::members::{self, MemberError};
 
 pub const MANIFEST_VERSION_MAX: u32 = 3;
 pub const INIT_SCRIPTS_MAX: usize = 5;

@@ -26,7 +26,6 @@ pub mod host_shared;
 pub mod identity;
 pub mod images;
 pub mod measure;
-pub mod members;
 pub mod provider;
 pub mod requirements;
 pub mod time;

@@ -12,12 +12,14 @@
 use std::time::{Duration, Instant};
 
 use dstack_protocol::UnixMillis;
-use dstack_protocol::limits::CLOCK_SKEW_MS_MAX;
+use dstack_protocol::limits::{BEACON_EVERY_MS, CLOCK_SKEW_MS_MAX};
 
 /// Log time that goes as fast as the monotonic clock for this long is running, not being caught up with.
 const STEADY: Duration = Duration::from_secs(60);
 /// Tolerance between two beacons, in addition to an eighth of their distance: clocks differ, and readings take time.
 const SLACK: Duration = Duration::from_secs(5);
+/// Two beacons that were seen as far apart as they were made, within this, were both seen when they were new.
+const TIMELY: Duration = Duration::from_secs(2);
 /// Without a beacon for this long nothing is known of log time any more.
 const STALLED: Duration = Duration::from_secs(300);
 
@@ -35,6 +37,8 @@ struct Mark {
 #[derive(Debug, Default)]
 pub(crate) struct ClockReference {
     latest: Option<Mark>,
+    /// Whether the latest beacon was new when it was first seen.
+    is_timely: bool,
     /// The beacon from which log time has advanced steadily.
     run: Option<Mark>,
     /// A beacon on the line.
@@ -47,6 +51,9 @@ impl ClockReference {
     /// Records the latest beacon. `wall` is this node's wall clock at that moment.
     pub(super) fn note(&mut self, pos: u64, log_time: UnixMillis, wall: UnixMillis, at: Instant) {
         let mark = Mark { pos, log_time, at };
+        if let Some(latest) = self.latest.filter(|latest| latest.pos != pos) {
+            self.is_timely = Duration::from_millis(log_time.since(latest.log_time)).abs_diff(at.duration_since(latest.at)) <= TIMELY;
+        }
         match self.latest.replace(mark) {
             Some(latest) if latest.pos == pos => {
                 self.latest = Some(latest);
@@ -78,9 +85,14 @@ impl ClockReference {
         let line = self.line?;
         Some(line.log_time.plus_ms(millis(at.duration_since(line.at))))
     }
-}
 
-impl ClockReference {
+    /// `wall` minus log time, without the age of the latest beacon. Where that age is unknown, the clock gets the benefit of the doubt.
+    pub(super) fn skew_ms(&self, wall: UnixMillis, at: Instant) -> Option<i64> {
+        let latest = self.latest?;
+        let skew = wall.0.checked_signed_diff(latest.log_time.plus_ms(millis(at.duration_since(latest.at))).0)?;
+        Some(if self.is_timely { skew } else { skew - skew.clamp(0, BEACON_EVERY_MS.cast_signed()) })
+    }
+
     /// Returns the expected time if `wall` must not be signed for the next beacon.
     pub(super) fn deviates(&mut self, wall: UnixMillis, at: Instant) -> Option<UnixMillis> {
         let is_off = |expected: UnixMillis| expected.0.abs_diff(wall.0) > CLOCK_SKEW_MS_MAX;
@@ -134,6 +146,20 @@ mod tests {
         assert_eq!(ahead_ms(&wrong, start, 31), None, "log time may be old, and this clock right");
         run(&mut wrong, start, (60, 60), 0, HOUR_MS);
         assert_eq!(ahead_ms(&wrong, start, 61), Some(0));
+    }
+
+    #[test]
+    fn skew_does_not_contain_the_age_of_the_beacon() {
+        let start = Instant::now();
+        let skew =
+            |reference: &ClockReference, s: u64, wall_ms: u64| reference.skew_ms(T0.plus_ms(wall_ms), start + Duration::from_secs(s));
+        let mut reference = ClockReference::default();
+        assert_eq!(skew(&reference, 0, 0), None);
+        // The node starts 20 s after a beacon.
+        reference.note(0, T0, T0.plus_ms(20_000), start + Duration::from_secs(20));
+        assert_eq!([25_000, 225_000, 0].map(|wall_ms| skew(&reference, 25, wall_ms)), [Some(0), Some(190_000), Some(-5000)]);
+        run(&mut reference, start, (30, 60), 0, 0);
+        assert_eq!([89_000, 99_000, 69_000].map(|wall_ms| skew(&reference, 89, wall_ms)), [Some(0), Some(10_000), Some(-20_000)]);
     }
 
     #[test]

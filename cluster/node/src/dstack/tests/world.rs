@@ -265,6 +265,7 @@ pub(super) fn parts(cluster: &Cluster, node: &Node, signatures: Arc<dyn Signatur
         signatures,
         bootstrap: BootstrapInfo::none(),
         listener_status: Arc::default(),
+        activity: crate::activity::Activity::new(node.log.clone(), node.now.port()),
     }
 }
 

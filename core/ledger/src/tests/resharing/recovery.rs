@@ -37,7 +37,10 @@ impl Nodes {
         let export = export(self.w.state(), &self.running());
         let mut recover = draft(self.w.state(), &export, UnixMillis(LATER));
         adjust(&mut recover);
-        signed(RecoveryFile { recover, signatures: BTreeMap::new(), export, collateral: vec![] }, &[1, 2])
+        signed(
+            RecoveryFile { recover, signatures: BTreeMap::new(), last_cosigned: export.cosigned.clone(), export, collateral: vec![] },
+            &[1, 2],
+        )
     }
 
     /// New nodes that have started from `file` and admitted each other.
@@ -204,6 +207,11 @@ fn a_forged_or_inconsistent_document_is_refused() {
 
     refused(verify(&old.recovery(|recover| recover.head.state_root[0] ^= 1)), "not about this export");
     refused(verify(&old.recovery(|recover| recover.lineage = 2)), "not about this export");
+    refused(verify(&old.recovery(|recover| recover.not_after.0 += 1)), "more than a week");
+    let mut invented = old.recovery(|recover| recover.last_head.size += 1000);
+    refused(verify(&invented), "not the cosigned one");
+    invented.last_cosigned.head = invented.recover.last_head;
+    refused(verify(&invented), "cosigned head");
     refused(verify(&old.recovery(|recover| recover.package = 1)), "the document names 1");
     refused(verify(&old.recovery(|recover| recover.seats.truncate(2))), "3 seats are needed");
     refused(verify(&old.recovery(|recover| recover.seats[0].platform_identity = vec![2; 16])), "each platform identity");
@@ -246,7 +254,10 @@ fn expired_collateral_is_replaced_by_newer_collateral_only() {
     let definition = ClusterDefinition::new(&document.encode(), &first).unwrap().with_roots(trusted).unwrap();
     let old = Nodes::of(definition.clone()).backed_up();
     let with_at = |collateral: Vec<u8>, made| {
-        let file = old.recovery(|recover| (recover.collateral_id, recover.made) = (collateral_id(&collateral), UnixMillis(made)));
+        let file = old.recovery(|recover| {
+            (recover.collateral_id, recover.made, recover.not_after) =
+                (collateral_id(&collateral), UnixMillis(made), UnixMillis(made + DAY_MS));
+        });
         definition.clone().recovered(&RecoveryFile { collateral, ..file })
     };
     let with = |collateral| with_at(collateral, LATER);
@@ -269,7 +280,9 @@ fn an_export_is_due_only_with_a_package_and_after_a_change_that_matters() {
     assert_eq!((checkpoint.0.state_root, w.machine.restored(&checkpoint.1).unwrap().exportable()), (w.state().root(), Some(&checkpoint)));
     assert_eq!((w.beacon(&[T0 + 9; 2]), w.code(&w.recorded(vec![w.intent(1)]))), (None, None));
     assert!(w.govern(ActionKind::Revoke, Object::App(APP), 7, vec![], 0).is_some() && !w.machine.is_export_due());
+    assert!(w.code(&Command::Checkpoint).is_none() && w.machine.is_export_current(checkpoint.0.size), "a download outlasts a checkpoint");
     assert!(w.govern(ActionKind::Revoke, Object::App(APP), 1, vec![], 0).is_none() && w.machine.is_export_due());
+    assert!(!w.machine.is_export_current(checkpoint.0.size));
 
     // One node can post Admits at will, but cannot fill a seat.
     let (admit, hash) = w.admit(&node_key(5), 3, next_incarnation(w.state(), Seat(3)));

@@ -36,7 +36,7 @@ impl Make for Recover {
 impl Make for RecoveryFile {
     fn make(s: &mut Source<'_>) -> Self {
         let signatures = (0..=s.below(2)).map(|_| (Make::make(s), s.list(1, 2))).collect();
-        Self { recover: Make::make(s), signatures, export: Make::make(s), collateral: s.bytes(0, 60) }
+        Self { recover: Make::make(s), signatures, export: Make::make(s), last_cosigned: Make::make(s), collateral: s.bytes(0, 60) }
     }
 }
 

@@ -1,4 +1,4 @@
-//! The members of app-compose.json that this guest knows.
+//! The members of app-compose.json that `dstack-util setup` knows.
 //!
 //! A verifier who sees the compose hash assumes that the whole document is in force. A member that is unknown, or that demands something
 //! which is not implemented, therefore stops the boot.

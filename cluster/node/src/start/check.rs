@@ -1,0 +1,49 @@
+//! The files that a configuration names: their loading at a start, and `--check-config`.
+//!
+//! Never: writes a file, or listens.
+
+use std::sync::Arc;
+
+use anyhow::{Context as _, bail};
+use dstack_ledger::ClusterDefinition;
+use dstack_protocol::Wire as _;
+use dstack_protocol::recovery::RecoveryFile;
+use dstack_runtime::clock::{Clock as _, SystemClock};
+use dstack_runtime::telemetry::eprint_line;
+
+use crate::adapters::trust::{self, Trust};
+use crate::config::Config;
+use crate::config::authority::AuthorityConfig;
+
+/// Opens every file as a start would. A missing device is only a warning, so that a configuration can be checked on another machine.
+pub(crate) fn check(config: &Config) -> anyhow::Result<()> {
+    let clock = SystemClock::new();
+    Trust::load(config, &definition(config)?, Arc::new(move || clock.now()))?;
+    config.authority.as_ref().map(AuthorityConfig::open).transpose()?;
+    if config.data_dir.exists() {
+        std::fs::read_dir(&config.data_dir).with_context(|| format!("node.data_dir: cannot list {}", config.data_dir.display()))?;
+    }
+    match dstack_tee::open(&config.device) {
+        Ok(_) => {}
+        Err(error @ (dstack_tee::TeeError::UnknownDevice { .. } | dstack_tee::TeeError::NotBuilt { .. })) => bail!("node.device: {error}"),
+        Err(error) => eprint_line(&format!("warning: node.device does not open on this machine now: {error}")),
+    }
+    Ok(())
+}
+
+/// Loads the genesis document, its collateral bundle, the trust roots and the recovery file.
+pub(super) fn definition(config: &Config) -> anyhow::Result<Arc<ClusterDefinition>> {
+    let genesis = Config::read(&config.genesis).context("cluster.genesis")?;
+    let collateral = Config::read(&config.first_collateral).context("cluster.collateral")?;
+    let definition = ClusterDefinition::new(&genesis, &collateral).map_err(anyhow::Error::msg).context("cluster.genesis")?;
+    let roots = trust::roots(&config.software_roots, &definition.genesis().software_roots).context("node.software_roots")?;
+    let mut definition = definition.with_roots(roots).map_err(anyhow::Error::msg).context("node.software_roots")?;
+    if let Some(path) = &config.recovery {
+        let file = RecoveryFile::decode(&Config::read(path).context("cluster.recovery")?).context("cluster.recovery")?;
+        definition = definition.recovered(&file).map_err(anyhow::Error::msg).context("cluster.recovery")?;
+    }
+    if !definition.seats().iter().any(|grant| grant.seat == config.seat) {
+        bail!("node.seat: the genesis document has seats 1 to {}, got {}", definition.seats().len(), config.seat);
+    }
+    Ok(Arc::new(definition))
+}

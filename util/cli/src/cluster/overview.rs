@@ -1,0 +1,290 @@
+//! [`Overview`]: the state of a cluster at a glance, from the status documents of all nodes.
+//!
+//! Seat, platform, measurement and TCB status come from verified evidence. Everything else is self-reported, so the verdict takes `t`
+//! ready nodes on as many hosts, and each figure of the cluster is the median of the reports. One node can raise a false alarm, but it
+//! cannot make an outage look like service.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dstack_protocol::printable::line;
+use serde::Serialize;
+use serde_json::Value;
+
+use super::survey::{self, Reports};
+use crate::nodes::{Answer, Nodes};
+
+/// A clock that is closer than this to log time is shown as right, ms.
+const CLOCK_OK_MS: u64 = 5000;
+/// Longest text that one node may put into a cell, and into a note, characters.
+const CELL_CHARS_MAX: usize = 32;
+const NOTE_CHARS_MAX: usize = 400;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "UPPERCASE")]
+pub(crate) enum Verdict {
+    /// At least `t` nodes release keys.
+    Serves,
+    /// Nodes answer, and none of them releases keys.
+    Down,
+    /// No node answers, or fewer than `t` claim to release keys.
+    Unknown,
+}
+
+/// The output of `cluster status --json`. A member is `None` if no node reports it.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct Overview {
+    pub(crate) cluster_id: String,
+    pub(crate) serves: bool,
+    pub(crate) verdict: Verdict,
+    /// The verdict line after the verdict.
+    pub(crate) summary: String,
+    pub(crate) threshold: u16,
+    pub(crate) ready: usize,
+    /// Holders that answer, minus the threshold.
+    pub(crate) margin: Option<i64>,
+    pub(crate) leader: Option<u64>,
+    pub(crate) epoch: Option<u64>,
+    pub(crate) epoch_age_s: Option<u64>,
+    pub(crate) collateral_expires_s: Option<i64>,
+    pub(crate) backup_proved_age_s: Option<i64>,
+    pub(crate) apps: Option<i64>,
+    pub(crate) pending: Option<i64>,
+    /// The earliest time that any node reports.
+    pub(crate) disk_full_in_s: Option<i64>,
+    /// Alarms and warnings, each with the seats that report it.
+    pub(crate) findings: Vec<String>,
+    pub(crate) nodes: Vec<NodeRow>,
+}
+
+/// One address. All text is escaped, except within `status`.
+#[derive(Debug, Clone, Default, Serialize)]
+pub(crate) struct NodeRow {
+    pub(crate) seat: Option<u16>,
+    pub(crate) address: String,
+    pub(crate) region: Option<String>,
+    pub(crate) platform: Option<&'static str>,
+    pub(crate) measurement: Option<String>,
+    pub(crate) tcb_status: Option<&'static str>,
+    pub(crate) software_tee: bool,
+    pub(crate) ready: bool,
+    pub(crate) role: &'static str,
+    pub(crate) share: &'static str,
+    /// Number of records that the node has applied.
+    pub(crate) log: Option<i64>,
+    /// Records that it lacks, compared with the median.
+    pub(crate) behind: Option<i64>,
+    pub(crate) clock_skew_ms: Option<i64>,
+    pub(crate) clock: String,
+    pub(crate) version: Option<String>,
+    pub(crate) note: String,
+    /// Why the node has no `status`.
+    pub(crate) error: Option<String>,
+    pub(crate) status: Option<Value>,
+}
+
+impl Overview {
+    /// Asks all nodes at once. A node that is silent for five seconds gets a row with an error.
+    pub(crate) async fn of(nodes: &Nodes) -> Self {
+        let answers = futures::future::join_all(nodes.addresses.iter().map(|address| survey::status(nodes, address))).await;
+        let mut counted = (BTreeSet::new(), BTreeSet::new());
+        let rows = nodes.addresses.iter().zip(answers).map(|(address, answer)| {
+            let answer = answer.map_err(|error| error.to_string());
+            answer.and_then(|answer| NodeRow::verified(nodes, address, &answer, &mut counted)).unwrap_or_else(|error| {
+                let seat = nodes.folder.seats().iter().find(|grant| grant.address == *address).map(|grant| grant.seat.0);
+                NodeRow::silent(seat, address, &error)
+            })
+        });
+        Self::of_rows(nodes.folder.cluster_id.to_string(), nodes.folder.genesis.t, nodes.enough(), rows.collect())
+    }
+
+    fn of_rows(cluster_id: String, threshold: u16, enough: usize, mut nodes: Vec<NodeRow>) -> Self {
+        let ready = nodes.iter().filter(|row| row.ready).count();
+        let verdict = match ready {
+            _ if ready >= enough => Verdict::Serves,
+            0 if nodes.iter().any(|row| row.status.is_some()) => Verdict::Down,
+            _ => Verdict::Unknown,
+        };
+        // A ready node has just heard from a majority, whereas the state of another may be old.
+        let current: Vec<&Value> = nodes.iter().filter(|row| row.ready || ready < enough).filter_map(|row| row.status.as_ref()).collect();
+        let figure = |pointer: &str| median(current.iter().filter_map(|status| number(status, pointer)));
+        let backup_age_ms = current.iter().map(|status| {
+            let proved = number(status, "/state/backup/proved_ms").zip(number(status, "/state/log_time_ms"));
+            proved.map_or(i64::MAX, |(proved, now)| now.saturating_sub(proved))
+        });
+        let reports: Reports = nodes.iter().filter_map(NodeRow::report).collect();
+        let (shares, size) = (survey::shares(&reports), figure("/state/size"));
+        let mut overview = Self {
+            cluster_id,
+            serves: verdict == Verdict::Serves,
+            verdict,
+            summary: String::new(),
+            threshold,
+            ready,
+            margin: shares.and_then(|shares| i64::try_from(shares.holders).ok()).map(|holders| holders - i64::from(threshold)),
+            leader: agreed(current.iter().filter_map(|status| status.pointer("/raft/leader")), enough).and_then(Value::as_u64),
+            epoch: shares.map(|shares| shares.epoch),
+            epoch_age_s: shares.map(|shares| shares.age_s),
+            collateral_expires_s: figure("/collateral/expires_s"),
+            backup_proved_age_s: median(backup_age_ms).filter(|age| *age != i64::MAX).map(|age| age / 1000),
+            apps: figure("/state/apps"),
+            pending: figure("/state/pending_actions"),
+            disk_full_in_s: nodes.iter().filter_map(|row| number(row.status.as_ref()?, "/disk/full_in_s")).min(),
+            findings: survey::findings(&reports).into_iter().chain(tcb_mismatch(&nodes)).collect(),
+            nodes: Vec::new(),
+        };
+        for row in &mut nodes {
+            row.behind = size.zip(row.log).map(|(size, log)| size.saturating_sub(log).max(0));
+        }
+        overview.nodes = nodes;
+        overview.summary = overview.summarize();
+        overview
+    }
+
+    fn summarize(&self) -> String {
+        let answered = self.nodes.iter().filter(|row| row.status.is_some()).count();
+        if answered == 0 {
+            return format!("0 of {} nodes answer", self.nodes.len());
+        }
+        let outlook = match self.ready.checked_sub(self.threshold.into()) {
+            Some(0) => "none may fail".to_owned(),
+            Some(spare) => format!("{spare} may fail"),
+            None => format!("{} are needed", self.threshold),
+        };
+        let parts = [
+            Some(format!("{} of {} ready, {outlook}", self.ready, self.nodes.len())),
+            Some(self.leader.map_or_else(|| "no leader".to_owned(), |leader| format!("leader {leader}"))),
+            self.collateral_expires_s
+                .map(|left| if left > 0 { format!("collateral {}", span(left)) } else { "collateral EXPIRED".to_owned() }),
+            self.apps
+                .map(|_| self.backup_proved_age_s.map_or_else(|| "no backup".to_owned(), |age| format!("backup proved {} ago", span(age)))),
+            self.apps.map(|apps| format!("apps {apps}")),
+            self.pending.map(|pending| format!("pending {pending}")),
+            self.disk_full_in_s.map(|left| format!("disk full in {}", span(left))),
+        ];
+        parts.into_iter().flatten().collect::<Vec<_>>().join("  ")
+    }
+
+    /// The member of the status document at `pointer`, if `enough` nodes report the same.
+    pub(crate) fn agreed(&self, pointer: &str, enough: usize) -> Option<&Value> {
+        agreed(self.nodes.iter().filter_map(|row| row.status.as_ref()?.pointer(pointer)), enough)
+    }
+}
+
+impl NodeRow {
+    /// `counted` has the seats and hosts that answered before, so that several names of one node count once.
+    fn verified(nodes: &Nodes, address: &str, answer: &Answer, counted: &mut (BTreeSet<u16>, BTreeSet<[u8; 32]>)) -> Result<Self, String> {
+        let identity = &answer.identity;
+        let status: Value = serde_json::from_slice(&answer.body).map_err(|error| format!("its status is no JSON: {error}"))?;
+        let grant = nodes.folder.seats().iter().find(|grant| grant.platform_identity == identity.platform_identity());
+        let seat = grant.ok_or("its machine has no seat")?.seat.0;
+        let cluster_id = text(&status, "/cluster_id", 64).unwrap_or_default();
+        if cluster_id != nodes.folder.cluster_id.to_string() {
+            return Err(format!("it is a node of another cluster, {cluster_id}"));
+        }
+        if !(counted.0.insert(seat) && counted.1.insert(identity.device_id())) {
+            return Err(format!("seat {seat} answers here, and it or its host answers at another address too"));
+        }
+        Ok(Self {
+            platform: Some(identity.platform().name()),
+            measurement: Some(hex::encode(identity.measurement())),
+            tcb_status: Some(identity.tcb_status().name()),
+            software_tee: identity.software_root(),
+            ..Self::reported(seat, address, status)
+        })
+    }
+
+    fn reported(seat: u16, address: &str, status: Value) -> Self {
+        let is = |pointer: &str| status.pointer(pointer) == Some(&Value::Bool(true));
+        let clock_skew_ms = number(&status, "/clock_skew_ms");
+        let awaited = text(&status, "/dstack/waits_for", NOTE_CHARS_MAX).map(|what| format!("the dstack listener waits for {what}"));
+        Self {
+            seat: Some(seat),
+            address: address.to_owned(),
+            region: text(&status, "/region", CELL_CHARS_MAX),
+            ready: is("/ready"),
+            role: match (is("/raft/is_leader"), is("/raft/votes")) {
+                (true, _) => "leader",
+                (false, true) => "follower",
+                (false, false) => "learner",
+            },
+            share: match status.get("role").and_then(Value::as_str) {
+                Some("holder") => "ok",
+                Some("joining") => "awaited",
+                Some("stopping") => "stopping",
+                _ => "none",
+            },
+            log: number(&status, "/state/size"),
+            clock_skew_ms,
+            clock: match clock_skew_ms {
+                None => "-".to_owned(),
+                Some(skew) if skew.unsigned_abs() < CLOCK_OK_MS => "ok".to_owned(),
+                Some(skew) => format!("{}{}", if skew < 0 { '-' } else { '+' }, span((skew / 1000).abs())),
+            },
+            version: text(&status, "/version", CELL_CHARS_MAX),
+            note: ["/not_ready", "/unreached"].iter().find_map(|at| text(&status, at, NOTE_CHARS_MAX)).or(awaited).unwrap_or_default(),
+            status: Some(status),
+            ..Self::default()
+        }
+    }
+
+    fn silent(seat: Option<u16>, address: &str, error: &str) -> Self {
+        let error = line(error);
+        let note = error.strip_prefix(address).unwrap_or(&error).trim_start().chars().take(NOTE_CHARS_MAX).collect();
+        Self {
+            seat,
+            address: address.to_owned(),
+            role: "-",
+            share: "-",
+            clock: "-".to_owned(),
+            note,
+            error: Some(error),
+            ..Self::default()
+        }
+    }
+
+    fn report(&self) -> Option<(u16, survey::Report)> {
+        Some((self.seat?, serde_json::from_value(self.status.clone()?).ok()?))
+    }
+}
+
+/// A duration in its largest unit that has at least two, rounded down: `90 s`, `29 d`.
+pub(super) fn span(seconds: i64) -> String {
+    let units = [(365 * 86_400, "y"), (86_400, "d"), (3600, "h"), (60, "min")];
+    let (size, unit) = units.into_iter().find(|(size, _)| seconds >= 2 * size).unwrap_or((1, "s"));
+    format!("{} {unit}", seconds / size)
+}
+
+fn number(status: &Value, pointer: &str) -> Option<i64> {
+    status.pointer(pointer)?.as_i64()
+}
+
+fn text(status: &Value, pointer: &str, chars_max: usize) -> Option<String> {
+    Some(line(status.pointer(pointer)?.as_str()?).chars().take(chars_max).collect())
+}
+
+fn median(values: impl Iterator<Item = i64>) -> Option<i64> {
+    let mut values: Vec<i64> = values.collect();
+    values.sort_unstable();
+    values.get(values.len() / 2).copied()
+}
+
+fn agreed<'a>(values: impl Iterator<Item = &'a Value>, enough: usize) -> Option<&'a Value> {
+    let values: Vec<&Value> = values.collect();
+    values.iter().copied().find(|value| values.iter().filter(|other| *other == value).count() >= enough)
+}
+
+/// Warns if the nodes are configured with different TCB policies, since some would then accept a peer that others refuse.
+fn tcb_mismatch(nodes: &[NodeRow]) -> Option<String> {
+    let mut seats = BTreeMap::<String, Vec<u16>>::new();
+    for row in nodes {
+        if let Some(policy) = row.status.as_ref().and_then(|status| text(status, "/node_policy", 8)) {
+            seats.entry(policy).or_default().extend(row.seat);
+        }
+    }
+    let groups: Vec<String> = seats.iter().map(|(policy, seats)| format!("{policy}… at {}", survey::seat_list(seats))).collect();
+    let advice = "make `node_tcb_*` of their configurations equal";
+    (groups.len() > 1).then(|| format!("warning: nodes verify each other under different TCB rules ({}); {advice}", groups.join("; ")))
+}
+
+#[cfg(test)]
+pub(super) mod tests;

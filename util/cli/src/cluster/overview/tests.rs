@@ -1,0 +1,80 @@
+//! Tests of the overview against healthy, failing and lying nodes.
+
+use serde_json::json;
+
+use super::*;
+
+const DAY_S: i64 = 86_400;
+
+fn healthy(seat: u16) -> Value {
+    json!({
+        "version": "0.2.0", "ready": true, "not_ready": null, "role": "holder", "alarms": [], "clock_skew_ms": 120, "node_policy": "aa",
+        "raft": { "leader": 3, "is_leader": seat == 3, "votes": true },
+        "collateral": { "expires_s": 29 * DAY_S + 5 },
+        "disk": { "full_in_s": i64::from(seat) * 200 * DAY_S },
+        "resharing": {
+            "epoch": 4, "epoch_age_s": 3720, "epochs_kept": 1, "refresh_requested": false, "dealers": [1, 2, 3], "ceremony": null,
+            "not_live": [], "convicted": [], "failing": {}, "unerased": {},
+        },
+        "state": { "size": 55012, "apps": 12, "pending_actions": 1, "log_time_ms": 4000 * DAY_S, "backup": { "proved_ms": 1000 * DAY_S } },
+    })
+}
+
+/// Three nodes, after `change` to the status of each. A status of `null` stands for a node that is down.
+pub(in crate::cluster) fn three(change: impl Fn(u16, &mut Value)) -> Overview {
+    let row = |seat: u16| {
+        let (address, mut status) = (format!("kms-{seat}:7001"), healthy(seat));
+        change(seat, &mut status);
+        match status {
+            Value::Null => NodeRow::silent(Some(seat), &address, &format!("{address} unreachable: connection refused")),
+            status => NodeRow::reported(seat, &address, status),
+        }
+    };
+    Overview::of_rows("6d9fac13".repeat(8), 2, 2, (1..=3).map(row).collect())
+}
+
+#[test]
+fn one_node_cannot_make_an_outage_look_like_service() {
+    let verdict = |change: fn(u16, &mut Value)| three(change).verdict;
+    assert_eq!(verdict(|_, _| {}), Verdict::Serves);
+    assert_eq!(verdict(|seat, status| status["ready"] = json!(seat != 1)), Verdict::Serves);
+    assert_eq!(verdict(|seat, status| status["ready"] = json!(seat == 1)), Verdict::Unknown);
+    assert_eq!(verdict(|_, status| status["ready"] = json!("true")), Verdict::Down);
+    assert_eq!(verdict(|_, status| *status = Value::Null), Verdict::Unknown);
+}
+
+#[test]
+fn one_node_moves_no_figure_of_the_cluster() {
+    for lie in [i64::MIN, 0, i64::MAX] {
+        let overview = three(|seat, status| {
+            if seat == 2 {
+                status["raft"]["leader"] = json!(2);
+                status["clock_skew_ms"] = json!(lie);
+                status["collateral"]["expires_s"] = json!(lie);
+                status["state"] =
+                    json!({ "size": lie, "apps": lie, "pending_actions": lie, "log_time_ms": lie, "backup": { "proved_ms": 1 } });
+            }
+        });
+        assert_eq!(overview.summary, three(|_, _| {}).summary);
+        assert_eq!(overview.nodes[0].behind, Some(0));
+    }
+    let unproved = three(|seat, status| status["state"]["backup"]["proved_ms"] = json!((seat == 1).then_some(1)));
+    assert!(unproved.summary.contains("no backup"), "{}", unproved.summary);
+}
+
+#[test]
+fn text_of_a_node_stays_in_its_cell() {
+    let attack = format!("\u{1b}[2J\n{}", "x".repeat(10_000));
+    let overview = three(|_, status| ["version", "region", "not_ready"].iter().for_each(|name| status[*name] = json!(attack)));
+    let row = &overview.nodes[0];
+    for text in [row.version.as_ref().unwrap(), row.region.as_ref().unwrap(), &row.note] {
+        assert!(!text.contains(char::is_control) && text.len() <= NOTE_CHARS_MAX, "{text}");
+    }
+}
+
+#[test]
+fn nodes_with_different_tcb_rules_are_named() {
+    assert_eq!(three(|_, _| {}).findings, [""; 0]);
+    let findings = three(|seat, status| status["node_policy"] = json!(if seat == 2 { "bb" } else { "aa" })).findings;
+    assert!(findings[0].contains("(aa… at seats 1, 3; bb… at seat 2)"), "{findings:?}");
+}
