@@ -4,7 +4,7 @@
 
 use crate::error::AuditError;
 use crate::frontier::Frontier;
-use crate::tree::{Hash, node_hash};
+use crate::tree::Hash;
 
 /// Source of the roots of complete subtrees. Node `(level, index)` covers the leaves `index·2^level .. (index+1)·2^level`.
 pub trait MerkleNodes {

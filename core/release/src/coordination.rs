@@ -17,6 +17,9 @@ use dstack_protocol::release::Out;
 use dstack_protocol::rpc::ReleaseAnswer;
 use dstack_protocol::{Epoch, NodeIndex, Refusal, RefusalCode, UnixMillis};
 
+/// Begins `expected` of a refusal that the coordinator passes on from a holder. The holder's index and a colon follow.
+pub const RELAYED: &str = "from holder ";
+
 /// Parameters of one coordination.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
@@ -310,9 +313,11 @@ impl Coordination {
         }
     }
 
-    /// The most informative refusal. A final one takes precedence over a retryable one.
+    /// The most informative refusal, with its author, who may lie. A final one takes precedence over a retryable one.
     fn worst(&self) -> Option<Refusal> {
-        self.failed.values().find(|refusal| !refusal.code.retryable()).or_else(|| self.failed.values().next()).cloned()
+        let (index, refusal) = self.failed.iter().min_by_key(|(_, refusal)| refusal.code.retryable())?;
+        let expected = format!("{RELAYED}{index}: {}", refusal.expected);
+        Some(Refusal::new(refusal.code, expected, refusal.got.clone()).retry_after(refusal.retry_after_ms))
     }
 
     fn too_few(&self) -> Refusal {

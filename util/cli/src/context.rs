@@ -130,6 +130,11 @@ fn set(context: Context, path: &Path) -> CommandResult {
     let context = Context { genesis: absolute(&context.genesis)?, key: context.key.as_deref().map(absolute).transpose()?, ..context };
     let shown = context.describe(path)?;
     context.key.as_deref().map(OperatorKey::load).transpose()?;
+    // With fewer addresses, every later command would silently believe fewer than `t` nodes.
+    let t = ClusterFolder::load(&context.genesis)?.genesis.t;
+    if (1..usize::from(t)).contains(&context.nodes.len()) {
+        return Err(Failure::usage(format!("{} nodes are named, and {t} must agree", context.nodes.len()), "name all nodes, or none"));
+    }
     let text = toml::to_string(&context).map_err(|error| Failure::usage(error.to_string(), "give paths in UTF-8"))?;
     path.parent().map(files::make_folder).transpose()?;
     files::replace_atomically(path, text.as_bytes())?;

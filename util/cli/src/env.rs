@@ -16,6 +16,7 @@ use dstack_protocol::sign::SignObject;
 use dstack_protocol::{AppId, Generation, RefusalCode, RootTag, Wire as _};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_secret::SecretBytes;
+use futures::StreamExt as _;
 use serde_json::{Value, json};
 
 use crate::cluster::root_key;
@@ -125,13 +126,14 @@ pub(crate) fn run(command: Command) -> CommandResult {
 fn show(arguments: &Show) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
     block_on(async {
-        let row = signed_row(&nodes, &arguments.app_id).await?;
-        let outcome = match row.public_key {
-            None => Ok(None),
-            Some(_) => verified(&row, &identity(&nodes, arguments.pin.as_deref()).await?, &arguments.app_id).map(Some),
-        };
+        let row = row(&nodes, &arguments.app_id).await?;
+        if row.public_key.is_none() {
+            return Ok(row.shown(&arguments.app_id, None));
+        }
+        let identity = identity(&nodes, arguments.pin.as_deref()).await?;
+        let (row, outcome) = signed_row(&nodes, &arguments.app_id, |row| verified(row, &identity, &arguments.app_id)).await?;
         match outcome {
-            Ok(key) => Ok(row.shown(&arguments.app_id, key)),
+            Ok(key) => Ok(row.shown(&arguments.app_id, Some(key))),
             Err(failure) => Err(failure.with_stdout(row.shown(&arguments.app_id, None))),
         }
     })
@@ -148,8 +150,9 @@ fn seal(arguments: &Seal) -> CommandResult {
     }
     let nodes = Nodes::new(nodes)?;
     block_on(async {
-        let row = row_when(&nodes, app_id, |row| row.sealing_key().is_some()).await?;
-        let key = verified_sealing_key(&row, &identity(&nodes, pin.as_deref()).await?, app_id, SystemClock::new().now().0 / 1000)?;
+        let identity = identity(&nodes, pin.as_deref()).await?;
+        let check = |row: &Row| verified_sealing_key(row, &identity, app_id, SystemClock::new().now().0 / 1000);
+        let key = signed_row(&nodes, app_id, check).await?.1?;
         let file = sealed::seal(&key, Epochs::default(), &text).map_err(|error| Failure::wrong(error.to_string(), "seal fewer bytes"))?;
         if *force { files::replace_atomically(out, &file) } else { files::write_new(out, &file) }?;
         Ok(format!("sealed_env={}\nvariables={}\npublic_key={}\n", out.display(), environment.len(), hex::encode(key)))
@@ -215,19 +218,31 @@ async fn row(nodes: &Nodes, app_id: &AppId) -> Result<Row, Failure> {
     nodes.agreed(&format!("{PATH_ENV_KEY}/{app_id}"), COMMAND_TIMEOUT, Row::read).await.map_err(|error| error.failure())
 }
 
-/// As [`row`], but waits for the signature, which a new key gets within seconds.
-async fn signed_row(nodes: &Nodes, app_id: &AppId) -> Result<Row, Failure> {
-    row_when(nodes, app_id, |row| row.public_key.is_none() || row.signature.is_some()).await
-}
-
-/// Returns the first row that is ready, or the last one before the timeout.
-async fn row_when(nodes: &Nodes, app_id: &AppId, is_ready: fn(&Row) -> bool) -> Result<Row, Failure> {
+/// As [`row`], with the result of `check`. The signatures may come from any node, and a new key gets them within seconds.
+async fn signed_row<T>(
+    nodes: &Nodes,
+    app_id: &AppId,
+    check: impl Fn(&Row) -> Result<T, Failure>,
+) -> Result<(Row, Result<T, Failure>), Failure> {
     let until = tokio::time::Instant::now() + COMMAND_TIMEOUT;
-    let mut waiting = Waiting::new();
+    let (path, mut waiting) = (format!("{PATH_ENV_KEY}/{app_id}"), Waiting::new());
     loop {
-        let row = row(nodes, app_id).await?;
-        if is_ready(&row) || tokio::time::Instant::now() >= until {
-            return Ok(row);
+        let agreed = row(nodes, app_id).await?;
+        let failure = match check(&agreed) {
+            Ok(key) => return Ok((agreed, Ok(key))),
+            Err(failure) => failure,
+        };
+        let mut replies = nodes.get_each(&path);
+        while let Some(reply) = replies.next().await {
+            let other = reply.outcome.ok().and_then(|answer| Row::read(&answer.body));
+            if let Some(other) = other.filter(|other| *other == agreed)
+                && let Ok(key) = check(&other)
+            {
+                return Ok((other, Ok(key)));
+            }
+        }
+        if failure != unsigned() || tokio::time::Instant::now() >= until {
+            return Ok((agreed, Err(failure)));
         }
         waiting.on("the signature of the env key");
         tokio::time::sleep(PAUSE).await;
@@ -304,7 +319,7 @@ fn retry(arguments: &Retry) -> CommandResult {
             Some(wait) => {
                 published(&nodes, &app_id, attempt.attempt, wait).await?;
                 let identity = identity(&nodes, arguments.pin.as_deref()).await?;
-                let key = verified(&signed_row(&nodes, &app_id).await?, &identity, &app_id);
+                let (_, key) = signed_row(&nodes, &app_id, |row| verified(row, &identity, &app_id)).await?;
                 key.map(|key| format!("{begun}state=published\npublic_key={key}\n")).map_err(|failure| failure.with_stdout(begun))
             }
         }

@@ -2,7 +2,7 @@
 //!
 //! Never: sends to a node whose evidence, measurement or machine the genesis document does not allow; treats a timed-out write as failed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -139,8 +139,16 @@ pub(crate) struct Nodes {
     pub(crate) folder: Arc<ClusterFolder>,
     pub(crate) addresses: Vec<String>,
     dialer: ClientDialer,
-    /// Device id of the host that answered last at each address.
-    machines: Mutex<BTreeMap<String, Vec<u8>>>,
+    /// The addresses that have accepted a connection.
+    responsive: Mutex<BTreeSet<String>>,
+}
+
+/// The outcome of a call. Quorums count hosts, so redirecting several names to one node gains an attacker nothing.
+pub(crate) struct Reply<'a> {
+    address: &'a str,
+    /// Device id from the evidence on this call's own connection; `None` if there was none.
+    host: Option<Vec<u8>>,
+    pub(crate) outcome: Result<Answer, CallError>,
 }
 
 impl Nodes {
@@ -161,15 +169,15 @@ impl Nodes {
             true => folder.seats().iter().map(|seat| seat.address.clone()).collect(),
             false => arguments.nodes.clone(),
         };
-        Ok(Self { folder, addresses, dialer, machines: Mutex::default() })
+        Ok(Self { folder, addresses, dialer, responsive: Mutex::default() })
     }
 
     pub(crate) async fn get(&self, address: &str, path: &str) -> Result<Answer, CallError> {
-        self.call(address, "GET", path, Vec::new()).await
+        self.call(address, "GET", path, Vec::new()).await.outcome
     }
 
     pub(crate) async fn post(&self, address: &str, path: &str, body: Vec<u8>) -> Result<Answer, CallError> {
-        self.call(address, "POST", path, body).await
+        self.call(address, "POST", path, body).await.outcome
     }
 
     /// Connects to the first resolved address that answers. A name may resolve to `::1` before the node's real address.
@@ -180,8 +188,7 @@ impl Nodes {
         for socket in resolved.take(ADDRESSES_MAX) {
             match self.dialer.connect(socket, CONNECT_TIMEOUT).await {
                 Ok(connection) => {
-                    let machine = connection.identity().device().to_vec();
-                    self.machines().insert(address.to_owned(), machine);
+                    self.responsive().insert(address.to_owned());
                     return Ok(connection);
                 }
                 Err(error) => failed = error.into(),
@@ -190,18 +197,21 @@ impl Nodes {
         Err(failed)
     }
 
-    fn machines(&self) -> MutexGuard<'_, BTreeMap<String, Vec<u8>>> {
-        self.machines.lock().unwrap_or_else(PoisonError::into_inner)
+    fn responsive(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.responsive.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds the machine that last answered at `address` to `counted`, and returns whether it is new. Quorums count machines, so redirecting
-    /// several names to one node gains an attacker nothing.
-    fn count_once(&self, address: &str, counted: &mut BTreeSet<Vec<u8>>) -> bool {
-        self.machines().get(address).is_none_or(|machine| counted.insert(machine.clone()))
+    async fn call<'a>(&self, address: &'a str, method: &str, path: &str, body: Vec<u8>) -> Reply<'a> {
+        match if_slow(format!("a connection to {address}"), self.connect(address)).await {
+            Ok(connection) => {
+                let outcome = Self::request(&connection, address, method, path, body).await;
+                Reply { address, host: Some(connection.identity().device().to_vec()), outcome }
+            }
+            Err(error) => Reply { address, host: None, outcome: Err(error) },
+        }
     }
 
-    async fn call(&self, address: &str, method: &str, path: &str, body: Vec<u8>) -> Result<Answer, CallError> {
-        let connection = if_slow(format!("a connection to {address}"), self.connect(address)).await?;
+    async fn request(connection: &ClientConnection, address: &str, method: &str, path: &str, body: Vec<u8>) -> Result<Answer, CallError> {
         let content_type = if body.is_empty() { "" } else { MEDIA_TYPE };
         let method = method.parse().map_err(|_| CallError::Answer { address: address.to_owned(), what: "no such method".to_owned() })?;
         let request = ClientRequest {
@@ -224,14 +234,14 @@ impl Nodes {
     }
 
     /// Asks all nodes at once, so that a silent one delays nothing, and yields the answers as they come.
-    pub(crate) fn get_each(&self, path: &str) -> FuturesUnordered<impl Future<Output = (&String, Result<Answer, CallError>)>> {
-        self.addresses.iter().map(move |address| async move { (address, self.get(address, path).await) }).collect()
+    pub(crate) fn get_each(&self, path: &str) -> FuturesUnordered<impl Future<Output = Reply<'_>>> {
+        self.addresses.iter().map(|address| self.call(address, "GET", path, Vec::new())).collect()
     }
 
     /// The addresses, those first that have answered this command.
     fn responsive_first(&self) -> Vec<&String> {
         let mut addresses: Vec<&String> = self.addresses.iter().collect();
-        addresses.sort_by_key(|address| !self.machines().contains_key(*address));
+        addresses.sort_by_key(|address| !self.responsive().contains(*address));
         addresses
     }
 
@@ -241,8 +251,8 @@ impl Nodes {
         let mut waiting = Waiting::new();
         loop {
             let (mut answers, mut last) = (self.get_each(path), None::<CallError>);
-            while let Some((_, answer)) = answers.next().await {
-                match answer {
+            while let Some(reply) = answers.next().await {
+                match reply.outcome {
                     Ok(answer) => return Ok(answer),
                     // A final refusal says more than a node that is down.
                     Err(_) if matches!(&last, Some(error @ CallError::Refused(_)) if !error.is_transient()) => {}
@@ -275,10 +285,10 @@ impl Nodes {
         loop {
             let (mut reports, mut refused, mut last) = (Tally::default(), Tally::default(), None);
             let (mut answers, mut counted) = (self.get_each(path), BTreeSet::new());
-            while let Some((address, answer)) = answers.next().await {
-                let other = |what: &str| CallError::Answer { address: address.clone(), what: what.to_owned() };
-                match answer {
-                    Ok(_) | Err(CallError::Refused(_)) if !self.count_once(address, &mut counted) => {
+            while let Some(Reply { address, host, outcome }) = answers.next().await {
+                let other = |what: &str| CallError::Answer { address: address.to_owned(), what: what.to_owned() };
+                match outcome {
+                    Ok(_) | Err(CallError::Refused(_)) if !counted.insert(host.clone()) => {
                         last.get_or_insert_with(|| other("the node that answers at another address too"));
                     }
                     Ok(answer) => match read(&answer.body) {
@@ -331,9 +341,8 @@ impl Nodes {
         loop {
             let mut last = None;
             for address in self.responsive_first() {
-                let called = self.call(address, "POST", path, body.to_vec()).await;
-                let answered = matches!(&called, Ok(_) | Err(CallError::Refused(_)));
-                if answered && self.machines().get(address).is_some_and(|machine| counted.contains(machine)) {
+                let Reply { host, outcome: called, .. } = self.call(address, "POST", path, body.to_vec()).await;
+                if matches!(&called, Ok(_) | Err(CallError::Refused(_))) && counted.contains(&host) {
                     continue;
                 }
                 let reported = match called {
@@ -350,7 +359,7 @@ impl Nodes {
                 };
                 match verdicts.add(reported) {
                     None => {
-                        self.count_once(address, &mut counted);
+                        counted.insert(host);
                     }
                     Some(failure) => last = Some(failure),
                 }
@@ -463,7 +472,7 @@ impl Nodes {
         loop {
             let mut last = None;
             for address in &self.addresses {
-                match self.call(address, "POST", PATH_COLLATERAL, body.clone()).await {
+                match self.post(address, PATH_COLLATERAL, body.clone()).await {
                     Ok(_) => pinned = true,
                     Err(error) => last = Some(error),
                 }

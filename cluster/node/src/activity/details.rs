@@ -4,6 +4,7 @@
 
 use dstack_protocol::{Refusal, RefusalCode, printable};
 use dstack_ratls::PeerVerifyError;
+use dstack_release::coordination::RELAYED;
 
 /// Codes whose `expected` and `got` hold only values of a policy, measurements, TCB levels and times.
 const SHOWN: [RefusalCode; 24] = [
@@ -39,6 +40,10 @@ const CLASS_BYTES_MAX: usize = 40;
 /// The refusal without what is not public.
 pub(super) fn public(refusal: &Refusal) -> Refusal {
     let Refusal { code, expected, got, .. } = refusal;
+    // This node allowed the request. A lying holder could make its own code look like the guest's, and have operators allow it.
+    if let Some((holder, _)) = expected.strip_prefix(RELAYED).and_then(|rest| rest.split_once(':')) {
+        return Refusal::new(*code, "partials for what this node allowed", format!("none from holder {}", printable::line(holder)));
+    }
     if SHOWN.contains(code) {
         return Refusal::new(*code, printable::line(expected), printable::line(got));
     }
@@ -76,6 +81,8 @@ mod tests {
         assert_eq!(got(RefusalCode::AuthorityDenied, "customer 7 has not paid"), WITHHELD);
         assert_eq!(got(RefusalCode::EvidenceInvalid, "chain.untrusted_root: CN=visit my site"), "chain.untrusted_root");
         assert_eq!(got(RefusalCode::EvidenceInvalid, "Visit my site: now"), WITHHELD);
+        let relayed = Refusal::new(RefusalCode::ComposeNotAllowed, format!("{RELAYED}3: one of 00ff"), "baad");
+        assert_eq!(public(&relayed).got, "none from holder 3");
         let early = of_handshake(&PeerVerifyError::Validity { not_before: 2, not_after: 3, now: 1 }).unwrap();
         assert_eq!(public(&early).got, "judge.validity");
     }

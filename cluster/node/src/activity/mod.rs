@@ -27,12 +27,12 @@ pub(crate) struct Activity {
     now: Now,
     tables: Mutex<Tables>,
     /// The cached document, and when it was made.
-    document: tokio::sync::Mutex<Option<(Instant, Bytes)>>,
+    document: Arc<tokio::sync::Mutex<Option<(Instant, Bytes)>>>,
 }
 
 impl Activity {
     pub(crate) fn new(log: Arc<dyn Log>, now: Now) -> Arc<Self> {
-        Arc::new(Self { log, now, tables: Mutex::default(), document: tokio::sync::Mutex::default() })
+        Arc::new(Self { log, now, tables: Mutex::default(), document: Arc::default() })
     }
 
     /// Counts one answer. `identity` is that of verified evidence whose key the caller has proved to hold; no `refusal` means a release.
@@ -47,14 +47,18 @@ impl Activity {
 
     /// The answer of `PATH_ACTIVITY`. One is made at a time, from a copy, so that readers delay no release.
     pub(crate) async fn document(&self) -> Bytes {
-        let mut kept = self.document.lock().await;
+        let mut kept = Arc::clone(&self.document).lock_owned().await;
         if let Some((_, bytes)) = kept.as_ref().filter(|(made, _)| made.elapsed() < DOCUMENT_KEPT) {
             return bytes.clone();
         }
         let (tables, now) = (self.tables().clone(), (self.now)());
-        let bytes = Bytes::from(tokio::task::spawn_blocking(move || tables.json(now).to_string()).await.unwrap_or_default());
-        *kept = Some((Instant::now(), bytes.clone()));
-        bytes
+        // The thread holds the lock and stores the result, so callers who hang up cause no further work.
+        let made = tokio::task::spawn_blocking(move || {
+            let bytes = Bytes::from(tables.json(now).to_string());
+            *kept = Some((Instant::now(), bytes.clone()));
+            bytes
+        });
+        made.await.unwrap_or_default()
     }
 
     /// Whether the app's policy lists the guest's platform, compose hash and OS image. Anybody with a TEE can boot a guest under any app

@@ -83,6 +83,9 @@ fn the_context_names_the_cluster(cluster: &Cluster) {
     let mut by_variable = dstack(cluster, "cluster members");
     by_variable.env("DSTACK_GENESIS", cluster.genesis().join("genesis.bin"));
     shows(by_variable, 0, &["unknown"]);
+    let mut too_few = dstack(cluster, "context set --node kms-1:7001 --genesis");
+    too_few.arg(cluster.genesis());
+    shows(too_few, 2, &["2 must agree"]);
     let mut set = dstack(cluster, "context set --genesis");
     set.arg(cluster.genesis()).arg("--key").arg(&cluster.operators[0].key);
     shows(set, 0, &[&cluster.cluster_id]);

@@ -177,7 +177,9 @@ fn a_lost_holder_is_replaced_and_too_many_lost_explain_why() {
     let gone = |i| Input::PartialRefused(NodeIndex(i), refusal(RefusalCode::NotReady));
     let (_, out) =
         run(plan(3, 2), vec![Input::Recorded(receipt()), gone(1), Input::PartialRefused(NodeIndex(2), refusal(RefusalCode::AppRevoked))]);
-    assert_eq!(out.last(), Some(&Effect::Refuse(refusal(RefusalCode::AppRevoked))), "the final reason before the passing one");
+    let Some(Effect::Refuse(reason)) = out.last() else { panic!("{out:?}") };
+    assert_eq!(reason.code, RefusalCode::AppRevoked, "the final reason before the passing one");
+    assert!(reason.expected.starts_with(RELAYED), "{reason}");
 }
 
 #[test]

@@ -162,6 +162,10 @@ impl Pull<'_> {
             (turns, idle_turns) = (turns + 1, if self.size() > before { 0 } else { idle_turns + 1 });
             order.rotate_left(1);
         }
+        if claims.len() < self.nodes.enough() {
+            let what = format!("only {} nodes answered, so the log may be longer than the archive", claims.len());
+            return Err(Failure::unable(what, "run this again when more nodes answer"));
+        }
         Ok(())
     }
 

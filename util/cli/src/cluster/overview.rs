@@ -4,6 +4,7 @@
 //! ready nodes on as many hosts, and each figure of the cluster is the median of the reports. One node can raise a false alarm, but it
 //! cannot make an outage look like service.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use dstack_protocol::printable::line;
@@ -124,16 +125,20 @@ impl Overview {
             leader: agreed(current.iter().filter_map(|status| status.pointer("/raft/leader")), enough).and_then(Value::as_u64),
             epoch: shares.map(|shares| shares.epoch),
             epoch_age_s: shares.map(|shares| shares.age_s),
-            collateral_expires_s: figure("/collateral/expires_s"),
+            collateral_expires_s: median(current.iter().filter_map(|status| number(status, "/collateral/expires_s")).map(Reverse))
+                .map(|left| left.0),
             backup_proved_age_s: median(backup_age_ms).filter(|age| *age != i64::MAX).map(|age| age / 1000),
             apps: figure("/state/apps"),
             pending: figure("/state/pending_actions"),
-            disk_full_in_s: nodes.iter().filter_map(|row| number(row.status.as_ref()?, "/disk/full_in_s")).min(),
+            disk_full_in_s: fullest(&nodes).map(|(left, _)| left),
             findings: survey::findings(&reports).into_iter().chain(tcb_mismatch(&nodes)).collect(),
             nodes: Vec::new(),
         };
         for row in &mut nodes {
             row.behind = size.zip(row.log).map(|(size, log)| size.saturating_sub(log).max(0));
+        }
+        if enough < usize::from(threshold) {
+            overview.findings.push(format!("warning: fewer than {threshold} nodes are named, so the verdict rests on their own claims"));
         }
         overview.nodes = nodes;
         overview.summary = overview.summarize();
@@ -159,7 +164,7 @@ impl Overview {
                 .map(|_| self.backup_proved_age_s.map_or_else(|| "no backup".to_owned(), |age| format!("backup proved {} ago", span(age)))),
             self.apps.map(|apps| format!("apps {apps}")),
             self.pending.map(|pending| format!("pending {pending}")),
-            self.disk_full_in_s.map(|left| format!("disk full in {}", span(left))),
+            fullest(&self.nodes).map(|(left, seat)| format!("disk {seat} full in {}", span(left))),
         ];
         parts.into_iter().flatten().collect::<Vec<_>>().join("  ")
     }
@@ -254,6 +259,11 @@ pub(super) fn span(seconds: i64) -> String {
     format!("{} {unit}", seconds / size)
 }
 
+/// The shortest time until a disk is full, with the seat that reports it.
+fn fullest(nodes: &[NodeRow]) -> Option<(i64, u16)> {
+    nodes.iter().filter_map(|row| number(row.status.as_ref()?, "/disk/full_in_s").zip(row.seat)).min()
+}
+
 fn number(status: &Value, pointer: &str) -> Option<i64> {
     status.pointer(pointer)?.as_i64()
 }
@@ -262,8 +272,9 @@ fn text(status: &Value, pointer: &str, chars_max: usize) -> Option<String> {
     Some(line(status.pointer(pointer)?.as_str()?).chars().take(chars_max).collect())
 }
 
-fn median(values: impl Iterator<Item = i64>) -> Option<i64> {
-    let mut values: Vec<i64> = values.collect();
+/// Of two middle values this is the larger, so callers order their values towards the alarming end.
+fn median<T: Ord + Copy>(values: impl Iterator<Item = T>) -> Option<T> {
+    let mut values: Vec<T> = values.collect();
     values.sort_unstable();
     values.get(values.len() / 2).copied()
 }

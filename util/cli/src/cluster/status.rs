@@ -29,6 +29,7 @@ Colours appear on a terminal, unless NO_COLOR is set.
 
 Example: dstack cluster status --watch";
 
+const DETAILS_BYTES_MAX: usize = 1 << 20;
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Args)]
@@ -148,6 +149,10 @@ fn details(row: &NodeRow) -> String {
 /// Nested members appear as `outer.inner`.
 fn members(prefix: &str, value: &Value, out: &mut String) {
     for (name, value) in value.as_object().into_iter().flatten() {
+        // Each line repeats the prefix, which a node chooses.
+        if out.len() > DETAILS_BYTES_MAX {
+            return;
+        }
         match value {
             // serde_json bounds how deep a node's answer can be.
             Value::Object(_) => members(&format!("{prefix}{}.", line(name)), value, out),
@@ -171,7 +176,7 @@ mod tests {
     #[test]
     fn a_healthy_cluster_is_a_verdict_and_a_row_for_each_node() {
         let expected = "\
-cluster 6d9fac13…  SERVES  3 of 3 ready, 1 may fail  leader 3  collateral 29 d  backup proved 3 d ago  apps 12  pending 1  disk full in 200 d
+cluster 6d9fac13…  SERVES  3 of 3 ready, 1 may fail  leader 3  collateral 29 d  backup proved 3 d ago  apps 12  pending 1  disk 1 full in 200 d
 SEAT  ADDRESS     READY  ROLE      SHARE  LOG    BEHIND  CLOCK  VERSION  NOTE
 1     kms-1:7001  yes    follower  ok     55012  0       ok     0.2.0
 2     kms-2:7001  yes    follower  ok     55012  0       ok     0.2.0

@@ -51,7 +51,7 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let address = &leading.ok_or_else(|| see_status(format!("the leader, seat {leader}, does not answer")))?.address;
     let candidates =
         overview.nodes.iter().filter(|row| row.ready && row.seat != Some(leader) && arguments.to.is_none_or(|to| row.seat == Some(to)));
-    let successor = candidates.min_by_key(|row| row.behind).and_then(|row| row.seat).ok_or_else(|| {
+    let successor = candidates.min_by_key(|row| row.behind.unwrap_or(i64::MAX)).and_then(|row| row.seat).ok_or_else(|| {
         see_status(arguments.to.map_or_else(|| "no other node is ready".to_owned(), |to| format!("seat {to} has no node that is ready")))
     })?;
     let shown = format!("seat {leader} hands the leadership of term {term} to seat {successor}\n");

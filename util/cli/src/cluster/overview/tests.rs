@@ -58,6 +58,12 @@ fn one_node_moves_no_figure_of_the_cluster() {
         assert_eq!(overview.summary, three(|_, _| {}).summary);
         assert_eq!(overview.nodes[0].behind, Some(0));
     }
+    let of_two = three(|seat, status| match seat {
+        1 => status["collateral"]["expires_s"] = json!(3600),
+        2 => {}
+        _ => *status = Value::Null,
+    });
+    assert_eq!(of_two.collateral_expires_s, Some(3600), "where one of two lies, the worse figure is shown");
     let unproved = three(|seat, status| status["state"]["backup"]["proved_ms"] = json!((seat == 1).then_some(1)));
     assert!(unproved.summary.contains("no backup"), "{}", unproved.summary);
 }
