@@ -227,7 +227,13 @@ impl<T: Transport> Member<T> {
             let clocks = view::clock_keys(state);
             quorum::check(&state.governance, entry, view::governance(state, self.definition.cluster_id(), &clocks, entry))
         })?;
-        verdict.map_err(|code| Refusal::new(code, "an entry that the log accepts", "rejected before it was proposed"))
+        verdict.map_err(|code| match (code, entry) {
+            (RefusalCode::BadApproval, Entry::Propose { approvals, .. } | Entry::Approve { approvals, .. }) => {
+                let keys: Vec<String> = approvals.iter().map(|approval| hex::encode(approval.operator)).collect();
+                Refusal::new(code, "valid signatures of operators", format!("those of {}", keys.join(", ")))
+            }
+            _ => Refusal::new(code, "an entry that the log accepts", "rejected before it was proposed"),
+        })
     }
 }
 

@@ -111,7 +111,7 @@ impl Alarm {
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
-            Self::NoMargin => "no share holder is to spare; stop no node, and start those that are down",
+            Self::NoMargin => "no share holder is to spare; stop no node, and start those that are down unless they are revoked",
             Self::OldSharesKept => "old shares cannot be erased, and refreshes have stopped; see the nodes in resharing.not_live",
             Self::RefreshOverdue => "the daily refresh has not happened; it needs t + 1 nodes, see resharing.failing",
             Self::BackupUnproved => "too few custodians have proved their package within 90 days; they run `dstack custodian prove`",

@@ -106,6 +106,9 @@ async fn pull(arguments: &Pull) -> CommandResult {
         }
         tokio::time::sleep(PAUSE).await;
     };
+    if has_no_custodians(&nodes).await {
+        return Err(Failure::wrong("no custodians are named, so there is no backup", "name them with `dstack policy custodians`"));
+    }
     // A cluster that its hosts have rolled back, or formed anew, must not replace a good copy.
     landmark::is_news(folder, &seen)?;
     let offer = async |address: &str| {
@@ -126,6 +129,11 @@ async fn pull(arguments: &Pull) -> CommandResult {
     files::replace_atomically(&path, &export.encode())?;
     landmark::keep(folder, &seen)?;
     Ok(text + warning + "state=pulled\n")
+}
+
+async fn has_no_custodians(nodes: &Nodes) -> bool {
+    let read = |body: &[u8]| Some(serde_json::from_slice::<serde_json::Value>(body).ok()?.pointer("/state/backup/needed")?.is_null());
+    nodes.agreed(dstack_protocol::rpc::PATH_STATUS, Duration::ZERO, read).await == Ok(true)
 }
 
 fn may_replace(copied: &Landmark, found: &Landmark) -> Result<(), Failure> {

@@ -6,6 +6,7 @@
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 
+use clap::builder::Resettable;
 use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgMatches, Args, Subcommand};
 use serde::{Deserialize, Serialize};
@@ -153,7 +154,9 @@ impl Context {
     fn apply(&self, command: clap::Command) -> clap::Command {
         let command = command.mut_args(|argument| match (argument.get_env().and_then(|name| name.to_str()), &self.key) {
             (Some(GENESIS_VARIABLE), _) => argument.required(false).default_value(self.genesis.clone().into_os_string()),
-            (Some(KEY_VARIABLE), Some(key)) => argument.required(false).default_value(key.clone().into_os_string()),
+            (Some(KEY_VARIABLE), Some(key)) => {
+                argument.required(false).required_unless_present(Resettable::Reset).default_value(key.clone().into_os_string())
+            }
             _ if argument.get_id() == "nodes" => argument.default_values(self.nodes.clone()),
             _ => argument,
         });

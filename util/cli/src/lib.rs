@@ -55,8 +55,11 @@ const EXIT_CODES: &str = "Exit codes: 0 success; 1 verification failed or reques
 enum Command {
     /// Run a throw-away cluster with an app and its agent on software TEEs, for development and CI.
     Dev(dev::Arguments),
+    /// Short for `cluster status`.
+    #[command(after_help = cluster::status::HELP)]
+    Status(cluster::status::Arguments),
     /// Plan, form and monitor a cluster.
-    #[command(subcommand)]
+    #[command(subcommand, after_help = cluster::HELP)]
     Cluster(cluster::Command),
     /// Show the cluster, its apps, pending changes and the audit log in a browser.
     #[command(after_help = console::HELP)]
@@ -126,6 +129,7 @@ pub fn run() -> ExitCode {
 
 fn dispatch(arguments: Arguments) -> CommandResult {
     match arguments.command {
+        Command::Status(arguments) => cluster::status::run(&arguments),
         Command::Cluster(command) => cluster::run(command),
         Command::Dev(arguments) => dev::run(&arguments),
         Command::Console(arguments) => console::run(&arguments),

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use dstack_ledger::ClusterDefinition;
-use dstack_protocol::Wire as _;
 use dstack_protocol::recovery::RecoveryFile;
+use dstack_protocol::{Refusal, Seat, UnixMillis, Wire as _};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_runtime::telemetry::eprint_line;
 
@@ -18,17 +18,27 @@ use crate::config::authority::AuthorityConfig;
 /// Opens every file as a start would. A missing device is only a warning, so that a configuration can be checked on another machine.
 pub(crate) fn check(config: &Config) -> anyhow::Result<()> {
     let clock = SystemClock::new();
-    Trust::load(config, &definition(config)?, Arc::new(move || clock.now()))?;
+    let now = clock.now();
+    let trust = Trust::load(config, &definition(config)?, Arc::new(move || clock.now()))?;
     config.authority.as_ref().map(AuthorityConfig::open).transpose()?;
     if config.data_dir.exists() {
         std::fs::read_dir(&config.data_dir).with_context(|| format!("node.data_dir: cannot list {}", config.data_dir.display()))?;
     }
     match dstack_tee::open(&config.device) {
-        Ok(_) => {}
+        Ok(device) => {
+            if let Some(refusal) = device.evidence([0; 64]).ok().and_then(|evidence| wrong_machine(&trust, config.seat, &evidence, now)) {
+                eprint_line(&format!("warning: this is not the machine of seat {}: {refusal}", config.seat));
+            }
+        }
         Err(error @ (dstack_tee::TeeError::UnknownDevice { .. } | dstack_tee::TeeError::NotBuilt { .. })) => bail!("node.device: {error}"),
         Err(error) => eprint_line(&format!("warning: node.device does not open on this machine now: {error}")),
     }
     Ok(())
+}
+
+/// The refusal that the other nodes will give to this machine's `evidence`, if the seat belongs to another machine.
+pub(super) fn wrong_machine(trust: &Trust, seat: Seat, evidence: &[u8], now: UnixMillis) -> Option<Refusal> {
+    trust.of_seat(seat, &*trust.own(evidence, now).ok()?).err()
 }
 
 /// Loads the genesis document, its collateral bundle, the trust roots and the recovery file.

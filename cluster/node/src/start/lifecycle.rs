@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 use tracing::{info, warn};
 
 use super::assembly::{Kept, assemble, threads};
-use super::check::definition;
+use super::check::{definition, wrong_machine};
 use super::exit_status::FatalError;
 use super::identity::{Identity, Signer};
 use super::systemd::{self, NativeSocket};
@@ -129,6 +129,12 @@ async fn live(
             .context("certificate")?
     };
     let source = CertificateSource::new(first);
+    let (device, own, seat, at) = (Arc::clone(&evidence), trust.clone(), config.seat, now());
+    tokio::task::spawn_blocking(move || {
+        if let Some(refusal) = device.evidence([0; 64]).ok().and_then(|evidence| wrong_machine(&own, seat, &evidence, at)) {
+            tracing::error!(reason = %refusal, fix = refusal.code.fix(), "this is not the machine of the seat, so no node will admit it");
+        }
+    });
     let hello =
         HelloIdentity { cluster_id: definition.lineage_id(), seat: config.seat, signer: Arc::new(Signer(Arc::clone(&identity.node_key))) };
 

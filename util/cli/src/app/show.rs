@@ -3,7 +3,7 @@
 use clap::Args;
 use dstack_protocol::governance::Object;
 use dstack_protocol::printable::line;
-use dstack_protocol::{AppId, RefusalCode, UnixMillis};
+use dstack_protocol::{AppId, UnixMillis};
 use serde::Serialize;
 use serde_json::json;
 
@@ -73,10 +73,7 @@ async fn show(nodes: &Nodes, arguments: &Arguments) -> CommandResult {
         }
         text + &silent_nodes(&reports)
     };
-    match standing.policy {
-        Some(_) => Ok(text),
-        None => Err(Failure::wrong(format!("{id} is not registered"), RefusalCode::AppUnknown.fix()).with_stdout(text)),
-    }
+    standing.shown(&object, text)
 }
 
 /// The id of the one app with this name.
@@ -86,7 +83,10 @@ fn named(apps: &[App], name: &str) -> Result<AppId, Failure> {
     let name = line(name);
     match found.as_slice() {
         [app_id] => Ok(*app_id),
-        [] => Err(Failure::wrong(format!("no app has the name \"{name}\""), "`dstack app list` shows names and ids")),
+        [] => Err(Failure::wrong(
+            format!("no app has the name \"{name}\""),
+            "see `dstack app list`, and `dstack policy list --pending` for apps that await approval",
+        )),
         _ => Err(Failure::usage(format!("{} apps have the name \"{name}\"", found.len()), "give the id that `dstack app list` shows")),
     }
 }

@@ -75,6 +75,9 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
         Ok(backup_warning::statuses(&nodes).await)
     })?;
     backup_warning::print(statuses.iter());
+    if statuses.iter().any(|status| status.pointer("/state/backup/needed").is_some_and(serde_json::Value::is_null)) {
+        eprintln!("next: `dstack policy custodians`; without custodians no machine can be replaced, and no loss be recovered");
+    }
     Ok(pin)
 }
 

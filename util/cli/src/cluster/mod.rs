@@ -10,7 +10,7 @@ mod plan;
 mod refresh;
 mod rejoin;
 mod root_epoch;
-mod status;
+pub(crate) mod status;
 mod step_down;
 mod survey;
 
@@ -22,6 +22,10 @@ pub(crate) use folder::{ClusterFolder, RECOVERY_FILE, current_collateral, read_r
 pub(crate) use init::root_key;
 pub(crate) use overview::Overview;
 pub(crate) use plan::read_seats;
+
+pub(crate) const HELP: &str =
+    "To replace a node whose disk is lost, start it with `dstack-kms --accept-share-loss`. Seats cannot be added or
+removed yet, and moving one to another machine takes a recovery by custodians: `dstack recover plan --help`.";
 
 #[derive(Subcommand)]
 pub(crate) enum Command {

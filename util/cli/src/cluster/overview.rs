@@ -95,7 +95,13 @@ impl Overview {
                 NodeRow::silent(seat, address, &error)
             })
         });
-        Self::of_rows(nodes.folder.cluster_id.to_string(), nodes.folder.genesis.t, nodes.enough(), rows.collect())
+        let mut overview = Self::of_rows(nodes.folder.cluster_id.to_string(), nodes.folder.genesis.t, nodes.enough(), rows.collect());
+        let known = nodes.folder.recovery.as_ref().map_or(0, |(file, _)| file.recover.lineage.into());
+        if overview.nodes.iter().filter_map(|row| number(row.status.as_ref()?, "/state/lineage")).any(|lineage| lineage > known) {
+            let advice = "use the folder of `recover plan`, also in `dstack context set`";
+            overview.findings.push(format!("warning: nodes report a recovery that this genesis folder does not know; {advice}"));
+        }
+        overview
     }
 
     fn of_rows(cluster_id: String, threshold: u16, enough: usize, mut nodes: Vec<NodeRow>) -> Self {
@@ -134,7 +140,13 @@ impl Overview {
             findings: survey::findings(&reports).into_iter().chain(tcb_mismatch(&nodes)).collect(),
             nodes: Vec::new(),
         };
+        let seats = agreed(current.iter().filter_map(|status| status.pointer("/state/seats")), enough).and_then(Value::as_array);
+        let revoked = seats.into_iter().flatten().filter(|seat| seat.get("in_force") == Some(&Value::Bool(false)));
+        let revoked: Vec<i64> = revoked.filter_map(|seat| number(seat, "/seat")).collect();
         for row in &mut nodes {
+            if row.seat.is_some_and(|seat| revoked.contains(&seat.into())) {
+                row.note = "REVOKED by the operators".to_owned();
+            }
             row.behind = size.zip(row.log).map(|(size, log)| size.saturating_sub(log).max(0));
         }
         if enough < usize::from(threshold) {

@@ -178,7 +178,12 @@ fn plan(text: &str, folder: &Path, random: [u8; 32], now: UnixMillis) -> Result<
         .and_then(|bundle| bundle.check(now, &trusted).map(|_| bundle))
         .map_err(|error| error.to_string())
         .and_then(|bundle| bundle.x509().check(now, &trusted).first().map_or(Ok(()), |finding| Err(finding.to_string())))
-        .map_err(|error| Failure::wrong(format!("collateral: {error}"), "fetch fresh collateral of these platforms"))?;
+        .map_err(|error| {
+            Failure::wrong(
+                format!("collateral: {error}"),
+                "fetch fresh collateral of these platforms; for software TEEs, name their root in `software_roots`",
+            )
+        })?;
     let genesis = Genesis {
         random,
         n,

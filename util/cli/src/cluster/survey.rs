@@ -134,5 +134,5 @@ pub(super) fn findings(reports: &Reports) -> Vec<String> {
         found.extend(state.unerased.iter().map(|(name, epoch)| format!("unerased: {name} has not reported erasing epoch {epoch}")));
         found.into_iter().take(FINDINGS_MAX).for_each(|finding| findings.entry(finding).or_default().push(*seat));
     }
-    findings.iter().map(|(finding, seats)| format!("{:.FINDING_CHARS_MAX$} (from {})", line(finding), seat_list(seats))).collect()
+    findings.iter().map(|(finding, seats)| format!("{:.FINDING_CHARS_MAX$} (reported by {})", line(finding), seat_list(seats))).collect()
 }

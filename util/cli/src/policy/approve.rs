@@ -72,7 +72,10 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     if entry::is_expired(action, SystemClock::new().now()) {
         return Err(Failure::refused("this machine's clock", &Refusal::new(RefusalCode::ActionExpired, "a time before not_after", "now")));
     }
-    let shown = description::describe(action);
+    let mut shown = description::describe(action);
+    if arguments.entry.is_none() {
+        shown += &super::pending::difference(&nodes, action);
+    }
     crate::audit::prune::check_archive(&nodes.folder, action, arguments.archive.as_deref()).map_err(|it| it.with_stdout(shown.clone()))?;
     if arguments.dry_run {
         return Ok(shown + "state=dry-run\n");

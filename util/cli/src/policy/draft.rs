@@ -10,13 +10,13 @@ use dstack_protocol::limits::{
 use dstack_protocol::policy::{AppPolicy, GpuRules, PathRule, Rate, TcbRules};
 use dstack_protocol::release::KeyClass;
 use dstack_protocol::{Platform, TcbStatus, Wire};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
 use crate::{args, gpu_policy};
 
 /// An unvalidated policy, as the file or the flags give it.
-#[derive(Deserialize, Debug, Clone, Default)]
+#[derive(Deserialize, Serialize, Debug, Clone, Default)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Draft {
     #[serde(default)]
@@ -67,6 +67,40 @@ impl Draft {
     /// Reads a policy file.
     pub(crate) fn parse(text: &str) -> Result<Self, Failure> {
         toml::from_str(text).map_err(|error| bad(error.to_string()))
+    }
+
+    /// The draft that gives exactly this policy.
+    pub(crate) fn of(object: &Object, policy: &AppPolicy) -> Self {
+        let hashes = |hashes: &[[u8; 32]]| hashes.iter().map(hex::encode).collect();
+        let classes = |classes: &[KeyClass]| classes.iter().map(|class| class.name().to_owned()).collect();
+        let path = |rule: &PathRule| match rule {
+            PathRule::Exact(path) => format!("exact:{path}"),
+            PathRule::Prefix(path) => format!("prefix:{path}"),
+        };
+        Self {
+            app_id: if let Object::App(app_id) = object { app_id.to_string() } else { String::new() },
+            delegation: *object == Object::Delegation,
+            name: policy.name.clone(),
+            platforms: policy.platforms.iter().map(|platform| platform.name().to_owned()).collect(),
+            compose_hashes: hashes(&policy.compose_hashes),
+            any_os_image: policy.any_os_image,
+            os_images: hashes(&policy.os_images),
+            tcb: policy.tcb_allowed.iter().map(|status| status.name().to_owned()).collect(),
+            tcb_grace: (policy.tcb.grace_s > 0).then(|| format!("{}s", policy.tcb.grace_s)),
+            min_evaluation: policy.tcb.min_evaluation,
+            refuse_advisories: policy.tcb.refused_advisories.clone(),
+            accept_vlek: policy.tcb.accept_vlek,
+            classes: classes(&policy.classes),
+            paths: policy.paths.iter().map(path).collect(),
+            rate: Some(policy.rate.per_second),
+            burst: Some(policy.rate.burst),
+            session_s: Some(policy.session_ms / 1000),
+            allow_legacy: policy.allow_legacy,
+            ask_authority: policy.ask_authority,
+            boot_only: Some(classes(&policy.boot_only)),
+            gpus: policy.gpu.devices_min,
+            gpu_policy_hashes: hashes(&policy.gpu.policy_hashes),
+        }
     }
 
     /// Builds the policy and its object. Lists are sorted, and the policy's decoder validates the result.
@@ -229,6 +263,18 @@ mod tests {
         assert_eq!(policy.rate, Rate { per_second: 5, burst: 150 });
         assert_eq!((policy.session_ms, policy.allow_legacy), (SESSION_MS_MAX, false));
         assert_eq!(policy.tcb, TcbRules::default());
+    }
+
+    #[test]
+    fn an_exported_policy_is_proposed_unchanged() {
+        let (tcb_grace, boot_only) = (Some("30d".to_owned()), Some(Vec::new()));
+        let rich = Draft { tcb_grace, boot_only, gpus: 2, allow_legacy: true, accept_vlek: true, session_s: Some(60), ..draft() };
+        let delegation = Draft { app_id: String::new(), delegation: true, ask_authority: true, ..draft() };
+        for draft in [draft(), rich, delegation] {
+            let (object, policy) = draft.policy().unwrap();
+            let file = toml::to_string(&Draft::of(&object, &policy)).unwrap();
+            assert_eq!(Draft::parse(&file).unwrap().policy().unwrap(), (object, policy));
+        }
     }
 
     #[test]

@@ -50,7 +50,7 @@ impl ActionArguments {
 }
 
 /// Timeout of queries that only inform the operator.
-const ADVICE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const ADVICE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Builds an action, asks for confirmation, signs it, and submits it or writes it to a file.
 pub(crate) fn propose(nodes: &Nodes, arguments: &ActionArguments, kind: ActionKind, object: Object, body: Vec<u8>) -> CommandResult {
@@ -71,6 +71,9 @@ pub(crate) fn propose(nodes: &Nodes, arguments: &ActionArguments, kind: ActionKi
     // Never sign an action that nodes cannot decode.
     let action = Action::decode(&action.encode()).map_err(|error| Failure::usage(error.to_string(), "mend the arguments"))?;
     let mut shown = description::describe(&action);
+    if arguments.base_version.is_none() {
+        shown += &super::pending::difference(nodes, &action);
+    }
     if let Some(progress) = progress.filter(|_| kind == ActionKind::Revoke) {
         shown += &revocation_impact(&progress.revoking);
     }

@@ -24,7 +24,6 @@ mod seat_hosts;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use dstack_protocol::RefusalCode;
 use dstack_protocol::governance::Object;
 
 use self::registry::Standing;
@@ -94,6 +93,9 @@ pub(crate) struct Show {
     /// Print JSON.
     #[arg(long)]
     json: bool,
+    /// Print a file to edit and give to `policy propose --file`.
+    #[arg(long, conflicts_with = "json")]
+    toml: bool,
 }
 
 /// Keyword that selects the delegation in place of an app id.
@@ -135,9 +137,11 @@ fn submit(arguments: &Submit) -> CommandResult {
 fn show(arguments: &Show) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
     let standing = block_on(Standing::of(&nodes, &arguments.app_id, COMMAND_TIMEOUT))?;
-    let text = if arguments.json { format!("{:#}\n", standing.json()) } else { standing.describe(&arguments.app_id) };
-    if standing.policy.is_some() {
-        return Ok(text);
-    }
-    Err(Failure::wrong(format!("{} is not registered", arguments.app_id.path_name()), RefusalCode::AppUnknown.fix()).with_stdout(text))
+    let text = match &standing.policy {
+        _ if arguments.json => format!("{:#}\n", standing.json()),
+        Some(policy) if arguments.toml => toml::to_string(&draft::Draft::of(&arguments.app_id, policy))
+            .map_err(|error| Failure::unable(error.to_string(), "report this"))?,
+        _ => standing.describe(&arguments.app_id),
+    };
+    standing.shown(&arguments.app_id, text)
 }

@@ -14,12 +14,13 @@ use futures::StreamExt as _;
 use serde::{Deserialize, Serialize};
 
 use super::description::{self, Field};
+use super::entry::ADVICE_TIMEOUT;
 use super::progress::APART_MS_MAX;
 use super::proposal;
 use super::registry::Standing;
 use crate::args;
 use crate::failure::Failure;
-use crate::nodes::Nodes;
+use crate::nodes::{Nodes, block_on};
 
 /// Most actions that are fetched at a time.
 const FETCHES_MAX: usize = 4;
@@ -117,6 +118,11 @@ impl Content {
         Ok(Self::of(&action, &Standing::of(nodes, &action.object, timeout).await?))
     }
 
+    fn changed_lines(&self) -> String {
+        let values = self.diff.iter().flat_map(|field| field.values.iter().map(|(mark, value)| (mark, field.name, value)));
+        values.filter(|(mark, ..)| **mark != ' ').map(|(mark, name, value)| format!("{mark} {name:<13} {value}\n")).collect()
+    }
+
     fn of(action: &Action, now: &Standing) -> Self {
         let state = |revoked: bool| vec![Field::new("state", [if revoked { "REVOKED" } else { "not revoked" }])];
         let (before, after) = match (action.kind, AppPolicy::decode(&action.body)) {
@@ -133,6 +139,19 @@ impl Content {
             diff: diff(&before, &after),
             approve: format!("dstack policy approve {}{archive}", hex::encode(action.id())),
         }
+    }
+}
+
+/// The lines by which `action` changes the policy in force, for the one who signs it. Empty if there is none, or the nodes do not tell it.
+pub(super) fn difference(nodes: &Nodes, action: &Action) -> String {
+    if !matches!(action.kind, ActionKind::SetAppPolicy | ActionKind::SetDelegation) || action.base_version == 0 {
+        return String::new();
+    }
+    let standing = block_on(Standing::of(nodes, &action.object, ADVICE_TIMEOUT)).ok().filter(|standing| standing.policy.is_some());
+    let Some(content) = standing.map(|standing| Content::of(action, &standing)) else { return String::new() };
+    match content.changed_lines() {
+        lines if lines.is_empty() => "it equals the policy in force\n".to_owned(),
+        lines => format!("compared with the policy in force:\n{lines}"),
     }
 }
 
@@ -158,11 +177,7 @@ impl fmt::Display for Change {
             return writeln!(out, "pending {}: cannot be read: {}", self.id, self.error.as_deref().unwrap_or_default());
         };
         writeln!(out, "pending: {}\n  {}; void after {}", content.what, self.waits, content.void_after)?;
-        for field in &content.diff {
-            for (mark, value) in field.values.iter().filter(|(mark, _)| *mark != ' ') {
-                writeln!(out, "{mark} {:<13} {value}", field.name)?;
-            }
-        }
+        out.write_str(&content.changed_lines())?;
         match (content.stale, self.lacks_approvals) {
             (true, _) => writeln!(out, "  it builds on an earlier version and cannot be applied"),
             (false, true) => writeln!(out, "  to approve:   {}", content.approve),

@@ -35,6 +35,7 @@ file, so a later request for them is not legitimate. If agents request keys from
 --gpus N belongs with `dstack app measure --gpus N`. A guest measures the result of its GPU attestation only
 after it has its boot keys (disk, env, k256), so those are protected by the GPU policy alone.
 
+A proposal replaces the whole policy. To change one, edit what `dstack policy show APP --toml` prints.
 The same as a file (--file policy.toml):
   app_id = "<20 bytes>"
   name = "web"

@@ -7,13 +7,13 @@ use std::time::Duration;
 use dstack_protocol::governance::Object;
 use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::rpc::PATH_POLICY;
-use dstack_protocol::{AppId, Wire as _};
+use dstack_protocol::{AppId, RefusalCode, Wire as _};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::description::{self, Field};
 use super::progress::APART_MS_MAX;
-use crate::failure::Failure;
+use crate::failure::{CommandResult, Failure};
 use crate::nodes::Nodes;
 
 /// A row of the list of apps.
@@ -120,6 +120,16 @@ impl Standing {
     /// The policy in words; empty if there is none.
     pub(crate) fn fields(&self) -> Vec<Field> {
         self.policy.as_ref().map(description::policy_fields).unwrap_or_default()
+    }
+
+    /// Returns `text`, as a failure if the object has no policy.
+    pub(crate) fn shown(&self, object: &Object, text: String) -> CommandResult {
+        let hint = match (&self.policy, self.pending.is_empty()) {
+            (Some(_), _) => return Ok(text),
+            (None, true) => RefusalCode::AppUnknown.fix(),
+            (None, false) => "its first policy is pending; `dstack policy list --pending` says what it waits for",
+        };
+        Err(Failure::wrong(format!("{} is not registered", object.path_name()), hint).with_stdout(text))
     }
 
     /// A headline, then one field per line.

@@ -99,6 +99,7 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
         let state = courier.wait(|state| (!is_refreshed(state)).then(|| "the refresh after the recovery".to_owned())).await?;
         if !arguments.dry_run {
             landmark::remember(&nodes).await;
+            eprintln!("note: from now on {} is the genesis folder; name it in `dstack context set`", nodes.folder.dir.display());
         }
         Ok(format!("{text}epoch={}\nstate=recovered\n", state.epoch))
     })

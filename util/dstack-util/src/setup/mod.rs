@@ -6,7 +6,7 @@
 //! | step | module | purpose |
 //! | --- | --- | --- |
 //! | 1 | [`host_shared`] | copy the host's files |
-//! | 2 | [`compose`], [`members`], [`requirements`], [`images`] | validate the compose file, the machine and the registry mirror |
+//! | 2 | [`compose`], [`requirements`], [`images`] | validate the compose file, the machine and the registry mirror |
 //! | 3 | [`time`] | check and synchronize the clock |
 //! | 4 | [`identity`], [`measure`] | derive and measure the identity |
 //! | 5 | [`provider`] | fetch the keys |

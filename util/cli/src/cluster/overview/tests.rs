@@ -84,3 +84,15 @@ fn nodes_with_different_tcb_rules_are_named() {
     let findings = three(|seat, status| status["node_policy"] = json!(if seat == 2 { "bb" } else { "aa" })).findings;
     assert!(findings[0].contains("(aa… at seats 1, 3; bb… at seat 2)"), "{findings:?}");
 }
+
+#[test]
+fn a_revoked_seat_is_not_shown_as_merely_down() {
+    let note = |reporters: u16| {
+        let overview = three(|seat, status| match seat {
+            3 => *status = Value::Null,
+            _ => status["state"]["seats"] = json!([{ "seat": 3, "in_force": seat > reporters }]),
+        });
+        overview.nodes[2].note.clone()
+    };
+    assert_eq!([note(2), note(1)], ["REVOKED by the operators", "unreachable: connection refused"]);
+}

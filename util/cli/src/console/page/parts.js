@@ -77,6 +77,9 @@ export function apps({ fresh = false } = {}) {
   return listing.rows;
 }
 
+/** When the list that `apps` last returned was requested. */
+export const appsReadAt = () => new Date(listing?.at ?? Date.now());
+
 /** Resolves when names are known, or after a moment: a view that shows ids is better than none. */
 export const named = () =>
   names.size > 0

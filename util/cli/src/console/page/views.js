@@ -1,8 +1,8 @@
 // The views of the console. Each returns its `content`, which fills itself as answers arrive.
 
 import {
-  about, appLink, appName, apps as allApps, button, duration, empty, facts, fill, h, heading, labelled, load, named, number, pager, pill,
-  plot, problem, prose, request, select, sentence, source, sums, table, utc,
+  about, appLink, appName, apps as allApps, appsReadAt, button, duration, empty, facts, fill, h, heading, labelled, load, named, number,
+  pager, pill, plot, problem, prose, request, select, sentence, source, sums, table, utc,
 } from './parts.js';
 
 // Cluster
@@ -168,7 +168,7 @@ const statePill = (state) => pill(state === 'REVOKED' ? 'bad' : state === 'not r
 
 export function apps(id) {
   if (id) return app(id);
-  const [body, pages] = [h('div'), pager((skip) => show(skip))];
+  const [body, pages, readAt] = [h('div'), pager((skip) => show(skip)), h('span.quiet')];
   let rows = null;
   const page = (skip) => {
     Object.assign(appsSeen, { text: search.value, state: state.value, skip });
@@ -189,11 +189,12 @@ export function apps(id) {
   const read = (fresh) =>
     load(body, 'the list of apps', async () => {
       rows = await allApps({ fresh });
+      readAt.textContent = `as of ${appsReadAt().toISOString().slice(11, 19)} UTC`;
       return page(fresh ? 0 : appsSeen.skip);
     });
   read(false);
   const reload = button('Reload', () => read(true));
-  const controls = h('div.controls', labelled('Search', search), labelled('State', state), reload, pages.element);
+  const controls = h('div.controls', labelled('Search', search), labelled('State', state), reload, readAt, pages.element);
   return { content: [heading('h1', 'Apps', source('agreed')), controls, body] };
 }
 
