@@ -1,4 +1,4 @@
-//! What an operator's tools see of a cluster: activity, traces, metrics, and the rules and dashboard in `monitoring/`.
+//! Tests of the monitoring interfaces: activity, traces, metrics, and the rules and dashboard in `monitoring/`.
 
 mod activity;
 mod collector;
