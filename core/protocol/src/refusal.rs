@@ -77,7 +77,7 @@ codes! {
     26 CollateralTooOld "COLLATERAL_TOO_OLD" false "no release rests on collateral beyond its hard maximum age" "pin fresh collateral: `dstack collateral import`, or let the nodes reach its publishers";
     27 CollateralChanged "COLLATERAL_CHANGED" true "evidence is judged with the collateral that the intent's row names" "retry: the holder judges again with that bundle";
     28 EvidenceSeen "EVIDENCE_SEEN" false "legacy mode takes evidence for 24 h after the log first saw it" "attest anew: a guest makes new evidence at each boot and for each CSR";
-    30 AppUnknown "APP_UNKNOWN" false "an app is registered by its first policy" "operators propose a policy: `dstack policy propose`";
+    30 AppUnknown "APP_UNKNOWN" false "an app is registered by its first policy" "operators propose a policy: `dstack policy propose`; a new version of an app boots with the id of its first";
     31 AppRevoked "APP_REVOKED" false "a revoked app gets no key" "operators undo the revocation";
     32 AppIdMismatch "APP_ID_MISMATCH" false "the app asked for is the attested one" "ask for the app that the evidence proves";
     33 ComposeNotAllowed "COMPOSE_NOT_ALLOWED" false "the policy lists the compose hashes that may run" "add this compose hash to the app's policy, or run an allowed file";

@@ -36,7 +36,7 @@ pub(crate) fn read_secret(path: &Path, bytes_max: usize) -> Result<SecretBytes, 
     let mode = std::fs::metadata(path).map_err(unreadable)?.mode();
     if mode & 0o077 != 0 {
         let what = format!("{} can be read by others (mode {:o})", path.display(), mode & 0o777);
-        return Err(Failure::unable(what, format!("chmod 600 {}, and think who may have read it", path.display())));
+        return Err(Failure::unable(what, "if this is the right file, `chmod 600` it, and consider who may have read it"));
     }
     read(path, bytes_max).map(SecretBytes::take)
 }

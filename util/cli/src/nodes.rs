@@ -105,6 +105,11 @@ impl CallError {
         }
     }
 
+    /// Whether the node runs and only waits for its cluster to form, which is no reason to alarm the operator.
+    pub(crate) fn is_forming(&self) -> bool {
+        matches!(self, Self::Refused(refusal) if matches!(refusal.code, RefusalCode::NoGenesis | RefusalCode::NotReady))
+    }
+
     /// Whether another try, later or elsewhere, may succeed.
     pub(crate) fn is_transient(&self) -> bool {
         match self {

@@ -52,7 +52,8 @@ impl ClusterFolder {
         let made_by = "use the folder that `dstack cluster plan --out` made";
         let wrong = |file: PathBuf, why: String| Failure::wrong(format!("{}: {why}", file.display()), made_by);
         let path = dir.join(GENESIS_FILE);
-        let genesis = Genesis::decode(&files::read(&path, GENESIS_BYTES_MAX)?).map_err(|error| wrong(path, error.to_string()))?;
+        let bytes = files::read(&path, GENESIS_BYTES_MAX).map_err(|failure| Failure::unable(failure.what(), made_by))?;
+        let genesis = Genesis::decode(&bytes).map_err(|error| wrong(path, error.to_string()))?;
         let path = dir.join(COLLATERAL_FILE);
         let bytes = files::read(&path, COLLATERAL_BYTES_MAX)?;
         if collateral_id(&bytes) != genesis.collateral_id {

@@ -134,7 +134,8 @@ async fn collect(nodes: &Nodes, timeout: Duration) -> Result<Attestations, Failu
             let what = format!("the cluster has not formed; {running}: {reasons}");
             return Err(Failure::unable(what, "see the nodes' logs and `dstack cluster status`; all nodes must run at genesis"));
         }
-        waiting.on(format!("the key generation; {running}: {reasons}"));
+        let why = if waiting_for.values().all(CallError::is_forming) { String::new() } else { format!(": {reasons}") };
+        waiting.on(format!("the key generation; {running}{why}"));
         tokio::time::sleep(PAUSE).await;
     }
 }

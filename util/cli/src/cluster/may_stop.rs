@@ -53,7 +53,7 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
                 Ok(Ok(0)) => return Ok(format!("may_stop=yes\nmargin_after=0\nnote: no other node may fail until seat {seat} is back\n")),
                 Ok(Ok(margin)) => return Ok(format!("may_stop=yes\nmargin_after={margin}\n")),
                 Ok(Err(awaited)) if is_last => {
-                    let hint = "leave it running, start the nodes that are down, and ask again with --wait";
+                    let hint = "leave it running, start the nodes that `dstack status` shows as down, and ask again with --wait";
                     return Err(
                         Failure::wrong(format!("seat {seat} must wait for {awaited}"), hint).with_stdout("may_stop=no\n".to_owned())
                     );

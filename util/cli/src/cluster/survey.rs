@@ -131,7 +131,10 @@ pub(super) fn findings(reports: &Reports) -> Vec<String> {
         found.extend(state.ceremony.iter().map(|open| format!("under way: {}", open.describe())));
         found.extend(state.convicted.iter().map(|name| format!("convicted: {name} lied in a ceremony")));
         found.extend(state.failing.iter().map(|(name, count)| format!("failing: {name}, spoiled attempts: {count}")));
-        found.extend(state.unerased.iter().map(|(name, epoch)| format!("unerased: {name} has not reported erasing epoch {epoch}")));
+        found.extend(state.unerased.iter().map(|(name, epoch)| {
+            let comfort = if name.starts_with("former") { "; usual after a lost share, ends with the next refresh" } else { "" };
+            format!("unerased: {name} has not reported erasing epoch {epoch}{comfort}")
+        }));
         found.into_iter().take(FINDINGS_MAX).for_each(|finding| findings.entry(finding).or_default().push(*seat));
     }
     findings.iter().map(|(finding, seats)| format!("{:.FINDING_CHARS_MAX$} (reported by {})", line(finding), seat_list(seats))).collect()

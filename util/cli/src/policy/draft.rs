@@ -267,8 +267,9 @@ mod tests {
 
     #[test]
     fn an_exported_policy_is_proposed_unchanged() {
-        let (tcb_grace, boot_only) = (Some("30d".to_owned()), Some(Vec::new()));
-        let rich = Draft { tcb_grace, boot_only, gpus: 2, allow_legacy: true, accept_vlek: true, session_s: Some(60), ..draft() };
+        let (platforms, tcb_grace, boot_only) = (vec!["tdx".to_owned()], Some("30d".to_owned()), Some(Vec::new()));
+        let rich =
+            Draft { platforms, tcb_grace, boot_only, gpus: 2, allow_legacy: true, accept_vlek: true, session_s: Some(60), ..draft() };
         let delegation = Draft { app_id: String::new(), delegation: true, ask_authority: true, ..draft() };
         for draft in [draft(), rich, delegation] {
             let (object, policy) = draft.policy().unwrap();

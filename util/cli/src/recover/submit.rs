@@ -129,6 +129,7 @@ impl Courier<'_> {
                     Some(what) => what,
                     None => return Ok(state),
                 },
+                Err(error) if error.is_forming() => "the new nodes to form their cluster".to_owned(),
                 Err(error) => format!("the new nodes: {error}"),
             };
             if self.began.elapsed() >= self.timeout {
