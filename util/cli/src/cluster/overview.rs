@@ -97,7 +97,9 @@ impl Overview {
         });
         let mut overview = Self::of_rows(nodes.folder.cluster_id.to_string(), nodes.folder.genesis.t, nodes.enough(), rows.collect());
         let known = nodes.folder.recovery.as_ref().map_or(0, |(file, _)| file.recover.lineage.into());
-        if overview.nodes.iter().filter_map(|row| number(row.status.as_ref()?, "/state/lineage")).any(|lineage| lineage > known) {
+        // One node must not talk an operator into another genesis folder.
+        let lineages = overview.nodes.iter().filter_map(|row| number(row.status.as_ref()?, "/state/lineage"));
+        if lineages.filter(|lineage| *lineage > known).count() >= nodes.enough() {
             let advice = "use the folder of `recover plan`, also in `dstack context set`";
             overview.findings.push(format!("warning: nodes report a recovery that this genesis folder does not know; {advice}"));
         }
