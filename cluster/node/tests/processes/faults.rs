@@ -148,8 +148,12 @@ fn a_node_with_a_wrong_clock_refuses() {
         other => Err(ClusterError::Unexpected { from: "node 3".to_owned(), got: format!("{other:?}") }),
     })
     .unwrap();
-    let skew = until("its skew to be a metric", Duration::from_secs(10), || cluster.node(3).metric("kms_node_clock_skew_seconds")).unwrap();
-    assert!((160.0..=205.0).contains(&skew), "{skew}");
+    // The node refuses from its stored state on, but reports a skew only once it knows a leader.
+    until("its skew to be a metric", FORMING, || match cluster.node(3).metric("kms_node_clock_skew_seconds")? {
+        160.0..=205.0 => Ok(()),
+        other => Err(ClusterError::Unexpected { from: "node 3".to_owned(), got: format!("a skew of {other} s") }),
+    })
+    .unwrap();
 
     // The others serve, and log time did not follow it.
     let urls = format!("{},{}", cluster.node(1).url(), cluster.node(2).url());
