@@ -27,7 +27,7 @@ groups:
           summary: "Prometheus does not reach {{ $labels.instance }}."
           remedy: "Start the node, or check `node.admin_listen`. Stop no other node meanwhile."
       - alert: KmsNodeNotReady
-        expr: "kms_node_ready == 0"
+        expr: "kms_node_ready == 0 unless kms_node_spare == 1"
         for: 5m
         labels:
           severity: warning
@@ -82,6 +82,14 @@ groups:
         annotations:
           summary: "Too few custodians of {{ $labels.job }} have proved the current package within 90 days."
           remedy: "Have them run `dstack custodian prove`."
+      - alert: KmsJoinStalled
+        expr: "max by (job) (kms_node_alarm{alarm=\"JOIN_STALLED\"}) == 1"
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A new seat of {{ $labels.job }} is still empty."
+          remedy: "Read the log of its node, or withdraw the seat with `dstack cluster leave`."
       - alert: KmsNoBackup
         expr: "max by (job) (kms_node_backup_counts) == 0"
         for: 1h

@@ -40,6 +40,8 @@ pub const NAME: &str = "release";
 /// How long a request may take.
 pub const DEADLINE: Duration = Duration::from_secs(8);
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Longest wait for the switch to an epoch that the holders already use.
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The dependencies that all releases of a node share.
 #[derive(Clone)]
@@ -119,7 +121,7 @@ impl Coordinator {
         let answer = match self.gate.enter() {
             Ok(_place) => {
                 metrics::running(1.0);
-                let answer = self.run(ask, signature, opener, exclude).await;
+                let answer = self.run_across_switch(ask, signature, opener, exclude).await;
                 metrics::running(-1.0);
                 answer
             }
@@ -128,6 +130,25 @@ impl Coordinator {
         metrics::stage("total", began.elapsed());
         metrics::release(metrics::outcome(&answer));
         answer
+    }
+
+    /// Runs the request once more if a resharing changed `t` meanwhile, because the partials were counted against the old one.
+    async fn run_across_switch(
+        &self,
+        ask: Ask,
+        signature: Option<Arc<GuestSignature>>,
+        opener: Opener,
+        exclude: &[NodeIndex],
+    ) -> Result<Gathered, Refusal> {
+        let root = (ask.request.generation, RootTag::Prf);
+        let sharing = || read(&*self.log, |state| state.roots.get(&root).map(|row| (row.epoch, row.t))).ok().flatten().unzip();
+        let (_, planned) = sharing();
+        let answer = self.run(ask.clone(), signature.clone(), opener, exclude).await;
+        // The holders may have applied the switch before this node.
+        let (epoch, mut applied) = (answer.as_ref().ok().and_then(|found| Some(found.answer.outs.first()?.epoch)), self.log.applied());
+        let caught_up = async { while sharing().0 < epoch && applied.changed().await.is_ok() {} };
+        let _late_or_not = tokio::time::timeout(SWITCH_TIMEOUT, caught_up).await;
+        if planned.is_some() && sharing().1 != planned { self.run(ask, signature, opener, exclude).await } else { answer }
     }
 
     async fn run(

@@ -182,7 +182,7 @@ impl ShareHolderPool {
     }
 
     /// Stops the use of the share of `root`, but keeps it.
-    pub(crate) fn retire(&self, root: RootTag) {
+    pub fn retire(&self, root: RootTag) {
         let mut shares = writing(&self.shares);
         match root {
             RootTag::Prf => shares.prf = None,

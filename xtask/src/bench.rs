@@ -8,7 +8,7 @@ use crate::shell::{Shell, seconds};
 const PROGRAMS: [&str; 5] = ["dstack-kms", "dstack-agent", "dstack-util", "dstack", "dstack-testkit"];
 
 /// Benchmarks on local nodes.
-const CLUSTERS: [&str; 3] = ["load", "dstack", "resharing"];
+const CLUSTERS: [&str; 4] = ["load", "dstack", "resharing", "regions"];
 
 /// Measures everything in the release profile: single parts, then, unless one of them is named, releases on local nodes.
 pub(crate) fn run(shell: &Shell, filter: Option<&str>) -> anyhow::Result<()> {

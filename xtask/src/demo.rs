@@ -1,6 +1,6 @@
 //! `cargo xtask demo`.
 //!
-//! Builds the programs and starts `dstack-testkit demo` or `life`, so that xtask links no crate of the product.
+//! Builds the programs and starts `dstack-testkit demo`, `life` or `years`, so that xtask links no crate of the product.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
@@ -14,6 +14,8 @@ use crate::shell::Shell;
 pub(crate) enum Story {
     /// A month in a minute: restarts, a refresh, a total loss and the recovery
     Life,
+    /// Years under load: the cluster grows, shrinks, meets an old disk and replaces every node
+    Years,
 }
 
 /// Sets up, builds, and replaces this process with the demo, so that signals reach the demo and it can clean up.
@@ -26,7 +28,11 @@ pub(crate) fn run(shell: &Shell, story: Option<Story>, keep: bool) -> anyhow::Re
     );
     let binaries = Binaries::build(shell)?;
     eprintln!("demo, step 3 of 3: forming a cluster of three nodes on emulated TEEs");
-    let verb = story.map_or("demo", |Story::Life| "life");
+    let verb = match story {
+        None => "demo",
+        Some(Story::Life) => "life",
+        Some(Story::Years) => "years",
+    };
     let mut story = shell.command(binaries.path("dstack-testkit"), &[verb, "--examples"]);
     story.arg(shell.root().join("examples"));
     if keep {

@@ -55,6 +55,11 @@ impl Participation {
         outbox: &mut Outbox,
     ) -> Result<(), Refusal> {
         let Some(index) = seen.index.filter(|_| !attempt.row.ended) else { return Ok(()) };
+        // The dealers are present now, and may be gone after the switch. So the state is confirmed before Ready, and asked about at once.
+        let trusts_source = !matches!(self.open.what, CeremonyKind::Reshare | CeremonyKind::Backup)
+            || ((self.open.holders.contains(&index) || self.open.dealers.contains(&index))
+                && attempt.row.sources.iter().eq(seen.roots.iter().map(|((_, root), row)| (root, row)))
+                && seen.is_trusted(parts));
         let (join_id, logged_join) = (self.open.join_id(&parts.cluster_id), attempt.row.joins.get(&index));
         if let Some(beacon) = seen.beacon.filter(|_| logged_join.is_none() && self.open.holders.contains(&index)) {
             let join = match &self.join {
@@ -87,7 +92,7 @@ impl Participation {
         if self.rejected.as_ref().is_none_or(|(rejected, at)| !rejected.is_empty() && at.elapsed() >= VERIFY_AGAIN) {
             self.rejected = Some((joins::rejected(parts, seen, &attempt.row).await, Instant::now()));
         }
-        let trusts_holders = attempt.may_receive && self.rejected().is_empty();
+        let trusts_holders = trusts_source && attempt.may_receive && self.rejected().is_empty();
         for run in runs.iter().filter(|run| run.has_pairwise_setup() && run.is_member(index)) {
             // The pairwise setup runs in the background during commits and deals.
             let seats = run.members().into_iter().filter_map(|member| Some((member, seen.nodes.get(&member)?.0)));
@@ -101,7 +106,7 @@ impl Participation {
                 _ => continue,
             };
             if !kinds.iter().any(|kind| self.bodies.contains_key(&(run.root(), *kind))) {
-                let made = self.make(parts, run, index)?;
+                let made = self.make(parts, seen, run, index)?;
                 self.bodies.extend(made.into_iter().map(|(kind, body)| ((run.root(), kind), body)));
             }
             for (kind, body) in kinds.iter().filter_map(|kind| Some((*kind, self.bodies.get(&(run.root(), *kind))?))) {
@@ -116,7 +121,7 @@ impl Participation {
     }
 
     /// Makes the messages for the stage of `run`; none while something that they need is missing.
-    fn make(&self, parts: &Parts, run: &RootRun, index: NodeIndex) -> Result<Vec<(MessageKind, Vec<u8>)>, Refusal> {
+    fn make(&self, parts: &Parts, seen: &Observation, run: &RootRun, index: NodeIndex) -> Result<Vec<(MessageKind, Vec<u8>)>, Refusal> {
         let (root, seed) = (run.root(), random_secret()?);
         if run.stage() == Stage::AwaitingCommits {
             let package = run.deal(index, seed);
@@ -125,7 +130,9 @@ impl Participation {
             return Ok(vec![(MessageKind::Commit, package.commit.to_vec()), (MessageKind::Deal, package.body)]);
         }
         if run.stage() == Stage::AwaitingDeals {
-            let deal = parts.shares.kept(root, self.id(index, self.open.old_epoch)).and_then(|share| run.reshare(index, &share, seed));
+            // Only the share in use is known to belong to the sharing in force.
+            let id = parts.shares.in_use_of(root).filter(|id| *id == self.id(index, self.open.old_epoch));
+            let deal = id.and_then(|id| parts.shares.kept(root, id)).and_then(|share| run.reshare(index, &share, seed));
             return Ok(deal.map(|body| (MessageKind::Deal, body)).into_iter().collect());
         }
         let setup = if run.has_pairwise_setup() { parts.setups.digest(&run.inst()) } else { Some([0; 32]) };
@@ -134,6 +141,9 @@ impl Participation {
         Ok(match received.map_err(|error| Refusal::new(RefusalCode::Internal, "sub-shares for this node", error.to_string()))? {
             (Checked::Ready(ready), Some(share)) => {
                 shares::store(parts, root, self.id(index, self.open.new_epoch), share)?;
+                if root == RootTag::Prf {
+                    parts.trust.note_made(seen.sharing.as_ref().filter(|_| self.open.what == CeremonyKind::Reshare), ready.transcript);
+                }
                 vec![(MessageKind::Ready, ReadyBody { setup, ..ready }.encode())]
             }
             (Checked::Complaints(complaints), _) => {

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 
 use dstack_ledger::commands::{ceremony, epochs};
 use dstack_ledger::runs::Replay;
-use dstack_ledger::view;
+use dstack_ledger::{seating, view};
 use dstack_protocol::genesis::CaAlgorithm;
 use dstack_protocol::state::{AttemptRow, RootRow, State};
 use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, RootTag, Seat};
 
-use super::parts::Parts;
+use super::parts::{Parts, Sharing};
 
 /// A cheap summary of the state, which changes whenever a ceremony advances.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -40,6 +40,7 @@ pub(super) struct Observation {
     pub(super) lineage_id: ClusterId,
     pub(super) attempt: Option<OpenAttempt>,
     pub(super) roots: BTreeMap<(Generation, RootTag), RootRow>,
+    pub(super) sharing: Option<Sharing>,
     pub(super) oldest_kept: Epoch,
     /// The body of this node's Live, if the log lacks it.
     pub(super) live_due: Option<Vec<u8>>,
@@ -52,6 +53,13 @@ pub(super) struct Observation {
     pub(super) ca: CaAlgorithm,
     /// The seat and the key of each node.
     pub(super) nodes: BTreeMap<NodeIndex, (Seat, [u8; 32])>,
+}
+
+impl Observation {
+    /// Whether this node trusts its state with the sharing in force.
+    pub(super) fn is_trusted(&self, parts: &Parts) -> bool {
+        self.sharing.as_ref().is_some_and(|sharing| parts.trust.allows(sharing))
+    }
 }
 
 pub(super) struct OpenAttempt {
@@ -72,11 +80,13 @@ pub(super) fn observe(parts: &Parts, state: &State) -> Observation {
         may_receive: ceremony::may_receive(state, row),
         replay: Replay::of(state, &parts.cluster_id, row),
     };
+    let sharing = epochs::active(state).map(|row| Sharing { transcript: row.transcript, t: row.t, holders: seating::holder_seats(state) });
     Observation {
         index,
         lineage_id: state.lineage_id(&parts.cluster_id),
         attempt: state.attempt.as_ref().map(open),
         roots: state.roots.clone(),
+        sharing,
         oldest_kept: epochs::oldest_kept(state),
         live_due: index.filter(owes_live).map(|_| epochs::live_body(state)),
         unerased: index.and_then(|index| state.resharing.unerased.get(&index).copied()),

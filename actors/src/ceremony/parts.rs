@@ -15,6 +15,22 @@ use crate::signing::pairwise::Setups;
 /// The seats that do not answer this node at present.
 pub type SilentSeats = Arc<dyn Fn() -> BTreeSet<Seat> + Send + Sync>;
 
+/// The sharing of root `prf` in force. Its holders have signed its transcript, so no forged state can name others.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Sharing {
+    pub transcript: [u8; 32],
+    pub t: u16,
+    pub holders: BTreeSet<Seat>,
+}
+
+/// The durable record of the sharings that this node trusts its state with (ADR 0055).
+pub trait ShareTrust: Send + Sync {
+    /// Whether this node may use a share of `sharing`, or make one from it. `false` has its holders asked to confirm the state.
+    fn allows(&self, sharing: &Sharing) -> bool;
+    /// Notes the transcript of a sharing in which this node has made a share: from an allowed sharing, or as one of the first holders.
+    fn note_made(&self, from: Option<&Sharing>, transcript: [u8; 32]);
+}
+
 /// Receives a dealer constant of a root.
 #[cfg(feature = "insecure-test-export")]
 pub type Export = Arc<dyn Fn(RootTag, &[u8; 32]) + Send + Sync>;
@@ -46,6 +62,7 @@ pub struct Parts {
     pub evidence: Arc<dyn Evidence>,
     pub verify_node: VerifyNodeEvidence,
     pub silent: SilentSeats,
+    pub trust: Arc<dyn ShareTrust>,
     /// Receives the finished shares.
     pub shares: ShareHolderPool,
     pub files: Arc<dyn ShareFiles>,

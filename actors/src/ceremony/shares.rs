@@ -32,7 +32,11 @@ pub(super) struct Shares {
 impl Shares {
     /// Installs the shares of the active epoch, erases those that are no longer needed, and reports both.
     pub(super) fn follow(&mut self, parts: &Parts, seen: &Observation, outbox: &mut Outbox) -> Result<(), Refusal> {
-        if let Some((index, first)) = seen.index.zip(seen.roots.values().next()) {
+        let own = seen.index.zip(seen.roots.values().next());
+        let is_awaited = own.is_some_and(|(index, first)| first.vks.contains_key(&index) && !seen.is_trusted(parts));
+        if is_awaited {
+            seen.roots.keys().for_each(|(_, root)| parts.shares.retire(*root));
+        } else if let Some((index, first)) = own {
             let mut has_all = true;
             for ((generation, root), row) in &seen.roots {
                 has_all &= self.install(parts, seen.ca, *root, ShareId { index, generation: *generation, epoch: row.epoch }, row)?;

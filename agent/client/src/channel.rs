@@ -3,6 +3,8 @@
 //! Owns: connecting, reuse, decoding of refusals.
 //! Never: picks a node; sends a byte of a request before the node's evidence is verified.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dstack_protocol::limits::FRAME_BYTES_MAX;
@@ -17,12 +19,15 @@ use tracing::{Instrument as _, trace_span};
 
 use crate::error::NodeFault;
 use crate::metrics;
-use crate::nodes::{ENTRIES_MAX, Nodes};
+use crate::nodes::Nodes;
 use crate::route::Route;
+
+type Slot = Arc<Mutex<Option<ClientConnection>>>;
 
 pub(crate) struct Channel {
     dialer: ClientDialer,
-    connections: Vec<Mutex<Option<ClientConnection>>>,
+    /// By the index of the node.
+    connections: Mutex<BTreeMap<usize, Slot>>,
     connect_timeout: Duration,
     route: Route,
 }
@@ -39,7 +44,7 @@ pub(crate) struct NodeRequest<'a> {
 
 impl Channel {
     pub(crate) fn new(dialer: ClientDialer, connect_timeout: Duration, route: Route) -> Self {
-        Self { dialer, connections: (0..ENTRIES_MAX).map(|_| Mutex::new(None)).collect(), connect_timeout, route }
+        Self { dialer, connections: Mutex::default(), connect_timeout, route }
     }
 
     /// A channel with the same certificate, another route and no connections yet.
@@ -78,12 +83,12 @@ impl Channel {
         match send(&connection, node_request).await {
             // Nodes close idle connections: reconnect, and count no fault. The bytes are the same, so nothing happens twice.
             Err(NodeFault::Connection(PeerError::Unreachable { .. })) if is_reused => {
-                self.forget(index, &connection).await;
+                self.forget(nodes, index, &connection).await;
                 let (connection, _) = self.connection(nodes, index).await?;
                 send(&connection, node_request).await
             }
             Err(fault @ NodeFault::Connection(_)) => {
-                self.forget(index, &connection).await;
+                self.forget(nodes, index, &connection).await;
                 Err(fault)
             }
             outcome => outcome,
@@ -92,26 +97,32 @@ impl Channel {
 
     async fn connection(&self, nodes: &Nodes, index: usize) -> Result<(ClientConnection, bool), NodeFault> {
         let nowhere = || NodeFault::Resolve { reason: "no such node".to_owned() };
-        let (slot, url) = (self.connections.get(index).ok_or_else(nowhere)?, nodes.url(index).ok_or_else(nowhere)?);
+        let (slot, url) = (self.slot(nodes, index).await, nodes.url(index).ok_or_else(nowhere)?);
         // The lock is held while connecting, so that concurrent requests share one handshake.
         let mut slot = slot.lock().await;
         if let Some(connection) = slot.as_ref().filter(|connection| !connection.is_closed()) {
             return Ok((connection.clone(), true));
         }
-        let connection = self.route.connect(&self.dialer, url, self.connect_timeout).await?;
+        let connection = self.route.connect(&self.dialer, &url, self.connect_timeout).await?;
         tracing::debug!(node = %url, software = connection.identity().software_root(), "connected to a verified node");
         *slot = Some(connection.clone());
         Ok((connection, false))
     }
 
-    async fn forget(&self, index: usize, broken: &ClientConnection) {
-        if let Some(slot) = self.connections.get(index) {
-            let mut slot = slot.lock().await;
-            // Another request may have replaced it already.
-            if slot.as_ref().is_some_and(|held| held.is_closed() || held.address() == broken.address()) {
-                *slot = None;
-            }
+    async fn forget(&self, nodes: &Nodes, index: usize, broken: &ClientConnection) {
+        let mut slot = self.slot(nodes, index).await.lock_owned().await;
+        // Another request may have replaced it already.
+        if slot.as_ref().is_some_and(|held| held.is_closed() || held.address() == broken.address()) {
+            *slot = None;
         }
+    }
+
+    async fn slot(&self, nodes: &Nodes, index: usize) -> Slot {
+        let mut connections = self.connections.lock().await;
+        if !connections.contains_key(&index) {
+            connections.retain(|other, _| nodes.url(*other).is_some());
+        }
+        Arc::clone(connections.entry(index).or_default())
     }
 }
 

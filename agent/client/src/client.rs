@@ -5,6 +5,7 @@
 //! verified; uses a key without a verified receipt.
 //! Source: threshold.md §2.2. A retry repeats the same bytes, possibly through another node, and is recorded once.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -36,40 +37,15 @@ use crate::metrics;
 use crate::nodes::Nodes;
 use crate::partials::{Collected, Collector};
 use crate::pin::Pin;
+use crate::records::Records;
 use crate::release::ReleasedKeys;
 use crate::route::Route;
 use crate::session::{CachedBeacon, SESSION_LIFETIME, Session};
+use crate::settings::Settings;
 use crate::url::NodeUrl;
 
 /// Produces evidence of this guest over 64 bytes of report data. The call may block; the error text is the device's reason.
 pub type EvidenceOf = Arc<dyn Fn([u8; 64]) -> Result<Vec<u8>, String> + Send + Sync>;
-
-/// Timeouts and intervals of a client.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Settings {
-    /// Limit for TCP connect and TLS handshake with one node.
-    pub connect_timeout: Duration,
-    /// Limit for one node's answer.
-    pub request_timeout: Duration,
-    /// Hedging delay: after this time without an answer the next node is asked as well.
-    pub hedge_after: Duration,
-    /// How long retryable failures are retried, with growing pauses.
-    pub patience: Duration,
-    /// Interval of node discovery, which runs beside requests; `None` uses the configured nodes alone.
-    pub discover_every: Option<Duration>,
-}
-
-impl Default for Settings {
-    fn default() -> Self {
-        Self {
-            connect_timeout: Duration::from_secs(5),
-            request_timeout: Duration::from_secs(15),
-            hedge_after: Duration::from_millis(1500),
-            patience: Duration::from_secs(30),
-            discover_every: Some(Duration::from_secs(600)),
-        }
-    }
-}
 
 /// A release that takes longer than this says what it waits for.
 const SLOW: Duration = Duration::from_secs(1);
@@ -85,6 +61,7 @@ pub struct KmsClient {
     pin: Pin,
     nodes: Arc<Nodes>,
     discovery: Discovery,
+    records: Records,
     settings: Settings,
     verifier: Arc<AttestVerifier>,
     now: Now,
@@ -119,8 +96,8 @@ impl KmsClient {
         let route = Route::Direct;
         let anonymous = Arc::new(Channel::new(dialer, settings.connect_timeout, route.clone()));
         let (nodes, discovery) = (Arc::new(nodes), Discovery::new(settings.discover_every));
-        let session = Mutex::new(None);
-        Ok(Self { pin, nodes, discovery, settings, verifier, now, evidence_of, kcvs, route, ticket: None, anonymous, session })
+        let (records, session) = (Records::open(pin.cluster_id, None, None), Mutex::new(None));
+        Ok(Self { pin, nodes, discovery, records, settings, verifier, now, evidence_of, kcvs, route, ticket: None, anonymous, session })
     }
 
     /// Sets the route to the nodes; the default is [`Route::Direct`].
@@ -135,6 +112,25 @@ impl KmsClient {
     #[must_use]
     pub fn with_launch_ticket(self, ticket: Option<LaunchTicket>) -> Self {
         Self { ticket, ..self }
+    }
+
+    /// Begins with these records, so that the cluster is found although no configured node is left. They add no address if discovery is
+    /// disabled.
+    #[must_use]
+    pub fn with_records(self, records: Records) -> Self {
+        if let Some(directory) = records.directory().filter(|_| self.settings.discover_every.is_some()) {
+            self.nodes.learn(&directory, &BTreeSet::new());
+        }
+        Self { records, ..self }
+    }
+
+    /// Runs discovery at its interval also while no request is made, so that the stored records stay current. Returns only if discovery is
+    /// disabled.
+    pub async fn follow(&self) {
+        while let Some(every) = self.settings.discover_every {
+            tokio::time::sleep(every).await;
+            let _no_randomness = self.begin();
+        }
     }
 
     /// The pin that answers are verified against.
@@ -166,7 +162,7 @@ impl KmsClient {
 
     fn discover_if_due(&self, request_id: &str) {
         let round = || Round {
-            cluster_id: self.pin.cluster_id,
+            records: self.records.clone(),
             nodes: Arc::clone(&self.nodes),
             channel: Arc::clone(&self.anonymous),
             timeout: self.settings.request_timeout,

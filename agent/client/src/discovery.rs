@@ -2,26 +2,26 @@
 //!
 //! Owns: when a round starts, which nodes are asked, which answers count.
 //! Never: accepts an address that the pinned cluster id does not prove; removes a configured node; delays a release.
-//! Source: ADR 0030.
+//! Source: ADRs 0030 and 0055.
 //!
-//! A node answers with the genesis document, whose hash is the pinned cluster id, and with the seats that it reports as filled. So
-//! addresses are only those that the operators wrote down at the founding, and one answer proves them. The filled seats are a hint: a seat
-//! is used if any node reports it, and no longer used if neither of two nodes does. A malicious node can withhold addresses, as a silent
-//! one can, and has no influence on configured nodes. The evidence of a learnt node is verified at each connection, as of any other.
+//! A node answers with the signed [`Records`] and with the seats that it reports as filled. So addresses are only those that the operators
+//! wrote down, and one answer proves them. The filled seats are a hint: a seat is used if any node reports it, and no longer used if
+//! neither of two nodes does. A malicious node can withhold a newer roster, as a silent one can, and has no influence on configured nodes.
+//! The evidence of a learnt node is verified at each connection, as of any other.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use dstack_protocol::ClusterId;
+use dstack_protocol::Seat;
 use dstack_protocol::rpc::{NodesAnswer, PATH_NODES};
 use hyper::Method;
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::channel::{Channel, NodeRequest};
-use crate::error::NodeFault;
 use crate::metrics;
 use crate::nodes::Nodes;
+use crate::records::Records;
 
 /// Answers that complete a round.
 const ANSWERS: usize = 2;
@@ -49,7 +49,7 @@ struct Schedule {
 
 /// One discovery round. It asks the preferred node first, then others in rotation, so that in time every node is tried.
 pub(crate) struct Round {
-    pub(crate) cluster_id: ClusterId,
+    pub(crate) records: Records,
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) channel: Arc<Channel>,
     pub(crate) timeout: Duration,
@@ -80,6 +80,9 @@ impl Discovery {
 
 impl Round {
     async fn run(self, turn: usize) {
+        let records = self.records.clone();
+        let _cancelled = spawn_blocking(move || records.read_given()).await;
+        self.learn(&BTreeSet::new());
         let mut order = self.nodes.order();
         if let Some((_, others)) = order.split_first_mut()
             && !others.is_empty()
@@ -91,7 +94,7 @@ impl Round {
             let Some(answer) = self.ask(index).await else { continue };
             named.extend(answer.seats);
             self.nodes.serves(index, answer.own);
-            self.nodes.learn(&answer.genesis, &named);
+            self.learn(&named);
             answers = answers.saturating_add(1);
             if answers == ANSWERS {
                 break;
@@ -105,6 +108,12 @@ impl Round {
         tracing::debug!(nodes = self.nodes.len(), answers, "looked for nodes of the cluster");
     }
 
+    fn learn(&self, named: &BTreeSet<Seat>) {
+        if let Some(directory) = self.records.directory() {
+            self.nodes.learn(&directory, named);
+        }
+    }
+
     async fn ask(&self, index: usize) -> Option<NodesAnswer> {
         let node_request = NodeRequest {
             method: Method::GET,
@@ -114,11 +123,11 @@ impl Round {
             timeout: self.timeout,
         };
         let answer: NodesAnswer = self.channel.probe(&self.nodes, index, &node_request).await.ok()?;
-        let got = answer.genesis.cluster_id();
-        if got == self.cluster_id {
-            return Some(answer);
-        }
-        let fault = NodeFault::WrongCluster { pinned: self.cluster_id, got };
+        let records = self.records.clone();
+        let fault = match spawn_blocking(move || records.accept(&answer.genesis, &answer.proof).map(|()| answer)).await.ok()? {
+            Ok(answer) => return Some(answer),
+            Err(fault) => fault,
+        };
         metrics::node_fault(&fault);
         self.nodes.failed(index);
         tracing::warn!(node = self.nodes.name(index), reason = %fault, "list of nodes refused");

@@ -180,6 +180,12 @@ pub enum NodeFault {
         /// The check that failed.
         reason: &'static str,
     },
+    /// The roster is not signed by the operators of the pinned cluster.
+    #[error("records of the cluster's nodes do not verify: {code}")]
+    Records {
+        /// The check that failed.
+        code: RefusalCode,
+    },
 }
 
 impl NodeFault {
@@ -196,6 +202,7 @@ impl NodeFault {
             Self::Receipt(_) => "receipt",
             Self::Signature => "signature",
             Self::RootCa { .. } => "root_ca",
+            Self::Records { .. } => "records",
         }
     }
 

@@ -165,27 +165,26 @@ impl KcvStore {
         serde_json::from_slice(&text).map(Some).map_err(|error| self.damaged(error.to_string()))
     }
 
-    /// Writes a new file beside the old one, syncs it and renames it: after a crash there is either the old or the new one.
     fn write(&self, kept: &KcvFile) -> Result<(), KcvError> {
         let text = serde_json::to_vec_pretty(kept).map_err(|error| self.damaged(error.to_string()))?;
-        let mut beside = self.file.clone().into_os_string();
-        beside.push(".new");
-        let beside = PathBuf::from(beside);
-        let directory = self.file.parent().filter(|path| !path.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let replace = || -> io::Result<()> {
-            let _ = fs::remove_file(&beside);
-            let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
-            file.write_all(&text)?;
-            file.sync_all()?;
-            fs::rename(&beside, &self.file)?;
-            File::open(directory)?.sync_all()
-        };
-        replace().map_err(|error| self.io(&error))
+        replace_file(&self.file, &text).map_err(|error| self.io(&error))
     }
 
     fn io(&self, error: &io::Error) -> KcvError {
         KcvError::Io { file: self.file.clone(), kind: error.kind() }
     }
+}
+
+/// Writes a new file beside the old one, syncs it and renames it: after a crash there is either the old or the new one.
+pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut beside = path.as_os_str().to_owned();
+    beside.push(".new");
+    let _ = fs::remove_file(&beside);
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(&beside, path)?;
+    File::open(path.parent().filter(|path| !path.as_os_str().is_empty()).unwrap_or(Path::new(".")))?.sync_all()
 }
 
 /// Name of a key in the file: its class, for custom secrets followed by the path.

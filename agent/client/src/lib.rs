@@ -10,7 +10,7 @@
 //! | [`client`] | [`KmsClient`]: sessions, release requests, retries |
 //! | [`pin`] | cluster id and public keys pinned in the measured app-compose.json |
 //! | [`nodes`], [`url`] | the nodes with their health and order; their addresses |
-//! | `discovery` | discovery of further nodes of the cluster |
+//! | `discovery`, [`records`] | discovery of further nodes; the signed records that prove their addresses |
 //! | `failover`, `channel`, `session` | hedged requests; connections to nodes; the client's TLS key with its evidence |
 //! | `partials`, [`release`] | collection of partials until they combine; the released keys |
 //! | [`kcv`] | key check values, stored beside the protected data |
@@ -38,21 +38,25 @@ pub mod metrics;
 pub mod nodes;
 mod partials;
 pub mod pin;
+pub mod records;
 pub mod release;
 pub mod root_ca;
 pub mod route;
 mod session;
+mod settings;
 pub mod trust;
 pub mod url;
 
-pub use client::{EvidenceOf, KmsClient, Settings};
+pub use client::{EvidenceOf, KmsClient};
 pub use dstack_threshold::keys::{KeyCheckValue, TypedKey, sealed_env_key};
 pub use error::{BadPartial, ClientError, NodeFault};
 pub use kcv::{KcvError, KcvStore};
 pub use nodes::{Nodes, Tally};
 pub use pin::{CaPub, Pin, PinError, key_provider_id};
+pub use records::Records;
 pub use release::ReleasedKeys;
 pub use root_ca::RootCertificate;
 pub use route::{Route, RouteError};
+pub use settings::Settings;
 pub use trust::{Trust, TrustError};
 pub use url::{NodeUrl, UrlError};

@@ -5,37 +5,41 @@
 //! Nodes without recent failures come first, and among them the one that answered last. Ties go by measured latency, then by the order of
 //! the configuration, with discovered nodes last.
 //!
-//! Discovered addresses come from the genesis document, which never changes, so a node keeps its index in the list. Which of them are in
-//! use depends on the seats that nodes report as filled.
+//! Discovered addresses come from the signed records. Those whose seat nodes report as filled are in use. The other seats of the newest
+//! roster are a reserve that is asked last, because reports may be outdated or false. An index is never given to another address.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use dstack_policy::directory::Directory;
 use dstack_protocol::Seat;
-use dstack_protocol::genesis::Genesis;
 
 use crate::url::NodeUrl;
 
-/// Limit on the number of configured nodes, and separately on that of discovered ones.
+/// Limit on the number of configured nodes, and separately on that of discovered ones in use.
 pub const NODES_MAX: usize = dstack_protocol::limits::NODES_MAX;
-/// Most entries of the list, configured and discovered together.
-pub(crate) const ENTRIES_MAX: usize = 2 * NODES_MAX;
 
 /// Configured and discovered nodes, each with its health.
 #[derive(Debug)]
 pub struct Nodes {
-    configured: Vec<Node>,
-    learnt: OnceLock<Vec<Node>>,
+    list: Mutex<List>,
     answers: AtomicU64,
     faults: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct List {
+    nodes: BTreeMap<usize, Node>,
+    next_index: usize,
 }
 
 #[derive(Debug)]
 struct Node {
     url: NodeUrl,
-    health: Mutex<Health>,
+    is_learnt: bool,
+    health: Health,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -47,10 +51,12 @@ struct Health {
     latency: Option<Duration>,
     asked: u64,
     faults: u64,
-    /// From the genesis document for a discovered node; self-reported for a configured one.
+    /// From the records for a discovered node; self-reported for a configured one.
     seat: Option<Seat>,
-    /// For a discovered node: whether nodes report its seat as filled.
+    /// For a discovered node: whether nodes report its seat as filled, or it has served a request since their last report.
     is_named: bool,
+    /// For a discovered node: whether the newest roster has its seat.
+    is_listed: bool,
 }
 
 /// Request counters of one node. Discovery requests are not counted.
@@ -70,72 +76,58 @@ impl Nodes {
     /// Nodes in the order of the configuration, at most [`NODES_MAX`]; repeated addresses count once.
     #[must_use]
     pub fn new(urls: Vec<NodeUrl>) -> Self {
-        let mut configured: Vec<Node> = Vec::new();
+        let mut list = List::default();
         for url in urls {
-            if configured.len() < NODES_MAX && configured.iter().all(|node| node.url != url) {
-                configured.push(Node { url, health: Mutex::default() });
+            if list.nodes.len() < NODES_MAX {
+                list.entry(url, false);
             }
         }
-        Self { configured, learnt: OnceLock::new(), answers: AtomicU64::new(0), faults: AtomicU64::new(0) }
+        Self { list: Mutex::new(list), answers: AtomicU64::new(0), faults: AtomicU64::new(0) }
     }
 
     /// Number of nodes in use.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.in_use().len()
+        self.list().in_use().count()
     }
 
     /// Whether no node is in use.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.configured.is_empty()
+        self.len() == 0
     }
 
-    fn node(&self, index: usize) -> Option<&Node> {
-        match index.checked_sub(self.configured.len()) {
-            None => self.configured.get(index),
-            Some(beyond) => self.learnt.get()?.get(beyond),
-        }
-    }
-
-    /// The configured nodes, and the discovered ones whose seat is reported as filled and is not that of a configured node.
-    fn in_use(&self) -> Vec<(usize, &Node, Health)> {
-        let mut used: Vec<(usize, &Node, Health)> =
-            self.configured.iter().enumerate().map(|(index, node)| (index, node, *node.health())).collect();
-        let taken: BTreeSet<Seat> = used.iter().filter_map(|(_, _, health)| health.seat).collect();
-        let learnt = self.learnt.get().into_iter().flatten().zip(self.configured.len()..);
-        let learnt = learnt.map(|(node, index)| (index, node, *node.health()));
-        used.extend(learnt.filter(|(_, _, health)| health.is_named && health.seat.is_none_or(|seat| !taken.contains(&seat))));
-        used
-    }
-
-    pub(crate) fn url(&self, index: usize) -> Option<&NodeUrl> {
-        self.node(index).map(|node| &node.url)
+    pub(crate) fn url(&self, index: usize) -> Option<NodeUrl> {
+        self.list().nodes.get(&index).map(|node| node.url.clone())
     }
 
     pub(crate) fn name(&self, index: usize) -> String {
-        self.url(index).map_or_else(String::new, ToString::to_string)
+        self.url(index).map_or_else(String::new, |url| url.to_string())
     }
 
-    /// Indices of the nodes in use, in order of preference.
+    /// Indices of the nodes in use, in order of preference, and then of the reserve.
     pub(crate) fn order(&self) -> Vec<usize> {
-        let mut known = self.in_use();
-        let latest = known.iter().map(|(_, _, health)| health.last_good).max().unwrap_or(0);
-        known.sort_by_key(|(index, _, health)| {
+        let list = self.list();
+        let in_use: BTreeSet<usize> = list.in_use().map(|(index, _)| *index).collect();
+        let mut known: Vec<_> = list.nodes.iter().filter(|(index, node)| in_use.contains(index) || node.health.is_listed).collect();
+        let latest = known.iter().map(|(_, node)| node.health.last_good).max().unwrap_or(0);
+        known.sort_by_key(|(index, Node { health, .. })| {
             let is_last_good = health.last_good != 0 && health.last_good == latest;
-            (health.failures, !is_last_good, health.latency.unwrap_or(Duration::MAX), *index)
+            (!in_use.contains(index), health.failures, !is_last_good, health.latency.unwrap_or(Duration::MAX), **index)
         });
-        known.into_iter().map(|(index, ..)| index).collect()
+        known.into_iter().map(|(index, _)| *index).collect()
     }
 
-    /// Counters of the nodes in use: in the order of the configuration, then of the seats.
+    /// Counters of the nodes in use: in the order of the configuration, then of their discovery.
     #[must_use]
     pub fn tallies(&self) -> Vec<Tally> {
-        let tally = |(index, node, health): (usize, &Node, Health)| {
-            let Health { asked, faults, .. } = health;
-            Tally { url: node.url.clone(), is_learnt: index >= self.configured.len(), asked, faults }
+        let tally = |(_, Node { url, is_learnt, health }): (&usize, &Node)| Tally {
+            url: url.clone(),
+            is_learnt: *is_learnt,
+            asked: health.asked,
+            faults: health.faults,
         };
-        self.in_use().into_iter().map(tally).collect()
+        self.list().in_use().map(tally).collect()
     }
 
     /// Failed requests, summed over all nodes.
@@ -160,6 +152,7 @@ impl Nodes {
         self.note(index, |health| {
             health.failures = 0;
             health.last_good = number;
+            health.is_named = true;
             // Exponential mean over about four answers.
             health.latency = Some(health.latency.map_or(took, |before| (before.saturating_mul(3).saturating_add(took)) / 4));
         });
@@ -172,63 +165,83 @@ impl Nodes {
 
     /// Records the seat that a node reported and clears its failures. The preferred node does not change.
     pub(crate) fn serves(&self, index: usize, seat: Seat) {
-        self.note(index, |health| {
-            health.failures = 0;
-            health.seat.get_or_insert(seat);
-        });
+        if let Some(node) = self.list().nodes.get_mut(&index) {
+            node.health.failures = 0;
+            if !node.is_learnt {
+                node.health.seat = Some(seat);
+            }
+        }
     }
 
-    /// Adds the seats `named` to those in use. `genesis` must have been checked against the pin.
-    pub(crate) fn learn(&self, genesis: &Genesis, named: &BTreeSet<Seat>) {
-        for node in self.learnt.get_or_init(|| self.of_document(genesis)) {
-            let mut health = node.health();
-            health.is_named |= health.seat.is_some_and(|seat| named.contains(&seat));
+    /// Replaces the discovered addresses by those of `directory`, and adds the seats `named` to those in use.
+    ///
+    /// A loopback or link-local address means another machine here than to the operators, so it is left out unless the configuration has
+    /// such addresses too.
+    pub(crate) fn learn(&self, directory: &Directory, named: &BTreeSet<Seat>) {
+        let mut list = self.list();
+        let local_too = list.nodes.values().any(|node| !node.is_learnt && node.url.is_local());
+        let mut granted: Vec<NodeUrl> = Vec::new();
+        // A new seat may have the address of a former one.
+        let former = directory.grants().iter().filter(|grant| directory.roster().listing(grant.seat).is_none());
+        for grant in directory.roster().seats.iter().map(|listing| &listing.grant).chain(former) {
+            let Ok(url) = format!("https://{}", grant.address).parse::<NodeUrl>() else { continue };
+            if granted.contains(&url) || (url.is_local() && !local_too) {
+                continue;
+            }
+            granted.push(url.clone());
+            if let Node { is_learnt: true, health, .. } = list.entry(url, true) {
+                (health.seat, health.is_listed) = (Some(grant.seat), directory.roster().listing(grant.seat).is_some());
+                health.is_named |= named.contains(&grant.seat);
+            }
         }
+        list.nodes.retain(|_, node| !node.is_learnt || granted.contains(&node.url));
     }
 
     /// Stops using discovered nodes whose seat is not in `named`.
     pub(crate) fn keep(&self, named: &BTreeSet<Seat>) {
-        for node in self.learnt.get().into_iter().flatten() {
-            let mut health = node.health();
+        for Node { health, .. } in self.list().nodes.values_mut() {
             health.is_named &= health.seat.is_some_and(|seat| named.contains(&seat));
         }
     }
 
-    /// Nodes that the genesis document lists and the configuration does not. A loopback or link-local address means another machine here
-    /// than at the founding, so it is left out unless the configuration has such addresses too.
-    fn of_document(&self, genesis: &Genesis) -> Vec<Node> {
-        let local_too = self.configured.iter().any(|node| node.url.is_local());
-        let mut learnt: Vec<Node> = Vec::new();
-        for grant in genesis.seats.iter().take(NODES_MAX) {
-            let Ok(url) = format!("https://{}", grant.address).parse::<NodeUrl>() else { continue };
-            let is_known = self.configured.iter().chain(&learnt).any(|node| node.url == url);
-            if !is_known && (local_too || !url.is_local()) {
-                learnt.push(Node { url, health: Mutex::new(Health { seat: Some(grant.seat), ..Health::default() }) });
-            }
+    fn note(&self, index: usize, note: impl FnOnce(&mut Health)) {
+        if let Some(node) = self.list().nodes.get_mut(&index) {
+            note(&mut node.health);
         }
-        learnt
     }
 
-    fn note(&self, index: usize, note: impl FnOnce(&mut Health)) {
-        if let Some(node) = self.node(index) {
-            note(&mut node.health());
-        }
+    fn list(&self) -> MutexGuard<'_, List> {
+        // Plain data, consistent even if a thread panicked while it held the lock.
+        self.list.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Node {
-    fn health(&self) -> MutexGuard<'_, Health> {
-        // Plain data, consistent even if a thread panicked while it held the lock.
-        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+impl List {
+    /// The node at `url`, which is added if there is none.
+    fn entry(&mut self, url: NodeUrl, is_learnt: bool) -> &mut Node {
+        let index = self.nodes.iter().find(|(_, node)| node.url == url).map_or(self.next_index, |(index, _)| *index);
+        self.next_index = self.next_index.max(index.saturating_add(1));
+        self.nodes.entry(index).or_insert(Node { url, is_learnt, health: Health::default() })
+    }
+
+    /// The configured nodes, and the discovered ones whose seat is reported as filled and is not that of a configured node.
+    fn in_use(&self) -> impl Iterator<Item = (&usize, &Node)> {
+        let configured = self.nodes.iter().filter(|(_, node)| !node.is_learnt);
+        let taken: Vec<Option<Seat>> = configured.clone().map(|(_, node)| node.health.seat).collect();
+        let learnt =
+            self.nodes.iter().filter(move |(_, node)| node.is_learnt && node.health.is_named && !taken.contains(&node.health.seat));
+        configured.chain(learnt.take(NODES_MAX))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use dstack_protocol::genesis::{Authority, CaAlgorithm, SeatGrant};
+    use dstack_protocol::genesis::{Genesis, SeatGrant};
+    use dstack_test_cluster::genesis;
     use proptest::prelude::*;
 
     use super::*;
+    use crate::records::tests::{proof, roster, signed};
 
     fn nodes(count: u16) -> Nodes {
         Nodes::new((0..count).map(|i| format!("https://10.0.0.1:{}", 1000 + i).parse().unwrap()).collect())
@@ -251,30 +264,14 @@ mod tests {
         assert_eq!(nodes.order(), [2, 3, 1, 0]);
     }
 
-    fn document(addresses: &[&str]) -> Genesis {
+    fn document(addresses: &[&str]) -> Directory {
         let seats = (1..).map(Seat).zip(addresses).map(|(seat, address)| SeatGrant {
             seat,
             address: (*address).to_owned(),
             platform_identity: vec![u8::try_from(seat.0).unwrap(); 16],
             hosts: vec![],
         });
-        Genesis {
-            random: [0; 32],
-            n: u16::try_from(addresses.len()).unwrap(),
-            t: Genesis::threshold_for(u16::try_from(addresses.len()).unwrap()),
-            f: 0,
-            ca_algorithm: CaAlgorithm::Ed25519,
-            authority: Authority::OperatorQuorum,
-            chain_settings: Vec::new(),
-            k: 1,
-            r: 1,
-            timelock_s: 0,
-            operators: vec![[1; 32]],
-            allowed_nodes: Vec::new(),
-            software_roots: Vec::new(),
-            seats: seats.collect(),
-            collateral_id: [0; 32],
-        }
+        Directory::new(&Genesis { seats: seats.collect(), ..genesis::document(u16::try_from(addresses.len()).unwrap()) })
     }
 
     fn seats(numbers: &[u16]) -> BTreeSet<Seat> {
@@ -298,7 +295,7 @@ mod tests {
         nodes.serves(1, Seat(4));
         assert_eq!(urls(&nodes), ["https://a:1", "https://kms:1", "https://b:1", "https://c:1"]);
         // Indices are stable when nodes leave.
-        let index = *nodes.order().last().unwrap();
+        let index = nodes.order()[3];
         assert_eq!(nodes.name(index), "https://c:1");
         nodes.keep(&seats(&[3]));
         assert_eq!((urls(&nodes).len(), nodes.name(index)), (3, "https://c:1".to_owned()));
@@ -306,6 +303,30 @@ mod tests {
         assert_eq!(urls(&nodes), ["https://a:1", "https://kms:1"], "configured ones never leave");
         nodes.learn(&document, &seats(&[2]));
         assert_eq!(urls(&nodes).last().unwrap(), "https://b:1");
+    }
+
+    #[test]
+    fn addresses_follow_the_roster_and_its_unreported_seats_are_asked_last() {
+        let nodes = Nodes::new(vec!["https://kms:1".parse().unwrap()]);
+        let order = || nodes.order().into_iter().map(|index| nodes.name(index).replace("https://", "")).collect::<Vec<_>>();
+        let mut directory = document(&["n4:1", "b:1", "c:1"]);
+        let genesis = directory.genesis().clone();
+        nodes.learn(&directory, &seats(&[2, 3]));
+        assert_eq!(order(), ["kms:1", "b:1", "c:1", "n4:1"]);
+        let moved = nodes.order()[2];
+
+        // Seat 2 leaves, seat 3 moves, and seat 4 takes the address of seat 1. Nobody has granted seat 9.
+        directory.extend(&proof(signed(roster(&genesis, 0, &[3, 4, 5]), 0, &[1, 2]))).unwrap();
+        nodes.learn(&directory, &seats(&[2, 3, 9]));
+        assert_eq!(order(), ["kms:1", "b:1", "n3:1", "n4:1", "n5:1"]);
+        assert_eq!(nodes.url(moved), None);
+
+        // Nodes that report no seats cannot hide the roster.
+        nodes.keep(&seats(&[]));
+        nodes.failed(0);
+        assert_eq!((order(), nodes.len()), (["kms:1", "n4:1", "n3:1", "n5:1"].map(String::from).to_vec(), 1));
+        nodes.answered(nodes.order()[3], Duration::ZERO);
+        assert_eq!(order(), ["n5:1", "kms:1", "n4:1", "n3:1"]);
     }
 
     #[test]
@@ -347,7 +368,7 @@ mod tests {
             prop_assert!(nodes.len() <= 3 + kept.len());
             prop_assert_eq!(&urls(&nodes)[..3], &before[..]);
             let order = nodes.order();
-            prop_assert!(order.len() == nodes.len() && order.iter().all(|index| *index < ENTRIES_MAX && nodes.url(*index).is_some()));
+            prop_assert!(order.len() >= nodes.len() && order.iter().all(|index| nodes.url(*index).is_some()));
             prop_assert_eq!(order.iter().collect::<BTreeSet<_>>().len(), order.len());
         }
     }

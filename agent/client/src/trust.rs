@@ -18,6 +18,11 @@ use dstack_ratls::AttestVerifier;
 use dstack_ratls::attest_verifier::TrustMaterial;
 use serde::{Deserialize, Serialize};
 
+use crate::records::Records;
+
+/// The entry of [`Trust::node_measurements`] that stands for all measurements in the cluster's signed records.
+pub const OF_OPERATORS: &str = "operators";
+
 /// Largest root certificate that is read, bytes.
 const ROOT_BYTES_MAX: usize = 64 * 1024;
 const SOFTWARE_ROOTS_MAX: usize = 16;
@@ -30,7 +35,7 @@ pub struct Trust {
     pub software_roots: Vec<PathBuf>,
     /// Collateral bundle (JSON) for the nodes' evidence. Without it only platforms that need no collateral can be verified.
     pub collateral: Option<PathBuf>,
-    /// Measurements of nodes, hex; one of these must be proven. Empty: any measurement, and the pin alone decides.
+    /// Measurements of nodes, hex or [`OF_OPERATORS`]; one of these must be proven. Empty: any measurement, and the pin alone decides.
     pub node_measurements: Vec<String>,
     /// TCB statuses accepted besides `UpToDate`, by Intel's names.
     pub tcb_also: Vec<String>,
@@ -121,12 +126,26 @@ impl Trust {
         Ok(TrustMaterial { roots, collateral, tcb })
     }
 
-    /// Builds the verifier of the nodes' evidence.
+    /// Builds the verifier of the nodes' evidence, for a caller without records.
     ///
     /// # Errors
     /// [`TrustError`].
     pub fn verifier(&self) -> Result<Arc<AttestVerifier>, TrustError> {
-        Ok(verifier_of(self.material()?, self.measurements()?))
+        self.verifier_with(None)
+    }
+
+    /// Builds a verifier for which [`OF_OPERATORS`] follows `records`.
+    ///
+    /// # Errors
+    /// [`TrustError`].
+    pub fn verifier_with(&self, records: Option<&Records>) -> Result<Arc<AttestVerifier>, TrustError> {
+        let (material, measurements) = (self.material()?, self.measurements()?);
+        let records = records.filter(|_| self.node_measurements.iter().any(|text| text == OF_OPERATORS)).cloned();
+        Ok(if self.node_measurements.is_empty() {
+            verifier_of(material, measurements)
+        } else {
+            restricted(material, measurements, records)
+        })
     }
 
     fn measurements(&self) -> Result<Vec<Vec<u8>>, TrustError> {
@@ -139,20 +158,25 @@ impl Trust {
             Ok(bytes) if !bytes.is_empty() && bytes.len() <= MEASUREMENT_BYTES_MAX => Ok(bytes),
             _ => Err(wrong(text)),
         };
-        self.node_measurements.iter().map(decoded).collect()
+        self.node_measurements.iter().filter(|text| *text != OF_OPERATORS).map(decoded).collect()
     }
 }
 
 /// A verifier that accepts nodes with one of these measurements, or any node if the list is empty.
 pub fn verifier_of(material: TrustMaterial, measurements: Vec<Vec<u8>>) -> Arc<AttestVerifier> {
-    if measurements.is_empty() {
-        return Arc::new(AttestVerifier::new(material));
-    }
+    if measurements.is_empty() { Arc::new(AttestVerifier::new(material)) } else { restricted(material, measurements, None) }
+}
+
+/// A verifier that accepts only these measurements and those in `records`.
+fn restricted(material: TrustMaterial, measurements: Vec<Vec<u8>>, records: Option<Records>) -> Arc<AttestVerifier> {
     let acceptance = move |_role, identity: &dstack_attest::VerifiedIdentity| {
-        if measurements.iter().any(|allowed| allowed == identity.measurement()) {
+        let directory = records.as_ref().and_then(Records::directory);
+        let signed = directory.iter().flat_map(|directory| directory.allowed_nodes()).filter(|node| node.platform == identity.platform());
+        let allowed: Vec<&Vec<u8>> = measurements.iter().chain(signed.map(|node| &node.measurement)).collect();
+        if allowed.iter().any(|allowed| *allowed == identity.measurement()) {
             return Ok(());
         }
-        Err(format!("node measurement {} is none of the {} allowed ones", hex::encode(identity.measurement()), measurements.len()))
+        Err(format!("node measurement {} is none of the {} allowed ones", hex::encode(identity.measurement()), allowed.len()))
     };
     Arc::new(AttestVerifier::new(material).with_acceptance(Box::new(acceptance)))
 }
@@ -173,9 +197,14 @@ fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, TrustError> {
 #[cfg(test)]
 mod tests {
     use dstack_attest::{AttestError, VerifiedIdentity, VerifyContext, X509Pool, verify};
-    use dstack_protocol::UnixMillis;
+    use dstack_protocol::governance::{ActionKind, Object};
+    use dstack_protocol::{Platform, UnixMillis};
+    use dstack_ratls::client::ClientDialer;
+    use dstack_test_cluster::{genesis, scripted, system_now};
+    use dstack_testkit::SoftwareRoots;
 
     use super::*;
+    use crate::records::tests::{action, proof, signed};
 
     /// A self-made AMD hierarchy and a report that a VLEK signed: `core/attest/tests/snp`.
     const ARK: &[u8] = include_bytes!("../../../core/attest/tests/snp/ark.der");
@@ -183,6 +212,30 @@ mod tests {
     const VLEK_EVIDENCE: &[u8] = include_bytes!("../../../core/attest/tests/snp/vlek-evidence.bin");
     /// 2026-06-01.
     const NOW: UnixMillis = UnixMillis(1_780_272_000_000);
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_build_that_the_operators_allow_later_is_accepted_only_if_the_list_follows_them() {
+        let (dir, roots) = (tempfile::tempdir().unwrap(), SoftwareRoots::generate(system_now()).unwrap());
+        let (root, bundle) = (dir.path().join("root.der"), dir.path().join("collateral.json"));
+        std::fs::write(&root, roots.tdx_root_der()).unwrap();
+        std::fs::write(&bundle, roots.bundle()).unwrap();
+        let cluster = scripted::Cluster::under(roots);
+        let (node, genesis) = (cluster.node().await, genesis::document(3));
+        let records = Records::open(genesis.cluster_id(), None, None);
+        let [following, fixed] = [OF_OPERATORS, "aa"].map(|entry| {
+            let (software_roots, collateral) = (vec![root.clone()], Some(bundle.clone()));
+            let trust = Trust { software_roots, collateral, node_measurements: vec![entry.to_owned()], ..Trust::default() };
+            ClientDialer::new(None, trust.verifier_with(Some(&records)).unwrap(), Arc::new(system_now)).unwrap()
+        });
+        let address = node.url.authority().parse().unwrap();
+        let accepts = async |dialer: &ClientDialer| dialer.connect(address, std::time::Duration::from_secs(30)).await.is_ok();
+        assert!(!accepts(&following).await, "there are no records");
+
+        let object = Object::Measurement(cluster.node_measurement());
+        let allow = action(&genesis, ActionKind::AllowNodeMeasurement, object, 0, vec![Platform::Tdx as u8]);
+        records.accept(&genesis, &proof(signed(allow, 0, &[1, 2]))).unwrap();
+        assert_eq!((accepts(&following).await, accepts(&fixed).await), (true, false));
+    }
 
     #[test]
     fn vlek_and_missing_crls_are_accepted_only_if_configured() {

@@ -199,17 +199,6 @@ async fn a_failing_node_costs_one_retry_and_is_asked_last_from_then_on() {
     assert!(matches!(release(&nobody).await.unwrap_err(), ClientError::NoNode { .. }));
 }
 
-/// Waits until `holds` is true, for at most a minute.
-async fn until(what: &str, holds: impl Fn() -> bool) {
-    for _ in 0..6000 {
-        if holds() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("{what}");
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_list_of_nodes_that_the_pin_does_not_prove_leads_nowhere() {
     let cluster = Cluster::new();
@@ -223,8 +212,13 @@ async fn a_list_of_nodes_that_the_pin_does_not_prove_leads_nowhere() {
     let configured: Vec<String> = nodes.iter().map(|node| node.url.to_string()).collect();
     let known = || client.nodes().tallies().into_iter().map(|tally| tally.url.to_string()).collect::<Vec<_>>();
     for looks in [2, 4] {
-        assert_eq!(hex_of(&release(&client).await.unwrap()), known_answers());
-        until("both are asked for the list", || cluster.lists.load(Ordering::SeqCst) >= looks).await;
+        // A request starts no round of discovery while the last one still runs.
+        let asked = async {
+            while cluster.lists.load(Ordering::SeqCst) < looks {
+                assert_eq!(hex_of(&release(&client).await.unwrap()), known_answers());
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), asked).await.expect("both are asked for the list");
         assert_eq!(known(), configured);
     }
     // Keys are released even if one node, or both, serve no node list.

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use anyhow::{Context as _, bail};
 use dstack_attest::certificate_of_pem;
 use dstack_attest::x509ext::CertificateClaims;
-use dstack_client::{EvidenceOf, KcvStore, KmsClient, NodeUrl, Pin};
+use dstack_client::{EvidenceOf, KcvStore, KmsClient, NodeUrl, Pin, Records};
 use dstack_protocol::authorization::LaunchTicket;
 use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_ratls::Now;
@@ -136,15 +136,17 @@ async fn booted(config: &Config, compose: Vec<u8>, provider: &(String, String), 
 }
 
 async fn from_cluster(config: &Config, now: Now, pin: Pin, booted: Booted, sys_config: SysConfig) -> anyhow::Result<Guest> {
-    let KeySource::Cluster { kms_urls, dstack_urls, state_dir } = &config.keys else { bail!("no cluster is configured") };
+    let KeySource::Cluster { kms_urls, dstack_urls, state_dir, cluster_dir } = &config.keys else { bail!("no cluster is configured") };
     let evidence_of: EvidenceOf = {
         let device = Arc::clone(&booted.device);
         Arc::new(move |report_data| device.evidence(report_data).map_err(|error| error.to_string()))
     };
-    let verifier = config.trust.verifier().context("cannot judge the evidence of nodes")?;
+    let records = Records::open(pin.cluster_id, cluster_dir.as_deref(), Some(state_dir));
+    let verifier = config.trust.verifier_with(Some(&records)).context("cannot judge the evidence of nodes")?;
     let kcvs = KcvStore::new(state_dir.join(KCV_FILE));
     let client = KmsClient::new(pin, kms_urls.clone(), config.settings, verifier, Arc::clone(&now), evidence_of, Some(kcvs))?
         .by(config.route.clone())
+        .with_records(records)
         .with_launch_ticket(sys_config.launch_ticket.clone());
     let key_requests = key_requests(&config.key_classes, &booted.identity)?;
     let released = client.release(&booted.identity.app_id, &key_requests).await.context("the cluster releases no keys to this guest")?;

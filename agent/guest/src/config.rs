@@ -35,6 +35,7 @@ pub struct RawConfig {
     #[serde(default)]
     dstack_urls: Vec<String>,
     state_dir: Option<PathBuf>,
+    cluster_dir: Option<PathBuf>,
     keys_file: Option<PathBuf>,
     sys_config: Option<PathBuf>,
     #[serde(default = "default_proxy")]
@@ -216,8 +217,10 @@ pub enum KeySource {
         kms_urls: Vec<NodeUrl>,
         /// Their dstack listeners, which certify keys.
         dstack_urls: Vec<NodeUrl>,
-        /// Folder of the key check values and the instance seed.
+        /// Folder of the key check values, the instance seed and the cluster's newest records.
         state_dir: PathBuf,
+        /// Folder with records of the cluster from an untrusted source.
+        cluster_dir: Option<PathBuf>,
     },
     /// The file that the boot left.
     File {
@@ -364,7 +367,7 @@ fn key_source(raw: &RawConfig) -> Result<KeySource, ConfigError> {
         return Err(wrong("kms_urls", "1 to 64 addresses, or a keys_file", "none"));
     }
     let state_dir = raw.state_dir.clone().ok_or_else(|| wrong("state_dir", "a directory", "nothing"))?;
-    Ok(KeySource::Cluster { kms_urls, dstack_urls, state_dir })
+    Ok(KeySource::Cluster { kms_urls, dstack_urls, state_dir, cluster_dir: raw.cluster_dir.clone() })
 }
 
 fn host_listener(text: &str) -> Result<HostListener, ConfigError> {

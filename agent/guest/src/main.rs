@@ -120,8 +120,17 @@ async fn run(config: Config, wants_watchdog: bool) -> anyhow::Result<()> {
         let guest = Arc::clone(&guest);
         async move { guest.health.monitor(&guest.facilities.docker_socket, &guest.now.0).await }
     });
+    let discovery = tokio::spawn({
+        let guest = Arc::clone(&guest);
+        async move {
+            if let Some(client) = &guest.client {
+                client.follow().await;
+            }
+        }
+    });
     listeners.run(&guest, &shutdown.token()).await;
     health.abort();
+    discovery.abort();
     systemd::stopping();
     let _ = signature.await;
     if let Some(watchdog) = watchdog {

@@ -95,5 +95,9 @@ pub(crate) fn run(data: &[u8]) {
         dstack_protocol::collateral::MissingCollateral,
         dstack_protocol::audit::AuditPage,
         dstack_protocol::audit::AuditProof,
+        dstack_protocol::roster::Roster,
+        dstack_protocol::roster::Retirement,
+        dstack_protocol::roster::RosterProof,
+        dstack_protocol::resume::Resume,
     );
 }

@@ -9,6 +9,7 @@ use dstack_protocol::log::RecordKind;
 use dstack_protocol::{AppId, RefusalCode, UnixMillis, Wire};
 
 use crate::log::{Leaf, Log};
+use crate::quorums::Quorums;
 use crate::violation::{Verdict, require};
 
 /// The state of an object in every log of at least `since_size` leaves, until its next version.
@@ -30,7 +31,6 @@ pub(crate) struct Governance {
     undecided: BTreeSet<Object>,
     operators: OperatorsBody,
     timelock_ms: u64,
-    threshold: usize,
 }
 
 struct Proposal {
@@ -41,7 +41,7 @@ struct Proposal {
 
 impl Governance {
     /// Replays the agreed log; `None` if its genesis was not observed.
-    pub(crate) fn replay(log: &Log<'_>) -> Option<Self> {
+    pub(crate) fn replay(log: &Log<'_>, quorums: &Quorums) -> Option<Self> {
         let genesis = log.genesis.as_ref()?;
         let mut model = Self {
             verdict: Ok(()),
@@ -51,9 +51,8 @@ impl Governance {
             undecided: BTreeSet::new(),
             operators: OperatorsBody { k: genesis.k, r: genesis.r, operators: genesis.operators.clone() },
             timelock_ms: genesis.timelock_s.saturating_mul(1000),
-            threshold: genesis.t.into(),
         };
-        model.verdict = log.agreed.iter().try_for_each(|leaf| model.apply(leaf).map(|()| model.size += 1));
+        model.verdict = log.agreed.iter().try_for_each(|leaf| model.apply(leaf, quorums.clocks(leaf.record.pos)).map(|()| model.size += 1));
         Some(model)
     }
 
@@ -68,7 +67,7 @@ impl Governance {
         self.versions.get(object).and_then(|versions| versions.last().copied()).unwrap_or(INITIAL)
     }
 
-    fn apply(&mut self, leaf: &Leaf<'_>) -> Verdict {
+    fn apply(&mut self, leaf: &Leaf<'_>, clocks_needed: usize) -> Verdict {
         if let Some(Entry::Propose { action, .. }) = leaf.decode(RecordKind::Governance, RefusalCode::StaleVersion.number()) {
             let is_stale = action.base_version != self.latest(&action.object).number || self.undecided.contains(&action.object);
             // A refresh also names an epoch.
@@ -82,13 +81,13 @@ impl Governance {
                 self.advance(leaf, id, &approvals, None)
             }
             Some(Entry::Approve { action_id, approvals }) => self.advance(leaf, action_id, &approvals, None),
-            Some(Entry::Activate { action_id, monos }) => self.advance(leaf, action_id, &[], Some(&monos)),
+            Some(Entry::Activate { action_id, monos }) => self.advance(leaf, action_id, &[], Some((&monos, clocks_needed))),
             None => Ok(()),
         }
     }
 
-    /// Follows an accepted entry. Only an activation has `monos`.
-    fn advance(&mut self, leaf: &Leaf<'_>, id: [u8; 16], approvals: &[Approval], monos: Option<&[Mono]>) -> Verdict {
+    /// Follows an accepted entry. Only an activation has `monos`, with the number that it needs.
+    fn advance(&mut self, leaf: &Leaf<'_>, id: [u8; 16], approvals: &[Approval], monos: Option<(&[Mono], usize)>) -> Verdict {
         let (event, pos, now) = (leaf.event, leaf.record.pos, leaf.record.log_time);
         let mut proposal =
             self.proposals.remove(&id).ok_or_else(|| (event, format!("leaf {pos} advances an action that is not pending")))?;
@@ -105,11 +104,11 @@ impl Governance {
             self.undecided.extend((!is_approved).then(|| object.clone()));
         }
         let waited_ms = if is_approved { now.since(*proposal.approved_at.get_or_insert(now)) } else { 0 };
-        if let Some(monos) = monos {
+        if let Some((monos, needed)) = monos {
             require!(is_approved, event, "leaf {pos} activates {kind:?} with the approvals of {given} operators");
             require!(waited_ms >= self.timelock_ms, event, "leaf {pos} ends a timelock after {waited_ms} ms of log time");
             let nodes: BTreeSet<_> = monos.iter().filter(|mono| mono.elapsed_ms >= self.timelock_ms).map(|mono| mono.index).collect();
-            require!(nodes.len() >= self.threshold, event, "leaf {pos} ends a timelock that {} nodes have measured", nodes.len());
+            require!(nodes.len() >= needed, event, "leaf {pos} ends a timelock that {} nodes have measured", nodes.len());
         }
         if is_approved && (monos.is_some() || !kind.has_timelock() || self.timelock_ms == 0) {
             self.carry_out(proposal.action, pos);

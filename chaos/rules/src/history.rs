@@ -17,8 +17,9 @@ pub struct History {
     pub title: String,
     /// The command that repeats the run.
     pub command: String,
-    /// The seats are numbered from 1 to `nodes`.
+    /// The seats of the genesis document are numbered from 1 to `nodes`. Rosters may add others.
     pub nodes: u16,
+    /// The threshold of the genesis document.
     pub threshold: u16,
     pub liar: Option<Seat>,
     /// The true time at `at_ms` 0.
@@ -133,7 +134,7 @@ pub enum Event {
         node: Seat,
         epoch: Epoch,
     },
-    /// More than `t` honest nodes have run since the last fault, but the shares of this one are not in order.
+    /// More than `t` honest nodes have run since the last fault, but the shares or the seat of this one are not in order.
     Unrepaired {
         node: Seat,
         detail: String,

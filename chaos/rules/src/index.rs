@@ -4,13 +4,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use dstack_protocol::AppId;
 use dstack_protocol::codec::sha256;
 use dstack_protocol::log::RecordKind;
+use dstack_protocol::{AppId, Epoch, RootTag};
 
 use crate::governance::{Governance, Version};
 use crate::history::{Answer, Call, Digest, Event, History};
 use crate::log::{Leaf, Log};
+use crate::quorums::Quorums;
 
 /// An operation that returned. `called` and `returned` are indices of events.
 pub(crate) struct Operation<'a> {
@@ -39,6 +40,7 @@ pub(crate) struct Index<'a> {
     /// The number of events before the first equivocation. Only these are bound by Raft's guarantees.
     pub(crate) trusted: usize,
     pub(crate) log: Log<'a>,
+    pub(crate) quorums: Quorums,
     pub(crate) governance: Option<Governance>,
     pub(crate) operations: Vec<Operation<'a>>,
     /// The calls that name a body hash or an intent id, ascending.
@@ -59,8 +61,9 @@ impl<'a> Index<'a> {
                 calls.entry(id).or_default().push(at);
             }
         }
-        let (governance, operations) = (Governance::replay(&log), operations(history));
-        let mut index = Self { history, trusted, log, governance, operations, calls, shown: Vec::new(), not_before: Vec::new() };
+        let quorums = Quorums::of(history, &log);
+        let (governance, operations) = (Governance::replay(&log, &quorums), operations(history));
+        let mut index = Self { history, trusted, log, quorums, governance, operations, calls, shown: Vec::new(), not_before: Vec::new() };
         index.shown = running_max(index.operations.iter().map(|operation| index.size_shown(operation.answer).unwrap_or(0)));
         index.not_before = running_max(index.log.agreed.iter().map(|leaf| index.first_call(leaf).unwrap_or(0)));
         index
@@ -91,9 +94,14 @@ impl<'a> Index<'a> {
         !self.log.has_gap && !self.has_equivocation()
     }
 
-    /// The number of signers that a tree head or an admission needs (architecture.md §2).
-    pub(crate) fn quorum(&self) -> usize {
-        usize::from(self.history.nodes + self.log.genesis.as_ref().map_or(0, |genesis| genesis.f)) / 2 + 1
+    /// The threshold of root `prf` in each epoch in which it was observed.
+    pub(crate) fn thresholds(&self) -> impl Fn(Epoch) -> usize {
+        let sharings = self.events().filter_map(|(_, event)| match *event {
+            Event::Root { root: RootTag::Prf, epoch, threshold, .. } => Some((epoch, threshold)),
+            _ => None,
+        });
+        let (observed, lowest) = (sharings.collect::<BTreeMap<_, _>>(), *self.quorums.thresholds.start());
+        move |epoch| observed.get(&epoch).map_or(lowest, |threshold| lowest.max(*threshold)).into()
     }
 
     pub(crate) fn calls(&self, id: &Digest) -> &[usize] {

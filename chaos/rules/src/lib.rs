@@ -11,6 +11,7 @@ mod governance;
 mod history;
 mod index;
 mod log;
+mod quorums;
 mod report;
 mod rules;
 mod timeline;

@@ -40,6 +40,8 @@ impl Phase {
 pub(crate) struct Census {
     /// Seats that have lost their records, until they vote again.
     pub(crate) lost: BTreeSet<Seat>,
+    /// The seat that runs on an old disk, until it votes again. A second bad disk could hide that from the others.
+    pub(crate) restored: Option<Seat>,
     /// Node keys whose shares a fault has destroyed, or may have.
     pub(crate) spent: BTreeSet<[u8; 32]>,
     /// The sharings of root `prf`.
@@ -51,8 +53,11 @@ pub(crate) struct Census {
     pub(crate) epoch: Epoch,
     pub(crate) phase: Phase,
     pub(crate) attempts: u32,
-    /// The seats and keys of the holders in force, and of those of the open attempt.
-    holders: Vec<BTreeMap<Seat, [u8; 32]>>,
+    /// Empty until the first members version.
+    pub(crate) filled: BTreeSet<Seat>,
+    pub(crate) retired: BTreeSet<Seat>,
+    /// The threshold and the seats and keys of the holders in force, and the same of the open attempt.
+    holders: Vec<(u16, BTreeMap<Seat, [u8; 32]>)>,
 }
 
 impl Census {
@@ -63,21 +68,28 @@ impl Census {
         }
         (self.entry, self.epoch, self.phase, self.attempts) = (state.entry.index, state.epoch, Phase::of(state), state.attempts);
         let active = state.roots.values().next().filter(|_| state.resharing.recovering.is_none());
-        let active = active.map(|row| self.sharings.entry(row.epoch).or_insert_with(|| row.clone()).vks.keys().copied().collect());
-        let coming = state.attempt.iter().filter(|row| row.open.what != CeremonyKind::Backup).map(|row| row.open.holders.clone());
-        let seated = |holders: Vec<NodeIndex>| {
-            state.seats.iter().filter(|(_, row)| holders.contains(&row.index)).map(|(seat, row)| (*seat, row.node_key)).collect()
+        self.filled = state.seats.keys().copied().filter(|_| !state.members.is_empty()).collect();
+        self.retired = state.seating.retired.keys().copied().collect();
+        let active = active.map(|row| (row.t, self.sharings.entry(row.epoch).or_insert_with(|| row.clone()).vks.keys().copied().collect()));
+        let coming =
+            state.attempt.iter().filter(|row| row.open.what != CeremonyKind::Backup).map(|row| (row.open.t, row.open.holders.clone()));
+        let seated = |(t, holders): (u16, Vec<NodeIndex>)| {
+            (t, state.seats.iter().filter(|(_, row)| holders.contains(&row.index)).map(|(seat, row)| (*seat, row.node_key)).collect())
         };
         self.holders = coming.chain(active).map(seated).collect();
         true
     }
 
-    /// Whether `threshold` of `seats` have their records and a share, whether or not the open attempt succeeds.
-    pub(crate) fn suffice(&self, mut seats: Vec<Seat>, threshold: usize) -> bool {
+    /// Whether those of `seats` that have their records are a majority of each set of voters, and have `t` shares whether or not the open
+    /// attempt succeeds.
+    pub(crate) fn suffice(&self, mut seats: Vec<Seat>, voter_sets: &[BTreeSet<Seat>]) -> bool {
         seats.retain(|seat| !self.lost.contains(seat));
         let shares = |holders: &BTreeMap<Seat, [u8; 32]>| {
             holders.iter().filter(|(seat, key)| seats.contains(seat) && !self.spent.contains(*key)).count()
         };
-        seats.len() >= threshold && self.holders.iter().all(|holders| shares(holders) >= threshold)
+        let has_majority = |voters: &BTreeSet<Seat>| seats.iter().filter(|seat| voters.contains(seat)).count() > voters.len() / 2;
+        self.restored.is_none()
+            && voter_sets.iter().all(has_majority)
+            && self.holders.iter().all(|(t, holders)| shares(holders) >= (*t).into())
     }
 }

@@ -1,6 +1,5 @@
 //! The kinds of fault that a seed draws from. Each chooses its nodes, lasts for a while and ends.
 
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use dstack_protocol::Seat;
@@ -11,7 +10,7 @@ use tokio::task::spawn_local;
 use crate::census::Phase;
 use crate::disk::Disk;
 use crate::executor::{sleep, until};
-use crate::injection::{self, Effect, Impairment, Injected, Port, inject};
+use crate::injection::{Effect, Impairment, Injected, Port, inject};
 use crate::random::{between, chance, pick, shuffled};
 use crate::wire::{self, Append, Request, Route};
 use crate::world::World;
@@ -62,7 +61,7 @@ fn victim(world: World) -> Seat {
 
 /// Some nodes, but not all.
 fn group(world: World) -> Vec<Seat> {
-    shuffled(world.seats())[..between(1, u64::from(world.plan.nodes) - 1) as usize].to_vec()
+    shuffled(world.seats())[..between(1, world.seats().len() as u64 - 1) as usize].to_vec()
 }
 
 fn severed() -> Impairment {
@@ -193,27 +192,27 @@ pub(crate) fn switch_off(world: World, seat: Seat) {
     }
 }
 
-/// Nodes do not notice an older copy of their disk yet, so it is put back only when all others have everything that this node promised.
+/// Puts back an older copy of a disk, also during a full stop. One such disk must be noticed, if no other disk is bad and nobody lies.
 async fn restore_disk(world: World) {
     let seat = pick(&world.seats());
     let backup = world.disk(seat, Disk::backup);
     sleep(duration_ms()).await;
-    let is_harmless = || {
-        let own = world.node(seat).filter(|_| world.census.borrow().lost.is_empty() && world.plan.liar.is_none())?.member.raft.status();
-        let is_level = |other: Seat| {
-            let Some(node) = world.node(other).filter(|node| world.takes_part(other) && !node.process.paused.load(Relaxed)) else {
-                return false;
-            };
-            let status = node.member.raft.status();
-            status.applied_index == own.last_index && status.voted_term == own.voted_term && status.leadership.leader.is_some()
-        };
-        (injection::active().is_empty() && world.seats().into_iter().all(is_level)).then_some(())
-    };
-    let has_same_key = || world.plan.seals(seat) && world.disk(seat, |disk| disk.node_key) == backup.node_key;
-    if backup.confirmed && until(3000, is_harmless).await.is_some() && has_same_key() && world.write_off(seat) {
+    if put_back(world, seat, backup) && chance(40) {
+        lasting(inject("power cut", &world.seats(), Effect::Down)).await;
+    }
+}
+
+/// Restarts a node on `backup` if the cluster must survive that, and returns whether it did.
+pub(crate) fn put_back(world: World, seat: Seat, backup: Disk) -> bool {
+    let has_same_key = world.plan.seals(seat) && world.disk(seat, |disk| disk.node_key) == backup.node_key;
+    let is_only_fault = world.census.borrow().lost.is_empty() && world.plan.liar.is_none();
+    let is_restored = backup.confirmed && has_same_key && is_only_fault && world.seats().contains(&seat) && world.write_off(seat);
+    if is_restored {
         let _down = inject("restored disk", &[seat], Effect::Down);
         world.replace_disk(seat, |_| backup);
+        world.census.borrow().restored = Some(seat);
     }
+    is_restored
 }
 
 /// Only one seat of a run has a clock that is far off, because `t` wrong clocks may move log time for good.

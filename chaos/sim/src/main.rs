@@ -7,7 +7,7 @@
 //! - `net`, `disk`, `platform`, `proposals`, `injection`: the ports, and the faults in force at them.
 //! - `plan`, `node`, `world`: the cluster.
 //! - `census`, `shares`: who holds which share.
-//! - `guest`, `clients`, `workload`: its users.
+//! - `guest`, `clients`, `workload`, `operators`: its users.
 //! - `faults`, `liars`, `stories`: what happens to it.
 //! - `run`, `batch`: one run, and many.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a defect of the simulator fails its run")]
@@ -25,6 +25,7 @@ mod liars;
 mod logs;
 mod net;
 mod node;
+mod operators;
 mod plan;
 mod platform;
 mod proposals;
@@ -85,6 +86,9 @@ struct Arguments {
     /// Only the seeds of this world; multiples of 4 belong to `cluster`
     #[arg(long, conflicts_with_all = ["seed", "stories", "kill_table"])]
     world: Option<WorldKind>,
+    /// In world `cluster`, operators add, drop and replace seats during the faults
+    #[arg(long, conflicts_with_all = ["stories", "kill_table", "story"])]
+    rosters: bool,
     /// Run this story instead of drawn faults
     #[arg(long, value_name = "NAME")]
     story: Option<String>,
@@ -117,6 +121,7 @@ fn main() -> ExitCode {
 }
 
 fn start(arguments: &Arguments) -> anyhow::Result<bool> {
+    plan::CHANGES_ROSTERS.store(arguments.rosters, std::sync::atomic::Ordering::Relaxed);
     let stories = [stories::all(), stories::rows(arguments.call)].concat();
     let names: Vec<&str> = stories.iter().map(|story| story.name).collect();
     let named = |name| stories.iter().find(|story| story.name == name).with_context(|| format!("the stories are: {}", names.join(", ")));

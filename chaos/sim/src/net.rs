@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dstack_actors::ports::{Later, Peers};
+use dstack_member::known_seats::KnownSeats;
 use dstack_member::latency::Latencies;
 use dstack_member::ports::{HostAnswer, Network};
 use dstack_protocol::{Refusal, RefusalCode, Seat};
@@ -30,14 +31,15 @@ static LISTENERS: SyncCell<BTreeMap<Seat, (Link, Handler)>> = SyncCell::new(BTre
 pub(crate) struct Link {
     process: Arc<Process>,
     node_key: [u8; 32],
+    known: Arc<KnownSeats>,
     latency_ms_max: u64,
     latencies: Arc<SyncCell<Latencies>>,
     last_vote: Arc<SyncCell<(u64, u16)>>,
 }
 
 impl Link {
-    pub(crate) fn new(process: Arc<Process>, node_key: [u8; 32], latency_ms_max: u64) -> Self {
-        Self { process, node_key, latency_ms_max, latencies: Arc::default(), last_vote: Arc::default() }
+    pub(crate) fn new(process: Arc<Process>, node_key: [u8; 32], known: Arc<KnownSeats>, latency_ms_max: u64) -> Self {
+        Self { process, node_key, known, latency_ms_max, latencies: Arc::default(), last_vote: Arc::default() }
     }
 
     pub(crate) fn listen(&self, handler: Handler) {
@@ -54,7 +56,9 @@ impl Link {
             return std::future::pending().await;
         }
         let (from, to) = (request.from, request.to);
-        let listener = LISTENERS.borrow().get(&to).cloned().filter(|(peer, _)| peer.process.is_alive());
+        // A handshake succeeds only if each side knows the seat of the other.
+        let connects = |peer: &Self| peer.process.is_alive() && self.known.get().grant(to).and(peer.known.get().grant(from)).is_some();
+        let listener = LISTENERS.borrow().get(&to).cloned().filter(|(peer, _)| connects(peer));
         let Some((peer, handler)) = listener.filter(|_| impaired(from, to, |how| matches!(how, Impairment::Refuse)).is_none()) else {
             sleep(1 + self.latency_ms_max).await;
             return Err(Failure::Unreachable);

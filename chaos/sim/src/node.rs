@@ -9,10 +9,11 @@ use dstack_actors::ports::{Now, read};
 use dstack_actors::share_holder::ShareHolderPool;
 use dstack_actors::verifier::VerifierPool;
 use dstack_member::joining::{FirstRun, join};
+use dstack_member::known_seats::KnownSeats;
 use dstack_member::{ActorParts, Actors, Member, Parts, tasks};
 use dstack_protocol::governance::Object;
 use dstack_protocol::release::Go;
-use dstack_protocol::rpc::{PATH_PEER_GO, PATH_PEER_REACH};
+use dstack_protocol::rpc::{PATH_PEER_GO, PATH_PEER_REACH, PATH_PEER_ROSTER};
 use dstack_protocol::state::State;
 use dstack_protocol::{Refusal, RefusalCode, Seat, UnixMillis, Wire as _};
 use dstack_raft::RaftConfig;
@@ -78,15 +79,18 @@ async fn live(plan: &Plan, platform: &Arc<Platform>, mounted: &Mounted, started:
     });
 
     let node_key = Arc::new(NodeKey::new(Secret::take(&mut key)));
-    let link = Link::new(Arc::clone(process), node_key.public(), plan.latency_ms_max);
     let now: Now = Arc::new(move || wall_clock(seat));
+    let definition = platform.recovered.get().unwrap_or(&platform.definition).clone();
+    let known = KnownSeats::new(&definition);
+    let link = Link::new(Arc::clone(process), node_key.public(), Arc::clone(&known), plan.latency_ms_max);
     let parts = Parts {
-        definition: platform.recovered.get().unwrap_or(&platform.definition).clone(),
+        known,
+        definition,
         seat,
         node_key,
         raft: RaftConfig { log_kept_entries: plan.log_kept_entries, ..RaftConfig::default() },
         checkpoint_every_entries: 200,
-        votes: unconfirmed.is_none(),
+        has_records: unconfirmed.is_none(),
         seals: mounted.seals,
         accept_share_loss: true,
         is_onboarded: Box::new(|| false),
@@ -167,7 +171,8 @@ impl Node {
                 answer.map_err(|denied| Failure::Denied { code: denied.code, detail: denied.detail })
             }
             Route::Peer(PATH_PEER_REACH) => Ok(self.member.answer_probe(*from, || self.actors.holder.shares().in_use().is_some()).await),
-            Route::Peer(_) if !self.member.is_admitted(*from, node_key) => refused(RefusalCode::NotAdmitted),
+            Route::Peer(PATH_PEER_ROSTER) => Ok(self.member.answer_roster()),
+            Route::Peer(path) if !self.member.may_ask(path, *from, node_key) => refused(RefusalCode::NotAdmitted),
             Route::Peer(path) => {
                 let answer = self.actors.answer(*from, node_key, path, body).await.map_err(Failure::Refused)?;
                 if path == PATH_PEER_GO {

@@ -3,9 +3,14 @@
 //! Each seed draws its own, because a bug that needs a slow disk stays hidden while disks are always faster than the network.
 //! Source: Groce et al., "Swarm Testing", ISSTA 2012.
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
 use dstack_protocol::{RootTag, Seat};
 
 use crate::random::{between, chance, pick};
+
+/// The option `--rosters`.
+pub(crate) static CHANGES_ROSTERS: AtomicBool = AtomicBool::new(false);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum WorldKind {
@@ -24,6 +29,8 @@ impl WorldKind {
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
     pub(crate) nodes: u16,
+    /// Further machines, which rosters may give the seats above `nodes`.
+    pub(crate) reserve: u16,
     /// Empty in world `raft`.
     pub(crate) roots: &'static [RootTag],
     pub(crate) liar: Option<Seat>,
@@ -47,6 +54,7 @@ impl Plan {
     /// The starting points of stories.
     pub(crate) const RAFT: Self = Self {
         nodes: 3,
+        reserve: 0,
         roots: &[],
         liar: None,
         keyless: 0,
@@ -64,8 +72,10 @@ impl Plan {
 
     pub(crate) fn draw(kind: WorldKind) -> Self {
         let nodes = pick(&[3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7]);
+        let changes_rosters = CHANGES_ROSTERS.load(Relaxed) && kind == WorldKind::Cluster && nodes <= 5;
         Self {
             nodes,
+            reserve: if changes_rosters { 3 } else { 0 },
             roots: match kind {
                 WorldKind::Raft => &[],
                 // The pairwise setups of threshold ECDSA take as long as several whole runs.
@@ -73,8 +83,8 @@ impl Plan {
                 WorldKind::Cluster if chance(25) => &[RootTag::Prf, RootTag::Ca],
                 WorldKind::Cluster => &[RootTag::Prf],
             },
-            liar: chance(30).then(|| Seat(between(1, nodes.into()) as u16)),
-            keyless: pick(&[0, 0, 0, 0, 1, nodes]),
+            liar: (!changes_rosters && chance(30)).then(|| Seat(between(1, nodes.into()) as u16)),
+            keyless: pick(&[0, 0, 0, 0, 1, u16::MAX]),
             timelock_s: pick(&[0, 0, 1, 2]),
             log_kept_entries: pick(&[0, 0, 3, 20, 1000]),
             latency_ms_max: pick(&[0, 0, 5, 25]),
@@ -85,6 +95,10 @@ impl Plan {
             refresh_percent: if kind == WorldKind::Cluster { pick(&[0, 5, 15]) } else { 0 },
             fatal_call: None,
         }
+    }
+
+    pub(crate) fn machines(&self) -> impl Iterator<Item = Seat> {
+        (1..=self.nodes + self.reserve).map(Seat)
     }
 
     pub(crate) fn seals(&self, seat: Seat) -> bool {

@@ -8,7 +8,7 @@ use dstack_ledger::ClusterDefinition;
 use dstack_member::ports::NodeVerifier;
 use dstack_protocol::ceremony::AdmitBody;
 use dstack_protocol::codec::sha256;
-use dstack_protocol::genesis::{AllowedNode, Genesis, collateral_id};
+use dstack_protocol::genesis::{AllowedNode, Genesis, SeatGrant, collateral_id};
 use dstack_protocol::{Refusal, RefusalCode, Seat, UnixMillis, Wire as _};
 use dstack_test_cluster::genesis;
 use dstack_testkit::{Machine, SoftwareRoots};
@@ -33,20 +33,17 @@ pub(crate) struct Platform {
 impl Platform {
     pub(crate) fn new(plan: &Plan) -> Self {
         let roots = SoftwareRoots::generate(system::BEGAN).unwrap();
-        let machine = |seat| (Seat(seat), Arc::new(Machine::tdx(&format!("node-{seat}"), &roots).unwrap()));
-        let machines: BTreeMap<_, _> = (1..=plan.nodes).map(machine).collect();
+        let machine = |seat: Seat| (seat, Arc::new(Machine::tdx(&format!("node-{seat}"), &roots).unwrap()));
+        let machines: BTreeMap<_, _> = plan.machines().map(machine).collect();
         let trusted = TrustRoots::none().with_software_root(roots.tdx_root_der()).unwrap();
-        let mut genesis = Genesis {
+        let genesis = Genesis {
+            seats: (1..=plan.nodes).map(|seat| grant(&machines, Seat(seat))).collect(),
             timelock_s: plan.timelock_s,
             allowed_nodes: vec![AllowedNode { measurement: machines[&Seat(1)].measurement(), ..genesis::node_kind() }],
             software_roots: trusted.iter().map(|root| *root.spki_sha256()).collect(),
             collateral_id: collateral_id(roots.bundle()),
             ..genesis::document(plan.nodes)
         };
-        for grant in &mut genesis.seats {
-            grant.platform_identity = machines[&grant.seat].host().identity();
-            grant.hosts = vec![format!("kms-{}.test", grant.seat)];
-        }
         let definition = Arc::new(ClusterDefinition::new(&genesis.encode(), roots.bundle()).unwrap().with_roots(trusted).unwrap());
         Self {
             definition,
@@ -66,9 +63,14 @@ impl Platform {
         self.verdicts.borrow().entry((sha256(&[evidence]), now.0 / 3_600_000)).or_insert_with(verdict).clone()
     }
 
+    pub(crate) fn grant(&self, seat: Seat) -> SeatGrant {
+        grant(&self.machines, seat)
+    }
+
+    /// Every roster gives a seat the same machine, and the log takes Admits only for listed seats.
     pub(crate) fn verify_node(&self, seat: Seat, evidence: &[u8], report_data: &[u8; 64], now: UnixMillis) -> Result<(), Refusal> {
         let (identity, genesis) = (self.verify(evidence, now)?, self.definition.genesis());
-        let is_of_seat = genesis.seats.iter().any(|grant| grant.seat == seat && grant.platform_identity == identity.platform_identity());
+        let is_of_seat = self.machines.get(&seat).is_some_and(|machine| machine.host().identity() == identity.platform_identity());
         let is_allowed = genesis.allowed_nodes.contains(&self.measurement(evidence, now)?);
         if is_of_seat && is_allowed && identity.report_data() == report_data { Ok(()) } else { Err(invalid("that of another node or key")) }
     }
@@ -88,6 +90,11 @@ impl NodeVerifier for Platform {
         self.verify_node(body.seat, &body.evidence, report_data, now)?;
         if self.host(&body.evidence, now)? == body.host { Ok(()) } else { Err(invalid("that of another host")) }
     }
+}
+
+fn grant(machines: &BTreeMap<Seat, Arc<Machine>>, seat: Seat) -> SeatGrant {
+    let (platform_identity, hosts) = (machines[&seat].host().identity(), vec![format!("kms-{seat}.test")]);
+    SeatGrant { seat, address: format!("127.0.0.1:{seat}"), platform_identity, hosts }
 }
 
 fn invalid(got: &str) -> Refusal {

@@ -1,9 +1,11 @@
 //! One run in this process: a story, or the faults and attacks that a seed draws.
 
 use std::sync::OnceLock;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use dstack_ledger::planner::ATTEMPTS_UNATTENDED_MAX;
+use dstack_protocol::Seat;
 use dstack_rules::History;
 use dstack_runtime::blocking;
 use tokio::task::{JoinSet, spawn_local};
@@ -11,11 +13,11 @@ use tokio::task::{JoinSet, spawn_local};
 use crate::executor::{self, Process, sleep};
 use crate::faults::{self, Script};
 use crate::injection::{self, Effect};
-use crate::plan::{Plan, WorldKind};
+use crate::plan::{CHANGES_ROSTERS, Plan, WorldKind};
 use crate::random::{between, chance, pick, shuffled};
 use crate::stories::Story;
 use crate::world::{Machines, World};
-use crate::{disk, liars, logs, shares, system, timeline, workload};
+use crate::{disk, liars, logs, operators, shares, system, timeline, workload};
 
 static WORLD: OnceLock<World> = OnceLock::new();
 
@@ -28,8 +30,9 @@ pub(crate) fn simulate(seed: u64, story: Option<&Story>) -> History {
     injection::MAY_KILL.get_or_init(|| |seat| WORLD.get().is_some_and(|world| world.plan.seals(seat) || world.write_off(seat)));
     let script = story.map(|story| story.script);
     executor::run(async move {
-        for seat in world.seats() {
-            spawn_local(world.supervise(seat));
+        (1..=world.plan.nodes).for_each(|seat| world.switch_on(Seat(seat)));
+        if world.plan.reserve > 0 {
+            spawn_local(operators::scrap_retired(world));
         }
         spawn_local(shares::watch(world));
         spawn_local(workload::prepare(world));
@@ -58,7 +61,8 @@ pub(crate) fn command(seed: u64, story: Option<&str>, call: Option<u64>) -> Stri
 pub(crate) fn arguments(seed: u64, story: Option<&str>, call: Option<u64>) -> Vec<String> {
     let story = story.map(|name| ["--story".to_owned(), name.to_owned()]);
     let call = call.map(|call| ["--call".to_owned(), call.to_string()]);
-    std::iter::once(seed.to_string()).chain(story.into_iter().chain(call).flatten()).collect()
+    let rosters = CHANGES_ROSTERS.load(Relaxed).then(|| "--rosters".to_owned());
+    std::iter::once(seed.to_string()).chain(story.into_iter().chain(call).flatten()).chain(rosters).collect()
 }
 
 /// Injects a few kinds of fault again and again. With all kinds at once, the cluster would rarely get far enough to show a bug.
@@ -78,6 +82,9 @@ async fn swarm(world: World) {
     if !world.plan.roots.is_empty() && chance(6) {
         running.spawn_local(faults::interrupt_sealing(world));
     }
+    if world.plan.reserve > 0 {
+        running.spawn_local(operators::change_rosters(world));
+    }
     if chance(85) {
         workload::ready().await;
     }
@@ -92,7 +99,7 @@ async fn swarm(world: World) {
         sleep(between(1, pause_ms_max)).await;
     }
     running.shutdown().await;
-    if chance(20) {
+    if world.plan.reserve == 0 && chance(20) {
         faults::switch_off(world, pick(&world.seats()));
     }
     liars::dismiss(world).await;

@@ -9,7 +9,6 @@ use dstack_protocol::{Epoch, RootTag, Seat};
 use dstack_rules::Event;
 
 use crate::executor::{Process, sleep, until};
-use crate::injection::keeps_down;
 use crate::node::Node;
 use crate::timeline;
 use crate::world::World;
@@ -26,12 +25,12 @@ struct Memory {
 
 /// Looks at the nodes after every step of time, for ever.
 pub(crate) async fn watch(world: World) {
-    let (mut memories, honest) = (BTreeMap::<Seat, Memory>::new(), world.honest());
+    let mut memories = BTreeMap::<Seat, Memory>::new();
     loop {
         sleep(if world.plan.roots.is_empty() { 50 } else { 1 }).await;
         take_census(world);
         // A process may have used a share, and reported that, in the step in which it was killed.
-        for last in honest.iter().filter_map(|seat| world.last_node(*seat)) {
+        for last in world.others(world.plan.liar.as_slice()).into_iter().filter_map(|seat| world.last_node(seat)) {
             let (node, shares, process) = (last.process.seat, last.actors.holder.shares(), Arc::clone(&last.process));
             let now = Memory { process, in_use: shares.in_use().map(|share| share.epoch), kept: shares.epochs_kept(RootTag::Prf) };
             let before = memories.get(&node).filter(|before| Arc::ptr_eq(&before.process, &now.process));
@@ -52,6 +51,7 @@ pub(crate) fn take_census(world: World) {
         if census.lost.contains(&seat) && !census.spent.contains(&node.member.node_key.public()) && world.takes_part(seat) {
             census.lost.remove(&seat);
         }
+        census.restored.take_if(|restored| *restored == seat && node.member.waiting().is_none());
         let _none_before_genesis = node.read(|state| {
             if census.note(state) && !census.may_be_forked {
                 let is_intact = |seat: &Seat| state.seats.get(seat).is_some_and(|row| !census.spent.contains(&row.node_key));
@@ -81,7 +81,8 @@ pub(crate) async fn repaired(world: World, patience_ms: u64) -> bool {
 
 /// Ends a run whose faults have ended. A resharing needs more than `t` nodes, and the liar owes nothing.
 pub(crate) async fn finish(world: World) {
-    if world.plan.roots.is_empty() || world.census.borrow().may_be_forked || running(world).count() <= world.plan.threshold().into() {
+    let threshold = world.census.borrow().sharings.values().next_back().map_or(world.plan.threshold(), |row| row.t);
+    if world.plan.roots.is_empty() || world.census.borrow().may_be_forked || world.serving().len() <= threshold.into() {
         return;
     }
     let failures = |seat| world.node(seat)?.read(|state| state.resharing.failures.get(&state.seats.get(&seat)?.index).copied()).ok()?;
@@ -91,7 +92,7 @@ pub(crate) async fn finish(world: World) {
 }
 
 fn running(world: World) -> impl Iterator<Item = Seat> {
-    world.honest().into_iter().filter(|seat| !keeps_down(*seat))
+    world.serving().into_iter()
 }
 
 fn defect(world: World, seat: Seat) -> Option<String> {

@@ -101,6 +101,8 @@ pub(crate) struct Position {
     pub(crate) highest_term: u64,
     pub(crate) last_index: Option<u64>,
     pub(crate) followed: (u64, u64),
+    pub(crate) last_leader: (u64, u64),
+    pub(crate) voters: Vec<Vec<u16>>,
 }
 
 pub(crate) fn encode(message: &impl Serialize) -> Vec<u8> {
@@ -123,6 +125,13 @@ impl LogId {
     /// The log entry with this id and `command`.
     pub(crate) fn entry(self, command: &[u8]) -> Vec<u8> {
         [&[1], &self.stored()[..], &[1], command].concat()
+    }
+
+    /// The log entry with this id that makes `voters` the only members.
+    pub(crate) fn configuration(self, voters: &[Seat]) -> Vec<u8> {
+        let seats: Vec<u8> =
+            std::iter::once(voters.len() as u16).chain(voters.iter().map(|seat| seat.0)).flat_map(u16::to_be_bytes).collect();
+        [&[1], &self.stored()[..], &[2, 1], &seats, &seats].concat()
     }
 
     /// The metadata of a snapshot that ends at this id, in a cluster of `nodes` voters.

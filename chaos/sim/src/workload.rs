@@ -11,10 +11,9 @@ use crate::cell::SyncCell;
 use crate::clients::{self, APPS};
 use crate::executor::{self, Process, sleep, until};
 use crate::guest::Guest;
-use crate::injection::keeps_down;
 use crate::random::{self, between, chance, pick, shuffled};
 use crate::world::World;
-use crate::{shares, timeline};
+use crate::{operators, shares, timeline};
 
 /// The time that a cluster has to recover from its last fault.
 const GRACE_MS: u64 = 10_000;
@@ -98,7 +97,8 @@ async fn operate(world: World, guests: &[Guest], kind: u64) {
 pub(crate) async fn finish(world: World) {
     executor::set_step_ms_max(12);
     until(FORMING_MS_MAX, || world.is_formed().then_some(())).await;
-    let seats = || world.honest().into_iter().filter(|seat| !keeps_down(*seat));
+    operators::finish(world).await;
+    let seats = || world.serving().into_iter();
     until(2000, || seats().try_for_each(|seat| Process::of(seat).map(drop))).await;
     timeline::record(Event::Calm { grace_ms: GRACE_MS });
     sleep(GRACE_MS).await;

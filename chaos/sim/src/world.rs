@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use dstack_member::known_seats::ROSTER_FILE;
+use dstack_protocol::state::State;
 use dstack_protocol::{RootTag, Seat};
 use dstack_raft::Voting;
 use dstack_rules::{Event, StopCause};
@@ -27,6 +29,8 @@ pub(crate) struct Machines {
     pub(crate) plan: Plan,
     pub(crate) platform: Arc<Platform>,
     pub(crate) census: SyncCell<Census>,
+    /// The operators' `roster.bin`. A node whose disk has none gets it at its start.
+    pub(crate) roster_file: SyncCell<Option<Vec<u8>>>,
     machines: BTreeMap<Seat, Machine>,
 }
 
@@ -34,26 +38,56 @@ struct Machine {
     disk: Arc<SyncCell<Disk>>,
     node: SyncCell<Option<Arc<Node>>>,
     disk_replaced: AtomicBool,
+    is_on: AtomicBool,
 }
 
 impl Machines {
     pub(crate) fn new(plan: Plan) -> World {
-        let machine = || Machine { disk: Arc::new(SyncCell::new(Disk::empty())), node: SyncCell::default(), disk_replaced: false.into() };
-        let machines = (1..=plan.nodes).map(|seat| (Seat(seat), machine())).collect();
-        Box::leak(Box::new(Self { platform: Arc::new(Platform::new(&plan)), plan, census: SyncCell::default(), machines }))
+        let machine = || Machine {
+            disk: Arc::new(SyncCell::new(Disk::empty())),
+            node: SyncCell::default(),
+            disk_replaced: false.into(),
+            is_on: false.into(),
+        };
+        let machines = plan.machines().map(|seat| (seat, machine())).collect();
+        Box::leak(Box::new(Self {
+            platform: Arc::new(Platform::new(&plan)),
+            plan,
+            census: SyncCell::default(),
+            roster_file: SyncCell::default(),
+            machines,
+        }))
+    }
+
+    pub(crate) fn switch_on(&'static self, seat: Seat) {
+        if !self.machines[&seat].is_on.swap(true, Relaxed) {
+            tokio::task::spawn_local(self.supervise(seat));
+        }
+    }
+
+    /// Takes a machine out of the run, whatever it holds.
+    pub(crate) fn scrap(&self, seat: Seat) {
+        self.machines[&seat].is_on.store(false, Relaxed);
+        Process::of(seat).inspect(|process| process.stop(StopCause::Killed));
     }
 
     /// Starts the node of `seat` whenever it does not run and no fault keeps it down. A node that stopped on a fork waits for an operator.
-    pub(crate) async fn supervise(&'static self, seat: Seat) {
+    async fn supervise(&'static self, seat: Seat) {
         let machine = &self.machines[&seat];
         loop {
             sleep(between(1, 200)).await;
+            if !machine.is_on.load(Relaxed) {
+                return;
+            }
             if injection::keeps_down(seat) {
                 continue;
             }
             let seals = self.plan.seals(seat);
             if !seals {
                 self.replace_disk(seat, Disk::unsealed);
+            }
+            if let Some(file) = self.roster_file.borrow().clone() {
+                machine.disk.borrow().files.entry(ROSTER_FILE.to_owned()).or_insert(file);
             }
             let process = Process::start(seat, self.plan.liar != Some(seat));
             let kept_records = !machine.disk_replaced.swap(false, Relaxed) && machine.disk.borrow().confirmed;
@@ -84,11 +118,14 @@ impl Machines {
         view(&self.machines[&seat].disk.borrow())
     }
 
-    /// Writes off the records and shares of `seat` if `t` other honest nodes keep theirs, and returns whether it did.
+    /// Writes off the records and shares of `seat` if enough other honest nodes keep theirs, and returns whether it did.
     pub(crate) fn write_off(&self, seat: Seat) -> bool {
         let others = self.honest().into_iter().filter(|other| *other != seat && self.is_confirmed(*other)).collect();
+        let configured = self.honest().into_iter().filter_map(|seat| self.last_node(seat)).map(|node| node.member.raft.configuration().0);
+        let mut voter_sets: Vec<_> = configured.flat_map(|configuration| configuration.voters).collect();
         let mut census = self.census.borrow();
-        let is_dispensable = census.suffice(others, self.plan.threshold().into());
+        voter_sets.push(if census.filled.is_empty() { (1..=self.plan.nodes).map(Seat).collect() } else { census.filled.clone() });
+        let is_dispensable = census.suffice(others, &voter_sets);
         if is_dispensable {
             census.lost.insert(seat);
             census.spent.insert(NodeKey::new(Secret::take(&mut self.disk(seat, |disk| disk.node_key))).public());
@@ -110,22 +147,35 @@ impl Machines {
         self.machines[&seat].node.borrow().clone()
     }
 
+    /// The seats whose machines are switched on.
     pub(crate) fn seats(&self) -> Vec<Seat> {
-        self.machines.keys().copied().collect()
+        self.machines.iter().filter(|(_, machine)| machine.is_on.load(Relaxed)).map(|(seat, _)| *seat).collect()
     }
 
+    /// All other machines, also those that are switched on later.
     pub(crate) fn others(&self, seats: &[Seat]) -> Vec<Seat> {
         self.machines.keys().copied().filter(|seat| !seats.contains(seat)).collect()
     }
 
     pub(crate) fn honest(&self) -> Vec<Seat> {
-        self.others(self.plan.liar.as_slice())
+        self.seats().into_iter().filter(|seat| self.plan.liar != Some(*seat)).collect()
+    }
+
+    /// The honest nodes that have a seat and that no fault keeps down.
+    pub(crate) fn serving(&self) -> Vec<Seat> {
+        let filled = self.census.borrow().filled.clone();
+        self.honest().into_iter().filter(|seat| !injection::keeps_down(*seat) && (filled.is_empty() || filled.contains(seat))).collect()
     }
 
     /// The running leader with the highest term.
     pub(crate) fn leader(&self) -> Option<Seat> {
         let known = self.machines.keys().filter_map(|seat| Some((*seat, *self.node(*seat)?.member.raft.watch_leadership().borrow())));
         known.filter(|(_, known)| known.is_leader).max_by_key(|(_, known)| known.term).map(|(seat, _)| seat)
+    }
+
+    /// A view of the leader's state.
+    pub(crate) fn read<T>(&self, view: impl FnOnce(&State) -> T) -> Option<T> {
+        self.node(self.leader()?)?.read(view).ok()
     }
 
     /// Has the leader hand over to `seat`, and returns whether that seat then leads.

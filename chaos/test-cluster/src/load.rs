@@ -38,6 +38,16 @@ pub struct Load {
 impl Load {
     /// Registers an app and starts `rate` releases a second. A client that waits for an answer skips its turns.
     pub fn start(cluster: &mut Cluster, rate: u32) -> Self {
+        let (guest, mut urls) = (Self::guest(cluster), cluster.nodes().iter().map(Node::url).collect::<Vec<_>>());
+        let rotated = |_| {
+            urls.rotate_left(1);
+            urls.join(",")
+        };
+        Self::of(&guest, &(0..cluster.nodes().len()).map(rotated).collect::<Vec<_>>(), rate)
+    }
+
+    /// Registers an app without a rate to speak of, and boots its guest.
+    pub fn guest(cluster: &mut Cluster) -> Workload {
         let app = cluster.measure("load", &compose_file(cluster.dir(), "load", "alpine:3"), MachineKind::Tdx).unwrap();
         let mut propose = cluster.policy("propose").unwrap();
         propose.args(["--app-id", &app.app_id, "--name", "load", "--platform", "tdx", "--compose-hash", &app.compose_hash]);
@@ -45,14 +55,16 @@ impl Load {
         await_all(cluster, "the app's env key", |status| {
             status["state"]["apps"] != 0 && status["state"]["env_keys"] == status["state"]["apps"]
         });
+        Workload::boot(cluster, "web", &app)
+    }
 
-        let (guest, runtime, is_stopped) = (Workload::boot(cluster, "web", &app), runtime(), Arc::<AtomicBool>::default());
-        let keys = check_values(&runtime.block_on(guest.keys(&cluster.kms_urls())));
-        let mut urls: Vec<String> = cluster.nodes().iter().map(Node::url).collect();
+    /// Starts `rate` releases a second. The clients take turns at `urls`, each of which is a list of nodes with commas.
+    pub fn of(guest: &Workload, urls: &[String], rate: u32) -> Self {
+        let (runtime, is_stopped) = (runtime(), Arc::<AtomicBool>::default());
+        let keys = check_values(&runtime.block_on(guest.keys(&urls[0])));
         let (second, start) = (Duration::from_secs(1), tokio::time::Instant::now());
-        let spawn = |number| {
-            urls.rotate_left(1);
-            let client = guest.client_with(&urls.join(","), Settings { discover_every: None, patience: FORMING, ..Settings::default() });
+        let spawn = |(number, urls): (u32, &String)| {
+            let client = guest.client_with(urls, Settings { discover_every: None, patience: FORMING, ..Settings::default() });
             let (app_id, keys, is_stopped) = (guest.app_id, keys.clone(), Arc::clone(&is_stopped));
             runtime.block_on(client.release(&app_id, &key_requests())).unwrap();
             runtime.spawn(async move {
@@ -69,7 +81,7 @@ impl Load {
                 samples
             })
         };
-        let clients = (0..rate / CLIENT_RATE).map(spawn).collect();
+        let clients = (0..rate / CLIENT_RATE).zip(urls.iter().cycle()).map(spawn).collect();
         Self { runtime, is_stopped, clients }
     }
 

@@ -229,6 +229,7 @@ impl Member {
             evidence: Arc::new(DeviceEvidence(device)),
             verify_node: node_verifier(cluster),
             silent: Arc::new(BTreeSet::new),
+            trust: Arc::new(OneLog),
             shares: shares.clone(),
             files: Arc::clone(&files) as Arc<dyn ShareFiles>,
             roots: &RootTag::ALL,
@@ -288,4 +289,15 @@ pub async fn holds(member: &Member, index: u16) {
 
 pub fn holds_nothing(member: &Member) -> bool {
     RootTag::ALL.into_iter().all(|root| member.shares.in_use_of(root).is_none())
+}
+
+/// All members share one log, so none can have a forged state.
+struct OneLog;
+
+impl ceremony::ShareTrust for OneLog {
+    fn allows(&self, _: &ceremony::Sharing) -> bool {
+        true
+    }
+
+    fn note_made(&self, _: Option<&ceremony::Sharing>, _: [u8; 32]) {}
 }

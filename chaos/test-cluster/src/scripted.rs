@@ -23,6 +23,7 @@ use dstack_protocol::binding::evidence_hash;
 use dstack_protocol::log::{Record, RecordKind, body_hash};
 use dstack_protocol::receipt::Receipt;
 use dstack_protocol::release::Out;
+use dstack_protocol::roster::RosterProof;
 use dstack_protocol::rpc::PATH_APP_KEY;
 use dstack_protocol::rpc::{
     BeaconAnswer, NodesAnswer, PATH_BEACON, PATH_NODES, PATH_RELEASE, PATH_ROOT_CA, REQUEST_ID_HEADER, ReleaseAnswer, ReleaseAsk,
@@ -358,7 +359,7 @@ async fn serve_nodes(Extension(cluster): Extension<Arc<Cluster>>, Extension(beha
     let n = u16::try_from(advertised.len()).unwrap();
     let mut genesis = genesis::document(n);
     genesis.seats.iter_mut().zip(advertised).for_each(|(grant, address)| grant.address = address);
-    let answer = NodesAnswer { genesis, own: Seat(1), seats: (1..=n).map(Seat).collect() };
+    let answer = NodesAnswer { genesis, proof: RosterProof::default(), own: Seat(1), seats: (1..=n).map(Seat).collect() };
     (StatusCode::OK, answer.encode())
 }
 

@@ -1,8 +1,10 @@
-//! The demo that the README describes, and what it shares with [`life`].
+//! The demo that the README describes, and what it shares with [`life`] and [`years`].
 //!
 //! Never: prints a key (it shows key check values), or leaves a process or a file behind.
 
 pub(crate) mod life;
+mod load;
+pub(crate) mod years;
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::Receiver;

@@ -267,7 +267,8 @@ fn host_asks(vsock: &std::path::Path, method: &str) -> String {
 fn host_call(vsock: &std::path::Path, method: &str) -> String {
     use std::io::{BufRead as _, BufReader, Read as _, Write as _};
     let mut stream = std::os::unix::net::UnixStream::connect(vsock).unwrap();
-    writeln!(stream, "CONNECT {HOST_PORT}").unwrap();
+    // In one write, because the backend hangs up on a part of the line.
+    stream.write_all(format!("CONNECT {HOST_PORT}\n").as_bytes()).unwrap();
     let mut reader = BufReader::new(stream.try_clone().unwrap());
     let mut line = String::new();
     reader.read_line(&mut line).unwrap();

@@ -22,6 +22,7 @@ use dstack_ledger::health::Attendance;
 use dstack_protocol::release::{Ask, Go};
 use dstack_protocol::rpc::{
     PATH_PEER_ASK, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_COSIGNED_HEAD, PATH_PEER_GO, PATH_PEER_HEAD, PATH_PEER_MONO,
+    PATH_PEER_RETIRE,
 };
 use dstack_protocol::{Generation, Refusal, RefusalCode, RootTag, Seat, Wire as _};
 use dstack_raft::Transport;
@@ -61,6 +62,8 @@ pub struct Actors<T: Transport> {
 impl<T: Transport> Actors<T> {
     pub fn new(member: &Arc<Member<T>>, parts: ActorParts) -> Self {
         let ActorParts { verifier, verify_node, tcb_warnings, authority, shares, share_files, read_leaf, releases_max, .. } = parts;
+        // The pool outlives a log, and the state of the next one may be forged.
+        RootTag::ALL.into_iter().for_each(|root| shares.retire(root));
         let rebuild = receipts::rebuild(Arc::clone(&member.log), read_leaf, parts.read_frontier);
         let Member { definition, node_key, log, peers, now, heads, receipt_cache, runtime, .. } = &**member;
         let (cluster_id, seat) = (*definition.cluster_id(), member.seat);
@@ -84,7 +87,7 @@ impl<T: Transport> Actors<T> {
             runtime: runtime.clone(),
         };
         let signing = Signing::new(signer, Arc::clone(&setups));
-        let (reachability, others) = (Arc::clone(&member.reachability), member.others.clone());
+        let (reachability, known) = (Arc::clone(&member.reachability), Arc::clone(&member.known));
         let ceremony = ceremony::Parts {
             cluster_id,
             seat,
@@ -92,7 +95,8 @@ impl<T: Transport> Actors<T> {
             log: Arc::clone(log),
             evidence: Arc::clone(&member.evidence),
             verify_node,
-            silent: Arc::new(move || others.iter().copied().filter(|seat| reachability.silent(*seat).is_some()).collect()),
+            silent: Arc::new(move || known.get().others(seat).into_iter().filter(|seat| reachability.silent(*seat).is_some()).collect()),
+            trust: Arc::clone(&member.share_trust) as _,
             shares,
             files: share_files,
             roots: &RootTag::ALL,
@@ -138,7 +142,10 @@ impl<T: Transport> Actors<T> {
     /// # Errors
     /// The refusal of the duty, the holder or the signer.
     pub async fn answer(&self, seat: Seat, node_key: &[u8; 32], path: &str, body: &[u8]) -> Result<Vec<u8>, Refusal> {
-        if matches!(path, PATH_PEER_HEAD | PATH_PEER_COSIGNED_HEAD | PATH_PEER_CHECKPOINT | PATH_PEER_CLOCK | PATH_PEER_MONO) {
+        if matches!(
+            path,
+            PATH_PEER_HEAD | PATH_PEER_COSIGNED_HEAD | PATH_PEER_CHECKPOINT | PATH_PEER_CLOCK | PATH_PEER_MONO | PATH_PEER_RETIRE
+        ) {
             return self.member.answer(path, body);
         }
         self.member.serving()?;

@@ -5,22 +5,26 @@
 //! the tree head of their latest checkpoint, and trusts its state once `n − majority + 1` of them report its own. At least one of these
 //! took part in every majority. Until then it serves nothing and signs no tree head, clock reading or vouch.
 //!
-//! Source: architecture.md §7 "Snapshots".
+//! The voters are those of the received state, which may be forged too. A share therefore needs more: see [`crate::share_trust`].
+//!
+//! Source: architecture.md §7 "Snapshots"; ADR 0055.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
 use dstack_actors::ports::read;
-use dstack_protocol::Wire as _;
 use dstack_protocol::command::Command;
 use dstack_protocol::log::Head;
 use dstack_protocol::rpc::PATH_PEER_CHECKPOINT;
 use dstack_protocol::state::State;
-use dstack_raft::Transport;
+use dstack_protocol::{Seat, Wire, wire_layout};
+use dstack_raft::{Transport, intersecting};
 use tracing::{error, info};
 
 use crate::member::Member;
+use crate::share_trust::Transcripts;
 
 const ASK_EVERY: Duration = Duration::from_millis(250);
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -61,56 +65,94 @@ fn of_this_state(checkpoints: Vec<Head>, received: Option<Head>) -> Vec<Head> {
     checkpoints.into_iter().filter(later).chain(received).collect()
 }
 
-/// Waits until enough other seats name this node's own head at a checkpoint.
+/// A seat's answer: the head of its latest checkpoint, and the sharings that it trusts its state with.
+pub(crate) struct Witness {
+    pub(crate) head: Head,
+    pub(crate) trusted: Transcripts,
+}
+
+wire_layout! {
+    Witness, max Head::BYTES_MAX + Transcripts::BYTES_MAX + 4;
+    head: lp(Head::BYTES_MAX),
+    trusted: lp(Transcripts::BYTES_MAX),
+}
+
+/// Asks the holders of a sharing for a confirmation whenever a share waits for one.
+pub(crate) async fn confirm_with_holders<T: Transport>(member: Arc<Member<T>>) {
+    let (trust, mut polls) = (&member.share_trust, 0);
+    let mut awaited = trust.awaited.subscribe();
+    while awaited.changed().await.is_ok() {
+        let sharing = awaited.borrow_and_update().clone();
+        if trust.is_trusted(&sharing) {
+            continue;
+        }
+        if let Err(error) = poll(&member, &sharing.holders, usize::from(sharing.t).max(2)).await {
+            error!(reason = format!("{error:#}"), "this node does not use its share");
+            tokio::time::sleep(PATIENCE).await;
+        }
+        if trust.is_trusted(&sharing) {
+            polls = 0;
+        } else {
+            pause(&member, &mut polls).await;
+        }
+    }
+}
+
+/// Waits until enough other voters name this node's own head at a checkpoint.
 ///
 /// # Errors
 /// They agree on another one: the received state must go.
 pub(crate) async fn confirm<T: Transport>(member: &Member<T>) -> anyhow::Result<()> {
-    let seats = member.others.len() + 1;
-    let need = seats - seats / 2;
-    let mut polls_with_seat = 0u32;
+    let mut polls = 0;
     loop {
-        let received = || member.raft.with_state(|machine| machine.received().copied()).ok().flatten();
-        let judged = received();
-        let own = of_this_state(member.heads.checkpoints(), judged);
-        let asked = member.others.iter().map(|seat| async move {
-            let answer = member.network.ask_host(*seat, PATH_PEER_CHECKPOINT, ASK_TIMEOUT).await?;
-            Some((answer.host, Head::decode(&answer.body).ok()?))
-        });
-        let latest: Latest = futures::future::join_all(asked).await.into_iter().flatten().collect();
-        match compare(&own, &latest, need) {
-            Verdict::Same => {
-                // A snapshot that arrived in the meantime was not compared, and any later one needs a cosigned tree head.
-                let still_judged = member.raft.between_snapshots(|| {
-                    let same = received() == judged;
-                    if same {
-                        member.confirmed.set();
-                    }
-                    same
-                });
-                if still_judged == Some(true) {
-                    info!(seats = latest.len(), "the others confirmed this node's state");
-                    return Ok(());
-                }
-            }
-            Verdict::Other(other) => {
-                error!(size = other.size, theirs = hex::encode(other.state_root), "received a forged state");
-                bail!(
-                    "the state that this node was sent is not the cluster's: {need} other seats signed another head at size {}",
-                    other.size
-                );
-            }
-            Verdict::Unknown => {}
+        let voters = member.known.get().voters();
+        // One liar could otherwise forge a state with two voters, and confirm it alone.
+        if poll(member, &voters, intersecting(voters.len()).max(2)).await? {
+            info!(seats = voters.len(), "the others confirmed this node's state");
+            return Ok(());
         }
-        // Peers keep only the heads of their current run and report them only to admitted nodes, so a new checkpoint may be needed.
-        let holds = |state: &State| state.seats.get(&member.seat).is_some_and(|row| row.node_key == member.node_key.public());
-        let holds = read(&*member.log, |state| !state.members.is_empty() && holds(state)).unwrap_or(false);
-        polls_with_seat = polls_with_seat.wrapping_add(holds.into());
-        if holds && polls_with_seat % POLLS_PER_CHECKPOINT == 2 {
-            let _proposed_or_again = member.log.propose(Command::Checkpoint, PATIENCE).await;
-        }
-        tokio::time::sleep(ASK_EVERY).await;
+        pause(member, &mut polls).await;
     }
+}
+
+/// Asks `seats` once and notes those that agree. If `need` of them do, the state is confirmed, and the result is true.
+async fn poll<T: Transport>(member: &Member<T>, seats: &BTreeSet<Seat>, need: usize) -> anyhow::Result<bool> {
+    let received = || member.raft.with_state(|machine| machine.received().copied()).ok().flatten();
+    let judged = received();
+    let own = of_this_state(member.heads.checkpoints(), judged);
+    let asked = seats.iter().filter(|seat| **seat != member.seat).map(|seat| async move {
+        let answer = member.network.ask_host(*seat, PATH_PEER_CHECKPOINT, ASK_TIMEOUT).await?;
+        Some((answer.host, (*seat, Witness::decode(&answer.body).ok()?)))
+    });
+    let answers: BTreeMap<_, _> = futures::future::join_all(asked).await.into_iter().flatten().collect();
+    let verdict = compare(&own, &answers.iter().map(|(host, (_, witness))| (*host, witness.head)).collect(), need);
+    if let Verdict::Other(other) = &verdict {
+        error!(size = other.size, theirs = hex::encode(other.state_root), "received a forged state");
+        bail!("the state that this node was sent is not the cluster's: {need} other seats signed another head at size {}", other.size);
+    }
+    // A snapshot that arrived in the meantime was not compared, and any later one needs a cosigned tree head.
+    let concluded = member.raft.between_snapshots(|| {
+        let counts = received() == judged && (verdict == Verdict::Same || member.confirmed.get());
+        if counts {
+            let agreeing = answers.values().filter(|(_, witness)| own.contains(&witness.head));
+            member.share_trust.note_witnesses(agreeing.map(|(seat, witness)| (*seat, witness.trusted)).collect());
+            member.confirmed.set();
+        }
+        counts
+    });
+    Ok(concluded == Some(true))
+}
+
+/// Peers keep only the heads of their current run, and report them only to admitted nodes and to those of new seats. So a new checkpoint may
+/// be needed.
+async fn pause<T: Transport>(member: &Member<T>, polls: &mut u32) {
+    let holds = |state: &State| state.seats.get(&member.seat).is_some_and(|row| row.node_key == member.node_key.public());
+    let is_heard = read(&*member.log, |state| !state.members.is_empty() && holds(state)) == Ok(true) || member.is_newcomer(member.seat);
+    *polls = polls.wrapping_add(is_heard.into());
+    if is_heard && *polls % POLLS_PER_CHECKPOINT == 2 {
+        let _proposed_or_again = member.log.propose(Command::Checkpoint, PATIENCE).await;
+    }
+    tokio::time::sleep(ASK_EVERY).await;
 }
 
 #[cfg(test)]

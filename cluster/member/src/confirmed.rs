@@ -1,26 +1,38 @@
-//! Flag that is set once a member trusts its state: it is the member's own, or other seats confirmed it.
+//! Flag that is set once a member trusts its state: other seats have confirmed it, or the position of the member's own records.
 
 use tokio::sync::watch;
 
 #[derive(Debug, Default)]
-pub(crate) struct Confirmed(watch::Sender<bool>);
+pub(crate) struct Confirmed {
+    has_records: bool,
+    is_set: watch::Sender<bool>,
+}
 
 impl Confirmed {
+    pub(crate) fn new(has_records: bool) -> Self {
+        Self { has_records, is_set: watch::Sender::default() }
+    }
+
     pub(crate) fn set(&self) {
-        self.0.send_replace(true);
+        self.is_set.send_replace(true);
     }
 
     #[cfg(test)]
     pub(crate) fn unset(&self) {
-        self.0.send_replace(false);
+        self.is_set.send_replace(false);
     }
 
     pub(crate) fn get(&self) -> bool {
-        *self.0.borrow()
+        *self.is_set.borrow()
+    }
+
+    /// Whether the state is one that the cluster has had, though perhaps an old one.
+    pub(crate) fn is_authentic(&self) -> bool {
+        self.has_records || self.get()
     }
 
     pub(crate) async fn wait(&self) {
         // This cannot fail while `self` holds the sender.
-        let _ = self.0.subscribe().wait_for(|confirmed| *confirmed).await;
+        let _ = self.is_set.subscribe().wait_for(|confirmed| *confirmed).await;
     }
 }

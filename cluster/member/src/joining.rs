@@ -1,11 +1,12 @@
 //! Joining a cluster: the steps between the start of a node and its first vote.
 //!
 //! The node checks its claim to the seat, has its position confirmed (`dstack_raft::Confirmation`), records that durably, and only then
-//! votes or helps to form the cluster. Source: architecture.md §7 "Rollback of a disk", ADR 0014.
+//! votes or helps to form the cluster. Source: architecture.md §7 "Rollback of a disk", ADR 0014, ADR 0056.
 
 use std::collections::BTreeSet;
 
 use anyhow::Context as _;
+use dstack_actors::ports::read;
 use dstack_ledger::ClusterDefinition;
 use dstack_protocol::Seat;
 use dstack_raft::{Abstention, Confirmation, MembersError, Transport};
@@ -19,7 +20,7 @@ use crate::observer::Raft;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FirstRun(pub bool);
 
-/// Lets the member vote: at once if it has its own records, else after the other seats confirmed its position. Helps to form a new cluster.
+/// Lets the member vote and serve once the other seats have confirmed its position. Helps to form a new cluster.
 ///
 /// `unconfirmed` is `None` if the store holds confirmed records. `record_confirmed` must note durably that this node takes part; it is called
 /// before the first vote.
@@ -32,20 +33,25 @@ pub async fn join<T: Transport>(
     record_confirmed: impl FnOnce() -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let (raft, definition) = (&member.raft, &*member.definition);
-    let (others, claimant, log) = (&member.others, &member.claimant, &*member.log);
+    let (claimant, log, electorate) = (&member.claimant, &*member.log, || member.known.get().electorate());
     let Some(FirstRun(first_run)) = unconfirmed else {
-        member.confirmed.set();
         claimant.check(log)?;
-        return initialize(raft, definition).await;
+        return member.confirm_records(initialize(raft, definition)).await;
     };
     let confirmed = async {
         // The caller watches for a fork or a stopped Raft separately.
-        let Ok(confirmation) = raft.confirm(others, first_run).await else { return Ok(None) };
+        let Ok(mut confirmation) = raft.confirm(electorate, first_run).await else { return Ok(None) };
         // Where no log exists yet nobody can have made one up.
         if confirmation.forming {
             member.confirmed.set();
         } else {
             confirmation::confirm(member).await?;
+            member.refresh_known();
+        }
+        // The first reports were counted among the voters that they named themselves, or among founders that may have become a minority.
+        if !confirmation.forming && read(log, |state| !state.governance.rosters.is_empty()) == Ok(true) {
+            let Ok(again) = raft.confirm_again(electorate).await else { return Ok(None) };
+            confirmation = again;
         }
         Ok(Some(confirmation))
     };
@@ -69,7 +75,7 @@ pub async fn join<T: Transport>(
 async fn initialize<T: Transport>(raft: &Raft<T>, definition: &ClusterDefinition) -> anyhow::Result<()> {
     let seats: BTreeSet<Seat> = definition.genesis().seats.iter().map(|grant| grant.seat).collect();
     match raft.initialize(&seats).await {
-        Ok(()) | Err(MembersError::AlreadyFormed) => Ok(()),
+        Ok(()) | Err(MembersError::AlreadyFormed | MembersError::NotAmong) => Ok(()),
         Err(error) => Err(error).context("forming the cluster"),
     }
 }

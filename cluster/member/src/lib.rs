@@ -13,6 +13,7 @@ mod actors;
 mod confirmation;
 mod confirmed;
 pub mod joining;
+pub mod known_seats;
 pub mod latency;
 pub mod leaving;
 mod member;
@@ -22,7 +23,9 @@ mod peer_requests;
 pub mod ports;
 mod raft_log;
 mod receipts;
+pub mod restart;
 pub mod seat_claim;
+mod share_trust;
 pub mod tasks;
 pub mod tree_heads;
 

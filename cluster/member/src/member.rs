@@ -2,10 +2,12 @@
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use dstack_actors::ports::{Evidence, Log, Now, Peers, read};
 use dstack_actors::receipt_cache::ReceiptCache;
+use dstack_ledger::commands::governance::check_roster;
 use dstack_ledger::{ClusterDefinition, KmsMachine, view};
 use dstack_policy::governance as quorum;
 use dstack_protocol::governance::Entry;
@@ -16,14 +18,21 @@ use dstack_threshold::node_key::NodeKey;
 use tokio::runtime::Handle;
 
 use crate::confirmed::Confirmed;
+use crate::known_seats::{Applied, KnownSeats, ROSTER_FILE};
 use crate::observer::{Effects, LateHeads, Observer, Raft};
 use crate::ports::{Files, Network, NodeVerifier};
 use crate::raft_log::RaftLog;
+use crate::restart::Wait;
 use crate::seat_claim::{Claim, Claimant};
+use crate::share_trust::TrustedSharings;
 use crate::tasks::beacons::Beacons;
 use crate::tasks::reachability::Reachability;
+use crate::tasks::reconfiguration::Absences;
 use crate::tasks::timelocks::Timelocks;
 use crate::tree_heads::{Signatory, TreeHeads};
+
+/// Silence of the leader after which a node doubts that it knows the seats.
+const OUT_OF_TOUCH: Duration = Duration::from_secs(5);
 
 /// The identity, the settings and the ports of a member.
 pub struct Parts<T> {
@@ -33,9 +42,11 @@ pub struct Parts<T> {
     pub raft: RaftConfig,
     /// Raft entries since the last snapshot after which a leader proposes a checkpoint.
     pub checkpoint_every_entries: u64,
-    /// Whether the store holds this node's own record of votes. Without it the member abstains until [`crate::joining::join`] succeeds.
-    /// A store that was rolled back is not detected (architecture.md §7).
-    pub votes: bool,
+    /// Whether the store holds records of this node that were confirmed once. They may be those of an older disk, so the member abstains
+    /// until [`crate::joining::join`] succeeds in either case.
+    pub has_records: bool,
+    /// Shared with the verifier and the connections.
+    pub known: Arc<KnownSeats>,
     /// Whether shares and records survive a restart.
     pub seals: bool,
     /// Whether the operator accepts, at this start, that a new node key invalidates the share of this seat.
@@ -72,8 +83,10 @@ pub struct Member<T: Transport> {
     pub heads: Arc<TreeHeads>,
     pub reachability: Arc<Reachability<T>>,
     pub claimant: Claimant,
-    /// All seats but this one.
-    pub(crate) others: Vec<Seat>,
+    pub known: Arc<KnownSeats>,
+    pub(crate) wait: Wait,
+    pub(crate) share_trust: Arc<TrustedSharings>,
+    pub(crate) absences: Absences,
     pub(crate) verifier: Arc<dyn NodeVerifier>,
     pub(crate) files: Arc<dyn Files>,
     pub(crate) confirmed: Arc<Confirmed>,
@@ -86,13 +99,16 @@ impl<T: Transport> Member<T> {
     /// Rebuilds the state from the store and starts Raft. No duty runs before [`crate::tasks::spawn`].
     ///
     /// # Errors
-    /// The genesis document lacks the seat, or Raft cannot start on the store.
+    /// Raft cannot start on the store.
     pub async fn start(parts: Parts<T>) -> anyhow::Result<(Arc<Self>, Effects)> {
         let Parts { definition, seat, node_key, files, network, evidence, verifier, now, runtime, checkpoint_every_entries, .. } = parts;
         let cluster_id = *definition.cluster_id();
-        let grants = || definition.seats().iter();
-        let own = grants().find(|grant| grant.seat == seat).with_context(|| format!("the genesis document has no seat {seat}"))?;
-        let others: Vec<Seat> = grants().map(|grant| grant.seat).filter(|other| *other != seat).collect();
+        let known = parts.known;
+        if let Some(Err(code)) = files.read(ROSTER_FILE).map(|bytes| known.learn(&bytes)) {
+            tracing::warn!(%code, path = %files.location().join(ROSTER_FILE).display(), "the stored roster is ignored");
+        }
+        let of_raft = Arc::clone(&known);
+        let share_trust = Arc::new(TrustedSharings::load(Arc::clone(parts.writer.store()))?);
 
         let receipt_cache = Arc::new(ReceiptCache::default());
         let late_heads = Arc::default();
@@ -110,19 +126,19 @@ impl<T: Transport> Member<T> {
             observer: Arc::new(observer),
             transport: parts.transport,
             now: Arc::clone(&now),
-            votes: parts.votes,
+            votes: false,
             vouched: snapshot_check(Arc::clone(&late_heads)),
-            voters: Some(grants().map(|grant| grant.seat).collect()),
+            electorate: Some(Arc::new(move || of_raft.get().electorate())),
         };
         let raft = RaftHandle::start(raft).await.context("raft")?;
-        let reachability = Reachability::new(own.address.clone(), others.clone(), Arc::clone(&network), raft.clone());
+        let reachability = Reachability::new(Arc::clone(&known), Arc::clone(&network), raft.clone());
         let log: Arc<dyn Log> = Arc::new(RaftLog::new(raft.clone(), applied, Arc::clone(&reachability), runtime.clone()));
         let peers: Arc<dyn Peers> = network.clone();
 
-        let confirmed = Arc::new(Confirmed::default());
+        let confirmed = Arc::new(Confirmed::new(parts.has_records));
         let signatory = Signatory { cluster_id, seat, node_key: Arc::clone(&node_key) };
         let heads =
-            TreeHeads::new(signatory, Arc::clone(&log), Arc::clone(&peers), others.clone(), Arc::clone(&files), Arc::clone(&confirmed));
+            TreeHeads::new(signatory, Arc::clone(&log), Arc::clone(&peers), Arc::clone(&known), Arc::clone(&files), Arc::clone(&confirmed));
         late_heads.get_or_init(|| Arc::downgrade(&heads));
         heads.load();
         let beacons = Arc::new(Beacons {
@@ -131,7 +147,6 @@ impl<T: Transport> Member<T> {
             node_key: Arc::clone(&node_key),
             log: Arc::clone(&log),
             peers: Arc::clone(&peers),
-            others: others.clone(),
             now: Arc::clone(&now),
             clock_reference: Mutex::default(),
         });
@@ -141,7 +156,6 @@ impl<T: Transport> Member<T> {
             node_key: Arc::clone(&node_key),
             log: Arc::clone(&log),
             peers: Arc::clone(&peers),
-            others: others.clone(),
             began: Mutex::default(),
         });
         let claimant = Claimant {
@@ -168,7 +182,10 @@ impl<T: Transport> Member<T> {
             heads,
             reachability,
             claimant,
-            others,
+            known,
+            wait: Wait::new(parts.has_records)?,
+            share_trust,
+            absences: Absences::default(),
             verifier,
             files,
             confirmed,
@@ -176,23 +193,33 @@ impl<T: Transport> Member<T> {
             timelocks,
             checkpoint_every_entries,
         };
+        member.refresh_known();
         Ok((Arc::new(member), effects))
     }
 
     /// Checks that this node may serve requests that depend on the log.
     ///
     /// # Errors
-    /// [`RefusalCode::Fork`], [`RefusalCode::NodeRevoked`], or [`RefusalCode::NotReady`] while its state is unconfirmed.
+    /// [`RefusalCode::Fork`], [`RefusalCode::NodeRevoked`], [`RefusalCode::NoVacancy`] once it is retired, or [`RefusalCode::NotReady`]
+    /// while its state is unconfirmed.
     pub fn serving(&self) -> Result<(), Refusal> {
         if let Some(fork) = self.heads.watch_fork().borrow().clone() {
             return Err(Refusal::new(RefusalCode::Fork, "one log", fork));
         }
-        let is_revoked = read(&*self.log, |state| {
+        let seen = read(&*self.log, |state| {
             let own = state.seats.get(&self.seat).filter(|row| row.node_key == self.node_key.public());
-            own.is_some_and(|row| !view::node_in_force(state, row.index))
+            (own.is_some_and(|row| !view::node_in_force(state, row.index)), state.seating.retired.contains_key(&self.seat))
         });
-        if is_revoked.unwrap_or(false) {
+        let (is_revoked, is_retired) = seen.unwrap_or_default();
+        if is_revoked {
             return Err(Refusal::new(RefusalCode::NodeRevoked, "a node in force", "operators revoked this one"));
+        }
+        if is_retired {
+            return Err(Refusal::new(RefusalCode::NoVacancy, "a node with a seat", format!("seat {} is retired", self.seat)));
+        }
+        if let Some(waiting) = self.waiting() {
+            let expected = "records that the other nodes confirmed since this node started";
+            return Err(Refusal::new(RefusalCode::NotReady, expected, waiting.waits_for).retry_after(500));
         }
         if self.confirmed() {
             return Ok(());
@@ -201,9 +228,20 @@ impl<T: Transport> Member<T> {
         Err(Refusal::new(RefusalCode::NotReady, expected, "not yet").retry_after(500))
     }
 
+    pub(crate) fn follows_leader(&self) -> bool {
+        self.raft.leader().is_some() && self.raft.leader_silence() < OUT_OF_TOUCH
+    }
+
+    /// Brings the known seats up to the applied state.
+    pub(crate) fn refresh_known(&self) {
+        let (configuration, follows) = (self.raft.configuration().0, self.follows_leader());
+        self.known.follow(read(&*self.log, |state| Applied::of(state, &configuration, self.confirmed.is_authentic(), follows)).ok());
+    }
+
     /// Whether this node can become a holder without an operator's help.
     pub(crate) fn may_get_share(&self) -> bool {
-        let is_shut_out = read(&*self.log, |state| matches!(self.claimant.claim(state), Claim::Earlier | Claim::ShareAtStake));
+        let is_shut_out =
+            read(&*self.log, |state| matches!(self.claimant.claim(state), Claim::Earlier | Claim::ShareAtStake | Claim::Closed));
         is_shut_out != Ok(true) && self.serving().err().is_none_or(|refusal| refusal.code == RefusalCode::NotReady)
     }
 
@@ -225,8 +263,9 @@ impl<T: Transport> Member<T> {
     pub fn check_entry(&self, entry: &Entry) -> Result<(), Refusal> {
         let verdict = read(&*self.log, |state| {
             let clocks = view::clock_keys(state);
-            quorum::check(&state.governance, entry, view::governance(state, self.definition.cluster_id(), &clocks, entry))
-        })?;
+            let context = view::governance(state, self.definition.cluster_id(), &clocks, entry);
+            check_roster(state, entry).map(|()| quorum::check(&state.governance, entry, context))
+        })??;
         verdict.map_err(|code| match (code, entry) {
             (RefusalCode::BadApproval, Entry::Propose { approvals, .. } | Entry::Approve { approvals, .. }) => {
                 let keys: Vec<String> = approvals.iter().map(|approval| hex::encode(approval.operator)).collect();

@@ -2,14 +2,20 @@
 //!
 //! Never: authenticates a peer. The caller verifies its evidence and its node key, and asks [`Member::is_admitted`].
 
+use std::sync::atomic::Ordering;
+
 use dstack_actors::ports::read;
-use dstack_ledger::view;
+use dstack_ledger::{seating, view};
 use dstack_protocol::log::SignedTreeHead;
-use dstack_protocol::rpc::{ClockAsk, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_COSIGNED_HEAD, PATH_PEER_HEAD, PATH_PEER_MONO};
-use dstack_protocol::state::SeatRow;
+use dstack_protocol::roster::Retirement;
+use dstack_protocol::rpc::{
+    ClockAsk, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_COSIGNED_HEAD, PATH_PEER_HEAD, PATH_PEER_MONO, PATH_PEER_RETIRE,
+};
+use dstack_protocol::state::{SeatRow, State};
 use dstack_protocol::{Refusal, RefusalCode, Seat, Wire as _};
 use dstack_raft::{RpcKind, Transport};
 
+use crate::confirmation::Witness;
 use crate::member::Member;
 use crate::seat_claim::Claim;
 use crate::tasks::reachability::Answer;
@@ -26,22 +32,36 @@ impl<T: Transport> Member<T> {
         known.unwrap_or(true)
     }
 
+    /// As [`Self::is_admitted`], for a request to `path`. The node of a new seat must have its state confirmed before it is admitted, so it
+    /// may ask for tree heads, which are public.
+    pub fn may_ask(&self, path: &str, seat: Seat, node_key: &[u8; 32]) -> bool {
+        self.is_admitted(seat, node_key) || (matches!(path, PATH_PEER_CHECKPOINT | PATH_PEER_COSIGNED_HEAD) && self.is_newcomer(seat))
+    }
+
+    pub(crate) fn is_newcomer(&self, seat: Seat) -> bool {
+        read(&*self.log, |state| seating::is_newcomer(state, seat)) == Ok(true)
+    }
+
     /// As [`Self::is_admitted`], for a Raft RPC. A node that missed the admission of its leader can learn of it only from that leader, so it
     /// also takes the log from an unknown key that a majority follows. While nobody leads, such a key may also stand for a seat that is not
     /// revoked, because its log may be the only one that can win (ADR 0041).
     pub fn is_admitted_to(&self, kind: RpcKind, seat: Seat, node_key: &[u8; 32]) -> bool {
-        if self.is_admitted(seat, node_key) {
+        if self.is_admitted(seat, node_key) || (kind == RpcKind::ReadIndex && self.is_newcomer(seat)) {
             return true;
         }
-        if read(&*self.log, |state| matches!(Claim::of(state, seat, node_key), Claim::Held | Claim::Earlier)) != Ok(false) {
+        let is_former = |state: &State| {
+            state.seating.retired.contains_key(&seat) || matches!(Claim::of(state, seat, node_key), Claim::Held | Claim::Earlier)
+        };
+        if read(&*self.log, is_former) != Ok(false) {
             return false;
         }
-        let is_in_force = read(&*self.log, |state| state.seats.get(&seat).is_some_and(|row| view::node_in_force(state, row.index)));
+        // A seat that is not filled here may have been filled since. The caller has checked that the operators list it.
+        let is_in_force = read(&*self.log, |state| state.seats.get(&seat).is_none_or(|row| view::node_in_force(state, row.index)));
         (matches!(kind, RpcKind::Append | RpcKind::Snapshot) && self.reachability.is_followed(seat, node_key))
             || (is_in_force == Ok(true) && self.reachability.may_fill_vacancy(kind, seat, node_key))
     }
 
-    /// Answers an admitted peer's request about tree heads, checkpoints, clocks or timelocks.
+    /// Answers an admitted peer's request about tree heads, checkpoints, clocks, timelocks or retirements.
     ///
     /// # Errors
     /// [`RefusalCode::Malformed`] for another path or a wrong body; else the refusal of the duty.
@@ -54,7 +74,8 @@ impl<T: Transport> Member<T> {
                 let missing = || Refusal::new(RefusalCode::NoCert, format!("a certificate of size {size}"), "none here");
                 Ok(self.heads.cosigned_at(size).ok_or_else(missing)?.encode())
             }
-            PATH_PEER_CHECKPOINT => Ok(self.heads.checkpoint()?.encode()),
+            PATH_PEER_CHECKPOINT => Ok(Witness { head: self.heads.checkpoint()?, trusted: self.share_trust.own() }.encode()),
+            PATH_PEER_RETIRE => Ok(self.sign_retirement(&Retirement::decode(body)?)?.encode()),
             PATH_PEER_CLOCK => {
                 self.serving()?;
                 Ok(self.beacons.reading(ClockAsk::decode(body)?)?.encode(self.definition.cluster_id()))
@@ -67,13 +88,20 @@ impl<T: Transport> Member<T> {
         }
     }
 
-    /// Answers a reachability probe of seat `from`, admitted or not, by dialling the address that the genesis document gives it.
+    /// Answers any listed peer's request for the signed records of the roster.
+    pub fn answer_roster(&self) -> Vec<u8> {
+        self.known.get().directory().proof().encode()
+    }
+
+    /// Answers a reachability probe of seat `from`, admitted or not, by dialling the address that the operators gave it.
     pub async fn answer_probe(&self, from: Seat, has_share: impl FnOnce() -> bool) -> Vec<u8> {
         let reached = self.reachability.dial_back(from).await;
         let holds = self.serving().is_ok() && has_share();
         let leader = self.raft.status().leadership.leader.unwrap_or(Seat(0));
         let leader_key = read(&*self.log, |state| state.seats.get(&leader).map(|row| row.node_key)).ok().flatten().unwrap_or_default();
         let awaits_share = !holds && self.may_get_share();
-        Answer { reached, holds, awaits_share, leader, leader_key, suspect: self.reachability.suspected().unwrap_or(Seat(0)) }.encode()
+        let (suspect, requests) =
+            (self.reachability.suspected().unwrap_or(Seat(0)), self.reachability.own_requests.load(Ordering::Relaxed));
+        Answer { reached, holds, awaits_share, leader, leader_key, suspect, requests }.encode()
     }
 }

@@ -1,6 +1,7 @@
 //! Implementation of [`Log`] over Raft, with Raft's errors as refusals.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use dstack_actors::ports::{Later, Log};
@@ -60,6 +61,9 @@ fn of_propose(error: ProposeError) -> Refusal {
 
 impl<T: Transport> Log for RaftLog<T> {
     fn propose(&self, command: Command, patience: Duration) -> Later<Result<CommandAnswer, Refusal>> {
+        if let Command::Intents(batch) = &command {
+            self.reachability.own_requests.fetch_add(batch.intents.len() as u64, Ordering::Relaxed);
+        }
         let raft = self.raft.clone();
         // On the node's own runtime, so that connections do not live on an actor's thread.
         let (halt, reachability) = (raft.watch_halt(), Arc::clone(&self.reachability));

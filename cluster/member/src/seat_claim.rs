@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::bail;
 use dstack_actors::ports::{Log, read};
+use dstack_ledger::seating;
 use dstack_protocol::Seat;
 use dstack_protocol::state::State;
 use tracing::warn;
@@ -30,11 +31,13 @@ pub enum Claim {
     ShareAtStake,
     /// The key had the seat, and the log gave it to another one since: no key is admitted twice.
     Earlier,
+    /// The seat is a spare, is not listed, or was retired.
+    Closed,
 }
 
 impl Claim {
     pub fn of(state: &State, seat: Seat, key: &[u8; 32]) -> Self {
-        let Some(row) = state.seats.get(&seat) else { return Self::Open };
+        let Some(row) = state.seats.get(&seat) else { return if seating::may_admit(state, seat) { Self::Open } else { Self::Closed } };
         if row.node_key == *key {
             return Self::Held;
         }
@@ -109,7 +112,7 @@ impl Claimant {
                  the true folder in place of this one, which holds nothing but this try, and start again. Only if that folder is lost for good, start once \
                  with --accept-share-loss: the node then joins with a new key, and gets a new share if t other holders run"
             ),
-            Claim::Held | Claim::Open | Claim::Earlier => return Ok(()),
+            Claim::Held | Claim::Open | Claim::Earlier | Claim::Closed => return Ok(()),
         }
         self.accepted.store(true, Ordering::Relaxed);
         Ok(())

@@ -19,6 +19,7 @@ use tokio::sync::watch;
 use tracing::{error, info, warn};
 
 use crate::confirmed::Confirmed;
+use crate::known_seats::KnownSeats;
 use crate::ports::Files;
 
 /// Cosigned and own tree heads kept in memory.
@@ -49,7 +50,7 @@ pub struct TreeHeads {
     node_key: Arc<NodeKey>,
     log: Arc<dyn Log>,
     peers: Arc<dyn Peers>,
-    others: Vec<Seat>,
+    known: Arc<KnownSeats>,
     files: Arc<dyn Files>,
     confirmed: Arc<Confirmed>,
     book: Mutex<Book>,
@@ -113,13 +114,13 @@ impl TreeHeads {
         signatory: Signatory,
         log: Arc<dyn Log>,
         peers: Arc<dyn Peers>,
-        others: Vec<Seat>,
+        known: Arc<KnownSeats>,
         files: Arc<dyn Files>,
         confirmed: Arc<Confirmed>,
     ) -> Arc<Self> {
         let Signatory { cluster_id, seat, node_key } = signatory;
         let (fork, _) = watch::channel(None);
-        Arc::new(Self { cluster_id, seat, node_key, log, peers, others, files, confirmed, book: Mutex::default(), fork })
+        Arc::new(Self { cluster_id, seat, node_key, log, peers, known, files, confirmed, book: Mutex::default(), fork })
     }
 
     /// Set once, when this node saw two histories that cannot both be true.
@@ -141,7 +142,7 @@ impl TreeHeads {
             self.accept(&ahead);
         }
         if let Some(signed) = signed {
-            futures::future::join_all(self.others.iter().map(|seat| self.push(*seat, signed))).await;
+            futures::future::join_all(self.others().iter().map(|seat| self.push(*seat, signed))).await;
         }
     }
 
@@ -304,7 +305,7 @@ impl TreeHeads {
     pub async fn attribute(&self) -> bool {
         let sizes: Vec<u64> = self.book().own.keys().rev().copied().take(ATTRIBUTED_MAX).collect();
         for size in sizes {
-            for seat in &self.others {
+            for seat in &self.others() {
                 let answer = self.peers.post(*seat, PATH_PEER_COSIGNED_HEAD, size.to_be_bytes().to_vec(), PUSH_TIMEOUT).await;
                 if let Ok(bytes) = answer
                     && let Ok(cosigned) = CosignedTreeHead::decode(&bytes)
@@ -358,14 +359,15 @@ impl TreeHeads {
     /// # Errors
     /// A text for operators: no cosigned tree head was found, or none verifies.
     pub async fn vouch_for(&self, received: &KmsMachine) -> Result<(), String> {
-        if !self.confirmed.get() {
+        if !self.confirmed.is_authentic() {
             return Ok(());
         }
         let (Some(head), Some(state)) = (received.received(), received.state()) else { return Err("a snapshot of nothing".to_owned()) };
         let signers = state.members.get(&head.members_version).map(|members| members.signers.clone()).unwrap_or_default();
         let signers = SignerSet::new(head.members_version, state.genesis.f, signers).map_err(|error| error.to_string())?;
+        let others = self.others();
         let asked =
-            self.others.iter().map(|seat| self.peers.post(*seat, PATH_PEER_COSIGNED_HEAD, head.size.to_be_bytes().to_vec(), PUSH_TIMEOUT));
+            others.iter().map(|seat| self.peers.post(*seat, PATH_PEER_COSIGNED_HEAD, head.size.to_be_bytes().to_vec(), PUSH_TIMEOUT));
         let mut found: Vec<CosignedTreeHead> =
             futures::future::join_all(asked).await.into_iter().flatten().filter_map(|b| CosignedTreeHead::decode(&b).ok()).collect();
         found.extend(self.cosigned_at(head.size));
@@ -440,9 +442,13 @@ impl TreeHeads {
         };
         let mut fetches = Vec::new();
         for size in missing {
-            fetches.extend(self.others.iter().map(|seat| fetch(size, *seat)));
+            fetches.extend(self.others().iter().map(|seat| fetch(size, *seat)));
         }
         futures::future::join_all(fetches).await;
+    }
+
+    fn others(&self) -> Vec<Seat> {
+        self.known.get().others(self.seat)
     }
 
     fn wanted(&self) -> Vec<u64> {

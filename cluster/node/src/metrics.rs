@@ -7,7 +7,12 @@ use dstack_runtime::telemetry::Catalogue;
 pub(crate) const METRICS: &[(&str, &str, &str, &str)] = &[
     ("kms_node_refused_total", "counter", "code", "Requests refused, by code."),
     ("kms_node_threshold_margin", "gauge", "", "Holders reachable now beyond the threshold; below 0 nothing is released."),
-    ("kms_node_alarm", "gauge", "alarm", "1 while the alarm is raised: NO_MARGIN, OLD_SHARES_KEPT, REFRESH_OVERDUE or BACKUP_UNPROVED."),
+    (
+        "kms_node_alarm",
+        "gauge",
+        "alarm",
+        "1 while the alarm is raised: NO_MARGIN, OLD_SHARES_KEPT, REFRESH_OVERDUE, BACKUP_UNPROVED or JOIN_STALLED.",
+    ),
     ("kms_node_epoch_age_seconds", "gauge", "", "Log time since the shares were last replaced."),
     ("kms_node_share_epoch", "gauge", "", "Epoch of the share in use; 0 without one."),
     (
@@ -61,6 +66,7 @@ pub(crate) const METRICS: &[(&str, &str, &str, &str)] = &[
         "form",
         "Time until the dstack listener's certificate (attested or plain) or its evidence ends; 0 without one. Alarm below 600.",
     ),
+    ("kms_node_spare", "gauge", "", "1 while this node is a spare, which serves nothing."),
     ("kms_node_ready", "gauge", "", "1 when this node serves releases."),
 ];
 

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use crate::{
     guard::{Abstention, Contradiction, Refused},
     status::Voting,
-    types::LeaderId,
+    types::{LeaderId, LogId},
     vote_recovery::RecordState,
 };
 
@@ -33,10 +33,14 @@ const ANNOUNCEMENT: Duration = Duration::from_millis(300);
 #[derive(Debug)]
 pub(crate) struct Gate {
     closed: AtomicBool,
-    /// Whether this process began without its own records.
+    /// Whether this process needed a confirmation before its first vote.
     began_closed: bool,
     /// Whether this node never took part, so that no quorum ever included it.
     first_run: AtomicBool,
+    /// Whether this process began with its own records, which may be old.
+    restarted: AtomicBool,
+    /// The log that such a node may have had, until its own is as long. It elects no shorter one.
+    floor: Mutex<Option<LogId>>,
     terms_to: AtomicU64,
     until_index: AtomicU64,
     /// The leader that is known to have a majority.
@@ -61,6 +65,8 @@ impl Gate {
             closed: AtomicBool::new(closed),
             began_closed: closed,
             first_run: AtomicBool::new(false),
+            restarted: AtomicBool::new(false),
+            floor: Mutex::default(),
             terms_to: AtomicU64::new(0),
             until_index: AtomicU64::new(0),
             backed: Mutex::default(),
@@ -92,6 +98,24 @@ impl Gate {
         self.first_run.store(true, Ordering::SeqCst);
     }
 
+    /// Records that this node has its own records.
+    pub(crate) fn note_restarted(&self) {
+        self.restarted.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn set_floor(&self, floor: Option<LogId>) {
+        *locked(&self.floor) = floor;
+    }
+
+    pub(crate) fn floor(&self) -> Option<LogId> {
+        *locked(&self.floor)
+    }
+
+    /// Whether the stored vote is certainly this node's last.
+    pub(crate) fn trusts_stored_vote(&self) -> bool {
+        !self.began_closed
+    }
+
     /// Whether this node may have taken part before and lost its records. An empty disk looks like a first run, so that counts only once the
     /// peers have confirmed it.
     pub(crate) fn lost_its_state(&self) -> bool {
@@ -101,8 +125,10 @@ impl Gate {
     /// Completeness of this node's records once it has applied `applied`.
     pub(crate) fn record_state(&self, applied: u64) -> RecordState {
         match self.voting(applied) {
+            Voting::Votes if self.floor().is_some() => RecordState::Behind,
             Voting::Votes => RecordState::Confirmed,
             _ if self.first_run.load(Ordering::SeqCst) => RecordState::FirstRun,
+            _ if self.restarted.load(Ordering::SeqCst) => RecordState::Restarted,
             _ => RecordState::Unconfirmed,
         }
     }

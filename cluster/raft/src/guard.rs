@@ -11,7 +11,7 @@ use dstack_protocol::Seat;
 use crate::{
     rpc::{AppendRequest, AppendResponse, RpcFormatError, TransferRequest, VoteRequest},
     transport::RpcKind,
-    types::{LeaderId, LogId, Membership, Payload, SnapshotMeta, Vote, node_id, seat_of},
+    types::{LeaderId, LogId, Membership, Payload, SnapshotMeta, Vote, node_id},
 };
 
 /// Reason for refusing a peer's RPC, which then has no effect. The peer is at fault unless a variant states otherwise.
@@ -59,7 +59,7 @@ pub enum Refused {
         /// Voters that follow it or voted for it, itself included.
         behind: usize,
     },
-    /// A Raft configuration whose voters hold no admitted seat in this node's applied state, or that leaves out fixed voters.
+    /// A Raft configuration whose voters are not the signers of a recent members version in this node's applied state.
     #[error("configuration with other voters than the cluster has; they differ in {seats:?}")]
     Voters { seats: Vec<u64> },
     /// The snapshot, or a chunk of it, is not acceptable.
@@ -257,43 +257,41 @@ pub(crate) fn commit_within(request: &AppendRequest) -> Commit {
     }
 }
 
-/// Seats that may be voters. These are the fixed voters, if the cluster has them. Otherwise they are the admitted seats of the applied
-/// state and the current voters, so that a seat revoked during a membership change does not block that change.
+/// The sets of voters that a configuration may have: those that the applied state allows, from the committed one on. Any other would let a
+/// leader go on with a few accomplices.
 pub(crate) struct Eligible {
-    /// The voters of every configuration.
-    pub(crate) fixed: Option<BTreeSet<Seat>>,
-    /// `None` before genesis: nothing is known yet.
-    pub(crate) seats: Option<BTreeSet<Seat>>,
-    /// Voters of the configuration in force.
-    pub(crate) in_force: BTreeSet<u64>,
+    /// Oldest first; `None` if the machine does not restrict them.
+    sets: Option<Vec<BTreeSet<u64>>>,
 }
 
 impl Eligible {
-    /// Voters of `membership` that may not vote, or that it lacks.
-    pub(crate) fn ineligible(&self, membership: &Membership) -> Vec<u64> {
-        if let Some(fixed) = &self.fixed {
-            // A configuration without the others would let one leader go on alone.
-            let fixed: BTreeSet<u64> = fixed.iter().copied().map(node_id).collect();
-            return match membership.get_joint_config().as_slice() {
-                [voters] => voters.symmetric_difference(&fixed).copied().collect(),
-                _ => fixed.into_iter().collect(),
-            };
-        }
-        let Some(seats) = &self.seats else { return Vec::new() };
-        let seated = |voter: u64| seat_of(voter).is_some_and(|seat| seats.contains(&seat));
-        membership.voter_ids().filter(|voter| !seated(*voter) && !self.in_force.contains(voter)).collect()
+    pub(crate) fn new(sets: Option<Vec<BTreeSet<Seat>>>, committed: &Membership) -> Self {
+        let from_committed = |sets: Vec<BTreeSet<Seat>>| {
+            let sets: Vec<BTreeSet<u64>> = sets.into_iter().map(|set| set.into_iter().map(node_id).collect()).collect();
+            let first = sets.iter().position(|set| committed.get_joint_config().first() == Some(set)).unwrap_or(0);
+            sets.into_iter().skip(first).collect()
+        };
+        Self { sets: sets.map(from_committed) }
     }
 
-    /// Index in `request` of the first configuration with ineligible voters, and those voters.
-    pub(crate) fn first_bad_membership(&self, request: &AppendRequest) -> Option<(usize, Vec<u64>)> {
-        request.entries.iter().enumerate().find_map(|(at, entry)| match &entry.payload {
-            Payload::Membership(membership) => {
-                let ineligible = self.ineligible(membership);
-                (!ineligible.is_empty()).then_some((at, ineligible))
-            }
-            Payload::Blank | Payload::Normal(_) => None,
-        })
+    /// The seats in which an unacceptable set of `membership` differs from the newest acceptable one.
+    pub(crate) fn ineligible(&self, membership: &Membership) -> Vec<u64> {
+        let Some((sets, newest)) = self.sets.as_ref().and_then(|sets| Some((sets, sets.last()?))) else { return Vec::new() };
+        let given = membership.get_joint_config();
+        match given.iter().find(|set| !sets.contains(set)) {
+            Some(set) => set.symmetric_difference(newest).copied().collect(),
+            None if given.is_empty() => newest.iter().copied().collect(),
+            None => Vec::new(),
+        }
     }
+}
+
+/// The configurations among the entries of `request`, with their positions there.
+pub(crate) fn configurations(request: &AppendRequest) -> impl Iterator<Item = (usize, LogId, &Membership)> {
+    request.entries.iter().enumerate().filter_map(|(at, entry)| match &entry.payload {
+        Payload::Membership(membership) => Some((at, entry.log_id, membership)),
+        Payload::Blank | Payload::Normal(_) => None,
+    })
 }
 
 /// The first position at which `request` contradicts what is applied here. `known`: our log ids, as far as they are still kept.
@@ -430,19 +428,15 @@ mod tests {
     }
 
     #[test]
-    fn refuses_voters_without_a_seat_unless_they_vote_already() {
-        let voters = |set: &[u64]| Membership::new_with_defaults(vec![set.iter().copied().collect()], []);
-        let mut eligible = Eligible { fixed: None, seats: None, in_force: BTreeSet::from([1, 2, 9]) };
-        assert_eq!(eligible.ineligible(&voters(&[1, 2, 7])), Vec::<u64>::new());
-        eligible.seats = Some(BTreeSet::from([Seat(1), Seat(2), Seat(3)]));
-        assert_eq!(eligible.ineligible(&voters(&[1, 2, 3, 9])), Vec::<u64>::new());
-        assert_eq!(eligible.ineligible(&voters(&[1, 7, 70_000])), [7, 70_000]);
-        // Where the voters are fixed, none may be missing either.
-        eligible.fixed = Some([1, 2, 3].map(Seat).into());
-        assert_eq!(eligible.ineligible(&voters(&[1, 2, 3])), Vec::<u64>::new());
-        assert_eq!(eligible.ineligible(&voters(&[2])), [1, 3]);
-        assert_eq!(eligible.ineligible(&Membership::new_with_defaults(vec![], [])), [1, 2, 3]);
-        let joint = Membership::new_with_defaults(vec![[1, 2, 3].into(), [2].into()], []);
-        assert_eq!(eligible.ineligible(&joint), [1, 2, 3]);
+    fn a_configuration_follows_the_members_versions_and_never_goes_back() {
+        let of = |sets: &[&[u64]]| Membership::new_with_defaults(sets.iter().map(|set| set.iter().copied().collect()).collect(), []);
+        let versions = || Some([3, 4, 5].map(|count| (1..=count).map(Seat).collect()).to_vec());
+        assert_eq!(Eligible::new(None, &of(&[])).ineligible(&of(&[&[1, 7]])), [0; 0]);
+        let eligible = Eligible::new(versions(), &of(&[&[1, 2, 3]]));
+        assert_eq!(eligible.ineligible(&of(&[&[1, 2, 3], &[1, 2, 3, 4, 5]])), [0; 0]);
+        assert_eq!(eligible.ineligible(&of(&[&[1, 2, 3, 4, 70_000]])), [5, 70_000]);
+        assert_eq!(eligible.ineligible(&of(&[&[1, 2, 3], &[2]])), [1, 3, 4, 5]);
+        assert_eq!(eligible.ineligible(&of(&[])), [1, 2, 3, 4, 5]);
+        assert_eq!(Eligible::new(versions(), &of(&[&[1, 2, 3, 4]])).ineligible(&of(&[&[1, 2, 3]])), [4, 5]);
     }
 }

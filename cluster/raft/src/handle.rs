@@ -5,13 +5,13 @@
 //! Source: architecture.md §7; ADR 0002, pitfalls 8, 11 and 12.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io,
     sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
-use dstack_ledger::Machine;
+use dstack_ledger::{Machine, reconfiguration::Configuration};
 use dstack_protocol::{Seat, limits::COMMAND_BYTES_MAX};
 use dstack_ratls::Now;
 use dstack_storage::LogWriter;
@@ -37,14 +37,16 @@ use crate::{
     network::Network,
     peers::RATE_LIMITED,
     rpc,
-    server::{Server, SnapshotCheck},
+    server::{KnownElectorate, Server, SnapshotCheck},
     status::{self, Halt, Leadership, RaftStatus},
     term_limits::TermLimits,
     transport::{RpcKind, Transport, TransportError},
-    types::{LogId, TypeConfig, node_id, seat_of},
+    types::{LogId, Membership, TypeConfig, node_id, seat_of},
 };
 
 mod positions;
+
+pub use positions::Restart;
 
 /// First and longest pause between retries while there is no leader.
 const RETRY_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(200));
@@ -63,13 +65,13 @@ pub struct Parts<M: Machine, O, T> {
     pub transport: Arc<T>,
     /// The wall clock, which only bounds the terms that peers may name.
     pub now: Now,
-    /// Whether this node votes from the start. A node that lost its log and votes must not, until the others confirmed its position:
-    /// see [`RaftHandle::confirm`] and [`RaftHandle::vote_again`].
+    /// Whether this node votes from the start, which is safe only on a disk that nobody can roll back. Otherwise see
+    /// [`RaftHandle::confirm_records`], or [`RaftHandle::confirm`] for a node without records.
     pub votes: bool,
     /// Checks, before a received snapshot is installed, that signers known to this node cosigned its tree head.
     pub vouched: SnapshotCheck<M>,
-    /// The voters, if they are fixed. No leader can then introduce a configuration with others.
-    pub voters: Option<BTreeSet<Seat>>,
+    /// The seats that must stand behind a leader while this node cannot rely on its own configuration; `None` follows any.
+    pub electorate: Option<KnownElectorate>,
 }
 
 /// A command that was committed and applied.
@@ -124,9 +126,9 @@ fn wire_ms(patience: Duration) -> u32 {
 impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     /// Rebuilds the state from snapshot and log, then starts Raft. After an error the node must not continue.
     pub async fn start(parts: Parts<M, O, T>) -> Result<Self, StartError> {
-        let Parts { seat, config, writer, machine, sink, observer, transport, now, votes, vouched, voters } = parts;
+        let Parts { seat, config, writer, machine, sink, observer, transport, now, votes, vouched, electorate } = parts;
         let election_max = Duration::from_millis(config.election_max_ms);
-        let leader_support = Arc::new(LeaderSupport::new(&transport, election_max));
+        let leader_support = Arc::new(LeaderSupport::new(seat, &transport, election_max));
         let unusable = |detail: String| StartError::Store { detail };
         let config = Arc::new(config.checked()?);
         let state = Arc::new(State::new(machine));
@@ -159,7 +161,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
             tokio::spawn(monitor::store_checkpoints(raft.clone(), state.watch_checkpoint())),
         ];
         let (incoming, appending) = Default::default();
-        let server = Server { seat, raft, state, gate, disk, incoming, appending, term_limits, leader_support, vouched, voters };
+        let server = Server { seat, raft, state, gate, disk, incoming, appending, term_limits, leader_support, vouched, electorate };
         Ok(Self { shared: Arc::new(Shared { server, transport, leadership, halt, tasks: Mutex::new(tasks) }) })
     }
 
@@ -387,6 +389,9 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     /// [`MembersError::AlreadyFormed`] is harmless.
     pub async fn initialize(&self, seats: &BTreeSet<Seat>) -> Result<(), MembersError> {
         let members: BTreeSet<u64> = seats.iter().copied().map(node_id).collect();
+        if !self.configuration().0.voters.is_empty() {
+            return Err(MembersError::AlreadyFormed);
+        }
         self.check_admitted(&members)?;
         match self.raft().initialize(members).await {
             Ok(()) => Ok(()),
@@ -402,8 +407,36 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         self.change(change, patience).await
     }
 
-    /// Makes `seats` the voters. Those who are new must be learners already and admitted seats; voters left out leave the cluster.
-    /// Leader only.
+    /// Stops sending the log to a learner. Leader only.
+    pub async fn remove_learner(&self, seat: Seat, patience: Duration) -> Result<(), MembersError> {
+        self.change(ChangeMembers::RemoveNodes([node_id(seat)].into()), patience).await
+    }
+
+    /// The newest configuration in this node's log, and whether it is committed.
+    pub fn configuration(&self) -> (Configuration, bool) {
+        let metrics = self.raft().metrics();
+        let metrics = metrics.borrow_watched();
+        let membership = metrics.membership_config.membership();
+        let voters = membership.get_joint_config().iter().map(|set| set.iter().copied().filter_map(seat_of).collect()).collect();
+        let is_committed = metrics.membership_config.log_id() == metrics.committed_membership_config.log_id();
+        (Configuration { voters, learners: membership.learner_ids().filter_map(seat_of).collect() }, is_committed)
+    }
+
+    /// The number of entries that each member lacks, if it has acknowledged any to this leader. Empty on a follower.
+    pub fn lags(&self) -> BTreeMap<Seat, u64> {
+        let metrics = self.raft().metrics();
+        let metrics = metrics.borrow_watched();
+        let lag = |(id, matched): (&u64, &Option<LogId>)| Some((seat_of(*id)?, metrics.last_log_index?.saturating_sub((*matched)?.index)));
+        metrics.replication.iter().flatten().filter_map(lag).collect()
+    }
+
+    /// Keeps this node from standing for election, for good. It still votes, and still receives the log.
+    pub fn stand_no_more(&self) {
+        self.raft().runtime_config().elect(false);
+    }
+
+    /// Makes `seats` the voters, or completes the joint configuration that leads to them. They must be a set that the machine allows, and
+    /// new ones must be learners; voters left out leave the cluster. Leader only.
     pub async fn change_voters(&self, seats: &BTreeSet<Seat>, patience: Duration) -> Result<(), MembersError> {
         let voters: BTreeSet<u64> = seats.iter().copied().map(node_id).collect();
         self.check_admitted(&voters)?;
@@ -411,10 +444,8 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     }
 
     fn check_admitted(&self, voters: &BTreeSet<u64>) -> Result<(), MembersError> {
-        let seats = self.with_state(Machine::seats)?;
-        let Some(seats) = seats else { return Ok(()) };
-        let ineligible = |voter: &u64| seat_of(*voter).is_none_or(|seat| !seats.contains(&seat));
-        let ineligible: Vec<u64> = voters.iter().copied().filter(ineligible).collect();
+        let membership = Membership::new_with_defaults(vec![voters.clone()], []);
+        let ineligible = self.shared.server.eligible().map_err(stopped)?.ineligible(&membership);
         if ineligible.is_empty() { Ok(()) } else { Err(MembersError::NotAdmitted { seats: ineligible }) }
     }
 

@@ -19,7 +19,7 @@ use crate::{
     guard, rpc,
     transport::{RpcKind, Transport},
     types::{LeaderId, Membership, node_id, seat_of},
-    vote_recovery::{Position, RecordState},
+    vote_recovery::{Electorate, Position, RecordState, intersecting},
 };
 
 /// Time limit for one voter's response.
@@ -28,29 +28,32 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Requests the position of one seat; `None` if it does not respond.
 type Ask = Box<dyn Fn(Seat) -> BoxFuture<'static, Option<Position>> + Send + Sync>;
 
-/// Support that a leader needs before this node follows it.
+/// Support that a leader needs before this node follows it. Either of the two fields suffices.
 #[derive(Debug, Clone)]
-pub(crate) enum RequiredSupport {
-    /// A majority of the voters in force; of each set of them while the configuration changes.
-    MajorityOf(Membership),
-    /// `n − majority + 1` of these voters. Applies to a node that lost its state, whose own vote does not count (architecture.md §7).
-    OthersOf(BTreeSet<u64>),
+pub(crate) struct RequiredSupport {
+    /// A majority of the voters in force, of each set of them while the configuration changes; for a node that trusts its log.
+    pub(crate) configuration: Option<Membership>,
+    /// For a node that does not trust its log, `n − majority + 1` of these: its own vote does not count (architecture.md §7). For one that
+    /// may have missed a change of the voters, a majority.
+    pub(crate) electorate: Option<Electorate>,
 }
 
 impl RequiredSupport {
-    /// Whether the voters in `behind` suffice.
-    pub(crate) fn are_met_by(&self, behind: &BTreeSet<u64>) -> bool {
-        match self {
-            Self::MajorityOf(membership) => guard::is_majority(membership, behind),
-            Self::OthersOf(voters) => voters.intersection(behind).count() >= voters.len() - voters.len() / 2,
-        }
+    /// Whether the seats in `behind` suffice. `reported`: the most voters that any node reported, once all were asked.
+    pub(crate) fn is_met_by(&self, behind: &BTreeSet<u64>, reported: Option<usize>) -> bool {
+        let of_electorate = |electorate: &Electorate| {
+            // Members may be listed long before they vote. A cluster has at least three.
+            let voters = reported.filter(|_| !electorate.is_fixed).map_or(electorate.members.len(), |voters| voters.max(3));
+            let needed = if self.configuration.is_some() { voters / 2 + 1 } else { intersecting(voters) };
+            electorate.seats.iter().filter(|seat| behind.contains(&node_id(**seat))).count() >= needed
+        };
+        self.configuration.as_ref().is_some_and(|membership| guard::is_majority(membership, behind))
+            || self.electorate.as_ref().is_some_and(of_electorate)
     }
 
     fn voters(&self) -> BTreeSet<u64> {
-        match self {
-            Self::MajorityOf(membership) => membership.voter_ids().collect(),
-            Self::OthersOf(voters) => voters.clone(),
-        }
+        let listed = self.electorate.iter().flat_map(|electorate| electorate.seats.iter().copied().map(node_id));
+        self.configuration.iter().flat_map(Membership::voter_ids).chain(listed).collect()
     }
 }
 
@@ -67,12 +70,12 @@ pub(crate) struct LeaderSupport {
 
 impl LeaderSupport {
     /// `election_max`: longest silence after which a follower becomes a candidate.
-    pub(crate) fn new<T: Transport>(transport: &Arc<T>, election_max: Duration) -> Self {
+    pub(crate) fn new<T: Transport>(own: Seat, transport: &Arc<T>, election_max: Duration) -> Self {
         let transport = Arc::clone(transport);
         let ask: Ask = Box::new(move |seat| {
             let transport = Arc::clone(&transport);
             Box::pin(async move {
-                let body = rpc::encode(&()).ok()?;
+                let body = rpc::encode(&()).ok().filter(|_| seat != own)?;
                 let call = transport.call(seat, RpcKind::Position, body, POLL_TIMEOUT);
                 let bytes = tokio::time::timeout(POLL_TIMEOUT, call).await.ok()?.ok()?;
                 rpc::decode::<Position>(&bytes).ok()
@@ -81,25 +84,27 @@ impl LeaderSupport {
         Self { ask, asking: tokio::sync::Mutex::default(), refused: Mutex::default(), patience: 2 * election_max }
     }
 
-    /// Adds to `behind` the voters that follow `leader` or voted for it, until they suffice or all were polled. Only nodes that lost none
-    /// of their votes count. Adds none while another poll is running.
-    pub(crate) async fn ask(&self, leader: LeaderId, mut behind: BTreeSet<u64>, needed: &RequiredSupport) -> BTreeSet<u64> {
-        let Ok(_one_at_a_time) = self.asking.try_lock() else { return behind };
+    /// Adds to `behind` the voters that follow `leader` or voted for it, until they suffice or all were polled. Only nodes that vote count.
+    /// The error is their number if they do not suffice, which is also the outcome while another poll is running.
+    pub(crate) async fn ask(&self, leader: LeaderId, mut behind: BTreeSet<u64>, needed: &RequiredSupport) -> Result<(), usize> {
+        let Ok(_one_at_a_time) = self.asking.try_lock() else { return Err(behind.len()) };
         let others = needed.voters().into_iter().filter(|voter| !behind.contains(voter)).filter_map(seat_of);
         let mut answers: FuturesUnordered<_> =
             others.map(|seat| futures::future::join(std::future::ready(seat), (self.ask)(seat))).collect();
+        let mut reported = None;
         while let Some((seat, answer)) = answers.next().await {
-            if let Some(position) = answer
-                && position.record_state == RecordState::Confirmed
-                && position.followed == (leader.term, leader.node_id)
-            {
+            let votes = |position: &Position| matches!(position.record_state, RecordState::Confirmed | RecordState::Behind);
+            let Some(position) = answer.filter(votes) else { continue };
+            reported = reported.max(position.voters.iter().map(BTreeSet::len).max());
+            // A learner may be cut off together with a former leader.
+            if position.followed == (leader.term, leader.node_id) && position.voters.iter().any(|voters| voters.contains(&seat.0)) {
                 behind.insert(node_id(seat));
-                if needed.are_met_by(&behind) {
-                    break;
+                if needed.is_met_by(&behind, None) {
+                    return Ok(());
                 }
             }
         }
-        behind
+        if needed.is_met_by(&behind, reported) { Ok(()) } else { Err(behind.len()) }
     }
 
     /// Whether `leader` has been refused for so long that those who voted for it must have stopped.

@@ -36,7 +36,7 @@ use crate::{
     term_limits::TermLimits,
     transport::RpcKind,
     types::{LeaderId, LogId, TypeConfig, Vote, node_id},
-    vote_recovery::Position,
+    vote_recovery::{Electorate, Position},
 };
 
 /// Longest time a forwarded proposal or read may wait here, whatever the peer asks for.
@@ -55,12 +55,14 @@ pub(crate) struct Server<M: Machine, O: AppliedObserver<M>> {
     pub(crate) term_limits: Arc<TermLimits>,
     pub(crate) leader_support: Arc<LeaderSupport>,
     pub(crate) vouched: SnapshotCheck<M>,
-    /// The voters of every configuration, where they never change.
-    pub(crate) voters: Option<BTreeSet<Seat>>,
+    pub(crate) electorate: Option<KnownElectorate>,
 }
 
 /// Check that a snapshot's tree head is cosigned, before the snapshot replaces the state. Its argument is the restored machine.
 pub type SnapshotCheck<M> = Arc<dyn Fn(M) -> futures::future::BoxFuture<'static, Result<(), String>> + Send + Sync>;
+
+/// Source of what a node knows of the voters apart from its log.
+pub type KnownElectorate = Arc<dyn Fn() -> Electorate + Send + Sync>;
 
 fn higher_vote(vote: Vote) -> Result<Vec<u8>, Refused> {
     let wire = AppendResponseWire::try_from(&AppendResponse::HigherVote(vote)).map_err(rpc::RpcFormatError::from)?;
@@ -85,6 +87,8 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
             metrics::rpc_refused(kind, refused.code());
             match refused {
                 Refused::Contradicted(contradiction) => error!(peer_id = %peer, %contradiction, "leader contradicts an applied entry"),
+                // The node logs once what it waits for.
+                Refused::Unelected { .. } if !self.gate.is_open() => {}
                 Refused::Abstaining { .. } | Refused::Stopped { .. } | Refused::CutOff { .. } | Refused::Censors { .. } => {}
                 _ => warn!(peer_id = %peer, rpc = %kind, reason = %refused, "raft rpc refused"),
             }
@@ -109,7 +113,10 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
             RpcKind::TransferLeader => self.transfer(peer, bytes).await,
             RpcKind::Propose => self.propose(bytes).await,
             RpcKind::ReadIndex => self.read_index(bytes).await,
-            RpcKind::Position => self.position(bytes),
+            RpcKind::Position => {
+                rpc::decode::<()>(bytes)?;
+                Ok(rpc::encode(&self.own_position().await?)?)
+            }
         }
     }
 
@@ -127,9 +134,29 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
 
     /// The eligible voters according to this node's applied state (architecture.md §7, Seats).
     pub(crate) fn eligible(&self) -> Result<Eligible, Refused> {
-        let seats = self.state.read().map_err(|broken| Refused::Stopped { detail: broken.to_string() })?.seats();
-        let in_force = self.raft.metrics().borrow_watched().membership_config.voter_ids().collect();
-        Ok(Eligible { fixed: self.voters.clone(), seats, in_force })
+        let sets = self.state.read().map_err(|broken| Refused::Stopped { detail: broken.to_string() })?.voter_sets();
+        Ok(self.eligible_among(sets))
+    }
+
+    fn eligible_among(&self, sets: Option<Vec<BTreeSet<Seat>>>) -> Eligible {
+        Eligible::new(sets, self.raft.metrics().borrow_watched().committed_membership_config.membership())
+    }
+
+    /// Position in `request` of the first new configuration with ineligible voters, and those voters.
+    fn first_bad_configuration(
+        &self,
+        request: &rpc::AppendRequest,
+        known: &BTreeMap<u64, LogId>,
+    ) -> Result<Option<(usize, Vec<u64>)>, Refused> {
+        // An entry that is sent again was checked against the state of its time.
+        let is_new = |log_id: &LogId| known.get(&log_id.index) != Some(log_id) && Some(*log_id) > self.state.applied();
+        for (at, _, membership) in guard::configurations(request).filter(|(_, log_id, _)| is_new(log_id)) {
+            let seats = self.eligible()?.ineligible(membership);
+            if !seats.is_empty() {
+                return Ok(Some((at, seats)));
+            }
+        }
+        Ok(None)
     }
 
     async fn append(&self, peer: Seat, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
@@ -161,7 +188,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         guard::check_no_rewrite(&request, *matched, &known)?;
 
         // Entries before a configuration that cannot be accepted yet still count: they may admit its voters.
-        let bad = self.eligible()?.first_bad_membership(&request);
+        let bad = self.first_bad_configuration(&request, &known)?;
         if let Some((at, _)) = &bad {
             request.entries.truncate(*at);
         }
@@ -181,7 +208,8 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         };
         let response = self.raft.append_entries(request).await.map_err(stopped_raft)?;
         let response = match bad {
-            Some((_, seats)) if kept_none => return Err(Refused::Voters { seats }),
+            // An append that does not connect gets its conflict, or the leader would never send the entries before it.
+            Some((_, seats)) if kept_none && connects => return Err(Refused::Voters { seats }),
             Some(_) if response == AppendResponse::Success => AppendResponse::PartialSuccess(kept),
             _ => response,
         };
@@ -203,17 +231,19 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
     async fn check_backed(&self, vote: &Vote) -> Result<Option<Vote>, Refused> {
         let leader = vote.leader_id;
         let ours = self.our_vote();
-        if self.gate.is_backed(&leader) || (ours.committed && ours.leader_id == leader) {
+        if self.gate.is_backed(&leader) || (self.gate.trusts_stored_vote() && ours.committed && ours.leader_id == leader) {
             return Ok(None);
         }
         let trusts_its_state = self.applied_index() > 0 && self.gate.is_open();
-        let needed = match &self.voters {
-            _ if trusts_its_state => {
-                RequiredSupport::MajorityOf(self.raft.metrics().borrow_watched().membership_config.membership().clone())
+        let needed = match self.electorate.as_ref().map(|electorate| electorate()) {
+            electorate if trusts_its_state => {
+                let configuration = self.raft.metrics().borrow_watched().membership_config.membership().clone();
+                let is_changing = |electorate: &Electorate| !electorate.members.iter().copied().map(node_id).eq(configuration.voter_ids());
+                RequiredSupport { electorate: electorate.filter(is_changing), configuration: Some(configuration) }
             }
-            // This node has no configuration yet, but the voters are fixed and can be polled. Otherwise a malicious member could capture
-            // this node and hold two votes against every leader.
-            Some(voters) if self.gate.lost_its_state() => RequiredSupport::OthersOf(voters.iter().copied().map(node_id).collect()),
+            // This node's configuration is missing or may be old, but the listed seats can be polled. Otherwise a malicious member could
+            // capture this node and hold two votes against every leader.
+            Some(electorate) if self.gate.lost_its_state() => RequiredSupport { configuration: None, electorate: Some(electorate) },
             // The cluster is being formed.
             _ => return Ok(None),
         };
@@ -222,23 +252,17 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         if self.gate.has_granted(&leader) {
             behind.insert(node_id(self.seat));
         }
-        if !needed.are_met_by(&behind) {
+        if !needed.is_met_by(&behind, None) {
             let voted = behind.len() > 1;
-            let (leader_support, gate, asked) = (Arc::clone(&self.leader_support), Arc::clone(&self.gate), needed.clone());
+            let (leader_support, gate) = (Arc::clone(&self.leader_support), Arc::clone(&self.gate));
             // A separate task finishes the poll if the leader times out first. Its next append then finds the result.
-            let asking = tokio::spawn(async move {
-                let behind = leader_support.ask(leader, behind, &asked).await;
-                if asked.are_met_by(&behind) {
-                    gate.note_backed(leader);
-                }
-                behind
-            });
-            let behind = asking.await.unwrap_or_default();
-            if !needed.are_met_by(&behind) {
+            let asking =
+                tokio::spawn(async move { leader_support.ask(leader, behind, &needed).await.inspect(|()| gate.note_backed(leader)) });
+            if let Err(behind) = asking.await.unwrap_or(Err(0)) {
                 let term = leader.term.saturating_add(1);
                 let stand_again = trusts_its_state && !voted && self.leader_support.is_overdue(leader);
                 let vote = Vote { leader_id: LeaderId { term, node_id: node_id(self.seat) }, committed: false };
-                let refused = Refused::Unelected { leader: leader.node_id, term: leader.term, behind: behind.len() };
+                let refused = Refused::Unelected { leader: leader.node_id, term: leader.term, behind };
                 return if stand_again { Ok(Some(vote)) } else { Err(refused) };
             }
         }
@@ -252,7 +276,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         self.check_sender(kind, &request.vote, peer)?;
         guard::check_vote_request(kind, &request)?;
         let term = request.vote.leader_id.term;
-        if !self.gate.allows(term, self.applied_index()) {
+        if !self.gate.allows(term, self.applied_index()) || request.last_log_id < self.gate.floor() {
             return Err(Refused::Abstaining { term });
         }
         let candidate = request.vote.leader_id;
@@ -347,7 +371,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         });
         let refused = |detail: String| Refused::Snapshot { detail };
         let restored = checked.await.map_err(|panicked| refused(panicked.to_string()))?.map_err(refused)?;
-        let (at_checkpoint, seats) = (restored.at_checkpoint(), restored.seats());
+        let (at_checkpoint, sets) = (restored.at_checkpoint(), restored.voter_sets());
         let last = meta.last_log_id.map(|last| EntryId { term: last.leader_id.term, leader: last.leader_id.node_id, index: last.index });
         if restored.entry().is_some_and(|entry| Some(entry) != last) {
             return Err(refused("its state was not taken at the log position that the leader names".to_owned()));
@@ -357,8 +381,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         }
         // A snapshot cannot authenticate itself: signers that this node already knows must have cosigned its tree head.
         (self.vouched)(restored).await.map_err(refused)?;
-        let eligible = Eligible { seats, ..self.eligible()? };
-        let seats = eligible.ineligible(meta.last_membership.membership());
+        let seats = self.eligible_among(sets).ineligible(meta.last_membership.membership());
         if seats.is_empty() { Ok(()) } else { Err(Refused::Voters { seats }) }
     }
 
@@ -375,7 +398,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
             return Ok(rpc::encode(&TransferResponseWire::Accepted)?);
         }
         let term = request.from_leader().leader_id.term.saturating_add(1);
-        if !self.gate.allows(term, self.applied_index()) {
+        if !self.gate.allows(term, self.applied_index()) || self.gate.floor().is_some() {
             return Err(Refused::Abstaining { term });
         }
         let answer = self.raft.handle_transfer_leader(request).await.map_err(|fatal| stopped(&fatal))?;
@@ -409,23 +432,30 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         Ok(rpc::encode(&wire)?)
     }
 
-    /// Reports the highest term seen and the last index (architecture.md §7). Has no side effect.
-    fn position(&self, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
-        rpc::decode::<()>(bytes)?;
-        let (term, last_index) = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            (metrics.vote.leader_id.term.max(metrics.current_term), metrics.last_log_index)
-        };
-        let Vote { leader_id: followed, committed } = self.our_vote();
+    pub(crate) async fn last_log_id(&self) -> Result<Option<LogId>, Refused> {
+        // openraft logs an error for each request after its stop.
+        self.raft.metrics().borrow_watched().running_state.as_ref().map_err(stopped)?;
+        self.raft.with_raft_state(|state| state.log_ids.last().copied()).await.map_err(|fatal| stopped(&fatal))
+    }
+
+    /// The highest term seen, the last entry and the newest configuration (architecture.md §7).
+    pub(crate) async fn own_position(&self) -> Result<Position, Refused> {
+        // Read first: a node that is confirmed meanwhile must not report the position from before as confirmed.
+        let record_state = self.gate.record_state(self.applied_index());
+        let last = self.last_log_id().await?;
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let Vote { leader_id: followed, committed } = metrics.vote;
         let supports = committed || self.gate.has_granted(&followed);
-        let position = Position {
-            record_state: self.gate.record_state(self.applied_index()),
-            highest_term: term.max(self.gate.terms_to()),
-            last_index,
+        let seats = |voters: &BTreeSet<u64>| voters.iter().filter_map(|voter| u16::try_from(*voter).ok()).collect();
+        Ok(Position {
+            record_state,
+            highest_term: followed.term.max(metrics.current_term).max(self.gate.terms_to()),
+            last_index: last.map(|last| last.index),
             followed: (followed.term, if supports { followed.node_id } else { 0 }),
-        };
-        Ok(rpc::encode(&position)?)
+            last_leader: last.map_or((0, 0), |last| (last.leader_id.term, last.leader_id.node_id)),
+            voters: metrics.membership_config.membership().get_joint_config().iter().map(seats).collect(),
+        })
     }
 
     async fn read_index(&self, bytes: &[u8]) -> Result<Vec<u8>, Refused> {

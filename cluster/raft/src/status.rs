@@ -23,7 +23,7 @@ pub struct Leadership {
 /// Whether a node votes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Voting {
-    /// The node lost its votes and is polling its peers for a safe position.
+    /// The node has started and is polling its peers for a safe position.
     AwaitingConfirmation,
     /// The peers confirmed a safe position, which the node has not reached yet.
     CatchingUp {

@@ -1,21 +1,32 @@
-//! Recovery of a safe term and log index after a node lost its persisted vote.
+//! Recovery of a safe term and log position at a start.
 //!
-//! A node that lost its vote could vote twice in one term, and a node that lost its log could elect a leader that lacks entries which the
-//! node once acknowledged. It therefore neither votes nor stands for election until it knows the highest term in which it may have voted
-//! and has those entries again. Reports from `n − majority + 1` confirmed nodes suffice, because they intersect every majority that
-//! included this node.
+//! A node that lost its vote could vote twice in one term, and a node that lost entries could elect a leader that lacks what the node once
+//! acknowledged. A node cannot tell its newest disk from an older one, so this holds for every start. It therefore neither votes nor stands
+//! for election until it knows the highest term in which it may have voted, and the longest log that it may have had.
 //!
-//! Source: architecture.md §7, "Rollback of a disk"; threshold.md §6 (without its record key a node starts empty).
+//! | situation | reports needed, of `n` voters |
+//! | --- | --- |
+//! | the cluster runs | `n − majority + 1` confirmed nodes; they intersect every majority that included this node |
+//! | after a full stop | `n − majority + 2`, this node's included; one of them may come from an old or an empty disk |
+//! | operators consent | `n − majority + 1` with records, this node's included |
+//!
+//! Source: architecture.md §7, "Rollback of a disk"; ADR 0014, ADR 0056.
 
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use dstack_protocol::Seat;
 use serde::{Deserialize, Serialize};
 
-use crate::guard::Abstention;
+use crate::{
+    guard::Abstention,
+    types::{LeaderId, LogId},
+};
 
 /// Interval between polls of the other nodes.
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(300);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(150);
 /// Time limit for one node's response.
 pub(crate) const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -26,6 +37,31 @@ pub(crate) const CLAIM_PATIENCE: Duration = Duration::from_secs(5);
 /// No two honest nodes differ by more, in term or index: terms are bounded by the Unix time in milliseconds.
 const PLAUSIBLE_GAP: u64 = 1 << 44;
 
+/// What a node knows of the voters apart from its log, which may be old or empty.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Electorate {
+    /// The seats that may be voters, this node's included.
+    pub seats: BTreeSet<Seat>,
+    /// The voters once all changes that operators approved are made.
+    pub members: BTreeSet<Seat>,
+    /// Whether no change is known, so that `members` are the voters.
+    pub is_fixed: bool,
+}
+
+impl Electorate {
+    /// The voters of a cluster that never changed them.
+    pub fn fixed(seats: impl IntoIterator<Item = Seat>) -> Self {
+        let seats: BTreeSet<Seat> = seats.into_iter().collect();
+        Self { members: seats.clone(), seats, is_fixed: true }
+    }
+}
+
+/// The number of nodes that intersect every majority of `voters`: `n − majority + 1`.
+#[must_use]
+pub fn intersecting(voters: usize) -> usize {
+    voters.div_ceil(2)
+}
+
 /// Completeness of a node's records, which determines whether its reported position counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RecordState {
@@ -33,12 +69,19 @@ pub(crate) enum RecordState {
     Unconfirmed,
     /// The node never took part in a cluster, so no quorum ever included it.
     FirstRun,
-    /// The node has everything that it ever acknowledged.
+    /// The node accounts for everything that it ever acknowledged.
     Confirmed,
+    /// The node has started on its own records, which may be those of an older disk.
+    Restarted,
+    /// The restarted node votes, but its log is still shorter than one that it may have had. That log may be lost with its node, so it is
+    /// not passed on: each node draws its conclusion from logs that exist.
+    Behind,
 }
 
+const WITH_RECORDS: [RecordState; 3] = [RecordState::Confirmed, RecordState::Restarted, RecordState::Behind];
+
 /// A node's report of its term and log position.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
     pub(crate) record_state: RecordState,
     /// Highest term in which it voted, or knows that it may have.
@@ -47,6 +90,10 @@ pub(crate) struct Position {
     pub(crate) last_index: Option<u64>,
     /// Term and seat of the leader that it follows or the candidate that it voted for last. The seat is 0 if it only heard of the term.
     pub(crate) followed: (u64, u64),
+    /// Term and seat of the leader that wrote the entry at `last_index`.
+    pub(crate) last_leader: (u64, u64),
+    /// The sets of voters of its newest configuration.
+    pub(crate) voters: Vec<BTreeSet<u16>>,
 }
 
 impl Position {
@@ -58,9 +105,18 @@ impl Position {
     fn empty(&self) -> bool {
         self.last_index.is_none_or(|index| index == 0)
     }
+
+    pub(crate) fn last(&self) -> Option<LogId> {
+        let (term, node_id) = self.last_leader;
+        self.last_index.map(|index| LogId::new(LeaderId { term, node_id }, index))
+    }
+
+    fn voter_sets(&self) -> impl Iterator<Item = BTreeSet<Seat>> {
+        self.voters.iter().map(|voters| voters.iter().copied().map(Seat).collect())
+    }
 }
 
-/// Conclusion drawn from the reports of the other nodes.
+/// Conclusion drawn from the reports of the other nodes, for a node without records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Confirmation {
     /// Term and index up to which this node must not vote.
@@ -71,22 +127,107 @@ pub struct Confirmation {
     pub answers: usize,
 }
 
-/// Evaluates the reports; `None` if they do not suffice yet. `first_run`: this node never took part. `voters` includes this node.
-pub(crate) fn conclude(first_run: bool, voters: usize, answers: &[Position]) -> Option<Confirmation> {
-    let need = voters.saturating_sub(voters / 2);
-    let forming = answers.iter().all(Position::empty);
-    let confirmed = answers.iter().filter(|answer| answer.record_state == RecordState::Confirmed).count();
-    // Nothing can be lost before anything was acknowledged. Proving that takes as many empty logs as a confirmation takes reports: with
-    // fewer, one malicious node could make this node form a second cluster. A single node has no peers to poll.
-    let blank = first_run && forming && answers.iter().filter(|answer| answer.blank()).count() >= need.min(voters.saturating_sub(1));
-    if confirmed < need && !blank {
-        return None;
+/// The conclusion for a node with records: it acts as if it had had the highest term and the longest log that were reported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Floor {
+    pub(crate) term: u64,
+    pub(crate) log: Option<LogId>,
+}
+
+/// The reports of one round.
+pub(crate) struct Poll {
+    pub(crate) seat: Seat,
+    /// This node's own position, unless its log is of no use.
+    pub(crate) own: Option<Position>,
+    pub(crate) electorate: Electorate,
+    pub(crate) reports: BTreeMap<Seat, Position>,
+}
+
+type Reports<'a> = [(&'a Seat, &'a Position)];
+
+impl Poll {
+    /// Evaluates the reports for a node without records; `None` if they do not suffice yet. `first_run`: it never took part.
+    pub(crate) fn conclude(&self, first_run: bool) -> Option<Confirmation> {
+        let founders = &self.electorate.members;
+        let forming = self.electorate.is_fixed && founders.contains(&self.seat) && self.reports.values().all(Position::empty);
+        // Nothing can be lost before anything was acknowledged. Proving that takes as many empty logs as a confirmation takes reports: with
+        // fewer, one malicious node could make this node form a second cluster. A single node has no peers to poll.
+        let blanks = self.reports.iter().filter(|(seat, report)| founders.contains(seat) && report.blank()).count();
+        let is_blank = first_run && forming && blanks >= intersecting(founders.len()).min(founders.len().saturating_sub(1));
+        let reports = self.sufficient(0, |voters, reports| is_blank || self.is_confirmed_by(voters, reports))?;
+        let abstention = Abstention {
+            terms_to: highest_plausible(reports.iter().map(|(_, report)| report.highest_term)),
+            until_index: highest_plausible(reports.iter().filter_map(|(_, report)| report.last_index)),
+        };
+        Some(Confirmation { abstention, forming, answers: reports.len() })
     }
-    let abstention = Abstention {
-        terms_to: highest_plausible(answers.iter().map(|answer| answer.highest_term)),
-        until_index: highest_plausible(answers.iter().filter_map(|answer| answer.last_index)),
-    };
-    Some(Confirmation { abstention, forming, answers: answers.len() })
+
+    /// Evaluates the reports for a node with records; `None` if they do not suffice yet. Up to `doubted` of the longest logs are left out
+    /// if the others suffice, because a liar may claim one that no candidate has.
+    pub(crate) fn floor(&self, has_consent: bool, doubted: usize) -> Option<Floor> {
+        let tolerated = usize::from(!has_consent);
+        let suffice = |voters: &BTreeSet<Seat>, reports: &Reports<'_>| {
+            let kept = count(voters, reports, WITH_RECORDS) + usize::from(voters.contains(&self.seat));
+            let empty = count(voters, reports, [RecordState::Unconfirmed, RecordState::FirstRun]).min(tolerated);
+            self.is_confirmed_by(voters, reports) || kept + empty >= (intersecting(voters.len()) + tolerated).min(voters.len())
+        };
+        let reports = (0..=doubted.min(self.reports.len())).rev().find_map(|doubted| self.sufficient(doubted, suffice))?;
+        // An empty disk has acknowledged nothing of the log that it is being sent.
+        let with_records = reports.iter().filter(|(_, report)| WITH_RECORDS.contains(&report.record_state));
+        Some(Floor {
+            term: reports.iter().map(|(_, report)| report.highest_term).max().unwrap_or(0),
+            log: with_records.filter_map(|(_, report)| report.last()).max(),
+        })
+    }
+
+    fn is_confirmed_by(&self, voters: &BTreeSet<Seat>, reports: &Reports<'_>) -> bool {
+        // One liar could otherwise report a configuration of two, and confirm it alone.
+        count(voters, reports, [RecordState::Confirmed]) >= intersecting(voters.len()).max(2)
+    }
+
+    /// The most reports, without the `doubted` longest logs, that `suffice` for every set of voters. A liar may report a configuration that
+    /// nobody can satisfy, so shorter lists are tried too.
+    fn sufficient(&self, doubted: usize, suffice: impl Fn(&BTreeSet<Seat>, &Reports<'_>) -> bool) -> Option<Vec<(&Seat, &Position)>> {
+        let mut reports: Vec<_> = self.reports.iter().collect();
+        reports.sort_by_key(|(_, report)| report.last());
+        reports.truncate(reports.len().saturating_sub(doubted));
+        loop {
+            let sets = self.voter_sets(&reports);
+            if !sets.is_empty() && sets.iter().all(|voters| suffice(voters, &reports)) {
+                return Some(reports);
+            }
+            reports.pop()?;
+        }
+    }
+
+    /// The voters as far as this node knows them, and those of the longest log among `reports`, which are sorted by their logs.
+    fn voter_sets(&self, reports: &Reports<'_>) -> BTreeSet<BTreeSet<Seat>> {
+        let positions = self.own.iter().chain(reports.last().map(|(_, report)| *report));
+        let fixed = self.electorate.is_fixed.then(|| self.electorate.members.clone());
+        positions.flat_map(Position::voter_sets).chain(fixed).collect()
+    }
+
+    /// A description for operators of the time in which the reports do not suffice.
+    pub(crate) fn waiting(&self) -> String {
+        let mut reports: Vec<_> = self.reports.iter().collect();
+        reports.sort_by_key(|(_, report)| report.last());
+        let voters: BTreeSet<Seat> = self.voter_sets(&reports).into_iter().flatten().collect();
+        let voters = if voters.is_empty() { &self.electorate.members } else { &voters };
+        let missing = voters.iter().filter(|seat| **seat != self.seat).filter_map(|seat| {
+            let state = match self.reports.get(seat).map(|report| report.record_state) {
+                None => "does not answer",
+                Some(RecordState::Confirmed) => return None,
+                Some(RecordState::Restarted | RecordState::Behind) => "has restarted too",
+                Some(RecordState::Unconfirmed | RecordState::FirstRun) => "has no records",
+            };
+            Some(format!("; seat {seat} {state}"))
+        });
+        format!("needs {} confirmed nodes{}", intersecting(voters.len()), missing.collect::<String>())
+    }
+}
+
+fn count<const N: usize>(voters: &BTreeSet<Seat>, reports: &Reports<'_>, states: [RecordState; N]) -> usize {
+    reports.iter().filter(|(seat, report)| voters.contains(seat) && states.contains(&report.record_state)).count()
 }
 
 /// The highest claim that is not absurdly far above the lowest. One that is plausible and still not reached is dropped later, see
@@ -96,68 +237,5 @@ fn highest_plausible(claims: impl Iterator<Item = u64> + Clone) -> u64 {
     claims.filter(|claim| *claim <= lowest.saturating_add(PLAUSIBLE_GAP)).max().unwrap_or(0)
 }
 
-/// Log message for the time in which the reports do not suffice.
-pub(crate) fn waiting(voters: usize, answers: &[(Seat, Position)]) -> String {
-    let need = voters.saturating_sub(voters / 2);
-    let states: Vec<String> = answers.iter().map(|(seat, answer)| format!("seat {seat}: {:?}", answer.record_state)).collect();
-    format!("needs {need} confirmed nodes, has [{}]", states.join(", "))
-}
-
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn at(record_state: RecordState, highest_term: u64, last_index: Option<u64>) -> Position {
-        Position { record_state, highest_term, last_index, followed: (highest_term, 1) }
-    }
-
-    fn allowed(terms_to: u64, until_index: u64) -> Option<Abstention> {
-        Some(Abstention { terms_to, until_index })
-    }
-
-    fn check(first_run: bool, voters: usize, answers: &[Position]) -> Option<Abstention> {
-        conclude(first_run, voters, answers).map(|confirmation| confirmation.abstention)
-    }
-
-    #[test]
-    fn takes_the_highest_of_enough_confirmed_answers() {
-        let (low, high) = (at(RecordState::Confirmed, 4, Some(90)), at(RecordState::Confirmed, 3, Some(100)));
-        assert_eq!(check(false, 3, &[low, high]), allowed(4, 100));
-        assert_eq!(check(false, 3, &[high]), None, "the other may have more");
-        assert_eq!(check(false, 5, &[low, high]), None);
-        assert_eq!(check(false, 5, &[low, high, low]), allowed(4, 100));
-        assert_eq!(check(false, 7, &[low, high, low]), None);
-        assert_eq!(check(false, 4, &[low, high]), allowed(4, 100));
-    }
-
-    #[test]
-    fn reports_of_unconfirmed_nodes_do_not_count() {
-        let (lost, kept) = (at(RecordState::Unconfirmed, 0, None), at(RecordState::Confirmed, 4, Some(90)));
-        assert_eq!(check(false, 3, &[lost, kept]), None);
-        assert_eq!(check(true, 3, &[lost, kept]), None);
-        assert_eq!(check(false, 3, &[lost, lost]), None);
-        assert_eq!(check(true, 3, &[lost, lost]), None, "two of three lost their disks: what they acknowledged is not known");
-        assert_eq!(check(true, 5, &[lost, kept, kept, kept]), allowed(4, 90));
-    }
-
-    #[test]
-    fn a_cluster_forms_when_enough_nodes_never_took_part() {
-        let (new, begun) = (at(RecordState::FirstRun, 0, None), at(RecordState::Confirmed, 1, Some(0)));
-        assert!(conclude(true, 3, &[new, new]).unwrap().forming);
-        assert_eq!(check(true, 3, &[new]), None, "that nobody has a log would be one node's word");
-        assert_eq!(check(true, 3, &[begun, new]), allowed(1, 0), "one that was quicker stands already");
-        assert_eq!(check(true, 5, &[new, new]), None);
-        assert_eq!(check(true, 1, &[]), allowed(0, 0));
-        // No cluster is formed if any node has a log, or if this node took part before.
-        assert_eq!(check(true, 3, &[new, at(RecordState::Confirmed, 2, Some(7))]), None);
-        assert_eq!(check(false, 3, &[new, new]), None, "all others are new: this node's cluster is gone");
-    }
-
-    #[test]
-    fn m10_one_answer_cannot_name_a_position_that_no_log_reaches() {
-        let (honest, liar) = (at(RecordState::Confirmed, 4, Some(90)), at(RecordState::Confirmed, u64::MAX, Some(u64::MAX)));
-        let abstention = check(false, 3, &[honest, liar]);
-        let never = abstention.is_some_and(|abstention| abstention.until_index == u64::MAX || abstention.terms_to == u64::MAX);
-        assert!(!never, "no vote in any term, nor before an index that is never applied: {abstention:?}");
-    }
-}
+mod tests;

@@ -2,7 +2,6 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::{
-    collections::BTreeSet,
     net::SocketAddr,
     sync::Arc,
     time::{Duration, Instant},
@@ -70,10 +69,6 @@ impl Machine for Journal {
 
     fn size(&self) -> u64 {
         self.commands.len() as u64
-    }
-
-    fn seats(&self) -> Option<BTreeSet<Seat>> {
-        None
     }
 }
 
@@ -145,7 +140,7 @@ impl World {
             votes: true,
             now: Arc::new(dstack_protocol::UnixMillis::default),
             vouched: Arc::new(|_| Box::pin(async { Ok(()) })),
-            voters: None,
+            electorate: None,
         })
         .await
         .unwrap();

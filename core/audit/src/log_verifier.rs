@@ -56,7 +56,7 @@ pub struct LogVerifier {
     recovered_at: Option<u64>,
     log_time: UnixMillis,
     epoch: Epoch,
-    genesis: Option<(u16, SignerHistory)>,
+    history: Option<SignerHistory>,
     beacons: VecDeque<Beacon>,
     intents: BTreeMap<[u8; 32], UnixMillis>,
     intents_by_time: VecDeque<(UnixMillis, [u8; 32])>,
@@ -118,7 +118,7 @@ impl LogVerifier {
             recovered_at: None,
             log_time: UnixMillis(0),
             epoch: Epoch(0),
-            genesis: None,
+            history: None,
             beacons: VecDeque::new(),
             intents: BTreeMap::new(),
             intents_by_time: VecDeque::new(),
@@ -143,7 +143,7 @@ impl LogVerifier {
             recovered_at: Some(base.size),
             log_time: base.log_time,
             epoch: base.epoch,
-            genesis: Some((base.genesis.t, SignerHistory::of_lineage(&base.genesis, base.indices_used()))),
+            history: Some(SignerHistory::of_lineage(&base.genesis, base.indices_used())),
             ..Self::new(base.genesis.cluster_id(), heads)
         })
     }
@@ -175,7 +175,7 @@ impl LogVerifier {
     /// compare it with a value from another source.
     #[must_use]
     pub fn founders(&self) -> Option<[u8; 32]> {
-        self.genesis.as_ref().and_then(|(_, history)| history.founders())
+        self.history.as_ref().and_then(SignerHistory::founders)
     }
 
     /// Verifies the next record, and its body if available.
@@ -220,7 +220,8 @@ impl LogVerifier {
         match (record.kind, body) {
             (RecordKind::Genesis, body) if is_genesis => self.genesis(pos, applied, body)?,
             (RecordKind::Admission, Some(body)) if applied => self.history(pos)?.admission(pos, body)?,
-            (RecordKind::Admission, None) => self.admissions_missing |= applied,
+            (RecordKind::Retirement, Some(body)) if applied => self.history(pos)?.retirement(pos, body)?,
+            (RecordKind::Admission | RecordKind::Retirement, None) => self.admissions_missing |= applied,
             (RecordKind::Intent, Some(body)) if applied => self.intent(pos, body)?,
             (RecordKind::Intent, Some(body)) => self.refused_intent(body),
             (RecordKind::Coordinator, body) => self.coordinator(pos, body)?,
@@ -248,7 +249,7 @@ impl LogVerifier {
             let no_signers = AuditError::UnknownMembers { members_version: 0, size: need };
             return Err(if need > have { AuditError::LogTooShort { need, have } } else { no_signers });
         }
-        let Some((_, history)) = self.genesis else {
+        let Some(history) = self.history else {
             return Err(AuditError::LogRule { pos: 0, rule: "a log begins with its genesis document" });
         };
         Ok(LogReport {
@@ -268,7 +269,7 @@ impl LogVerifier {
 
     fn history(&mut self, pos: u64) -> Result<&mut SignerHistory, AuditError> {
         let missing = AuditError::LogRule { pos, rule: "a log begins with its genesis document" };
-        self.genesis.as_mut().map(|(_, history)| history).ok_or(missing)
+        self.history.as_mut().ok_or(missing)
     }
 
     fn genesis(&mut self, pos: u64, applied: bool, body: Option<&[u8]>) -> Result<(), AuditError> {
@@ -281,7 +282,7 @@ impl LogVerifier {
         if genesis.cluster_id() != self.cluster_id {
             return Err(rule("the genesis document is that of this cluster"));
         }
-        self.genesis = Some((genesis.t, SignerHistory::new(&genesis)));
+        self.history = Some(SignerHistory::new(&genesis));
         Ok(())
     }
 
@@ -293,10 +294,10 @@ impl LogVerifier {
             return Err(rule("clock readings are of this cluster"));
         }
         let latest = self.beacons.back().map_or((0, self.cluster_id.0), |latest| (latest.pos, latest.value));
-        let Some((threshold, history)) = &self.genesis else {
+        let Some(history) = &self.history else {
             return Err(rule("a log begins with its genesis document"));
         };
-        if beacon.readings.len() < usize::from(*threshold) {
+        if beacon.readings.len() < history.clocks_needed() && !self.admissions_missing {
             return Err(rule("a beacon has readings of at least t voters"));
         }
         for reading in &beacon.readings {
@@ -389,7 +390,7 @@ impl LogVerifier {
         let mut first: Option<CertifiedHead> = None;
         for cosigned in heads {
             let version = cosigned.head.members_version;
-            let signers = self.genesis.as_ref().and_then(|(_, history)| history.at(version, size));
+            let signers = self.history.as_ref().and_then(|history| history.at(version, size));
             // The signers are unknown if the body of an admission is missing. Such a head is skipped and not counted.
             let Some(signers) = signers else {
                 if self.admissions_missing {

@@ -1,6 +1,7 @@
-//! History of signer sets: which nodes could sign heads at each log size, derived from the admission records.
+//! History of signer sets: which nodes could sign heads at each log size, derived from the records of admissions and retirements.
 //!
-//! It counts Admit and Vouch messages by the same rules as `apply`. Never: verifies evidence; the nodes that signed a Vouch did so.
+//! It counts Admit and Vouch messages by the same rules as `apply`. Never: verifies evidence or reads a roster; the nodes that signed a
+//! Vouch or a retirement did so.
 //! Source: threshold.md §2.6 (`members_version`) and §3 "Admit".
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dstack_protocol::ceremony::{AdmitBody, Message, MessageKind};
 use dstack_protocol::codec::sha256;
 use dstack_protocol::genesis::Genesis;
+use dstack_protocol::roster::Retirement;
 use dstack_protocol::{ClusterId, NodeIndex, Seat, Wire};
 
 use crate::error::AuditError;
@@ -126,7 +128,7 @@ impl SignerHistory {
         match message.kind {
             MessageKind::Admit => {
                 let admit = AdmitBody::decode(&message.body).map_err(undecodable)?;
-                if message.index.0 != 0 || admit.seat.0 == 0 || admit.seat.0 > self.seats {
+                if message.index.0 != 0 || admit.seat.0 == 0 || (self.versions.is_empty() && admit.seat.0 > self.seats) {
                     return Err(rule("an Admit has index 0 and one of the cluster's seats"));
                 }
                 // threshold.md §3: an Admit is signed with the node key that it contains.
@@ -166,7 +168,7 @@ impl SignerHistory {
     fn admit(&mut self, pos: u64, seat: Seat, key: [u8; 32], host: [u8; 32]) -> Result<(), AuditError> {
         self.pending.retain(|_, pending| pending.seat != seat && pending.host != host);
         self.hosts.insert(seat, host);
-        let formed = self.admitted.len() == usize::from(self.seats);
+        let formed = !self.versions.is_empty();
         let index = if formed {
             let index = NodeIndex(self.next_index);
             self.next_index = self.next_index.saturating_add(1);
@@ -175,13 +177,36 @@ impl SignerHistory {
             NodeIndex(self.indices_used.saturating_add(seat.0))
         };
         self.admitted.insert(seat, (index, key));
-        if self.admitted.len() == usize::from(self.seats) {
-            let version = self.versions.len() as u64;
-            let signers = SignerSet::new(version, self.faulty, self.admitted.values().copied())?;
-            self.versions.push((pos.saturating_add(1), signers));
-            self.founders.get_or_insert_with(|| founders_hash(self.admitted.values().map(|(_, key)| key)));
-        }
+        if formed || self.admitted.len() == usize::from(self.seats) { self.begin_version(pos) } else { Ok(()) }
+    }
+
+    /// Applies the body of the retirement record at `pos`.
+    ///
+    /// # Errors
+    /// [`AuditError::LogRule`] or [`AuditError::Undecodable`] for this record, or an error of [`SignerSet::verify_retirement`].
+    pub fn retirement(&mut self, pos: u64, body: &[u8]) -> Result<(), AuditError> {
+        let retirement = Retirement::decode(body).map_err(|source| AuditError::Undecodable { pos, source })?;
+        let signers = self.current().filter(|_| self.admitted.contains_key(&retirement.seat));
+        signers
+            .ok_or(AuditError::LogRule { pos, rule: "a retirement names a filled seat" })?
+            .verify_retirement(&self.cluster_id, &retirement)?;
+        self.admitted.remove(&retirement.seat);
+        self.pending.retain(|_, pending| pending.seat != retirement.seat);
+        self.begin_version(pos)
+    }
+
+    /// Makes the admitted nodes the signers after the record at `pos`.
+    fn begin_version(&mut self, pos: u64) -> Result<(), AuditError> {
+        let signers = SignerSet::new(self.versions.len() as u64, self.faulty, self.admitted.values().copied())?;
+        self.versions.push((pos.saturating_add(1), signers));
+        self.founders.get_or_insert_with(|| founders_hash(self.admitted.values().map(|(_, key)| key)));
         Ok(())
+    }
+
+    /// Number of clock readings that a beacon needs: a majority of the signers.
+    #[must_use]
+    pub fn clocks_needed(&self) -> usize {
+        self.current().map_or(usize::from(self.seats), |signers| signers.indices().count()) / 2 + 1
     }
 
     /// Keys of all Admits for a seat, used during genesis.

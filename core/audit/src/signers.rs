@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dstack_protocol::log::{CosignedTreeHead, Head, SignedTreeHead};
+use dstack_protocol::roster::Retirement;
 use dstack_protocol::{ClusterId, NodeIndex};
 use ed25519_dalek::{Signature, VerifyingKey};
 
@@ -96,6 +97,21 @@ impl SignerSet {
             }
         }
         self.certified(cert.head, valid).map_err(|have| AuditError::BelowQuorum { need: self.quorum, have, bad })
+    }
+
+    /// Verifies that a quorum of these signers has signed `retirement`, and that none of its signatures is invalid.
+    ///
+    /// # Errors
+    /// [`AuditError::OtherMembers`], [`AuditError::BelowQuorum`], or an error of [`SignerSet::verify`].
+    pub fn verify_retirement(&self, cluster_id: &ClusterId, retirement: &Retirement) -> Result<(), AuditError> {
+        if retirement.members_version != self.members_version {
+            return Err(AuditError::OtherMembers { need: self.members_version, have: retirement.members_version });
+        }
+        if retirement.signatures.len() < self.quorum {
+            return Err(AuditError::BelowQuorum { need: self.quorum, have: retirement.signatures.len(), bad: Vec::new() });
+        }
+        let message = retirement.signed_bytes(cluster_id);
+        retirement.signatures.iter().try_for_each(|(index, signature)| self.verify(*index, &message, signature))
     }
 
     /// The cosigned tree head with these already verified signatures. The error is their number, if it is below the quorum.

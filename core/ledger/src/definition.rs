@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use dstack_attest::TrustRoots;
+use dstack_policy::directory::{Directory, proof_of};
 use dstack_policy::node_revocation;
 use dstack_protocol::command::Command;
 use dstack_protocol::genesis::{AllowedNode, Genesis, SeatGrant, collateral_id};
@@ -98,10 +99,19 @@ impl ClusterDefinition {
         self.base().map_or(self.cluster_id, |base| base.lineage_id(&self.cluster_id))
     }
 
-    /// Machine and address of each seat in this lineage.
+    /// Machine and address of the seats with which this lineage begins.
     #[must_use]
     pub fn seats(&self) -> &[SeatGrant] {
-        self.base().map_or(&self.genesis.seats, State::grants)
+        self.base().map_or(&self.genesis.seats, State::founders)
+    }
+
+    /// The directory at the beginning of this lineage.
+    #[must_use]
+    pub fn directory(&self) -> Directory {
+        let mut directory = Directory::of_lineage(&self.genesis, self.base().map_or(0, State::lineage_number), self.seats());
+        // The base was verified like a snapshot, so its own proof holds.
+        let _verified = self.base().map(|base| directory.extend(&proof_of(base)));
+        directory
     }
 
     /// Whether a measurement is allowed, and not revoked, at the beginning of this lineage.

@@ -9,7 +9,7 @@ use dstack_protocol::state::State;
 use dstack_protocol::{NodeIndex, Seat};
 
 use crate::commands::{backup, epochs};
-use crate::{planner, view};
+use crate::{planner, seating, view};
 
 /// Age of an epoch at which its refresh counts as overdue, ms. The extra hour covers the maintenance of a host.
 const OVERDUE_MS: u64 = REFRESH_EVERY_MS + 3_600_000;
@@ -36,9 +36,10 @@ impl Attendance {
     pub fn repairable(&self, state: &State) -> BTreeSet<Seat> {
         // A convicted holder counts, because it may have been framed and deals as a last resort (ADR 0042).
         let dealers = holders(state).filter(|(seat, _)| self.holding.contains(seat)).count();
-        let recipients = self.holding.union(&self.awaiting_share).count();
-        let is_possible = epochs::active(state).is_some_and(|row| dealers >= row.t.into() && recipients > row.t.into());
-        if is_possible { self.awaiting_share.clone() } else { BTreeSet::new() }
+        let keepers = seating::keepers(state);
+        let recipients = self.holding.union(&self.awaiting_share).filter(|seat| keepers.contains(seat)).count();
+        let is_possible = epochs::active(state).is_some_and(|row| dealers >= row.t.into()) && recipients > seating::threshold(state).into();
+        if is_possible { &self.awaiting_share & &keepers } else { BTreeSet::new() }
     }
 }
 
@@ -79,10 +80,11 @@ pub enum Alarm {
     OldSharesKept,
     RefreshOverdue,
     BackupUnproved,
+    JoinStalled,
 }
 
 impl Alarm {
-    pub const ALL: [Self; 4] = [Self::NoMargin, Self::OldSharesKept, Self::RefreshOverdue, Self::BackupUnproved];
+    pub const ALL: [Self; 5] = [Self::NoMargin, Self::OldSharesKept, Self::RefreshOverdue, Self::BackupUnproved, Self::JoinStalled];
 
     #[must_use]
     pub fn is_raised(self, state: &State, attendance: &Attendance) -> bool {
@@ -94,6 +96,11 @@ impl Alarm {
                 let proved_at = backup::current(state).and_then(backup::proved_at);
                 view::custodians(state).is_some() && proved_at.is_none_or(|at| state.log_time.since(at) >= PROOFS_OVERDUE_MS)
             }
+            Self::JoinStalled => {
+                let is_overdue = state.log_time.since(state.seating.since) >= u64::from(state.seating.roster.patience_s) * 1000;
+                let is_joining = |seat| seating::standing(state, seat) == seating::Standing::Joining;
+                is_overdue && !state.members.is_empty() && seating::current(state).any(is_joining)
+            }
         }
     }
 
@@ -104,6 +111,7 @@ impl Alarm {
             Self::OldSharesKept => "OLD_SHARES_KEPT",
             Self::RefreshOverdue => "REFRESH_OVERDUE",
             Self::BackupUnproved => "BACKUP_UNPROVED",
+            Self::JoinStalled => "JOIN_STALLED",
         }
     }
 
@@ -115,6 +123,7 @@ impl Alarm {
             Self::OldSharesKept => "old shares cannot be erased, and refreshes have stopped; see the nodes in resharing.not_live",
             Self::RefreshOverdue => "the daily refresh has not happened; it needs t + 1 nodes, see resharing.failing",
             Self::BackupUnproved => "too few custodians have proved their package within 90 days; they run `dstack custodian prove`",
+            Self::JoinStalled => "a new seat is still empty; read the log of its node, or withdraw it with `dstack cluster leave`",
         }
     }
 }

@@ -16,13 +16,13 @@ use dstack_protocol::log::{Head, RecordKind};
 use dstack_protocol::state::{EntryRow, State};
 use dstack_protocol::{RefusalCode, Seat, Wire};
 
-use crate::commands::{admission, adoption, beacon, ceremony, collateral, env_key, genesis, governance, intents, signature};
+use crate::commands::{admission, adoption, beacon, ceremony, collateral, env_key, genesis, governance, intents, retirement, signature};
 use crate::definition::ClusterDefinition;
 use crate::effect::Effect;
 use crate::leaves::{Draft, answer, append, frontier, head, refused};
 use crate::machine::{Applied, EntryId, Machine};
 use crate::runs::Runs;
-use crate::{recovery, snapshot};
+use crate::{recovery, seating, snapshot};
 
 /// The state, with what a node needs to advance it.
 #[derive(Debug, Clone)]
@@ -170,6 +170,7 @@ impl KmsMachine {
                         retry_after_ms = wait_ms;
                         code
                     }),
+                    Command::Retire(signed) => retirement::apply(state, &cluster_id, signed),
                     Command::Checkpoint | Command::Intents(_) => Ok(()),
                 };
                 let (leaves, mut outcomes, _) = append(state, vec![Draft { kind, outcome, body }]);
@@ -183,8 +184,9 @@ impl KmsMachine {
                 }
                 // Adoptions, env keys and signatures are made again on demand, and strangers can cause them. A node can post Admits
                 // without end, so only one that fills a seat counts.
-                let matters = matches!(kind, RecordKind::Governance | RecordKind::Ceremony | RecordKind::Collateral)
-                    || state.next_index != next_index;
+                let matters =
+                    matches!(kind, RecordKind::Governance | RecordKind::Ceremony | RecordKind::Collateral | RecordKind::Retirement)
+                        || state.next_index != next_index;
                 if matters && outcome.is_ok() {
                     (self.has_unexported, self.changed_size) = (true, state.size);
                 }
@@ -240,6 +242,7 @@ fn named(command: &Command) -> (RecordKind, Vec<u8>) {
         Command::Signed(signed) => (RecordKind::Signature, signed.encode()),
         Command::Env(attempt) => (RecordKind::Env, attempt.encode()),
         Command::Adopt(adoption) => (RecordKind::Adoption, adoption.encode()),
+        Command::Retire(retirement) => (RecordKind::Retirement, retirement.encode()),
     }
 }
 
@@ -269,7 +272,7 @@ impl Machine for KmsMachine {
     /// Only the leader opens and closes attempts. Otherwise a follower could keep every repair from starting.
     fn proposer(command: &[u8]) -> Option<Seat> {
         match Command::decode(command) {
-            Ok(Command::Open(_) | Command::Step(_)) => Some(Seat(0)),
+            Ok(Command::Open(_) | Command::Step(_) | Command::Retire(_)) => Some(Seat(0)),
             Ok(Command::Ceremony(message)) if message.kind == MessageKind::Admit => {
                 AdmitBody::decode(&message.body).ok().map(|body| body.seat)
             }
@@ -335,7 +338,8 @@ impl Machine for KmsMachine {
         self.state.as_ref().map_or(0, |state| state.size)
     }
 
-    fn seats(&self) -> Option<BTreeSet<Seat>> {
-        self.state.as_ref().map(|state| state.genesis.seats.iter().map(|grant| grant.seat).collect())
+    fn voter_sets(&self) -> Option<Vec<BTreeSet<Seat>>> {
+        let founders = || vec![self.definition.seats().iter().map(|grant| grant.seat).collect()];
+        Some(self.state.as_ref().map_or_else(founders, seating::voter_sets))
     }
 }

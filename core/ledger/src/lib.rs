@@ -7,6 +7,7 @@
 //! - [`commands`]: one module for each kind of command, with its rules.
 //! - [`view`]: derived facts that others read from the state, above all which nodes are in force.
 //! - [`planner`]: the leader's next act towards a share at every node; [`runs`]: the replay of a ceremony.
+//! - [`seating`]: the seats on their way to the roster; [`reconfiguration`]: the leader's next act on that way.
 //! - [`custodian`]: the rows that a custodian reads, and the messages that it makes of them.
 //! - [`health`]: the margin and the alarms that operators see.
 //! - [`recovery`]: state exports, and the start of a new lineage from one.
@@ -23,8 +24,10 @@ mod kms_machine;
 mod leaves;
 mod machine;
 pub mod planner;
+pub mod reconfiguration;
 pub mod recovery;
 pub mod runs;
+pub mod seating;
 mod snapshot;
 #[cfg(test)]
 mod tests;

@@ -85,6 +85,8 @@ pub trait Machine: Send + Sync + Sized + 'static {
     /// The number of leaves so far; the next leaf has this `pos`.
     fn size(&self) -> u64;
 
-    /// Seats that may vote in a Raft configuration; `None` before genesis, when nothing is known yet.
-    fn seats(&self) -> Option<BTreeSet<Seat>>;
+    /// The sets of voters that a Raft configuration may have, oldest first; `None` if the machine does not restrict them.
+    fn voter_sets(&self) -> Option<Vec<BTreeSet<Seat>>> {
+        None
+    }
 }

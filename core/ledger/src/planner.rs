@@ -9,7 +9,7 @@
 //! | an attempt is open | `Switched` when it is complete, `Aborted` when it cannot complete |
 //! | a recovery is pending | open it |
 //! | roots are missing | open a key generation |
-//! | a node lacks a share, or a holder has lost its seat | open a resharing: the repair |
+//! | a keeper lacks a share, a holder is no keeper, or `t` is to change | open a resharing: the repair |
 //! | the custodians have no sound package | open a backup |
 //! | the epoch is a day old or came from custodians, or an operator asks | open a resharing: the refresh |
 //!
@@ -26,7 +26,7 @@ use dstack_protocol::{ClusterId, NodeIndex, RootTag, Seat};
 
 use crate::commands::ceremony::{self, opening};
 use crate::commands::{backup, epochs};
-use crate::view;
+use crate::{seating, view};
 
 /// Limit on the attempts of a key generation. Each abort lets the last dealer bias the key by one bit (threshold.md §3).
 pub const ATTEMPTS_UNATTENDED_MAX: u32 = 8;
@@ -129,6 +129,11 @@ impl View<'_> {
         view::clock_keys(self.state).into_keys().filter(is_available).collect()
     }
 
+    /// The available nodes that should hold shares.
+    fn recipients(&self) -> Vec<NodeIndex> {
+        self.available().into_iter().filter(|index| seating::are_keepers(self.state, [index])).collect()
+    }
+
     /// The `t` most reliable holders that are available. The last resorts are one that reported a loss, whose file may open after
     /// all, and one that was ever convicted, which a leader that forked the log may have framed.
     fn dealers(&self) -> Vec<NodeIndex> {
@@ -155,9 +160,8 @@ impl View<'_> {
 
     /// A holder that is merely down causes no repair: it may return with its sealed share.
     fn repair(&self) -> Option<Open> {
-        let holders = self.available();
-        let has_left = epochs::active(self.state)?.vks.keys().any(|holder| !view::node_in_force(self.state, *holder));
-        let is_due = has_left || holders.iter().any(|index| lacks_share(self.state, *index));
+        let holders = self.recipients();
+        let is_due = ceremony::is_outdated(self.state) || holders.iter().any(|index| lacks_share(self.state, *index));
         is_due.then(|| self.open(CeremonyKind::Reshare, self.dealers(), holders))?
     }
 
@@ -173,7 +177,7 @@ impl View<'_> {
         // Custodians draw their polynomials on machines that nobody attests.
         let is_recovered = epochs::origin(self.state)?.open.what == CeremonyKind::Recovery;
         (is_old || is_recovered || view::refresh_requested(self.state))
-            .then(|| self.open(CeremonyKind::Reshare, self.dealers(), self.available()))?
+            .then(|| self.open(CeremonyKind::Reshare, self.dealers(), self.recipients()))?
     }
 
     fn recovery(&self) -> Option<Open> {

@@ -6,7 +6,7 @@
 //!
 //! Never: reads a file or a clock. Source: threshold.md §7; ADR 0044.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use dstack_audit::{SignerSet, founders_hash};
 use dstack_policy::governance as quorum;
@@ -15,8 +15,8 @@ use dstack_protocol::genesis::{Genesis, SeatGrant, collateral_id};
 use dstack_protocol::governance::{Action, ActionKind, Approval, Entry, Object};
 use dstack_protocol::log::CosignedTreeHead;
 use dstack_protocol::recovery::{Export, Landmark, Recover, RecoveryFile};
-use dstack_protocol::state::{LineageRow, State};
-use dstack_protocol::{NodeIndex, UnixMillis, Wire as _};
+use dstack_protocol::state::{LineageRow, Seating, State};
+use dstack_protocol::{NodeIndex, Seat, UnixMillis, Wire as _};
 
 use crate::commands::{backup, collateral, epochs, governance};
 use crate::definition::{ClusterDefinition, Recovered};
@@ -38,17 +38,13 @@ pub fn is_exportable(state: &State) -> bool {
 pub fn landmark(state: &State) -> Option<Landmark> {
     let founders = state.members.get(&0).filter(|_| !state.roots.is_empty() && state.resharing.recovering.is_none())?;
     Some(Landmark {
-        lineage: lineage(state),
+        lineage: state.lineage_number(),
         founders: founders_hash(founders.signers.values()),
         actions: state.governance.versions.values().fold(0, |sum, version| sum.saturating_add(*version)),
         size: state.size,
         log_root: frontier(state).root(),
         log_time: state.log_time,
     })
-}
-
-fn lineage(state: &State) -> u32 {
-    state.lineage.as_ref().map_or(0, |lineage| lineage.number)
 }
 
 /// Verifies an export of any lineage of this cluster, and returns its state.
@@ -81,16 +77,23 @@ pub fn draft(state: &State, export: &Export, now: UnixMillis) -> Recover {
     let package = state.packages.iter().max_by_key(|(number, package)| (backup::counts(package), **number));
     Recover {
         cluster_id: state.genesis.cluster_id(),
-        lineage: lineage(state).saturating_add(1),
+        lineage: state.lineage_number().saturating_add(1),
         head: export.cosigned.head,
         last_head: export.cosigned.head,
         package: package.map_or(0, |(number, _)| *number),
-        seats: state.grants().to_vec(),
+        seats: last_machines(state),
         revocations: Vec::new(),
         collateral_id: state.collateral_id,
         made: now,
         not_after: now.plus_ms(VALID_MS),
     }
+}
+
+/// The machines of the last roster, members first, on the seats from 1. A lineage begins with as many seats as the genesis document has.
+fn last_machines(state: &State) -> Vec<SeatGrant> {
+    let mut listed: Vec<_> = state.seating.roster.seats.iter().collect();
+    listed.sort_by_key(|listing| (state.seating.retired.contains_key(&listing.grant.seat), listing.is_spare));
+    (1..=state.genesis.n).zip(listed).map(|(seat, listing)| SeatGrant { seat: Seat(seat), ..listing.grant.clone() }).collect()
 }
 
 /// A revocation of `object` for [`Recover::revocations`]. It expires as soon as log time moves.
@@ -194,6 +197,7 @@ impl ClusterDefinition {
 fn vacate(state: &mut State, file: &RecoveryFile) {
     let Recover { lineage: number, seats, not_after, package, .. } = file.recover.clone();
     let indices_used = state.next_index.0.saturating_sub(1);
+    state.seating = Seating::founding(number, &seats);
     state.lineage = Some(LineageRow { number, id: file.lineage_id().0, indices_used, not_after, seats });
     state.next_index = NodeIndex(state.next_index.0.saturating_add(state.genesis.n));
     (state.members, state.members_version) = (BTreeMap::new(), 0);
@@ -206,8 +210,7 @@ fn vacate(state: &mut State, file: &RecoveryFile) {
     // A record after the export may have voided a pending action.
     state.governance.pending.clear();
     // Every seat must be filled, and `check_seats` has found the revoked machines replaced.
-    let seats: BTreeSet<Object> = state.grants().iter().map(|grant| Object::Seat(grant.seat)).collect();
-    state.governance.revoked.retain(|object| !seats.contains(object));
-    state.governance.revocations.retain(|object, _| !seats.contains(object));
+    state.governance.revoked.retain(|object| !matches!(object, Object::Seat(_)));
+    state.governance.revocations.retain(|object, _| !matches!(object, Object::Seat(_)));
     epochs::await_recovery(state, package);
 }

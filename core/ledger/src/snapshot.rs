@@ -7,14 +7,14 @@
 
 use dstack_audit::Frontier;
 use dstack_policy::provenance;
-use dstack_protocol::genesis::collateral_id;
+use dstack_protocol::genesis::{Genesis, collateral_id};
 use dstack_protocol::governance::{Object, policy_hash};
 use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::state::{EnvRow, RootRow, State};
 use dstack_protocol::{AppId, Generation, RootTag, Wire};
 
 use crate::commands::{admission, adoption, ceremony, env_key, signature};
-use crate::{definition::ClusterDefinition, view};
+use crate::{definition::ClusterDefinition, seating};
 
 /// Decodes and checks the canonical state.
 pub(crate) fn checked(definition: &ClusterDefinition, bytes: &[u8]) -> Result<State, String> {
@@ -24,12 +24,16 @@ pub(crate) fn checked(definition: &ClusterDefinition, bytes: &[u8]) -> Result<St
     }
     Frontier::from_parts(state.size, state.peaks.clone()).map_err(|error| format!("snapshot: {error}"))?;
     objects(&state)?;
+    let (roster, grants) = seating::follow_rosters(&state);
+    if roster != state.seating.roster || grants != state.seating.grants {
+        return Err("snapshot: the seats are not those that the operators listed".to_owned());
+    }
     let keys = admission::check_snapshot(&state, definition.cluster_id())?;
     let context = provenance::Context {
         genesis: definition.genesis(),
         cluster_id: definition.cluster_id(),
         clock_keys: &keys,
-        clocks_needed: view::clocks_needed(&state),
+        clocks_needed: clocks_needed_min(&state),
     };
     provenance::check(&state.governance, context).map_err(|code| format!("snapshot: governance: {code}"))?;
     ceremony::check_roots(&state, definition.cluster_id()).map_err(|code| format!("snapshot: roots: {code}"))?;
@@ -37,6 +41,12 @@ pub(crate) fn checked(definition: &ClusterDefinition, bytes: &[u8]) -> Result<St
     env_key::check_snapshot(&state, definition.cluster_id(), &keys)?;
     adoption::check_snapshot(&state, definition.cluster_id(), &keys)?;
     Ok(state)
+}
+
+/// The fewest clocks that ever ended a timelock: a majority of the voters of their time, who were at least `t`.
+fn clocks_needed_min(state: &State) -> usize {
+    let voters_min = if state.governance.rosters.is_empty() { state.genesis.n } else { seating::threshold_min(state) };
+    Genesis::threshold_for(voters_min).into()
 }
 
 /// Checks that objects match the hashes that they are stored under, and that every referenced object is present.
@@ -87,6 +97,12 @@ pub(crate) fn continues(own: &State, next: &State) -> Result<(), String> {
     }
     if !next.governance.operator_changes.starts_with(&own.governance.operator_changes) {
         return missing("other operators");
+    }
+    if !next.governance.rosters.starts_with(&own.governance.rosters) {
+        return missing("another roster");
+    }
+    if own.seating.retired.iter().any(|(seat, retirement)| next.seating.retired.get(seat) != Some(retirement)) {
+        return missing("a retired seat is back");
     }
     let lower = |(object, version): (&Object, &u64)| next.governance.versions.get(object).is_none_or(|newer| newer < version);
     if own.governance.versions.iter().any(lower) {

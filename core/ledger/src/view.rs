@@ -137,7 +137,7 @@ pub fn remaining_without(state: &State, object: &Object) -> Vec<Remaining> {
     let object = BTreeSet::from([object.clone()]);
     let before: Vec<NodeIndex> = seats_in_force(state).map(|(_, row)| row.index).collect();
     let after: Vec<NodeIndex> = before.iter().copied().filter(|index| !is_named(state, *index, &object)).collect();
-    let quorum = Genesis::cosignature_quorum(usize::from(state.genesis.n), state.genesis.f);
+    let quorum = Genesis::cosignature_quorum(voter_count(state), state.genesis.f);
     let voters = Remaining { root: None, before: before.len(), after: after.len(), needed: quorum };
     let holders = state.roots.iter().map(|((_, root), row)| {
         let count = |nodes: &[NodeIndex]| nodes.iter().filter(|index| row.vks.contains_key(index)).count();
@@ -159,10 +159,22 @@ pub fn latest_beacon(state: &State) -> Option<(u64, &BeaconRow)> {
     state.beacons.get(&pos).map(|row| (pos, row))
 }
 
-/// Number of clock readings that move log time or end a timelock: a majority of all seats, with or without shares.
+/// Number of clock readings that move log time or end a timelock: a majority of the voters, with or without shares.
 #[must_use]
 pub fn clocks_needed(state: &State) -> usize {
-    usize::from(Genesis::threshold_for(state.genesis.n))
+    voter_count(state) / 2 + 1
+}
+
+/// The filled seats but `own`.
+#[must_use]
+pub fn other_voters(state: &State, own: Seat) -> Vec<Seat> {
+    state.seats.keys().copied().filter(|seat| *seat != own).collect()
+}
+
+/// Number of seats that vote and sign, also if they are down or revoked.
+#[must_use]
+pub fn voter_count(state: &State) -> usize {
+    if state.members.is_empty() { state.genesis.n.into() } else { state.seats.len() }
 }
 
 /// The keys whose clock readings count: those of all signers in force, including nodes that lost their shares.

@@ -5,11 +5,13 @@
 #![forbid(unsafe_code)]
 
 mod decide;
+pub mod directory;
 pub mod governance;
 mod key_provider;
 pub mod node_revocation;
 pub mod provenance;
 pub mod rate;
+pub mod roster;
 
 pub use decide::{
     Facts, Grant, Permit, Rules, check_tcb, decide, decide_env, not_revoked, still_allowed, tcb_policy, uses_boot_measurements,

@@ -14,7 +14,7 @@ use dstack_protocol::governance::{Action, ActionKind, Object, OperatorsBody};
 use dstack_protocol::state::{Governance, Operators, ProofRow};
 use dstack_protocol::{ClusterId, NodeIndex, RefusalCode};
 
-use crate::governance::{at_genesis, verifies};
+use crate::governance::{at_genesis, verifies, version};
 
 /// Inputs of [`check`] beside the state.
 #[derive(Debug, Clone, Copy)]
@@ -34,23 +34,19 @@ pub struct Context<'a> {
 /// [`RefusalCode::Malformed`] if a row contradicts the action that it rests on.
 pub fn check(state: &Governance, context: Context<'_>) -> Result<(), RefusalCode> {
     let start = at_genesis(context.genesis);
-    let mut operators = vec![start.operators];
-    for (version, change) in state.operator_changes.iter().enumerate() {
-        let follows = change.action.kind == ActionKind::SetOperators
-            && change.action.object == Object::Operators
-            && usize::try_from(change.operators) == Ok(version)
-            && usize::try_from(change.action.base_version) == Ok(version);
-        ensure(follows)?;
-        approved(change, &operators, state.timelock_s, context)?;
-        let body = OperatorsBody::decode(&change.action.body).map_err(|_| RefusalCode::Malformed)?;
-        operators.push(Operators { k: body.k, r: body.r, keys: body.operators.into_iter().collect() });
-    }
+    let operators = operator_sets(context.genesis, context.cluster_id, &state.operator_changes)?;
+    state.operator_changes.iter().try_for_each(|change| check_timelock(change, state.timelock_s, context))?;
     ensure(operators.last() == Some(&state.operators) && state.timelock_s == start.timelock_s)?;
 
-    for (object, proof) in state.proofs.iter().chain(&state.revocations) {
+    let rosters = state.rosters.iter().map(|proof| (&Object::Roster, proof));
+    for (object, proof) in state.proofs.iter().chain(&state.revocations).chain(rosters) {
         ensure(proof.action.object == *object && version_follows(state, &proof.action))?;
-        approved(proof, &operators, state.timelock_s, context)?;
+        check_approvals(proof, &operators, context.cluster_id)?;
+        check_timelock(proof, state.timelock_s, context)?;
     }
+    // No roster is missing, and none was signed by earlier operators than the one before.
+    ensure(state.rosters.iter().map(|proof| proof.action.base_version).eq(0..version(state, &Object::Roster)))?;
+    ensure(state.rosters.is_sorted_by_key(|proof| proof.operators))?;
     ensure(state.proofs.values().all(|proof| !matches!(proof.action.kind, ActionKind::Revoke | ActionKind::Unrevoke)))?;
     ensure(state.revocations.values().all(|proof| proof.action.kind == ActionKind::Revoke))?;
     ensure(state.revoked.iter().eq(state.revocations.keys()))?;
@@ -61,6 +57,25 @@ pub fn check(state: &Governance, context: Context<'_>) -> Result<(), RefusalCode
         signed(&row.action, row.approvals.iter().map(|approval| (&approval.operator, &approval.sig)))?;
     }
     Ok(())
+}
+
+/// The operators of the genesis document and those after each of `changes`, which the operators before it must have approved.
+///
+/// # Errors
+/// As [`check`].
+pub(crate) fn operator_sets(genesis: &Genesis, cluster_id: &ClusterId, changes: &[ProofRow]) -> Result<Vec<Operators>, RefusalCode> {
+    let mut operators = vec![at_genesis(genesis).operators];
+    for (version, change) in changes.iter().enumerate() {
+        let follows = change.action.kind == ActionKind::SetOperators
+            && change.action.object == Object::Operators
+            && usize::try_from(change.operators) == Ok(version)
+            && usize::try_from(change.action.base_version) == Ok(version);
+        ensure(follows)?;
+        check_approvals(change, &operators, cluster_id)?;
+        let body = OperatorsBody::decode(&change.action.body).map_err(|_| RefusalCode::Malformed)?;
+        operators.push(Operators { k: body.k, r: body.r, keys: body.operators.into_iter().collect() });
+    }
+    Ok(operators)
 }
 
 fn ensure(holds: bool) -> Result<(), RefusalCode> {
@@ -77,19 +92,22 @@ fn is_allowed(state: &Governance, (platform, measurement): &(u8, Vec<u8>)) -> bo
     proof.is_some_and(|proof| proof.action.kind == ActionKind::AllowNodeMeasurement && proof.action.body == [*platform])
 }
 
-/// Checks that the operators of that time approved the action, and that enough clocks measured its timelock to the end.
-fn approved(proof: &ProofRow, operators: &[Operators], timelock_s: u64, context: Context<'_>) -> Result<(), RefusalCode> {
+/// Checks that the operators of that time approved the action.
+pub(crate) fn check_approvals(proof: &ProofRow, operators: &[Operators], cluster_id: &ClusterId) -> Result<(), RefusalCode> {
     let action = &proof.action;
-    ensure(action.cluster_id == *context.cluster_id)?;
+    ensure(action.cluster_id == *cluster_id)?;
     let in_force = usize::try_from(proof.operators).ok().and_then(|version| operators.get(version)).ok_or(RefusalCode::Malformed)?;
     signed(action, proof.approvals.iter().map(|approval| (&approval.operator, &approval.sig)))?;
     let approving: BTreeSet<&[u8; 32]> =
         proof.approvals.iter().map(|approval| &approval.operator).filter(|key| in_force.keys.contains(*key)).collect();
     // A revocation needed `r` or `k` approvals, depending on the nodes of its time, which are unknown here: `r` is the lower bound.
     let needed = if matches!(action.kind, ActionKind::Revoke | ActionKind::Refresh) { in_force.r } else { in_force.k };
-    if approving.len() < usize::from(needed) {
-        return Err(RefusalCode::NotEnoughApprovals);
-    }
+    if approving.len() < usize::from(needed) { Err(RefusalCode::NotEnoughApprovals) } else { Ok(()) }
+}
+
+/// Checks that enough clocks measured the action's timelock to the end.
+fn check_timelock(proof: &ProofRow, timelock_s: u64, context: Context<'_>) -> Result<(), RefusalCode> {
+    let action = &proof.action;
     if !action.kind.has_timelock() || timelock_s == 0 {
         return Ok(());
     }

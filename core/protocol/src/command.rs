@@ -11,6 +11,7 @@ use crate::governance::Entry;
 use crate::intent_batch::IntentBatch;
 use crate::limits::{COLLATERAL_BYTES_MAX, COMMAND_BYTES_MAX, GENESIS_BYTES_MAX, INTENT_BATCH_MAX};
 use crate::log::BeaconBody;
+use crate::roster::Retirement;
 use crate::sign::{SignAsk, Signed};
 
 /// Input of the replicated state machine: `"DKMS-V1-CMD" ‖ version(1)=1 ‖ tag(1) ‖ body`, with tags from 1 in the order below.
@@ -49,6 +50,8 @@ pub enum Command {
     Adopt(Adopt),
     /// Continues the log in the lineage with this id. The record's body is the [`crate::recovery::Recover`] document, which every node has.
     Recover([u8; 32]),
+    /// Removes a seat from the signers.
+    Retire(Retirement),
 }
 
 impl Wire for Command {
@@ -71,6 +74,7 @@ impl Wire for Command {
             Self::Env(attempt) => w.u8(12).value(attempt),
             Self::Adopt(adopt) => w.u8(13).value(adopt),
             Self::Recover(lineage_id) => w.u8(14).raw(lineage_id),
+            Self::Retire(retirement) => w.u8(15).value(retirement),
         };
     }
 
@@ -94,6 +98,7 @@ impl Wire for Command {
             12 => EnvAttempt::read(r).map(Self::Env),
             13 => Adopt::read(r).map(Self::Adopt),
             14 => r.array("lineage_id").map(Self::Recover),
+            15 => Retirement::read(r).map(Self::Retire),
             _ => Err(DecodeError::Field { field: "command", reason: "unknown command" }),
         }
     }

@@ -22,8 +22,8 @@ pub enum ActionKind {
     Unrevoke = 0x03,
     /// Set operators, k, r.
     SetOperators = 0x04,
-    /// Grant a seat, set a standing rule.
-    GrantSeat = 0x05,
+    /// Replace the list of seats by the body, a [`crate::roster::Roster`].
+    SetRoster = 0x05,
     /// Set n, t, f, timelock, quotas.
     SetSettings = 0x06,
     /// Allow a node measurement.
@@ -50,7 +50,7 @@ pub enum ActionKind {
 
 enum_bytes! {
     ActionKind as "kind", else "unknown action";
-    SetAppPolicy, Revoke, Unrevoke, SetOperators, GrantSeat, SetSettings, AllowNodeMeasurement, NewGeneration, DestroyGeneration,
+    SetAppPolicy, Revoke, Unrevoke, SetOperators, SetRoster, SetSettings, AllowNodeMeasurement, NewGeneration, DestroyGeneration,
     Resume, SetDelegation, ForgetAppKeys, SetSeatHosts, SetCustodians, Refresh, PruneAuditLog,
 }
 
@@ -87,6 +87,8 @@ pub enum Object {
     Shares,
     /// The records that the nodes keep of the audit log.
     AuditLog,
+    /// The list of seats.
+    Roster,
 }
 
 impl Object {
@@ -103,6 +105,7 @@ impl Object {
             Self::Custodians => 9,
             Self::Shares => 10,
             Self::AuditLog => 11,
+            Self::Roster => 12,
         }
     }
 
@@ -114,7 +117,9 @@ impl Object {
             Self::Measurement(bytes) => bytes.clone(),
             Self::Platform(platform) => vec![platform.byte()],
             Self::Seat(seat) => seat.0.to_be_bytes().to_vec(),
-            Self::Operators | Self::Settings | Self::Delegation | Self::Custodians | Self::Shares | Self::AuditLog => Vec::new(),
+            Self::Operators | Self::Settings | Self::Delegation | Self::Custodians | Self::Shares | Self::AuditLog | Self::Roster => {
+                Vec::new()
+            }
             Self::Generation(generation) => generation.0.to_be_bytes().to_vec(),
         }
     }
@@ -174,6 +179,7 @@ impl Object {
             9 if id.is_empty() => Ok(Self::Custodians),
             10 if id.is_empty() => Ok(Self::Shares),
             11 if id.is_empty() => Ok(Self::AuditLog),
+            12 if id.is_empty() => Ok(Self::Roster),
             _ => Err(bad),
         }
     }
@@ -210,11 +216,13 @@ impl Action {
         let fits = match self.kind {
             ActionKind::SetAppPolicy => matches!(self.object, Object::App(_)),
             ActionKind::Revoke | ActionKind::Unrevoke => {
-                !matches!(self.object, Object::Operators | Object::Settings | Object::Custodians | Object::Shares | Object::AuditLog)
-                    && self.body.is_empty()
+                !matches!(
+                    self.object,
+                    Object::Operators | Object::Settings | Object::Custodians | Object::Shares | Object::AuditLog | Object::Roster
+                ) && self.body.is_empty()
             }
             ActionKind::SetOperators => matches!(self.object, Object::Operators),
-            ActionKind::GrantSeat => matches!(self.object, Object::Seat(_)),
+            ActionKind::SetRoster => matches!(self.object, Object::Roster),
             ActionKind::SetSettings | ActionKind::Resume => {
                 matches!(self.object, Object::Settings)
             }
@@ -430,6 +438,7 @@ mod tests {
             Object::Custodians,
             Object::Shares,
             Object::AuditLog,
+            Object::Roster,
         ];
         for object in objects {
             let name = object.path_name();

@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | [`release`], [`possession`], [`intent_batch`], [`receipt`] | key release |
 //! | [`command`], [`log`], [`audit`], [`state`] | replicated commands, audit log, replicated state |
-//! | [`genesis`], [`ceremony`], [`hello`], [`rejoin`], [`step_down`], [`recovery`] | cluster formation and membership |
+//! | [`genesis`], [`ceremony`], [`roster`], [`hello`], [`rejoin`], [`resume`], [`step_down`], [`recovery`] | cluster formation and membership |
 //! | [`governance`], [`policy`], [`adopt`], [`collateral`] | operators' actions, apps, pinned collateral |
 //! | [`authorization`] | launch tickets and root chain hash of dstack's authorities |
 //! | [`custodians`] | holders of the backup |
@@ -46,6 +46,8 @@ pub mod recovery;
 pub mod refusal;
 pub mod rejoin;
 pub mod release;
+pub mod resume;
+pub mod roster;
 pub mod rpc;
 pub mod sign;
 pub mod state;

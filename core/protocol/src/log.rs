@@ -42,6 +42,8 @@ pub enum RecordKind {
     Coordinator = 13,
     /// The document that begins a new lineage.
     Recover = 14,
+    /// The removal of a seat from the signers.
+    Retirement = 15,
 }
 
 enum_names! {
@@ -60,6 +62,7 @@ enum_names! {
     Adoption => "adoption",
     Coordinator => "coordinator",
     Recover => "recover",
+    Retirement => "retirement",
 }
 enum_bytes!(RecordKind as "kind", else "reserved record kind");
 

@@ -119,12 +119,13 @@ codes! {
     70 Internal "INTERNAL" true "a fault of ours refuses, it never releases" "retry at another node and report it";
     71 NotAdmitted "NOT_ADMITTED" false "only keys admitted by the log speak for a seat" "the node posts Admit for its seat and waits for Vouch";
     72 MeasurementNotAllowed "MEASUREMENT_NOT_ALLOWED" false "nodes run code whose measurement the log allows" "run an allowed binary, or operators allow its measurement";
-    73 PlatformIdentity "PLATFORM_IDENTITY" false "a seat belongs to one platform identity" "start the node on its seat's machine, or correct node.seat; moving a seat to another machine takes a recovery";
+    73 PlatformIdentity "PLATFORM_IDENTITY" false "a seat belongs to one platform identity" "start the node on its seat's machine, or correct node.seat; a new machine gets a seat by `dstack cluster join` or `replace`, and needs the roster.bin that these write";
     74 NotThePeer "NOT_THE_PEER" false "a Raft RPC's leader or candidate is the authenticated peer" "nothing: a node spoke for another seat";
     75 TooManyConnections "TOO_MANY_CONNECTIONS" true "connections are capped, peers and admin have their own" "close connections and retry";
     76 ShareLost "SHARE_LOST" true "a holder that lost its share answers nothing until a resharing gives it one" "ask another node; the repair is automatic while t holders run, and `dstack cluster status` shows it";
     77 NodeRevoked "NODE_REVOKED" true "a node takes no part once its seat, its platform or its measurement is revoked" "run an allowed build on a machine that is not revoked, or operators undo the revocation: `dstack policy unrevoke`";
     78 HostTaken "HOST_TAKEN" false "one host fills one seat, until a node of that seat is admitted on another host" "stop and start the instance so that it gets another host; give each seat its own zone or a spread placement policy";
+    79 NoVacancy "NO_VACANCY" true "a node is admitted to a seat that the roster lists, a spare only in place of a retired member, and no retired seat again" "ask another node; `dstack cluster members` shows the seats, and `dstack cluster join` gives a machine a new one";
     80 BadApproval "BAD_APPROVAL" false "an approval is a valid signature by an operator in force" "use the key of an operator; `dstack cluster members` lists them";
     81 NotEnoughApprovals "NOT_ENOUGH_APPROVALS" false "an action needs k approvals, a revocation r" "collect more approvals";
     82 StaleVersion "STALE_VERSION" false "an action builds on the object's current version" "propose again on the current version";
@@ -187,6 +188,8 @@ codes! {
     161 GpuNotAttested "GPU_NOT_ATTESTED" false "the guest's boot measured as many GPUs in confidential mode as the app's policy requires" "attach enough GPUs with confidential computing on and development settings off, and boot again; events of the app do not count";
     162 LaunchEpoch "LAUNCH_EPOCH" false "the launch document of an SEV-SNP guest names app epoch 0 or none" "launch the guest for app epoch 0, the only one that this cluster has";
     170 RecordNotKept "RECORD_NOT_KEPT" false "a node proves the audit records that it has, which excludes those that were pruned or that a snapshot skipped" "ask another node, or check the archive with `dstack audit verify --archive`";
+    180 BadRoster "BAD_ROSTER" false "a roster has at least 3 members and 3f+1, keeps the machine of each seat, and gives no seat number twice" "draft it again with `dstack cluster join`, `leave` or `replace`";
+    181 Concentrated "CONCENTRATED" false "where the roster refuses it, no region, vendor or operator has t seats, and a label is on all seats or on none" "place the machine elsewhere, add seats in other domains, or propose the roster with `--spread warn`";
 }
 
 impl RefusalCode {

@@ -11,6 +11,7 @@ use crate::layout::Field;
 use crate::limits::{FRAME_BYTES_MAX, GENESIS_BYTES_MAX, NODES_MAX, RELEASE_REQUEST_BYTES_MAX};
 use crate::receipt::Receipt;
 use crate::release::{Out, ReleaseRequest};
+use crate::roster::RosterProof;
 use crate::wire_layout;
 
 /// Media type of every binary body.
@@ -50,6 +51,8 @@ pub const PATH_ENV_KEY: &str = "/v1/env-key";
 pub const PATH_ENV_ATTEMPT: &str = "/v1/env-attempt";
 /// Client: an operator's request that a node which stopped on a fork joins anew. POST [`crate::rejoin::Rejoin`]. Answer: empty.
 pub const PATH_REJOIN: &str = "/v1/rejoin";
+/// Client: an operator's consent that a restarted node goes on. POST [`crate::resume::Resume`]. Answer: empty.
+pub const PATH_RESUME: &str = "/v1/resume";
 /// Client: an operator's request that the leader hands over. POST [`crate::step_down::StepDown`]. Answer: empty, once another node leads.
 pub const PATH_STEP_DOWN: &str = "/v1/step-down";
 /// Client: a custodian's Prove, Complain or Deal. POST [`crate::ceremony::Message`]. Answer [`crate::command::CommandAnswer`]. GET returns a
@@ -81,7 +84,8 @@ pub const PATH_PEER_PROPOSE: &str = "/peer/propose";
 pub const PATH_PEER_HEAD: &str = "/peer/head";
 /// Node: cosigned tree head. GET `/peer/certificate/{size}`. Answer [`crate::log::CosignedTreeHead`].
 pub const PATH_PEER_COSIGNED_HEAD: &str = "/peer/certificate";
-/// Node: the head that a node signed at its latest checkpoint, for a node that lost its state. POST, empty. Answer [`crate::log::Head`].
+/// Node: the head that a node signed at its latest checkpoint, for a node that lost its state. POST, empty. Answer: lp([`crate::log::Head`]) ‖
+/// lp(the two transcripts of the sharings that it trusts its own state with).
 pub const PATH_PEER_CHECKPOINT: &str = "/peer/checkpoint";
 /// Node: clock reading. POST [`ClockAsk`]. Answer: one reading's encoding.
 pub const PATH_PEER_CLOCK: &str = "/peer/clock";
@@ -90,6 +94,10 @@ pub const PATH_PEER_MONO: &str = "/peer/mono";
 /// Node: whether the peer reaches this node by its address in the genesis document, and holds a share. POST, empty. Answer:
 /// `reached(1) ‖ holds(1) ‖ leader(2) ‖ lp(reason)`.
 pub const PATH_PEER_REACH: &str = "/peer/reach";
+/// Node: the signed records of the roster, also for a key that is not admitted. POST, empty. Answer [`crate::roster::RosterProof`].
+pub const PATH_PEER_ROSTER: &str = "/peer/roster";
+/// Node: request for a signature. POST [`crate::roster::Retirement`] without signatures. Answer: the same with this node's.
+pub const PATH_PEER_RETIRE: &str = "/peer/retire";
 /// Node: report to the leader. POST [`crate::collateral::MissingCollateral`].
 pub const PATH_PEER_WANTS: &str = "/peer/wants";
 /// Node: message of the pairwise setup of an ECDSA root.
@@ -133,21 +141,24 @@ wire_layout! {
 
 /// The cluster's nodes, as one of them reports them.
 ///
-/// The cluster id authenticates the genesis document and thus the addresses. Nothing authenticates the list of seats.
+/// The cluster id authenticates the genesis document, and its operators the roster and thus the addresses. Nothing authenticates `own` and
+/// `seats`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodesAnswer {
-    /// The genesis document, which has the address of each seat.
+    /// The genesis document, which has the addresses of the first seats.
     pub genesis: Genesis,
+    /// The changes of operators, seats and measurements since.
+    pub proof: RosterProof,
     /// The seat of the node that answers.
     pub own: Seat,
-    /// Seats of the document that are filled and not revoked, ascending.
+    /// Seats that are filled and not revoked, and whose address the two fields above prove; ascending.
     pub seats: Vec<Seat>,
 }
 
 impl Wire for NodesAnswer {
-    const BYTES_MAX: usize = GENESIS_BYTES_MAX + 2 * NODES_MAX + 64;
+    const BYTES_MAX: usize = GENESIS_BYTES_MAX + RosterProof::BYTES_MAX + 2 * NODES_MAX + 64;
     fn write(&self, w: &mut Writer) {
-        w.label_v1("DKMS-V1-NODES").lp4(&self.genesis.encode()).u16(self.own.0).count1(self.seats.len());
+        w.label_v1("DKMS-V1-NODES").lp4(&self.genesis.encode()).value(&self.proof).u16(self.own.0).count1(self.seats.len());
         for seat in &self.seats {
             w.u16(seat.0);
         }
@@ -155,17 +166,11 @@ impl Wire for NodesAnswer {
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         r.label_v1("DKMS-V1-NODES")?;
         let genesis = Genesis::decode(r.lp4("genesis", GENESIS_BYTES_MAX)?)?;
-        let own = Seat::read("own", r)?;
+        let (proof, own) = (RosterProof::read(r)?, Seat::read("own", r)?);
         let count = r.count1("seats", NODES_MAX)?;
         let seats = r.list("seats", count, 2, |r| Seat::read("seat", r))?;
         ascending("seats", seats.iter())?;
-        let of_the_document = 1..=genesis.n;
-        for (field, seat) in seats.iter().map(|seat| ("seats", seat)).chain([("own", &own)]) {
-            if !of_the_document.contains(&seat.0) {
-                return Err(DecodeError::Field { field, reason: "no seat of the genesis document" });
-            }
-        }
-        Ok(Self { genesis, own, seats })
+        Ok(Self { genesis, proof, own, seats })
     }
 }
 

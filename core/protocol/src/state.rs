@@ -22,6 +22,7 @@ use crate::governance::{Action, Approval, Mono, Object};
 use crate::ids::{AppId, ClusterId, Epoch, Generation, NodeIndex, RootTag, Seat, UnixMillis};
 use crate::limits::{APPROVALS_MAX, COLLATERAL_BYTES_MAX, COMMAND_BYTES_MAX, NODES_MAX, POLICY_BYTES_MAX};
 use crate::release::{KeyClass, Mode};
+use crate::roster::{Retirement, Roster};
 use crate::sign::SignKey;
 
 use canonical::state_struct;
@@ -189,6 +190,8 @@ state_struct!(
         /// Every applied change of the operators, oldest first. Vouched for by the operators before each change, back to the genesis
         /// document; it must extend the receiver's own list.
         operator_changes: Vec<ProofRow>,
+        /// Every applied roster, oldest first. Vouched for by `k` operators of its time; it must extend the receiver's own list.
+        rosters: Vec<ProofRow>,
         /// The action that set the present state of each object. Vouched for by `k` operators of its time; at an unchanged version it must
         /// equal the receiver's own.
         proofs: BTreeMap<Object, ProofRow>,
@@ -213,6 +216,19 @@ state_struct!(
         not_after: UnixMillis,
         /// Replaces the seats of the genesis document. Vouched for by the operators who signed the recovery.
         seats: Vec<SeatGrant>,
+    }
+);
+state_struct!(
+    /// The seats that the cluster should have, and those that it had.
+    Seating {
+        /// The roster in force. Vouched for by the operators: it is recomputed from [`Governance::rosters`].
+        roster: Roster,
+        /// Log time at which it was activated. Vouched for by the cosigners alone.
+        since: UnixMillis,
+        /// The last grant of every seat of this lineage, ascending. Vouched for like `roster`.
+        grants: Vec<SeatGrant>,
+        /// The seats that have left. Vouched for by a quorum of the members version before each.
+        retired: BTreeMap<Seat, Retirement>,
     }
 );
 state_struct!(
@@ -250,7 +266,9 @@ state_struct!(
         members: BTreeMap<u64, Members>,
         /// Members version in force; meaningless before the first.
         members_version: u64,
-        /// Seats that are filled. Vouched for by earlier signers: they are recomputed from `admissions`.
+        /// The roster, and the seats that have left.
+        seating: Seating,
+        /// Seats that are filled. Vouched for by earlier signers: they are recomputed from `admissions` and the retirements.
         seats: BTreeMap<Seat, SeatRow>,
         /// Admits that wait for vouches. They are keyed by seat and node key, because anybody may propose one for any seat. Vouched for by
         /// the cosigners alone.
@@ -309,6 +327,20 @@ state_struct!(
     }
 );
 
+impl Seating {
+    /// The seating with which a lineage begins.
+    #[must_use]
+    pub fn founding(lineage: u32, founders: &[SeatGrant]) -> Self {
+        Self { roster: Roster::founding(lineage, founders), since: UnixMillis(0), grants: founders.to_vec(), retired: BTreeMap::new() }
+    }
+
+    /// The highest seat number that was given.
+    #[must_use]
+    pub fn highest(&self) -> Seat {
+        self.grants.last().map_or(Seat(0), |grant| grant.seat)
+    }
+}
+
 /// Largest snapshot accepted, bytes.
 pub const STATE_BYTES_MAX: usize = 256 * 1024 * 1024;
 
@@ -347,10 +379,22 @@ impl State {
         Ok(state)
     }
 
-    /// Machine and address of each seat.
+    /// Machine and address of every seat that this lineage has had, ascending.
     #[must_use]
     pub fn grants(&self) -> &[SeatGrant] {
+        &self.seating.grants
+    }
+
+    /// Machine and address of the seats with which this lineage began.
+    #[must_use]
+    pub fn founders(&self) -> &[SeatGrant] {
         self.lineage.as_ref().map_or(&self.genesis.seats, |lineage| &lineage.seats)
+    }
+
+    /// Number of recoveries so far.
+    #[must_use]
+    pub fn lineage_number(&self) -> u32 {
+        self.lineage.as_ref().map_or(0, |lineage| lineage.number)
     }
 
     /// Identifier of the lineage, which is the cluster id before the first recovery.

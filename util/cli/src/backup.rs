@@ -76,7 +76,7 @@ pub(crate) struct Waivers {
 
 pub(crate) fn run(command: Command) -> CommandResult {
     match command {
-        Command::Pull(arguments) => block_on(pull(&arguments)),
+        Command::Pull(arguments) => block_on(pull(&arguments, Nodes::new(&arguments.nodes)?)),
         Command::Verify(arguments) => verify(&arguments),
     }
 }
@@ -92,8 +92,8 @@ fn verify(arguments: &Verify) -> CommandResult {
     Ok(text + "state=verified\n")
 }
 
-async fn pull(arguments: &Pull) -> CommandResult {
-    let (nodes, mut waiting) = (Nodes::new(&arguments.nodes)?, Waiting::new());
+async fn pull(arguments: &Pull, nodes: Nodes) -> CommandResult {
+    let mut waiting = Waiting::new();
     let (folder, path, until) = (&nodes.folder, arguments.out.join(EXPORT_FILE), Instant::now() + arguments.timeout);
     // A file that does not verify may be the only copy of another cluster.
     let foreign = |_| Failure::wrong(format!("{} is damaged, or of another cluster", path.display()), KEEP);
@@ -101,7 +101,7 @@ async fn pull(arguments: &Pull) -> CommandResult {
     let seen = loop {
         match landmark::observe(&nodes, None).await {
             Some(seen) => break seen,
-            None if Instant::now() < until => waiting.on(format!("{} nodes that agree on the cluster's head", folder.genesis.t)),
+            None if Instant::now() < until => waiting.on(format!("{} nodes that agree on the cluster's head", folder.threshold)),
             None => return Err(Failure::unable("too few nodes agree on the cluster's head", "see `dstack cluster status`")),
         }
         tokio::time::sleep(PAUSE).await;
@@ -113,7 +113,7 @@ async fn pull(arguments: &Pull) -> CommandResult {
     landmark::is_news(folder, &seen)?;
     let offer = async |address: &str| {
         // One slow node must not use up the time of the others.
-        let turn = tokio::time::timeout(arguments.timeout / u32::from(folder.genesis.n), download(&nodes, address));
+        let turn = tokio::time::timeout(arguments.timeout / u32::from(folder.directory.roster().size().max(1)), download(&nodes, address));
         let slow = |_| Failure::unable(format!("{address} is too slow"), "give a longer --timeout");
         let (host, export) = turn.await.map_err(slow)?.map_err(|error| error.failure())?;
         let (export, state) = verified(folder, export, address)?;
@@ -121,7 +121,7 @@ async fn pull(arguments: &Pull) -> CommandResult {
         copied.zip(recovery::landmark(&state)).map_or(Ok(()), |(copied, found)| may_replace(&copied, &found))?;
         Ok(Offer { host, size: state.size, content: (export, summary(&state)) })
     };
-    let ((export, text), warning) = newest(&nodes.addresses, folder.genesis.t, until, &mut waiting, offer).await?;
+    let ((export, text), warning) = newest(&nodes.addresses, folder.threshold, until, &mut waiting, offer).await?;
     if arguments.dry_run {
         return Ok(text + warning + "state=dry-run\n");
     }

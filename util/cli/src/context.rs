@@ -48,7 +48,7 @@ pub(crate) struct Context {
     /// Operator's key file.
     #[arg(long)]
     key: Option<PathBuf>,
-    /// Address of a node, host:port; may be repeated [default: the addresses in the genesis document]
+    /// Address of a node, host:port; may be repeated [default: the addresses in the roster]
     #[arg(long = "node", value_parser = args::address)]
     #[serde(default)]
     pub(crate) nodes: Vec<String>,
@@ -132,7 +132,7 @@ fn set(context: Context, path: &Path) -> CommandResult {
     let shown = context.describe(path)?;
     context.key.as_deref().map(OperatorKey::load).transpose()?;
     // With fewer addresses, every later command would silently believe fewer than `t` nodes.
-    let t = ClusterFolder::load(&context.genesis)?.genesis.t;
+    let t = ClusterFolder::load(&context.genesis)?.threshold;
     if (1..usize::from(t)).contains(&context.nodes.len()) {
         return Err(Failure::usage(format!("{} nodes are named, and {t} must agree", context.nodes.len()), "name all nodes, or none"));
     }

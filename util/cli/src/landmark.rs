@@ -42,14 +42,14 @@ pub(crate) async fn remember(nodes: &Nodes) {
 /// As [`remember`], but only nodes that have applied `action` count. A lying node and a lagging one could otherwise agree on a landmark
 /// from before it.
 pub(crate) async fn remember_after(nodes: &Nodes, action: Option<&Action>) {
-    let genesis = &nodes.folder.genesis;
-    if !genesis.has_roots() {
+    let t = nodes.folder.threshold;
+    if !nodes.folder.genesis.has_roots() {
         return;
     }
     let fresh = async {
         loop {
             match observe(nodes, action).await {
-                None if action.is_some() && nodes.addresses.len() >= usize::from(genesis.t) => tokio::time::sleep(PAUSE).await,
+                None if action.is_some() && nodes.addresses.len() >= usize::from(t) => tokio::time::sleep(PAUSE).await,
                 seen => return seen,
             }
         }
@@ -58,7 +58,7 @@ pub(crate) async fn remember_after(nodes: &Nodes, action: Option<&Action>) {
     let reason = match tokio::time::timeout(TIMEOUT, fresh).await.ok().flatten().map(|seen| keep(&nodes.folder, &seen)) {
         Some(Ok(())) => return,
         Some(Err(_)) => format!("{} contradicts the nodes, or cannot be used; `dstack backup pull` says why", path.display()),
-        None => format!("fewer than {} nodes agreed on it; run `dstack cluster status` when they do", genesis.t),
+        None => format!("fewer than {t} nodes agreed on it; run `dstack cluster status` when they do"),
     };
     let _ = writeln!(std::io::stderr(), "warning: the cluster's head is not remembered for a recovery: {reason}");
 }
@@ -96,7 +96,7 @@ pub(crate) async fn observe(nodes: &Nodes, action: Option<&Action>) -> Option<La
         let Answer { identity, body } = nodes.get(address, path).await.ok()?;
         Some(((identity.platform_identity().to_vec(), identity.device_id()), body))
     };
-    tokio::time::timeout(TIMEOUT, agreed(&nodes.addresses, nodes.folder.genesis.t, action, get)).await.ok()?
+    tokio::time::timeout(TIMEOUT, agreed(&nodes.addresses, nodes.folder.threshold, action, get)).await.ok()?
 }
 
 /// The platform identity and the host of a node.

@@ -17,6 +17,7 @@ mod console;
 mod context;
 mod custodian;
 mod dev;
+mod discovery;
 mod env;
 mod env_file;
 mod evidence;
@@ -25,6 +26,7 @@ mod failure;
 mod files;
 mod gpu_policy;
 mod landmark;
+mod node_tcb;
 mod nodes;
 mod operator;
 mod policy;
@@ -58,7 +60,7 @@ enum Command {
     /// Short for `cluster status`.
     #[command(after_help = cluster::status::HELP)]
     Status(cluster::status::Arguments),
-    /// Plan, form and monitor a cluster.
+    /// Plan, form, change and monitor a cluster.
     #[command(subcommand, after_help = cluster::HELP)]
     Cluster(cluster::Command),
     /// Show the cluster, its apps, pending changes and the audit log in a browser.

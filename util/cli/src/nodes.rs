@@ -1,30 +1,32 @@
 //! Connections to the nodes, with quorum reads and writes.
 //!
-//! Never: sends to a node whose evidence, measurement or machine the genesis document does not allow; treats a timed-out write as failed.
+//! Never: uses a node whose evidence, measurement or machine the operators did not allow, except to fetch their signed rosters; treats a
+//! timed-out write as failed.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use dstack_attest::{TcbPolicy, VerifiedIdentity};
+use dstack_attest::VerifiedIdentity;
 use dstack_protocol::collateral::PinRequest;
 use dstack_protocol::command::CommandAnswer;
 use dstack_protocol::governance::Entry;
 use dstack_protocol::limits::FRAME_BYTES_MAX;
 use dstack_protocol::printable::line;
 use dstack_protocol::rpc::{MEDIA_TYPE, PATH_COLLATERAL, PATH_GOVERNANCE};
-use dstack_protocol::{Refusal, RefusalCode, TcbStatus, Wire};
+use dstack_protocol::{Refusal, RefusalCode, Wire};
 use dstack_ratls::client::{ClientConnection, ClientDialer, ClientRequest};
 use dstack_ratls::{AttestVerifier, PeerError};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 
-use crate::args;
 use crate::cluster::ClusterFolder;
 use crate::context::GenesisArgument;
 use crate::failure::Failure;
+use crate::node_tcb::NodeTcb;
 use crate::waiting::{Waiting, if_slow};
+use crate::{args, discovery};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most resolved addresses of one host that are tried.
@@ -35,45 +37,16 @@ pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause between two rounds over all nodes.
 pub(crate) const PAUSE: Duration = Duration::from_millis(500);
 
-const TCB_HEADING: &str = "Verification of nodes";
-
 /// The cluster and the addresses of its nodes.
 #[derive(clap::Args, Debug, Clone)]
 pub(crate) struct NodeArguments {
     #[command(flatten)]
     pub(crate) genesis: GenesisArgument,
-    /// Address of a node, host:port or https://host:port; may be repeated [default: the addresses in the genesis document]
+    /// Address of a node, host:port or https://host:port; may be repeated [default: the addresses in the roster]
     #[arg(long = "node", value_parser = args::address)]
     pub(crate) nodes: Vec<String>,
     #[command(flatten)]
     pub(crate) tcb: NodeTcb,
-}
-
-/// TCB policy for nodes. The options have the same names and meanings as in the nodes' configuration.
-#[derive(clap::Args, Debug, Clone, Default)]
-pub(crate) struct NodeTcb {
-    /// TCB statuses that nodes may have [default: UpToDate only]
-    #[arg(long = "node-tcb-allowed", value_delimiter = ',', value_parser = args::tcb_status, help_heading = TCB_HEADING)]
-    allowed: Vec<TcbStatus>,
-    /// How long a node may be out of date after a TCB recovery, such as 30d [default: no grace period]
-    #[arg(long = "node-tcb-grace", value_parser = args::duration, help_heading = TCB_HEADING)]
-    grace: Option<Duration>,
-    /// Accept SEV-SNP nodes whose reports are signed by a cloud provider's key (VLEK).
-    #[arg(long = "node-accept-vlek", help_heading = TCB_HEADING)]
-    node_accept_vlek: bool,
-    /// Accept nodes whose AMD or Google certificate chains lack the revocation lists that they name.
-    #[arg(long = "node-accept-missing-crl", help_heading = TCB_HEADING)]
-    node_accept_missing_crl: bool,
-}
-
-impl NodeTcb {
-    pub(crate) fn policy(&self) -> TcbPolicy {
-        let policy = if self.allowed.is_empty() { TcbPolicy::default() } else { TcbPolicy::allowing(&self.allowed) };
-        let grace_ms = self.grace.map_or(0, |grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
-        let policy = policy.with_grace_ms(grace_ms);
-        let policy = if self.node_accept_vlek { policy.accepting_vlek() } else { policy };
-        if self.node_accept_missing_crl { policy.accepting_missing_crl() } else { policy }
-    }
 }
 
 /// Failure of a call to one node.
@@ -125,7 +98,7 @@ impl CallError {
             Self::Refused(refusal) => Failure::refused("the node", refusal),
             Self::Peer(PeerError::Untrusted { .. }) => Failure::wrong(
                 line(&self.to_string()),
-                "do not use this node: compare its binary and machine with the genesis document, and the collateral's dates",
+                "do not use this node: compare its binary and machine with `dstack cluster members`, and the collateral's dates",
             ),
             _ => Failure::unable(line(&self.to_string()), "check that the nodes run and that --node names them"),
         }
@@ -143,6 +116,8 @@ pub(crate) struct Answer {
 pub(crate) struct Nodes {
     pub(crate) folder: Arc<ClusterFolder>,
     pub(crate) addresses: Vec<String>,
+    /// The addresses of `--node`.
+    named: Vec<String>,
     dialer: ClientDialer,
     /// The addresses that have accepted a connection.
     responsive: Mutex<BTreeSet<String>>,
@@ -151,30 +126,55 @@ pub(crate) struct Nodes {
 /// The outcome of a call. Quorums count hosts, so redirecting several names to one node gains an attacker nothing.
 pub(crate) struct Reply<'a> {
     address: &'a str,
-    /// Device id from the evidence on this call's own connection; `None` if there was none.
-    host: Option<Vec<u8>>,
+    /// The evidence on this call's own connection; `None` if there was none.
+    pub(crate) identity: Option<Arc<VerifiedIdentity>>,
     pub(crate) outcome: Result<Answer, CallError>,
 }
 
 impl Nodes {
+    /// Loads the folder and discovers the present nodes. It blocks, and it succeeds even if no node answers.
     pub(crate) fn new(arguments: &NodeArguments) -> Result<Self, Failure> {
         Self::of(arguments.genesis.folder()?, arguments)
     }
 
     /// As [`Self::new`], with a folder that is already loaded.
-    pub(crate) fn of(mut folder: ClusterFolder, arguments: &NodeArguments) -> Result<Self, Failure> {
+    pub(crate) fn of(folder: ClusterFolder, arguments: &NodeArguments) -> Result<Self, Failure> {
+        block_on(Self::undiscovered(folder, arguments)?.follow())
+    }
+
+    /// As [`Self::new`], but no node is contacted if the command `is_offline`.
+    pub(crate) fn unless_offline(arguments: &NodeArguments, is_offline: bool) -> Result<Self, Failure> {
+        if is_offline { Self::undiscovered(arguments.genesis.folder()?, arguments) } else { Self::new(arguments) }
+    }
+
+    /// The client of the nodes that the folder lists.
+    fn undiscovered(mut folder: ClusterFolder, arguments: &NodeArguments) -> Result<Self, Failure> {
         folder.node_tcb = arguments.tcb.policy();
-        let folder = Arc::new(folder);
+        let addresses = discovery::addresses(&folder, &arguments.nodes, &BTreeSet::new());
+        Self::accepting(Arc::new(folder), addresses, &arguments.nodes, ClusterFolder::accepts)
+    }
+
+    /// The client of the nodes as they are now. The files of the folder are brought up to date too.
+    pub(crate) async fn follow(&self) -> Result<Self, Failure> {
+        let scout = Self::accepting(Arc::clone(&self.folder), Vec::new(), &[], |_, _| Ok(()))?;
+        let mut folder = ClusterFolder::clone(&self.folder);
+        let addresses = discovery::discover(&scout, &mut folder, &self.named).await;
+        Self::accepting(Arc::new(folder), addresses, &self.named, ClusterFolder::accepts)
+    }
+
+    fn accepting(
+        folder: Arc<ClusterFolder>,
+        addresses: Vec<String>,
+        named: &[String],
+        accepts: fn(&ClusterFolder, &VerifiedIdentity) -> Result<(), String>,
+    ) -> Result<Self, Failure> {
         let accepted_by = Arc::clone(&folder);
-        let verifier = AttestVerifier::new(folder.trust()).with_acceptance(Box::new(move |_role, identity| accepted_by.accepts(identity)));
+        let verifier =
+            AttestVerifier::new(folder.trust()).with_acceptance(Box::new(move |_role, identity| accepts(&accepted_by, identity)));
         let clock = SystemClock::new();
         let dialer = ClientDialer::new(None, Arc::new(verifier), Arc::new(move || clock.now()))
             .map_err(|error| Failure::unable(error.to_string(), "report this"))?;
-        let addresses = match arguments.nodes.is_empty() {
-            true => folder.seats().iter().map(|seat| seat.address.clone()).collect(),
-            false => arguments.nodes.clone(),
-        };
-        Ok(Self { folder, addresses, dialer, responsive: Mutex::default() })
+        Ok(Self { folder, addresses, named: named.to_vec(), dialer, responsive: Mutex::default() })
     }
 
     pub(crate) async fn get(&self, address: &str, path: &str) -> Result<Answer, CallError> {
@@ -206,13 +206,13 @@ impl Nodes {
         self.responsive.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn call<'a>(&self, address: &'a str, method: &str, path: &str, body: Vec<u8>) -> Reply<'a> {
+    pub(crate) async fn call<'a>(&self, address: &'a str, method: &str, path: &str, body: Vec<u8>) -> Reply<'a> {
         match if_slow(format!("a connection to {address}"), self.connect(address)).await {
             Ok(connection) => {
                 let outcome = Self::request(&connection, address, method, path, body).await;
-                Reply { address, host: Some(connection.identity().device().to_vec()), outcome }
+                Reply { address, identity: Some(Arc::clone(connection.identity())), outcome }
             }
-            Err(error) => Reply { address, host: None, outcome: Err(error) },
+            Err(error) => Reply { address, identity: None, outcome: Err(error) },
         }
     }
 
@@ -275,7 +275,14 @@ impl Nodes {
 
     /// Number of nodes that must agree: among `t` nodes at least one is honest.
     pub(crate) fn enough(&self) -> usize {
-        usize::from(self.folder.genesis.t).clamp(1, self.addresses.len().max(1))
+        usize::from(self.folder.threshold).clamp(1, self.addresses.len().max(1))
+    }
+
+    /// Fails if `--node` names fewer than `t` nodes, for a read that must not rest on fewer.
+    pub(crate) fn require_threshold(&self, what: &str) -> Result<(), Failure> {
+        let (t, named) = (self.folder.threshold, self.addresses.len());
+        let too_few = format!("{t} nodes must agree on {what}, and --node names {named}");
+        if named < usize::from(t) { Err(Failure::usage(too_few, "name more nodes with --node, or none")) } else { Ok(()) }
     }
 
     /// Quorum read: queries the nodes repeatedly until enough report the same value, since any one may lag or lie.
@@ -290,10 +297,11 @@ impl Nodes {
         loop {
             let (mut reports, mut refused, mut last) = (Tally::default(), Tally::default(), None);
             let (mut answers, mut counted) = (self.get_each(path), BTreeSet::new());
-            while let Some(Reply { address, host, outcome }) = answers.next().await {
+            while let Some(Reply { address, identity, outcome }) = answers.next().await {
+                let host = identity.map(|identity| identity.device_id());
                 let other = |what: &str| CallError::Answer { address: address.to_owned(), what: what.to_owned() };
                 match outcome {
-                    Ok(_) | Err(CallError::Refused(_)) if !counted.insert(host.clone()) => {
+                    Ok(_) | Err(CallError::Refused(_)) if !counted.insert(host) => {
                         last.get_or_insert_with(|| other("the node that answers at another address too"));
                     }
                     Ok(answer) => match read(&answer.body) {
@@ -346,7 +354,8 @@ impl Nodes {
         loop {
             let mut last = None;
             for address in self.responsive_first() {
-                let Reply { host, outcome: called, .. } = self.call(address, "POST", path, body.to_vec()).await;
+                let Reply { identity, outcome: called, .. } = self.call(address, "POST", path, body.to_vec()).await;
+                let host = identity.map(|identity| identity.device_id());
                 if matches!(&called, Ok(_) | Err(CallError::Refused(_))) && counted.contains(&host) {
                     continue;
                 }

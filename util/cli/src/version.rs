@@ -11,7 +11,8 @@ use dstack_protocol::printable::line;
 use crate::cluster::Overview;
 use crate::context::{Context, GENESIS_VARIABLE, GenesisArgument, genesis_folder};
 use crate::failure::{CommandResult, Failure};
-use crate::nodes::{NodeArguments, NodeTcb, Nodes, block_on};
+use crate::node_tcb::NodeTcb;
+use crate::nodes::{NodeArguments, Nodes, block_on};
 use crate::table::{or_dash, table};
 
 #[derive(Args)]

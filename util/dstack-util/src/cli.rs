@@ -459,6 +459,9 @@ pub struct GetKeys {
     /// File of key check values [default: the output's name with .kcv.json]
     #[arg(long)]
     pub kcv_file: Option<PathBuf>,
+    /// Folder with the cluster's genesis.bin and roster.bin, by which its present nodes are found; it needs no trust
+    #[arg(long)]
+    pub cluster_dir: Option<PathBuf>,
     /// Keys to fetch [default: disk,env,k256]
     #[arg(long = "key-class", value_delimiter = ',')]
     pub key_classes: Vec<String>,
@@ -511,6 +514,7 @@ impl GetKeys {
         flags.extend(self.compose.as_ref().map(|file| ("compose", path(file))));
         flags.extend(self.output.as_ref().map(|file| ("output", path(file))));
         flags.extend(self.kcv_file.as_ref().map(|file| ("kcv_file", path(file))));
+        flags.extend(self.cluster_dir.as_ref().map(|folder| ("cluster_dir", path(folder))));
         if !self.key_classes.is_empty() {
             flags.push(("key_classes", list(self.key_classes.iter().map(|name| text(name)).collect())));
         }

@@ -42,6 +42,8 @@ pub struct RawConfig {
     output: Option<PathBuf>,
     #[serde(default)]
     kcv_file: Option<PathBuf>,
+    #[serde(default)]
+    cluster_dir: Option<PathBuf>,
     #[serde(default = "default_classes")]
     key_classes: Vec<String>,
     #[serde(default = "default_patience")]
@@ -114,6 +116,8 @@ pub struct Config {
     pub output: Option<PathBuf>,
     /// File of key check values.
     pub kcv_file: Option<PathBuf>,
+    /// Folder with records of the cluster from an untrusted source.
+    pub cluster_dir: Option<PathBuf>,
     /// Keys to fetch.
     pub key_classes: Vec<KeyClass>,
     pub route: Route,
@@ -199,6 +203,7 @@ impl TryFrom<RawConfig> for Config {
             app_id: app_id.transpose()?,
             output: raw.output,
             kcv_file: raw.kcv_file.or(beside),
+            cluster_dir: raw.cluster_dir,
             key_classes,
             route,
             trust: raw.trust,

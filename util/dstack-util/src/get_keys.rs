@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use dstack_attest::wire::{Attestation, PlatformEvidence};
-use dstack_client::{ClientError, EvidenceOf, KcvStore, KmsClient, Pin, PinError};
+use dstack_client::{ClientError, EvidenceOf, KcvStore, KmsClient, Pin, PinError, Records};
 use dstack_protocol::authorization::LaunchTicket;
 use dstack_protocol::codec::sha256;
 use dstack_protocol::release::{KeyClass, KeyRequest};
@@ -90,9 +90,10 @@ async fn native(config: &Config, now: Now, compose: Vec<u8>, pin: Pin) -> anyhow
     }
     let evidence_of = evidence_of(&own.device);
     let kcvs = config.kcv_file.as_ref().map(KcvStore::new);
-    let verifier = config.trust.verifier().context("cannot judge the evidence of nodes")?;
+    let records = Records::open(pin.cluster_id, config.cluster_dir.as_deref(), None);
+    let verifier = config.trust.verifier_with(Some(&records)).context("cannot judge the evidence of nodes")?;
     let client = KmsClient::new(pin, config.kms_urls.clone(), config.settings, verifier, now, evidence_of, kcvs)?.by(config.route.clone());
-    let client = client.with_launch_ticket(launch_ticket(config)?);
+    let client = client.with_records(records).with_launch_ticket(launch_ticket(config)?);
     let key_request =
         |class: &KeyClass| KeyRequest::new(*class, if *class == KeyClass::Disk { own.instance_id.clone() } else { Vec::new() });
     let key_requests: Vec<KeyRequest> = config.key_classes.iter().map(key_request).collect::<Result<_, _>>()?;

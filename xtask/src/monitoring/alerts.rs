@@ -77,7 +77,7 @@ pub(super) const ALERTS: &[Alert] = &[
     Alert {
         name: "KmsNodeNotReady",
         severity: WARNING,
-        when: Holds("kms_node_ready == 0", "5m"),
+        when: Holds("kms_node_ready == 0 unless kms_node_spare == 1", "5m"),
         summary: "{{ $labels.instance }} runs but releases no keys.",
         remedy: "The node's `/readyz` gives the reason; `dstack explain CODE` gives the remedy.",
     },
@@ -122,6 +122,13 @@ pub(super) const ALERTS: &[Alert] = &[
         when: Holds(r#"max by (job) (kms_node_alarm{alarm="BACKUP_UNPROVED"}) == 1"#, "10m"),
         summary: "Too few custodians of {{ $labels.job }} have proved the current package within 90 days.",
         remedy: "Have them run `dstack custodian prove`.",
+    },
+    Alert {
+        name: "KmsJoinStalled",
+        severity: WARNING,
+        when: Holds(r#"max by (job) (kms_node_alarm{alarm="JOIN_STALLED"}) == 1"#, "10m"),
+        summary: "A new seat of {{ $labels.job }} is still empty.",
+        remedy: "Read the log of its node, or withdraw the seat with `dstack cluster leave`.",
     },
     Alert {
         name: "KmsNoBackup",

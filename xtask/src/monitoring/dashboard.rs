@@ -31,6 +31,7 @@ const ROWS: &[(&str, &[(&str, &str)])] = &[
         "Health",
         &[
             ("Ready", "kms_node_ready"),
+            ("Spare", "kms_node_spare"),
             ("Alarms", "kms_node_alarm"),
             ("Threshold margin", "kms_node_threshold_margin"),
             ("Clock skew", "kms_node_clock_skew_seconds"),

@@ -49,7 +49,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("member", &["policy", "threshold", "audit", "ledger", "runtime", "storage", "raft", "actors"]),
-    ("client", &["attest", "threshold", "audit", "certificates", "prpc", "ratls"]),
+    ("client", &["attest", "policy", "threshold", "audit", "certificates", "prpc", "ratls"]),
     (
         "node",
         &[

@@ -63,8 +63,8 @@ fn settle(testbed: &mut Testbed, seat: u16) -> anyhow::Result<bool> {
 
 /// Backs the victim's disk up, and later restores the backup.
 ///
-/// A node cannot detect that it has forgotten votes and entries (architecture.md §7). The backup is therefore restored only when all other
-/// nodes have everything that the victim may have acknowledged, and the fault lasts until the victim has caught up.
+/// The backup is restored once all other nodes have everything that the victim may have acknowledged, and the fault lasts until the victim
+/// has caught up. The simulator restores disks at any moment.
 pub(super) fn restore(testbed: &mut Testbed, target: &Target) -> anyhow::Result<Injection> {
     let (seat, others) = (target.seat, target.others.clone());
     let [data, backup] = [testbed.cluster.node(seat).data_dir(), file(seat, "backup")].map(|path| path.display().to_string());

@@ -15,7 +15,8 @@ pub(super) fn draw(history: &History, violations: &[Violation]) -> String {
     let mut canvas = Canvas::new(history.events.last().map_or(0, |timed| timed.at_ms));
     faults(&mut canvas, history);
     canvas.section("Nodes", &[(PALE_BLUE, "running"), (BLUE, "leader"), (GREY, "down")]);
-    (1..=history.nodes).for_each(|seat| node(&mut canvas, history, Seat(seat)));
+    let started = history.events.iter().filter_map(|timed| if let Event::Started { node, .. } = timed.event { Some(node.0) } else { None });
+    (1..=started.fold(history.nodes, u16::max)).for_each(|seat| node(&mut canvas, history, Seat(seat)));
     latencies(&mut canvas, history);
     refusals(&mut canvas, history);
     for timed in &history.events {

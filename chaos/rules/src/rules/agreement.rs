@@ -70,7 +70,11 @@ pub(super) fn heads(index: &Index<'_>) -> Verdict {
     for (at, event) in index.trusted_events() {
         let Event::Cosigned { node, head: cosigned } = event else { continue };
         let (size, signers) = (cosigned.head.size, cosigned.signatures.iter().map(|(signer, _)| signer).collect::<BTreeSet<_>>().len());
-        require!(signers >= index.quorum(), at, "node {node} accepts a tree head of size {size} with {signers} distinct signers");
+        require!(
+            signers >= index.quorums.signers(size),
+            at,
+            "node {node} accepts a tree head of size {size} with {signers} distinct signers"
+        );
         let is_of_log = index.log.root(size).is_none_or(|root| root == cosigned.head.log_root);
         require!(is_of_log, at, "node {node} accepts a tree head of size {size} whose root is not that of the log");
     }

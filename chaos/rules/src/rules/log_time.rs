@@ -24,7 +24,7 @@ pub(super) fn steps(index: &Index<'_>) -> Verdict {
             let mut nodes: Vec<_> = readings.iter().filter(|reading| reading.unix_ms >= log_time).map(|reading| reading.index).collect();
             nodes.dedup();
             let count = nodes.len();
-            require!(count >= index.history.threshold.into(), leaf.event, "leaf {pos} sets a log time that {count} readings support");
+            require!(count >= index.quorums.clocks(pos), leaf.event, "leaf {pos} sets a log time that {count} readings support");
         }
     }
     Ok(())
@@ -37,11 +37,13 @@ pub(super) fn clocks(index: &Index<'_>) -> Verdict {
     clocks.extend(history.liar.map(|liar| (liar, Clock { offset_ms: 0, peak_ms: u64::MAX })));
     for (at, timed) in history.events.iter().enumerate() {
         let now_ms = history.began.plus_ms(timed.at_ms).0;
-        if let Event::Clock { node, offset_ms } = timed.event {
+        if let Event::Started { node, .. } = timed.event {
+            clocks.entry(node).or_default();
+        } else if let Event::Clock { node, offset_ms } = timed.event {
             clocks.entry(node).and_modify(|clock| *clock = Clock { offset_ms, peak_ms: clock.highest_ms(now_ms) });
         } else if let Event::Leaf { record: Record { pos, log_time, .. }, .. } = timed.event {
             let count = clocks.values().filter(|clock| clock.highest_ms(now_ms) >= log_time.0.saturating_sub(TOLERANCE_MS)).count();
-            require!(count >= history.threshold.into(), at, "only {count} clocks can have shown the log time {log_time} of leaf {pos}");
+            require!(count >= index.quorums.clocks(pos), at, "only {count} clocks can have shown the log time {log_time} of leaf {pos}");
         }
     }
     Ok(())

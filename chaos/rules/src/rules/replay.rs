@@ -95,7 +95,7 @@ pub(super) fn admissions(index: &Index<'_>) -> Verdict {
             let is_new = latest.insert((*seat, signer), *admit) != Some(*admit);
             require!(is_new, leaf.event, "leaf {pos} accepts a second Vouch of index {signer} for the Admit of leaf {admit}");
             signers.insert(signer);
-            vouched.extend((signers.len() >= index.quorum()).then_some(*admit));
+            vouched.extend((signers.len() >= index.quorums.signers(pos)).then_some(*admit));
         }
     }
     Ok(())

@@ -13,13 +13,13 @@ use crate::violation::{Verdict, require};
 
 /// This holds after an equivocation too. The liar counts as using every epoch.
 pub(super) fn erasures(index: &Index<'_>) -> Verdict {
-    let mut users = BTreeMap::new();
+    let (mut users, threshold) = (BTreeMap::new(), index.thresholds());
     for (at, event) in index.events() {
         if let Event::ShareInUse { node, epoch } = *event {
             users.entry(epoch).or_insert_with(|| BTreeSet::from_iter(index.history.liar)).insert(node);
         } else if let Event::ShareErased { node, epoch } = *event {
             let count = users.iter().filter(|(later, _)| **later > epoch).map(|(_, nodes)| nodes.len()).max().unwrap_or(0);
-            let is_replaced = count > index.history.threshold.into();
+            let is_replaced = users.iter().any(|(later, nodes)| *later > epoch && nodes.len() > threshold(*later));
             require!(is_replaced, at, "node {node} erases a share of epoch {epoch}, but only {count} nodes have used a later one");
         }
     }
@@ -28,18 +28,14 @@ pub(super) fn erasures(index: &Index<'_>) -> Verdict {
 
 /// The same as the log shows it, which is all that an observer of real processes sees.
 pub(super) fn records(index: &Index<'_>) -> Verdict {
-    let mut live = BTreeMap::<_, BTreeSet<_>>::new();
+    let (mut live, threshold) = (BTreeMap::<_, BTreeSet<_>>::new(), index.thresholds());
     for leaf in &index.log.agreed {
         let (pos, authors) = (leaf.record.pos, live.entry(leaf.record.epoch).or_default());
         if let Some(Message { kind: MessageKind::Live, index: author, .. }) = leaf.accepted(RecordKind::Ceremony) {
             authors.insert(author);
         } else if let Some(Step { kind: StepKind::Finalized, .. }) = leaf.accepted(RecordKind::Ceremony) {
             let count = authors.len();
-            require!(
-                count > index.history.threshold.into(),
-                leaf.event,
-                "leaf {pos} finalizes an epoch that {count} holders have reported"
-            );
+            require!(count > threshold(leaf.record.epoch), leaf.event, "leaf {pos} finalizes an epoch that {count} holders have reported");
         }
     }
     Ok(())

@@ -13,11 +13,16 @@ use crate::index::{Index, Operation};
 use crate::violation::{Verdict, require};
 
 pub(super) fn roots(index: &Index<'_>) -> Verdict {
-    let t = index.history.threshold;
+    let t = &index.quorums.thresholds;
     for (at, event) in index.events() {
         if let Event::Root { node, root, threshold, holders, .. } = event {
             let (root, count) = (root.name(), holders.len());
-            require!(*threshold == t && count >= t.into(), at, "root {root} takes {threshold} of {count} holders at node {node}; t is {t}");
+            let is_majority = (count / 2 + 1..=count).contains(&usize::from(*threshold));
+            require!(
+                t.contains(threshold) && is_majority,
+                at,
+                "root {root} takes {threshold} of {count} holders at node {node}; t is in {t:?}"
+            );
         } else if let Event::ShareMissing { node, root } = event {
             return Err((at, format!("node {node} is a holder of root {} but has no share", root.name())));
         }
@@ -26,7 +31,7 @@ pub(super) fn roots(index: &Index<'_>) -> Verdict {
 }
 
 pub(super) fn partials(index: &Index<'_>) -> Verdict {
-    let mut holders_by_epoch = BTreeMap::new();
+    let (mut holders_by_epoch, threshold) = (BTreeMap::new(), index.thresholds());
     for (_, event) in index.events() {
         if let Event::Root { root: RootTag::Prf, epoch, holders, .. } = event {
             holders_by_epoch.insert(epoch, holders);
@@ -37,7 +42,7 @@ pub(super) fn partials(index: &Index<'_>) -> Verdict {
         let (nodes, epochs): (BTreeSet<_>, BTreeSet<_>) = receipt.partials.iter().copied().unzip();
         let Some(epoch) = epochs.first() else { continue };
         require!(epochs.len() == 1, returned, "release {op} combines partials of {} epochs", epochs.len());
-        require!(nodes.len() >= index.history.threshold.into(), returned, "release {op} combines partials of {} holders", nodes.len());
+        require!(nodes.len() >= threshold(*epoch), returned, "release {op} combines partials of {} holders", nodes.len());
         let are_holders = holders_by_epoch.get(epoch).is_none_or(|holders| nodes.is_subset(holders));
         require!(are_holders, returned, "release {op} combines a partial of a node that is no holder in epoch {epoch}");
     }
@@ -50,7 +55,8 @@ pub(super) fn deals(index: &Index<'_>) -> Verdict {
     for leaf in &index.log.agreed {
         if let Some(Open { what, t, .. }) = leaf.accepted(RecordKind::Ceremony) {
             // Custodians have a threshold of their own.
-            threshold = if what == CeremonyKind::Backup { t } else { index.history.threshold };
+            let allowed = &index.quorums.thresholds;
+            threshold = if what == CeremonyKind::Backup { t } else { t.clamp(*allowed.start(), *allowed.end()) };
         }
         let Some(Message { kind, inst, body, .. }) = leaf.accepted(RecordKind::Ceremony) else { continue };
         let pos = leaf.record.pos;

@@ -1,8 +1,10 @@
-//! Tests of rule 12, and of the other rules across refreshes and recoveries.
+//! Tests of rule 12, and of the other rules across refreshes, rosters and recoveries.
 
 use dstack_protocol::ceremony::{MessageKind, Step, StepKind};
+use dstack_protocol::genesis::SeatGrant;
 use dstack_protocol::governance::{Action, ActionKind, Entry, Object};
 use dstack_protocol::log::RecordKind;
+use dstack_protocol::roster::Roster;
 use dstack_protocol::{Epoch, RefusalCode, Seat, Wire};
 use dstack_rules::Event;
 
@@ -55,4 +57,18 @@ fn keys_outlast_a_recovery_and_entries_do_not() {
     contrast(6, "public key", [1, 2], |run, key| run.push([root(1, 2, 3), Event::Recovery, root(key, 2, 3)]));
     let state = |byte| Event::State { node: NODE, index: 8, digest: [byte; 32] };
     contrast(1, "differs", [2, 1], |run, byte| run.push([state(1), Event::Recovery, state(2), state(byte)]));
+}
+
+#[test]
+fn the_threshold_is_a_majority_that_the_genesis_document_or_a_roster_asked_for() {
+    for bad in [root(1, 4, 5), root(1, 2, 5)] {
+        contrast(7, "root prf", [root(1, 3, 5), bad], |run, sharing| {
+            let grant =
+                |seat: u8| SeatGrant { seat: Seat(seat.into()), address: "a:1".into(), platform_identity: vec![seat], hosts: vec![] };
+            let body = Roster::founding(0, &[1, 2, 3, 4, 5].map(grant)).encode();
+            let action = Action { object: Object::Roster, body, ..action(ActionKind::SetRoster, 0) };
+            run.govern(&Entry::Propose { action, approvals: approvals(&[1, 2]) });
+            run.push([sharing]);
+        });
+    }
 }

@@ -117,7 +117,7 @@ fn high_term(known: u64) -> u64 {
     pick(&[known.saturating_add(1), known.saturating_add(1000), system::now().0, u64::MAX])
 }
 
-fn last_applied(node: &Node) -> Option<LogId> {
+pub(super) fn last_applied(node: &Node) -> Option<LogId> {
     node.read(|state| LogId { term: state.entry.term, seat: state.entry.leader as u16, index: state.entry.index }).ok()
 }
 

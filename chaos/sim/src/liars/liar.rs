@@ -22,7 +22,7 @@ use crate::node::Node;
 use crate::random::shuffled;
 use crate::wire::{self, Failure, Response, Route, Vote};
 use crate::world::World;
-use crate::{system, timeline, workload};
+use crate::{operators, system, timeline, workload};
 
 /// The longest pause that a node imposes on a peer that it suspects, which may be an honest one, and time for an election.
 const RECOVERY_MS_MAX: u64 = 630_000;
@@ -96,6 +96,7 @@ pub(crate) async fn dismiss(world: World) {
         return;
     }
     std::mem::forget(inject("liar switched off", world.plan.liar.as_slice(), Effect::Down));
+    operators::consent_while_a_machine_is_off(world);
     let deadline_ms = system::elapsed_ms() + RECOVERY_MS_MAX;
     let serves = async |seat| world.takes_part(seat) && matches!(clients::read(world, seat, None).await, Answer::Size(_));
     while join_all(world.honest().into_iter().map(serves)).await.contains(&false) {

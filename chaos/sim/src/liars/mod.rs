@@ -10,6 +10,7 @@ mod forks;
 mod liar;
 mod releases;
 mod resharing;
+mod roster;
 mod signatures;
 mod snapshots;
 
@@ -25,7 +26,7 @@ use crate::world::World;
 
 pub(crate) struct Attack {
     pub(crate) name: &'static str,
-    /// The plan of its story. A drawn plan needs at least its nodes, roots and timelock.
+    /// The plan of its story. A drawn plan needs at least its machines, roots and timelock.
     pub(crate) plan: Plan,
     pub(crate) story: Script,
     class: Class,
@@ -49,6 +50,7 @@ macro_rules! attacks {
 /// With fewer nodes, no honest one may lose its disk beside a liar.
 const FIVE: Plan = Plan { nodes: 5, ..Plan::RAFT };
 const FIVE_HOLDERS: Plan = Plan { nodes: 5, ..Plan::CLUSTER };
+const WITH_RESERVE: Plan = Plan { reserve: 1, ..Plan::CLUSTER };
 const WITH_CA: Plan = Plan { roots: &[RootTag::Prf, RootTag::Ca], ..Plan::RAFT };
 
 pub(crate) const ALL: &[Attack] = attacks![
@@ -91,12 +93,19 @@ pub(crate) const ALL: &[Attack] = attacks![
     resharing::join_with_bad_evidence: Futile, FIVE_HOLDERS;
     resharing::withheld_live: Futile, FIVE_HOLDERS;
     resharing::follower_opens_and_aborts: Futile, Plan::CLUSTER;
+    roster::configuration_of_accomplices: Futile, WITH_RESERVE;
+    roster::retirement_of_a_live_seat: Futile, WITH_RESERVE;
 ];
 
 /// Replaces most of a run's kinds of fault with attacks.
 pub(crate) fn draw(world: World, kinds: &mut Vec<Script>) {
     let plan = &world.plan;
-    let suits = |need: &Plan| need.nodes <= plan.nodes && need.roots.len() <= plan.roots.len() && need.timelock_s <= plan.timelock_s;
+    let suits = |need: &Plan| {
+        need.nodes <= plan.nodes
+            && need.reserve <= plan.reserve
+            && need.roots.len() <= plan.roots.len()
+            && need.timelock_s <= plan.timelock_s
+    };
     let of =
         |class| shuffled(ALL.iter().filter(|attack| attack.class == class && suits(&attack.plan)).map(|attack| attack.script).collect());
     for script in of(Class::Forming).into_iter().filter(|_| chance(25)) {

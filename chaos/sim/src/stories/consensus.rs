@@ -174,14 +174,14 @@ pub(super) async fn leader_was_admitted_unseen(world: World) {
 pub(super) async fn candidate_was_admitted_unseen(world: World) {
     let (d, e) = (Seat(4), Seat(5));
     led_by_a(world).await;
-    let down = inject("kill", &[B], Effect::Down);
+    let apart = cut(world, &[B], Impairment::Refuse);
     lose_disk(world, C, true).await;
     until(20_000, || world.takes_part(C).then_some(())).await.unwrap();
     let behind = lose(world, move |request| request.to == d && request.route == Route::Raft(RpcKind::Append));
     write(world, A).await;
     let _gone = inject("kill", &[A, e], Effect::Down);
     sleep(100).await;
-    drop((down, behind));
+    drop((apart, behind));
     sleep(10_000).await;
     assert!(matches!(write(world, B).await, Answer::Written { .. }));
 }

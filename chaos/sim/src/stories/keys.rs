@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 
 use dstack_protocol::Generation;
 use dstack_protocol::governance::{ActionKind, Object};
-use dstack_protocol::rpc::PATH_PEER_HEAD;
+use dstack_protocol::rpc::{PATH_PEER_CLOCK, PATH_PEER_HEAD};
 use dstack_protocol::state::State;
 use dstack_raft::RpcKind;
 use dstack_rules::Answer;
@@ -143,4 +143,10 @@ pub(super) async fn holder_is_just_behind_a_beacon(world: World) {
     until(40_000, || beacon(world, A).filter(|now| Some(*now) != before)).await.unwrap();
     drop(late);
     assert!(matches!(release_legacy(world, A, &guests[0]).await, Answer::Keys { .. }));
+}
+
+/// The first beacon took a clock that was ten years behind, because the third reading was lost. Log time never caught up.
+pub(super) async fn slow_clock_reads_the_first_beacon(world: World) {
+    let _slow = inject("clock jump", &[B], Effect::ClockOffset(-315_360_000_000));
+    lose(world, |request| request.route == Route::Peer(PATH_PEER_CLOCK) && request.to != B).lasting(5000).await;
 }

@@ -5,9 +5,11 @@
 mod consensus;
 mod keys;
 pub(crate) mod kill_table;
+mod old_disks;
 mod opening;
 mod recovery;
 mod resharing;
+mod roster;
 
 use dstack_protocol::RootTag;
 
@@ -17,6 +19,7 @@ use crate::plan::Plan;
 
 const PURGING: Plan = Plan { log_kept_entries: 0, ..Plan::RAFT };
 const KEYLESS: Plan = Plan { keyless: 3, ..Plan::CLUSTER };
+const ONE_MORE: Plan = Plan { reserve: 1, ..Plan::CLUSTER };
 const FIVE: Plan = Plan { nodes: 5, ..Plan::CLUSTER };
 
 #[derive(Clone)]
@@ -62,6 +65,7 @@ pub(crate) fn all() -> Vec<Story> {
         keys::answer_to_a_join_is_lost: Plan::CLUSTER,
         keys::beacon_is_not_cosigned: Plan::CLUSTER,
         keys::clock_is_wrong_during_an_admission: Plan::RAFT,
+        keys::slow_clock_reads_the_first_beacon: Plan::RAFT,
         resharing::keyless_nodes_restart_in_turn: Plan { log_kept_entries: 0, ..KEYLESS },
         resharing::holder_restarts_before_its_live: KEYLESS,
         resharing::shares_are_refreshed_after_a_day: Plan::CLUSTER,
@@ -73,6 +77,22 @@ pub(crate) fn all() -> Vec<Story> {
         resharing::share_is_lost_while_four_epochs_are_kept: Plan::CLUSTER,
         resharing::holder_returns_among_strangers: Plan { keyless: 4, ..FIVE },
         resharing::holder_returns_to_a_snapshot_of_strangers: Plan { keyless: 4, log_kept_entries: 0, ..FIVE },
+        roster::cluster_grows_and_shrinks: Plan { reserve: 4, ..Plan::CLUSTER },
+        roster::every_founder_is_replaced: Plan { reserve: 3, log_kept_entries: 0, ..Plan::CLUSTER },
+        roster::threshold_rises_during_releases: Plan { latency_ms_max: 25, flush_ms_max: 10, ..ONE_MORE },
+        roster::leader_removes_itself: ONE_MORE,
+        roster::leader_dies_in_a_joint_configuration: Plan { reserve: 2, ..FIVE },
+        roster::learner_never_catches_up: ONE_MORE,
+        roster::spare_replaces_a_dead_member: ONE_MORE,
+        roster::dead_node_of_three_is_replaced: ONE_MORE,
+        roster::node_misses_the_whole_change: Plan { reserve: 3, ..FIVE },
+        roster::node_misses_the_whole_change_and_the_log: Plan { reserve: 3, log_kept_entries: 0, ..FIVE },
+        roster::node_returns_among_new_seats: Plan { reserve: 4, log_kept_entries: 0, ..FIVE },
+        roster::keyless_node_restarts_in_each_stage: Plan { reserve: 5, keyless: u16::MAX, ..FIVE },
+        old_disks::old_disk_meets_a_lagging_node: Plan::CLUSTER,
+        old_disks::old_disk_is_restored_in_a_full_stop: Plan::CLUSTER,
+        old_disks::longest_log_is_lost_after_its_report: Plan::CLUSTER,
+        old_disks::operators_resume_without_a_dead_node: Plan::CLUSTER,
         recovery::total_loss_is_recovered: Plan { roots: &[RootTag::Prf, RootTag::Ca], ..KEYLESS },
         recovery::total_loss_of_sealed_disks_is_recovered: FIVE,
     ];

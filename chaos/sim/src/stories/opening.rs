@@ -27,5 +27,5 @@ pub(super) async fn led_by_a(world: World) -> &'static [Guest] {
 
 /// Waits until `holds` is true of the leader's state.
 pub(super) async fn until_state(world: World, holds: impl Fn(&State) -> bool) {
-    until(30_000, || world.node(world.leader()?)?.read(&holds).ok()?.then_some(())).await.unwrap();
+    until(30_000, || world.read(&holds)?.then_some(())).await.unwrap();
 }

@@ -10,6 +10,7 @@ use super::opening::{A, B, C, D, E, led_by_a, until_state};
 use crate::clients::{beacon, propose, refresh, release, release_legacy};
 use crate::disk::Disk;
 use crate::executor::{sleep, until};
+use crate::faults::put_back;
 use crate::injection::{Effect, Injected, inject};
 use crate::random::{chance, pick};
 use crate::shares::{repaired, take_census};
@@ -140,9 +141,7 @@ pub(super) async fn disk_of_an_older_epoch_is_restored(world: World) {
     let backup = world.disk(C, Disk::backup);
     switch(world).await;
     sleep(1000).await;
-    assert!(world.write_off(C));
-    let _down = inject("restored disk", &[C], Effect::Down);
-    world.replace_disk(C, |_| backup);
+    assert!(put_back(world, C, backup));
 }
 
 /// The limit on kept epochs did not admit the repair of a reported loss. Without that holder's Live nothing was finalized either, so three

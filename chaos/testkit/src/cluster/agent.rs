@@ -42,14 +42,20 @@ impl Agent {
     /// # Errors
     /// [`ClusterError::Ended`] with the agent's log if it gets no keys.
     pub fn start(cluster: &Cluster, spec: &AgentSpec<'_>) -> Result<Self, ClusterError> {
-        let dir = cluster.dir();
-        let (socket, state_dir) = (dir.join(format!("{}.agent.sock", spec.name)), dir.join(format!("{}.state", spec.name)));
-        let config = dir.join(format!("{}.toml", spec.name));
+        let [config, _, socket, state_dir] = files(cluster, spec.name);
         std::fs::write(&config, config_text(cluster, spec, &socket, &state_dir)).map_err(|error| ClusterError::file(&config, error))?;
+        Self::start_configured(cluster, spec.name, &[])
+    }
+
+    /// Starts the agent `name` again with the configuration and the state of its last start. `environment` overrides keys.
+    ///
+    /// # Errors
+    /// As [`Agent::start`].
+    pub fn start_configured(cluster: &Cluster, name: &str, environment: &[(&str, &str)]) -> Result<Self, ClusterError> {
+        let [config, log, socket, state_dir] = files(cluster, name);
         let mut command = Command::new(cluster.binaries.path("dstack-agent")?);
-        command.arg("--config").arg(&config);
-        let log = dir.join(format!("{}.log", spec.name));
-        let mut agent = Self { process: Process::spawn(spec.name, &command, &log)?, socket, state_dir };
+        command.arg("--config").arg(&config).envs(environment.iter().copied());
+        let mut agent = Self { process: Process::spawn(name, &command, &log)?, socket, state_dir };
         until("the agent to hold its keys", FORMING, || {
             agent.process.check_running()?;
             agent.call("Version", "{}")
@@ -67,6 +73,11 @@ impl Agent {
     #[must_use]
     pub fn tappd_socket(&self) -> PathBuf {
         self.socket.with_extension("tappd")
+    }
+
+    #[must_use]
+    pub fn state_dir(&self) -> &Path {
+        &self.state_dir
     }
 
     pub fn process(&mut self) -> &mut Process {
@@ -102,6 +113,11 @@ impl Agent {
     pub fn stop(mut self) -> Result<(), ClusterError> {
         self.process.terminate(super::ENDING).map(drop)
     }
+}
+
+/// Configuration, log, socket and state directory of an agent.
+fn files(cluster: &Cluster, name: &str) -> [PathBuf; 4] {
+    ["toml", "log", "agent.sock", "state"].map(|ending| cluster.dir().join(format!("{name}.{ending}")))
 }
 
 /// Reads a file of key check values.

@@ -81,6 +81,14 @@ impl Cluster {
         value(&out, "state")
     }
 
+    /// Runs a proposal, and has further operators approve it. Fails unless it is applied.
+    pub fn apply(&self, proposal: &mut Command) -> Result<(), ClusterError> {
+        match self.approved(proposal)? {
+            state if state == "applied" => Ok(()),
+            state => Err(ClusterError::unexpected("the proposal", state)),
+        }
+    }
+
     /// Revokes an app. Returns the state of the action.
     pub fn revoke(&self, app_id: &str) -> Result<String, ClusterError> {
         value(&run(self.policy("revoke")?.args(["--app-id", app_id]))?, "state")

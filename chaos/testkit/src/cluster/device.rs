@@ -34,6 +34,11 @@ pub struct Device {
 impl Device {
     /// Creates software roots in `dir` if there are none, and serves `machines`.
     pub fn start(binaries: &Binaries, dir: &Path, machines: &[Machine]) -> Result<Self, ClusterError> {
+        Self::start_as("device", binaries, dir, machines)
+    }
+
+    /// The same under another name, so that several processes can share `dir` and its roots.
+    pub(super) fn start_as(name: &str, binaries: &Binaries, dir: &Path, machines: &[Machine]) -> Result<Self, ClusterError> {
         let program = binaries.path("dstack-testkit")?;
         let roots = dir.join("roots");
         if !roots.exists() {
@@ -46,9 +51,9 @@ impl Device {
             let key = if *platform_key { "" } else { ",platform-key=none" };
             command.arg("--machine").arg(format!("{name}={},platform={}{key}", socket.display(), kind.name()));
         }
-        let log = dir.join("device.log");
+        let log = dir.join(format!("{name}.log"));
         std::fs::write(&log, "").map_err(|error| ClusterError::file(&log, error))?;
-        let mut process = Process::spawn("device", &command, &log)?;
+        let mut process = Process::spawn(name, &command, &log)?;
         until("the device to serve", PATIENCE, || {
             process.check_running()?;
             let ready = process.log_text().lines().any(|line| line == "ready");

@@ -1,6 +1,6 @@
 //! A workload without an agent: `dstack-util get-keys` on an emulated machine.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::Cluster;
@@ -26,6 +26,11 @@ pub struct KeyFetcher {
 }
 
 impl KeyFetcher {
+    /// Names a folder with the cluster's signed records.
+    pub fn use_records(&mut self, folder: &Path) {
+        self.command.arg("--cluster-dir").arg(folder);
+    }
+
     /// Fetches the keys as a new guest would, without the files of an earlier run.
     pub fn fetch_anew(&mut self) -> Result<KeyFile, ClusterError> {
         let _may_not_exist = [&self.path, &self.kcv].map(std::fs::remove_file);

@@ -37,6 +37,12 @@ impl Hosts {
         Ok(hosts)
     }
 
+    /// A file for one node alone, in which all `nodes` are at `address`.
+    pub(crate) fn for_node(&self, seat: u16, nodes: u16, address: &str) -> Result<Self, ClusterError> {
+        let hosts = Self { file: self.file.with_extension(seat.to_string()), ..self.clone() };
+        hosts.set(&(1..=nodes).map(|seat| (seat, address)).collect::<Vec<_>>()).map(|()| hosts)
+    }
+
     #[must_use]
     pub fn name(seat: u16) -> String {
         format!("node-{seat}.test")

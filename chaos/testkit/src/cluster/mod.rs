@@ -16,6 +16,7 @@ mod enclave;
 mod error;
 mod hosts;
 pub mod http;
+mod membership;
 mod node;
 mod plan;
 mod ports;
@@ -39,6 +40,7 @@ pub use device::{Device, Machine, measure_executable, value};
 pub use enclave::{KeyFetcher, KeyFile};
 pub use error::ClusterError;
 pub use hosts::Hosts;
+pub use membership::SETTLING;
 pub use node::Node;
 pub use plan::Operator;
 pub use ports::free_port;
@@ -60,11 +62,14 @@ pub struct Cluster {
     pub operators: Vec<Operator>,
     /// The emulated machines.
     pub device: Device,
+    /// The machines of the nodes that were added later.
+    later_devices: Vec<Device>,
     pub binaries: Binaries,
     /// Cluster id in hex.
     pub cluster_id: String,
     /// Present if [`ClusterSpec::host_names`] is set.
     pub hosts: Option<Hosts>,
+    spec: ClusterSpec,
     genesis: PathBuf,
     pin: Option<PathBuf>,
     dir: PathBuf,
@@ -106,21 +111,37 @@ impl Cluster {
         let device = Device::start(&binaries, &dir, &machines)?;
         let operators = plan::operators(&binaries, &dir, spec.operators)?;
         let (genesis, cluster_id) = plan::genesis(&binaries, &dir, spec, &device, &nodes, &operators)?;
-        let roots = spec.roots(&device);
-        for node in &nodes {
-            let config = node::NodeConfig {
-                node,
-                genesis: &genesis,
-                device: &device.text(&node.name()),
-                roots: &roots,
-                engine: spec.engine,
-                hosts: &spec.node_hosts(),
-                more: &spec.more_config,
-                collateral: &spec.collateral,
-            };
-            std::fs::write(node.config(), config.text()).map_err(|error| ClusterError::file(node.config(), error))?;
-        }
-        Ok(Self { nodes, operators, device, binaries, cluster_id, hosts, genesis, pin: None, dir, _temporary: temporary })
+        let (later_devices, spec) = (Vec::new(), spec.clone());
+        let cluster = Self {
+            nodes,
+            operators,
+            device,
+            later_devices,
+            binaries,
+            cluster_id,
+            hosts,
+            spec,
+            genesis,
+            pin: None,
+            dir,
+            _temporary: temporary,
+        };
+        cluster.nodes.iter().try_for_each(|node| cluster.configure(node))?;
+        Ok(cluster)
+    }
+
+    fn configure(&self, node: &Node) -> Result<(), ClusterError> {
+        let config = node::NodeConfig {
+            node,
+            genesis: &self.genesis,
+            device: &self.device.text(&node.name()),
+            roots: &self.spec.roots(&self.device),
+            engine: self.spec.engine,
+            hosts: &self.spec.node_hosts(),
+            more: &self.spec.more_config,
+            collateral: &self.spec.collateral,
+        };
+        std::fs::write(node.config(), config.text()).map_err(|error| ClusterError::file(node.config(), error))
     }
 
     /// Starts a cluster, and waits until it has formed and all nodes are ready.

@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::error::ClusterError;
 use super::hosts::Hosts;
 use super::http;
-use super::process::Process;
+use super::process::{Process, run};
 use super::spec::PLAIN_HOST;
 
 /// A node, running or not.
@@ -98,6 +98,19 @@ impl Node {
     #[must_use]
     pub fn data_dir(&self) -> PathBuf {
         self.dir.join(format!("{}.data", self.name()))
+    }
+
+    /// Copies the data folder, as a host does that takes a snapshot. The node must not run.
+    pub fn copy_disk(&self, name: &str) -> Result<PathBuf, ClusterError> {
+        let copy = self.dir.join(format!("{}.{name}", self.name()));
+        run(Command::new("cp").arg("-a").arg(self.data_dir()).arg(&copy)).map(|_| copy)
+    }
+
+    /// Kills the node, and replaces its data folder by `copy`.
+    pub fn restore_disk(&mut self, copy: &Path) -> Result<(), ClusterError> {
+        self.kill();
+        std::fs::remove_dir_all(self.data_dir()).map_err(|error| ClusterError::file(self.data_dir(), error))?;
+        run(Command::new("cp").arg("-a").arg(copy).arg(self.data_dir())).map(drop)
     }
 
     #[must_use]

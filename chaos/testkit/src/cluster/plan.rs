@@ -10,7 +10,7 @@ use super::device::{Device, measure_executable, value};
 use super::error::ClusterError;
 use super::node::Node;
 use super::process::run;
-use super::spec::{ClusterSpec, PLAIN_HOST};
+use super::spec::ClusterSpec;
 
 /// An operator's key file and public key.
 #[derive(Debug, Clone)]
@@ -68,8 +68,7 @@ fn plan_text(
         keys.join(", "),
     );
     let kind = spec.kind.name();
-    let mut hosts = [spec.node_hosts(), vec!["kms.test".to_owned(), PLAIN_HOST.to_owned()]].concat();
-    hosts.sort_unstable();
+    let hosts = spec.granted_hosts();
     for node in nodes {
         let identity = device.identity(&node.name())?;
         let _ = write!(text, "\n[[seat]]\naddress = \"{}\"\nplatform = \"{kind}\"\nplatform_identity = \"{identity}\"\n", node.place());

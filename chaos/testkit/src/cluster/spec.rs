@@ -86,6 +86,13 @@ impl ClusterSpec {
         std::iter::once(self.node_ip.to_string()).chain(name).collect()
     }
 
+    /// The hosts that every seat is granted.
+    pub(crate) fn granted_hosts(&self) -> Vec<String> {
+        let mut hosts = [self.node_hosts(), vec!["kms.test".to_owned(), PLAIN_HOST.to_owned()]].concat();
+        hosts.sort_unstable();
+        hosts
+    }
+
     /// All software roots that nodes trust.
     pub(crate) fn roots(&self, device: &Device) -> Vec<PathBuf> {
         device.roots().into_iter().chain(self.more_roots.iter().cloned()).collect()

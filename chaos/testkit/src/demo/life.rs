@@ -74,7 +74,7 @@ fn month(examples: &Path, calendar: &Calendar<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn register(cluster: &Cluster, examples: &Path, name: &str, kind: MachineKind) -> anyhow::Result<App> {
+pub(super) fn register(cluster: &Cluster, examples: &Path, name: &str, kind: MachineKind) -> anyhow::Result<App> {
     let app = cluster.measure(name, &examples.join(name).join("docker-compose.yml"), kind)?;
     let state = cluster.register(&app, &[&app.compose_hash])?;
     ensure!(state == "applied", "registering {name} ended as {state}");
@@ -189,12 +189,12 @@ impl Calendar<'_> {
     }
 }
 
-fn note(text: impl AsRef<str>) {
+pub(super) fn note(text: impl AsRef<str>) {
     println!("        {}", text.as_ref());
 }
 
 /// Prints a command without its options, and its result.
-fn typed(command: &str, result: impl AsRef<str>) {
+pub(super) fn typed(command: &str, result: impl AsRef<str>) {
     note(format!("$ dstack {command:<20}{}", result.as_ref()));
 }
 

@@ -46,6 +46,8 @@ struct Seen {
     claim: Claim,
     /// Whether an Admit of this node's key waits for vouches.
     posted: bool,
+    /// Whether the seat has had a node, or the cluster still forms.
+    is_filled: bool,
     /// The seat's next incarnation.
     incarnation: u64,
     voucher: Option<NodeIndex>,
@@ -120,19 +122,23 @@ impl<T: Transport> Admission<T> {
             }
             was_admitted = admitted;
             let has_caught_up = tries.has_caught_up(seen.size, (seen.beacon.0, seen.incarnation));
+            // A new seat may wait long for its vouches, while a silent one is retired. That is no reason to ask less often.
+            if seen.posted && !seen.is_filled {
+                tries = Backoff::default();
+            }
             match seen.claim {
                 Claim::Open if !seen.posted && (tries.due() || has_caught_up) => self.admit(&seen, &mut tries).await,
                 Claim::Earlier if tries.due() => {
                     warn!(reason = self.member.claimant.earlier(), again_s = tries.back_off().as_secs(), "this node is not admitted");
                 }
                 // If a share is at stake, `seat_claim` ends the process.
-                Claim::Open | Claim::Earlier | Claim::Held | Claim::ShareAtStake => {}
+                Claim::Open | Claim::Earlier | Claim::Held | Claim::ShareAtStake | Claim::Closed => {}
             }
             done.retain(|hash, until| seen.waiting.contains(hash) && *until > Instant::now());
             let Some(index) = seen.voucher else { continue };
             let mut vouched = BTreeSet::new();
             for candidate in &seen.candidates {
-                if vouched.contains(&candidate.seat) {
+                if vouched.contains(&candidate.seat) || !self.is_safe_to_admit(candidate.seat).await {
                     continue;
                 }
                 if let Err(refusal) = self.verify(candidate).await {
@@ -176,7 +182,8 @@ impl<T: Transport> Admission<T> {
         }
         let beacon = view::latest_beacon(state).map_or((0, self.cluster_id().0), |(pos, row)| (pos, row.value));
         let incarnation = next_incarnation(state, seat);
-        Seen { size: state.size, claim, posted, incarnation, voucher, beacon, candidates, waiting }
+        let is_filled = state.members.is_empty() || state.seats.contains_key(&seat);
+        Seen { size: state.size, claim, posted, is_filled, incarnation, voucher, beacon, candidates, waiting }
     }
 
     async fn admit(&self, seen: &Seen, tries: &mut Backoff) {
@@ -206,6 +213,14 @@ impl<T: Transport> Admission<T> {
             }
             Posted::Unknown => {}
         }
+    }
+
+    /// A new seat raises the quorum. The present signers must make it alone, and the new node must be able to vote without more of the log,
+    /// which a leader could withhold.
+    async fn is_safe_to_admit(&self, seat: Seat) -> bool {
+        let member = &self.member;
+        !member.is_newcomer(seat)
+            || (member.with_view(|view| view.may_grow()) == Ok(true) && member.raft.confirmed_among([seat]).await.contains(&seat))
     }
 
     /// Verifies evidence, measurement, host and that seat's platform identity.

@@ -26,6 +26,8 @@ use clock_reference::ClockReference;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// Greatest difference between the readings of the first beacon, ms. Log time makes up for a smaller one by itself.
+const FIRST_SPREAD_MS_MAX: u64 = 23 * 3_600_000;
 const PATIENCE: Duration = Duration::from_secs(5);
 /// While an action's timelock has ended by this node's clock, log time moves this often.
 const HURRY: Duration = Duration::from_secs(1);
@@ -38,7 +40,6 @@ pub(crate) struct Beacons {
     pub(crate) node_key: Arc<NodeKey>,
     pub(crate) log: Arc<dyn Log>,
     pub(crate) peers: Arc<dyn Peers>,
-    pub(crate) others: Vec<Seat>,
     pub(crate) now: Now,
     pub(crate) clock_reference: Mutex<ClockReference>,
 }
@@ -170,6 +171,11 @@ impl Beacons {
         let mut picked = agreeing(readings.clone(), t, expected);
         let wanted = least(&picked);
         let (log_time, may_go) = read(&*self.log, |state| (state.log_time, leap(state, wanted).is_ok()))?;
+        // No log time bounds the first beacon, and a clock that is years behind would put it where the others cannot follow.
+        let latest = picked.iter().map(|reading| reading.unix_ms).max().unwrap_or_default();
+        if log_time == UnixMillis(0) && latest.since(wanted) > FIRST_SPREAD_MS_MAX {
+            return Err(Refusal::new(RefusalCode::ClockStep, "clocks within a day of each other", format!("{wanted} and {latest}")));
+        }
         if !may_go {
             // Most clocks are far ahead. One that goes on where log time stands may be the right one.
             picked = readings;
@@ -207,7 +213,8 @@ impl Beacons {
         // Others' clocks suffice where this node's own is wrong.
         let own = self.reading(due.ask);
         let mut by_index: BTreeMap<NodeIndex, Reading> = own.iter().map(|own| (own.index, *own)).collect();
-        let asked = self.others.iter().map(|seat| self.peers.post(*seat, PATH_PEER_CLOCK, due.ask.encode(), READ_TIMEOUT));
+        let others = read(&*self.log, |state| view::other_voters(state, self.seat))?;
+        let asked = others.iter().map(|seat| self.peers.post(*seat, PATH_PEER_CLOCK, due.ask.encode(), READ_TIMEOUT));
         let answers = futures::future::join_all(asked).await;
         let elsewhere = answers.iter().filter(|answer| answer.as_ref().is_err_and(|refusal| refusal.code == RefusalCode::NotYet)).count();
         for answer in answers.into_iter().flatten() {

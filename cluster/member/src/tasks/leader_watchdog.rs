@@ -108,7 +108,8 @@ impl<T: Transport> Member<T> {
     /// Waits to apply what the other followers have in their logs, and returns whether it did. The median counts, since one of them may lag
     /// or lie. `None` if none answers, because then no other leader could be elected.
     async fn catch_up(&self, leader: Seat) -> Option<bool> {
-        let mut indices = self.raft.last_indices(self.others.iter().copied().filter(|seat| *seat != leader)).await;
+        let mut indices =
+            self.raft.last_indices(self.known.get().voters().into_iter().filter(|seat| ![leader, self.seat].contains(seat))).await;
         indices.sort_unstable();
         self.raft.wait_applied(*indices.get(indices.len() / 2)?, CATCH_UP).await.ok()
     }

@@ -9,8 +9,11 @@ pub(crate) mod env_combiner;
 mod exports;
 mod fork_detection;
 mod head_sync;
+mod leader_placement;
 mod leader_watchdog;
 pub mod reachability;
+pub(crate) mod reconfiguration;
+pub(crate) mod roster_sync;
 pub(crate) mod timelocks;
 
 use std::sync::Arc;
@@ -32,12 +35,17 @@ pub fn spawn<T: Transport>(member: &Arc<Member<T>>, effects: Effects, permit: im
     tasks.spawn(admission::Admission { member: Arc::clone(member) }.run(permit));
     tasks.spawn(Arc::clone(&member.beacons).run());
     tasks.spawn(Arc::clone(&member.timelocks).run());
+    tasks.spawn(leader_placement::run(Arc::clone(member)));
     tasks.spawn(leader_watchdog::run(Arc::clone(member)));
     tasks.spawn(checkpoints::run(member.raft.clone(), Arc::clone(&member.log), member.checkpoint_every_entries));
     tasks.spawn(env_attempts::run(Arc::clone(&member.log)));
     tasks.spawn(effects::run(Arc::clone(member), effects));
     tasks.spawn(exports::run(Arc::clone(member)));
     tasks.spawn(head_sync::run(Arc::clone(member)));
+    tasks.spawn(roster_sync::follow_state(Arc::clone(member)));
+    tasks.spawn(roster_sync::ask_peers(Arc::clone(member)));
+    tasks.spawn(reconfiguration::run(Arc::clone(member)));
+    tasks.spawn(crate::confirmation::confirm_with_holders(Arc::clone(member)));
     tasks.spawn(fork_detection::run(Arc::clone(member)));
     tasks
 }

@@ -6,9 +6,10 @@
 //!
 //! The answers also tell which leader a node suspects of censorship (see `leader_watchdog`).
 //!
-//! Never: dials an address that a peer names; only the address of its seat in the genesis document.
+//! Never: dials an address that a peer names; only the address that the operators gave its seat.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -19,6 +20,7 @@ use dstack_raft::{RpcKind, Transport};
 use futures::future::join_all;
 use tracing::{info, warn};
 
+use crate::known_seats::KnownSeats;
 use crate::observer::Raft;
 use crate::ports::Network;
 
@@ -47,7 +49,7 @@ const REASON_CHARS_MAX: usize = 300;
 /// Answer to a probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
-    /// Whether it reaches the asking node by its address in the genesis document; the reason where it does not.
+    /// Whether it reaches the asking node by the address of its seat; the reason where it does not.
     pub reached: Result<(), String>,
     /// Whether it holds a share and answers with it.
     pub holds: bool,
@@ -59,15 +61,17 @@ pub struct Answer {
     pub leader_key: [u8; 32],
     /// The seat that it suspects of censorship; seat 0 if none.
     pub suspect: Seat,
+    /// The key requests that it has proposed for the log since its start.
+    pub requests: u64,
 }
 
 impl Wire for Answer {
-    const BYTES_MAX: usize = 32 + 3 + 2 + 2 + 2 + 4 * REASON_CHARS_MAX;
+    const BYTES_MAX: usize = 32 + 3 + 2 + 2 + 8 + 2 + 4 * REASON_CHARS_MAX;
     fn write(&self, w: &mut Writer) {
         let reason: String = self.reached.as_ref().err().into_iter().flat_map(|reason| reason.chars()).take(REASON_CHARS_MAX).collect();
         w.raw(&self.leader_key);
         w.u8(self.reached.is_ok().into()).u8(self.holds.into()).u8(self.awaits_share.into());
-        w.u16(self.leader.0).u16(self.suspect.0).lp(reason.as_bytes());
+        w.u16(self.leader.0).u16(self.suspect.0).u64(self.requests).lp(reason.as_bytes());
     }
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let leader_key = r.array("leader_key")?;
@@ -77,11 +81,11 @@ impl Wire for Answer {
             _ => Err(DecodeError::Field { field, reason: "neither 0 nor 1" }),
         };
         let (reached, holds, awaits_share) = (flag("reached")?, flag("holds")?, flag("awaits_share")?);
-        let (leader, suspect) = (Seat(r.u16("leader")?), Seat(r.u16("suspect")?));
+        let (leader, suspect, requests) = (Seat(r.u16("leader")?), Seat(r.u16("suspect")?), r.u64("requests")?);
         let reason = String::from_utf8_lossy(r.lp("reason", 4 * REASON_CHARS_MAX)?).into_owned();
         // It goes to logs and terminals.
         let reason = reason.chars().filter(|char| !char.is_control()).take(REASON_CHARS_MAX).collect();
-        Ok(Self { reached: if reached { Ok(()) } else { Err(reason) }, holds, awaits_share, leader, leader_key, suspect })
+        Ok(Self { reached: if reached { Ok(()) } else { Err(reason) }, holds, awaits_share, leader, leader_key, suspect, requests })
     }
 }
 
@@ -93,15 +97,15 @@ struct Seen {
 }
 
 pub struct Reachability<T: Transport> {
-    /// This node's address in the genesis document.
-    address: String,
-    others: Vec<Seat>,
+    known: Arc<KnownSeats>,
     peers: Arc<dyn Network>,
     raft: Raft<T>,
     seen: Mutex<BTreeMap<Seat, Seen>>,
     /// Only the latest suspicion is kept, so that at most one seat is banned.
     suspicion: Mutex<Option<(Seat, Instant)>>,
     candidates: Mutex<UnknownCandidates>,
+    /// This node's own [`Answer::requests`].
+    pub(crate) own_requests: AtomicU64,
 }
 
 /// The candidates with unknown keys that were heard because nobody led (ADR 0041).
@@ -138,8 +142,20 @@ impl Reach {
 }
 
 impl<T: Transport> Reachability<T> {
-    pub fn new(address: String, others: Vec<Seat>, peers: Arc<dyn Network>, raft: Raft<T>) -> Arc<Self> {
-        Arc::new(Self { address, others, peers, raft, seen: Mutex::default(), suspicion: Mutex::default(), candidates: Mutex::default() })
+    pub fn new(known: Arc<KnownSeats>, peers: Arc<dyn Network>, raft: Raft<T>) -> Arc<Self> {
+        let (seen, suspicion, candidates, own_requests) = Default::default();
+        Arc::new(Self { known, peers, raft, seen, suspicion, candidates, own_requests })
+    }
+
+    /// The address of this node's seat.
+    fn address(&self) -> String {
+        self.known.get().grant(self.raft.seat()).map_or_else(|| "(not listed)".to_owned(), |grant| grant.address.clone())
+    }
+
+    /// The last probes of the voters. Learners have no say.
+    fn of_voters(&self) -> Vec<(Seat, Seen)> {
+        let voters = self.known.get().voters();
+        self.seen().iter().filter(|(seat, _)| voters.contains(seat)).map(|(seat, seen)| (*seat, seen.clone())).collect()
     }
 
     fn seen(&self) -> MutexGuard<'_, BTreeMap<Seat, Seen>> {
@@ -151,9 +167,9 @@ impl<T: Transport> Reachability<T> {
         let mut unfit_since: Option<Instant> = None;
         loop {
             self.ask_all().await;
-            let all_well = self.seen().values().all(|seen| seen.answer.as_ref().is_ok_and(|answer| answer.reached.is_ok()));
+            let all_well = self.of_voters().iter().all(|(_, seen)| seen.answer.as_ref().is_ok_and(|answer| answer.reached.is_ok()));
             self.log_changes(&mut logged, &mut unreached_since);
-            if self.raft.status().leadership.is_leader && self.reach().too_few(self.others.len() + 1) {
+            if self.raft.status().leadership.is_leader && self.reach().too_few(self.known.get().voters().len()) {
                 if unfit_since.get_or_insert_with(Instant::now).elapsed() >= HANDOVER_AFTER {
                     self.hand_over().await;
                     unfit_since = None;
@@ -166,9 +182,10 @@ impl<T: Transport> Reachability<T> {
     }
 
     pub(crate) async fn ask_all(&self) {
-        let asked = join_all(self.others.iter().map(|seat| async move { (*seat, self.ask(*seat).await) })).await;
+        let others = self.known.get().others(self.raft.seat());
+        let asked = join_all(others.iter().map(|seat| async move { (*seat, self.ask(*seat).await) })).await;
         let at = Instant::now();
-        self.seen().extend(asked.into_iter().map(|(seat, answer)| (seat, Seen { at, answer })));
+        *self.seen() = asked.into_iter().map(|(seat, answer)| (seat, Seen { at, answer })).collect();
         self.update_ban();
     }
 
@@ -184,12 +201,15 @@ impl<T: Transport> Reachability<T> {
 
     /// Bans the seat that this node suspects while a majority does. The suspect has no say, or it could turn the ban on and off.
     fn update_ban(&self) {
-        self.raft.ban_leader(self.suspected().filter(|suspect| self.half_agree(*suspect, |answer| answer.suspect == *suspect)));
+        let voters = self.known.get().voters();
+        self.raft.ban_leader(self.suspected().filter(|suspect| self.half_agree(&voters, *suspect, |answer| answer.suspect == *suspect)));
     }
 
-    /// Whether a majority follows this key on `seat`, its own node included.
+    /// Whether a majority follows this key on `seat`, its own node included. The voters that this node knows may all have left, so a
+    /// majority of the roster's members counts too.
     pub(crate) fn is_followed(&self, seat: Seat, node_key: &[u8; 32]) -> bool {
-        self.half_agree(seat, |answer| answer.leader == seat && answer.leader_key == *node_key)
+        let (known, follows) = (self.known.get(), |answer: &Answer| answer.leader == seat && answer.leader_key == *node_key);
+        [known.voters(), known.electorate().members].iter().any(|seats| self.half_agree(seats, seat, follows))
     }
 
     /// Whether an unknown key may stand for election because nobody leads, or may send the log because it just stood.
@@ -198,10 +218,11 @@ impl<T: Transport> Reachability<T> {
         self.candidates.lock().unwrap_or_else(PoisonError::into_inner).allows(kind, seat, node_key, silence, Instant::now())
     }
 
-    /// Whether the peers but `except` whose last answer `agrees` are a majority together with one more node.
-    fn half_agree(&self, except: Seat, agrees: impl Fn(&Answer) -> bool) -> bool {
-        let count = self.seen().iter().filter(|(seat, seen)| **seat != except && seen.answer.as_ref().is_ok_and(&agrees)).count();
-        count >= self.others.len().div_ceil(2).max(1)
+    /// Whether the peers but `except` whose last answer `agrees` are a majority of `seats` together with one more node.
+    fn half_agree(&self, seats: &BTreeSet<Seat>, except: Seat, agrees: impl Fn(&Answer) -> bool) -> bool {
+        let seen = self.seen();
+        let answers = seats.iter().filter(|seat| **seat != except).filter_map(|seat| seen.get(seat)?.answer.as_ref().ok());
+        answers.filter(|answer| agrees(answer)).count() >= (seats.len() / 2).max(1)
     }
 
     async fn ask(&self, seat: Seat) -> Result<Answer, String> {
@@ -223,9 +244,9 @@ impl<T: Transport> Reachability<T> {
         }
         match &unreached {
             Some(reason) => {
-                warn!(address = self.address, reason, "other nodes do not reach this one by its address in the genesis document")
+                warn!(address = self.address(), reason, "other nodes do not reach this one by the address of its seat")
             }
-            None if self.reach().by > 0 => info!(address = self.address, "other nodes reach this one"),
+            None if self.reach().by > 0 => info!(address = self.address(), "other nodes reach this one"),
             // Nobody answers, which the dialer already logs.
             None => return,
         }
@@ -234,7 +255,7 @@ impl<T: Transport> Reachability<T> {
 
     /// Resigns without a leadership transfer, whose target could never report its election to this node.
     async fn hand_over(&self) {
-        warn!(address = self.address, "hands leadership over: too few nodes reach this one");
+        warn!(address = self.address(), "hands leadership over: too few nodes reach this one");
         self.raft.heartbeats(false);
         let own = self.raft.seat();
         let elected = tokio::time::timeout(HANDOVER, async {
@@ -255,7 +276,7 @@ impl<T: Transport> Reachability<T> {
 
     fn reach(&self) -> Reach {
         let mut reach = Reach::default();
-        for (seat, seen) in self.seen().iter().filter(|(_, seen)| seen.at.elapsed() < KEPT) {
+        for (seat, seen) in self.of_voters().iter().filter(|(_, seen)| seen.at.elapsed() < KEPT) {
             match &seen.answer {
                 Ok(Answer { reached: Ok(()), .. }) => reach.by += 1,
                 Ok(Answer { reached: Err(reason), .. }) => reach.not_by.push((*seat, reason.clone())),
@@ -274,7 +295,7 @@ impl<T: Transport> Reachability<T> {
     pub fn unreached(&self) -> Option<String> {
         let reach = self.reach();
         let (seat, reason) = reach.not_by.first().filter(|_| reach.by == 0)?;
-        Some(format!("seat {seat} says: {reason}; check node.listen, the address {} and this node's clock", self.address))
+        Some(format!("seat {seat} says: {reason}; check node.listen, the address {} and this node's clock", self.address()))
     }
 
     /// The reason why `seat` does not answer, or `None` if it does.
@@ -288,16 +309,22 @@ impl<T: Transport> Reachability<T> {
         self.silent(leader).map(|reason| format!("seat {leader} leads, and this node does not reach it: {reason}"))
     }
 
-    /// Whether a majority of all nodes answers now, this one included.
+    /// Whether a majority of the voters answers now, this node included.
     pub fn is_majority(&self) -> bool {
-        let answer = self.seen().values().filter(|seen| seen.at.elapsed() < KEPT && seen.answer.is_ok()).count();
-        answer >= self.others.len().div_ceil(2)
+        let (voters, answering) = (self.known.get().voters(), self.answering(|_| true));
+        voters.iter().filter(|seat| answering.contains(seat) || **seat == self.raft.seat()).count() > voters.len() / 2
     }
 
     /// The others that answer now, and whose answer `fits`.
     pub(crate) fn answering(&self, fits: impl Fn(&Answer) -> bool) -> BTreeSet<Seat> {
         let counts = |seen: &Seen| seen.at.elapsed() < KEPT && seen.answer.as_ref().is_ok_and(&fits);
         self.seen().iter().filter(|(_, seen)| counts(seen)).map(|(seat, _)| *seat).collect()
+    }
+
+    /// The last count of key requests of each voter, this node included.
+    pub(crate) fn requests(&self) -> BTreeMap<Seat, u64> {
+        let others = self.of_voters().into_iter().filter_map(|(seat, seen)| Some((seat, seen.answer.ok()?.requests)));
+        others.chain([(self.raft.seat(), self.own_requests.load(Ordering::Relaxed))]).collect()
     }
 
     /// Each of the others, for the status document.
@@ -332,6 +359,7 @@ mod tests {
                     leader: Seat(3),
                     leader_key: [7; 32],
                     suspect: Seat(2),
+                    requests: 7,
                 };
                 assert_eq!(Answer::decode(&answer.encode()), Ok(answer));
             }
@@ -343,6 +371,7 @@ mod tests {
             leader: Seat(0),
             leader_key: [7; 32],
             suspect: Seat(2),
+            requests: 7,
         }
         .encode();
         assert_eq!(Answer::decode(&long).unwrap().reached.unwrap_err().chars().count(), REASON_CHARS_MAX);
@@ -353,6 +382,7 @@ mod tests {
             leader: Seat(0),
             leader_key: [7; 32],
             suspect: Seat(2),
+            requests: 7,
         }
         .encode();
         assert_eq!(Answer::decode(&hostile).unwrap().reached, Err("[2Jgone".to_owned()));

@@ -28,7 +28,6 @@ pub(crate) struct Timelocks {
     pub(crate) node_key: Arc<NodeKey>,
     pub(crate) log: Arc<dyn Log>,
     pub(crate) peers: Arc<dyn Peers>,
-    pub(crate) others: Vec<Seat>,
     /// When this node applied the entry that began each timelock.
     pub(crate) began: Mutex<BTreeMap<[u8; 16], Instant>>,
 }
@@ -120,7 +119,8 @@ impl Timelocks {
             let bytes = mono.signed_bytes(&self.cluster_id, &action_id);
             clocks.get(&mono.index).is_some_and(|key| verify(key, &bytes, &mono.sig))
         };
-        let asked = self.others.iter().map(|seat| self.peers.post(*seat, PATH_PEER_MONO, action_id.to_vec(), READ_TIMEOUT));
+        let others = read(&*self.log, |state| view::other_voters(state, self.seat)).unwrap_or_default();
+        let asked = others.iter().map(|seat| self.peers.post(*seat, PATH_PEER_MONO, action_id.to_vec(), READ_TIMEOUT));
         let others = futures::future::join_all(asked).await.into_iter().flatten().filter_map(|bytes| decode_mono(&bytes));
         let monos = std::iter::once(own).chain(others).filter(counts).collect();
         let entry = Entry::Activate { action_id, monos };

@@ -82,7 +82,6 @@ impl World {
 
     fn node_over(&self, seat: u16, log: &Arc<SharedLog>) -> Arc<TreeHeads> {
         let key = Arc::clone(&self.cluster.keys[usize::from(seat) - 1]);
-        let others = (1..=3).filter(|other| *other != seat).map(Seat).collect();
         let confirmed = Arc::new(Confirmed::default());
         confirmed.set();
         let signatory = Signatory { cluster_id: self.cluster.id, seat: Seat(seat), node_key: key };
@@ -90,7 +89,7 @@ impl World {
             signatory,
             log.node(false),
             self.wire.clone(),
-            others,
+            KnownSeats::new(&self.cluster.definition),
             Arc::new(Folder(self.dir(seat).with_file_name(""))),
             confirmed,
         );

@@ -1,34 +1,72 @@
 //! Connections to the other nodes over RA-TLS: the ports [`Peers`] and [`Network`].
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use dstack_actors::ports::{Later, Peers};
+use dstack_member::known_seats::Known;
 use dstack_member::latency::Latencies;
 use dstack_member::ports::{HostAnswer, Network};
 use dstack_protocol::limits::FRAME_BYTES_MAX;
 use dstack_protocol::{Refusal, RefusalCode, Seat, Wire};
+use dstack_raft::peers::Peers as RaftPeers;
 use dstack_ratls::PeerError;
-use dstack_ratls::peer_client::PeerClient;
+use dstack_ratls::hello::ExpectedPeer;
+use dstack_ratls::peer_client::{PeerClient, PeerDialer};
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tracing::{Instrument as _, trace_span};
 
 pub(crate) struct PeerNodes {
-    clients: BTreeMap<Seat, PeerClient>,
+    own: Seat,
+    dialer: PeerDialer,
+    /// Raft has connections of its own: heartbeats never wait behind a batch of partials.
+    pub(crate) raft: Arc<RaftPeers>,
+    clients: RwLock<BTreeMap<Seat, (String, PeerClient)>>,
     latencies: Arc<Mutex<Latencies>>,
     runtime: Handle,
 }
 
 impl PeerNodes {
-    pub(crate) fn new(clients: BTreeMap<Seat, PeerClient>, runtime: Handle) -> Self {
-        Self { clients, latencies: Arc::default(), runtime }
+    pub(crate) fn new(own: Seat, dialer: PeerDialer, known: &Known, runtime: Handle) -> Arc<Self> {
+        let peers = Self { own, dialer, raft: Arc::default(), clients: RwLock::default(), latencies: Arc::default(), runtime };
+        peers.connect_to(known);
+        Arc::new(peers)
+    }
+
+    /// Keeps the connections in step with the known seats.
+    pub(crate) async fn follow(self: Arc<Self>, mut known: watch::Receiver<Arc<Known>>) {
+        loop {
+            let now = Arc::clone(&known.borrow_and_update());
+            self.connect_to(&now);
+            if known.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn connect_to(&self, known: &Known) {
+        let mut clients = self.clients.write().unwrap_or_else(PoisonError::into_inner);
+        let is_gone = |seat: &Seat, (address, _): &mut (String, _)| known.grant(*seat).is_none_or(|grant| grant.address != *address);
+        clients.extract_if(.., is_gone).for_each(|(seat, _)| self.raft.remove(seat));
+        for grant in known.grants().iter().filter(|grant| grant.seat != self.own) {
+            clients.entry(grant.seat).or_insert_with(|| {
+                let expected = ExpectedPeer { seat: Some(grant.seat), node_key: None };
+                self.raft.set(grant.seat, self.dialer.peer(&grant.address, expected));
+                (grant.address.clone(), self.dialer.peer(&grant.address, expected))
+            });
+        }
+    }
+
+    fn client(&self, seat: Seat) -> Option<PeerClient> {
+        self.clients.read().unwrap_or_else(PoisonError::into_inner).get(&seat).map(|(_, client)| client.clone())
     }
 
     /// Sends a request to `seat`. With `measured`, its duration counts towards the latency estimate.
     fn send(&self, seat: Seat, path: &'static str, body: Vec<u8>, timeout: Duration, measured: bool) -> Later<Result<Vec<u8>, Refusal>> {
-        let Some(client) = self.clients.get(&seat).cloned() else {
-            let refusal = Refusal::new(RefusalCode::NotReady, "a seat of the genesis document", seat.to_string());
+        let Some(client) = self.client(seat) else {
+            let refusal = Refusal::new(RefusalCode::NotReady, "a seat that the roster lists", seat.to_string());
             return Box::pin(std::future::ready(Err(refusal)));
         };
         let latencies = Arc::clone(&self.latencies);
@@ -75,7 +113,7 @@ impl Network for PeerNodes {
     }
 
     fn ask_host(&self, seat: Seat, path: &'static str, timeout: Duration) -> Later<Option<HostAnswer>> {
-        let client = self.clients.get(&seat).cloned();
+        let client = self.client(seat);
         let sent = self.runtime.spawn(async move { client?.post_attested(path, Vec::new().into(), timeout).await.ok() });
         Box::pin(async move {
             let (status, body, identity) = sent.await.ok()??;
@@ -84,9 +122,9 @@ impl Network for PeerNodes {
     }
 
     fn connect(&self, seat: Seat, timeout: Duration) -> Later<Result<(), String>> {
-        let (client, runtime) = (self.clients.get(&seat).cloned(), self.runtime.clone());
+        let (client, runtime) = (self.client(seat), self.runtime.clone());
         Box::pin(async move {
-            let client = client.ok_or("no other seat of the genesis document")?;
+            let client = client.ok_or("no other seat that the roster lists")?;
             let name = client.name().to_owned();
             match runtime.spawn(async move { tokio::time::timeout(timeout, client.peer()).await }).await {
                 Ok(Ok(connected)) => connected.map(drop).map_err(|error| error.to_string()),

@@ -1,6 +1,6 @@
 //! Trust decisions of a node: roots, collateral, allowed measurements and platform identities.
 //!
-//! Owns: the verifiers of peers and clients, configured by the genesis document and the applied state. The evidence itself is verified in
+//! Owns: the verifiers of peers and clients, configured by the genesis document, the roster and the applied state. The evidence itself is verified in
 //! `dstack-attest`. Source: architecture.md §2, §7 "Seats"; threshold.md §3.
 
 use std::collections::BTreeMap;
@@ -13,11 +13,12 @@ use dstack_actors::tcb_warnings::{Subject, TcbWarnings};
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots, VerifiedIdentity};
 use dstack_ledger::ClusterDefinition;
 use dstack_ledger::commands::admission;
+use dstack_member::known_seats::{KnownSeats, ROSTER_FILE};
 use dstack_member::ports::NodeVerifier;
 use dstack_policy::node_revocation;
 use dstack_protocol::ceremony::AdmitBody;
 use dstack_protocol::codec::sha256;
-use dstack_protocol::genesis::AllowedNode;
+use dstack_protocol::genesis::{AllowedNode, SeatGrant};
 use dstack_protocol::state::State;
 use dstack_protocol::{ClusterId, Refusal, RefusalCode, Seat, TcbStatus, UnixMillis};
 use dstack_ratls::attest_verifier::{Beacons, TrustMaterial};
@@ -76,6 +77,8 @@ impl Beacons for AppliedBeacons {
 pub(crate) struct Trust {
     definition: Arc<ClusterDefinition>,
     applied: Arc<Applied>,
+    /// The seats and their machines.
+    pub(crate) known: Arc<KnownSeats>,
     node_tcb: TcbPolicy,
     now: Now,
     /// Apps and nodes whose TCB is accepted but not up to date.
@@ -112,9 +115,16 @@ impl Trust {
             })
         };
         let pinned = Arc::new(Pinned::default());
+        let known = KnownSeats::new(definition);
+        for path in [config.genesis.with_file_name(ROSTER_FILE), config.data_dir.join(ROSTER_FILE)] {
+            if let Ok(Err(code)) = std::fs::read(&path).map(|bytes| known.learn(&bytes)) {
+                tracing::warn!(%code, path = %path.display(), "these records are not signed by this cluster's operators, and are ignored");
+            }
+        }
         let mut trust = Self {
             definition: Arc::clone(definition),
             applied: Arc::clone(&applied),
+            known,
             node_tcb: if config.collateral.accept_missing_crl {
                 config.node_tcb.clone().accepting_missing_crl()
             } else {
@@ -130,7 +140,7 @@ impl Trust {
         let accepting = trust.clone();
         let for_nodes = Arc::new(ForNodes(Arc::clone(&pinned)));
         let nodes = AttestVerifier::new(material()?).with_pinned(for_nodes).with_acceptance(Box::new(move |role, identity| match role {
-            PeerRole::Node | PeerRole::Server => accepting.measured(identity).map_err(|refusal| refusal.to_string()),
+            PeerRole::Node | PeerRole::Server => accepting.connectable(identity).map_err(|refusal| refusal.to_string()),
             PeerRole::Client => Ok(()),
         }));
         let beacons = Arc::new(AppliedBeacons { cluster_id: *definition.cluster_id(), applied });
@@ -191,7 +201,14 @@ impl Trust {
     /// Whether a node with this identity may be in this seat.
     pub(crate) fn admissible(&self, seat: Seat, identity: &VerifiedIdentity) -> Result<(), Refusal> {
         self.measured(identity)?;
-        self.of_seat(seat, identity)
+        // The state alone decides: the directory may have a roster that was approved and never activated.
+        self.applied.state(|state| is_machine_of(state.grants(), seat, identity)).unwrap_or_else(|| self.of_seat(seat, identity))
+    }
+
+    /// As [`Self::measured`], for a connection. A node whose state is old must reach peers with a build that was allowed since.
+    fn connectable(&self, identity: &VerifiedIdentity) -> Result<(), Refusal> {
+        let node = AllowedNode { platform: identity.platform(), measurement: identity.measurement().to_vec() };
+        if self.known.get().allows_since_genesis(&node) { self.in_good_standing(identity) } else { self.measured(identity) }
     }
 
     /// Whether the measurement is one that the log allows; before genesis is applied, one that the document allows.
@@ -207,39 +224,44 @@ impl Trust {
             let expected = format!("a node measurement that the log allows on {}", platform.name());
             return Err(Refusal::new(RefusalCode::MeasurementNotAllowed, expected, format!("measurement with SHA-256 {got}")));
         }
+        self.in_good_standing(identity)
+    }
+
+    /// Whether the node is not revoked, and its TCB is accepted.
+    fn in_good_standing(&self, identity: &VerifiedIdentity) -> Result<(), Refusal> {
         self.not_revoked(identity)?;
         // By log time, so that a grace ends for all nodes together; before there is a log, by the own clock.
         let applied = self.applied.state(|state| (state.log_time, state.tcb_known.clone()));
         let (at, known) = applied.unwrap_or_else(|| ((self.now)(), BTreeMap::new()));
         let standing = dstack_policy::check_tcb(&self.node_tcb, identity.tcb(), &known, at)?;
-        let mut grants = self.definition.seats().iter();
-        if let Some(grant) = grants.find(|grant| grant.platform_identity == identity.platform_identity()) {
-            self.tcb_warnings.note(Subject::Node(grant.seat), standing, at);
+        if let Some(seat) = self.known.get().seat_of(identity.platform_identity()) {
+            self.tcb_warnings.note(Subject::Node(seat), standing, at);
         }
         Ok(())
     }
 
     /// Whether a connected node may still take part: asked for each request, since a revocation ends no connection by itself.
     pub(crate) fn not_revoked(&self, identity: &VerifiedIdentity) -> Result<(), Refusal> {
-        let mut grants = self.definition.seats().iter();
-        let grant = grants.find(|grant| grant.platform_identity == identity.platform_identity());
-        let seat = grant.map_or(Seat(0), |grant| grant.seat);
+        let seat = self.known.get().seat_of(identity.platform_identity()).unwrap_or(Seat(0));
         let node = AllowedNode { platform: identity.platform(), measurement: identity.measurement().to_vec() };
         self.applied.state(|state| node_revocation::check(&state.governance.revoked, seat, &node)).unwrap_or(Ok(()))
     }
 
     /// Whether the platform is the one that the seat is granted to.
     pub(crate) fn of_seat(&self, seat: Seat, identity: &VerifiedIdentity) -> Result<(), Refusal> {
-        let grant = self.definition.seats().iter().find(|grant| grant.seat == seat);
-        let Some(grant) = grant else {
-            return Err(Refusal::new(RefusalCode::PlatformIdentity, "a seat of the genesis document", seat.to_string()));
-        };
-        if grant.platform_identity != identity.platform_identity() {
-            let got = hex::encode(identity.platform_identity());
-            return Err(Refusal::new(RefusalCode::PlatformIdentity, hex::encode(&grant.platform_identity), got));
-        }
-        Ok(())
+        is_machine_of(self.known.get().grants(), seat, identity)
     }
+}
+
+fn is_machine_of(grants: &[SeatGrant], seat: Seat, identity: &VerifiedIdentity) -> Result<(), Refusal> {
+    let Some(grant) = grants.iter().find(|grant| grant.seat == seat) else {
+        return Err(Refusal::new(RefusalCode::PlatformIdentity, "a seat that the roster lists", seat.to_string()));
+    };
+    if grant.platform_identity != identity.platform_identity() {
+        let got = hex::encode(identity.platform_identity());
+        return Err(Refusal::new(RefusalCode::PlatformIdentity, hex::encode(&grant.platform_identity), got));
+    }
+    Ok(())
 }
 
 impl NodeVerifier for Trust {

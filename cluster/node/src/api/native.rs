@@ -29,11 +29,12 @@ use dstack_protocol::governance::{Entry, Object};
 use dstack_protocol::limits::CLIENT_BODY_BYTES_MAX;
 use dstack_protocol::policy::{AppPolicy, PathRule};
 use dstack_protocol::release::Ask;
+use dstack_protocol::resume::Resume;
 use dstack_protocol::rpc::{
     BeaconAnswer, MEDIA_TYPE, NodesAnswer, PATH_ACTION, PATH_ACTIVITY, PATH_APP_KEY, PATH_AUDIT_PROOF, PATH_AUDIT_RECORDS,
     PATH_AUDIT_SIGNERS, PATH_BEACON, PATH_COLLATERAL, PATH_CUSTODIAN, PATH_ENV_ATTEMPT, PATH_ENV_KEY, PATH_EXPORT,
-    PATH_GENESIS_ATTESTATION, PATH_GOVERNANCE, PATH_LANDMARK, PATH_NODES, PATH_POLICY, PATH_REJOIN, PATH_RELEASE, PATH_ROOT_CA,
-    PATH_STATUS, PATH_STEP_DOWN, REQUEST_ID_HEADER, ReleaseAnswer, ReleaseAsk,
+    PATH_GENESIS_ATTESTATION, PATH_GOVERNANCE, PATH_LANDMARK, PATH_NODES, PATH_POLICY, PATH_REJOIN, PATH_RELEASE, PATH_RESUME,
+    PATH_ROOT_CA, PATH_STATUS, PATH_STEP_DOWN, REQUEST_ID_HEADER, ReleaseAnswer, ReleaseAsk,
 };
 use dstack_protocol::sign::{AppPkClaim, Basis, SignObject};
 use dstack_protocol::state::State as ReplicatedState;
@@ -61,7 +62,7 @@ const APPS_LISTED_MAX: usize = 1000;
 const REQUEST_ID_CHARS_MAX: usize = 64;
 /// Routes whose short requests need no shared permit, so that slow requests of others cannot block a revocation. Their handlers must verify
 /// an operator's signature before they wait for anything.
-const OPERATOR_PATHS: [&str; 4] = [PATH_GOVERNANCE, PATH_ENV_ATTEMPT, PATH_REJOIN, PATH_STEP_DOWN];
+const OPERATOR_PATHS: [&str; 5] = [PATH_GOVERNANCE, PATH_ENV_ATTEMPT, PATH_REJOIN, PATH_RESUME, PATH_STEP_DOWN];
 
 /// Routes of client connections.
 pub(crate) fn router(services: Arc<Services>) -> Router {
@@ -90,6 +91,7 @@ pub(crate) fn router(services: Arc<Services>) -> Router {
         .route(PATH_STATUS, get(status_json))
         .route(PATH_ACTIVITY, get(activity))
         .route(PATH_REJOIN, post(rejoin::request))
+        .route(PATH_RESUME, post(resume))
         .route(PATH_STEP_DOWN, post(step_down::request))
         .route(PATH_COLLATERAL, get(collateral_in_force).post(collateral))
         .fallback(unknown)
@@ -142,16 +144,36 @@ async fn beacon(State(services): State<Arc<Services>>) -> Answer {
     Ok(Encoded(answer.encode()))
 }
 
-/// Addresses are those of the genesis document, which the cluster id proves; seats that are empty, revoked or moved are left out.
+/// Seats that are empty or revoked are left out, and so are those that a recovery moved and no roster has listed since.
+///
+/// A node that does not serve answers too, because a retired node may be the last one that a client knows. It names the other members of
+/// its newest roster, and the absence of its own seat shows that the list is not that of the filled seats.
 async fn nodes(State(services): State<Arc<Services>>) -> Answer {
-    services.member.serving()?;
-    let seats = read(&*services.member.log, |state| {
-        let is_unmoved =
-            |seat| state.grants().iter().zip(&state.genesis.seats).any(|(now, then)| now.seat == seat && now.address == then.address);
-        view::seats_in_force(state).map(|(seat, _)| seat).filter(|seat| is_unmoved(*seat)).collect()
-    })?;
-    let answer = NodesAnswer { genesis: services.member.definition.genesis().clone(), own: services.member.seat, seats };
-    Ok(Encoded(answer.encode()))
+    let (member, genesis) = (&services.member, services.member.definition.genesis().clone());
+    let known = member.known.get();
+    let is_proved = |seat| {
+        known.directory().version() > 0
+            || known
+                .grant(seat)
+                .is_some_and(|grant| genesis.seats.iter().any(|first| (first.seat, &first.address) == (seat, &grant.address)))
+    };
+    let (proof, seats) = match member.serving() {
+        // Operators draft the next roster from this proof, and the directory may have one that never became active.
+        Ok(()) => read(&*member.log, |state| {
+            let seats = view::seats_in_force(state).map(|(seat, _)| seat).filter(|seat| is_proved(*seat)).collect();
+            (dstack_policy::directory::proof_of(state), seats)
+        })?,
+        Err(refusal) if known.directory().version() == 0 => return Err(refusal.into()),
+        Err(_) => (known.directory().proof(), known.directory().roster().members().filter(|seat| *seat != member.seat).collect()),
+    };
+    Ok(Encoded(NodesAnswer { genesis, proof, own: member.seat, seats }.encode()))
+}
+
+async fn resume(State(services): State<Arc<Services>>, body: Bytes) -> Answer {
+    services.member.resume(&Resume::decode(&body)?)?;
+    // The operator reads the number of approvals from the status next.
+    *services.status_cache.lock().await = None;
+    Ok(Encoded(Vec::new()))
 }
 
 async fn release(State(services): State<Arc<Services>>, Extension(peer): Extension<ClientPeer>, headers: HeaderMap, body: Bytes) -> Answer {

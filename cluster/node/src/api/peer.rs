@@ -16,8 +16,8 @@ use dstack_protocol::collateral::MissingCollateral;
 use dstack_protocol::limits::FRAME_BYTES_MAX;
 use dstack_protocol::rpc::{
     PATH_PEER_ASK, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_COSIGNED_HEAD, PATH_PEER_GO, PATH_PEER_HEAD, PATH_PEER_MONO,
-    PATH_PEER_REACH, PATH_PEER_SIGN_COMMIT, PATH_PEER_SIGN_PAIR, PATH_PEER_SIGN_PAIR_DONE, PATH_PEER_SIGN_ROUND, PATH_PEER_SIGN_RUN,
-    PATH_PEER_SIGN_SETUP, PATH_PEER_SIGN_SHARE, PATH_PEER_WANTS,
+    PATH_PEER_REACH, PATH_PEER_RETIRE, PATH_PEER_ROSTER, PATH_PEER_SIGN_COMMIT, PATH_PEER_SIGN_PAIR, PATH_PEER_SIGN_PAIR_DONE,
+    PATH_PEER_SIGN_ROUND, PATH_PEER_SIGN_RUN, PATH_PEER_SIGN_SETUP, PATH_PEER_SIGN_SHARE, PATH_PEER_WANTS,
 };
 use dstack_protocol::{Refusal, RefusalCode, Wire};
 use dstack_raft::peers;
@@ -44,6 +44,7 @@ pub(crate) fn router(services: Arc<Services>) -> Router {
         .route(PATH_PEER_CHECKPOINT, post(member))
         .route(PATH_PEER_CLOCK, post(member))
         .route(PATH_PEER_MONO, post(member))
+        .route(PATH_PEER_RETIRE, post(member))
         .route(PATH_PEER_WANTS, post(wants))
         .route(PATH_PEER_SIGN_SETUP, post(member))
         .route(PATH_PEER_SIGN_PAIR, post(member))
@@ -56,8 +57,8 @@ pub(crate) fn router(services: Arc<Services>) -> Router {
         .layer(middleware::from_fn_with_state(Arc::clone(&services), admitted))
         .with_state(Arc::clone(&services))
         .merge(raft)
-        // Also for keys that are not admitted yet: a node learns at its first start that its address is wrong.
-        .merge(Router::new().route(PATH_PEER_REACH, post(reach)).with_state(Arc::clone(&services)))
+        // Also for keys that are not admitted yet: a node learns at its first start that its address is wrong, and which seats there are.
+        .merge(Router::new().route(PATH_PEER_REACH, post(reach)).route(PATH_PEER_ROSTER, post(roster)).with_state(Arc::clone(&services)))
         .layer(middleware::from_fn_with_state(Arc::<SeatBodies>::default(), limit_seat_bytes))
         .layer(middleware::from_fn_with_state(services, seated))
 }
@@ -84,7 +85,7 @@ async fn seated(State(services): State<Arc<Services>>, Extension(peer): Extensio
 /// Refuses keys that the log has not admitted for their seat: they may only propose their Admit and receive the log, which are Raft's
 /// routes.
 async fn admitted(State(services): State<Arc<Services>>, Extension(peer): Extension<NodePeer>, request: Request, next: Next) -> Response {
-    if services.member.is_admitted(peer.hello.seat, &peer.hello.node_key) {
+    if services.member.may_ask(request.uri().path(), peer.hello.seat, &peer.hello.node_key) {
         return next.run(request).await;
     }
     let got = format!("seat {} with an unknown node key", peer.hello.seat);
@@ -94,6 +95,10 @@ async fn admitted(State(services): State<Arc<Services>>, Extension(peer): Extens
 /// Whether this node reaches the asking one, at the address of its seat and nowhere else.
 async fn reach(State(services): State<Arc<Services>>, Extension(peer): Extension<NodePeer>) -> Answer {
     Ok(Encoded(services.member.answer_probe(peer.hello.seat, || services.actors.holder.shares().in_use().is_some()).await))
+}
+
+async fn roster(State(services): State<Arc<Services>>) -> Answer {
+    Ok(Encoded(services.member.answer_roster()))
 }
 
 async fn member(

@@ -8,10 +8,13 @@ use dstack_actors::ports::read;
 use dstack_actors::tcb_warnings::Subject;
 use dstack_attest::TcbAcceptance;
 use dstack_ledger::commands::beacon::leap;
+use dstack_ledger::commands::epochs;
+use dstack_ledger::seating::{self, Standing};
 use dstack_ledger::{Formation, view};
 use dstack_protocol::adopt::AdoptBasis;
-use dstack_protocol::genesis::Genesis;
+use dstack_protocol::genesis::{Genesis, SeatGrant};
 use dstack_protocol::governance::Object;
+use dstack_protocol::roster::Spread;
 use dstack_protocol::sign::SignKey;
 use dstack_protocol::state::State;
 use dstack_protocol::{Generation, RefusalCode, RootTag};
@@ -58,6 +61,15 @@ pub(crate) fn not_ready(services: &Services) -> Option<String> {
     if read(&*services.member.log, |state| services.member.claimant.claim(state) == Claim::Earlier).unwrap_or(false) {
         return Some(services.member.claimant.earlier());
     }
+    if let Some(waiting) = services.member.waiting() {
+        return Some(format!("this node may have started on an old disk, and waits: {}", waiting.waits_for));
+    }
+    match standing(services) {
+        Standing::Retired => return Some("this seat is retired; the node may be switched off".to_owned()),
+        Standing::Spare => return Some("this node is a spare; it follows the log and serves nothing".to_owned()),
+        Standing::Unlisted => return Some("no roster that this node has applied lists its seat; see `dstack cluster join`".to_owned()),
+        Standing::Joining | Standing::Member | Standing::Leaving => {}
+    }
     if raft.leadership.leader.is_none() {
         return Some(match services.member.reachability.unreached() {
             Some(reason) => format!("no leader, and no other node reaches this one: {reason}"),
@@ -80,13 +92,16 @@ pub(crate) fn not_ready(services: &Services) -> Option<String> {
         return Some("this node started without its own state; enough other seats must confirm the one that it received".to_owned());
     }
     if services.member.definition.genesis().has_roots() && services.actors.holder.shares().in_use().is_none() {
+        if standing(services) == Standing::Leaving {
+            return Some("this seat is leaving, and has given up its share".to_owned());
+        }
         let lost = services
             .actors
             .share_lost()
             .map(|why| format!(": {why}; a resharing gives it a new one while t holders run, and otherwise a recovery"));
         return Some(format!("no share of the active epoch{}", lost.unwrap_or_default()));
     }
-    let (holders, threshold) = (services.actors.attendance().holding.len(), usize::from(services.member.definition.genesis().t));
+    let (holders, threshold) = (services.actors.attendance().holding.len(), read(&*services.member.log, threshold).map_or(0, usize::from));
     if services.member.definition.genesis().has_roots() && holders < threshold {
         return Some(format!("{holders} nodes with a share answer, {threshold} are needed"));
     }
@@ -96,6 +111,45 @@ pub(crate) fn not_ready(services: &Services) -> Option<String> {
         true => refusal.to_string(),
         // Log time cannot catch up with this clock by itself: one of them is wrong, or the cluster was off.
         false => format!("{refusal}; {}: {}", RefusalCode::ClockStep, RefusalCode::ClockStep.fix()),
+    })
+}
+
+/// The stage of this node's seat. Before it has a state, a node that the operators list is joining.
+fn standing(services: &Services) -> Standing {
+    let member = &services.member;
+    let before_state = || if member.known.get().grant(member.seat).is_some() { Standing::Joining } else { Standing::Unlisted };
+    read(&*member.log, |state| seating::standing(state, member.seat)).unwrap_or_else(|_| before_state())
+}
+
+/// The threshold of the active epoch.
+fn threshold(state: &State) -> u16 {
+    epochs::active(state).map_or(state.genesis.t, |row| row.t)
+}
+
+fn roster_json(state: &State) -> Value {
+    let roster = &state.seating.roster;
+    let is_shown = |grant: &&SeatGrant| roster.listing(grant.seat).is_some() || state.seats.contains_key(&grant.seat);
+    let seats = state.grants().iter().filter(is_shown).map(|grant| {
+        let listing = roster.listing(grant.seat);
+        let labels = listing.map(|listing| listing.labels.clone()).unwrap_or_default();
+        json!({
+            "seat": grant.seat.0,
+            "address": grant.address,
+            "standing": seating::standing(state, grant.seat).name(),
+            "is_spare": listing.is_some_and(|listing| listing.is_spare),
+            "region": labels.region,
+            "vendor": labels.vendor,
+            "operator": labels.operator,
+        })
+    });
+    json!({
+        "version": dstack_policy::governance::version(&state.governance, &Object::Roster),
+        "size": roster.size(),
+        "highest": state.seating.highest().0,
+        "patience_s": roster.patience_s,
+        "spread": if roster.spread == Spread::Refuse { "refuse" } else { "warn" },
+        "settled": seating::is_settled(state),
+        "seats": seats.collect::<Vec<_>>(),
     })
 }
 
@@ -133,6 +187,13 @@ pub(crate) async fn json(services: &Services) -> Value {
         "version": env!("CARGO_PKG_VERSION"),
         "cluster_id": services.member.definition.cluster_id().to_string(),
         "seat": services.member.seat.0,
+        "standing": standing(services).name(),
+        "resume": services.member.waiting().map(|waiting| json!({
+            "start_id": hex::encode(waiting.start_id),
+            "waits_for": waiting.waits_for,
+            "approvals": waiting.approvals.len(),
+            "needed": read(&*services.member.log, |state| state.governance.operators.k).ok(),
+        })),
         "region": services.region,
         "clock_skew_ms": services.member.clock_skew_ms(),
         "software_tee": services.trust.software,
@@ -149,6 +210,7 @@ pub(crate) async fn json(services: &Services) -> Value {
             "applied_index": raft.applied_index,
             "snapshot_index": raft.snapshot_index,
             "voters": raft.voters.iter().map(|seat| seat.0).collect::<Vec<_>>(),
+            "learners": raft.learners.iter().map(|seat| seat.0).collect::<Vec<_>>(),
         },
         "unreached": services.member.reachability.unreached(),
         "peers": services.member.reachability.json(),
@@ -260,8 +322,9 @@ fn state_json(state: &State, services: &Services) -> Value {
         "size": state.size,
         "log_time_ms": state.log_time.0,
         "log_time_age_ms": i64::try_from(now.0).unwrap_or(i64::MAX).saturating_sub(i64::try_from(state.log_time.0).unwrap_or(i64::MAX)),
-        "n": state.genesis.n,
-        "t": state.genesis.t,
+        "n": view::voter_count(state),
+        "t": threshold(state),
+        "roster": roster_json(state),
         "f": state.genesis.f,
         "members_version": state.members_version,
         "certificate_quorum": Genesis::cosignature_quorum(state.seats.len(), state.genesis.f),
@@ -307,6 +370,7 @@ pub(crate) fn gauges(services: &Services) {
     metrics::gauge!("kms_node_share_epoch").set(share.map_or(0.0, |share| share.epoch.0 as f64));
     metrics::gauge!("kms_node_certified_leaves").set(services.member.heads.certified_size() as f64);
     metrics::gauge!("kms_node_ready").set(if not_ready(services).is_none() { 1.0 } else { 0.0 });
+    metrics::gauge!("kms_node_spare").set(u8::from(standing(services) == Standing::Spare));
     let now = (services.member.now)();
     services.dstack_listener.gauges(now);
     for standing in ["warn", "grace"] {

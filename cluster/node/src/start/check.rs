@@ -20,6 +20,12 @@ pub(crate) fn check(config: &Config) -> anyhow::Result<()> {
     let clock = SystemClock::new();
     let now = clock.now();
     let trust = Trust::load(config, &definition(config)?, Arc::new(move || clock.now()))?;
+    if trust.known.get().grant(config.seat).is_none() {
+        eprint_line(&format!(
+            "warning: neither the genesis document nor a roster.bin lists seat {}; the node will wait for it",
+            config.seat
+        ));
+    }
     config.authority.as_ref().map(AuthorityConfig::open).transpose()?;
     if config.data_dir.exists() {
         std::fs::read_dir(&config.data_dir).with_context(|| format!("node.data_dir: cannot list {}", config.data_dir.display()))?;
@@ -38,6 +44,7 @@ pub(crate) fn check(config: &Config) -> anyhow::Result<()> {
 
 /// The refusal that the other nodes will give to this machine's `evidence`, if the seat belongs to another machine.
 pub(super) fn wrong_machine(trust: &Trust, seat: Seat, evidence: &[u8], now: UnixMillis) -> Option<Refusal> {
+    trust.known.get().grant(seat)?;
     trust.of_seat(seat, &*trust.own(evidence, now).ok()?).err()
 }
 
@@ -52,7 +59,7 @@ pub(super) fn definition(config: &Config) -> anyhow::Result<Arc<ClusterDefinitio
         let file = RecoveryFile::decode(&Config::read(path).context("cluster.recovery")?).context("cluster.recovery")?;
         definition = definition.recovered(&file).map_err(anyhow::Error::msg).context("cluster.recovery")?;
     }
-    if !definition.seats().iter().any(|grant| grant.seat == config.seat) {
+    if config.seat.0 == 0 || (!definition.genesis().has_roots() && config.seat.0 > 1) {
         bail!("node.seat: the genesis document has seats 1 to {}, got {}", definition.seats().len(), config.seat);
     }
     Ok(Arc::new(definition))

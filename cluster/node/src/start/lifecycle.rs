@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use dstack_actors::ports::{Now, read};
 use dstack_actors::share_holder::ShareHolderPool;
 use dstack_ledger::ClusterDefinition;
+use dstack_member::known_seats::ROSTER_FILE;
 use dstack_member::{Parts, joining, leaving};
-use dstack_raft::peers::Peers as RaftPeers;
-use dstack_ratls::hello::ExpectedPeer;
+use dstack_protocol::RootTag;
 use dstack_ratls::peer_client::{PeerDialer, PeerLimits, system_lookup};
 use dstack_ratls::plain::{PlainLimits, PlainServer};
 use dstack_ratls::server::{Server, Setup};
@@ -39,6 +39,7 @@ use crate::config::authority::AuthorityConfig;
 use crate::dstack::{By, Consent};
 use crate::services::{Member, Services};
 use crate::tasks::peer_addresses::PeerAddresses;
+use crate::tasks::roster_file;
 use crate::{api, dstack};
 
 /// Requests that may wait for the storage writer.
@@ -82,7 +83,7 @@ pub(crate) async fn run(config: Config, socket: NativeSocket, metrics: Metrics, 
             Err(error) => error,
         };
         // An exit would destroy a share that exists only in memory, so such a node is its own process manager (ADR 0039).
-        if kept.identity.sealing.is_some() || kept.shares.in_use().is_none() {
+        if kept.identity.sealing.is_some() || kept.shares.epochs_kept(RootTag::Prf).is_empty() {
             return Err(error);
         }
         tracing::error!(reason = format!("{error:#}"), "the process stays to keep its share and starts again; do not restart it");
@@ -107,16 +108,14 @@ async fn live(
     shutdown: &Shutdown,
 ) -> anyhow::Result<Ended> {
     let identity = &kept.identity;
-    let Some(grant) = definition.seats().iter().find(|grant| grant.seat == config.seat) else {
-        bail!("node.seat: the genesis document has no seat {}", config.seat);
-    };
-    info!(cluster_id = %definition.cluster_id(), node_id = config.seat.0, address = grant.address, "node starts");
     let clock = Arc::new(SystemClock::new());
     let now: Now = {
         let clock = Arc::clone(&clock);
         Arc::new(move || clock.now())
     };
     let trust = Trust::load(config, definition, Arc::clone(&now))?;
+    let address = trust.known.get().grant(config.seat).map(|grant| grant.address.clone());
+    info!(cluster_id = %definition.cluster_id(), node_id = config.seat.0, address, "node starts");
     let authority = config.authority.as_ref().map(AuthorityConfig::open).transpose()?;
 
     let evidence = identity.evidence();
@@ -150,15 +149,7 @@ async fn live(
                     .map_err(|refusal| refusal.to_string())
             })
         });
-    let raft_peers = Arc::new(RaftPeers::new());
-    let mut clients = BTreeMap::new();
-    for grant in definition.seats().iter().filter(|grant| grant.seat != config.seat) {
-        let expected = ExpectedPeer { seat: Some(grant.seat), node_key: None };
-        // Raft has a connection of its own: heartbeats never wait behind a batch of partials.
-        raft_peers.set(grant.seat, dialer.peer(&grant.address, expected));
-        clients.insert(grant.seat, dialer.peer(&grant.address, expected));
-    }
-    let peers = Arc::new(PeerNodes::new(clients, runtime.clone()));
+    let peers = PeerNodes::new(config.seat, dialer, &trust.known.get(), runtime.clone());
 
     let (store, audit, disk) = store::open(config, identity.record_key.clone(), last_store).await?;
     let unconfirmed = disk.begin(boot_record::is_confirmed(&store)?)?;
@@ -169,15 +160,16 @@ async fn live(
         node_key: Arc::clone(&identity.node_key),
         raft: config.raft,
         checkpoint_every_entries: config.checkpoint_every_entries,
-        votes: unconfirmed.is_none(),
+        has_records: unconfirmed.is_none(),
+        known: Arc::clone(&trust.known),
         seals: identity.sealing.is_some(),
         accept_share_loss: config.accept_share_loss,
         is_onboarded: Box::new(move || Consent::load(&data_dir).is_ok_and(|consent| consent.by() == Some(By::Onboard))),
         writer: Arc::new(LogWriter::start(Arc::clone(&store), WRITER_QUEUE).context("storage writer")?),
         sink: Box::new(audit.clone()),
         files: Arc::new(DataFolder(config.data_dir.clone())),
-        transport: Arc::clone(&raft_peers),
-        network: peers,
+        transport: Arc::clone(&peers.raft),
+        network: Arc::clone(&peers) as _,
         evidence: Arc::clone(&evidence),
         verifier: Arc::new(trust.clone()),
         now: Arc::clone(&now),
@@ -205,9 +197,7 @@ async fn live(
         client_router: api::native::router(Arc::clone(&services)),
     };
     let server = Server::from_listener(socket.listen().await.context("listener")?, setup).context("listener")?;
-    let names =
-        definition.seats().iter().filter(|grant| grant.seat != config.seat).map(|grant| (grant.seat, grant.address.clone())).collect();
-    let peer_addresses = PeerAddresses::new(names, system_lookup()).follow(server.handle());
+    let peer_addresses = PeerAddresses::new(BTreeMap::new(), system_lookup()).follow(config.seat, trust.known.watch(), server.handle());
     let admin_server = PlainServer::bind(config.admin_listen, PlainLimits::default()).await.context("admin listener")?;
     info!(listen = %config.listen, admin_listen = %config.admin_listen, "listening");
     let serving = runtime.spawn(server.run(stop.clone()));
@@ -251,13 +241,15 @@ async fn live(
         }
     };
     #[cfg(feature = "insecure-rogue")]
-    runtime.spawn(crate::insecure::rogue::run(Arc::clone(&services), Arc::clone(&raft_peers), Arc::clone(&identity.node_key)));
+    runtime.spawn(crate::insecure::rogue::run(Arc::clone(&services), Arc::clone(&peers.raft), Arc::clone(&identity.node_key)));
     if let Some(authority) = services.actors.holder.authority() {
         runtime.spawn(authority.clone().watch());
     }
     let mut tasks = dstack_member::tasks::spawn(&member, effects, dstack_listener.permit.clone().given());
     tasks.spawn_on(joining, &runtime);
     tasks.spawn_on(peer_addresses, &runtime);
+    tasks.spawn_on(Arc::clone(&peers).follow(trust.known.watch()), &runtime);
+    tasks.spawn_on(roster_file::follow(config.genesis.with_file_name(ROSTER_FILE), Arc::clone(&trust.known)), &runtime);
     services.actors.spawn_duties(&mut tasks);
     tasks.spawn_on(collateral.run(), &runtime);
     tasks.spawn_on(Upkeep::new(Arc::clone(&member), Arc::clone(&services.audit_files), Arc::clone(&services.forecast)).run(), &runtime);

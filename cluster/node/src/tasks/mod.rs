@@ -2,3 +2,4 @@
 
 pub(crate) mod collateral;
 pub(crate) mod peer_addresses;
+pub(crate) mod roster_file;

@@ -2,11 +2,14 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
+use dstack_member::known_seats::Known;
 use dstack_protocol::Seat;
 use dstack_ratls::peer_client::Lookup;
 use dstack_ratls::server::ServerHandle;
+use tokio::sync::watch;
 use tracing::{info, warn};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -24,14 +27,15 @@ impl PeerAddresses {
     }
 
     /// Keeps the reserved addresses of `server` current. While a name does not resolve, its previous addresses stay.
-    pub(crate) async fn follow(mut self, server: ServerHandle) {
-        let fixed = self.names.values().all(|name| name.parse::<SocketAddr>().is_ok());
+    pub(crate) async fn follow(mut self, own: Seat, mut known: watch::Receiver<Arc<Known>>, server: ServerHandle) {
         loop {
+            let grants = known.borrow_and_update().grants().to_vec();
+            self.names = grants.into_iter().filter(|grant| grant.seat != own).map(|grant| (grant.seat, grant.address)).collect();
+            self.found.retain(|seat, _| self.names.contains_key(seat));
             server.set_known_peers(self.look().await);
-            if fixed {
+            if matches!(tokio::time::timeout(POLL_INTERVAL, known.changed()).await, Ok(Err(_))) {
                 return;
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -58,7 +62,6 @@ impl PeerAddresses {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
     use std::sync::Mutex;
 
     use super::*;

@@ -267,7 +267,7 @@ impl World {
         }
     }
 
-    /// Keeps a node away until it needs a snapshot. The leader may not have dropped its entries yet, so this can take several tries.
+    /// Keeps a node away until it needs a snapshot. A leader keeps the entries that it is trying to send, so another node takes over.
     fn miss_records(&mut self, seat: u16) {
         let runs = self.cluster.node(seat).data_dir().join("audit");
         let before = files(&runs).len();
@@ -275,6 +275,7 @@ impl World {
             self.cluster.node(seat).terminate(ENDING).unwrap();
             self.release(8);
             self.checkpoint();
+            until("another leader", FORMING, || run(&mut self.cluster.roster_command("step-down")?)).unwrap();
             self.cluster.start_all().unwrap();
             self.cluster.wait_ready(FORMING).unwrap();
             let certified = |node: &mut Node| node.status().unwrap()["certified_size"].as_u64().unwrap();

@@ -1,7 +1,5 @@
 //! Tests of stopped nodes and wrong clocks.
 
-use std::time::Duration;
-
 use dstack_protocol::RefusalCode;
 use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, ENDING, FORMING, MachineKind, until};
 

@@ -106,6 +106,7 @@ fn a_node_that_cannot_seal_keeps_its_share_when_its_log_fails() {
     // Without node 1, the cluster needs the votes and the share of node 3.
     cluster.node(1).terminate(ENDING).unwrap();
     disk.free().unwrap();
+    cluster.resume_when_waiting(&[3]).unwrap();
     until("node 3 to serve again", FORMING, || cluster.node(3).check_ready()).unwrap();
     assert_eq!(check_values(&runtime.block_on(web.keys(&urls))), keys);
     cluster.terminate_all().unwrap();

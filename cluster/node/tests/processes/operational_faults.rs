@@ -151,6 +151,7 @@ fn peers_are_found_by_name_wherever_they_are_and_missed_where_they_are_not() {
     hosts.set(&[(1, "127.0.0.1"), (2, "127.0.0.1")]).unwrap();
     cluster.node(1).terminate(ENDING).unwrap();
     cluster.node(1).start().unwrap();
+    cluster.resume_when_waiting(&[1]).unwrap();
     cluster.wait_ready(FORMING).unwrap();
     let log = cluster.node(1).log_text();
     assert!(log.contains("the peer's name has no address") && log.contains("node-3.test"), "{log}");
@@ -183,6 +184,7 @@ fn a_leader_that_nobody_reaches_hands_over_and_says_why() {
         cluster.node(seat).reconfigure("[node]\n", "[node]\nelection_min_ms = 8000\nelection_max_ms = 10000\n").unwrap();
     }
     cluster.start_all().unwrap();
+    cluster.resume_when_waiting(&[1, 2]).unwrap();
     until("node 3 to lead, to learn that nobody reaches it, and to hand over", FORMING, || {
         cluster.check_running()?;
         let log = cluster.node(3).log_text();

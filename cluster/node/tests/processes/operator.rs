@@ -49,7 +49,7 @@ fn an_operator_sees_the_cluster_at_a_glance_and_nothing_waits_in_silence() {
     coloured.env("CLICOLOR_FORCE", "1").env_remove("NO_COLOR");
     shows(coloured, 0, &["\u{1b}[32myes"]);
     shows(dstack(&cluster, "status --verbose"), 0, &["raft.is_leader = true"]);
-    shows(dstack(&cluster, "cluster members"), 0, &["europe-west4  admitted  yes", "a change needs 1"]);
+    shows(dstack(&cluster, "cluster members"), 0, &["europe-west4  -       -         member    yes", "a change needs 1"]);
     assert_eq!(shows(dstack(&cluster, "version"), 0, &[]).matches(env!("CARGO_PKG_VERSION")).count(), 4);
     let twice = format!("cluster status --node {0} --node {0}", cluster.node(1).address);
     shows(dstack(&cluster, &twice), 1, &["UNKNOWN  1 of 2 ready", "at another address too"]);
@@ -75,7 +75,7 @@ fn a_configuration_is_checked_with_its_files(cluster: &mut Cluster) {
     };
     shows(check("NODE__SEAT", "1"), 0, &["collateral.json", "software-root-", "mode = \"pinned\"", "heartbeat_ms = 200"]);
     shows(check("NODE__SEAT", "2"), 0, &["this is not the machine of seat 2"]);
-    shows(check("NODE__SEAT", "4"), 1, &["node.seat", "1 to 3"]);
+    shows(check("NODE__SEAT", "4"), 0, &["lists seat 4; the node will wait for it"]);
     shows(check("NODE__SOFTWARE_ROOTS", "['nowhere.der']"), 1, &["node.software_roots", "nowhere.der"]);
     shows(check("CLUSTER__COLLATERAL", "nowhere.json"), 1, &["cluster.collateral", "nowhere.json"]);
     // On hardware, the genesis document alone makes no node trust a software root.

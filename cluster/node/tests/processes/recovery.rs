@@ -222,6 +222,8 @@ fn a_new_lineage_moves_a_seat_refuses_old_nodes_repairs_itself_and_is_recovered_
         assert!(cluster.node(seat).log_text()[logged..].contains("snapshot installed"));
     }
 
+    // A node that lags for a moment must get no snapshot from here on, which would leave a gap in its audit log.
+    (1..=3).for_each(|seat| cluster.node(seat).reconfigure("log_kept_entries = 1", "log_kept_entries = 1000").unwrap());
     let disk = cluster.destroy(1).unwrap();
     refuses(cluster.with_genesis(["backup", "verify"]).unwrap().arg("--data").arg(&copy), &["export  lineage 0", "seen    lineage 1"]);
     cluster.recover(&disk, &custodians[1..]).unwrap();

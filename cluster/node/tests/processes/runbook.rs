@@ -20,7 +20,7 @@ case "$1 $2" in
     "custodian keygen") exec "$DSTACK" "$@" --recipient "$RECIPIENT";;
     "custodian prove") exec "$DSTACK" "$@" --identity "$IDENTITY";;
     "custodian deal") exec "$DSTACK" "$@" --identity "$IDENTITY" --yes;;
-    policy* | "cluster refresh" | "recover plan" | "recover approve") exec "$DSTACK" "$@" --yes;;
+    policy* | "cluster refresh" | "cluster replace" | "recover plan" | "recover approve") exec "$DSTACK" "$@" --yes;;
     *) exec "$DSTACK" "$@";;
 esac
 "#;
@@ -39,6 +39,7 @@ fn act_remotely(cluster: &mut Cluster, arguments: &str) {
         "poweroff --force" => {
             // The next start is on the machine that replaces this one.
             node.kill();
+            std::fs::remove_dir_all(node.data_dir()).unwrap();
             node.reconfigure(&machine, &spare).unwrap();
         }
         "mv /var/lib/dstack-kms /var/lib/dstack-kms.old" => {
@@ -46,11 +47,13 @@ fn act_remotely(cluster: &mut Cluster, arguments: &str) {
         }
         "/etc/dstack-kms/" => {
             let etc = node.data_dir().with_extension("etc");
-            std::fs::create_dir(&etc).unwrap();
-            for file in files.split_whitespace().map(|file| dir.join(file)) {
+            std::fs::create_dir_all(&etc).unwrap();
+            // The nodes share the operator's genesis folder, so it needs no copy.
+            for file in files.split_whitespace().map(|file| dir.join(file)).filter(|file| file.is_file()) {
                 std::fs::copy(&file, etc.join(file.file_name().unwrap())).unwrap();
             }
             let variables = std::fs::read_to_string(etc.join("env")).unwrap().replace("/etc/dstack-kms", etc.to_str().unwrap());
+            node.environment.retain(|(name, _)| name != "DSTACK_KMS__NODE__SEAT");
             node.environment
                 .extend(variables.lines().filter_map(|line| line.split_once('=')).map(|(name, value)| (name.into(), value.into())));
         }
@@ -66,11 +69,6 @@ fn the_keys_of_the_first_day_survive_every_procedure_of_the_runbook() {
     for (operator, name) in cluster.operators.iter().zip(["alice.key", "bob.key"]) {
         std::fs::copy(&operator.key, dir.join(name)).unwrap();
     }
-    let seats = [(1, "node-1"), (2, "node-2"), (3, "spare")].map(|(seat, machine)| {
-        let (address, identity) = (cluster.node(seat).address, cluster.device.identity(machine).unwrap());
-        format!("[[seat]]\naddress = '{address}'\nplatform = 'tdx'\nplatform_identity = '{identity}'\n")
-    });
-    std::fs::write(dir.join("seats.toml"), seats.concat()).unwrap();
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let (runtime, web) = (runtime(), Workload::boot(&cluster, "web", &app));
     let keys = check_values(&runtime.block_on(web.keys(&cluster.kms_urls())));
@@ -83,6 +81,8 @@ fn the_keys_of_the_first_day_survive_every_procedure_of_the_runbook() {
         ("PATH", format!("{}:{}", dir.display(), std::env::var_os("PATH").unwrap().display())),
         ("DSTACK", cluster.binaries.path("dstack").unwrap().display().to_string()),
         ("CLUSTER_ID", cluster.cluster_id.clone()),
+        ("ADDRESS", cluster.node(3).address.to_string()),
+        ("MACHINE", cluster.device.identity("spare").unwrap().to_string()),
         ("RECIPIENT", AGE_RECIPIENT.to_owned()),
         ("IDENTITY", cluster.custodian_keygen("anybody").unwrap().identity.display().to_string()),
     ];

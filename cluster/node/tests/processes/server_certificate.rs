@@ -64,14 +64,16 @@ fn the_root_certifies_each_node_with_and_without_evidence_also_while_a_signer_is
         node.kill();
         node.reconfigure(before, after).unwrap();
         node.start().unwrap();
-        cluster.wait_ready(FORMING).unwrap();
     };
     restart_with(&mut cluster, r#""127.0.0.1", "localhost""#, r#""foreign.test""#);
+    cluster.wait_ready(FORMING).unwrap();
     await_readiness(cluster.node(1), 503, "HOST_NOT_GRANTED");
 
     cluster.node(2).kill();
     cluster.node(1).reconfigure(PLAIN_HOST, "127.0.0.1").unwrap();
     restart_with(&mut cluster, "foreign.test", "kms.test");
+    cluster.resume_when_waiting(&[1]).unwrap();
+    cluster.wait_ready(FORMING).unwrap();
     assert!(presented(cluster.node(1), "kms.test").extension(8).is_some());
     assert_eq!(presented(cluster.node(1), "127.0.0.1").extension(8), None);
 }

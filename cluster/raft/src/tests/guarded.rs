@@ -305,8 +305,14 @@ async fn refuses_a_configuration_whose_voters_hold_no_seat() {
     // The entries before the configuration are accepted, because they may admit its voters. The configuration is not.
     let answer: rpc::AppendResponseWire = rpc::decode(&scene.send(RpcKind::Append, &body).await.unwrap()).unwrap();
     assert_eq!(rpc::AppendResponse::from(answer), rpc::AppendResponse::PartialSuccess(Some(id(1))));
+    // A leader that probes for the end of this log must get its conflict: the entries before the probe may admit the voters too.
+    let probe =
+        append(Vote { leader_id: liar, committed: true }, Some(id(8)), vec![Entry::new(id(9), Payload::Membership(voters.clone()))]);
+    let answer: rpc::AppendResponseWire = rpc::decode(&scene.send(RpcKind::Append, &probe).await.unwrap()).unwrap();
+    assert_eq!(rpc::AppendResponse::from(answer), rpc::AppendResponse::Conflict);
     let again = append(Vote { leader_id: liar, committed: true }, Some(id(1)), vec![Entry::new(id(2), Payload::Membership(voters))]);
-    assert_eq!(scene.send(RpcKind::Append, &again).await, Err(Refused::Voters { seats: vec![77] }));
+    let seats = [1, 2, 3, 77].into_iter().filter(|seat| *seat != u64::from(scene.liar)).collect();
+    assert_eq!(scene.send(RpcKind::Append, &again).await, Err(Refused::Voters { seats }));
     assert_eq!(victim.status().voters, (1..=3).map(Seat).collect());
 }
 

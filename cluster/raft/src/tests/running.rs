@@ -161,6 +161,8 @@ async fn a_learner_becomes_a_voter_only_with_an_admitted_seat() {
     // And out again.
     let leader = cluster.leader(&[1, 2, 3, 4]).await;
     let rest: BTreeSet<Seat> = four.iter().copied().filter(|seat| seat.0 != leader).collect();
+    let list: Vec<String> = rest.iter().map(Seat::to_string).collect();
+    cluster.node(leader).propose(format!("seats {}", list.join(",")).into_bytes(), PATIENCE).await.unwrap();
     cluster.node(leader).change_voters(&rest, PATIENCE).await.unwrap();
     let rest: Vec<u16> = rest.iter().map(|seat| seat.0).collect();
     assert!(rest.contains(&cluster.leader(&rest).await));
@@ -191,19 +193,19 @@ async fn a_node_that_lost_its_disk_votes_after_its_peers_confirm_a_position() {
     let leader = cluster.leader(&[1, 2, 3]).await;
     let rest: Vec<u16> = (1..=3).filter(|seat| *seat != leader).collect();
     let (stays, lost) = (rest[0], rest[1]);
-    let others = [Seat(leader), Seat(stays)];
+    let electorate = || crate::Electorate::fixed((1..=3).map(Seat));
     cluster.kill(lost).await;
     cluster.nodes.get_mut(&lost).unwrap().wipe();
     // With one more node away, too few reports remain to establish what the wiped node acknowledged.
     cluster.network.cut(&[stays], &[leader, lost], Some(Fault::Down));
     cluster.restart_abstaining(lost).await;
     let node = cluster.node(lost).clone();
-    let alone = tokio::time::timeout(Duration::from_secs(2), node.confirm(&others, false)).await;
+    let alone = tokio::time::timeout(Duration::from_secs(2), node.confirm(electorate, false)).await;
     assert!(alone.is_err(), "confirmed by one: {alone:?}");
     assert_eq!(node.status().voting, Voting::AwaitingConfirmation);
     cluster.network.heal();
     let reached = cluster.node(leader).status().last_index.unwrap();
-    let confirmation = tokio::time::timeout(PATIENCE, node.confirm(&others, false)).await.unwrap().unwrap();
+    let confirmation = tokio::time::timeout(PATIENCE, node.confirm(electorate, false)).await.unwrap().unwrap();
     assert!(!confirmation.forming && confirmation.abstention.until_index >= reached, "{confirmation:?}");
     assert!(confirmation.abstention.terms_to >= cluster.node(leader).status().leadership.term);
     node.vote_again(confirmation.abstention);
@@ -226,8 +228,7 @@ async fn new_nodes_form_a_cluster_by_telling_each_other_that_they_are_new() {
         .map(|seat| {
             let (node, all) = (cluster.node(seat).clone(), all.clone());
             tokio::spawn(async move {
-                let others: Vec<Seat> = all.iter().copied().filter(|other| *other != Seat(seat)).collect();
-                let confirmation = node.confirm(&others, true).await.unwrap();
+                let confirmation = node.confirm(|| crate::Electorate::fixed(all.clone()), true).await.unwrap();
                 node.vote_again(confirmation.abstention);
                 if confirmation.forming {
                     let _may_be_formed_by_now = node.initialize(&all).await;

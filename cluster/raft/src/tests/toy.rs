@@ -12,7 +12,8 @@ use dstack_ledger::{Applied, EntryId, Leaf, Machine};
 pub(crate) struct Toy {
     pub(crate) map: BTreeMap<String, String>,
     pub(crate) size: u64,
-    pub(crate) seats: Option<BTreeSet<u16>>,
+    /// The sets of voters so far.
+    pub(crate) seats: Vec<BTreeSet<u16>>,
     pub(crate) at_checkpoint: bool,
     pub(crate) entry: (u64, u64, u64),
     /// Set in tests that need snapshots anywhere.
@@ -45,7 +46,7 @@ impl Machine for Toy {
                 "checkpoint".to_owned()
             }
             ["seats", list] => {
-                self.seats = Some(list.split(',').filter_map(|seat| seat.parse().ok()).collect());
+                self.seats.push(list.split(',').filter_map(|seat| seat.parse().ok()).collect());
                 "seats".to_owned()
             }
             _ => "refused".to_owned(),
@@ -56,17 +57,15 @@ impl Machine for Toy {
     }
 
     fn snapshot(&self) -> Arc<Vec<u8>> {
-        let seats = self.seats.as_ref().map(|seats| seats.iter().copied().collect::<Vec<u16>>());
-        Arc::new(postcard::to_stdvec(&(&self.map, self.size, seats, self.entry)).unwrap_or_default())
+        Arc::new(postcard::to_stdvec(&(&self.map, self.size, &self.seats, self.entry)).unwrap_or_default())
     }
 
     fn restored(&self, snapshot: &[u8]) -> Result<Self, String> {
-        type Stored = (BTreeMap<String, String>, u64, Option<Vec<u16>>, (u64, u64, u64));
+        type Stored = (BTreeMap<String, String>, u64, Vec<BTreeSet<u16>>, (u64, u64, u64));
         let (map, size, seats, entry): Stored = postcard::from_bytes(snapshot).map_err(|error| error.to_string())?;
         if size < self.size {
             return Err("older than the applied state".to_owned());
         }
-        let seats = seats.map(|seats| seats.into_iter().collect());
         Ok(Self { map, size, seats, entry, at_checkpoint: true, checkpoint_everywhere: self.checkpoint_everywhere })
     }
 
@@ -78,7 +77,7 @@ impl Machine for Toy {
         self.size
     }
 
-    fn seats(&self) -> Option<BTreeSet<Seat>> {
-        self.seats.as_ref().map(|seats| seats.iter().copied().map(Seat).collect())
+    fn voter_sets(&self) -> Option<Vec<BTreeSet<Seat>>> {
+        (!self.seats.is_empty()).then(|| self.seats.iter().map(|set| set.iter().copied().map(Seat).collect()).collect())
     }
 }

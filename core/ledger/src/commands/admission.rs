@@ -6,14 +6,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dstack_audit::SignerSet;
 use dstack_policy::node_revocation;
 use dstack_protocol::ceremony::{AdmitBody, Admitted, Message, MessageKind};
 use dstack_protocol::genesis::Genesis;
-use dstack_protocol::limits::{ADMISSIONS_PER_HOUR_MAX, ADMITS_WAITING_MAX, CEREMONY_ROUND_MS_MAX};
+use dstack_protocol::limits::{ADMISSIONS_PER_HOUR_MAX, ADMITS_WAITING_MAX, BEACON_FRESH_MS_MAX, CEREMONY_ROUND_MS_MAX};
 use dstack_protocol::state::{AdmitRow, Members, SeatRow, State};
 use dstack_protocol::{ClusterId, NodeIndex, RefusalCode, Seat, Wire};
 
 use crate::commands::epochs;
+use crate::seating;
 use crate::view::{self, verifies};
 
 pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, message: &Message) -> Result<(), RefusalCode> {
@@ -48,8 +50,11 @@ fn host_of(row: &AdmitRow) -> Option<[u8; 32]> {
 
 fn admit(state: &mut State, cluster_id: &ClusterId, message: &Message) -> Result<(), RefusalCode> {
     let body = AdmitBody::decode(&message.body).map_err(|_| RefusalCode::Malformed)?;
-    if message.index.0 != 0 || body.seat.0 == 0 || body.seat.0 > state.genesis.n {
+    if message.index.0 != 0 || state.grants().iter().all(|grant| grant.seat != body.seat) {
         return Err(RefusalCode::NotAdmitted);
+    }
+    if !seating::may_admit(state, body.seat) {
+        return Err(RefusalCode::NoVacancy);
     }
     // An Admit is signed by the key that it introduces.
     if !verifies(&body.node_key, &message.signed_bytes(cluster_id), &message.sig) {
@@ -71,6 +76,10 @@ fn admit(state: &mut State, cluster_id: &ClusterId, message: &Message) -> Result
             let beacon = state.beacons.get(&body.beacon_pos).ok_or(RefusalCode::UnknownBeacon)?;
             if beacon.value != body.beacon {
                 return Err(RefusalCode::UnknownBeacon);
+            }
+            // A new seat raises the quorum, so its node must show that it has caught up with the log.
+            if !state.seats.contains_key(&body.seat) && state.log_time.since(beacon.log_time) > BEACON_FRESH_MS_MAX {
+                return Err(RefusalCode::BeaconStale);
             }
         }
     }
@@ -99,7 +108,7 @@ fn admit(state: &mut State, cluster_id: &ClusterId, message: &Message) -> Result
     let first = state.founder_index(Seat(1));
     let of_seat =
         state.admissions.range(first..).filter(|(_, row)| Admitted::of(&row.admit.body).is_ok_and(|other| other.seat == body.seat));
-    if of_seat.count() > usize::from(0x8000u16.saturating_sub(first.0) / 2 / state.genesis.n) {
+    if of_seat.count() > usize::from(0x8000u16.saturating_sub(first.0) / 2 / state.seating.roster.size().max(1)) {
         return Err(RefusalCode::NotAdmitted);
     }
     let place = (body.seat, body.node_key);
@@ -195,18 +204,30 @@ fn seat_filled(state: &mut State, place: (Seat, [u8; 32])) {
         epochs::inherit(state, former.index, index);
     }
     state.admissions.insert(index, row);
-    if state.seats.len() == usize::from(state.genesis.n) {
-        let version = if formed { state.members_version.saturating_add(1) } else { 0 };
-        let signers = state.seats.values().map(|row| (row.index, row.node_key)).collect();
-        // This command's own leaf is the last of the old version.
-        state.members.insert(version, Members { from_size: state.size.saturating_add(1), signers });
-        state.members_version = version;
+    if formed || state.seats.len() == usize::from(state.genesis.n) {
+        begin_version(state);
     }
+    drop_unseatable(state);
 }
 
-/// Recomputes the seats and signers of a received state from its admissions, and compares them.
+/// Makes the nodes of the filled seats the signers of a new members version.
+pub(super) fn begin_version(state: &mut State) {
+    let version = if state.members.is_empty() { 0 } else { state.members_version.saturating_add(1) };
+    let signers = state.seats.values().map(|row| (row.index, row.node_key)).collect();
+    // This command's own leaf is the last of the old version.
+    state.members.insert(version, Members { from_size: state.size.saturating_add(1), signers });
+    state.members_version = version;
+}
+
+/// Drops the waiting Admits for seats that the roster has withdrawn, or whose place another spare has taken.
+pub(super) fn drop_unseatable(state: &mut State) {
+    let closed: BTreeSet<Seat> = state.admits.keys().map(|(seat, _)| *seat).filter(|seat| !seating::may_admit(state, *seat)).collect();
+    state.admits.retain(|(seat, _), _| !closed.contains(seat));
+}
+
+/// Recomputes the seats and signers of a received state from its admissions and retirements, and compares them.
 ///
-/// After the first members version, each admission creates one version and needs a quorum of the previous one (architecture.md §7,
+/// After the first members version, each of them creates one version and needs a quorum of the previous one (architecture.md §7,
 /// "Snapshots"). So no two admissions vouch for each other, and a node that knows one version can verify all later ones.
 ///
 /// Returns every node key that an index ever had.
@@ -215,6 +236,7 @@ pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<BT
     let last_founder = state.founder_index(Seat(genesis.n)).0;
     let (mut keys, mut seats) = (BTreeMap::new(), BTreeMap::new());
     let mut versions: Vec<BTreeMap<NodeIndex, [u8; 32]>> = Vec::new();
+    let (mut next_index, mut retired) = (last_founder.saturating_add(1), BTreeSet::new());
     for (index, row) in &state.admissions {
         let wrong = |why: &str| Err(format!("snapshot: admission {index} {why}"));
         let Ok(body) = Admitted::of(&row.admit.body) else { return wrong("does not decode") };
@@ -226,13 +248,13 @@ pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<BT
         if (1..=state.indices_used()).contains(&index.0) {
             continue;
         }
-        let expected = match versions.len() {
-            0 => state.founder_index(body.seat).0,
-            made => last_founder.saturating_add(u16::try_from(made).unwrap_or(u16::MAX)),
-        };
-        if body.seat.0 == 0 || body.seat.0 > genesis.n || index.0 != expected {
+        replay_retirements(state, cluster_id, &mut seats, &mut versions, &mut retired)?;
+        let (grants, expected) =
+            if versions.is_empty() { (state.founders(), state.founder_index(body.seat).0) } else { (state.grants(), next_index) };
+        if grants.iter().all(|grant| grant.seat != body.seat) || retired.contains(&body.seat) || index.0 != expected {
             return wrong("has an index that no admission gave it");
         }
+        next_index = next_index.saturating_add(u16::from(!versions.is_empty()));
         let admit_hash = AdmitBody::digest(&row.admit.body);
         // At genesis all nodes vouch for each other, which proves nothing to an outsider.
         if let Some(signers) = versions.last() {
@@ -246,11 +268,12 @@ pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<BT
             }
         }
         seats.insert(body.seat, SeatRow { index: *index, node_key: body.node_key, incarnation: body.incarnation });
-        if seats.len() == usize::from(genesis.n) {
+        if !versions.is_empty() || seats.len() == usize::from(genesis.n) {
             versions.push(seats.values().map(|row| (row.index, row.node_key)).collect());
         }
     }
-    if seats != state.seats {
+    replay_retirements(state, cluster_id, &mut seats, &mut versions, &mut retired)?;
+    if seats != state.seats || !retired.iter().eq(state.seating.retired.keys()) {
         return Err("snapshot: the seats are not those of its admissions".to_owned());
     }
     if hosts(state).map(|(_, host)| host).collect::<BTreeSet<_>>().len() != state.seats.len() {
@@ -258,9 +281,31 @@ pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<BT
     }
     let last = u64::try_from(versions.len()).unwrap_or(u64::MAX).saturating_sub(1);
     let same = (0..).zip(&versions).eq(state.members.iter().map(|(version, members)| (*version, &members.signers)));
-    let next = last_founder.saturating_add(u16::try_from(versions.len().max(1)).unwrap_or(u16::MAX));
-    if !same || state.members_version != last || state.next_index.0 != next {
+    if !same || state.members_version != last || state.next_index.0 != next_index {
         return Err("snapshot: the signers are not those of its admissions".to_owned());
     }
     Ok(keys)
+}
+
+/// Applies the retirements of a received state that follow the last of `versions` directly.
+fn replay_retirements(
+    state: &State,
+    cluster_id: &ClusterId,
+    seats: &mut BTreeMap<Seat, SeatRow>,
+    versions: &mut Vec<BTreeMap<NodeIndex, [u8; 32]>>,
+    retired: &mut BTreeSet<Seat>,
+) -> Result<(), String> {
+    while let Some((signers, version)) = versions.last().zip((versions.len() as u64).checked_sub(1))
+        && let Some((seat, retirement)) = state.seating.retired.iter().find(|(_, retirement)| retirement.members_version == version)
+    {
+        SignerSet::new(version, state.genesis.f, signers.clone())
+            .and_then(|signers| signers.verify_retirement(cluster_id, retirement))
+            .map_err(|error| format!("snapshot: the retirement of seat {seat}: {error}"))?;
+        if retirement.seat != *seat || seats.remove(seat).is_none() {
+            return Err(format!("snapshot: the retirement of seat {seat} is that of no filled seat"));
+        }
+        retired.insert(*seat);
+        versions.push(seats.values().map(|row| (row.index, row.node_key)).collect());
+    }
+    Ok(())
 }

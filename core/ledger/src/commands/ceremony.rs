@@ -18,7 +18,7 @@ use dstack_threshold::group::{Group, Ristretto255};
 
 use super::{backup, epochs};
 use crate::runs::{Replay, Runs, check_signature, verified_rows};
-use crate::view;
+use crate::{seating, view};
 
 /// Roots that have yet to be generated. A cluster that was created before roots `ca` and `id` existed lacks these two.
 #[must_use]
@@ -36,7 +36,7 @@ pub fn opening(state: &State, what: CeremonyKind, dealers: Vec<NodeIndex>, holde
         old_epoch: state.epoch,
         new_epoch: Epoch(state.epoch.0.saturating_add(1)),
         attempt: state.attempts.saturating_add(1),
-        t: state.genesis.t,
+        t: seating::threshold(state),
         roots: state.roots.keys().map(|(_, root)| *root).collect(),
         dealers,
         holders,
@@ -60,7 +60,7 @@ pub(crate) fn recovery_dealers(state: &State) -> Option<Vec<NodeIndex>> {
 }
 
 /// Whether shares may be dealt to the holders of `attempt`, at its threshold. A dealer checks this again, because the attempt may have come in
-/// a snapshot, and because operators may have revoked a node or replaced the custodians since `Open`.
+/// a snapshot, and because operators may have revoked a node or replaced the roster or the custodians since `Open`.
 #[must_use]
 pub fn may_receive(state: &State, attempt: &AttemptRow) -> bool {
     let Open { what, t, holders, .. } = &attempt.open;
@@ -68,7 +68,12 @@ pub fn may_receive(state: &State, attempt: &AttemptRow) -> bool {
         let custodians = view::custodians(state).filter(|custodians| attempt.custodians.as_ref() == Some(custodians));
         return custodians.is_some_and(|custodians| custodians.members.keys().eq(holders) && *t == u16::from(custodians.threshold));
     }
-    *t == state.genesis.t && holders.iter().all(|holder| view::node_in_force(state, *holder))
+    *t == seating::threshold(state) && seating::are_keepers(state, holders)
+}
+
+/// Whether the active sharing has a holder that should be none, or another threshold than it should.
+pub(crate) fn is_outdated(state: &State) -> bool {
+    epochs::active(state).is_some_and(|row| row.t != seating::threshold(state) || !seating::are_keepers(state, row.vks.keys()))
 }
 
 /// Whether the parties of `open` fit its kind.
@@ -85,7 +90,7 @@ pub(crate) fn has_valid_parties(state: &State, open: &Open) -> bool {
         CeremonyKind::Dkg => open.dealers == open.holders && view::clock_keys(state).keys().eq(&open.holders),
         CeremonyKind::Reshare => {
             let is_repair = open.holders.iter().any(|holder| !epochs::is_holder(state, *holder) || epochs::has_lost(state, *holder));
-            nodes_deal() && has_spare_holder && (is_repair || epochs::kept(state) < EPOCHS_KEPT_MAX)
+            nodes_deal() && has_spare_holder && (is_repair || is_outdated(state) || epochs::kept(state) < EPOCHS_KEPT_MAX)
         }
         CeremonyKind::Backup => {
             // A spoiled package costs the custodians a round, and a backup can wait for the next epoch.

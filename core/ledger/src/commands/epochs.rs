@@ -13,6 +13,7 @@ use dstack_protocol::limits::{EPOCHS_KEPT_MAX, LOSS_REPORT_EVERY_MS};
 use dstack_protocol::state::{AttemptRow, Resharing, RootRow, State};
 use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, RefusalCode, RootTag, Seat, Wire as _};
 
+use crate::seating;
 use crate::view::{self, verifies};
 
 /// The sharing of root `prf` in force. A resharing gives all roots the same holders.
@@ -201,8 +202,10 @@ pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<()
         messages.iter().filter_map(seat).collect::<BTreeSet<Seat>>().len() == messages.len()
     };
     let Resharing { live, finalized, .. } = &state.resharing;
+    // The threshold of an epoch before the active one is no longer known.
+    let threshold = active(state).filter(|_| kept(state) == 1).map_or_else(|| seating::threshold_min(state), |row| row.t);
     let is_finalized = finalized.values().next().is_none_or(|first| {
-        finalized.len() > usize::from(state.genesis.t) && kept(state) > 0 && signed_by_different_seats(finalized, &first.body)
+        finalized.len() > usize::from(threshold) && kept(state) > 0 && signed_by_different_seats(finalized, &first.body)
     });
     let is_live = live.keys().all(|index| is_holder(state, *index)) && signed_by_different_seats(live, &live_body(state));
     if is_finalized && is_live { Ok(()) } else { Err(RefusalCode::BadTranscript) }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use dstack_policy::governance;
-use dstack_protocol::state::{Blob, EntryRow, Resharing, State};
+use dstack_protocol::state::{Blob, EntryRow, Resharing, Seating, State};
 use dstack_protocol::{Epoch, NodeIndex, UnixMillis};
 
 use super::beacon;
@@ -30,6 +30,7 @@ pub(crate) fn state(definition: &ClusterDefinition, entry: EntryRow) -> State {
         latest_beacon: None,
         members: BTreeMap::new(),
         members_version: 0,
+        seating: Seating::founding(0, &document.seats),
         seats: BTreeMap::new(),
         admits: BTreeMap::new(),
         admissions: BTreeMap::new(),

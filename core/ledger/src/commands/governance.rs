@@ -5,16 +5,18 @@
 
 use std::collections::BTreeSet;
 
-use dstack_policy::{governance as quorum, node_revocation};
+use dstack_policy::{governance as quorum, node_revocation, roster};
 use dstack_protocol::ceremony::Admitted;
 use dstack_protocol::governance::{ActionKind, Entry, Object, policy_hash};
+use dstack_protocol::roster::Roster;
 use dstack_protocol::state::{AppRow, Blob, State};
-use dstack_protocol::{ClusterId, NodeIndex, RefusalCode};
+use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, Wire as _};
 
-use super::{adoption, signature};
-use crate::{effect::Effect, view};
+use super::{admission, adoption, signature};
+use crate::{effect::Effect, seating, view};
 
 pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, entry: &Entry, effects: &mut Vec<Effect>) -> Result<(), RefusalCode> {
+    check_roster(state, entry).map_err(|refusal| refusal.code)?;
     let clocks = view::clock_keys(state);
     let context = view::governance(state, cluster_id, &clocks, entry);
     match quorum::apply(&mut state.governance, entry, context)? {
@@ -30,12 +32,40 @@ pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, entry: &Entry, ef
                 }
                 (ActionKind::ForgetAppKeys, Object::App(app_id)) => signature::forget(state, app_id),
                 (ActionKind::SetDelegation, Object::Delegation) => adoption::delegate(state, &action.body),
+                (ActionKind::SetRoster, _) => {
+                    (state.seating.roster, state.seating.grants) = seating::follow_rosters(state);
+                    state.seating.since = state.log_time;
+                    admission::drop_unseatable(state);
+                }
                 (ActionKind::Revoke, object) => exclude_revoked(state, object),
                 _ => {}
             }
         }
     }
     Ok(())
+}
+
+/// Checks a proposed roster against the one in force. It cannot be activated on another, because each roster raises the version.
+///
+/// # Errors
+/// [`RefusalCode::NotReady`] before the cluster is formed, or the refusal of [`roster::check`].
+pub fn check_roster(state: &State, entry: &Entry) -> Result<(), Refusal> {
+    let Entry::Propose { action, .. } = entry else { return Ok(()) };
+    // A stale or undecodable action gets its code from the general checks.
+    let is_current = action.kind == ActionKind::SetRoster && action.base_version == quorum::version(&state.governance, &action.object);
+    let Some(next) = is_current.then(|| Roster::decode(&action.body).ok()).flatten() else { return Ok(()) };
+    if view::formation(Some(state)) != view::Formation::Formed {
+        return Err(Refusal::new(RefusalCode::NotReady, "a cluster that is formed", "one that is not"));
+    }
+    let changes = state.governance.operator_changes.len();
+    if usize::try_from(next.operators) != Ok(changes) {
+        return Err(Refusal::new(
+            RefusalCode::StaleVersion,
+            format!("a roster after {changes} changes of the operators"),
+            next.operators.to_string(),
+        ));
+    }
+    roster::check(&state.seating.roster, state.seating.highest(), state.genesis.f, &next)
 }
 
 /// Cancels what a revoked node takes part in: Admits, the open ceremony and its signature requests.

@@ -11,6 +11,7 @@ pub mod collateral;
 pub mod env_key;
 pub mod epochs;
 pub(crate) mod genesis;
-pub(crate) mod governance;
+pub mod governance;
 pub mod intents;
+pub mod retirement;
 pub mod signature;

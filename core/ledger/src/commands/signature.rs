@@ -280,6 +280,7 @@ fn check(state: &State, cluster_id: &ClusterId, asked: &AskRow, bytes: &[u8]) ->
 
 /// Checks that each object in a snapshot is stored under its own key, and that each signature verifies.
 pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<(), String> {
+    let seats: BTreeSet<Seat> = state.admissions.keys().filter_map(|index| crate::seating::seat_admitted_to(state, *index)).collect();
     for (key, row) in &state.signatures {
         let asks = row.open.iter().map(|(author, asked)| (asked, *author == asked.author));
         for (asked, filed) in asks.chain(row.signed.as_ref().map(|signed| (&signed.ask, true))) {
@@ -288,8 +289,7 @@ pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<()
                 return Err(format!("snapshot: the ask at {} is not filed under what it asks for", asked.pos));
             }
         }
-        let seats = state.genesis.n;
-        if row.stated.len() > STATEMENTS || row.stated.iter().any(|seat| !(1..=seats).contains(&seat.0)) {
+        if row.stated.len() > STATEMENTS || row.stated.iter().any(|seat| !seats.contains(seat)) {
             return Err("snapshot: a key is stated by others than two seats".to_owned());
         }
         if row.recent.len() > SERVER_ASKS_MAX {

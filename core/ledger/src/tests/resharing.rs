@@ -1,6 +1,7 @@
 //! Tests of resharing: the planner and `apply`, with nodes that deal real shares of root `prf`.
 
 mod recovery;
+mod roster;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -62,6 +63,11 @@ impl Nodes {
         assert_eq!(self.w.code(&Command::Ceremony(admit)), None);
         self.running().into_iter().take(quorum).for_each(|index| assert_eq!(self.w.vouch(index.0, hash), None));
         self.down.remove(&seat);
+    }
+
+    fn beacon(&mut self, at: u64) -> Option<RefusalCode> {
+        let clocks = self.running().into_iter().map(|index| (index.0, node_key(index.0), at));
+        self.w.code(&Command::Beacon(messages::beacon(&self.w.cluster_id, self.w.latest_beacon(), clocks)))
     }
 
     fn plan(&self, waited: Duration) -> Option<Command> {
@@ -360,7 +366,7 @@ fn the_failures_of_one_node_do_not_prolong_the_pause_of_another() {
     assert!(matches!(plan(8), Some(Command::Open(open)) if open.holders == [2, 3, 4, 6].map(NodeIndex)));
 }
 
-/// The threshold is that of the genesis document, so only the number of holders can change.
+/// Nodes that are merely down do not lower the threshold.
 #[test]
 fn the_root_survives_every_number_of_holders_that_a_cluster_can_have() {
     for (t, n) in [(2, 3), (3, 4), (3, 5), (4, 7)] {

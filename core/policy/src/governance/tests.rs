@@ -31,6 +31,7 @@ impl World {
             revoked: BTreeSet::new(),
             pending: BTreeMap::new(),
             operator_changes: Vec::new(),
+            rosters: Vec::new(),
             proofs: BTreeMap::new(),
             revocations: BTreeMap::new(),
             allowed_nodes: BTreeSet::new(),

@@ -13,6 +13,7 @@ use crate::governance::{Action, Approval, Mono, Object};
 use crate::ids::{AppId, Epoch, Generation, NodeIndex, RootTag, Seat, UnixMillis};
 use crate::limits::{COMMAND_BYTES_MAX, GENESIS_BYTES_MAX};
 use crate::release::{KeyClass, Mode};
+use crate::roster::{Retirement, Roster};
 use crate::sign::{Basis, SignKey, SignObject};
 
 /// A value inside the state. Like [`Wire`], without a cap of its own: the snapshot is capped as a whole.
@@ -72,7 +73,7 @@ macro_rules! canonical_enum {
         }
     )*};
 }
-canonical_enum!(RootTag, Mode, KeyClass, AdoptBasis, Object, SignKey, SeatGrant, Basis, Custodians);
+canonical_enum!(RootTag, Mode, KeyClass, AdoptBasis, Object, SignKey, SeatGrant, Basis, Custodians, Roster, Retirement);
 
 impl<A: Canonical, B: Canonical> Canonical for (A, B) {
     fn put(&self, w: &mut Writer) {

@@ -7,6 +7,7 @@ mod collateral;
 mod intent_batch;
 mod policy;
 mod recovery;
+mod roster;
 mod sign;
 mod state;
 
@@ -159,7 +160,7 @@ one_of! {
         MessageKind::Unready, MessageKind::Live, MessageKind::Erased, MessageKind::Vouch, MessageKind::Prove, MessageKind::EnvPub,
     ]
     ActionKind => [
-        ActionKind::SetAppPolicy, ActionKind::Revoke, ActionKind::Unrevoke, ActionKind::SetOperators, ActionKind::GrantSeat,
+        ActionKind::SetAppPolicy, ActionKind::Revoke, ActionKind::Unrevoke, ActionKind::SetOperators, ActionKind::SetRoster,
         ActionKind::SetSettings, ActionKind::AllowNodeMeasurement, ActionKind::NewGeneration, ActionKind::DestroyGeneration, ActionKind::Resume,
         ActionKind::SetDelegation, ActionKind::ForgetAppKeys, ActionKind::SetSeatHosts, ActionKind::SetCustodians, ActionKind::Refresh,
         ActionKind::PruneAuditLog,
@@ -291,7 +292,7 @@ impl Make for Open {
 
 impl Make for Command {
     fn make(s: &mut Source<'_>) -> Self {
-        let which = s.below(13);
+        let which = s.below(15);
         Self::variant(s, which)
     }
 }
@@ -317,6 +318,7 @@ impl Variants for Command {
             10 => Self::Signed(Make::make(s)),
             11 => Self::Env(Make::make(s)),
             13 => Self::Recover(Make::make(s)),
+            14 => Self::Retire(Make::make(s)),
             _ => Self::Adopt(Make::make(s)),
         }
     }
@@ -363,10 +365,7 @@ impl Make for Genesis {
 
 impl Make for NodesAnswer {
     fn make(s: &mut Source<'_>) -> Self {
-        let genesis = Genesis::make(s);
-        let own = Seat(u16::make(s) % genesis.n + 1);
-        let seats = (1..=genesis.n).map(Seat).filter(|_| bool::make(s)).collect();
-        Self { genesis, own, seats }
+        Self { genesis: Make::make(s), proof: Make::make(s), own: Make::make(s), seats: s.set(5) }
     }
 }
 
@@ -411,7 +410,7 @@ impl Make for Action {
             ActionKind::Refresh => Object::Shares,
             ActionKind::PruneAuditLog => Object::AuditLog,
             ActionKind::SetOperators => Object::Operators,
-            ActionKind::GrantSeat => Object::Seat(Make::make(s)),
+            ActionKind::SetRoster => Object::Roster,
             ActionKind::SetSettings | ActionKind::Resume => Object::Settings,
             ActionKind::AllowNodeMeasurement => Object::Measurement(s.bytes(1, 40)),
             ActionKind::NewGeneration | ActionKind::DestroyGeneration => Object::Generation(Make::make(s)),

@@ -8,6 +8,7 @@ use dstack_protocol::governance::{Action, ActionKind, Object, OperatorsBody};
 use dstack_protocol::log::{BeaconBody, CosignedTreeHead};
 use dstack_protocol::policy::{AppPolicy, PathRule, TcbRules};
 use dstack_protocol::release::{Intent, KeyClass, KeyRequest, Mode, ReleaseRequest};
+use dstack_protocol::roster::{Roster, RosterProof};
 use dstack_protocol::rpc::NodesAnswer;
 use dstack_protocol::{ClusterId, DecodeError, NodeIndex, Platform, RootTag, Seat, UnixMillis, Wire};
 
@@ -174,16 +175,25 @@ fn a_genesis_document_keeps_its_rules() {
 }
 
 #[test]
-fn the_nodes_of_a_cluster_are_seats_of_its_document() {
-    let nodes = NodesAnswer { genesis: genesis(), own: Seat(2), seats: vec![Seat(1), Seat(3)] };
-    refuses_field(&nodes, "own", |a| a.own = Seat(0));
-    refuses_field(&nodes, "own", |a| a.own = Seat(4));
-    refuses_field(&nodes, "seats", |a| a.seats = vec![Seat(0), Seat(1)]);
-    refuses_field(&nodes, "seats", |a| a.seats = vec![Seat(4)]);
+fn the_nodes_of_a_cluster_are_ascending_and_few() {
+    let nodes = NodesAnswer { genesis: genesis(), proof: RosterProof::default(), own: Seat(2), seats: vec![Seat(1), Seat(4)] };
     refuses_field(&nodes, "seats", |a| a.seats = (1..=65).map(Seat).collect());
     refuses_field(&nodes, "t", |a| a.genesis.t = 3);
     refuses_order(&nodes, |a| a.seats.reverse());
     refuses_order(&nodes, |a| a.seats = vec![Seat(1), Seat(1)]);
+}
+
+#[test]
+fn a_roster_keeps_its_rules() {
+    let roster = Roster::founding(0, &genesis().seats);
+    refuses_order(&roster, |r| r.seats.swap(0, 1));
+    refuses_order(&roster, |r| r.seats[1].grant.seat = Seat(1));
+    refuses_field(&roster, "seats", |r| r.seats[0].grant.seat = Seat(0));
+    refuses_field(&roster, "seats", |r| r.seats[2].grant.platform_identity = vec![1; 16]);
+    refuses_field(&roster, "seats", |r| r.seats = vec![r.seats[0].clone(); 65]);
+    refuses_field(&roster, "patience_s", |r| r.patience_s = 9);
+    refuses_field(&roster, "labels", |r| r.seats[0].labels.region = "EU".to_owned());
+    refuses_field(&roster, "vendor", |r| r.seats[0].labels.vendor = "x".repeat(64));
 }
 
 #[test]

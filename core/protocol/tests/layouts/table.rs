@@ -15,6 +15,8 @@ use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::receipt::Receipt;
 use dstack_protocol::recovery::{Export, Landmark, Recover, RecoveryFile};
 use dstack_protocol::release::{Ask, Go, Intent, Out, PartialPlain, ReleaseRequest};
+use dstack_protocol::resume::Resume;
+use dstack_protocol::roster::{Retirement, Roster, RosterProof};
 use dstack_protocol::rpc::{BeaconAnswer, ClockAsk, NodesAnswer, ReleaseAnswer, ReleaseAsk};
 use dstack_protocol::sign::{AppPkClaim, SignAsk, SignObject, Signed};
 use dstack_protocol::state::State;
@@ -91,6 +93,10 @@ wire!(
     RecoveryFile,
     AuditPage,
     AuditProof,
+    Roster,
+    Retirement,
+    RosterProof,
+    Resume,
 );
 
 impl Format for PartialPlain {
@@ -238,12 +244,16 @@ pub(crate) fn layouts() -> Vec<Layout> {
         layout::<RecoveryFile>("recovery-file"),
         layout::<AuditPage>("audit-page"),
         layout::<AuditProof>("audit-proof"),
+        layout::<Roster>("roster"),
+        layout::<Retirement>("retirement"),
+        layout::<RosterProof>("roster-proof"),
+        layout::<Resume>("resume"),
     ];
     all.extend(variants!(AppPolicy: 0 "app-policy-authority", 1 "app-policy-boot-only", 2 "app-policy-gpu"));
     all.extend(variants!(Command:
         0 "command-genesis", 1 "command-beacon", 2 "command-intents", 3 "command-ceremony", 4 "command-open", 5 "command-step",
         6 "command-governance", 7 "command-checkpoint", 8 "command-collateral",
-        9 "command-sign", 10 "command-signed", 11 "command-env", 12 "command-adopt", 13 "command-recover"));
+        9 "command-sign", 10 "command-signed", 11 "command-env", 12 "command-adopt", 13 "command-recover", 14 "command-retire"));
     all.extend(variants!(SignObject:
         0 "sign-object-root-ca", 1 "sign-object-app-ca", 2 "sign-object-server", 3 "sign-object-generation",
         4 "sign-object-app-key", 5 "sign-object-env-key", 6 "sign-object-env-key-at", 7 "sign-object-sealed-env-key-at"));

@@ -17,7 +17,6 @@ use super::replay::Replay;
 use crate::args;
 use crate::cluster::ClusterFolder;
 use crate::failure::{CommandResult, Failure};
-use crate::nodes::Nodes;
 use crate::policy::description::utc;
 use crate::policy::entry::{self, ActionArguments};
 
@@ -41,7 +40,7 @@ pub(crate) struct Arguments {
 }
 
 pub(super) fn run(arguments: &Arguments) -> CommandResult {
-    let nodes = Nodes::new(&arguments.action.nodes)?;
+    let nodes = arguments.action.connect()?;
     let keep_ms = u64::try_from(arguments.keep.as_millis()).unwrap_or(u64::MAX);
     let cutoff = UnixMillis(SystemClock::new().now().0.saturating_sub(keep_ms));
     let mut chosen = None;

@@ -127,10 +127,7 @@ fn unproved(pos: u64, why: &str) -> Failure {
 
 /// The node keys of a members version, as `t` nodes report them.
 pub(super) async fn signers(nodes: &Nodes, members_version: u64) -> Result<BTreeMap<NodeIndex, [u8; 32]>, Failure> {
-    let t = nodes.folder.genesis.t;
-    if nodes.enough() < usize::from(t) {
-        return Err(Failure::usage(format!("{t} nodes must agree on the signers of the log"), "name more nodes with --node, or none"));
-    }
+    nodes.require_threshold("the signers of the log")?;
     let read = |body: &[u8]| {
         let keys: BTreeMap<u16, String> = serde_json::from_slice(body).ok()?;
         keys.iter().map(|(index, key)| Some((NodeIndex(*index), crate::args::hash(key).ok()?))).collect()

@@ -39,7 +39,7 @@ pub(super) struct Replay {
 
 impl Replay {
     pub(super) fn new(folder: &ClusterFolder, archive: Option<&Path>, data: Option<&Path>) -> Result<Self, Failure> {
-        let verifier = match folder.recovery.as_ref().and_then(|(_, definition)| definition.base()) {
+        let verifier = match folder.recovery.as_deref().and_then(|(_, definition)| definition.base()) {
             None => LogVerifier::new(folder.cluster_id, []),
             Some(base) => LogVerifier::after_recovery(base, []).map_err(|error| broken(&error))?,
         };
@@ -208,7 +208,7 @@ impl Progress {
 
 /// The first signers of the folder's lineage, as the operator's landmark remembers them.
 pub(super) fn remembered_founders(folder: &ClusterFolder) -> Result<Option<[u8; 32]>, Failure> {
-    let lineage = folder.recovery.as_ref().map_or(0, |(file, _)| file.recover.lineage);
+    let lineage = folder.recovery.as_deref().map_or(0, |(file, _)| file.recover.lineage);
     Ok(landmark::recall(folder)?.filter(|known| known.lineage == lineage).map(|known| known.founders))
 }
 

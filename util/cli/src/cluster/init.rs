@@ -76,7 +76,7 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     })?;
     backup_warning::print(statuses.iter());
     if statuses.iter().any(|status| status.pointer("/state/backup/needed").is_some_and(serde_json::Value::is_null)) {
-        eprintln!("next: `dstack policy custodians`; without custodians no machine can be replaced, and no loss be recovered");
+        eprintln!("next: `dstack policy custodians`; without custodians the loss of too many nodes cannot be recovered");
     }
     Ok(pin)
 }
@@ -84,12 +84,18 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
 /// One genesis attestation for each root and seat.
 type Attestations = BTreeMap<(RootTag, Seat), GenesisAttestation>;
 
+/// The seats that must attest: all of the first roster, and of a later one those that have a node.
+fn attesters(folder: &ClusterFolder) -> impl Iterator<Item = Seat> {
+    let are_all = folder.directory.version() == 0 || folder.filled.len() < usize::from(folder.threshold);
+    folder.seats().map(|grant| grant.seat).filter(move |seat| are_all || folder.filled.contains(seat))
+}
+
 /// Collects all attestations. Each is verified on arrival, so that a faulty node ends the wait at once.
 async fn collect(nodes: &Nodes, timeout: Duration) -> Result<Attestations, Failure> {
     let until = tokio::time::Instant::now() + timeout;
     let mut attestations = Attestations::new();
     let mut answered = BTreeSet::new();
-    let seats = usize::from(nodes.folder.genesis.n);
+    let seats = attesters(&nodes.folder).count();
     if nodes.addresses.len() < seats {
         let what = format!("{} nodes are named, the cluster has {seats}", nodes.addresses.len());
         return Err(Failure::usage(what, "name every node with --node, or none"));
@@ -116,13 +122,12 @@ async fn collect(nodes: &Nodes, timeout: Duration) -> Result<Attestations, Failu
                 Err(error) => return Err(error.failure()),
             }
         }
-        if attestations.len() == seats * RootTag::ALL.len() {
+        let proved = |seat: &Seat| RootTag::ALL.into_iter().all(|root| attestations.contains_key(&(root, *seat)));
+        let missing: Vec<String> = attesters(&nodes.folder).filter(|seat| !proved(seat)).map(|seat| seat.to_string()).collect();
+        if missing.is_empty() {
             return Ok(attestations);
         }
         if waiting_for.is_empty() {
-            let proved = |seat: &Seat| RootTag::ALL.into_iter().all(|root| attestations.contains_key(&(root, *seat)));
-            let missing: Vec<String> =
-                nodes.folder.seats().iter().filter(|grant| !proved(&grant.seat)).map(|grant| grant.seat.to_string()).collect();
             let what = format!("no node answered for seat {}: two addresses lead to one node", missing.join(", "));
             return Err(Failure::usage(what, "name every node once with --node, or none"));
         }
@@ -157,13 +162,13 @@ pub(crate) async fn root_key(nodes: &Nodes, root: RootTag) -> Result<Vec<u8>, Fa
             Ok((attestation, host)) => {
                 let seats = proofs.entry(attestation.public_key.clone()).or_default();
                 seats.insert(attestation.seat, host);
-                if seats.values().collect::<BTreeSet<_>>().len() >= usize::from(nodes.folder.genesis.t) {
+                if seats.values().collect::<BTreeSet<_>>().len() >= usize::from(nodes.folder.threshold) {
                     return Ok(attestation.public_key);
                 }
             }
         }
     }
-    let what = format!("fewer than {} nodes prove one key of root {}", nodes.folder.genesis.t, root.name());
+    let what = format!("fewer than {} nodes prove one key of root {}", nodes.folder.threshold, root.name());
     Err(last.unwrap_or_else(|| Failure::unable(what, "name more nodes with --node, or give the pin of `dstack cluster init` with --pin")))
 }
 
@@ -178,7 +183,7 @@ fn check(folder: &ClusterFolder, root: RootTag, attestation: &GenesisAttestation
     if !is_public_key(root, ca, &attestation.public_key) {
         return Err(format!("public key of root {} is not an element of {}", root.name(), group_name(root, ca)));
     }
-    let seat = folder.seats().iter().find(|seat| seat.seat == attestation.seat);
+    let seat = folder.seats().find(|seat| seat.seat == attestation.seat);
     let seat = seat.ok_or_else(|| format!("seat {} is not of this cluster", attestation.seat))?;
     let context = VerifyContext { now, roots: &folder.roots, collateral: &folder.collateral, tcb: &folder.node_tcb };
     let identity = verify(&attestation.evidence, &context).map_err(|error| format!("evidence: {}: {error}", error.class()))?;
@@ -217,17 +222,17 @@ fn agreed<'c>(
 ) -> Result<&'c GenesisAttestation, Failure> {
     let mut first: Option<&GenesisAttestation> = None;
     let mut hosts = BTreeMap::new();
-    for grant in folder.seats() {
+    for seat in attesters(folder) {
         let wrong = |what: String| Failure::wrong(line(&what), NOT_A_PIN);
-        let missing = || wrong(format!("no certificate for seat {} of root {}", grant.seat, root.name()));
-        let attestation = attestations.get(&(root, grant.seat)).ok_or_else(missing)?;
-        let host = check(folder, root, attestation, now).map_err(|why| wrong(format!("seat {}: {why}", grant.seat)))?;
-        if let Some(other) = hosts.insert(host, grant.seat) {
-            return Err(wrong(format!("seats {other} and {} run on one host", grant.seat)));
+        let missing = || wrong(format!("no certificate for seat {seat} of root {}", root.name()));
+        let attestation = attestations.get(&(root, seat)).ok_or_else(missing)?;
+        let host = check(folder, root, attestation, now).map_err(|why| wrong(format!("seat {seat}: {why}")))?;
+        if let Some(other) = hosts.insert(host, seat) {
+            return Err(wrong(format!("seats {other} and {seat} run on one host")));
         }
         let same = first.is_none_or(|f| f.public_key == attestation.public_key && f.transcript == attestation.transcript);
         if !same {
-            return Err(wrong(format!("seat {} proves another root than the seats before it", grant.seat)));
+            return Err(wrong(format!("seat {seat} proves another root than the seats before it")));
         }
         first = first.or(Some(attestation));
     }
@@ -236,7 +241,7 @@ fn agreed<'c>(
 
 #[cfg(test)]
 mod tests {
-    use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots};
+    use dstack_attest::{CollateralBundle, TrustRoots};
     use dstack_protocol::genesis::{AllowedNode, Authority, CaAlgorithm, Genesis, SeatGrant, collateral_id};
     use dstack_tee::Device as _;
     use dstack_testkit::{Host, Machine, Measured, SoftwareRoots};
@@ -302,15 +307,8 @@ mod tests {
                 collateral_id: collateral_id(roots.bundle()),
             };
             let trusted = TrustRoots::none().with_software_root(roots.tdx_root_der()).unwrap();
-            let folder = ClusterFolder {
-                dir: PathBuf::new(),
-                recovery: None,
-                cluster_id: genesis.cluster_id(),
-                genesis,
-                collateral: CollateralBundle::parse(roots.bundle()).unwrap(),
-                roots: trusted.with_software_root(roots.nitro_root_der()).unwrap(),
-                node_tcb: TcbPolicy::default(),
-            };
+            let trusted = trusted.with_software_root(roots.nitro_root_der()).unwrap();
+            let folder = ClusterFolder::new(&PathBuf::new(), genesis, CollateralBundle::parse(roots.bundle()).unwrap(), trusted);
             Self { folder, machines, roots, now }
         }
 
@@ -369,6 +367,7 @@ mod tests {
         let (apart, together) = (on("two"), on("one"));
         world.folder.genesis.seats[1].platform_identity = apart.host().identity();
         world.folder.genesis.allowed_nodes.push(AllowedNode { platform: apart.platform(), measurement: apart.measurement() });
+        world.folder.directory = world.folder.first_directory();
         world.machines[1] = apart;
         agree(&world.folder, &world.all(), world.now).unwrap();
         world.machines[1] = together;

@@ -11,6 +11,7 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use dstack_protocol::Seat;
 use dstack_protocol::genesis::Genesis;
 
 use super::survey::{self, Report, Reports, Role, seat_list};
@@ -40,16 +41,15 @@ pub(crate) struct Arguments {
 
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
-    let (seat, genesis) = (arguments.seat, &nodes.folder.genesis);
-    if !(1..=genesis.n).contains(&seat) {
-        return Err(Failure::usage(format!("the cluster has no seat {seat}"), "see `dstack cluster status`"));
+    let (seat, folder) = (arguments.seat, &nodes.folder);
+    if folder.directory.grant(Seat(seat)).is_none() {
+        return Err(Failure::usage(format!("the cluster has no seat {seat}"), "see `dstack cluster members`"));
     }
-    let needed = Genesis::cosignature_quorum(genesis.n.into(), genesis.f).max(genesis.t.into());
     let (began, mut waiting) = (Instant::now(), Waiting::new());
     block_on(async {
         loop {
             let is_last = arguments.wait.is_none_or(|wait| began.elapsed() >= wait);
-            match survey::ask(&nodes).await.map(|reports| margin_without(reports, seat, needed)) {
+            match survey::ask(&nodes).await.map(|reports| margin_without(reports, seat, folder.threshold, folder.genesis.f)) {
                 Ok(Ok(0)) => return Ok(format!("may_stop=yes\nmargin_after=0\nnote: no other node may fail until seat {seat} is back\n")),
                 Ok(Ok(margin)) => return Ok(format!("may_stop=yes\nmargin_after={margin}\n")),
                 Ok(Err(awaited)) if is_last => {
@@ -68,13 +68,16 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
 }
 
 /// The margin after `stopped` has stopped, or what it has to wait for.
-fn margin_without(mut reports: Reports, stopped: u16, needed: usize) -> Result<usize, String> {
+fn margin_without(mut reports: Reports, stopped: u16, threshold: u16, f: u16) -> Result<usize, String> {
     reports.remove(&stopped);
     if let Some((seat, _)) = reports.iter().find(|(_, report)| report.role == Role::Joining) {
         return Err(format!("the repair of seat {seat}"));
     }
     // A ready node has just heard from a majority, whereas the state of another may be old.
     reports.retain(|_, report| report.ready);
+    // While the roster changes, the voters and the shares may need more nodes than its threshold.
+    let quorums = reports.values().map(|report| Genesis::cosignature_quorum(report.state.n.into(), f).max(report.state.t.into()));
+    let needed = quorums.fold(threshold.into(), usize::max);
     let states = || reports.iter().filter_map(|(seat, report)| Some((seat, report.resharing.as_ref()?)));
     if let Some((seat, open)) = states().find_map(|(seat, state)| Some((seat, state.ceremony.as_ref()?))) {
         return Err(format!("{}, as seat {seat} reports", open.describe()));
@@ -89,16 +92,16 @@ fn margin_without(mut reports: Reports, stopped: u16, needed: usize) -> Result<u
 
 #[cfg(test)]
 mod tests {
-    use super::super::survey::{Ceremony, Resharing};
+    use super::super::survey::{Ceremony, Quorums, Resharing};
     use super::*;
 
     /// The answer for seat 1 of `n` healthy nodes, after a change to the report of one.
     fn check(n: u16, changed: u16, change: fn(&mut Report)) -> Result<usize, String> {
         let resharing = Some(Resharing { epoch: 7, dealers: (1..=n).collect(), ..Resharing::default() });
-        let healthy = Report { ready: true, role: Role::Holder, alarms: Vec::new(), resharing };
+        let healthy = Report { ready: true, role: Role::Holder, alarms: Vec::new(), resharing, state: Quorums { n, t: n / 2 + 1 } };
         let mut reports: Reports = (1..=n).map(|seat| (seat, healthy.clone())).collect();
         change(reports.get_mut(&changed).unwrap());
-        margin_without(reports, 1, usize::from(n / 2 + 1))
+        margin_without(reports, 1, 2, 0)
     }
 
     fn state(report: &mut Report) -> &mut Resharing {

@@ -1,15 +1,18 @@
-//! `dstack cluster`: formation, status and recovery of a cluster.
+//! `dstack cluster`: formation, membership, status and repair of a cluster.
 
 mod backup_warning;
 pub(crate) mod folder;
 mod init;
 mod may_stop;
 mod members;
+mod membership;
 mod overview;
 mod plan;
 mod refresh;
 mod rejoin;
+mod resume;
 mod root_epoch;
+mod roster_draft;
 pub(crate) mod status;
 mod step_down;
 mod survey;
@@ -22,10 +25,11 @@ pub(crate) use folder::{ClusterFolder, RECOVERY_FILE, current_collateral, read_r
 pub(crate) use init::root_key;
 pub(crate) use overview::Overview;
 pub(crate) use plan::read_seats;
+pub(crate) use survey::seat_list;
 
 pub(crate) const HELP: &str =
-    "To replace a node whose disk is lost, start it with `dstack-kms --accept-share-loss`. Seats cannot be added or
-removed yet, and moving one to another machine takes a recovery by custodians: `dstack recover plan --help`.";
+    "A node whose disk is lost keeps its seat: start it with `dstack-kms --accept-share-loss`. Another machine needs a new
+seat: see `dstack cluster replace --help`.";
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
@@ -35,6 +39,21 @@ pub(crate) enum Command {
     /// Wait until all nodes attest to the new root keys, verify them, and print the pin.
     #[command(after_help = init::HELP)]
     Init(init::Arguments),
+    /// Add machines as members or spares.
+    #[command(after_help = membership::JOIN_HELP)]
+    Join(Box<membership::Join>),
+    /// Remove seats.
+    #[command(after_help = membership::LEAVE_HELP)]
+    Leave(membership::Leave),
+    /// Put another machine in the place of a seat.
+    #[command(after_help = membership::REPLACE_HELP)]
+    Replace(Box<membership::Replace>),
+    /// Change the address or labels of seats, or the rules for placement and spares.
+    #[command(after_help = membership::SET_HELP)]
+    Set(Box<membership::Set>),
+    /// Let restarted nodes go on although too few others have confirmed their disks.
+    #[command(after_help = resume::HELP)]
+    Resume(resume::Arguments),
     /// Tell by the exit code whether the cluster can spare a node now.
     #[command(after_help = may_stop::HELP)]
     MayStop(may_stop::Arguments),
@@ -62,6 +81,11 @@ pub(crate) fn run(command: Command) -> CommandResult {
     match command {
         Command::Plan(arguments) => plan::run(&arguments),
         Command::Init(arguments) => init::run(&arguments),
+        Command::Join(arguments) => membership::join(&arguments),
+        Command::Leave(arguments) => membership::leave(&arguments),
+        Command::Replace(arguments) => membership::replace(&arguments),
+        Command::Set(arguments) => membership::set(&arguments),
+        Command::Resume(arguments) => resume::run(&arguments),
         Command::MayStop(arguments) => may_stop::run(&arguments),
         Command::Refresh(arguments) => refresh::run(&arguments),
         Command::Rejoin(arguments) => rejoin::run(&arguments),

@@ -7,12 +7,15 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use dstack_ledger::seating::Standing;
+use dstack_protocol::Seat;
 use dstack_protocol::printable::line;
-use serde::Serialize;
+use serde::{Deserialize as _, Serialize};
 use serde_json::Value;
 
 use super::survey::{self, Reports};
 use crate::nodes::{Answer, Nodes};
+use crate::policy::roster::{self, SEATING, Seating};
 
 /// A clock that is closer than this to log time is shown as right, ms.
 const CLOCK_OK_MS: u64 = 5000;
@@ -41,6 +44,8 @@ pub(crate) struct Overview {
     pub(crate) summary: String,
     pub(crate) threshold: u16,
     pub(crate) ready: usize,
+    /// Number of nodes that should be ready: all but the spares and the seats that are joining or retired.
+    pub(crate) members: usize,
     /// Holders that answer, minus the threshold.
     pub(crate) margin: Option<i64>,
     pub(crate) leader: Option<u64>,
@@ -62,6 +67,10 @@ pub(crate) struct Overview {
 pub(crate) struct NodeRow {
     pub(crate) seat: Option<u16>,
     pub(crate) address: String,
+    /// The seat's standing, if enough nodes agree on it.
+    pub(crate) standing: Option<&'static str>,
+    /// Whether the node should be ready.
+    pub(crate) is_member: bool,
     pub(crate) region: Option<String>,
     pub(crate) platform: Option<&'static str>,
     pub(crate) measurement: Option<String>,
@@ -91,12 +100,20 @@ impl Overview {
         let rows = nodes.addresses.iter().zip(answers).map(|(address, answer)| {
             let answer = answer.map_err(|error| error.to_string());
             answer.and_then(|answer| NodeRow::verified(nodes, address, &answer, &mut counted)).unwrap_or_else(|error| {
-                let seat = nodes.folder.seats().iter().find(|grant| grant.address == *address).map(|grant| grant.seat.0);
+                let seat = nodes.folder.seats().rfind(|grant| grant.address == *address).map(|grant| grant.seat.0);
                 NodeRow::silent(seat, address, &error)
             })
         });
-        let mut overview = Self::of_rows(nodes.folder.cluster_id.to_string(), nodes.folder.genesis.t, nodes.enough(), rows.collect());
-        let known = nodes.folder.recovery.as_ref().map_or(0, |(file, _)| file.recover.lineage.into());
+        let listed = nodes.folder.directory.roster();
+        let rows = rows.map(|mut row| {
+            let listing = row.seat.and_then(|seat| listed.listing(Seat(seat)));
+            row.is_member = listing.is_none_or(|listing| !listing.is_spare);
+            row.region = listing.map(|listing| listing.labels.region.clone()).filter(|region| !region.is_empty()).or(row.region);
+            row
+        });
+        let mut overview = Self::of_rows(nodes.folder.cluster_id.to_string(), nodes.folder.threshold, nodes.enough(), rows.collect());
+        overview.findings.extend(roster::concentrations(listed));
+        let known = nodes.folder.recovery.as_deref().map_or(0, |(file, _)| file.recover.lineage.into());
         // One node must not talk an operator into another genesis folder.
         let lineages = overview.nodes.iter().filter_map(|row| number(row.status.as_ref()?, "/state/lineage"));
         if lineages.filter(|lineage| *lineage > known).count() >= nodes.enough() {
@@ -107,6 +124,13 @@ impl Overview {
     }
 
     fn of_rows(cluster_id: String, threshold: u16, enough: usize, mut nodes: Vec<NodeRow>) -> Self {
+        let reported = |pointer| agreed(nodes.iter().filter_map(|row| row.status.as_ref()?.pointer(pointer)), enough);
+        let threshold = reported("/state/t").and_then(|t| u16::deserialize(t).ok()).map_or(threshold, |t| t.max(threshold));
+        let seating = reported(SEATING).and_then(|seating| Seating::deserialize(seating).ok());
+        let standings = seating.as_ref().map(Seating::standings).unwrap_or_default();
+        for row in &mut nodes {
+            row.seat.and_then(|seat| standings.get(&Seat(seat))).into_iter().for_each(|standing| row.stand(*standing));
+        }
         let ready = nodes.iter().filter(|row| row.ready).count();
         let verdict = match ready {
             _ if ready >= enough => Verdict::Serves,
@@ -120,7 +144,7 @@ impl Overview {
             let proved = number(status, "/state/backup/proved_ms").zip(number(status, "/state/log_time_ms"));
             proved.map_or(i64::MAX, |(proved, now)| now.saturating_sub(proved))
         });
-        let reports: Reports = nodes.iter().filter_map(NodeRow::report).collect();
+        let reports: Reports = nodes.iter().filter(|row| row.is_member).filter_map(NodeRow::report).collect();
         let (shares, size) = (survey::shares(&reports), figure("/state/size"));
         let mut overview = Self {
             cluster_id,
@@ -129,6 +153,7 @@ impl Overview {
             summary: String::new(),
             threshold,
             ready,
+            members: nodes.iter().filter(|row| row.is_member || row.ready).count(),
             margin: shares.and_then(|shares| i64::try_from(shares.holders).ok()).map(|holders| holders - i64::from(threshold)),
             leader: agreed(current.iter().filter_map(|status| status.pointer("/raft/leader")), enough).and_then(Value::as_u64),
             epoch: shares.map(|shares| shares.epoch),
@@ -151,7 +176,12 @@ impl Overview {
             }
             row.behind = size.zip(row.log).map(|(size, log)| size.saturating_sub(log).max(0));
         }
-        if enough < usize::from(threshold) {
+        // A cluster that forms, and one that repairs a share, have findings of their own.
+        let is_changing = standings.values().any(|standing| matches!(standing, Standing::Joining | Standing::Leaving));
+        if let Some(seating) = seating.filter(|_| is_changing && ready >= enough) {
+            overview.findings.push(format!("under way: the roster waits for {}", super::membership::unsettled(&seating)));
+        }
+        if nodes.len() < usize::from(threshold) {
             overview.findings.push(format!("warning: fewer than {threshold} nodes are named, so the verdict rests on their own claims"));
         }
         overview.nodes = nodes;
@@ -170,7 +200,7 @@ impl Overview {
             None => format!("{} are needed", self.threshold),
         };
         let parts = [
-            Some(format!("{} of {} ready, {outlook}", self.ready, self.nodes.len())),
+            Some(format!("{} of {} ready, {outlook}", self.ready, self.members)),
             Some(self.leader.map_or_else(|| "no leader".to_owned(), |leader| format!("leader {leader}"))),
             self.collateral_expires_s
                 .map(|left| if left > 0 { format!("collateral {}", span(left)) } else { "collateral EXPIRED".to_owned() }),
@@ -194,8 +224,7 @@ impl NodeRow {
     fn verified(nodes: &Nodes, address: &str, answer: &Answer, counted: &mut (BTreeSet<u16>, BTreeSet<[u8; 32]>)) -> Result<Self, String> {
         let identity = &answer.identity;
         let status: Value = serde_json::from_slice(&answer.body).map_err(|error| format!("its status is no JSON: {error}"))?;
-        let grant = nodes.folder.seats().iter().find(|grant| grant.platform_identity == identity.platform_identity());
-        let seat = grant.ok_or("its machine has no seat")?.seat.0;
+        let seat = nodes.folder.seat_of(identity).ok_or("its machine has no seat")?.0;
         let cluster_id = text(&status, "/cluster_id", 64).unwrap_or_default();
         if cluster_id != nodes.folder.cluster_id.to_string() {
             return Err(format!("it is a node of another cluster, {cluster_id}"));
@@ -219,6 +248,7 @@ impl NodeRow {
         Self {
             seat: Some(seat),
             address: address.to_owned(),
+            is_member: true,
             region: text(&status, "/region", CELL_CHARS_MAX),
             ready: is("/ready"),
             role: match (is("/raft/is_leader"), is("/raft/votes")) {
@@ -252,6 +282,7 @@ impl NodeRow {
         Self {
             seat,
             address: address.to_owned(),
+            is_member: true,
             role: "-",
             share: "-",
             clock: "-".to_owned(),
@@ -259,6 +290,20 @@ impl NodeRow {
             error: Some(error),
             ..Self::default()
         }
+    }
+
+    /// Records the standing. The reason why a spare or a retired node is not ready is of no interest.
+    fn stand(&mut self, standing: Standing) {
+        self.standing = Some(standing.name());
+        self.is_member = matches!(standing, Standing::Member | Standing::Leaving);
+        self.note = match standing {
+            Standing::Member => return,
+            Standing::Retired | Standing::Unlisted => "retired; its node can be switched off".to_owned(),
+            Standing::Spare if self.error.is_none() => standing.name().to_owned(),
+            Standing::Spare | Standing::Joining | Standing::Leaving => {
+                [standing.name(), &self.note].join("; ").trim_end_matches("; ").to_owned()
+            }
+        };
     }
 
     fn report(&self) -> Option<(u16, survey::Report)> {

@@ -96,12 +96,12 @@ const fn one() -> u8 {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct RawSeat {
-    address: String,
-    platform: String,
-    platform_identity: String,
+pub(super) struct RawSeat {
+    pub(super) address: String,
+    pub(super) platform: String,
+    pub(super) platform_identity: String,
     #[serde(default)]
-    hosts: BTreeSet<String>,
+    pub(super) hosts: BTreeSet<String>,
 }
 
 #[derive(Deserialize)]
@@ -292,17 +292,22 @@ fn allowed_nodes(raw: &[RawAllowedNode]) -> Result<Vec<AllowedNode>, Failure> {
 }
 
 fn seat(seat: Seat, raw: &RawSeat) -> Result<SeatGrant, Failure> {
-    let platform = args::platform(&raw.platform).map_err(|why| bad(format!("seat {seat}: platform {}: {why}", raw.platform)))?;
-    let platform_identity = identity(&raw.platform_identity).map_err(|why| bad(format!("seat {seat}: platform_identity: {why}")))?;
+    grant(seat, raw).map_err(|why| bad(format!("seat {seat}: {why}")))
+}
+
+/// Checks the description of a machine.
+pub(super) fn grant(seat: Seat, raw: &RawSeat) -> Result<SeatGrant, String> {
+    let platform = args::platform(&raw.platform).map_err(|why| format!("platform {}: {why}", raw.platform))?;
+    let platform_identity = identity(&raw.platform_identity).map_err(|why| format!("platform_identity: {why}"))?;
     if platform_identity.len() != platform.identity_bytes() {
         let (got, want) = (platform_identity.len(), platform.identity_bytes());
-        return Err(bad(format!("seat {seat}: platform_identity of {} has {got} bytes, want {want}", platform.name())));
+        return Err(format!("platform_identity of {} has {got} bytes, want {want}", platform.name()));
     }
     if raw.address.len() > ADDRESS_BYTES_MAX || !has_port(&raw.address) {
-        return Err(bad(format!("seat {seat}: address {}: want host:port", raw.address)));
+        return Err(format!("address {}: want host:port", raw.address));
     }
     if let Some(host) = raw.hosts.iter().find(|host| !host_is_well_formed(host)) {
-        return Err(bad(format!("seat {seat}: host {host}: want a name in lower case or an IP address, without port and wildcard")));
+        return Err(format!("host {host}: want a name in lower case or an IP address, without port and wildcard"));
     }
     Ok(SeatGrant { seat, address: raw.address.clone(), platform_identity, hosts: raw.hosts.iter().cloned().collect() })
 }

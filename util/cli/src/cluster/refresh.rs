@@ -36,7 +36,8 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
-    let (nodes, action) = (Nodes::new(&arguments.action.nodes)?, &arguments.action);
+    let action = &arguments.action;
+    let nodes = if arguments.epoch.is_some() && action.sign_only.is_some() { action.connect()? } else { Nodes::new(&action.nodes)? };
     let (active, is_requested) = match arguments.epoch.filter(|_| action.sign_only.is_some()) {
         Some(epoch) => (epoch, false),
         None => block_on(active_epoch(&nodes))?,
@@ -77,7 +78,7 @@ async fn replaced(nodes: &Nodes, epoch: u64, timeout: Duration) -> Result<u64, F
         let awaited = match behind.iter().max_by_key(|state| state.epoch) {
             Some(Resharing { ceremony: Some(open), .. }) => open.describe(),
             Some(state) if !state.not_live.is_empty() => format!("{} to use epoch {}", state.not_live.join(", "), state.epoch),
-            _ => format!("a resharing, which needs {} nodes; {} answer", nodes.folder.genesis.t + 1, done.len() + behind.len()),
+            _ => format!("a resharing, which needs {} nodes; {} answer", nodes.folder.threshold + 1, done.len() + behind.len()),
         };
         if began.elapsed() >= timeout {
             let hint = format!("see `dstack cluster status`; the request stays in force, and --epoch {epoch} waits for it again");

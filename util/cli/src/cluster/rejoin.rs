@@ -47,7 +47,7 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
     let key = OperatorKey::load(&arguments.key)?;
     let seat = Seat(arguments.seat);
-    let grant = nodes.folder.seats().iter().find(|grant| grant.seat == seat);
+    let grant = nodes.folder.seats().find(|grant| grant.seat == seat);
     let address = grant.map(|grant| grant.address.clone());
     let address = address.ok_or_else(|| Failure::usage(format!("the cluster has no seat {seat}"), "see `dstack cluster status`"))?;
     let fork = block_on(async {

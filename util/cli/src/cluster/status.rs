@@ -22,7 +22,7 @@ use crate::{landmark, waiting};
 pub(crate) const HELP: &str =
     "A node is READY if it can release keys now, which is the question of its /readyz. The verdict is SERVES if t nodes
 are ready, DOWN if none of those that answer is, and otherwise UNKNOWN. The exit code is 0 only for SERVES;
-alarms do not change it.
+alarms do not change it. Spares and seats that are joining or retired are listed, and not counted.
 
 LOG counts a node's records and BEHIND those that it lacks. CLOCK is its distance from the cluster's time.
 Colours appear on a terminal, unless NO_COLOR is set.
@@ -50,7 +50,7 @@ pub(crate) struct Arguments {
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
     if arguments.watch {
-        return block_on(watch(arguments, &nodes));
+        return block_on(watch(arguments, nodes));
     }
     let overview = block_on(async {
         let overview = Overview::of(&nodes).await;
@@ -73,10 +73,10 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
 }
 
 /// Redraws the screen of a terminal. Any other reader gets one status after the other, until it closes the pipe.
-async fn watch(arguments: &Arguments, nodes: &Nodes) -> CommandResult {
+async fn watch(arguments: &Arguments, mut nodes: Nodes) -> CommandResult {
     let terminal = Term::stdout();
     loop {
-        let overview = Overview::of(nodes).await;
+        let overview = Overview::of(&nodes).await;
         waiting::silence();
         let redrawn = if terminal.is_term() && !arguments.json { terminal.clear_screen() } else { Ok(()) };
         let footer = format!("as of {}\n\n", utc(SystemClock::new().now()));
@@ -84,6 +84,7 @@ async fn watch(arguments: &Arguments, nodes: &Nodes) -> CommandResult {
             return Ok(String::new());
         }
         tokio::time::sleep(WATCH_INTERVAL).await;
+        nodes = nodes.follow().await?;
     }
 }
 
@@ -101,7 +102,7 @@ fn print(arguments: &Arguments, overview: &Overview, footer: &str) -> std::io::R
 fn render(overview: &Overview) -> String {
     let (good, doubtful, bad) = (Style::new().green(), Style::new().yellow(), Style::new().red());
     let verdict = match overview.verdict {
-        Verdict::Serves if overview.ready == overview.nodes.len() => good.clone().bold().apply_to("SERVES"),
+        Verdict::Serves if overview.ready == overview.members => good.clone().bold().apply_to("SERVES"),
         Verdict::Serves => doubtful.clone().bold().apply_to("SERVES"),
         Verdict::Down => bad.clone().bold().apply_to("DOWN"),
         Verdict::Unknown => bad.clone().bold().apply_to("UNKNOWN"),
@@ -112,9 +113,13 @@ fn render(overview: &Overview) -> String {
         [
             or_dash(row.seat),
             line(&row.address),
-            if row.ready { good.apply_to("yes") } else { bad.apply_to("no") }.to_string(),
+            match (row.ready, row.is_member) {
+                (true, _) => good.apply_to("yes").to_string(),
+                (false, true) => bad.apply_to("no").to_string(),
+                (false, false) => "-".to_owned(),
+            },
             row.role.to_owned(),
-            unless_ok(row.share),
+            unless_ok(if row.is_member { row.share } else { "-" }),
             or_dash(row.log),
             or_dash(row.behind),
             unless_ok(&row.clock),

@@ -29,6 +29,15 @@ pub(super) struct Report {
     pub(super) alarms: Vec<Alarm>,
     /// `None` before the node has a state.
     pub(super) resharing: Option<Resharing>,
+    pub(super) state: Quorums,
+}
+
+/// The number of voters and the threshold; zero before the node has a state.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Quorums {
+    pub(super) n: u16,
+    pub(super) t: u16,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -91,13 +100,13 @@ pub(super) async fn status(nodes: &Nodes, address: &str) -> Result<Answer, CallE
 async fn ask_one(nodes: &Nodes, address: &str) -> Result<([u8; 32], (u16, Report)), Failure> {
     let unable = |what: &str| Failure::unable(format!("{address}: {}", line(what)), "see `dstack cluster status`");
     let answer = status(nodes, address).await.map_err(|error| error.failure())?;
-    let grant = nodes.folder.seats().iter().find(|seat| seat.platform_identity == answer.identity.platform_identity());
+    let seat = nodes.folder.seat_of(&answer.identity).ok_or_else(|| unable("its machine has no seat"))?;
     let report = serde_json::from_slice(&answer.body).map_err(|error| unable(&format!("unknown form of status: {error}")))?;
-    Ok((answer.identity.device_id(), (grant.ok_or_else(|| unable("its machine has no seat"))?.seat.0, report)))
+    Ok((answer.identity.device_id(), (seat.0, report)))
 }
 
 /// `seat 1`, `seats 1, 2`, or `no seat`.
-pub(super) fn seat_list(seats: &[u16]) -> String {
+pub(crate) fn seat_list(seats: &[u16]) -> String {
     match seats {
         [] => "no seat".to_owned(),
         [seat] => format!("seat {seat}"),

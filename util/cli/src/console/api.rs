@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::{Path, RawQuery, State};
+use axum::extract::{FromRef, Path, RawQuery, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -13,6 +13,7 @@ use axum::{Json, Router};
 use dstack_protocol::governance::Object;
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
 use super::audit_log::{self, Search};
 use crate::app::activity;
@@ -28,10 +29,33 @@ const READ_TIMEOUT: Duration = Duration::from_secs(8);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(28);
 /// Most pending actions in one answer, since each costs a read at every node.
 const CHANGES_MAX: usize = 10;
+/// Pause between two discoveries of the nodes.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(30);
 
 type Shared = State<Arc<Nodes>>;
 
+/// The client of the nodes as they were last discovered.
+#[derive(Clone)]
+struct Followed(watch::Receiver<Arc<Nodes>>);
+
+impl FromRef<Followed> for Arc<Nodes> {
+    fn from_ref(followed: &Followed) -> Self {
+        Arc::clone(&followed.0.borrow())
+    }
+}
+
+/// Also starts a task that follows changes of the roster.
 pub(super) fn router(nodes: Nodes) -> Router {
+    let (latest, followed) = watch::channel(Arc::new(nodes));
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(FOLLOW_INTERVAL).await;
+            let known = Arc::clone(&latest.borrow());
+            if let Ok(nodes) = known.follow().await {
+                latest.send_replace(Arc::new(nodes));
+            }
+        }
+    });
     Router::new()
         .route("/api/about", get(about))
         .route("/api/cluster", get(cluster))
@@ -41,7 +65,7 @@ pub(super) fn router(nodes: Nodes) -> Router {
         .route("/api/pending/{skip}", get(pending))
         .route("/api/audit", get(audit))
         .route("/api/audit/{pos}/{leaf}", get(receipt))
-        .with_state(Arc::new(nodes))
+        .with_state(Followed(followed))
 }
 
 pub(super) fn problem(status: StatusCode, what: &str, hint: &str) -> Response {
@@ -64,7 +88,7 @@ fn malformed(what: &str) -> Response {
 async fn about(State(nodes): Shared) -> Json<Value> {
     Json(json!({
         "cluster_id": nodes.folder.cluster_id.to_string(),
-        "threshold": nodes.folder.genesis.t,
+        "threshold": nodes.folder.threshold,
         "quorum": nodes.enough(),
         "addresses": nodes.addresses,
         "genesis": nodes.folder.dir.display().to_string(),

@@ -10,6 +10,7 @@ use dstack_protocol::env::EnvAttempt;
 use dstack_protocol::governance::{Entry as Governance, Object};
 use dstack_protocol::log::{BeaconBody, RecordKind};
 use dstack_protocol::release::Intent;
+use dstack_protocol::roster::Retirement;
 use dstack_protocol::sign::{SignAsk, Signed};
 use dstack_protocol::{AppId, RefusalCode, Wire as _};
 use futures::StreamExt as _;
@@ -192,6 +193,7 @@ fn content(kind: RecordKind, body: &[u8]) -> Option<Content> {
             message().or_else(|| Open::decode(body).ok().and_then(|it| plain(None, format!("{} opens", it.what.name()))))
         }
         RecordKind::Admission => message(),
+        RecordKind::Retirement => plain(None, format!("seat {} is retired", Retirement::decode(body).ok()?.seat)),
         RecordKind::Beacon => plain(None, format!("clock readings of {} nodes", BeaconBody::decode(body).ok()?.readings.len())),
         RecordKind::Collateral => Some((None, "collateral is pinned".to_owned(), vec![("collateral", hex::encode(body))])),
         RecordKind::Genesis => plain(None, "the genesis document".to_owned()),

@@ -13,7 +13,7 @@ use super::memory::{self, Memory};
 use super::request::{self, Deals, Request};
 use super::verification::{Pinned, Verified};
 use crate::failure::{CommandResult, Failure};
-use crate::nodes::NodeTcb;
+use crate::node_tcb::NodeTcb;
 use crate::operator::{Yes, consent};
 use crate::policy::description::utc;
 use crate::rehearsal::is_rehearsal;

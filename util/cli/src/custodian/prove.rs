@@ -51,10 +51,7 @@ pub(crate) struct Arguments {
 
 pub(super) fn run(arguments: &Arguments) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
-    let (named, t) = (nodes.addresses.len(), nodes.folder.genesis.t);
-    if named < usize::from(t) {
-        return Err(Failure::usage(format!("{t} nodes must agree, and --node names {named}"), "name more nodes with --node, or none"));
-    }
+    nodes.require_threshold("the package")?;
     let (key, path) = (arguments.key.open()?, arguments.memory.path(&arguments.key.key, &nodes.folder.cluster_id));
     block_on(prove(arguments, &nodes, &key, &path))
 }

@@ -50,7 +50,8 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
-    let nodes = Nodes::new(&arguments.nodes)?;
+    let is_offline = arguments.entry.is_some() && (arguments.sign_only.is_some() || arguments.dry_run);
+    let nodes = Nodes::unless_offline(&arguments.nodes, is_offline)?;
     let key = OperatorKey::load(&arguments.key)?;
     let found = match (&arguments.entry, &arguments.action_id) {
         (Some(path), id) => {

@@ -14,7 +14,7 @@ use super::entry::{self, ActionArguments};
 use crate::args;
 use crate::custodian::online;
 use crate::failure::{CommandResult, Failure};
-use crate::nodes::{COMMAND_TIMEOUT, Nodes, block_on};
+use crate::nodes::{COMMAND_TIMEOUT, block_on};
 
 pub(crate) const HELP: &str =
     "Any THRESHOLD of the custodians can restore the roots after all nodes are lost, and so can also compute every
@@ -51,7 +51,7 @@ pub(crate) fn run(Arguments { action, threshold, custodians }: Arguments) -> Com
     };
     // A wrong list is reported before any node is asked.
     body(0)?;
-    let nodes = Nodes::new(&action.nodes)?;
+    let nodes = action.connect()?;
     let base_version = match action.base_version {
         Some(version) => version,
         None => {

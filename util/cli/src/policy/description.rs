@@ -8,8 +8,10 @@ use dstack_protocol::custodians::Custodians;
 use dstack_protocol::governance::{Action, ActionKind, HostsBody, Object, OperatorsBody, refreshed_epoch, resumed_until};
 use dstack_protocol::log::CosignedTreeHead;
 use dstack_protocol::policy::{AppPolicy, PathRule};
+use dstack_protocol::roster::Roster;
 use dstack_protocol::{Platform, UnixMillis, Wire};
 
+use super::roster;
 use crate::gpu_policy;
 
 /// A named part of a description. Its values are escaped for a terminal.
@@ -51,6 +53,9 @@ pub(crate) fn describe(action: &Action) -> String {
         format!("  void after    {} (unix ms {})", utc(action.not_after), action.not_after),
     ];
     lines.extend(body(action).iter().map(Field::to_string));
+    if action.kind == ActionKind::SetRoster {
+        lines.extend(Roster::decode(&action.body).iter().flat_map(roster::warnings));
+    }
     lines.iter().map(|line| format!("{line}\n")).collect()
 }
 
@@ -63,7 +68,7 @@ fn verb(kind: ActionKind) -> &'static str {
         ActionKind::SetCustodians => "GIVE A BACKUP OF THE ROOTS to these",
         ActionKind::Refresh => "refresh the",
         ActionKind::PruneAuditLog => "DELETE at every node the old records of the",
-        ActionKind::GrantSeat => "grant",
+        ActionKind::SetRoster => "replace the",
         ActionKind::SetSettings => "change the",
         ActionKind::AllowNodeMeasurement => "allow nodes of",
         ActionKind::NewGeneration => "begin",
@@ -83,6 +88,7 @@ pub(crate) fn object(object: &Object) -> String {
         Object::Seat(seat) => format!("seat {seat}"),
         Object::Operators => "operators".to_owned(),
         Object::Custodians => "custodians".to_owned(),
+        Object::Roster => "roster".to_owned(),
         Object::Shares => "shares".to_owned(),
         Object::AuditLog => "audit log".to_owned(),
         Object::Settings => "settings".to_owned(),
@@ -99,6 +105,7 @@ pub(super) fn body(action: &Action) -> Vec<Field> {
             AppPolicy::decode(&action.body).map_or_else(|_| raw(), |body| policy_fields(&body))
         }
         ActionKind::SetOperators => OperatorsBody::decode(&action.body).map_or_else(|_| raw(), |body| operators(&body)),
+        ActionKind::SetRoster => Roster::decode(&action.body).map_or_else(|_| raw(), |body| roster::fields(&body)),
         ActionKind::SetCustodians => Custodians::decode(&action.body).map_or_else(|_| raw(), |body| custodians(&body)),
         ActionKind::SetSeatHosts => HostsBody::decode(&action.body).map_or_else(|_| raw(), |body| vec![Field::new("may name", body.0)]),
         ActionKind::AllowNodeMeasurement => match action.body.as_slice() {

@@ -45,7 +45,16 @@ pub(crate) struct ActionArguments {
 impl ActionArguments {
     /// As [`propose`], for a command that needs the nodes for nothing else.
     pub(crate) fn propose(&self, kind: ActionKind, object: Object, body: Vec<u8>) -> CommandResult {
-        propose(&Nodes::new(&self.nodes)?, self, kind, object, body)
+        propose(&self.connect()?, self, kind, object, body)
+    }
+
+    /// The nodes, which are not contacted for an action that is signed offline.
+    pub(crate) fn connect(&self) -> Result<Nodes, Failure> {
+        Nodes::unless_offline(&self.nodes, self.base_version.is_some() && self.sign_only.is_some())
+    }
+
+    fn not_after(&self, now: UnixMillis) -> UnixMillis {
+        now.plus_ms(u64::try_from(self.valid_for.as_millis()).unwrap_or(u64::MAX))
     }
 }
 
@@ -65,8 +74,7 @@ pub(crate) fn propose(nodes: &Nodes, arguments: &ActionArguments, kind: ActionKi
     let base_version = arguments.base_version.or(progress.as_ref().map(|progress| progress.version)).unwrap_or_default();
     // Expiry is checked against log time, which stands still while the cluster is down.
     let now = progress.as_ref().filter(|_| arguments.base_version.is_none()).map_or_else(|| SystemClock::new().now(), |p| p.log_time);
-    let valid_ms = u64::try_from(arguments.valid_for.as_millis()).unwrap_or(u64::MAX);
-    let not_after = now.plus_ms(valid_ms);
+    let not_after = arguments.not_after(now);
     let action = Action { cluster_id: nodes.folder.cluster_id, kind, object, base_version, body, not_after };
     // Never sign an action that nodes cannot decode.
     let action = Action::decode(&action.encode()).map_err(|error| Failure::usage(error.to_string(), "mend the arguments"))?;
@@ -83,6 +91,38 @@ pub(crate) fn propose(nodes: &Nodes, arguments: &ActionArguments, kind: ActionKi
     let consent = consent(&shown, arguments.yes)?;
     let approvals = vec![key.approve(&action, &consent)];
     finish(nodes, &Entry::Propose { action, approvals }, arguments.sign_only.as_deref(), &shown)
+}
+
+/// As [`propose`], for a body that was drafted from `base_version`. If the same change is pending, that action is approved instead.
+pub(crate) fn propose_once(
+    nodes: &Nodes,
+    arguments: &ActionArguments,
+    kind: ActionKind,
+    object: Object,
+    base_version: u64,
+    body: Vec<u8>,
+) -> CommandResult {
+    let key = OperatorKey::load(&arguments.key)?;
+    let progress = block_on(async { Progress::of(nodes, &object, COMMAND_TIMEOUT).await.map_err(|error| error.failure()) })?;
+    let not_after = arguments.not_after(progress.log_time);
+    let drafted = Action { cluster_id: nodes.folder.cluster_id, kind, object, base_version, body, not_after };
+    // An action that was applied or voided in the meantime cannot be fetched.
+    let pending = progress.pending.iter().filter_map(|id| block_on(proposal::fetch(nodes, &args::action_id(id).ok()?)).ok());
+    let (same, rivals): (Vec<Action>, Vec<Action>) = (pending.map(|found| found.action))
+        .filter(|action| action.not_after >= progress.log_time)
+        .partition(|action| *action == Action { not_after: action.not_after, ..drafted.clone() });
+    let action = same.first().unwrap_or(&drafted);
+    let mut shown = description::describe(action) + &super::pending::difference(nodes, action);
+    for rival in &rivals {
+        shown += &format!("warning: action {} is pending too, and whichever is applied first voids the other\n", hex::encode(rival.id()));
+    }
+    if arguments.dry_run {
+        return Ok(format!("{shown}state=dry-run\n"));
+    }
+    let approvals = vec![key.approve(action, &consent(&shown, arguments.yes)?)];
+    let entry =
+        if same.is_empty() { Entry::Propose { action: drafted, approvals } } else { Entry::Approve { action_id: action.id(), approvals } };
+    finish(nodes, &entry, arguments.sign_only.as_deref(), &shown)
 }
 
 /// Writes or sends a signed entry.
@@ -135,6 +175,10 @@ pub(crate) async fn send(nodes: &Nodes, entry: &Entry) -> Result<String, Failure
             }
             Ok(progress) if progress.version > action.base_version => {
                 landmark::remember_after(nodes, Some(&action)).await;
+                // Nodes and later commands read these from the roster file.
+                if matches!(action.kind, ActionKind::SetRoster | ActionKind::SetOperators | ActionKind::AllowNodeMeasurement) {
+                    nodes.follow().await?;
+                }
                 return Ok(format!("state=applied\n{}", follow_up_note(&action)));
             }
             _ => tokio::time::sleep(PAUSE).await,
@@ -146,8 +190,11 @@ pub(crate) async fn send(nodes: &Nodes, entry: &Entry) -> Result<String, Failure
 /// A note on the manual steps that remain.
 fn follow_up_note(action: &Action) -> &'static str {
     match (action.kind, &action.object) {
-        (ActionKind::Revoke, Object::Seat(_)) => "note: the others answer this node no more; end its process\n",
+        (ActionKind::Revoke, Object::Seat(_)) => {
+            "note: the others answer this node no more; end its process, and see `dstack cluster replace --help`\n"
+        }
         (ActionKind::Revoke, _) => "note: running guests keep the keys that they hold; stop them\n",
+        (ActionKind::SetRoster, _) => "note: `dstack cluster members --wait 10m` returns when the nodes match the roster\n",
         _ => "",
     }
 }

@@ -19,6 +19,7 @@ mod propose;
 pub(crate) mod registry;
 mod resume;
 mod revoke;
+pub(crate) mod roster;
 mod seat_hosts;
 
 use std::path::PathBuf;
@@ -124,7 +125,7 @@ pub(crate) fn run(command: Command) -> CommandResult {
 }
 
 fn submit(arguments: &Submit) -> CommandResult {
-    let nodes = Nodes::new(&arguments.nodes)?;
+    let nodes = Nodes::unless_offline(&arguments.nodes, arguments.dry_run)?;
     let entries = arguments.entries.iter().map(|path| entry::load(path)).collect::<Result<Vec<_>, _>>()?;
     let mut out = String::new();
     for entry in &entries {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use dstack_protocol::Wire as _;
 use dstack_protocol::governance::{Action, ActionKind, Object};
 use dstack_protocol::policy::AppPolicy;
+use dstack_protocol::roster::Roster;
 use dstack_protocol::rpc::PATH_ACTION;
 use futures::StreamExt as _;
 use serde::{Deserialize, Serialize};
@@ -16,8 +17,8 @@ use serde::{Deserialize, Serialize};
 use super::description::{self, Field};
 use super::entry::ADVICE_TIMEOUT;
 use super::progress::APART_MS_MAX;
-use super::proposal;
 use super::registry::Standing;
+use super::{proposal, roster};
 use crate::args;
 use crate::failure::Failure;
 use crate::nodes::{Nodes, block_on};
@@ -115,12 +116,11 @@ impl Content {
         let id = args::action_id(id).map_err(|why| Failure::wrong(format!("the nodes list an action id: {why}"), "report this"))?;
         let late = |_| Failure::unable("no node gave this action in time", "ask again");
         let action = tokio::time::timeout(timeout, proposal::fetch(nodes, &id)).await.map_err(late)??.action;
-        Ok(Self::of(&action, &Standing::of(nodes, &action.object, timeout).await?))
-    }
-
-    fn changed_lines(&self) -> String {
-        let values = self.diff.iter().flat_map(|field| field.values.iter().map(|(mark, value)| (mark, field.name, value)));
-        values.filter(|(mark, ..)| **mark != ' ').map(|(mark, name, value)| format!("{mark} {name:<13} {value}\n")).collect()
+        let mut content = Self::of(&action, &Standing::of(nodes, &action.object, timeout).await?);
+        if action.kind == ActionKind::SetRoster {
+            content.diff = diff(&roster::fields(&roster::in_force(nodes, timeout).await?.0), &description::body(&action));
+        }
+        Ok(content)
     }
 
     fn of(action: &Action, now: &Standing) -> Self {
@@ -142,17 +142,30 @@ impl Content {
     }
 }
 
-/// The lines by which `action` changes the policy in force, for the one who signs it. Empty if there is none, or the nodes do not tell it.
+/// The lines by which `action` changes the policy or roster in force, for the one who signs it. Empty if there is none, or the nodes do not
+/// tell it.
 pub(super) fn difference(nodes: &Nodes, action: &Action) -> String {
+    if action.kind == ActionKind::SetRoster {
+        let (Ok((present, _)), Ok(next)) = (block_on(roster::in_force(nodes, ADVICE_TIMEOUT)), Roster::decode(&action.body)) else {
+            return String::new();
+        };
+        let lines = changed_lines(&diff(&roster::fields(&present), &roster::fields(&next)));
+        return format!("compared with the roster in force:\n{lines}{}", roster::threshold_change(&present, &next).unwrap_or_default());
+    }
     if !matches!(action.kind, ActionKind::SetAppPolicy | ActionKind::SetDelegation) || action.base_version == 0 {
         return String::new();
     }
     let standing = block_on(Standing::of(nodes, &action.object, ADVICE_TIMEOUT)).ok().filter(|standing| standing.policy.is_some());
     let Some(content) = standing.map(|standing| Content::of(action, &standing)) else { return String::new() };
-    match content.changed_lines() {
+    match changed_lines(&content.diff) {
         lines if lines.is_empty() => "it equals the policy in force\n".to_owned(),
         lines => format!("compared with the policy in force:\n{lines}"),
     }
+}
+
+fn changed_lines(diff: &[FieldDiff]) -> String {
+    let values = diff.iter().flat_map(|field| field.values.iter().map(|(mark, value)| (mark, field.name, value)));
+    values.filter(|(mark, ..)| **mark != ' ').map(|(mark, name, value)| format!("{mark} {name:<13} {value}\n")).collect()
 }
 
 /// Compares fields by name and their values as sets.
@@ -177,7 +190,7 @@ impl fmt::Display for Change {
             return writeln!(out, "pending {}: cannot be read: {}", self.id, self.error.as_deref().unwrap_or_default());
         };
         writeln!(out, "pending: {}\n  {}; void after {}", content.what, self.waits, content.void_after)?;
-        out.write_str(&content.changed_lines())?;
+        out.write_str(&changed_lines(&content.diff))?;
         match (content.stale, self.lacks_approvals) {
             (true, _) => writeln!(out, "  it builds on an earlier version and cannot be applied"),
             (false, true) => writeln!(out, "  to approve:   {}", content.approve),

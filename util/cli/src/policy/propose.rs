@@ -13,7 +13,6 @@ use crate::cluster::ClusterFolder;
 use crate::evidence::os_image;
 use crate::failure::{CommandResult, Failure};
 use crate::files;
-use crate::nodes::Nodes;
 
 pub(crate) const HELP: &str = r#"Prints the policy, then action=ID and state=applied, pending (approvals or timelock missing) or signed.
 
@@ -140,7 +139,7 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
         Some(path) => Draft::parse(&files::read_text(path, FILE_BYTES_MAX)?)?,
         None => arguments.draft(),
     };
-    let nodes = Nodes::new(&arguments.action.nodes)?;
+    let nodes = arguments.action.connect()?;
     let (object, policy) = match arguments.os_evidence.as_slice() {
         [] => draft.policy()?,
         evidence => with_images_of(&draft, evidence, &nodes.folder)?,

@@ -1,5 +1,6 @@
 //! Human-readable description of a recovery document, shown before an operator signs it or a custodian deals.
 
+use dstack_protocol::genesis::SeatGrant;
 use dstack_protocol::governance::Object;
 use dstack_protocol::printable::line;
 use dstack_protocol::recovery::RecoveryFile;
@@ -28,6 +29,15 @@ pub(crate) fn describe(file: &RecoveryFile, state: &State) -> String {
         let machine = hex::encode(&grant.platform_identity);
         row(&format!("seat {}", grant.seat), format!("{}, machine {machine}, hosts [{}]{lifted}", grant.address, grant.hosts.join(" ")));
     }
+    for old in unretired(state) {
+        match recover.seats.iter().find(|new| new.platform_identity == old.platform_identity) {
+            None => row("LEAVES OUT", format!("former seat {} at {}; a recovery has {} seats", old.seat, old.address, recover.seats.len())),
+            Some(new) if new.seat != old.seat => {
+                row("RENUMBERS", format!("former seat {} as {}; change its `node.seat`", old.seat, new.seat))
+            }
+            Some(_) => {}
+        }
+    }
     // The state does not record when an action was applied. Actions expire a week after they are signed, unless the operator chose otherwise.
     let mut applied: Vec<_> = governance.proofs.values().chain(governance.revocations.values()).map(|proof| &proof.action).collect();
     applied.retain(|action| !recover.revocations.contains(action));
@@ -39,4 +49,9 @@ pub(crate) fn describe(file: &RecoveryFile, state: &State) -> String {
     recover.revocations.iter().for_each(|action| row("applies", headline(action)));
     file.signatures.keys().for_each(|operator| row("signed by", hex::encode(operator)));
     text
+}
+
+/// The seats of the last roster that were not retired.
+pub(super) fn unretired(state: &State) -> impl Iterator<Item = &SeatGrant> {
+    state.seating.roster.seats.iter().map(|listing| &listing.grant).filter(|grant| !state.seating.retired.contains_key(&grant.seat))
 }

@@ -16,7 +16,7 @@ use dstack_protocol::state::State;
 use dstack_protocol::{AppId, Platform, UnixMillis, Wire as _};
 use dstack_runtime::clock::{Clock as _, SystemClock};
 
-use super::description::describe;
+use super::description::{describe, unretired};
 use crate::backup::{self, Waivers};
 use crate::cluster::{ClusterFolder, RECOVERY_FILE, read_recovery, read_seats};
 use crate::context::GenesisArgument;
@@ -29,6 +29,9 @@ pub(crate) const HELP: &str =
     "Stop the remaining nodes first, and keep their disks. --out becomes the genesis folder of the recovered cluster. Once k
 operators have signed, start a node on every seat with an empty data folder and `recovery = \"recovered/recovery.bin\"`
 in its section [cluster], and run `dstack recover submit`. The document is valid for a week.
+
+A recovered cluster has exactly as many seats as the genesis document, numbered from 1, whatever the last roster had.
+It can grow or shrink again afterwards.
 
 Example: dstack recover plan --genesis cluster --data /mnt/surviving-disk --out recovered --key alice.key
 
@@ -55,7 +58,7 @@ pub(crate) struct Arguments {
     /// Genesis folder to create for the recovered cluster.
     #[arg(long)]
     out: PathBuf,
-    /// TOML file with one `seat` table for each seat, as in `cluster plan` [default: the same machines and addresses]
+    /// TOML file with one `seat` table for each seat, as in `cluster plan` [default: the machines of the last roster, members first]
     #[arg(long)]
     seats: Option<PathBuf>,
     /// Folder of `collateral fetch`, if the exported collateral has expired or does not cover the new machines.
@@ -155,6 +158,15 @@ fn draft(arguments: &Arguments, folder: &ClusterFolder, now: UnixMillis) -> Resu
     recover.package = arguments.package.unwrap_or(recover.package);
     if let Some(path) = &arguments.seats {
         recover.seats = read_seats(path)?;
+    }
+    let (needed, listed) = (usize::from(state.genesis.n), unretired(&state).count());
+    let (source, got) = if arguments.seats.is_some() { ("--seats", recover.seats.len()) } else { ("the last roster", listed.min(needed)) };
+    if got != needed && !arguments.rehearse {
+        let what = format!("a recovery needs exactly {needed} machines, as many as the genesis document has, and {source} has {got}");
+        return Err(Failure::wrong(
+            what,
+            format!("list {needed} machines in the file of --seats; the roster can be changed again afterwards"),
+        ));
     }
     let mut objects: BTreeSet<Object> = arguments.revoke_measurement.iter().cloned().collect();
     objects.extend(arguments.revoke_app.iter().copied().map(Object::App));

@@ -50,7 +50,7 @@ pub(crate) struct Arguments {
 
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
-    let base = nodes.folder.recovery.as_ref().and_then(|(_, definition)| definition.base());
+    let base = nodes.folder.recovery.as_deref().and_then(|(_, definition)| definition.base());
     let base =
         base.ok_or_else(|| Failure::usage("--genesis has no recovery document", "give the folder that `dstack recover plan` made"))?;
     // Each file is checked alone, because it may claim to be from another custodian.

@@ -8,7 +8,11 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
+use dstack_client::records::{GENESIS_FILE, ROSTER_FILE};
+use dstack_protocol::Wire as _;
 use dstack_protocol::authorization::LaunchTicket;
+use dstack_protocol::genesis::Genesis;
+use dstack_protocol::roster::RosterProof;
 use serde::Deserialize;
 
 use crate::files::{self, FileError};
@@ -50,9 +54,13 @@ pub const ENCRYPTED_ENV: SharedFile =
     SharedFile { name: ".encrypted-env", legacy: Some("encrypted-env"), limit_bytes: 256 << 10, required: false };
 /// App-specific configuration, not measured.
 pub const USER_CONFIG: SharedFile = SharedFile { name: ".user-config", legacy: None, limit_bytes: LARGE_BYTES_MAX, required: false };
+/// The cluster's genesis document, which the pin authenticates.
+const GENESIS: SharedFile = SharedFile { name: GENESIS_FILE, legacy: None, limit_bytes: Genesis::BYTES_MAX as u64, required: false };
+/// The cluster's roster, which its operators signed.
+const ROSTER: SharedFile = SharedFile { name: ROSTER_FILE, legacy: None, limit_bytes: RosterProof::BYTES_MAX as u64, required: false };
 
 /// All of them, in the order they are copied.
-pub const FILES: [SharedFile; 6] = [APP_COMPOSE, SYS_CONFIG, INSTANCE_INFO, SEALED_ENV, ENCRYPTED_ENV, USER_CONFIG];
+pub const FILES: [SharedFile; 8] = [APP_COMPOSE, SYS_CONFIG, INSTANCE_INFO, SEALED_ENV, ENCRYPTED_ENV, USER_CONFIG, GENESIS, ROSTER];
 
 #[non_exhaustive]
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

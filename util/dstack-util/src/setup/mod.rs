@@ -516,6 +516,7 @@ fn kms_request<'a>(options: &'a Options, now: &Now, machine: &'a Machine, shared
         trust: &options.trust,
         settings: options.settings,
         kcv_file: options.work_dir.join(KCV_FILE),
+        shared_folder: &shared.folder,
         now: Arc::clone(now),
         app_id: identity.app_id,
         instance_id: &identity.instance_id,

@@ -44,7 +44,6 @@ fn node(cluster: &Cluster, seat: u16, now: &TestNow, peers: Arc<Others>) -> Box<
         node_key: Arc::clone(&cluster.keys[usize::from(seat) - 1]),
         log: cluster.log.node(seat == 1),
         peers,
-        others: (1..=cluster.n()).filter(|other| *other != seat).map(Seat).collect(),
         now: now.port(),
         clock_reference: Mutex::default(),
     })

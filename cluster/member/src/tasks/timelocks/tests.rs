@@ -36,7 +36,6 @@ fn node(cluster: &Cluster, seat: u16, peers: Vec<(u16, PeerBehaviour)>) -> Arc<T
         node_key: Arc::clone(&cluster.keys[usize::from(seat) - 1]),
         log: cluster.log.node(seat == 1),
         peers: Arc::new(Others(Mutex::new(peers))),
-        others: (1..=cluster.n()).filter(|other| *other != seat).map(Seat).collect(),
         began: Mutex::default(),
     })
 }

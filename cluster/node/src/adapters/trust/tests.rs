@@ -1,6 +1,8 @@
 //! Tests of a node's trust in software roots, measurements and platform identities.
 
+use dstack_actors::ports::Later;
 use dstack_attest::TcbAcceptance;
+use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::{Platform, Wire as _, binding};
 use dstack_tee::Device as _;
@@ -154,19 +156,40 @@ fn s6_an_admit_that_states_another_build_gets_no_vouch() {
     assert_eq!(judged(AllowedNode { platform: Platform::Nitro, ..truth }), Err(RefusalCode::EvidenceInvalid));
 }
 
+/// A log that shows one state.
+struct Frozen(State);
+
+impl Log for Frozen {
+    fn propose(&self, _: Command, _: std::time::Duration) -> Later<Result<CommandAnswer, Refusal>> {
+        unreachable!("a verifier proposes nothing")
+    }
+
+    fn show(&self, read: &mut dyn FnMut(Option<&State>)) -> Result<(), Refusal> {
+        read(Some(&self.0));
+        Ok(())
+    }
+
+    fn applied(&self) -> tokio::sync::watch::Receiver<u64> {
+        tokio::sync::watch::channel(0).1
+    }
+
+    fn leads(&self) -> bool {
+        false
+    }
+}
+
 #[test]
 fn a_false_host_gets_no_vouch_and_no_share() {
-    let mut w = World::new();
+    let w = World::new();
     // The log has admitted seat 2 on host `node-2`.
     let on = |host| Machine::new(Host::tdx(host, &w.cluster.roots).unwrap().with_instance("kms-2", &w.cluster.roots).unwrap());
     let (home, shared) = (on("node-2"), on("node-1"));
     let node = AllowedNode { platform: Platform::GcpTdx, measurement: home.measurement() };
     let measurement = Object::Measurement(home.measurement());
     assert_eq!(w.cluster.govern(ActionKind::AllowNodeMeasurement, measurement, vec![Platform::GcpTdx.byte()]), None);
-    let mut genesis = w.cluster.definition.genesis().clone();
-    genesis.seats[1].platform_identity = home.host().identity();
-    w.trust.definition = Arc::new(ClusterDefinition::new(&genesis.encode(), w.cluster.definition.collateral()).unwrap());
-    w.trust.connect(w.cluster.log.node(true));
+    let mut state = w.cluster.log.read(State::clone);
+    state.seating.grants[1].platform_identity = home.host().identity();
+    w.trust.connect(Arc::new(Frozen(state)));
 
     for (machine, expected) in [(&home, Ok(())), (&shared, Err(RefusalCode::EvidenceInvalid))] {
         assert_eq!(w.judged(2, machine), Ok(()), "the instance has its seat on any host");

@@ -24,12 +24,18 @@ const CASES: &[(&str, Series, Series)] = &[
     ("KmsClusterDown", &[("up", "0x90")], &[("up", "0x90"), ("up{instance='b'}", "1x90")]),
     ("KmsNodeDown", &[("up", "1x80 0x9")], &[("up", "1x87 0x2"), ("up{job='other'}", "0x90")]),
     ("KmsNodeNotReady", &[("kms_node_ready", "1x80 0x9")], &[("kms_node_ready", "1x87 0x2")]),
+    (
+        "KmsNodeNotReady",
+        &[("kms_node_ready", "0x90"), ("kms_node_spare", "0x90")],
+        &[("kms_node_ready", "0x90"), ("kms_node_spare", "1x90")],
+    ),
     ("KmsNoLeader", &[("kms_raft_leader", "0x90")], &[("kms_raft_leader", "0x90"), ("kms_raft_leader{instance='b'}", "1x90")]),
     ("KmsFrequentElections", &[("kms_raft_term", "1+1x90")], &[("kms_raft_term", "40x80 42x9")]),
     ("KmsNoMargin", &[("kms_node_alarm{alarm='NO_MARGIN'}", "1x90")], &[("kms_node_alarm{alarm='NO_MARGIN'}", "0x85 1x4")]),
     ("KmsOldSharesKept", &[("kms_node_alarm{alarm='OLD_SHARES_KEPT'}", "1x90")], &[("kms_node_alarm{alarm='NO_MARGIN'}", "1x90")]),
     ("KmsRefreshOverdue", &[("kms_node_alarm{alarm='REFRESH_OVERDUE'}", "1x90")], &[("kms_node_alarm{alarm='REFRESH_OVERDUE'}", "0x90")]),
     ("KmsBackupUnproved", &[("kms_node_alarm{alarm='BACKUP_UNPROVED'}", "1x90")], &[("kms_node_alarm{alarm='BACKUP_UNPROVED'}", "0x90")]),
+    ("KmsJoinStalled", &[("kms_node_alarm{alarm='JOIN_STALLED'}", "1x90")], &[("kms_node_alarm{alarm='JOIN_STALLED'}", "0x90")]),
     ("KmsNoBackup", &[("kms_node_backup_counts", "0x90")], &[("kms_node_backup_counts", "1x60 0x29")]),
     ("KmsClockSkew", &[("kms_node_clock_skew_seconds", "-31x90")], &[("kms_node_clock_skew_seconds", "29x90")]),
     (

@@ -10,6 +10,7 @@ use dstack_test_cluster::custodians::key as custodian_key;
 use dstack_testkit::tdx::{CollateralSpec, bundle_json};
 use dstack_testkit::{SoftwareRoots, Validity};
 
+use super::roster::Life;
 use super::*;
 use crate::commands::env_key;
 use crate::custodian;
@@ -63,11 +64,6 @@ impl Nodes {
         nodes
     }
 
-    fn beacon(&mut self, at: u64) -> Option<RefusalCode> {
-        let clocks = self.running().into_iter().map(|index| (index.0, node_key(index.0), at));
-        self.w.code(&Command::Beacon(messages::beacon(&self.w.cluster_id, self.w.latest_beacon(), clocks)))
-    }
-
     /// Applies the deals of these custodians, of whom `liar` encrypts a wrong sub-share, and lets the nodes go on.
     fn deal(&mut self, seeds: &[u8], liar: u8) -> Formation {
         for seed in seeds {
@@ -83,7 +79,7 @@ impl Nodes {
     }
 }
 
-fn export(state: &State, signers: &[NodeIndex]) -> Export {
+pub(super) fn export(state: &State, signers: &[NodeIndex]) -> Export {
     let head = crate::leaves::head(state, Some(&state.to_bytes()));
     let sign = |index: &NodeIndex| (*index, node_key(index.0).sign(&head.signed_bytes(&state.genesis.cluster_id())).to_bytes());
     Export { cosigned: CosignedTreeHead { head, signatures: signers.iter().map(sign).collect() }, state: state.to_bytes() }
@@ -103,7 +99,7 @@ fn verify(file: &RecoveryFile) -> Result<ClusterDefinition, String> {
 }
 
 #[track_caller]
-fn refused<T>(outcome: Result<T, String>, reason: &str) {
+pub(super) fn refused<T>(outcome: Result<T, String>, reason: &str) {
     let error = outcome.err().unwrap_or_default();
     assert!(error.contains(reason), "expected `{reason}`, got `{error}`");
 }
@@ -169,6 +165,34 @@ fn repairs_snapshots_and_the_audit_work_in_each_new_lineage() {
         assert_eq!((nodes.w.leaves[0].pos, &nodes.w.leaves[0].body), (old.w.state().size, &file.recover.encode()));
         old = nodes;
     }
+}
+
+#[test]
+fn a_cluster_that_has_grown_recovers_on_its_last_machines_and_grows_again() {
+    let mut life = Life::of(Nodes::formed(3).backed_up());
+    life.change(&[2, 4, 5, 6, 7], &[]);
+    let (old, file) = (&life.nodes, life.nodes.recovery(|_| {}));
+    assert!(file.recover.seats.iter().map(|grant| (grant.seat.0, grant.platform_identity[0])).eq([(1, 2), (2, 4), (3, 5)]));
+    let mut nodes = Nodes::awaiting_deals(&file);
+    assert_eq!(nodes.deal(&[1, 2, 3], 0), Formation::Formed);
+    assert_eq!(nodes.w.state().root_key(GENERATION, RootTag::Prf), old.w.state().root_key(GENERATION, RootTag::Prf));
+    let former = old.w.state().seating.roster.encode();
+    assert_eq!(nodes.w.propose(nodes.w.action(ActionKind::SetRoster, Object::Roster, former), 2), Some(RefusalCode::BadRoster));
+
+    let mut life = Life::of(nodes);
+    assert_eq!(life.shape(), (vec![1, 2, 3], 2));
+    life.change(&[1, 2, 8, 9], &[]);
+    assert_eq!(life.shape(), (vec![1, 2, 8, 9], 3));
+}
+
+#[test]
+fn a_revoked_machine_gets_no_seat_under_another_number() {
+    let mut life = Life::of(Nodes::formed(3).backed_up());
+    life.change(&[2, 4, 5, 6, 7], &[]);
+    assert_eq!(life.nodes.w.govern(ActionKind::Revoke, Object::Seat(Seat(4)), 0, vec![], 0), None);
+    life.settle();
+    let revoked = life.nodes.w.state().seating.roster.listing(Seat(4)).unwrap().grant.platform_identity.clone();
+    refused(verify(&life.nodes.recovery(|recover| recover.seats[1].platform_identity.clone_from(&revoked))), "is revoked");
 }
 
 #[test]

@@ -86,6 +86,20 @@ fn nodes_with_different_tcb_rules_are_named() {
 }
 
 #[test]
+fn a_spare_is_not_counted_as_a_member_that_is_down() {
+    let overview = |reporters: u16| {
+        three(|seat, status| {
+            let seats = [json!({ "seat": 3, "standing": if seat > 3 - reporters { "spare" } else { "member" } })];
+            status["state"]["roster"] = json!({ "version": 1, "highest": 3, "settled": true, "seats": seats });
+            (status["ready"], status["not_ready"]) = (json!(seat != 3), json!((seat == 3).then_some("no share")));
+        })
+    };
+    let shown = |overview: Overview| (overview.members, overview.nodes[2].note.clone());
+    assert_eq!(shown(overview(2)), (2, "spare".to_owned()));
+    assert_eq!(shown(overview(1)), (3, "no share".to_owned()), "a node cannot excuse itself");
+}
+
+#[test]
 fn a_revoked_seat_is_not_shown_as_merely_down() {
     let note = |reporters: u16| {
         let overview = three(|seat, status| match seat {

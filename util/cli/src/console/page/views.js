@@ -34,7 +34,7 @@ function clusterMap(overview) {
   return [
     h(
       'div.tiles',
-      tile('Verdict', overview.verdict, `${ready} of ${nodes.length} nodes ready`, verdictTone(overview)),
+      tile('Verdict', overview.verdict, `${ready} of ${overview.members} nodes ready`, verdictTone(overview)),
       tile('Margin', marginText, `threshold ${threshold}`, marginTone),
       tile('Leader', leader == null ? 'none' : `seat ${leader}`, 'of the log'),
       tile('Shares', epoch_age_s == null ? '–' : `${duration(epoch_age_s)} old`, `epoch ${epoch ?? '–'}`),
@@ -49,7 +49,7 @@ function clusterMap(overview) {
 function region(name, nodes, overview, hasOthers) {
   const left = overview.ready - nodes.filter((node) => node.ready).length;
   // Without a majority the log takes no record, and then no key is released either.
-  const needed = Math.max(overview.threshold, Math.floor(overview.nodes.length / 2) + 1);
+  const needed = Math.max(overview.threshold, Math.floor(overview.members / 2) + 1);
   const loss = left >= needed ? h('small', 'its loss is survived') : h('small.warn', 'its loss stops all keys');
   const section = h('section.region', heading('h2', h('bdi', name || 'No region'), hasOthers && loss), h('div.nodes', nodes.map(nodeCard)));
   section.style.flexGrow = nodes.length;
@@ -58,7 +58,8 @@ function region(name, nodes, overview, hasOthers) {
 }
 
 function nodeCard(node) {
-  const state = node.error ? pill('bad', 'no answer') : node.ready ? pill('good', 'ready') : pill('warn', 'not ready');
+  const idle = node.is_member ? pill('warn', 'not ready') : pill('accent', node.standing);
+  const state = node.error ? pill('bad', 'no answer') : node.ready ? pill('good', 'ready') : idle;
   const title = heading('h3', `Seat ${node.seat ?? '?'}`, node.role === 'leader' && pill('accent', 'leader'), state);
   const marked = (text) => (text === 'ok' ? text : h('span.warn', text));
   const { share_epoch, share_age_s, collateral_age_s } = node.status ?? {};

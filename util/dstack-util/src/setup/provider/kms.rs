@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use dstack_client::trust::TrustError;
-use dstack_client::{ClientError, EvidenceOf, KcvStore, KmsClient, NodeUrl, Pin, Route, Settings, Trust};
+use dstack_client::{ClientError, EvidenceOf, KcvStore, KmsClient, NodeUrl, Pin, Records, Route, Settings, Trust};
 use dstack_env::Epochs;
 use dstack_protocol::AppId;
 use dstack_protocol::release::{KeyClass, KeyRequest};
@@ -51,6 +51,8 @@ pub struct KmsRequest<'a> {
     pub settings: Settings,
     /// File of key check values.
     pub kcv_file: std::path::PathBuf,
+    /// Folder of the host's files, which may include records of the cluster.
+    pub shared_folder: &'a std::path::Path,
     pub now: Now,
     pub app_id: [u8; 20],
     /// This instance, 20 bytes or none.
@@ -65,9 +67,10 @@ pub async fn native(request: &KmsRequest<'_>, pin: Pin) -> Result<Provided, KmsE
     let evidence_of: EvidenceOf = Arc::new(move |report_data| device.evidence(report_data).map_err(|error| error.to_string()));
     let kcvs = KcvStore::new(request.kcv_file.clone());
     let cluster_id = pin.cluster_id;
-    let verifier = request.trust.verifier()?;
+    let records = Records::open(cluster_id, Some(request.shared_folder), None);
+    let verifier = request.trust.verifier_with(Some(&records))?;
     let client = KmsClient::new(pin, urls, request.settings, verifier, Arc::clone(&request.now), evidence_of, Some(kcvs))?;
-    let client = client.by(request.route.clone()).with_launch_ticket(request.config.launch_ticket.clone());
+    let client = client.by(request.route.clone()).with_records(records).with_launch_ticket(request.config.launch_ticket.clone());
     let key_request =
         |class: KeyClass| KeyRequest::new(class, if class == KeyClass::Disk { request.instance_id.to_vec() } else { Vec::new() });
     let key_requests = [KeyClass::Disk, KeyClass::Env, KeyClass::K256].map(key_request).into_iter().collect::<Result<Vec<_>, _>>();

@@ -1,0 +1,48 @@
+//! Generators of rosters, retirements and their proofs.
+
+use dstack_protocol::genesis::Genesis;
+use dstack_protocol::resume::Resume;
+use dstack_protocol::roster::{Labels, Listing, PATIENCE_S_MIN, Retirement, Roster, RosterProof, Spread};
+use dstack_protocol::state::Seating;
+
+use super::{Make, Source, plain};
+
+plain! {
+    Resume { seat, start_id, operator, sig }
+}
+
+impl Make for Roster {
+    fn make(s: &mut Source<'_>) -> Self {
+        let label = |s: &mut Source<'_>| s.pick(&["", "eu-west-1", "a.b"]).to_owned();
+        let seats = Genesis::make(s).seats.into_iter().map(|grant| Listing {
+            grant,
+            is_spare: Make::make(s),
+            labels: Labels { region: label(s), vendor: label(s), operator: label(s) },
+        });
+        Self {
+            seats: seats.collect(),
+            lineage: Make::make(s),
+            operators: Make::make(s),
+            spread: s.pick(&[Spread::Warn, Spread::Refuse]),
+            patience_s: u32::make(s).max(PATIENCE_S_MIN),
+        }
+    }
+}
+
+impl Make for Retirement {
+    fn make(s: &mut Source<'_>) -> Self {
+        Self { seat: Make::make(s), members_version: Make::make(s), beacon_pos: Make::make(s), signatures: s.map(4) }
+    }
+}
+
+impl Make for RosterProof {
+    fn make(s: &mut Source<'_>) -> Self {
+        Self { operator_changes: s.list(0, 2), actions: s.list(1, 3) }
+    }
+}
+
+impl Make for Seating {
+    fn make(s: &mut Source<'_>) -> Self {
+        Self { roster: Make::make(s), since: Make::make(s), grants: Genesis::make(s).seats, retired: s.list(1, 2).into_iter().collect() }
+    }
+}
