@@ -6,10 +6,11 @@
 //!
 //! Never: goes back to an older roster or to other operators than it has seen. Source: ADR 0055.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dstack_protocol::genesis::{AllowedNode, Genesis, SeatGrant};
 use dstack_protocol::governance::{ActionKind, Object};
+use dstack_protocol::limits::APPROVALS_MAX;
 use dstack_protocol::roster::{Roster, RosterProof};
 use dstack_protocol::state::{Operators, ProofRow, State};
 use dstack_protocol::{ClusterId, Platform, RefusalCode, Seat, Wire as _};
@@ -62,13 +63,16 @@ impl Directory {
     /// The code of the first action that is not signed as it must be; [`RefusalCode::Fork`] for other operators than those seen before. The
     /// directory is unchanged then.
     pub fn extend(&mut self, proof: &RosterProof) -> Result<bool, RefusalCode> {
+        if proof.operator_changes.iter().chain(&proof.actions).any(|row| row.approvals.len() > APPROVALS_MAX) {
+            return Err(RefusalCode::Malformed);
+        }
         let mut next = self.clone();
         if self.operator_changes.iter().zip(&proof.operator_changes).any(|(ours, theirs)| ours.action != theirs.action) {
             return Err(RefusalCode::Fork);
         }
         if proof.operator_changes.len() > self.operator_changes.len() {
             next.operators = provenance::operator_sets(&self.genesis, &self.cluster_id, &proof.operator_changes)?;
-            next.operator_changes.clone_from(&proof.operator_changes);
+            next.operator_changes = proof.operator_changes.iter().map(|row| trimmed(row, &next.operators)).collect();
         }
         for row in &proof.actions {
             next.add(row)?;
@@ -85,7 +89,7 @@ impl Directory {
     }
 
     fn add(&mut self, row: &ProofRow) -> Result<(), RefusalCode> {
-        let verified = |operators| provenance::check_approvals(row, operators, &self.cluster_id).map(|()| row.clone());
+        let verified = |operators| provenance::check_approvals(row, operators, &self.cluster_id).map(|()| trimmed(row, operators));
         match (row.action.kind, &row.action.object, row.action.body.as_slice()) {
             (ActionKind::SetRoster, _, body) => {
                 // Nobody signs `row.operators`, so the rank is the roster's own, and the signers must be no earlier operators than it names.
@@ -168,6 +172,14 @@ impl Directory {
     pub fn allowed_nodes(&self) -> impl Iterator<Item = &AllowedNode> {
         self.genesis.allowed_nodes.iter().chain(self.allowed.keys())
     }
+}
+
+/// The row with only the approvals that count. A source could otherwise pad it until [`Directory::proof`] is too long to be read again.
+fn trimmed(row: &ProofRow, operators: &[Operators]) -> ProofRow {
+    let in_force = usize::try_from(row.operators).ok().and_then(|version| operators.get(version));
+    let mut unseen: BTreeSet<&[u8; 32]> = in_force.iter().flat_map(|operators| &operators.keys).collect();
+    let approvals = row.approvals.iter().filter(|approval| unseen.remove(&approval.operator)).cloned().collect();
+    ProofRow { action: row.action.clone(), operators: row.operators, approvals, monos: Vec::new() }
 }
 
 /// The proof of the roster in force, of the seats that are still leaving, and of the measurements that are allowed and not revoked.

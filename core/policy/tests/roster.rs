@@ -4,10 +4,10 @@
 use dstack_policy::directory::Directory;
 use dstack_policy::roster::check;
 use dstack_protocol::genesis::{AllowedNode, Authority, CaAlgorithm, Genesis, SeatGrant};
-use dstack_protocol::governance::{Action, ActionKind, Approval, Object, OperatorsBody};
+use dstack_protocol::governance::{Action, ActionKind, Approval, Mono, Object, OperatorsBody};
 use dstack_protocol::roster::{Roster, RosterProof, Spread};
 use dstack_protocol::state::ProofRow;
-use dstack_protocol::{ClusterId, Platform, RefusalCode, Seat, UnixMillis, Wire as _};
+use dstack_protocol::{ClusterId, NodeIndex, Platform, RefusalCode, Seat, UnixMillis, Wire as _};
 use ed25519_dalek::{Signer as _, SigningKey};
 
 fn grants(seats: &[u16]) -> Vec<SeatGrant> {
@@ -145,6 +145,20 @@ fn a_directory_refuses_what_its_operators_did_not_sign_and_stays_as_it_was() {
         assert_eq!(directory, Directory::new(&genesis()));
     }
     assert_eq!(Directory::new(&genesis()).extend(&proof(&[handover([4, 5, 6], &[4, 5])], &[])), Err(RefusalCode::NotEnoughApprovals));
+}
+
+#[test]
+fn a_source_cannot_pad_the_records_that_a_directory_keeps() {
+    let records = |seeds: &[u8], readings| {
+        let rows = [handover([4, 5, 6], seeds), approved(listing(0, &roster(&[1, 2, 4])), 0, seeds)];
+        let monos = vec![Mono { index: NodeIndex(1), elapsed_ms: 0, sig: [0; 64] }; readings];
+        let [change, action] = rows.map(|row| ProofRow { monos: monos.clone(), ..row });
+        proof(&[change], &[action])
+    };
+    let mut directory = Directory::new(&genesis());
+    assert_eq!(directory.extend(&records(&[[1, 2]; 33].concat(), 0)), Err(RefusalCode::Malformed));
+    assert_eq!(directory.extend(&records(&[1, 2, 1, 9], 100)), Ok(true));
+    assert_eq!(directory.proof(), records(&[1, 2], 0));
 }
 
 #[test]
