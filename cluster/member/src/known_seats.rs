@@ -6,7 +6,7 @@
 //! Source: ADR 0055.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use dstack_ledger::reconfiguration::Configuration;
 use dstack_ledger::{ClusterDefinition, seating};
@@ -26,6 +26,8 @@ pub const ROSTER_FILE: &str = "roster.bin";
 /// Shared and current knowledge of the seats. It exists before Raft starts, because verifiers and connections need it.
 pub struct KnownSeats {
     first: Directory,
+    /// Held while the directory is extended, so that a slow proof does not overwrite a newer one. Readers do not wait for it.
+    extending: Mutex<()>,
     known: watch::Sender<Arc<Known>>,
 }
 
@@ -70,7 +72,7 @@ impl KnownSeats {
     #[must_use]
     pub fn new(definition: &ClusterDefinition) -> Arc<Self> {
         let first = definition.directory();
-        Arc::new(Self { known: watch::Sender::new(Arc::new(Known::new(first.clone(), None))), first })
+        Arc::new(Self { known: watch::Sender::new(Arc::new(Known::new(first.clone(), None))), first, extending: Mutex::default() })
     }
 
     #[must_use]
@@ -92,6 +94,7 @@ impl KnownSeats {
     }
 
     pub(crate) fn extend(&self, proof: &RosterProof) -> Result<(), RefusalCode> {
+        let _one_at_a_time = self.extending.lock().unwrap_or_else(PoisonError::into_inner);
         let mut directory = self.get().directory.clone();
         if directory.extend(proof)? {
             self.update(|known| Known::new(directory, known.applied.clone()));
@@ -101,6 +104,7 @@ impl KnownSeats {
 
     /// Forgets all but `proof`, and with it every action that was approved and never activated.
     pub(crate) fn reset(&self, proof: &RosterProof) -> Result<(), RefusalCode> {
+        let _one_at_a_time = self.extending.lock().unwrap_or_else(PoisonError::into_inner);
         let mut directory = self.first.clone();
         directory.extend(proof)?;
         self.update(|known| Known::new(directory, known.applied.clone()));
