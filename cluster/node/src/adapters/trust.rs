@@ -117,9 +117,7 @@ impl Trust {
         let pinned = Arc::new(Pinned::default());
         let known = KnownSeats::new(definition);
         for path in [config.genesis.with_file_name(ROSTER_FILE), config.data_dir.join(ROSTER_FILE)] {
-            if let Ok(Err(code)) = std::fs::read(&path).map(|bytes| known.learn(&bytes)) {
-                tracing::warn!(%code, path = %path.display(), "these records are not signed by this cluster's operators, and are ignored");
-            }
+            crate::tasks::roster_file::learn(&path, &known, &mut None);
         }
         let mut trust = Self {
             definition: Arc::clone(definition),
