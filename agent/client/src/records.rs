@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use dstack_policy::directory::Directory;
+pub use dstack_policy::directory::ROSTER_FILE;
 use dstack_protocol::genesis::Genesis;
 use dstack_protocol::roster::RosterProof;
 use dstack_protocol::{ClusterId, Wire};
@@ -19,8 +20,6 @@ use crate::kcv::replace_file;
 
 /// Name of the genesis document in a folder of records, as in the operators' cluster folder.
 pub const GENESIS_FILE: &str = "genesis.bin";
-/// Name of the encoded [`RosterProof`] beside it.
-pub const ROSTER_FILE: &str = "roster.bin";
 
 /// The newest verified records of one cluster. Clones share them.
 #[derive(Debug, Clone)]
@@ -197,8 +196,6 @@ pub(crate) mod tests {
             vec![signed(action(&genesis, ActionKind::SetOperators, Object::Operators, 0, body), 0, &[1, 2])]
         };
         let records = Records::open(genesis.cluster_id(), None, None);
-        let mut ours = roster(&genesis, 0, &[4, 5, 6]);
-        ours.body = Roster { operators: 1, ..Roster::decode(&ours.body).unwrap() }.encode();
         let in_the_name_of = |operators, action: Action, seeds: &[u8]| {
             let body = Roster { operators, ..Roster::decode(&action.body).unwrap() }.encode();
             proof(signed(Action { body, ..action }, operators, seeds))

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use dstack_ledger::reconfiguration::Configuration;
 use dstack_ledger::{ClusterDefinition, seating};
 use dstack_policy::directory::Directory;
+pub use dstack_policy::directory::ROSTER_FILE;
 use dstack_policy::governance;
 use dstack_protocol::genesis::{AllowedNode, SeatGrant};
 use dstack_protocol::governance::Object;
@@ -19,9 +20,6 @@ use dstack_protocol::state::State;
 use dstack_protocol::{RefusalCode, Seat, Wire as _};
 use dstack_raft::Electorate;
 use tokio::sync::watch;
-
-/// Name of the file with an encoded [`RosterProof`], in the data folder and beside the genesis document.
-pub const ROSTER_FILE: &str = "roster.bin";
 
 /// Shared and current knowledge of the seats. It exists before Raft starts, because verifiers and connections need it.
 pub struct KnownSeats {

@@ -17,6 +17,8 @@ use dstack_protocol::{ClusterId, Platform, RefusalCode, Seat, Wire as _};
 
 use crate::{provenance, roster};
 
+/// Name of the file with an encoded [`RosterProof`], in a genesis folder, a data folder or a state folder.
+pub const ROSTER_FILE: &str = "roster.bin";
 /// Rosters that a directory keeps. Older ones name no seat that is still leaving.
 const ROSTERS_MAX: usize = 8;
 

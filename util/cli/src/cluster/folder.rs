@@ -9,6 +9,7 @@ use std::sync::Arc;
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots, VerifiedIdentity};
 use dstack_ledger::ClusterDefinition;
 use dstack_policy::directory::Directory;
+pub(crate) use dstack_policy::directory::ROSTER_FILE;
 use dstack_policy::node_revocation;
 use dstack_protocol::genesis::{AllowedNode, Genesis, SeatGrant, collateral_id};
 use dstack_protocol::limits::{COLLATERAL_BYTES_MAX, GENESIS_BYTES_MAX};
@@ -26,8 +27,6 @@ pub(crate) const GENESIS_FILE: &str = "genesis.bin";
 pub(crate) const COLLATERAL_FILE: &str = "collateral.json";
 /// The signed recovery document with its export.
 pub(crate) const RECOVERY_FILE: &str = "recovery.bin";
-/// The signed changes of operators, seats and node measurements. A new node finds its seat in it.
-pub(crate) const ROSTER_FILE: &str = "roster.bin";
 /// The last [`ClusterFolder::threshold`], in decimal. It exists only once that has differed from the genesis document's.
 const THRESHOLD_FILE: &str = "threshold.txt";
 pub(crate) const ROOT_BYTES_MAX: usize = 8 * 1024;
