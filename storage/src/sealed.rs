@@ -10,7 +10,7 @@
 //! * A record that was removed, added, or replaced by an older version: the fingerprint of its tree in the head differs.
 //! * An engine that went back to an older, consistent commit: the anchor holds the sequence of the newest acknowledged commit.
 //!
-//! Not detected: all files, anchor included, replaced by an older state together (ADR 0014, decision 5).
+//! Not detected here: all files, anchor included, replaced by an older state together. The other nodes notice that (ADR 0056).
 //!
 //! The anchor is written after the engine's flush and before the commit is acknowledged. It is synced when the writer is idle, and at the
 //! latest after `SYNC_ANCHOR_EVERY` commits. A killed process therefore never loses it. A power cut may set it back by that many commits,

@@ -108,7 +108,7 @@ pub(crate) async fn confirm<T: Transport>(member: &Member<T>) -> anyhow::Result<
         let voters = member.known.get().voters();
         // One liar could otherwise forge a state with two voters, and confirm it alone.
         if poll(member, &voters, intersecting(voters.len()).max(2)).await? {
-            info!(seats = voters.len(), "the others confirmed this node's state");
+            info!(voters = voters.len(), "the others confirmed this node's state");
             return Ok(());
         }
         pause(member, &mut polls).await;

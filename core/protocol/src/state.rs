@@ -223,7 +223,7 @@ state_struct!(
     Seating {
         /// The roster in force. Vouched for by the operators: it is recomputed from [`Governance::rosters`].
         roster: Roster,
-        /// Log time at which it was activated. Vouched for by the cosigners alone.
+        /// Log time of its activation, or of a later retirement. Vouched for by the cosigners alone.
         since: UnixMillis,
         /// The last grant of every seat of this lineage, ascending. Vouched for like `roster`.
         grants: Vec<SeatGrant>,

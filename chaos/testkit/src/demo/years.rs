@@ -1,6 +1,6 @@
 //! The demo of the years of a cluster: it grows, shrinks, meets an old disk, loses a node to a spare, and outlives its first nodes.
 //!
-//! The years only name the chapters; no clock is changed. Every step is a real process or a command of `docs/runbook.md`.
+//! The years only name the chapters; no clock is changed. Every step is a real process or a command of `docs/nodes.md`.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::Receiver;
