@@ -260,7 +260,8 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
                 tokio::spawn(async move { leader_support.ask(leader, behind, &needed).await.inspect(|()| gate.note_backed(leader)) });
             if let Err(behind) = asking.await.unwrap_or(Err(0)) {
                 let term = leader.term.saturating_add(1);
-                let stand_again = trusts_its_state && !voted && self.leader_support.is_overdue(leader);
+                let can_elect = trusts_its_state || self.gate.allows(term, self.applied_index());
+                let stand_again = can_elect && !voted && self.leader_support.is_overdue(leader);
                 let vote = Vote { leader_id: LeaderId { term, node_id: node_id(self.seat) }, committed: false };
                 let refused = Refused::Unelected { leader: leader.node_id, term: leader.term, behind };
                 return if stand_again { Ok(Some(vote)) } else { Err(refused) };

@@ -92,6 +92,7 @@ pub(crate) fn all() -> Vec<Story> {
         old_disks::old_disk_meets_a_lagging_node: Plan::CLUSTER,
         old_disks::old_disk_is_restored_in_a_full_stop: Plan::CLUSTER,
         old_disks::longest_log_is_lost_after_its_report: Plan::CLUSTER,
+        old_disks::voters_of_the_first_leader_restart: Plan::RAFT,
         old_disks::operators_resume_without_a_dead_node: Plan::CLUSTER,
         recovery::total_loss_is_recovered: Plan { roots: &[RootTag::Prf, RootTag::Ca], ..KEYLESS },
         recovery::total_loss_of_sealed_disks_is_recovered: FIVE,

@@ -8,7 +8,7 @@ use tokio::task::spawn_local;
 use super::opening::{A, B, C, led_by_a};
 use crate::clients::{APPS, govern, release_legacy, write};
 use crate::disk::Disk;
-use crate::executor::sleep;
+use crate::executor::{sleep, until};
 use crate::faults::{cut, lose, lose_disk, put_back, switch_off};
 use crate::injection::{Effect, Impairment, Injected, inject};
 use crate::operators::resume;
@@ -73,4 +73,15 @@ pub(super) async fn longest_log_is_lost_after_its_report(world: World) {
     drop(apart);
     sleep(2000).await;
     lose_disk(world, A, false).await;
+}
+
+/// The voters of the first leader restart before its first entry. They have forgotten their votes, and wait for that entry to stand.
+pub(super) async fn voters_of_the_first_leader_restart(world: World) {
+    let _no_entries = lose(world, |request| matches!(request.route, Route::Raft(RpcKind::Append)));
+    let no_votes = lose(world, |request| matches!(request.route, Route::Raft(RpcKind::PreVote | RpcKind::Vote)));
+    until(20_000, || world.seats().into_iter().all(|seat| world.is_confirmed(seat)).then_some(())).await.unwrap();
+    drop(no_votes);
+    let leader = until(20_000, || world.leader()).await.unwrap();
+    inject("power cut", &world.others(&[leader]), Effect::Down).lasting(10).await;
+    sleep(300).await;
 }
