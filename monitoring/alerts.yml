@@ -90,6 +90,14 @@ groups:
         annotations:
           summary: "A new seat of {{ $labels.job }} is still empty."
           remedy: "Read the log of its node, or withdraw the seat with `dstack cluster leave`."
+      - alert: KmsBuildsMixed
+        expr: "max by (job) (kms_node_alarm{alarm=\"BUILDS_MIXED\"}) == 1"
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "The nodes of {{ $labels.job }} run different releases, so no collateral is pinned."
+          remedy: "Finish the upgrade, or go back on the updated nodes."
       - alert: KmsNoBackup
         expr: "max by (job) (kms_node_backup_counts) == 0"
         for: 1h

@@ -97,6 +97,7 @@ pub(crate) fn run(data: &[u8]) {
         dstack_protocol::audit::AuditProof,
         dstack_protocol::roster::Roster,
         dstack_protocol::roster::Retirement,
+        dstack_protocol::upgrade::Support,
         dstack_protocol::roster::RosterProof,
         dstack_protocol::resume::Resume,
     );

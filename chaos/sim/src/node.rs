@@ -15,6 +15,7 @@ use dstack_protocol::governance::Object;
 use dstack_protocol::release::Go;
 use dstack_protocol::rpc::{PATH_PEER_GO, PATH_PEER_REACH, PATH_PEER_ROSTER};
 use dstack_protocol::state::State;
+use dstack_protocol::upgrade::Format;
 use dstack_protocol::{Refusal, RefusalCode, Seat, UnixMillis, Wire as _};
 use dstack_raft::RaftConfig;
 use dstack_raft::peers::Endpoint;
@@ -48,8 +49,14 @@ pub(crate) struct Node {
 }
 
 /// Runs a node until it stops by itself. `started` gets it once it listens.
-pub(crate) async fn run(plan: &Plan, platform: &Arc<Platform>, mounted: &Mounted, started: impl FnOnce(Arc<Node>)) -> StopCause {
-    match live(plan, platform, mounted, started).await {
+pub(crate) async fn run(
+    plan: &Plan,
+    platform: &Arc<Platform>,
+    mounted: &Mounted,
+    build: Format,
+    started: impl FnOnce(Arc<Node>),
+) -> StopCause {
+    match live(plan, platform, mounted, build, started).await {
         Ok(fork) => StopCause::Fork(fork),
         // After a failed flush, the store refuses other writes without repeating the cause.
         Err(error) if [disk::INJECTED, "store is down"].iter().any(|cause| format!("{error:#}").contains(cause)) => StopCause::BadDisk,
@@ -57,7 +64,13 @@ pub(crate) async fn run(plan: &Plan, platform: &Arc<Platform>, mounted: &Mounted
     }
 }
 
-async fn live(plan: &Plan, platform: &Arc<Platform>, mounted: &Mounted, started: impl FnOnce(Arc<Node>)) -> anyhow::Result<String> {
+async fn live(
+    plan: &Plan,
+    platform: &Arc<Platform>,
+    mounted: &Mounted,
+    newest_format: Format,
+    started: impl FnOnce(Arc<Node>),
+) -> anyhow::Result<String> {
     let (process, seat) = (&mounted.process, mounted.process.seat);
     let (mut key, unconfirmed) = {
         let mut disk = mounted.disk.borrow();
@@ -89,6 +102,7 @@ async fn live(plan: &Plan, platform: &Arc<Platform>, mounted: &Mounted, started:
         seat,
         node_key,
         raft: RaftConfig { log_kept_entries: plan.log_kept_entries, ..RaftConfig::default() },
+        newest_format,
         checkpoint_every_entries: 200,
         has_records: unconfirmed.is_none(),
         seals: mounted.seals,
@@ -143,6 +157,7 @@ async fn live(plan: &Plan, platform: &Arc<Platform>, mounted: &Mounted, started:
         biased;
         Ok(fork) = fork.wait_for(Option::is_some) => Ok(fork.clone().unwrap()),
         Ok(halt) = halt.wait_for(Option::is_some) => Err(halt.clone().unwrap().into()),
+        too_old = member.outdated() => Err(too_old.into()),
         Err(error) = join(&member, unconfirmed, record_confirmed) => Err(error),
     }
 }

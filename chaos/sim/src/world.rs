@@ -1,12 +1,13 @@
 //! The machines of a simulated cluster, and the process manager that restarts their nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use dstack_member::known_seats::ROSTER_FILE;
 use dstack_protocol::state::State;
-use dstack_protocol::{RootTag, Seat};
+use dstack_protocol::upgrade::Format;
+use dstack_protocol::{RefusalCode, RootTag, Seat};
 use dstack_raft::Voting;
 use dstack_rules::{Event, StopCause};
 use dstack_secret::Secret;
@@ -31,6 +32,10 @@ pub(crate) struct Machines {
     pub(crate) census: SyncCell<Census>,
     /// The operators' `roster.bin`. A node whose disk has none gets it at its start.
     pub(crate) roster_file: SyncCell<Option<Vec<u8>>>,
+    /// The newest format of the build on each seat that does not run this one.
+    pub(crate) builds: SyncCell<BTreeMap<Seat, Format>>,
+    /// The seats whose nodes have stopped because their builds were too old.
+    pub(crate) refused_builds: SyncCell<BTreeSet<Seat>>,
     machines: BTreeMap<Seat, Machine>,
 }
 
@@ -55,6 +60,8 @@ impl Machines {
             plan,
             census: SyncCell::default(),
             roster_file: SyncCell::default(),
+            builds: SyncCell::default(),
+            refused_builds: SyncCell::default(),
             machines,
         }))
     }
@@ -94,7 +101,15 @@ impl Machines {
             process.record(Event::Started { node: seat, kept_records });
             let mounted = Mounted { disk: Arc::clone(&machine.disk), process: Arc::clone(&process), seals };
             let running = process.runtime.spawn(async move {
-                let cause = node::run(&self.plan, &self.platform, &mounted, |node| *machine.node.borrow() = Some(node)).await;
+                let build = self.builds.borrow().get(&seat).copied().unwrap_or(Format::NEWEST);
+                let cause = match node::run(&self.plan, &self.platform, &mounted, build, |node| *machine.node.borrow() = Some(node)).await {
+                    // The operator who installed that build has caused this stop.
+                    StopCause::Itself(reason) if reason.contains(RefusalCode::BuildTooOld.text()) => {
+                        self.refused_builds.borrow().insert(seat);
+                        StopCause::Killed
+                    }
+                    cause => cause,
+                };
                 mounted.process.stop(cause.clone());
                 cause
             });

@@ -11,11 +11,13 @@ use dstack_ledger::commands::governance::check_roster;
 use dstack_ledger::{ClusterDefinition, KmsMachine, view};
 use dstack_policy::governance as quorum;
 use dstack_protocol::governance::Entry;
+use dstack_protocol::upgrade::{Format, TooOld};
 use dstack_protocol::{Refusal, RefusalCode, Seat};
 use dstack_raft::{LeafSink, RaftConfig, RaftHandle, SnapshotCheck, Transport};
 use dstack_storage::LogWriter;
 use dstack_threshold::node_key::NodeKey;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 
 use crate::confirmed::Confirmed;
 use crate::known_seats::{Applied, KnownSeats, ROSTER_FILE};
@@ -40,6 +42,8 @@ pub struct Parts<T> {
     pub seat: Seat,
     pub node_key: Arc<NodeKey>,
     pub raft: RaftConfig,
+    /// [`Format::NEWEST`], except in simulations of other releases.
+    pub newest_format: Format,
     /// Raft entries since the last snapshot after which a leader proposes a checkpoint.
     pub checkpoint_every_entries: u64,
     /// Whether the store holds records of this node that were confirmed once. They may be those of an older disk, so the member abstains
@@ -84,6 +88,8 @@ pub struct Member<T: Transport> {
     pub reachability: Arc<Reachability<T>>,
     pub claimant: Claimant,
     pub known: Arc<KnownSeats>,
+    pub(crate) newest_format: Format,
+    pub(crate) too_old: watch::Sender<Option<TooOld>>,
     pub(crate) wait: Wait,
     pub(crate) share_trust: Arc<TrustedSharings>,
     pub(crate) absences: Absences,
@@ -121,7 +127,7 @@ impl<T: Transport> Member<T> {
             seat,
             config: parts.raft,
             writer: parts.writer,
-            machine: KmsMachine::new(Arc::clone(&definition)),
+            machine: KmsMachine::new(Arc::clone(&definition)).knowing(parts.newest_format),
             sink,
             observer: Arc::new(observer),
             transport: parts.transport,
@@ -183,6 +189,8 @@ impl<T: Transport> Member<T> {
             reachability,
             claimant,
             known,
+            newest_format: parts.newest_format,
+            too_old: watch::Sender::new(None),
             wait: Wait::new(parts.has_records)?,
             share_trust,
             absences: Absences::default(),
@@ -226,6 +234,17 @@ impl<T: Transport> Member<T> {
         }
         let expected = "a state that enough other seats confirmed since this node started without its own";
         Err(Refusal::new(RefusalCode::NotReady, expected, "not yet").retry_after(500))
+    }
+
+    /// Returns once the cluster has switched to a format that this build does not know. The node must then stop.
+    pub async fn outdated(&self) -> TooOld {
+        let mut too_old = self.too_old.subscribe();
+        loop {
+            if let Some(too_old) = *too_old.borrow_and_update() {
+                return too_old;
+            }
+            let _the_sender_lives_as_long_as_self = too_old.changed().await;
+        }
     }
 
     pub(crate) fn follows_leader(&self) -> bool {

@@ -63,6 +63,7 @@ async fn start(cluster: &Cluster, running: &Running, seat: u8, key_seed: u8, fir
         seat: link.from,
         node_key,
         raft: RaftConfig::default(),
+        newest_format: dstack_protocol::upgrade::Format::NEWEST,
         checkpoint_every_entries: 1000,
         has_records: false,
         known: dstack_member::known_seats::KnownSeats::new(&cluster.definition),

@@ -11,7 +11,7 @@ pub(crate) const METRICS: &[(&str, &str, &str, &str)] = &[
         "kms_node_alarm",
         "gauge",
         "alarm",
-        "1 while the alarm is raised: NO_MARGIN, OLD_SHARES_KEPT, REFRESH_OVERDUE, BACKUP_UNPROVED or JOIN_STALLED.",
+        "1 while the alarm is raised: NO_MARGIN, OLD_SHARES_KEPT, REFRESH_OVERDUE, BACKUP_UNPROVED, JOIN_STALLED or BUILDS_MIXED.",
     ),
     ("kms_node_epoch_age_seconds", "gauge", "", "Log time since the shares were last replaced."),
     ("kms_node_share_epoch", "gauge", "", "Epoch of the share in use; 0 without one."),

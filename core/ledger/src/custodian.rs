@@ -33,6 +33,7 @@ pub fn extract(definition: &ClusterDefinition, state: &State) -> State {
     };
     let governance = &state.governance;
     State {
+        format: state.format,
         collaterals: attempt
             .and(state.collaterals.get(&state.collateral_id))
             .map(|bundle| (state.collateral_id, bundle.clone()))

@@ -4,6 +4,7 @@
 
 use dstack_protocol::log::{Head, RecordKind};
 use dstack_protocol::receipt::Receipt;
+use dstack_protocol::upgrade::TooOld;
 use dstack_protocol::{RefusalCode, UnixMillis};
 
 use crate::commands::signature::Replaced;
@@ -26,6 +27,8 @@ pub enum Effect {
     TimelockStarted([u8; 16]),
     /// An alarm: an app's key was replaced, by its own claim or by another node's release.
     AppKeyReplaced(Replaced),
+    /// The cluster has switched to a format that this build does not know. Nothing is applied any more, and the node must stop.
+    TooOld(TooOld),
     /// A command was rejected.
     Rejected { kind: RecordKind, code: RefusalCode },
 }

@@ -8,7 +8,7 @@ use dstack_protocol::limits::{EPOCHS_KEPT_MAX, REFRESH_EVERY_MS};
 use dstack_protocol::state::State;
 use dstack_protocol::{NodeIndex, Seat};
 
-use crate::commands::{backup, epochs};
+use crate::commands::{backup, epochs, upgrade};
 use crate::{planner, seating, view};
 
 /// Age of an epoch at which its refresh counts as overdue, ms. The extra hour covers the maintenance of a host.
@@ -81,10 +81,12 @@ pub enum Alarm {
     RefreshOverdue,
     BackupUnproved,
     JoinStalled,
+    BuildsMixed,
 }
 
 impl Alarm {
-    pub const ALL: [Self; 5] = [Self::NoMargin, Self::OldSharesKept, Self::RefreshOverdue, Self::BackupUnproved, Self::JoinStalled];
+    pub const ALL: [Self; 6] =
+        [Self::NoMargin, Self::OldSharesKept, Self::RefreshOverdue, Self::BackupUnproved, Self::JoinStalled, Self::BuildsMixed];
 
     #[must_use]
     pub fn is_raised(self, state: &State, attendance: &Attendance) -> bool {
@@ -101,6 +103,7 @@ impl Alarm {
                 let is_joining = |seat| seating::standing(state, seat) == seating::Standing::Joining;
                 is_overdue && !state.members.is_empty() && seating::current(state).any(is_joining)
             }
+            Self::BuildsMixed => upgrade::is_mixed(state),
         }
     }
 
@@ -112,6 +115,7 @@ impl Alarm {
             Self::RefreshOverdue => "REFRESH_OVERDUE",
             Self::BackupUnproved => "BACKUP_UNPROVED",
             Self::JoinStalled => "JOIN_STALLED",
+            Self::BuildsMixed => "BUILDS_MIXED",
         }
     }
 
@@ -124,6 +128,7 @@ impl Alarm {
             Self::RefreshOverdue => "the daily refresh has not happened; it needs t + 1 nodes, see resharing.failing",
             Self::BackupUnproved => "too few custodians have proved their package within 90 days; they run `dstack custodian prove`",
             Self::JoinStalled => "a new seat is still empty; read the log of its node, or withdraw it with `dstack cluster leave`",
+            Self::BuildsMixed => "no collateral is pinned until all nodes run one release; see state.builds, and finish the upgrade",
         }
     }
 }

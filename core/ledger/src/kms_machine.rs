@@ -14,9 +14,12 @@ use dstack_protocol::command::Command;
 use dstack_protocol::limits::CHECKPOINT_EVERY_LEAVES;
 use dstack_protocol::log::{Head, RecordKind};
 use dstack_protocol::state::{EntryRow, State};
+use dstack_protocol::upgrade::{Format, TooOld};
 use dstack_protocol::{RefusalCode, Seat, Wire};
 
-use crate::commands::{admission, adoption, beacon, ceremony, collateral, env_key, genesis, governance, intents, retirement, signature};
+use crate::commands::{
+    admission, adoption, beacon, ceremony, collateral, env_key, genesis, governance, intents, retirement, signature, upgrade,
+};
 use crate::definition::ClusterDefinition;
 use crate::effect::Effect;
 use crate::leaves::{Draft, answer, append, frontier, head, refused};
@@ -45,6 +48,9 @@ pub struct KmsMachine {
     has_unexported: bool,
     /// Size of the log after the last record that a recovery would miss.
     changed_size: u64,
+    newest: Format,
+    /// Whether the log has switched to a format after `newest`.
+    is_too_old: bool,
 }
 
 impl KmsMachine {
@@ -63,7 +69,15 @@ impl KmsMachine {
             exportable: None,
             has_unexported: false,
             changed_size: 0,
+            newest: Format::NEWEST,
+            is_too_old: false,
         }
+    }
+
+    /// The machine of a build whose newest format is `newest`. Simulations use it to stand for other releases.
+    #[must_use]
+    pub fn knowing(self, newest: Format) -> Self {
+        Self { newest, ..self }
     }
 
     /// The state, once the genesis was applied.
@@ -102,6 +116,17 @@ impl KmsMachine {
     }
 
     fn run(&mut self, command: Command) -> Applied<Effect> {
+        let switch = self.state.as_ref().and_then(|state| match command {
+            Command::Upgrade(format) => upgrade::due(state).filter(|due| *due == format),
+            _ => None,
+        });
+        if let Some(in_force) = switch.filter(|format| *format > self.newest) {
+            self.is_too_old = true;
+            return Applied {
+                effects: vec![Effect::TooOld(TooOld { in_force, newest: self.newest })],
+                ..refused(RefusalCode::BuildTooOld)
+            };
+        }
         match (command, self.state.take()) {
             (first @ (Command::Genesis { .. } | Command::Recover(_)), None) => self.open_log(&first),
             (_, None) => refused(RefusalCode::NoGenesis),
@@ -161,6 +186,8 @@ impl KmsMachine {
                     Command::Open(open) => ceremony::open(state, &cluster_id, open),
                     Command::Step(step) => ceremony::step(state, &cluster_id, &mut self.runs, step),
                     Command::Governance(entry) => governance::apply(state, &cluster_id, entry, &mut effects),
+                    // Two builds may parse a bundle differently, and two verdicts would be a fork.
+                    Command::Collateral(_) if upgrade::is_mixed(state) => Err(RefusalCode::BuildsMixed),
                     Command::Collateral(pin) => collateral::apply(state, self.definition.roots(), pin),
                     Command::Sign(ask) => signature::ask(state, &cluster_id, ask, size_before).map(|pos| first = Some(pos)),
                     Command::Signed(signed) => signature::stored(state, &cluster_id, signed, size_before)
@@ -171,6 +198,8 @@ impl KmsMachine {
                         code
                     }),
                     Command::Retire(signed) => retirement::apply(state, &cluster_id, signed),
+                    Command::Support(support) => upgrade::support(state, &cluster_id, support),
+                    Command::Upgrade(format) => upgrade::apply(state, *format),
                     Command::Checkpoint | Command::Intents(_) => Ok(()),
                 };
                 let (leaves, mut outcomes, _) = append(state, vec![Draft { kind, outcome, body }]);
@@ -243,6 +272,8 @@ fn named(command: &Command) -> (RecordKind, Vec<u8>) {
         Command::Env(attempt) => (RecordKind::Env, attempt.encode()),
         Command::Adopt(adoption) => (RecordKind::Adoption, adoption.encode()),
         Command::Retire(retirement) => (RecordKind::Retirement, retirement.encode()),
+        Command::Support(support) => (RecordKind::Upgrade, support.encode()),
+        Command::Upgrade(format) => (RecordKind::Upgrade, format.0.to_be_bytes().to_vec()),
     }
 }
 
@@ -289,6 +320,7 @@ impl Machine for KmsMachine {
         self.at_checkpoint = false;
         self.encoded = None;
         match Command::decode(command) {
+            Ok(_) if self.is_too_old => refused(RefusalCode::BuildTooOld),
             Ok(command) => self.run(command),
             // Undecodable bytes have no kind and make no leaf. Proposers decode a command before they propose it.
             Err(_) => refused(RefusalCode::Malformed),
@@ -301,7 +333,7 @@ impl Machine for KmsMachine {
     }
 
     fn restored(&self, bytes: &[u8]) -> Result<Self, String> {
-        let state = if bytes.is_empty() { None } else { Some(snapshot::checked(&self.definition, bytes)?) };
+        let state = if bytes.is_empty() { None } else { Some(snapshot::checked(&self.definition, bytes, self.newest)?) };
         // Only the canonical encoding is accepted, so these are the bytes that its head signs.
         let received = state.as_ref().map(|state| head(state, Some(bytes)));
         if let Some(next) = &state {
@@ -327,6 +359,8 @@ impl Machine for KmsMachine {
             exportable,
             has_unexported: false,
             changed_size,
+            newest: self.newest,
+            is_too_old: false,
         })
     }
 

@@ -16,6 +16,7 @@ use dstack_protocol::governance::{Action, ActionKind, Approval, Entry, Object};
 use dstack_protocol::log::CosignedTreeHead;
 use dstack_protocol::recovery::{Export, Landmark, Recover, RecoveryFile};
 use dstack_protocol::state::{LineageRow, Seating, State};
+use dstack_protocol::upgrade::Format;
 use dstack_protocol::{NodeIndex, Seat, UnixMillis, Wire as _};
 
 use crate::commands::{backup, collateral, epochs, governance};
@@ -52,7 +53,7 @@ pub fn landmark(state: &State) -> Option<Landmark> {
 /// # Errors
 /// A description of the defect.
 pub fn verify_export(definition: &ClusterDefinition, export: &Export) -> Result<State, String> {
-    let state = snapshot::checked(definition, &export.state)?;
+    let state = snapshot::checked(definition, &export.state, Format::NEWEST)?;
     if head(&state, Some(&export.state)) != export.cosigned.head {
         return Err("the state is not the one that the cosigned head names".to_owned());
     }
@@ -203,6 +204,7 @@ fn vacate(state: &mut State, file: &RecoveryFile) {
     (state.members, state.members_version) = (BTreeMap::new(), 0);
     (state.beacons, state.latest_beacon) = (BTreeMap::new(), None);
     state.seats.clear();
+    state.builds.clear();
     state.admits.clear();
     state.intents.clear();
     state.collaterals.retain(|id, _| *id == state.collateral_id);

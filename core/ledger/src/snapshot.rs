@@ -11,13 +11,17 @@ use dstack_protocol::genesis::{Genesis, collateral_id};
 use dstack_protocol::governance::{Object, policy_hash};
 use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::state::{EnvRow, RootRow, State};
+use dstack_protocol::upgrade::{Format, TooOld};
 use dstack_protocol::{AppId, Generation, RootTag, Wire};
 
-use crate::commands::{admission, adoption, ceremony, env_key, signature};
+use crate::commands::{admission, adoption, ceremony, env_key, signature, upgrade};
 use crate::{definition::ClusterDefinition, seating};
 
-/// Decodes and checks the canonical state.
-pub(crate) fn checked(definition: &ClusterDefinition, bytes: &[u8]) -> Result<State, String> {
+/// Decodes and checks the canonical state, for a build that knows formats up to `newest`.
+pub(crate) fn checked(definition: &ClusterDefinition, bytes: &[u8], newest: Format) -> Result<State, String> {
+    if let Some(in_force) = State::format_of(bytes).filter(|format| *format > newest) {
+        return Err(TooOld { in_force, newest }.to_string());
+    }
     let state = State::from_bytes(bytes).map_err(|error| format!("snapshot does not decode: {error}"))?;
     if state.genesis != *definition.genesis() {
         return Err("snapshot is of another cluster".to_owned());
@@ -40,6 +44,7 @@ pub(crate) fn checked(definition: &ClusterDefinition, bytes: &[u8]) -> Result<St
     signature::check_snapshot(&state, definition.cluster_id())?;
     env_key::check_snapshot(&state, definition.cluster_id(), &keys)?;
     adoption::check_snapshot(&state, definition.cluster_id(), &keys)?;
+    upgrade::check_snapshot(&state, definition.cluster_id())?;
     Ok(state)
 }
 
@@ -89,7 +94,7 @@ fn objects(state: &State) -> Result<(), String> {
 /// covers the rest (architecture.md §7, "Snapshots").
 pub(crate) fn continues(own: &State, next: &State) -> Result<(), String> {
     let missing = |what: &str| Err(format!("snapshot does not continue this node's state: {what}"));
-    if next.size < own.size || next.log_time < own.log_time {
+    if next.size < own.size || next.log_time < own.log_time || next.format < own.format {
         return missing("it is older");
     }
     if own.admissions.iter().any(|(index, row)| next.admissions.get(index).is_none_or(|same| same.admit != row.admit)) {

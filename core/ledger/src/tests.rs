@@ -12,6 +12,7 @@ mod legacy;
 mod members;
 mod resharing;
 mod sign;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -13,6 +13,7 @@ use crate::limits::{COLLATERAL_BYTES_MAX, COMMAND_BYTES_MAX, GENESIS_BYTES_MAX, 
 use crate::log::BeaconBody;
 use crate::roster::Retirement;
 use crate::sign::{SignAsk, Signed};
+use crate::upgrade::{Format, Support};
 
 /// Input of the replicated state machine: `"DKMS-V1-CMD" ‖ version(1)=1 ‖ tag(1) ‖ body`, with tags from 1 in the order below.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,6 +53,10 @@ pub enum Command {
     Recover([u8; 32]),
     /// Removes a seat from the signers.
     Retire(Retirement),
+    /// States the newest format of a node's build.
+    Support(Support),
+    /// Switches to a format that all nodes know.
+    Upgrade(Format),
 }
 
 impl Wire for Command {
@@ -75,6 +80,8 @@ impl Wire for Command {
             Self::Adopt(adopt) => w.u8(13).value(adopt),
             Self::Recover(lineage_id) => w.u8(14).raw(lineage_id),
             Self::Retire(retirement) => w.u8(15).value(retirement),
+            Self::Support(support) => w.u8(16).value(support),
+            Self::Upgrade(format) => w.u8(17).u16(format.0),
         };
     }
 
@@ -99,6 +106,8 @@ impl Wire for Command {
             13 => Adopt::read(r).map(Self::Adopt),
             14 => r.array("lineage_id").map(Self::Recover),
             15 => Retirement::read(r).map(Self::Retire),
+            16 => Support::read(r).map(Self::Support),
+            17 => r.u16("format").map(Format).map(Self::Upgrade),
             _ => Err(DecodeError::Field { field: "command", reason: "unknown command" }),
         }
     }

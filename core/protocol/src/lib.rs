@@ -10,6 +10,7 @@
 //! | [`genesis`], [`ceremony`], [`roster`], [`hello`], [`rejoin`], [`resume`], [`step_down`], [`recovery`] | cluster formation and membership |
 //! | [`governance`], [`policy`], [`adopt`], [`collateral`] | operators' actions, apps, pinned collateral |
 //! | [`authorization`] | launch tickets and root chain hash of dstack's authorities |
+//! | [`upgrade`] | format versions |
 //! | [`custodians`] | holders of the backup |
 //! | [`sign`], [`env`](mod@env) | signatures of the roots, env public keys |
 //! | [`rpc`], [`refusal`], [`binding`] | native API, refusal codes, report data |
@@ -52,6 +53,7 @@ pub mod rpc;
 pub mod sign;
 pub mod state;
 pub mod step_down;
+pub mod upgrade;
 
 pub use codec::{DecodeError, Wire};
 pub use ids::{AppId, ClusterId, Epoch, Generation, NodeIndex, Platform, RootTag, Seat, TcbStatus, UnixMillis};

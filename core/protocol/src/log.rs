@@ -44,6 +44,8 @@ pub enum RecordKind {
     Recover = 14,
     /// The removal of a seat from the signers.
     Retirement = 15,
+    /// A node's statement of its build's format, or the switch to a format.
+    Upgrade = 16,
 }
 
 enum_names! {
@@ -63,6 +65,7 @@ enum_names! {
     Coordinator => "coordinator",
     Recover => "recover",
     Retirement => "retirement",
+    Upgrade => "upgrade",
 }
 enum_bytes!(RecordKind as "kind", else "reserved record kind");
 

@@ -190,6 +190,8 @@ codes! {
     170 RecordNotKept "RECORD_NOT_KEPT" false "a node proves the audit records that it has, which excludes those that were pruned or that a snapshot skipped" "ask another node, or check the archive with `dstack audit verify --archive`";
     180 BadRoster "BAD_ROSTER" false "a roster has at least 3 members and 3f+1, keeps the machine of each seat, and gives no seat number twice" "draft it again with `dstack cluster join`, `leave` or `replace`";
     181 Concentrated "CONCENTRATED" false "where the roster refuses it, no region, vendor or operator has t seats, and a label is on all seats or on none" "place the machine elsewhere, add seats in other domains, or propose the roster with `--spread warn`";
+    190 BuildsMixed "BUILDS_MIXED" false "while nodes run builds of different formats, the format stays and no collateral is pinned" "update the nodes that `state.builds` in the status shows behind, or revoke one that is gone";
+    191 BuildTooOld "BUILD_TOO_OLD" false "a node and a tool must know the format that the cluster has switched to" "install a newer release; a cluster never returns to an older format";
 }
 
 impl RefusalCode {

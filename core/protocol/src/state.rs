@@ -24,6 +24,7 @@ use crate::limits::{APPROVALS_MAX, COLLATERAL_BYTES_MAX, COMMAND_BYTES_MAX, NODE
 use crate::release::{KeyClass, Mode};
 use crate::roster::{Retirement, Roster};
 use crate::sign::SignKey;
+use crate::upgrade::{Format, Support};
 
 use canonical::state_struct;
 pub use canonical::{Blob, Canonical};
@@ -234,6 +235,10 @@ state_struct!(
 state_struct!(
     /// The replicated state after genesis.
     State {
+        /// The format in force. It stays the first field in all formats. Vouched for by the cosigners; it never decreases.
+        format: Format,
+        /// The statements of nodes whose builds know or knew a newer format. Vouched for by their authors.
+        builds: BTreeMap<NodeIndex, Support>,
         /// The genesis document. Vouched for by the receiver's own copy, which it must equal.
         genesis: Genesis,
         /// `None` before the first recovery. Vouched for by the receiver's own recovery file, which it must match.
@@ -377,6 +382,13 @@ impl State {
         let state = Self::take(&mut r)?;
         r.finish()?;
         Ok(state)
+    }
+
+    /// The format of an encoded state, also of one that this build cannot decode.
+    #[must_use]
+    pub fn format_of(bytes: &[u8]) -> Option<Format> {
+        let mut r = Reader::new(bytes);
+        r.label_v1("DKMS-V1-STATE").and_then(|()| Format::take(&mut r)).ok()
     }
 
     /// Machine and address of every seat that this lineage has had, ascending.

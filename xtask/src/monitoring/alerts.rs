@@ -131,6 +131,13 @@ pub(super) const ALERTS: &[Alert] = &[
         remedy: "Read the log of its node, or withdraw the seat with `dstack cluster leave`.",
     },
     Alert {
+        name: "KmsBuildsMixed",
+        severity: WARNING,
+        when: Holds(r#"max by (job) (kms_node_alarm{alarm="BUILDS_MIXED"}) == 1"#, "1h"),
+        summary: "The nodes of {{ $labels.job }} run different releases, so no collateral is pinned.",
+        remedy: "Finish the upgrade, or go back on the updated nodes.",
+    },
+    Alert {
         name: "KmsNoBackup",
         severity: WARNING,
         when: Holds("max by (job) (kms_node_backup_counts) == 0", "1h"),

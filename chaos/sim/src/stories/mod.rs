@@ -10,6 +10,7 @@ mod opening;
 mod recovery;
 mod resharing;
 mod roster;
+mod upgrades;
 
 use dstack_protocol::RootTag;
 
@@ -94,6 +95,8 @@ pub(crate) fn all() -> Vec<Story> {
         old_disks::longest_log_is_lost_after_its_report: Plan::CLUSTER,
         old_disks::voters_of_the_first_leader_restart: Plan::RAFT,
         old_disks::operators_resume_without_a_dead_node: Plan::CLUSTER,
+        upgrades::ten_upgrades_under_load: KEYLESS,
+        upgrades::downgrade_is_refused_after_the_switch: Plan::CLUSTER,
         recovery::total_loss_is_recovered: Plan { roots: &[RootTag::Prf, RootTag::Ca], ..KEYLESS },
         recovery::total_loss_of_sealed_disks_is_recovered: FIVE,
     ];

@@ -17,6 +17,7 @@ pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>, Effects(mut noted)
                 let member = Arc::clone(&member);
                 tokio::spawn(async move { member.heads.due(head).await });
             }
+            Effect::TooOld(too_old) => _ = member.too_old.send_replace(Some(too_old)),
             Effect::TimelockStarted(action_id) => member.timelocks.started(action_id),
             Effect::AppKeyReplaced(replaced) if !replayed => crate::metrics::app_key_replaced(&replaced),
             Effect::Rejected { kind, code } if !replayed => {

@@ -15,6 +15,7 @@ pub mod reachability;
 pub(crate) mod reconfiguration;
 pub(crate) mod roster_sync;
 pub(crate) mod timelocks;
+mod upgrade;
 
 use std::sync::Arc;
 
@@ -46,6 +47,7 @@ pub fn spawn<T: Transport>(member: &Arc<Member<T>>, effects: Effects, permit: im
     tasks.spawn(roster_sync::ask_peers(Arc::clone(member)));
     tasks.spawn(reconfiguration::run(Arc::clone(member)));
     tasks.spawn(crate::confirmation::confirm_with_holders(Arc::clone(member)));
+    tasks.spawn(upgrade::run(Arc::clone(member)));
     tasks.spawn(fork_detection::run(Arc::clone(member)));
     tasks
 }

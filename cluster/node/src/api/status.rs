@@ -9,6 +9,7 @@ use dstack_actors::tcb_warnings::Subject;
 use dstack_attest::TcbAcceptance;
 use dstack_ledger::commands::beacon::leap;
 use dstack_ledger::commands::epochs;
+use dstack_ledger::commands::upgrade;
 use dstack_ledger::seating::{self, Standing};
 use dstack_ledger::{Formation, view};
 use dstack_protocol::adopt::AdoptBasis;
@@ -319,6 +320,8 @@ fn state_json(state: &State, services: &Services) -> Value {
     json!({
         "formation": formation_name(view::formation(Some(state))),
         "lineage": state.lineage.as_ref().map_or(0, |lineage| lineage.number),
+        "format": state.format.0,
+        "builds": upgrade::builds(state).iter().map(|(seat, newest)| json!({ "seat": seat.0, "format": newest.0 })).collect::<Vec<_>>(),
         "size": state.size,
         "log_time_ms": state.log_time.0,
         "log_time_age_ms": i64::try_from(now.0).unwrap_or(i64::MAX).saturating_sub(i64::try_from(state.log_time.0).unwrap_or(i64::MAX)),

@@ -11,6 +11,7 @@ use dstack_ledger::ClusterDefinition;
 use dstack_member::known_seats::ROSTER_FILE;
 use dstack_member::{Parts, joining, leaving};
 use dstack_protocol::RootTag;
+use dstack_protocol::upgrade::Format;
 use dstack_ratls::peer_client::{PeerDialer, PeerLimits, system_lookup};
 use dstack_ratls::plain::{PlainLimits, PlainServer};
 use dstack_ratls::server::{Server, Setup};
@@ -159,6 +160,7 @@ async fn live(
         seat: config.seat,
         node_key: Arc::clone(&identity.node_key),
         raft: config.raft,
+        newest_format: Format::NEWEST,
         checkpoint_every_entries: config.checkpoint_every_entries,
         has_records: unconfirmed.is_none(),
         known: Arc::clone(&trust.known),
@@ -272,6 +274,7 @@ async fn live(
         () = services.rejoining.requested() => ended = Ended::Rejoins,
         // Raft must not skip an entry that it could not write, so only a new start recovers.
         Ok(halt) = halt.wait_for(Option::is_some) => ending = halt.clone().map(|halt| FatalError::of(halt).into()),
+        too_old = member.outdated() => ending = Some(too_old.into()),
         Ok(error) = joined => ending = Some(error),
     }
     if let Some(ending) = &ending {

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use dstack_policy::governance;
 use dstack_protocol::state::{Blob, EntryRow, Resharing, Seating, State};
+use dstack_protocol::upgrade::Format;
 use dstack_protocol::{Epoch, NodeIndex, UnixMillis};
 
 use super::beacon;
@@ -15,6 +16,8 @@ use crate::definition::ClusterDefinition;
 pub(crate) fn state(definition: &ClusterDefinition, entry: EntryRow) -> State {
     let document = definition.genesis();
     State {
+        format: Format::FIRST,
+        builds: BTreeMap::new(),
         genesis: document.clone(),
         lineage: None,
         collaterals: BTreeMap::from([(document.collateral_id, Blob(definition.collateral().to_vec()))]),

@@ -15,3 +15,4 @@ pub mod governance;
 pub mod intents;
 pub mod retirement;
 pub mod signature;
+pub mod upgrade;

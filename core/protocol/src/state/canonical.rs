@@ -15,6 +15,7 @@ use crate::limits::{COMMAND_BYTES_MAX, GENESIS_BYTES_MAX};
 use crate::release::{KeyClass, Mode};
 use crate::roster::{Retirement, Roster};
 use crate::sign::{Basis, SignKey, SignObject};
+use crate::upgrade::{Format, Support};
 
 /// A value inside the state. Like [`Wire`], without a cap of its own: the snapshot is capped as a whole.
 pub trait Canonical: Sized {
@@ -45,7 +46,7 @@ macro_rules! canonical_id {
         }
     )*};
 }
-canonical_id!(UnixMillis, NodeIndex, Seat, Generation, Epoch, AppId);
+canonical_id!(UnixMillis, NodeIndex, Seat, Generation, Epoch, AppId, Format);
 
 impl<const N: usize> Canonical for [u8; N] {
     fn put(&self, w: &mut Writer) {
@@ -73,7 +74,7 @@ macro_rules! canonical_enum {
         }
     )*};
 }
-canonical_enum!(RootTag, Mode, KeyClass, AdoptBasis, Object, SignKey, SeatGrant, Basis, Custodians, Roster, Retirement);
+canonical_enum!(RootTag, Mode, KeyClass, AdoptBasis, Object, SignKey, SeatGrant, Basis, Custodians, Roster, Retirement, Support);
 
 impl<A: Canonical, B: Canonical> Canonical for (A, B) {
     fn put(&self, w: &mut Writer) {

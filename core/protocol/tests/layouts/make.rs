@@ -292,7 +292,7 @@ impl Make for Open {
 
 impl Make for Command {
     fn make(s: &mut Source<'_>) -> Self {
-        let which = s.below(15);
+        let which = s.below(17);
         Self::variant(s, which)
     }
 }
@@ -319,6 +319,8 @@ impl Variants for Command {
             11 => Self::Env(Make::make(s)),
             13 => Self::Recover(Make::make(s)),
             14 => Self::Retire(Make::make(s)),
+            15 => Self::Support(Make::make(s)),
+            16 => Self::Upgrade(Make::make(s)),
             _ => Self::Adopt(Make::make(s)),
         }
     }

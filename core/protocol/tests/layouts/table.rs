@@ -20,6 +20,7 @@ use dstack_protocol::roster::{Retirement, Roster, RosterProof};
 use dstack_protocol::rpc::{BeaconAnswer, ClockAsk, NodesAnswer, ReleaseAnswer, ReleaseAsk};
 use dstack_protocol::sign::{AppPkClaim, SignAsk, SignObject, Signed};
 use dstack_protocol::state::State;
+use dstack_protocol::upgrade::Support;
 use dstack_protocol::{DecodeError, Refusal, Wire};
 
 use crate::make::{DealBodyOf, Make, ReshareDeal, Source, Variants};
@@ -97,6 +98,7 @@ wire!(
     Retirement,
     RosterProof,
     Resume,
+    Support,
 );
 
 impl Format for PartialPlain {
@@ -248,12 +250,14 @@ pub(crate) fn layouts() -> Vec<Layout> {
         layout::<Retirement>("retirement"),
         layout::<RosterProof>("roster-proof"),
         layout::<Resume>("resume"),
+        layout::<Support>("support"),
     ];
     all.extend(variants!(AppPolicy: 0 "app-policy-authority", 1 "app-policy-boot-only", 2 "app-policy-gpu"));
     all.extend(variants!(Command:
         0 "command-genesis", 1 "command-beacon", 2 "command-intents", 3 "command-ceremony", 4 "command-open", 5 "command-step",
         6 "command-governance", 7 "command-checkpoint", 8 "command-collateral",
-        9 "command-sign", 10 "command-signed", 11 "command-env", 12 "command-adopt", 13 "command-recover", 14 "command-retire"));
+        9 "command-sign", 10 "command-signed", 11 "command-env", 12 "command-adopt", 13 "command-recover", 14 "command-retire",
+        15 "command-support", 16 "command-upgrade"));
     all.extend(variants!(SignObject:
         0 "sign-object-root-ca", 1 "sign-object-app-ca", 2 "sign-object-server", 3 "sign-object-generation",
         4 "sign-object-app-key", 5 "sign-object-env-key", 6 "sign-object-env-key-at", 7 "sign-object-sealed-env-key-at"));

@@ -12,6 +12,7 @@ use dstack_protocol::log::{BeaconBody, RecordKind};
 use dstack_protocol::release::Intent;
 use dstack_protocol::roster::Retirement;
 use dstack_protocol::sign::{SignAsk, Signed};
+use dstack_protocol::upgrade::Support;
 use dstack_protocol::{AppId, RefusalCode, Wire as _};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -194,6 +195,10 @@ fn content(kind: RecordKind, body: &[u8]) -> Option<Content> {
         }
         RecordKind::Admission => message(),
         RecordKind::Retirement => plain(None, format!("seat {} is retired", Retirement::decode(body).ok()?.seat)),
+        RecordKind::Upgrade => match Support::decode(body) {
+            Ok(support) => plain(None, format!("node {} knows formats up to {}", support.index, support.newest)),
+            Err(_) => plain(None, format!("the cluster switches to format {}", u16::from_be_bytes(body.try_into().ok()?))),
+        },
         RecordKind::Beacon => plain(None, format!("clock readings of {} nodes", BeaconBody::decode(body).ok()?.readings.len())),
         RecordKind::Collateral => Some((None, "collateral is pinned".to_owned(), vec![("collateral", hex::encode(body))])),
         RecordKind::Genesis => plain(None, "the genesis document".to_owned()),

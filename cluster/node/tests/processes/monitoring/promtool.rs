@@ -36,6 +36,7 @@ const CASES: &[(&str, Series, Series)] = &[
     ("KmsRefreshOverdue", &[("kms_node_alarm{alarm='REFRESH_OVERDUE'}", "1x90")], &[("kms_node_alarm{alarm='REFRESH_OVERDUE'}", "0x90")]),
     ("KmsBackupUnproved", &[("kms_node_alarm{alarm='BACKUP_UNPROVED'}", "1x90")], &[("kms_node_alarm{alarm='BACKUP_UNPROVED'}", "0x90")]),
     ("KmsJoinStalled", &[("kms_node_alarm{alarm='JOIN_STALLED'}", "1x90")], &[("kms_node_alarm{alarm='JOIN_STALLED'}", "0x90")]),
+    ("KmsBuildsMixed", &[("kms_node_alarm{alarm='BUILDS_MIXED'}", "1x90")], &[("kms_node_alarm{alarm='BUILDS_MIXED'}", "0x90")]),
     ("KmsNoBackup", &[("kms_node_backup_counts", "0x90")], &[("kms_node_backup_counts", "1x60 0x29")]),
     ("KmsClockSkew", &[("kms_node_clock_skew_seconds", "-31x90")], &[("kms_node_clock_skew_seconds", "29x90")]),
     (

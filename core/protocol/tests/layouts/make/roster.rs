@@ -4,11 +4,19 @@ use dstack_protocol::genesis::Genesis;
 use dstack_protocol::resume::Resume;
 use dstack_protocol::roster::{Labels, Listing, PATIENCE_S_MIN, Retirement, Roster, RosterProof, Spread};
 use dstack_protocol::state::Seating;
+use dstack_protocol::upgrade::{Format, Support};
 
 use super::{Make, Source, plain};
 
 plain! {
     Resume { seat, start_id, operator, sig }
+    Support { index, in_force, serial, newest, sig }
+}
+
+impl Make for Format {
+    fn make(s: &mut Source<'_>) -> Self {
+        Self(Make::make(s))
+    }
 }
 
 impl Make for Roster {

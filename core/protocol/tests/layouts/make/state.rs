@@ -6,6 +6,7 @@ use dstack_protocol::custodians::{Custodian, Custodians, ProveBody};
 use dstack_protocol::state::{
     AdmitRow, AttemptRow, BucketRow, EntryRow, Governance, Members, Operators, PackageRow, PendingRow, ProofRow, Resharing, RootRow, State,
 };
+use dstack_protocol::upgrade::Format;
 
 use super::{Make, Source};
 
@@ -145,6 +146,8 @@ impl Make for Governance {
 impl Make for State {
     fn make(s: &mut Source<'_>) -> Self {
         Self {
+            format: Format::FIRST,
+            builds: s.map(1),
             genesis: Make::make(s),
             lineage: Make::make(s),
             collaterals: s.map(2),

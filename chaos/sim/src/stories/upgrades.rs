@@ -1,0 +1,60 @@
+//! Stories of nodes that get another build. The builds differ in nothing but the newest format that they know.
+
+use dstack_ledger::commands::upgrade;
+use dstack_protocol::Seat;
+use dstack_protocol::upgrade::Format;
+use dstack_rules::Answer;
+use tokio::task::spawn_local;
+
+use super::opening::{A, B, C, led_by_a, until_state};
+use crate::clients::write;
+use crate::executor::{sleep, until};
+use crate::injection::{Effect, inject};
+use crate::shares::repaired;
+use crate::workload;
+use crate::world::World;
+
+async fn restart_with(world: World, seat: Seat, newest: Format) {
+    world.builds.borrow().insert(seat, newest);
+    until(5000, || inject("kill", &[seat], Effect::Down).0.has_hit().then_some(())).await.unwrap();
+}
+
+async fn install(world: World, seat: Seat, newest: Format) {
+    restart_with(world, seat, newest).await;
+    assert!(repaired(world, 15_000).await, "node {seat} is no holder after its update");
+}
+
+/// Another build has another measurement, so each node begins without a disk.
+pub(super) async fn ten_upgrades_under_load(world: World) {
+    led_by_a(world).await;
+    let clients = spawn_local(workload::run(world));
+    for format in (Format::NEWEST.0..).skip(1).take(10).map(Format) {
+        for seat in [A, B, C] {
+            until_state(world, |state| state.format.0 == format.0 - 1).await;
+            install(world, seat, format).await;
+        }
+        until_state(world, |state| state.format == format).await;
+    }
+    clients.abort();
+}
+
+/// Until the last node has the new build, the others can go back. Afterwards an old build stops, even on a disk that it can unseal.
+pub(super) async fn downgrade_is_refused_after_the_switch(world: World) {
+    led_by_a(world).await;
+    let (old, new) = (Format::NEWEST, Format(Format::NEWEST.0 + 1));
+    for (seat, build) in [(B, new), (C, new), (B, old), (A, new)] {
+        install(world, seat, build).await;
+        until_state(world, |state| upgrade::builds(state).get(&seat) == Some(&build)).await;
+    }
+    sleep(3000).await;
+    assert_eq!(world.read(|state| state.format), Some(old));
+    install(world, B, new).await;
+    until_state(world, |state| state.format == new).await;
+    sleep(1000).await;
+
+    restart_with(world, C, old).await;
+    sleep(8000).await;
+    assert!(world.refused_builds.borrow().contains(&C));
+    assert!(matches!(write(world, C).await, Answer::Failed { .. }) && matches!(write(world, A).await, Answer::Written { .. }));
+    world.builds.borrow().insert(C, new);
+}
