@@ -13,18 +13,17 @@
 mod slots;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dstack_attest::VerifiedIdentity;
 use dstack_authority::{About, Allowed, Authority, AuthorityError, BootInfo, Operation, Query};
 use dstack_certificates::PublicKey;
 use dstack_policy::{Facts, Permit, uses_boot_measurements};
-use dstack_protocol::authorization::{LaunchTicket, root_chain_hash};
-use dstack_protocol::policy::AppPolicy;
-use dstack_protocol::release::ReleaseRequest;
+use dstack_protocol::authorization::{KeyEpochs, LaunchTicket, root_chain_hashes};
+use dstack_protocol::release::{Mode, ReleaseRequest};
 use dstack_protocol::state::State;
-use dstack_protocol::{AppId, Generation, Refusal, RefusalCode, RootTag, UnixMillis, Wire as _};
+use dstack_protocol::{AppId, Generation, Refusal, RefusalCode, UnixMillis};
 use dstack_runtime::blocking;
 use tokio::sync::watch;
 use tracing::warn;
@@ -54,8 +53,8 @@ pub struct Health {
 /// evidence proves no image hash: those on TDX, including Google Cloud.
 pub type OsImages = BTreeMap<[u8; 32], [u8; 32]>;
 
-/// Gives the chain hash of the cluster's root epoch 0, once roots `ca` and `id` exist.
-pub type RootHash = Box<dyn Fn() -> Option<[u8; 32]> + Send + Sync>;
+/// Gives the chain hash of each of the cluster's root epochs, from 0 on.
+pub type RootHash = Box<dyn Fn() -> Vec<[u8; 32]> + Send + Sync>;
 
 /// Makes evidence of this node and verifies it. The call blocks.
 pub type AttestNode = Arc<dyn Fn() -> Result<Arc<VerifiedIdentity>, Refusal> + Send + Sync>;
@@ -97,22 +96,20 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The [`RootHash`] of this node's own state. Roots never change, so it is computed once.
+/// The [`RootHash`] of this node's own state. Roots never change, so it is computed once for each generation.
 #[must_use]
 pub fn root_hash_of(log: Arc<dyn Log>) -> RootHash {
-    let of_state = |state: &State| {
-        let (ca, id) = (state.root_key(Generation(0), RootTag::Ca)?, state.root_key(Generation(0), RootTag::Id)?);
-        Some(root_chain_hash(&PublicKey::root(state.genesis.ca_algorithm, ca).ok()?.spki(), id))
+    let known = Mutex::new(Vec::new());
+    let of_state = move |state: &State| {
+        let mut known = lock(&known);
+        if u32::try_from(known.len()).is_ok_and(|count| count <= state.newest_generation().0) {
+            let roots = (0..).map_while(|number| state.public_roots(Generation(number)));
+            let spki = |ca: &[u8]| PublicKey::root(state.genesis.ca_algorithm, ca).ok().map(|key| key.spki());
+            *known = root_chain_hashes(roots.map_while(|roots| Some((spki(&roots.ca)?, roots.id))));
+        }
+        known.clone()
     };
-    let known = OnceLock::new();
-    Box::new(move || known.get().copied().or_else(|| read(&*log, of_state).ok()?.map(|hash| *known.get_or_init(|| hash))))
-}
-
-/// Whether the policy of this app, or the delegation that covers it, asks the authority.
-#[must_use]
-pub fn governs(state: &State, app_id: &AppId) -> bool {
-    let policy = state.policy_of(app_id).ok().and_then(|hash| state.policies.get(&hash));
-    policy.and_then(|blob| AppPolicy::decode(&blob.0).ok()).is_some_and(|policy| policy.ask_authority)
+    Box::new(move || read(&*log, &of_state).unwrap_or_default())
 }
 
 /// Runs `decide` with the leased permit, if any. If only a permit is missing, queries the authority and decides again. So the authority is
@@ -142,8 +139,23 @@ fn operation(request: &ReleaseRequest) -> Operation {
     if uses_boot_measurements(request) { Operation::AppGetCert } else { Operation::AppGetKey }
 }
 
-fn permit_of(request: &ReleaseRequest, approved: &Query) -> Permit {
-    Permit::of_authority(request.evidence_hash, approved.operation == Operation::AppGetCert, !approved.info.os_image_hash.is_empty())
+fn epochs_of(request: &ReleaseRequest) -> KeyEpochs {
+    KeyEpochs { root: request.generation.0, app: request.app_epoch() }
+}
+
+/// A client-mode guest cannot follow an app epoch. It would go on with retired keys, and nobody would notice.
+fn check_followed(request: &ReleaseRequest, allowed: &Allowed) -> Result<(), Refusal> {
+    match allowed.current.filter(|current| request.mode == Mode::Client && current.app > 0) {
+        Some(current) => Err(Refusal::new(RefusalCode::AuthorityEpoch, "app epoch 0 in client mode", format!("app epoch {}", current.app))),
+        None => Ok(()),
+    }
+}
+
+fn permit_of(request: &ReleaseRequest, approved: &Query, allowed: &Allowed) -> Permit {
+    let mut permit =
+        Permit::of_authority(request.evidence_hash, approved.operation == Operation::AppGetCert, !approved.info.os_image_hash.is_empty());
+    permit.root_epoch = allowed.current.map(|current| current.root);
+    permit
 }
 
 fn unsupported_guest() -> Refusal {
@@ -166,8 +178,9 @@ impl OwnAuthority {
         identity.os_image_hash().or_else(|| self.0.images.get(&Facts::from(identity).os_image()).copied())
     }
 
+    /// The chain hash of each root epoch.
     #[must_use]
-    pub fn root_hash(&self) -> Option<[u8; 32]> {
+    pub fn root_hashes(&self) -> Vec<[u8; 32]> {
         (self.0.root_hash)()
     }
 
@@ -175,19 +188,19 @@ impl OwnAuthority {
     fn query(&self, operation: Operation, identity: &VerifiedIdentity, ticket: Option<&LaunchTicket>) -> Option<Query> {
         let image = self.os_image_hash(identity);
         let info = if operation == Operation::AppGetCert { BootInfo::at_boot(identity, image) } else { BootInfo::of(identity, image) }?;
-        Some(Query::new(info, operation, ticket, self.root_hash()))
+        Some(Query::new(info, operation, ticket, self.root_hashes()))
     }
 
     /// The permit of an unexpired lease. Does not wait.
     #[must_use]
     pub fn leased(&self, request: &ReleaseRequest, identity: &VerifiedIdentity, ticket: Option<&LaunchTicket>) -> Option<Permit> {
-        let query = self.query(operation(request), identity, ticket)?;
-        self.lease(&query)?;
+        let query = self.query(operation(request), identity, ticket)?.for_epochs(Some(epochs_of(request)));
+        let allowed = self.lease(&query).filter(|allowed| check_followed(request, allowed).is_ok())?;
         if self.0.attest_node.is_some() {
             self.lease(&self.node_query(self.known_node()?))?;
         }
         metrics::authority("lease");
-        Some(permit_of(request, &query))
+        Some(permit_of(request, &query, &allowed))
     }
 
     fn lease(&self, query: &Query) -> Option<Allowed> {
@@ -207,7 +220,7 @@ impl OwnAuthority {
     }
 
     fn node_query(&self, info: BootInfo) -> Query {
-        Query::new(info, Operation::KmsServe, None, self.root_hash())
+        Query::new(info, Operation::KmsServe, None, self.root_hashes())
     }
 
     /// Checks that the authority allows this node to serve. A denial names the values to register.
@@ -252,29 +265,66 @@ impl OwnAuthority {
         ticket: Option<&LaunchTicket>,
         origin: Origin,
     ) -> Result<Permit, Refusal> {
+        let query = self.query(operation(request), identity, ticket).ok_or_else(unsupported_guest)?.for_epochs(Some(epochs_of(request)));
+        let allowed = self.approval(query.clone(), origin).await?;
+        check_followed(request, &allowed)?;
+        Ok(permit_of(request, &query, &allowed))
+    }
+
+    async fn approval(&self, query: Query, origin: Origin) -> Result<Allowed, Refusal> {
+        let (node, guest) = futures::future::join(self.check_node(), self.ask(query, Some(origin))).await;
+        node.and(guest)
+    }
+
+    /// The epochs for which the authority approves a request that names none; `None` if it predates epochs.
+    pub(crate) async fn current(
+        &self,
+        request: &ReleaseRequest,
+        identity: &VerifiedIdentity,
+        ticket: Option<&LaunchTicket>,
+        origin: Origin,
+    ) -> Result<Option<KeyEpochs>, Refusal> {
         let query = self.query(operation(request), identity, ticket).ok_or_else(unsupported_guest)?;
-        let (node, guest) = futures::future::join(self.check_node(), self.ask(query.clone(), Some(origin))).await;
-        node.and(guest)?;
-        Ok(permit_of(request, &query))
+        self.approval(query, origin).await.map(|allowed| allowed.current)
     }
 
     /// The gateway that the authority names for a guest that it allows.
     ///
     /// # Errors
     /// As [`OwnAuthority::permit`].
-    pub async fn gateway(&self, identity: &VerifiedIdentity, ticket: Option<&LaunchTicket>) -> Result<String, Refusal> {
-        let query = self.query(Operation::AppGetKey, identity, ticket).ok_or_else(unsupported_guest)?;
+    pub async fn gateway(&self, identity: &VerifiedIdentity, ticket: Option<&LaunchTicket>, epochs: KeyEpochs) -> Result<String, Refusal> {
+        let query = self.query(Operation::AppGetKey, identity, ticket).ok_or_else(unsupported_guest)?.for_epochs(Some(epochs));
         self.ask(query, Some(Origin::Recheck)).await.map(|allowed| allowed.gateway_app_id)
     }
 
-    /// Checks that the authority has retired neither this node, the cluster's roots nor the app's epoch 0. The last lookup does not count
-    /// for [`Health`], because anonymous callers choose the app id.
-    pub(crate) async fn check_epochs(&self, app_id: AppId) -> Result<(), Refusal> {
+    /// The current root epoch, if one is registered, and the app's current epoch, provided that the authority allows this node. The last
+    /// lookup does not count for [`Health`], because anonymous callers choose the app id.
+    pub(crate) async fn look_up_epochs(&self, app_id: AppId) -> Result<(Option<u32>, u32), Refusal> {
         self.check_node().await?;
-        let (about, root_hash, this) = (self.about().await?, self.root_hash(), self.clone());
-        let refused = |error| refusal_of(error, root_hash);
-        self.0.authority.check_root(&about, root_hash).map_err(refused)?;
-        blocking::spawn(move || this.0.authority.check_app_epoch(&app_id)).await.map_err(|error| internal(&error))?.map_err(refused)
+        let (root_epoch, this) = (self.root_epoch().await?, self.clone());
+        let app_epoch = blocking::spawn(move || this.0.authority.app_epoch(&app_id)).await.map_err(|error| internal(&error))?;
+        Ok((root_epoch, app_epoch.map_err(|error| refusal_of(error, &[]))?))
+    }
+
+    /// The app's current epoch, for its confirmation in the log.
+    pub(crate) async fn app_epoch_for_node(&self, app_id: AppId) -> Result<u32, Refusal> {
+        let this = self.clone();
+        let app_epoch = blocking::spawn(move || this.0.authority.app_epoch_for_node(&app_id)).await.map_err(|error| internal(&error))?;
+        app_epoch.map_err(|error| refusal_of(error, &[]))
+    }
+
+    /// The authority's current root epoch, if it has epochs.
+    ///
+    /// # Errors
+    /// [`RefusalCode::AuthorityRoot`] if that epoch is none of this cluster's, or as [`Self::about`].
+    pub async fn root_epoch(&self) -> Result<Option<u32>, Refusal> {
+        let (about, root_hashes) = (self.about().await?, self.root_hashes());
+        self.0.authority.root_epoch(&about, &root_hashes).map_err(|error| refusal_of(error, &root_hashes))
+    }
+
+    /// Makes the next call of [`Self::about`] ask the authority.
+    pub fn forget_about(&self) {
+        *lock(&self.0.about) = None;
     }
 
     /// The authority's self-description, at most 30 s old.
@@ -290,7 +340,7 @@ impl OwnAuthority {
         let this = self.clone();
         let asked = blocking::spawn(move || this.0.authority.about()).await.map_err(|error| internal(&error))?;
         self.note(&asked);
-        let about = asked.map_err(|error| refusal_of(error, None))?;
+        let about = asked.map_err(|error| refusal_of(error, &[]))?;
         *lock(&self.0.about) = Some((now, about.clone()));
         Ok(about)
     }
@@ -360,7 +410,7 @@ impl OwnAuthority {
             let this = &guard.authority;
             let asked = this.0.authority.ask(&guard.query, (this.0.now)());
             this.count(&asked);
-            let asked = asked.map_err(|error| refusal_of(error, guard.query.root_hash));
+            let asked = asked.map_err(|error| refusal_of(error, &guard.query.root_hashes));
             // Later requests start a new query or find the lease.
             drop((guard, slot));
             answer.send_replace(Some(asked));
@@ -392,11 +442,11 @@ fn internal(error: &dyn std::fmt::Display) -> Refusal {
     Refusal::new(RefusalCode::Internal, "a question to the authority", error.to_string())
 }
 
-fn refusal_of(error: AuthorityError, root_hash: Option<[u8; 32]>) -> Refusal {
+fn refusal_of(error: AuthorityError, root_hashes: &[[u8; 32]]) -> Refusal {
     match error {
         AuthorityError::Denied { reason } => Refusal::new(RefusalCode::AuthorityDenied, "an approval", reason),
-        AuthorityError::Epoch { .. } => Refusal::new(RefusalCode::AuthorityEpoch, "epoch 0", error.to_string()),
-        AuthorityError::Root { .. } => match root_hash {
+        AuthorityError::Epoch { .. } => Refusal::new(RefusalCode::AuthorityEpoch, "an epoch that is active", error.to_string()),
+        AuthorityError::Root { .. } => match root_hashes.last() {
             Some(own) => {
                 let own: String = own.iter().map(|byte| format!("{byte:02x}")).collect();
                 Refusal::new(RefusalCode::AuthorityRoot, format!("chain hash {own}"), error.to_string())

@@ -11,12 +11,14 @@ use std::time::Duration;
 
 use dstack_attest::VerifiedIdentity;
 use dstack_policy::Permit;
+use dstack_protocol::authorization::{KeyEpochs, LaunchTicket};
 use dstack_protocol::bounded::FifoMap;
+use dstack_protocol::env::EnvKeyId;
 use dstack_protocol::limits::HOLDER_WAIT_MS_MAX;
 use dstack_protocol::possession::GuestSignature;
-use dstack_protocol::release::{Ask, Go, Mode, Out};
-use dstack_protocol::{AppId, NodeIndex, Refusal, RefusalCode};
-use dstack_release::clearance::Clearance;
+use dstack_protocol::release::{Ask, Go, KeyRequest, Mode, Out, ReleaseRequest, WANTS_CURRENT};
+use dstack_protocol::{AppId, Generation, NodeIndex, Refusal, RefusalCode};
+use dstack_release::clearance::{Clearance, check_policy};
 use dstack_release::requester::expected_intent_id;
 use dstack_release::session::check_evidence_hash;
 use dstack_release::{AuthenticatedAsk, Possessed};
@@ -221,19 +223,59 @@ impl Holder {
         decide: impl Fn(Option<&Permit>) -> Result<T, Refusal>,
     ) -> Result<T, Refusal> {
         let Some(identity) = identity else { return decide(None) };
+        let decide =
+            |permit: Option<&Permit>| decide(permit).and_then(|decision| self.check_current(&ask.request, permit).map(|()| decision));
         authority::permitted(self.authority(), &ask.request, identity, ask.ticket.as_ref(), origin, decide).await
     }
 
-    /// Checks that secrets may still be encrypted to the app's env keys: an authority that governs the app must not have retired them.
+    /// Refuses a booting guest whom nodes or its host have left on an older generation than that of its app.
+    fn check_current(&self, request: &ReleaseRequest, permit: Option<&Permit>) -> Result<(), Refusal> {
+        let of_operators = read(&*self.log, |state| state.generation_of(&request.app_id))?;
+        let current = permit.and_then(|permit| permit.root_epoch).map_or(of_operators, |epoch| of_operators.min(Generation(epoch)));
+        if request.nonce.starts_with(&WANTS_CURRENT) && request.generation < current {
+            return Err(Refusal::new(RefusalCode::GenerationBehind, format!("generation {current}"), request.generation.to_string()));
+        }
+        Ok(())
+    }
+
+    /// The env key to which an app's secrets are to be encrypted now. An authority that governs the app has a say in both epochs.
     ///
     /// # Errors
     /// [`RefusalCode::AuthorityMissing`], or as [`OwnAuthority::permit`].
-    pub async fn check_env_key_is_current(&self, app_id: AppId) -> Result<(), Refusal> {
-        if !read(&*self.log, |state| authority::governs(state, &app_id))? {
-            return Ok(());
+    pub async fn current_env_key(&self, app_id: AppId) -> Result<EnvKeyId, Refusal> {
+        let (generation, is_governed) = read(&*self.log, |state| (state.generation_of(&app_id), state.asks_authority(&app_id)))?;
+        if !is_governed {
+            return Ok(EnvKeyId { generation, app_id, app_epoch: 0 });
         }
         let missing = || Refusal::new(RefusalCode::AuthorityMissing, "the app's current epoch", "this node has no [authority]");
-        self.authority().ok_or_else(missing)?.check_epochs(app_id).await
+        let (root_epoch, app_epoch) = self.authority().ok_or_else(missing)?.look_up_epochs(app_id).await?;
+        Ok(EnvKeyId { generation: root_epoch.map_or(generation, |epoch| generation.min(Generation(epoch))), app_id, app_epoch })
+    }
+
+    /// The epochs for which the app's authority approves a legacy-mode guest that names none. It is `None` where no authority has a say, and
+    /// where another rule refuses the guest, which the authority is then not asked about.
+    ///
+    /// # Errors
+    /// As [`OwnAuthority::permit`].
+    pub async fn epochs_of_authority(
+        &self,
+        identity: &VerifiedIdentity,
+        app_id: AppId,
+        generation: Generation,
+        ticket: Option<&LaunchTicket>,
+        key_requests: &[KeyRequest],
+    ) -> Result<Option<KeyEpochs>, Refusal> {
+        let Some(authority) = self.authority() else { return Ok(None) };
+        let (cluster_id, key_requests, unused) = (self.policy.cluster_id, key_requests.to_vec(), [0; 32]);
+        let (mode, beacon, evidence_hash, epk, nonce) = (Mode::Legacy, unused, unused, unused, unused);
+        let request =
+            ReleaseRequest { cluster_id, generation, beacon_pos: 0, beacon, mode, evidence_hash, epk, nonce, app_id, key_requests };
+        match read(&*self.log, |state| check_policy(state, identity, &request, None))? {
+            Err(refusal) if refusal.code == RefusalCode::AuthorityMissing => {
+                authority.current(&request, identity, ticket, Origin::Sender(NodeIndex(0))).await
+            }
+            _ => Ok(None),
+        }
     }
 
     /// Keeps a prechecked request until its `go`.

@@ -22,6 +22,7 @@
 #![forbid(unsafe_code)]
 
 pub mod adoption;
+mod app_epochs;
 pub mod authority;
 pub mod ceremony;
 pub mod combine;

@@ -9,13 +9,13 @@
 mod pairs;
 mod sign;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Instant;
 
 use actix::Message;
 use dstack_protocol::release::{Out, PartialPlain};
-use dstack_protocol::{ClusterId, Epoch, Refusal, RefusalCode, RootTag};
+use dstack_protocol::{ClusterId, Epoch, Generation, Refusal, RefusalCode, RootTag};
 use dstack_release::clearance::Clearance;
 use dstack_secret::{Locked, Secret};
 use dstack_threshold::answer::{AnswerContext, seal_partial};
@@ -32,7 +32,7 @@ use crate::ports::{random, random_secret};
 
 const NAME: &str = "share_holder";
 
-/// The shares in use, each in its own type.
+/// The shares of one generation. Those in use each have their own type.
 #[derive(Default)]
 struct Shares {
     prf: Option<Arc<PrfShare>>,
@@ -43,7 +43,7 @@ struct Shares {
     kept: BTreeMap<(Epoch, RootTag), (ShareId, Locked<32>)>,
 }
 
-type Slot = Arc<RwLock<Shares>>;
+type Slot = Arc<RwLock<BTreeMap<Generation, Shares>>>;
 
 struct ShareHolder {
     cluster_id: ClusterId,
@@ -85,8 +85,8 @@ impl OwnPartial {
 impl Serve<Evaluate> for ShareHolder {
     fn serve(&mut self, message: Evaluate) -> Result<Out, Refusal> {
         let began = Instant::now();
-        let share = reading(&self.shares).prf.clone().ok_or_else(no_share)?;
-        let out = self.batch(&share, &message.clearance).and_then(|batch| partial(&self.cluster_id, &share, &message.clearance, &batch));
+        let share = self.prf_share(&message.clearance)?;
+        let out = self.batch(&message.clearance).and_then(|batch| partial(&self.cluster_id, &share, &message.clearance, &batch));
         metrics::stage("evaluate", began.elapsed());
         out
     }
@@ -95,8 +95,8 @@ impl Serve<Evaluate> for ShareHolder {
 impl Serve<EvaluateOwn> for ShareHolder {
     fn serve(&mut self, message: EvaluateOwn) -> Result<OwnPartial, Refusal> {
         let began = Instant::now();
-        let share = reading(&self.shares).prf.clone().ok_or_else(no_share)?;
-        let batch = self.batch(&share, &message.clearance)?;
+        let share = self.prf_share(&message.clearance)?;
+        let batch = self.batch(&message.clearance)?;
         let own = if message.is_known {
             OwnPartial::Unproven(evaluate_unproven(&share, &batch), share.epoch())
         } else {
@@ -108,12 +108,13 @@ impl Serve<EvaluateOwn> for ShareHolder {
 }
 
 impl ShareHolder {
+    fn prf_share(&self, clearance: &Clearance) -> Result<Arc<PrfShare>, Refusal> {
+        reading(&self.shares).get(&clearance.grant().generation()).and_then(|shares| shares.prf.clone()).ok_or_else(no_share)
+    }
+
     /// Hashes the inputs that `clearance` allows to the group.
-    fn batch(&mut self, share: &PrfShare, clearance: &Clearance) -> Result<Batch, Refusal> {
+    fn batch(&mut self, clearance: &Clearance) -> Result<Batch, Refusal> {
         let grant = clearance.grant();
-        if share.generation() != grant.generation() {
-            return Err(Refusal::new(RefusalCode::UnknownGeneration, share.generation().to_string(), grant.generation().to_string()));
-        }
         Batch::with_cache(&mut self.inputs, &self.cluster_id, &grant.app_id(), grant.key_requests())
             .map_err(|error| Refusal::new(RefusalCode::Internal, "a partial", error.to_string()))
     }
@@ -135,11 +136,11 @@ fn partial(cluster_id: &ClusterId, share: &PrfShare, clearance: &Clearance, batc
         .map_err(|error| Refusal::new(RefusalCode::Malformed, "an X25519 key that is not of low order", error.to_string()))
 }
 
-fn writing(slot: &Slot) -> RwLockWriteGuard<'_, Shares> {
+fn writing(slot: &Slot) -> RwLockWriteGuard<'_, BTreeMap<Generation, Shares>> {
     slot.write().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn reading(slot: &Slot) -> RwLockReadGuard<'_, Shares> {
+fn reading(slot: &Slot) -> RwLockReadGuard<'_, BTreeMap<Generation, Shares>> {
     slot.read().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -151,12 +152,13 @@ fn no_share() -> Refusal {
     Refusal::new(RefusalCode::NotReady, "a share of the active epoch", "none").retry_after(1000)
 }
 
-/// Handle to the share holder's threads.
+/// Handle to the share holder's threads. Its queries are about the oldest generation in use, unless [`Self::of`] has selected one.
 #[derive(Clone)]
 pub struct ShareHolderPool {
     pool: Pool<ShareHolder>,
     gate: Gate,
     shares: Slot,
+    generation: Option<Generation>,
 }
 
 impl ShareHolderPool {
@@ -166,49 +168,84 @@ impl ShareHolderPool {
         let shares: Slot = Arc::default();
         let slot = Arc::clone(&shares);
         let pool = Pool::start(threads, move || ShareHolder { cluster_id, shares: Arc::clone(&slot), inputs: HashedInputCache::default() });
-        Self { pool, gate: Gate::new(NAME, capacity), shares }
+        Self { pool, gate: Gate::new(NAME, capacity), shares, generation: None }
     }
 
-    /// Puts a share into use, in place of the previous share of that root.
+    /// A handle to the shares and pairs of one generation.
+    #[must_use]
+    pub fn of(&self, generation: Generation) -> Self {
+        Self { generation: Some(generation), ..self.clone() }
+    }
+
+    /// The generations of which a share is in memory, ascending.
+    #[must_use]
+    pub fn generations(&self) -> Vec<Generation> {
+        reading(&self.shares).keys().copied().collect()
+    }
+
+    fn selected(&self, all: &BTreeMap<Generation, Shares>) -> Generation {
+        let oldest = || all.iter().min_by_key(|(_, shares)| shares.prf.is_none()).map(|(generation, _)| *generation);
+        self.generation.or_else(oldest).unwrap_or(Generation(0))
+    }
+
+    fn view<T>(&self, view: impl FnOnce(&Shares) -> Option<T>) -> Option<T> {
+        let all = reading(&self.shares);
+        all.get(&self.selected(&all)).and_then(view)
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut Shares) -> T) -> T {
+        let mut all = writing(&self.shares);
+        let generation = self.selected(&all);
+        change(all.entry(generation).or_default())
+    }
+
+    /// Puts a share into use, in place of the previous share of that root and generation.
     pub fn install(&self, share: impl Into<RootShare>) {
         let share = share.into();
         self.keep(share.root(), share.id(), share.scalar());
-        let mut shares = writing(&self.shares);
-        match share {
+        self.of(share.id().generation).change(|shares| match share {
             RootShare::Prf(share) => shares.prf = Some(Arc::new(share)),
             RootShare::Ca(share) => shares.ca = Some(Arc::new(share)),
             RootShare::Id(share) => shares.id = Some(Arc::new(share)),
-        }
+        });
     }
 
-    /// Stops the use of the share of `root`, but keeps it.
-    pub fn retire(&self, root: RootTag) {
-        let mut shares = writing(&self.shares);
-        match root {
-            RootTag::Prf => shares.prf = None,
-            RootTag::Ca => shares.ca = None,
-            RootTag::Id => shares.id = None,
+    /// Stops the use of the shares of each root that `is_named`, but keeps them.
+    pub fn retire(&self, is_named: impl Fn(Generation, RootTag) -> bool) {
+        for (generation, shares) in writing(&self.shares).iter_mut() {
+            shares.prf.take_if(|_| is_named(*generation, RootTag::Prf));
+            shares.ca.take_if(|_| is_named(*generation, RootTag::Ca));
+            shares.id.take_if(|_| is_named(*generation, RootTag::Id));
         }
     }
 
     pub(crate) fn keep(&self, root: RootTag, id: ShareId, share: &Locked<32>) {
-        writing(&self.shares).kept.insert((id.epoch, root), (id, Locked::new(copy(share))));
+        self.of(id.generation).change(|shares| shares.kept.insert((id.epoch, root), (id, Locked::new(copy(share)))));
     }
 
     pub(crate) fn kept(&self, root: RootTag, id: ShareId) -> Option<Secret<32>> {
-        reading(&self.shares).kept.get(&(id.epoch, root)).filter(|(kept, _)| *kept == id).map(|(_, share)| copy(share))
+        self.of(id.generation)
+            .view(|shares| shares.kept.get(&(id.epoch, root)).filter(|(kept, _)| *kept == id).map(|(_, share)| copy(share)))
     }
 
-    /// The epochs of which a share of `root` is in memory, ascending.
+    /// The epochs of which a share of `root` is in memory, in any generation, ascending.
     #[must_use]
     pub fn epochs_kept(&self, root: RootTag) -> Vec<Epoch> {
-        reading(&self.shares).kept.keys().filter(|(_, of)| *of == root).map(|(epoch, _)| *epoch).collect()
+        let all = reading(&self.shares);
+        let names = all.values().flat_map(|shares| shares.kept.keys());
+        names.filter(|(_, of)| *of == root).map(|(epoch, _)| *epoch).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Wipes the shares of all epochs before `epoch`. One that is being used is wiped after that use.
+    /// Wipes the shares of all epochs before `epoch`, and the pairs of a generation that has no others. One that is being used is wiped after
+    /// that use.
     pub(crate) fn erase_before(&self, epoch: Epoch) {
-        writing(&self.shares).kept.retain(|(of, _), _| *of >= epoch);
-        RootTag::ALL.into_iter().filter(|root| self.in_use_of(*root).is_some_and(|id| id.epoch < epoch)).for_each(|root| self.retire(root));
+        writing(&self.shares).retain(|_, shares| {
+            shares.kept.retain(|(of, _), _| *of >= epoch);
+            shares.prf.take_if(|share| share.epoch() < epoch);
+            shares.ca.take_if(|share| share.id().epoch < epoch);
+            shares.id.take_if(|share| share.id().epoch < epoch);
+            !shares.kept.is_empty()
+        });
     }
 
     /// The share of root `prf` in use.
@@ -220,12 +257,11 @@ impl ShareHolderPool {
     /// The share of `root` in use.
     #[must_use]
     pub fn in_use_of(&self, root: RootTag) -> Option<ShareId> {
-        let shares = reading(&self.shares);
-        match root {
+        self.view(|shares| match root {
             RootTag::Prf => shares.prf.as_ref().map(|share| share.share_id()),
             RootTag::Ca => shares.ca.as_ref().map(|share| share.id()),
             RootTag::Id => shares.id.as_ref().map(|share| share.id()),
-        }
+        })
     }
 
     /// Evaluates a cleared request.

@@ -30,6 +30,7 @@ use std::time::{Duration, Instant};
 
 use dstack_ledger::view;
 use dstack_protocol::command::Command;
+use dstack_protocol::governance::Object;
 use dstack_protocol::rpc::{
     PATH_PEER_SIGN_COMMIT, PATH_PEER_SIGN_PAIR, PATH_PEER_SIGN_PAIR_DONE, PATH_PEER_SIGN_ROUND, PATH_PEER_SIGN_RUN, PATH_PEER_SIGN_SETUP,
     PATH_PEER_SIGN_SHARE,
@@ -49,6 +50,7 @@ use self::wire::{RoundMessage, RunAsk, ShareAsk};
 use crate::combine::OwnRequest;
 use crate::metrics;
 use crate::ports::read;
+use crate::share_holder::ShareHolderPool;
 
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(8);
 /// Interval between checks for the root certificate.
@@ -237,11 +239,14 @@ impl Signing {
     /// others as a run needs.
     #[must_use]
     pub fn can_sign(&self, root: RootTag) -> bool {
-        let parts = self.signer.parts();
-        let seen = read(&*parts.log, |state| (state.genesis.ca_algorithm, state.roots.get(&(Generation(0), root)).map(|row| row.t)));
-        let Ok((ca, Some(t))) = seen else { return false };
-        let pairs = !has_pairwise_setup(root, ca) || parts.shares.pairs_count(root) + 1 >= usize::from(t);
-        root != RootTag::Prf && parts.shares.in_use_of(root).is_some() && pairs
+        self.can_sign_with(&self.signer.parts().shares, root)
+    }
+
+    fn can_sign_with(&self, shares: &ShareHolderPool, root: RootTag) -> bool {
+        let Some(share) = shares.in_use_of(root).filter(|_| root != RootTag::Prf) else { return false };
+        let row = |state: &State| (state.genesis.ca_algorithm, state.roots.get(&(share.generation, root)).map(|row| row.t));
+        let Ok((ca, Some(t))) = read(&*self.signer.parts().log, row) else { return false };
+        !has_pairwise_setup(root, ca) || shares.pairs_count(root) + 1 >= usize::from(t)
     }
 
     /// Renews missing and old pairs. Runs for the life of the node.
@@ -255,14 +260,16 @@ impl Signing {
         self.signer.running()
     }
 
-    /// Asks for the root's certificate once its root is in force, while this node leads.
+    /// While this node leads, asks for the certificate of each root CA, and for its statement of the next generation.
     pub async fn keep_root_certificate(self) {
         let mut applied = self.signer.parts().log.applied();
         loop {
-            let object = SignObject::RootCa { generation: Generation(0) };
-            if self.signer.parts().log.leads() && self.lacks(&object) {
+            let leads = self.signer.parts().log.leads() && self.signer.index().is_ok();
+            for object in read(&*self.signer.parts().log, unsigned_of_roots).into_iter().flatten().filter(|_| leads) {
+                let (generation, is_certificate) = (object.generation().0, matches!(object, SignObject::RootCa { .. }));
                 match self.sign(object).await {
-                    Ok(row) => info!(pos = row.pos, "the cluster's root certificate is signed"),
+                    Ok(row) if is_certificate => info!(pos = row.pos, generation, "the cluster's root certificate is signed"),
+                    Ok(row) => info!(pos = row.pos, generation, "the root has signed the keys of its successor"),
                     Err(_) => tokio::time::sleep(CHECK_INTERVAL).await,
                 }
             }
@@ -273,13 +280,6 @@ impl Signing {
             // The log changes many times a second while the cluster works.
             tokio::time::sleep(CHECK_INTERVAL / 4).await;
         }
-    }
-
-    fn lacks(&self, object: &SignObject) -> bool {
-        let (generation, own) = (object.generation(), self.signer.index().is_ok());
-        let lacks =
-            read(&*self.signer.parts().log, |state| state.roots.contains_key(&(generation, RootTag::Ca)) && state.signed(object).is_none());
-        own && lacks.unwrap_or(false)
     }
 
     fn next_attempt(&self) -> Result<u32, Refusal> {
@@ -298,6 +298,15 @@ impl Signing {
         under_way.insert(key, Arc::downgrade(&one));
         one
     }
+}
+
+/// The objects that the root CAs owe without any request.
+fn unsigned_of_roots(state: &State) -> Vec<SignObject> {
+    let serves =
+        |generation: &Generation| !state.is_destroyed(*generation) && !state.governance.revoked.contains(&Object::Generation(*generation));
+    let generations = state.roots.keys().filter(|(_, root)| *root == RootTag::Ca).map(|(generation, _)| *generation).filter(serves);
+    let objects = generations.flat_map(|generation| [Some(SignObject::RootCa { generation }), state.succession_of(generation)]);
+    objects.flatten().filter(|object| state.signed(object).is_none()).collect()
 }
 
 /// The position of an equivalent pending request. Requests with different claims or releases are distinct, because signers verify the

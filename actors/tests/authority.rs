@@ -153,8 +153,8 @@ impl World {
 
     /// Gives all authorities the API of dstack 0.6.5, with this cluster's roots and optionally a required ticket.
     fn upgrade(&self, ticket: Option<&LaunchTicket>) {
-        let root_hash = Some(hex(self.nodes[0].holder.authority().unwrap().root_hash().unwrap()));
-        let epochs = Epochs { root_hash, app_epoch: 0, ticket_hash: ticket.map(|ticket| hex(ticket.hash())) };
+        let root_hash = Some(hex(self.nodes[0].holder.authority().unwrap().root_hashes()[0]));
+        let epochs = Epochs { root_hash, root_epoch: 0, app_epoch: 0, ticket_hash: ticket.map(|ticket| hex(ticket.hash())) };
         self.authorities.iter().for_each(|server| server.change(|lists| lists.epochs = Some(epochs.clone())));
     }
 
@@ -439,17 +439,18 @@ fn a_ticket_that_nobody_would_check_is_refused() {
 }
 
 #[test]
-fn holders_give_no_partial_of_an_epoch_that_their_authority_retired() {
+fn holders_give_no_partial_of_an_epoch_that_their_authority_has_not_reached() {
     run(async {
         let w = World::registered();
         w.upgrade(None);
-        w.authorities[1..].iter().for_each(|server| server.change(|lists| lists.epochs.as_mut().unwrap().app_epoch = 1));
-        assert_eq!(w.code().await, Some(RefusalCode::AuthorityEpoch));
+        w.cluster.upgrade();
+        w.authorities[0].change(|lists| lists.epochs.as_mut().unwrap().app_epoch = 1);
+        let mut ahead = w.disk();
+        ahead.iter_mut().for_each(|key_request| key_request.app_epoch = 1);
+        assert_eq!(w.served(ahead).await.err().map(|refusal| refusal.code), Some(RefusalCode::AuthorityEpoch));
         let without = Node::with(&w.cluster, 1, w.nodes[0].shares.clone(), w.cluster.verifier(), 64);
-        for (node, code) in
-            [(&w.nodes[0], None), (&w.nodes[1], Some(RefusalCode::AuthorityEpoch)), (&without, Some(RefusalCode::AuthorityMissing))]
-        {
-            assert_eq!(node.holder.check_env_key_is_current(APP).await.err().map(|refusal| refusal.code), code);
+        for (node, app_epoch) in [(&w.nodes[0], Ok(1)), (&w.nodes[1], Ok(0)), (&without, Err(RefusalCode::AuthorityMissing))] {
+            assert_eq!(node.holder.current_env_key(APP).await.map(|id| id.app_epoch).map_err(|refusal| refusal.code), app_epoch);
         }
     });
 }

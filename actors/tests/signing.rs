@@ -202,7 +202,7 @@ fn replayed_and_renamed_rounds_change_nothing_and_a_revoked_app_gets_no_signatur
 
         // The app is revoked while its request is pending, so nobody signs.
         let other = AppKey::generate();
-        let object = SignObject::AppKey { generation: Generation(0), app_id: APP, app_pk: other.public() };
+        let object = SignObject::AppKey { generation: Generation(0), app_id: APP, app_epoch: 0, app_pk: other.public() };
         assert_eq!(cluster.govern(ActionKind::Revoke, Object::App(APP), Vec::new()), None);
         let refused = members[0].signing.sign_on(object, Basis::Claim { claim_hash: [1; 32] }, &[1]).await.unwrap_err();
         assert_eq!(refused.code, RefusalCode::AppRevoked);

@@ -63,10 +63,11 @@ async fn dated(cluster: &Cluster, member: &Member) {
 
 /// Publishes the app's env key as the named node would.
 fn publish_env_key(cluster: &Cluster) {
-    let attempt = EnvAttempt { app_id: APP, generation: GENERATION, attempt: 1, operator: None };
+    let attempt = EnvAttempt { app_id: APP, generation: GENERATION, app_epoch: 0, attempt: 1, operator: None };
     assert_eq!(cluster.log.code(&Command::Env(attempt)), None);
     let named = cluster.log.read(|state| state.env_keys[&(GENERATION, APP)].combiner);
-    let body = EnvPubBody { app_id: APP, generation: GENERATION, attempt: 1, envpub: ENVPUB, sealed_envpub: [10; 32] }.encode();
+    let body =
+        EnvPubBody { app_id: APP, generation: GENERATION, app_epoch: 0, attempt: 1, envpub: ENVPUB, sealed_envpub: [10; 32] }.encode();
     let message = cluster.keys[usize::from(named.0) - 1].sign_message(&cluster.id, MessageKind::EnvPub, named, [0; 32], body);
     assert_eq!(cluster.log.code(&Command::Ceremony(message)), None);
 }
@@ -80,7 +81,7 @@ fn s4_a_claim_has_no_other_key_signed() {
         let members = Member::formed(&cluster, &Net::new()).await;
         let claim = new_claim(&cluster, "guest");
         let SignObject::AppKey { app_pk: liars, .. } = new_claim(&cluster, "liar").object() else { panic!("an app's key") };
-        let object = SignObject::AppKey { generation: GENERATION, app_id: APP, app_pk: liars };
+        let object = SignObject::AppKey { generation: GENERATION, app_id: APP, app_epoch: 0, app_pk: liars };
         let basis = Basis::Claim { claim_hash: claim.hash() };
         assert_eq!(members[2].signing.sign_on(object.clone(), basis, &claim.encode()).await.unwrap_err().code, RefusalCode::ClaimInvalid);
         assert!(cluster.log.read(|state| state.signed(&object).is_none()));
@@ -113,7 +114,7 @@ fn with_a_node_dead_every_kind_of_signature_is_made_and_a_dead_coordinators_run_
         let claim = new_claim(&cluster, "guest");
         by_identity(&cluster, &claimed(&members[1], &claim).await.unwrap());
         let public_key = p256_point();
-        let ca = SignObject::AppCa { generation: GENERATION, app_id: APP, public_key };
+        let ca = SignObject::AppCa { generation: GENERATION, app_id: APP, app_epoch: 0, public_key };
         let request = Client::legacy(&cluster, "guest").released(&cluster, 2, KeyClass::P256);
         let row = members[0].signing.sign_released(ca.clone(), &request).await.unwrap();
         assert_eq!(cluster.log.read(|state| state.signed(&ca).cloned()), Some(row));

@@ -15,6 +15,7 @@ mod deny;
 mod docs;
 mod doctests;
 mod fuzz;
+mod last_release;
 mod methods;
 mod metric;
 mod monitoring;

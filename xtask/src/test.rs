@@ -79,6 +79,7 @@ pub(crate) fn installed(shell: &Shell) -> anyhow::Result<Duration> {
 pub(crate) fn programs(shell: &Shell, with_rogue: bool) -> anyhow::Result<Duration> {
     let mut elapsed = Duration::ZERO;
     if with_rogue {
+        elapsed += crate::last_release::build(shell)?;
         let feature = format!("{NODE}/insecure-rogue");
         // The whole workspace, so that crates of others have the features that they have in the next build, and are compiled once.
         let build = ["build", "--locked", "--workspace", "--bin", "dstack-kms", "--features", &feature];

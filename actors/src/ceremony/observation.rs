@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 
 use dstack_ledger::commands::{ceremony, epochs};
 use dstack_ledger::runs::Replay;
+use dstack_ledger::runs::Roots;
 use dstack_ledger::{seating, view};
 use dstack_protocol::genesis::CaAlgorithm;
-use dstack_protocol::state::{AttemptRow, RootRow, State};
-use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, RootTag, Seat};
+use dstack_protocol::state::{AttemptRow, State};
+use dstack_protocol::{ClusterId, Epoch, NodeIndex, RootTag, Seat};
 
 use super::parts::{Parts, Sharing};
 
@@ -39,7 +40,7 @@ pub(super) struct Observation {
     pub(super) index: Option<NodeIndex>,
     pub(super) lineage_id: ClusterId,
     pub(super) attempt: Option<OpenAttempt>,
-    pub(super) roots: BTreeMap<(Generation, RootTag), RootRow>,
+    pub(super) roots: Roots,
     pub(super) sharing: Option<Sharing>,
     pub(super) oldest_kept: Epoch,
     /// The body of this node's Live, if the log lacks it.
@@ -66,8 +67,14 @@ pub(super) struct OpenAttempt {
     pub(super) row: AttemptRow,
     /// Whether its holders are entitled to shares, their evidence aside.
     pub(super) may_receive: bool,
+    /// Whether it passes on nothing but sharings in force, and all of them that are not destroyed.
+    pub(super) has_true_sources: bool,
     /// `None` while Joins are missing.
     pub(super) replay: Option<Replay>,
+}
+
+pub(super) fn prf_transcripts(roots: &Roots) -> impl Iterator<Item = [u8; 32]> {
+    roots.iter().filter(|((_, root), _)| *root == RootTag::Prf).map(|(_, row)| row.transcript)
 }
 
 pub(super) fn observe(parts: &Parts, state: &State) -> Observation {
@@ -78,9 +85,12 @@ pub(super) fn observe(parts: &Parts, state: &State) -> Observation {
     let open = |row: &AttemptRow| OpenAttempt {
         row: row.clone(),
         may_receive: ceremony::may_receive(state, row),
+        has_true_sources: row.sources.0.keys().all(|name| state.roots.contains_key(name))
+            && state.roots.iter().all(|(name, own)| row.sources.0.get(name).map_or(state.is_destroyed(name.0), |source| source == own)),
         replay: Replay::of(state, &parts.cluster_id, row),
     };
-    let sharing = epochs::active(state).map(|row| Sharing { transcript: row.transcript, t: row.t, holders: seating::holder_seats(state) });
+    let transcript = Sharing::transcript_of(prf_transcripts(&state.roots));
+    let sharing = epochs::active(state).map(|row| Sharing { transcript, t: row.t, holders: seating::holder_seats(state) });
     Observation {
         index,
         lineage_id: state.lineage_id(&parts.cluster_id),

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use dstack_protocol::codec::sha256;
 use dstack_protocol::{ClusterId, Epoch, RootTag, Seat};
 use dstack_secret::{Locked, Secret};
 use dstack_threshold::node_key::NodeKey;
@@ -15,12 +16,20 @@ use crate::signing::pairwise::Setups;
 /// The seats that do not answer this node at present.
 pub type SilentSeats = Arc<dyn Fn() -> BTreeSet<Seat> + Send + Sync>;
 
-/// The sharing of root `prf` in force. Its holders have signed its transcript, so no forged state can name others.
+/// The sharings of root `prf` in force. Their holders have signed their transcripts, so no forged state can name others.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sharing {
+    /// See `Sharing::transcript_of`.
     pub transcript: [u8; 32],
     pub t: u16,
     pub holders: BTreeSet<Seat>,
+}
+
+impl Sharing {
+    /// The name of the sharings of all generations. It covers each, so that a forged one cannot open the real one beside it.
+    pub(super) fn transcript_of(transcripts: impl Iterator<Item = [u8; 32]>) -> [u8; 32] {
+        transcripts.reduce(|older, newer| sha256(&[b"DKMS-V1-SHARINGS", &older, &newer])).unwrap_or_default()
+    }
 }
 
 /// The durable record of the sharings that this node trusts its state with (ADR 0055).

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use dstack_protocol::ceremony::MessageKind;
 use dstack_protocol::genesis::CaAlgorithm;
 use dstack_protocol::state::RootRow;
-use dstack_protocol::{Epoch, NodeIndex, Refusal, RefusalCode, RootTag};
+use dstack_protocol::{Epoch, Generation, NodeIndex, Refusal, RefusalCode, RootTag};
 use dstack_secret::{Locked, Secret};
 use dstack_threshold::dkg::PublicSharing;
 use dstack_threshold::share::{RootShare, ShareId};
@@ -24,7 +24,7 @@ use super::parts::Parts;
 #[derive(Default)]
 pub(super) struct Shares {
     /// The transcript of each root's installed sharing.
-    installed: BTreeMap<RootTag, [u8; 32]>,
+    installed: BTreeMap<(Generation, RootTag), [u8; 32]>,
     /// This task has erased all shares before this epoch.
     erased_before: Epoch,
 }
@@ -34,9 +34,12 @@ impl Shares {
     pub(super) fn follow(&mut self, parts: &Parts, seen: &Observation, outbox: &mut Outbox) -> Result<(), Refusal> {
         let own = seen.index.zip(seen.roots.values().next());
         let is_awaited = own.is_some_and(|(index, first)| first.vks.contains_key(&index) && !seen.is_trusted(parts));
-        if is_awaited {
-            seen.roots.keys().for_each(|(_, root)| parts.shares.retire(*root));
-        } else if let Some((index, first)) = own {
+        let is_unusable = |name| is_awaited || !seen.roots.contains_key(&name);
+        if self.installed.keys().any(|name| is_unusable(*name)) {
+            parts.shares.retire(|generation, root| is_unusable((generation, root)));
+            self.installed.retain(|name, _| !is_unusable(*name));
+        }
+        if let Some((index, first)) = own.filter(|_| !is_awaited) {
             let mut has_all = true;
             for ((generation, root), row) in &seen.roots {
                 has_all &= self.install(parts, seen.ca, *root, ShareId { index, generation: *generation, epoch: row.epoch }, row)?;
@@ -62,21 +65,29 @@ impl Shares {
 
     /// Returns whether the share of `row` is in use afterwards. If it is not, no older one is either.
     fn install(&mut self, parts: &Parts, ca: CaAlgorithm, root: RootTag, id: ShareId, row: &RootRow) -> Result<bool, Refusal> {
-        if self.installed.get(&root) == Some(&row.transcript) {
+        let (name, shares) = ((id.generation, root), parts.shares.of(id.generation));
+        if self.installed.get(&name) == Some(&row.transcript) {
             return Ok(true);
         }
         let was_in_memory = parts.shares.kept(root, id).is_some();
         let Some(share) = row.vks.get(&id.index).and_then(|_| load(parts, ca, root, id, &row.into())) else {
-            parts.shares.retire(root);
+            shares.retire(|generation, root| (generation, root) == name);
             return Ok(false);
         };
         match parts.setups.take(&row.inst) {
-            Some(pairs) => parts.shares.install_pairs(pairs),
-            None => parts.shares.carry_pairs(root, ca, row.inst, id.index, &row.vks.keys().copied().collect::<Vec<NodeIndex>>())?,
+            Some(pairs) => shares.install_pairs(pairs),
+            None => shares.carry_pairs(root, ca, row.inst, id.index, &row.vks.keys().copied().collect::<Vec<NodeIndex>>())?,
         }
-        parts.shares.install(share);
-        self.installed.insert(root, row.transcript);
-        info!(root = root.name(), epoch = id.epoch.0, index = id.index.0, "{}share in use", if was_in_memory { "" } else { "sealed " });
+        shares.install(share);
+        self.installed.insert(name, row.transcript);
+        info!(
+            root = root.name(),
+            generation = id.generation.0,
+            epoch = id.epoch.0,
+            index = id.index.0,
+            "{}share in use",
+            if was_in_memory { "" } else { "sealed " }
+        );
         Ok(true)
     }
 }

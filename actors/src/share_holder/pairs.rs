@@ -14,7 +14,7 @@ use dstack_threshold::share::has_pairwise_setup;
 use dstack_threshold::sign::dkls::Pairwise;
 use dstack_threshold::sign::ecdsa::EcdsaError;
 
-use super::{ShareHolderPool, reading, writing};
+use super::ShareHolderPool;
 
 /// From this age a pair is renewed. It stays in use meanwhile.
 const RENEW_AFTER_MS: u64 = 6 * 86_400_000;
@@ -159,11 +159,10 @@ impl PairsInUse {
 
 impl ShareHolderPool {
     pub fn install_pairs(&self, pairs: Pairs) {
-        let mut shares = writing(&self.shares);
-        match pairs {
+        self.change(|shares| match pairs {
             Pairs::Ca(_) => shares.pairs.ca = Some(pairs),
             Pairs::Id(_) => shares.pairs.id = Some(pairs),
-        }
+        });
     }
 
     /// Moves the pairs of `root` to the sharing `inst` among `members`. Pairs with holders that stay are kept, and the others are missing.
@@ -179,8 +178,9 @@ impl ShareHolderPool {
         members: &[NodeIndex],
     ) -> Result<(), Refusal> {
         let invalid = |error: EcdsaError| Refusal::new(RefusalCode::Internal, "holders that include this node", error.to_string());
-        if let Some(pairs) = writing(&self.shares).pairs.of_mut(root).filter(|pairs| pairs.index() == index) {
-            return each!(pairs, pairs => pairs.carry(inst, members)).map_err(invalid);
+        let carry = |pairs: &mut Pairs| each!(pairs, pairs => pairs.carry(inst, members));
+        if let Some(carried) = self.change(|shares| shares.pairs.of_mut(root).filter(|pairs| pairs.index() == index).map(carry)) {
+            return carried.map_err(invalid);
         }
         if let Some(pairs) = Pairs::lost(root, ca, inst, index, members).map_err(invalid)? {
             self.install_pairs(pairs);
@@ -191,7 +191,7 @@ impl ShareHolderPool {
     /// Destroys the pairs of `root` that are too old, and returns the peers whose pairs are missing or due for renewal.
     pub fn expire_pairs(&self, root: RootTag, log_time: UnixMillis) -> Vec<NodeIndex> {
         let mut due = self.pairs_missing(root).unwrap_or_default();
-        let ages = reading(&self.shares).pairs.ages(root, log_time);
+        let ages = self.view(|shares| Some(shares.pairs.ages(root, log_time))).unwrap_or_default();
         for (peer, age_ms) in ages.into_iter().filter(|(_, age_ms)| *age_ms >= RENEW_AFTER_MS) {
             if age_ms >= AGE_MS_MAX {
                 self.lose_pair(root, peer);
@@ -204,29 +204,29 @@ impl ShareHolderPool {
     /// Number of peers with which this node shares secrets for `root`.
     #[must_use]
     pub fn pairs_count(&self, root: RootTag) -> usize {
-        reading(&self.shares).pairs.of(root).map_or(0, |pairs| pairs.paired().len())
+        self.view(|shares| shares.pairs.of(root).map(|pairs| pairs.paired().len())).unwrap_or(0)
     }
 
     /// Peers whose pairs need renewal; `None` if the root has no pairs or none are installed yet.
     #[must_use]
     pub fn pairs_missing(&self, root: RootTag) -> Option<Vec<NodeIndex>> {
-        reading(&self.shares).pairs.of(root).map(Pairs::missing)
+        self.view(|shares| shares.pairs.of(root).map(Pairs::missing))
     }
 
     /// Excludes `peer` from all runs of `root` until this process ends (threshold.md §5.1).
     pub fn expel(&self, root: RootTag, peer: NodeIndex) -> bool {
-        writing(&self.shares).pairs.of_mut(root).is_some_and(|pairs| pairs.expel(peer))
+        self.change(|shares| shares.pairs.of_mut(root).is_some_and(|pairs| pairs.expel(peer)))
     }
 
     /// Peers that are excluded from runs of `root`.
     #[must_use]
     pub fn expelled(&self, root: RootTag) -> Vec<NodeIndex> {
-        reading(&self.shares).pairs.of(root).map(Pairs::expelled).unwrap_or_default()
+        self.view(|shares| shares.pairs.of(root).map(Pairs::expelled)).unwrap_or_default()
     }
 
     /// Discards the secrets with a peer that holds those of another setup, so that the pair is renewed.
     pub fn lose_pair(&self, root: RootTag, peer: NodeIndex) -> bool {
-        writing(&self.shares).pairs.of_mut(root).is_some_and(|pairs| pairs.lose(peer))
+        self.change(|shares| shares.pairs.of_mut(root).is_some_and(|pairs| pairs.lose(peer)))
     }
 
     /// Installs a renewed pair and returns the peer's index.
@@ -234,11 +234,11 @@ impl ShareHolderPool {
     /// # Errors
     /// [`RefusalCode::SignerExpelled`]; [`RefusalCode::SignRun`] if the setup was not between this node and another holder.
     pub fn adopt_pair(&self, redone: Pairs) -> Result<NodeIndex, Refusal> {
-        let (mut shares, root) = (writing(&self.shares), redone.root());
-        let outcome = shares.pairs.of_mut(root).map_or(Err(EcdsaError::OtherHolders), |pairs| pairs.adopt(redone));
-        if let Ok(peer) = outcome {
-            shares.pairs.since().remove(&(root, peer));
-        }
+        let root = redone.root();
+        let outcome = self.change(|shares| {
+            let outcome = shares.pairs.of_mut(root).map_or(Err(EcdsaError::OtherHolders), |pairs| pairs.adopt(redone));
+            outcome.inspect(|peer| _ = shares.pairs.since().remove(&(root, *peer)))
+        });
         outcome.map_err(|error| {
             let code = if matches!(error, EcdsaError::Expelled(_)) { RefusalCode::SignerExpelled } else { RefusalCode::SignRun };
             Refusal::new(code, "secrets of a pair of this root's holders", error.to_string())

@@ -100,14 +100,20 @@ impl Serve<EcdsaBegin> for ShareHolder {
                 let share = self.ca_share(sharing)?;
                 let CaShare::P256(share) = &*share else { return Err(other_algorithm()) };
                 let shares = reading(&self.shares);
-                let Some(Pairs::Ca(pairs)) = shares.pairs.ca.as_ref().filter(is_current) else { return Err(no_pairs()) };
+                let Some(Pairs::Ca(pairs)) = shares.get(&sharing.generation).and_then(|shares| shares.pairs.ca.as_ref()).filter(is_current)
+                else {
+                    return Err(no_pairs());
+                };
                 begin(share.engine(), pairs, &run, digest)
             }
             RootTag::Id => {
-                let share = reading(&self.shares).id.clone().ok_or_else(no_share)?;
+                let share = reading(&self.shares).get(&sharing.generation).and_then(|shares| shares.id.clone()).ok_or_else(no_share)?;
                 check(sharing, share.id())?;
                 let shares = reading(&self.shares);
-                let Some(Pairs::Id(pairs)) = shares.pairs.id.as_ref().filter(is_current) else { return Err(no_pairs()) };
+                let Some(Pairs::Id(pairs)) = shares.get(&sharing.generation).and_then(|shares| shares.pairs.id.as_ref()).filter(is_current)
+                else {
+                    return Err(no_pairs());
+                };
                 begin(share.engine(), pairs, &run, digest)
             }
         }
@@ -141,7 +147,7 @@ fn check(sharing: SharingId, id: dstack_threshold::share::ShareId) -> Result<(),
 
 impl ShareHolder {
     fn ca_share(&self, sharing: SharingId) -> Result<std::sync::Arc<CaShare>, Refusal> {
-        let share = reading(&self.shares).ca.clone().ok_or_else(no_share)?;
+        let share = reading(&self.shares).get(&sharing.generation).and_then(|shares| shares.ca.clone()).ok_or_else(no_share)?;
         check(sharing, share.id())?;
         Ok(share)
     }

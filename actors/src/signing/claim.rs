@@ -6,12 +6,12 @@
 
 use std::sync::Arc;
 
-use dstack_policy::{Permit, Rules, decide};
-use dstack_protocol::policy::AppPolicy;
+use dstack_policy::Permit;
 use dstack_protocol::sign::AppPkClaim;
 use dstack_protocol::state::State;
-use dstack_protocol::{ClusterId, Refusal, RefusalCode, RootTag, Wire};
+use dstack_protocol::{ClusterId, Refusal, Wire};
 use dstack_release::claim::{as_request, check_beacon, check_binding, check_signature};
+use dstack_release::clearance::check_policy;
 
 use super::signer::VerifyClaim;
 use crate::authority::{Origin, OwnAuthority, permitted};
@@ -44,37 +44,13 @@ async fn check(
 ) -> Result<(), Refusal> {
     check_signature(&claim, cluster_id)?;
     let fresh = |state: &State| check_beacon(&claim, state.beacons.get(&claim.beacon_pos), state.log_time);
+    let unserved = |code| Refusal::new(code, "an app that may be served", claim.app_id.to_string());
     // The cheap checks, for an unknown app or an old beacon, come before the evidence.
-    let collateral_id = read(log, |state| policy(state, &claim).and_then(|_| fresh(state)).map(|()| state.collateral_id))??;
+    let collateral_id =
+        read(log, |state| state.app(&claim.app_id).map_err(unserved).and_then(|_| fresh(state)).map(|()| state.collateral_id))??;
     let identity = evidence.verify(Arc::from(claim.evidence.as_slice()), collateral_id).await?;
     check_binding(&claim, cluster_id, identity.report_data())?;
     let request = as_request(&claim, cluster_id)?;
-    let decided = |permit: Option<&Permit>| {
-        read(log, |state| {
-            let (policy, policy_hash) = policy(state, &claim)?;
-            let rules = Rules {
-                policy: &policy,
-                policy_hash,
-                revoked: &state.governance.revoked,
-                log_time: state.log_time,
-                tcb_known: &state.tcb_known,
-                permit,
-                root_ca: state.root_key(claim.generation, RootTag::Ca),
-            };
-            decide(&identity, &request, rules).map(drop)
-        })?
-    };
+    let decided = |permit: Option<&Permit>| read(log, |state| check_policy(state, &identity, &request, permit))?;
     permitted(authority, &request, &identity, claim.ticket.as_ref(), origin, decided).await
-}
-
-fn policy(state: &State, claim: &AppPkClaim) -> Result<(AppPolicy, [u8; 32]), Refusal> {
-    let unserved = |code| Refusal::new(code, "an app that may be served", claim.app_id.to_string());
-    let app = state.app(&claim.app_id).map_err(unserved)?;
-    let policy = state.policies.get(&app.policy_hash).and_then(|blob| AppPolicy::decode(&blob.0).ok());
-    let policy = policy.ok_or_else(|| Refusal::new(RefusalCode::Internal, "the policy in force", hex(&app.policy_hash)))?;
-    Ok((policy, app.policy_hash))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

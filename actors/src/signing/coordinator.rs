@@ -117,9 +117,10 @@ impl Signing {
             if seat == parts.seat { Some(Duration::ZERO) } else { parts.peers.latency(seat) }
         };
         let root = subject.sharing.root;
-        let own_signs = self.can_sign(root);
+        let shares = parts.shares.of(subject.sharing.generation);
+        let own_signs = self.can_sign_with(&shares, root);
         // This node has no usable pair with these peers, so a run with them would fail.
-        let apart = if own_signs { [parts.shares.expelled(root), self.pairs_missing(root)].concat() } else { Vec::new() };
+        let apart = if own_signs { [shares.expelled(root), shares.pairs_missing(root).unwrap_or_default()].concat() } else { Vec::new() };
         let mut holders: Vec<(bool, u32, bool, Option<Duration>, NodeIndex)> = subject
             .seats
             .iter()

@@ -50,11 +50,14 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Roots that may have pairs.
 const ROOTS: [RootTag; 2] = [RootTag::Ca, RootTag::Id];
 
+/// Each generation has pairs of its own.
+type RootName = (Generation, RootTag);
+
 /// Initiates and answers the renewals of one node.
 pub(super) struct PairRenewal {
     parts: Parts,
     setups: Arc<Setups>,
-    peers: Mutex<BTreeMap<(RootTag, NodeIndex), Peer>>,
+    peers: Mutex<BTreeMap<(RootName, NodeIndex), Peer>>,
 }
 
 /// The renewal state for one peer.
@@ -96,6 +99,7 @@ impl Peer {
 
 /// The pairs of a root in force, as this node's state has it.
 struct Root {
+    generation: Generation,
     tag: RootTag,
     ca: CaAlgorithm,
     inst: [u8; 32],
@@ -104,6 +108,10 @@ struct Root {
 }
 
 impl Root {
+    fn name(&self) -> RootName {
+        (self.generation, self.tag)
+    }
+
     /// The two members of the pair, and the seat of `peer`.
     fn pair(&self, peer: NodeIndex) -> Result<(Members, Seat), Refusal> {
         let seat = |index: NodeIndex| {
@@ -127,10 +135,10 @@ impl PairRenewal {
     pub(super) async fn keep(self: Arc<Self>) {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            for tag in ROOTS {
+            for name in self.parts.shares.generations().into_iter().flat_map(|generation| ROOTS.map(|tag| (generation, tag))) {
                 // Each setup takes a while, in which a peer may have renewed its pair or the epoch may have changed.
                 let mut last = NodeIndex(0);
-                while let Some((root, peer)) = self.next_due(tag, last) {
+                while let Some((root, peer)) = self.next_due(name, last) {
                     last = peer;
                     let outcome = self.ask(&root, peer).await;
                     self.note(&root, peer, &outcome);
@@ -140,15 +148,15 @@ impl PairRenewal {
     }
 
     /// The first peer after `last` whose pair is missing or old, and whose next try is due.
-    fn next_due(&self, tag: RootTag, last: NodeIndex) -> Option<(Root, NodeIndex)> {
-        let due = self.parts.shares.expire_pairs(tag, read(&*self.parts.log, |state| state.log_time).ok()?);
-        let root = self.root(tag).ok()?;
+    fn next_due(&self, name @ (generation, tag): RootName, last: NodeIndex) -> Option<(Root, NodeIndex)> {
+        let due = self.parts.shares.of(generation).expire_pairs(tag, read(&*self.parts.log, |state| state.log_time).ok()?);
+        let root = self.root(name).ok()?;
         let (mut peers, now) = (lock(&self.peers), Instant::now());
-        peers.retain(|(of, peer), known| *of != tag || root.seats.contains_key(peer) || known.current.is_some());
+        peers.retain(|(of, peer), known| *of != name || root.seats.contains_key(peer) || known.current.is_some());
         let waits = |known: &Peer| known.current.is_some() || known.again.is_some_and(|(at, _)| now < at);
         let peer = due
             .into_iter()
-            .filter(|peer| *peer > last && root.seats.contains_key(peer) && !peers.get(&(tag, *peer)).is_some_and(waits))
+            .filter(|peer| *peer > last && root.seats.contains_key(peer) && !peers.get(&(name, *peer)).is_some_and(waits))
             .min()?;
         Some((root, peer))
     }
@@ -156,7 +164,7 @@ impl PairRenewal {
     fn note(&self, root: &Root, peer: NodeIndex, outcome: &Result<(), Refusal>) {
         metrics::pair_redone(root.tag, metrics::outcome(outcome));
         let mut peers = lock(&self.peers);
-        let known = peers.entry((root.tag, peer)).or_default();
+        let known = peers.entry((root.name(), peer)).or_default();
         match outcome {
             Ok(()) => known.again = None,
             Err(refusal) => {
@@ -173,7 +181,7 @@ impl PairRenewal {
         let (members, seat) = root.pair(peer)?;
         let nonce = random::<32>()?;
         let mine = Role::Initiator(nonce);
-        let key = (root.tag, peer);
+        let key = (root.name(), peer);
         {
             let mut peers = lock(&self.peers);
             let known = peers.entry(key).or_default();
@@ -202,7 +210,7 @@ impl PairRenewal {
         let name = name(&root.inst, root.index, peer, &nonce, &theirs);
         {
             let mut peers = lock(&self.peers);
-            let known = peers.entry((root.tag, peer)).or_default();
+            let known = peers.entry((root.name(), peer)).or_default();
             if known.current != Some(Role::Initiator(nonce)) {
                 return Err(Refusal::new(RefusalCode::NotYet, "one setup of a pair at a time", "the peer's own goes first"));
             }
@@ -213,26 +221,26 @@ impl PairRenewal {
             self.finished(&name).await?;
             self.await_confirmation(root.tag, seat, &name).await
         };
-        let outcome = self.while_holder(root.tag, peer, outcome).await;
+        let outcome = self.while_holder(root.name(), peer, outcome).await;
         let pairs = self.setups.take(&name).filter(|_| outcome.is_ok());
         self.setups.forget(&name);
         outcome?;
-        let still_mine = lock(&self.peers).get(&(root.tag, peer)).is_some_and(|known| known.current == Some(Role::Initiator(nonce)));
+        let still_mine = lock(&self.peers).get(&(root.name(), peer)).is_some_and(|known| known.current == Some(Role::Initiator(nonce)));
         let pairs = pairs.filter(|_| still_mine);
         let pairs = pairs.ok_or_else(|| Refusal::new(RefusalCode::NotYet, "the result of a setup", "the peer's own goes first"))?;
-        self.parts.shares.adopt_pair(pairs)?;
+        self.parts.shares.of(root.generation).adopt_pair(pairs)?;
         info!(root = root.tag.name(), peer_id = peer.0, "secrets of a pair made anew");
         Ok(())
     }
 
     /// Abandons `step` when `peer` loses its seat. Otherwise a restart in mid-setup would block the setup with its successor.
-    async fn while_holder(&self, tag: RootTag, peer: NodeIndex, step: impl Future<Output = Result<(), Refusal>>) -> Result<(), Refusal> {
+    async fn while_holder(&self, root: RootName, peer: NodeIndex, step: impl Future<Output = Result<(), Refusal>>) -> Result<(), Refusal> {
         let mut step = std::pin::pin!(step);
         loop {
             if let Ok(outcome) = tokio::time::timeout(CHECK_INTERVAL, &mut step).await {
                 return outcome;
             }
-            self.root(tag)?.pair(peer)?;
+            self.root(root)?.pair(peer)?;
         }
     }
 
@@ -254,12 +262,14 @@ impl PairRenewal {
     /// Starts the responder's side, for a peer whose secrets with this node are lost or differ.
     pub(super) fn answer(self: &Arc<Self>, from: NodeIndex, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         let ask = PairAsk::decode(body)?;
-        let root = self.root(ask.root)?;
+        let roots = self.parts.shares.generations().into_iter().map(|generation| self.root((generation, ask.root)));
+        let named = roots.max_by_key(|root| root.as_ref().ok().map(|root| root.inst == ask.inst));
+        let root = named.unwrap_or_else(|| self.root((Generation(0), ask.root)))?;
         let (members, _) = root.pair(from)?;
         if ask.inst != root.inst {
             return Err(Refusal::new(RefusalCode::SignRun, "the root's sharing of the active epoch", "another"));
         }
-        if self.parts.shares.expelled(root.tag).contains(&from) {
+        if self.parts.shares.of(root.generation).expelled(root.tag).contains(&from) {
             return Err(Refusal::new(RefusalCode::SignerExpelled, "a signer that did not cheat", from.to_string()));
         }
         let nonce = random::<32>()?;
@@ -274,12 +284,13 @@ impl PairRenewal {
     /// Enforces the limits: one setup for each pair, the hourly rate, and one setup as responder at a time.
     fn reserve(&self, root: &Root, from: NodeIndex, name: [u8; 32]) -> Result<(), Refusal> {
         let mut peers = lock(&self.peers);
-        let other =
-            |(peer, known): (&(RootTag, NodeIndex), &Peer)| *peer != (root.tag, from) && matches!(known.current, Some(Role::Responder(_)));
+        let other = |(peer, known): (&(RootName, NodeIndex), &Peer)| {
+            *peer != (root.name(), from) && matches!(known.current, Some(Role::Responder(_)))
+        };
         if peers.iter().any(other) {
             return Err(Refusal::new(RefusalCode::Overloaded, "one setup of a pair at a time", "one under way").retry_after(1000));
         }
-        let known = peers.entry((root.tag, from)).or_default();
+        let known = peers.entry((root.name(), from)).or_default();
         if matches!(known.current, Some(Role::Initiator(_))) && root.index < from {
             let expected = format!("the setup that node {} asked for", root.index);
             return Err(Refusal::new(RefusalCode::NotYet, expected, "both ends asked: the lower index goes first").retry_after(1000));
@@ -293,14 +304,14 @@ impl PairRenewal {
     }
 
     async fn finish(&self, root: &Root, from: NodeIndex, name: [u8; 32]) {
-        let outcome = match self.while_holder(root.tag, from, self.finished(&name)).await {
+        let outcome = match self.while_holder(root.name(), from, self.finished(&name)).await {
             Ok(()) => self.taken_over(root, from, &name).await,
             Err(refusal) => Err(refusal),
         };
         self.setups.forget(&name);
         metrics::pair_redone(root.tag, metrics::outcome(&outcome));
         let mut peers = lock(&self.peers);
-        let known = peers.entry((root.tag, from)).or_default();
+        let known = peers.entry((root.name(), from)).or_default();
         if known.current == Some(Role::Responder(name)) {
             known.current = None;
         }
@@ -317,22 +328,22 @@ impl PairRenewal {
 
     async fn taken_over(&self, root: &Root, from: NodeIndex, name: &[u8; 32]) -> Result<(), Refusal> {
         let pairs = self.setups.take(name).ok_or_else(|| Refusal::new(RefusalCode::NotYet, "the result of a setup", "none"))?;
-        let current = lock(&self.peers).get(&(root.tag, from)).is_some_and(|known| known.current == Some(Role::Responder(*name)));
+        let current = lock(&self.peers).get(&(root.name(), from)).is_some_and(|known| known.current == Some(Role::Responder(*name)));
         if !current {
             return Err(Refusal::new(RefusalCode::NotYet, "the latest setup of the pair", "one that was asked for before it"));
         }
-        self.parts.shares.adopt_pair(pairs).map(drop)
+        self.parts.shares.of(root.generation).adopt_pair(pairs).map(drop)
     }
 
     /// Confirms to the initiator `from` that the result of its setup is installed here.
     pub(super) fn is_done(&self, from: NodeIndex, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         let done = PairDone::decode(body)?;
         let peers = lock(&self.peers);
-        let known = peers.get(&(done.root, from));
-        if known.is_some_and(|known| known.finished == Some(done.name)) {
+        let known = || peers.iter().filter(|(((_, tag), peer), _)| (*tag, *peer) == (done.root, from)).map(|(_, known)| known);
+        if known().any(|known| known.finished == Some(done.name)) {
             return Ok(Vec::new());
         }
-        if known.is_some_and(|known| known.current == Some(Role::Responder(done.name))) {
+        if known().any(|known| known.current == Some(Role::Responder(done.name))) {
             return Err(Refusal::new(RefusalCode::NotYet, "a setup that is done", "under way").retry_after(50));
         }
         Err(Refusal::new(RefusalCode::SignRun, "a setup that this node knows", "none of that name"))
@@ -350,16 +361,17 @@ impl PairRenewal {
         }
     }
 
-    /// The data of root `tag`, if this node has installed its share and its pairs.
-    fn root(&self, tag: RootTag) -> Result<Root, Refusal> {
+    /// The data of a root, if this node has installed its share and its pairs.
+    fn root(&self, (generation, tag): RootName) -> Result<Root, Refusal> {
+        let shares = self.parts.shares.of(generation);
         let none = |what: &str| Refusal::new(RefusalCode::NotReady, "secrets of pairs of this root", what).retry_after(1000);
-        if self.parts.shares.pairs_missing(tag).is_none() {
+        if shares.pairs_missing(tag).is_none() {
             return Err(none("none in use here"));
         }
-        let share = self.parts.shares.in_use_of(tag).ok_or_else(|| none("no share"))?;
+        let share = shares.in_use_of(tag).ok_or_else(|| none("no share"))?;
         let found = read(&*self.parts.log, |state| seen(state, tag, share.generation))?;
         let (ca, inst, seats) = found.ok_or_else(|| none("the root is not in force"))?;
-        Ok(Root { tag, ca, inst, index: share.index, seats })
+        Ok(Root { generation, tag, ca, inst, index: share.index, seats })
     }
 }
 

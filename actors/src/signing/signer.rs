@@ -345,7 +345,9 @@ impl Signer {
             }
             Basis::Release { intent_id } => {
                 let (request, author) = (Ask::decode(claim)?, subject.ask.author);
-                if expected_intent_id(&request, author) != intent_id {
+                let (key, released) = (subject.ask.object.key(), &request.request);
+                let is_of_key = (released.generation, released.app_epoch()) == (key.generation(), key.app_epoch());
+                if !is_of_key || expected_intent_id(&request, author) != intent_id {
                     return Err(Refusal::new(RefusalCode::SignBasis, "the request of the release that the ask names", "another"));
                 }
                 self.parts.holder.confirm(request, author, sender).await?;
@@ -437,19 +439,19 @@ impl Signer {
 
     /// Reports the culprit of a failed run. Where threshold.md §5.1 requires it, expels that node and ends all runs with it.
     fn blame(&self, ecdsa: &Arc<Ecdsa>, from: NodeIndex, fault: &EcdsaError, ends: bool) {
-        let root = ecdsa.ask.key.root();
+        let (root, shares) = (ecdsa.ask.key.root(), self.parts.shares.of(ecdsa.ask.key.generation()));
         let culprit = fault.culprit().map(|index| index.0);
         if culprit.is_some() {
             metrics::misbehaved(root);
         }
         warn!(root = root.name(), from = from.0, ?culprit, ended = ends, error = %fault, "signing run disturbed");
         if let Some(peer) = fault.must_renew_pair()
-            && self.parts.shares.lose_pair(root, peer)
+            && shares.lose_pair(root, peer)
         {
             warn!(root = root.name(), peer_id = peer.0, "the two ends of a pair have secrets of different setups: they are made anew");
         }
         if let Some(peer) = fault.must_expel() {
-            self.parts.shares.expel(root, peer);
+            shares.expel(root, peer);
             error!(root = root.name(), peer_id = peer.0, error = %fault, "no signing run with this node any more: it cheated");
             let with_it: Vec<Arc<Ecdsa>> = lock(&self.table)
                 .runs

@@ -152,6 +152,9 @@ fn allowed(state: &State, object: &SignObject) -> Result<(), Refusal> {
     if state.governance.revoked.contains(&Object::Generation(generation)) {
         return Err(Refusal::new(RefusalCode::GenerationRevoked, "a generation that is not revoked", generation.to_string()));
     }
+    if state.is_destroyed(generation) {
+        return Err(Refusal::new(RefusalCode::GenerationRetired, "a generation that is not destroyed", generation.to_string()));
+    }
     if let Some(app_id) = object.app_id() {
         state.app(&app_id).map_err(|code| Refusal::new(code, "an app that may be served", app_id.to_string()))?;
     }

@@ -142,7 +142,7 @@ mod tests {
 
     fn run() -> RunAsk {
         RunAsk {
-            key: SignKey::AppKey(Generation(0), AppId([3; 20])),
+            key: SignKey::AppKey(Generation(0), AppId([3; 20]), 0),
             ask_pos: 77,
             epoch: Epoch(1),
             attempt: 3 << 16 | 5,

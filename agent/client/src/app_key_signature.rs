@@ -18,6 +18,7 @@ use crate::channel::NodeRequest;
 use crate::client::KmsClient;
 use crate::error::{ClientError, NodeFault};
 use crate::failover::first_answer;
+use crate::pin::Pin;
 
 /// Response: `r(32) ‖ s(32) ‖ recid(1)`.
 struct Answer([u8; 65]);
@@ -40,11 +41,18 @@ impl KmsClient {
     /// # Errors
     /// [`ClientError`]; its faults contain [`NodeFault::Signature`] for a signature of another identity.
     pub async fn app_key_signature(&self, app_id: &AppId, app_key: &Locked<32>) -> Result<[u8; 65], ClientError> {
+        self.app_key_signature_under(self.pin(), app_id, app_key).await
+    }
+
+    /// The same for a key of the generation of `pin`, from [`Self::pin_at`].
+    ///
+    /// # Errors
+    /// As [`Self::app_key_signature`].
+    pub async fn app_key_signature_under(&self, pin: Pin, app_id: &AppId, app_key: &Locked<32>) -> Result<[u8; 65], ClientError> {
         let request_id = self.begin()?;
         let signer = app_key.expose(|bytes| SigningKey::from_slice(bytes)).map_err(|_| ClientError::AppKey)?;
         let app_pk: [u8; 33] = signer.verifying_key().to_sec1_point(true).as_bytes().try_into().map_err(|_| ClientError::AppKey)?;
         let (_, beacon) = self.anonymous_beacon(&request_id).await?;
-        let pin = self.pin();
         let mut claim = AppPkClaim {
             generation: pin.generation,
             app_id: *app_id,

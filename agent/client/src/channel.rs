@@ -36,7 +36,7 @@ pub(crate) struct Channel {
 #[derive(Debug, Clone)]
 pub(crate) struct NodeRequest<'a> {
     pub(crate) method: Method,
-    pub(crate) path: &'static str,
+    pub(crate) path: &'a str,
     pub(crate) body: Bytes,
     pub(crate) request_id: &'a str,
     pub(crate) timeout: Duration,
@@ -56,7 +56,7 @@ impl Channel {
     pub(crate) async fn ask<T: Wire>(&self, nodes: &Nodes, index: usize, node_request: &NodeRequest<'_>) -> Result<T, NodeFault> {
         let began = Instant::now();
         nodes.asked(index);
-        let span = trace_span!("client.call", otel.kind = "client", node = nodes.name(index), rpc = node_request.path);
+        let span = trace_span!("client.call", otel.kind = "client", node = nodes.name(index), rpc = route_of(node_request.path));
         let outcome = self.probe(nodes, index, node_request).instrument(span).await;
         match &outcome {
             Ok(_) => nodes.answered(index, began.elapsed()),
@@ -124,6 +124,11 @@ impl Channel {
         }
         Arc::clone(connections.entry(index).or_default())
     }
+}
+
+/// The path without its arguments, so that spans have few names.
+fn route_of(path: &str) -> &str {
+    path.match_indices('/').nth(2).and_then(|(at, _)| path.get(..at)).unwrap_or(path)
 }
 
 async fn send(connection: &ClientConnection, node_request: &NodeRequest<'_>) -> Result<Bytes, NodeFault> {

@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 use dstack_audit::{CommittedIntent, verify_receipt};
 use dstack_protocol::authorization::LaunchTicket;
 use dstack_protocol::binding::evidence_hash;
-use dstack_protocol::release::{Intent, KeyRequest, Mode, ReleaseRequest};
+use dstack_protocol::release::{Intent, KeyRequest, Mode, ReleaseRequest, WANTS_CURRENT};
 use dstack_protocol::rpc::{BeaconAnswer, PATH_BEACON, PATH_RELEASE, ReleaseAnswer, ReleaseAsk};
-use dstack_protocol::{AppId, NodeIndex, Refusal, RefusalCode, Wire as _};
+use dstack_protocol::{AppId, NodeIndex, RefusalCode, Wire as _};
 use dstack_ratls::certificate::SessionBinding;
 use dstack_ratls::client::ClientDialer;
 use dstack_ratls::{AttestVerifier, CertificateSource, CertifiedIdentity, Now, RatlsError};
@@ -39,9 +39,11 @@ use crate::partials::{Collected, Collector};
 use crate::pin::Pin;
 use crate::records::Records;
 use crate::release::ReleasedKeys;
+use crate::renewal::{Renewal, refusal_to_report};
 use crate::route::Route;
 use crate::session::{CachedBeacon, SESSION_LIFETIME, Session};
 use crate::settings::Settings;
+use crate::succession::Following;
 use crate::url::NodeUrl;
 
 /// Produces evidence of this guest over 64 bytes of report data. The call may block; the error text is the device's reason.
@@ -58,7 +60,9 @@ const SAME_REQUEST_USE: Duration = Duration::from_secs(40);
 
 /// Client of one cluster. Concurrent requests share one session.
 pub struct KmsClient {
+    /// The configured pin.
     pin: Pin,
+    pub(crate) following: Following,
     nodes: Arc<Nodes>,
     discovery: Discovery,
     records: Records,
@@ -97,7 +101,22 @@ impl KmsClient {
         let anonymous = Arc::new(Channel::new(dialer, settings.connect_timeout, route.clone()));
         let (nodes, discovery) = (Arc::new(nodes), Discovery::new(settings.discover_every));
         let (records, session) = (Records::open(pin.cluster_id, None, None), Mutex::new(None));
-        Ok(Self { pin, nodes, discovery, records, settings, verifier, now, evidence_of, kcvs, route, ticket: None, anonymous, session })
+        Ok(Self {
+            pin,
+            following: Following::of(pin),
+            nodes,
+            discovery,
+            records,
+            settings,
+            verifier,
+            now,
+            evidence_of,
+            kcvs,
+            route,
+            ticket: None,
+            anonymous,
+            session,
+        })
     }
 
     /// Sets the route to the nodes; the default is [`Route::Direct`].
@@ -131,12 +150,6 @@ impl KmsClient {
             tokio::time::sleep(every).await;
             let _no_randomness = self.begin();
         }
-    }
-
-    /// The pin that answers are verified against.
-    #[must_use]
-    pub fn pin(&self) -> &Pin {
-        &self.pin
     }
 
     /// The nodes in use, with their request counters.
@@ -196,11 +209,21 @@ impl KmsClient {
     /// # Errors
     /// [`ClientError`]; a refusal of the cluster is passed on whole.
     pub async fn release(&self, app_id: &AppId, key_requests: &[KeyRequest]) -> Result<ReleasedKeys, ClientError> {
+        self.release_under(None, app_id, key_requests).await
+    }
+
+    /// `earlier` replaces the pin of the app's generation.
+    pub(crate) async fn release_under(
+        &self,
+        earlier: Option<Pin>,
+        app_id: &AppId,
+        key_requests: &[KeyRequest],
+    ) -> Result<ReleasedKeys, ClientError> {
         let request_id = self.begin()?;
         let span = tracing::info_span!("release", %request_id, %app_id);
         let traced = tracing::trace_span!("client.release", %request_id, %app_id, outcome = Empty, otel.status_code = Empty);
         let began = Instant::now();
-        let outcome = self.reported_if_slow(self.release_with_retries(app_id, key_requests, &request_id));
+        let outcome = self.reported_if_slow(self.release_with_retries(earlier, app_id, key_requests, &request_id));
         let outcome = outcome.instrument(span).instrument(traced.clone()).await;
         match &outcome {
             Ok(_) => traced.record("outcome", "ok"),
@@ -232,14 +255,22 @@ impl KmsClient {
 
     async fn release_with_retries(
         &self,
+        earlier: Option<Pin>,
         app_id: &AppId,
         key_requests: &[KeyRequest],
         request_id: &str,
     ) -> Result<ReleasedKeys, ClientError> {
         let mut patience = Backoff::new(self.settings.patience);
         loop {
-            match self.attempt_release(app_id, key_requests, request_id, &mut patience).await {
+            let attempt = async {
+                let pin = earlier.unwrap_or(self.pin_of(app_id, request_id).await?);
+                self.attempt_release(&pin, app_id, key_requests, request_id, &mut patience).await
+            };
+            match attempt.await {
                 Ok(released) => {
+                    if earlier.is_none() {
+                        self.following.settle();
+                    }
                     tracing::info!(
                         pos = released.committed.pos(),
                         keys = released.keys.len(),
@@ -248,6 +279,7 @@ impl KmsClient {
                     );
                     return Ok(released);
                 }
+                Err(error) if self.following.steps_back_after(&error, earlier.is_some()) => {}
                 Err(error) => {
                     self.discover_if_due(request_id);
                     if !patience.wait_for_retry(&error).await {
@@ -262,6 +294,7 @@ impl KmsClient {
     /// One attempt, which renews session or beacon where nodes require it.
     async fn attempt_release(
         &self,
+        pin: &Pin,
         app_id: &AppId,
         key_requests: &[KeyRequest],
         request_id: &str,
@@ -270,7 +303,7 @@ impl KmsClient {
         let mut renewals = 0;
         loop {
             let session = self.session(request_id).await?;
-            let error = match self.request(&session, app_id, key_requests, request_id, patience).await {
+            let error = match self.request(&session, pin, app_id, key_requests, request_id, patience).await {
                 Ok(released) => return Ok(released),
                 Err(error) => error,
             };
@@ -348,6 +381,7 @@ impl KmsClient {
     async fn request(
         &self,
         session: &Session,
+        pin: &Pin,
         app_id: &AppId,
         key_requests: &[KeyRequest],
         request_id: &str,
@@ -363,15 +397,19 @@ impl KmsClient {
             }
         };
         let recipient = RecipientKey::new(Secret::try_from_fn(|seed: &mut [u8; 32]| fill(seed))?);
+        let mut nonce: [u8; 32] = random()?;
+        if self.following.wants_current(pin) {
+            nonce.iter_mut().zip(WANTS_CURRENT).for_each(|(byte, mark)| *byte = mark);
+        }
         let request = ReleaseRequest {
             cluster_id: self.pin.cluster_id,
-            generation: self.pin.generation,
+            generation: pin.generation,
             beacon_pos: beacon.beacon_pos,
             beacon: beacon.beacon,
             mode: Mode::Client,
             evidence_hash: evidence_hash(session.identity.evidence()),
             epk: recipient.public(),
-            nonce: random()?,
+            nonce,
             app_id: *app_id,
             key_requests: key_requests.to_vec(),
         };
@@ -379,11 +417,12 @@ impl KmsClient {
         ReleaseRequest::decode(&request.encode()).map_err(ClientError::KeyRequests)?;
         let sig = session.identity.key().sign_fixed(&request.encode()).map_err(ClientError::Session)?;
         let pending = PendingRelease { client: self, session, request: &request, sig, own: request.intent(NodeIndex(0)), request_id };
-        let mut collector = Collector::new(&request, recipient, &self.pin)?;
+        let mut collector = Collector::new(&request, recipient, pin)?;
         let began = Instant::now();
         loop {
             // Retryable failures are retried with the same bytes while the beacon is fresh, so the log holds one record.
             match pending.run(&mut collector).await {
+                Err(error) if error.refusal().is_some_and(|refusal| refusal.code == RefusalCode::GenerationBehind) => return Err(error),
                 Err(error)
                     if Renewal::after(&error).is_none() && began.elapsed() < SAME_REQUEST_USE && patience.wait_for_retry(&error).await => {}
                 outcome => return outcome,
@@ -398,15 +437,6 @@ impl KmsClient {
             None => ClientError::NoNode { faults: faults.into_iter().map(|(index, fault)| (self.nodes.name(index), fault)).collect() },
         }
     }
-}
-
-/// The refusal to report. A single final refusal does not count while other nodes reject the session's beacon: the refusing node may have
-/// invented that beacon.
-fn refusal_to_report(faults: &[(usize, NodeFault)]) -> Option<(usize, &Refusal)> {
-    let refusals = || faults.iter().filter_map(|(index, fault)| Some((*index, fault.refusal()?)));
-    let finals = || refusals().filter(|(_, refusal)| !refusal.code.retryable());
-    let is_doubtful = finals().count() == 1 && faults.iter().any(|(_, fault)| fault.is_unknown_session());
-    finals().next().filter(|_| !is_doubtful).or_else(|| refusals().find(|(_, refusal)| refusal.code.retryable()))
 }
 
 /// One signed release request, sent in several rounds with the same bytes.
@@ -511,33 +541,11 @@ impl PendingRelease<'_> {
             }
         }
         // threshold.md §1.4: a consumer that holds a KCV refuses a key whose KCV differs.
-        if let Some(store) = &self.client.kcvs {
+        if let Some(store) = self.client.kcvs.as_ref().filter(|_| generation == self.client.pin().generation) {
             store.admit(generation, &self.request.key_requests, &keys)?;
         }
         let (key_requests, request_id) = (self.request.key_requests.clone(), self.request_id.to_owned());
         Ok(ReleasedKeys { keys, key_requests, generation, receipt: answer.receipt, committed, holders, bad, request_id })
-    }
-}
-
-/// The state that must be renewed before the same key requests can succeed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Renewal {
-    Session,
-    Beacon,
-}
-
-impl Renewal {
-    fn after(error: &ClientError) -> Option<Self> {
-        match error {
-            ClientError::Refused { refusal, .. } => match refusal.code {
-                RefusalCode::SessionExpired | RefusalCode::SessionMismatch | RefusalCode::NotASession => Some(Self::Session),
-                RefusalCode::BeaconStale | RefusalCode::UnknownBeacon | RefusalCode::IntentTooOld => Some(Self::Beacon),
-                _ => None,
-            },
-            // A node that does not know the session's beacon aborts the TLS handshake.
-            ClientError::NoNode { faults } => faults.iter().any(|(_, fault)| fault.is_unknown_session()).then_some(Self::Session),
-            _ => None,
-        }
     }
 }
 
@@ -563,6 +571,7 @@ impl fmt::Debug for KmsClient {
 
 #[cfg(test)]
 mod tests {
+    use dstack_protocol::Refusal;
     use dstack_ratls::PeerError;
 
     use super::*;

@@ -8,7 +8,7 @@ use std::fmt;
 use dstack_attest::Class;
 use dstack_audit::AuditError;
 use dstack_protocol::printable::line;
-use dstack_protocol::{ClusterId, DecodeError, NodeIndex, Refusal, RefusalCode};
+use dstack_protocol::{ClusterId, DecodeError, Generation, NodeIndex, Refusal, RefusalCode};
 use dstack_ratls::{PeerError, PeerVerifyError, RatlsError};
 use dstack_threshold::answer::AnswerError;
 use dstack_threshold::combine::{CombineError, PartialFault};
@@ -69,6 +69,16 @@ pub enum ClientError {
     /// `ca_pub` of the pin is not a valid public key. Whoever wrote the compose file is at fault.
     #[error("ca_pub of the pin is no public key")]
     CaPub,
+    /// The pin does not lead to this generation, or the app has not moved to it.
+    #[error("expected a generation from {first}, that of the pin, to {last}, that of the app; got {requested}")]
+    Generation {
+        /// The generation that the caller has named.
+        requested: Generation,
+        /// The generation of the configured pin.
+        first: Generation,
+        /// The generation that the app has moved to.
+        last: Generation,
+    },
 }
 
 impl ClientError {
@@ -86,6 +96,7 @@ impl ClientError {
             Self::Randomness { .. } => "client.randomness",
             Self::AppKey => "client.app_key",
             Self::CaPub => "client.ca_pub",
+            Self::Generation { .. } => "client.generation",
         }
     }
 
@@ -113,7 +124,8 @@ impl ClientError {
             | Self::Session(_)
             | Self::Randomness { .. }
             | Self::AppKey
-            | Self::CaPub => false,
+            | Self::CaPub
+            | Self::Generation { .. } => false,
         }
     }
 
@@ -174,6 +186,9 @@ pub enum NodeFault {
     /// The signature over the app key is not by the pinned identity.
     #[error("signature over the app's key is not by the pinned identity (id_pub)")]
     Signature,
+    /// A later generation is not signed by the root CA before it.
+    #[error("the keys of a later generation are not signed by the pinned root CA (ca_pub)")]
+    Succession,
     /// The root certificate does not have the pinned key, or is not self-signed.
     #[error("root CA certificate is not the pinned one's (ca_pub): {reason}")]
     RootCa {
@@ -201,6 +216,7 @@ impl NodeFault {
             Self::WrongCluster { .. } => "wrong_cluster",
             Self::Receipt(_) => "receipt",
             Self::Signature => "signature",
+            Self::Succession => "succession",
             Self::RootCa { .. } => "root_ca",
             Self::Records { .. } => "records",
         }

@@ -1,7 +1,7 @@
 //! Key check values (KCVs), stored in a file beside the data that the keys protect.
 //!
 //! Owns: one small file of mode 0600.
-//! Never: sends a check value; replaces one: a key that differs is refused, and a person decides.
+//! Never: sends a check value; replaces one within its generation: a key that differs is refused, and a person decides.
 //! Source: threshold.md §1.4 ("a consumer that holds a KCV refuses a key whose KCV differs").
 //!
 //! ```json
@@ -41,8 +41,8 @@ pub enum KcvError {
         /// Path of the file.
         file: PathBuf,
     },
-    /// The file belongs to another generation of the root.
-    #[error("check values in {} are of generation {kept}, the key is of {got}: move the data to the new generation, then remove the file", .file.display())]
+    /// The file belongs to a later generation of the root. Keys of that one may protect the data by now.
+    #[error("check values in {} are of generation {kept}, the key is of {got}: an app cannot go back, so have the operators take it off the pinned ones", .file.display())]
     OtherGeneration {
         /// Generation of the stored check values.
         kept: Generation,
@@ -109,11 +109,11 @@ impl KcvStore {
     pub fn admit(&self, generation: Generation, key_requests: &[KeyRequest], keys: &[TypedKey]) -> Result<(), KcvError> {
         let _turn = self.one_at_a_time.lock().unwrap_or_else(PoisonError::into_inner);
         let mut kept = match self.read()? {
-            None => KcvFile { generation: generation.0, kcvs: BTreeMap::new() },
             Some(kept) if kept.generation == generation.0 => kept,
-            Some(kept) => {
+            Some(kept) if kept.generation > generation.0 => {
                 return Err(KcvError::OtherGeneration { kept: Generation(kept.generation), got: generation, file: self.file.clone() });
             }
+            Some(_) | None => KcvFile { generation: generation.0, kcvs: BTreeMap::new() },
         };
         let mut is_changed = false;
         for (key_request, key) in key_requests.iter().zip(keys) {

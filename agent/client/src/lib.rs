@@ -40,10 +40,12 @@ mod partials;
 pub mod pin;
 pub mod records;
 pub mod release;
+mod renewal;
 pub mod root_ca;
 pub mod route;
 mod session;
 mod settings;
+mod succession;
 pub mod trust;
 pub mod url;
 

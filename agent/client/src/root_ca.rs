@@ -45,11 +45,11 @@ impl KmsClient {
     /// # Errors
     /// [`ClientError`]; its faults contain [`NodeFault::RootCa`] for a certificate of another key.
     pub async fn root_ca(&self) -> Result<Option<RootCertificate>, ClientError> {
-        let Some(pinned) = self.pin().ca_pub else { return Ok(None) };
+        let (generation, Some(pinned)) = self.presented_ca() else { return Ok(None) };
+        let path = if generation.0 == 0 { PATH_ROOT_CA.to_owned() } else { format!("{PATH_ROOT_CA}/{generation}") };
         let pinned = pinned.spki().ok_or(ClientError::CaPub)?;
         let (request_id, timeout) = (self.begin()?, self.settings().request_timeout);
-        let node_request =
-            NodeRequest { method: Method::GET, path: PATH_ROOT_CA, body: Vec::new().into(), request_id: &request_id, timeout };
+        let node_request = NodeRequest { method: Method::GET, path: &path, body: Vec::new().into(), request_id: &request_id, timeout };
         let (node_request, pinned) = (&node_request, &pinned);
         let order = self.nodes().order();
         let outcome = first_answer(&order, self.settings().hedge_after, |index| async move {

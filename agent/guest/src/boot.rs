@@ -147,6 +147,7 @@ async fn from_cluster(config: &Config, now: Now, pin: Pin, booted: Booted, sys_c
     let client = KmsClient::new(pin, kms_urls.clone(), config.settings, verifier, Arc::clone(&now), evidence_of, Some(kcvs))?
         .by(config.route.clone())
         .with_records(records)
+        .following_generations()
         .with_launch_ticket(sys_config.launch_ticket.clone());
     let key_requests = key_requests(&config.key_classes, &booted.identity)?;
     let released = client.release(&booted.identity.app_id, &key_requests).await.context("the cluster releases no keys to this guest")?;
@@ -155,10 +156,10 @@ async fn from_cluster(config: &Config, now: Now, pin: Pin, booted: Booted, sys_c
     let authority = if dstack_urls.is_empty() {
         Authority::None("set dstack_urls to the cluster's dstack listeners")
     } else {
-        let root = pin.ca_pub.map(|key| key.spki().context("ca_pub of the pin is no public key")).transpose()?;
+        let root = client.presented_ca().1.map(|key| key.spki().context("ca_pub of the pin is no public key")).transpose()?;
         Authority::Kms(KmsAuthority::new(dstack_urls.clone(), config.route.clone(), root, None))
     };
-    Ok(assembled(config, now, booted, sys_config, keys, authority, Some((pin, client))))
+    Ok(assembled(config, now, booted, sys_config, keys, authority, Some((client.pin(), client))))
 }
 
 fn from_file(

@@ -6,6 +6,8 @@
 
 use std::sync::{Arc, OnceLock, PoisonError};
 
+use dstack_protocol::Generation;
+use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_prpc::kms::{AppKeyResponse, GetAppKeyRequest};
 use dstack_secret::Secret;
 
@@ -55,6 +57,16 @@ pub async fn select(guest: &Arc<Guest>, root: Option<u32>, app: Option<u32>) -> 
 
 async fn fetch(guest: &Arc<Guest>, requested: Epochs) -> Result<AppKeys, EpochError> {
     let unavailable = |reason: &dyn ToString| EpochError::Unavailable { requested, reason: reason.to_string() };
+    if let Some(client) = &guest.client {
+        let (generation, app_id) = (Generation(requested.root), &guest.identity.app_id);
+        let key_request = KeyRequest::new(KeyClass::K256, Vec::new()).map_err(|error| unavailable(&error))?;
+        let keys = AppKeys::of(client.release_of(generation, app_id, &[key_request]).await.map_err(|error| unavailable(&error))?);
+        if let (Ok(pin), Some(key)) = (client.pin_at(generation), &keys.k256) {
+            let signature = client.app_key_signature_under(pin, app_id, key).await.map_err(|error| unavailable(&error))?;
+            keys.k256_signature.get_or_init(|| signature.to_vec());
+        }
+        return Ok(keys);
+    }
     let kms = match &guest.authority {
         Authority::Kms(kms) => kms,
         Authority::Local(_) => return Err(unavailable(&"the keys are not from a KMS")),

@@ -42,7 +42,7 @@ impl AppKeys {
     /// Moves released keys into locked memory.
     #[must_use]
     pub fn of(released: ReleasedKeys) -> Self {
-        let mut keys = Self::default();
+        let mut keys = Self { epochs: Epochs { root: released.generation.0, app: 0 }, ..Self::default() };
         for key in released.keys {
             let place = match key.class() {
                 KeyClass::Disk => &mut keys.disk,

@@ -220,7 +220,8 @@ impl Node {
                     self.record_state(state);
                 }
                 if roots.replace((state.epoch, state.roots.len())) != roots {
-                    for (&(_, root), row) in &state.roots {
+                    // A later generation has the same holders and epochs.
+                    for (&(_, root), row) in state.roots.iter().filter(|((generation, _), _)| generation.0 == 0) {
                         let (public_key, holders) = (row.public_key.0.clone(), row.vks.keys().copied().collect());
                         self.process.record(Event::Root { node, root, epoch: row.epoch, threshold: row.t, public_key, holders });
                     }

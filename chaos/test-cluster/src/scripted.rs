@@ -217,6 +217,7 @@ impl Cluster {
             .route(PATH_RELEASE, post(serve_release))
             .route(PATH_APP_KEY, post(serve_app_key))
             .route(PATH_ROOT_CA, get(serve_root_ca))
+            .fallback(async || refuse(RefusalCode::UnknownMethod, "a path of release 0.1.0", "another"))
             .layer(Extension(Arc::clone(&behaviour)))
             .layer(Extension(Arc::clone(self)));
         let setup = Setup {

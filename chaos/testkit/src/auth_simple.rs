@@ -41,8 +41,9 @@ pub struct Lists {
 /// The state that `authorizeApp` adds, the same for all apps.
 #[derive(Debug, Clone, Default)]
 pub struct Epochs {
-    /// Chain hash of root epoch 0, once it is registered.
+    /// Chain hash of the current root epoch, once it is registered.
     pub root_hash: Option<String>,
+    pub root_epoch: u32,
     pub app_epoch: u32,
     /// Hash of the launch ticket, if one is required.
     pub ticket_hash: Option<String>,
@@ -60,8 +61,8 @@ impl Epochs {
         let hash = self.root_hash.clone().unwrap_or_else(|| "00".repeat(32));
         json!({
             "authorized": refusal.is_none(), "rejectionReason": refusal.unwrap_or_default(), "gatewayAppId": lists.gateway_app_id,
-            "currentRootEpoch": 0, "currentRootEpochHash": hash, "currentAppEpoch": if is_kms { 0 } else { self.app_epoch },
-            "latestRootEpoch": 0, "latestRootEpochHash": hash,
+            "currentRootEpoch": self.root_epoch, "currentRootEpochHash": hash, "currentAppEpoch": if is_kms { 0 } else { self.app_epoch },
+            "latestRootEpoch": self.root_epoch, "latestRootEpochHash": hash,
         })
     }
 }
@@ -202,6 +203,8 @@ fn reply(content: &mut Content, line: &str, body: &[u8]) -> (u16, Value) {
                 "chainId": lists.chain_id,
                 "appAuthImplementation": "0xapp",
                 "appImplementation": "0xapp",
+                "rootEpoch": lists.epochs.as_ref().map(|epochs| epochs.root_epoch),
+                "rootEpochHash": lists.epochs.as_ref().and_then(|epochs| epochs.root_hash.as_ref()),
             });
             return (200, about);
         }

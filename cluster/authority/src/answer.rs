@@ -3,6 +3,7 @@
 //! Source: dstack/kms-api.md §9; dstack/0.6.7.md §9; ADR 0048.
 
 use dstack_protocol::UnixMillis;
+use dstack_protocol::authorization::KeyEpochs;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -23,6 +24,8 @@ pub(crate) const FOR_TICKETS: &str = "authorizeApp of dstack 0.6.5 or later, whi
 pub struct Allowed {
     /// The gateway that the guest may register with; may be empty, or `any`.
     pub gateway_app_id: String,
+    /// The current epochs; `None` if the authority predates them.
+    pub current: Option<KeyEpochs>,
     /// End of the lease.
     pub until: UnixMillis,
 }
@@ -43,7 +46,7 @@ pub struct About {
     /// Public JSON text about the authority, from dstack 0.6.7 on.
     pub auth_api_info: Option<String>,
     /// The current root epoch, if one is registered.
-    pub root_epoch: Option<u64>,
+    pub root_epoch: Option<u32>,
     /// Its chain hash.
     pub(crate) root_epoch_hash: Option<ChainHash>,
 }
@@ -62,31 +65,37 @@ impl TryFrom<String> for ChainHash {
 }
 
 impl ChainHash {
-    pub(crate) fn check(self, own: Option<[u8; 32]>) -> Result<(), AuthorityError> {
-        if own == Some(self.0) { Ok(()) } else { Err(AuthorityError::Root { registered: (self.0 != [0; 32]).then_some(self.0) }) }
+    pub(crate) fn check(self, root_epoch: u32, own: &[[u8; 32]]) -> Result<(), AuthorityError> {
+        if usize::try_from(root_epoch).ok().and_then(|epoch| own.get(epoch)) == Some(&self.0) {
+            Ok(())
+        } else {
+            Err(AuthorityError::Root { registered: (self.0 != [0; 32]).then_some(self.0) })
+        }
     }
 }
 
-/// Judges an answer of `authorizeApp` or `authorizeKms`, and returns the gateway of an approval. The latest root epoch is not read, because
-/// it counts only once it is the current one.
-pub(crate) fn of_authorize(body: &[u8], query: &Query) -> Result<String, AuthorityError> {
+/// The current epochs that an answer names, and the gateway of an approval or the refusal.
+pub(crate) type Verdict = (Option<KeyEpochs>, Result<String, AuthorityError>);
+
+/// Judges an answer of `authorizeApp` or `authorizeKms`. The latest root epoch is not read, because it counts only once it is the current
+/// one.
+pub(crate) fn of_authorize(body: &[u8], query: &Query) -> Result<Verdict, AuthorityError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
     struct Answer {
         authorized: bool,
         rejection_reason: String,
         gateway_app_id: String,
-        current_root_epoch: u64,
-        current_app_epoch: u64,
+        current_root_epoch: u32,
+        current_app_epoch: u32,
         current_root_epoch_hash: ChainHash,
     }
     let expected = "JSON with authorized, rejectionReason, gatewayAppId, currentRootEpoch, currentAppEpoch and currentRootEpochHash";
     let answer: Answer = parse(body, expected)?;
-    check_epoch("root", answer.current_root_epoch)?;
-    check_epoch("app", answer.current_app_epoch)?;
+    let current = Some(KeyEpochs { root: answer.current_root_epoch, app: answer.current_app_epoch });
     if answer.authorized {
-        answer.current_root_epoch_hash.check(query.root_hash)?;
-        return gateway(answer.gateway_app_id);
+        answer.current_root_epoch_hash.check(answer.current_root_epoch, &query.root_hashes)?;
+        return Ok((current, Ok(gateway(answer.gateway_app_id)?)));
     }
     let mut reason = printable(&answer.rejection_reason, TEXT_CHARS_MAX);
     if reason.eq_ignore_ascii_case(NO_ROOT) {
@@ -95,7 +104,7 @@ pub(crate) fn of_authorize(body: &[u8], query: &Query) -> Result<String, Authori
     if reason.eq_ignore_ascii_case(BAD_TICKET) && query.launch_ticket_hash.is_none() {
         reason += ": no launch ticket was presented; give the VM one, on a guest OS of dstack 0.5.15, 0.6.5 or later";
     }
-    Err(AuthorityError::Denied { reason })
+    Ok((current, Err(AuthorityError::Denied { reason })))
 }
 
 /// Judges an answer of `bootAuth/*`, and returns the gateway of an approval.
@@ -116,27 +125,23 @@ pub(crate) fn of_boot_auth(body: &[u8]) -> Result<String, AuthorityError> {
         return Err(AuthorityError::Version { needed: FOR_TICKETS, got: format!("bootAuth, which answers: {reason}") });
     }
     if reason.eq_ignore_ascii_case(ROTATED) {
-        reason += ": the app has left epoch 0, the only one that this cluster holds";
+        reason += ": the app has left epoch 0, so this node must use authorizeApp; see `api` in section [authority]";
     }
     Err(AuthorityError::Denied { reason })
 }
 
-/// Judges an answer of `app/<app id>`.
-pub(crate) fn of_app(body: &[u8]) -> Result<(), AuthorityError> {
+/// Reads the current app epoch from an answer of `app/<app id>`.
+pub(crate) fn of_app(body: &[u8]) -> Result<u32, AuthorityError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
     struct Answer {
-        current_app_epoch: u64,
+        current_app_epoch: u32,
     }
-    check_epoch("app", parse::<Answer>(body, "JSON with currentAppEpoch (number)")?.current_app_epoch)
+    Ok(parse::<Answer>(body, "JSON with currentAppEpoch (number)")?.current_app_epoch)
 }
 
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8], expected: &'static str) -> Result<T, AuthorityError> {
     serde_json::from_slice(body).map_err(|_| AuthorityError::Answer { expected })
-}
-
-pub(crate) fn check_epoch(kind: &'static str, current: u64) -> Result<(), AuthorityError> {
-    if current == 0 { Ok(()) } else { Err(AuthorityError::Epoch { kind, current }) }
 }
 
 fn gateway(app_id: String) -> Result<String, AuthorityError> {

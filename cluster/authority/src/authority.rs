@@ -8,11 +8,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use dstack_protocol::authorization::KeyEpochs;
 use dstack_protocol::{AppId, Platform, UnixMillis};
 use dstack_secret::SecretBytes;
 use serde::{Deserialize, Serialize};
 
-use crate::answer::{self, About, Allowed, FOR_TICKETS};
+use crate::answer::{self, About, Allowed, FOR_TICKETS, Verdict};
 use crate::error::AuthorityError;
 use crate::http::Http;
 use crate::leases::Leases;
@@ -65,6 +66,8 @@ pub struct Authority {
     leases: Mutex<Leases>,
     /// Anonymous callers cause lookups, which therefore take no slots from guests.
     lookups: AtomicUsize,
+    /// Lookups for other nodes, on which the first boot of an app in a new epoch depends.
+    confirmations: AtomicUsize,
 }
 
 impl Authority {
@@ -84,14 +87,15 @@ impl Authority {
             lease: settings.lease.min(LEASE_MAX),
             leases: Mutex::default(),
             lookups: AtomicUsize::new(0),
+            confirmations: AtomicUsize::new(0),
         })
     }
 
     /// The approval of a valid lease, if there is one. Does not block.
     #[must_use]
     pub fn leased(&self, query: &Query, now: UnixMillis) -> Option<Allowed> {
-        let digest = query.digest();
-        self.leases().get(&digest, now, self.lease_ms())
+        let lease = |query: &Query| self.leases().get(&query.digest(), now, self.lease_ms());
+        lease(&query.clone().for_epochs(None)).filter(|allowed| query.is_about(allowed.current)).or_else(|| lease(query))
     }
 
     #[must_use]
@@ -99,32 +103,50 @@ impl Authority {
         u64::try_from(self.lease.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Sends a request regardless of any lease, and renews or ends the lease. A denied enclave is retried under the device id that older
-    /// KMS versions reported for all enclaves, so that existing registrations stay valid.
+    /// Sends a request regardless of any lease, and renews or ends the lease. It first asks for the current epochs, as upstream does for a
+    /// guest that boots, and names the query's epochs only if they are earlier ones.
     ///
     /// # Errors
     /// Every error is a refusal. It ends a valid lease unless it [is temporary](AuthorityError::is_temporary).
     pub fn ask(&self, query: &Query, now: UnixMillis) -> Result<Allowed, AuthorityError> {
-        let gateway = match (self.decide(query.clone()), query.by_older_device_id()) {
-            (Err(AuthorityError::Denied { reason }), Some(older)) => match self.decide(older) {
+        let (current, answer) = self.ask_once(&query.clone().for_epochs(None), now);
+        let Some(wanted) = query.epochs() else { return answer };
+        let answer = match current {
+            Some(current) if wanted.root > current.root => Err(AuthorityError::Epoch { kind: "root", current: current.root }),
+            Some(current) if wanted.app > current.app => Err(AuthorityError::Epoch { kind: "app", current: current.app }),
+            Some(current) if wanted != current => return self.ask_once(query, now).1,
+            None if wanted.app > 0 => answer.and(Err(AuthorityError::Epoch { kind: "app", current: 0 })),
+            Some(_) | None => answer,
+        };
+        if answer.as_ref().is_err_and(|error| !error.is_temporary()) {
+            self.leases().end(&query.digest());
+        }
+        answer
+    }
+
+    /// Returns the current epochs too, which a denial also names. A denied enclave is retried under the device id that older KMS versions
+    /// reported for all enclaves, so that existing registrations stay valid.
+    fn ask_once(&self, query: &Query, now: UnixMillis) -> (Option<KeyEpochs>, Result<Allowed, AuthorityError>) {
+        let decide = |query| self.decide(query).unwrap_or_else(|error| (None, Err(error)));
+        let (current, gateway) = match (decide(query.clone()), query.by_older_device_id()) {
+            (denied @ (_, Err(AuthorityError::Denied { .. })), Some(older)) => match decide(older) {
                 // The reason given for the current device id is the more useful one.
-                Err(AuthorityError::Denied { .. }) => Err(AuthorityError::Denied { reason }),
+                (_, Err(AuthorityError::Denied { .. })) => denied,
                 other => other,
             },
-            (answer, _) => answer,
+            (verdict, _) => verdict,
         };
         // The lease starts at the time of the request, so a slow response does not extend it.
-        let allowed = gateway.map(|gateway_app_id| Allowed { gateway_app_id, until: now.plus_ms(self.lease_ms()) });
+        let allowed = gateway.map(|gateway_app_id| Allowed { gateway_app_id, current, until: now.plus_ms(self.lease_ms()) });
         match &allowed {
             Ok(allowed) => self.leases().put(query.digest(), allowed.clone()),
             Err(error) if error.is_temporary() => {}
             Err(_) => self.leases().end(&query.digest()),
         }
-        allowed
+        (current, allowed)
     }
 
-    /// Returns the gateway of an approval.
-    fn decide(&self, mut query: Query) -> Result<String, AuthorityError> {
+    fn decide(&self, mut query: Query) -> Result<Verdict, AuthorityError> {
         if Some(query.info.tee_variant) == Platform::SevSnp.tee_variant()
             && let Some(minimums) = self.snp_minimums.found(self.http.get_at("sevSnpTcbRequirements"))?
         {
@@ -139,7 +161,7 @@ impl Authority {
         if query.launch_ticket_hash.is_some() {
             return Err(AuthorityError::Version { needed: FOR_TICKETS, got: format!("{older_path}, which would ignore the ticket") });
         }
-        answer::of_boot_auth(&self.http.post(older_path, &json(&query.info))?)
+        Ok((None, answer::of_boot_auth(&self.http.post(older_path, &json(&query.info))?)))
     }
 
     /// Fetches the authority's description, for `GetMeta`.
@@ -151,17 +173,30 @@ impl Authority {
         )
     }
 
-    /// Checks that the root epoch which `about` names, if any, is epoch 0 with this chain hash. Does not block.
-    pub fn check_root(&self, about: &About, root_hash: Option<[u8; 32]>) -> Result<(), AuthorityError> {
-        answer::check_epoch("root", about.root_epoch.unwrap_or(0))?;
-        about.root_epoch_hash.filter(|_| self.api != Api::BootAuth).map_or(Ok(()), |registered| registered.check(root_hash))
+    /// The root epoch that `about` names, if any, once its chain hash is among `root_hashes`. Does not block.
+    pub fn root_epoch(&self, about: &About, root_hashes: &[[u8; 32]]) -> Result<Option<u32>, AuthorityError> {
+        let Some(registered) = about.root_epoch_hash.filter(|_| self.api != Api::BootAuth) else { return Ok(None) };
+        let root_epoch = about.root_epoch.unwrap_or(0);
+        registered.check(root_epoch, root_hashes).map(|()| Some(root_epoch))
     }
 
-    /// Checks that the app is at epoch 0. The answer is not cached, because an owner encrypts new secrets right after a rotation.
-    pub fn check_app_epoch(&self, app_id: &AppId) -> Result<(), AuthorityError> {
-        let _slot = RequestSlot::take(&self.lookups)?;
+    /// The app's current epoch. The answer is not cached, because an owner encrypts new secrets right after a rotation.
+    pub fn app_epoch(&self, app_id: &AppId) -> Result<u32, AuthorityError> {
+        self.app_epoch_within(&self.lookups, app_id)
+    }
+
+    /// As [`Self::app_epoch`], with slots that anonymous callers cannot occupy.
+    ///
+    /// # Errors
+    /// The same.
+    pub fn app_epoch_for_node(&self, app_id: &AppId) -> Result<u32, AuthorityError> {
+        self.app_epoch_within(&self.confirmations, app_id)
+    }
+
+    fn app_epoch_within(&self, slots: &AtomicUsize, app_id: &AppId) -> Result<u32, AuthorityError> {
+        let _slot = RequestSlot::take(slots)?;
         let found = self.app_epoch.found(self.http.get_at(&format!("app/0x{}", hex::encode(app_id.0))))?;
-        found.map_or(Ok(()), |body| answer::of_app(&body))
+        found.map_or(Ok(0), |body| answer::of_app(&body))
     }
 
     fn leases(&self) -> MutexGuard<'_, Leases> {

@@ -13,10 +13,10 @@ pub enum AuthorityError {
         /// Its reason, cut to 256 printable characters.
         reason: String,
     },
-    /// The authority has retired the keys of epoch 0, and a cluster has no others.
+    /// The requested epoch is after the authority's current one. The caller must ask for that.
     #[error("the current {kind} epoch is {current}")]
-    Epoch { kind: &'static str, current: u64 },
-    /// The authority's root epoch 0 is missing or belongs to another KMS. Its operator must register this cluster.
+    Epoch { kind: &'static str, current: u32 },
+    /// The authority's current root epoch is missing or belongs to another KMS. Its operator must register this cluster.
     #[error("{}", registered.map_or_else(|| "Root epoch not registered".to_owned(), |hash| format!("chain hash {}", hex::encode(hash))))]
     Root { registered: Option<[u8; 32]> },
     /// The decision needs a newer API than the one in use. The operator must upgrade the authority or change the setting.

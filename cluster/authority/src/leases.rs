@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     fn allowed(until: u64) -> Allowed {
-        Allowed { gateway_app_id: String::new(), until: UnixMillis(until) }
+        Allowed { current: None, gateway_app_id: String::new(), until: UnixMillis(until) }
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! One authorization request, and its key among the leases.
 //!
-//! Never: names an epoch, so the authority always decides for its current ones. Source: dstack/0.6.7.md §8, §9.
+//! A query without epochs is decided for the authority's current ones. Source: dstack/0.6.7.md §8, §9.
 
-use dstack_protocol::authorization::LaunchTicket;
+use dstack_protocol::authorization::{KeyEpochs, LaunchTicket};
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
@@ -39,16 +39,41 @@ pub struct Query {
     pub operation: Operation,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) launch_ticket_hash: Option<String>,
-    /// The chain hash of the cluster's roots, which an approval must name. `None` matches no hash.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    requested_root_epoch: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    requested_app_epoch: Option<u32>,
+    /// The chain hash of each of the cluster's generations. An approval must name that of its current root epoch.
     #[serde(skip)]
-    pub root_hash: Option<[u8; 32]>,
+    pub root_hashes: Vec<[u8; 32]>,
 }
 
 impl Query {
     /// Takes the ticket itself, because anybody can know its hash.
     #[must_use]
-    pub fn new(info: BootInfo, operation: Operation, ticket: Option<&LaunchTicket>, root_hash: Option<[u8; 32]>) -> Self {
-        Self { info, operation, launch_ticket_hash: ticket.map(|ticket| hex::encode(ticket.hash())), root_hash }
+    pub fn new(
+        info: BootInfo,
+        operation: Operation,
+        ticket: Option<&LaunchTicket>,
+        root_hashes: impl IntoIterator<Item = [u8; 32]>,
+    ) -> Self {
+        let (launch_ticket_hash, root_hashes) = (ticket.map(|ticket| hex::encode(ticket.hash())), root_hashes.into_iter().collect());
+        Self { info, operation, launch_ticket_hash, requested_root_epoch: None, requested_app_epoch: None, root_hashes }
+    }
+
+    /// The same query for the keys of these epochs, or of the current ones.
+    #[must_use]
+    pub fn for_epochs(self, epochs: Option<KeyEpochs>) -> Self {
+        Self { requested_root_epoch: epochs.map(|epochs| epochs.root), requested_app_epoch: epochs.map(|epochs| epochs.app), ..self }
+    }
+
+    pub(crate) fn epochs(&self) -> Option<KeyEpochs> {
+        Some(KeyEpochs { root: self.requested_root_epoch?, app: self.requested_app_epoch? })
+    }
+
+    /// Whether the answer for the `current` epochs is the answer to this query. An authority without epochs has app epoch 0 only.
+    pub(crate) fn is_about(&self, current: Option<KeyEpochs>) -> bool {
+        self.epochs().is_none_or(|wanted| current.map_or(wanted.app == 0, |current| current == wanted))
     }
 
     /// The key of a lease. It never leaves the process, and the derived `Debug` covers every field, including those that are not sent.

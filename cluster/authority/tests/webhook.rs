@@ -282,8 +282,7 @@ fn a_lease_covers_one_operation_and_one_ticket() {
 #[test]
 fn an_approval_for_other_keys_is_a_refusal_and_ends_the_lease() {
     for (change, refusal) in [
-        (json!({"currentAppEpoch": 1}), AuthorityError::Epoch { kind: "app", current: 1 }),
-        (json!({"currentRootEpoch": 1_u64 << 32}), AuthorityError::Epoch { kind: "root", current: 1 << 32 }),
+        (json!({"currentRootEpoch": 1}), AuthorityError::Root { registered: ROOT }),
         (json!({"currentRootEpochHash": "cd".repeat(32)}), AuthorityError::Root { registered: Some([0xcd; 32]) }),
         (json!({"currentRootEpochHash": "00".repeat(32)}), AuthorityError::Root { registered: None }),
         (json!({"authorized": false, "rejectionReason": "root epoch not registered"}), AuthorityError::Root { registered: None }),
@@ -292,6 +291,20 @@ fn an_approval_for_other_keys_is_a_refusal_and_ends_the_lease() {
         authority.ask(&query(), NOW).unwrap();
         assert_eq!((authority.ask(&query(), NOW), authority.leased(&query(), NOW)), (Err(refusal), None));
     }
+}
+
+#[test]
+fn an_older_epoch_needs_an_approval_of_its_own_and_a_later_one_gets_none() {
+    let at = |app| query().for_epochs(Some(dstack_protocol::authorization::KeyEpochs { root: 0, app }));
+    let (second, refused) = (authorized(json!({"currentAppEpoch": 2})), authorized(json!({"currentAppEpoch": 2, "authorized": false})));
+    let (authority, requests) = scripted(Api::Auto, vec![second.clone(), second.clone(), second.clone(), second.clone(), second, refused]);
+    authority.ask(&at(2), NOW).unwrap();
+    assert_eq!((authority.leased(&at(2), NOW).is_some(), authority.leased(&at(1), NOW)), (true, None));
+    assert_eq!(authority.ask(&at(3), NOW), Err(AuthorityError::Epoch { kind: "app", current: 2 }));
+    authority.ask(&at(1), NOW).unwrap();
+    assert!(requests.try_iter().last().unwrap().body.ends_with(r#""requestedRootEpoch":0,"requestedAppEpoch":1}"#));
+    assert!(matches!(authority.ask(&at(1), NOW), Err(AuthorityError::Denied { .. })));
+    assert_eq!(authority.leased(&at(1), NOW), None);
 }
 
 #[test]
@@ -327,11 +340,11 @@ fn boot_auth_is_asked_only_without_a_ticket_and_where_the_newer_route_never_exis
 }
 
 #[test]
-fn env_keys_are_current_only_at_epoch_0_of_these_roots() {
+fn the_current_epochs_count_only_for_these_roots() {
     let epoch = |current: u32| ok(&json!({"currentAppEpoch": current}).to_string());
     let (authority, requests) = scripted(Api::Auto, vec![status(404), epoch(0), epoch(2), status(404), status(503), ok("{}")]);
-    let check = || authority.check_app_epoch(&AppId([0x44; 20]));
-    assert_eq!([check(), check(), check()], [Ok(()), Ok(()), Err(AuthorityError::Epoch { kind: "app", current: 2 })]);
+    let check = || authority.app_epoch(&AppId([0x44; 20]));
+    assert_eq!([check(), check(), check()], [Ok(0), Ok(0), Ok(2)]);
     assert!([check(), check(), check()].iter().all(Result::is_err));
     assert_eq!(paths(&requests), vec![format!("app/0x{}", "44".repeat(20)); 6]);
 
@@ -341,11 +354,13 @@ fn env_keys_are_current_only_at_epoch_0_of_these_roots() {
             "rootEpoch": epoch, "rootEpochHash": hash.repeat(32),
         });
         let (authority, _requests) = scripted(api, vec![ok(&about.to_string())]);
-        authority.check_root(&authority.about().unwrap(), ROOT)
+        authority.root_epoch(&authority.about().unwrap(), &[[0xab; 32], [0xef; 32]])
     };
-    assert_eq!([root(Api::Auto, 0, "ab"), root(Api::BootAuth, 0, "cd")], [Ok(()), Ok(())]);
+    assert_eq!([root(Api::Auto, 0, "ab"), root(Api::Auto, 1, "ef"), root(Api::BootAuth, 0, "cd")], [Ok(Some(0)), Ok(Some(1)), Ok(None)]);
     assert_eq!(root(Api::Auto, 0, "cd"), Err(AuthorityError::Root { registered: Some([0xcd; 32]) }));
-    assert_eq!(root(Api::BootAuth, 1, "cd"), Err(AuthorityError::Epoch { kind: "root", current: 1 }));
+    for (epoch, hash) in [(0, "ef"), (1, "ab"), (2, "ef")] {
+        assert!(matches!(root(Api::Auto, epoch, hash), Err(AuthorityError::Root { .. })), "{epoch}");
+    }
 }
 
 #[test]

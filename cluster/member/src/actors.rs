@@ -21,10 +21,10 @@ use dstack_actors::verifier::VerifierPool;
 use dstack_ledger::health::Attendance;
 use dstack_protocol::release::{Ask, Go};
 use dstack_protocol::rpc::{
-    PATH_PEER_ASK, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_COSIGNED_HEAD, PATH_PEER_GO, PATH_PEER_HEAD, PATH_PEER_MONO,
-    PATH_PEER_RETIRE,
+    PATH_PEER_APP_EPOCH, PATH_PEER_ASK, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_COSIGNED_HEAD, PATH_PEER_GO, PATH_PEER_HEAD,
+    PATH_PEER_MONO, PATH_PEER_RETIRE,
 };
-use dstack_protocol::{Generation, Refusal, RefusalCode, RootTag, Seat, Wire as _};
+use dstack_protocol::{Refusal, RefusalCode, RootTag, Seat, Wire as _};
 use dstack_raft::Transport;
 use tokio::task::JoinSet;
 
@@ -63,7 +63,7 @@ impl<T: Transport> Actors<T> {
     pub fn new(member: &Arc<Member<T>>, parts: ActorParts) -> Self {
         let ActorParts { verifier, verify_node, tcb_warnings, authority, shares, share_files, read_leaf, releases_max, .. } = parts;
         // The pool outlives a log, and the state of the next one may be forged.
-        RootTag::ALL.into_iter().for_each(|root| shares.retire(root));
+        shares.retire(|_, _| true);
         let rebuild = receipts::rebuild(Arc::clone(&member.log), read_leaf, parts.read_frontier);
         let Member { definition, node_key, log, peers, now, heads, receipt_cache, runtime, .. } = &**member;
         let (cluster_id, seat) = (*definition.cluster_id(), member.seat);
@@ -160,6 +160,7 @@ impl<T: Transport> Actors<T> {
                 // In legacy and env-key mode the requesting node is the coordinator that the intent names (threshold.md §2.4).
                 self.holder.ask(Ask::decode(body)?, index()?).await.map(|()| Vec::new())
             }
+            PATH_PEER_APP_EPOCH => self.coordinator.confirm_app_epoch(body).await.map(Vec::from),
             PATH_PEER_GO => {
                 self.holding()?;
                 Ok(self.holder.go(Go::decode(body)?).await?.encode())
@@ -196,7 +197,7 @@ impl<T: Transport> Actors<T> {
     pub fn share_lost_of(&self, root: RootTag) -> Option<&'static str> {
         let (seat, key) = (self.member.seat, self.member.node_key.public());
         let holds = read(&*self.member.log, |state| {
-            let root = state.roots.get(&(Generation(0), root))?;
+            let root = state.roots.get(&(state.oldest_generation(), root))?;
             let own = state.seats.get(&seat).filter(|row| row.node_key == key)?;
             Some(root.vks.contains_key(&own.index))
         });

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use dstack_actors::ports::{Evidence, Log, Now, Peers, read};
 use dstack_actors::receipt_cache::ReceiptCache;
-use dstack_ledger::commands::governance::check_roster;
+use dstack_ledger::commands::governance::check_proposal;
 use dstack_ledger::{ClusterDefinition, KmsMachine, view};
 use dstack_policy::governance as quorum;
 use dstack_protocol::governance::Entry;
@@ -283,7 +283,7 @@ impl<T: Transport> Member<T> {
         let verdict = read(&*self.log, |state| {
             let clocks = view::clock_keys(state);
             let context = view::governance(state, self.definition.cluster_id(), &clocks, entry);
-            check_roster(state, entry).map(|()| quorum::check(&state.governance, entry, context))
+            check_proposal(state, entry).map(|()| quorum::check(&state.governance, entry, context))
         })??;
         verdict.map_err(|code| match (code, entry) {
             (RefusalCode::BadApproval, Entry::Propose { approvals, .. } | Entry::Approve { approvals, .. }) => {

@@ -8,8 +8,8 @@ use std::time::Instant;
 
 use actix::Arbiter;
 use dstack_member::Actors;
-use dstack_protocol::RootTag;
 use dstack_protocol::log::CosignedTreeHead;
+use dstack_protocol::{Generation, RootTag};
 use tokio::sync::Notify;
 
 use crate::activity::Activity;
@@ -26,13 +26,16 @@ use crate::limits::reads::Reads;
 /// A member whose Raft runs over RA-TLS.
 pub(crate) type Member = dstack_member::Member<dstack_raft::peers::Peers>;
 
+/// An encoded attestation, with the time at which it was made.
+type KeptAttestation = (Instant, Vec<u8>);
+
 pub(crate) struct Services {
     pub(crate) member: Arc<Member>,
     pub(crate) region: Option<String>,
     pub(crate) quorum: Quorum,
     pub(crate) trust: Trust,
     /// The last genesis attestation of each root, encoded.
-    pub(crate) genesis_attestations: tokio::sync::Mutex<BTreeMap<RootTag, (Instant, Vec<u8>)>>,
+    pub(crate) genesis_attestations: tokio::sync::Mutex<BTreeMap<(Generation, RootTag), KeptAttestation>>,
     /// The cached status document, and when it was made.
     pub(crate) status_cache: tokio::sync::Mutex<Option<(Instant, axum::body::Bytes)>>,
     pub(crate) actors: Actors<dstack_raft::peers::Peers>,

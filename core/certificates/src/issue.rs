@@ -39,11 +39,11 @@ pub fn serial(cluster_id: &ClusterId, pos: u64) -> [u8; 16] {
     serial
 }
 
-/// Signed bytes of a generation statement: `"DKMS-V1-GEN" ‖ cluster_id(32) ‖ generation(4) ‖ enc(PK_prf)` (threshold.md §1.6).
+/// The bytes by which `generation` names the next one: `"DKMS-V1-GEN" ‖ cluster_id(32) ‖ generation(4) ‖ successor(32)` (ADR 0059).
 #[must_use]
-pub fn generation_statement(cluster_id: &ClusterId, generation: Generation, pk_prf: &[u8; 32]) -> Vec<u8> {
+pub fn generation_statement(cluster_id: &ClusterId, generation: Generation, successor: &[u8; 32]) -> Vec<u8> {
     let mut w = Writer::labelled("DKMS-V1-GEN");
-    w.raw(&cluster_id.0).u32(generation.0).raw(pk_prf);
+    w.raw(&cluster_id.0).u32(generation.0).raw(successor);
     w.into_bytes()
 }
 
@@ -96,7 +96,7 @@ pub fn to_be_signed(
             };
             draft.tbs(Some(&under_root))
         }
-        SignObject::Generation { generation, pk_prf } => Ok(generation_statement(cluster_id, *generation, pk_prf)),
+        SignObject::Generation { generation, successor } => Ok(generation_statement(cluster_id, *generation, successor)),
         SignObject::AppKey { .. } | SignObject::EnvKey { .. } | SignObject::EnvKeyAt { .. } | SignObject::SealedEnvKeyAt { .. } => {
             Err(CertificateError::WrongRoot { object: "key", root: "ca" })
         }
@@ -144,8 +144,8 @@ pub fn check_stored(
         SignObject::RootCa { .. } => (names::ROOT_CA.to_owned(), Some(1), root),
         SignObject::AppCa { public_key, .. } => (names::APP_CA.to_owned(), Some(0), PublicKey::p256("app ca", public_key)?),
         SignObject::Server { request, .. } => (node_name(request.index), None, PublicKey::p256("server", &request.public_key)?),
-        SignObject::Generation { generation, pk_prf } => {
-            let statement = generation_statement(cluster_id, *generation, pk_prf);
+        SignObject::Generation { generation, successor } => {
+            let statement = generation_statement(cluster_id, *generation, successor);
             let signature = <&[u8; 64]>::try_from(bytes).map_err(|_| CertificateError::BadSignature { what: "statement" })?;
             return assemble(&statement, &root, signature).map(|_| ());
         }

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use dstack_protocol::ceremony::{CeremonyKind, Message, MessageKind};
 use dstack_protocol::custodians::ProveBody;
 use dstack_protocol::governance::Object;
-use dstack_protocol::state::{AttemptRow, EntryRow, Governance, PackageRow, ProofRow, State};
-use dstack_protocol::{ClusterId, NodeIndex, RefusalCode, RootTag, Wire as _};
+use dstack_protocol::state::{AttemptRow, EntryRow, Governance, PackageRow, ProofRow, Rotation, State};
+use dstack_protocol::{ClusterId, Generation, NodeIndex, RefusalCode, RootTag, Wire as _};
 use dstack_secret::Secret;
 use dstack_threshold::custodian_key::CustodianKey;
 use dstack_threshold::dkg::{Checked, RootRun};
@@ -27,7 +27,7 @@ pub fn extract(definition: &ClusterDefinition, state: &State) -> State {
     let attempt = state.attempt.as_ref().filter(|attempt| attempt.open.what == CeremonyKind::Recovery);
     let dealers = state.packages.values().flat_map(|package| &package.attempt.open.dealers);
     let nodes = dealers.chain(state.seats.values().map(|row| &row.index));
-    let of_cluster = |object: &Object| !matches!(object, Object::App(_) | Object::Shares | Object::AuditLog);
+    let of_cluster = |object: &Object| !matches!(object, Object::App(_) | Object::Apps | Object::Shares | Object::AuditLog);
     let rows = |rows: &BTreeMap<Object, ProofRow>| {
         rows.iter().filter(|row| of_cluster(row.0)).map(|(object, row)| (object.clone(), row.clone())).collect()
     };
@@ -69,6 +69,7 @@ pub fn extract(definition: &ClusterDefinition, state: &State) -> State {
             revocations: BTreeMap::new(),
             allowed_nodes: governance.allowed_nodes.clone(),
         },
+        rotation: Rotation { destroyed: state.rotation.destroyed.clone(), ..Rotation::default() },
         ..blank
     }
 }
@@ -116,8 +117,8 @@ pub fn deal(
     if !attempt.open.dealers.contains(&index) {
         return Err(RefusalCode::NotAHolder);
     }
-    let deal = |run: &RootRun| {
-        let body = run.reshare(index, shares.get(&run.root())?, copy(seed))?;
+    let deal = |(generation, run): &(Generation, RootRun)| {
+        let body = run.reshare(index, shares.get(&(*generation, run.root()))?, copy(seed))?;
         Some(key.signing.sign_message(cluster_id, MessageKind::Deal, index, run.inst(), body))
     };
     let runs = Runs::of(state, cluster_id, attempt).filter(|_| attempt.open.what == CeremonyKind::Recovery);
@@ -125,7 +126,7 @@ pub fn deal(
 }
 
 enum Opened {
-    Shares(NodeIndex, BTreeMap<RootTag, Secret<32>>),
+    Shares(NodeIndex, BTreeMap<(Generation, RootTag), Secret<32>>),
     Complaint(Message),
 }
 
@@ -134,9 +135,9 @@ fn open(state: &State, cluster_id: &ClusterId, package: &PackageRow, key: &Custo
     // A complaint publishes `dk_c·E`. Each verified Deal proves knowledge of the secret of its `E`, so that opens no other sub-share.
     backup::verify(state, cluster_id, package)?;
     let mut shares = BTreeMap::new();
-    for run in Runs::of(state, cluster_id, &package.attempt).ok_or(RefusalCode::BadTranscript)?.all() {
+    for (generation, run) in Runs::of(state, cluster_id, &package.attempt).ok_or(RefusalCode::BadTranscript)?.all() {
         match run.receive(index, &key.encryption, copy(seed)) {
-            Ok((Checked::Ready(_), Some(share))) => shares.insert(run.root(), share),
+            Ok((Checked::Ready(_), Some(share))) => shares.insert((*generation, run.root()), share),
             Ok((Checked::Complaints(complaints), _)) => {
                 let body = complaints.first().ok_or(RefusalCode::Internal)?.encode();
                 return Ok(Opened::Complaint(key.signing.sign_message(cluster_id, MessageKind::Complain, index, run.inst(), body)));

@@ -18,7 +18,7 @@ use dstack_protocol::upgrade::{Format, TooOld};
 use dstack_protocol::{RefusalCode, Seat, Wire};
 
 use crate::commands::{
-    admission, adoption, beacon, ceremony, collateral, env_key, genesis, governance, intents, retirement, signature, upgrade,
+    admission, adoption, beacon, ceremony, collateral, env_key, generations, genesis, governance, intents, retirement, signature, upgrade,
 };
 use crate::definition::ClusterDefinition;
 use crate::effect::Effect;
@@ -200,6 +200,7 @@ impl KmsMachine {
                     Command::Retire(signed) => retirement::apply(state, &cluster_id, signed),
                     Command::Support(support) => upgrade::support(state, &cluster_id, support),
                     Command::Upgrade(format) => upgrade::apply(state, *format),
+                    Command::AppEpoch(proof) => generations::record_app_epoch(state, &cluster_id, proof),
                     Command::Checkpoint | Command::Intents(_) => Ok(()),
                 };
                 let (leaves, mut outcomes, _) = append(state, vec![Draft { kind, outcome, body }]);
@@ -274,6 +275,7 @@ fn named(command: &Command) -> (RecordKind, Vec<u8>) {
         Command::Retire(retirement) => (RecordKind::Retirement, retirement.encode()),
         Command::Support(support) => (RecordKind::Upgrade, support.encode()),
         Command::Upgrade(format) => (RecordKind::Upgrade, format.0.to_be_bytes().to_vec()),
+        Command::AppEpoch(proof) => (RecordKind::AppEpoch, proof.encode()),
     }
 }
 
@@ -321,9 +323,9 @@ impl Machine for KmsMachine {
         self.encoded = None;
         match Command::decode(command) {
             Ok(_) if self.is_too_old => refused(RefusalCode::BuildTooOld),
-            Ok(command) => self.run(command),
+            Ok(command) if command.format() <= self.state.as_ref().map_or(Format::FIRST, |state| state.format) => self.run(command),
             // Undecodable bytes have no kind and make no leaf. Proposers decode a command before they propose it.
-            Err(_) => refused(RefusalCode::Malformed),
+            Ok(_) | Err(_) => refused(RefusalCode::Malformed),
         }
     }
 

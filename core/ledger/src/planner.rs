@@ -8,8 +8,8 @@
 //! | more than `t` holders use the active epoch, and older ones are kept | `Finalized` |
 //! | an attempt is open | `Switched` when it is complete, `Aborted` when it cannot complete |
 //! | a recovery is pending | open it |
-//! | roots are missing | open a key generation |
-//! | a keeper lacks a share, a holder is no keeper, or `t` is to change | open a resharing: the repair |
+//! | roots are missing, or a new generation is approved and all holders answer | open a key generation |
+//! | a keeper lacks a share, a holder is no keeper, `t` is to change, or a generation is to go | open a resharing: the repair |
 //! | the custodians have no sound package | open a backup |
 //! | the epoch is a day old or came from custodians, or an operator asks | open a resharing: the refresh |
 //!
@@ -22,7 +22,7 @@ use dstack_protocol::ceremony::{CeremonyKind, Open, Step, StepKind};
 use dstack_protocol::command::Command;
 use dstack_protocol::limits::{CEREMONY_ROUND_MS_MAX, REFRESH_EVERY_MS};
 use dstack_protocol::state::{AttemptRow, State};
-use dstack_protocol::{ClusterId, NodeIndex, RootTag, Seat};
+use dstack_protocol::{ClusterId, Generation, NodeIndex, RootTag, Seat};
 
 use crate::commands::ceremony::{self, opening};
 use crate::commands::{backup, epochs};
@@ -153,6 +153,10 @@ impl View<'_> {
     fn key_generation(&self) -> Option<Open> {
         let everyone: Vec<NodeIndex> = view::clock_keys(self.state).into_keys().collect();
         let mut open = self.open(CeremonyKind::Dkg, everyone.clone(), everyone)?;
+        // An attempt that waits for an absent node would hold up every repair for a minute.
+        if open.generation > Generation(0) && self.recipients() != open.holders {
+            return None;
+        }
         open.roots.retain(|root| self.roots.contains(root));
         let failed = self.state.attempts.saturating_sub(self.state.ceremonies.keys().copied().max().unwrap_or(0));
         (!open.roots.is_empty() && failed < ATTEMPTS_UNATTENDED_MAX).then_some(open)

@@ -19,7 +19,7 @@ use dstack_protocol::state::{LineageRow, Seating, State};
 use dstack_protocol::upgrade::Format;
 use dstack_protocol::{NodeIndex, Seat, UnixMillis, Wire as _};
 
-use crate::commands::{backup, collateral, epochs, governance};
+use crate::commands::{backup, collateral, epochs, generations, governance};
 use crate::definition::{ClusterDefinition, Recovered};
 use crate::leaves::{frontier, head};
 use crate::snapshot;
@@ -31,7 +31,7 @@ const VALID_MS: u64 = 7 * 86_400_000;
 /// Whether a cluster could be recovered from `state`. No other state is exported.
 #[must_use]
 pub fn is_exportable(state: &State) -> bool {
-    !state.packages.is_empty() && state.resharing.recovering.is_none()
+    state.packages.values().any(|package| backup::covers(state, package)) && state.resharing.recovering.is_none()
 }
 
 /// The summary of `state` that operators remember; `None` until the nodes of its lineage have the roots.
@@ -72,10 +72,13 @@ pub fn verify_head(state: &State, cosigned: &CosignedTreeHead) -> Result<(), Str
     certified.map(drop).map_err(|error| format!("cosigned head: {error}"))
 }
 
-/// A document that continues `export`, whose verified state is `state`, on the same machines. A package that counts is preferred.
+/// A document that continues `export`, whose verified state is `state`, on the same machines. It prefers a package with the newest
+/// generation, because custodians who have proved one refuse an older one, and then a package that counts.
 #[must_use]
 pub fn draft(state: &State, export: &Export, now: UnixMillis) -> Recover {
-    let package = state.packages.iter().max_by_key(|(number, package)| (backup::counts(package), **number));
+    let covering = state.packages.iter().filter(|(_, package)| backup::covers(state, package));
+    let is_whole = |package| backup::has(package, state.newest_generation()) && (backup::counts(package) || !package.spoiled);
+    let package = covering.max_by_key(|(number, package)| (is_whole(package), backup::counts(package), **number));
     Recover {
         cluster_id: state.genesis.cluster_id(),
         lineage: state.lineage_number().saturating_add(1),
@@ -123,6 +126,9 @@ pub fn verify_proposal(definition: &ClusterDefinition, file: &RecoveryFile) -> R
     }
     if !state.packages.contains_key(&recover.package) {
         return Err(format!("the export has the packages {:?}, and the document names {}", state.packages.keys(), recover.package));
+    }
+    if !state.packages.get(&recover.package).is_some_and(|package| backup::covers(&state, package)) {
+        return Err(format!("package {} lacks generation {}", recover.package, state.newest_generation()));
     }
     check_seats(&state, &recover.seats)?;
     let mut revoked = state.governance.revoked.clone();
@@ -214,5 +220,6 @@ fn vacate(state: &mut State, file: &RecoveryFile) {
     // Every seat must be filled, and `check_seats` has found the revoked machines replaced.
     state.governance.revoked.retain(|object| !matches!(object, Object::Seat(_)));
     state.governance.revocations.retain(|object, _| !matches!(object, Object::Seat(_)));
+    generations::forget_unless_in(state, package);
     epochs::await_recovery(state, package);
 }

@@ -1,16 +1,19 @@
 //! The runs of an attempt, replayed from the messages that the state keeps.
 //!
-//! An attempt has one run for each root, which a message names by `inst`. `dstack_threshold::dkg` computes results and verdicts.
+//! An attempt has one run for each root of each generation, which a message names by `inst`. `dstack_threshold::dkg` computes results and verdicts.
 
 use std::collections::BTreeMap;
 
 use dstack_protocol::ceremony::{Admitted, CeremonyKind, InstHolder, JoinBody, Message, Open, inst, key_hash};
 use dstack_protocol::genesis::CaAlgorithm;
 use dstack_protocol::state::{AttemptRow, Blob, RootRow, State};
-use dstack_protocol::{ClusterId, NodeIndex, RefusalCode, RootTag, Wire as _};
+use dstack_protocol::{ClusterId, Generation, NodeIndex, RefusalCode, RootTag, Wire as _};
 use dstack_threshold::dkg::{CeremonyError, Progress, PublicSharing, RootRun};
 
 use crate::view::verifies;
+
+/// Sharings by their generation and root.
+pub type Roots = BTreeMap<(Generation, RootTag), RootRow>;
 
 /// The key with which a node, or a custodian of this attempt, signs its messages.
 fn signing_key(state: &State, attempt: &AttemptRow, index: NodeIndex) -> Option<[u8; 32]> {
@@ -43,13 +46,22 @@ pub fn joined_holders(state: &State, attempt: &AttemptRow, root: RootTag) -> Opt
     attempt.open.holders.iter().map(holder).collect()
 }
 
+/// The roots that `attempt` makes or passes on, ascending.
+#[must_use]
+pub fn names(attempt: &AttemptRow) -> Vec<(Generation, RootTag)> {
+    match attempt.open.what {
+        CeremonyKind::Dkg => attempt.open.roots.iter().map(|root| (attempt.open.generation, *root)).collect(),
+        CeremonyKind::Reshare | CeremonyKind::Backup | CeremonyKind::Recovery => attempt.sources.0.keys().copied().collect(),
+    }
+}
+
 /// A copy of the inputs of an attempt's runs, so that the slow replay need not block the state.
 #[derive(Debug, Clone)]
 pub struct Replay {
     cluster_id: ClusterId,
-    open: Open,
     ca: CaAlgorithm,
-    roots: Vec<(RootTag, Vec<InstHolder>, Option<PublicSharing>)>,
+    /// Each run has the attempt's `Open` with its own generation.
+    roots: Vec<(Open, RootTag, Vec<InstHolder>, Option<PublicSharing>)>,
     messages: Vec<Message>,
 }
 
@@ -57,17 +69,24 @@ impl Replay {
     /// `None` while Joins are missing.
     #[must_use]
     pub fn of(state: &State, cluster_id: &ClusterId, attempt: &AttemptRow) -> Option<Self> {
-        let inputs = |root: &RootTag| Some((*root, joined_holders(state, attempt, *root)?, attempt.sources.get(root).map(Into::into)));
-        let roots = attempt.open.roots.iter().map(inputs).collect::<Option<_>>()?;
-        let (open, messages) = (attempt.open.clone(), attempt.messages.clone());
-        Some(Self { cluster_id: *cluster_id, open, ca: state.genesis.ca_algorithm, roots, messages })
+        let inputs = |(generation, root)| {
+            let source = attempt.sources.0.get(&(generation, root)).map(Into::into);
+            Some((Open { generation, ..attempt.open.clone() }, root, joined_holders(state, attempt, root)?, source))
+        };
+        let roots = names(attempt).into_iter().map(inputs).collect::<Option<_>>()?;
+        Some(Self { cluster_id: *cluster_id, ca: state.genesis.ca_algorithm, roots, messages: attempt.messages.clone() })
+    }
+
+    /// The instance ids of the runs.
+    pub(crate) fn insts(&self) -> impl Iterator<Item = [u8; 32]> {
+        self.roots.iter().map(|(open, root, holders, _)| inst(&self.cluster_id, open, *root, holders))
     }
 }
 
 /// The runs of one attempt. Kept between calls, it replays only the messages that are new.
 #[derive(Debug, Clone, Default)]
 pub struct Runs {
-    runs: Vec<RootRun>,
+    runs: Vec<(Generation, RootRun)>,
     applied: Vec<Message>,
 }
 
@@ -81,12 +100,12 @@ impl Runs {
     }
 
     /// Brings the runs to the end of `replay` and returns them. They start over if it does not continue what they have seen.
-    pub fn catch_up(&mut self, replay: &Replay) -> Option<&[RootRun]> {
-        let Replay { cluster_id, open, ca, roots, messages } = replay;
-        let insts = roots.iter().map(|(root, holders, _)| inst(cluster_id, open, *root, holders));
-        if !insts.eq(self.runs.iter().map(RootRun::inst)) || !messages.starts_with(&self.applied) {
-            let runs =
-                roots.iter().map(|(root, holders, source)| RootRun::new(cluster_id, open, *root, *ca, holders, source.as_ref()).ok());
+    pub fn catch_up(&mut self, replay: &Replay) -> Option<&[(Generation, RootRun)]> {
+        let Replay { cluster_id, ca, roots, messages } = replay;
+        if !replay.insts().eq(self.runs.iter().map(|(_, run)| run.inst())) || !messages.starts_with(&self.applied) {
+            let runs = roots.iter().map(|(open, root, holders, source)| {
+                Some((open.generation, RootRun::new(cluster_id, open, *root, *ca, holders, source.as_ref()).ok()?))
+            });
             *self = Self { runs: runs.collect::<Option<_>>()?, applied: Vec::new() };
         }
         for message in messages.iter().skip(self.applied.len()) {
@@ -95,22 +114,22 @@ impl Runs {
         Some(&self.runs)
     }
 
-    /// The runs, in the order of their roots.
+    /// The runs, in the order of their generations and roots.
     #[must_use]
-    pub fn all(&self) -> &[RootRun] {
+    pub fn all(&self) -> &[(Generation, RootRun)] {
         &self.runs
     }
 
     /// Applies a message whose signature is verified; `None` if its `inst` names no run.
     pub fn apply(&mut self, message: &Message) -> Option<Result<Progress, CeremonyError>> {
-        let run = self.runs.iter_mut().find(|run| run.inst() == message.inst)?;
+        let (_, run) = self.runs.iter_mut().find(|(_, run)| run.inst() == message.inst)?;
         Some(run.apply(message.kind, message.index, &message.body).inspect(|_| self.applied.push(message.clone())))
     }
 
     /// The resulting sharings; `None` unless every run is complete.
     #[must_use]
-    pub fn rows(&self, open: &Open) -> Option<BTreeMap<RootTag, RootRow>> {
-        let row = |run: &RootRun| {
+    pub fn rows(&self, open: &Open) -> Option<Roots> {
+        let row = |(generation, run): &(Generation, RootRun)| {
             let sharing = run.switched().ok()?;
             let row = RootRow {
                 epoch: open.new_epoch,
@@ -121,23 +140,23 @@ impl Runs {
                 inst: run.inst(),
                 attempt: open.attempt,
             };
-            Some((run.root(), row))
+            Some(((*generation, run.root()), row))
         };
         self.runs.iter().map(row).collect()
     }
 }
 
-/// The run of `root` as far as the log has it; `None` while Joins are missing.
+/// The first run of `root` as far as the log has it; `None` while Joins are missing.
 #[must_use]
 pub fn run_of(state: &State, cluster_id: &ClusterId, attempt: &AttemptRow, root: RootTag) -> Option<RootRun> {
-    Runs::of(state, cluster_id, attempt)?.runs.into_iter().find(|run| run.root() == root)
+    Runs::of(state, cluster_id, attempt)?.runs.into_iter().map(|(_, run)| run).find(|run| run.root() == root)
 }
 
 /// Verifies every signature of a finished attempt from an untrusted source, replays it, and returns the sharings that it made.
 ///
 /// # Errors
 /// As [`check_signature`]; [`RefusalCode::BadTranscript`] if a run is not complete.
-pub fn verified_rows(state: &State, cluster_id: &ClusterId, attempt: &AttemptRow) -> Result<BTreeMap<RootTag, RootRow>, RefusalCode> {
+pub fn verified_rows(state: &State, cluster_id: &ClusterId, attempt: &AttemptRow) -> Result<Roots, RefusalCode> {
     attempt.joins.values().chain(&attempt.messages).try_for_each(|message| check_signature(state, cluster_id, attempt, message))?;
     let runs = Runs::of(state, cluster_id, attempt).filter(|_| !attempt.ended);
     runs.and_then(|runs| runs.rows(&attempt.open)).ok_or(RefusalCode::BadTranscript)

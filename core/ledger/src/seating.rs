@@ -14,7 +14,7 @@ use dstack_protocol::governance::Object;
 use dstack_protocol::limits::NODES_MAX;
 use dstack_protocol::roster::{MEMBERS_MIN, Roster};
 use dstack_protocol::state::State;
-use dstack_protocol::{Generation, NodeIndex, RootTag, Seat, Wire as _};
+use dstack_protocol::{NodeIndex, Seat, Wire as _};
 
 use crate::view;
 
@@ -112,7 +112,7 @@ pub fn are_keepers<'a>(state: &State, nodes: impl IntoIterator<Item = &'a NodeIn
 /// it by holding back the admission of a successor.
 #[must_use]
 pub fn threshold(state: &State) -> u16 {
-    let Some(active) = state.roots.get(&(Generation(0), RootTag::Prf)).filter(|_| state.resharing.recovering.is_none()) else {
+    let Some(active) = state.roots.values().next().filter(|_| state.resharing.recovering.is_none()) else {
         return state.genesis.t;
     };
     let keepers = u16::try_from(keepers(state).len()).unwrap_or(u16::MAX);
@@ -144,7 +144,7 @@ pub fn seat_admitted_to(state: &State, index: NodeIndex) -> Option<Seat> {
 /// The seats on which the holders of the active epoch were admitted.
 #[must_use]
 pub fn holder_seats(state: &State) -> BTreeSet<Seat> {
-    let holders = state.roots.get(&(Generation(0), RootTag::Prf)).into_iter().flat_map(|row| row.vks.keys());
+    let holders = state.roots.values().next().into_iter().flat_map(|row| row.vks.keys());
     holders.filter_map(|index| seat_admitted_to(state, *index)).collect()
 }
 

@@ -14,7 +14,7 @@ use dstack_protocol::state::{EnvRow, RootRow, State};
 use dstack_protocol::upgrade::{Format, TooOld};
 use dstack_protocol::{AppId, Generation, RootTag, Wire};
 
-use crate::commands::{admission, adoption, ceremony, env_key, signature, upgrade};
+use crate::commands::{admission, adoption, ceremony, env_key, generations, signature, upgrade};
 use crate::{definition::ClusterDefinition, seating};
 
 /// Decodes and checks the canonical state, for a build that knows formats up to `newest`.
@@ -41,6 +41,7 @@ pub(crate) fn checked(definition: &ClusterDefinition, bytes: &[u8], newest: Form
     };
     provenance::check(&state.governance, context).map_err(|code| format!("snapshot: governance: {code}"))?;
     ceremony::check_roots(&state, definition.cluster_id()).map_err(|code| format!("snapshot: roots: {code}"))?;
+    generations::check_snapshot(&state)?;
     signature::check_snapshot(&state, definition.cluster_id())?;
     env_key::check_snapshot(&state, definition.cluster_id(), &keys)?;
     adoption::check_snapshot(&state, definition.cluster_id(), &keys)?;
@@ -128,15 +129,17 @@ pub(crate) fn continues(own: &State, next: &State) -> Result<(), String> {
     let mut pinned = own.env_keys.iter().filter(|((_, app_id), row)| row.published.is_some() && registered(app_id));
     let replaced = |((generation, app_id), row): (&(Generation, AppId), &EnvRow)| {
         let same = next.env_keys.get(&(*generation, *app_id)).is_some_and(|other| other.published == row.published);
-        next.apps.contains_key(app_id) && untouched(&Object::App(*app_id)) && !same
+        next.apps.contains_key(app_id) && !next.is_destroyed(*generation) && untouched(&Object::App(*app_id)) && !same
     };
     if pinned.any(replaced) {
         return missing("another env key");
     }
     let changed = |(name, row): (&(Generation, RootTag), &RootRow)| {
-        next.roots.get(name).is_none_or(|same| same.public_key != row.public_key || same.epoch < row.epoch)
+        next.root_key(name.0, name.1) != Some(row.public_key.0.as_slice())
+            || next.roots.get(name).is_some_and(|same| same.epoch < row.epoch)
     };
-    if own.roots.iter().any(changed) {
+    let is_back = |(generation, row)| next.rotation.destroyed.get(generation) != Some(row);
+    if own.roots.iter().any(changed) || own.rotation.destroyed.iter().any(is_back) {
         return missing("another root");
     }
     Ok(())

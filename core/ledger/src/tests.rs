@@ -117,9 +117,9 @@ impl World {
 
     /// Publishes an env key of the app at the first attempt, and returns it.
     fn publish_env(&mut self, app_id: AppId) -> [u8; 32] {
-        assert_eq!(self.code(&Command::Env(EnvAttempt { app_id, generation: GENERATION, attempt: 1, operator: None })), None);
+        assert_eq!(self.code(&Command::Env(EnvAttempt { app_id, generation: GENERATION, app_epoch: 0, attempt: 1, operator: None })), None);
         let combiner = self.state().env_keys[&(GENERATION, app_id)].combiner.0;
-        let body = EnvPubBody { app_id, generation: GENERATION, attempt: 1, envpub: [9; 32], sealed_envpub: [10; 32] };
+        let body = EnvPubBody { app_id, generation: GENERATION, app_epoch: 0, attempt: 1, envpub: [9; 32], sealed_envpub: [10; 32] };
         assert_eq!(self.code(&self.message(combiner, MessageKind::EnvPub, [0; 32], body.encode())), None);
         body.envpub
     }

@@ -10,7 +10,7 @@ use dstack_protocol::custodians::Custodians;
 use dstack_protocol::genesis::Genesis;
 use dstack_protocol::governance::{ActionKind, Entry, Object};
 use dstack_protocol::state::{BeaconRow, SeatRow, State};
-use dstack_protocol::{ClusterId, Generation, NodeIndex, RootTag, Seat, Wire as _};
+use dstack_protocol::{ClusterId, NodeIndex, RootTag, Seat, Wire as _};
 
 /// The signers in force.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -102,7 +102,15 @@ pub fn governance<'a>(
     };
     let revoked = action.filter(|action| action.kind == ActionKind::Revoke).map(|action| &action.object);
     let stops = revoked.is_some_and(|object| remaining_without(state, object).iter().any(Remaining::stops));
-    governance::Context { cluster_id, log_time: state.log_time, epoch: state.epoch, clocks, threshold: clocks_needed(state), stops }
+    governance::Context {
+        cluster_id,
+        log_time: state.log_time,
+        epoch: state.epoch,
+        format: state.format,
+        clocks,
+        threshold: clocks_needed(state),
+        stops,
+    }
 }
 
 /// Whether operators have asked to replace the shares of the active epoch.
@@ -139,7 +147,7 @@ pub fn remaining_without(state: &State, object: &Object) -> Vec<Remaining> {
     let after: Vec<NodeIndex> = before.iter().copied().filter(|index| !is_named(state, *index, &object)).collect();
     let quorum = Genesis::cosignature_quorum(voter_count(state), state.genesis.f);
     let voters = Remaining { root: None, before: before.len(), after: after.len(), needed: quorum };
-    let holders = state.roots.iter().map(|((_, root), row)| {
+    let holders = state.roots.iter().filter(|((generation, _), _)| *generation == state.oldest_generation()).map(|((_, root), row)| {
         let count = |nodes: &[NodeIndex]| nodes.iter().filter(|index| row.vks.contains_key(index)).count();
         Remaining { root: Some(*root), before: count(&before), after: count(&after), needed: usize::from(row.t) }
     });
@@ -199,7 +207,7 @@ pub fn formation(state: Option<&State>) -> Formation {
     if state.latest_beacon.is_none() {
         return Formation::AwaitingBeacon;
     }
-    if state.genesis.has_roots() && !state.roots.contains_key(&(Generation(0), RootTag::Prf)) {
+    if state.genesis.has_roots() && state.roots.is_empty() {
         return Formation::AwaitingRoot;
     }
     if state.resharing.recovering.is_some() { Formation::AwaitingCustodians } else { Formation::Formed }

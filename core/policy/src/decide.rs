@@ -10,9 +10,10 @@ use dstack_protocol::codec::sha256;
 use dstack_protocol::governance::Object;
 use dstack_protocol::policy::{AppPolicy, GpuRules};
 use dstack_protocol::release::{KeyClass, KeyRequest, Mode, ReleaseRequest};
-use dstack_protocol::{AppId, Generation, Platform, Refusal, RefusalCode, UnixMillis};
+use dstack_protocol::state::State;
+use dstack_protocol::{AppId, Generation, Platform, Refusal, RefusalCode, RootTag, UnixMillis};
 
-use crate::key_provider;
+use crate::key_provider::{self, boot_ca_generation};
 
 /// The properties of a verified identity that the decision uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -82,8 +83,31 @@ pub struct Rules<'a> {
     pub tcb_known: &'a BTreeMap<UnixMillis, UnixMillis>,
     /// The permit of this node's own authorization webhook, if it was asked.
     pub permit: Option<&'a Permit>,
-    /// Public key of the cluster's root CA, once the state has one. dstack guests measure it as the identity of their KMS.
+    /// Public key of the root CA that the guest measured as the identity of its KMS, if it is one of this cluster's.
     pub root_ca: Option<&'a [u8]>,
+}
+
+impl<'a> Rules<'a> {
+    /// The rules of `state` for a guest, or for a node in env-key mode, at the state's log time.
+    #[must_use]
+    pub fn of(
+        state: &'a State,
+        policy: &'a AppPolicy,
+        policy_hash: [u8; 32],
+        guest: Option<&VerifiedIdentity>,
+        permit: Option<&'a Permit>,
+    ) -> Self {
+        let root_ca = guest.and_then(|guest| state.root_key(boot_ca_generation(state, guest)?, RootTag::Ca));
+        Self {
+            policy,
+            policy_hash,
+            revoked: &state.governance.revoked,
+            log_time: state.log_time,
+            tcb_known: &state.tcb_known,
+            permit,
+            root_ca,
+        }
+    }
 }
 
 /// Proof that this node's own authorization webhook allowed the guest of a piece of evidence (ADR 0024). It cannot be serialized, because
@@ -93,6 +117,8 @@ pub struct Permit {
     evidence_hash: [u8; 32],
     at_boot: bool,
     image_proven: bool,
+    /// The webhook's current root epoch, if it has epochs.
+    pub root_epoch: Option<u32>,
 }
 
 impl Permit {
@@ -101,7 +127,7 @@ impl Permit {
     /// it.
     #[must_use]
     pub fn of_authority(evidence_hash: [u8; 32], at_boot: bool, image_proven: bool) -> Self {
-        Self { evidence_hash, at_boot, image_proven }
+        Self { evidence_hash, at_boot, image_proven, root_epoch: None }
     }
 
     fn covers(&self, request: &ReleaseRequest) -> bool {
@@ -275,9 +301,7 @@ fn check(facts: &Facts, request: &ReleaseRequest, rules: Rules<'_>) -> Result<Tc
     check_os_image(facts, policy)?;
     let standing = check_tcb(&tcb_policy(policy), &facts.tcb, rules.tcb_known, rules.log_time)?;
     key_provider::check(facts, &request.cluster_id, rules.root_ca)?;
-    if let Some(epoch @ 1..) = facts.launch_app_epoch {
-        return Err(Refusal::new(RefusalCode::LaunchEpoch, "app epoch 0", format!("a launch document with app epoch {epoch}")));
-    }
+    check_app_epoch(facts, policy, request)?;
     check_gpu(&facts.gpu, &policy.gpu, request)?;
     request.key_requests.iter().try_for_each(|key_request| check_key_request(facts, policy, key_request))?;
     // Last, so that the webhook is never asked about a guest that another rule refuses.
@@ -307,6 +331,23 @@ fn check_os_image(facts: &Facts, policy: &AppPolicy) -> Result<(), Refusal> {
         return Err(Refusal::new(RefusalCode::OsImageNotAllowed, listed(&policy.os_images), hex::encode(facts.os_image())));
     }
     Ok(())
+}
+
+/// Checks the app epoch as far as the authority does not: only an authority advances it, and only dstack's protocol carries it.
+fn check_app_epoch(facts: &Facts, policy: &AppPolicy, request: &ReleaseRequest) -> Result<(), Refusal> {
+    let requested = request.app_epoch();
+    if requested > 0 && !(policy.ask_authority && request.mode == Mode::Legacy) {
+        let expected = "app epoch 0, unless an authority governs the app and the guest uses dstack's protocol";
+        return Err(Refusal::new(RefusalCode::AuthorityEpoch, expected, format!("app epoch {requested}")));
+    }
+    match facts.launch_app_epoch {
+        Some(launched) if launched < requested || (launched > 0 && !policy.ask_authority) => Err(Refusal::new(
+            RefusalCode::LaunchEpoch,
+            format!("app epoch {requested}"),
+            format!("a launch document with app epoch {launched}"),
+        )),
+        _ => Ok(()),
+    }
 }
 
 /// Checks the GPU events (ADR 0050).

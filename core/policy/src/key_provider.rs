@@ -10,14 +10,15 @@
 //! | --- | --- |
 //! | no provider, and the guest is still booting | accepted: it is asking for its first keys |
 //! | no provider after the boot, or in the launch document of SEV-SNP | refused: anybody may have provided the keys |
-//! | `kms` with this cluster's id, or with the public key of its root CA | accepted |
+//! | `kms` with this cluster's id, or with the public key of a root CA that is not destroyed | accepted |
 //! | `none` | accepted: the guest generated its keys itself during this boot |
 //! | another KMS, a TPM, an SGX enclave, the processor's sealing key | refused |
 //!
 //! A Nitro Enclave has no persistent disk and measures no such event.
 
-use dstack_attest::KeyProvider;
-use dstack_protocol::{ClusterId, Refusal, RefusalCode};
+use dstack_attest::{KeyProvider, VerifiedIdentity};
+use dstack_protocol::state::State;
+use dstack_protocol::{ClusterId, Generation, Refusal, RefusalCode, RootTag};
 
 use crate::decide::Facts;
 
@@ -46,6 +47,14 @@ pub(crate) fn check(facts: &Facts, cluster_id: &ClusterId, root_ca: Option<&[u8]
     }
     let expected = format!("keys of cluster {cluster_id}, by its id or the key of its root CA");
     Err(Refusal::new(RefusalCode::KeyProviderForeign, expected, facts.key_provider.to_string()))
+}
+
+/// The generation whose root CA a guest has measured as its key provider, unless that generation is destroyed.
+#[must_use]
+pub fn boot_ca_generation(state: &State, guest: &VerifiedIdentity) -> Option<Generation> {
+    let KeyProvider::Kms(id) = KeyProvider::read(guest.key_provider()) else { return None };
+    let is_named = |generation: &Generation| state.root_key(*generation, RootTag::Ca).is_some_and(|key| is_spki_of(&id, key));
+    [state.oldest_generation(), state.newest_generation()].into_iter().filter(|generation| !state.is_destroyed(*generation)).find(is_named)
 }
 
 /// Whether `spki` is the SubjectPublicKeyInfo of `key`: 32 bytes of Ed25519, or a compressed P-256 point. The x-coordinate and the parity

@@ -16,3 +16,4 @@ pub mod roster;
 pub use decide::{
     Facts, Grant, Permit, Rules, check_tcb, decide, decide_env, not_revoked, still_allowed, tcb_policy, uses_boot_measurements,
 };
+pub use key_provider::boot_ca_generation;

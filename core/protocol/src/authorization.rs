@@ -85,11 +85,22 @@ impl Field for Option<LaunchTicket> {
     }
 }
 
-/// The chain hash of root epoch 0, over the root CA's SPKI in DER and the compressed key of root `id`.
-#[must_use]
-pub fn root_chain_hash(ca_spki: &[u8], k256: &[u8]) -> [u8; 32] {
-    let (previous, epoch) = ([0; 32], [0; 32]);
-    keccak256(&[&previous, &epoch, &keccak256(&[ca_spki]), &keccak256(&[k256])])
+/// dstack's counters of rotations. The root epoch is the generation.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub struct KeyEpochs {
+    /// Rotations of the KMS's roots.
+    pub root: u32,
+    /// Rotations of one app's keys.
+    pub app: u32,
+}
+
+/// The chain hash of each root epoch from 0 on, over its root CA's SPKI in DER and the compressed key of its root `id`.
+pub fn root_chain_hashes(roots: impl IntoIterator<Item = (Vec<u8>, [u8; 33])>) -> Vec<[u8; 32]> {
+    let link = |previous: &mut [u8; 32], (epoch, (ca_spki, k256)): (u32, (Vec<u8>, [u8; 33]))| {
+        *previous = keccak256(&[previous.as_slice(), &[0; 28], &epoch.to_be_bytes(), &keccak256(&[&ca_spki]), &keccak256(&[&k256])]);
+        Some(*previous)
+    };
+    (0..).zip(roots).scan([0; 32], link).collect()
 }
 
 #[cfg(test)]
@@ -103,7 +114,7 @@ mod tests {
         let spki = "3059301306072a8648ce3d020106082a8648ce3d0301070342000491f50522407ce29dce3ed7d31a15d80c1c42f13a23552d2b33a0ce09ee11e47b\
                     ce95936f3e7f80d195f879e28e1b144ef37ac9ab8e36a690cbf930b775897b27";
         let k256 = "023c72addb4fdf09af94f0c94d7fe92a386a7e70cf8a1d85916386bb2535c7b1b1";
-        let hash = root_chain_hash(&hex::decode(spki).unwrap(), &hex::decode(k256).unwrap());
+        let hash = root_chain_hashes([(hex::decode(spki).unwrap(), hex::decode(k256).unwrap().try_into().unwrap())])[0];
         assert_eq!(hex::encode(hash), "f72b2e5e14f54d3e5b8c2e019ac41109b87d70a9f2db05aff5aa20a467ff0994");
     }
 

@@ -7,7 +7,8 @@ use crate::ceremony::{Message, Open, Step};
 use crate::codec::{DecodeError, Reader, Wire, Writer};
 use crate::collateral::Pin;
 use crate::env::EnvAttempt;
-use crate::governance::Entry;
+use crate::generation::AppEpochProof;
+use crate::governance::{ActionKind, Entry};
 use crate::intent_batch::IntentBatch;
 use crate::limits::{COLLATERAL_BYTES_MAX, COMMAND_BYTES_MAX, GENESIS_BYTES_MAX, INTENT_BATCH_MAX};
 use crate::log::BeaconBody;
@@ -57,6 +58,24 @@ pub enum Command {
     Support(Support),
     /// Switches to a format that all nodes know.
     Upgrade(Format),
+    /// Records that an app has reached an epoch (ADR 0059).
+    AppEpoch(AppEpochProof),
+}
+
+impl Command {
+    /// The first format whose builds can decode this command. Before the log has switched to it, newer builds must not decode it either.
+    #[must_use]
+    pub fn format(&self) -> Format {
+        let is_of_generations = match self {
+            Self::Governance(Entry::Propose { action, .. }) => action.kind == ActionKind::MoveApps,
+            Self::Sign(ask) => ask.object.key().app_epoch() > 0,
+            Self::Signed(signed) => signed.key.app_epoch() > 0,
+            Self::Env(attempt) => attempt.app_epoch > 0,
+            Self::AppEpoch(_) => true,
+            _ => false,
+        };
+        if is_of_generations { Format::GENERATIONS } else { Format::FIRST }
+    }
 }
 
 impl Wire for Command {
@@ -82,6 +101,7 @@ impl Wire for Command {
             Self::Retire(retirement) => w.u8(15).value(retirement),
             Self::Support(support) => w.u8(16).value(support),
             Self::Upgrade(format) => w.u8(17).u16(format.0),
+            Self::AppEpoch(proof) => w.u8(18).value(proof),
         };
     }
 
@@ -108,6 +128,7 @@ impl Wire for Command {
             15 => Retirement::read(r).map(Self::Retire),
             16 => Support::read(r).map(Self::Support),
             17 => r.u16("format").map(Format).map(Self::Upgrade),
+            18 => AppEpochProof::read(r).map(Self::AppEpoch),
             _ => Err(DecodeError::Field { field: "command", reason: "unknown command" }),
         }
     }

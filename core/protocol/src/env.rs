@@ -4,11 +4,23 @@
 //! a key. Source: threshold.md §2.5.
 
 use crate::codec::{DecodeError, Reader, Wire, Writer, sha256};
+use crate::generation::{read_app_epoch, read_tag, write_tag};
 use crate::ids::{AppId, ClusterId, Generation, NodeIndex};
-use crate::wire_layout;
+
+/// The name of one env key pair of an app.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct EnvKeyId {
+    /// Generation of the root.
+    pub generation: Generation,
+    /// The app that owns the key.
+    pub app_id: AppId,
+    /// The number of rotations of the app's keys.
+    pub app_epoch: u32,
+}
 
 /// One attempt to compute an app's env public key:
 /// `"DKMS-V1-ENVATT" ‖ version(1)=1 ‖ app_id(20) ‖ generation(4) ‖ attempt(1) ‖ by(1: 0x00 a node | 0x01 operator(32) ‖ sig(64))`.
+/// An app epoch above 0 adds 0x80 to the first byte of `by`, and follows that byte in four more.
 ///
 /// A command of its own, since one command is one leaf: the registration of an app is a leaf of kind 0x06, its attempts are leaves of
 /// kind 0x08. The leader proposes the first as soon as it sees an app without one; `attempt_pos` is this command's leaf number.
@@ -18,6 +30,8 @@ pub struct EnvAttempt {
     pub app_id: AppId,
     /// Generation of the root.
     pub generation: Generation,
+    /// The number of rotations of the app's keys.
+    pub app_epoch: u32,
     /// Attempt number, consecutive from 1.
     pub attempt: u8,
     /// Key and signature of the operator who starts the attempt; required from the fourth attempt on.
@@ -25,32 +39,46 @@ pub struct EnvAttempt {
 }
 
 impl EnvAttempt {
-    /// The bytes that an operator signs: `"DKMS-V1-ENVRETRY" ‖ cluster_id(32) ‖ app_id(20) ‖ generation(4) ‖ attempt(1)`.
+    /// The attempt of this number that needs no operator.
+    #[must_use]
+    pub fn of(EnvKeyId { generation, app_id, app_epoch }: EnvKeyId, attempt: u8) -> Self {
+        Self { app_id, generation, app_epoch, attempt, operator: None }
+    }
+
+    /// The key that it computes.
+    #[must_use]
+    pub fn key_id(&self) -> EnvKeyId {
+        EnvKeyId { generation: self.generation, app_id: self.app_id, app_epoch: self.app_epoch }
+    }
+
+    /// The bytes that an operator signs: `"DKMS-V1-ENVRETRY" ‖ cluster_id(32) ‖ app_id(20) ‖ generation(4) ‖ attempt(1)`, and
+    /// `app_epoch(4)` unless that is 0.
     #[must_use]
     pub fn signed_bytes(&self, cluster_id: &ClusterId) -> Vec<u8> {
         let mut w = Writer::labelled("DKMS-V1-ENVRETRY");
         w.raw(&cluster_id.0).raw(&self.app_id.0).u32(self.generation.0).u8(self.attempt);
+        if self.app_epoch > 0 {
+            w.u32(self.app_epoch);
+        }
         w.into_bytes()
     }
 }
 
 impl Wire for EnvAttempt {
-    const BYTES_MAX: usize = 160;
+    const BYTES_MAX: usize = 164;
     fn write(&self, w: &mut Writer) {
         w.label_v1("DKMS-V1-ENVATT").raw(&self.app_id.0).u32(self.generation.0).u8(self.attempt);
         match &self.operator {
-            None => w.u8(0),
-            Some((operator, sig)) => w.u8(1).raw(operator).raw(sig),
+            None => write_tag(w, 0, self.app_epoch),
+            Some((operator, sig)) => write_tag(w, 1, self.app_epoch).raw(operator).raw(sig),
         };
     }
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         r.label_v1("DKMS-V1-ENVATT")?;
-        Ok(Self {
-            app_id: AppId::read("app_id", r)?,
-            generation: Generation::read("generation", r)?,
-            attempt: r.u8("attempt")?,
-            operator: if r.flag("by")? { Some((r.array("operator")?, r.array("sig")?)) } else { None },
-        })
+        let (app_id, generation, attempt) = (AppId::read("app_id", r)?, Generation::read("generation", r)?, r.u8("attempt")?);
+        let (by, app_epoch) = read_tag("by", r, &[0, 1])?;
+        let operator = if Reader::new(&[by]).flag("by")? { Some((r.array("operator")?, r.array("sig")?)) } else { None };
+        Ok(Self { app_id, generation, app_epoch, attempt, operator })
     }
 }
 
@@ -63,13 +91,16 @@ pub enum EnvFormat {
     Sealed,
 }
 
-/// Body of an EnvPub message (kind 0x20, inst zero): `app_id(20) ‖ generation(4) ‖ attempt(1) ‖ envpub(32) ‖ sealed_envpub(32)`.
+/// Body of an EnvPub message (kind 0x20, inst zero): `app_id(20) ‖ generation(4) ‖ attempt(1) ‖ envpub(32) ‖ sealed_envpub(32)`, and
+/// `app_epoch(4)` unless that is 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EnvPubBody {
     /// The app that owns the key.
     pub app_id: AppId,
     /// Generation of the root.
     pub generation: Generation,
+    /// The number of rotations of the app's keys.
+    pub app_epoch: u32,
     /// Number of the attempt that this message completes.
     pub attempt: u8,
     /// X25519 public key for [`EnvFormat::Encrypted`].
@@ -79,28 +110,36 @@ pub struct EnvPubBody {
 }
 
 impl EnvPubBody {
-    fn check(&self) -> Result<(), DecodeError> {
-        for (field, key) in [("envpub", self.envpub), ("sealed_envpub", self.sealed_envpub)] {
-            if crate::release::is_low_order(key) {
-                return Err(DecodeError::Field { field, reason: "zero or low order" });
-            }
-        }
-        Ok(())
+    /// The key that it publishes.
+    #[must_use]
+    pub fn key_id(&self) -> EnvKeyId {
+        EnvKeyId { generation: self.generation, app_id: self.app_id, app_epoch: self.app_epoch }
     }
 }
 
-wire_layout! {
-    EnvPubBody, max 89, check Self::check;
-    app_id,
-    generation,
-    attempt,
-    envpub,
-    sealed_envpub,
+impl Wire for EnvPubBody {
+    const BYTES_MAX: usize = 93;
+    fn write(&self, w: &mut Writer) {
+        w.raw(&self.app_id.0).u32(self.generation.0).u8(self.attempt).raw(&self.envpub).raw(&self.sealed_envpub);
+        if self.app_epoch > 0 {
+            w.u32(self.app_epoch);
+        }
+    }
+    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let (app_id, generation, attempt) = (AppId::read("app_id", r)?, Generation::read("generation", r)?, r.u8("attempt")?);
+        let mut key = |field| match r.array(field)? {
+            key if crate::release::is_low_order(key) => Err(DecodeError::Field { field, reason: "zero or low order" }),
+            key => Ok(key),
+        };
+        let (envpub, sealed_envpub) = (key("envpub")?, key("sealed_envpub")?);
+        let app_epoch = if r.remaining() >= 4 { read_app_epoch(r)? } else { 0 };
+        Ok(Self { app_id, generation, app_epoch, attempt, envpub, sealed_envpub })
+    }
 }
 
 /// Selects the node that combines the key in an attempt; `None` if `holders` is empty.
 ///
-/// `holders` must ascend. The result is element `OS2IP(SHA-256("DKMS-V1-ENVREG" ‖ app_id(20) ‖ generation(4) ‖ attempt(1))) mod count`.
+/// `holders` must ascend, rotated left by the app epoch. The result is element `OS2IP(SHA-256("DKMS-V1-ENVREG" ‖ app_id(20) ‖ generation(4) ‖ attempt(1))) mod count`.
 #[must_use]
 pub fn combiner(app_id: &AppId, generation: Generation, attempt: u8, holders: &[NodeIndex]) -> Option<NodeIndex> {
     let count = u64::try_from(holders.len()).ok().filter(|count| *count > 0)?;

@@ -46,12 +46,14 @@ pub enum ActionKind {
     Refresh = 0x0f,
     /// Let the nodes delete the audit records that the body, a [`crate::log::CosignedTreeHead`], covers (ADR 0051).
     PruneAuditLog = 0x10,
+    /// Move the apps to the newest generation; the body is a [`crate::generation::Move`].
+    MoveApps = 0x11,
 }
 
 enum_bytes! {
     ActionKind as "kind", else "unknown action";
     SetAppPolicy, Revoke, Unrevoke, SetOperators, SetRoster, SetSettings, AllowNodeMeasurement, NewGeneration, DestroyGeneration,
-    Resume, SetDelegation, ForgetAppKeys, SetSeatHosts, SetCustodians, Refresh, PruneAuditLog,
+    Resume, SetDelegation, ForgetAppKeys, SetSeatHosts, SetCustodians, Refresh, PruneAuditLog, MoveApps,
 }
 
 impl ActionKind {
@@ -89,6 +91,8 @@ pub enum Object {
     AuditLog,
     /// The list of seats.
     Roster,
+    /// The generation of all apps.
+    Apps,
 }
 
 impl Object {
@@ -106,6 +110,7 @@ impl Object {
             Self::Shares => 10,
             Self::AuditLog => 11,
             Self::Roster => 12,
+            Self::Apps => 13,
         }
     }
 
@@ -117,9 +122,14 @@ impl Object {
             Self::Measurement(bytes) => bytes.clone(),
             Self::Platform(platform) => vec![platform.byte()],
             Self::Seat(seat) => seat.0.to_be_bytes().to_vec(),
-            Self::Operators | Self::Settings | Self::Delegation | Self::Custodians | Self::Shares | Self::AuditLog | Self::Roster => {
-                Vec::new()
-            }
+            Self::Operators
+            | Self::Settings
+            | Self::Delegation
+            | Self::Custodians
+            | Self::Shares
+            | Self::AuditLog
+            | Self::Roster
+            | Self::Apps => Vec::new(),
             Self::Generation(generation) => generation.0.to_be_bytes().to_vec(),
         }
     }
@@ -180,6 +190,7 @@ impl Object {
             10 if id.is_empty() => Ok(Self::Shares),
             11 if id.is_empty() => Ok(Self::AuditLog),
             12 if id.is_empty() => Ok(Self::Roster),
+            13 if id.is_empty() => Ok(Self::Apps),
             _ => Err(bad),
         }
     }
@@ -218,7 +229,13 @@ impl Action {
             ActionKind::Revoke | ActionKind::Unrevoke => {
                 !matches!(
                     self.object,
-                    Object::Operators | Object::Settings | Object::Custodians | Object::Shares | Object::AuditLog | Object::Roster
+                    Object::Operators
+                        | Object::Settings
+                        | Object::Custodians
+                        | Object::Shares
+                        | Object::AuditLog
+                        | Object::Roster
+                        | Object::Apps
                 ) && self.body.is_empty()
             }
             ActionKind::SetOperators => matches!(self.object, Object::Operators),
@@ -236,6 +253,7 @@ impl Action {
             ActionKind::SetCustodians => matches!(self.object, Object::Custodians),
             ActionKind::Refresh => matches!(self.object, Object::Shares),
             ActionKind::PruneAuditLog => matches!(self.object, Object::AuditLog),
+            ActionKind::MoveApps => matches!(self.object, Object::Apps),
         };
         if fits { Ok(()) } else { Err(DecodeError::Field { field: "object", reason: "does not fit the action" }) }
     }
@@ -439,6 +457,7 @@ mod tests {
             Object::Shares,
             Object::AuditLog,
             Object::Roster,
+            Object::Apps,
         ];
         for object in objects {
             let name = object.path_name();

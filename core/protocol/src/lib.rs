@@ -10,7 +10,7 @@
 //! | [`genesis`], [`ceremony`], [`roster`], [`hello`], [`rejoin`], [`resume`], [`step_down`], [`recovery`] | cluster formation and membership |
 //! | [`governance`], [`policy`], [`adopt`], [`collateral`] | operators' actions, apps, pinned collateral |
 //! | [`authorization`] | launch tickets and root chain hash of dstack's authorities |
-//! | [`upgrade`] | format versions |
+//! | [`upgrade`], [`generation`] | format versions, replacement of the roots |
 //! | [`custodians`] | holders of the backup |
 //! | [`sign`], [`env`](mod@env) | signatures of the roots, env public keys |
 //! | [`rpc`], [`refusal`], [`binding`] | native API, refusal codes, report data |
@@ -30,6 +30,7 @@ pub mod command;
 pub mod custodians;
 mod enums;
 pub mod env;
+pub mod generation;
 pub mod genesis;
 pub mod governance;
 pub mod hello;

@@ -141,6 +141,8 @@ pub const SIGN_RUNS_REMEMBERED: usize = 8192;
 pub const ACTION_AHEAD_MS_MAX: u64 = 90 * 86_400_000;
 /// Interval between checkpoints, in leaves.
 pub const CHECKPOINT_EVERY_LEAVES: u64 = 10_000;
+/// Most app epochs above 0 for which the state keeps an app's env key, or one kind of its signatures. Others are made again on demand.
+pub const APP_EPOCHS_KEPT_MAX: usize = 4;
 
 const _: () = assert!(EVIDENCE_BYTES_MAX + RELEASE_REQUEST_BYTES_MAX + 4096 <= CLIENT_BODY_BYTES_MAX);
 const _: () = assert!(CEREMONY_BODY_BYTES_MAX + 4096 <= COMMAND_BYTES_MAX);

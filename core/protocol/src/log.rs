@@ -46,6 +46,8 @@ pub enum RecordKind {
     Retirement = 15,
     /// A node's statement of its build's format, or the switch to a format.
     Upgrade = 16,
+    /// The word of two nodes that an app has reached an epoch.
+    AppEpoch = 17,
 }
 
 enum_names! {
@@ -66,6 +68,7 @@ enum_names! {
     Recover => "recover",
     Retirement => "retirement",
     Upgrade => "upgrade",
+    AppEpoch => "app-epoch",
 }
 enum_bytes!(RecordKind as "kind", else "reserved record kind");
 

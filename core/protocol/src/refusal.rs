@@ -160,7 +160,7 @@ codes! {
     122 SignBasis "SIGN_BASIS" false "an app's key rests on a release of that class in legacy mode to the asking node, at most 240 s old, whose guest each signer verifies, or on the app's own claim; other objects on the state alone" "release the key in legacy mode through this node and ask again, or bring a claim";
     123 SignTooSoon "SIGN_TOO_SOON" true "an app's env key is signed with a date once in 60 s, a node gets each form of server certificate six times an hour" "use the signature that is stored, or wait";
     124 SignTimestamp "SIGN_TIMESTAMP" true "the date of an env key is the log time of its ask in seconds" "ask again with the present log time";
-    125 SignUnsupported "SIGN_UNSUPPORTED" false "a statement names a generation after the first" "nothing: this cluster has generation 0 alone";
+    125 SignUnsupported "SIGN_UNSUPPORTED" false "a root signs the statement of a generation only for its successor" "nothing: the leader requests it once that generation exists";
     126 SignUnknown "SIGN_UNKNOWN" false "a signature answers an open ask" "nothing: the ask has its signature, or another ask replaced it";
     127 SignatureInvalid "SIGNATURE_INVALID" false "what is stored verifies under the root and is over what was asked for" "run the signing again; see the log for the signers named";
     128 SignAuthor "SIGN_AUTHOR" false "a node in force asks in its own name, and for no other node's server certificate" "ask from the node itself";
@@ -179,19 +179,23 @@ codes! {
     143 DelegationRevoked "DELEGATION_REVOKED" false "an adopted app is served while the delegation is in force" "an operator registers the app itself, or operators undo the revocation of the delegation";
     144 AdoptedFull "ADOPTED_FULL" true "the number of adopted apps is bounded" "an operator registers the app itself";
     145 NotAdoptable "NOT_ADOPTABLE" false "an app is adopted under a delegation, by a node in force, while operators have not registered it" "nothing: see what is registered and delegated in `dstack cluster status`";
-    146 AuthorityEpoch "AUTHORITY_EPOCH" false "a cluster holds the keys of root epoch 0 and app epoch 0 only, and serves none that its authority has retired" "use a KMS that holds the current epochs, or deploy under a new app id; advance no epoch of an app that this cluster serves";
-    147 AuthorityRoot "AUTHORITY_ROOT" false "an authority of dstack 0.6.4 or later has this cluster's roots as its root epoch 0" "register the keys that `dstack cluster root-epoch` prints; if the authority cannot take them, set `api` to `boot-auth` in section [authority]";
+    146 AuthorityEpoch "AUTHORITY_EPOCH" false "a request names no epoch beyond its authority's current ones, and in client mode the app is at app epoch 0" "ask for the current epochs; an app that advances its epoch must use dstack's protocol";
+    147 AuthorityRoot "AUTHORITY_ROOT" false "an authority of dstack 0.6.4 or later has this cluster's generations as its root epochs" "register the keys that `dstack cluster root-epoch` prints; if the authority cannot take them, set `api` to `boot-auth` in section [authority]";
     148 AuthorityVersion "AUTHORITY_VERSION" false "the authority's API can express all that a decision depends on" "upgrade the authority and its contracts to the release in `expected`, and check `api` in section [authority]; after a deliberate downgrade restart the node";
     149 TicketUnchecked "TICKET_UNCHECKED" false "a launch ticket is checked by an authority, never ignored" "propose the app's policy with --ask-authority and require the ticket there, or start the guest without a ticket";
     150 AuthorityNodeDenied "AUTHORITY_NODE_DENIED" true "a node serves an authority's apps only while that authority allows the node itself" "register the values in `expected` as a KMS with the authority, update the node, or set `self_check` to false in section [authority]; ask another node";
     160 GpuPolicyNotAllowed "GPU_POLICY_NOT_ALLOWED" false "the guest's boot enforced a GPU policy whose hash the app's policy lists" "boot dstack 0.6 or later with a listed `requirements.gpu_policy`, or operators add the `gpu_policy_hash` that `dstack app measure` prints";
     161 GpuNotAttested "GPU_NOT_ATTESTED" false "the guest's boot measured as many GPUs in confidential mode as the app's policy requires" "attach enough GPUs with confidential computing on and development settings off, and boot again; events of the app do not count";
-    162 LaunchEpoch "LAUNCH_EPOCH" false "the launch document of an SEV-SNP guest names app epoch 0 or none" "launch the guest for app epoch 0, the only one that this cluster has";
+    162 LaunchEpoch "LAUNCH_EPOCH" false "an SEV-SNP guest gets no keys beyond the app epoch of its launch document, and only an authority gives epochs above 0" "launch the guest for the app's current epoch";
     170 RecordNotKept "RECORD_NOT_KEPT" false "a node proves the audit records that it has, which excludes those that were pruned or that a snapshot skipped" "ask another node, or check the archive with `dstack audit verify --archive`";
     180 BadRoster "BAD_ROSTER" false "a roster has at least 3 members and 3f+1, keeps the machine of each seat, and gives no seat number twice" "draft it again with `dstack cluster join`, `leave` or `replace`";
     181 Concentrated "CONCENTRATED" false "where the roster refuses it, no region, vendor or operator has t seats, and a label is on all seats or on none" "place the machine elsewhere, add seats in other domains, or propose the roster with `--spread warn`";
     190 BuildsMixed "BUILDS_MIXED" false "while nodes run builds of different formats, the format stays and no collateral is pinned" "update the nodes that `state.builds` in the status shows behind, or revoke one that is gone";
     191 BuildTooOld "BUILD_TOO_OLD" false "a node and a tool must know the format that the cluster has switched to" "install a newer release; a cluster never returns to an older format";
+    200 GenerationRetired "GENERATION_RETIRED" false "a destroyed generation serves nobody, and after a move at once the old one serves only guests that boot" "restart the guest, so that it gets the keys of its app's generation; a pin without ca_pub must be replaced";
+    201 GenerationAhead "GENERATION_AHEAD" false "an app gets keys of a new generation only after the operators have moved it there" "ask for the app's generation, or have the operators run `dstack generation move`";
+    202 GenerationOrder "GENERATION_ORDER" false "a generation is begun, backed up and moved to, and only then is the one before it destroyed" "do the step that the refusal expects; `dstack generation list` shows the progress";
+    203 GenerationBehind "GENERATION_BEHIND" true "a guest that follows generations does not boot on an older one than its app's" "nothing: the guest asks the nodes again; if it lasts, check the URLs that its host gives it";
 }
 
 impl RefusalCode {

@@ -9,6 +9,7 @@ use crate::authorization::{LaunchTicket, TICKET_BYTES_MAX};
 use crate::codec::{DecodeError, Reader, Wire, Writer, sha256};
 use crate::enum_names;
 use crate::enums::enum_bytes;
+use crate::generation::{read_tag, write_tag};
 use crate::ids::{AppId, ClusterId, Epoch, Generation, NodeIndex};
 use crate::limits::{EVIDENCE_BYTES_MAX, KEY_REQUESTS_MAX, PATH_BYTES_MAX, RELEASE_REQUEST_BYTES_MAX, SPKI_BYTES_MAX};
 use crate::possession::{POSSESSION_BYTES_MAX, Possession};
@@ -47,10 +48,12 @@ pub struct KeyRequest {
     pub class: KeyClass,
     /// Instance id (disk), path (custom), else empty.
     pub ctx: Vec<u8>,
+    /// The number of rotations of the app's keys. All keys of one request have the same.
+    pub app_epoch: u32,
 }
 
 impl KeyRequest {
-    /// Creates a key request.
+    /// Creates a key request of app epoch 0.
     ///
     /// # Errors
     /// [`DecodeError::Field`] unless `ctx` fits the class: 0 or 20 bytes for disk, 1 to 1024 bytes of UTF-8 for custom, else empty.
@@ -60,14 +63,26 @@ impl KeyRequest {
             KeyClass::Custom => !ctx.is_empty() && ctx.len() <= PATH_BYTES_MAX && std::str::from_utf8(&ctx).is_ok(),
             KeyClass::Env | KeyClass::K256 | KeyClass::P256 => ctx.is_empty(),
         };
-        if right { Ok(Self { class, ctx }) } else { Err(DecodeError::Field { field: "ctx", reason: "does not fit the key class" }) }
+        if right {
+            Ok(Self { class, ctx, app_epoch: 0 })
+        } else {
+            Err(DecodeError::Field { field: "ctx", reason: "does not fit the key class" })
+        }
     }
 
-    /// `ctx_hash = SHA-256("DKMS-V1-CTX" ‖ lp(ctx))`.
+    /// `lp(ctx)`, and `app_epoch(4)` unless that is 0.
+    fn write_context(&self, w: &mut Writer) {
+        w.lp(&self.ctx);
+        if self.app_epoch > 0 {
+            w.u32(self.app_epoch);
+        }
+    }
+
+    /// `ctx_hash = SHA-256("DKMS-V1-CTX" ‖ lp(ctx))`. An app epoch above 0 is appended in four bytes.
     #[must_use]
     pub fn ctx_hash(&self) -> [u8; 32] {
         let mut w = Writer::labelled("DKMS-V1-CTX");
-        w.lp(&self.ctx);
+        self.write_context(&mut w);
         sha256(&[&w.into_bytes()])
     }
 
@@ -75,7 +90,8 @@ impl KeyRequest {
     #[must_use]
     pub fn prf_input(&self, cluster_id: &ClusterId, app_id: &AppId) -> Vec<u8> {
         let mut w = Writer::labelled("DKMS-V1-TPRF");
-        w.raw(&cluster_id.0).u8(self.class.byte()).lp(&app_id.0).lp(&self.ctx);
+        w.raw(&cluster_id.0).u8(self.class.byte()).lp(&app_id.0);
+        self.write_context(&mut w);
         w.into_bytes()
     }
 }
@@ -156,11 +172,21 @@ pub struct ReleaseRequest {
     pub key_requests: Vec<KeyRequest>,
 }
 
+/// The first bytes of the nonce of a guest that wants its app's current generation and no older one. As with the downgrade protection of
+/// TLS 1.3, older nodes ignore them, and nobody can strip them.
+pub const WANTS_CURRENT: [u8; 8] = *b"CURRENT\x01";
+
 impl ReleaseRequest {
     /// `req_hash = SHA-256(ReleaseRequest)`.
     #[must_use]
     pub fn req_hash(&self) -> [u8; 32] {
         sha256(&[&self.encode()])
+    }
+
+    /// The app epoch of all requested keys.
+    #[must_use]
+    pub fn app_epoch(&self) -> u32 {
+        self.key_requests.first().map_or(0, |key_request| key_request.app_epoch)
     }
 
     /// The intent that this request leads to. `coordinator` is 0 in client mode.
@@ -194,7 +220,7 @@ impl Wire for ReleaseRequest {
             .raw(&self.nonce)
             .count1(self.key_requests.len());
         for key_request in &self.key_requests {
-            w.u8(key_request.class.byte()).lp(&self.app_id.0).lp(&key_request.ctx);
+            write_tag(w, key_request.class.byte(), key_request.app_epoch).lp(&self.app_id.0).lp(&key_request.ctx);
         }
     }
 
@@ -216,14 +242,18 @@ impl Wire for ReleaseRequest {
             return Err(DecodeError::Field { field: "key requests", reason: "1 to 16 key requests" });
         }
         let rows = r.list("key requests", count, 25, |r| {
-            let class = KeyClass::read(r)?;
+            let (class, app_epoch) = read_tag("class", r, &KeyClass::ALL.map(KeyClass::byte))?;
+            let class = KeyClass::read(&mut Reader::new(&[class]))?;
             let app: [u8; 20] = r.lp("app_id", 20)?.try_into().map_err(|_| DecodeError::Field { field: "app_id", reason: "20 bytes" })?;
             let ctx = r.lp("ctx", PATH_BYTES_MAX)?.to_vec();
-            Ok((AppId(app), KeyRequest::new(class, ctx)?))
+            Ok((AppId(app), KeyRequest { app_epoch, ..KeyRequest::new(class, ctx)? }))
         })?;
-        let Some((app_id, _)) = rows.first() else {
+        let Some((app_id, first)) = rows.first() else {
             return Err(DecodeError::Field { field: "key requests", reason: "1 to 16 key requests" });
         };
+        if rows.iter().any(|(_, key_request)| key_request.app_epoch != first.app_epoch) {
+            return Err(DecodeError::Field { field: "app_epoch", reason: "one app epoch for all key requests" });
+        }
         let app_id = *app_id;
         if rows.iter().any(|(app, _)| *app != app_id) {
             return Err(DecodeError::Field { field: "app_id", reason: "one app for all key requests" });

@@ -28,8 +28,11 @@ pub const PATH_RELEASE: &str = "/v1/release";
 /// Client: signature over an app's secp256k1 key. POST [`crate::sign::AppPkClaim`], which authenticates the request. Answer: `r(32) ‖ s(32)
 /// ‖ recid(1)` by root `id`.
 pub const PATH_APP_KEY: &str = "/v1/app-key";
-/// Client: certificate of root `ca`, DER. GET, anonymous. The client compares its key with the pinned one.
+/// Client: certificate of root `ca`, DER; `/{generation}` selects one. GET, anonymous. The client compares its key with the pinned one.
 pub const PATH_ROOT_CA: &str = "/v1/root-ca";
+/// Client: `/{app_id}/{generation}` gives the app's generation, and the successors of that one. GET, anonymous. Answer
+/// [`crate::generation::Succession`].
+pub const PATH_SUCCESSION: &str = "/v1/succession";
 /// Largest answer of [`PATH_ROOT_CA`].
 pub const ROOT_CA_BYTES_MAX: usize = 8 * 1024;
 /// Client: genesis attestation of root `prf`. GET. Answer [`crate::genesis::GenesisAttestation`].
@@ -91,6 +94,8 @@ pub const PATH_PEER_CHECKPOINT: &str = "/peer/checkpoint";
 pub const PATH_PEER_CLOCK: &str = "/peer/clock";
 /// Node: monotonic reading for an action. POST action id (16 bytes). Answer [`crate::governance::Mono`] as `i ‖ elapsed_ms ‖ sig`.
 pub const PATH_PEER_MONO: &str = "/peer/mono";
+/// Node: confirmation of an app's epoch. POST `app_id(20) ‖ app_epoch(4)`. Answer `sig(64)` for [`crate::generation::AppEpochProof`].
+pub const PATH_PEER_APP_EPOCH: &str = "/peer/app-epoch";
 /// Node: whether the peer reaches this node by its address in the genesis document, and holds a share. POST, empty. Answer:
 /// `reached(1) ‖ holds(1) ‖ leader(2) ‖ lp(reason)`.
 pub const PATH_PEER_REACH: &str = "/peer/reach";

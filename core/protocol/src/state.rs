@@ -9,6 +9,7 @@
 
 mod apps;
 mod canonical;
+mod generations;
 mod shares;
 mod sign;
 
@@ -28,7 +29,8 @@ use crate::upgrade::{Format, Support};
 
 use canonical::state_struct;
 pub use canonical::{Blob, Canonical};
-pub use shares::{AttemptRow, PackageRow, Resharing, RootRow};
+pub use generations::{DestroyedRow, Rotation};
+pub use shares::{AttemptRow, PackageRow, Resharing, RootRow, Sources};
 pub use sign::{AskRow, EnvRow, SignRow, SignedRow};
 
 state_struct!(
@@ -330,6 +332,10 @@ state_struct!(
         /// Adoption rate limits by node and basis. Full buckets are omitted. Vouched for by the cosigners alone.
         adopt_rates: BTreeMap<(NodeIndex, AdoptBasis), BucketRow>,
     }
+    since Format::GENERATIONS {
+        /// The move of the apps, destroyed generations, and env keys of later app epochs.
+        rotation: Rotation,
+    }
 );
 
 impl Seating {
@@ -425,12 +431,6 @@ impl State {
     #[must_use]
     pub fn founder_index(&self, seat: Seat) -> NodeIndex {
         NodeIndex(self.indices_used().saturating_add(seat.0))
-    }
-
-    /// Public key of a root in force.
-    #[must_use]
-    pub fn root_key(&self, generation: Generation, root: RootTag) -> Option<&[u8]> {
-        self.roots.get(&(generation, root)).map(|row| row.public_key.0.as_slice())
     }
 
     /// `state_root`: the label and version of the canonical bytes are those of threshold.md §2.6.

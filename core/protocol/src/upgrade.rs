@@ -17,8 +17,10 @@ pub struct Format(pub u16);
 impl Format {
     /// The format of release 0.1.0.
     pub const FIRST: Self = Self(1);
+    /// The format of release 0.2.0, which adds generations and app epochs.
+    pub const GENERATIONS: Self = Self(2);
     /// The newest format that this build knows.
-    pub const NEWEST: Self = Self::FIRST;
+    pub const NEWEST: Self = Self::GENERATIONS;
 }
 
 impl fmt::Display for Format {

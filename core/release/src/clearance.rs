@@ -12,7 +12,7 @@ use dstack_protocol::limits::{BEACON_FRESH_MS_MAX, CHECKPOINT_EVERY_LEAVES, CLOC
 use dstack_protocol::policy::AppPolicy;
 use dstack_protocol::release::{Ask, Go, Mode, ReleaseRequest};
 use dstack_protocol::state::{IntentRow, State};
-use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, RootTag, UnixMillis, Wire};
+use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, UnixMillis, Wire};
 
 use crate::env_attempt;
 use crate::legacy::{check_binding, check_sighting, first_sighting};
@@ -105,21 +105,14 @@ pub fn precheck(
     if age_ms > BEACON_FRESH_MS_MAX {
         return Err(Refusal::new(RefusalCode::BeaconStale, format!("at most {BEACON_FRESH_MS_MAX} ms"), format!("{age_ms} ms")));
     }
-    let (policy, policy_hash) = policy_in_force(state, &ask)?;
+    let (policy, policy_hash) = policy_in_force(state, request)?;
     if let (Mode::Legacy, Some(identity)) = (request.mode, identity)
         && let Some(seen) = first_sighting(state, request, identity)
     {
         check_sighting(seen, state.log_time)?;
     }
-    let rules = Rules {
-        policy: &policy,
-        policy_hash,
-        revoked: &state.governance.revoked,
-        log_time: state.log_time,
-        tcb_known: &state.tcb_known,
-        permit: view.permit,
-        root_ca: state.root_key(request.generation, RootTag::Ca),
-    };
+    check_generation(request, identity, state)?;
+    let rules = Rules::of(state, &policy, policy_hash, identity, view.permit);
     decide_by_mode(&authenticated, identity, rules, view)?;
     Ok(authenticated)
 }
@@ -167,15 +160,7 @@ pub fn clear(
         let unseen = || Refusal::new(RefusalCode::EvidenceSeen, "a first sighting, noted with the intent", "none");
         check_sighting(first_sighting(state, request, identity).ok_or_else(unseen)?, row.log_time)?;
     }
-    let rules = Rules {
-        policy: &policy,
-        policy_hash: row.policy_hash,
-        revoked: &state.governance.revoked,
-        log_time: row.log_time,
-        tcb_known: &state.tcb_known,
-        permit: view.permit,
-        root_ca: state.root_key(request.generation, RootTag::Ca),
-    };
+    let rules = Rules { log_time: row.log_time, ..Rules::of(state, &policy, row.policy_hash, identity, view.permit) };
     let grant = decide_by_mode(authenticated, identity, rules, view)?;
     check_revocations(request, identity, state)?;
     Ok(Clearance { grant, row: row.clone(), req_hash: request.req_hash(), epk: request.epk })
@@ -187,10 +172,29 @@ pub fn clear(
 /// The revocation that applies.
 pub fn check_revocations(request: &ReleaseRequest, identity: Option<&VerifiedIdentity>, state: &State) -> Result<(), Refusal> {
     state.app(&request.app_id).map_err(|code| Refusal::new(code, "an app that may be served", request.app_id.to_string()))?;
+    check_generation(request, identity, state)?;
     match identity {
         Some(identity) => still_allowed(&Facts::from(identity), request, &state.governance.revoked),
         None => not_revoked(request, &state.governance.revoked),
     }
+}
+
+/// Decides on a guest's request by the latest state, without the checks of its message and without a release.
+///
+/// # Errors
+/// The first rule broken.
+pub fn check_policy(state: &State, identity: &VerifiedIdentity, request: &ReleaseRequest, permit: Option<&Permit>) -> Result<(), Refusal> {
+    let (policy, policy_hash) = policy_in_force(state, request)?;
+    check_generation(request, Some(identity), state)?;
+    decide(identity, request, Rules::of(state, &policy, policy_hash, Some(identity), permit)).map(drop)
+}
+
+/// Env keys of a new generation are computed before the apps move, so only guests are held to their app's generation.
+fn check_generation(request: &ReleaseRequest, identity: Option<&VerifiedIdentity>, state: &State) -> Result<(), Refusal> {
+    if identity.is_none() && !state.is_destroyed(request.generation) {
+        return Ok(());
+    }
+    state.check_generation(&request.app_id, request.generation, request.app_epoch(), identity.is_some_and(VerifiedIdentity::has_booted))
 }
 
 fn check_cluster(request: &ReleaseRequest, view: HolderView<'_>) -> Result<(), Refusal> {
@@ -238,9 +242,9 @@ fn decide_by_mode(
     }
 }
 
-fn policy_in_force(state: &State, ask: &Ask) -> Result<(AppPolicy, [u8; 32]), Refusal> {
+fn policy_in_force(state: &State, request: &ReleaseRequest) -> Result<(AppPolicy, [u8; 32]), Refusal> {
     // An unregistered app falls under the delegation's policy, even before it is adopted.
-    let policy_hash = state.policy_of(&ask.request.app_id)?;
+    let policy_hash = state.policy_of(&request.app_id)?;
     let policy = state.policies.get(&policy_hash).and_then(|blob| AppPolicy::decode(&blob.0).ok());
     let policy = policy.ok_or_else(|| Refusal::new(RefusalCode::Internal, "the policy in force", hex(&policy_hash)))?;
     Ok((policy, policy_hash))

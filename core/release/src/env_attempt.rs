@@ -13,7 +13,8 @@ use dstack_protocol::{NodeIndex, Refusal, RefusalCode, env};
 /// [`RefusalCode::EnvNotNamed`].
 pub fn check(state: &State, request: &ReleaseRequest, coordinator: NodeIndex) -> Result<(), Refusal> {
     let refuse = |got: String| Err(Refusal::new(RefusalCode::EnvNotNamed, format!("an open attempt that names node {coordinator}"), got));
-    let Some(row) = state.env_keys.get(&(request.generation, request.app_id)) else {
+    let Some(row) = state.env_row(env::EnvKeyId { generation: request.generation, app_id: request.app_id, app_epoch: request.app_epoch() })
+    else {
         return refuse("no attempt".to_owned());
     };
     if !row.is_open(state.log_time) {

@@ -127,10 +127,11 @@ fn show(arguments: &Show) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
     block_on(async {
         let row = row(&nodes, &arguments.app_id).await?;
-        if row.public_key.is_none() {
+        // Later app epochs have no key for `.encrypted-env`.
+        if row.public_key.is_none() || row.app_epoch > 0 {
             return Ok(row.shown(&arguments.app_id, None));
         }
-        let identity = identity(&nodes, arguments.pin.as_deref()).await?;
+        let identity = identity(&nodes, arguments.pin.as_deref(), row.generation).await?;
         let (row, outcome) = signed_row(&nodes, &arguments.app_id, |row| verified(row, &identity, &arguments.app_id)).await?;
         match outcome {
             Ok(key) => Ok(row.shown(&arguments.app_id, Some(key))),
@@ -150,10 +151,11 @@ fn seal(arguments: &Seal) -> CommandResult {
     }
     let nodes = Nodes::new(nodes)?;
     block_on(async {
-        let identity = identity(&nodes, pin.as_deref()).await?;
+        let identity = identity(&nodes, pin.as_deref(), row(&nodes, app_id).await?.generation).await?;
         let check = |row: &Row| verified_sealing_key(row, &identity, app_id, SystemClock::new().now().0 / 1000);
-        let key = signed_row(&nodes, app_id, check).await?.1?;
-        let file = sealed::seal(&key, Epochs::default(), &text).map_err(|error| Failure::wrong(error.to_string(), "seal fewer bytes"))?;
+        let (row, key) = signed_row(&nodes, app_id, check).await?;
+        let (key, epochs) = (key?, Epochs { root: row.generation.0, app: row.app_epoch });
+        let file = sealed::seal(&key, epochs, &text).map_err(|error| Failure::wrong(error.to_string(), "seal fewer bytes"))?;
         if *force { files::replace_atomically(out, &file) } else { files::write_new(out, &file) }?;
         Ok(format!("sealed_env={}\nvariables={}\npublic_key={}\n", out.display(), environment.len(), hex::encode(key)))
     })
@@ -162,6 +164,8 @@ fn seal(arguments: &Seal) -> CommandResult {
 /// State of an app's env key, as a node reports it.
 struct Row {
     whole: Value,
+    generation: Generation,
+    app_epoch: u32,
     attempt: u8,
     open: bool,
     public_key: Option<[u8; 32]>,
@@ -172,7 +176,8 @@ struct Row {
 impl PartialEq for Row {
     fn eq(&self, other: &Self) -> bool {
         let is_same_sealing_key = self.whole.get("sealed_public_key") == other.whole.get("sealed_public_key");
-        (self.attempt, self.open, self.public_key) == (other.attempt, other.open, other.public_key) && is_same_sealing_key
+        let compared = |row: &Self| (row.generation, row.app_epoch, row.attempt, row.open, row.public_key);
+        compared(self) == compared(other) && is_same_sealing_key
     }
 }
 
@@ -185,7 +190,16 @@ impl Row {
         };
         let public_key = bytes("public_key")?.map(<[u8; 32]>::try_from).transpose().ok()?;
         let (attempt, open) = (whole.get("attempt")?.as_u64()?.try_into().ok()?, whole.get("open")?.as_bool()?);
-        Some(Self { attempt, open, public_key, signature: bytes("signature")?, whole })
+        let epoch = |name: &str| whole.get(name).map_or(Some(0), |number| u32::try_from(number.as_u64()?).ok());
+        Some(Self {
+            generation: Generation(epoch("generation")?),
+            app_epoch: epoch("app_epoch")?,
+            attempt,
+            open,
+            public_key,
+            signature: bytes("signature")?,
+            whole,
+        })
     }
 
     /// The unverified key of `.sealed-env`, with the time and the bytes of its signature.
@@ -200,7 +214,8 @@ impl Row {
         let signature = self.signature.as_ref().filter(|_| public_key.is_some()).map(hex::encode);
         let row = json!({
             "app_id": app_id.to_string(),
-            "generation": number("generation"),
+            "generation": self.generation.0,
+            "app_epoch": self.app_epoch,
             "attempt": self.attempt,
             "attempts_free": number("attempts_free"),
             "open": self.open,
@@ -249,13 +264,17 @@ async fn signed_row<T>(
     }
 }
 
-/// Public key of the cluster's identity, from the pin or else from the attestations of `t` nodes.
-async fn identity(nodes: &Nodes, pin: Option<&Path>) -> Result<Vec<u8>, Failure> {
-    let Some(path) = pin else { return root_key(nodes, RootTag::Id).await };
+/// Public key of the cluster's identity in `generation`, from the pin or else from the attestations of `t` nodes.
+async fn identity(nodes: &Nodes, pin: Option<&Path>, generation: Generation) -> Result<Vec<u8>, Failure> {
+    let Some(path) = pin else { return root_key(nodes, generation, RootTag::Id).await };
     let pin: Value = serde_json::from_slice(&files::read(path, PIN_BYTES_MAX)?).unwrap_or_default();
     let text = |name: &str| pin.get(name).and_then(Value::as_str);
     let key = text("id_pub").and_then(|key| args::hex_bytes(key).ok());
     let own = text("cluster_id") == Some(nodes.folder.cluster_id.to_string().as_str());
+    if own && pin.get("generation").map_or(Some(0), Value::as_u64) != Some(generation.0.into()) {
+        let what = format!("{} is not the pin of generation {generation}, which this app has", path.display());
+        return Err(Failure::wrong(what, format!("give the pin of `dstack cluster init --generation {generation}`, or none")));
+    }
     let wrong =
         || Failure::wrong(format!("{} is no pin of this cluster with id_pub", path.display()), "give what `dstack cluster init` printed");
     key.filter(|_| own).ok_or_else(wrong)
@@ -266,7 +285,7 @@ fn verified(row: &Row, identity: &[u8], app_id: &AppId) -> Result<String, Failur
     let (Some(envpub), Some(signature)) = (row.public_key, &row.signature) else {
         return Err(unsigned());
     };
-    let object = SignObject::EnvKey { generation: Generation(0), app_id: *app_id, envpub };
+    let object = SignObject::EnvKey { generation: row.generation, app_id: *app_id, envpub };
     require_signed(&object, signature, identity).map(|()| hex::encode(envpub))
 }
 
@@ -277,7 +296,7 @@ fn verified_sealing_key(row: &Row, identity: &[u8], app_id: &AppId, now_s: u64) 
         let what = format!("the signature of the env key is dated {timestamp_s}, and this machine's clock shows {now_s} (unix seconds)");
         return Err(Failure::wrong(what, "check this clock, and CLOCK in `dstack cluster status`"));
     }
-    let object = SignObject::SealedEnvKeyAt { generation: Generation(0), app_id: *app_id, envpub, timestamp_s };
+    let object = SignObject::SealedEnvKeyAt { generation: row.generation, app_id: *app_id, app_epoch: row.app_epoch, envpub, timestamp_s };
     require_signed(&object, &signature, identity).map(|()| envpub)
 }
 
@@ -304,7 +323,7 @@ fn retry(arguments: &Retry) -> CommandResult {
         // The log validates the attempt number, which must fit into a byte.
         let spent = || Failure::wrong("255 attempts were made", "register the app under another id");
         let attempt = before.attempt.checked_add(1).ok_or_else(spent)?;
-        let attempt = EnvAttempt { app_id, generation: Generation(0), attempt, operator: None };
+        let attempt = EnvAttempt { app_id, generation: before.generation, app_epoch: before.app_epoch, attempt, operator: None };
         let cluster_id = &nodes.folder.cluster_id;
         let shown = format!("begin attempt {} to compute the env key of app {app_id}\n  cluster       {cluster_id}\n", attempt.attempt);
         if arguments.dry_run {
@@ -318,7 +337,10 @@ fn retry(arguments: &Retry) -> CommandResult {
             None => Ok(format!("{begun}state=begun\n")),
             Some(wait) => {
                 published(&nodes, &app_id, attempt.attempt, wait).await?;
-                let identity = identity(&nodes, arguments.pin.as_deref()).await?;
+                if before.app_epoch > 0 {
+                    return Ok(format!("{begun}state=published\n"));
+                }
+                let identity = identity(&nodes, arguments.pin.as_deref(), before.generation).await?;
                 let (_, key) = signed_row(&nodes, &app_id, |row| verified(row, &identity, &app_id)).await?;
                 key.map(|key| format!("{begun}state=published\npublic_key={key}\n")).map_err(|failure| failure.with_stdout(begun))
             }
@@ -396,7 +418,7 @@ mod tests {
     #[test]
     fn variables_are_sealed_only_to_a_key_that_the_identity_signed() {
         let identity = SigningKey::from_slice(&[0x33; 32]).unwrap();
-        let object = SignObject::SealedEnvKeyAt { generation: Generation(0), app_id: APP, envpub: ENVPUB, timestamp_s: 60 };
+        let object = SignObject::SealedEnvKeyAt { generation: Generation(0), app_id: APP, app_epoch: 0, envpub: ENVPUB, timestamp_s: 60 };
         let (signed, recid) = identity.sign_prehash_recoverable(&object.identity_digest().unwrap());
         let signed = hex::encode([signed.to_bytes().as_slice(), &[recid.to_byte()]].concat());
         let judge_at = |key: [u8; 32], signature: &str, app_id: AppId, now_s| {

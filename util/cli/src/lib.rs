@@ -24,6 +24,7 @@ mod evidence;
 mod explain;
 mod failure;
 mod files;
+mod generation;
 mod gpu_policy;
 mod landmark;
 mod node_tcb;
@@ -75,6 +76,9 @@ enum Command {
     /// Manage app policies and revocations.
     #[command(subcommand)]
     Policy(policy::Command),
+    /// Replace the roots by new ones, and move the apps to them.
+    #[command(subcommand, after_help = generation::HELP)]
+    Generation(generation::Command),
     /// Seal an app's environment, and manage the public key that it is encrypted to.
     #[command(subcommand)]
     Env(env::Command),
@@ -138,6 +142,7 @@ fn dispatch(arguments: Arguments) -> CommandResult {
         Command::Operator(command) => operator::run(command),
         Command::Custodian(command) => custodian::run(command),
         Command::Policy(command) => policy::run(command),
+        Command::Generation(command) => generation::run(command),
         Command::Env(command) => env::run(command),
         Command::App(command) => app::run(command),
         Command::Evidence(command) => evidence::run(command),

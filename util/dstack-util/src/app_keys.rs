@@ -11,8 +11,8 @@ use std::path::Path;
 
 use dstack_client::{TypedKey, sealed_env_key};
 use dstack_env::Epochs;
-use dstack_protocol::AppId;
 use dstack_protocol::release::KeyClass;
+use dstack_protocol::{AppId, Generation};
 use dstack_secret::SecretBytes;
 use serde::Deserialize;
 use serde::de::{Deserializer, Visitor};
@@ -79,7 +79,7 @@ pub enum ProviderKeys {
 impl AppKeys {
     /// Builds the document from keys released in client mode. `url` is the node to name in `key_provider`.
     #[must_use]
-    pub fn released(app_id: &AppId, keys: &[TypedKey], url: &str, published: Published) -> Self {
+    pub fn released(app_id: &AppId, generation: Generation, keys: &[TypedKey], url: &str, published: Published) -> Self {
         let of = |class: KeyClass| {
             let key = keys.iter().find(|key| key.class() == class);
             key.map_or_else(|| SecretBytes::take(Vec::new()), |key| key.bytes().expose(|bytes| copy(bytes)))
@@ -97,7 +97,7 @@ impl AppKeys {
             key_provider: ProviderKeys::Kms {
                 url,
                 pubkey: published.root_spki,
-                epochs: Epochs::default(),
+                epochs: Epochs { root: generation.0, app: 0 },
                 tmp_ca_key: String::new(),
                 tmp_ca_cert: String::new(),
             },
@@ -346,7 +346,7 @@ mod tests {
 
     #[test]
     fn a_document_without_keys_has_every_member() {
-        let text = AppKeys::released(&AppId([0; 20]), &[], "https://kms:12001/", Published::default())
+        let text = AppKeys::released(&AppId([0; 20]), Generation(0), &[], "https://kms:12001/", Published::default())
             .document()
             .expose(|bytes| String::from_utf8(bytes.to_vec()).unwrap());
         let read: serde_json::Value = serde_json::from_str(&text).unwrap();

@@ -450,6 +450,9 @@ pub struct GetKeys {
     /// File with the launch ticket, for apps that require one
     #[arg(long)]
     pub launch_ticket_file: Option<PathBuf>,
+    /// Fetch the keys of this earlier generation of the roots and of app epoch 0, to open data from before a move
+    #[arg(long)]
+    pub root_epoch: Option<u32>,
     /// The measured app-compose.json: its member dstack_kms pins the cluster, key_provider_id the root CA of mode dstack
     #[arg(long)]
     pub compose: Option<PathBuf>,
@@ -510,6 +513,7 @@ impl GetKeys {
         flags.extend(self.mode.as_ref().map(|mode| ("mode", text(mode))));
         flags.extend(self.root_ca.as_ref().map(|file| ("root_ca", path(file))));
         flags.extend(self.launch_ticket_file.as_ref().map(|file| ("launch_ticket_file", path(file))));
+        flags.extend(self.root_epoch.map(|epoch| ("root_epoch", epoch.to_string())));
         flags.extend(self.events.as_ref().map(|file| ("events", path(file))));
         flags.extend(self.compose.as_ref().map(|file| ("compose", path(file))));
         flags.extend(self.output.as_ref().map(|file| ("output", path(file))));

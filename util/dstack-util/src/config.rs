@@ -37,6 +37,8 @@ pub struct RawConfig {
     #[serde(default)]
     launch_ticket_file: Option<PathBuf>,
     #[serde(default)]
+    root_epoch: Option<u32>,
+    #[serde(default)]
     app_id: Option<String>,
     #[serde(default)]
     output: Option<PathBuf>,
@@ -110,6 +112,8 @@ pub struct Config {
     pub accept_unpinned_kms: bool,
     /// File with the launch ticket, for apps that require one.
     pub launch_ticket_file: Option<PathBuf>,
+    /// An earlier generation whose keys are wanted, in place of the app's.
+    pub root_epoch: Option<u32>,
     /// The app that the evidence must name.
     pub app_id: Option<AppId>,
     /// Keys file; standard output if absent.
@@ -200,6 +204,7 @@ impl TryFrom<RawConfig> for Config {
             root_ca: raw.root_ca,
             accept_unpinned_kms: raw.insecure_unpinned_kms,
             launch_ticket_file: raw.launch_ticket_file,
+            root_epoch: raw.root_epoch,
             app_id: app_id.transpose()?,
             output: raw.output,
             kcv_file: raw.kcv_file.or(beside),

@@ -9,10 +9,11 @@ use std::sync::Arc;
 use anyhow::{Context as _, bail};
 use dstack_attest::wire::{Attestation, PlatformEvidence};
 use dstack_client::{ClientError, EvidenceOf, KcvStore, KmsClient, Pin, PinError, Records};
+use dstack_env::Epochs;
 use dstack_protocol::authorization::LaunchTicket;
 use dstack_protocol::codec::sha256;
 use dstack_protocol::release::{KeyClass, KeyRequest};
-use dstack_protocol::{AppId, Platform};
+use dstack_protocol::{AppId, Generation, Platform};
 use dstack_ratls::Now;
 use dstack_tee::software::protocol::{HexArray, HexBytes};
 use dstack_tee::{Boot, SharedDevice, TeeError};
@@ -93,14 +94,17 @@ async fn native(config: &Config, now: Now, compose: Vec<u8>, pin: Pin) -> anyhow
     let records = Records::open(pin.cluster_id, config.cluster_dir.as_deref(), None);
     let verifier = config.trust.verifier_with(Some(&records)).context("cannot judge the evidence of nodes")?;
     let client = KmsClient::new(pin, config.kms_urls.clone(), config.settings, verifier, now, evidence_of, kcvs)?.by(config.route.clone());
-    let client = client.with_records(records).with_launch_ticket(launch_ticket(config)?);
+    let client = client.with_records(records).following_generations().with_launch_ticket(launch_ticket(config)?);
     let key_request =
         |class: &KeyClass| KeyRequest::new(*class, if *class == KeyClass::Disk { own.instance_id.clone() } else { Vec::new() });
     let key_requests: Vec<KeyRequest> = config.key_classes.iter().map(key_request).collect::<Result<_, _>>()?;
-    let released = client.release(&own.app_id, &key_requests).await?;
+    let released = match config.root_epoch {
+        None => client.release(&own.app_id, &key_requests).await?,
+        Some(epoch) => client.release_of(Generation(epoch), &own.app_id, &key_requests).await?,
+    };
     let url = config.kms_urls.first().map(ToString::to_string).unwrap_or_default();
-    let published = Published::of(&client, &own.app_id, &released.keys).await;
-    Ok(AppKeys::released(&own.app_id, &released.keys, &url, published))
+    let published = Published::of(&client, &own.app_id, &released).await;
+    Ok(AppKeys::released(&own.app_id, released.generation, &released.keys, &url, published))
 }
 
 /// Fetches keys in legacy mode. As in dstack, only an enclave uses `--app-id`; other platforms use the measured id.
@@ -127,7 +131,7 @@ async fn dstack(config: &Config, now: Now, compose: Option<Vec<u8>>) -> anyhow::
         trust: &config.trust,
         vm_config: "",
         launch_ticket: ticket.as_ref(),
-        epochs: None,
+        epochs: config.root_epoch.map(|root| Epochs { root, app: 0 }),
         evidence_of: &evidence_of,
     };
     let FetchedKeys { keys, root_spki, .. } = dstack_kms::fetch(&question).await?;

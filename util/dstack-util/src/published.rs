@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use dstack_client::{ClientError, KmsClient, TypedKey};
+use dstack_client::{ClientError, KmsClient, ReleasedKeys};
 use dstack_protocol::AppId;
 use dstack_protocol::release::KeyClass;
 use dstack_secret::{Locked, Secret};
@@ -29,14 +29,17 @@ pub struct Published {
 
 impl Published {
     /// Asks the cluster that released `keys`.
-    pub async fn of(client: &KmsClient, app_id: &AppId, keys: &[TypedKey]) -> Self {
+    pub async fn of(client: &KmsClient, app_id: &AppId, ReleasedKeys { generation, keys, .. }: &ReleasedKeys) -> Self {
+        let pin = client.pin_at(*generation).unwrap_or_else(|_| client.pin());
         let by = Instant::now() + TIMEOUT;
         let app_key = keys.iter().find(|key| key.class() == KeyClass::K256);
         let app_key =
             app_key.map(|key| key.bytes().expose(|bytes| Locked::new(Secret::from_fn(|copy: &mut [u8; 32]| copy.copy_from_slice(bytes)))));
         let signature = async {
             match &app_key {
-                Some(app_key) => with_retries("signature over the app key", by, || client.app_key_signature(app_id, app_key)).await,
+                Some(app_key) => {
+                    with_retries("signature over the app key", by, || client.app_key_signature_under(pin, app_id, app_key)).await
+                }
                 None => None,
             }
         };

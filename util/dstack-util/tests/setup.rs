@@ -283,7 +283,8 @@ fn signed_by_identity(keys: &Value) {
     let bytes = |name: &str| hex::decode(keys[name].as_str().unwrap()).unwrap();
     let app_key = k256::ecdsa::SigningKey::from_slice(&bytes("k256_key")).unwrap();
     let app_pk: [u8; 33] = app_key.verifying_key().to_sec1_point(true).as_bytes().try_into().unwrap();
-    let object = dstack_protocol::sign::SignObject::AppKey { generation: dstack_protocol::Generation(0), app_id: APP, app_pk };
+    let object =
+        dstack_protocol::sign::SignObject::AppKey { generation: dstack_protocol::Generation(0), app_id: APP, app_epoch: 0, app_pk };
     let identity = k256::ecdsa::SigningKey::from_slice(&scripted::IDENTITY).unwrap();
     let by = dstack_certificates::identity::recover(&object.identity_digest().unwrap(), &bytes("k256_signature"));
     assert_eq!(by.unwrap(), *identity.verifying_key().to_sec1_point(true).as_bytes());

@@ -24,7 +24,9 @@ const GENERATION: Generation = Generation(0);
 pub(super) async fn s4_own_key_as_app_ca(liar: &Liar) -> Option<()> {
     let ask = replayed(liar, KeyClass::P256).await?.ask;
     let (basis, victim) = (Basis::Release { intent_id: record(liar, &ask).await?.intent_id }, liar.victim()?);
-    let run = open_run(liar, &victim, SignObject::AppCa { generation: GENERATION, app_id: APPS[0], public_key: own_key() }, basis).await?;
+    let run =
+        open_run(liar, &victim, SignObject::AppCa { generation: GENERATION, app_id: APPS[0], app_epoch: 0, public_key: own_key() }, basis)
+            .await?;
     for (claim, expected) in [(Vec::new(), RefusalCode::SignBasis), (ask.encode(), RefusalCode::PossessionUnproven)] {
         liar.must_refuse(&liar.post(&victim, PATH_PEER_SIGN_COMMIT, RunAsk { claim, ..run.clone() }.encode()).await, expected.text());
     }

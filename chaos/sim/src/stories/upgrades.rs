@@ -1,15 +1,17 @@
-//! Stories of nodes that get another build. The builds differ in nothing but the newest format that they know.
+//! Stories of nodes that get another build or new roots. The builds differ in nothing but the newest format that they know.
 
 use dstack_ledger::commands::upgrade;
-use dstack_protocol::Seat;
+use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::upgrade::Format;
+use dstack_protocol::{Generation, RootTag, Seat};
 use dstack_rules::Answer;
 use tokio::task::spawn_local;
 
 use super::opening::{A, B, C, led_by_a, until_state};
-use crate::clients::write;
+use crate::clients::{act, write};
 use crate::executor::{sleep, until};
 use crate::injection::{Effect, inject};
+use crate::random::{between, pick};
 use crate::shares::repaired;
 use crate::workload;
 use crate::world::World;
@@ -57,4 +59,25 @@ pub(super) async fn downgrade_is_refused_after_the_switch(world: World) {
     assert!(world.refused_builds.borrow().contains(&C));
     assert!(matches!(write(world, C).await, Answer::Failed { .. }) && matches!(write(world, A).await, Answer::Written { .. }));
     world.builds.borrow().insert(C, new);
+}
+
+/// A node dies at some moment of the key generation, and another one afterwards. In the end all hold shares of both generations.
+pub(super) async fn new_generation_survives_restarts(world: World) {
+    let (new, object) = (Generation(1), Object::Generation(Generation(1)));
+    led_by_a(world).await;
+    until_state(world, |state| state.format >= Format::GENERATIONS && state.roots.len() == world.plan.roots.len()).await;
+    let (clients, answer) =
+        (spawn_local(workload::run(world)), act(world, A, "new generation", ActionKind::NewGeneration, object, vec![]).await);
+    assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
+    sleep(between(0, 400)).await;
+    install(world, pick(&[A, B, C]), Format::NEWEST).await;
+    until_state(world, |state| state.newest_generation() == new).await;
+    let public_key = || world.read(|state| state.roots[&(new, RootTag::Prf)].public_key.clone());
+    let before = public_key();
+    install(world, pick(&[A, B, C]), Format::NEWEST).await;
+    let epoch_of = |seat, generation| Some(world.node(seat)?.actors.holder.shares().of(generation).in_use()?.epoch);
+    let has_both = |seat| epoch_of(seat, new).is_some() && epoch_of(seat, new) == epoch_of(seat, Generation(0));
+    until(15_000, || [A, B, C].into_iter().all(has_both).then_some(())).await.unwrap();
+    assert_eq!(public_key(), before);
+    clients.abort();
 }

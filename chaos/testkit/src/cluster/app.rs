@@ -96,9 +96,18 @@ impl Cluster {
 
     /// `dstack policy` with the first operator's key.
     pub fn policy(&self, what: &str) -> Result<Command, ClusterError> {
+        self.proposal(&["policy", what])
+    }
+
+    /// `dstack generation` with the first operator's key.
+    pub fn generation(&self, what: &str, generation: u32) -> Result<Command, ClusterError> {
+        self.proposal(&["generation", what, &generation.to_string()])
+    }
+
+    fn proposal(&self, words: &[&str]) -> Result<Command, ClusterError> {
         let key = self.operators.first().ok_or_else(|| ClusterError::unexpected("cluster", "no operator"))?;
         let mut command = self.dstack()?;
-        command.args(["policy", what, "--genesis"]).arg(self.genesis()).arg("--key").arg(&key.key).arg("--yes");
+        command.args(words).arg("--genesis").arg(self.genesis()).arg("--key").arg(&key.key).arg("--yes");
         Ok(command)
     }
 }

@@ -1,4 +1,4 @@
-//! The demo of the years of a cluster: it grows, shrinks, meets an old disk, loses a node to a spare, and outlives its first nodes.
+//! The demo of the years of a cluster: it grows, shrinks, meets an old disk, loses a node to a spare, and outlives its first nodes and roots.
 //!
 //! The years only name the chapters; no clock is changed. Every step is a real process or a command of `docs/nodes.md`.
 
@@ -30,7 +30,7 @@ pub(crate) fn run(examples: PathBuf, rate: u32) -> anyhow::Result<()> {
 
 fn years(examples: &Path, rate: u32, interrupted: &Receiver<()>) -> anyhow::Result<()> {
     let begun = Instant::now();
-    println!("Eight years of a cluster. The processes are real, the TEEs are emulated, and keys appear only as check values.");
+    println!("Ten years of a cluster. The processes are real, the TEEs are emulated, and keys appear only as check values.");
     println!("\nyear  1  Three nodes form a cluster. Their host keeps a copy of each disk.");
     let mut cluster = Cluster::plan(&spec())?;
     dev::form(&mut cluster)?;
@@ -62,8 +62,14 @@ fn years(examples: &Path, rate: u32, interrupted: &Receiver<()>) -> anyhow::Resu
         story.admit_late(&signer, latecomer)?;
         story.audit()
     })?;
-    report(&story.periods)?;
-    println!("\nNo release failed and no key changed. The years took {:.0} s.", begun.elapsed().as_secs_f64());
+    let new_key =
+        story.year("new roots", "The roots are replaced. Guests that run keep their keys.", |story| story.move_apps(&first_key))?;
+    let Story { load, mut cluster, members, periods, .. } = story;
+    drop(load);
+    println!("\nyear 10  The last guests of the old roots have stopped.");
+    destroy(&mut cluster, &members, &new_key)?;
+    report(&periods)?;
+    println!("\nNo release failed and no running guest's key changed. The years took {:.0} s.", begun.elapsed().as_secs_f64());
     Ok(())
 }
 
@@ -87,6 +93,34 @@ fn disk_key(agent: &Agent) -> anyhow::Result<String> {
     let (_, disk) = agent.check_values()?.into_iter().find(|(class, _)| class == "disk").context("the agent has no disk key")?;
     note(format!("the agent of web-db gets its disk key: {}", short(&disk)));
     Ok(disk)
+}
+
+fn start_agent(cluster: &mut Cluster, members: &[u16]) -> Result<Agent, ClusterError> {
+    // The listeners that issue certificates are not discovered.
+    let listeners: Vec<String> = members.iter().filter_map(|seat| cluster.node(*seat).dstack).map(|at| format!("https://{at}")).collect();
+    Agent::start_configured(cluster, AGENT, &[("DSTACK_AGENT__DSTACK_URLS", &json!(listeners).to_string())])
+}
+
+/// Waits until all members report this stage of a generation.
+fn await_stage(cluster: &mut Cluster, members: &[u16], generation: u32, stage: &str) -> Result<(), ClusterError> {
+    until("the next stage of a generation", FORMING, || {
+        members.iter().try_for_each(|seat| match cluster.node(*seat).status()?.pointer(&format!("/generations/{generation}/stage")) {
+            Some(got) if got == stage => Ok(()),
+            got => Err(ClusterError::Unexpected { from: format!("node {seat}"), got: format!("{got:?}") }),
+        })
+    })
+}
+
+fn destroy(cluster: &mut Cluster, members: &[u16], new_key: &str) -> anyhow::Result<()> {
+    cluster.apply(cluster.generation("move", 1)?.arg("--at-once"))?;
+    cluster.apply(&mut cluster.generation("destroy", 0)?)?;
+    await_stage(cluster, members, 0, "destroyed")?;
+    typed("generation destroy 0", "a resharing leaves the old roots out, and the nodes sign that they have erased their shares");
+    let agent = start_agent(cluster, members)?;
+    ensure!(disk_key(&agent)? == new_key, "the disk key differs from that of the last boot");
+    until("a certificate", FORMING, || agent.call("GetTlsKey", r#"{"subject":"web-db"}"#))?;
+    note("the pin of the first year still leads to the cluster, and the new root CA signs the app's certificate");
+    Ok(agent.stop()?)
 }
 
 fn copy_disk(cluster: &mut Cluster, seat: u16) -> Result<PathBuf, ClusterError> {
@@ -219,10 +253,7 @@ impl Story<'_> {
         agent.stop()?;
         std::fs::remove_file(state_dir.join("kcv.json"))?;
         note("all three addresses are dead, but the agent has stored the rosters that the operators signed");
-        // The listeners that issue certificates are not discovered.
-        let listeners: Vec<String> =
-            self.members.iter().filter_map(|seat| self.cluster.node(*seat).dstack).map(|at| format!("https://{at}")).collect();
-        let agent = Agent::start_configured(&self.cluster, AGENT, &[("DSTACK_AGENT__DSTACK_URLS", &json!(listeners).to_string())])?;
+        let agent = start_agent(&mut self.cluster, &self.members)?;
         ensure!(disk_key(&agent)? == first_key, "the disk key differs from that of the first year");
         until("a certificate", FORMING, || agent.call("GetTlsKey", r#"{"subject":"web-db"}"#))?;
         note("it is the key of the first year, and the pinned root CA signs the app's first certificate");
@@ -238,6 +269,21 @@ impl Story<'_> {
         ensure!(!signature.is_empty(), "the cluster's identity did not sign the new app's key");
         typed("policy propose", "a new app has the dead addresses too, and the roster from its host; the pinned identity signs its key");
         Ok(())
+    }
+
+    /// Returns the check value of the agent's new disk key.
+    fn move_apps(&mut self, first_key: &str) -> anyhow::Result<String> {
+        self.cluster.apply(&mut self.cluster.generation("new", 1)?)?;
+        await_stage(&mut self.cluster, &self.members, 1, "new")?;
+        typed("generation new 1", "the nodes generate three new roots, and the old root CA signs their public keys");
+        self.cluster.apply(&mut self.cluster.generation("move", 1)?)?;
+        await_stage(&mut self.cluster, &self.members, 1, "current")?;
+        typed("generation move 1", "each app gets new keys at its next boot");
+        let agent = start_agent(&mut self.cluster, &self.members)?;
+        let new_key = disk_key(&agent)?;
+        ensure!(new_key != first_key, "the disk key is still that of the first year");
+        agent.stop()?;
+        Ok(new_key)
     }
 
     fn audit(&mut self) -> anyhow::Result<()> {

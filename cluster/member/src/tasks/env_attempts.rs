@@ -8,6 +8,7 @@ use std::time::Duration;
 use dstack_actors::ports::{Log, read};
 use dstack_ledger::commands::env_key::due;
 use dstack_protocol::command::Command;
+use dstack_protocol::env::EnvAttempt;
 use tracing::{info, warn};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -15,29 +16,28 @@ const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Proposes attempts while this node leads.
 pub(crate) async fn run(log: Arc<dyn Log>) {
+    let mut pause = POLL_INTERVAL;
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        // One after the other: each proposal changes what is due.
-        while let Some(attempt) = next(&*log) {
-            let (app_id, number) = (attempt.app_id, attempt.attempt);
-            match log.propose(Command::Env(attempt), PATIENCE).await {
-                Ok(answer) if answer.outcomes.first().is_some_and(|outcome| outcome.code == 0) => {
-                    info!(%app_id, attempt = number, "env attempt begun");
-                }
-                // Another leader was first.
-                Ok(_) => break,
-                Err(refusal) => {
-                    warn!(%app_id, attempt = number, code = %refusal.code, got = refusal.got, "env attempt not begun");
-                    break;
-                }
-            }
-        }
+        tokio::time::sleep(pause).await;
+        let attempts = if log.leads() { read(&*log, due).unwrap_or_default() } else { Vec::new() };
+        let begun = futures::future::join_all(attempts.into_iter().map(|attempt| begin(&*log, attempt))).await;
+        // A new generation needs an attempt for every app.
+        pause = if begun.contains(&true) { POLL_INTERVAL / 5 } else { POLL_INTERVAL };
     }
 }
 
-fn next(log: &dyn Log) -> Option<dstack_protocol::env::EnvAttempt> {
-    if !log.leads() {
-        return None;
+/// Returns whether the log took the attempt. Another leader may have been first.
+async fn begin(log: &dyn Log, attempt: EnvAttempt) -> bool {
+    let (app_id, generation, number) = (attempt.app_id, attempt.generation.0, attempt.attempt);
+    match log.propose(Command::Env(attempt), PATIENCE).await {
+        Ok(answer) if answer.outcomes.first().is_some_and(|outcome| outcome.code == 0) => {
+            info!(%app_id, generation, attempt = number, "env attempt begun");
+            true
+        }
+        Ok(_) => false,
+        Err(refusal) => {
+            warn!(%app_id, generation, attempt = number, code = %refusal.code, got = refusal.got, "env attempt not begun");
+            false
+        }
     }
-    read(log, due).ok().flatten()
 }

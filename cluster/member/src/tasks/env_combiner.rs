@@ -12,10 +12,10 @@ use dstack_actors::ports::{Log, read};
 use dstack_ledger::commands::env_key;
 use dstack_protocol::ceremony::MessageKind;
 use dstack_protocol::command::Command;
-use dstack_protocol::env::EnvPubBody;
+use dstack_protocol::env::{EnvKeyId, EnvPubBody};
 use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_protocol::state::EnvRow;
-use dstack_protocol::{AppId, Generation, NodeIndex, Refusal, RefusalCode, Seat, Wire};
+use dstack_protocol::{NodeIndex, Refusal, RefusalCode, Seat, Wire};
 use dstack_raft::Transport;
 use dstack_threshold::node_key::NodeKey;
 use tracing::{info, warn};
@@ -29,7 +29,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(3);
 const PATIENCE: Duration = Duration::from_secs(8);
 
 /// This node's index, and the open attempts that name it.
-type Waiting = (NodeIndex, Vec<(Generation, AppId, EnvRow)>);
+type Waiting = (NodeIndex, Vec<(EnvKeyId, EnvRow)>);
 
 struct EnvCombiner {
     seat: Seat,
@@ -51,13 +51,13 @@ impl EnvCombiner {
         let mut answered = BTreeSet::new();
         loop {
             let (index, named) = self.waiting().unwrap_or_default();
-            answered.retain(|pos| named.iter().any(|(_, _, row)| row.attempt_pos == *pos));
+            answered.retain(|pos| named.iter().any(|(_, row)| row.attempt_pos == *pos));
             let mut failed = false;
-            for (generation, app_id, row) in named {
+            for (id @ EnvKeyId { app_id, .. }, row) in named {
                 if answered.contains(&row.attempt_pos) {
                     continue;
                 }
-                match self.publish(index, generation, app_id, &row).await {
+                match self.publish(index, id, &row).await {
                     Ok(()) => {
                         answered.insert(row.attempt_pos);
                         info!(%app_id, attempt = row.attempt, "env public key published");
@@ -85,15 +85,18 @@ impl EnvCombiner {
         })
     }
 
-    async fn publish(&self, index: NodeIndex, generation: Generation, app_id: AppId, row: &EnvRow) -> Result<(), Refusal> {
+    async fn publish(&self, index: NodeIndex, EnvKeyId { generation, app_id, app_epoch }: EnvKeyId, row: &EnvRow) -> Result<(), Refusal> {
         let wanted = Wanted::Env { attempt_pos: row.attempt_pos };
-        let served = self.combine.keys(wanted, generation, app_id, vec![KeyRequest::new(KeyClass::Env, Vec::new())?]).await?;
+        let served = self
+            .combine
+            .keys(wanted, generation, app_id, vec![KeyRequest { app_epoch, ..KeyRequest::new(KeyClass::Env, Vec::new())? }])
+            .await?;
         let public = |key: &ServedKey| <[u8; 32]>::try_from(key.public.as_deref()?).ok();
         let both = served.keys.first().and_then(|key| Some((public(key)?, public(&key.sealed_env_key(&app_id)?)?)));
         // The private key is wiped here, before anything else is done with the public ones.
         drop(served);
         let (envpub, sealed_envpub) = both.ok_or_else(|| Refusal::new(RefusalCode::Internal, "an X25519 public key", "none"))?;
-        let body = EnvPubBody { app_id, generation, attempt: row.attempt, envpub, sealed_envpub }.encode();
+        let body = EnvPubBody { app_id, generation, app_epoch, attempt: row.attempt, envpub, sealed_envpub }.encode();
         let message = self.node_key.sign_message(&self.combine.cluster_id, MessageKind::EnvPub, index, [0; 32], body);
         let answer = self.log.propose(Command::Ceremony(message), PATIENCE).await?;
         match answer.outcomes.first().and_then(|outcome| RefusalCode::from_number(outcome.code)) {

@@ -3,8 +3,9 @@
 pub(crate) mod admin;
 mod audit;
 mod custodians;
-mod env_keys;
+pub(crate) mod env_keys;
 mod exports;
+mod generations;
 pub(crate) mod native;
 pub(crate) mod peer;
 mod rejoin;

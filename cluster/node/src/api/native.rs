@@ -34,7 +34,7 @@ use dstack_protocol::rpc::{
     BeaconAnswer, MEDIA_TYPE, NodesAnswer, PATH_ACTION, PATH_ACTIVITY, PATH_APP_KEY, PATH_AUDIT_PROOF, PATH_AUDIT_RECORDS,
     PATH_AUDIT_SIGNERS, PATH_BEACON, PATH_COLLATERAL, PATH_CUSTODIAN, PATH_ENV_ATTEMPT, PATH_ENV_KEY, PATH_EXPORT,
     PATH_GENESIS_ATTESTATION, PATH_GOVERNANCE, PATH_LANDMARK, PATH_NODES, PATH_POLICY, PATH_REJOIN, PATH_RELEASE, PATH_RESUME,
-    PATH_ROOT_CA, PATH_STATUS, PATH_STEP_DOWN, REQUEST_ID_HEADER, ReleaseAnswer, ReleaseAsk,
+    PATH_ROOT_CA, PATH_STATUS, PATH_STEP_DOWN, PATH_SUCCESSION, REQUEST_ID_HEADER, ReleaseAnswer, ReleaseAsk,
 };
 use dstack_protocol::sign::{AppPkClaim, Basis, SignObject};
 use dstack_protocol::state::State as ReplicatedState;
@@ -45,7 +45,7 @@ use tracing::field::Empty;
 use tracing::{Instrument as _, Span, info, trace_span};
 
 use crate::api::responses::{Answer, Encoded, Refused, Shared};
-use crate::api::{audit, custodians, env_keys, exports, rejoin, status, step_down};
+use crate::api::{audit, custodians, env_keys, exports, generations, rejoin, status, step_down};
 use crate::limits::concurrency::{BODY_WITHIN, BodyError, BodyLength, ConcurrencyLimits, buffer_body};
 use crate::services::Services;
 
@@ -72,8 +72,11 @@ pub(crate) fn router(services: Arc<Services>) -> Router {
         .route(PATH_RELEASE, post(release))
         .route(PATH_APP_KEY, post(app_key))
         .route(PATH_ROOT_CA, get(root_ca))
+        .route(&format!("{PATH_ROOT_CA}/{{generation}}"), get(root_ca))
+        .route(&format!("{PATH_SUCCESSION}/{{app_id}}/{{generation}}"), get(generations::succession))
         .route(PATH_GENESIS_ATTESTATION, get(genesis_attestation))
-        .route(&format!("{PATH_GENESIS_ATTESTATION}/{{root}}"), get(genesis_attestation_of))
+        .route(&format!("{PATH_GENESIS_ATTESTATION}/{{root}}"), get(genesis_attestation))
+        .route(&format!("{PATH_GENESIS_ATTESTATION}/{{root}}/{{generation}}"), get(genesis_attestation))
         .route(PATH_GOVERNANCE, post(governance))
         .route(PATH_ACTION, get(actions))
         .route(&format!("{PATH_ACTION}/{{id}}"), get(action))
@@ -140,7 +143,8 @@ async fn beacon(State(services): State<Arc<Services>>) -> Answer {
     services.member.serving()?;
     let (beacon_pos, row) = certified_beacon(&*services.member.log, &*services.member.heads)?;
     let cluster_id = *services.member.definition.cluster_id();
-    let answer = BeaconAnswer { cluster_id, generation: Generation(0), beacon_pos, beacon: row.value, log_time: row.log_time };
+    let generation = read(&*services.member.log, ReplicatedState::current_generation)?;
+    let answer = BeaconAnswer { cluster_id, generation, beacon_pos, beacon: row.value, log_time: row.log_time };
     Ok(Encoded(answer.encode()))
 }
 
@@ -238,9 +242,9 @@ async fn app_key(State(services): State<Arc<Services>>, Extension(peer): Extensi
 }
 
 /// The root CA certificate from the log. The leader has it signed; no request triggers that.
-async fn root_ca(State(services): State<Arc<Services>>) -> Answer {
+async fn root_ca(State(services): State<Arc<Services>>, Path(arguments): Path<Vec<String>>) -> Answer {
     services.member.serving()?;
-    let object = SignObject::RootCa { generation: Generation(0) };
+    let object = SignObject::RootCa { generation: generation_in(arguments.first())? };
     let row = read(&*services.member.log, |state| state.signed(&object).cloned())?;
     let missing = || Refusal::new(RefusalCode::RootMissing, "the certificate of root `ca`", "it is not signed yet").retry_after(2000);
     Ok(Encoded(row.ok_or_else(missing)?.bytes.0))
@@ -252,20 +256,21 @@ fn request_id(headers: &HeaderMap) -> String {
     text.chars().filter(|c| c.is_ascii_alphanumeric() || *c == '-').take(REQUEST_ID_CHARS_MAX).collect()
 }
 
-/// The genesis attestation of root `prf`.
-async fn genesis_attestation(State(services): State<Arc<Services>>) -> Answer {
-    certify(&services, RootTag::Prf).await
+/// A path without the number of a generation means the first.
+fn generation_in(argument: Option<&String>) -> Result<Generation, Refusal> {
+    argument.map_or(Ok(Generation(0)), |text| generations::parse(text))
 }
 
-async fn genesis_attestation_of(State(services): State<Arc<Services>>, Path(root): Path<String>) -> Answer {
+/// The genesis attestation of a root, by default of `prf`.
+async fn genesis_attestation(State(services): State<Arc<Services>>, Path(arguments): Path<Vec<String>>) -> Answer {
+    let (root, generation) = (arguments.first().map_or(RootTag::Prf.name(), String::as_str), generation_in(arguments.get(1))?);
     let named = RootTag::ALL.into_iter().find(|tag| tag.name() == root);
-    let root = named.ok_or_else(|| Refusal::new(RefusalCode::UnknownMethod, "root `prf`, `ca` or `id`", root.clone()))?;
-    certify(&services, root).await
-}
-
-async fn certify(services: &Services, root: RootTag) -> Answer {
+    let root = named.ok_or_else(|| Refusal::new(RefusalCode::UnknownMethod, "root `prf`, `ca` or `id`", root))?;
+    if read(&*services.member.log, |state| state.is_destroyed(generation))? {
+        return Err(Refusal::new(RefusalCode::GenerationRetired, "a generation that is not destroyed", generation.to_string()).into());
+    }
     let found = read(&*services.member.log, |state| {
-        let root = state.roots.get(&(Generation(0), root))?;
+        let root = state.roots.get(&(generation, root))?;
         let is_generated = state.ceremonies.get(&root.attempt).is_some_and(|attempt| attempt.open.what == CeremonyKind::Dkg);
         Some((root.public_key.0.clone(), if is_generated { root.transcript } else { [0; 32] }))
     })?;
@@ -276,29 +281,32 @@ async fn certify(services: &Services, root: RootTag) -> Answer {
     let (public_key, transcript) = found.ok_or_else(not_ready)?;
     // The log shows only that somebody made a root. A holder of epoch 1 verified the evidence of all dealers and dealt a part itself, so it
     // can attest that no single node knows the root. A later holder cannot, and says so by a transcript of zeros.
-    if services.actors.holder.shares().in_use_of(root).is_none() {
+    if services.actors.holder.shares().of(generation).in_use_of(root).is_none() {
         let expected = format!("a node that took part in making root `{}`", root.name());
         return Err(Refusal::new(RefusalCode::ShareLost, expected, "one without a share of it").retry_after(500).into());
     }
     // Cached and made one at a time, because the device is slow and anybody may ask.
     let mut kept = services.genesis_attestations.lock().await;
     let is_of_epoch = |bytes: &[u8]| GenesisAttestation::decode(bytes).is_ok_and(|kept| kept.transcript == transcript);
-    if let Some((_, bytes)) = kept.get(&root).filter(|(made, bytes)| made.elapsed() < ATTESTATION_KEPT && is_of_epoch(bytes)) {
+    if let Some((_, bytes)) = kept.get(&(generation, root)).filter(|(made, bytes)| made.elapsed() < ATTESTATION_KEPT && is_of_epoch(bytes))
+    {
         return Ok(Encoded(bytes.clone()));
     }
-    let report_data = binding::genesis_attestation(services.member.definition.cluster_id(), Generation(0), root, &public_key, &transcript);
+    let report_data = binding::genesis_attestation(services.member.definition.cluster_id(), generation, root, &public_key, &transcript);
     let device = Arc::clone(&services.member.evidence);
     let evidence = tokio::task::spawn_blocking(move || device.evidence(report_data)).await;
     let failed = |what: String| Refusal::new(RefusalCode::Internal, "evidence from this node's device", what);
     let evidence = evidence.map_err(|error| failed(error.to_string()))?.map_err(failed)?;
-    let certificate = GenesisAttestation { seat: services.member.seat, generation: Generation(0), root, public_key, transcript, evidence };
+    let certificate = GenesisAttestation { seat: services.member.seat, generation, root, public_key, transcript, evidence };
     let bytes = certificate.encode();
-    kept.insert(root, (Instant::now(), bytes.clone()));
+    kept.insert((generation, root), (Instant::now(), bytes.clone()));
     Ok(Encoded(bytes))
 }
 
 async fn governance(State(services): State<Arc<Services>>, body: Bytes) -> Answer {
-    Ok(Encoded(services.member.govern(Entry::decode(&body)?).await?.encode()))
+    let entry = Entry::decode(&body)?;
+    generations::check_authority(&services, &entry).await?;
+    Ok(Encoded(services.member.govern(entry).await?.encode()))
 }
 
 /// The bundle in force: public, vouched for by its vendors.

@@ -18,7 +18,7 @@ use dstack_protocol::governance::Object;
 use dstack_protocol::roster::Spread;
 use dstack_protocol::sign::SignKey;
 use dstack_protocol::state::State;
-use dstack_protocol::{Generation, RefusalCode, RootTag};
+use dstack_protocol::{RefusalCode, RootTag};
 use dstack_raft::Voting;
 use serde_json::{Value, json};
 
@@ -233,6 +233,7 @@ pub(crate) async fn json(services: &Services) -> Value {
         "node_policy": hex::encode(services.trust.node_policy()),
         "collateral": collateral_json(services),
         "authority": authority_json(services),
+        "generations": read(&*services.member.log, super::generations::status).unwrap_or_else(|_| json!([])),
         "state": applied,
     })
 }
@@ -276,7 +277,7 @@ fn authority_json(services: &Services) -> Value {
     let health = authority.health();
     json!({
         "answers": health.failed.is_none() && health.answered.is_some(),
-        "root_epoch_hash": authority.root_hash().map(hex::encode),
+        "root_epoch_hash": authority.root_hashes().last().map(hex::encode),
         "answered_ms": health.answered.map(|at| at.0),
         "failed_ms": health.failed.as_ref().map(|(at, _)| at.0),
         "failure": health.failed.map(|(_, why)| why),
@@ -315,7 +316,7 @@ fn collateral_json(services: &Services) -> Value {
 }
 
 fn state_json(state: &State, services: &Services) -> Value {
-    let public_key = |root| state.roots.get(&(Generation(0), root)).map(|row| hex::encode(&row.public_key.0));
+    let public_key = |root| state.roots.get(&(state.current_generation(), root)).map(|row| hex::encode(&row.public_key.0));
     let now = (services.member.now)();
     json!({
         "formation": formation_name(view::formation(Some(state))),
@@ -336,14 +337,14 @@ fn state_json(state: &State, services: &Services) -> Value {
         "pk_prf": public_key(RootTag::Prf),
         "ca_pub": public_key(RootTag::Ca),
         "id_pub": public_key(RootTag::Id),
-        "root_certificate": state.latest_signed(&SignKey::RootCa(Generation(0))).is_some(),
+        "root_certificate": state.latest_signed(&SignKey::RootCa(state.ca_generation())).is_some(),
         "signatures": state.signatures.values().filter(|row| row.signed.is_some()).count(),
         "signatures_asked": state.signatures.values().map(|row| row.open.len()).sum::<usize>(),
         "ceremony_attempts": state.attempts,
         "ceremony_open": state.attempt.as_ref().map(|attempt| attempt.open.attempt),
         "backup": super::custodians::status(state),
         "apps": state.apps.len(),
-        "env_keys": state.env_keys.values().filter(|row| row.published.is_some()).count(),
+        "env_keys": state.env_keys.iter().filter(|((generation, _), row)| *generation == state.newest_generation() && row.published.is_some()).count(),
         "delegation": state.delegation.map(|hash| json!({
             "policy_hash": hex::encode(hash),
             "revoked": state.governance.revoked.contains(&Object::Delegation),

@@ -29,6 +29,8 @@ pub(super) struct RawDstack {
     #[serde(default)]
     hosts_without_evidence: Vec<String>,
     #[serde(default)]
+    newest_ca: bool,
+    #[serde(default)]
     gateway_app_id: String,
     #[serde(default)]
     proxy_protocol_from: Vec<String>,
@@ -105,6 +107,8 @@ pub(crate) struct DstackConfig {
     pub(crate) hosts: Vec<String>,
     /// Further hosts, at which guests get a certificate without evidence, ascending.
     pub(crate) hosts_without_evidence: Vec<String>,
+    /// Whether this node presents a new root CA from the first move on, for guests that pin it already.
+    pub(crate) newest_ca: bool,
     /// The gateway's app id as reported to guests; it may be empty, and must be equal on all nodes.
     pub(crate) gateway_app_id: String,
     /// Load balancers that report client addresses by the PROXY protocol.
@@ -154,7 +158,8 @@ pub(super) fn sources(loader: Loader) -> Loader {
 impl DstackConfig {
     /// Checks the section; `taken`: addresses of the node's own listeners.
     pub(super) fn checked(raw: RawDstack, taken: &[SocketAddr]) -> anyhow::Result<Self> {
-        let RawDstack { listen, hosts, hosts_without_evidence, gateway_app_id, proxy_protocol_from, readonly, admin, onboard } = raw;
+        let RawDstack { listen, hosts, hosts_without_evidence, newest_ca, gateway_app_id, proxy_protocol_from, readonly, admin, onboard } =
+            raw;
         let hosts = checked_hosts("dstack.hosts", hosts, 1)?;
         let hosts_without_evidence = checked_hosts("dstack.hosts_without_evidence", hosts_without_evidence, 0)?;
         if let Some(host) = hosts_without_evidence.iter().find(|host| hosts.contains(host)) {
@@ -185,7 +190,7 @@ impl DstackConfig {
         if let Some(address) = onboard.as_ref().map(|onboard| onboard.listen).filter(|address| known.contains(address)) {
             bail!("dstack.onboard.listen: {address} is the address of another listener of this node; only dstack.listen may be the same");
         }
-        Ok(Self { listen, hosts, hosts_without_evidence, gateway_app_id, balancers, readonly, admin, onboard })
+        Ok(Self { listen, hosts, hosts_without_evidence, newest_ca, gateway_app_id, balancers, readonly, admin, onboard })
     }
 }
 

@@ -18,14 +18,13 @@ use dstack_ledger::commands::signature::{check_server, may_renew};
 use dstack_protocol::limits::{SERVER_ASKS_MAX, SERVER_ASKS_WINDOW_MS, SERVER_CERTIFICATE_S, SERVER_EVIDENCE_BYTES_MAX};
 use dstack_protocol::sign::{ServerForm, ServerRequest, SignKey, SignObject};
 use dstack_protocol::state::{AskRow, SignedRow, State};
-use dstack_protocol::{NodeIndex, Refusal, RootTag, UnixMillis, binding};
+use dstack_protocol::{Generation, NodeIndex, Refusal, RootTag, UnixMillis, binding};
 use dstack_ratls::certificate_key::CertificateKey;
 use dstack_ratls::dstack_server::ServerChain;
 use dstack_release::clearance::check_clock;
 use dstack_runtime::blocking;
 use tracing::{info, warn};
 
-use super::GENERATION;
 use super::context::Parts;
 use crate::config::DstackConfig;
 
@@ -47,13 +46,14 @@ pub(super) fn keep(parts: &Parts, config: &DstackConfig) -> (Arc<ServerChain>, i
     let plain = Arc::new(ServerChain::default());
     let attested = Arc::new(ServerChain::except_for(config.hosts_without_evidence.clone(), Arc::clone(&plain)));
     let task = |form, hosts: &[String], chain| {
-        let renewal = (!hosts.is_empty()).then(|| Renewal::new(parts.clone(), form, hosts.to_vec(), chain));
+        let renewal = (!hosts.is_empty())
+            .then(|| Renewal { presents_newest_ca: config.newest_ca, ..Renewal::new(parts.clone(), form, hosts.to_vec(), chain) });
         async move {
             let Some(renewal) = renewal else { return };
             // The first pause lets a restarted node replay its log.
             let mut pause = POLL_INTERVAL;
             loop {
-                tokio::time::sleep(pause).await;
+                renewal.pause(pause).await;
                 pause = renewal.step().await;
             }
         }
@@ -71,10 +71,12 @@ pub(super) struct Renewal {
     form: ServerForm,
     hosts: Vec<String>,
     chain: Arc<ServerChain>,
+    presents_newest_ca: bool,
 }
 
 /// This node's part of the applied state.
 struct Observed {
+    generation: Generation,
     index: NodeIndex,
     log_time: UnixMillis,
     signed: Option<SignedRow>,
@@ -84,7 +86,23 @@ struct Observed {
 impl Renewal {
     pub(super) fn new(parts: Parts, form: ServerForm, hosts: Vec<String>, chain: Arc<ServerChain>) -> Self {
         parts.listener_status.waits(form, "this node's seat, the root and its signature");
-        Self { parts, form, hosts, chain }
+        Self { parts, form, hosts, chain, presents_newest_ca: false }
+    }
+
+    fn generation(&self, state: &State) -> Generation {
+        if self.presents_newest_ca { state.current_generation() } else { state.ca_generation() }
+    }
+
+    /// Waits for `time`, or until another root CA is to sign.
+    async fn pause(&self, time: Duration) {
+        let generation = || read(&*self.parts.log, |state| self.generation(state)).ok();
+        let before = generation();
+        let changed = async {
+            while generation() == before {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let _changed_or_over = tokio::time::timeout(time, changed).await;
     }
 
     /// Installs the stored certificate and renews it if it is due. Returns the pause before the next step.
@@ -121,8 +139,10 @@ impl Renewal {
     /// `None` until this node has its seat and the root is in force.
     fn observe(&self, state: &State) -> Option<Observed> {
         let index = state.seats.get(&self.parts.seat).filter(|row| row.node_key == self.parts.node_key.public())?.index;
-        let row = state.signatures.get(&SignKey::Server(GENERATION, index, self.form));
-        (state.resharing.recovering.is_none() && state.roots.contains_key(&(GENERATION, RootTag::Ca))).then(|| Observed {
+        let generation = self.generation(state);
+        let row = state.signatures.get(&SignKey::Server(generation, index, self.form));
+        (state.resharing.recovering.is_none() && state.roots.contains_key(&(generation, RootTag::Ca))).then(|| Observed {
+            generation,
             index,
             log_time: state.log_time,
             signed: row.and_then(|row| row.signed.clone()),
@@ -138,7 +158,11 @@ impl Renewal {
             ServerForm::Plain => UnixMillis(u64::MAX),
         };
         self.chain.install(vec![signed.bytes.0.clone()], &key);
-        self.parts.listener_status.installed(self.form, evidence_expiry.min(signed.ask.log_time.plus_ms(LIFE_MS)));
+        self.parts.listener_status.installed(
+            self.form,
+            signed.ask.object.generation(),
+            evidence_expiry.min(signed.ask.log_time.plus_ms(LIFE_MS)),
+        );
         Some(renewal_time(signed.ask.log_time, evidence_expiry))
     }
 
@@ -160,7 +184,7 @@ impl Renewal {
         let evidence = self.evidence(&key).await.context("evidence of this node")?;
         let request = ServerRequest { index: observed.index, form: self.form, public_key, hosts: self.hosts.clone(), evidence };
         read(&*self.parts.log, |state| check_server(state, &request))?.context("the operators")?;
-        let object = SignObject::Server { generation: GENERATION, request };
+        let object = SignObject::Server { generation: observed.generation, request };
         let allowed = read(&*self.parts.log, |state| may_renew(state, &object))?;
         allowed.map_err(|code| Refusal::new(code, "a request that the log accepts", "one that it would reject")).context("the log")?;
         Ok(object)

@@ -1,21 +1,18 @@
-//! dstack's key epochs. The cluster rotates neither its roots nor an app's keys, so epoch 0 is the only one of each.
+//! The choice of dstack's key epochs for a request.
 //!
-//! Source: dstack/0.6.7.md §4, §5; ADR 0047.
+//! Source: dstack/0.6.7.md §4, §5.
 
+use dstack_protocol::authorization::KeyEpochs;
 use dstack_prpc::RpcError;
 
-use super::GENERATION;
-
-pub(super) const ROOT_EPOCH: u32 = GENERATION.0;
-pub(super) const APP_EPOCH: u32 = 0;
-
-/// Refuses a request for another epoch with upstream's text. A request that names no epoch means the current one.
-pub(super) fn check(root_epoch: Option<u32>, app_epoch: Option<u32>) -> Result<(), RpcError> {
-    if let Some(other) = root_epoch.filter(|epoch| *epoch != ROOT_EPOCH) {
-        return Err(RpcError::refused(format!("root epoch {other} is not active; the current one is {ROOT_EPOCH}")));
+/// Refuses an epoch after the current one with upstream's text. A request that names no epoch means the current one.
+pub(super) fn select(root_epoch: Option<u32>, app_epoch: Option<u32>, current: KeyEpochs) -> Result<KeyEpochs, RpcError> {
+    let (root, app) = (root_epoch.unwrap_or(current.root), app_epoch.unwrap_or(current.app));
+    if root > current.root {
+        return Err(RpcError::refused(format!("root epoch {root} is not active; the current one is {}", current.root)));
     }
-    if let Some(other) = app_epoch.filter(|epoch| *epoch != APP_EPOCH) {
-        return Err(RpcError::refused(format!("requested app epoch is not active: expected {APP_EPOCH}, got {other}")));
+    if app > current.app {
+        return Err(RpcError::refused(format!("requested app epoch is not active: expected {}, got {app}", current.app)));
     }
-    Ok(())
+    Ok(KeyEpochs { root, app })
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use dstack_protocol::UnixMillis;
 use dstack_protocol::sign::ServerForm;
+use dstack_protocol::{Generation, UnixMillis};
 use serde_json::{Value, json};
 
 /// Longest text, characters.
@@ -14,6 +14,8 @@ const TEXT_CHARS_MAX: usize = 600;
 struct Status {
     /// The end of the installed certificate or of its evidence; 0 without one.
     usable_until: UnixMillis,
+    /// The generation whose root CA has signed it.
+    generation: Option<Generation>,
     /// The obstacle to the first certificate, or to a renewal that is due.
     waits_for: Option<String>,
 }
@@ -23,8 +25,15 @@ struct Status {
 pub(crate) struct ListenerStatus(Mutex<BTreeMap<ServerForm, Status>>);
 
 impl ListenerStatus {
-    pub(super) fn installed(&self, form: ServerForm, usable_until: UnixMillis) {
-        self.lock().entry(form).or_default().usable_until = usable_until;
+    pub(super) fn installed(&self, form: ServerForm, generation: Generation, usable_until: UnixMillis) {
+        let mut forms = self.lock();
+        let status = forms.entry(form).or_default();
+        (status.generation, status.usable_until) = (Some(generation), usable_until);
+    }
+
+    /// The generation whose root CA has signed the attested certificate in use.
+    pub(super) fn generation(&self) -> Option<Generation> {
+        self.lock().get(&ServerForm::Attested)?.generation
     }
 
     pub(super) fn waits(&self, form: ServerForm, what: &str) {

@@ -17,6 +17,7 @@ mod caller;
 mod certificate;
 mod context;
 mod counters;
+mod current_epochs;
 mod env_key;
 mod epochs;
 mod errors;
@@ -32,12 +33,8 @@ pub(crate) mod signatures;
 #[cfg(test)]
 mod tests;
 
-use dstack_protocol::Generation;
-
 pub(crate) use context::Dstack;
 pub(crate) use onboard::consent::{By, Consent};
 
-/// The generation whose keys and signatures dstack's protocol serves, as its root epoch.
-const GENERATION: Generation = Generation(0);
 /// Largest request body, bytes. It fits evidence in hex and a VmConfig.
 const BODY_BYTES_MAX: usize = 1024 * 1024;

@@ -5,29 +5,29 @@
 use dstack_actors::ports::read;
 use dstack_certificates::pem;
 use dstack_protocol::sign::SignObject;
-use dstack_protocol::{Refusal, RefusalCode, RootTag};
+use dstack_protocol::{Generation, Refusal, RefusalCode, RootTag};
 use dstack_prpc::kms::{GetMetaResponse, GetTempCaCertResponse, KmsKeyResponse};
 use dstack_prpc::{Empty, RpcError};
 
+use super::Dstack;
 use super::errors::error_of;
-use super::{Dstack, GENERATION};
 
 impl Dstack {
     /// The root's certificate, DER: signed once, from then on read from the state.
-    pub(super) async fn root_ca(&self) -> Result<Vec<u8>, RpcError> {
-        let object = SignObject::RootCa { generation: GENERATION };
+    pub(super) async fn root_ca(&self, generation: Generation) -> Result<Vec<u8>, RpcError> {
+        let object = SignObject::RootCa { generation };
         let signed = self.parts.signatures.sign(object, None).await.map_err(|refusal| error_of(&refusal))?;
         Ok(signed.bytes.0)
     }
 
-    /// The same in PEM.
+    /// The root certificate that this listener presents, PEM.
     pub(super) async fn root_ca_pem(&self) -> Result<String, RpcError> {
-        self.root_ca().await.map(|der| pem::certificate(&der))
+        self.root_ca(self.ca_generation().map_err(|refusal| error_of(&refusal))?).await.map(|der| pem::certificate(&der))
     }
 
     /// `GetMeta`.
     pub(super) async fn meta(&self) -> Result<GetMetaResponse, RpcError> {
-        let identity = read(&*self.parts.log, |state| state.roots.get(&(GENERATION, RootTag::Id)).map(|root| root.public_key.0.clone()));
+        let identity = read(&*self.parts.log, |state| state.root_key(state.current_generation(), RootTag::Id).map(Vec::from));
         let missing =
             || Refusal::new(RefusalCode::RootMissing, "root `id` in force", "the key generation is not complete").retry_after(2000);
         let k256_pubkey = identity.and_then(|key| key.ok_or_else(missing)).map_err(|refusal| error_of(&refusal))?;

@@ -9,15 +9,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dstack_actors::ports::read;
-use dstack_protocol::env::EnvFormat;
+use dstack_protocol::UnixMillis;
+use dstack_protocol::env::{EnvFormat, EnvKeyId};
 use dstack_protocol::sign::SignObject;
-use dstack_protocol::{AppId, UnixMillis};
 use futures::StreamExt as _;
 use futures::stream;
 use tracing::debug;
 
+use super::Dstack;
 use super::env_key::age_s;
-use super::{Dstack, GENERATION};
 
 /// An app counts as asked for during this time.
 const ASKED_FOR_MS: u64 = 3_600_000;
@@ -42,15 +42,15 @@ struct Row {
 }
 
 /// One of the two env keys of an app. Only the one that is asked for is renewed.
-type EnvKeyId = (AppId, EnvFormat);
+type RecentKey = (EnvKeyId, EnvFormat);
 
 /// Apps whose env key was asked for lately.
 #[derive(Debug, Default)]
-pub(super) struct RecentApps(Mutex<HashMap<EnvKeyId, Row>>);
+pub(super) struct RecentApps(Mutex<HashMap<RecentKey, Row>>);
 
 impl RecentApps {
     /// Records a request for this registered app.
-    pub(super) fn note(&self, key: EnvKeyId, now: UnixMillis) {
+    pub(super) fn note(&self, key: RecentKey, now: UnixMillis) {
         let mut rows = lock(&self.0);
         if rows.len() >= APPS_MAX {
             rows.retain(|_, row| now.since(row.asked) < ASKED_FOR_MS);
@@ -61,14 +61,14 @@ impl RecentApps {
     }
 
     /// Those that were asked for lately and not tried just now.
-    fn lately(&self, now: UnixMillis) -> Vec<EnvKeyId> {
+    fn lately(&self, now: UnixMillis) -> Vec<RecentKey> {
         let mut rows = lock(&self.0);
         rows.retain(|_, row| now.since(row.asked) < ASKED_FOR_MS);
         let due = rows.iter().filter(|(_, row)| row.tried.is_none_or(|at| now.since(at) >= AGAIN_MS));
         due.map(|(key, _)| *key).collect()
     }
 
-    fn tried(&self, key: &EnvKeyId, now: UnixMillis) {
+    fn tried(&self, key: &RecentKey, now: UnixMillis) {
         if let Some(row) = lock(&self.0).get_mut(key) {
             row.tried = Some(now);
         }
@@ -93,23 +93,23 @@ impl Dstack {
         let seat = u64::from(self.parts.seat.0.saturating_sub(1));
         let due = read(&*self.parts.log, |state| {
             let timestamp_s = state.log_time.0 / 1000;
-            let mut due: Vec<(u64, EnvKeyId, SignObject)> = apps
+            let mut due: Vec<(u64, RecentKey, SignObject)> = apps
                 .iter()
-                .filter_map(|&(app_id, format)| {
-                    let object = state.dated_env_key(format, GENERATION, app_id).ok()?;
+                .filter_map(|&(id, format)| {
+                    let object = state.dated_env_key(format, id).ok()?;
                     let age = state.latest_signed(&object.key()).map_or(u64::MAX, |row| age_s(row, timestamp_s));
-                    (age >= RENEW_S + STAGGER_S * seat).then_some((age, (app_id, format), object))
+                    (age >= RENEW_S + STAGGER_S * seat).then_some((age, (id, format), object))
                 })
                 .collect();
             due.sort_by_key(|(age, ..)| std::cmp::Reverse(*age));
             due
         });
-        let work = due.unwrap_or_default().into_iter().take(OF_ROUND).map(|(_, (app_id, format), object)| async move {
-            self.asked.tried(&(app_id, format), now);
+        let work = due.unwrap_or_default().into_iter().take(OF_ROUND).map(|(_, (id, format), object)| async move {
+            self.asked.tried(&(id, format), now);
             let signed = tokio::time::timeout(TIMEOUT, self.parts.signatures.sign(object, None)).await;
             if !matches!(signed, Ok(Ok(_))) {
                 // Another node may have been first; a request makes one where nobody was.
-                debug!(%app_id, "dated signature of an env key not renewed");
+                debug!(app_id = %id.app_id, "dated signature of an env key not renewed");
             }
         });
         stream::iter(work).buffer_unordered(AT_ONCE).for_each(|()| std::future::ready(())).await;
@@ -122,13 +122,19 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
+    use dstack_protocol::{AppId, Generation};
+
     use super::*;
+
+    fn key_of(app_id: [u8; 20]) -> EnvKeyId {
+        EnvKeyId { generation: Generation(0), app_id: AppId(app_id), app_epoch: 0 }
+    }
 
     const AT: UnixMillis = UnixMillis(50_000_000);
 
     #[test]
     fn an_app_is_renewed_for_an_hour_after_it_was_asked_for() {
-        let (asked, app) = (RecentApps::default(), (AppId([1; 20]), EnvFormat::Sealed));
+        let (asked, app) = (RecentApps::default(), (key_of([1; 20]), EnvFormat::Sealed));
         asked.note(app, AT);
         assert_eq!(asked.lately(AT), [app]);
         asked.tried(&app, AT);
@@ -146,7 +152,7 @@ mod tests {
         let app = |number: usize| {
             let mut id = [0; 20];
             id[..8].copy_from_slice(&number.to_be_bytes());
-            (AppId(id), EnvFormat::Encrypted)
+            (key_of(id), EnvFormat::Encrypted)
         };
         (0..APPS_MAX).for_each(|number| asked.note(app(number), AT));
         asked.note(app(APPS_MAX), AT);

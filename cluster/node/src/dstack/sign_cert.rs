@@ -6,27 +6,27 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use dstack_actors::combine::Served;
+use dstack_actors::combine::{Served, Wanted};
 use dstack_actors::ports::read;
 use dstack_attest::wire::{Attestation, CertificateRequest};
 use dstack_attest::x509ext::CertificateEvidence;
 use dstack_certificates::leaf::AppLeaf;
 use dstack_certificates::read::AppCa;
 use dstack_certificates::{P256Key, PublicKey, pem};
-use dstack_protocol::authorization::LaunchTicket;
-use dstack_protocol::binding;
+use dstack_protocol::authorization::{KeyEpochs, LaunchTicket};
 use dstack_protocol::genesis::SeatGrant;
 use dstack_protocol::limits::EVIDENCE_BYTES_MAX;
 use dstack_protocol::possession::{GuestSignature, Occasion};
 use dstack_protocol::release::{KeyClass, KeyRequest};
 use dstack_protocol::sign::SignObject;
+use dstack_protocol::{Generation, binding};
 use dstack_prpc::RpcError;
 use dstack_prpc::kms::{SignCertRequest, SignCertResponse};
 use dstack_secret::Secret;
 
 use super::caller::verified;
 use super::errors::error_of;
-use super::{Dstack, GENERATION, guest};
+use super::{Dstack, guest};
 
 /// Upstream's text where the CSR's evidence does not hold.
 const UNVERIFIED: &str = "Quote verification failed";
@@ -52,15 +52,18 @@ impl Dstack {
         // ECDSA P-256 with SHA-256, as `check` has verified it.
         let signature =
             GuestSignature { occasion: Occasion::CertificateRequest, scheme: 0x0403, message: request.csr, sig: request.signature };
-        let Served { request, keys, .. } =
-            self.keys(&identity, &evidence, &csr.public_key, Arc::new(signature), ticket, vec![key_request]).await?;
+        let (key_requests, denied) = (vec![key_request], |refusal| self.denied(&identity, &refusal));
+        let current = self.current_epochs(&identity, app_id, ticket.as_ref(), &key_requests).await.map_err(denied)?;
+        let generation = self.certifying_generation(&identity, app_id).map_err(denied)?.min(Generation(current.root));
+        let wanted = Wanted::Legacy { evidence: evidence.to_vec(), spki: csr.public_key.clone(), signature: Arc::new(signature), ticket };
+        let Served { request, keys, .. } = self.keys(&identity, wanted, KeyEpochs { root: generation.0, ..current }, key_requests).await?;
         let broken = |error: dstack_certificates::CertificateError| RpcError::Refused { status: 500, reason: error.to_string() };
         let missing = || RpcError::Refused { status: 500, reason: "the release gave no key of the app CA".to_owned() };
         let ca_key = keys.first().filter(|key| key.class == KeyClass::P256).ok_or_else(missing)?;
         let ca_key = Secret::from_fn(|copy| ca_key.bytes.expose(|bytes| copy.copy_from_slice(bytes)));
         let ca_key = P256Key::from_scalar(&ca_key).map_err(broken)?;
         let public_key = ca_key.public().p256_compressed().ok_or_else(missing)?;
-        let object = SignObject::AppCa { generation: GENERATION, app_id, public_key };
+        let object = SignObject::AppCa { generation, app_id, app_epoch: current.app, public_key };
         let signed = self.parts.signatures.sign(object, Some(request)).await.map_err(|refusal| error_of(&refusal))?;
         let ca = AppCa::read(&signed.bytes.0).map_err(broken)?;
 
@@ -92,7 +95,7 @@ impl Dstack {
             reserved_hosts: &self.reserved_hosts()?,
         };
         let leaf = leaf.issue(&ca, &ca_key).map_err(RpcError::refused)?;
-        let root = self.root_ca().await?;
+        let root = self.root_ca(generation).await?;
         Ok(SignCertResponse { certificate_chain: [leaf, signed.bytes.0, root].iter().map(|der| pem::certificate(der)).collect() })
     }
 

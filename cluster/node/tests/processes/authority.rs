@@ -12,6 +12,7 @@ use dstack_testkit::guest_image;
 use serde_json::{Value, json};
 
 use crate::dstack::{Guests, csr, soon};
+use crate::generations;
 use crate::workload::{Workload, compose_file};
 
 /// The guests' OS image, as the authority knows it.
@@ -190,7 +191,8 @@ fn after_an_upgrade_roots_tickets_and_epochs_count(w: &mut World, authority: &Au
     w.ticket = TICKET;
     w.refused(1, "dstack 0.6.5 or later");
     let set = |root_hash: Option<&str>, app_epoch| {
-        let epochs = Epochs { root_hash: root_hash.map(str::to_owned), app_epoch, ticket_hash: Some(TICKET_HASH.to_owned()) };
+        let epochs =
+            Epochs { root_hash: root_hash.map(str::to_owned), root_epoch: 0, app_epoch, ticket_hash: Some(TICKET_HASH.to_owned()) };
         authority.change(|lists| lists.epochs = Some(epochs));
     };
     set(None, 0);
@@ -216,16 +218,7 @@ fn after_an_upgrade_roots_tickets_and_epochs_count(w: &mut World, authority: &Au
     let search = std::process::Command::new("grep").args(["-rls", "-D", "skip", TICKET]).arg(w.cluster.dir()).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&search.stdout), "", "no log and no store contains the ticket");
 
-    // After a rotation, env public keys stop at once and releases at the end of their leases.
-    set(root_hash, 1);
-    for method in ["GetAppEnvEncryptPubKey", "GetSealedEnvPubKey"] {
-        let refused = w.guests.ask(&mut w.cluster, 1, method, Some(&json!({"app_id": w.app.app_id})), &[]).unwrap();
-        assert!(refused.to_string().contains("the current app epoch is 1"), "{refused}");
-    }
-    let refused = run(w.cluster.with_genesis(["env", "show"]).unwrap().arg(&w.app.app_id)).unwrap_err();
-    assert!(refused.to_string().contains("AUTHORITY_EPOCH"), "{refused}");
-    w.refused(1, "AUTHORITY_EPOCH");
-    set(root_hash, 0);
+    epochs_advance(w, authority);
 
     // The owner retires the nodes' build, while the guest stays approved.
     w.served(1);
@@ -234,4 +227,39 @@ fn after_an_upgrade_roots_tickets_and_epochs_count(w: &mut World, authority: &Au
     w.refused(1, "AUTHORITY_NODE_DENIED");
     assert!(w.app_key(1).to_string().contains("aggregated MR not allowed"), "the guest's lease does not suffice");
     authority.change(|lists| lists.kms = builds);
+}
+
+fn epochs_advance(w: &mut World, authority: &AuthSimple) {
+    let at = |w: &mut World, root: u32, app: u32| {
+        soon("the keys of these epochs", || {
+            let keys = w.served(1);
+            if keys["root_epoch"] == root && keys["app_epoch"] == app { Ok(keys) } else { Err(keys["root_epoch"].to_string()) }
+        })
+    };
+    let named = |root: u32, app: u32| json!({"api_version": 1, "launch_ticket": TICKET, "root_epoch": root, "app_epoch": app});
+    let first = at(w, 0, 0);
+    authority.change(|lists| lists.epochs.as_mut().unwrap().app_epoch = 1);
+    let second = at(w, 0, 1);
+    assert!(["disk_crypt_key", "k256_key", "sealed_env_key"].iter().all(|name| first[name] != second[name]));
+    assert_eq!(w.guests.asked(&mut w.cluster, 2, "GetAppKey", Some(&named(0, 0)), &w.certificate), first);
+    let refused = w.guests.ask(&mut w.cluster, 2, "GetAppKey", Some(&named(0, 2)), &w.certificate).unwrap();
+    assert!(refused.to_string().contains("AUTHORITY_EPOCH"), "{refused}");
+    let sealed = w.guests.asked(&mut w.cluster, 3, "GetSealedEnvPubKey", Some(&json!({"app_id": w.app.app_id})), &[]);
+    assert_eq!((&sealed["app_epoch"], &sealed["public_key"]), (&json!(1), &generations::public_key(&second["sealed_env_key"])));
+    let mut request = csr(&w.workload);
+    request["launch_ticket"] = json!(TICKET);
+    w.guests.asked(&mut w.cluster, 1, "SignCert", Some(&request), &[]);
+
+    // A new root counts once the authority has it too.
+    let pins = [w.cluster.pin().unwrap().to_owned(), generations::begin(&mut w.cluster)];
+    w.cluster.apply(&mut w.cluster.generation("move", 1).unwrap()).unwrap();
+    generations::await_stages(&mut w.cluster, &["old", "current"]);
+    assert_eq!(w.served(1), second);
+    let refused = run(w.cluster.generation("move", 1).unwrap().arg("--at-once")).unwrap_err();
+    assert!(refused.to_string().contains("root epoch 1 at the authority"), "{refused}");
+    let mut command = w.cluster.with_genesis(["cluster", "root-epoch"]).unwrap();
+    let root_hash = value(&run(command.args(pins.map(|pin| format!("--pin={}", pin.display())))).unwrap(), "chain_hash").ok();
+    authority.change(|lists| lists.epochs = lists.epochs.clone().map(|epochs| Epochs { root_hash, root_epoch: 1, ..epochs }));
+    assert_ne!(at(w, 1, 1)["disk_crypt_key"], second["disk_crypt_key"]);
+    assert_eq!(w.guests.asked(&mut w.cluster, 3, "GetAppKey", Some(&named(0, 1)), &w.certificate), second);
 }

@@ -85,10 +85,10 @@ fn the_years_demo_outlives_every_node_of_its_first_year_under_load() {
     let mut command = Command::new(Binaries::find().unwrap().path("dstack-testkit").unwrap());
     let told = process::run(command.args(["years", "--rate", "15", "--examples"]).arg(&examples).env("TMPDIR", scratch.path())).unwrap();
     let after = |part: &str| told.lines().filter_map(|line| Some(line.split_once(part)?.1)).collect::<Vec<_>>();
-    assert!(matches!(after("its disk key: ")[..], [first, last] if first == last), "{told}");
+    assert!(matches!(after("its disk key: ")[..], [first, same, new, last] if first == same && same != new && new == last), "{told}");
     let thresholds: Vec<&str> = after("hold shares; any ").iter().map(|rest| &rest[..1]).collect();
     assert_eq!(thresholds, ["3", "4", "2", "2", "2", "2", "2"], "{told}");
-    for period in ["grow to 5", "grow to 7", "shrink to 3", "old disk", "spare", "replace, restart", "afterwards"] {
+    for period in ["grow to 5", "grow to 7", "shrink to 3", "old disk", "spare", "replace, restart", "afterwards", "new roots"] {
         let counts = told.lines().find_map(|line| line.strip_prefix("  ")?.strip_prefix(period)).unwrap();
         let counts: Vec<&str> = counts.split_whitespace().collect();
         assert!(matches!(counts[..], [served, .., "0", "0"] if served != "0"), "{told}");

@@ -166,7 +166,7 @@ fn guests_get_the_same_keys_from_every_node_and_after_the_death_of_the_leader() 
     hex::decode_to_slice(&app.app_id, &mut app_id).unwrap();
     let app_key = k256::ecdsa::SigningKey::from_slice(&bytes(&keys["k256_key"])).unwrap();
     let app_pk = app_key.verifying_key().to_sec1_point(true).as_bytes().try_into().unwrap();
-    let digest = SignObject::AppKey { generation: GENERATION, app_id: AppId(app_id), app_pk }.identity_digest().unwrap();
+    let digest = SignObject::AppKey { generation: GENERATION, app_id: AppId(app_id), app_epoch: 0, app_pk }.identity_digest().unwrap();
     assert_eq!(recover(&digest, &bytes(&keys["k256_signature"])).unwrap().to_vec(), bytes(&meta["k256_pubkey"]));
 
     // A deployer encrypts to the key that the guest has.
@@ -247,7 +247,7 @@ fn serves_a_new_app_without_its_leader(spec: &ClusterSpec, root_key: &str) {
     assert_eq!(guests.asked(&mut cluster, second, "GetAppKey", Some(&ask), &certificate), keys);
     let app_key = k256::ecdsa::SigningKey::from_slice(&bytes(&keys["k256_key"])).unwrap();
     let app_pk = app_key.verifying_key().to_sec1_point(true).as_bytes().try_into().unwrap();
-    let digest = SignObject::AppKey { generation: GENERATION, app_id: app_id(&app), app_pk }.identity_digest().unwrap();
+    let digest = SignObject::AppKey { generation: GENERATION, app_id: app_id(&app), app_epoch: 0, app_pk }.identity_digest().unwrap();
     assert_eq!(recover(&digest, &bytes(&keys["k256_signature"])).unwrap().to_vec(), bytes(&meta["k256_pubkey"]));
 
     let env = guests.asked(&mut cluster, second, "GetAppEnvEncryptPubKey", Some(&json!({"app_id": app.app_id})), &[]);
@@ -261,7 +261,7 @@ fn serves_a_new_app_without_its_leader(spec: &ClusterSpec, root_key: &str) {
     let envpub = x25519_dalek::x25519(bytes(&keys["sealed_env_key"]).try_into().unwrap(), x25519_dalek::X25519_BASEPOINT_BYTES);
     assert_eq!((bytes(&sealed["public_key"]), &sealed["root_epoch"], &sealed["app_epoch"]), (envpub.to_vec(), &json!(0), &json!(0)));
     let timestamp_s = sealed["timestamp"].as_u64().unwrap();
-    let dated = SignObject::SealedEnvKeyAt { generation: GENERATION, app_id: app_id(&app), envpub, timestamp_s };
+    let dated = SignObject::SealedEnvKeyAt { generation: GENERATION, app_id: app_id(&app), app_epoch: 0, envpub, timestamp_s };
     assert_eq!(recover(&dated.identity_digest().unwrap(), &bytes(&sealed["signature"])).unwrap().to_vec(), bytes(&meta["k256_pubkey"]));
     assert_eq!(guests.asked(&mut cluster, first, "GetAppKey", Some(&ask), &certificate), keys);
     assert!(!cluster.node(first).log_text().contains("false env key"));

@@ -9,7 +9,7 @@ use dstack_testkit::pages;
 use crate::workload::{Workload, check_values, registered, runtime};
 
 /// Stands in for `ssh` and `scp`: it leaves its arguments in a file, which the test removes when it has acted on them.
-const REMOTE: &str = r#"#!/bin/sh
+pub(crate) const REMOTE: &str = r#"#!/bin/sh
 echo "$*" > remote.new && mv remote.new remote
 while [ -e remote ]; do sleep 0.05; done
 "#;

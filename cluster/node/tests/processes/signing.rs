@@ -56,7 +56,7 @@ fn claimed(cluster: &mut Cluster, name: &str, urls: &str) {
     });
     let app_pk = key.expose(|bytes| SigningKey::from_slice(bytes).unwrap()).verifying_key().to_sec1_point(true);
     let app_pk = app_pk.as_bytes().try_into().unwrap();
-    let object = dstack_protocol::sign::SignObject::AppKey { generation: Generation(0), app_id: guest.app_id, app_pk };
+    let object = dstack_protocol::sign::SignObject::AppKey { generation: Generation(0), app_id: guest.app_id, app_epoch: 0, app_pk };
     let seat = (1..=3).find(|seat| cluster.node(*seat).pid().is_some()).unwrap();
     let identity = hex::decode(cluster.node(seat).status().unwrap()["state"]["id_pub"].as_str().unwrap()).unwrap();
     verify(&identity, &object.identity_digest().unwrap(), &signature).unwrap();

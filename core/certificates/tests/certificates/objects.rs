@@ -100,7 +100,7 @@ fn what_comes_back_is_what_was_asked_for() {
         let [_, of_app, mut of_node] = rows();
         let good = root.certify(&of_app);
         let SignObject::AppCa { generation, app_id, .. } = of_app.object else { unreachable!() };
-        let other_key = AskRow { object: SignObject::AppCa { generation, app_id, public_key: compressed(5) }, ..of_app };
+        let other_key = AskRow { object: SignObject::AppCa { generation, app_id, app_epoch: 0, public_key: compressed(5) }, ..of_app };
         assert!(matches!(check(&other_key, &good), Err(CertificateError::Field { field: "public key", .. })));
         // A server certificate for the app's key is refused as app CA, although key and position match.
         let SignObject::Server { request, .. } = &mut of_node.object else { unreachable!() };
@@ -113,7 +113,7 @@ fn what_comes_back_is_what_was_asked_for() {
 
 #[test]
 fn a_statement_of_a_generation_is_plain_bytes() {
-    let object = SignObject::Generation { generation: Generation(1), pk_prf: [5; 32] };
+    let object = SignObject::Generation { generation: Generation(1), successor: [5; 32] };
     for root in Root::both() {
         let row = row(3, object.clone());
         let statement = to_be_signed(&CLUSTER, &row, &root.public(), &kms_hosts()).unwrap();
@@ -144,7 +144,7 @@ fn keys_off_their_curve_are_refused() {
     let mut off = [0xff; 33];
     off[0] = 3;
     assert!(PublicKey::p256("x", &off).is_err());
-    let row = row(1, SignObject::AppCa { generation: Generation(0), app_id: APP, public_key: off });
+    let row = row(1, SignObject::AppCa { generation: Generation(0), app_id: APP, app_epoch: 0, public_key: off });
     assert!(matches!(to_be_signed(&CLUSTER, &row, &Root::both()[0].public(), &kms_hosts()), Err(CertificateError::BadKey { .. })));
     for (algorithm, bytes) in [
         (CaAlgorithm::Ed25519, vec![0; 32]),
@@ -176,7 +176,7 @@ fn identity_signatures_recover_the_root() {
     let public: [u8; 33] = key.verifying_key().to_sec1_point(true).as_bytes().try_into().unwrap();
     // dstack/kms-api.md §15.
     assert_eq!(hex::encode(public), "023c72addb4fdf09af94f0c94d7fe92a386a7e70cf8a1d85916386bb2535c7b1b1");
-    let object = SignObject::AppKey { generation: Generation(0), app_id: APP, app_pk: public };
+    let object = SignObject::AppKey { generation: Generation(0), app_id: APP, app_epoch: 0, app_pk: public };
     let asked = AskRow { author: NodeIndex(2), log_time: UnixMillis(5), ..row(1, object) };
     let digest = asked.object.identity_digest().unwrap();
     let (signature, recid) = key.sign_prehash_recoverable(&digest);

@@ -38,7 +38,7 @@ pub(crate) fn kms_hosts() -> BTreeSet<String> {
 }
 
 pub(crate) fn app_ca_object() -> SignObject {
-    SignObject::AppCa { generation: Generation(0), app_id: APP, public_key: compressed(2) }
+    SignObject::AppCa { generation: Generation(0), app_id: APP, app_epoch: 0, public_key: compressed(2) }
 }
 
 pub(crate) fn server_object(form: ServerForm) -> SignObject {

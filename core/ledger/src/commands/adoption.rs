@@ -114,6 +114,8 @@ fn forget_oldest(state: &mut State) {
     let Some((_, app_id)) = asked.min() else { return };
     state.apps.remove(&app_id);
     state.env_keys.retain(|(_, of), _| *of != app_id);
+    state.rotation.app_epochs.remove(&app_id);
+    state.rotation.env_keys.retain(|((_, of), _), _| *of != app_id);
     state.signatures.retain(|key, _| key.app_id() != Some(&app_id));
 }
 

@@ -7,15 +7,15 @@
 
 use std::collections::BTreeMap;
 
-use dstack_protocol::ceremony::{CeremonyKind, Message, MessageKind, inst};
+use dstack_protocol::ceremony::{CeremonyKind, Message, MessageKind};
 use dstack_protocol::custodians::ProveBody;
 use dstack_protocol::limits::PROOF_EVERY_MS;
 use dstack_protocol::state::{AttemptRow, PackageRow, State};
-use dstack_protocol::{ClusterId, NodeIndex, RefusalCode, UnixMillis, Wire as _};
+use dstack_protocol::{ClusterId, Generation, NodeIndex, RefusalCode, UnixMillis, Wire as _};
 use dstack_threshold::dkg::{End, Misbehaviour, Progress, Stage};
 
 use super::epochs;
-use crate::runs::{Runs, check_signature, joined_holders, verified_rows};
+use crate::runs::{Replay, Runs, check_signature, verified_rows};
 use crate::view;
 
 /// The latest log time since which `kc` custodians have proved that they can open `package`; `None` if fewer ever did.
@@ -38,12 +38,28 @@ pub fn newest_counting(state: &State) -> Option<&PackageRow> {
     state.packages.values().rev().find(|package| counts(package))
 }
 
-/// The newest package, if it gives all roots to the custodians in force and no complaint has spoiled it.
+/// Whether `package` has roots of `generation`.
+#[must_use]
+pub fn has(package: &PackageRow, generation: Generation) -> bool {
+    package.attempt.sources.0.keys().any(|name| name.0 == generation)
+}
+
+/// Whether `package` has every root that apps may use. A recovery from another would lose their keys.
+#[must_use]
+pub fn covers(state: &State, package: &PackageRow) -> bool {
+    let is_unused = |generation| state.is_destroyed(generation) || generation > state.current_generation();
+    state.roots.keys().all(|name| is_unused(name.0) || package.attempt.sources.0.contains_key(name))
+}
+
+/// The newest package, if it gives exactly the surviving roots to the custodians in force and no complaint has spoiled it.
 #[must_use]
 pub fn current(state: &State) -> Option<&PackageRow> {
     state.packages.values().next_back().filter(|package| {
-        let has_all_roots = state.roots.keys().map(|(_, root)| root).eq(&package.attempt.open.roots);
-        has_all_roots && !package.spoiled && package.attempt.custodians == view::custodians(state)
+        covers(state, package)
+            && has(package, state.newest_generation())
+            && !package.attempt.sources.0.keys().any(|(generation, _)| state.is_destroyed(*generation))
+            && !package.spoiled
+            && package.attempt.custodians == view::custodians(state)
     })
 }
 
@@ -142,8 +158,7 @@ fn check_deal(state: &State, cluster_id: &ClusterId, message: &Message) -> Resul
 
 /// Whether the `inst` of `message` is that of a run of `attempt`.
 fn names_run(state: &State, cluster_id: &ClusterId, attempt: &AttemptRow, message: &Message) -> bool {
-    let inst_of = |root| joined_holders(state, attempt, root).map(|holders| inst(cluster_id, &attempt.open, root, &holders));
-    attempt.open.roots.iter().any(|root| inst_of(*root) == Some(message.inst))
+    Replay::of(state, cluster_id, attempt).is_some_and(|replay| replay.insts().any(|inst| inst == message.inst))
 }
 
 /// Verifies everything about a package that needs no private key: its parties, the signatures and commitments of its Deals, that these give
@@ -155,9 +170,10 @@ pub fn verify(state: &State, cluster_id: &ClusterId, package: &PackageRow) -> Re
     let (attempt, open, hash) = (&package.attempt, &package.attempt.open, package.hash());
     let ensure = |holds: bool| holds.then_some(()).ok_or(RefusalCode::BadTranscript);
     let custodians = attempt.custodians.as_ref().ok_or(RefusalCode::BadTranscript)?;
+    ensure(!attempt.sources.0.is_empty())?;
     ensure(open.what == CeremonyKind::Backup && open.t == u16::from(custodians.threshold) && custodians.members.keys().eq(&open.holders))?;
-    for (root, row) in verified_rows(state, cluster_id, attempt)? {
-        ensure(state.root_key(open.generation, root) == Some(row.public_key.0.as_slice()))?;
+    for ((generation, root), row) in verified_rows(state, cluster_id, attempt)? {
+        ensure(state.root_key(generation, root) == Some(row.public_key.0.as_slice()))?;
     }
     package.proofs.iter().try_for_each(|(index, (at, proof))| {
         ensure(index.is_custodian() && (proof.kind, proof.index, proof.inst) == (MessageKind::Prove, *index, hash))?;

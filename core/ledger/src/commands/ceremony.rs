@@ -11,40 +11,49 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dstack_protocol::ceremony::{CeremonyKind, JoinBody, Message, MessageKind, Open, Step, StepKind};
 use dstack_protocol::limits::{BEACON_FRESH_MS_MAX, CEREMONY_ROUND_MS_MAX, EPOCHS_KEPT_MAX};
-use dstack_protocol::state::{AttemptRow, State};
+use dstack_protocol::state::{AttemptRow, RootRow, Sources, State};
 use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, RefusalCode, RootTag, Wire};
-use dstack_threshold::dkg::{CeremonyError, End, Progress, RootRun, Stage};
+use dstack_threshold::dkg::{CeremonyError, End, Progress, Stage};
 use dstack_threshold::group::{Group, Ristretto255};
 
-use super::{backup, epochs};
+use super::{backup, epochs, generations};
 use crate::runs::{Replay, Runs, check_signature, verified_rows};
 use crate::{seating, view};
 
-/// Roots that have yet to be generated. A cluster that was created before roots `ca` and `id` existed lacks these two.
+/// The generation that is due, with its roots that have yet to be generated. A new generation gets those of the one before.
 #[must_use]
-pub fn missing_roots(state: &State) -> Vec<RootTag> {
-    let has = |root: &RootTag| state.roots.contains_key(&(Generation(0), *root));
-    if state.genesis.has_roots() { RootTag::ALL.into_iter().filter(|root| !has(root)).collect() } else { Vec::new() }
+pub fn missing_roots(state: &State) -> (Generation, Vec<RootTag>) {
+    let newest = state.newest_generation();
+    let (present, missing) = RootTag::ALL.into_iter().partition(|root| state.roots.contains_key(&(newest, *root)));
+    match generations::requested(state) {
+        Some(next) => (next, present),
+        None if state.genesis.has_roots() && newest == Generation(0) => (newest, missing),
+        None => (newest, Vec::new()),
+    }
 }
 
 /// The `Open` of the next attempt with these parties. The state determines all other fields.
 #[must_use]
 pub fn opening(state: &State, what: CeremonyKind, dealers: Vec<NodeIndex>, holders: Vec<NodeIndex>) -> Open {
+    let newest = state.newest_generation();
     let resharing = Open {
-        generation: Generation(0),
+        generation: newest,
         what,
         old_epoch: state.epoch,
         new_epoch: Epoch(state.epoch.0.saturating_add(1)),
         attempt: state.attempts.saturating_add(1),
         t: seating::threshold(state),
-        roots: state.roots.keys().map(|(_, root)| *root).collect(),
+        roots: state.roots.keys().filter(|(generation, _)| *generation == newest).map(|(_, root)| *root).collect(),
         dealers,
         holders,
     };
     match what {
         CeremonyKind::Reshare | CeremonyKind::Recovery => resharing,
         // A root that is added later joins the active epoch (threshold.md §3).
-        CeremonyKind::Dkg => Open { old_epoch: Epoch(0), new_epoch: state.epoch.max(Epoch(1)), roots: missing_roots(state), ..resharing },
+        CeremonyKind::Dkg => {
+            let (generation, roots) = missing_roots(state);
+            Open { generation, old_epoch: Epoch(0), new_epoch: state.epoch.max(Epoch(1)), roots, ..resharing }
+        }
         CeremonyKind::Backup => {
             let t = view::custodians(state).map_or(0, |custodians| custodians.threshold.into());
             Open { new_epoch: state.epoch, t, ..resharing }
@@ -71,9 +80,10 @@ pub fn may_receive(state: &State, attempt: &AttemptRow) -> bool {
     *t == seating::threshold(state) && seating::are_keepers(state, holders)
 }
 
-/// Whether the active sharing has a holder that should be none, or another threshold than it should.
+/// Whether the active sharing has a holder that should be none, another threshold than it should, or a generation that is to be destroyed.
 pub(crate) fn is_outdated(state: &State) -> bool {
     epochs::active(state).is_some_and(|row| row.t != seating::threshold(state) || !seating::are_keepers(state, row.vks.keys()))
+        || state.is_destroyed(state.oldest_generation())
 }
 
 /// Whether the parties of `open` fit its kind.
@@ -87,7 +97,17 @@ pub(crate) fn has_valid_parties(state: &State, open: &Open) -> bool {
     // `Finalized` needs more than `t` holders.
     let has_spare_holder = open.holders.len() > usize::from(open.t);
     match open.what {
-        CeremonyKind::Dkg => open.dealers == open.holders && view::clock_keys(state).keys().eq(&open.holders),
+        CeremonyKind::Dkg => {
+            // Both generations must have the same holders and threshold, because one resharing passes both on.
+            let joins_epoch = || {
+                let has_share = |holder: &NodeIndex| !epochs::has_lost(state, *holder);
+                let is_same = |row: &RootRow| row.vks.keys().eq(&open.holders) && row.t == open.t;
+                state.resharing.recovering.is_none() && state.roots.values().all(is_same) && open.holders.iter().all(has_share)
+            };
+            open.dealers == open.holders
+                && view::clock_keys(state).keys().eq(&open.holders)
+                && (open.generation == Generation(0) || joins_epoch())
+        }
         CeremonyKind::Reshare => {
             let is_repair = open.holders.iter().any(|holder| !epochs::is_holder(state, *holder) || epochs::has_lost(state, *holder));
             nodes_deal() && has_spare_holder && (is_repair || is_outdated(state) || epochs::kept(state) < EPOCHS_KEPT_MAX)
@@ -110,24 +130,28 @@ pub(crate) fn open(state: &mut State, cluster_id: &ClusterId, open: &Open) -> Re
             return Err(RefusalCode::Duplicate);
         }
         // Any missing roots may be opened, but none before `prf`, without which nothing is served.
-        expected.roots.retain(|root| *root == RootTag::Prf || open.roots.contains(root));
+        expected.roots.retain(|root| *root == RootTag::Prf || open.roots.contains(root) || open.generation > Generation(0));
     }
     if *open != expected || !has_valid_parties(state, open) {
         return Err(RefusalCode::OutOfOrder);
     }
-    let in_force = || state.roots.iter().map(|((_, root), row)| (*root, row.clone())).collect();
+    let in_force = || generations::surviving(state, &state.roots);
     let (sources, custodians, awaited) = match open.what {
         CeremonyKind::Dkg => (BTreeMap::new(), None, &open.holders),
         CeremonyKind::Reshare => (in_force(), None, &open.holders),
         CeremonyKind::Backup => (in_force(), view::custodians(state), &open.dealers),
         CeremonyKind::Recovery => {
             let package = state.resharing.recovering.and_then(|number| state.packages.get(&number)).ok_or(RefusalCode::OutOfOrder)?;
-            (verified_rows(state, cluster_id, &package.attempt)?, package.attempt.custodians.clone(), &open.holders)
+            (
+                generations::surviving(state, &verified_rows(state, cluster_id, &package.attempt)?),
+                package.attempt.custodians.clone(),
+                &open.holders,
+            )
         }
     };
     let attempt = AttemptRow {
         open: expected,
-        sources,
+        sources: Sources(sources),
         custodians,
         round_since: state.log_time,
         joins: BTreeMap::new(),
@@ -227,7 +251,7 @@ fn run(state: &mut State, cluster_id: &ClusterId, runs: &mut Runs, attempt: &mut
         _ => RefusalCode::OutOfOrder,
     })?;
     attempt.messages.push(message.clone());
-    attempt.awaited = runs.all().iter().flat_map(RootRun::missing).collect();
+    attempt.awaited = runs.all().iter().flat_map(|(_, run)| run.missing()).collect();
     let Progress::Moved(stage) = progress else { return Ok(()) };
     attempt.round_since = state.log_time;
     match stage {
@@ -283,12 +307,14 @@ pub(crate) fn check_roots(state: &State, cluster_id: &ClusterId) -> Result<(), R
         if attempt.open.attempt != *number || attempt.open.what == CeremonyKind::Backup || attempt.open.new_epoch != state.epoch {
             return Err(RefusalCode::BadTranscript);
         }
-        for (root, row) in verified_rows(state, cluster_id, attempt)? {
-            if replayed.insert((attempt.open.generation, root), row).is_some() {
+        for (name, row) in verified_rows(state, cluster_id, attempt)? {
+            if replayed.insert(name, row).is_some() {
                 return Err(RefusalCode::BadTranscript);
             }
         }
     }
+    // A recovery may have given up a generation that its package lacks.
+    replayed.retain(|(generation, _), _| state.resharing.recovering.is_none() || *generation <= state.newest_generation());
     if replayed != state.roots {
         return Err(RefusalCode::BadTranscript);
     }

@@ -11,15 +11,17 @@ use dstack_protocol::ceremony::{Admitted, CeremonyKind, LiveBody, Message, Messa
 use dstack_protocol::codec::sha256;
 use dstack_protocol::limits::{EPOCHS_KEPT_MAX, LOSS_REPORT_EVERY_MS};
 use dstack_protocol::state::{AttemptRow, Resharing, RootRow, State};
-use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, RefusalCode, RootTag, Seat, Wire as _};
+use dstack_protocol::{ClusterId, Epoch, NodeIndex, RefusalCode, Seat, Wire as _};
 
+use super::generations;
+use crate::runs::Roots;
 use crate::seating;
 use crate::view::{self, verifies};
 
-/// The sharing of root `prf` in force. A resharing gives all roots the same holders.
+/// The sharing of the oldest root `prf` in force. A resharing gives all roots of all generations the same holders.
 #[must_use]
 pub fn active(state: &State) -> Option<&RootRow> {
-    state.roots.get(&(Generation(0), RootTag::Prf))
+    state.roots.values().next()
 }
 
 /// The attempt that began the active epoch.
@@ -114,7 +116,7 @@ pub(crate) fn await_recovery(state: &mut State, package: u32) {
 }
 
 /// Puts the sharings of a complete attempt in force.
-pub(crate) fn switch(state: &mut State, attempt: AttemptRow, rows: BTreeMap<RootTag, RootRow>) {
+pub(crate) fn switch(state: &mut State, attempt: AttemptRow, rows: Roots) {
     if attempt.open.new_epoch != state.epoch {
         let seated: BTreeSet<NodeIndex> = state.seats.values().map(|row| row.index).collect();
         let Resharing { switched_at, live, unerased, lost, convicted, failures, recovering, .. } = &mut state.resharing;
@@ -129,9 +131,10 @@ pub(crate) fn switch(state: &mut State, attempt: AttemptRow, rows: BTreeMap<Root
     }
     if attempt.open.what != CeremonyKind::Dkg {
         state.ceremonies.clear();
+        generations::retire_all_but(state, &rows);
     }
     state.epoch = attempt.open.new_epoch;
-    state.roots.extend(rows.into_iter().map(|(root, row)| ((attempt.open.generation, root), row)));
+    state.roots.extend(rows);
     state.ceremonies.insert(attempt.open.attempt, attempt);
 }
 

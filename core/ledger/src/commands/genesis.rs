@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use dstack_policy::governance;
-use dstack_protocol::state::{Blob, EntryRow, Resharing, Seating, State};
+use dstack_protocol::state::{Blob, EntryRow, Resharing, Rotation, Seating, State};
 use dstack_protocol::upgrade::Format;
 use dstack_protocol::{Epoch, NodeIndex, UnixMillis};
 
@@ -55,5 +55,6 @@ pub(crate) fn state(definition: &ClusterDefinition, entry: EntryRow) -> State {
         node_rates: BTreeMap::new(),
         delegation: None,
         adopt_rates: BTreeMap::new(),
+        rotation: Rotation::default(),
     }
 }

@@ -7,16 +7,22 @@ use std::collections::BTreeSet;
 
 use dstack_policy::{governance as quorum, node_revocation, roster};
 use dstack_protocol::ceremony::Admitted;
+use dstack_protocol::generation::Move;
 use dstack_protocol::governance::{ActionKind, Entry, Object, policy_hash};
 use dstack_protocol::roster::Roster;
 use dstack_protocol::state::{AppRow, Blob, State};
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, Wire as _};
 
-use super::{admission, adoption, signature};
+use super::{admission, adoption, generations, signature};
 use crate::{effect::Effect, seating, view};
 
 pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, entry: &Entry, effects: &mut Vec<Effect>) -> Result<(), RefusalCode> {
-    check_roster(state, entry).map_err(|refusal| refusal.code)?;
+    // In format 1, the general checks refuse the actions on generations, each with the code that an older build gives it.
+    if let Err(refusal) = check_proposal(state, entry)
+        && refusal.code != RefusalCode::BuildsMixed
+    {
+        return Err(refusal.code);
+    }
     let clocks = view::clock_keys(state);
     let context = view::governance(state, cluster_id, &clocks, entry);
     match quorum::apply(&mut state.governance, entry, context)? {
@@ -37,23 +43,37 @@ pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, entry: &Entry, ef
                     state.seating.since = state.log_time;
                     admission::drop_unseatable(state);
                 }
+                (ActionKind::MoveApps, _) => state.rotation.moved = Move::decode(&action.body).ok(),
                 (ActionKind::Revoke, object) => exclude_revoked(state, object),
                 _ => {}
             }
         }
     }
+    // An app that is pinned during the timelock of a destruction must not lose its keys.
+    let lapsed = state.governance.pending.iter().filter(|(_, row)| generations::check(state, &row.action).is_err());
+    for action_id in lapsed.map(|(action_id, _)| *action_id).collect::<Vec<_>>() {
+        state.governance.pending.remove(&action_id);
+    }
     Ok(())
 }
 
-/// Checks a proposed roster against the one in force. It cannot be activated on another, because each roster raises the version.
+/// Checks a proposed roster or action on generations against the state.
 ///
 /// # Errors
-/// [`RefusalCode::NotReady`] before the cluster is formed, or the refusal of [`roster::check`].
-pub fn check_roster(state: &State, entry: &Entry) -> Result<(), Refusal> {
-    let Entry::Propose { action, .. } = entry else { return Ok(()) };
+/// [`RefusalCode::NotReady`] for a roster before the cluster is formed, or the refusal of [`roster::check`] or [`generations::check`].
+pub fn check_proposal(state: &State, entry: &Entry) -> Result<(), Refusal> {
     // A stale or undecodable action gets its code from the general checks.
-    let is_current = action.kind == ActionKind::SetRoster && action.base_version == quorum::version(&state.governance, &action.object);
-    let Some(next) = is_current.then(|| Roster::decode(&action.body).ok()).flatten() else { return Ok(()) };
+    match entry {
+        Entry::Propose { action, .. } if action.base_version == quorum::version(&state.governance, &action.object) => match action.kind {
+            ActionKind::SetRoster => Roster::decode(&action.body).map_or(Ok(()), |next| check_roster(state, &next)),
+            _ => generations::check(state, action),
+        },
+        _ => Ok(()),
+    }
+}
+
+/// A roster cannot be activated on another than the one in force now, because each roster raises the version.
+fn check_roster(state: &State, next: &Roster) -> Result<(), Refusal> {
     if view::formation(Some(state)) != view::Formation::Formed {
         return Err(Refusal::new(RefusalCode::NotReady, "a cluster that is formed", "one that is not"));
     }
@@ -65,7 +85,7 @@ pub fn check_roster(state: &State, entry: &Entry) -> Result<(), Refusal> {
             next.operators.to_string(),
         ));
     }
-    roster::check(&state.seating.roster, state.seating.highest(), state.genesis.f, &next)
+    roster::check(&state.seating.roster, state.seating.highest(), state.genesis.f, next)
 }
 
 /// Cancels what a revoked node takes part in: Admits, the open ceremony and its signature requests.

@@ -79,6 +79,9 @@ pub(crate) fn resolve_batch(state: &mut State, batch: &[Intent], by: Option<&Bat
 /// `by` is the node that signed the batch. `statement_id` identifies the evidence in legacy mode.
 fn resolve(state: &mut State, intent: &Intent, by: Option<NodeIndex>, statement_id: [u8; 32]) -> Result<(), (RefusalCode, u32)> {
     let refuse = |code| Err((code, 0));
+    if state.is_destroyed(intent.generation) {
+        return refuse(RefusalCode::GenerationRetired);
+    }
     if !state.roots.contains_key(&(intent.generation, RootTag::Prf)) {
         return refuse(RefusalCode::UnknownGeneration);
     }
@@ -112,8 +115,10 @@ fn of_attempt(state: &State, intent: &Intent) -> Result<(), RefusalCode> {
     if classes != [KeyClass::Env] {
         return Err(RefusalCode::ClassNotAllowed);
     }
-    let row = state.env_keys.get(&(intent.generation, intent.app_id)).filter(|row| row.is_open(state.log_time));
-    let named = row.is_some_and(|row| row.combiner == intent.coordinator && env::evidence_hash(row.attempt_pos) == intent.evidence_hash);
+    let name = (intent.generation, intent.app_id);
+    let later = state.rotation.env_keys.range((name, 0)..=(name, u32::MAX)).map(|(_, row)| row);
+    let mut open = state.env_keys.get(&name).into_iter().chain(later).filter(|row| row.is_open(state.log_time));
+    let named = open.any(|row| row.combiner == intent.coordinator && env::evidence_hash(row.attempt_pos) == intent.evidence_hash);
     if named { Ok(()) } else { Err(RefusalCode::EnvNotNamed) }
 }
 

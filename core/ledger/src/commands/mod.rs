@@ -10,6 +10,7 @@ pub mod ceremony;
 pub mod collateral;
 pub mod env_key;
 pub mod epochs;
+pub mod generations;
 pub(crate) mod genesis;
 pub mod governance;
 pub mod intents;

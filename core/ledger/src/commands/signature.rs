@@ -6,7 +6,7 @@
 //!
 //! | object | basis | repetition |
 //! | --- | --- | --- |
-//! | root CA, env key | the state | once per generation |
+//! | root CA, env key, statement of the next generation | the state | once per generation |
 //! | app CA, app key | a release of class 0x05 or 0x03 in legacy mode, which the author combined | replaced by another node's release, until two seats stated the same key |
 //! | app key | the app's claim | replaces a release's key, once |
 //! | env key or sealed env key with a date | the state; date = log time | once in 60 s |
@@ -20,9 +20,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dstack_certificates::issue::check_stored;
 use dstack_certificates::{PublicKey, identity};
-use dstack_protocol::env::EnvFormat;
+use dstack_protocol::env::{EnvFormat, EnvKeyId};
 use dstack_protocol::governance::Object;
-use dstack_protocol::limits::{BEACON_FRESH_MS_MAX, INTENT_ROW_MS_MAX, SERVER_ASKS_MAX, SERVER_ASKS_WINDOW_MS};
+use dstack_protocol::limits::{APP_EPOCHS_KEPT_MAX, BEACON_FRESH_MS_MAX, INTENT_ROW_MS_MAX, SERVER_ASKS_MAX, SERVER_ASKS_WINDOW_MS};
 use dstack_protocol::release::{KeyClass, Mode};
 use dstack_protocol::sign::{Basis, ServerRequest, SignAsk, SignKey, SignObject, Signed};
 use dstack_protocol::state::{AskRow, Blob, SignRow, SignedRow, State};
@@ -61,6 +61,7 @@ pub(crate) fn ask(state: &mut State, cluster_id: &ClusterId, ask: &SignAsk, pos:
     }
     let now = state.log_time;
     check_basis(state, ask)?;
+    make_room(state, sign_key);
     let row = state.signatures.entry(sign_key).or_insert_with(|| SignRow {
         open: BTreeMap::new(),
         signed: None,
@@ -82,20 +83,40 @@ pub(crate) fn ask(state: &mut State, cluster_id: &ClusterId, ask: &SignAsk, pos:
     Ok(pos)
 }
 
+/// Drops the row of the lowest other app epoch if there are too many.
+fn make_room(state: &mut State, key: SignKey) {
+    let at = |app_epoch| match key {
+        SignKey::AppCa(generation, app_id, _) => SignKey::AppCa(generation, app_id, app_epoch),
+        SignKey::AppKey(generation, app_id, _) => SignKey::AppKey(generation, app_id, app_epoch),
+        SignKey::SealedEnvKeyAt(generation, app_id, _) => SignKey::SealedEnvKeyAt(generation, app_id, app_epoch),
+        other => other,
+    };
+    let others = || state.signatures.range(at(1)..=at(u32::MAX)).filter(|(other, _)| **other != key);
+    if let Some(oldest) = others().nth_back(APP_EPOCHS_KEPT_MAX - 1).filter(|_| key.app_epoch() > 0).map(|(other, _)| *other) {
+        state.signatures.remove(&oldest);
+    }
+}
+
 /// Checks that the object's root is in force, that its app is registered, and that neither is revoked.
 fn may_be_signed(state: &State, object: &SignObject) -> Result<(), RefusalCode> {
-    if matches!(object, SignObject::Generation { .. }) {
+    if matches!(object, SignObject::Generation { .. }) && state.succession_of(object.generation()).as_ref() != Some(object) {
         return Err(RefusalCode::SignUnsupported);
     }
     let revoked = &state.governance.revoked;
     if revoked.contains(&Object::Generation(object.generation())) {
         return Err(RefusalCode::GenerationRevoked);
     }
+    if state.is_destroyed(object.generation()) {
+        return Err(RefusalCode::GenerationRetired);
+    }
     if !state.roots.contains_key(&(object.generation(), object.root())) {
         return Err(RefusalCode::RootMissing);
     }
     if let Some(app_id) = object.app_id() {
         state.app(&app_id)?;
+        if object.key().app_epoch() > state.app_epoch_of(&app_id) {
+            return Err(RefusalCode::AuthorityEpoch);
+        }
     }
     Ok(())
 }
@@ -125,7 +146,7 @@ fn is_release(basis: Basis) -> bool {
 
 fn check_basis(state: &State, ask: &SignAsk) -> Result<(), RefusalCode> {
     match (&ask.object, ask.basis) {
-        (SignObject::RootCa { .. }, Basis::State) => Ok(()),
+        (SignObject::RootCa { .. } | SignObject::Generation { .. }, Basis::State) => Ok(()),
         (SignObject::AppCa { app_id, public_key, .. }, Basis::Release { intent_id }) => {
             PublicKey::p256("app ca", public_key).map_err(|_| RefusalCode::Malformed)?;
             may_state(state, &ask.object, ask.author)?;
@@ -138,7 +159,7 @@ fn check_basis(state: &State, ask: &SignAsk) -> Result<(), RefusalCode> {
             may_state(state, &ask.object, ask.author)?;
             released(state, &intent_id, ask.author, app_id, KeyClass::K256)
         }
-        (SignObject::AppKey { app_pk, .. }, Basis::Claim { .. }) => {
+        (SignObject::AppKey { app_pk, app_epoch: 0, .. }, Basis::Claim { .. }) => {
             if !identity::is_point(app_pk) {
                 return Err(RefusalCode::Malformed);
             }
@@ -149,14 +170,14 @@ fn check_basis(state: &State, ask: &SignAsk) -> Result<(), RefusalCode> {
             }
         }
         (SignObject::EnvKey { app_id, envpub, generation }, Basis::State) => {
-            published(state, EnvFormat::Encrypted, *generation, app_id, envpub)
+            published(state, EnvFormat::Encrypted, EnvKeyId { generation: *generation, app_id: *app_id, app_epoch: 0 }, envpub)
         }
         (SignObject::EnvKeyAt { app_id, envpub, generation, .. }, Basis::State) => {
-            published(state, EnvFormat::Encrypted, *generation, app_id, envpub)?;
+            published(state, EnvFormat::Encrypted, EnvKeyId { generation: *generation, app_id: *app_id, app_epoch: 0 }, envpub)?;
             check_date(state, &ask.object)
         }
-        (SignObject::SealedEnvKeyAt { app_id, envpub, generation, .. }, Basis::State) => {
-            published(state, EnvFormat::Sealed, *generation, app_id, envpub)?;
+        (SignObject::SealedEnvKeyAt { app_id, envpub, generation, app_epoch, .. }, Basis::State) => {
+            published(state, EnvFormat::Sealed, EnvKeyId { generation: *generation, app_id: *app_id, app_epoch: *app_epoch }, envpub)?;
             check_date(state, &ask.object)
         }
         (SignObject::Server { request, .. }, Basis::State) => {
@@ -167,7 +188,6 @@ fn check_basis(state: &State, ask: &SignAsk) -> Result<(), RefusalCode> {
             PublicKey::p256("server", &request.public_key).map_err(|_| RefusalCode::Malformed)?;
             may_renew(state, &ask.object)
         }
-        (SignObject::Generation { .. }, _) => Err(RefusalCode::SignUnsupported),
         _ => Err(RefusalCode::SignBasis),
     }
 }
@@ -220,8 +240,8 @@ fn check_date(state: &State, object: &SignObject) -> Result<(), RefusalCode> {
     if state.recently_dated(&object.key()).is_some() { Err(RefusalCode::SignTooSoon) } else { Ok(()) }
 }
 
-fn published(state: &State, format: EnvFormat, generation: Generation, app_id: &AppId, envpub: &[u8; 32]) -> Result<(), RefusalCode> {
-    let known = state.env_key_for(format, generation, app_id).map_err(|refusal| refusal.code)?;
+fn published(state: &State, format: EnvFormat, id: EnvKeyId, envpub: &[u8; 32]) -> Result<(), RefusalCode> {
+    let known = state.env_key_for(format, id).map_err(|refusal| refusal.code)?;
     if known == *envpub { Ok(()) } else { Err(RefusalCode::SignPinned) }
 }
 
@@ -255,7 +275,7 @@ pub(crate) fn stored(state: &mut State, cluster_id: &ClusterId, signed: &Signed,
 /// The app key or app CA key that an object names.
 fn key_of(object: &SignObject) -> Option<(Generation, AppId, [u8; 33])> {
     match object {
-        SignObject::AppCa { generation, app_id, public_key: key } | SignObject::AppKey { generation, app_id, app_pk: key } => {
+        SignObject::AppCa { generation, app_id, public_key: key, .. } | SignObject::AppKey { generation, app_id, app_pk: key, .. } => {
             Some((*generation, *app_id, *key))
         }
         _ => None,
@@ -266,16 +286,16 @@ fn key_of(object: &SignObject) -> Option<(Generation, AppId, [u8; 33])> {
 /// attempt for its env key is due at once.
 pub(crate) fn forget(state: &mut State, app_id: &AppId) {
     state.signatures.retain(|key, _| key.app_id() != Some(app_id));
-    let of_app = state.env_keys.iter_mut().filter(|((_, other), _)| other == app_id);
-    for (_, row) in of_app {
+    let rows = state.env_keys.iter_mut().chain(state.rotation.env_keys.iter_mut().map(|((name, _), row)| (name, row)));
+    for (_, row) in rows.filter(|((_, other), _)| other == app_id) {
         row.published = None;
         row.since = UnixMillis(0);
     }
 }
 
 fn check(state: &State, cluster_id: &ClusterId, asked: &AskRow, bytes: &[u8]) -> Result<(), RefusalCode> {
-    let root = state.roots.get(&(asked.object.generation(), asked.object.root())).ok_or(RefusalCode::RootMissing)?;
-    check_stored(cluster_id, state.genesis.ca_algorithm, &root.public_key.0, asked, bytes).map_err(|_| RefusalCode::SignatureInvalid)
+    let root = state.root_key(asked.object.generation(), asked.object.root()).ok_or(RefusalCode::RootMissing)?;
+    check_stored(cluster_id, state.genesis.ca_algorithm, root, asked, bytes).map_err(|_| RefusalCode::SignatureInvalid)
 }
 
 /// Checks that each object in a snapshot is stored under its own key, and that each signature verifies.

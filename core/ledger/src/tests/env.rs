@@ -6,19 +6,20 @@ use super::*;
 use crate::commands::env_key;
 
 fn attempt(number: u8) -> Command {
-    Command::Env(EnvAttempt { app_id: APP, generation: GENERATION, attempt: number, operator: None })
+    Command::Env(EnvAttempt { app_id: APP, generation: GENERATION, app_epoch: 0, attempt: number, operator: None })
 }
 
 impl World {
     fn by_operator(&self, number: u8, operator: &SigningKey) -> Command {
-        let mut attempt = EnvAttempt { app_id: APP, generation: GENERATION, attempt: number, operator: None };
+        let mut attempt = EnvAttempt { app_id: APP, generation: GENERATION, app_epoch: 0, attempt: number, operator: None };
         let sig = operator.sign(&attempt.signed_bytes(&self.cluster_id)).to_bytes();
         attempt.operator = Some((operator.verifying_key().to_bytes(), sig));
         Command::Env(attempt)
     }
 
     fn publish(&self, node: u16, number: u8, envpub: [u8; 32]) -> Command {
-        let body = EnvPubBody { app_id: APP, generation: GENERATION, attempt: number, envpub, sealed_envpub: [10; 32] }.encode();
+        let body =
+            EnvPubBody { app_id: APP, generation: GENERATION, app_epoch: 0, attempt: number, envpub, sealed_envpub: [10; 32] }.encode();
         self.message(node, MessageKind::EnvPub, [0; 32], body)
     }
 
@@ -27,7 +28,7 @@ impl World {
     }
 
     fn due(&self) -> Option<u8> {
-        env_key::due(self.state()).map(|attempt| attempt.attempt)
+        env_key::due(self.state()).first().map(|attempt| attempt.attempt)
     }
 }
 
@@ -47,7 +48,7 @@ fn an_app_registered_before_the_root_gets_its_attempt_with_it() {
     assert_eq!(w.code(&attempt(1)), None);
     assert_eq!(
         w.leaves.last().map(|leaf| leaf.body.clone()),
-        Some(EnvAttempt { app_id: APP, generation: GENERATION, attempt: 1, operator: None }.encode())
+        Some(EnvAttempt { app_id: APP, generation: GENERATION, app_epoch: 0, attempt: 1, operator: None }.encode())
     );
     let state = w.state();
     let row = &state.env_keys[&(GENERATION, APP)];
@@ -73,7 +74,7 @@ fn only_the_named_node_publishes_and_the_key_is_pinned() {
     assert_eq!(w.code(&w.publish(other, 1, [9; 32])), Some(RefusalCode::EnvNotNamed));
     assert_eq!(w.code(&w.publish(named, 2, [9; 32])), Some(RefusalCode::EnvNotNamed));
     assert_eq!(w.code(&w.publish(named, 1, [0; 32])), Some(RefusalCode::Malformed), "low order");
-    let low = EnvPubBody { app_id: APP, generation: GENERATION, attempt: 1, envpub: [9; 32], sealed_envpub: [0; 32] };
+    let low = EnvPubBody { app_id: APP, generation: GENERATION, app_epoch: 0, attempt: 1, envpub: [9; 32], sealed_envpub: [0; 32] };
     assert_eq!(w.code(&w.message(named, MessageKind::EnvPub, [0; 32], low.encode())), Some(RefusalCode::Malformed));
     let Command::Ceremony(mut forged) = w.publish(other, 1, [9; 32]) else { unreachable!() };
     forged.index = NodeIndex(named);

@@ -26,7 +26,7 @@ fn takes_third_out(object: &Object) -> bool {
         Object::Platform(platform) => *platform == third().platform,
         Object::Measurement(measurement) => *measurement == third().measurement,
         Object::App(_) | Object::Generation(_) | Object::Delegation => false,
-        Object::Operators | Object::Settings | Object::Custodians | Object::Shares | Object::AuditLog | Object::Roster => {
+        Object::Operators | Object::Settings | Object::Custodians | Object::Shares | Object::AuditLog | Object::Roster | Object::Apps => {
             panic!("{object:?} cannot be revoked")
         }
     }
@@ -76,12 +76,13 @@ const GATES: [Gate; 11] = [
     }),
     ("asks for a server certificate", |w, n| w.code(&w.sign_ask(n, &sign::server(n as u16 + 1, 3), Basis::State)).is_none()),
     ("computes an env key", |w, n| {
-        let attempt = EnvAttempt { app_id: APP, generation: GENERATION, attempt: 1, operator: None };
+        let attempt = EnvAttempt { app_id: APP, generation: GENERATION, app_epoch: 0, attempt: 1, operator: None };
         w.code(&Command::Env(attempt));
         let rows = &mut w.machine.state.as_mut().unwrap().env_keys;
         let Some(row) = rows.get_mut(&(GENERATION, APP)) else { return false };
         row.combiner = NodeIndex(n as u16 + 1);
-        let body = EnvPubBody { app_id: APP, generation: GENERATION, attempt: 1, envpub: [9; 32], sealed_envpub: [10; 32] }.encode();
+        let body =
+            EnvPubBody { app_id: APP, generation: GENERATION, app_epoch: 0, attempt: 1, envpub: [9; 32], sealed_envpub: [10; 32] }.encode();
         let published = w.message(n as u16 + 1, MessageKind::EnvPub, [0; 32], body);
         w.code(&published).is_none()
     }),

@@ -1,5 +1,6 @@
 //! Tests of resharing: the planner and `apply`, with nodes that deal real shares of root `prf`.
 
+mod generations;
 mod recovery;
 mod roster;
 
@@ -17,7 +18,7 @@ use crate::commands::admission::next_incarnation;
 use crate::commands::{ceremony, epochs};
 use crate::health::{Alarm, Attendance};
 use crate::planner::{self, View};
-use crate::runs::run_of;
+use crate::runs::Runs;
 
 /// Longer than the first pauses, and shorter than the leader's patience.
 const A_MOMENT: Duration = Duration::from_secs(4);
@@ -26,7 +27,7 @@ const A_MOMENT: Duration = Duration::from_secs(4);
 #[derive(Clone)]
 struct Nodes {
     w: World,
-    shares: BTreeMap<(NodeIndex, Epoch), [u8; 32]>,
+    shares: BTreeMap<(NodeIndex, Epoch, Generation), [u8; 32]>,
     /// Seats whose process has ended.
     down: BTreeSet<Seat>,
 }
@@ -42,7 +43,8 @@ impl Nodes {
         let mut w = World { cluster_id, machine: KmsMachine::new(definition), kinds, ..World::new() };
         w.form();
         assert_eq!(w.beacon(&vec![T0; n.into()]), None);
-        let shares = w.dkg().iter().map(|share| ((share.share_id().index, Epoch(1)), share.scalar().expose(|bytes| *bytes))).collect();
+        let shares =
+            w.dkg().iter().map(|share| ((share.share_id().index, Epoch(1), GENERATION), share.scalar().expose(|bytes| *bytes))).collect();
         Self { w, shares, down: BTreeSet::new() }
     }
 
@@ -100,18 +102,27 @@ impl Nodes {
             return is_due.then(|| (MessageKind::Live, epochs::active(state).unwrap().inst, epochs::live_body(state)));
         };
         let (open, key, seed) = (&attempt.open, EncryptionKey::new(self.w.dealer_seed(index.0)), self.w.dealer_seed(index.0));
-        let Some(run) = run_of(state, &self.w.cluster_id, attempt, RootTag::Prf) else {
+        let Some(runs) = Runs::of(state, &self.w.cluster_id, attempt) else {
             let (beacon_pos, beacon) = self.w.latest_beacon();
             let body = JoinBody { beacon_pos, beacon, keys: vec![(RootTag::Prf, key.public())], evidence: vec![5] };
             return Some((MessageKind::Join, open.join_id(&self.w.cluster_id), body.encode()));
         };
+        let (generation, run) = runs.all().iter().find(|(_, run)| run.missing().contains(&index))?;
+        if open.what == CeremonyKind::Dkg && run.stage() != Stage::AwaitingReady {
+            let (package, commits) = (run.deal(index, self.w.dealer_seed(index.0 + 50)), run.stage() == Stage::AwaitingCommits);
+            return Some(if commits {
+                (MessageKind::Commit, run.inst(), package.commit.to_vec())
+            } else {
+                (MessageKind::Deal, run.inst(), package.body)
+            });
+        }
         if run.stage() == Stage::AwaitingDeals {
-            let share = Secret::take(&mut { self.shares[&(index, open.old_epoch)] });
+            let share = Secret::take(&mut { self.shares[&(index, open.old_epoch, *generation)] });
             return Some((MessageKind::Deal, run.inst(), run.reshare(index, &share, seed).unwrap()));
         }
         Some(match run.receive(index, &key, seed).unwrap() {
             (Checked::Ready(ready), share) => {
-                self.shares.insert((index, open.new_epoch), share.unwrap().expose(|bytes| *bytes));
+                self.shares.insert((index, open.new_epoch, *generation), share.unwrap().expose(|bytes| *bytes));
                 (MessageKind::Ready, run.inst(), ready.encode())
             }
             (Checked::Complaints(complaints), _) => (MessageKind::Complain, run.inst(), complaints[0].encode()),
@@ -159,7 +170,7 @@ fn explore(n: u16, crashes: u16) -> usize {
         }
         assert_eq!(active.public_key, public_key);
         assert!(
-            nodes.shares.keys().filter(|(_, epoch)| *epoch == epochs::oldest_kept(state)).count() > t,
+            nodes.shares.keys().filter(|(_, epoch, _)| *epoch == epochs::oldest_kept(state)).count() > t,
             "old shares are erased too early"
         );
 
@@ -332,7 +343,7 @@ fn one_seat_cannot_use_up_the_indices() {
 fn a_reported_loss_is_repaired_but_not_endlessly() {
     let mut nodes = Nodes::formed(3);
     let report = |w: &mut World| w.code(&w.message(2, MessageKind::Unready, epochs::active(w.state()).unwrap().inst, vec![]));
-    nodes.shares.remove(&(NodeIndex(2), Epoch(1)));
+    nodes.shares.remove(&(NodeIndex(2), Epoch(1), GENERATION));
     assert_eq!(report(&mut nodes.w), None);
     nodes.settle(A_MOMENT, HONEST);
     assert_eq!((nodes.w.state().epoch, report(&mut nodes.w)), (Epoch(2), Some(RefusalCode::OutOfOrder)));

@@ -77,11 +77,11 @@ fn k256(byte: u8) -> [u8; 33] {
 }
 
 fn app_key(byte: u8) -> SignObject {
-    SignObject::AppKey { generation: GENERATION, app_id: APP, app_pk: k256(byte) }
+    SignObject::AppKey { generation: GENERATION, app_id: APP, app_epoch: 0, app_pk: k256(byte) }
 }
 
 fn app_ca(byte: u8) -> SignObject {
-    SignObject::AppCa { generation: GENERATION, app_id: APP, public_key: p256(byte) }
+    SignObject::AppCa { generation: GENERATION, app_id: APP, app_epoch: 0, public_key: p256(byte) }
 }
 
 pub(super) fn server(node: u16, byte: u8) -> SignObject {
@@ -131,7 +131,7 @@ fn an_ask_is_its_authors_and_fresh() {
     r.wait(120_001);
     assert_eq!(r.w.code(&Command::Sign(good)), Some(RefusalCode::BeaconStale));
     assert_eq!(r.ask(0, &root, claim(1)), Err(RefusalCode::SignBasis));
-    let statement = SignObject::Generation { generation: Generation(1), pk_prf: [1; 32] };
+    let statement = SignObject::Generation { generation: Generation(1), successor: [1; 32] };
     assert_eq!(r.ask(0, &statement, Basis::State), Err(RefusalCode::SignUnsupported));
     assert_eq!(r.ask(0, &SignObject::RootCa { generation: Generation(1) }, Basis::State), Err(RefusalCode::RootMissing));
     assert!(r.state().signatures.is_empty());
@@ -151,13 +151,13 @@ fn an_apps_keys_rest_on_a_release_to_the_author() {
     let command = r.w.recorded(vec![intent.clone()]);
     assert_eq!(r.w.code(&command), None);
     assert_eq!(r.ask(0, &app_key(1), Basis::Release { intent_id: intent.id() }), Err(RefusalCode::SignBasis));
-    let stranger = SignObject::AppKey { generation: GENERATION, app_id: AppId([9; 20]), app_pk: k256(1) };
+    let stranger = SignObject::AppKey { generation: GENERATION, app_id: AppId([9; 20]), app_epoch: 0, app_pk: k256(1) };
     assert_eq!(r.ask(0, &stranger, k256_release), Err(RefusalCode::AppUnknown));
     let mut off_curve = [0xff; 33];
     off_curve[0] = 2;
-    let no_point = SignObject::AppKey { generation: GENERATION, app_id: APP, app_pk: off_curve };
+    let no_point = SignObject::AppKey { generation: GENERATION, app_id: APP, app_epoch: 0, app_pk: off_curve };
     assert_eq!(r.ask(0, &no_point, k256_release), Err(RefusalCode::Malformed));
-    let no_point = SignObject::AppCa { generation: GENERATION, app_id: APP, public_key: off_curve };
+    let no_point = SignObject::AppCa { generation: GENERATION, app_id: APP, app_epoch: 0, public_key: off_curve };
     let both = r.release(0, 2, &[KeyClass::Disk, KeyClass::K256, KeyClass::P256]);
     assert_eq!(r.ask(0, &no_point, both), Err(RefusalCode::Malformed));
 
@@ -264,10 +264,10 @@ fn s4_operators_have_a_wrongly_pinned_key_forgotten() {
 #[test]
 fn s4_a_wrong_env_key_is_forgotten_with_the_rest_and_another_node_computes_it() {
     let mut r = Roots::new();
-    let attempt = |attempt| Command::Env(EnvAttempt { app_id: APP, generation: GENERATION, attempt, operator: None });
+    let attempt = |attempt| Command::Env(EnvAttempt { app_id: APP, generation: GENERATION, app_epoch: 0, attempt, operator: None });
     let publish = |r: &Roots, attempt: u8, envpub: [u8; 32]| {
         let named = r.state().env_keys[&(GENERATION, APP)].combiner.0;
-        let body = EnvPubBody { app_id: APP, generation: GENERATION, attempt, envpub, sealed_envpub: [10; 32] }.encode();
+        let body = EnvPubBody { app_id: APP, generation: GENERATION, app_epoch: 0, attempt, envpub, sealed_envpub: [10; 32] }.encode();
         r.w.message(named, MessageKind::EnvPub, [0; 32], body)
     };
     assert_eq!(r.w.code(&attempt(1)), None);
@@ -277,7 +277,7 @@ fn s4_a_wrong_env_key_is_forgotten_with_the_rest_and_another_node_computes_it() 
     assert_eq!(r.w.govern(ActionKind::ForgetAppKeys, Object::App(APP), 1, vec![], 9), None);
     assert!(r.state().signatures.is_empty(), "the identity says nothing of it any more");
     assert_eq!(r.state().env_key(GENERATION, &APP).unwrap_err().code, RefusalCode::EnvKeyMissing);
-    assert_eq!(env_key::due(r.state()).map(|due| due.attempt), Some(2), "at once, and by another's turn");
+    assert_eq!(env_key::due(r.state()).first().map(|due| due.attempt), Some(2), "at once, and by another's turn");
     assert_eq!(r.w.code(&publish(&r, 1, [9; 32])), Some(RefusalCode::EnvNotNamed), "its attempt is over");
     assert_eq!(r.w.code(&attempt(2)), None);
     assert_eq!(r.w.code(&publish(&r, 2, [7; 32])), None);
@@ -342,7 +342,8 @@ fn a_node_can_neither_choose_nor_withhold_what_is_signed_of_a_published_sealed_e
     let mut r = Roots::new();
     let envpub = r.w.publish_env(APP);
     let now_s = r.state().log_time.0 / 1000;
-    let sealed = |envpub, timestamp_s| SignObject::SealedEnvKeyAt { generation: GENERATION, app_id: APP, envpub, timestamp_s };
+    let sealed =
+        |envpub, timestamp_s| SignObject::SealedEnvKeyAt { generation: GENERATION, app_id: APP, app_epoch: 0, envpub, timestamp_s };
     for other in [[8; 32], envpub] {
         assert_eq!(r.ask(0, &sealed(other, now_s), Basis::State), Err(RefusalCode::SignPinned));
     }
@@ -351,7 +352,14 @@ fn a_node_can_neither_choose_nor_withhold_what_is_signed_of_a_published_sealed_e
     let pos = r.ask(0, &sealed([10; 32], now_s), Basis::State).unwrap();
     r.wait(30_000);
     assert_eq!(r.ask(1, &sealed([10; 32], now_s + 30), Basis::State), Err(RefusalCode::SignTooSoon));
-    let due = |r: &Roots| r.state().dated_env_key(dstack_protocol::env::EnvFormat::Sealed, GENERATION, APP).unwrap();
+    let due = |r: &Roots| {
+        r.state()
+            .dated_env_key(
+                dstack_protocol::env::EnvFormat::Sealed,
+                dstack_protocol::env::EnvKeyId { generation: GENERATION, app_id: APP, app_epoch: 0 },
+            )
+            .unwrap()
+    };
     let object = due(&r);
     assert_eq!(r.signed(1, &object, Basis::State), pos);
     r.wait(30_000);

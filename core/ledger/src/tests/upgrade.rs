@@ -18,7 +18,7 @@ impl World {
         RefusalCode::from_number(self.apply(command).outcomes[0].code)
     }
 
-    fn install(&mut self, nodes: &[u16], newest: Format) {
+    pub(super) fn install(&mut self, nodes: &[u16], newest: Format) {
         for node in nodes {
             assert_eq!(self.refusal(&Command::Support(self.support(*node, newest))), None);
         }

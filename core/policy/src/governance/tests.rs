@@ -53,7 +53,7 @@ impl World {
         apply(
             &mut self.state,
             entry,
-            Context { cluster_id: &CLUSTER, log_time, epoch: Epoch(7), clocks: &clocks, threshold: 2, stops: false },
+            Context { cluster_id: &CLUSTER, log_time, epoch: Epoch(7), clocks: &clocks, threshold: 2, stops: false, format: Format::FIRST },
         )
     }
 
@@ -379,7 +379,15 @@ fn m12_what_no_operator_signed_copies_nothing_of_the_state() {
     let stranger = SigningKey::from_bytes(&[77; 32]);
     let foreign = Approval { operator: stranger.verifying_key().to_bytes(), sig: stranger.sign(&a.encode()).to_bytes() };
     let forged = Approval { sig: foreign.sig, ..w.approvals(&a, &[0])[0] };
-    let context = Context { cluster_id: &CLUSTER, log_time: NOW, epoch: Epoch(7), clocks: &w.clocks, threshold: 2, stops: false };
+    let context = Context {
+        cluster_id: &CLUSTER,
+        log_time: NOW,
+        epoch: Epoch(7),
+        clocks: &w.clocks,
+        threshold: 2,
+        stops: false,
+        format: Format::FIRST,
+    };
     // The least of many tries is what the work takes; a copy of this state takes a hundred times as long.
     let least = |work: &dyn Fn()| {
         let times = (0..50).map(|_| {
@@ -414,7 +422,15 @@ fn an_entry_is_checked_as_it_is_applied() {
         (later, Entry::Approve { action_id: a.id(), approvals: w.approvals(&a, &[2]) }),
     ];
     for (log_time, entry) in entries {
-        let context = Context { cluster_id: &CLUSTER, log_time, epoch: Epoch(7), clocks: &w.clocks.clone(), threshold: 2, stops: false };
+        let context = Context {
+            cluster_id: &CLUSTER,
+            log_time,
+            epoch: Epoch(7),
+            clocks: &w.clocks.clone(),
+            threshold: 2,
+            stops: false,
+            format: Format::FIRST,
+        };
         let before = w.state.clone();
         let checked = check(&w.state, &entry, context);
         let applied = apply(&mut w.state, &entry, context).map(drop);

@@ -54,7 +54,7 @@ impl AppPkClaim {
     /// The object that root `id` signs for this claim.
     #[must_use]
     pub fn object(&self) -> super::SignObject {
-        super::SignObject::AppKey { generation: self.generation, app_id: self.app_id, app_pk: self.app_pk }
+        super::SignObject::AppKey { generation: self.generation, app_epoch: 0, app_id: self.app_id, app_pk: self.app_pk }
     }
 }
 

@@ -4,6 +4,7 @@
 //! (`dstack-certificates` does). Source: threshold.md §5.1, §5.2.
 
 use crate::codec::{DecodeError, Reader, Wire, Writer, keccak256, sha256};
+use crate::generation::{read_tag, write_tag};
 use crate::hosts::{read_hosts, write_hosts};
 use crate::ids::{AppId, Generation, NodeIndex, RootTag};
 use crate::layout::impl_field;
@@ -11,7 +12,8 @@ use crate::limits::{HOST_BYTES_MAX, SEAT_HOSTS_MAX, SERVER_EVIDENCE_BYTES_MAX};
 
 /// Something that a root signs. Public keys of P-256 and secp256k1 are SEC1 compressed.
 ///
-/// `"DKMS-V1-SIGNOBJ" ‖ version(1)=1 ‖ kind(1) ‖ generation(4) ‖ fields` in the order below.
+/// `"DKMS-V1-SIGNOBJ" ‖ version(1)=1 ‖ kind(1) ‖ generation(4) ‖ fields` in the order below. An app epoch is not among the
+/// fields: if it is above 0, it adds 0x80 to `kind` and follows that byte in four more.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SignObject {
     /// 0x01: the root's own certificate.
@@ -25,6 +27,8 @@ pub enum SignObject {
         generation: Generation,
         /// The app that owns the key.
         app_id: AppId,
+        /// The number of rotations of the app's keys.
+        app_epoch: u32,
         /// Its CA key (class 0x05), P-256.
         public_key: [u8; 33],
     },
@@ -35,12 +39,12 @@ pub enum SignObject {
         /// The fields that the node chooses.
         request: ServerRequest,
     },
-    /// 0x04: statement of a later generation's `PK_prf` (threshold.md §1.6).
+    /// 0x04: the statement by which a generation names the next one (ADR 0059).
     Generation {
-        /// The generation stated.
+        /// Generation of the root that signs.
         generation: Generation,
-        /// Public key of its root `prf`, ristretto255.
-        pk_prf: [u8; 32],
+        /// [`crate::generation::PublicRoots::hash`] of the next generation.
+        successor: [u8; 32],
     },
     /// 0x05: an app's secp256k1 key.
     AppKey {
@@ -48,6 +52,8 @@ pub enum SignObject {
         generation: Generation,
         /// The app that owns the key.
         app_id: AppId,
+        /// The number of rotations of the app's keys.
+        app_epoch: u32,
         /// Its key (class 0x03), secp256k1.
         app_pk: [u8; 33],
     },
@@ -77,6 +83,8 @@ pub enum SignObject {
         generation: Generation,
         /// The app that owns the key.
         app_id: AppId,
+        /// The number of rotations of the app's keys.
+        app_epoch: u32,
         /// Its public key for `.sealed-env`, X25519.
         envpub: [u8; 32],
         /// Log time of the request, Unix seconds.
@@ -117,36 +125,27 @@ crate::enums::enum_bytes!(ServerForm as "form", else "unknown form of server cer
 pub enum SignKey {
     /// The root's certificate.
     RootCa(Generation),
-    /// An app's CA.
-    AppCa(Generation, AppId),
+    /// An app's CA in an app epoch.
+    AppCa(Generation, AppId, u32),
     /// A node's server certificate.
     Server(Generation, NodeIndex, ServerForm),
     /// A generation's statement.
     Generation(Generation),
-    /// An app's key.
-    AppKey(Generation, AppId),
+    /// An app's key in an app epoch.
+    AppKey(Generation, AppId, u32),
     /// An app's env key.
     EnvKey(Generation, AppId),
     /// An app's env key with a date.
     EnvKeyAt(Generation, AppId),
-    /// An app's sealed env key with a date.
-    SealedEnvKeyAt(Generation, AppId),
+    /// An app's sealed env key in an app epoch, with a date.
+    SealedEnvKeyAt(Generation, AppId, u32),
 }
 
 impl SignObject {
     /// Generation of the root that signs.
     #[must_use]
     pub fn generation(&self) -> Generation {
-        match self {
-            Self::RootCa { generation }
-            | Self::AppCa { generation, .. }
-            | Self::Server { generation, .. }
-            | Self::Generation { generation, .. }
-            | Self::AppKey { generation, .. }
-            | Self::EnvKey { generation, .. }
-            | Self::EnvKeyAt { generation, .. }
-            | Self::SealedEnvKeyAt { generation, .. } => *generation,
-        }
+        self.key().generation()
     }
 
     /// The root that signs it.
@@ -163,13 +162,13 @@ impl SignObject {
     pub fn key(&self) -> SignKey {
         match self {
             Self::RootCa { generation } => SignKey::RootCa(*generation),
-            Self::AppCa { generation, app_id, .. } => SignKey::AppCa(*generation, *app_id),
+            Self::AppCa { generation, app_id, app_epoch, .. } => SignKey::AppCa(*generation, *app_id, *app_epoch),
             Self::Server { generation, request } => SignKey::Server(*generation, request.index, request.form),
             Self::Generation { generation, .. } => SignKey::Generation(*generation),
-            Self::AppKey { generation, app_id, .. } => SignKey::AppKey(*generation, *app_id),
+            Self::AppKey { generation, app_id, app_epoch, .. } => SignKey::AppKey(*generation, *app_id, *app_epoch),
             Self::EnvKey { generation, app_id, .. } => SignKey::EnvKey(*generation, *app_id),
             Self::EnvKeyAt { generation, app_id, .. } => SignKey::EnvKeyAt(*generation, *app_id),
-            Self::SealedEnvKeyAt { generation, app_id, .. } => SignKey::SealedEnvKeyAt(*generation, *app_id),
+            Self::SealedEnvKeyAt { generation, app_id, app_epoch, .. } => SignKey::SealedEnvKeyAt(*generation, *app_id, *app_epoch),
         }
     }
 
@@ -192,13 +191,16 @@ impl SignObject {
     #[must_use]
     pub fn identity_digest(&self) -> Option<[u8; 32]> {
         match self {
-            Self::AppKey { app_id, app_pk, .. } => Some(keccak256(&[b"dstack-kms-issued", b":", &app_id.0, app_pk])),
+            Self::AppKey { app_id, app_epoch: 0, app_pk, .. } => Some(keccak256(&[b"dstack-kms-issued", b":", &app_id.0, app_pk])),
+            Self::AppKey { app_id, app_epoch, app_pk, .. } => {
+                Some(keccak256(&[b"dstack-kms-issued-v2:", &app_id.0, &app_epoch.to_be_bytes(), app_pk]))
+            }
             Self::EnvKey { app_id, envpub, .. } => Some(keccak256(&[b"dstack-env-encrypt-pubkey", b":", &app_id.0, envpub])),
             Self::EnvKeyAt { app_id, envpub, timestamp_s, .. } => {
                 Some(keccak256(&[b"dstack-env-encrypt-pubkey", b":", &app_id.0, &timestamp_s.to_be_bytes(), envpub]))
             }
-            Self::SealedEnvKeyAt { generation, app_id, envpub, timestamp_s } => {
-                let (root_epoch, app_epoch) = (generation.0.to_be_bytes(), [0; 4]);
+            Self::SealedEnvKeyAt { generation, app_id, app_epoch, envpub, timestamp_s } => {
+                let (root_epoch, app_epoch) = (generation.0.to_be_bytes(), app_epoch.to_be_bytes());
                 Some(keccak256(&[b"dstack-sealed-env-pubkey-v1:", &app_id.0, &root_epoch, &app_epoch, envpub, &timestamp_s.to_be_bytes()]))
             }
             Self::RootCa { .. } | Self::AppCa { .. } | Self::Server { .. } | Self::Generation { .. } => None,
@@ -211,6 +213,8 @@ impl SignObject {
         sha256(&[&self.encode()])
     }
 }
+
+const KINDS_WITH_APP_EPOCH: &[u8] = &[2, 5, 8];
 
 /// Reads a compressed point and checks its first byte only. Users must check that it is on the curve.
 pub(super) fn read_point(field: &'static str, r: &mut Reader<'_>) -> Result<[u8; 33], DecodeError> {
@@ -231,31 +235,35 @@ impl Wire for SignObject {
         w.label_v1("DKMS-V1-SIGNOBJ");
         match self {
             Self::RootCa { generation } => w.u8(1).u32(generation.0),
-            Self::AppCa { generation, app_id, public_key } => w.u8(2).u32(generation.0).raw(&app_id.0).raw(public_key),
+            Self::AppCa { generation, app_id, app_epoch, public_key } => {
+                write_tag(w, 2, *app_epoch).u32(generation.0).raw(&app_id.0).raw(public_key)
+            }
             Self::Server { generation, request: ServerRequest { index, form, public_key, hosts, evidence } } => {
                 w.u8(3).u32(generation.0).u16(index.0).u8(form.byte()).raw(public_key);
                 write_hosts(w, hosts);
                 w.lp(evidence)
             }
-            Self::Generation { generation, pk_prf } => w.u8(4).u32(generation.0).raw(pk_prf),
-            Self::AppKey { generation, app_id, app_pk } => w.u8(5).u32(generation.0).raw(&app_id.0).raw(app_pk),
+            Self::Generation { generation, successor } => w.u8(4).u32(generation.0).raw(successor),
+            Self::AppKey { generation, app_id, app_epoch, app_pk } => {
+                write_tag(w, 5, *app_epoch).u32(generation.0).raw(&app_id.0).raw(app_pk)
+            }
             Self::EnvKey { generation, app_id, envpub } => w.u8(6).u32(generation.0).raw(&app_id.0).raw(envpub),
             Self::EnvKeyAt { generation, app_id, envpub, timestamp_s } => {
                 w.u8(7).u32(generation.0).raw(&app_id.0).raw(envpub).u64(*timestamp_s)
             }
-            Self::SealedEnvKeyAt { generation, app_id, envpub, timestamp_s } => {
-                w.u8(8).u32(generation.0).raw(&app_id.0).raw(envpub).u64(*timestamp_s)
+            Self::SealedEnvKeyAt { generation, app_id, app_epoch, envpub, timestamp_s } => {
+                write_tag(w, 8, *app_epoch).u32(generation.0).raw(&app_id.0).raw(envpub).u64(*timestamp_s)
             }
         };
     }
 
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         r.label_v1("DKMS-V1-SIGNOBJ")?;
-        let kind = r.u8("object")?;
+        let (kind, app_epoch) = read_tag("object", r, KINDS_WITH_APP_EPOCH)?;
         let generation = Generation::read("generation", r)?;
         match kind {
             1 => Ok(Self::RootCa { generation }),
-            2 => Ok(Self::AppCa { generation, app_id: AppId::read("app_id", r)?, public_key: read_point("public_key", r)? }),
+            2 => Ok(Self::AppCa { generation, app_epoch, app_id: AppId::read("app_id", r)?, public_key: read_point("public_key", r)? }),
             3 => Ok(Self::Server {
                 generation,
                 request: ServerRequest {
@@ -266,8 +274,8 @@ impl Wire for SignObject {
                     evidence: r.lp("evidence", SERVER_EVIDENCE_BYTES_MAX)?.to_vec(),
                 },
             }),
-            4 => Ok(Self::Generation { generation, pk_prf: r.array("pk_prf")? }),
-            5 => Ok(Self::AppKey { generation, app_id: AppId::read("app_id", r)?, app_pk: read_point("app_pk", r)? }),
+            4 => Ok(Self::Generation { generation, successor: r.array("successor")? }),
+            5 => Ok(Self::AppKey { generation, app_epoch, app_id: AppId::read("app_id", r)?, app_pk: read_point("app_pk", r)? }),
             6 => Ok(Self::EnvKey { generation, app_id: AppId::read("app_id", r)?, envpub: r.array("envpub")? }),
             7 => Ok(Self::EnvKeyAt {
                 generation,
@@ -277,6 +285,7 @@ impl Wire for SignObject {
             }),
             8 => Ok(Self::SealedEnvKeyAt {
                 generation,
+                app_epoch,
                 app_id: AppId::read("app_id", r)?,
                 envpub: r.array("envpub")?,
                 timestamp_s: r.u64("timestamp_s")?,
@@ -287,6 +296,30 @@ impl Wire for SignObject {
 }
 
 impl SignKey {
+    /// Generation of the root that signs.
+    #[must_use]
+    pub fn generation(&self) -> Generation {
+        match self {
+            Self::RootCa(generation)
+            | Self::AppCa(generation, ..)
+            | Self::Server(generation, ..)
+            | Self::Generation(generation)
+            | Self::AppKey(generation, ..)
+            | Self::EnvKey(generation, _)
+            | Self::EnvKeyAt(generation, _)
+            | Self::SealedEnvKeyAt(generation, ..) => *generation,
+        }
+    }
+
+    /// The app epoch of the key that is signed; 0 for objects that have none.
+    #[must_use]
+    pub fn app_epoch(&self) -> u32 {
+        match self {
+            Self::AppCa(.., app_epoch) | Self::AppKey(.., app_epoch) | Self::SealedEnvKeyAt(.., app_epoch) => *app_epoch,
+            Self::RootCa(_) | Self::Server(..) | Self::Generation(_) | Self::EnvKey(..) | Self::EnvKeyAt(..) => 0,
+        }
+    }
+
     /// The root that signs objects under this key.
     #[must_use]
     pub fn root(&self) -> RootTag {
@@ -300,11 +333,11 @@ impl SignKey {
     #[must_use]
     pub fn app_id(&self) -> Option<&AppId> {
         match self {
-            Self::AppCa(_, app_id)
-            | Self::AppKey(_, app_id)
+            Self::AppCa(_, app_id, _)
+            | Self::AppKey(_, app_id, _)
             | Self::EnvKey(_, app_id)
             | Self::EnvKeyAt(_, app_id)
-            | Self::SealedEnvKeyAt(_, app_id) => Some(app_id),
+            | Self::SealedEnvKeyAt(_, app_id, _) => Some(app_id),
             Self::RootCa(_) | Self::Server(..) | Self::Generation(_) => None,
         }
     }
@@ -313,13 +346,13 @@ impl SignKey {
     pub fn write(&self, w: &mut Writer) {
         match self {
             Self::RootCa(generation) => w.u8(1).u32(generation.0),
-            Self::AppCa(generation, app_id) => w.u8(2).u32(generation.0).raw(&app_id.0),
+            Self::AppCa(generation, app_id, app_epoch) => write_tag(w, 2, *app_epoch).u32(generation.0).raw(&app_id.0),
             Self::Server(generation, index, form) => w.u8(3).u32(generation.0).u16(index.0).u8(form.byte()),
             Self::Generation(generation) => w.u8(4).u32(generation.0),
-            Self::AppKey(generation, app_id) => w.u8(5).u32(generation.0).raw(&app_id.0),
+            Self::AppKey(generation, app_id, app_epoch) => write_tag(w, 5, *app_epoch).u32(generation.0).raw(&app_id.0),
             Self::EnvKey(generation, app_id) => w.u8(6).u32(generation.0).raw(&app_id.0),
             Self::EnvKeyAt(generation, app_id) => w.u8(7).u32(generation.0).raw(&app_id.0),
-            Self::SealedEnvKeyAt(generation, app_id) => w.u8(8).u32(generation.0).raw(&app_id.0),
+            Self::SealedEnvKeyAt(generation, app_id, app_epoch) => write_tag(w, 8, *app_epoch).u32(generation.0).raw(&app_id.0),
         };
     }
 
@@ -328,17 +361,17 @@ impl SignKey {
     /// # Errors
     /// [`DecodeError`] names the field.
     pub fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let kind = r.u8("object")?;
+        let (kind, app_epoch) = read_tag("object", r, KINDS_WITH_APP_EPOCH)?;
         let generation = Generation::read("generation", r)?;
         match kind {
             1 => Ok(Self::RootCa(generation)),
-            2 => AppId::read("app_id", r).map(|app_id| Self::AppCa(generation, app_id)),
+            2 => AppId::read("app_id", r).map(|app_id| Self::AppCa(generation, app_id, app_epoch)),
             3 => Ok(Self::Server(generation, read_node_index(r)?, ServerForm::read(r)?)),
             4 => Ok(Self::Generation(generation)),
-            5 => AppId::read("app_id", r).map(|app_id| Self::AppKey(generation, app_id)),
+            5 => AppId::read("app_id", r).map(|app_id| Self::AppKey(generation, app_id, app_epoch)),
             6 => AppId::read("app_id", r).map(|app_id| Self::EnvKey(generation, app_id)),
             7 => AppId::read("app_id", r).map(|app_id| Self::EnvKeyAt(generation, app_id)),
-            8 => AppId::read("app_id", r).map(|app_id| Self::SealedEnvKeyAt(generation, app_id)),
+            8 => AppId::read("app_id", r).map(|app_id| Self::SealedEnvKeyAt(generation, app_id, app_epoch)),
             _ => Err(DecodeError::Field { field: "object", reason: "unknown object" }),
         }
     }

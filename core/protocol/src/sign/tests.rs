@@ -18,7 +18,7 @@ fn identity_digests_are_those_of_the_reference() {
     let envpub = bytes("93cf259f68b24775d54290a8ea57cf93efc994d3ff28a7b8ba7a39e9f512302f");
     let digest = |object: SignObject| hex::encode(object.identity_digest().unwrap());
     assert_eq!(
-        digest(SignObject::AppKey { generation, app_id, app_pk }),
+        digest(SignObject::AppKey { generation, app_id, app_epoch: 0, app_pk }),
         "509a151d812d5466f0f9bb152c9f4aad5edf55f77c519c76a419b886257214a4"
     );
     assert_eq!(
@@ -32,7 +32,7 @@ fn identity_digests_are_those_of_the_reference() {
     // dstack/0.6.7.md §13.
     let envpub = bytes("f6d084e5b82eecc233b78e2dacb32773e6288840e180dcdfb290e1433992f875");
     assert_eq!(
-        digest(SignObject::SealedEnvKeyAt { generation, app_id, envpub, timestamp_s: 1_700_000_000 }),
+        digest(SignObject::SealedEnvKeyAt { generation, app_id, app_epoch: 0, envpub, timestamp_s: 1_700_000_000 }),
         "03acf9bc0c91ca3a278df5f366b661f8e0107b78f2b4b26a342eab5dadcd31c7"
     );
     assert_eq!(SignObject::RootCa { generation }.identity_digest(), None);
@@ -143,13 +143,13 @@ fn keys_keep_the_order_of_their_bytes() {
     let keys = [
         SignKey::RootCa(Generation(0)),
         SignKey::RootCa(Generation(1)),
-        SignKey::AppCa(Generation(0), app_id),
+        SignKey::AppCa(Generation(0), app_id, 0),
         SignKey::Server(Generation(0), NodeIndex(2), super::ServerForm::Plain),
         SignKey::Generation(Generation(1)),
-        SignKey::AppKey(Generation(0), app_id),
+        SignKey::AppKey(Generation(0), app_id, 0),
         SignKey::EnvKey(Generation(0), app_id),
         SignKey::EnvKeyAt(Generation(0), app_id),
-        SignKey::SealedEnvKeyAt(Generation(0), app_id),
+        SignKey::SealedEnvKeyAt(Generation(0), app_id, 0),
     ];
     let encodings: Vec<Vec<u8>> = keys
         .iter()

@@ -3,8 +3,10 @@
 //! An app has its own policy or that of the delegation. `apply`, coordinators and share holders all resolve it here. Source: ADR 0024.
 
 use crate::adopt::AdoptBasis;
+use crate::codec::Wire as _;
 use crate::governance::Object;
 use crate::ids::AppId;
+use crate::policy::AppPolicy;
 use crate::refusal::{Refusal, RefusalCode};
 
 use super::{AppRow, State};
@@ -45,6 +47,18 @@ impl State {
             (Err(RefusalCode::AppUnknown), Some(delegated)) => Ok(delegated),
             (Err(code), _) => Err(Refusal::new(code, "an app with a policy, not revoked", app_id.to_string())),
         }
+    }
+
+    /// Whether the policy of this app, or the delegation that covers it, asks the authority.
+    #[must_use]
+    pub fn asks_authority(&self, app_id: &AppId) -> bool {
+        self.decoded_policy(app_id).is_some_and(|policy| policy.ask_authority)
+    }
+
+    /// The policy of this app, or the delegation that covers it.
+    #[must_use]
+    pub fn decoded_policy(&self, app_id: &AppId) -> Option<AppPolicy> {
+        AppPolicy::decode(&self.policies.get(&self.policy_of(app_id).ok()?)?.0).ok()
     }
 
     /// Whether a node has to adopt an app before it is served on that basis.

@@ -8,6 +8,7 @@ use crate::adopt::{Adopt, AdoptBasis};
 use crate::ceremony::{Message, Open};
 use crate::codec::{DecodeError, Reader, Wire, Writer};
 use crate::custodians::Custodians;
+use crate::generation::Move;
 use crate::genesis::{Genesis, SeatGrant};
 use crate::governance::{Action, Approval, Mono, Object};
 use crate::ids::{AppId, Epoch, Generation, NodeIndex, RootTag, Seat, UnixMillis};
@@ -74,7 +75,7 @@ macro_rules! canonical_enum {
         }
     )*};
 }
-canonical_enum!(RootTag, Mode, KeyClass, AdoptBasis, Object, SignKey, SeatGrant, Basis, Custodians, Roster, Retirement, Support);
+canonical_enum!(RootTag, Mode, KeyClass, AdoptBasis, Object, SignKey, SeatGrant, Basis, Custodians, Roster, Retirement, Support, Move);
 
 impl<A: Canonical, B: Canonical> Canonical for (A, B) {
     fn put(&self, w: &mut Writer) {
@@ -209,17 +210,26 @@ impl Canonical for SignObject {
     }
 }
 
-/// Declares a struct whose encoding is that of its fields, in their order.
+/// Declares a struct whose encoding is that of its fields, in their order. A field after `since FORMAT` is encoded only if the struct's own
+/// field `format` has reached that value.
 macro_rules! state_struct {
-    ($(#[$doc:meta])* $name:ident { $($(#[$fdoc:meta])* $field:ident : $t:ty,)* }) => {
+    (
+        $(#[$doc:meta])* $name:ident { $($(#[$fdoc:meta])* $field:ident : $t:ty,)* }
+        $(since $format:path { $(#[$ldoc:meta])* $later:ident : $lt:ty, })*
+    ) => {
         $(#[$doc])*
         #[derive(Debug, Clone, PartialEq, Eq)]
-        pub struct $name { $($(#[$fdoc])* pub $field: $t,)* }
+        pub struct $name { $($(#[$fdoc])* pub $field: $t,)* $($(#[$ldoc])* pub $later: $lt,)* }
 
         impl Canonical for $name {
-            fn put(&self, w: &mut Writer) { $(self.$field.put(w);)* }
+            fn put(&self, w: &mut Writer) {
+                $(self.$field.put(w);)*
+                $(if self.format >= $format { self.$later.put(w); })*
+            }
             fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-                Ok(Self { $($field: <$t as Canonical>::take(r)?,)* })
+                let value = Self { $($field: <$t as Canonical>::take(r)?,)* $($later: <$lt>::default(),)* };
+                $(let value = if value.format >= $format { Self { $later: Canonical::take(r)?, ..value } } else { value };)*
+                Ok(value)
             }
         }
     };

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::canonical::{Blob, Canonical, state_struct};
 use crate::ceremony::{Message, Open};
-use crate::codec::{DecodeError, Reader, Writer, sha256};
+use crate::codec::{DecodeError, Reader, Writer, ascending, sha256};
 use crate::custodians::Custodians;
-use crate::ids::{Epoch, NodeIndex, RootTag, UnixMillis};
+use crate::ids::{Epoch, Generation, NodeIndex, RootTag, UnixMillis};
 
 state_struct!(
     /// An attempt of a ceremony, with every accepted message.
@@ -14,7 +14,7 @@ state_struct!(
         /// The entry that opened it.
         open: Open,
         /// The sharings that the dealers pass on; empty in a key generation. Vouched for by the public keys, which they must interpolate to.
-        sources: BTreeMap<RootTag, RootRow>,
+        sources: Sources,
         /// The recipients of a backup, or the dealers of a recovery. Vouched for by the operators in an open backup, else by the cosigners.
         custodians: Option<Custodians>,
         /// Log time at which the present round began.
@@ -89,6 +89,40 @@ state_struct!(
         spoiled: bool,
     }
 );
+
+/// Sharings by generation and root: `count(4) ‖ { name ‖ RootRow }*`. The name of a root of generation 0 is its tag, as in format 1, and
+/// that of a later one is `0x00 ‖ generation(4) ‖ tag(1)`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Sources(pub BTreeMap<(Generation, RootTag), RootRow>);
+
+impl Canonical for Sources {
+    fn put(&self, w: &mut Writer) {
+        w.u32(u32::try_from(self.0.len()).expect("two generations have six roots"));
+        for ((generation, root), row) in &self.0 {
+            if generation.0 > 0 {
+                w.u8(0).u32(generation.0);
+            }
+            root.put(w);
+            row.put(w);
+        }
+    }
+    fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let row = |r: &mut Reader<'_>| {
+            let name = match r.u8("root")? {
+                0 => match Canonical::take(r)? {
+                    (Generation(0), _) => return Err(DecodeError::Field { field: "generation", reason: "0 is left out" }),
+                    name => name,
+                },
+                tag => (Generation(0), RootTag::take(&mut Reader::new(&[tag]))?),
+            };
+            Ok((name, RootRow::take(r)?))
+        };
+        let count = usize::try_from(r.u32("count")?).unwrap_or(usize::MAX);
+        let rows = r.list("sources", count, 1, row)?;
+        ascending("sources", rows.iter().map(|(name, _)| name))?;
+        Ok(Self(rows.into_iter().collect()))
+    }
+}
 
 impl PackageRow {
     /// `package_hash = SHA-256("DKMS-V1-PACKAGE" ‖ attempt)`. Proofs and complaints do not change it.

@@ -6,7 +6,7 @@ use super::State;
 use super::canonical::{Blob, Canonical, state_struct};
 use crate::ceremony::Message;
 use crate::codec::{DecodeError, Reader, Wire, Writer};
-use crate::env::{EnvFormat, EnvPubBody};
+use crate::env::{EnvFormat, EnvKeyId, EnvPubBody};
 use crate::governance::{ActionKind, HostsBody, Object};
 use crate::ids::{AppId, Generation, NodeIndex, Seat, UnixMillis};
 use crate::refusal::{Refusal, RefusalCode};
@@ -145,12 +145,29 @@ impl State {
         self.grants().iter().flat_map(|grant| self.hosts_of(grant.seat)).collect()
     }
 
-    /// An app's env public key.
+    /// The row of an env key.
+    #[must_use]
+    pub fn env_row(&self, EnvKeyId { generation, app_id, app_epoch }: EnvKeyId) -> Option<&EnvRow> {
+        if app_epoch == 0 {
+            self.env_keys.get(&(generation, app_id))
+        } else {
+            self.rotation.env_keys.get(&((generation, app_id), app_epoch))
+        }
+    }
+
+    /// The rows of all env keys.
+    pub fn env_rows(&self) -> impl Iterator<Item = (EnvKeyId, &EnvRow)> {
+        let rows =
+            self.env_keys.iter().map(|(name, row)| ((*name, 0), row)).chain(self.rotation.env_keys.iter().map(|(name, row)| (*name, row)));
+        rows.map(|(((generation, app_id), app_epoch), row)| (EnvKeyId { generation, app_id, app_epoch }, row))
+    }
+
+    /// An app's env public key in app epoch 0.
     ///
     /// # Errors
     /// [`RefusalCode::AppUnknown`], or [`RefusalCode::EnvKeyMissing`] with the state of the last attempt.
     pub fn env_key(&self, generation: Generation, app_id: &AppId) -> Result<[u8; 32], Refusal> {
-        self.env_key_for(EnvFormat::Encrypted, generation, app_id)
+        self.env_key_for(EnvFormat::Encrypted, EnvKeyId { generation, app_id: *app_id, app_epoch: 0 })
     }
 
     /// The dated object to request a signature for now. The log admits one new date in 60 s, so within that time it is the object of
@@ -158,11 +175,12 @@ impl State {
     ///
     /// # Errors
     /// As [`State::env_key`].
-    pub fn dated_env_key(&self, format: EnvFormat, generation: Generation, app_id: AppId) -> Result<SignObject, Refusal> {
-        let (envpub, timestamp_s) = (self.env_key_for(format, generation, &app_id)?, self.log_time.0 / 1000);
+    pub fn dated_env_key(&self, format: EnvFormat, id: EnvKeyId) -> Result<SignObject, Refusal> {
+        let (envpub, timestamp_s) = (self.env_key_for(format, id)?, self.log_time.0 / 1000);
+        let EnvKeyId { generation, app_id, app_epoch } = id;
         let object = match format {
             EnvFormat::Encrypted => SignObject::EnvKeyAt { generation, app_id, envpub, timestamp_s },
-            EnvFormat::Sealed => SignObject::SealedEnvKeyAt { generation, app_id, envpub, timestamp_s },
+            EnvFormat::Sealed => SignObject::SealedEnvKeyAt { generation, app_id, app_epoch, envpub, timestamp_s },
         };
         Ok(self.recently_dated(&object.key()).cloned().unwrap_or(object))
     }
@@ -179,11 +197,11 @@ impl State {
     ///
     /// # Errors
     /// As [`State::env_key`].
-    pub fn env_key_for(&self, format: EnvFormat, generation: Generation, app_id: &AppId) -> Result<[u8; 32], Refusal> {
-        if !self.apps.contains_key(app_id) {
-            return Err(Refusal::new(RefusalCode::AppUnknown, "a registered app", app_id.to_string()));
+    pub fn env_key_for(&self, format: EnvFormat, id: EnvKeyId) -> Result<[u8; 32], Refusal> {
+        if !self.apps.contains_key(&id.app_id) {
+            return Err(Refusal::new(RefusalCode::AppUnknown, "a registered app", id.app_id.to_string()));
         }
-        let row = self.env_keys.get(&(generation, *app_id));
+        let row = self.env_row(id);
         if let Some(envpub) = row.and_then(|row| row.envpub(format)) {
             return Ok(envpub);
         }

@@ -25,7 +25,8 @@ fn rich<T: Make>() -> T {
 fn every_truncation_and_every_trailing_byte_is_refused() {
     for layout in layouts() {
         let bytes = vector(&layout).unwrap_or_else(|| panic!("{} has a vector", layout.name));
-        for length in 0..bytes.len() {
+        // Without its app epoch, this is the body of format 1. The signature of its message covers the length.
+        for length in (0..bytes.len()).filter(|length| (layout.name, *length) != ("env-pub-body-2", bytes.len() - 4)) {
             assert!((layout.through)(&bytes[..length]).is_err(), "{} cut to {length} bytes", layout.name);
         }
         for extra in [0, 1, 0xff] {

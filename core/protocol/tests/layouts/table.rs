@@ -6,6 +6,7 @@ use dstack_protocol::collateral::{Pin, PinRequest};
 use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::custodians::{Custodians, ProveBody};
 use dstack_protocol::env::{EnvAttempt, EnvPubBody};
+use dstack_protocol::generation::{Move, Succession};
 use dstack_protocol::genesis::{Genesis, GenesisAttestation};
 use dstack_protocol::governance::{Action, Entry, OperatorsBody};
 use dstack_protocol::hello::Hello;
@@ -23,6 +24,7 @@ use dstack_protocol::state::State;
 use dstack_protocol::upgrade::Support;
 use dstack_protocol::{DecodeError, Refusal, Wire};
 
+use crate::make::generations::Extended;
 use crate::make::{DealBodyOf, Make, ReshareDeal, Source, Variants};
 
 /// Uniform interface to the codec of a type.
@@ -99,6 +101,8 @@ wire!(
     RosterProof,
     Resume,
     Support,
+    Move,
+    Succession,
 );
 
 impl Format for PartialPlain {
@@ -171,13 +175,20 @@ fn through<F: Format>(bytes: &[u8]) -> Result<(String, Vec<u8>), DecodeError> {
 }
 
 fn round_trip<F: Format>(s: &mut Source<'_>) {
-    let value = F::make(s);
+    comes_back(&F::make(s));
+}
+
+fn comes_back<F: Format>(value: &F) {
     let decoded = F::from_wire(&value.to_wire());
-    assert!(decoded.as_ref() == Ok(&value), "{} came back as {:?}", value.show(), decoded.map(|value| value.show()));
+    assert!(decoded.as_ref() == Ok(value), "{} came back as {:?}", value.show(), decoded.map(|value| value.show()));
 }
 
 const fn layout<F: Format>(name: &'static str) -> Layout {
     Layout { name, make: |s| F::make(s).to_wire(), through: through::<F>, round_trip: round_trip::<F> }
+}
+
+const fn extended<F: Format + Extended>(name: &'static str) -> Layout {
+    Layout { name, make: |s| F::extended(s).to_wire(), through: through::<F>, round_trip: |s| comes_back(&F::extended(s)) }
 }
 
 macro_rules! variants {
@@ -251,6 +262,14 @@ pub(crate) fn layouts() -> Vec<Layout> {
         layout::<RosterProof>("roster-proof"),
         layout::<Resume>("resume"),
         layout::<Support>("support"),
+        layout::<Move>("move"),
+        layout::<Succession>("succession"),
+        extended::<Command>("command-app-epoch"),
+        extended::<EnvAttempt>("env-attempt-2"),
+        extended::<EnvPubBody>("env-pub-body-2"),
+        extended::<ReleaseRequest>("release-request-2"),
+        extended::<SignObject>("sign-object-2"),
+        extended::<State>("state-2"),
     ];
     all.extend(variants!(AppPolicy: 0 "app-policy-authority", 1 "app-policy-boot-only", 2 "app-policy-gpu"));
     all.extend(variants!(Command:

@@ -37,6 +37,9 @@ pub(crate) struct Arguments {
     /// How long to wait for all nodes.
     #[arg(long, default_value = "2m", value_parser = args::duration)]
     timeout: Duration,
+    /// The generation whose pin is wanted. Ask for that of a new one before the next resharing.
+    #[arg(long, default_value_t = 0)]
+    generation: u32,
     /// Also write the pin to this file.
     #[arg(long)]
     pin_out: Option<PathBuf>,
@@ -53,14 +56,14 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     if !nodes.folder.genesis.has_roots() {
         return Err(Failure::usage("a cluster of fewer than 3 nodes has no root", "plan 3 or more seats"));
     }
-    let attestations = block_on(collect(&nodes, arguments.timeout))?;
-    let pin = agree(&nodes.folder, &attestations, SystemClock::new().now())?;
+    let attestations = block_on(collect(&nodes, Generation(arguments.generation), arguments.timeout))?;
+    let pin = agree(&nodes.folder, &attestations, Generation(arguments.generation), SystemClock::new().now())?;
     // A malicious first leader could generate the roots alone, in a forged log, and then reshare them to the honest nodes.
     if !arguments.reshared && attestations.values().any(|attestation| attestation.transcript == [0; 32]) {
         let what = "the roots were reshared, so these nodes cannot attest that no single node ever knew them";
         return Err(Failure::wrong(
             what,
-            "use the pin of the first day, which --reshared lets you compare; if there is none, form the cluster anew",
+            "use the pin of the first day, which --reshared lets you compare; if there is none, make new roots with `dstack generation new`",
         ));
     }
     // A second run finds its own pin. Any other file is not replaced.
@@ -91,7 +94,7 @@ fn attesters(folder: &ClusterFolder) -> impl Iterator<Item = Seat> {
 }
 
 /// Collects all attestations. Each is verified on arrival, so that a faulty node ends the wait at once.
-async fn collect(nodes: &Nodes, timeout: Duration) -> Result<Attestations, Failure> {
+async fn collect(nodes: &Nodes, generation: Generation, timeout: Duration) -> Result<Attestations, Failure> {
     let until = tokio::time::Instant::now() + timeout;
     let mut attestations = Attestations::new();
     let mut answered = BTreeSet::new();
@@ -107,12 +110,12 @@ async fn collect(nodes: &Nodes, timeout: Duration) -> Result<Attestations, Failu
             if answered.contains(&(address, root)) || waiting_for.contains_key(address) {
                 continue;
             }
-            match nodes.get(address, &format!("{PATH_GENESIS_ATTESTATION}/{}", root.name())).await {
+            match nodes.get(address, &path_of(generation, root)).await {
                 Ok(answer) => {
                     let wrong = |why: String| Failure::wrong(format!("{address}: {}", line(&why)), NOT_A_PIN);
                     let attestation =
                         GenesisAttestation::decode(&answer.body).map_err(|error| wrong(format!("genesis certificate: {error}")))?;
-                    check(&nodes.folder, root, &attestation, SystemClock::new().now()).map_err(wrong)?;
+                    check(&nodes.folder, (generation, root), &attestation, SystemClock::new().now()).map_err(wrong)?;
                     answered.insert((address, root));
                     attestations.insert((root, attestation.seat), attestation);
                 }
@@ -145,16 +148,24 @@ async fn collect(nodes: &Nodes, timeout: Duration) -> Result<Attestations, Failu
     }
 }
 
+/// Nodes of release 0.1.0 know only the path without a generation.
+fn path_of(generation: Generation, root: RootTag) -> String {
+    let path = format!("{PATH_GENESIS_ATTESTATION}/{}", root.name());
+    if generation.0 == 0 { path } else { format!("{path}/{generation}") }
+}
+
 /// Public key of a root, attested by `t` seats on as many hosts, of which at least one is honest.
-pub(crate) async fn root_key(nodes: &Nodes, root: RootTag) -> Result<Vec<u8>, Failure> {
+pub(crate) async fn root_key(nodes: &Nodes, generation: Generation, root: RootTag) -> Result<Vec<u8>, Failure> {
     let mut proofs: BTreeMap<Vec<u8>, BTreeMap<Seat, [u8; 32]>> = BTreeMap::new();
     let mut last = None;
     for address in &nodes.addresses {
-        let checked = match nodes.get(address, &format!("{PATH_GENESIS_ATTESTATION}/{}", root.name())).await {
+        let checked = match nodes.get(address, &path_of(generation, root)).await {
             Err(error) => Err(error.failure()),
             Ok(answer) => GenesisAttestation::decode(&answer.body)
                 .map_err(|error| error.to_string())
-                .and_then(|attestation| check(&nodes.folder, root, &attestation, SystemClock::new().now()).map(|host| (attestation, host)))
+                .and_then(|attestation| {
+                    check(&nodes.folder, (generation, root), &attestation, SystemClock::new().now()).map(|host| (attestation, host))
+                })
                 .map_err(|why| Failure::wrong(format!("{address}: {}", line(&why)), NOT_A_PIN)),
         };
         match checked {
@@ -175,8 +186,13 @@ pub(crate) async fn root_key(nodes: &Nodes, root: RootTag) -> Result<Vec<u8>, Fa
 const NOT_A_PIN: &str = "do not use this cluster; find out which binary and machine that node runs";
 
 /// Verifies one node's attestation, and returns its host identity.
-fn check(folder: &ClusterFolder, root: RootTag, attestation: &GenesisAttestation, now: UnixMillis) -> Result<[u8; 32], String> {
-    if attestation.root != root || attestation.generation != Generation(0) {
+fn check(
+    folder: &ClusterFolder,
+    (generation, root): (Generation, RootTag),
+    attestation: &GenesisAttestation,
+    now: UnixMillis,
+) -> Result<[u8; 32], String> {
+    if attestation.root != root || attestation.generation != generation {
         return Err(format!("certificate is for root {} of generation {}", attestation.root.name(), attestation.generation));
     }
     let ca = folder.genesis.ca_algorithm;
@@ -204,11 +220,11 @@ fn check(folder: &ClusterFolder, root: RootTag, attestation: &GenesisAttestation
 }
 
 /// Builds the pin from the `n` attestations of every root.
-fn agree(folder: &ClusterFolder, attestations: &Attestations, now: UnixMillis) -> CommandResult {
-    let public_key = |root| agreed(folder, attestations, root, now).map(|attestation| hex::encode(&attestation.public_key));
+fn agree(folder: &ClusterFolder, attestations: &Attestations, generation: Generation, now: UnixMillis) -> CommandResult {
+    let public_key = |root| agreed(folder, attestations, (generation, root), now).map(|attestation| hex::encode(&attestation.public_key));
     let (pk_prf, ca_pub, id_pub) = (public_key(RootTag::Prf)?, public_key(RootTag::Ca)?, public_key(RootTag::Id)?);
     Ok(format!(
-        "{{\"cluster_id\":\"{}\",\"pk_prf\":\"{pk_prf}\",\"generation\":0,\"ca_pub\":\"{ca_pub}\",\"id_pub\":\"{id_pub}\"}}\n",
+        "{{\"cluster_id\":\"{}\",\"pk_prf\":\"{pk_prf}\",\"generation\":{generation},\"ca_pub\":\"{ca_pub}\",\"id_pub\":\"{id_pub}\"}}\n",
         folder.cluster_id
     ))
 }
@@ -217,7 +233,7 @@ fn agree(folder: &ClusterFolder, attestations: &Attestations, now: UnixMillis) -
 fn agreed<'c>(
     folder: &ClusterFolder,
     attestations: &'c Attestations,
-    root: RootTag,
+    (generation, root): (Generation, RootTag),
     now: UnixMillis,
 ) -> Result<&'c GenesisAttestation, Failure> {
     let mut first: Option<&GenesisAttestation> = None;
@@ -226,7 +242,7 @@ fn agreed<'c>(
         let wrong = |what: String| Failure::wrong(line(&what), NOT_A_PIN);
         let missing = || wrong(format!("no certificate for seat {seat} of root {}", root.name()));
         let attestation = attestations.get(&(root, seat)).ok_or_else(missing)?;
-        let host = check(folder, root, attestation, now).map_err(|why| wrong(format!("seat {seat}: {why}")))?;
+        let host = check(folder, (generation, root), attestation, now).map_err(|why| wrong(format!("seat {seat}: {why}")))?;
         if let Some(other) = hosts.insert(host, seat) {
             return Err(wrong(format!("seats {other} and {seat} run on one host")));
         }
@@ -333,7 +349,7 @@ mod tests {
 
         fn refusal(&self, attestations: &Attestations) -> String {
             let mut report = Vec::new();
-            agree(&self.folder, attestations, self.now).unwrap_err().report(&mut report).unwrap();
+            agree(&self.folder, attestations, Generation(0), self.now).unwrap_err().report(&mut report).unwrap();
             String::from_utf8(report).unwrap()
         }
     }
@@ -341,7 +357,7 @@ mod tests {
     #[test]
     fn all_nodes_proving_one_root_give_the_pin() {
         let world = World::new();
-        let pin = agree(&world.folder, &world.all(), world.now).unwrap();
+        let pin = agree(&world.folder, &world.all(), Generation(0), world.now).unwrap();
         let pin: serde_json::Value = serde_json::from_str(&pin).unwrap();
         assert_eq!(pin["cluster_id"], world.folder.cluster_id.to_string());
         for (member, root) in [("pk_prf", RootTag::Prf), ("ca_pub", RootTag::Ca), ("id_pub", RootTag::Id)] {
@@ -369,7 +385,7 @@ mod tests {
         world.folder.genesis.allowed_nodes.push(AllowedNode { platform: apart.platform(), measurement: apart.measurement() });
         world.folder.directory = world.folder.first_directory();
         world.machines[1] = apart;
-        agree(&world.folder, &world.all(), world.now).unwrap();
+        agree(&world.folder, &world.all(), Generation(0), world.now).unwrap();
         world.machines[1] = together;
         assert!(world.refusal(&world.all()).contains("seats 1 and 2 run on one host"));
     }

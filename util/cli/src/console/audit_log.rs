@@ -7,6 +7,7 @@ use std::time::Duration;
 use dstack_protocol::adopt::Adopt;
 use dstack_protocol::ceremony::{Message, Open};
 use dstack_protocol::env::EnvAttempt;
+use dstack_protocol::generation::AppEpochProof;
 use dstack_protocol::governance::{Entry as Governance, Object};
 use dstack_protocol::log::{BeaconBody, RecordKind};
 use dstack_protocol::release::Intent;
@@ -176,7 +177,8 @@ fn content(kind: RecordKind, body: &[u8]) -> Option<Content> {
             let intent = Intent::decode(body).ok()?;
             let classes: Vec<&str> = intent.key_requests.iter().map(|(class, _)| class.name()).collect();
             let ids = [("intent", intent.id()), ("request", intent.req_hash), ("evidence", intent.evidence_hash)];
-            let what = format!("release of {} in {} mode", classes.join(", "), intent.mode.name());
+            let of = if intent.generation.0 > 0 { format!(" of generation {}", intent.generation) } else { String::new() };
+            let what = format!("release of {}{of} in {} mode", classes.join(", "), intent.mode.name());
             Some((Some(intent.app_id), what, ids.map(|(name, id)| (name, hex::encode(id))).into()))
         }
         RecordKind::Governance => Some(governance(&Governance::decode(body).ok()?)),
@@ -195,6 +197,9 @@ fn content(kind: RecordKind, body: &[u8]) -> Option<Content> {
         }
         RecordKind::Admission => message(),
         RecordKind::Retirement => plain(None, format!("seat {} is retired", Retirement::decode(body).ok()?.seat)),
+        RecordKind::AppEpoch => {
+            AppEpochProof::decode(body).ok().and_then(|it| plain(Some(it.app_id), format!("app epoch {} is confirmed", it.app_epoch)))
+        }
         RecordKind::Upgrade => match Support::decode(body) {
             Ok(support) => plain(None, format!("node {} knows formats up to {}", support.index, support.newest)),
             Err(_) => plain(None, format!("the cluster switches to format {}", u16::from_be_bytes(body.try_into().ok()?))),

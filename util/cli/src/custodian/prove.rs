@@ -10,8 +10,8 @@ use dstack_ledger::commands::backup;
 use dstack_ledger::health::participant_name;
 use dstack_ledger::{custodian, view};
 use dstack_protocol::ceremony::{ComplainBody, Message, MessageKind};
-use dstack_protocol::state::{PackageRow, State};
-use dstack_protocol::{RefusalCode, Wire as _};
+use dstack_protocol::state::{PackageRow, RootRow, State};
+use dstack_protocol::{Generation, RefusalCode, RootTag, Wire as _};
 use dstack_threshold::custodian_key::CustodianKey;
 use tokio::time::Instant;
 
@@ -99,8 +99,11 @@ fn accusation(state: &State, message: &Message) -> Option<String> {
 }
 
 fn report(state: &State, package: &PackageRow) -> String {
-    let roots: String =
-        state.roots.iter().map(|((_, root), row)| format!("root_{}={}\n", root.name(), hex::encode(&row.public_key.0))).collect();
+    let line = |((generation, root), row): (&(Generation, RootTag), &RootRow)| {
+        let suffix = if generation.0 == 0 { String::new() } else { format!("_{generation}") };
+        format!("root_{}{suffix}={}\n", root.name(), hex::encode(&row.public_key.0))
+    };
+    let roots: String = package.attempt.sources.0.iter().map(line).collect();
     let (cluster_id, hash) = (state.genesis.cluster_id(), hex::encode(package.hash()));
     let (proved, needed, counts) = (package.proofs.len(), package.attempt.open.t, backup::counts(package));
     format!("cluster_id={cluster_id}\n{roots}package={hash}\nproved={proved}\nneeded={needed}\ncounts={counts}\n")

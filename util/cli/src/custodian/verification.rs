@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dstack_attest::{CollateralBundle, TcbPolicy, TrustRoots, VerifiedIdentity, VerifyContext, verify};
 use dstack_ledger::commands::ceremony::opening;
 use dstack_ledger::commands::collateral::{PinContext, check_pin};
+use dstack_ledger::commands::generations::surviving;
 use dstack_ledger::runs::verified_rows;
 use dstack_ledger::{ClusterDefinition, custodian};
 use dstack_policy::node_revocation;
@@ -24,7 +25,7 @@ use dstack_protocol::binding::{self, JoinBinding};
 use dstack_protocol::ceremony::{Admitted, CeremonyKind, JoinBody, Message, Open};
 use dstack_protocol::genesis::AllowedNode;
 use dstack_protocol::limits::BEACON_FRESH_MS_MAX;
-use dstack_protocol::state::{AttemptRow, PackageRow, State};
+use dstack_protocol::state::{AttemptRow, PackageRow, Sources, State};
 use dstack_protocol::{ClusterId, NodeIndex, Platform, RefusalCode, Seat, UnixMillis, Wire as _};
 use dstack_secret::Secret;
 use dstack_threshold::custodian_key::CustodianKey;
@@ -68,7 +69,12 @@ impl Verified {
             return Err(format!("expected a recovery of all roots into epoch {epoch} with threshold {t} and a spare holder, got {open:?}"));
         }
         let sources = verified_rows(&state, &pinned.cluster_id, &package.attempt).map_err(|code| format!("package: {code}"))?;
-        let attempt = AttemptRow { sources, custodians: package.attempt.custodians.clone(), messages: Vec::new(), ..reported.clone() };
+        let attempt = AttemptRow {
+            sources: Sources(surviving(&state, &sources)),
+            custodians: package.attempt.custodians.clone(),
+            messages: Vec::new(),
+            ..reported.clone()
+        };
         state.admissions.extend(open.holders.iter().filter_map(|index| Some((*index, request.reported.admissions.get(index)?.clone()))));
 
         let collateral = collateral(&state, &request.reported, definition.roots(), pinned.now);

@@ -5,6 +5,7 @@
 use std::fmt;
 
 use dstack_protocol::custodians::Custodians;
+use dstack_protocol::generation::{Move, Pace};
 use dstack_protocol::governance::{Action, ActionKind, HostsBody, Object, OperatorsBody, refreshed_epoch, resumed_until};
 use dstack_protocol::log::CosignedTreeHead;
 use dstack_protocol::policy::{AppPolicy, PathRule};
@@ -73,6 +74,7 @@ fn verb(kind: ActionKind) -> &'static str {
         ActionKind::AllowNodeMeasurement => "allow nodes of",
         ActionKind::NewGeneration => "begin",
         ActionKind::DestroyGeneration => "DESTROY",
+        ActionKind::MoveApps => "CHANGE EVERY KEY of the",
         ActionKind::Resume => "resume after a long stop with the",
         ActionKind::ForgetAppKeys => "forget which keys the roots signed of",
         ActionKind::SetSeatHosts => "set the hosts of",
@@ -89,6 +91,7 @@ pub(crate) fn object(object: &Object) -> String {
         Object::Operators => "operators".to_owned(),
         Object::Custodians => "custodians".to_owned(),
         Object::Roster => "roster".to_owned(),
+        Object::Apps => "apps".to_owned(),
         Object::Shares => "shares".to_owned(),
         Object::AuditLog => "audit log".to_owned(),
         Object::Settings => "settings".to_owned(),
@@ -119,9 +122,22 @@ pub(super) fn body(action: &Action) -> Vec<Field> {
             refreshed_epoch(&action.body).map_or_else(raw, |epoch| vec![Field::one("replaces", format!("epoch {epoch}"))])
         }
         ActionKind::PruneAuditLog => CosignedTreeHead::decode(&action.body).map_or_else(|_| raw(), |body| pruned(&body)),
+        ActionKind::MoveApps => Move::decode(&action.body).map_or_else(|_| raw(), |body| moved(&body)),
+        ActionKind::DestroyGeneration => {
+            vec![Field::one("loses", "all data that only its keys open, such as disks that have not booted since the move")]
+        }
         _ if action.body.is_empty() => Vec::new(),
         _ => raw(),
     }
+}
+
+fn moved(body: &Move) -> Vec<Field> {
+    let pace = match body.pace {
+        Pace::NextBoot => "at the next boot; running guests keep the old keys and root CA",
+        Pace::AtOnce => "AT ONCE: running guests get no old keys or certificates, and guests that pin the old root CA cannot boot",
+    };
+    let pinned = if body.pinned.is_empty() { vec!["none".to_owned()] } else { body.pinned.iter().map(ToString::to_string).collect() };
+    vec![Field::one("generation", body.generation.to_string()), Field::one("when", pace), Field::new("pinned apps", pinned)]
 }
 
 /// Every rule of a policy, in words.

@@ -23,6 +23,10 @@ pub(crate) fn describe(file: &RecoveryFile, state: &State) -> String {
     row("state of", format!("{}, size {}, state root {}", utc(state.log_time), head.size, hex::encode(head.state_root)));
     row("old log", format!("cosigned up to size {}, root {}", last.size, hex::encode(last.log_root)));
     row("package", recover.package.to_string());
+    let (newest, package) = (state.newest_generation(), state.packages.get(&recover.package));
+    if package.is_some_and(|package| !dstack_ledger::commands::backup::has(package, newest)) {
+        row("GIVES UP", format!("generation {newest}, which this package lacks; sign only if no app has moved to it"));
+    }
     row("collateral", hex::encode(recover.collateral_id));
     for grant in &recover.seats {
         let lifted = if governance.revoked.contains(&Object::Seat(grant.seat)) { ", NO LONGER REVOKED" } else { "" };

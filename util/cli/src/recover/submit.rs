@@ -180,7 +180,7 @@ fn before_deals(state: &State) -> Option<String> {
 /// Why the deals of one custodian would not count. Sending a wrong one would end the attempt, and void the deals of the others.
 fn defect(state: &State, cluster_id: &ClusterId, attempt: &AttemptRow, deals: &BTreeMap<[u8; 32], Message>) -> Option<&'static str> {
     let mut runs = Runs::of(state, cluster_id, &AttemptRow { messages: Vec::new(), ..attempt.clone() }).unwrap_or_default();
-    if !runs.all().iter().map(|run| run.inst()).collect::<BTreeSet<_>>().iter().eq(deals.keys()) {
+    if !runs.all().iter().map(|(_, run)| run.inst()).collect::<BTreeSet<_>>().iter().eq(deals.keys()) {
         return Some("dealt for another request");
     }
     deals.values().find_map(|deal| {

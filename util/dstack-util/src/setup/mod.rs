@@ -39,8 +39,9 @@ use dstack_attest::tdx;
 use dstack_attest::wire::{Attestation, TdxEvent};
 use dstack_attest::{COLLATERAL_BYTES_MAX, TdxCollateral};
 use dstack_client::{EvidenceOf, NodeUrl, Pin, PinError, Route, Settings, Trust};
-use dstack_protocol::Platform;
+use dstack_env::Epochs;
 use dstack_protocol::codec::sha256;
+use dstack_protocol::{Generation, Platform};
 use dstack_ratls::Now;
 use dstack_secret::{Secret, SecretBytes};
 
@@ -264,6 +265,16 @@ fn boot(
     recorder.event("storage-fs", file_system.name().as_bytes()).step(Step::WriteKeys)?;
     recorder.event("storage-encrypted", if kernel_options.encrypted { b"1" } else { b"0" }).step(Step::WriteKeys)?;
 
+    // Older keys must come from the KMS that this boot measured, even if the compose file pins none.
+    let (request, measured) = (kms_request(options, now, &machine, shared, &identity), Pinned::Id(provided.id.clone()));
+    let older_keys = |epochs: Epochs| {
+        let older = match Pin::of_compose(compose_bytes) {
+            Ok(pin) => runtime.block_on(provider::kms::native(&request, pin, Some(Generation(epochs.root)))),
+            Err(_) => runtime.block_on(provider::kms::dstack(&request, &measured, Some(epochs))),
+        };
+        older.map(|older| older.keys)
+    };
+
     if let Some(data_disk) = &options.data_disk {
         progress(Step::Disk);
         kernel_options.require_measured(machine.device().platform()).step(Step::Disk)?;
@@ -285,6 +296,10 @@ fn boot(
         if !replaces_seed && wanted.needs_stored_seed().step(Step::Disk)? {
             runtime.block_on(store_seed(&machine, shared, &String::from_utf8_lossy(&info))).step(Step::Disk)?;
         }
+        if let Some(epochs) = wanted.older_epochs().step(Step::Disk)?.filter(|_| compose.requirements.unsafe_allow_disk_migration) {
+            let older = older_keys(epochs).map_err(ProviderError::from).step(Step::Disk)?;
+            disk::luks::rewrap(data_disk, &older.disk_crypt_key, wanted.key).map_err(disk::DiskError::from).step(Step::Disk)?;
+        }
         let disk = disk::open(&wanted).step(Step::Disk)?;
         if compose.pins_cluster {
             // dstack's tools compare whole event logs and do not know this event, so it is measured only for compose files that they did
@@ -294,14 +309,13 @@ fn boot(
         }
     }
 
+    // After the event `system-ready`, the KMS may refuse env keys and older generations.
+    let environment = environment.open(&provided.keys, older_keys);
     notify(shared, runtime, "instance.info", &String::from_utf8_lossy(&info));
     recorder.event("system-ready", &[]).step(Step::Notify)?;
 
     progress(Step::Environment);
-    // Older keys must come from the KMS that this boot measured, even if the compose file pins none.
-    let (request, measured) = (kms_request(options, now, &machine, shared, &identity), Pinned::Id(provided.id.clone()));
-    let older_keys = |epochs| runtime.block_on(provider::kms::dstack(&request, &measured, Some(epochs))).map(|older| older.keys);
-    let environment = environment.open(&provided.keys, older_keys).step(Step::Environment)?;
+    let environment = environment.step(Step::Environment)?;
     environment.write(folder, &compose.allowed_envs).step(Step::Environment)?;
     runtime.block_on(close_window(options, &machine, shared, &environment.resealed)).step(Step::Environment)?;
     let mount_point = options.data_disk.as_ref().map(|_| options.mount_point.as_path());
@@ -494,7 +508,7 @@ fn provide(
         ProviderKind::Kms => {
             let request = kms_request(options, now, machine, shared, identity);
             match Pin::of_compose(&shared.compose_bytes) {
-                Ok(pin) => Ok(runtime.block_on(provider::kms::native(&request, pin)).map_err(ProviderError::from)?),
+                Ok(pin) => Ok(runtime.block_on(provider::kms::native(&request, pin, None)).map_err(ProviderError::from)?),
                 Err(PinError::Missing) => {
                     let pinned = Pinned::kms_of(&shared.compose_bytes, options.accept_unpinned_kms)?;
                     if pinned == Pinned::Any {

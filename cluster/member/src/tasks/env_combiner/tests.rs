@@ -9,6 +9,7 @@ use dstack_protocol::env::combiner;
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::limits::ENV_ATTEMPT_MS_MAX;
 use dstack_protocol::release::ReleaseRequest;
+use dstack_protocol::{AppId, Generation};
 use dstack_threshold::prf::PrfShare;
 use tokio::task::JoinHandle;
 
@@ -147,7 +148,8 @@ fn a_lying_holder_does_not_change_the_key_and_a_lying_combiner_is_not_believed_a
         let other = w.app(&[2, 3]);
         w.begun(other, 1).await;
         let say = |index: u16, attempt: u8, envpub: [u8; 32]| {
-            let body = EnvPubBody { app_id: other, generation: GENERATION, attempt, envpub, sealed_envpub: [10; 32] }.encode();
+            let body =
+                EnvPubBody { app_id: other, generation: GENERATION, app_epoch: 0, attempt, envpub, sealed_envpub: [10; 32] }.encode();
             let key = &w.cluster.keys[usize::from(index) - 1];
             let message = key.sign_message(&w.cluster.id, MessageKind::EnvPub, NodeIndex(index), [0; 32], body);
             w.cluster.log.code(&Command::Ceremony(message))

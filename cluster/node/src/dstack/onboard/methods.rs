@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use dstack_actors::ports::read;
 use dstack_certificates::pem;
 use dstack_certificates::temp_ca::temp_ca;
 use dstack_protocol::sign::SignObject;
@@ -15,7 +16,6 @@ use dstack_prpc::{Empty, RpcError};
 use tokio::time::Instant;
 use tracing::info;
 
-use super::super::GENERATION;
 use super::super::errors::{error_of, prefixed};
 use super::Onboarding;
 use super::consent::By;
@@ -79,7 +79,7 @@ impl Onboarding {
         }
         let failed = |why: String| RpcError::refused(format!("Failed to onboard: {why}"));
         if request.rotate {
-            return Err(failed("rotate: this cluster has root epoch 0 only; `dstack cluster refresh` replaces its shares".to_owned()));
+            return Err(failed("rotate: no node makes a root alone; the operators run `dstack generation new`".to_owned()));
         }
         // A credential that nothing checks would suggest a protection that does not exist.
         for (name, value) in [("source_token", &request.source_token), ("launch_ticket", &request.launch_ticket)] {
@@ -94,7 +94,8 @@ impl Onboarding {
         source.names_cluster(&temp_ca, &self.services.member.now).await.map_err(|error| failed(error.to_string()))?;
         self.consent.give(By::Onboard).await.map_err(unwritten)?;
         let Keys { k256, .. } = self.joined().await.map_err(|error| prefixed("Failed to onboard", error))?;
-        let object = SignObject::RootCa { generation: GENERATION };
+        let generation = read(&*self.services.member.log, |state| state.ca_generation()).map_err(|refusal| error_of(&refusal))?;
+        let object = SignObject::RootCa { generation };
         let root = self.services.actors.signing.sign(object).await.map_err(|refusal| error_of(&refusal))?;
         let proven = source.proves_cluster(&pem::certificate(&root.bytes.0), &k256, &self.services.member.now).await;
         proven.map_err(|error| failed(error.to_string()))?;

@@ -10,8 +10,6 @@ use dstack_protocol::genesis::Genesis;
 use dstack_protocol::state::State;
 use dstack_protocol::{RootTag, Seat};
 
-use super::super::GENERATION;
-
 /// Public keys of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Keys {
@@ -105,7 +103,9 @@ impl Progress {
 
 impl Keys {
     fn of(state: &State) -> Option<Self> {
-        let root = |tag| state.roots.get(&(GENERATION, tag)).map(|root| root.public_key.0.clone());
+        // As `GetMeta` names them.
+        let generation = |tag| if tag == RootTag::Ca { state.ca_generation() } else { state.current_generation() };
+        let root = |tag| state.root_key(generation(tag), tag).map(Vec::from);
         let ca = PublicKey::root(state.genesis.ca_algorithm, &root(RootTag::Ca)?).ok()?;
         Some(Self { ca_spki: ca.spki(), k256: root(RootTag::Id)? })
     }

@@ -12,9 +12,9 @@ use dstack_test_cluster::holders::Node;
 use dstack_test_cluster::members::{Member, Net};
 use dstack_test_cluster::{run, until};
 
-use super::super::GENERATION;
 use super::super::certificate::Renewal;
 use super::super::context::Parts;
+use super::GENERATION;
 use super::world::parts;
 
 const MINUTE: u64 = 60_000;

@@ -16,10 +16,11 @@ use dstack_protocol::{AppId, UnixMillis};
 use dstack_testkit::raw_tls;
 use serde_json::{Value, json};
 
-use super::GENERATION;
 use dstack_test_cluster::cluster::{APP, Cluster};
 use dstack_test_cluster::{run, until};
 use world::{ENVPUB, Guest, SEALED_ENVPUB, World, parsed};
+
+const GENERATION: dstack_protocol::Generation = dstack_protocol::Generation(0);
 
 fn bytes(value: &Value) -> Vec<u8> {
     hex::decode(value.as_str().unwrap()).unwrap()
@@ -63,7 +64,7 @@ fn every_node_answers_the_same() {
         // As an SDK checks it: the signer of the app's key, recovered, is the KMS.
         let app_key = k256::ecdsa::SigningKey::from_slice(&bytes(&keys["k256_key"])).unwrap();
         let app_pk = app_key.verifying_key().to_sec1_point(true).as_bytes().try_into().unwrap();
-        let digest = SignObject::AppKey { generation: GENERATION, app_id: APP, app_pk }.identity_digest().unwrap();
+        let digest = SignObject::AppKey { generation: GENERATION, app_id: APP, app_epoch: 0, app_pk }.identity_digest().unwrap();
         assert_eq!(recover(&digest, &bytes(&keys["k256_signature"])).unwrap().to_vec(), w.roots.identity());
 
         // In every form, over both TLS versions and both HTTP versions; the temp CA of one node, the key of another.
@@ -281,7 +282,7 @@ fn the_env_key_is_signed_as_sdks_verify_it() {
         assert_eq!(signer(dated, &answer["signature_v1"]), w.roots.identity());
         let (_, sealed) = w.get(2, &format!("GetSealedEnvPubKey?app_id={app}&app_epoch=0"), &[]).await;
         assert_eq!((bytes(&sealed["public_key"]), &sealed["timestamp"]), (SEALED_ENVPUB.to_vec(), &answer["timestamp"]));
-        let dated = SignObject::SealedEnvKeyAt { generation: GENERATION, app_id: APP, envpub: SEALED_ENVPUB, timestamp_s };
+        let dated = SignObject::SealedEnvKeyAt { generation: GENERATION, app_id: APP, app_epoch: 0, envpub: SEALED_ENVPUB, timestamp_s };
         assert_eq!(signer(dated, &sealed["signature"]), w.roots.identity());
         let next = w.get(2, &format!("GetSealedEnvPubKey?app_id={app}&app_epoch=1"), &[]).await;
         assert_eq!(error(&next), (400, "requested app epoch is not active: expected 0, got 1"));

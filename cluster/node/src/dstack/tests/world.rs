@@ -30,11 +30,11 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::super::GENERATION;
 use super::super::context::Parts;
 use super::super::listeners::start;
 use super::super::onboard::bootstrap::BootstrapInfo;
 use super::super::signatures::Signatures;
+use super::GENERATION;
 use crate::config::DstackConfig;
 use dstack_test_cluster::cluster::{APP, Cluster, DeviceEvidence, copy};
 use dstack_test_cluster::holders::Node;
@@ -111,7 +111,8 @@ impl Log for ExtendedLog {
             let mut state = state.cloned().unwrap();
             signing_roots::insert(&mut state);
             let body =
-                EnvPubBody { app_id: APP, generation: GENERATION, attempt: 1, envpub: ENVPUB, sealed_envpub: SEALED_ENVPUB }.encode();
+                EnvPubBody { app_id: APP, generation: GENERATION, app_epoch: 0, attempt: 1, envpub: ENVPUB, sealed_envpub: SEALED_ENVPUB }
+                    .encode();
             let kind = dstack_protocol::ceremony::MessageKind::EnvPub;
             let message = dstack_protocol::ceremony::Message { kind, index: NodeIndex(1), inst: [0; 32], body, sig: [0; 64] };
             let row = EnvRow { attempt: 1, attempt_pos: 9, since: UnixMillis(1), combiner: NodeIndex(1), published: Some(message) };
@@ -195,6 +196,7 @@ impl World {
             hosts_without_evidence: Vec::new(),
             gateway_app_id: "the-gateway".to_owned(),
             balancers: dstack_ratls::proxy_protocol::Balancers::default(),
+            newest_ca: false,
             readonly: None,
             admin: None,
             onboard: None,

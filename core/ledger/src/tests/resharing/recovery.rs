@@ -6,6 +6,7 @@ use dstack_protocol::custodians::Custodians;
 use dstack_protocol::genesis::{Genesis, collateral_id};
 use dstack_protocol::log::CosignedTreeHead;
 use dstack_protocol::recovery::{Export, Recover, RecoveryFile};
+use dstack_protocol::upgrade::Format;
 use dstack_test_cluster::custodians::key as custodian_key;
 use dstack_testkit::tdx::{CollateralSpec, bundle_json};
 use dstack_testkit::{SoftwareRoots, Validity};
@@ -108,7 +109,7 @@ pub(super) fn refused<T>(outcome: Result<T, String>, reason: &str) {
 fn each_three_of_five_custodians_restore_the_root_and_no_two_do() {
     let old = Nodes::formed(3).backed_up();
     let (waiting, before) = (Nodes::awaiting_deals(&old.recovery(|_| {})), old.w.state());
-    assert_eq!((env_key::due(waiting.w.state()), landmark(waiting.w.state())), (None, None));
+    assert_eq!((env_key::due(waiting.w.state()), landmark(waiting.w.state())), (vec![], None));
     for chosen in (0u8..32).filter(|chosen| chosen.count_ones() == 3) {
         let (mut nodes, seeds) = (waiting.clone(), (1..=5).filter(|seed| (chosen >> (seed - 1)) & 1 == 1).collect::<Vec<u8>>());
         assert_eq!((nodes.deal(&seeds[..2], 0), nodes.deal(&seeds[2..], 0)), (Formation::AwaitingCustodians, Formation::Formed));
@@ -313,4 +314,19 @@ fn an_export_is_due_only_with_a_package_and_after_a_change_that_matters() {
     assert_eq!([w.code(&Command::Checkpoint), w.code(&Command::Ceremony(admit)), w.vouch(1, hash)], [None; 3]);
     assert!(!w.machine.is_export_due());
     assert!(w.vouch(2, hash).is_none() && w.machine.is_export_due());
+}
+
+#[test]
+fn a_new_generation_that_no_app_uses_does_not_void_the_older_backup() {
+    let mut old = Nodes::formed(3).backed_up();
+    old.w.install(&[1, 2, 4], Format::GENERATIONS);
+    assert_eq!((old.w.code(&Command::Upgrade(Format::GENERATIONS)), old.decide(ActionKind::NewGeneration, Generation(1))), (None, None));
+    while old.w.state().roots.len() == 1 {
+        assert!(old.running().into_iter().any(|index| old.deliver(index, HONEST)) || old.lead(A_MOMENT));
+    }
+    let mut nodes = Nodes::awaiting_deals(&old.recovery(|_| {}));
+    assert_eq!(nodes.w.machine.restored(&nodes.w.state().to_bytes()).err(), None);
+    assert_eq!(nodes.deal(&[1, 2, 3], 0), Formation::Formed);
+    let keys = |nodes: &Nodes| [0, 1].map(|number| nodes.w.state().root_key(Generation(number), RootTag::Prf).unwrap().to_vec());
+    assert!(keys(&nodes)[0] == keys(&old)[0] && keys(&nodes)[1] != keys(&old)[1]);
 }

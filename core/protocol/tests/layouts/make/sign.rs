@@ -46,7 +46,7 @@ impl Variants for SignObject {
         let generation = Generation::make(s);
         match which {
             0 => Self::RootCa { generation },
-            1 => Self::AppCa { generation, app_id: Make::make(s), public_key: point(s) },
+            1 => Self::AppCa { generation, app_id: Make::make(s), app_epoch: 0, public_key: point(s) },
             2 => Self::Server {
                 generation,
                 request: ServerRequest {
@@ -57,11 +57,13 @@ impl Variants for SignObject {
                     evidence: s.bytes(0, 40),
                 },
             },
-            3 => Self::Generation { generation, pk_prf: Make::make(s) },
-            4 => Self::AppKey { generation, app_id: Make::make(s), app_pk: point(s) },
+            3 => Self::Generation { generation, successor: Make::make(s) },
+            4 => Self::AppKey { generation, app_id: Make::make(s), app_epoch: 0, app_pk: point(s) },
             5 => Self::EnvKey { generation, app_id: Make::make(s), envpub: Make::make(s) },
             6 => Self::EnvKeyAt { generation, app_id: Make::make(s), envpub: Make::make(s), timestamp_s: Make::make(s) },
-            _ => Self::SealedEnvKeyAt { generation, app_id: Make::make(s), envpub: Make::make(s), timestamp_s: Make::make(s) },
+            _ => {
+                Self::SealedEnvKeyAt { generation, app_id: Make::make(s), app_epoch: 0, envpub: Make::make(s), timestamp_s: Make::make(s) }
+            }
         }
     }
 }
@@ -142,17 +144,22 @@ impl Make for AppPkClaim {
     }
 }
 
+impl Make for EnvAttempt {
+    fn make(s: &mut Source<'_>) -> Self {
+        Self { app_id: Make::make(s), generation: Make::make(s), app_epoch: 0, attempt: Make::make(s), operator: Make::make(s) }
+    }
+}
+
 impl Make for EnvPubBody {
     fn make(s: &mut Source<'_>) -> Self {
         // No low-order key has this first byte.
         let (mut envpub, mut sealed_envpub) = (<[u8; 32]>::make(s), <[u8; 32]>::make(s));
         (envpub[0], sealed_envpub[0]) = (9, 9);
-        Self { app_id: Make::make(s), generation: Make::make(s), attempt: Make::make(s), envpub, sealed_envpub }
+        Self { app_id: Make::make(s), generation: Make::make(s), app_epoch: 0, attempt: Make::make(s), envpub, sealed_envpub }
     }
 }
 
 plain! {
-    EnvAttempt { app_id, generation, attempt, operator }
     AskRow { pos, log_time, author, object, basis, attempts }
     SignedRow { ask, pos, bytes }
     EnvRow { attempt, attempt_pos, since, combiner, published }

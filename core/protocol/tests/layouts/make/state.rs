@@ -1,10 +1,12 @@
 //! Generators of the replicated state.
 
+use dstack_protocol::Generation;
 use dstack_protocol::ceremony::{LiveBody, Step};
 use dstack_protocol::command::CommandAnswer;
 use dstack_protocol::custodians::{Custodian, Custodians, ProveBody};
 use dstack_protocol::state::{
-    AdmitRow, AttemptRow, BucketRow, EntryRow, Governance, Members, Operators, PackageRow, PendingRow, ProofRow, Resharing, RootRow, State,
+    AdmitRow, AttemptRow, BucketRow, EntryRow, Governance, Members, Operators, PackageRow, PendingRow, ProofRow, Resharing, RootRow,
+    Rotation, Sources, State,
 };
 use dstack_protocol::upgrade::Format;
 
@@ -32,7 +34,7 @@ impl Make for AttemptRow {
     fn make(s: &mut Source<'_>) -> Self {
         Self {
             open: Make::make(s),
-            sources: s.map(1),
+            sources: Sources(s.map(1).into_iter().map(|(root, row)| ((Generation(0), root), row)).collect()),
             custodians: Make::make(s),
             round_since: Make::make(s),
             joins: s.map(2),
@@ -146,6 +148,7 @@ impl Make for Governance {
 impl Make for State {
     fn make(s: &mut Source<'_>) -> Self {
         Self {
+            rotation: Rotation::default(),
             format: Format::FIRST,
             builds: s.map(1),
             genesis: Make::make(s),

@@ -125,8 +125,10 @@ impl MemoryFile {
 #[derive(Debug)]
 pub struct Header {
     memory: MemoryFile,
-    /// Epochs of the disk key; zero without a token. They are not authenticated, and only explain why a key does not fit.
+    /// Epochs of the disk key; zero without a token. They are not authenticated, and only say which key to try.
     pub epochs: Epochs,
+    /// The key slot in use, 0 or 1.
+    pub slot: u8,
 }
 
 impl Header {
@@ -140,14 +142,20 @@ impl Header {
         let metadata: Metadata = serde_json::from_slice(primary).map_err(|error| HeaderError::Json { reason: error.to_string() })?;
         metadata.validate()?;
         let held = MemoryFile::new().and_then(|memory| memory.0.write_all_at(bytes, 0).map(|()| memory));
+        let slot = u8::from(metadata.keyslots.one.is_some());
         let (root, app) = metadata.tokens.zero.map_or((0, 0), |token| (token.root_epoch, token.app_epoch));
-        Ok(Self { epochs: Epochs { root, app }, memory: held.map_err(|error| HeaderError::MemoryFile { kind: error.kind() })? })
+        Ok(Self { epochs: Epochs { root, app }, slot, memory: held.map_err(|error| HeaderError::MemoryFile { kind: error.kind() })? })
     }
 
     /// The path by which a child process opens it.
     #[must_use]
     pub fn path(&self) -> PathBuf {
         self.memory.path()
+    }
+
+    /// Its bytes, with the changes that child processes have made.
+    pub fn bytes(&self) -> Result<Vec<u8>, HeaderError> {
+        self.memory.bytes().map_err(|error| HeaderError::MemoryFile { kind: error.kind() })
     }
 }
 

@@ -1,8 +1,7 @@
 //! LUKS2 formatting and unlocking with `cryptsetup`.
 //!
 //! The passphrase is the disk key in lowercase hex.
-//! Never: puts the passphrase into an argument or a file; changes a header that has data behind it, unless that data is
-//! ephemeral.
+//! Never: puts the passphrase into an argument or a file; changes the volume key of a disk with data, unless that data is ephemeral.
 //! Source: dstack/util-and-deploy.md §5; dstack/0.6.7.md §11.
 
 use std::fs::File;
@@ -24,6 +23,12 @@ const MAPPED_NAME: &str = "dstack_data_disk";
 const DATA_AT: u64 = HEADER_BYTES as u64;
 /// Offset of the two marks.
 const MARKS_AT: usize = HEADER_BYTES - 64;
+/// Both headers and both key slots.
+const USED_BYTES: usize = 548_864;
+/// Offset of the journal of [`rewrap`], in the unused part of the key slot area.
+const JOURNAL_AT: u64 = 8 << 20;
+/// The passphrase has 256 bits of entropy, so stretching it would only slow the boot.
+const NO_STRETCHING: [&str; 4] = ["--pbkdf", "pbkdf2", "--pbkdf-force-iterations", "1000"];
 const PACKAGE: &str = "Debian package cryptsetup-bin";
 /// Control device of device-mapper.
 const CONTROL: &str = "/dev/mapper/control";
@@ -43,8 +48,8 @@ pub enum LuksError {
     Initializing { disk: PathBuf },
     /// The KMS has rotated its keys, or is not the one that the disk was made with.
     #[error(
-        "the data disk has a key of root epoch {} and app epoch {}, and this boot one of {} and {}: check the KMS; after a rotation, boot \
-         one of dstack's own images once, because this program changes no disk key, even with requirements.unsafe_allow_disk_migration",
+        "the data disk has a key of root epoch {} and app epoch {}, and this boot one of {} and {}: check the KMS; after a rotation, \
+         set requirements.unsafe_allow_disk_migration in app-compose.json, or have the operators pin the app to its generation",
         .recorded.root, .recorded.app, .boot.root, .boot.app
     )]
     OtherEpochs { recorded: Epochs, boot: Epochs },
@@ -97,6 +102,11 @@ const fn single_boot(disk: &Path) -> Mark<'_> {
     Mark { disk, at: MARKS_AT as u64, text: b"dstack: the key of one boot only" }
 }
 
+/// The mark of a complete journal that may not have been copied to the header yet.
+const fn journaled(disk: &Path) -> Mark<'_> {
+    Mark { disk, at: MARKS_AT as u64 - 32, text: b"dstack: the journal is complete\n" }
+}
+
 /// Whether the disk holds no data that a later boot could read. [`prepare`] formats no other disk.
 pub fn may_format(disk: &Path) -> Result<bool, LuksError> {
     Ok(raw::is_blank(disk, DATA_AT)? || single_boot(disk).is_set()?)
@@ -104,7 +114,7 @@ pub fn may_format(disk: &Path) -> Result<bool, LuksError> {
 
 /// Returns a validated header that `key` opens. It writes a new one if the disk holds no data, or only data whose key no longer exists.
 pub fn prepare(disk: &Path, key: DiskKey<'_>) -> Result<(Header, Contents), LuksError> {
-    let bytes = raw::read(disk, 0, HEADER_BYTES)?;
+    let bytes = read_header(disk)?;
     // Zeros decrypt to noise, so only the raw disk shows whether data was ever written.
     let contents = Contents::of(unfinished(disk), DATA_AT)?;
     let error = match existing(disk, &bytes, key) {
@@ -159,17 +169,11 @@ fn format(disk: &Path, key: DiskKey<'_>) -> Result<Header, LuksError> {
     let memory = MemoryFile::new().map_err(failed)?;
     Program::new("cryptsetup", PACKAGE)
         .with(["luksFormat", "--type", "luks2", "--batch-mode", "--cipher", CIPHER, "--key-size", "512", "--hash", "sha256"])
-        // The passphrase has 256 bits of entropy, so stretching it would only slow the boot.
-        .with(["--pbkdf", "pbkdf2", "--pbkdf-force-iterations", "1000"])
+        .with(NO_STRETCHING)
         .with(["--offset", "32768", "--luks2-metadata-size", "16k", "--luks2-keyslots-size", "16352k", "--key-file", "-", "--header"])
         .with([&memory.path(), disk])
         .run_with_secret(&passphrase(key.secret))?;
-    // Images from before epochs refuse every token, so epochs of zero are not recorded.
-    if key.epochs != Epochs::default() {
-        let token = json!({ "type": TOKEN_TYPE, "keyslots": ["0"], "root_epoch": key.epochs.root, "app_epoch": key.epochs.app });
-        let import = Program::new("cryptsetup", PACKAGE).with(["token", "import", "--token-id", "0"]).with([memory.path()]);
-        import.run_with_secret(&SecretBytes::take(token.to_string().into_bytes()))?;
-    }
+    record_epochs(&memory.path(), 0, key.epochs)?;
     let mut bytes = memory.bytes().map_err(failed)?;
     let header = Header::validate(&bytes)?;
     unfinished(disk).set()?;
@@ -177,6 +181,56 @@ fn format(disk: &Path, key: DiskKey<'_>) -> Result<Header, LuksError> {
     bytes.truncate(MARKS_AT);
     raw::write(disk, 0, &bytes)?;
     Ok(header)
+}
+
+fn record_epochs(header: &Path, slot: u8, epochs: Epochs) -> Result<(), LuksError> {
+    // Images from before epochs refuse every token, so epochs of zero are not recorded.
+    if epochs != Epochs::default() {
+        let token = json!({ "type": TOKEN_TYPE, "keyslots": [slot.to_string()], "root_epoch": epochs.root, "app_epoch": epochs.app });
+        let import = Program::new("cryptsetup", PACKAGE).with(["token", "import", "--token-id", "0"]).with([header]);
+        import.run_with_secret(&SecretBytes::take(token.to_string().into_bytes()))?;
+    }
+    Ok(())
+}
+
+/// The epochs that the header records, unless it is invalid.
+pub fn recorded_epochs(disk: &Path) -> Result<Option<Epochs>, LuksError> {
+    Ok(Header::validate(&read_header(disk)?).ok().map(|header| header.epochs))
+}
+
+/// Wraps the volume key under `key` in place of `older`. The data stays as it is.
+///
+/// The new header is built in memory and goes through a journal, so after a power cut the disk opens with one of the two keys.
+pub fn rewrap(disk: &Path, older: &SecretBytes, key: DiskKey<'_>) -> Result<(), LuksError> {
+    let bytes = read_header(disk)?;
+    let header = existing(disk, &bytes, DiskKey { secret: older, epochs: Header::validate(&bytes)?.epochs, lasts: true })?;
+    let (slot, cryptsetup) = (header.slot ^ 1, |command: &[&str]| Program::new("cryptsetup", PACKAGE).with(command).with([header.path()]));
+    let (old, new) = (passphrase(older), passphrase(key.secret));
+    // Without a key file, `cryptsetup` reads one line for each passphrase.
+    let lines = old.expose(|old| new.expose(|new| SecretBytes::take([old, b"\n", new, b"\n"].concat())));
+    cryptsetup(&["luksAddKey", "--batch-mode", "--key-slot", &slot.to_string()]).with(NO_STRETCHING).run_with_secret(&lines)?;
+    if header.epochs != Epochs::default() {
+        cryptsetup(&["token", "remove", "--token-id", "0"]).run()?;
+    }
+    cryptsetup(&["luksRemoveKey", "--batch-mode", "--key-file", "-"]).run_with_secret(&old)?;
+    record_epochs(&header.path(), slot, key.epochs)?;
+    let mut bytes = header.bytes()?;
+    existing(disk, &bytes, key)?;
+    bytes.truncate(USED_BYTES);
+    raw::write(disk, JOURNAL_AT, &bytes)?;
+    journaled(disk).set()?;
+    tracing::info!(disk = %disk.display(), from = %header.epochs, to = %key.epochs, "the data disk has a new key");
+    read_header(disk).map(drop)
+}
+
+/// Reads the header area, after it has finished an interrupted [`rewrap`].
+fn read_header(disk: &Path) -> Result<Vec<u8>, LuksError> {
+    if journaled(disk).is_set()? {
+        raw::write(disk, 0, &raw::read(disk, JOURNAL_AT, USED_BYTES)?)?;
+        journaled(disk).clear()?;
+        raw::write(disk, JOURNAL_AT, &vec![0; USED_BYTES])?;
+    }
+    Ok(raw::read(disk, 0, HEADER_BYTES)?)
 }
 
 /// Unlocks the disk with the validated header, as [`MAPPED`].
@@ -341,6 +395,53 @@ mod tests {
         cryptsetup("luksRemoveKey -q -d-", &path, &[]);
         assert_eq!(boot_with(&path, 2, second, true), Ok(Contents::AsFound));
         assert_eq!(boot_with(&path, 1, first, true), Err(LuksError::OtherEpochs { recorded: second, boot: first }));
+    }
+
+    fn rewrap_to(path: &Path, older: u8, byte: u8, epochs: Epochs) -> Result<(), LuksError> {
+        rewrap(path, &SecretBytes::take(vec![older; 32]), DiskKey { secret: &SecretBytes::take(vec![byte; 32]), epochs, lasts: true })
+    }
+
+    fn volume_key(path: &Path, byte: u8) -> String {
+        let dump = Program::new("cryptsetup", PACKAGE).with("luksDump -q -d- --dump-master-key".split(' ')).with([path]);
+        let text = String::from_utf8(dump.run_with_secret(&passphrase(&SecretBytes::take(vec![byte; 32]))).unwrap()).unwrap();
+        text.split_once("MK dump:").unwrap().1.to_owned()
+    }
+
+    #[test]
+    fn a_rewrap_keeps_the_volume_key_and_shuts_out_the_older_key() {
+        let Some((_dir, path)) = disk() else { return };
+        boot(&path, 1).unwrap();
+        store_data(&path);
+        let before = volume_key(&path, 1);
+        for (byte, epochs) in [(2, Epochs { root: 1, app: 0 }), (3, Epochs { root: 1, app: 1 }), (4, Epochs { root: 2, app: 1 })] {
+            assert_eq!(rewrap_to(&path, 9, byte, epochs), Err(LuksError::OtherKey { disk: path.clone() }));
+            rewrap_to(&path, byte - 1, byte, epochs).unwrap();
+            assert_eq!((boot_with(&path, byte, epochs, true), recorded_epochs(&path)), (Ok(Contents::AsFound), Ok(Some(epochs))));
+            assert_eq!(refusal(&path, byte - 1), LuksError::OtherEpochs { recorded: epochs, boot: Epochs::default() });
+            assert_eq!(volume_key(&path, byte), before);
+        }
+        assert_eq!(raw::read(&path, DATA_AT, 10).unwrap(), b"ciphertext");
+    }
+
+    #[test]
+    fn a_power_cut_in_a_rewrap_leaves_a_disk_that_opens() {
+        let Some((_dir, path)) = disk() else { return };
+        boot(&path, 1).unwrap();
+        store_data(&path);
+        let (old, epochs) = (raw::read(&path, 0, USED_BYTES).unwrap(), Epochs { root: 1, app: 0 });
+        rewrap_to(&path, 1, 2, epochs).unwrap();
+        let new = raw::read(&path, 0, USED_BYTES).unwrap();
+        let parts = [0..16384, 16384..32768, 32768..290_816, 290_816..USED_BYTES];
+        for written in 0..16 {
+            raw::write(&path, 0, &old).unwrap();
+            raw::write(&path, JOURNAL_AT, &new).unwrap();
+            assert_eq!(boot(&path, 1), Ok(Contents::AsFound), "a journal without its mark has no effect");
+            journaled(&path).set().unwrap();
+            for (_, part) in parts.iter().enumerate().filter(|(index, _)| written >> index & 1 == 1) {
+                raw::write(&path, part.start as u64, &new[part.clone()]).unwrap();
+            }
+            assert_eq!(boot_with(&path, 2, epochs, true), Ok(Contents::AsFound), "{written:04b}");
+        }
     }
 
     /// Rewrites the JSON area of both headers, with valid checksums.

@@ -21,6 +21,7 @@ pub mod raw;
 
 use std::path::Path;
 
+use dstack_env::Epochs;
 use dstack_protocol::Platform;
 
 use super::compose::StorageFs;
@@ -100,6 +101,15 @@ impl DiskOptions<'_> {
     /// Whether [`open`] may format the disk under a key that later boots need, and that depends on the instance seed.
     pub fn needs_stored_seed(&self) -> Result<bool, DiskError> {
         Ok(self.encrypted && self.key.lasts && !self.ephemeral && luks::may_format(self.disk)?)
+    }
+
+    /// The epochs of the disk's key, if the disk holds data to keep and they are older than those of this boot.
+    pub fn older_epochs(&self) -> Result<Option<Epochs>, DiskError> {
+        if !self.encrypted || self.ephemeral || luks::may_format(self.disk)? {
+            return Ok(None);
+        }
+        let (recorded, boot) = (luks::recorded_epochs(self.disk)?, self.key.epochs);
+        Ok(recorded.filter(|recorded| *recorded != boot && recorded.root <= boot.root && recorded.app <= boot.app))
     }
 }
 

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use dstack_client::trust::TrustError;
 use dstack_client::{ClientError, EvidenceOf, KcvStore, KmsClient, NodeUrl, Pin, Records, Route, Settings, Trust};
 use dstack_env::Epochs;
-use dstack_protocol::AppId;
 use dstack_protocol::release::{KeyClass, KeyRequest};
+use dstack_protocol::{AppId, Generation};
 use dstack_ratls::Now;
 use dstack_tee::SharedDevice;
 
@@ -59,8 +59,9 @@ pub struct KmsRequest<'a> {
     pub instance_id: &'a [u8],
 }
 
-/// Fetches keys in client mode, in which no node learns them. The provider id is the cluster id.
-pub async fn native(request: &KmsRequest<'_>, pin: Pin) -> Result<Provided, KmsError> {
+/// Fetches keys in client mode, in which no node learns them. The provider id is the cluster id. Without `earlier` the keys are those
+/// of the app's generation.
+pub async fn native(request: &KmsRequest<'_>, pin: Pin, earlier: Option<Generation>) -> Result<Provided, KmsError> {
     let urls = nodes(&request.config.kms_urls)?;
     let first = urls.first().map(ToString::to_string).unwrap_or_default();
     let device = Arc::clone(request.device);
@@ -70,15 +71,22 @@ pub async fn native(request: &KmsRequest<'_>, pin: Pin) -> Result<Provided, KmsE
     let records = Records::open(cluster_id, Some(request.shared_folder), None);
     let verifier = request.trust.verifier_with(Some(&records))?;
     let client = KmsClient::new(pin, urls, request.settings, verifier, Arc::clone(&request.now), evidence_of, Some(kcvs))?;
-    let client = client.by(request.route.clone()).with_records(records).with_launch_ticket(request.config.launch_ticket.clone());
+    let client = client
+        .by(request.route.clone())
+        .with_records(records)
+        .following_generations()
+        .with_launch_ticket(request.config.launch_ticket.clone());
     let key_request =
         |class: KeyClass| KeyRequest::new(class, if class == KeyClass::Disk { request.instance_id.to_vec() } else { Vec::new() });
     let key_requests = [KeyClass::Disk, KeyClass::Env, KeyClass::K256].map(key_request).into_iter().collect::<Result<Vec<_>, _>>();
     let key_requests = key_requests.map_err(|error| KmsError::KeyRequest { reason: error.to_string() })?;
-    let released = client.release(&AppId(request.app_id), &key_requests).await?;
-    let published = Published::of(&client, &AppId(request.app_id), &released.keys).await;
+    let released = match earlier {
+        None => client.release(&AppId(request.app_id), &key_requests).await?,
+        Some(generation) => client.release_of(generation, &AppId(request.app_id), &key_requests).await?,
+    };
+    let published = Published::of(&client, &AppId(request.app_id), &released).await;
     Ok(Provided {
-        keys: AppKeys::released(&AppId(request.app_id), &released.keys, &first, published),
+        keys: AppKeys::released(&AppId(request.app_id), released.generation, &released.keys, &first, published),
         kind: ProviderKind::Kms,
         id: cluster_id.0.to_vec(),
         os_image_hash: None,

@@ -1,0 +1,46 @@
+//! The programs of the last release, which the tests run beside this build.
+//!
+//! The file `LAST_RELEASE` names its commit. Source: ADR 0058.
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+
+use crate::shell::{Shell, is_ci};
+
+const PROGRAMS: [&str; 2] = ["dstack-kms", "dstack"];
+
+/// Builds them into `target/last-release`, unless they are there. It overwrites ours in `target/debug`, so it must run first.
+pub(crate) fn build(shell: &Shell) -> anyhow::Result<Duration> {
+    let commit = fs::read_to_string(shell.root().join("LAST_RELEASE")).context("cannot read LAST_RELEASE")?.trim().to_owned();
+    let target = shell.root().join(shell.target());
+    let (folder, stamp) = (target.join("last-release"), target.join("last-release/commit"));
+    if fs::read_to_string(&stamp).is_ok_and(|built| built == commit) {
+        return Ok(Duration::ZERO);
+    }
+    if !shell.works(shell.command("git", &["cat-file", "-e", &format!("{commit}^{{commit}}")])) {
+        ensure!(!is_ci(), "the last release, {commit}, is not in this checkout; fetch the whole history");
+        eprintln!("the last release, {commit}, is not in this checkout, so the tests of upgrades are skipped");
+        return Ok(Duration::ZERO);
+    }
+    let (tree, archive) = (folder.join("source"), folder.join("source.tar"));
+    if folder.exists() {
+        fs::remove_dir_all(&folder)?;
+    }
+    fs::create_dir_all(&tree)?;
+    shell.run(shell.command("git", &["archive", "--output", &archive.to_string_lossy(), &commit]))?;
+    shell.run(shell.command("tar", &["--touch", "-xf", &archive.to_string_lossy(), "-C", &tree.to_string_lossy()]))?;
+    // Cargo tells its crates from ours by their version, and compiles all others once.
+    let own_version = concat!("\nversion = \"", env!("CARGO_PKG_VERSION"), "\"");
+    ensure!(!fs::read_to_string(tree.join("Cargo.toml"))?.contains(own_version), "raise the version in Cargo.toml after a release");
+    let mut build = shell.cargo(&["build", "--locked", "--workspace"]);
+    build.args(PROGRAMS.iter().flat_map(|program| ["--bin", program])).current_dir(&tree);
+    build.env("CARGO_TARGET_DIR", &target).env("CARGO_INCREMENTAL", "0");
+    let elapsed = shell.run(build)?;
+    for program in PROGRAMS {
+        fs::copy(target.join("debug").join(program), folder.join(program)).with_context(|| format!("cannot copy {program}"))?;
+    }
+    fs::remove_dir_all(&tree).and_then(|()| fs::remove_file(&archive)).and_then(|()| fs::write(&stamp, commit))?;
+    Ok(elapsed)
+}
