@@ -79,6 +79,7 @@ pub(crate) fn all() -> Vec<Story> {
         resharing::holder_returns_among_strangers: Plan { keyless: 4, ..FIVE },
         resharing::holder_returns_to_a_snapshot_of_strangers: Plan { keyless: 4, log_kept_entries: 0, ..FIVE },
         roster::cluster_grows_and_shrinks: Plan { reserve: 4, ..Plan::CLUSTER },
+        roster::whole_life_at_200_releases_a_second: Plan { reserve: 4, ..Plan::CLUSTER },
         roster::every_founder_is_replaced: Plan { reserve: 3, log_kept_entries: 0, ..Plan::CLUSTER },
         roster::threshold_rises_during_releases: Plan { latency_ms_max: 25, flush_ms_max: 10, ..ONE_MORE },
         roster::leader_removes_itself: ONE_MORE,

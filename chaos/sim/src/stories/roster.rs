@@ -7,6 +7,7 @@ use dstack_protocol::Seat;
 use dstack_protocol::command::Command;
 use dstack_protocol::state::State;
 use dstack_raft::RpcKind;
+use dstack_rules::Answer;
 use tokio::task::JoinSet;
 
 use super::opening::{A, B, C, D, E, led_by_a, until_state};
@@ -60,6 +61,36 @@ pub(super) async fn cluster_grows_and_shrinks(world: World) {
     change(world, &[A, B, C, D, E]).await;
     change(world, &[1, 2, 3, 4, 5, 6, 7].map(Seat)).await;
     change(world, &[B, E, Seat(7)]).await;
+}
+
+/// The same until no founder is left, while 200 releases begin each second. Each must be served within its guest's retries.
+pub(super) async fn whole_life_at_200_releases_a_second(world: World) {
+    let (guest, mut releases) = (&led_by_a(world).await[0], JoinSet::new());
+    let is_served = move || async move {
+        for _ in 0..100 {
+            let seat = pick(&world.serving());
+            if let Some(beacon) = beacon(world, seat)
+                && matches!(release(world, &[seat], &guest.request(beacon)).await, Answer::Keys { .. })
+            {
+                return true;
+            }
+            sleep(200).await;
+        }
+        false
+    };
+    let load = async {
+        loop {
+            releases.spawn_local(is_served());
+            sleep(5).await;
+        }
+    };
+    let life = async {
+        for members in [&[A, B, C, D, E][..], &[1, 2, 3, 4, 5, 6, 7].map(Seat), &[D, E, Seat(7)]] {
+            change(world, members).await;
+        }
+    };
+    tokio::select! { biased; () = life => {}, () = load => {} }
+    assert!(releases.join_all().await.into_iter().all(|was_served| was_served));
 }
 
 /// The new nodes begin with a snapshot, and then restart without anybody whom the genesis document names.

@@ -115,7 +115,7 @@ fn destroy(cluster: &mut Cluster, members: &[u16], new_key: &str) -> anyhow::Res
     cluster.apply(cluster.generation("move", 1)?.arg("--at-once"))?;
     cluster.apply(&mut cluster.generation("destroy", 0)?)?;
     await_stage(cluster, members, 0, "destroyed")?;
-    typed("generation destroy 0", "a resharing leaves the old roots out, and the nodes sign that they have erased their shares");
+    typed("generation destroy", "a resharing leaves the old roots out, and the nodes sign that they have erased their shares");
     let agent = start_agent(cluster, members)?;
     ensure!(disk_key(&agent)? == new_key, "the disk key differs from that of the last boot");
     until("a certificate", FORMING, || agent.call("GetTlsKey", r#"{"subject":"web-db"}"#))?;
