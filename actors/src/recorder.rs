@@ -1,10 +1,11 @@
 //! Group commit of release intents.
 //!
-//! Intents that arrive while a proposal is in flight are proposed together in the next one.
+//! Intents that arrive while a proposal is in flight are proposed together in the next one. If the commit is slow and the
+//! batch small, as between regions, that one does not wait for it.
 //!
 //! Owns: the batch, its waiters, and this node's signature over it (ADR 0032, 0037).
 //! Never: answers before this node has applied the entry.
-//! Source: architecture.md §6; ADR 0002 (batching), 0031.
+//! Source: architecture.md §6; ADR 0002 (batching), 0031, 0060.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,7 +19,7 @@ use dstack_protocol::release::{Intent, Mode};
 use dstack_protocol::state::State;
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode};
 use dstack_threshold::node_key::NodeKey;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::mailbox::full;
 use crate::metrics;
@@ -27,8 +28,11 @@ use crate::receipt_cache::ReceiptCache;
 
 /// Name in refusals and metrics.
 pub const NAME: &str = "recorder";
-/// Limit on intents queued behind the batch in flight.
+/// Limit on intents queued behind the batches in flight.
 pub const QUEUE_MAX: usize = 4096;
+pub const IN_FLIGHT_MAX: usize = 4;
+/// How long the next batch waits for the commit of the last, for each intent of that. A busy node thus keeps its batches large.
+const PAUSE_EACH_INTENT: Duration = Duration::from_millis(10);
 pub const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long this node may lag behind the leader before the request is refused.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -83,18 +87,30 @@ struct Shared {
     receipt_cache: Arc<ReceiptCache>,
     rebuild: Rebuild,
     batch: Mutex<Batch>,
+    /// One for each proposal that may be in flight.
+    places: Arc<Semaphore>,
 }
 
 #[derive(Default)]
 struct Batch {
     queue: VecDeque<Waiting>,
-    in_flight: bool,
+    /// Whether a task takes batches from the queue.
+    is_taken: bool,
 }
 
 impl Recorder {
     #[must_use]
     pub fn new(author: Author, log: Arc<dyn Log>, receipt_cache: Arc<ReceiptCache>, rebuild: Rebuild) -> Self {
-        Self { shared: Arc::new(Shared { author, log, receipt_cache, rebuild, batch: Mutex::default() }) }
+        Self {
+            shared: Arc::new(Shared {
+                author,
+                log,
+                receipt_cache,
+                rebuild,
+                batch: Mutex::default(),
+                places: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
+            }),
+        }
     }
 
     /// Queues `intent` at once. The future yields its receipt when it is committed and applied here. `statement_id` identifies the evidence
@@ -112,12 +128,12 @@ impl Recorder {
                 false
             } else {
                 batch.queue.push_back(Waiting { intent, statement_id, reply });
-                !std::mem::replace(&mut batch.in_flight, true)
+                !std::mem::replace(&mut batch.is_taken, true)
             }
         };
         if begin {
             // A separate task proposes, so that a cancelled caller does not affect the other waiters.
-            tokio::spawn(propose(Arc::clone(&self.shared)));
+            tokio::spawn(take_batches(Arc::clone(&self.shared)));
         }
         async move { answer.await.unwrap_or_else(|_| Err(crate::mailbox::gone(NAME))) }
     }
@@ -125,8 +141,7 @@ impl Recorder {
     /// The current state, for tests.
     #[must_use]
     pub fn observed(&self) -> Observed {
-        let batch = self.shared.batch();
-        Observed { queued: batch.queue.len(), in_flight: batch.in_flight }
+        Observed { queued: self.shared.batch().queue.len(), in_flight: IN_FLIGHT_MAX - self.shared.places.available_permits() }
     }
 }
 
@@ -134,42 +149,47 @@ impl Recorder {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Observed {
     pub queued: usize,
-    /// Whether a proposal is in flight.
-    pub in_flight: bool,
+    /// The number of proposals in flight.
+    pub in_flight: usize,
 }
 
 /// Proposes batches until the queue is empty.
-async fn propose(shared: Arc<Shared>) {
-    loop {
+async fn take_batches(shared: Arc<Shared>) {
+    while let Ok(place) = Arc::clone(&shared.places).acquire_owned().await {
         let batch: Vec<Waiting> = {
             let mut batch = shared.batch();
             let count = batch.queue.len().min(INTENT_BATCH_MAX);
-            batch.in_flight = count > 0;
+            batch.is_taken = count > 0;
             batch.queue.drain(..count).collect()
         };
         if batch.is_empty() {
             return;
         }
-        metrics::batch(batch.len());
-        let began = Instant::now();
-        let intents = || batch.iter().map(|waiting| (waiting.intent.clone(), waiting.statement_id)).collect();
-        let answer = match shared.author.index(&*shared.log) {
-            Ok(index) => {
-                let propose =
-                    || shared.log.propose(shared.author.command(index, intents()), PROPOSAL_TIMEOUT.saturating_sub(began.elapsed()));
-                match propose().await {
-                    // The leader died with the batch. The log records an intent once, so the next leader can be asked without the clients.
-                    Err(unknown) if unknown.code == RefusalCode::DeadlineExceeded && began.elapsed() < PROPOSAL_TIMEOUT / 2 => {
-                        propose().await.or(Err(unknown))
-                    }
-                    answer => answer,
-                }
-            }
-            Err(refusal) => Err(refusal),
-        };
-        metrics::stage("record", began.elapsed());
-        shared.answer(batch, answer);
+        let pause = PAUSE_EACH_INTENT.saturating_mul(u32::try_from(batch.len()).unwrap_or(u32::MAX));
+        let proposed = tokio::spawn(propose(Arc::clone(&shared), batch, place));
+        let _committed_or_slow = tokio::time::timeout(pause, proposed).await;
     }
+}
+
+async fn propose(shared: Arc<Shared>, batch: Vec<Waiting>, _place: OwnedSemaphorePermit) {
+    metrics::batch(batch.len());
+    let began = Instant::now();
+    let intents = || batch.iter().map(|waiting| (waiting.intent.clone(), waiting.statement_id)).collect();
+    let answer = match shared.author.index(&*shared.log) {
+        Ok(index) => {
+            let propose = || shared.log.propose(shared.author.command(index, intents()), PROPOSAL_TIMEOUT.saturating_sub(began.elapsed()));
+            match propose().await {
+                // The leader died with the batch. The log records an intent once, so the next leader can be asked without the clients.
+                Err(unknown) if unknown.code == RefusalCode::DeadlineExceeded && began.elapsed() < PROPOSAL_TIMEOUT / 2 => {
+                    propose().await.or(Err(unknown))
+                }
+                answer => answer,
+            }
+        }
+        Err(refusal) => Err(refusal),
+    };
+    metrics::stage("record", began.elapsed());
+    shared.answer(batch, answer);
 }
 
 impl Shared {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use dstack_actors::mailbox::FULL_RETRY_MS;
 use dstack_actors::receipt_cache::ReceiptCache;
-use dstack_actors::recorder::{Observed, QUEUE_MAX, Recorder};
+use dstack_actors::recorder::{IN_FLIGHT_MAX, Observed, QUEUE_MAX, Recorder};
 use dstack_audit::verify_receipt;
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::limits::INTENT_BATCH_MAX;
@@ -17,7 +17,9 @@ use dstack_test_cluster::cluster::{APP, Cluster};
 use dstack_test_cluster::holders::recorder;
 use dstack_test_cluster::log::Fault;
 use dstack_test_cluster::run;
-use futures::future::join_all;
+use futures::future::{BoxFuture, FutureExt as _, join_all};
+
+const PLACES: u32 = IN_FLIGHT_MAX as u32;
 
 fn intent(cluster: &Cluster, nonce: u32) -> Intent {
     let mut req_hash = [0; 32];
@@ -34,11 +36,16 @@ fn intent(cluster: &Cluster, nonce: u32) -> Intent {
     }
 }
 
-/// Waits until `wanted` intents are queued behind a proposal in flight.
-async fn queued(recorder: &Recorder, wanted: usize) {
-    while recorder.observed() != (Observed { queued: wanted, in_flight: true }) {
-        tokio::time::sleep(Duration::from_millis(5)).await;
+/// Fills every place for a proposal while the log is closed, with the intents from number 0 on.
+async fn occupy(cluster: &Cluster, recorder: &Recorder) -> Vec<BoxFuture<'static, Result<Receipt, Refusal>>> {
+    let mut all = Vec::new();
+    for nonce in 0..PLACES {
+        all.push(recorder.record(intent(cluster, nonce), None).boxed());
+        while recorder.observed() != (Observed { queued: 0, in_flight: all.len() }) {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
     }
+    all
 }
 
 fn start(cluster: &Cluster) -> Recorder {
@@ -46,22 +53,21 @@ fn start(cluster: &Cluster) -> Recorder {
 }
 
 #[test]
-fn intents_are_batched_while_a_proposal_is_in_flight() {
+fn intents_are_batched_while_slow_proposals_fill_every_place() {
     run(async {
         let (cluster, _) = Cluster::with_root(3);
         let recorder = start(&cluster);
         cluster.log.close();
-        let mut all = vec![recorder.record(intent(&cluster, 0), None)];
-        queued(&recorder, 0).await;
-        all.extend((1..=5).map(|nonce| recorder.record(intent(&cluster, nonce), None)));
-        assert_eq!(recorder.observed(), Observed { queued: 5, in_flight: true });
+        let mut all = occupy(&cluster, &recorder).await;
+        all.extend((PLACES..PLACES + 5).map(|nonce| recorder.record(intent(&cluster, nonce), None).boxed()));
+        assert_eq!(recorder.observed(), Observed { queued: 5, in_flight: IN_FLIGHT_MAX });
         cluster.log.open();
         for (nonce, answer) in (0..).zip(join_all(all).await) {
             let receipt = answer.unwrap();
             verify_receipt(&receipt, &intent(&cluster, nonce)).unwrap();
         }
-        assert_eq!(cluster.log.batches(), vec![1, 5]);
-        while recorder.observed().in_flight {
+        assert_eq!(cluster.log.batches(), vec![1, 1, 1, 1, 5]);
+        while recorder.observed().in_flight > 0 {
             tokio::task::yield_now().await;
         }
         assert_eq!(recorder.observed().queued, 0);
@@ -74,13 +80,12 @@ fn a_batch_has_a_bound() {
         let (cluster, _) = Cluster::with_root(3);
         let recorder = start(&cluster);
         cluster.log.close();
-        let count = u32::try_from(INTENT_BATCH_MAX + 2).unwrap();
-        let mut all = vec![recorder.record(intent(&cluster, 0), None)];
-        queued(&recorder, 0).await;
-        all.extend((1..count).map(|nonce| recorder.record(intent(&cluster, nonce), None)));
+        let count = u32::try_from(INTENT_BATCH_MAX + 1).unwrap() + PLACES;
+        let mut all = occupy(&cluster, &recorder).await;
+        all.extend((PLACES..count).map(|nonce| recorder.record(intent(&cluster, nonce), None).boxed()));
         cluster.log.open();
         assert!(join_all(all).await.into_iter().all(|answer| answer.is_ok()));
-        assert_eq!(cluster.log.batches(), vec![1, INTENT_BATCH_MAX, 1]);
+        assert_eq!(cluster.log.batches(), vec![1, 1, 1, 1, INTENT_BATCH_MAX, 1]);
     });
 }
 
@@ -107,10 +112,9 @@ fn a_full_queue_refuses_early_and_recovers() {
         let (cluster, _) = Cluster::with_root(3);
         let recorder = start(&cluster);
         cluster.log.close();
-        let flood = u32::try_from(QUEUE_MAX).unwrap() + 11;
-        let mut all = vec![recorder.record(intent(&cluster, 0), None)];
-        queued(&recorder, 0).await;
-        all.extend((1..flood).map(|nonce| recorder.record(intent(&cluster, nonce), None)));
+        let flood = u32::try_from(QUEUE_MAX).unwrap() + PLACES + 10;
+        let mut all = occupy(&cluster, &recorder).await;
+        all.extend((PLACES..flood).map(|nonce| recorder.record(intent(&cluster, nonce), None).boxed()));
         assert_eq!(recorder.observed().queued, QUEUE_MAX);
         // The refusal is immediate, although the log is stalled.
         let refusal = recorder.record(intent(&cluster, 1_000_000), None).await.unwrap_err();
@@ -119,7 +123,7 @@ fn a_full_queue_refuses_early_and_recovers() {
         let answers = join_all(all).await;
         let refused: Vec<&Refusal> = answers.iter().filter_map(|answer| answer.as_ref().err()).collect();
         assert!(refused.iter().all(|refusal| refusal.code == RefusalCode::Overloaded && refusal.retry_after_ms == FULL_RETRY_MS));
-        assert_eq!(refused.len(), 10, "one in flight and a full queue are served, the rest refused");
+        assert_eq!(refused.len(), 10, "those in flight and a full queue are served, the rest refused");
         recorder.record(intent(&cluster, 1_000_000), None).await.unwrap();
     });
 }
@@ -201,17 +205,16 @@ fn what_this_node_combines_is_recorded_under_its_signature() {
         let recorder = start(&cluster);
         cluster.log.close();
         let of_node = |nonce: u32, node: u16| Intent { mode: Mode::Legacy, coordinator: NodeIndex(node), ..intent(&cluster, nonce) };
-        let mut all = vec![recorder.record(intent(&cluster, 0), None)];
-        queued(&recorder, 0).await;
+        let mut all = occupy(&cluster, &recorder).await;
         // The batch has intents of clients, of this node, and one in the name of another node, for which its key cannot sign.
-        let waiting = [intent(&cluster, 1), of_node(2, 1), of_node(3, 2), of_node(4, 1)];
-        all.extend(waiting.iter().map(|intent| recorder.record(intent.clone(), None)));
+        let waiting = [intent(&cluster, 11), of_node(12, 1), of_node(13, 2), of_node(14, 1)];
+        all.extend(waiting.iter().map(|intent| recorder.record(intent.clone(), None).boxed()));
         cluster.log.open();
-        let answers: Vec<_> = join_all(all).await;
+        let answers: Vec<_> = join_all(all).await.split_off(IN_FLIGHT_MAX);
         let codes: Vec<_> = answers.iter().map(|answer| answer.as_ref().err().map(|refusal| refusal.code)).collect();
-        assert_eq!(codes, [None, None, None, Some(RefusalCode::NotTheCoordinator), None]);
-        assert_eq!(cluster.log.batches(), vec![1, 4]);
-        for (intent, answer) in waiting.iter().zip(&answers[1..]).filter(|(_, answer)| answer.is_ok()) {
+        assert_eq!(codes, [None, None, Some(RefusalCode::NotTheCoordinator), None]);
+        assert_eq!(cluster.log.batches(), vec![1, 1, 1, 1, 4]);
+        for (intent, answer) in waiting.iter().zip(&answers).filter(|(_, answer)| answer.is_ok()) {
             verify_receipt(answer.as_ref().unwrap(), intent).unwrap();
         }
     });

@@ -67,6 +67,8 @@ pub(crate) enum Impairment {
     Hold,
     /// Each message takes up to this many milliseconds longer, so they also overtake each other.
     Delay(u64),
+    /// Each message takes exactly this many milliseconds longer.
+    Distance(u64),
 }
 
 /// The places at which a process can die. A write passes its port twice: before and after it takes effect.

@@ -103,6 +103,9 @@ impl Link {
         if let Some(Impairment::Delay(ms)) = impaired(from, to, |how| matches!(how, Impairment::Delay(_))) {
             sleep(between(0, ms)).await;
         }
+        if let Some(Impairment::Distance(ms)) = impaired(from, to, |how| matches!(how, Impairment::Distance(_))) {
+            sleep(ms).await;
+        }
         while impaired(from, to, |how| matches!(how, Impairment::Hold)).is_some() {
             sleep(between(20, 400)).await;
         }

@@ -136,12 +136,14 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         disk.check_no_gap().await.map_err(|cause| unusable(cause.to_string()))?;
         let (term_is, term) = watch::channel(0);
         let term_limits = Arc::new(TermLimits::new(now, state.watch_applied(), election_max));
+        let reads = Arc::default();
         let network = Network {
             seat,
             transport: Arc::clone(&transport),
             term,
             term_limits: Arc::clone(&term_limits),
             step_down_limiter: Arc::default(),
+            reads: Arc::clone(&reads),
         };
         let log = LogStorage::new(disk.clone(), state.watch_applied());
         let machine = StateMachine::new(Arc::clone(&state), disk.clone(), Arc::new(Mutex::new(SinkBox(sink))), observer);
@@ -161,7 +163,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
             tokio::spawn(monitor::store_checkpoints(raft.clone(), state.watch_checkpoint())),
         ];
         let (incoming, appending) = Default::default();
-        let server = Server { seat, raft, state, gate, disk, incoming, appending, term_limits, leader_support, vouched, electorate };
+        let server = Server { seat, raft, state, gate, disk, incoming, appending, reads, term_limits, leader_support, vouched, electorate };
         Ok(Self { shared: Arc::new(Shared { server, transport, leadership, halt, tasks: Mutex::new(tasks) }) })
     }
 
@@ -269,7 +271,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
             if left.is_zero() {
                 return Err(ReadError::NoLeader { waited_ms: elapsed_ms(started) });
             }
-            let leader = match leader::read_index(self.raft(), left).await {
+            let leader = match leader::read_index(self.raft(), &self.shared.server.reads, left).await {
                 ReadIndex::Index(index) => break index,
                 ReadIndex::NotLeader(leader) => leader.filter(|leader| *leader != self.seat()),
                 ReadIndex::NoQuorum => None,

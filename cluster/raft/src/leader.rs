@@ -12,6 +12,7 @@ use openraft::{
     storage::RaftStateMachine,
 };
 
+use crate::pipeline::Reads;
 use crate::types::{Command, TypeConfig, seat_of};
 use dstack_protocol::Seat;
 
@@ -62,7 +63,12 @@ pub(crate) enum ReadIndex {
     Stopped(String),
 }
 
-pub(crate) async fn read_index<SM: RaftStateMachine<TypeConfig>>(raft: &Raft<TypeConfig, SM>, patience: Duration) -> ReadIndex {
+pub(crate) async fn read_index<SM: RaftStateMachine<TypeConfig>>(
+    raft: &Raft<TypeConfig, SM>,
+    reads: &Reads,
+    patience: Duration,
+) -> ReadIndex {
+    reads.begin();
     // A quorum round is used instead of the lease, which would rely on clocks that the host controls.
     let Ok(result) = tokio::time::timeout(patience, raft.get_read_linearizer(ReadPolicy::ReadIndex)).await else {
         return ReadIndex::NoQuorum;

@@ -34,6 +34,7 @@ pub mod metrics;
 mod monitor;
 mod network;
 pub mod peers;
+mod pipeline;
 #[cfg(feature = "insecure-rogue")]
 pub mod rogue;
 pub mod rpc;

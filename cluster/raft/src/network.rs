@@ -12,11 +12,12 @@ use std::{
 };
 
 use dstack_protocol::Seat;
+use futures::{Stream, StreamExt as _, future::BoxFuture, stream::BoxStream};
 use openraft::{
     RPCTypes, RaftNetworkFactory, RaftNetworkV2,
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable},
     network::RPCOption,
-    raft::{SnapshotResponse, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse},
+    raft::{SnapshotResponse, StreamAppendResult, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse},
 };
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
@@ -24,13 +25,14 @@ use tracing::warn;
 
 use crate::{
     format, guard, metrics,
+    pipeline::{self, Reads, RoundTrip},
     rpc::{
         self, AppendRequest, AppendResponse, AppendResponseWire, SnapshotChunk, SnapshotResponseWire, TransferResponseWire, VoteRequest,
         VoteResponse, VoteWire,
     },
     term_limits::TermLimits,
     transport::{RpcKind, SNAPSHOT_CHUNK_BYTES, Transport, TransportError},
-    types::{LeaderId, LogId, TypeConfig, Vote, node_id, seat_of},
+    types::{LogId, TypeConfig, Vote, node_id, seat_of, vote_for_nobody},
 };
 
 /// Chunks that may be answered with an earlier offset before a transfer is given up.
@@ -44,6 +46,7 @@ pub(crate) struct Network<T> {
     pub(crate) term: watch::Receiver<u64>,
     pub(crate) term_limits: Arc<TermLimits>,
     pub(crate) step_down_limiter: Arc<StepDownLimiter>,
+    pub(crate) reads: Arc<Reads>,
 }
 
 /// Rate limit on step-downs caused by a peer's newer vote.
@@ -106,6 +109,8 @@ impl<T: Transport> RaftNetworkFactory<TypeConfig> for Network<T> {
             term: self.term.clone(),
             term_limits: Arc::clone(&self.term_limits),
             step_down_limiter: Arc::clone(&self.step_down_limiter),
+            reads: Arc::clone(&self.reads),
+            round_trip: RoundTrip::default(),
         }
     }
 }
@@ -118,11 +123,8 @@ pub(crate) struct Peer<T> {
     term: watch::Receiver<u64>,
     term_limits: Arc<TermLimits>,
     step_down_limiter: Arc<StepDownLimiter>,
-}
-
-/// The vote of a node that only heard of `term`. Adopting the node that a peer names would be a vote that no election rule has checked.
-fn vote_for_nobody(term: u64) -> Vote {
-    Vote { leader_id: LeaderId { term, node_id: 0 }, committed: false }
+    reads: Arc<Reads>,
+    round_trip: RoundTrip,
 }
 
 fn broken(cause: &dyn std::error::Error) -> RPCError<TypeConfig> {
@@ -176,6 +178,18 @@ impl<T: Transport> Peer<T> {
         }
         // Within one term only a higher node id is newer. The server does not count it as a vote that this node gave.
         Ok(if term > own.leader_id.term { vote_for_nobody(term) } else { Vote { committed: false, ..*newer } })
+    }
+
+    async fn append(&self, request: AppendRequest, timeout: Duration) -> Result<AppendResponse, RPCError<TypeConfig>> {
+        let body = rpc::encode_append(&request).map_err(|error| broken(&error))?;
+        let bytes = self.call(RpcKind::Append, body, timeout).await?;
+        let wire: AppendResponseWire = rpc::decode(&bytes).map_err(|error| broken(&error))?;
+        let response = AppendResponse::from(wire);
+        let sent: Vec<LogId> = request.entries.iter().map(|entry| entry.log_id).collect();
+        guard::check_append_response(&sent, request.prev_log_id, &response, self.term_max(&request.vote))
+            .map_err(|error| broken(&error))?;
+        let AppendResponse::HigherVote(newer) = response else { return Ok(response) };
+        self.step_down(&request.vote, &newer).map(AppendResponse::HigherVote)
     }
 
     async fn ask_vote(&self, kind: RpcKind, request: &VoteRequest, option: &RPCOption) -> Result<VoteResponse, RPCError<TypeConfig>> {
@@ -235,15 +249,17 @@ impl<T: Transport> RaftNetworkV2<TypeConfig> for Peer<T> {
     type SnapshotData = Arc<Vec<u8>>;
 
     async fn append_entries(&mut self, request: AppendRequest, option: RPCOption) -> Result<AppendResponse, RPCError<TypeConfig>> {
-        let body = rpc::encode_append(&request).map_err(|error| broken(&error))?;
-        let bytes = self.call(RpcKind::Append, body, option.soft_ttl()).await?;
-        let wire: AppendResponseWire = rpc::decode(&bytes).map_err(|error| broken(&error))?;
-        let response = AppendResponse::from(wire);
-        let sent: Vec<LogId> = request.entries.iter().map(|entry| entry.log_id).collect();
-        guard::check_append_response(&sent, request.prev_log_id, &response, self.term_max(&request.vote))
-            .map_err(|error| broken(&error))?;
-        let AppendResponse::HigherVote(newer) = response else { return Ok(response) };
-        self.step_down(&request.vote, &newer).map(AppendResponse::HigherVote)
+        self.append(request, option.soft_ttl()).await
+    }
+
+    fn stream_append<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static>(
+        &'s mut self,
+        requests: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>> {
+        let this = &*self;
+        let results = pipeline::results(&this.round_trip, &this.reads, requests, move |request| this.append(request, option.soft_ttl()));
+        Box::pin(std::future::ready(Ok(results.boxed())))
     }
 
     async fn vote(&mut self, request: VoteRequest, option: RPCOption) -> Result<VoteResponse, RPCError<TypeConfig>> {

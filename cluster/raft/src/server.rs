@@ -31,11 +31,12 @@ use crate::{
     leader::{self, Proposal, ReadIndex},
     leader_support::{LeaderSupport, RequiredSupport},
     metrics,
+    pipeline::Reads,
     rpc::{self, AppendResponse, AppendResponseWire, SnapshotResponseWire, TransferResponseWire, VoteWire},
     snapshot_receiver::{self, Incoming, Received},
     term_limits::TermLimits,
     transport::RpcKind,
-    types::{LeaderId, LogId, TypeConfig, Vote, node_id},
+    types::{LeaderId, LogId, TypeConfig, Vote, node_id, vote_for_nobody},
     vote_recovery::{Electorate, Position},
 };
 
@@ -52,6 +53,7 @@ pub(crate) struct Server<M: Machine, O: AppliedObserver<M>> {
     /// The last index at which this node's log matched that of its leader. It is locked from the check of an append or a snapshot until
     /// openraft has taken it, so that the check holds for the log that is changed.
     pub(crate) appending: Mutex<Option<(LeaderId, u64)>>,
+    pub(crate) reads: Arc<Reads>,
     pub(crate) term_limits: Arc<TermLimits>,
     pub(crate) leader_support: Arc<LeaderSupport>,
     pub(crate) vouched: SnapshotCheck<M>,
@@ -277,6 +279,10 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         self.check_sender(kind, &request.vote, peer)?;
         guard::check_vote_request(kind, &request)?;
         let term = request.vote.leader_id.term;
+        // A node acts as if it had had the terms in which it abstains, so it names the last of them. Otherwise no candidate might get beyond.
+        if let Some(last) = self.gate.term_to_pass(self.applied_index()).filter(|last| term <= *last) {
+            return Ok(rpc::encode_vote_response(&rpc::VoteResponse::new(vote_for_nobody(last), None, false))?);
+        }
         if !self.gate.allows(term, self.applied_index()) || request.last_log_id < self.gate.floor() {
             return Err(Refused::Abstaining { term });
         }
@@ -462,7 +468,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
     async fn read_index(&self, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
         let patience_ms: u32 = rpc::decode(bytes)?;
         let patience = Duration::from_millis(u64::from(patience_ms)).min(PATIENCE_MAX);
-        let wire = match leader::read_index(&self.raft, patience).await {
+        let wire = match leader::read_index(&self.raft, &self.reads, patience).await {
             ReadIndex::Index(index) => rpc::ReadIndexResponse::Index(index),
             ReadIndex::NotLeader(leader) => rpc::ReadIndexResponse::NotLeader(leader.map(|seat| seat.0)),
             ReadIndex::NoQuorum => rpc::ReadIndexResponse::NoQuorum,

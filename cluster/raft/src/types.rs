@@ -70,3 +70,9 @@ pub(crate) fn seat_of(node_id: u64) -> Option<Seat> {
 pub(crate) fn node_id(seat: Seat) -> u64 {
     u64::from(seat.0)
 }
+
+/// The vote of a node that only heard of `term`. No seat has the number 0, and every real candidate of that term ranks above it. Adopting
+/// the node that a peer names would be a vote that no election rule has checked.
+pub(crate) fn vote_for_nobody(term: u64) -> Vote {
+    Vote { leader_id: LeaderId { term, node_id: 0 }, committed: false }
+}

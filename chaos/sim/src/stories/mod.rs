@@ -8,6 +8,7 @@ pub(crate) mod kill_table;
 mod old_disks;
 mod opening;
 mod recovery;
+mod regions;
 mod resharing;
 mod roster;
 mod upgrades;
@@ -78,6 +79,7 @@ pub(crate) fn all() -> Vec<Story> {
         resharing::share_is_lost_while_four_epochs_are_kept: Plan::CLUSTER,
         resharing::holder_returns_among_strangers: Plan { keyless: 4, ..FIVE },
         resharing::holder_returns_to_a_snapshot_of_strangers: Plan { keyless: 4, log_kept_entries: 0, ..FIVE },
+        regions::releases_take_three_round_trips_to_a_majority_at_most: FIVE,
         roster::cluster_grows_and_shrinks: Plan { reserve: 4, ..Plan::CLUSTER },
         roster::whole_life_at_200_releases_a_second: Plan { reserve: 4, ..Plan::CLUSTER },
         roster::every_founder_is_replaced: Plan { reserve: 3, log_kept_entries: 0, ..Plan::CLUSTER },

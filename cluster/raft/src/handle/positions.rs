@@ -18,11 +18,11 @@ use dstack_ledger::Machine;
 
 use crate::{
     contract::AppliedObserver,
-    error::Stopped,
+    error::{ReadError, Stopped},
     guard::Abstention,
     rpc,
     transport::{RpcKind, Transport},
-    types::{LeaderId, Vote},
+    types::vote_for_nobody,
     vote_recovery::{self, Confirmation, Electorate, Floor, Poll, Position, RecordState},
 };
 
@@ -59,7 +59,10 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     async fn poll(&self, electorate: Electorate, trusts_own_log: bool) -> Result<Poll, Stopped> {
         self.check_fork()?;
         let seat = self.seat();
-        let reports = self.positions(electorate.seats.iter().copied().filter(|other| *other != seat)).await;
+        let mut reports = self.positions(electorate.seats.iter().copied().filter(|other| *other != seat)).await;
+        // The vote of such a term would be refused everywhere, and so would this node's report if it passed the term on.
+        let term_max = self.shared.server.term_limits.max(self.status().voted_term);
+        reports.retain(|_, report| report.highest_term <= term_max);
         let own = if trusts_own_log { Some(self.shared.server.own_position().await.map_err(stopped)?) } else { None };
         Ok(Poll { seat, own, electorate, reports })
     }
@@ -107,10 +110,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         let mut opened: Option<(Instant, Option<Floor>)> = None;
         let mut led: Option<Instant> = None;
         loop {
-            let mut poll = self.poll(restart.electorate(), true).await?;
-            // The vote of such a term would be refused everywhere.
-            let term_max = server.term_limits.max(self.status().voted_term);
-            poll.reports.retain(|_, report| report.highest_term <= term_max);
+            let poll = self.poll(restart.electorate(), true).await?;
             let doubted = opened.map_or(0, |(at, _)| at.elapsed().as_secs() / vote_recovery::CLAIM_PATIENCE.as_secs());
             // The logs of the others grow, and what they gained since the first conclusion this node has never acknowledged.
             let known = opened.and_then(|(_, floor)| floor);
@@ -144,9 +144,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         if self.status().voted_term >= term {
             return Ok(true);
         }
-        // No seat has the number 0, and every real candidate of that term ranks above it.
-        let vote = Vote { leader_id: LeaderId { term, node_id: 0 }, committed: false };
-        let request = rpc::VoteRequest::new(vote, self.shared.server.last_log_id().await.map_err(stopped)?);
+        let request = rpc::VoteRequest::new(vote_for_nobody(term), self.shared.server.last_log_id().await.map_err(stopped)?);
         Ok(self.raft().vote(request).await.map_err(stopped)?.vote.leader_id.term >= term)
     }
 
@@ -174,6 +172,12 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
                 }
                 if blocked.elapsed() >= vote_recovery::CLAIM_PATIENCE {
                     let read = this.linearizable_read(vote_recovery::POLL_TIMEOUT).await;
+                    // Without a leader this node may have the longest log, and must be able to stand. A leader's lease refuses this.
+                    if let (Err(ReadError::NoLeader { .. }), Some(last)) = (&read, gate.term_to_pass(index))
+                        && this.adopt_term(last).await.is_err()
+                    {
+                        return;
+                    }
                     let still = raft.metrics().borrow_watched().vote.leader_id.term == term;
                     led = match (read, led) {
                         (Ok(index), Some((led_term, since)))

@@ -264,3 +264,32 @@ async fn a_node_that_is_not_confirmed_gives_no_vote() {
     candidate.propose(b"set c 3".to_vec(), PATIENCE).await.unwrap();
     assert!(cluster.node(rest[0]).status().leadership.term > terms_to);
 }
+
+/// The leader has named a high term to a restarted node, and is gone before reads through it could disprove that.
+async fn elects_beyond_a_claimed_term(is_victim_ahead: bool) {
+    let mut cluster = Cluster::formed(3, EngineKind::Redb).await;
+    let leader = cluster.leader(&[1, 2, 3]).await;
+    let (victim, other, claimed) = (leader % 3 + 1, (leader + 1) % 3 + 1, 100_000);
+    let behind = if is_victim_ahead { other } else { victim };
+    cluster.kill(behind).await;
+    cluster.set(leader, "a", "1").await.unwrap();
+    cluster.kill(leader).await;
+    if is_victim_ahead {
+        cluster.kill(victim).await;
+        cluster.restart(other).await;
+    }
+    cluster.restart_abstaining(victim).await;
+    cluster.node(victim).vote_again(Abstention { terms_to: claimed, until_index: 0 });
+    let elected = cluster.leader(&[victim, other]).await;
+    assert!(elected != behind && cluster.node(elected).status().voted_term > claimed);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_names_a_claimed_term_to_the_candidates_that_it_refuses() {
+    elects_beyond_a_claimed_term(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_with_the_longest_log_stands_despite_a_claimed_term() {
+    elects_beyond_a_claimed_term(true).await;
+}
