@@ -20,6 +20,7 @@ pub(crate) fn router(services: Arc<Services>, metrics: Metrics) -> Router {
         .route("/metrics", get(scrape))
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
+        .route("/readyz/native", get(readyz_native))
         .route("/readyz/dstack", get(readyz_dstack))
         .route("/status", get(status_json))
         .with_state((services, metrics))
@@ -40,8 +41,13 @@ async fn healthz(State((services, _)): Shared) -> Response {
     }
 }
 
-/// Ready: this node serves releases, and a majority answers now.
-async fn readyz(State((services, _)): Shared) -> Response {
+/// Ready for the guests of every listener that this node has.
+async fn readyz(shared: Shared) -> Response {
+    if shared.0.0.dstack_listener.is_configured() { readyz_dstack(shared).await } else { readyz_native(shared).await }
+}
+
+/// Ready for native clients: this node serves releases, and a majority answers now.
+async fn readyz_native(State((services, _)): Shared) -> Response {
     readiness(status::gives_no_keys(&services).await)
 }
 

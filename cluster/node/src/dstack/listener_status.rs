@@ -44,6 +44,10 @@ impl ListenerStatus {
         self.lock().entry(form).or_default().waits_for = None;
     }
 
+    pub(crate) fn is_configured(&self) -> bool {
+        !self.lock().is_empty()
+    }
+
     /// Why guests would refuse this listener at one of its hosts; `None` if every certificate is usable.
     pub(crate) fn not_ready(&self, now: UnixMillis) -> Option<String> {
         let forms = self.lock();

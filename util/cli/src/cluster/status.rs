@@ -19,8 +19,7 @@ use crate::policy::description::utc;
 use crate::table::{or_dash, table};
 use crate::{landmark, waiting};
 
-pub(crate) const HELP: &str =
-    "A node is READY if it can release keys now, which is the question of its /readyz. The verdict is SERVES if t nodes
+pub(crate) const HELP: &str = "A node is READY if it can release keys now, as its /readyz/native tells. The verdict is SERVES if t nodes
 are ready, DOWN if none of those that answer is, and otherwise UNKNOWN. The exit code is 0 only for SERVES;
 alarms do not change it. Spares and seats that are joining or retired are listed, and not counted.
 
