@@ -7,8 +7,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use dstack_protocol::bounded::FifoMap;
 use dstack_protocol::receipt::Receipt;
 
-/// Capacity of the cache. An evicted receipt is rebuilt from the audit log.
-pub const RECEIPTS_MAX: usize = 65_536;
+/// Capacity of the cache, at 1.2 kB each. At 1,000 releases a second it outlasts a request's deadline and its retry at another node. An
+/// evicted receipt is rebuilt from the audit log.
+pub const RECEIPTS_MAX: usize = 12_288;
 
 /// The receipts of recent intents, by intent id.
 #[derive(Debug, Default)]

@@ -242,9 +242,9 @@ pub struct EngineConfig {
 }
 
 impl EngineConfig {
-    /// `kind` in `dir` with the usual reserve (32 MiB) and cache (64 MiB).
+    /// `kind` in `dir` with the usual reserve (32 MiB) and cache (8 MiB). The log is read near its end, and the state lives in memory.
     pub fn new(kind: EngineKind, dir: impl Into<PathBuf>) -> Self {
-        Self { kind, dir: dir.into(), reserve_bytes: 32 << 20, cache_bytes: 64 << 20 }
+        Self { kind, dir: dir.into(), reserve_bytes: 32 << 20, cache_bytes: 8 << 20 }
     }
 }
 

@@ -24,6 +24,8 @@ use crate::member::Member;
 
 /// Poll interval; every change of the log also wakes the task.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Least time between two searches. Each reads the rows of all apps, and the log changes with every release.
+const SCAN_PAUSE: Duration = Duration::from_millis(50);
 /// Retry delay after a failure. An attempt stays open for a minute.
 const RETRY_AFTER: Duration = Duration::from_secs(3);
 const PATIENCE: Duration = Duration::from_secs(8);
@@ -68,9 +70,7 @@ impl EnvCombiner {
                     }
                 }
             }
-            if failed {
-                tokio::time::sleep(RETRY_AFTER).await;
-            }
+            tokio::time::sleep(if failed { RETRY_AFTER } else { SCAN_PAUSE }).await;
             // Ends by itself only when the log is gone.
             if matches!(tokio::time::timeout(POLL_INTERVAL, applied.changed()).await, Ok(Err(_))) {
                 return;
