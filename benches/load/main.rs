@@ -1,131 +1,128 @@
-//! Load benchmark of client-mode releases on three local node processes.
+//! `dstack-load`: load on a cluster of node processes, in one of several scenarios.
 //!
-//! It reports latency, rate and processor time, with real sockets and evidence from software TEEs. The load lasts at most two minutes.
-//!
-//! Estimates (written before the first run; two cores for three nodes, the client and the device):
-//!
-//! | series | estimate |
-//! | --- | --- |
-//! | warm, 1 client | p50 4 ms: two flushes of 0.4 ms on the way to a commit, partials 0.6 ms, client 1.3 ms, 12 messages of 0.1 ms |
-//! | warm, 64 clients | 600 releases a second: 3.3 ms of processor time each for cluster and client, two cores |
-//! | cold, 1 client | p50 22 ms: device 4 ms, two handshakes 3 ms, evidence verified by three nodes and the client 8 ms, the warm part |
-//! | cold, 64 clients | 90 releases a second |
-//! | cluster's processor time, warm | 2.0 ms a release: partials 1.2, sealing 0.2, TLS 0.2, storage 0.1, Raft and HTTP 0.3 |
+//! Every scenario but `remote` starts a cluster of its own, on software TEEs, from the programs beside this one or in `DSTACK_BIN_DIR`. It
+//! prints Markdown tables. Each module has the estimates that were written before its first run; `docs/performance.md` has the results.
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a failure ends the benchmark")]
 
-mod workload;
+mod agent;
+mod apps;
+mod guests;
+mod outages;
+mod regions;
+mod relay;
+mod remote;
+mod requests;
+mod resharing;
+mod scene;
 
-use std::collections::BTreeMap;
-use std::path::Path;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::process::ExitCode;
+use std::time::Duration;
 
-use dstack_benches::cpu::Used;
-use dstack_benches::meter::{Cost, Meter};
-use dstack_benches::report::short;
-use dstack_benches::series::Series;
-use dstack_benches::stages;
-use dstack_testkit::cluster::process::run;
-use dstack_testkit::cluster::{App, Cluster, ClusterSpec, MachineKind, emulated_guests};
-use workload::{Load, Workload};
+use clap::Parser;
 
-fn main() {
-    let measuring = std::env::args().any(|argument| argument == "--bench");
-    let spec = ClusterSpec { guests: vec![("load".to_owned(), MachineKind::Tdx)], ..ClusterSpec::default() };
-    let begun = Instant::now();
-    let mut cluster = Cluster::start(&spec).unwrap();
-    println!("cluster of {} nodes, engine {}, formed in {}", spec.nodes, spec.engine, short(begun.elapsed()));
-    let compose = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/web-db/docker-compose.yml");
-    let app = cluster.measure("load", &compose, MachineKind::Tdx).unwrap();
-    register(&cluster, &app);
-    let workload = Arc::new(Workload::boot(&cluster, &app, "load"));
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    runtime.block_on(workload.settle());
+use crate::guests::Connecting;
+use crate::requests::{Protocol, Shape};
+use crate::scene::Scene;
 
-    let idle = if measuring { Duration::from_secs(5) } else { Duration::from_millis(200) };
-    let mut meter = Meter::start(&mut cluster);
-    std::thread::sleep(idle);
-    let cost = meter.stop(&mut cluster);
-    let idle_rate = cost.cluster().as_secs_f64() / idle.as_secs_f64();
-    println!("idle cluster: {:.1} ms of processor time a second", idle_rate * 1e3);
-
-    let s = Duration::from_secs;
-    let full = [
-        ("warm", Load { clients: 1, releases: 1000, patience: s(20), cold: false }),
-        ("warm", Load { clients: 64, releases: 6000, patience: s(25), cold: false }),
-        ("cold", Load { clients: 1, releases: 150, patience: s(20), cold: true }),
-        ("cold", Load { clients: 64, releases: 1000, patience: s(25), cold: true }),
-    ];
-    for (name, load) in full {
-        let load = if measuring { load } else { Load { clients: load.clients.min(4), releases: 8, ..load } };
-        let clients = runtime.block_on(workload.clients(load));
-        meter = Meter::start(&mut cluster);
-        let series = runtime.block_on(workload.run(load, clients));
-        let cost = meter.stop(&mut cluster);
-        print(&format!("{name}, {} clients", load.clients), &series, &cost, idle_rate);
-        print_split(&series, &cost);
-        assert!(series.failures.is_empty() || measuring, "{:?}", series.failures);
-    }
-    let leader = cluster.leader().unwrap();
-    println!("leader: seat {leader}; log of node 1: {}", cluster.node(1).log().display());
+/// Load on a KMS cluster. Every scenario but `remote` starts nodes of its own on this machine.
+#[derive(Debug, Parser)]
+#[command(name = "dstack-load", version, after_help = "Example: cargo xtask bench load requests --rate 500 --connections 64")]
+enum Scenario {
+    /// Rate, latency and processor time of key requests
+    Requests {
+        #[arg(long, value_enum, default_value_t = Protocol::Dstack)]
+        protocol: Protocol,
+        #[command(flatten)]
+        shape: Shape,
+    },
+    /// GetAppKey at a cluster of yours, from one of its guests. Each request is recorded in its audit log
+    Remote {
+        #[command(flatten)]
+        target: remote::Target,
+        #[command(flatten)]
+        shape: Shape,
+    },
+    /// Time until many booting guests, each with evidence of its own, have their keys
+    Storm {
+        #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u64).range(1..=50_000))]
+        guests: u64,
+    },
+    /// Memory of the nodes under a steady rate, and after it
+    Soak {
+        /// Requests a second
+        #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
+        rate: u32,
+        /// Minutes of load
+        #[arg(long, default_value_t = 17)]
+        minutes: u32,
+        /// Minutes without load that follow
+        #[arg(long, default_value_t = 6)]
+        quiet: u32,
+    },
+    /// Time from the leader's death to the next answer, and from the start of all nodes to the first key
+    Outages {
+        #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
+        rounds: u32,
+    },
+    /// Latency and memory with many apps, and their move to new roots
+    Apps {
+        #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
+        apps: u32,
+        /// Releases a second meanwhile
+        #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(5..))]
+        rate: u32,
+    },
+    /// Repair and refresh of shares under load
+    Resharing {
+        #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
+        rounds: u32,
+        /// Releases a second meanwhile
+        #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(5..))]
+        rate: u32,
+    },
+    /// Five nodes in three regions; needs root
+    Regions {
+        /// Releases a second
+        #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(5..))]
+        rate: u32,
+    },
+    /// Calls of the guest agent on its socket
+    Agent,
+    /// A few requests of each kind, to check that this program works
+    Check,
 }
 
-/// Registers the app with a rate limit that the load does not reach.
-fn register(cluster: &Cluster, app: &App) {
-    let mut command = cluster.policy("propose").unwrap();
-    command.args(["--app-id", &app.app_id, "--name", &app.name, "--platform", "tdx"]);
-    command.args(emulated_guests(MachineKind::Tdx));
-    command.args(["--class", "disk,env,k256,custom", "--path", "prefix:", "--compose-hash", &app.compose_hash]);
-    command.args(["--rate", "100000", "--burst", "1000000"]);
-    let out = run(&mut command).unwrap();
-    assert!(out.lines().any(|line| line == "state=applied"), "{out}");
-}
-
-fn print(name: &str, series: &Series, cost: &Cost, idle_rate: f64) {
-    let count = series.latencies.len().max(1);
-    let each = |used: Duration| short(used / u32::try_from(count).unwrap());
-    let background = Duration::from_secs_f64((idle_rate * series.took.as_secs_f64()).max(0.0));
-    println!("\n## {name}\n");
-    println!("| releases | failed | rate per s | p50 | p99 | cluster cpu each | less idle | clients cpu each | device cpu each |");
-    println!("| ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |");
-    println!(
-        "| {} | {} | {:.0} | {} | {} | {} | {} | {} | {} |",
-        series.latencies.len(),
-        series.failures.len(),
-        series.latencies.len() as f64 / series.took.as_secs_f64(),
-        short(series.percentile(50)),
-        short(series.percentile(99)),
-        each(cost.cluster()),
-        each(cost.cluster().saturating_sub(background)),
-        each(cost.clients),
-        each(cost.device),
-    );
-    let mut codes: BTreeMap<&str, usize> = BTreeMap::new();
-    for code in &series.failures {
-        *codes.entry(code).or_default() += 1;
-    }
-    if !codes.is_empty() {
-        println!("\nfailures: {codes:?}");
-    }
-}
-
-fn print_split(series: &Series, cost: &Cost) {
-    let count = series.latencies.len().max(1);
-    println!("\n| thread of the nodes | cpu a release | wake-ups a release |\n| --- | ---: | ---: |");
-    let mut threads: Vec<(&String, &Used)> = cost.threads.iter().collect();
-    threads.sort_by_key(|(_, used)| std::cmp::Reverse(used.time));
-    for (name, used) in threads {
-        let each = used.time / u32::try_from(count).unwrap();
-        if each >= Duration::from_micros(1) {
-            println!("| `{name}` | {} | {:.1} |", short(each), used.sleeps as f64 / count as f64);
+fn main() -> ExitCode {
+    match Scenario::parse() {
+        Scenario::Requests { protocol, shape } => _ = requests::run(&mut Scene::start(), protocol, &shape),
+        Scenario::Remote { target, shape } => {
+            if let Err(error) = remote::run(&target, &shape) {
+                eprintln!("dstack-load: {error:#}");
+                return ExitCode::FAILURE;
+            }
         }
+        Scenario::Storm { guests } => requests::storm(&mut Scene::start(), guests),
+        Scenario::Soak { rate, minutes, quiet } => requests::soak(&mut Scene::start(), rate, Duration::from_secs(60), minutes, quiet),
+        Scenario::Outages { rounds } => outages::run(&mut Scene::start(), rounds, 200),
+        Scenario::Apps { apps, rate } => apps::run(apps, rate),
+        Scenario::Resharing { rounds, rate } => resharing::run(rate, rounds),
+        Scenario::Regions { rate } => regions::run(rate),
+        Scenario::Agent => agent::run(&Scene::start(), &[1, 8, 64], Duration::from_secs(3)),
+        Scenario::Check => check(),
     }
-    println!("\n| stage | times a release | mean on the wall |\n| --- | ---: | ---: |");
-    for (stage, (mean, ran)) in cost.stages.iter().filter(|(stage, _)| *stage != stages::BATCH) {
-        println!("| {stage} | {:.2} | {} |", ran / count as f64, short(*mean));
+    ExitCode::SUCCESS
+}
+
+fn check() {
+    let (mut scene, time) = (Scene::start(), Duration::from_millis(300));
+    let shape = Shape { connect: vec![Connecting::Kept, Connecting::NewEvidence], connections: vec![2], rate: None, time };
+    for protocol in [Protocol::Dstack, Protocol::Native] {
+        assert_eq!(requests::run(&mut scene, protocol, &shape), 0, "requests have failed");
     }
-    if let Some((mean, _)) = cost.stages.get(stages::BATCH) {
-        println!("\nintents in one Raft entry, mean: {:.1}", mean.as_secs_f64());
-    }
+    remote::run(&remote::Target::of(&scene), &Shape { connect: vec![Connecting::NewHandshake], ..shape }).unwrap();
+    requests::storm(&mut scene, 8);
+    requests::soak(&mut scene, 10, time, 1, 1);
+    agent::run(&scene, &[2], time);
+    outages::run(&mut scene, 1, 15);
 }

@@ -60,6 +60,14 @@ impl Usage {
     }
 }
 
+/// A size in `/proc/PID/status`, such as `VmRSS`, in MB.
+#[must_use]
+pub fn memory_mb(pid: u32, field: &str) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let kib = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
+    kib.unwrap_or(0) * 1024 / 1_000_000
+}
+
 fn sleeps(status: &str) -> u64 {
     let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
     count.and_then(|text| text.trim().parse().ok()).unwrap_or(0)

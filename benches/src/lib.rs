@@ -1,8 +1,7 @@
 //! Fixtures, meters and estimates shared by the benchmarks.
 //!
 //! - `micro` (criterion): the pure cores, TLS, storage and the ledger.
-//! - `load`: client-mode releases on three local node processes.
-//! - `dstack`: dstack's `GetAppKey` on such nodes, and the guest agent on its socket.
+//! - `dstack-load`: load on node processes, in scenarios.
 //!
 //! Conditions and results are in `docs/performance.md`.
 //! Source: style.md §12.

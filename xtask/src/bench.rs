@@ -2,44 +2,42 @@
 //!
 //! No figure makes a run fail. `docs/performance.md` records the figures with their conditions.
 
+use std::time::Duration;
+
+use crate::setup;
 use crate::shell::{Shell, seconds};
 
-/// Programs that a cluster of processes needs.
-const PROGRAMS: [&str; 5] = ["dstack-kms", "dstack-agent", "dstack-util", "dstack", "dstack-testkit"];
+/// The load generator, and the programs that its clusters need.
+const PROGRAMS: [&str; 6] = ["dstack-load", "dstack-kms", "dstack-agent", "dstack-util", "dstack", "dstack-testkit"];
 
-/// Benchmarks on local nodes.
-const CLUSTERS: [&str; 4] = ["load", "dstack", "resharing", "regions"];
-
-/// Measures everything in the release profile: single parts, then, unless one of them is named, releases on local nodes.
-pub(crate) fn run(shell: &Shell, filter: Option<&str>) -> anyhow::Result<()> {
-    let bench = |name| shell.cargo(&["bench", "--locked", "--package", "dstack-benches", "--bench", name, "--"]);
-    let clusters: Vec<&str> = CLUSTERS.into_iter().filter(|name| filter.is_none_or(|filter| filter == *name)).collect();
-    if filter.is_none() || clusters.is_empty() {
-        let mut micro = bench("micro");
-        micro.args(filter);
-        shell.run(micro)?;
-    }
-    if !clusters.is_empty() {
-        shell.run(programs(shell, &["--release"]))?;
-    }
-    for name in clusters {
-        shell.run(bench(name))?;
-    }
+/// Measures in the release profile. `arguments` are `load` and a scenario, or else select microbenchmarks.
+pub(crate) fn run(shell: &Shell, arguments: &[String]) -> anyhow::Result<()> {
+    match arguments {
+        [first, scenario @ ..] if first == "load" => {
+            setup::for_demo(shell)?;
+            load(shell, true, scenario)?
+        }
+        filter => {
+            let mut micro = shell.cargo(&["bench", "--locked", "--package", "dstack-benches", "--bench", "micro", "--"]);
+            micro.args(filter);
+            shell.run(micro)?
+        }
+    };
     Ok(())
 }
 
 /// Builds the benchmarks in the dev profile and runs each once, to check that they work.
 pub(crate) fn once(shell: &Shell) -> anyhow::Result<String> {
-    let mut elapsed = shell.run(programs(shell, &[]))?;
     // The whole workspace, so that features and with them artifacts are those of the tests.
-    for name in ["micro", "dstack"] {
-        elapsed += shell.run(shell.cargo(&["test", "--locked", "--workspace", "--bench", name, "--", "--quiet"]))?;
-    }
-    Ok(format!("benches: each ran once, {}", seconds(elapsed)))
+    let micro = shell.run(shell.cargo(&["test", "--locked", "--workspace", "--bench", "micro", "--", "--quiet"]))?;
+    Ok(format!("benches: each ran once, {}", seconds(micro + load(shell, false, &["check".to_owned()])?)))
 }
 
-fn programs(shell: &Shell, profile: &[&str]) -> std::process::Command {
+fn load(shell: &Shell, is_release: bool, scenario: &[String]) -> anyhow::Result<Duration> {
     let mut build = shell.cargo(&["build", "--locked", "--workspace"]);
-    build.args(profile).args(PROGRAMS.iter().flat_map(|name| ["--bin", name]));
-    build
+    build.args(is_release.then_some("--release")).args(PROGRAMS.iter().flat_map(|name| ["--bin", name]));
+    let built = shell.run(build)?;
+    let mut load = shell.command(shell.target().join(if is_release { "release" } else { "debug" }).join("dstack-load"), &[]);
+    load.args(scenario);
+    Ok(built + shell.run(load)?)
 }

@@ -111,13 +111,14 @@ enum Command {
     Fix,
     /// Exactly what CI runs: check, test, chaos, sim, and each benchmark once
     Ci,
-    /// Benchmarks; without options all of them, for figures
+    /// Microbenchmarks, or `bench load SCENARIO` for load on a cluster
     Bench {
         /// Only build them and run each once
         #[arg(long)]
         once: bool,
-        /// Only benchmarks whose name contains this
-        filter: Option<String>,
+        /// Part of the name of microbenchmarks, or `load` and its arguments (`load help` lists them)
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
     },
     /// Fuzz the decoders, each for some seconds
     Fuzz {
@@ -167,7 +168,7 @@ fn run(shell: &Shell, command: Command) -> anyhow::Result<()> {
         Command::Fix => check::fix(shell),
         Command::Ci => ci::run(shell),
         Command::Bench { once: true, .. } => bench::once(shell).map(drop),
-        Command::Bench { once: false, filter } => bench::run(shell, filter.as_deref()),
+        Command::Bench { once: false, arguments } => bench::run(shell, &arguments),
         Command::Fuzz { seconds, target } => fuzz::run(shell, seconds, target.as_deref()),
         Command::Docs => docs::write(shell),
         Command::Site { serve } => {

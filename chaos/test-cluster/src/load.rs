@@ -17,7 +17,7 @@ use tokio::time::{MissedTickBehavior, interval_at};
 use crate::workload::{Workload, check_values, compose_file, key_requests, runtime};
 
 /// Releases a second of one client.
-const CLIENT_RATE: u32 = 5;
+pub const CLIENT_RATE: u32 = 5;
 
 /// One release that was served.
 #[derive(Debug, Clone, Copy)]
@@ -38,12 +38,18 @@ pub struct Load {
 impl Load {
     /// Registers an app and starts `rate` releases a second. A client that waits for an answer skips its turns.
     pub fn start(cluster: &mut Cluster, rate: u32) -> Self {
-        let (guest, mut urls) = (Self::guest(cluster), cluster.nodes().iter().map(Node::url).collect::<Vec<_>>());
+        let guest = Self::guest(cluster);
+        Self::spread(cluster, &guest, rate)
+    }
+
+    /// Starts `rate` releases a second, with the same number of clients for each node.
+    pub fn spread(cluster: &mut Cluster, guest: &Workload, rate: u32) -> Self {
+        let mut urls: Vec<String> = cluster.nodes().iter().map(Node::url).collect();
         let rotated = |_| {
             urls.rotate_left(1);
             urls.join(",")
         };
-        Self::of(&guest, &(0..cluster.nodes().len()).map(rotated).collect::<Vec<_>>(), rate)
+        Self::of(guest, &(0..cluster.nodes().len()).map(rotated).collect::<Vec<_>>(), rate)
     }
 
     /// Registers an app without a rate to speak of, and boots its guest.

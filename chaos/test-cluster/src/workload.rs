@@ -23,6 +23,7 @@ use dstack_threshold::answer::RecipientKey;
 const PATIENCE: Duration = Duration::from_secs(25);
 
 /// A booted guest and what it knows.
+#[derive(Clone)]
 pub struct Workload {
     pub app_id: AppId,
     pub pin: Pin,

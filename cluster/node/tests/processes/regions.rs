@@ -1,4 +1,4 @@
-//! Test of the leader's placement. `cargo xtask bench regions` measures it over delayed links.
+//! Test of the leader's placement. `cargo xtask bench load regions` measures it over delayed links.
 
 use dstack_test_cluster::load::{Load, await_all};
 use dstack_testkit::cluster::process::run;

@@ -1,6 +1,6 @@
 //! Tests of repair and refresh under load, with nodes that are killed meanwhile (threshold.md §4).
 //!
-//! `cargo xtask bench resharing` has the full load and the figures that depend on the machine. The simulator kills nodes at every step.
+//! `cargo xtask bench load resharing` has the full load and the figures that depend on the machine. The simulator kills nodes at every step.
 
 use std::collections::BTreeSet;
 use std::time::Instant;

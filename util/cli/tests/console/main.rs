@@ -11,13 +11,14 @@ use std::net::SocketAddr;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use dstack_test_cluster::apps::app_id;
 use dstack_testkit::cluster::process::{outcome, run};
 use dstack_testkit::cluster::{ClusterError, Process, until, value};
 use dstack_testkit::pages;
 use serde_json::{Value, json};
 
 use crate::browser::{Browser, ENTER, http};
-use crate::scene::{HOSTILE_NAME, HOSTILE_NAME_SHOWN, Scene, app_id};
+use crate::scene::{HOSTILE_NAME, HOSTILE_NAME_SHOWN, Scene};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 /// More than one page of a node's listing.

@@ -1,19 +1,11 @@
 //! The cluster that the console is tested against: two regions, many apps, releases, refusals and a pending change.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
-
-use dstack_protocol::codec::sha256;
-use dstack_protocol::governance::{Action, ActionKind, Entry, Object};
-use dstack_protocol::policy::{AppPolicy, GpuRules, Rate, TcbRules};
+use dstack_protocol::RefusalCode;
 use dstack_protocol::release::KeyClass;
-use dstack_protocol::rpc::PATH_GOVERNANCE;
-use dstack_protocol::{AppId, Platform, Refusal, RefusalCode, TcbStatus, Wire as _};
-use dstack_test_cluster::workload::{Workload, compose_file, key_request, key_requests, registered, request, runtime};
-use dstack_test_cluster::{messages, system_now};
+use dstack_test_cluster::apps::register;
+use dstack_test_cluster::workload::{Workload, compose_file, key_request, key_requests, registered, runtime};
 use dstack_testkit::cluster::process::run;
 use dstack_testkit::cluster::{App, Cluster, ClusterSpec, FORMING, MachineKind, emulated_guests, value};
-use ed25519_dalek::SigningKey;
 
 use crate::soon;
 
@@ -21,8 +13,6 @@ use crate::soon;
 pub(crate) const HOSTILE_NAME: &str = "<img src=x onerror=alert(1)>\u{1b}[2J\u{202e}evil";
 /// The same as the terminal and the page must show it.
 pub(crate) const HOSTILE_NAME_SHOWN: &str = "<img src=x onerror=alert(1)>\\u001b[2J\\u202eevil";
-/// Proposals that are sent to one node at a time.
-const SENDERS_OF_NODE: usize = 24;
 
 pub(crate) struct Scene {
     pub(crate) cluster: Cluster,
@@ -34,11 +24,6 @@ pub(crate) struct Scene {
     /// Guests of the shop, of its next version, and of the app `billing`.
     guests: [Workload; 3],
     runtime: tokio::runtime::Runtime,
-}
-
-/// The id of the app that was registered as number `index`.
-pub(crate) fn app_id(index: usize) -> AppId {
-    AppId(*sha256(&[&index.to_be_bytes()]).first_chunk().unwrap())
 }
 
 fn name(index: usize) -> String {
@@ -71,50 +56,10 @@ impl Scene {
         propose.args(["--app-id", &shop.app_id, "--name", "shop", "--platform", "tdx", "--class", "disk,env,k256,custom"]);
         propose.args(["--path", "prefix:db/", "--compose-hash", &shop.compose_hash, &next.compose_hash]);
         let action = value(&run(propose.args(emulated_guests(MachineKind::Tdx))).unwrap(), "action").unwrap();
-        let mut scene = Self { cluster, shop, next, action, guests, runtime: runtime() };
-        scene.register(apps - 2);
+        register(&mut cluster, &guests[0], 0..apps - 2, name);
+        let scene = Self { cluster, shop, next, action, guests, runtime: runtime() };
         scene.request_keys(0);
         scene
-    }
-
-    /// Registers apps by proposals that carry both approvals, many at a time.
-    fn register(&mut self, count: usize) {
-        let seed = |file| hex::decode(std::fs::read_to_string(file).unwrap().trim()).unwrap().try_into().unwrap();
-        let operators: Vec<SigningKey> =
-            self.cluster.operators.iter().map(|operator| SigningKey::from_bytes(&seed(&operator.key))).collect();
-        let addresses: Vec<_> = self.cluster.nodes().iter().map(|node| node.address).collect();
-        let (guest, taken, began) = (&self.guests[0], AtomicUsize::new(0), Instant::now());
-        let proposal = |index: usize| {
-            let action = Action {
-                cluster_id: guest.pin.cluster_id,
-                kind: ActionKind::SetAppPolicy,
-                object: Object::App(app_id(index)),
-                base_version: 0,
-                body: policy(name(index)).encode(),
-                not_after: system_now().plus_ms(3_600_000),
-            };
-            Entry::Propose { approvals: messages::approvals(&action, &operators), action }.encode()
-        };
-        let send = async |address| {
-            let connection = guest.anonymous(address).await;
-            let sender = async || {
-                while let Some(index) = Some(taken.fetch_add(1, Ordering::Relaxed)).filter(|index| *index < count) {
-                    loop {
-                        let (status, body) = request(&connection, "POST", PATH_GOVERNANCE, proposal(index)).await.unwrap();
-                        match (status != 200).then(|| Refusal::decode(&body).unwrap()) {
-                            // After a timeout, the log may have the proposal already.
-                            Some(refusal) if [RefusalCode::StaleVersion, RefusalCode::ActionRepeated].contains(&refusal.code) => break,
-                            Some(refusal) => assert!(refusal.code.retryable() && began.elapsed() < Duration::from_secs(3600), "{refusal}"),
-                            None => break,
-                        }
-                        tokio::time::sleep(Duration::from_millis(100)).await;
-                    }
-                }
-            };
-            futures::future::join_all((0..SENDERS_OF_NODE).map(|_| sender())).await;
-        };
-        self.runtime.block_on(futures::future::join_all(addresses.into_iter().map(&send)));
-        eprintln!("registered {count} apps in {:.1?}", began.elapsed());
     }
 
     /// Makes releases of two apps and refusals with two codes, in numbers that vary with `round`.
@@ -142,25 +87,5 @@ impl Scene {
         let [_, next, _] = &self.guests;
         let release = async || next.client(&self.cluster.kms_urls()).release(&next.app_id, &key_requests()).await;
         soon("keys", || self.runtime.block_on(release()).map(drop).map_err(|error| error.to_string()));
-    }
-}
-
-fn policy(name: String) -> AppPolicy {
-    AppPolicy {
-        name,
-        platforms: vec![Platform::Tdx],
-        compose_hashes: vec![[0xaa; 32]],
-        any_os_image: false,
-        os_images: vec![[0xcc; 32]],
-        tcb_allowed: vec![TcbStatus::UpToDate],
-        classes: vec![KeyClass::Disk],
-        paths: Vec::new(),
-        rate: Rate::DEFAULT,
-        session_ms: 60_000,
-        allow_legacy: false,
-        tcb: TcbRules::default(),
-        ask_authority: false,
-        boot_only: Vec::new(),
-        gpu: GpuRules::default(),
     }
 }

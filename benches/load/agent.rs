@@ -1,26 +1,33 @@
 //! Load on the guest agent's socket, over persistent HTTP/1.1 connections as the SDKs use them.
+//!
+//! Estimates, as processor time of the agent: 0.25 ms for `GetKey`, 0.35 ms for `Sign`, and 0.3 ms for `GetQuote`.
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::Duration;
 
-use dstack_benches::series::{self, Series};
+use dstack_benches::cpu::Usage;
+use dstack_benches::series::{self, Plan, Series};
+use dstack_testkit::cluster::{Agent, AgentSpec};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
+
+use crate::requests::{COLUMNS, cells, each};
+use crate::scene::{AGENT, Scene};
 
 /// The largest answer is a quote with its event log, in hex.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Call {
-    pub(crate) method: &'static str,
+struct Call {
+    method: &'static str,
     arguments: &'static str,
     /// A JSON member that a successful answer contains.
     member: &'static str,
 }
 
 /// The methods that do cryptographic work.
-pub(crate) const CALLS: [Call; 3] = [
+const CALLS: [Call; 3] = [
     Call { method: "GetKey", arguments: r#"{"path":"bench/1","purpose":"bench","algorithm":"secp256k1"}"#, member: "key" },
     Call {
         method: "Sign",
@@ -30,15 +37,28 @@ pub(crate) const CALLS: [Call; 3] = [
     Call { method: "GetQuote", arguments: r#"{"report_data":"00112233445566778899aabbccddeeff"}"#, member: "quote" },
 ];
 
-/// Runs one series over `clients` connections.
-pub(crate) async fn run(socket: PathBuf, call: Call, clients: usize, requests: usize, patience: Duration) -> Series {
+/// Runs a series of `time` for each method and each number of connections.
+pub(crate) fn run(Scene { runtime, cluster, app, .. }: &Scene, connections: &[usize], time: Duration) {
+    let spec = AgentSpec { machine: AGENT, device: None, app, app_id: None, instance_seed: None, name: AGENT };
+    let mut agent = Agent::start(cluster, &spec).unwrap();
+    let pid = agent.process().pid();
+    println!("\n| series | {} | agent's cpu each |\n| --- |{}", COLUMNS.join(" | "), " ---: |".repeat(COLUMNS.len() + 1));
+    for (call, clients) in CALLS.into_iter().flat_map(|call| connections.iter().map(move |clients| (call, *clients))) {
+        let before = Usage::of(pid);
+        let series = runtime.block_on(one_series(agent.socket(), call, clients, Plan::lasting(time, None)));
+        println!("| {}, {clients} | {} | {} |", call.method, cells(&series), each(Usage::of(pid).since(&before).0, &series));
+    }
+    agent.stop().unwrap();
+}
+
+async fn one_series(socket: &Path, call: Call, clients: usize, plan: Plan) -> Series {
     let mut connections = Vec::new();
     for _ in 0..clients {
-        let mut stream = UnixStream::connect(&socket).await.unwrap();
+        let mut stream = UnixStream::connect(socket).await.unwrap();
         ask(&mut stream, call).await.unwrap();
         connections.push(stream);
     }
-    series::run(connections, requests, patience, move |mut stream: UnixStream| async move {
+    series::run(connections, plan, move |mut stream: UnixStream| async move {
         let outcome = ask(&mut stream, call).await;
         (stream, outcome)
     })

@@ -1,14 +1,10 @@
-//! Benchmark of five node processes in three regions, with delayed links between them.
+//! Five node processes in three regions, with delayed links between them.
 //!
 //! Seats 1 and 2 are in `west`, 3 and 4 in `east`, and 5 in `far`. A round trip takes 5 ms within a region, 40 ms between `west` and
 //! `east`, and 80 ms to `far`. A release that fails or gives another key ends the run. It needs root, for the nodes' own hosts files.
 //!
 //! Estimates, written before the first run: a release needs the commit and then the partials, so two round trips to the nearest majority,
 //! and one to its node. That is about 100 ms in `west` and `east` and 180 ms in `far`, and one round trip more with the leader elsewhere.
-#![forbid(unsafe_code)]
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a failure ends the benchmark")]
-
-mod relay;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -17,8 +13,9 @@ use dstack_benches::report::short;
 use dstack_benches::series::Series;
 use dstack_test_cluster::load::{Load, Sample};
 use dstack_test_cluster::workload::runtime;
-use dstack_testkit::cluster::process::run;
 use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, FORMING, Hosts, until};
+
+use crate::relay;
 
 /// Name and seats.
 const REGIONS: [(&str, &[u16]); 3] = [("west", &[1, 2]), ("east", &[3, 4]), ("far", &[5])];
@@ -26,10 +23,9 @@ const REGIONS: [(&str, &[u16]); 3] = [("west", &[1, 2]), ("east", &[3, 4]), ("fa
 const ROUND_TRIP_MS: [[u64; 3]; 3] = [[5, 40, 80], [40, 5, 80], [80, 80, 5]];
 /// The round trip within which each region reaches three of the five nodes, ms.
 const MAJORITY_MS: [u64; 3] = [40, 40, 80];
-const RATE: u32 = 20;
 const MEASURED: Duration = Duration::from_secs(10);
 
-fn main() {
+pub(crate) fn run(rate: u32) {
     if !Hosts::possible() {
         return println!("skipped: this process may not mount");
     }
@@ -47,7 +43,7 @@ fn main() {
     cluster.init().unwrap();
     cluster.wait_ready(FORMING).unwrap();
     for (name, seats) in REGIONS {
-        run(cluster.roster_command("set").unwrap().args(seats.iter().map(u16::to_string)).args(["--region", name])).unwrap();
+        cluster.apply(cluster.roster_command("set").unwrap().args(seats.iter().map(u16::to_string)).args(["--region", name])).unwrap();
     }
     let guest = Load::guest(&mut cluster);
 
@@ -56,7 +52,7 @@ fn main() {
     let first = region_of(leader(&mut cluster, 1).0);
     for region in [first + 1, first + 2, first].map(|region| region % 3) {
         let (urls, before) = (urls(&mut cluster, region, REGIONS[region].1), region_of(leader(&mut cluster, 1).0));
-        let (load, began) = (Load::of(&guest, &[urls], RATE), Instant::now());
+        let (load, began) = (Load::of(&guest, &[urls], rate), Instant::now());
         until("the leader to follow the requests", 2 * FORMING, || {
             std::thread::sleep(Duration::from_millis(500));
             let seat = leader(&mut cluster, 1).0;
@@ -77,12 +73,12 @@ fn main() {
     let (seat, term) = leader(&mut cluster, 1);
     let (name, lost) = REGIONS[region_of(seat)];
     let rest: Vec<u16> = (1..=5).filter(|seat| !lost.contains(seat)).collect();
-    let load = Load::of(&guest, &[urls(&mut cluster, region_of(seat), &[lost, &rest].concat())], RATE);
+    let load = Load::of(&guest, &[urls(&mut cluster, region_of(seat), &[lost, &rest].concat())], rate);
     std::thread::sleep(Duration::from_secs(1));
     lost.iter().for_each(|seat| cluster.node(*seat).kill());
     std::thread::sleep(MEASURED);
     let (all, elections) = (series(&load.stop()), leader(&mut cluster, rest[0]).1 - term);
-    let (count, longest) = (all.latencies.len(), short(all.percentile(100)));
+    let (count, longest) = (all.served(), short(all.percentile(100.0)));
     println!("\nloss of {name} with the leader: the term rose by {elections}; {count} releases, none failed, the longest took {longest}");
 }
 
@@ -110,13 +106,11 @@ fn leader(cluster: &mut Cluster, seat: u16) -> (u16, u64) {
 }
 
 fn series(samples: &[Sample]) -> Series {
-    let mut latencies: Vec<Duration> = samples.iter().map(|sample| sample.took).collect();
-    latencies.sort_unstable();
-    Series { latencies, ..Series::default() }
+    Series::of_samples(samples, Duration::ZERO)
 }
 
 fn print_row(region: usize, leader: &str, samples: &[Sample]) {
     let all = series(samples);
-    let round_trips = all.percentile(50).div_duration_f64(Duration::from_millis(MAJORITY_MS[region]));
-    println!("| {} | {leader} | {} | {} | {round_trips:.1} |", REGIONS[region].0, short(all.percentile(50)), short(all.percentile(99)));
+    let round_trips = all.percentile(50.0).div_duration_f64(Duration::from_millis(MAJORITY_MS[region]));
+    println!("| {} | {leader} | {} | {} | {round_trips:.1} |", REGIONS[region].0, short(all.percentile(50.0)), short(all.percentile(99.0)));
 }

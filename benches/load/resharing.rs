@@ -1,11 +1,9 @@
-//! Benchmark of repair and refresh under load, on local node processes.
+//! Repair and refresh under load, on local node processes.
 //!
-//! A release that fails or gives another key ends the run. `--rate N` and `--rounds N` make it smaller.
+//! A release that fails or gives another key ends the run.
 //!
 //! Estimates, written before the first run: 3 s from the start of a process to its share, mostly polling and the replay of the log; 0.3 s
 //! for a refresh on five nodes, which is seven rounds through the log.
-#![forbid(unsafe_code)]
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a failure ends the benchmark")]
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -19,10 +17,7 @@ use dstack_testkit::cluster::{Cluster, ClusterSpec, FORMING, Process};
 /// The time without a ceremony before each refresh.
 const QUIET: Duration = Duration::from_secs(1);
 
-fn main() {
-    let option =
-        |name: &str, default| std::env::args().skip_while(|word| word != name).nth(1).map_or(default, |value| value.parse().unwrap());
-    let (rate, rounds) = (option("--rate", 200), option("--rounds", 20));
+pub(crate) fn run(rate: u32, rounds: u32) {
     println!("| figure | measured | goal |\n| --- | --- | --- |");
     restarts(rate, rounds);
     refreshes(rate, rounds);
@@ -32,7 +27,7 @@ fn main() {
 fn restarts(rate: u32, rounds: u32) {
     let mut cluster = Cluster::start(&ClusterSpec { platform_key: false, ..ClusterSpec::default() }).unwrap();
     let (load, began, mut epoch) = (Load::start(&mut cluster, rate), Instant::now(), 1);
-    let repairs = series((1..=3).cycle().zip(0..rounds).map(|(seat, _)| {
+    let repairs = (1..=3).cycle().zip(0..rounds).map(|(seat, _)| {
         cluster.node(seat).kill();
         let started = Instant::now();
         cluster.node(seat).start().unwrap();
@@ -40,7 +35,8 @@ fn restarts(rate: u32, rounds: u32) {
         let took = started.elapsed();
         await_pairs(&mut cluster);
         took
-    }));
+    });
+    let repairs = Series::of(repairs, Duration::ZERO);
     let samples = load.stop();
     print_releases(&format!("{rounds} restarts"), &samples, began, "at most 1");
     print_times("process start to holder", &repairs, "10 s");
@@ -65,35 +61,29 @@ fn refreshes(rate: u32, rounds: u32) {
     }
     let samples = load.stop();
     print_releases(&format!("{rounds} refreshes"), &samples, began, "none");
-    print_times("refresh on five nodes", &series(whole.iter().map(|span| span.end - span.start)), "2 s");
+    print_times("refresh on five nodes", &Series::of(whole.iter().map(|span| span.end - span.start), Duration::ZERO), "2 s");
     let during = |spans: &[Range<Instant>]| {
         let overlaps = |sample: &&Sample| spans.iter().any(|span| sample.began < span.end && sample.began + sample.took > span.start);
-        series(samples.iter().filter(overlaps).map(|sample| sample.took))
+        Series::of_samples(samples.iter().filter(overlaps), Duration::ZERO)
     };
-    let base = during(&quiet).percentile(99);
+    let base = during(&quiet).percentile(99.0);
     for (name, spans, goal) in
         [("quiet", quiet, ""), ("from the switch to the erasure", switches, "2 × quiet"), ("whole refresh", whole, "")]
     {
         let latencies = during(&spans);
-        let (p99, count) = (latencies.percentile(99), latencies.latencies.len());
+        let (p99, count) = (latencies.percentile(99.0), latencies.served());
         println!("| p99, {name} | {} of {count} releases, {:.2} × quiet | {goal} |", short(p99), p99.div_duration_f64(base));
     }
 }
 
-fn series(times: impl Iterator<Item = Duration>) -> Series {
-    let mut latencies: Vec<Duration> = times.collect();
-    latencies.sort_unstable();
-    Series { latencies, ..Series::default() }
-}
-
 fn print_times(name: &str, times: &Series, goal: &str) {
-    println!("| {name} | median {}, longest {} | {goal} |", short(times.percentile(50)), short(times.percentile(100)));
+    println!("| {name} | median {}, longest {} | {goal} |", short(times.percentile(50.0)), short(times.percentile(100.0)));
 }
 
 fn print_releases(name: &str, samples: &[Sample], began: Instant, goal: &str) {
     let mut retries = BTreeMap::<u64, usize>::new();
     samples.iter().for_each(|sample| *retries.entry(sample.retries).or_default() += 1);
-    let all = Series { took: began.elapsed(), ..series(samples.iter().map(|sample| sample.took)) };
+    let all = Series::of_samples(samples, began.elapsed());
     println!("| {name}: releases by their number of retries | {retries:?}, at {:.0} a second | {goal} |", all.rate());
     print_times(&format!("{name}: latency"), &all, "");
 }

@@ -1,0 +1,71 @@
+//! Three node processes with many apps, and the move of all of them to new roots under load.
+//!
+//! A release that fails or gives another key ends the run.
+//!
+//! Estimates, written before the first run: the move is one entry, so it takes 50 ms. An env key takes three entries and one release, about
+//! 15 ms of processor time, so those of 10,000 apps take 100 s beside the load.
+
+use std::time::{Duration, Instant};
+
+use dstack_benches::report::short;
+use dstack_benches::series::Series;
+use dstack_test_cluster::apps;
+use dstack_test_cluster::load::{Load, await_all};
+use dstack_test_cluster::workload::{Workload, key_requests, runtime};
+use dstack_testkit::cluster::{Cluster, ClusterSpec};
+
+use crate::scene::largest_node;
+
+const QUIET: Duration = Duration::from_secs(5);
+const PATIENCE: Duration = Duration::from_secs(1200);
+
+pub(crate) fn run(count: u32, rate: u32) {
+    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+    let guest = Load::guest(&mut cluster);
+    let mut run = Run { cluster, guest, rate };
+    println!("| while | took | releases a second | p50 | p99 | largest node |\n| --- | ---: | ---: | ---: | ---: | ---: |");
+    run.period("there is one app", |_, _| std::thread::sleep(QUIET));
+    run.period(&format!("{count} apps are registered and get their env keys"), |cluster, guest| {
+        apps::register(cluster, guest, 1..count as usize, |number| format!("tenant-{number}"));
+        await_env_keys(cluster, count);
+    });
+    run.period("there are that many", |_, _| std::thread::sleep(QUIET));
+    run.period("new roots are made, and each app gets a second env key", |cluster, _| {
+        cluster.apply(&mut cluster.generation("new", 1).unwrap()).unwrap();
+        await_all(cluster, "the new roots", |status| status["generations"][1]["stage"] == "new");
+        await_env_keys(cluster, count);
+    });
+    run.period("all apps move, and a guest boots with new keys", |cluster, guest| {
+        cluster.apply(&mut cluster.generation("move", 1).unwrap()).unwrap();
+        await_all(cluster, "the move", |status| status["generations"][1]["apps"] == count);
+        let boot = async { guest.client(&cluster.kms_urls()).following_generations().release(&guest.app_id, &key_requests()).await };
+        assert_eq!(runtime().block_on(boot).unwrap().generation.0, 1);
+    });
+}
+
+struct Run {
+    cluster: Cluster,
+    guest: Workload,
+    rate: u32,
+}
+
+impl Run {
+    /// Prints a row with the releases during `events`.
+    fn period(&mut self, name: &str, events: impl FnOnce(&mut Cluster, &Workload)) {
+        let (load, began) = (Load::spread(&mut self.cluster, &self.guest, self.rate), Instant::now());
+        events(&mut self.cluster, &self.guest);
+        let (took, samples) = (began.elapsed(), load.stop());
+        let all = Series::of_samples(samples.iter().filter(|sample| sample.began >= began), took);
+        let resident = largest_node(&mut self.cluster);
+        let [took, p50, p99] = [took, all.percentile(50.0), all.percentile(99.0)].map(short);
+        println!("| {name} | {took} | {:.0} | {p50} | {p99} | {resident} |", all.rate());
+    }
+}
+
+fn await_env_keys(cluster: &mut Cluster, count: u32) {
+    let began = Instant::now();
+    while cluster.node(1).status().unwrap()["state"]["env_keys"] != count {
+        assert!(began.elapsed() < PATIENCE, "env keys are missing");
+        std::thread::sleep(Duration::from_secs(1));
+    }
+}

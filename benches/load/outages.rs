@@ -1,0 +1,69 @@
+//! The time without service after the leader's death, and after a start of all nodes.
+//!
+//! Estimates: 2.1 s after the leader's death, which is its lease of 1.2 s and an election timeout of 0.9 s; 1.5 s after a start, which is
+//! mostly one election timeout.
+
+use std::ops::RangeInclusive;
+use std::time::{Duration, Instant};
+
+use dstack_benches::report::short;
+use dstack_benches::series::Series;
+use dstack_test_cluster::load::Load;
+use dstack_testkit::cluster::FORMING;
+
+use crate::guests::Connecting;
+use crate::scene::Scene;
+
+/// How long a killed leader stays down. An outage that lasts longer ends with the help of its restart.
+const DOWN: Duration = Duration::from_secs(4);
+/// Time that a signal may take to end a process.
+const DYING: Duration = Duration::from_millis(20);
+
+/// Native guests ask for `rate` releases a second while leaders die.
+pub(crate) fn run(scene: &mut Scene, rounds: u32, rate: u32) {
+    println!("\n| time | rounds | median | worst |\n| --- | ---: | ---: | ---: |");
+    let (first, last) = failovers(scene, rounds, rate).into_iter().unzip();
+    print_row("from the leader's death to the next answer", first);
+    print_row("from the leader's death until all who waited have their answer", last);
+    print_row("from the start of all nodes to the first key", (0..rounds).map(|_| start(scene)).collect());
+}
+
+fn failovers(Scene { cluster, native, .. }: &mut Scene, rounds: u32, rate: u32) -> Vec<(Duration, Duration)> {
+    let load = Load::spread(cluster, native, rate);
+    let kill = |_| {
+        let leader = cluster.leader().unwrap();
+        let killed = Instant::now();
+        cluster.node(leader).kill();
+        std::thread::sleep(DOWN);
+        cluster.node(leader).start().unwrap();
+        cluster.wait_ready(FORMING).unwrap();
+        killed
+    };
+    let deaths: Vec<Instant> = (0..rounds).map(kill).collect();
+    let samples = load.stop();
+    let ends = |began: RangeInclusive<Instant>| {
+        samples.iter().filter(move |sample| began.contains(&sample.began)).map(|sample| sample.began + sample.took)
+    };
+    let outage = |death: Instant| {
+        // A request from before the death may have been committed already, so only later ones end the outage.
+        let first = ends(death + DYING..=death + FORMING).min().expect("no request began after the leader's death");
+        (first - death, ends(death - DOWN..=first).max().unwrap() - death)
+    };
+    deaths.into_iter().map(outage).collect()
+}
+
+fn start(scene: &mut Scene) -> Duration {
+    let mut guest = scene.guests.guest(0, Connecting::NewHandshake).unwrap();
+    scene.cluster.nodes().iter_mut().for_each(|node| node.kill());
+    let began = Instant::now();
+    scene.cluster.nodes().iter_mut().for_each(|node| node.start().unwrap());
+    scene.runtime.block_on(guest.await_keys());
+    let took = began.elapsed();
+    scene.cluster.wait_ready(FORMING).unwrap();
+    took
+}
+
+fn print_row(name: &str, times: Vec<Duration>) {
+    let series = Series::of(times, Duration::ZERO);
+    println!("| {name} | {} | {} | {} |", series.served(), short(series.percentile(50.0)), short(series.percentile(100.0)));
+}

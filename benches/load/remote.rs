@@ -1,0 +1,43 @@
+//! Load on a cluster that somebody else has started, from inside one of its guests.
+
+use std::path::PathBuf;
+
+use anyhow::{Context as _, ensure};
+
+use crate::guests::{Guests, Listener};
+use crate::requests::{COLUMNS, Shape, cells};
+use crate::scene::{Scene, machine};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Target {
+    /// Listeners for dstack's protocol, as `https://HOST:PORT`
+    #[arg(long, required = true, value_delimiter = ',', value_parser = |url: &str| Listener::parse(url).map_err(|error| format!("{error:#}")))]
+    url: Vec<Listener>,
+    /// PEM file with the cluster's root CA
+    #[arg(long)]
+    root_ca: PathBuf,
+    /// This guest's TEE device, as for dstack-util. The policy of its app must allow legacy mode and the rate
+    #[arg(long)]
+    device: String,
+}
+
+impl Target {
+    pub(crate) fn of(scene: &Scene) -> Self {
+        let root_ca = scene.cluster.dir().join("root-ca.pem");
+        std::fs::write(&root_ca, &scene.guests.root).unwrap();
+        Self { url: scene.guests.nodes.clone(), root_ca, device: scene.cluster.device.text(&machine(0)) }
+    }
+}
+
+pub(crate) fn run(target: &Target, shape: &Shape) -> anyhow::Result<()> {
+    let root = std::fs::read_to_string(&target.root_ca).with_context(|| format!("--root-ca {}", target.root_ca.display()))?;
+    let guests = Guests { machines: vec![dstack_tee::open(&target.device).context("--device")?], nodes: target.url.clone(), root };
+    let runtime = tokio::runtime::Runtime::new()?;
+    println!("\n| series | {} |\n| --- |{}", COLUMNS.join(" | "), " ---: |".repeat(COLUMNS.len()));
+    for (name, connecting, clients, plan) in shape.series() {
+        let series = runtime.block_on(runtime.block_on(guests.prepare(connecting, clients, plan))?);
+        println!("| {name} | {} |", cells(&series));
+        ensure!(series.served() > 0, "no request was served");
+    }
+    Ok(())
+}
