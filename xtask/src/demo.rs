@@ -7,14 +7,14 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
 
-use crate::setup;
 use crate::shell::Shell;
+use crate::{last_release, setup};
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 pub(crate) enum Story {
     /// A month in a minute: restarts, a refresh, a total loss and the recovery
     Life,
-    /// Years under load: the cluster grows, shrinks, meets an old disk and replaces every node
+    /// Years under load: ten upgrades, growth, an old disk, new nodes and new roots
     Years,
 }
 
@@ -26,6 +26,10 @@ pub(crate) fn run(shell: &Shell, story: Option<Story>, keep: bool) -> anyhow::Re
     eprintln!(
         "The first build takes about five minutes on two cores. Cargo names each crate; aws-lc-sys and dstack-threshold take longest."
     );
+    let has_upgrades = matches!(story, Some(Story::Years));
+    if has_upgrades {
+        last_release::build(shell)?;
+    }
     let binaries = Binaries::build(shell)?;
     eprintln!("demo, step 3 of 3: forming a cluster of three nodes on emulated TEEs");
     let verb = match story {
@@ -35,6 +39,9 @@ pub(crate) fn run(shell: &Shell, story: Option<Story>, keep: bool) -> anyhow::Re
     };
     let mut story = shell.command(binaries.path("dstack-testkit"), &[verb, "--examples"]);
     story.arg(shell.root().join("examples"));
+    if let Some(node) = Some(shell.target().join("last-release/dstack-kms")).filter(|node| has_upgrades && node.is_file()) {
+        story.arg("--last-release").arg(shell.root().join(node));
+    }
     if keep {
         story.arg("--keep");
     }

@@ -42,7 +42,7 @@ pub enum KcvError {
         file: PathBuf,
     },
     /// The file belongs to a later generation of the root. Keys of that one may protect the data by now.
-    #[error("check values in {} are of generation {kept}, the key is of {got}: an app cannot go back, so have the operators take it off the pinned ones", .file.display())]
+    #[error("check values in {} are of generation {kept}, the key is of {got}: an app cannot go back, so the operators must move it to generation {kept} again", .file.display())]
     OtherGeneration {
         /// Generation of the stored check values.
         kept: Generation,

@@ -1,7 +1,7 @@
 //! The way from a pin to the generation that an app has moved to (`GET /v1/succession`).
 //!
 //! Each root CA signs the public keys of the next generation, so no node can name roots of its own. Which generation is current is only a
-//! hint of the nodes. Two of them must agree on it, and the holders refuse the first release of a guest under any other.
+//! hint of the nodes. The client prefers one on which two agree, and the holders refuse a guest's first release under any other.
 //!
 //! Source: ADR 0059.
 

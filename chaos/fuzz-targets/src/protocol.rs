@@ -100,5 +100,7 @@ pub(crate) fn run(data: &[u8]) {
         dstack_protocol::upgrade::Support,
         dstack_protocol::roster::RosterProof,
         dstack_protocol::resume::Resume,
+        dstack_protocol::generation::Move,
+        dstack_protocol::generation::Succession,
     );
 }

@@ -4,6 +4,7 @@
 
 pub(crate) mod life;
 mod load;
+pub(crate) mod upgrades;
 pub(crate) mod years;
 
 use std::path::{Path, PathBuf};

@@ -139,7 +139,8 @@ impl Wire for EnvPubBody {
 
 /// Selects the node that combines the key in an attempt; `None` if `holders` is empty.
 ///
-/// `holders` must ascend, rotated left by the app epoch. The result is element `OS2IP(SHA-256("DKMS-V1-ENVREG" ‖ app_id(20) ‖ generation(4) ‖ attempt(1))) mod count`.
+/// `holders` must ascend, rotated left by the app epoch. The result is element
+/// `OS2IP(SHA-256("DKMS-V1-ENVREG" ‖ app_id(20) ‖ generation(4) ‖ attempt(1))) mod count`.
 #[must_use]
 pub fn combiner(app_id: &AppId, generation: Generation, attempt: u8, holders: &[NodeIndex]) -> Option<NodeIndex> {
     let count = u64::try_from(holders.len()).ok().filter(|count| *count > 0)?;

@@ -20,7 +20,7 @@ pub struct KeyFile {
 /// A `dstack-util get-keys` command that can run repeatedly, and on another thread than the cluster's.
 #[derive(Debug)]
 pub struct KeyFetcher {
-    command: Command,
+    pub command: Command,
     path: PathBuf,
     kcv: PathBuf,
 }

@@ -1,4 +1,4 @@
-//! The demo of the years of a cluster: it grows, shrinks, meets an old disk, loses a node to a spare, and outlives its first nodes and roots.
+//! The demo of the years of a cluster: it upgrades, grows, shrinks, meets an old disk, loses a node, and outlives its first nodes and roots.
 //!
 //! The years only name the chapters; no clock is changed. Every step is a real process or a command of `docs/nodes.md`.
 
@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use super::life::{note, register, typed};
 use super::load::{Counts, Guest, Load};
 use super::short;
+use super::upgrades::Upgrades;
 use crate::dev;
 use crate::interrupt::{interruptible, is_interrupted};
 
@@ -24,15 +25,15 @@ const FOUNDERS: [u16; 3] = [1, 2, 3];
 const AGENT: &str = "agent";
 
 /// Tells the story while guests ask for `rate` releases a second.
-pub(crate) fn run(examples: PathBuf, rate: u32) -> anyhow::Result<()> {
-    interruptible(move |interrupted| years(&examples, rate, interrupted))
+pub(crate) fn run(examples: PathBuf, rate: u32, upgrades: Upgrades) -> anyhow::Result<()> {
+    interruptible(move |interrupted| years(&examples, rate, &upgrades, interrupted))
 }
 
-fn years(examples: &Path, rate: u32, interrupted: &Receiver<()>) -> anyhow::Result<()> {
+fn years(examples: &Path, rate: u32, upgrades: &Upgrades, interrupted: &Receiver<()>) -> anyhow::Result<()> {
     let begun = Instant::now();
     println!("Ten years of a cluster. The processes are real, the TEEs are emulated, and keys appear only as check values.");
-    println!("\nyear  1  Three nodes form a cluster. Their host keeps a copy of each disk.");
-    let mut cluster = Cluster::plan(&spec())?;
+    println!("\nyear  1  Three nodes form a cluster.");
+    let mut cluster = Cluster::plan(&ClusterSpec { node_program: upgrades.last_release.clone(), ..spec() })?;
     dev::form(&mut cluster)?;
     let web = register(&cluster, examples, "web-db", MachineKind::Tdx)?;
     let shop = register_busy(&cluster, examples, "shop")?;
@@ -43,16 +44,19 @@ fn years(examples: &Path, rate: u32, interrupted: &Receiver<()>) -> anyhow::Resu
     let first_key = disk_key(&agent)?;
     agent.stop()?;
     let agent = Agent::start_configured(&cluster, AGENT, &[("DSTACK_AGENT__DISCOVER_S", "5")])?;
-    let disks = FOUNDERS.into_iter().map(|seat| copy_disk(&mut cluster, seat)).collect::<Result<Vec<_>, _>>()?;
     note(format!("from now on, guests that know only these three nodes ask for their keys, up to {rate} times a second"));
     let load = Load::start(&cluster, "shop", &shop, rate)?;
     let mut story = Story { cluster, load, members: FOUNDERS.to_vec(), periods: Vec::new(), interrupted };
 
+    let disks = story.year("upgrades", "New builds arrive. Afterwards the host keeps a copy of each disk.", |story| {
+        upgrades.run(&mut story.cluster, &FOUNDERS)?;
+        FOUNDERS.into_iter().map(|seat| Ok(copy_disk(&mut story.cluster, seat)?)).collect::<anyhow::Result<Vec<_>>>()
+    })?;
     story.year("grow to 5", "Two machines join. They cannot seal, and neither can any later one.", |story| story.grow(3))?;
     story.year("grow to 7", "Two more join.", |story| story.grow(4))?;
     let [older, last] = story.year("shrink to 3", "Seven are too costly. Four nodes leave, the leader among them.", Story::shrink)?;
     let disk = disks.get(usize::from(older) - 1).context("no disk of that node")?;
-    story.year("old disk", "An app is revoked. Then a host restores a disk of the first year.", |story| {
+    story.year("old disk", "An app is revoked. Then a host restores a disk of the second year.", |story| {
         story.restore(older, disk, &intranet)
     })?;
     story.year("spare", "A spare is listed. Later a node dies, and nobody is there to see it.", |story| story.lose(older))?;
@@ -66,7 +70,7 @@ fn years(examples: &Path, rate: u32, interrupted: &Receiver<()>) -> anyhow::Resu
         story.year("new roots", "The roots are replaced. Guests that run keep their keys.", |story| story.move_apps(&first_key))?;
     let Story { load, mut cluster, members, periods, .. } = story;
     drop(load);
-    println!("\nyear 10  The last guests of the old roots have stopped.");
+    println!("\nlater    The last guests of the old roots have stopped.");
     destroy(&mut cluster, &members, &new_key)?;
     report(&periods)?;
     println!("\nNo release failed and no running guest's key changed. The years took {:.0} s.", begun.elapsed().as_secs_f64());
@@ -125,7 +129,7 @@ fn destroy(cluster: &mut Cluster, members: &[u16], new_key: &str) -> anyhow::Res
 
 fn copy_disk(cluster: &mut Cluster, seat: u16) -> Result<PathBuf, ClusterError> {
     cluster.node(seat).pause()?;
-    let copy = cluster.node(seat).copy_disk("first-year")?;
+    let copy = cluster.node(seat).copy_disk("second-year")?;
     cluster.node(seat).resume().map(|()| copy)
 }
 

@@ -7,7 +7,7 @@ use dstack_protocol::release::WANTS_CURRENT;
 use dstack_protocol::{Generation, RefusalCode};
 use dstack_test_cluster::load::{Load, await_all, await_epoch_after};
 use dstack_testkit::cluster::process::{outcome, run};
-use dstack_testkit::cluster::{App, Cluster, ClusterSpec, FORMING, MachineKind};
+use dstack_testkit::cluster::{Agent, AgentSpec, App, Cluster, ClusterSpec, ENDING, FORMING, MachineKind};
 use dstack_testkit::pages;
 use serde_json::{Value, json};
 
@@ -132,12 +132,22 @@ fn the_runbook_replaces_the_roots_while_guests_of_dstack_keep_their_older_keys()
     assert_eq!((&sealed["root_epoch"], &sealed["public_key"]), (&json!(1), &public_key(&new["sealed_env_key"])));
     guests.asked(&mut cluster, 1, "SignCert", Some(&csr(&workload)), &[]);
 
+    // One node presents the new root CA early, for guests that already pin it.
+    cluster.node(1).terminate(ENDING).unwrap();
+    cluster.node(1).reconfigure("[dstack]\n", "[dstack]\nnewest_ca = true\n").unwrap();
+    cluster.node(1).start().unwrap();
+    let early = soon("the new root CA", || {
+        let meta = guests.ask(&mut cluster, 1, "GetMeta", None, &["-k".to_owned()]).unwrap_or_default();
+        Some(meta["ca_cert"].clone()).filter(|ca| ca.is_string() && *ca != old_meta["ca_cert"]).ok_or_else(|| meta.to_string())
+    });
+    assert_eq!(guests.ask(&mut cluster, 1, "GetMeta", None, &[]), None, "the old root CA no longer verifies this node");
+
     // A running guest gets its older signing key, but none of the keys that are for the boot alone.
     let mut boot_only = cluster.policy("propose").unwrap();
     boot_only.args(["--app-id", &app.app_id, "--name", "web", "--platform", "tdx", "--allow-legacy", "--compose-hash", &app.compose_hash]);
     cluster.apply(boot_only.args(["--class", "disk,env,k256,p256", "--os-image", &hex::encode(dstack_testkit::guest_image())])).unwrap();
     let running = soon("the new policy", || {
-        Some(guests.asked(&mut cluster, 1, "GetAppKey", Some(&earlier), &certificate)).filter(|keys| *keys != old).ok_or_else(String::new)
+        Some(guests.asked(&mut cluster, 2, "GetAppKey", Some(&earlier), &certificate)).filter(|keys| *keys != old).ok_or_else(String::new)
     });
     assert_eq!([&running["k256_key"], &running["disk_crypt_key"], &running["sealed_env_key"]], [&old["k256_key"], &json!(""), &json!("")]);
     permitted(&cluster, app);
@@ -147,7 +157,7 @@ fn the_runbook_replaces_the_roots_while_guests_of_dstack_keep_their_older_keys()
     let (guests, new_meta) = soon("the new root CA", || {
         Some(Guests::new(&mut cluster)).filter(|(_, meta)| meta["ca_cert"] != old_meta["ca_cert"]).ok_or_else(String::new)
     });
-    assert_ne!(new_meta["k256_pubkey"], old_meta["k256_pubkey"]);
+    assert!(new_meta["k256_pubkey"] != old_meta["k256_pubkey"] && new_meta["ca_cert"] == early);
     assert_eq!(guests.asked(&mut cluster, 3, "GetAppKey", Some(&current), &certificate)["disk_crypt_key"], new["disk_crypt_key"]);
     let refused = guests.ask(&mut cluster, 3, "GetAppKey", Some(&earlier), &certificate).unwrap();
     assert!(refused.to_string().contains("GENERATION_RETIRED"), "{refused}");
@@ -155,6 +165,36 @@ fn the_runbook_replaces_the_roots_while_guests_of_dstack_keep_their_older_keys()
     cluster.apply(&mut cluster.generation("new", 2).unwrap()).unwrap();
     await_stages(&mut cluster, &["destroyed", "current", "new"]);
     audit_verifies(&mut cluster);
+}
+
+#[test]
+fn our_agent_and_dstack_util_give_the_keys_of_the_older_generation_on_request() {
+    let mut cluster = Cluster::start(&ClusterSpec::default()).unwrap();
+    let (web, signer) = (registered(&cluster, "web", MachineKind::Tdx), registered(&cluster, "signer", MachineKind::Nitro));
+    let agent = AgentSpec { machine: "web", device: None, app: &web, app_id: None, instance_seed: None, name: "agent" };
+    let agent = Agent::start(&cluster, &agent).unwrap();
+    let get_key = |agent: &Agent, root_epoch: Option<u32>| {
+        let answer = agent.call("GetKey", &json!({"path": "wallet", "root_epoch": root_epoch}).to_string());
+        answer.map(|answer| answer["key"].clone()).map_err(|error| error.to_string())
+    };
+    let get_keys = |cluster: &Cluster, arguments: &[&str]| {
+        let mut fetcher = cluster.key_fetcher("signer", &signer, "signer").unwrap();
+        run(fetcher.command.args(arguments)).unwrap();
+        let keys: Value = serde_json::from_slice(&std::fs::read(cluster.dir().join("signer.keys.json")).unwrap()).unwrap();
+        keys["k256_key"].as_str().unwrap().to_owned()
+    };
+    let (old_key, old_keys) = (get_key(&agent, None).unwrap(), get_keys(&cluster, &[]));
+
+    begin(&mut cluster);
+    cluster.apply(&mut cluster.generation("move", 1).unwrap()).unwrap();
+    await_stages(&mut cluster, &["old", "current"]);
+    assert!(get_key(&agent, Some(1)).unwrap_err().contains("restart it after a rotation"));
+    agent.stop().unwrap();
+    let agent = Agent::start_configured(&cluster, "agent", &[]).unwrap();
+    assert_ne!(get_key(&agent, None).unwrap(), old_key);
+    assert_eq!(get_key(&agent, Some(0)), Ok(old_key));
+    assert_ne!(get_keys(&cluster, &[]), old_keys);
+    assert_eq!(get_keys(&cluster, &["--root-epoch", "0"]), old_keys);
 }
 
 /// The X25519 public key of a secret in hex.

@@ -16,7 +16,7 @@ use crate::releases::audit_verifies;
 use crate::runbook::REMOTE;
 use crate::workload::{Workload, check_values, registered, runtime};
 
-fn last_release(program: &str) -> Option<PathBuf> {
+pub(crate) fn last_release(program: &str) -> Option<PathBuf> {
     let path = Binaries::find().unwrap().folder().with_file_name("last-release").join(program);
     if !path.is_file() {
         assert!(std::env::var_os("CI").is_none(), "{} is missing; `cargo xtask test` builds it", path.display());

@@ -64,7 +64,7 @@ pub(crate) struct Arguments {
     /// Folder of `collateral fetch`, if the exported collateral has expired or does not cover the new machines.
     #[arg(long)]
     collateral: Option<PathBuf>,
-    /// Number of the backup package [default: the newest that enough custodians have proved]
+    /// Number of the backup package [default: the newest that has all generations, and a proved one before others]
     #[arg(long)]
     package: Option<u32>,
     /// Revoke this app before anything is released; may be repeated.
