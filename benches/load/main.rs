@@ -120,7 +120,7 @@ fn check() {
     for protocol in [Protocol::Dstack, Protocol::Native] {
         assert_eq!(requests::run(&mut scene, protocol, &shape), 0, "requests have failed");
     }
-    remote::run(&remote::Target::of(&scene), &Shape { connect: vec![Connecting::NewHandshake], ..shape }).unwrap();
+    remote::send(&scene.guests, &Shape { connect: vec![Connecting::NewHandshake], ..shape }).unwrap();
     requests::storm(&mut scene, 8);
     requests::soak(&mut scene, 10, time, 1, 1);
     agent::run(&scene, &[2], time);

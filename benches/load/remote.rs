@@ -6,7 +6,6 @@ use anyhow::{Context as _, ensure};
 
 use crate::guests::{Guests, Listener};
 use crate::requests::{COLUMNS, Shape, cells};
-use crate::scene::{Scene, machine};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Target {
@@ -21,17 +20,13 @@ pub(crate) struct Target {
     device: String,
 }
 
-impl Target {
-    pub(crate) fn of(scene: &Scene) -> Self {
-        let root_ca = scene.cluster.dir().join("root-ca.pem");
-        std::fs::write(&root_ca, &scene.guests.root).unwrap();
-        Self { url: scene.guests.nodes.clone(), root_ca, device: scene.cluster.device.text(&machine(0)) }
-    }
-}
-
 pub(crate) fn run(target: &Target, shape: &Shape) -> anyhow::Result<()> {
     let root = std::fs::read_to_string(&target.root_ca).with_context(|| format!("--root-ca {}", target.root_ca.display()))?;
     let guests = Guests { machines: vec![dstack_tee::open(&target.device).context("--device")?], nodes: target.url.clone(), root };
+    send(&guests, shape)
+}
+
+pub(crate) fn send(guests: &Guests, shape: &Shape) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
     println!("\n| series | {} |\n| --- |{}", COLUMNS.join(" | "), " ---: |".repeat(COLUMNS.len()));
     for (name, connecting, clients, plan) in shape.series() {

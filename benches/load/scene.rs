@@ -51,7 +51,7 @@ impl Scene {
     }
 }
 
-pub(crate) fn machine(number: usize) -> String {
+fn machine(number: usize) -> String {
     format!("guest-{number}")
 }
 

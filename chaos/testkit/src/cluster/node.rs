@@ -207,7 +207,9 @@ impl Node {
     /// Fails with the node's own reason if it is not ready.
     pub fn check_ready(&mut self) -> Result<(), ClusterError> {
         self.check_running()?;
-        match http::get(self.admin, "/readyz")? {
+        // Release 0.1.0 has only `/readyz`, with the same meaning.
+        let answer = http::get(self.admin, "/readyz/native")?;
+        match if answer.0 == 404 { http::get(self.admin, "/readyz")? } else { answer } {
             (200, _) => Ok(()),
             (code, body) => Err(ClusterError::unexpected(self.name(), format!("{code}: {}", body.trim()))),
         }

@@ -66,6 +66,7 @@ fn the_root_certifies_each_node_with_and_without_evidence_also_while_a_signer_is
         node.start().unwrap();
     };
     restart_with(&mut cluster, r#""127.0.0.1", "localhost""#, r#""foreign.test""#);
+    cluster.wait_ready(FORMING).unwrap();
     await_readiness(cluster.node(1), 503, "HOST_NOT_GRANTED");
     let code = |path| http::get(cluster.node(1).admin, path).unwrap().0;
     assert_eq!(["/readyz", "/readyz/native"].map(code), [503, 200]);
