@@ -1,4 +1,4 @@
-//! The story of five nodes in three regions, in which only the links take time.
+//! The story of five nodes in three regions, in which only links and flushes take time.
 
 use dstack_protocol::Seat;
 use dstack_rules::Answer;
