@@ -36,8 +36,10 @@ const PAUSE_EACH_INTENT: Duration = Duration::from_millis(10);
 pub const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long this node may lag behind the leader before the request is refused.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(2500);
-/// How long a receipt may lag behind the state: one flush, on a busy disk.
+/// How long a receipt may lag behind the state: one flush, on a busy disk. A rebuild then waits as long for its turn.
 const RECEIPT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The pause after the rebuild of a receipt, as a multiple of its duration. The rate limit does not count repeated requests.
+const REBUILD_PAUSE_FACTOR: u32 = 3;
 
 struct Waiting {
     intent: Intent,
@@ -45,7 +47,7 @@ struct Waiting {
     reply: oneshot::Sender<Result<Receipt, Refusal>>,
 }
 
-/// Rebuilds a receipt from the audit log when the cache lacks it, as after a restart.
+/// Rebuilds a receipt from the audit log when the cache lacks it, as after a restart. It blocks.
 pub type Rebuild = Arc<dyn Fn(&Intent) -> Option<Receipt> + Send + Sync>;
 
 /// Signs batches in the name of this node.
@@ -86,6 +88,8 @@ struct Shared {
     log: Arc<dyn Log>,
     receipt_cache: Arc<ReceiptCache>,
     rebuild: Rebuild,
+    /// The right to rebuild a receipt.
+    rebuilding: Arc<Semaphore>,
     batch: Mutex<Batch>,
     /// One for each proposal that may be in flight.
     places: Arc<Semaphore>,
@@ -95,7 +99,7 @@ struct Shared {
 struct Batch {
     queue: VecDeque<Waiting>,
     /// Whether a task takes batches from the queue.
-    is_taken: bool,
+    has_proposer: bool,
 }
 
 impl Recorder {
@@ -107,6 +111,7 @@ impl Recorder {
                 log,
                 receipt_cache,
                 rebuild,
+                rebuilding: Arc::new(Semaphore::new(1)),
                 batch: Mutex::default(),
                 places: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
             }),
@@ -117,7 +122,7 @@ impl Recorder {
     /// in legacy mode. Must be called inside a tokio runtime.
     ///
     /// # Errors
-    /// [`RefusalCode::Overloaded`] if the queue is full, the log's refusal, or a refusal that reports an unknown outcome.
+    /// [`RefusalCode::Overloaded`] if the queue is full or others' receipts are being rebuilt, the log's refusal, or a refusal that reports an unknown outcome.
     pub fn record(&self, intent: Intent, statement_id: Option<[u8; 32]>) -> impl Future<Output = Result<Receipt, Refusal>> + Send + use<> {
         let (reply, answer) = oneshot::channel();
         let begin = {
@@ -128,7 +133,7 @@ impl Recorder {
                 false
             } else {
                 batch.queue.push_back(Waiting { intent, statement_id, reply });
-                !std::mem::replace(&mut batch.is_taken, true)
+                !std::mem::replace(&mut batch.has_proposer, true)
             }
         };
         if begin {
@@ -159,7 +164,7 @@ async fn take_batches(shared: Arc<Shared>) {
         let batch: Vec<Waiting> = {
             let mut batch = shared.batch();
             let count = batch.queue.len().min(INTENT_BATCH_MAX);
-            batch.is_taken = count > 0;
+            batch.has_proposer = count > 0;
             batch.queue.drain(..count).collect()
         };
         if batch.is_empty() {
@@ -238,11 +243,54 @@ impl Shared {
             if tokio::time::timeout(APPLY_TIMEOUT, async { while is_behind() && applied.changed().await.is_ok() {} }).await.is_err() {
                 return lagging.into_iter().for_each(|(waiting, pos)| reply(waiting, Err(behind(pos))));
             }
+            let posted_by = tokio::time::Instant::now() + RECEIPT_TIMEOUT;
             for (waiting, pos) in lagging {
-                let receipt = receipt_of(&*shared.log, &shared.receipt_cache, &shared.rebuild, &waiting.intent, pos).await;
-                reply(waiting, receipt);
+                let shared = Arc::clone(&shared);
+                tokio::spawn(async move {
+                    let receipt = shared.receipt(&waiting.intent, pos, posted_by).await;
+                    reply(waiting, receipt);
+                });
             }
         });
+    }
+
+    /// The receipt of an intent that this node has applied.
+    async fn receipt(&self, intent: &Intent, pos: u64, posted_by: tokio::time::Instant) -> Result<Receipt, Refusal> {
+        let (id, mut applied) = (intent.id(), self.log.applied());
+        let posted = async {
+            loop {
+                if let Some(receipt) = self.receipt_cache.receipt(&id) {
+                    return Ok(receipt);
+                }
+                applied.changed().await.map_err(|_| crate::mailbox::gone("raft"))?;
+            }
+        };
+        // The state shows an entry shortly before its leaves are durable and its receipts are cached. Waiting is cheaper than rebuilding.
+        let turn = async {
+            tokio::time::sleep_until(posted_by).await;
+            tokio::time::timeout(RECEIPT_TIMEOUT, Arc::clone(&self.rebuilding).acquire_owned()).await.ok()?.ok()
+        };
+        tokio::select! {
+            biased;
+            receipt = posted => receipt,
+            turn = turn => self.rebuilt(intent, turn.ok_or_else(|| full(NAME))?).await.ok_or_else(|| behind(pos)),
+        }
+    }
+
+    /// Rebuilds and caches a receipt off the runtime's thread, and passes the turn on after a pause.
+    async fn rebuilt(&self, intent: &Intent, turn: OwnedSemaphorePermit) -> Option<Receipt> {
+        if let Some(receipt) = self.receipt_cache.receipt(&intent.id()) {
+            return Some(receipt);
+        }
+        let (rebuild, intent, began) = (Arc::clone(&self.rebuild), intent.clone(), tokio::time::Instant::now());
+        let receipt = dstack_runtime::blocking::spawn(move || rebuild(&intent)).await.ok().flatten();
+        self.receipt_cache.post(receipt.iter().cloned().collect());
+        let pause = began.elapsed().min(RECEIPT_TIMEOUT).saturating_mul(REBUILD_PAUSE_FACTOR);
+        tokio::spawn(async move {
+            tokio::time::sleep(pause).await;
+            drop(turn);
+        });
+        receipt
     }
 }
 
@@ -253,21 +301,4 @@ fn reply(waiting: Waiting, answer: Result<Receipt, Refusal>) {
 
 fn behind(pos: u64) -> Refusal {
     Refusal::new(RefusalCode::NotYet, format!("position {pos} applied"), "this node is behind").retry_after(200)
-}
-
-/// The receipt of an intent that this node has applied.
-async fn receipt_of(log: &dyn Log, receipt_cache: &ReceiptCache, rebuild: &Rebuild, intent: &Intent, pos: u64) -> Result<Receipt, Refusal> {
-    let id = intent.id();
-    let mut applied = log.applied();
-    let posted = async {
-        loop {
-            if let Some(receipt) = receipt_cache.receipt(&id) {
-                return Ok(receipt);
-            }
-            applied.changed().await.map_err(|_| crate::mailbox::gone("raft"))?;
-        }
-    };
-    // The state shows an entry shortly before its leaves are durable and its receipts are cached. Waiting is cheaper than rebuilding, which
-    // reads the log from a stored frontier and is needed only for receipts from before a restart.
-    tokio::time::timeout(RECEIPT_TIMEOUT, posted).await.unwrap_or_else(|_| rebuild(intent).ok_or_else(|| behind(pos)))
 }

@@ -1,7 +1,8 @@
 //! Tests of the recorder over the real state machine.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
 use dstack_actors::mailbox::FULL_RETRY_MS;
@@ -182,6 +183,37 @@ fn after_a_restart_receipts_come_from_the_audit_log() {
         verify_receipt(&again, &intent(&cluster, 1)).unwrap();
         assert_eq!(again.record, before.record);
         assert!(again.size > before.size, "the tree has grown since");
+    });
+}
+
+#[test]
+fn receipts_are_rebuilt_one_at_a_time_and_off_the_runtimes_thread() {
+    run(async {
+        let (cluster, _) = Cluster::with_root(3);
+        let first = start(&cluster);
+        for nonce in 1..=3 {
+            first.record(intent(&cluster, nonce), None).await.unwrap();
+        }
+        let (leaves, cache, rebuilds) = (Arc::clone(&cluster.log), Arc::new(ReceiptCache::default()), Arc::new(AtomicUsize::new(0)));
+        let (counted, gate) = (Arc::clone(&rebuilds), Arc::new(Barrier::new(2)));
+        let held = Arc::clone(&gate);
+        let rebuild = move |intent: &Intent| {
+            counted.fetch_add(1, Ordering::SeqCst);
+            held.wait();
+            leaves.rebuild(intent)
+        };
+        let restarted = Recorder::new(cluster.author(1), cluster.log.node(true), cache, Arc::new(rebuild));
+        let slow = restarted.record(intent(&cluster, 1), None);
+        while rebuilds.load(Ordering::SeqCst) == 0 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        let others = join_all([2, 3].map(|nonce| restarted.record(intent(&cluster, nonce), None))).await;
+        let new = first.record(intent(&cluster, 4), None).await;
+        gate.wait();
+        assert!(others.into_iter().all(|answer| answer.is_err_and(|refusal| refusal.code == RefusalCode::Overloaded)));
+        assert!(new.is_ok());
+        assert_eq!(slow.await.unwrap(), restarted.record(intent(&cluster, 1), None).await.unwrap());
+        assert_eq!(rebuilds.load(Ordering::SeqCst), 1, "a rebuilt receipt is cached");
     });
 }
 

@@ -1,4 +1,4 @@
-//! Reconstruction of inclusion receipts from the audit log, after a restart emptied the cache.
+//! Reconstruction of inclusion receipts from the audit log, when the cache lacks them.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use dstack_protocol::release::Intent;
 
 use crate::ports::{ReadFrontier, ReadLeaf};
 
-/// Leaves that a receipt is rebuilt from at most, after a restart.
+/// Leaves that a receipt is rebuilt from at most.
 const REBUILD_LEAVES_MAX: u64 = 100_000;
 
 pub(crate) fn rebuild(log: Arc<dyn Log>, read_leaf: ReadLeaf, read_frontier: ReadFrontier) -> dstack_actors::recorder::Rebuild {
@@ -24,6 +24,6 @@ pub(crate) fn rebuild(log: Arc<dyn Log>, read_leaf: ReadLeaf, read_frontier: Rea
         let record_at = |pos: u64| Record::decode(&read_leaf(pos)?.record).ok();
         let leaves: Option<Vec<_>> = (frontier.size()..row.size).map(|pos| record_at(pos).map(|record| record.leaf())).collect();
         let nodes = frontier.append_batch(&leaves?).ok()?;
-        make_receipt(intent.clone(), record_at(row.pos)?, &nodes, row.size).ok()
+        make_receipt(intent.clone(), record_at(row.pos)?, &nodes, row.size).ok().filter(|receipt| receipt.log_root == row.log_root)
     })
 }
