@@ -204,13 +204,20 @@ fn a_node_without_a_share_coordinates_by_others() {
     run(async {
         let w = World::new(3);
         let bare = Node::with(&w.cluster, 1, ShareHolderPool::start(1, 4, w.cluster.id), w.cluster.verifier(), 4);
-        let (request, recipient) = w.client.request(&w.cluster, w.client.key_requests());
-        let began = Instant::now();
-        let peers = InProcess::new(w.peers(&[]));
-        let answer = bare.coordinator(peers, 8).release(w.client.ask(&request), &[]).await.unwrap();
-        assert!(began.elapsed() < HEDGE_AFTER_FIRST, "its own holder is not waited for");
-        assert_eq!(answer.outs.iter().map(|out| out.index.0).collect::<Vec<_>>(), vec![2, 3]);
-        assert!(combine(&w.cluster, &request, &recipient, &answer).is_ok());
+        // A wait for its own holder would delay every release. A busy machine delays only some.
+        for _ in 0..100 {
+            let (request, recipient) = w.client.request(&w.cluster, w.client.key_requests());
+            let (coordinator, ask) = (bare.coordinator(InProcess::new(w.peers(&[])), 8), w.client.ask(&request));
+            let began = Instant::now();
+            let answer = coordinator.release(ask, &[]).await.unwrap();
+            let took = began.elapsed();
+            assert_eq!(answer.outs.iter().map(|out| out.index.0).collect::<Vec<_>>(), vec![2, 3]);
+            assert!(combine(&w.cluster, &request, &recipient, &answer).is_ok());
+            if took < HEDGE_AFTER_FIRST {
+                return;
+            }
+        }
+        panic!("it waits for its own holder");
     });
 }
 
