@@ -94,7 +94,7 @@ impl Gate {
     }
 
     /// The last term in which this node abstains, if it would vote in the next. Only then is an election beyond it worth a leader.
-    pub(crate) fn term_to_pass(&self, applied: u64) -> Option<u64> {
+    pub(crate) fn last_abstained_term(&self, applied: u64) -> Option<u64> {
         Some(self.terms_to()).filter(|term| self.allows(term.saturating_add(1), applied))
     }
 
@@ -279,7 +279,7 @@ mod tests {
         assert!(!gate.allows(4, 100));
         assert!(!gate.allows(5, 49));
         assert!(gate.allows(5, 50));
-        assert_eq!([49, 50].map(|applied| gate.term_to_pass(applied)), [None, Some(4)]);
+        assert_eq!([49, 50].map(|applied| gate.last_abstained_term(applied)), [None, Some(4)]);
         assert_eq!((gate.voting(49), gate.record_state(49)), (Voting::CatchingUp { until_index: 50 }, RecordState::Unconfirmed));
         assert_eq!((gate.voting(50), gate.record_state(50)), (Voting::Votes, RecordState::Confirmed));
     }

@@ -25,7 +25,7 @@ use tracing::warn;
 
 use crate::{
     format, guard, metrics,
-    pipeline::{self, Reads, RoundTrip},
+    pipeline::{self, Outcome, Reads, RoundTrip},
     rpc::{
         self, AppendRequest, AppendResponse, AppendResponseWire, SnapshotChunk, SnapshotResponseWire, TransferResponseWire, VoteRequest,
         VoteResponse, VoteWire,
@@ -180,8 +180,13 @@ impl<T: Transport> Peer<T> {
         Ok(if term > own.leader_id.term { vote_for_nobody(term) } else { Vote { committed: false, ..*newer } })
     }
 
-    async fn append(&self, request: AppendRequest, timeout: Duration) -> Result<AppendResponse, RPCError<TypeConfig>> {
-        let body = rpc::encode_append(&request).map_err(|error| broken(&error))?;
+    /// Returns the size of the encoded request, and the future that sends it.
+    fn append(&self, request: AppendRequest, timeout: Duration) -> (usize, impl Future<Output = Outcome<AppendResponse>>) {
+        let body = rpc::encode_append(&request).map_err(|error| broken(&error));
+        (body.as_ref().map_or(0, Vec::len), async move { self.send_append(request, body?, timeout).await })
+    }
+
+    async fn send_append(&self, request: AppendRequest, body: Vec<u8>, timeout: Duration) -> Outcome<AppendResponse> {
         let bytes = self.call(RpcKind::Append, body, timeout).await?;
         let wire: AppendResponseWire = rpc::decode(&bytes).map_err(|error| broken(&error))?;
         let response = AppendResponse::from(wire);
@@ -249,7 +254,7 @@ impl<T: Transport> RaftNetworkV2<TypeConfig> for Peer<T> {
     type SnapshotData = Arc<Vec<u8>>;
 
     async fn append_entries(&mut self, request: AppendRequest, option: RPCOption) -> Result<AppendResponse, RPCError<TypeConfig>> {
-        self.append(request, option.soft_ttl()).await
+        self.append(request, option.soft_ttl()).1.await
     }
 
     fn stream_append<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static>(

@@ -27,8 +27,10 @@ use crate::{
 const LONG_LINK: Duration = Duration::from_millis(10);
 /// Appends in flight to one follower. They are spread over the round trip, so that they rarely overtake each other.
 const IN_FLIGHT_MAX: u32 = 8;
-/// Nothing follows an append of more entries before its answer. A follower that catches up needs the whole bandwidth to answer in time.
-const OVERLAPPED_ENTRIES_MAX: usize = 16;
+/// Nothing follows a larger append before its answer. A follower that catches up needs the whole bandwidth to answer in time.
+const OVERLAPPED_BYTES_MAX: usize = 16 << 10;
+/// The least by which a slower answer raises the estimate of the round trip.
+const RISE_MIN: Duration = Duration::from_micros(4);
 
 /// Estimate of a link's round trip. It follows the fastest answers, because slow ones show load rather than distance.
 #[derive(Debug, Default)]
@@ -37,7 +39,7 @@ pub(crate) struct RoundTrip(Mutex<Option<Duration>>);
 impl RoundTrip {
     fn record(&self, took: Duration) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        *known = Some(known.map_or(took, |known| took.min(known + known / 256)));
+        *known = Some(known.map_or(took, |known| took.min(known + RISE_MIN.max(known / 256))));
     }
 
     /// The pause between overlapping appends; `None` on a short link.
@@ -71,16 +73,16 @@ struct Sent {
     may_overtake: bool,
 }
 
-type Outcome<T> = Result<T, RPCError<TypeConfig>>;
+pub(crate) type Outcome<T> = Result<T, RPCError<TypeConfig>>;
 
-/// Passes each of `requests` to `send`, and yields the results in the same order.
+/// Passes each of `requests` to `send`, which returns its size in bytes and its answer. Yields the results in the same order.
 ///
 /// The stream ends after the first append that is not accepted whole. openraft then begins a new one after the last acknowledged entry.
 pub(crate) fn results<'a, F: Future<Output = Outcome<AppendResponse>> + 'a>(
     round_trip: &'a RoundTrip,
     reads: &'a Reads,
     requests: impl Stream<Item = AppendRequest> + Unpin + 'a,
-    send: impl Fn(AppendRequest) -> F + 'a,
+    send: impl Fn(AppendRequest) -> (usize, F) + 'a,
 ) -> impl Stream<Item = Outcome<StreamAppendResult<TypeConfig>>> + 'a {
     let (requests, sent, answers) = (requests.fuse(), VecDeque::new(), FuturesOrdered::new());
     let pipeline = Pipeline { round_trip, reads, requests, send, sent, answers, next_at: None, acknowledged: None };
@@ -120,7 +122,7 @@ struct Pipeline<'a, R, S, F: Future> {
     acknowledged: Option<Option<LogId>>,
 }
 
-impl<R: Stream<Item = AppendRequest> + Unpin, S: Fn(AppendRequest) -> F, F: Future> Pipeline<'_, R, S, F> {
+impl<R: Stream<Item = AppendRequest> + Unpin, S: Fn(AppendRequest) -> (usize, F), F: Future> Pipeline<'_, R, S, F> {
     /// Sends requests as they become due, until the oldest one in flight is answered.
     async fn next_answer(&mut self) -> Option<(Sent, F::Output)> {
         loop {
@@ -144,11 +146,13 @@ impl<R: Stream<Item = AppendRequest> + Unpin, S: Fn(AppendRequest) -> F, F: Futu
 
     fn begin(&mut self, request: AppendRequest) {
         let (at, prev, last) = (Instant::now(), request.prev_log_id, request.entries.last().map(|entry| entry.log_id));
-        let may_overlap = self.acknowledged.is_some() && request.entries.len() <= OVERLAPPED_ENTRIES_MAX;
+        let reads = self.reads.count();
+        let (bytes, answer) = (self.send)(request);
+        let may_overlap = self.acknowledged.is_some() && bytes <= OVERLAPPED_BYTES_MAX;
         self.next_at = self.round_trip.pause().filter(|_| may_overlap).map(|pause| at + pause);
         let may_overtake = self.acknowledged.is_some_and(|acknowledged| acknowledged < prev);
-        self.sent.push_back(Sent { at, reads: self.reads.count(), prev, last: last.or(prev), may_overtake });
-        self.answers.push_back((self.send)(request));
+        self.sent.push_back(Sent { at, reads, prev, last: last.or(prev), may_overtake });
+        self.answers.push_back(answer);
     }
 }
 
@@ -167,7 +171,7 @@ mod tests {
     const SHORT: Duration = Duration::from_millis(1);
     const LONG: Duration = Duration::from_millis(40);
 
-    /// Sends appends of `entries` each, which are all ready at once. From number `held` on, answers wait until all are sent. Returns how
+    /// Sends appends of `entries` KiB each, which are all ready at once. From number `held` on, answers wait until all are sent. Returns how
     /// many were in flight before each, and the results by log index.
     async fn run(link: Duration, entries: &[u64], held: usize, conflict_after: Option<u64>) -> (Vec<usize>, Vec<Result<u64, u64>>) {
         run_with_read(link, entries, held, conflict_after, None).await
@@ -196,7 +200,7 @@ mod tests {
             if read_after == Some(number) {
                 reads.begin();
             }
-            async move {
+            (request.entries.len() << 10, async move {
                 tokio::time::sleep(LONG).await;
                 while number >= held && before.borrow().len() < entries.len() {
                     tokio::time::sleep(SHORT).await;
@@ -204,7 +208,7 @@ mod tests {
                 answered.set(answered.get() + 1);
                 let conflicts = request.prev_log_id.map(|prev| prev.index) == conflict_after;
                 Ok(if conflicts { AppendResponse::Conflict } else { AppendResponse::Success })
-            }
+            })
         };
         let by_index = |result: Outcome<StreamAppendResult<TypeConfig>>| match result.unwrap() {
             Ok(last) => Ok(last.unwrap().index),
@@ -251,5 +255,13 @@ mod tests {
         assert_eq!(round_trip.pause(), None);
         (0..500).for_each(|_| round_trip.record(Duration::from_millis(40)));
         assert_eq!(round_trip.pause(), Some(Duration::from_millis(5)), "the follower has moved");
+    }
+
+    #[test]
+    fn the_estimate_rises_from_zero() {
+        let round_trip = RoundTrip::default();
+        round_trip.record(Duration::ZERO);
+        (0..1500).for_each(|_| round_trip.record(LONG));
+        assert_eq!(round_trip.pause(), Some(Duration::from_millis(5)));
     }
 }

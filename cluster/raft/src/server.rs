@@ -280,7 +280,7 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         guard::check_vote_request(kind, &request)?;
         let term = request.vote.leader_id.term;
         // A node acts as if it had had the terms in which it abstains, so it names the last of them. Otherwise no candidate might get beyond.
-        if let Some(last) = self.gate.term_to_pass(self.applied_index()).filter(|last| term <= *last) {
+        if let Some(last) = self.gate.last_abstained_term(self.applied_index()).filter(|last| term <= *last) {
             return Ok(rpc::encode_vote_response(&rpc::VoteResponse::new(vote_for_nobody(last), None, false))?);
         }
         if !self.gate.allows(term, self.applied_index()) || request.last_log_id < self.gate.floor() {

@@ -173,7 +173,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
                 if blocked.elapsed() >= vote_recovery::CLAIM_PATIENCE {
                     let read = this.linearizable_read(vote_recovery::POLL_TIMEOUT).await;
                     // Without a leader this node may have the longest log, and must be able to stand. A leader's lease refuses this.
-                    if let (Err(ReadError::NoLeader { .. }), Some(last)) = (&read, gate.term_to_pass(index))
+                    if let (Err(ReadError::NoLeader { .. }), Some(last)) = (&read, gate.last_abstained_term(index))
                         && this.adopt_term(last).await.is_err()
                     {
                         return;
