@@ -243,6 +243,7 @@ impl NodeRow {
 
     fn reported(seat: u16, address: &str, status: Value) -> Self {
         let is = |pointer: &str| status.pointer(pointer) == Some(&Value::Bool(true));
+        let is_voter = status.pointer("/raft/voters").and_then(Value::as_array).is_some_and(|voters| voters.contains(&seat.into()));
         let clock_skew_ms = number(&status, "/clock_skew_ms");
         let awaited = text(&status, "/dstack/waits_for", NOTE_CHARS_MAX).map(|what| format!("the dstack listener waits for {what}"));
         Self {
@@ -251,7 +252,7 @@ impl NodeRow {
             is_member: true,
             region: text(&status, "/region", CELL_CHARS_MAX),
             ready: is("/ready"),
-            role: match (is("/raft/is_leader"), is("/raft/votes")) {
+            role: match (is("/raft/is_leader"), is("/raft/votes") && is_voter) {
                 (true, _) => "leader",
                 (false, true) => "follower",
                 (false, false) => "learner",

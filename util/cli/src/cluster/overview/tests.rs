@@ -9,7 +9,7 @@ const DAY_S: i64 = 86_400;
 fn healthy(seat: u16) -> Value {
     json!({
         "version": "0.2.0", "ready": true, "not_ready": null, "role": "holder", "alarms": [], "clock_skew_ms": 120, "node_policy": "aa",
-        "raft": { "leader": 3, "is_leader": seat == 3, "votes": true },
+        "raft": { "leader": 3, "is_leader": seat == 3, "votes": true, "voters": [1, 2, 3] },
         "collateral": { "expires_s": 29 * DAY_S + 5 },
         "disk": { "full_in_s": i64::from(seat) * 200 * DAY_S },
         "resharing": {
@@ -41,6 +41,12 @@ fn one_node_cannot_make_an_outage_look_like_service() {
     assert_eq!(verdict(|seat, status| status["ready"] = json!(seat == 1)), Verdict::Unknown);
     assert_eq!(verdict(|_, status| status["ready"] = json!("true")), Verdict::Down);
     assert_eq!(verdict(|_, status| *status = Value::Null), Verdict::Unknown);
+}
+
+#[test]
+fn a_node_whose_position_is_confirmed_is_a_learner_until_it_has_a_vote() {
+    let overview = three(|_, status| status["raft"]["voters"] = json!([2, 3]));
+    assert_eq!(overview.nodes.iter().map(|node| node.role).collect::<Vec<_>>(), ["learner", "follower", "leader"]);
 }
 
 #[test]
