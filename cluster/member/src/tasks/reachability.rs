@@ -181,7 +181,8 @@ impl<T: Transport> Reachability<T> {
         }
     }
 
-    pub(crate) async fn ask_all(&self) {
+    /// Probes all peers now.
+    pub async fn ask_all(&self) {
         let others = self.known.get().others(self.raft.seat());
         let asked = join_all(others.iter().map(|seat| async move { (*seat, self.ask(*seat).await) })).await;
         let at = Instant::now();

@@ -32,7 +32,12 @@ pub(super) async fn request(State(services): State<Arc<Services>>, body: Bytes) 
             Refusal::new(RefusalCode::StaleVersion, expected, format!("seat {} {role} in term {}", member.seat, leadership.term)).into()
         );
     }
-    if request.successor == member.seat || !services.actors.attendance().holding.contains(&request.successor) {
+    let is_holding = || services.actors.attendance().holding.contains(&request.successor);
+    if !is_holding() {
+        // The last probe may be from before the successor's restart.
+        member.reachability.ask_all().await;
+    }
+    if request.successor == member.seat || !is_holding() {
         let got = format!("seat {}", request.successor);
         return Err(Refusal::new(RefusalCode::NotReady, "another seat that answers and holds a share", got).into());
     }
