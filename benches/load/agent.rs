@@ -37,18 +37,20 @@ const CALLS: [Call; 3] = [
     Call { method: "GetQuote", arguments: r#"{"report_data":"00112233445566778899aabbccddeeff"}"#, member: "quote" },
 ];
 
-/// Runs a series of `time` for each method and each number of connections.
-pub(crate) fn run(Scene { runtime, cluster, app, .. }: &Scene, connections: &[usize], time: Duration) {
+/// Runs a series of `time` for each method and each number of connections. Returns the number of failed calls.
+pub(crate) fn run(Scene { runtime, cluster, app, .. }: &Scene, connections: &[usize], time: Duration) -> u64 {
     let spec = AgentSpec { machine: AGENT, device: None, app, app_id: None, instance_seed: None, name: AGENT };
     let mut agent = Agent::start(cluster, &spec).unwrap();
-    let pid = agent.process().pid();
+    let (pid, mut failed) = (agent.process().pid(), 0);
     println!("\n| series | {} | agent's cpu each |\n| --- |{}", COLUMNS.join(" | "), " ---: |".repeat(COLUMNS.len() + 1));
     for (call, clients) in CALLS.into_iter().flat_map(|call| connections.iter().map(move |clients| (call, *clients))) {
         let before = Usage::of(pid);
         let series = runtime.block_on(one_series(agent.socket(), call, clients, Plan::lasting(time, None)));
         println!("| {}, {clients} | {} | {} |", call.method, cells(&series), each(Usage::of(pid).since(&before).0, &series));
+        failed += series.failed();
     }
     agent.stop().unwrap();
+    failed
 }
 
 async fn one_series(socket: &Path, call: Call, clients: usize, plan: Plan) -> Series {

@@ -1,11 +1,12 @@
 //! Guests of dstack's protocol that call `GetAppKey`.
 
 use std::net::{SocketAddr, ToSocketAddrs as _};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use dstack_benches::series::{self, Plan, Series};
+use dstack_protocol::codec::sha256;
 use dstack_prpc::Empty;
 use dstack_prpc::kms::{AppKeyResponse, GetAppKeyRequest, GetMetaResponse};
 use dstack_ratls::prpc_client::{RpcCallError, RpcClient, RpcConnection, RpcTarget, ServerTrust};
@@ -18,6 +19,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const LIFETIME: Duration = Duration::from_secs(3600);
 /// Each prepared guest holds a certificate and a TLS configuration.
 const STOCK_MAX: u64 = 50_000;
+/// A node closes idle connections, so a guest does not reuse one after this time.
+const IDLE_MAX: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -52,26 +55,35 @@ impl Listener {
 }
 
 pub(crate) struct Guests {
+    /// They all run the same app.
     pub(crate) machines: Vec<SharedDevice>,
-    pub(crate) nodes: Vec<Listener>,
+    nodes: Vec<Listener>,
     /// The cluster's root CA, in PEM.
     pub(crate) root: String,
+    app_keys: Arc<OnceLock<[u8; 32]>>,
 }
 
 pub(crate) struct Guest {
     connecting: Connecting,
     client: RpcClient,
     node: Listener,
-    connection: Option<RpcConnection>,
+    /// With the time of its last answer.
+    connection: Option<(RpcConnection, Instant)>,
+    /// A digest of the keys that the app must get from every node.
+    app_keys: Arc<OnceLock<[u8; 32]>>,
 }
 
 impl Guests {
+    pub(crate) fn new(machines: Vec<SharedDevice>, nodes: Vec<Listener>, root: String) -> Self {
+        Self { machines, nodes, root, app_keys: Arc::default() }
+    }
+
     /// Fetches the root CA without verification, and waits until every node serves.
     pub(crate) async fn of_new_cluster(urls: &[String], machines: Vec<SharedDevice>) -> Self {
         let nodes: Vec<Listener> = urls.iter().map(|url| Listener::parse(url).unwrap()).collect();
         let anybody = RpcClient::new(ServerTrust::AnyServer, None, &clock()).unwrap();
         let meta = soon(async || anybody.call::<_, GetMetaResponse>(nodes[0].address, nodes[0].target("GetMeta"), &Empty {}).await).await;
-        let guests = Self { machines, nodes, root: meta.ca_cert };
+        let guests = Self::new(machines, nodes, meta.ca_cert);
         for number in 0..guests.nodes.len() {
             guests.guest(number, Connecting::NewHandshake).unwrap().await_keys().await;
         }
@@ -84,7 +96,8 @@ impl Guests {
         let evidence = |report_data| device.evidence(report_data).map_err(|error| error.to_string());
         let identity = CertifiedIdentity::for_dstack_client(system_now(), LIFETIME, None, evidence).context("this guest's evidence")?;
         let client = RpcClient::new(ServerTrust::Root(&self.root), Some(&identity), &clock()).context("the root CA")?;
-        Ok(Guest { connecting, client, node: self.nodes[number % self.nodes.len()].clone(), connection: None })
+        let node = self.nodes[number % self.nodes.len()].clone();
+        Ok(Guest { connecting, client, node, connection: None, app_keys: Arc::clone(&self.app_keys) })
     }
 
     /// Prepares a series, which begins when the result is awaited. Each client asks once before, or each request gets its certificate.
@@ -124,18 +137,22 @@ impl Guest {
     async fn ask(&mut self) -> Result<(), RpcCallError> {
         let (target, request) = (self.node.target("GetAppKey"), GetAppKeyRequest { api_version: 1, ..GetAppKeyRequest::default() });
         let answer: AppKeyResponse = if self.connecting == Connecting::Kept {
-            let mut connection = match self.connection.take() {
-                Some(connection) => connection,
+            let mut connection = match self.connection.take().filter(|(_, used)| used.elapsed() < IDLE_MAX) {
+                Some((connection, _)) => connection,
                 None => self.client.connect(self.node.address, target).await?,
             };
             let answer = connection.call(target, &request).await?;
-            self.connection = Some(connection);
+            self.connection = Some((connection, Instant::now()));
             answer
         } else {
             self.client.call(self.node.address, target, &request).await?
         };
-        assert_eq!((answer.k256_key.len(), answer.k256_signature.len()), (32, 65));
-        Ok(())
+        let wrong = |reason: &str| RpcCallError::Answer { host: self.node.host.clone(), method: target.method, reason: reason.to_owned() };
+        if [&answer.disk_crypt_key, &answer.env_crypt_key, &answer.k256_key, &answer.k256_signature].map(Vec::len) != [32, 32, 32, 65] {
+            return Err(wrong("a key has the wrong length"));
+        }
+        let keys = sha256(&[&answer.env_crypt_key, &answer.k256_key, &answer.k256_signature]);
+        if *self.app_keys.get_or_init(|| keys) == keys { Ok(()) } else { Err(wrong("the keys differ from those of an earlier answer")) }
     }
 }
 
@@ -160,6 +177,7 @@ fn code(error: &RpcCallError) -> &'static str {
         RpcCallError::Refused { status: 503, .. } => "503",
         RpcCallError::Refused { .. } => "refused",
         RpcCallError::Timeout { .. } => "timeout",
+        RpcCallError::Answer { .. } => "wrong answer",
         _ => "connection",
     }
 }

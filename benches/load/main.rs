@@ -102,13 +102,13 @@ fn main() -> ExitCode {
                 return ExitCode::FAILURE;
             }
         }
-        Scenario::Storm { guests } => requests::storm(&mut Scene::start(), guests),
-        Scenario::Soak { rate, minutes, quiet } => requests::soak(&mut Scene::start(), rate, Duration::from_secs(60), minutes, quiet),
+        Scenario::Storm { guests } => _ = requests::storm(&mut Scene::start(), guests),
+        Scenario::Soak { rate, minutes, quiet } => _ = requests::soak(&mut Scene::start(), rate, Duration::from_secs(60), minutes, quiet),
         Scenario::Outages { rounds } => outages::run(&mut Scene::start(), rounds, 200),
         Scenario::Apps { apps, rate } => apps::run(apps, rate),
         Scenario::Resharing { rounds, rate } => resharing::run(rate, rounds),
         Scenario::Regions { rate } => regions::run(rate),
-        Scenario::Agent => agent::run(&Scene::start(), &[1, 8, 64], Duration::from_secs(3)),
+        Scenario::Agent => _ = agent::run(&Scene::start(), &[1, 8, 64], Duration::from_secs(3)),
         Scenario::Check => check(),
     }
     ExitCode::SUCCESS
@@ -120,9 +120,20 @@ fn check() {
     for protocol in [Protocol::Dstack, Protocol::Native] {
         assert_eq!(requests::run(&mut scene, protocol, &shape), 0, "requests have failed");
     }
-    remote::send(&scene.guests, &Shape { connect: vec![Connecting::NewHandshake], ..shape }).unwrap();
-    requests::storm(&mut scene, 8);
-    requests::soak(&mut scene, 10, time, 1, 1);
-    agent::run(&scene, &[2], time);
+    check_remote(&scene);
+    assert_eq!(requests::storm(&mut scene, 8), 0, "requests of the storm have failed");
+    assert_eq!(requests::soak(&mut scene, 5, Duration::from_secs(2), 1, 0), 0, "requests of the soak have failed");
+    assert_eq!(agent::run(&scene, &[2], time), 0, "calls of the agent have failed");
     outages::run(&mut scene, 1, 15);
+}
+
+/// Runs `remote` from a command line, as a user would.
+fn check_remote(Scene { cluster, guests, .. }: &Scene) {
+    let root = cluster.dir().join("root-ca.pem");
+    std::fs::write(&root, &guests.root).unwrap();
+    let urls = cluster.dstack_urls().join(",");
+    let line = ["dstack-load", "remote", "--url", &urls, "--root-ca", root.to_str().unwrap(), "--device", "tdx"];
+    let options = ["--connect", "new-handshake", "--connections", "3", "--rate", "5", "--seconds", "1"];
+    let Scenario::Remote { target, shape } = Scenario::parse_from([line, options].concat()) else { unreachable!() };
+    remote::run_on(guests.machines[0].clone(), &target, &shape).unwrap();
 }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
+use dstack_tee::SharedDevice;
 
 use crate::guests::{Guests, Listener};
 use crate::requests::{COLUMNS, Shape, cells};
@@ -21,12 +22,13 @@ pub(crate) struct Target {
 }
 
 pub(crate) fn run(target: &Target, shape: &Shape) -> anyhow::Result<()> {
-    let root = std::fs::read_to_string(&target.root_ca).with_context(|| format!("--root-ca {}", target.root_ca.display()))?;
-    let guests = Guests { machines: vec![dstack_tee::open(&target.device).context("--device")?], nodes: target.url.clone(), root };
-    send(&guests, shape)
+    run_on(dstack_tee::open(&target.device).context("--device")?, target, shape)
 }
 
-pub(crate) fn send(guests: &Guests, shape: &Shape) -> anyhow::Result<()> {
+/// The same with a device that is open already. An emulated machine knows its app only on the connection that booted it.
+pub(crate) fn run_on(device: SharedDevice, target: &Target, shape: &Shape) -> anyhow::Result<()> {
+    let root = std::fs::read_to_string(&target.root_ca).with_context(|| format!("--root-ca {}", target.root_ca.display()))?;
+    let guests = Guests::new(vec![device], target.url.clone(), root);
     let runtime = tokio::runtime::Runtime::new()?;
     println!("\n| series | {} |\n| --- |{}", COLUMNS.join(" | "), " ---: |".repeat(COLUMNS.len()));
     for (name, connecting, clients, plan) in shape.series() {

@@ -82,31 +82,36 @@ pub(crate) fn run(scene: &mut Scene, protocol: Protocol, shape: &Shape) -> u64 {
         };
         print_row(scene, &name, &series, &cost);
         details.push_str(&detail(&name, &series, &cost));
-        failed += series.failures.values().sum::<u64>();
+        failed += series.failed();
     }
     print!("\n{details}");
     failed
 }
 
-pub(crate) fn storm(scene: &mut Scene, guests: u64) {
+/// Returns the number of failed requests.
+pub(crate) fn storm(scene: &mut Scene, guests: u64) -> u64 {
     // All are due at once, so their latency includes the wait for a connection.
     let plan = Plan { rate: Some(u32::MAX), requests: guests, patience: Duration::MAX };
     let (series, cost) = of_guests(scene, Connecting::NewEvidence, CONNECTIONS, plan);
     print_head("series");
     print_row(scene, &format!("{} of {guests} guests in {}", series.served(), short(series.took)), &series, &cost);
+    series.failed()
 }
 
-/// Prints a row for each of `loaded` periods with load, and of `quiet` ones without.
-pub(crate) fn soak(scene: &mut Scene, rate: u32, period: Duration, loaded: u32, quiet: u32) {
+/// Prints a row for each of `loaded` periods with load, and of `quiet` ones without. Returns the number of failed requests.
+pub(crate) fn soak(scene: &mut Scene, rate: u32, period: Duration, loaded: u32, quiet: u32) -> u64 {
+    let mut failed = 0;
     print_head("period");
     for number in 1..=loaded {
         let (series, cost) = of_guests(scene, Connecting::Kept, CONNECTIONS, Plan::lasting(period, Some(rate)));
         print_row(scene, &number.to_string(), &series, &cost);
+        failed += series.failed();
     }
     for number in 1..=quiet {
         std::thread::sleep(period);
         println!("| quiet {number} |{} {} |", " |".repeat(COLUMNS.len() + 2), largest_node(&mut scene.cluster));
     }
+    failed
 }
 
 fn of_guests(scene: &mut Scene, connecting: Connecting, clients: usize, plan: Plan) -> (Series, Cost) {

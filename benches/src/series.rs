@@ -80,6 +80,12 @@ impl Series {
         self.served
     }
 
+    /// The number of failed requests.
+    #[must_use]
+    pub fn failed(&self) -> u64 {
+        self.failures.values().sum()
+    }
+
     /// Latency that `percent` of the requests do not exceed.
     #[must_use]
     pub fn percentile(&self, percent: f64) -> Duration {
