@@ -7,16 +7,22 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 
+use crate::cache::key;
 use crate::shell::{Shell, is_ci};
 
 const PROGRAMS: [&str; 2] = ["dstack-kms", "dstack"];
+/// Begins the profiles, which end the workspace's manifest.
+const PROFILES: &str = "\n[profile.dev]\n";
 
 /// Builds them into `target/last-release`, unless they are there. It overwrites ours in `target/debug`, so it must run first.
 pub(crate) fn build(shell: &Shell) -> anyhow::Result<Duration> {
     let commit = fs::read_to_string(shell.root().join("LAST_RELEASE")).context("cannot read LAST_RELEASE")?.trim().to_owned();
     let target = shell.root().join(shell.target());
-    let (folder, stamp) = (target.join("last-release"), target.join("last-release/commit"));
-    if fs::read_to_string(&stamp).is_ok_and(|built| built == commit) {
+    let (folder, stamp) = (target.join("last-release"), target.join("last-release/inputs"));
+    let ours = fs::read_to_string(shell.root().join("Cargo.toml"))?;
+    let (_, profiles) = ours.split_once(PROFILES).context("Cargo.toml has no dev profile")?;
+    let inputs = key(&[&commit, profiles, &shell.read(shell.cargo(&["--version"]))?]);
+    if fs::read_to_string(&stamp).is_ok_and(|built| built == inputs) {
         return Ok(Duration::ZERO);
     }
     if !shell.works(shell.command("git", &["cat-file", "-e", &format!("{commit}^{{commit}}")])) {
@@ -31,9 +37,12 @@ pub(crate) fn build(shell: &Shell) -> anyhow::Result<Duration> {
     fs::create_dir_all(&tree)?;
     shell.run(shell.command("git", &["archive", "--output", &archive.to_string_lossy(), &commit]))?;
     shell.run(shell.command("tar", &["--touch", "-xf", &archive.to_string_lossy(), "-C", &tree.to_string_lossy()]))?;
-    // Cargo tells its crates from ours by their version, and compiles all others once.
+    // Cargo tells its crates from ours by their version. With our profiles, it compiles all others once.
     let own_version = concat!("\nversion = \"", env!("CARGO_PKG_VERSION"), "\"");
-    ensure!(!fs::read_to_string(tree.join("Cargo.toml"))?.contains(own_version), "raise the version in Cargo.toml after a release");
+    let theirs = fs::read_to_string(tree.join("Cargo.toml"))?;
+    ensure!(!theirs.contains(own_version), "raise the version in Cargo.toml after a release");
+    let (packages, _) = theirs.split_once(PROFILES).context("the last release has no dev profile")?;
+    fs::write(tree.join("Cargo.toml"), [packages, PROFILES, profiles].concat())?;
     let mut build = shell.cargo(&["build", "--locked", "--workspace"]);
     build.args(PROGRAMS.iter().flat_map(|program| ["--bin", program])).current_dir(&tree);
     build.env("CARGO_TARGET_DIR", &target).env("CARGO_INCREMENTAL", "0");
@@ -41,6 +50,6 @@ pub(crate) fn build(shell: &Shell) -> anyhow::Result<Duration> {
     for program in PROGRAMS {
         fs::copy(target.join("debug").join(program), folder.join(program)).with_context(|| format!("cannot copy {program}"))?;
     }
-    fs::remove_dir_all(&tree).and_then(|()| fs::remove_file(&archive)).and_then(|()| fs::write(&stamp, commit))?;
+    fs::remove_dir_all(&tree).and_then(|()| fs::remove_file(&archive)).and_then(|()| fs::write(&stamp, inputs))?;
     Ok(elapsed)
 }

@@ -33,6 +33,10 @@ pub(crate) fn run(shell: &Shell, packages: &[String], filters: &[String]) -> any
         nextest.envs(package::kit::variables(shell, packages.is_empty())?);
     }
     nextest.env(THREADS_VARIABLE, threads().to_string());
+    let digests = shell.root().join(shell.target()).join("digests");
+    let _ = fs::remove_dir_all(&digests);
+    fs::create_dir_all(&digests).with_context(|| format!("cannot make {}", digests.display()))?;
+    nextest.env(DIGESTS_VARIABLE, digests);
     let units = shell.run(nextest)?;
 
     let mut lines = vec![format!("programs of the tests: built, {}", seconds(programs)), format!("tests: passed, {}", seconds(units))];
@@ -102,6 +106,8 @@ fn threads() -> usize {
 
 /// The variable that passes the number of threads to nextest. An argument overrides it.
 const THREADS_VARIABLE: &str = "NEXTEST_TEST_THREADS";
+/// The variable that names the folder in which software TEEs share the digests of executables.
+const DIGESTS_VARIABLE: &str = "DSTACK_TESTKIT_DIGESTS";
 /// The package of the test with the enclave.
 const TESTKIT: &str = "dstack-testkit";
 const NODE: &str = "dstack-node";

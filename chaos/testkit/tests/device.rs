@@ -150,7 +150,9 @@ fn measures_the_calling_executable() {
         let output = Command::new(program).args(["describe", "--socket"]).arg(device.socket("a")).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         let description: Description = serde_json::from_slice(&output.stdout).unwrap();
-        let said = Command::new(PROGRAM).args(["measure", "--platform", "tdx", "--exe"]).arg(program).output().unwrap();
+        let mut measure = Command::new(PROGRAM);
+        let said =
+            measure.env_remove("DSTACK_TESTKIT_DIGESTS").args(["measure", "--platform", "tdx", "--exe"]).arg(program).output().unwrap();
         let expected = format!("measurement={}\n", hex::encode(&description.measurement.0));
         assert!(String::from_utf8(said.stdout).unwrap().starts_with(&expected));
         seen.push(description.measurement.0);

@@ -11,7 +11,9 @@ use crate::shell::Shell;
 pub(super) const NAMES: [&str; 3] = ["dstack-util", "dstack-enclave-init", "dstack-agent"];
 /// Features that the agent needs in an enclave.
 const FEATURES: &str = "dstack-guest/nsm";
-/// Calls the compiler for our own crates with one flag more; those of others are linked as they were built for everything else.
+/// The packages of the programs.
+const PACKAGES: [&str; 3] = ["dstack-util", "dstack-enclave-init", "dstack-guest"];
+/// Calls the compiler for the programs with one flag more. Libraries are linked as they were built for everything else.
 const STATICALLY: &str = "xtask/src/tee/assets/static-rustc";
 
 /// Builds the programs and returns their folder. They are stripped, because every byte is measured and unpacked. No copy stays in Cargo's
@@ -23,15 +25,17 @@ pub(super) fn build(shell: &Shell) -> anyhow::Result<PathBuf> {
     for name in NAMES {
         command.args(["--bin", name]);
     }
-    command.env("RUSTC_WORKSPACE_WRAPPER", shell.root().join(STATICALLY));
+    // Cargo does not notice the wrapper. This setting keeps its results apart from the dynamically linked ones.
+    for package in PACKAGES {
+        command.args(["--config", &format!("profile.dev.package.{package}.strip=true")]);
+    }
+    command.env("RUSTC_WRAPPER", shell.root().join(STATICALLY));
     shell.run(command)?;
     let (from, to) = (shell.target().join("debug"), shell.target().join("enclave-programs"));
     fs::create_dir_all(&to).with_context(|| format!("cannot make {}", to.display()))?;
     for name in NAMES {
         let program = from.join(name);
-        let mut strip = shell.command("strip", &["-o"]);
-        strip.arg(to.join(name)).arg(&program);
-        shell.run(strip)?;
+        fs::copy(&program, to.join(name)).with_context(|| format!("cannot copy {}", program.display()))?;
         fs::remove_file(&program).with_context(|| format!("cannot remove {}", program.display()))?;
     }
     Ok(to)

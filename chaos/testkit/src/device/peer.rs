@@ -8,6 +8,7 @@ use std::fs::{File, Metadata};
 use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::sync::Mutex;
 
 use sha2::{Digest as _, Sha384};
@@ -15,6 +16,9 @@ use sha2::{Digest as _, Sha384};
 use crate::error::TestkitError;
 
 /// A cache of the SHA-384 digests of executables, keyed by inode, size and times.
+///
+/// Processes share their digests through the folder that `DSTACK_TESTKIT_DIGESTS` names, if it is set. Every test with a cluster would
+/// otherwise hash the same hundred megabytes twice.
 #[derive(Debug, Default)]
 pub struct Executables {
     known: Mutex<HashMap<FileKey, [u8; 48]>>,
@@ -43,22 +47,33 @@ impl Executables {
 
     /// Measures the process `pid` by the file it executes, also when that file was unlinked since.
     pub fn of_process(&self, pid: i32) -> Result<[u8; 48], TestkitError> {
-        let unmeasurable = |error: std::io::Error| TestkitError::Unmeasurable { pid, reason: error.to_string() };
-        let mut file = File::open(format!("/proc/{pid}/exe")).map_err(unmeasurable)?;
-        let key = FileKey::of(&file.metadata().map_err(unmeasurable)?);
+        self.of_file(Path::new(&format!("/proc/{pid}/exe"))).map_err(|error| TestkitError::Unmeasurable { pid, reason: error.to_string() })
+    }
+
+    /// Measures the file at `path`.
+    ///
+    /// # Errors
+    /// It cannot be read, or changed meanwhile.
+    pub fn of_file(&self, path: &Path) -> std::io::Result<[u8; 48]> {
+        let mut file = File::open(path)?;
+        let key = FileKey::of(&file.metadata()?);
         // The lock is held while hashing, so that nodes that start together hash their executable once.
         let mut known = self.lock();
+        let shared = std::env::var_os("DSTACK_TESTKIT_DIGESTS").map(|folder| Path::new(&folder).join(key.name()));
         if let Some(digest) = known.get(&key) {
             return Ok(*digest);
         }
-        let digest = digest(&mut file).map_err(unmeasurable)?;
-        if FileKey::of(&file.metadata().map_err(unmeasurable)?) != key {
-            return Err(TestkitError::Unmeasurable { pid, reason: "its executable changed while it was read".to_owned() });
+        let of_others = shared.as_ref().and_then(|shared| std::fs::read(shared).ok()?.try_into().ok());
+        let digest = of_others.map_or_else(|| digest(&mut file), Ok)?;
+        if FileKey::of(&file.metadata()?) != key {
+            return Err(std::io::Error::other("the executable changed while it was read"));
         }
         if known.len() >= KNOWN_MAX {
             known.clear();
         }
         known.insert(key, digest);
+        // A missing or half-written file only makes the next process hash again.
+        let _ = shared.filter(|_| of_others.is_none()).map(|shared| std::fs::write(shared, digest));
         Ok(digest)
     }
 
@@ -77,6 +92,11 @@ impl FileKey {
             modified: (file.mtime(), file.mtime_nsec()),
             changed: (file.ctime(), file.ctime_nsec()),
         }
+    }
+
+    fn name(&self) -> String {
+        let Self { device, inode, size, modified, changed } = self;
+        format!("{device}-{inode}-{size}-{}.{}-{}.{}", modified.0, modified.1, changed.0, changed.1)
     }
 }
 

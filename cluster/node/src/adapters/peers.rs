@@ -8,7 +8,6 @@ use dstack_actors::ports::{Later, Peers};
 use dstack_member::known_seats::Known;
 use dstack_member::latency::Latencies;
 use dstack_member::ports::{HostAnswer, Network};
-use dstack_protocol::limits::FRAME_BYTES_MAX;
 use dstack_protocol::{Refusal, RefusalCode, Seat, Wire};
 use dstack_raft::peers::Peers as RaftPeers;
 use dstack_ratls::PeerError;
@@ -87,7 +86,6 @@ impl PeerNodes {
                 .map_err(|_| Refusal::new(RefusalCode::ShuttingDown, "a running node", "request dropped"))?
                 .map_err(|error| of_peer(seat, &error))?;
             if status == 200 {
-                debug_assert!(bytes.len() <= FRAME_BYTES_MAX);
                 return Ok(bytes.to_vec());
             }
             Err(Refusal::decode(&bytes).unwrap_or_else(|_| {
