@@ -179,7 +179,7 @@ pub(crate) async fn release_legacy(world: World, seat: Seat, guest: &Guest) -> A
     let serve = move |node: Arc<Node>| async move {
         let served = node.combine.keys(wanted, Generation(0), app, vec![request.clone()]).await?;
         let (intent_id, key) = (served.intent_id, &served.keys[0]);
-        let (row, published) = node.read(|state| (state.intents.get(&intent_id).cloned(), state.env_key(Generation(0), &app).ok()))?;
+        let (row, published) = node.read(|state| (state.intents.get(&intent_id), state.env_key(Generation(0), &app).ok()))?;
         let public = key.public.clone().filter(|_| key.class == KeyClass::Env).into_iter().chain(published.map(Vec::from));
         let mut keys: Vec<Key> = public.map(|public| Key { name: "env public key".to_owned(), digest: sha256(&[&public]) }).collect();
         keys.push(key.bytes.expose(|bytes| guest::key(&request, bytes)));

@@ -16,7 +16,7 @@ const REBUILD_LEAVES_MAX: u64 = 100_000;
 
 pub(crate) fn rebuild(log: Arc<dyn Log>, read_leaf: ReadLeaf, read_frontier: ReadFrontier) -> dstack_actors::recorder::Rebuild {
     Arc::new(move |intent: &Intent| -> Option<Receipt> {
-        let row = read(&*log, |state| state.intents.get(&intent.id()).cloned()).ok().flatten()?;
+        let row = read(&*log, |state| state.intents.get(&intent.id())).ok().flatten()?;
         let mut frontier = read_frontier(row.pos).unwrap_or_default();
         if row.size.saturating_sub(frontier.size()) > REBUILD_LEAVES_MAX {
             return None;

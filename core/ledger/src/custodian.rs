@@ -23,7 +23,8 @@ use crate::view;
 /// of several nodes can be compared.
 #[must_use]
 pub fn extract(definition: &ClusterDefinition, state: &State) -> State {
-    let blank = genesis::state(definition, EntryRow { term: 0, leader: 0, index: 0 });
+    let mut blank = genesis::state(definition, EntryRow { term: 0, leader: 0, index: 0 });
+    blank.upgrade(state.format);
     let attempt = state.attempt.as_ref().filter(|attempt| attempt.open.what == CeremonyKind::Recovery);
     let dealers = state.packages.values().flat_map(|package| &package.attempt.open.dealers);
     let nodes = dealers.chain(state.seats.values().map(|row| &row.index));
@@ -33,7 +34,6 @@ pub fn extract(definition: &ClusterDefinition, state: &State) -> State {
     };
     let governance = &state.governance;
     State {
-        format: state.format,
         collaterals: attempt
             .and(state.collaterals.get(&state.collateral_id))
             .map(|bundle| (state.collateral_id, bundle.clone()))

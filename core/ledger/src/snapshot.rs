@@ -67,14 +67,13 @@ fn objects(state: &State) -> Result<(), String> {
             return Err(format!("snapshot: collateral {} is not what its hash says", hex(id)));
         }
     }
-    let policies =
-        state.apps.values().map(|app| app.policy_hash).chain(state.intents.values().map(|row| row.policy_hash)).chain(state.delegation);
+    let policies = state.apps.values().map(|app| app.policy_hash).chain(state.intents.policies()).chain(state.delegation);
     for hash in policies {
         if !state.policies.contains_key(&hash) {
             return Err(format!("snapshot: policy {} is missing", hex(&hash)));
         }
     }
-    let bundles = state.intents.values().map(|row| row.collateral_id).chain([state.collateral_id]);
+    let bundles = state.intents.collaterals().chain([state.collateral_id]);
     for id in bundles {
         if !state.collaterals.contains_key(&id) {
             return Err(format!("snapshot: collateral {} is missing", hex(&id)));

@@ -35,6 +35,16 @@ impl<K: Eq + Hash + Clone, V, const MAX: usize> FifoMap<K, V, MAX> {
         self.entries.remove(key);
     }
 
+    /// Removes entries from the oldest on, while `is_expired` holds.
+    pub fn expire(&mut self, is_expired: impl Fn(&V) -> bool) {
+        while let Some(key) = self.oldest_first.pop_front_if(|key| self.entries.get(key).is_none_or(&is_expired)) {
+            self.entries.remove(&key);
+        }
+        if self.entries.is_empty() {
+            *self = Self::default();
+        }
+    }
+
     /// Number of entries, at most `MAX`.
     pub fn count(&self) -> usize {
         self.entries.len()

@@ -81,7 +81,7 @@ pub const CLIENT_BODY_BYTES_MAX: usize = 512 * 1024;
 pub const BEACON_FRESH_MS_MAX: u64 = 120_000;
 /// A session ends this long after its beacon, ms of log time.
 pub const SESSION_MS_MAX: u64 = 3_600_000;
-/// A row of the table of open intents lives this long, ms of log time.
+/// Greatest age of an intent that a holder answers, ms. Before format 3, its row lives this long in log time.
 pub const INTENT_ROW_MS_MAX: u64 = 240_000;
 /// A node whose clock is further than this from log time does not serve, ms.
 pub const CLOCK_SKEW_MS_MAX: u64 = 90_000;

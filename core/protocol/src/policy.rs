@@ -44,8 +44,8 @@ impl Rate {
     pub const DEFAULT: Self = Self { per_second: 100, burst: 3000 };
     /// Legacy-mode releases of one node: 600 per second, with a burst of 30 s (threshold.md §2.4).
     pub const LEGACY_NODE: Self = Self { per_second: 600, burst: 18_000 };
-    /// Client-mode releases that one node records: 2000 per second, with a burst of 30 s. A malicious node can thus fabricate about half a
-    /// million open intents (100 MB of state), which expire after four minutes.
+    /// Client-mode releases that one node records: 2000 per second, with a burst of 30 s. A malicious node can thus fabricate about
+    /// 300,000 open intents (30 MB of state), which expire after two minutes.
     pub const CLIENT_NODE: Self = Self { per_second: 2000, burst: 60_000 };
     /// Adoptions of apps by one node because a guest of them booted: 5 per second, 60 s worth of burst.
     pub const ADOPTED_BOOTED: Self = Self { per_second: 5, burst: 300 };

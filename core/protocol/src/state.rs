@@ -10,6 +10,7 @@
 mod apps;
 mod canonical;
 mod generations;
+mod intents;
 mod shares;
 mod sign;
 
@@ -30,6 +31,7 @@ use crate::upgrade::{Format, Support};
 use canonical::state_struct;
 pub use canonical::{Blob, Canonical};
 pub use generations::{DestroyedRow, Rotation};
+pub use intents::OpenIntents;
 pub use shares::{AttemptRow, PackageRow, Resharing, RootRow, Sources};
 pub use sign::{AskRow, EnvRow, SignRow, SignedRow};
 
@@ -310,7 +312,7 @@ state_struct!(
         /// cosigners; each must match its hash.
         policies: BTreeMap<[u8; 32], Blob>,
         /// Open intents by id. Vouched for by the cosigners alone.
-        intents: BTreeMap<[u8; 32], IntentRow>,
+        intents: OpenIntents,
         /// Requested and stored signatures of the roots `ca` and `id`. Vouched for by the root that made each signature; open requests by
         /// the cosigners alone.
         signatures: BTreeMap<SignKey, SignRow>,
@@ -387,6 +389,9 @@ impl State {
         r.label_v1("DKMS-V1-STATE")?;
         let state = Self::take(&mut r)?;
         r.finish()?;
+        if !state.intents.is_of(state.format) {
+            return Err(DecodeError::Field { field: "intents", reason: "not in the encoding of the state's format" });
+        }
         Ok(state)
     }
 

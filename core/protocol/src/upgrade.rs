@@ -17,10 +17,12 @@ pub struct Format(pub u16);
 impl Format {
     /// The format of release 0.1.0.
     pub const FIRST: Self = Self(1);
-    /// The format of release 0.2.0, which adds generations and app epochs.
+    /// Adds generations and app epochs.
     pub const GENERATIONS: Self = Self(2);
+    /// The format of release 0.2.0. Open intents expire sooner, and have a compact encoding.
+    pub const COMPACT_INTENTS: Self = Self(3);
     /// The newest format that this build knows.
-    pub const NEWEST: Self = Self::GENERATIONS;
+    pub const NEWEST: Self = Self::COMPACT_INTENTS;
 }
 
 impl fmt::Display for Format {

@@ -148,7 +148,7 @@ pub fn clear(
         return Err(Refusal::new(RefusalCode::CollateralChanged, expected, got).retry_after(50));
     }
     check_clock(state.log_time, view.now)?;
-    check_age(row, state.log_time, view.now)?;
+    check_age(&row, state.log_time, view.now)?;
     check_beacons(ask, view)?;
     check_bound(ask, identity, view)?;
     // The policy that the row names decides, so no old state has to be read.
@@ -163,7 +163,7 @@ pub fn clear(
     let rules = Rules { log_time: row.log_time, ..Rules::of(state, &policy, row.policy_hash, identity, view.permit) };
     let grant = decide_by_mode(authenticated, identity, rules, view)?;
     check_revocations(request, identity, state)?;
-    Ok(Clearance { grant, row: row.clone(), req_hash: request.req_hash(), epk: request.epk })
+    Ok(Clearance { grant, row, req_hash: request.req_hash(), epk: request.epk })
 }
 
 /// Checks a recorded request again at the latest applied position: a revocation since its intent, also of the delegation, stops it.

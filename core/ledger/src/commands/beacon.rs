@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use dstack_policy::{governance, rate};
 use dstack_protocol::governance::{ActionKind, Object, resumed_until};
-use dstack_protocol::limits::{BEACON_KEEP_MS, INTENT_ROW_MS_MAX, LOG_STEP_FREE_MS_MAX};
+use dstack_protocol::limits::{BEACON_KEEP_MS, LOG_STEP_FREE_MS_MAX};
 use dstack_protocol::log::BeaconBody;
 use dstack_protocol::policy::Rate;
 use dstack_protocol::state::{BeaconRow, BucketRow, State};
@@ -81,15 +81,15 @@ pub(crate) fn settle(state: &mut State, pos: u64, value: [u8; 32]) {
     state.beacons.insert(pos, BeaconRow { value, log_time });
     state.latest_beacon = Some(pos);
     state.beacons.retain(|at, row| *at == pos || log_time.since(row.log_time) <= BEACON_KEEP_MS);
-    state.intents.retain(|_, row| log_time.since(row.log_time) <= INTENT_ROW_MS_MAX);
+    state.intents.expire(log_time);
     intents::prune(state);
     adoption::prune(state);
     governance::prune(&mut state.governance, log_time);
     // Policies and collateral stay readable while an app or a row names them.
-    let policies = state.apps.values().map(|app| app.policy_hash).chain(state.intents.values().map(|row| row.policy_hash));
+    let policies = state.apps.values().map(|app| app.policy_hash).chain(state.intents.policies());
     let policies: BTreeSet<[u8; 32]> = policies.chain(state.delegation).collect();
     state.policies.retain(|hash, _| policies.contains(hash));
     let in_force = state.collateral_id;
-    let collaterals: BTreeSet<[u8; 32]> = state.intents.values().map(|row| row.collateral_id).chain([in_force]).collect();
+    let collaterals: BTreeSet<[u8; 32]> = state.intents.collaterals().chain([in_force]).collect();
     state.collaterals.retain(|id, _| collaterals.contains(id));
 }

@@ -47,7 +47,7 @@ pub(crate) fn state(definition: &ClusterDefinition, entry: EntryRow) -> State {
         governance: governance::at_genesis(document),
         apps: BTreeMap::new(),
         policies: BTreeMap::new(),
-        intents: BTreeMap::new(),
+        intents: dstack_protocol::state::OpenIntents::default(),
         signatures: BTreeMap::new(),
         env_keys: BTreeMap::new(),
         sightings: BTreeMap::new(),

@@ -63,7 +63,7 @@ pub(crate) fn apply(state: &mut State, format: Format) -> Result<(), RefusalCode
     if due(state) != Some(format) {
         return Err(RefusalCode::BuildsMixed);
     }
-    state.format = format;
+    state.upgrade(format);
     state.builds.clear();
     Ok(())
 }

@@ -191,6 +191,14 @@ const fn extended<F: Format + Extended>(name: &'static str) -> Layout {
     Layout { name, make: |s| F::extended(s).to_wire(), through: through::<F>, round_trip: |s| comes_back(&F::extended(s)) }
 }
 
+/// A state of format 3 with at least one open intent.
+fn compact(s: &mut Source<'_>) -> State {
+    let mut state = State::extended(s);
+    state.intents.insert(Make::make(s), Make::make(s));
+    state.upgrade(dstack_protocol::upgrade::Format::COMPACT_INTENTS);
+    state
+}
+
 macro_rules! variants {
     ($t:ty: $($number:literal $name:literal),*) => {
         [$(Layout {
@@ -270,6 +278,7 @@ pub(crate) fn layouts() -> Vec<Layout> {
         extended::<ReleaseRequest>("release-request-2"),
         extended::<SignObject>("sign-object-2"),
         extended::<State>("state-2"),
+        Layout { name: "state-3", make: |s| compact(s).to_wire(), through: through::<State>, round_trip: |s| comes_back(&compact(s)) },
     ];
     all.extend(variants!(AppPolicy: 0 "app-policy-authority", 1 "app-policy-boot-only", 2 "app-policy-gpu"));
     all.extend(variants!(Command:

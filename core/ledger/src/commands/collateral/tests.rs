@@ -187,7 +187,7 @@ fn bundles_stay_while_rows_name_them_and_are_few() {
     let bundle = w.bundle(&[spec(40, 1)]);
     assert_eq!(w.pin(&[], bundle.bytes()), Some(RefusalCode::CollateralTooMany));
     let state = w.machine.state.as_mut().unwrap();
-    assert!(state.intents.values().all(|row| state.collaterals.contains_key(&row.collateral_id)));
+    assert!(state.intents.collaterals().all(|id| state.collaterals.contains_key(&id)));
     state.intents.clear();
     super::super::beacon::settle(state, 9, [1; 32]);
     assert_eq!(state.collaterals.keys().collect::<Vec<_>>(), [&state.collateral_id]);

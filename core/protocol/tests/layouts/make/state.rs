@@ -180,7 +180,7 @@ impl Make for State {
             governance: Make::make(s),
             apps: s.map(2),
             policies: s.map(2),
-            intents: s.map(2),
+            intents: s.map(2).into_iter().collect(),
             signatures: s.map(3),
             env_keys: s.map(2),
             sightings: (0..s.below(3)).map(|_| (Make::make(s), s.map(2))).collect(),
