@@ -1,6 +1,6 @@
 //! Key combination on a node, for legacy mode and env-key mode.
 //!
-//! The node acts as its own client: it makes a request, releases it like any other, and combines the partials into keys in locked memory.
+//! The node acts as its own client: it makes a request, releases it like any other, and combines the partials into keys.
 //! It does so for a guest whose TLS it terminates, or for an env attempt that names it.
 //!
 //! Never: stores a key, uses a peer's partial without checking it against the receipt and the public key.
@@ -18,7 +18,7 @@ use dstack_protocol::state::{BeaconRow, State};
 use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex, Refusal, RefusalCode, RootTag, binding, env};
 use dstack_release::possession::show;
 use dstack_runtime::blocking;
-use dstack_secret::{Locked, Secret};
+use dstack_secret::Secret;
 use dstack_threshold::answer::{AnswerContext, RecipientKey, open_partial};
 use dstack_threshold::combine::{AnswerGroup, Combiner, PrfOutput};
 use dstack_threshold::keys::{derive, sealed_env_key, x25519_public};
@@ -99,8 +99,7 @@ pub struct ServedKey {
     pub class: KeyClass,
     /// Public key, where the class has one: X25519 (32 bytes) or SEC1 compressed (33 bytes).
     pub public: Option<Vec<u8>>,
-    /// The key: locked, wiped on drop.
-    pub bytes: Locked<32>,
+    pub bytes: Secret<32>,
 }
 
 impl ServedKey {
@@ -108,8 +107,8 @@ impl ServedKey {
     #[must_use]
     pub fn sealed_env_key(&self, app_id: &AppId) -> Option<Self> {
         (self.class == KeyClass::Env).then(|| {
-            let key = sealed_env_key(&Secret::from_fn(|copy| self.bytes.expose(|bytes| copy.copy_from_slice(bytes))), app_id);
-            Self { class: self.class, public: Some(x25519_public(&key).to_vec()), bytes: Locked::new(key) }
+            let key = sealed_env_key(&self.bytes, app_id);
+            Self { class: self.class, public: Some(x25519_public(&key).to_vec()), bytes: key }
         })
     }
 }
@@ -333,7 +332,7 @@ fn recombine(
 fn keys(request: &ReleaseRequest, outputs: &[PrfOutput]) -> Result<Vec<ServedKey>, Failed> {
     let keys = request.key_requests.iter().zip(outputs).map(|(key_request, output)| {
         let key = derive(key_request, &request.app_id, output).map_err(|error| Failed::Refused(internal(error.to_string())))?;
-        Ok(ServedKey { class: key.class(), public: key.public_key(), bytes: Locked::new(key.into_bytes()) })
+        Ok(ServedKey { class: key.class(), public: key.public_key(), bytes: key.into_bytes() })
     });
     keys.collect()
 }

@@ -7,7 +7,7 @@
 //! Source: threshold.md §2.2 "Holder".
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use dstack_attest::VerifiedIdentity;
 use dstack_policy::Permit;
@@ -17,7 +17,7 @@ use dstack_protocol::env::EnvKeyId;
 use dstack_protocol::limits::HOLDER_WAIT_MS_MAX;
 use dstack_protocol::possession::GuestSignature;
 use dstack_protocol::release::{Ask, Go, KeyRequest, Mode, Out, ReleaseRequest, WANTS_CURRENT};
-use dstack_protocol::{AppId, Generation, NodeIndex, Refusal, RefusalCode};
+use dstack_protocol::{AppId, Generation, NodeIndex, Refusal, RefusalCode, binding};
 use dstack_release::clearance::{Clearance, check_policy};
 use dstack_release::requester::expected_intent_id;
 use dstack_release::session::check_evidence_hash;
@@ -32,6 +32,8 @@ use crate::verifier::VerifierPool;
 
 /// Limit on requests that wait for their `go`.
 pub const PENDING_MAX: usize = 8192;
+/// Time after which a request no longer waits for its `go`. Its coordinator has long given up by then.
+const PENDING_TIME_MAX: Duration = Duration::from_secs(60);
 /// Limit on cached sessions, whose later requests may omit the evidence.
 pub const SESSIONS_MAX: usize = 4096;
 /// Waits for a beacon that the coordinator already has, while its entry or its signatures are still on their way to this node.
@@ -41,6 +43,7 @@ const BEACON_PAUSES_MS: [u64; 3] = [25, 125, 350];
 struct Pending {
     authenticated: AuthenticatedAsk,
     identity: Option<Arc<VerifiedIdentity>>,
+    since: Instant,
 }
 
 /// Answers `ask` and `go` with this node's verifier, policy and share.
@@ -157,6 +160,19 @@ impl Holder {
     pub async fn verify(&self, evidence: Arc<[u8]>) -> Result<Arc<VerifiedIdentity>, Refusal> {
         let collateral_id = read(&*self.log, |state| state.collateral_id)?;
         self.verifier.verify(evidence, collateral_id).await
+    }
+
+    /// Like [`Self::verify`], for a guest that connects. It reads the cache of [`Self::identify`], and adds nothing, because anybody can
+    /// present copied evidence.
+    ///
+    /// # Errors
+    /// The verifier's refusal.
+    pub async fn verify_guest(&self, evidence: Arc<[u8]>) -> Result<Arc<VerifiedIdentity>, Refusal> {
+        let (hash, collateral_id) = (binding::evidence_hash(&evidence), read(&*self.log, |state| state.collateral_id)?);
+        match self.cached_identity(&hash, &collateral_id) {
+            Some(identity) => Ok(identity),
+            None => self.verifier.verify(evidence, collateral_id).await,
+        }
     }
 
     /// Verifies and prechecks a request of node `from` while its intent is being committed, and keeps it for `go`.
@@ -281,7 +297,9 @@ impl Holder {
     /// Keeps a prechecked request until its `go`.
     pub fn keep(&self, authenticated: AuthenticatedAsk, identity: Option<Arc<VerifiedIdentity>>) {
         let id = authenticated.intent().id();
-        lock(&self.pending).insert(id, Pending { authenticated, identity });
+        let mut pending = lock(&self.pending);
+        pending.insert(id, Pending { authenticated, identity, since: Instant::now() });
+        pending.expire(|request| request.since.elapsed() > PENDING_TIME_MAX);
     }
 
     /// Answers a request whose intent is committed at `go.pos`.
@@ -289,7 +307,7 @@ impl Holder {
     /// # Errors
     /// [`RefusalCode::NotYet`] when this node has not applied that position within 500 ms; else the first rule broken.
     pub async fn go(&self, go: Go) -> Result<Out, Refusal> {
-        let answer = async { self.shares.evaluate(self.cleared(go).await?).await }.await;
+        let answer = async { self.with_record(self.shares.evaluate(self.cleared(go).await?)).await }.await;
         metrics::partial(metrics::outcome(&answer));
         answer
     }
@@ -299,15 +317,20 @@ impl Holder {
     /// # Errors
     /// As [`Self::go`].
     pub(crate) async fn go_own(&self, go: Go, is_known: bool) -> Result<OwnPartial, Refusal> {
-        let answer = async { self.shares.evaluate_own(self.cleared(go).await?, is_known).await }.await;
+        let answer = async { self.with_record(self.shares.evaluate_own(self.cleared(go).await?, is_known)).await }.await;
         metrics::partial(metrics::outcome(&answer));
         answer
+    }
+
+    /// Yields a partial only when the record of its intent is safe.
+    async fn with_record<T>(&self, partial: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
+        futures::future::try_join(self.log.secure_records(), partial).await.map(|((), partial)| partial)
     }
 
     /// Authorizes a pending request against its committed row.
     async fn cleared(&self, go: Go) -> Result<Clearance, Refusal> {
         let pending = lock(&self.pending).get(&go.intent_id).cloned();
-        let Some(Pending { authenticated, identity }) = pending else {
+        let Some(Pending { authenticated, identity, .. }) = pending else {
             return Err(Refusal::new(RefusalCode::IntentUnknown, "an ask before its go", "none").retry_after(50));
         };
         self.applied(go.pos).await?;

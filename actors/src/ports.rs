@@ -27,6 +27,10 @@ pub trait Log: Send + Sync {
     fn show(&self, read: &mut dyn FnMut(Option<&State>)) -> Result<(), Refusal>;
     /// Changes with each applied command.
     fn applied(&self) -> watch::Receiver<u64>;
+    /// Waits until no crash of this node can lose an applied record.
+    fn secure_records(&self) -> Later<Result<(), Refusal>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
     /// Whether this node leads, as far as it knows.
     fn leads(&self) -> bool;
 }

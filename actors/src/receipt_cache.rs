@@ -4,7 +4,9 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use dstack_protocol::UnixMillis;
 use dstack_protocol::bounded::FifoMap;
+use dstack_protocol::limits::BEACON_FRESH_MS_MAX;
 use dstack_protocol::receipt::Receipt;
 
 /// Capacity of the cache, at 1.2 kB each. At 1,000 releases a second it outlasts a request's deadline and its retry at another node. An
@@ -23,6 +25,11 @@ impl ReceiptCache {
     /// Adds the receipts of an applied entry. It is called during `apply` and must not wait.
     pub fn post(&self, receipts: Vec<Receipt>) {
         self.book().extend(receipts.into_iter().map(|receipt| (receipt.intent.id(), receipt)));
+    }
+
+    /// Drops the receipts of intents that can no longer be repeated at `log_time`.
+    pub fn expire(&self, log_time: UnixMillis) {
+        self.book().expire(|receipt| log_time.since(receipt.record.log_time) > BEACON_FRESH_MS_MAX);
     }
 
     #[must_use]

@@ -1,11 +1,12 @@
 //! Group commit of release intents.
 //!
-//! Intents that arrive while a proposal is in flight are proposed together in the next one. If the commit is slow and the
-//! batch small, as between regions, that one does not wait for it.
+//! Intents that arrive while a proposal is in flight are proposed together in the next one. [`Pace`] decides when that begins.
 //!
 //! Owns: the batch, its waiters, and this node's signature over it (ADR 0032, 0037).
 //! Never: answers before this node has applied the entry.
 //! Source: architecture.md §6; ADR 0002 (batching), 0031, 0060.
+
+mod pace;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,8 +20,9 @@ use dstack_protocol::release::{Intent, Mode};
 use dstack_protocol::state::State;
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode};
 use dstack_threshold::node_key::NodeKey;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
+use self::pace::Pace;
 use crate::mailbox::full;
 use crate::metrics;
 use crate::ports::{Log, read};
@@ -31,8 +33,6 @@ pub const NAME: &str = "recorder";
 /// Limit on intents queued behind the batches in flight.
 pub const QUEUE_MAX: usize = 4096;
 pub const IN_FLIGHT_MAX: usize = 4;
-/// How long the next batch waits for the commit of the last, for each intent of that. A busy node thus keeps its batches large.
-const PAUSE_EACH_INTENT: Duration = Duration::from_millis(10);
 pub const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long this node may lag behind the leader before the request is refused.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -91,6 +91,8 @@ struct Shared {
     /// The right to rebuild a receipt.
     rebuilding: Arc<Semaphore>,
     batch: Mutex<Batch>,
+    /// Signals a new intent in the queue.
+    queued: Notify,
     /// One for each proposal that may be in flight.
     places: Arc<Semaphore>,
 }
@@ -100,6 +102,7 @@ struct Batch {
     queue: VecDeque<Waiting>,
     /// Whether a task takes batches from the queue.
     has_proposer: bool,
+    pace: Pace,
 }
 
 impl Recorder {
@@ -113,6 +116,7 @@ impl Recorder {
                 rebuild,
                 rebuilding: Arc::new(Semaphore::new(1)),
                 batch: Mutex::default(),
+                queued: Notify::new(),
                 places: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
             }),
         }
@@ -136,6 +140,7 @@ impl Recorder {
                 !std::mem::replace(&mut batch.has_proposer, true)
             }
         };
+        self.shared.queued.notify_one();
         if begin {
             // A separate task proposes, so that a cancelled caller does not affect the other waiters.
             tokio::spawn(take_batches(Arc::clone(&self.shared)));
@@ -160,7 +165,9 @@ pub struct Observed {
 
 /// Proposes batches until the queue is empty.
 async fn take_batches(shared: Arc<Shared>) {
-    while let Ok(place) = Arc::clone(&shared.places).acquire_owned().await {
+    loop {
+        shared.gather().await;
+        let Ok(place) = Arc::clone(&shared.places).acquire_owned().await else { return };
         let batch: Vec<Waiting> = {
             let mut batch = shared.batch();
             let count = batch.queue.len().min(INTENT_BATCH_MAX);
@@ -170,7 +177,7 @@ async fn take_batches(shared: Arc<Shared>) {
         if batch.is_empty() {
             return;
         }
-        let pause = PAUSE_EACH_INTENT.saturating_mul(u32::try_from(batch.len()).unwrap_or(u32::MAX));
+        let pause = shared.batch().pace.overlap_after(batch.len());
         let proposed = tokio::spawn(propose(Arc::clone(&shared), batch, place));
         let _committed_or_slow = tokio::time::timeout(pause, proposed).await;
     }
@@ -194,6 +201,7 @@ async fn propose(shared: Arc<Shared>, batch: Vec<Waiting>, _place: OwnedSemaphor
         Err(refusal) => Err(refusal),
     };
     metrics::stage("record", began.elapsed());
+    shared.note_commit(began, batch.len());
     shared.answer(batch, answer);
 }
 
@@ -201,6 +209,23 @@ impl Shared {
     fn batch(&self) -> MutexGuard<'_, Batch> {
         // The batch is consistent after every statement, so poisoning can be ignored.
         self.batch.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn note_commit(&self, began: Instant, intents: usize) {
+        let mut batch = self.batch();
+        let concurrent = intents.saturating_add(batch.queue.len());
+        batch.pace.note_commit(began, Instant::now(), concurrent);
+    }
+
+    /// Waits for the intents that are expected soon.
+    async fn gather(&self) {
+        let Some((count, until)) = self.batch().pace.expected(Instant::now()) else { return };
+        let gathered = async {
+            while self.batch().queue.len() < count {
+                self.queued.notified().await;
+            }
+        };
+        let _gathered_or_late = tokio::time::timeout_at(until.into(), gathered).await;
     }
 
     fn answer(self: &Arc<Self>, batch: Vec<Waiting>, answer: Result<CommandAnswer, Refusal>) {

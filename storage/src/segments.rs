@@ -186,8 +186,9 @@ impl Segments {
         self.check(entries)?;
         let known = entries.iter().take_while(|(position, _)| *position < self.next_position).count();
         let (known, new) = entries.split_at_checked(known).unwrap_or((entries, &[]));
+        let mut stored = self.read_range(known.first().map_or(0, |(position, _)| *position), known.len(), usize::MAX)?.into_iter();
         for (position, bytes) in known {
-            if self.read(*position)?.as_deref() != Some(bytes.as_ref()) {
+            if stored.next().is_none_or(|(at, stored)| at != *position || stored != bytes.as_ref()) {
                 return Err(SegmentError::Differs { position: *position });
             }
         }

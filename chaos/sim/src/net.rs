@@ -154,7 +154,7 @@ impl Transport for Link {
     async fn call(&self, seat: Seat, kind: RpcKind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, TransportError> {
         let to = seat.0;
         self.send(seat, Route::Raft(kind), body, timeout).await.map_err(|failure| match failure {
-            Failure::Unreachable => TransportError::Unreachable { to, detail: "connection refused".to_owned() },
+            Failure::Unreachable => TransportError::Closed { to, detail: "connection refused".to_owned() },
             Failure::Broken => TransportError::Broken { to, detail: "connection reset".to_owned() },
             Failure::Timeout => TransportError::Timeout { to, timeout_ms: timeout.as_millis() as u64 },
             Failure::Denied { code, detail } => TransportError::Refused { to, code: code.to_owned(), detail },

@@ -48,6 +48,7 @@ impl AppliedObserver<KmsMachine> for Observer {
         for effect in effects {
             match effect {
                 Effect::IntentsRecorded(receipts) => self.receipt_cache.post(receipts),
+                Effect::BeaconApplied { log_time, .. } => self.receipt_cache.expire(log_time),
                 effect => {
                     // At shutdown nobody listens any more.
                     let _ = self.effects.send(AppliedEffect { effect, replayed: at.replayed });

@@ -96,6 +96,11 @@ impl<T: Transport> Log for RaftLog<T> {
         self.applied.clone()
     }
 
+    fn secure_records(&self) -> Later<Result<(), Refusal>> {
+        let raft = self.raft.clone();
+        Box::pin(async move { raft.secure_leaves().await.map_err(|stopped| of_stopped(&stopped)) })
+    }
+
     fn leads(&self) -> bool {
         self.raft.watch_leadership().borrow().is_leader
     }

@@ -1,6 +1,6 @@
 //! openraft state machine over a [`Machine`].
 //!
-//! Owns: the applied position, taking and installing snapshots, and the order of an apply: change the state, make the leaves durable,
+//! Owns: the applied position, taking and installing snapshots, and the order of an apply: change the state, store the leaves,
 //! notify the observer, respond.
 //! Never: interprets a command.
 //! Source: architecture.md §7 (snapshots at checkpoint positions only), threshold.md §2.6; openraft's "persistent snapshot" model.
@@ -10,23 +10,23 @@
 
 use std::{
     io,
-    sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
+    sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard},
     time::{Duration, Instant},
 };
 
 use dstack_ledger::{EntryId, Leaf, Machine};
-use dstack_runtime::blocking;
 use futures::{Stream, StreamExt as _};
 use openraft::{
     RaftSnapshotBuilder, Snapshot,
     storage::{EntryResponder, RaftStateMachine},
 };
 use tokio::sync::watch;
-use tracing::{error, info, warn};
+use tracing::{info, warn};
 
 use crate::{
-    contract::{AppliedAt, AppliedObserver, LeafSink},
+    contract::{AppliedAt, AppliedObserver},
     disk::Disk,
+    leaf_writer::LeafWriter,
     types::{LogId, Payload, Response, SnapshotMeta, StoredMembership, TypeConfig},
 };
 
@@ -38,7 +38,7 @@ const COSIGNING_PATIENCE: Duration = Duration::from_secs(10);
 /// The machine and its applied position, shared with the rest of this crate.
 pub(crate) struct State<M> {
     machine: RwLock<M>,
-    /// Last applied entry; changes after the leaves of that entry are durable.
+    /// Last applied entry; changes after the sink has taken the leaves of that entry.
     applied: watch::Sender<Option<LogId>>,
     /// Index of the last entry that ended at a checkpoint position.
     checkpoint: watch::Sender<u64>,
@@ -103,7 +103,7 @@ struct Pending {
 pub(crate) struct StateMachine<M, O> {
     state: Arc<State<M>>,
     disk: Disk,
-    sink: Arc<Mutex<dyn LeafSink>>,
+    leaves: Arc<LeafWriter>,
     observer: Arc<O>,
     applied: Option<LogId>,
     membership: StoredMembership,
@@ -113,8 +113,8 @@ pub(crate) struct StateMachine<M, O> {
 }
 
 impl<M: Machine, O: AppliedObserver<M>> StateMachine<M, O> {
-    pub(crate) fn new(state: Arc<State<M>>, disk: Disk, sink: Arc<Mutex<dyn LeafSink>>, observer: Arc<O>) -> Self {
-        Self { state, disk, sink, observer, applied: None, membership: StoredMembership::default(), pending: None, overtaken: None }
+    pub(crate) fn new(state: Arc<State<M>>, disk: Disk, leaves: Arc<LeafWriter>, observer: Arc<O>) -> Self {
+        Self { state, disk, leaves, observer, applied: None, membership: StoredMembership::default(), pending: None, overtaken: None }
     }
 
     fn meta(&self) -> SnapshotMeta {
@@ -168,17 +168,6 @@ struct Batch<M: Machine> {
     checkpoint: Option<u64>,
 }
 
-/// Runs a blocking call of the audit store on a worker thread.
-async fn with_sink(
-    sink: &Arc<Mutex<dyn LeafSink>>,
-    disk: &Disk,
-    call: impl FnOnce(&mut dyn LeafSink) -> io::Result<()> + Send + 'static,
-) -> io::Result<()> {
-    let sink = Arc::clone(sink);
-    let done = blocking::spawn(move || call(&mut *sink.lock().unwrap_or_else(PoisonError::into_inner))).await;
-    done.map_err(io::Error::other)?.map_err(|cause| disk.noted(cause))
-}
-
 impl<M: Machine, O: AppliedObserver<M>> RaftStateMachine<TypeConfig> for StateMachine<M, O> {
     type SnapshotData = Arc<Vec<u8>>;
     type SnapshotBuilder = Builder;
@@ -194,10 +183,10 @@ impl<M: Machine, O: AppliedObserver<M>> RaftStateMachine<TypeConfig> for StateMa
         let mut batches = entries.ready_chunks(APPLY_BATCH_MAX);
         while let Some(batch) = batches.next().await {
             let done = self.apply_batch(batch)?;
-            if !done.leaves.is_empty() {
-                with_sink(&self.sink, &self.disk, move |sink| sink.append(&done.leaves)).await.inspect_err(|cause| {
-                    error!(%cause, "audit leaves cannot be stored");
-                })?;
+            // The log before a checkpoint may be purged, so its leaves could not be replayed.
+            let is_taken = done.leaves.is_empty() || (done.checkpoint.is_none() && self.leaves.defer(&done.leaves));
+            if !is_taken {
+                self.leaves.append(done.leaves).await?;
             }
             for (at, effects) in done.told {
                 self.observer.applied(at, effects);
@@ -235,7 +224,7 @@ impl<M: Machine, O: AppliedObserver<M>> RaftStateMachine<TypeConfig> for StateMa
         let restored = self.state.read()?.restored(&snapshot).map_err(io::Error::other)?;
         self.disk.save_snapshot(meta, Arc::clone(&snapshot)).await?;
         let size = restored.size();
-        with_sink(&self.sink, &self.disk, move |sink| sink.skip_to(size)).await?;
+        self.leaves.skip_to(size).await?;
         *self.state.write()? = restored;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();

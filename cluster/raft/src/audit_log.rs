@@ -19,6 +19,10 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
+use dstack_protocol::{
+    Wire as _,
+    log::{Record, RecordKind},
+};
 use dstack_storage::{RecordKey, SegmentConfig, SegmentError, Segments, segments};
 use tracing::warn;
 
@@ -30,6 +34,9 @@ const LEAF_VERSION: u8 = 1;
 const PRUNED: &str = "pruned";
 /// Bytes of leaves written with one flush.
 const BATCH_BYTES_MAX: usize = 4 << 20;
+
+/// Deferred leaves are written as one batch, which a read of any of them verifies whole.
+const DEFERRED_MAX: usize = 64;
 
 /// The audit log cannot be read or written.
 #[non_exhaustive]
@@ -64,6 +71,7 @@ impl From<AuditLogError> for io::Error {
 #[derive(Clone)]
 pub struct AuditLog {
     inner: Arc<Mutex<Inner>>,
+    defers: bool,
 }
 
 struct Inner {
@@ -74,6 +82,10 @@ struct Inner {
     runs: BTreeMap<u64, Segments>,
     /// The older run that was read last: its files may be open.
     read: Option<u64>,
+    /// Leaves that follow the stored ones, and wait for the next append or read.
+    deferred: Vec<Leaf>,
+    /// Whether the last write failed.
+    has_failed: bool,
 }
 
 fn directory(path: &Path, cause: &std::io::Error) -> AuditLogError {
@@ -129,6 +141,31 @@ impl Inner {
         self.runs.get(&first)
     }
 
+    /// Stores the deferred leaves and then `leaves`.
+    fn append(&mut self, leaves: &[Leaf]) -> Result<(), AuditLogError> {
+        let written = self.write(leaves);
+        self.has_failed = written.is_err();
+        written.map(|()| self.deferred.clear())
+    }
+
+    fn write(&mut self, leaves: &[Leaf]) -> Result<(), AuditLogError> {
+        let Some(run) = self.runs.values_mut().next_back() else { return Ok(()) };
+        let mut batch: Vec<(u64, Vec<u8>)> = Vec::new();
+        let mut bytes = 0usize;
+        // A restart applies entries again whose leaves may have been pruned since.
+        let first = run.first_position();
+        for leaf in self.deferred.iter().chain(leaves).filter(|leaf| leaf.pos >= first) {
+            let entry = encode(leaf)?;
+            bytes = bytes.saturating_add(entry.len());
+            batch.push((leaf.pos, entry));
+            if bytes >= BATCH_BYTES_MAX {
+                run.append(&std::mem::take(&mut batch))?;
+                bytes = 0;
+            }
+        }
+        if batch.is_empty() { Ok(()) } else { Ok(run.append(&batch)?) }
+    }
+
     fn newest(&mut self) -> Option<&mut Segments> {
         self.runs.last_entry().map(|entry| entry.into_mut())
     }
@@ -152,15 +189,27 @@ impl AuditLog {
         if firsts.is_empty() {
             firsts.insert(0);
         }
-        let mut inner = Inner { dir, key, segment_bytes_max, runs: BTreeMap::new(), read: None };
+        let mut inner = Inner { dir, key, segment_bytes_max, runs: BTreeMap::new(), read: None, deferred: Vec::new(), has_failed: false };
         for first in firsts {
             inner.begin_run(first)?;
         }
-        Ok(Self { inner: Arc::new(Mutex::new(inner)) })
+        Ok(Self { inner: Arc::new(Mutex::new(inner)), defers: false })
     }
 
+    /// A sink for the same files that defers the leaves of releases (ADR 0062). The Raft log must be readable after a restart.
+    #[must_use]
+    pub fn deferring(&self) -> Self {
+        Self { defers: true, ..self.clone() }
+    }
+
+    /// Stores the deferred leaves first, so that a reader finds every release that was answered.
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        // The next append reports a failure.
+        if !inner.deferred.is_empty() && !inner.has_failed {
+            let _ = inner.append(&[]);
+        }
+        inner
     }
 
     /// Number of the next leaf this node will store.
@@ -243,27 +292,13 @@ impl AuditLog {
     /// # Errors
     /// [`AuditLogError`]; [`SegmentError::Differs`] when a stored leaf has other bytes.
     pub fn append(&self, leaves: &[Leaf]) -> Result<(), AuditLogError> {
-        let mut inner = self.lock();
-        let Some(run) = inner.newest() else { return Ok(()) };
-        let mut batch: Vec<(u64, Vec<u8>)> = Vec::new();
-        let mut bytes = 0usize;
-        // A restart applies entries again whose leaves may have been pruned since.
-        let first = run.first_position();
-        for leaf in leaves.iter().filter(|leaf| leaf.pos >= first) {
-            let entry = encode(leaf)?;
-            bytes = bytes.saturating_add(entry.len());
-            batch.push((leaf.pos, entry));
-            if bytes >= BATCH_BYTES_MAX {
-                run.append(&std::mem::take(&mut batch))?;
-                bytes = 0;
-            }
-        }
-        if batch.is_empty() { Ok(()) } else { Ok(run.append(&batch)?) }
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner).append(leaves)
     }
 
     /// Continues the log at position `size`; see [`LeafSink::skip_to`].
     pub fn skip_to(&self, size: u64) -> Result<(), AuditLogError> {
         let mut inner = self.lock();
+        inner.append(&[])?;
         let next = inner.newest().map_or(0, |run| run.next_position());
         if next >= size {
             return Ok(());
@@ -276,6 +311,20 @@ impl AuditLog {
 impl LeafSink for AuditLog {
     fn append(&mut self, leaves: &[Leaf]) -> io::Result<()> {
         Ok(AuditLog::append(self, leaves)?)
+    }
+
+    fn defer(&mut self, leaves: &[Leaf]) -> bool {
+        // A signed tree head must never be ahead of the files, and only other records cause one.
+        let is_of_release = |leaf: &Leaf| {
+            Record::decode(&leaf.record).is_ok_and(|record| matches!(record.kind, RecordKind::Intent | RecordKind::Coordinator))
+        };
+        let Ok(mut inner) = self.inner.try_lock() else { return false };
+        let fits = !inner.has_failed && inner.deferred.len().saturating_add(leaves.len()) <= DEFERRED_MAX;
+        let takes = self.defers && fits && leaves.iter().all(is_of_release);
+        if takes {
+            inner.deferred.extend_from_slice(leaves);
+        }
+        takes
     }
 
     fn skip_to(&mut self, size: u64) -> io::Result<()> {
@@ -304,6 +353,37 @@ mod tests {
         let log = AuditLog::open(dir.path(), None).unwrap();
         log.append(&leaves(2..8)).unwrap();
         assert_eq!((log.next(), log.read_range(1, 100, 1 << 20).unwrap()), (8, leaves(1..8)));
+    }
+
+    fn of_kind(kind: RecordKind, pos: u64) -> Leaf {
+        let (log_time, epoch) = (dstack_protocol::UnixMillis(0), dstack_protocol::Epoch(1));
+        Leaf { record: Record { pos, log_time, epoch, kind, outcome: 0, body_hash: [0; 32] }.encode(), ..leaf(pos) }
+    }
+
+    #[test]
+    fn only_releases_are_deferred_and_a_reader_or_a_later_leaf_stores_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut log = AuditLog::open(dir.path(), None).unwrap();
+        let (mut sink, stored) = (log.deferring(), || AuditLog::open(dir.path(), None).unwrap().next());
+        let intent = |pos| [of_kind(RecordKind::Intent, pos)];
+        assert!(!log.defer(&intent(0)) && sink.defer(&intent(0)) && !sink.defer(&[of_kind(RecordKind::Beacon, 1)]));
+        assert_eq!(stored(), 0);
+        log.append(&[of_kind(RecordKind::Beacon, 1)]).unwrap();
+        assert_eq!((2..200).take_while(|pos| sink.defer(&intent(*pos))).count(), DEFERRED_MAX);
+        assert_eq!(stored(), 2);
+        assert_eq!(log.read_range(65, 100, 1 << 20).unwrap(), intent(65));
+        assert_eq!(stored(), 66);
+    }
+
+    #[test]
+    fn a_deferred_leaf_that_cannot_be_stored_fails_the_next_append() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut log = AuditLog::open(dir.path(), None).unwrap().deferring();
+        log.append(&leaves(0..1)).unwrap();
+        assert!(log.defer(&[of_kind(RecordKind::Intent, 0)]));
+        assert_eq!(log.next(), 1);
+        assert!(!log.defer(&[of_kind(RecordKind::Intent, 1)]));
+        assert_eq!(log.append(&leaves(1..2)), Err(AuditLogError::Segments(SegmentError::Differs { position: 0 })));
     }
 
     #[test]

@@ -17,7 +17,7 @@ pub struct AppliedAt {
     pub replayed: bool,
 }
 
-/// Observer of every command applied on this node. It is called in log order, after the command's leaves are durable and before its
+/// Observer of every command applied on this node. It is called in log order, after the sink has taken the command's leaves and before its
 /// proposer gets the response.
 ///
 /// Calls run on the apply task, so blocking here blocks the log. Implementations queue the effects and return.
@@ -50,6 +50,12 @@ pub trait LeafSink: Send + 'static {
     /// Any error stops the node. A full disk is [`io::ErrorKind::StorageFull`]. A stored leaf with other bytes is an error too, because it
     /// means that this node's log was rewritten.
     fn append(&mut self, leaves: &[Leaf]) -> io::Result<()>;
+
+    /// Takes `leaves` without blocking, if it accepts that only a replay of the Raft log restores them after a crash. The next
+    /// [`LeafSink::append`], which may be empty, makes them durable.
+    fn defer(&mut self, _leaves: &[Leaf]) -> bool {
+        false
+    }
 
     /// Continues after a snapshot of `size` leaves; the missing leaves are fetched elsewhere. Has no effect if at least `size` leaves are
     /// stored. An error stops the node.

@@ -47,6 +47,10 @@ pub(crate) struct Gate {
     backed: Mutex<Option<LeaderId>>,
     /// When a leader with a majority last sent entries, a heartbeat or a part of a snapshot; at first, the start of this process.
     heard: Mutex<Instant>,
+    /// The leader whose lease this node ended last, when, and the length of a lease.
+    ended_lease: Mutex<Option<(LeaderId, Instant, Duration)>>,
+    /// When this node last granted a pre-vote.
+    pre_voted: Mutex<Option<Instant>>,
     /// The newest candidate that this node gave its vote.
     granted: Mutex<Option<LeaderId>>,
     /// Seats that are banned as leaders, with the end of each ban.
@@ -71,6 +75,8 @@ impl Gate {
             until_index: AtomicU64::new(0),
             backed: Mutex::default(),
             heard: Mutex::new(Instant::now()),
+            ended_lease: Mutex::default(),
+            pre_voted: Mutex::default(),
             granted: Mutex::default(),
             cut_off: Mutex::default(),
             censor: Mutex::default(),
@@ -183,6 +189,27 @@ impl Gate {
 
     pub(crate) fn leader_silence(&self) -> Duration {
         locked(&self.heard).elapsed()
+    }
+
+    pub(crate) fn has_heard_since(&self, moment: Instant) -> bool {
+        *locked(&self.heard) > moment
+    }
+
+    pub(crate) fn note_lease_ended(&self, leader: LeaderId, lease: Duration) {
+        *locked(&self.ended_lease) = Some((leader, Instant::now(), lease));
+    }
+
+    /// Whether `leader` was taken for dead and has a lease again, which openraft would not renew within the term.
+    pub(crate) fn is_lease_renewed(&self, leader: LeaderId) -> bool {
+        locked(&self.ended_lease).is_some_and(|(of, at, lease)| of == leader && self.has_heard_since(at) && self.leader_silence() < lease)
+    }
+
+    pub(crate) fn note_pre_voted(&self) {
+        *locked(&self.pre_voted) = Some(Instant::now());
+    }
+
+    pub(crate) fn has_pre_voted_within(&self, time: Duration) -> bool {
+        locked(&self.pre_voted).is_some_and(|at| at.elapsed() < time)
     }
 
     pub(crate) fn note_granted(&self, candidate: LeaderId) {

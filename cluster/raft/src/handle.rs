@@ -6,8 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, atomic::AtomicBool},
     time::{Duration, Instant},
 };
 
@@ -33,6 +32,7 @@ use crate::{
     guard::{Contradiction, Refused},
     leader::{self, Proposal, ReadIndex},
     leader_support::LeaderSupport,
+    leaf_writer::LeafWriter,
     metrics, monitor,
     network::Network,
     peers::RATE_LIMITED,
@@ -44,6 +44,7 @@ use crate::{
     types::{LogId, Membership, TypeConfig, node_id, seat_of},
 };
 
+mod elections;
 mod positions;
 
 pub use positions::Restart;
@@ -100,6 +101,10 @@ struct Shared<M: Machine, O: AppliedObserver<M>, T> {
     transport: Arc<T>,
     leadership: watch::Receiver<Leadership>,
     halt: watch::Receiver<Option<Halt>>,
+    leaves: Arc<LeafWriter>,
+    /// Whether this node may stand for election, and whether it never will again.
+    stands: AtomicBool,
+    is_retired: AtomicBool,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -127,7 +132,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     /// Rebuilds the state from snapshot and log, then starts Raft. After an error the node must not continue.
     pub async fn start(parts: Parts<M, O, T>) -> Result<Self, StartError> {
         let Parts { seat, config, writer, machine, sink, observer, transport, now, votes, vouched, electorate } = parts;
-        let election_max = Duration::from_millis(config.election_max_ms);
+        let (heartbeat, election_max) = (Duration::from_millis(config.heartbeat_ms), Duration::from_millis(config.election_max_ms));
         let leader_support = Arc::new(LeaderSupport::new(seat, &transport, election_max));
         let unusable = |detail: String| StartError::Store { detail };
         let config = Arc::new(config.checked()?);
@@ -146,7 +151,8 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
             reads: Arc::clone(&reads),
         };
         let log = LogStorage::new(disk.clone(), state.watch_applied());
-        let machine = StateMachine::new(Arc::clone(&state), disk.clone(), Arc::new(Mutex::new(SinkBox(sink))), observer);
+        let leaves = LeafWriter::new(sink, disk.clone());
+        let machine = StateMachine::new(Arc::clone(&state), disk.clone(), Arc::clone(&leaves), observer);
         let raft = Raft::build(node_id(seat), config, network, log, machine).await.map_err(|fatal| unusable(fatal.to_string()))?;
         if !votes {
             raft.runtime_config().elect(false);
@@ -164,7 +170,10 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         ];
         let (incoming, appending) = Default::default();
         let server = Server { seat, raft, state, gate, disk, incoming, appending, reads, term_limits, leader_support, vouched, electorate };
-        Ok(Self { shared: Arc::new(Shared { server, transport, leadership, halt, tasks: Mutex::new(tasks) }) })
+        let (stands, is_retired, tasks) = (votes.into(), false.into(), tasks.into());
+        let this = Self { shared: Arc::new(Shared { server, transport, leadership, halt, leaves, stands, is_retired, tasks }) };
+        this.keep_task(tokio::spawn(Self::watch_leader(Arc::downgrade(&this.shared), heartbeat, election_max)));
+        Ok(this)
     }
 
     /// Handles one RPC of the authenticated `peer`.
@@ -229,13 +238,14 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
                     Ok(Proposal::Unknown) => return Err(unknown(format!("appended at seat {leader}, not confirmed"))),
                     Ok(Proposal::Stopped(detail)) => return Err(unknown(detail)),
                     Err(TransportError::Unreachable { .. }) => {}
+                    Err(TransportError::Closed { .. }) => {}
                     // The leader's Raft stopped before it saw the command, or this node exceeded its proposal rate.
                     Err(TransportError::Refused { code, .. }) if code == "raft.stopped" || code == RATE_LIMITED => {}
                     Err(TransportError::Refused { code, detail, .. }) => return Err(ProposeError::Refused { code, detail }),
                     Err(error) => return Err(unknown(error.to_string())),
                 }
             }
-            tokio::time::sleep(pause.min(patience.saturating_sub(started.elapsed()))).await;
+            self.pause(pause.min(patience.saturating_sub(started.elapsed()))).await;
             pause = (pause * 2).min(RETRY_PAUSE.1);
         }
     }
@@ -288,7 +298,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
                     break index;
                 }
             }
-            tokio::time::sleep(pause.min(patience.saturating_sub(started.elapsed()))).await;
+            self.pause(pause.min(patience.saturating_sub(started.elapsed()))).await;
             pause = (pause * 2).min(RETRY_PAUSE.1);
         };
         let left = patience.saturating_sub(started.elapsed());
@@ -318,6 +328,13 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         self.check_fork()?;
         let machine = self.shared.server.state.read()?;
         Ok(read(&machine))
+    }
+
+    /// Returns once no crash of this node can lose an applied leaf. A follower flushes them, because its leader may have lied that a majority
+    /// has their entries.
+    pub async fn secure_leaves(&self) -> Result<(), Stopped> {
+        let is_leader = self.shared.leadership.borrow().is_leader;
+        if is_leader { Ok(()) } else { self.shared.leaves.flush().await.map_err(stopped) }
     }
 
     /// Watches the position of the last applied entry.
@@ -430,11 +447,6 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         let metrics = metrics.borrow_watched();
         let lag = |(id, matched): (&u64, &Option<LogId>)| Some((seat_of(*id)?, metrics.last_log_index?.saturating_sub((*matched)?.index)));
         metrics.replication.iter().flatten().filter_map(lag).collect()
-    }
-
-    /// Keeps this node from standing for election, for good. It still votes, and still receives the log.
-    pub fn stand_no_more(&self) {
-        self.raft().runtime_config().elect(false);
     }
 
     /// Makes `seats` the voters, or completes the joint configuration that leads to them. They must be a set that the machine allows, and
@@ -556,18 +568,5 @@ impl AppliedWatch {
     /// Waits until it moved since the last call; false when Raft is gone.
     pub async fn changed(&mut self) -> bool {
         self.0.changed().await.is_ok()
-    }
-}
-
-/// Sized wrapper of the caller's sink.
-struct SinkBox(Box<dyn LeafSink>);
-
-impl LeafSink for SinkBox {
-    fn append(&mut self, leaves: &[dstack_ledger::Leaf]) -> io::Result<()> {
-        self.0.append(leaves)
-    }
-
-    fn skip_to(&mut self, size: u64) -> io::Result<()> {
-        self.0.skip_to(size)
     }
 }

@@ -30,6 +30,7 @@ pub mod guard;
 pub mod handle;
 mod leader;
 mod leader_support;
+mod leaf_writer;
 pub mod metrics;
 mod monitor;
 mod network;

@@ -158,7 +158,9 @@ impl<T: Transport> Peer<T> {
             }),
             TransportError::Broken { .. } => broken(&error),
             // Backs off before the next try.
-            TransportError::Unreachable { .. } | TransportError::Refused { .. } => RPCError::Unreachable(Unreachable::new(&error)),
+            TransportError::Unreachable { .. } | TransportError::Closed { .. } | TransportError::Refused { .. } => {
+                RPCError::Unreachable(Unreachable::new(&error))
+            }
         })
     }
 
@@ -202,7 +204,9 @@ impl<T: Transport> Peer<T> {
         let bytes = self.call(kind, body, option.soft_ttl()).await?;
         let mut response = rpc::decode_vote_response(&bytes).map_err(|error| broken(&error))?;
         guard::check_term(&response.vote, self.term_max(&request.vote)).map_err(|error| broken(&error))?;
-        response.vote_granted &= kind == RpcKind::PreVote || response.vote == request.vote;
+        // openraft would act on a late pre-vote even after it has voted for another node, and depose that one.
+        let is_in_time = *self.term.borrow() < request.vote.leader_id.term;
+        response.vote_granted &= if kind == RpcKind::PreVote { is_in_time } else { response.vote == request.vote };
         if !response.vote_granted {
             // openraft adopts the vote in a refusal and abandons the election. Term 0 has no such effect.
             let term = response.vote.leader_id.term;

@@ -99,6 +99,7 @@ impl Peers {
         // Connect separately, because a failure up to here guarantees that the peer has not seen the call.
         match tokio::time::timeout(timeout, client.peer()).await {
             Ok(Ok(_)) => {}
+            Ok(Err(error @ PeerError::Unreachable { .. })) => return Err(TransportError::Closed { to: to.0, detail: error.to_string() }),
             Ok(Err(error)) => return Err(unreachable(error.to_string())),
             Err(_) => return Err(unreachable(format!("not connected within {timeout_ms} ms"))),
         }

@@ -292,11 +292,17 @@ impl<M: Machine, O: AppliedObserver<M>> Server<M, O> {
         }
         // Only a leader can end its own lease. A candidate that merely claims a transfer waits like any other.
         request.leadership_transfer = request.leadership_transfer && self.gate.is_successor(candidate.node_id).await;
+        if !request.leadership_transfer && self.gate.is_lease_renewed(self.our_vote().leader_id) {
+            return Ok(rpc::encode_vote_response(&rpc::VoteResponse::new(self.our_vote(), None, false))?);
+        }
         let response = match kind {
             RpcKind::PreVote => self.raft.pre_vote(request).await,
             _ => self.raft.vote(request).await,
         };
         let response = response.map_err(stopped_raft)?;
+        if kind == RpcKind::PreVote && response.vote_granted {
+            self.gate.note_pre_voted();
+        }
         if kind == RpcKind::Vote && response.vote_granted {
             self.gate.note_granted(candidate);
             self.term_limits.note_raise(candidate.node_id);

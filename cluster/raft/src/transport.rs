@@ -97,6 +97,9 @@ pub enum TransportError {
     /// No connection: the peer has seen nothing of this call. Retry later.
     #[error("seat {to} is unreachable: {detail}")]
     Unreachable { to: u16, detail: String },
+    /// As [`Self::Unreachable`], but the connection failed at once, so the peer's process has probably ended.
+    #[error("seat {to} is unreachable: {detail}")]
+    Closed { to: u16, detail: String },
     /// No answer in time; the peer may or may not have acted.
     #[error("no answer from seat {to} within {timeout_ms} ms")]
     Timeout { to: u16, timeout_ms: u64 },

@@ -252,7 +252,7 @@ async fn an_unreachable_seat_is_told_from_one_that_may_have_acted() {
     let started = Instant::now();
     loop {
         match nodes[0].peers.call(Seat(2), RpcKind::Vote, vec![7], Duration::from_secs(1)).await {
-            Err(TransportError::Unreachable { .. }) => break,
+            Err(TransportError::Closed { .. }) => break,
             other => assert!(started.elapsed() < PATIENCE, "{other:?}"),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;

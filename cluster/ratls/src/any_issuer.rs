@@ -6,10 +6,13 @@
 
 use std::cell::RefCell;
 use std::future::Future;
-use std::sync::Arc;
+use std::ops::RangeInclusive;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use dstack_attest::wire::Attestation;
 use dstack_protocol::UnixMillis;
+use dstack_protocol::bounded::LruMap;
+use dstack_protocol::codec::sha256;
 use dstack_protocol::possession::{GuestSignature, Occasion};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -35,6 +38,13 @@ pub struct PresentedEvidence {
 
 /// Evidence and key of a certificate.
 type EvidenceAndKey = (Arc<[u8]>, Arc<[u8]>);
+
+/// Those, and the certificate's validity.
+type Parsed = (EvidenceAndKey, RangeInclusive<UnixMillis>);
+
+/// Limits on the cache of parsed certificates, which strangers can fill: its entries, and the size of each.
+const PARSED_MAX: usize = 256;
+const PARSED_BYTES_MAX: usize = 32 << 10;
 
 /// Values captured so far during a handshake.
 #[derive(Default)]
@@ -69,11 +79,26 @@ fn keep(occasion: Occasion, message: &[u8], signed: &DigitallySignedStruct) {
 pub(crate) struct AnyIssuer {
     pool: Arc<GuardedPool>,
     algorithms: WebPkiSupportedAlgorithms,
+    /// By the hash of the certificate. A guest that returns thus costs no change of threads.
+    parsed: Mutex<LruMap<[u8; 32], Parsed, PARSED_MAX>>,
 }
 
 impl AnyIssuer {
     pub(crate) fn new(pool: Arc<GuardedPool>, algorithms: WebPkiSupportedAlgorithms) -> Self {
-        Self { pool, algorithms }
+        Self { pool, algorithms, parsed: Mutex::default() }
+    }
+
+    fn shown(&self, der: &[u8], now: UnixMillis) -> Result<EvidenceAndKey, PeerVerifyError> {
+        let (hash, cache) = (sha256(&[der]), || self.parsed.lock().unwrap_or_else(PoisonError::into_inner));
+        if let Some((shown, _)) = cache().get(&hash).filter(|(_, validity)| validity.contains(&now)) {
+            return Ok(shown.clone());
+        }
+        let owned = der.to_vec();
+        let (shown, validity) = self.pool.run(move || parse(&owned, now))?;
+        if der.len() <= PARSED_BYTES_MAX {
+            cache().insert(hash, (shown.clone(), validity));
+        }
+        Ok(shown)
     }
 }
 
@@ -83,7 +108,7 @@ impl std::fmt::Debug for AnyIssuer {
     }
 }
 
-fn shown(der: &[u8], now: UnixMillis) -> Result<EvidenceAndKey, PeerVerifyError> {
+fn parse(der: &[u8], now: UnixMillis) -> Result<Parsed, PeerVerifyError> {
     let ParsedPeer { evidence, spki, not_before, not_after, .. } = ParsedPeer::parse_of_any_issuer(der)?;
     if now < not_before || now > not_after {
         return Err(PeerVerifyError::Validity { not_before: not_before.0, not_after: not_after.0, now: now.0 });
@@ -94,7 +119,7 @@ fn shown(der: &[u8], now: UnixMillis) -> Result<EvidenceAndKey, PeerVerifyError>
         None => Attestation::decode(&evidence).map(drop),
     };
     decoded.map_err(|error| PeerVerifyError::Evidence { class: error.class().as_str(), detail: error.to_string() })?;
-    Ok((evidence.into(), spki.into()))
+    Ok(((evidence.into(), spki.into()), not_before..=not_after))
 }
 
 impl ClientCertVerifier for AnyIssuer {
@@ -117,8 +142,7 @@ impl ClientCertVerifier for AnyIssuer {
         _intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let (der, now) = (end_entity.as_ref().to_vec(), UnixMillis(now.as_secs().saturating_mul(1000)));
-        let outcome = self.pool.run(move || shown(&der, now));
+        let outcome = self.shown(end_entity, UnixMillis(now.as_secs().saturating_mul(1000)));
         metrics::evidence_verified(PeerRole::Client, outcome.as_ref().err());
         match outcome {
             Ok(shown) => {

@@ -17,5 +17,5 @@ mod wiping;
 pub use bytes::SecretBytes;
 pub use fixed::{Secret, WrongLength};
 pub use locked::{LockWarning, Locked};
-pub use malloc::return_freed_memory;
+pub use malloc::{return_freed_memory, trim_heap};
 pub use wiping::Wiping;

@@ -28,3 +28,12 @@ pub fn return_freed_memory() -> bool {
 pub fn return_freed_memory() -> bool {
     false
 }
+
+/// Returns the free pages in the middle of the heap to the system, which glibc never does by itself. Other threads cannot allocate meanwhile.
+pub fn trim_heap() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    // SAFETY: malloc_trim takes a number, touches only free memory and may be called at any time.
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}

@@ -29,7 +29,7 @@ use super::context::Parts;
 use crate::config::DstackConfig;
 
 /// Poll interval while this node cannot request a certificate.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// Interval between checks of a certificate that is up to date.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -50,11 +50,8 @@ pub(super) fn keep(parts: &Parts, config: &DstackConfig) -> (Arc<ServerChain>, i
             .then(|| Renewal { presents_newest_ca: config.newest_ca, ..Renewal::new(parts.clone(), form, hosts.to_vec(), chain) });
         async move {
             let Some(renewal) = renewal else { return };
-            // The first pause lets a restarted node replay its log.
-            let mut pause = POLL_INTERVAL;
             loop {
-                renewal.pause(pause).await;
-                pause = renewal.step().await;
+                renewal.pause(renewal.step().await).await;
             }
         }
     };

@@ -177,7 +177,7 @@ fn verify(parts: &Parts) -> Verify {
     let holder = Arc::clone(&parts.holder);
     Arc::new(move |evidence| {
         let holder = Arc::clone(&holder);
-        Box::pin(async move { holder.verify(evidence).await.ok() })
+        Box::pin(async move { holder.verify_guest(evidence).await.ok() })
     })
 }
 

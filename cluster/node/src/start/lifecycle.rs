@@ -47,6 +47,7 @@ use crate::{api, dstack};
 const WRITER_QUEUE: usize = 1024;
 const CERTIFICATE_AHEAD: Duration = Duration::from_secs(600);
 const RESTART_PAUSE: Duration = Duration::from_secs(5);
+const TRIM_INTERVAL: Duration = Duration::from_secs(60);
 const HANDOVER: Duration = Duration::from_secs(3);
 
 /// The reason why a node stopped using its current log.
@@ -168,7 +169,8 @@ async fn live(
         accept_share_loss: config.accept_share_loss,
         is_onboarded: Box::new(move || Consent::load(&data_dir).is_ok_and(|consent| consent.by() == Some(By::Onboard))),
         writer: Arc::new(LogWriter::start(Arc::clone(&store), WRITER_QUEUE).context("storage writer")?),
-        sink: Box::new(audit.clone()),
+        // Without a sealing key, a restart cannot replay the Raft log.
+        sink: Box::new(if identity.record_key.is_some() { audit.deferring() } else { audit.clone() }),
         files: Arc::new(DataFolder(config.data_dir.clone())),
         transport: Arc::clone(&peers.raft),
         network: Arc::clone(&peers) as _,
@@ -250,6 +252,7 @@ async fn live(
     let mut tasks = dstack_member::tasks::spawn(&member, effects, dstack_listener.permit.clone().given());
     tasks.spawn_on(joining, &runtime);
     tasks.spawn_on(peer_addresses, &runtime);
+    tasks.spawn_on(trim_heap(), &runtime);
     tasks.spawn_on(Arc::clone(&peers).follow(trust.known.watch()), &runtime);
     tasks.spawn_on(roster_file::follow(config.genesis.with_file_name(ROSTER_FILE), Arc::clone(&trust.known)), &runtime);
     services.actors.spawn_duties(&mut tasks);
@@ -290,10 +293,21 @@ async fn live(
     tasks.abort_all();
     services.ceremonies.stop();
     raft.stop().await;
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || audit.append(&[])).await {
+        warn!(%error, "the last audit records are not stored; the next start replays them");
+    }
     admin_stop.cancel();
     let _ = admin_serving.await;
     info!("stopped");
     ending.map_or(Ok(ended), Err)
+}
+
+/// Returns the memory of a burst to the system.
+async fn trim_heap() {
+    loop {
+        tokio::time::sleep(TRIM_INTERVAL).await;
+        dstack_runtime::blocking::spawn(dstack_secret::trim_heap);
+    }
 }
 
 /// Releases the store and the ceremony thread when a start fails halfway, because the process may start again.

@@ -157,13 +157,19 @@ pub(crate) fn intents(cluster: &mut Cluster, seat: u16) -> (u64, u64) {
 /// The output of a successful `dstack audit verify` on a node's log.
 pub(crate) fn audited(cluster: &mut Cluster, seat: u16) -> serde_json::Value {
     let data = cluster.node(seat).data_dir();
+    // The last records of a running node reach its files a moment after its state.
+    let applied = cluster.node(seat).status().ok().and_then(|status| status["state"]["size"].as_u64());
     // While a batch is being written its end may look torn.
     let verified = until("the log to verify", FORMING, || {
         let mut command = cluster.dstack()?;
         command.args(["audit", "verify", "--json", "--data"]).arg(&data).arg("--genesis").arg(cluster.genesis());
-        run(&mut command)
+        let report: serde_json::Value = serde_json::from_str(&run(&mut command)?).unwrap();
+        let is_whole = report["size"].as_u64() >= applied;
+        is_whole
+            .then_some(report)
+            .ok_or_else(|| dstack_testkit::cluster::ClusterError::Unexpected { from: "the log".into(), got: "behind the state".into() })
     });
-    serde_json::from_str(&verified.unwrap()).unwrap()
+    verified.unwrap()
 }
 
 /// `dstack audit verify` accepts the log of every node, also while it runs.

@@ -108,7 +108,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         let (server, gate) = (&self.shared.server, &self.shared.server.gate);
         gate.note_restarted();
         let mut opened: Option<(Instant, Option<Floor>)> = None;
-        let mut led: Option<Instant> = None;
+        let (began, mut led) = (Instant::now(), None::<Instant>);
         loop {
             let poll = self.poll(restart.electorate(), true).await?;
             let doubted = opened.map_or(0, |(at, _)| at.elapsed().as_secs() / vote_recovery::CLAIM_PATIENCE.as_secs());
@@ -127,14 +127,16 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
                 led = if !is_level && has_leader().await { led.or(Some(Instant::now())) } else { None };
                 if is_level || led.is_some_and(|since| since.elapsed() >= vote_recovery::CLAIM_PATIENCE) {
                     gate.set_floor(None);
-                    self.raft().runtime_config().elect(true);
+                    self.may_stand(true);
+                    self.campaign_soon();
                     return Ok(());
                 }
                 restart.waits(format!("another node has entries up to {}", floor.log.map_or(0, |log| log.index)));
             } else {
                 restart.waits(poll.waiting());
             }
-            tokio::time::sleep(vote_recovery::POLL_INTERVAL).await;
+            // Nodes that start together answer within moments.
+            tokio::time::sleep((began.elapsed() / 4).clamp(RETRY_PAUSE.0, vote_recovery::POLL_INTERVAL)).await;
         }
     }
 
@@ -167,7 +169,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
                 let mut applied = this.shared.server.state.watch_applied();
                 let index = applied.borrow_and_update().map_or(0, |applied| applied.index);
                 if gate.allows(term.saturating_add(1), index) {
-                    raft.runtime_config().elect(true);
+                    this.may_stand(true);
                     return;
                 }
                 if blocked.elapsed() >= vote_recovery::CLAIM_PATIENCE {

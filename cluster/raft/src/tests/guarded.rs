@@ -255,6 +255,8 @@ async fn a_leader_commits_nothing_that_it_did_not_send() {
     }
     let status = scene.cluster.node(scene.victim).status();
     assert!(status.committed_index <= Some(last + 1), "{status:?}");
+    // The victim has applied the liar's entry, so it would ban a leader without it.
+    [scene.leader, scene.liar].into_iter().for_each(|seat| scene.cluster.node(seat).stand_no_more());
     scene.goes_on().await;
 }
 

@@ -95,7 +95,7 @@ impl StoreBuilder<TypeConfig, Gapless, StateMachine<Toy, NoObserver>, TempDir> f
         let dir = tempfile::tempdir().unwrap();
         let disk = Disk::open(open_writer(self.0, dir.path())).unwrap();
         let state = Arc::new(State::new(Toy { checkpoint_everywhere: true, ..Toy::default() }));
-        let sink = Arc::new(std::sync::Mutex::new(RecordingSink::default()));
+        let sink = crate::leaf_writer::LeafWriter::new(Box::new(RecordingSink::default()), disk.clone());
         let log = LogStorage::new(disk.clone(), state.watch_applied());
         Ok((dir, Gapless(log), StateMachine::new(state, disk, sink, Arc::new(NoObserver))))
     }
