@@ -51,6 +51,7 @@ pub(crate) fn run(shell: &Shell, packages: &[String], filters: &[String]) -> any
         });
         lines.push(conformance::within_tests(shell)?);
         lines.push(format!("stories of the simulator: passed, {}", seconds(sim::run(shell, &["--stories"])?)));
+        lines.push(format!("simulated soak, and the cost of a release: passed, {}", seconds(sim::run(shell, &["1", "--story", "soak"])?)));
         lines.push(format!("slice of the kill table: passed, {}", seconds(sim::run(shell, &["--kill-table", "--slice"])?)));
     }
     for line in &lines {

@@ -20,6 +20,7 @@ use dstack_threshold::share_file::ShareName;
 
 use crate::cell::SyncCell;
 use crate::executor::Process;
+use crate::heap;
 use crate::injection::{self, Effect, Port, strikes, survives};
 use crate::random::{self, between, chance};
 
@@ -102,7 +103,7 @@ impl Mounted {
             && strikes(self.process.seat, |effect| matches!((effect, port), (Effect::FullDisk, _) | (Effect::FailingShares, Port::Share)));
         let fails = is_full || (self.seals && strikes(self.process.seat, |effect| matches!(effect, Effect::FailingDisk)));
         if !fails || (!is_full && chance(50)) {
-            change(&mut self.disk.borrow())?;
+            heap::counted(false, || change(&mut self.disk.borrow()))?;
         }
         survives(&self.process, port);
         let kind = if is_full { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };

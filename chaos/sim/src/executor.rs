@@ -14,7 +14,7 @@ use tokio::task::{LocalSet, yield_now};
 
 use crate::cell::SyncCell;
 use crate::random::{between, shuffled};
-use crate::{system, timeline};
+use crate::{heap, system, timeline};
 
 /// Time advances after this many polls, even if a task never waits.
 const POLLS_MAX: u32 = 500;
@@ -81,7 +81,7 @@ pub(crate) fn run(scenario: impl Future<Output = ()> + 'static) {
                 // A runtime may drop its tasks in any order, but task ids, and so that order, are the same in every run.
                 drop(runtime);
             } else if !process.paused.load(Relaxed) {
-                runtime.block_on(step());
+                heap::counted(true, || runtime.block_on(step()));
             }
         }
         *CURRENT.borrow() = None;

@@ -3,7 +3,7 @@
 //! The shipped Raft, state machine, duties, actors and storage of 3 to 7 nodes run on one thread. One seed determines everything, and
 //! `dstack-rules` checks the history. Source: docs/simulation.md, ADR 0040.
 //!
-//! - `system`, `random`, `executor`: time, randomness and processes.
+//! - `system`, `random`, `executor`, `heap`: time, randomness, processes and their memory.
 //! - `net`, `disk`, `platform`, `proposals`, `injection`: the ports, and the faults in force at them.
 //! - `plan`, `node`, `world`: the cluster.
 //! - `census`, `shares`: who holds which share.
@@ -20,6 +20,7 @@ mod disk;
 mod executor;
 mod faults;
 mod guest;
+mod heap;
 mod injection;
 mod liars;
 mod logs;
@@ -122,7 +123,7 @@ fn main() -> ExitCode {
 
 fn start(arguments: &Arguments) -> anyhow::Result<bool> {
     plan::CHANGES_ROSTERS.store(arguments.rosters, std::sync::atomic::Ordering::Relaxed);
-    let stories = [stories::all(), stories::rows(arguments.call)].concat();
+    let stories = [stories::all(), stories::rows(arguments.call), vec![stories::SOAK]].concat();
     let names: Vec<&str> = stories.iter().map(|story| story.name).collect();
     let named = |name| stories.iter().find(|story| story.name == name).with_context(|| format!("the stories are: {}", names.join(", ")));
     let story = arguments.story.as_deref().map(named).transpose()?;

@@ -5,14 +5,15 @@ use std::hash::{DefaultHasher, Hash, Hasher as _};
 use dstack_rules::{Event, Timed};
 
 use crate::cell::SyncCell;
-use crate::system;
+use crate::{heap, system};
 
 static EVENTS: SyncCell<Vec<Timed>> = SyncCell::new(Vec::new());
 static MESSAGES: SyncCell<u64> = SyncCell::new(0);
+static MESSAGE_COUNT: SyncCell<u64> = SyncCell::new(0);
 static LAST_ID: SyncCell<u64> = SyncCell::new(0);
 
 pub(crate) fn record(event: Event) {
-    EVENTS.borrow().push(Timed { at_ms: system::elapsed_ms(), event });
+    heap::counted(false, || EVENTS.borrow().push(Timed { at_ms: system::elapsed_ms(), event }));
 }
 
 /// A number for an operation or a fault.
@@ -27,6 +28,12 @@ pub(crate) fn note_message(message: impl Hash) {
     let (mut hasher, mut messages) = (DefaultHasher::new(), MESSAGES.borrow());
     (*messages, system::elapsed_ms(), message).hash(&mut hasher);
     *messages = hasher.finish();
+    *MESSAGE_COUNT.borrow() += 1;
+}
+
+/// The number of requests between nodes that were answered.
+pub(crate) fn message_count() -> u64 {
+    *MESSAGE_COUNT.borrow()
 }
 
 pub(crate) fn take() -> Vec<Timed> {

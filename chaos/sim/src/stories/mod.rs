@@ -11,6 +11,7 @@ mod recovery;
 mod regions;
 mod resharing;
 mod roster;
+mod speed;
 mod upgrades;
 
 use dstack_protocol::RootTag;
@@ -30,6 +31,10 @@ pub(crate) struct Story {
     pub(crate) plan: Plan,
     pub(crate) script: Script,
 }
+
+/// It takes long, so it is not among [`all`].
+pub(crate) const SOAK: Story =
+    Story { name: "soak", plan: Plan { log_kept_entries: 0, ..Plan::CLUSTER }, script: |world| Box::pin(speed::soak(world)) };
 
 /// Makes a story of each function, under the function's name.
 macro_rules! stories {
@@ -80,6 +85,10 @@ pub(crate) fn all() -> Vec<Story> {
         resharing::holder_returns_among_strangers: Plan { keyless: 4, ..FIVE },
         resharing::holder_returns_to_a_snapshot_of_strangers: Plan { keyless: 4, log_kept_entries: 0, ..FIVE },
         regions::releases_take_three_round_trips_to_a_majority_at_most: FIVE,
+        speed::dead_leader_is_replaced_within_600_ms: Plan::RAFT,
+        speed::leader_that_pauses_for_a_second_stays: Plan::RAFT,
+        speed::leader_that_was_taken_for_dead_regains_its_lease: Plan::RAFT,
+        speed::restarted_cluster_has_a_leader_within_300_ms: Plan::RAFT,
         roster::cluster_grows_and_shrinks: Plan { reserve: 4, ..Plan::CLUSTER },
         roster::whole_life_at_200_releases_a_second: Plan { reserve: 4, ..Plan::CLUSTER },
         roster::every_founder_is_replaced: Plan { reserve: 3, log_kept_entries: 0, ..Plan::CLUSTER },
