@@ -60,6 +60,8 @@ pub(crate) struct Guests {
     nodes: Vec<Listener>,
     /// The cluster's root CA, in PEM.
     pub(crate) root: String,
+    /// Older commits present a chain that today's guests refuse.
+    checks_chain: bool,
     app_keys: Arc<OnceLock<[u8; 32]>>,
 }
 
@@ -75,15 +77,15 @@ pub(crate) struct Guest {
 
 impl Guests {
     pub(crate) fn new(machines: Vec<SharedDevice>, nodes: Vec<Listener>, root: String) -> Self {
-        Self { machines, nodes, root, app_keys: Arc::default() }
+        Self { machines, nodes, root, checks_chain: true, app_keys: Arc::default() }
     }
 
     /// Fetches the root CA without verification, and waits until every node serves.
-    pub(crate) async fn of_new_cluster(urls: &[String], machines: Vec<SharedDevice>) -> Self {
+    pub(crate) async fn of_new_cluster(urls: &[String], machines: Vec<SharedDevice>, checks_chain: bool) -> Self {
         let nodes: Vec<Listener> = urls.iter().map(|url| Listener::parse(url).unwrap()).collect();
         let anybody = RpcClient::new(ServerTrust::AnyServer, None, &clock()).unwrap();
         let meta = soon(async || anybody.call::<_, GetMetaResponse>(nodes[0].address, nodes[0].target("GetMeta"), &Empty {}).await).await;
-        let guests = Self::new(machines, nodes, meta.ca_cert);
+        let guests = Self { checks_chain, ..Self::new(machines, nodes, meta.ca_cert) };
         for number in 0..guests.nodes.len() {
             guests.guest(number, Connecting::NewHandshake).unwrap().await_keys().await;
         }
@@ -95,7 +97,8 @@ impl Guests {
         let device = &self.machines[number % self.machines.len()];
         let evidence = |report_data| device.evidence(report_data).map_err(|error| error.to_string());
         let identity = CertifiedIdentity::for_dstack_client(system_now(), LIFETIME, None, evidence).context("this guest's evidence")?;
-        let client = RpcClient::new(ServerTrust::Root(&self.root), Some(&identity), &clock()).context("the root CA")?;
+        let trust = if self.checks_chain { ServerTrust::Root(&self.root) } else { ServerTrust::AnyServer };
+        let client = RpcClient::new(trust, Some(&identity), &clock()).context("the root CA")?;
         let node = self.nodes[number % self.nodes.len()].clone();
         Ok(Guest { connecting, client, node, connection: None, app_keys: Arc::clone(&self.app_keys) })
     }

@@ -9,6 +9,7 @@ mod agent;
 mod apps;
 mod guests;
 mod outages;
+mod peers;
 mod regions;
 mod relay;
 mod remote;
@@ -64,7 +65,12 @@ enum Scenario {
     Outages {
         #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
         rounds: u32,
+        /// Releases a second while leaders die
+        #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(5..))]
+        rate: u32,
     },
+    /// This build beside another commit and etcd; `cargo xtask bench peers` builds and fetches those
+    Peers(peers::Peers),
     /// Latency and memory with many apps, and their move to new roots
     Apps {
         #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
@@ -96,15 +102,11 @@ enum Scenario {
 fn main() -> ExitCode {
     match Scenario::parse() {
         Scenario::Requests { protocol, shape } => _ = requests::run(&mut Scene::start(), protocol, &shape),
-        Scenario::Remote { target, shape } => {
-            if let Err(error) = remote::run(&target, &shape) {
-                eprintln!("dstack-load: {error:#}");
-                return ExitCode::FAILURE;
-            }
-        }
+        Scenario::Remote { target, shape } => return status(remote::run(&target, &shape)),
+        Scenario::Peers(peers) => return status(peers::run(&peers)),
         Scenario::Storm { guests } => _ = requests::storm(&mut Scene::start(), guests),
         Scenario::Soak { rate, minutes, quiet } => _ = requests::soak(&mut Scene::start(), rate, Duration::from_secs(60), minutes, quiet),
-        Scenario::Outages { rounds } => outages::run(&mut Scene::start(), rounds, 200),
+        Scenario::Outages { rounds, rate } => outages::run(&mut Scene::start(), rounds, rate),
         Scenario::Apps { apps, rate } => apps::run(apps, rate),
         Scenario::Resharing { rounds, rate } => resharing::run(rate, rounds),
         Scenario::Regions { rate } => regions::run(rate),
@@ -112,6 +114,10 @@ fn main() -> ExitCode {
         Scenario::Check => check(),
     }
     ExitCode::SUCCESS
+}
+
+fn status(outcome: anyhow::Result<()>) -> ExitCode {
+    outcome.inspect_err(|error| eprintln!("dstack-load: {error:#}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
 fn check() {
@@ -125,6 +131,7 @@ fn check() {
     assert_eq!(requests::soak(&mut scene, 5, Duration::from_secs(2), 1, 0), 0, "requests of the soak have failed");
     assert_eq!(agent::run(&scene, &[2], time), 0, "calls of the agent have failed");
     outages::run(&mut scene, 1, 15);
+    peers::check();
 }
 
 /// Runs `remote` from a command line, as a user would.

@@ -1,7 +1,6 @@
 //! The time without service after the leader's death, and after a start of all nodes.
 //!
-//! Estimates: 2.1 s after the leader's death, which is its lease of 1.2 s and an election timeout of 0.9 s; 1.5 s after a start, which is
-//! mostly one election timeout.
+//! Estimates: 0.4 s after the leader's death, which is one and a half heartbeats and an election; 0.6 s after a start.
 
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
@@ -15,9 +14,11 @@ use crate::guests::Connecting;
 use crate::scene::Scene;
 
 /// How long a killed leader stays down. An outage that lasts longer ends with the help of its restart.
-const DOWN: Duration = Duration::from_secs(4);
+const DOWN: Duration = Duration::from_secs(3);
+/// Time for which the load runs before a leader dies.
+pub(crate) const WARM_UP: Duration = Duration::from_secs(1);
 /// Time that a signal may take to end a process.
-const DYING: Duration = Duration::from_millis(20);
+pub(crate) const DYING: Duration = Duration::from_millis(20);
 
 /// Native guests ask for `rate` releases a second while leaders die.
 pub(crate) fn run(scene: &mut Scene, rounds: u32, rate: u32) {
@@ -28,9 +29,11 @@ pub(crate) fn run(scene: &mut Scene, rounds: u32, rate: u32) {
     print_row("from the start of all nodes to the first key", (0..rounds).map(|_| start(scene)).collect());
 }
 
-fn failovers(Scene { cluster, native, .. }: &mut Scene, rounds: u32, rate: u32) -> Vec<(Duration, Duration)> {
+/// For each death, the times until the next answer and until all who waited have theirs.
+pub(crate) fn failovers(Scene { cluster, native, .. }: &mut Scene, rounds: u32, rate: u32) -> Vec<(Duration, Duration)> {
     let load = Load::spread(cluster, native, rate);
     let kill = |_| {
+        std::thread::sleep(WARM_UP);
         let leader = cluster.leader().unwrap();
         let killed = Instant::now();
         cluster.node(leader).kill();
@@ -47,12 +50,12 @@ fn failovers(Scene { cluster, native, .. }: &mut Scene, rounds: u32, rate: u32) 
     let outage = |death: Instant| {
         // A request from before the death may have been committed already, so only later ones end the outage.
         let first = ends(death + DYING..=death + FORMING).min().expect("no request began after the leader's death");
-        (first - death, ends(death - DOWN..=first).max().unwrap() - death)
+        (first - death, ends(death - WARM_UP..=first).max().unwrap() - death)
     };
     deaths.into_iter().map(outage).collect()
 }
 
-fn start(scene: &mut Scene) -> Duration {
+pub(crate) fn start(scene: &mut Scene) -> Duration {
     let mut guest = scene.guests.guest(0, Connecting::NewHandshake).unwrap();
     scene.cluster.nodes().iter_mut().for_each(|node| node.kill());
     let began = Instant::now();

@@ -11,7 +11,7 @@
 //! | native, kept, 64 clients | 2 ms, and 600 releases a second |
 //! | native, new evidence, 64 clients | 90 releases a second |
 //! | storm of 2,000 | 6 s, at 4.5 ms for the nodes and 1.5 ms for the guest on two cores |
-//! | soak at 1,000 a second | 290 MB: open intents 93, receipts 80, the engine's cache 67, openraft's histograms 27 |
+//! | soak at 1,000 a second | 125 MB: 68 at rest, open intents 13 and two encodings of them 16, receipts 15, pending requests 10 |
 
 use std::time::Duration;
 

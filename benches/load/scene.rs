@@ -1,8 +1,9 @@
 //! The cluster that most scenarios run on: three nodes, one app, and guests of both protocols.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use dstack_benches::cpu::memory_mb;
+use dstack_tee::SharedDevice;
 use dstack_tee::software::protocol::{Boot, HexBytes};
 use dstack_test_cluster::load::Load;
 use dstack_test_cluster::workload::Workload;
@@ -32,23 +33,30 @@ impl Scene {
         spec.guests.extend((0..MACHINES).map(machine).chain([AGENT.to_owned()]).map(|name| (name, MachineKind::Tdx)));
         let mut cluster = Cluster::start(&spec).unwrap();
         let native = Load::guest(&mut cluster);
-        let compose = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/web-db/docker-compose.yml");
-        let app = cluster.measure("guests", &compose, MachineKind::Tdx).unwrap();
+        let app = cluster.measure("guests", &compose(), MachineKind::Tdx).unwrap();
         let mut propose = cluster.policy("propose").unwrap();
         propose.args(["--app-id", &app.app_id, "--name", &app.name, "--platform", "tdx", "--compose-hash", &app.compose_hash]);
         propose.args(["--allow-legacy", "--class", "disk,env,k256,custom,p256", "--path", "prefix:"]);
         cluster.apply(propose.args(emulated_guests(app.kind)).args(["--rate", "100000", "--burst", "1000000"])).unwrap();
 
-        let boot = |number: usize| {
-            let device = dstack_tee::open(&cluster.device.text(&machine(number))).unwrap();
-            let (compose, seed) = (HexBytes(std::fs::read(&app.compose).unwrap()), HexBytes(number.to_be_bytes().to_vec()));
-            device.boot_app(Boot { compose, app_id: None, instance_seed: Some(seed), key_provider: None }).unwrap();
-            device
-        };
+        let machines = (0..MACHINES).map(|number| boot(&cluster.device.text(&machine(number)), &app.compose, number)).collect();
         let runtime = Runtime::new().unwrap();
-        let guests = runtime.block_on(Guests::of_new_cluster(&cluster.dstack_urls(), (0..MACHINES).map(boot).collect()));
+        let guests = runtime.block_on(Guests::of_new_cluster(&cluster.dstack_urls(), machines, true));
         Self { runtime, cluster, app, guests, native }
     }
+}
+
+/// The docker-compose file of the guests' app.
+pub(crate) fn compose() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/web-db/docker-compose.yml")
+}
+
+/// Boots instance `number` of an app on an emulated machine.
+pub(crate) fn boot(device: &str, app_compose: &Path, number: usize) -> SharedDevice {
+    let device = dstack_tee::open(device).unwrap();
+    let (compose, seed) = (HexBytes(std::fs::read(app_compose).unwrap()), HexBytes(number.to_be_bytes().to_vec()));
+    device.boot_app(Boot { compose, app_id: None, instance_seed: Some(seed), key_provider: None }).unwrap();
+    device
 }
 
 fn machine(number: usize) -> String {

@@ -1,6 +1,6 @@
 //! Cost estimates, each written before its benchmark first ran.
 //!
-//! An estimate is never corrected after a measurement. A wrong one is a finding, which `docs/performance.md` explains.
+//! An estimate is never corrected after a measurement. A wrong one is a finding, which ADR 0063 explains.
 //!
 //! The assumed costs on one core of about 3 GHz are: P-256 verification 50 µs, P-384 verification 190 µs, P-256 signature 20 µs,
 //! variable-base multiplication in ristretto255 40 µs, base multiplication 12 µs, encoding or decoding an element 5 µs, SHA-256 of 64 bytes

@@ -1,21 +1,45 @@
 //! `cargo xtask bench`.
 //!
-//! No figure makes a run fail. `docs/performance.md` records the figures with their conditions.
+//! `docs/performance.md` records the figures with their conditions.
 
+use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::setup;
+use anyhow::Context as _;
+
 use crate::shell::{Shell, seconds};
+use crate::{last_release, setup};
 
 /// The load generator, and the programs that its clusters need.
-const PROGRAMS: [&str; 6] = ["dstack-load", "dstack-kms", "dstack-agent", "dstack-util", "dstack", "dstack-testkit"];
+const PROGRAMS: [&str; 7] =
+    ["dstack-load", "dstack-bench-cluster", "dstack-kms", "dstack-agent", "dstack-util", "dstack", "dstack-testkit"];
+/// What `bench peers` needs of another commit. The first is ours, and is copied into its tree.
+const PEER_PROGRAMS: [&str; 4] = ["dstack-bench-cluster", "dstack-kms", "dstack", "dstack-testkit"];
+const BENCH_CLUSTER: &str = "chaos/testkit/src/bin/dstack-bench-cluster.rs";
+/// The commit of the committed baseline.
+const AGAINST: &str = "f4f5f67";
 
-/// Measures in the release profile. `arguments` are `load` and a scenario, or else select microbenchmarks.
+/// Measures in the release profile. `arguments` are `peers` or `load` with theirs, or else select microbenchmarks.
 pub(crate) fn run(shell: &Shell, arguments: &[String]) -> anyhow::Result<()> {
     match arguments {
         [first, scenario @ ..] if first == "load" => {
             setup::for_demo(shell)?;
             load(shell, true, scenario)?
+        }
+        [first, options @ ..] if first == "peers" => {
+            let (commit, options) = match options.iter().position(|option| option == "--against") {
+                None => (AGAINST, options.to_vec()),
+                Some(at) => {
+                    let mut rest = options.to_vec();
+                    rest.drain(at..options.len().min(at + 2));
+                    (options.get(at + 1).context("--against needs a commit")?.as_str(), rest)
+                }
+            };
+            setup::for_demo(shell)?;
+            let (etcd, against) = (setup::etcd(shell)?, build_commit(shell, commit)?);
+            let paths = [format!("--etcd={}", etcd.display()), format!("--against={}", against.display())];
+            load(shell, true, &[std::slice::from_ref(first), &paths, &options].concat())?
         }
         filter => {
             let mut micro = shell.cargo(&["bench", "--locked", "--package", "dstack-benches", "--bench", "micro", "--"]);
@@ -40,4 +64,33 @@ fn load(shell: &Shell, is_release: bool, scenario: &[String]) -> anyhow::Result<
     let mut load = shell.command(shell.target().join(if is_release { "release" } else { "debug" }).join("dstack-load"), &[]);
     load.args(scenario);
     Ok(built + shell.run(load)?)
+}
+
+/// Builds the programs of `commit` unless they are there, and returns their folder. It overwrites ours in `target/release`.
+fn build_commit(shell: &Shell, commit: &str) -> anyhow::Result<PathBuf> {
+    let hash = shell.read(shell.command("git", &["rev-parse", "--verify", "--end-of-options", &format!("{commit}^{{commit}}")]));
+    let (hash, target) =
+        (hash.with_context(|| format!("--against {commit}: no commit of this checkout"))?, shell.root().join(shell.target()));
+    let folder = target.join("against").join(hash.trim());
+    let mut settings: Vec<String> = std::env::vars().map(|(name, value)| format!("{name}={value}")).collect();
+    settings.retain(|setting| setting.starts_with("CARGO_PROFILE_RELEASE_") || setting.starts_with("RUSTFLAGS="));
+    settings.sort();
+    let (stamp, inputs) = (folder.join("inputs"), shell.read(shell.cargo(&["--version"]))? + &settings.join("\n"));
+    if fs::read_to_string(&stamp).is_ok_and(|built| built == inputs) {
+        return Ok(folder);
+    }
+    let tree = last_release::unpack(shell, hash.trim(), &folder)?;
+    fs::create_dir_all(tree.join("chaos/testkit/src/bin"))?;
+    fs::copy(shell.root().join(BENCH_CLUSTER), tree.join(BENCH_CLUSTER))?;
+    // Cargo tells its crates from ours by their version, and then updates only them in the lock file.
+    let manifest = fs::read_to_string(tree.join("Cargo.toml"))?;
+    fs::write(tree.join("Cargo.toml"), manifest.replacen(last_release::OWN_VERSION, "\nversion = \"0.0.0\"", 1))?;
+    let mut build = shell.cargo(&["build", "--release", "--workspace"]);
+    build.args(PEER_PROGRAMS.iter().flat_map(|name| ["--bin", name])).current_dir(&tree).env("CARGO_TARGET_DIR", &target);
+    shell.run(build)?;
+    for program in PEER_PROGRAMS {
+        fs::copy(target.join("release").join(program), folder.join(program)).with_context(|| format!("cannot copy {program}"))?;
+    }
+    fs::remove_dir_all(&tree).and_then(|()| fs::write(&stamp, inputs))?;
+    Ok(folder)
 }

@@ -3,6 +3,7 @@
 //! The file `LAST_RELEASE` names its commit. Source: ADR 0058.
 
 use std::fs;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -13,6 +14,8 @@ use crate::shell::{Shell, is_ci};
 const PROGRAMS: [&str; 2] = ["dstack-kms", "dstack"];
 /// Begins the profiles, which end the workspace's manifest.
 const PROFILES: &str = "\n[profile.dev]\n";
+/// The line of the manifest with this build's version.
+pub(crate) const OWN_VERSION: &str = concat!("\nversion = \"", env!("CARGO_PKG_VERSION"), "\"");
 
 /// Builds them into `target/last-release`, unless they are there. It overwrites ours in `target/debug`, so it must run first.
 pub(crate) fn build(shell: &Shell) -> anyhow::Result<Duration> {
@@ -30,17 +33,10 @@ pub(crate) fn build(shell: &Shell) -> anyhow::Result<Duration> {
         eprintln!("the last release, {commit}, is not in this checkout, so the tests of upgrades are skipped");
         return Ok(Duration::ZERO);
     }
-    let (tree, archive) = (folder.join("source"), folder.join("source.tar"));
-    if folder.exists() {
-        fs::remove_dir_all(&folder)?;
-    }
-    fs::create_dir_all(&tree)?;
-    shell.run(shell.command("git", &["archive", "--output", &archive.to_string_lossy(), &commit]))?;
-    shell.run(shell.command("tar", &["--touch", "-xf", &archive.to_string_lossy(), "-C", &tree.to_string_lossy()]))?;
+    let tree = unpack(shell, &commit, &folder)?;
     // Cargo tells its crates from ours by their version. With our profiles, it compiles all others once.
-    let own_version = concat!("\nversion = \"", env!("CARGO_PKG_VERSION"), "\"");
     let theirs = fs::read_to_string(tree.join("Cargo.toml"))?;
-    ensure!(!theirs.contains(own_version), "raise the version in Cargo.toml after a release");
+    ensure!(!theirs.contains(OWN_VERSION), "raise the version in Cargo.toml after a release");
     let (packages, _) = theirs.split_once(PROFILES).context("the last release has no dev profile")?;
     fs::write(tree.join("Cargo.toml"), [packages, PROFILES, profiles].concat())?;
     let mut build = shell.cargo(&["build", "--locked", "--workspace"]);
@@ -50,6 +46,19 @@ pub(crate) fn build(shell: &Shell) -> anyhow::Result<Duration> {
     for program in PROGRAMS {
         fs::copy(target.join("debug").join(program), folder.join(program)).with_context(|| format!("cannot copy {program}"))?;
     }
-    fs::remove_dir_all(&tree).and_then(|()| fs::remove_file(&archive)).and_then(|()| fs::write(&stamp, inputs))?;
+    fs::remove_dir_all(&tree).and_then(|()| fs::write(&stamp, inputs))?;
     Ok(elapsed)
+}
+
+/// Empties `folder`, and returns a tree of `commit` in it whose files are all new to cargo.
+pub(crate) fn unpack(shell: &Shell, commit: &str, folder: &Path) -> anyhow::Result<PathBuf> {
+    let (tree, archive) = (folder.join("source"), folder.join("source.tar"));
+    if folder.exists() {
+        fs::remove_dir_all(folder)?;
+    }
+    fs::create_dir_all(&tree)?;
+    shell.run(shell.command("git", &["archive", "--output", &archive.to_string_lossy(), commit]))?;
+    shell.run(shell.command("tar", &["--touch", "-xf", &archive.to_string_lossy(), "-C", &tree.to_string_lossy()]))?;
+    fs::remove_file(&archive)?;
+    Ok(tree)
 }

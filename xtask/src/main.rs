@@ -111,12 +111,12 @@ enum Command {
     Fix,
     /// Exactly what CI runs: check, test, chaos, sim, and each benchmark once
     Ci,
-    /// Microbenchmarks, or `bench load SCENARIO` for load on a cluster
+    /// Microbenchmarks; `bench load SCENARIO` for load on a cluster; `bench peers [--against COMMIT]` for comparisons and their gate
     Bench {
         /// Only build them and run each once
         #[arg(long)]
         once: bool,
-        /// Part of the name of microbenchmarks, or `load` and its arguments (`load help` lists them)
+        /// Part of the name of microbenchmarks, or `load` or `peers` with arguments (`load help` and `load help peers` list them)
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },

@@ -4,7 +4,7 @@
 //! from.
 
 use std::fs;
-use std::path::Path;
+use std::path::PathBuf;
 
 use anyhow::{Context, bail};
 
@@ -110,23 +110,29 @@ pub(crate) fn for_chaos(shell: &Shell) -> anyhow::Result<()> {
 
 /// Makes sure that promtool is on the path or among our tools. Without it one test is skipped, or fails in CI.
 fn promtool(shell: &Shell) {
-    let target = shell.tools().join("bin/promtool");
-    if find_program("promtool").is_some() || target.is_file() {
-        return;
-    }
-    eprintln!("setup: promtool is missing (checks the files in monitoring/)");
-    if let Err(cause) = unpack_promtool(shell, &target) {
+    // Before Debian 13 it is a part of the package `prometheus`.
+    if let Err(cause) = unpacked(shell, "promtool", &["promtool", "prometheus"], "checks the files in monitoring/") {
         eprintln!("setup: promtool could not be had ({cause:#}); going on without");
     }
 }
 
-/// Before Debian 13 promtool is a part of the package `prometheus`, whose installation would start a server. So it is only unpacked.
-fn unpack_promtool(shell: &Shell, target: &Path) -> anyhow::Result<()> {
-    let folder = shell.tools().join("promtool");
+/// The path of etcd.
+pub(crate) fn etcd(shell: &Shell) -> anyhow::Result<PathBuf> {
+    unpacked(shell, "etcd", &["etcd-server"], "a peer of the benchmarks")
+}
+
+/// Finds `program`, or takes it from the first of `packages` that Debian has. An installation would start a server.
+fn unpacked(shell: &Shell, program: &str, packages: &[&str], reason: &str) -> anyhow::Result<PathBuf> {
+    let (target, folder) = (shell.tools().join("bin").join(program), shell.tools().join(program));
+    if let Some(found) = find_program(program).or_else(|| target.is_file().then(|| target.clone())) {
+        return Ok(found);
+    }
+    eprintln!("setup: {program} is missing ({reason})");
     fs::create_dir_all(&folder)?;
+    let downloads: Vec<String> = packages.iter().map(|package| format!("apt-get download {package}")).collect();
     let unpack = || {
-        let script = "rm -f ./*.deb; apt-get download promtool 2>/dev/null || apt-get download prometheus; dpkg-deb --extract ./*.deb .";
-        let mut command = shell.command("sh", &["-ec", script]);
+        let mut command =
+            shell.command("sh", &["-ec", &format!("rm -f ./*.deb; {}; dpkg-deb --extract ./*.deb .", downloads.join(" || "))]);
         command.current_dir(&folder);
         shell.run(command)
     };
@@ -135,8 +141,9 @@ fn unpack_promtool(shell: &Shell, target: &Path) -> anyhow::Result<()> {
         unpack()?;
     }
     fs::create_dir_all(target.parent().context("a file has a folder")?)?;
-    fs::rename(folder.join("usr/bin/promtool"), target).context("the package holds no promtool")?;
-    Ok(fs::remove_dir_all(&folder)?)
+    fs::rename(folder.join("usr/bin").join(program), &target).with_context(|| format!("the package holds no {program}"))?;
+    fs::remove_dir_all(&folder)?;
+    Ok(target)
 }
 
 fn debian(shell: &Shell, wanted: impl Iterator<Item = &'static Debian>) -> anyhow::Result<()> {
