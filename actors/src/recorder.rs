@@ -1,6 +1,6 @@
 //! Group commit of release intents.
 //!
-//! Intents that arrive while a proposal is in flight are proposed together in the next one. [`Pace`] decides when that begins.
+//! Intents that arrive while a proposal is in flight are proposed together in the next one. Module `pace` decides when.
 //!
 //! Owns: the batch, its waiters, and this node's signature over it (ADR 0032, 0037).
 //! Never: answers before this node has applied the entry.
