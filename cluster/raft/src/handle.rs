@@ -105,6 +105,8 @@ struct Shared<M: Machine, O: AppliedObserver<M>, T> {
     /// Whether this node may stand for election, and whether it never will again.
     stands: AtomicBool,
     is_retired: AtomicBool,
+    /// The delay of a campaign: as much as the operator has raised the election timeout.
+    delay: Duration,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -133,6 +135,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     pub async fn start(parts: Parts<M, O, T>) -> Result<Self, StartError> {
         let Parts { seat, config, writer, machine, sink, observer, transport, now, votes, vouched, electorate } = parts;
         let (heartbeat, election_max) = (Duration::from_millis(config.heartbeat_ms), Duration::from_millis(config.election_max_ms));
+        let delay = Duration::from_millis(config.election_min_ms.saturating_sub(RaftConfig::default().election_min_ms));
         let leader_support = Arc::new(LeaderSupport::new(seat, &transport, election_max));
         let unusable = |detail: String| StartError::Store { detail };
         let config = Arc::new(config.checked()?);
@@ -171,7 +174,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         let (incoming, appending) = Default::default();
         let server = Server { seat, raft, state, gate, disk, incoming, appending, reads, term_limits, leader_support, vouched, electorate };
         let (stands, is_retired, tasks) = (votes.into(), false.into(), tasks.into());
-        let this = Self { shared: Arc::new(Shared { server, transport, leadership, halt, leaves, stands, is_retired, tasks }) };
+        let this = Self { shared: Arc::new(Shared { server, transport, leadership, halt, leaves, stands, is_retired, delay, tasks }) };
         this.keep_task(tokio::spawn(Self::watch_leader(Arc::downgrade(&this.shared), heartbeat, election_max)));
         Ok(this)
     }

@@ -59,7 +59,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         let rank = upgrade().and_then(|this| this.status().voters.into_iter().position(|voter| voter == this.seat()));
         let Some(rank) = rank.and_then(|rank| u32::try_from(rank).ok()) else { return };
         let began = Instant::now();
-        sleep(STAGGER * rank).await;
+        sleep(STAGGER * rank + upgrade().map_or(Duration::ZERO, |this| this.shared.delay)).await;
         for pause_ms in PAUSES_MS {
             sleep(Duration::from_millis(pause_ms)).await;
             let this = upgrade().filter(|this| this.vote() == vote && this.shared.stands.load(Ordering::SeqCst));
