@@ -1,7 +1,7 @@
 //! The time at which the next batch of intents is proposed.
 //!
 //! With a distant majority, a commit is mostly waiting, so small batches overlap. With a near one it is mostly work on every node. A batch
-//! then waits briefly for as many intents as were concurrent last time, as with `commit_delay` in PostgreSQL. A lone request never waits.
+//! then waits briefly for as many intents as were concurrent last time, as with `commit_delay` in PostgreSQL.
 //!
 //! Source: ADR 0060, 0062.
 
