@@ -222,7 +222,8 @@ impl PairRenewal {
             self.await_confirmation(root.tag, seat, &name).await
         };
         let outcome = self.while_holder(root.name(), peer, outcome).await;
-        let pairs = self.setups.take(&name).filter(|_| outcome.is_ok());
+        // After a failure a step may still hold the lock of the setup.
+        let pairs = outcome.is_ok().then(|| self.setups.take(&name)).flatten();
         self.setups.forget(&name);
         outcome?;
         let still_mine = lock(&self.peers).get(&(root.name(), peer)).is_some_and(|known| known.current == Some(Role::Initiator(nonce)));

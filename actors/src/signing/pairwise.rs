@@ -8,7 +8,7 @@
 //! Source: threshold.md §5.1; ADR 0018.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::Duration;
 
 use dstack_protocol::genesis::CaAlgorithm;
@@ -135,7 +135,12 @@ impl Setups {
     /// Whether a setup is done; `None` where it has failed, or there is none of that name.
     pub(super) fn is_done(&self, inst: &[u8; 32]) -> Option<bool> {
         let entry = self.entry(inst)?;
-        let machine = lock(&entry.machine);
+        // A step holds the lock for up to seconds, and waiting for it here would stop Raft and every release on this thread.
+        let machine = match entry.machine.try_lock() {
+            Ok(machine) => machine,
+            Err(TryLockError::WouldBlock) => return Some(false),
+            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
+        };
         match &*machine {
             Machine::Done(_) => Some(true),
             Machine::Beginning | Machine::Ca(_) | Machine::Id(_) => Some(false),
@@ -247,4 +252,33 @@ fn step<G: EcdsaGroup>(setup: &mut Setup<G>, from: NodeIndex, message: &[u8]) ->
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ports::Later;
+
+    struct Unreachable;
+
+    impl Peers for Unreachable {
+        fn post(&self, _: Seat, _: &'static str, _: Vec<u8>, _: Duration) -> Later<Result<Vec<u8>, Refusal>> {
+            Box::pin(std::future::pending())
+        }
+
+        fn latency(&self, _: Seat) -> Option<Duration> {
+            None
+        }
+    }
+
+    #[tokio::test]
+    async fn the_poll_of_a_setup_does_not_wait_for_its_step() {
+        let setups = Setups::new(Arc::new(Unreachable), Handle::current());
+        let entry = Arc::new(Entry { root: RootTag::Id, index: NodeIndex(1), members: Members::new(), machine: Machine::Failed.into() });
+        lock(&setups.by_inst).push(([1; 32], Arc::clone(&entry)));
+        let step = lock(&entry.machine);
+        assert_eq!(setups.is_done(&[1; 32]), Some(false));
+        drop(step);
+        assert_eq!(setups.is_done(&[1; 32]), None);
+    }
 }
