@@ -336,6 +336,12 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
     /// Returns once no crash of this node can lose an applied leaf. A follower flushes them, because its leader may have lied that a majority
     /// has their entries.
     pub async fn secure_leaves(&self) -> Result<(), Stopped> {
+        // The state shows an entry shortly before the sink has its leaves.
+        if let Some(shown) = self.with_state(M::entry)?
+            && !self.wait_applied(shown.index, Duration::from_secs(5)).await?
+        {
+            return Err(stopped("the audit log takes no leaves"));
+        }
         let is_leader = self.shared.leadership.borrow().is_leader;
         if is_leader { Ok(()) } else { self.shared.leaves.flush().await.map_err(stopped) }
     }

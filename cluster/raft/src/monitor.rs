@@ -26,16 +26,18 @@ pub(crate) async fn follow_leadership<M: Machine, O: AppliedObserver<M>>(
     leadership: watch::Sender<Leadership>,
     term: watch::Sender<u64>,
 ) {
-    let mut watched = raft.metrics();
+    let (mut watched, mut published) = (raft.metrics(), None);
     loop {
         let (now, applied) = {
             let seen = watched.borrow_watched();
             (status::leadership(&seen), seen.last_applied.map_or(0, |log_id| log_id.index))
         };
-        term.send_replace(now.term);
-        metrics::leadership(now.term, now.is_leader);
-        metrics::applied(applied);
-        leadership.send_if_modified(|before| std::mem::replace(before, now) != now);
+        if published.replace((now, applied)) != Some((now, applied)) {
+            term.send_replace(now.term);
+            metrics::leadership(now.term, now.is_leader);
+            metrics::applied(applied);
+            leadership.send_if_modified(|before| std::mem::replace(before, now) != now);
+        }
         if watched.changed().await.is_err() {
             return;
         }

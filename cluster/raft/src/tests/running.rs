@@ -1,6 +1,6 @@
 //! Clusters without faults, and nodes that stop and start.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::atomic::Ordering::SeqCst, time::Duration};
 
 use dstack_protocol::Seat;
 use dstack_storage::EngineKind;
@@ -14,6 +14,24 @@ async fn one_node_elects_itself_and_applies() {
     assert_eq!(cluster.set(1, "a", "1").await.unwrap().response, b"was nothing");
     assert_eq!(cluster.set(1, "a", "2").await.unwrap().response, b"was 1");
     assert_eq!(cluster.node(1).initialize(&BTreeSet::from([Seat(1)])).await, Err(MembersError::AlreadyFormed));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_flushes_deferred_leaves_on_demand_and_every_node_in_the_end() {
+    let cluster = Cluster::formed(3, EngineKind::Memory).await;
+    cluster.nodes.values().for_each(|node| node.leaf_sink.1.is_on.store(true, SeqCst));
+    for node in cluster.nodes.values() {
+        let (raft, done) = (cluster.node(node.seat.0), cluster.set(node.seat.0, "a", "1").await.unwrap());
+        assert!(raft.wait_applied(done.index, PATIENCE).await.unwrap());
+        let was_leader = raft.watch_leadership().borrow().is_leader;
+        raft.secure_leaves().await.unwrap();
+        assert!(was_leader || !node.leaf_sink.1.is_unflushed.load(SeqCst), "seat {}", node.seat);
+    }
+    let began = std::time::Instant::now();
+    while cluster.nodes.values().any(|node| node.leaf_sink.1.is_unflushed.load(SeqCst)) {
+        assert!(began.elapsed() < PATIENCE, "leaves stay deferred");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
 }
 
 async fn every_node_proposes(count: u16, engine: EngineKind) {
