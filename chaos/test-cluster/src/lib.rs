@@ -46,9 +46,9 @@ pub fn run<T>(test: impl Future<Output = T>) -> T {
     actix::System::new().block_on(async { tokio::time::timeout(TEST_MAX, test).await.expect("the test hangs") })
 }
 
-/// Polls until the closure returns a value. Panics after about 40 s.
+/// Polls until the closure returns a value. Panics after about two minutes, which the setups of P-256 may need on a busy machine.
 pub async fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    for _ in 0..4_000 {
+    for _ in 0..12_000 {
         if let Some(found) = poll() {
             return found;
         }

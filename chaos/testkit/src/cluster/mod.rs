@@ -183,11 +183,13 @@ impl Cluster {
     pub fn init(&mut self) -> Result<PathBuf, ClusterError> {
         let pin = self.dir.join("pin.json");
         let mut command = self.dstack()?;
-        command.args(["cluster", "init", "--timeout", &format!("{}s", FORMING.as_secs()), "--genesis"]).arg(&self.genesis);
+        // The pairwise setups of P-256 take several times as long as all the rest.
+        let patience = if self.spec.ca_algorithm == "p256" { 3 * FORMING } else { FORMING };
+        command.args(["cluster", "init", "--timeout", &format!("{}s", patience.as_secs()), "--genesis"]).arg(&self.genesis);
         command.arg("--pin-out").arg(&pin);
         let log = self.dir.join("init.log");
         let mut init = Process::spawn("cluster init", &command, &log)?;
-        until("the pin", FORMING + Duration::from_secs(10), || {
+        until("the pin", patience + Duration::from_secs(10), || {
             self.check_running()?;
             match init.ended() {
                 None => Err(ClusterError::unexpected("cluster init", "runs")),
