@@ -4,7 +4,7 @@
 //! It does so for a guest whose TLS it terminates, or for an env attempt that names it.
 //!
 //! Never: stores a key, uses a peer's partial without checking it against the receipt and the public key.
-//! Source: threshold.md §1.3, §2.4, §2.5, §2.7; ADR 0027.
+//! Source: threshold.md §1.3, §2.4, §2.5, §2.7; ADR 0027, 0064.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,6 +12,7 @@ use std::time::Instant;
 
 use dstack_audit::{CommittedIntent, VouchedHead, verify_receipt};
 use dstack_protocol::authorization::LaunchTicket;
+use dstack_protocol::bounded::LruMap;
 use dstack_protocol::possession::GuestSignature;
 use dstack_protocol::release::{Ask, KeyClass, KeyRequest, Mode, PartialPlain, ReleaseRequest};
 use dstack_protocol::state::{BeaconRow, State};
@@ -21,7 +22,7 @@ use dstack_runtime::blocking;
 use dstack_secret::Secret;
 use dstack_threshold::answer::{AnswerContext, RecipientKey, open_partial};
 use dstack_threshold::combine::{AnswerGroup, Combiner, PrfOutput};
-use dstack_threshold::keys::{derive, sealed_env_key, x25519_public};
+use dstack_threshold::keys::{TypedKey, derive, sealed_env_key, x25519_public};
 use dstack_threshold::output_cache::{ExpectedOutputs, OutputCache, UnprovenPartial};
 use dstack_threshold::prf::Batch;
 use tracing::warn;
@@ -29,7 +30,7 @@ use tracing::warn;
 use crate::metrics;
 use crate::ports::{CertifiedHeads, Log, random, random_secret, read};
 use crate::release::{Coordinator, Gathered};
-use crate::share_holder::OwnPartial;
+use crate::share_holder::KeptPartial;
 
 /// Obtains and combines keys on this node. Cheap to clone.
 #[derive(Clone)]
@@ -38,7 +39,34 @@ pub struct Combine {
     pub coordinator: Coordinator,
     /// A request must name a beacon that has a cosigned tree head.
     pub certified_heads: Arc<dyn CertifiedHeads>,
-    known: Arc<Mutex<OutputCache>>,
+    known: Arc<Known>,
+}
+
+/// What earlier combinations showed. None of it is secret.
+#[derive(Default)]
+struct Known {
+    outputs: Mutex<OutputCache>,
+    /// By the check value of the key.
+    public_keys: Mutex<LruMap<[u8; 16], PublicKeys, PUBLIC_KEYS_MAX>>,
+}
+
+/// The public key of a key, and that of the sealed env key that derives from it.
+type PublicKeys = (Option<Vec<u8>>, Option<Vec<u8>>);
+
+const PUBLIC_KEYS_MAX: usize = 4096;
+
+impl Known {
+    fn public_keys(&self, key: &TypedKey, app_id: &AppId) -> PublicKeys {
+        if let Some(known) = lock(&self.public_keys).get(&key.kcv().0) {
+            return known.clone();
+        }
+        let sealed = (key.class() == KeyClass::Env).then(|| x25519_public(&sealed_env_key(key.bytes(), app_id)).to_vec());
+        let both = (key.public_key(), sealed);
+        if both.0.is_some() {
+            lock(&self.public_keys).insert(key.kcv().0, both.clone());
+        }
+        both
+    }
 }
 
 /// The purpose for which this node combines keys.
@@ -100,16 +128,15 @@ pub struct ServedKey {
     /// Public key, where the class has one: X25519 (32 bytes) or SEC1 compressed (33 bytes).
     pub public: Option<Vec<u8>>,
     pub bytes: Secret<32>,
+    sealed_public: Option<Vec<u8>>,
 }
 
 impl ServedKey {
     /// The sealed env key that derives from this key, if it is an env key (ADR 0047).
     #[must_use]
     pub fn sealed_env_key(&self, app_id: &AppId) -> Option<Self> {
-        (self.class == KeyClass::Env).then(|| {
-            let key = sealed_env_key(&self.bytes, app_id);
-            Self { class: self.class, public: Some(x25519_public(&key).to_vec()), bytes: key }
-        })
+        let public = Some(self.sealed_public.clone()?);
+        Some(Self { class: self.class, public, bytes: sealed_env_key(&self.bytes, app_id), sealed_public: None })
     }
 }
 
@@ -176,25 +203,27 @@ impl Combine {
         };
         let (intent_id, mut root) = (request.intent(root.own).id(), Arc::new(root));
         let mut bad = BTreeSet::new();
-        let mut expected = lock(&self.known).expected(&request);
+        let mut expected = lock(&self.known.outputs).expected(&request);
         let own = OwnRequest { ask: Ask { request, sig: [0; 64], session_pos: 0, spki, evidence, possession: None, ticket }, signature };
         loop {
             let exclude: Vec<NodeIndex> = bad.iter().copied().collect();
             let gathered = self.coordinator.gather(&own, root.own, expected.is_some(), &exclude).await?;
-            if gathered.answer.outs.iter().any(|out| out.epoch != root.epoch) {
+            if gathered.epoch != root.epoch {
                 root = Arc::new(Root { own: root.own, ..self.root(generation)? });
             }
-            let (request, recipient, root, known) =
-                (own.ask.request.clone(), Arc::clone(&recipient), Arc::clone(&root), Arc::clone(&self.known));
             let began = Instant::now();
-            let expected_now = expected.take();
-            let combined = blocking::spawn(move || match expected_now {
-                Some(expected) => recombine(&request, &recipient, &root, &expected, gathered),
-                None => combine(&request, &recipient, &root, gathered, &known),
-            });
-            let combined = combined.await;
+            let combined = match expected.take() {
+                // Without proofs this takes less than two changes of threads.
+                Some(expected) => recombine(&own.ask.request, &recipient, &root, &expected, gathered, &self.known),
+                None => {
+                    let (request, recipient, root, known) =
+                        (own.ask.request.clone(), Arc::clone(&recipient), Arc::clone(&root), Arc::clone(&self.known));
+                    let combined = blocking::spawn(move || combine(&request, &recipient, &root, gathered, &known));
+                    combined.await.map_err(|error| internal(error.to_string()))?
+                }
+            };
             metrics::stage("combine", began.elapsed());
-            match combined.map_err(|error| internal(error.to_string()))? {
+            match combined {
                 Ok(keys) => return Ok(Served { intent_id, request: own, keys }),
                 Err(Failed::Refused(refusal)) => return Err(refusal),
                 // A partial is wrong or malformed. The retry with proofs identifies its holder.
@@ -252,9 +281,9 @@ fn combine(
     recipient: &RecipientKey,
     root: &Root,
     gathered: Gathered,
-    known: &Mutex<OutputCache>,
+    known: &Known,
 ) -> Result<Vec<ServedKey>, Failed> {
-    let Gathered { answer, own } = gathered;
+    let Gathered { answer, kept, .. } = gathered;
     let refused = |what: String| Failed::Refused(internal(what));
     let committed = verify_receipt(&answer.receipt, &request.intent(root.own)).map_err(|error| refused(error.to_string()))?;
     let batch = Batch::of_request(request).map_err(|error| refused(error.to_string()))?;
@@ -264,10 +293,9 @@ fn combine(
     let mut culprits = Vec::new();
     let mut partials: Vec<(NodeIndex, Result<PartialPlain, _>)> =
         answer.outs.iter().map(|out| (out.index, open_partial(out, &context, recipient).map_err(drop))).collect();
-    match own {
-        Some(OwnPartial::Proven(plain)) => partials.push((plain.index, Ok(plain))),
-        Some(OwnPartial::Unproven(..)) => return Err(refused("this node's own partial has no proof".to_owned())),
-        None => {}
+    for (index, partial) in kept {
+        let KeptPartial::Encoded(plain) = partial else { return Err(refused("this node's own partial has no proof".to_owned())) };
+        partials.push((index, Ok(plain)));
     }
     for (index, plain) in partials {
         let added = plain.and_then(|plain| combiner.add(&plain).map_err(drop));
@@ -290,9 +318,9 @@ fn combine(
     })?;
     let heads: Vec<VouchedHead> = combined.used.iter().map(|holder| head(group, *holder)).collect();
     committed.agrees_with(&heads).map_err(|error| refused(error.to_string()))?;
-    lock(known).insert(request, &combined.outputs);
+    lock(&known.outputs).insert(request, &combined.outputs);
     metrics::combined("proven");
-    keys(request, &combined.outputs)
+    keys(request, &combined.outputs, known)
 }
 
 /// Combines without proofs (ADR 0027). The partials are checked against the receipt, and the result against the cached outputs.
@@ -302,21 +330,24 @@ fn recombine(
     root: &Root,
     expected: &ExpectedOutputs,
     gathered: Gathered,
+    known: &Known,
 ) -> Result<Vec<ServedKey>, Failed> {
-    let Gathered { answer, own } = gathered;
+    let Gathered { answer, kept, .. } = gathered;
     let refused = |what: String| Failed::Refused(internal(what));
     let committed = verify_receipt(&answer.receipt, &request.intent(root.own)).map_err(|error| refused(error.to_string()))?;
     let req_hash = request.req_hash();
     let context = AnswerContext { cluster_id: &request.cluster_id, generation: request.generation, req_hash: &req_hash };
-    let mut partials = Vec::new();
-    match own {
-        // This node's partial was cleared against the row of this receipt.
-        Some(OwnPartial::Unproven(evaluation, _)) => partials.push(UnprovenPartial::own(evaluation)),
-        Some(OwnPartial::Proven(plain)) => partials.extend(UnprovenPartial::of(&plain)),
-        None => {}
+    let (mut partials, mut plains) = (Vec::new(), Vec::new());
+    for partial in kept.into_values() {
+        match partial {
+            // This node's partial was cleared against the row of this receipt.
+            KeptPartial::Unproven(evaluation, _) => partials.push(UnprovenPartial::own(evaluation)),
+            KeptPartial::Encoded(plain) => plains.push(Ok(plain)),
+        }
     }
-    for out in answer.outs.iter().take(usize::from(root.t).saturating_sub(partials.len())) {
-        let plain = open_partial(out, &context, recipient).map_err(|_| Failed::CacheMismatch)?;
+    let opened = answer.outs.iter().map(|out| open_partial(out, &context, recipient));
+    for plain in plains.into_iter().chain(opened).take(usize::from(root.t).saturating_sub(partials.len())) {
+        let plain = plain.map_err(|_| Failed::CacheMismatch)?;
         let head = VouchedHead { holder: plain.index, pos: plain.pos, size: plain.size, log_root: plain.log_root };
         committed.agrees_with(&[head]).map_err(|_| Failed::CacheMismatch)?;
         partials.push(UnprovenPartial::of(&plain).ok_or(Failed::CacheMismatch)?);
@@ -326,13 +357,14 @@ fn recombine(
     }
     let outputs = expected.combine(&partials).ok_or(Failed::CacheMismatch)?;
     metrics::combined("known");
-    keys(request, &outputs)
+    keys(request, &outputs, known)
 }
 
-fn keys(request: &ReleaseRequest, outputs: &[PrfOutput]) -> Result<Vec<ServedKey>, Failed> {
+fn keys(request: &ReleaseRequest, outputs: &[PrfOutput], known: &Known) -> Result<Vec<ServedKey>, Failed> {
     let keys = request.key_requests.iter().zip(outputs).map(|(key_request, output)| {
         let key = derive(key_request, &request.app_id, output).map_err(|error| Failed::Refused(internal(error.to_string())))?;
-        Ok(ServedKey { class: key.class(), public: key.public_key(), bytes: key.into_bytes() })
+        let (public, sealed_public) = known.public_keys(&key, &request.app_id);
+        Ok(ServedKey { class: key.class(), public, sealed_public, bytes: key.into_bytes() })
     });
     keys.collect()
 }

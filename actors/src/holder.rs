@@ -1,11 +1,13 @@
 //! The share holder's side of the release protocol.
 //!
-//! `ask` delivers a request while its intent is being committed, and `go` requests the partial afterwards.
+//! `ask` delivers a request while its intent is being committed, and `go` requests the partial afterwards. `partial` does both in
+//! one request (ADR 0064).
 //!
 //! Owns: the bounded tables of pending requests and verified evidence.
 //! Never: answers without a committed row, relies on another node's checks.
 //! Source: threshold.md §2.2 "Holder".
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -17,23 +19,27 @@ use dstack_protocol::env::EnvKeyId;
 use dstack_protocol::limits::HOLDER_WAIT_MS_MAX;
 use dstack_protocol::possession::GuestSignature;
 use dstack_protocol::release::{Ask, Go, KeyRequest, Mode, Out, ReleaseRequest, WANTS_CURRENT};
-use dstack_protocol::{AppId, Generation, NodeIndex, Refusal, RefusalCode, binding};
+use dstack_protocol::state::State;
+use dstack_protocol::{AppId, Generation, NodeIndex, Refusal, RefusalCode, Wire as _, binding};
 use dstack_release::clearance::{Clearance, check_policy};
 use dstack_release::requester::expected_intent_id;
 use dstack_release::session::check_evidence_hash;
 use dstack_release::{AuthenticatedAsk, Possessed};
+use tokio::sync::Semaphore;
 
 use crate::authority::{self, Origin, OwnAuthority};
 use crate::metrics;
 use crate::policy::Policy;
 use crate::ports::{Log, Now, read};
-use crate::share_holder::{OwnPartial, ShareHolderPool};
+use crate::share_holder::{KeptPartial, ShareHolderPool};
 use crate::verifier::VerifierPool;
 
 /// Limit on requests that wait for their `go`.
 pub const PENDING_MAX: usize = 8192;
 /// Time after which a request no longer waits for its `go`. Its coordinator has long given up by then.
 const PENDING_TIME_MAX: Duration = Duration::from_secs(60);
+/// Limit on answers to one peer that wait for a commit. They must leave room on its connection for its other requests.
+const HELD_MAX: usize = 128;
 /// Limit on cached sessions, whose later requests may omit the evidence.
 pub const SESSIONS_MAX: usize = 4096;
 /// Waits for a beacon that the coordinator already has, while its entry or its signatures are still on their way to this node.
@@ -57,6 +63,7 @@ pub struct Holder {
     pending: Mutex<FifoMap<[u8; 32], Pending, PENDING_MAX>>,
     sessions: Mutex<FifoMap<[u8; 32], Arc<VerifiedIdentity>, SESSIONS_MAX>>,
     possessed: Mutex<FifoMap<[u8; 32], Possessed, SESSIONS_MAX>>,
+    held: Mutex<BTreeMap<NodeIndex, Arc<Semaphore>>>,
 }
 
 impl Holder {
@@ -72,6 +79,7 @@ impl Holder {
             pending: Mutex::default(),
             sessions: Mutex::default(),
             possessed: Mutex::default(),
+            held: Mutex::default(),
         }
     }
 
@@ -97,19 +105,25 @@ impl Holder {
     /// # Errors
     /// [`RefusalCode::NeedEvidence`] if the evidence is neither attached nor cached; otherwise the verifier's refusal.
     pub async fn identify(&self, ask: &Ask, from: NodeIndex) -> Result<Option<Arc<VerifiedIdentity>>, Refusal> {
+        if ask.request.mode != Mode::Env && !ask.evidence.is_empty() {
+            check_evidence_hash(&ask.request, &ask.evidence)?;
+        }
+        self.identify_own(ask, from).await
+    }
+
+    /// Like [`Self::identify`], for a request whose hash of the evidence this node has computed itself.
+    pub(crate) async fn identify_own(&self, ask: &Ask, from: NodeIndex) -> Result<Option<Arc<VerifiedIdentity>>, Refusal> {
         if ask.request.mode == Mode::Env {
             return Ok(None);
         }
         let hash = ask.request.evidence_hash;
         let id = expected_intent_id(ask, from);
         let collateral_id = read(&*self.log, |state| state.intents.get(&id).map_or(state.collateral_id, |row| row.collateral_id))?;
-        if ask.evidence.is_empty() {
-            let needed = || Refusal::new(RefusalCode::NeedEvidence, "evidence judged here before, or sent", "neither");
-            return self.cached_identity(&hash, &collateral_id).map(Some).ok_or_else(needed);
-        }
-        check_evidence_hash(&ask.request, &ask.evidence)?;
         if let Some(identity) = self.cached_identity(&hash, &collateral_id) {
             return Ok(Some(identity));
+        }
+        if ask.evidence.is_empty() {
+            return Err(Refusal::new(RefusalCode::NeedEvidence, "evidence judged here before, or sent", "neither"));
         }
         let identity = self.verifier.verify(Arc::from(ask.evidence.as_slice()), collateral_id).await?;
         lock(&self.sessions).insert(hash, Arc::clone(&identity));
@@ -180,10 +194,39 @@ impl Holder {
     /// # Errors
     /// The first rule broken.
     pub async fn ask(&self, ask: Ask, from: NodeIndex) -> Result<(), Refusal> {
-        self.ask_via(ask, from, from).await
+        self.ask_via(ask, from, from).await.map(drop)
     }
 
-    async fn ask_via(&self, mut ask: Ask, from: NodeIndex, sender: NodeIndex) -> Result<(), Refusal> {
+    /// Like [`Self::ask`], but answers with the encoded partial as soon as the intent is applied here. In client mode that is an [`Out`].
+    /// Otherwise it is unsealed, and has no proof if `is_known`, so it must go back over the attested connection of node `from` only.
+    ///
+    /// The answer is empty if the commit takes long or there is no partial. A `go` then gets the partial, or the reason.
+    ///
+    /// # Errors
+    /// As [`Self::ask`].
+    pub async fn partial(&self, ask: Ask, from: NodeIndex, is_known: bool) -> Result<Vec<u8>, Refusal> {
+        let intent_id = self.ask_via(ask, from, from).await?;
+        let once_committed = async {
+            let places = Arc::clone(lock(&self.held).entry(from).or_insert_with(|| Arc::new(Semaphore::new(HELD_MAX))));
+            let _place = places.try_acquire().ok()?;
+            let pos = self.await_state(|state| state.intents.get(&intent_id).map(|row| row.pos)).await.ok()??;
+            let clearance = self.cleared(Go { intent_id, pos }).await.ok()?;
+            let encoded = match clearance.row().mode {
+                Mode::Client => self.with_record(self.shares.evaluate(clearance)).await.map(|out| out.encode()),
+                Mode::Legacy | Mode::Env => {
+                    self.with_record(self.shares.evaluate_unsealed(clearance, from, is_known)).await.map(|plain| plain.encode())
+                }
+            };
+            if encoded.is_ok() {
+                metrics::partial(metrics::outcome(&encoded));
+            }
+            encoded.ok()
+        };
+        Ok(once_committed.await.unwrap_or_default())
+    }
+
+    /// Returns the id of the request's intent.
+    async fn ask_via(&self, mut ask: Ask, from: NodeIndex, sender: NodeIndex) -> Result<[u8; 32], Refusal> {
         let identity = self.identify(&ask, from).await?;
         let possessed = self.possessed(&ask, from, None)?;
         (ask.evidence, ask.possession) = (Vec::new(), None);
@@ -198,8 +241,9 @@ impl Holder {
                 (checked, _) => break checked?,
             }
         };
+        let intent_id = authenticated.intent_id();
         self.keep(authenticated, identity);
-        Ok(())
+        Ok(intent_id)
     }
 
     /// Makes all checks of a release to node `from`, but evaluates nothing. This node does so before it signs a key that `from` claims to
@@ -296,7 +340,7 @@ impl Holder {
 
     /// Keeps a prechecked request until its `go`.
     pub fn keep(&self, authenticated: AuthenticatedAsk, identity: Option<Arc<VerifiedIdentity>>) {
-        let id = authenticated.intent().id();
+        let id = authenticated.intent_id();
         let mut pending = lock(&self.pending);
         pending.insert(id, Pending { authenticated, identity, since: Instant::now() });
         pending.expire(|request| request.since.elapsed() > PENDING_TIME_MAX);
@@ -316,7 +360,7 @@ impl Holder {
     ///
     /// # Errors
     /// As [`Self::go`].
-    pub(crate) async fn go_own(&self, go: Go, is_known: bool) -> Result<OwnPartial, Refusal> {
+    pub(crate) async fn go_own(&self, go: Go, is_known: bool) -> Result<KeptPartial, Refusal> {
         let answer = async { self.with_record(self.shares.evaluate_own(self.cleared(go).await?, is_known)).await }.await;
         metrics::partial(metrics::outcome(&answer));
         answer
@@ -339,20 +383,25 @@ impl Holder {
     }
 
     async fn applied(&self, pos: u64) -> Result<(), Refusal> {
+        if self.await_state(|state| (state.size > pos).then_some(())).await?.is_some() {
+            return Ok(());
+        }
+        let size = read(&*self.log, |state| state.size)?;
+        Err(Refusal::new(RefusalCode::NotYet, format!("position {pos} applied"), format!("{size} leaves applied")).retry_after(100))
+    }
+
+    /// Waits until `find` has a result in the applied state; `None` if it has none in time.
+    async fn await_state<T>(&self, find: impl Fn(&State) -> Option<T>) -> Result<Option<T>, Refusal> {
         let mut applied = self.log.applied();
-        let reached = async {
-            while read(&*self.log, |state| state.size)? <= pos {
+        let found = async {
+            loop {
+                if let Some(found) = read(&*self.log, &find)? {
+                    return Ok(found);
+                }
                 applied.changed().await.map_err(|_| crate::mailbox::gone("raft"))?;
             }
-            Ok(())
         };
-        match tokio::time::timeout(Duration::from_millis(HOLDER_WAIT_MS_MAX), reached).await {
-            Ok(outcome) => outcome,
-            Err(_) => {
-                let size = read(&*self.log, |state| state.size)?;
-                Err(Refusal::new(RefusalCode::NotYet, format!("position {pos} applied"), format!("{size} leaves applied")).retry_after(100))
-            }
-        }
+        tokio::time::timeout(Duration::from_millis(HOLDER_WAIT_MS_MAX), found).await.ok().transpose()
     }
 }
 

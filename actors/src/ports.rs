@@ -54,6 +54,17 @@ pub fn read<T>(log: &dyn Log, read: impl FnOnce(&State) -> T) -> Result<T, Refus
 pub trait Peers: Send + Sync {
     /// Sends `body` to `path` of the node at `seat`. A refusal of the peer is returned unchanged.
     fn post(&self, seat: Seat, path: &'static str, body: Vec<u8>, timeout: Duration) -> Later<Result<Vec<u8>, Refusal>>;
+    /// As [`Self::post`], for a request whose answer waits for a commit. Its response time counts only from `due`.
+    fn post_held(
+        &self,
+        seat: Seat,
+        path: &'static str,
+        body: Vec<u8>,
+        timeout: Duration,
+        _due: Later<()>,
+    ) -> Later<Result<Vec<u8>, Refusal>> {
+        self.post(seat, path, body, timeout)
+    }
     /// Smoothed response time of that node; `None` if it was not reached recently.
     fn latency(&self, seat: Seat) -> Option<Duration>;
 }

@@ -242,7 +242,7 @@ impl Shared {
         let (mut lagging, size) = (Vec::new(), answer.size);
         for (waiting, outcome) in batch.into_iter().zip(answer.outcomes) {
             match RefusalCode::from_number(outcome.code) {
-                None if outcome.code == 0 => match self.receipt_cache.receipt(&waiting.intent.id()) {
+                None if outcome.code == 0 => match self.receipt_cache.receipt(&waiting.intent) {
                     Some(receipt) if receipt.size >= size => reply(waiting, Ok(receipt)),
                     _ => lagging.push((waiting, outcome.pos)),
                 },
@@ -281,10 +281,10 @@ impl Shared {
 
     /// The receipt of an intent that this node has applied.
     async fn receipt(&self, intent: &Intent, pos: u64, posted_by: tokio::time::Instant) -> Result<Receipt, Refusal> {
-        let (id, mut applied) = (intent.id(), self.log.applied());
+        let mut applied = self.log.applied();
         let posted = async {
             loop {
-                if let Some(receipt) = self.receipt_cache.receipt(&id) {
+                if let Some(receipt) = self.receipt_cache.receipt(intent) {
                     return Ok(receipt);
                 }
                 applied.changed().await.map_err(|_| crate::mailbox::gone("raft"))?;
@@ -304,7 +304,7 @@ impl Shared {
 
     /// Rebuilds and caches a receipt off the runtime's thread, and passes the turn on after a pause.
     async fn rebuilt(&self, intent: &Intent, turn: OwnedSemaphorePermit) -> Option<Receipt> {
-        if let Some(receipt) = self.receipt_cache.receipt(&intent.id()) {
+        if let Some(receipt) = self.receipt_cache.receipt(intent) {
             return Some(receipt);
         }
         let (rebuild, intent, began) = (Arc::clone(&self.rebuild), intent.clone(), tokio::time::Instant::now());

@@ -2,8 +2,8 @@
 //!
 //! Each request runs in a task of its own, with a deadline, and carries out the effects of a [`Coordination`].
 //!
-//! Never: opens a partial; they are sealed to the client.
-//! Source: architecture.md §4, §6; ADR 0031.
+//! Never: opens a client's partial; they are sealed to it.
+//! Source: architecture.md §4, §6; ADR 0031, 0064.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -13,17 +13,21 @@ use dstack_attest::VerifiedIdentity;
 use dstack_ledger::commands::intents::above_rate;
 use dstack_ledger::view;
 use dstack_protocol::adopt::AdoptBasis;
+use dstack_protocol::limits::HOLDER_WAIT_MS_MAX;
 use dstack_protocol::possession::{GuestSignature, Possession};
-use dstack_protocol::release::{Ask, Go, Intent, Mode, Out};
-use dstack_protocol::rpc::{PATH_PEER_ASK, PATH_PEER_GO, ReleaseAnswer};
+use dstack_protocol::release::{Ask, Go, Intent, Mode, Out, PartialPlain};
+use dstack_protocol::rpc::{PATH_PEER_ASK, PATH_PEER_GO, PATH_PEER_PARTIAL, PATH_PEER_UNPROVEN, ReleaseAnswer};
 use dstack_protocol::state::State;
-use dstack_protocol::{NodeIndex, Refusal, RefusalCode, RootTag, Seat, UnixMillis, Wire};
+use dstack_protocol::upgrade::Format;
+use dstack_protocol::{Epoch, NodeIndex, Refusal, RefusalCode, RootTag, Seat, UnixMillis, Wire};
 use dstack_release::clearance::check_revocations;
 use dstack_release::coordination::{Coordination, Effect, Input, Plan};
 use dstack_release::possession::show;
 use dstack_release::{AuthenticatedAsk, HedgingDelay};
+use dstack_secret::SecretBytes;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use tokio::sync::watch;
 use tracing::{Instrument as _, trace_span};
 
 use crate::adoption::Adoption;
@@ -33,7 +37,7 @@ use crate::mailbox::{Gate, gone};
 use crate::metrics;
 use crate::ports::{Log, Now, Peers, read};
 use crate::recorder::Recorder;
-use crate::share_holder::OwnPartial;
+use crate::share_holder::KeptPartial;
 
 /// Name in refusals and metrics.
 pub const NAME: &str = "release";
@@ -63,7 +67,7 @@ pub struct Coordinator {
 enum Opener {
     /// This node's partial is sealed to the client like any other.
     Client,
-    /// This node's partial stays unsealed, and needs no proof if all outputs are cached.
+    /// Partials need no sealing, and no proof if all outputs are cached.
     ThisNode { index: NodeIndex, is_known: bool },
 }
 
@@ -79,10 +83,11 @@ impl Opener {
 
 /// The inputs of a combination on this node.
 pub(crate) struct Gathered {
-    /// The receipt and the peers' partials.
+    /// The receipt and the sealed partials.
     pub(crate) answer: ReleaseAnswer,
-    /// This node's partial, if it was among the first `t` of one epoch.
-    pub(crate) own: Option<OwnPartial>,
+    /// The other partials among the first `t` of one epoch, by their holder.
+    pub(crate) kept: BTreeMap<NodeIndex, KeptPartial>,
+    pub(crate) epoch: Epoch,
 }
 
 impl Coordinator {
@@ -145,7 +150,7 @@ impl Coordinator {
         let (_, planned) = sharing();
         let answer = self.run(ask.clone(), signature.clone(), opener, exclude).await;
         // The holders may have applied the switch before this node.
-        let (epoch, mut applied) = (answer.as_ref().ok().and_then(|found| Some(found.answer.outs.first()?.epoch)), self.log.applied());
+        let (epoch, mut applied) = (answer.as_ref().ok().map(|found| found.epoch), self.log.applied());
         let caught_up = async { while sharing().0 < epoch && applied.changed().await.is_ok() {} };
         let _late_or_not = tokio::time::timeout(SWITCH_TIMEOUT, caught_up).await;
         if planned.is_some() && sharing().1 != planned { self.run(ask, signature, opener, exclude).await } else { answer }
@@ -161,7 +166,13 @@ impl Coordinator {
         let from = opener.from();
         // The precheck refuses early and cheaply. It also counts for this node's own holder; every other holder repeats it.
         let is_new = !self.holder.is_cached(&ask, from);
-        let identity = self.holder.identify(&ask, from).instrument(trace_span!("coordinator.verify")).await?;
+        let identified = async {
+            match opener {
+                Opener::Client => self.holder.identify(&ask, from).await,
+                Opener::ThisNode { .. } => self.holder.identify_own(&ask, from).await,
+            }
+        };
+        let identity = identified.instrument(trace_span!("coordinator.verify")).await?;
         let possessed = self.holder.possessed(&ask, from, signature.as_deref())?;
         let evidence = std::mem::take(&mut ask.evidence);
         let authenticated = self.holder.precheck(Arc::new(ask), from, &identity, possessed).await?;
@@ -178,22 +189,21 @@ impl Coordinator {
                 Refusal::new(RefusalCode::RateLimited, "releases within the rate", "more; nothing was recorded").retry_after(wait_ms)
             );
         }
-        let request = Request {
-            intent_id: intent.id(),
-            intent,
-            authenticated,
-            evidence,
-            signature,
-            shown: OnceLock::new(),
-            is_new,
-            identity,
-            seats,
-            opener,
+        let ask_path = match opener {
+            // Before that format, a peer may run a build that knows only ask and go.
+            _ if read(&*self.log, |state| state.format < Format::COMPACT_INTENTS)? => PATH_PEER_ASK,
+            Opener::ThisNode { is_known: true, .. } => PATH_PEER_UNPROVEN,
+            Opener::ThisNode { .. } | Opener::Client => PATH_PEER_PARTIAL,
         };
+        let request =
+            Request { intent, authenticated, evidence, signature, shown: OnceLock::new(), is_new, identity, seats, opener, ask_path };
         let release = Release {
             shared: self.clone(),
             request: Arc::new(request),
-            own: None,
+            recorded_at: watch::Sender::new(None),
+            answered: BTreeMap::new(),
+            kept: BTreeMap::new(),
+            epoch: Epoch(0),
             started: (self.now)(),
             began: Instant::now(),
             under_way: FuturesUnordered::new(),
@@ -233,7 +243,6 @@ impl Coordinator {
 /// The fixed data of one request.
 struct Request {
     intent: Intent,
-    intent_id: [u8; 32],
     /// The request without its evidence.
     authenticated: AuthenticatedAsk,
     evidence: Vec<u8>,
@@ -246,6 +255,7 @@ struct Request {
     identity: Option<Arc<VerifiedIdentity>>,
     seats: BTreeMap<NodeIndex, Seat>,
     opener: Opener,
+    ask_path: &'static str,
 }
 
 impl Request {
@@ -267,7 +277,12 @@ impl Request {
 struct Release {
     shared: Coordinator,
     request: Arc<Request>,
-    own: Option<OwnPartial>,
+    recorded_at: watch::Sender<Option<Instant>>,
+    /// The partials that holders sent in answer to the request. Each stands in for the answer to that holder's first `go`.
+    answered: BTreeMap<NodeIndex, SecretBytes>,
+    kept: BTreeMap<NodeIndex, KeptPartial>,
+    /// The epoch of the latest partial, and so of the one that completes the answer.
+    epoch: Epoch,
     started: UnixMillis,
     began: Instant,
     /// Effects in progress.
@@ -276,15 +291,17 @@ struct Release {
     wake_at: BTreeSet<UnixMillis>,
 }
 
-/// An input, with this node's own partial if the input reports one.
-struct Event {
-    input: Input,
-    own: Option<OwnPartial>,
+/// The result of an effect.
+enum Event {
+    Input(Input),
+    /// A holder accepted the request, and sent its encoded partial at once.
+    Answered(NodeIndex, SecretBytes),
+    Kept(NodeIndex, KeptPartial),
 }
 
 impl From<Input> for Event {
     fn from(input: Input) -> Self {
-        Self { input, own: None }
+        Self::Input(input)
     }
 }
 
@@ -326,13 +343,36 @@ impl Release {
         let wait = Duration::from_millis(first.since(now));
         tokio::select! {
             biased;
-            Some(Event { input, own }) = self.under_way.next() => {
-                self.own = own.or(self.own.take());
-                input
-            }
+            Some(event) = self.under_way.next() => self.note(event),
             () = tokio::time::sleep(wait) => {
                 self.wake_at.pop_first();
                 Input::Tick
+            }
+        }
+    }
+
+    /// Keeps what the coordination does not see, and returns the rest.
+    fn note(&mut self, event: Event) -> Input {
+        match event {
+            Event::Answered(index, bytes) => {
+                self.answered.insert(index, bytes);
+                Input::AskTaken(index)
+            }
+            Event::Kept(index, partial) => {
+                self.epoch = partial.epoch();
+                self.kept.insert(index, partial);
+                Input::PartialKept(index, self.epoch)
+            }
+            Event::Input(Input::PartialArrived(out)) => {
+                self.epoch = out.epoch;
+                self.kept.remove(&out.index);
+                Input::PartialArrived(out)
+            }
+            Event::Input(input) => {
+                if matches!(input, Input::Recorded(_)) {
+                    self.recorded_at.send_replace(Some(Instant::now()));
+                }
+                input
             }
         }
     }
@@ -342,13 +382,16 @@ impl Release {
         match effect {
             Effect::Ask(index) => inputs.extend(self.send_ask(index)),
             Effect::Record => self.record(),
-            Effect::Go(index, pos) => self.send_go(index, pos),
+            Effect::Go(index, pos) => match self.answered.remove(&index) {
+                Some(bytes) => self.take_answer(index, &bytes),
+                None => self.send_go(index, pos),
+            },
             Effect::WakeAt(at) => {
                 self.wake_at.insert(at);
             }
             Effect::Answer(answer) => {
-                let own = self.own.take().filter(|own| answer.outs.iter().all(|out| out.epoch == own.epoch()));
-                return Some(Ok(Gathered { answer: *answer, own }));
+                let kept = self.kept.extract_if(.., |_, partial| partial.epoch() == self.epoch).collect();
+                return Some(Ok(Gathered { answer: *answer, kept, epoch: self.epoch }));
             }
             Effect::Refuse(refusal) => return Some(Err(refusal)),
         }
@@ -385,25 +428,49 @@ impl Release {
             self.shared.holder.keep(self.request.authenticated.clone(), self.request.identity.clone());
             return Some(Input::AskTaken(index));
         }
-        let (request, peers) = (Arc::clone(&self.request), Arc::clone(&self.shared.peers));
+        let (request, peers, recorded_at) = (Arc::clone(&self.request), Arc::clone(&self.shared.peers), self.recorded_at.subscribe());
         let asked = async move {
+            let post = |body| {
+                if request.ask_path == PATH_PEER_ASK {
+                    return peers.post(seat, PATH_PEER_ASK, body, PEER_TIMEOUT);
+                }
+                let timeout = PEER_TIMEOUT + Duration::from_millis(HOLDER_WAIT_MS_MAX);
+                peers.post_held(seat, request.ask_path, body, timeout, Box::pin(due(recorded_at.clone())))
+            };
             // A holder that has verified this evidence needs only its hash.
             let light = request.authenticated.ask();
-            let first = if request.is_new { request.whole().encode() } else { light.encode() };
-            match peers.post(seat, PATH_PEER_ASK, first, PEER_TIMEOUT).await {
-                Err(refusal) if refusal.code == RefusalCode::NeedEvidence => {
-                    peers.post(seat, PATH_PEER_ASK, request.whole().encode(), PEER_TIMEOUT).await.map(drop)
-                }
-                other => other.map(drop),
+            match post(if request.is_new { request.whole().encode() } else { light.encode() }).await {
+                Err(refusal) if refusal.code == RefusalCode::NeedEvidence => post(request.whole().encode()).await,
+                other => other,
             }
         };
         self.under_way.push(Box::pin(async move {
             match asked.await {
-                Ok(()) => Input::AskTaken(index).into(),
+                Ok(bytes) if bytes.is_empty() => Input::AskTaken(index).into(),
+                Ok(bytes) => Event::Answered(index, SecretBytes::take(bytes)),
                 Err(refusal) => Input::AskRefused(index, refusal).into(),
             }
         }));
         None
+    }
+
+    /// Decodes a partial that needed no `go`.
+    fn take_answer(&self, index: NodeIndex, bytes: &SecretBytes) {
+        let decoded = bytes.expose(|bytes| match self.request.opener {
+            Opener::Client => Out::decode(bytes).map(|out| (out.index, Input::PartialArrived(out).into())),
+            Opener::ThisNode { .. } => {
+                PartialPlain::decode(bytes).map(|plain| (plain.index, Event::Kept(index, KeptPartial::Encoded(plain))))
+            }
+        });
+        let event = match decoded {
+            Ok((named, event)) if named == index => {
+                lock(&self.shared.hedging_delay).record(self.recorded_at.borrow().map_or(Duration::ZERO, |at| at.elapsed()));
+                event
+            }
+            Ok((named, _)) => of_another(index, named).into(),
+            Err(error) => Input::PartialRefused(index, error.into()).into(),
+        };
+        self.under_way.push(Box::pin(std::future::ready(event)));
     }
 
     /// Evaluates the partial that this node keeps for its own combination.
@@ -419,7 +486,7 @@ impl Release {
         };
         self.under_way.push(Box::pin(async move {
             match evaluated.instrument(trace_span!("holder.answer", rpc = PATH_PEER_GO)).await {
-                Ok(own) => Event { input: Input::OwnEvaluated(index, own.epoch()), own: Some(own) },
+                Ok(own) => Event::Kept(index, own),
                 Err(refusal) => Input::PartialRefused(index, refusal).into(),
             }
         }));
@@ -428,7 +495,7 @@ impl Release {
     fn send_go(&self, index: NodeIndex, pos: u64) {
         let seat = self.seat(index);
         let own = seat == self.shared.seat;
-        let go = Go { intent_id: self.request.intent_id, pos };
+        let go = Go { intent_id: self.request.authenticated.intent_id(), pos };
         if let Opener::ThisNode { is_known, .. } = self.request.opener
             && own
         {
@@ -465,15 +532,27 @@ impl Release {
                     }
                     Input::PartialArrived(out)
                 }
-                Ok(out) => {
-                    let refusal = Refusal::new(RefusalCode::Malformed, index.to_string(), out.index.to_string());
-                    Input::PartialRefused(index, refusal)
-                }
+                Ok(out) => of_another(index, out.index),
                 Err(refusal) => Input::PartialRefused(index, refusal),
             };
             input.into()
         }));
     }
+}
+
+/// The holder at `index` sent a partial in the name of another.
+fn of_another(index: NodeIndex, named: NodeIndex) -> Input {
+    Input::PartialRefused(index, Refusal::new(RefusalCode::Malformed, index.to_string(), named.to_string()))
+}
+
+/// Completes when a holder's answer is due: once the intent is recorded, or the holder has stopped waiting for that.
+async fn due(mut recorded_at: watch::Receiver<Option<Instant>>) {
+    let recorded = async {
+        if recorded_at.wait_for(Option::is_some).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    };
+    let _recorded_or_late = tokio::time::timeout(Duration::from_millis(HOLDER_WAIT_MS_MAX), recorded).await;
 }
 
 fn lock(hedging_delay: &Mutex<HedgingDelay>) -> MutexGuard<'_, HedgingDelay> {

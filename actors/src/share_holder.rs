@@ -15,11 +15,11 @@ use std::time::Instant;
 
 use actix::Message;
 use dstack_protocol::release::{Out, PartialPlain};
-use dstack_protocol::{ClusterId, Epoch, Generation, Refusal, RefusalCode, RootTag};
+use dstack_protocol::{ClusterId, Epoch, Generation, NodeIndex, Refusal, RefusalCode, RootTag};
 use dstack_release::clearance::Clearance;
 use dstack_secret::{Locked, Secret};
 use dstack_threshold::answer::{AnswerContext, seal_partial};
-use dstack_threshold::prf::{Batch, Evaluation, HashedInputCache, PrfShare, evaluate, evaluate_unproven};
+use dstack_threshold::prf::{Batch, Evaluation, HashedInputCache, PrfShare, evaluate, evaluate_unproven, plain_without_proof};
 use dstack_threshold::share::{CaShare, IdShare, RootShare, ShareId};
 
 pub use self::pairs::Pairs;
@@ -60,23 +60,31 @@ struct Evaluate {
 
 /// Evaluates a cleared request that this node combines (legacy and env-key mode).
 #[derive(Message)]
-#[rtype(result = "Result<OwnPartial, Refusal>")]
+#[rtype(result = "Result<KeptPartial, Refusal>")]
 struct EvaluateOwn {
     clearance: Clearance,
     is_known: bool,
 }
 
-/// This node's partial for its own combination. Like a share, it never leaves the process.
-pub enum OwnPartial {
-    Proven(PartialPlain),
-    /// No proof is needed, because the combination is compared with cached outputs.
+/// Evaluates a cleared request for the other node that combines it.
+#[derive(Message)]
+#[rtype(result = "Result<PartialPlain, Refusal>")]
+struct EvaluateUnsealed {
+    clearance: Clearance,
+    is_known: bool,
+}
+
+/// An unsealed partial at the node that combines it. It never leaves that process.
+pub enum KeptPartial {
+    Encoded(PartialPlain),
+    /// This node's own. No proof is needed, because the combination is compared with cached outputs.
     Unproven(Evaluation, Epoch),
 }
 
-impl OwnPartial {
+impl KeptPartial {
     pub(crate) fn epoch(&self) -> Epoch {
         match self {
-            Self::Proven(plain) => plain.epoch,
+            Self::Encoded(plain) => plain.epoch,
             Self::Unproven(_, epoch) => *epoch,
         }
     }
@@ -93,17 +101,27 @@ impl Serve<Evaluate> for ShareHolder {
 }
 
 impl Serve<EvaluateOwn> for ShareHolder {
-    fn serve(&mut self, message: EvaluateOwn) -> Result<OwnPartial, Refusal> {
+    fn serve(&mut self, message: EvaluateOwn) -> Result<KeptPartial, Refusal> {
         let began = Instant::now();
         let share = self.prf_share(&message.clearance)?;
         let batch = self.batch(&message.clearance)?;
         let own = if message.is_known {
-            OwnPartial::Unproven(evaluate_unproven(&share, &batch), share.epoch())
+            KeptPartial::Unproven(evaluate_unproven(&share, &batch), share.epoch())
         } else {
-            OwnPartial::Proven(proven(&share, &message.clearance, &batch)?)
+            KeptPartial::Encoded(proven(&share, &message.clearance, &batch)?)
         };
         metrics::stage("evaluate", began.elapsed());
         Ok(own)
+    }
+}
+
+impl Serve<EvaluateUnsealed> for ShareHolder {
+    fn serve(&mut self, EvaluateUnsealed { clearance, is_known }: EvaluateUnsealed) -> Result<PartialPlain, Refusal> {
+        let began = Instant::now();
+        let (share, batch) = (self.prf_share(&clearance)?, self.batch(&clearance)?);
+        let plain = if is_known { Ok(unproven(&share, &clearance, &batch)) } else { proven(&share, &clearance, &batch) };
+        metrics::stage("evaluate", began.elapsed());
+        plain
     }
 }
 
@@ -127,6 +145,13 @@ fn proven(share: &PrfShare, clearance: &Clearance, batch: &Batch) -> Result<Part
     #[cfg(feature = "insecure-rogue")]
     let plain = crate::rogue::twisted(plain);
     Ok(plain)
+}
+
+fn unproven(share: &PrfShare, clearance: &Clearance, batch: &Batch) -> PartialPlain {
+    let plain = plain_without_proof(share, batch, clearance.row());
+    #[cfg(feature = "insecure-rogue")]
+    let plain = crate::rogue::twisted(plain);
+    plain
 }
 
 fn partial(cluster_id: &ClusterId, share: &PrfShare, clearance: &Clearance, batch: &Batch) -> Result<Out, Refusal> {
@@ -273,11 +298,24 @@ impl ShareHolderPool {
         self.pool.send(Evaluate { clearance }).await.map_err(|error| of_mailbox(NAME, error))?
     }
 
+    /// Evaluates a cleared request for node `to`, without sealing the partial. If `is_known`, the proof is omitted.
+    ///
+    /// # Errors
+    /// As [`Self::evaluate`], and [`RefusalCode::NotTheCoordinator`] unless the committed intent names `to` as the node that combines.
+    pub(crate) async fn evaluate_unsealed(&self, clearance: Clearance, to: NodeIndex, is_known: bool) -> Result<PartialPlain, Refusal> {
+        let named = clearance.row().coordinator;
+        if named != to || to == NodeIndex(0) {
+            return Err(Refusal::new(RefusalCode::NotTheCoordinator, named.to_string(), to.to_string()));
+        }
+        let _place = self.gate.enter()?;
+        self.pool.send(EvaluateUnsealed { clearance, is_known }).await.map_err(|error| of_mailbox(NAME, error))?
+    }
+
     /// Evaluates a cleared request that this node combines itself. If `is_known`, all outputs are cached and the proof is omitted.
     ///
     /// # Errors
     /// As [`Self::evaluate`].
-    pub(crate) async fn evaluate_own(&self, clearance: Clearance, is_known: bool) -> Result<OwnPartial, Refusal> {
+    pub(crate) async fn evaluate_own(&self, clearance: Clearance, is_known: bool) -> Result<KeptPartial, Refusal> {
         let _place = self.gate.enter()?;
         self.pool.send(EvaluateOwn { clearance, is_known }).await.map_err(|error| of_mailbox(NAME, error))?
     }

@@ -11,8 +11,8 @@ use dstack_actors::ports::Peers;
 use dstack_attest::wire::Attestation;
 use dstack_protocol::governance::{ActionKind, Object};
 use dstack_protocol::policy::{AppPolicy, Rate};
-use dstack_protocol::release::{Ask, Go, Intent, KeyClass, KeyRequest, Mode, Out, ReleaseRequest};
-use dstack_protocol::rpc::PATH_PEER_GO;
+use dstack_protocol::release::{Ask, Go, Intent, KeyClass, KeyRequest, Mode, Out, PartialPlain, ReleaseRequest};
+use dstack_protocol::rpc::{PATH_PEER_ASK, PATH_PEER_GO, PATH_PEER_PARTIAL, PATH_PEER_UNPROVEN};
 use dstack_protocol::{AppId, Epoch, Generation, NodeIndex, Platform, Refusal, RefusalCode, Seat, Wire as _, binding};
 use dstack_release::hedging_delay::HEDGE_AFTER_FIRST;
 use dstack_test_cluster::client::{Client, open, statement};
@@ -216,6 +216,56 @@ fn known_outputs_are_compared_and_a_liar_is_named_one_round_later() {
         combine.coordinator = w.nodes[0].coordinator(InProcess::new(w.peers(&[])), 8);
         let other = combine.keys(w.wanted_by_request(&w.guest), Generation(0), APP, key_requests).await.unwrap().keys;
         assert!(!first.iter().any(|(_, key)| *key == bytes(&other)[0].1));
+    });
+}
+
+#[test]
+fn from_format_3_on_one_request_brings_a_partial_and_liars_are_still_replaced() {
+    run(async {
+        let w = World::new(3);
+        let public = |keys: &[ServedKey]| {
+            let sealed = keys.iter().filter_map(|key| key.sealed_env_key(&APP)?.public);
+            keys.iter().filter_map(|key| key.public.clone()).chain(sealed).collect::<Vec<_>>()
+        };
+        let first = w.served(1, InProcess::new(w.peers(&[]))).await.unwrap();
+        w.cluster.upgrade();
+        let liar = Node::start(&w.cluster, 2, with_index(&w.shares[2], NodeIndex(2)));
+        let behaviours = [w.nodes[1].holder.clone(), liar.holder.clone()].map(PeerBehaviour::Honest);
+        for behaviour in behaviours.into_iter().chain([PeerBehaviour::Replies(vec![7; 300])]) {
+            let peers = InProcess::measured(w.peers(&[(2, behaviour)]), &[(2, 1), (3, 500)]);
+            let combine = w.nodes[0].combine(&w.cluster, peers.clone());
+            for path in [PATH_PEER_PARTIAL, PATH_PEER_UNPROVEN] {
+                let size = w.cluster.log.size();
+                let keys = combine.keys(w.wanted(&w.guest), Generation(0), APP, w.key_requests()).await.unwrap().keys;
+                assert_eq!((bytes(&keys), public(&keys)), (bytes(&first), public(&first)));
+                assert_eq!((w.cluster.log.size(), peers.reached(path)[0]), (size + 2, Seat(2)));
+            }
+            assert_eq!(peers.reached(PATH_PEER_ASK), []);
+        }
+    });
+}
+
+#[test]
+fn an_unsealed_partial_goes_only_to_the_node_that_a_committed_intent_names() {
+    run(async {
+        let w = World::new(3);
+        let (holder, ask) = (&w.nodes[1].holder, w.ask());
+        let partial = async |from, is_known| {
+            let shown = OwnRequest { ask: ask.clone(), signature: Some(Arc::new(w.guest.handshake())) }.shown(from).unwrap();
+            holder.partial(shown, from, is_known).await.unwrap()
+        };
+        assert!(partial(ME, true).await.is_empty(), "nothing is committed");
+        let go = w.commit(&ask.request.intent(ME)).unwrap();
+        assert!(partial(NodeIndex(3), true).await.is_empty(), "the intent names node 1");
+        let [proven, unproven] = [partial(ME, false).await, partial(ME, true).await].map(|bytes| PartialPlain::decode(&bytes).unwrap());
+        assert!(proven.elements == unproven.elements && proven.s != [0; 32] && unproven.s == [0; 32] && unproven.pos == go.pos);
+
+        // The relay of a native guest gets only a sealed partial, whatever it asks for.
+        let native = Client::new(&w.cluster, "guest");
+        let (request, recipient) = native.request(&w.cluster, w.key_requests());
+        assert_eq!(w.cluster.log.apply(&w.cluster.recorded(&request.intent(NodeIndex(0)), None)).outcomes[0].code, 0);
+        let sealed = Out::decode(&holder.partial(native.ask(&request), ME, true).await.unwrap()).unwrap();
+        assert_ne!(open(&request, &recipient, &sealed).unwrap().s, [0; 32]);
     });
 }
 

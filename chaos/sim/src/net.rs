@@ -3,12 +3,12 @@
 //! Each request travels on its own, so requests overtake each other. A caller that gives up cancels the handler once that news arrives.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use dstack_actors::ports::{Later, Peers};
 use dstack_member::known_seats::KnownSeats;
-use dstack_member::latency::Latencies;
+use dstack_member::latency::{Latencies, measured};
 use dstack_member::ports::{HostAnswer, Network};
 use dstack_protocol::{Refusal, RefusalCode, Seat};
 use dstack_raft::{RpcKind, Transport, TransportError};
@@ -33,7 +33,7 @@ pub(crate) struct Link {
     node_key: [u8; 32],
     known: Arc<KnownSeats>,
     latency_ms_max: u64,
-    latencies: Arc<SyncCell<Latencies>>,
+    latencies: Arc<Mutex<Latencies>>,
     last_vote: Arc<SyncCell<(u64, u16)>>,
 }
 
@@ -131,15 +131,22 @@ impl Link {
     }
 
     /// As in a real node, the request is sent at once and outlives its caller.
-    fn post_now(&self, seat: Seat, route: Route, body: Vec<u8>, timeout: Duration, measured: bool) -> Later<Result<Vec<u8>, Refusal>> {
+    fn post_now(
+        &self,
+        seat: Seat,
+        route: Route,
+        body: Vec<u8>,
+        timeout: Duration,
+        due: Option<Later<()>>,
+    ) -> Later<Result<Vec<u8>, Refusal>> {
         let this = self.clone();
         let sent = self.process.runtime.spawn(async move {
-            let sent = measured.then(|| this.latencies.borrow().sent(seat, Instant::now()));
-            let response = this.send(seat, route, body, timeout).await;
-            if let Some(sent) = sent {
-                this.latencies.borrow().ended(sent, Instant::now(), matches!(response, Ok(_) | Err(Failure::Refused(_))));
+            let response = this.send(seat, route, body, timeout);
+            let is_answered = |response: &Response| matches!(response, Ok(_) | Err(Failure::Refused(_)));
+            match due {
+                Some(due) => measured(&this.latencies, seat, due, response, is_answered).await,
+                None => response.await,
             }
-            response
         });
         Box::pin(async move {
             sent.await.unwrap_or(Err(Failure::Broken)).map_err(|failure| match failure {
@@ -165,11 +172,22 @@ impl Transport for Link {
 
 impl Peers for Link {
     fn post(&self, seat: Seat, path: &'static str, body: Vec<u8>, timeout: Duration) -> Later<Result<Vec<u8>, Refusal>> {
-        self.post_now(seat, Route::Peer(path), body, timeout, true)
+        self.post_held(seat, path, body, timeout, Box::pin(async {}))
+    }
+
+    fn post_held(
+        &self,
+        seat: Seat,
+        path: &'static str,
+        body: Vec<u8>,
+        timeout: Duration,
+        due: Later<()>,
+    ) -> Later<Result<Vec<u8>, Refusal>> {
+        self.post_now(seat, Route::Peer(path), body, timeout, Some(due))
     }
 
     fn latency(&self, seat: Seat) -> Option<Duration> {
-        self.latencies.borrow().of(seat, Instant::now())
+        self.latencies.lock().unwrap().of(seat, Instant::now())
     }
 }
 
@@ -180,11 +198,11 @@ impl Network for Link {
     }
 
     fn probe(&self, seat: Seat, path: &'static str, timeout: Duration) -> Later<Result<Vec<u8>, Refusal>> {
-        self.post_now(seat, Route::Peer(path), Vec::new(), timeout, false)
+        self.post_now(seat, Route::Peer(path), Vec::new(), timeout, None)
     }
 
     fn connect(&self, seat: Seat, timeout: Duration) -> Later<Result<(), String>> {
-        let connected = self.post_now(seat, Route::Connect, Vec::new(), timeout, false);
+        let connected = self.post_now(seat, Route::Connect, Vec::new(), timeout, None);
         Box::pin(async move { connected.await.map(drop).map_err(|refusal| refusal.got) })
     }
 }

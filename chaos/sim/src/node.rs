@@ -12,11 +12,11 @@ use dstack_member::joining::{FirstRun, join};
 use dstack_member::known_seats::KnownSeats;
 use dstack_member::{ActorParts, Actors, Member, Parts, tasks};
 use dstack_protocol::governance::Object;
-use dstack_protocol::release::Go;
-use dstack_protocol::rpc::{PATH_PEER_GO, PATH_PEER_REACH, PATH_PEER_ROSTER};
+use dstack_protocol::release::{Ask, Go, Mode};
+use dstack_protocol::rpc::{PATH_PEER_GO, PATH_PEER_PARTIAL, PATH_PEER_REACH, PATH_PEER_ROSTER, PATH_PEER_UNPROVEN};
 use dstack_protocol::state::State;
 use dstack_protocol::upgrade::Format;
-use dstack_protocol::{Refusal, RefusalCode, Seat, UnixMillis, Wire as _};
+use dstack_protocol::{NodeIndex, Refusal, RefusalCode, Seat, UnixMillis, Wire as _};
 use dstack_raft::RaftConfig;
 use dstack_raft::peers::Endpoint;
 use dstack_rules::{Event, StopCause};
@@ -189,9 +189,18 @@ impl Node {
             Route::Peer(PATH_PEER_ROSTER) => Ok(self.member.answer_roster()),
             Route::Peer(path) if !self.member.may_ask(path, *from, node_key) => refused(RefusalCode::NotAdmitted),
             Route::Peer(path) => {
+                let sender = self.read(|state| state.seats.get(from).map(|row| row.index)).ok().flatten();
                 let answer = self.actors.answer(*from, node_key, path, body).await.map_err(Failure::Refused)?;
-                if path == PATH_PEER_GO {
-                    self.process.record(Event::Partial { node: *to, intent_id: Go::decode(body).unwrap().intent_id });
+                let intent_id = match path {
+                    PATH_PEER_GO => Some(Go::decode(body).unwrap().intent_id),
+                    PATH_PEER_PARTIAL | PATH_PEER_UNPROVEN if !answer.is_empty() => {
+                        let request = Ask::decode(body).unwrap().request;
+                        Some(request.intent(sender.filter(|_| request.mode != Mode::Client).unwrap_or(NodeIndex(0))).id())
+                    }
+                    _ => None,
+                };
+                if let Some(intent_id) = intent_id {
+                    self.process.record(Event::Partial { node: *to, intent_id });
                 }
                 Ok(answer)
             }

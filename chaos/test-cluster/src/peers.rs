@@ -7,7 +7,7 @@ use std::time::Duration;
 use dstack_actors::holder::Holder;
 use dstack_actors::ports::{Later, Peers};
 use dstack_protocol::release::{Ask, Go};
-use dstack_protocol::rpc::{PATH_PEER_ASK, PATH_PEER_GO};
+use dstack_protocol::rpc::{PATH_PEER_ASK, PATH_PEER_GO, PATH_PEER_PARTIAL, PATH_PEER_UNPROVEN};
 use dstack_protocol::{NodeIndex, Refusal, RefusalCode, Seat, Wire};
 
 #[derive(Clone)]
@@ -71,6 +71,9 @@ async fn answer(from: NodeIndex, behaviour: PeerBehaviour, path: &'static str, b
         }
         (PeerBehaviour::Honest(holder) | PeerBehaviour::Behind(holder, _), PATH_PEER_GO) => {
             holder.go(Go::decode(&body)?).await.map(|out| out.encode())
+        }
+        (PeerBehaviour::Honest(holder) | PeerBehaviour::Behind(holder, _), PATH_PEER_PARTIAL | PATH_PEER_UNPROVEN) => {
+            holder.partial(Ask::decode(&body)?, from, path == PATH_PEER_UNPROVEN).await
         }
         (PeerBehaviour::Silent, _) => std::future::pending().await,
         (PeerBehaviour::Refuses(code), _) => Err(Refusal::new(code, "nothing", "something")),

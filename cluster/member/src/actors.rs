@@ -22,7 +22,7 @@ use dstack_ledger::health::Attendance;
 use dstack_protocol::release::{Ask, Go};
 use dstack_protocol::rpc::{
     PATH_PEER_APP_EPOCH, PATH_PEER_ASK, PATH_PEER_CHECKPOINT, PATH_PEER_CLOCK, PATH_PEER_COSIGNED_HEAD, PATH_PEER_GO, PATH_PEER_HEAD,
-    PATH_PEER_MONO, PATH_PEER_RETIRE,
+    PATH_PEER_MONO, PATH_PEER_PARTIAL, PATH_PEER_RETIRE, PATH_PEER_UNPROVEN,
 };
 use dstack_protocol::{Refusal, RefusalCode, RootTag, Seat, Wire as _};
 use dstack_raft::Transport;
@@ -159,6 +159,10 @@ impl<T: Transport> Actors<T> {
                 self.holding()?;
                 // In legacy and env-key mode the requesting node is the coordinator that the intent names (threshold.md §2.4).
                 self.holder.ask(Ask::decode(body)?, index()?).await.map(|()| Vec::new())
+            }
+            PATH_PEER_PARTIAL | PATH_PEER_UNPROVEN => {
+                self.holding()?;
+                self.holder.partial(Ask::decode(body)?, index()?, path == PATH_PEER_UNPROVEN).await
             }
             PATH_PEER_APP_EPOCH => self.coordinator.confirm_app_epoch(body).await.map(Vec::from),
             PATH_PEER_GO => {

@@ -4,6 +4,7 @@
 //! as soon as it is late, long before its requests time out.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use dstack_protocol::Seat;
@@ -59,12 +60,52 @@ impl Latencies {
     }
 }
 
+/// Awaits the `answer` of `seat`, and measures its time from `due` on. An earlier answer counts only if it is a failure.
+pub async fn measured<T>(
+    latencies: &Mutex<Latencies>,
+    seat: Seat,
+    due: impl Future<Output = ()>,
+    answer: impl Future<Output = T>,
+    is_answered: impl FnOnce(&T) -> bool,
+) -> T {
+    let (mut answer, lock) = (std::pin::pin!(answer), || latencies.lock().unwrap_or_else(PoisonError::into_inner));
+    let early = tokio::select! {
+        biased;
+        () = due => None,
+        early = &mut answer => Some(early),
+    };
+    if let Some(early) = early {
+        if !is_answered(&early) {
+            lock().by_seat.entry(seat).or_default().smoothed = None;
+        }
+        return early;
+    }
+    let sent = lock().sent(seat, Instant::now());
+    let answer = answer.await;
+    lock().ended(sent, Instant::now(), is_answered(&answer));
+    answer
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const MS: Duration = Duration::from_millis(1);
     const PEER: Seat = Seat(2);
+
+    #[tokio::test]
+    async fn the_wait_for_a_commit_does_not_count() {
+        let latencies = Mutex::<Latencies>::default();
+        let estimate = || latencies.lock().unwrap().of(PEER, Instant::now());
+        let commit = tokio::time::Instant::now() + 1000 * MS;
+        measured(&latencies, PEER, tokio::time::sleep_until(commit), tokio::time::sleep_until(commit + MS), |()| true).await;
+        let first = estimate();
+        assert!(first.is_some_and(|first| first < 1000 * MS), "{first:?}");
+        for (is_answered, expected) in [(true, first), (false, None)] {
+            measured(&latencies, PEER, std::future::pending(), async {}, |()| is_answered).await;
+            assert_eq!(estimate(), expected);
+        }
+    }
 
     #[test]
     fn answers_are_smoothed_and_a_failure_forgets_them() {

@@ -166,9 +166,10 @@ impl KmsMachine {
         let mut effects = Vec::new();
         let (leaves, outcomes) = match command {
             Command::Intents(batch) => {
-                let batch_signature = batch.signature();
+                let ids = batch.intent_ids();
+                let batch_signature = batch.signature_over(&ids);
                 let batch_signature = intents::is_signed(state, &cluster_id, &batch_signature).then_some(batch_signature);
-                intents::record(state, batch_signature, batch.intents, &mut effects)
+                intents::record(state, batch_signature, batch.intents, ids, &mut effects)
             }
             other => {
                 let (kind, body) = named(&other);

@@ -29,8 +29,21 @@ impl IntentBatch {
     /// The signature with the fields that it covers, as the audit log stores it.
     #[must_use]
     pub fn signature(&self) -> BatchSignature {
-        let named = self.named().map(|(intent, statement_id)| Named { intent_id: intent.id(), statement_id });
-        let of_clients: Vec<[u8; 32]> = self.intents.iter().filter(|intent| !is_named(intent)).map(Intent::id).collect();
+        self.signature_over(&self.intent_ids())
+    }
+
+    /// The id of each intent.
+    #[must_use]
+    pub fn intent_ids(&self) -> Vec<[u8; 32]> {
+        self.intents.iter().map(Intent::id).collect()
+    }
+
+    /// As [`Self::signature`], for a caller that has the result of [`Self::intent_ids`].
+    #[must_use]
+    pub fn signature_over(&self, ids: &[[u8; 32]]) -> BatchSignature {
+        let ids_of = |named| self.intents.iter().zip(ids).filter(move |(intent, _)| is_named(intent) == named).map(|(_, id)| *id);
+        let named = ids_of(true).zip(self.named()).map(|(intent_id, (_, statement_id))| Named { intent_id, statement_id });
+        let of_clients: Vec<[u8; 32]> = ids_of(false).collect();
         let of_clients = sha256(&of_clients.iter().map(<[u8; 32]>::as_slice).collect::<Vec<_>>());
         BatchSignature { coordinator: self.coordinator, named: named.collect(), of_clients, sig: self.sig }
     }

@@ -100,7 +100,7 @@ codes! {
     50 IntentUnknown "INTENT_UNKNOWN" true "no partial without a committed intent" "commit the intent before asking for partials";
     51 IntentPosition "INTENT_POSITION" false "the intent is at the position that is named" "ask with the position that apply gave";
     52 IntentMismatch "INTENT_MISMATCH" false "the committed intent equals what the holder computes from request and evidence" "commit the intent of this very request";
-    53 IntentTooOld "INTENT_TOO_OLD" false "an intent is answered for 240 s of log time and of the holder's clock" "make a new request";
+    53 IntentTooOld "INTENT_TOO_OLD" false "an intent is answered for at most 240 s of log time and of the holder's clock" "make a new request";
     54 NotYet "NOT_YET" true "a holder answers once it has applied the intent" "retry; this holder is behind";
     55 OsImageUnlisted "OS_IMAGE_UNLISTED" false "a policy lists the OS images that may run, unless all its platforms measure the app itself (Nitro Enclaves) or an authority decides" "operators propose the policy again with the image of a guest that they trust: `dstack policy propose --os-evidence FILE`";
     56 OsImageUnknown "OS_IMAGE_UNKNOWN" false "where a policy leaves the OS image to the authority, the authority was told one that the hardware's registers prove" "add the guest's boot registers to `os_images` in section [authority] of every node, or list the image in the policy";

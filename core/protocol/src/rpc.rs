@@ -81,6 +81,12 @@ pub const PATH_ACTIVITY: &str = "/v1/activity";
 pub const PATH_PEER_ASK: &str = "/peer/ask";
 /// Node: the intent is committed. POST [`crate::release::Go`]. Answer [`crate::release::Out`].
 pub const PATH_PEER_GO: &str = "/peer/go";
+/// Node: ask and go in one request, from format 3 on. POST [`crate::release::Ask`]. The answer waits for the intent's commit. It is a
+/// [`crate::release::Out`] in client mode, and else a [`crate::release::PartialPlain`], because the sender combines. It is empty if the
+/// holder wants a `go`.
+pub const PATH_PEER_PARTIAL: &str = "/peer/partial";
+/// Node: as [`PATH_PEER_PARTIAL`], for a sender that knows the hashes of the outputs. The proof in a `PartialPlain` is then zero.
+pub const PATH_PEER_UNPROVEN: &str = "/peer/unproven";
 /// Node: propose at the leader. POST [`crate::command::Command`]. Answer [`crate::command::CommandAnswer`].
 pub const PATH_PEER_PROPOSE: &str = "/peer/propose";
 /// Node: signed tree head. POST [`crate::log::SignedTreeHead`]. Answer: empty.

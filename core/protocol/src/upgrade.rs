@@ -19,7 +19,7 @@ impl Format {
     pub const FIRST: Self = Self(1);
     /// Adds generations and app epochs.
     pub const GENERATIONS: Self = Self(2);
-    /// The format of release 0.2.0. Open intents expire sooner, and have a compact encoding.
+    /// The format of release 0.2.0. Open intents expire sooner, and have a compact encoding. Holders answer without a `go`.
     pub const COMPACT_INTENTS: Self = Self(3);
     /// The newest format that this build knows.
     pub const NEWEST: Self = Self::COMPACT_INTENTS;

@@ -132,7 +132,7 @@ pub fn clear(
     let state = view.state;
     check_cluster(request, view)?;
     // The intent id hashes every field, including the combining node, so this compares the whole intent.
-    let own = authenticated.intent().id();
+    let own = authenticated.intent_id();
     if own != go.intent_id {
         return Err(Refusal::new(RefusalCode::IntentMismatch, hex(&own), hex(&go.intent_id)));
     }

@@ -43,8 +43,8 @@ pub enum Input {
     /// A holder refused the request.
     AskRefused(NodeIndex, Refusal),
     PartialArrived(Out),
-    /// The coordinator evaluated its own share and keeps the partial, because it combines the key (legacy and env-key mode).
-    OwnEvaluated(NodeIndex, Epoch),
+    /// The coordinator keeps this holder's partial unsealed, because it combines the key (legacy and env-key mode).
+    PartialKept(NodeIndex, Epoch),
     /// A holder refused, or could not be reached.
     PartialRefused(NodeIndex, Refusal),
     Tick,
@@ -61,7 +61,7 @@ pub enum Effect {
     Go(NodeIndex, u64),
     /// Step with [`Input::Tick`] at that time.
     WakeAt(UnixMillis),
-    /// Finish with this answer, whose partials are of one epoch. It omits a partial that the coordinator keeps for itself.
+    /// Finish with this answer, whose partials are of one epoch. It omits those that the coordinator keeps for itself.
     Answer(Box<ReleaseAnswer>),
     /// Finish without a key.
     Refuse(Refusal),
@@ -168,7 +168,7 @@ impl Coordination {
             Input::AskRefused(from, refusal) => self.lost(from, refusal, out),
             Input::PartialRefused(from, refusal) => self.retry_or_lose(from, refusal, out),
             Input::PartialArrived(partial) => self.arrived(now, partial.index, partial.epoch, Some(partial), out),
-            Input::OwnEvaluated(index, epoch) => self.arrived(now, index, epoch, None, out),
+            Input::PartialKept(index, epoch) => self.arrived(now, index, epoch, None, out),
             Input::Tick => {
                 self.repeat(now, out);
                 self.hedge(now, out);
@@ -251,6 +251,7 @@ impl Coordination {
         if !self.asked.contains(&from) {
             return;
         }
+        awaiting.outs.remove(&from);
         awaiting.outs.extend(sealed.map(|partial| (from, partial)));
         awaiting.epochs.insert(from, epoch);
         awaiting.repeated.remove(&from);

@@ -24,6 +24,7 @@ use crate::possession::{Possessed, unproven};
 pub struct AuthenticatedAsk {
     ask: Arc<Ask>,
     coordinator: NodeIndex,
+    intent_id: [u8; 32],
 }
 
 impl AuthenticatedAsk {
@@ -48,7 +49,7 @@ impl AuthenticatedAsk {
                 from
             }
         };
-        Ok(Self { ask, coordinator })
+        Ok(Self { intent_id: ask.request.intent(coordinator).id(), ask, coordinator })
     }
 
     #[must_use]
@@ -66,6 +67,12 @@ impl AuthenticatedAsk {
     #[must_use]
     pub fn intent(&self) -> Intent {
         self.ask.request.intent(self.coordinator)
+    }
+
+    /// The id of [`Self::intent`].
+    #[must_use]
+    pub fn intent_id(&self) -> [u8; 32] {
+        self.intent_id
     }
 }
 

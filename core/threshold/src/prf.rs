@@ -11,6 +11,7 @@ use curve25519_dalek::ristretto::RistrettoPoint;
 use dstack_protocol::bounded::LruMap;
 use dstack_protocol::limits::KEY_REQUESTS_MAX;
 use dstack_protocol::release::{KeyRequest, PartialPlain, ReleaseRequest};
+use dstack_protocol::state::IntentRow;
 use dstack_protocol::{AppId, ClusterId, Epoch, Generation, NodeIndex};
 use dstack_secret::{LockWarning, Locked, Secret};
 use zeroize::{Zeroize as _, Zeroizing};
@@ -213,7 +214,7 @@ impl fmt::Debug for PrfShare {
     }
 }
 
-/// One holder's elements `Y_ij = s_i · P_j` without a proof, for a combiner in the same process that has the expected outputs.
+/// One holder's elements `Y_ij = s_i · P_j` without a proof, for a combiner that has the expected outputs.
 pub struct Evaluation {
     index: NodeIndex,
     elements: Vec<RistrettoPoint>,
@@ -228,6 +229,26 @@ impl Drop for Evaluation {
 impl Evaluation {
     pub(crate) fn into_elements(mut self) -> (NodeIndex, Vec<RistrettoPoint>) {
         (self.index, std::mem::take(&mut self.elements))
+    }
+}
+
+/// The answer of `share` to the intent of `row`, with zeros in place of a proof. Constant time in the share.
+#[must_use]
+pub fn plain_without_proof(share: &PrfShare, batch: &Batch, row: &IntentRow) -> PartialPlain {
+    let elements = Zeroizing::new(dleq::encoded(&evaluate_unproven(share, batch).elements));
+    let (PrfShare { index, generation, epoch, vk_encoded: vk, .. }, IntentRow { pos, size, log_root, .. }) = (share, row);
+    let (c, s) = Default::default();
+    PartialPlain {
+        index: *index,
+        generation: *generation,
+        epoch: *epoch,
+        pos: *pos,
+        size: *size,
+        log_root: *log_root,
+        vk: *vk,
+        elements,
+        c,
+        s,
     }
 }
 

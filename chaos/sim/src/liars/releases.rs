@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use dstack_actors::combine::{OwnRequest, Wanted};
 use dstack_protocol::governance::{ActionKind, Object};
-use dstack_protocol::release::{Ask, Go, KeyClass, KeyRequest, Mode, Out, ReleaseRequest};
-use dstack_protocol::rpc::{PATH_PEER_ASK, PATH_PEER_GO};
+use dstack_protocol::release::{Ask, Go, KeyClass, KeyRequest, Mode, Out, PartialPlain, ReleaseRequest};
+use dstack_protocol::rpc::{PATH_PEER_ASK, PATH_PEER_GO, PATH_PEER_PARTIAL, PATH_PEER_UNPROVEN};
 use dstack_protocol::state::State;
-use dstack_protocol::{NodeIndex, RefusalCode, RootTag, Wire as _, binding, env};
+use dstack_protocol::{Epoch, NodeIndex, RefusalCode, RootTag, Wire as _, binding, env};
 use dstack_secret::Secret;
 use dstack_test_cluster::client::statement;
 use dstack_threshold::answer::{AnswerContext, seal_partial};
@@ -30,19 +30,22 @@ use crate::workload;
 pub(super) async fn wrong_partials(liar: &Liar) -> Option<()> {
     let (world, node, guest) = (liar.world, liar.node.clone(), workload::ready().await.first()?);
     let asked = SyncCell::new(BTreeMap::new());
-    let effect = Effect::Responses(Box::new(move |request, response| match (request.route, response) {
-        (Route::Peer(PATH_PEER_ASK), Ok(_)) => {
-            let ask = Ask::decode(&request.body).unwrap().request;
-            let from = node.read(|state| state.seats[&request.from].index).ok().filter(|_| ask.mode != Mode::Client);
-            asked.borrow().insert(ask.intent(from.unwrap_or(NodeIndex(0))).id(), ask);
-        }
-        (Route::Peer(PATH_PEER_GO), Ok(bytes)) => {
-            let (id, real) = (Go::decode(&request.body).unwrap().intent_id, Out::decode(bytes).unwrap());
-            if let Ok(Some(wrong)) = node.read(|state| wrong_partial(state, &id, asked.borrow().get(&id)?, &real)) {
-                *bytes = wrong.encode();
+    let effect = Effect::Responses(Box::new(move |request, response| {
+        let (Route::Peer(path), Ok(bytes)) = (request.route, response) else { return };
+        let id = match path {
+            PATH_PEER_ASK | PATH_PEER_PARTIAL | PATH_PEER_UNPROVEN => {
+                let ask = Ask::decode(&request.body).unwrap().request;
+                let from = node.read(|state| state.seats[&request.from].index).ok().filter(|_| ask.mode != Mode::Client);
+                let id = ask.intent(from.unwrap_or(NodeIndex(0))).id();
+                asked.borrow().insert(id, ask);
+                id
             }
+            PATH_PEER_GO => Go::decode(&request.body).unwrap().intent_id,
+            _ => return,
+        };
+        if let Ok(Some(wrong)) = node.read(|state| falsified(state, &id, asked.borrow().get(&id)?, bytes)) {
+            *bytes = wrong;
         }
-        _ => {}
     }));
     // Coordinators prefer the nearest holders.
     let _detour = impair("delay", &world.honest(), world.honest(), Impairment::Delay(60));
@@ -57,23 +60,34 @@ pub(super) async fn wrong_partials(liar: &Liar) -> Option<()> {
     liar.altering(effect, releases).await
 }
 
+/// A wrong partial in the place of `real`, sealed if that is.
+fn falsified(state: &State, intent_id: &[u8; 32], request: &ReleaseRequest, real: &[u8]) -> Option<Vec<u8>> {
+    if let Ok(real) = PartialPlain::decode(real) {
+        return Some(wrong_partial(state, intent_id, request, real.index, real.epoch)?.encode());
+    }
+    let real = Out::decode(real).ok()?;
+    let context = AnswerContext { cluster_id: &request.cluster_id, generation: request.generation, req_hash: &request.req_hash() };
+    let plain = wrong_partial(state, intent_id, request, real.index, real.epoch)?;
+    Some(seal_partial(plain, &context, &request.epk, Secret::take(&mut random::bytes())).ok()?.encode())
+}
+
 /// A partial with a valid proof under a false verification key, or with a false proof under the true one.
-fn wrong_partial(state: &State, intent_id: &[u8; 32], request: &ReleaseRequest, real: &Out) -> Option<Out> {
+fn wrong_partial(state: &State, intent_id: &[u8; 32], request: &ReleaseRequest, index: NodeIndex, epoch: Epoch) -> Option<PartialPlain> {
     let (row, generation) = (state.intents.get(intent_id)?, request.generation);
     let scalar = SecretScalar::<Ristretto255>::from_uniform(&Secret::take(&mut random::bytes()));
-    let share = PrfShare::new(real.index, generation, real.epoch, scalar.to_secret(), &Ristretto255::encode(&scalar.public())).unwrap();
+    let share = PrfShare::new(index, generation, epoch, scalar.to_secret(), &Ristretto255::encode(&scalar.public())).unwrap();
     let mut plain = evaluate(&share, &Batch::of_request(request).unwrap(), &random::bytes()).into_plain(row.pos, row.size, row.log_root);
     if chance(50) {
-        plain.vk.copy_from_slice(&state.roots[&(generation, RootTag::Prf)].vks.get(&real.index)?.0);
+        plain.vk.copy_from_slice(&state.roots[&(generation, RootTag::Prf)].vks.get(&index)?.0);
     }
-    let context = AnswerContext { cluster_id: &request.cluster_id, generation, req_hash: &request.req_hash() };
-    seal_partial(plain, &context, &request.epk, Secret::take(&mut random::bytes())).ok()
+    Some(plain)
 }
 
 /// The liar relays a guest's valid request, but keeps it out of the log.
 pub(super) async fn partial_without_an_intent(liar: &Liar) -> Option<()> {
     let (ask, victim) = (of_guest(liar, 0).await?, liar.victim()?);
-    liar.post(&victim, PATH_PEER_ASK, ask.encode()).await.ok()?;
+    let answer = liar.post(&victim, PATH_PEER_PARTIAL, ask.encode()).await.ok()?;
+    liar.breach_if(!answer.is_empty(), "a holder did not wait for the intent");
     let go = Go { intent_id: ask.request.intent(NodeIndex(0)).id(), pos: between(0, victim.read(|state| state.size - 1).ok()?) };
     liar.must_refuse(&liar.post(&victim, PATH_PEER_GO, go.encode()).await, RefusalCode::IntentUnknown.text());
     Some(())
@@ -92,8 +106,10 @@ pub(super) async fn partial_after_a_revocation(liar: &Liar) -> Option<()> {
     govern(ActionKind::Revoke).await;
     let version = revocation()?;
     let response = liar.post(&victim, PATH_PEER_GO, go.encode()).await;
+    let at_once = liar.post(&victim, PATH_PEER_PARTIAL, ask.encode()).await;
     // Other clients may have reinstated the app meanwhile.
-    (revocation()? == version).then(|| liar.must_refuse(&response, RefusalCode::AppRevoked.text()))
+    (revocation()? == version)
+        .then(|| [response, at_once].iter().for_each(|response| liar.must_refuse(response, RefusalCode::AppRevoked.text())))
 }
 
 /// Env-key mode needs no evidence, but only the node that an open attempt names may use it.
@@ -122,6 +138,7 @@ async fn demand(liar: &Liar, ask: &Ask, expected: RefusalCode) -> Option<()> {
     let (go, victim) = (record(liar, ask).await?, liar.victim()?);
     liar.hit_if(is_refusal(&liar.post(&victim, PATH_PEER_ASK, ask.encode()).await, expected.text()));
     liar.must_refuse(&liar.post(&victim, PATH_PEER_GO, go.encode()).await, expected.text());
+    liar.must_refuse(&liar.post(&victim, PATH_PEER_UNPROVEN, ask.encode()).await, expected.text());
     Some(())
 }
 

@@ -14,8 +14,8 @@ use crate::world::World;
 use crate::{heap, timeline};
 
 /// The baseline: allocations and messages of three nodes for one release of [`soak`]. Change them together with the code, and say why.
-const ALLOCATIONS_EACH: f64 = 1780.0;
-const MESSAGES_EACH: f64 = 10.6;
+const ALLOCATIONS_EACH: f64 = 1690.0;
+const MESSAGES_EACH: f64 = 9.5;
 const TOLERANCE: f64 = 0.1;
 /// The load comes in two halves of five minutes.
 const HALF_MS: u64 = 300_000;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use dstack_actors::ports::{Later, Peers};
 use dstack_member::known_seats::Known;
-use dstack_member::latency::Latencies;
+use dstack_member::latency::{Latencies, measured};
 use dstack_member::ports::{HostAnswer, Network};
 use dstack_protocol::{Refusal, RefusalCode, Seat, Wire};
 use dstack_raft::peers::Peers as RaftPeers;
@@ -62,21 +62,26 @@ impl PeerNodes {
         self.clients.read().unwrap_or_else(PoisonError::into_inner).get(&seat).map(|(_, client)| client.clone())
     }
 
-    /// Sends a request to `seat`. With `measured`, its duration counts towards the latency estimate.
-    fn send(&self, seat: Seat, path: &'static str, body: Vec<u8>, timeout: Duration, measured: bool) -> Later<Result<Vec<u8>, Refusal>> {
+    /// Sends a request to `seat`. From `due` on, its duration counts towards the latency estimate.
+    fn send(
+        &self,
+        seat: Seat,
+        path: &'static str,
+        body: Vec<u8>,
+        timeout: Duration,
+        due: Option<Later<()>>,
+    ) -> Later<Result<Vec<u8>, Refusal>> {
         let Some(client) = self.client(seat) else {
             let refusal = Refusal::new(RefusalCode::NotReady, "a seat that the roster lists", seat.to_string());
             return Box::pin(std::future::ready(Err(refusal)));
         };
         let latencies = Arc::clone(&self.latencies);
         let sent = async move {
-            if !measured {
-                return client.post(path, body, timeout).await;
+            let answer = client.post(path, body, timeout);
+            match due {
+                Some(due) => measured(&latencies, seat, due, answer, Result::is_ok).await,
+                None => answer.await,
             }
-            let request = lock(&latencies).sent(seat, Instant::now());
-            let answer = client.post(path, body, timeout).await;
-            lock(&latencies).ended(request, Instant::now(), answer.is_ok());
-            answer
         };
         let sent =
             self.runtime.spawn(sent.instrument(trace_span!("peer.call", otel.kind = "client", peer_id = i64::from(seat.0), rpc = path)));
@@ -97,7 +102,18 @@ impl PeerNodes {
 
 impl Peers for PeerNodes {
     fn post(&self, seat: Seat, path: &'static str, body: Vec<u8>, timeout: Duration) -> Later<Result<Vec<u8>, Refusal>> {
-        self.send(seat, path, body, timeout, true)
+        self.post_held(seat, path, body, timeout, Box::pin(async {}))
+    }
+
+    fn post_held(
+        &self,
+        seat: Seat,
+        path: &'static str,
+        body: Vec<u8>,
+        timeout: Duration,
+        due: Later<()>,
+    ) -> Later<Result<Vec<u8>, Refusal>> {
+        self.send(seat, path, body, timeout, Some(due))
     }
 
     fn latency(&self, seat: Seat) -> Option<Duration> {
@@ -107,7 +123,7 @@ impl Peers for PeerNodes {
 
 impl Network for PeerNodes {
     fn probe(&self, seat: Seat, path: &'static str, timeout: Duration) -> Later<Result<Vec<u8>, Refusal>> {
-        self.send(seat, path, Vec::new(), timeout, false)
+        self.send(seat, path, Vec::new(), timeout, None)
     }
 
     fn ask_host(&self, seat: Seat, path: &'static str, timeout: Duration) -> Later<Option<HostAnswer>> {

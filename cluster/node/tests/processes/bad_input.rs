@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use dstack_protocol::release::{KeyClass, Mode, ReleaseRequest};
 use dstack_protocol::rpc::{
-    PATH_ACTION, PATH_BEACON, PATH_GENESIS_ATTESTATION, PATH_GOVERNANCE, PATH_PEER_ASK, PATH_PEER_GO, PATH_PEER_PROPOSE, PATH_POLICY,
-    PATH_RELEASE, PATH_STATUS,
+    PATH_ACTION, PATH_BEACON, PATH_GENESIS_ATTESTATION, PATH_GOVERNANCE, PATH_PEER_ASK, PATH_PEER_GO, PATH_PEER_PARTIAL, PATH_PEER_PROPOSE,
+    PATH_PEER_UNPROVEN, PATH_POLICY, PATH_RELEASE, PATH_STATUS,
 };
 use dstack_protocol::{AppId, ClusterId, Generation, RefusalCode, Wire as _};
 use dstack_ratls::certificate::CertifiedIdentity;
@@ -169,7 +169,17 @@ fn bodies_and_streams_of_any_bytes_are_refused_in_time() {
             }
         }
         // Nodes' paths do not exist for clients; unknown ones neither.
-        for path in [PATH_PEER_ASK, PATH_PEER_GO, PATH_PEER_PROPOSE, "/peer/raft/append", "/", "/v1/release/x", "/metrics"] {
+        for path in [
+            PATH_PEER_ASK,
+            PATH_PEER_GO,
+            PATH_PEER_PARTIAL,
+            PATH_PEER_UNPROVEN,
+            PATH_PEER_PROPOSE,
+            "/peer/raft/append",
+            "/",
+            "/v1/release/x",
+            "/metrics",
+        ] {
             let (status, answer) = post(&session.connection, path, right.clone()).await.unwrap();
             assert_eq!((status, refusal(&answer).code), (404, RefusalCode::UnknownMethod), "{path}");
         }

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dstack_audit::make_receipt;
+use dstack_audit::inclusion_proof;
 use dstack_policy::rate;
 use dstack_protocol::codec::sha256;
 use dstack_protocol::command::Outcome;
@@ -18,6 +18,7 @@ use dstack_protocol::intent_batch::BatchSignature;
 use dstack_protocol::limits::{BEACON_FRESH_MS_MAX, SIGHTING_KEEP_MS, SIGHTING_MS_MAX, SIGHTINGS_MAX, SIGHTINGS_OF_APP_MAX};
 use dstack_protocol::log::{Record, RecordKind};
 use dstack_protocol::policy::{AppPolicy, Rate};
+use dstack_protocol::receipt::Receipt;
 use dstack_protocol::release::{Intent, KeyClass, Mode};
 use dstack_protocol::state::{BucketRow, IntentRow, State};
 use dstack_protocol::{AppId, ClusterId, NodeIndex, RefusalCode, RootTag, UnixMillis, Wire, env};
@@ -31,7 +32,7 @@ use crate::view::{self, verifies};
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Kind {
     /// The intent is already in the table or earlier in this batch. It makes no leaf.
-    Duplicate([u8; 32]),
+    Duplicate,
     /// The intent exceeds a rate; the value is the wait in ms. It makes no leaf, or else a flood would fill every node's disk.
     Limited(u32),
     /// The intent makes a leaf, whether accepted or refused. A refusal has a retry hint in ms.
@@ -40,6 +41,7 @@ pub(crate) enum Kind {
 
 /// An intent with its verdict.
 pub(crate) struct Resolved {
+    pub(crate) id: [u8; 32],
     pub(crate) kind: Kind,
     pub(crate) body: Vec<u8>,
 }
@@ -51,16 +53,15 @@ pub(crate) fn is_signed(state: &State, cluster_id: &ClusterId, batch_signature: 
 }
 
 /// Resolves the intents in order and takes their rate tokens. `by` is the verified batch signature.
-pub(crate) fn resolve_batch(state: &mut State, batch: &[Intent], by: Option<&BatchSignature>) -> Vec<Resolved> {
+pub(crate) fn resolve_batch(state: &mut State, batch: &[Intent], ids: Vec<[u8; 32]>, by: Option<&BatchSignature>) -> Vec<Resolved> {
     let mut named = by.into_iter().flat_map(|batch_signature| &batch_signature.named);
     let mut seen = BTreeSet::new();
     let mut out = Vec::with_capacity(batch.len());
-    for intent in batch {
-        let id = intent.id();
+    for (intent, id) in batch.iter().zip(ids) {
         let statement =
             if intent.mode == Mode::Client { [0; 32] } else { named.next().map(|named| named.statement_id).unwrap_or_default() };
         let kind = if state.intents.contains_key(&id) || seen.contains(&id) {
-            Kind::Duplicate(id)
+            Kind::Duplicate
         } else {
             let verdict = resolve(state, intent, by.map(|batch_signature| batch_signature.coordinator), statement);
             if verdict.is_ok() {
@@ -71,7 +72,7 @@ pub(crate) fn resolve_batch(state: &mut State, batch: &[Intent], by: Option<&Bat
                 verdict => Kind::New(verdict),
             }
         };
-        out.push(Resolved { kind, body: intent.encode() });
+        out.push(Resolved { id, kind, body: intent.encode() });
     }
     out
 }
@@ -256,12 +257,12 @@ pub(crate) fn prune(state: &mut State) {
 }
 
 /// Puts an accepted intent into the table; `state` is at the end of its entry.
-pub(crate) fn insert(state: &mut State, intent: &Intent, pos: u64) {
+fn insert(state: &mut State, id: [u8; 32], intent: &Intent, pos: u64, log_root: [u8; 32]) {
     let Some(app) = state.apps.get(&intent.app_id) else { return };
     let row = IntentRow {
         pos,
         size: state.size,
-        log_root: frontier(state).root(),
+        log_root,
         log_time: state.log_time,
         policy_hash: app.policy_hash,
         collateral_id: state.collateral_id,
@@ -272,7 +273,7 @@ pub(crate) fn insert(state: &mut State, intent: &Intent, pos: u64) {
         coordinator: intent.coordinator,
         classes: intent.key_requests.iter().map(|(class, _)| *class).collect(),
     };
-    state.intents.insert(intent.id(), row);
+    state.intents.insert(id, row);
 }
 
 /// Records a batch. `by` is its verified signature, which gets the first leaf if an intent of legacy or env-key mode is accepted.
@@ -280,9 +281,10 @@ pub(crate) fn record(
     state: &mut State,
     by: Option<BatchSignature>,
     batch: Vec<Intent>,
+    ids: Vec<[u8; 32]>,
     effects: &mut Vec<Effect>,
 ) -> (Vec<Leaf>, Vec<Outcome>) {
-    let resolved = resolve_batch(state, &batch, by.as_ref());
+    let resolved = resolve_batch(state, &batch, ids, by.as_ref());
     let is_combined =
         resolved.iter().zip(&batch).any(|(verdict, intent)| intent.mode != Mode::Client && matches!(verdict.kind, Kind::New(Ok(()))));
     let batch_signature = by.filter(|_| is_combined).map(|batch_signature| Draft {
@@ -292,7 +294,7 @@ pub(crate) fn record(
     });
     let signature_leaves = usize::from(batch_signature.is_some());
     let of_intents = resolved.iter().filter_map(|verdict| match verdict.kind {
-        Kind::Duplicate(_) | Kind::Limited(_) => None,
+        Kind::Duplicate | Kind::Limited(_) => None,
         Kind::New(outcome) => {
             Some(Draft { kind: RecordKind::Intent, outcome: outcome.map_err(|(code, _)| code), body: verdict.body.clone() })
         }
@@ -301,12 +303,12 @@ pub(crate) fn record(
     let (leaves, fresh, nodes) = append(state, drafts);
     let mut receipts = Vec::new();
     let mut fresh = fresh.into_iter().skip(signature_leaves);
-    let size = state.size;
+    let (size, log_root) = (state.size, frontier(state).root());
     let mut outcomes = Vec::with_capacity(resolved.len());
     for (verdict, intent) in resolved.into_iter().zip(batch) {
         let outcome = match verdict.kind {
-            Kind::Duplicate(id) => {
-                let pos = state.intents.get(&id).map_or(0, |row| row.pos);
+            Kind::Duplicate => {
+                let pos = state.intents.get(&verdict.id).map_or(0, |row| row.pos);
                 Outcome { pos, code: 0, retry_after_ms: 0 }
             }
             Kind::Limited(retry_after_ms) => {
@@ -320,12 +322,12 @@ pub(crate) fn record(
                     outcome.retry_after_ms = retry_after_ms;
                     effects.push(Effect::Rejected { kind: RecordKind::Intent, code });
                 } else {
-                    insert(state, &intent, outcome.pos);
+                    insert(state, verdict.id, &intent, outcome.pos, log_root);
                     let record = leaves.iter().find(|leaf| leaf.pos == outcome.pos).map(|leaf| Record::decode(&leaf.record));
                     if let Some(Ok(record)) = record
-                        && let Ok(receipt) = make_receipt(intent, record, &nodes, size)
+                        && let Ok(path) = inclusion_proof(&nodes, record.pos, size)
                     {
-                        receipts.push(receipt);
+                        receipts.push(Receipt { generation: intent.generation, intent, record, size, log_root, path });
                     }
                 }
                 outcome

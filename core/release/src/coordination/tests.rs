@@ -91,8 +91,8 @@ fn asks_no_more_than_the_threshold_and_answers_with_it() {
 fn a_partial_that_stays_here_counts_and_is_not_in_the_answer() {
     let asked = vec![(1, taken(1)), (1, taken(2)), (2, Input::Recorded(receipt()))];
     for (first, second) in [
-        (Input::OwnEvaluated(NodeIndex(1), Epoch(1)), Input::PartialArrived(partial(2))),
-        (Input::PartialArrived(partial(2)), Input::OwnEvaluated(NodeIndex(1), Epoch(1))),
+        (Input::PartialKept(NodeIndex(1), Epoch(1)), Input::PartialArrived(partial(2))),
+        (Input::PartialArrived(partial(2)), Input::PartialKept(NodeIndex(1), Epoch(1))),
     ] {
         let inputs = asked.clone().into_iter().chain([(3, first), (4, second)]);
         let (c, out) = timed(plan(3, 2), inputs);
@@ -101,9 +101,9 @@ fn a_partial_that_stays_here_counts_and_is_not_in_the_answer() {
     }
     // Inputs from a holder that was not asked are ignored, and so are duplicates.
     let strange = asked.into_iter().chain([
-        (3, Input::OwnEvaluated(NodeIndex(3), Epoch(1))),
-        (4, Input::OwnEvaluated(NodeIndex(1), Epoch(1))),
-        (4, Input::OwnEvaluated(NodeIndex(1), Epoch(1))),
+        (3, Input::PartialKept(NodeIndex(3), Epoch(1))),
+        (4, Input::PartialKept(NodeIndex(1), Epoch(1))),
+        (4, Input::PartialKept(NodeIndex(1), Epoch(1))),
     ]);
     assert!(!timed(plan(3, 2), strange).0.is_done());
 }
@@ -230,7 +230,7 @@ fn a_holder_of_an_older_epoch_is_asked_again_after_growing_pauses() {
 
 #[test]
 fn the_coordinators_own_partial_counts_for_its_epoch_only() {
-    let own = |epoch| Input::OwnEvaluated(NodeIndex(1), Epoch(epoch));
+    let own = |epoch| Input::PartialKept(NodeIndex(1), Epoch(epoch));
     let (out, partials) = across_a_switch([(2, own(1)), (2, of_epoch(2, 2)), (3, Input::Tick), (4, own(2))]);
     assert_eq!((partials, goes(&out)), (vec![(2, 2)], vec![1, 2, 1]));
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use dstack_protocol::rpc::{MEDIA_TYPE, PATH_PEER_GO, PATH_RELEASE};
+use dstack_protocol::rpc::{MEDIA_TYPE, PATH_PEER_GO, PATH_PEER_PARTIAL, PATH_PEER_UNPROVEN, PATH_RELEASE};
 use dstack_ratls::client::{ClientConnection, ClientRequest};
 use dstack_testkit::cluster::process::Process;
 use dstack_testkit::cluster::{Agent, AgentSpec};
@@ -27,7 +27,9 @@ fn lineage(spans: &[Span], leaf: &Span) -> Vec<Span> {
 fn evaluation_below(collector: &Collector, names: &[&str]) -> Vec<Span> {
     soon("a whole trace", || {
         let spans = collector.spans();
-        let evaluations = spans.iter().filter(|span| span.fields.get("rpc").is_some_and(|rpc| rpc == PATH_PEER_GO));
+        let evaluations = spans.iter().filter(|span| {
+            span.fields.get("rpc").is_some_and(|rpc| [PATH_PEER_GO, PATH_PEER_PARTIAL, PATH_PEER_UNPROVEN].contains(&rpc.as_str()))
+        });
         let is_wanted = |line: &Vec<Span>| line.iter().map(|span| &span.name).eq(names) && line[0].parent_id.is_empty();
         evaluations.map(|leaf| lineage(&spans, leaf)).find(is_wanted).ok_or_else(|| format!("{spans:#?}"))
     })
