@@ -48,6 +48,9 @@ enum Scenario {
     Storm {
         #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u64).range(1..=50_000))]
         guests: u64,
+        /// Emulated machines, each with an instance of the app and a disk key of its own. Each takes a few open files
+        #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u16).range(1..))]
+        machines: u16,
     },
     /// Memory of the nodes under a steady rate, and after it
     Soak {
@@ -61,7 +64,7 @@ enum Scenario {
         #[arg(long, default_value_t = 6)]
         quiet: u32,
     },
-    /// Time from the leader's death to the next answer, and from the start of all nodes to the first key
+    /// Time from the leader's death or silence to the next answer, and from the start of all nodes to the first key
     Outages {
         #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
         rounds: u32,
@@ -71,13 +74,16 @@ enum Scenario {
     },
     /// This build beside another commit and etcd; `cargo xtask bench peers` builds and fetches those
     Peers(peers::Peers),
-    /// Latency and memory with many apps, and their move to new roots
+    /// Latency, memory, a checkpoint and a start with many apps, and their move to new roots
     Apps {
         #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
         apps: u32,
         /// Releases a second meanwhile
         #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(5..))]
         rate: u32,
+        /// End before the new roots
+        #[arg(long)]
+        no_move: bool,
     },
     /// Repair and refresh of shares under load
     Resharing {
@@ -104,10 +110,14 @@ fn main() -> ExitCode {
         Scenario::Requests { protocol, shape } => _ = requests::run(&mut Scene::start(), protocol, &shape),
         Scenario::Remote { target, shape } => return status(remote::run(&target, &shape)),
         Scenario::Peers(peers) => return status(peers::run(&peers)),
-        Scenario::Storm { guests } => _ = requests::storm(&mut Scene::start(), guests),
+        Scenario::Storm { guests, machines } => _ = requests::storm(&mut Scene::with(machines.into()), guests),
         Scenario::Soak { rate, minutes, quiet } => _ = requests::soak(&mut Scene::start(), rate, Duration::from_secs(60), minutes, quiet),
-        Scenario::Outages { rounds, rate } => outages::run(&mut Scene::start(), rounds, rate),
-        Scenario::Apps { apps, rate } => apps::run(apps, rate),
+        Scenario::Outages { rounds, rate } => {
+            let mut scene = Scene::start();
+            outages::run(&mut scene, rounds, rate);
+            outages::run_silent(&mut scene, rounds, rate);
+        }
+        Scenario::Apps { apps, rate, no_move } => apps::run(apps, rate, !no_move),
         Scenario::Resharing { rounds, rate } => resharing::run(rate, rounds),
         Scenario::Regions { rate } => regions::run(rate),
         Scenario::Agent => _ = agent::run(&Scene::start(), &[1, 8, 64], Duration::from_secs(3)),

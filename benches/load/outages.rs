@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use dstack_benches::report::short;
 use dstack_benches::series::Series;
 use dstack_test_cluster::load::Load;
-use dstack_testkit::cluster::FORMING;
+use dstack_testkit::cluster::{FORMING, Node};
 
 use crate::guests::Connecting;
 use crate::scene::Scene;
@@ -23,21 +23,33 @@ pub(crate) const DYING: Duration = Duration::from_millis(20);
 /// Native guests ask for `rate` releases a second while leaders die.
 pub(crate) fn run(scene: &mut Scene, rounds: u32, rate: u32) {
     println!("\n| time | rounds | median | worst |\n| --- | ---: | ---: | ---: |");
-    let (first, last) = failovers(scene, rounds, rate).into_iter().unzip();
+    print_row("from the start of all nodes to the first key", (0..rounds).map(|_| start(scene)).collect());
+    let (first, last) = failovers(scene, rounds, rate, Node::kill).into_iter().unzip();
     print_row("from the leader's death to the next answer", first);
     print_row("from the leader's death until all who waited have their answer", last);
-    print_row("from the start of all nodes to the first key", (0..rounds).map(|_| start(scene)).collect());
+}
+
+/// Adds a row for leaders whose port stays open, as after a power cut.
+pub(crate) fn run_silent(scene: &mut Scene, rounds: u32, rate: u32) {
+    let outages = failovers(scene, rounds, rate, |node| node.pause().unwrap());
+    print_row("from the leader's silence to the next answer", outages.into_iter().map(|(first, _)| first).collect());
 }
 
 /// For each death, the times until the next answer and until all who waited have theirs.
-pub(crate) fn failovers(Scene { cluster, native, .. }: &mut Scene, rounds: u32, rate: u32) -> Vec<(Duration, Duration)> {
+pub(crate) fn failovers(
+    Scene { cluster, native, .. }: &mut Scene,
+    rounds: u32,
+    rate: u32,
+    end: fn(&mut Node),
+) -> Vec<(Duration, Duration)> {
     let load = Load::spread(cluster, native, rate);
     let kill = |_| {
         std::thread::sleep(WARM_UP);
         let leader = cluster.leader().unwrap();
         let killed = Instant::now();
-        cluster.node(leader).kill();
+        end(cluster.node(leader));
         std::thread::sleep(DOWN);
+        cluster.node(leader).kill();
         cluster.node(leader).start().unwrap();
         cluster.wait_ready(FORMING).unwrap();
         killed

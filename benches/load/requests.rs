@@ -104,7 +104,8 @@ pub(crate) fn soak(scene: &mut Scene, rate: u32, period: Duration, loaded: u32, 
     print_head("period");
     for number in 1..=loaded {
         let (series, cost) = of_guests(scene, Connecting::Kept, CONNECTIONS, Plan::lasting(period, Some(rate)));
-        print_row(scene, &number.to_string(), &series, &cost);
+        let term = scene.cluster.node(1).metric("kms_raft_term").unwrap();
+        print_row(scene, &format!("{number}, term {term}"), &series, &cost);
         failed += series.failed();
     }
     for number in 1..=quiet {

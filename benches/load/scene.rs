@@ -29,8 +29,12 @@ pub(crate) struct Scene {
 
 impl Scene {
     pub(crate) fn start() -> Self {
+        Self::with(MACHINES)
+    }
+
+    pub(crate) fn with(machines: usize) -> Self {
         let mut spec = ClusterSpec { dstack: true, ..ClusterSpec::default() };
-        spec.guests.extend((0..MACHINES).map(machine).chain([AGENT.to_owned()]).map(|name| (name, MachineKind::Tdx)));
+        spec.guests.extend((0..machines).map(machine).chain([AGENT.to_owned()]).map(|name| (name, MachineKind::Tdx)));
         let mut cluster = Cluster::start(&spec).unwrap();
         let native = Load::guest(&mut cluster);
         let app = cluster.measure("guests", &compose(), MachineKind::Tdx).unwrap();
@@ -39,7 +43,7 @@ impl Scene {
         propose.args(["--allow-legacy", "--class", "disk,env,k256,custom,p256", "--path", "prefix:"]);
         cluster.apply(propose.args(emulated_guests(app.kind)).args(["--rate", "100000", "--burst", "1000000"])).unwrap();
 
-        let machines = (0..MACHINES).map(|number| boot(&cluster.device.text(&machine(number)), &app.compose, number)).collect();
+        let machines = (0..machines).map(|number| boot(&cluster.device.text(&machine(number)), &app.compose, number)).collect();
         let runtime = Runtime::new().unwrap();
         let guests = runtime.block_on(Guests::of_new_cluster(&cluster.dstack_urls(), machines, true));
         Self { runtime, cluster, app, guests, native }

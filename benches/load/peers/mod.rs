@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use dstack_benches::series::Plan;
-use dstack_testkit::cluster::Binaries;
+use dstack_testkit::cluster::{Binaries, Node};
 use tokio::runtime::Runtime;
 
 use self::build::Build;
@@ -38,13 +38,13 @@ pub(crate) struct Peers {
     /// The program etcd
     #[arg(long, default_value = "etcd")]
     etcd: PathBuf,
-    /// Pairs of runs for each rate
+    /// Pairs of runs for each rate, and of starts
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=100))]
     pairs: u32,
     /// Duration of each run
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=10))]
     seconds: u64,
-    /// Deaths of the leader, and starts of all nodes
+    /// Deaths of the leader
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
     /// Requests a second while leaders die
@@ -98,19 +98,19 @@ fn commits(peers: &Peers, runtime: &Runtime) -> anyhow::Result<Vec<Comparison>> 
     CONNECTIONS.into_iter().map(compare).collect()
 }
 
-fn times(peers: &Peers, runtime: &Runtime) -> anyhow::Result<[Comparison; 2]> {
+fn times(peers: &Peers, runtime: &Runtime) -> anyhow::Result<[Comparison; 3]> {
     let (mut scene, mut etcd) = (Scene::start(), Etcd::start(&peers.etcd, runtime)?);
+    let starts = |name, rounds, scene: &mut Scene, etcd: &mut Etcd| {
+        let comparison = Comparison::new(Group::Outages, name, "etcd");
+        comparison.measure(rounds, || Ok(outages::start(scene).as_secs_f64()), || Ok(etcd.restart(runtime)?.as_secs_f64()))
+    };
+    let start = starts("all nodes started", peers.pairs, &mut scene, &mut etcd)?;
     let failover = Comparison::new(Group::Outages, "leader killed", "etcd").measure(
         peers.rounds,
-        || Ok(outages::failovers(&mut scene, 1, peers.rate)[0].0.as_secs_f64()),
+        || Ok(outages::failovers(&mut scene, 1, peers.rate, Node::kill)[0].0.as_secs_f64()),
         || Ok(etcd.failover(runtime, peers.rate)?.as_secs_f64()),
     )?;
-    let start = Comparison::new(Group::Outages, "all nodes started", "etcd").measure(
-        peers.rounds,
-        || Ok(outages::start(&mut scene).as_secs_f64()),
-        || Ok(etcd.restart(runtime)?.as_secs_f64()),
-    )?;
-    Ok([failover, start])
+    Ok([failover, start, starts("started after load", peers.pairs, &mut scene, &mut etcd)?])
 }
 
 fn conditions(peers: &Peers, etcd_version: &str) -> Vec<String> {
