@@ -213,7 +213,7 @@ impl Combine {
             }
             let began = Instant::now();
             let combined = match expected.take() {
-                // Without proofs this takes less than two changes of threads.
+                // Without proofs this is short enough for the runtime's thread, which saves two changes of threads.
                 Some(expected) => recombine(&own.ask.request, &recipient, &root, &expected, gathered, &self.known),
                 None => {
                     let (request, recipient, root, known) =
