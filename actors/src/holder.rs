@@ -341,9 +341,13 @@ impl Holder {
     /// Keeps a prechecked request until its `go`.
     pub fn keep(&self, authenticated: AuthenticatedAsk, identity: Option<Arc<VerifiedIdentity>>) {
         let id = authenticated.intent_id();
-        let mut pending = lock(&self.pending);
-        pending.insert(id, Pending { authenticated, identity, since: Instant::now() });
-        pending.expire(|request| request.since.elapsed() > PENDING_TIME_MAX);
+        lock(&self.pending).insert(id, Pending { authenticated, identity, since: Instant::now() });
+        self.expire_pending();
+    }
+
+    /// Drops the requests that have waited too long for their `go`.
+    pub fn expire_pending(&self) {
+        lock(&self.pending).expire(|request| request.since.elapsed() > PENDING_TIME_MAX);
     }
 
     /// Answers a request whose intent is committed at `go.pos`.

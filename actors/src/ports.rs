@@ -27,6 +27,10 @@ pub trait Log: Send + Sync {
     fn show(&self, read: &mut dyn FnMut(Option<&State>)) -> Result<(), Refusal>;
     /// Changes with each applied command.
     fn applied(&self) -> watch::Receiver<u64>;
+    /// Changes at least with each accepted command that is not a release. Tasks that search all apps wait for this.
+    fn changes(&self) -> watch::Receiver<u64> {
+        self.applied()
+    }
     /// Waits until no crash of this node can lose an applied record.
     fn secure_records(&self) -> Later<Result<(), Refusal>> {
         Box::pin(std::future::ready(Ok(())))

@@ -192,7 +192,7 @@ async fn propose(shared: Arc<Shared>, batch: Vec<Waiting>, _place: OwnedSemaphor
             let propose = || shared.log.propose(shared.author.command(index, intents()), PROPOSAL_TIMEOUT.saturating_sub(began.elapsed()));
             match propose().await {
                 // The leader died with the batch. The log records an intent once, so the next leader can be asked without the clients.
-                Err(unknown) if unknown.code == RefusalCode::DeadlineExceeded && began.elapsed() < PROPOSAL_TIMEOUT / 2 => {
+                Err(unknown) if unknown.code == RefusalCode::DeadlineExceeded && began.elapsed() < PROPOSAL_TIMEOUT * 4 / 5 => {
                     propose().await.or(Err(unknown))
                 }
                 answer => answer,

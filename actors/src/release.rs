@@ -447,6 +447,10 @@ impl Release {
         self.under_way.push(Box::pin(async move {
             match asked.await {
                 Ok(bytes) if bytes.is_empty() => Input::AskTaken(index).into(),
+                // The answer is kept until the commit, so a holder must not choose its size.
+                Ok(bytes) if bytes.len() > Out::BYTES_MAX => {
+                    Input::AskRefused(index, Refusal::new(RefusalCode::Malformed, "a partial", format!("{} bytes", bytes.len()))).into()
+                }
                 Ok(bytes) => Event::Answered(index, SecretBytes::take(bytes)),
                 Err(refusal) => Input::AskRefused(index, refusal).into(),
             }

@@ -37,6 +37,7 @@ pub(crate) fn run(count: u32, rate: u32, moves: bool) {
     });
     run.period("there are that many", |_, _| std::thread::sleep(QUIET));
     run.restart(DEFAULT, FREQUENT);
+    run.period("the nodes renew their pairwise secrets", |_, _| std::thread::sleep(2 * QUIET));
     run.period("there is a checkpoint every 5 s", |_, _| std::thread::sleep(3 * QUIET));
     run.restart(FREQUENT, DEFAULT);
     if !moves {

@@ -1,6 +1,6 @@
 //! `dstack-load`: load on a cluster of node processes, in one of several scenarios.
 //!
-//! Every scenario but `remote` starts a cluster of its own, on software TEEs, from the programs beside this one or in `DSTACK_BIN_DIR`. It
+//! Every scenario but `remote` and `state` starts a cluster of its own, on software TEEs, from the programs beside this one or in `DSTACK_BIN_DIR`. It
 //! prints Markdown tables. Each module has the estimates that were written before its first run; `docs/performance.md` has the results.
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a failure ends the benchmark")]
@@ -16,6 +16,7 @@ mod remote;
 mod requests;
 mod resharing;
 mod scene;
+mod state;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -26,7 +27,7 @@ use crate::guests::Connecting;
 use crate::requests::{Protocol, Shape};
 use crate::scene::Scene;
 
-/// Load on a KMS cluster. Every scenario but `remote` starts nodes of its own on this machine.
+/// Load on a KMS cluster. Every scenario but `remote` and `state` starts nodes of its own on this machine.
 #[derive(Debug, Parser)]
 #[command(name = "dstack-load", version, after_help = "Example: cargo xtask bench load requests --rate 500 --connections 64")]
 enum Scenario {
@@ -85,6 +86,11 @@ enum Scenario {
         #[arg(long)]
         no_move: bool,
     },
+    /// A checkpoint, a start and a beacon of the state machine alone, with very many apps. A million take 5 GB of memory
+    State {
+        #[arg(long, value_delimiter = ',', default_value = "100,10000,100000,1000000", value_parser = clap::value_parser!(u32).range(1..))]
+        apps: Vec<u32>,
+    },
     /// Repair and refresh of shares under load
     Resharing {
         #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
@@ -106,6 +112,8 @@ enum Scenario {
 }
 
 fn main() -> ExitCode {
+    // A storm has thousands of connections open.
+    dstack_runtime::hardening::raise_descriptor_limit();
     match Scenario::parse() {
         Scenario::Requests { protocol, shape } => _ = requests::run(&mut Scene::start(), protocol, &shape),
         Scenario::Remote { target, shape } => return status(remote::run(&target, &shape)),
@@ -118,6 +126,7 @@ fn main() -> ExitCode {
             outages::run_silent(&mut scene, rounds, rate);
         }
         Scenario::Apps { apps, rate, no_move } => apps::run(apps, rate, !no_move),
+        Scenario::State { apps } => state::run(&apps),
         Scenario::Resharing { rounds, rate } => resharing::run(rate, rounds),
         Scenario::Regions { rate } => regions::run(rate),
         Scenario::Agent => _ = agent::run(&Scene::start(), &[1, 8, 64], Duration::from_secs(3)),
@@ -142,6 +151,7 @@ fn check() {
     assert_eq!(agent::run(&scene, &[2], time), 0, "calls of the agent have failed");
     outages::run(&mut scene, 1, 15);
     peers::check();
+    state::run(&[100]);
 }
 
 /// Runs `remote` from a command line, as a user would.

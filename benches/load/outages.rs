@@ -13,8 +13,9 @@ use dstack_testkit::cluster::{FORMING, Node};
 use crate::guests::Connecting;
 use crate::scene::Scene;
 
-/// How long a killed leader stays down. An outage that lasts longer ends with the help of its restart.
-const DOWN: Duration = Duration::from_secs(3);
+/// How a leader ends, and how long it stays down. An outage that lasts longer ends with the help of its restart.
+pub(crate) const KILLED: (fn(&mut Node), Duration) = (Node::kill, Duration::from_secs(3));
+const SILENT: (fn(&mut Node), Duration) = (|node| node.pause().unwrap(), Duration::from_secs(8));
 /// Time for which the load runs before a leader dies.
 pub(crate) const WARM_UP: Duration = Duration::from_secs(1);
 /// Time that a signal may take to end a process.
@@ -24,14 +25,14 @@ pub(crate) const DYING: Duration = Duration::from_millis(20);
 pub(crate) fn run(scene: &mut Scene, rounds: u32, rate: u32) {
     println!("\n| time | rounds | median | worst |\n| --- | ---: | ---: | ---: |");
     print_row("from the start of all nodes to the first key", (0..rounds).map(|_| start(scene)).collect());
-    let (first, last) = failovers(scene, rounds, rate, Node::kill).into_iter().unzip();
+    let (first, last) = failovers(scene, rounds, rate, KILLED).into_iter().unzip();
     print_row("from the leader's death to the next answer", first);
     print_row("from the leader's death until all who waited have their answer", last);
 }
 
 /// Adds a row for leaders whose port stays open, as after a power cut.
 pub(crate) fn run_silent(scene: &mut Scene, rounds: u32, rate: u32) {
-    let outages = failovers(scene, rounds, rate, |node| node.pause().unwrap());
+    let outages = failovers(scene, rounds, rate, SILENT);
     print_row("from the leader's silence to the next answer", outages.into_iter().map(|(first, _)| first).collect());
 }
 
@@ -40,7 +41,7 @@ pub(crate) fn failovers(
     Scene { cluster, native, .. }: &mut Scene,
     rounds: u32,
     rate: u32,
-    end: fn(&mut Node),
+    (end, down): (fn(&mut Node), Duration),
 ) -> Vec<(Duration, Duration)> {
     let load = Load::spread(cluster, native, rate);
     let kill = |_| {
@@ -48,7 +49,7 @@ pub(crate) fn failovers(
         let leader = cluster.leader().unwrap();
         let killed = Instant::now();
         end(cluster.node(leader));
-        std::thread::sleep(DOWN);
+        std::thread::sleep(down);
         cluster.node(leader).kill();
         cluster.node(leader).start().unwrap();
         cluster.wait_ready(FORMING).unwrap();

@@ -277,7 +277,11 @@ fn snapshot_is_switched_whole(kind: EngineKind) {
     assert_eq!(store.load_snapshot(5).unwrap().unwrap(), (third, b"small".to_vec()));
     assert_eq!(store.load_snapshot(4), Err(StoreError::TooLarge { what: "snapshot", bytes: 5, max_bytes: 4 }));
     assert_eq!(store.snapshot_chunk(&first, 0), Err(StoreError::Snapshot { detail: "replaced by a newer one while it was read" }));
+    // A large one is removed in several commits, and nothing of it stays.
+    let large = store.save_snapshot(b"meta 4", &vec![4; 17 * CHUNK_BYTES + 1]).unwrap();
+    let before = store.sequence();
     let empty = store.save_snapshot(b"", b"").unwrap();
+    assert!(store.sequence() == before + 3 && (0..18).all(|number| store.snapshot_chunk(&large, number).is_err()));
     drop(store);
     assert_eq!(bed.store().load_snapshot(0).unwrap().unwrap(), (empty, Vec::new()));
 }

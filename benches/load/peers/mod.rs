@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use dstack_benches::series::Plan;
-use dstack_testkit::cluster::{Binaries, Node};
+use dstack_testkit::cluster::Binaries;
 use tokio::runtime::Runtime;
 
 use self::build::Build;
@@ -107,7 +107,7 @@ fn times(peers: &Peers, runtime: &Runtime) -> anyhow::Result<[Comparison; 3]> {
     let start = starts("all nodes started", peers.pairs, &mut scene, &mut etcd)?;
     let failover = Comparison::new(Group::Outages, "leader killed", "etcd").measure(
         peers.rounds,
-        || Ok(outages::failovers(&mut scene, 1, peers.rate, Node::kill)[0].0.as_secs_f64()),
+        || Ok(outages::failovers(&mut scene, 1, peers.rate, outages::KILLED)[0].0.as_secs_f64()),
         || Ok(etcd.failover(runtime, peers.rate)?.as_secs_f64()),
     )?;
     Ok([failover, start, starts("started after load", peers.pairs, &mut scene, &mut etcd)?])

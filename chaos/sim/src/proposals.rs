@@ -40,6 +40,10 @@ impl Log for Intercepted {
         self.log.applied()
     }
 
+    fn changes(&self) -> watch::Receiver<u64> {
+        self.log.changes()
+    }
+
     fn leads(&self) -> bool {
         self.log.leads()
     }

@@ -118,7 +118,7 @@ impl<T: Transport> Member<T> {
 
         let receipt_cache = Arc::new(ReceiptCache::default());
         let late_heads = Arc::default();
-        let (observer, effects, applied) = Observer::new(Arc::clone(&receipt_cache), Arc::clone(&late_heads));
+        let (observer, effects, progress) = Observer::new(Arc::clone(&receipt_cache), Arc::clone(&late_heads));
         let mut sink = parts.sink;
         if let Some(base) = definition.base() {
             sink.skip_to(base.size).context("audit log")?;
@@ -138,7 +138,7 @@ impl<T: Transport> Member<T> {
         };
         let raft = RaftHandle::start(raft).await.context("raft")?;
         let reachability = Reachability::new(Arc::clone(&known), Arc::clone(&network), raft.clone());
-        let log: Arc<dyn Log> = Arc::new(RaftLog::new(raft.clone(), applied, Arc::clone(&reachability), runtime.clone()));
+        let log: Arc<dyn Log> = Arc::new(RaftLog::new(raft.clone(), progress, Arc::clone(&reachability), runtime.clone()));
         let peers: Arc<dyn Peers> = network.clone();
 
         let confirmed = Arc::new(Confirmed::new(parts.has_records));

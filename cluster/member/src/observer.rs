@@ -32,19 +32,30 @@ pub struct Observer {
     heads: LateHeads,
     effects: mpsc::UnboundedSender<AppliedEffect>,
     applied: watch::Sender<u64>,
+    changes: watch::Sender<u64>,
+}
+
+/// The index of the last applied entry, and that of the last one that changed more than a release does.
+pub(crate) struct Progress {
+    pub(crate) applied: watch::Receiver<u64>,
+    pub(crate) changes: watch::Receiver<u64>,
 }
 
 impl Observer {
-    pub(crate) fn new(receipt_cache: Arc<ReceiptCache>, heads: LateHeads) -> (Self, Effects, watch::Receiver<u64>) {
+    pub(crate) fn new(receipt_cache: Arc<ReceiptCache>, heads: LateHeads) -> (Self, Effects, Progress) {
         // The consumer never waits for the log, so the queue holds only what is applied between two of its turns.
         let (effects, noted) = mpsc::unbounded_channel();
-        let (applied, watched) = watch::channel(0);
-        (Self { receipt_cache, heads, effects, applied }, Effects(noted), watched)
+        let (applied, changes) = (watch::Sender::new(0), watch::Sender::new(0));
+        let progress = Progress { applied: applied.subscribe(), changes: changes.subscribe() };
+        (Self { receipt_cache, heads, effects, applied, changes }, Effects(noted), progress)
     }
 }
 
 impl AppliedObserver<KmsMachine> for Observer {
     fn applied(&self, at: AppliedAt, effects: Vec<Effect>) {
+        if effects.iter().any(|effect| matches!(effect, Effect::Changed(_))) {
+            self.changes.send_replace(at.index);
+        }
         for effect in effects {
             match effect {
                 Effect::IntentsRecorded(receipts) => self.receipt_cache.post(receipts),
@@ -64,5 +75,27 @@ impl AppliedObserver<KmsMachine> for Observer {
 
     fn restored(&self, index: u64) {
         self.applied.send_replace(index);
+        self.changes.send_replace(index);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dstack_protocol::RefusalCode;
+    use dstack_protocol::log::RecordKind;
+
+    use super::*;
+
+    #[test]
+    fn releases_and_refusals_wake_no_search_of_the_apps() {
+        let (observer, _effects, progress) = Observer::new(Arc::default(), LateHeads::default());
+        let seen = || (*progress.applied.borrow(), *progress.changes.borrow());
+        let apply = |index, effect| observer.applied(AppliedAt { index, term: 1, replayed: false }, vec![effect]);
+        apply(1, Effect::Changed(RecordKind::Env));
+        apply(2, Effect::IntentsRecorded(Vec::new()));
+        apply(3, Effect::Rejected { kind: RecordKind::Env, code: RefusalCode::EnvKeyPinned });
+        assert_eq!(seen(), (3, 1));
+        observer.restored(9);
+        assert_eq!(seen(), (9, 9));
     }
 }

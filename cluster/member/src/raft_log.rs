@@ -12,20 +12,20 @@ use dstack_raft::{Halt, ProposeError, Stopped, Transport};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use crate::observer::Raft;
+use crate::observer::{Progress, Raft};
 use crate::tasks::reachability::Reachability;
 
 pub(crate) struct RaftLog<T: Transport> {
     raft: Raft<T>,
-    applied: watch::Receiver<u64>,
+    progress: Progress,
     reachability: Arc<Reachability<T>>,
     runtime: Handle,
 }
 
 impl<T: Transport> RaftLog<T> {
     /// The log of this node. Work runs on `runtime`, whichever thread asks.
-    pub(crate) fn new(raft: Raft<T>, applied: watch::Receiver<u64>, reachability: Arc<Reachability<T>>, runtime: Handle) -> Self {
-        Self { raft, applied, reachability, runtime }
+    pub(crate) fn new(raft: Raft<T>, progress: Progress, reachability: Arc<Reachability<T>>, runtime: Handle) -> Self {
+        Self { raft, progress, reachability, runtime }
     }
 }
 
@@ -93,7 +93,11 @@ impl<T: Transport> Log for RaftLog<T> {
     }
 
     fn applied(&self) -> watch::Receiver<u64> {
-        self.applied.clone()
+        self.progress.applied.clone()
+    }
+
+    fn changes(&self) -> watch::Receiver<u64> {
+        self.progress.changes.clone()
     }
 
     fn secure_records(&self) -> Later<Result<(), Refusal>> {

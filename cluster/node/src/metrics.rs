@@ -45,6 +45,7 @@ pub(crate) const METRICS: &[(&str, &str, &str, &str)] = &[
         "Time until the disk is full if the audit log grows as in the last hour; infinite without growth. Archive and prune before.",
     ),
     ("kms_node_log_leaves", "gauge", "", "Leaves of the log applied here."),
+    ("kms_node_app_room_used_ratio", "gauge", "", "Share of the state's room for apps that is used. At 1, new apps get STATE_FULL."),
     ("kms_node_certified_leaves", "gauge", "", "Highest certified size."),
     (
         "kms_node_tcb_apps",

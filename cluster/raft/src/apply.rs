@@ -14,7 +14,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dstack_ledger::{EntryId, Leaf, Machine};
+use dstack_ledger::{DeferredSnapshot, EntryId, Leaf, Machine};
+use dstack_runtime::blocking;
 use futures::{Stream, StreamExt as _};
 use openraft::{
     RaftSnapshotBuilder, Snapshot,
@@ -96,7 +97,7 @@ impl<M: Machine> State<M> {
 struct Pending {
     meta: SnapshotMeta,
     size: u64,
-    data: Arc<Vec<u8>>,
+    data: DeferredSnapshot,
 }
 
 /// Implementation of openraft's state machine trait.
@@ -148,7 +149,7 @@ impl<M: Machine, O: AppliedObserver<M>> StateMachine<M, O> {
                         if self.overtaken.as_ref().is_none_or(|(_, since)| since.elapsed() > COSIGNING_PATIENCE) {
                             self.overtaken = self.pending.take().map(|pending| (pending, Instant::now()));
                         }
-                        self.pending = Some(Pending { meta: self.meta(), size: machine.size(), data: machine.snapshot() });
+                        self.pending = Some(Pending { meta: self.meta(), size: machine.size(), data: machine.deferred_snapshot() });
                         done.checkpoint = Some(log_id.index);
                     }
                     applied.response
@@ -220,8 +221,8 @@ impl<M: Machine, O: AppliedObserver<M>> RaftStateMachine<TypeConfig> for StateMa
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Arc<Vec<u8>>) -> Result<(), io::Error> {
-        // The server checked it on receipt (crate::server); this check also covers what was read from our own disk.
-        let restored = self.state.read()?.restored(&snapshot).map_err(io::Error::other)?;
+        // The server has checked it on receipt (crate::server), or it comes from this node's store, whose records are authenticated.
+        let restored = self.state.read()?.reloaded(&snapshot).map_err(io::Error::other)?;
         self.disk.save_snapshot(meta, Arc::clone(&snapshot)).await?;
         let size = restored.size();
         self.leaves.skip_to(size).await?;
@@ -250,7 +251,7 @@ impl<M: Machine, O: AppliedObserver<M>> StateMachine<M, O> {
     fn builder_now(&self) -> Builder {
         let taken = self.state.read().map_err(io::Error::from).and_then(|machine| {
             if machine.at_checkpoint() {
-                Ok(Pending { meta: self.meta(), size: machine.size(), data: machine.snapshot() })
+                Ok(Pending { meta: self.meta(), size: machine.size(), data: machine.deferred_snapshot() })
             } else {
                 Err(io::Error::other("the state is not at a checkpoint position"))
             }
@@ -273,8 +274,10 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             Ok(pending) => pending,
             Err(cause) => return Err(io::Error::other(cause.to_string())),
         };
-        self.disk.save_snapshot(meta, Arc::clone(data)).await.inspect_err(|cause| warn!(%cause, "snapshot cannot be stored"))?;
+        let encode = Arc::clone(data);
+        let data = blocking::spawn(move || encode()).await.map_err(io::Error::other)?;
+        self.disk.save_snapshot(meta, Arc::clone(&data)).await.inspect_err(|cause| warn!(%cause, "snapshot cannot be stored"))?;
         info!(log_index = meta.last_log_id.map_or(0, |last| last.index), size_bytes = data.len(), "snapshot stored");
-        Ok(Snapshot { meta: meta.clone(), snapshot: Arc::clone(data) })
+        Ok(Snapshot { meta: meta.clone(), snapshot: data })
     }
 }

@@ -44,6 +44,7 @@ use crate::{
     types::{LogId, Membership, TypeConfig, node_id, seat_of},
 };
 
+mod calls;
 mod elections;
 mod positions;
 
@@ -257,17 +258,12 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
         let broken = |detail: String| TransportError::Broken { to: leader.0, detail };
         let request = rpc::ProposeRequest { patience_ms: wire_ms(patience), command };
         let body = rpc::encode(&request).map_err(|error| broken(error.to_string()))?;
-        let bytes = self.call(leader, RpcKind::Propose, body, patience).await?;
+        let bytes = self.call_leader(leader, RpcKind::Propose, body, patience).await?;
         Ok(match rpc::decode(&bytes).map_err(|error| broken(error.to_string()))? {
             rpc::ProposeResponse::Applied { index, term, response } => Proposal::Applied { index, term, response: response.to_vec() },
             rpc::ProposeResponse::NotLeader(leader) => Proposal::NotLeader(leader.map(Seat)),
             rpc::ProposeResponse::Unknown => Proposal::Unknown,
         })
-    }
-
-    async fn call(&self, to: Seat, kind: RpcKind, body: Vec<u8>, patience: Duration) -> Result<Vec<u8>, TransportError> {
-        let answer = tokio::time::timeout(patience, self.shared.transport.call(to, kind, body, patience)).await;
-        answer.unwrap_or(Err(TransportError::Timeout { to: to.0, timeout_ms: u64::from(wire_ms(patience)) }))
     }
 
     /// Waits until this node's state includes every write acknowledged anywhere before the call; then read with
@@ -294,7 +290,7 @@ impl<M: Machine, O: AppliedObserver<M>, T: Transport> RaftHandle<M, O, T> {
                 let left = patience.saturating_sub(started.elapsed());
                 // The request has no side effect, so it is retried after any failure.
                 let body = rpc::encode(&wire_ms(left)).unwrap_or_default();
-                let answer = self.call(leader, RpcKind::ReadIndex, body, left).await;
+                let answer = self.call_leader(leader, RpcKind::ReadIndex, body, left).await;
                 if let Ok(rpc::ReadIndexResponse::Index(index)) =
                     answer.as_deref().map_or(Ok(rpc::ReadIndexResponse::NoQuorum), rpc::decode)
                 {

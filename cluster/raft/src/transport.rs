@@ -51,7 +51,7 @@ pub const APPEND_BYTES_TARGET: usize = 1 << 20;
 /// Bytes of snapshot in one chunk.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 /// Longest snapshot that a node takes from a peer.
-pub const SNAPSHOT_BYTES_MAX: usize = 256 << 20;
+pub const SNAPSHOT_BYTES_MAX: usize = dstack_protocol::state::STATE_BYTES_MAX;
 /// Longest machine response that travels back to a forwarding node.
 pub const RESPONSE_BYTES_MAX: usize = 1 << 20;
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use dstack_protocol::ceremony::{CeremonyKind, Message, MessageKind};
 use dstack_protocol::custodians::ProveBody;
 use dstack_protocol::governance::Object;
-use dstack_protocol::state::{AttemptRow, EntryRow, Governance, PackageRow, ProofRow, Rotation, State};
+use dstack_protocol::state::{AttemptRow, EntryRow, Governance, PackageRow, ProofRow, Rotation, State, Table};
 use dstack_protocol::{ClusterId, Generation, NodeIndex, RefusalCode, RootTag, Wire as _};
 use dstack_secret::Secret;
 use dstack_threshold::custodian_key::CustodianKey;
@@ -29,7 +29,7 @@ pub fn extract(definition: &ClusterDefinition, state: &State) -> State {
     let dealers = state.packages.values().flat_map(|package| &package.attempt.open.dealers);
     let nodes = dealers.chain(state.seats.values().map(|row| &row.index));
     let of_cluster = |object: &Object| !matches!(object, Object::App(_) | Object::Apps | Object::Shares | Object::AuditLog);
-    let rows = |rows: &BTreeMap<Object, ProofRow>| {
+    let rows = |rows: &Table<Object, ProofRow>| {
         rows.iter().filter(|row| of_cluster(row.0)).map(|(object, row)| (object.clone(), row.clone())).collect()
     };
     let governance = &state.governance;

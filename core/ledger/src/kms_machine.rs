@@ -13,7 +13,7 @@ use dstack_protocol::ceremony::{AdmitBody, MessageKind};
 use dstack_protocol::command::Command;
 use dstack_protocol::limits::CHECKPOINT_EVERY_LEAVES;
 use dstack_protocol::log::{Head, RecordKind};
-use dstack_protocol::state::{EntryRow, State};
+use dstack_protocol::state::{EntryRow, FrozenState, State};
 use dstack_protocol::upgrade::{Format, TooOld};
 use dstack_protocol::{RefusalCode, Seat, Wire};
 
@@ -23,7 +23,7 @@ use crate::commands::{
 use crate::definition::ClusterDefinition;
 use crate::effect::Effect;
 use crate::leaves::{Draft, answer, append, frontier, head, refused};
-use crate::machine::{Applied, EntryId, Machine};
+use crate::machine::{Applied, DeferredSnapshot, EntryId, Machine};
 use crate::runs::Runs;
 use crate::{recovery, seating, snapshot};
 
@@ -33,17 +33,15 @@ pub struct KmsMachine {
     definition: Arc<ClusterDefinition>,
     pub(crate) state: Option<State>,
     at_checkpoint: bool,
-    /// The state's canonical bytes at a checkpoint position, encoded once for its head and its snapshot.
-    encoded: Option<Arc<Vec<u8>>>,
-    /// The size of the last encoding. It sizes the next buffer, because growing by doubling fragments the heap.
-    encoded_bytes: usize,
+    /// The state at a checkpoint position, hashed once for its head, its snapshot and its export.
+    frozen: Option<Arc<FrozenState>>,
     received: Option<Head>,
     /// Entry of the command that is applied next.
     entry: EntryId,
     /// The replay of the open attempt so far.
     runs: Runs,
     /// The latest checkpoint from which the cluster could be recovered.
-    exportable: Option<(Head, Arc<Vec<u8>>)>,
+    exportable: Option<(Head, Arc<FrozenState>)>,
     /// Whether a record since then would be missed after a recovery.
     has_unexported: bool,
     /// Size of the log after the last record that a recovery would miss.
@@ -61,8 +59,7 @@ impl KmsMachine {
             definition,
             state: None,
             at_checkpoint: false,
-            encoded: None,
-            encoded_bytes: 0,
+            frozen: None,
             received: None,
             entry: EntryId::default(),
             runs: Runs::default(),
@@ -94,7 +91,7 @@ impl KmsMachine {
 
     /// Head and state of the latest checkpoint from which the cluster could be recovered.
     #[must_use]
-    pub fn exportable(&self) -> Option<&(Head, Arc<Vec<u8>>)> {
+    pub fn exportable(&self) -> Option<&(Head, Arc<FrozenState>)> {
         self.exportable.as_ref()
     }
 
@@ -113,6 +110,24 @@ impl KmsMachine {
     #[must_use]
     pub fn definition(&self) -> &Arc<ClusterDefinition> {
         &self.definition
+    }
+
+    /// A machine with the state of a snapshot, which must continue this one's.
+    fn with_state(&self, state: Option<State>) -> Result<Self, String> {
+        if let Some(next) = &state {
+            let base = self.definition.base();
+            if next.lineage.as_ref() != base.and_then(|base| base.lineage.as_ref()) {
+                return Err("snapshot is of another lineage".to_owned());
+            }
+            self.state.as_ref().or(base).map_or(Ok(()), |own| snapshot::continues(own, next))?;
+        }
+        let frozen = state.as_ref().map(|state| Arc::new(state.freeze()));
+        let received = state.as_ref().map(|state| head(state, frozen.as_ref().map(|frozen| frozen.root)));
+        let exportable = received.zip(frozen.clone()).filter(|_| state.as_ref().is_some_and(recovery::is_exportable));
+        let changed_size = state.as_ref().map_or(0, |state| state.size);
+        let at_checkpoint = state.is_some();
+        let blank = Self::new(Arc::clone(&self.definition)).knowing(self.newest);
+        Ok(Self { state, at_checkpoint, frozen, received, entry: self.entry, exportable, changed_size, ..blank })
     }
 
     fn run(&mut self, command: Command) -> Applied<Effect> {
@@ -231,17 +246,17 @@ impl KmsMachine {
         };
         let grown = state.size / CHECKPOINT_EVERY_LEAVES > size_before / CHECKPOINT_EVERY_LEAVES;
         self.at_checkpoint = wants_checkpoint || grown;
-        if self.at_checkpoint {
-            let encoded = state.to_bytes_with_size_hint(self.encoded_bytes);
-            self.encoded_bytes = encoded.len();
-            self.encoded = Some(Arc::new(encoded));
+        let is_counted = |effect: &Effect| matches!(effect, Effect::Changed(RecordKind::Beacon | RecordKind::Governance));
+        if self.at_checkpoint || effects.iter().any(is_counted) {
+            state.count_app_bytes();
         }
+        self.frozen = self.at_checkpoint.then(|| Arc::new(state.freeze()));
         let beacon_applied = effects.iter().any(|effect| matches!(effect, Effect::BeaconApplied { .. }));
         // threshold.md §2.6: a node signs the end of each entry that holds a beacon or is a checkpoint position.
         if (beacon_applied || self.at_checkpoint) && state.members.contains_key(&state.members_version) {
-            let head = head(state, self.encoded.as_ref().map(|bytes| bytes.as_slice()));
-            if let Some(encoded) = self.encoded.clone().filter(|_| recovery::is_exportable(state)) {
-                (self.exportable, self.has_unexported) = (Some((head, encoded)), false);
+            let head = head(state, self.frozen.as_ref().map(|frozen| frozen.root));
+            if let Some(frozen) = self.frozen.clone().filter(|_| recovery::is_exportable(state)) {
+                (self.exportable, self.has_unexported) = (Some((head, frozen)), false);
             }
             effects.push(Effect::HeadDue(head));
         }
@@ -321,7 +336,7 @@ impl Machine for KmsMachine {
 
     fn apply(&mut self, command: &[u8]) -> Applied<Effect> {
         self.at_checkpoint = false;
-        self.encoded = None;
+        self.frozen = None;
         match Command::decode(command) {
             Ok(_) if self.is_too_old => refused(RefusalCode::BuildTooOld),
             Ok(command) if command.format() <= self.state.as_ref().map_or(Format::FIRST, |state| state.format) => self.run(command),
@@ -331,40 +346,20 @@ impl Machine for KmsMachine {
     }
 
     fn snapshot(&self) -> Arc<Vec<u8>> {
-        let encode = || Arc::new(self.state.as_ref().map(|state| state.to_bytes_with_size_hint(self.encoded_bytes)).unwrap_or_default());
-        self.encoded.clone().unwrap_or_else(encode)
+        Arc::new(self.state.as_ref().map(State::to_bytes).unwrap_or_default())
+    }
+
+    fn deferred_snapshot(&self) -> DeferredSnapshot {
+        let frozen = self.frozen.clone().or_else(|| self.state.as_ref().map(|state| Arc::new(state.freeze())));
+        Arc::new(move || Arc::new(frozen.as_ref().map(|frozen| frozen.to_bytes()).unwrap_or_default()))
     }
 
     fn restored(&self, bytes: &[u8]) -> Result<Self, String> {
-        let state = if bytes.is_empty() { None } else { Some(snapshot::checked(&self.definition, bytes, self.newest)?) };
-        // Only the canonical encoding is accepted, so these are the bytes that its head signs.
-        let received = state.as_ref().map(|state| head(state, Some(bytes)));
-        if let Some(next) = &state {
-            let base = self.definition.base();
-            if next.lineage.as_ref() != base.and_then(|base| base.lineage.as_ref()) {
-                return Err("snapshot is of another lineage".to_owned());
-            }
-            self.state.as_ref().or(base).map_or(Ok(()), |own| snapshot::continues(own, next))?;
-        }
-        let changed_size = state.as_ref().map_or(0, |state| state.size);
-        let exportable =
-            received.filter(|_| state.as_ref().is_some_and(recovery::is_exportable)).map(|head| (head, Arc::new(bytes.to_vec())));
-        let at_checkpoint = state.is_some();
-        Ok(Self {
-            definition: Arc::clone(&self.definition),
-            state,
-            at_checkpoint,
-            encoded: None,
-            encoded_bytes: bytes.len(),
-            received,
-            entry: self.entry,
-            runs: Runs::default(),
-            exportable,
-            has_unexported: false,
-            changed_size,
-            newest: self.newest,
-            is_too_old: false,
-        })
+        self.with_state((!bytes.is_empty()).then(|| snapshot::checked(&self.definition, bytes, self.newest)).transpose()?)
+    }
+
+    fn reloaded(&self, bytes: &[u8]) -> Result<Self, String> {
+        self.with_state((!bytes.is_empty()).then(|| snapshot::decoded(&self.definition, bytes, self.newest)).transpose()?)
     }
 
     fn at_checkpoint(&self) -> bool {

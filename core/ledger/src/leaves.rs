@@ -44,13 +44,13 @@ pub(crate) fn append(state: &mut State, drafts: Vec<Draft>) -> (Vec<Leaf>, Vec<O
     (leaves, outcomes, nodes)
 }
 
-/// The tree head of `state`. `encoded` holds the state's canonical bytes at a checkpoint position.
-pub(crate) fn head(state: &State, encoded: Option<&[u8]>) -> Head {
+/// The tree head of `state`. Only that of a checkpoint position has a `state_root`.
+pub(crate) fn head(state: &State, state_root: Option<[u8; 32]>) -> Head {
     Head {
         members_version: state.members_version,
         size: state.size,
         log_root: frontier(state).root(),
-        state_root: encoded.map_or([0; 32], |encoded| dstack_protocol::codec::sha256(&[encoded])),
+        state_root: state_root.unwrap_or_default(),
     }
 }
 

@@ -36,5 +36,5 @@ pub mod view;
 pub use definition::ClusterDefinition;
 pub use effect::Effect;
 pub use kms_machine::KmsMachine;
-pub use machine::{Applied, EntryId, Leaf, Machine};
+pub use machine::{Applied, DeferredSnapshot, EntryId, Leaf, Machine};
 pub use view::{Formation, Signers};

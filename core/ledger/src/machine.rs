@@ -39,6 +39,9 @@ pub struct EntryId {
     pub index: u64,
 }
 
+/// Gives the serialization of a state that the machine may have left since.
+pub type DeferredSnapshot = Arc<dyn Fn() -> Arc<Vec<u8>> + Send + Sync>;
+
 /// The replicated state: pure, synchronous, deterministic. Same commands in the same order give the same state on all nodes.
 ///
 /// It lives in memory. A start rebuilds it from the newest snapshot and the log behind it, so `apply` runs again for entries that
@@ -68,8 +71,14 @@ pub trait Machine: Send + Sync + Sized + 'static {
     /// Applies one committed command. Never fails and never panics, whatever the bytes: a bad command is answered with a refusal.
     fn apply(&mut self, command: &[u8]) -> Applied<Self::Effect>;
 
-    /// The canonical serialization of the state. A second call at the same position costs nothing.
+    /// The canonical serialization of the state.
     fn snapshot(&self) -> Arc<Vec<u8>>;
+
+    /// The present [`Machine::snapshot`], for later. A machine with a large state leaves the encoding to that call, on another thread.
+    fn deferred_snapshot(&self) -> DeferredSnapshot {
+        let snapshot = self.snapshot();
+        Arc::new(move || Arc::clone(&snapshot))
+    }
 
     /// A machine with the state of `snapshot` and the unreplicated parts of `self`, such as the trust roots.
     ///
@@ -78,6 +87,14 @@ pub trait Machine: Send + Sync + Sized + 'static {
     /// # Errors
     /// A description of the defect. The snapshot is then refused, and `self` stays in use.
     fn restored(&self, snapshot: &[u8]) -> Result<Self, String>;
+
+    /// Like [`Machine::restored`], for a snapshot that this node has made or checked itself. Its signatures need not be verified again.
+    ///
+    /// # Errors
+    /// As [`Machine::restored`].
+    fn reloaded(&self, snapshot: &[u8]) -> Result<Self, String> {
+        self.restored(snapshot)
+    }
 
     /// Whether the state is now at a checkpoint position: the only positions where snapshots are taken.
     fn at_checkpoint(&self) -> bool;

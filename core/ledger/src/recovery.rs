@@ -54,7 +54,7 @@ pub fn landmark(state: &State) -> Option<Landmark> {
 /// A description of the defect.
 pub fn verify_export(definition: &ClusterDefinition, export: &Export) -> Result<State, String> {
     let state = snapshot::checked(definition, &export.state, Format::NEWEST)?;
-    if head(&state, Some(&export.state)) != export.cosigned.head {
+    if head(&state, Some(state.root())) != export.cosigned.head {
         return Err("the state is not the one that the cosigned head names".to_owned());
     }
     verify_head(&state, &export.cosigned)?;
@@ -214,7 +214,7 @@ fn vacate(state: &mut State, file: &RecoveryFile) {
     state.admits.clear();
     state.intents.clear();
     state.collaterals.retain(|id, _| *id == state.collateral_id);
-    state.signatures.values_mut().for_each(|row| row.open.clear());
+    state.signatures.update_where(|_, row| !row.open.is_empty(), |row| row.open.clear());
     // A record after the export may have voided a pending action.
     state.governance.pending.clear();
     // Every seat must be filled, and `check_seats` has found the revoked machines replaced.

@@ -17,8 +17,8 @@ use dstack_protocol::{AppId, Generation, RootTag, Wire};
 use crate::commands::{admission, adoption, ceremony, env_key, generations, signature, upgrade};
 use crate::{definition::ClusterDefinition, seating};
 
-/// Decodes and checks the canonical state, for a build that knows formats up to `newest`.
-pub(crate) fn checked(definition: &ClusterDefinition, bytes: &[u8], newest: Format) -> Result<State, String> {
+/// Decodes a state of this cluster, for a build that knows formats up to `newest`. It verifies no signature.
+pub(crate) fn decoded(definition: &ClusterDefinition, bytes: &[u8], newest: Format) -> Result<State, String> {
     if let Some(in_force) = State::format_of(bytes).filter(|format| *format > newest) {
         return Err(TooOld { in_force, newest }.to_string());
     }
@@ -27,6 +27,12 @@ pub(crate) fn checked(definition: &ClusterDefinition, bytes: &[u8], newest: Form
         return Err("snapshot is of another cluster".to_owned());
     }
     Frontier::from_parts(state.size, state.peaks.clone()).map_err(|error| format!("snapshot: {error}"))?;
+    Ok(state)
+}
+
+/// Decodes a state from an untrusted source, and checks all that it proves.
+pub(crate) fn checked(definition: &ClusterDefinition, bytes: &[u8], newest: Format) -> Result<State, String> {
+    let state = decoded(definition, bytes, newest)?;
     objects(&state)?;
     let (roster, grants) = seating::follow_rosters(&state);
     if roster != state.seating.roster || grants != state.seating.grants {
@@ -57,7 +63,7 @@ fn clocks_needed_min(state: &State) -> usize {
 
 /// Checks that objects match the hashes that they are stored under, and that every referenced object is present.
 fn objects(state: &State) -> Result<(), String> {
-    for (hash, policy) in &state.policies {
+    for (hash, policy) in state.policies.iter() {
         if policy_hash(&policy.0) != *hash || AppPolicy::decode(&policy.0).is_err() {
             return Err(format!("snapshot: policy {} is not what its hash says", hex(hash)));
         }
@@ -116,11 +122,11 @@ pub(crate) fn continues(own: &State, next: &State) -> Result<(), String> {
     // Each applied action raises its object's version, so what has the same version was not touched.
     let (ours, theirs) = (&own.governance, &next.governance);
     let untouched = |object: &Object| ours.versions.get(object) == theirs.versions.get(object);
-    let objects = [&ours.proofs, &ours.revocations, &theirs.proofs, &theirs.revocations];
+    let mut objects = [ours, theirs].into_iter().flat_map(|rows| rows.proofs.keys().chain(rows.revocations.keys()));
     let differs = |object: &Object| {
         ours.proofs.get(object) != theirs.proofs.get(object) || ours.revocations.get(object) != theirs.revocations.get(object)
     };
-    if objects.into_iter().flat_map(|rows| rows.keys()).any(|object| untouched(object) && differs(object)) {
+    if objects.any(|object| untouched(object) && differs(object)) {
         return missing("a decision of the operators differs");
     }
     // Adopted apps may be evicted and return with another attempt.

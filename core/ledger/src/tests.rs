@@ -4,6 +4,7 @@ mod adopt;
 mod adopt_property;
 mod attacks;
 mod backup;
+mod checkpoints;
 mod clocks;
 mod env;
 mod hosts;
@@ -365,7 +366,7 @@ fn snapshots_restore_the_same_state_and_forgeries_are_refused() {
     assert!(forge(&|s| s.genesis.timelock_s = 9).is_err());
     assert!(forge(&|s| s.size += 1).is_err());
     assert!(forge(&|s| s.apps.get_mut(&APP).unwrap().policy_hash = [0; 32]).is_err());
-    assert!(forge(&|s| s.governance.proofs.values_mut().for_each(|p| p.approvals[0].sig[1] ^= 1)).is_err());
+    assert!(forge(&|s| s.governance.proofs.update_where(|_, _| true, |p| p.approvals[0].sig[1] ^= 1)).is_err());
     assert!(forge(&|s| s.seats.get_mut(&Seat(1)).unwrap().node_key[0] ^= 1).is_err());
     assert!(forge(&|s| s.roots.values_mut().for_each(|r| r.public_key.0[0] ^= 1)).is_err());
     assert!(forge(&|s| s.ceremonies.values_mut().for_each(|a| a.messages[0].sig[0] ^= 1)).is_err());
@@ -374,26 +375,6 @@ fn snapshots_restore_the_same_state_and_forgeries_are_refused() {
     for cut in [1, bytes.len() / 2, bytes.len() - 1] {
         assert!(KmsMachine::new(definition()).restored(&bytes[..cut]).is_err());
     }
-}
-
-/// Regression test: with a checkpoint every ten seconds, encoding twice into growing buffers fragmented the heap.
-#[test]
-fn a_checkpoint_encodes_the_state_once_into_a_buffer_of_its_size() {
-    let mut w = World::formed(Rate { per_second: 1000, burst: 1000 });
-    assert_eq!(w.code(&Command::Checkpoint), None);
-    let first = w.machine.snapshot();
-    let command = w.recorded((0..50).map(|number| w.intent(number)).collect());
-    w.apply(&command);
-    assert!(!Arc::ptr_eq(&first, &w.machine.snapshot()), "the state went on");
-    assert_eq!(w.code(&Command::Checkpoint), None);
-    let Some(Effect::HeadDue(head)) = w.effects.last() else { panic!("a checkpoint's head is due") };
-    let bytes = w.machine.snapshot();
-    assert!(Arc::ptr_eq(&bytes, &w.machine.snapshot()), "encoded again");
-    assert_eq!(head.state_root, dstack_protocol::codec::sha256(&[&bytes]));
-    // The next one is hardly larger: its buffer never grows, and little of it is spare.
-    assert_eq!(w.code(&Command::Checkpoint), None);
-    let next = w.machine.snapshot();
-    assert!(next.capacity() <= next.len() + next.len() / 6, "{} bytes for {}", next.capacity(), next.len());
 }
 
 #[test]

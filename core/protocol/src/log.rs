@@ -285,9 +285,3 @@ impl Wire for BeaconBody {
         Ok(Self { cluster_id, readings })
     }
 }
-
-/// `state_root = SHA-256("DKMS-V1-STATE" ‖ version(1)=1 ‖ state)`.
-#[must_use]
-pub fn state_root(state: &[u8]) -> [u8; 32] {
-    sha256(&[b"DKMS-V1-STATE", &[1], state])
-}

@@ -13,12 +13,13 @@ mod generations;
 mod intents;
 mod shares;
 mod sign;
+mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::adopt::{Adopt, AdoptBasis};
 use crate::ceremony::Message;
-use crate::codec::{DecodeError, Reader, Writer};
+use crate::codec::{DecodeError, Reader, Writer, sha256};
 use crate::genesis::{Genesis, SeatGrant};
 use crate::governance::{Action, Approval, Mono, Object};
 use crate::ids::{AppId, ClusterId, Epoch, Generation, NodeIndex, RootTag, Seat, UnixMillis};
@@ -29,11 +30,12 @@ use crate::sign::SignKey;
 use crate::upgrade::{Format, Support};
 
 use canonical::state_struct;
-pub use canonical::{Blob, Canonical};
+pub use canonical::{Blob, Canonical, Outline};
 pub use generations::{DestroyedRow, Rotation};
 pub use intents::OpenIntents;
 pub use shares::{AttemptRow, PackageRow, Resharing, RootRow, Sources};
 pub use sign::{AskRow, EnvRow, SignRow, SignedRow};
+pub use table::Table;
 
 state_struct!(
     /// A beacon in the state.
@@ -187,7 +189,7 @@ state_struct!(
         timelock_s: u64,
         /// Version of each object that an action has changed. Vouched for by the cosigners; none may be lower than the receiver's own, or
         /// than a stored action implies.
-        versions: BTreeMap<Object, u64>,
+        versions: Table<Object, u64>,
         /// Revoked objects. Vouched for by the operators: it must equal the keys of `revocations`.
         revoked: BTreeSet<Object>,
         /// Pending actions by id. Vouched for by the cosigners; ids and signatures are verified, but not that the signers are operators.
@@ -199,7 +201,7 @@ state_struct!(
         rosters: Vec<ProofRow>,
         /// The action that set the present state of each object. Vouched for by `k` operators of its time; at an unchanged version it must
         /// equal the receiver's own.
-        proofs: BTreeMap<Object, ProofRow>,
+        proofs: Table<Object, ProofRow>,
         /// The action behind each revocation in force. Vouched for by `r` operators of its time; at an unchanged version it must equal the
         /// receiver's own.
         revocations: BTreeMap<Object, ProofRow>,
@@ -307,21 +309,21 @@ state_struct!(
         governance: Governance,
         /// Registered and adopted apps. Vouched for by the operators, who signed the app's policy or the delegation; an adoption also by
         /// the admitted node that signed it.
-        apps: BTreeMap<AppId, AppRow>,
+        apps: Table<AppId, AppRow>,
         /// Policies by hash: those in force and those that open intents name. Vouched for by the operators if in force, else by the
         /// cosigners; each must match its hash.
-        policies: BTreeMap<[u8; 32], Blob>,
+        policies: Table<[u8; 32], Blob>,
         /// Open intents by id. Vouched for by the cosigners alone.
         intents: OpenIntents,
         /// Requested and stored signatures of the roots `ca` and `id`. Vouched for by the root that made each signature; open requests by
         /// the cosigners alone.
-        signatures: BTreeMap<SignKey, SignRow>,
+        signatures: Table<SignKey, SignRow>,
         /// Env public keys, and the attempts to compute them. Vouched for by the cosigners, and a published key by the node that its
         /// attempt names. A registered app keeps the key that the receiver knows, unless operators acted on the app.
-        env_keys: BTreeMap<(Generation, AppId), EnvRow>,
+        env_keys: Table<(Generation, AppId), EnvRow>,
         /// Log time at which evidence first appeared in legacy mode, by app and statement id (ADR 0033). Vouched for by the cosigners
         /// alone.
-        sightings: BTreeMap<AppId, BTreeMap<[u8; 32], UnixMillis>>,
+        sightings: Table<AppId, Table<[u8; 32], UnixMillis>>,
         /// Release rate limits by app and node, so that a node that fabricates intents drains only its own bucket. Full buckets are
         /// omitted. Vouched for by the cosigners alone.
         release_rates: BTreeMap<(AppId, NodeIndex), BucketRow>,
@@ -337,6 +339,10 @@ state_struct!(
     since Format::GENERATIONS {
         /// The move of the apps, destroyed generations, and env keys of later app epochs.
         rotation: Rotation,
+    }
+    since Format::COMPACT_INTENTS {
+        /// The result of the last [`State::count_app_bytes`]. Vouched for by the cosigners alone.
+        app_bytes: u64,
     }
 );
 
@@ -354,8 +360,12 @@ impl Seating {
     }
 }
 
-/// Largest snapshot accepted, bytes.
-pub const STATE_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// Largest snapshot accepted, bytes. Half of it is for the apps, and the rest for first sightings, open intents and admissions.
+pub const STATE_BYTES_MAX: usize = 512 * 1024 * 1024;
+/// From this value of [`State::app_bytes`] on, the log takes no new app.
+pub const APP_BYTES_FOR_NEW_MAX: u64 = 128 * 1024 * 1024;
+/// From this value on, known apps get no further signatures or env keys.
+pub const APP_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 const _: () = assert!(POLICY_BYTES_MAX <= COMMAND_BYTES_MAX && COLLATERAL_BYTES_MAX <= COMMAND_BYTES_MAX);
 const _: () = assert!(APPROVALS_MAX <= 255 && NODES_MAX <= 255);
@@ -364,14 +374,7 @@ impl State {
     /// The canonical bytes.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        self.to_bytes_with_size_hint(0)
-    }
-
-    /// As [`State::to_bytes`], with a preallocated buffer. `bytes` is the size of a recent encoding; an eighth is added for growth.
-    #[must_use]
-    pub fn to_bytes_with_size_hint(&self, bytes: usize) -> Vec<u8> {
         let mut w = Writer::default();
-        w.reserve(bytes.saturating_add(bytes / 8).min(STATE_BYTES_MAX));
         w.label_v1("DKMS-V1-STATE");
         self.put(&mut w);
         w.into_bytes()
@@ -438,9 +441,40 @@ impl State {
         NodeIndex(self.indices_used().saturating_add(seat.0))
     }
 
-    /// `state_root`: the label and version of the canonical bytes are those of threshold.md §2.6.
+    /// `state_root` of threshold.md §2.6.
     #[must_use]
     pub fn root(&self) -> [u8; 32] {
-        crate::codec::sha256(&[&self.to_bytes()])
+        self.freeze().root
+    }
+
+    /// The state as it is now. From format 3 on, this hashes only the pages that have changed, and the fields outside the tables.
+    #[must_use]
+    pub fn freeze(&self) -> FrozenState {
+        let mut outline = Outline::default();
+        outline.bytes.label_v1("DKMS-V1-STATE");
+        self.outline(&mut outline);
+        let root = if self.format >= Format::COMPACT_INTENTS { outline.digest() } else { sha256(&[&outline.encode()]) };
+        FrozenState { root, outline }
+    }
+}
+
+/// The state at one position of the log. It shares its tables with the live state, and is encoded only when somebody needs the bytes.
+pub struct FrozenState {
+    /// `state_root` of threshold.md §2.6.
+    pub root: [u8; 32],
+    outline: Outline,
+}
+
+impl FrozenState {
+    /// The canonical bytes. They take time in proportion to the apps, so do not call this on a thread that serves requests.
+    #[must_use]
+    pub fn to_bytes(&self) -> Vec<u8> {
+        self.outline.encode()
+    }
+}
+
+impl std::fmt::Debug for FrozenState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "FrozenState({})", hex::encode(self.root))
     }
 }

@@ -1,11 +1,13 @@
 //! Chunked storage of the newest Raft snapshot.
 //!
-//! A new snapshot is written beside the old one and replaces it in one commit.
+//! A new snapshot is written beside the old one and replaces it in one commit. The log shares the engine, so all commits are small, and
+//! each of a series is followed by a pause as long as it took.
 //!
 //! Layout in [`Tree::Snapshot`]: `newest` → `version(1) ‖ generation(8) ‖ bytes(8) ‖ SHA-256 of the data(32) ‖ meta`;
 //! `c ‖ generation(8) ‖ number(4)` → chunk.
 
 use std::io::Read;
+use std::time::Instant;
 
 use sha2::{Digest, Sha256};
 
@@ -63,7 +65,7 @@ impl LogStore {
     /// Stores `data` as the current snapshot.
     ///
     /// # Errors
-    /// As [`crate::sealed::Sealed::write`]; the old snapshot stays current.
+    /// As [`SnapshotWriter::finish`].
     pub fn save_snapshot(&self, meta: &[u8], data: &[u8]) -> Result<SnapshotRecord, StoreError> {
         let mut writer = self.begin_snapshot()?;
         writer.write(data)?;
@@ -144,7 +146,7 @@ impl SnapshotWriter<'_> {
             self.buffer.extend_from_slice(now);
             data = later;
             if self.buffer.len() == CHUNK_BYTES {
-                self.flush_chunk()?;
+                with_pause(|| self.flush_chunk())?;
             }
         }
         Ok(())
@@ -165,10 +167,10 @@ impl SnapshotWriter<'_> {
         }
     }
 
-    /// Makes this the current snapshot and removes the previous one, in one commit.
+    /// Makes this the current snapshot in one commit, and removes the previous one. What a crash leaves of that goes with the next.
     ///
     /// # Errors
-    /// As [`crate::sealed::Sealed::write`]; the old snapshot stays current.
+    /// As [`crate::sealed::Sealed::write`]. Either the old or the new snapshot is current, and whole.
     pub fn finish(mut self, meta: &[u8]) -> Result<SnapshotRecord, StoreError> {
         if meta.len() > ENTRY_BYTES_MAX / 2 {
             return Err(StoreError::Snapshot { detail: "meta is too large" });
@@ -184,7 +186,16 @@ impl SnapshotWriter<'_> {
         };
         let mut batch = SealedBatch::default();
         batch.put(Tree::Snapshot, KEY_CURRENT, Stamp::default(), &encode(&record));
-        batch.delete_range(Tree::Snapshot, b"c", Some(&chunk_key(self.generation, 0)));
+        let end = chunk_key(self.generation, 0);
+        if let Some(old) = self.store.snapshot()? {
+            // A removal reads each chunk, so they go a few at a time, from the last one.
+            let full_chunks = u32::try_from(old.size_bytes / CHUNK_BYTES as u64).unwrap_or(u32::MAX);
+            for step in (1..=full_chunks / REMOVED_AT_ONCE).rev() {
+                batch.delete_range(Tree::Snapshot, &chunk_key(old.generation, step * REMOVED_AT_ONCE), Some(&end));
+                with_pause(|| self.commit(std::mem::take(&mut batch)))?;
+            }
+        }
+        batch.delete_range(Tree::Snapshot, b"c", Some(&end));
         self.commit(batch)?;
         Ok(record)
     }
@@ -208,6 +219,12 @@ impl SnapshotWriter<'_> {
         }
         self.store.sealed.write(batch)
     }
+}
+
+/// The engine's lock is not fair, so without the pause an append could wait for a whole series of commits.
+fn with_pause(commit: impl FnOnce() -> Result<(), StoreError>) -> Result<(), StoreError> {
+    let began = Instant::now();
+    commit().map(|()| std::thread::sleep(began.elapsed()))
 }
 
 fn chunk_key(generation: u64, number: u32) -> Vec<u8> {
@@ -246,5 +263,7 @@ fn decode(bytes: &[u8]) -> Result<SnapshotRecord, StoreError> {
 
 const KEY_CURRENT: &[u8] = b"newest";
 const VERSION: u8 = 1;
+/// Chunks of a replaced snapshot that one commit removes.
+const REMOVED_AT_ONCE: u32 = 8;
 /// Size of a snapshot chunk.
 pub const CHUNK_BYTES: usize = 256 << 10;

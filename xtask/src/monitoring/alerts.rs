@@ -166,6 +166,13 @@ pub(super) const ALERTS: &[Alert] = &[
         remedy: "Run `dstack collateral import` now.",
     },
     Alert {
+        name: "KmsStateFillsUp",
+        severity: WARNING,
+        when: Holds("max by (job) (kms_node_app_room_used_ratio) > 0.8", "10m"),
+        summary: "The apps of {{ $labels.job }} use four fifths of their room in the state. When it is full, new apps are refused.",
+        remedy: "Plan another cluster for further apps. Destroying an old generation frees the room of its keys.",
+    },
+    Alert {
         name: "KmsAppTcbInGrace",
         severity: WARNING,
         when: Holds(r#"max by (job) (kms_node_tcb_apps{standing="grace"}) > 0"#, "10m"),

@@ -93,6 +93,7 @@ const ROWS: &[(&str, &[(&str, &str)])] = &[
             ("Applied index", "kms_raft_applied_index"),
             ("Audit records", "kms_node_log_leaves"),
             ("Cosigned audit records", "kms_node_certified_leaves"),
+            ("Room for apps used", "kms_node_app_room_used_ratio"),
             ("Unanswered Raft RPCs", "kms_raft_rpc_failed_total"),
             ("Refused Raft RPCs", "kms_raft_rpc_refused_total"),
         ],

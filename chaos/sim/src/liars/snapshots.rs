@@ -24,7 +24,7 @@ const FORGERIES: [Forgery; 5] = [
     LATER_TIME,
     |liar, state| state.members.values_mut().for_each(|members| members.signers.retain(|index, _| *index == liar.index)),
     |liar, state| state.governance.operators.keys = [liar.node.member.node_key.public()].into(),
-    |_, state| state.governance.versions.clear(),
+    |_, state| state.governance.versions.retain(|_, _| false),
     |liar, state| {
         let row = EnvRow { attempt: 1, attempt_pos: state.size - 1, since: state.log_time, combiner: liar.index, published: None };
         state.env_keys.insert((Generation(0), APPS[0]), row);
@@ -59,7 +59,7 @@ async fn send(liar: &Liar, vote: Vote, forgery: Forgery, signatures: usize, expe
     forgery(liar, &mut state);
     let bytes = state.to_bytes();
     let digest = sha256(&[&bytes]);
-    let head = Head { state_root: digest, ..true_head };
+    let head = Head { state_root: state.root(), ..true_head };
     let cosigned = CosignedTreeHead { head, signatures: vec![(liar.index, liar.sign(&head.signed_bytes(&liar.cluster_id))); signatures] };
     let offer = Effect::Responses(Box::new(move |request, response| {
         if request.route == Route::Peer(PATH_PEER_COSIGNED_HEAD) && request.body == head.size.to_be_bytes() {

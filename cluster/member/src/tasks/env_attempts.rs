@@ -16,10 +16,17 @@ const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Proposes attempts while this node leads.
 pub(crate) async fn run(log: Arc<dyn Log>) {
-    let mut pause = POLL_INTERVAL;
+    let (mut pause, mut changes, mut is_idle) = (POLL_INTERVAL, log.changes(), false);
     loop {
         tokio::time::sleep(pause).await;
-        let attempts = if log.leads() { read(&*log, due).unwrap_or_default() } else { Vec::new() };
+        // A search reads the rows of all apps, and releases do not change its result.
+        if !log.leads() || (is_idle && !changes.has_changed().unwrap_or(false)) {
+            pause = POLL_INTERVAL;
+            continue;
+        }
+        changes.mark_unchanged();
+        let attempts = read(&*log, due).unwrap_or_default();
+        is_idle = attempts.is_empty();
         let begun = futures::future::join_all(attempts.into_iter().map(|attempt| begin(&*log, attempt))).await;
         // A new generation needs an attempt for every app.
         pause = if begun.contains(&true) { POLL_INTERVAL / 5 } else { POLL_INTERVAL };

@@ -22,9 +22,7 @@ use tracing::{info, warn};
 
 use crate::member::Member;
 
-/// Poll interval; every change of the log also wakes the task.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Least time between two searches. Each reads the rows of all apps, and the log changes with every release.
+/// Least time between two searches, each of which reads the rows of all apps.
 const SCAN_PAUSE: Duration = Duration::from_millis(50);
 /// Retry delay after a failure. An attempt stays open for a minute.
 const RETRY_AFTER: Duration = Duration::from_secs(3);
@@ -48,7 +46,7 @@ pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>, combine: Combine) 
 
 impl EnvCombiner {
     async fn run(self) {
-        let mut applied = self.log.applied();
+        let mut changes = self.log.changes();
         // Attempts that this node has answered, by position.
         let mut answered = BTreeSet::new();
         loop {
@@ -72,7 +70,7 @@ impl EnvCombiner {
             }
             tokio::time::sleep(if failed { RETRY_AFTER } else { SCAN_PAUSE }).await;
             // Ends by itself only when the log is gone.
-            if matches!(tokio::time::timeout(POLL_INTERVAL, applied.changed()).await, Ok(Err(_))) {
+            if !failed && changes.changed().await.is_err() {
                 return;
             }
         }

@@ -11,6 +11,7 @@ use dstack_ledger::KmsMachine;
 use dstack_protocol::command::Command;
 use dstack_protocol::log::CosignedTreeHead;
 use dstack_protocol::recovery::{EXPORT_FILE, Export};
+use dstack_protocol::state::FrozenState;
 use dstack_protocol::{Refusal, RefusalCode, Wire as _};
 use dstack_raft::Transport;
 use dstack_runtime::blocking;
@@ -31,7 +32,7 @@ impl<T: Transport> Member<T> {
     ///
     /// # Errors
     /// [`RefusalCode::NotReady`] without a backup package, [`RefusalCode::NoCert`] while signatures are missing, or as [`Self::serving`].
-    pub fn export(&self) -> Result<(CosignedTreeHead, Arc<Vec<u8>>), Refusal> {
+    pub fn export(&self) -> Result<(CosignedTreeHead, Arc<FrozenState>), Refusal> {
         self.serving()?;
         let missing = |code, expected| Refusal::new(code, expected, "none yet").retry_after(500);
         let checkpoint = self.raft.with_state(|machine| machine.exportable().cloned()).ok().flatten();
@@ -54,13 +55,14 @@ pub(crate) async fn run<T: Transport>(member: Arc<Member<T>>) {
 
 async fn write_exports<T: Transport>(member: &Member<T>) {
     // A node that replays the log passes old checkpoints, which must not replace a newer export.
-    let stored = member.files.read(EXPORT_FILE).and_then(|bytes| Export::decode(&bytes).ok());
-    let mut stored_size = stored.map_or(0, |export| export.cosigned.head.size);
+    let files = Arc::clone(&member.files);
+    let stored = blocking::spawn(move || Some(Export::decode(&files.read(EXPORT_FILE)?).ok()?.cosigned.head.size));
+    let Ok(mut stored_size) = stored.await.map(Option::unwrap_or_default) else { return };
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some((cosigned, state)) = member.export().ok().filter(|(cosigned, _)| cosigned.head.size > stored_size) else { continue };
         let (files, size) = (Arc::clone(&member.files), cosigned.head.size);
-        match blocking::spawn(move || files.write(EXPORT_FILE, &Export { cosigned, state: state.to_vec() }.encode())).await {
+        match blocking::spawn(move || files.write(EXPORT_FILE, &Export { cosigned, state: state.to_bytes() }.encode())).await {
             Ok(Ok(())) => {
                 stored_size = size;
                 info!(size, "state exported");

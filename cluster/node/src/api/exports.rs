@@ -9,10 +9,12 @@ use axum::body::Bytes;
 use axum::extract::{Extension, Path, State};
 use dstack_actors::ports::read;
 use dstack_ledger::recovery;
+use dstack_protocol::log::CosignedTreeHead;
 use dstack_protocol::recovery::EXPORT_PART_BYTES;
 use dstack_protocol::rpc::MEDIA_TYPE;
 use dstack_protocol::{Refusal, RefusalCode, Wire as _};
 use dstack_ratls::ClientPeer;
+use dstack_runtime::blocking;
 
 use crate::api::responses::{Answer, Encoded, Refused, Shared};
 use crate::services::{OfferedExport, Services};
@@ -35,13 +37,26 @@ pub(super) async fn head(State(services): State<Arc<Services>>, Extension(peer):
         return Err(Refusal::new(RefusalCode::NotYet, "a checkpoint after the latest change", "none yet").retry_after(500).into());
     }
     services.member.serving()?;
+    // A separate task finishes the encoding if the client hangs up. It could otherwise cause one with each request.
+    Ok(Encoded(tokio::spawn(offer(services)).await.map_err(|_| stopping())??.encode()))
+}
+
+async fn offer(services: Arc<Services>) -> Result<CosignedTreeHead, Refusal> {
     let is_current = |size| services.member.raft.with_state(|machine| machine.is_export_current(size)).unwrap_or(false);
     let mut offered = services.offered_export.lock().await;
     let export = match offered.take().filter(|export| export.since.elapsed() < OFFERED_FOR && is_current(export.cosigned.head.size)) {
         Some(export) => export,
-        None => services.member.export().map(|(cosigned, state)| OfferedExport { since: Instant::now(), cosigned, state })?,
+        None => {
+            let (cosigned, state) = services.member.export()?;
+            let state = blocking::spawn(move || Arc::new(state.to_bytes())).await.map_err(|_| stopping())?;
+            OfferedExport { since: Instant::now(), cosigned, state }
+        }
     };
-    Ok(Encoded(offered.insert(export).cosigned.encode()))
+    Ok(offered.insert(export).cosigned.clone())
+}
+
+fn stopping() -> Refusal {
+    Refusal::new(RefusalCode::ShuttingDown, "a running node", "one that stops").retry_after(500)
 }
 
 pub(super) async fn part(

@@ -17,7 +17,7 @@ use dstack_protocol::genesis::{Genesis, SeatGrant};
 use dstack_protocol::governance::Object;
 use dstack_protocol::roster::Spread;
 use dstack_protocol::sign::SignKey;
-use dstack_protocol::state::State;
+use dstack_protocol::state::{APP_BYTES_FOR_NEW_MAX, State};
 use dstack_protocol::{RefusalCode, RootTag};
 use dstack_raft::Voting;
 use serde_json::{Value, json};
@@ -392,5 +392,6 @@ pub(crate) fn gauges(services: &Services) {
     let _before_genesis = read(&*services.member.log, |state| {
         super::custodians::gauges(state);
         metrics::gauge!("kms_node_log_leaves").set(state.size as f64);
+        metrics::gauge!("kms_node_app_room_used_ratio").set(state.app_bytes as f64 / APP_BYTES_FOR_NEW_MAX as f64);
     });
 }

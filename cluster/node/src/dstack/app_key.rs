@@ -67,6 +67,10 @@ impl Dstack {
                 warn!(%app_id, "another key of this app is signed: its guests get theirs without the identity's signature; see `dstack policy forget-keys`");
                 Vec::new()
             }
+            Err(refusal) if refusal.code == RefusalCode::StateFull => {
+                warn!(%app_id, "the state is full: the guests of this app get their key without the identity's signature");
+                Vec::new()
+            }
             Err(refusal) => return Err(error_of(&refusal)),
         };
         let gateway_app_id = self.gateway_of(attested, ticket.as_ref(), app_id, epochs).await?;

@@ -103,7 +103,7 @@ impl Dstack {
     /// Without the log nothing is signed.
     fn reserved_hosts(&self) -> Result<Vec<String>, RpcError> {
         let known = read(&*self.parts.log, |state| {
-            let issued = state.signatures.values().filter_map(|row| match &row.signed.as_ref()?.ask.object {
+            let issued = state.server_rows().filter_map(|(_, row)| match &row.signed.as_ref()?.ask.object {
                 SignObject::Server { request, .. } => Some(request.hosts.clone()),
                 _ => None,
             });

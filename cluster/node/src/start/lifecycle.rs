@@ -252,7 +252,7 @@ async fn live(
     let mut tasks = dstack_member::tasks::spawn(&member, effects, dstack_listener.permit.clone().given());
     tasks.spawn_on(joining, &runtime);
     tasks.spawn_on(peer_addresses, &runtime);
-    tasks.spawn_on(trim_heap(), &runtime);
+    tasks.spawn_on(trim_heap(Arc::clone(&services.actors.holder)), &runtime);
     tasks.spawn_on(Arc::clone(&peers).follow(trust.known.watch()), &runtime);
     tasks.spawn_on(roster_file::follow(config.genesis.with_file_name(ROSTER_FILE), Arc::clone(&trust.known)), &runtime);
     services.actors.spawn_duties(&mut tasks);
@@ -303,9 +303,10 @@ async fn live(
 }
 
 /// Returns the memory of a burst to the system.
-async fn trim_heap() {
+async fn trim_heap(holder: Arc<dstack_actors::holder::Holder>) {
     loop {
         tokio::time::sleep(TRIM_INTERVAL).await;
+        holder.expire_pending();
         dstack_runtime::blocking::spawn(dstack_secret::trim_heap);
     }
 }

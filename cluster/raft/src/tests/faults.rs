@@ -67,6 +67,18 @@ async fn a_cut_off_leader_acknowledges_nothing_and_gives_way_when_the_cut_heals(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn calls_to_a_silent_leader_end_soon_after_it_is_replaced() {
+    let cluster = Cluster::formed(3, EngineKind::Memory).await;
+    let old = cluster.leader(&[1, 2, 3]).await;
+    let rest: Vec<u16> = (1..=3).filter(|seat| *seat != old).collect();
+    cluster.network.cut(&[old], &rest, Some(Fault::Lost));
+    let (node, patience) = (cluster.node(rest[0]), Duration::from_secs(600));
+    let both = async { tokio::join!(node.propose(b"set a 1".to_vec(), patience), node.linearizable_read(patience)) };
+    let (proposed, read) = tokio::time::timeout(patience / 10, both).await.expect("they wait for the old leader");
+    assert!(matches!(proposed, Err(ProposeError::Unknown { .. }) | Ok(_)) && read.is_ok(), "{proposed:?} {read:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_was_cut_off_does_not_raise_the_term() {
     let cluster = Cluster::formed(3, EngineKind::Memory).await;
     let leader = cluster.leader(&[1, 2, 3]).await;

@@ -27,9 +27,7 @@ pub(crate) fn delegate(state: &mut State, body: &[u8]) {
     let hash = policy_hash(body);
     state.policies.insert(hash, Blob(body.to_vec()));
     state.delegation = Some(hash);
-    for row in state.apps.values_mut().filter(|row| row.adopted.is_some()) {
-        row.policy_hash = hash;
-    }
+    state.apps.update_where(|_, row| row.adopted.is_some(), |row| row.policy_hash = hash);
 }
 
 /// Adopts an app; a repetition changes nothing. A refusal comes with a retry hint in ms.
@@ -61,6 +59,7 @@ pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, adopt: &Adopt) ->
     if adopt.basis == AdoptBasis::Booted && is_full(state, adopt.author) {
         return refuse(RefusalCode::AdoptedFull);
     }
+    state.check_room(&adopt.app_id).map_err(|refusal| (refusal.code, 0))?;
     spend(state, adopt)?;
     if adopt.basis == AdoptBasis::Asked && state.adopted(AdoptBasis::Asked) >= ASKED_APPS_MAX {
         forget_oldest(state);
@@ -140,7 +139,7 @@ pub(crate) fn check_snapshot(
             return Err("snapshot: the delegation has no signed action".to_owned());
         }
     }
-    for (app_id, row) in &state.apps {
+    for (app_id, row) in state.apps.iter() {
         let Some(AdoptedRow { adopt, since }) = &row.adopted else { continue };
         let mut known = keys.get(&adopt.author).into_iter().flatten();
         let by_node = known.any(|key| verifies(key, &adopt.signed_bytes(cluster_id), &adopt.sig));

@@ -87,8 +87,13 @@ pub(crate) fn settle(state: &mut State, pos: u64, value: [u8; 32]) {
     governance::prune(&mut state.governance, log_time);
     // Policies and collateral stay readable while an app or a row names them.
     let policies = state.apps.values().map(|app| app.policy_hash).chain(state.intents.policies());
-    let policies: BTreeSet<[u8; 32]> = policies.chain(state.delegation).collect();
-    state.policies.retain(|hash, _| policies.contains(hash));
+    let mut named: Vec<[u8; 32]> = policies.chain(state.delegation).collect();
+    named.sort_unstable();
+    let mut named = named.into_iter().peekable();
+    state.policies.retain(|hash, _| {
+        while named.next_if(|lower| lower < hash).is_some() {}
+        named.peek() == Some(hash)
+    });
     let in_force = state.collateral_id;
     let collaterals: BTreeSet<[u8; 32]> = state.intents.collaterals().chain([in_force]).collect();
     state.collaterals.retain(|id, _| collaterals.contains(id));

@@ -33,7 +33,8 @@ fn put(state: &mut State, EnvKeyId { generation, app_id, app_epoch }: EnvKeyId, 
         return;
     }
     let others = || later.range((name, 0)..=(name, u32::MAX)).filter(|((_, epoch), _)| *epoch != app_epoch);
-    if let Some(oldest) = others().nth_back(APP_EPOCHS_KEPT_MAX - 1).map(|(key, _)| *key) {
+    let oldest = others().nth_back(APP_EPOCHS_KEPT_MAX - 1).map(|(key, _)| *key);
+    if let Some(oldest) = oldest {
         later.remove(&oldest);
     }
     later.insert((name, app_epoch), row);
@@ -85,7 +86,8 @@ fn allowed(state: &State, generation: Generation, app_id: &AppId) -> Result<(), 
     if state.is_destroyed(generation) {
         return Err(RefusalCode::GenerationRetired);
     }
-    state.app(app_id).map(drop)
+    state.app(app_id)?;
+    state.check_room(app_id).map_err(|refusal| refusal.code)
 }
 
 /// Publishes a key, which must be signed by the node that the open attempt names.
@@ -124,7 +126,14 @@ pub fn due(state: &State) -> Vec<EnvAttempt> {
     }
     let open = state.env_keys.values().filter(|row| row.is_open(state.log_time)).count();
     let ids = (state.oldest_generation().0..=state.newest_generation().0).map(Generation).flat_map(|generation| {
-        let in_use = state.apps.keys().filter(move |app_id| state.generation_of(app_id) <= generation);
+        // Both tables ascend by app, so one pass finds the apps without a key.
+        let rows = state.env_keys.range((generation, AppId([0; 20]))..=(generation, AppId([u8::MAX; 20])));
+        let mut published = rows.filter(|(_, row)| row.published.is_some()).map(|((_, app_id), _)| app_id).peekable();
+        let without_key = state.apps.keys().filter(move |app_id| {
+            while published.next_if(|lower| lower < app_id).is_some() {}
+            published.peek() != Some(app_id)
+        });
+        let in_use = without_key.filter(move |app_id| state.generation_of(app_id) <= generation);
         in_use.map(move |app_id| EnvKeyId { generation, app_id: *app_id, app_epoch: 0 })
     });
     ids.filter_map(|id| next_attempt(state, id)).take(OPEN_MAX.saturating_sub(open)).collect()

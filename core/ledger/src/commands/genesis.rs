@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use dstack_policy::governance;
-use dstack_protocol::state::{Blob, EntryRow, Resharing, Rotation, Seating, State};
+use dstack_protocol::state::{Blob, EntryRow, Resharing, Rotation, Seating, State, Table};
 use dstack_protocol::upgrade::Format;
 use dstack_protocol::{Epoch, NodeIndex, UnixMillis};
 
@@ -45,16 +45,17 @@ pub(crate) fn state(definition: &ClusterDefinition, entry: EntryRow) -> State {
         resharing: Resharing::default(),
         packages: BTreeMap::new(),
         governance: governance::at_genesis(document),
-        apps: BTreeMap::new(),
-        policies: BTreeMap::new(),
+        apps: Table::default(),
+        policies: Table::default(),
         intents: dstack_protocol::state::OpenIntents::default(),
-        signatures: BTreeMap::new(),
-        env_keys: BTreeMap::new(),
-        sightings: BTreeMap::new(),
+        signatures: Table::default(),
+        env_keys: Table::default(),
+        sightings: Table::default(),
         release_rates: BTreeMap::new(),
         node_rates: BTreeMap::new(),
         delegation: None,
         adopt_rates: BTreeMap::new(),
         rotation: Rotation::default(),
+        app_bytes: 0,
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use dstack_policy::{governance as quorum, node_revocation, roster};
 use dstack_protocol::ceremony::Admitted;
 use dstack_protocol::generation::Move;
-use dstack_protocol::governance::{ActionKind, Entry, Object, policy_hash};
+use dstack_protocol::governance::{Action, ActionKind, Entry, Object, policy_hash};
 use dstack_protocol::roster::Roster;
 use dstack_protocol::state::{AppRow, Blob, State};
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, Wire as _};
@@ -57,19 +57,28 @@ pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, entry: &Entry, ef
     Ok(())
 }
 
-/// Checks a proposed roster or action on generations against the state.
+/// Checks a proposed roster, policy or action on generations against the state.
 ///
 /// # Errors
-/// [`RefusalCode::NotReady`] for a roster before the cluster is formed, or the refusal of [`roster::check`] or [`generations::check`].
+/// [`RefusalCode::NotReady`] for a roster before the cluster is formed, or the refusal of [`roster::check`], [`State::check_room`] or
+/// [`generations::check`].
 pub fn check_proposal(state: &State, entry: &Entry) -> Result<(), Refusal> {
     // A stale or undecodable action gets its code from the general checks.
     match entry {
         Entry::Propose { action, .. } if action.base_version == quorum::version(&state.governance, &action.object) => match action.kind {
             ActionKind::SetRoster => Roster::decode(&action.body).map_or(Ok(()), |next| check_roster(state, &next)),
+            ActionKind::SetAppPolicy => check_room(state, action).and_then(|()| generations::check(state, action)),
             _ => generations::check(state, action),
         },
         _ => Ok(()),
     }
+}
+
+/// Operators can always replace a policy by one that is no longer.
+fn check_room(state: &State, action: &Action) -> Result<(), Refusal> {
+    let Object::App(app_id) = &action.object else { return Ok(()) };
+    let in_force = state.governance.proofs.get(&action.object).map_or(0, |proof| proof.action.body.len());
+    if action.body.len() > in_force { state.check_room(app_id) } else { Ok(()) }
 }
 
 /// A roster cannot be activated on another than the one in force now, because each roster raises the version.
@@ -100,5 +109,5 @@ fn exclude_revoked(state: &mut State, object: &Object) {
     if let Some(attempt) = &mut state.attempt {
         attempt.ended |= attempt.open.holders.iter().any(|holder| named.contains(holder));
     }
-    state.signatures.values_mut().for_each(|row| row.open.retain(|author, _| !named.contains(author)));
+    state.signatures.update_where(|_, row| !row.open.is_empty(), |row| row.open.retain(|author, _| !named.contains(author)));
 }

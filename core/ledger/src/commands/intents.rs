@@ -7,7 +7,7 @@
 //! Never: verifies evidence.
 //! Source: threshold.md §2.2 "Intent", §2.4, §2.5; ADR 0032, 0037.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use dstack_audit::inclusion_proof;
 use dstack_policy::rate;
@@ -20,7 +20,7 @@ use dstack_protocol::log::{Record, RecordKind};
 use dstack_protocol::policy::{AppPolicy, Rate};
 use dstack_protocol::receipt::Receipt;
 use dstack_protocol::release::{Intent, KeyClass, Mode};
-use dstack_protocol::state::{BucketRow, IntentRow, State};
+use dstack_protocol::state::{BucketRow, IntentRow, State, Table};
 use dstack_protocol::{AppId, ClusterId, NodeIndex, RefusalCode, RootTag, UnixMillis, Wire, env};
 
 use crate::effect::Effect;
@@ -191,15 +191,14 @@ fn legacy(state: &mut State, intent: &Intent, statement_id: [u8; 32]) -> Result<
         return Err((RefusalCode::EvidenceSeen, 0));
     }
     take(state, intent, intent.coordinator)?;
-    let first = known.unwrap_or(log_time);
     if known.is_none() {
         make_room(&mut state.sightings, &intent.app_id, SIGHTINGS_OF_APP_MAX, SIGHTINGS_MAX);
+        state.sightings.get_or_default(intent.app_id).insert(statement_id, log_time);
     }
-    state.sightings.entry(intent.app_id).or_default().insert(statement_id, first);
     Ok(())
 }
 
-type Sightings = BTreeMap<AppId, BTreeMap<[u8; 32], UnixMillis>>;
+type Sightings = Table<AppId, Table<[u8; 32], UnixMillis>>;
 
 /// Makes room for one more first sighting of `app`. If the app is at its limit, its oldest rows are evicted; if the table is, those of the
 /// app with the most. An app that floods the table thus evicts only its own entries. A sixteenth is evicted at once, so that a full table
@@ -209,7 +208,7 @@ type Sightings = BTreeMap<AppId, BTreeMap<[u8; 32], UnixMillis>>;
 fn make_room(sightings: &mut Sightings, app: &AppId, of_app_max: usize, all_max: usize) {
     let victim = if sightings.get(app).is_some_and(|seen| seen.len() >= of_app_max) {
         *app
-    } else if sightings.values().map(BTreeMap::len).sum::<usize>() >= all_max {
+    } else if sightings.values().map(Table::len).sum::<usize>() >= all_max {
         let Some((largest, _)) = sightings.iter().max_by_key(|(_, seen)| seen.len()) else { return };
         *largest
     } else {
@@ -218,9 +217,8 @@ fn make_room(sightings: &mut Sightings, app: &AppId, of_app_max: usize, all_max:
     let Some(seen) = sightings.get_mut(&victim) else { return };
     let mut rows: Vec<(UnixMillis, [u8; 32])> = seen.iter().map(|(hash, first)| (*first, *hash)).collect();
     rows.sort_unstable();
-    for (_, hash) in rows.iter().take((seen.len() / 16).max(1)) {
-        seen.remove(hash);
-    }
+    let kept_from = rows.get((seen.len() / 16).max(1)).copied();
+    seen.retain(|hash, first| kept_from.is_some_and(|oldest| (*first, *hash) >= oldest));
     if seen.is_empty() {
         sightings.remove(&victim);
     }
@@ -236,12 +234,9 @@ fn sweep(sightings: &mut Sightings, log_time: UnixMillis) {
     let [part, ..] = sha256(&[b"DKMS-V1-SWEEP", &log_time.0.to_be_bytes()]);
     let (mut from, mut to) = ([0; 32], [0xff; 32]);
     (from[0], to[0]) = (part, part);
-    for seen in sightings.values_mut() {
-        let over: Vec<[u8; 32]> = seen.range(from..=to).filter(|(_, first)| is_over(**first, log_time)).map(|(hash, _)| *hash).collect();
-        for hash in over {
-            seen.remove(&hash);
-        }
-    }
+    let is_swept = |hash: &[u8; 32], first: &UnixMillis| (from..=to).contains(hash) && is_over(*first, log_time);
+    let has_any = |_: &AppId, seen: &Table<_, _>| seen.range(from..=to).any(|(hash, first)| is_swept(hash, first));
+    sightings.update_where(has_any, |seen| seen.retain(|hash, first| !is_swept(hash, first)));
     sightings.retain(|_, seen| !seen.is_empty());
 }
 
@@ -348,8 +343,8 @@ mod tests {
     #[test]
     fn who_makes_evidence_without_end_forgets_its_own_and_locks_out_nobody() {
         let app = |number: u8| AppId([number; 20]);
-        let rows = |count: u8| (0..count).map(|at| ([255 - at; 32], UnixMillis(u64::from(at)))).collect::<BTreeMap<_, _>>();
-        let mut all: Sightings = [(app(1), rows(32)), (app(2), rows(5)), (app(3), rows(1))].into();
+        let rows = |count: u8| (0..count).map(|at| ([255 - at; 32], UnixMillis(u64::from(at)))).collect::<Table<_, _>>();
+        let mut all = Sightings::from_iter([(app(1), rows(32)), (app(2), rows(5)), (app(3), rows(1))]);
         let before = all.clone();
         make_room(&mut all, &app(2), 33, 39);
         assert_eq!(all, before, "there is room");
@@ -362,10 +357,10 @@ mod tests {
         for newcomer in [app(3), app(9)] {
             let largest = all[&app(1)].len();
             make_room(&mut all, &newcomer, 1000, 36);
-            assert!(all[&app(1)].len() < largest || all.values().map(BTreeMap::len).sum::<usize>() < 36);
+            assert!(all[&app(1)].len() < largest || all.values().map(Table::len).sum::<usize>() < 36);
         }
         assert_eq!((&all[&app(2)], &all[&app(3)]), (&before[&app(2)], &before[&app(3)]));
-        let mut one: Sightings = [(app(4), rows(1))].into();
+        let mut one = Sightings::from_iter([(app(4), rows(1))]);
         make_room(&mut one, &app(4), 1, 1);
         assert!(one.is_empty());
     }
@@ -374,21 +369,21 @@ mod tests {
     fn a_sweep_looks_at_a_part_and_all_parts_are_met_within_a_day() {
         let start = UnixMillis(1_790_000_000_000);
         let old = |app: u8| (0..=255u8).map(move |first| ([first, app].repeat(16).try_into().unwrap(), start)).collect();
-        let mut sightings: BTreeMap<AppId, BTreeMap<[u8; 32], UnixMillis>> = (1..=3).map(|app| (AppId([app; 20]), old(app))).collect();
+        let mut sightings: Sightings = (1..=3).map(|app| (AppId([app; 20]), old(app))).collect();
         let after = start.plus_ms(SIGHTING_KEEP_MS);
         sweep(&mut sightings, after);
-        assert_eq!(sightings.values().map(BTreeMap::len).sum::<usize>(), 3 * 256, "400 days and no moment less");
+        assert_eq!(sightings.values().map(Table::len).sum::<usize>(), 3 * 256, "400 days and no moment less");
         // A recent sighting survives the sweep.
         sightings.get_mut(&AppId([2; 20])).unwrap().insert([7; 32], after);
         let mut swept = 0;
         for beacon in 1..=2880u64 {
-            let before = sightings.values().map(BTreeMap::len).sum::<usize>();
+            let before = sightings.values().map(Table::len).sum::<usize>();
             sweep(&mut sightings, after.plus_ms(beacon * 30_000));
-            let now = sightings.values().map(BTreeMap::len).sum::<usize>();
+            let now = sightings.values().map(Table::len).sum::<usize>();
             assert!(before - now <= 3, "one part of each app at a time");
             swept += before - now;
         }
         assert_eq!(swept, 3 * 256);
-        assert_eq!(sightings.into_iter().collect::<Vec<_>>(), [(AppId([2; 20]), BTreeMap::from([([7; 32], after)]))]);
+        assert_eq!(sightings, Table::from_iter([(AppId([2; 20]), Table::from_iter([([7; 32], after)]))]));
     }
 }

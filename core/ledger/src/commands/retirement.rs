@@ -53,7 +53,7 @@ pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, retirement: &Reti
         return Err(RefusalCode::BadMessageSignature);
     }
     if let Some(row) = state.seats.remove(&retirement.seat) {
-        state.signatures.values_mut().for_each(|signature| drop(signature.open.remove(&row.index)));
+        state.signatures.update_where(|_, asked| asked.open.contains_key(&row.index), |asked| drop(asked.open.remove(&row.index)));
     }
     state.seating.retired.insert(retirement.seat, retirement.clone());
     state.seating.since = state.log_time;

@@ -25,7 +25,7 @@ use dstack_protocol::governance::Object;
 use dstack_protocol::limits::{APP_EPOCHS_KEPT_MAX, BEACON_FRESH_MS_MAX, INTENT_ROW_MS_MAX, SERVER_ASKS_MAX, SERVER_ASKS_WINDOW_MS};
 use dstack_protocol::release::{KeyClass, Mode};
 use dstack_protocol::sign::{Basis, ServerRequest, SignAsk, SignKey, SignObject, Signed};
-use dstack_protocol::state::{AskRow, Blob, SignRow, SignedRow, State};
+use dstack_protocol::state::{AskRow, Blob, EnvRow, SignedRow, State};
 use dstack_protocol::{AppId, ClusterId, Generation, NodeIndex, Refusal, RefusalCode, Seat, UnixMillis};
 
 use crate::view::{self, verifies};
@@ -61,13 +61,9 @@ pub(crate) fn ask(state: &mut State, cluster_id: &ClusterId, ask: &SignAsk, pos:
     }
     let now = state.log_time;
     check_basis(state, ask)?;
+    check_room(state, &sign_key)?;
     make_room(state, sign_key);
-    let row = state.signatures.entry(sign_key).or_insert_with(|| SignRow {
-        open: BTreeMap::new(),
-        signed: None,
-        recent: Vec::new(),
-        stated: BTreeSet::new(),
-    });
+    let row = state.signatures.get_or_default(sign_key);
     if matches!(ask.object, SignObject::Server { .. }) {
         row.recent.retain(|at| now.since(*at) < SERVER_ASKS_WINDOW_MS);
         row.recent.push(now);
@@ -79,8 +75,16 @@ pub(crate) fn ask(state: &mut State, cluster_id: &ClusterId, ask: &SignAsk, pos:
     let asked = AskRow { pos, log_time: now, author: ask.author, object: ask.object.clone(), basis: ask.basis, attempts: 1 };
     row.open.insert(ask.author, asked);
     // Remove the rows of former nodes, which nothing renews.
-    state.signatures.retain(|key, _| !matches!(key, SignKey::Server(_, index, _) if !signers.keys.contains_key(index)));
+    let is_former = |key: &SignKey| matches!(key, SignKey::Server(_, index, _) if !signers.keys.contains_key(index));
+    for key in state.server_rows().map(|(key, _)| *key).filter(is_former).collect::<Vec<_>>() {
+        state.signatures.remove(&key);
+    }
     Ok(pos)
+}
+
+/// A full state still takes the signatures that the nodes need for themselves.
+fn check_room(state: &State, key: &SignKey) -> Result<(), RefusalCode> {
+    key.app_id().map_or(Ok(()), |app_id| state.check_room(app_id)).map_err(|refusal| refusal.code)
 }
 
 /// Drops the row of the lowest other app epoch if there are too many.
@@ -92,7 +96,8 @@ fn make_room(state: &mut State, key: SignKey) {
         other => other,
     };
     let others = || state.signatures.range(at(1)..=at(u32::MAX)).filter(|(other, _)| **other != key);
-    if let Some(oldest) = others().nth_back(APP_EPOCHS_KEPT_MAX - 1).filter(|_| key.app_epoch() > 0).map(|(other, _)| *other) {
+    let oldest = others().nth_back(APP_EPOCHS_KEPT_MAX - 1).filter(|_| key.app_epoch() > 0).map(|(other, _)| *other);
+    if let Some(oldest) = oldest {
         state.signatures.remove(&oldest);
     }
 }
@@ -249,6 +254,7 @@ fn published(state: &State, format: EnvFormat, id: EnvKeyId, envpub: &[u8; 32]) 
 pub(crate) fn stored(state: &mut State, cluster_id: &ClusterId, signed: &Signed, pos: u64) -> Result<Option<Replaced>, RefusalCode> {
     let asked = state.asked_at(&signed.key, signed.ask_pos).ok_or(RefusalCode::SignUnknown)?.clone();
     check(state, cluster_id, &asked, &signed.bytes)?;
+    check_room(state, &signed.key)?;
     let by_release = is_release(asked.basis);
     if by_release {
         may_state(state, &asked.object, asked.author)?;
@@ -286,11 +292,9 @@ fn key_of(object: &SignObject) -> Option<(Generation, AppId, [u8; 33])> {
 /// attempt for its env key is due at once.
 pub(crate) fn forget(state: &mut State, app_id: &AppId) {
     state.signatures.retain(|key, _| key.app_id() != Some(app_id));
-    let rows = state.env_keys.iter_mut().chain(state.rotation.env_keys.iter_mut().map(|((name, _), row)| (name, row)));
-    for (_, row) in rows.filter(|((_, other), _)| other == app_id) {
-        row.published = None;
-        row.since = UnixMillis(0);
-    }
+    let discard = |row: &mut EnvRow| (row.published, row.since) = (None, UnixMillis(0));
+    state.env_keys.update_where(|(_, other), _| other == app_id, discard);
+    state.rotation.env_keys.update_where(|((_, other), _), _| other == app_id, discard);
 }
 
 fn check(state: &State, cluster_id: &ClusterId, asked: &AskRow, bytes: &[u8]) -> Result<(), RefusalCode> {
@@ -301,7 +305,7 @@ fn check(state: &State, cluster_id: &ClusterId, asked: &AskRow, bytes: &[u8]) ->
 /// Checks that each object in a snapshot is stored under its own key, and that each signature verifies.
 pub(crate) fn check_snapshot(state: &State, cluster_id: &ClusterId) -> Result<(), String> {
     let seats: BTreeSet<Seat> = state.admissions.keys().filter_map(|index| crate::seating::seat_admitted_to(state, *index)).collect();
-    for (key, row) in &state.signatures {
+    for (key, row) in state.signatures.iter() {
         let asks = row.open.iter().map(|(author, asked)| (asked, *author == asked.author));
         for (asked, filed) in asks.chain(row.signed.as_ref().map(|signed| (&signed.ask, true))) {
             let in_log = asked.pos < state.size && asked.log_time <= state.log_time;

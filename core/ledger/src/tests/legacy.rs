@@ -50,7 +50,7 @@ fn first_sightings_are_noted_by_accepted_intents_and_kept_for_400_days() {
     let day = 86_400_000;
     let mut w = World::formed(Rate { per_second: 1, burst: 2 });
     let seen = |w: &World| -> Vec<(u8, u64)> {
-        w.state().sightings.get(&APP).into_iter().flatten().map(|(hash, at)| (hash[0], at.0 - T0)).collect()
+        w.state().sightings.get(&APP).into_iter().flat_map(|seen| seen.iter()).map(|(hash, at)| (hash[0], at.0 - T0)).collect()
     };
     let stranger = legacy(&w, 0, 9, 1);
     assert_eq!(outcome(&mut w, stranger).0, Some(RefusalCode::NotTheCoordinator), "no node of that index");

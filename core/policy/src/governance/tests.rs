@@ -27,12 +27,12 @@ impl World {
         let state = Governance {
             operators: Operators { k: 2, r: 1, keys: operators.iter().map(|k| k.verifying_key().to_bytes()).collect() },
             timelock_s,
-            versions: BTreeMap::new(),
+            versions: Table::default(),
             revoked: BTreeSet::new(),
             pending: BTreeMap::new(),
             operator_changes: Vec::new(),
             rosters: Vec::new(),
-            proofs: BTreeMap::new(),
+            proofs: Table::default(),
             revocations: BTreeMap::new(),
             allowed_nodes: BTreeSet::new(),
         };

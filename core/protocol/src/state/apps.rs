@@ -8,8 +8,9 @@ use crate::governance::Object;
 use crate::ids::AppId;
 use crate::policy::AppPolicy;
 use crate::refusal::{Refusal, RefusalCode};
+use crate::upgrade::Format;
 
-use super::{AppRow, State};
+use super::{APP_BYTES_FOR_NEW_MAX, APP_BYTES_MAX, AppRow, State};
 
 impl AppRow {
     /// Whether keys are released for it: operators registered it, or a guest of it booted under the delegation.
@@ -68,6 +69,29 @@ impl State {
         let delegated = self.delegation.is_some() && !revoked.contains(&Object::Delegation) && !revoked.contains(&Object::App(*app_id));
         let known = self.apps.get(app_id).is_some_and(|row| basis == AdoptBasis::Asked || row.may_release());
         delegated && !known
+    }
+
+    /// Counts the bytes that the apps take in a snapshot, with their policies, approvals, env keys and signatures. It hashes the pages that
+    /// have changed, so it is not done for every command. Older formats have no such count, and no limit.
+    pub fn count_app_bytes(&mut self) {
+        let Self { apps, policies, signatures, env_keys, governance, rotation, .. } = &*self;
+        if self.format >= Format::COMPACT_INTENTS {
+            let approved = apps.encoded_bytes() + policies.encoded_bytes() + governance.proofs.encoded_bytes();
+            let keys = signatures.encoded_bytes() + env_keys.encoded_bytes() + rotation.env_keys.encoded_bytes();
+            self.app_bytes = (approved + keys + governance.versions.encoded_bytes() + rotation.app_epochs.encoded_bytes()) as u64;
+        }
+    }
+
+    /// Checks that the state has room for more of this app. New apps are refused first, so that known ones still get their signatures.
+    ///
+    /// # Errors
+    /// [`RefusalCode::StateFull`].
+    pub fn check_room(&self, app_id: &AppId) -> Result<(), Refusal> {
+        let max = if self.apps.contains_key(app_id) { APP_BYTES_MAX } else { APP_BYTES_FOR_NEW_MAX };
+        if self.app_bytes >= max {
+            return Err(Refusal::new(RefusalCode::StateFull, format!("less than {max} bytes of apps"), self.app_bytes.to_string()));
+        }
+        Ok(())
     }
 
     /// Number of apps adopted on that basis.

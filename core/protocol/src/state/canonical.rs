@@ -3,10 +3,11 @@
 //! Nodes sign the hash of the state, so every value has exactly one encoding, and decoders refuse any other.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use crate::adopt::{Adopt, AdoptBasis};
 use crate::ceremony::{Message, Open};
-use crate::codec::{DecodeError, Reader, Wire, Writer};
+use crate::codec::{DecodeError, Reader, Wire, Writer, sha256};
 use crate::custodians::Custodians;
 use crate::generation::Move;
 use crate::genesis::{Genesis, SeatGrant};
@@ -27,6 +28,50 @@ pub trait Canonical: Sized {
     /// # Errors
     /// [`DecodeError`] names the field.
     fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError>;
+    /// Appends the encoding, with a digest in place of each table.
+    fn outline(&self, outline: &mut Outline) {
+        self.put(&mut outline.bytes);
+    }
+}
+
+/// Writes the encoding of a copy of one table.
+type PutTable = Box<dyn Fn(&mut Writer) + Send + Sync>;
+
+/// An encoding in which each [`Table`](super::Table) is replaced by its digest. It keeps copies of the tables, to give the whole encoding later.
+#[derive(Default)]
+pub struct Outline {
+    pub(super) bytes: Writer,
+    /// The place of each digest in `bytes`, and its table.
+    tables: Vec<(Range<usize>, PutTable)>,
+    table_bytes: usize,
+}
+
+impl Outline {
+    pub(super) fn table(&mut self, digest: &[u8; 32], encoded_bytes: usize, put: PutTable) {
+        let at = self.bytes.as_bytes().len();
+        self.bytes.raw(digest);
+        self.tables.push((at..at + digest.len(), put));
+        self.table_bytes += encoded_bytes;
+    }
+
+    pub(super) fn digest(&self) -> [u8; 32] {
+        sha256(&[self.bytes.as_bytes()])
+    }
+
+    pub(super) fn encoded_bytes(&self) -> usize {
+        self.bytes.as_bytes().len() + self.table_bytes - self.tables.iter().map(|(digest, _)| digest.len()).sum::<usize>()
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let (bytes, mut w, mut from) = (self.bytes.as_bytes(), Writer::default(), 0);
+        w.reserve(self.encoded_bytes());
+        for (digest, put) in &self.tables {
+            put(w.raw(bytes.get(from..digest.start).unwrap_or_default()));
+            from = digest.end;
+        }
+        w.raw(bytes.get(from..).unwrap_or_default());
+        w.into_bytes()
+    }
 }
 
 macro_rules! canonical_number {
@@ -126,11 +171,16 @@ impl<K: Canonical + Ord, V: Canonical> Canonical for BTreeMap<K, V> {
         }
     }
     fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let count = count(r)?;
-        let rows = r.list("map", count, 1, <(K, V)>::take)?;
-        crate::codec::ascending("map", rows.iter().map(|(key, _)| key))?;
-        Ok(rows.into_iter().collect())
+        Ok(take_rows(r)?.into_iter().collect())
     }
+}
+
+/// Reads the rows of a map, whose keys must ascend.
+pub(super) fn take_rows<K: Canonical + Ord, V: Canonical>(r: &mut Reader<'_>) -> Result<Vec<(K, V)>, DecodeError> {
+    let count = count(r)?;
+    let rows = r.list("map", count, 1, <(K, V)>::take)?;
+    crate::codec::ascending("map", rows.iter().map(|(key, _)| key))?;
+    Ok(rows)
 }
 
 impl<K: Canonical + Ord> Canonical for BTreeSet<K> {
@@ -230,6 +280,10 @@ macro_rules! state_struct {
                 let value = Self { $($field: <$t as Canonical>::take(r)?,)* $($later: <$lt>::default(),)* };
                 $(let value = if value.format >= $format { Self { $later: Canonical::take(r)?, ..value } } else { value };)*
                 Ok(value)
+            }
+            fn outline(&self, outline: &mut $crate::state::Outline) {
+                $(self.$field.outline(outline);)*
+                $(if self.format >= $format { self.$later.outline(outline); })*
             }
         }
     };

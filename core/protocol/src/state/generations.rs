@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::canonical::{Blob, Canonical, state_struct};
-use super::{EnvRow, State};
+use super::{EnvRow, State, Table};
 use crate::codec::{DecodeError, Reader, Writer};
 use crate::generation::{Move, Pace, PublicRoots};
 use crate::governance::{ActionKind, Object};
@@ -34,9 +34,9 @@ state_struct!(
         /// Vouched for by the operators, who approved each destruction.
         destroyed: BTreeMap<Generation, DestroyedRow>,
         /// As [`State::env_keys`], for app epochs above 0.
-        env_keys: BTreeMap<((Generation, AppId), u32), EnvRow>,
+        env_keys: Table<((Generation, AppId), u32), EnvRow>,
         /// The highest epoch of each app that two nodes have confirmed. Vouched for by the cosigners.
-        app_epochs: BTreeMap<AppId, u32>,
+        app_epochs: Table<AppId, u32>,
     }
 );
 

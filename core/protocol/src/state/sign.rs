@@ -10,7 +10,7 @@ use crate::env::{EnvFormat, EnvKeyId, EnvPubBody};
 use crate::governance::{ActionKind, HostsBody, Object};
 use crate::ids::{AppId, Generation, NodeIndex, Seat, UnixMillis};
 use crate::refusal::{Refusal, RefusalCode};
-use crate::sign::{Basis, SignKey, SignObject, host_is_well_formed};
+use crate::sign::{Basis, ServerForm, SignKey, SignObject, host_is_well_formed};
 
 state_struct!(
     /// A recorded signing request. The serial number and validity of a certificate derive from `pos` and `log_time`.
@@ -42,6 +42,7 @@ state_struct!(
 );
 state_struct!(
     /// Open requests and the latest signature under one [`SignKey`]. In a snapshot, only the cosigners vouch for its lists.
+    #[derive(Default)]
     SignRow {
         /// Open requests by author, so that no node's request can block that of another.
         open: BTreeMap<NodeIndex, AskRow>,
@@ -118,6 +119,11 @@ impl State {
     #[must_use]
     pub fn asked_at(&self, key: &SignKey, pos: u64) -> Option<&AskRow> {
         self.signatures.get(key)?.open_at(pos)
+    }
+
+    /// The rows of the nodes' server certificates.
+    pub fn server_rows(&self) -> impl Iterator<Item = (&SignKey, &SignRow)> {
+        self.signatures.range(SignKey::Server(Generation(0), NodeIndex(0), ServerForm::Attested)..SignKey::Generation(Generation(0)))
     }
 
     /// Whether `seat` should confirm the signed app key under `key`, because only one other seat has reported it so far.

@@ -63,7 +63,7 @@ pub(super) fn continues(seen: &State, state: &State) -> Result<(), String> {
     if !now.operator_changes.starts_with(&then.operator_changes) {
         return differs("its operators were replaced".to_owned());
     }
-    for (object, known) in &then.versions {
+    for (object, known) in then.versions.iter() {
         // A recovery lifts the revocation of a seat, whose machine it must replace.
         let is_lifted = then.revoked.contains(object) && !now.revoked.contains(object) && !matches!(object, Object::Seat(_));
         let is_kept = then.proofs.get(object) == now.proofs.get(object) && !is_lifted;

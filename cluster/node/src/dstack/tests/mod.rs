@@ -7,7 +7,6 @@ mod sign_cert;
 mod world;
 
 use std::io::Write as _;
-use std::sync::atomic::Ordering;
 
 use dstack_certificates::identity::recover;
 use dstack_protocol::policy::AppPolicy;
@@ -138,14 +137,17 @@ fn a_false_claim_to_an_apps_key_keeps_no_guest_from_its_disk() {
         let certificate = Guest::new(&w, "guest").under_temp_ca(&w);
         let keys = async || w.post(1, "GetAppKey", &json!({}), &strs(&certificate)).await;
         let (_, before) = keys().await;
-        w.roots.are_others_pinned.store(true, Ordering::Relaxed);
-        let (status, after) = keys().await;
-        assert_eq!(
-            (status, &after["disk_crypt_key"], &after["k256_key"]),
-            (200, &before["disk_crypt_key"], &before["k256_key"]),
-            "{after}"
-        );
-        assert_eq!(bytes(&after["k256_signature"]), [0; 0], "nobody vouches for the key");
+        // Neither does a full state.
+        for code in [dstack_protocol::RefusalCode::SignPinned, dstack_protocol::RefusalCode::StateFull] {
+            *w.roots.app_key_refusal.lock().unwrap() = Some(code);
+            let (status, after) = keys().await;
+            assert_eq!(
+                (status, &after["disk_crypt_key"], &after["k256_key"]),
+                (200, &before["disk_crypt_key"], &before["k256_key"]),
+                "{after}"
+            );
+            assert_eq!(bytes(&after["k256_signature"]), [0; 0], "nobody vouches for the key");
+        }
     });
 }
 

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Command, Output};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -49,8 +48,8 @@ pub(super) const SEALED_ENVPUB: [u8; 32] = [0x43; 32];
 pub(super) struct Roots {
     rows: Mutex<BTreeMap<SignKey, SignedRow>>,
     log: Arc<dyn Log>,
-    /// Another key of each app is signed.
-    pub(super) are_others_pinned: AtomicBool,
+    /// The answer to every request to sign a key of an app.
+    pub(super) app_key_refusal: Mutex<Option<RefusalCode>>,
 }
 
 impl Roots {
@@ -81,8 +80,8 @@ impl Signatures for Roots {
         });
         let basis = basis.expect("a committed release");
         assert_eq!(basis != Basis::State, matches!(object, SignObject::AppKey { .. } | SignObject::AppCa { .. }), "{object:?}");
-        if basis != Basis::State && self.are_others_pinned.load(Ordering::Relaxed) {
-            let refusal = Refusal::new(RefusalCode::SignPinned, "the key that is pinned", "another");
+        if let Some(code) = self.app_key_refusal.lock().unwrap().filter(|_| basis != Basis::State) {
+            let refusal = Refusal::new(code, "an ask that the log accepts", "rejected");
             return Box::pin(std::future::ready(Err(refusal)));
         }
         let mut rows = self.rows.lock().unwrap();
@@ -161,7 +160,7 @@ impl World {
         let nodes: Vec<Node> = (1..).zip(&shares).map(|(seat, share)| Node::start(&cluster, seat, copy(share))).collect();
         let dir = tempfile::tempdir().unwrap();
         let log: Arc<dyn Log> = nodes[0].log.clone();
-        let roots = Arc::new(Roots { rows: Mutex::default(), log, are_others_pinned: AtomicBool::new(false) });
+        let roots = Arc::new(Roots { rows: Mutex::default(), log, app_key_refusal: Mutex::default() });
         let stop = CancellationToken::new();
         let mut world = Self { cluster, nodes, roots, addresses: Vec::new(), dir, stop };
         world.set_policy(&Cluster::legacy_policy());

@@ -81,7 +81,7 @@ impl Nodes {
 }
 
 pub(super) fn export(state: &State, signers: &[NodeIndex]) -> Export {
-    let head = crate::leaves::head(state, Some(&state.to_bytes()));
+    let head = crate::leaves::head(state, Some(state.root()));
     let sign = |index: &NodeIndex| (*index, node_key(index.0).sign(&head.signed_bytes(&state.genesis.cluster_id())).to_bytes());
     Export { cosigned: CosignedTreeHead { head, signatures: signers.iter().map(sign).collect() }, state: state.to_bytes() }
 }
@@ -302,7 +302,8 @@ fn an_export_is_due_only_with_a_package_and_after_a_change_that_matters() {
     let mut w = nodes.backed_up().w;
     assert!(w.machine.is_export_due() && w.code(&Command::Checkpoint).is_none());
     let checkpoint = w.machine.exportable().cloned().unwrap();
-    assert_eq!((checkpoint.0.state_root, w.machine.restored(&checkpoint.1).unwrap().exportable()), (w.state().root(), Some(&checkpoint)));
+    let restored = w.machine.restored(&checkpoint.1.to_bytes()).unwrap();
+    assert_eq!((checkpoint.0.state_root, restored.exportable().map(|(head, _)| *head)), (w.state().root(), Some(checkpoint.0)));
     assert_eq!((w.beacon(&[T0 + 9; 2]), w.code(&w.recorded(vec![w.intent(1)]))), (None, None));
     assert!(w.govern(ActionKind::Revoke, Object::App(APP), 7, vec![], 0).is_some() && !w.machine.is_export_due());
     assert!(w.code(&Command::Checkpoint).is_none() && w.machine.is_export_current(checkpoint.0.size), "a download outlasts a checkpoint");

@@ -74,9 +74,9 @@ impl Extended for SignObject {
 impl Extended for State {
     fn extended(s: &mut Source<'_>) -> Self {
         let destroyed = DestroyedRow { keys: s.map(2), epoch: Make::make(s), since: Make::make(s) };
-        let env_keys = [((Make::make(s), above_0(s)), Make::make(s))].into();
+        let env_keys = [((Make::make(s), above_0(s)), Make::make(s))].into_iter().collect();
         let rotation =
-            Rotation { moved: Some(Make::make(s)), destroyed: [(Make::make(s), destroyed)].into(), env_keys, app_epochs: s.map(2) };
+            Rotation { moved: Some(Make::make(s)), destroyed: [(Make::make(s), destroyed)].into(), env_keys, app_epochs: s.table(2) };
         let sources = Sources([0, above_0(s)].map(|generation| ((Generation(generation), Make::make(s)), Make::make(s))).into());
         Self { format: Format::GENERATIONS, rotation, attempt: Some(AttemptRow { sources, ..Make::make(s) }), ..Make::make(s) }
     }
