@@ -130,6 +130,14 @@ groups:
         annotations:
           summary: "The collateral of {{ $labels.job }} expires within a day, or has expired. After that no evidence verifies."
           remedy: "Run `dstack collateral import` now."
+      - alert: KmsStateFillsUp
+        expr: "max by (job) (kms_node_app_room_used_ratio) > 0.8"
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The apps of {{ $labels.job }} use four fifths of their room in the state. When it is full, new apps are refused."
+          remedy: "Plan another cluster for further apps. Destroying an old generation frees the room of its keys."
       - alert: KmsAppTcbInGrace
         expr: "max by (job) (kms_node_tcb_apps{standing=\"grace\"}) > 0"
         for: 10m

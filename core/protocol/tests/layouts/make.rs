@@ -28,7 +28,7 @@ use dstack_protocol::possession::{Occasion, Possession};
 use dstack_protocol::receipt::Receipt;
 use dstack_protocol::release::{Ask, Go, Intent, KeyClass, KeyRequest, Mode, Out, PartialPlain, ReleaseRequest};
 use dstack_protocol::rpc::{BeaconAnswer, ClockAsk, NodesAnswer, ReleaseAnswer, ReleaseAsk};
-use dstack_protocol::state::{AdoptedRow, AppRow, BeaconRow, Blob, Canonical, IntentRow, SeatRow, Table};
+use dstack_protocol::state::{AdoptedRow, AppRow, BeaconRow, Blob, IntentRow, SeatRow};
 use dstack_protocol::{
     AppId, ClusterId, Epoch, Generation, NodeIndex, Platform, Refusal, RefusalCode, RootTag, Seat, TcbStatus, UnixMillis,
 };
@@ -64,10 +64,6 @@ impl Source<'_> {
 
     fn map<K: Make + Ord, V: Make>(&mut self, most: usize) -> BTreeMap<K, V> {
         self.list::<(K, V)>(0, most).into_iter().collect()
-    }
-
-    fn table<K: Make + Canonical + Ord + Clone, V: Make + Clone>(&mut self, most: usize) -> Table<K, V> {
-        self.map(most).into_iter().collect()
     }
 
     fn bytes(&mut self, least: usize, most: usize) -> Vec<u8> {

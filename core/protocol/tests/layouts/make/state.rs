@@ -5,8 +5,8 @@ use dstack_protocol::ceremony::{LiveBody, Step};
 use dstack_protocol::command::CommandAnswer;
 use dstack_protocol::custodians::{Custodian, Custodians, ProveBody};
 use dstack_protocol::state::{
-    AdmitRow, AttemptRow, BucketRow, EntryRow, Governance, Members, Operators, PackageRow, PendingRow, ProofRow, Resharing, RootRow,
-    Rotation, Sources, State,
+    AdmitRow, AttemptRow, BucketRow, Canonical, EntryRow, Governance, Members, Operators, PackageRow, PendingRow, ProofRow, Resharing,
+    RootRow, Rotation, Sources, State, Table,
 };
 use dstack_protocol::upgrade::Format;
 
@@ -190,5 +190,11 @@ impl Make for State {
             delegation: Make::make(s),
             adopt_rates: s.map(2),
         }
+    }
+}
+
+impl Source<'_> {
+    pub(super) fn table<K: Make + Canonical + Ord + Clone, V: Make + Clone>(&mut self, most: usize) -> Table<K, V> {
+        self.map(most).into_iter().collect()
     }
 }
