@@ -82,9 +82,10 @@ pub(crate) fn ask(state: &mut State, cluster_id: &ClusterId, ask: &SignAsk, pos:
     Ok(pos)
 }
 
-/// A full state still takes the signatures that the nodes need for themselves.
+/// A full state still takes the signatures that the nodes need for themselves, and those that replace another, such as a dated env key.
 fn check_room(state: &State, key: &SignKey) -> Result<(), RefusalCode> {
-    key.app_id().map_or(Ok(()), |app_id| state.check_room(app_id)).map_err(|refusal| refusal.code)
+    let grows = key.app_id().filter(|_| state.latest_signed(key).is_none());
+    grows.map_or(Ok(()), |app_id| state.check_room(app_id)).map_err(|refusal| refusal.code)
 }
 
 /// Drops the row of the lowest other app epoch if there are too many.

@@ -537,3 +537,19 @@ fn a_snapshot_is_checked_signature_by_signature() {
     // The state survives encoding and decoding.
     assert_eq!(State::from_bytes(&good.to_bytes()), Ok(good));
 }
+
+#[test]
+fn a_full_state_renews_a_dated_env_key_and_stores_no_first_signature() {
+    let mut r = Roots::new();
+    let first = SignObject::EnvKey { generation: GENERATION, app_id: APP, envpub: r.w.publish_env(APP) };
+    let id = dstack_protocol::env::EnvKeyId { generation: GENERATION, app_id: APP, app_epoch: 0 };
+    let dated = |r: &Roots| r.state().dated_env_key(dstack_protocol::env::EnvFormat::Encrypted, id).unwrap();
+    r.signed(0, &dated(&r), Basis::State);
+    r.wait(61_000);
+    let asked = r.ask(0, &first, Basis::State).unwrap();
+    r.w.machine.state.as_mut().unwrap().app_bytes = dstack_protocol::state::APP_BYTES_MAX;
+    assert_eq!(r.bring(&first, asked), Some(RefusalCode::StateFull));
+    let renewed = dated(&r);
+    assert!(r.state().signed(&renewed).is_none());
+    r.signed(0, &renewed, Basis::State);
+}
