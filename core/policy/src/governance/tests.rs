@@ -388,7 +388,7 @@ fn m12_what_no_operator_signed_copies_nothing_of_the_state() {
         stops: false,
         format: Format::FIRST,
     };
-    // The least of many tries is what the work takes; a copy of this state takes a hundred times as long.
+    // The least of many tries is what the work takes; a copy of all rows takes a hundred times as long.
     let least = |work: &dyn Fn()| {
         let times = (0..50).map(|_| {
             let began = std::time::Instant::now();
@@ -397,7 +397,7 @@ fn m12_what_no_operator_signed_copies_nothing_of_the_state() {
         });
         times.min().unwrap()
     };
-    let copy = least(&|| drop(w.state.clone()));
+    let copy = least(&|| drop(w.state.proofs.values().cloned().collect::<Vec<_>>()));
     let fresh = policy_action(2, 0);
     for (approvals, code) in
         [(vec![], RefusalCode::NotEnoughApprovals), (vec![foreign], RefusalCode::BadApproval), (vec![forged], RefusalCode::BadApproval)]
