@@ -22,8 +22,8 @@ const HALF_MS: u64 = 300_000;
 const HALF_RELEASES: u64 = 1200;
 /// By then open intents and receipts have expired.
 const REST_MS: u64 = 180_000;
-/// What three nodes together may keep of a release: its part of the checkpoints' tree heads, of which they keep a bounded number.
-const KEPT_BYTES_EACH: u64 = 96;
+/// What three nodes together may keep of a release beyond tree heads. It allows for maps, which grow in steps.
+const KEPT_BYTES_EACH: u64 = 64;
 
 pub(super) async fn dead_leader_is_replaced_within_600_ms(world: World) {
     led_by_a(world).await;
@@ -61,23 +61,26 @@ pub(super) async fn restarted_cluster_has_a_leader_within_300_ms(world: World) {
     until(300, || world.leader()).await.expect("no leader");
 }
 
-/// Ten minutes of steady load leave no more on the heap than idle minutes do, and a release costs what the baseline says.
+/// Ten minutes of steady load leave nothing on the heap but tree heads, of which a node keeps a bounded number, and
+/// a release costs what the baseline says.
 pub(super) async fn soak(world: World) {
     let guest = &led_by_a(world).await[0];
     set_step_ms_max(12);
     load(world, guest).await;
-    let warm = rest(world).await;
+    let (warm, warm_heads) = rest(world).await;
     let (allocations, messages) = (heap::allocations(), timeline::message_count());
     load(world, guest).await;
     let [allocations, messages] =
         [heap::allocations() - allocations, timeline::message_count() - messages].map(|all| all as f64 / HALF_RELEASES as f64);
-    let loaded = rest(world).await;
+    let (loaded, loaded_heads) = rest(world).await;
     sleep(HALF_MS).await;
-    let idle = rest(world).await;
+    let (idle, idle_heads) = rest(world).await;
     println!(
         "heap: {warm}, after more load {loaded}, after as long at rest {idle}; {allocations:.0} allocations and {messages:.1} messages each"
     );
-    let kept = loaded.saturating_sub(warm).saturating_sub(idle.saturating_sub(loaded)) / HALF_RELEASES;
+    // Load brings more checkpoints, and each has a tree head.
+    let head_bytes = idle.saturating_sub(loaded) / (idle_heads - loaded_heads);
+    let kept = loaded.saturating_sub(warm).saturating_sub(head_bytes * (loaded_heads - warm_heads)) / HALF_RELEASES;
     assert!(kept <= KEPT_BYTES_EACH, "each release left {kept} bytes on the heap");
     for (name, got, baseline) in [("allocations", allocations, ALLOCATIONS_EACH), ("messages", messages, MESSAGES_EACH)] {
         assert!((got / baseline - 1.0).abs() <= TOLERANCE, "{name} for each release: expected {baseline}, got {got:.1}");
@@ -97,10 +100,11 @@ async fn load(world: World, guest: &Guest) {
     }
 }
 
-/// Returns the heap after a rest, and after a checkpoint that empties the log.
-async fn rest(world: World) -> u64 {
+/// Returns the heap and the number of cosigned tree heads, after a rest and a checkpoint that empties the log.
+async fn rest(world: World) -> (u64, u64) {
     sleep(REST_MS).await;
     propose(world, A, Command::Checkpoint).await.unwrap();
     sleep(2000).await;
-    heap::live_bytes()
+    let (bytes, heads) = (heap::live_bytes(), &world.node(A).unwrap().member.heads);
+    (bytes, (0..=heads.certified_size()).filter(|size| heads.cosigned_at(*size).is_some()).count() as u64)
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use dstack_test_cluster::load::await_epoch_after;
-use dstack_testkit::cluster::process::outcome;
+use dstack_testkit::cluster::process::{outcome, run};
 use dstack_testkit::cluster::{Cluster, ClusterError, ClusterSpec, ENDING, FORMING, Hosts, MachineKind, until};
 use dstack_testkit::raw_tls;
 
@@ -174,7 +174,11 @@ fn a_leader_that_nobody_reaches_hands_over_and_says_why() {
     let app = registered(&cluster, "web", MachineKind::Tdx);
     let web = Workload::boot(&cluster, "web", &app);
     let keys = check_values(&runtime.block_on(web.keys(&cluster.kms_urls())));
-    cluster.terminate_all().unwrap();
+    // Only the node with the longest log can be elected. A leader that stops beside others hands over, so node 3 leads and stops last.
+    run(cluster.roster_command("step-down").unwrap().args(["--to", "3"])).unwrap();
+    for seat in [1, 2, 3] {
+        cluster.node(seat).terminate(ENDING).unwrap();
+    }
 
     // Node 3 listens where nobody looks for it, and the others give it time to be elected.
     let address = cluster.node(3).address;
