@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, ensure};
 
 use crate::shell::Shell;
-use crate::{last_release, setup};
+use crate::{last_release, setup, tee};
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 pub(crate) enum Story {
@@ -20,16 +20,19 @@ pub(crate) enum Story {
 
 /// Sets up, builds, and replaces this process with the demo, so that signals reach the demo and it can clean up.
 pub(crate) fn run(shell: &Shell, story: Option<Story>, keep: bool) -> anyhow::Result<()> {
-    eprintln!("demo, step 1 of 3: installing the C compiler and the TPM library where they are missing");
+    eprintln!("demo, step 1 of 3: installing the C compiler, the TPM library and tools for images where they are missing");
     setup::for_demo(shell)?;
     eprintln!("demo, step 2 of 3: building {}", Binaries::NAMES.join(", "));
     eprintln!(
-        "The first build takes about five minutes on two cores. Cargo names each crate; aws-lc-sys and dstack-threshold take longest."
+        "The first build takes about seven minutes on two cores. Cargo names each crate; aws-lc-sys and dstack-threshold take longest."
     );
     let has_upgrades = matches!(story, Some(Story::Years));
     if has_upgrades {
         last_release::build(shell)?;
     }
+    // Before the other programs, some of which have the same names.
+    let parts = story.is_none().then(|| setup::for_samples(shell).and_then(|()| tee::parts_of_images(shell)));
+    let kit = parts.and_then(|parts| parts.inspect_err(|cause| eprintln!("demo: the step `dstack build` is left out ({cause:#})")).ok());
     let binaries = Binaries::build(shell)?;
     eprintln!("demo, step 3 of 3: forming a cluster of three nodes on emulated TEEs");
     let verb = match story {
@@ -41,6 +44,9 @@ pub(crate) fn run(shell: &Shell, story: Option<Story>, keep: bool) -> anyhow::Re
     story.arg(shell.root().join("examples"));
     if let Some(node) = Some(shell.target().join("last-release/dstack-kms")).filter(|node| has_upgrades && node.is_file()) {
         story.arg("--last-release").arg(shell.root().join(node));
+    }
+    if let Some(kit) = kit {
+        story.arg("--kit").arg(kit);
     }
     if keep {
         story.arg("--keep");

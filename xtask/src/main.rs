@@ -63,6 +63,8 @@ enum Command {
         #[arg(long)]
         keep: bool,
     },
+    /// Build an emulator, a kernel and static programs for `dstack build` and `dstack run`, and print their variable (docs/clouds.md)
+    Kit,
     /// Read-only: format, lints, tidy, dependency rules, documentation, the site
     Check,
     /// Only the rules of the tree itself: dependencies between crates, import circles, references, module docs, lengths, words, generated files
@@ -153,6 +155,7 @@ fn run(shell: &Shell, command: Command) -> anyhow::Result<()> {
     match command {
         Command::Setup { tee } => setup::run(shell).and_then(|()| if tee { tee::kit(shell, true).map(drop) } else { Ok(()) }),
         Command::Demo { story, keep } => demo::run(shell, story, keep),
+        Command::Kit => tee::print_kit(shell),
         Command::Check => check::run(shell).map(drop),
         Command::Tidy => tidy::run(shell).map(drop),
         Command::Test { tee: true, .. } => test::devices(shell).map(drop),

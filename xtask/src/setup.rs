@@ -60,6 +60,27 @@ const DEBIAN: &[Debian] = &[
     Debian { package: "chromium", probe: "chromium", reason: "a real browser, in the test of `dstack console`", required: false },
     Debian { package: "chromium-driver", probe: "chromedriver", reason: "drives that browser", required: false },
     Debian { package: "faketime", probe: "faketime", reason: "a node with a wrong clock, in a test", required: false },
+    Debian { package: "skopeo", probe: "skopeo", reason: "pushes images to a registry, in a test", required: false },
+    Debian { package: "cpio", probe: "cpio", reason: "an independent reader of ramdisks, in a test", required: false },
+    Debian { package: "qemu-system-x86", probe: "qemu-system-x86_64", reason: "boots a disk image, in a test", required: false },
+    Debian { package: "ovmf", probe: "/usr/share/OVMF/OVMF_CODE_4M.fd", reason: "the firmware that measures it", required: false },
+];
+
+/// The packages of which the sample inputs of `dstack build` are made.
+const SAMPLES: &[Debian] = &[
+    Debian { package: "curl", probe: "curl", reason: "a program of the sample image", required: false },
+    Debian { package: "busybox-static", probe: "/usr/share/doc/busybox-static/copyright", reason: "its other programs", required: false },
+    Debian { package: "umoci", probe: "umoci", reason: "makes the sample image", required: false },
+    Debian {
+        package: "systemd-boot-efi",
+        probe: "/usr/lib/systemd/boot/efi/linuxx64.efi.stub",
+        reason: "the sample OS's stub",
+        required: false,
+    },
+    Debian { package: "pesign", probe: "pesign", reason: "an independent Authenticode digest", required: false },
+    Debian { package: "gdisk", probe: "sgdisk", reason: "the sample OS's partition table", required: false },
+    Debian { package: "dosfstools", probe: "mkfs.vfat", reason: "its file system", required: false },
+    Debian { package: "mtools", probe: "mcopy", reason: "fills that file system", required: false },
 ];
 
 /// The packages that only `cargo xtask chaos` needs.
@@ -74,7 +95,7 @@ const CHAOS: &[Debian] = &[
 
 /// Installs all missing packages and tools, and reports them.
 pub(crate) fn run(shell: &Shell) -> anyhow::Result<()> {
-    debian(shell, DEBIAN.iter().chain(CHAOS))?;
+    debian(shell, DEBIAN.iter().chain(SAMPLES).chain(CHAOS))?;
     tools::nextest(shell)?;
     tools::deny(shell)?;
     promtool(shell);
@@ -90,10 +111,19 @@ pub(crate) fn for_demo(shell: &Shell) -> anyhow::Result<()> {
     debian(shell, DEBIAN.iter().filter(|row| row.required))
 }
 
+/// Installs what the sample inputs of `dstack build` are made of, or fails.
+pub(crate) fn for_samples(shell: &Shell) -> anyhow::Result<()> {
+    debian(shell, SAMPLES.iter())?;
+    SAMPLES.iter().find(|row| find_program(row.probe).is_none()).map_or(Ok(()), |row| bail!("{} is missing", row.package))
+}
+
 /// Installs only the prerequisites of the build and the tests.
 pub(crate) fn for_tests(shell: &Shell) -> anyhow::Result<()> {
-    debian(shell, DEBIAN.iter())?;
+    debian(shell, DEBIAN.iter().chain(SAMPLES))?;
     promtool(shell);
+    if let Err(cause) = unpacked(shell, "docker-registry", &["docker-registry"], "a real registry, in a test") {
+        eprintln!("setup: docker-registry could not be had ({cause:#}); going on without");
+    }
     tools::nextest(shell)
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Never: prints a key (it shows key check values), or leaves a process or a file behind.
 
+mod clouds;
 pub(crate) mod life;
 mod load;
 pub(crate) mod upgrades;
@@ -18,8 +19,8 @@ use crate::dev;
 use crate::interrupt::{interruptible, is_interrupted};
 
 /// With `keep`, an interrupt is the regular end.
-pub(crate) fn run(examples: PathBuf, keep: bool) -> anyhow::Result<()> {
-    interruptible(move |interrupted| match run_steps(&examples, keep, interrupted) {
+pub(crate) fn run(examples: PathBuf, kit: Option<PathBuf>, keep: bool) -> anyhow::Result<()> {
+    interruptible(move |interrupted| match run_steps(&examples, kit.as_deref(), keep, interrupted) {
         Err(_) if keep && is_interrupted(interrupted) => Ok(()),
         outcome => outcome,
     })
@@ -45,7 +46,7 @@ impl Progress<'_> {
     }
 }
 
-fn run_steps(examples: &Path, keep: bool, interrupted: &Receiver<()>) -> anyhow::Result<()> {
+fn run_steps(examples: &Path, kit: Option<&Path>, keep: bool, interrupted: &Receiver<()>) -> anyhow::Result<()> {
     let progress = Progress { begun: Instant::now(), interrupted };
     progress.step("three machines, each with an emulated TEE; the genesis document names them, and the one program that may run there")?;
     let mut cluster = Cluster::plan(&dev::spec())?;
@@ -95,6 +96,12 @@ fn run_steps(examples: &Path, keep: bool, interrupted: &Receiver<()>) -> anyhow:
     cluster.node(leader).start()?;
     cluster.wait_ready(dstack_testkit::cluster::FORMING)?;
     progress.step(&format!("node {leader} is back, with its sealed share"))?;
+    if let Some(kit) = kit {
+        progress.step("`dstack build` makes one compose file into an enclave image for AWS and the disks of a VM for Google Cloud")?;
+        let [nitro, gcp] = clouds::build(&cluster, kit)?;
+        progress.step("the policy that it wrote is approved, before either has booted")?;
+        progress.detail(&format!("enclave image {}  disk image {}", short(&nitro), short(&gcp)));
+    }
     if keep {
         return stay(&progress, &mut cluster, &web, interrupted);
     }

@@ -6,10 +6,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use dstack_deploy::nitro::eif::Image;
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use dstack_testkit::SoftwareRoots;
 use dstack_testkit::cluster::{App, Cluster, ClusterError, ClusterSpec, MachineKind};
-use dstack_testkit::eif::Image;
 use dstack_testkit::nitro::EnclaveHost;
 use dstack_testkit::qemu::{Enclave, Kit, Report, run_observed};
 

@@ -8,12 +8,14 @@
 //! | `*.pem` | certificates and revocation lists, by their labels |
 //! | `*.der` `*.crt` `*.cer` | one certificate, DER or PEM |
 //! | `*.crl` | one revocation list, DER or PEM |
+//! | `*.binarypb` | one launch endorsement of Google |
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
+use dstack_attest::gcp::ENDORSEMENT_EXTENSION;
 use dstack_attest::x509::unpadded;
 use dstack_attest::{BUNDLE_BYTES_MAX, CollateralBundle, TdxCollateral, X509Pool};
 
@@ -31,7 +33,7 @@ pub enum FolderError {
     #[error("{path}: {why}")]
     File { path: PathBuf, why: String },
     /// Nothing in the folder is collateral.
-    #[error("{path}: no file of collateral (*.json *.pem *.der *.crt *.cer *.crl)")]
+    #[error("{path}: no file of collateral (*.json *.pem *.der *.crt *.cer *.crl *.binarypb)")]
     Empty { path: PathBuf },
 }
 
@@ -55,7 +57,7 @@ pub fn read_folder(dir: &Path) -> Result<(BTreeMap<[u8; 6], TdxCollateral>, X509
     let mut found = Found::default();
     for path in &paths {
         let kind = path.extension().and_then(|extension| extension.to_str()).unwrap_or_default().to_ascii_lowercase();
-        if !matches!(kind.as_str(), "json" | "pem" | "der" | "crt" | "cer" | "crl") {
+        if !matches!(kind.as_str(), "json" | "pem" | "der" | "crt" | "cer" | "crl" | ENDORSEMENT_EXTENSION) {
             continue;
         }
         let mut bytes = Vec::new();
@@ -64,8 +66,9 @@ pub fn read_folder(dir: &Path) -> Result<(BTreeMap<[u8; 6], TdxCollateral>, X509
         file.take(limit).read_to_end(&mut bytes).map_err(unreadable(path))?;
         found.add(&kind, &bytes).map_err(|why| FolderError::File { path: path.clone(), why })?;
     }
-    let Found { tdx, certificates, crls } = found;
-    let pool = X509Pool::new(certificates, crls).map_err(|error| FolderError::File { path: dir.to_path_buf(), why: error.to_string() })?;
+    let Found { tdx, certificates, crls, endorsements } = found;
+    let pool = X509Pool::new(certificates, crls).and_then(|pool| pool.with_endorsements(&endorsements));
+    let pool = pool.map_err(|error| FolderError::File { path: dir.to_path_buf(), why: error.to_string() })?;
     match tdx.is_empty() && pool.is_empty() {
         true => Err(FolderError::Empty { path: dir.to_path_buf() }),
         false => Ok((tdx, pool)),
@@ -77,12 +80,17 @@ struct Found {
     tdx: BTreeMap<[u8; 6], TdxCollateral>,
     certificates: Vec<Vec<u8>>,
     crls: Vec<Vec<u8>>,
+    endorsements: Vec<Vec<u8>>,
 }
 
 impl Found {
     fn add(&mut self, kind: &str, bytes: &[u8]) -> Result<(), String> {
         match kind {
             "json" => self.json(bytes),
+            ENDORSEMENT_EXTENSION => {
+                self.endorsements.push(bytes.to_vec());
+                Ok(())
+            }
             _ if bytes.starts_with(b"-----BEGIN") || kind == "pem" => self.pem(bytes),
             "crl" => {
                 self.crls.push(bytes.to_vec());
@@ -100,6 +108,7 @@ impl Found {
         self.tdx.extend(bundle.tdx_platforms().clone());
         self.certificates.extend(bundle.x509().certificates.iter().cloned());
         self.crls.extend(bundle.x509().crls.iter().cloned());
+        self.endorsements.extend(bundle.x509().endorsements.iter().cloned());
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! Retrieval of issuers and revocation lists by the URLs in certificates.
+//! Retrieval by URL: of the issuers and revocation lists that certificates name, and of Google's launch endorsements.
 //!
 //! The URLs are untrusted, so their number, length and hosts are limited.
 //! Source: RFC 5280 sections 4.2.1.13 (CRL distribution points) and 4.2.2.1 (authority information access).
@@ -6,7 +6,9 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use dstack_attest::X509Pool;
+use dstack_attest::gcp::ENDORSEMENT_EXTENSION;
+use dstack_attest::{TrustRoots, X509Pool};
+use dstack_protocol::UnixMillis;
 use x509_parser::extensions::{DistributionPointName, GeneralName, ParsedExtension};
 use x509_parser::oid_registry::OID_PKIX_ACCESS_DESCRIPTOR_CA_ISSUERS;
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
@@ -19,6 +21,7 @@ const REQUESTS_MAX: usize = 64;
 /// Most URLs read from one certificate.
 const LINKS_MAX: usize = 8;
 const URL_BYTES_MAX: usize = 1024;
+const ENDORSEMENT: &[&str] = &["application/octet-stream", "application/x-protobuf", "application/protobuf", ""];
 const ANY: &[&str] = &[
     "application/pkix-cert",
     "application/pkix-crl",
@@ -109,6 +112,24 @@ impl LinkHosts {
             None => Err(refused()),
         }
     }
+}
+
+/// Whether `url` names a launch endorsement.
+#[must_use]
+pub fn is_endorsement(url: &str) -> bool {
+    url.rsplit_once('.').is_some_and(|(_, extension)| extension == ENDORSEMENT_EXTENSION)
+}
+
+/// Fetches and verifies a launch endorsement. Blocks.
+///
+/// # Errors
+/// [`FetchError::Item`] if it may not be pinned, or the failure of the request.
+pub fn endorsement(http: &Http, hosts: &LinkHosts, url: &str, roots: &TrustRoots, now: UnixMillis) -> Result<Vec<u8>, FetchError> {
+    let http = hosts.allow(url)?.map_or(*http, |named| http.dangerous_reaching(named));
+    let fetched = http.get_link(url, ENDORSEMENT)?;
+    let pool =
+        X509Pool::default().with_endorsements([&fetched.body]).map_err(|error| fetched.content(&error.to_string(), "an endorsement"))?;
+    pool.check(now, roots).first().map_or(Ok(fetched.body), |finding| Err(FetchError::Item(finding.to_string())))
 }
 
 /// Fetches the URLs in `certificates` and in `more`, and recursively those in the results. The kind of a response is detected from its

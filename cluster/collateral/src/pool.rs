@@ -12,7 +12,7 @@ use dstack_protocol::collateral::{MissingCollateral, MissingItem};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::amd::{EndorsementKey, Kds};
-use crate::links::{LinkHosts, follow};
+use crate::links::{LinkHosts, endorsement, follow, is_endorsement};
 use crate::{FetchError, Http};
 
 /// Most certificates requested for one chip, one per firmware version. AMD signs them for any requested version, so an attacker could
@@ -51,7 +51,7 @@ pub fn gather(
 ) -> Gathered {
     let mut all = Gathered::default();
     let mut products: BTreeSet<(&str, EndorsementKey)> = BTreeSet::new();
-    let (mut certificates, mut crls, mut links) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut certificates, mut crls, mut links, mut endorsements) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for want in &wants.0 {
         match want {
             MissingItem::Tdx(_) => {}
@@ -73,6 +73,11 @@ pub fn gather(
                 let keys = if *vlek { EndorsementKey::Vlek } else { EndorsementKey::Vcek };
                 products.extend(known.map(|product| (product.name(), keys)));
             }
+            // Only policies that name an image need it, so a failure does not delay the next round.
+            MissingItem::Link(url) if is_endorsement(url) => match endorsement(&sources.http, &sources.hosts, url, roots, now) {
+                Ok(bytes) => endorsements.push(bytes),
+                Err(error) => all.failures.push(error),
+            },
             MissingItem::Link(url) => links.push(url.clone()),
         }
     }
@@ -98,6 +103,8 @@ pub fn gather(
     certificates.extend(found.certificates);
     crls.extend(found.crls);
     all.pool = usable(current, certificates, crls, roots, now, &mut all.failures);
+    let kept = current.pruned(now).with_endorsements(&endorsements).unwrap_or_default().endorsements;
+    all.pool.endorsements = kept.into_iter().filter(|bytes| !current.endorsements.contains(bytes)).collect();
     all
 }
 
@@ -167,7 +174,7 @@ fn usable(
         !findings.iter().any(|finding| finding.sha256 == digest)
     };
     let new = |of: &[Vec<u8>], old: &[Vec<u8>]| of.iter().filter(|der| !old.contains(der) && good(der)).cloned().collect();
-    X509Pool { certificates: new(&whole.certificates, &current.certificates), crls: new(&whole.crls, &current.crls) }
+    X509Pool { certificates: new(&whole.certificates, &current.certificates), crls: new(&whole.crls, &current.crls), ..X509Pool::default() }
 }
 
 /// The product whose chain an AMD certificate belongs to. An issuer names it itself; for a key, its issuer does.

@@ -87,8 +87,7 @@ fn verified(
     }
 }
 
-/// Adds or replaces platforms, certificates and revocation lists in `current`. Pool items that have expired at `now` or are superseded are
-/// dropped.
+/// Adds or replaces platforms and items of the pool in `current`. Items that have expired at `now` or are superseded are dropped.
 ///
 /// # Errors
 /// [`FetchError::Bundle`] above a cap.
@@ -104,6 +103,7 @@ pub fn merge(
     let together = |old: &[Vec<u8>], new: &[Vec<u8>]| old.iter().chain(new).cloned().collect();
     let x509 = current.x509();
     let pool = X509Pool::new(together(&x509.certificates, &more.certificates), together(&x509.crls, &more.crls)).map_err(bundle)?;
+    let pool = pool.with_endorsements(x509.endorsements.iter().chain(&more.endorsements)).map_err(bundle)?;
     let merged = CollateralBundle::compose(&tdx, &pool.pruned(now)).map_err(bundle)?;
     match merged.bytes().len() > dstack_protocol::limits::COLLATERAL_BYTES_MAX {
         true => Err(FetchError::Bundle(format!(

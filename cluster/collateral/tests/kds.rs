@@ -262,3 +262,22 @@ fn links_of_certificates_are_followed_to_named_hosts_only() {
         assert!(LinkHosts::new(&[bad.to_owned()]).is_err(), "{bad}");
     }
 }
+
+#[test]
+fn an_endorsement_is_fetched_once_verified_and_kept_by_a_merge() {
+    let endorsement = include_bytes!("../../../core/attest/tests/endorsement/firmware.binarypb");
+    let trusted = roots().with_software_root(include_bytes!("../../../core/attest/tests/endorsement/root.der")).unwrap();
+    let server = Pccs::start(0).unwrap();
+    server.put("/07.binarypb", "application/octet-stream", endorsement);
+    server.put("/08.binarypb", "application/octet-stream", b"<html>");
+    let wanted = wants(&["07", "08", "09"].map(|mrtd| MissingItem::Link(format!("{}/{mrtd}.binarypb", server.url()))));
+    let got = gather(&X509Pool::default(), &wanted, false, &sources(&[]), &trusted, NOW);
+    assert_eq!((&got.pool.endorsements[..], got.failures.len(), got.unanswered), (&[endorsement.to_vec()][..], 2, 0));
+    assert!(gather(&got.pool, &wanted, false, &sources(&[]), &trusted, NOW).pool.is_empty());
+    assert!(gather(&X509Pool::default(), &wanted, false, &sources(&[]), &roots(), NOW).pool.is_empty());
+
+    let merge = |bundle, pool| dstack_collateral::merge(bundle, Default::default(), pool, NOW).unwrap();
+    let (empty, chain) = (dstack_attest::CollateralBundle::empty(), pool(&[ASK], &[]));
+    let first = merge(&empty, &got.pool);
+    assert_eq!(merge(&first, &chain).x509().endorsements, got.pool.endorsements);
+}

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ureq::http::header::{AUTHORIZATION, CONTENT_TYPE};
+use ureq::http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
 use ureq::http::{HeaderMap, HeaderValue};
 use ureq::tls::{Certificate, RootCerts, TlsConfig, TlsProvider};
 use ureq::unversioned::transport::DefaultConnector;
@@ -88,6 +88,11 @@ impl Client {
 
     pub fn get(&self, url: &str, authorization: Option<HeaderValue>) -> Result<Response, HttpError> {
         authorize(self.agent.get(url), authorization).call().map(Response).map_err(classify)
+    }
+
+    /// As [`Self::get`], for one of the media types in `accept`.
+    pub fn get_accepting(&self, url: &str, accept: &str, authorization: Option<HeaderValue>) -> Result<Response, HttpError> {
+        authorize(self.agent.get(url).header(ACCEPT, accept), authorization).call().map(Response).map_err(classify)
     }
 
     pub fn post_json(&self, url: &str, authorization: Option<HeaderValue>, body: &[u8]) -> Result<Response, HttpError> {

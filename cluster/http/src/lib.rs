@@ -1,4 +1,5 @@
-//! Blocking HTTP client for services outside the cluster: vendors' collateral servers, the webhook authority, a trace collector.
+//! Blocking HTTP client for services outside the cluster: vendors' collateral servers, the webhook authority, a trace collector,
+//! container registries.
 //!
 //! Owns: the TLS configuration, time and size limits, and the address filter against server-side request forgery.
 //! Never: follows a redirect, uses a proxy, decompresses a body, keeps a cookie.

@@ -173,6 +173,9 @@ impl AttestVerifier {
             }
         })?;
         metrics::verdict("verified");
+        if let Some(want) = identity.missing_endorsement() {
+            self.wants.lock().unwrap_or_else(PoisonError::into_inner).add([want]);
+        }
         let identity = Arc::new(identity);
         let kept = self.verdicts().keep(key, &identity, identity.earliest_expiry());
         metrics::verdicts_kept(kept);

@@ -53,7 +53,7 @@ struct RawBundle {
 
 impl CollateralBundle {
     /// Reads `{"format":1,"tdx":{"<fmspc, 12 lower-case hex digits>":{…}}}` with, if there is a pool,
-    /// `"x509":{"certificates":["<hex DER>"…],"crls":[…]}`. Nothing in it is verified yet.
+    /// `"x509":{"certificates":["<hex DER>"…],"crls":[…],"endorsements":[…]}`, of which the last is optional. Nothing in it is verified yet.
     ///
     /// # Errors
     /// Class `parse.length` above a cap, [`AttestError::UnsupportedVersion`] for another format, else [`AttestError::Malformed`].

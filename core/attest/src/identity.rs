@@ -4,13 +4,14 @@
 //!
 //! Source: dstack/attestation.md §7 (values per platform); threshold.md section 1.6 names the platforms.
 
+use dstack_protocol::collateral::MissingItem;
 use dstack_protocol::{AppId, Platform, TcbStatus, UnixMillis, binding};
 use sha2::{Digest, Sha256};
 
 use crate::{
     AttestError, GpuFacts, TcbAcceptance, TcbFacts,
     eventlog::{ProvenEvents, replay_runtime, tpm as tpm_log},
-    gcp::{Instance, VerifiedVtpm},
+    gcp::{Instance, VerifiedVtpm, endorsement_url},
     nitro::VerifiedDocument,
     snp,
     tdx::VerifiedTd,
@@ -33,6 +34,7 @@ pub struct VerifiedIdentity {
     compose_hash: Option<[u8; 32]>,
     instance_id: Vec<u8>,
     os_image_hash: Option<[u8; 32]>,
+    has_endorsed_firmware: bool,
     key_provider: Vec<u8>,
     has_booted: bool,
     gpu: GpuFacts,
@@ -126,6 +128,29 @@ impl VerifiedIdentity {
     #[must_use]
     pub const fn os_image_hash(&self) -> Option<[u8; 32]> {
         self.os_image_hash
+    }
+
+    /// Whether the guest runs on Google Cloud, and the collateral has Google's endorsement of its MRTD.
+    #[must_use]
+    pub const fn has_endorsed_firmware(&self) -> bool {
+        self.has_endorsed_firmware
+    }
+
+    /// The endorsement that the collateral lacks for this guest on Google Cloud.
+    #[must_use]
+    pub fn missing_endorsement(&self) -> Option<MissingItem> {
+        let is_missing = self.platform == Platform::GcpTdx && !self.has_endorsed_firmware && !self.software_root;
+        self.measurement.get(..48).filter(|_| is_missing).map(|mrtd| MissingItem::Link(endorsement_url(mrtd)))
+    }
+
+    /// Records the endorsement of the firmware, if there is one: its expiry, and whether it ends at a software root.
+    pub(crate) fn with_endorsement(mut self, endorsement: Option<(UnixMillis, bool)>) -> Self {
+        if let Some((expiry, is_software)) = endorsement {
+            self.has_endorsed_firmware = true;
+            self.earliest_expiry = self.earliest_expiry.min(expiry);
+            self.software_root |= is_software;
+        }
+        self
     }
 
     /// Payload of event `key-provider` (JSON), or empty; on SEV-SNP made from the mr-config document.
@@ -302,6 +327,7 @@ impl VerifiedIdentity {
             gpu: GpuFacts { policy_hash: config.gpu_policy_hash, ..GpuFacts::default() },
             launch_app_epoch: config.app_epoch,
             has_booted: false,
+            has_endorsed_firmware: false,
             tcb: tcb.clone(),
             snp_tcb: verified.chip_tcb(),
             tcb_acceptance: *acceptance,
@@ -347,6 +373,7 @@ impl VerifiedIdentity {
             at_boot: AtBoot { mr_system: system(&[]), mr_aggregated: aggregated(&events.boot_register()) },
             key_provider,
             has_booted: events.is_ready(),
+            has_endorsed_firmware: false,
             gpu: GpuFacts::of(events),
             launch_app_epoch: None,
             tcb: td.tcb().facts(),
@@ -416,6 +443,7 @@ impl VerifiedIdentity {
             at_boot: AtBoot { mr_system: system(&[]), mr_aggregated: aggregated(events.boot_events()) },
             key_provider,
             has_booted: events.is_ready(),
+            has_endorsed_firmware: false,
             gpu: GpuFacts::of(events),
             launch_app_epoch: None,
             tcb: TcbFacts::none(),
@@ -449,6 +477,7 @@ impl VerifiedIdentity {
             gpu: GpuFacts::default(),
             launch_app_epoch: None,
             has_booted: false,
+            has_endorsed_firmware: false,
             mr_aggregated: image_hash,
             mr_system: image_hash,
             at_boot: AtBoot { mr_aggregated: image_hash, mr_system: image_hash },

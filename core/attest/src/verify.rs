@@ -145,7 +145,8 @@ fn verify_platform(
             let (verified, events, acceptance) = verify_td(td, attestation, context, trace)?;
             let vtpm = gcp::verify(&td.quote, tpm, &attestation.runtime_events, &attestation.config, context, trace)?;
             trace.enter(&tdx::IDENTITY);
-            VerifiedIdentity::of_gcp(&verified, acceptance, &vtpm, &events, evidence)
+            let endorsement = context.collateral.x509().endorsing(&verified.body().mr_td, context.roots, context.now);
+            Ok(VerifiedIdentity::of_gcp(&verified, acceptance, &vtpm, &events, evidence)?.with_endorsement(endorsement))
         }
         PlatformEvidence::NitroEnclave { nsm_quote } => verify_enclave(nsm_quote, attestation, evidence, context, trace),
         PlatformEvidence::NitroTpm { attestation_doc } => verify_nitro_tpm(attestation_doc, attestation, evidence, context, trace),

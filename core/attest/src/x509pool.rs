@@ -1,8 +1,10 @@
-//! Pool of DER certificates and CRLs for every platform except TDX.
+//! Pool of all collateral but Intel's: DER certificates, CRLs, and Google's launch endorsements.
 //!
 //! The pool is untrusted. It passes [`X509Pool::check`] before it is pinned, yet each verifier still validates its own path to a root.
 //!
 //! Source: RFC 5280 (path building takes any set of candidates); AMD KDS and Google publish VCEKs, intermediates and CRLs as DER.
+
+use std::cmp::Reverse;
 
 use dstack_protocol::UnixMillis;
 use serde::{Deserialize, Serialize};
@@ -10,7 +12,8 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, ParsedExtension, 
 
 use crate::{
     AttestError, TrustRoots,
-    x509::{self, PoolFinding},
+    gcp::endorsement::{self, ENDORSEMENT_BYTES_MAX, ENDORSEMENTS_MAX, Endorsement},
+    x509::{self, PoolFinding, PoolPart},
 };
 
 /// Maximum number of certificates in a pool: a VCEK per chip and TCB, and few intermediates.
@@ -25,13 +28,15 @@ pub const POOL_CRL_BYTES_MAX: usize = 256 * 1024;
 const CERTIFICATE: &str = "certificate of the x509 pool";
 const CRL: &str = "crl of the x509 pool";
 
-/// Untrusted DER certificates and CRLs, sorted and without duplicates.
+/// Untrusted certificates, CRLs and endorsements, sorted and without duplicates.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct X509Pool {
     /// Certificates: intermediates, VCEKs.
     pub certificates: Vec<Vec<u8>>,
     /// Revocation lists.
     pub crls: Vec<Vec<u8>>,
+    /// Google's launch endorsements. Only a cluster in format 3 or later pins them.
+    pub endorsements: Vec<Vec<u8>>,
 }
 
 impl X509Pool {
@@ -44,22 +49,47 @@ impl X509Pool {
             ders.sort_unstable();
             ders.dedup();
         }
-        let pool = Self { certificates, crls };
+        let pool = Self { certificates, crls, endorsements: Vec::new() };
         pool.require()?;
         Ok(pool)
+    }
+
+    /// Adds endorsements. Of more than [`ENDORSEMENTS_MAX`], those that were signed last are kept.
+    ///
+    /// # Errors
+    /// Classes `parse.*` for one that is no endorsement of TDX firmware.
+    pub fn with_endorsements<'a>(mut self, more: impl IntoIterator<Item = &'a Vec<u8>>) -> Result<Self, AttestError> {
+        for bytes in more {
+            Endorsement::parse(bytes)?;
+            self.endorsements.push(bytes.clone());
+        }
+        self.endorsements = newest(self.endorsements);
+        Ok(self)
+    }
+
+    /// Finds a valid endorsement of `mrtd`. Returns its expiry, and whether it ends at a software root.
+    pub(crate) fn endorsing(&self, mrtd: &[u8; 48], roots: &TrustRoots, now: UnixMillis) -> Option<(UnixMillis, bool)> {
+        let listing = self.endorsements.iter().filter_map(|bytes| Endorsement::parse(bytes).ok()).filter(|one| one.lists(mrtd));
+        listing.filter_map(|one| one.verify(roots, now).ok()).next()
     }
 
     /// Whether it holds nothing.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
-        self.certificates.is_empty() && self.crls.is_empty()
+        self.certificates.is_empty() && self.crls.is_empty() && self.endorsements.is_empty()
     }
 
-    /// Lists the entries that prevent pinning at `now`: certificates that do not chain to `roots`, CRLs without a trusted issuer, and
-    /// entries outside their validity period.
+    /// Lists the entries that prevent pinning at `now`: certificates that do not chain to `roots`, CRLs and endorsements without a
+    /// trusted issuer, and entries outside their validity period.
     #[must_use]
     pub fn check(&self, now: UnixMillis, roots: &TrustRoots) -> Vec<PoolFinding> {
-        x509::findings(&self.certificates, &self.crls, roots, now)
+        let mut findings = x509::findings(&self.certificates, &self.crls, roots, now);
+        for bytes in &self.endorsements {
+            if let Err(error) = Endorsement::parse(bytes).and_then(|one| one.verify(roots, now)) {
+                findings.push(x509::finding(PoolPart::Endorsement, "of firmware".to_owned(), bytes, error));
+            }
+        }
+        findings
     }
 
     /// Returns the pool without expired entries and superseded CRLs. Unreadable entries remain, for [`Self::check`] to report.
@@ -77,11 +107,12 @@ impl X509Pool {
                 .filter(|(der, key)| holds(list_end_ms(der)) && is_current(key))
                 .map(|(der, _)| der.clone())
                 .collect(),
+            endorsements: self.endorsements.iter().filter(|bytes| holds(endorsement_end_ms(bytes))).cloned().collect(),
         }
     }
 
-    /// Finds entries that `newer` drops although they are unexpired at `now` and, for CRLs, not superseded. Unreadable entries count as
-    /// expired. Nothing is verified.
+    /// Finds entries that `newer` drops although they are unexpired at `now` and not superseded. Unreadable entries count as expired.
+    /// Nothing is verified.
     #[must_use]
     pub fn unexpired_missing_from(&self, newer: &Self, now: UnixMillis) -> Option<&'static str> {
         let lost = |ders: &[Vec<u8>], newer: &[Vec<u8>], ends: fn(&[u8]) -> Option<u64>| {
@@ -89,6 +120,9 @@ impl X509Pool {
         };
         if lost(&self.certificates, &newer.certificates, certificate_end_ms) {
             return Some(CERTIFICATE);
+        }
+        if lost(&newest([&self.endorsements[..], &newer.endorsements].concat()), &newer.endorsements, endorsement_end_ms) {
+            return Some(endorsement::PART);
         }
         let later: Vec<_> = newer.crls.iter().map(|der| ListKey::of(der)).collect();
         let kept = |der: &Vec<u8>| {
@@ -101,8 +135,23 @@ impl X509Pool {
 
     fn require(&self) -> Result<(), AttestError> {
         require_all(&self.certificates, CERTIFICATE, POOL_CERTIFICATES_MAX, POOL_CERTIFICATE_BYTES_MAX)?;
-        require_all(&self.crls, CRL, POOL_CRLS_MAX, POOL_CRL_BYTES_MAX)
+        require_all(&self.crls, CRL, POOL_CRLS_MAX, POOL_CRL_BYTES_MAX)?;
+        require_limits(&self.endorsements, endorsement::PART, ENDORSEMENTS_MAX, ENDORSEMENT_BYTES_MAX)
     }
+}
+
+/// The [`ENDORSEMENTS_MAX`] endorsements that were signed last, sorted and without duplicates.
+fn newest(mut endorsements: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+    endorsements.sort_unstable();
+    endorsements.dedup();
+    endorsements.sort_by_cached_key(|bytes| Reverse(Endorsement::parse(bytes).ok().map(|one| one.signed_at_s())));
+    endorsements.truncate(ENDORSEMENTS_MAX);
+    endorsements.sort_unstable();
+    endorsements
+}
+
+fn endorsement_end_ms(bytes: &[u8]) -> Option<u64> {
+    certificate_end_ms(Endorsement::parse(bytes).ok()?.signer())
 }
 
 /// Issuer and dates of a CRL.
@@ -146,6 +195,8 @@ fn list_end_ms(der: &[u8]) -> Option<u64> {
 pub(crate) struct RawPool {
     certificates: Vec<HexDer>,
     crls: Vec<HexDer>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    endorsements: Vec<HexDer>,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -155,14 +206,14 @@ struct HexDer(#[serde(with = "hex::serde")] Vec<u8>);
 impl RawPool {
     pub(crate) fn of(pool: &X509Pool) -> Self {
         let raw = |ders: &[Vec<u8>]| ders.iter().cloned().map(HexDer).collect();
-        Self { certificates: raw(&pool.certificates), crls: raw(&pool.crls) }
+        Self { certificates: raw(&pool.certificates), crls: raw(&pool.crls), endorsements: raw(&pool.endorsements) }
     }
 
     /// Converts to a pool. The entries must already be sorted, so that each pool has one encoding.
     pub(crate) fn pool(self) -> Result<X509Pool, AttestError> {
         let ders = |raw: Vec<HexDer>| raw.into_iter().map(|der| der.0).collect::<Vec<_>>();
-        let pool = X509Pool { certificates: ders(self.certificates), crls: ders(self.crls) };
-        for (ders, part) in [(&pool.certificates, CERTIFICATE), (&pool.crls, CRL)] {
+        let pool = X509Pool { certificates: ders(self.certificates), crls: ders(self.crls), endorsements: ders(self.endorsements) };
+        for (ders, part) in [(&pool.certificates, CERTIFICATE), (&pool.crls, CRL), (&pool.endorsements, endorsement::PART)] {
             if !ders.is_sorted_by(|first, second| first < second) {
                 return Err(AttestError::Malformed { part, why: "not ascending without doubles" });
             }
@@ -173,18 +224,21 @@ impl RawPool {
 }
 
 fn require_all(ders: &[Vec<u8>], part: &'static str, count_max: usize, bytes_max: usize) -> Result<(), AttestError> {
-    if ders.len() > count_max {
-        return Err(AttestError::Count { part, count: ders.len(), count_max });
+    require_limits(ders, part, count_max, bytes_max)?;
+    match ders.iter().all(|der| is_one_sequence(der)) {
+        true => Ok(()),
+        false => Err(AttestError::Malformed { part, why: "not one DER sequence" }),
     }
-    for der in ders {
-        if der.len() > bytes_max {
-            return Err(AttestError::Length { part, length_bytes: der.len(), limit_bytes: bytes_max });
-        }
-        if !is_one_sequence(der) {
-            return Err(AttestError::Malformed { part, why: "not one DER sequence" });
-        }
+}
+
+fn require_limits(entries: &[Vec<u8>], part: &'static str, count_max: usize, bytes_max: usize) -> Result<(), AttestError> {
+    if entries.len() > count_max {
+        return Err(AttestError::Count { part, count: entries.len(), count_max });
     }
-    Ok(())
+    match entries.iter().find(|entry| entry.len() > bytes_max) {
+        Some(entry) => Err(AttestError::Length { part, length_bytes: entry.len(), limit_bytes: bytes_max }),
+        None => Ok(()),
+    }
 }
 
 /// Whether the bytes are a SEQUENCE whose definite length ends where they end: keeps out PEM, other files and trailing bytes early.

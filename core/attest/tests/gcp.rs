@@ -31,6 +31,8 @@ use sha2::{Digest, Sha256};
 /// 2026-07-05, inside the validity of every certificate here and of the real quote.
 const NOW: UnixMillis = UnixMillis(1_783_209_600_000);
 const FIRMWARE: &str = "0cca9ec161b09288802e5a112255d21340ed5b797f5fe29cecccfd8f67b9f802";
+const ENDORSEMENT: &[u8] = include_bytes!("endorsement/firmware.binarypb");
+const ENDORSEMENT_ROOT: &[u8] = include_bytes!("endorsement/root.der");
 const TD_QUOTE: &[u8] = b"a td quote, padding included";
 
 /// The vTPM half of the evidence, for tests to corrupt.
@@ -331,6 +333,18 @@ fn both_halves_make_an_identity_and_neither_alone() {
     assert_eq!(identity.mr_system(), hash(&[&[3; 32], &[0; 32]]));
     assert_eq!(identity.mr_aggregated(), hash(&[&hex::decode(&pcrs).unwrap(), &[0; 32]]));
     assert_eq!(verify(&whole.encode_v1(), &context).unwrap().measurement(), identity.measurement());
+
+    // The firmware is endorsed only by a valid endorsement that lists its MRTD.
+    let trusting = roots.clone().with_software_root(ENDORSEMENT_ROOT).unwrap();
+    let is_endorsed = |roots: &TrustRoots, endorsement: &[u8]| {
+        let pool = X509Pool::default().with_endorsements([&endorsement.to_vec()]).unwrap();
+        let collateral = CollateralBundle::compose(collateral.tdx_platforms(), &pool).unwrap();
+        verify(&whole.encode(), &VerifyContext { now, roots, collateral: &collateral, tcb: &tcb }).unwrap().has_endorsed_firmware()
+    };
+    assert!(is_endorsed(&trusting, ENDORSEMENT) && !is_endorsed(&roots, ENDORSEMENT) && !identity.has_endorsed_firmware());
+    let mut forged = ENDORSEMENT.to_vec();
+    forged[ENDORSEMENT.len() - 1] ^= 1;
+    assert!(!is_endorsed(&trusting, &forged));
 
     assert_eq!(verify(&evidence(TpmQuote::default()).encode(), &context).unwrap_err().class().as_str(), "parse.field");
     let other = Half { extra_data: vec![1; 32], ..half };

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dstack_attest::{AttestError, GpuAttestation, GpuFacts, KeyProvider, TcbAcceptance, TcbFacts, TcbPolicy, VerifiedIdentity};
+use dstack_attest::{AttestError, GpuAttestation, GpuFacts, KeyProvider, TcbAcceptance, TcbFacts, TcbPolicy, VerifiedIdentity, gcp};
 use dstack_protocol::codec::sha256;
 use dstack_protocol::governance::Object;
 use dstack_protocol::policy::{AppPolicy, GpuRules};
@@ -27,6 +27,8 @@ pub struct Facts {
     pub instance_id: Vec<u8>,
     /// In the canonical encoding of the platform.
     pub measurement: Vec<u8>,
+    /// Whether Google endorses the firmware of this guest on Google Cloud.
+    pub has_endorsed_firmware: bool,
     pub tcb: TcbFacts,
     /// Origin of the keys that the guest booted with.
     pub key_provider: KeyProvider,
@@ -45,6 +47,7 @@ impl From<&VerifiedIdentity> for Facts {
             compose_hash: identity.compose_hash(),
             instance_id: identity.instance_id().to_vec(),
             measurement: identity.measurement().to_vec(),
+            has_endorsed_firmware: identity.has_endorsed_firmware(),
             tcb: identity.tcb().clone(),
             key_provider: KeyProvider::read(identity.key_provider()),
             has_booted: identity.has_booted(),
@@ -68,6 +71,25 @@ impl Facts {
             _ => (Some(all), None),
         };
         sha256(&[head.unwrap_or(all), tail.unwrap_or_default()])
+    }
+
+    /// On Google Cloud, the id of the disk image that the firmware reports to have booted (ADR 0066).
+    #[must_use]
+    pub fn image_id(&self) -> Option<[u8; 32]> {
+        let ([_mrtd, _rtmr0, rtmr1, rtmr2, ..], _) = self.measurement.as_chunks() else { return None };
+        (self.platform == Platform::GcpTdx).then(|| gcp::image_id(rtmr1, rtmr2))
+    }
+
+    /// Whether `policy` allows this guest's OS. Any firmware can report any image id, so that counts only if the firmware is endorsed.
+    #[must_use]
+    pub fn runs_os_of(&self, policy: &AppPolicy) -> bool {
+        let names = [Some(self.os_image()), self.image_id().filter(|_| self.has_endorsed_firmware)];
+        policy.any_os_image || names.iter().flatten().any(|name| policy.os_images.contains(name))
+    }
+
+    /// The MRTD of a guest on Google Cloud.
+    fn firmware(&self) -> Option<&[u8]> {
+        self.measurement.get(..48).filter(|_| self.platform == Platform::GcpTdx)
     }
 }
 
@@ -264,7 +286,7 @@ pub fn still_allowed(facts: &Facts, request: &ReleaseRequest, revoked: &BTreeSet
         return refuse(RefusalCode::PlatformRevoked, facts.platform.name().to_owned());
     }
     let measured = [Some(facts.measurement.clone()), facts.compose_hash.map(Vec::from), Some(facts.os_image().to_vec())];
-    for bytes in measured.into_iter().flatten() {
+    for bytes in measured.into_iter().chain([facts.image_id().map(Vec::from), facts.firmware().map(Vec::from)]).flatten() {
         if revoked.contains(&Object::Measurement(bytes.clone())) {
             return refuse(RefusalCode::MeasurementRevoked, format!("measurement {}", hex::encode(bytes)));
         }
@@ -327,10 +349,18 @@ fn check_os_image(facts: &Facts, policy: &AppPolicy) -> Result<(), Refusal> {
         let got = format!("any OS image on {}; this guest's is {}", platforms.join(", "), hex::encode(facts.os_image()));
         return Err(Refusal::new(RefusalCode::OsImageUnlisted, "a policy with os_images", got));
     }
-    if !policy.any_os_image && !policy.os_images.contains(&facts.os_image()) {
-        return Err(Refusal::new(RefusalCode::OsImageNotAllowed, listed(&policy.os_images), hex::encode(facts.os_image())));
+    if facts.runs_os_of(policy) {
+        return Ok(());
     }
-    Ok(())
+    let registers = hex::encode(facts.os_image());
+    let got = match (facts.image_id(), facts.firmware()) {
+        (Some(id), Some(mrtd)) if policy.os_images.contains(&id) => {
+            format!("{registers}; the image id is listed, but no endorsement of MRTD {} is pinned yet", hex::encode(mrtd))
+        }
+        (Some(id), _) => format!("{registers} (image id {})", hex::encode(id)),
+        (None, _) => registers,
+    };
+    Err(Refusal::new(RefusalCode::OsImageNotAllowed, listed(&policy.os_images), got))
 }
 
 /// Checks the app epoch as far as the authority does not: only an authority advances it, and only dstack's protocol carries it.

@@ -1,31 +1,31 @@
 //! `dstack app`, and its command `measure`: compose hash and app id.
 //!
-//! Owns: writing app-compose.json by dstack's convention (sorted keys, compact, unescaped UTF-8).
 //! Never: hashes anything but the exact bytes that are deployed.
 
 pub(crate) mod activity;
+pub(crate) mod document;
 mod list;
+pub(crate) mod lock;
 mod show;
 
 use std::path::{Path, PathBuf};
 
-use clap::{Args, Subcommand, ValueEnum};
-use dstack_certificates::PublicKey;
+use clap::{Args, Subcommand};
 use dstack_protocol::codec::sha256;
-use dstack_protocol::genesis::CaAlgorithm;
-use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 
-use crate::args;
-use crate::env_file;
+use self::document::{FILE_BYTES_MAX, Options, compose, not_a_compose, require_pinned};
 use crate::failure::{CommandResult, Failure};
-use crate::{files, gpu_policy};
+use crate::{env_file, files, gpu_policy};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
     /// Compute the compose hash and the app id of an app.
     #[command(after_help = HELP)]
     Measure(Measure),
+    /// Write the digest behind each image tag of a compose file.
+    #[command(after_help = lock::HELP)]
+    Lock(lock::Arguments),
     /// List the registered apps, with their releases and refusals of the last hour.
     #[command(after_help = list::HELP)]
     List(list::Arguments),
@@ -60,78 +60,17 @@ pub(crate) struct Measure {
     /// Overwrite the output file if it exists.
     #[arg(long)]
     force: bool,
-    /// Pin file from `cluster init`. It becomes the measured member `dstack_kms`, with the public keys of roots `ca` and `id`, and the
-    /// default of `key_provider_id`.
-    #[arg(long)]
-    pin: Option<PathBuf>,
-    /// Accept keys from any KMS that the guest's host names. The host can then read and write the app's disk.
-    #[arg(long, conflicts_with_all = ["pin", "key_provider_id"])]
-    unpinned: bool,
-    /// Name of the app [default: the name of the folder or file]
-    #[arg(long)]
-    name: Option<String>,
-    /// Where the app's disk key comes from.
-    #[arg(long, value_enum, default_value = "kms")]
-    key_provider: KeyProvider,
-    /// Hex id that the key provider must have.
-    #[arg(long, default_value = "")]
-    key_provider_id: String,
-    /// Environment variables that may be set after measuring; repeat or separate by commas. An entry with a rule for the value,
-    /// such as 'PORT: int(1..=65535)' or 'MODE: /dev|prod/?', needs a flag of its own.
-    #[arg(long = "allowed-env")]
-    allowed_envs: Vec<String>,
-    /// Start the app even if the host supplies no environment file.
-    #[arg(long, requires = "allowed_envs")]
-    env_optional: bool,
-    /// Serve the app's logs to anyone.
-    #[arg(long)]
-    public_logs: bool,
-    /// Serve system information to anyone.
-    #[arg(long)]
-    public_sysinfo: bool,
-    /// Reach the app through a gateway.
-    #[arg(long)]
-    gateway: bool,
-    /// Give all instances one identity: no instance id, and so no per-instance disk key.
-    #[arg(long)]
-    no_instance_id: bool,
-    /// Stop the boot, before any key is requested, unless it attests at least this many GPUs.
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..), conflicts_with = "gpu_policy")]
-    gpus: Option<u8>,
-    /// JSON file with a GPU policy of your own, in dstack's form.
-    #[arg(long)]
-    gpu_policy: Option<PathBuf>,
+    #[command(flatten)]
+    document: Options,
     /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
-#[derive(Clone, Copy, ValueEnum, PartialEq, Eq)]
-enum KeyProvider {
-    None,
-    Kms,
-    Local,
-    Tpm,
-    SevSnp,
-}
-
-impl KeyProvider {
-    fn name(self) -> &'static str {
-        match self {
-            Self::None => "none",
-            Self::Kms => "kms",
-            Self::Local => "local",
-            Self::Tpm => "tpm",
-            Self::SevSnp => "sev-snp",
-        }
-    }
-}
-
-const FILE_BYTES_MAX: usize = 4 * 1024 * 1024;
-
 pub(crate) fn run(command: Command) -> CommandResult {
     let measure = match command {
         Command::Measure(measure) => measure,
+        Command::Lock(arguments) => return lock::run(&arguments),
         Command::List(arguments) => return list::run(&arguments),
         Command::Show(arguments) => return show::run(&arguments),
     };
@@ -141,17 +80,21 @@ pub(crate) fn run(command: Command) -> CommandResult {
     let document: Option<Value> = if named_yaml { None } else { serde_json::from_slice(&bytes).ok() };
     match document {
         Some(document) => {
-            if measure.pin.is_some() || measure.out.is_some() || measure.gpus.is_some() || measure.gpu_policy.is_some() {
+            if measure.document.pin.is_some()
+                || measure.out.is_some()
+                || measure.document.gpus.is_some()
+                || measure.document.gpu_policy.is_some()
+            {
                 let hint = "give --pin, --out and GPU options with the docker-compose YAML, from which app-compose.json is made";
                 return Err(Failure::usage("an app-compose.json is measured as it is", hint));
             }
             check_app_compose(&document).map_err(|why| not_a_compose(&measure.file, &why))?;
             env_file::allowed_envs(&document)?;
-            require_pinned(&document, measure.unpinned)?;
+            require_pinned(&document, measure.document.unpinned)?;
             report(&bytes, &measure.file, measure.json)
         }
         None => {
-            let composed = compose(&measure, &bytes)?;
+            let composed = compose(&measure.document, &measure.file, &bytes)?;
             let out = measure.out.clone().unwrap_or_else(|| PathBuf::from("app-compose.json"));
             let report = report(&composed, &out, measure.json)?;
             let same = std::fs::read(&out).is_ok_and(|old| old == composed);
@@ -186,10 +129,6 @@ fn report(bytes: &[u8], path: &Path, as_json: bool) -> CommandResult {
     Ok(fields.iter().map(|(name, value)| format!("{name}={value}\n")).collect())
 }
 
-fn not_a_compose(path: &Path, why: &str) -> Failure {
-    Failure::wrong(format!("{}: {why}", path.display()), "give a docker-compose YAML file or an app-compose.json")
-}
-
 fn check_app_compose(document: &Value) -> Result<(), String> {
     let members = document.as_object().ok_or("not a JSON object")?;
     for name in ["name", "runner"] {
@@ -199,171 +138,4 @@ fn check_app_compose(document: &Value) -> Result<(), String> {
     }
     let versioned = members.get("manifest_version").is_some_and(|version| version.is_u64() || version.is_string());
     if versioned { Ok(()) } else { Err("app-compose.json needs manifest_version".to_owned()) }
-}
-
-/// Refuses a document that pins no key provider, unless that is explicitly allowed.
-fn require_pinned(document: &Value, unpinned: bool) -> Result<(), Failure> {
-    let is = |name: &str| document.get(name).and_then(Value::as_bool) == Some(true);
-    let provider = match document.get("key_provider").and_then(Value::as_str) {
-        Some(provider) => provider,
-        None if is("kms_enabled") => "kms",
-        None if is("local_key_provider_enabled") => "local",
-        None => "none",
-    };
-    let has_id = document.get("key_provider_id").and_then(Value::as_str).is_some_and(|id| !id.is_empty());
-    let what =
-        "the document names no KMS that its keys have to come from: the guest's host may give them itself, and read and write the disk";
-    match provider {
-        "kms" if !(has_id || unpinned || is(ALLOW_UNPINNED) || document.get(PIN_MEMBER).is_some_and(Value::is_object)) => {
-            Err(Failure::wrong(what, "pin the cluster with --pin pin.json, which `dstack cluster init` wrote; or say --unpinned"))
-        }
-        "local" if !has_id => {
-            let what = "the document names no key provider beside the machine: any SGX enclave may give the keys";
-            Err(Failure::wrong(what, "give the MRENCLAVE of the one that you trust with --key-provider-id"))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Builds app-compose.json from a docker-compose file.
-fn compose(measure: &Measure, yaml: &[u8]) -> Result<Vec<u8>, Failure> {
-    let wrong = |why: &str| not_a_compose(&measure.file, why);
-    let text = std::str::from_utf8(yaml).map_err(|_| wrong("not UTF-8"))?;
-    let parsed: serde_yaml_ng::Value = serde_yaml_ng::from_str(text).map_err(|error| wrong(&format!("not YAML: {error}")))?;
-    let services = parsed.get("services").and_then(serde_yaml_ng::Value::as_mapping);
-    if services.is_none_or(serde_yaml_ng::Mapping::is_empty) {
-        return Err(wrong("no services in it"));
-    }
-    let name = measure.name.clone().or_else(|| default_name(&measure.file));
-    let name = name.ok_or_else(|| Failure::usage("the app has no name", "give --name"))?;
-    if !measure.key_provider_id.is_empty() {
-        args::hex_bytes(&measure.key_provider_id).map_err(|why| Failure::usage(format!("--key-provider-id: {why}"), "give hex digits"))?;
-    }
-    // A comma in a rule, as in `/x{1,8}/`, separates nothing.
-    let allowed_envs: Vec<&str> =
-        measure.allowed_envs.iter().flat_map(|flag| flag.split(move |c| c == ',' && !flag.contains(':'))).collect();
-    let mut members = json!({
-        "manifest_version": 2,
-        "name": name,
-        "runner": "docker-compose",
-        "docker_compose_file": text,
-        "kms_enabled": measure.key_provider == KeyProvider::Kms,
-        "local_key_provider_enabled": measure.key_provider == KeyProvider::Local,
-        "key_provider": measure.key_provider.name(),
-        "key_provider_id": measure.key_provider_id,
-        "gateway_enabled": measure.gateway,
-        "public_logs": measure.public_logs,
-        "public_sysinfo": measure.public_sysinfo,
-        "allowed_envs": allowed_envs,
-        "no_instance_id": measure.no_instance_id,
-        "secure_time": true,
-    });
-    let mut insert = |name: &str, value: Value| members.as_object_mut().and_then(|members| members.insert(name.to_owned(), value));
-    if let Some(path) = &measure.pin {
-        let pin = Pin::load(path)?;
-        if measure.key_provider == KeyProvider::Kms && measure.key_provider_id.is_empty() {
-            insert("key_provider_id", pin.provider_id(path)?.into());
-        }
-        insert(PIN_MEMBER, pin.measured());
-    }
-    let gpu_policy = match &measure.gpu_policy {
-        Some(path) => {
-            let wrong = |error| Failure::wrong(format!("{}: {error}", path.display()), "give the GPU policy as a JSON object");
-            Some(serde_json::from_slice(&files::read(path, FILE_BYTES_MAX)?).map_err(wrong)?)
-        }
-        None => measure.gpus.map(gpu_policy::requiring),
-    };
-    if let Some(policy) = gpu_policy {
-        insert("manifest_version", "3".into());
-        insert("requirements", json!({"gpu_policy": policy}));
-    }
-    // `dstack-util setup` refuses both cases unless a measured member allows them.
-    for (allowed, name) in [(measure.unpinned, ALLOW_UNPINNED), (measure.env_optional, "allow_missing_env")] {
-        if allowed {
-            insert(name, true.into());
-        }
-    }
-    env_file::allowed_envs(&members)?;
-    require_pinned(&members, measure.unpinned)?;
-    Ok(sorted(members).to_string().into_bytes())
-}
-
-/// The folder's name, as in docker compose, or else the file's name.
-fn default_name(file: &Path) -> Option<String> {
-    let folder = file.canonicalize().ok()?.parent()?.file_name()?.to_str().map(str::to_owned);
-    folder.or_else(|| file.file_stem()?.to_str().map(str::to_owned))
-}
-
-/// The measured member that pins a cluster.
-const PIN_MEMBER: &str = "dstack_kms";
-/// The measured member that allows `dstack-util setup` to use an unpinned KMS.
-const ALLOW_UNPINNED: &str = "allow_unpinned_kms";
-
-/// A pin as `cluster init` prints it.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Pin {
-    cluster_id: String,
-    pk_prf: String,
-    generation: u32,
-    /// Public key of root `ca`, against which a guest checks the root certificate.
-    #[serde(default)]
-    ca_pub: Option<String>,
-    /// Public key of root `id`, which signs app keys.
-    #[serde(default)]
-    id_pub: Option<String>,
-}
-
-impl Pin {
-    fn load(path: &Path) -> Result<Self, Failure> {
-        let bad = |why: String| Failure::wrong(format!("{}: {why}", path.display()), "use the pin that `dstack cluster init` wrote");
-        let pin: Self = serde_json::from_slice(&files::read(path, 4096)?).map_err(|error| bad(error.to_string()))?;
-        for value in [&pin.cluster_id, &pin.pk_prf] {
-            args::hash(value).map_err(&bad)?;
-        }
-        for (name, key, lengths) in [("ca_pub", &pin.ca_pub, [64, 66].as_slice()), ("id_pub", &pin.id_pub, &[66])] {
-            if key.as_ref().is_some_and(|key| !lengths.contains(&key.len()) || hex::decode(key).is_err()) {
-                return Err(bad(format!("{name} is no public key")));
-            }
-        }
-        if pin.generation != 0 {
-            return Err(bad(format!("generation {} is not one that this build pins", pin.generation)));
-        }
-        Ok(pin)
-    }
-
-    /// dstack's id of a KMS: the SubjectPublicKeyInfo of its root CA, in hex. Empty if the pin lacks that key.
-    fn provider_id(&self, path: &Path) -> Result<String, Failure> {
-        let Some(key) = &self.ca_pub else { return Ok(String::new()) };
-        let algorithm = if key.len() == 64 { CaAlgorithm::Ed25519 } else { CaAlgorithm::P256 };
-        let key = hex::decode(key).ok().and_then(|key| PublicKey::root(algorithm, &key).ok());
-        let wrong =
-            || Failure::wrong(format!("{}: ca_pub is no public key", path.display()), "use the pin that `dstack cluster init` wrote");
-        key.map(|key| hex::encode(key.spki())).ok_or_else(wrong)
-    }
-
-    /// The value of `dstack_kms`, in lower case so that a pin has only one hash.
-    fn measured(&self) -> Value {
-        let members = [
-            ("cluster_id", Some(&self.cluster_id)),
-            ("pk_prf", Some(&self.pk_prf)),
-            ("ca_pub", self.ca_pub.as_ref()),
-            ("id_pub", self.id_pub.as_ref()),
-        ];
-        let named = members.into_iter().filter_map(|(name, value)| Some((name.to_owned(), Value::from(value?.to_lowercase()))));
-        Value::Object(named.collect())
-    }
-}
-
-/// Sorts the keys of every object.
-fn sorted(value: Value) -> Value {
-    match value {
-        Value::Object(members) => {
-            let mut members: Vec<(String, Value)> = members.into_iter().map(|(name, value)| (name, sorted(value))).collect();
-            members.sort_by(|a, b| a.0.cmp(&b.0));
-            Value::Object(members.into_iter().collect::<Map<_, _>>())
-        }
-        Value::Array(items) => Value::Array(items.into_iter().map(sorted).collect()),
-        other => other,
-    }
 }

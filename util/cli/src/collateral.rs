@@ -10,8 +10,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Subcommand;
-use dstack_attest::{CollateralBundle, TdxCollateral, TrustRoots, X509Pool};
-use dstack_collateral::{EndorsementKey, Endpoint, FetchError, Http, Intel, Kds, LinkHosts, follow, merge, read_folder, refresh};
+use dstack_attest::{CollateralBundle, TdxCollateral, TrustRoots, X509Pool, gcp};
+use dstack_collateral::{
+    EndorsementKey, Endpoint, FetchError, Http, Intel, Kds, LinkHosts, endorsement, follow, merge, read_folder, refresh,
+};
 use dstack_protocol::collateral::Pin;
 use dstack_protocol::limits::COLLATERAL_BYTES_MAX;
 use dstack_protocol::printable::line;
@@ -32,8 +34,8 @@ pub(crate) enum Command {
     /// Read collateral from a folder, verify it, and send it to every node to be pinned.
     ///
     /// Files: *.json (a bundle, or one TDX platform's collateral as Intel's service returns it), *.pem *.der *.crt *.cer *.crl
-    /// (certificates and revocation lists of other platforms). The pinned bundle is saved as current-collateral.json in the genesis folder,
-    /// and is used to verify nodes from then on.
+    /// (certificates and revocation lists of other platforms), *.binarypb (Google's launch endorsements). The pinned bundle is saved as
+    /// current-collateral.json in the genesis folder, and is used to verify nodes from then on.
     Import {
         /// Folder with the collateral files.
         dir: PathBuf,
@@ -104,6 +106,15 @@ pub(crate) struct Sources {
     /// FMSPC of a TDX platform to fetch beside those of the cluster, 12 hex digits.
     #[arg(long = "fmspc", value_parser = fmspc)]
     more: Vec<[u8; 6]>,
+    /// MRTD of a machine on Google Cloud whose launch endorsement to fetch, 96 hex digits; may be repeated.
+    #[arg(long = "mrtd", value_parser = mrtd)]
+    mrtds: Vec<[u8; 48]>,
+}
+
+fn mrtd(text: &str) -> Result<[u8; 48], String> {
+    let mut out = [0; 48];
+    hex::decode_to_slice(text, &mut out).map_err(|_| format!("want 96 hex digits, got {text}"))?;
+    Ok(out)
 }
 
 fn fmspc(text: &str) -> Result<[u8; 6], String> {
@@ -168,7 +179,7 @@ fn check(dir: &Path, genesis: &Path) -> CommandResult {
 
 impl Sources {
     /// Fetches what platforms other than TDX need.
-    fn pool(&self, failures: &mut Vec<FetchError>) -> Result<X509Pool, Failure> {
+    fn pool(&self, roots: &TrustRoots, failures: &mut Vec<FetchError>) -> Result<X509Pool, Failure> {
         let mut certificates = Vec::new();
         let mut crls = Vec::new();
         let kds = Endpoint::parse(&self.amd).map_err(|error| Failure::usage(error.to_string(), "give https://host[:port]"))?;
@@ -188,7 +199,15 @@ impl Sources {
             certificates.extend(named.certificates.into_iter().chain(pool.certificates));
             crls.extend(named.crls.into_iter().chain(pool.crls));
         }
-        X509Pool::new(certificates, crls).map_err(|error| Failure::wrong(error.to_string(), FETCH_AGAIN))
+        let mut endorsements = Vec::new();
+        for mrtd in &self.mrtds {
+            match endorsement(&Http::default(), &LinkHosts::any(), &gcp::endorsement_url(mrtd), roots, now()) {
+                Ok(bytes) => endorsements.push(bytes),
+                Err(error) => failures.push(error),
+            }
+        }
+        let pool = X509Pool::new(certificates, crls).and_then(|pool| pool.with_endorsements(&endorsements));
+        pool.map_err(|error| Failure::wrong(error.to_string(), FETCH_AGAIN))
     }
 }
 
@@ -201,7 +220,7 @@ fn fetch(current: &CollateralBundle, roots: &TrustRoots, sources: &Sources) -> C
     waiting.on(format!("collateral from {}", intel.join(", ")));
     let refreshed = refresh(current, &more.iter().copied().collect(), &endpoints, roots, now());
     let mut refreshed = refreshed.map_err(|error| Failure::unable(error.to_string(), "drop platforms that are not used"))?;
-    let pool = sources.pool(&mut refreshed.failures)?;
+    let pool = sources.pool(roots, &mut refreshed.failures)?;
     if !pool.is_empty() {
         let base = refreshed.bundle.as_ref().unwrap_or(current);
         let merged = merge(base, BTreeMap::new(), &pool, now()).map_err(|error| Failure::wrong(error.to_string(), FETCH_AGAIN))?;
@@ -282,5 +301,8 @@ fn described(bundle: &CollateralBundle) -> String {
         );
     }
     let _infallible = writeln!(text, "certificates={} crls={}", bundle.x509().certificates.len(), bundle.x509().crls.len());
+    if !bundle.x509().endorsements.is_empty() {
+        let _infallible = writeln!(text, "endorsements={}", bundle.x509().endorsements.len());
+    }
     text
 }

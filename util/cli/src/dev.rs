@@ -1,6 +1,6 @@
-//! `dstack dev`: a throw-away cluster on software TEEs.
+//! `dstack dev` and `dstack run`: a throw-away cluster and an enclave, on software TEEs.
 //!
-//! The process becomes `dstack-testkit dev`, so signals and the exit status need no forwarding.
+//! The process becomes `dstack-testkit`, so signals and the exit status need no forwarding.
 //! Never: links the testkit, or looks for it on the search path, where it could be of another version.
 
 use std::ffi::OsString;
@@ -8,6 +8,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::Command;
 
+use crate::build::KIT_VARIABLE;
 use crate::failure::{CommandResult, Failure};
 
 const TESTKIT: &str = "dstack-testkit";
@@ -37,18 +38,48 @@ pub(crate) struct Arguments {
     command: Vec<OsString>,
 }
 
+const RUN_HELP: &str = "It protects nothing: QEMU signs the enclave's evidence under a software root, which only a test cluster accepts.
+
+It publishes the ports of the compose file on 127.0.0.1, prints the enclave's console, and runs until Ctrl-C or
+SIGTERM. If the enclave ends by itself, the status is 1.
+
+Example: dstack run dist --roots roots";
+
+#[derive(clap::Args)]
+#[command(after_help = RUN_HELP)]
+pub(crate) struct Run {
+    /// Output folder of `dstack build --target nitro`.
+    dist: PathBuf,
+    /// Folder of the test cluster's software roots, which `dstack-testkit init` made.
+    #[arg(long, value_name = "DIR")]
+    roots: PathBuf,
+    /// Folder with QEMU and its vsock device, which `cargo xtask kit` prints.
+    #[arg(long, value_name = "DIR", env = KIT_VARIABLE, hide_env_values = true)]
+    kit: PathBuf,
+}
+
 /// Returns only if the testkit cannot be started.
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
+    become_testkit(|command| {
+        command.arg("dev");
+        for (flag, path) in [("--compose", &arguments.compose), ("--dir", &arguments.dir)] {
+            if let Some(path) = path {
+                command.arg(flag).arg(path);
+            }
+        }
+        command.arg("--").args(&arguments.command)
+    })
+}
+
+/// Returns only if the testkit cannot be started.
+pub(crate) fn run_enclave(arguments: &Run) -> CommandResult {
+    become_testkit(|command| command.args(["run", "--roots"]).arg(&arguments.roots).arg(&arguments.dist).env(KIT_VARIABLE, &arguments.kit))
+}
+
+fn become_testkit(add_arguments: impl FnOnce(&mut Command) -> &mut Command) -> CommandResult {
     let hint = "install the package dstack-testkit; in the source tree, run `cargo build --workspace --bins`";
     let own = std::env::current_exe().map_err(|error| Failure::unable(format!("cannot find this program's folder: {error}"), hint))?;
     let testkit = own.with_file_name(TESTKIT);
-    let mut command = Command::new(&testkit);
-    command.arg("dev");
-    for (flag, path) in [("--compose", &arguments.compose), ("--dir", &arguments.dir)] {
-        if let Some(path) = path {
-            command.arg(flag).arg(path);
-        }
-    }
-    let error = command.arg("--").args(&arguments.command).exec();
+    let error = add_arguments(&mut Command::new(&testkit)).exec();
     Err(Failure::unable(format!("cannot start {}: {error}", testkit.display()), hint))
 }

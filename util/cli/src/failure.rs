@@ -5,6 +5,7 @@
 use std::io::{self, Write};
 use std::process::ExitCode;
 
+use dstack_deploy::DeployError;
 use dstack_protocol::printable::{line, lines};
 use dstack_protocol::{Refusal, RefusalCode};
 
@@ -78,6 +79,14 @@ impl Failure {
     pub(crate) fn report(&self, to: &mut impl Write) -> io::Result<()> {
         writeln!(to, "error: {}", lines(&self.what))?;
         writeln!(to, "try: {}", lines(&self.hint))
+    }
+}
+
+impl From<DeployError> for Failure {
+    fn from(error: DeployError) -> Self {
+        let failure = if matches!(error, DeployError::Unavailable { .. }) { Self::unable } else { Self::wrong };
+        // Registries and images choose parts of the text.
+        failure(line(&error.to_string()).to_string(), error.fix())
     }
 }
 

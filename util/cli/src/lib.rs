@@ -11,6 +11,7 @@ mod app;
 mod args;
 mod audit;
 mod backup;
+mod build;
 mod cluster;
 mod collateral;
 mod console;
@@ -82,9 +83,14 @@ enum Command {
     /// Seal an app's environment, and manage the public key that it is encrypted to.
     #[command(subcommand)]
     Env(env::Command),
-    /// Measure, list and inspect apps.
+    /// Measure, lock, list and inspect apps.
     #[command(subcommand)]
     App(app::Command),
+    /// Build a compose file for AWS Nitro and Google Cloud, with its identities and its policy.
+    #[command(after_help = build::HELP)]
+    Build(Box<build::Arguments>),
+    /// Run the enclave image of a build in QEMU, against a cluster on software TEEs.
+    Run(dev::Run),
     /// Verify and inspect attestation evidence.
     #[command(subcommand)]
     Evidence(evidence::Command),
@@ -145,6 +151,8 @@ fn dispatch(arguments: Arguments) -> CommandResult {
         Command::Generation(command) => generation::run(command),
         Command::Env(command) => env::run(command),
         Command::App(command) => app::run(command),
+        Command::Build(arguments) => build::run(&arguments),
+        Command::Run(arguments) => dev::run_enclave(&arguments),
         Command::Evidence(command) => evidence::run(command),
         Command::Collateral(command) => collateral::run(command),
         Command::Backup(command) => backup::run(command),

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::forward::{Listen, Target};
+use crate::forward::{Listen, Publish, Share, Target};
 
 /// The command line.
 #[derive(Debug, Parser)]
@@ -283,16 +283,22 @@ pub enum Command {
                             --compose app-compose.json -o .appkeys.json"
     )]
     GetKeys(Box<GetKeys>),
-    /// Forward an enclave's connections to the allowed nodes; runs on the enclave's parent
+    /// Forward an enclave's connections, and publish its ports; runs on the enclave's parent
     #[command(after_help = "A CONNECT proxy. Inside the enclave: get-keys --proxy vsock:3:3128. Exits on SIGINT or SIGTERM.\n\n\
                             Example: dstack-util forward --listen vsock:3128 --allow kms-1:12001 --allow kms-2:12001")]
     Forward {
         /// Listen address: vsock:PORT, unix:/path/to/socket or tcp:ADDRESS:PORT
         #[arg(long)]
         listen: Listen,
-        /// Node that the enclave may connect to, host:port or https://host:port
+        /// Node or other host that the enclave may connect to, host:port or https://host:port
         #[arg(long, required = true, value_delimiter = ',')]
         allow: Vec<Target>,
+        /// Publish a port of the enclave: tcp:ADDRESS:PORT=vsock:CID:PORT
+        #[arg(long, value_name = "LISTEN=ENCLAVE")]
+        publish: Vec<Publish>,
+        /// Serve collateral.json, genesis.bin and roster.bin to an enclave of `dstack build`: vsock:3129=FOLDER
+        #[arg(long, value_name = "LISTEN=FOLDER")]
+        share: Option<Share>,
         /// Log filter on standard error
         #[arg(long, default_value = "info")]
         log: String,

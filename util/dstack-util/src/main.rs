@@ -17,7 +17,7 @@ use dstack_runtime::telemetry::{LogFormat, eprint_line, flush_log, init_logging,
 use dstack_util::cli::{Arguments, Command, GatewayRefresh, GetKeys, HostShared, Setup, Tee};
 use dstack_util::commands::{attestation, bytes, certificates, events, orphans};
 use dstack_util::config::{Config, load, settings};
-use dstack_util::forward::{Listen, Target};
+use dstack_util::forward::{self, Listen, Publish, Share, Target};
 use dstack_util::gateway::{self, Refresh, Refreshed};
 use dstack_util::host_api::{DEFAULT_URL, HostUrl};
 use dstack_util::machine::{Machine, events_below};
@@ -80,7 +80,7 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::AttestJson { input, output } => attestation::to_json(input, output.as_deref()),
         Command::AttestStrip { input, output } => attestation::strip(input, output),
         Command::GetKeys(arguments) => get_keys(&arguments),
-        Command::Forward { listen, allow, log } => forward(&listen, allow, &log),
+        Command::Forward { listen, allow, publish, share, log } => forward(&listen, allow, publish, share, &log),
     }
 }
 
@@ -225,16 +225,26 @@ fn notify_host(url: Option<String>, event: &str, payload: &str, sys_config: &Pat
     Ok(runtime()?.block_on(host.notify(event, payload))?)
 }
 
-fn forward(listen: &Listen, allow: Vec<Target>, log: &str) -> anyhow::Result<()> {
+fn forward(listen: &Listen, allow: Vec<Target>, publish: Vec<Publish>, share: Option<Share>, log: &str) -> anyhow::Result<()> {
     init_service_logging(LogFormat::Pretty, log, None)?;
     let runtime = runtime()?;
     runtime.block_on(async {
         let shutdown = Shutdown::on_signals().context("signal handlers")?;
-        let listener = listen.bind().await.with_context(|| format!("cannot listen at {listen}"))?;
+        let bind = async |listen: &Listen| listen.bind().await.with_context(|| format!("cannot listen at {listen}"));
+        let mut listeners = tokio::task::JoinSet::new();
+        for publish in publish {
+            listeners.spawn(forward::publish(bind(&publish.listen).await?, publish));
+        }
+        if let Some(Share { listen, folder }) = share {
+            anyhow::ensure!(folder.is_dir(), "{} is no folder to share", folder.display());
+            listeners.spawn(forward::share(bind(&listen).await?, folder));
+        }
+        let listener = bind(listen).await?;
         let place = listener.tcp_address().map_or_else(|| listen.to_string(), |address| format!("tcp:{address}"));
         println!("listening at {place}");
+        listeners.spawn(forward::serve(listener, allow));
         tokio::select! {
-            outcome = dstack_util::forward::serve(listener, allow) => outcome.context("the listener failed"),
+            Some(outcome) = listeners.join_next() => outcome?.context("a listener failed"),
             () = shutdown.requested() => Ok(()),
         }
     })

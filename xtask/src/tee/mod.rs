@@ -16,16 +16,18 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 
 use crate::cache::Cache;
+use crate::setup;
 use crate::shell::{Shell, is_ci};
 
 /// Names the kit's folder to tests.
 pub(crate) const KIT_VARIABLE: &str = "DSTACK_ENCLAVE_KIT";
 /// Tests of devices against something real, as nextest names them: FUSE, swtpm, QEMU.
-pub(crate) const TESTS: &str = "binary(fuse_tdx) | binary(swtpm) | binary(enclave) | binary(data_disk) | binary(setup_devices)";
+pub(crate) const TESTS: &str =
+    "binary(fuse_tdx) | binary(swtpm) | binary(enclave) | binary(clouds) | binary(data_disk) | binary(setup_devices)";
 
 /// Returns the kit's folder, or `None` if it is unavailable. The enclave test is then skipped, which CI does not accept.
 pub(crate) fn kit(shell: &Shell, is_wanted: bool) -> anyhow::Result<Option<PathBuf>> {
-    match make(shell) {
+    match make(shell, true) {
         Ok(kit) => Ok(Some(kit)),
         Err(cause) if is_wanted || is_ci() => Err(cause.context("no enclave for the tests")),
         Err(cause) => {
@@ -35,17 +37,32 @@ pub(crate) fn kit(shell: &Shell, is_wanted: bool) -> anyhow::Result<Option<PathB
     }
 }
 
-fn make(shell: &Shell) -> anyhow::Result<PathBuf> {
+/// Builds the kit and the programs, and prints the variable that names the kit.
+pub(crate) fn print_kit(shell: &Shell) -> anyhow::Result<()> {
+    setup::for_demo(shell)?;
+    setup::for_samples(shell)?;
+    let kit = make(shell, true)?;
+    // Building the kit has removed the programs of the same names.
+    shell.run(shell.cargo(&["build", "--locked", "--workspace", "--bin", "dstack-util", "--bin", "dstack-agent"]))?;
+    println!("export {KIT_VARIABLE}={}", kit.display());
+    Ok(())
+}
+
+/// Returns a folder with only the kernel and the programs, which suffice for `dstack build`.
+pub(crate) fn parts_of_images(shell: &Shell) -> anyhow::Result<PathBuf> {
+    make(shell, false)
+}
+
+fn make(shell: &Shell, with_emulator: bool) -> anyhow::Result<PathBuf> {
     if !cfg!(all(target_arch = "x86_64", target_os = "linux")) {
         bail!("the enclave's kernel and programs are built on x86-64 Linux only");
     }
     let cache = Cache::open()?;
     let kernel = kernel::have(shell, &cache)?;
-    let vsock = vsock::have(shell, &cache)?;
-    let qemu = qemu::have(shell, &cache)?;
+    let emulator = if with_emulator { Some((vsock::have(shell, &cache)?, qemu::have(shell, &cache)?)) } else { None };
     let programs = programs::build(shell)?;
 
-    let kit = shell.target().join("enclave-kit");
+    let kit = shell.target().join(if with_emulator { "enclave-kit" } else { "enclave-parts" });
     if kit.exists() {
         fs::remove_dir_all(&kit).with_context(|| format!("cannot empty {}", kit.display()))?;
     }
@@ -55,10 +72,10 @@ fn make(shell: &Shell) -> anyhow::Result<PathBuf> {
         from.symlink_metadata().with_context(|| format!("{} is missing", from.display()))?;
         symlink(&from, kit.join(name)).with_context(|| format!("cannot link {name}"))
     };
-    for name in [qemu::PROGRAM, qemu::FIRMWARE] {
-        put(&qemu, name)?;
+    if let Some((vsock, qemu)) = emulator {
+        put(&vsock, vsock::PROGRAM)?;
+        [qemu::PROGRAM, qemu::FIRMWARE].into_iter().try_for_each(|name| put(&qemu, name))?;
     }
-    put(&vsock, vsock::PROGRAM)?;
     for name in [kernel::KERNEL, kernel::MODULES, kernel::DISK_MODULES] {
         put(&kernel, name)?;
     }

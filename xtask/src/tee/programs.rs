@@ -8,11 +8,11 @@ use anyhow::Context as _;
 use crate::shell::Shell;
 
 /// The programs, which the kit names alike.
-pub(super) const NAMES: [&str; 3] = ["dstack-util", "dstack-enclave-init", "dstack-agent"];
+pub(super) const NAMES: [&str; 4] = ["dstack-util", "dstack-enclave-init", "dstack-init", "dstack-agent"];
 /// Features that the agent needs in an enclave.
 const FEATURES: &str = "dstack-guest/nsm";
 /// The packages of the programs.
-const PACKAGES: [&str; 3] = ["dstack-util", "dstack-enclave-init", "dstack-guest"];
+const PACKAGES: [&str; 4] = ["dstack-util", "dstack-enclave-init", "dstack-init", "dstack-guest"];
 /// Calls the compiler for the programs with one flag more. Libraries are linked as they were built for everything else.
 const STATICALLY: &str = "xtask/src/tee/assets/static-rustc";
 

@@ -77,7 +77,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("guest", &["client", "attest", "audit", "certificates", "prpc", "ratls", "runtime", "tee", "traces"]),
     ("env", &[]),
-    ("util", &["client", "env", "attest", "audit", "certificates", "prpc", "ratls", "runtime", "tee"]),
+    ("util", &["client", "env", "init", "attest", "audit", "certificates", "prpc", "ratls", "runtime", "tee"]),
     (
         "cli",
         &[
@@ -95,10 +95,12 @@ const ARROWS: &[(&str, &[&str])] = &[
             "storage",
             "vectors",
             "env",
+            "deploy",
         ],
     ),
     ("vectors", &["attest"]),
-    ("deploy", &["client", "attest", "audit", "ratls", "runtime"]),
+    ("init", &[]),
+    ("deploy", &["attest", "http", "init"]),
 ];
 
 /// Crates that depend on no other crate of the workspace.

@@ -12,6 +12,8 @@ use crate::tidy::files;
 
 /// A test gives these blocks' command lines to the argument parsers of our programs.
 const NEEDS_TEE: &str = "sh needs-tee";
+/// A test gives these blocks' command lines to the parser of the cloud's own tool.
+const NEEDS_CLOUD: &str = "sh needs-cloud";
 /// A test below gives these blocks' `cargo xtask` lines to our own argument parser.
 const REPOSITORY: &str = "sh repository";
 
@@ -21,6 +23,7 @@ const EXEMPT: &[(&str, &str, &str)] = &[
     ("agent.md", "`dstack-util setup`", NEEDS_TEE),
     ("agent.md", "Other subcommands", NEEDS_TEE),
     ("agent.md", "In a Nitro enclave", NEEDS_TEE),
+    ("clouds.md", "On AWS", NEEDS_CLOUD),
     // They build the workspace, and run for minutes.
     ("adr/0001-storage-engine.md", "Trials", REPOSITORY),
     ("chaos.md", "", REPOSITORY),

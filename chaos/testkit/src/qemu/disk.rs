@@ -8,11 +8,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use super::kit::{COMMAND_LINE, Kit};
+use dstack_deploy::nitro::COMMAND_LINE;
+use dstack_deploy::tree::Tree;
+
+use super::kit::Kit;
 use super::parent::{Parent, vsock};
 use super::report::Report;
 use super::system;
-use super::tree::Tree;
 use crate::cluster::{ClusterError, Process, until};
 
 /// Timeout from power-on to power-off. A run takes half a minute on an idle host.
@@ -52,7 +54,7 @@ pub fn run_with_disk(kit: &Kit, forwarder: &Path, machine: &DiskMachine<'_>) -> 
     let ramdisk = dir.join("ramdisk");
     fs::write(&ramdisk, tree.ramdisk()).map_err(|error| ClusterError::file(&ramdisk, error))?;
 
-    let parent = Parent::start(kit, forwarder, dir, machine.allowed)?;
+    let parent = Parent::start(kit, forwarder, dir, machine.allowed, &[])?;
     let mut command = Command::new(kit.path("qemu-system-x86_64")?);
     // KVM is not used, because nested virtualization may be unable to run this machine.
     command.args([

@@ -4,13 +4,13 @@ use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::tree::Tree;
+use dstack_deploy::nitro::COMMAND_LINE;
+use dstack_deploy::nitro::eif::Image;
+use dstack_deploy::tree::Tree;
+
 use crate::cluster::ClusterError;
-use crate::eif::Image;
 
 const KIT: &str = "DSTACK_ENCLAVE_KIT";
-/// The kernel command line. A kernel panic ends the machine.
-pub(super) const COMMAND_LINE: &str = "console=ttyS0 quiet panic=1 reboot=t random.trust_cpu=on";
 
 #[derive(Debug, Clone)]
 pub struct Kit {
@@ -46,7 +46,7 @@ impl Kit {
     /// An enclave image with `dstack-util` and `files` below `/app`, which runs `programs` in order. Each is a list of arguments, the
     /// program first; `start`, `ask` and `wait` are built into the init process.
     pub fn image(&self, programs: &[&[&str]], files: &[(&str, &[u8])]) -> Result<Image, ClusterError> {
-        let mut app = Tree::new();
+        let mut app = Tree::default();
         app.add("app/devices", 0o644, b"/dev/nsm\n".to_vec());
         self.add_programs(&mut app, programs, files)?;
         Ok(Image {
@@ -71,7 +71,7 @@ impl Kit {
 
     /// The init process and its kernel modules.
     pub(super) fn boot(&self, modules: &str) -> Result<Tree, ClusterError> {
-        let mut boot = Tree::new();
+        let mut boot = Tree::default();
         boot.add("init", 0o755, read(&self.path("dstack-enclave-init")?)?);
         for module in self.modules(modules)? {
             let name = module.file_name().unwrap_or_default().to_string_lossy().into_owned();

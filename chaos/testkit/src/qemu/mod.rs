@@ -4,6 +4,7 @@
 //!
 //! - [`Kit`] holds the parts that `cargo xtask test --tee` builds, and [`Kit::image`] makes an enclave image of them.
 //! - [`run`], [`run_observed`] and [`run_with_disk`] boot a guest and return its [`Report`].
+//! - [`Running::of_build`] boots the image of `dstack build`.
 
 mod disk;
 mod kit;
@@ -11,9 +12,8 @@ mod parent;
 mod report;
 mod run;
 mod system;
-mod tree;
 
 pub use disk::{DiskMachine, run_with_disk};
 pub use kit::Kit;
 pub use report::Report;
-pub use run::{Enclave, run, run_observed};
+pub use run::{Enclave, Running, run, run_observed};

@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use dstack_init::plan::PROXY_PORT;
+
 use super::kit::Kit;
 use crate::cluster::{ClusterError, Process, until};
 
 /// Time for each process to start listening.
 const STARTING: Duration = Duration::from_secs(20);
-/// The forwarder's vsock port.
-const FORWARDER_PORT: u32 = 3128;
 
 /// Both processes end when this is dropped.
 pub(super) struct Parent {
@@ -20,12 +20,13 @@ pub(super) struct Parent {
 }
 
 impl Parent {
-    /// Starts both, with sockets and logs in `dir`. The guest may connect to each `host:port` in `allowed`.
-    pub(super) fn start(kit: &Kit, forwarder: &Path, dir: &Path, allowed: &[String]) -> Result<Self, ClusterError> {
+    /// Starts both, with sockets and logs in `dir`. The guest may connect to each `host:port` in `allowed`. `more` are further
+    /// arguments of the forwarder.
+    pub(super) fn start(kit: &Kit, forwarder: &Path, dir: &Path, allowed: &[String], more: &[String]) -> Result<Self, ClusterError> {
         let (socket, vsock) = (dir.join("device.sock"), vsock(dir));
         let mut command = Command::new(forwarder);
-        command.args(["forward", "--listen", &format!("unix:{}_{FORWARDER_PORT}", vsock.display()), "--allow", &allowed.join(",")]);
-        let mut parent = Process::spawn("forwarder", &command, &dir.join("forwarder.log"))?;
+        command.args(["forward", "--listen", &format!("unix:{}_{PROXY_PORT}", vsock.display()), "--allow", &allowed.join(",")]);
+        let mut parent = Process::spawn("forwarder", command.args(more), &dir.join("forwarder.log"))?;
         until("the forwarder to listen", STARTING, || {
             parent.check_running()?;
             let is_up = parent.log_text().contains("listening at");

@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use dstack_deploy::tree::Tree;
+
 use super::kit::read;
-use super::tree::Tree;
 use crate::cluster::{ClusterError, process};
 
 /// The search path.

@@ -70,7 +70,7 @@ impl Activity {
             policy.platforms.contains(&facts.platform)
                 && facts.compose_hash.is_some_and(|hash| policy.compose_hashes.contains(&hash))
                 && policy.vouches_for_os()
-                && (policy.any_os_image || policy.os_images.contains(&facts.os_image()))
+                && facts.runs_os_of(&policy)
         })
     }
 

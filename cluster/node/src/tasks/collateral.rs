@@ -9,10 +9,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use dstack_actors::ports::Peers;
+use dstack_actors::ports::{Peers, read};
 use dstack_attest::CollateralBundle;
-use dstack_collateral::{Backoff, Refreshed};
-use dstack_protocol::collateral::{MissingCollateral, Pin};
+use dstack_collateral::{Backoff, Refreshed, is_endorsement};
+use dstack_ledger::commands::collateral::PinContext;
+use dstack_protocol::collateral::{MissingCollateral, MissingItem, Pin};
 use dstack_protocol::genesis::collateral_id;
 use dstack_protocol::rpc::PATH_PEER_WANTS;
 use dstack_protocol::{Refusal, RefusalCode, Seat, Wire as _};
@@ -174,7 +175,12 @@ impl Service {
 
     /// Fetches collateral, and proposes or stages the newer parts. After an error the caller retries sooner.
     async fn fetch(&self, sources: &Sources, current: Arc<CollateralBundle>, round: Round) -> Result<(), ()> {
-        let (sources, definition, now, wants) = (sources.clone(), Arc::clone(&self.gate.definition), (self.gate.now)(), self.noted.take());
+        let (sources, definition, now) = (sources.clone(), Arc::clone(&self.gate.definition), (self.gate.now)());
+        let mut wants = self.noted.take();
+        // The log would refuse the whole bundle.
+        if !read(&*self.gate.log, PinContext::of).is_ok_and(|context| context.takes_endorsements()) {
+            wants.0.retain(|want| !matches!(want, MissingItem::Link(url) if is_endorsement(url)));
+        }
         let asked = tokio::task::spawn_blocking(move || {
             dstack_runtime::guard::run(|| sources.ask(&current, &wants, round, definition.roots(), now))
         });

@@ -13,8 +13,10 @@ fn the_demo_ends_clean_when_interrupted() {
     let scratch = tempfile::tempdir().unwrap();
     let mut command = Command::new(Binaries::find().unwrap().path("dstack-testkit").unwrap());
     command.args(["demo", "--keep", "--examples"]).arg(&examples).env("TMPDIR", scratch.path());
+    let kit = std::env::var_os("DSTACK_ENCLAVE_KIT");
+    command.args(kit.iter().flat_map(|kit| ["--kit".as_ref(), kit.as_os_str()]));
     let mut demo = Process::spawn("demo", &command, &scratch.path().join("demo.log")).unwrap();
-    let told = until("the demo to be ready", Duration::from_secs(90), || {
+    let told = until("the demo to be ready", Duration::from_secs(300), || {
         demo.check_running()?;
         let told = demo.log_text();
         if told.contains("KMS_URLS=") && told.ends_with('\n') {
@@ -27,6 +29,7 @@ fn the_demo_ends_clean_when_interrupted() {
     for part in ["the same keys as before", "COMPOSE_NOT_ALLOWED", "got", "to do:"] {
         assert!(told.contains(part), "{part} is missing in:\n{told}");
     }
+    assert_eq!(told.contains("enclave image "), kit.is_some(), "{told}");
     assert_eq!(value(&told, "KMS_URLS").unwrap().split(',').filter(|url| url.starts_with("https://127.0.0.2:")).count(), 3);
     let socket = value(&told, "AGENT_SOCK").unwrap();
     assert!(std::fs::metadata(&socket).unwrap().file_type().is_socket());

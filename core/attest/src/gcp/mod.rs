@@ -7,6 +7,7 @@
 
 mod chain;
 mod checks;
+pub(crate) mod endorsement;
 mod instance;
 
 use dstack_protocol::UnixMillis;
@@ -14,6 +15,7 @@ use sha2::{Digest, Sha256};
 
 pub use chain::{chain_of_pem, verify_ak, walk_ak};
 pub use checks::CHECKS;
+pub use endorsement::{ENDORSEMENT_BYTES_MAX, ENDORSEMENT_EXTENSION, ENDORSEMENTS_MAX, endorsement_url, image_id};
 pub use instance::Instance;
 
 use crate::{

@@ -18,8 +18,8 @@ pub use crl::CRL_BYTES_MAX;
 pub use key::{Key, KeyKind, SignatureAlgorithm};
 pub use names::unpadded;
 pub use path::{Path, Untrusted, build, walk};
-pub(crate) use pool_check::findings;
 pub use pool_check::{PoolFinding, PoolPart};
+pub(crate) use pool_check::{finding, findings};
 pub use rules::{CERTIFICATE_BYTES_MAX, Purpose, Revocation, Rules, parse};
 
 /// Formats an untrusted name for display: no control characters, and at most 200 characters.

@@ -32,12 +32,14 @@ pub enum PoolPart {
     Certificate,
     /// A revocation list.
     List,
+    /// A launch endorsement of Google.
+    Endorsement,
 }
 
 /// One item of a pool that may not be pinned, and why.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PoolFinding {
-    /// Certificate or list.
+    /// Kind of the item.
     pub part: PoolPart,
     /// Subject of the certificate or issuer of the CRL; empty if unreadable. Untrusted text of at most 200 characters.
     pub name: String,
@@ -52,6 +54,7 @@ impl fmt::Display for PoolFinding {
         let kind = match self.part {
             PoolPart::Certificate => "certificate",
             PoolPart::List => "revocation list of",
+            PoolPart::Endorsement => "endorsement",
         };
         let digest = self.sha256.get(..8).map(hex::encode).unwrap_or_default();
         write!(f, "{kind} `{}` (SHA-256 {digest}…): {}: {}", self.name, self.error.class().as_str(), self.error)
@@ -114,7 +117,7 @@ pub(crate) fn findings(certificates: &[Vec<u8>], crls: &[Vec<u8>], roots: &Trust
     found
 }
 
-fn finding(part: PoolPart, name: String, der: &[u8], error: AttestError) -> PoolFinding {
+pub(crate) fn finding(part: PoolPart, name: String, der: &[u8], error: AttestError) -> PoolFinding {
     PoolFinding { part, name, sha256: Sha256::digest(der).into(), error }
 }
 

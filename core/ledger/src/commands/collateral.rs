@@ -10,6 +10,7 @@ use dstack_attest::{CollateralBundle, TrustRoots};
 use dstack_protocol::collateral::Pin;
 use dstack_protocol::limits::{COLLATERALS_KEPT_MAX, TCB_DATES_MAX};
 use dstack_protocol::state::{Blob, State};
+use dstack_protocol::upgrade::Format;
 use dstack_protocol::{Refusal, RefusalCode, UnixMillis};
 
 /// The panic hook recognizes guarded threads by the prefix of this name (`dstack_runtime::guard`).
@@ -20,6 +21,7 @@ const STACK_BYTES: usize = 8 * 1024 * 1024;
 #[derive(Debug, Clone)]
 pub struct PinContext {
     log_time: UnixMillis,
+    format: Format,
     collateral_id: [u8; 32],
     kept_count: usize,
     bundle: Vec<u8>,
@@ -30,6 +32,7 @@ impl PinContext {
     pub fn of(state: &State) -> Self {
         Self {
             log_time: state.log_time,
+            format: state.format,
             collateral_id: state.collateral_id,
             kept_count: state.collaterals.len(),
             bundle: state.collaterals.get(&state.collateral_id).map(|blob| blob.0.clone()).unwrap_or_default(),
@@ -41,6 +44,12 @@ impl PinContext {
     pub fn at(mut self, now: UnixMillis) -> Self {
         self.log_time = now;
         self
+    }
+
+    /// Whether a bundle may have launch endorsements. Builds of earlier formats cannot parse one that does.
+    #[must_use]
+    pub fn takes_endorsements(&self) -> bool {
+        self.format >= Format::COMPACT_INTENTS
     }
 
     /// Leaves out the bundles that only open intents name, as a recovery does.
@@ -86,6 +95,9 @@ pub fn check_pin(state: &PinContext, roots: &TrustRoots, pin: &Pin) -> Result<Co
     let bundle = CollateralBundle::parse(&pin.bundle).map_err(invalid)?;
     if !bundle.is_canonical() {
         return refuse(RefusalCode::CollateralInvalid, "the one text of the bundle's parts", "another text of them".to_owned());
+    }
+    if !bundle.x509().endorsements.is_empty() && !state.takes_endorsements() {
+        return refuse(RefusalCode::CollateralInvalid, "no launch endorsement until all nodes are upgraded", "one or more".to_owned());
     }
     not_older(state, &bundle, pin)?;
     bundle.check(state.log_time, roots).map_err(invalid)?;

@@ -133,6 +133,7 @@ fn of_identity(identity: &VerifiedIdentity) -> Value {
         "compose_hash": identity.compose_hash().map(hex::encode),
         "instance_id": hex::encode(identity.instance_id()),
         "os_image": hex::encode(Facts::from(identity).os_image()),
+        "image_id": Facts::from(identity).image_id().map(hex::encode),
         "os_image_hash": identity.os_image_hash().map(hex::encode),
         "measurement": hex::encode(identity.measurement()),
         "platform_identity": hex::encode(identity.platform_identity()),

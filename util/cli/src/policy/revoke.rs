@@ -30,7 +30,7 @@ struct Target {
     /// App id, hex.
     #[arg(long, value_parser = args::app_id)]
     app_id: Option<AppId>,
-    /// A measurement of nodes, a compose hash or an image hash, hex.
+    /// A measurement of nodes, a compose hash or an image hash, hex. An image id or MRTD of Google Cloud revokes guests, and no node.
     #[arg(long)]
     measurement: Option<String>,
     /// Platform name.

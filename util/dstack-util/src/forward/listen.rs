@@ -8,10 +8,15 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::str::FromStr;
+use std::time::Duration;
 
+use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
 use tokio_vsock::{VMADDR_CID_ANY, VsockAddr, VsockListener};
+
+/// Idle time of a TCP connection before its peer is probed.
+const KEEPALIVE: Duration = Duration::from_secs(60);
 
 /// A listen address.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -90,7 +95,13 @@ impl Listener {
         Ok(match self {
             Self::Vsock(listener) => Box::pin(listener.accept().await?.0),
             Self::Unix(listener) => Box::pin(listener.accept().await?.0),
-            Self::Tcp(listener) => Box::pin(listener.accept().await?.0),
+            Self::Tcp(listener) => {
+                let (stream, _) = listener.accept().await?;
+                // A peer that has vanished would keep its place. Without the options the connection works all the same.
+                let _ =
+                    (stream.set_nodelay(true), sockopt::set_tcp_keepidle(&stream, KEEPALIVE), sockopt::set_socket_keepalive(&stream, true));
+                Box::pin(stream)
+            }
         })
     }
 }

@@ -10,6 +10,7 @@ use dstack_protocol::genesis::{Genesis, collateral_id};
 use dstack_protocol::log::{Record, RecordKind, body_hash};
 use dstack_protocol::release::Mode;
 use dstack_protocol::state::IntentRow;
+use dstack_protocol::upgrade::Format;
 use dstack_protocol::{AppId, Generation, NodeIndex, RefusalCode, UnixMillis, Wire};
 use dstack_secret::Secret;
 use dstack_testkit::tdx::{CollateralSpec, bundle_json};
@@ -34,6 +35,7 @@ impl World {
     fn new() -> Self {
         let roots = SoftwareRoots::from_seed(&Secret::from_fn(|b: &mut [u8; 32]| b.fill(7)), Validity::around(NOW_S)).unwrap();
         let trusted = TrustRoots::none().with_software_root(roots.tdx_root_der()).unwrap().with_software_root(ARK).unwrap();
+        let trusted = trusted.with_software_root(include_bytes!("../../../../../core/attest/tests/endorsement/root.der")).unwrap();
         let first = Self::of(&roots, &[spec(17, 10)]);
         let genesis = Genesis {
             software_roots: trusted.iter().map(|root| *root.spki_sha256()).collect(),
@@ -270,4 +272,16 @@ fn a_panic_during_verification_refuses_the_pin_and_nothing_else() {
     let refused = super::guarded(|| -> Result<u8, RefusalCode> { panic!("a parser's bug") });
     assert_eq!(refused, Err(RefusalCode::InternalParser));
     assert_eq!(super::guarded(|| Ok(std::thread::current().name().is_some_and(|name| name.starts_with("guarded-")))), Ok(true));
+}
+
+#[test]
+fn endorsements_are_pinned_from_format_3_on_and_not_dropped() {
+    let mut w = World::new();
+    let endorsement = include_bytes!("../../../../../core/attest/tests/endorsement/firmware.binarypb").to_vec();
+    let pool = X509Pool::default().with_endorsements([&endorsement]).unwrap();
+    let endorsed = CollateralBundle::compose(w.bundle(&[spec(17, 10)]).tdx_platforms(), &pool).unwrap();
+    assert_eq!(w.pin(&[], endorsed.bytes()), Some(RefusalCode::CollateralInvalid));
+    w.machine.state.as_mut().unwrap().format = Format::COMPACT_INTENTS;
+    assert_eq!(w.pin(&[], endorsed.bytes()), None);
+    assert_eq!(w.pin(&[], w.bundle(&[spec(18, 1)]).bytes()), Some(RefusalCode::CollateralDrops));
 }

@@ -1,4 +1,6 @@
-//! The file layout of an enclave image, and its PCRs.
+//! The file layout of an unsigned enclave image (EIF), and its PCRs.
+//!
+//! Source: the enclave image format, version 4. A test compares the computed PCRs with those of a booted image.
 
 use sha2::{Digest as _, Sha384};
 
@@ -64,8 +66,9 @@ impl Image {
         image.extend_from_slice(&count.to_be_bytes());
         offsets.iter().chain(&sizes).for_each(|number| image.extend_from_slice(&number.to_be_bytes()));
         image.extend_from_slice(&[0; 4]);
-        let checksum = crc32(&[&image, &body]);
-        image.extend_from_slice(&checksum.to_be_bytes());
+        let mut checksum = crc32fast::Hasher::new();
+        [&image, &body].into_iter().for_each(|part| checksum.update(part));
+        image.extend_from_slice(&checksum.finalize().to_be_bytes());
         assert_eq!(image.len(), HEADER_BYTES, "the header has its size");
         image.extend_from_slice(&body);
         image
@@ -105,16 +108,7 @@ impl Pcrs {
 /// One extension of a zero register by the hash of `parts`.
 fn measured<'a>(parts: impl Iterator<Item = &'a [u8]>) -> [u8; 48] {
     let content = parts.fold(Sha384::new(), Sha384::chain_update).finalize();
-    crate::nitro::extend_pcr(&content)
-}
-
-/// CRC-32 of Ethernet and zip, over the concatenation of `parts`.
-fn crc32(parts: &[&[u8]]) -> u32 {
-    let table: [u32; 256] = std::array::from_fn(|byte| {
-        (0..8).fold(byte as u32, |value, _| if value & 1 == 1 { 0xedb8_8320 ^ (value >> 1) } else { value >> 1 })
-    });
-    let step = |sum: u32, byte: &u8| table.get(((sum ^ u32::from(*byte)) & 0xff) as usize).copied().unwrap_or_default() ^ (sum >> 8);
-    !parts.iter().copied().flatten().fold(!0, step)
+    Sha384::new().chain_update([0; 48]).chain_update(content).finalize().into()
 }
 
 #[cfg(test)]
@@ -128,12 +122,6 @@ mod tests {
             metadata: "{}".to_owned(),
             ramdisks: vec![b"boot".to_vec(), b"app".to_vec()],
         }
-    }
-
-    #[test]
-    fn checksum_is_the_common_one() {
-        assert_eq!(crc32(&[b"1234", b"56789"]), 0xcbf4_3926);
-        assert_eq!(crc32(&[]), 0);
     }
 
     /// Values of an independent writer in another language.

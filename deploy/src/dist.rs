@@ -1,0 +1,155 @@
+//! A whole build: the files of each target, the identities, and the policy that allows them.
+
+use std::collections::BTreeMap;
+
+use dstack_init::plan::CLUSTER_FILES;
+use serde::Serialize;
+use serde_json::json;
+
+use crate::compose::Compose;
+use crate::gcp::{self, GuestOs, Placement};
+use crate::image::{Digest, Source};
+use crate::nitro::{self, Kernel, Programs};
+use crate::{DeployError, OutputFile};
+
+pub const IDENTITY_FILE: &str = "identity.json";
+
+/// The choices of a build. `identity.json` records them, so that it can be repeated.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Settings {
+    /// 40 hex digits in lower case.
+    pub app_id: String,
+    /// `host:port` of the nodes.
+    pub nodes: Vec<String>,
+    /// `host:port` of their dstack listeners.
+    pub dstack_nodes: Vec<String>,
+    pub nitro: bool,
+    pub gcp: Option<Placement>,
+}
+
+/// The measured document of an app, and the members of it that a build needs.
+#[derive(Clone, Copy)]
+pub struct App<'a> {
+    pub app_compose: &'a [u8],
+    pub name: &'a str,
+    pub docker_compose: &'a str,
+    /// Whether `allowed_envs` lists a variable.
+    pub allows_variable: &'a dyn Fn(&str) -> bool,
+}
+
+/// The other inputs of a build. Those of a target that is not built may be missing.
+pub struct Inputs<'a> {
+    pub images: &'a Source,
+    pub enclave: Option<(Kernel, Programs)>,
+    pub os: Option<GuestOs>,
+    /// The cluster's software roots, DER; none in production.
+    pub software_roots: Vec<Vec<u8>>,
+    /// Collateral, genesis document and roster, in the order of [`CLUSTER_FILES`]. They are not measured.
+    pub cluster_files: [Vec<u8>; 3],
+    /// It is not measured either.
+    pub sealed_env: Option<Vec<u8>>,
+}
+
+/// The result of a build.
+#[derive(Debug)]
+pub struct Dist {
+    /// [`IDENTITY_FILE`] is the last.
+    pub files: Vec<OutputFile>,
+    pub nitro: Option<nitro::Identity>,
+    pub gcp: Option<gcp::Identity>,
+    pub warnings: Vec<String>,
+}
+
+/// Builds every target of `settings`. `progress` is told what is being fetched.
+///
+/// # Errors
+/// The first input that is at fault. The compose file is checked before any image is fetched.
+pub fn build(app: &App<'_>, settings: &Settings, inputs: &Inputs<'_>, progress: &mut dyn FnMut(String)) -> Result<Dist, DeployError> {
+    let (App { name, app_compose, .. }, Settings { app_id, nodes, dstack_nodes, .. }) = (*app, settings);
+    check(name, settings)?;
+    let compose = Compose::parse(app.docker_compose)?;
+    let mut dist =
+        Dist { files: vec![OutputFile::new("app-compose.json", app_compose)], nitro: None, gcp: None, warnings: compose.warnings() };
+    let compose = compose.checked(app.allows_variable)?;
+    let mut recorded = BTreeMap::new();
+    if settings.nitro {
+        let services = nitro::Services::of(&compose)?;
+        let (kernel, programs) = inputs.enclave.as_ref().ok_or_else(|| missing("nitro", "give --kernel and --programs"))?;
+        let software_roots = &inputs.software_roots;
+        let enclave = nitro::Enclave { name, app_id, app_compose, nodes: [nodes, dstack_nodes], software_roots, kernel, programs };
+        let (identity, files) = services.build(&enclave, inputs.images, progress)?;
+        let supplied = CLUSTER_FILES.iter().zip(&inputs.cluster_files);
+        dist.files.extend(supplied.map(|(name, content)| OutputFile::new(&format!("cluster/{name}"), content.clone())));
+        dist.files.extend(files);
+        dist.nitro = Some(identity);
+        let parts = [("kernel", &kernel.image), ("dstack-init", &programs.init), ("dstack-agent", &programs.agent)];
+        let parts = parts.into_iter().chain(kernel.modules.iter().map(|(name, module)| (name.as_str(), module)));
+        recorded.extend(parts.map(|(name, bytes)| (name, hex::encode(Digest::of(bytes).0))));
+    }
+    if let Some(placement) = &settings.gcp {
+        let (os, sealed_env) = (inputs.os.as_ref().ok_or_else(|| missing("gcp", "give --os"))?, inputs.sealed_env.as_deref());
+        let machine = gcp::Machine { name, app_id, app_compose, listeners: dstack_nodes, sealed_env, placement, os };
+        let (identity, files) = gcp::build(&compose, &machine, &mut dist.warnings)?;
+        dist.warnings.push("an image id trusts Google's host with the kernel's arguments and the ACPI tables; see policy.toml".to_owned());
+        dist.files.extend(files);
+        dist.gcp = Some(identity);
+        recorded.insert("os", os.package_sha256.clone());
+    }
+    let compose_hash = hex::encode(Digest::of(app_compose).0);
+    let identity = json!({
+        "app_id": app_id,
+        "compose_hash": compose_hash,
+        "nitro": dist.nitro,
+        "gcp": dist.gcp,
+        "inputs": recorded,
+        "settings": settings,
+    });
+    dist.files.push(OutputFile::new("policy.toml", policy(name, settings, &compose_hash, &dist)));
+    dist.files.push(OutputFile::new(IDENTITY_FILE, format!("{identity:#}\n")));
+    Ok(dist)
+}
+
+/// These values go into scripts and units.
+fn check(name: &str, settings: &Settings) -> Result<(), DeployError> {
+    if !gcp::is_app_name(name) {
+        let fix = "give --name: a lower-case letter, and then up to 35 of them, digits and hyphens";
+        return Err(DeployError::input("name", format!("{name:?} cannot name a cloud's resources"), fix));
+    }
+    if !hex::decode(&settings.app_id).is_ok_and(|bytes| bytes.len() == 20) {
+        return Err(DeployError::input("app id", "is not 40 hex digits", "give the id that the first build printed"));
+    }
+    if let Some(node) = settings.nodes.iter().chain(&settings.dstack_nodes).find(|node| !nitro::is_address(node)) {
+        return Err(DeployError::input("node", format!("{node:?} is no address"), "give HOST:PORT in lower case"));
+    }
+    match &settings.gcp {
+        Some(_) if settings.dstack_nodes.is_empty() => Err(missing("gcp", "give --dstack-node for the [dstack] listener of each node")),
+        Some(placement) => placement.check(),
+        None if settings.nitro => Ok(()),
+        None => Err(DeployError::input("settings", "name no target", "give --target")),
+    }
+}
+
+fn missing(target: &str, fix: &'static str) -> DeployError {
+    DeployError::input(format!("target {target}"), "an input is missing", fix)
+}
+
+/// The file for `dstack policy propose`. A JSON list of plain strings is valid TOML.
+fn policy(name: &str, settings: &Settings, compose_hash: &str, dist: &Dist) -> String {
+    let nitro = dist.nitro.iter().map(|nitro| ["nitro", &nitro.image_hash, &nitro.image_hash]);
+    let rows = Vec::from_iter(nitro.chain(dist.gcp.iter().map(|gcp| ["gcp-tdx", compose_hash, &gcp.image_id])));
+    let [platforms, compose_hashes, os_images] = [0, 1, 2].map(|at| json!(Vec::from_iter(rows.iter().map(|row| row.get(at)))));
+    // Only the dstack listeners certify keys.
+    let classes = if settings.dstack_nodes.is_empty() { json!(["disk", "env", "k256"]) } else { json!(["disk", "env", "k256", "p256"]) };
+    let mut text = format!(
+        "# Made by `dstack build`. A proposal replaces the whole policy, so add the hashes of versions that still run.\n\
+         app_id = \"{}\"\nname = \"{name}\"\nplatforms = {platforms}\ncompose_hashes = {compose_hashes}\nos_images = {os_images}\n\
+         classes = {classes}\n",
+        settings.app_id
+    );
+    if dist.gcp.is_some() {
+        text += "# The last of os_images is an image id. It does not cover the kernel's arguments or the ACPI tables, which Google's host\n\
+                 # controls. To exclude them, replace it after the first boot (docs/clouds.md, \"What the identities prove\").\n\
+                 # dstack's guest OS asks in legacy mode, in which the node that answers sees the keys.\nallow_legacy = true\n";
+    }
+    text
+}

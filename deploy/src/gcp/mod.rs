@@ -1,0 +1,159 @@
+//! The target Google Cloud: the disks of a confidential VM with dstack's guest OS, and the scripts that make and remove it.
+//!
+//! Docker runs the compose file there, so all of its specification holds.
+//! Source: dstack/util-and-deploy.md §8 and §11; ADR 0067.
+
+mod authenticode;
+mod disk;
+mod os;
+
+use std::collections::BTreeSet;
+
+use serde::Serialize;
+use serde_json::json;
+use sha2::{Digest as _, Sha256};
+
+pub use os::GuestOs;
+
+use crate::compose::{Compose, Port, entries};
+use crate::output::fill;
+use crate::{DeployError, OutputFile};
+
+/// Leaves room for suffixes within Google's 63 characters.
+const NAME_BYTES_MAX: usize = 36;
+
+/// Where the machine is made, and how large it is.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Placement {
+    pub project: String,
+    pub zone: String,
+    pub machine_type: String,
+    pub data_gb: u32,
+}
+
+/// What the host gives to the machine.
+pub(crate) struct Machine<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) app_id: &'a str,
+    pub(crate) app_compose: &'a [u8],
+    /// `host:port` of the nodes' dstack listeners.
+    pub(crate) listeners: &'a [String],
+    pub(crate) sealed_env: Option<&'a [u8]>,
+    pub(crate) placement: &'a Placement,
+    pub(crate) os: &'a GuestOs,
+}
+
+/// The member `gcp` of `identity.json`, in hex.
+#[derive(Debug, Clone, Serialize)]
+pub struct Identity {
+    /// What a policy lists as OS image.
+    pub image_id: String,
+    pub rtmr1: String,
+    pub rtmr2: String,
+    /// dstack's own name of the OS. Only the host's TPM attests it.
+    pub os_image_hash: String,
+}
+
+impl Placement {
+    /// Refuses what gcloud would refuse by its form.
+    pub(crate) fn check(&self) -> Result<(), DeployError> {
+        let zone: Vec<&str> = self.zone.split('-').collect();
+        let is_zone = matches!(zone[..], [_, region, letter] if region.ends_with(|c: char| c.is_ascii_digit()) && letter.len() == 1);
+        let rules = [
+            ("project", &self.project, self.project.len() >= 6 && is_name(&self.project, 30), "give its id, such as my-project-123"),
+            ("zone", &self.zone, is_zone && is_name(&self.zone, 63), "give a zone such as us-central1-a"),
+            ("machine type", &self.machine_type, is_name(&self.machine_type, 63), "give a type with TDX, such as c3-standard-4"),
+            ("size of the data disk", &self.data_gb.to_string(), (10..=65_536).contains(&self.data_gb), "give 10 to 65536 GB"),
+        ];
+        let broken = rules.into_iter().find(|(.., holds, _)| !holds);
+        broken.map_or(Ok(()), |(what, got, _, fix)| Err(DeployError::input(what, format!("Google Cloud does not accept {got:?}"), fix)))
+    }
+}
+
+/// Whether `name` can begin the names of an app's resources, on either cloud.
+pub(crate) fn is_app_name(name: &str) -> bool {
+    is_name(name, NAME_BYTES_MAX)
+}
+
+/// A label of RFC 1035 in lower case.
+fn is_name(name: &str, bytes_max: usize) -> bool {
+    let is_part = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    name.len() <= bytes_max && name.starts_with(|c: char| c.is_ascii_lowercase()) && !name.ends_with('-') && name.chars().all(is_part)
+}
+
+pub(crate) fn build(
+    compose: &Compose<'_>,
+    machine: &Machine<'_>,
+    warnings: &mut Vec<String>,
+) -> Result<(Identity, Vec<OutputFile>), DeployError> {
+    let Machine { name, placement, os, .. } = machine;
+    let mut ports = BTreeSet::new();
+    for (service, definition) in compose.services() {
+        for entry in entries(definition.get("ports")) {
+            match Port::parse(entry) {
+                Some(port) => ports.extend((!port.address.is_loopback()).then_some(port.published)),
+                None => warnings.push(format!("up.sh opens no firewall for the port {entry} of service {service}")),
+            }
+        }
+    }
+    let shared = shared_disk(machine)?;
+    let rules = Vec::from_iter(ports.iter().map(|port| format!("tcp:{port}"))).join(",");
+    let short = |hash: &str| hash.chars().take(12).collect::<String>();
+    let values = [
+        ("NAME", *name),
+        ("PROJECT", &placement.project),
+        ("ZONE", &placement.zone),
+        ("MACHINE_TYPE", &placement.machine_type),
+        ("DATA_GB", &placement.data_gb.to_string()),
+        ("PACKAGE_SHA256", &os.package_sha256),
+        ("DISK_PATH", &os.disk_path),
+        ("OS", &short(&os.package_sha256)),
+        ("SHARED", &short(&hex::encode(Sha256::digest(&shared)))),
+        ("RULES", &rules),
+    ];
+    let script = |body: &str| fill(&body.replace("@COMMON@\n", include_str!("templates/common.sh")), &values);
+    let files = vec![
+        OutputFile::new("gcp/shared.raw", shared),
+        OutputFile::new("gcp/data.raw", disk::empty_disk("dstack-data")),
+        OutputFile::new("gcp/up.sh", script(include_str!("templates/up.sh"))),
+        OutputFile::new("gcp/down.sh", script(include_str!("templates/down.sh"))),
+    ];
+    let (image_id, rtmr1) = (hex::encode(os.image_id()), hex::encode(os.rtmr1()));
+    Ok((Identity { image_id, rtmr1, rtmr2: "00".repeat(48), os_image_hash: os.os_image_hash.clone() }, files))
+}
+
+fn shared_disk(machine: &Machine<'_>) -> Result<Vec<u8>, DeployError> {
+    let Machine { name, app_id, placement, os, .. } = machine;
+    let mut vm_config = json!({"spec_version": 2, "os_image_hash": os.os_image_hash});
+    if let (Some(members), Some(measurement)) = (vm_config.as_object_mut(), &os.measurement) {
+        members.insert("gcp_measurement".to_owned(), measurement.clone());
+    }
+    let urls = Vec::from_iter(machine.listeners.iter().map(|address| format!("https://{address}")));
+    let config = json!({"kms_urls": urls, "gateway_urls": [], "vm_config": vm_config.to_string()}).to_string();
+    // The disk key depends on the seed, so it must be the same in every build for this machine. The host knows it anyway.
+    let seed = Sha256::digest(format!("DKMS-V1-INSTANCE {app_id} {} {name}", placement.project));
+    let instance = json!({"instance_id_seed": hex::encode(seed.split_at(20).0), "app_id": app_id}).to_string();
+    let files =
+        [("app-compose.json", machine.app_compose), (".sys-config.json", config.as_bytes()), (".instance_info", instance.as_bytes())];
+    let files = Vec::from_iter(files.into_iter().chain(machine.sealed_env.map(|sealed| (".sealed-env", sealed))));
+    disk::fat(*b"DSTACKSHR  ", &files).map_err(|error| DeployError::input("the shared disk", error, "make the compose file smaller"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_place_that_gcloud_would_refuse_is_named() {
+        let placement = |project: &str, zone: &str| {
+            Placement { project: project.to_owned(), zone: zone.to_owned(), machine_type: "c3-standard-4".to_owned(), data_gb: 20 }.check()
+        };
+        placement("my-project-1", "europe-west4-a").unwrap();
+        for project in ["My Project", "abc", "1project", "project-", "p; rm -rf x"] {
+            assert!(placement(project, "us-central1-a").unwrap_err().to_string().starts_with("project: Google Cloud does not accept"));
+        }
+        for zone in ["us-central1", "us-central-a", "US-central1-a", "us-central1-$"] {
+            assert!(placement("my-project", zone).unwrap_err().to_string().starts_with("zone: "), "{zone}");
+        }
+    }
+}

@@ -1,0 +1,3 @@
+---
+memory_mib: @MEMORY@
+cpu_count: 2

@@ -1,0 +1,247 @@
+//! `dstack build`: from a compose file to the artefacts of each cloud, and the check that repeats a build.
+//!
+//! Owns: the output folder. Never: leaves a part of a new build beside an old one.
+//! Source: ADR 0067.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use clap::{Args, ValueEnum};
+use dstack_deploy::gcp::{GuestOs, Placement};
+use dstack_deploy::nitro::{Kernel, Programs};
+use dstack_deploy::{App, Dist, IDENTITY_FILE, Inputs, OutputFile, Settings};
+use dstack_env::sealed::SealedEnv;
+use dstack_protocol::codec::sha256;
+use dstack_protocol::printable::line;
+use dstack_protocol::{AppId, Wire as _};
+use serde_json::Value;
+
+use crate::app::document::{self, FILE_BYTES_MAX, Options};
+use crate::app::lock::Images;
+use crate::cluster::ClusterFolder;
+use crate::context::GenesisArgument;
+use crate::failure::{CommandResult, Failure};
+use crate::waiting::Waiting;
+use crate::{args, env_file, files};
+
+pub(crate) const HELP: &str = "Images must be named by digest; `dstack app lock` writes them. No container engine is needed, and the same
+inputs give the same bytes. The output folder gets identity.json, policy.toml for `dstack policy propose --file`,
+and for each target a folder with up.sh and down.sh. For a later version of an app, give the --app-id of the first.
+
+Before approving a build, repeat its command with your own copies of the inputs, and --check instead of --out.
+
+Example: dstack build docker-compose.yml --pin pin.json --target nitro --kernel /usr/share/nitro_enclaves/blobs \\
+             --programs static --out dist";
+
+/// Names the kit of `cargo xtask kit`, which has a kernel and programs for `dstack run`.
+pub(crate) const KIT_VARIABLE: &str = "DSTACK_ENCLAVE_KIT";
+/// All that a build may write, so that a later one removes what it no longer has.
+const OWN: [&str; 6] = [IDENTITY_FILE, "app-compose.json", "policy.toml", "cluster", "nitro", "gcp"];
+
+#[derive(Args)]
+pub(crate) struct Arguments {
+    /// docker-compose YAML file.
+    #[arg(requires = "pin")]
+    file: PathBuf,
+    /// Write nothing, and compare the result with this output folder of somebody else's build.
+    #[arg(long, value_name = "DIR", conflicts_with = "out")]
+    check: Option<PathBuf>,
+    /// Clouds to build for; repeat or separate by commas.
+    #[arg(long = "target", value_name = "TARGET", value_enum, value_delimiter = ',', required = true)]
+    targets: Vec<Target>,
+    /// Output folder: new, empty, or that of an earlier build.
+    #[arg(long, value_name = "DIR", default_value = "dist")]
+    out: PathBuf,
+    /// App id, hex [default: from the compose hash, as for a new app]
+    #[arg(long, value_parser = args::app_id)]
+    app_id: Option<AppId>,
+    #[command(flatten)]
+    genesis: GenesisArgument,
+    /// Address of a node as an enclave's parent reaches it, host:port; may be repeated [default: the addresses in the roster]
+    #[arg(long = "node", value_name = "ADDRESS", value_parser = args::address)]
+    addresses: Vec<String>,
+    /// Address of a node's dstack listener; may be repeated. Google Cloud needs them, and an enclave only for certificates.
+    #[arg(long = "dstack-node", value_name = "ADDRESS", value_parser = args::address)]
+    dstack_nodes: Vec<String>,
+    #[command(flatten)]
+    images: Images,
+    /// Folder with the enclave's kernel and its modules.
+    #[arg(long, value_name = "DIR", env = KIT_VARIABLE, hide_env_values = true, help_heading = "AWS Nitro")]
+    kernel: Option<PathBuf>,
+    /// Folder with dstack-init and dstack-agent, linked statically.
+    #[arg(long, value_name = "DIR", env = KIT_VARIABLE, hide_env_values = true, help_heading = "AWS Nitro")]
+    programs: Option<PathBuf>,
+    /// dstack's guest OS, dstack-cloud-VERSION-uki.tar.gz.
+    #[arg(long, value_name = "FILE", help_heading = "Google Cloud")]
+    os: Option<PathBuf>,
+    /// Id of the project.
+    #[arg(long, help_heading = "Google Cloud")]
+    project: Option<String>,
+    /// Zone of the machine.
+    #[arg(long, default_value = "us-central1-a", help_heading = "Google Cloud")]
+    zone: String,
+    /// Machine type with Intel TDX.
+    #[arg(long, default_value = "c3-standard-4", help_heading = "Google Cloud")]
+    machine_type: String,
+    /// Size of the encrypted data disk.
+    #[arg(long, default_value_t = 20, help_heading = "Google Cloud")]
+    data_gb: u32,
+    /// File that `dstack env seal` wrote. It changes no identity.
+    #[arg(long, value_name = "FILE", help_heading = "Google Cloud")]
+    sealed_env: Option<PathBuf>,
+    #[command(flatten, next_help_heading = "app-compose.json")]
+    document: Options,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Target {
+    /// An enclave image for AWS Nitro.
+    Nitro,
+    /// A confidential VM on Google Cloud.
+    Gcp,
+}
+
+pub(crate) fn run(arguments: &Arguments) -> CommandResult {
+    let cluster = arguments.genesis.folder()?;
+    if let Some(dir) = &arguments.check {
+        return compare(dir, &build(arguments, &cluster)?);
+    }
+    require_own(&arguments.out)?;
+    let dist = build(arguments, &cluster)?;
+    write(&arguments.out, &dist)?;
+    Ok(format!("{}policy={}\nstate=built\n", identities(&dist), arguments.out.join("policy.toml").display()))
+}
+
+fn build(arguments: &Arguments, cluster: &ClusterFolder) -> Result<Dist, Failure> {
+    let app_compose = document::compose(&arguments.document, &arguments.file, &files::read(&arguments.file, FILE_BYTES_MAX)?)?;
+    let settings = settings(arguments, cluster, &app_compose)?;
+    let document: Value = serde_json::from_slice(&app_compose).unwrap_or_default();
+    let text = |pointer: &str| document.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+    // dstack's guest OS reads only `key_provider_id`.
+    let is_pinned = text("/key_provider") == "kms" && (settings.gcp.is_none() || !text("/key_provider_id").is_empty());
+    if !is_pinned || text("/dstack_kms/cluster_id") != cluster.cluster_id.to_string() {
+        let what = format!("the app is not pinned to cluster {}", cluster.cluster_id);
+        return Err(Failure::wrong(what, "give the pin that `dstack cluster init` writes for this cluster, and no --key-provider"));
+    }
+    let (allowed, mut waiting) = (env_file::allowed_envs(&document)?, Waiting::new());
+    let enclave = match (&arguments.kernel, &arguments.programs) {
+        (Some(kernel), Some(programs)) if settings.nitro => Some((Kernel::read(kernel)?, Programs::read(programs)?)),
+        _ => None,
+    };
+    let package = arguments.os.as_deref().filter(|_| settings.gcp.is_some());
+    let inputs = Inputs {
+        images: &arguments.images.source()?,
+        enclave,
+        sealed_env: arguments.sealed_env.as_deref().map(sealed_env).transpose()?,
+        os: package.inspect(|path| waiting.on(format!("the measurement of {}", path.display()))).map(GuestOs::read).transpose()?,
+        software_roots: cluster.roots.iter().filter(|root| root.is_software()).map(|root| root.der().to_vec()).collect(),
+        cluster_files: [cluster.collateral.bytes().to_vec(), cluster.genesis.encode(), cluster.directory.proof().encode()],
+    };
+    let allows_variable = &|name: &str| allowed.contains(name);
+    let app = App { app_compose: &app_compose, name: text("/name"), docker_compose: text("/docker_compose_file"), allows_variable };
+    let dist = dstack_deploy::build(&app, &settings, &inputs, &mut |what| waiting.on(what))?;
+    drop(waiting);
+    dist.warnings.iter().for_each(|warning| eprintln!("warning: {}", line(warning)));
+    if dist.gcp.is_some() && !allowed.is_empty() && inputs.sealed_env.is_none() {
+        eprintln!("warning: the app has variables: once its policy is applied, run `dstack env seal` and build again with --sealed-env");
+    }
+    Ok(dist)
+}
+
+fn settings(arguments: &Arguments, cluster: &ClusterFolder, app_compose: &[u8]) -> Result<Settings, Failure> {
+    let placement = || -> Result<Placement, Failure> {
+        let project = arguments.project.clone().ok_or_else(|| Failure::usage("target gcp: no project is named", "give --project"))?;
+        Ok(Placement { project, zone: arguments.zone.clone(), machine_type: arguments.machine_type.clone(), data_gb: arguments.data_gb })
+    };
+    let of_roster = || cluster.directory.grants().iter().map(|grant| grant.address.to_ascii_lowercase()).collect();
+    Ok(Settings {
+        app_id: arguments.app_id.map_or_else(|| hex::encode(sha256(&[app_compose]).split_at(20).0), |id| id.to_string()),
+        nodes: if arguments.addresses.is_empty() { of_roster() } else { arguments.addresses.clone() },
+        dstack_nodes: arguments.dstack_nodes.clone(),
+        nitro: arguments.targets.contains(&Target::Nitro),
+        gcp: arguments.targets.contains(&Target::Gcp).then(placement).transpose()?,
+    })
+}
+
+/// Reads a sealed environment. Any other file may have secrets in clear, so the error does not quote it.
+fn sealed_env(path: &Path) -> Result<Vec<u8>, Failure> {
+    let file = files::read(path, FILE_BYTES_MAX)?;
+    let wrong = |_| Failure::wrong(format!("{} is no sealed environment", path.display()), "give the file that `dstack env seal` wrote");
+    SealedEnv::parse(&file).map_err(wrong).map(|_| file)
+}
+
+fn identities(dist: &Dist) -> String {
+    let identity: Value = dist.files.last().and_then(|file| serde_json::from_slice(&file.content).ok()).unwrap_or_default();
+    let field = |pointer: &str| Some(format!("{}={}\n", pointer.replace('/', "_"), identity.pointer(&format!("/{pointer}"))?.as_str()?));
+    ["app_id", "compose_hash", "nitro/image_hash", "gcp/image_id"].into_iter().filter_map(field).collect()
+}
+
+/// Nothing in `dir` is an input of `dist`, so its author can make only an equal build pass.
+fn compare(dir: &Path, dist: &Dist) -> CommandResult {
+    let mut found = BTreeMap::new();
+    list(dir, "", &mut found).map_err(|error| Failure::unable(format!("cannot read {}: {error}", dir.display()), "check the path"))?;
+    let mut different = Vec::new();
+    for OutputFile { path, content } in &dist.files {
+        // The cluster's files change over time, and the agent verifies them.
+        let is_equal = || path.starts_with("cluster/") || files::read(&dir.join(path), content.len()).is_ok_and(|old| old == *content);
+        if found.remove(path) != Some(true) || !is_equal() {
+            different.push(path.clone());
+        }
+    }
+    different.extend(found.into_keys().take(20));
+    if different.is_empty() {
+        return Ok(format!("{}state=equal\n", identities(dist)));
+    }
+    let what = format!("this build differs in {}", different.join(", "));
+    let hint = "compare `settings` and `inputs` of its identity.json with yours; until the builds are equal, do not approve it";
+    Err(Failure::wrong(what, hint).with_stdout(identities(dist)))
+}
+
+/// Lists what `dir` has in the folder `prefix` and in those of a build, and whether each is a regular file.
+fn list(dir: &Path, prefix: &str, found: &mut BTreeMap<String, bool>) -> std::io::Result<()> {
+    for entry in fs::read_dir(dir.join(prefix))? {
+        let entry = entry?;
+        let (path, kind) = (format!("{prefix}{}", entry.file_name().to_string_lossy()), entry.file_type()?);
+        if kind.is_dir() && OWN.contains(&path.as_str()) {
+            list(dir, &format!("{path}/"), found)?;
+        } else {
+            found.insert(path, kind.is_file());
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a folder in which a build would replace what it did not make.
+fn require_own(out: &Path) -> Result<(), Failure> {
+    let is_build =
+        fs::read(out.join(IDENTITY_FILE)).is_ok_and(|text| serde_json::from_slice(&text).is_ok_and(|v: Value| v.get("settings").is_some()));
+    match OWN.into_iter().find(|name| !is_build && out.join(name).exists()) {
+        Some(name) => Err(Failure::usage(format!("{} has {name}, and is no earlier build", out.display()), "name another --out")),
+        None => Ok(()),
+    }
+}
+
+/// Writes all into a hidden folder first, so that a full disk leaves the earlier build as it was.
+fn write(out: &Path, dist: &Dist) -> Result<(), Failure> {
+    let (new, old) = (out.join(".new"), out.join(".old"));
+    let clear = || [&new, &old].map(fs::remove_dir_all);
+    let write_all = || -> std::io::Result<()> {
+        for file in &dist.files {
+            let path = new.join(&file.path);
+            path.parent().map(fs::create_dir_all).transpose()?;
+            fs::write(&path, &file.content)?;
+            fs::set_permissions(&path, fs::Permissions::from_mode(if file.path.ends_with(".sh") { 0o755 } else { 0o644 }))?;
+            fs::File::open(&path)?.sync_all()?;
+        }
+        fs::create_dir(&old)?;
+        let (leave, come) = (OWN.iter().map(|name| (out, old.as_path(), name)), OWN.iter().rev().map(|name| (new.as_path(), out, name)));
+        leave
+            .chain(come)
+            .filter(|(from, _, name)| from.join(name).exists())
+            .try_for_each(|(from, to, name)| fs::rename(from.join(name), to.join(name)))
+    };
+    let (_, written, _) = (clear(), write_all(), clear());
+    written.map_err(|error| Failure::unable(format!("cannot write {}: {error}", out.display()), "check its free space and its permissions"))
+}
