@@ -23,7 +23,7 @@ pub struct Settings {
     pub nodes: Vec<String>,
     /// `host:port` of their dstack listeners.
     pub dstack_nodes: Vec<String>,
-    pub nitro: bool,
+    pub nitro: Option<nitro::Size>,
     pub gcp: Option<Placement>,
 }
 
@@ -71,12 +71,15 @@ pub fn build(app: &App<'_>, settings: &Settings, inputs: &Inputs<'_>, progress: 
     let mut dist =
         Dist { files: vec![OutputFile::new("app-compose.json", app_compose)], nitro: None, gcp: None, warnings: compose.warnings() };
     let compose = compose.checked(app.allows_variable)?;
+    if let Some(node) = nodes.iter().chain(dstack_nodes).find(|node| node.starts_with("127.") || node.starts_with("localhost:")) {
+        dist.warnings.push(format!("no cloud reaches the node {node}; for a real deployment give --node and --dstack-node"));
+    }
     let mut recorded = BTreeMap::new();
-    if settings.nitro {
+    if let Some(size) = settings.nitro {
         let services = nitro::Services::of(&compose)?;
         let (kernel, programs) = inputs.enclave.as_ref().ok_or_else(|| missing("nitro", "give --kernel and --programs"))?;
         let software_roots = &inputs.software_roots;
-        let enclave = nitro::Enclave { name, app_id, app_compose, nodes: [nodes, dstack_nodes], software_roots, kernel, programs };
+        let enclave = nitro::Enclave { name, app_id, app_compose, nodes: [nodes, dstack_nodes], software_roots, kernel, programs, size };
         let (identity, files) = services.build(&enclave, inputs.images, progress)?;
         let supplied = CLUSTER_FILES.iter().zip(&inputs.cluster_files);
         dist.files.extend(supplied.map(|(name, content)| OutputFile::new(&format!("cluster/{name}"), content.clone())));
@@ -97,6 +100,7 @@ pub fn build(app: &App<'_>, settings: &Settings, inputs: &Inputs<'_>, progress: 
     }
     let compose_hash = hex::encode(Digest::of(app_compose).0);
     let identity = json!({
+        "name": name,
         "app_id": app_id,
         "compose_hash": compose_hash,
         "nitro": dist.nitro,
@@ -124,7 +128,7 @@ fn check(name: &str, settings: &Settings) -> Result<(), DeployError> {
     match &settings.gcp {
         Some(_) if settings.dstack_nodes.is_empty() => Err(missing("gcp", "give --dstack-node for the [dstack] listener of each node")),
         Some(placement) => placement.check(),
-        None if settings.nitro => Ok(()),
+        None if settings.nitro.is_some() => Ok(()),
         None => Err(DeployError::input("settings", "name no target", "give --target")),
     }
 }

@@ -13,6 +13,15 @@ use crate::image::{Digest, Reference};
 const SERVICES_MAX: usize = 64;
 /// Parts of the names of variables that usually hold secrets.
 const SECRET_WORDS: [&str; 7] = ["PASSWORD", "PASSWD", "SECRET", "TOKEN", "PRIVATE_KEY", "API_KEY", "MNEMONIC"];
+/// The keys of a service in the compose specification, separated by spaces.
+const SERVICE_KEYS: &str = "annotations attach blkio_config build cap_add cap_drop cgroup cgroup_parent command configs container_name \
+    cpu_count cpu_percent cpu_period cpu_quota cpu_rt_period cpu_rt_runtime cpu_shares cpus cpuset credential_spec depends_on deploy \
+    develop device_cgroup_rules devices dns dns_opt dns_search domainname entrypoint env_file environment expose extends external_links \
+    extra_hosts gpus group_add healthcheck hostname image init ipc isolation label_file labels links logging mac_address mem_limit \
+    mem_reservation mem_swappiness memswap_limit models network_mode networks oom_kill_disable oom_score_adj pid pids_limit platform \
+    ports post_start pre_stop privileged profiles provider pull_policy read_only restart runtime scale secrets security_opt shm_size \
+    stdin_open stop_grace_period stop_signal storage_opt sysctls tmpfs tty ulimits use_api_socket user userns_mode uts volumes \
+    volumes_from working_dir";
 const ONE_FILE: &str = "put all into this file, and name a finished image, because nothing else is measured";
 
 #[derive(Debug, Clone)]
@@ -51,6 +60,10 @@ impl<'t> Compose<'t> {
             }
             if let Some(key) = ["build", "extends"].into_iter().find(|key| service.get(key).is_some()) {
                 return Err(self.refuse(&["services", name, key], "names other files", ONE_FILE));
+            }
+            let is_known = |key: &&String| key.starts_with("x-") || SERVICE_KEYS.split(' ').any(|known| known == *key);
+            if let Some(key) = service.as_object().into_iter().flat_map(Map::keys).find(|key| !is_known(key)) {
+                return Err(self.refuse(&["services", name, key], "is no key of the compose specification", "check its spelling"));
             }
             self.locked_image(name)?;
         }
@@ -173,7 +186,7 @@ impl<'t> Compose<'t> {
         match value {
             Value::String(text) => {
                 let (mut late, fix) =
-                    (Vec::new(), "give a default as ${NAME:-value}, allow it by --allowed-env, or write $$ for a dollar sign");
+                    (Vec::new(), "give a default as ${NAME:-value}, write $$ for a dollar sign, or, for gcp alone, give --allowed-env");
                 let keys: Vec<&str> = path.iter().map(String::as_str).collect();
                 *text = variables::interpolate(text, is_set, &mut late).map_err(|why| self.refuse(&keys, why, fix))?;
                 self.late = self.late.take().or_else(|| Some((late.into_iter().next()?, path.clone())));
@@ -258,6 +271,7 @@ mod tests {
             ("  a:\n    image: nginx:1\n", "line 3: services.a.image: nginx:1 is named by a tag"),
             ("  a:\n    image: ${X:-a}\n", "line 3: services.a.image: is missing, or no name"),
             ("  a:\n    image: IMAGE\n    build: .\n", "line 4: services.a.build: names other files"),
+            ("  a:\n    image: IMAGE\n    restrat: always\n", "line 4: services.a.restrat: is no key of the compose"),
             ("  ../a:\n    image: IMAGE\n", "line 2: services.../a: is no name of a service"),
             ("  a:\n    image: IMAGE\n    command: echo $HOME\n", "line 4: services.a.command: uses the variable HOME, which is not set"),
             ("  a: {image: IMAGE, depends_on: [b]}\n", "line 2: services.a.depends_on: there is no service \"b\""),

@@ -31,6 +31,14 @@ const CID: u32 = 16;
 /// Limit on the files of all services together.
 const RAMDISK_BYTES_MAX: u64 = 4 << 30;
 
+/// What an enclave takes of its parent. It is not measured.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub struct Size {
+    pub cpus: u16,
+    /// Memory for the services, beyond four times the image, which AWS demands.
+    pub memory_mib: u32,
+}
+
 /// What goes into an enclave besides its services.
 pub(crate) struct Enclave<'a> {
     pub(crate) name: &'a str,
@@ -41,6 +49,7 @@ pub(crate) struct Enclave<'a> {
     pub(crate) software_roots: &'a [Vec<u8>],
     pub(crate) kernel: &'a Kernel,
     pub(crate) programs: &'a Programs,
+    pub(crate) size: Size,
 }
 
 /// The member `nitro` of `identity.json`: the measurements in hex, and what a parent must provide.
@@ -98,8 +107,7 @@ impl<'a> Services<'a> {
             pcr1: hex::encode(pcrs.pcr1),
             pcr2: hex::encode(pcrs.pcr2),
             image_hash: hex::encode(pcrs.image_hash()),
-            // AWS demands four times the image. The rest is for the services.
-            memory_mib: (((file.len() as u64 * 4) >> 20) + 256).next_multiple_of(256),
+            memory_mib: (((file.len() as u64 * 4) >> 20) + u64::from(enclave.size.memory_mib)).next_multiple_of(256),
             allow: enclave.nodes.into_iter().flatten().chain(&subset.egress).cloned().collect(),
             publish: subset.ports.iter().map(|port| (format!("{}:{}", port.address, port.published), port.target)).collect(),
         };
@@ -164,6 +172,7 @@ fn parent_files(enclave: &Enclave<'_>, identity: &Identity) -> [OutputFile; 5] {
         ("FORWARD", &forward),
         ("CID", &CID.to_string()),
         ("MEMORY", &identity.memory_mib.to_string()),
+        ("CPUS", &enclave.size.cpus.to_string()),
         ("PCR0", &identity.pcr0),
     ];
     [

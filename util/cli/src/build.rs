@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use dstack_deploy::gcp::{GuestOs, Placement};
-use dstack_deploy::nitro::{Kernel, Programs};
+use dstack_deploy::nitro::{Kernel, Programs, Size};
 use dstack_deploy::{App, Dist, IDENTITY_FILE, Inputs, OutputFile, Settings};
 use dstack_env::sealed::SealedEnv;
 use dstack_protocol::codec::sha256;
@@ -73,6 +73,12 @@ pub(crate) struct Arguments {
     /// Folder with dstack-init and dstack-agent, linked statically.
     #[arg(long, value_name = "DIR", env = KIT_VARIABLE, hide_env_values = true, help_heading = "AWS Nitro")]
     programs: Option<PathBuf>,
+    /// Processors of the enclave; an even number on instances with hyper-threading.
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..), help_heading = "AWS Nitro")]
+    cpus: u16,
+    /// Memory for the services, beyond what the image needs.
+    #[arg(long, default_value_t = 256, help_heading = "AWS Nitro")]
+    memory_mib: u32,
     /// dstack's guest OS, dstack-cloud-VERSION-uki.tar.gz.
     #[arg(long, value_name = "FILE", help_heading = "Google Cloud")]
     os: Option<PathBuf>,
@@ -110,6 +116,11 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     }
     require_own(&arguments.out)?;
     let dist = build(arguments, &cluster)?;
+    let [earlier, new] = [identity_in(&arguments.out), identity_of(&dist)].map(|mut identity| identity.get_mut("app_id").map(Value::take));
+    if let Some(earlier) = earlier.filter(|earlier| arguments.app_id.is_none() && Some(earlier) != new.as_ref()) {
+        let what = format!("{} has the app {earlier}, and this build would be a new app with other keys", arguments.out.display());
+        return Err(Failure::usage(what, "give that id as --app-id for a later version, or another --out for a new app"));
+    }
     write(&arguments.out, &dist)?;
     Ok(format!("{}policy={}\nstate=built\n", identities(&dist), arguments.out.join("policy.toml").display()))
 }
@@ -127,7 +138,7 @@ fn build(arguments: &Arguments, cluster: &ClusterFolder) -> Result<Dist, Failure
     }
     let (allowed, mut waiting) = (env_file::allowed_envs(&document)?, Waiting::new());
     let enclave = match (&arguments.kernel, &arguments.programs) {
-        (Some(kernel), Some(programs)) if settings.nitro => Some((Kernel::read(kernel)?, Programs::read(programs)?)),
+        (Some(kernel), Some(programs)) if settings.nitro.is_some() => Some((Kernel::read(kernel)?, Programs::read(programs)?)),
         _ => None,
     };
     let package = arguments.os.as_deref().filter(|_| settings.gcp.is_some());
@@ -160,7 +171,7 @@ fn settings(arguments: &Arguments, cluster: &ClusterFolder, app_compose: &[u8]) 
         app_id: arguments.app_id.map_or_else(|| hex::encode(sha256(&[app_compose]).split_at(20).0), |id| id.to_string()),
         nodes: if arguments.addresses.is_empty() { of_roster() } else { arguments.addresses.clone() },
         dstack_nodes: arguments.dstack_nodes.clone(),
-        nitro: arguments.targets.contains(&Target::Nitro),
+        nitro: arguments.targets.contains(&Target::Nitro).then_some(Size { cpus: arguments.cpus, memory_mib: arguments.memory_mib }),
         gcp: arguments.targets.contains(&Target::Gcp).then(placement).transpose()?,
     })
 }
@@ -173,7 +184,7 @@ fn sealed_env(path: &Path) -> Result<Vec<u8>, Failure> {
 }
 
 fn identities(dist: &Dist) -> String {
-    let identity: Value = dist.files.last().and_then(|file| serde_json::from_slice(&file.content).ok()).unwrap_or_default();
+    let identity = identity_of(dist);
     let field = |pointer: &str| Some(format!("{}={}\n", pointer.replace('/', "_"), identity.pointer(&format!("/{pointer}"))?.as_str()?));
     ["app_id", "compose_hash", "nitro/image_hash", "gcp/image_id"].into_iter().filter_map(field).collect()
 }
@@ -194,9 +205,33 @@ fn compare(dir: &Path, dist: &Dist) -> CommandResult {
     if different.is_empty() {
         return Ok(format!("{}state=equal\n", identities(dist)));
     }
-    let what = format!("this build differs in {}", different.join(", "));
-    let hint = "compare `settings` and `inputs` of its identity.json with yours; until the builds are equal, do not approve it";
-    Err(Failure::wrong(what, hint).with_stdout(identities(dist)))
+    let (mut what, theirs, ours) = (format!("this build differs in {}", different.join(", ")), identity_in(dir), identity_of(dist));
+    for member in ["name", "compose_hash", "settings", "inputs"] {
+        describe(member, theirs.get(member).unwrap_or(&Value::Null), ours.get(member).unwrap_or(&Value::Null), &mut what);
+    }
+    Err(Failure::wrong(what, "agree on the inputs with its author; until the builds are equal, do not approve it")
+        .with_stdout(identities(dist)))
+}
+
+/// Adds a line for each of our values that they record differently.
+fn describe(name: &str, theirs: &Value, ours: &Value, text: &mut String) {
+    match ours.as_object() {
+        Some(members) => {
+            members.iter().for_each(|(key, ours)| describe(&format!("{name}.{key}"), theirs.get(key).unwrap_or(&Value::Null), ours, text))
+        }
+        None if theirs != ours => *text += &format!("\n  {name}: theirs {:.200}, ours {ours}", theirs.to_string()),
+        None => {}
+    }
+}
+
+/// `Null` if the folder has no readable [`IDENTITY_FILE`].
+fn identity_in(dir: &Path) -> Value {
+    let path = Some(dir.join(IDENTITY_FILE)).filter(|path| path.symlink_metadata().is_ok_and(|file| file.is_file()));
+    path.and_then(|path| serde_json::from_slice(&files::read(&path, FILE_BYTES_MAX).ok()?).ok()).unwrap_or_default()
+}
+
+fn identity_of(dist: &Dist) -> Value {
+    dist.files.last().and_then(|file| serde_json::from_slice(&file.content).ok()).unwrap_or_default()
 }
 
 /// Lists what `dir` has in the folder `prefix` and in those of a build, and whether each is a regular file.
@@ -215,8 +250,7 @@ fn list(dir: &Path, prefix: &str, found: &mut BTreeMap<String, bool>) -> std::io
 
 /// Refuses a folder in which a build would replace what it did not make.
 fn require_own(out: &Path) -> Result<(), Failure> {
-    let is_build =
-        fs::read(out.join(IDENTITY_FILE)).is_ok_and(|text| serde_json::from_slice(&text).is_ok_and(|v: Value| v.get("settings").is_some()));
+    let is_build = identity_in(out).get("settings").is_some();
     match OWN.into_iter().find(|name| !is_build && out.join(name).exists()) {
         Some(name) => Err(Failure::usage(format!("{} has {name}, and is no earlier build", out.display()), "name another --out")),
         None => Ok(()),

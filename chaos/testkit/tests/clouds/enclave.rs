@@ -70,6 +70,8 @@ fn a_compose_file_becomes_an_enclave_with_keys() {
         fs::copy(&operator.key, dir.join(name)).unwrap();
     }
     sh(&dir, &SCRIPTS.replace("$DOCS", &pages::folder().to_string_lossy()));
+    // The page is for the cluster of that page, which this one stands in for.
+    assert!(pages::read("test-cluster.md").contains("\"roots/nitro-root.der\"]"));
     pages::follow_page("clouds.md", &dir, &[("DSTACK_GENESIS", cluster.genesis().display().to_string())]);
 
     let node = cluster.node(1).address.port();
@@ -109,8 +111,9 @@ fn a_build_does_not_depend_on_its_surroundings(cluster: &Cluster) {
 
     let forge =
         "cd elsewhere; echo 'allow_legacy = true' >> dist/policy.toml; ln -sf /etc/passwd dist/cluster/roster.bin; : > dist/nitro/x";
-    let error = sh(dir, &format!("{forge}; ! {build} --check dist 2>&1"));
-    assert!(error.contains("this build differs in cluster/roster.bin, policy.toml, nitro/x\n"), "{error}");
+    let error = sh(dir, &format!("{forge}; sed -i s/my-project/theirs/ dist/identity.json; ! {build} --check dist 2>&1"));
+    assert!(error.contains("settings.gcp.project: theirs \"theirs\", ours \"my-project\""), "{error}");
+    assert!(error.contains("this build differs in cluster/roster.bin, policy.toml, identity.json, nitro/x\n"), "{error}");
 
     if SmallDisk::possible() {
         fs::create_dir(dir.join("small")).unwrap();
@@ -165,6 +168,8 @@ fn console(cluster: &Cluster, kit: &Kit, name: &str, last: &str, script: &str) -
 
 fn a_changed_byte_is_refused(cluster: &Cluster, kit: &Kit) {
     sh(cluster.dir(), &format!("sed 's/path=shop/path=shoq/; s/7280/{}/' shop.yml > changed.yml", free_port().unwrap()));
+    let forgetful = "build changed.yml --name shop --pin pin.json --target nitro --images samples/images";
+    assert!(outcome(&mut dstack(cluster, forgetful)).unwrap().2.contains("would be a new app with other keys"));
     let hash = build_version(cluster, "changed");
     let console = console(cluster, kit, "changed", " started", "");
     for part in ["COMPOSE_NOT_ALLOWED", &hash, "the enclave ends: the agent got no keys"] {

@@ -99,7 +99,7 @@ fn the_scripts_make_each_resource_once_and_gcloud_accepts_them() {
     assert_eq!(script("CUT=12 sh dist/gcp/up.sh os.tar.gz"), "images\n");
     assert_eq!([script("sh dist/gcp/up.sh os.tar.gz"), script("sh dist/gcp/up.sh os.tar.gz")], [all; 2]);
     assert!(sh(dir, "cat project/firewall*").contains("--allow=tcp:443 "));
-    assert!(script("sh later/gcp/up.sh os.tar.gz").starts_with("shop runs another build."));
+    assert!(script("sh later/gcp/up.sh os.tar.gz").starts_with("Export the app's data"));
     assert_eq!([script("sh dist/gcp/down.sh"), script("sh dist/gcp/down.sh --delete-data")], ["disks\n", "\n"]);
 
     if !is_installed("gcloud") {
@@ -143,7 +143,7 @@ fn build(out: &Path, os: &GuestOs, app_compose: &[u8]) {
     let placement =
         Placement { project: "my-project".into(), zone: "us-central1-a".into(), machine_type: "c3-standard-4".into(), data_gb: 20 };
     let settings =
-        Settings { app_id: "01".repeat(20), nodes: Vec::new(), dstack_nodes: vec!["kms:8000".into()], nitro: false, gcp: Some(placement) };
+        Settings { app_id: "01".repeat(20), nodes: Vec::new(), dstack_nodes: vec!["kms:8000".into()], nitro: None, gcp: Some(placement) };
     let (os, sealed_env) = (Some(os.clone()), Some(vec![0xff]));
     let inputs = Inputs {
         images: &Source::Registries,

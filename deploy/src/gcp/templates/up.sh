@@ -10,6 +10,7 @@ os=$name-os-@OS@ shared=$name-shared-@SHARED@ build=@OS@-@SHARED@ rules=@RULES@
 
 if exists instances "name~^$name\$ AND zone:$zone AND NOT labels.dstack-build=$build"; then
     echo "$name runs another build. Its data disk may open only on that machine, so this script does not replace it." >&2
+    echo "Export the app's data, run that build's down.sh --delete-data, and run this script again." >&2
     exit 1
 fi
 

@@ -1,3 +1,3 @@
 ---
 memory_mib: @MEMORY@
-cpu_count: 2
+cpu_count: @CPUS@

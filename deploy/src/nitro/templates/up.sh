@@ -20,3 +20,5 @@ install -D -m 644 -t /etc/systemd/system dstack-forward.service dstack-enclave.s
 systemctl daemon-reload
 systemctl restart nitro-enclaves-allocator.service dstack-forward.service
 systemctl enable --now dstack-enclave.service
+echo "@NAME@ is starting. An enclave shows no console, and ends within two minutes if it gets no keys."
+echo "Restarts show in \`journalctl -u dstack-enclave\`, and refusals in the operators' \`dstack app show\`."
