@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use dstack_certificates::PublicKey;
+use dstack_deploy::DeployError;
 use dstack_deploy::compose::Compose;
 use dstack_protocol::genesis::CaAlgorithm;
 use serde::Deserialize;
@@ -114,7 +115,10 @@ pub(super) fn require_pinned(document: &Value, unpinned: bool) -> Result<(), Fai
 pub(crate) fn compose(options: &Options, file: &Path, yaml: &[u8]) -> Result<Vec<u8>, Failure> {
     let wrong = |why: &str| not_a_compose(file, why);
     let text = std::str::from_utf8(yaml).map_err(|_| wrong("not UTF-8"))?;
-    Compose::parse(text)?;
+    Compose::parse(text).map_err(|error| match error {
+        DeployError::Compose { why, .. } => wrong(&why),
+        other => other.into(),
+    })?;
     let name = options.name.clone().or_else(|| default_name(file));
     let name = name.ok_or_else(|| Failure::usage("the app has no name", "give --name"))?;
     if !options.key_provider_id.is_empty() {

@@ -38,7 +38,7 @@ impl World {
         let trusted = trusted.with_software_root(include_bytes!("../../../../../core/attest/tests/endorsement/root.der")).unwrap();
         let first = Self::of(&roots, &[spec(17, 10)]);
         let genesis = Genesis {
-            software_roots: trusted.iter().map(|root| *root.spki_sha256()).collect(),
+            software_roots: Vec::from_iter(std::collections::BTreeSet::from_iter(trusted.iter().map(|root| *root.spki_sha256()))),
             collateral_id: collateral_id(first.bytes()),
             ..dstack_test_cluster::genesis::document(1)
         };
