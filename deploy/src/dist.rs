@@ -13,6 +13,8 @@ use crate::nitro::{self, Kernel, Programs};
 use crate::{DeployError, OutputFile};
 
 pub const IDENTITY_FILE: &str = "identity.json";
+const IMAGE_ID_ALLOWED: &str = "the policy lists an image id, so anybody with a TDX host can get the app's keys (docs/clouds.md)";
+const NO_OS_ALLOWED: &str = "the policy allows no OS on Google Cloud yet: propose it with --os-evidence of a boot that you trust";
 
 /// The choices of a build. `identity.json` records them, so that it can be repeated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -25,6 +27,8 @@ pub struct Settings {
     pub dstack_nodes: Vec<String>,
     pub nitro: Option<nitro::Size>,
     pub gcp: Option<Placement>,
+    /// Whether the policy lists the image id, under which anybody with a TDX host can run other code (ADR 0066).
+    pub dangerous_allow_image_id: bool,
 }
 
 /// The measured document of an app, and the members of it that a build needs.
@@ -93,7 +97,8 @@ pub fn build(app: &App<'_>, settings: &Settings, inputs: &Inputs<'_>, progress: 
         let (os, sealed_env) = (inputs.os.as_ref().ok_or_else(|| missing("gcp", "give --os"))?, inputs.sealed_env.as_deref());
         let machine = gcp::Machine { name, app_id, app_compose, listeners: dstack_nodes, sealed_env, placement, os };
         let (identity, files) = gcp::build(&compose, &machine, &mut dist.warnings)?;
-        dist.warnings.push("an image id trusts Google's host with the kernel's arguments and the ACPI tables; see policy.toml".to_owned());
+        let warning = if settings.dangerous_allow_image_id { IMAGE_ID_ALLOWED } else { NO_OS_ALLOWED };
+        dist.warnings.push(warning.to_owned());
         dist.files.extend(files);
         dist.gcp = Some(identity);
         recorded.insert("os", os.package_sha256.clone());
@@ -141,7 +146,11 @@ fn missing(target: &str, fix: &'static str) -> DeployError {
 fn policy(name: &str, settings: &Settings, compose_hash: &str, dist: &Dist) -> String {
     let nitro = dist.nitro.iter().map(|nitro| ["nitro", &nitro.image_hash, &nitro.image_hash]);
     let rows = Vec::from_iter(nitro.chain(dist.gcp.iter().map(|gcp| ["gcp-tdx", compose_hash, &gcp.image_id])));
-    let [platforms, compose_hashes, os_images] = [0, 1, 2].map(|at| json!(Vec::from_iter(rows.iter().map(|row| row.get(at)))));
+    let [platforms, compose_hashes, mut os_images] = [0, 1, 2].map(|at| Vec::from_iter(rows.iter().map(|row| row.get(at))));
+    if dist.gcp.is_some() && !settings.dangerous_allow_image_id {
+        os_images.pop();
+    }
+    let [platforms, compose_hashes, os_images] = [platforms, compose_hashes, os_images].map(|list| json!(list));
     // Only the dstack listeners certify keys.
     let classes = if settings.dstack_nodes.is_empty() { json!(["disk", "env", "k256"]) } else { json!(["disk", "env", "k256", "p256"]) };
     let mut text = format!(
@@ -151,9 +160,9 @@ fn policy(name: &str, settings: &Settings, compose_hash: &str, dist: &Dist) -> S
         settings.app_id
     );
     if dist.gcp.is_some() {
-        text += "# The last of os_images is an image id. It does not cover the kernel's arguments or the ACPI tables, which Google's host\n\
-                 # controls. To exclude them, replace it after the first boot (docs/clouds.md, \"What the identities prove\").\n\
-                 # dstack's guest OS asks in legacy mode, in which the node that answers sees the keys.\nallow_legacy = true\n";
+        let warning = if settings.dangerous_allow_image_id { IMAGE_ID_ALLOWED } else { NO_OS_ALLOWED };
+        text += "# dstack's guest OS asks in legacy mode, in which the node that answers sees the keys.\nallow_legacy = true\n";
+        text += &format!("# Note: {warning}.\n");
     }
     text
 }

@@ -99,7 +99,7 @@ fn run_steps(examples: &Path, kit: Option<&Path>, keep: bool, interrupted: &Rece
     if let Some(kit) = kit {
         progress.step("`dstack build` makes one compose file into an enclave image for AWS and the disks of a VM for Google Cloud")?;
         let [nitro, gcp] = clouds::build(&cluster, kit)?;
-        progress.step("the policy that it wrote is approved, before either has booted")?;
+        progress.step("both are measured before any boot, and the policy that allows the enclave is approved")?;
         progress.detail(&format!("enclave image {}  disk image {}", short(&nitro), short(&gcp)));
     }
     if keep {

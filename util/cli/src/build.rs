@@ -94,6 +94,9 @@ pub(crate) struct Arguments {
     /// Size of the encrypted data disk.
     #[arg(long, default_value_t = 20, help_heading = "Google Cloud")]
     data_gb: u32,
+    /// Allow the OS by its image id, which is known before any boot. Anybody with a TDX host can then get the app's keys.
+    #[arg(long, help_heading = "Google Cloud")]
+    dangerous_allow_image_id: bool,
     /// File that `dstack env seal` wrote. It changes no identity.
     #[arg(long, value_name = "FILE", help_heading = "Google Cloud")]
     sealed_env: Option<PathBuf>,
@@ -173,6 +176,7 @@ fn settings(arguments: &Arguments, cluster: &ClusterFolder, app_compose: &[u8]) 
         dstack_nodes: arguments.dstack_nodes.clone(),
         nitro: arguments.targets.contains(&Target::Nitro).then_some(Size { cpus: arguments.cpus, memory_mib: arguments.memory_mib }),
         gcp: arguments.targets.contains(&Target::Gcp).then(placement).transpose()?,
+        dangerous_allow_image_id: arguments.dangerous_allow_image_id,
     })
 }
 

@@ -77,8 +77,10 @@ fn the_scripts_make_each_resource_once_and_gcloud_accepts_them() {
     let dir = scratch.path();
     images::guest_os(&kit.path("vmlinuz").unwrap(), &dir.join("os.tar.gz")).unwrap();
     let os = GuestOs::read(&dir.join("os.tar.gz")).unwrap();
-    build(&dir.join("dist"), &os, b"{}");
-    build(&dir.join("later"), &os, b"{ }");
+    build(&dir.join("dist"), &os, b"{}", false);
+    build(&dir.join("later"), &os, b"{ }", true);
+    let lists_image_id = |dist: &str| fs::read_to_string(dir.join(dist).join("policy.toml")).unwrap().contains(&hex::encode(os.image_id()));
+    assert_eq!(["dist", "later"].map(lists_image_id), [false, true]);
 
     sh(
         dir,
@@ -137,13 +139,19 @@ fn gcloud(dir: &Path, words: &[&str]) -> (Option<i32>, String) {
     (status.code(), error)
 }
 
-fn build(out: &Path, os: &GuestOs, app_compose: &[u8]) {
+fn build(out: &Path, os: &GuestOs, app_compose: &[u8], dangerous_allow_image_id: bool) {
     let compose = format!("services:\n  web:\n    image: web@sha256:{}\n    ports: ['443:8443', '127.0.0.1:9:9']\n", "ab".repeat(32));
     let app = App { app_compose, name: "shop", docker_compose: &compose, allows_variable: &|_| false };
     let placement =
         Placement { project: "my-project".into(), zone: "us-central1-a".into(), machine_type: "c3-standard-4".into(), data_gb: 20 };
-    let settings =
-        Settings { app_id: "01".repeat(20), nodes: Vec::new(), dstack_nodes: vec!["kms:8000".into()], nitro: None, gcp: Some(placement) };
+    let settings = Settings {
+        app_id: "01".repeat(20),
+        nodes: Vec::new(),
+        dstack_nodes: vec!["kms:8000".into()],
+        nitro: None,
+        gcp: Some(placement),
+        dangerous_allow_image_id,
+    };
     let (os, sealed_env) = (Some(os.clone()), Some(vec![0xff]));
     let inputs = Inputs {
         images: &Source::Registries,
