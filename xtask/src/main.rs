@@ -65,6 +65,12 @@ enum Command {
     },
     /// Build an emulator, a kernel and static programs for `dstack build` and `dstack run`, and print their variable (docs/clouds.md)
     Kit,
+    /// Build the node, gather the other parts of its image for `dstack deploy`, and print their variable (docs/deploy.md)
+    NodeParts {
+        /// Build nothing, and take the node from this folder, such as target/debug
+        #[arg(long, value_name = "DIR")]
+        from: Option<PathBuf>,
+    },
     /// Read-only: format, lints, tidy, dependency rules, documentation, the site
     Check,
     /// Only the rules of the tree itself: dependencies between crates, import circles, references, module docs, lengths, words, generated files
@@ -156,6 +162,11 @@ fn run(shell: &Shell, command: Command) -> anyhow::Result<()> {
         Command::Setup { tee } => setup::run(shell).and_then(|()| if tee { tee::kit(shell, true).map(drop) } else { Ok(()) }),
         Command::Demo { story, keep } => demo::run(shell, story, keep),
         Command::Kit => tee::print_kit(shell),
+        Command::NodeParts { from } => {
+            let parts = tee::node_parts::make(shell, &package::programs(shell, from.as_deref())?.join("dstack-kms"))?;
+            println!("export {}={}", tee::node_parts::VARIABLE, parts.display());
+            Ok(())
+        }
         Command::Check => check::run(shell).map(drop),
         Command::Tidy => tidy::run(shell).map(drop),
         Command::Test { tee: true, .. } => test::devices(shell).map(drop),

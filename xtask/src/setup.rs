@@ -63,6 +63,7 @@ const DEBIAN: &[Debian] = &[
     Debian { package: "skopeo", probe: "skopeo", reason: "pushes images to a registry, in a test", required: false },
     Debian { package: "cpio", probe: "cpio", reason: "an independent reader of ramdisks, in a test", required: false },
     Debian { package: "qemu-system-x86", probe: "qemu-system-x86_64", reason: "boots a disk image, in a test", required: false },
+    Debian { package: "socat", probe: "socat", reason: "connects a node image to an emulated TEE, in a test", required: false },
     Debian { package: "ovmf", probe: "/usr/share/OVMF/OVMF_CODE_4M.fd", reason: "the firmware that measures it", required: false },
 ];
 

@@ -3,6 +3,7 @@
 //! The programs that tests start are built first. Never: retries a failure.
 
 use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -27,7 +28,7 @@ pub(crate) fn run(shell: &Shell, packages: &[String], filters: &[String]) -> any
 
     let mut nextest = shell.cargo(&["nextest", "run", "--locked"]);
     nextest.args(&scope).args(filters);
-    nextest.envs(kit.map(|kit| (tee::KIT_VARIABLE, kit)));
+    nextest.envs(variables(shell, kit)?);
     // Packaging takes a while, so a run of single tests leaves it out.
     if with_enclave && filters.is_empty() {
         nextest.envs(package::kit::variables(shell, packages.is_empty())?);
@@ -66,8 +67,15 @@ pub(crate) fn devices(shell: &Shell) -> anyhow::Result<Duration> {
     let kit = tee::kit(shell, true)?;
     programs(shell, true)?;
     let mut nextest = shell.cargo(&["nextest", "run", "--locked", "--workspace", "-E", tee::TESTS]);
-    nextest.envs(kit.map(|kit| (tee::KIT_VARIABLE, kit)));
+    nextest.envs(variables(shell, kit)?);
     shell.run(nextest)
+}
+
+/// The variables that name the kit and the parts of a node image. Both need Debian's kernel, so there are both or none.
+fn variables(shell: &Shell, kit: Option<PathBuf>) -> anyhow::Result<Vec<(&'static str, PathBuf)>> {
+    let Some(kit) = kit else { return Ok(Vec::new()) };
+    let parts = tee::node_parts::make(shell, &shell.target().join("debug/dstack-kms"))?;
+    Ok(vec![(tee::KIT_VARIABLE, kit), (tee::node_parts::VARIABLE, parts)])
 }
 
 /// Runs only the test of the installed packages, and prepares what it needs.

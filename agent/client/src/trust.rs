@@ -173,7 +173,7 @@ fn restricted(material: TrustMaterial, measurements: Vec<Vec<u8>>, records: Opti
         let directory = records.as_ref().and_then(Records::directory);
         let signed = directory.iter().flat_map(|directory| directory.allowed_nodes()).filter(|node| node.platform == identity.platform());
         let allowed: Vec<&Vec<u8>> = measurements.iter().chain(signed.map(|node| &node.measurement)).collect();
-        if allowed.iter().any(|allowed| *allowed == identity.measurement()) {
+        if identity.allowed_names(|node| allowed.contains(&&node.measurement)).next().is_some() {
             return Ok(());
         }
         Err(format!("node measurement {} is none of the {} allowed ones", hex::encode(identity.measurement()), allowed.len()))

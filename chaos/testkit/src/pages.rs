@@ -42,6 +42,11 @@ pub fn follow_page(page: &str, dir: &Path, variables: &[(&str, String)]) {
     follow_pages(&[page], dir, variables);
 }
 
+/// Runs the blocks of a text that a test has put together.
+pub fn follow_text(text: &str, dir: &Path, variables: &[(&str, String)]) {
+    run(&[("the test's text", text.to_owned())], dir, variables);
+}
+
 /// Runs pages one after another. Each has a shell of its own, so they share files and background processes but no variables.
 pub fn follow_pages(pages: &[&str], dir: &Path, variables: &[(&str, String)]) {
     run(&pages.iter().map(|page| (*page, read(page))).collect::<Vec<_>>(), dir, variables);

@@ -37,6 +37,21 @@ struct Raw {
     #[serde(default)]
     authority: Option<RawAuthority>,
     traces: Option<TracesConfig>,
+    forming: Option<RawForming>,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+struct RawForming {
+    operators: Vec<String>,
+}
+
+impl RawForming {
+    fn checked(self) -> anyhow::Result<Vec<[u8; 32]>> {
+        let key = |text: &String| <[u8; 32] as hex::FromHex>::from_hex(text).ok();
+        let keys: Option<Vec<_>> = self.operators.iter().map(key).collect();
+        keys.filter(|keys| !keys.is_empty()).context("forming.operators: at least one public key, each of 64 hex digits")
+    }
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -146,7 +161,7 @@ impl CollateralConfig {
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct RawNode {
-    seat: u16,
+    seat: Option<u16>,
     data_dir: PathBuf,
     listen: SocketAddr,
     admin_listen: SocketAddr,
@@ -259,7 +274,10 @@ pub(crate) struct Config {
     pub(crate) first_collateral: PathBuf,
     /// The file of `dstack recover plan`, for every start after a recovery.
     pub(crate) recovery: Option<PathBuf>,
+    /// With `forming`, it is 0 until the handover.
     pub(crate) seat: Seat,
+    /// The operators who may hand this machine its seat and the cluster's files. If there are none, the configuration names both.
+    pub(crate) forming: Vec<[u8; 32]>,
     /// A label for people. Nothing verifies it, and no decision uses it.
     pub(crate) region: Option<String>,
     pub(crate) data_dir: PathBuf,
@@ -314,13 +332,18 @@ impl Config {
     }
 
     fn checked(raw: Raw) -> anyhow::Result<Self> {
-        let Raw { cluster, node, collateral, dstack, authority, traces } = raw;
+        let Raw { cluster, node, collateral, dstack, authority, traces, forming } = raw;
+        let forming = forming.map(RawForming::checked).transpose()?.unwrap_or_default();
         let authority = authority.map(AuthorityConfig::checked).transpose()?;
-        let dstack = dstack.map(|dstack| DstackConfig::checked(dstack, &[node.listen, node.admin_listen])).transpose()?;
+        let dstack =
+            dstack.map(|dstack| DstackConfig::checked(dstack, &[node.listen, node.admin_listen], forming.is_empty())).transpose()?;
         let collateral = CollateralConfig::checked(collateral)?;
-        if node.seat == 0 {
-            bail!("node.seat: seats are 1..=n");
-        }
+        let seat = match (node.seat, forming.is_empty()) {
+            (Some(0), _) => bail!("node.seat: seats are 1..=n"),
+            (None, true) => bail!("node.seat: missing field `seat`; give this node's position among the seats of the plan"),
+            (Some(_), false) => bail!("node.seat: with [forming], an operator hands the seat over; leave this key out"),
+            (seat, _) => Seat(seat.unwrap_or_default()),
+        };
         if node.listen == node.admin_listen && node.listen.port() != 0 {
             bail!("node.admin_listen: must differ from node.listen");
         }
@@ -362,7 +385,8 @@ impl Config {
             genesis: cluster.genesis,
             first_collateral: cluster.collateral.unwrap_or_default(),
             recovery: cluster.recovery,
-            seat: Seat(node.seat),
+            seat,
+            forming,
             region: node.region,
             data_dir: node.data_dir,
             listen: node.listen,
@@ -433,6 +457,8 @@ mod tests {
             ("node_tcb_allowed=['Revoked']", "node_tcb_allowed"),
             ("node_tcb_grace_s=4000000000", "node_tcb_grace_s"),
             ("unknown=1", "unknown"),
+            ("[forming]\noperators=[]", "forming.operators"),
+            (&format!("[forming]\noperators=['{}']", "ab".repeat(32)), "leave this key out"),
             ("releases_max=0", "releases_max"),
             ("audit_segment_bytes=100", "audit_segment_bytes"),
             ("[collateral]\nmode='sometimes'", "collateral.mode"),

@@ -80,7 +80,8 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
     }
     let config = Config { accept_share_loss: arguments.accept_share_loss, ..loaded.config };
     let socket = start::systemd::NativeSocket::take(config.listen).context("node.listen")?;
-    let traces = config.traces.as_ref().map(|traces| Traces::start(traces, "dstack-kms", Some(config.seat.0.to_string()))).transpose()?;
+    let seat = config.forming.is_empty().then(|| config.seat.0.to_string());
+    let traces = config.traces.as_ref().map(|traces| Traces::start(traces, "dstack-kms", seat.clone())).transpose()?;
     init_service_logging(config.log_format, &config.log_level, traces.as_ref().map(Traces::layer)).context("logging")?;
     let software = config.device.starts_with("software:");
     harden(Hardening { lock_memory: false, inspectable: software });

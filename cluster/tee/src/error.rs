@@ -14,9 +14,7 @@ use std::path::Path;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TeeError {
     /// The configuration names an unknown device. The operator must correct it.
-    #[error(
-        "unknown device {config:?}: \"tdx\", \"tdx:ROOT\", \"gcp\", \"nsm\", \"nsm:/dev/nsm\" and \"software:/path/to/socket\" are known"
-    )]
+    #[error("unknown device {config:?}: \"tdx\", \"tdx:ROOT\", \"gcp\", \"nsm\", \"nitro-tpm\" and \"software:/path/to/socket\" are known")]
     UnknownDevice { config: String },
     /// The configured device is not compiled in. The operator must choose another build or device.
     #[error("device {config:?} needs a build with feature `{feature}`; this one has it not")]
@@ -31,6 +29,9 @@ pub enum TeeError {
     /// The device file cannot be opened. The operator should check the machine type and the driver.
     #[error("cannot open {path}: {kind}")]
     DeviceFile { path: String, kind: ErrorKind },
+    /// A command to a NitroTPM failed. The operator should check that the machine image was registered with TPM support.
+    #[error("command {command:#x} to the NitroTPM failed: {why}")]
+    NitroTpm { command: u32, why: String },
     /// An NSM call failed. Depending on `why`, the failure is transient or the file is not an NSM.
     #[error("nsm call {call} failed: {why}")]
     Nsm {

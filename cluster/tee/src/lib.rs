@@ -1,6 +1,6 @@
 //! TEE devices that produce attestation evidence.
 //!
-//! Owns: the [`Device`] trait; its implementations for TDX, Google Cloud, Nitro Enclaves and the software TEE; the runtime event log.
+//! Owns: the [`Device`] trait; its implementations for TDX, Google Cloud, Nitro Enclaves, NitroTPM and the software TEE; the runtime event log.
 //! Never: verifies evidence or chooses trust roots (see `dstack-attest`).
 //!
 //! Source: architecture.md §5, threshold.md §6 (`platform_key`).
@@ -9,6 +9,7 @@
 mod attribute;
 mod device;
 mod error;
+mod nitro_tpm;
 #[cfg(feature = "nsm")]
 pub mod nsm;
 pub mod options;

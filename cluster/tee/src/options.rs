@@ -1,7 +1,8 @@
 //! Grammar and default paths of device strings.
 //!
 //! `NAME[:WHERE][;KEY=VALUE]…`, for example `tdx`, `tdx:/sys/kernel/config/tsm;events=/run/log/events`, `gcp;tpm=device:/dev/tpmrm0`.
-//! `software:PATH` takes no options: everything after the colon is the socket's path. `nsm[:PATH]` takes none either.
+//! `software:PATH` takes no options: everything after the colon is the socket's path. Nor do `nsm[:PATH]` and
+//! `nitro-tpm[:PATH]`.
 //!
 //! | key | of | default |
 //! |---|---|---|
@@ -25,6 +26,8 @@ pub const TPM: &str = "device:/dev/tpmrm0";
 pub const TPM_LOG: &str = "/sys/kernel/security/tpm0/binary_bios_measurements";
 
 pub const NSM: &str = "/dev/nsm";
+/// The TPM without the resource manager.
+pub const NITRO_TPM: &str = "/dev/tpm0";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
@@ -36,6 +39,8 @@ pub enum Kind {
     Gcp,
     /// A Nitro enclave's NSM.
     Nsm,
+    /// The TPM of an EC2 instance.
+    NitroTpm,
 }
 
 /// A file that a machine may lack.
@@ -54,7 +59,7 @@ pub enum Source {
 #[non_exhaustive]
 pub struct Options {
     pub kind: Kind,
-    /// Socket, root of configfs-tsm, or the NSM's file.
+    /// Socket, root of configfs-tsm, or the file of the NSM or the NitroTPM.
     pub root: PathBuf,
     /// Runtime event log.
     pub events: PathBuf,
@@ -80,12 +85,14 @@ impl Options {
         if let Some(path) = config.strip_prefix("software:") {
             return if path.is_empty() { Err(unknown()) } else { Ok(Self::of(Kind::Software, path)) };
         }
-        if let Some(rest) = config.strip_prefix("nsm") {
-            return match rest.strip_prefix(':') {
-                None if rest.is_empty() => Ok(Self::of(Kind::Nsm, NSM)),
-                Some(path) if !path.is_empty() => Ok(Self::of(Kind::Nsm, path)),
-                _ => Err(unknown()),
-            };
+        for (name, kind, default) in [("nsm", Kind::Nsm, NSM), ("nitro-tpm", Kind::NitroTpm, NITRO_TPM)] {
+            if let Some(rest) = config.strip_prefix(name) {
+                return match rest.strip_prefix(':') {
+                    None if rest.is_empty() => Ok(Self::of(kind, default)),
+                    Some(path) if !path.is_empty() => Ok(Self::of(kind, path)),
+                    _ => Err(unknown()),
+                };
+            }
         }
         let mut parts = config.split(';');
         let device = parts.next().unwrap_or_default();

@@ -3,12 +3,13 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use crate::nitro_tpm::NitroTpmDevice;
 use crate::options::{Kind, Options};
 use crate::software::SoftwareDevice;
 use crate::tdx::TdxDevice;
 use crate::{SharedDevice, TeeError};
 
-/// Opens the device named by `config`: `software:/path/to/socket`, `tdx`, `tdx:ROOT`, `gcp`, `nsm` or `nsm:/dev/nsm`. See
+/// Opens the device named by `config`: `software:/path/to/socket`, `tdx`, `tdx:ROOT`, `gcp`, `nsm` or `nitro-tpm`. See
 /// [`crate::options`] for the full grammar.
 ///
 /// # Errors
@@ -18,6 +19,7 @@ pub fn open(config: &str) -> Result<SharedDevice, TeeError> {
     match options.kind {
         Kind::Software => Ok(Arc::new(SoftwareDevice::open(Path::new(&options.root))?)),
         Kind::Tdx => Ok(Arc::new(TdxDevice::open(&options)?)),
+        Kind::NitroTpm => Ok(Arc::new(NitroTpmDevice::open(&options.root)?)),
         #[cfg(feature = "tpm")]
         Kind::Gcp => Ok(Arc::new(crate::tpm::GcpDevice::open(&options)?)),
         #[cfg(not(feature = "tpm"))]

@@ -23,6 +23,7 @@ mod gpu;
 mod identity;
 mod key_provider;
 pub mod nitro;
+mod node_name;
 mod os_image;
 mod pem;
 mod reader;

@@ -33,6 +33,28 @@ pub fn check(revoked: &BTreeSet<Object>, seat: Seat, node: &AllowedNode) -> Resu
     Err(Refusal::new(RefusalCode::NodeRevoked, format!("seat {seat} with nothing revoked"), format!("{what} is revoked")))
 }
 
+/// The first of a node's allowed `names` under which it is not revoked; `None` if it has no such name.
+///
+/// The state knows a node only by the name in its Admit. If revoking another name excluded the node too, one operator could stop the cluster
+/// without [`stops`] noticing.
+///
+/// # Errors
+/// As [`check`], if every name is revoked.
+pub fn first_in_force(
+    revoked: &BTreeSet<Object>,
+    seat: Seat,
+    names: impl IntoIterator<Item = AllowedNode>,
+) -> Result<Option<AllowedNode>, Refusal> {
+    let mut outcome = Ok(None);
+    for name in names {
+        match check(revoked, seat, &name) {
+            Ok(()) => return Ok(Some(name)),
+            Err(refusal) => outcome = Err(refusal),
+        }
+    }
+    outcome
+}
+
 /// Whether a revocation leaves too few nodes for some function of the cluster: `before` nodes served it, `after` remain, `needed` are
 /// required. Such a revocation takes `k` approvals, so that the `r` operators who may revoke alone cannot shut the cluster down.
 #[must_use]
@@ -45,6 +67,17 @@ mod tests {
     use dstack_protocol::{AppId, Generation, Platform};
 
     use super::*;
+
+    #[test]
+    fn a_node_with_two_names_is_excluded_only_under_both() {
+        let names = [288, 64].map(|length| AllowedNode { platform: Platform::GcpTdx, measurement: vec![1; length] });
+        let under = |lengths: &[usize]| {
+            first_in_force(&lengths.iter().map(|length| Object::Measurement(vec![1; *length])).collect(), Seat(1), names.clone())
+                .map(|name| name.unwrap().measurement.len())
+        };
+        assert_eq!([under(&[]), under(&[64]), under(&[288])], [Ok(288), Ok(288), Ok(64)]);
+        assert_eq!(under(&[64, 288]).unwrap_err().code, RefusalCode::NodeRevoked);
+    }
 
     #[test]
     fn a_node_is_revoked_by_its_seat_its_platform_or_its_measurement() {

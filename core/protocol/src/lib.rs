@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | [`release`], [`possession`], [`intent_batch`], [`receipt`] | key release |
 //! | [`command`], [`log`], [`audit`], [`state`] | replicated commands, audit log, replicated state |
-//! | [`genesis`], [`ceremony`], [`roster`], [`hello`], [`rejoin`], [`resume`], [`step_down`], [`recovery`] | cluster formation and membership |
+//! | [`genesis`], [`forming`], [`ceremony`], [`roster`], [`hello`], [`rejoin`], [`resume`], [`step_down`], [`recovery`] | cluster formation and membership |
 //! | [`governance`], [`policy`], [`adopt`], [`collateral`] | operators' actions, apps, pinned collateral |
 //! | [`authorization`] | launch tickets and root chain hash of dstack's authorities |
 //! | [`upgrade`], [`generation`] | format versions, replacement of the roots |
@@ -30,6 +30,7 @@ pub mod command;
 pub mod custodians;
 mod enums;
 pub mod env;
+pub mod forming;
 pub mod generation;
 pub mod genesis;
 pub mod governance;

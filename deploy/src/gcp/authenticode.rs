@@ -12,14 +12,14 @@ const SECTION_BYTES: usize = 40;
 const SECTIONS_MAX: usize = 96;
 
 /// A program in the format PE32+.
-pub(super) struct Program<'a> {
+pub(crate) struct Program<'a> {
     bytes: &'a [u8],
     optional_header: usize,
     sections: &'a [[u8; SECTION_BYTES]],
 }
 
 impl<'a> Program<'a> {
-    pub(super) fn parse(bytes: &'a [u8]) -> Option<Self> {
+    pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
         let header = number::<4>(bytes, 0x3c)?;
         let (count, optional_header) = (number::<2>(bytes, header + 6)?, header + 24);
         let (sections, _) = bytes.get(optional_header + number::<2>(bytes, header + 20)?..)?.as_chunks();
@@ -37,8 +37,39 @@ impl<'a> Program<'a> {
         self.bytes.get(extent(section)?)?.get(..number::<4>(section, 8)?)
     }
 
+    /// This program with further sections of read-only data. `None` unless it ends with its last section and has room for their headers.
+    pub(crate) fn with_sections(&self, added: &[(&str, &[u8])]) -> Option<Vec<u8>> {
+        const READ_ONLY_DATA: usize = 0x4000_0040;
+        let at = |offset: usize| number::<4>(self.bytes, self.optional_header + offset);
+        let (in_memory, in_file, mut address) = (at(32)?, at(36)?, at(56)?);
+        let table_end = self.optional_header + number::<2>(self.bytes, self.optional_header - 4)? + self.sections.len() * SECTION_BYTES;
+        let is_whole = self.sections.iter().filter_map(|section| extent(section)).map(|place| place.end).max()? == self.bytes.len();
+        if !is_whole || table_end + added.len() * SECTION_BYTES > at(60)? || in_file > 1 << 16 {
+            return None;
+        }
+        let word = |number: usize| u32::try_from(number).ok().map(u32::to_le_bytes);
+        let (mut bytes, mut table) = (self.bytes.to_vec(), Vec::new());
+        for (name, content) in added {
+            let (start, padded) = (bytes.len(), content.len().checked_next_multiple_of(in_file)?);
+            table.extend(name.bytes().chain([0; 8]).take(8));
+            for number in [content.len(), address, padded, start, 0, 0, 0, READ_ONLY_DATA] {
+                table.extend(word(number)?);
+            }
+            bytes.extend_from_slice(content);
+            bytes.resize(start + padded, 0);
+            address = (address + padded).checked_next_multiple_of(in_memory)?;
+        }
+        let count = word(self.sections.len() + added.len())?;
+        for (offset, new) in
+            [(table_end, &table[..]), (self.optional_header - 18, count.get(..2)?), (self.optional_header + 56, &word(address)?)]
+        {
+            bytes.get_mut(offset..offset + new.len())?.copy_from_slice(new);
+        }
+        Some(bytes)
+    }
+
     /// The digest of all but the checksum and the signatures. `None` if a part lies beyond the file's end.
-    pub(super) fn digest<D: Digest>(&self) -> Option<Vec<u8>> {
+    pub(crate) fn digest<D: Digest>(&self) -> Option<Vec<u8>> {
         let at = |offset: usize| number::<4>(self.bytes, self.optional_header + offset);
         let (checksum, certificates, headers_end) = (self.optional_header + 64, self.optional_header + 144, at(60)?);
         let (mut parts, certificate_bytes) = match at(108)? > 4 {

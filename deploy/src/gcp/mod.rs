@@ -3,9 +3,11 @@
 //! Docker runs the compose file there, so all of its specification holds.
 //! Source: dstack/util-and-deploy.md §8 and §11; ADR 0067.
 
-mod authenticode;
-mod disk;
+pub(crate) mod authenticode;
+pub(crate) mod disk;
 mod os;
+pub(crate) mod registers;
+pub(crate) mod terraform;
 
 use std::collections::BTreeSet;
 
@@ -76,7 +78,7 @@ pub(crate) fn is_app_name(name: &str) -> bool {
 }
 
 /// A label of RFC 1035 in lower case.
-fn is_name(name: &str, bytes_max: usize) -> bool {
+pub(crate) fn is_name(name: &str, bytes_max: usize) -> bool {
     let is_part = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     name.len() <= bytes_max && name.starts_with(|c: char| c.is_ascii_lowercase()) && !name.ends_with('-') && name.chars().all(is_part)
 }
@@ -98,7 +100,7 @@ pub(crate) fn build(
     }
     let shared = shared_disk(machine)?;
     let rules = Vec::from_iter(ports.iter().map(|port| format!("tcp:{port}"))).join(",");
-    let short = |hash: &str| hash.chars().take(12).collect::<String>();
+    let (os_id, shared_sha256) = (short(&os.package_sha256), hex::encode(Sha256::digest(&shared)));
     let values = [
         ("NAME", *name),
         ("PROJECT", &placement.project),
@@ -107,19 +109,47 @@ pub(crate) fn build(
         ("DATA_GB", &placement.data_gb.to_string()),
         ("PACKAGE_SHA256", &os.package_sha256),
         ("DISK_PATH", &os.disk_path),
-        ("OS", &short(&os.package_sha256)),
-        ("SHARED", &short(&hex::encode(Sha256::digest(&shared)))),
+        ("OS", os_id),
+        ("SHARED", short(&shared_sha256)),
         ("RULES", &rules),
     ];
-    let script = |body: &str| fill(&body.replace("@COMMON@\n", include_str!("templates/common.sh")), &values);
     let files = vec![
         OutputFile::new("gcp/shared.raw", shared),
         OutputFile::new("gcp/data.raw", disk::empty_disk("dstack-data")),
-        OutputFile::new("gcp/up.sh", script(include_str!("templates/up.sh"))),
-        OutputFile::new("gcp/down.sh", script(include_str!("templates/down.sh"))),
+        OutputFile::new("gcp/up.sh", script(include_str!("templates/up.sh"), &values)),
+        OutputFile::new("gcp/down.sh", script(include_str!("templates/down.sh"), &values)),
+        resources(machine, [os_id, short(&shared_sha256)], ports),
     ];
     let (image_id, rtmr1) = (hex::encode(os.image_id()), hex::encode(os.rtmr1()));
     Ok((Identity { image_id, rtmr1, rtmr2: "00".repeat(48), os_image_hash: os.os_image_hash.clone() }, files))
+}
+
+/// The part of a hash that is in the names of resources.
+pub(crate) fn short(hash: &str) -> &str {
+    hash.get(..12).unwrap_or(hash)
+}
+
+/// Fills a template, whose line `@COMMON@` stands for the functions that the scripts for Google Cloud share.
+pub(crate) fn script(template: &str, values: &[(&str, &str)]) -> String {
+    fill(&template.replace("@COMMON@\n", include_str!("templates/common.sh")), values)
+}
+
+/// What `up.sh` makes after the images, for Terraform. Like the script it does not replace the machine, whose TPM may hold the disk's key.
+fn resources(machine: &Machine<'_>, [os, shared]: [&str; 2], ports: BTreeSet<u16>) -> OutputFile {
+    let Machine { name, placement: Placement { project, zone, machine_type, data_gb }, .. } = machine;
+    let disks = ["data", "shared"].map(|disk| format!("{name}-{disk}"));
+    let mut instance = terraform::instance(name, zone, machine_type, name, &format!("{name}-os-{os}"));
+    instance.insert("attached_disk".to_owned(), json!(disks.each_ref().map(|disk| terraform::attached(disk))));
+    instance.insert("labels".to_owned(), json!({"dstack-build": format!("{os}-{shared}")}));
+    instance.insert("lifecycle".to_owned(), json!({"prevent_destroy": true}));
+    let [data_disk, shared_disk] = &disks;
+    let mut all = vec![
+        terraform::data_disk(data_disk, zone, *data_gb, Some(data_disk)),
+        terraform::data_disk(shared_disk, zone, 10, Some(&format!("{shared_disk}-{shared}"))),
+        ("google_compute_instance", instance.into()),
+    ];
+    all.extend((!ports.is_empty()).then(|| terraform::firewall(&format!("{name}-ports"), name, ports)));
+    terraform::file(project, all)
 }
 
 fn shared_disk(machine: &Machine<'_>) -> Result<Vec<u8>, DeployError> {

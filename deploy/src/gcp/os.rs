@@ -14,11 +14,11 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256, Sha384};
 
 use super::authenticode::Program;
-use super::disk::{self, TABLE_BYTES_MAX, Table};
+use super::disk::{self, BOOT_PROGRAM as UKI, TABLE_BYTES_MAX, Table};
+use super::registers::rtmr1;
 use crate::DeployError;
 
 const DISK: &str = "disk.raw";
-const UKI: &str = "EFI/BOOT/BOOTX64.EFI";
 /// The UKI's digest in a package of 0.5, and the list and measurement in later ones.
 const HASH: &str = "auth_hash.txt";
 const LIST: &str = "sha256sum.txt";
@@ -91,14 +91,6 @@ impl GuestOs {
         let (os_image_hash, measurement) = own_record(&small, &uki_sha256)?;
         Ok(Self { digests, os_image_hash, measurement, package_sha256: hex::encode(package.1.finalize()), disk_path })
     }
-}
-
-fn rtmr1([table, uki, kernel]: &[Vec<u8>; 3]) -> [u8; 48] {
-    let fixed = |event: &str| Sha384::digest(event).to_vec();
-    let before = ["Calling EFI Application from Boot Option", "\0\0\0\0"].map(fixed);
-    let after = ["Exit Boot Services Invocation", "Exit Boot Services Returned with Success"].map(fixed);
-    let events = before.iter().chain([table, uki, kernel]).chain(&after);
-    events.fold([0; 48], |register, digest| Sha384::new().chain_update(register).chain_update(digest).finalize().into())
 }
 
 /// The event of the partition table, and the UKI. The disk is read only up to the end of its system partition.

@@ -1,17 +1,13 @@
 //! `dstack build`: from a compose file to the artefacts of each cloud, and the check that repeats a build.
 //!
-//! Owns: the output folder. Never: leaves a part of a new build beside an old one.
 //! Source: ADR 0067.
 
-use std::collections::BTreeMap;
-use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use dstack_deploy::gcp::{GuestOs, Placement};
 use dstack_deploy::nitro::{Kernel, Programs, Size};
-use dstack_deploy::{App, Dist, IDENTITY_FILE, Inputs, OutputFile, Settings};
+use dstack_deploy::{App, Dist, IDENTITY_FILE, Inputs, Settings};
 use dstack_env::sealed::SealedEnv;
 use dstack_protocol::codec::sha256;
 use dstack_protocol::printable::line;
@@ -23,6 +19,7 @@ use crate::app::lock::Images;
 use crate::cluster::ClusterFolder;
 use crate::context::GenesisArgument;
 use crate::failure::{CommandResult, Failure};
+use crate::output_folder::{OutputFolder, identity_of};
 use crate::waiting::Waiting;
 use crate::{args, env_file, files};
 
@@ -37,8 +34,7 @@ Example: dstack build docker-compose.yml --pin pin.json --target nitro --kernel 
 
 /// Names the kit of `cargo xtask kit`, which has a kernel and programs for `dstack run`.
 pub(crate) const KIT_VARIABLE: &str = "DSTACK_ENCLAVE_KIT";
-/// All that a build may write, so that a later one removes what it no longer has.
-const OWN: [&str; 6] = [IDENTITY_FILE, "app-compose.json", "policy.toml", "cluster", "nitro", "gcp"];
+const OWN: &[&str] = &[IDENTITY_FILE, "app-compose.json", "policy.toml", "main.tf.json", "cluster", "nitro", "gcp"];
 
 #[derive(Args)]
 pub(crate) struct Arguments {
@@ -114,17 +110,22 @@ enum Target {
 
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let cluster = arguments.genesis.folder()?;
-    if let Some(dir) = &arguments.check {
-        return compare(dir, &build(arguments, &cluster)?);
+    let folder = OutputFolder { path: arguments.check.as_ref().unwrap_or(&arguments.out), own: OWN, mark: "settings" };
+    if arguments.check.is_some() {
+        let dist = build(arguments, &cluster)?;
+        // The cluster's files change over time, and the agent verifies them.
+        let may_vary = |path: &str| dist.files.iter().any(|file| file.path == path) && path.starts_with("cluster/");
+        let compared = folder.compare(&dist.files, may_vary, &["name", "compose_hash", "settings", "inputs"]);
+        return compared.map(|()| format!("{}state=equal\n", identities(&dist))).map_err(|failure| failure.with_stdout(identities(&dist)));
     }
-    require_own(&arguments.out)?;
+    folder.require_own()?;
     let dist = build(arguments, &cluster)?;
-    let [earlier, new] = [identity_in(&arguments.out), identity_of(&dist)].map(|mut identity| identity.get_mut("app_id").map(Value::take));
+    let [earlier, new] = [folder.identity(), identity_of(&dist.files)].map(|mut identity| identity.get_mut("app_id").map(Value::take));
     if let Some(earlier) = earlier.filter(|earlier| arguments.app_id.is_none() && Some(earlier) != new.as_ref()) {
         let what = format!("{} has the app {earlier}, and this build would be a new app with other keys", arguments.out.display());
         return Err(Failure::usage(what, "give that id as --app-id for a later version, or another --out for a new app"));
     }
-    write(&arguments.out, &dist)?;
+    folder.write(&dist.files)?;
     Ok(format!("{}policy={}\nstate=built\n", identities(&dist), arguments.out.join("policy.toml").display()))
 }
 
@@ -188,98 +189,7 @@ fn sealed_env(path: &Path) -> Result<Vec<u8>, Failure> {
 }
 
 fn identities(dist: &Dist) -> String {
-    let identity = identity_of(dist);
+    let identity = identity_of(&dist.files);
     let field = |pointer: &str| Some(format!("{}={}\n", pointer.replace('/', "_"), identity.pointer(&format!("/{pointer}"))?.as_str()?));
     ["app_id", "compose_hash", "nitro/image_hash", "gcp/image_id"].into_iter().filter_map(field).collect()
-}
-
-/// Nothing in `dir` is an input of `dist`, so its author can make only an equal build pass.
-fn compare(dir: &Path, dist: &Dist) -> CommandResult {
-    let mut found = BTreeMap::new();
-    list(dir, "", &mut found).map_err(|error| Failure::unable(format!("cannot read {}: {error}", dir.display()), "check the path"))?;
-    let mut different = Vec::new();
-    for OutputFile { path, content } in &dist.files {
-        // The cluster's files change over time, and the agent verifies them.
-        let is_equal = || path.starts_with("cluster/") || files::read(&dir.join(path), content.len()).is_ok_and(|old| old == *content);
-        if found.remove(path) != Some(true) || !is_equal() {
-            different.push(path.clone());
-        }
-    }
-    different.extend(found.into_keys().take(20));
-    if different.is_empty() {
-        return Ok(format!("{}state=equal\n", identities(dist)));
-    }
-    let (mut what, theirs, ours) = (format!("this build differs in {}", different.join(", ")), identity_in(dir), identity_of(dist));
-    for member in ["name", "compose_hash", "settings", "inputs"] {
-        describe(member, theirs.get(member).unwrap_or(&Value::Null), ours.get(member).unwrap_or(&Value::Null), &mut what);
-    }
-    Err(Failure::wrong(what, "agree on the inputs with its author; until the builds are equal, do not approve it")
-        .with_stdout(identities(dist)))
-}
-
-/// Adds a line for each of our values that they record differently.
-fn describe(name: &str, theirs: &Value, ours: &Value, text: &mut String) {
-    match ours.as_object() {
-        Some(members) => {
-            members.iter().for_each(|(key, ours)| describe(&format!("{name}.{key}"), theirs.get(key).unwrap_or(&Value::Null), ours, text))
-        }
-        None if theirs != ours => *text += &format!("\n  {name}: theirs {:.200}, ours {ours}", theirs.to_string()),
-        None => {}
-    }
-}
-
-/// `Null` if the folder has no readable [`IDENTITY_FILE`].
-fn identity_in(dir: &Path) -> Value {
-    let path = Some(dir.join(IDENTITY_FILE)).filter(|path| path.symlink_metadata().is_ok_and(|file| file.is_file()));
-    path.and_then(|path| serde_json::from_slice(&files::read(&path, FILE_BYTES_MAX).ok()?).ok()).unwrap_or_default()
-}
-
-fn identity_of(dist: &Dist) -> Value {
-    dist.files.last().and_then(|file| serde_json::from_slice(&file.content).ok()).unwrap_or_default()
-}
-
-/// Lists what `dir` has in the folder `prefix` and in those of a build, and whether each is a regular file.
-fn list(dir: &Path, prefix: &str, found: &mut BTreeMap<String, bool>) -> std::io::Result<()> {
-    for entry in fs::read_dir(dir.join(prefix))? {
-        let entry = entry?;
-        let (path, kind) = (format!("{prefix}{}", entry.file_name().to_string_lossy()), entry.file_type()?);
-        if kind.is_dir() && OWN.contains(&path.as_str()) {
-            list(dir, &format!("{path}/"), found)?;
-        } else {
-            found.insert(path, kind.is_file());
-        }
-    }
-    Ok(())
-}
-
-/// Refuses a folder in which a build would replace what it did not make.
-fn require_own(out: &Path) -> Result<(), Failure> {
-    let is_build = identity_in(out).get("settings").is_some();
-    match OWN.into_iter().find(|name| !is_build && out.join(name).exists()) {
-        Some(name) => Err(Failure::usage(format!("{} has {name}, and is no earlier build", out.display()), "name another --out")),
-        None => Ok(()),
-    }
-}
-
-/// Writes all into a hidden folder first, so that a full disk leaves the earlier build as it was.
-fn write(out: &Path, dist: &Dist) -> Result<(), Failure> {
-    let (new, old) = (out.join(".new"), out.join(".old"));
-    let clear = || [&new, &old].map(fs::remove_dir_all);
-    let write_all = || -> std::io::Result<()> {
-        for file in &dist.files {
-            let path = new.join(&file.path);
-            path.parent().map(fs::create_dir_all).transpose()?;
-            fs::write(&path, &file.content)?;
-            fs::set_permissions(&path, fs::Permissions::from_mode(if file.path.ends_with(".sh") { 0o755 } else { 0o644 }))?;
-            fs::File::open(&path)?.sync_all()?;
-        }
-        fs::create_dir(&old)?;
-        let (leave, come) = (OWN.iter().map(|name| (out, old.as_path(), name)), OWN.iter().rev().map(|name| (new.as_path(), out, name)));
-        leave
-            .chain(come)
-            .filter(|(from, _, name)| from.join(name).exists())
-            .try_for_each(|(from, to, name)| fs::rename(from.join(name), to.join(name)))
-    };
-    let (_, written, _) = (clear(), write_all(), clear());
-    written.map_err(|error| Failure::unable(format!("cannot write {}: {error}", out.display()), "check its free space and its permissions"))
 }

@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dstack_attest::VerifiedIdentity;
+use dstack_attest::{CollateralBundle, VerifiedIdentity};
 use dstack_protocol::genesis::Genesis;
-use dstack_protocol::rpc::{NodesAnswer, PATH_NODES};
+use dstack_protocol::rpc::{NodesAnswer, PATH_COLLATERAL, PATH_NODES};
 use dstack_protocol::{Seat, Wire as _};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -33,6 +33,7 @@ struct Heard {
 
 /// Brings `folder` and its files up to date, and returns the addresses to use. `scout` connects to any machine with valid evidence.
 pub(crate) async fn discover(scout: &Nodes, folder: &mut ClusterFolder, named: &[String]) -> Vec<String> {
+    learn_endorsements(scout, folder, named).await;
     let ask = async |address: String| {
         let reply = scout.call(&address, "GET", PATH_NODES, Vec::new()).await;
         let (identity, answer) = (reply.identity, reply.outcome.ok().and_then(|answer| NodesAnswer::decode(&answer.body).ok()));
@@ -71,6 +72,22 @@ pub(crate) async fn discover(scout: &Nodes, folder: &mut ClusterFolder, named: &
         let _read_only = folder.save_threshold();
     }
     addresses(folder, named, &reached)
+}
+
+/// Adds the endorsements that the nodes have pinned since the folder's collateral, without which a node on a new firmware of Google has no
+/// image name. Each is verified when it is used. They are not saved, so a liar cannot displace the folder's own for good.
+async fn learn_endorsements(scout: &Nodes, folder: &mut ClusterFolder, named: &[String]) {
+    if folder.collateral.x509().endorsements.is_empty() {
+        return;
+    }
+    let addresses = addresses(folder, named, &BTreeSet::new());
+    let asked: FuturesUnordered<_> = addresses.iter().map(|address| scout.get(address, PATH_COLLATERAL)).collect();
+    let bundles = asked.filter_map(async |answer| CollateralBundle::parse(&answer.ok()?.body).ok());
+    let bundles: Vec<_> = bundles.take(folder.threshold.into()).take_until(tokio::time::sleep(TIMEOUT)).collect().await;
+    let pool = folder.collateral.x509().clone().with_endorsements(bundles.iter().flat_map(|bundle| &bundle.x509().endorsements));
+    if let Ok(bundle) = pool.and_then(|pool| CollateralBundle::compose(folder.collateral.tdx_platforms(), &pool)) {
+        folder.collateral = bundle;
+    }
 }
 
 /// The named addresses, and unless they are exclusive those of the seats that were not `reached` at one of them.

@@ -17,6 +17,7 @@ mod collateral;
 mod console;
 mod context;
 mod custodian;
+mod deploy;
 mod dev;
 mod discovery;
 mod env;
@@ -31,6 +32,7 @@ mod landmark;
 mod node_tcb;
 mod nodes;
 mod operator;
+mod output_folder;
 mod policy;
 mod recover;
 mod rehearsal;
@@ -65,6 +67,9 @@ enum Command {
     /// Plan, form, change and monitor a cluster.
     #[command(subcommand, after_help = cluster::HELP)]
     Cluster(cluster::Command),
+    /// Build the images and scripts of a cluster's machines, for Google Cloud, AWS or your own TDX hosts.
+    #[command(after_help = deploy::HELP)]
+    Deploy(deploy::Arguments),
     /// Show the cluster, its apps, pending changes and the audit log in a browser.
     #[command(after_help = console::HELP)]
     Console(console::Arguments),
@@ -143,6 +148,7 @@ fn dispatch(arguments: Arguments) -> CommandResult {
     match arguments.command {
         Command::Status(arguments) => cluster::status::run(&arguments),
         Command::Cluster(command) => cluster::run(command),
+        Command::Deploy(arguments) => deploy::run(&arguments),
         Command::Dev(arguments) => dev::run(&arguments),
         Command::Console(arguments) => console::run(&arguments),
         Command::Operator(command) => operator::run(command),

@@ -23,12 +23,7 @@ const INSECURE_MARKS: [&str; 2] = ["DSTACK_INSECURE_EXPORT_FILE", "DSTACK_ROGUE_
 
 /// Writes the packages to `target/package`, and returns that folder. Without `from` it builds the programs in the release profile.
 pub(crate) fn run(shell: &Shell, from: Option<&Path>) -> anyhow::Result<PathBuf> {
-    setup::for_packages(shell)?;
-    let programs = match from {
-        Some(folder) => std::path::absolute(folder)?,
-        None => build(shell)?,
-    };
-    refuse_insecure(shell, &programs.join("dstack-kms"))?;
+    let programs = programs(shell, from)?;
 
     let (work, out) = (shell.target().join("package-work"), shell.target().join("package"));
     for folder in [&work, &out] {
@@ -55,6 +50,17 @@ pub(crate) fn run(shell: &Shell, from: Option<&Path>) -> anyhow::Result<PathBuf>
     fs::remove_dir_all(&workshop.work)?;
     eprintln!("{sums}package: written to {}", workshop.out.display());
     Ok(workshop.out)
+}
+
+/// The folder of the programs: `from`, or else that of a release build.
+pub(crate) fn programs(shell: &Shell, from: Option<&Path>) -> anyhow::Result<PathBuf> {
+    setup::for_packages(shell)?;
+    let programs = match from {
+        Some(folder) => std::path::absolute(folder)?,
+        None => build(shell)?,
+    };
+    refuse_insecure(shell, &programs.join("dstack-kms"))?;
+    Ok(programs)
 }
 
 fn build(shell: &Shell) -> anyhow::Result<PathBuf> {

@@ -21,6 +21,8 @@ pub(super) const KERNEL: &str = "vmlinuz";
 pub(super) const MODULES: &str = "modules";
 /// Folder of those of a machine with a disk, likewise.
 pub(super) const DISK_MODULES: &str = "modules-disk";
+/// Folder of those of a node image, likewise.
+const NODE_MODULES: &str = "modules-node";
 /// The newest kernel of the flavour, by dependency: old versions leave the archive.
 const META: &str = "linux-image-cloud-amd64";
 const DRIVERS: &[&str] = &["virtio_mmio", "vsock", "vmw_vsock_virtio_transport_common", "vmw_vsock_virtio_transport", "nsm"];
@@ -38,6 +40,8 @@ const DISK_DRIVERS: &[&str] = &[
     "crc32c_generic",
     "ext4",
 ];
+/// The disks and network cards of Google Cloud, AWS and QEMU; ext4; quotes of a TD.
+const NODE_DRIVERS: &[&str] = &["nvme", "gve", "ena", "virtio_pci", "virtio_blk", "virtio_net", "crc32c_generic", "ext4", "tdx_guest"];
 /// Debian's kernel does not read virtio-mmio devices from its command line, the only place where QEMU names them.
 const OWN: &str = "vmmio_cmdline";
 const OWN_SOURCE: &str = include_str!("assets/vmmio_cmdline.c");
@@ -47,7 +51,7 @@ const PACKAGES: &[&str] = &["build-essential", "dpkg-dev", "xz-utils", "libelf1"
 
 /// The folder with kernel and modules.
 pub(super) fn have(shell: &Shell, cache: &Cache) -> anyhow::Result<PathBuf> {
-    let key = key(&[META, &DRIVERS.join(" "), &DISK_DRIVERS.join(" "), OWN_SOURCE, OWN_MAKEFILE]);
+    let key = key(&[META, &DRIVERS.join(" "), &DISK_DRIVERS.join(" "), &NODE_DRIVERS.join(" "), OWN_SOURCE, OWN_MAKEFILE]);
     if let Some(there) = cache.find("linux", &key) {
         return Ok(there);
     }
@@ -76,7 +80,7 @@ pub(super) fn have(shell: &Shell, cache: &Cache) -> anyhow::Result<PathBuf> {
     fs::copy(kernel, product.join(KERNEL))?;
     let own = own_module(&step, &workshop, &root, &version)?;
     let tree = Tree::of(&root.join("lib/modules").join(format!("{version}-cloud-amd64")))?;
-    for (folder, drivers) in [(MODULES, DRIVERS), (DISK_MODULES, DISK_DRIVERS)] {
+    for (folder, drivers) in [(MODULES, DRIVERS), (DISK_MODULES, DISK_DRIVERS), (NODE_MODULES, NODE_DRIVERS)] {
         let folder = product.join(folder);
         fs::create_dir_all(&folder)?;
         let mut loaded = Vec::new();
@@ -84,8 +88,10 @@ pub(super) fn have(shell: &Shell, cache: &Cache) -> anyhow::Result<PathBuf> {
         for (place, (name, module)) in loaded.iter().enumerate() {
             fs::write(folder.join(format!("{place:02}-{name}.ko")), module)?;
         }
-        let target = folder.join(format!("{:02}-{OWN}.ko", loaded.len()));
-        step.run(Command::new("strip").args(["-g", "-o"]).arg(&target).arg(&own))?;
+        if drivers.contains(&"virtio_mmio") {
+            let target = folder.join(format!("{:02}-{OWN}.ko", loaded.len()));
+            step.run(Command::new("strip").args(["-g", "-o"]).arg(&target).arg(&own))?;
+        }
     }
     step.end();
     cache.keep(&workshop, &product, "linux", &version, &key)

@@ -5,6 +5,7 @@
 
 pub(crate) mod apt;
 mod kernel;
+pub(crate) mod node_parts;
 mod programs;
 mod qemu;
 mod vsock;

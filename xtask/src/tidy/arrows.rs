@@ -96,6 +96,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "vectors",
             "env",
             "deploy",
+            "http",
         ],
     ),
     ("vectors", &["attest"]),

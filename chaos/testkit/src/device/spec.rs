@@ -1,6 +1,7 @@
 //! The command-line syntax of an emulated machine.
 //!
-//! `NAME=SOCKET[,platform=tdx|gcp-tdx|nitro][,instance=NAME][,quote=4|5|5.td15][,tcb=up-to-date|out-of-date|revoked][,platform-key=none]`
+//! `NAME=SOCKET[,platform=tdx|gcp-tdx|nitro][,instance=NAME][,quote=4|5|5.td15][,tcb=up-to-date|out-of-date|revoked][,platform-key=none]
+//! [,booted=HEX]`
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -21,6 +22,8 @@ pub struct MachineSpec {
     pub instance: Option<String>,
     /// Whether it has a key bound to the measurement; plain TDX, GCP and AWS have none.
     pub platform_key: bool,
+    /// MRTD and RTMR0 to RTMR2, if a node is to be measured as a booted disk and not as its executable.
+    pub booted: Option<[[u8; 48]; 4]>,
 }
 
 /// Hardware of a machine.
@@ -53,6 +56,7 @@ impl MachineSpec {
                 Host::tdx_with(&self.name, roots, platform, format)
             }
         };
+        let host = host.map(|host| host.booted_as(self.booted));
         match &self.instance {
             Some(instance) => host?.with_instance(instance, roots),
             None => host.map(|host| if self.platform_key { host } else { host.without_platform_key() }),
@@ -73,12 +77,16 @@ impl FromStr for MachineSpec {
         let mut parts = rest.split(',');
         let socket = parts.next().filter(|path| !path.is_empty()).ok_or_else(|| wrong("the socket is missing"))?;
         let (mut nitro, mut format, mut tcb, mut platform_key) = (false, None, None, true);
-        let mut instance = None;
+        let (mut instance, mut booted) = (None, None);
         for part in parts {
             match part {
                 "platform=tdx" => nitro = false,
                 "platform=gcp-tdx" => instance = instance.or(Some(name)),
                 _ if part.starts_with("instance=") => instance = part.strip_prefix("instance="),
+                _ if part.starts_with("booted=") => {
+                    let registers = booted.insert([[0; 48]; 4]).as_flattened_mut();
+                    hex::decode_to_slice(part.trim_start_matches("booted="), registers).map_err(|_| wrong("booted has 384 hex digits"))?;
+                }
                 "platform=nitro" => nitro = true,
                 "quote=4" => format = Some(QuoteFormat::V4),
                 "quote=5" => format = Some(QuoteFormat::V5Td10),
@@ -89,7 +97,7 @@ impl FromStr for MachineSpec {
                 "platform-key=none" => platform_key = false,
                 _ => {
                     let options = "options: platform=tdx|gcp-tdx|nitro, instance=NAME, quote=4|5|5.td15, \
-                                   tcb=up-to-date|out-of-date|revoked, platform-key=none";
+                                   tcb=up-to-date|out-of-date|revoked, platform-key=none, booted=HEX";
                     return Err(wrong(options));
                 }
             }
@@ -99,7 +107,7 @@ impl FromStr for MachineSpec {
             (true, ..) => return Err(wrong("instance, quote and tcb are options of TDX")),
             (false, format, tcb) => MachineKind::Tdx(format.unwrap_or(QuoteFormat::V4), tcb.unwrap_or(Tcb::UpToDate)),
         };
-        Ok(Self { name: name.to_owned(), socket: PathBuf::from(socket), kind, instance: instance.map(str::to_owned), platform_key })
+        Ok(Self { name: name.to_owned(), socket: PathBuf::from(socket), kind, instance: instance.map(str::to_owned), platform_key, booted })
     }
 }
 

@@ -104,14 +104,29 @@ fn the_scripts_make_each_resource_once_and_gcloud_accepts_them() {
     assert!(script("sh later/gcp/up.sh os.tar.gz").starts_with("Export the app's data"));
     assert_eq!([script("sh dist/gcp/down.sh"), script("sh dist/gcp/down.sh --delete-data")], ["disks\n", "\n"]);
 
+    gcloud_accepts_the_calls(dir);
+    terraform_accepts(&dir.join("dist"));
+}
+
+/// Terraform needs its provider for Google Cloud, which is too large to fetch for every run. `TERRAFORM_PROVIDERS` names a mirror of it.
+pub(crate) fn terraform_accepts(folder: &Path) {
+    let validate = "terraform init -plugin-dir=\"$TERRAFORM_PROVIDERS\" > /dev/null; terraform validate -no-color";
+    eprintln!("{}", sh(folder, &format!("if [ -z \"${{TERRAFORM_PROVIDERS:-}}\" ]; then echo SKIPPED: Terraform; else {validate}; fi")));
+}
+
+/// Gives the real gcloud one line of each kind in the file `calls`, because its parser takes seconds.
+pub(crate) fn gcloud_accepts_the_calls(dir: &Path) {
     if !is_installed("gcloud") {
         return eprintln!("SKIPPED: gcloud is not installed, so its parser has not seen the scripts");
     }
     let calls = fs::read_to_string(dir.join("calls")).unwrap();
     let calls = calls.lines().map(|line| line.split_terminator('\t').collect::<Vec<_>>());
-    // The parser takes seconds, so it gets one call of each command.
-    let kinds: BTreeMap<_, _> = calls.map(|words| (words[..if words[1].len() == 2 { 2 } else { 3 }].to_vec(), words)).collect();
-    for words in kinds.values() {
+    let kind = |words: &[&str]| -> Vec<String> {
+        let verb = words.iter().take(if words[0] == "compute" || words[1] == "buckets" { 3 } else { 2 });
+        let flags = words.iter().filter(|word| word.starts_with("--"));
+        verb.chain(flags).map(|word| word.split('=').next().unwrap().to_owned()).collect()
+    };
+    for words in calls.map(|words| (kind(&words), words)).collect::<BTreeMap<_, _>>().values() {
         let (status, error) = gcloud(dir, words);
         assert!(status == Some(1) && error.contains("active account"), "{words:?}: {error}");
     }

@@ -1,4 +1,4 @@
-//! `dstack build` against real things: an enclave in QEMU, OVMF, a registry, umoci, and the parsers of gcloud, aws and systemd.
+//! `dstack build` and `dstack deploy` against real things: an enclave in QEMU, OVMF, a registry, umoci, and the parsers of gcloud, aws and systemd.
 //!
 //! A test whose kit or Debian package is missing is skipped, except in CI, where it fails.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
@@ -6,6 +6,8 @@
 mod enclave;
 mod google;
 mod images;
+mod node_image;
+mod nodes;
 
 use std::path::Path;
 use std::process::Command;

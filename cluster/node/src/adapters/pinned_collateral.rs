@@ -86,11 +86,14 @@ impl Pinned {
     }
 }
 
-/// Whether a bundle has a part that is newer, or a platform more.
+/// Whether a bundle has a part that is newer, or a platform more; or all of the other, and an endorsement more.
 fn is_newer(bundle: &CollateralBundle, than: &CollateralBundle) -> bool {
     let current = than.facts();
     let newer = |(fmspc, facts): (&[u8; 6], _)| current.get(fmspc).is_none_or(|old| old.older_part(facts).is_some());
-    bundle.facts().iter().any(|(fmspc, facts)| newer((fmspc, facts)))
+    let (own, other) = (bundle.x509(), than.x509());
+    let lists = [(&own.certificates, &other.certificates), (&own.crls, &other.crls), (&own.endorsements, &other.endorsements)];
+    let has_all = || bundle.facts() == current && lists.iter().all(|(own, other)| other.iter().all(|item| own.contains(item)));
+    bundle.facts().iter().any(newer) || (own.endorsements.len() > other.endorsements.len() && has_all())
 }
 
 /// Dates of a bundle; `None` where it covers no platform.

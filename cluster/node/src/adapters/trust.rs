@@ -205,24 +205,32 @@ impl Trust {
 
     /// As [`Self::measured`], for a connection. A node whose state is old must reach peers with a build that was allowed since.
     fn connectable(&self, identity: &VerifiedIdentity) -> Result<(), Refusal> {
-        let node = AllowedNode { platform: identity.platform(), measurement: identity.measurement().to_vec() };
-        if self.known.get().allows_since_genesis(&node) { self.in_good_standing(identity) } else { self.measured(identity) }
+        let known = self.known.get();
+        let is_allowed_since = identity.allowed_names(|node| known.allows_since_genesis(node)).next().is_some();
+        if is_allowed_since { self.in_good_standing(identity) } else { self.measured(identity) }
     }
 
-    /// Whether the measurement is one that the log allows; before genesis is applied, one that the document allows.
+    /// Whether the log allows this name; before genesis is applied, whether the document does.
+    fn allows(&self, node: &AllowedNode) -> bool {
+        let key = (node.platform.byte(), node.measurement.clone());
+        self.applied.state(|state| state.governance.allowed_nodes.contains(&key)).unwrap_or_else(|| self.definition.allows(node))
+    }
+
+    /// Whether the node has an allowed name, and is in good standing.
     fn measured(&self, identity: &VerifiedIdentity) -> Result<(), Refusal> {
-        let platform = identity.platform();
-        let key = (platform.byte(), identity.measurement().to_vec());
-        let allowed = self
-            .applied
-            .state(|state| state.governance.allowed_nodes.contains(&key))
-            .unwrap_or_else(|| self.definition.allows(&AllowedNode { platform, measurement: key.1.clone() }));
-        if !allowed {
-            let got = hex::encode(sha256(&[identity.measurement()]));
-            let expected = format!("a node measurement that the log allows on {}", platform.name());
-            return Err(Refusal::new(RefusalCode::MeasurementNotAllowed, expected, format!("measurement with SHA-256 {got}")));
+        if identity.allowed_names(|node| self.allows(node)).next().is_none() {
+            let unendorsed = if identity.missing_endorsement().is_some() { ", on a firmware without a pinned endorsement" } else { "" };
+            let got = format!("measurement with SHA-256 {}{unendorsed}", hex::encode(sha256(&[identity.measurement()])));
+            let expected = format!("a node measurement that the log allows on {}", identity.platform().name());
+            return Err(Refusal::new(RefusalCode::MeasurementNotAllowed, expected, got));
         }
         self.in_good_standing(identity)
+    }
+
+    /// The names of a node that operators have allowed, or else its whole measurement.
+    fn names(&self, identity: &VerifiedIdentity) -> Vec<AllowedNode> {
+        let names: Vec<_> = identity.allowed_names(|node| self.allows(node) || self.known.get().allows_since_genesis(node)).collect();
+        if names.is_empty() { vec![whole(identity)] } else { names }
     }
 
     /// Whether the node is not revoked, and its TCB is accepted.
@@ -240,15 +248,24 @@ impl Trust {
 
     /// Whether a connected node may still take part: asked for each request, since a revocation ends no connection by itself.
     pub(crate) fn not_revoked(&self, identity: &VerifiedIdentity) -> Result<(), Refusal> {
-        let seat = self.known.get().seat_of(identity.platform_identity()).unwrap_or(Seat(0));
-        let node = AllowedNode { platform: identity.platform(), measurement: identity.measurement().to_vec() };
-        self.applied.state(|state| node_revocation::check(&state.governance.revoked, seat, &node)).unwrap_or(Ok(()))
+        self.name_in_force(identity).map(drop)
+    }
+
+    /// The first of [`Self::names`] that is not revoked.
+    fn name_in_force(&self, identity: &VerifiedIdentity) -> Result<Option<AllowedNode>, Refusal> {
+        let (seat, names) = (self.known.get().seat_of(identity.platform_identity()).unwrap_or(Seat(0)), self.names(identity));
+        let applied = self.applied.state(|state| node_revocation::first_in_force(&state.governance.revoked, seat, names.clone()));
+        applied.unwrap_or_else(|| Ok(names.into_iter().next()))
     }
 
     /// Whether the platform is the one that the seat is granted to.
     pub(crate) fn of_seat(&self, seat: Seat, identity: &VerifiedIdentity) -> Result<(), Refusal> {
         is_machine_of(self.known.get().grants(), seat, identity)
     }
+}
+
+fn whole(identity: &VerifiedIdentity) -> AllowedNode {
+    AllowedNode { platform: identity.platform(), measurement: identity.measurement().to_vec() }
 }
 
 fn is_machine_of(grants: &[SeatGrant], seat: Seat, identity: &VerifiedIdentity) -> Result<(), Refusal> {
@@ -265,7 +282,7 @@ fn is_machine_of(grants: &[SeatGrant], seat: Seat, identity: &VerifiedIdentity) 
 impl NodeVerifier for Trust {
     fn measurement(&self, evidence: &[u8], now: UnixMillis) -> Result<AllowedNode, Refusal> {
         let identity = self.own(evidence, now)?;
-        Ok(AllowedNode { platform: identity.platform(), measurement: identity.measurement().to_vec() })
+        Ok(self.name_in_force(&identity).ok().flatten().unwrap_or_else(|| whole(&identity)))
     }
 
     fn host(&self, evidence: &[u8], now: UnixMillis) -> Result<[u8; 32], Refusal> {
@@ -275,10 +292,10 @@ impl NodeVerifier for Trust {
     fn verify_admit(&self, body: &AdmitBody, report_data: &[u8; 64], now: UnixMillis) -> Result<(), Refusal> {
         self.node_evidence(body.seat, &body.evidence, report_data, now)?;
         self.on_host(&body.host, &body.evidence, now)?;
-        let proved = self.measurement(&body.evidence, now)?;
-        if proved == body.node {
+        if self.names(&*self.own(&body.evidence, now)?).contains(&body.node) {
             return Ok(());
         }
+        let proved = self.measurement(&body.evidence, now)?;
         // The state knows nodes by what their Admit states: a false statement would hide a node from a revocation.
         let told = |node: &AllowedNode| format!("{} {}", node.platform.name(), hex::encode(sha256(&[&node.measurement])));
         Err(Refusal::new(RefusalCode::EvidenceInvalid, told(&proved), told(&body.node)))

@@ -9,7 +9,7 @@ mod generations;
 pub(crate) mod native;
 pub(crate) mod peer;
 mod rejoin;
-mod responses;
+pub(crate) mod responses;
 mod share_health;
 mod status;
 mod step_down;

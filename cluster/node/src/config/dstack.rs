@@ -25,6 +25,7 @@ const WAIT_S: std::ops::RangeInclusive<u64> = 1..=50;
 #[serde(deny_unknown_fields)]
 pub(super) struct RawDstack {
     listen: SocketAddr,
+    #[serde(default)]
     hosts: Vec<String>,
     #[serde(default)]
     hosts_without_evidence: Vec<String>,
@@ -156,11 +157,11 @@ pub(super) fn sources(loader: Loader) -> Loader {
 }
 
 impl DstackConfig {
-    /// Checks the section; `taken`: addresses of the node's own listeners.
-    pub(super) fn checked(raw: RawDstack, taken: &[SocketAddr]) -> anyhow::Result<Self> {
+    /// Checks the section; `taken`: addresses of the node's own listeners. A node that waits for its seat `needs_hosts` only then.
+    pub(super) fn checked(raw: RawDstack, taken: &[SocketAddr], needs_hosts: bool) -> anyhow::Result<Self> {
         let RawDstack { listen, hosts, hosts_without_evidence, newest_ca, gateway_app_id, proxy_protocol_from, readonly, admin, onboard } =
             raw;
-        let hosts = checked_hosts("dstack.hosts", hosts, 1)?;
+        let hosts = checked_hosts("dstack.hosts", hosts, needs_hosts.into())?;
         let hosts_without_evidence = checked_hosts("dstack.hosts_without_evidence", hosts_without_evidence, 0)?;
         if let Some(host) = hosts_without_evidence.iter().find(|host| hosts.contains(host)) {
             bail!("dstack.hosts_without_evidence: `{host}` is in dstack.hosts too, but a host selects one certificate");

@@ -17,6 +17,9 @@ use crate::config::authority::AuthorityConfig;
 
 /// Opens every file as a start would. A missing device is only a warning, so that a configuration can be checked on another machine.
 pub(crate) fn check(config: &Config) -> anyhow::Result<()> {
+    if !config.forming.is_empty() {
+        return config.authority.as_ref().map(AuthorityConfig::open).transpose().map(drop);
+    }
     let clock = SystemClock::new();
     let now = clock.now();
     let trust = Trust::load(config, &definition(config)?, Arc::new(move || clock.now()))?;

@@ -29,7 +29,7 @@ use super::check::{definition, wrong_machine};
 use super::exit_status::FatalError;
 use super::identity::{Identity, Signer};
 use super::systemd::{self, NativeSocket};
-use super::{boot_record, store};
+use super::{boot_record, forming, store};
 use crate::activity::CountingVerifier;
 use crate::adapters::files::DataFolder;
 use crate::adapters::peers::PeerNodes;
@@ -64,6 +64,7 @@ enum Ended {
 /// The node cannot start, or it stopped by itself ([`FatalError`]).
 pub(crate) async fn run(config: Config, socket: NativeSocket, metrics: Metrics, runtime: Handle) -> anyhow::Result<()> {
     let shutdown = Shutdown::on_signals().context("signals")?;
+    let Some(config) = forming::seated(config, &shutdown).await? else { return Ok(()) };
     let definition = definition(&config)?;
     let identity = {
         let (device, dir, lineage_id, seat) = (config.device.clone(), config.data_dir.clone(), definition.lineage_id(), config.seat);

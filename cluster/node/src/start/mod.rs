@@ -5,6 +5,7 @@ mod boot_record;
 pub(crate) mod check;
 pub(crate) mod exit_status;
 mod folder_owner;
+mod forming;
 mod identity;
 pub(crate) mod lifecycle;
 mod store;

@@ -109,11 +109,13 @@ impl Service {
             if saved != *current.id() && !self.is_over(&current) && self.save(Arc::clone(&current)).await {
                 saved = *current.id();
             }
-            if !self.config.fetch || !(leads || self.is_over(&current)) {
+            // Nodes that refuse each other for lack of an endorsement elect no leader who could fetch it.
+            let renews = leads || self.is_over(&current);
+            if !self.config.fetch || !(renews || (self.leader)().is_none()) {
                 continue;
             }
             let now = Instant::now();
-            if now >= next {
+            if renews && now >= next {
                 let pause = match self.fetch(&sources, current, Round::All).await {
                     Ok(()) => {
                         backoff.reset();

@@ -25,7 +25,7 @@ fn an_operator_does_every_task_in_a_cluster_made_by_hand() {
             "test-cluster.md",
             "status.md",
             "configuration.md",
-            "deploy.md",
+            "first-app.md",
             "changes.md",
             "refused.md",
             "agent.md",

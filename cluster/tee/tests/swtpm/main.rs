@@ -8,6 +8,7 @@ mod gcp;
 #[allow(dead_code, reason = "the tests of TDX use more of it")]
 mod guest;
 mod machine;
+mod nitro;
 mod pki;
 mod process;
 mod quoting;

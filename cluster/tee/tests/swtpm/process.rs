@@ -23,7 +23,7 @@ use tss_esapi::{Context, TctiNameConf};
 /// A fresh TPM, stopped on drop.
 pub(crate) struct Swtpm {
     child: Child,
-    port: u16,
+    pub(crate) port: u16,
     _state: tempfile::TempDir,
 }
 

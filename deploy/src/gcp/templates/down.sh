@@ -1,6 +1,7 @@
 #!/bin/sh
 # Removes what up.sh made for @NAME@, in reverse order. The bucket stays, and so does the data disk unless --delete-data is given.
 @COMMON@
+zone=@ZONE@
 
 ! exists instances "name~^$name\$ AND zone:$zone" ||
     gcloud compute instances delete "$name" --project="$project" --zone="$zone" --quiet

@@ -1,7 +1,9 @@
 #!/bin/sh
 # Makes the confidential VM @NAME@ on Google Cloud. It makes only what is missing, so after an interruption run it again.
-# Usage: sh up.sh dstack-cloud-VERSION-uki.tar.gz    (BUCKET names another bucket for the uploads)
+# Usage: sh up.sh dstack-cloud-VERSION-uki.tar.gz [--images]
+# With --images it only imports the images, for Terraform. BUCKET names another bucket for the uploads.
 @COMMON@
+zone=@ZONE@
 package=${1:?give the OS package that dstack build measured}
 here=$(dirname "$0")
 work=$(mktemp -d)
@@ -14,17 +16,6 @@ if exists instances "name~^$name\$ AND zone:$zone AND NOT labels.dstack-build=$b
     exit 1
 fi
 
-# import IMAGE FILE FEATURES
-import() {
-    ln -sf "$(realpath "$2")" "$work/disk.raw"
-    tar --format=oldgnu -C "$work" -hSczf "$work/image.tar.gz" disk.raw
-    gcloud storage buckets describe "$bucket" --project="$project" > /dev/null 2>&1 ||
-        gcloud storage buckets create "$bucket" --project="$project" --location="${zone%-*}" --uniform-bucket-level-access
-    gcloud storage cp "$work/image.tar.gz" "$bucket/$1.tar.gz" --project="$project"
-    gcloud compute images create "$1" --project="$project" --source-uri="$bucket/$1.tar.gz" --guest-os-features="$3"
-    gcloud storage rm "$bucket/$1.tar.gz" --project="$project"
-}
-
 if ! exists images "name~^$os\$"; then
     [ "$(sha256sum < "$package" | cut -c1-64)" = @PACKAGE_SHA256@ ] ||
         { echo "$package is not the package that was measured" >&2; exit 1; }
@@ -33,6 +24,7 @@ if ! exists images "name~^$os\$"; then
 fi
 exists images "name~^$shared\$" || import "$shared" "$here/shared.raw" GVNIC
 exists images "name~^$name-data\$" || import "$name-data" "$here/data.raw" GVNIC
+[ "${2:-}" != --images ] || exit 0
 
 exists disks "name~^$name-data\$ AND zone:$zone" ||
     gcloud compute disks create "$name-data" --project="$project" --zone="$zone" --image="$name-data" --size=@DATA_GB@GB --type=pd-balanced

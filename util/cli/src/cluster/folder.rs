@@ -179,13 +179,18 @@ impl ClusterFolder {
         TrustMaterial { roots: self.roots.clone(), collateral: self.collateral.clone(), tcb: self.node_tcb.clone() }
     }
 
+    /// Whether the genesis document or the operators have allowed this name.
+    pub(crate) fn allows(&self, node: &AllowedNode) -> bool {
+        self.directory.allowed_nodes().any(|allowed| allowed == node)
+    }
+
     /// Accepts an identity as a node if its measurement is allowed and its machine has a seat.
     pub(crate) fn accepts(&self, identity: &VerifiedIdentity) -> Result<(), String> {
-        let node = AllowedNode { platform: identity.platform(), measurement: identity.measurement().to_vec() };
         let base = self.recovery.as_deref().and_then(|(_, definition)| definition.base());
         // No seat is revoked at the beginning of a lineage, so any will do.
-        let is_revoked = base.is_some_and(|base| node_revocation::revoked(&base.governance.revoked, Seat(1), &node).is_some());
-        if is_revoked || self.directory.allowed_nodes().all(|allowed| *allowed != node) {
+        let is_revoked =
+            |node: &AllowedNode| base.is_some_and(|base| node_revocation::revoked(&base.governance.revoked, Seat(1), node).is_some());
+        if identity.allowed_names(|node| self.allows(node) && !is_revoked(node)).next().is_none() {
             let (got, platform) = (hex::encode(identity.measurement()), identity.platform().name());
             return Err(format!("measurement {got} of platform {platform} is not allowed by the genesis document or the operators"));
         }

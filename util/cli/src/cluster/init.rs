@@ -51,6 +51,13 @@ pub(crate) struct Arguments {
     dry_run: bool,
 }
 
+impl Arguments {
+    /// The arguments that write the first pin of a new cluster.
+    pub(super) const fn first(nodes: NodeArguments, timeout: Duration, pin_out: PathBuf) -> Self {
+        Self { nodes, timeout, generation: 0, pin_out: Some(pin_out), reshared: false, dry_run: false }
+    }
+}
+
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let nodes = Nodes::new(&arguments.nodes)?;
     if !nodes.folder.genesis.has_roots() {

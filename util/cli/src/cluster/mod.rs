@@ -2,6 +2,7 @@
 
 mod backup_warning;
 pub(crate) mod folder;
+pub(crate) mod form;
 mod init;
 mod may_stop;
 mod members;
@@ -33,6 +34,9 @@ seat: see `dstack cluster replace --help`.";
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
+    /// Verify the machines of `dstack deploy`, and make a cluster of them.
+    #[command(after_help = form::HELP)]
+    Form(form::Arguments),
     /// Create the genesis document of a new cluster from a plan.
     #[command(after_help = [plan::HELP, plan::CA_CHOICE].join("\n\n"))]
     Plan(plan::Arguments),
@@ -79,6 +83,7 @@ pub(crate) enum Command {
 
 pub(crate) fn run(command: Command) -> CommandResult {
     match command {
+        Command::Form(arguments) => form::run(&arguments),
         Command::Plan(arguments) => plan::run(&arguments),
         Command::Init(arguments) => init::run(&arguments),
         Command::Join(arguments) => membership::join(&arguments),

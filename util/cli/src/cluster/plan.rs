@@ -56,13 +56,13 @@ pub(crate) const CA_CHOICE: &str = r#"ca_algorithm is the key type of the root C
 pub(crate) struct Arguments {
     /// Plan file, TOML.
     #[arg(long)]
-    plan: PathBuf,
+    pub(super) plan: PathBuf,
     /// Genesis folder to create.
     #[arg(long)]
-    out: PathBuf,
+    pub(super) out: PathBuf,
     /// The document's 32 random bytes, to reproduce an existing document [default: random]
     #[arg(long, value_parser = args::hash)]
-    random: Option<[u8; 32]>,
+    pub(super) random: Option<[u8; 32]>,
 }
 
 #[derive(Deserialize)]
@@ -124,15 +124,7 @@ const PLAN_BYTES_MAX: usize = 1024 * 1024;
 
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let text = files::read_text(&arguments.plan, PLAN_BYTES_MAX)?;
-    let random = match arguments.random {
-        Some(random) => random,
-        None => {
-            let mut random = [0; 32];
-            getrandom::fill(&mut random)
-                .map_err(|error| Failure::unable(format!("no randomness: {error}"), "see the operating system's log"))?;
-            random
-        }
-    };
+    let random = arguments.random.map_or_else(random, Ok)?;
     let folder = arguments.plan.parent().unwrap_or(Path::new("."));
     let planned = plan(&text, folder, random, SystemClock::new().now())?;
     if crate::rehearsal::is_rehearsal(&planned.genesis) {
@@ -212,6 +204,17 @@ fn plan(text: &str, folder: &Path, random: [u8; 32], now: UnixMillis) -> Result<
     Ok(Planned { genesis, collateral, roots })
 }
 
+pub(super) fn random() -> Result<[u8; 32], Failure> {
+    let mut random = [0; 32];
+    getrandom::fill(&mut random).map_err(|error| Failure::unable(format!("no randomness: {error}"), "see the operating system's log"))?;
+    Ok(random)
+}
+
+/// The genesis document of a plan whose paths are relative to `folder`.
+pub(super) fn genesis_of(text: &str, folder: &Path, random: [u8; 32]) -> Result<Genesis, Failure> {
+    plan(text, folder, random, SystemClock::new().now()).map(|planned| planned.genesis)
+}
+
 /// Reads a file that has only the seats of a plan.
 pub(crate) fn read_seats(path: &Path) -> Result<Vec<SeatGrant>, Failure> {
     #[derive(Deserialize)]
@@ -275,13 +278,13 @@ fn allowed_nodes(raw: &[RawAllowedNode]) -> Result<Vec<AllowedNode>, Failure> {
     for node in raw {
         let platform = args::platform(&node.platform).map_err(|why| bad(format!("platform {}: {why}", node.platform)))?;
         let measurement = args::hex_bytes(&node.measurement).map_err(|why| bad(format!("measurement: {why}")))?;
-        let want = match platform {
-            Platform::Tdx => Some(224),
-            Platform::Nitro => Some(144),
-            _ => None,
+        // A whole measurement, or on TDX an image name.
+        let (is_right, want) = match platform {
+            Platform::Tdx => (matches!(measurement.len(), 224 | 112), "224".to_owned()),
+            Platform::Nitro => (measurement.len() == 144, "144".to_owned()),
+            _ => (measurement.len() <= MEASUREMENT_BYTES_MAX, format!("at most {MEASUREMENT_BYTES_MAX}")),
         };
-        if want.is_some_and(|want| want != measurement.len()) || measurement.len() > MEASUREMENT_BYTES_MAX {
-            let want = want.map_or_else(|| format!("at most {MEASUREMENT_BYTES_MAX}"), |want| want.to_string());
+        if !is_right {
             return Err(bad(format!("measurement of {}: {} bytes, want {want}", platform.name(), measurement.len())));
         }
         nodes.push(AllowedNode { platform, measurement });
@@ -313,7 +316,7 @@ pub(super) fn grant(seat: Seat, raw: &RawSeat) -> Result<SeatGrant, String> {
 }
 
 /// Reads a platform identity in hex, or a Google Cloud instance by the numbers that `gcloud` prints.
-fn identity(text: &str) -> Result<Vec<u8>, String> {
+pub(super) fn identity(text: &str) -> Result<Vec<u8>, String> {
     let Some(numbers) = text.strip_prefix("gce:") else { return args::hex_bytes(text) };
     match numbers.split_once('/').map(|(project, instance)| (project.parse(), instance.parse())) {
         Some((Ok(project_number), Ok(instance_id))) => Ok(Instance { project_number, instance_id }.platform_identity()),

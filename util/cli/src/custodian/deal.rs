@@ -11,7 +11,7 @@ use dstack_runtime::clock::{Clock as _, SystemClock};
 use super::key_file::{KeyFile, random};
 use super::memory::{self, Memory};
 use super::request::{self, Deals, Request};
-use super::verification::{Pinned, Verified};
+use super::verification::{Pinned, Verified, allowed_names};
 use crate::failure::{CommandResult, Failure};
 use crate::node_tcb::NodeTcb;
 use crate::operator::{Yes, consent};
@@ -96,12 +96,10 @@ fn describe(pinned: &Pinned, request: &Request, verified: &Verified) -> String {
     for (seat, node) in &verified.holders {
         let software = if node.software_root() { ", SOFTWARE ROOT: no hardware" } else { "" };
         text += &format!("  seat {:<8} {} {}{software}\n", seat.0, node.platform().name(), hex::encode(node.platform_identity()));
-        text += &format!("    measurement {}\n", hex::encode(node.measurement()));
-        if pinned
-            .seen
-            .as_ref()
-            .is_some_and(|seen| !seen.governance.allowed_nodes.contains(&(node.platform().byte(), node.measurement().to_vec())))
-        {
+        for name in allowed_names(&verified.state.governance, node) {
+            text += &format!("    measurement {}\n", hex::encode(name.measurement));
+        }
+        if pinned.seen.as_ref().is_some_and(|seen| allowed_names(&seen.governance, node).next().is_none()) {
             text += "    WARNING: this measurement was not allowed at your last proof\n";
         }
     }

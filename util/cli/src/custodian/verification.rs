@@ -112,13 +112,13 @@ impl Verified {
         identity
             .require_report_data(&report_data)
             .map_err(|error| format!("the evidence is about other keys or another recovery: {error}"))?;
-        let node = AllowedNode { platform: identity.platform(), measurement: identity.measurement().to_vec() };
-        if !governance.allowed_nodes.contains(&(node.platform.byte(), node.measurement.clone())) {
-            return Err(format!("measurement {} is not allowed on {}", hex::encode(&node.measurement), node.platform.name()));
+        let names: Vec<_> = allowed_names(governance, &identity).collect();
+        if names.is_empty() {
+            return Err(format!("measurement {} is not allowed on {}", hex::encode(identity.measurement()), identity.platform().name()));
         }
         let grant = self.definition.seats().iter().find(|grant| grant.platform_identity == identity.platform_identity());
         let seat = grant.ok_or_else(|| format!("machine {} has no seat", hex::encode(identity.platform_identity())))?.seat;
-        node_revocation::check(&governance.revoked, seat, &node).map_err(|refusal| refusal.to_string())?;
+        node_revocation::first_in_force(&governance.revoked, seat, names).map_err(|refusal| refusal.to_string())?;
         Ok((seat, identity))
     }
 
@@ -160,4 +160,9 @@ fn collateral(signed: &State, reported: &State, roots: &TrustRoots, now: UnixMil
     let context = PinContext::of(signed).at(now);
     let pin = reported.collaterals.get(&reported.collateral_id).map(|bundle| context.pin_of(&bundle.0));
     pin.and_then(|pin| check_pin(&context, roots, &pin).ok()).unwrap_or_else(|| context.in_force())
+}
+
+/// The names of a node that `governance` allows.
+pub(super) fn allowed_names(governance: &dstack_protocol::state::Governance, node: &VerifiedIdentity) -> impl Iterator<Item = AllowedNode> {
+    node.allowed_names(|name| governance.allowed_nodes.contains(&(name.platform.byte(), name.measurement.clone())))
 }

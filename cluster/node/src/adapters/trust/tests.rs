@@ -28,6 +28,7 @@ fn config(dir: &TempDir, roots: &[&[u8]]) -> Config {
         .collect();
     let any: std::net::SocketAddr = "127.0.0.1:0".parse().unwrap();
     Config {
+        forming: Vec::new(),
         accept_share_loss: false,
         genesis: "genesis".into(),
         first_collateral: "collateral".into(),

@@ -1,0 +1,71 @@
+//! The parts of a node image: Debian's kernel and programs, our loader, and the node with its libraries.
+//!
+//! Never: installs a daemon or a kernel. Their packages are only unpacked. Source: ADR 0068.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::Context as _;
+
+use super::apt::{View, codename};
+use super::kernel;
+use crate::cache::{Cache, key};
+use crate::setup::Apt;
+use crate::shell::Shell;
+use crate::step::Step;
+
+/// Names the folder to `dstack deploy`.
+pub(crate) const VARIABLE: &str = "DSTACK_NODE_PARTS";
+const UNPACKED: [&str; 5] = ["busybox-static", "chrony", "e2fsprogs", "ca-certificates", "gnu-efi"];
+/// The compiler, and the libraries of those packages.
+const INSTALLED: &[&str] = &["build-essential", "e2fsprogs", "libseccomp2", "libcap2"];
+const LOADER: &str = include_str!("assets/loader.c");
+/// Runs in a folder with the packages and `loader.c`.
+const UNPACK: &str = r#"for package in *.deb; do dpkg-deb --extract "$package" all; done
+mkdir -p product/root/bin product/root/sbin product/root/etc/ssl/certs
+cp "$(find all -type f -path '*bin/busybox')" product/root/bin/
+cp "$(find all -type f -path '*bin/chronyd')" "$(find all -type f -path '*bin/mke2fs')" product/root/sbin/
+cp all/etc/mke2fs.conf product/root/etc/
+LC_ALL=C awk 1 all/usr/share/ca-certificates/mozilla/*.crt > product/root/etc/ssl/certs/ca-certificates.crt
+cc -c loader.c -Os -Wall -Werror -Iall/usr/include/efi -Iall/usr/include/efi/x86_64 -DGNU_EFI_USE_MS_ABI -fpie -ffreestanding -fshort-wchar \
+    -fno-stack-protector -fno-asynchronous-unwind-tables -fno-ident -mno-red-zone -mgeneral-regs-only
+ld -m i386pep --subsystem 10 --entry start --no-insert-timestamp --strip-all loader.o -o product/loader.efi
+"#;
+/// Arguments: the folder to make, that of [`UNPACK`], the kernel's, and the node. The TPM library loads its driver by name.
+const ASSEMBLE: &str = r#"rm -rf "$1"
+cp -r "$2" "$1"
+cp "$3/vmlinuz" "$1/"
+cp -r "$3/modules-node" "$1/root/modules"
+strip -o "$1/root/sbin/dstack-kms" "$4"
+driver=/lib/x86_64-linux-gnu/libtss2-tcti-device.so.0
+libraries=$(ldd "$1"/root/sbin/* $driver)
+! echo "$libraries" | grep 'not found' >&2 || exit 1
+for library in $driver $(echo "$libraries" | grep -o '/[^ ]* (' | cut -d' ' -f1); do install -D "$library" "$1/root$library"; done
+"#;
+
+/// Makes the folder for `dstack deploy --parts`, with the program `node`.
+pub(crate) fn make(shell: &Shell, node: &Path) -> anyhow::Result<PathBuf> {
+    let cache = Cache::open()?;
+    let folder = shell.root().join(shell.target()).join("node-parts");
+    Apt::at_hand(shell)?.install(shell, INSTALLED)?;
+    let mut assemble = shell.command("sh", &["-ec", ASSEMBLE, "sh"]);
+    assemble.args([&folder, &of_debian(shell, &cache)?, &kernel::have(shell, &cache)?, node]);
+    shell.read(assemble).context("cannot assemble the parts of the node image")?;
+    Ok(folder)
+}
+
+fn of_debian(shell: &Shell, cache: &Cache) -> anyhow::Result<PathBuf> {
+    let (key, codename) = (key(&[&UNPACKED.join(" "), LOADER, UNPACK]), codename(shell)?);
+    if let Some(there) = cache.find("node-parts", &key) {
+        return Ok(there);
+    }
+    let workshop = cache.workshop("node-parts")?;
+    let step = Step::begin("programs of the node image", "3 MB from Debian and some seconds", workshop.join("log"));
+    let view = View::of(&step, &workshop, "deb", &codename)?;
+    step.run(view.command("apt-get", &["--quiet", "download"]).args(UNPACKED).current_dir(&workshop))?;
+    fs::write(workshop.join("loader.c"), LOADER)?;
+    step.run(Command::new("sh").args(["-ec", UNPACK]).current_dir(&workshop))?;
+    step.end();
+    cache.keep(&workshop, &workshop.join("product"), "node-parts", &codename, &key)
+}
