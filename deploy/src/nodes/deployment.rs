@@ -208,14 +208,22 @@ impl Deployment {
         match cloud {
             Cloud::Gcp => {
                 let Gcp { project, machine_type } = self.gcp.clone();
+                require(!project.is_empty(), "runs on Google Cloud, but there is no gcp.project", "give its id, such as my-project-123")?;
                 Placement { project, zone: node.zone.clone(), machine_type, data_gb: self.data_gb }.check()
             }
             Cloud::Aws => {
                 let last = node.zone.rsplit_once('-').map(|(_, last)| last.as_bytes());
                 let is_zone = is_name(&node.zone, 32) && matches!(last, Some([b'0'..=b'9', b'a'..=b'z']));
                 require(is_zone, &format!("AWS has no zone {:?}", node.zone), "give a zone such as us-east-1a")?;
-                let is_type = self.aws.instance_type.split_once('.').is_some_and(|(family, size)| is_name(&format!("{family}{size}"), 32));
-                require(is_type, &format!("AWS has no type {:?}", self.aws.instance_type), "give a type with a NitroTPM, such as m6i.large")
+                // A `g` after the generation stands for ARM. Before the fifth generation, only T3 has a NitroTPM.
+                let fits = |family: &str| match family.trim_start_matches(char::is_alphabetic).as_bytes() {
+                    [_, b'g', ..] => false,
+                    [b'1'..=b'4', ..] => family.starts_with("t3"),
+                    _ => true,
+                };
+                let is_type = |(family, size): (&str, &str)| is_name(&format!("{family}{size}"), 32) && fits(family);
+                let why = format!("AWS has no type {:?} with x86-64 and a NitroTPM", self.aws.instance_type);
+                require(self.aws.instance_type.split_once('.').is_some_and(is_type), &why, "give one such as m6i.large")
             }
             Cloud::Tdx => {
                 let is_hex = |text: &Option<String>, count| {
@@ -325,7 +333,9 @@ node = [
             ("\"kms\"", "\"kms; reboot\"", "name: \"kms; reboot\" cannot name"),
             ("\"b\"", "\"a\"", "node: two are named \"a\""),
             ("    { name = \"a\"", "#", "node: a cluster has 3 to 64, got 2"),
-            ("gcp.project = \"my-project\"", "", "project: Google Cloud does not accept \"\""),
+            ("gcp.project = \"my-project\"", "", "node a: runs on Google Cloud, but there is no gcp.project"),
+            ("gcp.", "aws.instance_type = \"m7g.large\"\ngcp.", "node b: AWS has no type"),
+            ("gcp.", "aws.instance_type = \"t2.micro\"\ngcp.", "node b: AWS has no type"),
             ("us-central1-a", "us-central1", "zone: Google Cloud does not accept"),
             ("us-east-1a", "us-east-1", "node b: AWS has no zone"),
             ("gcp.", "aws.instance_type = \"m6i.$x\"\ngcp.", "node b: AWS has no type"),

@@ -37,6 +37,8 @@ pub struct Identity {
 pub struct Expected {
     pub name: String,
     pub cloud: Cloud,
+    /// The cluster's name, the cloud, its project and the zone, by which the scripts find the machine.
+    pub place: String,
     /// Its image name, in hex.
     pub measurement: String,
     /// Further names of its dstack listener.
@@ -80,9 +82,11 @@ pub fn build(deployment: &Deployment, parts: &Parts, software_roots: &[Vec<u8>])
     }
     let expected = |node: &Node| {
         let (cloud, id) = (deployment.cloud_of(node), ids.get(&deployment.cloud_of(node)).cloned().unwrap_or_default());
+        let project = if cloud == Cloud::Gcp { deployment.gcp.project.as_str() } else { "-" };
         Expected {
             name: node.name.clone(),
             cloud,
+            place: format!("{}/{cloud}/{project}/{}", deployment.name, node.zone),
             // The image measures no compose hash.
             measurement: format!("{id}{}{}", "00".repeat(32), node.mrtd.as_deref().unwrap_or_default().to_ascii_lowercase()),
             hosts: node.hosts.clone(),

@@ -45,7 +45,7 @@ const QEMU: &str = "exec qemu-system-x86_64 -M q35,pic=off -accel tcg -cpu max,-
 const MRTD: [u8; 48] = [7; 48];
 
 fn spawn(dir: &Path, name: &str, script: &str) -> Process {
-    let (mut command, path) = (Command::new("sh"), std::env::var("PATH").unwrap());
+    let (mut command, path) = (Command::new("sh"), std::env::var_os("PATH").unwrap().display().to_string());
     command.args(["-euc", script]).current_dir(dir).env("PATH", format!("{}:{path}", Binaries::find().unwrap().folder().display()));
     Process::spawn(name, &command, &dir.join(format!("{name}.log"))).unwrap()
 }
@@ -63,7 +63,7 @@ fn await_line(process: &mut Process, text: &str) -> String {
 #[test]
 fn the_image_boots_as_computed_whatever_its_host_says_and_holds_a_share() {
     let Some(dir) = nodes::workplace().filter(|_| has(&["qemu-system-x86_64", "swtpm", "socat"])) else { return };
-    let machines: usize = std::env::var("MACHINES").map_or(1, |count| count.parse().unwrap());
+    let machines: usize = std::env::var_os("MACHINES").map_or(1, |count| count.to_str().unwrap().parse().unwrap());
     let (dir, dstack) = (dir.path(), Binaries::find().unwrap().path("dstack").unwrap().display().to_string());
     let [nts_port, ports @ ..] = [(); 4].map(|()| free_port().unwrap());
     let ntp_port = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();

@@ -53,9 +53,10 @@ fn cloud(dir: &Path) -> (Vec<(&'static str, String)>, UdpSocket) {
     let reserve = |number| UdpSocket::bind(format!("127.20.{number}.1:7001")).ok().map(|socket| (number, socket));
     let (binaries, (network, socket)) = (Binaries::find().unwrap(), (0..=u8::MAX).find_map(reserve).unwrap());
     let variables = vec![
-        ("PATH", format!("{}:{}:/usr/bin:{}", dir.display(), binaries.folder().display(), std::env::var("PATH").unwrap())),
+        ("PATH", format!("{}:{}:/usr/bin:{}", dir.display(), binaries.folder().display(), std::env::var_os("PATH").unwrap().display())),
         ("DSTACK", binaries.path("dstack").unwrap().display().to_string()),
         ("DSTACK_NODE_PARTS", "parts".to_owned()),
+        ("WHOLE_PARTS", std::env::var_os("DSTACK_NODE_PARTS").unwrap().display().to_string()),
         ("NETWORK", format!("127.20.{network}")),
     ];
     (variables, socket)
@@ -77,7 +78,6 @@ const LIES: &str = r#"
 ## Lies
 
 ```sh
-set -x
 refused() { sentence=$1; shift; ! "$@" > out 2>&1 && grep -qF -- "$sentence" out || { cat out >&2; exit 1; }; }
 restart() { gcloud compute instances stop $1; echo "$2" > fault; gcloud compute instances start $1; }
 LATER=$(printf %048d 0 | sed s/0/08/g)
@@ -147,8 +147,12 @@ echo 'config.node.node_tcb_allowed = ["OutOfDate"]' | cat - nodes.toml > lax.tom
 refused "this build differs in gcp/node.toml, gcp/disk.raw" dstack deploy lax.toml --to gcp --check up
 dstack deploy lax.toml --to gcp --out up > out
 refused "dstack policy allow-node --platform gcp-tdx" sh up/upgrade.sh kms-1
+sed 's/us-central1-b/us-east5-b/' nodes.toml > moved.toml
+refused "the machine kms-2 exists" dstack deploy moved.toml --to gcp --out up
+echo 'config.node.log_levl = "debug"' | cat - nodes.toml > typo.toml
+refused 'unknown field `log_levl`' dstack deploy typo.toml --to gcp --parts "$WHOLE_PARTS" --out wrong
 sed 's/k = 2/k = 4/' nodes.toml > wrong.toml
-refused "error: nodes.toml: " dstack deploy wrong.toml --to gcp --out wrong
+refused "error: wrong.toml: " dstack deploy wrong.toml --to gcp --out wrong
 cp /usr/lib/systemd/boot/efi/linuxx64.efi.stub parts/loader.efi
 refused "is another loader, which may obey the host" dstack deploy nodes.toml --to gcp --out wrong
 ```

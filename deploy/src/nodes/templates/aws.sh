@@ -11,7 +11,9 @@ instance=$(aws ec2 describe-instances --query 'Reservations[].Instances[].Instan
     --filters "$own" "$named" Name=instance-state-name,Values=pending,running,stopping,stopped)
 group() { aws ec2 describe-security-groups --filters "Name=group-name,Values=$name-nodes" "$@" --query 'SecurityGroups[].GroupId'; }
 address() { aws ec2 describe-addresses --filters "$own" "$named" --query "Addresses[].$1"; }
+runs() { aws ec2 describe-instances --instance-ids "$instance" --query 'Reservations[].Instances[].ImageId'; }
 
+case $1 in production | upgrade) [ -n "$instance" ] || { echo "$node does not exist in $region; run up.sh." >&2; exit 1; } ;; esac
 case $1 in
 image)
     [ -z "$image" ] || exit 0
@@ -20,10 +22,12 @@ image)
     trap 'rm -rf "$work"' EXIT
     split -b 524288 -a 4 "$here/disk.raw" "$work/"
     snapshot=$(aws ebs start-snapshot --volume-size 1 --tags "Key=dstack-cluster,Value=$name" --query SnapshotId)
-    echo "Uploading the image to $region."
+    total=$(ls "$work" | wc -l)
     for block in "$work"/*; do
+        [ $((blocks % 20)) != 0 ] || echo "Uploading the image to $region: block $blocks of $total."
+        openssl dgst -sha256 -binary -out "$work/.digest" "$block"
         aws ebs put-snapshot-block --snapshot-id "$snapshot" --block-index "$blocks" --block-data "$block" --data-length 524288 \
-            --checksum "$(openssl dgst -sha256 -binary "$block" | base64)" --checksum-algorithm SHA256 > /dev/null
+            --checksum "$(base64 < "$work/.digest")" --checksum-algorithm SHA256 > /dev/null
         blocks=$((blocks + 1))
     done
     aws ebs complete-snapshot --snapshot-id "$snapshot" --changed-blocks-count "$blocks" > /dev/null
@@ -42,13 +46,15 @@ up)
     done
     [ -n "$instance" ] ||
         instance=$(aws ec2 run-instances --image-id "$image" --instance-type @INSTANCE_TYPE@ --placement "AvailabilityZone=$zone" \
-            --security-group-ids "$group" --metadata-options HttpEndpoint=disabled --tag-specifications "ResourceType=instance,$tags" \
+            --security-group-ids "$group" --metadata-options HttpEndpoint=disabled \
+            --tag-specifications "ResourceType=instance,$tags" "ResourceType=volume,$tags" \
             --block-device-mappings "DeviceName=/dev/sdf,Ebs={VolumeSize=@DATA_GB@,VolumeType=gp3,DeleteOnTermination=false}" \
             --query 'Instances[].InstanceId')
     allocation=$(address AllocationId)
     [ -n "$allocation" ] || allocation=$(aws ec2 allocate-address --tag-specifications "ResourceType=elastic-ip,$tags" --query AllocationId)
     aws ec2 wait instance-running --instance-ids "$instance"
     aws ec2 associate-address --allocation-id "$allocation" --instance-id "$instance" > /dev/null
+    [ "$(runs)" = "$image" ] || echo "$node runs another image; upgrade.sh changes that."
     address=$(address PublicIp)
     echo "$address:7001 $instance" > "$here/../machines/$node"
     echo "$node is at $address. Its log: aws ec2 get-console-output --latest --instance-id $instance --region $region"
@@ -58,8 +64,7 @@ production)
     aws ec2 create-tags --resources "$instance" --tags Key=dstack-stage,Value=production
     ;;
 upgrade)
-    runs=$(aws ec2 describe-instances --instance-ids "$instance" --query 'Reservations[].Instances[].ImageId')
-    [ "$runs" != "$image" ] || exit 0
+    [ "$(runs)" != "$image" ] || exit 0
     task=$(aws ec2 create-replace-root-volume-task --instance-id "$instance" --image-id "$image" --delete-replaced-root-volume \
         --query ReplaceRootVolumeTask.ReplaceRootVolumeTaskId)
     # Until the instance has restarted, `may-stop` would allow the next one to stop too.
@@ -80,6 +85,7 @@ down)
     if [ -n "$instance" ]; then
         aws ec2 terminate-instances --instance-ids "$instance" > /dev/null
         aws ec2 wait instance-terminated --instance-ids "$instance"
+        echo "The data disk of $node stays, and is billed: aws ec2 describe-volumes --region $region --filters $own $named"
     fi
     allocation=$(address AllocationId)
     [ -z "$allocation" ] || aws ec2 release-address --allocation-id "$allocation"

@@ -19,6 +19,7 @@ case ${1:-} in
     ;;
 --images) each image ;;
 --production)
+    [ -e "$genesis" ] || { echo "This cluster is not fit for production: it is not formed. Run \`dstack cluster form $here\`." >&2; exit 1; }
     if ! dstack backup pull --genesis "$genesis" --out "$here/backup" || ! dstack backup verify --genesis "$genesis" --data "$here/backup"; then
         echo "This cluster is not fit for production: without a backup, too many restarts at once lose every key for ever." >&2
         echo "Name custodians with \`dstack policy custodians\`, have them run \`dstack custodian prove\`, and run this again." >&2

@@ -89,7 +89,8 @@ impl<'a> Machine<'a> {
 
     fn body(&self, response: Result<Response, HttpError>) -> Result<Vec<u8>, Failure> {
         let who = format!("{} at {}", self.expected.name, self.address);
-        let silent = |why: String| Failure::unable(format!("{who}: {}", line(&why)), "read the machine's log, as up.sh has shown");
+        let hint = "up.sh shows how to read its log; port 7001 must be open, and the node starts only once its time servers answer";
+        let silent = |why: String| Failure::unable(format!("{who}: {}", line(&why)), hint);
         let response = response.map_err(|error| silent(error.to_string()))?;
         let (status, body) = (response.status(), response.read_body(FRAME_BYTES_MAX as u64).map_err(|error| silent(error.to_string()))?);
         match Refusal::decode(&body) {

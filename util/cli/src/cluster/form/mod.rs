@@ -79,7 +79,7 @@ pub(crate) struct Arguments {
     #[arg(long)]
     dry_run: bool,
     /// As --dry-run, and fail unless somebody else has formed the cluster of exactly this build and these machines, and not changed it.
-    #[arg(long, requires = "genesis")]
+    #[arg(long)]
     check: bool,
     #[command(flatten)]
     yes: Yes,
@@ -105,7 +105,7 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let genesis = GenesisArgument { genesis: arguments.genesis.clone().unwrap_or_else(|| up.join("cluster")) };
     let cluster = NodeArguments { genesis, nodes: Vec::new(), tcb: arguments.tcb.clone() };
 
-    let exists = arguments.genesis.is_some() || cluster.genesis.join(GENESIS_FILE).exists();
+    let exists = arguments.genesis.is_some() || arguments.check || cluster.genesis.join(GENESIS_FILE).exists();
     let existing = exists.then(|| cluster.genesis.folder()).transpose()?;
     let mut verifier = verifier(arguments, &identity, existing.as_ref())?;
     let with_collateral = |folder| Nodes::of(ClusterFolder { collateral: verifier.collateral.clone(), ..folder }, &cluster);
@@ -232,7 +232,10 @@ fn survey<'a>(
             }
         }
         match silent.first() {
-            Some((_, failure)) if begun.elapsed() < timeout => waiting.on(format!("{} of the machines; {}", silent.len(), failure.what())),
+            Some((_, failure)) if begun.elapsed() < timeout => {
+                let names = Vec::from_iter(silent.iter().map(|(machine, _)| machine.expected.name.as_str())).join(", ");
+                waiting.on(format!("{names}, for at most {} s; {}", timeout.as_secs(), failure.what()));
+            }
             Some((_, failure)) if nodes.is_none() => return Err(failure.clone()),
             _ => {
                 let verified = Vec::from_iter(verified.into_values());
