@@ -1,7 +1,7 @@
 //! The registers after EDK II has booted a disk whose one program has the firmware load its kernel.
 //!
 //! `loaded` is SHA-384 of the partition table, of that program, and of the kernel.
-//! Source: TCG PC Client Platform Firmware Profile, §3.3.4; the vectors `ccel-gcp` and `nitro-tpm-ec2`.
+//! Source: TCG PC Client Platform Firmware Profile, "PCR Usage"; the vectors `ccel-gcp` and `nitro-tpm-ec2`.
 
 use sha2::{Digest as _, Sha384};
 

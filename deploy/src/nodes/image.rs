@@ -23,8 +23,8 @@ const FIX: &str = "give the folder that `cargo xtask node-parts` prints";
 const KERNEL: &str = "vmlinuz";
 const LOADER: &str = "loader.efi";
 /// The folder whose files are those of the ramdisk.
-const ROOT: &str = "root/";
-const PROGRAMS: [&str; 4] = ["root/bin/busybox", "root/sbin/chronyd", "root/sbin/dstack-kms", "root/sbin/mke2fs"];
+const ROOT: &str = "ramdisk/";
+const PROGRAMS: [&str; 4] = ["ramdisk/bin/busybox", "ramdisk/sbin/chronyd", "ramdisk/sbin/dstack-kms", "ramdisk/sbin/mke2fs"];
 /// The loader has this text. Any other, such as systemd's, takes arguments and files from the host.
 const LOADER_MARK: &[u8] = b"dstack-loader-1";
 const PARTS_BYTES_MAX: u64 = 1 << 30;
@@ -37,7 +37,7 @@ const ARGUMENTS: &str = "console=ttyS0 loglevel=5 printk.devkmsg=on panic=10 oop
 pub struct Parts(BTreeMap<String, Vec<u8>>);
 
 impl Parts {
-    /// Reads `vmlinuz`, `loader.efi` and the files below `root`. Their modes and times do not matter, and a link counts as its file.
+    /// Reads `vmlinuz`, `loader.efi` and the files below `ramdisk`. Their modes and times do not matter, and a link counts as its file.
     ///
     /// # Errors
     /// [`DeployError::Input`] names the file that is missing or wrong.

@@ -108,7 +108,7 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
 /// Has the image's own node read its configuration. Otherwise a typing error would show only after the timelock, in a restarted machine.
 fn check_config(parts: &Path, built: &Built) -> Result<(), Failure> {
     let Some(config) = built.files.iter().find(|file| file.path.ends_with("/node.toml")) else { return Ok(()) };
-    let files = parts.join("root");
+    let files = parts.join("ramdisk");
     let mut node = Command::new(files.join("lib64/ld-linux-x86-64.so.2"));
     node.arg("--library-path").arg(files.join("lib/x86_64-linux-gnu")).arg(files.join("sbin/dstack-kms"));
     node.args(["--config", "/dev/stdin", "--check-config"]).env_clear().stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());

@@ -23,11 +23,11 @@ const INSTALLED: &[&str] = &["build-essential", "e2fsprogs", "libseccomp2", "lib
 const LOADER: &str = include_str!("assets/loader.c");
 /// Runs in a folder with the packages and `loader.c`.
 const UNPACK: &str = r#"for package in *.deb; do dpkg-deb --extract "$package" all; done
-mkdir -p product/root/bin product/root/sbin product/root/etc/ssl/certs
-cp "$(find all -type f -path '*bin/busybox')" product/root/bin/
-cp "$(find all -type f -path '*bin/chronyd')" "$(find all -type f -path '*bin/mke2fs')" product/root/sbin/
-cp all/etc/mke2fs.conf product/root/etc/
-LC_ALL=C awk 1 all/usr/share/ca-certificates/mozilla/*.crt > product/root/etc/ssl/certs/ca-certificates.crt
+mkdir -p product/ramdisk/bin product/ramdisk/sbin product/ramdisk/etc/ssl/certs
+cp "$(find all -type f -path '*bin/busybox')" product/ramdisk/bin/
+cp "$(find all -type f -path '*bin/chronyd')" "$(find all -type f -path '*bin/mke2fs')" product/ramdisk/sbin/
+cp all/etc/mke2fs.conf product/ramdisk/etc/
+LC_ALL=C awk 1 all/usr/share/ca-certificates/mozilla/*.crt > product/ramdisk/etc/ssl/certs/ca-certificates.crt
 cc -c loader.c -Os -Wall -Werror -Iall/usr/include/efi -Iall/usr/include/efi/x86_64 -DGNU_EFI_USE_MS_ABI -fpie -ffreestanding -fshort-wchar \
     -fno-stack-protector -fno-asynchronous-unwind-tables -fno-ident -mno-red-zone -mgeneral-regs-only
 ld -m i386pep --subsystem 10 --entry start --no-insert-timestamp --strip-all loader.o -o product/loader.efi
@@ -36,12 +36,12 @@ ld -m i386pep --subsystem 10 --entry start --no-insert-timestamp --strip-all loa
 const ASSEMBLE: &str = r#"rm -rf "$1"
 cp -r "$2" "$1"
 cp "$3/vmlinuz" "$1/"
-cp -r "$3/modules-node" "$1/root/modules"
-strip -o "$1/root/sbin/dstack-kms" "$4"
+cp -r "$3/modules-node" "$1/ramdisk/modules"
+strip -o "$1/ramdisk/sbin/dstack-kms" "$4"
 driver=/lib/x86_64-linux-gnu/libtss2-tcti-device.so.0
-libraries=$(ldd "$1"/root/sbin/* $driver)
+libraries=$(ldd "$1"/ramdisk/sbin/* $driver)
 ! echo "$libraries" | grep 'not found' >&2 || exit 1
-for library in $driver $(echo "$libraries" | grep -o '/[^ ]* (' | cut -d' ' -f1); do install -D "$library" "$1/root$library"; done
+for library in $driver $(echo "$libraries" | grep -o '/[^ ]* (' | cut -d' ' -f1); do install -D "$library" "$1/ramdisk$library"; done
 "#;
 
 /// Makes the folder for `dstack deploy --parts`, with the program `node`.

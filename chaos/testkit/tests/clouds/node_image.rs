@@ -30,11 +30,11 @@ for port in PORTS; do socat TCP-LISTEN:$port,fork,nodelay TCP:10.0.2.2:$port,nod
 until [ -e /run/tee ]; do sleep 1; done
 exec /sbin/node "$@"
 "#;
-const PARTS: &str = r#"rm -r parts; cp -r "$DSTACK_NODE_PARTS" parts; mv parts/root/sbin/dstack-kms parts/root/sbin/node; cp wrapper parts/root/sbin/dstack-kms
-cp /usr/bin/socat parts/root/bin/
-for library in $(ldd /usr/bin/socat | grep -o '/[^ ]* (' | cut -d' ' -f1); do install -D $library parts/root$library; done
+const PARTS: &str = r#"rm -r parts; cp -r "$DSTACK_NODE_PARTS" parts; mv parts/ramdisk/sbin/dstack-kms parts/ramdisk/sbin/node; cp wrapper parts/ramdisk/sbin/dstack-kms
+cp /usr/bin/socat parts/ramdisk/bin/
+for library in $(ldd /usr/bin/socat | grep -o '/[^ ]* (' | cut -d' ' -f1); do install -D $library parts/ramdisk$library; done
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=time -addext subjectAltName=IP:10.0.2.2 -keyout time.key -out time.crt
-cp time.crt parts/root/etc/ssl/certs/ca-certificates.crt"#;
+cp time.crt parts/ramdisk/etc/ssl/certs/ca-certificates.crt"#;
 /// Debian 12's QEMU corrupts the flags when it emulates CMPXCHG16B. A TD has no 8259 interrupt controller. The host's clock is years behind.
 const QEMU: &str = "exec qemu-system-x86_64 -M q35,pic=off -accel tcg -cpu max,-cx16 -m 1024 -nodefaults -display none -serial stdio -no-reboot \
     -rtc base=2020-01-01 -drive if=pflash,format=raw,readonly=on,file=/usr/share/OVMF/OVMF_CODE_4M.fd -drive if=pflash,format=raw,file=vars \
@@ -71,7 +71,7 @@ fn the_image_boots_as_computed_whatever_its_host_says_and_holds_a_share() {
     sh(dir, PARTS);
     let server = format!("'port {ntp_port}' 'ntsport {nts_port}' 'bindaddress 127.0.0.1' 'ntsservercert time.crt' 'ntsserverkey time.key'");
     let rest = "'local stratum 1' allow 'cmdport 0' 'bindcmdaddress /' 'pidfile time.pid' 'ntsprocesses 0'";
-    let _time = spawn(dir, "time", &format!("exec parts/root/sbin/chronyd -4 -d -x -U -u $(id -un) {server} {rest}"));
+    let _time = spawn(dir, "time", &format!("exec parts/ramdisk/sbin/chronyd -4 -d -x -U -u $(id -un) {server} {rest}"));
 
     // The images are for Google Cloud. The other nodes are processes, which stand for hosts of one's own.
     let key = value(&sh(dir, &format!("{dstack} operator keygen --out alice.key")), "public_key").unwrap();
