@@ -1,4 +1,4 @@
-//! Queries to this node's own webhook authority.
+//! Queries to this node's own authority: its webhook, or the contract that the operators have set.
 //!
 //! An approval is valid for its lease. A request in the last quarter of the lease renews it in the background, so an active guest never
 //! waits for the network. A denial ends the lease at once. Concurrent requests with the same guest, operation and launch ticket share one
@@ -11,12 +11,14 @@
 //! Source: ADR 0024; ADR 0048; dstack/kms-api.md §4, §9.
 
 mod slots;
+mod views;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dstack_attest::VerifiedIdentity;
+use dstack_authority::chain::ChainView;
 use dstack_authority::{About, Allowed, Authority, AuthorityError, BootInfo, Operation, Query};
 use dstack_certificates::PublicKey;
 use dstack_policy::{Facts, Permit, uses_boot_measurements};
@@ -30,6 +32,7 @@ use tracing::warn;
 
 pub use self::slots::Origin;
 use self::slots::{Slot, Slots};
+pub use self::views::{Survey, ViewParts, Views};
 use crate::metrics;
 use crate::ports::{Log, Now, read};
 
@@ -37,6 +40,8 @@ use crate::ports::{Log, Now, read};
 const ABOUT_KEPT_MS: u64 = 30_000;
 /// How long this node's verified identity is reused. Its TCB status changes with the collateral.
 const IDENTITY_KEPT_MS: u64 = 600_000;
+/// How often a query follows a view that has changed during it.
+const VIEWS_OF_A_QUERY_MAX: usize = 3;
 /// Interval of health checks while there are no queries.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -65,6 +70,7 @@ pub struct OwnAuthority(Arc<Inner>);
 
 struct Inner {
     authority: Authority,
+    views: Option<Arc<Views>>,
     images: OsImages,
     root_hash: RootHash,
     /// The lock lets one caller at a time use the device.
@@ -163,12 +169,33 @@ fn unsupported_guest() -> Refusal {
 }
 
 impl OwnAuthority {
-    /// Without `attest_node`, the authority is not asked about this node.
+    /// Without `attest_node`, the authority is not asked about this node. Without `views`, it is always the webhook.
     #[must_use]
-    pub fn new(authority: Authority, images: OsImages, root_hash: RootHash, attest_node: Option<AttestNode>, now: Now) -> Self {
+    pub fn new(authority: Authority, images: OsImages, root_hash: RootHash, attest_node: Option<AttestNode>, views: Option<ViewParts>, now: Now) -> Self {
+        let views = views.map(|parts| Views::new(parts, authority.chain().cloned()));
         let (asking, health, about) = (Mutex::default(), Mutex::default(), Mutex::default());
         let (attest_node, node) = (attest_node.map(tokio::sync::Mutex::new), Mutex::default());
-        Self(Arc::new(Inner { authority, images, root_hash, attest_node, node, now, asking, slots: Slots::default(), health, about }))
+        Self(Arc::new(Inner { authority, views, images, root_hash, attest_node, node, now, asking, slots: Slots::default(), health, about }))
+    }
+
+    #[must_use]
+    pub fn views(&self) -> Option<&Arc<Views>> {
+        self.0.views.as_ref()
+    }
+
+    /// The view to judge by, or `None` for the webhook.
+    async fn view(&self) -> Result<Option<ChainView>, Refusal> {
+        let Some(views) = self.views() else { return Ok(None) };
+        views.fresh().await.inspect_err(|refusal| self.note_failure(refusal))
+    }
+
+    /// As [`Self::view`], without waiting.
+    fn view_now(&self) -> Result<Option<ChainView>, Refusal> {
+        self.views().map_or(Ok(None), Views::current)
+    }
+
+    fn note_failure(&self, refusal: &Refusal) {
+        lock(&self.0.health).failed = Some(((self.0.now)(), format!("{}: {}", refusal.code, refusal.got)));
     }
 
     /// The guest's OS image: the one that its evidence proves, or else the one that the operator configured for its boot registers. Claims
@@ -195,9 +222,10 @@ impl OwnAuthority {
     #[must_use]
     pub fn leased(&self, request: &ReleaseRequest, identity: &VerifiedIdentity, ticket: Option<&LaunchTicket>) -> Option<Permit> {
         let query = self.query(operation(request), identity, ticket)?.for_epochs(Some(epochs_of(request)));
+        let query = query.at(self.view_now().ok()?);
         let allowed = self.lease(&query).filter(|allowed| check_followed(request, allowed).is_ok())?;
         if self.0.attest_node.is_some() {
-            self.lease(&self.node_query(self.known_node()?))?;
+            self.lease(&self.node_query(self.known_node()?).at(query.view.clone()))?;
         }
         metrics::authority("lease");
         Some(permit_of(request, &query, &allowed))
@@ -301,15 +329,15 @@ impl OwnAuthority {
     /// lookup does not count for [`Health`], because anonymous callers choose the app id.
     pub(crate) async fn look_up_epochs(&self, app_id: AppId) -> Result<(Option<u32>, u32), Refusal> {
         self.check_node().await?;
-        let (root_epoch, this) = (self.root_epoch().await?, self.clone());
-        let app_epoch = blocking::spawn(move || this.0.authority.app_epoch(&app_id)).await.map_err(|error| internal(&error))?;
+        let (root_epoch, view, this) = (self.root_epoch().await?, self.view().await?, self.clone());
+        let app_epoch = blocking::spawn(move || this.0.authority.app_epoch(&app_id, view.as_ref())).await.map_err(|error| internal(&error))?;
         Ok((root_epoch, app_epoch.map_err(|error| refusal_of(error, &[]))?))
     }
 
     /// The app's current epoch, for its confirmation in the log.
     pub(crate) async fn app_epoch_for_node(&self, app_id: AppId) -> Result<u32, Refusal> {
-        let this = self.clone();
-        let app_epoch = blocking::spawn(move || this.0.authority.app_epoch_for_node(&app_id)).await.map_err(|error| internal(&error))?;
+        let (view, this) = (self.view().await?, self.clone());
+        let app_epoch = blocking::spawn(move || this.0.authority.app_epoch_for_node(&app_id, view.as_ref())).await.map_err(|error| internal(&error))?;
         app_epoch.map_err(|error| refusal_of(error, &[]))
     }
 
@@ -337,8 +365,8 @@ impl OwnAuthority {
         if let Some((_, about)) = kept {
             return Ok(about);
         }
-        let this = self.clone();
-        let asked = blocking::spawn(move || this.0.authority.about()).await.map_err(|error| internal(&error))?;
+        let (view, this) = (self.view().await?, self.clone());
+        let asked = blocking::spawn(move || this.0.authority.about(view.as_ref())).await.map_err(|error| internal(&error))?;
         self.note(&asked);
         let about = asked.map_err(|error| refusal_of(error, &[]))?;
         *lock(&self.0.about) = Some((now, about.clone()));
@@ -353,6 +381,12 @@ impl OwnAuthority {
     /// Checks the authority periodically, so that an operator learns of an outage before a guest does. Runs for the life of the node.
     pub async fn watch(self) {
         loop {
+            // Asking the contract would add views to the log of an idle cluster.
+            if let Some(views) = self.views().filter(|views| views.has_chain()) {
+                self.survey(views).await;
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                continue;
+            }
             let was = self.health().failed.is_some();
             if let Err(refusal) = self.about().await
                 && !was
@@ -361,7 +395,7 @@ impl OwnAuthority {
                 warn!(code = %refusal.code, got = refusal.got, "the authority does not answer: what asks it is refused once its leases end");
             }
             if let Err(Refusal { code, expected, got, .. }) = self.check_node().await
-                && !matches!(code, RefusalCode::AuthorityUnavailable | RefusalCode::RootMissing)
+                && !matches!(code, RefusalCode::AuthorityUnavailable | RefusalCode::RootMissing | RefusalCode::ChainUnset | RefusalCode::NoGenesis)
             {
                 warn!(%code, expected, got, "the authority does not allow this node: it serves none of the authority's apps");
             }
@@ -369,8 +403,35 @@ impl OwnAuthority {
         }
     }
 
-    /// The query about this node has no origin and needs no slot, because all callers share it.
+    async fn survey(&self, views: &Views) {
+        let (known, surveyed) = (views.survey().waiting, views.update_survey().await);
+        metrics::view(metrics::outcome(&surveyed));
+        match surveyed {
+            Ok(()) => self.note(&Ok(())),
+            Err(refusal) => {
+                warn!(code = %refusal.code, expected = refusal.expected, got = refusal.got, "the chain cannot be read");
+                self.note_failure(&refusal);
+            }
+        }
+        for call in views.survey().waiting.iter().filter(|call| !known.contains(call)) {
+            warn!(id = %call.id, target = %call.target, due_s = call.due_s, call = call.describe(), "a call to a contract waits for its delay");
+        }
+    }
+
+    /// Asks at the newest view, and again if a newer one is applied meanwhile.
     async fn ask(&self, query: Query, origin: Option<Origin>) -> Result<Allowed, Refusal> {
+        for _ in 0..VIEWS_OF_A_QUERY_MAX {
+            let view = self.view().await?;
+            let allowed = self.ask_at(query.clone().at(view.clone()), origin).await?;
+            if self.view_now().is_ok_and(|now| now == view) {
+                return Ok(allowed);
+            }
+        }
+        Err(Refusal::new(RefusalCode::ChainStale, "an answer before the next view", "slower providers").retry_after(1000))
+    }
+
+    /// The query about this node has no origin and needs no slot, because all callers share it.
+    async fn ask_at(&self, query: Query, origin: Option<Origin>) -> Result<Allowed, Refusal> {
         // A lease is no answer: it must not clear an outage from the health record.
         if let Some(allowed) = self.lease(&query) {
             return Ok(allowed);
@@ -455,6 +516,10 @@ fn refusal_of(error: AuthorityError, root_hashes: &[[u8; 32]]) -> Refusal {
                 .retry_after(2000),
         },
         AuthorityError::Version { needed, got } => Refusal::new(RefusalCode::AuthorityVersion, needed, got),
+        AuthorityError::Rewritten { .. } => Refusal::new(RefusalCode::ChainRewritten, "the settled block of the last view", error.to_string()),
+        AuthorityError::Providers { .. } | AuthorityError::Unset => {
+            Refusal::new(RefusalCode::ChainUnset, "a chain, and a quorum of providers at its hosts", error.to_string()).retry_after(5000)
+        }
         AuthorityError::Busy { .. } => Refusal::new(RefusalCode::Overloaded, "room for a lookup", error.to_string()).retry_after(1000),
         other => Refusal::new(RefusalCode::AuthorityUnavailable, "an answer of this node's authority", other.to_string()).retry_after(1000),
     }

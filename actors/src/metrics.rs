@@ -35,6 +35,12 @@ pub const METRICS: &[(&str, &str, &str, &str)] = &[
         "outcome",
         "Results of this node's authority: yes, no, lease if an earlier approval was still valid, shared if a query was already in flight, error if no valid answer came. Alarm on error.",
     ),
+    (
+        "kms_actors_chain_views_total",
+        "counter",
+        "outcome",
+        "Times that this node looked for a newer block of the chain; outcome is ok or the refusal's code. Alarm on CHAIN_REWRITTEN.",
+    ),
     ("kms_actors_releases_running", "gauge", "", "Releases under way here."),
     ("kms_actors_signatures_total", "counter", "root outcome", "Signatures coordinated here; outcome is ok or the refusal's code."),
     ("kms_actors_signature_seconds", "histogram", "root", "Time from the request for a signature to its row in the log."),
@@ -100,6 +106,10 @@ pub(crate) fn combined(how: &'static str) {
 
 pub(crate) fn authority(outcome: &'static str) {
     metrics::counter!("kms_actors_authority_total", "outcome" => outcome).increment(1);
+}
+
+pub(crate) fn view(outcome: &'static str) {
+    metrics::counter!("kms_actors_chain_views_total", "outcome" => outcome).increment(1);
 }
 
 pub(crate) fn batch(intents: usize) {

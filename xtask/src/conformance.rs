@@ -178,7 +178,7 @@ fn rust(shell: &Shell) -> anyhow::Result<PathBuf> {
 }
 
 /// Fills `folder` anew unless it was filled by these very lists.
-fn filled(folder: &Path, lists: &[&PathBuf], fill: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
+pub(crate) fn filled(folder: &Path, lists: &[&PathBuf], fill: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
     let texts: Vec<String> =
         lists.iter().map(|list| fs::read_to_string(list).with_context(|| list.display().to_string())).collect::<Result<_, _>>()?;
     let key = key(&texts.iter().map(String::as_str).collect::<Vec<_>>());

@@ -7,6 +7,7 @@ mod attestation_tables;
 mod bench;
 mod cache;
 mod chaos;
+mod chain_kit;
 mod check;
 mod ci;
 mod conformance;
@@ -65,6 +66,8 @@ enum Command {
     },
     /// Build an emulator, a kernel and static programs for `dstack build` and `dstack run`, and print their variable (docs/clouds.md)
     Kit,
+    /// Fetch anvil and compile the contracts for `dstack-testkit chain`, and print their variable (docs/governance.md)
+    ChainKit,
     /// Build the node, gather the other parts of its image for `dstack deploy`, and print their variable (docs/deploy.md)
     NodeParts {
         /// Build nothing, and take the node from this folder, such as target/debug
@@ -162,6 +165,7 @@ fn run(shell: &Shell, command: Command) -> anyhow::Result<()> {
         Command::Setup { tee } => setup::run(shell).and_then(|()| if tee { tee::kit(shell, true).map(drop) } else { Ok(()) }),
         Command::Demo { story, keep } => demo::run(shell, story, keep),
         Command::Kit => tee::print_kit(shell),
+        Command::ChainKit => chain_kit::make(shell).map(|kit| println!("export {}={}", chain_kit::VARIABLE, kit.display())),
         Command::NodeParts { from } => {
             let parts = tee::node_parts::make(shell, &package::programs(shell, from.as_deref())?.join("dstack-kms"))?;
             println!("export {}={}", tee::node_parts::VARIABLE, parts.display());

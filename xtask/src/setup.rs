@@ -101,6 +101,7 @@ pub(crate) fn run(shell: &Shell) -> anyhow::Result<()> {
     tools::deny(shell)?;
     promtool(shell);
     tools::mdbook(shell)?;
+    crate::chain_kit::for_tests(shell)?;
     // Everything that is built later is fetched once, so that checks can run offline.
     shell.run(shell.cargo(&["fetch", "--locked"]))?;
     eprintln!("setup: complete");

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 
 use crate::shell::{Shell, seconds};
-use crate::{conformance, doctests, package, setup, sim, tee};
+use crate::{chain_kit, conformance, doctests, package, setup, sim, tee};
 
 /// Runs the tests and returns summary lines with the duration of each part.
 pub(crate) fn run(shell: &Shell, packages: &[String], filters: &[String]) -> anyhow::Result<Vec<String>> {
@@ -33,6 +33,7 @@ pub(crate) fn run(shell: &Shell, packages: &[String], filters: &[String]) -> any
     if with_enclave && filters.is_empty() {
         nextest.envs(package::kit::variables(shell, packages.is_empty())?);
     }
+    nextest.envs(chain_kit::for_tests(shell)?.map(|kit| (chain_kit::VARIABLE, kit)));
     nextest.env(THREADS_VARIABLE, threads().to_string());
     let digests = shell.root().join(shell.target()).join("digests");
     let _ = fs::remove_dir_all(&digests);

@@ -90,7 +90,7 @@ impl Node {
         let noted = Arc::clone(&tcb_warnings);
         // These nodes have no roots `ca` and `id`, so their chain hash is invented.
         let authority =
-            authority.map(|(authority, images)| OwnAuthority::new(authority, images, Box::new(|| vec![[7; 32]]), None, now.port()));
+            authority.map(|(authority, images)| OwnAuthority::new(authority, images, Box::new(|| vec![[7; 32]]), None, None, now.port()));
         let policy = Policy { cluster_id: cluster.id, log: Arc::clone(&port), certified_heads, now: now.port(), tcb_warnings: noted };
         let policy = Arc::new(policy);
         let holder =

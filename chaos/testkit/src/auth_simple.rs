@@ -232,7 +232,7 @@ fn reply(content: &mut Content, line: &str, body: &[u8]) -> (u16, Value) {
 }
 
 /// The request's first line and its body.
-fn request(stream: &mut TcpStream) -> Option<(String, Vec<u8>)> {
+pub(crate) fn request(stream: &mut TcpStream) -> Option<(String, Vec<u8>)> {
     let mut bytes = Vec::new();
     let mut chunk = [0; 4096];
     loop {

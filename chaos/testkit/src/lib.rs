@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 pub mod bad_requests;
+pub mod chain;
 pub mod clock;
 pub mod cluster;
 pub mod dates;

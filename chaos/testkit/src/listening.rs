@@ -20,8 +20,12 @@ pub(crate) struct Listening {
 impl Listening {
     /// Calls `answer` for each connection. Port 0 selects a free port.
     pub(crate) fn start(name: &str, port: u16, answer: impl Fn(TcpStream) + Send + Sync + 'static) -> Result<Self, TestkitError> {
+        Self::start_at(name, (Ipv4Addr::LOCALHOST, port).into(), answer)
+    }
+
+    pub(crate) fn start_at(name: &str, at: SocketAddr, answer: impl Fn(TcpStream) + Send + Sync + 'static) -> Result<Self, TestkitError> {
         let io = |error: std::io::Error| TestkitError::file(name, error);
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(io)?;
+        let listener = TcpListener::bind(at).map_err(io)?;
         let address = listener.local_addr().map_err(io)?;
         let (answer, stop) = (Arc::new(answer), Arc::<AtomicBool>::default());
         let stopped = Arc::clone(&stop);

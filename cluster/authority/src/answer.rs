@@ -11,7 +11,7 @@ use crate::error::{AuthorityError, printable};
 use crate::query::Query;
 
 /// Longest gateway id and reason that are passed on, characters.
-const TEXT_CHARS_MAX: usize = 256;
+pub(crate) const TEXT_CHARS_MAX: usize = 256;
 /// Reasons that ask for another remedy than a registration of the guest. Authorities differ in their case.
 const NO_ROOT: &str = "Root epoch not registered";
 const BAD_TICKET: &str = "Invalid launch ticket";
@@ -54,7 +54,7 @@ pub struct About {
 /// A root chain hash: 64 hex digits with an optional `0x`. Zeros stand for none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
-pub(crate) struct ChainHash([u8; 32]);
+pub(crate) struct ChainHash(pub(crate) [u8; 32]);
 
 impl TryFrom<String> for ChainHash {
     type Error = hex::FromHexError;
@@ -77,34 +77,39 @@ impl ChainHash {
 /// The current epochs that an answer names, and the gateway of an approval or the refusal.
 pub(crate) type Verdict = (Option<KeyEpochs>, Result<String, AuthorityError>);
 
-/// Judges an answer of `authorizeApp` or `authorizeKms`. The latest root epoch is not read, because it counts only once it is the current
-/// one.
+/// An answer of `authorizeApp` or `authorizeKms`. The latest root epoch is not read, because it counts only once it is the current one.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Authorization {
+    pub(crate) authorized: bool,
+    pub(crate) rejection_reason: String,
+    pub(crate) gateway_app_id: String,
+    pub(crate) current_root_epoch: u32,
+    pub(crate) current_app_epoch: u32,
+    pub(crate) current_root_epoch_hash: ChainHash,
+}
+
+impl Authorization {
+    pub(crate) fn verdict(self, query: &Query) -> Result<Verdict, AuthorityError> {
+        let current = Some(KeyEpochs { root: self.current_root_epoch, app: self.current_app_epoch });
+        if self.authorized {
+            self.current_root_epoch_hash.check(self.current_root_epoch, &query.root_hashes)?;
+            return Ok((current, Ok(gateway(self.gateway_app_id)?)));
+        }
+        let mut reason = printable(&self.rejection_reason, TEXT_CHARS_MAX);
+        if reason.eq_ignore_ascii_case(NO_ROOT) {
+            return Err(AuthorityError::Root { registered: None });
+        }
+        if reason.eq_ignore_ascii_case(BAD_TICKET) && query.launch_ticket_hash.is_none() {
+            reason += ": no launch ticket was presented; give the VM one, on a guest OS of dstack 0.5.15, 0.6.5 or later";
+        }
+        Ok((current, Err(AuthorityError::Denied { reason })))
+    }
+}
+
 pub(crate) fn of_authorize(body: &[u8], query: &Query) -> Result<Verdict, AuthorityError> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "camelCase")]
-    struct Answer {
-        authorized: bool,
-        rejection_reason: String,
-        gateway_app_id: String,
-        current_root_epoch: u32,
-        current_app_epoch: u32,
-        current_root_epoch_hash: ChainHash,
-    }
     let expected = "JSON with authorized, rejectionReason, gatewayAppId, currentRootEpoch, currentAppEpoch and currentRootEpochHash";
-    let answer: Answer = parse(body, expected)?;
-    let current = Some(KeyEpochs { root: answer.current_root_epoch, app: answer.current_app_epoch });
-    if answer.authorized {
-        answer.current_root_epoch_hash.check(answer.current_root_epoch, &query.root_hashes)?;
-        return Ok((current, Ok(gateway(answer.gateway_app_id)?)));
-    }
-    let mut reason = printable(&answer.rejection_reason, TEXT_CHARS_MAX);
-    if reason.eq_ignore_ascii_case(NO_ROOT) {
-        return Err(AuthorityError::Root { registered: None });
-    }
-    if reason.eq_ignore_ascii_case(BAD_TICKET) && query.launch_ticket_hash.is_none() {
-        reason += ": no launch ticket was presented; give the VM one, on a guest OS of dstack 0.5.15, 0.6.5 or later";
-    }
-    Ok((current, Err(AuthorityError::Denied { reason })))
+    parse::<Authorization>(body, expected)?.verdict(query)
 }
 
 /// Judges an answer of `bootAuth/*`, and returns the gateway of an approval.
@@ -117,17 +122,19 @@ pub(crate) fn of_boot_auth(body: &[u8]) -> Result<String, AuthorityError> {
         reason: String,
     }
     let answer: Answer = parse(body, "JSON with isAllowed (bool), gatewayAppId and reason (strings)")?;
-    if answer.is_allowed {
-        return gateway(answer.gateway_app_id);
-    }
-    let mut reason = printable(&answer.reason, TEXT_CHARS_MAX);
+    if answer.is_allowed { gateway(answer.gateway_app_id) } else { Err(older_denial(&answer.reason)) }
+}
+
+/// The error for a reason that `bootAuth/*` or `isAppAllowed` gives.
+pub(crate) fn older_denial(reason: &str) -> AuthorityError {
+    let mut reason = printable(reason, TEXT_CHARS_MAX);
     if reason.eq_ignore_ascii_case(BAD_TICKET) {
-        return Err(AuthorityError::Version { needed: FOR_TICKETS, got: format!("bootAuth, which answers: {reason}") });
+        return AuthorityError::Version { needed: FOR_TICKETS, got: format!("bootAuth, which answers: {reason}") };
     }
     if reason.eq_ignore_ascii_case(ROTATED) {
         reason += ": the app has left epoch 0, so this node must use authorizeApp; see `api` in section [authority]";
     }
-    Err(AuthorityError::Denied { reason })
+    AuthorityError::Denied { reason }
 }
 
 /// Reads the current app epoch from an answer of `app/<app id>`.
@@ -144,7 +151,7 @@ pub(crate) fn parse<T: DeserializeOwned>(body: &[u8], expected: &'static str) ->
     serde_json::from_slice(body).map_err(|_| AuthorityError::Answer { expected })
 }
 
-fn gateway(app_id: String) -> Result<String, AuthorityError> {
+pub(crate) fn gateway(app_id: String) -> Result<String, AuthorityError> {
     if app_id.chars().count() > TEXT_CHARS_MAX || app_id.chars().any(char::is_control) {
         return Err(AuthorityError::Answer { expected: "a gatewayAppId of at most 256 printable characters" });
     }

@@ -1,11 +1,11 @@
-//! Authorization requests to the webhook, with leases on approvals.
+//! Authorization requests to the webhook or the contract, with leases on approvals.
 //!
 //! Owns: the choice between the API of dstack 0.6.4 and the older one.
 //! Never: approves a guest without a valid lease while the authority is unreachable; falls back on another failure than status 404.
 //! Source: dstack/0.6.7.md §9; ADR 0048.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dstack_protocol::authorization::KeyEpochs;
@@ -14,6 +14,7 @@ use dstack_secret::SecretBytes;
 use serde::{Deserialize, Serialize};
 
 use crate::answer::{self, About, Allowed, FOR_TICKETS, Verdict};
+use crate::chain::{Chain, ChainView};
 use crate::error::AuthorityError;
 use crate::http::Http;
 use crate::leases::Leases;
@@ -27,8 +28,8 @@ const LOOKUPS_MAX: usize = 64;
 
 /// Connection settings of an authority.
 pub struct Settings {
-    /// Base address; paths such as `authorizeApp` are appended.
-    pub url: String,
+    /// Base address of the webhook, if there is one; paths such as `authorizeApp` are appended.
+    pub url: Option<String>,
     pub api: Api,
     /// Time limit of one request.
     pub timeout: Duration,
@@ -57,7 +58,8 @@ pub enum Api {
 
 /// Client of an authority. Its requests block.
 pub struct Authority {
-    http: Http,
+    webhook: Option<Http>,
+    chain: Option<Arc<Chain>>,
     api: Api,
     authorize: NewerRoute,
     app_epoch: NewerRoute,
@@ -79,7 +81,8 @@ impl Authority {
         let api = settings.api;
         let route = |needed| NewerRoute { needed, is_required: AtomicBool::new(api == Api::Authorize) };
         Ok(Self {
-            http: Http::new(&settings.url, settings.timeout, settings.token, &settings.roots, settings.plain_http)?,
+            webhook: settings.url.map(|url| Http::new(&url, settings.timeout, settings.token, &settings.roots, settings.plain_http)).transpose()?,
+            chain: None,
             api,
             authorize: route("authorizeApp of dstack 0.6.4 or later"),
             app_epoch: route("app/<app id> of dstack 0.6.4 or later"),
@@ -89,6 +92,25 @@ impl Authority {
             lookups: AtomicUsize::new(0),
             confirmations: AtomicUsize::new(0),
         })
+    }
+
+    /// Adds the providers through which queries with a view are answered.
+    #[must_use]
+    pub fn with_chain(self, chain: Chain) -> Self {
+        Self { chain: Some(Arc::new(chain)), ..self }
+    }
+
+    #[must_use]
+    pub fn chain(&self) -> Option<&Arc<Chain>> {
+        self.chain.as_ref()
+    }
+
+    fn providers(&self) -> Result<&Chain, AuthorityError> {
+        self.chain.as_deref().ok_or(AuthorityError::Unset)
+    }
+
+    fn webhook(&self) -> Result<&Http, AuthorityError> {
+        self.webhook.as_ref().ok_or(AuthorityError::Unset)
     }
 
     /// The approval of a valid lease, if there is one. Does not block.
@@ -147,28 +169,34 @@ impl Authority {
     }
 
     fn decide(&self, mut query: Query) -> Result<Verdict, AuthorityError> {
+        if let Some(view) = &query.view {
+            return self.providers()?.decide(view, &query, self.api);
+        }
         if Some(query.info.tee_variant) == Platform::SevSnp.tee_variant()
-            && let Some(minimums) = self.snp_minimums.found(self.http.get_at("sevSnpTcbRequirements"))?
+            && let Some(minimums) = self.snp_minimums.found(self.webhook()?.get_at("sevSnpTcbRequirements"))?
         {
             query.info.tcb_status = snp_tcb::status(&minimums, query.info.snp_tcb)?.name();
         }
         let (path, older_path) = query.operation.paths();
         if self.api != Api::BootAuth
-            && let Some(body) = self.authorize.found(self.http.post(path, &json(&query)))?
+            && let Some(body) = self.authorize.found(self.webhook()?.post(path, &json(&query)))?
         {
             return answer::of_authorize(&body, &query);
         }
         if query.launch_ticket_hash.is_some() {
             return Err(AuthorityError::Version { needed: FOR_TICKETS, got: format!("{older_path}, which would ignore the ticket") });
         }
-        Ok((None, answer::of_boot_auth(&self.http.post(older_path, &json(&query.info))?)))
+        Ok((None, answer::of_boot_auth(&self.webhook()?.post(older_path, &json(&query.info))?)))
     }
 
     /// Fetches the authority's description, for `GetMeta`.
-    pub fn about(&self) -> Result<About, AuthorityError> {
+    pub fn about(&self, view: Option<&ChainView>) -> Result<About, AuthorityError> {
         let _slot = RequestSlot::take(&self.lookups)?;
+        if let Some(view) = view {
+            return self.providers()?.about(view);
+        }
         answer::parse(
-            &self.http.get()?,
+            &self.webhook()?.get()?,
             "JSON with status, kmsContractAddr, gatewayAppId, appImplementation (strings) and chainId (number)",
         )
     }
@@ -181,21 +209,24 @@ impl Authority {
     }
 
     /// The app's current epoch. The answer is not cached, because an owner encrypts new secrets right after a rotation.
-    pub fn app_epoch(&self, app_id: &AppId) -> Result<u32, AuthorityError> {
-        self.app_epoch_within(&self.lookups, app_id)
+    pub fn app_epoch(&self, app_id: &AppId, view: Option<&ChainView>) -> Result<u32, AuthorityError> {
+        self.app_epoch_within(&self.lookups, app_id, view)
     }
 
     /// As [`Self::app_epoch`], with slots that anonymous callers cannot occupy.
     ///
     /// # Errors
     /// The same.
-    pub fn app_epoch_for_node(&self, app_id: &AppId) -> Result<u32, AuthorityError> {
-        self.app_epoch_within(&self.confirmations, app_id)
+    pub fn app_epoch_for_node(&self, app_id: &AppId, view: Option<&ChainView>) -> Result<u32, AuthorityError> {
+        self.app_epoch_within(&self.confirmations, app_id, view)
     }
 
-    fn app_epoch_within(&self, slots: &AtomicUsize, app_id: &AppId) -> Result<u32, AuthorityError> {
+    fn app_epoch_within(&self, slots: &AtomicUsize, app_id: &AppId, view: Option<&ChainView>) -> Result<u32, AuthorityError> {
         let _slot = RequestSlot::take(slots)?;
-        let found = self.app_epoch.found(self.http.get_at(&format!("app/0x{}", hex::encode(app_id.0))))?;
+        if let Some(view) = view {
+            return self.providers()?.app_epoch(view, app_id);
+        }
+        let found = self.app_epoch.found(self.webhook()?.get_at(&format!("app/0x{}", hex::encode(app_id.0))))?;
         found.map_or(Ok(0), |body| answer::of_app(&body))
     }
 

@@ -34,6 +34,21 @@ pub enum AuthorityError {
     /// The response is malformed. The authority's fault.
     #[error("authority's answer: expected {expected}")]
     Answer { expected: &'static str },
+    /// Too few providers of the chain answer alike. Retry later.
+    #[error("{0}")]
+    Chain(String),
+    /// A block that was settled is no longer part of the chain. The operators must decide.
+    #[error("another block {number} than the one that was settled")]
+    Rewritten { number: u64 },
+    /// The address or the chain is wrong.
+    #[error("{address} has no code in block {block} of chain {chain_id}")]
+    NoContract { address: String, chain_id: u64, block: u64 },
+    /// Too few providers are at the hosts that the operators have named. The node's operator must add some.
+    #[error("expected {quorum} providers at {named}, got providers at {hosts}")]
+    Providers { quorum: u8, named: String, hosts: String },
+    /// The node has providers only, and the operators have set no chain.
+    #[error("no chain is set, and there is no webhook")]
+    Unset,
     /// Too many requests are in progress. Retry later.
     #[error("{limit} questions wait for the authority already")]
     Busy { limit: usize },

@@ -86,10 +86,7 @@ impl Http {
 
     fn authorization(&self) -> Result<Option<HeaderValue>, AuthorityError> {
         let Some(token) = &self.token else { return Ok(None) };
-        let value = token.expose(|token| HeaderValue::from_bytes(&[b"Bearer ", token].concat()));
-        let mut value = value.map_err(|_| AuthorityError::Address { url: self.base.clone(), why: "the token is no header value" })?;
-        value.set_sensitive(true);
-        Ok(Some(value))
+        bearer(token).map(Some).ok_or_else(|| AuthorityError::Address { url: self.base.clone(), why: "the token is no header value" })
     }
 
     fn read(&self, answer: Result<Response, HttpError>) -> Result<Vec<u8>, AuthorityError> {
@@ -108,7 +105,13 @@ impl Http {
     }
 }
 
-fn is_loopback_host(host: &str) -> bool {
+pub(crate) fn bearer(token: &SecretBytes) -> Option<HeaderValue> {
+    let mut value = token.expose(|token| HeaderValue::from_bytes(&[b"Bearer ", token].concat())).ok()?;
+    value.set_sensitive(true);
+    Some(value)
+}
+
+pub(crate) fn is_loopback_host(host: &str) -> bool {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
 }

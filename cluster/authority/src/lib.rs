@@ -1,4 +1,4 @@
-//! Client of dstack's webhook authority.
+//! Client of dstack's authorities: a webhook, or the contracts on a [`chain`].
 //!
 //! It lets an existing `dstack-auth`, `auth-simple` or `auth-eth` deployment decide which apps may boot. Each share holder sends its own
 //! request ([`Query`]), so no node relies on another's result.
@@ -12,9 +12,11 @@
 mod answer;
 mod authority;
 mod boot_info;
+pub mod chain;
 mod error;
 mod http;
 mod leases;
+pub mod metrics;
 mod query;
 mod snp_tcb;
 

@@ -7,6 +7,7 @@ use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
 use crate::boot_info::BootInfo;
+use crate::chain::ChainView;
 
 /// The act to be authorized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
@@ -46,6 +47,9 @@ pub struct Query {
     /// The chain hash of each of the cluster's generations. An approval must name that of its current root epoch.
     #[serde(skip)]
     pub root_hashes: Vec<[u8; 32]>,
+    /// The contract and the blocks that decide; without them the webhook does. So a lease ends with its view.
+    #[serde(skip)]
+    pub view: Option<ChainView>,
 }
 
 impl Query {
@@ -58,13 +62,19 @@ impl Query {
         root_hashes: impl IntoIterator<Item = [u8; 32]>,
     ) -> Self {
         let (launch_ticket_hash, root_hashes) = (ticket.map(|ticket| hex::encode(ticket.hash())), root_hashes.into_iter().collect());
-        Self { info, operation, launch_ticket_hash, requested_root_epoch: None, requested_app_epoch: None, root_hashes }
+        Self { info, operation, launch_ticket_hash, requested_root_epoch: None, requested_app_epoch: None, root_hashes, view: None }
     }
 
     /// The same query for the keys of these epochs, or of the current ones.
     #[must_use]
     pub fn for_epochs(self, epochs: Option<KeyEpochs>) -> Self {
         Self { requested_root_epoch: epochs.map(|epochs| epochs.root), requested_app_epoch: epochs.map(|epochs| epochs.app), ..self }
+    }
+
+    /// The same query to the contract at these blocks, or to the webhook.
+    #[must_use]
+    pub fn at(self, view: Option<ChainView>) -> Self {
+        Self { view, ..self }
     }
 
     pub(crate) fn epochs(&self) -> Option<KeyEpochs> {

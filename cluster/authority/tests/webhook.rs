@@ -96,7 +96,7 @@ fn paths(requests: &Receiver<Seen>) -> Vec<String> {
 #[expect(clippy::unwrap_used, reason = "helper of tests")]
 fn client(address: SocketAddr, api: Api, lease: Duration, timeout: Duration) -> Authority {
     let token = Some(SecretBytes::take(b"of-the-cluster".to_vec()));
-    Authority::new(Settings { url: format!("http://{address}/auth"), api, timeout, lease, token, roots: Vec::new(), plain_http: false })
+    Authority::new(Settings { url: Some(format!("http://{address}/auth")), api, timeout, lease, token, roots: Vec::new(), plain_http: false })
         .unwrap()
 }
 
@@ -199,7 +199,7 @@ fn the_description_is_fetched_from_the_exact_url() {
         let url = format!("http://{address}{path}");
         let authority =
             Authority::new(Settings { url, api: Api::Auto, timeout, lease, token: None, roots: Vec::new(), plain_http: false }).unwrap();
-        assert_eq!(authority.about().unwrap().chain_id, 1);
+        assert_eq!(authority.about(None).unwrap().chain_id, 1);
         assert_eq!(requests.recv().unwrap().line, format!("GET {path} HTTP/1.1"));
     }
 }
@@ -254,10 +254,10 @@ fn says_what_it_is() {
     let about = r#"{"status":"ok","kmsContractAddr":"0x1","gatewayAppId":"","chainId":84532,"appImplementation":"0x2","ethRpcUrl":"x"}"#;
     let (address, requests) = serve(vec![ok(about), ok("{}")]);
     let authority = authority(address, Duration::ZERO);
-    let said = authority.about().unwrap();
+    let said = authority.about(None).unwrap();
     assert_eq!((said.chain_id, said.kms_contract_addr.as_str()), (84532, "0x1"));
     assert_eq!(requests.recv().unwrap().line, "GET /auth HTTP/1.1");
-    assert!(matches!(authority.about(), Err(AuthorityError::Answer { .. })));
+    assert!(matches!(authority.about(None), Err(AuthorityError::Answer { .. })));
 }
 
 #[test]
@@ -343,7 +343,7 @@ fn boot_auth_is_asked_only_without_a_ticket_and_where_the_newer_route_never_exis
 fn the_current_epochs_count_only_for_these_roots() {
     let epoch = |current: u32| ok(&json!({"currentAppEpoch": current}).to_string());
     let (authority, requests) = scripted(Api::Auto, vec![status(404), epoch(0), epoch(2), status(404), status(503), ok("{}")]);
-    let check = || authority.app_epoch(&AppId([0x44; 20]));
+    let check = || authority.app_epoch(&AppId([0x44; 20]), None);
     assert_eq!([check(), check(), check()], [Ok(0), Ok(0), Ok(2)]);
     assert!([check(), check(), check()].iter().all(Result::is_err));
     assert_eq!(paths(&requests), vec![format!("app/0x{}", "44".repeat(20)); 6]);
@@ -354,7 +354,7 @@ fn the_current_epochs_count_only_for_these_roots() {
             "rootEpoch": epoch, "rootEpochHash": hash.repeat(32),
         });
         let (authority, _requests) = scripted(api, vec![ok(&about.to_string())]);
-        authority.root_epoch(&authority.about().unwrap(), &[[0xab; 32], [0xef; 32]])
+        authority.root_epoch(&authority.about(None).unwrap(), &[[0xab; 32], [0xef; 32]])
     };
     assert_eq!([root(Api::Auto, 0, "ab"), root(Api::Auto, 1, "ef"), root(Api::BootAuth, 0, "cd")], [Ok(Some(0)), Ok(Some(1)), Ok(None)]);
     assert_eq!(root(Api::Auto, 0, "cd"), Err(AuthorityError::Root { registered: Some([0xcd; 32]) }));

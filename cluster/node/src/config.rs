@@ -308,7 +308,7 @@ pub(crate) struct Config {
     pub(crate) collateral: CollateralConfig,
     /// dstack's KMS protocol, where this node serves it.
     pub(crate) dstack: Option<DstackConfig>,
-    /// The webhook authority that this node asks, where it has one.
+    /// The authority that this node asks, where it has one.
     pub(crate) authority: Option<AuthorityConfig>,
     /// The collector of traces, where there is one.
     pub(crate) traces: Option<TracesConfig>,
@@ -487,6 +487,12 @@ mod tests {
             ("[authority]\nurl='http://127.0.0.1:8000'\nlease_s=301", "authority.lease_s"),
             ("[authority]\nurl='http://127.0.0.1:8000'\ntimeout_ms=3000", "authority.timeout_ms"),
             ("[authority]\ntoken='secret'", "authority"),
+            ("[authority]\nkind='chain'", "authority.providers: 1 to 8"),
+            ("[authority]\nproviders=['https://a.example']", "set kind = \"chain\""),
+            ("[authority]\nkind='chain'\nproviders=['http://a.example/secret']", "http only to this machine"),
+            ("[authority]\nkind='chain'\nproviders=['https://a.example/1', 'https://a.example/2']", "the host of two providers"),
+            ("[authority]\nkind='chain'\nproviders=['https://a.example']\nca_file='own.pem'", "public certificates"),
+            ("[authority]\nkind='chain'\nproviders=['https://a.example']\ntoken_files=['a', 'b']", "authority.token_files"),
             ("[authority]\nurl='http://127.0.0.1:8000'\nos_images={'00'='00'}", "authority.os_images: expected"),
             (
                 &format!(

@@ -100,6 +100,7 @@ pub(crate) fn catalogue() -> anyhow::Result<Catalogue> {
         .with("ratls", dstack_ratls::metrics::METRICS)?
         .with("raft", dstack_raft::metrics::METRICS)?
         .with("actors", dstack_actors::metrics::METRICS)?
+        .with("authority", dstack_authority::metrics::METRICS)?
         .with("member", dstack_member::metrics::METRICS)?
         .with("traces", dstack_traces::METRICS)?
         .with("node", METRICS)?)

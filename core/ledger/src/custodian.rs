@@ -28,7 +28,7 @@ pub fn extract(definition: &ClusterDefinition, state: &State) -> State {
     let attempt = state.attempt.as_ref().filter(|attempt| attempt.open.what == CeremonyKind::Recovery);
     let dealers = state.packages.values().flat_map(|package| &package.attempt.open.dealers);
     let nodes = dealers.chain(state.seats.values().map(|row| &row.index));
-    let of_cluster = |object: &Object| !matches!(object, Object::App(_) | Object::Apps | Object::Shares | Object::AuditLog);
+    let of_cluster = |object: &Object| !matches!(object, Object::App(_) | Object::Apps | Object::Chain | Object::Shares | Object::AuditLog);
     let rows = |rows: &Table<Object, ProofRow>| {
         rows.iter().filter(|row| of_cluster(row.0)).map(|(object, row)| (object.clone(), row.clone())).collect()
     };

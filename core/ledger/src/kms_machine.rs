@@ -18,7 +18,7 @@ use dstack_protocol::upgrade::{Format, TooOld};
 use dstack_protocol::{RefusalCode, Seat, Wire};
 
 use crate::commands::{
-    admission, adoption, beacon, ceremony, collateral, env_key, generations, genesis, governance, intents, retirement, signature, upgrade,
+    admission, adoption, beacon, ceremony, chain, collateral, env_key, generations, genesis, governance, intents, retirement, signature, upgrade,
 };
 use crate::definition::ClusterDefinition;
 use crate::effect::Effect;
@@ -217,6 +217,7 @@ impl KmsMachine {
                     Command::Support(support) => upgrade::support(state, &cluster_id, support),
                     Command::Upgrade(format) => upgrade::apply(state, *format),
                     Command::AppEpoch(proof) => generations::record_app_epoch(state, &cluster_id, proof),
+                    Command::View(signed) => chain::apply(state, &cluster_id, signed),
                     Command::Checkpoint | Command::Intents(_) => Ok(()),
                 };
                 let (leaves, mut outcomes, _) = append(state, vec![Draft { kind, outcome, body }]);
@@ -292,6 +293,7 @@ fn named(command: &Command) -> (RecordKind, Vec<u8>) {
         Command::Support(support) => (RecordKind::Upgrade, support.encode()),
         Command::Upgrade(format) => (RecordKind::Upgrade, format.0.to_be_bytes().to_vec()),
         Command::AppEpoch(proof) => (RecordKind::AppEpoch, proof.encode()),
+        Command::View(signed) => (RecordKind::ChainView, signed.encode()),
     }
 }
 

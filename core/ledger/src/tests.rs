@@ -4,6 +4,7 @@ mod adopt;
 mod adopt_property;
 mod attacks;
 mod backup;
+mod chain;
 mod checkpoints;
 mod clocks;
 mod env;

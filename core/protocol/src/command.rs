@@ -4,6 +4,7 @@
 
 use crate::adopt::Adopt;
 use crate::ceremony::{Message, Open, Step};
+use crate::chain::SignedView;
 use crate::codec::{DecodeError, Reader, Wire, Writer};
 use crate::collateral::Pin;
 use crate::env::EnvAttempt;
@@ -60,6 +61,8 @@ pub enum Command {
     Upgrade(Format),
     /// Records that an app has reached an epoch (ADR 0059).
     AppEpoch(AppEpochProof),
+    /// Sets the blocks at which nodes ask the contracts (ADR 0069).
+    View(SignedView),
 }
 
 impl Command {
@@ -67,6 +70,8 @@ impl Command {
     #[must_use]
     pub fn format(&self) -> Format {
         let is_of_generations = match self {
+            Self::View(_) => return Format::COMPACT_INTENTS,
+            Self::Governance(Entry::Propose { action, .. }) if action.kind == ActionKind::SetChain => return Format::COMPACT_INTENTS,
             Self::Governance(Entry::Propose { action, .. }) => action.kind == ActionKind::MoveApps,
             Self::Sign(ask) => ask.object.key().app_epoch() > 0,
             Self::Signed(signed) => signed.key.app_epoch() > 0,
@@ -102,6 +107,7 @@ impl Wire for Command {
             Self::Support(support) => w.u8(16).value(support),
             Self::Upgrade(format) => w.u8(17).u16(format.0),
             Self::AppEpoch(proof) => w.u8(18).value(proof),
+            Self::View(signed) => w.u8(19).value(signed),
         };
     }
 
@@ -129,6 +135,7 @@ impl Wire for Command {
             16 => Support::read(r).map(Self::Support),
             17 => r.u16("format").map(Format).map(Self::Upgrade),
             18 => AppEpochProof::read(r).map(Self::AppEpoch),
+            19 => SignedView::read(r).map(Self::View),
             _ => Err(DecodeError::Field { field: "command", reason: "unknown command" }),
         }
     }

@@ -48,12 +48,14 @@ pub enum ActionKind {
     PruneAuditLog = 0x10,
     /// Move the apps to the newest generation; the body is a [`crate::generation::Move`].
     MoveApps = 0x11,
+    /// Name the contract that decides in place of webhooks; the body is a [`crate::chain::ChainSettings`], or empty for none.
+    SetChain = 0x12,
 }
 
 enum_bytes! {
     ActionKind as "kind", else "unknown action";
     SetAppPolicy, Revoke, Unrevoke, SetOperators, SetRoster, SetSettings, AllowNodeMeasurement, NewGeneration, DestroyGeneration,
-    Resume, SetDelegation, ForgetAppKeys, SetSeatHosts, SetCustodians, Refresh, PruneAuditLog, MoveApps,
+    Resume, SetDelegation, ForgetAppKeys, SetSeatHosts, SetCustodians, Refresh, PruneAuditLog, MoveApps, SetChain,
 }
 
 impl ActionKind {
@@ -93,6 +95,8 @@ pub enum Object {
     Roster,
     /// The generation of all apps.
     Apps,
+    /// The chain whose contracts are the authority.
+    Chain,
 }
 
 impl Object {
@@ -111,6 +115,7 @@ impl Object {
             Self::AuditLog => 11,
             Self::Roster => 12,
             Self::Apps => 13,
+            Self::Chain => 14,
         }
     }
 
@@ -129,7 +134,7 @@ impl Object {
             | Self::Shares
             | Self::AuditLog
             | Self::Roster
-            | Self::Apps => Vec::new(),
+            | Self::Apps | Self::Chain => Vec::new(),
             Self::Generation(generation) => generation.0.to_be_bytes().to_vec(),
         }
     }
@@ -191,6 +196,7 @@ impl Object {
             11 if id.is_empty() => Ok(Self::AuditLog),
             12 if id.is_empty() => Ok(Self::Roster),
             13 if id.is_empty() => Ok(Self::Apps),
+            14 if id.is_empty() => Ok(Self::Chain),
             _ => Err(bad),
         }
     }
@@ -235,7 +241,7 @@ impl Action {
                         | Object::Shares
                         | Object::AuditLog
                         | Object::Roster
-                        | Object::Apps
+                        | Object::Apps | Object::Chain
                 ) && self.body.is_empty()
             }
             ActionKind::SetOperators => matches!(self.object, Object::Operators),
@@ -254,6 +260,7 @@ impl Action {
             ActionKind::Refresh => matches!(self.object, Object::Shares),
             ActionKind::PruneAuditLog => matches!(self.object, Object::AuditLog),
             ActionKind::MoveApps => matches!(self.object, Object::Apps),
+            ActionKind::SetChain => matches!(self.object, Object::Chain),
         };
         if fits { Ok(()) } else { Err(DecodeError::Field { field: "object", reason: "does not fit the action" }) }
     }
@@ -458,6 +465,7 @@ mod tests {
             Object::AuditLog,
             Object::Roster,
             Object::Apps,
+            Object::Chain,
         ];
         for object in objects {
             let name = object.path_name();

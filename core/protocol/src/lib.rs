@@ -24,6 +24,7 @@ pub mod authorization;
 pub mod binding;
 pub mod bounded;
 pub mod ceremony;
+pub mod chain;
 pub mod codec;
 pub mod collateral;
 pub mod command;

@@ -102,6 +102,8 @@ pub const PATH_PEER_CLOCK: &str = "/peer/clock";
 pub const PATH_PEER_MONO: &str = "/peer/mono";
 /// Node: confirmation of an app's epoch. POST `app_id(20) ‖ app_epoch(4)`. Answer `sig(64)` for [`crate::generation::AppEpochProof`].
 pub const PATH_PEER_APP_EPOCH: &str = "/peer/app-epoch";
+/// Node: confirmation of a view of the chain. POST [`crate::chain::View`]. Answer `sig(64)` for [`crate::chain::SignedView`].
+pub const PATH_PEER_VIEW: &str = "/peer/view";
 /// Node: whether the peer reaches this node by its address in the genesis document, and holds a share. POST, empty. Answer:
 /// `reached(1) ‖ holds(1) ‖ leader(2) ‖ lp(reason)`.
 pub const PATH_PEER_REACH: &str = "/peer/reach";

@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::adopt::{Adopt, AdoptBasis};
 use crate::ceremony::Message;
+use crate::chain::View;
 use crate::codec::{DecodeError, Reader, Writer, sha256};
 use crate::genesis::{Genesis, SeatGrant};
 use crate::governance::{Action, Approval, Mono, Object};
@@ -343,6 +344,10 @@ state_struct!(
     since Format::COMPACT_INTENTS {
         /// The result of the last [`State::count_app_bytes`]. Vouched for by the cosigners alone.
         app_bytes: u64,
+    }
+    since Format::COMPACT_INTENTS {
+        /// The newest view of the chain. Vouched for by the cosigners; a holder uses it only once its own providers show it.
+        chain_view: Option<View>,
     }
 );
 

@@ -20,7 +20,7 @@ impl Format {
     /// Adds generations and app epochs.
     pub const GENERATIONS: Self = Self(2);
     /// The format of release 0.2.0. Open intents expire sooner, and have a compact encoding. Holders answer without a `go`. The state is
-    /// hashed by pages, and its size is limited.
+    /// hashed by pages, and its size is limited. Contracts on a chain can be the authority.
     pub const COMPACT_INTENTS: Self = Self(3);
     /// The newest format that this build knows.
     pub const NEWEST: Self = Self::COMPACT_INTENTS;

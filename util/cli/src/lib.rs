@@ -12,6 +12,7 @@ mod args;
 mod audit;
 mod backup;
 mod build;
+mod chain;
 mod cluster;
 mod collateral;
 mod console;
@@ -82,6 +83,9 @@ enum Command {
     /// Manage app policies and revocations.
     #[command(subcommand)]
     Policy(policy::Command),
+    /// Let contracts on a chain decide about apps, and govern those contracts.
+    #[command(subcommand, after_help = chain::HELP)]
+    Chain(chain::Command),
     /// Replace the roots by new ones, and move the apps to them.
     #[command(subcommand, after_help = generation::HELP)]
     Generation(generation::Command),
@@ -154,6 +158,7 @@ fn dispatch(arguments: Arguments) -> CommandResult {
         Command::Operator(command) => operator::run(command),
         Command::Custodian(command) => custodian::run(command),
         Command::Policy(command) => policy::run(command),
+        Command::Chain(command) => chain::run(command),
         Command::Generation(command) => generation::run(command),
         Command::Env(command) => env::run(command),
         Command::App(command) => app::run(command),

@@ -59,6 +59,9 @@ const ROWS: &[(&str, &[(&str, &str)])] = &[
             ("Keys combined by nodes", "kms_actors_combinations_total"),
             ("Full mailboxes", "kms_actors_overload_total"),
             ("Answers of the authority", "kms_actors_authority_total"),
+            ("Answers of chain providers", "kms_authority_provider_total"),
+            ("Renewals of the chain view", "kms_actors_chain_views_total"),
+            ("Waiting calls to contracts", "kms_authority_waiting_calls"),
         ],
     ),
     (

@@ -104,7 +104,8 @@ impl Cluster {
         self.proposal(&["generation", what, &generation.to_string()])
     }
 
-    fn proposal(&self, words: &[&str]) -> Result<Command, ClusterError> {
+    /// A command of the first operator that proposes an action.
+    pub fn proposal(&self, words: &[&str]) -> Result<Command, ClusterError> {
         let key = self.operators.first().ok_or_else(|| ClusterError::unexpected("cluster", "no operator"))?;
         let mut command = self.dstack()?;
         command.args(words).arg("--genesis").arg(self.genesis()).arg("--key").arg(&key.key).arg("--yes");

@@ -14,6 +14,9 @@ use dstack_ledger::seating::{self, Standing};
 use dstack_ledger::{Formation, view};
 use dstack_protocol::adopt::AdoptBasis;
 use dstack_protocol::genesis::{Genesis, SeatGrant};
+use dstack_authority::chain::WaitingCall;
+use dstack_protocol::Wire as _;
+use dstack_protocol::chain::Block;
 use dstack_protocol::governance::Object;
 use dstack_protocol::roster::Spread;
 use dstack_protocol::sign::SignKey;
@@ -233,6 +236,7 @@ pub(crate) async fn json(services: &Services) -> Value {
         "node_policy": hex::encode(services.trust.node_policy()),
         "collateral": collateral_json(services),
         "authority": authority_json(services),
+        "chain": read(&*services.member.log, chain_json).unwrap_or_default(),
         "generations": read(&*services.member.log, super::generations::status).unwrap_or_else(|_| json!([])),
         "state": applied,
     })
@@ -271,16 +275,33 @@ fn usable_until(services: &Services, dates: &Dates) -> f64 {
     dates.next_update.min(dates.renewed_issue.plus_ms(services.collateral.age_ms_max)).0 as f64
 }
 
-/// This node's webhook authority; `null` where it has none, and refuses what would ask it.
+/// This node's authority; `null` where it has none, and refuses what would ask it.
 fn authority_json(services: &Services) -> Value {
     let Some(authority) = services.actors.holder.authority() else { return Value::Null };
-    let health = authority.health();
+    let (health, views) = (authority.health(), authority.views());
+    let call = |call: WaitingCall| json!({"id": call.id.to_string(), "due_s": call.due_s, "target": call.target.to_string(), "call": call.describe()});
     json!({
         "answers": health.failed.is_none() && health.answered.is_some(),
         "root_epoch_hash": authority.root_hashes().last().map(hex::encode),
+        "root_epoch_hashes": Vec::from_iter(authority.root_hashes().iter().map(hex::encode)),
         "answered_ms": health.answered.map(|at| at.0),
         "failed_ms": health.failed.as_ref().map(|(at, _)| at.0),
         "failure": health.failed.map(|(_, why)| why),
+        "providers": views.and_then(|views| views.chain()).map(|chain| Vec::from_iter(chain.providers().iter().map(|it| it.standing()))),
+        "waiting_calls": Vec::from_iter(views.iter().flat_map(|views| views.survey().waiting).map(call)),
+    })
+}
+
+/// The chain that the operators have set, and its newest view.
+fn chain_json(state: &State) -> Value {
+    let Some((settings, _)) = state.chain() else { return Value::Null };
+    let block = |block: Block| json!({"number": block.number, "time": block.time, "hash": hex::encode(block.hash)});
+    json!({
+        "settings": hex::encode(settings.encode()),
+        "chain_id": settings.chain_id,
+        "kms_contract": hex::encode(settings.kms_contract),
+        "head": state.chain_view.map(|view| block(view.head)),
+        "settled": state.chain_view.map(|view| block(view.settled)),
     })
 }
 

@@ -1,6 +1,6 @@
-//! Section `[authority]`: the webhook authority that this node asks.
+//! Section `[authority]`: the webhook that this node asks, and its providers of a chain.
 //!
-//! Owns: its keys, ranges, the files it names. Never: shows the token. Source: ADR 0024; dstack/kms-api.md §9.
+//! Owns: its keys, ranges, the files it names. Never: shows the token. Source: ADR 0024; ADR 0069; dstack/kms-api.md §9.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use dstack_actors::authority::OsImages;
+use dstack_authority::chain::{Chain, ProviderUrl};
 use dstack_authority::{Api, Authority, LEASE_MAX, Settings};
+use dstack_protocol::limits::SEAT_HOSTS_MAX;
 use dstack_secret::SecretBytes;
 use serde::{Deserialize, Serialize};
 
@@ -22,11 +24,18 @@ const OS_IMAGES_MAX: usize = 4096;
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RawAuthority {
-    url: String,
+    #[serde(default)]
+    kind: Kind,
+    #[serde(default)]
+    url: Option<String>,
+    #[serde(default)]
+    providers: Vec<ProviderUrl>,
+    #[serde(default)]
+    token_files: Vec<PathBuf>,
     #[serde(default)]
     api: Api,
-    #[serde(default = "default_self_check")]
-    self_check: bool,
+    #[serde(default)]
+    self_check: Option<bool>,
     #[serde(default = "default_timeout_ms")]
     timeout_ms: u64,
     #[serde(default = "default_lease_s")]
@@ -41,8 +50,12 @@ pub(crate) struct RawAuthority {
     os_images: BTreeMap<String, String>,
 }
 
-const fn default_self_check() -> bool {
-    true
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Kind {
+    #[default]
+    Webhook,
+    Chain,
 }
 
 const fn default_timeout_ms() -> u64 {
@@ -53,10 +66,14 @@ const fn default_lease_s() -> u64 {
     60
 }
 
-/// The webhook authority of this node.
+/// The authority of this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AuthorityConfig {
-    url: String,
+    /// With providers, the webhook serves only until the operators set a chain.
+    url: Option<String>,
+    providers: Vec<ProviderUrl>,
+    /// None, or one for each provider. An empty path stands for no token.
+    token_files: Vec<PathBuf>,
     api: Api,
     /// Whether the authority is asked about this node too.
     pub(crate) self_check: bool,
@@ -71,7 +88,23 @@ pub(crate) struct AuthorityConfig {
 impl AuthorityConfig {
     /// Checks ranges and address; the files are read by [`AuthorityConfig::open`].
     pub(crate) fn checked(raw: RawAuthority) -> anyhow::Result<Self> {
-        let RawAuthority { url, api, self_check, timeout_ms, lease_s, token_file, ca_file, plain_http, os_images } = raw;
+        let RawAuthority { kind, url, providers, token_files, api, self_check, timeout_ms, lease_s, token_file, ca_file, plain_http, os_images } = raw;
+        match kind {
+            Kind::Webhook if url.is_none() => bail!("authority.url: a webhook needs it; for contracts, set kind = \"chain\" and providers"),
+            Kind::Webhook if !providers.is_empty() => bail!("authority.providers: they need kind = \"chain\""),
+            Kind::Chain if !(1..=SEAT_HOSTS_MAX).contains(&providers.len()) => {
+                bail!("authority.providers: 1 to {SEAT_HOSTS_MAX}, got {}", providers.len())
+            }
+            Kind::Chain if url.is_none() && (token_file.is_some() || ca_file.is_some() || plain_http) => {
+                bail!("authority.token_file, ca_file and plain_http are for the webhook's url; providers have token_files and public certificates")
+            }
+            _ if !token_files.is_empty() && token_files.len() != providers.len() => {
+                bail!("authority.token_files: one for each of the {} providers, or \"\" for none; got {}", providers.len(), token_files.len())
+            }
+            _ => {}
+        }
+        // Under contracts the operators keep the cluster.
+        let self_check = self_check.unwrap_or(kind == Kind::Webhook);
         let os_images = images(&os_images)?;
         if !(1..=TIMEOUT_MS_MAX).contains(&timeout_ms) {
             bail!("authority.timeout_ms: 1 to {TIMEOUT_MS_MAX}, got {timeout_ms}");
@@ -81,8 +114,9 @@ impl AuthorityConfig {
             bail!("authority.lease_s: 1 to {}, got {lease_s}", LEASE_MAX.as_secs());
         }
         let (timeout, lease) = (Duration::from_millis(timeout_ms), Duration::from_secs(lease_s));
-        let config = Self { url, api, self_check, timeout, lease, token_file, ca_file, plain_http, os_images };
+        let config = Self { url, providers, token_files, api, self_check, timeout, lease, token_file, ca_file, plain_http, os_images };
         Authority::new(config.settings(None, Vec::new())).map_err(|error| anyhow::anyhow!("authority.url: {error}"))?;
+        Chain::new(config.providers.iter().map(|url| (url.clone(), None)), timeout).map_err(|error| anyhow::anyhow!("authority.providers: {error}"))?;
         Ok(config)
     }
 
@@ -108,9 +142,13 @@ impl AuthorityConfig {
     /// # Errors
     /// A file is unreadable or invalid.
     pub(crate) fn open(&self) -> anyhow::Result<Authority> {
+        let tokens = self.token_files.iter().map(|path| (!path.as_os_str().is_empty()).then(|| token(path)).transpose());
+        let mut tokens = tokens.collect::<Result<Vec<_>, _>>().context("authority.token_files")?.into_iter();
+        let chain = Chain::new(self.providers.iter().map(|url| (url.clone(), tokens.next().flatten())), self.timeout)?;
         let token = self.token_file.as_deref().map(token).transpose().context("authority.token_file")?;
         let roots = self.ca_file.as_deref().map(roots).transpose().context("authority.ca_file")?;
-        Authority::new(self.settings(token, roots.unwrap_or_default())).context("authority.url")
+        let authority = Authority::new(self.settings(token, roots.unwrap_or_default())).context("authority.url")?;
+        Ok(if self.providers.is_empty() { authority } else { authority.with_chain(chain) })
     }
 }
 
@@ -174,9 +212,12 @@ mod tests {
 
     fn config(token_file: Option<PathBuf>, ca_file: Option<PathBuf>) -> AuthorityConfig {
         let raw = RawAuthority {
-            url: "http://127.0.0.1:1".into(),
+            kind: Kind::Webhook,
+            url: Some("http://127.0.0.1:1".into()),
+            providers: Vec::new(),
+            token_files: Vec::new(),
             api: Api::Auto,
-            self_check: true,
+            self_check: None,
             timeout_ms: 2000,
             lease_s: 60,
             token_file,

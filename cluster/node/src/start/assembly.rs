@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use actix::Arbiter;
-use dstack_actors::authority::{AttestNode, OwnAuthority, root_hash_of};
+use dstack_actors::authority::{AttestNode, OwnAuthority, ViewParts, root_hash_of};
 use dstack_actors::share_holder::ShareHolderPool;
 use dstack_actors::verifier::VerifierPool;
 use dstack_audit::Frontier;
@@ -47,6 +47,14 @@ pub(super) fn assemble(
     let (leaves, frontiers) = (Arc::clone(&audit_files), Arc::clone(&audit_files));
     let images = config.authority.as_ref().map(|authority| authority.os_images().clone()).unwrap_or_default();
     let attest_node = config.authority.as_ref().filter(|authority| authority.self_check).map(|_| attest_node(member, trust));
+    let views = ViewParts {
+        cluster_id: *member.definition.cluster_id(),
+        seat: member.seat,
+        node_key: Arc::clone(&member.node_key),
+        log: Arc::clone(&member.log),
+        peers: Arc::clone(&member.peers),
+        now: Arc::clone(now),
+    };
     let parts = ActorParts {
         verifier: VerifierPool::start(threads(), 256, trust.client_evidence(), Arc::clone(now)),
         verify_node: {
@@ -55,7 +63,7 @@ pub(super) fn assemble(
         },
         tcb_warnings: Arc::clone(&trust.tcb_warnings),
         authority: authority
-            .map(|authority| OwnAuthority::new(authority, images, root_hash_of(Arc::clone(&member.log)), attest_node, Arc::clone(now))),
+            .map(|authority| OwnAuthority::new(authority, images, root_hash_of(Arc::clone(&member.log)), attest_node, Some(views), Arc::clone(now))),
         shares: kept.shares.clone(),
         share_files: Arc::new(SealedShares::new(config.data_dir.join("shares"), kept.identity.sealing.clone())),
         read_leaf: Box::new(move |pos| leaves.leaf(pos)),

@@ -57,5 +57,6 @@ pub(crate) fn state(definition: &ClusterDefinition, entry: EntryRow) -> State {
         adopt_rates: BTreeMap::new(),
         rotation: Rotation::default(),
         app_bytes: 0,
+        chain_view: None,
     }
 }

@@ -11,6 +11,7 @@ use dstack_protocol::generation::Move;
 use dstack_protocol::governance::{Action, ActionKind, Entry, Object, policy_hash};
 use dstack_protocol::roster::Roster;
 use dstack_protocol::state::{AppRow, Blob, State};
+use dstack_protocol::upgrade::Format;
 use dstack_protocol::{ClusterId, NodeIndex, Refusal, RefusalCode, Wire as _};
 
 use super::{admission, adoption, generations, signature};
@@ -44,6 +45,7 @@ pub(crate) fn apply(state: &mut State, cluster_id: &ClusterId, entry: &Entry, ef
                     admission::drop_unseatable(state);
                 }
                 (ActionKind::MoveApps, _) => state.rotation.moved = Move::decode(&action.body).ok(),
+                (ActionKind::SetChain, _) => state.chain_view = None,
                 (ActionKind::Revoke, object) => exclude_revoked(state, object),
                 _ => {}
             }
@@ -68,6 +70,9 @@ pub fn check_proposal(state: &State, entry: &Entry) -> Result<(), Refusal> {
         Entry::Propose { action, .. } if action.base_version == quorum::version(&state.governance, &action.object) => match action.kind {
             ActionKind::SetRoster => Roster::decode(&action.body).map_or(Ok(()), |next| check_roster(state, &next)),
             ActionKind::SetAppPolicy => check_room(state, action).and_then(|()| generations::check(state, action)),
+            ActionKind::SetChain if state.format < Format::COMPACT_INTENTS => {
+                Err(Refusal::new(RefusalCode::BuildsMixed, "format 3, which has chains", "an older one; finish the upgrade"))
+            }
             _ => generations::check(state, action),
         },
         _ => Ok(()),

@@ -7,6 +7,7 @@ pub mod adoption;
 pub mod backup;
 pub mod beacon;
 pub mod ceremony;
+pub(crate) mod chain;
 pub mod collateral;
 pub mod env_key;
 pub mod epochs;

@@ -7,6 +7,7 @@ use std::ops::Range;
 
 use crate::adopt::{Adopt, AdoptBasis};
 use crate::ceremony::{Message, Open};
+use crate::chain::View;
 use crate::codec::{DecodeError, Reader, Wire, Writer, sha256};
 use crate::custodians::Custodians;
 use crate::generation::Move;
@@ -230,7 +231,8 @@ canonical_wire!(
     Message => <Message as Wire>::BYTES_MAX,
     Open => <Open as Wire>::BYTES_MAX,
     Action => <Action as Wire>::BYTES_MAX,
-    Adopt => <Adopt as Wire>::BYTES_MAX
+    Adopt => <Adopt as Wire>::BYTES_MAX,
+    View => <View as Wire>::BYTES_MAX
 );
 
 impl Canonical for Approval {

@@ -4,6 +4,7 @@
 
 mod audit;
 mod collateral;
+mod chain;
 pub(crate) mod generations;
 mod intent_batch;
 mod policy;
@@ -164,7 +165,7 @@ one_of! {
         ActionKind::SetAppPolicy, ActionKind::Revoke, ActionKind::Unrevoke, ActionKind::SetOperators, ActionKind::SetRoster,
         ActionKind::SetSettings, ActionKind::AllowNodeMeasurement, ActionKind::NewGeneration, ActionKind::DestroyGeneration, ActionKind::Resume,
         ActionKind::SetDelegation, ActionKind::ForgetAppKeys, ActionKind::SetSeatHosts, ActionKind::SetCustodians, ActionKind::Refresh,
-        ActionKind::PruneAuditLog, ActionKind::MoveApps,
+        ActionKind::PruneAuditLog, ActionKind::MoveApps, ActionKind::SetChain,
     ]
     AdoptBasis => [AdoptBasis::Booted, AdoptBasis::Asked]
     Mode => [Mode::Client, Mode::Legacy, Mode::Env]
@@ -415,6 +416,7 @@ impl Make for Action {
             ActionKind::SetOperators => Object::Operators,
             ActionKind::SetRoster => Object::Roster,
             ActionKind::MoveApps => Object::Apps,
+            ActionKind::SetChain => Object::Chain,
             ActionKind::SetSettings | ActionKind::Resume => Object::Settings,
             ActionKind::AllowNodeMeasurement => Object::Measurement(s.bytes(1, 40)),
             ActionKind::NewGeneration | ActionKind::DestroyGeneration => Object::Generation(Make::make(s)),

@@ -2,6 +2,7 @@
 
 use dstack_protocol::audit::{AuditPage, AuditProof};
 use dstack_protocol::ceremony::{AdmitBody, ComplainBody, DealBody, JoinBody, LiveBody, Message, Open, ReadyBody, Step};
+use dstack_protocol::chain::{ChainSettings, SignedView};
 use dstack_protocol::collateral::{Pin, PinRequest};
 use dstack_protocol::command::{Command, CommandAnswer};
 use dstack_protocol::custodians::{Custodians, ProveBody};
@@ -45,6 +46,8 @@ macro_rules! wire {
     )*};
 }
 wire!(
+    ChainSettings,
+    SignedView,
     AdmitBody,
     ComplainBody,
     Custodians,
@@ -196,7 +199,7 @@ fn compact(s: &mut Source<'_>) -> State {
     let mut state = State::extended(s);
     state.intents.insert(Make::make(s), Make::make(s));
     state.upgrade(dstack_protocol::upgrade::Format::COMPACT_INTENTS);
-    state
+    State { chain_view: Some(Make::make(s)), ..state }
 }
 
 macro_rules! variants {
@@ -272,6 +275,8 @@ pub(crate) fn layouts() -> Vec<Layout> {
         layout::<Support>("support"),
         layout::<Move>("move"),
         layout::<Succession>("succession"),
+        layout::<ChainSettings>("chain-settings"),
+        layout::<SignedView>("signed-view"),
         extended::<Command>("command-app-epoch"),
         extended::<EnvAttempt>("env-attempt-2"),
         extended::<EnvPubBody>("env-pub-body-2"),

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use dstack_protocol::adopt::Adopt;
+use dstack_protocol::chain::SignedView;
 use dstack_protocol::ceremony::{Message, Open};
 use dstack_protocol::env::EnvAttempt;
 use dstack_protocol::generation::AppEpochProof;
@@ -210,7 +211,7 @@ fn content(kind: RecordKind, body: &[u8]) -> Option<Content> {
         RecordKind::Recover => plain(None, "a recovery begins a new lineage".to_owned()),
         RecordKind::Checkpoint => plain(None, "the state is hashed into the tree head".to_owned()),
         RecordKind::Coordinator => plain(None, "a node signs for the releases that follow, which it combines".to_owned()),
-        RecordKind::ChainView => None,
+        RecordKind::ChainView => plain(None, format!("contracts are asked at block {}", SignedView::decode(body).ok()?.view.head.number)),
     }
 }
 

@@ -4,6 +4,7 @@
 
 use std::fmt;
 
+use dstack_protocol::chain::ChainSettings;
 use dstack_protocol::custodians::Custodians;
 use dstack_protocol::generation::{Move, Pace};
 use dstack_protocol::governance::{Action, ActionKind, HostsBody, Object, OperatorsBody, refreshed_epoch, resumed_until};
@@ -75,6 +76,7 @@ fn verb(kind: ActionKind) -> &'static str {
         ActionKind::NewGeneration => "begin",
         ActionKind::DestroyGeneration => "DESTROY",
         ActionKind::MoveApps => "CHANGE EVERY KEY of the",
+        ActionKind::SetChain => "CHANGE WHO DECIDES about all apps that ask an authority: set the",
         ActionKind::Resume => "resume after a long stop with the",
         ActionKind::ForgetAppKeys => "forget which keys the roots signed of",
         ActionKind::SetSeatHosts => "set the hosts of",
@@ -92,6 +94,7 @@ pub(crate) fn object(object: &Object) -> String {
         Object::Custodians => "custodians".to_owned(),
         Object::Roster => "roster".to_owned(),
         Object::Apps => "apps".to_owned(),
+        Object::Chain => "chain".to_owned(),
         Object::Shares => "shares".to_owned(),
         Object::AuditLog => "audit log".to_owned(),
         Object::Settings => "settings".to_owned(),
@@ -123,12 +126,25 @@ pub(super) fn body(action: &Action) -> Vec<Field> {
         }
         ActionKind::PruneAuditLog => CosignedTreeHead::decode(&action.body).map_or_else(|_| raw(), |body| pruned(&body)),
         ActionKind::MoveApps => Move::decode(&action.body).map_or_else(|_| raw(), |body| moved(&body)),
+        ActionKind::SetChain if action.body.is_empty() => vec![Field::one("chain", "none; each node asks its own webhook")],
+        ActionKind::SetChain => ChainSettings::decode(&action.body).map_or_else(|_| raw(), |body| chain_fields(&body)),
         ActionKind::DestroyGeneration => {
             vec![Field::one("loses", "all data that only its keys open, such as disks that have not booted since the move")]
         }
         _ if action.body.is_empty() => Vec::new(),
         _ => raw(),
     }
+}
+
+pub(crate) fn chain_fields(settings: &ChainSettings) -> Vec<Field> {
+    let ChainSettings { chain_id, kms_contract, age_s, renew_s, grant, quorum, hosts } = settings;
+    let believed = if *quorum == 1 { "ANY ONE of these hosts".to_owned() } else { format!("{quorum} equal answers of these hosts") };
+    vec![
+        Field::one("contract", format!("{} on chain {chain_id}", dstack_onchain::Address::from(*kms_contract))),
+        Field::new("believes", [believed].into_iter().chain(hosts.iter().cloned())),
+        Field::one("allows", format!("by the {} block", grant.name())),
+        Field::one("freshness", format!("looks for a new block after {renew_s} s, and stops after {age_s} s without one")),
+    ]
 }
 
 fn moved(body: &Move) -> Vec<Field> {

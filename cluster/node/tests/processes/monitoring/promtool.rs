@@ -45,6 +45,7 @@ const CASES: &[(&str, Series, Series)] = &[
         &[("kms_node_collateral_expires_seconds", "500000x90")],
     ),
     ("KmsCollateralExpires", &[("kms_node_collateral_expires_seconds", "-5x90")], &[("kms_node_collateral_expires_seconds", "90000x90")]),
+    ("KmsChainCallWaits", &[("kms_authority_waiting_calls{function='addDevice'}", "1x90")], &[("kms_authority_waiting_calls{function='addDevice'}", "0x90")]),
     ("KmsStateFillsUp", &[("kms_node_app_room_used_ratio", "0.81x90")], &[("kms_node_app_room_used_ratio", "0.79x90")]),
     ("KmsAppTcbInGrace", &[("kms_node_tcb_apps{standing='grace'}", "1x90")], &[("kms_node_tcb_apps{standing='warn'}", "1x90")]),
     ("KmsNodeTcbInGrace", &[("kms_node_tcb_nodes{standing='grace'}", "1x90")], &[("kms_node_tcb_nodes{standing='grace'}", "0x90")]),
@@ -72,6 +73,9 @@ const SLOWEST: &str = "kms_actors_stage_seconds_bucket{stage='total',le='+Inf'}"
 const COUNTED: &[(&str, &str)] = &[
     ("KmsHeadDeviates", "kms_node_head_deviations_total"),
     ("KmsSignerMisbehaved", "kms_actors_signers_misbehaved_total{root='id'}"),
+    ("KmsChainProviderDeviates", "kms_authority_provider_total{outcome='deviates'}"),
+    ("KmsChainStale", "kms_actors_chain_views_total{outcome='CHAIN_STALE'}"),
+    ("KmsChainRewritten", "kms_actors_chain_views_total{outcome='CHAIN_REWRITTEN'}"),
     ("KmsWrongPartials", "kms_actors_wrong_partials_total"),
     ("KmsAgentGotWrongPartials", "kms_client_bad_partials_total"),
     ("KmsAppKeyReplaced", "kms_node_app_keys_replaced_total"),

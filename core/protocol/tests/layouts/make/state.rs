@@ -150,6 +150,7 @@ impl Make for State {
         Self {
             rotation: Rotation::default(),
             app_bytes: 0,
+            chain_view: None,
             format: Format::FIRST,
             builds: s.map(1),
             genesis: Make::make(s),

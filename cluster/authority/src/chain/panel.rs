@@ -1,0 +1,182 @@
+//! Requests to several providers at once, and the rule that a quorum must answer alike.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, mpsc};
+
+use dstack_onchain::{Address, SolCall};
+use dstack_protocol::chain::Block;
+use serde_json::{Value, json};
+
+use super::lock;
+use super::provider::{Fault, Provider, bytes, quantity};
+use crate::error::AuthorityError;
+
+/// Gas of one call, which bounds the work that a hostile contract causes.
+const GAS_MAX: u64 = 3_000_000;
+/// Longest data of a revert that is kept. Providers repeat it in their message, so a longer one exceeds the limit at only some.
+const REVERT_BYTES_MAX: usize = 4096;
+/// The words by which providers say that the contract stopped, in lower case and without spaces.
+const HALTS: [&str; 7] = ["outofgas", "evmerror", "invalidopcode", "invalidjump", "stackunderflow", "stacklimit", "gasuint64overflow"];
+
+/// The result of a call, which all honest providers agree on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Outcome {
+    Returned(Vec<u8>),
+    /// A contract without the function reverts with no data.
+    Reverted(Vec<u8>),
+    /// It ran out of gas, hit an invalid instruction, or answered too much.
+    Failed,
+}
+
+/// Providers of one chain, of which a quorum must agree.
+pub struct Panel {
+    providers: Vec<Arc<Provider>>,
+    pub(super) quorum: usize,
+    chain_id: u64,
+}
+
+pub(super) type Parse<T> = fn(Result<Value, Fault>) -> Result<T, Fault>;
+
+/// The answers to one request. The last thread to end judges the providers, so that a slow liar is named too.
+struct Round<T: PartialEq> {
+    quorum: Option<usize>,
+    answers: Mutex<Vec<(Arc<Provider>, T)>>,
+}
+
+impl<T: PartialEq> Drop for Round<T> {
+    fn drop(&mut self) {
+        let answers = lock(&self.answers);
+        let has_quorum = |value: &T| self.quorum.is_some_and(|quorum| answers.iter().filter(|(_, other)| other == value).count() >= quorum);
+        let is_decided = answers.iter().any(|(_, value)| has_quorum(value));
+        for (provider, value) in answers.iter() {
+            match is_decided && !has_quorum(value) {
+                true => provider.note("deviates", Some("contradicted the other providers".to_owned())),
+                false => provider.note("ok", None),
+            }
+        }
+    }
+}
+
+impl Panel {
+    #[must_use]
+    pub fn new(providers: Vec<Arc<Provider>>, quorum: usize, chain_id: u64) -> Self {
+        Self { providers, quorum, chain_id }
+    }
+
+    /// Sends a request to every provider, and returns the answers as they come. A failure is a sentence that names the host.
+    pub(super) fn ask<T: PartialEq + Clone + Send + 'static>(
+        &self,
+        (method, params): (&'static str, Value),
+        parse: Parse<T>,
+        must_agree: bool,
+    ) -> mpsc::Receiver<Result<T, String>> {
+        let round = Arc::new(Round { quorum: must_agree.then_some(self.quorum), answers: Mutex::default() });
+        let ((sender, answers), chain_id) = (mpsc::sync_channel(self.providers.len()), self.chain_id);
+        for provider in &self.providers {
+            let (provider, round, sender, params) = (Arc::clone(provider), Arc::clone(&round), sender.clone(), params.clone());
+            // Without a thread, the provider counts as silent.
+            let _ = std::thread::Builder::new().name("provider".to_owned()).spawn(move || {
+                provider.running.fetch_add(1, Ordering::AcqRel);
+                let answer = parse(provider.send_on(chain_id, method, &params));
+                provider.running.fetch_sub(1, Ordering::AcqRel);
+                match &answer {
+                    Ok(value) => lock(&round.answers).push((Arc::clone(&provider), value.clone())),
+                    Err(fault) => provider.note("error", Some(fault.to_string())),
+                }
+                let _ = sender.send(answer.map_err(|fault| format!("{} {fault}", provider.host())));
+            });
+        }
+        answers
+    }
+
+    /// The first value that a quorum gives.
+    pub(super) fn agreed<T: PartialEq + Clone + Send + 'static>(
+        &self,
+        request: (&'static str, Value),
+        parse: Parse<T>,
+    ) -> Result<T, AuthorityError> {
+        let (method, mut values, mut faults) = (request.0, Vec::new(), Vec::new());
+        for answer in self.ask(request, parse, true) {
+            match answer {
+                Ok(value) if values.iter().filter(|other| **other == value).count() + 1 >= self.quorum => return Ok(value),
+                Ok(value) => values.push(value),
+                Err(fault) => faults.push(fault),
+            }
+        }
+        if values.len() >= self.quorum {
+            faults.insert(0, format!("{} answers differ", values.len()));
+        }
+        Err(self.no_quorum(method, &faults))
+    }
+
+    pub(super) fn no_quorum(&self, method: &str, faults: &[String]) -> AuthorityError {
+        AuthorityError::Chain(format!("fewer than {} providers agree on {method}: {}", self.quorum, faults.join("; ")))
+    }
+
+    /// Runs a call in the state after `block`, without changing it.
+    ///
+    /// # Errors
+    /// [`AuthorityError::Chain`] if no quorum agrees.
+    pub fn run(&self, block: &Block, from: Address, to: Address, data: &[u8]) -> Result<Outcome, AuthorityError> {
+        let call = json!({"from": prefixed(from), "to": prefixed(to), "gas": format!("{GAS_MAX:#x}"), "data": prefixed(data)});
+        self.agreed(("eth_call", json!([call, at(block)])), |answer| match answer {
+            Ok(result) => bytes(&result).map(Outcome::Returned),
+            Err(Fault::TooLarge) => Ok(Outcome::Failed),
+            Err(Fault::Error { message, data }) if message.to_lowercase().contains("revert") => {
+                let data: Vec<u8> = data.map_or(Ok(Vec::new()), |data| bytes(&data.into()))?;
+                Ok(if data.len() > REVERT_BYTES_MAX { Outcome::Failed } else { Outcome::Reverted(data) })
+            }
+            Err(Fault::Error { message, .. }) if HALTS.iter().any(|halt| message.to_lowercase().replace(' ', "").contains(halt)) => {
+                Ok(Outcome::Failed)
+            }
+            Err(fault) => Err(fault),
+        })
+    }
+
+    /// The result of a function, or `None` if the contract has none that succeeds and returns that type.
+    ///
+    /// # Errors
+    /// As [`Self::run`].
+    pub fn read<C: SolCall>(&self, block: &Block, to: Address, call: &C) -> Result<Option<C::Return>, AuthorityError> {
+        Ok(match self.run(block, Address::ZERO, to, &call.abi_encode())? {
+            Outcome::Returned(data) => C::abi_decode_returns(&data).ok(),
+            Outcome::Reverted(_) | Outcome::Failed => None,
+        })
+    }
+
+    /// The code at an address; a plain key has none.
+    ///
+    /// # Errors
+    /// As [`Self::run`].
+    pub fn code(&self, block: &Block, address: Address) -> Result<Vec<u8>, AuthorityError> {
+        self.agreed(("eth_getCode", json!([prefixed(address), at(block)])), |answer| bytes(&answer?))
+    }
+
+    /// Whether the transaction with this hash has succeeded.
+    ///
+    /// # Errors
+    /// [`AuthorityError::Chain`] until a quorum has its receipt.
+    pub fn has_succeeded(&self, hash: &str) -> Result<bool, AuthorityError> {
+        self.agreed(("eth_getTransactionReceipt", json!([hash])), |receipt| Ok(quantity(receipt?.get("status").unwrap_or(&Value::Null))? == 1))
+    }
+
+    /// Fails with a sentence unless there is a contract at `address`.
+    ///
+    /// # Errors
+    /// [`AuthorityError::NoContract`], or as [`Self::run`].
+    pub fn require_contract(&self, block: &Block, address: Address) -> Result<(), AuthorityError> {
+        match self.code(block, address)?.is_empty() {
+            true => Err(AuthorityError::NoContract { address: address.to_string(), chain_id: self.chain_id, block: block.number }),
+            false => Ok(()),
+        }
+    }
+}
+
+/// A block as EIP-1898 names it.
+fn at(block: &Block) -> Value {
+    json!({"blockHash": prefixed(block.hash)})
+}
+
+pub(super) fn prefixed(bytes: impl AsRef<[u8]>) -> String {
+    format!("0x{}", hex::encode(bytes))
+}

@@ -1,0 +1,260 @@
+//! One JSON-RPC provider.
+//!
+//! Never: shows more of its URL than the host, because the rest often is a key; accepts other roots than those of the Web PKI.
+
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use dstack_http::{Client, Config, Destinations, HeaderValue, HttpError, Uri};
+use dstack_protocol::host_is_well_formed;
+use dstack_secret::SecretBytes;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::lock;
+use crate::error::{AuthorityError, printable};
+use crate::http::{bearer, is_loopback_host};
+
+const ANSWER_BYTES_MAX: u64 = 1024 * 1024;
+/// Limit on the requests that wait for one provider, and so on the threads that a silent one holds.
+const RUNNING_MAX: usize = 128;
+/// Longest pause that `Retry-After` can ask for, seconds.
+const PAUSE_S_MAX: u64 = 30;
+const SHOWN_CHARS: usize = 120;
+
+/// The URL of a provider. It is shown and serialized as its host.
+#[derive(Clone, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub struct ProviderUrl {
+    host: String,
+    url: String,
+}
+
+impl FromStr for ProviderUrl {
+    type Err = AuthorityError;
+
+    fn from_str(url: &str) -> Result<Self, AuthorityError> {
+        let uri = url.parse::<Uri>().ok().filter(|uri| uri.scheme().is_some());
+        let host = uri.as_ref().and_then(Uri::host).unwrap_or_default().trim_matches(['[', ']']).to_ascii_lowercase();
+        let wrong = |why| Err(AuthorityError::Address { url: printable(&host, SHOWN_CHARS), why });
+        match uri.as_ref().filter(|_| host_is_well_formed(&host)).map(|uri| (uri.scheme_str(), uri.authority())) {
+            None => wrong("a provider's URL needs https and a host"),
+            Some((_, Some(authority))) if authority.as_str().contains('@') => wrong("names a user; give a token instead"),
+            Some((Some("https"), _)) => Ok(Self { host, url: url.to_owned() }),
+            Some((Some("http"), _)) if is_loopback_host(&host) => Ok(Self { host, url: url.to_owned() }),
+            Some(_) => wrong("http only to this machine's own addresses, else anybody on the way could say yes; use https"),
+        }
+    }
+}
+
+impl TryFrom<String> for ProviderUrl {
+    type Error = AuthorityError;
+
+    fn try_from(url: String) -> Result<Self, AuthorityError> {
+        url.parse()
+    }
+}
+
+impl fmt::Debug for ProviderUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.host)
+    }
+}
+
+impl Serialize for ProviderUrl {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.host)
+    }
+}
+
+/// Why a request has no result.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Fault {
+    /// The provider answered with an error, which is also how it reports a contract's revert.
+    Error { message: String, data: Option<String> },
+    TooLarge,
+    Other(String),
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Error { message, .. } => write!(f, "answered the error \"{message}\""),
+            Self::TooLarge => f.write_str("answered more than 1 MiB"),
+            Self::Other(what) => f.write_str(what),
+        }
+    }
+}
+
+/// What a provider has done so far.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct Standing {
+    pub host: String,
+    /// What was wrong with its last answer.
+    pub problem: Option<String>,
+    /// Number of its answers that contradicted a quorum.
+    pub deviations: u64,
+}
+
+pub struct Provider {
+    url: ProviderUrl,
+    token: Option<SecretBytes>,
+    client: Client,
+    /// The chain that it last said it serves.
+    chain_id: AtomicU64,
+    pub(super) running: AtomicUsize,
+    paused_until: Mutex<Option<Instant>>,
+    standing: Mutex<Standing>,
+}
+
+impl Provider {
+    pub(super) fn new(url: ProviderUrl, token: Option<SecretBytes>, timeout: Duration) -> Self {
+        let client = Client::new(Config {
+            user_agent: concat!("dstack-kms/", env!("CARGO_PKG_VERSION")),
+            roots: &[],
+            destinations: Destinations::Any,
+            resolve_timeout: None,
+            connect_timeout: timeout,
+            read_timeout: None,
+            total_timeout: timeout,
+        });
+        let standing = Mutex::new(Standing { host: url.host.clone(), ..Standing::default() });
+        Self { url, token, client, chain_id: 0.into(), running: 0.into(), paused_until: Mutex::default(), standing }
+    }
+
+    #[must_use]
+    pub fn host(&self) -> &str {
+        &self.url.host
+    }
+
+    #[must_use]
+    pub fn standing(&self) -> Standing {
+        lock(&self.standing).clone()
+    }
+
+    /// This provider's own word, for checking it and for sending transactions.
+    ///
+    /// # Errors
+    /// [`AuthorityError::Chain`] names the host and its fault.
+    pub fn request(&self, method: &str, params: &Value) -> Result<Value, AuthorityError> {
+        self.send(method, params).map_err(|fault| AuthorityError::Chain(format!("{} {fault}", self.host())))
+    }
+
+    /// As [`Self::request`], for a result that is a number.
+    ///
+    /// # Errors
+    /// The same.
+    pub fn request_number(&self, method: &str, params: &Value) -> Result<u64, AuthorityError> {
+        quantity(&self.request(method, params)?).map_err(|fault| AuthorityError::Chain(format!("{} {fault}", self.host())))
+    }
+
+    /// Sends a request once the provider has said that it serves this chain.
+    pub(super) fn send_on(&self, chain_id: u64, method: &str, params: &Value) -> Result<Value, Fault> {
+        if self.running.load(Ordering::Acquire) > RUNNING_MAX {
+            return Err(Fault::Other(format!("has {RUNNING_MAX} requests open")));
+        }
+        if self.chain_id.load(Ordering::Acquire) != chain_id {
+            let serves = self.send("eth_chainId", &json!([])).and_then(|id| quantity(&id)).map_err(|fault| Fault::Other(fault.to_string()))?;
+            if serves != chain_id {
+                return Err(Fault::Other(format!("serves chain {serves}, and not {chain_id}")));
+            }
+            self.chain_id.store(serves, Ordering::Release);
+        }
+        self.send(method, params)
+    }
+
+    fn send(&self, method: &str, params: &Value) -> Result<Value, Fault> {
+        let limited = || Fault::Other("limits requests with status 429, so it is left alone for a while".to_owned());
+        if lock(&self.paused_until).is_some_and(|until| Instant::now() < until) {
+            return Err(limited());
+        }
+        let token: Option<HeaderValue> = self.token.as_ref().and_then(bearer);
+        let body = json!({"jsonrpc": "2.0", "id": 1, "method": method, "params": params}).to_string();
+        let failed = |error: HttpError| match error {
+            HttpError::TooLarge => Fault::TooLarge,
+            HttpError::Timeout => Fault::Other("did not answer in time".to_owned()),
+            other => Fault::Other(format!("is unreachable: {}", self.shown(&other.to_string()))),
+        };
+        let post = || self.client.post_json(&self.url.url, token.clone(), body.as_bytes());
+        // The provider may have closed a connection that was kept.
+        let answer = post().or_else(|error| if error == HttpError::Timeout { Err(error) } else { post() }).map_err(failed)?;
+        let status = answer.status();
+        if status == 429 {
+            let pause_s = answer.headers().get("retry-after").and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(1);
+            *lock(&self.paused_until) = Some(Instant::now() + Duration::from_secs(PAUSE_S_MAX.min(pause_s)));
+            return Err(limited());
+        }
+        let mut answer: Value = serde_json::from_slice(&answer.read_body(ANSWER_BYTES_MAX).map_err(failed)?).unwrap_or_default();
+        let text = |path| answer.pointer(path).and_then(Value::as_str);
+        if let Some(message) = text("/error/message") {
+            return Err(Fault::Error { message: self.shown(message), data: text("/error/data").map(str::to_owned) });
+        }
+        match answer.get_mut("result").filter(|_| status == 200).map(Value::take) {
+            Some(Value::Null) => Err(Fault::Other(format!("answered null to {method}: it is behind, or has pruned the block"))),
+            Some(result) => Ok(result),
+            None => Err(Fault::Other(format!("answered status {status} without a JSON-RPC result"))),
+        }
+    }
+
+    /// A provider's text without the secrets that it may quote.
+    fn shown(&self, text: &str) -> String {
+        let keys = self.url.url.split(['/', '?', '&', '=']).skip(3).filter(|part| part.len() >= 8);
+        let text = keys.fold(text.to_owned(), |text, key| text.replace(key, "…"));
+        let without = |token: &SecretBytes| token.expose(|token| text.replace(&*String::from_utf8_lossy(token), "…"));
+        printable(&self.token.as_ref().map_or_else(|| text.clone(), without), SHOWN_CHARS)
+    }
+
+    pub(super) fn note(&self, outcome: &'static str, problem: Option<String>) {
+        metrics::counter!("kms_authority_provider_total", "host" => self.host().to_owned(), "outcome" => outcome).increment(1);
+        let mut standing = lock(&self.standing);
+        standing.problem = problem;
+        standing.deviations += u64::from(outcome == "deviates");
+    }
+
+    pub(super) fn note_unnamed(&self) {
+        lock(&self.standing).problem = Some("is not asked, because the operators have not named its host".to_owned());
+    }
+}
+
+pub(super) fn unexpected(expected: &str, got: &Value) -> Fault {
+    Fault::Other(format!("answered {} in place of {expected}", printable(&got.to_string(), 40)))
+}
+
+/// Reads `0x` and hex digits without leading zeros.
+pub(super) fn quantity(value: &Value) -> Result<u64, Fault> {
+    let number = |text: &str| u64::from_str_radix(text.strip_prefix("0x")?, 16).ok().filter(|number| format!("{number:#x}") == text.to_lowercase());
+    value.as_str().and_then(number).ok_or_else(|| unexpected("a number in hex", value))
+}
+
+/// Reads `0x` and pairs of hex digits.
+pub(super) fn bytes<T: TryFrom<Vec<u8>>>(value: &Value) -> Result<T, Fault> {
+    let bytes = |text: &str| T::try_from(hex::decode(text.strip_prefix("0x")?).ok()?).ok();
+    value.as_str().and_then(bytes).ok_or_else(|| unexpected("bytes in hex", value))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_is_https_and_shows_only_its_host() {
+        let url: ProviderUrl = "https://RPC.example:8545/v2/secret-key?k=other-secret".parse().unwrap();
+        assert_eq!((format!("{url:?}"), json!(url)), ("rpc.example".to_owned(), json!("rpc.example")));
+        let provider = Provider::new(url, Some(SecretBytes::take(b"token".to_vec())), Duration::from_secs(1));
+        assert_eq!(provider.shown("bad secret-key, other-secret and token\n"), "bad …, … and … ");
+        for bad in ["secret", "http://rpc.example/secret", "https://a:secret@rpc.example", "ws://127.0.0.1/secret", "https:///secret"] {
+            assert!(!bad.parse::<ProviderUrl>().unwrap_err().to_string().contains("secret"), "{bad}");
+        }
+    }
+
+    #[test]
+    fn numbers_have_one_form() {
+        assert_eq!([json!("0x0"), json!("0x1A")].map(|value| quantity(&value)), [Ok(0), Ok(26)]);
+        for bad in [json!(26), json!("26"), json!("0x"), json!("0x01"), json!("0x+1"), json!("0x10000000000000000"), Value::Null] {
+            assert!(quantity(&bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! The functions that are read from dstack's contracts, from OpenZeppelin's `AccessManager` and from a Safe.
+
+use alloy_sol_types::{Panic, Revert, SolError as _, sol};
+
+sol! {
+    #![sol(all_derives)]
+
+    struct AppBootInfo {
+        address appId;
+        bytes32 composeHash;
+        address instanceId;
+        bytes32 deviceId;
+        bytes32 mrAggregated;
+        bytes32 mrSystem;
+        bytes32 osImageHash;
+        string tcbStatus;
+        string[] advisoryIds;
+    }
+
+    struct Epoch {
+        bool isSet;
+        uint256 value;
+    }
+
+    struct Authorization {
+        bool authorized;
+        string rejectionReason;
+        string gatewayAppId;
+        uint256 currentRootEpoch;
+        bytes32 currentRootEpochHash;
+        uint256 currentAppEpoch;
+        uint256 latestRootEpoch;
+        bytes32 latestRootEpochHash;
+    }
+
+    struct Request {
+        AppBootInfo info;
+        bytes32 operation;
+        Epoch requestedAppEpoch;
+        Epoch requestedRootEpoch;
+        string teeVariant;
+        bytes32 launchTicketHash;
+    }
+
+    struct RequestWithoutTicket {
+        AppBootInfo info;
+        bytes32 operation;
+        Epoch requestedAppEpoch;
+        Epoch requestedRootEpoch;
+        string teeVariant;
+    }
+
+    /// `DstackKms` of all versions. The functions with epochs are those of 0.6.5 and later.
+    interface Kms {
+        function isAppAllowed(AppBootInfo info) returns (bool allowed, string reason);
+        function isKmsAllowed(AppBootInfo info) returns (bool allowed, string reason);
+        function authorizeApp(Request request) returns (Authorization);
+        function authorizeKms(Request request) returns (Authorization);
+        function gatewayAppId() returns (string);
+        function appImplementation() returns (address);
+        function currentRootEpoch() returns (uint256 epoch, bytes32 hash);
+        function rootEpochCount() returns (uint256);
+        function currentAppEpoch(address app) returns (uint256);
+    }
+
+    /// `DstackKms` of 0.6.4.
+    interface KmsWithoutTickets {
+        function authorizeApp(RequestWithoutTicket request) returns (Authorization);
+        function authorizeKms(RequestWithoutTicket request) returns (Authorization);
+    }
+
+    interface App {
+        function currentAppEpoch() returns (uint256);
+    }
+
+    interface Ownable {
+        function owner() returns (address);
+        function pendingOwner() returns (address);
+        function transferOwnership(address next);
+        function acceptOwnership();
+    }
+
+    interface Safe {
+        function getThreshold() returns (uint256);
+        function getOwners() returns (address[]);
+    }
+
+    interface Manager {
+        event OperationScheduled(bytes32 indexed id, uint32 indexed nonce, uint48 due, address caller, address target, bytes data);
+        event RoleGranted(uint64 indexed role, address indexed account, uint32 delay, uint48 since, bool isNew);
+
+        function getSchedule(bytes32 id) returns (uint48);
+        function hasRole(uint64 role, address account) returns (bool isMember, uint32 delay);
+        function getTargetFunctionRole(address target, bytes4 selector) returns (uint64);
+        function getRoleGuardian(uint64 role) returns (uint64);
+        function grantRole(uint64 role, address account, uint32 delay);
+        function setRoleGuardian(uint64 role, uint64 guardian);
+        function setTargetFunctionRole(address target, bytes4[] selectors, uint64 role);
+        function schedule(address target, bytes data, uint48 when);
+        function execute(address target, bytes data);
+        function cancel(address caller, address target, bytes data);
+    }
+}
+
+/// Errors of `AccessManager` that a sender can mend.
+const MANAGER_ERRORS: &[(&str, &str)] = &[
+    ("AccessManagerNotReady(bytes32)", "the delay of this call has not passed"),
+    ("AccessManagerNotScheduled(bytes32)", "this call is not scheduled by this sender, or it was cancelled"),
+    ("AccessManagerExpired(bytes32)", "this call has expired; schedule it again"),
+    ("AccessManagerAlreadyScheduled(bytes32)", "this call is scheduled already"),
+    ("AccessManagerUnauthorizedCall(address,address,bytes4)", "the sender lacks the role for this call"),
+    ("AccessManagerUnauthorizedCancel(address,address,address,bytes4)", "the sender may not cancel this call"),
+    ("OwnableUnauthorizedAccount(address)", "the sender is not the owner"),
+];
+
+/// The reason in the data of a revert. The contract chooses the text, so make it printable before showing it.
+#[must_use]
+pub fn revert_reason(data: &[u8]) -> String {
+    if let Ok(revert) = Revert::abi_decode(data) {
+        return revert.reason;
+    }
+    if let Ok(panic) = Panic::abi_decode(data) {
+        return format!("panic {}", panic.code);
+    }
+    match (data.get(..4), MANAGER_ERRORS.iter().find(|(error, _)| data.starts_with(&crate::functions::selector(error)))) {
+        (_, Some((_, meaning))) => (*meaning).to_owned(),
+        (Some(selector), None) => format!("error 0x{}", hex::encode(selector)),
+        (None, None) => "no reason".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloy_sol_types::SolCall as _;
+
+    use super::*;
+
+    #[test]
+    fn the_selectors_are_upstreams() {
+        let ours = [
+            Kms::isAppAllowedCall::SELECTOR,
+            Kms::isKmsAllowedCall::SELECTOR,
+            Kms::authorizeAppCall::SELECTOR,
+            Kms::authorizeKmsCall::SELECTOR,
+            Kms::gatewayAppIdCall::SELECTOR,
+            Kms::appImplementationCall::SELECTOR,
+            Kms::currentRootEpochCall::SELECTOR,
+            Kms::rootEpochCountCall::SELECTOR,
+            Kms::currentAppEpochCall::SELECTOR,
+            App::currentAppEpochCall::SELECTOR,
+        ];
+        let theirs = "2b765bb7 01531050 5e22d373 95d9d342 95f51931 25a992da 8e427962 b6b6d452 13204e16 9db412c3";
+        assert_eq!(ours.map(hex::encode).join(" "), theirs);
+        // Upstream publishes only the id of the interface of 0.6.4, which also has `currentAppEpoch()`.
+        let interface = [KmsWithoutTickets::authorizeAppCall::SELECTOR, App::currentAppEpochCall::SELECTOR].map(u32::from_be_bytes);
+        assert_eq!(interface[0] ^ interface[1], 0xd338_35bd);
+    }
+}

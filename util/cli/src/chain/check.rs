@@ -1,0 +1,56 @@
+//! `dstack chain check`: whether providers can serve a node.
+
+use std::time::Instant;
+
+use dstack_authority::AuthorityError;
+use dstack_authority::chain::{Panel, Provider};
+use dstack_onchain::Address;
+use dstack_protocol::chain::Grant;
+use dstack_protocol::printable::line;
+use dstack_runtime::clock::{Clock as _, SystemClock};
+use serde_json::json;
+
+use super::{Reading, chain_of};
+use crate::failure::{CommandResult, Failure};
+use crate::table::table;
+
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    /// URLs of the providers.
+    #[arg(env = "DSTACK_PROVIDERS", hide_env_values = true, value_delimiter = ',', required = true)]
+    url: Vec<String>,
+}
+
+pub(super) fn run(arguments: &Arguments) -> CommandResult {
+    let reading = Reading::new(chain_of(&arguments.url)?, None, Grant::Head)?;
+    let (mut rows, mut faults) = (Vec::new(), Vec::new());
+    for provider in reading.chain.providers() {
+        let row = examine(&reading, provider).unwrap_or_else(|error| {
+            faults.push(line(&error.to_string()));
+            ["unfit", "-", "-", "-", "-"].map(str::to_owned)
+        });
+        let [state, block, time, finalized, proofs] = row;
+        rows.push([provider.host().to_owned(), state, block, time, finalized, proofs]);
+    }
+    let (head, now_s) = (reading.view.head, SystemClock::new().now().0 / 1000);
+    let mut out = format!("chain_id={} block={} age_s={}\n", reading.chain_id, head.number, now_s.saturating_sub(head.time));
+    out += &table(["HOST", "STATE", "BLOCK", "CALL", "FINALIZED STATE", "PROOFS"], rows);
+    if reading.chain.providers().len() < 3 {
+        out += "warning: with fewer than three providers, one of them can stop a node or deceive it\n";
+    }
+    match faults.is_empty() {
+        true => Ok(out),
+        false => Err(Failure::wrong(faults.join("\n"), "give the nodes other providers").with_stdout(out)),
+    }
+}
+
+/// A node needs equal blocks, and calls by block hash. Only `--grant finalized` needs the older state, and nothing needs proofs yet.
+fn examine(reading: &Reading, provider: &std::sync::Arc<Provider>) -> Result<[String; 5], AuthorityError> {
+    let (alone, view) = (Panel::new(vec![provider.clone()], 1, reading.chain_id), &reading.view);
+    alone.confirm(Grant::Head, view, None).map_err(|error| AuthorityError::Chain(format!("{}: {error}", provider.host())))?;
+    let (call, begun) = (|block| alone.run(block, Address::ZERO, Address::ZERO, &[]), Instant::now());
+    call(&view.head)?;
+    let (time, yes) = (format!("{} ms", begun.elapsed().as_millis()), |works| if works { "yes" } else { "no" }.to_owned());
+    let proof = json!([Address::ZERO.to_string(), [], format!("{:#x}", view.head.number.saturating_sub(8))]);
+    Ok(["ok".to_owned(), alone.head()?.number.to_string(), time, yes(call(&view.settled).is_ok()), yes(provider.request("eth_getProof", &proof).is_ok())])
+}

@@ -1,0 +1,163 @@
+//! `dstack chain propose`: a call of a contract's owner, in the form that the contract's version and its owner need.
+
+use dstack_authority::chain::{Outcome, Owner};
+use dstack_onchain::abi::{App, Kms, Manager, revert_reason};
+use dstack_onchain::functions::{self, Role};
+use dstack_onchain::transaction::Call;
+use dstack_onchain::{Address, B256, SolCall as _, U256, address};
+use dstack_protocol::printable::line;
+
+use super::{Destination, Providers, Reading, write};
+use crate::failure::{CommandResult, Failure};
+
+pub(super) const HELP: &str = r#"FUNCTION is a function of DstackKms, DstackApp or their AccessManager, written with hyphens. The usual ones are:
+
+  add-compose-hash HASH    remove-compose-hash HASH    add-device ID    remove-device ID    set-allow-any-device BOOL
+  add-os-image HASH        remove-os-image HASH        register-root-epoch CA_PUBKEY K256_PUBKEY URL
+  transfer-ownership ADDRESS                           upgrade-to-and-call ADDRESS 0x
+  cancel [ID]              cancels one call that waits, or all
+
+A removal covers all epochs. A call that must wait gives two files: FILE schedules it, and the one that ends in
+.execute.json makes it after the delay. With --send-with, repeat the command with --execute instead.
+
+Example: dstack chain propose add-compose-hash HASH --app-id APP --out add.json"#;
+
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    /// The function to call.
+    function: String,
+    /// Its arguments, without epochs.
+    arguments: Vec<String>,
+    /// Address of the contract. An app's id is that of its contract.
+    #[arg(long, visible_alias = "app-id", value_parser = address, value_name = "ADDRESS")]
+    contract: Address,
+    /// The epoch for which something is added [default: the current one]
+    #[arg(long)]
+    epoch: Option<u32>,
+    /// Send the call that was scheduled.
+    #[arg(long, conflicts_with = "out")]
+    execute: bool,
+    #[command(flatten)]
+    destination: Destination,
+    #[command(flatten)]
+    providers: Providers,
+}
+
+pub(super) fn run(arguments: &Arguments) -> CommandResult {
+    let (name, target, signatures) = (arguments.function.as_str(), arguments.contract, functions::named(&arguments.function));
+    if signatures.is_empty() && name != "cancel" {
+        return Err(Failure::usage(format!("no contract of dstack has the function {name:?}"), "`dstack chain propose --help` lists some"));
+    }
+    let gives_up = |signature: &&str| match functions::name(signature) {
+        "transferOwnership" => arguments.arguments.iter().any(|next| address(next).is_ok_and(|next| next.is_zero())),
+        name => name == "renounceOwnership",
+    };
+    if signatures.iter().any(gives_up) {
+        return Err(Failure::usage("without an owner nobody could ever revoke anything", "transfer the contract to a new owner"));
+    }
+    let reading = Reading::of(&arguments.providers)?;
+    let (panel, head) = (&reading.panel, &reading.view.head);
+    let owner = match panel.identify(head, target)? {
+        manager @ Owner::Manager(_) => manager,
+        _ => panel.owner_of(head, target)?.ok_or_else(|| Failure::wrong(format!("{target} has no owner"), "check the address"))?,
+    };
+    let Owner::Manager(manager) = owner else {
+        if name == "cancel" || arguments.execute {
+            return Err(Failure::wrong(format!("no AccessManager owns {target}, so no call waits"), "`dstack chain govern` makes one"));
+        }
+        let data = encode(&reading, arguments, &signatures, owner.address())?;
+        return arguments.destination.deliver(&reading, name, &[Call { to: target, meaning: functions::describe(&data), data }]);
+    };
+    if name == "cancel" {
+        return arguments.destination.deliver(&reading, name, &cancellations(&reading, manager, &arguments.arguments)?);
+    }
+    let data = encode(&reading, arguments, &signatures, manager)?;
+    let call = |verb, outer| [Call { to: manager, data: outer, meaning: format!("{verb} {} of {target}", functions::describe(&data)) }];
+    let execute = call("execute", Manager::executeCall { target, data: data.clone().into() }.abi_encode());
+    let delay_s = delay_s(&reading, manager, target, &data)?;
+    if delay_s == 0 || arguments.execute {
+        return arguments.destination.deliver(&reading, name, &execute);
+    }
+    let schedule = call("schedule", Manager::scheduleCall { target, data: data.clone().into(), ..Default::default() }.abi_encode());
+    let mut out = arguments.destination.deliver(&reading, name, &schedule)?;
+    if let Some(path) = &arguments.destination.out {
+        out += &write(&reading, &path.with_extension("execute.json"), name, &execute)?;
+    }
+    Ok(format!("{out}delay_s={delay_s}\n"))
+}
+
+/// The shortest delay of those who may make the call.
+fn delay_s(reading: &Reading, manager: Address, target: Address, data: &[u8]) -> Result<u32, Failure> {
+    let selector = data.first_chunk::<4>().copied().unwrap_or_default().into();
+    let assigned = reading.panel.read(&reading.view.head, manager, &Manager::getTargetFunctionRoleCall { target, selector })?;
+    let role = assigned.filter(|_| target != manager).unwrap_or(Role::Admin as u64);
+    // A removal must not depend on old logs.
+    if role == Role::Guardian as u64 {
+        return Ok(0);
+    }
+    let members = reading.history(manager)?.members(&reading.panel, &reading.view.head)?;
+    let delay_s = members.iter().filter(|member| member.role == role).map(|member| member.delay_s).min();
+    delay_s.ok_or_else(|| Failure::wrong(format!("the logs name nobody with the role {role}"), "use providers that give old logs"))
+}
+
+fn cancellations(reading: &Reading, manager: Address, ids: &[String]) -> Result<Vec<Call>, Failure> {
+    let history = reading.history(manager)?;
+    history.gap.iter().for_each(|gap| eprintln!("warning: {gap}"));
+    // The guardian may not cancel a dismissal, and one refused call would undo all others.
+    let is_dismissal = |data: &[u8]| functions::signature_of(data).map(functions::name) == Some("revokeRole");
+    let is_named = |id: &B256| ids.iter().any(|text| text.parse() == Ok(*id));
+    let chosen = history.waiting().filter(|call| if ids.is_empty() { !is_dismissal(&call.data) } else { is_named(&call.id) });
+    let calls = Vec::from_iter(chosen.map(|call| Call {
+        to: manager,
+        data: Manager::cancelCall { caller: call.caller, target: call.target, data: call.data.clone().into() }.abi_encode(),
+        meaning: format!("cancel {} of {}", call.describe(), call.target),
+    }));
+    match calls.len() >= ids.len().max(1) {
+        true => Ok(calls),
+        false => Err(Failure::wrong("no such call waits", format!("`dstack chain owners {manager}` lists those that do"))),
+    }
+}
+
+/// The call of the first of `signatures` that the contract has, which a trial in the name of its owner shows.
+fn encode(reading: &Reading, arguments: &Arguments, signatures: &[&str], owner: Address) -> Result<Vec<u8>, Failure> {
+    let target = arguments.contract;
+    for signature in signatures {
+        let mut values = arguments.arguments.clone();
+        if functions::name(signature).ends_with("AtEpochs") {
+            let Some((current, last)) = epochs(reading, target)? else { continue };
+            let wanted = arguments.epoch.map_or(current, U256::from);
+            let range = if signature.starts_with("remove") { [U256::ZERO, last] } else { [wanted, wanted] };
+            values.splice(..0, range.map(|epoch| epoch.to_string()));
+        }
+        let data = functions::encode(signature, &values)?;
+        // A manager's own functions admit no trial before their delay.
+        if target == owner {
+            return if Role::Admin.functions().any(|own| own == *signature) { Ok(data) } else { break };
+        }
+        match reading.panel.run(&reading.view.head, owner, target, &data)? {
+            Outcome::Reverted(reason) if reason.is_empty() => {}
+            outcome => return failure_of(&outcome).map_or(Ok(data), Err),
+        }
+    }
+    let hint = "check the address: compose hashes belong to an app, and OS images to the KMS, which needs a root epoch first from 0.6.4 on";
+    Err(Failure::wrong(format!("{target} has no function {}, or refuses it without a reason", arguments.function), hint))
+}
+
+/// The current epoch of a contract, and the last one that can be written.
+fn epochs(reading: &Reading, contract: Address) -> Result<Option<(U256, U256)>, Failure> {
+    let (panel, head) = (&reading.panel, &reading.view.head);
+    if let Some(current) = panel.read(head, contract, &App::currentAppEpochCall)? {
+        return Ok(Some((current, current.saturating_add(U256::ONE))));
+    }
+    let known = panel.read(head, contract, &Kms::currentRootEpochCall)?.zip(panel.read(head, contract, &Kms::rootEpochCountCall)?);
+    Ok(known.map(|(current, count)| (current.epoch, count.saturating_sub(U256::ONE))))
+}
+
+pub(super) fn failure_of(outcome: &Outcome) -> Option<Failure> {
+    let reason = match outcome {
+        Outcome::Returned(_) => return None,
+        Outcome::Reverted(data) => line(&revert_reason(data)),
+        Outcome::Failed => "it runs out of gas".to_owned(),
+    };
+    Some(Failure::wrong(format!("the contract refuses the call: {reason}"), "`dstack chain owners` shows who may call, and what waits"))
+}
