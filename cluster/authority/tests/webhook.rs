@@ -198,7 +198,7 @@ fn the_description_is_fetched_from_the_exact_url() {
         let (timeout, lease) = (Duration::from_millis(700), Duration::ZERO);
         let url = format!("http://{address}{path}");
         let authority =
-            Authority::new(Settings { url, api: Api::Auto, timeout, lease, token: None, roots: Vec::new(), plain_http: false }).unwrap();
+            Authority::new(Settings { url: Some(url), api: Api::Auto, timeout, lease, token: None, roots: Vec::new(), plain_http: false }).unwrap();
         assert_eq!(authority.about(None).unwrap().chain_id, 1);
         assert_eq!(requests.recv().unwrap().line, format!("GET {path} HTTP/1.1"));
     }

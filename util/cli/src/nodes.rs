@@ -125,7 +125,7 @@ pub(crate) struct Nodes {
 
 /// The outcome of a call. Quorums count hosts, so redirecting several names to one node gains an attacker nothing.
 pub(crate) struct Reply<'a> {
-    address: &'a str,
+    pub(crate) address: &'a str,
     /// The evidence on this call's own connection; `None` if there was none.
     pub(crate) identity: Option<Arc<VerifiedIdentity>>,
     pub(crate) outcome: Result<Answer, CallError>,

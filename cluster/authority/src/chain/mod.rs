@@ -31,11 +31,14 @@ pub struct ChainView {
     pub view: View,
 }
 
+/// A block's hash and a contract's address.
+type ContractAt = ([u8; 32], [u8; 20]);
+
 /// The providers of one node or operator. Requests block.
 pub struct Chain {
     providers: Vec<Arc<Provider>>,
     /// By block hash and contract, because its owner can upgrade it.
-    versions: Mutex<FifoMap<([u8; 32], [u8; 20]), contract::Version, 8>>,
+    versions: Mutex<FifoMap<ContractAt, contract::Version, 8>>,
 }
 
 impl Chain {

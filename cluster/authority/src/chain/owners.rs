@@ -89,7 +89,7 @@ impl Panel {
 type Log = (Vec<[u8; 32]>, Vec<u8>);
 
 fn logs(answer: Result<Value, Fault>) -> Result<Vec<Log>, Fault> {
-    fn list<'a>(value: Option<&'a Value>) -> Result<&'a Vec<Value>, Fault> {
+    fn list(value: Option<&Value>) -> Result<&Vec<Value>, Fault> {
         value.and_then(Value::as_array).ok_or_else(|| unexpected("a list", value.unwrap_or(&Value::Null)))
     }
     let log = |log: &Value| Ok((list(log.get("topics"))?.iter().map(bytes).collect::<Result<_, _>>()?, bytes(log.get("data").unwrap_or(&Value::Null))?));

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use dstack_http::{Client, Config, Destinations, HeaderValue, HttpError, Uri};
-use dstack_protocol::host_is_well_formed;
+use dstack_protocol::sign::host_is_well_formed;
 use dstack_secret::SecretBytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

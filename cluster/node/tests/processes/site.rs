@@ -18,8 +18,7 @@ fn a_first_try_takes_one_command() {
 
 #[test]
 fn an_operator_does_every_task_in_a_cluster_made_by_hand() {
-    // The pages name their ports, so runs on one machine take turns.
-    let _turn = std::iter::repeat_with(|| UdpSocket::bind("127.0.0.1:7201").inspect_err(|_| std::thread::sleep(TURN))).find_map(Result::ok);
+    let _turn = turn();
     pages::follow_pages(
         &[
             "test-cluster.md",
@@ -38,7 +37,17 @@ fn an_operator_does_every_task_in_a_cluster_made_by_hand() {
     );
 }
 
-const TURN: std::time::Duration = std::time::Duration::from_secs(1);
+#[test]
+fn an_empty_chain_gets_a_governed_app() {
+    let Some(_turn) = dstack_testkit::chain::kit().and_then(|_| turn()) else { return };
+    pages::follow_pages(&["test-cluster.md", "governance.md"], tempfile::tempdir().unwrap().path(), &[]);
+}
+
+/// The pages name their ports, so runs on one machine take turns.
+fn turn() -> Option<UdpSocket> {
+    let pause = |_: &std::io::Error| std::thread::sleep(std::time::Duration::from_secs(1));
+    std::iter::repeat_with(|| UdpSocket::bind("127.0.0.1:7201").inspect_err(pause)).find_map(Result::ok)
+}
 
 /// Stands in for `ssh`. A machine is a folder, which takes the place of `/etc/dstack-kms`.
 const SSH: &str = r#"#!/bin/sh

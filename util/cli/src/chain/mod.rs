@@ -105,7 +105,7 @@ fn set(SetArguments { chain_id, contract, mut host, quorum, age, renew, grant, a
     let Some((chain_id, contract)) = chain_id.zip(contract) else { return action.propose(ActionKind::SetChain, Object::Chain, Vec::new()) };
     host.sort_unstable();
     host.dedup();
-    if host.len() > 8 || !host.iter().all(|host| dstack_protocol::host_is_well_formed(host)) {
+    if host.len() > 8 || !host.iter().all(|host| dstack_protocol::sign::host_is_well_formed(host)) {
         return Err(Failure::usage("--host takes 1 to 8 host names in lower case", "give rpc.example, and not its URL"));
     }
     let settings = ChainSettings {

@@ -1,0 +1,303 @@
+//! Tests of the contracts as the authority, on a real anvil behind providers that lie.
+#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use dstack_authority::chain::{Chain, ChainView, Panel};
+use dstack_authority::{Allowed, Api, Authority, AuthorityError, BootInfo, Operation, Query, Settings};
+use dstack_onchain::Address;
+use dstack_protocol::authorization::{KeyEpochs, LaunchTicket, root_chain_hashes};
+use dstack_protocol::chain::{ChainSettings, Grant, View};
+use dstack_protocol::{AppId, UnixMillis};
+use dstack_testkit::chain::{Anvil, CHAIN_ID, Contracts, HOSTS, Relay, kit};
+use dstack_testkit::cluster::{ClusterError, until};
+use serde_json::{Value, json};
+
+const IMAGE: &str = "1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a";
+const COMPOSE: &str = "c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0";
+const NOW: UnixMillis = UnixMillis(0);
+
+struct World {
+    anvil: Anvil,
+    relays: Vec<Relay>,
+    authority: Authority,
+    settings: ChainSettings,
+    contracts: Contracts,
+    has_epochs: bool,
+}
+
+impl World {
+    fn new(version: &str) -> Option<Self> {
+        let anvil = Anvil::start(&kit()?, None).unwrap();
+        let (contracts, relays, hosts) = (anvil.contracts(version).unwrap(), anvil.relays().unwrap(), HOSTS.map(str::to_owned).into());
+        let kms_contract = contracts.kms.into_array();
+        let settings = ChainSettings { chain_id: CHAIN_ID, kms_contract, age_s: 30, renew_s: 5, grant: Grant::Head, quorum: 2, hosts };
+        Some(Self { authority: authority(&relays), anvil, relays, settings, contracts, has_epochs: version >= "0.6.4" })
+    }
+
+    fn allowing(version: &str) -> Option<Self> {
+        let w = Self::new(version)?;
+        w.register_root();
+        w.list(w.contracts.kms, "addOsImageHash", IMAGE);
+        w.list(w.contracts.app, "addComposeHash", COMPOSE);
+        Some(w)
+    }
+
+    fn register_root(&self) {
+        if self.has_epochs {
+            self.anvil.rpc.send(self.contracts.kms, "registerRootEpoch(bytes,bytes,string)", &["01", &"02".repeat(33), ""]).unwrap();
+        }
+    }
+
+    fn list(&self, contract: Address, function: &str, value: &str) {
+        match self.has_epochs {
+            true => self.anvil.rpc.send(contract, &format!("{function}AtEpochs(uint256,uint256,bytes32)"), &["0", "0", value]).unwrap(),
+            false => self.anvil.rpc.send(contract, &format!("{function}(bytes32)"), &[value]).unwrap(),
+        }
+    }
+
+    fn request(&self, method: &str, params: Value) -> Value {
+        self.anvil.rpc.request(method, params).unwrap()
+    }
+
+    fn panel(&self) -> Panel {
+        self.authority.chain().unwrap().panel(&self.settings).unwrap()
+    }
+
+    fn view(&self) -> Result<ChainView, AuthorityError> {
+        let view = self.authority.chain().unwrap().panel(&self.settings)?.observe(self.settings.grant, None)?;
+        Ok(ChainView { settings: self.settings.clone(), view })
+    }
+
+    fn query(&self, operation: Operation, ticket: Option<&LaunchTicket>) -> Query {
+        let info = BootInfo {
+            tee_variant: "dstack-tdx",
+            mr_aggregated: "aa".repeat(32),
+            os_image_hash: IMAGE.to_owned(),
+            mr_system: "bb".repeat(32),
+            app_id: hex::encode(self.contracts.app),
+            compose_hash: COMPOSE.to_owned(),
+            instance_id: String::new(),
+            device_id: "dd".repeat(32),
+            key_provider_info: String::new(),
+            tcb_status: "UpToDate",
+            advisory_ids: vec!["INTEL-SA-00001".to_owned()],
+            snp_tcb: None,
+        };
+        Query::new(info, operation, ticket, root_chain_hashes([(vec![1], [2; 33])]))
+    }
+
+    fn ask(&self, query: Query) -> Result<Allowed, AuthorityError> {
+        self.authority.ask(&query.at(Some(self.view()?)), NOW)
+    }
+
+    /// The sentence for the usual guest after `change`, or "yes".
+    fn answer(&self, change: impl FnOnce(&mut Query)) -> String {
+        let mut query = self.query(Operation::AppGetKey, None);
+        change(&mut query);
+        self.ask(query).map_or_else(|error| error.to_string(), |_| "yes".to_owned())
+    }
+
+    fn says(&self, sentence: &str) {
+        let answer = self.answer(|_| ());
+        assert!(answer.contains(sentence), "expected {sentence:?}, got {answer:?}");
+    }
+}
+
+fn authority(relays: &[Relay]) -> Authority {
+    let (timeout, api) = (Duration::from_secs(20), Api::Auto);
+    let settings = Settings { url: None, api, timeout, lease: timeout, token: None, roots: Vec::new(), plain_http: false };
+    Authority::new(settings).unwrap().with_chain(Chain::new(relays.iter().map(|relay| (relay.url().parse().unwrap(), None)), timeout).unwrap())
+}
+
+#[test]
+fn contracts_of_every_version_decide_in_their_own_words() {
+    for version in ["0.5", "0.6.0", "0.6.4", "0.6.5"] {
+        let Some(w) = World::new(version) else { return };
+        let (Contracts { kms, app }, rpc) = (w.contracts, &w.anvil.rpc);
+        w.says(if w.has_epochs { "Root epoch not registered" } else { "OS image is not allowed" });
+        w.register_root();
+        w.list(kms, "addOsImageHash", IMAGE);
+        w.says("Compose hash not allowed");
+        w.list(app, "addComposeHash", COMPOSE);
+        rpc.send(kms, "setGatewayAppId(string)", &["gateway"]).unwrap();
+        let allowed = w.ask(w.query(Operation::AppGetCert, None)).unwrap();
+        assert_eq!((allowed.gateway_app_id.as_str(), allowed.current.is_some()), ("gateway", w.has_epochs), "{version}");
+        let about = w.authority.about(Some(&w.view().unwrap())).unwrap();
+        assert_eq!((about.kms_contract_addr, about.root_epoch), (kms.to_string(), w.has_epochs.then_some(0)));
+
+        assert_eq!(w.answer(|query| query.info.app_id = "77".repeat(20)), "App not registered");
+        assert_eq!(w.answer(|query| query.info.compose_hash.truncate(62)), "composeHash must have 32 bytes, got 31");
+        assert!(w.answer(|query| query.info.os_image_hash.clear()).starts_with("no OS image hash is known"));
+        assert_eq!(w.answer(|query| query.root_hashes = vec![[9; 32]]).starts_with("chain hash"), w.has_epochs, "another cluster");
+        assert_eq!(w.answer(|query| query.operation = Operation::KmsServe), "Aggregated MR not allowed");
+        w.list(kms, "addKmsAggregatedMr", &"aa".repeat(32));
+        w.list(kms, "addKmsDevice", &"dd".repeat(32));
+        assert_eq!(w.answer(|query| query.operation = Operation::KmsServe), "yes");
+        rpc.send(app, "setRequireTcbUpToDate(bool)", &["true"]).unwrap();
+        assert_eq!(w.answer(|query| query.info.tcb_status = "OutOfDate"), "TCB status is not up to date");
+
+        let ticket = LaunchTicket::parse(&"t".repeat(32)).unwrap().unwrap();
+        let with_ticket = || w.ask(w.query(Operation::AppGetKey, Some(&ticket)));
+        if version != "0.6.5" {
+            assert!(matches!(with_ticket(), Err(AuthorityError::Version { .. })), "{version} would ignore the ticket");
+            continue;
+        }
+        rpc.send(app, "advanceAppEpoch(uint256)", &["0"]).unwrap();
+        assert_eq!(w.authority.app_epoch(&AppId(app.into_array()), Some(&w.view().unwrap())), Ok(1));
+        w.says("Compose hash not allowed");
+        let at = |app| w.ask(w.query(Operation::AppGetKey, None).for_epochs(Some(KeyEpochs { root: 0, app }))).map(drop);
+        assert_eq!([at(0), at(2)], [Ok(()), Err(AuthorityError::Epoch { kind: "app", current: 1 })]);
+        rpc.send(app, "addComposeHashAtEpochs(uint256,uint256,bytes32)", &["1", "1", COMPOSE]).unwrap();
+        rpc.send(app, "setRequireLaunchTicket(bool)", &["true"]).unwrap();
+        rpc.send(app, "addLaunchTicket(bytes32,string)", &[&hex::encode(ticket.hash()), ""]).unwrap();
+        w.says("no launch ticket was presented");
+        with_ticket().unwrap();
+    }
+}
+
+#[test]
+fn one_provider_that_lies_is_outvoted_and_named() {
+    let Some(mut w) = World::allowing("0.6.0") else { return };
+    let (frozen_at, allowed_at) = (w.request("eth_blockNumber", json!([])), w.view().unwrap());
+    w.list(w.contracts.app, "removeComposeHash", COMPOSE);
+    let truth = w.view().unwrap();
+    assert!(w.authority.ask(&w.query(Operation::AppGetKey, None).at(Some(allowed_at)), NOW).is_ok());
+    assert_eq!(w.authority.leased(&w.query(Operation::AppGetKey, None).at(Some(truth.clone())), NOW), None, "a lease ends with its view");
+
+    let (yes, block) = (format!("0x{:064x}{:064x}{:064x}", 1, 64, 0), "eth_getBlockByNumber");
+    for (method, place, value, sentence) in [
+        ("eth_call", "/result", json!(yes), "contradicted"),
+        (block, "/result/stateRoot", json!(format!("0x{IMAGE}")), "contradicted"),
+        (block, "/result/hash", json!(format!("0x{IMAGE}")), "contradicted"),
+        (block, "/result/timestamp", json!("0x1"), "contradicted"),
+        (block, "/result/number", json!("0xffffffffffffffff"), "contradicted"),
+        ("eth_chainId", "/result", json!("0x1"), "serves chain 1, and not 31337"),
+    ] {
+        w.authority = authority(&w.relays);
+        w.relays[0].falsify(method, place, value);
+        assert_eq!(w.view().as_ref(), Ok(&truth));
+        w.says("Compose hash not allowed");
+        let providers = w.authority.chain().unwrap().providers();
+        until("the liar's name", Duration::from_secs(20), || {
+            let standing = providers[0].standing();
+            let is_named = standing.deviations > 0 && sentence == "contradicted" || standing.problem.as_deref() == Some(sentence);
+            is_named.then_some(()).ok_or(ClusterError::Unexpected { from: place.to_owned(), got: format!("{standing:?}") })
+        })
+        .unwrap();
+        assert!(providers[1..].iter().all(|provider| provider.standing().deviations == 0));
+    }
+    w.relays[0].freeze(frozen_at);
+    assert_eq!(w.view().unwrap().view.head, truth.view.head);
+    w.relays[1].falsify("eth_call", "/result", json!(yes));
+    w.relays[2].falsify("eth_call", "/result", json!("0x00"));
+    w.says("3 answers differ");
+}
+
+#[test]
+fn each_bad_answer_and_setting_has_its_sentence() {
+    let Some(mut w) = World::allowing("0.5") else { return };
+    let (outside, block) = (format!("0x{:064x}{:064x}", 1, 1 << 20), "eth_getBlockByNumber");
+    for (method, place, value, sentence) in [
+        (block, "/result", Value::Null, "answered null to eth_getBlockByNumber: it is behind, or has pruned the block"),
+        (block, "/result/number", json!("12"), "answered \"12\" in place of a number in hex"),
+        (block, "/result/timestamp", json!("0x0g"), "in place of a number in hex"),
+        (block, "/result/hash", json!("0x00"), "in place of bytes in hex"),
+        (block, "/result/extraData", json!("0".repeat(1 << 20)), "answered more than 1 MiB"),
+        ("eth_call", "/result", json!(outside), "expected a result in the ABI of DstackKms"),
+        ("eth_call", "/result", json!("0x0"), "in place of bytes in hex"),
+    ] {
+        w.relays.iter().for_each(|relay| relay.falsify(method, place, value.clone()));
+        w.says(sentence);
+    }
+    w.relays.iter().for_each(|relay| relay.behave(|_, _| (502, json!("down"))));
+    w.says("answered status 502 without a JSON-RPC result");
+    w.relays.iter().for_each(Relay::be_honest);
+    w.says("yes");
+
+    let good = w.settings.clone();
+    for (settings, sentence) in [
+        (ChainSettings { kms_contract: [7; 20], ..good.clone() }, "0x0707070707070707070707070707070707070707 has no code in block"),
+        (ChainSettings { chain_id: 1, ..good.clone() }, "serves chain 31337, and not 1"),
+        (ChainSettings { hosts: vec![HOSTS[0].to_owned(), "rpc.example".to_owned()], ..good.clone() }, "expected 2 providers at 127.0.0.1, rpc"),
+    ] {
+        w.settings = settings;
+        w.says(sentence);
+    }
+    assert!(ChainSettings { quorum: 4, ..good.clone() }.check().unwrap_err().to_string().contains("at most the number of hosts"));
+
+    let (chain, asked) = (Chain::new([(w.relays[0].url().parse().unwrap(), None)], Duration::from_secs(20)).unwrap(), Arc::new(AtomicUsize::new(0)));
+    let count = Arc::clone(&asked);
+    w.relays[0].behave(move |_, _| (429, json!(count.fetch_add(1, Ordering::SeqCst))));
+    for _ in 0..20 {
+        assert!(chain.providers()[0].request("eth_chainId", &json!([])).unwrap_err().to_string().contains("limits requests with status 429"));
+    }
+    assert!(asked.load(Ordering::SeqCst) < 10, "it is left alone");
+}
+
+#[test]
+fn a_hostile_app_contract_is_only_denied() {
+    for version in ["0.5", "0.6.5"] {
+        let Some(w) = World::allowing(version) else { return };
+        let hostile = w.anvil.create("HostileApp", "()", &[]).unwrap();
+        w.anvil.rpc.send(w.contracts.kms, "registerApp(address)", &[&hostile.to_string()]).unwrap();
+        for misdeed in 0..=8 {
+            let mut query = w.query(Operation::AppGetKey, None);
+            (query.info.app_id, query.info.compose_hash) = (hex::encode(hostile), hex::encode([misdeed; 32]));
+            let Err(AuthorityError::Denied { reason }) = w.ask(query.clone()) else { panic!("{version}, {misdeed}: {:?}", w.ask(query)) };
+            assert!(reason.chars().count() <= 256 && !reason.contains(char::is_control), "{reason:?}");
+            assert!(misdeed != 8 || reason == "the contract reverted:  [2Jno ", "{reason:?}");
+        }
+        assert!(w.authority.chain().unwrap().providers().iter().all(|provider| provider.standing().deviations == 0));
+
+        // Its code goes between two views.
+        w.says("yes");
+        w.request("anvil_setCode", json!([w.contracts.app.to_string(), "0x"]));
+        w.request("evm_mine", json!([]));
+        w.says("App not deployed");
+    }
+}
+
+#[test]
+fn an_upgrade_of_the_kms_contract_counts_from_its_block_on() {
+    let Some(w) = World::allowing("0.6.0") else { return };
+    let before = w.view().unwrap();
+    w.says("yes");
+    let next = w.anvil.create("Kms065", "()", &[]).unwrap().to_string();
+    w.anvil.rpc.send(w.contracts.kms, "upgradeToAndCall(address,bytes)", &[&next, "0x"]).unwrap();
+    w.says("Root epoch not registered");
+    assert!(w.authority.ask(&w.query(Operation::AppGetKey, None).at(Some(before)), NOW).is_ok());
+}
+
+#[test]
+fn a_reorganisation_is_followed_unless_it_replaces_the_settled_block() {
+    let Some(mut w) = World::allowing("0.5") else { return };
+    w.settings.grant = Grant::Finalized;
+    w.says("allowed now, but not yet in the finalized block");
+    w.request("anvil_mine", json!([4]));
+    w.says("yes");
+    w.list(w.contracts.app, "removeComposeHash", COMPOSE);
+    w.says("Compose hash not allowed");
+
+    let last = w.view().unwrap().view;
+    assert_eq!(w.panel().confirm(Grant::Head, &last, None), Ok(Duration::ZERO));
+    let unsettled = View { settled: last.head, ..last };
+    assert!(w.panel().confirm(Grant::Head, &unsettled, None).unwrap_err().to_string().contains("have not settled"));
+    w.request("anvil_reorg", json!([1, []]));
+    assert_ne!(w.panel().observe(Grant::Head, Some(&last)).unwrap().head, last.head);
+    assert!(w.panel().confirm(Grant::Head, &last, None).unwrap_err().to_string().contains("have another block"));
+    w.says("yes");
+
+    // The chain has grown since, so its settled block alone would not show the loss.
+    w.request("anvil_reorg", json!([7, []]));
+    w.request("anvil_mine", json!([4]));
+    assert_eq!(w.panel().observe(Grant::Head, Some(&last)), Err(AuthorityError::Rewritten { number: last.settled.number }));
+}
+
+#[test]
+fn the_managers_code_is_that_of_the_package() {
+    let Some(kit) = kit() else { return };
+    assert_eq!(Anvil::start(&kit, None).unwrap().code("AccessManager").unwrap(), dstack_onchain::governance::manager_code());
+}

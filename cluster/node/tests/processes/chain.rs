@@ -1,0 +1,318 @@
+//! Tests of a cluster whose apps a contract decides about, and of that contract's governance, on a real anvil with real Safes.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use dstack_onchain::functions::encode;
+use dstack_onchain::transaction::{Call, safe_batch};
+use dstack_protocol::RefusalCode;
+use dstack_testkit::chain::{Anvil, CHAIN_ID, Contracts, FIRST_KEY, HOSTS, Relay, Safe, kit};
+use dstack_testkit::cluster::process::outcome;
+use dstack_testkit::cluster::{Binaries, Cluster, ClusterSpec, MachineKind, value};
+use dstack_testkit::guest_image;
+use futures::StreamExt as _;
+use serde_json::{Value, json};
+
+use crate::dstack::{Guests, soon};
+use crate::workload::{Workload, compose_file, key_requests};
+
+const IMAGE: &str = "1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a";
+const OTHER: &str = "0707070707070707070707070707070707070707070707070707070707070707";
+
+/// A chain with its contracts, a Safe of 4 of 5 owners, and a guardian of 1 of 3.
+struct Owners {
+    anvil: Anvil,
+    contracts: Contracts,
+    safe: Safe,
+    guardian: Safe,
+    dir: tempfile::TempDir,
+}
+
+impl Owners {
+    fn new(kit: &Path, version: &str, block_time_s: Option<u32>) -> Self {
+        let (anvil, dir) = (Anvil::start(kit, block_time_s).unwrap(), tempfile::tempdir().unwrap());
+        let mut key = tempfile::NamedTempFile::new_in(dir.path()).unwrap();
+        std::io::Write::write_all(&mut key, FIRST_KEY.as_bytes()).unwrap();
+        key.persist(dir.path().join("owner.key")).unwrap();
+        Self { contracts: anvil.contracts(version).unwrap(), safe: anvil.safe(1..6, 4).unwrap(), guardian: anvil.safe(6..9, 1).unwrap(), anvil, dir }
+    }
+
+    /// All that `dstack chain` prints for these words, as an error if it fails. Names in capitals stand for addresses.
+    fn tool(&self, words: &str) -> Result<String, String> {
+        let names = [("KMS", self.contracts.kms), ("APP", self.contracts.app), ("SAFE", self.safe.address), ("GUARDIAN", self.guardian.address)];
+        let words = names.iter().fold(words.to_owned(), |words, (name, address)| words.replace(name, &address.to_string()));
+        let mut command = Command::new(Binaries::find().unwrap().path("dstack").unwrap());
+        command.arg("chain").args(words.split(' ')).current_dir(&self.dir).env("DSTACK_PROVIDERS", self.anvil.urls().join(","));
+        let (status, out, errors) = outcome(&mut command).unwrap();
+        if status.success() { Ok(out + &errors) } else { Err(out + &errors) }
+    }
+
+    fn shows(&self, words: &str, sentence: &str) -> String {
+        let said = self.tool(words).unwrap_or_else(|error| panic!("{words}: {error}"));
+        assert!(said.contains(sentence), "{words}: expected {sentence:?}, got {said}");
+        said
+    }
+
+    fn refuses(&self, words: &str, sentence: &str) {
+        let said = self.tool(words).expect_err(words);
+        assert!(said.contains(sentence), "{words}: expected {sentence:?}, got {said}");
+    }
+
+    fn signs(&self, safe: Safe, file: &str, signers: usize) -> bool {
+        let batch = serde_json::from_slice(&std::fs::read(self.dir.path().join(file)).unwrap()).unwrap();
+        safe.execute(&self.anvil.rpc, &batch, signers).inspect_err(|error| eprintln!("{file}: {error}")).is_ok()
+    }
+
+    /// Returns the address of the manager.
+    fn govern(&self) -> String {
+        let govern = "govern --contract KMS,APP --safe SAFE --guardian GUARDIAN --out govern.json";
+        self.refuses(govern, "dstack chain propose transfer-ownership");
+        for contract in ["KMS", "APP"] {
+            self.shows(&format!("propose transfer-ownership SAFE --contract {contract} --send-with owner.key"), "transaction=0x");
+        }
+        let manager = value(&self.shows(govern, "delay of 172800 s"), "manager").unwrap();
+        assert!(!self.signs(self.safe, "govern.json", 3) && self.signs(self.safe, "govern.json", 4));
+        manager
+    }
+
+    fn pass_days(&self, days: f64) {
+        self.anvil.rpc.request("evm_increaseTime", json!([(days * 86_400.0) as u64])).unwrap();
+        self.anvil.rpc.request("evm_mine", json!([])).unwrap();
+    }
+}
+
+#[test]
+fn additions_wait_removals_do_not_and_stolen_keys_are_cancelled() {
+    let Some(kit) = kit() else { return };
+    for version in ["0.5", "0.6.5"] {
+        let o = Owners::new(&kit, version, None);
+        o.shows("owners KMS", "warning: one key can allow any code at once");
+        o.refuses("propose renounce-ownership --contract KMS --out x.json", "nobody could ever revoke");
+        o.refuses("propose add-device 07 --contract APP --out x.json", "expected 64 hex digits");
+        o.refuses(&format!("propose add-compose-hash {OTHER} --contract KMS --out x.json"), "has no function add-compose-hash");
+        o.refuses(&format!("owners {}", &OTHER[..40]), "has no code in block");
+        o.refuses("check http://rpc.example/key", "http only to this machine");
+        let manager = o.govern();
+        let said = o.shows("owners KMS APP", "4 of 5, delay 172800 s");
+        assert!(said.contains("1 of 3, delay 0 s") && !said.contains("warning"), "{said}");
+        let is_allowed = || {
+            let info = format!("({0},{OTHER},{0},{OTHER},{OTHER},{OTHER},{OTHER},a,[])", o.contracts.app);
+            let signature = "isAppAllowed((address,bytes32,address,bytes32,bytes32,bytes32,bytes32,string,string[]))";
+            o.anvil.rpc.call(o.contracts.app, signature, &[&info]).unwrap()[31] == 1
+        };
+
+        let add = format!("propose add-compose-hash {OTHER} --app-id APP");
+        o.shows(&format!("{add} --out add.json"), "delay_s=172800");
+        o.refuses(&format!("{add} --send-with owner.key"), "the sender lacks the role");
+        assert!(!o.signs(o.safe, "add.json", 3) && !o.signs(o.guardian, "add.json", 1) && !o.signs(o.guardian, "add.execute.json", 1));
+        assert!(!o.signs(o.safe, "add.execute.json", 4) && o.signs(o.safe, "add.json", 4));
+        o.pass_days(1.99);
+        assert!(!o.signs(o.safe, "add.execute.json", 4) && !is_allowed());
+        o.pass_days(0.02);
+        assert!(o.signs(o.safe, "add.execute.json", 4) && is_allowed());
+        o.shows(&format!("propose remove-compose-hash {OTHER} --app-id APP --out remove.json"), "call: execute removeComposeHash");
+        assert!(o.signs(o.guardian, "remove.json", 1) && !is_allowed());
+
+        // A thief has all keys of the Safe, and tries each way round the delay. The guardian cancels them all.
+        let remap = format!("set-target-function-role APP [0xdfc77223] 2 --contract {manager}");
+        let grant = format!("grant-role 1 SAFE 0 --contract {manager}");
+        let upgrade = format!("upgrade-to-and-call {} 0x --contract APP", o.anvil.create("App05", "()", &[]).unwrap());
+        let attempts = [&add["propose ".len()..], &remap, &grant, &upgrade, "transfer-ownership SAFE --contract KMS"];
+        for (number, attempt) in attempts.iter().enumerate() {
+            o.shows(&format!("propose {attempt} --out {number}.json"), "call: schedule");
+            assert!(!o.signs(o.safe, &format!("{number}.execute.json"), 5) && o.signs(o.safe, &format!("{number}.json"), 5), "{attempt}");
+        }
+        let data = encode("setTargetFunctionRole(address,bytes4[],uint64)", &[&o.contracts.app.to_string(), "[0xdfc77223]", "2"]).unwrap();
+        let direct = Call { to: manager.parse().unwrap(), data, meaning: String::new() };
+        assert!(o.safe.execute(&o.anvil.rpc, &safe_batch(CHAIN_ID, "", &[direct]), 5).is_err());
+        assert_eq!(o.shows("owners APP", "WAITS     upgradeToAndCall(0x").matches("WAITS").count(), attempts.len());
+        o.shows("propose cancel --contract APP --out cancel.json", "call: cancel grantRole(1, ");
+        assert!(o.signs(o.guardian, "cancel.json", 1));
+        o.refuses("propose cancel --contract APP --out cancel.json", "no such call waits");
+        o.pass_days(7.01);
+        assert!((0..attempts.len()).all(|number| !o.signs(o.safe, &format!("{number}.execute.json"), 5)) && !is_allowed());
+
+        // The guardian cannot prevent its own dismissal.
+        o.shows(&format!("propose revoke-role 2 GUARDIAN --contract {manager} --out dismiss.json"), "delay_s=604800");
+        assert!(o.signs(o.safe, "dismiss.json", 4));
+        let id = o.shows("owners KMS", "WAITS     revokeRole").split_once(", id ").unwrap().1[..66].to_owned();
+        o.shows(&format!("propose cancel {id} --contract KMS --out cancel.json"), "revokeRole");
+        assert!(!o.signs(o.guardian, "cancel.json", 1));
+        o.pass_days(7.01);
+        assert!(o.signs(o.safe, "dismiss.execute.json", 4));
+        o.shows("owners KMS", "warning: nobody else can cancel the calls of the governor");
+    }
+}
+
+struct World {
+    cluster: Cluster,
+    workload: Workload,
+    runtime: tokio::runtime::Runtime,
+}
+
+impl World {
+    /// One request for keys, which `seat` coordinates.
+    fn release(&self, seat: u16) -> impl Future<Output = Result<(), String>> {
+        let url = self.cluster.kms_urls().split(',').nth(usize::from(seat) - 1).unwrap().to_owned();
+        let client = self.workload.client_with(&url, dstack_client::Settings { patience: Duration::from_secs(3), ..Default::default() });
+        async move { client.release(&self.workload.app_id, &key_requests()).await.map(drop).map_err(|error| error.to_string()) }
+    }
+
+    fn served(&self, seat: u16) {
+        soon("keys", || self.runtime.block_on(self.release(seat)));
+    }
+
+    /// Waits for a refusal with that text. It returns when the last request began that got keys.
+    fn refused(&self, seat: u16, text: &str) -> Option<Instant> {
+        let mut last_key = None;
+        soon(text, || match (Instant::now(), self.runtime.block_on(self.release(seat))) {
+            (_, Err(error)) if error.contains(text) => Ok(last_key),
+            (_, Err(error)) => Err(error),
+            (begun, Ok(())) => Err(format!("keys, as at {:?}", last_key.replace(begun))),
+        })
+    }
+
+    fn status(&mut self, seat: u16, pointer: &str) -> Value {
+        self.cluster.node(seat).status().unwrap().pointer(pointer).cloned().unwrap_or_default()
+    }
+
+    fn set_chain(&self, kms: &str) {
+        let mut set = self.cluster.proposal(&["chain", "set", "--chain-id", "31337", "--host", &HOSTS.join(","), "--contract", kms]).unwrap();
+        self.cluster.apply(&mut set).unwrap();
+    }
+
+    /// Boots 50 guests a second over all nodes, calls `revoke` after three seconds, and returns the time from then to each node's last key.
+    fn last_keys(&self, revoke: impl FnOnce() + Send) -> [Duration; 3] {
+        let (begun, urls) = (Instant::now(), self.cluster.kms_urls());
+        let clients = Vec::from_iter(urls.split(',').map(|url| self.workload.client(url)));
+        let boot = async |number: u32| {
+            tokio::time::sleep_until((begun + number * Duration::from_millis(20)).into()).await;
+            let released = clients[number as usize % 3].release(&self.workload.app_id, &key_requests()).await;
+            (number as usize % 3, released.is_ok().then(Instant::now))
+        };
+        let (revoked, boots) = std::thread::scope(|scope| {
+            let revoked = scope.spawn(|| (std::thread::sleep(Duration::from_secs(3)), revoke(), Instant::now()).2);
+            // A machine that cannot keep up makes fewer boots, and no longer queue.
+            let numbers = (0..).take_while(|_| begun.elapsed() < Duration::from_secs(13));
+            let boots: Vec<_> = self.runtime.block_on(futures::stream::iter(numbers).map(boot).buffer_unordered(6).collect());
+            (revoked.join().unwrap(), boots)
+        });
+        let last_of = |node| boots.iter().filter(|boot| boot.0 == node).filter_map(|boot| boot.1).max().unwrap();
+        let last = [0, 1, 2].map(|node| last_of(node).saturating_duration_since(revoked));
+        eprintln!("{} boots in 13 s, {} with keys, the last {last:?} after the removal", boots.len(), boots.iter().filter_map(|boot| boot.1).count());
+        last
+    }
+}
+
+fn urls(relays: &[Relay]) -> String {
+    format!("{:?}", Vec::from_iter(relays.iter().map(Relay::url)))
+}
+
+#[test]
+fn the_chain_decides_and_no_provider_or_node_can_overrule_it() {
+    let Some(kit) = kit() else { return };
+    let o = Owners::new(&kit, "0.6.5", Some(2));
+    let (own, shared, kms) = (o.anvil.relays().unwrap(), o.anvil.relays().unwrap(), o.contracts.kms.to_string());
+    let section = format!(
+        "mode = \"pinned\"\n\n[dstack]\nlisten = \"127.0.0.1:0\"\nhosts = [\"kms.test\"]\n\n\
+         [authority]\nkind = \"chain\"\nproviders = {}\nos_images = {{ {:?} = {IMAGE:?} }}",
+        urls(&shared),
+        hex::encode(guest_image()),
+    );
+    let mut cluster = Cluster::plan(&ClusterSpec { collateral: section, ..ClusterSpec::default() }).unwrap();
+    cluster.node(1).reconfigure(&urls(&shared), &urls(&own)).unwrap();
+    cluster.start_all().unwrap();
+    let pin = cluster.init().unwrap();
+    let app = cluster.measure("web", &compose_file(cluster.dir(), "web", "alpine:3"), MachineKind::Tdx).unwrap();
+    let workload = Workload::boot_document(&cluster, "web", &std::fs::read(&app.compose).unwrap(), &hex::encode(o.contracts.app));
+    let mut delegate = cluster.policy("propose").unwrap();
+    delegate.args("--delegation --ask-authority --name chain --platform tdx --any-os-image --boot-only none".split(' '));
+    cluster.apply(delegate.args(["--class", "disk,env,k256,p256,custom", "--path", "prefix:"])).unwrap();
+    let (genesis, hash) = (cluster.genesis().display().to_string(), app.compose_hash);
+    let mut w = World { cluster, workload, runtime: crate::workload::runtime() };
+    w.refused(1, "CHAIN_UNSET");
+    soon("format 3", || Some(w.status(1, "/state/format")).filter(|format| *format == 3).ok_or_else(String::new));
+    w.set_chain(&kms);
+
+    // The owner follows the refusals.
+    w.refused(1, "Root epoch not registered");
+    let explain = format!("explain --genesis {genesis} --app-id APP --compose-hash {hash} --os-image {IMAGE}");
+    o.refuses(&explain, "register-root-epoch");
+    let roots = outcome(w.cluster.with_genesis(["cluster", "root-epoch"]).unwrap().arg("--pin").arg(pin)).unwrap().1;
+    let [ca, k256] = ["ca_pubkey", "k256_pubkey"].map(|name| value(&roots, name).unwrap());
+    o.tool(&format!("propose register-root-epoch {ca} {k256} none --contract KMS --send-with owner.key")).unwrap();
+    for _ in ["OS image", "compose hash"] {
+        let said = o.tool(&explain).unwrap_err();
+        o.tool(&format!("{} --send-with owner.key", said.split_once("dstack chain ").unwrap().1.lines().next().unwrap())).unwrap();
+    }
+    o.shows(&explain, "allowed=yes");
+    (1..=3).for_each(|seat| w.served(seat));
+    let (_, meta) = Guests::new(&mut w.cluster);
+    assert_eq!((&meta["chain_id"], &meta["kms_contract_address"]), (&json!(CHAIN_ID), &json!(kms)));
+
+    let list = |verb| o.anvil.rpc.send(o.contracts.app, &format!("{verb}ComposeHashAtEpochs(uint256,uint256,bytes32)"), &["0", "0", &hash]).unwrap();
+    let allowed_at = o.anvil.rpc.request("eth_getBlockByNumber", json!(["latest", false])).unwrap();
+    let last = w.last_keys(|| list("remove"));
+    assert!(last.iter().all(|after| *after <= Duration::from_secs(7)), "{last:?}");
+
+    // All providers of node 1 answer its calls from the block in which the guest was allowed.
+    for relay in &own {
+        let before = allowed_at["hash"].clone();
+        relay.behave(move |mut request, ask| {
+            request.pointer_mut("/params/1/blockHash").into_iter().for_each(|hash| *hash = before.clone());
+            (200, ask(&request))
+        });
+    }
+    let approvals = |w: &mut World| w.cluster.node(1).metric("kms_actors_authority_total{outcome=\"yes\"}").unwrap();
+    let before = approvals(&mut w);
+    soon("the deceived node's approval", || {
+        assert_eq!(w.refused(1, "Compose hash not allowed"), None);
+        (approvals(&mut w) > before).then_some(()).ok_or_else(String::new)
+    });
+
+    // They show it other blocks, and one provider of the others lies too. Nodes 2 and 3 serve by the true chain.
+    list("add");
+    own.iter().chain(&shared[..1]).for_each(|relay| relay.falsify("eth_getBlockByNumber", "/result/stateRoot", json!(format!("0x{OTHER}"))));
+    w.served(2);
+    soon("the alarm of node 1", || {
+        let _refused = w.runtime.block_on(w.release(1));
+        w.cluster.node(1).metric("kms_actors_chain_views_total{outcome=\"CHAIN_REWRITTEN\"}").map_err(|error| error.to_string())
+    });
+    assert!(w.cluster.node(2).metric("kms_authority_provider_total{host=\"127.0.0.1\",outcome=\"deviates\"}").unwrap() >= 1.0);
+    o.shows(&format!("show --genesis {genesis}"), "(outvoted ");
+    own.iter().chain(&shared).for_each(Relay::be_honest);
+
+    // A thief schedules a call, which the nodes find while the rest goes on.
+    o.govern();
+    o.tool(&format!("propose add-os-image {OTHER} --contract KMS --out theft.json")).unwrap();
+    assert!(o.signs(o.safe, "theft.json", 5));
+    o.shows(&format!("show --genesis {genesis}"), "WAITS     addOsImageHashAtEpochs(0, 0, 0x0707");
+
+    // All providers freeze.
+    w.served(1);
+    let (number, frozen) = (o.anvil.rpc.request("eth_blockNumber", json!([])).unwrap(), Instant::now());
+    own.iter().chain(&shared).for_each(|relay| relay.freeze(number.clone()));
+    let last_key = w.refused(2, "CHAIN_STALE").map(|at| at.saturating_duration_since(frozen));
+    eprintln!("the last request with keys began {last_key:?} after the freeze");
+    assert!(last_key.is_none_or(|after| after <= Duration::from_secs(30)));
+    own.iter().chain(&shared).for_each(Relay::be_honest);
+    let waiting = |w: &mut World| w.cluster.node(3).metric("kms_authority_waiting_calls{function=\"addOsImageHashAtEpochs\"}");
+    assert_eq!(soon("the metric of the waiting call", || waiting(&mut w).map_err(|error| error.to_string())), 1.0);
+
+    // The chain replaces its newest block, and then its settled one.
+    w.served(2);
+    o.anvil.rpc.request("anvil_reorg", json!([1, []])).unwrap();
+    let replaced = w.status(2, "/chain/head/number").as_u64();
+    soon("a later view", || w.runtime.block_on(w.release(2)).and_then(|()| (w.status(2, "/chain/head/number").as_u64() > replaced).then_some(()).ok_or_else(String::new)));
+    o.anvil.rpc.request("anvil_reorg", json!([10, []])).unwrap();
+    w.refused(2, RefusalCode::ChainRewritten.text());
+    w.set_chain(&kms);
+    w.served(2);
+
+    // All providers fall silent.
+    own.iter().chain(&shared).for_each(|relay| relay.behave(|_, _| (503, Value::Null)));
+    let silent = Instant::now();
+    assert!(w.refused(3, "CHAIN_STALE").is_none_or(|at| at <= silent + Duration::from_secs(5)));
+    crate::releases::audit_verifies(&mut w.cluster);
+}
