@@ -191,8 +191,37 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} got no valid answer from its webhook authority."
+          summary: "{{ $labels.instance }} got no valid answer from its authority."
           remedy: "Bring the authority back before the leases of earlier approvals end. `dstack cluster status` shows its state."
+      - alert: KmsChainProviderDeviates
+        expr: "increase(kms_authority_provider_total{outcome=\"deviates\"}[1h]) > 0 or (kms_authority_provider_total{outcome=\"deviates\"} > 0 unless kms_authority_provider_total{outcome=\"deviates\"} offset 1h)"
+        labels:
+          severity: warning
+        annotations:
+          summary: "The provider {{ $labels.host }} of {{ $labels.instance }} contradicted the others, and was outvoted."
+          remedy: "A reorganisation can cause this once. If it repeats, replace the provider."
+      - alert: KmsChainStale
+        expr: "increase(kms_actors_chain_views_total{outcome=\"CHAIN_STALE\"}[1h]) > 0 or (kms_actors_chain_views_total{outcome=\"CHAIN_STALE\"} > 0 unless kms_actors_chain_views_total{outcome=\"CHAIN_STALE\"} offset 1h)"
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} found no recent block of the chain, and refused the apps of the contract meanwhile."
+          remedy: "`dstack chain show` has the state of each node's providers. Check the node's clock too."
+      - alert: KmsChainRewritten
+        expr: "increase(kms_actors_chain_views_total{outcome=\"CHAIN_REWRITTEN\"}[1h]) > 0 or (kms_actors_chain_views_total{outcome=\"CHAIN_REWRITTEN\"} > 0 unless kms_actors_chain_views_total{outcome=\"CHAIN_REWRITTEN\"} offset 1h)"
+        labels:
+          severity: critical
+        annotations:
+          summary: "The providers of {{ $labels.instance }} have replaced a block that was settled."
+          remedy: "Find out whether the chain or the providers did. Operators accept a new history with `dstack chain set`."
+      - alert: KmsChainCallWaits
+        expr: "max by (job, function) (kms_authority_waiting_calls) > 0"
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A call of {{ $labels.function }} waits for its delay in the contracts of {{ $labels.job }}."
+          remedy: "Read it with `dstack chain show`. If nobody intended it, the guardian runs `dstack chain propose cancel`."
       - alert: KmsHeadDeviates
         expr: "increase(kms_node_head_deviations_total[1h]) > 0 or (kms_node_head_deviations_total > 0 unless kms_node_head_deviations_total offset 1h)"
         labels:

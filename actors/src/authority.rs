@@ -171,11 +171,30 @@ fn unsupported_guest() -> Refusal {
 impl OwnAuthority {
     /// Without `attest_node`, the authority is not asked about this node. Without `views`, it is always the webhook.
     #[must_use]
-    pub fn new(authority: Authority, images: OsImages, root_hash: RootHash, attest_node: Option<AttestNode>, views: Option<ViewParts>, now: Now) -> Self {
+    pub fn new(
+        authority: Authority,
+        images: OsImages,
+        root_hash: RootHash,
+        attest_node: Option<AttestNode>,
+        views: Option<ViewParts>,
+        now: Now,
+    ) -> Self {
         let views = views.map(|parts| Views::new(parts, authority.chain().cloned()));
         let (asking, health, about) = (Mutex::default(), Mutex::default(), Mutex::default());
         let (attest_node, node) = (attest_node.map(tokio::sync::Mutex::new), Mutex::default());
-        Self(Arc::new(Inner { authority, views, images, root_hash, attest_node, node, now, asking, slots: Slots::default(), health, about }))
+        Self(Arc::new(Inner {
+            authority,
+            views,
+            images,
+            root_hash,
+            attest_node,
+            node,
+            now,
+            asking,
+            slots: Slots::default(),
+            health,
+            about,
+        }))
     }
 
     #[must_use]
@@ -330,14 +349,16 @@ impl OwnAuthority {
     pub(crate) async fn look_up_epochs(&self, app_id: AppId) -> Result<(Option<u32>, u32), Refusal> {
         self.check_node().await?;
         let (root_epoch, view, this) = (self.root_epoch().await?, self.view().await?, self.clone());
-        let app_epoch = blocking::spawn(move || this.0.authority.app_epoch(&app_id, view.as_ref())).await.map_err(|error| internal(&error))?;
+        let app_epoch =
+            blocking::spawn(move || this.0.authority.app_epoch(&app_id, view.as_ref())).await.map_err(|error| internal(&error))?;
         Ok((root_epoch, app_epoch.map_err(|error| refusal_of(error, &[]))?))
     }
 
     /// The app's current epoch, for its confirmation in the log.
     pub(crate) async fn app_epoch_for_node(&self, app_id: AppId) -> Result<u32, Refusal> {
         let (view, this) = (self.view().await?, self.clone());
-        let app_epoch = blocking::spawn(move || this.0.authority.app_epoch_for_node(&app_id, view.as_ref())).await.map_err(|error| internal(&error))?;
+        let app_epoch =
+            blocking::spawn(move || this.0.authority.app_epoch_for_node(&app_id, view.as_ref())).await.map_err(|error| internal(&error))?;
         app_epoch.map_err(|error| refusal_of(error, &[]))
     }
 
@@ -395,7 +416,10 @@ impl OwnAuthority {
                 warn!(code = %refusal.code, got = refusal.got, "the authority does not answer: what asks it is refused once its leases end");
             }
             if let Err(Refusal { code, expected, got, .. }) = self.check_node().await
-                && !matches!(code, RefusalCode::AuthorityUnavailable | RefusalCode::RootMissing | RefusalCode::ChainUnset | RefusalCode::NoGenesis)
+                && !matches!(
+                    code,
+                    RefusalCode::AuthorityUnavailable | RefusalCode::RootMissing | RefusalCode::ChainUnset | RefusalCode::NoGenesis
+                )
             {
                 warn!(%code, expected, got, "the authority does not allow this node: it serves none of the authority's apps");
             }
@@ -516,7 +540,9 @@ fn refusal_of(error: AuthorityError, root_hashes: &[[u8; 32]]) -> Refusal {
                 .retry_after(2000),
         },
         AuthorityError::Version { needed, got } => Refusal::new(RefusalCode::AuthorityVersion, needed, got),
-        AuthorityError::Rewritten { .. } => Refusal::new(RefusalCode::ChainRewritten, "the settled block of the last view", error.to_string()),
+        AuthorityError::Rewritten { .. } => {
+            Refusal::new(RefusalCode::ChainRewritten, "the settled block of the last view", error.to_string())
+        }
         AuthorityError::Providers { .. } | AuthorityError::Unset => {
             Refusal::new(RefusalCode::ChainUnset, "a chain, and a quorum of providers at its hosts", error.to_string()).retry_after(5000)
         }

@@ -39,7 +39,7 @@ pub const METRICS: &[(&str, &str, &str, &str)] = &[
         "kms_actors_chain_views_total",
         "counter",
         "outcome",
-        "Times that this node looked for a newer block of the chain; outcome is ok or the refusal's code. Alarm on CHAIN_REWRITTEN.",
+        "Times that this node looked for a newer block of the chain; outcome is ok or the refusal's code. Alarm on CHAIN_STALE and CHAIN_REWRITTEN.",
     ),
     ("kms_actors_releases_running", "gauge", "", "Releases under way here."),
     ("kms_actors_signatures_total", "counter", "root outcome", "Signatures coordinated here; outcome is ok or the refusal's code."),

@@ -46,7 +46,8 @@ struct World {
 
 fn client_of(server: &AuthSimple) -> Authority {
     let (timeout, roots) = (Duration::from_secs(5), Vec::new());
-    Authority::new(Settings { url: Some(server.url()), api: Api::Auto, timeout, lease: LEASE, token: None, roots, plain_http: false }).unwrap()
+    Authority::new(Settings { url: Some(server.url()), api: Api::Auto, timeout, lease: LEASE, token: None, roots, plain_http: false })
+        .unwrap()
 }
 
 fn hex(hash: [u8; 32]) -> String {

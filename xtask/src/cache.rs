@@ -7,8 +7,11 @@ use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 use sha2::{Digest as _, Sha256};
+
+/// Marker file that identifies the dependency lists from which a folder was filled.
+const MARK: &str = ".filled-by";
 
 pub(crate) struct Cache {
     folder: PathBuf,
@@ -82,6 +85,26 @@ pub(crate) fn key(parts: &[&str]) -> String {
 /// The numbers of a name in order, so that 10.0.13 comes after 10.0.2.
 fn numbers(name: &str) -> Vec<u64> {
     name.split(|c: char| !c.is_ascii_digit()).filter_map(|digits| digits.parse().ok()).collect()
+}
+
+/// Fills `folder` anew unless it was filled by these very lists.
+pub(crate) fn filled(folder: &Path, lists: &[&PathBuf], fill: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let texts: Vec<String> =
+        lists.iter().map(|list| fs::read_to_string(list).with_context(|| list.display().to_string())).collect::<Result<_, _>>()?;
+    let key = key(&texts.iter().map(String::as_str).collect::<Vec<_>>());
+    let mark = folder.join(MARK);
+    if fs::read_to_string(&mark).is_ok_and(|text| text == key) {
+        return Ok(());
+    }
+    if folder.exists() {
+        fs::remove_dir_all(folder).with_context(|| format!("cannot empty {}", folder.display()))?;
+    }
+    fs::create_dir_all(folder)?;
+    fill()?;
+    if !folder.is_dir() {
+        bail!("{} is gone", folder.display());
+    }
+    fs::write(mark, key).context("cannot mark the folder as filled")
 }
 
 #[cfg(test)]

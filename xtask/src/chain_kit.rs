@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 
-use crate::conformance::filled;
+use crate::cache::filled;
 use crate::shell::{Shell, find_program, is_ci};
 
 /// The variable by which the testkit finds the kit.

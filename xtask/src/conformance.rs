@@ -7,21 +7,19 @@
 //! the hash of its sources and lock file. The others are unpacked below the target directory.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 
-use crate::cache::{Cache, key};
+use crate::cache::{Cache, filled, key};
 use crate::demo::Binaries;
 use crate::setup;
 use crate::shell::{Shell, find_program, is_ci, seconds};
 use crate::step::Step;
 
 const FOLDER: &str = "conformance";
-/// Marker file that identifies the dependency lists from which a folder was filled.
-const MARK: &str = ".filled-by";
 
 /// Sets up, builds the programs, runs.
 pub(crate) fn alone(shell: &Shell) -> anyhow::Result<Duration> {
@@ -175,26 +173,6 @@ fn rust(shell: &Shell) -> anyhow::Result<PathBuf> {
     fs::create_dir_all(&product)?;
     fs::copy(workshop.join("target/debug").join(PROGRAM), product.join(PROGRAM)).context("cargo built no check")?;
     Ok(cache.keep(&workshop, &product, NAME, "1", &key)?.join(PROGRAM))
-}
-
-/// Fills `folder` anew unless it was filled by these very lists.
-pub(crate) fn filled(folder: &Path, lists: &[&PathBuf], fill: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
-    let texts: Vec<String> =
-        lists.iter().map(|list| fs::read_to_string(list).with_context(|| list.display().to_string())).collect::<Result<_, _>>()?;
-    let key = key(&texts.iter().map(String::as_str).collect::<Vec<_>>());
-    let mark = folder.join(MARK);
-    if fs::read_to_string(&mark).is_ok_and(|text| text == key) {
-        return Ok(());
-    }
-    if folder.exists() {
-        fs::remove_dir_all(folder).with_context(|| format!("cannot empty {}", folder.display()))?;
-    }
-    fs::create_dir_all(folder)?;
-    fill()?;
-    if !folder.is_dir() {
-        bail!("{} is gone", folder.display());
-    }
-    fs::write(mark, key).context("cannot mark the folder as filled")
 }
 
 #[cfg(test)]

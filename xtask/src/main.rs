@@ -6,8 +6,8 @@
 mod attestation_tables;
 mod bench;
 mod cache;
-mod chaos;
 mod chain_kit;
+mod chaos;
 mod check;
 mod ci;
 mod conformance;

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use dstack_authority::chain::{Chain, ChainView, History, Owner, Panel, WaitingCall};
 use dstack_authority::AuthorityError;
+use dstack_authority::chain::{Chain, ChainView, History, Owner, Panel, WaitingCall};
 use dstack_ledger::{seating, view};
 use dstack_protocol::chain::{BLOCK_AHEAD_S_MAX, ChainSettings, SignedView, View};
 use dstack_protocol::command::Command;
@@ -22,7 +22,7 @@ use dstack_runtime::blocking;
 use dstack_threshold::node_key::{NodeKey, verify};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use super::{internal, lock, refusal_of};
@@ -81,7 +81,7 @@ pub struct Views {
     chain: Option<Arc<Chain>>,
     confirmed: Mutex<VecDeque<Confirmed>>,
     renewal: Mutex<Option<Renewal>>,
-    /// Each peer has one confirmation at a time, which bounds the requests that a liar causes.
+    /// Each peer has one confirmation at a time and five in `renew_s`, which bounds the requests that a liar causes.
     turns: Mutex<BTreeMap<Seat, Arc<tokio::sync::Mutex<()>>>>,
     survey: Mutex<Survey>,
 }
@@ -103,7 +103,9 @@ impl Views {
     }
 
     fn in_force(&self) -> Result<Option<InForce>, Refusal> {
-        read(&*self.parts.log, |state| state.chain().map(|(settings, action_hash)| InForce { settings, action_hash, view: state.chain_view }))
+        read(&*self.parts.log, |state| {
+            state.chain().map(|(settings, action_hash)| InForce { settings, action_hash, view: state.chain_view })
+        })
     }
 
     pub(super) fn has_chain(&self) -> bool {
@@ -145,8 +147,12 @@ impl Views {
     fn require_timely(&self, settings: &ChainSettings, view: &View) -> Result<(), Refusal> {
         let (now_s, head) = ((self.parts.now)().0 / 1000, view.head);
         match (now_s.saturating_sub(head.time), head.time.saturating_sub(now_s)) {
-            (age_s, _) if age_s >= settings.age_s.into() => Err(stale(format!("block {}, {age_s} s old by this node's clock", head.number))),
-            (_, ahead_s) if ahead_s > BLOCK_AHEAD_S_MAX => Err(stale(format!("block {}, {ahead_s} s ahead of this node's clock", head.number))),
+            (age_s, _) if age_s >= settings.age_s.into() => {
+                Err(stale(format!("block {}, {age_s} s old by this node's clock", head.number)))
+            }
+            (_, ahead_s) if ahead_s > BLOCK_AHEAD_S_MAX => {
+                Err(stale(format!("block {}, {ahead_s} s ahead of this node's clock", head.number)))
+            }
             _ => Ok(()),
         }
     }
@@ -240,17 +246,23 @@ impl Views {
         let ask = |(seat, index, key): (Seat, NodeIndex, [u8; 32])| async move {
             let sig = match seat == *own {
                 true => node_key.sign(bytes).to_vec(),
-                false => peers.post(seat, PATH_PEER_VIEW, view.encode(), TIMEOUT).await.map_err(|refusal| format!("seat {seat}: {}", refusal.code))?,
+                false => peers
+                    .post(seat, PATH_PEER_VIEW, view.encode(), TIMEOUT)
+                    .await
+                    .map_err(|refusal| format!("seat {seat}: {}", refusal.code))?,
             };
             let sig = sig.try_into().ok().filter(|sig| verify(&key, bytes, sig));
             sig.map(|sig| (index, sig)).ok_or_else(|| format!("seat {seat}: a wrong signature"))
         };
-        let (mut answers, mut signatures, mut faults) = (FuturesUnordered::from_iter(seats.into_iter().map(ask)), BTreeMap::new(), Vec::new());
+        let (mut answers, mut signatures, mut faults) =
+            (FuturesUnordered::from_iter(seats.into_iter().map(ask)), BTreeMap::new(), Vec::new());
         while signatures.len() < needed {
             match answers.next().await {
                 Some(Ok((index, sig))) => drop(signatures.insert(index, sig)),
                 Some(Err(fault)) => faults.push(fault),
-                None => return Err(stale(format!("block {}, which fewer than {needed} nodes sign ({})", view.head.number, faults.join(", ")))),
+                None => {
+                    return Err(stale(format!("block {}, which fewer than {needed} nodes sign ({})", view.head.number, faults.join(", "))));
+                }
             }
         }
         Ok(signatures.into_iter().collect())
@@ -267,7 +279,12 @@ impl Views {
         let turn = tokio::time::timeout(WAIT_MAX, turn.lock_owned()).await.map_err(busy)?;
         let bytes = view.signed_bytes(&self.parts.cluster_id, &in_force.action_hash);
         // The peer hangs up once it has enough signatures, but this node will need the result.
-        let confirmed = tokio::spawn(async move { (this.confirm(&in_force, view).await, turn).0 });
+        let (result, confirmed) = oneshot::channel();
+        tokio::spawn(async move {
+            let _ = result.send(this.confirm(&in_force, view).await);
+            tokio::time::sleep(Duration::from_secs(in_force.settings.renew_s.into()) / 5).await;
+            drop(turn);
+        });
         confirmed.await.map_err(|error| internal(&error))?.map(|()| self.parts.node_key.sign(&bytes))
     }
 
@@ -278,9 +295,12 @@ impl Views {
             return Ok(());
         }
         let (begun, grant) = (Instant::now(), settings.grant);
-        let behind = self.with_panel(&settings, move |panel| panel.confirm(grant, &view, last.as_ref())).await?;
+        let now_s = (self.parts.now)().0 / 1000;
+        let behind = self.with_panel(&settings, move |panel| panel.confirm(grant, &view, last.as_ref(), now_s)).await?;
         let newest = begun.checked_sub(behind).filter(|_| behind < Duration::from_secs(settings.renew_s.into()));
-        newest.map(|at| self.remember(in_force, view, at)).ok_or_else(|| stale(format!("a block that has had a successor for {} s", behind.as_secs())))
+        newest
+            .map(|at| self.remember(in_force, view, at))
+            .ok_or_else(|| stale(format!("a block that has had a successor for {} s", behind.as_secs())))
     }
 
     fn remember(&self, in_force: &InForce, view: View, at: Instant) {
@@ -317,12 +337,14 @@ impl Views {
         self.require_timely(&settings, &view)?;
         let survey = self.with_panel(&settings, move |panel| {
             let mut history = match panel.owner_of(&view.head, contract)? {
-                Some(Owner::Manager(manager)) => Some(before.history.filter(|known| known.manager == manager).unwrap_or_else(|| History::new(manager))),
+                Some(Owner::Manager(manager)) => {
+                    Some(before.history.filter(|known| known.manager == manager).unwrap_or_else(|| History::new(manager)))
+                }
                 _ => None,
             };
             history.as_mut().map(|history| history.update(panel, &view)).transpose()?;
             let waiting = Vec::from_iter(history.iter().flat_map(History::waiting).cloned());
-            History::publish(&before.waiting, &waiting);
+            History::publish(&before.waiting, &waiting, history.as_ref().is_some_and(|history| history.gap().is_some()));
             Ok(Survey { waiting, history })
         });
         let survey = survey.await?;

@@ -11,14 +11,14 @@ use std::time::Duration;
 use dstack_protocol::authorization::KeyEpochs;
 use dstack_protocol::{AppId, Platform, UnixMillis};
 use dstack_secret::SecretBytes;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::answer::{self, About, Allowed, FOR_TICKETS, Verdict};
-use crate::chain::{Chain, ChainView};
+use crate::chain::Chain;
 use crate::error::AuthorityError;
 use crate::http::Http;
 use crate::leases::Leases;
-use crate::query::Query;
+use crate::query::{Api, ChainView, Query};
 use crate::snp_tcb;
 
 /// Longest lease, and therefore the longest time until a withdrawn approval stops counting.
@@ -41,19 +41,6 @@ pub struct Settings {
     pub roots: Vec<Vec<u8>>,
     /// Allows plain HTTP to other machines. Anyone on the path can then forge approvals, so use it only within one VM's or pod's network.
     pub plain_http: bool,
-}
-
-/// The API by which an authority is asked.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Api {
-    /// Each route of the newer API, unless the authority answers it with 404 and has never served it to this client.
-    #[default]
-    Auto,
-    /// The newer API without any fallback.
-    Authorize,
-    /// Decisions by `bootAuth/*`, for a cluster whose roots the authority cannot register. Lookups are as with [`Api::Auto`].
-    BootAuth,
 }
 
 /// Client of an authority. Its requests block.
@@ -81,7 +68,10 @@ impl Authority {
         let api = settings.api;
         let route = |needed| NewerRoute { needed, is_required: AtomicBool::new(api == Api::Authorize) };
         Ok(Self {
-            webhook: settings.url.map(|url| Http::new(&url, settings.timeout, settings.token, &settings.roots, settings.plain_http)).transpose()?,
+            webhook: settings
+                .url
+                .map(|url| Http::new(&url, settings.timeout, settings.token, &settings.roots, settings.plain_http))
+                .transpose()?,
             chain: None,
             api,
             authorize: route("authorizeApp of dstack 0.6.4 or later"),

@@ -21,7 +21,7 @@ mod query;
 mod snp_tcb;
 
 pub use answer::{About, Allowed};
-pub use authority::{Api, Authority, LEASE_MAX, Settings};
+pub use authority::{Authority, LEASE_MAX, Settings};
 pub use boot_info::BootInfo;
 pub use error::AuthorityError;
-pub use query::{Operation, Query};
+pub use query::{Api, Operation, Query};

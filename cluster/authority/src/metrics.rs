@@ -12,6 +12,6 @@ pub const METRICS: &[(&str, &str, &str, &str)] = &[
         "kms_authority_waiting_calls",
         "gauge",
         "function",
-        "Calls that wait in the AccessManager which owns the KMS contract. Check that each is intended.",
+        "Calls that wait in the AccessManager which owns the KMS contract. Check that each is intended. The function unread stands for logs that could not be read.",
     ),
 ];

@@ -3,11 +3,31 @@
 //! A query without epochs is decided for the authority's current ones. Source: dstack/0.6.7.md §8, §9.
 
 use dstack_protocol::authorization::{KeyEpochs, LaunchTicket};
-use serde::Serialize;
+use dstack_protocol::chain::{ChainSettings, View};
+use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use crate::boot_info::BootInfo;
-use crate::chain::ChainView;
+
+/// The API by which an authority is asked.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Api {
+    /// Each route of the newer API, unless the authority answers it with 404 and has never served it to this client.
+    #[default]
+    Auto,
+    /// The newer API without any fallback.
+    Authorize,
+    /// Decisions by `bootAuth/*`, for a cluster whose roots the authority cannot register. Lookups are as with [`Api::Auto`].
+    BootAuth,
+}
+
+/// The contract, and the blocks at which it is asked.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct ChainView {
+    pub settings: ChainSettings,
+    pub view: View,
+}
 
 /// The act to be authorized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]

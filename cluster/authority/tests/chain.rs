@@ -1,11 +1,11 @@
 //! Tests of the contracts as the authority, on a real anvil behind providers that lie.
-#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
+#![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use dstack_authority::chain::{Chain, ChainView, Panel};
+use dstack_authority::chain::{Chain, ChainView, History, Panel};
 use dstack_authority::{Allowed, Api, Authority, AuthorityError, BootInfo, Operation, Query, Settings};
 use dstack_onchain::Address;
 use dstack_protocol::authorization::{KeyEpochs, LaunchTicket, root_chain_hashes};
@@ -109,7 +109,9 @@ impl World {
 fn authority(relays: &[Relay]) -> Authority {
     let (timeout, api) = (Duration::from_secs(20), Api::Auto);
     let settings = Settings { url: None, api, timeout, lease: timeout, token: None, roots: Vec::new(), plain_http: false };
-    Authority::new(settings).unwrap().with_chain(Chain::new(relays.iter().map(|relay| (relay.url().parse().unwrap(), None)), timeout).unwrap())
+    Authority::new(settings)
+        .unwrap()
+        .with_chain(Chain::new(relays.iter().map(|relay| (relay.url().parse().unwrap(), None)), timeout).unwrap())
 }
 
 #[test]
@@ -221,18 +223,24 @@ fn each_bad_answer_and_setting_has_its_sentence() {
     for (settings, sentence) in [
         (ChainSettings { kms_contract: [7; 20], ..good.clone() }, "0x0707070707070707070707070707070707070707 has no code in block"),
         (ChainSettings { chain_id: 1, ..good.clone() }, "serves chain 31337, and not 1"),
-        (ChainSettings { hosts: vec![HOSTS[0].to_owned(), "rpc.example".to_owned()], ..good.clone() }, "expected 2 providers at 127.0.0.1, rpc"),
+        (
+            ChainSettings { hosts: vec![HOSTS[0].to_owned(), "rpc.example".to_owned()], ..good.clone() },
+            "expected 2 providers at 127.0.0.1, rpc",
+        ),
     ] {
         w.settings = settings;
         w.says(sentence);
     }
     assert!(ChainSettings { quorum: 4, ..good.clone() }.check().unwrap_err().to_string().contains("at most the number of hosts"));
 
-    let (chain, asked) = (Chain::new([(w.relays[0].url().parse().unwrap(), None)], Duration::from_secs(20)).unwrap(), Arc::new(AtomicUsize::new(0)));
+    let (chain, asked) =
+        (Chain::new([(w.relays[0].url().parse().unwrap(), None)], Duration::from_secs(20)).unwrap(), Arc::new(AtomicUsize::new(0)));
     let count = Arc::clone(&asked);
     w.relays[0].behave(move |_, _| (429, json!(count.fetch_add(1, Ordering::SeqCst))));
     for _ in 0..20 {
-        assert!(chain.providers()[0].request("eth_chainId", &json!([])).unwrap_err().to_string().contains("limits requests with status 429"));
+        assert!(
+            chain.providers()[0].request("eth_chainId", &json!([])).unwrap_err().to_string().contains("limits requests with status 429")
+        );
     }
     assert!(asked.load(Ordering::SeqCst) < 10, "it is left alone");
 }
@@ -282,18 +290,68 @@ fn a_reorganisation_is_followed_unless_it_replaces_the_settled_block() {
     w.says("Compose hash not allowed");
 
     let last = w.view().unwrap().view;
-    assert_eq!(w.panel().confirm(Grant::Head, &last, None), Ok(Duration::ZERO));
+    assert_eq!(w.panel().confirm(Grant::Head, &last, None, 0), Ok(Duration::ZERO));
     let unsettled = View { settled: last.head, ..last };
-    assert!(w.panel().confirm(Grant::Head, &unsettled, None).unwrap_err().to_string().contains("have not settled"));
+    assert!(w.panel().confirm(Grant::Head, &unsettled, None, 0).unwrap_err().to_string().contains("have not settled"));
     w.request("anvil_reorg", json!([1, []]));
     assert_ne!(w.panel().observe(Grant::Head, Some(&last)).unwrap().head, last.head);
-    assert!(w.panel().confirm(Grant::Head, &last, None).unwrap_err().to_string().contains("have another block"));
+    assert!(w.panel().confirm(Grant::Head, &last, None, 0).unwrap_err().to_string().contains("have another block"));
     w.says("yes");
 
     // The chain has grown since, so its settled block alone would not show the loss.
     w.request("anvil_reorg", json!([7, []]));
     w.request("anvil_mine", json!([4]));
     assert_eq!(w.panel().observe(Grant::Head, Some(&last)), Err(AuthorityError::Rewritten { number: last.settled.number }));
+}
+
+#[test]
+fn a_node_gets_no_signature_for_an_outdated_head_or_settled_block() {
+    let Some(w) = World::allowing("0.5") else { return };
+    let old = w.view().unwrap().view;
+    w.request("evm_increaseTime", json!([1000]));
+    w.request("evm_mine", json!([]));
+    let successor_s = w.view().unwrap().view.head.time;
+    assert_eq!(w.panel().confirm(Grant::Head, &old, None, successor_s + 20), Ok(Duration::from_secs(20)));
+    w.request("anvil_mine", json!([4]));
+    let held_back = View { settled: old.settled, ..w.view().unwrap().view };
+    assert!(w.panel().confirm(Grant::Head, &held_back, None, 0).unwrap_err().to_string().contains("much later blocks"));
+}
+
+#[test]
+fn a_thief_hides_no_call_behind_a_long_log_decoys_or_a_providers_limits() {
+    let Some(w) = World::new("0.5") else { return };
+    let (rpc, app) = (&w.anvil.rpc, w.contracts.app.to_string());
+    let admin = rpc.accounts().unwrap()[0].to_string();
+    let manager = w.anvil.create("AccessManager", "(address)", &[&admin]).unwrap();
+    rpc.send(manager, "setTargetFunctionRole(address,bytes4[],uint64)", &[&app, "[0xdfc77223]", "1"]).unwrap();
+    ["1", "0"].iter().for_each(|role| rpc.send(manager, "grantRole(uint64,address,uint32)", &[role, &admin, "1000"]).unwrap());
+    let schedule = "schedule(address,bytes,uint48)";
+    rpc.send(manager, schedule, &[&app, &format!("dfc77223{COMPOSE}{}", "00".repeat(530_000)), "0"]).unwrap();
+    let decoys =
+        (0..257u32).map(|number| hex::encode(dstack_onchain::functions::encode(schedule, &[&app, &format!("{number:08x}"), "0"]).unwrap()));
+    let mut history = History::new(manager);
+    let guarded = |history: &History| history.waiting().filter(|call| call.is_guarded).count();
+
+    // The providers give two blocks at once, and at first none of the older ones.
+    let newest = w.view().unwrap().view.head.number;
+    w.request("anvil_mine", json!([8]));
+    for oldest in [newest + 1, 0] {
+        for relay in &w.relays {
+            relay.behave(move |request, ask| {
+                let number = |name| request["params"][0][name].as_str().map(|text| u64::from_str_radix(&text[2..], 16).unwrap());
+                let is_refused = number("fromBlock").zip(number("toBlock")).is_some_and(|(from, to)| to > from + 1 || from < oldest);
+                (200, if is_refused { json!({"error": {"message": "range"}}) } else { ask(&request) })
+            });
+        }
+        history.update(&w.panel(), &w.view().unwrap().view).unwrap();
+        assert_eq!((history.gap().is_none(), guarded(&history)), (oldest == 0, usize::from(oldest == 0)));
+    }
+    assert!(!history.has_known_origin, "it was not made by the deployment proxy");
+
+    rpc.send(manager, "multicall(bytes[])", &[&format!("[{}]", Vec::from_iter(decoys).join(","))]).unwrap();
+    rpc.send(manager, schedule, &[&app, &format!("dfc77223{IMAGE}"), "0"]).unwrap();
+    history.update(&w.panel(), &w.view().unwrap().view).unwrap();
+    assert_eq!((history.gap().is_some(), guarded(&history)), (true, 2));
 }
 
 #[test]

@@ -96,8 +96,16 @@ fn paths(requests: &Receiver<Seen>) -> Vec<String> {
 #[expect(clippy::unwrap_used, reason = "helper of tests")]
 fn client(address: SocketAddr, api: Api, lease: Duration, timeout: Duration) -> Authority {
     let token = Some(SecretBytes::take(b"of-the-cluster".to_vec()));
-    Authority::new(Settings { url: Some(format!("http://{address}/auth")), api, timeout, lease, token, roots: Vec::new(), plain_http: false })
-        .unwrap()
+    Authority::new(Settings {
+        url: Some(format!("http://{address}/auth")),
+        api,
+        timeout,
+        lease,
+        token,
+        roots: Vec::new(),
+        plain_http: false,
+    })
+    .unwrap()
 }
 
 fn info() -> BootInfo {
@@ -198,7 +206,8 @@ fn the_description_is_fetched_from_the_exact_url() {
         let (timeout, lease) = (Duration::from_millis(700), Duration::ZERO);
         let url = format!("http://{address}{path}");
         let authority =
-            Authority::new(Settings { url: Some(url), api: Api::Auto, timeout, lease, token: None, roots: Vec::new(), plain_http: false }).unwrap();
+            Authority::new(Settings { url: Some(url), api: Api::Auto, timeout, lease, token: None, roots: Vec::new(), plain_http: false })
+                .unwrap();
         assert_eq!(authority.about(None).unwrap().chain_id, 1);
         assert_eq!(requests.recv().unwrap().line, format!("GET {path} HTTP/1.1"));
     }

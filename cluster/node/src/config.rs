@@ -487,6 +487,7 @@ mod tests {
             ("[authority]\nurl='http://127.0.0.1:8000'\nlease_s=301", "authority.lease_s"),
             ("[authority]\nurl='http://127.0.0.1:8000'\ntimeout_ms=3000", "authority.timeout_ms"),
             ("[authority]\ntoken='secret'", "authority"),
+            ("[authority]\nproviders='https://a.example/secret'", "expected a list of URLs"),
             ("[authority]\nkind='chain'", "authority.providers: 1 to 8"),
             ("[authority]\nproviders=['https://a.example']", "set kind = \"chain\""),
             ("[authority]\nkind='chain'\nproviders=['http://a.example/secret']", "http only to this machine"),

@@ -18,7 +18,8 @@ use dstack_protocol::upgrade::{Format, TooOld};
 use dstack_protocol::{RefusalCode, Seat, Wire};
 
 use crate::commands::{
-    admission, adoption, beacon, ceremony, chain, collateral, env_key, generations, genesis, governance, intents, retirement, signature, upgrade,
+    admission, adoption, beacon, ceremony, chain, collateral, env_key, generations, genesis, governance, intents, retirement, signature,
+    upgrade,
 };
 use crate::definition::ClusterDefinition;
 use crate::effect::Effect;

@@ -149,7 +149,8 @@ mod tests {
             Kms::currentAppEpochCall::SELECTOR,
             App::currentAppEpochCall::SELECTOR,
         ];
-        let theirs = "2b765bb7 01531050 5e22d373 95d9d342 95f51931 25a992da 8e427962 b6b6d452 13204e16 9db412c3";
+        // The first is the interface id that upstream's contracts have as a constant.
+        let theirs = "1e079198 e067ec9d 5e22d373 95d9d342 95f51931 25a992da 8e427962 b6b6d452 13204e16 9db412c3";
         assert_eq!(ours.map(hex::encode).join(" "), theirs);
         // Upstream publishes only the id of the interface of 0.6.4, which also has `currentAppEpoch()`.
         let interface = [KmsWithoutTickets::authorizeAppCall::SELECTOR, App::currentAppEpochCall::SELECTOR].map(u32::from_be_bytes);

@@ -3,7 +3,7 @@
 //! The manager is created by these calls, at an address that follows from its code and its first admin. So nobody has to vouch that it has
 //! no other admin. Source: ADR 0069.
 
-use alloy_primitives::{Address, address, keccak256};
+use alloy_primitives::{Address, B256, U256, address, keccak256};
 use alloy_sol_types::{SolCall, SolValue as _};
 
 use crate::abi::{Manager, Ownable};
@@ -13,10 +13,24 @@ use crate::transaction::Call;
 /// The deterministic deployment proxy, which OP-stack chains, Ethereum and anvil have.
 pub const DEPLOYER: Address = address!("4e59b44847b379578588920cA78FbF26c0B4956C");
 
+/// Number of managers that one Safe can make.
+const MANAGERS_MAX: u16 = 1024;
+
 /// Creation code of `AccessManager` in `@openzeppelin/contracts` 5.7.0 (MIT licence). A test compares it with the package.
 #[must_use]
 pub fn manager_code() -> Vec<u8> {
     hex::decode(include_str!("access_manager.hex").replace('\n', "")).expect("the file has hex digits")
+}
+
+/// The salt and the creation code of the manager with this first admin and number.
+fn creation(admin: Address, number: u16) -> (B256, Vec<u8>) {
+    (U256::from(number).into(), [manager_code(), admin.abi_encode()].concat())
+}
+
+/// The addresses of the managers that `admin` can get, by their numbers. Whatever is at one of them began with that admin alone.
+pub fn managers_of(admin: Address) -> impl Iterator<Item = (u16, Address)> {
+    let code_hash = keccak256(creation(admin, 0).1);
+    (0..MANAGERS_MAX).map(move |number| (number, DEPLOYER.create2(B256::from(U256::from(number)), code_hash)))
 }
 
 /// A contract that the Safe owns, or may accept.
@@ -32,6 +46,8 @@ pub struct Governed {
 /// Who may do what after which delay.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
+    /// An unused one of [`managers_of`] the Safe.
+    pub manager: (u16, Address),
     pub contracts: Vec<Governed>,
     /// Governor, upgrader and admin.
     pub safe: Address,
@@ -43,24 +59,10 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The salt and the creation code.
-    fn creation(&self) -> ([u8; 32], Vec<u8>) {
-        let contracts: Vec<Address> = self.contracts.iter().map(|governed| governed.contract).collect();
-        let salt = keccak256((contracts, self.guardian, self.delay_s, self.admin_delay_s).abi_encode());
-        (salt.0, [manager_code(), self.safe.abi_encode()].concat())
-    }
-
-    /// The address of the manager.
-    #[must_use]
-    pub fn manager(&self) -> Address {
-        let (salt, code) = self.creation();
-        DEPLOYER.create2_from_code(salt, code)
-    }
-
     /// The calls that the Safe makes as one transaction. Anybody can create the manager beforehand, so that step is optional.
     #[must_use]
     pub fn calls(&self, is_created: bool) -> Vec<Call> {
-        let (manager, (salt, code), mut calls) = (self.manager(), self.creation(), Vec::new());
+        let (manager, (salt, code), mut calls) = (self.manager.1, creation(self.safe, self.manager.0), Vec::new());
         let mut add = |to, data, meaning: String| calls.push(Call { to, data, meaning });
         let grant = |role: Role, account, delay| Manager::grantRoleCall { role: role as u64, account, delay }.abi_encode();
         let assign = |target, signatures: Vec<&str>, role: Role| {

@@ -2,14 +2,12 @@
 //!
 //! Source: ADR 0069.
 
-use crate::codec::{DecodeError, Reader, Wire, Writer, ascending, sha256};
+use crate::codec::{DecodeError, Reader, Wire, Writer, ascending};
 use crate::enums::enum_bytes;
-use crate::governance::Object;
 use crate::hosts::{read_hosts, write_hosts};
 use crate::ids::{ClusterId, NodeIndex};
 use crate::layout::impl_field;
 use crate::limits::{HOST_BYTES_MAX, NODES_MAX, SEAT_HOSTS_MAX};
-use crate::state::State;
 use crate::{enum_names, wire_layout};
 
 /// How far the time of a block may be ahead of a node's clock, seconds.
@@ -158,14 +156,5 @@ impl Wire for SignedView {
         let signatures = r.list("signatures", count, 66, |r| Ok((NodeIndex(r.u16("i")?), r.array("sig")?)))?;
         ascending("signatures", signatures.iter().map(|(index, _)| index))?;
         Ok(Self { view, signatures })
-    }
-}
-
-impl State {
-    /// The chain that the operators have set, and the hash of their action. Each action has another, so no view outlives its settings.
-    #[must_use]
-    pub fn chain(&self) -> Option<(ChainSettings, [u8; 32])> {
-        let action = &self.governance.proofs.get(&Object::Chain)?.action;
-        Some((ChainSettings::decode(&action.body).ok()?, sha256(&[&action.encode()])))
     }
 }

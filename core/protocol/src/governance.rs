@@ -134,7 +134,8 @@ impl Object {
             | Self::Shares
             | Self::AuditLog
             | Self::Roster
-            | Self::Apps | Self::Chain => Vec::new(),
+            | Self::Apps
+            | Self::Chain => Vec::new(),
             Self::Generation(generation) => generation.0.to_be_bytes().to_vec(),
         }
     }
@@ -241,7 +242,8 @@ impl Action {
                         | Object::Shares
                         | Object::AuditLog
                         | Object::Roster
-                        | Object::Apps | Object::Chain
+                        | Object::Apps
+                        | Object::Chain
                 ) && self.body.is_empty()
             }
             ActionKind::SetOperators => matches!(self.object, Object::Operators),

@@ -19,8 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::adopt::{Adopt, AdoptBasis};
 use crate::ceremony::Message;
-use crate::chain::View;
-use crate::codec::{DecodeError, Reader, Writer, sha256};
+use crate::chain::{ChainSettings, View};
+use crate::codec::{DecodeError, Reader, Wire as _, Writer, sha256};
 use crate::genesis::{Genesis, SeatGrant};
 use crate::governance::{Action, Approval, Mono, Object};
 use crate::ids::{AppId, ClusterId, Epoch, Generation, NodeIndex, RootTag, Seat, UnixMillis};
@@ -420,6 +420,13 @@ impl State {
     #[must_use]
     pub fn founders(&self) -> &[SeatGrant] {
         self.lineage.as_ref().map_or(&self.genesis.seats, |lineage| &lineage.seats)
+    }
+
+    /// The chain that the operators have set, and the hash of their action. Each action has another, so no view outlives its settings.
+    #[must_use]
+    pub fn chain(&self) -> Option<(ChainSettings, [u8; 32])> {
+        let action = &self.governance.proofs.get(&Object::Chain)?.action;
+        Some((ChainSettings::decode(&action.body).ok()?, sha256(&[&action.encode()])))
     }
 
     /// Number of recoveries so far.

@@ -231,7 +231,7 @@ pub(super) const ALERTS: &[Alert] = &[
     Alert {
         name: "KmsChainStale",
         severity: WARNING,
-        when: Counted(r#"kms_actors_chain_views_total{outcome=~"CHAIN_STALE|CHAIN_UNSET|AUTHORITY_UNAVAILABLE"}"#),
+        when: Counted(r#"kms_actors_chain_views_total{outcome="CHAIN_STALE"}"#),
         summary: "{{ $labels.instance }} found no recent block of the chain, and refused the apps of the contract meanwhile.",
         remedy: "`dstack chain show` has the state of each node's providers. Check the node's clock too.",
     },

@@ -134,7 +134,8 @@ impl Anvil {
     /// With `block_time_s` it also mines at that interval. A block is final after two more.
     pub fn start(kit: &Path, block_time_s: Option<u32>) -> Result<Self> {
         let path = kit.join("contracts.json");
-        let contracts = serde_json::from_slice(&std::fs::read(&path).map_err(|error| ClusterError::file(&path, error))?).map_err(unexpected)?;
+        let contracts =
+            serde_json::from_slice(&std::fs::read(&path).map_err(|error| ClusterError::file(&path, error))?).map_err(unexpected)?;
         let (port, dir) = (free_port()?, tempfile::tempdir().map_err(unexpected)?);
         let mut command = Command::new(kit.join("anvil"));
         command.args(["--silent", "--slots-in-an-epoch", "1", "--host", &HOSTS.join(","), "--port", &port.to_string()]);

@@ -27,7 +27,8 @@ impl Anvil {
             let shared = Arc::clone(&conduct);
             let listening = Listening::start_at("relay", (Ipv4Addr::new(127, 0, 0, last), 0).into(), move |mut stream| {
                 let Some((_, request)) = crate::auth_simple::request(&mut stream) else { return };
-                let (request, ask) = (serde_json::from_slice(&request).unwrap_or_default(), |request: &Value| rpc.post(request).unwrap_or_default());
+                let (request, ask) =
+                    (serde_json::from_slice(&request).unwrap_or_default(), |request: &Value| rpc.post(request).unwrap_or_default());
                 let conduct = shared.read().unwrap_or_else(PoisonError::into_inner).clone();
                 let (status, body) = match conduct {
                     Some(conduct) => conduct(request, &ask),
@@ -35,7 +36,9 @@ impl Anvil {
                 };
                 let body = body.to_string();
                 // The client may have disconnected.
-                let _ = stream.write_all(format!("HTTP/1.1 {status} Test\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len()).as_bytes());
+                let _ = stream.write_all(
+                    format!("HTTP/1.1 {status} Test\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len()).as_bytes(),
+                );
             });
             Ok(Relay { listening: listening.map_err(unexpected)?, conduct })
         };

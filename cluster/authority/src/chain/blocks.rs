@@ -12,6 +12,9 @@ use crate::error::AuthorityError;
 /// How long a provider is given to get a block that another node has seen.
 const CATCH_UP: Duration = Duration::from_millis(300);
 
+/// How far the settled block of another node's view may be behind, seconds. A node could otherwise hold it back for ever.
+const SETTLED_LAG_S_MAX: u64 = 900;
+
 fn block(answer: Result<Value, Fault>) -> Result<Block, Fault> {
     let answer = answer?;
     let member = |name| answer.get(name).unwrap_or(&Value::Null);
@@ -88,11 +91,12 @@ impl Panel {
         Ok(View { head: if settled.number > head.number { settled } else { head }, settled })
     }
 
-    /// Checks that these providers show `view` too. It returns for how long a later block has existed, by the chain's own time.
+    /// Checks that these providers show `view` too. It returns for how long a later block has existed, by the chain's time or by
+    /// the clock's `now_s`, whichever is later.
     ///
     /// # Errors
     /// [`AuthorityError::Chain`], [`AuthorityError::Rewritten`].
-    pub fn confirm(&self, grant: Grant, view: &View, last: Option<&View>) -> Result<Duration, AuthorityError> {
+    pub fn confirm(&self, grant: Grant, view: &View, last: Option<&View>, now_s: u64) -> Result<Duration, AuthorityError> {
         let shows = |claimed: &Block| match self.block(claimed.number)? == *claimed {
             true => Ok(()),
             false => Err(AuthorityError::Chain(format!("the providers have another block {}", claimed.number))),
@@ -102,8 +106,12 @@ impl Panel {
             if own.settled.number < view.settled.number {
                 return Err(AuthorityError::Chain(format!("the providers have not settled block {}", view.settled.number)));
             }
+            if own.settled.time.saturating_sub(view.settled.time) > SETTLED_LAG_S_MAX {
+                return Err(AuthorityError::Chain(format!("the providers have settled much later blocks than {}", view.settled.number)));
+            }
             let (lag_s, blocks) = (own.head.time.saturating_sub(view.head.time), own.head.number.saturating_sub(view.head.number));
-            Ok(Duration::from_secs(lag_s - lag_s.checked_div(blocks).unwrap_or(lag_s)))
+            let successor_s = lag_s.checked_div(blocks).map(|block_time_s| view.head.time + block_time_s);
+            Ok(Duration::from_secs(successor_s.map_or(0, |time_s| own.head.time.max(now_s).saturating_sub(time_s))))
         };
         check().or_else(|_| {
             std::thread::sleep(CATCH_UP);

@@ -8,23 +8,12 @@ use dstack_onchain::{Address, SolCall, U256, keccak256};
 use dstack_protocol::chain::{Block, Grant};
 use dstack_protocol::{AppId, Platform};
 
+use super::client::{Chain, Version};
 use super::panel::{Outcome, Panel};
-use super::{Chain, ChainView, lock};
+use super::provider::lock;
 use crate::answer::{self, About, Authorization, ChainHash, FOR_TICKETS, Verdict};
-use crate::authority::Api;
 use crate::error::{AuthorityError, printable};
-use crate::query::{Operation, Query};
-
-/// The functions that a contract has.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Version {
-    /// `isAppAllowed`, up to dstack 0.6.3.
-    Plain,
-    /// `authorizeApp` of 0.6.4.
-    Epochs,
-    /// `authorizeApp` from 0.6.5 on.
-    Tickets,
-}
+use crate::query::{Api, ChainView, Operation, Query};
 
 /// The contract at one block.
 struct Contract<'a> {
@@ -107,7 +96,9 @@ impl Contract<'_> {
     fn ask<C: SolCall>(&self, call: &C) -> Result<C::Return, AuthorityError> {
         let denied = |reason: String| AuthorityError::Denied { reason: printable(&reason, answer::TEXT_CHARS_MAX) };
         match self.panel.run(self.block, Address::ZERO, self.address, &call.abi_encode())? {
-            Outcome::Returned(data) => C::abi_decode_returns(&data).map_err(|_| AuthorityError::Answer { expected: "a result in the ABI of DstackKms" }),
+            Outcome::Returned(data) => {
+                C::abi_decode_returns(&data).map_err(|_| AuthorityError::Answer { expected: "a result in the ABI of DstackKms" })
+            }
             Outcome::Reverted(data) => Err(denied(format!("the contract reverted: {}", revert_reason(&data)))),
             Outcome::Failed => Err(denied("the contract ran out of gas, failed, or answered too much".to_owned())),
         }
@@ -136,7 +127,10 @@ impl Contract<'_> {
             (Version::Epochs, false) => self.ask(&KmsWithoutTickets::authorizeAppCall { request: older })?,
             (Version::Epochs, true) => self.ask(&KmsWithoutTickets::authorizeKmsCall { request: older })?,
             (Version::Plain, _) if api == Api::Authorize => {
-                return Err(AuthorityError::Version { needed: "authorizeApp of dstack 0.6.4 or later", got: "an older contract".to_owned() });
+                return Err(AuthorityError::Version {
+                    needed: "authorizeApp of dstack 0.6.4 or later",
+                    got: "an older contract".to_owned(),
+                });
             }
             (Version::Plain, false) => return self.ask(&Kms::isAppAllowedCall { info }).and_then(|it| plain(it.allowed, &it.reason)),
             (Version::Plain, true) => return self.ask(&Kms::isKmsAllowedCall { info }).and_then(|it| plain(it.allowed, &it.reason)),

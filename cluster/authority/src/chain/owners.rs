@@ -1,15 +1,16 @@
 //! Who owns a contract, and the calls that wait in its `AccessManager`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use dstack_onchain::abi::{Manager, Ownable, Safe};
 use dstack_onchain::functions::{self, Role};
-use dstack_onchain::governance::manager_code;
+use dstack_onchain::governance::{manager_code, managers_of};
 use dstack_onchain::{Address, B256, SolEvent as _};
 use dstack_protocol::chain::{Block, View};
 use serde_json::{Value, json};
 
-use super::panel::{Panel, prefixed};
+use super::panel::{Panel, at, prefixed};
 use super::provider::{Fault, bytes, unexpected};
 use crate::error::AuthorityError;
 
@@ -17,6 +18,15 @@ use crate::error::AuthorityError;
 const LOG_REQUESTS_MAX: usize = 150;
 /// Limit on the waiting calls and on the grants of roles that are kept.
 const KEPT_MAX: usize = 256;
+const KEPT_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Limit on the calls by which one update examines new logs.
+const LOOKUPS_MAX: usize = 2048;
+/// Number of unreadable parts after which an update gives up.
+const FAILURES_MAX: usize = 4;
+/// Length of the part of a manager's creation code that is not deployed.
+const CONSTRUCTOR_BYTES: usize = 1225;
+/// The slot in which a proxy of ERC-1967 has the address of its code.
+const IMPLEMENTATION_SLOT: &str = "0x360894a13ba1a3210667c828492db98dca3e2076cc3735a920a3ca505d382bbc";
 /// The code of a key that has delegated to a contract (EIP-7702). The key still controls the account.
 const DELEGATED: [u8; 3] = [0xef, 0x01, 0x00];
 
@@ -25,7 +35,11 @@ const DELEGATED: [u8; 3] = [0xef, 0x01, 0x00];
 pub enum Owner {
     Key(Address),
     /// A contract that answers as a Safe. Its code is not compared with a known one.
-    Safe { address: Address, threshold: u64, owners: usize },
+    Safe {
+        address: Address,
+        threshold: u64,
+        owners: usize,
+    },
     /// OpenZeppelin's `AccessManager` 5.7.0, known by its code.
     Manager(Address),
     Contract(Address),
@@ -56,6 +70,8 @@ pub struct WaitingCall {
     pub caller: Address,
     pub target: Address,
     pub data: Vec<u8>,
+    /// Whether its function has a role, whose guardian can cancel it.
+    pub is_guarded: bool,
 }
 
 impl Panel {
@@ -66,8 +82,7 @@ impl Panel {
         if code.is_empty() || code.starts_with(&DELEGATED) {
             return Ok(Owner::Key(address));
         }
-        // Creation code ends with the code that it deploys, which is most of it.
-        if Some(manager_code()).is_some_and(|creation| creation.ends_with(&code) && 2 * code.len() > creation.len()) {
+        if manager_code().get(CONSTRUCTOR_BYTES..) == Some(&code) {
             return Ok(Owner::Manager(address));
         }
         Ok(match self.read(block, address, &Safe::getThresholdCall)?.zip(self.read(block, address, &Safe::getOwnersCall)?) {
@@ -76,14 +91,32 @@ impl Panel {
         })
     }
 
+    /// The address whose code a contract runs: its own, or the one that it is a proxy for.
+    ///
+    /// # Errors
+    /// [`AuthorityError::Chain`].
+    pub fn implementation(&self, block: &Block, contract: Address) -> Result<Address, AuthorityError> {
+        let request = ("eth_getStorageAt", json!([prefixed(contract), IMPLEMENTATION_SLOT, at(block)]));
+        let word: [u8; 32] = self.agreed(request, |answer| bytes(&answer?))?;
+        Ok(if word == [0; 32] { contract } else { Address::from_word(word.into()) })
+    }
+
     /// `None` if the contract names no owner.
     ///
     /// # Errors
     /// [`AuthorityError::Chain`], [`AuthorityError::NoContract`].
     pub fn owner_of(&self, block: &Block, contract: Address) -> Result<Option<Owner>, AuthorityError> {
         self.require_contract(block, contract)?;
-        self.read(block, contract, &Ownable::ownerCall)?.filter(|owner| !owner.is_zero()).map(|owner| self.identify(block, owner)).transpose()
+        self.read(block, contract, &Ownable::ownerCall)?
+            .filter(|owner| !owner.is_zero())
+            .map(|owner| self.identify(block, owner))
+            .transpose()
     }
+}
+
+/// When a call is due; 0 if it does not wait.
+fn due_s(panel: &Panel, head: &Block, manager: Address, id: B256) -> Result<u64, AuthorityError> {
+    Ok(panel.read(head, manager, &Manager::getScheduleCall { id })?.map_or(0, |due| due.to()))
 }
 
 type Log = (Vec<[u8; 32]>, Vec<u8>);
@@ -92,7 +125,9 @@ fn logs(answer: Result<Value, Fault>) -> Result<Vec<Log>, Fault> {
     fn list(value: Option<&Value>) -> Result<&Vec<Value>, Fault> {
         value.and_then(Value::as_array).ok_or_else(|| unexpected("a list", value.unwrap_or(&Value::Null)))
     }
-    let log = |log: &Value| Ok((list(log.get("topics"))?.iter().map(bytes).collect::<Result<_, _>>()?, bytes(log.get("data").unwrap_or(&Value::Null))?));
+    let log = |log: &Value| {
+        Ok((list(log.get("topics"))?.iter().map(bytes).collect::<Result<_, _>>()?, bytes(log.get("data").unwrap_or(&Value::Null))?))
+    };
     list(Some(&answer?))?.iter().map(log).collect()
 }
 
@@ -100,10 +135,12 @@ fn logs(answer: Result<Value, Fault>) -> Result<Vec<Log>, Fault> {
 #[derive(Debug, Clone)]
 pub struct History {
     pub manager: Address,
-    /// Why calls or members may be missing.
-    pub gap: Option<String>,
-    /// The first block that the next update reads.
+    /// Whether its address proves that it began with one admin, whom the logs name. Equal code could have come with hidden ones.
+    pub has_known_origin: bool,
+    /// The first block that the next update reads as a new one.
     next: u64,
+    /// The blocks that a later update must read again, ascending.
+    unread: Vec<Range<u64>>,
     waiting: BTreeMap<B256, WaitingCall>,
     grants: BTreeSet<(u64, Address)>,
 }
@@ -111,54 +148,85 @@ pub struct History {
 impl History {
     #[must_use]
     pub fn new(manager: Address) -> Self {
-        Self { manager, gap: None, next: 0, waiting: BTreeMap::new(), grants: BTreeSet::new() }
+        Self { manager, has_known_origin: false, next: 0, unread: Vec::new(), waiting: BTreeMap::new(), grants: BTreeSet::new() }
     }
 
-    /// Reads the new logs, the newest first, and drops the calls that no longer wait.
+    /// Why calls or members may be missing. A thief can cause this, so it is an alarm.
+    #[must_use]
+    pub fn gap(&self) -> Option<String> {
+        Some(format!("not all logs of the blocks {} to {} could be read", self.unread.first()?.start, self.unread.last()?.end - 1))
+    }
+
+    /// Drops the calls that no longer wait, and reads the new logs and those that were left over, the newest first.
     ///
     /// # Errors
     /// [`AuthorityError::Chain`].
     pub fn update(&mut self, panel: &Panel, view: &View) -> Result<(), AuthorityError> {
-        let (manager, topics) = (self.manager, [Manager::OperationScheduled::SIGNATURE_HASH, Manager::RoleGranted::SIGNATURE_HASH].map(prefixed));
-        let due_s = |id| panel.read(&view.head, manager, &Manager::getScheduleCall { id }).map(|due| due.map_or(0, |due| due.to::<u64>()));
         for call in self.waiting.values_mut() {
-            call.due_s = due_s(call.id)?;
+            call.due_s = due_s(panel, &view.head, self.manager, call.id)?;
         }
         self.waiting.retain(|_, call| call.due_s != 0);
-        let (mut end, mut span) = (view.head.number.saturating_add(1), u64::MAX);
+        let topics = [Manager::OperationScheduled::SIGNATURE_HASH, Manager::RoleGranted::SIGNATURE_HASH].map(prefixed);
+        let (mut due, mut left, mut span, mut lookups) = (self.unread.clone(), Vec::new(), u64::MAX, LOOKUPS_MAX);
+        due.push(self.next..view.head.number.saturating_add(1));
         for _ in 0..LOG_REQUESTS_MAX {
-            let Some(last) = end.checked_sub(1).filter(|last| *last >= self.next) else { break };
-            let first = end.saturating_sub(span).max(self.next);
-            let filter = json!([{"address": prefixed(manager), "topics": [topics], "fromBlock": format!("{first:#x}"), "toBlock": format!("{last:#x}")}]);
-            let found = match panel.agreed(("eth_getLogs", filter), logs) {
-                Err(error) if first == last => return Err(error),
-                Err(_) => {
-                    span = ((end - first) / 4).clamp(1, 10_000);
-                    continue;
-                }
-                Ok(found) => found,
-            };
-            for (topics, data) in found {
-                if let Ok(granted) = Manager::RoleGranted::decode_raw_log(&topics, &data) {
-                    self.grants.insert((granted.role, granted.account));
-                } else if let Ok(Manager::OperationScheduled { id, caller, target, data, .. }) = Manager::OperationScheduled::decode_raw_log(&topics, &data)
-                    && let due_s @ 1.. = due_s(id)?
-                {
-                    self.waiting.insert(id, WaitingCall { id, due_s, caller, target, data: data.to_vec() });
-                }
-                if self.waiting.len().max(self.grants.len()) >= KEPT_MAX {
-                    self.gap = Some(format!("only {KEPT_MAX} calls and members are read"));
-                    return Ok(());
-                }
+            due.retain(|range| !range.is_empty());
+            let Some(range) = due.last_mut().filter(|_| left.len() < FAILURES_MAX) else { break };
+            let part = range.end.saturating_sub(span).max(range.start)..range.end;
+            let [first, last] = [part.start, part.end - 1].map(|number| format!("{number:#x}"));
+            let filter = json!([{"address": prefixed(self.manager), "topics": [topics], "fromBlock": first, "toBlock": last}]);
+            let found = panel.agreed(("eth_getLogs", filter), logs);
+            if found.is_err() && first != last {
+                span = ((part.end - part.start) / 4).clamp(1, 10_000);
+                continue;
             }
-            end = first;
+            (range.end, span) = (part.start, span.saturating_add(span.div_ceil(4)));
+            let (mut is_whole, knew_origin) = (found.is_ok(), self.has_known_origin);
+            for log in found.unwrap_or_default() {
+                is_whole &= self.take(panel, &view.head, &log, &mut lookups)?;
+            }
+            left.extend((!is_whole).then_some(part));
+            // There is nothing before its creation.
+            if self.has_known_origin && !knew_origin {
+                due.clear();
+            }
         }
-        if end > self.next {
-            self.gap = Some(format!("the providers gave no logs before block {end}"));
-        }
-        // Later blocks may be replaced.
-        self.next = view.settled.number;
+        left.extend(due.into_iter().filter(|range| !range.is_empty()));
+        left.sort_by_key(|range| range.start);
+        left.dedup_by(|later, earlier| (later.start <= earlier.end).then(|| earlier.end = earlier.end.max(later.end)).is_some());
+        // Blocks after the settled one may be replaced.
+        (self.unread, self.next) = (left, view.settled.number);
         Ok(())
+    }
+
+    /// Returns false if there was no room for the log. Calls that no guardian can cancel have their own, so that they hide no others.
+    fn take(&mut self, panel: &Panel, head: &Block, (topics, data): &Log, lookups: &mut usize) -> Result<bool, AuthorityError> {
+        if let Ok(Manager::RoleGranted { role, account, isNew, .. }) = Manager::RoleGranted::decode_raw_log(topics, data) {
+            if self.grants.len() >= KEPT_MAX {
+                return Ok(false);
+            }
+            self.grants.insert((role, account));
+            self.has_known_origin |= isNew && role == Role::Admin as u64 && managers_of(account).any(|(_, at)| at == self.manager);
+        }
+        let scheduled = Manager::OperationScheduled::decode_raw_log(topics, data).ok().filter(|it| !self.waiting.contains_key(&it.id));
+        let Some(Manager::OperationScheduled { id, caller, target, data, .. }) = scheduled else { return Ok(true) };
+        let mut may_ask = || lookups.checked_sub(1).map(|left| *lookups = left).is_some();
+        let is_guarded = match functions::signature_of(&data).map(functions::selector) {
+            Some(_) if !may_ask() => return Ok(false),
+            Some(selector) => {
+                let role = panel.read(head, self.manager, &Manager::getTargetFunctionRoleCall { target, selector: selector.into() })?;
+                role.is_some_and(|role| role != Role::Admin as u64)
+            }
+            None => false,
+        };
+        let sizes = Vec::from_iter(self.waiting().filter(|call| call.is_guarded == is_guarded).map(|call| call.data.len()));
+        if sizes.len() >= KEPT_MAX || sizes.iter().sum::<usize>() >= KEPT_BYTES_MAX || !may_ask() {
+            return Ok(false);
+        }
+        if let due_s @ 1.. = due_s(panel, head, self.manager, id)? {
+            self.waiting.insert(id, WaitingCall { id, due_s, caller, target, data: data.to_vec(), is_guarded });
+        }
+        Ok(true)
     }
 
     pub fn waiting(&self) -> impl Iterator<Item = &WaitingCall> {
@@ -180,7 +248,9 @@ impl History {
     }
 
     /// Sets `kms_authority_waiting_calls` for each function that is among these calls, or was among those `before`.
-    pub fn publish(before: &[WaitingCall], now: &[WaitingCall]) {
+    /// A gap counts as a call of `unread`.
+    pub fn publish(before: &[WaitingCall], now: &[WaitingCall], has_gap: bool) {
+        metrics::gauge!("kms_authority_waiting_calls", "function" => "unread").set(u8::from(has_gap));
         let name = |call: &WaitingCall| functions::signature_of(&call.data).map_or("unknown", functions::name);
         for function in before.iter().chain(now).map(name) {
             let count = now.iter().filter(|call| name(call) == function).count();

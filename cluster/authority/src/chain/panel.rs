@@ -7,8 +7,7 @@ use dstack_onchain::{Address, SolCall};
 use dstack_protocol::chain::Block;
 use serde_json::{Value, json};
 
-use super::lock;
-use super::provider::{Fault, Provider, bytes, quantity};
+use super::provider::{Fault, Provider, bytes, lock, quantity};
 use crate::error::AuthorityError;
 
 /// Gas of one call, which bounds the work that a hostile contract causes.
@@ -157,7 +156,9 @@ impl Panel {
     /// # Errors
     /// [`AuthorityError::Chain`] until a quorum has its receipt.
     pub fn has_succeeded(&self, hash: &str) -> Result<bool, AuthorityError> {
-        self.agreed(("eth_getTransactionReceipt", json!([hash])), |receipt| Ok(quantity(receipt?.get("status").unwrap_or(&Value::Null))? == 1))
+        self.agreed(("eth_getTransactionReceipt", json!([hash])), |receipt| {
+            Ok(quantity(receipt?.get("status").unwrap_or(&Value::Null))? == 1)
+        })
     }
 
     /// Fails with a sentence unless there is a contract at `address`.
@@ -173,7 +174,7 @@ impl Panel {
 }
 
 /// A block as EIP-1898 names it.
-fn at(block: &Block) -> Value {
+pub(super) fn at(block: &Block) -> Value {
     json!({"blockHash": prefixed(block.hash)})
 }
 

@@ -4,30 +4,30 @@
 
 use std::fmt;
 use std::str::FromStr;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dstack_http::{Client, Config, Destinations, HeaderValue, HttpError, Uri};
 use dstack_protocol::sign::host_is_well_formed;
 use dstack_secret::SecretBytes;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::lock;
 use crate::error::{AuthorityError, printable};
 use crate::http::{bearer, is_loopback_host};
 
 const ANSWER_BYTES_MAX: u64 = 1024 * 1024;
-/// Limit on the requests that wait for one provider, and so on the threads that a silent one holds.
-const RUNNING_MAX: usize = 128;
+/// Whoever schedules a call chooses the length of its log, and must not hide it thereby.
+const LOGS_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// Limit on the requests that wait for one provider, and so on the threads that a silent one holds. Guests' calls get half of it.
+const RUNNING_MAX: usize = 256;
 /// Longest pause that `Retry-After` can ask for, seconds.
 const PAUSE_S_MAX: u64 = 30;
 const SHOWN_CHARS: usize = 120;
 
 /// The URL of a provider. It is shown and serialized as its host.
-#[derive(Clone, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "String")]
+#[derive(Clone, PartialEq, Eq)]
 pub struct ProviderUrl {
     host: String,
     url: String,
@@ -50,14 +50,6 @@ impl FromStr for ProviderUrl {
     }
 }
 
-impl TryFrom<String> for ProviderUrl {
-    type Error = AuthorityError;
-
-    fn try_from(url: String) -> Result<Self, AuthorityError> {
-        url.parse()
-    }
-}
-
 impl fmt::Debug for ProviderUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.host)
@@ -74,7 +66,10 @@ impl Serialize for ProviderUrl {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Fault {
     /// The provider answered with an error, which is also how it reports a contract's revert.
-    Error { message: String, data: Option<String> },
+    Error {
+        message: String,
+        data: Option<String>,
+    },
     TooLarge,
     Other(String),
 }
@@ -153,11 +148,12 @@ impl Provider {
 
     /// Sends a request once the provider has said that it serves this chain.
     pub(super) fn send_on(&self, chain_id: u64, method: &str, params: &Value) -> Result<Value, Fault> {
-        if self.running.load(Ordering::Acquire) > RUNNING_MAX {
-            return Err(Fault::Other(format!("has {RUNNING_MAX} requests open")));
+        if self.running.load(Ordering::Acquire) > if method == "eth_call" { RUNNING_MAX / 2 } else { RUNNING_MAX } {
+            return Err(Fault::Other("has too many requests open".to_owned()));
         }
         if self.chain_id.load(Ordering::Acquire) != chain_id {
-            let serves = self.send("eth_chainId", &json!([])).and_then(|id| quantity(&id)).map_err(|fault| Fault::Other(fault.to_string()))?;
+            let serves =
+                self.send("eth_chainId", &json!([])).and_then(|id| quantity(&id)).map_err(|fault| Fault::Other(fault.to_string()))?;
             if serves != chain_id {
                 return Err(Fault::Other(format!("serves chain {serves}, and not {chain_id}")));
             }
@@ -187,7 +183,8 @@ impl Provider {
             *lock(&self.paused_until) = Some(Instant::now() + Duration::from_secs(PAUSE_S_MAX.min(pause_s)));
             return Err(limited());
         }
-        let mut answer: Value = serde_json::from_slice(&answer.read_body(ANSWER_BYTES_MAX).map_err(failed)?).unwrap_or_default();
+        let bytes_max = if method == "eth_getLogs" { LOGS_BYTES_MAX } else { ANSWER_BYTES_MAX };
+        let mut answer: Value = serde_json::from_slice(&answer.read_body(bytes_max).map_err(failed)?).unwrap_or_default();
         let text = |path| answer.pointer(path).and_then(Value::as_str);
         if let Some(message) = text("/error/message") {
             return Err(Fault::Error { message: self.shown(message), data: text("/error/data").map(str::to_owned) });
@@ -219,13 +216,18 @@ impl Provider {
     }
 }
 
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 pub(super) fn unexpected(expected: &str, got: &Value) -> Fault {
     Fault::Other(format!("answered {} in place of {expected}", printable(&got.to_string(), 40)))
 }
 
 /// Reads `0x` and hex digits without leading zeros.
 pub(super) fn quantity(value: &Value) -> Result<u64, Fault> {
-    let number = |text: &str| u64::from_str_radix(text.strip_prefix("0x")?, 16).ok().filter(|number| format!("{number:#x}") == text.to_lowercase());
+    let number =
+        |text: &str| u64::from_str_radix(text.strip_prefix("0x")?, 16).ok().filter(|number| format!("{number:#x}") == text.to_lowercase());
     value.as_str().and_then(number).ok_or_else(|| unexpected("a number in hex", value))
 }
 

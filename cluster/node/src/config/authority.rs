@@ -12,6 +12,7 @@ use dstack_authority::chain::{Chain, ProviderUrl};
 use dstack_authority::{Api, Authority, LEASE_MAX, Settings};
 use dstack_protocol::limits::SEAT_HOSTS_MAX;
 use dstack_secret::SecretBytes;
+use serde::de::Error as _;
 use serde::{Deserialize, Serialize};
 
 /// Longest wait for an answer, ms: below what a coordinator waits for a holder (3 s).
@@ -28,7 +29,7 @@ pub(crate) struct RawAuthority {
     kind: Kind,
     #[serde(default)]
     url: Option<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "urls")]
     providers: Vec<ProviderUrl>,
     #[serde(default)]
     token_files: Vec<PathBuf>,
@@ -56,6 +57,12 @@ enum Kind {
     #[default]
     Webhook,
     Chain,
+}
+
+/// Serde's own error would quote a URL that stands in place of the list, with its key.
+fn urls<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<ProviderUrl>, D::Error> {
+    let texts = Vec::<String>::deserialize(from).map_err(|_| D::Error::custom("expected a list of URLs"))?;
+    texts.iter().map(|text| text.parse().map_err(D::Error::custom)).collect()
 }
 
 const fn default_timeout_ms() -> u64 {
@@ -88,7 +95,20 @@ pub(crate) struct AuthorityConfig {
 impl AuthorityConfig {
     /// Checks ranges and address; the files are read by [`AuthorityConfig::open`].
     pub(crate) fn checked(raw: RawAuthority) -> anyhow::Result<Self> {
-        let RawAuthority { kind, url, providers, token_files, api, self_check, timeout_ms, lease_s, token_file, ca_file, plain_http, os_images } = raw;
+        let RawAuthority {
+            kind,
+            url,
+            providers,
+            token_files,
+            api,
+            self_check,
+            timeout_ms,
+            lease_s,
+            token_file,
+            ca_file,
+            plain_http,
+            os_images,
+        } = raw;
         match kind {
             Kind::Webhook if url.is_none() => bail!("authority.url: a webhook needs it; for contracts, set kind = \"chain\" and providers"),
             Kind::Webhook if !providers.is_empty() => bail!("authority.providers: they need kind = \"chain\""),
@@ -96,10 +116,16 @@ impl AuthorityConfig {
                 bail!("authority.providers: 1 to {SEAT_HOSTS_MAX}, got {}", providers.len())
             }
             Kind::Chain if url.is_none() && (token_file.is_some() || ca_file.is_some() || plain_http) => {
-                bail!("authority.token_file, ca_file and plain_http are for the webhook's url; providers have token_files and public certificates")
+                bail!(
+                    "authority.token_file, ca_file and plain_http are for the webhook's url; providers have token_files and public certificates"
+                )
             }
             _ if !token_files.is_empty() && token_files.len() != providers.len() => {
-                bail!("authority.token_files: one for each of the {} providers, or \"\" for none; got {}", providers.len(), token_files.len())
+                bail!(
+                    "authority.token_files: one for each of the {} providers, or \"\" for none; got {}",
+                    providers.len(),
+                    token_files.len()
+                )
             }
             _ => {}
         }
@@ -116,7 +142,8 @@ impl AuthorityConfig {
         let (timeout, lease) = (Duration::from_millis(timeout_ms), Duration::from_secs(lease_s));
         let config = Self { url, providers, token_files, api, self_check, timeout, lease, token_file, ca_file, plain_http, os_images };
         Authority::new(config.settings(None, Vec::new())).map_err(|error| anyhow::anyhow!("authority.url: {error}"))?;
-        Chain::new(config.providers.iter().map(|url| (url.clone(), None)), timeout).map_err(|error| anyhow::anyhow!("authority.providers: {error}"))?;
+        Chain::new(config.providers.iter().map(|url| (url.clone(), None)), timeout)
+            .map_err(|error| anyhow::anyhow!("authority.providers: {error}"))?;
         Ok(config)
     }
 

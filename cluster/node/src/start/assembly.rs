@@ -62,8 +62,9 @@ pub(super) fn assemble(
             Arc::new(move |seat, evidence, report_data| trust.join_evidence(seat, evidence, report_data, now()))
         },
         tcb_warnings: Arc::clone(&trust.tcb_warnings),
-        authority: authority
-            .map(|authority| OwnAuthority::new(authority, images, root_hash_of(Arc::clone(&member.log)), attest_node, Some(views), Arc::clone(now))),
+        authority: authority.map(|authority| {
+            OwnAuthority::new(authority, images, root_hash_of(Arc::clone(&member.log)), attest_node, Some(views), Arc::clone(now))
+        }),
         shares: kept.shares.clone(),
         share_files: Arc::new(SealedShares::new(config.data_dir.join("shares"), kept.identity.sealing.clone())),
         read_leaf: Box::new(move |pos| leaves.leaf(pos)),

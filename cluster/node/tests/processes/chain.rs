@@ -35,12 +35,19 @@ impl Owners {
         let mut key = tempfile::NamedTempFile::new_in(dir.path()).unwrap();
         std::io::Write::write_all(&mut key, FIRST_KEY.as_bytes()).unwrap();
         key.persist(dir.path().join("owner.key")).unwrap();
-        Self { contracts: anvil.contracts(version).unwrap(), safe: anvil.safe(1..6, 4).unwrap(), guardian: anvil.safe(6..9, 1).unwrap(), anvil, dir }
+        Self {
+            contracts: anvil.contracts(version).unwrap(),
+            safe: anvil.safe(1..6, 4).unwrap(),
+            guardian: anvil.safe(6..9, 1).unwrap(),
+            anvil,
+            dir,
+        }
     }
 
     /// All that `dstack chain` prints for these words, as an error if it fails. Names in capitals stand for addresses.
     fn tool(&self, words: &str) -> Result<String, String> {
-        let names = [("KMS", self.contracts.kms), ("APP", self.contracts.app), ("SAFE", self.safe.address), ("GUARDIAN", self.guardian.address)];
+        let names =
+            [("KMS", self.contracts.kms), ("APP", self.contracts.app), ("SAFE", self.safe.address), ("GUARDIAN", self.guardian.address)];
         let words = names.iter().fold(words.to_owned(), |words, (name, address)| words.replace(name, &address.to_string()));
         let mut command = Command::new(Binaries::find().unwrap().path("dstack").unwrap());
         command.arg("chain").args(words.split(' ')).current_dir(&self.dir).env("DSTACK_PROVIDERS", self.anvil.urls().join(","));
@@ -127,6 +134,9 @@ fn additions_wait_removals_do_not_and_stolen_keys_are_cancelled() {
         let direct = Call { to: manager.parse().unwrap(), data, meaning: String::new() };
         assert!(o.safe.execute(&o.anvil.rpc, &safe_batch(CHAIN_ID, "", &[direct]), 5).is_err());
         assert_eq!(o.shows("owners APP", "WAITS     upgradeToAndCall(0x").matches("WAITS").count(), attempts.len());
+        let decoy = encode("schedule(address,bytes,uint48)", &[&o.contracts.app.to_string(), "deadbeef", "0"]).unwrap();
+        let decoy = Call { to: manager.parse().unwrap(), data: decoy, meaning: String::new() };
+        o.safe.execute(&o.anvil.rpc, &safe_batch(CHAIN_ID, "", &[decoy]), 5).unwrap();
         o.shows("propose cancel --contract APP --out cancel.json", "call: cancel grantRole(1, ");
         assert!(o.signs(o.guardian, "cancel.json", 1));
         o.refuses("propose cancel --contract APP --out cancel.json", "no such call waits");
@@ -136,7 +146,8 @@ fn additions_wait_removals_do_not_and_stolen_keys_are_cancelled() {
         // The guardian cannot prevent its own dismissal.
         o.shows(&format!("propose revoke-role 2 GUARDIAN --contract {manager} --out dismiss.json"), "delay_s=604800");
         assert!(o.signs(o.safe, "dismiss.json", 4));
-        let id = o.shows("owners KMS", "WAITS     revokeRole").split_once(", id ").unwrap().1[..66].to_owned();
+        let id = o.shows("owners KMS", "WAITS     revokeRole").split_once("revokeRole").unwrap().1.split_once(", id ").unwrap().1[..66]
+            .to_owned();
         o.shows(&format!("propose cancel {id} --contract KMS --out cancel.json"), "revokeRole");
         assert!(!o.signs(o.guardian, "cancel.json", 1));
         o.pass_days(7.01);
@@ -178,7 +189,8 @@ impl World {
     }
 
     fn set_chain(&self, kms: &str) {
-        let mut set = self.cluster.proposal(&["chain", "set", "--chain-id", "31337", "--host", &HOSTS.join(","), "--contract", kms]).unwrap();
+        let mut set =
+            self.cluster.proposal(&["chain", "set", "--chain-id", "31337", "--host", &HOSTS.join(","), "--contract", kms]).unwrap();
         self.cluster.apply(&mut set).unwrap();
     }
 
@@ -200,7 +212,11 @@ impl World {
         });
         let last_of = |node| boots.iter().filter(|boot| boot.0 == node).filter_map(|boot| boot.1).max().unwrap();
         let last = [0, 1, 2].map(|node| last_of(node).saturating_duration_since(revoked));
-        eprintln!("{} boots in 13 s, {} with keys, the last {last:?} after the removal", boots.len(), boots.iter().filter_map(|boot| boot.1).count());
+        eprintln!(
+            "{} boots in 13 s, {} with keys, the last {last:?} after the removal",
+            boots.len(),
+            boots.iter().filter_map(|boot| boot.1).count()
+        );
         last
     }
 }
@@ -251,7 +267,9 @@ fn the_chain_decides_and_no_provider_or_node_can_overrule_it() {
     let (_, meta) = Guests::new(&mut w.cluster);
     assert_eq!((&meta["chain_id"], &meta["kms_contract_address"]), (&json!(CHAIN_ID), &json!(kms)));
 
-    let list = |verb| o.anvil.rpc.send(o.contracts.app, &format!("{verb}ComposeHashAtEpochs(uint256,uint256,bytes32)"), &["0", "0", &hash]).unwrap();
+    let list = |verb| {
+        o.anvil.rpc.send(o.contracts.app, &format!("{verb}ComposeHashAtEpochs(uint256,uint256,bytes32)"), &["0", "0", &hash]).unwrap()
+    };
     let allowed_at = o.anvil.rpc.request("eth_getBlockByNumber", json!(["latest", false])).unwrap();
     let last = w.last_keys(|| list("remove"));
     assert!(last.iter().all(|after| *after <= Duration::from_secs(7)), "{last:?}");
@@ -273,7 +291,9 @@ fn the_chain_decides_and_no_provider_or_node_can_overrule_it() {
 
     // They show it other blocks, and one provider of the others lies too. Nodes 2 and 3 serve by the true chain.
     list("add");
-    own.iter().chain(&shared[..1]).for_each(|relay| relay.falsify("eth_getBlockByNumber", "/result/stateRoot", json!(format!("0x{OTHER}"))));
+    own.iter()
+        .chain(&shared[..1])
+        .for_each(|relay| relay.falsify("eth_getBlockByNumber", "/result/stateRoot", json!(format!("0x{OTHER}"))));
     w.served(2);
     soon("the alarm of node 1", || {
         let _refused = w.runtime.block_on(w.release(1));
@@ -304,7 +324,11 @@ fn the_chain_decides_and_no_provider_or_node_can_overrule_it() {
     w.served(2);
     o.anvil.rpc.request("anvil_reorg", json!([1, []])).unwrap();
     let replaced = w.status(2, "/chain/head/number").as_u64();
-    soon("a later view", || w.runtime.block_on(w.release(2)).and_then(|()| (w.status(2, "/chain/head/number").as_u64() > replaced).then_some(()).ok_or_else(String::new)));
+    soon("a later view", || {
+        w.runtime
+            .block_on(w.release(2))
+            .and_then(|()| (w.status(2, "/chain/head/number").as_u64() > replaced).then_some(()).ok_or_else(String::new))
+    });
     o.anvil.rpc.request("anvil_reorg", json!([10, []])).unwrap();
     w.refused(2, RefusalCode::ChainRewritten.text());
     w.set_chain(&kms);

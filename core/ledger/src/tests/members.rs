@@ -26,7 +26,14 @@ fn takes_third_out(object: &Object) -> bool {
         Object::Platform(platform) => *platform == third().platform,
         Object::Measurement(measurement) => *measurement == third().measurement,
         Object::App(_) | Object::Generation(_) | Object::Delegation => false,
-        Object::Operators | Object::Chain | Object::Settings | Object::Custodians | Object::Shares | Object::AuditLog | Object::Roster | Object::Apps => {
+        Object::Operators
+        | Object::Chain
+        | Object::Settings
+        | Object::Custodians
+        | Object::Shares
+        | Object::AuditLog
+        | Object::Roster
+        | Object::Apps => {
             panic!("{object:?} cannot be revoked")
         }
     }

@@ -3,8 +3,8 @@
 //! They turn a stream of bytes into a valid value, and reach every variant. Property tests use random streams, vectors fixed ones.
 
 mod audit;
-mod collateral;
 mod chain;
+mod collateral;
 pub(crate) mod generations;
 mod intent_batch;
 mod policy;
@@ -169,10 +169,8 @@ one_of! {
     ]
     AdoptBasis => [AdoptBasis::Booted, AdoptBasis::Asked]
     Mode => [Mode::Client, Mode::Legacy, Mode::Env]
-    TcbStatus => [
-        TcbStatus::UpToDate, TcbStatus::SwHardeningNeeded, TcbStatus::ConfigurationNeeded,
-        TcbStatus::ConfigurationAndSwHardeningNeeded, TcbStatus::OutOfDate, TcbStatus::OutOfDateConfigurationNeeded,
-    ]
+    TcbStatus => [TcbStatus::UpToDate, TcbStatus::SwHardeningNeeded, TcbStatus::ConfigurationNeeded,
+        TcbStatus::ConfigurationAndSwHardeningNeeded, TcbStatus::OutOfDate, TcbStatus::OutOfDateConfigurationNeeded]
 }
 
 impl Make for RecordKind {

@@ -10,7 +10,7 @@ use dstack_protocol::printable::line;
 use dstack_runtime::clock::{Clock as _, SystemClock};
 use serde_json::json;
 
-use super::{Reading, chain_of};
+use super::reading::{Reading, chain_of};
 use crate::failure::{CommandResult, Failure};
 use crate::table::table;
 
@@ -47,10 +47,16 @@ pub(super) fn run(arguments: &Arguments) -> CommandResult {
 /// A node needs equal blocks, and calls by block hash. Only `--grant finalized` needs the older state, and nothing needs proofs yet.
 fn examine(reading: &Reading, provider: &std::sync::Arc<Provider>) -> Result<[String; 5], AuthorityError> {
     let (alone, view) = (Panel::new(vec![provider.clone()], 1, reading.chain_id), &reading.view);
-    alone.confirm(Grant::Head, view, None).map_err(|error| AuthorityError::Chain(format!("{}: {error}", provider.host())))?;
+    alone.confirm(Grant::Head, view, None, 0).map_err(|error| AuthorityError::Chain(format!("{}: {error}", provider.host())))?;
     let (call, begun) = (|block| alone.run(block, Address::ZERO, Address::ZERO, &[]), Instant::now());
     call(&view.head)?;
     let (time, yes) = (format!("{} ms", begun.elapsed().as_millis()), |works| if works { "yes" } else { "no" }.to_owned());
     let proof = json!([Address::ZERO.to_string(), [], format!("{:#x}", view.head.number.saturating_sub(8))]);
-    Ok(["ok".to_owned(), alone.head()?.number.to_string(), time, yes(call(&view.settled).is_ok()), yes(provider.request("eth_getProof", &proof).is_ok())])
+    Ok([
+        "ok".to_owned(),
+        alone.head()?.number.to_string(),
+        time,
+        yes(call(&view.settled).is_ok()),
+        yes(provider.request("eth_getProof", &proof).is_ok()),
+    ])
 }

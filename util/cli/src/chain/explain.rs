@@ -8,7 +8,7 @@ use dstack_protocol::rpc::PATH_STATUS;
 use dstack_protocol::{Platform, TcbStatus, UnixMillis};
 use serde_json::Value;
 
-use super::{Providers, Reading, TIMEOUT, chain_of, majority, settings_of};
+use super::reading::{Providers, Reading, TIMEOUT, chain_of, majority, settings_of};
 use crate::args;
 use crate::failure::{CommandResult, Failure};
 use crate::nodes::{COMMAND_TIMEOUT, NodeArguments, Nodes, block_on};
@@ -75,7 +75,9 @@ pub(super) fn run(arguments: &Arguments) -> CommandResult {
         Err(AuthorityError::Denied { reason }) => (reason.clone(), remedy(&reason, &info, kms)),
         Err(error @ AuthorityError::Root { .. }) => (
             format!("the contract does not have this cluster's roots: {error}"),
-            format!("give what `dstack cluster root-epoch` prints to: dstack chain propose register-root-epoch CA K256 '' --contract {kms}"),
+            format!(
+                "give what `dstack cluster root-epoch` prints to: dstack chain propose register-root-epoch CA K256 '' --contract {kms}"
+            ),
         ),
         Err(error) => return Err(error.into()),
     };

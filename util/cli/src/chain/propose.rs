@@ -1,13 +1,13 @@
 //! `dstack chain propose`: a call of a contract's owner, in the form that the contract's version and its owner need.
 
 use dstack_authority::chain::{Outcome, Owner};
-use dstack_onchain::abi::{App, Kms, Manager, revert_reason};
+use dstack_onchain::abi::{App, Kms, Manager};
 use dstack_onchain::functions::{self, Role};
 use dstack_onchain::transaction::Call;
 use dstack_onchain::{Address, B256, SolCall as _, U256, address};
-use dstack_protocol::printable::line;
 
-use super::{Destination, Providers, Reading, write};
+use super::destination::{Destination, failure_of, write};
+use super::reading::{Providers, Reading};
 use crate::failure::{CommandResult, Failure};
 
 pub(super) const HELP: &str = r#"FUNCTION is a function of DstackKms, DstackApp or their AccessManager, written with hyphens. The usual ones are:
@@ -15,7 +15,7 @@ pub(super) const HELP: &str = r#"FUNCTION is a function of DstackKms, DstackApp 
   add-compose-hash HASH    remove-compose-hash HASH    add-device ID    remove-device ID    set-allow-any-device BOOL
   add-os-image HASH        remove-os-image HASH        register-root-epoch CA_PUBKEY K256_PUBKEY URL
   transfer-ownership ADDRESS                           upgrade-to-and-call ADDRESS 0x
-  cancel [ID]              cancels one call that waits, or all
+  cancel [ID]              cancels one call that waits, or all that the guardian can
 
 A removal covers all epochs. A call that must wait gives two files: FILE schedules it, and the one that ends in
 .execute.json makes it after the delay. With --send-with, repeat the command with --execute instead.
@@ -102,11 +102,13 @@ fn delay_s(reading: &Reading, manager: Address, target: Address, data: &[u8]) ->
 
 fn cancellations(reading: &Reading, manager: Address, ids: &[String]) -> Result<Vec<Call>, Failure> {
     let history = reading.history(manager)?;
-    history.gap.iter().for_each(|gap| eprintln!("warning: {gap}"));
-    // The guardian may not cancel a dismissal, and one refused call would undo all others.
-    let is_dismissal = |data: &[u8]| functions::signature_of(data).map(functions::name) == Some("revokeRole");
+    history.gap().iter().for_each(|gap| eprintln!("warning: {gap}"));
+    // One refused call would undo all others.
+    for call in history.waiting().filter(|call| ids.is_empty() && !call.is_guarded) {
+        eprintln!("warning: only the Safe can cancel {}, by its id {}", call.describe(), call.id);
+    }
     let is_named = |id: &B256| ids.iter().any(|text| text.parse() == Ok(*id));
-    let chosen = history.waiting().filter(|call| if ids.is_empty() { !is_dismissal(&call.data) } else { is_named(&call.id) });
+    let chosen = history.waiting().filter(|call| if ids.is_empty() { call.is_guarded } else { is_named(&call.id) });
     let calls = Vec::from_iter(chosen.map(|call| Call {
         to: manager,
         data: Manager::cancelCall { caller: call.caller, target: call.target, data: call.data.clone().into() }.abi_encode(),
@@ -151,13 +153,4 @@ fn epochs(reading: &Reading, contract: Address) -> Result<Option<(U256, U256)>, 
     }
     let known = panel.read(head, contract, &Kms::currentRootEpochCall)?.zip(panel.read(head, contract, &Kms::rootEpochCountCall)?);
     Ok(known.map(|(current, count)| (current.epoch, count.saturating_sub(U256::ONE))))
-}
-
-pub(super) fn failure_of(outcome: &Outcome) -> Option<Failure> {
-    let reason = match outcome {
-        Outcome::Returned(_) => return None,
-        Outcome::Reverted(data) => line(&revert_reason(data)),
-        Outcome::Failed => "it runs out of gas".to_owned(),
-    };
-    Some(Failure::wrong(format!("the contract refuses the call: {reason}"), "`dstack chain owners` shows who may call, and what waits"))
 }

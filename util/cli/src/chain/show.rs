@@ -6,14 +6,14 @@ use std::fmt::Write as _;
 use dstack_authority::chain::{Member, Owner};
 use dstack_onchain::abi::{Manager, Ownable};
 use dstack_onchain::functions::{Role, selector};
-use dstack_onchain::{Address, address};
+use dstack_onchain::{Address, address, keccak256};
 use dstack_protocol::UnixMillis;
 use dstack_protocol::printable::line;
 use dstack_protocol::rpc::PATH_STATUS;
 use futures::StreamExt as _;
 use serde_json::Value;
 
-use super::{Providers, Reading, chain_of, settings_of};
+use super::reading::{Providers, Reading, chain_of, settings_of};
 use crate::failure::CommandResult;
 use crate::nodes::{NodeArguments, Nodes, Reply, block_on};
 use crate::policy::description::{chain_fields, utc};
@@ -53,7 +53,10 @@ pub(super) fn run(arguments: &Arguments) -> CommandResult {
     let out = format!("chain\n{fields}\n{}", table(["NODE", "VIEW", "OF", "PROVIDERS"], rows));
     let contracts = [&[settings.kms_contract.into()], &arguments.app_id[..]].concat();
     let reading = chain_of(&arguments.providers.provider).and_then(|chain| Reading::new(chain, Some(settings.chain_id), settings.grant));
-    reading.and_then(|reading| describe(&reading, &contracts)).map(|owners| format!("{out}{owners}")).map_err(|failure| failure.with_stdout(out))
+    reading
+        .and_then(|reading| describe(&reading, &contracts))
+        .map(|owners| format!("{out}{owners}"))
+        .map_err(|failure| failure.with_stdout(out))
 }
 
 pub(super) fn owners(arguments: &OwnersArguments) -> CommandResult {
@@ -63,11 +66,16 @@ pub(super) fn owners(arguments: &OwnersArguments) -> CommandResult {
 /// What one node says of itself.
 fn row(reply: Reply<'_>) -> [String; 4] {
     let status: Value = reply.outcome.ok().and_then(|answer| serde_json::from_slice(&answer.body).ok()).unwrap_or_default();
-    let (number, text) = (|path| status.pointer(path).and_then(Value::as_u64), |value: Option<&Value>| value.and_then(Value::as_str).map(line));
+    let (number, text) =
+        (|path| status.pointer(path).and_then(Value::as_u64), |value: Option<&Value>| value.and_then(Value::as_str).map(line));
     let providers = status.pointer("/authority/providers").and_then(Value::as_array).into_iter().flatten().map(|provider| {
         let deviations = provider.get("deviations").and_then(Value::as_u64).filter(|count| *count > 0);
         let deviations = deviations.map(|count| format!(" (outvoted {count} times)")).unwrap_or_default();
-        format!("{} {}{deviations}", text(provider.get("host")).unwrap_or_default(), text(provider.get("problem")).unwrap_or_else(|| "ok".to_owned()))
+        format!(
+            "{} {}{deviations}",
+            text(provider.get("host")).unwrap_or_default(),
+            text(provider.get("problem")).unwrap_or_else(|| "ok".to_owned())
+        )
     });
     let mut state = Vec::from_iter(text(status.pointer("/authority/failure")).into_iter().chain(providers)).join("; ");
     if state.is_empty() {
@@ -90,11 +98,19 @@ fn words(account: Owner) -> String {
     }
 }
 
+/// Whoever chose a contract's code can have kept a way round its owner.
+pub(super) fn code_of(reading: &Reading, contract: Address) -> CommandResult {
+    let implementation = reading.panel.implementation(&reading.view.head, contract)?;
+    Ok(format!("at {implementation}, Keccak-256 {}", keccak256(reading.panel.code(&reading.view.head, implementation)?)))
+}
+
 /// Why an account is unfit to allow code.
 pub(super) fn weakness(account: Owner) -> Option<&'static str> {
     match account {
         Owner::Key(_) | Owner::Safe { threshold: 0 | 1, .. } => Some("obeys one key"),
-        Owner::Safe { threshold, owners, .. } => (threshold.saturating_mul(3) < 2 * owners as u64).then_some("obeys fewer than two thirds of its owners"),
+        Owner::Safe { threshold, owners, .. } => {
+            (threshold.saturating_mul(3) < 2 * owners as u64).then_some("obeys fewer than two thirds of its owners")
+        }
         Owner::Manager(_) | Owner::Contract(_) => Some("has rules that this tool does not know"),
     }
 }
@@ -107,6 +123,7 @@ fn describe(reading: &Reading, contracts: &[Address]) -> CommandResult {
             _ => panel.owner_of(head, contract)?,
         };
         let _ = writeln!(out, "{contract} belongs to {}", owner.map_or_else(|| "nobody".to_owned(), words));
+        let _ = writeln!(out, "  code      {}", code_of(reading, contract)?);
         match owner {
             None => out += "warning: nobody can revoke what it allows\n",
             Some(Owner::Manager(manager)) => match managers.iter_mut().find(|(known, _)| *known == manager) {
@@ -127,7 +144,8 @@ fn describe(reading: &Reading, contracts: &[Address]) -> CommandResult {
 fn describe_manager(reading: &Reading, manager: Address, owned: &[Address]) -> CommandResult {
     let (panel, head, history) = (&reading.panel, &reading.view.head, reading.history(manager)?);
     let (members, mut out) = (history.members(panel, head)?, format!("\nAccessManager {manager}\n"));
-    let role = |member: &Member| member.known_role().map_or_else(|| format!("role {}", member.role), |role| format!("{role:?}").to_lowercase());
+    let role =
+        |member: &Member| member.known_role().map_or_else(|| format!("role {}", member.role), |role| format!("{role:?}").to_lowercase());
     for member in &members {
         let _ = writeln!(out, "  {:<9} {}, delay {} s", role(member), words(member.account), member.delay_s);
     }
@@ -138,17 +156,26 @@ fn describe_manager(reading: &Reading, manager: Address, owned: &[Address]) -> C
     let mut powerful = BTreeSet::from([Role::Admin as u64]);
     for target in owned.iter().copied().filter(|target| *target != manager) {
         for signature in Role::Governor.functions().chain(Role::Upgrader.functions()) {
-            powerful.extend(panel.read(head, manager, &Manager::getTargetFunctionRoleCall { target, selector: selector(signature).into() })?);
+            powerful.extend(panel.read(
+                head,
+                manager,
+                &Manager::getTargetFunctionRoleCall { target, selector: selector(signature).into() },
+            )?);
         }
     }
-    let mut warnings = BTreeSet::from_iter(history.gap.iter().map(|gap| format!("{gap}, so members and waiting calls may be missing")));
+    let mut warnings = BTreeSet::from_iter(history.gap().iter().map(|gap| format!("{gap}, so members and waiting calls may be missing")));
+    warnings.extend(
+        (!history.has_known_origin).then(|| "it is not known to come from `dstack chain govern`, so it may have hidden members".to_owned()),
+    );
     warnings.extend(powerful.contains(&PUBLIC).then(|| "anybody can allow code at once".to_owned()));
     for member in members.iter().filter(|member| powerful.contains(&member.role)) {
         warnings.extend(weakness(member.account).map(|weakness| format!("{} {weakness}", member.account.address())));
         warnings.extend((member.delay_s < DELAY_S_MIN).then(|| format!("the {} waits less than a day", role(member))));
         let guardian = panel.read(head, manager, &Manager::getRoleGuardianCall { role: member.role })?;
         let is_guarded = members.iter().any(|other| Some(other.role) == guardian && other.account != member.account);
-        warnings.extend((!is_guarded && member.role != Role::Admin as u64).then(|| format!("nobody else can cancel the calls of the {}", role(member))));
+        warnings.extend(
+            (!is_guarded && member.role != Role::Admin as u64).then(|| format!("nobody else can cancel the calls of the {}", role(member))),
+        );
     }
     Ok(out + &String::from_iter(warnings.iter().map(|warning| format!("warning: {warning}\n"))))
 }

@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use dstack_protocol::adopt::Adopt;
-use dstack_protocol::chain::SignedView;
 use dstack_protocol::ceremony::{Message, Open};
+use dstack_protocol::chain::SignedView;
 use dstack_protocol::env::EnvAttempt;
 use dstack_protocol::generation::AppEpochProof;
 use dstack_protocol::governance::{Entry as Governance, Object};

@@ -45,7 +45,11 @@ const CASES: &[(&str, Series, Series)] = &[
         &[("kms_node_collateral_expires_seconds", "500000x90")],
     ),
     ("KmsCollateralExpires", &[("kms_node_collateral_expires_seconds", "-5x90")], &[("kms_node_collateral_expires_seconds", "90000x90")]),
-    ("KmsChainCallWaits", &[("kms_authority_waiting_calls{function='addDevice'}", "1x90")], &[("kms_authority_waiting_calls{function='addDevice'}", "0x90")]),
+    (
+        "KmsChainCallWaits",
+        &[("kms_authority_waiting_calls{function='addDevice'}", "1x90")],
+        &[("kms_authority_waiting_calls{function='addDevice'}", "0x90")],
+    ),
     ("KmsStateFillsUp", &[("kms_node_app_room_used_ratio", "0.81x90")], &[("kms_node_app_room_used_ratio", "0.79x90")]),
     ("KmsAppTcbInGrace", &[("kms_node_tcb_apps{standing='grace'}", "1x90")], &[("kms_node_tcb_apps{standing='warn'}", "1x90")]),
     ("KmsNodeTcbInGrace", &[("kms_node_tcb_nodes{standing='grace'}", "1x90")], &[("kms_node_tcb_nodes{standing='grace'}", "0x90")]),
