@@ -1,4 +1,4 @@
-//! Who owns a contract, and the calls that wait in its `AccessManager`.
+//! The owner of a contract, and the calls that wait in its `AccessManager`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! `dstack chain check`: whether providers can serve a node.
+//! `dstack chain check`: the test of providers for all that a node needs.
 
 use std::time::Instant;
 

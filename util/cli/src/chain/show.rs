@@ -1,4 +1,4 @@
-//! `dstack chain show` and `owners`: who can change what the contracts allow, and how soon.
+//! `dstack chain show` and `owners`: the owners of contracts, their delays, and the calls that wait.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
