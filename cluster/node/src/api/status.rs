@@ -213,6 +213,7 @@ pub(crate) async fn json(services: &Services) -> Value {
             "committed_index": raft.committed_index,
             "applied_index": raft.applied_index,
             "snapshot_index": raft.snapshot_index,
+            "purged_index": raft.purged_index,
             "voters": raft.voters.iter().map(|seat| seat.0).collect::<Vec<_>>(),
             "learners": raft.learners.iter().map(|seat| seat.0).collect::<Vec<_>>(),
         },

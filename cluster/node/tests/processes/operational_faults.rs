@@ -266,11 +266,12 @@ fn a_node_that_came_back_by_a_snapshot_survives_being_killed_twice() {
     let client = web.client(&cluster.kms_urls());
     let keys = check_values(&runtime.block_on(client.release(&web.app_id, &key_requests())).unwrap());
     cluster.node(3).terminate(ENDING).unwrap();
-    let snapshot = |cluster: &mut Cluster, seat: u16| cluster.node(seat).status().map(|status| status["raft"]["snapshot_index"].as_u64());
+    // A leader that has a snapshot keeps its log for as long as an attempt to send that log is under way.
+    let purged = |cluster: &mut Cluster, seat: u16| cluster.node(seat).status().map(|status| status["raft"]["purged_index"].as_u64());
     let behind = cluster.node(1).status().unwrap()["raft"]["last_index"].as_u64().unwrap();
     until("the others to forget the log that it lacks", FORMING * 2, || {
         runtime.block_on(client.release(&web.app_id, &key_requests())).map_err(unexpected)?;
-        let taken = [snapshot(&mut cluster, 1)?, snapshot(&mut cluster, 2)?];
+        let taken = [purged(&mut cluster, 1)?, purged(&mut cluster, 2)?];
         if taken.iter().all(|index| index.is_some_and(|index| index > behind + 20)) {
             Ok(())
         } else {
